@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 
-COLLECT_AFTER = 100_000
+GC_THRESHOLD = 100_000
 """The garbage collector's threshold for commands other than `run`.
 
 It is above the number of objects that their imports create, since imports leave little garbage.
@@ -34,7 +34,7 @@ def main() -> None:
 
         begin_extending()
     else:
-        gc.set_threshold(COLLECT_AFTER)
+        gc.set_threshold(GC_THRESHOLD)
         atexit.register(gc.freeze)  # Python would search all modules for garbage as it exits.
     from meshlb.cli.fips_mode import why_unusable
 

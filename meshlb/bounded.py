@@ -41,10 +41,10 @@ MEMO_COPIES: Final = 3
 Most values contain the key again, once split into pieces and once rewritten.
 """
 
-BRIEF_S: Final = 4.0
+BRIEF_LIFETIME_S: Final = 4.0
 """The lifetime of cache entries that take only microseconds to compute again."""
 
-HOSTS_S: Final = 3_600.0
+HOST_LIFETIME_S: Final = 3_600.0
 """The lifetime of the entries of a `HostMemo`."""
 
 UNUSED_S: Final = 120.0
@@ -83,18 +83,18 @@ def keep_newest(table: dict[K, V], key: K, value: V, keys_max: int) -> None:
     table[key] = value
 
 
-class _Emptied(dict[K, V]):
+class _ClearedCache(dict[K, V]):
     """A cache that drops all its entries at once, when full or old; implements `Budgeted`."""
 
-    __slots__ = ("__weakref__", "_is_old", "room_bytes", "size_bytes")
+    __slots__ = ("__weakref__", "_is_expiring", "quota_bytes", "size_bytes")
 
-    kept_s: ClassVar[float] = BRIEF_S
+    lifetime_s: ClassVar[float] = BRIEF_LIFETIME_S
     """How long after the first call of `age` the cache is cleared."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
-        self.room_bytes = GRANT_BYTES
-        self._is_old = False
+        self.quota_bytes = GRANT_BYTES
+        self._is_expiring = False
 
     def forget(self) -> None:
         """Drop all entries."""
@@ -106,9 +106,9 @@ class _Emptied(dict[K, V]):
 
         Return when to call again; infinity once the cache is empty.
         """
-        self._is_old = not self._is_old
-        if self._is_old:
-            return now + self.kept_s
+        self._is_expiring = not self._is_expiring
+        if self._is_expiring:
+            return now + self.lifetime_s
         self.forget()
         return math.inf
 
@@ -117,7 +117,7 @@ class _Emptied(dict[K, V]):
         self.forget()
 
 
-class BriefCache(_Emptied[K, V]):
+class BriefCache(_ClearedCache[K, V]):
     """A short-lived cache of small entries. Read it with `get`, and write it only with `keep`."""
 
     __slots__ = ()
@@ -125,14 +125,14 @@ class BriefCache(_Emptied[K, V]):
     def keep(self, key: K, value: V, keys_max: int) -> V:
         """Store `value` and return it; a full cache is emptied first."""
         size = self.size_bytes = (len(self) + 1) * ENTRY_BYTES
-        if len(self) >= keys_max or (size > self.room_bytes and not budget.grant(self, size)):
+        if len(self) >= keys_max or (size > self.quota_bytes and not budget.grant(self, size)):
             self.clear()
             self.size_bytes = ENTRY_BYTES
         self[key] = value
         return value
 
 
-class Memo(_Emptied[bytes, V]):
+class Memo(_ClearedCache[bytes, V]):
     """A short-lived cache with bytes as keys. Read it with `get`; write it only with `keep`."""
 
     __slots__ = ()
@@ -148,7 +148,7 @@ class Memo(_Emptied[bytes, V]):
             entries > MEMO_ENTRIES_MAX
             # This is the limit on the total size of the keys, derived from `size`.
             or size - entries * ENTRY_BYTES > MEMO_COPIES * MEMO_BYTES_MAX
-            or (size > self.room_bytes and not budget.grant(self, size))
+            or (size > self.quota_bytes and not budget.grant(self, size))
         ):
             self.forget()
             self.size_bytes = entry_bytes
@@ -163,7 +163,7 @@ class HostMemo(Memo[V]):
 
     __slots__ = ()
 
-    kept_s = HOSTS_S
+    lifetime_s = HOST_LIFETIME_S
 
 
 class RecentCache(Generic[K, V]):
@@ -179,14 +179,14 @@ class RecentCache(Generic[K, V]):
 
     __slots__ = (
         "__weakref__",
+        "_current_size",
+        "_generation_size_max",
         "_previous",
-        "_room",
-        "_size",
         "_size_of",
         "_unit_bytes",
         "_unused_s",
         "current",
-        "room_bytes",
+        "quota_bytes",
         "size_bytes",
     )
 
@@ -196,7 +196,7 @@ class RecentCache(Generic[K, V]):
         size_of: Callable[[V], int] = lambda record: 1,
         *,
         unit_bytes: int = ENTRY_BYTES,
-        unused_s: float = BRIEF_S,
+        unused_s: float = BRIEF_LIFETIME_S,
     ) -> None:
         """Start empty.
 
@@ -205,12 +205,12 @@ class RecentCache(Generic[K, V]):
             unit_bytes: the memory that a size of 1 stands for.
             unused_s: an unused record is dropped after between half of this time and all of it.
         """
-        self._room = size_max // 2
+        self._generation_size_max = size_max // 2
         self._size_of = size_of
         self._unit_bytes = unit_bytes
         self._unused_s = unused_s
-        self._size = self.size_bytes = 0
-        self.room_bytes = GRANT_BYTES
+        self._current_size = self.size_bytes = 0
+        self.quota_bytes = GRANT_BYTES
         self.current: dict[K, V] = {}
         self._previous: dict[K, V] = {}
 
@@ -225,13 +225,13 @@ class RecentCache(Generic[K, V]):
         """Cache `record` for `key`, in place of an earlier one."""
         size = self._size_of(record)
         size_bytes = self.size_bytes + size * self._unit_bytes
-        if self._size + size > self._room or (
-            size_bytes > self.room_bytes and not budget.grant(self, size_bytes)
+        if self._current_size + size > self._generation_size_max or (
+            size_bytes > self.quota_bytes and not budget.grant(self, size_bytes)
         ):
             self.shrink()
             size_bytes = self.size_bytes + size * self._unit_bytes
         # A key that is put again is counted twice, so the size is never too small.
-        self._size += size
+        self._current_size += size
         self.size_bytes = size_bytes
         self.current[key] = record
 
@@ -247,7 +247,7 @@ class RecentCache(Generic[K, V]):
 
     def shrink(self, by_bytes: float = 0) -> None:
         """Drop the previous generation, and begin a new one."""
-        self.size_bytes = self._size * self._unit_bytes
+        self.size_bytes = self._current_size * self._unit_bytes
         self._previous = self.current
         self.current = {}
-        self._size = 0
+        self._current_size = 0

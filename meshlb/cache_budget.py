@@ -31,10 +31,10 @@ class Ageing(Protocol):
 
 
 class Budgeted(Ageing, Protocol):
-    """A cache, which may lose any entry. It uses about `size_bytes` of its quota, `room_bytes`."""
+    """A cache, which may lose any entry. It uses about `size_bytes` of its quota, `quota_bytes`."""
 
     size_bytes: int
-    room_bytes: int
+    quota_bytes: int
 
     def shrink(self, by_bytes: float) -> None:
         """Drop entries of about this size, or the smallest part that can be dropped."""
@@ -63,11 +63,11 @@ class CacheBudget:
         if id(cache) not in self._caches:
             self._caches[id(cache)] = cache
             self.watch(cache)
-        more_bytes = size_bytes + GRANT_BYTES - cache.room_bytes
+        more_bytes = size_bytes + GRANT_BYTES - cache.quota_bytes
         if self._granted_bytes + more_bytes > self.bytes_max:
             return False
         self._granted_bytes += more_bytes
-        cache.room_bytes += more_bytes
+        cache.quota_bytes += more_bytes
         return True
 
     def tidy(self, now: float) -> bool:
@@ -90,10 +90,10 @@ class CacheBudget:
             else:  # The table is empty; it registers again when it grows.
                 del self._tables[key]
                 self._caches.pop(key, None)
-        self._share_out(caches)
+        self._reclaim(caches)
         return any(next_at <= now for next_at in self._due_at.values())
 
-    def _share_out(self, caches: list[Budgeted]) -> None:
+    def _reclaim(self, caches: list[Budgeted]) -> None:
         """Shrink the largest caches until the reserve is free, and cut each quota to its use."""
         target_bytes = self.bytes_max * (1 - RESERVE_FRACTION)
         used_bytes = sum(cache.size_bytes for cache in caches)
@@ -102,7 +102,7 @@ class CacheBudget:
                 before_bytes = cache.size_bytes
                 cache.shrink(used_bytes - target_bytes)
                 used_bytes -= before_bytes - cache.size_bytes
-            cache.room_bytes = max(cache.size_bytes, GRANT_BYTES)
+            cache.quota_bytes = max(cache.size_bytes, GRANT_BYTES)
         self._granted_bytes = used_bytes
 
 

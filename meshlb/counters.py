@@ -186,7 +186,7 @@ class BufferCounters:
     written_bytes: int = 0
     """The bytes that were written to files since the start."""
     refused: Counter[str] = field(default_factory=Counter)
-    """Requests that were refused because their body could not be buffered, by `Overflow.why`."""
+    """Requests that were refused because their body could not be buffered, by `Overflow.label`."""
     streamed: Counter[str] = field(default_factory=Counter)
     """Responses that were streamed because they could not be buffered, by the same reasons."""
 
@@ -357,7 +357,7 @@ Counters = (
     | WorkerCounters
 )
 
-NAMED: Final = {
+NESTED_COUNTER_TYPES: Final = {
     "listeners": ListenerCounters,
     "queues": QueueCounters,
     "requests": RequestCounters,
@@ -373,10 +373,10 @@ def total(counters: Iterable[WorkerCounters]) -> WorkerCounters:
     return result
 
 
-def _add(target: Counters, more: Counters) -> None:
-    """Add `more` to `target` in place, field by field and recursively."""
+def _add(target: Counters, source: Counters) -> None:
+    """Add `source` to `target` in place, field by field and recursively."""
     for field_name in target.__dataclass_fields__:
-        addend = getattr(more, field_name)
+        addend = getattr(source, field_name)
         if not addend:
             continue
         match current := getattr(target, field_name):
@@ -389,7 +389,7 @@ def _add(target: Counters, more: Counters) -> None:
             case dict():
                 for name, counters in addend.items():
                     if name not in current:
-                        current[name] = NAMED[field_name]()
+                        current[name] = NESTED_COUNTER_TYPES[field_name]()
                     _add(current[name], counters)
             case _:
                 _add(current, addend)
@@ -428,7 +428,9 @@ def _unpack(packed: Any, counters: Counters, *, skipped: tuple[type[Exception], 
                     _unpack_numbers(value, counters, counter_field.name)
                 case dict():
                     for name, inner in value.items():
-                        nested: Any = current.setdefault(str(name), NAMED[counter_field.name]())
+                        nested: Any = current.setdefault(
+                            str(name), NESTED_COUNTER_TYPES[counter_field.name]()
+                        )
                         _unpack(inner, nested, skipped=skipped)
                 case _:
                     _unpack(value, current, skipped=skipped)
@@ -438,11 +440,11 @@ def _unpack_numbers(value: Any, counters: Counters, name: str) -> None:
     """Validate `value`, and store it in the field `name`: a number, a list or a `Counter`."""
     match current := getattr(counters, name):
         case Counter():
-            current.update({str(key): _number(count) for key, count in value.items()})
+            current.update({str(key): _checked_int(count) for key, count in value.items()})
         case list():
-            current[:] = [_number(count) for _, count in zip(current, value, strict=True)]
+            current[:] = [_checked_int(count) for _, count in zip(current, value, strict=True)]
         case _:
-            setattr(counters, name, _number(value))
+            setattr(counters, name, _checked_int(value))
 
 
 def growth(before: Any, now: Any) -> Any:
@@ -463,7 +465,7 @@ def growth(before: Any, now: Any) -> Any:
     return list(map(growth, before, now)) if isinstance(now, list) else max(0, now - before)
 
 
-def _number(value: object) -> int:
+def _checked_int(value: object) -> int:
     if type(value) is not int:
         raise ValueError("a count is not an integer")
     return value

@@ -18,7 +18,7 @@ HOW_TO_COMPILE = (
     " `meshlb upgrade`"
 )
 
-_REBUILD = "install meshlb again, so that both are built from the same source"
+_REINSTALL_ADVICE = "install meshlb again, so that both are built from the same source"
 
 
 @cache
@@ -89,7 +89,9 @@ def check_struct(cls: type[Any], fields: str) -> None:
     `fields` has names and types, as in `at:float n:int`.
     """
     if cls.__base__ is not getattr(_structs(), cls.__name__, None):
-        raise TypeError(f"the C code expects {cls.__name__} to be a `c_struct`; {_REBUILD}")
+        raise TypeError(
+            f"the C code expects {cls.__name__} to be a `c_struct`; {_REINSTALL_ADVICE}"
+        )
     for field in fields.split():
         name, _, expected = field.partition(":")
         check_type(cls, name, expected.replace("_or_none", " | None"))
@@ -106,7 +108,7 @@ def check_type(cls: type[Any], name: str, expected: str) -> None:
     if annotation is None or not _fits(annotation, expected.split(" | ")):
         raise TypeError(
             f"the C code expects {cls.__name__}.{name} to be {expected},"
-            f" but found {annotation or 'no annotation'}; {_REBUILD}"
+            f" but found {annotation or 'no annotation'}; {_REINSTALL_ADVICE}"
         )
 
 

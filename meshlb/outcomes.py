@@ -22,10 +22,10 @@ REDIS_PORT: Final = "[redis]"
 NAME_SERVER: Final = "[dns]"
 """The listener names under which the clients of the Redis port and the name server are counted."""
 
-SILENT_S: Final = 4.0
+STILL_WAITING_AFTER_S: Final = 4.0
 """A client that has had no response for this long is counted, although it is still waiting."""
 
-WAITED_S: Final = 0.5
+GAVE_UP_AFTER_S: Final = 0.5
 """The least wait after which a client that disconnects counts as having given up.
 
 A client that leaves sooner is taken not to have wanted a response.
@@ -49,8 +49,8 @@ class Blame(enum.StrEnum):
 
 
 # Short aliases for the table below.
-_OURS: Final = Blame.SERVICE
-_DOUBT: Final = Blame.DOUBTFUL
+_SERVICE: Final = Blame.SERVICE
+_DOUBTFUL: Final = Blame.DOUBTFUL
 
 
 class Reason(enum.Enum):
@@ -61,7 +61,7 @@ class Reason(enum.Enum):
 
     def __init__(self, blame: Blame, words: str) -> None:
         self.blame = blame
-        self.words = words
+        self.description = words
         """The description, as a clause for messages to the operator."""
         self.label = self.name.lower()
 
@@ -76,90 +76,90 @@ class Reason(enum.Enum):
     CLIENT_SLOW = Blame.CLIENT, "clients stop sending or reading"
 
     # Before the first request
-    OVERLOADED = _OURS, "the node is overloaded, or out of descriptors, ports or memory"
-    CONNECTION_LIMIT = _OURS, "the limit of connections is reached"
-    ADDRESS_DENIED = _DOUBT, "the clients' addresses are refused by `from` or `not_from`"
-    PROXY_HEADER = _DOUBT, "the PROXY header is missing or invalid"
-    NOT_TLS = _DOUBT, "clients do not speak TLS at a TLS port"
-    TLS_BROKEN_OFF = _DOUBT, "clients break off the TLS handshake, perhaps over the certificate"
-    TLS_MISMATCH = _DOUBT, "clients share no TLS version, cipher or protocol with the listener"
-    TLS_FAILED = _DOUBT, "TLS handshakes fail"
-    OWN_CERT_EXPIRED = _DOUBT, "clients reject the listener's certificate as expired"
-    OWN_CERT_REJECTED = _DOUBT, "clients reject the listener's certificate"
-    CLIENT_CERT_MISSING = _DOUBT, "clients present no certificate"
-    CLIENT_CERT_EXPIRED = _DOUBT, "the clients' certificates have expired, or are not valid yet"
-    CLIENT_CERT_REVOKED = _DOUBT, "the clients' certificates are revoked"
-    CLIENT_CERT_UNTRUSTED = _DOUBT, "the clients' certificates are not from a trusted authority"
-    REVOCATION_LIST = _OURS, "a revocation list has expired, or is invalid"
-    REVOCATION_LIST_MISSING = _DOUBT, "no revocation list covers the clients' certificates"
+    OVERLOADED = _SERVICE, "the node is overloaded, or out of descriptors, ports or memory"
+    CONNECTION_LIMIT = _SERVICE, "the limit of connections is reached"
+    ADDRESS_DENIED = _DOUBTFUL, "the clients' addresses are refused by `from` or `not_from`"
+    PROXY_HEADER = _DOUBTFUL, "the PROXY header is missing or invalid"
+    NOT_TLS = _DOUBTFUL, "clients do not speak TLS at a TLS port"
+    TLS_BROKEN_OFF = _DOUBTFUL, "clients break off the TLS handshake, perhaps over the certificate"
+    TLS_MISMATCH = _DOUBTFUL, "clients share no TLS version, cipher or protocol with the listener"
+    TLS_FAILED = _DOUBTFUL, "TLS handshakes fail"
+    OWN_CERT_EXPIRED = _DOUBTFUL, "clients reject the listener's certificate as expired"
+    OWN_CERT_REJECTED = _DOUBTFUL, "clients reject the listener's certificate"
+    CLIENT_CERT_MISSING = _DOUBTFUL, "clients present no certificate"
+    CLIENT_CERT_EXPIRED = _DOUBTFUL, "the clients' certificates have expired, or are not valid yet"
+    CLIENT_CERT_REVOKED = _DOUBTFUL, "the clients' certificates are revoked"
+    CLIENT_CERT_UNTRUSTED = _DOUBTFUL, "the clients' certificates are not from a trusted authority"
+    REVOCATION_LIST = _SERVICE, "a revocation list has expired, or is invalid"
+    REVOCATION_LIST_MISSING = _DOUBTFUL, "no revocation list covers the clients' certificates"
 
     # Before a backend is chosen
-    BAD_REQUEST = _DOUBT, "requests are malformed, or their heads too large"
-    NO_ROUTE = _DOUBT, "no route matches the requests, or the clients' addresses"
-    DENIED = _DOUBT, "an access rule refuses the clients' addresses, certificates or requests"
-    LOGIN_REFUSED = _DOUBT, "logins are refused: the password or token is missing or wrong"
-    LOGIN_UNAVAILABLE = _OURS, "logins cannot be checked: the login service fails or is too slow"
-    RATE_LIMIT = _DOUBT, "clients exceed the rate limit"
-    BODY_LIMIT = _DOUBT, "request bodies exceed the size limit"
-    BUFFER_FULL = _OURS, "there is no room to buffer bodies"
-    FILE_MISSING = _DOUBT, "the requested files are missing or forbidden"
-    FILE_FAILED = _OURS, "files cannot be read"
-    NO_QUORUM = _OURS, "the node reaches no majority of the cluster"
-    NO_BACKEND = _OURS, "no backend is available"
+    BAD_REQUEST = _DOUBTFUL, "requests are malformed, or their heads too large"
+    NO_ROUTE = _DOUBTFUL, "no route matches the requests, or the clients' addresses"
+    DENIED = _DOUBTFUL, "an access rule refuses the clients' addresses, certificates or requests"
+    LOGIN_REFUSED = _DOUBTFUL, "logins are refused: the password or token is missing or wrong"
+    LOGIN_UNAVAILABLE = _SERVICE, "logins cannot be checked: the login service fails or is too slow"
+    RATE_LIMIT = _DOUBTFUL, "clients exceed the rate limit"
+    BODY_LIMIT = _DOUBTFUL, "request bodies exceed the size limit"
+    BUFFER_FULL = _SERVICE, "there is no room to buffer bodies"
+    FILE_MISSING = _DOUBTFUL, "the requested files are missing or forbidden"
+    FILE_FAILED = _SERVICE, "files cannot be read"
+    NO_QUORUM = _SERVICE, "the node reaches no majority of the cluster"
+    NO_BACKEND = _SERVICE, "no backend is available"
 
     # On the way to the backend
-    QUEUE_FULL = _OURS, "the backend is at `max_connections`, and its queue is full"
-    QUEUE_TIMEOUT = _OURS, "clients wait too long in the queue of a backend at `max_connections`"
-    CONNECT_REFUSED = _OURS, "the backend refuses connections"
-    CONNECT_FAILED = _OURS, "the backend is unreachable, or its name does not resolve"
-    CONNECT_TIMEOUT = _OURS, "the backend does not accept connections in time"
-    BACKEND_CERT_EXPIRED = _OURS, "a certificate for TLS with the backend has expired"
-    BACKEND_CERT = _OURS, "a certificate for TLS with the backend is missing or rejected"
-    HOST_UNKNOWN = _DOUBT, "the backend has no certificate for the requested host"
-    NO_HTTP2 = _OURS, "the backend does not speak HTTP/2"
-    BACKEND_TLS = _OURS, "TLS with the backend fails"
+    QUEUE_FULL = _SERVICE, "the backend is at `max_connections`, and its queue is full"
+    QUEUE_TIMEOUT = _SERVICE, "clients wait too long in the queue of a backend at `max_connections`"
+    CONNECT_REFUSED = _SERVICE, "the backend refuses connections"
+    CONNECT_FAILED = _SERVICE, "the backend is unreachable, or its name does not resolve"
+    CONNECT_TIMEOUT = _SERVICE, "the backend does not accept connections in time"
+    BACKEND_CERT_EXPIRED = _SERVICE, "a certificate for TLS with the backend has expired"
+    BACKEND_CERT = _SERVICE, "a certificate for TLS with the backend is missing or rejected"
+    HOST_UNKNOWN = _DOUBTFUL, "the backend has no certificate for the requested host"
+    NO_HTTP2 = _SERVICE, "the backend does not speak HTTP/2"
+    BACKEND_TLS = _SERVICE, "TLS with the backend fails"
 
     # At the backend
-    STILL_WAITING = _DOUBT, "clients are still waiting for an answer"
-    GAVE_UP = _DOUBT, "clients give up waiting for an answer"
-    NODE_STOPPED = _OURS, "the node or the listener stops before the backend has answered"
-    BACKEND_TIMEOUT = _OURS, "the backend does not answer in time"
-    BACKEND_CLOSED = _OURS, "the backend closes or resets connections before a complete answer"
-    BAD_RESPONSE = _OURS, "the backend's responses are invalid, or their heads too large"
-    REQUEST_REJECTED = _DOUBT, "the backend rejects requests, or resets their HTTP/2 streams"
-    BODY_STALLED = _DOUBT, "responses stall before their end"
-    STATUS_401 = _DOUBT, "the backend answers with status 401"
-    STATUS_403 = _DOUBT, "the backend answers with status 403"
-    STATUS_404 = _DOUBT, "the backend answers with status 404"
-    STATUS_429 = _DOUBT, "the backend answers with status 429"
-    STATUS_4XX = _DOUBT, "the backend answers with a 4xx status"
-    STATUS_500 = _OURS, "the backend answers with status 500"
-    STATUS_501 = _DOUBT, "the backend answers with status 501"
-    STATUS_502 = _OURS, "the backend answers with status 502"
-    STATUS_503 = _OURS, "the backend answers with status 503"
-    STATUS_504 = _OURS, "the backend answers with status 504"
-    STATUS_5XX = _OURS, "the backend answers with a 5xx status"
-    GRPC_FAILED = _OURS, "gRPC calls end with a server error, such as UNAVAILABLE or INTERNAL"
-    GRPC_REFUSED = _DOUBT, "gRPC calls are refused, unimplemented or past their deadline"
-    UPGRADE_REFUSED = _DOUBT, "the backend refuses WebSocket upgrades"
-    CLOSED_AT_ONCE = _OURS, "the backend closes or resets connections at once"
-    CLOSED_UNANSWERED = _DOUBT, "the backend closes or resets connections without an answer"
-    UNANSWERED = _DOUBT, "the backend does not answer"
-    PORT_UNREACHABLE = _OURS, "the backend's UDP port is unreachable"
+    STILL_WAITING = _DOUBTFUL, "clients are still waiting for an answer"
+    GAVE_UP = _DOUBTFUL, "clients give up waiting for an answer"
+    NODE_STOPPED = _SERVICE, "the node or the listener stops before the backend has answered"
+    BACKEND_TIMEOUT = _SERVICE, "the backend does not answer in time"
+    BACKEND_CLOSED = _SERVICE, "the backend closes or resets connections before a complete answer"
+    BAD_RESPONSE = _SERVICE, "the backend's responses are invalid, or their heads too large"
+    REQUEST_REJECTED = _DOUBTFUL, "the backend rejects requests, or resets their HTTP/2 streams"
+    BODY_STALLED = _DOUBTFUL, "responses stall before their end"
+    STATUS_401 = _DOUBTFUL, "the backend answers with status 401"
+    STATUS_403 = _DOUBTFUL, "the backend answers with status 403"
+    STATUS_404 = _DOUBTFUL, "the backend answers with status 404"
+    STATUS_429 = _DOUBTFUL, "the backend answers with status 429"
+    STATUS_4XX = _DOUBTFUL, "the backend answers with a 4xx status"
+    STATUS_500 = _SERVICE, "the backend answers with status 500"
+    STATUS_501 = _DOUBTFUL, "the backend answers with status 501"
+    STATUS_502 = _SERVICE, "the backend answers with status 502"
+    STATUS_503 = _SERVICE, "the backend answers with status 503"
+    STATUS_504 = _SERVICE, "the backend answers with status 504"
+    STATUS_5XX = _SERVICE, "the backend answers with a 5xx status"
+    GRPC_FAILED = _SERVICE, "gRPC calls end with a server error, such as UNAVAILABLE or INTERNAL"
+    GRPC_REFUSED = _DOUBTFUL, "gRPC calls are refused, unimplemented or past their deadline"
+    UPGRADE_REFUSED = _DOUBTFUL, "the backend refuses WebSocket upgrades"
+    CLOSED_AT_ONCE = _SERVICE, "the backend closes or resets connections at once"
+    CLOSED_UNANSWERED = _DOUBTFUL, "the backend closes or resets connections without an answer"
+    UNANSWERED = _DOUBTFUL, "the backend does not answer"
+    PORT_UNREACHABLE = _SERVICE, "the backend's UDP port is unreachable"
 
     # At a forward proxy
-    NOT_ALLOWED = _DOUBT, "the destinations are not in `allow`"
-    DESTINATION_FAILED = _DOUBT, "the destinations fail, refuse connections, or are not in DNS"
-    PARENT_FAILED = _OURS, "the parent proxy is unreachable, or rejects this proxy's login"
-    PARENT_REFUSED = _DOUBT, "the parent proxy refuses requests, or does not answer them"
+    NOT_ALLOWED = _DOUBTFUL, "the destinations are not in `allow`"
+    DESTINATION_FAILED = _DOUBTFUL, "the destinations fail, refuse connections, or are not in DNS"
+    PARENT_FAILED = _SERVICE, "the parent proxy is unreachable, or rejects this proxy's login"
+    PARENT_REFUSED = _DOUBTFUL, "the parent proxy refuses requests, or does not answer them"
 
     # At the Redis port and the name server
-    DISK_FAILED = _OURS, "values cannot be saved to the disk"
-    VALUES_FULL = _OURS, "the store of values is full (`max_total`)"
-    VALUES_UNAVAILABLE = _OURS, "values are not available, and clients are told to try again"
-    UNKNOWN_NAME = _DOUBT, "the requested names are not in `dns.names`"
-    NO_ADDRESS = _OURS, "no node is serving clients, so there is no address to answer with"
-    INTERNAL_ERROR = _OURS, "the node has an internal error"
+    DISK_FAILED = _SERVICE, "values cannot be saved to the disk"
+    VALUES_FULL = _SERVICE, "the store of values is full (`max_total`)"
+    VALUES_UNAVAILABLE = _SERVICE, "values are not available, and clients are told to try again"
+    UNKNOWN_NAME = _DOUBTFUL, "the requested names are not in `dns.names`"
+    NO_ADDRESS = _SERVICE, "no node is serving clients, so there is no address to answer with"
+    INTERNAL_ERROR = _SERVICE, "the node has an internal error"
 
 
 def labels(*reasons: Reason) -> frozenset[str]:

@@ -21,20 +21,22 @@ else:
         return _declare(cls, **options) if cls else lambda cls: _declare(cls, **options)
 
 
-_ORDER = ("__lt__", "__le__", "__gt__", "__ge__")
+_ORDER_METHODS = ("__lt__", "__le__", "__gt__", "__ge__")
 _declared: list[type[Any]] = []
-"""The classes that `constructors` has yet to check for an `__init__` that is not generated."""
+"""The classes that `generate_constructors` has yet to check for an `__init__` that is not
+generated.
+"""
 
 
-def constructors() -> Iterator[str]:
+def generate_constructors() -> Iterator[str]:
     """Generate the remaining constructors, so that they cause no pause later.
 
     Yield the name of each class after its constructor was generated.
     """
     while _declared:
         cls = _declared.pop()
-        if isinstance(cls.__dict__.get("__init__"), _Unwritten):
-            _write(cls, "__init__")
+        if isinstance(cls.__dict__.get("__init__"), _LazyMethod):
+            _generate_method(cls, "__init__")
             yield cls.__qualname__
 
 
@@ -56,19 +58,19 @@ def _declare(
     if eq:
         method_names += ["__eq__"]
     if order:
-        method_names += _ORDER
+        method_names += _ORDER_METHODS
     if is_hashable:
         method_names += ["__hash__"]
     for name in method_names:
         if declared.__dict__.get(name) is None:  # A method that the class defines itself stays.
-            setattr(declared, name, _Unwritten(declared, name))
+            setattr(declared, name, _LazyMethod(declared, name))
     if eq and not is_hashable and "__hash__" not in declared.__dict__:
         declared.__hash__ = None  # type: ignore[assignment]  # as for any class with __eq__ alone
     _declared.append(declared)
     return declared
 
 
-class _Unwritten:
+class _LazyMethod:
     """A descriptor that stands in for a method, and generates it at the first access."""
 
     __slots__ = ("_cls", "_name")
@@ -83,10 +85,10 @@ class _Unwritten:
         _declared.append(owner)
 
     def __get__(self, instance: object, owner: type[Any]) -> Any:
-        return _write(self._cls, self._name).__get__(instance, owner)
+        return _generate_method(self._cls, self._name).__get__(instance, owner)
 
 
-def _write(cls: type[Any], name: str) -> Any:
+def _generate_method(cls: type[Any], name: str) -> Any:
     """Generate the method `name`, set it on `cls`, and return it.
 
     The standard library generates it for a temporary class with the same fields.
@@ -100,8 +102,8 @@ def _write(cls: type[Any], name: str) -> Any:
         namespace=namespace,
         init=name == "__init__",
         repr=name == "__repr__",
-        eq=name in ("__eq__", *_ORDER),
-        order=name in _ORDER,
+        eq=name in ("__eq__", *_ORDER_METHODS),
+        order=name in _ORDER_METHODS,
         unsafe_hash=name == "__hash__",
     )
     method = getattr(twin, name)

@@ -38,7 +38,7 @@ BY_POSITION = (
     r"|.*:(LoginTerms|NodeState|OutcomeRow|Pin|PinQuery|RuleFault|VoteState)$"
 )
 BY_NAME = (
-    r"counters.py:|cli/(drill|rollout)/report.py:\w*Report$|monitoring/.*:(Incident|Source)$"
+    r"counters.py:|cli/(drill|rollout)/report.py:\w*Report$|monitoring/.*:(Incident|MessageSource)$"
     r"|.*:(AgreedFile|ClaimCounters|ClientIdentity|ShopSession)$"
 )
 NOT_DATA = (

@@ -15,8 +15,8 @@ from rich.console import Console
 from meshlb.demo.director import DemoOptions, Director
 from meshlb.demo.mesh_watch import MeshWatch
 from meshlb.demo.ports import Ports
-from meshlb.demo.stage import build
-from meshlb.demo.view import Picture
+from meshlb.demo.stage import build_cluster
+from meshlb.demo.view import DemoScreen
 
 PORT = 8080
 WIDTH, HEIGHT = 118, 46
@@ -38,7 +38,7 @@ class Painter(Director):
             await trio.sleep(0.1)
         await trio.sleep(SOME_MORE_S)
         console = Console(record=True, width=WIDTH, height=HEIGHT, file=io.StringIO())
-        console.print(Picture(self._stage, watch, self._score, self._story, self._title))
+        console.print(DemoScreen(self._stage, watch, self._score, self._story, self._title))
         drawn = FONT_FACES.sub("", console.export_svg(title="make demo"))
         self.file.write_text(drawn.replace("Fira Code", "DejaVu Sans Mono"), encoding="utf-8")
         print(f"{self.file} is drawn")
@@ -48,7 +48,7 @@ def main() -> None:
     Painter.file = Path(sys.argv[1])
     console = Console(force_terminal=True, file=io.StringIO())
     with tempfile.TemporaryDirectory() as folder, Ports() as ports:
-        stage = build(Path(folder), ports, nodes=3, backends=3, port=PORT)
+        stage = build_cluster(Path(folder), ports, nodes=3, backends=3, port=PORT)
         sys.exit(trio.run(Painter(PLAN, stage, console).run))
 
 

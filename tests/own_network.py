@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from meshlb.net.addresses.namespaces import enter
-from meshlb.net.admin_port.local_users import UNNAMED
+from meshlb.net.admin_port.local_users import OVERFLOW_UID
 
 MACHINE = "MESHLB_TEST_MACHINE_NETWORK"
 """The variable with the path of the machine's namespace, for processes that have left it."""
@@ -37,7 +37,7 @@ def user_mapping() -> list[str]:
     There, all other users appear with the id of `nobody`, so a node trusts no client with that id.
     `nobody` therefore takes the id of another account, which has a name as some programs require.
     """
-    if os.geteuid() != UNNAMED:
+    if os.geteuid() != OVERFLOW_UID:
         return ["--map-current-user"]
     return ["--map-user=daemon", "--map-group=daemon"]
 

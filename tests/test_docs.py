@@ -17,7 +17,7 @@ import pytest
 from click.testing import CliRunner
 
 from meshlb.cli.commands import main
-from meshlb.cli.setup.joining import OWN
+from meshlb.cli.setup.joining import OWN_FILE_TEMPLATE
 from meshlb.config import load, parse
 from meshlb.core.membership.timings import PROFILES
 from tests.manual.markdown import GENERATED
@@ -105,9 +105,9 @@ TIMES = {
     "have another second": ("net.deadlines.GRACE_S", 1),
     "a tenth of such a time-out": ("net.own_time.STEPS", 10),
     "Up to seven members": ("core.consensus.electorate.VOTERS_MAX", 7),
-    "after half a minute": ("core.consensus.electorate.SPARED_S", 30),
-    "no majority for 15 s": ("core.consensus.electorate.GIVES_UP_AFTER_S", 15),
-    "have waited four seconds": ("core.consensus.electorate.LATE_FOUNDERS_S", 4),
+    "after half a minute": ("core.consensus.electorate.LONG_ABSENCE_S", 30),
+    "no majority for 15 s": ("core.consensus.electorate.ABANDON_CLUSTER_AFTER_S", 15),
+    "have waited four seconds": ("core.consensus.electorate.WAIT_FOR_FOUNDERS_S", 4),
 }
 """What the guarantees say of times, and the constant that each of them is."""
 
@@ -413,7 +413,7 @@ def test_the_configuration_of_the_readme_is_good(tmp_path: Path) -> None:
     assert CliRunner().invoke(main, ["make-ca", "--folder", str(tmp_path)]).exit_code == 0
     config = tmp_path / "node.toml"
     config.write_text(text.replace("/etc/meshlb/secret", "secret"))
-    (tmp_path / "own.toml").write_text(OWN.format(address="10.0.0.1"))
+    (tmp_path / "own.toml").write_text(OWN_FILE_TEMPLATE.format(address="10.0.0.1"))
     settings = load(config)
     assert list(settings.pools) == ["app"]
     assert settings.admin.tls is not None, "a push of this file would undo `init --tls`"
@@ -433,15 +433,15 @@ def test_the_unit_for_systemd_is_good() -> None:
     ("words", "path", "said"),
     [
         ("64 unfinished", "cluster.transport.links.HALF_OPEN_MAX", 64),
-        ("for 5 s each", "cluster.transport.links.HANDSHAKE_S", 5),
+        ("for 5 s each", "cluster.transport.links.HANDSHAKE_TIMEOUT_S", 5),
         ("1,024 streams", "cluster.transport.links.LINKS_MAX", 1_024),
         ("256 members", "core.membership.members.MEMBERS_MAX", 256),
         ("1,024 peers", "wire.limits.REPLAY_SENDERS_MAX", 1_024),
-        ("cancel 2,000", "proxy.http2.flood_limits.GIVEN_UP_MAX", 2_000),
-        ("128 more per second", "proxy.http2.flood_limits.GIVEN_UP_PER_S", 128),
+        ("cancel 2,000", "proxy.http2.flood_limits.CANCELLED_MAX", 2_000),
+        ("128 more per second", "proxy.http2.flood_limits.CANCELLED_PER_S", 128),
         ("once a minute", "cluster.transport.links.REFUSAL_LOG_EVERY_S", 60),
         ("once a minute", "proxy.logs.failure_log.LOG_EVERY_S", 60),
-        ("after ten seconds", "redis.clients.connection.UNAUTHENTICATED_S", 10),
+        ("after ten seconds", "redis.clients.connection.LOGIN_TIMEOUT_S", 10),
     ],
 )
 def test_the_limits_on_strangers_are_those_of_the_code(words: str, path: str, said: int) -> None:

@@ -12,13 +12,13 @@ from pathlib import Path
 
 from meshlb import counters
 from meshlb.config import paths
-from meshlb.config.kept_files import _KEPT, OF_NODE
+from meshlb.config.kept_files import _SNAPSHOT_OPTIONS, NODE_SECTIONS
 from meshlb.config.schema import Settings, Table
 from meshlb.core.pins.slots import ClaimCounters
 from meshlb.model import StickyBy
 from meshlb.proxy import actions
 from meshlb.proxy.actions.action import Action
-from meshlb.proxy.actions.choice import _MAKERS
+from meshlb.proxy.actions.choice import _ACTION_FACTORIES
 from tests.peers.cli.drill_keys import KEYS
 from tests.peers.twins.compiled import configurations
 
@@ -53,7 +53,7 @@ def test_each_action_that_settings_can_ask_for_is_tried() -> None:
         if kind is not Action and isinstance(kind, type) and issubclass(kind, Action)
         if "of" in vars(kind)
     }
-    missing = sorted(make.__qualname__ for make in makers - {*_MAKERS})
+    missing = sorted(make.__qualname__ for make in makers - {*_ACTION_FACTORIES})
     assert not missing, f"add {missing} to `_MAKERS` in meshlb/proxy/actions/choice.py"
 
 
@@ -95,7 +95,9 @@ def file_options(table: type[Table], names: tuple[str, ...] = ()) -> Iterator[st
 
 
 def test_each_file_that_a_restarted_worker_reads_again_is_kept_in_memory() -> None:
-    missing = sorted({*file_options(Settings, OF_NODE)}.difference(_KEPT, *NOT_KEPT.values()))
+    missing = sorted(
+        {*file_options(Settings, NODE_SECTIONS)}.difference(_SNAPSHOT_OPTIONS, *NOT_KEPT.values())
+    )
     assert not missing, (
         f"add {missing} to `OF_TLS` or `_KEPT` in meshlb/config/kept_files.py, or with a reason to"
         " `NOT_KEPT` in tests/test_lists.py"

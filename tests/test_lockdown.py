@@ -45,20 +45,24 @@ def test_only_the_listed_topics_and_routes_work_in_a_lockdown() -> None:
     sources = (each.read_text() for each in Path(meshlb.__file__).parent.rglob("*.py"))
     found = re.findall(DECLARATION, "".join(each for each in sources if "in_lockdown" in each))
     assert {*found} == {*TOPICS_AND_INQUIRIES.split()}
-    assert {f"{it.method}:{it.path}" for it in ROUTES if it.in_lockdown} == {*ADMIN_ROUTES.split()}
+    assert {f"{it.method}:{it.path}" for it in ROUTES if it.allowed_in_lockdown} == {
+        *ADMIN_ROUTES.split()
+    }
 
 
 async def test_an_undeclared_topic_is_neither_sent_nor_handled_nor_acknowledged() -> None:
     topic, passed, refused = Topic("new", int), [], []
 
     def is_refused(each: Topic) -> bool:
-        return not each.in_lockdown
+        return not each.is_allowed_in_lockdown
 
     broadcasts = Broadcasts(lambda *sent: passed.append(sent), lambda: ["b"], is_refused)
-    broadcasts.handle(topic, lambda *it: passed.append(it), refuse=lambda *it: refused.append(it))
+    broadcasts.handle(
+        topic, lambda *it: passed.append(it), on_refused=lambda *it: refused.append(it)
+    )
     broadcasts.receive("b", 1, Broadcast(1, topic.name, topic.pack(7)))
     broadcasts.send_once(topic, 1)
     assert (await broadcasts.broadcast(topic, 2, timeout_s=0)).waiting_for == ("b",)
-    link = SimpleNamespace(name="b", is_low=True, enqueue=passed.append, flush=list)
+    link = SimpleNamespace(name="b", has_outbox_space=True, enqueue=passed.append, flush=list)
     BestEffortBroadcasts(lambda: [link], is_refused).post(topic, 3)
     assert (passed, refused) == ([], [("b", 7)])

@@ -9,7 +9,7 @@ from functools import cache
 from itertools import product
 from pathlib import Path
 
-from meshlb.nameserver.server import TROUBLES
+from meshlb.nameserver.server import LOGGED_OUTCOMES
 from meshlb.store.integrity import PINS
 from meshlb.store.values.lmdb_values import CONTENTS, GIVEN_UP_KEPT_S
 
@@ -80,7 +80,7 @@ def events_of(
 
 @cache
 def events_in_source() -> set[str]:
-    events = {event for _, event in TROUBLES.values()}
+    events = {event for _, event in LOGGED_OUTCOMES.values()}
     for path in (ROOT / "meshlb").rglob("*.py"):
         source = path.read_text()
         logs = any(name in source for name in ("get_logger", *EVENT_ARGUMENTS))

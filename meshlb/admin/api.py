@@ -25,7 +25,7 @@ from starlette.routing import Route
 from meshlb.admin.call import Call
 from meshlb.admin.callers import caller
 from meshlb.admin.commands import consequences
-from meshlb.admin.confirming import Change, ChangeQuery
+from meshlb.admin.confirming import ChangeQuery, ConfirmPolicy
 from meshlb.admin.guard import error_response, token_of
 from meshlb.admin.parts import AdminParts
 from meshlb.admin.route import EVERYTHING, AdminRoute
@@ -48,7 +48,7 @@ from meshlb.errors import AdminError
 from meshlb.logs.bugs import report_bug
 from meshlb.model import BackendState
 
-SUBJECTS: Final = (
+ROUTE_MODULES: Final = (
     backends,
     backup,
     configuration,
@@ -66,23 +66,25 @@ SUBJECTS: Final = (
 
 ROUTES: Final = tuple(
     attribute
-    for module in SUBJECTS
+    for module in ROUTE_MODULES
     for attribute in vars(module).values()
     if isinstance(attribute, AdminRoute)
 )
 
-PIECES_PER_TURN: Final = 200
+JSON_PIECES_PER_TIME_SLICE: Final = 200
 """How many pieces of a response are encoded before other tasks of the node may run."""
 
 CLIENT_GONE: Final = 499
 """The status for a client that has disconnected, as in nginx's log. No client receives it."""
 
-CODES: Final = {404: "not_found", 405: "method_not_allowed"}
+ERROR_CODES_BY_STATUS: Final = {404: "not_found", 405: "method_not_allowed"}
 """The API's `code` for each error that Starlette's router raises."""
 
-PLAIN: Final = frozenset((str, int, float, bool, type(None), BackendState))
+SCALAR_TYPES: Final = frozenset((str, int, float, bool, type(None), BackendState))
 
-_encode: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+_encode_json: Final = json.JSONEncoder(
+    ensure_ascii=False, allow_nan=False, separators=(",", ":")
+).encode
 
 log = structlog.get_logger(__name__)
 
@@ -105,7 +107,7 @@ def build_app(parts: AdminParts) -> Starlette:
         exception_handlers={
             AdminError: _on_admin_error,
             HTTPException: _on_http_error,
-            Exception: _on_our_error,
+            Exception: _on_unexpected_error,
         },
     )
 
@@ -119,12 +121,12 @@ async def _respond(
         route.check_role(token)
     # During a lockdown, the cluster still accepts secrets that are known to be stolen. A node
     # without a cluster has no `keys`.
-    if not route.in_lockdown and parts.mesh.keys is not None:
+    if not route.allowed_in_lockdown and parts.mesh.keys is not None:
         parts.mesh.keys.refuse_in_lockdown()
 
-    make_response = partial(_answer, route, Call(parts, request))
+    make_response = partial(_run_route, route, Call(parts, request))
     if request.method == "GET":
-        response = await _while_wanted(request, make_response)
+        response = await _cancel_on_disconnect(request, make_response)
     else:
         response = await make_response()
     if token is not None:
@@ -133,18 +135,20 @@ async def _respond(
     return response
 
 
-async def _answer(route: AdminRoute, call: Call) -> Response:
+async def _run_route(route: AdminRoute, call: Call) -> Response:
     """Call the route's handler, with the audit entry and the confirmation that it declares."""
     if route.confirm is None:  # A GET, which changes nothing.
         result = await route.handler(call)
-    elif route.confirm.exempt:
-        result = await _logged(route, call)
+    elif route.confirm.skip_because:
+        result = await _run_and_audit(route, call)
     else:
-        result = await _confirmed(route, call, route.confirm)
-    return result if isinstance(result, Response) else await _json(result, status=call.status)
+        result = await _run_and_confirm(route, call, route.confirm)
+    return (
+        result if isinstance(result, Response) else await _json_response(result, status=call.status)
+    )
 
 
-async def _logged(route: AdminRoute, call: Call) -> object:
+async def _run_and_audit(route: AdminRoute, call: Call) -> object:
     """Call the route's handler, and return its result; log the request and who has sent it."""
     # Identify the caller first, because it may disconnect while the handler runs.
     token = token_of(call.request.scope)
@@ -154,27 +158,29 @@ async def _logged(route: AdminRoute, call: Call) -> object:
 
     # A long command sends many requests as its steps, and they would flood the log. But a step
     # that a caller can send without any logged request before it is logged now and then.
-    if not route.is_step:
-        call.parts.audit_log.note(call.request, call.parsed_body, verified_caller)
-    elif route.role is EVERYTHING or route.stands_alone:
-        call.parts.audit_log.note_page(call.request, token.name if token else "", verified_caller)
+    if not route.is_repeated_step:
+        call.parts.audit_log.log_request(call.request, call.parsed_body, verified_caller)
+    elif route.role is EVERYTHING or route.has_no_logged_start:
+        call.parts.audit_log.log_step(call.request, token.name if token else "", verified_caller)
     return result
 
 
-async def _confirmed(route: AdminRoute, call: Call, policy: Change) -> dict[str, object]:
+async def _run_and_confirm(
+    route: AdminRoute, call: Call, policy: ConfirmPolicy
+) -> dict[str, object]:
     """Make a change; add to the handler's result the nodes that have applied it, and warnings."""
     confirmations = call.parts.confirmations
-    before = confirmations.before_change()
-    result = _fields(await _logged(route, call))
+    before = confirmations.snapshot()
+    result = _view_to_dict(await _run_and_audit(route, call))
 
     # Unless the handler has set its own query, the nodes check which pools have no backend left.
     pool_or_split = call.path.get("pool", call.path.get("split", ""))
-    scope = consequences.EVERYTHING if policy.affects_all_pools else pool_or_split
+    scope = consequences.ALL_POOLS if policy.affects_all_pools else pool_or_split
     change_query = call.change_query or ChangeQuery(scope)
-    return {**result, **await confirmations.of_change(change_query, before, result, policy)}
+    return {**result, **await confirmations.confirm_change(change_query, before, result, policy)}
 
 
-async def _while_wanted(
+async def _cancel_on_disconnect(
     request: Request, make_response: Callable[[], Awaitable[Response]]
 ) -> Response:
     """Return the response to a GET request; stop computing it when the client disconnects."""
@@ -199,12 +205,12 @@ async def _while_wanted(
     return response or Response(status_code=CLIENT_GONE)
 
 
-async def _json(result: Any, *, status: int) -> Response:
+async def _json_response(result: Any, *, status: int) -> Response:
     """Encode `result` as a JSON response, and let other tasks run while a large one is encoded."""
     pieces = []
-    for count, piece in enumerate(_pieces(result), 1):
+    for count, piece in enumerate(_json_pieces(result), 1):
         pieces.append(piece)
-        if count % PIECES_PER_TURN == 0:
+        if count % JSON_PIECES_PER_TIME_SLICE == 0:
             await trio.lowlevel.checkpoint()
     return Response(
         "".join(pieces),
@@ -214,32 +220,32 @@ async def _json(result: Any, *, status: int) -> Response:
     )
 
 
-def _fields(value: Any) -> Any:
+def _view_to_dict(value: Any) -> Any:
     """Return the fields of a view as a dict, without copying them, and any other value as it is."""
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     return value
 
 
-def _pieces(value: Any) -> Iterator[str]:
+def _json_pieces(value: Any) -> Iterator[str]:
     """Yield the JSON of a view, dict or list in pieces, each with at most one level of nesting."""
     if isinstance(value, tuple | list):
         separator = "["
         for item in value:
             yield separator
-            yield from _pieces(item)
+            yield from _json_pieces(item)
             separator = ","
         yield "]" if value else "[]"
         return
-    fields = _fields(value)
+    fields = _view_to_dict(value)
     # A scalar, or an object that has only scalars, is encoded in one piece.
-    if not isinstance(fields, dict) or all(type(item) in PLAIN for item in fields.values()):
-        yield _encode(fields)
+    if not isinstance(fields, dict) or all(type(item) in SCALAR_TYPES for item in fields.values()):
+        yield _encode_json(fields)
         return
     separator = "{"
     for name, item in fields.items():
-        yield f"{separator}{_encode(name)}:"
-        yield from _pieces(item)
+        yield f"{separator}{_encode_json(name)}:"
+        yield from _json_pieces(item)
         separator = ","
     yield "}"
 
@@ -251,12 +257,12 @@ async def _on_admin_error(request: Request, error: Exception) -> Response:
 
 async def _on_http_error(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
-    code = CODES.get(error.status_code, "error")
+    code = ERROR_CODES_BY_STATUS.get(error.status_code, "error")
     headers = dict(error.headers or {})
     return error_response(error.status_code, code, error.detail.lower(), headers)
 
 
-async def _on_our_error(request: Request, error: Exception) -> Response:
+async def _on_unexpected_error(request: Request, error: Exception) -> Response:
     if isinstance(error, ClientDisconnect):
         return Response(status_code=CLIENT_GONE)
     path = request.scope["path"]

@@ -17,16 +17,16 @@ from meshlb.model import NodeName
 from meshlb.text.terminal import legible
 from meshlb.wire.topics import Topic
 
-PUBLIC_KEYS: Final = ("state", "weight", "weights", "for_s", "credential", "finish")
+LOGGED_BODY_FIELDS: Final = ("state", "weight", "weights", "for_s", "credential", "finish")
 """The fields of a JSON body that hold no secrets, and are logged with their values."""
 CHARACTERS_MAX: Final = 300
 """The longest text of a request that is logged, since the caller chooses it."""
 
-PAGES_QUIET_S: Final = 60.0
+STEP_LOG_INTERVAL_S: Final = 60.0
 """For how long further steps of a command, such as the pages of a backup, are not logged."""
 
 
-class GivenOrder(NamedTuple):
+class AuditEntry(NamedTuple):
     """One line of the audit log, as it is sent to the other members."""
 
     order: str
@@ -37,7 +37,7 @@ class GivenOrder(NamedTuple):
     """Who the caller says it is, in the parameter `by` or in X-Forwarded-For; not verified."""
 
 
-AUDIT_ENTRIES: Final = Topic("orders", GivenOrder, in_lockdown=True)
+AUDIT_ENTRIES: Final = Topic("orders", AuditEntry, in_lockdown=True)
 
 log = structlog.get_logger()
 
@@ -47,34 +47,36 @@ class AuditLog:
 
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
-        self._quiet_until: dict[tuple[str, str | None], float] = {}
+        self._suppressed_until: dict[tuple[str, str | None], float] = {}
         """When the next step may be logged, by the path and the name of the token."""
-        mesh.broadcasts.handle(AUDIT_ENTRIES, _log)
+        mesh.broadcasts.handle(AUDIT_ENTRIES, _log_entry)
 
-    def note(self, request: Request, body: Mapping[str, object], verified_caller: str) -> None:
+    def log_request(
+        self, request: Request, body: Mapping[str, object], verified_caller: str
+    ) -> None:
         """Log a request that has been carried out, and send the entry to the other members."""
-        body_fields = (f"{key}={body[key]}" for key in PUBLIC_KEYS if key in body)
+        body_fields = (f"{key}={body[key]}" for key in LOGGED_BODY_FIELDS if key in body)
         summary = " ".join((request.method, request.scope["path"], *body_fields))
         claimed_caller = request.query_params.get("by") or request.headers.get(
             "x-forwarded-for", ""
         )
-        entry = GivenOrder(
+        entry = AuditEntry(
             *(legible(text)[:CHARACTERS_MAX] for text in (summary, verified_caller, claimed_caller))
         )
-        _log(self._mesh.name, entry)
+        _log_entry(self._mesh.name, entry)
         self._mesh.best_effort.post(AUDIT_ENTRIES, entry)
 
-    def note_page(self, request: Request, token_name: str | None, verified_caller: str) -> None:
+    def log_step(self, request: Request, token_name: str | None, verified_caller: str) -> None:
         """Log a step of a backup, restore or rebalance, once a minute per token and path."""
         key = (request.scope["path"], token_name)
         now = time.monotonic()
-        self._quiet_until = {
-            other_key: until for other_key, until in self._quiet_until.items() if until > now
+        self._suppressed_until = {
+            other_key: until for other_key, until in self._suppressed_until.items() if until > now
         }
-        if key not in self._quiet_until:
-            self._quiet_until[key] = now + PAGES_QUIET_S
-            self.note(request, {}, verified_caller)
+        if key not in self._suppressed_until:
+            self._suppressed_until[key] = now + STEP_LOG_INTERVAL_S
+            self.log_request(request, {}, verified_caller)
 
 
-def _log(node: NodeName, entry: GivenOrder) -> None:
+def _log_entry(node: NodeName, entry: AuditEntry) -> None:
     log.info("order given", order=entry.order, by=entry.by, claims=entry.claims, at_node=node)

@@ -65,8 +65,8 @@ class Call:
             raise bad_request(f"`{name}` must be `true` or `false`")
         return value == "true"
 
-    def match(self) -> str:
-        """Return the parameter `match` in lower case: text that listed items must contain."""
+    def filter_text(self) -> str:
+        """Return the parameter `filter_text` in lower case: text that listed items must contain."""
         return self.query.get("match", "").lower()
 
     def limit(self) -> int | None:
@@ -77,10 +77,10 @@ class Call:
             raise bad_request(f"`limit` must be a number from 1 to {LIMIT_MAX}")
         return limit
 
-    async def body(self) -> dict[str, Any]:
+    async def json_body(self) -> dict[str, Any]:
         """Return the JSON object that the request carries."""
         try:
-            body = json.loads(await self.content(BODY_BYTES_MAX))
+            body = json.loads(await self.read_body(BODY_BYTES_MAX))
         except (ValueError, RecursionError):
             raise bad_request("the body is not valid JSON") from None
         if not isinstance(body, dict):
@@ -88,7 +88,7 @@ class Call:
         self.parsed_body = dict(body)  # Routes remove the keys that they have checked.
         return body
 
-    async def content(self, bytes_max: int) -> bytes:
+    async def read_body(self, bytes_max: int) -> bytes:
         """Return the body of the request; raise `AdminError` if it exceeds `bytes_max`."""
         content = bytearray()
         try:

@@ -13,7 +13,7 @@ from meshlb.net.admin_port.local_users import user_of
 CONNECTION: Final[ContextVar[SocketType]] = ContextVar("admin connection")
 """The connection whose request the current task handles."""
 
-_CREDENTIALS: Final = struct.Struct("iII")
+_UCRED: Final = struct.Struct("iII")
 """Linux's `struct ucred`: the pid, uid and gid of the peer of a Unix socket."""
 
 
@@ -22,16 +22,16 @@ def caller() -> str:
     try:
         sock = CONNECTION.get()
         if sock.family == socket.AF_UNIX:
-            ucred = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-            return _user(_CREDENTIALS.unpack(ucred)[1])
+            ucred = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
+            return _describe_user(_UCRED.unpack(ucred)[1])
         client_address = sock.getpeername()[:2]
         uid = user_of(client_address, sock.getsockname()[:2])
     except (LookupError, OSError):  # This task has no connection, or its client has gone.
         return "an unknown caller"
-    return f"address {client_address[0]}" if uid is None else _user(uid)
+    return f"address {client_address[0]}" if uid is None else _describe_user(uid)
 
 
-def _user(uid: int) -> str:
+def _describe_user(uid: int) -> str:
     try:
         return f"user {pwd.getpwuid(uid).pw_name}"
     except KeyError:

@@ -27,9 +27,9 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.model import BackendId, BackendName, MemberState, NodeName, PoolName, SessionKey
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.serving import Serving
-from meshlb.workers.health import CAUGHT_UP_S_MAX
+from meshlb.workers.health import ACK_WAIT_S_MAX
 
-TRAVEL_S: Final = 1.5
+ROUND_TRIP_S: Final = 1.5
 """The time allowed for the network round trip, in addition to the check itself."""
 
 POLL_S: Final = 0.02
@@ -41,7 +41,7 @@ SENTENCE_BYTES_MAX: Final = 500
 """The size limit of each warning, and of the reason why a probe has failed."""
 
 
-class Change(NamedTuple):
+class ConfirmPolicy(NamedTuple):
     """Says whether and how the nodes confirm that they have applied the change of a route."""
 
     is_local: bool = False
@@ -50,11 +50,11 @@ class Change(NamedTuple):
     """Whether the change may affect pools other than the pool or split in the URL's path."""
     drains_node: bool = False
     """Whether the change drains this node; the others are then only asked if they take clients."""
-    exempt: str = ""
+    skip_because: str = ""
     """The reason why this route needs no confirmation; empty if it needs one."""
 
 
-BY_ALL_NODES: Final = Change()
+BY_ALL_NODES: Final = ConfirmPolicy()
 """The default policy: all nodes are asked whether they have applied the change."""
 
 
@@ -62,7 +62,7 @@ class ChangeQuery(NamedTuple):
     """What a node has to check, in addition to whether its workers are up to date."""
 
     scope: str = ""
-    """The pool or split that may have lost its backends, or `consequences.EVERYTHING`."""
+    """The pool or split that may have lost its backends, or `consequences.ALL_POOLS`."""
     forgotten: str = ""
     """The member that `meshlb forget` has removed, and which has to show as left; or empty."""
     unpinned: tuple[SessionKey, ...] = ()
@@ -89,10 +89,10 @@ class ProbeQuery(NamedTuple):
 
 
 class StateBefore(NamedTuple):
-    """A snapshot from before a change, which `Confirmations.of_change` compares with."""
+    """A snapshot from before a change, which `Confirmations.confirm_change` compares with."""
 
     overrides: consequences.OverridesInForce
-    loaded_at: float
+    config_loaded_at: float
 
 
 class Warnings(TypedDict):
@@ -134,25 +134,29 @@ class Confirmations:
         self._serving = serving
         self._reloader = reloader
         self._addresses = addresses
-        self._changes = Inquiry(
-            mesh, "change", ChangeQuery, ChangeReport, self._check, in_lockdown=True
+        self._change_inquiry = Inquiry(
+            mesh, "change", ChangeQuery, ChangeReport, self._check_locally, in_lockdown=True
         )
-        self._probes = Inquiry(mesh, "probe", ProbeQuery, str, self._probe, in_lockdown=True)
+        self._probe_inquiry = Inquiry(
+            mesh, "probe", ProbeQuery, str, self._probe_locally, in_lockdown=True
+        )
 
     async def run(self) -> None:
         """Answer the other nodes until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._changes.run)
-            nursery.start_soon(self._probes.run)
+            nursery.start_soon(self._change_inquiry.run)
+            nursery.start_soon(self._probe_inquiry.run)
 
-    async def of_health(self, backend_id: BackendId, ignored: Collection[str]) -> ProbeResults:
+    async def probe_from_all_nodes(
+        self, backend_id: BackendId, ignored: Collection[str]
+    ) -> ProbeResults:
         """Have every node probe a backend now, whatever its state, and return the results.
 
         The nodes in `ignored` are not asked, and not listed as missing.
         """
         timeout_s = self._serving.plane.pools[backend_id[0]].settings.health.timeout_s
-        replies = await self._probes.ask(
-            ProbeQuery(*backend_id), timeout_s=2 * timeout_s + TRAVEL_S, ignored=ignored
+        replies = await self._probe_inquiry.ask(
+            ProbeQuery(*backend_id), timeout_s=2 * timeout_s + ROUND_TRIP_S, ignored=ignored
         )
         missing = {name: why for name, why in replies.missing.items() if name not in ignored}
         is_live_node_missing = any(
@@ -166,26 +170,26 @@ class Confirmations:
             "older": replies.older,
         }
 
-    async def _probe(self, query: ProbeQuery) -> str:
+    async def _probe_locally(self, query: ProbeQuery) -> str:
         """Probe a backend from this node; return why that has failed, or "" if it has passed."""
         plane = self._serving.plane
         backend = self._serving.backend(*query)
         if backend is None:
             return "it is not configured"
         fault = await plane.backend_watch.probe_now(backend, plane.pools[query.pool])
-        return _cut(fault)
+        return _truncate(fault)
 
-    def before_change(self) -> StateBefore:
-        """Take a snapshot before a change, to pass to `of_change` afterwards."""
+    def snapshot(self) -> StateBefore:
+        """Take a snapshot before a change, to pass to `confirm_change` afterwards."""
         overrides = consequences.OverridesInForce(self._serving.plane)
         return StateBefore(overrides, self._reloader.loaded_at)
 
-    async def of_change(
+    async def confirm_change(
         self,
         query: ChangeQuery,
         before: StateBefore,
         result: Mapping[str, Any],
-        policy: Change,
+        policy: ConfirmPolicy,
     ) -> Confirmation | Warnings:
         """Ask the nodes whether they have applied a change, and return the fields that say so.
 
@@ -197,16 +201,18 @@ class Confirmations:
         """
         unconfirmed: dict[NodeName, str] = {}
         carry_over_notes = (
-            await self._carry_over(before.overrides) if policy.affects_all_pools else []
+            await self._carry_over_split_overrides(before.overrides)
+            if policy.affects_all_pools
+            else []
         )
 
         if policy.is_local:
-            reports = {self._mesh.name: await self._check(query)}
+            reports = {self._mesh.name: await self._check_locally(query)}
             too_old_nodes: Collection[NodeName] = ()
         else:
             late_nodes = result.get("waiting_for", ())  # The command has waited for them already.
-            timeout_s = TRAVEL_S + (0 if policy.drains_node else CAUGHT_UP_S_MAX)
-            replies = await self._changes.ask(query, timeout_s=timeout_s, ignored=late_nodes)
+            timeout_s = ROUND_TRIP_S + (0 if policy.drains_node else ACK_WAIT_S_MAX)
+            replies = await self._change_inquiry.ask(query, timeout_s=timeout_s, ignored=late_nodes)
             reports = replies.answers
             unconfirmed = replies.missing
             too_old_nodes = replies.older
@@ -216,7 +222,11 @@ class Confirmations:
 
         # Some nodes may have answered that they have not applied the change yet.
         unconfirmed |= {name: report.doubt for name, report in reports.items() if report.doubt}
-        warnings = [*_merged(reports), *carry_over_notes, *self._of_overrides(before, result)]
+        warnings = [
+            *_merge_warnings(reports),
+            *carry_over_notes,
+            *self._local_warnings(before, result),
+        ]
 
         if policy.drains_node:
             if (
@@ -241,7 +251,7 @@ class Confirmations:
             "warnings": warnings,
         }
 
-    async def _carry_over(self, before: consequences.OverridesInForce) -> list[str]:
+    async def _carry_over_split_overrides(self, before: consequences.OverridesInForce) -> list[str]:
         """Keep the operator's weights for splits that have gained pools; return notes for them.
 
         A split is named after its pools, so a further pool gives it a new name. The override is
@@ -265,34 +275,38 @@ class Confirmations:
                 before.mark_carried_over(old_name)
         return notes
 
-    def _of_overrides(self, before: StateBefore, result: Mapping[str, Any]) -> list[str]:
+    def _local_warnings(self, before: StateBefore, result: Mapping[str, Any]) -> list[str]:
         """Return this node's warnings about overrides, and about a pushed configuration."""
         plane = self._serving.plane
         reloader = self._reloader
         # Only the result of a push has `taken_by`. A reload lists its warnings in its own result.
-        has_loaded_push = "taken_by" in result and reloader.loaded_at != before.loaded_at
+        has_loaded_push = "taken_by" in result and reloader.loaded_at != before.config_loaded_at
         warnings = [
-            *consequences.overruled(plane, self._mesh.overrides, result),
-            *consequences.hidden_effects(plane, result),
-            *before.overrides.ended(),
+            *consequences.warn_if_overruled(plane, self._mesh.overrides, result),
+            *consequences.warn_if_ineffective(plane, result),
+            *before.overrides.warn_of_ended(),
             *(reloader.warnings if has_loaded_push else ()),
         ]
-        return _shortened(iter(dict.fromkeys(warnings)))
+        return _limit_warnings(iter(dict.fromkeys(warnings)))
 
-    async def _check(self, query: ChangeQuery) -> ChangeReport:
+    async def _check_locally(self, query: ChangeQuery) -> ChangeReport:
         """Wait briefly until this node and its workers have applied a change, and report on it."""
         serving = self._serving
-        with trio.move_on_after(CAUGHT_UP_S_MAX):
-            while not self._has_arrived(query):  # noqa: ASYNC110 - gossip brings it
+        with trio.move_on_after(ACK_WAIT_S_MAX):
+            while not self._has_change_arrived(query):  # noqa: ASYNC110 - gossip brings it
                 await trio.sleep(POLL_S)
-            await serving.caught_up()
+            await serving.wait_for_workers()
         why_not_applied = (
-            serving.why_behind if self._has_arrived(query) else "it has not heard of it yet"
+            serving.why_workers_lag
+            if self._has_change_arrived(query)
+            else "it has not heard of it yet"
         )
-        warnings = consequences.without_backend(serving.plane, query.scope)
-        return ChangeReport(why_not_applied, self._addresses.is_away, tuple(_shortened(warnings)))
+        warnings = consequences.warn_of_unusable_pools(serving.plane, query.scope)
+        return ChangeReport(
+            why_not_applied, self._addresses.is_away, tuple(_limit_warnings(warnings))
+        )
 
-    def _has_arrived(self, query: ChangeQuery) -> bool:
+    def _has_change_arrived(self, query: ChangeQuery) -> bool:
         """Return whether the unpin or the `meshlb forget` in `query` has reached this node.
 
         The query may overtake these changes. If it names neither, the result is True.
@@ -305,21 +319,21 @@ class Confirmations:
         return states <= {MemberState.LEFT}  # The member has left, or is unknown.
 
 
-def _cut(sentence: str) -> str:
+def _truncate(sentence: str) -> str:
     """Cut `sentence` to `SENTENCE_BYTES_MAX` bytes of UTF-8, without splitting a character."""
     return sentence.encode(errors="replace")[:SENTENCE_BYTES_MAX].decode(errors="ignore")
 
 
-def _shortened(sentences: Iterator[str]) -> list[str]:
+def _limit_warnings(sentences: Iterator[str]) -> list[str]:
     """Return the first `WARNINGS_MAX` warnings, truncated, and a note if there are more."""
-    first = [_cut(sentence) for sentence in islice(sentences, WARNINGS_MAX)]
+    first = [_truncate(sentence) for sentence in islice(sentences, WARNINGS_MAX)]
     omitted = sum(1 for _ in sentences)
     if omitted:
         return [*first, f"{omitted:,} more warnings are left out; see `meshlb pools`"]
     return first
 
 
-def _merged(reports: Mapping[NodeName, ChangeReport]) -> Iterator[str]:
+def _merge_warnings(reports: Mapping[NodeName, ChangeReport]) -> Iterator[str]:
     """Yield each warning once; name the nodes that report it, unless all of them do."""
     for warning in dict.fromkeys(text for report in reports.values() for text in report.warnings):
         names = [name for name, report in reports.items() if warning in report.warnings]

@@ -28,16 +28,16 @@ OPEN_PATHS: Final = frozenset({"/healthz", "/readyz", "/", "/v1/invitation"})
 a token), and the files for a joining node (which are encrypted for that node).
 """
 
-OPEN_HERE: Final = OPEN_PATHS | {"/metrics"}
+OPEN_TO_LOCAL_USERS: Final = OPEN_PATHS | {"/metrics"}
 """Paths that are open to every user of the machine if no token is configured."""
 
-_TOKEN: Final = "meshlb.token"
+_TOKEN_SCOPE_KEY: Final = "meshlb.token"
 """The key in the ASGI scope under which `Guard` stores the request's token."""
 
 
 def token_of(scope: Scope) -> AdminToken | None:
     """Return the token with which a request was admitted; None if it needed none."""
-    return scope.get(_TOKEN)
+    return scope.get(_TOKEN_SCOPE_KEY)
 
 
 class ErrorView(TypedDict):
@@ -72,7 +72,7 @@ class Guard:
         app: ASGIApp,
         *,
         token: Callable[[], str | None],
-        is_owners: Callable[[], bool],
+        is_privileged_user: Callable[[], bool],
         named_tokens: Callable[[], Sequence[AdminToken]] = tuple,
     ) -> None:
         """Guard `app` on a new connection.
@@ -81,16 +81,17 @@ class Guard:
             app: receives the requests that are allowed.
             token: returns the main admin token, or None if none is configured. It is called for
                 each request, so that a new token also applies to open connections.
-            is_owners: returns whether root or the node's own user is at the other end. This decides
-                on access if no token is configured.
+            is_privileged_user: returns whether root or the node's own user is at the other end.
+                This decides on access if no token is configured.
             named_tokens: returns the tokens that are accepted in addition to `token`.
         """
         self._app = app
         self._current_token = token
         self._named_tokens = named_tokens
-        self._is_owners = is_owners
-        self._was_owners = False
-        """Whether `_is_owners` has returned True; it is then not asked again for this connection.
+        self._is_privileged_user = is_privileged_user
+        self._is_known_privileged = False
+        """Whether `_is_privileged_user` has returned True; it is then not asked again for this
+        connection.
         """
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -98,17 +99,17 @@ class Guard:
         if scope["type"] == "http":
             path = scope["path"]
             headers = Headers(scope=scope)
-            token = None if path in OPEN_PATHS else self._token_in(headers)
+            token = None if path in OPEN_PATHS else self._matching_token(headers)
             refusal = self._refusal(scope["method"], path, headers, token)
             if refusal is not None:
                 await refusal(scope, receive, send)
                 return
             if token is not None:
-                scope[_TOKEN] = token
+                scope[_TOKEN_SCOPE_KEY] = token
                 receive = partial(self._receive_unless_revoked, receive, headers, token)
         await self._app(scope, receive, send)
 
-    def _token_in(self, headers: Headers) -> AdminToken | None:
+    def _matching_token(self, headers: Headers) -> AdminToken | None:
         """Return the configured token that the Authorization field presents, or None."""
         main_secret = self._current_token()
         authorization = headers.get("authorization", "")
@@ -116,14 +117,14 @@ class Guard:
             return None
         # The main token has no name, and may do everything.
         accepted = (*self._named_tokens(), AdminToken("", AdminRole.EVERYTHING, main_secret))
-        return next((token for token in accepted if _is_bearer(authorization, token)), None)
+        return next((token for token in accepted if _presents_token(authorization, token)), None)
 
     async def _receive_unless_revoked(
         self, receive: Receive, headers: Headers, token: AdminToken
     ) -> Message:
         """Receive more of a request; simulate a disconnect if its token was revoked meanwhile."""
         message = await receive()
-        current = self._token_in(headers)
+        current = self._matching_token(headers)
         is_valid = current is not None and (current.name, current.role) == (token.name, token.role)
         return message if is_valid else {"type": "http.disconnect"}
 
@@ -138,7 +139,9 @@ class Guard:
             return error_response(403, "cross_origin", "cross-origin requests are not allowed")
 
         if self._current_token() is None:
-            return self._refusal_here(path, headers, is_change=method not in ("GET", "HEAD"))
+            return self._refusal_without_tokens(
+                path, headers, is_change=method not in ("GET", "HEAD")
+            )
 
         if path not in OPEN_PATHS and token is None:
             message = "a bearer token is required; pass it to commands with --token-file"
@@ -150,16 +153,18 @@ class Guard:
             return error_response(401, "unauthorized", message, {"WWW-Authenticate": "Bearer"})
         return None
 
-    def _refusal_here(self, path: str, headers: Headers, *, is_change: bool) -> JSONResponse | None:
+    def _refusal_without_tokens(
+        self, path: str, headers: Headers, *, is_change: bool
+    ) -> JSONResponse | None:
         """Return the refusal, if any, when no token is configured and so all clients are local."""
         # A host name could be that of an attacker's page, which has been rebound to loopback.
-        if not _is_address(headers.get("host", "")):
+        if not _is_ip_or_localhost(headers.get("host", "")):
             message = (
                 "without a token, the admin API must be addressed by IP address or as localhost;"
                 " to use a host name, set admin.token_file"
             )
             return error_response(403, "unknown_host", message)
-        if path in OPEN_HERE:
+        if path in OPEN_TO_LOCAL_USERS:
             return None
         if is_change and "x-forwarded-for" in headers:
             # A request proxied by this node would seem to come from the node's own user.
@@ -168,14 +173,14 @@ class Guard:
                 " `status_page`"
             )
             return error_response(403, "passed_on", message)
-        self._was_owners = self._was_owners or self._is_owners()
-        if self._was_owners:
+        self._is_known_privileged = self._is_known_privileged or self._is_privileged_user()
+        if self._is_known_privileged:
             return None
         message = "only root and the node's own user may do this; use sudo, or set admin.token_file"
         return error_response(403, "other_user", message)
 
 
-def _is_bearer(authorization: str, token: AdminToken) -> bool:
+def _presents_token(authorization: str, token: AdminToken) -> bool:
     """Return whether an Authorization field has `token` as its bearer token."""
     scheme, _, credentials = authorization.partition(" ")
     presented = credentials.strip().encode("latin-1")
@@ -185,7 +190,7 @@ def _is_bearer(authorization: str, token: AdminToken) -> bool:
     return is_equal and scheme.lower() == "bearer"
 
 
-def _is_address(host: str) -> bool:
+def _is_ip_or_localhost(host: str) -> bool:
     """Return whether a Host field is an IP address or `localhost`, which DNS cannot redirect."""
     name, _ = split_port(host)
     if name in ("", "localhost"):

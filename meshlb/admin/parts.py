@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from meshlb.admin.audit_log import AuditLog
-from meshlb.admin.commands.backup import SessionStores
+from meshlb.admin.commands.backup import BackupParts
 from meshlb.admin.commands.draining import DrainCommands
 from meshlb.admin.commands.inviting import Inviter
 from meshlb.admin.commands.keys import KeyCommands
@@ -14,7 +14,7 @@ from meshlb.admin.commands.pins import PinCommands
 from meshlb.admin.commands.pool_rebalance import PoolRebalance
 from meshlb.admin.commands.rebalance import RebalanceCommands
 from meshlb.admin.commands.rollouts import RolloutCommands
-from meshlb.admin.commands.route_lookup import routes_at
+from meshlb.admin.commands.route_lookup import routes_at_open_listeners
 from meshlb.admin.commands.splits import SplitCommands
 from meshlb.admin.confirming import Confirmations
 from meshlb.cluster.membership.tags import Tag
@@ -34,8 +34,8 @@ class AdminParts:
         serving: the node's listeners and pools, and its workers.
         stores: what a backup reads, and a restore writes.
         addresses: the floating addresses (virtual IPs).
-        programs: the release that each member runs.
-        upgrades_on_request: asks other members to check or begin their upgrades.
+        member_releases: the release that each member runs.
+        member_upgrades: asks other members to check or begin their upgrades.
         upgrade: starts the process that takes this node over.
         leave: makes this node drain, leave the cluster and exit.
     """
@@ -43,7 +43,7 @@ class AdminParts:
     def __init__(
         self,
         monitor: Monitor,
-        stores: SessionStores,
+        stores: BackupParts,
         *,
         wall_clocks: WallClocks,
         programs: Tag,
@@ -52,7 +52,7 @@ class AdminParts:
         upgrade: Callable[[], Awaitable[Successor]],
         leave: Callable[[], None],
     ) -> None:
-        node = monitor.own
+        node = monitor.status_sources
         clock_ahead_s = wall_clocks.ahead_s
         mesh = node.mesh
         store = node.store
@@ -64,19 +64,23 @@ class AdminParts:
         self.stores = stores
         self.readiness = node.readiness
         self.addresses = node.addresses
-        self.programs = programs
-        self.upgrades_on_request = upgrades_on_request
+        self.member_releases = programs
+        self.member_upgrades = upgrades_on_request
         self.upgrade = upgrade
         self.leave = leave
 
         self.confirmations = Confirmations(mesh, serving, node.config.reloader, node.addresses)
         self.draining = DrainCommands(
-            mesh, store, monitor.pools.usage.survey, clock_ahead_s, serving.rooms.waits.left_s
+            mesh,
+            store,
+            monitor.pools.usage.survey,
+            clock_ahead_s,
+            serving.rooms.waits.remaining_wait_s,
         )
-        self.find_routes = partial(routes_at, mesh, store, serving)
+        self.find_routes = partial(routes_at_open_listeners, mesh, store, serving)
         self.inviter = Inviter(mesh, node.config, monitor.members)
         self.keys = KeyCommands(
-            mesh, cookies_last_s=lambda: serving.cookies_last_s, ahead_s=clock_ahead_s
+            mesh, cookie_lifetime_s=lambda: serving.cookie_lifetime_s, clock_ahead_s=clock_ahead_s
         )
         self.metrics = make_registry(monitor.metrics)
         self.mutes = MuteCommands(

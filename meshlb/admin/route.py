@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from meshlb.admin.call import LIMIT_MAX, Call
-from meshlb.admin.confirming import Change
+from meshlb.admin.confirming import ConfirmPolicy
 from meshlb.config.admin_tokens import AdminRole, AdminToken
 from meshlb.errors import AdminError
 
@@ -29,14 +29,16 @@ class Parameter(NamedTuple):
     """
 
     name: str
-    kind: object
+    value_type: object
     """A type, a range of whole numbers, or a tuple of the allowed values."""
-    meaning: str
+    description: str
     is_required: bool = False
 
 
-MATCH: Final = Parameter("match", str, "Only items that contain this text, in upper or lower case.")
-LIMITS: Final = range(1, LIMIT_MAX + 1)
+MATCH_PARAMETER: Final = Parameter(
+    "match", str, "Only items that contain this text, in upper or lower case."
+)
+LIMIT_RANGE: Final = range(1, LIMIT_MAX + 1)
 """The allowed values of the parameter `limit`."""
 
 
@@ -47,13 +49,13 @@ class AdminRoute(NamedTuple):
     path: str
     handler: Handler
     role: AdminRole | None
-    confirm: Change | None
-    is_step: bool
-    stands_alone: bool
+    confirm: ConfirmPolicy | None
+    is_repeated_step: bool
+    has_no_logged_start: bool
     query: Sequence[Parameter]
     body: Sequence[Parameter] | str
     errors: Mapping[int, str]
-    in_lockdown: bool
+    allowed_in_lockdown: bool
 
     def check_role(self, token: AdminToken) -> None:
         """Raise `AdminError` unless `token` may use this route."""
@@ -73,13 +75,13 @@ def route(
     path: str,
     *,
     role: AdminRole | None,
-    confirm: Change | None = None,
-    is_step: bool = False,
-    stands_alone: bool = False,
+    confirm: ConfirmPolicy | None = None,
+    is_repeated_step: bool = False,
+    has_no_logged_start: bool = False,
     query: Sequence[Parameter] = (),
     body: Sequence[Parameter] | str = (),
     errors: Mapping[int, str] | None = None,
-    in_lockdown: bool = False,
+    allowed_in_lockdown: bool = False,
 ) -> Callable[[Handler], AdminRoute]:
     """Declare a function in a module of `meshlb.admin.routes` to be the handler of a route.
 
@@ -91,16 +93,17 @@ def route(
         role: the least role that may use the route; None for the guard's `OPEN_PATHS`.
         confirm: whether and how the nodes confirm that they have applied the route's change;
             required for every method but GET.
-        is_step: whether a long command sends the request many times, such as for each page of a
-            backup. The audit log omits it, but with the role `EVERYTHING` logs it now and then.
-        stands_alone: whether no logged request precedes such steps. Then they too are logged now
-            and then.
+        is_repeated_step: whether a long command sends the request many times, such as for each page
+            of a backup. The audit log omits it, but with the role `EVERYTHING` logs it now and
+            then.
+        has_no_logged_start: whether no logged request precedes such steps. Then they too are logged
+            now and then.
         query: the parameters of the query string.
         body: the fields of a JSON body, or the media type of another kind of body.
         errors: the route's error codes by status, separated by spaces. Leave out those that any
             route may give, and those for an unknown name in its path.
-        in_lockdown: whether the route works during a lockdown, in which the cluster still accepts
-            secrets that are known to be stolen. If not, it then gives the error `stolen`.
+        allowed_in_lockdown: whether the route works during a lockdown, in which the cluster still
+            accepts secrets that are known to be stolen. If not, it then gives the error `stolen`.
     """
     assert (confirm is None) == (method == "GET"), f"{method} {path}: changes need `confirm`"
     return lambda handler: AdminRoute(
@@ -109,10 +112,10 @@ def route(
         handler,
         role,
         confirm,
-        is_step,
-        stands_alone,
+        is_repeated_step,
+        has_no_logged_start,
         query,
         body,
         errors or {},
-        in_lockdown,
+        allowed_in_lockdown,
     )

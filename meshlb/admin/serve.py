@@ -23,17 +23,17 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshlb.admin.callers import CONNECTION
 from meshlb.admin.earlier_witness import replace_api_if_needed
-from meshlb.admin.guard import OPEN_HERE, OPEN_PATHS, Guard, error_response
+from meshlb.admin.guard import OPEN_PATHS, OPEN_TO_LOCAL_USERS, Guard, error_response
 from meshlb.config import AdminSettings
 from meshlb.config.admin_tokens import AdminToken
 from meshlb.logs.bugs import first_failure, frames_of, report_bug
 from meshlb.logs.throttle import LogThrottle
 from meshlb.net import own_time
-from meshlb.net.admin_port.listening import BACKLOG_CONNECTIONS, AdminSocket, open_own
-from meshlb.net.admin_port.local_users import is_owners
+from meshlb.net.admin_port.listening import BACKLOG_CONNECTIONS, AdminSocket, open_local_socket
+from meshlb.net.admin_port.local_users import is_root_or_own_user
 from meshlb.net.containment import keep_running, run_once
 from meshlb.net.sockets.accepting import accept_streams
-from meshlb.net.sockets.strangers import Strangers
+from meshlb.net.sockets.unauthenticated import Strangers
 
 if TYPE_CHECKING:
     from meshlb.net.admin_port.tls import AdminTls, TlsStream
@@ -43,7 +43,7 @@ UNAUTHENTICATED_MAX: Final = 512
 has been quiet for the longest time. A script may ask for hundreds of backends at once.
 """
 
-UNAUTHENTICATED_S: Final = 10.0
+UNAUTHENTICATED_TIMEOUT_S: Final = 10.0
 """How long an unauthenticated connection stays open after its last allowed request.
 
 Hypercorn's own time-out misses some connections, such as those with only an HTTP/2 preface.
@@ -61,7 +61,7 @@ class _AdminConnection:
     """A connection that is treated as unauthenticated, except during an operator's request.
 
     Attributes:
-        scope: cancelled when the connection has to end.
+        cancel_scope: cancelled when the connection has to end.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class _AdminConnection:
         app: ASGIApp,
         unauthenticated: Strangers,
         token: Callable[[], str | None],
-        scope: "own_time.Timeout",
+        cancel_scope: "own_time.Timeout",
     ) -> None:
         self._stream = stream
         self._app = app
@@ -78,32 +78,32 @@ class _AdminConnection:
         self._unauthenticated = unauthenticated
         self._operator_requests = 0
         """The number of operators' requests that are in progress on this connection."""
-        self._places: list[Callable[[], None]] = [self.close]
+        self._close_callbacks: list[Callable[[], None]] = [self.close]
         """The connection's entries in `_unauthenticated`: one per descriptor, so two with TLS."""
-        self._secure: TlsStream | None = None
-        self.scope = scope
-        self._renew()
+        self._tls_stream: TlsStream | None = None
+        self.cancel_scope = cancel_scope
+        self._update_limits()
 
-    async def open(self, tls: "AdminTls | None") -> "TlsStream | trio.SocketStream | None":
+    async def handshake(self, tls: "AdminTls | None") -> "TlsStream | trio.SocketStream | None":
         """Do the TLS handshake, if any, and return the stream for HTTP; None if it has failed."""
         if tls is not None:
             # Entries are keyed by their callbacks, so `partial` makes a second, distinct one.
-            self._places.append(partial(self.close))
-            self._renew()
+            self._close_callbacks.append(partial(self.close))
+            self._update_limits()
             try:
-                self._secure = await tls.accept(self._stream.socket)
+                self._tls_stream = await tls.accept(self._stream.socket)
             except (OSError, trio.ClosedResourceError):
                 return None
-        return self._secure or self._stream
+        return self._tls_stream or self._stream
 
-    def behind(self, tls: "Callable[[], AdminTls | None]", app: ASGIApp) -> ASGIApp:
+    def with_tls_rules(self, current_tls: "Callable[[], AdminTls | None]", app: ASGIApp) -> ASGIApp:
         """Wrap `app` so that it refuses requests that the current TLS settings forbid."""
 
         async def checked_app(scope: Scope, receive: Receive, send: Send) -> None:
             if scope["type"] == "http":
-                scope["scheme"] = "https" if self._secure else "http"
-                tls_rules = tls()
-                stream = self._secure or self._stream
+                scope["scheme"] = "https" if self._tls_stream else "http"
+                tls_rules = current_tls()
+                stream = self._tls_stream or self._stream
                 if tls_rules and (
                     refusal := tls_rules.refusal(stream, scope["method"], scope["path"])
                 ):
@@ -113,42 +113,42 @@ class _AdminConnection:
 
         return checked_app
 
-    async def answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def handle_request(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request that the `Guard` has allowed."""
-        open_paths = OPEN_HERE if self._token() is None else OPEN_PATHS
+        open_paths = OPEN_TO_LOCAL_USERS if self._token() is None else OPEN_PATHS
         is_operator_request = scope["type"] == "http" and scope["path"] not in open_paths
         if is_operator_request:
             self._operator_requests += 1
-        self._renew()
+        self._update_limits()
         try:
             await self._app(scope, receive, send)
         finally:
             if is_operator_request:
                 self._operator_requests -= 1
-            self._renew()
+            self._update_limits()
 
-    def _renew(self) -> None:
+    def _update_limits(self) -> None:
         """Lift the limits while an operator's request is in progress; otherwise restart them.
 
         A restart gives the connection a new time-out, and makes it the last to be evicted.
         """
         self._leave_unauthenticated()
         if self._operator_requests:
-            self.scope.deadline = math.inf
-        elif not self.scope.cancel_called:
-            self.scope.deadline = own_time.current_time() + UNAUTHENTICATED_S
-            for close_callback in self._places:
+            self.cancel_scope.deadline = math.inf
+        elif not self.cancel_scope.cancel_called:
+            self.cancel_scope.deadline = own_time.current_time() + UNAUTHENTICATED_TIMEOUT_S
+            for close_callback in self._close_callbacks:
                 self._unauthenticated.add(close_callback)
 
     def _leave_unauthenticated(self) -> None:
-        for close_callback in self._places:
+        for close_callback in self._close_callbacks:
             self._unauthenticated.discard(close_callback)
 
     def close(self) -> None:
         """End the connection at once; cancelling is not enough, as Hypercorn shields its writes."""
         self._leave_unauthenticated()
-        self.scope.cancel()
-        (self._secure or self._stream.socket).close()
+        self.cancel_scope.cancel()
+        (self._tls_stream or self._stream.socket).close()
 
 
 def _is_bug(error: Exception) -> bool:
@@ -202,14 +202,14 @@ async def serve(
     async def run_hypercorn(stream: trio.SocketStream, connection: _AdminConnection) -> None:
         # A request passes through these layers: bug reports, TLS rules, `Guard`, and `app`.
         guarded_app = Guard(
-            connection.answer,
+            connection.handle_request,
             token=token,
             named_tokens=named_tokens,
-            is_owners=partial(is_owners, stream.socket),
+            is_privileged_user=partial(is_root_or_own_user, stream.socket),
         )
-        reporting_app = partial(_report_bugs, connection.behind(tls, guarded_app))
+        reporting_app = partial(_report_bugs, connection.with_tls_rules(tls, guarded_app))
         hypercorn_app = ASGIWrapper(cast("ASGIFramework", reporting_app))
-        if (opened_stream := await connection.open(tls())) is not None:
+        if (opened_stream := await connection.handshake(tls())) is not None:
             # In spite of its annotation, Hypercorn takes any stream that has a socket.
             http_stream = cast("trio.SSLStream[trio.SocketStream]", opened_stream)
             await TCPServer(hypercorn_app, config, context, ConnectionState({}), http_stream)
@@ -218,7 +218,7 @@ async def serve(
         CONNECTION.set(stream.socket)
         try:
             with (
-                own_time.move_on_after(UNAUTHENTICATED_S) as timeout,
+                own_time.move_on_after(UNAUTHENTICATED_TIMEOUT_S) as timeout,
                 closing(
                     _AdminConnection(stream, app, unauthenticated, token, timeout)
                 ) as connection,
@@ -233,7 +233,10 @@ async def serve(
     with ExitStack() as stack:
         listeners = [door]
         # With the default address and no token, local commands also get a Unix socket.
-        if settings.token_file is None and (unix_listener := open_own(settings.bind)) is not None:
+        if (
+            settings.token_file is None
+            and (unix_listener := open_local_socket(settings.bind)) is not None
+        ):
             stack.callback(unix_listener.close)
             listeners.append(unix_listener)
         accept = partial(accept_streams, backlog=BACKLOG_CONNECTIONS)

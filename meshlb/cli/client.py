@@ -27,9 +27,9 @@ from meshlb.cli.exit_codes import (
 )
 from meshlb.net.admin_port import own_socket
 from meshlb.text.host_port import in_ascii, in_brackets
-from meshlb.text.terminal import legible, legible_answer
+from meshlb.text.terminal import legible, legible_json
 
-PREVIEW: Final = "/v1/configuration/preview"
+PREVIEW_PATH: Final = "/v1/configuration/preview"
 """The path for a dry run of a configuration change.
 
 It is a separate path, because releases up to 0.4.1 would ignore a parameter and apply the file.
@@ -39,7 +39,7 @@ TIMEOUT_S: Final = 10.0
 CHANGE_TIMEOUT_S: Final = 20.0
 """The time-out of a change, which also waits for slow disks and for other members to confirm."""
 
-ADDRESSES: Final = "expected http://HOST:PORT, HOST:PORT or unix:/PATH"
+EXPECTED_ADDRESS_FORMS: Final = "expected http://HOST:PORT, HOST:PORT or unix:/PATH"
 
 
 class ApiResponse(dict[str, object]):
@@ -49,7 +49,7 @@ class ApiResponse(dict[str, object]):
         raise NodeRefusedError(f"not a meshlb admin API: its response has no `{name}`")
 
 
-def under_policy(context: ssl.SSLContext) -> ssl.SSLContext:
+def apply_tls_policy(context: ssl.SSLContext) -> ssl.SSLContext:
     """Apply this machine's TLS policy to a new context, or raise `CommandUsageError`."""
     from meshlb.config.certificates.tls_policy import restricted
 
@@ -71,10 +71,10 @@ class ClientTls(NamedTuple):
         if self.ca is None:
             import certifi
 
-            context = under_policy(ssl.create_default_context())
+            context = apply_tls_policy(ssl.create_default_context())
             context.load_verify_locations(certifi.where())
         else:
-            context = under_policy(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+            context = apply_tls_policy(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         if self.ca or self.cert:
             # This module is slow to import.
             from meshlb.config.certificates.loading import Authorities, load_certificate
@@ -103,7 +103,7 @@ class _UnixConnection(HTTPConnection):
         self.sock.connect(self._path)
 
 
-class _UsualConnection(HTTPConnection):
+class _DefaultAddressConnection(HTTPConnection):
     """An HTTP connection to the default admin address, which prefers the node's Unix socket.
 
     A node without an admin token opens that socket too, for root and the node's own user.
@@ -111,7 +111,7 @@ class _UsualConnection(HTTPConnection):
 
     def connect(self) -> None:
         """Connect to the first Unix socket that accepts, or else by TCP."""
-        for path in own_socket.places():
+        for path in own_socket.candidate_paths():
             self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             self.sock.settimeout(self.timeout)
             try:
@@ -150,15 +150,15 @@ class AdminClient:
         """
         self.address = address
         self._token = token
-        self._for_programs = for_programs
+        self._skips_escaping = for_programs
         self._socket_path = ""
         self.is_change_incomplete = False
         """Whether the answer to any change has named members that had not applied it yet."""
         self.may_have_changed = False
         """Whether this client has requested a change that the node may have applied."""
-        self._warned: set[str] = set()
+        self._printed_warnings: set[str] = set()
         self.tls = tls or ClientTls()
-        self._context: ssl.SSLContext | None = None
+        self._ssl_context: ssl.SSLContext | None = None
 
         scheme = "https" if any(self.tls) else "http"
         url = address if "://" in address else f"{scheme}://{address}"
@@ -169,36 +169,36 @@ class AdminClient:
             url = "http://localhost"
         try:
             parts = urlsplit(url)
-            self._is_secure = parts.scheme == "https"
+            self._is_https = parts.scheme == "https"
             self._host = in_ascii(parts.hostname or "")
             self._port = parts.port
             self._host.encode("idna")  # This raises for a host name that cannot be looked up.
         except ValueError as error:
             raise CommandUsageError(f"--admin {address}: {error}") from None
         if parts.scheme not in ("http", "https") or not self._host:
-            raise CommandUsageError(f"--admin {address}: {ADDRESSES}")
-        self._base = quote(parts.path.rstrip("/"), safe="/%")
-        self._fields: dict[str, str | bytes] = {
+            raise CommandUsageError(f"--admin {address}: {EXPECTED_ADDRESS_FORMS}")
+        self._path_prefix = quote(parts.path.rstrip("/"), safe="/%")
+        self._headers: dict[str, str | bytes] = {
             "Accept": "application/json",
             "Connection": "close",
             "User-Agent": f"meshlb/{__version__}",
         }
         if parts.username is not None:
             user = f"{unquote(parts.username)}:{unquote(parts.password or '')}".encode()
-            self._fields["Authorization"] = b"Basic " + base64.b64encode(user)
+            self._headers["Authorization"] = b"Basic " + base64.b64encode(user)
         elif token is not None:
             if not token.isprintable():
                 raise CommandUsageError("the token must be one line of printable characters")
-            self._fields["Authorization"] = b"Bearer " + token.encode()
+            self._headers["Authorization"] = b"Bearer " + token.encode()
 
-    def moved_to(self, bind_address: str) -> Self | None:
+    def for_new_bind_address(self, bind_address: str) -> Self | None:
         """Return a client for the same node, whose admin API is now bound to `bind_address`.
 
         Return None if that address cannot be reached from here, or if its port is 0 and thus
         unknown.
         """
         if bind_address.startswith("unix:"):
-            return self._at(bind_address) if _is_socket(bind_address[5:]) else None
+            return self._with_address(bind_address) if _is_socket(bind_address[5:]) else None
 
         host, _, port = bind_address.rpartition(":")
         current_host = "127.0.0.1" if self._socket_path else self._host
@@ -206,13 +206,15 @@ class AdminClient:
             host = in_brackets(current_host)
         elif _is_loopback(host) and not _is_loopback(current_host):
             return None  # That is the loopback interface of another machine.
-        scheme = "https" if self._is_secure else "http"
-        return None if port == "0" else self._at(f"{scheme}://{host}:{port}")
+        scheme = "https" if self._is_https else "http"
+        return None if port == "0" else self._with_address(f"{scheme}://{host}:{port}")
 
-    def _at(self, address: str) -> Self:
-        return type(self)(address, token=self._token, for_programs=self._for_programs, tls=self.tls)
+    def _with_address(self, address: str) -> Self:
+        return type(self)(
+            address, token=self._token, for_programs=self._skips_escaping, tls=self.tls
+        )
 
-    def ask(self, path: str, **params: str) -> Any:
+    def get(self, path: str, **params: str) -> Any:
         """Send a GET request with the query `params`, and return its JSON response."""
         return self.send("GET", path, timeout_s=TIMEOUT_S, **params)
 
@@ -235,9 +237,9 @@ class AdminClient:
         if params:  # An argument may hold bytes that are not UTF-8, for example in a session key.
             path += "?" + urlencode(params, errors="surrogateescape")
 
-        may_be_applied = method != "GET" and not path.startswith(PREVIEW)
+        may_be_applied = method != "GET" and not path.startswith(PREVIEW_PATH)
         try:
-            return self._answer(method, *self._exchange(method, path, body, timeout_s))
+            return self._parse_response(method, *self._exchange(method, path, body, timeout_s))
         except ConnectionLostError:
             raise  # The request may have arrived, so `may_be_applied` stays as it is.
         except NodeRefusedError as error:
@@ -250,16 +252,16 @@ class AdminClient:
             if may_be_applied:
                 self.may_have_changed = True
 
-    def fetch(
+    def send_for_bytes(
         self, method: str, path: str, *, body: bytes, timeout_s: float, **params: str
     ) -> bytes:
         """Send a request like `send`, but return the body of the response without parsing it."""
         status, content = self._exchange(method, f"{path}?{urlencode(params)}", body, timeout_s)
         if status != 200:
-            self._answer(method, status, content)  # This raises the error in the response.
+            self._parse_response(method, status, content)  # This raises the error in the response.
         return content
 
-    def _answer(self, method: str, status: int, body: bytes) -> ApiResponse:
+    def _parse_response(self, method: str, status: int, body: bytes) -> ApiResponse:
         """Return the JSON of a successful response, or raise `NodeRefusedError` for any other."""
         try:
             response = json.loads(body)
@@ -269,15 +271,15 @@ class AdminClient:
                         self.warn(warning)
                 # `behind` names the members that have not applied the change yet.
                 self.is_change_incomplete |= method != "GET" and bool(response.get("behind"))
-                return ApiResponse(response if self._for_programs else legible_answer(response))
-            code, message, *faults = map(legible, _refusal(response))
+                return ApiResponse(response if self._skips_escaping else legible_json(response))
+            code, message, *faults = map(legible, _parse_error_response(response))
         except (ValueError, KeyError, TypeError):
             message = f"not a meshlb admin API (status {status})"
             raise NodeRefusedError(f"{self.address}: {message}") from None
 
         # "not_found" means that the API has no such path, so the node is too old, unless a wrong
         # path prefix in the address is the cause.
-        if code == "not_found" and not self._base:
+        if code == "not_found" and not self._path_prefix:
             message = f"{self.address}: the node's release is too old for this command; upgrade it"
         raise NodeRefusedError(
             "".join([message, *(f"\nmeshlb: {fault}" for fault in faults)]), code=code
@@ -285,11 +287,11 @@ class AdminClient:
 
     def warn(self, warning: str) -> None:
         """Print a warning on stderr, unless this command has printed it before."""
-        if warning not in self._warned:
-            self._warned.add(warning)
+        if warning not in self._printed_warnings:
+            self._printed_warnings.add(warning)
             print_error(f"warning: {legible(str(warning))}")
 
-    def text(self, path: str) -> str:
+    def get_text(self, path: str) -> str:
         """Return the response to GET `path` as text; raises the same errors as `send`."""
         status, text = self._exchange("GET", path, None, TIMEOUT_S)
         if status != 200:
@@ -300,8 +302,8 @@ class AdminClient:
         self, method: str, path: str, body: object, timeout_s: float
     ) -> tuple[int, bytes]:
         """Send one request on a new connection, and return the status and body of the response."""
-        target = self._base + path
-        headers = dict(self._fields)
+        target = self._path_prefix + path
+        headers = dict(self._headers)
         content = None
         if isinstance(body, bytes):
             media_subtype = "toml" if method == "PUT" else "octet-stream"
@@ -313,9 +315,9 @@ class AdminClient:
 
         error_class = NodeUnreachableError
         try:
-            if any(self.tls) and not (self._is_secure or self._socket_path):
-                self._check_plain_is_allowed(timeout_s)
-            with closing(self._connection(timeout_s)) as connection:
+            if any(self.tls) and not (self._is_https or self._socket_path):
+                self._check_plain_http_is_allowed(timeout_s)
+            with closing(self._new_connection(timeout_s)) as connection:
                 connection.connect()
                 error_class = ConnectionLostError  # From now on, the request may reach the node.
                 with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
@@ -326,7 +328,7 @@ class AdminClient:
         except TimeoutError:
             raise NodeRefusedError(f"{self.address}: no answer within {timeout_s:g} s") from None
         except (OSError, UnicodeError) as error:
-            if isinstance(error, ssl.SSLError) and (explanation := _tls_fault(error)):
+            if isinstance(error, ssl.SSLError) and (explanation := _explain_tls_error(error)):
                 raise NodeRefusedError(
                     f"{self.address}: {explanation}", code="tls_failed"
                 ) from None
@@ -337,29 +339,29 @@ class AdminClient:
         except HTTPException:
             raise NodeRefusedError(f"{self.address}: not a meshlb admin API") from None
 
-    def _check_plain_is_allowed(self, timeout_s: float) -> None:
+    def _check_plain_http_is_allowed(self, timeout_s: float) -> None:
         """Raise `NodeRefusedError` if the API requires TLS, although the address has `http://`.
 
         This request has no token, so that an outdated `http://` address does not reveal it.
         """
-        with closing(self._connection(timeout_s)) as connection:
-            connection.request("GET", f"{self._base}/v1/")
+        with closing(self._new_connection(timeout_s)) as connection:
+            connection.request("GET", f"{self._path_prefix}/v1/")
             if b'"tls_required"' in connection.getresponse().read():
                 message = "this admin API requires TLS, so no token was sent; use https://"
                 raise NodeRefusedError(f"{self.address}: {message}", code="tls_required")
 
-    def _connection(self, timeout_s: float) -> HTTPConnection:
+    def _new_connection(self, timeout_s: float) -> HTTPConnection:
         if self._socket_path:
             return _UnixConnection(self._socket_path, timeout_s)
-        if not self._is_secure:
-            is_default_address = f"{self._host}:{self._port}" == own_socket.USUAL
-            connection_class = _UsualConnection if is_default_address else HTTPConnection
+        if not self._is_https:
+            is_default_address = f"{self._host}:{self._port}" == own_socket.DEFAULT_ADMIN_ADDRESS
+            connection_class = _DefaultAddressConnection if is_default_address else HTTPConnection
             return connection_class(self._host, self._port or 80, timeout=timeout_s)
-        context = self._context = self._context or self.tls.context()
+        context = self._ssl_context = self._ssl_context or self.tls.context()
         return HTTPSConnection(self._host, self._port or 443, timeout=timeout_s, context=context)
 
 
-def _tls_fault(error: ssl.SSLError) -> str | None:
+def _explain_tls_error(error: ssl.SSLError) -> str | None:
     """Return what went wrong in a handshake, and what to do; None if the connection was lost."""
     if isinstance(error, ssl.SSLCertVerificationError):
         remedy = "name the node's CA with --admin-ca"
@@ -390,7 +392,7 @@ def _is_socket(path: str) -> bool:
         return False
 
 
-def in_path(name: str) -> str:
+def quote_path_segment(name: str) -> str:
     """Quote a name from the command line, which may hold any bytes, for use in a path."""
     if not name:
         raise CommandUsageError("a name must not be empty")
@@ -399,7 +401,7 @@ def in_path(name: str) -> str:
 
 def backend_path(pool: str, backend: str) -> str:
     """Return the prefix of the admin API's paths for a backend."""
-    return f"/v1/pools/{in_path(pool)}/backends/{in_path(backend)}"
+    return f"/v1/pools/{quote_path_segment(pool)}/backends/{quote_path_segment(backend)}"
 
 
 def state_path(pool: str, backend: str) -> str:
@@ -407,7 +409,7 @@ def state_path(pool: str, backend: str) -> str:
     return f"{backend_path(pool, backend)}/state"
 
 
-def _refusal(response: Any) -> list[str]:
+def _parse_error_response(response: Any) -> list[str]:
     """Return the code, the message and the faults of an error response."""
     error = response["error"]
     return [str(error["code"]), str(error["message"]), *map(str, error.get("faults", ()))]

@@ -150,7 +150,7 @@ class CommandGroup(click.Group):
         return super().resolve_command(ctx, args)
 
 
-class Commands(CommandGroup):
+class RootCommandGroup(CommandGroup):
     """The top-level group, which imports commands lazily and prints errors in a uniform way."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -187,11 +187,11 @@ class Commands(CommandGroup):
         """Run the command line and exit."""
         # Have click raise its errors instead of printing them and exiting.
         kwargs["standalone_mode"] = False
-        exit_codes.end_with(functools.partial(super().main, *args, **kwargs))
+        exit_codes.run_and_exit(functools.partial(super().main, *args, **kwargs))
 
 
-@click.group(cls=Commands, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=RootCommandGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(version_line(), message="%(version)s")
 def main() -> None:
     """A sticky-session proxy whose nodes agree, peer to peer, on every pin."""
-    click.get_current_context().meta[own_node.NAMED_IN] = own_node.find_own_node()
+    click.get_current_context().meta[own_node.ENVIRONMENT_FILE_META_KEY] = own_node.find_own_node()

@@ -10,10 +10,10 @@ from rich.text import Text
 
 from meshlb.text.terminal import WIDTH_IN_A_PIPE
 
-GAP: Final = 2
+COLUMN_GAP: Final = 2
 """The number of spaces between two columns."""
 
-_MARKS: Final = re.compile(r"([#~?!]*)(.*)")
+_COLUMN_SPEC: Final = re.compile(r"([#~?!]*)(.*)")
 """Splits a column's specification, such as `#?load`, into its marks and its heading."""
 
 
@@ -44,7 +44,7 @@ class Column:
         The marks are `#` for `is_number`, `~` for `wraps`, `?` for `is_optional` and `!` for
         `is_preferred`.
         """
-        match = _MARKS.fullmatch(spec)
+        match = _COLUMN_SPEC.fullmatch(spec)
         assert match is not None
         self.name = match[2]
         self.is_number, self.wraps, self.is_optional = (mark in match[1] for mark in "#~?")
@@ -76,32 +76,32 @@ class TextTable:
         # These lists hold the indexes of columns. `widths` is None while the table is too wide.
         visible = list(range(len(self._columns)))
         is_last_column_below = False
-        widths = self._widths(visible, options.max_width)
+        widths = self._column_widths(visible, options.max_width)
 
         # First, drop optional columns from the right.
         for index in reversed(range(len(self._columns))):
             if widths is None and self._columns[index].is_optional:
                 visible.remove(index)
-                widths = self._widths(visible, options.max_width)
+                widths = self._column_widths(visible, options.max_width)
 
         # Second, move an unnamed last column below the table.
         if widths is None and self._has_header and not self._columns[-1].name:
             is_last_column_below = True
-            widths = self._widths(visible[:-1], options.max_width)
+            widths = self._column_widths(visible[:-1], options.max_width)
         in_table = visible[:-1] if is_last_column_below else visible
 
         # Third, drop preferred columns.
         if widths is None:
-            in_table = self._fitting(in_table, options.max_width)
-            widths = self._widths(in_table, options.max_width)
+            in_table = self._drop_preferred_columns(in_table, options.max_width)
+            widths = self._column_widths(in_table, options.max_width)
 
         if self._title is not None:
             yield Text(self._title, "italic")
         if widths is None:
-            yield from self._paragraphs(visible)
+            yield from self._rows_as_paragraphs(visible)
         else:
             visible = [*in_table, visible[-1]] if is_last_column_below else in_table
-            yield self._drawn(in_table, widths)
+            yield self._to_rich_table(in_table, widths)
             if is_last_column_below:
                 for row in self._rows:
                     if row[-1].plain:
@@ -115,19 +115,22 @@ class TextTable:
         if left_out:
             yield Text(f"a wider terminal also shows: {', '.join(left_out)}", "dim")
 
-    def _fitting(self, visible: Sequence[int], max_width: int) -> list[int]:
+    def _drop_preferred_columns(self, visible: Sequence[int], max_width: int) -> list[int]:
         """Return `visible` without the preferred columns that do not fit, trying from the left."""
         fitting = [index for index in visible if not self._columns[index].is_preferred]
         for index in visible:
-            if index not in fitting and self._widths([*fitting, index], max_width) is not None:
+            if (
+                index not in fitting
+                and self._column_widths([*fitting, index], max_width) is not None
+            ):
                 fitting.append(index)
         return sorted(fitting)
 
-    def _drawn(self, visible: Sequence[int], widths: Sequence[int]) -> RichTable:
+    def _to_rich_table(self, visible: Sequence[int], widths: Sequence[int]) -> RichTable:
         table = RichTable(
             box=None,
             pad_edge=False,
-            padding=(0, GAP, 0, 0),
+            padding=(0, COLUMN_GAP, 0, 0),
             header_style="bold",
             show_header=self._has_header,
         )
@@ -143,7 +146,7 @@ class TextTable:
             table.add_row(*(row[index] for index in visible))
         return table
 
-    def _widths(self, visible: Sequence[int], max_width: int) -> list[int] | None:
+    def _column_widths(self, visible: Sequence[int], max_width: int) -> list[int] | None:
         """Return the width of each column in `visible`; None if their sum exceeds `max_width`."""
         widths = []
         unwrapped_widths = []
@@ -158,7 +161,7 @@ class TextTable:
             unwrapped_widths.append(unwrapped_width)
 
         # Give the spare width to the columns that would have to wrap, from the left.
-        spare_width = max_width - sum(widths) - GAP * (len(visible) - 1)
+        spare_width = max_width - sum(widths) - COLUMN_GAP * (len(visible) - 1)
         if spare_width < 0:
             return None
         for index, unwrapped_width in enumerate(unwrapped_widths):
@@ -167,7 +170,7 @@ class TextTable:
             spare_width -= extra_width
         return widths
 
-    def _paragraphs(self, visible: Sequence[int]) -> Iterator[Text]:
+    def _rows_as_paragraphs(self, visible: Sequence[int]) -> Iterator[Text]:
         """Yield each row as several lines, with the column names in front."""
         for row in self._rows:
             yield row[visible[0]]

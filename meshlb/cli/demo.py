@@ -53,6 +53,6 @@ def demo(**options: Any) -> None:
     Nodes, backends and clients all run on this machine. Exits with 0 only if no client lost its
     basket, or changed its backend without cause.
     """
-    from meshlb.demo.director import DemoOptions, direct
+    from meshlb.demo.director import DemoOptions, run_demo
 
-    raise click.exceptions.Exit(direct(DemoOptions(**options)))
+    raise click.exceptions.Exit(run_demo(DemoOptions(**options)))

@@ -15,7 +15,7 @@ from meshlb.text.terminal import legible_lines
 STDOUT: Final = 1
 STDERR: Final = 2
 
-INTERRUPTED: Final = 130
+INTERRUPTED_EXIT_CODE: Final = 130
 """The exit code that a shell reports for a command that Ctrl-C has ended."""
 
 MEANINGS: Final = (
@@ -29,7 +29,7 @@ MEANINGS: Final = (
     ("2", "The command line or the configuration is wrong."),
     ("3", "A wait has timed out."),
     ("4", "A node lacks a change or was silent in a wait, or a copy has left something out."),
-    (str(INTERRUPTED), "Ctrl-C has ended the command."),
+    (str(INTERRUPTED_EXIT_CODE), "Ctrl-C has ended the command."),
 )
 """The exit codes, for `meshlb --help`. A command's own help may add further meanings."""
 
@@ -68,7 +68,7 @@ class CommandUsageError(click.ClickException):
     exit_code = 2
 
 
-def end_with(command: Callable[[], object]) -> NoReturn:
+def run_and_exit(command: Callable[[], object]) -> NoReturn:
     """Run a command, and exit. If the command returns a number, that is the exit code."""
     open_missing_streams()
     try:
@@ -79,7 +79,7 @@ def end_with(command: Callable[[], object]) -> NoReturn:
         print_error(error.format_message())
         sys.exit(error.exit_code)
     except (click.Abort, KeyboardInterrupt):
-        sys.exit(INTERRUPTED)
+        sys.exit(INTERRUPTED_EXIT_CODE)
     except BrokenPipeError:
         _discard_stdout()  # The reader of our output, such as `head`, has seen enough.
         sys.exit(1)
@@ -92,7 +92,7 @@ def end_with(command: Callable[[], object]) -> NoReturn:
 
 
 @contextmanager
-def repeatable() -> Iterator[None]:
+def advise_rerun_if_interrupted() -> Iterator[None]:
     """If Ctrl-C interrupts the block, tell the user to run the command again."""
     try:
         yield
@@ -105,7 +105,7 @@ def repeatable() -> Iterator[None]:
 def print_error(message: str) -> None:
     """Print `meshlb: MESSAGE` on stderr."""
     line = f"meshlb: {legible_lines(message)}"
-    if journald.is_stderr():
+    if journald.stderr_is_journal():
         line = journald.with_priority(line, "error")
     print(line, file=sys.stderr, flush=True)
 

@@ -10,14 +10,14 @@ from meshlb.net.addresses.interfaces import local_ips
 from meshlb.net.dns.hosts_file import in_hosts_file
 
 
-def names_without_dns(names: Iterable[str]) -> Iterator[str]:
+def hosts_file_warnings(names: Iterable[str]) -> Iterator[str]:
     """Yield a warning for each name that this machine finds in /etc/hosts."""
     for name in dict.fromkeys(names):
         if name != "localhost" and any(in_hosts_file(name)):
             yield f"{name} is in this machine's /etc/hosts, so its DNS records were not tested"
 
 
-def reached_locally(hosts: Collection[str]) -> Iterator[str]:
+def local_address_warnings(hosts: Collection[str]) -> Iterator[str]:
     """Yield a warning for each of `hosts` that is a non-loopback IP address of this machine."""
     own_addresses = {str(ip) for ip in local_ips() if not ip.is_loopback}
     for host in sorted(own_addresses.intersection(hosts)):

@@ -14,14 +14,14 @@ from click.core import ParameterSource
 
 from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, IncompleteChangeError, NodeUnreachableError
-from meshlb.cli.own_node import CERT_AND_KEY, NAMED_IN, stated
-from meshlb.cli.setup.new_node import next_step
-from meshlb.cli.setup.node_files import CONFIG, HOME
+from meshlb.cli.own_node import CERT_AND_KEY_VARIABLES, ENVIRONMENT_FILE_META_KEY, read_variables
+from meshlb.cli.setup.new_node import advice_for_unreachable_node
+from meshlb.cli.setup.node_files import CONFIG_FILE, DEFAULT_FOLDER
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.net.admin_port import own_socket
 from meshlb.text.saved_files import text_of
 
-DEFAULT_ADMIN: Final = f"http://{own_socket.USUAL}"
+DEFAULT_ADMIN: Final = f"http://{own_socket.DEFAULT_ADMIN_ADDRESS}"
 
 R = TypeVar("R")
 
@@ -74,7 +74,7 @@ pool_option = click.option(
 )
 
 
-def duration_option(*names: str, meaning: str) -> Callable[[Callable[..., R]], Callable[..., R]]:
+def duration_option(*names: str, help_text: str) -> Callable[[Callable[..., R]], Callable[..., R]]:
     """Add an option for a duration such as `5m`, which the command receives in seconds."""
 
     def to_seconds(ctx: click.Context, param: click.Parameter, text: str | None) -> float | None:
@@ -87,20 +87,20 @@ def duration_option(*names: str, meaning: str) -> Callable[[Callable[..., R]], C
         except ValueError as error:
             raise click.BadParameter(str(error)) from None
 
-    return click.option(*names, metavar="DURATION", callback=to_seconds, help=meaning)
+    return click.option(*names, metavar="DURATION", callback=to_seconds, help=help_text)
 
 
 def admin_options(function: Callable[..., R]) -> Callable[..., R]:
     """Add `--admin`, `--token-file` and `--json`; the command gets a `client` and `as_json`."""
-    return _with_admin_options(function, are_several=False)
+    return _with_admin_options(function, is_repeatable=False)
 
 
-def admins_options(function: Callable[..., R]) -> Callable[..., R]:
+def multi_admin_options(function: Callable[..., R]) -> Callable[..., R]:
     """Like `admin_options`, but `--admin` may be repeated; the command gets `clients`."""
-    return _with_admin_options(function, are_several=True)
+    return _with_admin_options(function, is_repeatable=True)
 
 
-def token_in(file: Path) -> str:
+def read_token(file: Path) -> str:
     """Read the admin token from a file, the same way as the node does."""
     context = click.get_current_context()
     # A path from the local node's environment file was chosen by whoever can write to that file.
@@ -108,7 +108,8 @@ def token_in(file: Path) -> str:
     is_from_command_line = context.get_parameter_source("token_file") is ParameterSource.COMMANDLINE
     try:
         with open_to_read(
-            file, named_in=None if is_from_command_line else context.meta.get(NAMED_IN)
+            file,
+            named_in=None if is_from_command_line else context.meta.get(ENVIRONMENT_FILE_META_KEY),
         ) as opened:
             token = text_of(file, opened.read()).strip()
     except OSError as error:
@@ -120,15 +121,15 @@ def token_in(file: Path) -> str:
     return token
 
 
-def with_own_certificate(tls: ClientTls) -> ClientTls:
+def with_local_node_certificate(tls: ClientTls) -> ClientTls:
     """Add the client certificate that the local node's environment file names, if none is given.
 
     `systemctl reload` and the upgrade of a package have no other way to get a certificate.
     """
-    environment_file = click.get_current_context().meta.get(NAMED_IN)
+    environment_file = click.get_current_context().meta.get(ENVIRONMENT_FILE_META_KEY)
     if environment_file is None or tls.cert or tls.key:
         return tls
-    variables = stated(str(environment_file), CERT_AND_KEY)
+    variables = read_variables(str(environment_file), CERT_AND_KEY_VARIABLES)
     if not variables:
         return tls
     from meshlb.config.kept_files import kept_path  # Slow to import.
@@ -141,7 +142,9 @@ def with_own_certificate(tls: ClientTls) -> ClientTls:
         except OSError as error:
             raise CommandUsageError(f"{path}: {error.strerror or error}") from None
 
-    cert, key = (read(variables[name]) if variables.get(name) else None for name in CERT_AND_KEY)
+    cert, key = (
+        read(variables[name]) if variables.get(name) else None for name in CERT_AND_KEY_VARIABLES
+    )
     return tls._replace(cert=cert, key=key)
 
 
@@ -156,19 +159,19 @@ def _tls_option(name: str, help_text: str) -> Callable[[Callable[..., R]], Calla
     )
 
 
-def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Callable[..., R]:
+def _with_admin_options(function: Callable[..., R], *, is_repeatable: bool) -> Callable[..., R]:
     """Wrap a command, so that it gets `client` or `clients` in place of the raw options."""
 
     @click.option(
         "--admin",
         metavar="URL",
-        default=[DEFAULT_ADMIN] if are_several else DEFAULT_ADMIN,
+        default=[DEFAULT_ADMIN] if is_repeatable else DEFAULT_ADMIN,
         show_default=True,
         envvar="MESHLB_ADMIN",
         show_envvar=True,
-        multiple=are_several,
+        multiple=is_repeatable,
         help="The node's admin API: http://HOST:PORT, https://HOST:PORT or unix:/PATH."
-        + (" Repeat it for each node." if are_several else ""),
+        + (" Repeat it for each node." if is_repeatable else ""),
     )
     @click.option(
         "--token-file",
@@ -184,16 +187,16 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
     @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
     @functools.wraps(function)
     def wrapper(*args: Any, admin: Any, token_file: Path | None, **kwargs: Any) -> R:
-        token = None if token_file is None else token_in(token_file)
+        token = None if token_file is None else read_token(token_file)
         tls = ClientTls(*(kwargs.pop(f"admin_{name}") for name in ClientTls._fields))
-        tls = with_own_certificate(tls)
+        tls = with_local_node_certificate(tls)
         if tls.key and not tls.cert:
             raise CommandUsageError("--admin-key needs --admin-cert")
 
         new_client = functools.partial(
             AdminClient, token=token, tls=tls, for_programs=kwargs["as_json"]
         )
-        if are_several:
+        if is_repeatable:
             kwargs["clients"] = [new_client(url) for url in admin]
         else:
             kwargs["client"] = new_client(admin)
@@ -202,7 +205,7 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
             result = function(*args, **kwargs)
             # A command that waits for its change has newer information than the client, and
             # returns an exit code of its own instead of None.
-            if result is None and not are_several and kwargs["client"].is_change_incomplete:
+            if result is None and not is_repeatable and kwargs["client"].is_change_incomplete:
                 raise IncompleteChangeError(
                     "the change is stored, but not in force everywhere yet; see `meshlb status`"
                 )
@@ -210,22 +213,26 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
         except NodeUnreachableError as error:
             # The advice is about this machine's node, so omit it if the user has named another one.
             source = click.get_current_context().get_parameter_source("admin")
-            if source is not ParameterSource.DEFAULT and admin != stated().get("MESHLB_ADMIN"):
+            if source is not ParameterSource.DEFAULT and admin != read_variables().get(
+                "MESHLB_ADMIN"
+            ):
                 raise
             raise NodeUnreachableError(
-                f"{error}; {_absent_address(admin) or next_step()}"
+                f"{error}; {_missing_address_advice(admin) or advice_for_unreachable_node()}"
             ) from None
 
     return wrapper
 
 
-def _absent_address(admin: object) -> str:
+def _missing_address_advice(admin: object) -> str:
     """Return advice if this machine lacks the address of its own node's admin API, else ""."""
     from meshlb.model import Address
     from meshlb.net.sockets.tcp import can_bind, is_ip
 
     host = urlsplit(str(admin)).hostname or ""
-    if not (is_ip(host) and os.path.exists(HOME / CONFIG)) or can_bind(Address(host, 0)):
+    if not (is_ip(host) and os.path.exists(DEFAULT_FOLDER / CONFIG_FILE)) or can_bind(
+        Address(host, 0)
+    ):
         return ""
     return (
         f"this machine does not have the address {host}, but its node may still serve clients;"

@@ -10,20 +10,20 @@ from typing import Final
 
 from meshlb.files.foreign_paths import open_to_read
 
-FILE: Final = "/etc/meshlb/environment"
+ENVIRONMENT_FILE: Final = "/etc/meshlb/environment"
 
-PLACES: Final = ("MESHLB_ADMIN", "MESHLB_TOKEN_FILE")
+ADMIN_AND_TOKEN_VARIABLES: Final = ("MESHLB_ADMIN", "MESHLB_TOKEN_FILE")
 
-CA: Final = "MESHLB_ADMIN_CA"
+CA_VARIABLE: Final = "MESHLB_ADMIN_CA"
 
-CERT_AND_KEY: Final = ("MESHLB_ADMIN_CERT", "MESHLB_ADMIN_KEY")
+CERT_AND_KEY_VARIABLES: Final = ("MESHLB_ADMIN_CERT", "MESHLB_ADMIN_KEY")
 """The variables that name a client certificate and its key.
 
 `find_own_node` does not export them, because a path in the environment is trusted as the user's own
 choice.
 """
 
-NAMED_IN: Final = "meshlb.named_in"
+ENVIRONMENT_FILE_META_KEY: Final = "meshlb.named_in"
 """The key under which click's `Context.meta` holds the result of `find_own_node`.
 
 Commands need it to check that those who can write the environment file may also read the files that
@@ -31,21 +31,23 @@ it names, such as the token.
 """
 
 
-def find_own_node(file: str = FILE) -> Path | None:
+def find_own_node(file: str = ENVIRONMENT_FILE) -> Path | None:
     """Export the variables in the local node's environment file, such as `MESHLB_ADMIN`.
 
     Returns:
         The path of that file; None if the user's environment already names an admin address or a
         token file, in which case nothing is exported.
     """
-    if any(name in os.environ for name in PLACES):
+    if any(name in os.environ for name in ADMIN_AND_TOKEN_VARIABLES):
         return None
-    for name, value in stated(file).items():
+    for name, value in read_variables(file).items():
         os.environ.setdefault(name, value)
     return Path(file)
 
 
-def stated(file: str = FILE, names: tuple[str, ...] = (*PLACES, CA)) -> dict[str, str]:
+def read_variables(
+    file: str = ENVIRONMENT_FILE, names: tuple[str, ...] = (*ADMIN_AND_TOKEN_VARIABLES, CA_VARIABLE)
+) -> dict[str, str]:
     """Return the value of each of the variables `names` that the environment file sets."""
     try:
         with open_to_read(Path(file)) as lines:

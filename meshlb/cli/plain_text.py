@@ -10,7 +10,7 @@ from typing import Any
 from meshlb.text.terminal import WIDTH_IN_A_PIPE, legible
 
 
-def line(text: str) -> None:
+def print_line(text: str) -> None:
     """Print one line, without interpreting markup; wrap it between words if it is too long."""
     text = legible(text)
     width = min(WIDTH_IN_A_PIPE, shutil.get_terminal_size((WIDTH_IN_A_PIPE, 0)).columns)
@@ -22,7 +22,7 @@ def line(text: str) -> None:
         show(text)
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration by its two largest units: `1 h 30 min`."""
     remaining_s = round(seconds)
     parts = []
@@ -33,7 +33,7 @@ def duration(seconds: float) -> str:
     return " ".join(parts[:2]) or "0 s"
 
 
-def unacknowledged(receipt: Mapping[str, Any]) -> str:
+def unacknowledged_suffix(receipt: Mapping[str, Any]) -> str:
     """Return the suffix for a line about a change, which names the members yet to confirm it.
 
     `receipt` is the node's response to the change. The suffix is empty if all have confirmed.
@@ -42,7 +42,7 @@ def unacknowledged(receipt: Mapping[str, Any]) -> str:
     return f"; not acknowledged yet by {names}" if names else ""
 
 
-def moment(iso: str) -> str:
+def format_time(iso: str) -> str:
     """Format an ISO time for people, to the second."""
     assert iso.endswith(("+00:00", "Z")), iso
     return f"{iso[:10]} {iso[11:19]} UTC"

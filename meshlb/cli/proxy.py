@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from meshlb.admin.parts import AdminParts
     from meshlb.monitoring.monitor import Monitor
 
-PORT: Final = 8080
+DEFAULT_LISTEN_PORT: Final = 8080
 """The default port for clients, if it is free."""
 
 ADMIN_PORT: Final = 7900
@@ -36,10 +36,10 @@ SCHEMES: Final = {"http": "http", "ws": "http", "https": "https", "wss": "https"
 
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
-THIS_MACHINE: Final = ("0.0.0.0", "::", "*")
+WILDCARD_HOSTS: Final = ("0.0.0.0", "::", "*")
 """The hosts that servers print when they listen on all addresses; they stand for localhost."""
 
-RUN_TABLES: Final = """\
+RUNTIME_ONLY_TOML: Final = """\
 [node]
 shutdown_timeout = "2s"
 
@@ -60,7 +60,7 @@ FILE_HEADER: Final = """\
 class OriginServer:
     """A backend, parsed from a SERVER argument."""
 
-    typed: str
+    argument: str
     scheme: str
     address: str
     """The address in the form that the configuration takes."""
@@ -69,7 +69,7 @@ class OriginServer:
     port: int
 
     @property
-    def is_here(self) -> bool:
+    def is_local(self) -> bool:
         """Whether the server is on this machine, as far as its address says so."""
         if self.host in ("", "localhost") or self.host.endswith(".localhost"):
             return True
@@ -125,22 +125,24 @@ def proxy(servers: Sequence[str], listen: str | None, *, rooms: bool, print_conf
     from meshlb.demo.ports import Ports
     from meshlb.errors import ListenError
 
-    origins = [_read_server(server) for server in servers]
-    _check_together(origins)
-    host, port = _read_listen(listen)
+    origins = [_parse_server(server) for server in servers]
+    _check_servers_are_compatible(origins)
+    host, port = _parse_listen_option(listen)
     # The proxy has to avoid these ports even if they are free, as a server may be started later.
-    local_server_ports = {origin.port for origin in origins if origin.is_here and origin.port}
+    local_server_ports = {origin.port for origin in origins if origin.is_local and origin.port}
     if port in local_server_ports:
         raise CommandUsageError(f"{port} is the port of a server: choose another one for the proxy")
 
     with Ports() as ports:
         try:
             listen_at = ListenAddress(
-                host, port or ports.allocate(PORT, avoided=local_server_ports)
+                host, port or ports.allocate(DEFAULT_LISTEN_PORT, avoided=local_server_ports)
             )
             if print_config:
                 sticky_rule = ROOM_RULE if rooms else COOKIE_RULE
-                click.echo(FILE_HEADER + _tables(listen_at, origins, sticky_rule), nl=False)
+                click.echo(
+                    FILE_HEADER + _listener_and_pool_toml(listen_at, origins, sticky_rule), nl=False
+                )
                 return
             admin_port = ports.allocate(ADMIN_PORT, avoided={*local_server_ports, listen_at.port})
         except ListenError as error:
@@ -163,20 +165,22 @@ def _serve(
     """
     from meshlb.cli.run import run_node
     from meshlb.config.file import ConfigFile
-    from meshlb.files.memory_files import memory_file, path_of
+    from meshlb.files.memory_files import descriptor_path, memory_file
     from meshlb.logs import log_output
 
     # Browsers send a cookie to all ports of a host, and several proxies may run on this machine. So
     # the cookie's name has the port in it.
     sticky_rule = ROOM_RULE if rooms else f'{{ by = "cookie", name = "MESHLB-{listen_at.port}" }}'
-    config_text = RUN_TABLES.format(admin=admin_port) + _tables(listen_at, origins, sticky_rule)
+    config_text = RUNTIME_ONLY_TOML.format(admin=admin_port) + _listener_and_pool_toml(
+        listen_at, origins, sticky_rule
+    )
 
     descriptor = memory_file()
     os.write(descriptor, config_text.encode())
-    file = ConfigFile(path_of(descriptor))
+    file = ConfigFile(descriptor_path(descriptor))
     settings = file.load()
     file.mark_applied()
-    _check_port(listen_at)
+    _check_can_listen(listen_at)
 
     ignores_sighup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN  # As under nohup(1).
 
@@ -187,19 +191,19 @@ def _serve(
             signal.SIG_IGN if ignores_sighup else lambda *_: signal.raise_signal(signal.SIGTERM),
         )
         with contextlib.suppress(OSError):  # The reader of stdout may be gone.
-            lines = _introduction(
+            lines = _welcome_lines(
                 parts.monitor, listen_at, admin_port, origins, server_arguments, rooms=rooms
             )
             click.echo("\n".join(lines))
         log_output.configure(level="info", form="text")
 
-    log_output.unblock()
+    log_output.make_stderr_non_blocking()
     # Log only errors during the start; the level is changed after the welcome text.
     log_output.configure(level="error", form="text")
     run_node(settings, file, on_ready)
 
 
-def _introduction(
+def _welcome_lines(
     monitor: "Monitor",
     listen_at: ListenAddress,
     admin_port: int,
@@ -245,7 +249,9 @@ def _introduction(
     yield "Ctrl-C stops it."
 
 
-def _tables(listen_at: ListenAddress, origins: Sequence[OriginServer], sticky_rule: str) -> str:
+def _listener_and_pool_toml(
+    listen_at: ListenAddress, origins: Sequence[OriginServer], sticky_rule: str
+) -> str:
     """Return the TOML of the listener and of the pool; `sticky_rule` is the pool's sticky rule."""
     listener_lines = []
     pool_lines = ['health = { interval = "1s", rise = 1 }']
@@ -254,7 +260,7 @@ def _tables(listen_at: ListenAddress, origins: Sequence[OriginServer], sticky_ru
         pool_lines.append('balance = "rendezvous"')
     if origins[0].scheme == "https":
         # Local servers have self-signed certificates, and loopback cannot be intercepted.
-        are_all_local = all(origin.is_here for origin in origins)
+        are_all_local = all(origin.is_local for origin in origins)
         pool_lines.append("tls = { verify = false }" if are_all_local else "tls = {}")
         hosts = {origin.host for origin in origins}
         # If all servers are on one remote host, send them that name instead of the proxy's.
@@ -273,10 +279,10 @@ def _tables(listen_at: ListenAddress, origins: Sequence[OriginServer], sticky_ru
     )
 
 
-def _read_server(argument: str) -> OriginServer:
+def _parse_server(argument: str) -> OriginServer:
     """Parse a SERVER argument, or raise a `CommandUsageError` that says what is expected."""
     if argument.startswith("unix:"):
-        return OriginServer(argument, "http", _checked(argument, argument), "", 0)
+        return OriginServer(argument, "http", _validated_address(argument, argument), "", 0)
 
     expected = "expected a port, HOST:PORT or a URL such as http://localhost:3000"
     is_bare_port = argument.removeprefix(":").isdigit()  # Such as `3000` or `:3000`.
@@ -298,14 +304,14 @@ def _read_server(argument: str) -> OriginServer:
             f"{argument}: {expected}, without a path: the proxy passes paths on unchanged"
         )
 
-    if host in THIS_MACHINE:
+    if host in WILDCARD_HOSTS:
         host = "localhost"
     port = DEFAULT_PORTS[scheme] if port is None else port
-    address = _checked(argument, f"{in_brackets(host)}:{port}")
+    address = _validated_address(argument, f"{in_brackets(host)}:{port}")
     return OriginServer(argument, scheme, address, host, port)
 
 
-def _checked(argument: str, address: str) -> str:
+def _validated_address(argument: str, address: str) -> str:
     """Return `address` if it is valid for a backend; otherwise raise `CommandUsageError`."""
     from meshlb.config import Settings, paths
 
@@ -318,7 +324,7 @@ def _checked(argument: str, address: str) -> str:
     return address
 
 
-def _check_together(origins: Sequence[OriginServer]) -> None:
+def _check_servers_are_compatible(origins: Sequence[OriginServer]) -> None:
     """Raise `CommandUsageError` if a server is named twice, or only some servers use TLS."""
     addresses = [origin.address for origin in origins]
     for origin in origins:
@@ -330,7 +336,7 @@ def _check_together(origins: Sequence[OriginServer]) -> None:
         )
 
 
-def _read_listen(value: str | None) -> tuple[str, int]:
+def _parse_listen_option(value: str | None) -> tuple[str, int]:
     """Return the host and the port in `--listen`; port 0 stands for the first free one.
 
     Raises `CommandUsageError` if the value is malformed.
@@ -359,7 +365,7 @@ def _read_listen(value: str | None) -> tuple[str, int]:
     return str(address), int(port)
 
 
-def _check_port(listen_at: ListenAddress) -> None:
+def _check_can_listen(listen_at: ListenAddress) -> None:
     """Raise `NodeRefusedError`, with a remedy, if the address cannot be bound."""
     from meshlb.errors import ListenError
     from meshlb.model import Address

@@ -5,26 +5,26 @@ from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.views import MemberView, PoolView, RouteView, StatusView
 
 
-def ask_status(client: AdminClient) -> StatusView:
+def fetch_status(client: AdminClient) -> StatusView:
     """Return the state of the node."""
-    return decode(StatusView, client.ask("/v1/status"))
+    return decode(StatusView, client.get("/v1/status"))
 
 
-def ask_members(client: AdminClient) -> list[MemberView]:
+def fetch_members(client: AdminClient) -> list[MemberView]:
     """Return the members as the node sees them."""
-    return decode_each(MemberView, client.ask("/v1/members")["members"])
+    return decode_each(MemberView, client.get("/v1/members")["members"])
 
 
-def ask_member_details(client: AdminClient) -> list[MemberView]:
+def fetch_member_details(client: AdminClient) -> list[MemberView]:
     """Return the members with what each reports of itself; the node may wait a second for that."""
-    return decode_each(MemberView, client.ask("/v1/members", details="true")["members"])
+    return decode_each(MemberView, client.get("/v1/members", details="true")["members"])
 
 
-def ask_pools(client: AdminClient) -> list[PoolView]:
+def fetch_pools(client: AdminClient) -> list[PoolView]:
     """Return the node's pools with their backends."""
-    return decode_each(PoolView, client.ask("/v1/pools")["pools"])
+    return decode_each(PoolView, client.get("/v1/pools")["pools"])
 
 
-def ask_routes(client: AdminClient, url: str) -> list[RouteView]:
+def fetch_routes(client: AdminClient, url: str) -> list[RouteView]:
     """Return the route that a request for `url` takes at each listener."""
-    return decode_each(RouteView, client.ask("/v1/routes", url=url)["routes"])
+    return decode_each(RouteView, client.get("/v1/routes", url=url)["routes"])

@@ -21,23 +21,23 @@ if TYPE_CHECKING:
     from meshlb.config.checks import Document
     from meshlb.config.file import ConfigFile
 
-CONFIG: Final = click.Path(path_type=Path)
-LEVELS: Final = ("debug", "info", "warning", "error")
-FORMATS: Final = ("auto", "text", "json")
+CONFIG_PATH_TYPE: Final = click.Path(path_type=Path)
+LOG_LEVELS: Final = ("debug", "info", "warning", "error")
+LOG_FORMATS: Final = ("auto", "text", "json")
 
 
 @click.command()
-@click.argument("config", type=CONFIG)
+@click.argument("config", type=CONFIG_PATH_TYPE)
 @click.option(
     "--log-level",
-    type=click.Choice(LEVELS),
+    type=click.Choice(LOG_LEVELS),
     default="info",
     show_default=True,
     help="The lowest level to log.",
 )
 @click.option(
     "--log-format",
-    type=click.Choice(FORMATS),
+    type=click.Choice(LOG_FORMATS),
     default="auto",
     show_default=True,
     help="`auto` writes text to a terminal, and JSON elsewhere.",
@@ -64,7 +64,7 @@ def run(config: Path, log_level: str, log_format: str) -> None:
         report_failed_start(error.faults)
         report(config, error)
 
-    log_output.unblock()
+    log_output.make_stderr_non_blocking()
     log_output.configure(level=log_level, form=log_format)
     for warning in advice.exposed_secrets(settings, config):
         log.warning("secret file is readable by all users", file=warning)
@@ -89,7 +89,7 @@ def run_node(
     from meshlb.lifecycle import process
 
     try:
-        trio.run(partial(process.run, settings, file, ready=ready))
+        trio.run(partial(process.run, settings, file, on_ready=ready))
     except MeshlbError as error:
         raise NodeRefusedError(str(error)) from None
     except BaseExceptionGroup as group:
@@ -100,7 +100,7 @@ def run_node(
 
 
 @click.command()
-@click.argument("config", type=CONFIG)
+@click.argument("config", type=CONFIG_PATH_TYPE)
 @click.option(
     "--folder",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
@@ -133,8 +133,8 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
     # A `Checkout` collects the names of missing files, which are then not errors.
     checkout = Checkout() if is_checkout else None
     try:
-        extra_check = None if checkout else _obstacles_to_start
-        settings = load(path, content, also=extra_check, checkout=checkout)
+        extra_check = None if checkout else _startup_faults
+        settings = load(path, content, extra_check=extra_check, checkout=checkout)
     except ConfigError as error:
         report(config, error)
 
@@ -146,11 +146,11 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
 
     for warning in (
         *advice.warnings(settings),
-        *advice.silent_probes(settings),
+        *advice.weak_udp_health_checks(settings),
         *advice.exposed_secrets(settings, config),
         *advice.revoked_credentials(settings),
         *advice.refused_certificates(settings, with_guesses=True),
-        *advice.ageing_certificates(settings, utc_now()),
+        *advice.certificate_expiry_warnings(settings, utc_now()),
         *(f"{warning}; {remedy}" for warning, remedy in address_warnings(settings)),
         *ignored_variables(settings.listeners),
     ):
@@ -195,13 +195,13 @@ def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:
             )
 
 
-def _obstacles_to_start(document: "Document", directory: Path) -> Iterator[str]:
+def _startup_faults(document: "Document", directory: Path) -> Iterator[str]:
     """Yield the faults that loading the file does not find, but that would stop a node's start.
 
     This creates no file as a test, because that file would belong to the user of this command.
     """
     from meshlb.config import Settings, paths
-    from meshlb.config.certificates.dates import out_of_date, utc_now
+    from meshlb.config.certificates.dates import cluster_certificate_faults, utc_now
 
     def file_options(pattern: str) -> Iterator[tuple[str, Path]]:
         """Yield `option = "path"` for messages, and the path, for each matching file option."""
@@ -211,7 +211,7 @@ def _obstacles_to_start(document: "Document", directory: Path) -> Iterator[str]:
                     yield f'{paths.show(option_path)} = "{path}"', path
 
     for _, path in file_options("cluster.tls.cert"):
-        yield from out_of_date(path, utc_now())
+        yield from cluster_certificate_faults(path, utc_now())
 
     tables = "listener.*", "redis", "pubsub"
     created_at_start = {path for _, path in file_options("node.data_dir")}

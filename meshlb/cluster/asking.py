@@ -26,11 +26,11 @@ from meshlb.wire.versions import Feature
 ANSWER_S_MAX: Final = 1.0
 """How long a node may take to answer a broadcast; then it is missing from the result."""
 
-FAULTS_BYTES_MAX: Final = 12_000
-FAULT_CHARACTERS_MAX: Final = 1_000
+ERRORS_BYTES_MAX: Final = 12_000
+ERROR_CHARACTERS_MAX: Final = 1_000
 """The size limits of all error messages about a configuration file, and of each, in a payload."""
 
-SILENT: Final = "it does not answer"
+NO_ANSWER_REASON: Final = "it does not answer"
 """The reason that operators are shown for a node that has not answered."""
 
 QUERIES_MAX: Final = 64
@@ -48,7 +48,7 @@ A = TypeVar("A")
 """The type of an answer."""
 
 
-def query_number() -> int:
+def new_query_id() -> int:
     """Return an id for a new query.
 
     It is random, so that a late answer to a query of this node's previous process is ignored.
@@ -56,7 +56,7 @@ def query_number() -> int:
     return random.getrandbits(62)
 
 
-def shortened(
+def truncate_errors(
     faults: Iterable[str], more: str = "… and more; `meshlb check` on that node lists all errors"
 ) -> tuple[str, ...]:
     """Return as many of the error messages as fit into a message's payload.
@@ -64,8 +64,8 @@ def shortened(
     If some are left out, the text `more` is appended in their place.
     """
     fitting: list[str] = []
-    free_bytes = FAULTS_BYTES_MAX
-    for fault in (message[:FAULT_CHARACTERS_MAX] for message in faults):
+    free_bytes = ERRORS_BYTES_MAX
+    for fault in (message[:ERROR_CHARACTERS_MAX] for message in faults):
         size_bytes = len(fault.encode(errors="replace")) + 8
         if size_bytes > free_bytes:
             return (*fitting, more)
@@ -78,34 +78,34 @@ class Survey(Generic[A]):
     """Collects the answers to this node's pending queries of one kind."""
 
     def __init__(self) -> None:
-        self.open: dict[Hashable, dict[NodeName, A]] = {}
+        self.pending: dict[Hashable, dict[NodeName, A]] = {}
         """The answers so far to each pending query, by query id and then by node."""
 
     @contextmanager
     def collecting(self, key: Hashable) -> Iterator[dict[NodeName, A]]:
         """Register a pending query with the id `key`; yield the dict in which answers arrive."""
         try:
-            yield self.open.setdefault(key, {})
+            yield self.pending.setdefault(key, {})
         finally:
-            del self.open[key]
+            del self.pending[key]
 
     def answers_to(self, key: Hashable) -> dict[NodeName, A]:
         """Return the dict in which to store an answer to the query with the id `key`.
 
         If the query has ended, this is a throwaway dict, so a late answer is dropped.
         """
-        return self.open.get(key, {})
+        return self.pending.get(key, {})
 
     async def ask(
-        self, mesh: Mesh, topic: Topic[Q], numbered: Callable[[int], Q]
+        self, mesh: Mesh, topic: Topic[Q], make_query: Callable[[int], Q]
     ) -> dict[NodeName, A]:
-        """Broadcast a query, and return the answers by node; `numbered` builds it from its id.
+        """Broadcast a query, and return the answers by node; `make_query` builds it from its id.
 
         The other nodes answer before they acknowledge the broadcast, so waiting for the
         acknowledgements also waits for the answers.
         """
-        with self.collecting(query_id := query_number()) as answers:
-            await mesh.broadcasts.broadcast(topic, numbered(query_id), timeout_s=ANSWER_S_MAX)
+        with self.collecting(query_id := new_query_id()) as answers:
+            await mesh.broadcasts.broadcast(topic, make_query(query_id), timeout_s=ANSWER_S_MAX)
         return answers
 
 
@@ -145,7 +145,7 @@ def unreachable_nodes(mesh: Mesh) -> dict[NodeName, str]:
     """
     known = {member.name for member in mesh.members()}
     unseen = dict.fromkeys(mesh.membership.voters - known, "it has not been seen since the start")
-    reasons = {MemberState.SUSPECT: SILENT, MemberState.DEAD: "it is dead"}
+    reasons = {MemberState.SUSPECT: NO_ANSWER_REASON, MemberState.DEAD: "it is dead"}
     return unseen | {m.name: reasons[m.state] for m in mesh.proxies() if m.state in reasons}
 
 
@@ -194,14 +194,16 @@ class Inquiry(Generic[Q, A]):
         self._mesh = mesh
         self._check = check
         self._survey = Survey[A]()
-        self._query = PayloadCodec(query)
-        self._answer = PayloadCodec(answer)
+        self._query_codec = PayloadCodec(query)
+        self._answer_codec = PayloadCodec(answer)
         # The topics themselves pass during a lockdown, so that a refusal can be sent.
         self._query_topic = Topic(f"{name}-survey", tuple[int, Payload], in_lockdown=True)
         self._answer_topic = Topic(f"{name}-report", tuple[int, Payload], in_lockdown=True)
-        self._checking: set[tuple[NodeName, int]] = set()
+        self._in_progress: set[tuple[NodeName, int]] = set()
         """The sender and the id of each query that is queued or being checked."""
-        self._queue, self._queued = trio.open_memory_channel[tuple[NodeName, int, Q]](QUERIES_MAX)
+        self._query_sender, self._query_receiver = trio.open_memory_channel[
+            tuple[NodeName, int, Q]
+        ](QUERIES_MAX)
         mesh.broadcasts.handle(self._query_topic, self._receive_query)
         mesh.broadcasts.handle(self._answer_topic, self._receive_answer)
 
@@ -210,15 +212,15 @@ class Inquiry(Generic[Q, A]):
 
         async def answer(sender: NodeName, query_id: int, query: Q) -> None:
             with Contained("messages between members"):
-                packed_answer = self._answer.pack(await self._own_answer(query))
+                packed_answer = self._answer_codec.pack(await self._own_answer(query))
                 self._mesh.best_effort.post(
                     self._answer_topic, (query_id, packed_answer), to=sender
                 )
-            self._checking.remove((sender, query_id))
+            self._in_progress.remove((sender, query_id))
 
         async with trio.open_nursery() as nursery:
             while True:
-                nursery.start_soon(answer, *await self._queued.receive())
+                nursery.start_soon(answer, *await self._query_receiver.receive())
 
     async def ask(
         self, query: Q, *, timeout_s: float, ignored: Collection[str] = ()
@@ -228,7 +230,7 @@ class Inquiry(Generic[Q, A]):
         A node is not asked if it is suspect or dead, lacks the feature, or is in `ignored`.
         """
         mesh = self._mesh
-        too_old = tuple(self._mesh.lacking(self._feature))
+        too_old = tuple(self._mesh.members_lacking(self._feature))
 
         def unanswered() -> set[NodeName]:
             candidates = mesh.proxies()
@@ -240,13 +242,13 @@ class Inquiry(Generic[Q, A]):
             return alive.difference(answers, too_old)
 
         async def send_repeatedly() -> None:
-            message = query_id, self._query.pack(query)
-            while self._refused() is None:
+            message = query_id, self._query_codec.pack(query)
+            while self._lockdown_answer() is None:
                 for name in unanswered().difference(ignored):
                     mesh.best_effort.post(self._query_topic, message, to=name)
                 await trio.sleep(REPEAT_S)
 
-        query_id = query_number()
+        query_id = new_query_id()
         with self._survey.collecting(query_id) as answers, own_time.move_on_after(timeout_s):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(send_repeatedly)
@@ -254,33 +256,33 @@ class Inquiry(Generic[Q, A]):
                 await Waiter().until(lambda: unanswered().issubset(ignored), poll_s=POLL_S)
                 nursery.cancel_scope.cancel()
 
-        missing = dict.fromkeys(unanswered(), SILENT) | unreachable_nodes(mesh)
+        missing = dict.fromkeys(unanswered(), NO_ANSWER_REASON) | unreachable_nodes(mesh)
         return InquiryResult(
             {name: answers[name] for name in sorted(answers)},
             {name: missing[name] for name in sorted(missing) if name not in answers},
             too_old,
         )
 
-    def _refused(self) -> A | None:
+    def _lockdown_answer(self) -> A | None:
         """Return the refusal if a lockdown forbids this inquiry now; otherwise None."""
         if self._refusal and self._mesh.keys and self._mesh.keys.is_locked_down:
             return self._refusal()
         return None
 
     async def _own_answer(self, query: Q) -> A:
-        if (refusal := self._refused()) is not None:
+        if (refusal := self._lockdown_answer()) is not None:
             return refusal
         answer = await self._check(query)
         # A lockdown may have begun during the check.
-        return answer if (refusal := self._refused()) is None else refusal
+        return answer if (refusal := self._lockdown_answer()) is None else refusal
 
     def _receive_query(self, sender: NodeName, message: tuple[int, Payload]) -> None:
         query_id = message[0]
-        query = self._query.unpack(message[1])
+        query = self._query_codec.unpack(message[1])
         # The sender repeats its query until the answer arrives, so duplicates are dropped.
-        if (sender, query_id) not in self._checking and len(self._checking) < QUERIES_MAX:
-            self._checking.add((sender, query_id))
-            self._queue.send_nowait((sender, query_id, query))
+        if (sender, query_id) not in self._in_progress and len(self._in_progress) < QUERIES_MAX:
+            self._in_progress.add((sender, query_id))
+            self._query_sender.send_nowait((sender, query_id, query))
 
     def _receive_answer(self, sender: NodeName, message: tuple[int, Payload]) -> None:
-        self._survey.answers_to(message[0])[sender] = self._answer.unpack(message[1])
+        self._survey.answers_to(message[0])[sender] = self._answer_codec.unpack(message[1])

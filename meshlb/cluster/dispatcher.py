@@ -23,12 +23,12 @@ from meshlb.cluster.backends.override_gossip import OverrideGossip
 from meshlb.cluster.backends.overrides import Overrides
 from meshlb.cluster.fitness import Fitness, Transport
 from meshlb.cluster.member_loop import Machine, MemberLoop
-from meshlb.cluster.membership.ended_members import EndedMembers
+from meshlb.cluster.membership.ended_members import ExitedMembers
 from meshlb.cluster.membership.member_changes import MemberChanges, why_minority
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.pins.initial_sync import SyncedPeers, TableSync
 from meshlb.cluster.pins.replicated_pins import PINS_MESSAGES, PinsMessage, ReplicatedPins
-from meshlb.cluster.secrets import ClusterKeys, members_with_secret
+from meshlb.cluster.secrets import ClusterKeys, members_needing_secret
 from meshlb.cluster.transport.broadcasts import BestEffortBroadcasts, Broadcasts
 from meshlb.cluster.transport.datagrams import DatagramPort, Reachability
 from meshlb.cluster.transport.link import Link
@@ -37,7 +37,7 @@ from meshlb.cluster.values.peers import VALUES_MESSAGES, ValuePeers
 from meshlb.core.consensus.electorate import are_unrelated
 from meshlb.core.consensus.events import VotersProven
 from meshlb.core.fitness.checks import Duty
-from meshlb.core.fitness.peer_paths import Way
+from meshlb.core.fitness.peer_paths import PingTransport
 from meshlb.core.fitness.reports import FITNESS
 from meshlb.core.membership import events as swim
 from meshlb.core.membership.membership import Membership
@@ -48,7 +48,7 @@ from meshlb.model import Address, BootId, NodeName
 from meshlb.net.containment import Contained, FatalError, fatal
 from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import (
-    POSTED,
+    BEST_EFFORT_NUMBER,
     Ack,
     BackendOverride,
     Broadcast,
@@ -66,14 +66,14 @@ from meshlb.wire.values import ValuesMessage
 
 _log = structlog.get_logger("meshlb.cluster")
 
-OWN_VIEW: Final = frozenset({Refusal.NAME_TAKEN, Refusal.CLUSTER_FULL})
+REFUSALS_FROM_OWN_VIEW: Final = frozenset({Refusal.NAME_TAKEN, Refusal.CLUSTER_FULL})
 """Reasons for which this node refuses a peer because of its own member list.
 
 A node with such a list belongs to a cluster, so these refusals do not mean that it is excluded from
 one.
 """
 
-LAG_TOLD_S: Final = 0.01
+REPORTED_LAG_S_MIN: Final = 0.01
 """Lag below this is the normal jitter of an event loop, and is not reported to the membership."""
 
 UPKEEP_OVERDUE_S: Final = 1.0
@@ -92,18 +92,18 @@ class MembershipTimers(Machine[swim.Effect]):
         loop: MemberLoop,
         perform: Callable[[Sequence[swim.Effect]], None],
     ) -> None:
-        """Register with `loop`; `perform` has to carry out effects, and then call `update`."""
+        """Register with `loop`; `perform` has to carry out effects, and then call `reschedule`."""
         self._membership = membership
         self._perform = perform
-        self._lane = loop.add(self)
+        self._runner = loop.add(self)
         self._due_at = math.inf
-        self.update()
+        self.reschedule()
 
-    def update(self) -> None:
+    def reschedule(self) -> None:
         """Reschedule for the membership's next timer, which any event may have changed."""
         due = self._membership.next_deadline()
         self._due_at = math.inf if due is None else due
-        self._lane.wake_only_at(self._due_at)
+        self._runner.replace_deadline(self._due_at)
 
     def next_deadline(self) -> float:
         """Return when the next timer of the membership is due; infinity for never."""
@@ -115,7 +115,7 @@ class MembershipTimers(Machine[swim.Effect]):
         """Handle the timers that are due, and return their effects; None if no timer is due."""
         return ((), self._membership.handle_timer(now)) if self._due_at <= now else None
 
-    def tell(self, effects: Sequence[swim.Effect], now: float) -> Sequence[swim.Effect]:
+    def send_to_peers(self, effects: Sequence[swim.Effect], now: float) -> Sequence[swim.Effect]:
         """Carry out the effects of timers; none of them is an answer to a client."""
         self._perform(effects)
         return ()
@@ -125,15 +125,15 @@ class Dispatcher:
     """Connects the components of a member. Implements `meshlb.cluster.transport.links.LinkEvents`.
 
     Attributes:
-        on_view: called after a member, or the view as a whole, has changed.
+        on_view_changed: called after a member, or the view as a whole, has changed.
         broadcasts, best_effort: messages to all members, with acknowledgements and without.
         fitness: moves duties, such as floating addresses, away from degraded members.
         override_gossip: spreads operators' overrides, such as the drain of a backend.
         value_peers: reports members and their links to the replicated key-value store.
-        ended: the members whose process is known to have exited.
+        exited_members: the members whose process is known to have exited.
     """
 
-    on_view: Callable[[], None] = staticmethod(lambda: None)
+    on_view_changed: Callable[[], None] = staticmethod(lambda: None)
 
     def __init__(
         self,
@@ -163,21 +163,24 @@ class Dispatcher:
         self.best_effort = BestEffortBroadcasts(lambda: self.links.all(), keys.refuses)
         self.fitness = self._new_fitness(now)
         self.override_gossip = OverrideGossip(
-            overrides, broadcasts=self.broadcasts, on_news=on_override, send_to_all=self.send_to_all
+            overrides,
+            broadcasts=self.broadcasts,
+            on_new_override=on_override,
+            send_to_all=self.send_to_all,
         )
         self._counters, self._refusals = counters, refusals
         self._join_attempts = join_attempts
-        self._may_be_more = False
+        self._may_get_more_seeds = False
         """Whether DNS names in `join` may soon resolve to further seed addresses."""
         self._now, self._keys = now, keys
-        self._made_at = now()
-        self._upkept_at = -math.inf
-        self._syncing = TableSync(
+        self._created_at = now()
+        self._last_upkeep_at = -math.inf
+        self._table_sync = TableSync(
             membership=membership,
             pins=pins,
             join_attempts=self._join_attempts,
-            started_at=self._made_at,
-            on_synced=self._synced,
+            started_at=self._created_at,
+            on_synced=self._on_synced,
         )
         self._synced_peers = SyncedPeers(pins)
         self._links: Links | None = None
@@ -191,10 +194,10 @@ class Dispatcher:
             links=lambda: self.links,
         )
         self.value_peers = ValuePeers(membership)
-        self._signs = SignsOfLife()
+        self._liveness_throttle = LivenessThrottle()
         self._reachability = Reachability(me.address)
-        self._renewal = LinkRekeying(me.name, keys)
-        self.ended = EndedMembers()
+        self._rekeying = LinkRekeying(me.name, keys)
+        self.exited_members = ExitedMembers()
         self.clusters: Callable[[], tuple[int, ...]] = lambda: ()
         """A getter for the ids of this cluster and its predecessors; empty if it may join any."""
         self._is_leaving = False
@@ -206,9 +209,9 @@ class Dispatcher:
         return fitness
 
     @property
-    def reason(self) -> str:
+    def not_ready_reason(self) -> str:
         """What this node still lacks to be in sync, or that it is leaving; empty if neither."""
-        return "leaving" if self._is_leaving else self._syncing.reason
+        return "leaving" if self._is_leaving else self._table_sync.reason
 
     @property
     def links(self) -> Links:
@@ -223,26 +226,26 @@ class Dispatcher:
         self._links = links
         self._timers = MembershipTimers(self._membership, loop, self._perform)
         self._pins.on_pulled = self._check_sync
-        self.fitness.watch(self._follow_fitness)
+        self.fitness.watch(self._resign_if_sick)
         self._pins.claims.watch_ties(lambda: self._membership.may_lose_tie(self._now()))
         self.broadcasts.handle(UNREACHED, self._receive_tie_report)
-        self._keys.begin(self._keys_changed, lambda: self.send_to_all(self._keys.state))
+        self._keys.begin(self._on_keys_changed, lambda: self.send_to_all(self._keys.state))
 
-    def lagged(self, lag_s: float) -> None:
+    def on_lag(self, lag_s: float) -> None:
         """Note that this process ran `lag_s` late, so that no peer is blamed for the delay."""
-        self.fitness.lagged(lag_s)
-        if lag_s > LAG_TOLD_S:
-            self._syncing.postpone(lag_s)
-            self._receive(swim.Lagged(lag_s))
+        self.fitness.on_lag(lag_s)
+        if lag_s > REPORTED_LAG_S_MIN:
+            self._table_sync.extend_timeouts(lag_s)
+            self._feed_membership(swim.Lagged(lag_s))
 
     @property
     def is_settled(self) -> bool:
-        """Whether nothing depends on prompt calls of `upkeep` and `lagged`, so they may be rare."""
-        return self._syncing.is_complete and not (
-            self._may_be_more
-            or self._renewal.is_busy
+        """Whether nothing depends on prompt calls of `upkeep` and `on_lag`, so they may be rare."""
+        return self._table_sync.is_complete and not (
+            self._may_get_more_seeds
+            or self._rekeying.is_busy
             or self._membership.has_suspects
-            or self.fitness.is_tested
+            or self.fitness.is_path_under_test
         )
 
     def upkeep(self) -> None:
@@ -251,15 +254,15 @@ class Dispatcher:
         That covers the seeds, the secrets, the initial sync, partial partitions and fitness.
         """
         now = self._now()
-        if self._upkept_at == -math.inf:  # Opening the stores may have taken seconds.
-            self._syncing.postpone(now - self._made_at)
-        self._upkept_at = now
+        if self._last_upkeep_at == -math.inf:  # Opening the stores may have taken seconds.
+            self._table_sync.extend_timeouts(now - self._created_at)
+        self._last_upkeep_at = now
         # The wait for DNS to return further seeds is over.
-        if self._may_be_more and not self._join_attempts.may_be_more(now):
+        if self._may_get_more_seeds and not self._join_attempts.may_get_more_seeds(now):
             self._update_seeds()
         if self._keys.is_locked_down:
-            self._review_theft()
-        self._renewal.step(self.links, now)
+            self._advance_lockdown()
+        self._rekeying.step(self.links, now)
         self._check_sync()
         self._review_ties()
         try:
@@ -269,7 +272,7 @@ class Dispatcher:
 
     def set_seeds(self, seeds: Seeds, *, size: int | None = None) -> None:
         """Look for members at these seeds from now on; for `size` see `Membership.set_seeds`."""
-        self._join_attempts.extend(seeds)
+        self._join_attempts.set_seeds(seeds)
         self._update_seeds(size=size)
         self._check_sync()
 
@@ -277,24 +280,26 @@ class Dispatcher:
     def _update_seeds(self, *, size: int | None = None) -> None:
         """Pass the seed addresses to the membership; names may resolve to more of them later."""
         now = self._now()
-        seeds = self._join_attempts.latest.addresses
-        self._may_be_more = self._join_attempts.may_be_more(now)
+        seeds = self._join_attempts.seeds.addresses
+        self._may_get_more_seeds = self._join_attempts.may_get_more_seeds(now)
         self._perform(
-            self._membership.set_seeds(seeds, now, has_unresolved=self._may_be_more, size=size)
+            self._membership.set_seeds(
+                seeds, now, has_unresolved=self._may_get_more_seeds, size=size
+            )
         )
 
     @fatal("the member loop")
-    def voters_changed(self, now: VotersProven) -> None:
+    def on_voters_changed(self, now: VotersProven) -> None:
         """Pass the current voters, and the proven ones among them, to the membership.
 
         A voter is proven if it is present with the store that the list of voters names for it.
         """
         self._perform(self._membership.set_voters(now.voters, now.proven, self._now()))
-        self.value_peers.view_changed()
+        self.value_peers.on_view_changed()
 
     # Membership --------------------------------------------------------------------------
 
-    def _follow_fitness(self) -> None:
+    def _resign_if_sick(self) -> None:
         """Resign as a primary and backup of session keys while this node is too sick for that."""
         self.set_resigned(has_resigned=Duty.SLOTS in self.fitness.given_up(self._me.name))
 
@@ -311,7 +316,7 @@ class Dispatcher:
         In strict mode, a member of the losing group stands aside: it stops agreeing on pins, and
         returns later. See `meshlb.core.membership.ties`.
         """
-        if effects := self._membership.review_ties(self.fitness.cut_peers(), self._now()):
+        if effects := self._membership.review_ties(self.fitness.unreachable_peers(), self._now()):
             self._perform(effects)
         self.fitness.tie = self._membership.ties.tie
         self._pins.claims.has_tie = bool(self.fitness.tie.losers)
@@ -319,7 +324,7 @@ class Dispatcher:
     def _receive_tie_report(self, sender: NodeName, report: TieReport) -> None:
         self._perform(self._membership.receive_tie_report(sender, report, self._now()))
 
-    def _receive(self, event: swim.Event) -> None:
+    def _feed_membership(self, event: swim.Event) -> None:
         """Pass an event to the membership, and carry out its effects."""
         try:
             self._perform(self._membership.receive(event, self._now()))
@@ -337,50 +342,52 @@ class Dispatcher:
                 case swim.SendDatagram():
                     try:
                         self._port.send(effect.to, effect.messages)
-                        self.fitness.sent(effect.peer, Way.DATAGRAM, effect.messages)
+                        self.fitness.on_sent(effect.peer, PingTransport.DATAGRAM, effect.messages)
                     except Exception:
                         report_bug("cluster links")
                 case swim.SendStream():
                     try:
                         self._send(effect.peer, effect.messages)
-                        self.fitness.sent(effect.peer, Way.STREAM, effect.messages)
+                        self.fitness.on_sent(effect.peer, PingTransport.STREAM, effect.messages)
                     except Exception:
                         report_bug("cluster links")
                 case swim.MemberChanged(member, previous_state, reason):
                     has_view_changed = True
-                    self._member_changes.changed(member, previous_state, reason)
+                    self._member_changes.on_member_changed(member, previous_state, reason)
                     # A witness has no pins, but its link may have opened before it was known to be
-                    # one. Undo what `link_opened` has set up for exchanging pins.
+                    # one. Undo what `on_link_opened` has set up for exchanging pins.
                     if member.is_witness:
-                        self._synced_peers.closed(member.name, member.boot_id, are_synced=False)
+                        self._synced_peers.on_stream_closed(
+                            member.name, member.boot_id, are_synced=False
+                        )
                 case swim.ViewChanged(quorate=quorate):
                     has_view_changed = True
                     reason = why_minority(self._membership)
-                    self._member_changes.quorum_counted(is_quorate=quorate, reason=reason)
+                    self._member_changes.log_quorum_change(is_quorate=quorate, reason=reason)
                     self._pins.on_event(effect)
-                case swim.Contact(address):
+                case swim.DialAddress(address):
                     with Contained("cluster links"):
                         self.links.dial(address)
-                        self._member_changes.dialled(address, self._membership.members())
+                        self._member_changes.count_dial(address, self._membership.members())
                 case swim.PeerRefused(peer, reason):
-                    self._contested(peer, reason)
+                    self._on_peer_refused(peer, reason)
 
         if has_view_changed or self.value_peers.is_outdated:
-            self.value_peers.view_changed()
+            self.value_peers.on_view_changed()
         if self._timers is not None:
-            self._timers.update()
+            self._timers.reschedule()
         if has_view_changed:
             with Contained("fitness checks"):
-                self.fitness.view_changed()
+                self.fitness.on_view_changed()
             with Contained("rooms"):
-                self.on_view()
+                self.on_view_changed()
 
     def _send(self, peer: NodeName, messages: Iterable[Message]) -> None:
         if (link := self.links.to(peer)) is not None:
             link.send(*messages)
             link.flush()
 
-    def _contested(self, peer: NodeName, reason: Refusal) -> None:
+    def _on_peer_refused(self, peer: NodeName, reason: Refusal) -> None:
         """Handle a refusal because two nodes have the same name, or the cluster is full.
 
         If `peer` is the node that is refused, its link is closed. Otherwise `peer` has reported
@@ -391,7 +398,7 @@ class Dispatcher:
             return
         if self.admit(link.peer) is not None or reason is Refusal.CLUSTER_FULL:
             now = self._now()
-            self._refusals.refused(link.peer.address, reason, peer, now=now)
+            self._refusals.refused_peer(link.peer.address, reason, peer, now=now)
             link.close("refused")
         else:
             self._refusals.refused_by(link.peer.address, reason)
@@ -402,16 +409,17 @@ class Dispatcher:
         self, sender: NodeName, boot_id: BootId, source: Address, messages: tuple[Message, ...]
     ) -> None:
         """Handle an authentic datagram."""
-        # Best-effort broadcasts (numbered `POSTED`) may arrive by UDP; they are not for SWIM.
+        # Best-effort broadcasts (numbered `BEST_EFFORT_NUMBER`) may arrive by UDP; they are not for
+        # SWIM.
         if Broadcast in map(type, messages):
             for message in messages:
-                if isinstance(message, Broadcast) and message.number == POSTED:
+                if isinstance(message, Broadcast) and message.number == BEST_EFFORT_NUMBER:
                     self.broadcasts.receive(sender, boot_id, message)
             messages = tuple([other for other in messages if not isinstance(other, Broadcast)])
         # Pings and acks that only test a network path are consumed by `fitness`.
-        if messages and not self.fitness.takes_datagram(sender, source, messages):
-            self._reachability.by_datagram(sender, messages)
-            self._receive(swim.DatagramReceived(sender, source, messages, boot_id))
+        if messages and not self.fitness.consume_path_test(sender, source, messages):
+            self._reachability.on_udp_messages(sender, messages)
+            self._feed_membership(swim.DatagramReceived(sender, source, messages, boot_id))
 
     def admit(self, peer: Identity) -> Refusal | None:
         """Return why an authenticated peer may not have a link; None if it may."""
@@ -420,87 +428,93 @@ class Dispatcher:
             return Refusal.SEPARATE
         return self._membership.refusal(name=peer.name, boot_id=peer.boot_id, address=peer.address)
 
-    def link_opened(self, link: Link) -> None:
+    def on_link_opened(self, link: Link) -> None:
         """Notify all components of a new link, and send its peer all state that it may lack."""
-        self.ended.opened(link.name)
-        self._member_changes.linked(link.name)
-        self._join_attempts.tried(link.dialled, link.peer.address)
-        self._syncing.admitted(link.dialled, link.peer.address)
+        self.exited_members.on_link_opened(link.name)
+        self._member_changes.reset_dial_count(link.name)
+        self._join_attempts.mark_tried(link.dialled_address, link.peer.address)
+        self._table_sync.forget_refusals(link.dialled_address, link.peer.address)
         self._port.introduce(link.name, link.peer.boot_id)
         if link.name in self._membership.ownership.other_side:  # This heals a partition.
-            self._synced_peers.given_up(link.name)
+            self._synced_peers.on_peer_dead(link.name)
             self._pins.on_member_returned(link.name)
         # This comes before the membership is notified. A marker, by which a peer says that it has
         # sent all its pins, must not count in the next view if it came on an old link.
-        if self._exchange_pins(link.name):
-            self._synced_peers.opened(link.name, link.peer.boot_id, am_synced=self.is_synced())
-        self._receive(swim.StreamOpened(link.name))
+        if self._exchanges_pins_with(link.name):
+            self._synced_peers.on_stream_opened(
+                link.name, link.peer.boot_id, am_synced=self.is_synced()
+            )
+        self._feed_membership(swim.StreamOpened(link.name))
         link.send(self._keys.state)
         with Contained("overrides"):
             self.override_gossip.send_all(link)
-        self.broadcasts.linked(link.name)
-        self.best_effort.opened(link.name)
+        self.broadcasts.on_link_opened(link.name)
+        self.best_effort.on_link_opened(link.name)
         with Contained("fitness checks"):
-            self.fitness.linked(link.name)
-        self.value_peers.opened(link)
+            self.fitness.on_link_opened(link.name)
+        self.value_peers.on_stream_opened(link)
         link.flush()
         self._check_sync()
 
-    def _exchange_pins(self, peer: NodeName) -> bool:
+    def _exchanges_pins_with(self, peer: NodeName) -> bool:
         """Return whether this node and `peer` both keep pins; a witness does not."""
         return not (self._is_witness or self._membership.is_witness(peer))
 
     @fatal("the member loop")
-    def link_closed(self, link: Link) -> None:
+    def on_link_closed(self, link: Link) -> None:
         """Notify all parts that `link` has closed, and that messages on it may be lost."""
         _log.info("link to a peer closed", peer=link.name, reason=link.close_reason)
         are_synced = self.is_synced() and self.is_synced(link.peer)
-        self._synced_peers.closed(link.name, link.peer.boot_id, are_synced=are_synced)
-        self.ended.closed(link.name, link.close_reason, self._membership.members())
-        self._signs.forget(link.name)
+        self._synced_peers.on_stream_closed(link.name, link.peer.boot_id, are_synced=are_synced)
+        self.exited_members.on_link_closed(link.name, link.close_reason, self._membership.members())
+        self._liveness_throttle.forget(link.name)
         self._reachability.forget(link.name)
-        self.best_effort.closed(link.name)
-        self.value_peers.closed(link)
-        self._receive(swim.StreamClosed(link.name))
+        self.best_effort.on_link_closed(link.name)
+        self.value_peers.on_stream_closed(link)
+        self._feed_membership(swim.StreamClosed(link.name))
         self._check_sync()
 
-    def outbox_low(self) -> None:
+    def on_outbox_space(self) -> None:
         """Send messages that were held back, as the outbox of some link has space again."""
         self._pins.wake()
         self.best_effort.resume()
 
-    def dial_accepted(self, address: Address) -> None:
+    def on_dial_accepted(self, address: Address) -> None:
         """Note that `address` accepts connections, so that a node may be there."""
-        self._join_attempts.accepted(address)
+        self._join_attempts.mark_accepted(address)
 
     @fatal("the member loop")
-    def dial_failed(self, address: Address, failure: DialFailure) -> None:
+    def on_dial_failed(self, address: Address, failure: DialFailure) -> None:
         """Note that no node was reached at `address`: nothing listens there, or it was too slow."""
         now = self._now()
         # A time-out does not count as an attempt, since the slow side may be this node.
-        if failure is not DialFailure.SILENT:
-            self._join_attempts.tried(address)
-            self._syncing.admitted(address)  # At least no node there refuses this one any more.
-        is_vacant = failure is DialFailure.VACANT
+        if failure is not DialFailure.TIMED_OUT:
+            self._join_attempts.mark_tried(address)
+            self._table_sync.forget_refusals(
+                address
+            )  # At least no node there refuses this one any more.
+        is_vacant = failure is DialFailure.PORT_CLOSED
         if is_vacant:
-            self.ended.vacant(address, self._membership.members())
-        self._perform(self._membership.seed_sought(address, now, is_vacant=is_vacant))
+            self.exited_members.on_connection_refused(address, self._membership.members())
+        self._perform(self._membership.on_seed_dial_failed(address, now, is_vacant=is_vacant))
         self._check_sync()
 
-    def dial_refused(
+    def on_dial_refused(
         self, address: Address, refusal: Refusal, *, is_peer_synced: bool | None
     ) -> None:
         """Note that there is a node at `address`, and one of the two refuses the other."""
-        self._join_attempts.tried(address)
+        self._join_attempts.mark_tried(address)
         if refusal in (Refusal.SELF, Refusal.LINKED):
             # The address leads to this node itself, or to a member that is connected already.
-            self._membership.seed_met(address, self._now())
-        elif is_peer_synced is not None or refusal not in OWN_VIEW:
+            self._membership.on_seed_met(address, self._now())
+        elif is_peer_synced is not None or refusal not in REFUSALS_FROM_OWN_VIEW:
             # The peer has refused this node, or the two are incompatible. This node may then be
             # excluded from an existing cluster, which can delay its initial sync.
-            self._syncing.refused(address, refusal, is_peer_synced=is_peer_synced, now=self._now())
+            self._table_sync.on_refused(
+                address, refusal, is_peer_synced=is_peer_synced, now=self._now()
+            )
             if refusal is Refusal.NAME_TAKEN:
-                self._membership.name_is_taken(address)
+                self._membership.on_name_taken(address)
         self._check_sync()
 
     def deliver(self, link: Link, messages: tuple[Message, ...]) -> None:
@@ -512,25 +526,27 @@ class Dispatcher:
         swim_messages, control_messages, pin_messages, value_messages = sort_messages(messages)
         # Even a frame without SWIM messages shows that its sender is alive. If the view says
         # otherwise, the membership gets an event without messages, so that it can inform the peer.
-        is_known_alive = not swim_messages and self._membership.heard_on_stream(peer)
-        if swim_messages or (not is_known_alive and self._signs.is_news(peer, self._now())):
-            self._reachability.by_stream(peer, link.peer.address, swim_messages, self._now())
-            self.fitness.heard(peer, Way.STREAM, swim_messages)
-            self._synced_peers.heard(peer, swim_messages)
-            self._receive(swim.StreamReceived(peer, swim_messages))
+        is_known_alive = not swim_messages and self._membership.on_other_frame(peer)
+        if swim_messages or (
+            not is_known_alive and self._liveness_throttle.is_due(peer, self._now())
+        ):
+            self._reachability.on_tcp_messages(peer, link.peer.address, swim_messages, self._now())
+            self.fitness.on_received(peer, PingTransport.STREAM, swim_messages)
+            self._synced_peers.on_messages(peer, swim_messages)
+            self._feed_membership(swim.StreamReceived(peer, swim_messages))
             # A dialled seed only counts as a member once its PushPull has arrived.
-            if link.dialled is not None and PushPull in map(type, swim_messages):
-                self._membership.seed_met(link.dialled, self._now())
+            if link.dialled_address is not None and PushPull in map(type, swim_messages):
+                self._membership.on_seed_met(link.dialled_address, self._now())
 
         if control_messages:
-            self._receive_others(link, control_messages)
+            self._receive_control_messages(link, control_messages)
         if value_messages:
-            self.value_peers.heard(link, value_messages)
-        if pin_messages and self._exchange_pins(peer):
+            self.value_peers.on_messages(link, value_messages)
+        if pin_messages and self._exchanges_pins_with(peer):
             self._pins.on_frame(peer, pin_messages)
             self._check_sync()
 
-    def _receive_others(self, link: Link, messages: Iterable[Message]) -> None:
+    def _receive_control_messages(self, link: Link, messages: Iterable[Message]) -> None:
         """Handle the overrides, broadcasts and keyring reports among `messages`."""
         if not OVERRIDE_MESSAGES.isdisjoint(map(type, messages)):
             self.override_gossip.receive(link.name, messages)
@@ -544,12 +560,12 @@ class Dispatcher:
 
     def _check_sync(self) -> None:
         """Advance the sync of the stick table, unless that is complete."""
-        if self._syncing.is_complete:
+        if self._table_sync.is_complete:
             return
         # If `upkeep` is overdue, this process was suspended. The sync then waits until its
         # time-outs have been extended.
-        if (now := self._now()) < self._upkept_at + UPKEEP_OVERDUE_S:
-            self._syncing.consider({link.name for link in self.links.all()}, now)
+        if (now := self._now()) < self._last_upkeep_at + UPKEEP_OVERDUE_S:
+            self._table_sync.advance({link.name for link in self.links.all()}, now)
 
     def is_synced(self, peer: Identity | None = None) -> bool:
         """Return whether the view lists a node as live and as having the whole stick table.
@@ -561,23 +577,23 @@ class Dispatcher:
         return any(m.synced and m.is_live for m in members if m.boot_id == boot_id)
 
     @fatal("the member loop")
-    def _synced(self, now: float) -> None:
+    def _on_synced(self, now: float) -> None:
         """Start to serve, and announce that, now that this node has the whole stick table."""
-        self._keys.serve()
-        self._pins.catching_up.synced()
+        self._keys.mark_hash_key_in_use()
+        self._pins.table_fetcher.on_synced()
         if not self._is_witness:  # A witness has no pins on which others could rely.
-            self._follow_fitness()  # The previous process may have given up the slots.
+            self._resign_if_sick()  # The previous process may have given up the slots.
             self._perform(self._membership.set_synced(now))
 
     # Secrets -----------------------------------------------------------------------------
 
-    def _review_theft(self) -> None:
+    def _advance_lockdown(self) -> None:
         """Advance a lockdown: drop the stolen secrets, and then wait for their links to close."""
-        if self._syncing.is_complete:  # Until then, this node may not know of all members.
-            self._keys.end_theft(needed_by=members_with_secret(self._membership))
-        self._keys.review_links({link.name: link.key_id for link in self.links.all()})
+        if self._table_sync.is_complete:  # Until then, this node may not know of all members.
+            self._keys.end_theft(needed_by=members_needing_secret(self._membership))
+        self._keys.review_lockdown({link.name: link.key_id for link in self.links.all()})
 
-    def _keys_changed(self) -> None:
+    def _on_keys_changed(self) -> None:
         self._port.set_keyring(self._keys.keyring)
         self.links.set_keyring(self._keys.keyring)
 
@@ -602,43 +618,43 @@ class Dispatcher:
         self._perform(self._membership.leave(self._now()))
 
 
-SIGN_OF_LIFE_S: Final = 0.1
-"""How often `SignsOfLife` lets a report pass: a tenth of the fastest probe time-out."""
+LIVENESS_INTERVAL_S: Final = 0.1
+"""How often `LivenessThrottle` lets a report pass: a tenth of the fastest probe time-out."""
 
 
-class SignsOfLife:
+class LivenessThrottle:
     """Limits how often the membership is notified that a suspected peer is alive.
 
     A busy link proves that a thousand times a second; the membership is notified ten times.
     """
 
     def __init__(self) -> None:
-        self._told_at: dict[NodeName, float] = {}
+        self._notified_at: dict[NodeName, float] = {}
 
-    def is_news(self, peer: NodeName, now: float) -> bool:
+    def is_due(self, peer: NodeName, now: float) -> bool:
         """Return whether to notify the membership of `peer` now; if so, start the next interval."""
-        if now < self._told_at.get(peer, -math.inf) + SIGN_OF_LIFE_S:
+        if now < self._notified_at.get(peer, -math.inf) + LIVENESS_INTERVAL_S:
             return False
-        self._told_at[peer] = now
+        self._notified_at[peer] = now
         return True
 
     def forget(self, peer: NodeName) -> None:
         """Forget `peer`, as its stream has closed."""
-        self._told_at.pop(peer, None)
+        self._notified_at.pop(peer, None)
 
 
 SWIM_MESSAGES: Final[frozenset[type]] = frozenset({Ping, Ack, MemberUpdate, PushPull})
 
 OVERRIDE_MESSAGES: Final[frozenset[type]] = frozenset({BackendOverride, SettingOverride})
 
-OPERATOR_MESSAGES: Final = OVERRIDE_MESSAGES | {Broadcast, BroadcastAck, KeyringState}
+CONTROL_MESSAGES: Final = OVERRIDE_MESSAGES | {Broadcast, BroadcastAck, KeyringState}
 """Overrides, the cluster's secrets, broadcasts and their acknowledgements."""
 
 
 SortedFrame = tuple[
     tuple[Message, ...], Sequence[Message], Sequence[PinsMessage], tuple[ValuesMessage, ...]
 ]
-"""The messages of one frame, in four groups: SWIM, `OPERATOR_MESSAGES`, pins, and values."""
+"""The messages of one frame, in four groups: SWIM, `CONTROL_MESSAGES`, pins, and values."""
 
 
 def sort_messages(messages: tuple[Any, ...]) -> SortedFrame:
@@ -650,15 +666,15 @@ def sort_messages(messages: tuple[Any, ...]) -> SortedFrame:
         return (), (), (), messages
     if kinds <= SWIM_MESSAGES:
         return messages, (), (), ()
-    if kinds <= OPERATOR_MESSAGES:
+    if kinds <= CONTROL_MESSAGES:
         return (), messages, (), ()
     return (
-        _those_in(SWIM_MESSAGES, messages),
-        _those_in(OPERATOR_MESSAGES, messages),
-        _those_in(PINS_MESSAGES, messages),
-        _those_in(VALUES_MESSAGES, messages),
+        _of_types(SWIM_MESSAGES, messages),
+        _of_types(CONTROL_MESSAGES, messages),
+        _of_types(PINS_MESSAGES, messages),
+        _of_types(VALUES_MESSAGES, messages),
     )
 
 
-def _those_in(kinds: frozenset[type], messages: tuple[Any, ...]) -> tuple[Any, ...]:
+def _of_types(kinds: frozenset[type], messages: tuple[Any, ...]) -> tuple[Any, ...]:
     return tuple([message for message in messages if type(message) in kinds])

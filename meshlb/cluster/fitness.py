@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 import structlog
 
 from meshlb.core.fitness.checks import (
-    ENTRY_DUTIES,
+    CLIENT_TRAFFIC_DUTIES,
     MEMBER_DUTIES,
     NO_DUTY,
     RULES,
@@ -38,43 +38,56 @@ from meshlb.core.fitness.checks import (
 )
 from meshlb.core.fitness.judge import Judge
 from meshlb.core.fitness.load import LoadMeter
-from meshlb.core.fitness.peer_paths import FIRST_TEST_PING, PeerPathSensor, UsualPath, Way
-from meshlb.core.fitness.reports import FITNESS, Load, Report, WireReport, bounded
+from meshlb.core.fitness.peer_paths import (
+    FIRST_TEST_SEQ,
+    PathBaseline,
+    PeerPathSensor,
+    PingTransport,
+)
+from meshlb.core.fitness.reports import FITNESS, Load, Report, WireReport, bounded_readings
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.ties import NO_TIE
 from meshlb.model import Address, NodeName
 from meshlb.net.containment import call_each
-from meshlb.wire.messages import POSTED, Ack, Broadcast, Message, Payload, Ping, TopicName
+from meshlb.wire.messages import (
+    BEST_EFFORT_NUMBER,
+    Ack,
+    Broadcast,
+    Message,
+    Payload,
+    Ping,
+    TopicName,
+)
 from meshlb.wire.versions import Feature
 
 _log = structlog.get_logger("meshlb.cluster")
 
-ROUND_S: Final = 0.4
+PING_ROUND_S: Final = 0.4
 """The minimum interval between rounds of test pings: just under one tick of the node's timer."""
 
-REVIEW_S: Final = 0.85
+REVIEW_INTERVAL_S: Final = 0.85
 """The minimum interval between routine calls of `review`: just under two ticks."""
 
-DRIFT_S: Final = 3.0
+MINOR_UPDATE_INTERVAL_S: Final = 3.0
 """The least time between two reports that differ only in their numbers."""
 
 RELAYS_MAX: Final = 3
 """The number of members that relay a report between two nodes that cannot reach each other."""
 
-SHORT_BYTES_MAX: Final = 160
+UDP_REPORT_BYTES_MAX: Final = 160
 """The size limit of a report's readings, and of its reasons, when it is sent by UDP.
 
 Large packets may be lost on a bad path.
 """
 
-INHERITED_S: Final = 12.0
+INHERITED_READINGS_S: Final = 12.0
 """How long the previous process's readings stay in the report, while the sensors warm up."""
 
-JOINING_S: Final = 3.0
+UPGRADE_GRACE_S: Final = 3.0
 """How long after an upgrade a node keeps its offers and decisions, while peers' reports arrive."""
 
-PADDING: Final = Broadcast(POSTED, TopicName("padding"), Payload(bytes(1_190)))
+PADDING: Final = Broadcast(BEST_EFFORT_NUMBER, TopicName("padding"), Payload(bytes(1_190)))
 """A dummy message that pads a ping to test large packets; the longest node name still fits."""
 
 NO_REPORT: Final = Report()
@@ -95,8 +108,8 @@ class Fitness:
 
     Attributes:
         zone_of: returns the zone of a member, or None while that is not known.
-        only_reports: returns whether the operator wants this node to keep all its duties.
-        moves: how often this process has given up each duty, or has taken it back.
+        is_report_only: returns whether the operator wants this node to keep all its duties.
+        duty_changes: how often this process has given up each duty, or has taken it back.
         tie: the two sides of a partial partition, which both reach a third member but not each
             other (see `meshlb.core.membership.ties`).
     """
@@ -110,8 +123,8 @@ class Fitness:
         self._name = name = membership.me.name
         self._live = {name: membership.me}
         self._judge = Judge(name)
-        self._meter = LoadMeter()
-        self._peer_paths = PeerPathSensor(name, membership.timings, self._is_far)
+        self._load_meter = LoadMeter()
+        self._peer_paths = PeerPathSensor(name, membership.timings, self._is_distant)
         self._exchange = ReportExchange(membership.me, transport)
         self._sensors: list[Sensor] = [self._peer_paths.readings, self._cpu_readings]
         self._offers: dict[Duty, Callable[[], bool]] = {MEMBER_DUTIES: lambda: membership.me.synced}
@@ -119,15 +132,17 @@ class Fitness:
         self._watchers: list[Callable[[], object]] = []
         self._given_up: dict[NodeName, Duty] = {}
         self.tie = NO_TIE
-        self.moves = dict.fromkeys(Duty, 0)
-        self._round_at = self._review_at = self._tested_at = self._inherited_at = -math.inf
+        self.duty_changes = dict.fromkeys(Duty, 0)
+        self._next_round_at = self._next_review_at = self._tested_by_peer_at = (
+            self._inherited_at
+        ) = -math.inf
         self._inherited = NO_REPORT
         """The last report of the previous process, after an upgrade at `_inherited_at`."""
         self._lag_s = 0.0
         """The greatest lag of the event loop since the last round of `tick`."""
-        self._is_resting = False
+        self._is_frozen = False
         self.zone_of: Callable[[NodeName], str | None] = lambda member: None
-        self.only_reports: Callable[[], bool] = lambda: False
+        self.is_report_only: Callable[[], bool] = lambda: False
 
     # For the components that have duties -------------------------------------------------
 
@@ -150,7 +165,7 @@ class Fitness:
     def is_serving(self, member: NodeName) -> bool:
         """Return whether a member is ready for clients, and fails no check that sends them away."""
         report = self._exchange.reports.get(member, NO_REPORT)
-        if Duty.DNS not in report.offered or report.given_up & ENTRY_DUTIES:
+        if Duty.DNS not in report.offered or report.given_up & CLIENT_TRAFFIC_DUTIES:
             return False
         return not any(
             Duty.ADDRESS in diagnosis.costs
@@ -168,7 +183,7 @@ class Fitness:
         """Return the failing checks of all live members."""
         return self._judge.diagnoses
 
-    def strained(self) -> set[NodeName]:
+    def strained_members(self) -> set[NodeName]:
         """Return the members that are slow, out of descriptors, or fail a check that most pass."""
         return {
             diagnosis.members[0]
@@ -179,11 +194,11 @@ class Fitness:
             or diagnosis.check is Check.DESCRIPTORS
             or (
                 RULES[diagnosis.check].needs_demand
-                and self.is_rare(diagnosis.check, diagnosis.subject)
+                and self.fails_at_minority(diagnosis.check, diagnosis.subject)
             )
         }
 
-    def is_rare(self, check: Check, subject: str) -> bool:
+    def fails_at_minority(self, check: Check, subject: str) -> bool:
         """Return whether some, but fewer than half, of the members serving clients fail a check."""
         # Items 1 and 2 of a diagnosis are its check and its subject.
         failing_count = sum(each[1:3] == (check, subject) for each in self._judge.diagnoses)
@@ -199,15 +214,15 @@ class Fitness:
 
     def review(self) -> None:
         """Read the sensors, judge, and publish the report now, without waiting for a tick."""
-        if self._is_resting:
+        if self._is_frozen:
             return
         now = self._now()
         judge = self._judge
-        self._review_at = now + REVIEW_S
+        self._next_review_at = now + REVIEW_INTERVAL_S
 
         # After an upgrade, the previous process's offers and decisions stand until the peers'
         # reports have had time to arrive. That time only starts once this node is in sync.
-        is_just_upgraded = now < self._inherited_at + JOINING_S
+        is_just_upgraded = now < self._inherited_at + UPGRADE_GRACE_S
         if is_just_upgraded and not (self._membership.me.synced or self._membership.me.is_witness):
             self._inherited_at = now
 
@@ -221,7 +236,7 @@ class Fitness:
             reports,
             now,
             may_decide=not is_just_upgraded,
-            only_reports=self.only_reports(),
+            keeps_all_duties=self.is_report_only(),
         )
 
         own_report = Report(
@@ -231,10 +246,10 @@ class Fitness:
         # A report only has a load while some member fails a check of a path, or one that load can
         # cause. Then, or while paths are being tested, TCP may not deliver the report.
         if own_report.load is not None or self._peer_paths.is_busy:
-            self._peer_paths.leave_to_others(judge.blame.known_without(self._name))
-            self._exchange.bypass(self._live, self._peer_paths.tests, now)
+            self._peer_paths.leave_to_others(judge.blame.diagnosed_without(self._name))
+            self._exchange.send_around_bad_paths(self._live, self._peer_paths.tests, now)
         if judge.given_up != self.given_up(self._name):
-            self._follow_reports()
+            self._update_given_up()
 
     def _disregard_tie(self, reports: dict[NodeName, Report]) -> None:
         """Edit `reports` so that neither side of a tie is blamed for the link between the two.
@@ -272,7 +287,7 @@ class Fitness:
                 offered |= duty
 
         readings = [reading for sensor in self._sensors for reading in sensor()]
-        if now < self._inherited_at + INHERITED_S:
+        if now < self._inherited_at + INHERITED_READINGS_S:
             readings[:0] = self._inherited.readings
         failing_elsewhere = {(each.check, each.subject) for each in self._failures_elsewhere()}
         readings = [
@@ -285,9 +300,9 @@ class Fitness:
 
         # The judge compares the members' lags for the checks that load can affect.
         checks = {check for check, _ in failing_elsewhere} | {each.check for each in readings}
-        lag_ms = round(1_000 * self._meter.lag_s)
+        lag_ms = round(1_000 * self._load_meter.mean_lag_s)
         load = Load(lag_ms=lag_ms) if any(map(depends_on_load, checks)) else None
-        return Report(offered, readings=bounded(readings), load=load)
+        return Report(offered, readings=bounded_readings(readings), load=load)
 
     def _failures_elsewhere(self) -> list[Reading]:
         return [
@@ -298,19 +313,19 @@ class Fitness:
         ]
 
     def _cpu_readings(self) -> list[Reading]:
-        if not self._meter.is_starved(self._now()):
+        if not self._load_meter.is_starved(self._now()):
             return []
-        return [Reading(self._name, Check.CPU, amount=round(1_000 * self._meter.lag_s))]
+        return [Reading(self._name, Check.CPU, amount=round(1_000 * self._load_meter.mean_lag_s))]
 
-    def _is_far(self, member: Member) -> bool:
+    def _is_distant(self, member: Member) -> bool:
         """Return whether a long round trip is normal: one end is a witness, or zones differ."""
         has_witness = member.is_witness or self._membership.me.is_witness
         return has_witness or (self.zone_of(member.name) or "") != (self.zone_of(self._name) or "")
 
-    def _follow_reports(self, *, is_news: bool = True) -> None:
+    def _update_given_up(self, *, should_log: bool = True) -> None:
         """Update `given_up` from the reports, and notify the watchers of any change.
 
-        The change is also logged and counted if `is_news` is true.
+        The change is also logged and counted if `should_log` is true.
         """
         reports = self._exchange.reports
         before = self._given_up
@@ -322,92 +337,101 @@ class Fitness:
         if self._given_up == before:
             return
 
-        if is_news:
+        if should_log:
             for name in self._live:
                 given_up_before = before.get(name, NO_DUTY)
                 given_up_now = self.given_up(name)
                 if name == self._name:
                     for duty in given_up_before ^ given_up_now:
-                        self.moves[duty] += 1
+                        self.duty_changes[duty] += 1
                 if lost := given_up_now & ~given_up_before:
                     failing_checks = [
                         f"{r.check} {r.subject}".strip() for r in reports[name].reasons
                     ]
                     reason = ", ".join(failing_checks)
                     _log.warning(
-                        "node gave up duties", member=name, duties=_named(lost), reason=reason
+                        "node gave up duties", member=name, duties=_duty_names(lost), reason=reason
                     )
                 if regained := given_up_before & ~given_up_now:
-                    _log.info("node took duties back", member=name, duties=_named(regained))
+                    _log.info("node took duties back", member=name, duties=_duty_names(regained))
         call_each("fitness checks", self._watchers)
 
     # For the dispatcher ------------------------------------------------------------------
 
     def tick(self) -> None:
         """Send the test pings, and call `review`, when due; call this at least twice a second."""
-        if (now := self._now()) < self._round_at or self._is_resting:
+        if (now := self._now()) < self._next_round_at or self._is_frozen:
             return
-        self._round_at = now + ROUND_S
+        self._next_round_at = now + PING_ROUND_S
         transport = self._transport
-        self._meter.note_lag(self._lag_s, now)
+        self._load_meter.note_lag(self._lag_s, now)
         self._lag_s = 0.0
         for member, way, seq in self._peer_paths.next_round(transport.is_linked, now):
             ping = Ping(seq, member.name)
-            if way is Way.STREAM:
+            if way is PingTransport.STREAM:
                 transport.stream(member.name, (ping,))
             else:
-                transport.datagram(member.address, (ping, PADDING) if way is Way.LARGE else (ping,))
-        if now >= self._review_at:
+                transport.datagram(
+                    member.address, (ping, PADDING) if way is PingTransport.LARGE else (ping,)
+                )
+        if now >= self._next_review_at:
             self.review()
 
-    def cut_peers(self) -> list[NodeName]:
+    def unreachable_peers(self) -> list[NodeName]:
         """Return the live members that answer no ping of this node."""
         return [
             name for name, test in self._peer_paths.tests.items() if test.fault is Check.LINE_CUT
         ]
 
-    def lagged(self, lag_s: float) -> None:
+    def on_lag(self, lag_s: float) -> None:
         """Note that a timer of this process was late by `lag_s`."""
         self._lag_s = max(self._lag_s, lag_s)
 
     @property
-    def is_tested(self) -> bool:
+    def is_path_under_test(self) -> bool:
         """Whether a network path of this node is being tested, by this node or by a peer.
 
         This node's lag is then measured more often, as periodic stalls can fall between its ticks.
         """
-        return bool(self._peer_paths.tests) or self._round_at < self._tested_at + DRIFT_S
+        return (
+            bool(self._peer_paths.tests)
+            or self._next_round_at < self._tested_by_peer_at + MINOR_UPDATE_INTERVAL_S
+        )
 
-    def sent(self, peer: NodeName, way: Way, messages: Iterable[Message]) -> None:
+    def on_sent(self, peer: NodeName, way: PingTransport, messages: Iterable[Message]) -> None:
         """Start timing the pings among the `messages` that the membership has sent to `peer`."""
         for message in messages:
             if type(message) is Ping:
-                self._peer_paths.pinged(peer, way, message.seq, self._now())
+                self._peer_paths.on_ping_sent(peer, way, message.seq, self._now())
 
-    def heard(self, peer: NodeName, way: Way, messages: Iterable[Message]) -> None:
+    def on_received(self, peer: NodeName, way: PingTransport, messages: Iterable[Message]) -> None:
         """Note the acks among `messages`, and whether `peer` is testing its path to this node."""
         for message in messages:
             if type(message) is Ack:
-                self._peer_paths.answered(peer, way, message.seq, self._now())
-            elif way is Way.STREAM and type(message) is Ping and message.seq >= FIRST_TEST_PING:
-                self._tested_at = self._now()
+                self._peer_paths.on_ack(peer, way, message.seq, self._now())
+            elif (
+                way is PingTransport.STREAM
+                and type(message) is Ping
+                and message.seq >= FIRST_TEST_SEQ
+            ):
+                self._tested_by_peer_at = self._now()
 
-    def takes_datagram(
+    def consume_path_test(
         self, peer: NodeName, source: Address, messages: tuple[Message, ...]
     ) -> bool:
         """Handle a datagram; return True if it only tests a path, and is not for the membership.
 
-        Such a test is a single ping or ack with a sequence number from `FIRST_TEST_PING` up.
+        Such a test is a single ping or ack with a sequence number from `FIRST_TEST_SEQ` up.
         """
-        self.heard(peer, Way.DATAGRAM, messages)
+        self.on_received(peer, PingTransport.DATAGRAM, messages)
         first = messages[0]
-        if len(messages) > 1 or not isinstance(first, Ping | Ack) or first.seq < FIRST_TEST_PING:
+        if len(messages) > 1 or not isinstance(first, Ping | Ack) or first.seq < FIRST_TEST_SEQ:
             return False
         if isinstance(first, Ping) and first.target == self._name:
             self._transport.datagram(source, (Ack(first.seq),))
         return True
 
-    def view_changed(self) -> None:
+    def on_view_changed(self) -> None:
         """Update the live members, and send this node's report to new or restarted ones.
 
         The next tick judges again, so that this node takes duties back if a fitter node is gone.
@@ -415,38 +439,38 @@ class Fitness:
         members = self._membership.members()
         peers = {each.name: each for each in members[1:] if each.is_live}
         new_peers = [
-            peer for name, peer in peers.items() if not _is_same(peer, self._live.get(name))
+            peer for name, peer in peers.items() if not _is_same_boot(peer, self._live.get(name))
         ]
         self._live = {self._name: members[0], **peers}
-        self._review_at = -math.inf
+        self._next_review_at = -math.inf
         self._peer_paths.set_peers(peers)
         self._exchange.keep_only(members)
         for member in new_peers:
-            self._exchange.greet(member)
-        self._follow_reports()
+            self._exchange.send_own_to(member)
+        self._update_given_up()
 
-    def linked(self, peer: NodeName) -> None:
+    def on_link_opened(self, peer: NodeName) -> None:
         """Send the report on a new stream, as the previous one may have lost it."""
         if peer in self._live:
-            self._exchange.greet(self._live[peer])
+            self._exchange.send_own_to(self._live[peer])
 
     def receive(self, _sender: NodeName, wire_report: WireReport) -> None:
         """Store a report from its author or a relay, and judge again at the next tick."""
-        if self._exchange.keep(wire_report):
-            self._review_at = -math.inf
+        if self._exchange.store_if_newer(wire_report):
+            self._next_review_at = -math.inf
             # The reports that arrive right after an upgrade are only new to this process.
-            self._follow_reports(is_news=self._now() >= self._inherited_at + JOINING_S)
+            self._update_given_up(should_log=self._now() >= self._inherited_at + UPGRADE_GRACE_S)
 
     # Upgrades ----------------------------------------------------------------------------
 
     def freeze_for_upgrade(self) -> None:
         """Keep the report unchanged from now on, as this process is about to stop or hand over."""
-        self._is_resting = True
+        self._is_frozen = True
 
     def pack(self) -> dict[str, Any]:
         """Return the state that the next process needs after an upgrade; see `restore`."""
         now = self._now()
-        baselines = self._peer_paths.usual
+        baselines = self._peer_paths.baselines
         return {
             "report": FITNESS.pack(self._exchange.own),
             "timers": self._judge.timers(),
@@ -467,19 +491,21 @@ class Fitness:
         if packed is None:
             return
         self._inherited_at = now = self._now()
-        self._inherited = report = FITNESS.unpack(packed["report"]).report()
+        self._inherited = report = FITNESS.unpack(packed["report"]).to_report()
         self._judge.restore(report, packed["timers"])
         for name, round_trip_s, age_s, large_age_s in packed["lines"]:
-            self._peer_paths.usual[name] = UsualPath(round_trip_s, now - age_s, now - large_age_s)
+            self._peer_paths.baselines[name] = PathBaseline(
+                round_trip_s, now - age_s, now - large_age_s
+            )
         self._exchange.publish(report, self._live, now)
-        self._follow_reports(is_news=False)
+        self._update_given_up(should_log=False)
 
 
-def _named(duties: Duty) -> str:
+def _duty_names(duties: Duty) -> str:
     return ", ".join(str(duty.name).lower() for duty in duties)
 
 
-def _is_same(member: Member, known: Member | None) -> bool:
+def _is_same_boot(member: Member, known: Member | None) -> bool:
     return known is not None and known.boot_id == member.boot_id
 
 
@@ -497,59 +523,65 @@ class ReportExchange:
     def __init__(self, me: Member, transport: Transport) -> None:
         self._transport = transport
         self._sent_at = -math.inf
-        self._authors: dict[NodeName, Member] = {}
+        self._reporting_peers: dict[NodeName, Member] = {}
         """The other members whose release sends and understands reports."""
-        self._postings: dict[NodeName, WireReport] = {}
+        self._wire_reports: dict[NodeName, WireReport] = {}
         """The peers' reports as they have arrived, for comparing and relaying them."""
         self.own = WireReport(me.name, me.boot_id, 0, *NO_REPORT)
         self.reports = {me.name: NO_REPORT}
 
     def keep_only(self, members: tuple[Member, ...]) -> None:
         """Drop the reports of members that are forgotten, or now run a release without reports."""
-        self._authors = {m.name: m for m in members[1:] if Feature.FITNESS in m.versions.features}
-        for name in self._postings.keys() - self._authors.keys():
-            del self._postings[name], self.reports[name]
+        self._reporting_peers = {
+            m.name: m for m in members[1:] if Feature.FITNESS in m.versions.features
+        }
+        for name in self._wire_reports.keys() - self._reporting_peers.keys():
+            del self._wire_reports[name], self.reports[name]
 
-    def keep(self, wire_report: WireReport) -> bool:
+    def store_if_newer(self, wire_report: WireReport) -> bool:
         """Store a peer's report, and return True.
 
         Return False if it is not newer than the stored one, or not from the peer's current process.
         """
-        author = self._authors.get(wire_report.author)
-        known = self._postings.get(wire_report.author)
+        author = self._reporting_peers.get(wire_report.author)
+        known = self._wire_reports.get(wire_report.author)
         if author is None or author.boot_id != wire_report.boot_id:
             return False
         if known is not None and not wire_report.replaces(known):
             return False
-        self._postings[author.name] = wire_report
-        self.reports[author.name] = wire_report.report()
+        self._wire_reports[author.name] = wire_report
+        self.reports[author.name] = wire_report.to_report()
         return True
 
     def publish(self, report: Report, live: Collection[NodeName], now: float) -> None:
         """Send this node's report to all members if it has changed enough."""
         me = self.own.author
         last_sent = self.reports[self.own.author]
-        # A change of only numbers or details is sent if it is large, and at most every `DRIFT_S`.
+        # A change of only numbers or details is sent if it is large, and at most every
+        # `MINOR_UPDATE_INTERVAL_S`.
         if report == last_sent or (
             report.urgent_parts() == last_sent.urgent_parts()
-            and (now < self._sent_at + DRIFT_S or not report.has_drifted_from(last_sent))
+            and (
+                now < self._sent_at + MINOR_UPDATE_INTERVAL_S
+                or not report.has_drifted_from(last_sent)
+            )
         ):
             return
 
         self.own = WireReport(me, self.own.boot_id, self.own.serial + 1, *report)
         self.reports[me] = report
         self._sent_at = now
-        messages = _posted(self.own)
-        for name in self._authors:
+        messages = _as_broadcast(self.own)
+        for name in self._reporting_peers:
             if name in live:
                 self._transport.stream(name, messages)
 
-    def greet(self, member: Member) -> None:
+    def send_own_to(self, member: Member) -> None:
         """Send this node's report to a member that may not have it."""
-        if member.name in self._authors:
-            self._transport.stream(member.name, _posted(self.own))
+        if member.name in self._reporting_peers:
+            self._transport.stream(member.name, _as_broadcast(self.own))
 
-    def bypass(
+    def send_around_bad_paths(
         self, live: Collection[NodeName], under_test: Collection[NodeName], now: float
     ) -> None:
         """Repeat this node's report by UDP where TCP may fail, and relay reports of cut-off peers.
@@ -557,16 +589,18 @@ class ReportExchange:
         `under_test` are the peers whose paths this node is testing.
         """
         me = self.own.author
-        short_report = _posted(self.own.shortened(SHORT_BYTES_MAX))
-        peers = [name for name in self._authors if name in live]
+        short_report = _as_broadcast(self.own.shortened(UDP_REPORT_BYTES_MAX))
+        peers = [name for name in self._reporting_peers if name in live]
         # If it tests paths and has given up duties, this node sends a new report to all by UDP.
-        sends_to_all = bool(under_test and self.own.given_up) and now < self._sent_at + DRIFT_S
+        sends_to_all = (
+            bool(under_test and self.own.given_up) and now < self._sent_at + MINOR_UPDATE_INTERVAL_S
+        )
         for name in peers:
             readings = self.reports.get(name, NO_REPORT).readings
             # The path is also in doubt if the peer's report has a reading about this node.
             is_under_test = name in under_test or any(reading.member == me for reading in readings)
             if sends_to_all or is_under_test or not self._transport.is_linked(name):
-                self._transport.datagram(self._authors[name].address, short_report)
+                self._transport.datagram(self._reporting_peers[name].address, short_report)
 
             unreachable = {
                 reading.member for reading in readings if reading.check is Check.LINE_CUT
@@ -574,8 +608,8 @@ class ReportExchange:
             # Of the members that `name` still reaches, the first few by name relay its report.
             if unreachable and me in sorted({me, *peers} - unreachable - {name})[:RELAYS_MAX]:
                 for other in sorted(unreachable.intersection(peers) - {name}):
-                    self._transport.stream(other, _posted(self._postings[name]))
+                    self._transport.stream(other, _as_broadcast(self._wire_reports[name]))
 
 
-def _posted(wire_report: WireReport) -> tuple[Message, ...]:
-    return (Broadcast(POSTED, FITNESS.name, FITNESS.pack(wire_report)),)
+def _as_broadcast(wire_report: WireReport) -> tuple[Message, ...]:
+    return (Broadcast(BEST_EFFORT_NUMBER, FITNESS.name, FITNESS.pack(wire_report)),)

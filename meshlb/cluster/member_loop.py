@@ -4,8 +4,8 @@ Membership, pins (the stick table) and values (the replicated key-value store) a
 A machine works in rounds, and each round returns effects: messages to peers and answers to clients.
 As with group commit in a database, consistency relies on this order:
 
-1. Receive. A machine accepts events at any time, and wakes its `Lane`. The round starts once the
-   reactor has handled its current batch of socket events, or at the machine's deadline.
+1. Receive. A machine accepts events at any time, and wakes its `MachineRunner`. The round starts
+   once the reactor has handled its current batch of socket events, or at the machine's deadline.
 2. Decide. The machine turns the received events, and the timers that are due, into effects.
 3. Commit. Effects wait until the store has everything that led to them. So whatever was sent to a
    peer or a client survives a SIGKILL. If the machine asks for a flush to disk, they wait for that
@@ -42,7 +42,8 @@ class Commit(enum.Enum):
 
     DONE = enum.auto()
     FLUSHING = enum.auto()
-    """The disk is still writing; the machine calls `Lane.flushed` when that has ended."""
+    """The disk is still writing; the machine calls `MachineRunner.on_flushed` when that has ended.
+    """
     FAILED = enum.auto()
     """Nothing was written; the effects wait for a later commit."""
 
@@ -53,10 +54,10 @@ DONE, FLUSHING, FAILED = Commit
 class Machine(ABC, Generic[E]):
     """A state machine together with its store and its peer connections, as the loop sees it."""
 
-    busy_gather_s: ClassVar = 0.0
+    busy_batch_delay_s: ClassVar = 0.0
     """How long a busy node may delay a round to batch further events; 0 for not at all."""
 
-    withdraws_deadlines: ClassVar = False
+    replaces_deadlines: ClassVar = False
     """Whether the result of `next_deadline` also replaces an earlier deadline.
 
     That saves needless wake-ups. Otherwise the earliest deadline stays set until it has passed.
@@ -79,11 +80,11 @@ class Machine(ABC, Generic[E]):
         return DONE
 
     @abstractmethod
-    def tell(self, effects: Sequence[E], now: float) -> Sequence[E]:
+    def send_to_peers(self, effects: Sequence[E], now: float) -> Sequence[E]:
         """Send the messages among `effects` to peers; return the effects that answer clients."""
 
-    def answer(self, answers: Sequence[E]) -> None:
-        """Pass `answers`, which `tell` has returned, to the waiting clients."""
+    def answer_clients(self, answers: Sequence[E]) -> None:
+        """Pass `answers`, which `send_to_peers` has returned, to the waiting clients."""
 
     def end_round(self, now: float) -> None:
         """Do any work that follows a round; not called if `decide` has skipped the round."""
@@ -93,25 +94,25 @@ class Machine(ABC, Generic[E]):
         """Return when a round is due even without events, on the machine's clock; or infinity."""
 
 
-class Lane(Generic[E]):
+class MachineRunner(Generic[E]):
     """Schedules the rounds of one machine, and holds back its effects until they are committed.
 
     Attributes:
         is_woken: whether the machine has received events, and waits for a round to handle them.
         due_at: when a round is due even without events, on the loop's clock; inf for never.
-        gathers_until: until when a round for new events is delayed to batch further ones, on the
+        batch_until: until when a round for new events is delayed to batch further ones, on the
             loop's clock; a machine may set it. A round for a deadline is not delayed.
     """
 
     def __init__(self, loop: "MemberLoop", machine: Machine[E], ahead_s: float) -> None:
         self._loop = loop
         self.machine = machine
-        self._ahead_s = ahead_s
+        self._clock_offset_s = ahead_s
         """How far the machine's clock is ahead of the loop's."""
         self.is_woken = False
         self.due_at = math.inf
-        self.gathers_until = -math.inf
-        self._busy_until: float | None = None
+        self.batch_until = -math.inf
+        self._busy_batch_until: float | None = None
         """Until when a busy node may delay the next round; None if it has not delayed it yet."""
         self._uncommitted: list[E] = []
         """Effects that wait for the next commit."""
@@ -126,49 +127,49 @@ class Lane(Generic[E]):
 
     def wake_at(self, deadline: float) -> None:
         """Run a round at `deadline` on the machine's clock, unless an earlier deadline is set."""
-        due_at = deadline - self._ahead_s
+        due_at = deadline - self._clock_offset_s
         if due_at < self.due_at:
             self.due_at = due_at
             self._loop.expedite(due_at)
 
-    def wake_only_at(self, deadline: float) -> None:
+    def replace_deadline(self, deadline: float) -> None:
         """Run a round at `deadline` on the machine's clock, instead of at the previous deadline."""
-        due_at = deadline - self._ahead_s
+        due_at = deadline - self._clock_offset_s
         if due_at != self.due_at:
             self.due_at = due_at
-            self._loop.plan()
+            self._loop.reset_alarm()
 
     def postpone(self) -> None:
-        """Delay the pending round until `gathers_until`, to collect more events."""
+        """Delay the pending round until `batch_until`, to collect more events."""
         self.is_woken = False
-        self.due_at = min(self.due_at, self.gathers_until)
+        self.due_at = min(self.due_at, self.batch_until)
         self._loop.expedite(self.due_at)
 
-    def may_gather(self, now: float) -> bool:
+    def may_delay_round(self, now: float) -> bool:
         """Return whether a busy node may delay the pending round again, to collect more events."""
-        if self._busy_until is None:
-            self._busy_until = now + self.machine.busy_gather_s
-        return now < self._busy_until
+        if self._busy_batch_until is None:
+            self._busy_batch_until = now + self.machine.busy_batch_delay_s
+        return now < self._busy_batch_until
 
     def run_round(self, now: float, late_s: float = 0.0) -> None:
         """Decide, commit and send the effects; `now` is the time on the loop's clock."""
         self.is_woken = False
-        self._busy_until = None
+        self._busy_batch_until = None
         if self.due_at <= now:
             self.due_at = math.inf
 
         machine = self.machine
-        now = now + self._ahead_s  # From here on, this is the time on the machine's clock.
+        now = now + self._clock_offset_s  # From here on, this is the time on the machine's clock.
         decided = machine.decide(now, late_s)
         if decided is not None:
             immediate_effects, effects_after_commit = decided
             self._uncommitted += effects_after_commit
-            if immediate_effects and (answers := machine.tell(immediate_effects, now)):
-                machine.answer(answers)
+            if immediate_effects and (answers := machine.send_to_peers(immediate_effects, now)):
+                machine.answer_clients(answers)
             self.commit(now)
             machine.end_round(now)
-        if machine.withdraws_deadlines:
-            self.wake_only_at(machine.next_deadline())
+        if machine.replaces_deadlines:
+            self.replace_deadline(machine.next_deadline())
         else:
             self.wake_at(machine.next_deadline())
 
@@ -184,8 +185,8 @@ class Lane(Generic[E]):
         self._uncommitted = []
         if outcome is FLUSHING:
             self._unflushed = effects
-        elif answers := machine.tell(effects, now):
-            machine.answer(answers)
+        elif answers := machine.send_to_peers(effects, now):
+            machine.answer_clients(answers)
 
     def withdraw(self, is_withdrawn: Callable[[E], bool]) -> list[E]:
         """Remove and return the effects that wait for the disk and match `is_withdrawn`."""
@@ -195,16 +196,16 @@ class Lane(Generic[E]):
             waiting[:] = [effect for effect in waiting if not is_withdrawn(effect)]
         return withdrawn
 
-    def flushed(self, now: float, *, is_written: bool) -> None:
+    def on_flushed(self, now: float, *, is_written: bool) -> None:
         """Send the effects that waited for the flush; if it failed, they await the next commit."""
         assert self._unflushed is not None, "no flush is under way"
         effects = self._unflushed
         self._unflushed = None
-        self.gathers_until = -math.inf
+        self.batch_until = -math.inf
         if not is_written:
             self._uncommitted[:0] = effects
-        elif answers := self.machine.tell(effects, now):
-            self.machine.answer(answers)
+        elif answers := self.machine.send_to_peers(effects, now):
+            self.machine.answer_clients(answers)
 
 
 class MemberLoop(ABC):
@@ -220,7 +221,7 @@ class MemberLoop(ABC):
         """Start without machines; `call_soon` calls its argument after the current event batch."""
         self.now = now
         self._call_soon = call_soon
-        self._lanes: list[Lane[Any]] = []
+        self._runners: list[MachineRunner[Any]] = []
         self._is_scheduled = False
         self._alarm_at = math.inf
         """When `run_due` is next called; inf for never, and -inf while it is running."""
@@ -233,10 +234,10 @@ class MemberLoop(ABC):
         """Return whether further events are likely to have arrived already."""
         return False
 
-    def add(self, machine: Machine[E], *, ahead_s: float = 0.0) -> Lane[E]:
+    def add(self, machine: Machine[E], *, ahead_s: float = 0.0) -> MachineRunner[E]:
         """Start running `machine`, whose clock is `ahead_s` ahead of the loop's."""
-        runner = Lane(self, machine, ahead_s)
-        self._lanes.append(runner)
+        runner = MachineRunner(self, machine, ahead_s)
+        self._runners.append(runner)
         return runner
 
     def schedule(self) -> None:
@@ -251,7 +252,7 @@ class MemberLoop(ABC):
             self._alarm_at = due_at
             self._set_alarm(due_at)
 
-    def plan(self) -> None:
+    def reset_alarm(self) -> None:
         """Set the alarm for the next round that is due."""
         if self._alarm_at > -math.inf:  # Otherwise `run_due` is running, and sets it at its end.
             due_at = self._next_due_at()
@@ -261,7 +262,7 @@ class MemberLoop(ABC):
 
     def _next_due_at(self) -> float:
         earliest = math.inf
-        for runner in self._lanes:
+        for runner in self._runners:
             if runner.due_at < earliest:
                 earliest = runner.due_at
         return earliest
@@ -269,13 +270,17 @@ class MemberLoop(ABC):
     def run_woken(self) -> None:
         """Run a round of each machine that has received events, or delay it to batch more."""
         self._is_scheduled = False
-        for runner in self._lanes:
+        for runner in self._runners:
             if not runner.is_woken:
                 continue
             now = self.now()
-            if now < runner.gathers_until:
+            if now < runner.batch_until:
                 runner.postpone()
-            elif runner.machine.busy_gather_s and self._is_busy() and runner.may_gather(now):
+            elif (
+                runner.machine.busy_batch_delay_s
+                and self._is_busy()
+                and runner.may_delay_round(now)
+            ):
                 self.schedule()  # Try again after the next batch of events.
             else:
                 runner.run_round(now, now - runner.due_at)
@@ -283,7 +288,7 @@ class MemberLoop(ABC):
     def run_due(self) -> None:
         """Run the rounds whose deadlines have passed, and set the alarm for the next one."""
         self._alarm_at = -math.inf  # The alarm is set once, below.
-        for runner in self._lanes:
+        for runner in self._runners:
             now = self.now()
             if runner.due_at <= now:
                 runner.run_round(now, now - runner.due_at)

@@ -46,7 +46,7 @@ from meshlb.cluster.transport.broadcasts import (
     BestEffortBroadcasts,
     Broadcasts,
     Receipt,
-    merged,
+    merge_receipts,
 )
 from meshlb.cluster.transport.datagrams import DatagramPort, open_ports
 from meshlb.cluster.transport.links import Credentials, Links, LinkStreams, RefusalLog
@@ -78,10 +78,10 @@ from meshlb.net.sockets.tcp import can_bind
 from meshlb.store.disk_queue import DiskQueue
 from meshlb.store.files import NO_CLUSTER, keyring_file, members_file, overrides_file
 from meshlb.wire.handshake import Identity
-from meshlb.wire.messages import POSTED, Broadcast, Override
+from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, Override
 from meshlb.wire.seal import DatagramOpener, DatagramSealer, cluster_label
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import Feature, announced_by
+from meshlb.wire.versions import Feature, versions_to_announce
 
 T = TypeVar("T")
 
@@ -126,8 +126,8 @@ class Mesh:
         reactor: Reactor,
         data_dir: Path | None = None,
         last_contact: float | None = None,
-        last_count: int = 0,
-        met: Mapping[NodeName, float] = MappingProxyType({}),
+        last_member_count: int = 0,
+        alive_since: Mapping[NodeName, float] = MappingProxyType({}),
         ports: Sequence[socket.socket] = (),
         on_override: Callable[[Override], None] = lambda override: None,
         on_keys: Callable[[], None] = lambda: None,
@@ -142,8 +142,8 @@ class Mesh:
             data_dir: the directory for secrets and overrides; None keeps them in memory only.
             ports: the cluster's UDP and TCP sockets, if bound already; the mesh owns them.
             last_contact: when this node was last in the majority, by `clock`; None if unknown.
-            last_count: the number of members at `last_contact`.
-            met: since when each member, including this node, has been alive; the previous
+            last_member_count: the number of members at `last_contact`.
+            alive_since: since when each member, including this node, has been alive; the previous
                 process hands this over in an upgrade.
             on_override: called with each new override, of this node's operator or another's.
             on_keys: called after each change of `keys`.
@@ -173,10 +173,18 @@ class Mesh:
         self._member: ClusterMember | None = None
         self.keys: ClusterKeys | None = None
         if cluster is None:
-            self._stand_alone(met)
+            self._init_standalone(alive_since)
         else:
             self._member = member = ClusterMember(
-                self, cluster, data_dir, ports, reactor, on_override, on_keys, last_count, met
+                self,
+                cluster,
+                data_dir,
+                ports,
+                reactor,
+                on_override,
+                on_keys,
+                last_member_count,
+                alive_since,
             )
             self.keys = member.keys
             self.membership = member.membership
@@ -196,10 +204,10 @@ class Mesh:
             ahead_s=self.clock.ahead_s,
             is_strict=is_strict,
         )
-        pins.catching_up.came_back(last_contact, self.clock.now())
+        pins.table_fetcher.note_absence(last_contact, self.clock.now())
         return pins
 
-    def _stand_alone(self, alive_since: Mapping[NodeName, float]) -> None:
+    def _init_standalone(self, alive_since: Mapping[NodeName, float]) -> None:
         """Make this node the only member, which is in sync and has no peers."""
         now = trio.current_time()
         self.membership = Membership(
@@ -211,7 +219,7 @@ class Mesh:
             rng=random.Random(),
             now=now,
             size=1,
-            met=alive_since,
+            previous_since=alive_since,
         )
         self.membership.set_synced(now)
         self.broadcasts = Broadcasts(lambda peer, message: None, lambda: ())
@@ -250,23 +258,23 @@ class Mesh:
         return self.membership.ownership.quorate
 
     @property
-    def count(self) -> int:
+    def member_count(self) -> int:
         """The number of members of the cluster, including missing ones."""
-        return self.membership.count
+        return self.membership.cluster_size
 
     @property
-    def ended(self) -> Collection[NodeName]:
+    def exited_members(self) -> Collection[NodeName]:
         """The members whose process is known to have exited; other silent ones may still run."""
-        return () if self._member is None else self._member.dispatcher.ended.names
+        return () if self._member is None else self._member.dispatcher.exited_members.names
 
     @property
-    def silent(self) -> Collection[NodeName]:
+    def silent_voters(self) -> Collection[NodeName]:
         """The voters whose ack of a ping is overdue; this node may be cut off from them."""
-        return self.membership.silent(trio.current_time())
+        return self.membership.silent_voters(trio.current_time())
 
     def readiness(self) -> tuple[bool, str]:
         """Return whether the table is in sync, and the reason if not; that is empty if it is."""
-        reason = "" if self._member is None else self._member.dispatcher.reason
+        reason = "" if self._member is None else self._member.dispatcher.not_ready_reason
         return not reason, reason
 
     def members(self) -> tuple[Member, ...]:
@@ -277,14 +285,14 @@ class Mesh:
         """Return the members that serve clients, which are all except witnesses."""
         return tuple([member for member in self.members() if not member.is_witness])
 
-    def others(self) -> dict[NodeName, BootId]:
+    def live_peers(self) -> dict[NodeName, BootId]:
         """Return all live members except this node, each with its present boot id.
 
         Broadcasts go to these members.
         """
         return {member.name: member.boot_id for member in self.members()[1:] if member.is_live}
 
-    def lacking(self, feature: Feature, *, or_dead: bool = False) -> list[NodeName]:
+    def members_lacking(self, feature: Feature, *, or_dead: bool = False) -> list[NodeName]:
         """Return the live members that serve clients, and whose release lacks `feature`.
 
         With `or_dead`, include dead members, which may still serve behind a partition.
@@ -299,7 +307,7 @@ class Mesh:
     def watch_view(self, on_view: Callable[[], None]) -> None:
         """Call `on_view` now, and whenever a member has changed."""
         if self._member is not None:
-            self._member.dispatcher.on_view = on_view
+            self._member.dispatcher.on_view_changed = on_view
         on_view()
 
     def holders(self, key: SessionKey) -> tuple[NodeName | None, NodeName | None]:
@@ -307,42 +315,44 @@ class Mesh:
         owners = self.membership.ownership.owners
         if self._slots.owners != frozenset(owners):  # Computing the slots is expensive.
             self._slots = SlotMap(owners)
-        return self._slots.holders(key)
+        return self._slots.primary_and_backup(key)
 
-    def prolong(self, key: SessionKey, tombstone: Pin) -> bool:
+    def prolong_tombstone(self, key: SessionKey, tombstone: Pin) -> bool:
         """Extend an expiring `tombstone` if a member is away; return whether it was extended.
 
         That member may still have the pin that the tombstone has deleted.
         """
-        return not self.membership.is_whole and self.pins.prolong(key, tombstone)
+        return not self.membership.has_all_members and self.pins.prolong_tombstone(key, tombstone)
 
     # Commands of the node ----------------------------------------------------------------
 
-    def sealed(self, topic: Topic[T], content: T) -> bytes:
+    def seal_datagram(self, topic: Topic[T], content: T) -> bytes:
         """Return a best-effort broadcast as an encrypted datagram, without sending it.
 
         It is meant to be sent soon by other code, such as the clean-up after this process is
         killed.
         """
         assert self._member is not None, "there are members to send it to"
-        return self._member.port.seal(Broadcast(POSTED, topic.name, topic.pack(content)))
+        return self._member.port.seal(
+            Broadcast(BEST_EFFORT_NUMBER, topic.name, topic.pack(content))
+        )
 
-    def share_values(self, values: ReplicatedValues) -> None:
+    def attach_values(self, values: ReplicatedValues) -> None:
         """Connect the key-value store `values` to the other members; call this before `run`.
 
         Its voters also determine whether this node is in the majority for pins.
         """
-        self.on_forgotten = values.give_up
+        self.on_forgotten = values.give_up_voter
         if self._member is None:
             # A node without a cluster is a majority by itself, and may become the first voter.
             me = frozenset({self.name})
             values.receive(MembersChanged(me, 1, may_found=True, has_majority=True))
         else:
             dispatcher = self._member.dispatcher
-            values.on_voters = dispatcher.voters_changed
-            dispatcher.clusters = lambda: values.machine.clusters
+            values.on_voters = dispatcher.on_voters_changed
+            dispatcher.clusters = lambda: values.consensus.clusters
             dispatcher.value_peers.begin(values.receive)
-            dispatcher.voters_changed(values.machine.voters)
+            dispatcher.on_voters_changed(values.consensus.voters)
 
     def use_zones(self, zone_of: Callable[[NodeName], str | None]) -> None:
         """Spread the voters over zones from now on; see `ValuePeers.zone_of`."""
@@ -350,7 +360,7 @@ class Mesh:
         if self._member is not None:
             value_peers = self._member.dispatcher.value_peers
             value_peers.zone_of = zone_of
-            value_peers.view_changed()
+            value_peers.on_view_changed()
 
     async def set_backend_states(
         self, pool: PoolName, backends: Iterable[BackendName], state: BackendState
@@ -365,35 +375,37 @@ class Mesh:
         Raises:
             OverrideLimitError: the table of overrides is full at this node or another one.
         """
-        return await self._spread(self.overrides.make(pool, backends, state, wall_ms=wall_ms()))
+        return await self._apply_and_replicate(
+            self.overrides.make(pool, backends, state, wall_ms=wall_ms())
+        )
 
     async def override_setting(
         self, setting: Setting[T], scope: str, name: str, value: T | None
     ) -> Receipt:
         """Override a setting, cluster-wide; see `Overrides.make_setting`."""
         override = self.overrides.make_setting(setting, scope, name, value, wall_ms=wall_ms())
-        return await self._spread([override])
+        return await self._apply_and_replicate([override])
 
     async def restore_overrides(self, overrides: Iterable[Override]) -> int:
         """Apply the overrides of a backup, unless there are later ones; return how many applied."""
         new = self.overrides.merge(overrides, is_in_use=True)
         self.overrides.save()
-        await self._spread(new)
+        await self._apply_and_replicate(new)
         return len(new)
 
-    async def _spread(self, overrides: Sequence[Override]) -> Receipt:
+    async def _apply_and_replicate(self, overrides: Sequence[Override]) -> Receipt:
         """Apply this node's new overrides, and wait for all members and for this node's disk."""
         for override in overrides:
             self._on_override(override)
         began_at = trio.current_time()
-        receipt = await self._tell_members(overrides)
+        receipt = await self._broadcast_overrides(overrides)
         is_saved = await self.disk.wait(spent_s=trio.current_time() - began_at)
         if is_saved:
             return receipt
         # List this node among the members that have not acknowledged.
-        return merged([receipt, Receipt((), (self.name,), ())])
+        return merge_receipts([receipt, Receipt((), (self.name,), ())])
 
-    async def _tell_members(self, overrides: Sequence[Override]) -> Receipt:
+    async def _broadcast_overrides(self, overrides: Sequence[Override]) -> Receipt:
         """Broadcast `overrides`; raise `OverrideLimitError` if a member's table of them is full."""
         if self._member is None:
             return EMPTY_RECEIPT
@@ -418,20 +430,20 @@ class Mesh:
                 " force only at the other nodes. Upgrade releases up to 0.4.1, or else"
                 " undo other overrides; then repeat this one"
             )
-        return merged(receipts)
+        return merge_receipts(receipts)
 
     def review_overrides(self, elapsed_s: int) -> None:
         """Expire overrides whose backend, pool or split is long gone, and refresh those in use.
 
         `elapsed_s` is the time since the previous call.
         """
-        absent_voters = self.membership.voters - {self.name, *self.others()}
+        absent_voters = self.membership.voters - {self.name, *self.live_peers()}
         # A member refreshes the overrides whose targets it has. So none may expire while a voter is
         # away, or while a member's release does not send refreshes (`VOUCHING`).
         gets_all_refreshes = (
-            self.is_quorate and not absent_voters and not self.lacking(Feature.VOUCHING)
+            self.is_quorate and not absent_voters and not self.members_lacking(Feature.VOUCHING)
         )
-        to_refresh = self.overrides.review(elapsed_s, hears_all=gets_all_refreshes)
+        to_refresh = self.overrides.review(elapsed_s, reaches_all_members=gets_all_refreshes)
         if self._member is not None:
             self._member.dispatcher.override_gossip.refresh(to_refresh)
 
@@ -466,14 +478,14 @@ class Mesh:
             await self._member.leave(for_good=for_good)
 
 
-ALONE_S: Final = 60.0
+DNS_PEER_WAIT_S: Final = 60.0
 """How long a node expects other members if the DNS names in `join` resolve only to itself.
 
 Resolvers usually cache an answer for a minute.
 """
 
-ALONE_STRICT_S: Final = 300.0
-"""The same wait as `ALONE_S`, for strict mode.
+DNS_PEER_WAIT_STRICT_S: Final = 300.0
+"""The same wait as `DNS_PEER_WAIT_S`, for strict mode.
 
 It is longer because two nodes must not each consider themselves the whole cluster there. After this
 time other nodes have long started, so names that resolve only to this node are believed.
@@ -518,30 +530,30 @@ class ClusterMember:
         on_override: Callable[[Override], None],
         on_keys: Callable[[], None],
         size_before: int,
-        met: Mapping[NodeName, float],
+        alive_since: Mapping[NodeName, float],
     ) -> None:
         """Bind the cluster port; for arguments and errors see `Mesh`."""
         label = cluster_label(cluster.name)
         counters = mesh.counters
-        self.keys = _keys(mesh, cluster, data_dir, on_keys)
-        self._known = KnownMembers(members_file(data_dir, label), mesh.disk)
-        self._bound, self._listener, address = open_ports(cluster.bind, ports)
+        self.keys = _new_keys(mesh, cluster, data_dir, on_keys)
+        self._known_members = KnownMembers(members_file(data_dir, label), mesh.disk)
+        self._udp_socket, self._listener, address = open_ports(cluster.bind, ports)
         me = Identity(mesh.name, mesh.boot_id, cluster.advertise or address)
         keyring = self.keys.keyring
         self._loop = mesh.loop
         self._pins = mesh.pins
         self._join = cluster.join
         self._reactor = reactor
-        self._upkeep_at = -math.inf
+        self._next_upkeep_at = -math.inf
         # The members of the last run are seeds too, as all machines in `join` may be gone.
-        join = (*cluster.join, *self._known.addresses)
-        self._discovery = SeedResolver(join, family=self._bound.family)
+        join = (*cluster.join, *self._known_members.addresses)
+        self._discovery = SeedResolver(join, family=self._udp_socket.family)
         seeds = self._discovery.seeds()
         refusals = RefusalLog(counters)
-        self.membership = _membership(me, cluster, seeds, size_before, met)
+        self.membership = _new_membership(me, cluster, seeds, size_before, alive_since)
         sealer = DatagramSealer(keyring, label=label, sender=me.name, boot_id=me.boot_id)
         opener = DatagramOpener(keyring, label=label)
-        self.port = DatagramPort(self._bound, sealer=sealer, opener=opener, counters=counters)
+        self.port = DatagramPort(self._udp_socket, sealer=sealer, opener=opener, counters=counters)
         self.dispatcher = Dispatcher(
             me,
             membership=self.membership,
@@ -551,7 +563,7 @@ class ClusterMember:
             on_override=on_override,
             counters=counters,
             refusals=refusals,
-            join_attempts=_join_attempts(me, cluster, seeds),
+            join_attempts=_new_join_attempts(me, cluster, seeds),
             now=mesh.loop.now,
             keys=self.keys,
         )
@@ -562,10 +574,10 @@ class ClusterMember:
             events=self.dispatcher,
             counters=counters,
             refusals=refusals,
-            draw=secrets.token_bytes,
+            random_bytes=secrets.token_bytes,
             tls=cluster.tls,
             # The machine may not have been given the cluster address yet.
-            awaited=None if can_bind(address) else address,
+            missing_address=None if can_bind(address) else address,
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -586,22 +598,22 @@ class ClusterMember:
 
     def _tick(self) -> float:
         """Report the event loop's lag, and do any upkeep; return the seconds to the next tick."""
-        self.dispatcher.lagged(own_lag.latest_s)
-        if (now := self._loop.now()) >= self._upkeep_at:
-            self._upkeep_at = now + UPKEEP_S
+        self.dispatcher.on_lag(own_lag.latest_s)
+        if (now := self._loop.now()) >= self._next_upkeep_at:
+            self._next_upkeep_at = now + UPKEEP_S
             self.dispatcher.upkeep()
-            call_each("cluster upkeep", (self._note_members, self._retirements.review))
+            call_each("cluster upkeep", (self._save_member_addresses, self._retirements.review))
         return TICK_S if self.dispatcher.is_settled else LAG_TICK_S
 
-    def _note_members(self) -> None:
+    def _save_member_addresses(self) -> None:
         """Save the members' addresses for the next start.
 
         Once this node is in the majority, the addresses of its last run are no longer used as
         seeds.
         """
-        self._known.note(self.membership.members()[1:])
-        if self._known.addresses and self.membership.ownership.quorate:
-            self._known.addresses = ()
+        self._known_members.save_if_changed(self.membership.members()[1:])
+        if self._known_members.addresses and self.membership.ownership.quorate:
+            self._known_members.addresses = ()
             self._discovery.set_join(self._join)
             self.dispatcher.set_seeds(self._discovery.seeds())
 
@@ -611,13 +623,13 @@ class ClusterMember:
         If `for_good` is false, another process continues as this member, and nothing is announced.
         """
         self._pins.leave()
-        await _until(lambda: not self._pins.has_unacknowledged())
+        await _wait_for_flush(lambda: not self._pins.has_unacknowledged())
         if for_good:
             # Wait until the announcement is written, except to the excused member: one that has
             # resigned because it is sick.
             excused = self.membership.ownership.excused
             self.dispatcher.leave()
-            await _until(
+            await _wait_for_flush(
                 lambda: (
                     not any(link.outbox_bytes for link in self.links.all() if link.name != excused)
                 )
@@ -626,18 +638,18 @@ class ClusterMember:
     def reconfigure(self, cluster: ClusterOptions) -> None:
         """Use other seeds, secrets and certificates from now on; see `Mesh.reconfigure`."""
         self._join = cluster.join
-        self._discovery.set_join((*cluster.join, *self._known.addresses))
+        self._discovery.set_join((*cluster.join, *self._known_members.addresses))
         self.dispatcher.set_seeds(self._discovery.seeds(), size=cluster.size)
         self.keys.configure(cluster.secrets, cluster.secrets_file, cluster.theft)
         self.links.set_tls(cluster.tls)
 
     def close(self) -> None:
         """Close the cluster port."""
-        self._bound.close()
+        self._udp_socket.close()
         self._listener.close()
 
 
-def _keys(
+def _new_keys(
     mesh: Mesh, cluster: ClusterOptions, data_dir: Path | None, on_keys: Callable[[], None]
 ) -> ClusterKeys:
     return ClusterKeys(
@@ -653,12 +665,14 @@ def _keys(
     )
 
 
-def _join_attempts(me: Identity, cluster: ClusterOptions, seeds: Seeds) -> JoinAttempts:
-    alone_at = trio.current_time() + (ALONE_STRICT_S if cluster.is_strict else ALONE_S)
-    return JoinAttempts(me.address, seeds, alone_at=alone_at)
+def _new_join_attempts(me: Identity, cluster: ClusterOptions, seeds: Seeds) -> JoinAttempts:
+    alone_at = trio.current_time() + (
+        DNS_PEER_WAIT_STRICT_S if cluster.is_strict else DNS_PEER_WAIT_S
+    )
+    return JoinAttempts(me.address, seeds, dns_settles_at=alone_at)
 
 
-def _membership(
+def _new_membership(
     me: Identity,
     cluster: ClusterOptions,
     seeds: Seeds,
@@ -678,8 +692,8 @@ def _membership(
         has_unresolved=seeds.unresolved > 0,
         size=cluster.size,
         size_before=size_before,
-        met=alive_since,
-        versions=announced_by(is_witness=cluster.is_witness, is_strict=cluster.is_strict),
+        previous_since=alive_since,
+        versions=versions_to_announce(is_witness=cluster.is_witness, is_strict=cluster.is_strict),
         is_strict=cluster.is_strict,
     )
 
@@ -689,7 +703,7 @@ def wall_ms() -> int:
     return int(time.time() * 1000)
 
 
-async def _until(is_done: Callable[[], bool]) -> None:
+async def _wait_for_flush(is_done: Callable[[], bool]) -> None:
     """Poll until `is_done()` is true, or give up after about `FLUSH_S_MAX`."""
     for _ in range(round(FLUSH_S_MAX / FLUSH_POLL_S)):
         if is_done():

@@ -7,7 +7,7 @@ from dataclasses import field
 from pathlib import Path
 
 from meshlb.config.schema import ClusterSettings
-from meshlb.config.secrets_file import Theft, theft_in
+from meshlb.config.secrets_file import Theft, theft_note_in
 from meshlb.config.values.kinds import DnsSeed
 from meshlb.core.membership.timings import PROFILES, Timings
 from meshlb.model import Address
@@ -57,7 +57,7 @@ class ClusterOptions:
             size=settings.size or 0,
             secrets=settings.secrets,
             secrets_file=settings.secrets_file,
-            theft=theft_in(settings.secrets_file),
+            theft=theft_note_in(settings.secrets_file),
             timings=PROFILES[settings.profile],
             is_strict=settings.mode == "strict",
             is_witness=settings.witness,

@@ -19,18 +19,18 @@ import trio
 
 from meshlb.cluster.membership.seeds import SeedResolver
 from meshlb.cluster.options import ClusterOptions
-from meshlb.cluster.transport.link_handshake import HandshakeChannel
+from meshlb.cluster.transport.link_handshake import Handshaker
 from meshlb.core.consensus.electorate import VOTERS_MAX
 from meshlb.core.majorities import majority_of
 from meshlb.errors import SealError, WireError
 from meshlb.model import Address, BootId, NodeName
 from meshlb.wire.codec import decode
-from meshlb.wire.handshake import EPHEMERAL_BYTES, Identity, Initiator, SecureStream
+from meshlb.wire.handshake import EPHEMERAL_KEY_BYTES, Identity, Initiator, SecureStream
 from meshlb.wire.messages import PushPull
 from meshlb.wire.seal import Keyring, cluster_label
 from meshlb.wire.values import Voter, VotersState
 
-ANSWER_S: Final = 5.0
+ANSWER_TIMEOUT_S: Final = 5.0
 """How long a peer may take for the connection, the handshake and its first messages."""
 
 
@@ -40,7 +40,7 @@ class PeerCopy(NamedTuple):
     name: NodeName
     has_pins: bool
     """Whether the peer is in sync, and so has the whole stick table."""
-    voting: VotersState
+    voters_state: VotersState
     """The list of voters that the peer knows, and its own state as a voter."""
 
 
@@ -53,11 +53,13 @@ def why_incomplete(me: NodeName, copies: Collection[PeerCopy], *, needs_votes: b
     if not copies:
         return "no other node answers, or all refuse this one"
 
-    latest = max((copy.voting for copy in copies), key=lambda state: (state.number, state.origin))
+    latest = max(
+        (copy.voters_state for copy in copies), key=lambda state: (state.number, state.origin)
+    )
     voters = {voter.name for voter in latest.voters}
     # `remembered` is what a peer recalls of this node's earlier stores. With a full list of voters,
     # a member of the cluster may well never have been a voter.
-    was_voter = me in voters or any(copy.voting.remembered for copy in copies)
+    was_voter = me in voters or any(copy.voters_state.remembered for copy in copies)
     if not was_voter and len(voters) < VOTERS_MAX:
         return "the other nodes have never had this one as a voter, so they may be empty"
 
@@ -65,7 +67,7 @@ def why_incomplete(me: NodeName, copies: Collection[PeerCopy], *, needs_votes: b
     up_to_date = {
         copy.name
         for copy in copies
-        if copy.voting.is_whole and Voter(copy.name, copy.voting.store) in latest.voters
+        if copy.voters_state.is_whole and Voter(copy.name, copy.voters_state.store) in latest.voters
     }
     if not up_to_date or (needs_votes and len(voters - up_to_date) >= majority_of(len(voters))):
         return f"these voters are away, empty or behind: {', '.join(sorted(voters - up_to_date))}"
@@ -85,9 +87,9 @@ class PeerSurvey:
         self._me = Identity(me, BootId(secrets.randbits(64)), cluster.advertise or cluster.bind)
         self._cluster = cluster
         self._keyring = keyring
-        self._own = {cluster.bind, self._me.address}
-        self._reported: set[Address] = set()
-        join = [seed for seed in (*cluster.join, *known) if seed not in self._own]
+        self._own_addresses = {cluster.bind, self._me.address}
+        self._reported_addresses: set[Address] = set()
+        join = [seed for seed in (*cluster.join, *known) if seed not in self._own_addresses]
         family = socket.AF_INET6 if ":" in cluster.bind.host else socket.AF_INET
         self._seeds = SeedResolver(join, family=family)
         self.is_alone = not join
@@ -96,38 +98,43 @@ class PeerSurvey:
     async def ask(self) -> list[PeerCopy]:
         """Return the answers of all peers that give one now."""
         copies: list[PeerCopy] = []
-        addresses = {*(await self._seeds.resolve()).addresses, *self._reported} - self._own
-        self._reported.clear()
+        addresses = {
+            *(await self._seeds.resolve()).addresses,
+            *self._reported_addresses,
+        } - self._own_addresses
+        self._reported_addresses.clear()
 
         async def ask_one(address: Address) -> None:
             failures = OSError, SealError, WireError, trio.BrokenResourceError
-            with trio.move_on_after(ANSWER_S), suppress(*failures):
+            with trio.move_on_after(ANSWER_TIMEOUT_S), suppress(*failures):
                 async with await trio.open_tcp_stream(address.host, address.port) as raw:
-                    copies.append(await self._read(raw))
+                    copies.append(await self._read_peer_copy(raw))
 
         async with trio.open_nursery() as nursery:
             for address in addresses:
                 nursery.start_soon(ask_one, address)
         return copies
 
-    async def _read(self, tcp_stream: trio.SocketStream) -> PeerCopy:
+    async def _read_peer_copy(self, tcp_stream: trio.SocketStream) -> PeerCopy:
         """Run the handshake, and read until the peer has sent its member list and voter state."""
         initiator = Initiator(
             self._me,
             keyring=self._keyring,
             label=cluster_label(self._cluster.name),
-            ephemeral=secrets.token_bytes(EPHEMERAL_BYTES),
+            ephemeral=secrets.token_bytes(EPHEMERAL_KEY_BYTES),
             is_synced=False,
         )
         # The callback admits every peer that has a cluster secret.
-        stream, outcome = await HandshakeChannel(self._cluster.tls).greet(
+        stream, outcome = await Handshaker(self._cluster.tls).handshake(
             tcp_stream, initiator, lambda _: None
         )
         if not isinstance(outcome, SecureStream):
             raise WireError("the handshake has ended with a refusal")
 
         name = outcome.peer.name
-        chunk = outcome.rest  # The bytes that arrived together with the end of the handshake.
+        chunk = (
+            outcome.trailing_data
+        )  # The bytes that arrived together with the end of the handshake.
         has_pins = None
         voting = None
         while True:
@@ -140,7 +147,7 @@ class PeerSurvey:
                     has_pins = any(
                         member.name == name and member.synced for member in message.members
                     )
-                    self._reported.update(member.address for member in message.members)
+                    self._reported_addresses.update(member.address for member in message.members)
                 elif isinstance(message, VotersState):
                     voting = message
             if has_pins is not None and voting is not None:

@@ -43,15 +43,15 @@ from meshlb.wire.versions import Feature
 ANSWER_S_MAX: Final = 5.0
 """How long a node may take to answer a survey; then the rebalance ends."""
 
-CHECK_S_MAX: Final = 10.0
+AUTO_CHECK_S_MAX: Final = 10.0
 """The longest pause between two surveys that check whether an automatic rebalance is due."""
 
-SILENCE_S_MAX: Final = 2 * CHECK_S_MAX + ANSWER_S_MAX
+LEADER_SILENCE_S_MAX: Final = 2 * AUTO_CHECK_S_MAX + ANSWER_S_MAX
 """How long a leader may be silent before the other nodes consider it gone."""
 
 STATES: Final = ("running", "even", "stopped", "failed")
 
-OLDER: Final = "its release cannot rebalance; upgrade it"
+RELEASE_TOO_OLD: Final = "its release cannot rebalance; upgrade it"
 NOT_SERVED: Final = "it serves no such clients"
 NOT_READY: Final = "it is not ready"
 """Why a node is left out. These are short, so that the progress of 128 nodes fits a payload."""
@@ -151,20 +151,20 @@ STOP: Final = Topic("rebalance-stop", bool, in_lockdown=True)
 class ClusterLoad(NamedTuple):
     """The result of a survey.
 
-    Each live node that serves clients is in `ready`, `not_ready`, `older` or `without`.
+    Each live node that serves clients is in `ready`, `not_ready`, `too_old` or `not_serving`.
     """
 
     kind: ConnectionKind
     ready: dict[NodeName, NodeLoad]
     not_ready: dict[NodeName, str]
     """The nodes that cannot take more clients now, with the reasons."""
-    older: tuple[NodeName, ...]
+    too_old: tuple[NodeName, ...]
     """The nodes whose release cannot rebalance this kind."""
-    without: tuple[NodeName, ...]
+    not_serving: tuple[NodeName, ...]
     """The nodes that serve no clients of this kind."""
     silent: tuple[NodeName, ...]
     """The nodes in `not_ready` that have not answered."""
-    boots: dict[NodeName, BootId]
+    boot_ids: dict[NodeName, BootId]
     """The boot ids of the ready nodes."""
 
     @property
@@ -172,7 +172,7 @@ class ClusterLoad(NamedTuple):
         """The open connections of each ready node."""
         return {name: load.connections for name, load in self.ready.items()}
 
-    def check(self, *, is_forced: bool) -> None:
+    def require_ready(self, *, is_forced: bool) -> None:
         """Raise `RebalanceError` if a node is not ready (unless forced), or fewer than two are."""
         if self.not_ready and not is_forced:
             name, reason = min(self.not_ready.items())
@@ -182,7 +182,7 @@ class ClusterLoad(NamedTuple):
                 " is ready or has left, or use --force if no client can reach it",
             )
         if len(self.ready) < 2:
-            older = f"; {', '.join(self.older)} must be upgraded first" if self.older else ""
+            older = f"; {', '.join(self.too_old)} must be upgraded first" if self.too_old else ""
             expected = f"at least two nodes that can rebalance {NOUNS[self.kind]}"
             raise RebalanceError("alone", f"expected {expected}, found {len(self.ready)}{older}")
 
@@ -202,41 +202,41 @@ class Rebalancer:
         mesh: Mesh,
         *,
         settings: Callable[[], RebalanceSettings],
-        here: Callable[[], NodeLoad],
-        kinds_here: Callable[[], KindCounts],
+        own_load: Callable[[], NodeLoad],
+        own_kind_counts: Callable[[], KindCounts],
         close: Callable[[ConnectionKind, int], None],
     ) -> None:
         """Answer the other members in `mesh`; `run` leads rebalances.
 
         Args:
             settings: returns the options in force.
-            here: returns the load of this node, in WebSockets.
-            kinds_here: returns this node's counts of the other kinds of connections.
+            own_load: returns the load of this node, in WebSockets.
+            own_kind_counts: returns this node's counts of the other kinds of connections.
             close: closes the given number of this node's connections of one kind.
         """
         self._mesh = mesh
         self._settings = settings
-        self._here = here
-        self._close = close
+        self._own_load = own_load
+        self._close_connections = close
         self.leader: NodeName | None = None
         self.kind = ConnectionKind.WEBSOCKETS
-        self._kinds_here = kinds_here
+        self._own_kind_counts = own_kind_counts
         self._progress: RebalanceProgress | None = None
-        self._heard_at = -math.inf
+        self._progress_received_at = -math.inf
         self._waiter = Waiter()
         self._nursery: trio.Nursery | None = None
-        self._leading: trio.CancelScope | None = None
+        self._leader_scope: trio.CancelScope | None = None
         """The cancel scope of the rebalance that this node leads; None if it leads none."""
-        self._surveying = trio.Lock()
-        self._surveys = 0
-        self._loads = Survey[NodeLoad]()
-        self._kinds = Survey[KindCounts]()
-        self._surveyed: dict[NodeName, KindCounts] = {}
+        self._survey_lock = trio.Lock()
+        self._last_survey_id = 0
+        self._load_answers = Survey[NodeLoad]()
+        self._kind_answers = Survey[KindCounts]()
+        self._latest_counts: dict[NodeName, KindCounts] = {}
         """Each node's counts of all kinds of connections, from this node's latest survey."""
         self._schedule = RebalanceSchedule()
         self._automatic_leader: tuple[NodeName | None, float] = None, -math.inf
         """The last node with a lower name and `auto = true` that has sent a survey, and when."""
-        mesh.broadcasts.handle(SURVEY, self._answer)
+        mesh.broadcasts.handle(SURVEY, self._answer_survey)
         mesh.broadcasts.handle(REPORT, self._receive_report)
         mesh.broadcasts.handle(PROGRESS, self._receive_progress)
         mesh.broadcasts.handle(KINDS_REPORT, self._receive_kinds)
@@ -247,16 +247,16 @@ class Rebalancer:
         """Lead the rebalances that operators begin here, and automatic ones, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
-            await keep_running("rebalancing", self._keep_checking)
+            await keep_running("rebalancing", self._run_auto_checks)
 
-    async def _keep_checking(self) -> None:
+    async def _run_auto_checks(self) -> None:
         """While the option `auto` is on, check periodically whether to start a rebalance."""
         while True:
             settings = self._settings()
             if settings.auto and not self._is_running and self._leads_automatic:
-                await self._check(settings)
+                await self._start_if_due(settings)
             if settings.auto:
-                await trio.sleep(min(CHECK_S_MAX, settings.delay_s / 2))
+                await trio.sleep(min(AUTO_CHECK_S_MAX, settings.delay_s / 2))
             else:
                 await alarms.until(lambda: self._settings().auto, 1.0)
 
@@ -267,7 +267,11 @@ class Rebalancer:
         A running one is shown as failed if its leader is gone or silent.
         """
         latest = self._progress
-        if latest and latest.state == "running" and not self._is_heard(self.leader, self._heard_at):
+        if (
+            latest
+            and latest.state == "running"
+            and not self._is_active(self.leader, self._progress_received_at)
+        ):
             reason = f"{self.leader}, which led it, has stopped or cannot be reached"
             return latest._replace(state="failed", reason=reason)
         return latest
@@ -277,13 +281,13 @@ class Rebalancer:
         """Whether this node leads, or has led, the latest rebalance."""
         return self.leader == self._mesh.name
 
-    def others_than(self, kind: ConnectionKind) -> dict[str, dict[NodeName, int]]:
+    def counts_of_other_kinds(self, kind: ConnectionKind) -> dict[str, dict[NodeName, int]]:
         """Return the open connections of all kinds but `kind`, by kind and then by node.
 
         The counts are from this node's latest survey. Kinds without any connection are left out.
         """
         by_kind: dict[str, dict[NodeName, int]] = {}
-        for name, kinds in sorted(self._surveyed.items()):
+        for name, kinds in sorted(self._latest_counts.items()):
             # `NOUNS` has the kinds that this release knows.
             for other_kind in filter(kinds.__contains__, NOUNS):
                 by_kind.setdefault(str(other_kind), {})[name], _ = kinds[other_kind]
@@ -297,10 +301,10 @@ class Rebalancer:
     def _is_running(self) -> bool:
         return (progress := self.progress) is not None and progress.state == "running"
 
-    def _is_heard(self, name: NodeName | None, heard_at: float) -> bool:
+    def _is_active(self, name: NodeName | None, heard_at: float) -> bool:
         """Return whether `name` is this node, or a live one whose last message is recent."""
-        is_recent = trio.current_time() < heard_at + SILENCE_S_MAX
-        return name == self._mesh.name or (is_recent and name in self._mesh.others())
+        is_recent = trio.current_time() < heard_at + LEADER_SILENCE_S_MAX
+        return name == self._mesh.name or (is_recent and name in self._mesh.live_peers())
 
     # Commands
 
@@ -326,7 +330,7 @@ class Rebalancer:
         if self._is_running:
             message = f"{self.leader} is already leading a rebalance; see --status and --stop"
             raise RebalanceError("busy", message)
-        load.check(is_forced=is_forced)
+        load.require_ready(is_forced=is_forced)
         plan = _plan(load, rate=rate or self._settings().rate)
         return plan if is_dry_run else self._lead(plan, load)
 
@@ -352,14 +356,14 @@ class Rebalancer:
         Each node that can rebalance reports its WebSockets. One with the feature `REBALANCE_KINDS`
         sends a second report with the other kinds of connections.
         """
-        async with self._surveying:
+        async with self._survey_lock:
             live = [member for member in self._mesh.proxies() if member.is_live]
             can_rebalance = {
                 m.name: m.boot_id for m in live if Feature.REBALANCE in m.versions.features
             }
             reports_kinds = {m.name for m in live if Feature.REBALANCE_KINDS in m.versions.features}
             reports_kinds &= can_rebalance.keys()
-            self._surveys = survey_id = self._surveys + 1
+            self._last_survey_id = survey_id = self._last_survey_id + 1
 
             def unanswered() -> set[NodeName]:
                 return (can_rebalance.keys() - reports.keys()) | (
@@ -367,18 +371,18 @@ class Rebalancer:
                 )
 
             with (
-                self._loads.collecting(survey_id) as reports,
-                self._kinds.collecting(survey_id) as kind_reports,
+                self._load_answers.collecting(survey_id) as reports,
+                self._kind_answers.collecting(survey_id) as kind_reports,
             ):
-                kind_reports[self._mesh.name] = self._kinds_here()
-                reports[self._mesh.name] = self._here()
+                kind_reports[self._mesh.name] = self._own_kind_counts()
+                reports[self._mesh.name] = self._own_load()
                 self._mesh.best_effort.post(SURVEY, LoadQuery(survey_id, self._settings().auto))
                 await self._waiter.until(lambda: not unanswered(), timeout_s=ANSWER_S_MAX)
 
         # Merge each node's two reports into one (open, closed) pair for each kind.
         silent = tuple(unanswered())
         loads = {name: reports[name] for name in can_rebalance if name not in silent}
-        self._surveyed = counts_by_node = {
+        self._latest_counts = counts_by_node = {
             name: kind_reports.get(name, {}) | {ConnectionKind.WEBSOCKETS.value: load[:2]}
             for name, load in loads.items()
         }
@@ -404,24 +408,24 @@ class Rebalancer:
         boot_ids = {name: can_rebalance[name] for name in ready}
         return ClusterLoad(kind, ready, not_ready, too_old, not_serving, silent, boot_ids)
 
-    def _answer(self, sender: NodeName, query: LoadQuery) -> None:
+    def _answer_survey(self, sender: NodeName, query: LoadQuery) -> None:
         # Of the nodes that rebalance automatically, only the one with the lowest name starts one.
         if query.is_automatic and sender < self._mesh.name:
             self._automatic_leader = sender, trio.current_time()
-        self._mesh.best_effort.post(REPORT, LoadReport(query.number, self._here()), to=sender)
-        kinds = KindsReport(query.number, self._kinds_here())
+        self._mesh.best_effort.post(REPORT, LoadReport(query.number, self._own_load()), to=sender)
+        kinds = KindsReport(query.number, self._own_kind_counts())
         self._mesh.best_effort.post(KINDS_REPORT, kinds, to=sender)
 
     def _receive_report(self, sender: NodeName, report: LoadReport) -> None:
         if min(report.load.connections, report.load.closed) < 0:
             raise ValueError("a number of connections is negative")
-        self._loads.answers_to(report.number)[sender] = report.load
+        self._load_answers.answers_to(report.number)[sender] = report.load
         self._waiter.wake()
 
     def _receive_kinds(self, sender: NodeName, report: KindsReport) -> None:
         if any(min(numbers) < 0 for numbers in report.kinds.values()):
             raise ValueError("a number of connections is negative")
-        self._kinds.answers_to(report.number)[sender] = report.kinds
+        self._kind_answers.answers_to(report.number)[sender] = report.kinds
         self._waiter.wake()
 
     # Following
@@ -443,23 +447,25 @@ class Rebalancer:
             # Two rebalances have begun at once; the leader with the lower name continues.
             if sender > self.leader or progress.state != "running":
                 return
-            if self._leading is not None:
-                self._leading.cancel()
-                self._leading = None
+            if self._leader_scope is not None:
+                self._leader_scope.cancel()
+                self._leader_scope = None
         self.kind = kind
-        self._follow(sender, progress)
+        self._apply_progress(sender, progress)
 
-    def _follow(self, leader: NodeName, progress: RebalanceProgress) -> None:
+    def _apply_progress(self, leader: NodeName, progress: RebalanceProgress) -> None:
         """Record the leader's `progress`, and close the connections assigned to this node."""
         self.leader = leader
         self._progress = progress
-        self._heard_at = trio.current_time()
+        self._progress_received_at = trio.current_time()
         # Only WebSockets are rebalanced automatically, so other kinds do not affect the schedule.
         if progress.state != "running" and self.kind is ConnectionKind.WEBSOCKETS:
-            self._schedule.note_ending(has_failed=progress.state == "failed", now=self._heard_at)
+            self._schedule.note_ending(
+                has_failed=progress.state == "failed", now=self._progress_received_at
+            )
         for node in progress.nodes:
             if node.name == self._mesh.name and node.order:
-                self._close(self.kind, node.order)
+                self._close_connections(self.kind, node.order)
         self._waiter.wake()
 
     # Leading
@@ -469,7 +475,7 @@ class Rebalancer:
         assert self._nursery is not None, "`run` comes first"
         self.kind = load.kind
         if not surplus_of(load.counts):
-            return self._post(plan._replace(state="even"))
+            return self._publish(plan._replace(state="even"))
         log.info(
             "rebalance started",
             automatic=plan.is_automatic,
@@ -477,13 +483,13 @@ class Rebalancer:
             left_out=plan.left_out,
             **{self.kind.value: load.counts},
         )
-        self._leading = trio.CancelScope()
+        self._leader_scope = trio.CancelScope()
         self._nursery.start_soon(
-            run_once, "rebalancing", self._take_steps, self._leading, plan, load
+            run_once, "rebalancing", self._run_steps, self._leader_scope, plan, load
         )
-        return self._post(plan._replace(state="running"))
+        return self._publish(plan._replace(state="running"))
 
-    async def _take_steps(
+    async def _run_steps(
         self, scope: trio.CancelScope, plan: RebalanceProgress, initial: ClusterLoad
     ) -> None:
         """Survey the nodes and have them close connections, until the rebalance ends.
@@ -491,7 +497,7 @@ class Rebalancer:
         `initial` is the survey on which `plan` is based.
         """
         # Clients may reconnect to these nodes too, although the nodes take no part.
-        outsider_count = len(initial.older)
+        outsider_count = len(initial.too_old)
         now = trio.current_time()
         with scope, Contained("rebalancing") as containment:
             rebalance = Rebalance(
@@ -501,7 +507,7 @@ class Rebalancer:
                 load = await self._survey(initial.kind)
                 if scope.cancel_called:  # A command or another leader has ended this rebalance.
                     return
-                if ending := self._interruption(plan, initial, load):
+                if ending := self._reason_to_abort(plan, initial, load):
                     self._end(ending)
                     return
                 # A node's `closed` covers all rebalances, so subtract its value at the start.
@@ -509,15 +515,15 @@ class Rebalancer:
                     load.ready[n].closed - at_start.closed for n, at_start in initial.ready.items()
                 )
                 to_close = rebalance.step(load.counts, closed=closed, now=trio.current_time())
-                nodes = _nodes(initial.counts, load.counts, to_close)
-                self._post(plan._replace(state="running", closed=max(0, closed), nodes=nodes))
+                nodes = _node_progress(initial.counts, load.counts, to_close)
+                self._publish(plan._replace(state="running", closed=max(0, closed), nodes=nodes))
                 if rebalance.ending is None:
                     await trio.sleep(STEP_S)
             self._end(rebalance.ending)
         if containment.has_failed:
             self._end(Ending("failed", f"internal error; see the log of {self._mesh.name}"))
 
-    def _interruption(
+    def _reason_to_abort(
         self, plan: RebalanceProgress, initial: ClusterLoad, load: ClusterLoad
     ) -> Ending | None:
         """Return why the rebalance must end, if its nodes or the `auto` option have changed."""
@@ -527,21 +533,21 @@ class Rebalancer:
             name = min(newly_unready)
             reason = f"{name} is not ready ({load.not_ready[name]}); rebalance again once it is"
             return Ending("failed", reason)
-        if changed := initial.boots.items() ^ load.boots.items():
+        if changed := initial.boot_ids.items() ^ load.boot_ids.items():
             name, _ = min(changed)
             return Ending("failed", f"{name} has come, gone or restarted; rebalance again")
         return None
 
     def _stop_own(self, reason: str) -> None:
         """Stop the rebalance that this node leads, if there is one."""
-        if self._leading is not None:
-            self._leading.cancel()
+        if self._leader_scope is not None:
+            self._leader_scope.cancel()
             self._end(Ending("stopped", reason))
 
     def _end(self, ending: Ending) -> None:
         """Log the end of the rebalance that this node has led, and broadcast its final state."""
         assert self._progress is not None
-        self._leading = None
+        self._leader_scope = None
         last = self._progress
         counts = {self.kind.value: {node.name: node.connections for node in last.nodes}}
         if ending.outcome == "failed":
@@ -549,15 +555,15 @@ class Rebalancer:
         else:
             log.info("rebalance ended", outcome=ending.outcome, closed=last.closed, **counts)
         nodes = tuple(node._replace(order=0) for node in last.nodes)
-        self._post(last._replace(state=ending.outcome, reason=ending.reason, nodes=nodes))
+        self._publish(last._replace(state=ending.outcome, reason=ending.reason, nodes=nodes))
 
-    def _post(self, progress: RebalanceProgress) -> RebalanceProgress:
+    def _publish(self, progress: RebalanceProgress) -> RebalanceProgress:
         """Broadcast `progress`, apply it at this node too, and return it."""
         if self.kind is ConnectionKind.WEBSOCKETS:
             self._mesh.best_effort.post(PROGRESS, progress)
         else:
             self._mesh.best_effort.post(KIND_PROGRESS, KindProgress(self.kind.value, progress))
-        self._follow(self._mesh.name, progress)
+        self._apply_progress(self._mesh.name, progress)
         return progress
 
     # Automatic rebalances
@@ -565,13 +571,13 @@ class Rebalancer:
     @property
     def _leads_automatic(self) -> bool:
         """Whether this node starts automatic rebalances, as no node with a lower name does."""
-        return not self._is_heard(*self._automatic_leader)
+        return not self._is_active(*self._automatic_leader)
 
-    async def _check(self, settings: RebalanceSettings) -> None:
+    async def _start_if_due(self, settings: RebalanceSettings) -> None:
         """Start an automatic rebalance if one is due, and all of at least two nodes are ready."""
         load = await self._survey(ConnectionKind.WEBSOCKETS)
         now = trio.current_time()
-        self._schedule.note_nodes(load.boots, silent=load.silent, now=now)
+        self._schedule.note_nodes(load.boot_ids, silent=load.silent, now=now)
         is_due = self._schedule.is_due(now, delay_s=settings.delay_s)
         if is_due and len(load.ready) > 1 and not (load.not_ready or self._is_running):
             self._lead(_plan(load, rate=settings.rate)._replace(is_automatic=True), load)
@@ -585,14 +591,14 @@ def _plan(load: ClusterLoad, *, rate: int) -> RebalanceProgress:
         rate=rate,
         closed=0,
         expected=expected_closes(load.counts),
-        nodes=_nodes(load.counts, load.counts, {}),
+        nodes=_node_progress(load.counts, load.counts, {}),
         left_out=dict.fromkeys(load.not_ready, NOT_READY)
-        | dict.fromkeys(load.older, OLDER)
-        | dict.fromkeys(load.without, NOT_SERVED),
+        | dict.fromkeys(load.too_old, RELEASE_TOO_OLD)
+        | dict.fromkeys(load.not_serving, NOT_SERVED),
     )
 
 
-def _nodes(
+def _node_progress(
     before: Mapping[NodeName, int],
     current: Mapping[NodeName, int],
     to_close: Mapping[NodeName, int],

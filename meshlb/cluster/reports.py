@@ -45,26 +45,27 @@ class Reports(Generic[R]):
         until: Until,
         *,
         grace_s: float = 0.0,
-        greet: OnPeer = lambda member: None,
-        on_end: Callable[[NodeName, R | None], object] = lambda member, report: None,
+        on_reconnected: OnPeer = lambda member: None,
+        on_expired: Callable[[NodeName, R | None], object] = lambda member, report: None,
     ) -> None:
         """Listen to `topic`.
 
         Args:
-            receive: validates a message, and calls `keep` to store the report.
+            receive: validates a message, and calls `store` to store the report.
             until: the events at which a member's report expires.
             grace_s: how long an expired report is still kept.
-            greet: called with a member that may have missed this node's reports.
-            on_end: called after each event of `until`, with the member and its last report, if any.
+            on_reconnected: called with a member that may have missed this node's reports.
+            on_expired: called after each event of `until`, with the member and its last report, if
+                any.
         """
         self._until = until
         self._grace_s = grace_s
-        self._on_end = on_end
+        self._on_expired = on_expired
         self._by_member: dict[NodeName, R] = {}
         self._forget_at: dict[NodeName, float] = {}
-        mesh.broadcasts.handle(topic, receive, gone=lambda name: self._end(name, Until.GONE))
+        mesh.broadcasts.handle(topic, receive, on_gone=lambda name: self._expire(name, Until.GONE))
         mesh.best_effort.watch(
-            opened=greet, closed=lambda name: self._end(name, Until.DISCONNECTED)
+            opened=on_reconnected, closed=lambda name: self._expire(name, Until.DISCONNECTED)
         )
 
     def latest(self) -> Mapping[NodeName, R]:
@@ -74,7 +75,7 @@ class Reports(Generic[R]):
             self.forget(*(member for member, at in self._forget_at.items() if at <= now))
         return self._by_member
 
-    def keep(self, member: NodeName, report: R) -> None:
+    def store(self, member: NodeName, report: R) -> None:
         """Replace the report of a member."""
         self._by_member[member] = report
         self._forget_at.pop(member, None)
@@ -85,18 +86,18 @@ class Reports(Generic[R]):
             self._by_member.pop(member, None)
             self._forget_at.pop(member, None)
 
-    def has_ended(self, member: NodeName) -> bool:
+    def has_expired(self, member: NodeName) -> bool:
         """Return whether the report of a member has expired, and is in its grace period."""
         return member in self._forget_at
 
-    def _end(self, member: NodeName, event: Until) -> None:
+    def _expire(self, member: NodeName, event: Until) -> None:
         if event in self._until:
             report = self.latest().get(member)
             if self._grace_s and report is not None:
                 self._forget_at.setdefault(member, trio.current_time() + self._grace_s)
             else:
                 self.forget(member)
-            self._on_end(member, report)
+            self._on_expired(member, report)
 
 
 class BackendReports(Reports[dict[BackendId, R]]):
@@ -117,9 +118,9 @@ class BackendReports(Reports[dict[BackendId, R]]):
                 updated.pop(backend, None)
             elif backend in updated or len(updated) < BACKENDS_MAX:
                 updated[backend] = row
-        self.keep(member, updated)
+        self.store(member, updated)
         return {*previous, *rows} if is_first else rows
 
-    def of(self, backend: BackendId) -> list[R]:
+    def rows_for(self, backend: BackendId) -> list[R]:
         """Return the rows of all members for a backend."""
         return [rows[backend] for rows in self.latest().values() if backend in rows]

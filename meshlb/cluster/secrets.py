@@ -7,8 +7,8 @@ cut a member off, unless forced. To make that check possible, a node reports its
 peers once a change is on disk, and on each new link.
 
 `KeyBook` holds the configured secrets and all overrides; the keyring is derived from it. Each
-change goes through `_adopt` (use the new `KeyBook`), `save` (write it) and `_report` (send it to
-peers).
+change goes through `_adopt` (use the new `KeyBook`), `save` (write it) and `_publish_state` (send
+it to peers).
 
 The configured `secrets_file` can add secrets to the keyring. The node writes changes back to that
 file, but only from the first `meshlb keys rotate` on: in releases up to 0.4.1 only operators write
@@ -23,8 +23,9 @@ a note that all others are stolen. The node then `is_locked_down` for three stag
    links as in stage 1.
 3. It waits for its peers to close such links too.
 
-Meanwhile each `Topic`, `Inquiry` and admin route is refused, unless it declares `in_lockdown`. Code
-that writes or sends files or credentials checks again, as a lockdown may begin while it waits.
+Meanwhile each `Topic`, `Inquiry` and admin route is refused, unless it declares
+`is_allowed_in_lockdown`. Code that writes or sends files or credentials checks again, as a lockdown
+may begin while it waits.
 
 The note stays in the `secrets_file` until the last pushed configuration is withdrawn: a node with
 an empty disk has no other way to know that this configuration may be the thief's.
@@ -41,7 +42,7 @@ from typing import Any, Final
 import structlog
 
 from meshlb.bounded import keep_newest
-from meshlb.config.secrets_file import Theft, theft_in, update
+from meshlb.config.secrets_file import Theft, theft_note_in, update
 from meshlb.core.configuration.keyring import KeyBook
 from meshlb.core.membership.membership import Membership
 from meshlb.errors import AdminError, KeyCommandError, StoreError
@@ -57,16 +58,16 @@ from meshlb.wire.topics import Topic
 PEERS_MAX: Final = 1_024
 """The number of peers whose report is remembered; beyond it, the oldest report is forgotten."""
 
-FILES_FOLLOW: Final = KeyId(b"file")
+MANAGE_SECRETS_FILE_FLAG: Final = KeyId(b"file")
 """A dummy key id that serves as a replicated flag: once it is "removed", the members keep their
 `secrets_file` up to date.
 """
 
-LOCKED_DOWN: Final = (
+LOCKED_DOWN_MESSAGE: Final = (
     "refused while stolen secrets still work; first run `meshlb keys rotate --stolen` on every"
     " machine"
 )
-_NONE_LEFT: Final = (
+_NO_SECRET_LEFT: Final = (
     "every configured secret was removed from the cluster with `meshlb keys`;"
     " configure one that the cluster uses now"
 )
@@ -82,8 +83,8 @@ class ClusterKeys:
         reencrypt: `set_keyring` of the key-value store; it is called in the disk's thread.
         clock_ms: reads the clock that dates cookies.
         theft: the declared theft whose stolen secrets this node still holds; None if there is none.
-        note: the theft that the `secrets_file` records. It outlasts `theft`, until the last pushed
-            configuration can be trusted.
+        theft_note: the theft that the `secrets_file` records. It outlasts `theft`, until the last
+            pushed configuration can be trusted.
         is_locked_down: whether a thief may be a member, so that no credential or file may be sent.
     """
 
@@ -123,7 +124,7 @@ class ClusterKeys:
         self._on_saved: Callable[[], None] = lambda: None
         self._wall_ms = self.clock_ms = wall_ms
         self._listeners = [on_change]
-        self._unapplied: list[Callable[[], None]] = []
+        self._pending_listeners: list[Callable[[], None]] = []
         """The listeners that have yet to apply the latest change."""
         self._reports: dict[NodeName, KeyringState] = {}
 
@@ -139,20 +140,20 @@ class ClusterKeys:
         self._secrets_file = secrets_file
         self._is_witness = is_witness
         self.theft: Theft | None = None
-        self.note: Theft | None = None
+        self.theft_note: Theft | None = None
         self.is_locked_down = self._has_stolen_links = False
-        self._book = self._configured(configured, theft)
+        self._book = self._book_with_configured(configured, theft)
         keyring = self._book.keyring()
         if keyring is None:
-            raise StoreError(_NONE_LEFT)
+            raise StoreError(_NO_SECRET_LEFT)
         self.keyring = keyring
-        self._latest = self._book.state()
+        self._latest_state = self._book.state()
         """The newest state, which may not be on disk yet."""
-        self.state = self._for_peers(self._latest, self._update_file(self._book))
+        self.state = self._for_peers(self._latest_state, self._update_secrets_file(self._book))
         self._is_saved = True
         """Whether the newest state is written or being written; if False, `save` writes it."""
-        self._has_complained = False
-        self._on_disk = set(keyring.key_ids)
+        self._has_logged_reencrypt_error = False
+        self._ids_on_disk = set(keyring.key_ids)
         """The ids of the secrets that the next start is sure to have, and that decrypt the store.
         """
         self.reencrypt: Callable[..., None] = lambda keyring, keeps_others: None
@@ -179,11 +180,11 @@ class ClusterKeys:
         """When a secret that still decrypts cookies was last retired; 0 if there is none."""
         return max((cookie_key.until_s for cookie_key in self._book.cookie_keys), default=0)
 
-    def report(self, name: NodeName) -> KeyringState | None:
+    def report_of(self, name: NodeName) -> KeyringState | None:
         """Return the latest report of a member about its own keyring, or None."""
         return self.state if name == self._me else self._reports.get(name)
 
-    def known(self, members: Collection[NodeName] | None = None) -> tuple[KeyId, ...]:
+    def known_key_ids(self, members: Collection[NodeName] | None = None) -> tuple[KeyId, ...]:
         """Return the id of every secret that this node or one of `members` holds.
 
         This node's come first, followed by those of the latest reports. If `members` is None, all
@@ -211,9 +212,9 @@ class ClusterKeys:
             state = _without_overrides(state)  # A node with an empty disk needs the hash key.
         self._adopt(self._book.merge(state), f"update from {peer}")
 
-    def serve(self) -> None:
+    def mark_hash_key_in_use(self) -> None:
         """Mark the hash key of session keys as in use, as clients are accepted from now on."""
-        self._adopt(self._book.serve(wall_ms=self._wall_ms()), "in sync")
+        self._adopt(self._book.mark_hash_key_used(wall_ms=self._wall_ms()), "in sync")
 
     def cookie_keys(self) -> tuple[CookieKey, ...]:
         """Return the keys that decrypt every cookie that the cluster has issued so far."""
@@ -221,7 +222,7 @@ class ClusterKeys:
 
     def replace_hash_key(self, hash_key: HashKey) -> None:
         """Make all members use the hash key of a backup; pins under the present one are lost."""
-        book = self._book.serve(wall_ms=self._wall_ms()).with_hash_key(hash_key)
+        book = self._book.mark_hash_key_used(wall_ms=self._wall_ms()).with_hash_key(hash_key)
         self._adopt(book, "command at this node")
 
     def restore_cookie_keys(self, cookie_keys: Collection[CookieKey]) -> None:
@@ -235,9 +236,9 @@ class ClusterKeys:
             _log.error("ignored a keyring update that would remove the last secret", reason=reason)
             return
 
-        before = self._latest
+        before = self._latest_state
         self._book = book
-        state = self._latest = book.state(self.known())
+        state = self._latest_state = book.state(self.known_key_ids())
         if state == before and keyring == self.keyring:
             return
         self.keyring = keyring
@@ -260,7 +261,7 @@ class ClusterKeys:
                 held=[key_id.hex() for key_id in state.held],
             )
 
-        self._unapplied = [*self._listeners]
+        self._pending_listeners = [*self._listeners]
         self.save()
 
     def save(self) -> None:
@@ -269,26 +270,26 @@ class ClusterKeys:
         With an outdated keyring, a restarted node may be refused. If a listener fails because of a
         bug, the change is neither written nor reported to peers, and the next call tries again.
         """
-        listeners = self._unapplied
-        self._unapplied = []
+        listeners = self._pending_listeners
+        self._pending_listeners = []
         for listener in listeners:
             with Contained("cluster secrets") as applying:
                 listener()
             if applying.has_failed:
-                self._unapplied.append(listener)
+                self._pending_listeners.append(listener)
 
-        if not (self._is_saved or self._unapplied):
+        if not (self._is_saved or self._pending_listeners):
             self._is_saved = True
-            state = self._latest
+            state = self._latest_state
             keyring = self.keyring
             book = self._book
 
             def job() -> tuple[KeyId, ...] | None:
-                return self._update_file(book) if self._write(state, keyring) else None
+                return self._update_secrets_file(book) if self._write(state, keyring) else None
 
-            self._disk.submit("keyring", job, partial(self._report, state))
+            self._disk.submit("keyring", job, partial(self._publish_state, state))
 
-    def _update_file(self, book: KeyBook) -> tuple[KeyId, ...]:
+    def _update_secrets_file(self, book: KeyBook) -> tuple[KeyId, ...]:
         """Apply the overrides to the `secrets_file`; return the ids of the secrets configured now.
 
         The file is left alone unless a rotation has handed it to the node, or it notes a theft.
@@ -301,8 +302,12 @@ class ClusterKeys:
         listed = book.configured
         path = self._secrets_file
         try:
-            if path is not None and (book.has_removed(FILES_FOLLOW) or theft_in(path)):
-                listed = update(path, change, partial(self._is_over, book), self.note_for)
+            if path is not None and (
+                book.has_removed(MANAGE_SECRETS_FILE_FLAG) or theft_note_in(path)
+            ):
+                listed = update(
+                    path, change, partial(self._is_theft_over, book), self.theft_note_for
+                )
         except (OSError, ValueError) as error:
             _log.warning("cannot update the secrets_file", reason=str(error))
         return tuple(map(key_id_of, listed))
@@ -326,15 +331,15 @@ class ClusterKeys:
 
         # The keyring file records removals before anything else. If all secrets on disk are being
         # removed, a crash at that point would leave none, so first save without the removals.
-        if self._on_disk.isdisjoint(state.held):
+        if self._ids_on_disk.isdisjoint(state.held):
             if not (is_readable and save(replace(state, removed=()))):
                 return False
-            self._on_disk = set(state.held)
+            self._ids_on_disk = set(state.held)
 
-        self._on_disk &= set(state.held)  # Even a failed save may record the removals.
+        self._ids_on_disk &= set(state.held)  # Even a failed save may record the removals.
         if not (save(state) and is_readable):
             return False
-        self._on_disk = set(state.held)
+        self._ids_on_disk = set(state.held)
 
         # Only now may the old secrets stop decrypting the store.
         return self._try_to_reencrypt(keyring, keeps_others=False)
@@ -344,18 +349,18 @@ class ClusterKeys:
         try:
             self.reencrypt(keyring, keeps_others=keeps_others)
         except StoreError as error:
-            if not self._has_complained:
+            if not self._has_logged_reencrypt_error:
                 _log.error(
                     "cannot re-encrypt stored key-value data: it still needs the earlier secrets",
                     reason=str(error),
                 )
-            self._has_complained = True
+            self._has_logged_reencrypt_error = True
             return False
         # A later failure is logged again only once the final step has succeeded.
-        self._has_complained &= keeps_others
+        self._has_logged_reencrypt_error &= keeps_others
         return True
 
-    def _report(self, state: KeyringState, in_file: tuple[KeyId, ...] | None) -> None:
+    def _publish_state(self, state: KeyringState, in_file: tuple[KeyId, ...] | None) -> None:
         """Send `state` to the peers after an attempt to save it.
 
         `in_file` has the ids of the configured secrets, or is None if the attempt has failed.
@@ -380,12 +385,12 @@ class ClusterKeys:
         self._is_saved &= theft is None and tuple(map(key_id_of, secrets)) == self.state.in_file
         # Settings that are applied again may be older than the node's update of the file. Do not
         # warn about removed secrets that the file no longer lists.
-        already_unlisted = {*self._book.stale()} - {*self.state.in_file}
-        self._adopt(self._configured(secrets, theft, already_unlisted), "configured")
+        already_unlisted = {*self._book.removed_but_configured()} - {*self.state.in_file}
+        self._adopt(self._book_with_configured(secrets, theft, already_unlisted), "configured")
         self.state = self._for_peers(self.state, self.state.in_file)
         self.save()
 
-    def _configured(
+    def _book_with_configured(
         self,
         secrets: tuple[bytes, ...],
         theft: Theft | None,
@@ -397,63 +402,69 @@ class ClusterKeys:
         `already_unlisted`.
         """
         book = replace(self._book, configured=secrets)
-        self.theft = None if theft is None or self._is_over(book, theft) else theft
-        self.note = None if self._is_witness else theft
+        self.theft = None if theft is None or self._is_theft_over(book, theft) else theft
+        self.theft_note = None if self._is_witness else theft
         if self.theft is not None:
             self.is_locked_down = self._has_stolen_links = True
             # If this node has the new secret, undo any removal of it: that may be the thief's work.
-            if self._end_mark(book, self.theft):
+            if self._theft_end_marker(book, self.theft):
                 book = book.without_removal(self.theft.new_id)
-        for key_id in (each for each in book.stale() if each not in already_unlisted):
+        for key_id in (
+            each for each in book.removed_but_configured() if each not in already_unlisted
+        ):
             _log.warning(
                 "the configuration still lists a secret that an operator removed from the keyring",
                 key=key_id.hex(),
             )
         return book
 
-    def refusal_of(self, secrets: tuple[bytes, ...]) -> str | None:
+    def why_unusable(self, secrets: tuple[bytes, ...]) -> str | None:
         """Return why this node cannot be configured with `secrets`; None if it can."""
         keyring = replace(self._book, configured=secrets).keyring()
-        return None if keyring is not None else _NONE_LEFT
+        return None if keyring is not None else _NO_SECRET_LEFT
 
     # After a theft -----------------------------------------------------------------------
 
     def refuses(self, topic: Topic[Any]) -> bool:
         """Return whether messages on `topic` must be neither sent nor handled now."""
-        return self.is_locked_down and not topic.in_lockdown
+        return self.is_locked_down and not topic.is_allowed_in_lockdown
 
     @property
     def lacks_new_secret(self) -> bool:
         """Whether a lockdown cannot end because its replacement secret is not configured here."""
-        return self.theft is not None and not self._end_mark(self._book, self.theft)
+        return self.theft is not None and not self._theft_end_marker(self._book, self.theft)
 
     def refuse_in_lockdown(self) -> None:
         """Raise `AdminError` while a thief may be a member."""
         if self.is_locked_down:
-            raise AdminError(409, "stolen", LOCKED_DOWN)
+            raise AdminError(409, "stolen", LOCKED_DOWN_MESSAGE)
 
-    def note_for(self, secrets: tuple[bytes, ...]) -> Theft | None:
+    def theft_note_for(self, secrets: tuple[bytes, ...]) -> Theft | None:
         """Return the theft note to save with `secrets`; None unless its new secret comes first."""
-        note = self.note
+        note = self.theft_note
         return note if note and note.new_id == key_id_of(secrets[0]) else None
 
-    def drop_note(self) -> None:
+    def drop_theft_note(self) -> None:
         """Remove the theft's note from the `secrets_file`, as the pushed configuration is safe."""
-        if self.note is not None:
-            self.note = None
+        if self.theft_note is not None:
+            self.theft_note = None
             self._is_saved = False
             self.save()
 
     @property
-    def unstolen_secret(self) -> bytes | None:
-        """The replacement secret that `note` names; None without a note, or if it is missing."""
-        return Keyring(self._book.configured).secret(self.note.new_id) if self.note else None
+    def replacement_secret(self) -> bytes | None:
+        """The replacement secret that `theft_note` names; None without a note, or if it is missing."""
+        return (
+            Keyring(self._book.configured).secret(self.theft_note.new_id)
+            if self.theft_note
+            else None
+        )
 
-    def _is_over(self, book: KeyBook, theft: Theft) -> bool:
+    def _is_theft_over(self, book: KeyBook, theft: Theft) -> bool:
         """Return whether this node has dropped the secrets of `theft`, whatever its file says."""
-        return book.has_removed(self._end_mark(book, theft))
+        return book.has_removed(self._theft_end_marker(book, theft))
 
-    def _end_mark(self, book: KeyBook, theft: Theft) -> KeyId:
+    def _theft_end_marker(self, book: KeyBook, theft: Theft) -> KeyId:
         """Return a dummy key id whose removal records that this node has ended `theft`.
 
         A removal is used as the record because it survives a damaged keyring and a downgrade. The
@@ -463,7 +474,7 @@ class ClusterKeys:
         new_secret = Keyring(book.configured).secret(theft.new_id)
         return KeyId(b"") if new_secret is None else key_id_of(new_secret + self._me.encode())
 
-    def waiting_for(self, members: Iterable[NodeName]) -> tuple[NodeName, ...]:
+    def members_lacking_new_secret(self, members: Iterable[NodeName]) -> tuple[NodeName, ...]:
         """Return the `members` that lack the new secret, except those that joined after a theft."""
         if (theft := self.theft) is None:
             return ()
@@ -476,8 +487,8 @@ class ClusterKeys:
         theft = self.theft
         by = self._me
         wall_ms = self._wall_ms()
-        end_marker = theft and self._end_mark(self._book, theft)
-        if theft is None or not end_marker or self.waiting_for(needed_by):
+        end_marker = theft and self._theft_end_marker(self._book, theft)
+        if theft is None or not end_marker or self.members_lacking_new_secret(needed_by):
             return
 
         self.theft = None
@@ -485,7 +496,7 @@ class ClusterKeys:
         book = self._book.keep_only(theft.new_id, by=by, wall_ms=wall_ms, now_s=now_s)
         self._adopt(book.remove(end_marker, by=by, wall_ms=wall_ms), "stolen secrets replaced")
 
-    def review_links(self, links: Mapping[NodeName, KeyId]) -> None:
+    def review_lockdown(self, links: Mapping[NodeName, KeyId]) -> None:
         """End the lockdown once no member has a link that a stolen secret has authenticated.
 
         `links` maps each connected peer to the id of the secret that authenticated its link.
@@ -498,7 +509,7 @@ class ClusterKeys:
         if self._has_stolen_links:
             self._has_stolen_links = self._is_saved = False
             self.save()
-        reports = filter(None, map(self.report, links))
+        reports = filter(None, map(self.report_of, links))
         # A peer that may still have links under stolen secrets reports no overrides, so no `use`.
         self.is_locked_down = self._book.use is not None and any(
             report.use is None for report in reports
@@ -513,7 +524,7 @@ class ClusterKeys:
             KeyCommandError: the cluster already has the maximum number of secrets.
         """
         key_id = key_id_of(secret)
-        others = set(self.known(members)) - {key_id}
+        others = set(self.known_key_ids(members)) - {key_id}
         if len(others) >= KEYRING_SECRETS_MAX:
             raise KeyCommandError(
                 "too_many", f"the cluster holds {KEYRING_SECRETS_MAX} secrets; remove one first"
@@ -530,7 +541,7 @@ class ClusterKeys:
                 not set.
         """
         if key_id not in self.keyring.key_ids:
-            raise _unknown(key_id)
+            raise _unknown_key_error(key_id)
         lacking = [name for name in live if not self._holds(name, key_id)]
         if lacking and not force:
             raise KeyCommandError(
@@ -548,8 +559,8 @@ class ClusterKeys:
             KeyCommandError: no member holds it; this node uses it; or one of `members` may
                 still need it and `force` is not set.
         """
-        if key_id not in self.known():
-            raise _unknown(key_id)
+        if key_id not in self.known_key_ids():
+            raise _unknown_key_error(key_id)
         id_in_use = self.keyring.key_ids[0]
         if key_id == id_in_use:
             raise KeyCommandError(
@@ -557,7 +568,7 @@ class ClusterKeys:
                 f"this node still encrypts with the secret {key_id.hex()}; use another one first",
             )
         dependent_members = [
-            name for name in members if not self._is_free_of(name, key_id, id_in_use)
+            name for name in members if not self._can_do_without(name, key_id, id_in_use)
         ]
         if dependent_members and not force:
             raise KeyCommandError(
@@ -571,7 +582,7 @@ class ClusterKeys:
 
     def take_over_files(self) -> None:
         """Make all members keep their `secrets_file` up to date from now on."""
-        book = self._book.remove(FILES_FOLLOW, by=self._me, wall_ms=self._wall_ms())
+        book = self._book.remove(MANAGE_SECRETS_FILE_FLAG, by=self._me, wall_ms=self._wall_ms())
         self._adopt(book, "command at this node")
 
     def retire(self, secrets: Iterable[bytes]) -> None:
@@ -592,16 +603,16 @@ class ClusterKeys:
         return use
 
     def _holds(self, name: NodeName, key_id: KeyId) -> bool:
-        report = self.report(name)
+        report = self.report_of(name)
         return report is not None and key_id in report.held
 
-    def _is_free_of(self, name: NodeName, key_id: KeyId, id_in_use: KeyId) -> bool:
+    def _can_do_without(self, name: NodeName, key_id: KeyId, id_in_use: KeyId) -> bool:
         """Return whether `name` can do without `key_id`: it uses another, and holds `id_in_use`."""
-        report = self.report(name)
+        report = self.report_of(name)
         return report is not None and report.sealing != key_id and id_in_use in report.held
 
 
-def members_with_secret(membership: Membership) -> set[NodeName]:
+def members_needing_secret(membership: Membership) -> set[NodeName]:
     """Return the members that need a new secret: all live ones, and voters that are away."""
     return {*membership.voters, *(member.name for member in membership.members() if member.is_live)}
 
@@ -610,5 +621,5 @@ def _without_overrides(state: KeyringState) -> KeyringState:
     return replace(state, installed=(), removed=(), use=None, cookie_keys=())
 
 
-def _unknown(key_id: KeyId) -> KeyCommandError:
+def _unknown_key_error(key_id: KeyId) -> KeyCommandError:
     return KeyCommandError("unknown_key", f"this node has no secret {key_id.hex()}")

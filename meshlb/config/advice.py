@@ -25,16 +25,16 @@ from meshlb.config.credential_files import (
 )
 from meshlb.config.faults.origins import with_file
 from meshlb.config.schema import ClusterSettings, ListenerSettings, RouteSettings, Settings
-from meshlb.config.values.log_destinations import looks_foreign
+from meshlb.config.values.log_destinations import is_unlikely_file_name
 from meshlb.core.access.destinations import ANY
 from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.protocols.tls.certificate_patterns import (
-    expected_of_expression,
-    expected_of_pattern,
+    pattern_correction,
+    regex_correction,
 )
 from meshlb.model import Address, PoolName, UnixAddress
 
-_THIS_MACHINE: Final = {"0.0.0.0": ("127.0.0.1", "localhost"), "::": ("::1", "localhost")}
+_LOOPBACK_BY_WILDCARD: Final = {"0.0.0.0": ("127.0.0.1", "localhost"), "::": ("::1", "localhost")}
 """For each wildcard address, the loopback hosts that reach a socket which is bound to it."""
 
 
@@ -46,29 +46,29 @@ def warnings(settings: Settings) -> Iterator[str]:
     origins, unmatched_patterns, empty_files = settings.inclusion
     yield from (f'include: "{pattern}" matches no file' for pattern in unmatched_patterns)
     yield from (f"include: {name} has no routes or pools" for name in empty_files)
-    yield from (with_file(warning, origins) for warning in _of_merged_files(settings))
+    yield from (with_file(warning, origins) for warning in _warnings_for_merged_settings(settings))
 
 
-def _of_merged_files(settings: Settings) -> Iterator[str]:
+def _warnings_for_merged_settings(settings: Settings) -> Iterator[str]:
     """Yield the warnings, with option paths as they are after included files were merged in."""
     if settings.cluster is not None:
-        yield from _other_families(settings.cluster)
-    yield from _no_stickiness(settings)
-    yield from _keys_that_clients_lack(settings)
+        yield from _mixed_ip_families(settings.cluster)
+    yield from _ineffective_sticky_rules(settings)
+    yield from _sticky_rules_on_added_headers(settings)
     yield from _forbidden_tls_1_2(settings)
     yield from _lowered_security_level(settings)
     yield from _splits_before_login(settings)
-    yield from _partners_without_old_proxy(settings)
+    yield from _shared_sessions_without_old_proxy(settings)
     yield from _unmatched_zones(settings)
-    yield from _local_sockets(settings)
+    yield from _sticky_unix_backends(settings)
     yield from _listener_as_backend(settings)
     yield from _admin_as_backend(settings)
     yield from _open_proxies(settings)
-    yield from _sources_of_datagrams(settings)
+    yield from _udp_source_address_mistakes(settings)
     yield from _auth_without_path(settings)
-    yield from _redirecting_pages(settings)
-    yield from _impossible_certificates(settings)
-    yield from _foreign_log_destinations(settings)
+    yield from _redirecting_error_pages(settings)
+    yield from _unmatchable_certificate_conditions(settings)
+    yield from _log_files_named_by_mistake(settings)
     yield from ineffective_values.warnings(settings)
     for option in ("url_file", "authorization_file"):
         if (path := getattr(settings.webhook, option, None)) and not os.path.exists(path):
@@ -77,10 +77,10 @@ def _of_merged_files(settings: Settings) -> Iterator[str]:
         yield f"webhook: {conflict}"
 
 
-def _impossible_certificates(settings: Settings) -> Iterator[str]:
+def _unmatchable_certificate_conditions(settings: Settings) -> Iterator[str]:
     """Find route conditions on the client certificate that probably match no certificate."""
     # Each function returns the notation that the value should have, if it does not have it.
-    checkers = {"certificate": expected_of_pattern, "certificate_regex": expected_of_expression}
+    checkers = {"certificate": pattern_correction, "certificate_regex": regex_correction}
     conditions = (
         (f"listener[{listener_index}].routes[{route_index}]", condition)
         for listener_index, listener in enumerate(settings.listeners)
@@ -98,10 +98,10 @@ def _impossible_certificates(settings: Settings) -> Iterator[str]:
                     )
 
 
-def _foreign_log_destinations(settings: Settings) -> Iterator[str]:
+def _log_files_named_by_mistake(settings: Settings) -> Iterator[str]:
     """Find `access_log` values such as "console", which probably are not meant as a file."""
-    for option_path, table in settings.logging_tables.items():
-        if looks_foreign(table.access_log):
+    for option_path, table in settings.access_log_tables.items():
+        if is_unlikely_file_name(table.access_log):
             yield (
                 f'{paths.show(option_path)}.access_log = "{table.access_log}": '
                 "this is the name of a"
@@ -110,7 +110,7 @@ def _foreign_log_destinations(settings: Settings) -> Iterator[str]:
             )
 
 
-def _other_families(cluster: ClusterSettings) -> Iterator[str]:
+def _mixed_ip_families(cluster: ClusterSettings) -> Iterator[str]:
     """Find addresses of another IP family than `bind`: datagrams do not pass between the two."""
     is_ipv6 = ":" in cluster.bind.host
     seeds = [(f"join[{index}]", seed) for index, seed in enumerate(cluster.join)]
@@ -138,7 +138,7 @@ def _forbidden_tls_1_2(settings: Settings) -> Iterator[str]:
 
 def _lowered_security_level(settings: Settings) -> Iterator[str]:
     """Warn if the node serves TLS while the machine's OpenSSL policy accepts weak keys."""
-    servers = (*settings.listeners, settings.admin, settings.redis_clients)
+    servers = (*settings.listeners, settings.admin, settings.redis_or_pubsub)
     if any(server is not None and server.tls is not None for server in servers):
         from meshlb.config.certificates.tls_policy import SAFE_SECURITY_LEVEL, security_level
 
@@ -150,7 +150,7 @@ def _lowered_security_level(settings: Settings) -> Iterator[str]:
             )
 
 
-def _no_stickiness(settings: Settings) -> Iterator[str]:
+def _ineffective_sticky_rules(settings: Settings) -> Iterator[str]:
     """Find sticky rules that their listener cannot use, or that an earlier rule defeats."""
     http_pools: set[PoolName] = set()
     non_http_pools: set[PoolName] = set()
@@ -184,8 +184,9 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
                     "matches every client by its address; put that rule last"
                 )
                 break
-            # `names_page`: the key is what is requested, such as the path. Every request has one.
-            if rule.kind.names_page and rule.regex is None and rule.learn is None:
+            # `identifies_resource`: the key is what is requested, such as the path. Every request
+            # has one.
+            if rule.kind.identifies_resource and rule.regex is None and rule.learn is None:
                 yield (
                     f"pool.{name}.sticky[{index + 1}]: is never used, because sticky[{index}] "
                     "matches every path; give that rule a `regex`, or put it last"
@@ -201,7 +202,7 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
                 )
 
 
-def _keys_that_clients_lack(settings: Settings) -> Iterator[str]:
+def _sticky_rules_on_added_headers(settings: Settings) -> Iterator[str]:
     """Find sticky rules for a header that meshlb only adds after the rules have been applied."""
     # Maps (pool, header name in lower case) to the option that adds this header.
     added_headers: dict[tuple[PoolName, str], str] = {}
@@ -210,7 +211,7 @@ def _keys_that_clients_lack(settings: Settings) -> Iterator[str]:
         for table in tables:
             option_by_header = {name: "set_request" for name, _ in table.headers.set_request}
             if isinstance(table, RouteSettings) and table.auth is not None:
-                option_by_header |= {name: "auth.fields" for name, _ in table.auth.granted}
+                option_by_header |= {name: "auth.fields" for name, _ in table.auth.copied_headers}
             for pool in table.pools:
                 added_headers |= {
                     (pool, name.lower()): option for name, option in option_by_header.items()
@@ -248,7 +249,7 @@ def _splits_before_login(settings: Settings) -> Iterator[str]:
             )
 
 
-def _partners_without_old_proxy(settings: Settings) -> Iterator[str]:
+def _shared_sessions_without_old_proxy(settings: Settings) -> Iterator[str]:
     """Find pools that lack `old_proxy`, although a pool that shares their sessions has it.
 
     That option keeps each client at the backend that it had behind the previous proxy.
@@ -262,7 +263,7 @@ def _partners_without_old_proxy(settings: Settings) -> Iterator[str]:
             )
 
 
-def silent_probes(settings: Settings) -> Iterator[str]:
+def weak_udp_health_checks(settings: Settings) -> Iterator[str]:
     """Yield a warning for each pool whose health check can miss the failure of a UDP backend.
 
     Some UDP services allow no better check.
@@ -321,7 +322,7 @@ def _unmatched_zones(settings: Settings) -> Iterator[str]:
         )
 
 
-def _local_sockets(settings: Settings) -> Iterator[str]:
+def _sticky_unix_backends(settings: Settings) -> Iterator[str]:
     """Find sticky backends at a Unix socket, which may be a different server on each node.
 
     A socket that the node's `own_file` mentions was chosen for this machine, and is accepted.
@@ -345,7 +346,7 @@ def _listener_as_backend(settings: Settings) -> Iterator[str]:
     """Find backends whose address is that of a listener which sends requests to them."""
     for listener_index, listener in enumerate(settings.listeners):
         bind = listener.bind
-        hosts_of_bind = (bind.host, *_THIS_MACHINE.get(bind.host, ()))
+        hosts_of_bind = (bind.host, *_LOOPBACK_BY_WILDCARD.get(bind.host, ()))
         for name in listener.pools:
             for backend_index, backend in enumerate(settings.pools[name].backends):
                 if backend.address.port == bind.port and backend.address.host in hosts_of_bind:
@@ -361,7 +362,7 @@ def _admin_as_backend(settings: Settings) -> Iterator[str]:
     bind = settings.admin.bind
     if not isinstance(bind, Address) or settings.admin.token_file is not None:
         return
-    hosts_of_bind = (bind.host, *_THIS_MACHINE.get(bind.host, ()))
+    hosts_of_bind = (bind.host, *_LOOPBACK_BY_WILDCARD.get(bind.host, ()))
     for name, pool in settings.pools.items():
         for index, backend in enumerate(pool.backends):
             if backend.address.port == bind.port and backend.address.host in hosts_of_bind:
@@ -394,7 +395,7 @@ def _open_proxies(settings: Settings) -> Iterator[str]:
                 )
 
 
-def _sources_of_datagrams(settings: Settings) -> Iterator[str]:
+def _udp_source_address_mistakes(settings: Settings) -> Iterator[str]:
     """Find mistakes in how the backends of UDP listeners are to learn a client's address."""
     udp_pools: set[PoolName] = set()
     for index, listener in enumerate(settings.listeners):
@@ -435,7 +436,7 @@ def _auth_without_path(settings: Settings) -> Iterator[str]:
 # Files -------------------------------------------------------------------------------------
 
 
-def _redirecting_pages(settings: Settings) -> Iterator[str]:
+def _redirecting_error_pages(settings: Settings) -> Iterator[str]:
     """Find error pages in the format of HAProxy's `errorfile` whose response is a redirect."""
     for listener in settings.listeners:
         page_tables = (listener.error_pages, *(route.error_pages for route in listener.routes))
@@ -463,26 +464,26 @@ def revoked_credentials(settings: Settings) -> Iterator[str]:
         yield from (why_refused(file) for file in files if (file.kind, file.digest) in revoked)
 
 
-def exposed_secrets(settings: Settings, file: Path) -> Iterator[str]:
+def exposed_secrets(settings: Settings, config_path: Path) -> Iterator[str]:
     """Yield a warning for each file with a secret that all users of the machine may read.
 
-    `file` is the configuration file that the settings are from. These are warnings and not errors,
-    as in a container the node may be the only user. The check looks at the modes of the files, and
-    not at their content.
+    `config_path` is the configuration file that the settings are from. These are warnings and not
+    errors, as in a container the node may be the only user. The check looks at the modes of the
+    files, and not at their content.
     """
-    for path in dict.fromkeys(_secret_files(settings, file)):
+    for path in dict.fromkeys(_secret_files(settings, config_path)):
         if path.stat().st_mode & stat.S_IROTH:
             yield f"{path}: holds a secret, but is world-readable; run `chmod o-r` on it"
 
 
-def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
+def _secret_files(settings: Settings, config_path: Path) -> Iterator[Path]:
     """Yield the paths of the files that hold secrets; a path may occur more than once."""
     if settings.admin.token_file is not None:
         yield settings.admin.token_file
     yield from (token.token_file for token in settings.admin.tokens)
     if settings.kubernetes is not None and settings.kubernetes.token_file is not None:
         yield settings.kubernetes.token_file
-    redis = settings.redis_clients
+    redis = settings.redis_or_pubsub
     if redis is not None and redis.password_file is not None:
         yield redis.password_file
     for tls in filter(None, (settings.admin.tls, redis.tls if redis else None)):
@@ -492,7 +493,7 @@ def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
         own_file = settings.node.own_file
         own_file_has_secrets = own_file is not None and b"secrets" in own_file.read_bytes()
         yield cluster.secrets_file or (
-            own_file if own_file is not None and own_file_has_secrets else file
+            own_file if own_file is not None and own_file_has_secrets else config_path
         )
         if cluster.tls is not None:
             yield cluster.tls.key
@@ -526,20 +527,23 @@ def refused_certificates(settings: Settings, *, with_guesses: bool = False) -> I
         with_guesses: whether to warn also of a chain that may be incomplete, although the files
             cannot prove it; see `certificate_advice`.
     """
-    if any(file.content is not register.Content.TOKEN for file in register.files_in(settings)):
+    if any(
+        file.content is not register.FileContent.TOKEN
+        for file in register.expiring_files_in(settings)
+    ):
         # Imported only here, because many nodes have no certificates.
         from meshlb.config.certificates import certificate_advice
 
         yield from certificate_advice.warnings(settings, with_guesses=with_guesses)
 
 
-def ageing_certificates(settings: Settings, now: datetime) -> Iterator[str]:
+def certificate_expiry_warnings(settings: Settings, now: datetime) -> Iterator[str]:
     """Yield a warning for each certificate that has expired, is not valid yet, or expires soon.
 
     This includes CAs, tokens and revocation lists. A revocation list that cannot be used gets a
     warning too.
     """
     # The result has a `Lifetime` for each item that expires, mixed with items about trust.
-    items = register.read_facts(settings, register.files_of(settings))
+    items = register.read_expiry_facts(settings, register.all_expiring_files(settings))
     yield from map(str, trust_warnings((f for f in items if not isinstance(f, Lifetime)), now))
     yield from filter(None, (item.warning(now) for item in items if isinstance(item, Lifetime)))

@@ -16,83 +16,90 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from meshlb.config import includes, paths
-from meshlb.config.loader import read_content, stated_in
+from meshlb.config.loader import read_content, read_merged_document
 from meshlb.config.schema import Settings, Table
 from meshlb.config.values.include_patterns import patterns_in
 from meshlb.config.values.kinds import ValueKind
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 
-OWN_KEYS: Final = ("cluster.tls.cert", "cluster.tls.key", "admin.tls.cert", "admin.tls.key")
+PER_NODE_TLS_OPTIONS: Final = (
+    "cluster.tls.cert",
+    "cluster.tls.key",
+    "admin.tls.cert",
+    "admin.tls.key",
+)
 """The options that name a machine's own certificates and keys, wherever they are set."""
 
-REDIS_KEYS: Final = ("redis.tls.cert", "redis.tls.key", "pubsub.tls.cert", "pubsub.tls.key")
+REDIS_TLS_OPTIONS: Final = ("redis.tls.cert", "redis.tls.key", "pubsub.tls.cert", "pubsub.tls.key")
 """The options that name the Redis port's certificate and key.
 
 All machines share these files, unless the options are set in a node's `own_file`.
 """
 
-NOT_PUSHED: Final = (
+UNPUSHED_FILE_OPTIONS: Final = (
     *("node.own_file", "admin.token_file", "cluster.secrets_file"),
-    *("kubernetes.token_file", "kubernetes.ca_file", *OWN_KEYS, *REDIS_KEYS),
+    *("kubernetes.token_file", "kubernetes.ca_file", *PER_NODE_TLS_OPTIONS, *REDIS_TLS_OPTIONS),
 )
 """The options that name files which a node reads, but which no push carries."""
 
 
-class _Option(NamedTuple):
+class _FileOption(NamedTuple):
     """An option that names attached files, or a table that contains such an option."""
 
     key: str
-    below: type[Table] | None
+    table_class: type[Table] | None
     """The schema class of the option's tables; None if the option names files itself."""
     is_map: bool
     """Whether the option is a map of named tables, such as `[pool.NAME]`."""
 
 
-def named_in(*documents: Mapping[str, Any]) -> list[str]:
+def attachments_named_in(*documents: Mapping[str, Any]) -> list[str]:
     """Return each file to attach that the documents name, once; ignore malformed values."""
     return list(
-        dict.fromkeys(name for document in documents for name in _named(Settings, document))
+        dict.fromkeys(
+            name for document in documents for name in _attachments_in_table(Settings, document)
+        )
     )
 
 
-def _named(table: type[Table], document: object) -> Iterator[str]:
+def _attachments_in_table(table: type[Table], document: object) -> Iterator[str]:
     """Yield the files to attach that `document`, a table of the class `table`, names."""
     if isinstance(document, Mapping):
-        for option in _options(table):
+        for option in _file_options(table):
             value = document.get(option.key)
-            if option.below is None:
+            if option.table_class is None:
                 yield from paths.texts(value)
                 continue
             tables = value if isinstance(value, list) else [value]
             if option.is_map:
                 tables = [*value.values()] if isinstance(value, Mapping) else []
             for nested_table in tables:
-                yield from _named(option.below, nested_table)
+                yield from _attachments_in_table(option.table_class, nested_table)
 
 
 @cache
-def _options(table: type[Table]) -> tuple[_Option, ...]:
+def _file_options(table: type[Table]) -> tuple[_FileOption, ...]:
     """Return the options of a schema class that name attached files, at any depth."""
     options = []
     for name, field in table.model_fields.items():
         kind = paths.option(field)
         key = paths.toml_key(name, field)
         if isinstance(kind, ValueKind) and kind.is_attached:
-            options.append(_Option(key, None, is_map=False))
-        elif isinstance(kind, type) and issubclass(kind, Table) and _options(kind):
-            options.append(_Option(key, kind, is_map=paths.is_many(field) == "map"))
+            options.append(_FileOption(key, None, is_map=False))
+        elif isinstance(kind, type) and issubclass(kind, Table) and _file_options(kind):
+            options.append(_FileOption(key, kind, is_map=paths.is_many(field) == "map"))
     return tuple(options)
 
 
-def place_of(name: str, folder: Path) -> Path | None:
+def path_inside(name: str, folder: Path) -> Path | None:
     """Return the path of a file that a configuration in `folder` names; None if it is outside."""
     path = Path(os.path.normpath(folder / name))
     is_inside = path != folder and path.is_relative_to(folder) and "\0" not in name
     return path if is_inside else None
 
 
-def beside(document: Mapping[str, Any], folder: Path) -> dict[str, bytes]:
+def read_attachments(document: Mapping[str, Any], folder: Path) -> dict[str, bytes]:
     """Return the content of the files to attach, by their names in the document.
 
     Files that are missing, or that are not in `folder` or below, are left out.
@@ -101,14 +108,14 @@ def beside(document: Mapping[str, Any], folder: Path) -> dict[str, bytes]:
         ValueError: a file exists, but cannot be read; the message names it.
     """
     contents = {}
-    for name in named_in(document):
-        path = place_of(name, folder)
+    for name in attachments_named_in(document):
+        path = path_inside(name, folder)
         if path is not None and os.path.lexists(path):
             contents[name] = read_content(path, open_to_read)
     return contents
 
 
-def needed_by(config: Path) -> list[str]:
+def files_needed_by(config: Path) -> list[str]:
     """Return the relative paths of the files in its folder that `config` includes or names.
 
     Included files are listed even if one of them is broken.
@@ -116,17 +123,20 @@ def needed_by(config: Path) -> list[str]:
     folder = config.absolute().parent
     names = list[str]()
     with suppress(ConfigError, ValueError):
-        main_document = includes.document_of(read_content(config, open_to_read))
+        main_document = includes.parse_or_empty(read_content(config, open_to_read))
         names += includes.find(patterns_in(main_document), folder)
         # If merging in the other files fails, the main file alone is searched.
         merged_document = main_document
         with suppress(ConfigError):
-            merged_document = stated_in(config)
-        names += [*_values(merged_document, NOT_PUSHED), *named_in(merged_document)]
-    return _inside(names, folder)
+            merged_document = read_merged_document(config)
+        names += [
+            *_strings_at(merged_document, UNPUSHED_FILE_OPTIONS),
+            *attachments_named_in(merged_document),
+        ]
+    return _relative_paths_inside(names, folder)
 
 
-def own_keys(common: Mapping[str, Any], own: Mapping[str, Any], folder: Path) -> set[str]:
+def per_node_tls_files(common: Mapping[str, Any], own: Mapping[str, Any], folder: Path) -> set[str]:
     """Return the relative paths of the certificates and keys in `folder` that are per machine.
 
     A file that pushes carry belongs to all machines, and is left out.
@@ -137,29 +147,39 @@ def own_keys(common: Mapping[str, Any], own: Mapping[str, Any], folder: Path) ->
     """
     tls_tables = "listener.*.tls", "listener.*.tls.*.*", "pool.*.tls"
     traffic_tls_options = (f"{table}.{file}" for table in tls_tables for file in ("cert", "key"))
-    names = [*_values(common, OWN_KEYS), *_values(own, (*OWN_KEYS, *traffic_tls_options))]
+    names = [
+        *_strings_at(common, PER_NODE_TLS_OPTIONS),
+        *_strings_at(own, (*PER_NODE_TLS_OPTIONS, *traffic_tls_options)),
+    ]
     # The documents are equal if the node has only one file. Its Redis certificate is then shared.
-    names += _values(own, REDIS_KEYS) if own != common else []
-    return {*_inside(names, folder)} - {*_inside(named_in(common), folder)}
+    names += _strings_at(own, REDIS_TLS_OPTIONS) if own != common else []
+    return {*_relative_paths_inside(names, folder)} - {
+        *_relative_paths_inside(attachments_named_in(common), folder)
+    }
 
 
-def redis_keys(common: Mapping[str, Any], folder: Path) -> set[str]:
+def unpushed_redis_tls_files(common: Mapping[str, Any], folder: Path) -> set[str]:
     """Return the Redis port's certificate and key files in `folder`, unless pushes carry them."""
-    return {*_inside(_values(common, REDIS_KEYS), folder)} - {*_inside(named_in(common), folder)}
+    return {*_relative_paths_inside(_strings_at(common, REDIS_TLS_OPTIONS), folder)} - {
+        *_relative_paths_inside(attachments_named_in(common), folder)
+    }
 
 
-def all_named(document: Mapping[str, Any]) -> list[str]:
+def all_named_files(document: Mapping[str, Any]) -> list[str]:
     """Return the files and folders that a node needs in order to load a document."""
-    return [*_values(document, (*NOT_PUSHED, "listener.*.routes.*.files")), *named_in(document)]
+    return [
+        *_strings_at(document, (*UNPUSHED_FILE_OPTIONS, "listener.*.routes.*.files")),
+        *attachments_named_in(document),
+    ]
 
 
-def _values(document: Mapping[str, Any], patterns: tuple[str, ...]) -> list[str]:
+def _strings_at(document: Mapping[str, Any], patterns: tuple[str, ...]) -> list[str]:
     """Return the strings at the option paths that match `patterns`, such as `pool.*.tls.key`."""
     values = (value for pattern in patterns for _, value in paths.find(document, pattern))
     return [value for value in values if isinstance(value, str)]
 
 
-def _inside(names: list[str], folder: Path) -> list[str]:
+def _relative_paths_inside(names: list[str], folder: Path) -> list[str]:
     """Return the files that are in `folder` or below, each once, as paths relative to it."""
-    unique_paths = dict.fromkeys(place_of(name, folder) for name in names)
+    unique_paths = dict.fromkeys(path_inside(name, folder) for name in names)
     return [str(path.relative_to(folder)) for path in unique_paths if path is not None]

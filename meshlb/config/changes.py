@@ -1,8 +1,9 @@
 """Compares two configurations, and says which differences a reload can apply to a running node.
 
-A reload can add a backend, but cannot change `cluster.bind`. `CHANGEABLE` is an allow list, so a
-reload refuses a new option until it is listed. Most other changes need an upgrade, in which a new
-process takes over from the running one. Not even an upgrade can change the options in `IDENTITY`.
+A reload can add a backend, but cannot change `cluster.bind`. `RELOADABLE_OPTIONS` is an allow list,
+so a reload refuses a new option until it is listed. Most other changes need an upgrade, in which a
+new process takes over from the running one. Not even an upgrade can change the options in
+`IDENTITY_OPTIONS`.
 """
 
 from collections.abc import Iterator, Mapping
@@ -21,15 +22,15 @@ from meshlb.config.schema import (
     Table,
     binds_of,
 )
-from meshlb.config.schema.listener import SCOPE_MARK
+from meshlb.config.schema.listener import SCOPE_SEPARATOR
 from meshlb.config.schema.node import AdminTokenSettings
-from meshlb.config.schema.sites import Site, Sites, differing, patched, split_key
+from meshlb.config.schema.sites import Site, Sites, apply_diff, diff_by_identity, split_key
 from meshlb.config.values.kinds import ValueKind
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.model import Address, PoolName
 from meshlb.records import dataclass
 
-CHANGEABLE: Final[tuple[OptionPath, ...]] = (
+RELOADABLE_OPTIONS: Final[tuple[OptionPath, ...]] = (
     ("include",),
     ("node", "shutdown_timeout"),
     ("node", "linger_timeout"),
@@ -62,7 +63,7 @@ CHANGEABLE: Final[tuple[OptionPath, ...]] = (
 )
 """Option paths at which a reload can change all options, including those below."""
 
-IDENTITY: Final[tuple[OptionPath, ...]] = (
+IDENTITY_OPTIONS: Final[tuple[OptionPath, ...]] = (
     ("node", "name"),
     ("node", "data_dir"),
     ("cluster", "name"),
@@ -86,7 +87,7 @@ RESTART_STEPS: Final[Mapping[OptionPath, str]] = {
 }
 """Instructions for the changes that a rolling upgrade cannot apply."""
 
-OWN: Final[tuple[OptionPath, ...]] = (
+PER_NODE_OPTIONS: Final[tuple[OptionPath, ...]] = (
     ("node", "name"),
     ("node", "zone"),
     ("cluster", "bind"),
@@ -95,13 +96,21 @@ OWN: Final[tuple[OptionPath, ...]] = (
 )
 """The options that always differ between the nodes of a cluster."""
 
-WITNESS_KEEPS: Final = ("name", "secrets", "secrets_file", "tls", "mode", "profile", "on_sickness")
+OPTIONS_COPIED_TO_WITNESS: Final = (
+    "name",
+    "secrets",
+    "secrets_file",
+    "tls",
+    "mode",
+    "profile",
+    "on_sickness",
+)
 """The options of `[cluster]` that a witness copies from a member, in addition to `join`.
 
 A witness is a member that votes, but serves no clients.
 """
 
-NAMED: Final = (ListenerSettings, BackendSettings, AdminTokenSettings)
+NAMED_TABLE_CLASSES: Final = (ListenerSettings, BackendSettings, AdminTokenSettings)
 """The classes of tables that are items of a list, and are identified by their `name`."""
 
 
@@ -113,19 +122,19 @@ class Difference:
     """
 
     option_path: OptionPath
-    what: str
+    description: str
     """The change in words: `added`, `removed`, or a text such as `5s → 10s`.
 
     For a value that may be a secret, it is only `changed`.
     """
 
     def __str__(self) -> str:
-        return f"{paths.show(self.option_path)}: {self.what}"
+        return f"{paths.show(self.option_path)}: {self.description}"
 
     @property
     def needs_restart(self) -> bool:
         """Whether a reload cannot apply the change."""
-        return not any(self.option_path[: len(prefix)] == prefix for prefix in CHANGEABLE)
+        return not any(self.option_path[: len(prefix)] == prefix for prefix in RELOADABLE_OPTIONS)
 
     @property
     def restart_steps(self) -> str:
@@ -134,16 +143,17 @@ class Difference:
         return f"this needs a restart: {steps}" if steps else ""
 
     @property
-    def is_own(self) -> bool:
+    def is_per_node(self) -> bool:
         """Whether each node needs its own value, so that a shared file cannot set the option."""
-        return self.option_path in OWN
+        return self.option_path in PER_NODE_OPTIONS
 
     @property
-    def needs_another_node(self) -> bool:
+    def changes_identity(self) -> bool:
         """Whether not even an upgrade can apply the change, as the result would be another node."""
         # Adding or removing a whole table, such as `[cluster]`, also changes the options in it.
         return any(
-            identity_path[: len(self.option_path)] == self.option_path for identity_path in IDENTITY
+            identity_path[: len(self.option_path)] == self.option_path
+            for identity_path in IDENTITY_OPTIONS
         )
 
 
@@ -160,14 +170,14 @@ class SitesChange:
         hosts: the sites that are new or have changed, by a key of scope and host; None for a site
             that was removed.
         pools: the pools that are new or have changed; None for a pool that was removed.
-        site_pools: the names that were added to `Sites.pools`, or removed from it.
+        toggled_site_pools: the names that were added to `Sites.pools`, or removed from it.
         listeners: the listeners with a scope that are new or have changed, by their names; None
             for a listener that was removed.
     """
 
     hosts: Mapping[str, Site | None]
     pools: Mapping[PoolName, PoolSettings | None]
-    site_pools: frozenset[PoolName]
+    toggled_site_pools: frozenset[PoolName]
     default_certificate: Path | None
     listeners: Mapping[str, ListenerSettings | None]
 
@@ -176,10 +186,10 @@ class SitesChange:
         """Return the change; None if the file, or a file that it names, may have changed."""
         old_sites = old.sites
         new_sites = new.sites
-        changed_listeners = differing(_listeners_of(old), _listeners_of(new))
-        # A listener without `SCOPE_MARK` in its name comes from the file. And if neither sites nor
-        # listeners differ, the new settings have another cause than Kubernetes.
-        if any(SCOPE_MARK not in name for name in changed_listeners) or (
+        changed_listeners = diff_by_identity(_listeners_by_name(old), _listeners_by_name(new))
+        # A listener without `SCOPE_SEPARATOR` in its name comes from the file. And if neither sites
+        # nor listeners differ, the new settings have another cause than Kubernetes.
+        if any(SCOPE_SEPARATOR not in name for name in changed_listeners) or (
             old_sites is new_sites and not changed_listeners
         ):
             return None
@@ -188,8 +198,8 @@ class SitesChange:
         ):
             return None  # The cookies of all pools depend on whether any listener has TLS.
         return cls(
-            differing(old_sites.hosts, new_sites.hosts),
-            differing(old.pools, new.pools),
+            diff_by_identity(old_sites.hosts, new_sites.hosts),
+            diff_by_identity(old.pools, new.pools),
             old_sites.pools ^ new_sites.pools,
             new_sites.default_certificate,
             changed_listeners,
@@ -197,29 +207,29 @@ class SitesChange:
 
     def applied_to(self, old: Settings) -> Settings:
         """Return the new settings, for a process that has its own copy of the old ones."""
-        hosts = patched(old.sites.hosts, self.hosts)
-        site_pool_names = old.sites.pools ^ self.site_pools
+        hosts = apply_diff(old.sites.hosts, self.hosts)
+        site_pool_names = old.sites.pools ^ self.toggled_site_pools
         sites = Sites(hosts, site_pool_names, self.default_certificate)
         if self.listeners:
-            listeners = tuple(patched(_listeners_of(old), self.listeners).values())
+            listeners = tuple(apply_diff(_listeners_by_name(old), self.listeners).values())
             old = old.model_copy(update={"listeners": listeners})
-        return old.with_sites(sites, patched(old.pools, self.pools))
+        return old.with_sites(sites, apply_diff(old.pools, self.pools))
 
     def hosts_in(self, scope: str) -> list[str]:
         """Return the hosts of one scope whose sites have changed."""
         return [host for host_scope, host in map(split_key, self.hosts) if host_scope == scope]
 
 
-def _listeners_of(settings: Settings) -> dict[str, ListenerSettings]:
+def _listeners_by_name(settings: Settings) -> dict[str, ListenerSettings]:
     return {listener.name: listener for listener in settings.listeners}
 
 
 def differences(old: Settings, new: Settings) -> tuple[Difference, ...]:
     """Return every difference, in the order of the schema."""
-    return tuple(_tables(old, new, ()))
+    return tuple(_diff_tables(old, new, ()))
 
 
-def _tables(old: Table, new: Table, option_path: OptionPath) -> Iterator[Difference]:
+def _diff_tables(old: Table, new: Table, option_path: OptionPath) -> Iterator[Difference]:
     """Yield the differences between two tables of the same class, option by option."""
     for name, field in type(new).model_fields.items():
         field_path = (*option_path, paths.toml_key(name, field))
@@ -227,37 +237,39 @@ def _tables(old: Table, new: Table, option_path: OptionPath) -> Iterator[Differe
         after = getattr(new, name)
         if before == after:
             continue
-        if _is_private(paths.option(field)):
+        if _may_be_secret(paths.option(field)):
             yield Difference(field_path, "changed")
         else:
-            yield from _values(name, before, after, field_path)
+            yield from _diff_values(name, before, after, field_path)
 
 
-def _is_private(option: object) -> bool:
+def _may_be_secret(option: object) -> bool:
     return isinstance(option, ValueKind) and not option.is_public
 
 
-def _values(name: str, old: Any, new: Any, option_path: OptionPath) -> Iterator[Difference]:
-    """Yield the differences between two unequal values of the field `name`."""
+def _diff_values(
+    field_name: str, old: Any, new: Any, option_path: OptionPath
+) -> Iterator[Difference]:
+    """Yield the differences between two unequal values of the field `field_name`."""
     if isinstance(old, Table) and isinstance(new, Table):
-        yield from _tables(old, new, option_path)
+        yield from _diff_tables(old, new, option_path)
     elif isinstance(old, Table) or isinstance(new, Table):
         yield Difference(option_path, "removed" if new is None else "added")
     elif (before := _by_name(old)) is not None and (after := _by_name(new)) is not None:
-        yield from _named(before, after, option_path)
-    elif _are_alike(old, new):
+        yield from _diff_named_tables(before, after, option_path)
+    elif _are_table_lists_of_equal_length(old, new):
         for index, (before, after) in enumerate(zip(old, new, strict=True)):
-            yield from _tables(before, after, (*option_path, index))
+            yield from _diff_tables(before, after, (*option_path, index))
     else:
-        old_text = _shown(name, old)
-        new_text = _shown(name, new)
+        old_text = _format_value(field_name, old)
+        new_text = _format_value(field_name, new)
         # The content of a file may have changed, but only its name is shown.
         yield Difference(
             option_path, "changed" if old_text == new_text else f"{old_text} → {new_text}"
         )
 
 
-def _named(
+def _diff_named_tables(
     old: Mapping[str, Table], new: Mapping[str, Table], option_path: OptionPath
 ) -> Iterator[Difference]:
     """Yield the differences between two collections of tables, which are matched by name."""
@@ -268,7 +280,7 @@ def _named(
         if name not in old:
             yield Difference((*option_path, name), "added")
         elif old[name] != table:
-            yield from _tables(old[name], table, (*option_path, name))
+            yield from _diff_tables(old[name], table, (*option_path, name))
     if list(old) != list(new) and old.keys() == new.keys():
         yield Difference(option_path, "order changed")
 
@@ -277,12 +289,12 @@ def _by_name(value: Any) -> Mapping[str, Table] | None:
     """Return the tables of a collection by their names; None if the tables have no names."""
     if isinstance(value, Mapping):
         return value
-    if isinstance(value, tuple) and all(isinstance(item, NAMED) for item in value):
+    if isinstance(value, tuple) and all(isinstance(item, NAMED_TABLE_CLASSES) for item in value):
         return {item.name: item for item in value}
     return None
 
 
-def _are_alike(old: Any, new: Any) -> bool:
+def _are_table_lists_of_equal_length(old: Any, new: Any) -> bool:
     """Return whether both are lists of equally many unnamed tables, to be compared one by one."""
     return (
         isinstance(old, tuple)
@@ -292,7 +304,7 @@ def _are_alike(old: Any, new: Any) -> bool:
     )
 
 
-def _shown(name: str, value: Any) -> str:
+def _format_value(name: str, value: Any) -> str:
     """Format a value for people. The suffix of `name`, the field's name, gives the unit."""
     match value:
         case None:
@@ -302,14 +314,14 @@ def _shown(name: str, value: Any) -> str:
         case PoolWeights():
             return str(value)
         case tuple():
-            return f"[{', '.join(_shown(name, item) for item in value)}]"
+            return f"[{', '.join(_format_value(name, item) for item in value)}]"
         case Table():
             # The first option identifies the table: a source, a certificate, server names.
             first_name, field = next(iter(type(value).model_fields.items()))
             return (
                 "…"
-                if _is_private(paths.option(field))
-                else _shown(first_name, getattr(value, first_name))
+                if _may_be_secret(paths.option(field))
+                else _format_value(first_name, getattr(value, first_name))
             )
         case float() if name.endswith("_s"):
             return f"{value:g}s"
@@ -325,6 +337,6 @@ def may_be_absent(address: Address, old: Settings, new: Settings) -> bool:
     That is so for a floating address (a virtual IP that moves between nodes), and for an IP that
     the old settings already bind as a permanent one. Any other absent address is probably a typo.
     """
-    return new.floats(address) or any(
-        bound.host == address.host and not old.floats(bound) for bound, _ in binds_of(old)
+    return new.is_floating(address) or any(
+        bound.host == address.host and not old.is_floating(bound) for bound, _ in binds_of(old)
     )

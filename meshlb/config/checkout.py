@@ -22,7 +22,7 @@ class Checkout:
     def __init__(self) -> None:
         self.absent: set[Path] = set()
 
-    def stand_in_for_own_file(self, document: dict[str, Any], path: Path) -> None:
+    def fill_in_per_node_options(self, document: dict[str, Any], path: Path) -> None:
         """Invent the required options that the absent `own_file` at `path` would usually set."""
         self.absent.add(path)
         document["node"].setdefault("data_dir", "/var/lib/meshlb")
@@ -38,7 +38,9 @@ class Checkout:
                 key = "address" if option_path[0] == "pool" else "bind"
                 table.setdefault(key, [bind] if option_path == ("dns",) else bind)
 
-    def other_faults(self, faults: list[str], document: object, directory: Path) -> list[str]:
+    def without_absent_file_faults(
+        self, faults: list[str], document: object, directory: Path
+    ) -> list[str]:
         """Return `faults` without those about unreadable files, and add those files to `absent`."""
         candidate_paths = {directory / text for text in paths.texts(document) if "\0" not in text}
         remaining = []

@@ -20,9 +20,14 @@ from meshlb.config import paths
 from meshlb.config.faults.wording import nearest, show_value
 from meshlb.config.paths import OptionPath
 from meshlb.config.schema import ADMIN_ADDRESS, ListenerSettings, RouteSettings, Settings
-from meshlb.config.schema.declarations import ALL_PROTOCOLS, Declaration, Elsewhere, declarations
+from meshlb.config.schema.declarations import (
+    ALL_PROTOCOLS,
+    Declaration,
+    OnOtherProtocols,
+    declarations,
+)
 from meshlb.config.schema.probes import status_ranges
-from meshlb.config.schema.route import ACTIONS, FURTHER_CONDITIONS, TARGETS
+from meshlb.config.schema.route import ACTIONS, FURTHER_CONDITIONS, POOL_SPLIT_OR_FILES
 from meshlb.core.affinity.key_kinds import KINDS, kinds_with
 from meshlb.core.expressions import ExpressionError, path_expression_of
 from meshlb.core.protocols.http.path_patterns import is_pattern
@@ -32,13 +37,13 @@ from meshlb.model import Address
 SECRETS_MAX: Final = 8
 """The most cluster secrets that can be configured; the wire format's keyring holds no more."""
 
-BINDS: Final = (
+BIND_OPTIONS: Final = (
     *("cluster.bind", "admin.bind", "redis.bind", "pubsub.bind"),
     *("dns.bind.*", "listener.*.bind"),
 )
 """The options with the addresses at which a node listens."""
 
-SPLITS: Final = ("split", "sni.*.split", "routes.*.split")
+SPLIT_OPTIONS: Final = ("split", "sni.*.split", "routes.*.split")
 """The options of a listener that hold a split, which divides new sessions between pools."""
 
 Document = Mapping[str, Any]
@@ -50,7 +55,7 @@ def faults(document: Document) -> Iterator[str]:
         yield from check(document)
 
 
-def _value(option_path: OptionPath, raw: Any) -> Any:
+def _parsed_value(option_path: OptionPath, raw: Any) -> Any:
     """Return `raw` as the schema parses the option at `option_path`; None if it is invalid."""
     try:
         return paths.at(Settings, option_path).read(raw, Path())
@@ -58,12 +63,12 @@ def _value(option_path: OptionPath, raw: Any) -> Any:
         return None
 
 
-def _keys(table: object) -> Mapping[str, Any]:
+def _as_table(table: object) -> Mapping[str, Any]:
     """Return `table`, or an empty table if it has another type."""
     return table if isinstance(table, Mapping) else {}
 
 
-def _list(value: object) -> list[Any]:
+def _as_list(value: object) -> list[Any]:
     return value if isinstance(value, list) else []
 
 
@@ -86,8 +91,8 @@ def _names_are_unique(document: Document) -> Iterator[str]:
     for pattern in ("listener", "pool.*.backend", "admin.tokens"):
         for option_path, items in paths.find(document, pattern):
             index_by_name: dict[str, int] = {}
-            for index, item in enumerate(_list(items)):
-                name = _keys(item).get("name")
+            for index, item in enumerate(_as_list(items)):
+                name = _as_table(item).get("name")
                 if not isinstance(name, str):
                     continue
                 if name in index_by_name:
@@ -97,8 +102,8 @@ def _names_are_unique(document: Document) -> Iterator[str]:
                 index_by_name.setdefault(name, index)
 
 
-def _listeners_know_their_pool(document: Document) -> Iterator[str]:
-    pools = [str(name) for name in _keys(document.get("pool"))]
+def _named_pools_exist(document: Document) -> Iterator[str]:
+    pools = [str(name) for name in _as_table(document.get("pool"))]
     for pattern in ("listener.*.pool", "listener.*.routes.*.pool", "listener.*.routes.*.auth.pool"):
         for option_path, name in paths.find(document, pattern):
             if isinstance(name, str) and name not in pools:
@@ -111,17 +116,17 @@ def _no_such_pool(name: str, pools: list[str]) -> str:
     return f"there is no such pool; {hint}"
 
 
-def _splits(document: Document) -> Iterator[str]:
+def _check_splits(document: Document) -> Iterator[str]:
     """Check that the pools of each split exist, and that they have the same sticky rules."""
-    pools = _keys(document.get("pool"))
+    pools = _as_table(document.get("pool"))
     for option_path, split in (
-        match for option in SPLITS for match in paths.find(document, f"listener.*.{option}")
+        match for option in SPLIT_OPTIONS for match in paths.find(document, f"listener.*.{option}")
     ):
         rules_by_pool = {
-            name: _recognized_by(pools[name]) for name in _keys(split) if name in pools
+            name: _describe_sticky_rules(pools[name]) for name in _as_table(split) if name in pools
         }
         first_pool = next(iter(rules_by_pool), "")
-        for name in _keys(split):
+        for name in _as_table(split):
             if name not in rules_by_pool:
                 yield f"{paths.show(option_path, name)}: {_no_such_pool(name, [*pools])}"
             elif rules_by_pool[name] != rules_by_pool[first_pool]:
@@ -132,16 +137,18 @@ def _splits(document: Document) -> Iterator[str]:
                 )
 
 
-def _shared_sessions(document: Document) -> Iterator[str]:
+def _check_shared_sessions(document: Document) -> Iterator[str]:
     """Check each `sessions_of`, by which a pool shares the sticky sessions of another pool.
 
     That other pool is called the owner of the sessions.
     """
-    pools = _keys(document.get("pool"))
+    pools = _as_table(document.get("pool"))
     splits = (
-        split for option in SPLITS for _, split in paths.find(document, f"listener.*.{option}")
+        split
+        for option in SPLIT_OPTIONS
+        for _, split in paths.find(document, f"listener.*.{option}")
     )
-    pools_in_splits = {name for split in splits for name in _keys(split)}
+    pools_in_splits = {name for split in splits for name in _as_table(split)}
     for option_path, owner in paths.find(document, "pool.*.sessions_of"):
         # `option_path` is ("pool", NAME, "sessions_of"), so item 1 is the pool that has the option.
         if not isinstance(owner, str):
@@ -151,18 +158,20 @@ def _shared_sessions(document: Document) -> Iterator[str]:
             yield f"{where}: {_no_such_pool(owner, [*pools])}"
         elif in_split := pools_in_splits & {owner, str(option_path[1])}:
             yield f"{where}: pool {min(in_split)} is in a `split`, so it cannot share its sessions"
-        elif fault := _fault_of_sharing(pools[str(option_path[1])], _keys(pools[owner])):
+        elif fault := _why_sessions_cannot_be_shared(
+            pools[str(option_path[1])], _as_table(pools[owner])
+        ):
             yield f"{where}: {fault}"
 
 
-def _fault_of_sharing(pool: Document, owner: Document) -> str:
+def _why_sessions_cannot_be_shared(pool: Document, owner: Document) -> str:
     """Return why `pool` cannot share the sessions of the pool `owner`; empty if it can."""
     if "sessions_of" in owner:
         return "expected a pool without `sessions_of`; let all the others name the same one"
-    pool_rules = _recognized_by(pool)
-    owner_rules = _recognized_by(owner)
-    pool_key_options = _key_forms(pool)
-    owner_key_options = _key_forms(owner)
+    pool_rules = _describe_sticky_rules(pool)
+    owner_rules = _describe_sticky_rules(owner)
+    pool_key_options = _key_options_by_source(pool)
+    owner_key_options = _key_options_by_source(owner)
     if not (common_sources := pool_key_options.keys() & owner_key_options.keys()):
         return (
             "expected a `sticky` rule with the same `by` and `name` in both pools, but this one"
@@ -181,7 +190,7 @@ def _fault_of_sharing(pool: Document, owner: Document) -> str:
     pool_backends, owner_backends = (
         {
             str(backend.get("name"))
-            for backend in map(_keys, _list(table.get("backend")))
+            for backend in map(_as_table, _as_list(table.get("backend")))
             if backend.get("sticky", 1)
         }
         for table in (pool, owner)
@@ -194,10 +203,10 @@ def _fault_of_sharing(pool: Document, owner: Document) -> str:
     return ""
 
 
-def _pool_or_split(document: Document) -> Iterator[str]:
+def _check_pool_or_split(document: Document) -> Iterator[str]:
     for pattern in ("listener.*", "listener.*.sni.*"):
         for option_path, table in paths.find(document, pattern):
-            targets = _keys(table).keys() & {"pool", "split"}
+            targets = _as_table(table).keys() & {"pool", "split"}
             if len(targets) > 1:
                 yield (
                     f"{paths.show(option_path)}: has both `pool` and `split`; expected one of them"
@@ -206,27 +215,27 @@ def _pool_or_split(document: Document) -> Iterator[str]:
                 yield f"{paths.show(option_path, 'pool')}: required, unless there is a `split`"
 
 
-def _recognized_by(pool: object) -> str:
+def _describe_sticky_rules(pool: object) -> str:
     """Describe a pool's sticky rules as comparable text, such as `app-cookie SID, source-ip`."""
     described = []
-    for rule in map(_keys, _list(_keys(pool).get("sticky"))):
+    for rule in map(_as_table, _as_list(_as_table(pool).get("sticky"))):
         regex = f" with regex '{rule['regex']}'" if "regex" in rule else ""
         learn = " with `learn`" if "learn" in rule else ""
-        described.append(_key_source(rule) + regex + learn + _key_form(rule))
+        described.append(_describe_key_source(rule) + regex + learn + _describe_key_options(rule))
     return ", ".join(described) or "none"
 
 
-def _key_source(rule: Document) -> str:
+def _describe_key_source(rule: Document) -> str:
     """Describe where a sticky rule finds its key, such as `app-cookie SID`."""
     # The name of the pool and the index of the rule make no difference to the schema.
-    if (by := _value(("pool", "any", "sticky", 0, "by"), rule.get("by"))) is None:
+    if (by := _parsed_value(("pool", "any", "sticky", 0, "by"), rule.get("by"))) is None:
         return str(rule.get("by"))
     kind = KINDS[by]
     name = str(rule.get("name") or kind.default_name or "")
-    return f"{by} {name if kind.has_case else name.lower()}".strip()
+    return f"{by} {name if kind.is_case_sensitive else name.lower()}".strip()
 
 
-def _key_form(rule: Document) -> str:
+def _describe_key_options(rule: Document) -> str:
     """Describe the options that affect a rule's keys, such as ` (shared)`.
 
     Two rules can use the same stick table entries only if these options are equal.
@@ -239,18 +248,21 @@ def _key_form(rule: Document) -> str:
     return "".join(f" ({option})" for option in options)
 
 
-def _key_forms(pool: Document) -> dict[str, str]:
+def _key_options_by_source(pool: Document) -> dict[str, str]:
     """Map each key source of a pool's sticky rules to the options that affect its keys."""
-    return {_key_source(rule): _key_form(rule) for rule in map(_keys, _list(pool.get("sticky")))}
+    return {
+        _describe_key_source(rule): _describe_key_options(rule)
+        for rule in map(_as_table, _as_list(pool.get("sticky")))
+    }
 
 
-def _routes(document: Document) -> Iterator[str]:
+def _check_routes(document: Document) -> Iterator[str]:
     """Check each listener's routes, and find those that an earlier route shadows."""
     for option_path, listener in paths.find(document, "listener.*"):
-        listener = _keys(listener)
-        routes = _list(listener.get("routes"))
+        listener = _as_table(listener)
+        routes = _as_list(listener.get("routes"))
         if listener.get("ingress") is True:
-            yield from _ingress_listener(option_path, listener, document)
+            yield from _check_ingress_listener(option_path, listener, document)
         elif (
             not (routes or listener.keys() & {"pool", "split"})
             and listener.get("protocol") != "forward"
@@ -265,14 +277,14 @@ def _routes(document: Document) -> Iterator[str]:
         first_by_conditions: dict[tuple[object, ...], OptionPath] = {}
         # The routes that match every request below their (host, path).
         catch_all_routes: dict[tuple[str, str], OptionPath] = {}
-        for index, route in enumerate(map(_keys, routes)):
+        for index, route in enumerate(map(_as_table, routes)):
             route_path = (*option_path, "routes", index)
-            yield from _route(route_path, route)
+            yield from _check_route(route_path, route)
 
             # Normalise host and path, so that different spellings of them compare equal.
             raw_host = route.get("host", "")
             path = str(route.get("path", ""))
-            host = str(_value((*route_path, "host"), raw_host) or raw_host).lower()
+            host = str(_parsed_value((*route_path, "host"), raw_host) or raw_host).lower()
             if not (route.get("exact") or is_pattern(path)):
                 path = path.rstrip("/")
             conditions = [repr(route.get(key)) for key in FURTHER_CONDITIONS]
@@ -284,11 +296,11 @@ def _routes(document: Document) -> Iterator[str]:
                 # this path shadows this route too.
                 covering_routes = (
                     catch_all_routes[prefix]
-                    for prefix in _places_around(host, path)
+                    for prefix in _covering_prefixes(host, path)
                     if prefix in catch_all_routes
                 )
                 winning_route = min(covering_routes, default=route_path)
-                if _takes_all(route):
+                if _matches_whole_prefix(route):
                     catch_all_routes.setdefault((host, path), route_path)
             if winning_route != route_path:
                 yield (
@@ -297,19 +309,19 @@ def _routes(document: Document) -> Iterator[str]:
                 )
 
 
-def _ingress_listener(
+def _check_ingress_listener(
     option_path: OptionPath, listener: Document, document: Document
 ) -> Iterator[str]:
     where = paths.show(option_path, "ingress")
-    if "ingress_class" not in _keys(document.get("kubernetes")):
+    if "ingress_class" not in _as_table(document.get("kubernetes")):
         yield f'{where}: requires `ingress_class` in [kubernetes], such as "nginx"'
     if listener.get("routes") and listener.get("first_route_wins") is not True:
         yield f"{where}: together with `routes`, it requires `first_route_wins = true`"
 
 
-def _kubernetes(document: Document) -> Iterator[str]:
-    table = _keys(document.get("kubernetes"))
-    if "ingress_class" in table and "data_dir" not in _keys(document.get("node")):
+def _check_kubernetes(document: Document) -> Iterator[str]:
+    table = _as_table(document.get("kubernetes"))
+    if "ingress_class" in table and "data_dir" not in _as_table(document.get("node")):
         yield (
             "kubernetes.ingress_class: requires `node.data_dir`, where the node keeps certificates,"
             " and a copy of the objects for when the API server is away"
@@ -328,17 +340,17 @@ def _kubernetes(document: Document) -> Iterator[str]:
     if "api" in table and "token_file" not in table:
         # Otherwise the pod's own token would be sent to another server.
         yield "kubernetes.token_file: required together with `api`"
-    yield from _empty_conditions(("kubernetes",), table, ("namespaces",))
+    yield from _refuse_empty_lists(("kubernetes",), table, ("namespaces",))
 
 
-def _takes_all(route: Mapping[str, Any]) -> bool:
+def _matches_whole_prefix(route: Mapping[str, Any]) -> bool:
     """Return whether a route matches every request below its host and path."""
     # A request that is already at the target of a redirect goes on to the next route.
     is_unconditional = "redirect" not in route and route.keys().isdisjoint(FURTHER_CONDITIONS)
     return is_unconditional and not (route.get("exact") or "*" in str(route.get("path", "")))
 
 
-def _places_around(host: str, path: str) -> Iterator[tuple[str, str]]:
+def _covering_prefixes(host: str, path: str) -> Iterator[tuple[str, str]]:
     """Yield each (host, path prefix) that covers a route: `/a` gives the prefixes "" and `/a`.
 
     Each prefix comes with the route's host, and with "" for any host. A path pattern ignores case,
@@ -350,14 +362,14 @@ def _places_around(host: str, path: str) -> Iterator[tuple[str, str]]:
             yield from ((host, text[:end]), ("", text[:end]))
 
 
-def _route(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
+def _check_route(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     """Check that the options of one route fit together."""
     actions = [f"`{key}`" for key in ACTIONS if key in route]
     # A route has exactly one action, except that `files` may be combined with a pool or a split.
     if len(actions) != 1 and actions not in (["`pool`", "`files`"], ["`split`", "`files`"]):
         expected = f"expected one of {', '.join(f'`{key}`' for key in ACTIONS)}"
         yield f"{paths.show(option_path)}: {expected}, but found {' and '.join(actions) or 'none'}"
-    yield from _empty_conditions(option_path, route, ("from", "method"))
+    yield from _refuse_empty_lists(option_path, route, ("from", "method"))
 
     # Options that depend on other options.
     if route.get("map_locations") is False and "strip_prefix" not in route:
@@ -376,29 +388,29 @@ def _route(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     if "status_page" in route and "path_regex" in route:
         yield f"{paths.show(option_path, 'status_page')}: requires `path` in place of `path_regex`"
     for option in ("fallback", "listing"):
-        if option in route and route.keys() & TARGETS != {"files"}:
+        if option in route and route.keys() & POOL_SPLIT_OR_FILES != {"files"}:
             yield f"{paths.show(option_path, option)}: requires `files`, and a route without `pool`"
 
-    yield from _stars(option_path, route)
-    yield from _one_kind_of_place(option_path, route)
+    yield from _check_capture_placeholders(option_path, route)
+    yield from _no_plain_and_regex_together(option_path, route)
     for option in ("unless", "also"):
-        for index, other in enumerate(_list(route.get(option))):
-            yield from _one_kind_of_place((*option_path, option, index), _keys(other))
+        for index, other in enumerate(_as_list(route.get(option))):
+            yield from _no_plain_and_regex_together((*option_path, option, index), _as_table(other))
 
-    answer = _keys(route.get("answer"))
+    answer = _as_table(route.get("answer"))
     if answer.get("status") == HTTPStatus.NO_CONTENT and "text" in answer:
         yield f"{paths.show(option_path, 'answer', 'text')}: a 204 response has no body; remove it"
-    limit = _keys(route.get("limit"))
+    limit = _as_table(route.get("limit"))
     if (limit.get("by") == "header") != ("name" in limit):
         where = paths.show(option_path, "limit", "name")
         yield f'{where}: required with `by = "header"`, and not allowed otherwise'
-    yield from _login(option_path, route)
-    if _keys(route.get("cors")).get("origins") == []:
+    yield from _check_login(option_path, route)
+    if _as_table(route.get("cors")).get("origins") == []:
         yield f'{paths.show(option_path, "cors", "origins")}: is empty; expected an origin, or "*"'
 
     prefix = route.get("strip_prefix")
     path = str(route.get("path", ""))
-    if isinstance(prefix, str) and route.keys() & TARGETS:
+    if isinstance(prefix, str) and route.keys() & POOL_SPLIT_OR_FILES:
         # The prefix must consist of whole segments of the path, before its first `*`.
         fixed_path_start = f"{path.partition('*')[0].rstrip('/')}/"
         if not fixed_path_start.startswith(prefix.rstrip("/") + "/"):
@@ -406,7 +418,9 @@ def _route(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
             yield f'{where}: expected the beginning of `path`, which is "{path}"'
 
 
-def _one_kind_of_place(option_path: OptionPath, table: Mapping[str, Any]) -> Iterator[str]:
+def _no_plain_and_regex_together(
+    option_path: OptionPath, table: Mapping[str, Any]
+) -> Iterator[str]:
     """Check that a condition has not both `host` and `host_regex`, and likewise for `path`."""
     for option in ("host", "path"):
         if option in table and f"{option}_regex" in table:
@@ -414,7 +428,7 @@ def _one_kind_of_place(option_path: OptionPath, table: Mapping[str, Any]) -> Ite
             yield f"{where}: cannot be combined with `{option}`; move one of them to `also`"
 
 
-def _stars(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
+def _check_capture_placeholders(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     """Check that placeholders such as `{1}` refer to a `*` or a group in the path."""
     capture_count = 0 if route.get("exact") else str(route.get("path", "")).count("*")
     captures_text = f"`path` has {capture_count or 'no'} `*`"
@@ -433,12 +447,12 @@ def _stars(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
         if placeholder_numbers and max(placeholder_numbers) > capture_count:
             where = paths.show(option_path, option)
             yield f"{where}: uses {{{max(placeholder_numbers)}}}, but {captures_text}"
-    if "rewrite" in route and ("strip_prefix" in route or not route.keys() & TARGETS):
+    if "rewrite" in route and ("strip_prefix" in route or not route.keys() & POOL_SPLIT_OR_FILES):
         where = paths.show(option_path, "rewrite")
         yield f"{where}: requires `pool` or `files`, and cannot be combined with `strip_prefix`"
 
 
-def _empty_conditions(
+def _refuse_empty_lists(
     option_path: OptionPath, table: Mapping[str, Any], options: Iterable[str]
 ) -> Iterator[str]:
     """Refuse an empty list in each of `options`; to match everything, the option is left out."""
@@ -447,7 +461,7 @@ def _empty_conditions(
             yield f"{paths.show(option_path, option)}: is empty; to match everything, remove it"
 
 
-def _login(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
+def _check_login(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     """Check a route's authentication, by `users_file` or by an external service (`auth`)."""
     logins = [f"`{key}`" for key in ("users_file", "auth") if key in route]
     if len(logins) > 1:
@@ -456,15 +470,15 @@ def _login(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
         )
     if logins and "refuse" in route:
         yield f"{paths.show(option_path)}: {logins[0]} has no effect with `refuse`; remove it"
-    for name, value in _keys(_keys(route.get("headers")).get("set_request")).items():
+    for name, value in _as_table(_as_table(route.get("headers")).get("set_request")).items():
         if USER in str(value) and "users_file" not in route:
             where = paths.show(option_path, "headers", "set_request", name)
             yield f"{where}: uses {USER}, which requires `users_file` in the route"
 
 
-def _status_pages(document: Document) -> Iterator[str]:
+def _check_status_pages(document: Document) -> Iterator[str]:
     """Check the address of the admin API, from which status pages are fetched."""
-    bind = str(_keys(document.get("admin")).get("bind", ADMIN_ADDRESS))
+    bind = str(_as_table(document.get("admin")).get("bind", ADMIN_ADDRESS))
     if bind.startswith(("unix:", "/")) or bind.endswith(":0"):
         for option_path, _ in paths.find(document, "listener.*.routes.*.status_page"):
             yield (
@@ -478,9 +492,9 @@ def _something_listens(document: Document) -> Iterator[str]:
         yield "listener: missing; a node without [cluster] needs at least one [[listener]]"
 
 
-def _hashed_requests(document: Document) -> Iterator[str]:
+def _check_hash_by(document: Document) -> Iterator[str]:
     for option_path, pool in paths.find(document, "pool.*"):
-        options = _keys(pool)
+        options = _as_table(pool)
         if "hash_by" in options and (
             options.get("balance") != "rendezvous" or options.get("sticky")
         ):
@@ -488,15 +502,15 @@ def _hashed_requests(document: Document) -> Iterator[str]:
             yield f'{where}: requires `balance = "rendezvous"`, and a pool without `sticky` rules'
 
 
-def _sticky_rules(document: Document) -> Iterator[str]:
+def _check_sticky_rules(document: Document) -> Iterator[str]:
     for option_path, rules in paths.find(document, "pool.*.sticky"):
         # The index of the first rule with each (`by`, `name`), or (`by`, `name`, `regex`).
         index_by_signature: dict[tuple[str, ...], int] = {}
-        for index, rule in enumerate(map(_keys, _list(rules))):
+        for index, rule in enumerate(map(_as_table, _as_list(rules))):
             rule_path = (*option_path, index)
-            yield from _sticky_name(rule_path, rule.get("by"), rule.get("name"))
-            yield from _sticky_times(rule_path, rule)
-            yield from _sticky_key(rule_path, rule, [*map(_keys, rules[:index])])
+            yield from _check_sticky_name(rule_path, rule.get("by"), rule.get("name"))
+            yield from _check_sticky_max_age(rule_path, rule)
+            yield from _check_sticky_key(rule_path, rule, [*map(_as_table, rules[:index])])
             if "domain" in rule and str(rule.get("name")).lower().startswith("__host-"):
                 where = paths.show(rule_path, "domain")
                 yield f"{where}: browsers reject a `__Host-` cookie that has a domain; remove it"
@@ -520,18 +534,18 @@ def _sticky_rules(document: Document) -> Iterator[str]:
             index_by_signature.setdefault(signature, index)
 
 
-def _old_proxies(document: Document) -> Iterator[str]:
+def _check_old_proxies(document: Document) -> Iterator[str]:
     """Check each `old_proxy` against the sticky rules of its pool.
 
     That table describes the proxy which meshlb replaces, so that clients keep their backends. Its
     `cookie` is that proxy's sticky cookie, and its `hash` is that proxy's way of hashing.
     """
     for option_path, pool in paths.find(document, "pool.*"):
-        if not isinstance(old_proxy := _keys(pool).get("old_proxy"), Mapping):
+        if not isinstance(old_proxy := _as_table(pool).get("old_proxy"), Mapping):
             continue
         where = paths.show(option_path, "old_proxy")
         cookie_name = old_proxy.get("cookie")
-        rules = _recognized_by(pool).split(", ")
+        rules = _describe_sticky_rules(pool).split(", ")
         if cookie_name is None and "hash" not in old_proxy:
             if "key_length" in old_proxy:
                 continue  # This option only concerns a stick table that is loaded from HAProxy.
@@ -556,11 +570,11 @@ def _old_proxies(document: Document) -> Iterator[str]:
             yield f'{where}.cookie: requires `{{ by = "cookie" }}` in `sticky`, or another `part`'
         if f"cookie {cookie_name}" in rules:
             yield f"{where}.cookie: meshlb's cookie would replace it; rename that one in `sticky`"
-        if not (old_proxy.get("server") or _keys(pool).get("backend")):
+        if not (old_proxy.get("server") or _as_table(pool).get("backend")):
             yield f"{where}.server: required in a pool that lists no backends"
 
 
-def _sticky_name(option_path: OptionPath, by: object, name: object) -> Iterator[str]:
+def _check_sticky_name(option_path: OptionPath, by: object, name: object) -> Iterator[str]:
     """Check that a sticky rule's `name` suits its kind of key, which the option `by` selects."""
     where = paths.show(option_path, "name")
     kind = KINDS.get(str(by))
@@ -569,13 +583,13 @@ def _sticky_name(option_path: OptionPath, by: object, name: object) -> Iterator[
     if name is None:
         if kind.default_name is None:
             yield f"{where}: required when `by` is {by}: the name to look for"
-    elif kind.names is None:
+    elif kind.name_syntax is None:
         yield f'{where}: not used with `by = "{by}"`; remove it'
-    elif not kind.names.allow(str(name)):
-        yield f"{where} = {show_value(name)}: expected {kind.names.expected}"
+    elif not kind.name_syntax.is_valid(str(name)):
+        yield f"{where} = {show_value(name)}: expected {kind.name_syntax.expected}"
 
 
-def _sticky_key(
+def _check_sticky_key(
     option_path: OptionPath, rule: Document, earlier_rules: list[Document]
 ) -> Iterator[str]:
     """Check that a sticky rule's options suit its kind of key, and the rules before it."""
@@ -590,12 +604,13 @@ def _sticky_key(
         yield f'{where}.ignore_case: has no effect with `by = "{by}"`; remove it'
 
     if any(
-        _key_source(other) == _key_source(rule) and _key_form(other) != _key_form(rule)
+        _describe_key_source(other) == _describe_key_source(rule)
+        and _describe_key_options(other) != _describe_key_options(rule)
         for other in earlier_rules
     ):
         yield (
             f"{where}: expected the same `shared` and `ignore_case` as in the earlier rule for"
-            f" {_key_source(rule)}, because both use the same pins"
+            f" {_describe_key_source(rule)}, because both use the same pins"
         )
     if "learn" in rule and any(other.get("by") == "cookie" for other in earlier_rules):
         yield (
@@ -622,11 +637,11 @@ def _sticky_key(
         yield f"{where}.max_age: would move a `shared` key while its clients use it; remove it"
 
 
-def _sticky_times(option_path: OptionPath, rule: Mapping[str, Any]) -> Iterator[str]:
+def _check_sticky_max_age(option_path: OptionPath, rule: Mapping[str, Any]) -> Iterator[str]:
     if "max_age" not in rule:
         return
-    max_age_s = _value((*option_path, "max_age"), rule["max_age"])
-    ttl_s = _value((*option_path, "ttl"), rule.get("ttl", "20m"))
+    max_age_s = _parsed_value((*option_path, "max_age"), rule["max_age"])
+    ttl_s = _parsed_value((*option_path, "ttl"), rule.get("ttl", "20m"))
     if max_age_s is not None and ttl_s is not None and max_age_s < ttl_s:
         where = paths.show(option_path, "max_age")
         ttl = rule.get("ttl", "20m, the default")
@@ -644,7 +659,7 @@ def _cluster_has_secrets(document: Document) -> Iterator[str]:
             "cluster.secrets: required, or `secrets_file`: members authenticate each other with a "
             "shared secret; `meshlb keygen` makes one"
         )
-    if len(_list(cluster.get("secrets"))) > SECRETS_MAX:
+    if len(_as_list(cluster.get("secrets"))) > SECRETS_MAX:
         yield f"cluster.secrets: too many secrets; expected at most {SECRETS_MAX}"
 
 
@@ -656,9 +671,9 @@ def _webhook_has_one_url(document: Document) -> Iterator[str]:
 
 def _cluster_can_be_reached(document: Document) -> Iterator[str]:
     """Check that the address which other members are given is not a wildcard."""
-    cluster = _keys(document.get("cluster"))
+    cluster = _as_table(document.get("cluster"))
     for key in ("bind", "advertise"):
-        address = _value(("cluster", key), cluster.get(key))
+        address = _parsed_value(("cluster", key), cluster.get(key))
         if isinstance(address, Address) and ipaddress.ip_address(address.host).is_unspecified:
             if key == "advertise":
                 yield f'cluster.advertise = "{address}": expected an address that members can reach'
@@ -666,17 +681,17 @@ def _cluster_can_be_reached(document: Document) -> Iterator[str]:
                 yield f'cluster.advertise: required, because `bind` = "{address}" is a wildcard'
 
 
-def _open_addresses_are_guarded(document: Document) -> Iterator[str]:
+def _exposed_ports_need_credentials(document: Document) -> Iterator[str]:
     """Check that an admin or Redis port on a non-loopback address has a token or a password."""
     for table_name, credential_option, reason in (
         ("admin", "token_file", "is neither loopback nor a Unix socket"),
         ("redis", "password_file", "is not loopback"),
         ("pubsub", "password_file", "is not loopback"),
     ):
-        table = _keys(document.get(table_name))
+        table = _as_table(document.get(table_name))
         if table_name != "admin":
-            yield from _empty_conditions((table_name,), table, ("from",))
-        address = _value((table_name, "bind"), table.get("bind"))
+            yield from _refuse_empty_lists((table_name,), table, ("from",))
+        address = _parsed_value((table_name, "bind"), table.get("bind"))
         if not isinstance(address, Address) or credential_option in table:
             continue
         if not ipaddress.ip_address(address.host).is_loopback:
@@ -685,8 +700,8 @@ def _open_addresses_are_guarded(document: Document) -> Iterator[str]:
             )
 
 
-def _admin_tokens(document: Document) -> Iterator[str]:
-    admin = _keys(document.get("admin"))
+def _check_admin_tokens(document: Document) -> Iterator[str]:
+    admin = _as_table(document.get("admin"))
     if admin.get("tokens") and "token_file" not in admin:
         yield "admin.token_file: required together with `tokens`"
 
@@ -697,18 +712,20 @@ def _redis_has_one_table(document: Document) -> Iterator[str]:
         yield "pubsub: cannot be combined with [redis]; move its options there, and remove [pubsub]"
 
 
-def _delegated_names(document: Document) -> Iterator[str]:
+def _check_dns(document: Document) -> Iterator[str]:
     """Check `[dns]`, with which the nodes answer for names that a parent zone delegates."""
-    table = _keys(document.get("dns"))
+    table = _as_table(document.get("dns"))
     for option in ("names", "nameservers"):
         if table.get(option) == []:
             yield f"dns.{option}: is empty; expected at least one name"
     if table and not table.get("addresses") and "cluster" not in document:
         yield "dns.addresses: required without [cluster]: this node's addresses for clients"
-    delegated_names = [_value(("dns", "names", 0), raw) for raw in _list(table.get("names"))]
-    for index, raw in enumerate(_list(table.get("nameservers"))):
+    delegated_names = [
+        _parsed_value(("dns", "names", 0), raw) for raw in _as_list(table.get("names"))
+    ]
+    for index, raw in enumerate(_as_list(table.get("nameservers"))):
         option_path: OptionPath = ("dns", "nameservers", index)
-        server = str(_value(option_path, raw))
+        server = str(_parsed_value(option_path, raw))
         enclosing_name = next(
             (name for name in delegated_names if name and f".{server}".endswith(f".{name}")), None
         )
@@ -720,22 +737,22 @@ def _delegated_names(document: Document) -> Iterator[str]:
             )
 
 
-def _floating_addresses(document: Document) -> Iterator[str]:
+def _check_floating_addresses(document: Document) -> Iterator[str]:
     """Check that no floating address is listed twice, or bound by anything but a listener.
 
     A floating address is a virtual IP that moves between the nodes.
     """
     floating = set()
     for option_path, listed in paths.find(document, "cluster.addresses"):
-        for index, raw in enumerate(_list(listed)):
+        for index, raw in enumerate(_as_list(listed)):
             item_path = (*option_path, index)
-            address = str(getattr(_value(item_path, raw), "ip", raw))
+            address = str(getattr(_parsed_value(item_path, raw), "ip", raw))
             if address in floating:
                 yield f'{paths.show(item_path)} = "{raw}": {address} is listed twice'
             floating.add(address)
-    for pattern in BINDS:
+    for pattern in BIND_OPTIONS:
         for option_path, bind in paths.find(document, pattern):
-            address = _value(option_path, bind)
+            address = _parsed_value(option_path, bind)
             is_floating = isinstance(address, Address) and address.host in floating
             if is_floating and option_path[0] != "listener":
                 yield (
@@ -747,10 +764,10 @@ def _floating_addresses(document: Document) -> Iterator[str]:
 def _addresses_are_unique(document: Document) -> Iterator[str]:
     bound: list[tuple[OptionPath, Address, str]] = []
     # The admin API has a default address, which can collide too.
-    admin_with_default = {"admin": {"bind": str(ADMIN_ADDRESS), **_keys(document.get("admin"))}}
-    for pattern in BINDS:
+    admin_with_default = {"admin": {"bind": str(ADMIN_ADDRESS), **_as_table(document.get("admin"))}}
+    for pattern in BIND_OPTIONS:
         for option_path, raw in paths.find({**document, **admin_with_default}, pattern):
-            address = _value(option_path, raw)
+            address = _parsed_value(option_path, raw)
             if not isinstance(address, Address) or address.port == 0:
                 # With port 0, the kernel chooses a free port.
                 continue
@@ -772,21 +789,21 @@ def _transports(document: Document, option_path: OptionPath) -> str:
         return "tu"
     if option_path[0] in ("admin", "redis", "pubsub"):
         return "t"
-    listener = _keys(_list(document.get("listener"))[int(option_path[1])])
+    listener = _as_table(_as_list(document.get("listener"))[int(option_path[1])])
     return "u" if listener.get("protocol") == "udp" else "t"
 
 
 def _options_fit_the_protocol(document: Document) -> Iterator[str]:
     """Check that each listener has only options that its `protocol` allows."""
     for option_path, listener in paths.find(document, "listener.*"):
-        listener = _keys(listener)
+        listener = _as_table(listener)
         protocol = listener["protocol"] if listener.get("protocol") in ALL_PROTOCOLS else "http"
         for option, declared in declarations(ListenerSettings).items():
             if option in listener and (
                 fault := _protocol_fault(declared, protocol, listener[option])
             ):
                 yield f"{paths.show(option_path, option)}: {fault}"
-        yield from _empty_conditions(option_path, listener, ("from",))
+        yield from _refuse_empty_lists(option_path, listener, ("from",))
 
 
 def _protocol_fault(declared: Declaration, protocol: str, value: object) -> str:
@@ -794,8 +811,8 @@ def _protocol_fault(declared: Declaration, protocol: str, value: object) -> str:
     if protocol == "forward" and declared.not_forward:
         return f"not allowed on a forward proxy: {declared.not_forward}"
     # `elsewhere` says how the option is treated with a protocol that it is not meant for.
-    is_refused = declared.elsewhere is Elsewhere.REFUSED or (
-        declared.elsewhere is Elsewhere.REFUSED_IF_ON and value
+    is_refused = declared.elsewhere is OnOtherProtocols.REFUSED or (
+        declared.elsewhere is OnOtherProtocols.REFUSED_IF_ENABLED and value
     )
     if protocol in declared.protocols or not is_refused:
         return ""
@@ -805,12 +822,12 @@ def _protocol_fault(declared: Declaration, protocol: str, value: object) -> str:
     return f"only for {' or '.join([f'`protocol = {first}`', *others])}; {declared.advice}"
 
 
-def _forward_proxies(document: Document) -> Iterator[str]:
+def _check_forward_proxies(document: Document) -> Iterator[str]:
     for option_path, listener in paths.find(document, "listener.*"):
-        listener = _keys(listener)
+        listener = _as_table(listener)
         if listener.get("protocol") != "forward":
             continue
-        yield from _forward_access(option_path, listener)
+        yield from _check_forward_access(option_path, listener)
         if not (listener.get("allow") or listener.get("access")):
             where = paths.show(option_path, "allow")
             yield f'{where}: required: the allowed destinations, such as ["*.control.example:443"]'
@@ -819,11 +836,11 @@ def _forward_proxies(document: Document) -> Iterator[str]:
         if "parent" in listener and "parents" in listener:
             yield f"{paths.show(option_path, 'parent')}: not together with `parents`; move it there"
         for subpath, parent in paths.find(listener, "parents.*"):
-            if fault := _fault_of_parent(_keys(parent), _keys(document.get("pool"))):
+            if fault := _parent_proxy_fault(_as_table(parent), _as_table(document.get("pool"))):
                 yield f"{paths.show((*option_path, *subpath))}: {fault}"
 
 
-def _fault_of_parent(parent: Document, pools: Document) -> str:
+def _parent_proxy_fault(parent: Document, pools: Document) -> str:
     """Return the fault of one parent (upstream) proxy of a forward proxy; empty if it has none."""
     if ("url" in parent) == ("pool" in parent):
         return "expected either `url` or `pool`"
@@ -831,10 +848,10 @@ def _fault_of_parent(parent: Document, pools: Document) -> str:
         return ""
     if name not in pools:
         return f'there is no pool "{name}"'
-    pool = _keys(pools[name])
+    pool = _as_table(pools[name])
     if pool.get("protocol") == "h2":
         return f"parents are asked in HTTP/1.1; remove pool.{name}.protocol"
-    if _keys(pool.get("tls")).get("use_request_host"):
+    if _as_table(pool.get("tls")).get("use_request_host"):
         return f"a parent has its own name; remove pool.{name}.tls.use_request_host"
     if any(by != "source-ip" for _, by in paths.find(pool, "sticky.*.by")):
         return f'only `by = "source-ip"` keeps a client at a parent; change pool.{name}.sticky'
@@ -843,13 +860,13 @@ def _fault_of_parent(parent: Document, pools: Document) -> str:
     return ""
 
 
-def _forward_access(option_path: OptionPath, listener: Mapping[str, Any]) -> Iterator[str]:
+def _check_forward_access(option_path: OptionPath, listener: Mapping[str, Any]) -> Iterator[str]:
     """Check the access rules and the request limit of a forward proxy."""
     has_users = "users_file" in listener
-    if _keys(listener.get("request_limit")).get("by") == "user" and not has_users:
+    if _as_table(listener.get("request_limit")).get("by") == "user" and not has_users:
         yield f'{paths.show(option_path, "request_limit")}: `by = "user"` requires `users_file`'
     for subpath, rule in paths.find(listener, "access.*"):
-        keys = _keys(rule).keys()
+        keys = _as_table(rule).keys()
         if len(keys & {"allow", "deny"}) != 1:
             yield f"{paths.show((*option_path, *subpath))}: expected either `allow` or `deny`"
         elif "deny" in keys:
@@ -857,7 +874,7 @@ def _forward_access(option_path: OptionPath, listener: Mapping[str, Any]) -> Ite
                 yield f"{paths.show((*option_path, *subpath), key)}: requires `allow`"
     for pattern in ("access.*", "access.*.unless.*", "access.*.also.*"):
         for subpath, table in paths.find(listener, pattern):
-            for key, value in _keys(table).items():
+            for key, value in _as_table(table).items():
                 where = paths.show((*option_path, *subpath), key)
                 # Removing the last user from a rule must not open it to everybody.
                 if value == [] and key not in ("not_from", "unless", "also"):
@@ -871,7 +888,7 @@ def _pools_reached_by_tcp(document: Document) -> frozenset[str]:
     return frozenset(
         name
         for _, listener in paths.find(document, "listener.*")
-        if _keys(listener).get("protocol") != "udp"
+        if _as_table(listener).get("protocol") != "udp"
         for name in _pools_of(listener)
     )
 
@@ -885,7 +902,9 @@ def pools_reached_only_by_udp(document: Document) -> frozenset[str]:
 
 def _pools_of(listener: Any) -> frozenset[str]:
     """Return the names of all pools that a listener refers to."""
-    splits = (_keys(split) for option in SPLITS for _, split in paths.find(listener, option))
+    splits = (
+        _as_table(split) for option in SPLIT_OPTIONS for _, split in paths.find(listener, option)
+    )
     return frozenset(
         str(name)
         for pattern in (
@@ -899,18 +918,18 @@ def _pools_of(listener: Any) -> frozenset[str]:
     ).union(*splits)
 
 
-def _udp_listeners(document: Document) -> Iterator[str]:
+def _check_pools_of_udp_listeners(document: Document) -> Iterator[str]:
     """Check that the pools of UDP listeners have backends, rules and health checks for UDP."""
     reached_by_tcp = _pools_reached_by_tcp(document)
     listener_and_pool_pairs = (
         (option_path, name)
         for option_path, listener in paths.find(document, "listener.*")
-        if _keys(listener).get("protocol") == "udp"
+        if _as_table(listener).get("protocol") == "udp"
         for name in sorted(_pools_of(listener))
     )
     for option_path, name in listener_and_pool_pairs:
-        pool = _keys(_keys(document.get("pool")).get(str(name)))
-        health = _keys(pool.get("health"))
+        pool = _as_table(_as_table(document.get("pool")).get(str(name)))
+        health = _as_table(pool.get("health"))
         for subpath, address in paths.find(pool, "backend.*.address"):
             if str(address).startswith("unix:"):
                 where = paths.show(("pool", str(name), *subpath))
@@ -918,7 +937,7 @@ def _udp_listeners(document: Document) -> Iterator[str]:
                     f"{where}: {paths.show(option_path)} uses UDP, which cannot go to a Unix socket"
                 )
         for subpath, rule in paths.find(pool, "sticky.*"):
-            if _keys(rule).get("shared") and rule.get("by") == "source-ip":
+            if _as_table(rule).get("shared") and rule.get("by") == "source-ip":
                 where = paths.show(("pool", str(name), *subpath), "shared")
                 yield (
                     f"{where}: the UDP flows of {paths.show(option_path)} cannot use it; remove it"
@@ -932,10 +951,10 @@ def _udp_listeners(document: Document) -> Iterator[str]:
             )
 
 
-def _health_checks(document: Document) -> Iterator[str]:
+def _check_health_checks(document: Document) -> Iterator[str]:
     body_options = ("expect", "expect_regex", "reject", "reject_regex")
     for option_path, health in paths.find(document, "pool.*.health"):
-        health = _keys(health)
+        health = _as_table(health)
         where = paths.show(option_path)
         for option in (
             "method",
@@ -956,7 +975,7 @@ def _health_checks(document: Document) -> Iterator[str]:
         if "standby_expect" in health and not (has_body or health.get("step")):
             yield f"{where}.standby_expect: requires `step`, or `path` without the method HEAD"
         # The remaining checks concern `step`, a script of what to send and what to expect.
-        if not (steps := [_keys(step) for _, step in paths.find(health, "step.*")]):
+        if not (steps := [_as_table(step) for _, step in paths.find(health, "step.*")]):
             continue
         if "path" in health or health.get("protocol") == "grpc":
             yield f"{where}.step: not possible with `path` or gRPC; remove one of them"
@@ -970,20 +989,20 @@ def _health_checks(document: Document) -> Iterator[str]:
 def _drains_always(option_path: OptionPath, health: Document) -> bool:
     """Return whether every status that passes the health check also drains the backend."""
     raw_values = (health.get("status", "200-399"), health.get("drain_status"))
-    texts = [_value((*option_path, "status"), raw) for raw in raw_values]
+    texts = [_parsed_value((*option_path, "status"), raw) for raw in raw_values]
     if not all(texts):
         return False  # There is no `drain_status`, or the schema reports an invalid value.
     passing, draining = (set[int]().union(*status_ranges(text)) for text in texts)
     return passing <= draining
 
 
-def _http2_pools(document: Document) -> Iterator[str]:
+def _check_http2_pools(document: Document) -> Iterator[str]:
     """Check what conflicts with a pool's `protocol = "h2"`, and what requires it."""
     for option_path, pool in paths.find(document, "pool.*"):
-        pool = _keys(pool)
+        pool = _as_table(pool)
         where = paths.show(option_path)
         if pool.get("protocol") != "h2":
-            if _keys(pool.get("health")).get("protocol") == "grpc":
+            if _as_table(pool.get("health")).get("protocol") == "grpc":
                 yield f'{where}.health.protocol = "grpc": requires `protocol = "h2"`'
             continue
         proxy_protocol_options = (
@@ -996,11 +1015,11 @@ def _http2_pools(document: Document) -> Iterator[str]:
                 "where clients share connections; remove it, and use X-Forwarded-For"
             )
         for listener_path, listener in paths.find(document, "listener.*"):
-            listener_protocol = _keys(listener).get("protocol", "http")
+            listener_protocol = _as_table(listener).get("protocol", "http")
             # `option_path[-1]` is the pool's name. An HTTP listener passes TLS through, without
             # decrypting it, to the pools in its `sni` tables.
             if listener_protocol == "http" and option_path[-1] in _pools_of(
-                {"sni": _list(_keys(listener).get("sni"))}
+                {"sni": _as_list(_as_table(listener).get("sni"))}
             ):
                 yield (
                     f'{where}.protocol = "h2": remove it, as {paths.show(listener_path)} passes'
@@ -1015,7 +1034,7 @@ def _http2_pools(document: Document) -> Iterator[str]:
 
 def _witness_has_no_clients(document: Document) -> Iterator[str]:
     """Check that a witness, which is a member that only votes, has no ports for clients."""
-    if _keys(document.get("cluster")).get("witness") is not True:
+    if _as_table(document.get("cluster")).get("witness") is not True:
         return
     for option_path in ("listener", "redis", "pubsub", "dns", "cluster.addresses"):
         if any(value for _, value in paths.find(document, option_path)):
@@ -1028,29 +1047,29 @@ CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
     _cluster_has_secrets,
     _cluster_can_be_reached,
     _webhook_has_one_url,
-    _open_addresses_are_guarded,
-    _admin_tokens,
+    _exposed_ports_need_credentials,
+    _check_admin_tokens,
     _something_listens,
     _names_are_unique,
     _redis_has_one_table,
-    _delegated_names,
+    _check_dns,
     _addresses_are_unique,
-    _floating_addresses,
-    _listeners_know_their_pool,
-    _routes,
-    _splits,
-    _pool_or_split,
-    _status_pages,
+    _check_floating_addresses,
+    _named_pools_exist,
+    _check_routes,
+    _check_splits,
+    _check_pool_or_split,
+    _check_status_pages,
     _options_fit_the_protocol,
-    _forward_proxies,
-    _udp_listeners,
+    _check_forward_proxies,
+    _check_pools_of_udp_listeners,
     _pools_have_backends,
-    _sticky_rules,
-    _shared_sessions,
-    _hashed_requests,
-    _old_proxies,
-    _http2_pools,
-    _health_checks,
-    _kubernetes,
+    _check_sticky_rules,
+    _check_shared_sessions,
+    _check_hash_by,
+    _check_old_proxies,
+    _check_http2_pools,
+    _check_health_checks,
+    _check_kubernetes,
     _witness_has_no_clients,
 )

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from meshlb.config.attached_files import place_of
+from meshlb.config.attached_files import path_inside
 from meshlb.config.credential_files import (
     CA,
     HISTORY_MAX,
@@ -37,7 +37,7 @@ CA_FILE: Final = "ca.pem"
 
 SEED_BYTES: Final = 32
 
-AT_ITS_SOURCE: Final = (
+REPLACE_AT_SOURCE_ADVICE: Final = (
     "replace it where it comes from, such as a Secret of Kubernetes or a file of the container's"
     " host, and restart each node or send it a SIGHUP"
 )
@@ -58,10 +58,10 @@ def why_irreplaceable(config_path: Path, settings: Settings, file: CredentialFil
     """Return why meshlb must not rotate a credential, and what to do; empty if it may."""
     path = file.path
     folder = config_path.absolute().parent
-    if _is_provided(path):
-        return f"{path} is read-only or a mount: {AT_ITS_SOURCE}"
-    if place_of(str(path), Path(os.path.normpath(folder))) is None:
-        return f"{path} is outside of {folder}: move it there, or {AT_ITS_SOURCE}"
+    if _is_read_only_or_mounted(path):
+        return f"{path} is read-only or a mount: {REPLACE_AT_SOURCE_ADVICE}"
+    if path_inside(str(path), Path(os.path.normpath(folder))) is None:
+        return f"{path} is outside of {folder}: move it there, or {REPLACE_AT_SOURCE_ADVICE}"
     labels = [label for label, other_path in credential_paths(settings) if other_path == path]
     if len(labels) > 1:
         return f"{path} is the file of {' and '.join(labels)}: give each a file of its own"
@@ -71,7 +71,7 @@ def why_irreplaceable(config_path: Path, settings: Settings, file: CredentialFil
     # The remaining obstacles apply only to a CA.
     if sum(label == CA for label, _ in credential_paths(settings)) > 1:
         return "the admin API and the Redis port have different CAs: give both one `issuer_file`"
-    if not _own_cas(path, file.content):
+    if not _cas_made_by_meshlb(path, file.content):
         return (
             f"{path} has a CA that meshlb has not made: get a new one from its owner, and push it"
         )
@@ -80,12 +80,12 @@ def why_irreplaceable(config_path: Path, settings: Settings, file: CredentialFil
         for option in ("ca", "client_ca"):
             if (option_file := getattr(table, option, None)) in (path, ca_path):
                 return f"`{option}` names {option_file} too: let it name a copy of {CA_FILE}"
-    if os.path.lexists(ca_path) and not _own_cas(ca_path, _content(ca_path)):
+    if os.path.lexists(ca_path) and not _cas_made_by_meshlb(ca_path, _content_or_empty(ca_path)):
         return f"{ca_path} has a CA that meshlb has not made: give that file another name"
     return ""
 
 
-def _is_provided(path: Path) -> bool:
+def _is_read_only_or_mounted(path: Path) -> bool:
     """Return whether a file is read-only by its mode or its file system, or is a mount."""
     with suppress(OSError):
         if os.statvfs(path).f_flag & os.ST_RDONLY or not path.stat().st_mode & 0o222:
@@ -95,16 +95,16 @@ def _is_provided(path: Path) -> bool:
     return False
 
 
-def _content(path: Path) -> bytes:
+def _content_or_empty(path: Path) -> bytes:
     with suppress(ValueError):
         return read_content(path, open_to_read)
     return b""
 
 
-def _own_cas(path: Path, content: bytes) -> list[bytes]:
-    from meshlb.config.certificates.issuer import own_authorities
+def _cas_made_by_meshlb(path: Path, content: bytes) -> list[bytes]:
+    from meshlb.config.certificates.issuer import meshlb_cas_in
 
-    return own_authorities(path, content)
+    return meshlb_cas_in(path, content)
 
 
 def changed_files(
@@ -121,21 +121,25 @@ def changed_files(
     path = after.path
     files = dict[Path, NewFile]()
     if after != before:
-        files[history_path(path)] = _like(path, history_content(after.history))
-        files[path] = _like(path, after.content)
+        files[history_path(path)] = _new_file_with_access_of(path, history_content(after.history))
+        files[path] = _new_file_with_access_of(path, after.content)
 
     if after.label == CA:
         ca_path = path.with_name(CA_FILE)
-        wanted_cas = _own_cas(path, after.content) + _own_cas(path, next_ca)
+        wanted_cas = _cas_made_by_meshlb(path, after.content) + _cas_made_by_meshlb(path, next_ca)
         if not os.path.lexists(ca_path):
             if files or next_ca:
-                files[ca_path] = _like(path, b"".join(wanted_cas))._replace(mode=0o644)
-        elif files or not set(wanted_cas).issubset(_own_cas(ca_path, _content(ca_path))):
-            files[ca_path] = _like(ca_path, b"".join(wanted_cas))
+                files[ca_path] = _new_file_with_access_of(path, b"".join(wanted_cas))._replace(
+                    mode=0o644
+                )
+        elif files or not set(wanted_cas).issubset(
+            _cas_made_by_meshlb(ca_path, _content_or_empty(ca_path))
+        ):
+            files[ca_path] = _new_file_with_access_of(ca_path, b"".join(wanted_cas))
     return files
 
 
-def _like(path: Path, content: bytes) -> NewFile:
+def _new_file_with_access_of(path: Path, content: bytes) -> NewFile:
     """Return a new file with `content` that all readers of `path` can read.
 
     Raises:
@@ -159,8 +163,8 @@ def _like(path: Path, content: bytes) -> NewFile:
     )
 
 
-def after_theft(
-    config: Path, settings: Settings, seed: bytes, *, replaces_code: bool = False
+def replacements_after_theft(
+    config_path: Path, settings: Settings, seed: bytes, *, replaces_code: bool = False
 ) -> tuple[dict[Path, NewFile], list[str]]:
     """Return the files that replace all credentials after a theft, and a report line for each one.
 
@@ -180,18 +184,22 @@ def after_theft(
     for label, configured_path in credential_paths(settings):
         path = Path(str(configured_path))
         before = CredentialFile(label, path, read_content(path, open_to_read), read_history(path))
-        if why := why_irreplaceable(config, settings, before):
+        if why := why_irreplaceable(config_path, settings, before):
             report.append(f"{label}: NOT replaced, because {why}")
             continue
         try:
-            files |= changed_files(before, _derived(before, seed, replaces_code=replaces_code))
+            files |= changed_files(
+                before, _with_derived_credential(before, seed, replaces_code=replaces_code)
+            )
         except OSError as error:
             raise ValueError(f"{error.filename}: {error.strerror}") from None
         report.append(f"{label}: the new one is in {file_for_clients(before)}")
     return files, report
 
 
-def _derived(file: CredentialFile, seed: bytes, *, replaces_code: bool) -> CredentialFile:
+def _with_derived_credential(
+    file: CredentialFile, seed: bytes, *, replaces_code: bool
+) -> CredentialFile:
     """Return `file` with the credential that `seed` derives, and with all earlier ones revoked."""
 
     def successor_of(old: bytes) -> bytes:
@@ -220,11 +228,11 @@ def _derived(file: CredentialFile, seed: bytes, *, replaces_code: bool) -> Crede
     return with_history(replace(file, content=content), finished)
 
 
-def with_history(file: CredentialFile, more: Sequence[Replacement]) -> CredentialFile:
-    """Return `file` with `more` added to its history; a finished rotation stays finished."""
+def with_history(file: CredentialFile, rotations: Sequence[Replacement]) -> CredentialFile:
+    """Return `file` with `rotations` added to its history; a finished rotation stays finished."""
     # The key of a rotation is its (old, new) pair of digests.
     by_digests = {rotation[:2]: rotation for rotation in file.history}
-    for rotation in more:
+    for rotation in rotations:
         if rotation.is_finished or rotation[:2] not in by_digests:
             by_digests[rotation[:2]] = rotation
     return replace(file, history=tuple(by_digests.values())[-HISTORY_MAX:])

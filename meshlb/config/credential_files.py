@@ -40,9 +40,11 @@ REVOKED_FILE: Final = "revoked"
 It is needed in addition to the histories, because a tool may delete those.
 """
 
-_SUFFIX: Final = ".replaced"
-_HEADING: Final = "# Written by `meshlb keys rotate`: the SHA-256 of each old and new credential.\n"
-_line = re.compile(r"(?m)^([0-9a-f]{64}) ([0-9a-f]{64}) (finished|overlap)\b")
+_HISTORY_SUFFIX: Final = ".replaced"
+_HISTORY_HEADING: Final = (
+    "# Written by `meshlb keys rotate`: the SHA-256 of each old and new credential.\n"
+)
+_history_line = re.compile(r"(?m)^([0-9a-f]{64}) ([0-9a-f]{64}) (finished|overlap)\b")
 
 
 class Replacement(NamedTuple):
@@ -83,7 +85,7 @@ class CredentialFile:
         return self.label.partition(" ")[0]
 
     @property
-    def earlier(self) -> bytes | None:
+    def overlapping_digest(self) -> bytes | None:
         """The digest of the previous credential if it still works; otherwise None.
 
         Editing the file ends this overlap, since no rotation then leads to the current digest.
@@ -102,7 +104,7 @@ class CredentialFile:
 def credential_paths(settings: Settings) -> Iterator[tuple[str, Path]]:
     """Yield (label, file) for each credential; the admin and Redis ports may each have a CA."""
     admin = settings.admin
-    redis = settings.redis_clients
+    redis = settings.redis_or_pubsub
     if admin.token_file is not None:
         yield TOKEN, admin.token_file
     yield from ((f"{TOKEN} {token.name}", token.token_file) for token in admin.tokens)
@@ -126,7 +128,7 @@ def digest_of(content: bytes) -> bytes:
 
 def history_path(path: Path) -> Path:
     """Return the file with the history of the credential in `path`."""
-    return Path(f"{path}{_SUFFIX}")
+    return Path(f"{path}{_HISTORY_SUFFIX}")
 
 
 def read_history(path: Path) -> tuple[Replacement, ...]:
@@ -137,7 +139,7 @@ def read_history(path: Path) -> tuple[Replacement, ...]:
         return ()
     return tuple(
         Replacement(bytes.fromhex(old), bytes.fromhex(new), state == "finished")
-        for old, new, state in _line.findall(text)
+        for old, new, state in _history_line.findall(text)
     )
 
 
@@ -147,7 +149,7 @@ def history_content(history: Iterable[Replacement]) -> bytes:
         f"{old.hex()} {new.hex()} {'finished' if is_finished else 'overlap'}\n"
         for old, new, is_finished in history
     )
-    return "".join((_HEADING, *lines)).encode()
+    return "".join((_HISTORY_HEADING, *lines)).encode()
 
 
 def was_replaced(path: Path, content: bytes) -> bool:
@@ -167,7 +169,9 @@ def read_revoked(files: Sequence[CredentialFile]) -> frozenset[tuple[str, bytes]
     paths = {file.path for file in files}
     kinds = {file.kind for file in files}
     for folder in {path.parent for path in paths}:
-        paths_with_history = {history.with_suffix("") for history in folder.glob(f"*{_SUFFIX}")}
+        paths_with_history = {
+            history.with_suffix("") for history in folder.glob(f"*{_HISTORY_SUFFIX}")
+        }
         # The kind of a file that is not among `files` is unknown, so its history counts for all.
         for other_path in paths_with_history - paths:
             histories += [(kind, read_history(other_path)) for kind in kinds]

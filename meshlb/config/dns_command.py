@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshlb.config import paths
-from meshlb.config.drafts import LEFT_OVER
+from meshlb.config.drafts import TEMPORARY_SUFFIXES
 from meshlb.config.schema import Settings
 from meshlb.errors import ConfigError
 from meshlb.text.saved_files import text_of
@@ -29,7 +29,7 @@ A push must not write these, as meshlb may be installed or started in the config
 LOG_ENDINGS: Final = (".log", "_log", "-log", ".jsonl", ".ndjson")
 
 
-def refuse_in_common(document: Mapping[str, Any]) -> None:
+def refuse_in_shared_file(document: Mapping[str, Any]) -> None:
     """Raise `ConfigError` if a document names the program before its `own_file` is merged in."""
     if any(paths.find(document, OPTION)):
         raise ConfigError(
@@ -45,7 +45,7 @@ def faults(document: Mapping[str, Any], directory: Path) -> Iterator[str]:
     for _, raw in paths.find(document, OPTION):
         if not isinstance(raw, str) or "\0" in raw:
             continue  # The schema refuses it.
-        if _real(directory / raw).is_relative_to(_real(directory)):
+        if _real_path(directory / raw).is_relative_to(_real_path(directory)):
             yield (
                 f"{OPTION}: expected a program outside of {directory}, where a push could replace"
                 " it; move it to a folder such as /usr/local/bin"
@@ -78,7 +78,7 @@ def check_push(
     if (
         new_own_file is not None
         and str(new_own_file) != str(old_own_file)
-        and not _is_harmless(new_own_file)
+        and not _exists_without_command(new_own_file)
     ):
         raise ConfigError(
             [
@@ -87,34 +87,34 @@ def check_push(
             ]
         )
 
-    pushed_files = set(map(_real, written))
+    pushed_files = set(map(_real_path, written))
     # The files that decide which program runs, and what it does.
     protected_files = {
-        _real(file)
+        _real_path(file)
         for file in (config_path, old_own_file, new_own_file, program)
         if file is not None
     }
-    for path in sorted({*_access_logs(before), *_access_logs(after), *pushed_files}):
+    for path in sorted({*_access_log_files(before), *_access_log_files(after), *pushed_files}):
         # Besides code, this protects the drafts and journals with which files are replaced (see
         # `drafts`): a forged journal could rename any file to the `own_file`.
-        has_reserved_ending = path.name.endswith((*LEFT_OVER, *CODE_ENDINGS))
+        has_reserved_ending = path.name.endswith((*TEMPORARY_SUFFIXES, *CODE_ENDINGS))
         if (
             path in protected_files
             or has_reserved_ending
-            or path.parent == _real(Path(sys.executable).parent)
+            or path.parent == _real_path(Path(sys.executable).parent)
         ):
             raise ConfigError(
                 [f"{path}: writing to this file could alter what the node runs; name another file"]
             )
-    _refuse_damage(before, after, _real(config_path.parent), pushed_files)
+    _refuse_overwriting_other_files(before, after, _real_path(config_path.parent), pushed_files)
 
 
-def _refuse_damage(
+def _refuse_overwriting_other_files(
     before: Settings, after: Settings, config_folder: Path, pushed_files: set[Path]
 ) -> None:
     """Raise `ConfigError` if a push would write to a file that has another purpose."""
-    new_logs = set(_access_logs(after)) - set(_access_logs(before))
-    new_logs -= {_real(Path("/dev", name)) for name in ("stdout", "stderr")}
+    new_logs = set(_access_log_files(after)) - set(_access_log_files(before))
+    new_logs -= {_real_path(Path("/dev", name)) for name in ("stdout", "stderr")}
     for path in sorted(new_logs):
         has_content = os.path.isfile(path) and os.path.getsize(path) > 0
         looks_like_config = path.suffix == ".toml" or path.name.startswith(".")
@@ -141,24 +141,24 @@ def _refuse_damage(
     for path in sorted(
         pushed_files | {log for log in new_logs if not log.name.endswith(LOG_ENDINGS)}
     ):
-        for protected in map(_real, filter(None, protected_paths)):
+        for protected in map(_real_path, filter(None, protected_paths)):
             if path.is_relative_to(protected) and not config_folder.is_relative_to(protected):
                 raise ConfigError(
                     [f"{path}: a push cannot write to {protected}; name another file"]
                 )
 
 
-def _is_harmless(own_file: Path) -> bool:
+def _exists_without_command(own_file: Path) -> bool:
     """Return whether an `own_file` exists on disk, and does not set `node.dns_command`.
 
     A staged new content of the file is ignored, because it may never be committed.
     """
-    path = _real(own_file)
+    path = _real_path(own_file)
     try:
         text = text_of(path, path.read_bytes())
     except (OSError, ValueError):
         return False
-    return not (path.name.endswith(LEFT_OVER) or _names_command(text))
+    return not (path.name.endswith(TEMPORARY_SUFFIXES) or _names_command(text))
 
 
 def _names_command(text: str) -> bool:
@@ -168,12 +168,12 @@ def _names_command(text: str) -> bool:
         return False
 
 
-def _access_logs(settings: Settings) -> Iterator[Path]:
-    for table in (*settings.listeners, settings.redis_clients):
+def _access_log_files(settings: Settings) -> Iterator[Path]:
+    for table in (*settings.listeners, settings.redis_or_pubsub):
         if table is not None and isinstance(table.access_log, Path):
-            yield _real(table.access_log)
+            yield _real_path(table.access_log)
 
 
-def _real(path: Path) -> Path:
+def _real_path(path: Path) -> Path:
     # Without `str`, a `DraftPath` would resolve to its staged draft and not to the file.
     return Path(os.path.realpath(str(path)))

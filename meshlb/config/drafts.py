@@ -18,19 +18,19 @@ from typing import Final, NamedTuple
 
 from meshlb.files.foreign_paths import is_trusted, open_to_read, target_to_write
 
-NEW: Final = ".meshlb-new"
+DRAFT_SUFFIX: Final = ".meshlb-new"
 """The ending of every draft's name."""
-DRAFT: Final = f".{os.urandom(4).hex()}{NEW}"
+OWN_DRAFT_SUFFIX: Final = f".{os.urandom(4).hex()}{DRAFT_SUFFIX}"
 """The ending of this process's drafts. Its random part tells them from leftovers of others."""
 
-GONE: Final = f".gone{DRAFT}"
+SET_ASIDE_SUFFIX: Final = f".gone{OWN_DRAFT_SUFFIX}"
 """The ending of an empty marker file, which says that a file will be renamed (`SetAside`)."""
 
-JOURNAL: Final = ".meshlb-files"
+JOURNAL_SUFFIX: Final = ".meshlb-files"
 """The ending of the journal's name; it lists which drafts are about to replace which files."""
 
 
-LEFT_OVER: Final = (NEW, JOURNAL)
+TEMPORARY_SUFFIXES: Final = (DRAFT_SUFFIX, JOURNAL_SUFFIX)
 """The endings of files that an interruption may leave behind, and that nothing else uses."""
 
 FOLDER_MODE: Final = 0o770
@@ -65,7 +65,7 @@ class SetAside(NamedTuple):
     A symbolic link is renamed itself, and its target stays.
     """
 
-    to: Path
+    new_path: Path
 
 
 FileChange = NewFile | SetAside
@@ -83,12 +83,12 @@ class DraftPath(PosixPath):
         """Return the path of the file's draft if it has one, and otherwise its own path."""
         plain_path = str(self)
         target = os.path.realpath(plain_path)
-        draft = _beside(target, DRAFT)
+        draft = _hidden_sibling(target, OWN_DRAFT_SUFFIX)
         # For a file that will be set aside, this returns a draft that does not exist. So the file
         # already seems to be missing.
         return (
             draft
-            if os.path.lexists(draft) or os.path.lexists(_beside(target, GONE))
+            if os.path.lexists(draft) or os.path.lexists(_hidden_sibling(target, SET_ASIDE_SUFFIX))
             else plain_path
         )
 
@@ -102,24 +102,28 @@ def names_in_folder(folder: Path) -> set[str]:
     names = set(os.listdir(folder))
     if not isinstance(folder, DraftPath):
         return names
-    markers = {name for name in names if name.endswith(GONE)}
+    markers = {name for name in names if name.endswith(SET_ASIDE_SUFFIX)}
     # `name[1:]` removes the dot that hides a draft or a marker.
-    drafted = {name[1:].removesuffix(DRAFT) for name in names - markers if name.endswith(DRAFT)}
-    return (names | drafted) - {name[1:].removesuffix(GONE) for name in markers}
+    drafted = {
+        name[1:].removesuffix(OWN_DRAFT_SUFFIX)
+        for name in names - markers
+        if name.endswith(OWN_DRAFT_SUFFIX)
+    }
+    return (names | drafted) - {name[1:].removesuffix(SET_ASIDE_SUFFIX) for name in markers}
 
 
 class Drafts:
     """A set of file changes that are staged as drafts and committed together; see `drafts`."""
 
-    def __init__(self, first: Path, files: Mapping[Path, FileChange]) -> None:
-        """Prepare to change `files`; the journal will be written next to the file `first`."""
-        self._first = first.absolute()
+    def __init__(self, journal_anchor: Path, files: Mapping[Path, FileChange]) -> None:
+        """Prepare to change `files`; the journal will be written next to the file `journal_anchor`."""
+        self._journal_anchor = journal_anchor.absolute()
         self._files = files
-        self._folders: list[Path] = []
+        self._created_folders: list[Path] = []
         """The folders that were created for the drafts, the innermost last."""
-        self._places: dict[str, str] = {}
+        self._target_by_draft: dict[str, str] = {}
         """The file that each draft replaces. Links are followed only once, as they may change."""
-        self._set_aside: dict[str, str] = {}
+        self._new_name_by_path: dict[str, str] = {}
         """The new path of each file that will be set aside."""
 
     def __bool__(self) -> bool:
@@ -134,20 +138,20 @@ class Drafts:
         for path, change in self._files.items():
             try:
                 if isinstance(change, SetAside):
-                    self._set_aside[str(path)] = str(change.to)
-                    write_new(Path(_beside(str(path), GONE)), NewFile(b""))
+                    self._new_name_by_path[str(path)] = str(change.new_path)
+                    write_new(Path(_hidden_sibling(str(path), SET_ASIDE_SUFFIX)), NewFile(b""))
                     continue
 
                 self._make_folder(path.parent, change.owner)
                 target = target_to_write(path)
-                draft = Path(_beside(target, DRAFT))
-                self._places[str(draft)] = target
+                draft = Path(_hidden_sibling(target, OWN_DRAFT_SUFFIX))
+                self._target_by_draft[str(draft)] = target
                 # Remove the drafts of this file that other processes have left behind. Spare our
                 # own: the glob for `token` also finds the draft of `token.old`.
                 for leftover in draft.parent.glob(
-                    f"{escape(draft.name.removesuffix(DRAFT))}.*{NEW}"
+                    f"{escape(draft.name.removesuffix(OWN_DRAFT_SUFFIX))}.*{DRAFT_SUFFIX}"
                 ):
-                    if str(leftover) not in self._places:
+                    if str(leftover) not in self._target_by_draft:
                         leftover.unlink(missing_ok=True)
                 write_new(draft, change)
             except OSError as error:
@@ -156,11 +160,11 @@ class Drafts:
 
     def _make_folder(self, folder: Path, owner: tuple[int, int] | None) -> None:
         """Create `folder` and its missing parents, if it is below the journal's folder."""
-        if self._first.parent in folder.parents and not folder.exists():
+        if self._journal_anchor.parent in folder.parents and not folder.exists():
             self._make_folder(folder.parent, owner)
             target_to_write(folder)  # Called for its check: it raises if a link is not safe.
             folder.mkdir(mode=FOLDER_MODE)
-            self._folders.append(folder)
+            self._created_folders.append(folder)
             if owner is not None:  # Root creates it for a node, which has to write pushes there.
                 descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
                 try:
@@ -177,23 +181,26 @@ class Drafts:
             OSError: the commit has failed. Either nothing has changed, or `recover` has to finish
                 it.
         """
-        renames = self._places | self._set_aside
+        renames = self._target_by_draft | self._new_name_by_path
         if len(renames) > 1:  # A single rename is atomic, and needs no journal.
-            journal = _beside(target_to_write(self._first), JOURNAL)
-            journal_draft = _beside(journal, DRAFT)
+            journal = _hidden_sibling(target_to_write(self._journal_anchor), JOURNAL_SUFFIX)
+            journal_draft = _hidden_sibling(journal, OWN_DRAFT_SUFFIX)
             write_new(Path(journal_draft), NewFile(json.dumps(renames).encode(), 0o600))
-            _take_places({journal_draft: journal})
-        _take_places(renames)
-        recover(self._first)  # All renames are done, so this only removes the journal.
+            _rename_and_sync({journal_draft: journal})
+        _rename_and_sync(renames)
+        recover(self._journal_anchor)  # All renames are done, so this only removes the journal.
 
     def clean_up(self) -> None:
         """Finish a commit that has begun, then remove the remaining drafts and empty folders."""
         with suppress(OSError):
-            recover(self._first)
-        for draft in (*self._places, *(_beside(path, GONE) for path in self._set_aside)):
+            recover(self._journal_anchor)
+        for draft in (
+            *self._target_by_draft,
+            *(_hidden_sibling(path, SET_ASIDE_SUFFIX) for path in self._new_name_by_path),
+        ):
             with suppress(OSError):
                 os.unlink(draft)
-        for folder in reversed(self._folders):
+        for folder in reversed(self._created_folders):
             with suppress(OSError):  # It is no longer empty.
                 folder.rmdir()
 
@@ -225,25 +232,29 @@ def recover(journal_anchor: Path) -> None:
     Raises:
         OSError: the commit cannot be completed.
     """
-    journal = Path(_beside(os.path.realpath(str(journal_anchor)), JOURNAL))
+    journal = Path(_hidden_sibling(os.path.realpath(str(journal_anchor)), JOURNAL_SUFFIX))
     with suppress(FileNotFoundError), open_to_read(journal) as file:
         if os.geteuid() != 0 or is_trusted(os.fstat(file.fileno()).st_uid):
-            _take_places({old: new for old, new in json.load(file).items() if _is_due(old, new)})
+            _rename_and_sync(
+                {old: new for old, new in json.load(file).items() if _is_valid_rename(old, new)}
+            )
             journal.unlink()
 
 
-def _is_due(old: str, new: str) -> bool:
+def _is_valid_rename(old: str, new: str) -> bool:
     """Return whether a journal's rename from `old` to `new` is one that `commit` could have listed.
 
     Both must be in one folder, and `old` must be a draft of `new` or have a marker to be set aside.
     """
     if os.path.dirname(old) != os.path.dirname(new):
         return False
-    is_draft = old.startswith(_beside(new, ".")) and old.endswith(NEW)
-    return is_draft or (new.startswith(old) and any(glob(f"{escape(_beside(old, '.'))}*{NEW}")))
+    is_draft = old.startswith(_hidden_sibling(new, ".")) and old.endswith(DRAFT_SUFFIX)
+    return is_draft or (
+        new.startswith(old) and any(glob(f"{escape(_hidden_sibling(old, '.'))}*{DRAFT_SUFFIX}"))
+    )
 
 
-def write_new(path: Path, new: NewFile) -> None:
+def write_new(path: Path, new_file: NewFile) -> None:
     """Write a file in place of any existing one, and sync it to the disk.
 
     Raises:
@@ -252,26 +263,26 @@ def write_new(path: Path, new: NewFile) -> None:
     with suppress(FileNotFoundError):
         path.unlink()
     # A file that is to get a certain mode stays private until it has its owner and that mode.
-    mode = 0o666 if new.mode is None else 0o600
+    mode = 0o666 if new_file.mode is None else 0o600
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:
-        file.write(new.content)
+        file.write(new_file.content)
         file.flush()
         status = os.fstat(descriptor)
-        if new.owner is not None and new.owner != (status.st_uid, status.st_gid):
-            os.fchown(descriptor, *new.owner)
-        if new.mode is not None:
-            os.fchmod(descriptor, new.mode)
+        if new_file.owner is not None and new_file.owner != (status.st_uid, status.st_gid):
+            os.fchown(descriptor, *new_file.owner)
+        if new_file.mode is not None:
+            os.fchmod(descriptor, new_file.mode)
         os.fsync(descriptor)
 
 
-def _beside(path: str, ending: str) -> str:
+def _hidden_sibling(path: str, ending: str) -> str:
     """Return the path of a hidden file next to `path`: `dir/name` gives `dir/.name` + `ending`."""
     folder, name = os.path.split(path)
     return os.path.join(folder, f".{name}{ending}")
 
 
-def _take_places(renames: Mapping[str, str]) -> None:
+def _rename_and_sync(renames: Mapping[str, str]) -> None:
     """Rename each key of `renames` to its value, within one folder, and sync the folders."""
     for folder in dict.fromkeys(map(os.path.dirname, renames.values())):
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)

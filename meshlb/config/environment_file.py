@@ -15,7 +15,7 @@ from meshlb.model import Address
 from meshlb.text.host_port import in_brackets
 
 
-def follow_admin(config_path: Path, settings: Settings) -> None:
+def update_environment_file(config_path: Path, settings: Settings) -> None:
     """Update the port and the scheme of `MESHLB_ADMIN`, and add `MESHLB_ADMIN_CA` if it is needed.
 
     The file stays as it is if an operator has put in another host than that of `admin.bind`.

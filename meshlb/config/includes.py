@@ -12,14 +12,16 @@ from typing import Any, Final, NamedTuple
 
 from meshlb.config import paths
 from meshlb.config.drafts import names_in_folder
-from meshlb.config.values.include_patterns import is_shared, matches, patterns_in
+from meshlb.config.values.include_patterns import is_pushed, matches, patterns_in
 from meshlb.text.saved_files import text_of
 
 INCLUDED_FILES_MAX: Final = 1_000
 """The most included files; more are an error. A push syncs each one to the disk of every node, and
 must finish within its time limit."""
 
-_ONLY: Final = "an included file may only have pools, and the `name` and `routes` of listeners"
+_ALLOWED_CONTENT_TEXT: Final = (
+    "an included file may only have pools, and the `name` and `routes` of listeners"
+)
 
 
 class IncludedFile(NamedTuple):
@@ -81,7 +83,7 @@ def read_file(path: Path, read: Callable[[Path], bytes]) -> bytes:
     return read(path)
 
 
-def document_of(content: bytes) -> dict[str, Any]:
+def parse_or_empty(content: bytes) -> dict[str, Any]:
     """Parse a TOML file; return an empty document if it is malformed, which the loader reports."""
     try:
         return tomllib.loads(text_of(Path(), content))
@@ -89,23 +91,25 @@ def document_of(content: bytes) -> dict[str, Any]:
         return {}
 
 
-def shared_patterns(content: bytes) -> list[str]:
+def pushed_patterns(content: bytes) -> list[str]:
     """Return those `include` patterns of the main file `content` whose files a push carries."""
     # This search is far faster than parsing. Without the NUL bytes, it also works for UTF-16.
     if b"include" not in content.replace(b"\0", b""):
         return []
-    return [pattern for pattern in patterns_in(document_of(content)) if is_shared(pattern)]
+    return [pattern for pattern in patterns_in(parse_or_empty(content)) if is_pushed(pattern)]
 
 
-def read_shared(content: bytes, folder: Path, read: Callable[[Path], bytes]) -> dict[str, bytes]:
+def read_pushed_includes(
+    content: bytes, folder: Path, read: Callable[[Path], bytes]
+) -> dict[str, bytes]:
     """Return the included files that a push carries, by name, or raise `ValueError`.
 
     `content` is the main file, and `folder` is its directory.
     """
-    return {name: read_file(folder / name, read) for name in find(shared_patterns(content), folder)}
+    return {name: read_file(folder / name, read) for name in find(pushed_patterns(content), folder)}
 
 
-def among(names: Iterable[str], patterns: list[str]) -> list[str]:
+def matching_names(names: Iterable[str], patterns: list[str]) -> list[str]:
     """Return the `names` that one of the `patterns` matches."""
     return [name for name in names if any(matches(pattern, name) for pattern in patterns)]
 
@@ -125,11 +129,11 @@ class Merger:
         }
         """The option path and the table of each listener of the main file, by name."""
 
-    def add(self, file: IncludedFile, stated: Mapping[str, Any]) -> list[str]:
-        """Merge in `stated`, the parsed `file`, and fill in `file.origins`; return its faults."""
-        faults = [*_misplaced((), stated, ("listener", "pool"))]
-        faults += self._add_pools(file, stated.get("pool", {}))
-        listeners = stated.get("listener", [])
+    def add(self, file: IncludedFile, included_document: Mapping[str, Any]) -> list[str]:
+        """Merge in `included_document`, the parsed `file`, and fill in `file.origins`; return its faults."""
+        faults = [*_forbidden_key_faults((), included_document, ("listener", "pool"))]
+        faults += self._add_pools(file, included_document.get("pool", {}))
+        listeners = included_document.get("listener", [])
         if not isinstance(listeners, list) or not all(isinstance(item, dict) for item in listeners):
             return [*faults, "listener: expected [[listener]] with a `name` above the routes"]
         for index, listener in enumerate(listeners):
@@ -163,7 +167,7 @@ class Merger:
         included_listener: Mapping[str, Any],
     ) -> Iterator[str]:
         """Append an included listener's routes to its namesake in the main file; yield faults."""
-        yield from _misplaced(included_path, included_listener, ("name", "routes"))
+        yield from _forbidden_key_faults(included_path, included_listener, ("name", "routes"))
         name = included_listener.get("name")
         added_routes = included_listener.get("routes", [])
         if not isinstance(name, str) or name not in self._listeners:
@@ -191,9 +195,9 @@ class Merger:
                     routes.append(route)
 
 
-def _misplaced(
+def _forbidden_key_faults(
     option_path: paths.OptionPath, keys: Iterable[str], allowed: tuple[str, ...]
 ) -> Iterator[str]:
     for key in keys:
         if key not in allowed:
-            yield f"{paths.show(option_path, key)}: {_ONLY}; other settings belong in the main file"
+            yield f"{paths.show(option_path, key)}: {_ALLOWED_CONTENT_TEXT}; other settings belong in the main file"

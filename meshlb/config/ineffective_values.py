@@ -13,27 +13,27 @@ from meshlb.config import paths
 from meshlb.config.paths import OptionPath
 from meshlb.config.schema import HeaderSettings, ListenerSettings, RouteSettings, Settings
 from meshlb.config.schema.cors import ANY_ORIGIN
-from meshlb.config.schema.declarations import Elsewhere, declarations, keys_in_use
+from meshlb.config.schema.declarations import OnOtherProtocols, declarations, keys_in_use
 from meshlb.config.schema.route import UnlessSettings
 from meshlb.core.affinity.key_kinds import KeyCarrier
-from meshlb.core.protocols.http.placeholders import IN_FIELDS, IN_SIGN_IN, USER
+from meshlb.core.protocols.http.placeholders import IN_FIELDS, LOGIN_URL_PLACEHOLDERS, USER
 
 Mistakes = Iterator[tuple[OptionPath, str]]
 """Pairs of (option path relative to the table that is checked, advice about its mistake)."""
 
-_foreign_group = re.compile(r"\$\{([1-9])\}|[$\\]([1-9])").search
+_find_foreign_capture = re.compile(r"\$\{([1-9])\}|[$\\]([1-9])").search
 r"""Finds a reference to a regex group as other proxies write it: `$1`, `${1}` or `\1`."""
 # Finds a variable of another proxy, which meshlb would send literally.
-_foreign_variable = re.compile(
+_find_foreign_variable = re.compile(
     r"\$\{?(?:host|scheme|uri|args|is_args|query_string"
     r"|(?:arg|cookie|escaped|http|proxy|remote|request|server|ssl|upstream)_\w+)\b\}?"  # nginx
     r"|%\[[a-z][\w.(),-]*\]|%ci\b"  # HAProxy
     r"|%\{\w+\}"  # Apache
     r"|\{(?:http|env|header)\.[\w.-]+\}"  # Caddy
 ).search
-_placeholders = re.compile(r"\{[\w-]+\}").findall
+_find_placeholders = re.compile(r"\{[\w-]+\}").findall
 
-_SYNTAX: Final = (
+_SYNTAX_MISTAKES: Final = (
     ("host", r"\A_\Z", "matches only this very name; for any host, remove it"),
     ("host_regex", r"://|[a-z]:[0-9]+\$?\Z", "sees a host without scheme and port; remove these"),
     ("path", r"//", "is compared with paths whose repeated slashes are merged; write one"),
@@ -58,11 +58,11 @@ _NO_WILDCARD: Final = "a `*` within a name matches only itself; list each header
 
 def warnings(settings: Settings) -> Iterator[str]:
     """Yield a line for each value that cannot work."""
-    for option_path, advice in _of_settings(settings):
+    for option_path, advice in _mistakes_in_settings(settings):
         yield f"{paths.show(option_path)}: {advice}"
 
 
-def _within(option_path: OptionPath, *groups: Mistakes) -> Mistakes:
+def _under_path(option_path: OptionPath, *groups: Mistakes) -> Mistakes:
     """Chain the mistakes in `groups`, and put `option_path` in front of their relative paths."""
     return (
         ((*option_path, *relative_path), advice)
@@ -71,26 +71,26 @@ def _within(option_path: OptionPath, *groups: Mistakes) -> Mistakes:
     )
 
 
-def _of_settings(settings: Settings) -> Mistakes:
+def _mistakes_in_settings(settings: Settings) -> Mistakes:
     if settings.node.kernel_relay != "off":
         yield ("node", "kernel_relay"), 'has no effect, as the kernel relay was removed; set "off"'
-    for option_path, table in settings.logging_tables.items():
+    for option_path, table in settings.access_log_tables.items():
         set_options = table.model_fields_set
         for option in ("access_log_format", "access_log_only"):
             if option in set_options and "access_log" not in set_options:
                 yield (*option_path, option), "has no effect without `access_log`; set that"
 
     for number, listener in enumerate(settings.listeners):
-        yield from _within(("listener", number), _of_listener(listener))
+        yield from _under_path(("listener", number), _mistakes_in_listener(listener))
         for index, route in enumerate(listener.routes):
-            yield from _within(
+            yield from _under_path(
                 ("listener", number, "routes", index),
-                _of_conditions(route),
-                _of_texts(route),
-                _of_needs(route, listener, settings),
-                _within(("headers",), _of_headers(route.headers)),
-                _within(("auth",), _of_login(route, listener)),
-                _within(("cors",), _of_cors(route, listener)),
+                _mistakes_in_conditions(route),
+                _mistakes_in_urls_and_answer(route),
+                _unmet_dependencies(route, listener, settings),
+                _under_path(("headers",), _mistakes_in_headers(route.headers)),
+                _under_path(("auth",), _mistakes_in_auth(route, listener)),
+                _under_path(("cors",), _mistakes_in_cors(route, listener)),
             )
 
     for name, pool in settings.pools.items():
@@ -107,12 +107,15 @@ def _of_settings(settings: Settings) -> Mistakes:
                 yield ("pool", name, "sticky", index, "name"), advice
 
 
-def _of_listener(listener: ListenerSettings) -> Mistakes:
-    yield from _within(("headers",), _of_headers(listener.headers))
+def _mistakes_in_listener(listener: ListenerSettings) -> Mistakes:
+    yield from _under_path(("headers",), _mistakes_in_headers(listener.headers))
     for option in sorted(keys_in_use(listener)):
         declared = declarations(ListenerSettings)[option]
         # `elsewhere` says how the option is treated with a protocol that it is not meant for.
-        if declared.elsewhere is Elsewhere.WARNING and listener.protocol not in declared.protocols:
+        if (
+            declared.elsewhere is OnOtherProtocols.WARNING
+            and listener.protocol not in declared.protocols
+        ):
             yield (option,), f'has no effect with `protocol = "{listener.protocol}"`; remove it'
     if listener.tracing and re.search(r":4317/?\Z", listener.tracing.endpoint or ""):
         advice = "port 4317 usually takes gRPC, but spans are sent by HTTP; use port 4318"
@@ -124,9 +127,9 @@ def _of_listener(listener: ListenerSettings) -> Mistakes:
                 yield ("headers", "set_request", name), advice
 
 
-def _of_conditions(table: RouteSettings | UnlessSettings) -> Mistakes:
+def _mistakes_in_conditions(table: RouteSettings | UnlessSettings) -> Mistakes:
     """Find mistakes in the conditions of a route, or of one of its `unless` or `also` tables."""
-    for option, mistake_regex, advice in _SYNTAX:
+    for option, mistake_regex, advice in _SYNTAX_MISTAKES:
         if (value := getattr(table, option)) and re.search(mistake_regex, value):
             yield (option,), advice
     if table.exact and "*" in (table.path or ""):
@@ -144,50 +147,54 @@ def _of_conditions(table: RouteSettings | UnlessSettings) -> Mistakes:
     if isinstance(table, RouteSettings):
         for option in ("unless", "also"):
             for index, nested in enumerate(getattr(table, option)):
-                yield from _within((option, index), _of_conditions(nested))
+                yield from _under_path((option, index), _mistakes_in_conditions(nested))
 
 
-def _of_variables(option_path: OptionPath, text: str | None) -> Mistakes:
+def _foreign_variables(option_path: OptionPath, text: str | None) -> Mistakes:
     """Find a variable of another proxy, such as nginx's `$host`, in `text`."""
-    if text and (match := _foreign_variable(text)):
+    if text and (match := _find_foreign_variable(text)):
         yield (
             option_path,
             f"`{match[0]}` is sent as it is; `meshlb options` lists meshlb's placeholders",
         )
 
 
-def _of_texts(route: RouteSettings) -> Mistakes:
+def _mistakes_in_urls_and_answer(route: RouteSettings) -> Mistakes:
     """Find placeholders that do not work in `redirect`, `rewrite` or a fixed `answer`."""
     for option, url in (("redirect", route.redirect), ("rewrite", route.rewrite)):
-        yield from _of_variables((option,), url)
-        if url and (match := _foreign_group(url)):
+        yield from _foreign_variables((option,), url)
+        if url and (match := _find_foreign_capture(url)):
             advice = f"`{match[0]}` is not a placeholder; write `{{{match[1] or match[2]}}}`"
             yield (option,), advice
     text = (route.answer.text if route.answer else None) or ""
-    if text and (match := _foreign_variable(text) or re.search(IN_FIELDS.pattern, text)):
+    if text and (match := _find_foreign_variable(text) or re.search(IN_FIELDS.pattern, text)):
         yield ("answer", "text"), f"`{match[0]}` is sent as it is, because the text is fixed"
 
 
-def _of_headers(headers: HeaderSettings) -> Mistakes:
+def _mistakes_in_headers(headers: HeaderSettings) -> Mistakes:
     for option in sorted(headers.model_fields_set - {"set_on_status", "add_on_status"}):
         if option.startswith("remove_"):
-            yield from _of_names(option, getattr(headers, option))
+            yield from _wildcards_in_names(option, getattr(headers, option))
             continue
         for name, value in getattr(headers, option):
-            yield from _of_variables((option, name), value)
+            yield from _foreign_variables((option, name), value)
             if match := re.search(r"\{[1-9]\}|(?<!\w)\$[1-9](?![\w$])", value):
                 advice = f"`{match[0]}` is sent as it is; only `rewrite` and `redirect` have groups"
                 yield (option, name), advice
 
 
-def _of_names(option: str, names: tuple[str, ...], *, has_any: bool = False) -> Mistakes:
-    """Find `*` in the header names of an option; with `has_any`, a lone `*` is allowed."""
+def _wildcards_in_names(
+    option: str, names: tuple[str, ...], *, allows_lone_star: bool = False
+) -> Mistakes:
+    """Find `*` in the header names of an option; with `allows_lone_star`, a lone `*` is allowed."""
     for index, name in enumerate(names):
-        if "*" in name and not (has_any and name == "*"):
+        if "*" in name and not (allows_lone_star and name == "*"):
             yield (option, index), _NO_WILDCARD
 
 
-def _of_needs(route: RouteSettings, listener: ListenerSettings, settings: Settings) -> Mistakes:
+def _unmet_dependencies(
+    route: RouteSettings, listener: ListenerSettings, settings: Settings
+) -> Mistakes:
     """Find options of a route that depend on something which is not there."""
     if route.trace and listener.tracing is None:
         yield ("trace",), "has no effect without `tracing` in the listener; set that"
@@ -207,16 +214,19 @@ def _of_needs(route: RouteSettings, listener: ListenerSettings, settings: Settin
         yield ("limit", "by"), advice
 
 
-def _of_login(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
+def _mistakes_in_auth(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
     """Find mistakes in a route's `auth`, which lets an external service check each request."""
     if (auth := route.auth) is None:
         return
-    yield from _of_variables(("path",), auth.path)
-    yield from _of_variables(("sign_in",), auth.sign_in)
-    yield from _of_names("fields", auth.fields)
-    for name in _placeholders(auth.path or ""):
-        if name not in IN_SIGN_IN.values:
-            yield ("path",), f"`{name}` is sent as it is; expected {', '.join(IN_SIGN_IN.values)}"
+    yield from _foreign_variables(("path",), auth.path)
+    yield from _foreign_variables(("sign_in",), auth.sign_in)
+    yield from _wildcards_in_names("fields", auth.fields)
+    for name in _find_placeholders(auth.path or ""):
+        if name not in LOGIN_URL_PLACEHOLDERS.values:
+            yield (
+                ("path",),
+                f"`{name}` is sent as it is; expected {', '.join(LOGIN_URL_PLACEHOLDERS.values)}",
+            )
 
     # Clients loop if the sign-in page itself requires the login.
     sign_in_path = (auth.sign_in or "").partition("?")[0]
@@ -231,11 +241,11 @@ def _of_login(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
         yield ("sign_in",), advice
 
 
-def _of_cors(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
+def _mistakes_in_cors(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
     if (cors := route.cors) is None:
         return
-    yield from _of_names("headers", cors.headers, has_any=True)
-    yield from _of_names("expose", cors.expose, has_any=True)
+    yield from _wildcards_in_names("headers", cors.headers, allows_lone_star=True)
+    yield from _wildcards_in_names("expose", cors.expose, allows_lone_star=True)
     if cors.credentials and ANY_ORIGIN in cors.origins:
         yield ("credentials",), 'browsers ignore it if `origins` has "*"; list the sites'
     if cors.credentials and "**" in cors.origins:

@@ -12,14 +12,14 @@ from typing import Any, Final
 from pydantic.fields import FieldInfo
 
 from meshlb.config import paths
-from meshlb.config.own_file import NAMED
-from meshlb.config.reference import default_of, docstrings_of, prose, without_links
+from meshlb.config.own_file import LISTS_MERGED_BY_NAME
+from meshlb.config.reference import default_of, docstrings_of, unwrap_paragraphs, without_links
 from meshlb.config.schema import Settings, Table
 from meshlb.config.values.kinds import ValueKind
 
 FILE_NAME: Final = "meshlb.schema.json"
 
-LINK: Final = f"#:schema ./{FILE_NAME}\n"
+SCHEMA_DIRECTIVE: Final = f"#:schema ./{FILE_NAME}\n"
 """The comment at the top of a configuration that points the TOML tools Taplo and Tombi here."""
 
 Schema = dict[str, Any]
@@ -31,51 +31,53 @@ def render() -> str:
     schema = {
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "The configuration of a meshlb node",
-        **_table(Settings, definitions),
+        **_table_schema(Settings, definitions),
         # If the file names an `own_file`, that file may supply required options, so fewer are
         # demanded.
         "if": {"required": ["node"], "properties": {"node": {"required": ["own_file"]}}},
-        "then": _required(Settings, is_merged=True),
+        "then": _required_options_schema(Settings, is_merged=True),
         "else": _required_without_own_file(),
         "definitions": definitions,
     }
     return json.dumps(schema, indent=2, ensure_ascii=False) + "\n"
 
 
-def _table(table: type[Table], definitions: dict[str, Schema]) -> Schema:
+def _table_schema(table: type[Table], definitions: dict[str, Schema]) -> Schema:
     """Return the schema of `table`, and add those of the tables within it to `definitions`."""
     docstrings = docstrings_of(table)
     fields = {
         paths.toml_key(name, field): (name, field) for name, field in table.model_fields.items()
     }
     return {
-        "description": without_links(prose(table.__doc__)),
+        "description": without_links(unwrap_paragraphs(table.__doc__)),
         "type": "object",
         "properties": {
-            key: _option(field, docstrings.get(name, ""), definitions)
+            key: _option_schema(field, docstrings.get(name, ""), definitions)
             for key, (name, field) in fields.items()
         },
         "additionalProperties": False,
     }
 
 
-def _option(field: FieldInfo, docstring: str, definitions: dict[str, Schema]) -> Schema:
+def _option_schema(field: FieldInfo, docstring: str, definitions: dict[str, Schema]) -> Schema:
     """Return the schema of one option, and add those of its tables to `definitions`."""
     kind = paths.option(field)
-    description = prose(docstring)
+    description = unwrap_paragraphs(docstring)
     if isinstance(kind, ValueKind):
-        schema = dict(kind.shape)
+        schema = dict(kind.json_schema)
         description += f"\n\nAllowed: {kind.allowed}. Default: {default_of(field, kind)}."
     else:
         name = re.sub("Settings$", "", kind.__name__)
         if name not in definitions:
-            definitions[name] = _table(kind, definitions)
+            definitions[name] = _table_schema(kind, definitions)
         schema = {"$ref": f"#/definitions/{name}"}
-    schema = _collected(field, schema)
+    schema = _wrap_in_collection(field, schema)
     return {"description": without_links(description), **schema} if description else schema
 
 
-def _required(table: type[Table], *, is_merged: bool, is_named: bool = False) -> Schema:
+def _required_options_schema(
+    table: type[Table], *, is_merged: bool, is_named: bool = False
+) -> Schema:
     """Return the schema that demands the required options of `table`, and of those within it.
 
     Args:
@@ -92,9 +94,13 @@ def _required(table: type[Table], *, is_merged: bool, is_named: bool = False) ->
             required.append(key)
         if not isinstance(kind, ValueKind):
             # The `own_file` merges only into lists of named tables; it replaces other lists.
-            is_nested_merged = is_merged and (key in NAMED or paths.is_many(field) != "list")
-            if nested_schema := _required(kind, is_merged=is_nested_merged, is_named=key in NAMED):
-                nested[key] = _collected(field, nested_schema)
+            is_nested_merged = is_merged and (
+                key in LISTS_MERGED_BY_NAME or paths.is_many(field) != "list"
+            )
+            if nested_schema := _required_options_schema(
+                kind, is_merged=is_nested_merged, is_named=key in LISTS_MERGED_BY_NAME
+            ):
+                nested[key] = _wrap_in_collection(field, nested_schema)
     return {key: part for key, part in (("required", required), ("properties", nested)) if part}
 
 
@@ -107,16 +113,16 @@ def _required_without_own_file() -> Schema:
         "propertyNames": {"enum": ["listener", "pool"]},
         "properties": {"listener": {"items": included_listener}},
     }
-    required_if_included = _required(Settings, is_merged=False)
+    required_if_included = _required_options_schema(Settings, is_merged=False)
     required_if_included["properties"]["listener"]["items"]["required"] = ["name"]
     return {
         "if": looks_included,
         "then": required_if_included,
-        "else": _required(Settings, is_merged=False),
+        "else": _required_options_schema(Settings, is_merged=False),
     }
 
 
-def _collected(field: FieldInfo, schema: Schema) -> Schema:
+def _wrap_in_collection(field: FieldInfo, schema: Schema) -> Schema:
     """Return the schema of an option, given that of each of its values."""
     match paths.is_many(field):
         case "list":

@@ -16,17 +16,17 @@ from typing import Any, Final
 from meshlb.config.credential_files import credential_paths
 from meshlb.config.schema import Settings, Table
 
-OF_TLS: Final = frozenset(("ca", "cert", "client_ca", "client_crl", "issuer_file", "key"))
+TLS_FILE_OPTIONS: Final = frozenset(("ca", "cert", "client_ca", "client_crl", "issuer_file", "key"))
 """The options that name certificates, their keys, CAs and revocation lists."""
 
-_KEPT: Final = OF_TLS | {
+_SNAPSHOT_OPTIONS: Final = TLS_FILE_OPTIONS | {
     *("credentials_file", "parent_credentials_file", "users_file"),
     *("password_file", "token_file"),
 }
 """The options whose files are kept in memory."""
 
-OF_DATA_PLANE: Final = ("listeners", "pools")
-OF_NODE: Final = (*OF_DATA_PLANE, "admin", "cluster", "pubsub", "redis")
+DATA_PLANE_SECTIONS: Final = ("listeners", "pools")
+NODE_SECTIONS: Final = (*DATA_PLANE_SECTIONS, "admin", "cluster", "pubsub", "redis")
 """The sections of the settings whose files are read together with the configuration.
 
 Other sections read their files when they need them.
@@ -63,27 +63,29 @@ def kept_path(path: Path | str, content: bytes | None) -> KeptPath:
     return kept
 
 
-def tables_of(settings: Settings, sections: tuple[str, ...] = OF_NODE) -> Iterator[Table]:
+def tables_of(settings: Settings, sections: tuple[str, ...] = NODE_SECTIONS) -> Iterator[Table]:
     """Yield all tables in these sections, at any depth."""
     for section in sections:
-        yield from _tables(getattr(settings, section))
+        yield from _nested_tables(getattr(settings, section))
 
 
-def _tables(value: object) -> Iterator[Table]:
+def _nested_tables(value: object) -> Iterator[Table]:
     if isinstance(value, Table):
         yield value
         value = vars(value)
     if isinstance(value, tuple | Mapping):
         for child in value.values() if isinstance(value, Mapping) else value:
             if child:
-                yield from _tables(child)
+                yield from _nested_tables(child)
 
 
-def contents_of(settings: Settings, sections: tuple[str, ...] = OF_DATA_PLANE) -> dict[Path, bytes]:
+def contents_of(
+    settings: Settings, sections: tuple[str, ...] = DATA_PLANE_SECTIONS
+) -> dict[Path, bytes]:
     """Return the content of each readable file that these sections name."""
     contents: dict[Path, bytes] = {}
     for table in tables_of(settings, sections):
-        for option in _KEPT.intersection(vars(table)):
+        for option in _SNAPSHOT_OPTIONS.intersection(vars(table)):
             if isinstance(path := getattr(table, option), Path) and path not in contents:
                 with suppress(OSError):
                     contents[path] = path.read_bytes()
@@ -96,8 +98,8 @@ def with_contents(settings: Settings, contents: Mapping[Path, bytes]) -> Setting
         path: kept_path(path, content) for path, content in contents.items()
     }
     sections = {
-        name: _changed(getattr(settings, name), lambda path: kept_paths.get(path, path))
-        for name in (OF_NODE if kept_paths else ())
+        name: _map_paths(getattr(settings, name), lambda path: kept_paths.get(path, path))
+        for name in (NODE_SECTIONS if kept_paths else ())
     }
     return settings.model_copy(update=sections)
 
@@ -110,33 +112,33 @@ def proof_of_reading(content: bytes) -> bytes:
     return hmac.digest(b"meshlb proof of reading", content, "sha256")
 
 
-def kept_if_needed(settings: Settings) -> Settings:
+def with_snapshots_if_needed(settings: Settings) -> Settings:
     """Return `settings` with `KeptPath`s if one of its files may be replaced without a reload."""
     may_rotate = settings.cluster is not None and any(credential_paths(settings))
     if not (may_rotate or settings.node.watch_certificates):
         return settings
-    return with_contents(settings, contents_of(settings, OF_NODE))
+    return with_contents(settings, contents_of(settings, NODE_SECTIONS))
 
 
-def _changed(value: Any, change: Callable[[Path], Path], name: str = "") -> Any:
+def _map_paths(value: Any, change: Callable[[Path], Path], name: str = "") -> Any:
     """Return the value of the option `name`, with `change` applied to each kept file's path in it.
 
     A table or a tuple in which nothing changes is returned as the same object.
     """
     match value:
-        case Path() if name in _KEPT:
+        case Path() if name in _SNAPSHOT_OPTIONS:
             return change(value)
         case Table():
             old_and_new = {
-                option: (getattr(value, option), _changed(getattr(value, option), change, option))
+                option: (getattr(value, option), _map_paths(getattr(value, option), change, option))
                 for option in type(value).model_fields
             }
             updates = {option: new for option, (old, new) in old_and_new.items() if new is not old}
             return value.model_copy(update=updates) if updates else value
         case tuple() if any(isinstance(item, Table) for item in value):
-            new_items = tuple([_changed(item, change) for item in value])
+            new_items = tuple([_map_paths(item, change) for item in value])
             is_unchanged = all(new is old for new, old in zip(new_items, value, strict=True))
             return value if is_unchanged else new_items
         case Mapping() if any(isinstance(item, Table) for item in value.values()):
-            return {key: _changed(item, change) for key, item in value.items()}
+            return {key: _map_paths(item, change) for key, item in value.items()}
     return value

@@ -12,7 +12,7 @@ from meshlb.config import paths
 from meshlb.config.values.kinds import IpInterface
 
 
-def floating_in(document: Mapping[str, Any]) -> list[IpInterface]:
+def floating_addresses_in(document: Mapping[str, Any]) -> list[IpInterface]:
     """Return the valid items of `cluster.addresses`; the loader reports the others."""
     addresses = []
     for _, text in paths.find(document, "cluster.addresses.*"):

@@ -18,7 +18,7 @@ from pydantic import ValidationError
 from meshlb.config import checks, dns_command, includes, paths
 from meshlb.config.faults import origins, wording
 from meshlb.config.includes import IncludedFile
-from meshlb.config.own_file import OwnFile, keep_common_seeds, lay_over
+from meshlb.config.own_file import OwnFile, keep_common_seeds, merge_own_document
 from meshlb.config.schema import Inclusion, Settings
 from meshlb.config.values.include_patterns import matches, patterns_in
 from meshlb.config.values.kinds import SECRET
@@ -31,7 +31,7 @@ from meshlb.text.saved_files import text_of
 if TYPE_CHECKING:
     from meshlb.config.checkout import Checkout
 
-TLS: Final = (
+TLS_OPTIONS: Final = (
     "admin.tls",
     "redis.tls",
     "pubsub.tls",
@@ -46,7 +46,7 @@ TLS: Final = (
 OpenFile = Callable[[Path], BinaryIO]
 """Opens a file for reading, or raises `OSError`."""
 
-FurtherCheck = Callable[[checks.Document, Path], Iterator[str]]
+ExtraCheck = Callable[[checks.Document, Path], Iterator[str]]
 """A function that yields the faults of a document, given the base of its relative paths."""
 
 
@@ -58,8 +58,8 @@ def load(
     path: Path | str,
     content: bytes | None = None,
     *,
-    guarded: bool = False,
-    also: FurtherCheck | None = None,
+    guard_foreign_paths: bool = False,
+    extra_check: ExtraCheck | None = None,
     checkout: "Checkout | None" = None,
 ) -> Settings:
     """Return the settings in the file at `path`; relative paths in it start at its directory.
@@ -68,29 +68,30 @@ def load(
         path: the path of the file. If it is a `DraftPath`, all files are read with the new content
             that is about to be committed.
         content: the content to use instead of that of the file.
-        guarded: whether to refuse a file that another user has chosen but may not read, for example
-            through a symbolic link; see `foreign_paths`.
-        also: a function that finds further faults, which are reported together with the others.
+        guard_foreign_paths: whether to refuse a file that another user has chosen but may not read,
+            for example through a symbolic link; see `foreign_paths`.
+        extra_check: a function that finds further faults, which are reported together with the
+            others.
         checkout: if given, it records missing files, and they are not reported as faults.
 
     Raises:
         ConfigError: the file has faults; the error has all of them, with their line numbers.
     """
     path = (Path(path) if isinstance(path, str) else path).absolute()
-    open_file, open_merged = _openers(path, guarded=guarded)
+    open_file, open_merged = _openers(path, guard_foreign_paths=guard_foreign_paths)
     try:
         text = text_of(path, read_content(path, open_file) if content is None else content)
     except ValueError as error:
         raise ConfigError([str(error)]) from None
 
-    document = _document(text)
+    document = _parse_toml(text)
     own_file = None
-    included = _include(document, path.parent, open_merged, main=path.name)
+    included = _merge_included_files(document, path.parent, open_merged, main=path.name)
     files = list(included.values())
     try:
-        own_file = _lay_own_file(document, path.parent, open_merged, checkout)
+        own_file = _merge_own_file(document, path.parent, open_merged, checkout)
         _refuse_to_drop_routes(own_file, files)
-        settings = _settings(document, path.parent, also, checkout)
+        settings = _validate(document, path.parent, extra_check, checkout)
     except ConfigError as error:
         raise ConfigError(
             origins.with_files_and_lines(error.faults, text, own_file, files)
@@ -100,7 +101,7 @@ def load(
         return settings
     # Record what the warnings about included files need; see `advice`.
     unmatched_patterns = tuple(
-        pattern for pattern in settings.include if not includes.among(included, [pattern])
+        pattern for pattern in settings.include if not includes.matching_names(included, [pattern])
     )
     empty_files = tuple(name for name, file in included.items() if not file.origins)
     return settings.with_inclusion(
@@ -114,37 +115,41 @@ def parse(text: str, *, directory: Path) -> Settings:
     Raises:
         ConfigError: the text has faults; the error has a line for each.
     """
-    document = _document(text)
-    _include(document, directory, _open)
-    _lay_own_file(document, directory, _open)
-    return _settings(document, directory)
+    document = _parse_toml(text)
+    _merge_included_files(document, directory, _open)
+    _merge_own_file(document, directory, _open)
+    return _validate(document, directory)
 
 
-def stated_in(path: Path, *, guarded: bool = False) -> dict[str, Any]:
+def read_merged_document(path: Path, *, guard_foreign_paths: bool = False) -> dict[str, Any]:
     """Return the TOML at `path`, merged with included files and the `own_file`, but not validated.
 
     Raises:
         ConfigError: one of the files cannot be read.
     """
-    open_file, open_merged = _openers(path, guarded=guarded)
+    open_file, open_merged = _openers(path, guard_foreign_paths=guard_foreign_paths)
     try:
-        document = _document(_read(path, open_file))
+        document = _parse_toml(_read_text(path, open_file))
     except ValueError as error:
         raise ConfigError([str(error)]) from None
-    _include(document, path.absolute().parent, open_merged)
-    _lay_own_file(document, path.absolute().parent, open_merged)
+    _merge_included_files(document, path.absolute().parent, open_merged)
+    _merge_own_file(document, path.absolute().parent, open_merged)
     return document
 
 
-def _openers(path: Path, *, guarded: bool) -> tuple[OpenFile, OpenFile]:
+def _openers(path: Path, *, guard_foreign_paths: bool) -> tuple[OpenFile, OpenFile]:
     """Return two functions that open files.
 
     The first is for the main file at `path`, and the second for the files that are merged into it.
     """
-    return (open_to_read, partial(open_to_read, named_in=path)) if guarded else (_open, _open)
+    return (
+        (open_to_read, partial(open_to_read, named_in=path))
+        if guard_foreign_paths
+        else (_open, _open)
+    )
 
 
-def _document(text: str) -> dict[str, Any]:
+def _parse_toml(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -153,7 +158,7 @@ def _document(text: str) -> dict[str, Any]:
         raise ConfigError([explain_syntax(error, text)]) from None
 
 
-def _include(
+def _merge_included_files(
     document: dict[str, Any], directory: Path, open_file: OpenFile, *, main: str = ""
 ) -> dict[str, IncludedFile]:
     """Merge the files that `document` includes into it, and return them by their names.
@@ -187,7 +192,7 @@ def _include(
         try:
             text = text_of(path, includes.read_file(path, read))
             files[name] = file = IncludedFile(path, text, origins={})
-            faults += origins.in_file(file, merger.add(file, _document(file.text)))
+            faults += origins.in_file(file, merger.add(file, _parse_toml(file.text)))
         except ConfigError as error:
             faults += [f"{path}, {fault}" for fault in error.faults]
         except ValueError as error:
@@ -209,7 +214,7 @@ def _refuse_to_drop_routes(own_file: OwnFile | None, files: list[IncludedFile]) 
             raise ConfigError([f"{list_path}: would replace the routes of {path}; {remedy}"])
 
 
-def _lay_own_file(
+def _merge_own_file(
     document: dict[str, Any],
     directory: Path,
     open_file: OpenFile,
@@ -219,27 +224,27 @@ def _lay_own_file(
 
     Return None if the document names none, or if a `checkout` lacks it.
     """
-    dns_command.refuse_in_common(document)
+    dns_command.refuse_in_shared_file(document)
     node = document.get("node")
     file_name = node.get("own_file") if isinstance(node, dict) else None
     if not isinstance(file_name, str):
         return None  # It is not set, or the schema reports its wrong type.
     path = directory / file_name
     if checkout is not None and not os.path.exists(path):
-        checkout.stand_in_for_own_file(document, path)
+        checkout.fill_in_per_node_options(document, path)
         return None
 
     try:
-        text = _read(path, open_file)
+        text = _read_text(path, open_file)
     except ValueError as error:
         raise ConfigError([f"node.own_file: {error}"]) from None
     try:
-        own_document = _document(text)
+        own_document = _parse_toml(text)
     except ConfigError as error:
         raise ConfigError([f"{path}, {fault}" for fault in error.faults]) from None
 
     keep_common_seeds(document, own_document, text)
-    own_file = OwnFile(path, text, lay_over(document, own_document))
+    own_file = OwnFile(path, text, merge_own_document(document, own_document))
     if "node.own_file" in own_file.origins:
         raise ConfigError([f"{path}: sets `own_file`, which only the common file may do"])
     if "include" in own_document:
@@ -247,10 +252,10 @@ def _lay_own_file(
     return own_file
 
 
-def _settings(
+def _validate(
     document: dict[str, Any],
     directory: Path,
-    also: FurtherCheck | None = None,
+    extra_check: ExtraCheck | None = None,
     checkout: "Checkout | None" = None,
 ) -> Settings:
     """Return the settings in a merged document, or raise `ConfigError` with all of its faults."""
@@ -260,17 +265,17 @@ def _settings(
     faults = list(checks.faults(document))
     faults += dns_command.faults(document, directory)
     faults += _read_named_files(document, directory)
-    if also is not None:
-        faults += also(document, directory)
+    if extra_check is not None:
+        faults += extra_check(document, directory)
     configured_names = [str(name) for _, name in paths.find(document, "node.name")]
     node_name = (configured_names or [socket.gethostname()])[0]
-    if any(True for pattern in TLS for _ in paths.find(document, pattern)):
+    if any(True for pattern in TLS_OPTIONS for _ in paths.find(document, pattern)):
         # Imported only here, because that takes half as long as all other imports together.
         from meshlb.config.certificates import tls_faults
 
         faults += tls_faults.faults(document, directory, node_name=node_name)
     if checkout is not None:
-        faults = checkout.other_faults(faults, document, directory)
+        faults = checkout.without_absent_file_faults(faults, document, directory)
 
     # The schema is applied even if there are faults already, so that all are reported at once.
     try:
@@ -283,7 +288,7 @@ def _settings(
     return settings
 
 
-BLOCKS: Final = (b"", b"!", b"*")
+BLOCKED_HASH_STARTS: Final = (b"", b"!", b"*")
 """The first byte of a blocked user's hash, as in shadow(5); an empty hash blocks too."""
 
 
@@ -293,7 +298,7 @@ def read_token(path: Path, open_file: OpenFile = _open) -> str:
     Raises:
         ValueError: the file cannot be read, is empty, or has more than a token.
     """
-    token = _read(path, open_file).strip()
+    token = _read_text(path, open_file).strip()
     if not token.isascii() or not token.isprintable() or not token or " " in token:
         raise ValueError(f"{path}: expected one token of printable ASCII")
     return token
@@ -307,7 +312,7 @@ def read_secrets(path: Path) -> list[bytes]:
             number, and not its content.
     """
     secrets: list[bytes] = []
-    for number, line in enumerate(_read(path).splitlines(), start=1):
+    for number, line in enumerate(_read_text(path).splitlines(), start=1):
         if line.strip() and not line.startswith("#"):
             try:
                 secrets.append(SECRET.read(line.strip(), path.parent))
@@ -331,12 +336,12 @@ def read_users(path: Path) -> dict[str, bytes]:
             number, and not its content.
     """
     users: dict[str, bytes] = {}
-    for number, line in enumerate(map(str.strip, _read(path).splitlines()), start=1):
+    for number, line in enumerate(map(str.strip, _read_text(path).splitlines()), start=1):
         name, colon, after_name = line.partition(":")
         if not line or line.startswith("#") or name in users:
             continue
         password_hash = after_name.partition(":")[0].strip().encode()  # A comment may follow.
-        if colon and name and password_hash[:1] in BLOCKS:
+        if colon and name and password_hash[:1] in BLOCKED_HASH_STARTS:
             users[name] = b""  # The entry makes later lines of this user be ignored.
             continue
         # A line without a valid name is reported like one without a hash.
@@ -354,13 +359,13 @@ def read_credentials(path: Path) -> bytes:
     Raises:
         ValueError: the file cannot be read, or has other content.
     """
-    lines = _read(path).splitlines()
+    lines = _read_text(path).splitlines()
     if len(lines) != 1 or ":" not in lines[0].strip(":"):
         raise ValueError(f"{path}: expected one line, NAME:PASSWORD")
     return lines[0].encode()
 
 
-def read_folder(path: Path) -> None:
+def check_folder(path: Path) -> None:
     """Make sure that a folder can be served.
 
     Raises:
@@ -373,7 +378,7 @@ def read_folder(path: Path) -> None:
         raise ValueError(f"{path}: expected a folder: {error.strerror or error}") from None
 
 
-def _read(path: Path, open_file: OpenFile = _open) -> str:
+def _read_text(path: Path, open_file: OpenFile = _open) -> str:
     return text_of(path, read_content(path, open_file))
 
 
@@ -398,7 +403,7 @@ def _read_named_files(document: dict[str, Any], directory: Path) -> Iterator[str
 
     This also copies the secrets of `cluster.secrets_file` into the document's `cluster.secrets`.
     """
-    for pattern, reader in READERS.items():
+    for pattern, reader in FILE_READERS.items():
         for option_path, raw in paths.find(document, pattern):
             if isinstance(raw, str):
                 try:
@@ -434,7 +439,7 @@ def _repeated_tokens(document: dict[str, Any], directory: Path) -> Iterator[str]
                 )
 
 
-READERS: Final[Mapping[str, Callable[[Path], object]]] = {
+FILE_READERS: Final[Mapping[str, Callable[[Path], object]]] = {
     "admin.token_file": read_token,
     "admin.tokens.*.token_file": read_token,
     "kubernetes.token_file": read_token,
@@ -445,7 +450,7 @@ READERS: Final[Mapping[str, Callable[[Path], object]]] = {
     "listener.*.routes.*.users_file": read_users,
     "listener.*.parent_credentials_file": read_credentials,
     "listener.*.parents.*.credentials_file": read_credentials,
-    "listener.*.routes.*.files": read_folder,
+    "listener.*.routes.*.files": check_folder,
 }
 """For each option that names a file, the function that checks it.
 

@@ -13,19 +13,20 @@ from typing import Any, Final, NamedTuple
 
 from meshlb.config.paths import OptionPath, find, show
 
-NAMED: Final = ("listener", "backend")
+LISTS_MERGED_BY_NAME: Final = ("listener", "backend")
 """The keys of the lists whose tables are matched by their `name` in a merge."""
 
 LAST_PART: Final = re.compile(r'(?:\.?[\w-]+|\.?"[^"]*"|\[\d+\])$')
 """Matches the last key or index of an option's path, such as `.bind` or `[1]`."""
 
-ADDED_SEEDS: Final = "# some of the members at the time of joining"
+GENERATED_SEEDS_COMMENT: Final = "# some of the members at the time of joining"
 """The comment after a `join` list that a command has written, and not an operator."""
 
-_added_seeds = re.compile(
-    rf"(?m)^[^#\n]*[\]}}][ \t]*(?:{ADDED_SEEDS}|# some members of when it joined)"
+_generated_seeds_line = re.compile(
+    rf"(?m)^[^#\n]*[\]}}][ \t]*(?:{GENERATED_SEEDS_COMMENT}|# some members of when it joined)"
 )
-"""Matches the end of a list or inline table that is followed by the comment `ADDED_SEEDS`.
+"""Matches the end of a list or inline table that is followed by the comment
+`GENERATED_SEEDS_COMMENT`.
 
 It also accepts the wording that builds before 0.2.0 wrote.
 """
@@ -53,7 +54,7 @@ class OwnFile(NamedTuple):
         return None
 
 
-def lay_over(common: dict[str, Any], own: Mapping[str, Any]) -> dict[str, str]:
+def merge_own_document(common: dict[str, Any], own: Mapping[str, Any]) -> dict[str, str]:
     """Merge `own` into `common`, table by table; return the `origins` of an `OwnFile`.
 
     Listeners and backends are merged by `name`; any other list in `own` replaces the shared list.
@@ -76,7 +77,7 @@ def keep_common_seeds(common: Mapping[str, Any], own: Mapping[str, Any], own_tex
         if (
             isinstance(own_seeds, list)
             and isinstance(shared_seeds, list)
-            and _added_seeds.search(own_text)
+            and _generated_seeds_line.search(own_text)
         ):
             own_seeds.extend([seed for seed in shared_seeds if seed not in own_seeds])
 
@@ -99,7 +100,9 @@ def _merge(
         own_key_path = (*own_path, key)
         if isinstance(value, dict) and isinstance(base_value, dict):
             _merge(base_value, value, merged_key_path, own_key_path, origins)
-        elif key in NAMED and isinstance(value, list) and isinstance(base_value, list):
+        elif (
+            key in LISTS_MERGED_BY_NAME and isinstance(value, list) and isinstance(base_value, list)
+        ):
             _merge_named(base_value, value, merged_key_path, own_key_path, origins)
         else:
             base[key] = value

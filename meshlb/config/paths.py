@@ -36,7 +36,7 @@ def toml_key(name: str, field: FieldInfo) -> str:
     return field.alias or name
 
 
-def inner(annotation: Any) -> Any:
+def unwrap_annotation(annotation: Any) -> Any:
     """Return the `ValueKind` or `Table` class within an annotation, or else the annotation itself.
 
     `Annotated`, `| None` and a surrounding collection are removed. Literals become a choice.
@@ -45,20 +45,20 @@ def inner(annotation: Any) -> Any:
         for metadata in annotation.__metadata__:
             if isinstance(metadata, ValueKind):
                 return metadata
-        return inner(annotation.__origin__)
+        return unwrap_annotation(annotation.__origin__)
     if get_origin(annotation) is Literal:
         return choice(get_args(annotation))
     if isinstance(annotation, type) and issubclass(annotation, StrEnum):
         return choice(tuple(annotation), annotation)
     if get_origin(annotation) is tuple:
-        return inner(get_args(annotation)[0])
+        return unwrap_annotation(get_args(annotation)[0])
     if get_origin(annotation) is Mapping:
-        return inner(get_args(annotation)[1])
+        return unwrap_annotation(get_args(annotation)[1])
     # What remains may be `X | None`.
     alternatives = [
         alternative for alternative in get_args(annotation) if alternative is not NoneType
     ]
-    return inner(alternatives[0]) if len(alternatives) == 1 else annotation
+    return unwrap_annotation(alternatives[0]) if len(alternatives) == 1 else annotation
 
 
 def option(field: FieldInfo) -> Any:
@@ -67,7 +67,7 @@ def option(field: FieldInfo) -> Any:
     for metadata in field.metadata:
         if isinstance(metadata, ValueKind):
             return metadata
-    return inner(field.annotation)
+    return unwrap_annotation(field.annotation)
 
 
 def is_many(field: FieldInfo) -> str:
@@ -81,13 +81,13 @@ def at(table: type[Table], option_path: OptionPath) -> Any:
     return _walk(table, option_path)[0]
 
 
-def many_at(table: type[Table], option_path: OptionPath) -> str:
+def collection_kind_at(table: type[Table], option_path: OptionPath) -> str:
     """Return "list" or "map" if `option_path` leads to such a collection, and "" otherwise."""
     return _walk(table, option_path)[1]
 
 
 def _walk(table: type[Table], option_path: OptionPath) -> tuple[Any, str]:
-    """Follow a path through the schema, and return the results of `at` and `many_at`.
+    """Follow a path through the schema, and return the results of `at` and `collection_kind_at`.
 
     Return (None, "") if the schema has no such option.
     """

@@ -20,15 +20,15 @@ LEFT_OUT: Final = "(left out)"
 HIDDEN_CHARACTERS_MIN: Final = 6
 """The shortest piece of a redacted value to search for elsewhere; shorter ones are common words."""
 
-_logins = re.compile(r"(?<=://)[^/\s\"']*@")
-_queries = re.compile(r"(?<=\S)[?#][^\s\"'?#]+")
+_url_userinfo = re.compile(r"(?<=://)[^/\s\"']*@")
+_query_or_fragment = re.compile(r"(?<=\S)[?#][^\s\"'?#]+")
 _is_placeholder = re.compile(r"\{[a-z_]+\}").fullmatch
-_parts = re.compile(r"[^\s\"'?#&=,;/]+").findall
+_split_into_words = re.compile(r"[^\s\"'?#&=,;/]+").findall
 
 
 def redact(text: str) -> str:
     """Return `text` without the user names, passwords and parameter values of the URLs in it."""
-    return _queries.sub(_without_values, _logins.sub("…@", text))
+    return _query_or_fragment.sub(_without_values, _url_userinfo.sub("…@", text))
 
 
 def _without_values(query: re.Match[str]) -> str:
@@ -49,9 +49,11 @@ def redact_settings(document: Any, directory: Path, option_path: OptionPath = ()
     """
     kind = paths.at(Settings, option_path)
     is_public_value = (
-        isinstance(kind, ValueKind) and kind.is_public and not paths.many_at(Settings, option_path)
+        isinstance(kind, ValueKind)
+        and kind.is_public
+        and not paths.collection_kind_at(Settings, option_path)
     )
-    if is_public_value and _is_allowed(kind, document, directory):
+    if is_public_value and _is_valid(kind, document, directory):
         return redact(document) if isinstance(document, str) else document
     # A table or a list is redacted item by item. Any other value is private, unknown or invalid.
     if isinstance(document, Mapping):
@@ -67,7 +69,7 @@ def redact_settings(document: Any, directory: Path, option_path: OptionPath = ()
     return LEFT_OUT
 
 
-def _is_allowed(kind: ValueKind, value: object, directory: Path) -> bool:
+def _is_valid(kind: ValueKind, value: object, directory: Path) -> bool:
     """Return whether `value` is valid; an invalid value may be anything, even a secret."""
     try:
         kind.read(value, directory)
@@ -82,6 +84,6 @@ def redacted_parts(document: Any, redacted: Any) -> set[str]:
     `document` is the original configuration, and `redacted` is its redacted form.
     """
     original_words, remaining_words = (
-        set(_parts("\n".join(paths.texts(version)))) for version in (document, redacted)
+        set(_split_into_words("\n".join(paths.texts(version)))) for version in (document, redacted)
     )
     return {word for word in original_words - remaining_words if len(word) >= HIDDEN_CHARACTERS_MIN}

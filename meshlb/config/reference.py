@@ -20,7 +20,7 @@ from meshlb.config.schema import Settings, Table
 from meshlb.config.schema.declarations import declaration_of
 from meshlb.config.values.kinds import ValueKind
 
-HEAD = """\
+INTRODUCTION = """\
 # Configuration
 
 A node reads one TOML file: `meshlb run CONFIG`. `meshlb check CONFIG` reports all errors in a file
@@ -79,7 +79,9 @@ def tables(
     for name, child_field in table.model_fields.items():
         key = paths.toml_key(name, child_field)
         if isinstance(paths.option(child_field), ValueKind):
-            chapter.options.append((key, child_field, prose(docstrings_of(table)[name])))
+            chapter.options.append(
+                (key, child_field, unwrap_paragraphs(docstrings_of(table)[name]))
+            )
         else:
             nested_tables[f"{chapter.path}.{key}".removeprefix(".")] = child_field
     yield chapter
@@ -90,14 +92,14 @@ def tables(
 
 def render() -> str:
     """Return the text for a terminal, in which each option can be read alone."""
-    parts = [HEAD]
+    parts = [INTRODUCTION]
     for chapter in tables():
         if chapter.field is not None:
-            parts.append(f"\n## `{chapter.title}`\n\n{prose(chapter.table.__doc__)}\n")
-            if declared := "".join(_declared(chapter.field)):
+            parts.append(f"\n## `{chapter.title}`\n\n{unwrap_paragraphs(chapter.table.__doc__)}\n")
+            if declared := "".join(_declaration_lines(chapter.field)):
                 parts.append(f"\n{declared}")
         for option in chapter.options:
-            parts += _option(*option)
+            parts += _option_lines(*option)
     return "".join(parts)
 
 
@@ -119,7 +121,7 @@ def docstrings_of(cls: type) -> Mapping[str, str]:
     return docstrings
 
 
-def _option(key: str, field: FieldInfo, text: str) -> Iterator[str]:
+def _option_lines(key: str, field: FieldInfo, text: str) -> Iterator[str]:
     kind = paths.option(field)
     allowed = kind.allowed
     if paths.is_many(field) == "list":
@@ -127,10 +129,10 @@ def _option(key: str, field: FieldInfo, text: str) -> Iterator[str]:
     yield f"\n### `{key}`\n\n{text}\n\n"
     yield f"- Allowed: {allowed}.\n"
     yield f"- Default: {default_of(field, kind)}.\n"
-    yield from _declared(field)
+    yield from _declaration_lines(field)
 
 
-def _declared(field: FieldInfo) -> Iterator[str]:
+def _declaration_lines(field: FieldInfo) -> Iterator[str]:
     """Yield the lines with an option's role, such as condition or action, and its protocols."""
     if (declared := declaration_of(field)) is None:
         return
@@ -155,7 +157,7 @@ def default_of(field: FieldInfo, kind: ValueKind) -> str:
     return f"`{kind.show(value)}`"
 
 
-def prose(text: str | None) -> str:
+def unwrap_paragraphs(text: str | None) -> str:
     """Join the lines of each paragraph of a docstring; code blocks stay unchanged."""
     blocks = inspect.cleandoc(text or "").split("\n\n")
     return "\n\n".join(

@@ -14,12 +14,16 @@ from meshlb.config import paths
 from meshlb.config.checks import Document, pools_reached_only_by_udp
 from meshlb.config.loader import read_token
 
-_SINCE_0_7_1: Final = ("pool.*.sticky.*.learn", "pool.*.transparent")
+_ADDED_AFTER_0_7_1: Final = ("pool.*.sticky.*.learn", "pool.*.transparent")
 
-_SINCE_0_6_1: Final = (*_SINCE_0_7_1, "pool.*.sticky.*.finish_time", "pool.*.sticky.*.save_time")
+_ADDED_AFTER_0_6_1: Final = (
+    *_ADDED_AFTER_0_7_1,
+    "pool.*.sticky.*.finish_time",
+    "pool.*.sticky.*.save_time",
+)
 
-_SINCE_0_5_1: Final = (
-    *_SINCE_0_6_1,
+_ADDED_AFTER_0_5_1: Final = (
+    *_ADDED_AFTER_0_6_1,
     "pool.*.health.drain_status",
     "pool.*.old_proxy.hash_of",
     "pool.*.old_proxy.server.*.address",
@@ -30,15 +34,15 @@ _SINCE_0_5_1: Final = (
     "pool.*.sticky.*.shared",
 )
 
-_VALUES_SINCE_0_5_1: Final = (
+_VALUES_ADDED_AFTER_0_5_1: Final = (
     ("pool.*.balance", "least-sessions"),
     ("pool.*.sticky.*.by", "url-path"),
 )
 
 VALUES_UNKNOWN_TO: Final[Mapping[str, tuple[tuple[str, str | int], ...]]] = {
-    "0.4.1": _VALUES_SINCE_0_5_1,
-    "0.5.0": (*_VALUES_SINCE_0_5_1, ("pool.*.old_proxy.hash", "nginx-consistent")),
-    "0.5.1": (*_VALUES_SINCE_0_5_1, ("pool.*.old_proxy.hash", "nginx-consistent")),
+    "0.4.1": _VALUES_ADDED_AFTER_0_5_1,
+    "0.5.0": (*_VALUES_ADDED_AFTER_0_5_1, ("pool.*.old_proxy.hash", "nginx-consistent")),
+    "0.5.1": (*_VALUES_ADDED_AFTER_0_5_1, ("pool.*.old_proxy.hash", "nginx-consistent")),
 }
 """For each release, the (option, value) pairs whose option it knows, but not the value."""
 
@@ -53,14 +57,14 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
         "webhook.heartbeat",
         "webhook.heartbeat_url",
         # This release lacks all of `old_proxy`, which is listed above.
-        *(option for option in _SINCE_0_5_1 if ".old_proxy." not in option),
+        *(option for option in _ADDED_AFTER_0_5_1 if ".old_proxy." not in option),
     ),
-    "0.5.0": ("cluster.on_sickness", *_SINCE_0_5_1),
-    "0.5.1": _SINCE_0_5_1,
-    "0.6.0": _SINCE_0_6_1,
-    "0.6.1": _SINCE_0_6_1,
-    "0.7.0": _SINCE_0_7_1,
-    "0.7.1": _SINCE_0_7_1,
+    "0.5.0": ("cluster.on_sickness", *_ADDED_AFTER_0_5_1),
+    "0.5.1": _ADDED_AFTER_0_5_1,
+    "0.6.0": _ADDED_AFTER_0_6_1,
+    "0.6.1": _ADDED_AFTER_0_6_1,
+    "0.7.0": _ADDED_AFTER_0_7_1,
+    "0.7.1": _ADDED_AFTER_0_7_1,
     "0.8.0": (),
     "0.8.1": (),
 }

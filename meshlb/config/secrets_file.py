@@ -21,7 +21,7 @@ from meshlb.text.saved_files import text_of
 
 HEADER: Final = "# `meshlb keys rotate` updates this file."
 
-_THEFT: Final = re.compile(r"# Stolen, except for ([0-9a-f]{8})\. Waiting for:(.*)")
+_THEFT_COMMENT: Final = re.compile(r"# Stolen, except for ([0-9a-f]{8})\. Waiting for:(.*)")
 
 
 class Theft(NamedTuple):
@@ -44,9 +44,9 @@ def comments_in(path: Path | None) -> list[str]:
     return []
 
 
-def theft_in(path: Path | None) -> Theft | None:
+def theft_note_in(path: Path | None) -> Theft | None:
     """Return the note that `keys rotate --stolen` has left in a file, or None."""
-    for match in filter(None, map(_THEFT.fullmatch, comments_in(path))):
+    for match in filter(None, map(_THEFT_COMMENT.fullmatch, comments_in(path))):
         return Theft(KeyId(bytes.fromhex(match[1])), tuple(map(NodeName, match[2].split())))
     return None
 
@@ -57,7 +57,7 @@ def with_secrets(path: Path, secrets: Sequence[bytes], theft: Theft | None = Non
     The file's owner and mode stay, and so do the operator's comments.
     """
     operator_comments = [
-        line for line in comments_in(path) if line != HEADER and not _THEFT.fullmatch(line)
+        line for line in comments_in(path) if line != HEADER and not _THEFT_COMMENT.fullmatch(line)
     ]
     lines = [
         *(base64.b64encode(secret).decode() for secret in secrets),
@@ -88,7 +88,7 @@ def update(
         OSError, ValueError: the file cannot be read or replaced.
     """
     old_secrets = tuple(read_secrets(path))
-    theft = theft_in(path)
+    theft = theft_note_in(path)
     new_secrets = change(old_secrets)
     status = path.stat()
     new_note = theft and note_for(new_secrets)

@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from meshlb.config import paths
-from meshlb.config.includes import IncludedFile, Merger, document_of
+from meshlb.config.includes import IncludedFile, Merger, parse_or_empty
 from meshlb.config.redaction import LEFT_OUT, redact
 from meshlb.config.schema import Settings, Table
 from meshlb.config.values.kinds import FILE_PATH, ValueKind
 
 DIGEST_BYTES: Final = 8
 
-OF_ONE_NODE: Final = {
+PER_NODE_OPTIONS: Final = {
     "": ("include", "node"),
     "cluster": ("bind", "advertise", "join", "size", "addresses", "secrets", "secrets_file", "tls"),
     "admin": ("bind", "tls", "token_file"),
@@ -32,7 +32,7 @@ OF_ONE_NODE: Final = {
 }
 """The options in which nodes may differ, by the key of their table; "" is the top level."""
 
-ORDERED: Final = frozenset(("sticky", "step", "access", "parents", "routes"))
+ORDERED_LISTS: Final = frozenset(("sticky", "step", "access", "parents", "routes"))
 """The keys of the lists whose order matters. Other lists are sorted before hashing."""
 
 
@@ -41,10 +41,10 @@ class _Option(NamedTuple):
 
     kind: Any
     """A `ValueKind`, or the class of a table."""
-    many: str
+    collection: str
     """The collection that holds the option's values: "list", "map", or "" for a single value."""
     default: object
-    """The default, in the form that `_essence` returns."""
+    """The default, in the form that `_normalized_value` returns."""
 
 
 def table_digests(content: bytes, included: Mapping[str, bytes]) -> dict[str, bytes]:
@@ -52,13 +52,13 @@ def table_digests(content: bytes, included: Mapping[str, bytes]) -> dict[str, by
 
     `content` is the main file, and `included` holds the content of its included files.
     """
-    document = document_of(content)
+    document = parse_or_empty(content)
     merger = Merger(document)
     for name, included_content in included.items():
-        merger.add(IncludedFile(Path(name), "", {}), document_of(included_content))
+        merger.add(IncludedFile(Path(name), "", {}), parse_or_empty(included_content))
 
     # `[cluster]` is hashed even if it is absent here, as the node's `own_file` may have all of it.
-    tables = _table(Settings, {"cluster": {}, **document}, key="")
+    tables = _normalized_table(Settings, {"cluster": {}, **document}, key="")
 
     # Each pool and each listener gets a digest of its own, and so does each other top-level table.
     tables_by_name = {
@@ -76,7 +76,7 @@ def table_digests(content: bytes, included: Mapping[str, bytes]) -> dict[str, by
 
 
 @cache
-def _options(table: type[Table], key: str) -> dict[str, _Option]:
+def _compared_options(table: type[Table], key: str) -> dict[str, _Option]:
     """Return the options that are compared in the table at `key`."""
     options = {}
     for name, field in table.model_fields.items():
@@ -90,25 +90,27 @@ def _options(table: type[Table], key: str) -> dict[str, _Option]:
             default = field.default
         options[paths.toml_key(name, field)] = _Option(paths.option(field), collection, default)
     return {
-        name: option for name, option in options.items() if name not in OF_ONE_NODE.get(key, ())
+        name: option
+        for name, option in options.items()
+        if name not in PER_NODE_OPTIONS.get(key, ())
     }
 
 
-def _table(table: type[Table], raw_table: Mapping[str, Any], key: str) -> dict[str, Any]:
-    """Return a table's options, normalized by `_essence`, without those at their defaults."""
-    options = _options(table, key)
+def _normalized_table(table: type[Table], raw_table: Mapping[str, Any], key: str) -> dict[str, Any]:
+    """Return a table's options, normalized by `_normalized_value`, without those at their defaults."""
+    options = _compared_options(table, key)
     normalized = {}
     for name in sorted(raw_table.keys() & options):
         kind, collection, default = options[name]
-        if (value := _essence(kind, raw_table[name], name, collection)) != default:
+        if (value := _normalized_value(kind, raw_table[name], name, collection)) != default:
             normalized[name] = value
     # Without `first_route_wins` the most specific route wins, so most of the order is irrelevant.
     if isinstance(normalized.get("routes"), list) and not normalized.get("first_route_wins"):
-        normalized["routes"].sort(key=_fixed_part)
+        normalized["routes"].sort(key=_route_sort_key)
     return normalized
 
 
-def _fixed_part(route: object) -> list[str]:
+def _route_sort_key(route: object) -> list[str]:
     """Return a route's sort key: [host, path], with "" in place of a pattern with `*`.
 
     Routes with equal keys keep their order.
@@ -117,18 +119,18 @@ def _fixed_part(route: object) -> list[str]:
     return ["" if "*" in text else text for text in texts]
 
 
-def _essence(kind: Any, raw: Any, key: str, collection: str = "") -> Any:
+def _normalized_value(kind: Any, raw: Any, key: str, collection: str = "") -> Any:
     """Normalise the value of the option `key` for hashing.
 
     The value may be invalid, if the node's `own_file` overrides it.
     """
     if isinstance(raw, list):
-        items = [_essence(kind, item, key) for item in raw]
-        return items if key in ORDERED else sorted(items, key=ascii)
+        items = [_normalized_value(kind, item, key) for item in raw]
+        return items if key in ORDERED_LISTS else sorted(items, key=ascii)
     if isinstance(raw, dict):
         if collection != "map" and isinstance(kind, type) and issubclass(kind, Table):
-            return _table(kind, raw, key)
-        return {name: _essence(kind, raw[name], key) for name in sorted(raw)}
+            return _normalized_table(kind, raw, key)
+        return {name: _normalized_value(kind, raw[name], key) for name in sorted(raw)}
     # Values that may be secret are left out, and so are the paths of files.
     if (
         not isinstance(kind, ValueKind)
@@ -138,7 +140,7 @@ def _essence(kind: Any, raw: Any, key: str, collection: str = "") -> Any:
     ):
         return LEFT_OUT
     # Durations, sizes and numbers have a range. They are parsed, so that "60s" equals "1m".
-    if kind.between is not None:
+    if kind.value_range is not None:
         with suppress(ValueError):
             return kind.read(raw, Path())
     return redact(raw) if isinstance(raw, str) else raw

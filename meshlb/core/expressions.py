@@ -36,7 +36,7 @@ without its cache of states.
 MEMORY_BYTES_PER_BYTE: Final = 64
 """How much more memory RE2 may use for each byte of the expression's text."""
 
-UNUSED_MAX: Final = 256
+UNUSED_EXPRESSIONS_MAX: Final = 256
 """The most expressions that stay compiled although no route uses them, such as those of a
 configuration that has just been validated.
 """
@@ -48,7 +48,7 @@ _TOKEN: Final = re.compile(
     r"\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\^?[a-z]+:\]|\\.|[^\]\\])*\]?|.", re.DOTALL
 )
 r"""One token of an expression: a `\Q…\E` quotation, an escape, a character class or a character."""
-_BEGINNING: Final = re.compile(r"(?:\(\?i\))?\^((?:(?:[\w/~-]|\\[./-])(?![*?{]))*)", re.ASCII)
+_LITERAL_PREFIX: Final = re.compile(r"(?:\(\?i\))?\^((?:(?:[\w/~-]|\\[./-])(?![*?{]))*)", re.ASCII)
 """A leading `^`, and in group 1 the literal characters after it that are not made optional."""
 _REPETITION: Final = re.compile(r"\{(?:\d{1,4},)?(\d{1,4}),?\}", re.ASCII)
 """A counted repetition such as `{3}` or `{1,9}`; group 1 is its last number."""
@@ -56,16 +56,16 @@ _LITERAL: Final = re.compile(r"[\w /%=,;@~&-]|\\[ ./-]", re.ASCII)
 """A token that matches only one character, itself."""
 _ANCHOR: Final = re.compile(r"(?:\(\?i\))?\^(?![*?{]|\\Q|\(\?[\w-]*\))")
 """A leading `^` that no following repetition can make optional."""
-_LOOP: Final = re.compile(r"[*+]|,\}")
+_UNBOUNDED_REPETITION: Final = re.compile(r"[*+]|,\}")
 """A repetition without an upper limit: `*`, `+` or `{n,}`."""
-_PAIR_OR_ESCAPE: Final = re.compile(r"\\[^%]|\\?%(?!2[Ff])([0-9A-Fa-f]{2})", re.DOTALL)
+_ESCAPE_IN_EXPRESSION: Final = re.compile(r"\\[^%]|\\?%(?!2[Ff])([0-9A-Fa-f]{2})", re.DOTALL)
 """In an expression: a backslash escape, or a percent escape other than `%2F`, whose digits are
 group 1.
 """
-_ESCAPE: Final = re.compile(rb"%(?!2F)([0-9A-F]{2})")
+_ESCAPE_IN_PATH: Final = re.compile(rb"%(?!2F)([0-9A-F]{2})")
 """In a normalised path: a percent escape other than `%2F`."""
 
-_LACKING: Final = {
+_PCRE_ADVICE: Final = {
     r"invalid perl operator: \(\?<?[=!]": (
         "RE2 has no lookahead or lookbehind; use `unless`, or a route in front of this one"
     ),
@@ -103,22 +103,22 @@ def _compile(source: bytes, memory_bytes: int) -> _Program:
     options.dot_nl = True  # Otherwise `%0A` would bypass an access rule with `.*`.
     options.log_errors = False
     options.max_mem = memory_bytes
-    return (_compile_directly if _has_binding() else _compile_publicly)(source, options)
+    return (_compile_with_binding if _has_binding() else _compile_with_wrapper)(source, options)
 
 
-def _compile_directly(source: bytes, options: Any) -> _Program:
+def _compile_with_binding(source: bytes, options: Any) -> _Program:
     """Compile with RE2's private binding; the public wrapper makes a search five times slower."""
     from re2._re2 import RE2
 
     compiled = RE2(source, options)
     error = compiled.error()
     if not compiled.ok():
-        raise ExpressionError(_explained(error.decode(errors="replace")))
+        raise ExpressionError(_error_message(error.decode(errors="replace")))
     search = partial(compiled.Match, RE2.Anchor.UNANCHORED)
     return _Program(compiled.NumberOfCapturingGroups(), compiled.ProgramSize(), search)
 
 
-def _compile_publicly(source: bytes, options: Any) -> _Program:
+def _compile_with_wrapper(source: bytes, options: Any) -> _Program:
     """Compile with RE2's public `re`-style wrapper, in case the private binding has changed."""
     import re2
 
@@ -127,7 +127,7 @@ def _compile_publicly(source: bytes, options: Any) -> _Program:
     except re2.error as error:
         reason = error.args[0]
         text = reason.decode(errors="replace") if isinstance(reason, bytes) else str(reason)
-        raise ExpressionError(_explained(text)) from None
+        raise ExpressionError(_error_message(text)) from None
     groups = range(compiled.groups + 1)
 
     def search(text: bytes, start: int, end: int) -> Sequence[Span]:
@@ -143,7 +143,10 @@ def _has_binding() -> bool:
     import re2
 
     try:
-        return _compile_directly(b"b(c)", re2.Options()).search(b"abc", 0, 3) == [(1, 3), (2, 3)]
+        return _compile_with_binding(b"b(c)", re2.Options()).search(b"abc", 0, 3) == [
+            (1, 3),
+            (2, 3),
+        ]
     except (ImportError, AttributeError, TypeError):
         return False
 
@@ -171,7 +174,15 @@ class Expression:
     beginning: bytes
     search: Callable[[bytes, int, int], Sequence[Span]]
 
-    __slots__ = ("__weakref__", "_is_bounded", "_width", "beginning", "groups", "search", "size")
+    __slots__ = (
+        "__weakref__",
+        "_is_bounded",
+        "_work_per_byte",
+        "beginning",
+        "groups",
+        "search",
+        "size",
+    )
 
     def __init__(self, text: str) -> None:
         source = text.encode(errors="replace")
@@ -190,19 +201,23 @@ class Expression:
                 "those that are not used"
             )
 
-        self.beginning = _beginning_of(text)
-        self._is_bounded = _is_anchored(text) and _LOOP.search(text) is None
+        self.beginning = _literal_prefix_of(text)
+        self._is_bounded = _is_anchored(text) and _UNBOUNDED_REPETITION.search(text) is None
         """Whether a search reads at most `size` bytes, however long the text is."""
-        self._width: int = self.size if "{" in text else min(self.size, _width_of(text))
+        self._work_per_byte: int = (
+            self.size if "{" in text else min(self.size, _work_per_byte_of(text))
+        )
         """The most instructions that run for one byte. With a counted repetition it may be all."""
 
     def matches(self, text: bytes) -> bool:
         """Return whether the expression is found anywhere in `text`."""
         return self.search(text, 0, len(text))[0][0] >= 0
 
-    def most_work(self, size_bytes: int) -> int:
+    def worst_case_work(self, size_bytes: int) -> int:
         """Return how many instructions RE2 carries out, at worst, for a text of this length."""
-        return self._width * (min(size_bytes, self.size) if self._is_bounded else size_bytes)
+        return self._work_per_byte * (
+            min(size_bytes, self.size) if self._is_bounded else size_bytes
+        )
 
     def may_match(self, path: bytes) -> bool:
         """Return whether `path` has the expression's literal prefix, and so is worth a search."""
@@ -242,7 +257,7 @@ def _decode(path: bytes) -> tuple[bytes, Sequence[int]]:
     offsets = list[int]()
     offset = 0
     # `split` alternates between literal text and the two digits of an escape.
-    for index, part in enumerate(_ESCAPE.split(path)):
+    for index, part in enumerate(_ESCAPE_IN_PATH.split(path)):
         is_escape = index % 2
         decoded += bytes.fromhex(part.decode()) if is_escape else part
         offsets += (offset,) if is_escape else range(offset, offset + len(part))
@@ -254,7 +269,7 @@ _in_use: Final[WeakValueDictionary[str, Expression]] = WeakValueDictionary()
 """The compiled expressions that something still refers to, by their text."""
 
 
-@lru_cache(UNUSED_MAX)
+@lru_cache(UNUSED_EXPRESSIONS_MAX)
 def expression_of(text: str) -> Expression:
     """Return `text` compiled; all routes with the same text share the result.
 
@@ -270,7 +285,7 @@ def expression_of(text: str) -> Expression:
 def path_expression_of(text: str) -> Expression:
     """Compile `text` for paths, in which an escape such as `%20` matches the decoded byte."""
     return expression_of(
-        _PAIR_OR_ESCAPE.sub(lambda match: rf"\x{match[1]}" if match[1] else match[0], text)
+        _ESCAPE_IN_EXPRESSION.sub(lambda match: rf"\x{match[1]}" if match[1] else match[0], text)
     )
 
 
@@ -297,11 +312,11 @@ def _check_before_compiling(text: str, source: bytes) -> None:
         raise ExpressionError(_TOO_LARGE)
 
 
-def _explained(error: str) -> str:
+def _error_message(error: str) -> str:
     """Return the message for the user for RE2's `error`, with advice if there is any."""
     if error.startswith("pattern too large"):
         return _TOO_LARGE
-    advice = next((text for pattern, text in _LACKING.items() if re.match(pattern, error)), "")
+    advice = next((text for pattern, text in _PCRE_ADVICE.items() if re.match(pattern, error)), "")
     return advice or f"expected a regular expression in the syntax of RE2, but found: {error[:80]}"
 
 
@@ -319,7 +334,7 @@ def _with_fewer_groups(text: str) -> str:
     return "".join(tokens)
 
 
-def _width_of(text: str) -> int:
+def _work_per_byte_of(text: str) -> int:
     """Return how many instructions can be active at once, if `text` has no counted repetitions.
 
     A literal character that follows another is compared only if the previous byte of the searched
@@ -356,9 +371,9 @@ def _is_anchored(text: str) -> bool:
     return _ANCHOR.match(text) is not None and not _has_alternatives(text)
 
 
-def _beginning_of(text: str) -> bytes:
+def _literal_prefix_of(text: str) -> bytes:
     """Return the literal prefix in lower case, such as `/api/` for `^/api/.*`; empty if none."""
-    match = _BEGINNING.match(text)
+    match = _LITERAL_PREFIX.match(text)
     if match is None or _has_alternatives(text):
         return b""
     prefix = match[1].replace("\\", "").lower().encode()

@@ -54,13 +54,13 @@ class ChatRoom:
     ) -> None:
         self.name = name
         self.sessions = sessions
-        self.boot = os.urandom(4).hex()
+        self.boot_id = os.urandom(4).hex()
         """A random id, by which clients notice that this backend has restarted."""
         self.nodes = nodes
         self.secure_nodes = secure_nodes or {}
         """The nodes' TLS addresses, by name. A page that was loaded over TLS may use only these."""
         self.history: deque[Message] = deque(maxlen=HISTORY_MAX)
-        self.said: dict[str, int] = {}
+        self.message_counts: dict[str, int] = {}
         """How many messages of each visitor this process has received."""
         self.outboxes: set[trio.MemorySendChannel[Message]] = set()
 
@@ -75,17 +75,19 @@ class ChatRoom:
             (name for name, node_address in nodes.items() if node_address.endswith(f":{port}")),
             address,
         )
-        return {"backend": self.name, "boot": self.boot, "node": node, "nodes": nodes}
+        return {"backend": self.name, "boot": self.boot_id, "node": node, "nodes": nodes}
 
-    def say(self, visitor: str, text: str) -> None:
+    def post(self, visitor: str, text: str) -> None:
         """Remember a message, and send it to all visitors of this backend."""
-        keep_newest(self.said, visitor, self.said.get(visitor, 0) + 1, VISITORS_MAX)
+        keep_newest(
+            self.message_counts, visitor, self.message_counts.get(visitor, 0) + 1, VISITORS_MAX
+        )
         message = {
             "type": "message",
             "who": visitor,
             "text": text,
             "at": round(time.time(), 1),
-            "said": self.said[visitor],
+            "said": self.message_counts[visitor],
         }
         self.history.append(message)
         self.broadcast(message)
@@ -146,7 +148,7 @@ async def _chat(room: ChatRoom, socket: WebSocket) -> None:
         "type": "welcome",
         **room.about(socket),
         "visitor": visitor,
-        "remembered": room.said.get(visitor, 0),
+        "remembered": room.message_counts.get(visitor, 0),
         "history": list(room.history),
         "goods": GOODS,
         "session": _as_message(session),
@@ -157,15 +159,15 @@ async def _chat(room: ChatRoom, socket: WebSocket) -> None:
 
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_write, socket, inbox)
-            await _read(room, visitor, socket, outbox)
+            nursery.start_soon(_send_loop, socket, inbox)
+            await _receive_loop(room, visitor, socket, outbox)
             nursery.cancel_scope.cancel()
     finally:
         room.outboxes.discard(outbox)
         room.broadcast({"type": "present", "count": len(room.outboxes)})
 
 
-async def _read(
+async def _receive_loop(
     room: ChatRoom, visitor: str, socket: WebSocket, outbox: trio.MemorySendChannel[Message]
 ) -> None:
     """Handle the visitor's messages, each of which adds to the basket or is a line of chat."""
@@ -176,7 +178,7 @@ async def _read(
                 session = await room.sessions.put(visitor, request["put"])
                 await outbox.send({"type": "basket", "session": _as_message(session)})
             else:
-                room.say(visitor, str(request["text"])[:TEXT_CHARACTERS_MAX])
+                room.post(visitor, str(request["text"])[:TEXT_CHARACTERS_MAX])
         except (WebSocketDisconnect, trio.ClosedResourceError):
             return
         except (ValueError, KeyError, TypeError, AttributeError):
@@ -189,7 +191,7 @@ def _as_message(session: ShopSession | None) -> Message | None:
     return None if session is None else asdict(session)
 
 
-async def _write(socket: WebSocket, inbox: trio.MemoryReceiveChannel[Message]) -> None:
+async def _send_loop(socket: WebSocket, inbox: trio.MemoryReceiveChannel[Message]) -> None:
     async for message in inbox:
         await socket.send_text(json.dumps(message))
     await socket.close(1013)  # "Try again later": `broadcast` has closed the full outbox.

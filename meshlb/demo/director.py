@@ -25,31 +25,31 @@ from meshlb.demo import floating_address
 from meshlb.demo.client import DemoClient, SharedByClients
 from meshlb.demo.mesh_watch import MeshWatch
 from meshlb.demo.ports import Ports
-from meshlb.demo.stage import DemoProcess, Stage, build
-from meshlb.demo.story import Score, Story, StoryEvent
-from meshlb.demo.view import Picture, hints, line, summary
+from meshlb.demo.stage import DemoCluster, DemoProcess, build_cluster
+from meshlb.demo.story import DemoEvent, EventLog, Score
+from meshlb.demo.view import DemoScreen, format_event, suggestions, summary
 from meshlb.errors import MeshlbError
 from meshlb.records import dataclass
-from meshlb.testbed.child import Child, ending
+from meshlb.testbed.child import Child, describe_exit
 from meshlb.testbed.clients import RequestPacer
 from meshlb.testbed.judgement import Outages
 
-START_S: Final = 60.0
+START_TIMEOUT_S: Final = 60.0
 """How long the cluster may take to start on a busy machine."""
 POLL_S: Final = 0.2
-REPORT_S: Final = 5.0
+REPORT_INTERVAL_S: Final = 5.0
 """The time between two status lines, if the terminal cannot redraw."""
 FRAMES_PER_SECOND: Final = 4
-RESTART_S: Final = 8.0
+RESTART_DELAY_S: Final = 8.0
 """The pause before a process that has ended is started again; shorter in a short run."""
-RESTART_LEAST_S: Final = 2.0
-INTERRUPTED: Final = 130
+RESTART_DELAY_S_MIN: Final = 2.0
+EXIT_INTERRUPTED: Final = 130
 """The exit code if Ctrl-C came before the mesh was up, as shells report it."""
-NODE_KILLED_S: Final = 15.0
+KILL_NODE_AFTER_S: Final = 15.0
 """The time into the demo at which it kills a node; a short run does so after a third."""
-BACKEND_KILLED_S: Final = 30.0
+KILL_BACKEND_AFTER_S: Final = 30.0
 """The time into the demo at which it kills a backend; a short run does so after two thirds."""
-ADDRESS_MOVES_S: Final = 25.0
+FLOATING_ADDRESS_RUN_S_MIN: Final = 25.0
 """The length of the shortest run that has time to show the failover of a floating IP address."""
 CLIENTS_PER_S: Final = 20.0
 """How many clients per second arrive at the start."""
@@ -70,12 +70,12 @@ class DemoOptions:
     no_browser: bool
 
 
-def direct(options: DemoOptions) -> int:
+def run_demo(options: DemoOptions) -> int:
     """Run the demo; return the exit code, which is 0 only if no client had an unexcused loss."""
     console = Console(highlight=False, soft_wrap=not sys.stdout.isatty())
     with tempfile.TemporaryDirectory(prefix="meshlb-demo-") as directory, Ports() as ports:
         try:
-            stage = build(
+            stage = build_cluster(
                 Path(directory),
                 ports,
                 nodes=options.nodes,
@@ -91,18 +91,18 @@ def direct(options: DemoOptions) -> int:
 class Director:
     """One run of the demo."""
 
-    def __init__(self, plan: DemoOptions, stage: Stage, console: Console) -> None:
-        self._plan = plan
+    def __init__(self, options: DemoOptions, stage: DemoCluster, console: Console) -> None:
+        self._options = options
         self._stage = stage
         self._console = console
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._outages = Outages()
         self._score = Score()
-        self._story = Story(lambda: time.monotonic() - self._began, self._on_event)
-        self._ended = False
-        self._is_whole = False
+        self._story = EventLog(lambda: time.monotonic() - self._started_at, self._on_event)
+        self._is_stopping = False
+        self._has_come_up = False
         """Whether the start-up has succeeded: all nodes were ready and saw each other."""
-        self._problem = ""
+        self._startup_error = ""
         """The reason why the cluster has not come up, if it has not."""
 
     async def run(self) -> int:
@@ -114,59 +114,61 @@ class Director:
                 with trio.CancelScope() as scope:
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(_cancel_on_signal, scope)
-                        await self._play(nursery, watch, http)
+                        await self._run_scenario(nursery, watch, http)
                         scope.cancel()
                 conflicts = await self._count_conflicts(watch)
             finally:
                 with trio.CancelScope(shield=True):
                     await self._stop_all()
 
-        if self._problem:
-            print(f"meshlb: {self._problem}", file=sys.stderr)
+        if self._startup_error:
+            print(f"meshlb: {self._startup_error}", file=sys.stderr)
             return 1
-        if not self._is_whole:
-            return INTERRUPTED
+        if not self._has_come_up:
+            return EXIT_INTERRUPTED
         for text in summary(self._score, title=self._title(), conflicts=conflicts):
             self._console.print(Text(text))
-        no_client_connected = self._plan.clients > 0 and self._score.connections == 0
+        no_client_connected = self._options.clients > 0 and self._score.connections == 0
         return 1 if self._score.losses or no_client_connected else 0
 
-    async def _play(self, nursery: trio.Nursery, watch: MeshWatch, http: httpx.AsyncClient) -> None:
+    async def _run_scenario(
+        self, nursery: trio.Nursery, watch: MeshWatch, http: httpx.AsyncClient
+    ) -> None:
         """Start the cluster and the demo's tasks; return when the time is up or start-up fails."""
-        self._announce()
+        self._log_changed_ports()
         for child in self._stage.children:
             self._start(child)
         if self._console.is_terminal:
             nursery.start_soon(self._draw, watch)
-        self._problem = await self._wait_until_up(watch)
-        if self._problem:
+        self._startup_error = await self._wait_until_up(watch)
+        if self._startup_error:
             return
 
-        self._is_whole = True
+        self._has_come_up = True
         self._story.add("the cluster is up: every node is ready and sees every other", "good")
         for child in self._stage.children:
-            nursery.start_soon(self._keep_running, child)
+            nursery.start_soon(self._restart_on_exit, child)
         nursery.start_soon(watch.run)
         nursery.start_soon(self._start_clients, http)
-        if self._plan.kill and (self._plan.seconds or math.inf) >= ADDRESS_MOVES_S:
-            nursery.start_soon(self._move_an_address)
+        if self._options.kill and (self._options.seconds or math.inf) >= FLOATING_ADDRESS_RUN_S_MIN:
+            nursery.start_soon(self._show_floating_address)
         if not self._console.is_terminal:
-            self._console.print(hints(self._stage))
+            self._console.print(suggestions(self._stage))
             nursery.start_soon(self._report, watch)
-        elif not self._plan.no_browser:
+        elif not self._options.no_browser:
             nursery.start_soon(_open_browser, f"http://{self._stage.nodes[0].http}/")
 
-        if self._plan.kill:
-            total_s = self._plan.seconds or math.inf
-            nursery.start_soon(self._kill, self._stage.nodes, min(NODE_KILLED_S, total_s / 3))
-            backend_kill_s = min(BACKEND_KILLED_S, total_s * 2 / 3)
+        if self._options.kill:
+            total_s = self._options.seconds or math.inf
+            nursery.start_soon(self._kill, self._stage.nodes, min(KILL_NODE_AFTER_S, total_s / 3))
+            backend_kill_s = min(KILL_BACKEND_AFTER_S, total_s * 2 / 3)
             nursery.start_soon(self._kill, self._stage.backends, backend_kill_s)
-        await trio.sleep(float("inf") if self._plan.seconds is None else self._plan.seconds)
+        await trio.sleep(float("inf") if self._options.seconds is None else self._options.seconds)
 
-    def _announce(self) -> None:
+    def _log_changed_ports(self) -> None:
         """Log each node that did not get the port that was requested for it."""
         for number, node in enumerate(self._stage.nodes):
-            requested_port = self._plan.port + number
+            requested_port = self._options.port + number
             actual_port = int(node.http.rpartition(":")[2])
             if requested_port != actual_port:
                 self._story.add(f"port {requested_port} is in use; {node.name} takes {actual_port}")
@@ -177,14 +179,14 @@ class Director:
 
     async def _wait_until_up(self, watch: MeshWatch) -> str:
         """Wait for the cluster; return "" once it is up, or the reason and the last log lines."""
-        with trio.move_on_after(START_S):
+        with trio.move_on_after(START_TIMEOUT_S):
             while True:
                 for child in self._stage.children:
                     if not child.is_running:
                         return f"{child.name} exited during start-up\n{child.log_tail()}"
                 await watch.poll()
                 backends_up = [backend["state"] == "up" for backend in watch.backends.values()]
-                if watch.is_whole and all(backends_up):
+                if watch.is_cluster_up and all(backends_up):
                     return ""
                 await trio.sleep(POLL_S)
         log_tails = [
@@ -192,18 +194,19 @@ class Director:
             for node in self._stage.nodes
             if not watch.snapshots[node.name].is_ready
         ]
-        return "\n".join([f"the cluster did not come up within {START_S:g} s", *log_tails])
+        return "\n".join([f"the cluster did not come up within {START_TIMEOUT_S:g} s", *log_tails])
 
-    async def _keep_running(self, child: Child) -> None:
+    async def _restart_on_exit(self, child: Child) -> None:
         """Start a process again whenever it has ended, for whatever reason."""
-        restart_s = RESTART_S
-        if self._plan.seconds is not None:
-            restart_s = max(RESTART_LEAST_S, min(RESTART_S, self._plan.seconds / 4))
+        restart_s = RESTART_DELAY_S
+        if self._options.seconds is not None:
+            restart_s = max(RESTART_DELAY_S_MIN, min(RESTART_DELAY_S, self._options.seconds / 4))
         while True:
             status = await child.wait()
             self._outages.add(child.name, "gone", trio.current_time())
             self._story.add(
-                f"{child.name} (pid {child.pid}) {ending(status)}; back in {restart_s:g} s", "bad"
+                f"{child.name} (pid {child.pid}) {describe_exit(status)}; back in {restart_s:g} s",
+                "bad",
             )
             await trio.sleep(restart_s)
             self._start(child)
@@ -220,7 +223,7 @@ class Director:
         )
         victim.child.kill()
 
-    async def _move_an_address(self) -> None:
+    async def _show_floating_address(self) -> None:
         """Run the subprocess that shows a floating IP's failover, and log the lines it prints."""
         # If the subprocess fails, the demo goes on.
         with tempfile.TemporaryDirectory(prefix="meshlb-demo-") as folder:
@@ -247,12 +250,12 @@ class Director:
         )
         pacer = RequestPacer(CLIENTS_PER_S)
         async with trio.open_nursery() as nursery:
-            for number in range(1, self._plan.clients + 1):
-                await pacer.turn()
+            for number in range(1, self._options.clients + 1):
+                await pacer.acquire()
                 nursery.start_soon(DemoClient(f"client-{number}", shared).run)
 
     async def _draw(self, watch: MeshWatch) -> None:
-        screen = Picture(self._stage, watch, self._score, self._story, self._title)
+        screen = DemoScreen(self._stage, watch, self._score, self._story, self._title)
         with Live(screen, console=self._console, screen=True, auto_refresh=False) as live:
             while True:
                 live.refresh()
@@ -261,20 +264,20 @@ class Director:
     async def _report(self, watch: MeshWatch) -> None:
         """Log a status line at intervals, for output that is not a terminal."""
         while True:
-            await trio.sleep(REPORT_S)
+            await trio.sleep(REPORT_INTERVAL_S)
             pins = ", ".join(
                 f"{name} {backend['pins']}" for name, backend in watch.backends.items()
             )
             self._story.add(
-                f"{self._score.connected} clients connected, {self._score.kept} of "
-                f"{self._score.returns} returns to their backend, {self._score.moved} moved with "
+                f"{self._score.connected} clients connected, {self._score.kept_backend} of "
+                f"{self._score.reconnections} returns to their backend, {self._score.moved} moved with "
                 f"cause, {len(self._score.losses)} without; pins: {pins}"
             )
 
-    def _on_event(self, event: StoryEvent) -> None:
+    def _on_event(self, event: DemoEvent) -> None:
         # On a terminal, `_draw` shows the events.
-        if not self._console.is_terminal and not self._ended:
-            self._console.print(line(event))
+        if not self._console.is_terminal and not self._is_stopping:
+            self._console.print(format_event(event))
 
     async def _count_conflicts(self, watch: MeshWatch) -> int | None:
         with trio.move_on_after(3.0):
@@ -283,7 +286,7 @@ class Director:
 
     async def _stop_all(self) -> None:
         """Stop all processes, nodes before backends; each takes a bounded time."""
-        self._ended = True
+        self._is_stopping = True
         for group in (self._stage.nodes, self._stage.backends):
             async with trio.open_nursery() as nursery:
                 for server in group:
@@ -291,12 +294,12 @@ class Director:
 
     def _title(self) -> str:
         counts = (
-            (self._plan.nodes, "node"),
-            (self._plan.backends, "backend"),
-            (self._plan.clients, "client"),
+            (self._options.nodes, "node"),
+            (self._options.backends, "backend"),
+            (self._options.clients, "client"),
         )
         phrases = [f"{count} {noun}{'' if count == 1 else 's'}" for count, noun in counts]
-        return f"meshlb demo: {', '.join(phrases)}, {time.monotonic() - self._began:.0f} s"
+        return f"meshlb demo: {', '.join(phrases)}, {time.monotonic() - self._started_at:.0f} s"
 
 
 async def _cancel_on_signal(scope: trio.CancelScope) -> None:

@@ -14,11 +14,11 @@ from typing import Final
 import trio
 
 from meshlb.net.addresses.namespaces import isolate
-from meshlb.testbed.child import begin
-from meshlb.testbed.machines import SAMPLE, DrillMachines, MachinesError
+from meshlb.testbed.child import prepare_child
+from meshlb.testbed.machines import SAMPLE_ADDRESSES, DrillMachines, MachinesError
 
 NICENESS: Final = 10
-SHOWN_S: Final = 2.0
+PAUSE_BEFORE_FAILURE_S: Final = 2.0
 """How long the nodes run undisturbed before a machine is cut off."""
 
 
@@ -34,7 +34,7 @@ def start(folder: Path, output: int) -> "subprocess.Popen[bytes]":
             stdout=output,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
-            preexec_fn=begin,
+            preexec_fn=prepare_child,
         )
     finally:
         os.close(output)
@@ -42,19 +42,19 @@ def start(folder: Path, output: int) -> "subprocess.Popen[bytes]":
 
 async def show(folder: Path) -> None:
     """Start three nodes that hold the addresses, cut off one machine, and report the move."""
-    machines = DrillMachines(folder, SAMPLE)
+    machines = DrillMachines(folder, SAMPLE_ADDRESSES)
     try:
         await machines.start('routes = [{ path = "/", redirect = "https://shop.example" }]')
         address = machines.addresses[0]
         holders = await machines.holders(machines.machines)
         emit(f"three more nodes, on machines of their own, hold {', '.join(machines.addresses)}")
-        await trio.sleep(SHOWN_S)
+        await trio.sleep(PAUSE_BEFORE_FAILURE_S)
         victim = next(
             machine for machine in machines.machines if machine.node.name == holders[address]
         )
         emit(f"the machine that has {address} loses its network")
-        machines.lose(victim)
-        downtime_s = (await machines.silent_s([address]))[address]
+        machines.disconnect(victim)
+        downtime_s = (await machines.measure_downtime_s([address]))[address]
         if downtime_s is None:
             raise MachinesError(f"{address} does not answer any more")
         emit(f"{address} answers again after {downtime_s:.1f} s, from another machine")

@@ -11,7 +11,7 @@ import httpx
 import trio
 
 from meshlb.demo.stage import DemoProcess
-from meshlb.demo.story import Story
+from meshlb.demo.story import EventLog
 from meshlb.records import dataclass
 from meshlb.testbed.judgement import Outages
 
@@ -31,7 +31,7 @@ class NodeSnapshot:
     backends: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     @property
-    def answers(self) -> bool:
+    def has_responded(self) -> bool:
         """Whether the node has responded."""
         return bool(self.status)
 
@@ -45,7 +45,11 @@ class MeshWatch:
     """Polls the admin API of every node, and keeps the latest results by the node's name."""
 
     def __init__(
-        self, nodes: Sequence[DemoProcess], story: Story, http: httpx.AsyncClient, outages: Outages
+        self,
+        nodes: Sequence[DemoProcess],
+        story: EventLog,
+        http: httpx.AsyncClient,
+        outages: Outages,
     ) -> None:
         """Watch these nodes, and record in `outages` what they report about their backends."""
         self._nodes = nodes
@@ -65,7 +69,7 @@ class MeshWatch:
         results: dict[str, NodeSnapshot] = {}
 
         async def poll_node(node: DemoProcess) -> None:
-            results[node.name] = await self._see(node)
+            results[node.name] = await self._fetch_snapshot(node)
 
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
@@ -73,12 +77,12 @@ class MeshWatch:
         previous = self.snapshots
         self.snapshots = {node.name: results[node.name] for node in self._nodes}
         for snapshot in self.snapshots.values():
-            if snapshot.answers:
-                self._outages.note(snapshot.backends.values(), trio.current_time())
+            if snapshot.has_responded:
+                self._outages.record_report(snapshot.backends.values(), trio.current_time())
         self._report_changes(previous)
 
     @property
-    def is_whole(self) -> bool:
+    def is_cluster_up(self) -> bool:
         """Whether every node is ready and sees all others as alive."""
         names = {node.name for node in self._nodes}
         return all(
@@ -90,7 +94,7 @@ class MeshWatch:
     @property
     def backends(self) -> dict[str, dict[str, Any]]:
         """The backends as one node sees them, with the connections of all nodes added up."""
-        responding = [snapshot for snapshot in self.snapshots.values() if snapshot.answers]
+        responding = [snapshot for snapshot in self.snapshots.values() if snapshot.has_responded]
         if not responding:
             return {}
         summed = {name: dict(backend) for name, backend in responding[0].backends.items()}
@@ -116,7 +120,7 @@ class MeshWatch:
                     total = (total or 0) + int(float(line.split()[-1]))
         return total
 
-    async def _see(self, node: DemoProcess) -> NodeSnapshot:
+    async def _fetch_snapshot(self, node: DemoProcess) -> NodeSnapshot:
         async def ask(path: str) -> Any:
             response = await self._http.get(f"http://{node.admin}{path}", timeout=TIMEOUT_S)
             return response.raise_for_status().json()
@@ -133,12 +137,12 @@ class MeshWatch:
             backends={backend["name"]: backend for pool in pools for backend in pool["backends"]},
         )
 
-    def _report_changes(self, before: dict[str, NodeSnapshot]) -> None:
+    def _report_changes(self, previous_snapshots: dict[str, NodeSnapshot]) -> None:
         """Log one event for each change of state, which names all nodes that have just seen it."""
         observers_by_change: dict[tuple[str, str, str], list[str]] = {}
         for observer, snapshot in self.snapshots.items():
-            previous = before[observer]
-            if not (snapshot.answers and previous.answers):
+            previous = previous_snapshots[observer]
+            if not (snapshot.has_responded and previous.has_responded):
                 continue
             for name, state in snapshot.members.items():
                 if previous.members.get(name) not in (None, state):

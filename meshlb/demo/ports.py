@@ -26,13 +26,13 @@ class Ports:
     """
 
     def __init__(self) -> None:
-        self._names = ExitStack()
+        self._reservations = ExitStack()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._names.close()
+        self._reservations.close()
 
     def allocate(self, first: int, *, avoided: Collection[int] = ()) -> int:
         """Return the first free port from `first` upwards that is not in `avoided`.
@@ -60,7 +60,7 @@ class Ports:
         if not is_free(port):
             reservation.close()
             return False
-        self._names.enter_context(reservation)
+        self._reservations.enter_context(reservation)
         return True
 
 

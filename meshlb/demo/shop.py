@@ -18,10 +18,10 @@ from redis.retry import Retry
 
 from meshlb.records import dataclass
 
-SESSION_S: Final = 3600
+SESSION_TTL_S: Final = 3600
 """How long a session lives after its last use."""
 
-ANSWER_S_MAX: Final = 1.5
+RESPONSE_S_MAX: Final = 1.5
 """How long a node may take to respond before the next one is tried."""
 
 BASKET_MAX: Final = 40
@@ -65,22 +65,22 @@ class ShopSessions:
 
     def _open(self, visitor: str) -> ShopSession | None:
         def open_at(node: Redis) -> ShopSession:
-            stored = node.getex(_key(visitor), ex=SESSION_S)
+            stored = node.getex(_key(visitor), ex=SESSION_TTL_S)
             if stored is None:
                 return _store(node, visitor, ShopSession(random.choice(NAMES)))
             fields = json.loads(stored)
             return ShopSession(fields["name"], tuple(fields["basket"]))
 
-        return self._ask(open_at)
+        return self._run_with_failover(open_at)
 
     def _put(self, visitor: str, thing: str) -> ShopSession | None:
         before = self._open(visitor)
         if before is None:
             return None
         after = ShopSession(before.name, (*before.basket, thing)[-BASKET_MAX:])
-        return self._ask(lambda node: _store(node, visitor, after))
+        return self._run_with_failover(lambda node: _store(node, visitor, after))
 
-    def _ask(self, command: Callable[[Redis], ShopSession]) -> ShopSession | None:
+    def _run_with_failover(self, command: Callable[[Redis], ShopSession]) -> ShopSession | None:
         """Run `command` on the first node that responds; later commands begin with that node."""
         for node in tuple(self._nodes):
             try:
@@ -93,7 +93,7 @@ class ShopSessions:
 
 
 def _store(node: Redis, visitor: str, session: ShopSession) -> ShopSession:
-    node.set(_key(visitor), json.dumps(asdict(session)), ex=SESSION_S)
+    node.set(_key(visitor), json.dumps(asdict(session)), ex=SESSION_TTL_S)
     return session
 
 
@@ -102,8 +102,8 @@ def _client(address: str) -> Redis:
     return Redis(
         host=host,
         port=int(port),
-        socket_timeout=ANSWER_S_MAX,
-        socket_connect_timeout=ANSWER_S_MAX,
+        socket_timeout=RESPONSE_S_MAX,
+        socket_connect_timeout=RESPONSE_S_MAX,
         retry=Retry(NoBackoff(), 0),
     )
 

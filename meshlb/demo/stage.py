@@ -21,7 +21,7 @@ REDIS_PORT: Final = 6379
 BACKEND_PORT: Final = 9001
 POOL: Final = "shop"
 
-CONFIG: Final = """\
+CONFIG_TEMPLATE: Final = """\
 [node]
 name = "{name}"
 data_dir = "{data_dir}"
@@ -63,7 +63,7 @@ rise = 1
 fall = 3
 """
 
-BACKEND: Final = """
+BACKEND_TEMPLATE: Final = """
 [[pool.{pool}.backend]]
 name = "{name}"
 address = "{address}"
@@ -88,7 +88,7 @@ class DemoProcess:
 
 
 @dataclass(frozen=True, slots=True)
-class Stage:
+class DemoCluster:
     """All nodes and backends of a demo, none of them started."""
 
     nodes: tuple[DemoProcess, ...]
@@ -101,7 +101,9 @@ class Stage:
         return (*nodes, *(backend.child for backend in self.backends))
 
 
-def build(directory: Path, ports: Ports, *, nodes: int, backends: int, port: int) -> Stage:
+def build_cluster(
+    directory: Path, ports: Ports, *, nodes: int, backends: int, port: int
+) -> DemoCluster:
     """Allocate the ports, write all files to `directory`, and return the processes to run.
 
     The first node's HTTP listener gets `port`, if that is free.
@@ -110,17 +112,19 @@ def build(directory: Path, ports: Ports, *, nodes: int, backends: int, port: int
         ListenError: there are not enough free ports.
     """
     names = [f"lb-{number}" for number in range(1, nodes + 1)]
-    http = {name: _address(ports, port) for name in names}
-    https = {name: _address(ports, TLS_PORT) for name in names}
-    admin = {name: _address(ports, ADMIN_PORT) for name in names}
-    cluster = {name: _address(ports, CLUSTER_PORT) for name in names}
-    redis = {name: _address(ports, REDIS_PORT) for name in names}
+    http = {name: _allocate_address(ports, port) for name in names}
+    https = {name: _allocate_address(ports, TLS_PORT) for name in names}
+    admin = {name: _allocate_address(ports, ADMIN_PORT) for name in names}
+    cluster = {name: _allocate_address(ports, CLUSTER_PORT) for name in names}
+    redis = {name: _allocate_address(ports, REDIS_PORT) for name in names}
 
     backend_arguments = [f"--node={name}={address}" for name, address in http.items()]
     backend_arguments += [f"--secure-node={name}={address}" for name, address in https.items()]
     backend_arguments += ["--sessions", *redis.values()]
     backend_processes = [
-        _backend(directory, f"s{number}", _address(ports, BACKEND_PORT), backend_arguments)
+        _backend_process(
+            directory, f"s{number}", _allocate_address(ports, BACKEND_PORT), backend_arguments
+        )
         for number in range(1, backends + 1)
     ]
 
@@ -131,7 +135,7 @@ def build(directory: Path, ports: Ports, *, nodes: int, backends: int, port: int
 
     node_processes = []
     for name in names:
-        text = CONFIG.format(
+        text = CONFIG_TEMPLATE.format(
             name=name,
             data_dir=directory / f"{name}.pins",
             cluster=cluster[name],
@@ -145,23 +149,25 @@ def build(directory: Path, ports: Ports, *, nodes: int, backends: int, port: int
             pool=POOL,
         )
         for backend in backend_processes:
-            text += BACKEND.format(pool=POOL, name=backend.name, address=backend.http)
-        child = _node(directory, name, text)
+            text += BACKEND_TEMPLATE.format(pool=POOL, name=backend.name, address=backend.http)
+        child = _node_process(directory, name, text)
         node_processes.append(DemoProcess(child, http[name], admin[name], https[name]))
-    return Stage(tuple(node_processes), tuple(backend_processes))
+    return DemoCluster(tuple(node_processes), tuple(backend_processes))
 
 
-def _address(ports: Ports, first: int) -> str:
+def _allocate_address(ports: Ports, first: int) -> str:
     return f"{LOOPBACK}:{ports.allocate(first)}"
 
 
-def _backend(directory: Path, name: str, address: str, extra_arguments: list[str]) -> DemoProcess:
+def _backend_process(
+    directory: Path, name: str, address: str, extra_arguments: list[str]
+) -> DemoProcess:
     port = address.rpartition(":")[2]
     arguments = ["meshlb.demo.backend", "--name", name, "--port", port, *extra_arguments]
     return DemoProcess(Child(name, arguments, directory / f"{name}.log"), address)
 
 
-def _node(directory: Path, name: str, config_text: str) -> Child:
+def _node_process(directory: Path, name: str, config_text: str) -> Child:
     config = directory / f"{name}.toml"
     config.touch(mode=0o600)
     config.write_text(config_text, encoding="utf-8")

@@ -15,7 +15,7 @@ LOSSES_MAX: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
-class StoryEvent:
+class DemoEvent:
     """One line of the event log. `tone` sets its colour: `good`, `bad`, `plain` or `quiet`."""
 
     at_s: float
@@ -23,19 +23,19 @@ class StoryEvent:
     tone: str
 
 
-class Story:
+class EventLog:
     """The latest events. Each is also passed to a callback, for output that cannot be redrawn."""
 
-    def __init__(self, clock: Callable[[], float], listener: Callable[[StoryEvent], None]) -> None:
+    def __init__(self, clock: Callable[[], float], on_event: Callable[[DemoEvent], None]) -> None:
         self._clock = clock
-        self._listener = listener
-        self.events: deque[StoryEvent] = deque(maxlen=EVENTS_MAX)
+        self._on_event = on_event
+        self.events: deque[DemoEvent] = deque(maxlen=EVENTS_MAX)
 
     def add(self, text: str, tone: str = "plain") -> None:
         """Add an event that happened now."""
-        event = StoryEvent(self._clock(), text, tone)
+        event = DemoEvent(self._clock(), text, tone)
         self.events.append(event)
-        self._listener(event)
+        self._on_event(event)
 
 
 @dataclass(slots=True)
@@ -47,25 +47,25 @@ class Score:
     connections: int = 0
     dropped: int = 0
     """Connections that were lost."""
-    returns: int = 0
+    reconnections: int = 0
     """Reconnections of clients that had a backend."""
     through_another_node: int = 0
-    kept: int = 0
+    kept_backend: int = 0
     """Reconnections to the same backend process, which remembered all of the client's messages."""
     moved: int = 0
     """Reconnections to another backend process, after an outage of the previous one."""
     moved_with_session: int = 0
     """Such moves after which the client was still signed in, with its basket."""
-    asked: int = 0
+    cross_checks: int = 0
     """Requests through another node that reached the same backend as the client's WebSocket."""
-    said: int = 0
+    messages: int = 0
     """Chat messages that the backend has echoed to their sender."""
     longest_absence_s: float = 0.0
     """The longest time that a client needed to reconnect after losing its connection."""
     losses: list[str] = field(default_factory=list)
     """One line for each time that a client lost its backend without cause, or its session."""
 
-    def lose(self, description: str) -> None:
+    def record_loss(self, description: str) -> None:
         """Record that a client has lost its backend without cause, or its session."""
         if len(self.losses) < LOSSES_MAX:
             self.losses.append(description)

@@ -13,12 +13,12 @@ from rich.text import Text
 
 from meshlb.demo.mesh_watch import MeshWatch
 from meshlb.demo.own_command import own_command
-from meshlb.demo.stage import Stage
-from meshlb.demo.story import Score, Story, StoryEvent
+from meshlb.demo.stage import DemoCluster
+from meshlb.demo.story import DemoEvent, EventLog, Score
 from meshlb.records import dataclass
 
 BAR_CELLS: Final = 24
-EVENTS_LEAST: Final = 1
+EVENTS_SHOWN_MIN: Final = 1
 """The number of events that are shown even if the terminal is too small."""
 
 COLOURS: Final = {
@@ -36,13 +36,13 @@ TONES: Final = {"good": "green", "bad": "bold red", "quiet": "dim", "plain": ""}
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
+class DemoScreen:
     """The whole screen, rendered from the objects that it refers to whenever it is drawn."""
 
-    stage: Stage
+    stage: DemoCluster
     watch: MeshWatch
     score: Score
-    story: Story
+    story: EventLog
     title: Callable[[], str]
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
@@ -57,10 +57,12 @@ class Picture:
             self._clients(),
             Text(),
         ]
-        below = Panel(hints(self.stage), title="try this", title_align="left", border_style="dim")
+        below = Panel(
+            suggestions(self.stage), title="try this", title_align="left", border_style="dim"
+        )
         used_lines = sum(len(console.render_lines(part, options)) for part in (*above, below)) + 2
-        event_count = max(EVENTS_LEAST, options.max_height - used_lines)
-        events = [line(event) for event in list(self.story.events)[-event_count:]]
+        event_count = max(EVENTS_SHOWN_MIN, options.max_height - used_lines)
+        events = [format_event(event) for event in list(self.story.events)[-event_count:]]
         yield Group(*above, *events, Text(), below)
 
     def _nodes(self) -> Table:
@@ -84,7 +86,7 @@ class Picture:
                 Text(state, style=COLOURS[state]),
                 f"http://{node.http}/",
                 str(snapshot.status.get("pins", "")),
-                str(connections) if snapshot.answers else "",
+                str(connections) if snapshot.has_responded else "",
                 members,
             )
         return table
@@ -110,9 +112,9 @@ class Picture:
     def _clients(self) -> Text:
         score = self.score
         text = Text(
-            f"{score.connected} clients, {score.said:,} messages, {score.returns} returns: "
+            f"{score.connected} clients, {score.messages:,} messages, {score.reconnections} returns: "
         )
-        text.append(f"{score.kept} to their backend", style="green")
+        text.append(f"{score.kept_backend} to their backend", style="green")
         text.append(f", {score.moved} moved, ")
         if score.moved:
             text.append(f"{score.moved_with_session} of them still signed in, ", style="green")
@@ -121,7 +123,7 @@ class Picture:
         return text
 
 
-def hints(stage: Stage) -> Text:
+def suggestions(stage: DemoCluster) -> Text:
     """Return suggestions, with the current pids and addresses."""
     node, backend = stage.nodes[-1], stage.backends[0]
     text = Text()
@@ -150,7 +152,7 @@ def hints(stage: Stage) -> Text:
     return text
 
 
-def line(event: StoryEvent) -> Text:
+def format_event(event: DemoEvent) -> Text:
     """Return an event as one line."""
     text = Text(f"{event.at_s:7.1f}s  ", style="dim", no_wrap=True, overflow="ellipsis")
     text.append(event.text, style=TONES[event.tone])
@@ -172,11 +174,11 @@ def summary(score: Score, *, title: str, conflicts: int | None) -> Sequence[str]
     conflict_count = "unknown" if conflicts is None else str(conflicts)
     return (
         title,
-        f"  messages              {score.said:,}, and {score.asked:,} requests through other nodes",
+        f"  messages              {score.messages:,}, and {score.cross_checks:,} requests through other nodes",
         f"  connections lost      {score.dropped}",
-        f"  returns               {score.returns}, {score.through_another_node} through another"
+        f"  returns               {score.reconnections}, {score.through_another_node} through another"
         " node",
-        f"  kept their backend    {score.kept}",
+        f"  kept their backend    {score.kept_backend}",
         f"  moved with cause      {score.moved}, {score.moved_with_session} still signed in",
         f"  lost without cause    {len(score.losses)}",
         f"  longest absence       {score.longest_absence_s:.1f} s",

@@ -8,7 +8,7 @@ PROC: Final = Path("/proc")
 CGROUPS: Final = Path("/sys/fs/cgroup")
 
 
-def own_groups(controller: str, proc: Path, cgroups: Path) -> Iterator[Path]:
+def own_cgroups(controller: str, proc: Path, cgroups: Path) -> Iterator[Path]:
     """Yield the folder of this process's cgroup and of its ancestors, as each may set a limit.
 
     Args:

@@ -30,7 +30,7 @@ def memory_file(size_bytes: int = 0) -> int:
     return descriptor
 
 
-def path_of(descriptor: int) -> Path:
+def descriptor_path(descriptor: int) -> Path:
     """Return a path to the open file `descriptor`, which is valid only in this process."""
     return Path(f"/proc/self/fd/{descriptor}")
 
@@ -41,4 +41,4 @@ def file_with(content: bytes) -> Iterator[Path]:
     with open(memory_file(), "wb") as file:
         file.write(content)
         file.flush()
-        yield path_of(file.fileno())
+        yield descriptor_path(file.fileno())

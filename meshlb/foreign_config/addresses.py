@@ -13,11 +13,11 @@ from meshlb.text.host_port import split_port
 PORTS_MAX: Final = 100
 """The most ports in a range, as each becomes a listener. A longer one is left out with a note."""
 
-_HIDDEN: Final = re.compile(r"/(tmp|var/tmp|home|root|run/user)/")
+_HIDDEN_FOLDERS: Final = re.compile(r"/(tmp|var/tmp|home|root|run/user)/")
 """Folders that systemd hides from a service with `PrivateTmp` or `ProtectHome`; see
 systemd.exec(5)."""
 
-_WILDCARDS: Final = {"": "0.0.0.0", "*": "0.0.0.0", "localhost": "127.0.0.1"}
+_HOST_ALIASES: Final = {"": "0.0.0.0", "*": "0.0.0.0", "localhost": "127.0.0.1"}
 """The IP address that a listener binds for each shorthand of other proxies."""
 
 
@@ -44,7 +44,7 @@ def backend_address(text: str, port: int | None = None) -> Address | None:
 
 def note_hidden_socket(notes: Notes, source_line: SourceLine, address: Address) -> None:
     """Add a note if a node started by `docs/meshlb.service` cannot see this Unix socket."""
-    if isinstance(address, UnixAddress) and _HIDDEN.match(address.path):
+    if isinstance(address, UnixAddress) and _HIDDEN_FOLDERS.match(address.path):
         advice = (
             "a node that runs as a service cannot see this folder: have the application listen "
             "in /run"
@@ -52,7 +52,7 @@ def note_hidden_socket(notes: Notes, source_line: SourceLine, address: Address) 
         notes.add(source_line, str(address), advice)
 
 
-def address_fault(text: str) -> str:
+def invalid_address_advice(text: str) -> str:
     """Return the text of the note for an address that `backend_address` has rejected."""
     if re.match(r"unix[:@]|abnsz?@", text):
         return "expected an absolute path for the Unix socket; left out"
@@ -69,7 +69,7 @@ def listener_addresses(text: str) -> list[Address]:
     last_port = int(match[2] or match[1])
     if not first_port <= last_port < first_port + PORTS_MAX:
         return []
-    host = _WILDCARDS.get(host, host)
+    host = _HOST_ALIASES.get(host, host)
     try:
         return [
             ip_port().read(str(Address(host, port)), Path())

@@ -14,10 +14,10 @@ _TOKEN: Final = re.compile(r"\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\w+:\]|\\.|[^\]\
 r"""Matches a `$`, and the parts in which a `$` is no anchor: quoted text, an escape and a character
 class. The anchor `\Z` is one of the escapes.
 """
-_ENDS: Final = {r"\Z": r"\n?\z", "$": r"\n?$"}
+_END_ANCHORS: Final = {r"\Z": r"\n?\z", "$": r"\n?$"}
 """The RE2 replacement for each end anchor of PCRE."""
 
 
-def with_ends_of_pcre(text: str) -> str:
+def with_pcre_end_anchors(text: str) -> str:
     """Return the pattern `text` with end anchors that also match before a final line feed."""
-    return _TOKEN.sub(lambda token: _ENDS.get(token[0], token[0]), text)
+    return _TOKEN.sub(lambda token: _END_ANCHORS.get(token[0], token[0]), text)

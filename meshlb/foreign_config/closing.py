@@ -3,7 +3,7 @@
 Suppose a rule that protected `/admin` is lost. The converted routes for `/admin` stay in the new
 file, but get one more route in front of them that refuses everybody. So the user reopens the path
 by removing that line. Readers record such rules, and the requests that they affect, with
-`Draft.close`.
+`Draft.fail_closed`.
 """
 
 from collections.abc import Iterator
@@ -20,11 +20,11 @@ from meshlb.foreign_config.draft import (
 )
 from meshlb.foreign_config.notes import CLOSED
 
-_NO_CONDITIONS: Final = ("unless", "also", "not_from")
+_DUMMY_CONDITIONS: Final = ("unless", "also", "not_from")
 """Conditions of a route that may be empty lists, and then restrict nothing."""
 
 
-def close_places(draft: Draft, *, leave_open: bool = False) -> None:
+def add_refusals_for_lost_rules(draft: Draft, *, leave_open: bool = False) -> None:
     """Refuse the requests that the lost access rules of a finished draft affect, and add notes.
 
     With `leave_open`, these rules get only a note, unless the refusals are their permanent
@@ -39,7 +39,7 @@ def close_places(draft: Draft, *, leave_open: bool = False) -> None:
         # `Draft.finish` may have left out some of the rule's listeners.
         affected = [
             requests
-            for requests in _places(rule, listener_by_route)
+            for requests in _affected_requests(rule, listener_by_route)
             if id(requests.listener) in refusals
         ]
         if (leave_open and not rule.title) or not affected:
@@ -54,7 +54,7 @@ def close_places(draft: Draft, *, leave_open: bool = False) -> None:
                 # Such a listener has no routes, so it is closed as a whole.
                 requests.listener.closed_by.append(rule.place)
                 continue
-            options = _refusal_of(valid_conditions(requests.conditions))
+            options = _refusal_options(valid_conditions(requests.conditions))
             # Rules with the same conditions share one refusal. A trailing slash makes a difference
             # only in an exact path.
             key = repr(sorted({**options, "path": options.get("path", "").rstrip("/")}.items()))
@@ -72,7 +72,9 @@ def close_places(draft: Draft, *, leave_open: bool = False) -> None:
             listener.options["first_route_wins"] = True
 
 
-def _places(rule: LostRule, listener_by_route: dict[int, ListenerDraft]) -> Iterator[Requests]:
+def _affected_requests(
+    rule: LostRule, listener_by_route: dict[int, ListenerDraft]
+) -> Iterator[Requests]:
     """Yield the requests to which a rule applied, except those that are refused anyway.
 
     `listener_by_route` has the listener for the id of each route that is still in the draft.
@@ -94,12 +96,12 @@ def _places(rule: LostRule, listener_by_route: dict[int, ListenerDraft]) -> Iter
             yield requests
 
 
-def _refusal_of(conditions: Options) -> Options:
+def _refusal_options(conditions: Options) -> Options:
     """Return the options of a route that answers 403 to the requests that meet `conditions`.
 
     A configuration is invalid if a route has the same conditions as an earlier one, because it
     would never be used. So the refusal gets a dummy condition: an empty list, or, if no option is
     free for that, the networks of `not_from` listed twice.
     """
-    dummy_key = next((key for key in _NO_CONDITIONS if key not in conditions), "not_from")
+    dummy_key = next((key for key in _DUMMY_CONDITIONS if key not in conditions), "not_from")
     return {**conditions, dummy_key: conditions.get(dummy_key, []) * 2, "refuse": 403}

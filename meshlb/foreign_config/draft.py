@@ -6,7 +6,7 @@ their range when the file is written. `Draft.finish` then repairs what would be 
 an empty pool answers 503, for example, and a listener without its certificate is commented out.
 
 Whatever a reader cannot convert gets a note with advice for the user. An access rule that cannot be
-converted must also fail closed: it is recorded as a `LostRule`, and the module `closing` later
+converted must also fail closed: it is recorded as a `LostRule`, and the module `close_flags` later
 refuses all requests to which it applied, unless the user opts out.
 """
 
@@ -26,7 +26,7 @@ from meshlb.config.certificates.loading import (
     read_revocation_lists,
 )
 from meshlb.config.schema import Settings
-from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS, REFUSALS, TARGETS
+from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS, POOL_SPLIT_OR_FILES, REFUSALS
 from meshlb.config.schema.table import LABEL_CHARACTERS_MAX
 from meshlb.config.values.kinds import HEADER_NAME
 from meshlb.core.protocols.http.path_patterns import is_pattern
@@ -38,22 +38,22 @@ from meshlb.records import dataclass
 Options = dict[str, Any]
 """A table of the new file: options with the names that they have in meshlb's schema."""
 
-IDLE_S: Final = 60.0
-TUNNEL_IDLE_S: Final = 3_600.0
+DEFAULT_IDLE_S: Final = 60.0
+DEFAULT_TUNNEL_IDLE_S: Final = 3_600.0
 """The default idle time-outs of a listener, for a connection and for a tunnel."""
 
 HASHED_TTL_S: Final = 86_400.0
 """The `ttl` of a sticky rule that replaces the old proxy's hash, which never expired."""
 
-KEY_FORM: Final = ("shared", "ignore_case")
+KEY_FORMAT_OPTIONS: Final = ("shared", "ignore_case")
 """The options in which sticky rules must agree if they share their pins (stick-table entries)."""
 
-NO_BACKEND: Final = ROUTE_LOST + "has no backend; clients get 503"
-_IS_EMPTY: Final = ROUTE_LOST + "has no backend; left out"
-NO_LOGIN: Final = (
+NO_BACKEND_ADVICE: Final = ROUTE_LOST + "has no backend; clients get 503"
+_EMPTY_POOL_ADVICE: Final = ROUTE_LOST + "has no backend; left out"
+NO_LOGIN_BACKEND_ADVICE: Final = (
     ROUTE_LOST + "its login service has no backend, so nobody can reach what it protects"
 )
-REFUSED: Final = (
+HOW_TO_REFUSE_ADVICE: Final = (
     "refuse these requests with a route that has `refuse` and `from` or `method`, or "
     "`users_file`; or in the application"
 )
@@ -61,23 +61,23 @@ REFUSED: Final = (
 NOT_FOUND: Final = 404
 """The status of a request that no route matches."""
 
-NO_ANSWER: Final = 444
+NGINX_NO_RESPONSE: Final = 444
 """The status by which nginx means: close the connection without a response."""
 
-PATTERN_REFUSED: Final = (
+HOW_TO_REFUSE_PATTERN_ADVICE: Final = (
     "`path_regex` has the syntax of RE2, without lookahead and backreferences: add a route with "
     "`refuse` and `unless` for these paths, or refuse them in the application"
 )
 
-MISSES_CAPITALS: Final = "paths are case-sensitive: add a route for each spelling"
+CASE_SENSITIVE_ADVICE: Final = "paths are case-sensitive: add a route for each spelling"
 """The advice for a rule that ignored the case of paths, where the route does not."""
-TAKES_CAPITALS: Final = (
+IGNORES_CASE_ADVICE: Final = (
     "patterns in routes ignore case, so they also match paths such as %s: have the application "
     "refuse these"
 )
 """The advice for the opposite case; `%s` stands for a path that only the route matches."""
 
-_TYPED: Final = ("host", "path", "strip_prefix", "redirect")
+_FREE_TEXT_OPTIONS: Final = ("host", "path", "strip_prefix", "redirect")
 """The options of a route whose values are free text from the old file, and so may be invalid."""
 
 IDLE_S_MAX: Final = 600.0
@@ -128,23 +128,23 @@ class PoolDraft:
         """Whether the pool has backends, or discovers them at run time."""
         return bool(self.backends) or "discover" in self.options
 
-    def stick(self, rules: Sequence[Options]) -> None:
+    def set_sticky_rules(self, rules: Sequence[Options]) -> None:
         """Set the pool's sticky rules, given in the order in which the old proxy tried them.
 
         Duplicate rules are dropped. Rules that read the same part of a request share their pins, so
-        they get the same `KEY_FORM` options, and those with a `regex` go first. Rules after
-        `source-ip` are dropped, because every client has an address.
+        they get the same `KEY_FORMAT_OPTIONS` options, and those with a `regex` go first. Rules
+        after `source-ip` are dropped, because every client has an address.
         """
         rules_by_source: dict[object, list[Options]] = {}
         for rule in rules:
-            rules_by_source.setdefault(source_of(rule), []).append(rule)
+            rules_by_source.setdefault(key_source_of(rule), []).append(rule)
             if rule["by"] == "source-ip":
                 break
 
         distinct_rules: dict[object, Options] = {}
         for source, source_rules in rules_by_source.items():
             key_format = {
-                option: True for rule in source_rules for option in rule.keys() & KEY_FORM
+                option: True for rule in source_rules for option in rule.keys() & KEY_FORMAT_OPTIONS
             }
             for rule in sorted(source_rules, key=lambda rule: "regex" not in rule):
                 distinct_rules.setdefault((source, rule.get("regex")), rule | key_format)
@@ -156,10 +156,10 @@ class PoolDraft:
         used_names = {row.options["name"] for row in self.backends}
         name = options.pop("name", "") or address.host
         # Several backends on one host are told apart by their port.
-        if label(name) in used_names and label(name) == label(address.host):
+        if to_label(name) in used_names and to_label(name) == to_label(address.host):
             name = f"{name}-{address.port}"
         self.backends.append(
-            Row(place, {"name": unique(name, used_names), "address": str(address), **options})
+            Row(place, {"name": unique_label(name, used_names), "address": str(address), **options})
         )
 
 
@@ -193,7 +193,7 @@ class ListenerDraft:
     waits_for: str = ""
     is_open: bool = False
     closed_by: list[SourceLine] = field(default_factory=list)
-    _shown: set[tuple[str, str]] = field(default_factory=set)
+    _certificate_files: set[tuple[str, str]] = field(default_factory=set)
 
     @property
     def protocol(self) -> str:
@@ -210,7 +210,7 @@ class ListenerDraft:
         """Whether the listener's own options say where clients go, so that it needs no route."""
         return bool(self.options.keys() & {"access", "pool", "split", "sni"})
 
-    def wait_for_client(self, seconds: float, *, only_tunnels: bool = False) -> None:
+    def raise_idle_timeouts(self, seconds: float, *, only_tunnels: bool = False) -> None:
         """Raise the idle time-outs of connections and tunnels to `seconds`, if they are shorter.
 
         Old configurations often have hours here for the sake of WebSockets. Tunnels get that much;
@@ -218,8 +218,8 @@ class ListenerDraft:
         """
         timeouts = self.options.setdefault("timeouts", {})
         if not only_tunnels:
-            timeouts["idle"] = min(max(seconds, timeouts.get("idle", IDLE_S)), IDLE_S_MAX)
-        timeouts["tunnel_idle"] = max(seconds, timeouts.get("tunnel_idle", TUNNEL_IDLE_S))
+            timeouts["idle"] = min(max(seconds, timeouts.get("idle", DEFAULT_IDLE_S)), IDLE_S_MAX)
+        timeouts["tunnel_idle"] = max(seconds, timeouts.get("tunnel_idle", DEFAULT_TUNNEL_IDLE_S))
 
     def add_certificate(
         self, source_line: SourceLine, cert: str, key: str, advice: str = ""
@@ -228,8 +228,8 @@ class ListenerDraft:
 
         `advice` says how to obtain the certificate if it is missing.
         """
-        if (cert, key) not in self._shown:
-            self._shown.add((cert, key))
+        if (cert, key) not in self._certificate_files:
+            self._certificate_files.add((cert, key))
             self.certificates.append(Row(source_line, {"cert": cert, "key": key}, advice))
 
 
@@ -245,7 +245,7 @@ class Requests:
     position: int = 0
 
 
-Places = Callable[[], Iterable[Row | ListenerDraft | Requests]]
+AffectedGetter = Callable[[], Iterable[Row | ListenerDraft | Requests]]
 """A function that returns the routes, listeners or requests to which an access rule applied. It is
 called once the draft is finished.
 """
@@ -260,7 +260,7 @@ class LostRule:
         what: the option as it is written there, for the note.
         instead: what the user should do, for the note.
         places: returns the routes, listeners or requests to which it applied.
-        is_doubt: the option is merely unknown, or is converted except for unusual spellings. A
+        is_uncertain: the option is merely unknown, or is converted except for unusual spellings. A
             running Ingress controller refuses nobody for such an option.
         title: if not empty, the refusals replace the rule permanently. They are then written as
             ordinary routes with this comment, and not marked for the user to remove.
@@ -269,8 +269,8 @@ class LostRule:
     place: SourceLine
     what: str
     instead: str
-    places: Places
-    is_doubt: bool = False
+    places: AffectedGetter
+    is_uncertain: bool = False
     title: str = ""
 
 
@@ -279,20 +279,21 @@ class Draft:
     """The whole new configuration, and the notes on what it lacks.
 
     Attributes:
-        has_files: whether further files, such as a list of users, can be written into the folder
-            of the new file.
+        can_write_files: whether further files, such as a list of users, can be written into the
+            folder of the new file.
         files: the names and texts of these files.
         addresses: the floating (virtual) IP addresses for `[cluster]`, as an ordered set.
         members: the addresses of the machines that share them, for `join`, if they are known.
         defaults: the advice for each default of the old proxy that meshlb does not share.
-        mapped: the IPv4 listener addresses whose clients the old proxy accepts on an IPv6 socket,
-            and so sees as `::ffff:a.b.c.d`.
+        mapped_ipv4_binds: the IPv4 listener addresses whose clients the old proxy accepts on an
+            IPv6 socket, and so sees as `::ffff:a.b.c.d`.
         is_part: whether this is an nginx snippet of an Ingress rather than a whole file. The
             options of a snippet must stay on their routes.
-        lost: the access rules that could not be converted, for which `closing` will add refusals.
+        lost: the access rules that could not be converted, for which `close_flags` will add
+            refusals.
     """
 
-    has_files: bool = False
+    can_write_files: bool = False
     files: dict[str, str] = field(default_factory=dict)
     addresses: dict[str, None] = field(default_factory=dict)
     members: dict[str, None] = field(default_factory=dict)
@@ -300,11 +301,11 @@ class Draft:
     listeners: list[ListenerDraft] = field(default_factory=list)
     pools: dict[str, PoolDraft] = field(default_factory=dict)
     defaults: dict[str, str] = field(default_factory=dict)
-    mapped: set[Address] = field(default_factory=set)
+    mapped_ipv4_binds: set[Address] = field(default_factory=set)
     is_part: bool = False
     lost: list[LostRule] = field(default_factory=list)
 
-    def close(self, line: SourceText, advice: str, get_affected: Places) -> None:
+    def fail_closed(self, line: SourceText, advice: str, get_affected: AffectedGetter) -> None:
         """Record `line` as a lost access rule, so that the affected requests will be refused."""
         self.lost.append(LostRule(line.place, line.text, advice, get_affected))
 
@@ -312,13 +313,13 @@ class Draft:
         self, place: SourceLine, name: str, bind: Address, title: str, **options: Any
     ) -> ListenerDraft:
         """Add a listener; its name is made valid and unique."""
-        name = unique(name, [listener.name for listener in self.listeners])
+        name = unique_label(name, [listener.name for listener in self.listeners])
         self.listeners.append(ListenerDraft(place, name, bind, title, options))
         return self.listeners[-1]
 
     def add_pool(self, source_line: SourceLine, name: str, title: str) -> PoolDraft:
         """Add a pool; its name is made valid, unique, and usable in TOML without quotes."""
-        name = unique(name.replace(".", "-"), self.pools)
+        name = unique_label(name.replace(".", "-"), self.pools)
         self.pools[name] = PoolDraft(source_line, name, title)
         return self.pools[name]
 
@@ -328,18 +329,18 @@ class Draft:
         `directory` is the folder of the new file, from which relative paths of certificates start.
         """
         for pool in self.pools.values():
-            self._finish_sticky(pool)
-            self._finish_old_hash(pool)
-            self._finish_weights(pool)
+            self._drop_invalid_sticky_rules(pool)
+            self._set_mapped_ipv4(pool)
+            self._scale_weights(pool)
         self.pools = {name: pool for name, pool in self.pools.items() if pool.is_served}
         if not self.is_part:
-            self._share_buffers("buffer_requests")
-            self._share_buffers("buffer_responses")
+            self._move_buffering_to_pools("buffer_requests")
+            self._move_buffering_to_pools("buffer_responses")
 
         listeners_by_port: dict[int, list[ListenerDraft]] = {}
         for listener in self.listeners:
             same_port = listeners_by_port.setdefault(listener.bind.port, [])
-            self._finish_pools(listener)
+            self._drop_empty_pool_references(listener)
             self._finish_routes(listener)
             if not listener.routes[1:]:  # With fewer than two routes, the order does not matter.
                 listener.options.pop("first_route_wins", None)
@@ -353,7 +354,7 @@ class Draft:
                     ROUTE_LOST + "has nothing left to answer requests with; left out",
                 )
             elif other := next(
-                (earlier for earlier in same_port if _collide(earlier, listener)), None
+                (earlier for earlier in same_port if _binds_conflict(earlier, listener)), None
             ):
                 self.notes.add(
                     listener.place,
@@ -367,11 +368,11 @@ class Draft:
             id(listener) for same_port in listeners_by_port.values() for listener in same_port
         }
         self.listeners = [listener for listener in self.listeners if id(listener) in usable_ids]
-        self._finish_protocols()
-        self._probe_datagrams()
+        self._resolve_h2_conflicts()
+        self._set_udp_health_checks()
         self._mark_open_routes()
 
-    def _share_buffers(self, option: str) -> None:
+    def _move_buffering_to_pools(self, option: str) -> None:
         """Move a buffering option from the routes that set it to their pools.
 
         A route to such a pool that did not set the option gets an explicit `false`.
@@ -400,11 +401,11 @@ class Draft:
             if not listener.waits_for:  # Otherwise it is commented out.
                 routes = listener.all_routes
                 for route in routes:
-                    route.is_open = bool(route.options.keys() & TARGETS)
+                    route.is_open = bool(route.options.keys() & POOL_SPLIT_OR_FILES)
                 listener.is_open = listener.has_target or any(route.is_open for route in routes)
-        self.notes.is_open = any(listener.is_open for listener in self.listeners)
+        self.notes.admits_clients = any(listener.is_open for listener in self.listeners)
 
-    def _finish_sticky(self, pool: PoolDraft) -> None:
+    def _drop_invalid_sticky_rules(self, pool: PoolDraft) -> None:
         """Leave out sticky rules whose name is not valid for a cookie, header or parameter."""
         rules = pool.options.get("sticky", [])
         # A rule without a name, such as `source-ip`, passes this test by the dummy name "x".
@@ -420,7 +421,7 @@ class Draft:
                 )
 
         # A rule that uses the whole path or host as its key hides the rules after it.
-        earlier_sources = {source_of(rule) for rule in valid_rules[:-1] if "regex" not in rule}
+        earlier_sources = {key_source_of(rule) for rule in valid_rules[:-1] if "regex" not in rule}
         if earlier_sources & {("url-path", ""), ("header", "host")}:
             advice = "every request has a path and a host, so later rules are never used"
             self.notes.add(pool.place, pool.title, NOT_STICKY + advice)
@@ -430,7 +431,7 @@ class Draft:
         elif rules:
             del pool.options["sticky"]
 
-    def _finish_weights(self, pool: PoolDraft) -> None:
+    def _scale_weights(self, pool: PoolDraft) -> None:
         """Scale the weights of a pool down if one of them is too high."""
         weights = [backend.options.get("weight", 1) for backend in pool.backends]
         if max(weights, default=0) <= WEIGHT_MAX:
@@ -448,7 +449,7 @@ class Draft:
                 advice += "; clients may get another backend than at the old proxy"
             self.notes.add(pool.place, pool.title, advice)
 
-    def _finish_old_hash(self, pool: PoolDraft) -> None:
+    def _set_mapped_ipv4(self, pool: PoolDraft) -> None:
         """Set `mapped_ipv4` if the old proxy hashed IPv4 clients as `::ffff:a.b.c.d`."""
         old_proxy = pool.options.get("old_proxy", {})
         if "hash" not in old_proxy or old_proxy.get("hash_of") == "key":
@@ -456,7 +457,7 @@ class Draft:
 
         # For each IPv4 listener that uses the pool: whether its clients had mapped addresses.
         is_mapped_values = {
-            listener.bind in self.mapped
+            listener.bind in self.mapped_ipv4_binds
             and not listener.options.keys() & {"proxy_protocol", "trusted_proxies"}
             for listener in self.listeners
             if ":" not in listener.bind.host
@@ -476,20 +477,22 @@ class Draft:
             )
             self.notes.add(pool.place, pool.title, advice)
 
-    def _finish_pools(self, listener: ListenerDraft) -> None:
+    def _drop_empty_pool_references(self, listener: ListenerDraft) -> None:
         """Remove the listener's own references to pools that have no backend, and so were left out.
 
-        The pools of its routes are handled by `_close_without_backend`.
+        The pools of its routes are handled by `_refuse_if_no_backend`.
         """
         options = listener.options
         if "pool" in options and options["pool"] not in self.pools:
-            self.notes.add(listener.place, f"pool {options.pop('pool')}", _IS_EMPTY)
+            self.notes.add(listener.place, f"pool {options.pop('pool')}", _EMPTY_POOL_ADVICE)
         if not self.pools.keys() >= set(options.get("split", ())):
-            self.notes.add(listener.place, f"pool {' or '.join(options.pop('split'))}", _IS_EMPTY)
+            self.notes.add(
+                listener.place, f"pool {' or '.join(options.pop('split'))}", _EMPTY_POOL_ADVICE
+            )
         if "sni" in options:
             for sni_rule in options["sni"]:
                 if sni_rule["pool"] not in self.pools:
-                    self.notes.add(listener.place, f"pool {sni_rule['pool']}", _IS_EMPTY)
+                    self.notes.add(listener.place, f"pool {sni_rule['pool']}", _EMPTY_POOL_ADVICE)
             options["sni"] = [
                 sni_rule for sni_rule in options["sni"] if sni_rule["pool"] in self.pools
             ]
@@ -509,11 +512,13 @@ class Draft:
         for position, route in enumerate(listener.routes):
             options = route.options
             route.position = position
-            invalid_key = next((key for key in _TYPED if not _is_valid_if_set(options, key)), None)
+            invalid_key = next(
+                (key for key in _FREE_TEXT_OPTIONS if not _is_valid_if_set(options, key)), None
+            )
             if invalid_key is not None:
-                self._note_invalid(listener, route, invalid_key)
+                self._note_invalid_route(listener, route, invalid_key)
                 continue
-            if self._close_without_backend(route):
+            if self._refuse_if_no_backend(route):
                 has_route_without_backend = True
             options = route.options  # That call may have replaced them.
             if options.get("path") == "/" and not options.get("exact"):
@@ -552,8 +557,8 @@ class Draft:
             "refuse" in route.options for route in listener.routes
         ):
             listener.routes.clear()
-        _share_headers(listener)
-        _share_pages(listener)
+        _move_headers_to_listener(listener)
+        _move_error_pages_to_listener(listener)
         # A route that has only a pool matches every request, so it becomes the listener's `pool`.
         for route in listener.routes:
             if set(route.options) == {"pool"}:
@@ -561,13 +566,13 @@ class Draft:
                 listener.routes.remove(route)
                 listener.main = route
                 break
-        self._note_limits(listener)
+        self._note_repeated_limits(listener)
         if listener.protocol != "http":  # Only HTTP listeners have routes and these options.
             listener.routes.clear()
             for option in ("headers", "error_pages"):
                 listener.options.pop(option, None)
 
-    def _note_invalid(self, listener: ListenerDraft, route: Row, invalid_key: str) -> None:
+    def _note_invalid_route(self, listener: ListenerDraft, route: Row, invalid_key: str) -> None:
         """Add a note on a route that is left out because its option `invalid_key` is invalid.
 
         If the route kept clients out, it is a lost access rule: later routes must not let them in.
@@ -581,21 +586,23 @@ class Draft:
         affected = Requests(listener, valid_conditions(options), route.position)
         self.lost.append(LostRule(route.place, invalid_value, advice, lambda: [affected]))
 
-    def _close_without_backend(self, route: Row) -> bool:
+    def _refuse_if_no_backend(self, route: Row) -> bool:
         """Make a route answer 503, and return True, if its pool or login service has no backend."""
         options = route.options
         if "pool" in options and options["pool"] not in self.pools:
             host_and_path = f"{options.get('host', '')}{options.get('path', '')}"
-            self.notes.add(route.place, host_and_path or "all requests", NO_BACKEND)
+            self.notes.add(route.place, host_and_path or "all requests", NO_BACKEND_ADVICE)
         elif "auth" in options and options["auth"]["pool"] not in self.pools:
-            self.notes.add(route.place, f"the login by {options['auth']['pool']}", NO_LOGIN)
+            self.notes.add(
+                route.place, f"the login by {options['auth']['pool']}", NO_LOGIN_BACKEND_ADVICE
+            )
         else:
             return False
         conditions = {key: options[key] for key in CONDITIONS if key in options}
-        route.options = {**conditions, **refusal(503)}
+        route.options = {**conditions, **refusal_option(503)}
         return True
 
-    def _note_limits(self, listener: ListenerDraft) -> None:
+    def _note_repeated_limits(self, listener: ListenerDraft) -> None:
         """Add a note if several routes have the same rate limit, because each counts separately."""
         matches_by_limit: dict[str, set[str]] = {}
         for route in listener.routes:
@@ -617,7 +624,7 @@ class Draft:
         usable: list[Row] = []
         missing: list[Row] = []
         for row in listener.certificates:
-            error = _fault_of_pair(row.options, directory)
+            error = _certificate_error(row.options, directory)
             if not error:
                 usable.append(row)
             else:
@@ -631,14 +638,16 @@ class Draft:
         # Client certificates may be required for the whole listener, or for single hosts.
         listener_tls = listener.options.get("tls", {})
         for tls_table in (listener_tls, *listener_tls.get("hosts", ())):
-            self._check_client_files(listener, tls_table, directory)
+            self._check_client_ca_files(listener, tls_table, directory)
         if usable:
             tls = listener.options.setdefault("tls", {})
             tls.update(usable[0].options)
             if usable[1:]:
                 tls["certificates"] = [row.options for row in usable[1:]]
 
-    def _check_client_files(self, listener: ListenerDraft, tls: Options, directory: Path) -> None:
+    def _check_client_ca_files(
+        self, listener: ListenerDraft, tls: Options, directory: Path
+    ) -> None:
         """Comment out the listener if its `client_ca` or `client_crl` cannot be read."""
         for option, read, description in (
             ("client_ca", read_certificates, "certificate authority"),
@@ -653,7 +662,7 @@ class Draft:
                 advice = ROUTE_LOST + f"{reason}; put it there, and import again"
                 self.notes.add(listener.place, f"{description} of clients {tls[option]}", advice)
 
-    def _finish_protocols(self) -> None:
+    def _resolve_h2_conflicts(self) -> None:
         """Remove HTTP/2 to backends, or the PROXY header, from pools that cannot have it.
 
         A pool that a TCP or UDP listener uses loses its `h2`. Other `h2` pools lose the PROXY
@@ -676,7 +685,7 @@ class Draft:
                 )
                 self.notes.add(pool.place, f"the PROXY header for {pool.title}", advice)
 
-    def _probe_datagrams(self) -> None:
+    def _set_udp_health_checks(self) -> None:
         """Give a UDP health check to each pool that only UDP listeners use.
 
         A pool keeps its check if that explicitly has the protocol `tcp` or `udp`.
@@ -692,13 +701,13 @@ class Draft:
                         options["health"] = {"protocol": "udp"}
 
 
-def refusal(status: int) -> Options:
+def refusal_option(status: int) -> Options:
     """Return the option that makes a route refuse with `status`, or the closest allowed status.
 
     nginx's 444, which closes the connection without a response, becomes 404.
     """
     if status not in REFUSALS:
-        if status == NO_ANSWER:
+        if status == NGINX_NO_RESPONSE:
             status = NOT_FOUND
         elif status < 500:
             status = 403
@@ -707,20 +716,21 @@ def refusal(status: int) -> Options:
     return {"refuse": status}
 
 
-def is_error_page(status: str, path: str) -> bool:
+def is_valid_error_page(status: str, path: str) -> bool:
     """Return whether the option `error_pages` accepts the file at `path` for this status."""
-    return status.isdecimal() and fits("listener.*.error_pages", {status: path})
+    return status.isdecimal() and is_valid_option("listener.*.error_pages", {status: path})
 
 
-def fixed_answer(status: str, text: str, kind: str = "") -> Options | None:
+def fixed_answer(status: str, text: str, media_type: str = "") -> Options | None:
     """Return the `answer` option for a fixed response; None if meshlb cannot send it."""
     if not status.isdecimal():
         return None
     answer: Options = {"status": int(status)}
     if status != "204":  # 204 No Content has no body.
-        answer |= {"text": text, "type": kind or "text/plain"}
+        answer |= {"text": text, "type": media_type or "text/plain"}
     is_valid = all(
-        fits(f"listener.*.routes.*.answer.{option}", value) for option, value in answer.items()
+        is_valid_option(f"listener.*.routes.*.answer.{option}", value)
+        for option, value in answer.items()
     )
     defaults = {"status": 200, "type": "text/plain"}
     if not is_valid:
@@ -728,7 +738,7 @@ def fixed_answer(status: str, text: str, kind: str = "") -> Options | None:
     return {key: value for key, value in answer.items() if value != defaults.get(key)}
 
 
-def _share_pages(listener: ListenerDraft) -> None:
+def _move_error_pages_to_listener(listener: ListenerDraft) -> None:
     """Move the error pages to the listener, if all routes except redirects have the same ones."""
     routes = [route.options for route in listener.routes if "redirect" not in route.options]
     pages = routes[0].get("error_pages") if routes else None
@@ -748,9 +758,11 @@ def valid_conditions(route: Options) -> Options:
     return valid
 
 
-def _share_headers(listener: ListenerDraft) -> None:
+def _move_headers_to_listener(listener: ListenerDraft) -> None:
     """Move the header edits that all serving routes have in common to the listener."""
-    routes = [route.options for route in listener.routes if route.options.keys() & TARGETS]
+    routes = [
+        route.options for route in listener.routes if route.options.keys() & POOL_SPLIT_OR_FILES
+    ]
     if not routes or listener.protocol != "http":
         return
     # An action is a key of `headers`, such as `set_request`.
@@ -770,10 +782,10 @@ def _share_headers(listener: ListenerDraft) -> None:
                 )
                 listener.options.setdefault("headers", {})[action] = {**existing, name: value}
                 for route in routes:
-                    _unset(route, action, name)
+                    _remove_header_edit(route, action, name)
 
 
-def _unset(options: Options, action: str, name: str) -> None:
+def _remove_header_edit(options: Options, action: str, name: str) -> None:
     """Remove the field `name` from a route's `headers`, and drop the tables that become empty."""
     fields = {key: value for key, value in options["headers"][action].items() if key != name}
     headers = {**options["headers"], action: fields}
@@ -783,7 +795,7 @@ def _unset(options: Options, action: str, name: str) -> None:
 
 
 def _is_valid_if_set(options: Options, key: str) -> bool:
-    return key not in options or fits(f"listener.*.routes.*.{key}", options[key])
+    return key not in options or is_valid_option(f"listener.*.routes.*.{key}", options[key])
 
 
 def pools_of(listener: ListenerDraft) -> set[str]:
@@ -801,21 +813,21 @@ def pools_of(listener: ListenerDraft) -> set[str]:
 
 
 @functools.cache
-def _option(option_path: str) -> Any:
+def _option_parser(option_path: str) -> Any:
     """Return the schema's parser for the values of the option at `option_path`."""
     return paths.at(Settings, tuple(option_path.split(".")))
 
 
-def fits(option_path: str, value: object) -> bool:
+def is_valid_option(option_path: str, value: object) -> bool:
     """Return whether the option at `option_path`, such as `pool.*.health.path`, accepts `value`."""
     try:
-        _option(option_path).read(value, Path())
+        _option_parser(option_path).read(value, Path())
     except ValueError:
         return False
     return True
 
 
-def source_of(rule: Options) -> tuple[str, str]:
+def key_source_of(rule: Options) -> tuple[str, str]:
     """Return the part of a request that a sticky rule reads, as the rule's (`by`, `name`).
 
     The name is empty for the cookie that meshlb sets itself, because a pool has only one such
@@ -828,7 +840,7 @@ def source_of(rule: Options) -> tuple[str, str]:
 def cookie_domain(text: str) -> Options:
     """Return the `domain` option for meshlb's sticky cookie; empty if browsers would reject it."""
     domain = text.removeprefix(".")
-    return {"domain": domain} if fits("pool.*.sticky.*.domain", domain) else {}
+    return {"domain": domain} if is_valid_option("pool.*.sticky.*.domain", domain) else {}
 
 
 def parse_number(text: str) -> int | None:
@@ -836,15 +848,15 @@ def parse_number(text: str) -> int | None:
     return int(text) if re.fullmatch(r"\d{1,9}", text, re.ASCII) else None
 
 
-def label(text: str) -> str:
+def to_label(text: str) -> str:
     """Return `text` as a valid name for a pool or the like: letters, digits, `.`, `_` and `-`."""
     cleaned = re.sub(r"[^A-Za-z0-9._-]+", "-", text).strip("-.")
     return cleaned[:LABEL_CHARACTERS_MAX] or "unnamed"
 
 
-def unique(text: str, used_names: Container[str]) -> str:
+def unique_label(text: str, used_names: Container[str]) -> str:
     """Return `text` as a valid name that is not in `used_names`, adding a number if needed."""
-    name = base_name = label(text)
+    name = base_name = to_label(text)
     number = 1
     while name in used_names:
         number += 1
@@ -853,7 +865,7 @@ def unique(text: str, used_names: Container[str]) -> str:
     return name
 
 
-def _fault_of_pair(options: Options, directory: Path) -> str:
+def _certificate_error(options: Options, directory: Path) -> str:
     """Return why a certificate and its key cannot be used; empty if they can."""
     cert = directory / options["cert"]
     key = directory / options["key"]
@@ -864,7 +876,7 @@ def _fault_of_pair(options: Options, directory: Path) -> str:
     return "" if is_pair else f"{key} is not the key of this certificate"
 
 
-def _collide(one: ListenerDraft, other: ListenerDraft) -> bool:
+def _binds_conflict(one: ListenerDraft, other: ListenerDraft) -> bool:
     """Return whether two listeners cannot both bind their addresses."""
     # A commented-out listener binds nothing, and UDP ports are separate from TCP ports.
     if one.waits_for or other.waits_for or (one.protocol == "udp") != (other.protocol == "udp"):

@@ -13,9 +13,16 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshlb.foreign_config.addresses import backend_address, listener_addresses
-from meshlb.foreign_config.draft import Draft, Options, PoolDraft, Row, fits, parse_number
+from meshlb.foreign_config.draft import (
+    Draft,
+    Options,
+    PoolDraft,
+    Row,
+    is_valid_option,
+    parse_number,
+)
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
-from meshlb.foreign_config.notes import NO_COUNTERPART, table, unset
+from meshlb.foreign_config.notes import NO_COUNTERPART, advice_table, unset_variables_advice
 from meshlb.foreign_config.routing.limits import limit_connections
 from meshlb.foreign_config.source import SourceLine, UnreadableError, read_text
 from meshlb.model import Address
@@ -28,7 +35,7 @@ import with more fails."""
 CLUSTER_PORT: Final = 7946
 """The port that nodes use among themselves after `meshlb init`."""
 
-PERSISTENCE_S: Final = 360.0
+DEFAULT_PERSISTENCE_S: Final = 360.0
 """keepalived's default for a `persistence_timeout` without a value."""
 
 _TOKEN: Final = re.compile(
@@ -38,32 +45,34 @@ _VARIABLE: Final = re.compile(r"\$(?:\{(\w+)\}|(\w+))", re.ASCII)
 _DEFINITION: Final = re.compile(r"\s*\$(\w+)\s*=\s*(.*?)\s*", re.ASCII)
 """Matches a line that defines a variable: `$NAME = value`."""
 
-_CHECKED: Final = (
+_OTHER_CHECK_ADVICE: Final = (
     "probes only open a connection or request a path, so a server that fails the old check still "
     "gets clients"
 )
-_CLIENTS: Final = (
+_CLIENT_ADDRESS_ADVICE: Final = (
     "backends see the address of a node instead of the client's; for TCP, `proxy_protocol` of "
     "the pool tells them the client's"
 )
-_SCRIPTS: Final = "meshlb runs no scripts: watch its log and its metrics instead"
+_SCRIPTS_ADVICE: Final = "meshlb runs no scripts: watch its log and its metrics instead"
 
-_DRAIN: Final = "to move the addresses, run `meshlb drain --node`, and later `meshlb ready --node`"
-_TRACKING: Final = {
-    "track_bfd": f"meshlb does not speak BFD, but its nodes probe each other; {_DRAIN}",
-    "track_file": f"meshlb does not watch this file; {_DRAIN}",
+_DRAIN_ADVICE: Final = (
+    "to move the addresses, run `meshlb drain --node`, and later `meshlb ready --node`"
+)
+_TRACKING_ADVICE: Final = {
+    "track_bfd": f"meshlb does not speak BFD, but its nodes probe each other; {_DRAIN_ADVICE}",
+    "track_file": f"meshlb does not watch this file; {_DRAIN_ADVICE}",
     "track_interface": "a node gives up its addresses if it loses its way to the clients, the "
     "members or a busy pool, and another node has not; other interfaces are not watched",
     "track_process": "a node gives up its addresses if it cannot serve its clients, whatever "
-    f"else runs on the machine; {_DRAIN}",
+    f"else runs on the machine; {_DRAIN_ADVICE}",
     "track_script": "a node gives up its addresses if it cannot serve its clients, whatever a "
-    f"script reports; {_DRAIN}",
+    f"script reports; {_DRAIN_ADVICE}",
 }
 """The advice for each `track_*` block of a VRRP instance or sync group."""
 
 # The advice for each keyword in a `vrrp_instance`, a `vrrp_sync_group` and a `virtual_server`. An
 # empty text means that the keyword gets no note.
-_INSTANCE: Final = table(
+_INSTANCE_ADVICE: Final = advice_table(
     {
         """
     accept advert_int authentication debug down_timer_adverts garp_extra_if
@@ -73,25 +82,27 @@ _INSTANCE: Final = table(
     vmac_xmit_base
     """: "",
         "dont_track_primary": "a node always watches the interface of a floating address",
-        "notify": _SCRIPTS,
+        "notify": _SCRIPTS_ADVICE,
     },
 )
-_GROUP: Final = table({"global_tracking group sync_group_tracking_weight": "", "notify": _SCRIPTS})
-_SERVER: Final = table(
+_SYNC_GROUP_ADVICE: Final = advice_table(
+    {"global_tracking group sync_group_tracking_weight": "", "notify": _SCRIPTS_ADVICE}
+)
+_VIRTUAL_SERVER_ADVICE: Final = advice_table(
     {
         """
     alpha connect_timeout delay_before_retry delay_loop ha_suspend hysteresis ip_family lb_algo
     lb_kind lvs_method lvs_sched nat_mask omega persistence_timeout protocol
     quorum real_server retry sorry_server virtualhost warmup
     """: "",
-        "notify": _SCRIPTS,
+        "notify": _SCRIPTS_ADVICE,
         "persistence_engine": "meshlb recognises these clients only by their address",
         "persistence_granularity": "meshlb treats each address as one client",
-        "quorum_down": _SCRIPTS,
-        "quorum_up": _SCRIPTS,
+        "quorum_down": _SCRIPTS_ADVICE,
+        "quorum_up": _SCRIPTS_ADVICE,
     },
 )
-_BALANCE: Final = {
+_BALANCE_BY_SCHEDULER: Final = {
     **dict.fromkeys(("lc", "wlc", "sed", "nq", "lblc", "lblcr"), "least-connections"),
     **dict.fromkeys(("sh", "mh", "dh"), "rendezvous"),
 }
@@ -99,7 +110,7 @@ _BALANCE: Final = {
 _CHECK_TIMEOUT_S: Final = 5
 """The default of keepalived's `connect_timeout`."""
 
-_OTHER_CHECKS: Final = (
+_UNSUPPORTED_CHECKS: Final = (
     *("BFD_CHECK", "DNS_CHECK", "FILE_CHECK", "MISC_CHECK", "PING_CHECK", "SMTP_CHECK"),
     *("SSL_GET", "UDP_CHECK"),
 )
@@ -111,54 +122,56 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
     Raises:
         UnreadableError: the braces do not match, or the file exceeds a limit.
     """
-    root = Directive(start, "", (), _Files(draft).read(text, start))
-    for instance in root.all("vrrp_instance"):
+    root = Directive(start, "", (), _Parser(draft).read(text, start))
+    for instance in root.find_all("vrrp_instance"):
         _read_instance(instance, draft)
-    for group in root.all("vrrp_sync_group"):
-        draft.notes.about(group, "meshlb moves each address independently of the others")
-        _note(group, _GROUP, draft)
+    for group in root.find_all("vrrp_sync_group"):
+        draft.notes.add_for_line(group, "meshlb moves each address independently of the others")
+        _note_unconverted(group, _SYNC_GROUP_ADVICE, draft)
     server_groups = {
         " ".join(server_group.words): server_group
-        for server_group in root.all("virtual_server_group")
+        for server_group in root.find_all("virtual_server_group")
     }
-    for server in root.all("virtual_server"):
-        _read_server(server, server_groups, draft)
+    for server in root.find_all("virtual_server"):
+        _read_virtual_server(server, server_groups, draft)
 
 
 def _read_instance(instance: Directive, draft: Draft) -> None:
     """Read the virtual IPs of a `vrrp_instance`, and the machines that share them."""
-    for block in instance.all("virtual_ipaddress", "virtual_ipaddress_excluded"):
+    for block in instance.find_all("virtual_ipaddress", "virtual_ipaddress_excluded"):
         for entry in block.block or ():
             # The first word of an entry, parsed as its name, is the address.
-            if fits("cluster.addresses", entry.name):
+            if is_valid_option("cluster.addresses", entry.name):
                 draft.addresses.setdefault(entry.name)
             else:
                 advice = "expected an IP address that can move from one machine to another"
                 if (variable := _VARIABLE.search(entry.name)) is not None:
-                    advice = unset("keepalived", variable[1] or variable[2])
-                draft.notes.about(entry, advice)
+                    advice = unset_variables_advice("keepalived", variable[1] or variable[2])
+                draft.notes.add_for_line(entry, advice)
 
     # The unicast peers and this machine will be the members of the cluster.
-    hosts = [entry.name for block in instance.all("unicast_peer") for entry in block.block or ()]
+    hosts = [
+        entry.name for block in instance.find_all("unicast_peer") for entry in block.block or ()
+    ]
     if hosts:
-        hosts += [entry.value for entry in instance.all("unicast_src_ip")]
+        hosts += [entry.value for entry in instance.find_all("unicast_src_ip")]
     addresses = [backend_address(f"[{host}]:{CLUSTER_PORT}") for host in hosts]
     draft.members |= dict.fromkeys(
         sorted(str(address) for address in addresses if address is not None)
     )
-    _note(instance, _INSTANCE, draft)
+    _note_unconverted(instance, _INSTANCE_ADVICE, draft)
 
 
-def _read_server(server: Directive, groups: dict[str, Directive], draft: Draft) -> None:
+def _read_virtual_server(server: Directive, groups: dict[str, Directive], draft: Draft) -> None:
     """Add a listener for each address of a `virtual_server`, and one pool for all of them.
 
     `groups` has the `virtual_server_group` blocks by their names.
     """
-    protocol = Scope((server,)).value("protocol").lower() or "tcp"
+    protocol = Scope((server,)).use_value("protocol").lower() or "tcp"
     addresses = list(_addresses_of(server, groups))
     if not addresses or protocol not in ("tcp", "udp"):
         advice = "expected an address, a port, and TCP or UDP; left out"
-        draft.notes.loses_route(server, advice)
+        draft.notes.add_route_lost(server, advice)
         return
     name = f"{protocol}-{addresses[0].port}"
     pool = draft.add_pool(server.place, name, server.text)
@@ -167,18 +180,18 @@ def _read_server(server: Directive, groups: dict[str, Directive], draft: Draft) 
             server.place, f"{protocol}-{address.port}", address, server.text
         )
         listener.options |= {"protocol": protocol, "pool": pool.name}
-    draft.notes.about(server, _CLIENTS)
+    draft.notes.add_for_line(server, _CLIENT_ADDRESS_ADVICE)
 
-    _read_sessions(server, pool)
-    for real_server in server.all("real_server"):
-        _read_backend(real_server, server, addresses[0].port, pool, draft)
+    _read_balancing(server, pool)
+    for real_server in server.find_all("real_server"):
+        _read_real_server(real_server, server, addresses[0].port, pool, draft)
     # A sorry server gets clients only while the real servers are down, so they must not stick.
-    for sorry_server in server.all("sorry_server"):
+    for sorry_server in server.find_all("sorry_server"):
         options: Options = {"sticky": False} if "sticky" in pool.options else {}
         _add_backend(sorry_server, addresses[0].port, pool, draft, backup=True, **options)
     if protocol == "udp":
         _keep_tcp_checks(server, pool, draft)
-    _note(server, _SERVER, draft)
+    _note_unconverted(server, _VIRTUAL_SERVER_ADVICE, draft)
 
 
 def _keep_tcp_checks(server: Directive, pool: PoolDraft, draft: Draft) -> None:
@@ -189,15 +202,17 @@ def _keep_tcp_checks(server: Directive, pool: PoolDraft, draft: Draft) -> None:
     if "health" not in pool.options:
         return
     checks = [
-        real_server.last("HTTP_GET") or real_server.last("TCP_CHECK")
-        for real_server in server.all("real_server")
+        real_server.find_last("HTTP_GET") or real_server.find_last("TCP_CHECK")
+        for real_server in server.find_all("real_server")
     ]
     # None stands for a server without such a check, or whose check goes to another address.
-    kinds = {check.name if check and not check.last("connect_ip") else None for check in checks}
+    kinds = {
+        check.name if check and not check.find_last("connect_ip") else None for check in checks
+    }
     if len(kinds) == 1 and None not in kinds:
         pool.options["health"]["protocol"] = "tcp"
-        for sorry_server in server.all("sorry_server"):
-            draft.notes.about(
+        for sorry_server in server.find_all("sorry_server"):
+            draft.notes.add_for_line(
                 sorry_server, "meshlb probes it by TCP too, so it must accept connections"
             )
         return
@@ -221,49 +236,51 @@ def _addresses_of(server: Directive, groups: dict[str, Directive]) -> Iterator[A
             yield from listener_addresses(f"[{words[0]}]:{words[1]}")
 
 
-def _read_sessions(server: Directive, pool: PoolDraft) -> None:
+def _read_balancing(server: Directive, pool: PoolDraft) -> None:
     """Read the balancing algorithm, and how long each client stays with its server."""
-    algorithm = server.last("lvs_sched") or server.last("lb_algo")
-    balance = _BALANCE.get(algorithm.value) if algorithm else None
+    algorithm = server.find_last("lvs_sched") or server.find_last("lb_algo")
+    balance = _BALANCE_BY_SCHEDULER.get(algorithm.value) if algorithm else None
     if balance is not None:
         pool.options["balance"] = balance
-    persistence = server.last("persistence_timeout")
+    persistence = server.find_last("persistence_timeout")
     if persistence is not None:
-        ttl = parse_number(persistence.value) or PERSISTENCE_S
-        pool.stick([{"by": "source-ip", "ttl": float(ttl)}])
+        ttl = parse_number(persistence.value) or DEFAULT_PERSISTENCE_S
+        pool.set_sticky_rules([{"by": "source-ip", "ttl": float(ttl)}])
     elif balance == "rendezvous":
         # Rendezvous hashing uses the session key, so a rule has to make the address that key.
-        pool.stick([{"by": "source-ip"}])
+        pool.set_sticky_rules([{"by": "source-ip"}])
 
 
 def _add_backend(
-    real: Directive, port: int, pool: PoolDraft, draft: Draft, **options: Any
+    directive: Directive, port: int, pool: PoolDraft, draft: Draft, **options: Any
 ) -> Row | None:
     """Add the backend for a `real_server` or `sorry_server`; return None if its address is invalid.
 
     `port` is used if the directive has no port of its own.
     """
-    host, own_port = (*real.words, "", "")[:2]
+    host, own_port = (*directive.words, "", "")[:2]
     address = backend_address(f"[{host}]:{own_port or port}")
     if address is None:
-        draft.notes.about(real, "expected an address and a port; left out")
+        draft.notes.add_for_line(directive, "expected an address and a port; left out")
         return None
-    pool.add_backend(real.place, address, **options)
+    pool.add_backend(directive.place, address, **options)
     return pool.backends[-1]
 
 
-def _read_backend(
-    real_server: Directive, server: Directive, port: int, pool: PoolDraft, draft: Draft
+def _read_real_server(
+    real_server: Directive, server: Directive, default_port: int, pool: PoolDraft, draft: Draft
 ) -> None:
     """Add a `real_server` of the virtual `server` with its weight, limit and health checks."""
-    weight = parse_number(Scope((real_server,)).value("weight"))
+    weight = parse_number(Scope((real_server,)).use_value("weight"))
     if weight == 0:
-        draft.notes.about(real_server, "has the weight 0; left out")
+        draft.notes.add_for_line(real_server, "has the weight 0; left out")
         return
-    backend = _add_backend(real_server, port, pool, draft, **({"weight": weight} if weight else {}))
+    backend = _add_backend(
+        real_server, default_port, pool, draft, **({"weight": weight} if weight else {})
+    )
     if backend is None:
         return
-    limit = real_server.last("uthreshold")  # The most connections to this server.
+    limit = real_server.find_last("uthreshold")  # The most connections to this server.
     limit_connections(draft.notes, pool, (limit or real_server).place, limit.value if limit else "")
     _read_health(real_server, server, backend, pool, draft)
 
@@ -275,29 +292,31 @@ def _read_health(
 
     A probe of meshlb opens a connection, or requests one path: the first `url` of an `HTTP_GET`.
     """
-    for check in real_server.all(*_OTHER_CHECKS):
-        draft.notes.add(check.place, f"{check.name} of a server", _CHECKED)
+    for check in real_server.find_all(*_UNSUPPORTED_CHECKS):
+        draft.notes.add(check.place, f"{check.name} of a server", _OTHER_CHECK_ADVICE)
 
-    for check in real_server.all("HTTP_GET"):
-        for url in list(check.all("url"))[:1]:
+    for check in real_server.find_all("HTTP_GET"):
+        for url in list(check.find_all("url"))[:1]:
             for option, keyword in (("path", "path"), ("host", "virtualhost")):
                 # The innermost of these blocks that has the keyword decides.
-                text = Scope((url, check, real_server, server)).value(keyword)
-                if text and fits(f"pool.*.health.{option}", text):
+                text = Scope((url, check, real_server, server)).use_value(keyword)
+                if text and is_valid_option(f"pool.*.health.{option}", text):
                     pool.options.setdefault("health", {})[option] = text
-            statuses = ",".join(word for line in url.all("status_code") for word in line.words)
+            statuses = ",".join(word for line in url.find_all("status_code") for word in line.words)
             health = pool.options.get("health", {})
-            if "path" in health and fits("pool.*.health.status", statuses):
+            if "path" in health and is_valid_option("pool.*.health.status", statuses):
                 health["status"] = statuses
 
-    for check in real_server.all("HTTP_GET", "TCP_CHECK"):
+    for check in real_server.find_all("HTTP_GET", "TCP_CHECK"):
         health = pool.options.setdefault("health", {})
-        text = Scope((check, real_server, server)).value("connect_timeout")
-        is_valid = re.fullmatch(r"[0-9.]+", text) and fits("pool.*.health.timeout", f"{text}s")
+        text = Scope((check, real_server, server)).use_value("connect_timeout")
+        is_valid = re.fullmatch(r"[0-9.]+", text) and is_valid_option(
+            "pool.*.health.timeout", f"{text}s"
+        )
         seconds = text if is_valid else _CHECK_TIMEOUT_S
         # The pool has one time-out for all its backends, so the longest is used.
         health["timeout"] = max(float(seconds), health.get("timeout", 0))
-        connect_port = check.last("connect_port")
+        connect_port = check.find_last("connect_port")
         port = None if connect_port is None else parse_number("".join(connect_port.words))
         if port and f"{port}" != "".join(
             real_server.words[1:2]
@@ -305,27 +324,27 @@ def _read_health(
             backend.options["health"] = {"port": port}
 
 
-def _note(block: Directive, advice_by_keyword: dict[str, str], draft: Draft) -> None:
+def _note_unconverted(block: Directive, advice_by_keyword: dict[str, str], draft: Draft) -> None:
     """Add a note on each directive of `block`, except those whose advice is an empty text."""
     for directive in block.block or ():
         name = "notify" if directive.name.startswith("notify_") else directive.name
-        if name in _TRACKING:
+        if name in _TRACKING_ADVICE:
             tracked = " ".join((name, *(entry.name for entry in directive.block or ())))
-            draft.notes.add(directive.place, tracked, _TRACKING[name])
+            draft.notes.add(directive.place, tracked, _TRACKING_ADVICE[name])
         elif advice := advice_by_keyword.get(name, NO_COUNTERPART):
-            draft.notes.about(directive, advice)
+            draft.notes.add_for_line(directive, advice)
 
 
 # Syntax -----------------------------------------------------------------------------------------
 
 
-class _Files:
+class _Parser:
     """Parses a file and its includes. Each line is a directive, with or without a block."""
 
     def __init__(self, draft: Draft) -> None:
         self._notes = draft.notes
         self._variables: dict[str, str] = {}
-        self._files = 0
+        self._included_count = 0
 
     def read(self, text: str, start: SourceLine) -> tuple[Directive, ...]:
         """Return the top-level directives of `text`, whose first line is at `start`."""
@@ -387,13 +406,15 @@ class _Files:
             return ()
         if words[0] != "include" or len(words) != 2:
             return (Directive(source_line, words[0], tuple(words[1:])),)
-        paths = _files_in(Path(source_line.file).parent, words[1]) or _files_in(Path("/"), words[1])
+        paths = _matching_files(Path(source_line.file).parent, words[1]) or _matching_files(
+            Path("/"), words[1]
+        )
         if not paths:
             self._notes.add(
                 source_line, " ".join(words), "found no such file; put it there, and import again"
             )
-        self._files += len(paths)
-        if self._files > FILES_MAX:
+        self._included_count += len(paths)
+        if self._included_count > FILES_MAX:
             raise UnreadableError(f"{source_line}: more than {FILES_MAX} files are included")
         return [
             directive
@@ -402,7 +423,7 @@ class _Files:
         ]
 
 
-def _files_in(folder: Path, pattern: str) -> list[Path]:
+def _matching_files(folder: Path, pattern: str) -> list[Path]:
     """Return the files that match the pattern of an `include`, sorted by name."""
     names = [] if "\0" in pattern else glob.glob(pattern, root_dir=folder)
     return sorted(folder / name for name in names if not os.path.isdir(folder / name))

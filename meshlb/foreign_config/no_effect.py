@@ -12,24 +12,28 @@ from typing import Final
 
 from meshlb.foreign_config.source import SourceKind
 
-PROCESS: Final = "It is about the old proxy's processes, which a service manager replaces."
-TUNING: Final = "It tunes memory, sockets or caches, which neither clients nor applications see."
-USUAL: Final = "meshlb does this by default."
-ABSENT: Final = "It turns off something that meshlb does not do."
-PART: Final = "It only refines or serves another line, which is carried over or has a note."
-LABEL: Final = "It only names or describes something."
+ABOUT_PROCESSES: Final = "It is about the old proxy's processes, which a service manager replaces."
+ONLY_TUNES: Final = (
+    "It tunes memory, sockets or caches, which neither clients nor applications see."
+)
+DONE_BY_DEFAULT: Final = "meshlb does this by default."
+DISABLES_ABSENT_FEATURE: Final = "It turns off something that meshlb does not do."
+REFINES_OTHER_LINE: Final = (
+    "It only refines or serves another line, which is carried over or has a note."
+)
+ONLY_NAMES: Final = "It only names or describes something."
 
 # For each proxy: the lines to skip, grouped by the reason. Entries are separated by `;`, and each
 # is a regular expression for the first words of a line. The options of a `bind` or `server` line
 # follow `bind:` or `server:`, and annotations are written without their prefix.
 NO_EFFECT: Final = {
     SourceKind.HAPROXY: {
-        PROCESS: r"""
+        ABOUT_PROCESSES: r"""
             global; daemon; master-worker; chroot; pidfile; user; group; uid; gid; nbproc; nbthread;
             cpu-\S+; thread-\S+; bind-process; ulimit-n; (un|pre|re)?setenv; insecure-\S+; quiet;
             debug; hard-stop-after; (load-)?server-state-\S+; option idle-close-on-response;
             bind: (expose-fd|[gu]id|group|level|mode|process|severity-output|shards|thread|user)""",
-        TUNING: r"""
+        ONLY_TUNES: r"""
             tune\.\S+; maxsslconn; spread-checks; ssl-dh-param-file; backlog; (cli|srv)tcpka-\S+;
             hash-\S+; max-keep-alive-queue; max-session-srv-conns; timeout (client|server)-fin;
             timeout (client-hs|http-keep-alive); \S+-re\w+ (\w+ )?(set-nice|strict-mode);
@@ -40,7 +44,7 @@ NO_EFFECT: Final = {
             (bind|server): (allow-0rtt|cc|idle-ping|ktls|tcp-ut|tfo|tls-tickets);
             server: ((down|fast)inter|hash-key|init-\S+|max-reuse|(check-)?pool-\S+|ssl-reuse);
             server: (check-reuse-pool|quic-cc-algo|renegotiate|strict-maxconn)""",
-        USUAL: r"""
+        DONE_BY_DEFAULT: r"""
             mode tcp; balance roundrobin; retries [1-9]\d*; http-reuse (safe|aggressive|always);
             (timeout connect|contimeout) (5s|5000(ms)?); timeout (client|server) (1m|60s);
             timeout http-request 10s; timeout tunnel (1h|3600s); tune.bufsize 32768;
@@ -49,11 +53,11 @@ NO_EFFECT: Final = {
             http-request set-header X-Forwarded-Proto https if \{ ssl_fc \};
             tcp-request inspect-delay; tcp-request content accept if \{ req.ssl_hello_type 1 \};
             server: (check-send-proxy|(check-)?sni-auto|stick|ws auto)""",
-        ABSENT: r"""
+        DISABLES_ABSENT_FEATURE: r"""
             no (?!option (redispatch|abortonclose))\S+; option disable-h2-upgrade;
             http-request disable-l7-retry; bind: no-(alpn|sslv3|strict-sni|tlsv1[01]);
             server: no-(?!tlsv13)\S+; (bind|server): force-tlsv12""",
-        PART: r"""
+        REFINES_OTHER_LINE: r"""
             log global; (error-)?log-(format-sd|steps|tag|send-hostname); error-log-format; declare;
             option (contstats|dontlog\S+|http-ignore-probes|log\S+|socket-stats|tcp-check);
             stats (timeout|maxconn|refresh|hide-version|show-\S+); fullconn; filter-sequence;
@@ -61,21 +65,21 @@ NO_EFFECT: Final = {
             \S+-re\w+ (\w+ )?(do-log|sc-\S+|set-log-level|set-retries|(un)?set-var\S*);
             \S+-re\w+ (\w+ )?track-sc\S+; tcp-response inspect-delay; stick-table;
             server: (agent-(addr|inter|port|send)|error-limit|log-\S+|resolve-\S+|shard|usesrc)""",
-        LABEL: r"description; guid; id; node; localpeer; (bind|server): (guid\S*|id|label|name)",
+        ONLY_NAMES: r"description; guid; id; node; localpeer; (bind|server): (guid\S*|id|label|name)",
     },
     SourceKind.NGINX: {
-        PROCESS: r"""
+        ABOUT_PROCESSES: r"""
             daemon; env; error_log\w*; events; load_module; lock_file; master_process; pcre_jit;
             pid; thread_pool; timer_resolution; user; worker_\w+; working_directory; rewrite_log;
             log_(not_found|subrequest); uninitialized_variable_warn; status_(format|zone); zone""",
-        TUNING: r"""
+        ONLY_TUNES: r"""
             aio\w*; directio\w*; sendfile\w*; tcp_no\w+; lingering_\w+; open_\w+; http2_\w+;
             \w+_(buffers?|buffers?_size|hash_\w+|lowat|pool_size|temp_\w+); postpone_output;
             read_ahead; reset_timedout_connection; client_body_in_\w+; keepalive\w*; msie_\w+;
             (grpc|proxy)_socket_\w+; proxy_(http_version|protocol_timeout); preread_timeout;
             gzip_\w+; brotli_\w+; (grpc_|proxy_)?ssl_session_(cache|reuse|ticket_key|timeout);
             ssl_(dhparam|early_data|handshake_timeout|prefer_server_ciphers); random""",
-        USUAL: r"""
+        DONE_BY_DEFAULT: r"""
             proxy_connect_timeout 5s; ssl_protocols TLSv1.2 TLSv1.3; ssl_preread on; server_tokens;
             real_ip_header (proxy_protocol|X-Forwarded-For); real_ip_recursive on; ntlm; etag on;
             proxy_set_header (Connection|Upgrade|X-Forwarded-(For|Proto)); proxy_half_close on;
@@ -83,10 +87,10 @@ NO_EFFECT: Final = {
             underscores_in_headers on; chunked_transfer_encoding on; ssl_session_tickets on;
             (absolute|port_in|server_name_in)_redirect; proxy_redirect default;
             server: (fail_timeout|max_fails|resolve)""",
-        ABSENT: r"""
+        DISABLES_ABSENT_FEATURE: r"""
             (?!chunked_|etag|if_modified|max_ranges|merge_sl|proxy_pass_req|ssl_session_t|unders)\w+
             (off|0)""",
-        PART: r"""
+        REFINES_OTHER_LINE: r"""
             (addition|auth_(basic|request)|autoindex|charset|f4f|fancyindex|fastcgi|geoip|gunzip|hls
             |http3|image_filter|limit_(conn|rate)|lua|map|memcached|mirror|modsecurity|mp4|oidc|perl
             |proxy_(cache|store)|quic|referer|scgi|ssi|sub_filter|userid|uwsgi|xml)_\w+;
@@ -101,20 +105,20 @@ NO_EFFECT: Final = {
             create_full_put_path; dav_access; min_delete_depth""",
     },
     SourceKind.INGRESS: {
-        USUAL: r"pathType (Prefix|ImplementationSpecific); path /$; ssl-redirect true",
-        PART: r"canary-\S+",
-        LABEL: r"apiVersion; kind Secret; name; type; ingressClassName; ingress.class",
+        DONE_BY_DEFAULT: r"pathType (Prefix|ImplementationSpecific); path /$; ssl-redirect true",
+        REFINES_OTHER_LINE: r"canary-\S+",
+        ONLY_NAMES: r"apiVersion; kind Secret; name; type; ingressClassName; ingress.class",
     },
 }
 
 
 def has_no_effect(kind: SourceKind, text: str) -> bool:
     """Return whether `NO_EFFECT` lists a line; `text` has single spaces between its words."""
-    return _pattern(kind).match(text) is not None
+    return _combined_pattern(kind).match(text) is not None
 
 
 @functools.cache
-def _pattern(kind: SourceKind) -> re.Pattern[str]:
+def _combined_pattern(kind: SourceKind) -> re.Pattern[str]:
     """Return one regular expression that matches all entries of `NO_EFFECT` for a proxy."""
     # White space before a `|` comes from wrapping a long entry, and is not part of the pattern.
     entries = re.sub(r"\s+(?=\|)", "", ";".join(NO_EFFECT[kind].values())).split(";")

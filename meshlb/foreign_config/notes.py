@@ -5,7 +5,7 @@ A note is printed as `FILE:LINE: OPTION: ADVICE`. The serious ones also have a l
 - `ROUTE LOST`: requests no longer reach their target.
 - `CLOSED NOW`: an access rule is lost, so everybody is refused where it applied.
 - `OPEN NOW`: an access rule is lost, and clients that it refused may get through.
-- `NOT STICKY`: session affinity is lost.
+- `NOT_STRAY STICKY`: session affinity is lost.
 
 Every note makes `meshlb import --strict` fail, unless its advice ends with `HARMLESS`.
 """
@@ -20,11 +20,11 @@ from meshlb.records import dataclass
 
 LINES_SHOWN_MAX: Final = 6
 OPTIONS_SHOWN_MAX: Final = 3
-INSTEAD_SHOWN_MAX: Final = 400
+ADVICE_SHOWN_MAX: Final = 400
 FILE_SHOWN_MAX: Final = 4_096
 """The most line numbers, options, and characters of the advice and the file name in one note."""
 
-_EXPOSED: Final = "OPEN NOW: "
+_OPEN_NOW: Final = "OPEN NOW: "
 """The label of a note on a lost access rule whose requests are now let through."""
 
 CLOSED: Final = "CLOSED NOW: "
@@ -39,17 +39,17 @@ ROUTE_LOST: Final = "ROUTE LOST: "
 HARMLESS: Final = " (harmless)"
 """The suffix of the advice for a line without which clients are served as before, such as a log."""
 
-_LABELS: Final = (ROUTE_LOST, CLOSED, NOT_STICKY, _EXPOSED)
+_LABELS: Final = (ROUTE_LOST, CLOSED, NOT_STICKY, _OPEN_NOW)
 """The labels, in the order in which their notes are printed."""
 
-_ONLY_STICKS: Final = re.compile(
+_AFFINITY_OPTIONS: Final = re.compile(
     r"(?:use-server|persist|balance rdp-cookie"  # HAProxy
     r"|jvm_route|session_sticky|consistent_hash|balancer_by_lua\w*"  # modules of nginx
     r"|persistence_(?:granularity|engine)|carp|(?:source|user)hash)(?![\w-])"  # keepalived, Squid
 )
 """Matches the options for session affinity that meshlb lacks; their notes get `NOT_STICKY`."""
 
-IsOpen = bool | Callable[[], bool]
+Exposes = bool | Callable[[], bool]
 """Whether a lost option leaves requests unprotected, or a function that can tell this later."""
 
 
@@ -65,7 +65,7 @@ class SourceText(Protocol):
         """The text of the line or directive."""
 
 
-class Usage:
+class UsedLines:
     """Records which lines a reader has converted, so that the remaining ones can get a note.
 
     A line can be marked everywhere, or only for one block in which it applies. Lines and blocks are
@@ -84,7 +84,7 @@ class Usage:
         for line in lines:
             self._used[id(line), id(at)] = line, at  # This keeps their ids from being reused.
 
-    def has(self, line: object, at: object = None) -> bool:
+    def is_marked(self, line: object, at: object = None) -> bool:
         """Return whether `line` was marked for the block `at`, or for all blocks."""
         return (id(line), id(at)) in self._used or (id(line), id(None)) in self._used
 
@@ -102,14 +102,15 @@ class Notes:
     """All notes of one import. Options with the same advice share a note.
 
     Attributes:
-        is_open: whether the finished file admits any client; if not, no note says `OPEN NOW`.
+        admits_clients: whether the finished file admits any client; if not, no note says
+            `OPEN NOW`.
     """
 
-    is_open: bool = True
-    _added: dict[tuple[SourceLine, str, str, IsOpen], None] = field(default_factory=dict)
+    admits_clients: bool = True
+    _added: dict[tuple[SourceLine, str, str, Exposes], None] = field(default_factory=dict)
     """The arguments of each call of `add`, as an ordered set."""
 
-    def add(self, place: SourceLine, what: str, instead: str, *, exposes: IsOpen = False) -> None:
+    def add(self, place: SourceLine, what: str, instead: str, *, exposes: Exposes = False) -> None:
         """Add a note that an option of the imported file was not converted.
 
         Args:
@@ -119,28 +120,30 @@ class Notes:
             exposes: whether the old proxy used the option to refuse requests that meshlb lets
                 through; or a function that returns this once the new file is complete.
         """
-        if _ONLY_STICKS.match(what) and not instead.startswith((CLOSED, ROUTE_LOST)):
+        if _AFFINITY_OPTIONS.match(what) and not instead.startswith((CLOSED, ROUTE_LOST)):
             instead = NOT_STICKY + instead.removeprefix(NOT_STICKY)
         what = printable(what)
-        instead = printable(instead, INSTEAD_SHOWN_MAX)
+        instead = printable(instead, ADVICE_SHOWN_MAX)
         self._added.setdefault((place, what, instead, exposes))
 
-    def about(self, line: SourceText, advice: str, *, exposes: IsOpen = False) -> None:
+    def add_for_line(self, line: SourceText, advice: str, *, exposes: Exposes = False) -> None:
         """Add a note on a whole line or directive; see `add`."""
         self.add(line.place, line.text, advice, exposes=exposes)
 
-    def unsticks(self, line: SourceText, advice: str) -> None:
-        """Add a `NOT STICKY` note: the session affinity of this line is lost."""
-        self.about(line, NOT_STICKY + advice)
+    def add_not_sticky(self, line: SourceText, advice: str) -> None:
+        """Add a `NOT_STRAY STICKY` note: the session affinity of this line is lost."""
+        self.add_for_line(line, NOT_STICKY + advice)
 
-    def loses_route(self, line: SourceText, advice: str) -> None:
+    def add_route_lost(self, line: SourceText, advice: str) -> None:
         """Add a `ROUTE LOST` note: the requests of this line now fail, or go elsewhere."""
-        self.about(line, ROUTE_LOST + advice)
+        self.add_for_line(line, ROUTE_LOST + advice)
 
     @property
     def has_losses(self) -> bool:
         """Whether the import has lost anything that matters: a note that is not `HARMLESS`."""
-        return any(label or not advice.endswith(HARMLESS) for label, _, advice, *_ in self._found())
+        return any(
+            label or not advice.endswith(HARMLESS) for label, _, advice, *_ in self._grouped()
+        )
 
     def urgent(self) -> Iterator[str]:
         """Yield the lines of the notes that have a label, such as `ROUTE LOST`."""
@@ -148,18 +151,18 @@ class Notes:
 
     def warnings(self) -> Iterator[str]:
         """Yield the notes on lost access rules, which say `CLOSED NOW` or `OPEN NOW`."""
-        return (line for line in self.lines() if CLOSED in line or _EXPOSED in line)
+        return (line for line in self.lines() if CLOSED in line or _OPEN_NOW in line)
 
     def each(self) -> Iterator[tuple[SourceLine, str, bool]]:
         """Yield the position and the text of each note, and whether it is `OPEN NOW`."""
         for source_line, option, advice, exposes in self._added:
-            is_exposed = self.is_open and (exposes() if callable(exposes) else exposes)
+            is_exposed = self.admits_clients and (exposes() if callable(exposes) else exposes)
             yield source_line, f"{option}: {advice}", is_exposed
 
     def __len__(self) -> int:
         return len(self._added)
 
-    def _found(self) -> dict[tuple[str, ...], Note]:
+    def _grouped(self) -> dict[tuple[str, ...], Note]:
         """Return the notes, grouped into the lines that will be printed.
 
         A key is (label, file, advice), with an empty label if the note has none. The key of a note
@@ -167,9 +170,9 @@ class Notes:
         """
         groups: dict[tuple[str, ...], Note] = {}
         for source_line, option, advice, exposes in self._added:
-            is_exposed = self.is_open and (exposes() if callable(exposes) else exposes)
+            is_exposed = self.admits_clients and (exposes() if callable(exposes) else exposes)
             if is_exposed:
-                key: tuple[str, ...] = (_EXPOSED, source_line.file, advice, option)
+                key: tuple[str, ...] = (_OPEN_NOW, source_line.file, advice, option)
             else:
                 key = ("", source_line.file, advice)
             for label in _LABELS:
@@ -182,19 +185,21 @@ class Notes:
 
     def lines(self) -> Iterator[str]:
         """Yield a line to print for each note: those with a label first, and harmless ones last."""
-        ordered = sorted(self._found().items(), key=_rank)
+        ordered = sorted(self._grouped().items(), key=_sort_key)
         for (label, file, advice, *_), note in ordered:
-            line_numbers = _some([str(line) for line in sorted(note.lines)], LINES_SHOWN_MAX)
-            options = _some(list(note.options), OPTIONS_SHOWN_MAX)
+            line_numbers = _abbreviated_list(
+                [str(line) for line in sorted(note.lines)], LINES_SHOWN_MAX
+            )
+            options = _abbreviated_list(list(note.options), OPTIONS_SHOWN_MAX)
             yield f"{printable(file, FILE_SHOWN_MAX)}:{line_numbers}: {label}{options}: {advice}"
 
 
-def _rank(item: tuple[tuple[str, ...], Note]) -> tuple[int, bool, str, int]:
+def _sort_key(item: tuple[tuple[str, ...], Note]) -> tuple[int, bool, str, int]:
     (label, file, advice, *_), note = item
     return (*_LABELS, "").index(label), advice.endswith(HARMLESS), file, min(note.lines)
 
 
-def _some(texts: list[str], count_max: int) -> str:
+def _abbreviated_list(texts: list[str], count_max: int) -> str:
     """Join the first `count_max` of `texts` with commas, and add "and N more" for the rest."""
     joined = ", ".join(texts[:count_max])
     return joined if len(texts) <= count_max else f"{joined} and {len(texts) - count_max} more"
@@ -203,27 +208,31 @@ def _some(texts: list[str], count_max: int) -> str:
 # Advice that is not specific to one proxy.
 NO_COUNTERPART: Final = "has no counterpart in meshlb"
 
-KNOWN_BY: Final = NOT_STICKY + (
+SUPPORTED_KEYS_ADVICE: Final = NOT_STICKY + (
     "meshlb recognises clients by a cookie, a header, a parameter, the path or their address"
 )
-SAME_NAME: Final = "meshlb finds a key only under the name that it was set with"
-DASHBOARD: Final = "the dashboard and the metrics are at http://127.0.0.1:7900/"
-PREFIXED_REDIRECTS: Final = (
+SAME_KEY_NAME_ADVICE: Final = "meshlb finds a key only under the name that it was set with"
+DASHBOARD_ADVICE: Final = "the dashboard and the metrics are at http://127.0.0.1:7900/"
+REDIRECT_PREFIX_ADVICE: Final = (
     "to add the `strip_prefix` of a route to redirects, set its `map_locations = true`; for other "
     "changes, applications find the scheme in X-Forwarded-Proto, and the host in Host"
 )
-NO_RATE: Final = "meshlb cannot limit this rate"
-NOT_CACHED: Final = "meshlb does not cache responses"
-ONE_BACKEND: Final = "meshlb sends each request to one backend"
-OWN_ADDRESS: Final = "meshlb connects to backends from the machine's own address"
-OWN_TLS: Final = "meshlb chooses ciphers and curves itself, for TLS 1.2 and 1.3"
-TICKETS: Final = "clients get session tickets: set `resumption = false` in `tls` to end that"
-RESOLVER: Final = "meshlb looks up the names of backends with the system's resolver"
-NO_HTTP3: Final = "HTTP/3 is not supported: clients will use TCP"
-NO_PAGE: Final = "expected a file with an error page on this machine: set one in `error_pages`"
+NO_RATE_LIMIT_ADVICE: Final = "meshlb cannot limit this rate"
+NO_CACHE_ADVICE: Final = "meshlb does not cache responses"
+ONE_BACKEND_ADVICE: Final = "meshlb sends each request to one backend"
+SOURCE_ADDRESS_ADVICE: Final = "meshlb connects to backends from the machine's own address"
+CIPHERS_ADVICE: Final = "meshlb chooses ciphers and curves itself, for TLS 1.2 and 1.3"
+SESSION_TICKETS_ADVICE: Final = (
+    "clients get session tickets: set `resumption = false` in `tls` to end that"
+)
+RESOLVER_ADVICE: Final = "meshlb looks up the names of backends with the system's resolver"
+NO_HTTP3_ADVICE: Final = "HTTP/3 is not supported: clients will use TCP"
+NO_ERROR_PAGE_ADVICE: Final = (
+    "expected a file with an error page on this machine: set one in `error_pages`"
+)
 
 
-def unset(proxy: str, *variables: str) -> str:
+def unset_variables_advice(proxy: str, *variables: str) -> str:
     """Return the advice for an option whose environment variables are not set."""
     names = " ".join(f"${variable}" for variable in dict.fromkeys(variables))
     return (
@@ -232,7 +241,7 @@ def unset(proxy: str, *variables: str) -> str:
     )
 
 
-def table(advice_by_keywords: Mapping[str, str]) -> dict[str, str]:
+def advice_table(advice_by_keywords: Mapping[str, str]) -> dict[str, str]:
     """Return {keyword: advice} from a mapping whose keys are keywords separated by spaces."""
     return {
         keyword: advice

@@ -7,19 +7,19 @@ it, a client that still has the old proxy's cookie `SERVERID=web1` is sent to `w
 from collections.abc import Sequence
 from typing import Final
 
-from meshlb.foreign_config.draft import Options, PoolDraft, fits
+from meshlb.foreign_config.draft import Options, PoolDraft, is_valid_option
 
-NOT_KEPT: Final = (
+SESSIONS_MOVE_ADVICE: Final = (
     "meshlb cannot tell where the old proxy has these clients: most of them get another backend "
     "when they change proxies, so switch all at once"
 )
-SEVERAL_ADDRESSES: Final = (
+SEVERAL_ADDRESSES_ADVICE: Final = (
     "if this name has several addresses, clients get another backend when they change proxies: "
     "list each address as a server, in the old proxy's order, and import again"
 )
 
 
-def follow_cookie(
+def adopt_old_cookie(
     pool: PoolDraft, rule: Options, values: Sequence[str], *, part: str, attributes: str = "Path=/"
 ) -> bool:
     """Record the old proxy's cookie in the pool's `old_proxy`; return False if it is invalid.
@@ -38,9 +38,10 @@ def follow_cookie(
         rule["name"] += "-meshlb"
     if not (
         values
-        and all(fits("pool.*.old_proxy.server.*.cookie", value) for value in values)
+        and all(is_valid_option("pool.*.old_proxy.server.*.cookie", value) for value in values)
         and all(
-            fits(f"pool.*.old_proxy.{key}", cookie_options[key]) for key in ("cookie", "attributes")
+            is_valid_option(f"pool.*.old_proxy.{key}", cookie_options[key])
+            for key in ("cookie", "attributes")
         )
     ):
         return False
@@ -48,7 +49,7 @@ def follow_cookie(
     return True
 
 
-def list_servers(pool: PoolDraft, servers: Sequence[Options]) -> None:
+def set_old_servers(pool: PoolDraft, servers: Sequence[Options]) -> None:
     """Set `old_proxy.server`, unless the list would only repeat the pool's backends.
 
     Each of `servers` has the options of a backend. It may also have `cookie`, the server's value in

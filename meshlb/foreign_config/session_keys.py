@@ -14,8 +14,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from meshlb.foreign_config.draft import Options, PoolDraft, fits
-from meshlb.foreign_config.notes import KNOWN_BY, NOT_STICKY, Notes, SourceText
+from meshlb.foreign_config.draft import Options, PoolDraft, is_valid_option
+from meshlb.foreign_config.notes import NOT_STICKY, SUPPORTED_KEYS_ADVICE, Notes, SourceText
 from meshlb.records import dataclass
 
 KEYS_MAX: Final = 8
@@ -23,31 +23,41 @@ KEYS_MAX: Final = 8
 note.
 """
 
-WHOLE_VALUE: Final = NOT_STICKY + "the whole value is the key, so it must not change: see `regex`"
-IN_ORDER: Final = NOT_STICKY + "the first rule that finds a key is used, whatever the conditions"
-SHARED: Final = (
+WHOLE_VALUE_ADVICE: Final = (
+    NOT_STICKY + "the whole value is the key, so it must not change: see `regex`"
+)
+RULE_ORDER_ADVICE: Final = (
+    NOT_STICKY + "the first rule that finds a key is used, whatever the conditions"
+)
+SHARED_KEY_ADVICE: Final = (
     "became a rule with `shared = true`, as for a room or a document: connections follow their "
     "pin. Remove that if each key has only one client; see docs/rooms.md"
 )
-AS_FOR_CACHES: Final = (
+URL_HASH_ADVICE: Final = (
     "is hashed as for a cache. If clients must meet, as in a room or a document, use a `sticky` "
     'rule with `by = "url-path"` and `shared = true`; see docs/rooms.md'
 )
-_ONE_PART: Final = NOT_STICKY + "a rule reads only one part of a request: check the pool's key"
-_ANY_HOST: Final = "the host is no longer part of the key, so equal keys of all hosts are together"
-_NO_PINS: Final = NOT_STICKY + "no rule pins a whole URL: write one for its path or a parameter"
+_ONE_PART_ADVICE: Final = (
+    NOT_STICKY + "a rule reads only one part of a request: check the pool's key"
+)
+_HOST_DROPPED_ADVICE: Final = (
+    "the host is no longer part of the key, so equal keys of all hosts are together"
+)
+_WHOLE_URL_ADVICE: Final = (
+    NOT_STICKY + "no rule pins a whole URL: write one for its path or a parameter"
+)
 
-_OF_ONE_CLIENT: Final = ("jsessionid", "phpsessid")
+_SESSION_ID_PARAMETERS: Final = ("jsessionid", "phpsessid")
 """The URL parameters that hold the session id of a single client."""
-_PARAMETER: Final = re.compile(
+_EXTRACTS_PARAMETER: Final = re.compile(
     r"(?:[^=]*[^\w=\\/;-]|\\b)?(?P<name>[\w-]+)=(?P<value>\([^()]*\))[^=]*"
 )
 """Matches a regular expression that extracts one query parameter, such as `[?&]room=([^&]+)`."""
-_BEFORE_QUERY: Final = re.compile(r"\^\(\[\^\\?\?\][*+]\)")
+_CAPTURES_PATH: Final = re.compile(r"\^\(\[\^\\?\?\][*+]\)")
 """Matches a regular expression that captures everything before the query: `^([^?]*)`."""
 _READS_QUERY: Final = re.compile(r"=|(?<![:|])\\\?(?![^\[]*\])")
 """Finds signs that a regular expression looks at the query: a `=`, or a literal `?`."""
-_TOKEN: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|\(\?P?<(?P<name>\w+)>|\(\??")
+_REGEX_TOKEN: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|\(\?P?<(?P<name>\w+)>|\(\??")
 """Matches the opening of a group in a regular expression, and the escapes and character classes in
 which a `(` opens no group.
 """
@@ -66,7 +76,8 @@ class ForeignKey:
         is_altered: the old proxy has changed the text, so a regular expression that it applies
             afterwards cannot be applied to the request itself.
         note: advice for the user on what a sticky rule does differently; empty if there is none.
-        prefixes: the prefix length to which an IPv4 address is cut, and perhaps that for IPv6.
+        prefix_lengths: the prefix length to which an IPv4 address is cut, and perhaps that for
+            IPv6.
     """
 
     by: str
@@ -76,7 +87,7 @@ class ForeignKey:
     is_decoded: bool = False
     is_altered: bool = False
     note: str = ""
-    prefixes: tuple[int, ...] = ()
+    prefix_lengths: tuple[int, ...] = ()
 
     @property
     def is_host(self) -> bool:
@@ -94,44 +105,46 @@ class ForeignKey:
     def is_shared(self) -> bool:
         """Whether many clients are likely to have the same key, such as the id of a chat room."""
         if self.by in ("query", "path"):  # `path` is a path parameter, as in `;jsessionid=`.
-            return self.name.lower() not in _OF_ONE_CLIENT
+            return self.name.lower() not in _SESSION_ID_PARAMETERS
         return self.by == "url-path" or (self.by == "header" and self.is_decoded)
 
-    def noting(self, note: str) -> "ForeignKey":
-        """Return the key with `note`; an existing `NOT STICKY` note takes precedence."""
+    def with_note(self, note: str) -> "ForeignKey":
+        """Return the key with `note`; an existing `NOT_STRAY STICKY` note takes precedence."""
         return self if self.note.startswith(NOT_STICKY) else replace(self, note=note)
 
-    def caseless(self) -> "ForeignKey":
+    def ignoring_case(self) -> "ForeignKey":
         """Return the key for a value that the old proxy compares without regard to case."""
         if self.by == "target":  # No sticky rule reads the whole URL.
-            return self.noting(WHOLE_VALUE)
+            return self.with_note(WHOLE_VALUE_ADVICE)
         return replace(self, ignore_case=self.by != "certificate")
 
-    def narrowed(self, regex: str) -> "ForeignKey":
+    def narrowed_by_regex(self, regex: str) -> "ForeignKey":
         """Return the key for the first group of `regex`, which replaces the key's own `regex`.
 
         If a sticky rule cannot apply the expression, the key stays as it is, but gets a note.
         """
         key = self
         # No sticky rule reads the whole URL, so find out which part of it the expression reads.
-        if self.by == "target" and (parameter := _PARAMETER.fullmatch(regex)):
+        if self.by == "target" and (parameter := _EXTRACTS_PARAMETER.fullmatch(regex)):
             key = replace(self, by="query", name=parameter["name"], note="")
             # A group such as `([^&]+)` or `(.*)` takes the whole value, and needs no expression.
             is_whole_value = re.fullmatch(r"\((?:\[\^[&#;]+\]|\.)[*+]\??\)", parameter["value"])
             regex = "" if is_whole_value else f"^{parameter['value']}"
-        elif self == TARGET and _BEFORE_QUERY.match(regex):
+        elif self == TARGET and _CAPTURES_PATH.match(regex):
             return PATH
         elif self.by == "target" and not (self.note or _READS_QUERY.search(regex)):
             key = replace(self, by="url-path")
 
-        is_valid = not regex or fits("pool.*.sticky.*.regex", regex)
+        is_valid = not regex or is_valid_option("pool.*.sticky.*.regex", regex)
         if key.by not in ("header", "query", "url-path") or key.is_altered or not is_valid:
-            return self.noting(WHOLE_VALUE)
+            return self.with_note(WHOLE_VALUE_ADVICE)
         return replace(key, regex=regex)
 
-    def captured(self, pattern: str, group: str) -> "ForeignKey":
+    def narrowed_to_group(self, pattern: str, group: str) -> "ForeignKey":
         """Return the key for one group of the PCRE `pattern`; `group` is its number or name."""
-        openings = [token for token in _TOKEN.finditer(pattern) if token[0] == "(" or token["name"]]
+        openings = [
+            token for token in _REGEX_TOKEN.finditer(pattern) if token[0] == "(" or token["name"]
+        ]
         wanted = [
             token
             for number, token in enumerate(openings, 1)
@@ -139,7 +152,7 @@ class ForeignKey:
         ]
         # A rule has only one expression. That of `HOST` just cuts off the port, so it may give way.
         if not wanted or self.regex not in ("", HOST.regex):
-            return self.noting(WHOLE_VALUE)
+            return self.with_note(WHOLE_VALUE_ADVICE)
 
         # A rule uses the first group, so make all others non-capturing. Going from right to left
         # keeps the offsets valid.
@@ -149,12 +162,12 @@ class ForeignKey:
         if self.regex and pattern.endswith("$"):
             # The pattern will now see the whole `Host` header, which may end with a port.
             pattern = pattern.removesuffix("$") + r"(?::\d+)?$"
-        return self.narrowed(pattern)
+        return self.narrowed_by_regex(pattern)
 
     def rule(self, ttl: float | str) -> Options:
         """Return the options of the sticky rule for this key, except for `shared`."""
         options = {"name": self.name, "regex": self.regex, "ignore_case": self.ignore_case}
-        options |= zip(("ipv4_prefix", "ipv6_prefix"), self.prefixes, strict=False)
+        options |= zip(("ipv4_prefix", "ipv6_prefix"), self.prefix_lengths, strict=False)
         return {
             "by": self.by,
             **{key: value for key, value in options.items() if value},
@@ -165,18 +178,18 @@ class ForeignKey:
 Keys = Sequence[ForeignKey]
 """The request parts that a key may come from, in the order tried; empty if the key is constant."""
 
-UNKNOWN: Final = ForeignKey("", note=KNOWN_BY)
+UNKNOWN: Final = ForeignKey("", note=SUPPORTED_KEYS_ADVICE)
 """A key that no sticky rule can read."""
 PATH: Final = ForeignKey("url-path")
 TARGET: Final = ForeignKey("target")
 """The path together with its query."""
-QUERY: Final = ForeignKey("target", note=_NO_PINS)
+QUERY: Final = ForeignKey("target", note=_WHOLE_URL_ADVICE)
 """The whole query string."""
 HOST: Final = ForeignKey("header", "host", "^([^:]+)", ignore_case=True)
 """The requested host in lower case, without its port."""
 
 
-def either(keys: Iterable[ForeignKey]) -> Keys:
+def distinct_keys(keys: Iterable[ForeignKey]) -> Keys:
     """Return the possible sources of one key, without duplicates.
 
     If there are more than `KEYS_MAX`, the list is cut to that length, and ends with `UNKNOWN`.
@@ -185,7 +198,7 @@ def either(keys: Iterable[ForeignKey]) -> Keys:
     return distinct if len(distinct) <= KEYS_MAX else [*distinct[: KEYS_MAX - 1], UNKNOWN]
 
 
-def overridden(old: Keys, new: Keys, *, if_found: bool | None) -> Keys:
+def keys_after_assignment(old: Keys, new: Keys, *, if_found: bool | None) -> Keys:
     """Return the keys of a variable that has `old` keys, and gets `new` ones under a condition.
 
     `if_found` says what the condition tests. True is "if a value is present", so the new keys go
@@ -193,11 +206,11 @@ def overridden(old: Keys, new: Keys, *, if_found: bool | None) -> Keys:
     sticky rules cannot express: the new keys go first, with a note.
     """
     if if_found is None and old and {*new} - {*old}:
-        new = [key.noting(IN_ORDER) for key in new]
-    return either([*old, *new] if if_found is False else [*new, *old])
+        new = [key.with_note(RULE_ORDER_ADVICE) for key in new]
+    return distinct_keys([*old, *new] if if_found is False else [*new, *old])
 
 
-def joined(parts: Sequence[Keys], *, has_text: bool = False) -> Keys:
+def keys_of_concatenation(parts: Sequence[Keys], *, has_text: bool = False) -> Keys:
     """Return the keys for a text that is concatenated from `parts`, such as `$host$uri`.
 
     A sticky rule reads only one part of a request, so the last part is preferred. Clients with
@@ -212,11 +225,16 @@ def joined(parts: Sequence[Keys], *, has_text: bool = False) -> Keys:
         if any(key.by == "source-ip" for key in keys):
             # The address tells clients apart better than a header such as `User-Agent` does.
             keys = [key for key in keys if key.by != "header"]
-        keys = [key.noting(_ONE_PART if non_host_parts[1:] else _ANY_HOST) for key in keys]
-    return either(replace(key, is_altered=True) if has_text or parts[1:] else key for key in keys)
+        keys = [
+            key.with_note(_ONE_PART_ADVICE if non_host_parts[1:] else _HOST_DROPPED_ADVICE)
+            for key in keys
+        ]
+    return distinct_keys(
+        replace(key, is_altered=True) if has_text or parts[1:] else key for key in keys
+    )
 
 
-def rules_for(
+def sticky_rules_for(
     keys: Keys, ttl: float, line: SourceText, notes: Notes, earlier_rules: Sequence[Options]
 ) -> list[Options]:
     """Return the sticky rules for `keys`, and add notes about their `line` of the old file.
@@ -228,25 +246,29 @@ def rules_for(
     # Every client has an address, so rules after `source-ip` would never be used.
     ordered = sorted(keys, key=lambda key: key.by == "source-ip")
     if ordered != [*keys]:
-        notes.about(line, IN_ORDER)
+        notes.add_for_line(line, RULE_ORDER_ADVICE)
     for key in ordered or [UNKNOWN]:
-        note = _NO_PINS if key.by == "target" else key.note
+        note = _WHOLE_URL_ADVICE if key.by == "target" else key.note
         if note:
-            notes.about(line, note)
+            notes.add_for_line(line, note)
         # Behind a cookie rule, the clients of a shared key would each follow their own cookie.
         if key.is_shared and not has_cookie:
-            notes.about(line, SHARED)
+            notes.add_for_line(line, SHARED_KEY_ADVICE)
             rules.append({**key.rule(ttl), "shared": True})
         elif key.by not in ("", "target"):
             rules.append(key.rule(ttl))
             if key.is_decoded and key.is_shared:
-                notes.unsticks(line, "only a `shared` rule decodes keys: put it before the cookie")
+                notes.add_not_sticky(
+                    line, "only a `shared` rule decodes keys: put it before the cookie"
+                )
             elif key.is_shared:
-                notes.about(line, "if clients must meet, put this rule first, and set `shared`")
+                notes.add_for_line(
+                    line, "if clients must meet, put this rule first, and set `shared`"
+                )
     return rules
 
 
-def hash_url(
+def convert_url_hash(
     pool: PoolDraft, keys: Keys, line: SourceText, notes: Notes, rules: Sequence[Options]
 ) -> bool:
     """Convert balancing by a hash of the URL; return False if `keys` are not just the URL or path.
@@ -259,11 +281,11 @@ def hash_url(
         # Rendezvous hashing then uses the key of that rule; `hash_by` is for pools without rules.
         pool.options["balance"] = "rendezvous"
     elif rules:
-        notes.unsticks(line, "a pool with `sticky` rules cannot also hash the URL")
+        notes.add_not_sticky(line, "a pool with `sticky` rules cannot also hash the URL")
     else:
         pool.options |= {"balance": "rendezvous", "hash_by": keys[0].hash_by}
-        for note in filter(None, (keys[0].note, AS_FOR_CACHES)):
-            notes.about(line, note)
+        for note in filter(None, (keys[0].note, URL_HASH_ADVICE)):
+            notes.add_for_line(line, note)
         if keys[0].ignore_case or keys[0].is_decoded:
-            notes.unsticks(line, "`hash_by` tells spellings apart; a rule can ignore them")
+            notes.add_not_sticky(line, "`hash_by` tells spellings apart; a rule can ignore them")
     return True

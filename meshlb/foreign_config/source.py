@@ -26,7 +26,7 @@ LINE_SHOWN_MAX: Final = 5_000
 
 STDIN: Final = Path("-")
 
-_MARKS: Final = (
+_BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),  # Must precede UTF-16, whose mark it begins with.
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -103,15 +103,15 @@ def read_text(path: Path) -> str:
         raise UnreadableError(
             f"{path}: is larger than {FILE_BYTES_MAX >> 20} MiB; import it in parts"
         )
-    return re.sub(r"\r\n?", "\n", _decoded(content))
+    return re.sub(r"\r\n?", "\n", _decode(content))
 
 
-def _decoded(content: bytes) -> str:
+def _decode(content: bytes) -> str:
     """Decode a file according to its byte order mark, or else as UTF-16, UTF-8 or Windows-1252.
 
     UTF-16 occurs because PowerShell writes it with `>`.
     """
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BYTE_ORDER_MARKS:
         if content.startswith(mark):
             return content[len(mark) :].decode(encoding, errors="replace")
     # Without a mark, UTF-16 shows by the zero byte that it has in each ASCII character.
@@ -126,29 +126,31 @@ def _decoded(content: bytes) -> str:
 
 
 # Lines that are typical of each kind of file.
-_OBJECT: Final = re.compile(r"""^[ \t{-]*["']?(?:apiVersion|kind)["']?[ \t]*:""", re.MULTILINE)
-_VIRTUAL: Final = re.compile(
+_KUBERNETES_LINE: Final = re.compile(
+    r"""^[ \t{-]*["']?(?:apiVersion|kind)["']?[ \t]*:""", re.MULTILINE
+)
+_KEEPALIVED_LINE: Final = re.compile(
     r"^[ \t]*(?:vrrp_(?:instance|script|sync_group)|virtual_server(?:_group)?)[ \t]+[^\s;]",
     re.MULTILINE,
 )
-_SECTION: Final = re.compile(
+_HAPROXY_LINE: Final = re.compile(
     r"^[ \t]*(?:global|defaults|frontend|backend|listen)(?:[ \t]+[^\s;{}]+)*[ \t]*(?:#.*)?$",
     re.MULTILINE,
 )
-_OF_SQUID: Final = re.compile(
+_SQUID_LINE: Final = re.compile(
     r"^[ \t]*(?:https?_port|http_access|cache_peer)[ \t]+[^\s;]+(?:\s|$)", re.MULTILINE
 )
-_DIRECTIVE: Final = re.compile(r"^[^#\n]*;[ \t}]*(?:#.*)?$", re.MULTILINE)
+_NGINX_LINE: Final = re.compile(r"^[^#\n]*;[ \t}]*(?:#.*)?$", re.MULTILINE)
 
 
 def kind_of(text: str) -> SourceKind | None:
     """Return the proxy for which a text was written; None if it has no typical line."""
-    if _OBJECT.search(text):
+    if _KUBERNETES_LINE.search(text):
         return SourceKind.INGRESS
-    if _VIRTUAL.search(text):
+    if _KEEPALIVED_LINE.search(text):
         return SourceKind.KEEPALIVED
-    if _SECTION.search(text):
+    if _HAPROXY_LINE.search(text):
         return SourceKind.HAPROXY
-    if _OF_SQUID.search(text):
+    if _SQUID_LINE.search(text):
         return SourceKind.SQUID
-    return SourceKind.NGINX if _DIRECTIVE.search(text) else None
+    return SourceKind.NGINX if _NGINX_LINE.search(text) else None

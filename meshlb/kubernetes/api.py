@@ -26,7 +26,7 @@ from meshlb.kubernetes.json_streams import EventStream, ListStream
 from meshlb.model import Address
 
 Object = Mapping[str, Any]
-Kept = TypeVar("Kept")
+Item = TypeVar("Item")
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
@@ -52,7 +52,7 @@ PAGE_RETRIES_MAX: Final = 10
 REASON_CHARACTERS_MAX: Final = 500
 """How much of the server's error message is shown; an admission webhook can send any text."""
 
-_UNREADABLE: Final = (ValueError, LookupError, TypeError, AttributeError)
+_PARSE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError)
 """The errors that parsing a malformed response raises."""
 
 
@@ -85,11 +85,11 @@ class Api:
 
     def __init__(self, settings: KubernetesSettings) -> None:
         """Use the server and credentials in `settings`, or else this pod's; do no I/O yet."""
-        self.url = (settings.api or _url_in_pod()).rstrip("/")
+        self.url = (settings.api or _in_cluster_url()).rstrip("/")
         self._token_file = settings.token_file or SERVICE_ACCOUNT / "token"
         self._ca_file = settings.ca_file or (None if settings.api else SERVICE_ACCOUNT / "ca.crt")
         self._client: httpx.AsyncClient | None = None
-        self._reading = trio.Lock()
+        self._credentials_lock = trio.Lock()
 
     async def aclose(self) -> None:
         """Close all connections; a later request opens new ones."""
@@ -99,18 +99,18 @@ class Api:
             await client.aclose()
 
     async def list(
-        self, path: str, query: Mapping[str, str], transform: Callable[[Object], Kept]
-    ) -> tuple[Sequence[Kept], str]:
+        self, path: str, query: Mapping[str, str], transform: Callable[[Object], Item]
+    ) -> tuple[Sequence[Item], str]:
         """List a collection page by page; return its objects and its `resourceVersion`.
 
         Each object goes through `transform` as it arrives, and only the result is kept in memory.
         """
-        items: list[Kept] = []
+        items: list[Item] = []
         paging = {"limit": str(PAGE_OBJECTS)}
         retries = 0
         while True:
             try:
-                next_token, version = await self._page(
+                next_token, version = await self._fetch_page(
                     path, {**query, **paging}, lambda raw: items.append(transform(raw))
                 )
             except ApiError as error:
@@ -131,7 +131,7 @@ class Api:
                 return items, version
             paging["continue"] = next_token
 
-    async def _page(
+    async def _fetch_page(
         self, path: str, params: Mapping[str, str], on_object: Callable[[Object], None]
     ) -> tuple[str, str]:
         """Pass each object of one page to `on_object`.
@@ -141,7 +141,7 @@ class Api:
         """
         page = ListStream()
         async with self._request("GET", path, params=params) as response:
-            await _read(response, page.feed, on_object)
+            await _read_objects(response, page.feed, on_object)
             for item in page.finish():
                 on_object(item)
             metadata = page.fields["metadata"]
@@ -169,12 +169,12 @@ class Api:
 
         def on_raw_event(event: Object) -> None:
             if event["type"] == "ERROR":
-                raise _refusal(event["object"], event["object"].get("code", 0))
+                raise _error_from_status(event["object"], event["object"].get("code", 0))
             on_event(event["type"], event["object"])
 
         async with self._request("GET", path, params=params, timeout=timeout) as response:
             on_accepted()
-            await _read(response, EventStream().feed, on_raw_event)
+            await _read_objects(response, EventStream().feed, on_raw_event)
 
     async def patch(self, path: str, changes: Object) -> Object:
         """Merge `changes` into an object (RFC 7386), and return the result.
@@ -201,32 +201,32 @@ class Api:
     ) -> AsyncIterator[httpx.Response]:
         """Send a request, and yield its 2xx response; read errors become an `ApiError` too."""
         # The token is read for each request, so that a rotated token is used at once.
-        async with self._reading:
-            client, token = await in_own_thread(lambda: (self._connect(), self._token()))
+        async with self._credentials_lock:
+            client, token = await in_own_thread(lambda: (self._ensure_client(), self._read_token()))
         all_headers = {**(headers or {}), "Authorization": f"Bearer {token}"}
         try:
             async with client.stream(
                 method, self.url + path, headers=all_headers, **options
             ) as response:
                 if not response.is_success:
-                    status = _status_in(await response.aread())
+                    status = _parse_status(await response.aread())
                     retry_after = response.headers.get("Retry-After", "")
-                    raise _refusal(status, response.status_code, retry_after)
+                    raise _error_from_status(status, response.status_code, retry_after)
                 yield response
         except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
             reason = str(error) or type(error).__name__
             raise ApiError(f"cannot reach the API server at {self.url}: {reason}") from error
-        except _UNREADABLE as error:
+        except _PARSE_ERRORS as error:
             reason = f"expected a Kubernetes API at {self.url}, but cannot read its answer"
             raise ApiError(f"{reason}: {error!r}") from error
 
-    def _token(self) -> str:
+    def _read_token(self) -> str:
         try:
             return read_token(self._token_file)
         except ValueError as error:
             raise ApiError(f"cannot read the token: {error}; see `kubernetes.token_file`") from None
 
-    def _connect(self) -> httpx.AsyncClient:
+    def _ensure_client(self) -> httpx.AsyncClient:
         """Return the HTTP client; if there is none yet, create it, which reads the CA file."""
         if self._client is None:
             if not self.url:
@@ -260,7 +260,7 @@ def timestamp() -> str:
     return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-async def _read(
+async def _read_objects(
     response: httpx.Response,
     parse: Callable[[bytes], Iterator[Object]],
     on_object: Callable[[Object], None],
@@ -274,20 +274,20 @@ async def _read(
             try:
                 for parsed in parse(chunk) if failure is None else ():
                     on_object(parsed)
-            except (ApiError, *_UNREADABLE) as error:
+            except (ApiError, *_PARSE_ERRORS) as error:
                 failure = error
                 scope.cancel()
     if failure is not None:
         raise failure
 
 
-def _url_in_pod() -> str:
+def _in_cluster_url() -> str:
     """Return the API server's URL from the environment of a pod; empty outside a pod."""
     host, port = (os.environ.get(f"KUBERNETES_SERVICE_{suffix}", "") for suffix in ("HOST", "PORT"))
     return f"https://{Address(host, int(port))}" if host and port.isdecimal() else ""
 
 
-def _status_in(body: bytes) -> Object:
+def _parse_status(body: bytes) -> Object:
     """Return the `Status` object in an error response; empty if it has none, as from a proxy."""
     try:
         status = json.loads(body)
@@ -296,7 +296,7 @@ def _status_in(body: bytes) -> Object:
     return status if isinstance(status, dict) else {}
 
 
-def _refusal(status: Object, code: int, retry_after: str = "") -> ApiError:
+def _error_from_status(status: Object, code: int, retry_after: str = "") -> ApiError:
     """Return the `ApiError` for a `Status` object, its HTTP status and its `Retry-After` header."""
     message = str(status.get("message") or "no reason given")[:REASON_CHARACTERS_MAX]
     reason = f"the API server answered {code}: {message}"

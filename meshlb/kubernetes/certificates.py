@@ -32,12 +32,12 @@ class IngressCertificates:
 
     Attributes:
         files: maps each Secret's file to (the Secret's name, its hosts as text for warnings).
-        named: maps each host to its files; entries without hosts are under "".
+        files_by_host: maps each host to its files; entries without hosts are under "".
         notes: a warning for each Secret that is missing, incomplete or too large to get a file.
     """
 
     files: dict[Path, tuple[Name, str]] = field(default_factory=dict)
-    named: dict[str, list[Path]] = field(default_factory=dict)
+    files_by_host: dict[str, list[Path]] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
 
     @classmethod
@@ -62,38 +62,40 @@ class IngressCertificates:
                 hosts = entry.get("hosts", ())
                 hosts_text = ", ".join(hosts[:3]) + " and others" * (len(hosts) > 3) or "its hosts"
                 try:
-                    path = files.certificate(secret, get_secret(secret))
+                    path = files.certificate_file(secret, get_secret(secret))
                 except ValueError as error:
-                    certificates.notes.append(_note(str(error), hosts_text))
+                    certificates.notes.append(_fallback_note(str(error), hosts_text))
                     continue
                 certificates.files.setdefault(path, (secret, hosts_text))
                 for host in hosts or [""]:
-                    certificates.named.setdefault(host, []).append(path)
+                    certificates.files_by_host.setdefault(host, []).append(path)
         return certificates
 
-    def naming(self, host: str) -> Iterator[Path]:
+    def files_listed_for(self, host: str) -> Iterator[Path]:
         """Yield the files of the `tls` entries that name `host`, its wildcard, or no host."""
         for key in (host, f"*.{host.partition('.')[2]}", ""):
-            yield from self.named.get(key, ())[:CANDIDATES_MAX]
+            yield from self.files_by_host.get(key, ())[:CANDIDATES_MAX]
 
 
-def candidates(host: str, objects: Collection[IngressCertificates]) -> tuple[tuple[Path, ...], int]:
+def candidate_files(
+    host: str, ingresses: Collection[IngressCertificates]
+) -> tuple[tuple[Path, ...], int]:
     """Return (the certificate files to try for `host`, how many of them `spec.tls` lists for it).
 
     The listed files come first. They are followed by the other Secrets of these Ingresses: as with
     ingress-nginx, any of them serves the host if its certificate is valid for that host.
     """
     # The dict serves as an ordered set.
-    paths = dict.fromkeys(path for ingress in objects for path in ingress.naming(host))
+    paths = dict.fromkeys(path for ingress in ingresses for path in ingress.files_listed_for(host))
     listed_count = min(len(paths), CANDIDATES_MAX)
-    for path in (path for ingress in objects for path in ingress.files):
+    for path in (path for ingress in ingresses for path in ingress.files):
         if len(paths) >= CANDIDATES_MAX:
             break
         paths[path] = None
     return tuple(paths)[:CANDIDATES_MAX], listed_count
 
 
-def _note(fault: str, hosts: str) -> str:
+def _fallback_note(fault: str, hosts: str) -> str:
     return f"tls: {fault}; clients of {hosts} get the default certificate"
 
 
@@ -116,30 +118,30 @@ class CertificateChecks:
         self.issuers: dict[Path, list[TrustFact]] = {}
         self.faults: dict[Path, str] = {}
         self.trust: dict[tuple[Path, Path | None], list[TrustFact]] = {}
-        self._due: dict[Path, Name] = {}
+        self._unchecked: dict[Path, Name] = {}
         """The files that wait for their check, each with the name of its Secret."""
 
     @property
-    def is_behind(self) -> bool:
+    def has_unchecked_files(self) -> bool:
         """Whether some files have not been checked yet."""
-        return bool(self._due)
+        return bool(self._unchecked)
 
     def add(self, path: Path, secret: Name) -> None:
         """Queue the file of a Secret for a check, unless it has already been checked."""
         if path not in self.lifetimes and path not in self.faults:
-            self._due[path] = secret
+            self._unchecked[path] = secret
 
     def check(self, count: int) -> Iterator[Name]:
         """Check up to `count` files, and yield the Secrets among them that are faulty."""
         from meshlb.config.certificates.loading import read_site_certificate
-        from meshlb.config.certificates.trust_reading import issuers_of
+        from meshlb.config.certificates.trust_reading import chain_facts
 
         lifetimes = dict(self.lifetimes)
-        for _ in range(min(count, len(self._due))):
-            path, secret = self._due.popitem()
+        for _ in range(min(count, len(self._unchecked))):
+            path, secret = self._unchecked.popitem()
             try:
                 leaf, *_ = chain = read_site_certificate(path)
-                if issuers := issuers_of(path, chain):
+                if issuers := chain_facts(path, chain):
                     self.issuers = {**self.issuers, path: issuers}
                 lifetimes[path] = Lifetime(
                     path, leaf.not_valid_before_utc, leaf.not_valid_after_utc
@@ -154,27 +156,29 @@ class CertificateChecks:
                 # A bug: keep the results so far. `popitem` takes from the end, so this file is
                 # checked again after all others.
                 self.lifetimes = lifetimes
-                self._due = {path: secret, **self._due}
+                self._unchecked = {path: secret, **self._unchecked}
                 raise
         self.lifetimes = lifetimes
 
     def check_trust(self, sites: Sites) -> None:
         """Read the client CAs and CRLs that are new in `sites`, and forget the unused ones."""
         trust = {}
-        for site in sites.special.values():
+        for site in sites.non_simple.values():
             if site.client_check is not None and site.client_check.client_ca is not None:
-                from meshlb.config.certificates.trust_reading import read_trust
+                from meshlb.config.certificates.trust_reading import read_ca_facts
 
                 files = site.client_check.client_ca, site.client_check.client_crl
                 if files not in trust:
-                    trust[files] = self.trust.get(files) or read_trust(*files)
+                    trust[files] = self.trust.get(files) or read_ca_facts(*files)
         self.trust = trust
 
     def notes(self, certificates: IngressCertificates) -> list[str]:
         """Return the warnings about the Secrets of an Ingress, as far as they have been checked."""
         files = certificates.files.items()
         fault_notes = (
-            _note(self.faults[path], hosts) for path, (_, hosts) in files if path in self.faults
+            _fallback_note(self.faults[path], hosts)
+            for path, (_, hosts) in files
+            if path in self.faults
         )
         return [*certificates.notes, *fault_notes]
 
@@ -183,4 +187,4 @@ class CertificateChecks:
         self.lifetimes = {path: dates for path, dates in self.lifetimes.items() if path in used}
         self.issuers = {path: dates for path, dates in self.issuers.items() if path in used}
         self.faults = {path: fault for path, fault in self.faults.items() if path in used}
-        self._due = {path: secret for path, secret in self._due.items() if path in used}
+        self._unchecked = {path: secret for path, secret in self._unchecked.items() if path in used}

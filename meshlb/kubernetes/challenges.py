@@ -15,17 +15,17 @@ from typing import Final
 from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.sites import Site
 from meshlb.kubernetes.translation.annotations import PREFIXES
-from meshlb.kubernetes.translation.config_map import CHALLENGES
+from meshlb.kubernetes.translation.config_map import ACME_CHALLENGE_PATH
 from meshlb.kubernetes.translation.locations import paths_in
 from meshlb.kubernetes.translation.objects import HostIngress
 
-_HARMLESS: Final = (
+_SOLVER_ANNOTATIONS: Final = (
     *("allowlist-source-range", "whitelist-source-range", "enable-global-auth"),
     *("ssl-redirect", "force-ssl-redirect", "service-upstream"),
 )
 """The annotations that a solver may have, as they apply only to its own paths."""
 
-_is_token_path = re.compile(rf"{re.escape(CHALLENGES)}/[\w-]+", re.ASCII).fullmatch
+_is_token_path = re.compile(rf"{re.escape(ACME_CHALLENGE_PATH)}/[\w-]+", re.ASCII).fullmatch
 
 
 def is_challenge(route: RouteSettings) -> bool:
@@ -43,7 +43,7 @@ def is_solver(host: str, ingress: HostIngress) -> bool:
     return (
         any(paths_in(ingress.spec))
         and all(_is_token_path(path.text) for path in paths_in(ingress.spec))
-        and all(name in _HARMLESS for name in annotation_names)
+        and all(name in _SOLVER_ANNOTATIONS for name in annotation_names)
     )
 
 

@@ -14,8 +14,8 @@ not wait for that.
 `Contained` and `failed.contained` report an exception and suppress it, so the code after their
 block runs in that case too.
 
-`_note_change` marks an object as dirty and wakes `run`. Its `_round` calls `translate`, which feeds
-the dirty objects to the translator's thread, and then `_apply_usable`.
+`_on_object_changed` marks an object as dirty and wakes `run`. Its `_run_round` calls `translate`,
+which feeds the dirty objects to the translator's thread, and then `_apply_except_faulty`.
 """
 
 import math
@@ -30,16 +30,17 @@ import structlog
 import trio
 
 from meshlb.config.schema import KubernetesSettings, Settings
-from meshlb.config.schema.sites import differing
+from meshlb.config.schema.sites import diff_by_identity
 from meshlb.errors import ConfigError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.kubernetes.api import Object
-from meshlb.kubernetes.failures import PART
-from meshlb.kubernetes.gateway.backend_tls import unlisted_in
+from meshlb.kubernetes.failures import SUBSYSTEM
+from meshlb.kubernetes.gateway.backend_tls import unlisted_marker_id
 from meshlb.kubernetes.gateway.objects import ROUTE_KINDS, ObjectId
 from meshlb.kubernetes.gateway.sites import bypassed_access_rule
 from meshlb.kubernetes.gateway.summary import GatewaySummary
-from meshlb.kubernetes.hosts import HostTranslator, login_secrets
+from meshlb.kubernetes.hosts import HostTranslator, auth_secret_names
+from meshlb.kubernetes.ingress_routes import IngressRoutes
 from meshlb.kubernetes.ingresses import ChangedObjects, IngressFindings, IngressTranslator
 from meshlb.kubernetes.kinds import (
     BACKEND_TLS_POLICIES,
@@ -51,14 +52,13 @@ from meshlb.kubernetes.kinds import (
     SLICES,
     Kind,
     Name,
-    config_map_named,
+    config_map_kind,
     gateway_scopes,
     without_status,
 )
-from meshlb.kubernetes.mirror import Mirror, WatchScope, summarize
+from meshlb.kubernetes.mirror import Mirror, WatchScope, summarize_faults
 from meshlb.kubernetes.reports import IngressReports
 from meshlb.kubernetes.secret_files import SecretFiles
-from meshlb.kubernetes.served import IngressRoutes
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.model import Address
 from meshlb.net.containment import PAUSE_S_MAX, PAUSE_S_MIN, Contained, keep_running
@@ -73,7 +73,7 @@ ROUND_ROUTES_MAX: Final = 200
 ROUND_CERTIFICATES_MAX: Final = 50
 """How many certificates are checked in one batch; changed objects wait until it is done."""
 
-SEARCH_STEPS_MAX: Final = 32
+BISECT_STEPS_MAX: Final = 32
 """The most attempts in one round to apply held-back sites; that finds one faulty site in 30,000."""
 
 _Apply = Callable[[], Awaitable[None]]
@@ -90,7 +90,7 @@ def _watch_scopes(settings: KubernetesSettings) -> list[WatchScope]:
         scopes.append((SECRETS, settings.default_certificate.partition("/")[0]))
     if settings.config_map is not None:
         namespace, name = settings.config_map.split("/")
-        scopes.append((config_map_named(name), namespace))
+        scopes.append((config_map_kind(name), namespace))
     scopes.append((INGRESS_CLASSES, ""))
     if settings.gateway_controller is not None:
         scopes += gateway_scopes(settings.namespaces)
@@ -126,7 +126,7 @@ class IngressController:
         self._mirror = mirror
         self._settings = settings.kubernetes
         # No object may route to the ports of the admin API or of the Redis clients.
-        binds = (settings.admin.bind, settings.redis_clients and settings.redis_clients.bind)
+        binds = (settings.admin.bind, settings.redis_or_pubsub and settings.redis_or_pubsub.bind)
         own_ports = [bind.port for bind in binds if isinstance(bind, Address)]
         default_certificate = self._settings.default_certificate
         self._translator = IngressTranslator(
@@ -140,17 +140,17 @@ class IngressController:
             default=None if default_certificate is None else Name(*default_certificate.split("/")),
             settings=self._settings,
         )
-        self.certificates = self._translator.checks
+        self.certificates = self._translator.certificate_checks
 
         self._dirty = ChangedObjects()
         """The objects that have changed in the mirror, but were not fed to the translator yet."""
         self._dirty_gateway_objects: set[tuple[Kind, Name]] = set()
-        self._unlisted_policies: set[str] = set()
+        self._unlisted_policy_namespaces: set[str] = set()
         """The namespaces whose BackendTLSPolicies are unknown, as the translator last saw them."""
         self._config = ControllerConfig()
-        self._file_pools = frozenset(settings.pools)
+        self._config_file_pools = frozenset(settings.pools)
         """The names of the pools in the node's configuration file."""
-        self._secrets: frozenset[Name] | None = None
+        self._used_secrets: frozenset[Name] | None = None
         self._reports = IngressReports(mirror, self._settings, settings.node.name)
         self.routes = self._translator.routes
         self.findings = self._translator.findings
@@ -158,9 +158,9 @@ class IngressController:
         self.applied = trio.Event()
         self._wakeup = trio.Event()
         self._fault = self._certificate_fault = self._config_error = ""
-        self._in_force: IngressRoutes | None = None
+        self._applied_routes: IngressRoutes | None = None
         """The routes that `run` has last applied successfully; None before the first success."""
-        self._pending: dict[tuple[Kind, Name], Object | None] = {}
+        self._pending_changes: dict[tuple[Kind, Name], Object | None] = {}
         """The changed objects that may not be in force yet; None for a deleted one. After a
         failure, they show which sites may have got stricter access rules."""
         self._translation_failed: set[str] = set()
@@ -168,8 +168,8 @@ class IngressController:
         self._apply_failed: set[str] = set()
         """The sites that are held back because the data plane has failed on them."""
 
-        mirror.listeners.append(self._note_change)
-        mirror.on_unlisted = self._note_unlisted
+        mirror.listeners.append(self._on_object_changed)
+        mirror.on_unlisted = self._on_unlisted_changed
         scopes = _watch_scopes(self._settings)
         if (service := self._settings.status_service) is not None:
             scopes.append((SERVICES, service.partition("/")[0]))
@@ -178,7 +178,7 @@ class IngressController:
         mirror.retained.add((INGRESS_CLASSES, Name("", self._settings.ingress_class or "")))
         if self._settings.config_map is not None:
             name = Name(*self._settings.config_map.split("/"))
-            mirror.retained.add((config_map_named(name.name), name))
+            mirror.retained.add((config_map_kind(name.name), name))
         mirror.permanent.update(scopes)
         mirror.follow(scopes)
 
@@ -186,9 +186,9 @@ class IngressController:
     def fault(self) -> str:
         """Why the routes, or the reports about them, may be outdated; empty if they are not."""
         fault = self._fault or self._reports.fault or self._certificate_fault
-        return "; ".join(filter(None, (fault, self._deletion_fault())))
+        return "; ".join(filter(None, (fault, self._describe_deleted_objects())))
 
-    def _deletion_fault(self) -> str:
+    def _describe_deleted_objects(self) -> str:
         """Describe the deleted objects that this node still uses, but a new node would lack."""
         faults = []
         for kind, name in self._mirror.deleted:
@@ -204,18 +204,20 @@ class IngressController:
                 )
         return "; ".join(sorted(faults))
 
-    def complete(self, settings: Settings) -> Settings:
+    def add_routes_to(self, settings: Settings) -> Settings:
         """Return `settings`, which come from the configuration file, with `routes` added.
 
         If the names of the file's pools have changed, this also starts a new translation, because
         those pools replace generated pools of the same name.
         """
-        if (names := frozenset(settings.pools)) != self._file_pools:
-            self._file_pools = names
+        if (names := frozenset(settings.pools)) != self._config_file_pools:
+            self._config_file_pools = names
             self._wakeup.set()
         return self.routes.add_to(settings)
 
-    def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
+    def _on_object_changed(
+        self, kind: Kind, name: Name, old: Object | None, new: Object | None
+    ) -> None:
         """Mark an object as dirty and wake `run`, if its change can affect the routes."""
         if GATEWAY_KINDS.get(kind.name) is kind and without_status(old) != without_status(new):
             self._dirty_gateway_objects.add((kind, name))
@@ -231,26 +233,29 @@ class IngressController:
             for ingress, obj in self._mirror.all(INGRESSES):
                 self._dirty.ingresses.add(ingress)
                 if ingress not in self._translator.objects.ingresses:  # It may be ours now.
-                    self._pending[INGRESSES, ingress] = obj
-        elif str(name) != self._settings.config_map or kind is not config_map_named(name.name):
+                    self._pending_changes[INGRESSES, ingress] = obj
+        elif str(name) != self._settings.config_map or kind is not config_map_kind(name.name):
             return  # It is not the controller's ConfigMap either.
-        self._pending[kind, name] = new
+        self._pending_changes[kind, name] = new
         self._wakeup.set()
 
-    def _note_unlisted(self) -> None:
+    def _on_unlisted_changed(self) -> None:
         """Wake `run` if the set of namespaces with unknown BackendTLSPolicies has changed."""
-        if self._mirror.unlisted(BACKEND_TLS_POLICIES) != self._unlisted_policies:
+        if (
+            self._mirror.unlisted_namespaces(BACKEND_TLS_POLICIES)
+            != self._unlisted_policy_namespaces
+        ):
             self._wakeup.set()
 
     def _feed_unlisted(self) -> None:
         """Tell the translator which namespaces' BackendTLSPolicies have not been listed yet."""
-        unlisted = self._mirror.unlisted(BACKEND_TLS_POLICIES)
+        unlisted = self._mirror.unlisted_namespaces(BACKEND_TLS_POLICIES)
         # Add or remove a marker object for each namespace that has entered or left the set.
-        for namespace in unlisted ^ self._unlisted_policies:
+        for namespace in unlisted ^ self._unlisted_policy_namespaces:
             self._translator.gateway.put(
-                unlisted_in(namespace), {} if namespace in unlisted else None
+                unlisted_marker_id(namespace), {} if namespace in unlisted else None
             )
-        self._unlisted_policies = unlisted
+        self._unlisted_policy_namespaces = unlisted
 
     def _is_default_class(self) -> bool:
         """Return whether our class is the default; if it was deleted, only while no other is."""
@@ -300,7 +305,7 @@ class IngressController:
             affected_sites = partial(
                 self._translator.sites_named_by, {object_id: obj} if obj else {}
             )
-            with self._translator.failed.contained(("take", object_id), retry, affected_sites):
+            with self._translator.failed.catch_bugs(("take", object_id), retry, affected_sites):
                 self._translator.gateway.put(object_id, obj)
         self._dirty_gateway_objects.clear()
 
@@ -309,7 +314,7 @@ class IngressController:
         if self._settings.config_map is None:
             return
         name = Name(*self._settings.config_map.split("/"))
-        config = ControllerConfig.of(self._mirror.get(config_map_named(name.name), name))
+        config = ControllerConfig.from_data(self._mirror.get(config_map_kind(name.name), name))
         if config.notes and config.notes != self._config.notes:
             log.warning("ConfigMap only partly applied", config_map=str(name), notes=config.notes)
         self._config = config
@@ -327,12 +332,12 @@ class IngressController:
         self._feed_changes()
         self._feed_unlisted()
         self._feed_config()
-        self._translator.use_file_pools(self._file_pools)
+        self._translator.use_file_pools(self._config_file_pools)
         await in_own_thread(self._translator.translate, routes_max)
-        with self._translator.failed.contained(("take", "the findings"), retry=lambda: None):
+        with self._translator.failed.catch_bugs(("take", "the findings"), retry=lambda: None):
             self._collect_findings()
-        if (secrets := self._translator.secrets) != self._secrets:
-            self._secrets = secrets
+        if (secrets := self._translator.secrets) != self._used_secrets:
+            self._used_secrets = secrets
             self._mirror.use_secrets(secrets)
 
     def _collect_findings(self) -> None:
@@ -359,29 +364,29 @@ class IngressController:
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, "Kubernetes status", self._keep_reporting, is_writer)
-            self._in_force = None
+            self._applied_routes = None
             backoff_s = PAUSE_S_MIN
             retry_at = math.inf
             # After a failure, `retry_at` is when the failed steps are queued again.
             while True:
                 if (began_at := trio.current_time()) >= retry_at:
-                    self._translator.failed.retry()
+                    self._translator.failed.retry_all()
                     backoff_s = min(2 * backoff_s, PAUSE_S_MAX)
                     retry_at = math.inf
                 self._wakeup = trio.Event()
                 try:
-                    succeeded = await self._round(apply)
+                    succeeded = await self._run_round(apply)
                 except OSError as error:
                     self._set_fault(f"cannot apply the Ingress objects: {error}")
                     await trio.sleep(RETRY_S)
                     continue
 
-                if succeeded and self._translator.is_behind:
+                if succeeded and self._translator.has_queued_work:
                     # More work is queued: let requests be served, and then run another round.
                     await pause_after_step(began_at)
                     self._wakeup.set()
-                with Contained(PART) as clean_up:
-                    if succeeded and not self._translator.is_behind:
+                with Contained(SUBSYSTEM) as clean_up:
+                    if succeeded and not self._translator.has_queued_work:
                         await self._tidy_up()
                 if self._fault or clean_up.has_failed:
                     retry_at = min(retry_at, trio.current_time() + backoff_s)
@@ -391,37 +396,39 @@ class IngressController:
                 with trio.move_on_at(retry_at):
                     await self._wakeup.wait()
 
-    async def _round(self, apply: _Apply) -> bool:
+    async def _run_round(self, apply: _Apply) -> bool:
         """Translate and apply the changes; return False if the whole round has failed."""
         translator = self._translator
         failed = self._translator.failed
         # Translate without a limit in the first round, and after a failure: a site that stops being
         # held back must not be served from a half-done translation.
-        all_at_once = self._in_force is None or bool(self._translation_failed)
+        all_at_once = self._applied_routes is None or bool(self._translation_failed)
         step = "translate", "the latest changes"
-        with failed.contained(step, retry=lambda: None, sites=self._pending_sites):
+        with failed.catch_bugs(step, retry=lambda: None, sites=self._pending_sites):
             await self.translate(math.inf if all_at_once else ROUND_ROUTES_MAX)
         succeeded = not failed.has_failed(step)
         # If the whole translation has failed, the sites that were held back stay so.
-        self._translation_failed = failed.held | (set() if succeeded else self._translation_failed)
+        self._translation_failed = failed.held_back_sites | (
+            set() if succeeded else self._translation_failed
+        )
 
         # Even then, a node that is serving applies routes, so that sites which may have got a
         # stricter access rule answer 503.
         if succeeded or self.applied.is_set():
-            succeeded &= await self._apply_usable(translator.routes, apply)
+            succeeded &= await self._apply_except_faulty(translator.routes, apply)
         if succeeded:
-            self._reports.in_force = self.findings.gateway
+            self._reports.applied_findings = self.findings.gateway
             self.applied.set()
-            if not translator.is_behind and not self._wakeup.is_set():
+            if not translator.has_queued_work and not self._wakeup.is_set():
                 # All changes are processed. A site that answers 503 because of one of them goes on
                 # doing so while it is held back.
-                self._pending.clear()
+                self._pending_changes.clear()
 
         if succeeded and not failed and not self._apply_failed:
             self._fault = self._config_error = ""
         else:
             culprits = sorted(failed.subjects | self._apply_failed)
-            names = summarize(culprits) or "the latest changes"
+            names = summarize_faults(culprits) or "the latest changes"
             self._set_fault(f"cannot apply {names}: {self._config_error or 'a bug in meshlb'}")
         return succeeded
 
@@ -435,10 +442,10 @@ class IngressController:
         pending = {
             ObjectId(INGRESSES.name, name): obj
             for name, obj in ingresses.items()
-            for secret in login_secrets(obj["annotations"])
-            if (SECRETS, Name(name.namespace, secret)) in self._pending
+            for secret in auth_secret_names(obj["annotations"])
+            if (SECRETS, Name(name.namespace, secret)) in self._pending_changes
         }
-        for (kind, name), obj in self._pending.items():
+        for (kind, name), obj in self._pending_changes.items():
             is_own_ingress = (
                 kind is INGRESSES and obj and (name in ingresses or obj["class"] in classes)
             )
@@ -449,28 +456,28 @@ class IngressController:
     def _may_restrict_all(self) -> bool:
         """Return whether the controller's ConfigMap has a pending change, and restricts access."""
         return any(
-            kind is config_map_named(name.name)
-            and bypassed_access_rule((), ControllerConfig.of(obj))
-            for (kind, name), obj in self._pending.items()
+            kind is config_map_kind(name.name)
+            and bypassed_access_rule((), ControllerConfig.from_data(obj))
+            for (kind, name), obj in self._pending_changes.items()
             if str(name) == self._settings.config_map
         )
 
     def _pending_sites(self) -> set[str]:
         """Return the sites that the pending changes may restrict or add; after a bug, all sites."""
-        with Contained(PART):
+        with Contained(SUBSYSTEM):
             if not self._may_restrict_all():
                 return self._translator.sites_named_by(self._pending_objects())
         return set(self.routes.sites.hosts)
 
     async def _restricted_among(self, keys: set[str]) -> set[str]:
         """Return those of the sites `keys` that may have a stricter access rule; if unsure, all."""
-        with Contained(PART), suppress(OSError):
+        with Contained(SUBSYSTEM), suppress(OSError):
             if keys and not self._may_restrict_all():
                 changed = self._pending_objects()
                 return await in_own_thread(self._translator.restricted_among, keys, changed)
         return keys
 
-    async def _apply_usable(self, wanted: IngressRoutes, apply: _Apply) -> bool:
+    async def _apply_except_faulty(self, wanted: IngressRoutes, apply: _Apply) -> bool:
         """Apply `wanted`, but hold back its faulty sites; return False if even that fails."""
         last_good = self.routes
 
@@ -492,7 +499,7 @@ class IngressController:
         self._apply_failed = suspects
         # Shuffle: in a fixed order, many faulty sites could use up the attempts of every round.
         groups = [random.sample([*suspects], len(suspects))] if suspects else []
-        for _ in range(SEARCH_STEPS_MAX):
+        for _ in range(BISECT_STEPS_MAX):
             if not groups:
                 break
             group = groups.pop()
@@ -508,17 +515,17 @@ class IngressController:
         After a failure `self.routes` has the last good routes again, because a reload of the
         configuration file uses them too.
         """
-        if routes is self._in_force:
+        if routes is self._applied_routes:
             return True
         last_good = self.routes
         self.routes = routes
-        with Contained(PART):
+        with Contained(SUBSYSTEM):
             try:
                 await apply()
             except ConfigError as error:
                 self._config_error = str(error)
             else:
-                self._in_force = routes
+                self._applied_routes = routes
                 return True
         self.routes = last_good
         return False
@@ -526,8 +533,8 @@ class IngressController:
     async def _tidy_up(self) -> None:
         """Remove unused files, then check certificates until done, or until an object changes."""
         if not self._apply_failed:  # Held-back sites may still need the old files.
-            await in_own_thread(self._translator.remove_leftovers)
-        while self.certificates.is_behind:
+            await in_own_thread(self._translator.remove_unused_files)
+        while self.certificates.has_unchecked_files:
             await in_own_thread(self._translator.check_certificates, ROUND_CERTIFICATES_MAX)
             self._collect_findings()
             if self._wakeup.is_set():
@@ -552,7 +559,7 @@ class IngressController:
         for name, notes in new.notes.items():
             if old.notes.get(name) != notes:
                 log.warning("Ingress only partly applied", ingress=str(name), notes=notes)
-        differences = differing(old.objects, new.objects)
+        differences = diff_by_identity(old.objects, new.objects)
         added = [name for name in differences if name not in old.objects]
         removed = [name for name in differences if name not in new.objects]
         changed = [

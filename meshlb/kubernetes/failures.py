@@ -1,6 +1,6 @@
 """Confines a bug in the translation of Kubernetes objects to the step that has failed.
 
-Each step, such as reading one Ingress, runs in a `FailedSteps.contained` block. An exception there
+Each step, such as reading one Ingress, runs in a `FailedSteps.catch_bugs` block. An exception there
 is reported and suppressed, and the step is remembered until a retry succeeds.
 
 Where it can, the translation goes on with a substitute for the object: its last good version, or a
@@ -15,7 +15,7 @@ from typing import Final
 from meshlb.logs.bugs import report_bug
 from meshlb.records import dataclass
 
-PART: Final = "Kubernetes objects"
+SUBSYSTEM: Final = "Kubernetes objects"
 """The name under which these bugs are reported."""
 BUG_REASON: Final = "meshlb has failed to translate it, which is a bug; see the node's log"
 HOST_STEP: Final = "translate host"
@@ -31,15 +31,15 @@ class StepAttempt:
     Attributes:
         failed: the registry of failed steps. A failure adds this attempt; a success removes it.
         retry: queues the step again.
-        sites: returns the keys of the sites to hold back if the step fails.
-        held: the result of that call, once the step has failed.
+        affected_sites: returns the keys of the sites to hold back if the step fails.
+        held_back_sites: the result of that call, once the step has failed.
     """
 
     failed: dict[StepId, "StepAttempt"]
     step: StepId
     retry: Callable[[], object]
-    sites: Callable[[], set[str]]
-    held: set[str] = field(default_factory=set)
+    affected_sites: Callable[[], set[str]]
+    held_back_sites: set[str] = field(default_factory=set)
 
     def __enter__(self) -> None:
         pass
@@ -52,10 +52,10 @@ class StepAttempt:
             return False
         action, subject = self.step
         if action == HOST_STEP:
-            report_bug(PART, "cannot translate the Ingress objects of a host", host=subject)
+            report_bug(SUBSYSTEM, "cannot translate the Ingress objects of a host", host=subject)
         else:
-            report_bug(PART, "cannot translate an object", object=str(subject))
-        self.held = self.sites()
+            report_bug(SUBSYSTEM, "cannot translate an object", object=str(subject))
+        self.held_back_sites = self.affected_sites()
         self.failed[self.step] = self
         return True
 
@@ -70,16 +70,16 @@ class FailedSteps:
         return bool(self._failed)
 
     @property
-    def held(self) -> set[str]:
+    def held_back_sites(self) -> set[str]:
         """The keys of the sites whose translation may be incomplete."""
-        return {key for attempt in self._failed.values() for key in attempt.held}
+        return {key for attempt in self._failed.values() for key in attempt.held_back_sites}
 
     @property
     def subjects(self) -> set[str]:
         """The names of the objects and hosts that have failed."""
         return {str(subject) for _, subject in self._failed}
 
-    def contained(
+    def catch_bugs(
         self, step: StepId, retry: Callable[[], object], sites: Callable[[], set[str]] = set
     ) -> StepAttempt:
         """Return a context manager that suppresses a bug's exception, and records `step` as failed.
@@ -100,7 +100,7 @@ class FailedSteps:
         """Forget the failure of a step whose object or host no longer exists."""
         self._failed.pop(step, None)
 
-    def retry(self) -> None:
+    def retry_all(self) -> None:
         """Queue all failed steps again."""
         for attempt in self._failed.values():
             attempt.retry()

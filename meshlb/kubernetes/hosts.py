@@ -7,9 +7,10 @@ applies the result without review, and cannot trust an Ingress's author, so this
 - An object cannot refer to the node's own resources: its files, admin API or loopback addresses.
 - A pool is named after its Service, so that no other object can move its sessions.
 
-`parts_of` splits an Ingress into parts, one `HostIngress` for each host. `HostTranslator.translate`
-takes all parts of one host and calls `translate_host`, which gets pools and the files of Secrets
-from `_NodeSurroundings`. This module must not know other hosts, nor where objects come from.
+`split_by_host` splits an Ingress into parts, one `HostIngress` for each host.
+`HostTranslator.translate` takes all parts of one host and calls `translate_host`, which gets pools
+and the files of Secrets from `_NodeSurroundings`. This module must not know other hosts, nor where
+objects come from.
 
 Several objects may share a pool. `add_pool` merges the settings that they request, and
 `overridden_settings` describes those that an older object has overridden.
@@ -32,15 +33,21 @@ from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.config.values.kinds import ServicePort
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import Name
-from meshlb.kubernetes.pool_names import RELATED_MAX, name_of, other_names, related_of, with_related
+from meshlb.kubernetes.pool_names import (
+    RELATED_MAX,
+    pool_name_of,
+    related_of,
+    related_pool_names,
+    with_related,
+)
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.annotations import PREFIXES, SHARED_KEY, TABLE
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft, services_in, spellings_of
+from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft, port_spellings, services_in
 from meshlb.kubernetes.translation.host import translate_host
 from meshlb.kubernetes.translation.locations import IngressPath
 from meshlb.kubernetes.translation.objects import (
-    OTHER_TLS,
+    HAS_OTHER_TLS,
     SERVICE_UPSTREAM,
     Finding,
     HostIngress,
@@ -48,7 +55,7 @@ from meshlb.kubernetes.translation.objects import (
     RejectedError,
     external_backends,
 )
-from meshlb.kubernetes.translation.pools import PAUSE_S
+from meshlb.kubernetes.translation.pools import DEFAULT_STREAM_TIMEOUT_S
 from meshlb.kubernetes.translation.routes import TO_HTTPS
 from meshlb.model import PoolName, StickyBy, UnixAddress
 from meshlb.net.dns.host_names import is_loopback
@@ -61,7 +68,7 @@ __all__ = [
     "IngressEntry",
     "add_pool",
     "overridden_settings",
-    "parts_of",
+    "split_by_host",
 ]
 
 ANNOTATIONS_MAX: Final = 256
@@ -107,7 +114,7 @@ def _entry_of(draft: RouteDraft, route: RouteSettings) -> IngressEntry:
     owner = location.owner
     path = None if route.redirect == TO_HTTPS else location.path
     is_restricted = bool(
-        owner.restricts_access or owner.rejected or "limit" in owner.policy.options
+        owner.restricts_access or owner.rejection or "limit" in owner.policy.options
     )
     return IngressEntry(draft.owner, route, location.match, path, is_restricted)
 
@@ -120,8 +127,8 @@ class HostRoutes:
         plain: the routes for clients without TLS, in order; they may include aliases of the host.
         secure: the routes for clients with TLS.
         entries: (the plain routes, the secure routes), without those of aliases.
-        requested: for each of `pools`, the objects that use it, with the settings that each asks
-            for.
+        pool_requests: for each of `pools`, the objects that use it, with the settings that each
+            asks for.
         passthrough: the pool to which TLS is passed through; None if the nodes terminate TLS.
         client_check: the host's own requirements for client certificates, if any.
         rejected: for each Ingress that is not served, the reason.
@@ -132,7 +139,7 @@ class HostRoutes:
     secure: Sequence[RouteSettings] = ()
     entries: Sequence[Sequence[IngressEntry]] = ((), ())
     pools: dict[PoolName, PoolSettings] = field(default_factory=dict)
-    requested: dict[PoolName, list[tuple[Name, PoolSettings]]] = field(default_factory=dict)
+    pool_requests: dict[PoolName, list[tuple[Name, PoolSettings]]] = field(default_factory=dict)
     passthrough: PoolName | None = None
     client_check: ClientCheckSettings | None = None
     rejected: dict[Name, str] = field(default_factory=dict)
@@ -150,8 +157,8 @@ class HostTranslator:
             because the node trusts clients on its own machine there.
         config: the controller's ConfigMap.
         is_in_cluster: whether the node can reach the cluster IPs of Services.
-        file_pools: the pools in the node's configuration file, which replace generated pools of
-            the same names.
+        config_file_pools: the pools in the node's configuration file, which replace generated pools
+            of the same names.
     """
 
     files: SecretFiles
@@ -159,7 +166,7 @@ class HostTranslator:
     own_ports: Collection[int] = ()
     config: ControllerConfig = field(default_factory=ControllerConfig)
     is_in_cluster: bool = True
-    file_pools: frozenset[PoolName] = frozenset()
+    config_file_pools: frozenset[PoolName] = frozenset()
 
     def translate(self, host: str, objects: Sequence[HostIngress]) -> HostRoutes:
         """Return the routes of a host, from its objects with the oldest one first.
@@ -173,7 +180,7 @@ class HostTranslator:
             surroundings = _NodeSurroundings(self)
             faulty_count = len(faulty)
             draft = translate_host(host, objects, surroundings, self.config, faulty)
-            tables = _routes_of(draft, faulty)  # (HTTP routes, HTTPS routes)
+            tables = _validated_routes(draft, faulty)  # (HTTP routes, HTTPS routes)
             if len(faulty) == faulty_count:
                 break
 
@@ -182,7 +189,9 @@ class HostTranslator:
             [entry.settings for entry in tables[1]],
             [[entry for entry in table if (entry.settings.host or "") == host] for table in tables],
         )
-        host_routes.passthrough = PoolName(draft.passthrough) if draft.passthrough else None
+        host_routes.passthrough = (
+            PoolName(draft.passthrough_pool) if draft.passthrough_pool else None
+        )
         if draft.client_check:
             host_routes.client_check = ClientCheckSettings.model_validate(draft.client_check)
 
@@ -193,7 +202,7 @@ class HostTranslator:
         for ingress, name, pool in surroundings.pools:
             if name in used_pools and ingress not in draft.rejected:
                 add_pool(host_routes.pools, name, pool)
-                host_routes.requested.setdefault(name, []).append((ingress, pool))
+                host_routes.pool_requests.setdefault(name, []).append((ingress, pool))
 
         # Pools with different cookies for one Service port honour each other's cookies.
         for cookies in surroundings.cookies.values():
@@ -233,7 +242,7 @@ class _NodeSurroundings:
         cookies: maps (Service, port number) to {pool name: the name of its affinity cookie}.
     """
 
-    is_reviewed = False
+    is_import = False
     """False, as no operator reads the warnings before the routes are used."""
 
     def __init__(self, translator: HostTranslator) -> None:
@@ -241,29 +250,31 @@ class _NodeSurroundings:
         self._own_ports = translator.own_ports
         self.allows_snippets = translator.allows_snippets
         self.is_in_cluster = translator.is_in_cluster
-        self._file_pools = translator.file_pools
+        self._file_pools = translator.config_file_pools
         self.pools: list[tuple[Name, PoolName, PoolSettings]] = []
         self.cookies: dict[tuple[Name, str], dict[PoolName, str]] = {}
 
     def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
-        return self._files.users(*_own_secret(ingress, secret), is_map=is_map)
+        return self._files.htpasswd_file(*_secret_in_own_namespace(ingress, secret), is_map=is_map)
 
-    def authority_files(self, ingress: HostIngress, secret: str) -> Options:
-        return self._files.authorities(*_own_secret(ingress, secret))
+    def client_ca_options(self, ingress: HostIngress, secret: str) -> Options:
+        return self._files.client_ca_files(*_secret_in_own_namespace(ingress, secret))
 
-    def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
+    def add_service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
         service_name = Name(ingress.name.namespace, service)
         service_object = ingress.services.get(service, {})
         name, settings = self.pool_for(service_name, service_object, port, pool)
         self.pools.append((ingress.name, name, settings))
         if settings.sticky and (rule := settings.sticky[0]).by is StickyBy.COOKIE:
             # The first spelling of a port is its number.
-            self.cookies.setdefault((service_name, spellings_of(service_object, port)[0]), {})[
+            self.cookies.setdefault((service_name, port_spellings(service_object, port)[0]), {})[
                 name
             ] = rule.key_name
         return name
 
-    def is_replaced(self, ingress: HostIngress, service: str, port: str, pool: Options) -> bool:
+    def is_pool_overridden(
+        self, ingress: HostIngress, service: str, port: str, pool: Options
+    ) -> bool:
         """Return whether the configuration file has a pool that replaces this Service's pool."""
         if not self._file_pools:
             return False
@@ -271,7 +282,7 @@ class _NodeSurroundings:
         service_object = ingress.services.get(service, {})
         try:
             return self.pool_for(service_name, service_object, port, pool)[0] in self._file_pools
-        except RejectedError:  # `service_pool` raises it again.
+        except RejectedError:  # `add_service_pool` raises it again.
             return False
 
     def pool_for(
@@ -307,44 +318,48 @@ class _NodeSurroundings:
             target_port = str(service_object.get("targets", {}).get(number))
             number = target_port if target_port.isdecimal() and int(target_port) else number
             if backends := external_backends(service_object["external"], number):
-                settings = _pool_of({**pool, "backend": backends})
-                return self._name_of(settings), settings
+                settings = _validated_pool({**pool, "backend": backends})
+                return self._pool_name(settings), settings
             source = f"dns:{service_object['external'].rstrip('.')}:{number}"
 
-        settings = _pool_of({**pool, "discover": source})
-        name = self._name_of(settings)  # The name is the same with and without `service-upstream`.
+        settings = _validated_pool({**pool, "discover": source})
+        name = self._pool_name(
+            settings
+        )  # The name is the same with and without `service-upstream`.
         # For a Service without a cluster IP, ingress-nginx falls back to the pods too.
         if wants_cluster_ip and (ip := service_object.get("cluster_ip")) and number.isdecimal():
             address = f"[{ip}]:{number}" if ":" in ip else f"{ip}:{number}"
-            settings = _pool_of({**pool, "backend": [{"name": service, "address": address}]})
+            settings = _validated_pool({**pool, "backend": [{"name": service, "address": address}]})
         if settings.sticky and isinstance(settings.discover, ServicePort):
             # Sessions survive if an Ingress switches between the port's name and its number.
-            related = other_names(service_name, spellings_of(service_object, port), settings)
+            related = related_pool_names(
+                service_name, port_spellings(service_object, port), settings
+            )
             return name, with_related(settings, related)
         return name, settings
 
-    def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
+    def add_static_pool(self, ingress: HostIngress, pool: Options) -> str:
         """Record a pool that names its own backends instead of a Service; return its name."""
-        settings = _pool_of(pool)
-        name = self._name_of(settings)
+        settings = _validated_pool(pool)
+        name = self._pool_name(settings)
         self.pools.append((ingress.name, name, settings))
         return name
 
-    def _name_of(self, pool: RemotePoolSettings) -> PoolName:
+    def _pool_name(self, pool: RemotePoolSettings) -> PoolName:
         """Name a pool after its Service, or else after its addresses, which must not be local."""
         source = pool.discover
         if isinstance(source, ServicePort):
             words = [source.namespace, source.service, source.port]
         else:
-            self._check_remote(pool)
+            self._reject_if_local(pool)
             identity = str(source or [str(backend.address) for backend in pool.backends])
             identity = " ".join([identity, *(pool.tls.alt_names if pool.tls else ())])
             digest = hashlib.blake2b(f"{identity} {pool.tls!r}".encode(), digest_size=6).hexdigest()
             # The first word is the namespace, which is empty: all namespaces share such a pool.
             words = ["", source.name if source else pool.backends[0].address.host, digest]
-        return name_of(words, pool)
+        return pool_name_of(words, pool)
 
-    def _check_remote(self, pool: PoolSettings) -> None:
+    def _reject_if_local(self, pool: PoolSettings) -> None:
         """Raise `RejectedError` if a pool leads to the node's loopback, or to one of its own ports.
 
         Host names are not resolved here, so they may still turn out to lead to the node.
@@ -369,14 +384,14 @@ class _NodeSurroundings:
             raise RejectedError(subject, advice)
 
 
-def _pool_of(options: Options) -> RemotePoolSettings:
+def _validated_pool(options: Options) -> RemotePoolSettings:
     try:
         return RemotePoolSettings.model_validate(options)
     except ValidationError as error:
-        raise RejectedError(*_fault_in(error)) from None
+        raise RejectedError(*_finding_fields(error)) from None
 
 
-def _own_secret(ingress: HostIngress, secret: str) -> tuple[Name, Object | None]:
+def _secret_in_own_namespace(ingress: HostIngress, secret: str) -> tuple[Name, Object | None]:
     """Return (name, object or None) for the Secret that an annotation names as `[NAMESPACE/]NAME`.
 
     Raise `ValueError` if it is in another namespace than the Ingress.
@@ -390,17 +405,18 @@ def _own_secret(ingress: HostIngress, secret: str) -> tuple[Name, Object | None]
     return Name(namespace, name), ingress.secrets.get(name)
 
 
-def _routes_of(
+def _validated_routes(
     draft: HostDraft, faulty: dict[Name, Finding]
 ) -> tuple[list[IngressEntry], list[IngressEntry]]:
     """Return the (HTTP, HTTPS) routes; add objects whose values the schema refuses to `faulty`."""
     # HTTP routes often share their `options` object with an HTTPS route, so validate it only once.
     # A dict is not hashable; its `id` is a safe key because `draft` keeps it alive.
     validated_secure = {
-        id(route_draft.options): _route_of(route_draft.options) for route_draft in draft.secure
+        id(route_draft.options): _route_of(route_draft.options)
+        for route_draft in draft.https_routes
     }
     tables: tuple[list[IngressEntry], list[IngressEntry]] = [], []
-    for routes, drafts in zip(tables, (draft.plain, draft.secure), strict=True):
+    for routes, drafts in zip(tables, (draft.http_routes, draft.https_routes), strict=True):
         for route_draft in drafts:
             route = validated_secure.get(id(route_draft.options)) or _route_of(route_draft.options)
             if isinstance(route, Finding):
@@ -415,10 +431,10 @@ def _route_of(options: Options) -> RouteSettings | Finding:
     try:
         return RouteSettings.model_validate(options)
     except ValidationError as error:
-        return Finding(*_fault_in(error))
+        return Finding(*_finding_fields(error))
 
 
-def _fault_in(error: ValidationError) -> tuple[str, str, str]:
+def _finding_fields(error: ValidationError) -> tuple[str, str, str]:
     """Return the subject, the advice and the value of a `Finding` for a refused value."""
     first = error.errors(include_url=False)[0]
     advice = f"meshlb does not accept this value: {first['msg'].removeprefix('Value error, ')}"
@@ -434,15 +450,17 @@ def add_pool(pools: dict[PoolName, PoolSettings], name: PoolName, pool: PoolSett
     for timeout in ("connect_timeout_s", "response_timeout_s"):
         if getattr(pool, timeout) > getattr(merged, timeout):
             merged = merged.model_copy(update={timeout: getattr(pool, timeout)})
-    # A pool without its own stream time-out has the default, `PAUSE_S`.
-    if (pool.stream_timeout_s or PAUSE_S) > (merged.stream_timeout_s or PAUSE_S):
+    # A pool without its own stream time-out has the default, `DEFAULT_STREAM_TIMEOUT_S`.
+    if (pool.stream_timeout_s or DEFAULT_STREAM_TIMEOUT_S) > (
+        merged.stream_timeout_s or DEFAULT_STREAM_TIMEOUT_S
+    ):
         merged = merged.model_copy(update={"stream_timeout_s": pool.stream_timeout_s})
     if any(old.path != new.path for old, new in zip(merged.sticky, pool.sticky, strict=False)):
-        merged = _for_all_paths(merged)
+        merged = _with_root_cookie_path(merged)
     pools[name] = with_related(merged, related_of(pool))
 
 
-def _for_all_paths(pool: PoolSettings) -> PoolSettings:
+def _with_root_cookie_path(pool: PoolSettings) -> PoolSettings:
     rules = tuple(rule.model_copy(update={"path": "/"}) for rule in pool.sticky)
     return pool.model_copy(update={"sticky": rules})
 
@@ -453,8 +471,8 @@ def overridden_settings(name: PoolName, wanted: PoolSettings, shared: PoolSettin
         return ""
     requested_fields = wanted.model_fields_set & {"backends", "balance", "hash_by", "sticky", "tls"}
     # Cookie paths are merged and not overridden, so they are left out of the comparison.
-    wanted = _for_all_paths(wanted)
-    shared = _for_all_paths(shared)
+    wanted = _with_root_cookie_path(wanted)
+    shared = _with_root_cookie_path(shared)
     overridden = [
         f"`{option}`"
         for option in sorted(requested_fields)
@@ -468,7 +486,7 @@ def overridden_settings(name: PoolName, wanted: PoolSettings, shared: PoolSettin
     )
 
 
-class _ByName(Protocol):
+class _ObjectsByName(Protocol):
     def get(self, name: Name, /) -> Object | None: ...
 
 
@@ -476,15 +494,17 @@ class NamedObjects(Protocol):
     """Looks up the objects to which an Ingress may refer."""
 
     @property
-    def services(self) -> _ByName:
+    def services(self) -> _ObjectsByName:
         """The Services, by namespace and name."""
 
     @property
-    def secrets(self) -> _ByName:
+    def secrets(self) -> _ObjectsByName:
         """The Secrets, by namespace and name."""
 
 
-def parts_of(name: Name, obj: Object, objects: NamedObjects) -> Iterator[tuple[str, HostIngress]]:
+def split_by_host(
+    name: Name, obj: Object, objects: NamedObjects
+) -> Iterator[tuple[str, HostIngress]]:
     """Yield each host of an Ingress, with the rules, Services and Secrets that concern that host.
 
     A `defaultBackend` yields a part for the catch-all host "" only if the object has no rules.
@@ -497,17 +517,17 @@ def parts_of(name: Name, obj: Object, objects: NamedObjects) -> Iterator[tuple[s
     if not rules and "defaultBackend" in spec:
         rules[""] = []
 
-    annotations, fault = _annotations_of(obj, len(rules))
-    auth_secrets = login_secrets(annotations)
-    tls_for = _TlsEntries(namespace, spec.get("tls", ()), objects).of
+    annotations, fault = _relevant_annotations(obj, len(rules))
+    auth_secrets = auth_secret_names(annotations)
+    tls_for = _TlsEntries(namespace, spec.get("tls", ()), objects).for_host
     for host, host_rules in rules.items():
         tls = tls_for(host) if host else []
-        # `OTHER_TLS` records that the Ingress has `tls` entries, but none for this host.
+        # `HAS_OTHER_TLS` records that the Ingress has `tls` entries, but none for this host.
         host_spec = {
             **spec,
             "rules": host_rules,
             "tls": tls,
-            OTHER_TLS: bool(spec.get("tls") and not tls),
+            HAS_OTHER_TLS: bool(spec.get("tls") and not tls),
         }
         secret_names = (*filter(None, (entry.get("secretName") for entry in tls)), *auth_secrets)
         secrets = {secret: objects.secrets.get(Name(namespace, secret)) for secret in secret_names}
@@ -519,7 +539,7 @@ def parts_of(name: Name, obj: Object, objects: NamedObjects) -> Iterator[tuple[s
         yield host, HostIngress(name, annotations, host_spec, services, secrets, fault)
 
 
-def login_secrets(annotations: Mapping[str, str]) -> list[str]:
+def auth_secret_names(annotations: Mapping[str, str]) -> list[str]:
     """Return the names of the Secrets with the passwords and the CAs that an Ingress accepts."""
     keys = [prefix + key for prefix in PREFIXES for key in ("auth-secret", "auth-tls-secret")]
     return [annotations[key].strip().rpartition("/")[2] for key in keys if annotations.get(key)]
@@ -538,7 +558,7 @@ class _TlsEntries:
             for host in entry.get("hosts") or [""]:
                 self._named.setdefault(host, {"secretName": entry.get("secretName")})
 
-    def of(self, host: str) -> list[Object]:
+    def for_host(self, host: str) -> list[Object]:
         """Return a list with the entry for `host`; an empty list if there is none.
 
         An entry that lists the host or its wildcard is preferred, then one whose certificate is
@@ -547,25 +567,27 @@ class _TlsEntries:
         names = host, f"*.{host.partition('.')[2]}"
         entry = next(filter(None, map(self._named.get, names)), None)
         if entry is None and self._entries:
-            entry = next(filter(None, map(self._certified.get, names)), self._named.get(""))
+            entry = next(
+                filter(None, map(self._by_certificate_name.get, names)), self._named.get("")
+            )
         return [] if entry is None else [entry]
 
     @cached_property
-    def _certified(self) -> dict[str, Object]:
+    def _by_certificate_name(self) -> dict[str, Object]:
         """The entries by the DNS names in their certificates; lazy, as few objects need it."""
-        from meshlb.config.certificates.loading import names_in
+        from meshlb.config.certificates.loading import leaf_names_in
 
         entries_by_name: dict[str, Object] = {}
         for secret_name in filter(
             None, (entry.get("secretName") for entry in self._entries[:CERTIFICATES_MAX])
         ):
             secret = self._secrets.get(Name(self._namespace, secret_name)) or {}
-            for dns_name in names_in(base64.b64decode(secret.get("tls.crt", ""))):
+            for dns_name in leaf_names_in(base64.b64decode(secret.get("tls.crt", ""))):
                 entries_by_name.setdefault(dns_name.lower(), {"secretName": secret_name})
         return entries_by_name
 
 
-def _annotations_of(obj: Object, hosts: int) -> tuple[Mapping[str, str], str]:
+def _relevant_annotations(obj: Object, host_count: int) -> tuple[Mapping[str, str], str]:
     """Return (the annotations that can matter, an error if they exceed a limit or else "").
 
     Beyond a limit, only the annotations that meshlb knows are returned.
@@ -580,7 +602,9 @@ def _annotations_of(obj: Object, hosts: int) -> tuple[Mapping[str, str], str]:
             f"expected at most {ANNOTATIONS_MAX} annotations, but found {len(annotations)}; remove"
             " those that are not needed"
         )
-    elif (characters := hosts * sum(map(len, annotations.values()))) > ANNOTATION_CHARACTERS_MAX:
+    elif (
+        characters := host_count * sum(map(len, annotations.values()))
+    ) > ANNOTATION_CHARACTERS_MAX:
         fault = (
             f"expected at most {ANNOTATION_CHARACTERS_MAX:,} characters of annotations, counted"
             f" for each host, but found {characters:,}; move some hosts to another Ingress"

@@ -40,31 +40,31 @@ from typing import Final
 from meshlb.config.schema import KubernetesSettings, PoolSettings, RouteSettings
 from meshlb.config.schema.sites import Site, Sites, site_key, split_key
 from meshlb.kubernetes.api import Object
-from meshlb.kubernetes.certificates import CertificateChecks, IngressCertificates, candidates
+from meshlb.kubernetes.certificates import CertificateChecks, IngressCertificates, candidate_files
 from meshlb.kubernetes.challenges import is_solver, with_challenges
-from meshlb.kubernetes.failures import BUG_REASON, HOST_STEP, PART, FailedSteps
+from meshlb.kubernetes.failures import BUG_REASON, HOST_STEP, SUBSYSTEM, FailedSteps
+from meshlb.kubernetes.fair_queue import FairQueue
 from meshlb.kubernetes.gateway import sites as gateway_sites
-from meshlb.kubernetes.gateway.attachment import ANY_HOST, host_of, hostname_of, wider_hosts
+from meshlb.kubernetes.gateway.attachment import ANY_HOST, covering_wildcards, host_of, hostname_of
 from meshlb.kubernetes.gateway.index import GatewayIndex
 from meshlb.kubernetes.gateway.objects import Fault, GatewayFindings, ObjectId
-from meshlb.kubernetes.gateway.routes import GatewayRoute, may_restrict
+from meshlb.kubernetes.gateway.routes import GatewayRoute, may_restrict_access
 from meshlb.kubernetes.hosts import (
     HostIngress,
     HostRoutes,
     HostTranslator,
     add_pool,
     overridden_settings,
-    parts_of,
+    split_by_host,
 )
+from meshlb.kubernetes.ingress_routes import IngressRoutes, ServingListeners
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.pods import fault_of_port
 from meshlb.kubernetes.relations import Relation, updated
-from meshlb.kubernetes.served import IngressRoutes, ServingListeners
 from meshlb.kubernetes.service_affinity import ServiceAffinities
 from meshlb.kubernetes.translation.annotations import FINDINGS_MAX, PREFIXES
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.drafts import services_in
-from meshlb.kubernetes.turns import Turns
 from meshlb.model import PoolName
 from meshlb.net.containment import Contained
 from meshlb.records import dataclass
@@ -75,7 +75,7 @@ NAMESPACE_PATHS_MAX: Final = 20_000
 So many paths take up to 500 MB, if each has its own Service.
 """
 
-_LEFT_OUT: Final = Fault(
+_OVER_PATH_LIMIT: Final = Fault(
     "LimitExceeded",
     f"expected at most {NAMESPACE_PATHS_MAX:,} paths in the objects of one namespace, but it has"
     " more with this one; move some to another namespace",
@@ -125,15 +125,15 @@ class IngressFindings:
     gateway: GatewayFindings = field(default_factory=GatewayFindings)
 
 
-class _Reading(dict[Name, Object]):
+class _LookupRecorder(dict[Name, Object]):
     """A view of `objects` that records which names are looked up, to track dependencies."""
 
     def __init__(self, objects: Mapping[Name, Object]) -> None:
         self._objects = objects
-        self.asked = set[Name]()
+        self.looked_up = set[Name]()
 
     def get(self, name: Name) -> Object | None:  # type: ignore[override]  # no default is needed
-        self.asked.add(name)
+        self.looked_up.add(name)
         return self._objects.get(name)
 
 
@@ -145,7 +145,7 @@ class _Ingress:
     obj: Object
     parts: Mapping[str, HostIngress]
     certificates: IngressCertificates
-    missing: Sequence[str]
+    missing_service_notes: Sequence[str]
     """Warnings about the Services and ports that the Ingress names, but that do not exist."""
 
 
@@ -156,12 +156,12 @@ class _Host:
     age: Age
     """The age of the host's first Ingress: the oldest one, but ACME solvers come last."""
     parts: Sequence[HostIngress]
-    made: HostRoutes
+    translation: HostRoutes
     sites: Mapping[str, Site]
     """The host's own site, and one for each alias, by name; empty if it has no routes."""
     has_only_solvers: bool
     """Whether all of its Ingresses only answer ACME challenges."""
-    restricting: Sequence[Age]
+    access_rule_ages: Sequence[Age]
     """The ages of its Ingresses with access rules; empty unless it is a wildcard or has aliases."""
     is_outdated: bool = False
     """Whether the ConfigMap or the pools of the configuration file have changed since."""
@@ -172,17 +172,17 @@ class _GatewayHost:
     """The routing tables that the HTTPRoutes and GRPCRoutes of a Gateway give one host.
 
     Attributes:
-        requested: for each pool, (age, id, requested pool settings) of each route that uses it.
+        pool_requests: for each pool, (age, id, requested pool settings) of each route that uses it.
     """
 
     tables: gateway_sites.HostTables
-    requested: Mapping[PoolName, list[tuple[Age, ObjectId, PoolSettings]]]
+    pool_requests: Mapping[PoolName, list[tuple[Age, ObjectId, PoolSettings]]]
 
 
 class IngressTranslator:
     """Translates the objects that have changed. Its methods block.
 
-    The work is queued as steps in `_due`. Each step returns its approximate cost in routes, which
+    The work is queued as steps in `_queue`. Each step returns its approximate cost in routes, which
     `translate` deducts from its budget. A `failed.contained` block reports and swallows a bug's
     exception, so the code after a `return` in such a block is the fallback.
 
@@ -191,7 +191,7 @@ class IngressTranslator:
         gateway: the index of the Gateway API objects, to which the caller passes their changes.
         routes: the output: the sites and pools to apply.
         findings: which objects are rejected or only partly applied, and why.
-        checks: validates the certificates of the objects that are served.
+        certificate_checks: validates the certificates of the objects that are served.
         failed: the steps that a bug has interrupted.
     """
 
@@ -211,14 +211,14 @@ class IngressTranslator:
             default: the name of the Secret with the default certificate.
             settings: needed for the Gateway API; without them no Gateway is served.
         """
-        self._translator = hosts
+        self._host_translator = hosts
         self._shares_hosts = shares_hosts
-        self._default = default
+        self._default_secret = default
         self.objects = ClusterObjects()
         self.changed = ChangedObjects()
         self.routes = IngressRoutes(ServingListeners(hosts.config))
         self.findings = IngressFindings()
-        self.checks = CertificateChecks()
+        self.certificate_checks = CertificateChecks()
         self.failed = FailedSteps()
         self.gateway = GatewayIndex(settings)
 
@@ -230,23 +230,23 @@ class IngressTranslator:
         self._hosts: dict[str, _Host] = {}
 
         # The dependencies along which a change is followed. Each can be read in both directions.
-        self._secrets = Relation[Name, Name]()  # Ingress -> the Secrets that it names
-        self._services = Relation[Name, Name]()  # Ingress -> the Services that it names
-        self._hosts_of = Relation[Name, str]()  # Ingress -> its hosts
-        self._aliases = Relation[str, str]()  # Host -> its `server-alias` names
-        self._pools_of = Relation[str, PoolName]()  # Site's key -> the pools that it uses
+        self._ingress_secrets = Relation[Name, Name]()  # Ingress -> the Secrets that it names
+        self._ingress_services = Relation[Name, Name]()  # Ingress -> the Services that it names
+        self._ingress_hosts = Relation[Name, str]()  # Ingress -> its hosts
+        self._host_aliases = Relation[str, str]()  # Host -> its `server-alias` names
+        self._site_pools = Relation[str, PoolName]()  # Site's key -> the pools that it uses
 
-        self._paths: dict[str, Counter[ObjectId]] = {}
+        self._path_counts: dict[str, Counter[ObjectId]] = {}
         """The number of paths in each object, by its namespace."""
-        self._left_out: dict[str, set[ObjectId]] = {}
+        self._over_limit: dict[str, set[ObjectId]] = {}
         """By namespace, the objects that are not served because of `NAMESPACE_PATHS_MAX`."""
         # The kinds of steps, with the highest priority first.
-        self._due = Turns(
+        self._queue = FairQueue(
             self._read_gateways,
             self._attach_route,
-            self._limit_routes,
+            self._enforce_path_limit_after_attach,
             self._translate_route,
-            self._make_others_due,
+            self._queue_hosts_below,
             self._translate_host,
         )
         self._stale_sites = set[str]()
@@ -260,45 +260,47 @@ class IngressTranslator:
         """The warnings for objects that share a pool, and do not get the settings they ask for."""
         self._default_file: Path | None = None
         self._default_fault = ""
-        self._has_leftovers = True
+        self._may_have_unused_files = True
         if default is not None:
             self.changed.secrets.add(default)
 
     @property
-    def is_behind(self) -> bool:
+    def has_queued_work(self) -> bool:
         """Whether the last `translate` call has left work in the queue."""
-        return bool(self._due)
+        return bool(self._queue)
 
     @property
     def secrets(self) -> frozenset[Name]:
         """The Secrets that Ingresses and Gateways name, and that of the default certificate."""
-        return frozenset(self._secrets.keys).union(
-            self.gateway.secrets, filter(None, [self._default])
+        return frozenset(self._ingress_secrets.keys_by_value).union(
+            self.gateway.secrets, filter(None, [self._default_secret])
         )
 
     @property
     def default_fault(self) -> str:
         """Why the default certificate cannot be used; empty if it can, or if there is none."""
-        return self._default_fault or self.checks.faults.get(self._default_file or Path(), "")
+        return self._default_fault or self.certificate_checks.faults.get(
+            self._default_file or Path(), ""
+        )
 
     def use_config(self, config: ControllerConfig) -> None:
         """Queue all hosts for a new translation, if the controller's ConfigMap has changed."""
-        if config != self._translator.config:
-            self._translator = replace(self._translator, config=config)
+        if config != self._host_translator.config:
+            self._host_translator = replace(self._host_translator, config=config)
             self.routes = replace(self.routes, listeners=ServingListeners(config))
-            self._make_all_due()
+            self._queue_all_hosts()
 
     def use_file_pools(self, names: frozenset[PoolName]) -> None:
         """Queue all hosts for a new translation, if the configuration file's pools have changed."""
-        if names != self._translator.file_pools:
-            self._translator = replace(self._translator, file_pools=names)
-            self._make_all_due()
+        if names != self._host_translator.config_file_pools:
+            self._host_translator = replace(self._host_translator, config_file_pools=names)
+            self._queue_all_hosts()
 
-    def _make_all_due(self) -> None:
+    def _queue_all_hosts(self) -> None:
         for host, translated in self._hosts.items():
             self._hosts[host] = replace(translated, is_outdated=True)
-        for host in (*self._hosts, *self.gateway.sites_of.keys):
-            self._make_due(host, "")
+        for host in (*self._hosts, *self.gateway.route_sites.keys_by_value):
+            self._queue_host(host, "")
 
     def translate(self, routes_max: float = float("inf")) -> None:
         """Update `routes` and `findings`, but stop after about `routes_max` routes.
@@ -310,12 +312,12 @@ class IngressTranslator:
             OSError: the file for a Secret cannot be written; the next call tries again.
         """
         self._read_changed()
-        while self._due and routes_max > 0:
-            routes_max -= self._due.take()
+        while self._queue and routes_max > 0:
+            routes_max -= self._queue.run_next()
         self._publish_routes()
-        with self.failed.contained(("check", "the CAs of clients"), retry=lambda: None):
-            self.checks.check_trust(self.routes.sites)
-        with self.failed.contained(("publish", "the findings"), retry=lambda: None):
+        with self.failed.catch_bugs(("check", "the CAs of clients"), retry=lambda: None):
+            self.certificate_checks.check_trust(self.routes.sites)
+        with self.failed.catch_bugs(("publish", "the findings"), retry=lambda: None):
             self._publish_findings()
 
     def sites_named_by(self, objects: Mapping[ObjectId, Object]) -> set[str]:
@@ -323,13 +325,13 @@ class IngressTranslator:
         keys = set[str]()
         for object_id, obj in objects.items():
             is_ingress = object_id.kind == _INGRESS
-            keys |= _hosts_in(obj) if is_ingress else self.gateway.sites_asked_by(object_id, obj)
+            keys |= _hosts_in(obj) if is_ingress else self.gateway.possible_sites_of(object_id, obj)
         return keys
 
     def restricted_among(self, keys: set[str], objects: Mapping[ObjectId, Object]) -> set[str]:
         """Return those of the sites `keys` at which one of `objects` may have an access rule."""
         # Without Ingresses to check, this is true only because of the controller's ConfigMap.
-        restricts_all = gateway_sites.bypassed_access_rule((), self._translator.config)
+        restricts_all = gateway_sites.bypassed_access_rule((), self._host_translator.config)
         restricting = {
             object_id: obj
             for object_id, obj in objects.items()
@@ -337,7 +339,7 @@ class IngressTranslator:
             or (
                 _may_restrict(object_id.name, obj)
                 if object_id.kind == _INGRESS
-                else may_restrict(obj)
+                else may_restrict_access(obj)
             )
         }
         sites = self.sites_named_by(restricting)
@@ -347,293 +349,310 @@ class IngressTranslator:
     def check_certificates(self, count: int) -> None:
         """Check up to `count` certificates, and add the warnings about them to `findings`."""
         faulty_secret: Name | None = None
-        for faulty_secret in self.checks.check(count):
-            for ingress_name in self._secrets.keys_of([faulty_secret]):
-                self._note_object(ingress_name)
+        for faulty_secret in self.certificate_checks.check(count):
+            for ingress_name in self._ingress_secrets.keys_of([faulty_secret]):
+                self._update_ingress_notes(ingress_name)
         if faulty_secret:
             self._publish_findings()
 
-    def remove_leftovers(self) -> None:
+    def remove_unused_files(self) -> None:
         """Remove the files of Secrets that are no longer used; `routes` must be in force."""
         # While steps are queued or have failed, the set of files in use is not final.
-        if self._has_leftovers and not self._due and not self.failed:
+        if self._may_have_unused_files and not self._queue and not self.failed:
             used = {
                 path for ingress in self._ingresses.values() for path in ingress.certificates.files
             }
-            used.update(*(site.guard_files for site in self.routes.sites.special.values()))
+            used.update(
+                *(site.access_control_files for site in self.routes.sites.non_simple.values())
+            )
             used.update(self.gateway.files, filter(None, [self._default_file]))
-            self._translator.files.keep_only(used)
-            self.checks.keep_only(used)
-            self._has_leftovers = False
+            self._host_translator.files.keep_only(used)
+            self.certificate_checks.keep_only(used)
+            self._may_have_unused_files = False
 
     # From objects to their hosts
 
     def _read_changed(self) -> None:
         """Read the Ingress objects that `changed` affects, and queue the steps that follow."""
         changed = self.changed
-        if self._default in changed.secrets:
-            retry = partial(changed.secrets.add, self._default)
-            with self.failed.contained(("read Secret", self._default), retry):
-                self._read_default(self._default)
+        if self._default_secret in changed.secrets:
+            retry = partial(changed.secrets.add, self._default_secret)
+            with self.failed.catch_bugs(("read Secret", self._default_secret), retry):
+                self._read_default_certificate(self._default_secret)
         # Path counts and shared affinities come first, as they affect how other Ingresses are read.
         for name in changed.ingresses:
-            with self.failed.contained(("survey", name), partial(changed.ingresses.add, name)):
+            with self.failed.catch_bugs(("survey", name), partial(changed.ingresses.add, name)):
                 obj = self.objects.ingresses.get(name)
-                self._count_paths(ObjectId(_INGRESS, name), _paths_in(obj))
+                self._count_paths(ObjectId(_INGRESS, name), _path_count(obj))
                 self._affinities.read(name, obj)
 
         # Add the Ingresses that depend on a changed affinity, Secret or Service.
         affinity_services = self._affinities.update()
-        changed.ingresses.update(self._services.keys_of(affinity_services))
-        changed.ingresses.update(self._secrets.keys_of(changed.secrets))
-        changed.ingresses.update(self._services.keys_of(changed.services))
+        changed.ingresses.update(self._ingress_services.keys_of(affinity_services))
+        changed.ingresses.update(self._ingress_secrets.keys_of(changed.secrets))
+        changed.ingresses.update(self._ingress_services.keys_of(changed.services))
 
         for name in changed.secrets:
             self.gateway.put(ObjectId("Secret", name), self.objects.secrets.get(name))
         for name in changed.services:
             self.gateway.put(ObjectId("Service", name), self.objects.services.get(name))
-        self._take_stale()
+        self._queue_stale_gateway_objects()
         changed.secrets.clear()
         changed.services.clear()
 
         for namespace in {name.namespace for name in changed.ingresses}:
-            self._limit(namespace)
+            self._enforce_path_limit(namespace)
         for name in list(changed.ingresses):
             retry = partial(changed.ingresses.add, name)
             affected_sites = partial(_hosts_in, self.objects.ingresses.get(name))
-            with self.failed.contained(("read", name), retry, affected_sites):
+            with self.failed.catch_bugs(("read", name), retry, affected_sites):
                 self._read_ingress(name)
             changed.ingresses.remove(name)
 
-    def _read_default(self, name: Name) -> None:
+    def _read_default_certificate(self, name: Name) -> None:
         """Write the Secret with the default certificate to a file, or record why it is unusable."""
-        self._has_leftovers = True
+        self._may_have_unused_files = True
         try:
-            file = self._translator.files.certificate(name, self.objects.secrets.get(name))
+            file = self._host_translator.files.certificate_file(
+                name, self.objects.secrets.get(name)
+            )
         except ValueError as error:
             self._default_file = None
             self._default_fault = str(error)
         else:
             self._default_file = file
             self._default_fault = ""
-            self.checks.add(file, name)
+            self.certificate_checks.add(file, name)
 
-    def _count_paths(self, name: ObjectId, count: int) -> None:
+    def _count_paths(self, object_id: ObjectId, count: int) -> None:
         """Record how many paths an object has; a count of 0 forgets the object."""
-        counts = self._paths.setdefault(name.name.namespace, Counter())
-        counts[name] = count
+        counts = self._path_counts.setdefault(object_id.name.namespace, Counter())
+        counts[object_id] = count
         if not count:
-            del counts[name]
+            del counts[object_id]
 
-    def _limit(self, namespace: str) -> None:
+    def _enforce_path_limit(self, namespace: str) -> None:
         """Find the objects beyond a namespace's path limit; queue those that have crossed it."""
-        counts = self._paths.setdefault(namespace, Counter())
+        counts = self._path_counts.setdefault(namespace, Counter())
         over_limit = set()
         paths_left = NAMESPACE_PATHS_MAX
         if counts.total() > paths_left:
             # The oldest objects get their paths first.
             for object_id in sorted(
-                counts, key=lambda candidate: (self._created(candidate), candidate)
+                counts, key=lambda candidate: (self._creation_timestamp(candidate), candidate)
             ):
                 if counts[object_id] > paths_left:
                     over_limit.add(object_id)
                 else:
                     paths_left -= counts[object_id]
         elif not counts:
-            del self._paths[namespace]
+            del self._path_counts[namespace]
 
-        was_over_limit = self._left_out.pop(namespace, set())
+        was_over_limit = self._over_limit.pop(namespace, set())
         if over_limit:
-            self._left_out[namespace] = over_limit
+            self._over_limit[namespace] = over_limit
         for object_id in was_over_limit ^ over_limit:
             if object_id.kind == _INGRESS:
                 self.changed.ingresses.add(object_id.name)
             else:
-                self._due.add(namespace, self._translate_route, object_id)
+                self._queue.add(namespace, self._translate_route, object_id)
 
-    def _created(self, name: ObjectId) -> str:
-        if name.kind == _INGRESS:
-            return str(self.objects.ingresses[name.name]["created"])
-        return str(self.gateway.attachments[name].manifest["created"])
+    def _creation_timestamp(self, object_id: ObjectId) -> str:
+        if object_id.kind == _INGRESS:
+            return str(self.objects.ingresses[object_id.name]["created"])
+        return str(self.gateway.attachments[object_id].manifest["created"])
 
-    def _is_left_out(self, name: ObjectId) -> bool:
-        return name in self._left_out.get(name.name.namespace, ())
+    def _is_over_limit(self, object_id: ObjectId) -> bool:
+        return object_id in self._over_limit.get(object_id.name.namespace, ())
 
     def _read_ingress(self, name: Name) -> None:
         """Split an Ingress into one part per host, and queue its old and new hosts."""
         obj = self.objects.ingresses.get(name)
         old = self._ingresses.get(name)
         new = None
-        services = _Reading(self.objects.services)
-        secrets = _Reading(self.objects.secrets)
+        services = _LookupRecorder(self.objects.services)
+        secrets = _LookupRecorder(self.objects.secrets)
         step = "split", name
-        if obj is not None and not self._is_left_out(ObjectId(_INGRESS, name)):
-            with self.failed.contained(step, partial(self.changed.ingresses.add, name)):
+        if obj is not None and not self._is_over_limit(ObjectId(_INGRESS, name)):
+            with self.failed.catch_bugs(step, partial(self.changed.ingresses.add, name)):
                 new = self._split(name, obj, ClusterObjects({}, services, secrets))
             if new is None:
                 # A bug has interrupted the split. Keep the old dependencies too, so that a change
                 # of any of them has this Ingress read again.
-                services.asked.update(self._services.values.get(name, ()))
-                secrets.asked.update(self._secrets.values.get(name, ()))
+                services.looked_up.update(self._ingress_services.values_by_key.get(name, ()))
+                secrets.looked_up.update(self._ingress_secrets.values_by_key.get(name, ()))
                 new = _substitute(name, obj, old, self.objects.secrets)
             self._ingresses[name] = new
         else:
             self._ingresses.pop(name, None)
             self.failed.forget(step)
 
-        self._secrets.relate(name, secrets.asked)
-        self._services.relate(name, services.asked)
-        self._note_object(name)
-        self._has_leftovers |= old is not None
-        for host in self._hosts_of.relate(name, () if new is None else new.parts.keys()):
-            self._note_new_objects(host, name.namespace)
+        self._ingress_secrets.relate(name, secrets.looked_up)
+        self._ingress_services.relate(name, services.looked_up)
+        self._update_ingress_notes(name)
+        self._may_have_unused_files |= old is not None
+        for host in self._ingress_hosts.relate(name, () if new is None else new.parts.keys()):
+            self._on_site_objects_changed(host, name.namespace)
 
     def _split(self, name: Name, obj: Object, objects: ClusterObjects) -> _Ingress:
         """Split an Ingress by host, write its certificates to files, and queue their checks."""
         parts = {
-            host: self._affinities.added_to(host, part, obj["created"])
-            for host, part in parts_of(name, obj, objects)
+            host: self._affinities.with_inherited_affinity(host, part, obj["created"])
+            for host, part in split_by_host(name, obj, objects)
         }
-        files = self._translator.files
+        files = self._host_translator.files
         certificates = IngressCertificates.of(name, obj, files, objects.secrets.get)
         for path, (secret, _) in certificates.files.items():
-            self.checks.add(path, secret)
-        return _Ingress((obj["created"], name), obj, parts, certificates, _missing(parts.values()))
+            self.certificate_checks.add(path, secret)
+        return _Ingress(
+            (obj["created"], name), obj, parts, certificates, _missing_service_notes(parts.values())
+        )
 
-    def _make_due(self, host: str, namespace: str) -> None:
+    def _queue_host(self, host: str, namespace: str) -> None:
         """Queue the translation of `host` in the queue of `namespace`, which may be ""."""
-        self._due.add(namespace, self._translate_host, host)
+        self._queue.add(namespace, self._translate_host, host)
 
-    def _note_new_objects(self, key: str, namespace: str) -> None:
+    def _on_site_objects_changed(self, key: str, namespace: str) -> None:
         """Queue a site whose objects have changed, and the sites that depend on them."""
-        self._make_due(key, namespace)
+        self._queue_host(key, namespace)
         if not self._shares_hosts:
             # A wildcard's namespace may own the hosts below it.
-            self._note_wildcard(key, namespace)
+            self._queue_below_if_wildcard(key, namespace)
 
-    def _note_wildcard(self, key: str, namespace: str) -> None:
+    def _queue_below_if_wildcard(self, key: str, namespace: str) -> None:
         """Queue the hosts below `key`, if it is a wildcard or matches every host."""
         # `split_key` returns (scope, host).
         if split_key(key)[1][:1] in ("", "*"):
-            self._due.add(namespace, self._make_others_due, (key, namespace))
+            self._queue.add(namespace, self._queue_hosts_below, (key, namespace))
 
-    def _make_others_due(self, cause: tuple[str, str]) -> int:
+    def _queue_hosts_below(self, cause: tuple[str, str]) -> int:
         """Queue the hosts below a wildcard, as the namespace that owns them may have changed.
 
         `cause` is (the wildcard's site key, the namespace whose queue gets the work).
         """
         key, namespace = cause
         scope, host = split_key(key)
-        named_hosts = (*self._hosts_of.keys, *self._aliases.keys, *self.gateway.sites_of.keys)
+        named_hosts = (
+            *self._ingress_hosts.keys_by_value,
+            *self._host_aliases.keys_by_value,
+            *self.gateway.route_sites.keys_by_value,
+        )
         suffix = host.lstrip("*")
         for other in (*named_hosts, *self._gateway_hosts):
             # An alias such as `www.*` may overlap any wildcard.
             may_overlap = other.endswith(suffix) or "*" in other.lstrip("*")
             if may_overlap and split_key(other)[0] == scope:
-                self._make_due(other, namespace)
+                self._queue_host(other, namespace)
         return 1
 
-    def _note_object(self, name: Name) -> None:
+    def _update_ingress_notes(self, name: Name) -> None:
         """Recompute the warnings about an Ingress's Services and certificates."""
         self._object_notes.pop(name, None)
         ingress = self._ingresses.get(name)
         if ingress is not None and (
-            notes := [*ingress.missing, *self.checks.notes(ingress.certificates)]
+            notes := [
+                *ingress.missing_service_notes,
+                *self.certificate_checks.notes(ingress.certificates),
+            ]
         ):
             self._object_notes[name] = notes
 
     # From objects of the Gateway API to their hosts
 
-    def _take_stale(self) -> None:
+    def _queue_stale_gateway_objects(self) -> None:
         """Queue a step for everything that the Gateway index has marked as stale."""
-        namespaces, routes_to_attach, routes_to_translate = self.gateway.stale()
+        namespaces, routes_to_attach, routes_to_translate = self.gateway.stale_work()
         for namespace in namespaces:
-            self._due.add(namespace, self._read_gateways, namespace)
+            self._queue.add(namespace, self._read_gateways, namespace)
         # A listener may allow namespaces by their labels, and that applies to Ingresses too.
-        if relabelled := self.gateway.relabelled:
+        if relabelled := self.gateway.relabelled_namespaces:
             for ingress in (each for each in self._ingresses if each.namespace in relabelled):
                 for host in self._ingresses[ingress].parts:
-                    self._note_new_objects(host, ingress.namespace)
+                    self._on_site_objects_changed(host, ingress.namespace)
             relabelled.clear()
         for route_id in routes_to_attach:
-            self._due.add(route_id.name.namespace, self._attach_route, route_id)
+            self._queue.add(route_id.name.namespace, self._attach_route, route_id)
         for route_id in routes_to_translate:
-            self._due.add(route_id.name.namespace, self._translate_route, route_id)
+            self._queue.add(route_id.name.namespace, self._translate_route, route_id)
         self.gateway.clear_stale()
 
     def _read_gateways(self, namespace: str) -> int:
         """Read the Gateways of a namespace, and queue what depends on them; return the cost."""
         changed_sites = set[str]()
-        retry = partial(self._due.add, namespace, self._read_gateways, namespace)
-        with self.failed.contained(("read", f"the Gateways in {namespace}"), retry):
+        retry = partial(self._queue.add, namespace, self._read_gateways, namespace)
+        with self.failed.catch_bugs(("read", f"the Gateways in {namespace}"), retry):
             changed_sites = self.gateway.read_gateways(
-                namespace, self._translator.files, self.checks
+                namespace, self._host_translator.files, self.certificate_checks
             )
         for key in changed_sites:
-            self._make_due(key, namespace)
-            self._note_wildcard(key, namespace)
-        self._has_leftovers = True
-        self._take_stale()
+            self._queue_host(key, namespace)
+            self._queue_below_if_wildcard(key, namespace)
+        self._may_have_unused_files = True
+        self._queue_stale_gateway_objects()
         return 1 + len(changed_sites)
 
-    def _attach_route(self, name: ObjectId) -> int:
+    def _attach_route(self, route_id: ObjectId) -> int:
         """Attach a route to its parent Gateways, and queue its translation; return the cost."""
-        namespace = name.name.namespace
+        namespace = route_id.name.namespace
         attachment = None
-        step = ("attach", name)
-        retry = partial(self._due.add, namespace, self._attach_route, name)
-        with self.failed.contained(step, retry, partial(self.gateway.sites_asked_by, name)):
-            has_changed = self.gateway.attach(name)
-            attachment = self.gateway.attachments.get(name)
+        step = ("attach", route_id)
+        retry = partial(self._queue.add, namespace, self._attach_route, route_id)
+        with self.failed.catch_bugs(step, retry, partial(self.gateway.possible_sites_of, route_id)):
+            has_changed = self.gateway.attach(route_id)
+            attachment = self.gateway.attachments.get(route_id)
             # A failed attempt may have stored the attachment without queueing the steps below.
             if has_changed or self.failed.has_failed(step):
-                self._count_paths(name, attachment.paths_count if attachment else 0)
-                self._due.add(namespace, self._limit_routes, namespace)
-                self._due.add(namespace, self._translate_route, name)
+                self._count_paths(route_id, attachment.paths_cost if attachment else 0)
+                self._queue.add(namespace, self._enforce_path_limit_after_attach, namespace)
+                self._queue.add(namespace, self._translate_route, route_id)
         return max(1, len(attachment.parents), len(attachment.sites)) if attachment else 1
 
-    def _limit_routes(self, namespace: str) -> int:
+    def _enforce_path_limit_after_attach(self, namespace: str) -> int:
         """Apply the path limit, and read the Ingresses that this drops or restores."""
-        self._limit(namespace)
+        self._enforce_path_limit(namespace)
         self._read_changed()
         return 1
 
-    def _translate_route(self, name: ObjectId) -> int:
+    def _translate_route(self, route_id: ObjectId) -> int:
         """Translate a Gateway API route, and queue the affected sites; return the cost.
 
         If the translation hits a bug, a substitute for the route is used.
         """
-        fault = _LEFT_OUT if self._is_left_out(name) else None
-        namespace = name.name.namespace
-        if (old := self.gateway.routes.get(name)) and old.findings.policies:
-            self._has_leftovers = True  # The CA files of its BackendTLSPolicies may become unused.
+        fault = _OVER_PATH_LIMIT if self._is_over_limit(route_id) else None
+        namespace = route_id.name.namespace
+        if (old := self.gateway.routes.get(route_id)) and old.findings.policies:
+            self._may_have_unused_files = (
+                True  # The CA files of its BackendTLSPolicies may become unused.
+            )
         changed_sites = set[str]()
-        retry = partial(self._due.add, namespace, self._translate_route, name)
-        with self.failed.contained(("translate", name), retry):
-            changed_sites = self.gateway.translate(name, self._translator, fault)
+        retry = partial(self._queue.add, namespace, self._translate_route, route_id)
+        with self.failed.catch_bugs(("translate", route_id), retry):
+            changed_sites = self.gateway.translate(route_id, self._host_translator, fault)
 
-        affected_sites = partial(self.gateway.sites_asked_by, name)
-        with self.failed.contained(("substitute", name), retry, affected_sites):
-            if self.failed.has_failed(("translate", name)):
-                changed_sites = self.gateway.substitute(name)
-            if self.failed.has_failed(("substitute", name)):  # Its sites may not have been queued.
+        affected_sites = partial(self.gateway.possible_sites_of, route_id)
+        with self.failed.catch_bugs(("substitute", route_id), retry, affected_sites):
+            if self.failed.has_failed(("translate", route_id)):
+                changed_sites = self.gateway.install_fallback(route_id)
+            if self.failed.has_failed(
+                ("substitute", route_id)
+            ):  # Its sites may not have been queued.
                 changed_sites |= affected_sites()
             ingress_scope = self.gateway.scopes.get("")
             for key in changed_sites:
-                self._note_new_objects(key, namespace)
-                if key.startswith("**.") and ingress_scope and ingress_scope.is_restricted:
+                self._on_site_objects_changed(key, namespace)
+                if key.startswith("**.") and ingress_scope and ingress_scope.restricts_namespaces:
                     # `allowedRoutes` may now reserve or release the hosts below this wildcard.
-                    self._note_wildcard(key, namespace)
-        new = self.gateway.routes.get(name)
-        return 1 + (new.matches_count * len(new.routes) + len(new.pools) if new else 0)
+                    self._queue_below_if_wildcard(key, namespace)
+        new = self.gateway.routes.get(route_id)
+        return 1 + (new.matches_cost * len(new.routes) + len(new.pools) if new else 0)
 
     # From hosts to sites and pools
 
     def _translate_host(self, key: str) -> int:
         """Rebuild the sites of a host, containing any bug; return the cost in routes."""
-        retry = partial(self._make_due, key, "")
+        retry = partial(self._queue_host, key, "")
         sites = partial(self._sites_at, key)
-        with self.failed.contained(("make sites", host_of(key)), retry, sites):
+        with self.failed.catch_bugs(("make sites", host_of(key)), retry, sites):
             return self._make_sites(key)
         return 1
 
@@ -641,8 +660,8 @@ class IngressTranslator:
         """Return the keys of the sites that the objects of a host name, including aliases."""
         host = hostname_of(key)
         # The host's Gateway API site counts only if a route is attached to it.
-        keys = {host_of(key)} & self.gateway.sites_of.keys.keys()
-        for name in self._hosts_of.keys.get(host, ()):
+        keys = {host_of(key)} & self.gateway.route_sites.keys_by_value.keys()
+        for name in self._ingress_hosts.keys_by_value.get(host, ()):
             keys |= {host, *_aliases_in(self.objects.ingresses.get(name, {}))}
         return keys
 
@@ -651,16 +670,18 @@ class IngressTranslator:
         # A wildcard has two sites: `*.example.com` for Ingresses, `**.example.com` for routes.
         ingress_key = hostname_of(key)
         gateway_key = host_of(key)
-        cost = self._translate_ingresses(ingress_key, self._owner_of(ingress_key))
-        cost += self._translate_routes(gateway_key, self._owner_of(gateway_key))
+        cost = self._translate_ingresses(ingress_key, self._owning_namespace(ingress_key))
+        cost += self._merge_gateway_routes(gateway_key, self._owning_namespace(gateway_key))
         for site in {ingress_key, gateway_key}:
-            pools = {*self._hosts[site].made.pools} if site in self._hosts else set()
-            pools.update(self._gateway_hosts[site].requested if site in self._gateway_hosts else ())
-            self._stale_pools |= self._pools_of.relate(site, pools)
+            pools = {*self._hosts[site].translation.pools} if site in self._hosts else set()
+            pools.update(
+                self._gateway_hosts[site].pool_requests if site in self._gateway_hosts else ()
+            )
+            self._stale_pools |= self._site_pools.relate(site, pools)
             self._stale_sites.add(site)
         return cost
 
-    def _translate_routes(self, key: str, owner: str) -> int:
+    def _merge_gateway_routes(self, key: str, owner: str) -> int:
         """Rebuild a site's entry in `_gateway_hosts` from the routes that are allowed there.
 
         `owner` is the only namespace that may use the site; empty if any may. Return the cost in
@@ -669,39 +690,44 @@ class IngressTranslator:
         scope_name = split_key(key)[0]
         routes = self.gateway.routes_at(key)
         scope = self.gateway.scopes.get(scope_name)
-        ingress_host = self._claimed(hostname_of(key))
+        ingress_host = self._host_unless_only_solvers(hostname_of(key))
         self._gateway_hosts.pop(key, None)
         self._route_notes.pop(key, None)
         if scope is None:  # No Gateway listener serves this scope.
-            self.gateway.refuse(key, {})
+            self.gateway.set_refusals(key, {})
             return 0
 
         # Only the scope "" has Ingresses, whose access rules a route could bypass.
         parts = ingress_host.parts if ingress_host and routes else ()
         why_refused = (
-            "" if scope_name else gateway_sites.bypassed_access_rule(parts, self._translator.config)
+            ""
+            if scope_name
+            else gateway_sites.bypassed_access_rule(parts, self._host_translator.config)
         )
         refusals = self._refusals_at(key, routes, owner, why_refused)
-        self.gateway.refuse(key, refusals)
+        self.gateway.set_refusals(key, refusals)
         routes = {route_id: route for route_id, route in routes.items() if route_id not in refusals}
         trusted = owner, scope.gateway.namespace  # The namespaces whose wildcards may follow.
 
         def may_fall_through_to(wildcard: str) -> bool:
             """Return whether requests that match no route here may go on to `wildcard`."""
             wildcard_key = site_key(scope_name, wildcard)
-            has_routes = wildcard_key in self.gateway.sites_of.keys
-            return self._shares_hosts or (has_routes and self._owner_of(wildcard_key) in trusted)
+            has_routes = wildcard_key in self.gateway.route_sites.keys_by_value
+            return self._shares_hosts or (
+                has_routes and self._owning_namespace(wildcard_key) in trusted
+            )
 
         has_listener = any((tls, split_key(key)[1]) in scope.listeners for tls in (False, True))
         if not routes and not has_listener:
             return 0
 
-        ingress_entries = ingress_host.made.entries if ingress_host else ((), ())
+        ingress_entries = ingress_host.translation.entries if ingress_host else ((), ())
         tables = gateway_sites.tables_of(key, scope, routes, ingress_entries, may_fall_through_to)
         if why_refused:  # Only ACME solvers remain, and challenges arrive by plain HTTP.
             tables = tables._replace(challenges=Site(tables.challenges.plain))
         is_excluded = any(
-            self.gateway.excluding(key, part.name.namespace, has_tls=True) for part in parts
+            self.gateway.listener_excluding(key, part.name.namespace, has_tls=True)
+            for part in parts
         )
         # If the HTTPS listener excludes an Ingress here, keep the HTTPS table only if a route is
         # attached with TLS. The keys of `route.sites[key]` say whether a listener has TLS.
@@ -725,19 +751,23 @@ class IngressTranslator:
             for object_id, texts in tables.notes.items()
             if texts
         }
-        if tls_part := next((part for part in parts if part.spec["tls"] or self._default), None):
+        if tls_part := next(
+            (part for part in parts if part.spec["tls"] or self._default_secret), None
+        ):
             # Warn the routes whose HTTPS depends on an Ingress. A long status loses its end, so
             # these warnings go first.
-            for object_id, note in gateway_sites.https_notes(key, routes, tables.shared, tls_part):
+            for object_id, note in gateway_sites.https_notes(
+                key, routes, tables.shared_site, tls_part
+            ):
                 notes.setdefault(object_id, []).insert(0, note)
         elif scope_name and (
-            global_rule := gateway_sites.global_access_rule(self._translator.config)
+            global_rule := gateway_sites.global_access_rule(self._host_translator.config)
         ):
             note = f"`{global_rule}` in the controller's ConfigMap does not protect {scope.gateway}"
             notes = {object_id: [note] for object_id in routes}
         if notes:
             self._route_notes[key] = notes
-        return len(tables.shared.plain) + len(tables.shared.secure)
+        return len(tables.shared_site.plain) + len(tables.shared_site.secure)
 
     def _refusals_at(
         self, key: str, routes: Mapping[ObjectId, GatewayRoute], owner: str, why_refused: str
@@ -750,46 +780,52 @@ class IngressTranslator:
         """
         # A route must not open a host that a rejected Ingress of its namespace meant to protect.
         reason_by_namespace = gateway_sites.unserved_access_rules(
-            self._kept_out(hostname_of(key)) if routes else ()
+            self._barred_ingresses(hostname_of(key)) if routes else ()
         )
         refusals = {}
         for route_id, route in routes.items():
-            reason = _why_foreign(split_key(key)[1], route_id.name, owner)
-            if not route.is_solver:
+            reason = _why_owned_by_other(split_key(key)[1], route_id.name, owner)
+            if not route.is_acme_solver:
                 reason = (
                     why_refused or reason or reason_by_namespace.get(route_id.name.namespace, "")
                 )
-                reason = reason or self._why_guarded(key, route_id)
+                reason = reason or self._why_bypasses_access_rule(key, route_id)
             # An ACME solver in the Gateway's namespace may use any host.
-            if reason and not (route.is_solver and self._owns_gateway(key, route_id.name)):
+            if reason and not (
+                route.is_acme_solver and self._is_in_gateway_namespace(key, route_id.name)
+            ):
                 refusals[route_id] = Fault("HostnameConflict", reason)
         accepted = {
             route_id: route for route_id, route in routes.items() if route_id not in refusals
         }
-        return refusals | gateway_sites.conflicts(key, accepted)
+        return refusals | gateway_sites.conflicting_routes(key, accepted)
 
-    def _why_guarded(self, key: str, route: ObjectId) -> str:
+    def _why_bypasses_access_rule(self, key: str, route: ObjectId) -> str:
         """Return why a route may not take its host from an alias or a wildcard; empty if it may.
 
         It may not if the Ingress with that alias or wildcard has an access rule, which the route
         would bypass. An Ingress of another namespace must be older than the route, or a new access
         rule could steal a live host.
         """
-        if split_key(key)[0] or not (host := hostname_of(key)) or self._claimed(host):
+        if (
+            split_key(key)[0]
+            or not (host := hostname_of(key))
+            or self._host_unless_only_solvers(host)
+        ):
             # No alias or wildcard applies in another scope, to "any host", or to a host that has
             # its own Ingress.
             return ""
 
         wildcard = f"*.{host.partition('.')[2]}"
-        hosts_with_alias = sorted(self._aliases.keys_of([host]))
+        hosts_with_alias = sorted(self._host_aliases.keys_of([host]))
         # A Gateway listener for exactly this host exempts it from wildcards.
         has_listener = any((tls, key) in self.gateway.scopes[""].listeners for tls in (False, True))
         wildcard_hosts = (
-            () if has_listener else (wildcard, *sorted(self._aliases.keys_of([wildcard])))
+            () if has_listener else (wildcard, *sorted(self._host_aliases.keys_of([wildcard])))
         )
         for covering_host in (*hosts_with_alias, *wildcard_hosts):
             for age in (
-                self._hosts[covering_host].restricting if covering_host in self._hosts else ()
+                self._hosts[covering_host].access_rule_ages if covering_host in self._hosts else ()
             ):
                 ingress_name = age[1]
                 is_older = age < self.gateway.age(route)
@@ -801,7 +837,7 @@ class IngressTranslator:
                     )
         return ""
 
-    def _owns_gateway(self, key: str, name: Name) -> bool:
+    def _is_in_gateway_namespace(self, key: str, name: Name) -> bool:
         """Return whether an object is in the namespace of a site's Gateway and its certificates."""
         scope = self.gateway.scopes.get(split_key(key)[0])
         return scope is not None and scope.gateway.namespace == name.namespace
@@ -810,25 +846,25 @@ class IngressTranslator:
         """Return whether the Ingress `name` only answers ACME challenges at `host`."""
         return is_solver(host, self._ingresses[name].parts[host])
 
-    def _claimed(self, host: str) -> _Host | None:
+    def _host_unless_only_solvers(self, host: str) -> _Host | None:
         """Return the translation of a host; None if it has no Ingress other than ACME solvers."""
         translated = self._hosts.get(host)
         return None if translated is None or translated.has_only_solvers else translated
 
-    def _kept_out(self, host: str) -> list[HostIngress]:
+    def _barred_ingresses(self, host: str) -> list[HostIngress]:
         """Return the Ingresses that name `host`, but may not use it; ACME solvers are left out.
 
         Unlike those of other rejected Ingresses, their paths do not even answer 503.
         """
         served = {part.name for part in self._hosts[host].parts} if host in self._hosts else ()
-        names = sorted(self._hosts_of.keys.get(host, ()))
+        names = sorted(self._ingress_hosts.keys_by_value.get(host, ()))
         parts = (self._ingresses[name].parts[host] for name in names if name not in served)
         return [part for part in parts if not is_solver(host, part)]
 
     def _why_reserved(self, key: str, name: Name) -> str:
         """Return why a listener's `allowedRoutes` bar an object from a site; "" if they do not."""
         if not split_key(key)[0] and gateway_sites.bypassed_access_rule(
-            (), self._translator.config
+            (), self._host_translator.config
         ):
             return ""  # The ConfigMap makes this scope refuse routes, so none needs protection.
         return self.gateway.why_reserved(key, name.namespace)
@@ -841,18 +877,24 @@ class IngressTranslator:
             owner: the only namespace that may use the host; empty if any may.
         """
         # An ACME solver is exempt if the host has no owner, or if it is in the Gateway's namespace.
-        exempt_if_solver = (each for each in names if not owner or self._owns_gateway(host, each))
+        exempt_if_solver = (
+            each for each in names if not owner or self._is_in_gateway_namespace(host, each)
+        )
         solvers = {each for each in exempt_if_solver if self._is_solver(host, each)}
         names = [each for each in names if each not in solvers]
         if owner or not names:
-            return {name: reason for name in names if (reason := _why_foreign(host, name, owner))}
-        if gateway_sites.bypassed_access_rule((), self._translator.config):
+            return {
+                name: reason for name in names if (reason := _why_owned_by_other(host, name, owner))
+            }
+        if gateway_sites.bypassed_access_rule((), self._host_translator.config):
             return {}  # The ConfigMap makes this scope refuse routes, so none can conflict.
 
         # Hosts are shared. An Ingress outside the namespace of the host's oldest object is still
         # rejected if another namespace has an older route here.
         routes = self.gateway.routes_at(host_of(host))
-        route_ages = {each: self.gateway.age(each) for each in routes if not routes[each].is_solver}
+        route_ages = {
+            each: self.gateway.age(each) for each in routes if not routes[each].is_acme_solver
+        }
         _, oldest = min((self._ingresses[names[0]].age, *route_ages.values()))
         rejected = {}
         for name in (each for each in names if each.namespace != oldest.namespace):
@@ -873,7 +915,8 @@ class IngressTranslator:
         routes.
         """
         names = sorted(
-            self._hosts_of.keys.get(host, ()), key=lambda name: self._ingresses[name].age
+            self._ingress_hosts.keys_by_value.get(host, ()),
+            key=lambda name: self._ingresses[name].age,
         )
         names.sort(key=lambda name: self._is_solver(host, name))  # ACME solvers go last.
         rejected = {name: reason for name in names if (reason := self._why_reserved(host, name))}
@@ -884,8 +927,8 @@ class IngressTranslator:
         new = None
         if ingresses:
             parts = [ingress.parts[host] for ingress in ingresses]
-            parts, translation = self._routes_of(host, parts, old)
-            sites = _sites(host, translation, ingresses)
+            parts, translation = self._translate_parts(host, parts, old)
+            sites = _group_into_sites(host, translation, ingresses)
             # These parts also cover other names, through a wildcard or an alias.
             covering_parts = [
                 part
@@ -898,7 +941,7 @@ class IngressTranslator:
                 translation,
                 sites,
                 has_only_solvers=all(is_solver(host, part) for part in parts),
-                restricting=[
+                access_rule_ages=[
                     self._ingresses[part.name].age
                     for part in covering_parts
                     if gateway_sites.has_access_rule(part)
@@ -910,71 +953,78 @@ class IngressTranslator:
             self.failed.forget((HOST_STEP, host))
 
         self._host_faults.pop(host, None)
-        if rejected or (new and new.made.notes):
-            self._host_faults[host] = rejected, new.made.notes if new else {}
-        aliases = self._aliases.relate(host, new.sites.keys() - {host} if new else ())
+        if rejected or (new and new.translation.notes):
+            self._host_faults[host] = rejected, new.translation.notes if new else {}
+        aliases = self._host_aliases.relate(host, new.sites.keys() - {host} if new else ())
         self._stale_sites |= {host, *aliases}
 
         # If the access rules of a wildcard or alias have changed, or the names that they cover,
-        # other Gateway routes may be refused at these names; see `_why_guarded`.
+        # other Gateway routes may be refused at these names; see `_why_bypasses_access_rule`.
         old_access_rules, new_access_rules = (
-            (version.restricting, {*version.sites}) if version and version.restricting else None
+            (version.access_rule_ages, {*version.sites})
+            if version and version.access_rule_ages
+            else None
             for version in (old, new)
         )
         if old_access_rules != new_access_rules and self.gateway.scopes:
             for covered_host in {host, *aliases}:
-                self._make_due(covered_host, "")
-                self._note_wildcard(covered_host, "")
+                self._queue_host(covered_host, "")
+                self._queue_below_if_wildcard(covered_host, "")
 
         # An alias competes for the ownership of its name with the objects that have it as a host.
-        if not self._shares_hosts and _claim(old) != _claim(new):
+        if not self._shares_hosts and _ownership_inputs(old) != _ownership_inputs(new):
             for alias in aliases:
-                if alias in self._hosts_of.keys or host_of(alias) in self.gateway.sites_of.keys:
-                    self._note_new_objects(alias, "")
-        return 1 + (len(new.made.plain) + len(new.made.secure) if new else 0)
+                if (
+                    alias in self._ingress_hosts.keys_by_value
+                    or host_of(alias) in self.gateway.route_sites.keys_by_value
+                ):
+                    self._on_site_objects_changed(alias, "")
+        return 1 + (len(new.translation.plain) + len(new.translation.secure) if new else 0)
 
-    def _routes_of(
+    def _translate_parts(
         self, host: str, parts: list[HostIngress], old: _Host | None
     ) -> tuple[list[HostIngress], HostRoutes]:
         """Return (the parts, with substitutes for those that hit a bug; their translation)."""
-        with self.failed.contained((HOST_STEP, host), partial(self._make_due, host, "")):
+        with self.failed.catch_bugs((HOST_STEP, host), partial(self._queue_host, host, "")):
             if old and old.parts == parts and not old.is_outdated:
-                return parts, old.made
-            return parts, self._translator.translate(host, parts)
+                return parts, old.translation
+            return parts, self._host_translator.translate(host, parts)
 
         # The translation has hit a bug. Find the parts that cause it, and replace them.
         previous = {part.name: part for part in old.parts} if old else {}
-        parts = [self._usable(host, part, previous.get(part.name)) for part in parts]
-        return parts, self._translator.translate(host, parts)
+        parts = [self._part_or_substitute(host, part, previous.get(part.name)) for part in parts]
+        return parts, self._host_translator.translate(host, parts)
 
-    def _usable(self, host: str, part: HostIngress, before: HostIngress | None) -> HostIngress:
+    def _part_or_substitute(
+        self, host: str, part: HostIngress, previous: HostIngress | None
+    ) -> HostIngress:
         """Return `part` if it can be translated alone, or else a substitute.
 
         The substitute is the part's previous version, unless the new one may have a stricter access
         rule. Without a safe previous version it is a rejected part, whose paths answer 503.
         """
-        with Contained(PART):
-            self._translator.translate(host, [part])
+        with Contained(SUBSYSTEM):
+            self._host_translator.translate(host, [part])
             return part
-        if before and not before.fault:
-            is_unchanged = replace(part, services=before.services) == before
+        if previous and not previous.fault:
+            is_unchanged = replace(part, services=previous.services) == previous
             if is_unchanged or not gateway_sites.has_access_rule(part):
-                return before
+                return previous
         return replace(part, fault=BUG_REASON)
 
-    def _owner_of(self, key: str) -> str:
+    def _owning_namespace(self, key: str) -> str:
         """Return the only namespace that may use a site; empty if any may."""
         if self._shares_hosts:
             return ""
         # The oldest object wins, among the hosts with this alias and the competing sites.
         ages = [
             self._hosts[aliasing_host].age
-            for aliasing_host in self._aliases.keys_of([hostname_of(key)])
+            for aliasing_host in self._host_aliases.keys_of([hostname_of(key)])
         ]
-        for competitor in _rivals_of(key):
+        for competitor in _competing_sites(key):
             names = [
                 name
-                for name in self._hosts_of.keys.get(competitor, ())
+                for name in self._ingress_hosts.keys_by_value.get(competitor, ())
                 if not self._is_solver(competitor, name)
             ]
             ages += (
@@ -985,7 +1035,7 @@ class IngressTranslator:
             # An age is (timestamp, name). The oldest route is enough, unless it is barred here.
             oldest_route_age = self.gateway.oldest_at(competitor)
             if oldest_route_age and self._why_reserved(key, oldest_route_age[1]):
-                ages += map(self.gateway.age, self.gateway.claiming(competitor))
+                ages += map(self.gateway.age, self.gateway.non_solver_routes_at(competitor))
             elif oldest_route_age:
                 ages.append(oldest_route_age)
 
@@ -997,7 +1047,7 @@ class IngressTranslator:
         """Return the site for a host, combined from its Ingress objects and Gateway routes."""
         site = self._ingress_site_of(key)
         gateway_host = self._gateway_hosts.get(host_of(key))
-        ingress_host = self._claimed(key)
+        ingress_host = self._host_unless_only_solvers(key)
         if gateway_host and (gateway_site := gateway_host.tables.site):
             if site is None or (
                 ingress_host is None and (gateway_site.plain or gateway_site.secure)
@@ -1007,10 +1057,12 @@ class IngressTranslator:
             elif ingress_host and not (
                 site.client_check
                 or site.passthrough
-                or gateway_sites.bypassed_access_rule(ingress_host.parts, self._translator.config)
+                or gateway_sites.bypassed_access_rule(
+                    ingress_host.parts, self._host_translator.config
+                )
             ):
                 # Serve Ingresses and routes from one merged table, as no host-wide rule forbids it.
-                site = gateway_sites.with_certificates(gateway_host.tables.shared, site)
+                site = gateway_sites.with_certificates(gateway_host.tables.shared_site, site)
 
         # The paths of ACME solvers, whether routes or Ingresses, come before all others.
         site = with_challenges(site, gateway_host.tables.challenges if gateway_host else None)
@@ -1020,16 +1072,18 @@ class IngressTranslator:
 
     def _ingress_site_of(self, name: str) -> Site | None:
         """Return the Ingress site of the host `name`, or of the oldest host with that alias."""
-        if own_host := self._claimed(name):
+        if own_host := self._host_unless_only_solvers(name):
             return self._with_exclusion(name, own_host)
-        hosts_with_alias = [self._hosts[host] for host in sorted(self._aliases.keys_of([name]))]
+        hosts_with_alias = [
+            self._hosts[host] for host in sorted(self._host_aliases.keys_of([name]))
+        ]
         allowed_hosts = [
             host
             for host in hosts_with_alias
             if not any(self._why_reserved(name, part.name) for part in host.parts)
         ]
         oldest = min(allowed_hosts, key=lambda host: host.age, default=None)
-        if oldest is None or _why_foreign(name, oldest.age[1], self._owner_of(name)):
+        if oldest is None or _why_owned_by_other(name, oldest.age[1], self._owning_namespace(name)):
             return None
         return self._with_exclusion(name, oldest)
 
@@ -1042,17 +1096,22 @@ class IngressTranslator:
         site = host.sites.get(name)
         namespaces = {part.name.namespace for part in host.parts}
         if site and any(
-            self.gateway.excluding(name, namespace, has_tls=True) for namespace in namespaces
+            self.gateway.listener_excluding(name, namespace, has_tls=True)
+            for namespace in namespaces
         ):
             return replace(site, is_excluded=True)
         return site
 
-    def _pool_of(self, name: PoolName) -> PoolSettings | None:
+    def _merged_pool(self, name: PoolName) -> PoolSettings | None:
         """Return a pool with all requested settings merged, oldest first; None if unused."""
         merged: dict[PoolName, PoolSettings] = {}
-        site_keys = sorted(self._pools_of.keys.get(name, ()))
+        site_keys = sorted(self._site_pools.keys_by_value.get(name, ()))
         hosts = filter(None, map(self._hosts.get, site_keys))
-        requests = [(host.age, host.made.pools[name]) for host in hosts if name in host.made.pools]
+        requests = [
+            (host.age, host.translation.pools[name])
+            for host in hosts
+            if name in host.translation.pools
+        ]
         requests += [(age, wanted) for age, _, wanted in self._requested_by_routes(name, site_keys)]
         for _, wanted in sorted(requests, key=lambda request: request[0]):
             add_pool(merged, name, wanted)
@@ -1063,17 +1122,17 @@ class IngressTranslator:
     ) -> Iterator[tuple[Age, ObjectId, PoolSettings]]:
         """Yield (age, route, settings) for each route at the sites `keys` that uses a pool."""
         hosts = filter(None, map(self._gateway_hosts.get, keys))
-        return (request for host in hosts for request in host.requested.get(name, ()))
+        return (request for host in hosts for request in host.pool_requests.get(name, ()))
 
-    def _note_pool(self, name: PoolName, pool: PoolSettings) -> None:
+    def _update_pool_notes(self, name: PoolName, pool: PoolSettings) -> None:
         """Record a warning for each object whose settings the merged `pool` does not have."""
-        keys = sorted(self._pools_of.keys[name])
+        keys = sorted(self._site_pools.keys_by_value[name])
         # These are pairs of (object, the settings that it asks for).
         requests = [request[1:] for request in self._requested_by_routes(name, keys)]
         for host in filter(None, map(self._hosts.get, keys)):
             requests += [
                 (ObjectId(_INGRESS, ingress), wanted)
-                for ingress, wanted in host.made.requested.get(name, ())
+                for ingress, wanted in host.translation.pool_requests.get(name, ())
             ]
         if notes := {
             object_id: note
@@ -1089,16 +1148,16 @@ class IngressTranslator:
         new_pools = dict[PoolName, PoolSettings | None]()
         for key in self._stale_sites:
             retry = partial(self._stale_sites.add, key)
-            with self.failed.contained(("publish site", key), retry, partial(self._sites_at, key)):
+            with self.failed.catch_bugs(("publish site", key), retry, partial(self._sites_at, key)):
                 new_sites[key] = self._site_of(key)
         for name in self._stale_pools:
-            sites_using_pool = self._pools_of.keys.get(name, set()).copy
+            sites_using_pool = self._site_pools.keys_by_value.get(name, set()).copy
             retry = partial(self._stale_pools.add, name)
-            with self.failed.contained(("publish pool", name), retry, sites_using_pool):
-                pool = new_pools[name] = self._pool_of(name)
+            with self.failed.catch_bugs(("publish pool", name), retry, sites_using_pool):
+                pool = new_pools[name] = self._merged_pool(name)
                 self._pool_notes.pop(name, None)
                 if pool is not None:
-                    self._note_pool(name, pool)
+                    self._update_pool_notes(name, pool)
 
         hosts = updated(old.sites.hosts, new_sites)
         pools = updated(old.pools, new_pools)
@@ -1138,10 +1197,10 @@ class IngressTranslator:
         findings.gateway = self.gateway.findings(route_notes)
 
         for kind, name in (
-            object_id for dropped in self._left_out.values() for object_id in dropped
+            object_id for dropped in self._over_limit.values() for object_id in dropped
         ):
             if kind == _INGRESS:
-                findings.rejected[name] = _LEFT_OUT.message
+                findings.rejected[name] = _OVER_PATH_LIMIT.message
         # Hosts that are still queued may hold the faults of deleted objects.
         findings.rejected = {
             name: reason for name, reason in findings.rejected.items() if name in findings.objects
@@ -1189,13 +1248,13 @@ def _substitute(
         )
         if (obj is old.obj and has_same_secrets) or not _may_restrict(name, obj):
             return old
-    parts = parts_of(name, obj, ClusterObjects())
+    parts = split_by_host(name, obj, ClusterObjects())
     rejected = {host: replace(part, fault=BUG_REASON) for host, part in parts}
     certificates = old.certificates if old else IngressCertificates()
     return _Ingress((obj["created"], name), obj, rejected, certificates, ())
 
 
-def _missing(parts: Iterable[HostIngress]) -> list[str]:
+def _missing_service_notes(parts: Iterable[HostIngress]) -> list[str]:
     """Return warnings about the Services and ports that `parts` name but cannot use."""
     notes: dict[str, None] = {}
     for part in parts:
@@ -1209,7 +1268,7 @@ def _missing(parts: Iterable[HostIngress]) -> list[str]:
     return list(notes)
 
 
-def _paths_in(ingress: Object | None) -> int:
+def _path_count(ingress: Object | None) -> int:
     """Return how many paths an Ingress counts for: at least 1 for each rule, and 1 in all."""
     if ingress is None:
         return 0
@@ -1217,17 +1276,17 @@ def _paths_in(ingress: Object | None) -> int:
     return sum(len(rule.get("http", {}).get("paths", ())) or 1 for rule in rules) or 1
 
 
-def _rivals_of(key: str) -> set[str]:
+def _competing_sites(key: str) -> set[str]:
     """Return the sites, such as covering wildcards, whose oldest object decides who owns `key`."""
     scope, host = split_key(key)
     if host in ("", ANY_HOST):
         hosts = {"", ANY_HOST}
     else:
-        hosts = {host, f"*.{host.partition('.')[2]}", *wider_hosts(host)} - {ANY_HOST}
+        hosts = {host, f"*.{host.partition('.')[2]}", *covering_wildcards(host)} - {ANY_HOST}
     return {site_key(scope, each) for each in hosts}
 
 
-def _why_foreign(host: str, name: Name, owner: str) -> str:
+def _why_owned_by_other(host: str, name: Name, owner: str) -> str:
     """Return why an object may not use a host that the namespace `owner` owns; "" if it may."""
     if owner in ("", name.namespace):
         return ""
@@ -1238,12 +1297,14 @@ def _why_foreign(host: str, name: Name, owner: str) -> str:
     )
 
 
-def _claim(host: _Host | None) -> object:
+def _ownership_inputs(host: _Host | None) -> object:
     """Return a host's age and names; if these change, its aliases may get another owner."""
     return host and (host.age, set(host.sites))
 
 
-def _sites(host: str, translation: HostRoutes, ingresses: Sequence[_Ingress]) -> dict[str, Site]:
+def _group_into_sites(
+    host: str, translation: HostRoutes, ingresses: Sequence[_Ingress]
+) -> dict[str, Site]:
     """Group a host's translation into one site for each name: its own, and its aliases."""
     routes_by_name: dict[str, tuple[list[RouteSettings], list[RouteSettings]]] = {}
     # `side` is 0 for the HTTP routes, and 1 for the HTTPS routes.
@@ -1251,7 +1312,7 @@ def _sites(host: str, translation: HostRoutes, ingresses: Sequence[_Ingress]) ->
         for route in table:
             routes_by_name.setdefault(route.host or "", ([], []))[side].append(route)
     files, named_count = (
-        candidates(host, [ingress.certificates for ingress in ingresses]) if host else ((), 0)
+        candidate_files(host, [ingress.certificates for ingress in ingresses]) if host else ((), 0)
     )
     return {
         name: Site(

@@ -25,18 +25,18 @@ class EventStream:
     """Parses the events of a watch, one on each line. An unfinished last line is not an event."""
 
     def __init__(self) -> None:
-        self._begun = bytearray()
+        self._partial_line = bytearray()
 
     def feed(self, chunk: bytes) -> Iterator[Any]:
         """Yield the events that `chunk` completes; raise `ValueError` if one is malformed."""
         *line_ends, remainder = chunk.split(b"\n")
         for line_end in line_ends:
-            line = self._begun + line_end
-            self._begun = bytearray()
+            line = self._partial_line + line_end
+            self._partial_line = bytearray()
             if line:
                 yield json.loads(line)
-        self._begun += remainder
-        if len(self._begun) > OBJECT_BYTES_MAX:
+        self._partial_line += remainder
+        if len(self._partial_line) > OBJECT_BYTES_MAX:
             raise ValueError("an event is too long")
 
 
@@ -51,28 +51,28 @@ class ListStream:
     def __init__(self) -> None:
         self.fields: dict[str, Any] = {}
         self._decoder = codecs.getincrementaldecoder("utf-8")()
-        self._pieces: list[str] = []
-        self._missing = 0
+        self._unparsed: list[str] = []
+        self._bytes_until_parse = 0
         """How much more input has to arrive before parsing is tried again."""
         self._is_in_items = False
 
     def feed(self, chunk: bytes) -> Iterator[Any]:
         """Add `chunk`, and yield newly parsed items; raise `ValueError` for a malformed page."""
-        self._pieces.append(self._decoder.decode(chunk))
-        self._missing -= len(chunk)
-        if self._missing <= 0:
+        self._unparsed.append(self._decoder.decode(chunk))
+        self._bytes_until_parse -= len(chunk)
+        if self._bytes_until_parse <= 0:
             yield from self._parse()
 
     def finish(self) -> Iterator[Any]:
         """Yield the last items; raise `ValueError` unless the page is complete."""
         yield from self._parse()
         # Of a complete page, only the closing brace is left unparsed.
-        if self._is_in_items or self._pieces[0].strip() != "}" or "items" not in self.fields:
+        if self._is_in_items or self._unparsed[0].strip() != "}" or "items" not in self.fields:
             raise ValueError("the list is malformed or incomplete")
 
     def _parse(self) -> Iterator[Any]:
         """Yield the complete items in the buffered text, and keep the remainder buffered."""
-        text = "".join(self._pieces)
+        text = "".join(self._unparsed)
         offset = 0
         with suppress(json.JSONDecodeError):  # The rest of this value may still come.
             while True:
@@ -98,7 +98,7 @@ class ListStream:
                     self.fields[field[1]], offset = _decode(text, field.end())
 
         # The next attempt waits for twice as much text, so that a long item takes linear time.
-        self._pieces = [text[offset:]]
-        self._missing = len(text) - offset
-        if self._missing > OBJECT_BYTES_MAX:
+        self._unparsed = [text[offset:]]
+        self._bytes_until_parse = len(text) - offset
+        if self._bytes_until_parse > OBJECT_BYTES_MAX:
             raise ValueError("an item is too long")

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from meshlb.core.access import password_hashes
 from meshlb.kubernetes.api import Object
-from meshlb.kubernetes.terminating_pods import is_terminating, serves
+from meshlb.kubernetes.terminating_pods import is_backend, is_terminating
 from meshlb.records import dataclass
 
 SERVICE_LABEL: Final = "kubernetes.io/service-name"
@@ -54,7 +54,7 @@ class Kind:
     Attributes:
         group: the URL path of its API group and version, such as `/api/v1`.
         plural: the resource's name in URLs, such as `services`.
-        reduce: trims an object from the API server to the fields that a node keeps.
+        trim: trims an object from the API server to the fields that a node keeps.
         query: the query parameters that select the objects which can matter.
         name: its `kind` in manifests, such as `HTTPRoute`.
         older_groups: the paths to try instead of `group` in clusters with older CRDs.
@@ -64,7 +64,7 @@ class Kind:
 
     group: str
     plural: str
-    reduce: Callable[[Object], Object]
+    trim: Callable[[Object], Object]
     query: Mapping[str, str]
     name: str = ""
     older_groups: tuple[str, ...] = ()
@@ -84,13 +84,13 @@ def without_status(obj: Object | None) -> Object | None:
     return obj and {key: value for key, value in obj.items() if key not in _STATUS_KEYS}
 
 
-def _addresses(manifest: Object) -> list[str]:
+def _load_balancer_addresses(manifest: Object) -> list[str]:
     """Return the addresses of the load balancer in the status of an Ingress or a Service."""
     entries = manifest.get("status", {}).get("loadBalancer", {}).get("ingress", ())
     return sorted(filter(None, (entry.get("ip") or entry.get("hostname") for entry in entries)))
 
 
-def _ingress(manifest: Object) -> Object:
+def _trim_ingress(manifest: Object) -> Object:
     metadata = manifest["metadata"]
     spec = dict(manifest["spec"])
     annotations = dict(metadata.get("annotations", {}))
@@ -102,17 +102,17 @@ def _ingress(manifest: Object) -> Object:
         "class": spec.pop("ingressClassName", "") or class_annotation,
         "annotations": annotations,
         "spec": spec,
-        "addresses": _addresses(manifest),
+        "addresses": _load_balancer_addresses(manifest),
     }
 
 
-def _ingress_class(manifest: Object) -> Object:
+def _trim_ingress_class(manifest: Object) -> Object:
     return {
         "is_default": manifest["metadata"].get("annotations", {}).get(_DEFAULT_ANNOTATION) == "true"
     }
 
 
-def _service(manifest: Object) -> Object:
+def _trim_service(manifest: Object) -> Object:
     spec = manifest["spec"]
     # TCP comes first, as UDP may have a port of the same number.
     ports = sorted(spec.get("ports") or (), key=lambda port: port.get("protocol") != "TCP")
@@ -131,11 +131,11 @@ def _service(manifest: Object) -> Object:
         "external": spec.get("externalName", "") if spec.get("type") == "ExternalName" else "",
         # A headless Service has the `clusterIP` "None".
         "cluster_ip": "" if spec.get("clusterIP") == "None" else spec.get("clusterIP", ""),
-        "addresses": _addresses(manifest) or sorted(spec.get("externalIPs", ())),
+        "addresses": _load_balancer_addresses(manifest) or sorted(spec.get("externalIPs", ())),
     }
 
 
-def _slice(manifest: Object) -> Object:
+def _trim_slice(manifest: Object) -> Object:
     return {
         "service": manifest["metadata"].get("labels", {}).get(SERVICE_LABEL, ""),
         "family": manifest["addressType"],
@@ -150,12 +150,12 @@ def _endpoint(manifest: Object) -> Object:
     return {
         "name": manifest.get("targetRef", {}).get("name", ""),
         "ip": manifest["addresses"][0],  # Kubernetes defines no meaning for further addresses.
-        "serves": serves(conditions),
+        "serves": is_backend(conditions),
         "is_ending": is_terminating(conditions),  # The copies on disk fix this key's name.
     }
 
 
-def _secret(manifest: Object) -> Object:
+def _trim_secret(manifest: Object) -> Object:
     values = manifest.get("data", {})
     trimmed = {key: value for key, value in values.items() if key in _SECRET_KEYS}
     # With `auth-secret-type: auth-map` each key is a user, and its value a password hash. Other
@@ -174,20 +174,20 @@ def _is_password_hash(encoded: str | None) -> bool:
         return False
 
 
-def _config_map(manifest: Object) -> Object:
+def _trim_config_map(manifest: Object) -> Object:
     return dict(manifest.get("data") or {})
 
 
-def _ca_config_map(manifest: Object) -> Object:
+def _trim_ca_config_map(manifest: Object) -> Object:
     # Each namespace has a ConfigMap with the cluster's CA; interning keeps only one copy in memory.
     return {"ca.crt": sys.intern((manifest.get("data") or {}).get("ca.crt", ""))}
 
 
-def _namespace(manifest: Object) -> Object:
+def _trim_namespace(manifest: Object) -> Object:
     return {"labels": manifest["metadata"].get("labels") or {}}
 
 
-def _gateway_object(manifest: Object) -> Object:
+def _trim_gateway_object(manifest: Object) -> Object:
     metadata = manifest["metadata"]
     annotations = metadata.get("annotations") or {}
     return {
@@ -201,17 +201,17 @@ def _gateway_object(manifest: Object) -> Object:
     }
 
 
-_ALL: Final = MappingProxyType[str, str]({})
+_NO_SELECTOR: Final = MappingProxyType[str, str]({})
 _NETWORKING: Final = "/apis/networking.k8s.io/v1"
 
-INGRESSES: Final = Kind(_NETWORKING, "ingresses", _ingress, _ALL, "Ingress")
-INGRESS_CLASSES: Final = Kind(_NETWORKING, "ingressclasses", _ingress_class, _ALL)
-SERVICES: Final = Kind("/api/v1", "services", _service, _ALL, "Service")
-SLICES: Final = Kind("/apis/discovery.k8s.io/v1", "endpointslices", _slice, _ALL)
+INGRESSES: Final = Kind(_NETWORKING, "ingresses", _trim_ingress, _NO_SELECTOR, "Ingress")
+INGRESS_CLASSES: Final = Kind(_NETWORKING, "ingressclasses", _trim_ingress_class, _NO_SELECTOR)
+SERVICES: Final = Kind("/api/v1", "services", _trim_service, _NO_SELECTOR, "Service")
+SLICES: Final = Kind("/apis/discovery.k8s.io/v1", "endpointslices", _trim_slice, _NO_SELECTOR)
 SECRETS: Final = Kind(
     "/api/v1",
     "secrets",
-    _secret,
+    _trim_secret,
     {"fieldSelector": "type!=helm.sh/release.v1,type!=kubernetes.io/service-account-token"},
 )
 
@@ -219,7 +219,15 @@ SECRETS: Final = Kind(
 def _gateway_kind(name: str, plural: str, *versions: str, domain: str = "k8s.io") -> Kind:
     """Return a kind of the Gateway API; `versions` has the preferred API version first."""
     group, *older_groups = (f"/apis/gateway.networking.{domain}/{version}" for version in versions)
-    return Kind(group, plural, _gateway_object, _ALL, name, tuple(older_groups), is_optional=True)
+    return Kind(
+        group,
+        plural,
+        _trim_gateway_object,
+        _NO_SELECTOR,
+        name,
+        tuple(older_groups),
+        is_optional=True,
+    )
 
 
 GATEWAY_CLASSES: Final = _gateway_kind("GatewayClass", "gatewayclasses", "v1", "v1beta1")
@@ -233,9 +241,11 @@ BACKEND_TLS_POLICIES: Final = _gateway_kind(
 BACKEND_TRAFFIC_POLICIES: Final = _gateway_kind(
     "XBackendTrafficPolicy", "xbackendtrafficpolicies", "v1alpha1", domain="x-k8s.io"
 )
-NAMESPACES: Final = Kind("/api/v1", "namespaces", _namespace, _ALL, "Namespace", is_optional=True)
+NAMESPACES: Final = Kind(
+    "/api/v1", "namespaces", _trim_namespace, _NO_SELECTOR, "Namespace", is_optional=True
+)
 CA_CONFIG_MAPS: Final = Kind(
-    "/api/v1", "configmaps", _ca_config_map, _ALL, "ConfigMap", is_optional=True
+    "/api/v1", "configmaps", _trim_ca_config_map, _NO_SELECTOR, "ConfigMap", is_optional=True
 )
 
 
@@ -258,6 +268,8 @@ GATEWAY_KINDS: Final[Mapping[str, Kind]] = MappingProxyType(
 
 
 @cache
-def config_map_named(name: str) -> Kind:
+def config_map_kind(name: str) -> Kind:
     """Return a `Kind` that selects ConfigMaps by name, so the RBAC role need not allow others."""
-    return Kind("/api/v1", "configmaps", _config_map, {"fieldSelector": f"metadata.name={name}"})
+    return Kind(
+        "/api/v1", "configmaps", _trim_config_map, {"fieldSelector": f"metadata.name={name}"}
+    )

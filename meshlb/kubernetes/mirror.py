@@ -14,13 +14,13 @@ A collection is in one of these states (`CollectionState`):
     ABSENT     none: an optional kind gets 403 or 404   WATCHING once a list is complete
 
 A kind gets 404 if its CRD is not installed, for example. A collection that has objects becomes
-ABSENT only after it has got 404 for `UNDEFINED_S_MIN`.
+ABSENT only after it has got 404 for `NOT_FOUND_S_MIN`.
 
 A collection begins in LISTING. A failed request leads from any state to FAILING or ABSENT, unless
-the failure is expected; `Mirror._take_failure` has the rules.
+the failure is expected; `Mirror._handle_failure` has the rules.
 
 `Mirror.follow` adds collections, and `run` has a task in `_list_and_watch` for each. Every change
-passes through `_set`, which calls the `listeners`.
+passes through `_set_object`, which calls the `listeners`.
 """
 
 import math
@@ -66,9 +66,9 @@ RELIST_S_MAX: Final = 30.0
 """The longest pause if lists succeed and watches fail, as in client-go: lists are expensive."""
 
 FAULTS_SHOWN_MAX: Final = 3
-"""How many error messages `summarize` spells out; it only counts the others."""
+"""How many error messages `summarize_faults` spells out; it only counts the others."""
 
-FRESH_S_MAX: Final = 3.0
+FRESH_LIST_WAIT_S_MAX: Final = 3.0
 """How long a node that has a saved copy waits for a fresh list."""
 
 SAVE_EVERY_S: Final = 1.0
@@ -81,7 +81,7 @@ It also applies to BackendTLSPolicies once there is a Gateway. Other optional ki
 `WATCH_S`, but rapidly for this long after any kind has appeared.
 """
 
-UNDEFINED_S_MIN: Final = 30.0
+NOT_FOUND_S_MIN: Final = 30.0
 """How long a kind must get 404 before its objects are dropped: an API server that is starting may
 not know the kind yet.
 """
@@ -92,13 +92,13 @@ WatchScope = tuple[Kind, str]
 Listener = Callable[[Kind, Name, Object | None, Object | None], None]
 """A callback for a changed object: (kind, name, old version or None, new version or None)."""
 
-_PART: Final = "Kubernetes watches"
+_SUBSYSTEM: Final = "Kubernetes watches"
 _DENIALS: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
 
 log = structlog.get_logger()
 
 
-def summarize(faults: Iterable[str]) -> str:
+def summarize_faults(faults: Iterable[str]) -> str:
     """Join the distinct error messages in `faults` into one line; empty if there are none."""
     distinct = [fault for fault in dict.fromkeys(faults) if fault]
     shown = distinct[:FAULTS_SHOWN_MAX]
@@ -125,7 +125,7 @@ class MirroredCollection:
 
     # Its content
     objects: dict[Name, Object] = field(default_factory=dict)
-    heard_at: float | None = None
+    synced_at: float | None = None
     """When the objects were last known to be current, in seconds of the wall clock.
 
     It is None while they are unknown: no list has succeeded, no copy was loaded, and no 404 has
@@ -135,13 +135,13 @@ class MirroredCollection:
     """Its copy on the disk; None if the node has no folder for it."""
 
     # For the state WATCHING
-    version: str = ""
+    resource_version: str = ""
     """The `resourceVersion` at which the next watch begins; empty if a list has to come first."""
     group: str = ""
     """The URL path of the API group and version that has answered the latest list."""
     watch_cancel: trio.CancelScope = field(default_factory=trio.CancelScope)
     """The watch's cancel scope. If an object cannot be parsed, a deadline forces a new list."""
-    reread_s: float = RETRY_S_MIN
+    relist_delay_s: float = RETRY_S_MIN
     """The time until that deadline; it doubles while the object still cannot be parsed."""
 
     # For the state FAILING
@@ -151,15 +151,15 @@ class MirroredCollection:
     """Whether `fault` comes from a watch, in which case a successful list does not clear it."""
 
     # For the state ABSENT
-    absence: ApiError | None = None
+    absence_error: ApiError | None = None
     """The 403 or 404 after which an optional kind is treated as having no objects."""
-    undefined_at: float | None = None
+    not_found_since: float | None = None
     """Since when the kind has got 404 from an API server that is otherwise working."""
 
     # For other tasks
-    tried: trio.Event = field(default_factory=trio.Event)
+    list_attempted: trio.Event = field(default_factory=trio.Event)
     """Set once a list has succeeded or failed."""
-    known: trio.Event = field(default_factory=trio.Event)
+    ready: trio.Event = field(default_factory=trio.Event)
     """Set once there are objects, from a list or a saved copy, or the node does without them."""
     task_cancel: trio.CancelScope = field(default_factory=trio.CancelScope)
     """The cancel scope of the task that lists and watches; `Mirror.forget` cancels it."""
@@ -172,9 +172,9 @@ class MirroredCollection:
         """The state that follows from the latest requests."""
         if self.fault:
             return CollectionState.FAILING
-        if self.version:
+        if self.resource_version:
             return CollectionState.WATCHING
-        if self.absence is not None:
+        if self.absence_error is not None:
             return CollectionState.ABSENT
         return CollectionState.LISTING
 
@@ -187,7 +187,7 @@ class MirroredCollection:
             return f"{stem}_{self.namespace}.json"
         return f"{stem}.json"
 
-    def reduce(self, manifest: Object) -> Object | None:
+    def trim(self, manifest: Object) -> Object | None:
         """Return an object from the API server, trimmed to the fields that meshlb reads.
 
         If trimming a Service, EndpointSlice or Secret fails because of a bug, this returns its last
@@ -196,11 +196,11 @@ class MirroredCollection:
         watch.
         """
         if self.kind not in (SERVICES, SLICES, SECRETS):
-            return self.kind.reduce(manifest)
-        with Contained(_PART):
-            return self.kind.reduce(manifest)
+            return self.kind.trim(manifest)
+        with Contained(_SUBSYSTEM):
+            return self.kind.trim(manifest)
         # `Contained` has suppressed an exception. End the watch soon, to list the objects again.
-        relist_at = trio.current_time() + self.reread_s
+        relist_at = trio.current_time() + self.relist_delay_s
         self.watch_cancel.deadline = min(self.watch_cancel.deadline, relist_at)
         return self.objects.get(Name.of(manifest))
 
@@ -211,24 +211,24 @@ class Snapshot:
 
     Attributes:
         saved: the files to write.
-        heard_at: when the objects were last known to be current, by the wall clock.
-        only: the names of the objects to save; None for all.
-        as_whole: whether to put all objects in one file, without a separate file of changes.
+        synced_at: when the objects were last known to be current, by the wall clock.
+        only_names: the names of the objects to save; None for all.
+        as_single_file: whether to put all objects in one file, without a separate file of changes.
             Releases up to 0.2.0 read only that one file.
     """
 
     saved: SavedCopy
     objects: Mapping[Name, Object]
-    heard_at: float
-    only: Collection[Name] | None
-    as_whole: bool
+    synced_at: float
+    only_names: Collection[Name] | None
+    as_single_file: bool
 
     def save(self) -> None:
         """Write the objects; see `SavedCopy.save`."""
         objects = self.objects
-        if self.only is not None:
-            objects = {name: obj for name, obj in objects.items() if name in self.only}
-        self.saved.save(objects, self.heard_at, as_whole=self.as_whole)
+        if self.only_names is not None:
+            objects = {name: obj for name, obj in objects.items() if name in self.only_names}
+        self.saved.save(objects, self.synced_at, as_single_file=self.as_single_file)
 
 
 class Mirror:
@@ -237,7 +237,7 @@ class Mirror:
     Attributes:
         listeners: callbacks for each object that is added, changed or removed; they run just before
             the cache changes. If one fails, all are called again after the next list.
-        on_unlisted: called when the result of `unlisted` may have changed.
+        on_unlisted: called when the result of `unlisted_namespaces` may have changed.
         permanent: the collections that are watched for as long as the node runs.
         retained: the objects whose last version stays when they are deleted, also on the disk.
         deleted: those of the `retained` objects that no longer exist in Kubernetes.
@@ -258,50 +258,51 @@ class Mirror:
         self._unsaved: set[MirroredCollection] = set()
         self._has_unsaved = trio.Event()
         self._nursery: trio.Nursery | None = None
-        self._appeared = trio.Event()
+        self._kind_appeared = trio.Event()
         """Set and replaced when an absent kind appears, so that the others are listed again."""
-        self._appeared_at = -math.inf
+        self._kind_appeared_at = -math.inf
         self._has_tls_policies = trio.Event()
         """Set once a BackendTLSPolicy has been seen; only then are ConfigMaps with CAs listed."""
 
     @property
     def fault(self) -> str:
         """Why some objects may be outdated; empty if all are current."""
-        return summarize(collection.fault for collection in self._collections.values())
+        return summarize_faults(collection.fault for collection in self._collections.values())
 
     @property
     def missing_rights(self) -> str:
         """An error about the optional kinds that RBAC forbids; empty while there is no Gateway."""
         if not any(self.all(GATEWAYS)):
             return ""
-        return summarize(
-            f"cannot list {collection}: {collection.absence}"
+        return summarize_faults(
+            f"cannot list {collection}: {collection.absence_error}"
             for collection in self._collections.values()
-            if collection.absence is not None and collection.absence.status == HTTPStatus.FORBIDDEN
+            if collection.absence_error is not None
+            and collection.absence_error.status == HTTPStatus.FORBIDDEN
         )
 
     def is_current(self, kind: Kind, namespace: str) -> bool:
         """Return whether a collection is being watched, so that a missing object does not exist."""
-        collection = self.covering(kind, namespace)
+        collection = self.collection_for(kind, namespace)
         return collection is not None and collection.state is CollectionState.WATCHING
 
-    def unlisted(self, kind: Kind) -> set[str]:
+    def unlisted_namespaces(self, kind: Kind) -> set[str]:
         """Return the namespaces in which `kind` has not been listed yet; "" stands for all."""
         collections = (each for each in self._collections.values() if each.kind is kind)
-        return {each.namespace for each in collections if each.heard_at is None}
+        return {each.namespace for each in collections if each.synced_at is None}
 
     def path_of(self, kind: Kind, name: Name) -> str:
         """Return the URL path of an object, in the version of the API that the server has."""
-        collection = self.covering(kind, name.namespace)
+        collection = self.collection_for(kind, name.namespace)
         return f"{kind.path(name.namespace, collection.group if collection else '')}/{name.name}"
 
-    def covering(self, kind: Kind, namespace: str) -> MirroredCollection | None:
+    def collection_for(self, kind: Kind, namespace: str) -> MirroredCollection | None:
         """Return the collection that covers `kind` in `namespace`; None if it is not watched."""
         return self._collections.get((kind, "")) or self._collections.get((kind, namespace))
 
     def get(self, kind: Kind, name: Name) -> Object | None:
         """Return an object, or None."""
-        collection = self.covering(kind, name.namespace)
+        collection = self.collection_for(kind, name.namespace)
         return None if collection is None else collection.objects.get(name)
 
     def all(self, kind: Kind) -> Iterator[tuple[Name, Object]]:
@@ -317,14 +318,16 @@ class Mirror:
         """
         collections = {}
         for kind, namespace in scopes:
-            collection = self.covering(kind, namespace)
+            collection = self.collection_for(kind, namespace)
             if collection is None:
                 collection = MirroredCollection(kind, namespace)
                 self._collections[kind, namespace] = collection
-                with Contained(_PART):
+                with Contained(_SUBSYSTEM):
                     self._load(collection)
                 if self._nursery is not None:
-                    self._nursery.start_soon(keep_running, _PART, self._keep_current, collection)
+                    self._nursery.start_soon(
+                        keep_running, _SUBSYSTEM, self._keep_current, collection
+                    )
             collections[id(collection)] = collection
         return list(collections.values())
 
@@ -333,17 +336,17 @@ class Mirror:
         for scope in set(scopes) - self.permanent:
             if (collection := self._collections.pop(scope, None)) is not None:
                 collection.task_cancel.cancel()
-                self._replace(collection, {})
+                self._replace_objects(collection, {})
                 self._unsaved.discard(collection)
 
     async def wait_for(self, scopes: Iterable[WatchScope]) -> None:
         """Watch these collections, and wait for their lists, or else for their saved copies."""
         collections = self.follow(scopes)
-        with trio.move_on_after(FRESH_S_MAX):
+        with trio.move_on_after(FRESH_LIST_WAIT_S_MAX):
             for collection in collections:
-                await collection.tried.wait()
+                await collection.list_attempted.wait()
         for collection in collections:
-            await collection.known.wait()
+            await collection.ready.wait()
 
     def use_secrets(self, names: Collection[Name]) -> None:
         """Set which Secrets are in use; only these are saved on disk."""
@@ -351,19 +354,21 @@ class Mirror:
             self._used_secrets = names
             for collection in self._collections.values():
                 if collection.kind is SECRETS:
-                    self._note_unsaved(collection)
+                    self._mark_unsaved(collection)
 
     async def run(self) -> None:
         """Keep all collections current until cancelled; it may be run again afterwards."""
         try:
             async with trio.open_nursery() as self._nursery:
                 for collection in self._collections.values():
-                    self._nursery.start_soon(keep_running, _PART, self._keep_current, collection)
+                    self._nursery.start_soon(
+                        keep_running, _SUBSYSTEM, self._keep_current, collection
+                    )
                 await keep_running("saved Kubernetes objects", self._keep_saving)
         finally:
             self._nursery = None
             for collection in self._collections.values():
-                self._note_split_copy(collection)
+                self._schedule_compaction(collection)
             # Save in a thread: after an upgrade, this process still serves its remaining clients.
             with trio.CancelScope(shield=True), Contained("saved Kubernetes objects"):
                 await in_own_thread(self._save, self._take_unsaved())
@@ -387,7 +392,7 @@ class Mirror:
         if self._collections.get((collection.kind, collection.namespace)) is not collection:
             return  # It was forgotten before this task began.
         backoff_s = RETRY_S_MIN
-        collection.version = ""
+        collection.resource_version = ""
         with trio.CancelScope() as collection.task_cancel:
             if collection.kind is CA_CONFIG_MAPS:
                 await self._wait_for_tls_policies(collection)
@@ -399,7 +404,7 @@ class Mirror:
                     # A cancel scope can be entered only once, so a new one takes over the deadline.
                     relist_at = collection.watch_cancel.deadline
                     collection.watch_cancel = trio.CancelScope(deadline=relist_at)
-                    if not collection.version:
+                    if not collection.resource_version:
                         collection.watch_cancel.deadline = math.inf
                         await self._list(collection)
                         # If the watch fails after this list, the next attempt has to list again,
@@ -409,15 +414,17 @@ class Mirror:
                         await self._watch(collection)
                     if collection.watch_cancel.cancelled_caught:
                         # An object could not be parsed, and only a new list delivers it again.
-                        collection.version = ""
-                        collection.reread_s = min(2 * collection.reread_s, RELIST_S_MAX)
+                        collection.resource_version = ""
+                        collection.relist_delay_s = min(2 * collection.relist_delay_s, RELIST_S_MAX)
                         continue
                 except ApiError as error:
                     keeps_failing = backoff_s >= RETRY_S_MAX
-                    retry_after_s = self._take_failure(
+                    retry_after_s = self._handle_failure(
                         collection, error, keeps_failing=keeps_failing
                     )
-                    if collection.absence is error:  # This error has made the collection ABSENT.
+                    if (
+                        collection.absence_error is error
+                    ):  # This error has made the collection ABSENT.
                         await self._pause_while_absent(collection.kind, retry_after_s)
                         continue
                 if trio.current_time() > began_at + 2 * RETRY_S_MAX:
@@ -428,25 +435,25 @@ class Mirror:
 
     async def _wait_for_tls_policies(self, config_maps: MirroredCollection) -> None:
         """Delay listing ConfigMaps until a BackendTLSPolicy exists: there are many large ones."""
-        if policies := self.covering(BACKEND_TLS_POLICIES, config_maps.namespace):
-            await policies.known.wait()
-            await policies.tried.wait()
+        if policies := self.collection_for(BACKEND_TLS_POLICIES, config_maps.namespace):
+            await policies.ready.wait()
+            await policies.list_attempted.wait()
         if not self._has_tls_policies.is_set():
             # Without a policy no ConfigMap is needed, so nothing has to wait for this collection.
-            self._replace(config_maps, {})
-            config_maps.known.set()
-            config_maps.tried.set()
+            self._replace_objects(config_maps, {})
+            config_maps.ready.set()
+            config_maps.list_attempted.set()
         await self._has_tls_policies.wait()
 
     async def _pause_while_absent(self, kind: Kind, retry_after_s: float) -> None:
         """Wait until an absent kind should be listed again; see `POLL_EVERY_S`."""
         await trio.sleep(max(retry_after_s, 2 * RETRY_S_MIN))
         # Shortly after another kind has appeared, the short pause above is all.
-        if trio.current_time() > self._appeared_at + POLL_EVERY_S:
+        if trio.current_time() > self._kind_appeared_at + POLL_EVERY_S:
             is_needed = kind is BACKEND_TLS_POLICIES and any(self.all(GATEWAYS))
             pause_s = POLL_EVERY_S if kind is GATEWAY_CLASSES or is_needed else WATCH_S
             with trio.move_on_after(pause_s):
-                await self._appeared.wait()
+                await self._kind_appeared.wait()
 
     async def _list(self, collection: MirroredCollection) -> None:
         """List a collection, and swap in all objects at once, so that no route sees half a list."""
@@ -457,7 +464,7 @@ class Mirror:
             # Compare while the list streams in: an unchanged object keeps its identity, so that the
             # final replacement is quick.
             name = Name.of(manifest)
-            new = collection.reduce(manifest)
+            new = collection.trim(manifest)
             old = collection.objects.get(name)
             if old == new:
                 return name, old
@@ -474,48 +481,48 @@ class Mirror:
                 if error.status != HTTPStatus.NOT_FOUND or group == groups[-1]:
                     raise
         collection.group = group
-        collection.version = version
-        collection.undefined_at = None
-        if collection.absence is not None:
+        collection.resource_version = version
+        collection.not_found_since = None
+        if collection.absence_error is not None:
             self._end_absence(collection)
         if collection.watch_cancel.deadline == math.inf:  # All objects could be parsed.
-            collection.reread_s = RETRY_S_MIN
+            collection.relist_delay_s = RETRY_S_MIN
         objects = {name: obj for name, obj in listed if obj is not None}
-        self._take_list(collection, objects, requested_at)
+        self._apply_list(collection, objects, requested_at)
 
     def _end_absence(self, collection: MirroredCollection) -> None:
         """Record that an absent kind has appeared, and have the other absent kinds listed again.
 
         CRDs and RBAC rules tend to be installed together.
         """
-        collection.absence = None
-        self._appeared.set()
-        self._appeared = trio.Event()
-        self._appeared_at = trio.current_time()
+        collection.absence_error = None
+        self._kind_appeared.set()
+        self._kind_appeared = trio.Event()
+        self._kind_appeared_at = trio.current_time()
         if collection.kind is GATEWAY_CLASSES:
             # The Gateway API has just become available, so other absent kinds may have objects by
             # now.
             for other in self._collections.values():
-                if other.absence is not None:
-                    self._set_heard_at(other, None)
+                if other.absence_error is not None:
+                    self._set_synced_at(other, None)
 
-    def _take_list(
+    def _apply_list(
         self, collection: MirroredCollection, listed: Mapping[Name, Object], requested_at: float
     ) -> None:
         """Replace a collection's objects by the result of a complete list request."""
-        self._replace(collection, listed)
-        self._set_heard_at(collection, requested_at)
-        collection.known.set()
-        self._note_unsaved(collection)
+        self._replace_objects(collection, listed)
+        self._set_synced_at(collection, requested_at)
+        collection.ready.set()
+        self._mark_unsaved(collection)
         if not collection.is_watch_failing:
             self._set_fault(collection, "")
 
-    def _set_heard_at(self, collection: MirroredCollection, synced_at: float | None) -> None:
-        was_unlisted = collection.heard_at is None
+    def _set_synced_at(self, collection: MirroredCollection, synced_at: float | None) -> None:
+        was_unlisted = collection.synced_at is None
         is_unlisted = synced_at is None
-        collection.heard_at = synced_at
+        collection.synced_at = synced_at
         if is_unlisted != was_unlisted:
-            self._note_unsaved(collection)
+            self._mark_unsaved(collection)
             self.on_unlisted()
 
     async def _watch(self, collection: MirroredCollection) -> None:
@@ -525,18 +532,18 @@ class Mirror:
         it does at a server that is shutting down.
         """
         kind = collection.kind
-        on_event = partial(self._take_event, collection)
+        on_event = partial(self._on_event, collection)
         path = kind.path(collection.namespace, collection.group)
         on_accepted = partial(self._set_fault, collection, "")
         while True:
             next_watch_at = trio.current_time() + RETRY_S_MIN
-            version = collection.version
+            version = collection.resource_version
             await self.api.watch(path, kind.query, version, on_event, on_accepted)
-            if collection.version == version and trio.current_time() < next_watch_at:
+            if collection.resource_version == version and trio.current_time() < next_watch_at:
                 return
             await trio.sleep_until(next_watch_at)
 
-    def _take_failure(
+    def _handle_failure(
         self, collection: MirroredCollection, error: ApiError, *, keeps_failing: bool
     ) -> float:
         """Update a collection's state after a failed list or watch.
@@ -544,29 +551,29 @@ class Mirror:
         Return the least number of seconds to wait before the next request. `keeps_failing` says
         that the backoff has reached `RETRY_S_MAX`.
         """
-        was_watch = bool(collection.version)
+        was_watch = bool(collection.resource_version)
         if error.status != HTTPStatus.TOO_MANY_REQUESTS:
             # List again: a server restored from a backup would accept the old version and never
             # send an event. An overloaded server is spared the list.
-            collection.version = ""
+            collection.resource_version = ""
         if error.status == HTTPStatus.GONE and was_watch:  # 410 only asks for a new list.
             return error.retry_after_s
 
         if collection.kind.is_optional and not was_watch and self._is_absent(collection, error):
-            collection.absence = error
+            collection.absence_error = error
             if error.status == HTTPStatus.NOT_FOUND and collection.kind is BACKEND_TLS_POLICIES:
                 # Without the CRD no policy can exist, so the objects are known: there are none.
-                self._set_heard_at(collection, time.time())
-            self._replace(collection, {})
-            collection.known.set()
+                self._set_synced_at(collection, time.time())
+            self._replace_objects(collection, {})
+            collection.ready.set()
             self._set_fault(collection, "")
             return error.retry_after_s
         if error.status in _DENIALS and self._is_denial_expected(collection):
-            collection.known.set()
+            collection.ready.set()
             self._set_fault(collection, "")
             return WATCH_S if keeps_failing else 0.0
         if error.status in _DENIALS and keeps_failing and self._can_start_without(collection):
-            collection.known.set()
+            collection.ready.set()
         if error.status:
             verb = "watch" if was_watch else "list"
             self._set_fault(collection, f"cannot {verb} {collection}: {error}")
@@ -579,15 +586,15 @@ class Mirror:
         """Return whether a failed list means that the node does without an optional kind.
 
         That is so at once after a 403 or 404 if the collection has no objects, and otherwise only
-        after 404s for `UNDEFINED_S_MIN`. This also keeps `undefined_at` up to date.
+        after 404s for `NOT_FOUND_S_MIN`. This also keeps `not_found_since` up to date.
         """
         now = trio.current_time()
         is_crd_missing = error.status == HTTPStatus.NOT_FOUND and self._is_any_current()
         if not is_crd_missing:
-            collection.undefined_at = None
-        elif collection.undefined_at is None:
-            collection.undefined_at = now
-        elif now >= collection.undefined_at + UNDEFINED_S_MIN:
+            collection.not_found_since = None
+        elif collection.not_found_since is None:
+            collection.not_found_since = now
+        elif now >= collection.not_found_since + NOT_FOUND_S_MIN:
             return True
         return error.status in _DENIALS and not collection.objects
 
@@ -612,24 +619,24 @@ class Mirror:
         kind = collection.kind
         return (kind, collection.namespace) in self.permanent and (
             kind is INGRESS_CLASSES
-            or any(other.kind is kind and other.heard_at for other in self._collections.values())
+            or any(other.kind is kind and other.synced_at for other in self._collections.values())
         )
 
-    def _take_event(
-        self, collection: MirroredCollection, event_type: str, manifest: Object
-    ) -> None:
-        collection.version = manifest["metadata"]["resourceVersion"]
-        collection.heard_at = time.time()
+    def _on_event(self, collection: MirroredCollection, event_type: str, manifest: Object) -> None:
+        collection.resource_version = manifest["metadata"]["resourceVersion"]
+        collection.synced_at = time.time()
         # A bookmark only advances the `resourceVersion`.
         if event_type != "BOOKMARK":
-            new = None if event_type == "DELETED" else collection.reduce(manifest)
-            self._set(collection, Name.of(manifest), new)
+            new = None if event_type == "DELETED" else collection.trim(manifest)
+            self._set_object(collection, Name.of(manifest), new)
 
-    def _replace(self, collection: MirroredCollection, objects: Mapping[Name, Object]) -> None:
+    def _replace_objects(
+        self, collection: MirroredCollection, objects: Mapping[Name, Object]
+    ) -> None:
         for name in collection.objects.keys() | objects.keys():
-            self._set(collection, name, objects.get(name))
+            self._set_object(collection, name, objects.get(name))
 
-    def _set(self, collection: MirroredCollection, name: Name, new: Object | None) -> None:
+    def _set_object(self, collection: MirroredCollection, name: Name, new: Object | None) -> None:
         """Store an object, or remove it if `new` is None; call the `listeners` if it changed."""
         old = collection.objects.get(name)
         if old is not None and (key := (collection.kind, name)) in self.retained:
@@ -653,16 +660,16 @@ class Mirror:
             self._has_tls_policies.set()
         # Secrets that are not in use are not saved, so their changes need no save.
         if collection.kind is not SECRETS or name in (self._used_secrets or ()):
-            self._note_unsaved(collection)
+            self._mark_unsaved(collection)
 
     def _set_fault(self, collection: MirroredCollection, fault: str) -> None:
         """Set or clear a fault; log only the first collection to fail, and the last to recover."""
         previous_fault = self.fault
         collection.fault = fault
         collection.is_watch_failing = False
-        collection.tried.set()
+        collection.list_attempted.set()
         if fault:
-            self._note_split_copy(collection)
+            self._schedule_compaction(collection)
         if self.fault and not previous_fault:
             log.warning("cannot watch Kubernetes; keeping the known objects", reason=self.fault)
         elif previous_fault and not self.fault:
@@ -680,19 +687,19 @@ class Mirror:
             except Exception:
                 # A bug: queue the collections again, unless they were forgotten meanwhile.
                 for collection in unsaved.intersection(self._collections.values()):
-                    self._note_unsaved(collection)
+                    self._mark_unsaved(collection)
                 raise
             await trio.sleep(SAVE_EVERY_S)
 
-    def _note_unsaved(self, collection: MirroredCollection) -> None:
+    def _mark_unsaved(self, collection: MirroredCollection) -> None:
         if self._folder is not None:
             self._unsaved.add(collection)
             self._has_unsaved.set()
 
-    def _note_split_copy(self, collection: MirroredCollection) -> None:
+    def _schedule_compaction(self, collection: MirroredCollection) -> None:
         """Have a copy saved again if it has a separate file of changes; see `_take_unsaved`."""
-        if collection.saved is not None and collection.saved.has_changes:
-            self._note_unsaved(collection)
+        if collection.saved is not None and collection.saved.has_changes_file:
+            self._mark_unsaved(collection)
 
     def _take_unsaved(self) -> list[Snapshot]:
         """Return a snapshot of each collection whose copy is outdated, and clear `_unsaved`.
@@ -708,13 +715,13 @@ class Mirror:
             Snapshot(
                 collection.saved,
                 collection.objects.copy(),
-                collection.heard_at,
-                only=used_secrets if collection.kind is SECRETS else None,
-                as_whole=self._nursery is None or collection.state is CollectionState.FAILING,
+                collection.synced_at,
+                only_names=used_secrets if collection.kind is SECRETS else None,
+                as_single_file=self._nursery is None or collection.state is CollectionState.FAILING,
             )
             for collection in unsaved
             if collection.saved is not None
-            and collection.heard_at is not None
+            and collection.synced_at is not None
             # Secrets are not saved before it is known which of them are in use.
             and (collection.kind is not SECRETS or used_secrets is not None)
         ]
@@ -739,14 +746,14 @@ class Mirror:
         if (loaded := collection.saved.load()) is not None:
             objects, synced_at = loaded
             with suppress(ValueError, LookupError, TypeError):  # An object is damaged.
-                self._replace(collection, objects)
+                self._replace_objects(collection, objects)
                 self._unsaved.discard(collection)
-                collection.heard_at = synced_at
-                collection.known.set()
+                collection.synced_at = synced_at
+                collection.ready.set()
         elif (
             collection.kind.is_optional
-            and any(other.heard_at for other in self._collections.values())
+            and any(other.synced_at for other in self._collections.values())
             and not path.exists()
         ):
             # The process that saved the other kinds did without this one, so do not wait for it.
-            collection.known.set()
+            collection.ready.set()

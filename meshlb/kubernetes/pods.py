@@ -28,7 +28,7 @@ class _Port(NamedTuple):
     name: str
     target: int | None
 
-    def number_in(self, ports: Mapping[str, int | None]) -> int | None:
+    def pod_port_in(self, ports: Mapping[str, int | None]) -> int | None:
         """Return the port number of the pods, given an EndpointSlice's `ports` by name.
 
         A slice that was written by hand may name the port differently than the Service does.
@@ -52,33 +52,35 @@ class ServicePods:
         """The (kind, namespace) pairs that this class has asked the mirror to watch."""
         self._slices: dict[Name, dict[str, Object]] = {}
         """The EndpointSlices of each Service, by their names."""
-        self._changed: set[tuple[str, str]] = set()
+        self._changed_services: set[tuple[str, str]] = set()
         """The (namespace, name) of the Services that have changed since `changed` last returned."""
         self._has_changed = trio.Event()
-        mirror.listeners.append(self._note_change)
+        mirror.listeners.append(self._on_object_changed)
 
-    def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
+    def _on_object_changed(
+        self, kind: Kind, name: Name, old: Object | None, new: Object | None
+    ) -> None:
         if kind is SERVICES:
-            self._changed.add(name)
+            self._changed_services.add(name)
         elif kind is SLICES:
             if old is not None:
                 service = Name(name.namespace, old["service"])
-                self._changed.add(service)
+                self._changed_services.add(service)
                 self._slices.setdefault(service, {}).pop(name.name, None)
                 if not self._slices[service]:
                     del self._slices[service]
             if new is not None:
                 service = Name(name.namespace, new["service"])
-                self._changed.add(service)
+                self._changed_services.add(service)
                 self._slices.setdefault(service, {})[name.name] = new
-        if self._changed:
+        if self._changed_services:
             self._has_changed.set()
 
     async def changed(self) -> Collection[tuple[str, str]]:
         """Wait for a change, and return the Services whose pods may differ since the last call."""
         await self._has_changed.wait()
-        changed = self._changed
-        self._changed = set()
+        changed = self._changed_services
+        self._changed_services = set()
         self._has_changed = trio.Event()
         return changed
 
@@ -98,9 +100,9 @@ class ServicePods:
     def pods(self, source: ServicePort) -> Collection[Pod]:
         """Return the pods behind a port of a Service, as far as they are known."""
         slices = self._slices.get(Name(source.namespace, source.service), {})
-        return _serving(slices.values(), self._port(source))
+        return _backend_pods(slices.values(), self._find_port(source))
 
-    def standing(self, source: ServicePort) -> tuple[float | None, str]:
+    def age_and_fault(self, source: ServicePort) -> tuple[float | None, str]:
         """Return (the age of a Service's pod list in seconds, an error message).
 
         The age counts from when the list was last known to be current, and is None if the pods were
@@ -110,7 +112,7 @@ class ServicePods:
         collections = self.mirror.follow(_watch_scopes([source]))
         fault = next((collection.fault for collection in collections if collection.fault), "")
         synced_times = [
-            collection.heard_at for collection in collections if collection.heard_at is not None
+            collection.synced_at for collection in collections if collection.synced_at is not None
         ]
         if len(synced_times) < len(collections):
             return None, fault or "the API server has not answered yet"
@@ -123,12 +125,12 @@ class ServicePods:
         path = SLICES.path(source.namespace)
         query = {"labelSelector": f"{SERVICE_LABEL}={source.service}"}
         try:
-            slices, _ = await self.mirror.api.list(path, query, SLICES.reduce)
+            slices, _ = await self.mirror.api.list(path, query, SLICES.trim)
         except ApiError:
             return None
-        return _serving(slices, self._port(source))
+        return _backend_pods(slices, self._find_port(source))
 
-    def _port(self, source: ServicePort) -> _Port | None:
+    def _find_port(self, source: ServicePort) -> _Port | None:
         service = self.mirror.get(SERVICES, Name(source.namespace, source.service))
         return None if service is None else _port_of(service, source.port)
 
@@ -157,7 +159,7 @@ def _port_of(service: Object, port: str) -> _Port | None:
     )
 
 
-def _serving(slices: Collection[Object], port: _Port | None) -> list[Pod]:
+def _backend_pods(slices: Collection[Object], port: _Port | None) -> list[Pod]:
     """Return the pods that are backends; a dual-stack pod is reached by IPv4."""
     if port is None:
         return []
@@ -165,7 +167,7 @@ def _serving(slices: Collection[Object], port: _Port | None) -> list[Pod]:
     # The third address type, FQDN, is deprecated.
     ipv4_slices = [each for each in slices if each["family"] == "IPv4"]
     ipv6_slices = [each for each in slices if each["family"] == "IPv6"]
-    found = list(_in_slices(ipv4_slices, port, left_out=()))
+    found = list(_pods_in_slices(ipv4_slices, port, skipped_names=()))
     if ipv6_slices:
         # Skip the pods that have an IPv4 address too. An endpoint without a name ("") may be the
         # second address of any of them.
@@ -173,23 +175,23 @@ def _serving(slices: Collection[Object], port: _Port | None) -> list[Pod]:
             "",
             *(endpoint["name"] for each in ipv4_slices for endpoint in each["endpoints"]),
         }
-        found += list(_in_slices(ipv6_slices, port, left_out=ipv4_names if found else ()))
+        found += list(_pods_in_slices(ipv6_slices, port, skipped_names=ipv4_names if found else ()))
     return as_backends(
         staying=[pod for pod, is_terminating in found if not is_terminating],
         terminating=[pod for pod, is_terminating in found if is_terminating],
     )
 
 
-def _in_slices(
-    slices: Iterable[Object], port: _Port, *, left_out: Collection[str]
+def _pods_in_slices(
+    slices: Iterable[Object], port: _Port, *, skipped_names: Collection[str]
 ) -> Iterator[tuple[Pod, bool]]:
     """Yield (pod, whether it is terminating) for each endpoint that is a backend."""
     for endpoint_slice in slices:
-        if number := port.number_in(endpoint_slice["ports"]):
+        if number := port.pod_port_in(endpoint_slice["ports"]):
             for endpoint in endpoint_slice["endpoints"]:
                 name = endpoint["name"]
                 ip = endpoint["ip"]
-                if endpoint["serves"] and name not in left_out and _is_ip(ip):
+                if endpoint["serves"] and name not in skipped_names and _is_ip(ip):
                     yield Pod(name or ip.replace(":", "-"), ip, number), endpoint["is_ending"]
 
 

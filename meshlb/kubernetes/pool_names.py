@@ -19,7 +19,7 @@ from typing import Final
 
 from meshlb.config.schema import PoolSettings
 from meshlb.config.schema.pool import RemotePoolSettings
-from meshlb.config.schema.table import shortened
+from meshlb.config.schema.table import shorten_to_label
 from meshlb.kubernetes.kinds import Name
 from meshlb.model import PoolName, StickyBy
 
@@ -29,59 +29,63 @@ RELATED_MAX: Final = 32
 Three spellings of a port (number, name and `targetPort`) and six protocols make up to 18.
 """
 
-Related = tuple[PoolName, str]
+RelatedPool = tuple[PoolName, str]
 """The name of a pool, and the name of its session key, such as that of its cookie."""
 
-_PROTOCOLS: Final = [[*h2, *tls] for h2 in ([], ["h2"]) for tls in ([], ["tls"], ["verified"])]
-"""Each combination of words that `_protocol_of` can add to a pool's name."""
+_PROTOCOL_SUFFIXES: Final = [
+    [*h2, *tls] for h2 in ([], ["h2"]) for tls in ([], ["tls"], ["verified"])
+]
+"""Each combination of words that `_protocol_words` can add to a pool's name."""
 
 
-def name_of(target: Sequence[str], pool: RemotePoolSettings) -> PoolName:
+def pool_name_of(target: Sequence[str], pool: RemotePoolSettings) -> PoolName:
     """Return a name that depends only on where a pool leads, and on how it keeps sessions.
 
     `target` has the first words of the name, such as [namespace, Service, port].
     """
     follows = [] if pool.begins_sessions else ["follows"]
-    return _joined(*target, *_key_of(pool), *_protocol_of(pool), *follows)
+    return _join_name(*target, *_session_key_words(pool), *_protocol_words(pool), *follows)
 
 
-def other_names(service: Name, ports: Sequence[str], pool: PoolSettings) -> list[Related]:
+def related_pool_names(
+    service: Name, ports: Sequence[str], pool: PoolSettings
+) -> list[RelatedPool]:
     """Return the names that a sticky pool would have with each of these spellings of its port."""
     rule = pool.sticky[0]
-    key_words = _key_of(pool)
+    key_words = _session_key_words(pool)
     # For session keys other than cookies, each related pool costs a look-up for each new session,
     # so the pools with other protocols are left out.
-    protocols = _PROTOCOLS if rule.by is StickyBy.COOKIE else [_protocol_of(pool)]
+    protocols = _PROTOCOL_SUFFIXES if rule.by is StickyBy.COOKIE else [_protocol_words(pool)]
     return [
-        (_joined(*service, port, *key_words, *protocol), rule.key_name)
+        (_join_name(*service, port, *key_words, *protocol), rule.key_name)
         for protocol in protocols
         for port in ports
     ]
 
 
-def with_related(pool: PoolSettings, more: Iterable[Related]) -> PoolSettings:
+def with_related(pool: PoolSettings, additional: Iterable[RelatedPool]) -> PoolSettings:
     """Return `pool` with `additional` appended to its related pools, up to `RELATED_MAX`."""
     old_related = related_of(pool)
-    related = tuple(dict.fromkeys((*old_related, *more)))[:RELATED_MAX]
+    related = tuple(dict.fromkeys((*old_related, *additional)))[:RELATED_MAX]
     return pool if related == old_related else pool.model_copy(update={"related": related})
 
 
-def related_of(pool: PoolSettings) -> tuple[Related, ...]:
+def related_of(pool: PoolSettings) -> tuple[RelatedPool, ...]:
     """Return the pools whose sessions `pool` follows."""
     return pool.related if isinstance(pool, RemotePoolSettings) else ()
 
 
-def _key_of(pool: PoolSettings) -> list[str]:
+def _session_key_words(pool: PoolSettings) -> list[str]:
     """Return the word for a pool's session key, such as its cookie's name; none if not sticky."""
     return [rule.key_name or rule.kind.recorded_as.value for rule in pool.sticky[:1]]
 
 
-def _protocol_of(pool: PoolSettings) -> list[str]:
+def _protocol_words(pool: PoolSettings) -> list[str]:
     """Return the words for a pool's backend protocol; none for plain HTTP/1.1."""
     tls = [] if pool.tls is None else ["verified" if pool.tls.verify else "tls"]
     h2 = ["h2"] if pool.protocol == "h2" else []
     return h2 + tls
 
 
-def _joined(*words: str) -> PoolName:
-    return PoolName(shortened(re.sub(r"[^A-Za-z0-9._-]", "-", "_".join(words))))
+def _join_name(*words: str) -> PoolName:
+    return PoolName(shorten_to_label(re.sub(r"[^A-Za-z0-9._-]", "-", "_".join(words))))

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from typing import Generic, TypeVar
 
-from meshlb.config.schema.sites import patched
+from meshlb.config.schema.sites import apply_diff
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V", bound=Hashable)
@@ -14,30 +14,30 @@ class Relation(Generic[K, V]):
     """A many-to-many relation between keys and values, indexed in both directions.
 
     Attributes:
-        values: maps each key to its values.
-        keys: maps each value to the keys that have it.
+        values_by_key: maps each key to its values.
+        keys_by_value: maps each value to the keys that have it.
     """
 
     def __init__(self) -> None:
-        self.values: dict[K, Collection[V]] = {}
-        self.keys: dict[V, set[K]] = {}
+        self.values_by_key: dict[K, Collection[V]] = {}
+        self.keys_by_value: dict[V, set[K]] = {}
 
     def relate(self, key: K, values: Collection[V]) -> set[V]:
         """Replace the values of `key`, and return the union of its old and new values."""
-        old_values = self.values.pop(key, ())
+        old_values = self.values_by_key.pop(key, ())
         for value in old_values:
-            self.keys[value].discard(key)
-            if not self.keys[value]:
-                del self.keys[value]
+            self.keys_by_value[value].discard(key)
+            if not self.keys_by_value[value]:
+                del self.keys_by_value[value]
         if values:
-            self.values[key] = values
+            self.values_by_key[key] = values
         for value in values:
-            self.keys.setdefault(value, set()).add(key)
+            self.keys_by_value.setdefault(value, set()).add(key)
         return {*old_values, *values}
 
     def keys_of(self, values: Iterable[V]) -> Iterator[K]:
         """Yield the keys that have one of `values`."""
-        return (key for value in values for key in self.keys.get(value, ()))
+        return (key for value in values for key in self.keys_by_value.get(value, ()))
 
 
 def updated(old: Mapping[K, T], updates: Mapping[K, T | None]) -> Mapping[K, T]:
@@ -46,4 +46,4 @@ def updated(old: Mapping[K, T], updates: Mapping[K, T | None]) -> Mapping[K, T]:
     A value that equals its update keeps its identity. If nothing changes, `old` itself is returned.
     """
     changes = {key: value for key, value in updates.items() if old.get(key) != value}
-    return patched(old, changes) if changes else old
+    return apply_diff(old, changes) if changes else old

@@ -13,7 +13,7 @@ from typing import Final
 
 import structlog
 
-from meshlb.config.schema.sites import differing, patched
+from meshlb.config.schema.sites import apply_diff, diff_by_identity
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import Name
 from meshlb.store.files import write_private
@@ -34,7 +34,7 @@ class SavedCopy:
     """The saved objects of one collection. Its methods block.
 
     Attributes:
-        has_changes: whether the latest save has left a file of changes next to the base file.
+        has_changes_file: whether the latest save has left a file of changes next to the base file.
     """
 
     def __init__(self, path: Path, api_url: str, *, is_secret: bool) -> None:
@@ -48,13 +48,13 @@ class SavedCopy:
         self._changes_path = path.with_suffix(".changes.json")
         self._api_url = api_url
         self._is_secret = is_secret
-        self.has_changes = False
-        self._id = ""
-        self._stamp: tuple[int, int] | None = None
+        self.has_changes_file = False
+        self._base_id = ""
+        self._base_signature: tuple[int, int] | None = None
         """The inode and mtime of the base file when it was written; None before the first save."""
-        self._whole: Mapping[Name, Object] = {}
+        self._base_objects: Mapping[Name, Object] = {}
         self._encoded: dict[Name, bytes] = {}
-        """The JSON of each object in `_whole`."""
+        """The JSON of each object in `_base_objects`."""
 
     def load(self) -> tuple[dict[Name, Object], float] | None:
         """Return (the objects, when they were last current); None if there is no usable copy."""
@@ -66,37 +66,41 @@ class SavedCopy:
         base_id, objects, synced_at = base
         # `changes` is (the id of its base file, the changed objects, when they were current).
         if changes is not None and base_id and changes[0] == base_id:
-            return patched(objects, changes[1]), changes[2]
+            return apply_diff(objects, changes[1]), changes[2]
         return objects, synced_at
 
-    def save(self, objects: Mapping[Name, Object], synced_at: float, *, as_whole: bool) -> None:
+    def save(
+        self, objects: Mapping[Name, Object], synced_at: float, *, as_single_file: bool
+    ) -> None:
         """Save `objects`, which must not be modified afterwards.
 
         Args:
             synced_at: when the objects were last known to be current, by the wall clock.
-            as_whole: rewrite the base file, even if a file of changes would do.
+            as_single_file: rewrite the base file, even if a file of changes would do.
 
         Raises:
             OSError, StoreError: a file cannot be written; the earlier copy stays.
         """
-        changes = differing(self._whole, objects)
-        if as_whole or not self._can_add(changes):
-            self._save_whole(objects, synced_at, changes)
+        changes = diff_by_identity(self._base_objects, objects)
+        if as_single_file or not self._can_save_as_changes(changes):
+            self._save_base(objects, synced_at, changes)
         else:
             encoded = [_encode(name, obj) for name, obj in changes.items()]
-            write_private(self._changes_path, self._content(self._id, synced_at, encoded))
-            self.has_changes = True
+            write_private(self._changes_path, self._encode_file(self._base_id, synced_at, encoded))
+            self.has_changes_file = True
 
-    def _can_add(self, changes: Mapping[Name, Object | None]) -> bool:
+    def _can_save_as_changes(self, changes: Mapping[Name, Object | None]) -> bool:
         """Return whether it is enough to write the file of changes, and keep the base file."""
-        if len(changes) > min(CHANGES_MAX, CHANGES_SHARE_MAX * len(self._whole)):
+        if len(changes) > min(CHANGES_MAX, CHANGES_SHARE_MAX * len(self._base_objects)):
             return False
-        if self._is_secret and not self._whole.keys().isdisjoint(changes):
+        if self._is_secret and not self._base_objects.keys().isdisjoint(changes):
             return False  # The old version of a Secret would stay in the base file.
         # During a hot upgrade, the other process may have replaced the base file.
-        return self._stamp is not None and self._stamp == _stamp_of(self._path)
+        return self._base_signature is not None and self._base_signature == _file_signature(
+            self._path
+        )
 
-    def _save_whole(
+    def _save_base(
         self,
         objects: Mapping[Name, Object],
         synced_at: float,
@@ -105,18 +109,18 @@ class SavedCopy:
         encoded_changes = {
             name: None if obj is None else _encode(name, obj) for name, obj in changes.items()
         }
-        encoded = patched(self._encoded, encoded_changes)
+        encoded = apply_diff(self._encoded, encoded_changes)
         new_id = secrets.token_hex(8)
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_private(self._path, self._content(new_id, synced_at, encoded.values()))
-        self._id = new_id
-        self._stamp = _stamp_of(self._path)
-        self._whole = objects
+        write_private(self._path, self._encode_file(new_id, synced_at, encoded.values()))
+        self._base_id = new_id
+        self._base_signature = _file_signature(self._path)
+        self._base_objects = objects
         self._encoded = encoded
-        self.has_changes = False
+        self.has_changes_file = False
         self._changes_path.unlink(missing_ok=True)
 
-    def _content(self, base_id: str, synced_at: float, encoded: Iterable[bytes]) -> bytes:
+    def _encode_file(self, base_id: str, synced_at: float, encoded: Iterable[bytes]) -> bytes:
         header = {"format": FORMAT, "api": self._api_url, "id": base_id, "heard_at": synced_at}
         # The objects are already JSON, so they are spliced in, in place of the header's closing
         # brace.
@@ -146,7 +150,7 @@ def _encode(name: Name, obj: Object | None) -> bytes:
     return json.dumps((*name, obj)).encode()
 
 
-def _stamp_of(path: Path) -> tuple[int, int] | None:
+def _file_signature(path: Path) -> tuple[int, int] | None:
     """Return (inode, mtime), to detect that a file was replaced; None if it is missing."""
     try:
         stat = path.stat()

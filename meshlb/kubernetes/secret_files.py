@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.config.loader import read_users
-from meshlb.config.schema.table import shortened
+from meshlb.config.schema.table import shorten_to_label
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import Name
 
@@ -31,10 +31,10 @@ BACKEND_CA_BYTES_MAX: Final = 262_144
 Other clients wait while a pool reads them. A policy with more is invalid.
 """
 
-_CERTIFICATE: Final = ".pem"
-_USERS: Final = ".users"
-_AUTHORITIES: Final = ".ca"
-_REVOKED: Final = ".crl"
+_CERTIFICATE_SUFFIX: Final = ".pem"
+_USERS_SUFFIX: Final = ".users"
+_CA_SUFFIX: Final = ".ca"
+_CRL_SUFFIX: Final = ".crl"
 
 
 class SecretFiles:
@@ -49,10 +49,10 @@ class SecretFiles:
         """
         self._backend_cas: dict[Name, tuple[tuple[str, ...], Path, str]] = {}
         """For each BackendTLSPolicy: (its latest CAs in PEM, their file, why they are unusable)."""
-        self._present: set[Path] | None = None
+        self._files_on_disk: set[Path] | None = None
         """All files in the folder; None until `keep_only` has listed it for the first time."""
 
-    def certificate(self, name: Name, secret: Object | None) -> Path:
+    def certificate_file(self, name: Name, secret: Object | None) -> Path:
         """Return a file with the certificate chain and the key in a Secret, not yet validated.
 
         `secret` is None if the Secret does not exist.
@@ -69,17 +69,17 @@ class SecretFiles:
                 f"expected at most {CERTIFICATE_BYTES_MAX >> 10} KiB in the Secret {name}, but"
                 f" found {size_bytes >> 10} KiB; keep only the certificate, its issuers and key"
             )
-        return self._write(name, secret, keys, _CERTIFICATE)
+        return self._write(name, secret, keys, _CERTIFICATE_SUFFIX)
 
-    def users(self, name: Name, secret: Object | None, *, is_map: bool = False) -> Path:
-        """Return an htpasswd file with the users in a Secret; it raises as `certificate` does.
+    def htpasswd_file(self, name: Name, secret: Object | None, *, is_map: bool = False) -> Path:
+        """Return an htpasswd file with the users in a Secret; it raises as `certificate_file` does.
 
         Args:
             is_map: each key of the Secret is a user; otherwise all users are in the key `auth`.
         """
         if is_map and secret is not None:
-            secret = {"auth": _as_lines(name, secret.get("users", {}))}
-        path = self._write(name, secret, ("auth",), _USERS)
+            secret = {"auth": _as_htpasswd(name, secret.get("users", {}))}
+        path = self._write(name, secret, ("auth",), _USERS_SUFFIX)
         try:
             read_users(path)
         except ValueError as error:
@@ -89,17 +89,17 @@ class SecretFiles:
             ) from None
         return path
 
-    def authorities(self, name: Name, secret: Object | None) -> dict[str, str]:
+    def client_ca_files(self, name: Name, secret: Object | None) -> dict[str, str]:
         """Return the options `client_ca` and, if the Secret has a CRL, `client_crl`, as file paths.
 
-        It raises as `certificate` does.
+        It raises as `certificate_file` does.
         """
         from meshlb.config.certificates.loading import Authorities
 
-        ca = self._write(name, secret, ("ca.crt",), _AUTHORITIES)
+        ca = self._write(name, secret, ("ca.crt",), _CA_SUFFIX)
         crl = None
         if secret and secret.get("ca.crl"):
-            crl = self._write(name, secret, ("ca.crl",), _REVOKED)
+            crl = self._write(name, secret, ("ca.crl",), _CRL_SUFFIX)
         try:
             # Load the files once, only to validate them.
             Authorities(ca, revoked=crl).load(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
@@ -110,10 +110,10 @@ class SecretFiles:
             raise ValueError(fault) from None
         return {"client_ca": str(ca), **({} if crl is None else {"client_crl": str(crl)})}
 
-    def backend_authorities(self, policy: Name, pem_texts: tuple[str, ...]) -> Path:
+    def backend_ca_file(self, policy: Name, pem_texts: tuple[str, ...]) -> Path:
         """Return a file with `pem_texts`, the CAs in the ConfigMaps of a BackendTLSPolicy.
 
-        It raises as `certificate` does.
+        It raises as `certificate_file` does.
         """
         from meshlb.config.certificates.loading import Authorities
 
@@ -126,7 +126,7 @@ class SecretFiles:
         if cached_texts != pem_texts:
             # `_write` expects the form of a Secret.
             content = {"ca.crt": base64.b64encode("\n".join(pem_texts).encode())}
-            path = self._write(policy, content, ("ca.crt",), _AUTHORITIES)
+            path = self._write(policy, content, ("ca.crt",), _CA_SUFFIX)
             fault = ""
             try:
                 Authorities(path).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
@@ -144,16 +144,16 @@ class SecretFiles:
         self._backend_cas = {
             policy: entry for policy, entry in self._backend_cas.items() if entry[1] in used
         }
-        if self._present is None:
-            self._present = {
+        if self._files_on_disk is None:
+            self._files_on_disk = {
                 file
-                for suffix in (_CERTIFICATE, _USERS, _AUTHORITIES, _REVOKED)
+                for suffix in (_CERTIFICATE_SUFFIX, _USERS_SUFFIX, _CA_SUFFIX, _CRL_SUFFIX)
                 for file in self._folder.glob(f"*{suffix}")
             }
-        for path in self._present.difference(used):
+        for path in self._files_on_disk.difference(used):
             with suppress(OSError):
                 path.unlink(missing_ok=True)
-                self._present.remove(path)
+                self._files_on_disk.remove(path)
 
     def _write(self, name: Name, secret: Object | None, keys: tuple[str, ...], suffix: str) -> Path:
         """Write the decoded values of a Secret's `keys` to one file, and return its path."""
@@ -166,11 +166,11 @@ class SecretFiles:
             return cached[1]
         content = b"\n".join(base64.b64decode(secret[key]) for key in keys)
         digest = hashlib.blake2b(content, digest_size=8).hexdigest()
-        path = self._folder / f"{name.namespace}_{shortened(name.name)}_{digest}{suffix}"
+        path = self._folder / f"{name.namespace}_{shorten_to_label(name.name)}_{digest}{suffix}"
         self._store(path, content)
         self._written[name, suffix] = secret, path
-        if self._present is not None:
-            self._present.add(path)
+        if self._files_on_disk is not None:
+            self._files_on_disk.add(path)
         return path
 
     def _store(self, path: Path, content: bytes) -> None:
@@ -186,7 +186,7 @@ class SecretFiles:
             file.write(content)
 
 
-def _as_lines(name: Name, users: Mapping[str, str]) -> bytes:
+def _as_htpasswd(name: Name, users: Mapping[str, str]) -> bytes:
     """Return the users of a Secret as htpasswd writes them, in Base64."""
     if not (users and all(users.values())):
         culprit = next((f"`{user}`" for user, hashed in users.items() if not hashed), "each one")

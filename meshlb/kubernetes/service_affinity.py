@@ -13,10 +13,10 @@ from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.hosts import ANNOTATIONS_MAX
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.annotations import PREFIXES, SHARED_KEY, Annotations
-from meshlb.kubernetes.translation.drafts import services_in, spellings_of
+from meshlb.kubernetes.translation.drafts import port_spellings, services_in
 from meshlb.kubernetes.translation.objects import HostIngress, Options, RejectedError
-from meshlb.kubernetes.translation.pools import pool_of
-from meshlb.kubernetes.translation.shared_affinity import affinity_in
+from meshlb.kubernetes.translation.pools import pool_options_of
+from meshlb.kubernetes.translation.shared_affinity import inheritable_affinity
 
 _SHARING_ANNOTATIONS: Final = [
     SHARED_KEY,
@@ -46,11 +46,11 @@ class ServiceAffinities:
 
     def __init__(self) -> None:
         """Begin without objects."""
-        self._ports_of: dict[Name, set[_ServicePort]] = {}
+        self._ports_by_ingress: dict[Name, set[_ServicePort]] = {}
         self._candidates: dict[_ServicePort, dict[Name, _Affinity]] = {}
         """For each port, the Ingresses that share their affinity, and the settings of each."""
         self._oldest: dict[_ServicePort, _Affinity] = {}
-        self._touched: set[_ServicePort] = set()
+        self._dirty_ports: set[_ServicePort] = set()
         """The ports whose candidates have changed since the last `update`."""
 
     def read(self, name: Name, obj: Object | None) -> None:
@@ -62,18 +62,18 @@ class ServiceAffinities:
                 for service, service_port in services_in(obj["spec"])
             )
             new_affinities = dict.fromkeys(ports, _Affinity((obj["created"], name), options))
-        for port in self._ports_of.pop(name, ()):
+        for port in self._ports_by_ingress.pop(name, ()):
             del self._candidates[port][name]
-            self._touched.add(port)
+            self._dirty_ports.add(port)
         for port, affinity in new_affinities.items():
-            self._ports_of.setdefault(name, set()).add(port)
+            self._ports_by_ingress.setdefault(name, set()).add(port)
             self._candidates.setdefault(port, {})[name] = affinity
-            self._touched.add(port)
+            self._dirty_ports.add(port)
 
     def update(self) -> set[Name]:
         """Apply the recorded changes, and return the Services whose affinity has changed."""
-        dirty_ports = self._touched
-        self._touched = set()
+        dirty_ports = self._dirty_ports
+        self._dirty_ports = set()
         previous = {port: self._oldest.pop(port, None) for port in dirty_ports}
         for port in dirty_ports:
             if self._candidates[port]:
@@ -83,13 +83,13 @@ class ServiceAffinities:
         # `port[0]` is the name of the port's Service.
         return {port[0] for port in dirty_ports if self._oldest.get(port) != previous[port]}
 
-    def added_to(self, host: str, ingress: HostIngress, created: str) -> HostIngress:
+    def with_inherited_affinity(self, host: str, ingress: HostIngress, created: str) -> HostIngress:
         """Return `ingress` with the affinity that it inherits at `host` through its Services."""
         inherited: dict[tuple[str, str], Options] = {}
         for name, port in set(services_in(ingress.spec)) if self._oldest else ():
             service = Name(ingress.name.namespace, name)
             # Another Ingress may name the same port by its number, its name or its `targetPort`.
-            spellings = spellings_of(ingress.services.get(name, {}), port)
+            spellings = port_spellings(ingress.services.get(name, {}), port)
             for affinity in sorted(
                 filter(None, (self._oldest.get((service, spelling)) for spelling in spellings))
             ):
@@ -105,7 +105,7 @@ def _affinity_of(obj: Object) -> Options:
         return {}
     annotations = Annotations(raw, {})
     try:
-        pool = pool_of(annotations)
+        pool = pool_options_of(annotations)
     except RejectedError:
         return {}
-    return affinity_in(pool) if "sticky" in pool and not annotations.flag("canary") else {}
+    return inheritable_affinity(pool) if "sticky" in pool and not annotations.flag("canary") else {}

@@ -18,7 +18,7 @@ def is_terminating(conditions: Mapping[str, Any]) -> bool:
     return bool(conditions.get("terminating"))
 
 
-def serves(conditions: Mapping[str, Any]) -> bool:
+def is_backend(conditions: Mapping[str, Any]) -> bool:
     """Return whether the pod of an endpoint with these conditions is a backend."""
     is_ready = conditions.get("ready") is not False
     # With `publishNotReadyAddresses`, Kubernetes reports a pod as ready even if it is not serving.

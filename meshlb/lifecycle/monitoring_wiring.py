@@ -4,14 +4,18 @@ import time
 from functools import partial
 
 from meshlb.lifecycle.wiring import Node
-from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic, MemberDetails, own_report
-from meshlb.monitoring.facts.headroom import Outlook
+from meshlb.monitoring.facts.cluster_traffic import (
+    ClusterTraffic,
+    MemberDetails,
+    local_member_report,
+)
+from meshlb.monitoring.facts.headroom import EarlyWarnings
 from meshlb.monitoring.facts.member_parts import MemberParts
 from meshlb.monitoring.facts.outage_watch import STEP_S, OutageWatch
 from meshlb.monitoring.facts.reached_limits import LimitedParts, ReachedLimits
 from meshlb.monitoring.facts.response_statistics import ClusterResponseStatistics
 from meshlb.monitoring.facts.room_survey import RoomSurvey
-from meshlb.monitoring.facts.stickiness import RuleChecks, SessionFigures
+from meshlb.monitoring.facts.stickiness import RuleChecks, SessionStatistics
 from meshlb.monitoring.facts.traffic import Traffic
 from meshlb.monitoring.findings.finding_events import FindingEvents
 from meshlb.monitoring.findings.health import Health
@@ -21,20 +25,20 @@ from meshlb.monitoring.monitor import Monitor
 from meshlb.monitoring.pool_views import PoolViews
 from meshlb.monitoring.prometheus.metrics import current_metrics
 from meshlb.monitoring.rules.all_rules import LiveSources
-from meshlb.monitoring.rules.left_behind import LeftBehind
+from meshlb.monitoring.rules.left_behind import LeftoverOverrides
 from meshlb.monitoring.status import StatusSources, member_views
-from meshlb.node.addresses.address_watch import watch
+from meshlb.node.addresses.address_watch import new_address_watch
 from meshlb.node.config.parts import ConfigParts
 
 
 def build_monitor(
-    node: Node, member: MemberParts, file: HistoryFile, notices: list[object]
+    node: Node, member: MemberParts, webhook_file: HistoryFile, notices: list[object]
 ) -> Monitor:
     """Return the monitoring of `node`.
 
     Args:
         member: the parts that every member of the cluster has, even a witness.
-        file: the file in which the webhook saves its state.
+        webhook_file: the file in which the webhook saves its state.
         notices: what was loaded from that file; the webhook continues with it.
     """
     mesh = node.mesh
@@ -49,7 +53,7 @@ def build_monitor(
         # The PIDs of this node, including those of old processes that remain after an upgrade.
         lambda: [*serving.pids, *(process.pid for process in serving.earlier.all if process.pid)],
     )
-    webhook = Webhook(mesh, node.reloader, cluster_findings, file, notices)
+    webhook = Webhook(mesh, node.reloader, cluster_findings, webhook_file, notices)
     outages = OutageWatch(
         mesh,
         serving,
@@ -59,23 +63,25 @@ def build_monitor(
         folder=node.parts.directory.path,
         may_jump=partial(_may_counts_jump, node),
     )
-    sessions = SessionFigures(mesh, lambda: serving.counters().proxy.sessions)
-    outlook = Outlook(mesh, node.voting, node.addresses, own.limits)
-    left_behind = LeftBehind(mesh.overrides, lambda: serving.plane.pools)
+    sessions = SessionStatistics(mesh, lambda: serving.counters().proxy.sessions)
+    outlook = EarlyWarnings(mesh, node.voting, node.addresses, own.limits)
+    left_behind = LeftoverOverrides(mesh.overrides, lambda: serving.plane.pools)
     rule_checks = RuleChecks(state.rule_faults)
     sources = LiveSources(member, serving, outlook, left_behind, rule_checks, sessions, webhook)
 
     monitor = Monitor(
-        own=own,
+        status_sources=own,
         state=state,
-        serves=node.serves,
+        started_serving=node.serving_started,
         cluster_findings=cluster_findings,
         health=Health(sources, outages, state.onsets),
         webhook=webhook,
         outages=outages,
         traffic=traffic,
         cluster_traffic=ClusterTraffic(mesh, traffic.periods),
-        details=MemberDetails(mesh, partial(own_report, own, traffic), cluster_findings.current),
+        member_details=MemberDetails(
+            mesh, partial(local_member_report, own, traffic), cluster_findings.current
+        ),
         rooms=RoomSurvey(mesh, serving.rooms.connections_of),
         sessions=sessions,
         rule_checks=rule_checks,
@@ -83,14 +89,14 @@ def build_monitor(
             mesh,
             node.store,
             serving,
-            usage=node.usage,
+            usage=node.backend_usage,
             cluster_findings=cluster_findings,
             traffic=traffic,
             outages=outages,
             sessions=sessions,
         ),
         members=partial(
-            member_views, mesh, node.programs, node.zones, node.wall_clocks, has_cluster=has_cluster
+            member_views, mesh, node.releases, node.zones, node.wall_clocks, has_cluster=has_cluster
         ),
         metrics=partial(current_metrics, own, cluster_findings, node.rebalancer, node.lost_clients),
     )
@@ -116,13 +122,13 @@ def _status_sources(node: Node) -> StatusSources:
             reloader=node.reloader,
             kubernetes=parts.kubernetes,
             certificates=node.certificates,
-            pushing=node.pushing,
+            pusher=node.config_pusher,
             rotator=node.rotator,
         ),
         readiness=node.readiness,
         limits=ReachedLimits(limited),
         addresses=node.addresses,
-        address_watch=watch(node.addresses, mesh, serving),
+        address_watch=new_address_watch(node.addresses, mesh, serving),
         upgrader=parts.upgrader,
         is_taking_over=lambda: node.is_taking_over,
         started_at=parts.started_at,
@@ -131,10 +137,10 @@ def _status_sources(node: Node) -> StatusSources:
 
 def _may_counts_jump(node: Node) -> bool:
     """Return whether an upgrade may still add an old process's counters to those of this one."""
-    if node.parts.inheritance is not None:  # The handover from the previous process is pending.
+    if node.parts.handoff is not None:  # The handover from the previous process is pending.
         return True
     old_processes = node.serving.earlier
     return old_processes.has_had_any and (
         node.is_taking_over
-        or any(time.monotonic() - process.since < STEP_S for process in old_processes.all)
+        or any(time.monotonic() - process.replaced_at < STEP_S for process in old_processes.all)
     )

@@ -20,17 +20,23 @@ from meshlb.cluster.options import ClusterOptions
 from meshlb.config import Settings
 from meshlb.config.changes import differences
 from meshlb.config.file import ConfigFile
-from meshlb.config.kept_files import kept_if_needed
+from meshlb.config.kept_files import with_snapshots_if_needed
 from meshlb.errors import ConfigError, HandOverError, UpgradeError, first_of
 from meshlb.files import kept_program
-from meshlb.lifecycle.startup import ADMIN_API, MONITORING, keep_program, load, serve_operators
+from meshlb.lifecycle.startup import (
+    ADMIN_API_MODULES,
+    MONITORING_MODULES,
+    import_modules,
+    serve_operators,
+    try_to_copy_program,
+)
 from meshlb.lifecycle.wiring import Node, ProcessParts
 from meshlb.logs.recent_events import recent
 from meshlb.net import descriptors
 from meshlb.net.containment import FatalError, keep_running, run_once
 from meshlb.net.dns.host_names import use_own_threads
 from meshlb.net.fd_passing import FdMessage
-from meshlb.net.memory import keep_memory
+from meshlb.net.memory import manage_memory
 from meshlb.net.reactor import Reactor
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
@@ -46,18 +52,18 @@ from meshlb.node.upgrade.upgrading import (
     directory_in,
     redis_message,
 )
-from meshlb.node.upkeep import freeze_gc, watch_unusable
-from meshlb.records import constructors
+from meshlb.node.upkeep import freeze_gc, watch_unusable_stores
+from meshlb.records import generate_constructors
 from meshlb.store import Owner, open_pins
 from meshlb.store.directory import StoreDirectory
-from meshlb.workers.worker_process import Standby
+from meshlb.workers.worker_process import WorkerSpawner
 
 if TYPE_CHECKING:
     from meshlb.admin.parts import AdminParts
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
 
-HELD_BACK = {signal.SIGHUP, signal.SIGUSR2}
+BLOCKED_AT_START = {signal.SIGHUP, signal.SIGUSR2}
 """Signals that `meshlb.__main__` blocks until they have a handler, as they would kill the process.
 """
 
@@ -68,14 +74,14 @@ async def run(
     settings: Settings,
     config: ConfigFile,
     *,
-    ready: "Callable[[AdminParts], None] | None" = None,
+    on_ready: "Callable[[AdminParts], None] | None" = None,
 ) -> None:
     """Run a node until it is told to stop, or another process takes over.
 
     Args:
         settings: the configuration.
         config: the file that contains it.
-        ready: called once the node serves clients.
+        on_ready: called once the node serves clients.
 
     Raises:
         DescriptorError: the limit on open file descriptors may be too low.
@@ -86,15 +92,15 @@ async def run(
     use_own_threads()
     descriptors.raise_limit()
     # The node runs from a copy of its program files, so that an installation does not affect it.
-    keep_program(kept_program.begin)
+    try_to_copy_program(kept_program.begin)
     freeze_gc()
-    handoff = NodeHandoff.expected()  # None unless an upgrade has started this process.
+    handoff = NodeHandoff.from_environment()  # None unless an upgrade has started this process.
     if handoff is not None or (settings.cluster and settings.cluster.witness):
         # No client waits for this process, so there is no need to put off the copying.
-        keep_program(kept_program.complete)
+        try_to_copy_program(kept_program.complete)
 
     try:
-        await _run(settings, config, ready=ready, inheritance=handoff)
+        await _run(settings, config, on_ready=on_ready, handoff=handoff)
     except (Exception, FatalError, BaseExceptionGroup) as caught:
         error = _unwrap_fatal(caught)
     else:
@@ -119,24 +125,24 @@ async def _run(
     settings: Settings,
     config: ConfigFile,
     *,
-    ready: "Callable[[AdminParts], None] | None",
-    inheritance: NodeHandoff | None,
+    on_ready: "Callable[[AdminParts], None] | None",
+    handoff: NodeHandoff | None,
 ) -> None:
     """Open what lasts as long as the process, run the node, and then wind down."""
     async with contextlib.AsyncExitStack() as stack:
-        spawner = Standby()
+        spawner = WorkerSpawner()
         inherited = None  # In an upgrade, the message with the old process's sockets and state.
         next_process: SuccessorProcess | None = None  # None if the node was told to stop at once.
         stack.push_async_callback(spawner.reap)
         kubernetes = NodeKubernetes(settings)
-        if inheritance is not None:
+        if handoff is not None:
             await run_once("Kubernetes", kubernetes.prepare)
             await _prepare_takeover(settings, spawner)
             # Report that this process is ready, and wait until the old one has paused.
-            inherited = await inheritance.claim(settings)
-            settings = _latest(settings, config, NodeState.of(inherited))
+            inherited = await handoff.request_sockets(settings)
+            settings = _reread_if_changed(settings, config, NodeState.of(inherited))
             recent.inherit(NodeState.of(inherited).events)
-        elif not await _wait_to_start(settings):
+        elif not await _wait_for_usable_stores(settings):
             return
 
         directory = StoreDirectory(settings.node.data_dir, inherited=directory_in(inherited))
@@ -145,34 +151,36 @@ async def _run(
         stack.callback(listening.close)
         reactor = stack.enter_context(contextlib.closing(Reactor()))
         with trio.open_signal_receiver(*SIGNALS) as signals:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, HELD_BACK)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, BLOCKED_AT_START)
             supervision = Supervision(signals)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(reactor.run)
                 processes = workers_wanted(settings) + 1
-                nursery.start_soon(keep_running, "memory upkeep", keep_memory, processes)
-                await nursery.start(partial(supervision.run, is_first=inheritance is None))
+                nursery.start_soon(keep_running, "memory upkeep", manage_memory, processes)
+                await nursery.start(partial(supervision.run, is_first=handoff is None))
                 parts = ProcessParts(
-                    serve_operators=partial(serve_operators, ready=ready),
-                    inheritance=inheritance,
+                    serve_operators=partial(serve_operators, on_ready=on_ready),
+                    handoff=handoff,
                     directory=directory,
                     listening=listening,
                     reactor=reactor,
                     supervision=supervision,
                     nursery=nursery,
                     upgrader=Upgrader(),
-                    standby=spawner,
+                    worker_spawner=spawner,
                     config=config,
                     kubernetes=kubernetes,
                     state=NodeState.of(inherited),
-                    redis_clients=() if inheritance is None else inheritance.redis_clients,
+                    redis_clients=() if handoff is None else handoff.redis_clients,
                 )
                 # These tasks end as soon as this process no longer is the node.
                 async with trio.open_nursery() as node_tasks:
                     is_handing_over = partial(_is_handing_over, parts)
                     node_tasks.start_soon(keep_running, "watchdog", feed_watchdog, is_handing_over)
                     node_tasks.start_soon(keep_running, "Kubernetes", kubernetes.run)
-                    next_process, may_linger = await _live(kept_if_needed(settings), parts)
+                    next_process, may_linger = await _run_nodes(
+                        with_snapshots_if_needed(settings), parts
+                    )
                     node_tasks.cancel_scope.cancel()
                 await _wind_down(parts, next_process, lingers=may_linger)
                 nursery.cancel_scope.cancel()
@@ -180,7 +188,7 @@ async def _run(
                 # The service manager still watches this PID. So close everything, and replace this
                 # process with a small program that lasts as long as the node does.
                 await stack.aclose()
-                next_process.stand_in()
+                next_process.exec_stand_in()
 
 
 def _is_handing_over(parts: ProcessParts) -> bool:
@@ -189,11 +197,11 @@ def _is_handing_over(parts: ProcessParts) -> bool:
     return is_paused or parts.upgrader.successor is not None
 
 
-async def _wait_to_start(settings: Settings) -> bool:
+async def _wait_for_usable_stores(settings: Settings) -> bool:
     """Replace damaged stores if the cluster can restore them; return False if told to stop."""
     node = settings.node
     # If the node has to wait for its peers, it uses the time to copy its program files.
-    on_wait = partial(keep_program, kept_program.complete)
+    on_wait = partial(try_to_copy_program, kept_program.complete)
     if settings.cluster is None or node.data_dir is None or node.on_unusable_store is not None:
         return True
     from meshlb.node.damaged_stores import replace_damaged_stores
@@ -202,33 +210,33 @@ async def _wait_to_start(settings: Settings) -> bool:
     return await replace_damaged_stores(node.name, cluster, node.data_dir, on_wait)
 
 
-async def _prepare_takeover(settings: Settings, spawner: Standby) -> None:
+async def _prepare_takeover(settings: Settings, spawner: WorkerSpawner) -> None:
     """Do the slow parts of a start while the previous process still serves."""
     from meshlb.workers.upgrade.warm_up import warm_up
 
     if workers_wanted(settings):
         await spawner.load()
-    _import_ahead(settings)
+    _preload_modules(settings)
     await run_once("warm-up", warm_up)
 
 
-def _import_ahead(settings: Settings) -> None:
+def _preload_modules(settings: Settings) -> None:
     """Import the modules that a `Node` loads on demand, before clients have to wait for that."""
     cluster = settings.cluster
     if cluster is not None:
         import meshlb.node.values
-    if settings.redis_clients is not None:
+    if settings.redis_or_pubsub is not None:
         import meshlb.redis.clients.server
     if cluster is not None and not cluster.witness:
         import meshlb.node.config.pushing
         import meshlb.node.config.rotations  # noqa: F401 - imported only to have it loaded
     if cluster is None or not cluster.witness:
-        load(MONITORING + ADMIN_API)
-        for _ in constructors():  # This generates the `__init__` methods of dataclasses.
+        import_modules(MONITORING_MODULES + ADMIN_API_MODULES)
+        for _ in generate_constructors():  # This generates the `__init__` methods of dataclasses.
             pass
 
 
-def _latest(settings: Settings, config: ConfigFile, state: NodeState) -> Settings:
+def _reread_if_changed(settings: Settings, config: ConfigFile, state: NodeState) -> Settings:
     """Read the configuration again if it has changed since this process was started.
 
     Otherwise the upgrade would undo a reload or a push that the previous process has confirmed.
@@ -236,7 +244,7 @@ def _latest(settings: Settings, config: ConfigFile, state: NodeState) -> Setting
     Raises:
         HandOverError: this process cannot use the new configuration.
     """
-    if not state.was_reloaded and config.digest_now() == config.digest:
+    if not state.was_reloaded and config.digest_on_disk() == config.digest:
         return settings
     try:
         latest = config.load()
@@ -252,7 +260,9 @@ def _latest(settings: Settings, config: ConfigFile, state: NodeState) -> Setting
     return latest
 
 
-async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProcess | None, bool]:
+async def _run_nodes(
+    settings: Settings, parts: ProcessParts
+) -> tuple[SuccessorProcess | None, bool]:
     """Run one `Node` after another, until the node has stopped or continues in another process.
 
     Returns:
@@ -260,7 +270,9 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
         and whether this process may keep the connections that could not move.
     """
     if settings.node.on_unusable_store is None:
-        parts.nursery.start_soon(keep_running, "store upkeep", watch_unusable, parts.directory)
+        parts.nursery.start_soon(
+            keep_running, "store upkeep", watch_unusable_stores, parts.directory
+        )
     while True:
         cluster = settings.cluster
         store = open_pins(
@@ -277,7 +289,7 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
             try:
                 # Releases up to 0.4.1 could not resume with a store that has a journal, if this
                 # upgrade failed. They are recognised by handing over no `fitness`.
-                if parts.inheritance is None or parts.state.fitness is not None:
+                if parts.handoff is None or parts.state.fitness is not None:
                     store.allow_journal()
                 successor = await node.run()
             finally:
@@ -296,12 +308,12 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
         signal_message, signal_channel = parts.supervision.begin_handover()
         if await _hand_over(successor, signal_message, settings, parts):
             signal_message.close()
-            if not successor.keeps_watchdog:  # Its release does not feed systemd's watchdog.
+            if not successor.feeds_watchdog:  # Its release does not feed systemd's watchdog.
                 await turn_watchdog_off()
             next_process = await parts.supervision.finish_handover(
                 successor.program, signal_channel
             )
-            return next_process, successor.knows_earlier
+            return next_process, successor.supports_lingering
         # The upgrade has failed, so join the cluster again with a new `Node`.
         parts.supervision.abort_handover()
 
@@ -350,7 +362,7 @@ async def _hand_over(
             timeout_s=timeout_s,
         )
     except UpgradeError as error:
-        parts.upgrader.failed(str(error), error.faults)
+        parts.upgrader.record_failure(str(error), error.faults)
         return False
     for sock, _ in parts.redis_clients:
         sock.close()

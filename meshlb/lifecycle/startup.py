@@ -32,42 +32,42 @@ if TYPE_CHECKING:
     from meshlb.monitoring.monitor import Monitor
 
 # The modules that are imported late.
-RULE_LIST: Final = ("meshlb.monitoring.rules.all_rules", "meshlb.monitoring.facts.member_parts")
-MONITORING: Final = ("meshlb.lifecycle.monitoring_wiring",)
-ADMIN_API: Final = ("meshlb.admin.serve", "meshlb.admin.api")
+RULE_MODULES: Final = ("meshlb.monitoring.rules.all_rules", "meshlb.monitoring.facts.member_parts")
+MONITORING_MODULES: Final = ("meshlb.lifecycle.monitoring_wiring",)
+ADMIN_API_MODULES: Final = ("meshlb.admin.serve", "meshlb.admin.api")
 
-LOADING_TURN_S: Final = 0.0005
+SWITCH_INTERVAL_S: Final = 0.0005
 """Python's thread switch interval during an import: how long clients wait before the importing
 thread is asked to release the interpreter lock.
 """
 
-LOAD_AGAIN_S: Final = 1.0
+IMPORT_RETRY_S: Final = 1.0
 """The pause after the admin API could not be imported."""
 
-WAIT_S: Final = 0.2
+IMPORT_DELAY_S_MAX: Final = 0.2
 """How long importing the admin API is put off while clients are not served yet, so that it does not
 compete for the CPU."""
 
-CHECK_EVERY_S: Final = 10.0
+WITNESS_CHECK_EVERY_S: Final = 10.0
 """How often a witness without monitoring looks for something to report."""
 
 log = structlog.get_logger()
 
 
-async def serve_operators(node: Node, ready: "Callable[[AdminParts], None] | None") -> None:
+async def serve_operators(node: Node, on_ready: "Callable[[AdminParts], None] | None") -> None:
     """Monitor the node and serve its admin API until cancelled.
 
-    `ready` is called once both clients and the API are served.
+    `on_ready` is called once both clients and the API are served.
 
     A witness (a member that only votes) should stay small, so at first it imports only the
     monitoring's rules. It loads the monitoring when a rule finds a problem, and both the monitoring
     and the API at the first request.
     """
     is_witness = node.settings.cluster is not None and node.settings.cluster.witness
-    with trio.move_on_after(WAIT_S):
-        await node.serves.wait()
+    with trio.move_on_after(IMPORT_DELAY_S_MAX):
+        await node.serving_started.wait()
     with Contained("copy of the program"):
-        await in_own_thread(partial(keep_program, kept_program.complete))
+        await in_own_thread(partial(try_to_copy_program, kept_program.complete))
     if is_witness:
         await run_once("findings", _wait_until_needed, node)
     async with trio.open_nursery() as nursery:
@@ -78,10 +78,10 @@ async def serve_operators(node: Node, ready: "Callable[[AdminParts], None] | Non
             with Contained("findings"):
                 node.cluster_findings.report_failure()
         await nursery.start(keep_running, "admin API", api.serve)
-        if ready is not None:
+        if on_ready is not None:
             await api.is_built.wait()
-            await node.serves.wait()
-            ready(api.parts)
+            await node.serving_started.wait()
+            on_ready(api.parts)
 
 
 class _AdminApi:
@@ -101,7 +101,7 @@ class _AdminApi:
             self._monitor = await _start_monitoring(node, self._nursery)
         if self._waits_for_request:
             await trio.lowlevel.wait_readable(node.parts.listening.admin.sock)
-        await _load_while_serving(ADMIN_API)
+        await _import_in_thread(ADMIN_API_MODULES)
         freeze_gc()
         from meshlb.admin.api import build_app
 
@@ -120,7 +120,7 @@ class _AdminApi:
         self._waits_for_request = False
         await serve(
             node.settings.admin,
-            self._answer,
+            self._handle_request,
             tls=lambda: node.reloader.credentials.admin_tls,
             door=node.parts.listening.admin,
             token=lambda: node.reloader.credentials.admin_token,
@@ -128,7 +128,7 @@ class _AdminApi:
             task_status=task_status,
         )
 
-    async def _answer(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
+    async def _handle_request(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
         """Pass a request to the API; until that is built, answer only health probes."""
         if self.is_built.is_set():
             await self._app(scope, receive, send)
@@ -141,11 +141,11 @@ class _AdminApi:
 
 async def _wait_until_needed(witness: Node) -> None:
     """Return once the admin API has a request, or the witness has something to report."""
-    await _load_while_serving(RULE_LIST)
+    await _import_in_thread(RULE_MODULES)
     from meshlb.monitoring.rules.all_rules import RULES
 
     while True:
-        with trio.move_on_after(CHECK_EVERY_S):
+        with trio.move_on_after(WITNESS_CHECK_EVERY_S):
             await trio.lowlevel.wait_readable(witness.parts.listening.admin.sock)
             return
         member = _member_parts(witness)
@@ -162,13 +162,13 @@ def _member_parts(node: Node) -> "MemberParts":
         reloader=node.reloader,
         upgrader=node.parts.upgrader,
         certificate_watch=node.certificate_watch,
-        absent=node.absent,
+        absent=node.absent_addresses,
         directory=node.parts.directory,
     )
 
 
 async def _start_monitoring(node: Node, nursery: trio.Nursery) -> "Monitor":
-    await _load_while_serving(MONITORING)
+    await _import_in_thread(MONITORING_MODULES)
     freeze_gc()
     from meshlb.lifecycle.monitoring_wiring import build_monitor
 
@@ -179,14 +179,14 @@ async def _start_monitoring(node: Node, nursery: trio.Nursery) -> "Monitor":
 
 
 def _admin_parts(node: Node, monitor: "Monitor") -> "AdminParts":
-    from meshlb.admin.commands.backup import SessionStores
+    from meshlb.admin.commands.backup import BackupParts
     from meshlb.admin.parts import AdminParts
 
     return AdminParts(
         monitor,
-        SessionStores(node.mesh, node.store, node.ports, node.voting, node.hash_key),
+        BackupParts(node.mesh, node.store, node.ports, node.voting, node.hash_key),
         wall_clocks=node.wall_clocks,
-        programs=node.programs,
+        programs=node.releases,
         rebalancer=node.rebalancer,
         upgrades_on_request=node.upgrades_on_request,
         upgrade=node.upgrade,
@@ -194,31 +194,31 @@ def _admin_parts(node: Node, monitor: "Monitor") -> "AdminParts":
     )
 
 
-async def _load_while_serving(modules: Sequence[str]) -> None:
+async def _import_in_thread(modules: Sequence[str]) -> None:
     """Import modules in a thread, so that clients are served meanwhile; retry on `OSError`."""
     while True:
         try:
-            await in_own_thread(partial(load, modules))
+            await in_own_thread(partial(import_modules, modules))
             break
         except OSError as error:  # No descriptor is free to read a module.
             log.error("cannot load the admin API; retrying", reason=describe(error))
-            await trio.sleep(LOAD_AGAIN_S)
+            await trio.sleep(IMPORT_RETRY_S)
 
 
-def load(modules: Sequence[str]) -> None:
+def import_modules(modules: Sequence[str]) -> None:
     """Import modules. If this is called in a thread, it lets the event loop run often."""
-    with _short_turns():
+    with _short_switch_interval():
         for name in modules:
             import_module(name)
 
 
-def keep_program(step: Callable[[], None]) -> None:
+def try_to_copy_program(step: Callable[[], None]) -> None:
     """Run one step of making the private copy of the program files (see `kept_program`).
 
     If the step fails, the node runs from the installed files.
     """
     try:
-        with _short_turns():
+        with _short_switch_interval():
             step()
     except OSError as error:
         log.warning(
@@ -228,10 +228,10 @@ def keep_program(step: Callable[[], None]) -> None:
 
 
 @contextlib.contextmanager
-def _short_turns() -> Iterator[None]:
+def _short_switch_interval() -> Iterator[None]:
     """Make Python switch between threads more often, so that the event loop waits less."""
     usual_s = sys.getswitchinterval()
-    sys.setswitchinterval(LOADING_TURN_S)
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:
         yield
     finally:

@@ -7,9 +7,9 @@ This is the only place where the proxy (`Serving`) and the cluster (`Mesh`) meet
     drain, leave              on SIGTERM, Ctrl-C or `meshlb leave`; a second SIGTERM stops at once
     or pause                  for a hot upgrade; if that fails, `process` builds a new `Node`
 
-`Node.__init__` builds the parts. `Node.run` starts them, lets `_open_when_ready` admit clients, and
-ends in `_leave`, or in `_pause` for an upgrade. In an upgrade, the old process sees the new one as
-a `Successor`, and the new process sees the old one through a `NodeHandoff`.
+`Node.__init__` builds the parts. `Node.run` starts them, lets `_accept_when_ready` admit clients,
+and ends in `_leave`, or in `_pause` for an upgrade. In an upgrade, the old process sees the new one
+as a `Successor`, and the new process sees the old one through a `NodeHandoff`.
 
 Replicated values are the key-value pairs on which a majority of the voters agrees: Redis data,
 certificates and the pushed configuration. A witness is a member that votes, but serves no clients.
@@ -41,7 +41,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.options import ClusterOptions
 from meshlb.cluster.rebalancing import NodeLoad, Rebalancer
 from meshlb.config import Settings
-from meshlb.config.environment_file import follow_admin
+from meshlb.config.environment_file import update_environment_file
 from meshlb.config.file import ConfigFile
 from meshlb.config.schema.cluster import RebalanceSettings
 from meshlb.core.configuration.keyring import first_hash_key
@@ -51,12 +51,12 @@ from meshlb.errors import ConfigError, UpgradeError
 from meshlb.logs.recent_events import recent
 from meshlb.model import Address, BackendName, BackendState, HashKey, MemberState, PoolName
 from meshlb.monitoring.facts.client_outcomes import (
-    OwnPorts,
+    BuiltinServices,
     missing_port_outcomes,
     pack_port_outcomes,
 )
 from meshlb.monitoring.findings.cluster_findings import ClusterFindings
-from meshlb.monitoring.history_files import keep_events, restore_events
+from meshlb.monitoring.history_files import keep_saving_events, restore_events
 from meshlb.monitoring.state import MonitoringState
 from meshlb.native import is_compiled
 from meshlb.net.containment import Contained, call_each, keep_running, run_once
@@ -65,10 +65,10 @@ from meshlb.node.acme.certificates import NodeCertificates
 from meshlb.node.addresses.delegated_names import DelegatedNames
 from meshlb.node.addresses.floating_addresses import client_ports, floating_addresses
 from meshlb.node.backend_usage import BackendUsage
-from meshlb.node.config.acquired_dates import AcquiredDates
+from meshlb.node.config.acquired_dates import DynamicCertificateDates
 from meshlb.node.config.certificate_watch import CertificateWatch
 from meshlb.node.config.reloading import Reloader, ReloadFailure
-from meshlb.node.config.warnings import advise, watch_dates
+from meshlb.node.config.warnings import log_setting_warnings, watch_dates
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import AbsentAddresses, ListeningSockets
 from meshlb.node.overrides import AppliedOverrides
@@ -87,25 +87,31 @@ from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.upgrade.obstacles import downgrade_warnings
 from meshlb.node.upgrade.on_request import UPGRADING, RequestedUpgrades
-from meshlb.node.upgrade.upgrading import ANSWER_S, REDIS_S_MAX, NodeHandoff, Successor, Upgrader
+from meshlb.node.upgrade.upgrading import (
+    REDIS_S_MAX,
+    RESPONSE_DELAY_S,
+    NodeHandoff,
+    Successor,
+    Upgrader,
+)
 from meshlb.node.upkeep import (
+    age_overrides,
     forget_expired_pins,
     freeze_gc,
-    keep_overrides,
-    keep_store,
-    keep_temporary,
+    maintain_pin_store,
     review_fitness,
+    touch_temporary_directory,
 )
 from meshlb.proxy.data_plane.reload_preparation import ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.records import dataclass
 from meshlb.store import LmdbPins
 from meshlb.store.directory import StoreDirectory
-from meshlb.store.files import own_secret
+from meshlb.store.files import standalone_secret
 from meshlb.wire.seal import Keyring, cluster_label
 from meshlb.wire.versions import Feature
 from meshlb.workers.supervisor import Supervisor
-from meshlb.workers.worker_process import Standby
+from meshlb.workers.worker_process import WorkerSpawner
 
 if TYPE_CHECKING:
     from meshlb.node.config.pushing import ConfigPusher
@@ -125,7 +131,7 @@ ADDRESSES_FRACTION_MAX = 0.7
 ADDRESSES_CUT_S_MAX = 1.0
 """How long cutting the remaining clients may take after that, before the addresses move anyway."""
 
-INHERIT_FRACTION_MAX = 0.5
+TAKEOVER_FRACTION_MAX = 0.5
 """The part of `shutdown_timeout` for which a node that stops during an upgrade waits until the
 previous process has handed over its connections.
 """
@@ -134,7 +140,7 @@ REDIS_FRACTION_MIN = 0.2
 """The part of `shutdown_timeout` that is reserved for Redis clients. Other clients are drained
 first: an application may need its sessions until its last request has ended."""
 
-EMPTYING_S_MAX = 60.0
+JOURNAL_FLUSH_S_MAX = 60.0
 """How long an upgrade waits for the stick table's journal to be written to its tables on disk.
 After that, the upgrade is refused.
 """
@@ -150,7 +156,7 @@ class ProcessParts:
 
     serve_operators: "Callable[[Node], Awaitable[None]]"
     """The task that runs the monitoring and serves the admin API."""
-    inheritance: NodeHandoff | None
+    handoff: NodeHandoff | None
     """The handover from the previous process. None if no upgrade has started this process, and also
     once clients are accepted.
     """
@@ -160,7 +166,7 @@ class ProcessParts:
     supervision: Supervision
     nursery: trio.Nursery
     upgrader: Upgrader
-    standby: Standby
+    worker_spawner: WorkerSpawner
     """The object that starts worker processes, if the node has any."""
     config: ConfigFile
     kubernetes: NodeKubernetes
@@ -186,14 +192,14 @@ class Node:
         settings: the settings at the start; `reloader.settings` has those in force.
         parts: the parts of the process, which outlive this object.
         store: the stick table's entries (pins) on disk.
-        serves: set once clients are accepted.
+        serving_started: set once clients are accepted.
         voting: the replicated values, and this node's role as a voter; None if not needed.
         values: the same object if Redis clients can store values; otherwise None.
-        pushing: applies one configuration file on all nodes; None if this node takes no part.
-        rotator: replaces tokens, the Redis password and the CA; None without `pushing`.
-        programs: announces this node's release to the other members, and knows theirs.
+        config_pusher: applies one configuration file on all nodes; None if this node takes no part.
+        rotator: replaces tokens, the Redis password and the CA; None without `config_pusher`.
+        releases: announces this node's release to the other members, and knows theirs.
         zones: does the same for the nodes' zones.
-        names: the DNS server for the names that are delegated to the cluster.
+        dns: the DNS server for the names that are delegated to the cluster.
         ports: the services on ports other than the listeners: Redis and DNS.
     """
 
@@ -202,11 +208,12 @@ class Node:
         self.settings = settings
         self.parts = parts
         self.store = store
-        call_each("start", [advise], settings)  # Log warnings about odd settings.
+        call_each("start", [log_setting_warnings], settings)  # Log warnings about odd settings.
 
-        # Read this before `start_at` shifts it, so that it stays comparable with the pins' stamps.
+        # Read this before `shift_to_wall_clock` shifts it, so that it stays comparable with the
+        # pins' stamps.
         last_contact = store.last_contact()
-        store.start_at(time.time())
+        store.shift_to_wall_clock(time.time())
         self.mesh = Mesh(
             settings.node.name,
             reactor=parts.reactor,
@@ -214,30 +221,30 @@ class Node:
             store=store,
             data_dir=parts.directory.path,
             last_contact=last_contact,
-            last_count=store.last_count(),
-            met=parts.state.members_by(trio.current_time()),
+            last_member_count=store.last_member_count(),
+            alive_since=parts.state.members_on_clock(trio.current_time()),
             ports=[sock.dup() for sock in parts.listening.cluster],
             on_override=lambda override: self._overrides.apply(override),
             on_keys=self._update_secrets,
         )
-        store.on_expiring_tombstone = self.mesh.prolong
+        store.on_expiring_tombstone = self.mesh.prolong_tombstone
         store.on_provisional = self.mesh.pins.add_provisional
 
-        self._is_first = parts.serving is None
+        self._is_first_in_process = parts.serving is None
         if parts.serving is None:
             parts.serving = self._new_serving()
         else:  # An upgrade has failed, so the paused data plane gets the new stick table.
             parts.serving.handover.attach_table(store, self.mesh.table, self.mesh.clock.now)
         self.serving = parts.serving
-        self._watch_sessions()
-        self._watch_fitness()
+        self._wire_sessions()
+        self._wire_fitness()
         self._overrides: AppliedOverrides = self._apply_overrides()
         self.wall_clocks = WallClocks(self.mesh, time.time)
-        self._share_listed_backends()
+        self._share_configured_backends()
         self._share_slow_start()
-        self.usage = self._new_usage()
-        self._limits = ClusterLimits(self.mesh, self.serving.limits)
-        self.programs, self.zones = self._new_tags()
+        self.backend_usage = self._new_usage()
+        self._rate_limits = ClusterLimits(self.mesh, self.serving.limits)
+        self.releases, self.zones = self._new_tags()
         self.cluster_findings = ClusterFindings(self.mesh)
 
         self.voting = values = self._open_values()
@@ -247,22 +254,26 @@ class Node:
         self.addresses = self._new_addresses()
         self._watch_networks()
 
-        self._may_listen, self._leaving = trio.Event(), trio.Event()
-        self._ends = trio.Event()
+        self._may_listen, self._stop_requested = trio.Event(), trio.Event()
+        self._should_end = trio.Event()
         """Set once `run` is to stop serving, either to leave the cluster or for an upgrade."""
         self.reloader = self._new_reloader()
         self.certificate_watch = CertificateWatch(self.reloader)
-        self.absent = AbsentAddresses(lambda: self.reloader.settings)
+        self.absent_addresses = AbsentAddresses(lambda: self.reloader.settings)
         self.readiness = self._new_readiness()
-        self.names = self._new_names()
-        self.ports = OwnPorts(self.redis, self.values, self.names, parts.state.port_outcomes or {})
-        self.pushing = self._new_pushing(values)
+        self.dns = self._new_delegated_names()
+        self.ports = BuiltinServices(
+            self.redis, self.values, self.dns, parts.state.port_outcomes or {}
+        )
+        self.config_pusher = self._new_config_pusher(values)
         self.upgrades_on_request = self._new_upgrades()
         self.rotator, self.rebalancer = self._new_rotator(values), self._new_rebalancer()
 
-        self.serves, self._has_all = trio.Event(), trio.Event()
-        """`_has_all` is set, except while the previous process is handing its connections over."""
-        self._has_all.set()
+        self.serving_started, self._takeover_complete = trio.Event(), trio.Event()
+        """`_takeover_complete` is set, except while the previous process is handing its connections
+        over.
+        """
+        self._takeover_complete.set()
         self._reloads_due = 0
         """The number of SIGHUP reloads that are unfinished, or left to the next process."""
         self._reloads_before_upgrade = 0
@@ -274,7 +285,7 @@ class Node:
         for override in self.mesh.overrides.all():
             with Contained("overrides"):
                 applied.apply(override)
-        self.serving.on_found = applied.apply_to_found
+        self.serving.on_backends_discovered = applied.apply_to_discovered
         return applied
 
     def _new_reloader(self) -> Reloader:
@@ -285,32 +296,32 @@ class Node:
             mesh=self.mesh,
             serving=self.serving,
             overrides=self._overrides,
-            complete=self.parts.kubernetes.complete,
-            site_lifetimes=AcquiredDates(
+            add_sites=self.parts.kubernetes.with_ingress_settings,
+            site_lifetimes=DynamicCertificateDates(
                 self.serving.plane, self.certificates, self.parts.kubernetes.lifetimes
             ).facts,
             revoked=frozenset((kind, digest) for kind, digest in self.parts.state.revoked),
         )
-        reloader.on_change = self._follow_settings
+        reloader.on_change = self._on_settings_changed
         reloader.loaded_at = self.parts.loaded_at
         reloader.succeeded, reloader.failed = self.parts.state.reloads
-        reloader.on_credentials = self._follow_credentials
+        reloader.on_credentials = self._on_credentials_changed
         reloader.last_failure = self.parts.reload_failure
-        self.redis.use(self.settings.redis_clients, reloader.credentials)
+        self.redis.apply_settings(self.settings.redis_or_pubsub, reloader.credentials)
         return reloader
 
-    def _watch_sessions(self) -> None:
+    def _wire_sessions(self) -> None:
         """Connect the stick table to the data plane: secrets, balancing, and moves of sessions."""
         cookie_secrets, key_secret = self._secrets()
         self.serving.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         self.mesh.pins.on_moved = self.serving.plane.count_move
         self.mesh.pins.choose_by_hash = self.serving.plane.choose_by_hash
-        self.serving.rooms.follow(self.store)
+        self.serving.rooms.watch_store(self.store)
         # Equal names under different sticky rules become one room (shared session) only once the
         # releases of all members do that.
         self.mesh.watch_view(
-            lambda: self.serving.merge_names(
-                merges=not self.mesh.lacking(Feature.ROOM_NAMES, or_dead=True)
+            lambda: self.serving.merge_room_names(
+                merges=not self.mesh.members_lacking(Feature.ROOM_NAMES, or_dead=True)
             )
         )
         self.mesh.table.why_unusable = self._why_unusable
@@ -332,12 +343,12 @@ class Node:
             self.mesh,
             lambda: plane.pools,
             sessions_at=self.store.count_at,
-            misses_member=self._peer_health.misses_member,
+            may_be_partitioned=self._peer_health.may_be_partitioned,
         ).claim
         with Contained("monitoring"):
             self.parts.monitoring.restore_faults(self.parts.state)
 
-    def _watch_fitness(self) -> None:
+    def _wire_fitness(self) -> None:
         """Apply the option `on_sickness`, and restore which duties the node had given up.
 
         A node that finds itself degraded ("sick") hands duties such as its floating addresses to
@@ -348,7 +359,7 @@ class Node:
             cluster = self.reloader.settings.cluster
             return cluster is not None and cluster.on_sickness == "report"
 
-        self.mesh.fitness.only_reports = only_reports
+        self.mesh.fitness.is_report_only = only_reports
         with Contained("fitness checks"):
             self.mesh.fitness.restore(self.parts.state.fitness)
 
@@ -362,29 +373,31 @@ class Node:
         )
         return Tag(self.mesh, PROGRAM, __version__), zones
 
-    def _share_listed_backends(self) -> None:
+    def _share_configured_backends(self) -> None:
         """Exchange with the other nodes the addresses of backends that a reload has added."""
         if self.settings.cluster is None:
             return
         lookup = BackendLookup(
             self.mesh,
-            listed=self._listed_at,
+            listed=self._configured_address,
             since_ms=lambda: round(1_000 * self.reloader.loaded_at),
             ahead_s=self.wall_clocks.ahead_s,
         )
         discoverer = self.serving.plane.backend_watch.discoverer
-        discoverer.find_listed = lookup.find
-        discoverer.has_slower_member = self.wall_clocks.has_slower_member
+        discoverer.find_at_peers = lookup.find
+        discoverer.has_slower_member = self.wall_clocks.has_member_behind
 
     def _share_slow_start(self) -> None:
         """Exchange with the other nodes since when each backend has been up, for slow start."""
         slow_start = self.serving.plane.backend_watch.slow_start
         mesh = self.mesh
-        shared = SharedObservations(mesh, here=slow_start.observations, on_change=slow_start.review)
-        slow_start.elsewhere = shared.elsewhere
+        shared = SharedObservations(
+            mesh, here=slow_start.observations, on_change=slow_start.on_peer_observations
+        )
+        slow_start.peer_observations = shared.elsewhere
         slow_start.on_change = shared.send_changes
 
-    def _listed_at(self, pool: PoolName, backend: BackendName) -> Address | None:
+    def _configured_address(self, pool: PoolName, backend: BackendName) -> Address | None:
         """Return a backend's address in the configuration in force; None if it is not there."""
         pool_settings = self.reloader.settings.pools.get(pool)
         backends = () if pool_settings is None else pool_settings.backends
@@ -409,7 +422,7 @@ class Node:
             folder,
             reactor,
             keyring=self._keyring(),
-            on_clock=self.serving.date_cookies,
+            on_clock=self.serving.set_cookie_clock,
         )
 
     def _new_certificates(self, values: "NodeValues | None") -> NodeCertificates:
@@ -419,71 +432,74 @@ class Node:
             # Without a cluster, certificates are not shared.
             None if self.settings.cluster is None or values is None else values.shared,
             keyring=self._keyring,
-            show=self.serving.use_issued,
+            give_to_listeners=self.serving.use_issued_certificates,
         )
-        certificates.use(self.settings)
+        certificates.use_settings(self.settings)
         return certificates
 
-    def _new_pushing(self, values: "NodeValues | None") -> "ConfigPusher | None":
+    def _new_config_pusher(self, values: "NodeValues | None") -> "ConfigPusher | None":
         """Return the part that applies pushed configuration; None on a witness or a lone node."""
         cluster = self.settings.cluster
         if cluster is None or cluster.witness or values is None:
             return None
         from meshlb.node.addresses.new_addresses import NewAddressCheck
-        from meshlb.node.config.common_file import CommonFile, taken_file
+        from meshlb.node.config.common_file import PushParticipant, push_record_file
         from meshlb.node.config.pushing import ConfigPusher
 
         folder = self.parts.directory.path
-        pushed_config = CommonFile(
+        pushed_config = PushParticipant(
             self.mesh,
             self.parts.config,
             values=values.shared,
             reloader=self.reloader,
-            kept=taken_file(folder, cluster_label(cluster.name)),
-            folder=folder,
+            push_record=push_record_file(folder, cluster_label(cluster.name)),
+            backup_folder=folder,
         )
         new_addresses = NewAddressCheck(self.mesh, self.addresses.addresses)
-        return ConfigPusher(pushed_config, self.mesh, self.programs, new_addresses)
+        return ConfigPusher(pushed_config, self.mesh, self.releases, new_addresses)
 
     def _new_rotator(self, values: "NodeValues | None") -> "CredentialRotator | None":
-        if self.pushing is None or values is None:
+        if self.config_pusher is None or values is None:
             return None
         from meshlb.node.config.rotations import CredentialRotator
 
-        pushed_config = self.pushing.common
+        pushed_config = self.config_pusher.participant
         return CredentialRotator(
             self.mesh, pushed_config, values=values.shared, reloader=self.reloader
         )
 
-    def _follow_settings(self, settings: Settings) -> None:
-        self.certificates.use(settings)
-        self.certificate_watch.follow_reload()
-        self._update_environment(settings)
-        if self.pushing is not None:
-            self.pushing.common.file_changed()
+    def _on_settings_changed(self, settings: Settings) -> None:
+        self.certificates.use_settings(settings)
+        self.certificate_watch.on_reload()
+        self._update_environment_file(settings)
+        if self.config_pusher is not None:
+            self.config_pusher.participant.on_file_changed()
         else:
             self.parts.config.mark_applied()
 
-    def _update_environment(self, settings: Settings) -> None:
+    def _update_environment_file(self, settings: Settings) -> None:
         """Update the admin API's address in the environment file, off the event loop."""
-        self.mesh.disk.submit("environment", lambda: follow_admin(self.parts.config.path, settings))
+        self.mesh.disk.submit(
+            "environment", lambda: update_environment_file(self.parts.config.path, settings)
+        )
 
-    def _follow_credentials(self, settings: Settings) -> None:
-        self.redis.use(settings.redis_clients, self.reloader.credentials)
-        if self.pushing is not None:
-            self.pushing.common.compare_tables()
-            self.pushing.common.wake()  # A rotation or `ca.pem` may be due for the new files.
+    def _on_credentials_changed(self, settings: Settings) -> None:
+        self.redis.apply_settings(settings.redis_or_pubsub, self.reloader.credentials)
+        if self.config_pusher is not None:
+            self.config_pusher.participant.compare_tables()
+            # A rotation or `ca.pem` may be due for the new files.
+            self.config_pusher.participant.wake()
 
     def _new_redis_service(self) -> RedisService:
         shared_values = None if self.values is None else self.values.shared
         port = self.parts.listening.redis
-        gate = RedisGate(self.serving.plane.limits, self.serving.plane.access_logs)
+        gate = RedisGate(self.serving.plane.rate_limits, self.serving.plane.access_logs)
         # This node can take over Redis clients from a sick node while it serves and is not drained.
         self.mesh.fitness.offer(
             Duty.REDIS, lambda: self.redis.is_serving and not self.addresses.is_away
         )
         return RedisService(
-            self.settings.redis_clients,
+            self.settings.redis_or_pubsub,
             self.mesh,
             port,
             shared_values,
@@ -499,13 +515,13 @@ class Node:
             serving=self.serving,
             redis=self.redis,
             folder=self.parts.directory.path,
-            leave_timeout_s=self._leave_timeout_s,
+            leave_timeout_s=self._address_drain_timeout_s,
             is_taking_over=lambda: self.is_taking_over,
         )
-        self.redis.floating = addresses.addresses.keys()
+        self.redis.floating_addresses = addresses.addresses.keys()
         state = self.parts.state
         # Continue with the floating addresses that the previous `Node` had.
-        addresses.recall(state.addresses, state.used_addresses, is_away=state.is_drained)
+        addresses.restore(state.addresses, state.used_addresses, is_away=state.is_drained)
         return addresses
 
     def _watch_networks(self) -> None:
@@ -517,26 +533,31 @@ class Node:
 
     def _new_readiness(self) -> Readiness:
         # In a tie (a partial partition), members compare these to choose the side that wins.
-        self.mesh.membership.ties.count_pools = lambda: self.readiness.count_pools()
+        self.mesh.membership.ties.count_pools = lambda: self.readiness.count_usable_pools()
         self.mesh.membership.ties.is_serving = self.mesh.fitness.is_serving
         return Readiness(
-            self.mesh, self.serving, self.addresses, self.voting, self.parts.kubernetes, self.absent
+            self.mesh,
+            self.serving,
+            self.addresses,
+            self.voting,
+            self.parts.kubernetes,
+            self.absent_addresses,
         )
 
-    def _leave_timeout_s(self) -> float:
+    def _address_drain_timeout_s(self) -> float:
         """Return how long a planned move of a floating address may wait for long requests."""
         if why_unfit(self.mesh, Duty.ADDRESS):
             return 0.0  # This node is sick, so its addresses move at once.
         total_s = self.reloader.settings.node.shutdown_timeout_s
-        return total_s * ADDRESSES_FRACTION_MAX if self._leaving.is_set() else total_s
+        return total_s * ADDRESSES_FRACTION_MAX if self._stop_requested.is_set() else total_s
 
-    def _new_names(self) -> DelegatedNames:
+    def _new_delegated_names(self) -> DelegatedNames:
         # This node can replace a sick one in the DNS answers while it is ready and reachable.
         self.mesh.fitness.offer(
             Duty.DNS,
             lambda: (
                 not self.readiness.why_not_ready()
-                and not (self._leaving.is_set() or self.absent.why_unreachable())
+                and not (self._stop_requested.is_set() or self.absent_addresses.why_unreachable())
             ),
         )
         return DelegatedNames(
@@ -544,10 +565,10 @@ class Node:
             self.mesh,
             self.parts.listening.dns,
             floating=self.addresses,
-            absent=lambda: self.absent.hosts(),
-            texts=self.certificates.text_records,
+            absent_addresses=lambda: self.absent_addresses.hosts(),
+            text_records=self.certificates.text_records,
             why_closed=lambda: why_closed(self.mesh, self.serving),
-            lacks=lambda: self.readiness.lacks() or self.readiness.why_unfit(),
+            why_degraded=lambda: self.readiness.why_not_voting() or self.readiness.why_unfit(),
         )
 
     def _new_upgrades(self) -> RequestedUpgrades:
@@ -557,7 +578,11 @@ class Node:
             if self.is_taking_over or self.serving.handover.is_paused:
                 return UPGRADING
             why_no_majority = "" if self.mesh.is_quorate else "it is not in the majority"
-            return why_closed(self.mesh, self.serving) or self.readiness.lacks() or why_no_majority
+            return (
+                why_closed(self.mesh, self.serving)
+                or self.readiness.why_not_voting()
+                or why_no_majority
+            )
 
         return RequestedUpgrades(
             self.mesh,
@@ -566,7 +591,7 @@ class Node:
             self.parts.config.path.absolute(),
             upgrade=self.upgrade,
             why_not_ready=why_not_ready,
-            losses=lambda release: downgrade_warnings(
+            downgrade_warnings=lambda release: downgrade_warnings(
                 release,
                 self.mesh.keys,
                 self.serving.cookie_rules,
@@ -582,16 +607,16 @@ class Node:
         return Rebalancer(
             self.mesh,
             settings=settings,
-            here=self._load,
-            kinds_here=partial(count_kinds, self.serving, self.redis),
+            own_load=self._own_load,
+            own_kind_counts=partial(count_kinds, self.serving, self.redis),
             close=partial(close_surplus, self.serving, self.redis),
         )
 
-    def _load(self) -> NodeLoad:
+    def _own_load(self) -> NodeLoad:
         """Return this node's WebSocket counts, and why a rebalance must not send it more, if so."""
         counters = self.serving.counters()
         reason = self.readiness.why_not_ready() or self.readiness.why_unfit()
-        if self._leaving.is_set():
+        if self._stop_requested.is_set():
             reason = "the node is leaving"
         elif self.serving.handover.is_paused or self.is_taking_over:
             reason = "the node is being upgraded"
@@ -602,7 +627,11 @@ class Node:
     def _keyring(self) -> Keyring:
         """Return the cluster's keyring, or without a cluster one with this node's own secret."""
         keys = self.mesh.keys
-        return Keyring((own_secret(self.parts.directory.path),)) if keys is None else keys.keyring
+        return (
+            Keyring((standalone_secret(self.parts.directory.path),))
+            if keys is None
+            else keys.keyring
+        )
 
     def hash_key(self) -> HashKey:
         """Return the key under which session keys are hashed."""
@@ -623,10 +652,10 @@ class Node:
             table=self.mesh.table,
             table_now=self.mesh.clock.now,
             is_strict=cluster is not None and cluster.mode == "strict",
-            standby=self.parts.standby,
+            spawner=self.parts.worker_spawner,
         )
         plane = self._new_plane(workers.role)
-        self.parts.kubernetes.feed(plane.backend_watch.discoverer)
+        self.parts.kubernetes.attach_discoverer(plane.backend_watch.discoverer)
         return Serving(plane, workers)
 
     def _new_plane(self, role: ProcessRole) -> DataPlane:
@@ -658,29 +687,31 @@ class Node:
             The new process, in which case serving is paused; None if the node has left.
         """
         parts = self.parts
-        if self._is_first and parts.inheritance is None:  # In an upgrade, they are handed over.
+        if (
+            self._is_first_in_process and parts.handoff is None
+        ):  # In an upgrade, they are handed over.
             with Contained("recent events"):
                 restore_events(parts.directory.path)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, "signals", self._handle_signals, nursery)
-            if self._is_first:
+            if self._is_first_in_process:
                 # The data plane runs in the process's nursery, because it outlives this `Node`.
                 await parts.nursery.start(partial(self.serving.run, may_listen=self._may_listen))
-                if parts.inheritance is not None:
-                    parts.inheritance.equip(self.serving)
+                if parts.handoff is not None:
+                    parts.handoff.pass_to_serving(self.serving)
             await nursery.start(self.mesh.run)
             if self.voting is not None:
                 nursery.start_soon(self.voting.run)
             await nursery.start(keep_running, "rebalancing", self.rebalancer.run)
-            self._start_parts(nursery)
+            self._start_background_tasks(nursery)
             with Contained("start"):
-                self._announce(parts.listening.admin.place)
-                self._update_environment(self.reloader.settings)
-            self.reloader.begin()
-            nursery.start_soon(self._open_when_ready, nursery)
+                self._log_start(parts.listening.admin.place)
+                self._update_environment_file(self.reloader.settings)
+            self.reloader.allow_reloads()
+            nursery.start_soon(self._accept_when_ready, nursery)
 
-            await self._ends.wait()
+            await self._should_end.wait()
             successor = await self._prepare_upgrade()
             if successor is None:
                 await self._leave()
@@ -688,12 +719,12 @@ class Node:
                 await self._pause(successor)
             nursery.cancel_scope.cancel()
 
-        if successor is not None and self._leaving.is_set():
+        if successor is not None and self._stop_requested.is_set():
             # A stop request has arrived during the pause; the handover passes it on.
             parts.supervision.requeue_stop()
         return successor
 
-    def _start_parts(self, nursery: trio.Nursery) -> None:
+    def _start_background_tasks(self, nursery: trio.Nursery) -> None:
         """Start the background tasks, each of which is restarted on its own after a bug."""
 
         def keep(part: str, run: Callable[..., Awaitable[None]], *arguments: object) -> None:
@@ -703,40 +734,40 @@ class Node:
         cluster = self.settings.cluster
         if self.voting is not None:
             keep("upgrades", self._replace_if_restored, self.voting.shared.memory_restored)
-        keep("upkeep of the stores", keep_store, self.store, self.mesh)
+        keep("upkeep of the stores", maintain_pin_store, self.store, self.mesh)
         keep("upkeep of the stores", forget_expired_pins, self.mesh)
-        keep("overrides", keep_overrides, self.mesh)
-        keep("recent events", keep_events, parts.directory.path)
-        keep("upkeep of the stores", keep_temporary, parts.directory)
-        keep("certificates", watch_dates, lambda: self.reloader.dates)
+        keep("overrides", age_overrides, self.mesh)
+        keep("recent events", keep_saving_events, parts.directory.path)
+        keep("upkeep of the stores", touch_temporary_directory, parts.directory)
+        keep("certificates", watch_dates, lambda: self.reloader.certificate_dates)
         keep("certificates", self.certificate_watch.run)
         if cluster is not None:
-            for part in (self.programs, self.zones, self.wall_clocks):
+            for part in (self.releases, self.zones, self.wall_clocks):
                 keep("messages between members", part.run)
             keep("floating addresses", self.addresses.run)
         else:
             keep("fitness checks", review_fitness, self.mesh)
         if cluster is not None and not cluster.witness:
-            keep("connection counts", self.usage.run)
-            keep("shared rate limits", self._limits.run)
+            keep("connection counts", self.backend_usage.run)
+            keep("shared rate limits", self._rate_limits.run)
             keep("floating addresses", self.lost_clients.run)
             keep("fitness checks", self._sensors.run)
         if cluster is None or not cluster.witness:
             keep("checks before a session moves", self._peer_health.run)
-        if self.pushing is not None and self.rotator is not None:
-            keep("pushed configuration", self.pushing.common.run)
-            keep("pushed configuration", self.pushing.new_addresses.run)
+        if self.config_pusher is not None and self.rotator is not None:
+            keep("pushed configuration", self.config_pusher.participant.run)
+            keep("pushed configuration", self.config_pusher.new_addresses.run)
             keep("rotation of credentials", self.rotator.run)
-        refresh = self.reloader.refresh
+        refresh = self.reloader.refresh_sites
         listeners = self.serving.plane.listeners
-        keep("Kubernetes", parts.kubernetes.serve, refresh, self._is_first_member, listeners)
-        keep("DNS server", self.names.run)
+        keep("Kubernetes", parts.kubernetes.serve, refresh, self._has_lowest_name, listeners)
+        keep("DNS server", self.dns.run)
         keep("Redis clients", self.redis.run)
         keep("upgrades", self.upgrades_on_request.run)
-        keep("certificates", self.certificates.run, self.serves)
+        keep("certificates", self.certificates.run, self.serving_started)
         keep("admin API", parts.serve_operators, self)
 
-    def _is_first_member(self) -> bool:
+    def _has_lowest_name(self) -> bool:
         """Return whether this node's name sorts first among the alive nodes that serve clients."""
         members = self.mesh.members()
         names = [
@@ -749,12 +780,12 @@ class Node:
     def close(self) -> None:
         """Release what this object has opened itself; call it after `run`."""
         self.addresses.close()
-        self.absent.close()
+        self.absent_addresses.close()
         self.store.note_wall_clock(self.mesh.clock.now(), time.time())
         if self.voting is not None:
             self.voting.close()
 
-    def _announce(self, admin_address: object) -> None:
+    def _log_start(self, admin_address: object) -> None:
         log.info(
             "node started",
             node=self.settings.node.name,
@@ -768,7 +799,7 @@ class Node:
             compiled=is_compiled(),
         )
 
-    async def _open_when_ready(self, nursery: trio.Nursery) -> None:
+    async def _accept_when_ready(self, nursery: trio.Nursery) -> None:
         """Accept clients once the stick table is in sync, and the configuration is up to date."""
         parts = self.parts
         is_reload_due = self.parts.state.is_reload_due
@@ -780,18 +811,20 @@ class Node:
         await nursery.start(keep_running, "files in data_dir", self.mesh.disk.run)
         if self.values is not None:
             await run_once("the cluster's clock", self.values.agree_on_time)
-        if self.pushing is not None:
-            await run_once("pushed configuration", self.pushing.common.catch_up)
+        if self.config_pusher is not None:
+            await run_once(
+                "pushed configuration", self.config_pusher.participant.wait_until_caught_up
+            )
         await keep_running("Kubernetes", parts.kubernetes.wait_applied)
-        if self._is_first:  # Otherwise the data plane still has its rate-limit counts.
+        if self._is_first_in_process:  # Otherwise the data plane still has its rate-limit counts.
             with Contained("shared rate limits"):
-                self._limits.inherit(parts.state.admitted)
+                self._rate_limits.inherit(parts.state.admitted)
 
         # Accept clients, and continue with what the previous `Node` has left.
         self._may_listen.set()
         await self.serving.wait_accepting()
         with Contained("monitoring"):
-            self._inherit_times()
+            self._restore_start_times()
         self.serving.handover.resume()
         self.redis.open(parts.state.redis)
         with Contained("monitoring"):
@@ -804,18 +837,18 @@ class Node:
 
         freeze_gc()
         log.info("node ready", node=self.settings.node.name)
-        sd_notify.tell_ready()
-        if (handoff := parts.inheritance) is not None:
-            parts.inheritance = None
-            self._has_all = trio.Event()
-            parts.nursery.start_soon(self._inherit, handoff)
+        sd_notify.notify_ready()
+        if (handoff := parts.handoff) is not None:
+            parts.handoff = None
+            self._takeover_complete = trio.Event()
+            parts.nursery.start_soon(self._take_over, handoff)
         else:
-            self._settle()
-        self.serves.set()
+            self._allow_journals()
+        self.serving_started.set()
         if is_reload_due:  # A SIGHUP has arrived during the upgrade.
             await run_once("reloads", self._reload)
 
-    def _inherit_times(self) -> None:
+    def _restore_start_times(self) -> None:
         """Restore since when each finding has lasted, and each backend whose state is unchanged."""
         self.parts.monitoring.restore_incidents(self.parts.state)
         for pool, name, state, since in self.parts.state.backends_since:
@@ -823,28 +856,28 @@ class Node:
             if backend is not None and backend.state.value == state:
                 backend.state_since = since
 
-    async def _inherit(self, handoff: NodeHandoff) -> None:
+    async def _take_over(self, handoff: NodeHandoff) -> None:
         """Take over the connections of the previous process.
 
         Afterwards, move any listener whose configured address has changed in the upgrade.
         """
         parts = self.parts
-        await handoff.take(self.serving, self.redis, parts.directory, parts.supervision)
+        await handoff.take_connections(self.serving, self.redis, parts.directory, parts.supervision)
         log.info("upgrade: this process has taken over", version=__version__)
-        self._has_all.set()
-        self._settle()
-        await run_once("reloads", self.reloader.settle)
+        self._takeover_complete.set()
+        self._allow_journals()
+        await run_once("reloads", self.reloader.rebind_listeners)
 
     @property
     def is_taking_over(self) -> bool:
         """Whether the previous process has yet to hand everything over."""
-        return self.parts.inheritance is not None or not self._has_all.is_set()
+        return self.parts.handoff is not None or not self._takeover_complete.is_set()
 
-    def _settle(self) -> None:
+    def _allow_journals(self) -> None:
         """Let the stores use their journals, as no previous process can reopen them any more."""
         self.store.allow_journal()
         if self.voting is not None:
-            self.voting.settle()
+            self.voting.on_takeover_final()
 
     async def _handle_signals(self, nursery: trio.Nursery) -> None:
         """Upgrade on SIGUSR2, reload on SIGHUP, and stop on any other signal."""
@@ -855,7 +888,7 @@ class Node:
                 # A waiting reload has not read the file yet, so it also covers this signal.
                 if not self.reloader.is_waiting:
                     nursery.start_soon(run_once, "reloads", self._reload)
-            elif self._leaving.is_set():
+            elif self._stop_requested.is_set():
                 log.warning(
                     "second stop request: this node is stopping at once, without finishing its"
                     " drain"
@@ -866,8 +899,8 @@ class Node:
 
     def leave(self) -> None:
         """Start the same shutdown as SIGTERM."""
-        self._leaving.set()
-        self._ends.set()
+        self._stop_requested.set()
+        self._should_end.set()
 
     async def upgrade(self) -> Successor:
         """Start the new program, which takes over a moment later.
@@ -876,18 +909,20 @@ class Node:
             UpgradeError: the new program cannot take over, and nothing has changed.
         """
         # Write the stick table's journal to its tables now, while clients are still served.
-        # `empty_journal` returns whether more is left.
-        with trio.move_on_after(EMPTYING_S_MAX) as flush_scope:
-            while self.store.empty_journal():  # noqa: ASYNC110 - later, clients would wait for it
+        # `checkpoint_next_slice` returns whether more is left.
+        with trio.move_on_after(JOURNAL_FLUSH_S_MAX) as flush_scope:
+            while self.store.checkpoint_next_slice():  # noqa: ASYNC110 - later, clients would wait for it
                 await trio.sleep(READY_POLL_S / 10)
-        if flush_scope.cancelled_caught or (self.store.degraded and self.store.is_disk_busy()):
+        if flush_scope.cancelled_caught or (
+            self.store.degraded_reason and self.store.is_disk_busy()
+        ):
             reason = "the disk is too slow to take the latest pins: try again"
             log.error("upgrade failed; this process keeps serving", reason=reason, faults=[])
             raise UpgradeError(reason)
 
-        if not self.serving.accepting or self._leaving.is_set():
+        if not self.serving.accepting or self._stop_requested.is_set():
             raise UpgradeError("the node is not serving clients at the moment")
-        await self._has_all.wait()  # The upgrade before this one has to be complete.
+        await self._takeover_complete.wait()  # The upgrade before this one has to be complete.
         reloads_so_far = self.reloader.succeeded
         successor = await self.parts.upgrader.start(self.reloader.settings)
         self._reloads_before_upgrade = reloads_so_far
@@ -905,14 +940,14 @@ class Node:
         This process would reuse sequence numbers of datagrams and broadcasts, which peers refuse.
         """
         await memory_restored.wait()
-        await self.serves.wait()
+        await self.serving_started.wait()
         with contextlib.suppress(UpgradeError):
             await self.upgrade()
 
     async def _end_for_successor(self) -> None:
         """Make `run` pause, once the response to the upgrade request has had time to be sent."""
-        await trio.sleep(ANSWER_S)
-        self._ends.set()
+        await trio.sleep(RESPONSE_DELAY_S)
+        self._should_end.set()
 
     async def _prepare_upgrade(self) -> Successor | None:
         """Wait until no floating address is moving, and return the new process of the upgrade.
@@ -921,32 +956,34 @@ class Node:
         drain and the stop of the new process could each take a whole `shutdown_timeout`.
         """
         successor = self.parts.upgrader.successor
-        if self._leaving.is_set() or successor is None:
+        if self._stop_requested.is_set() or successor is None:
             return None
         is_prepared = False
         async with trio.open_nursery() as nursery:
 
             async def cancel_at_stop() -> None:
-                await self._leaving.wait()
+                await self._stop_requested.wait()
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(run_once, "upgrades", cancel_at_stop)
-            await self.addresses.prepare_rest()
+            await self.addresses.prepare_upgrade()
             is_prepared = True
             nursery.cancel_scope.cancel()
         if is_prepared:
             return successor
         await successor.give_up()
-        self.parts.upgrader.failed("the node was told to stop")
+        self.parts.upgrader.record_failure("the node was told to stop")
         return None
 
     async def _pause(self, successor: Successor) -> None:
         """Stop all new work for an upgrade, and share all that this node knows with the cluster."""
         self.mesh.fitness.freeze_for_upgrade()
-        self.names.rest()
+        self.dns.stop_answering()
         parts = self.parts
         redis_abilities = successor.redis_abilities
-        parts.redis_clients = await self.redis.rest(redis_abilities, timeout_s=REDIS_S_MAX)
+        parts.redis_clients = await self.redis.pause_for_upgrade(
+            redis_abilities, timeout_s=REDIS_S_MAX
+        )
         with Contained("upgrades") as socket_creation:
             control_sockets = successor.open_control_sockets(self.serving.processes)
         if socket_creation.has_failed:  # The handover then fails, and this process resumes.
@@ -954,10 +991,10 @@ class Node:
             control_sockets = []
         await self.serving.handover.pause(control_sockets)
         await self.mesh.leave(for_good=False)
-        self.addresses.rest()
-        parts.state = self._state()
+        self.addresses.stop_renewing()
+        parts.state = self._collect_state()
 
-    def _state(self) -> NodeState:
+    def _collect_state(self) -> NodeState:
         """Return the state with which the next `Node` continues, here or in a new process."""
         # Trio's clock has a different offset in each process, so pass on `time.monotonic` values.
         ahead_s = time.monotonic() - trio.current_time()
@@ -969,12 +1006,12 @@ class Node:
         }
         state = NodeState(
             members=alive_since,
-            addresses=self.addresses.kept(),
-            used_addresses=self.addresses.used(),
+            addresses=self.addresses.held_history(),
+            used_addresses=self.addresses.addresses_in_use(),
             is_drained=self.addresses.is_away,
-            pinged=[*self._sensors.pings.worked],
+            pinged=[*self._sensors.pings.ever_worked],
             backends=self.serving.plane.backend_watch.pack(),
-            admitted=self.serving.limits.known_admitted(),
+            admitted=self.serving.limits.bucket_levels(),
             redis=self.redis.state(),
             reloads=(self.reloader.succeeded, self.reloader.failed),
             revoked=[*self.reloader.credentials.revoked],
@@ -998,16 +1035,16 @@ class Node:
         During an upgrade, `_reloads_due` stays raised, so that the next process does the reload.
         """
         self._reloads_due += 1
-        if self.serving.handover.is_paused and self.serves.is_set():
+        if self.serving.handover.is_paused and self.serving_started.is_set():
             return  # The node is paused for an upgrade.
-        sd_notify.tell_reloading()
+        sd_notify.notify_reloading()
         try:
             await self.reloader.reload()
         except ConfigError:
-            if self.serving.handover.is_paused and self.serves.is_set():
+            if self.serving.handover.is_paused and self.serving_started.is_set():
                 return  # An upgrade has begun meanwhile, so the reload stays due.
         finally:
-            sd_notify.tell_ready()
+            sd_notify.notify_ready()
         self._reloads_due -= 1
 
     async def _leave(self) -> None:
@@ -1015,7 +1052,7 @@ class Node:
         total_s = self.reloader.settings.node.shutdown_timeout_s
         deadline = trio.current_time() + total_s
         leave_s = min(LEAVE_S_MAX, total_s * LEAVE_FRACTION_MAX)
-        sd_notify.tell_stopping()
+        sd_notify.notify_stopping()
         self.parts.supervision.note_stopping()
         log.info(
             "this node is shutting down: it drains its clients and leaves the cluster",
@@ -1030,14 +1067,14 @@ class Node:
 
         # First direct new clients elsewhere: by DNS, and by releasing the floating addresses.
         with Contained("DNS server"):
-            self.names.leave()
-        with trio.move_on_after(total_s * INHERIT_FRACTION_MAX):
-            await self._has_all.wait()
+            self.dns.leave()
+        with trio.move_on_after(total_s * TAKEOVER_FRACTION_MAX):
+            await self._takeover_complete.wait()
         with trio.move_on_after(total_s * ADDRESSES_FRACTION_MAX):
             # This releases each address once its clients have gone.
             await run_once("floating addresses", self.addresses.stay_away)
         with trio.move_on_after(ADDRESSES_CUT_S_MAX):
-            await run_once("floating addresses", self.addresses.cut_and_give_up)
+            await run_once("floating addresses", self.addresses.disconnect_and_give_up)
         with Contained("floating addresses"):
             self.addresses.give_up()
 
@@ -1057,13 +1094,13 @@ class Node:
         keys = self.mesh.keys
         assert keys is not None
         self.serving.use_secrets(cookie_secrets=keys.cookie_secrets, key_secret=keys.hash_key)
-        self.certificates.use_secrets()
+        self.certificates.on_secrets_changed()
 
     def _why_unusable(self, pool: PoolName, backend: BackendName) -> str:
         """Return why sessions leave a backend, as this node sees it now."""
         running_backend = self.serving.backend(pool, backend)
         if running_backend is None:
-            discovery = self.serving.plane.backend_watch.discoverer.of(pool)
+            discovery = self.serving.plane.backend_watch.discoverer.state_of(pool)
             if discovery is not None:
                 return f"{discovery.source} no longer resolves to {backend}"
             return f"{backend} is not configured any more"

@@ -13,7 +13,7 @@ PRIORITIES = {"critical": 2, "error": 3, "warning": 4, "info": 6, "debug": 7}
 STDERR = 2
 
 
-def is_stderr() -> bool:
+def stderr_is_journal() -> bool:
     """Return whether stderr goes to the journal: $JOURNAL_STREAM names its device and inode."""
     journal_stream = os.environ.get("JOURNAL_STREAM")
     if journal_stream is None:

@@ -1,8 +1,9 @@
 """Configures a node's log: it goes to stderr, as text in a terminal and as JSON elsewhere.
 
 The reader of the log may stall (a stopped terminal, a container's log driver, a hung disk), and no
-event loop should wait for that. So after `unblock`, a thread does the writing. A line that cannot
-be written, because the disk is full or the reader is gone, is lost, and the node continues.
+event loop should wait for that. So after `make_stderr_non_blocking`, a thread does the writing. A
+line that cannot be written, because the disk is full or the reader is gone, is lost, and the node
+continues.
 """
 
 import atexit
@@ -29,21 +30,21 @@ from meshlb.text.terminal import legible, legible_lines
 LINES_MAX: Final = 4_096
 """The most lines that wait to be written; further ones are dropped, and counted."""
 
-EXIT_S_MAX, EXIT_STILL_S_MAX = 5.0, 1.0
+FLUSH_S_MAX, FLUSH_STALL_S_MAX = 5.0, 1.0
 """How long an exiting process waits to flush its log: in total, and without any progress."""
 
-WRITE_AGAIN_S: Final = 0.25
+WRITE_RETRY_S: Final = 0.25
 """The pause of the writing thread after an internal error."""
 
 STDERR: Final = 2
 
-chosen = {"level": "info", "form": "auto"}
+current_options = {"level": "info", "form": "auto"}
 """The arguments of the latest `configure`, so that workers can be started with the same ones."""
 
 log = structlog.get_logger()
 
 
-class StderrOutlet(io.TextIOBase):
+class NonBlockingStderr(io.TextIOBase):
     """Replaces `sys.stderr`: `write` never waits, as a thread does the actual writing.
 
     A line is either queued as a whole, or dropped.
@@ -56,17 +57,17 @@ class StderrOutlet(io.TextIOBase):
         """Write to `descriptor`, whose flags stay as they are: other processes may share it."""
         self.dropped = 0
         self._descriptor = descriptor
-        self._reported = 0
+        self._reported_drops = 0
         """How many of the dropped lines the log has mentioned."""
-        self._written = 0
-        self._is_torn = False
+        self._write_count = 0
+        self._has_partial_line = False
         """Whether a failed write has left half a line, which the next write has to end first."""
-        self._thread_runs = False
+        self._is_thread_running = False
         self._local = threading.local()
         """Per thread, the attribute `begun` has the text that is not followed by a newline yet."""
         # `SimpleQueue` allows a `put` during a `put`, for instance by a destructor that logs. An
         # event in the queue is set once the lines before it are written; see `drain`.
-        self._lines: SimpleQueue[bytes | threading.Event] = SimpleQueue()
+        self._queue: SimpleQueue[bytes | threading.Event] = SimpleQueue()
 
     @property
     def encoding(self) -> str:  # type: ignore[override]  # the base has a plain attribute
@@ -92,28 +93,30 @@ class StderrOutlet(io.TextIOBase):
         ).rpartition("\n")
         self._local.begun = partial_line
         if newline:
-            self._put((complete_lines + newline).encode(errors="backslashreplace"))
+            self._queue_or_drop((complete_lines + newline).encode(errors="backslashreplace"))
         return len(text)
 
-    def _put(self, lines: bytes) -> None:
-        if self._lines.qsize() >= LINES_MAX:
+    def _queue_or_drop(self, lines: bytes) -> None:
+        if self._queue.qsize() >= LINES_MAX:
             self.dropped += lines.count(b"\n")
-        elif self._is_started():
-            self._lines.put(lines)
+        elif self._ensure_thread():
+            self._queue.put(lines)
         elif is_writable(self._descriptor):  # There is no thread, so write here if that is quick.
-            self._pass_on(lines)
+            self._write_blocking(lines)
         else:
             self.dropped += lines.count(b"\n")
 
-    def _is_started(self) -> bool:
+    def _ensure_thread(self) -> bool:
         """Start the writing thread unless it is running; return False if that is not possible."""
-        if not self._thread_runs:
-            self._thread_runs = True  # Set it first, in case starting the thread writes to stderr.
+        if not self._is_thread_running:
+            self._is_thread_running = (
+                True  # Set it first, in case starting the thread writes to stderr.
+            )
             try:
                 threading.Thread(target=self._run, name="log", daemon=True).start()
             except RuntimeError:  # The machine has no thread to spare just now.
-                self._thread_runs = False
-        return self._thread_runs
+                self._is_thread_running = False
+        return self._is_thread_running
 
     def _run(self) -> None:
         while True:
@@ -121,27 +124,27 @@ class StderrOutlet(io.TextIOBase):
                 self._write_all()
             except Exception:
                 report_bug("logging")
-                time.sleep(WRITE_AGAIN_S)
+                time.sleep(WRITE_RETRY_S)
 
     def _write_all(self) -> None:
         while True:
-            lines = self._lines.get()
+            lines = self._queue.get()
             if isinstance(lines, threading.Event):
                 lines.set()
-            elif self._pass_on(lines) and self._lines.qsize() < LINES_MAX // 2:
+            elif self._write_blocking(lines) and self._queue.qsize() < LINES_MAX // 2:
                 # The output works again and the queue has space, so report the lines that were
                 # lost.
-                newly_dropped = self.dropped - self._reported
-                self._reported = self.dropped
+                newly_dropped = self.dropped - self._reported_drops
+                self._reported_drops = self.dropped
                 if newly_dropped:
                     log.warning(
                         "dropped lines of this log: its output did not accept them",
                         lines=newly_dropped,
                     )
 
-    def _pass_on(self, lines: bytes) -> bool:
+    def _write_blocking(self, lines: bytes) -> bool:
         """Write `lines`, however long it takes; return whether that succeeded."""
-        remaining = memoryview(b"\n" + lines if self._is_torn else lines)
+        remaining = memoryview(b"\n" + lines if self._has_partial_line else lines)
         size = len(remaining)
         try:
             while remaining:
@@ -151,10 +154,10 @@ class StderrOutlet(io.TextIOBase):
                     is_writable(self._descriptor, timeout_s=1.0)
         except OSError:
             self.dropped += lines.count(b"\n")
-            self._is_torn = self._is_torn or len(remaining) < size
+            self._has_partial_line = self._has_partial_line or len(remaining) < size
             return False
-        self._is_torn = False
-        self._written += 1
+        self._has_partial_line = False
+        self._write_count += 1
         return True
 
     def drain(self) -> None:
@@ -162,12 +165,12 @@ class StderrOutlet(io.TextIOBase):
         if getattr(self._local, "begun", ""):
             self.write("\n")
         all_written = threading.Event()
-        self._lines.put(all_written)
-        deadline = time.monotonic() + EXIT_S_MAX
+        self._queue.put(all_written)
+        deadline = time.monotonic() + FLUSH_S_MAX
         written = -1  # The loop ends when a wait has passed without any write.
-        while written != self._written and time.monotonic() < deadline:
-            written = self._written
-            if not self._thread_runs or all_written.wait(EXIT_STILL_S_MAX):
+        while written != self._write_count and time.monotonic() < deadline:
+            written = self._write_count
+            if not self._is_thread_running or all_written.wait(FLUSH_STALL_S_MAX):
                 return
 
 
@@ -178,12 +181,12 @@ def is_writable(descriptor: int, *, timeout_s: float = 0.0) -> bool:
     return bool(poll.poll(timeout_s * 1_000))
 
 
-_outlet: StderrOutlet | None = None
+_non_blocking_stderr: NonBlockingStderr | None = None
 
 
-def unblock() -> None:
+def make_stderr_non_blocking() -> None:
     """Make sure that writing to stderr never blocks this process from now on."""
-    global _outlet
+    global _non_blocking_stderr
     if sys.stderr is not sys.__stderr__:
         return  # A test has replaced it, or this was done before.
     # If stdin, stdout or stderr is closed, open /dev/null in its place. Otherwise a file of the
@@ -192,45 +195,45 @@ def unblock() -> None:
         while (descriptor := os.open(os.devnull, os.O_RDWR)) <= STDERR:
             pass
         os.close(descriptor)
-    sys.stderr = _outlet = StderrOutlet(STDERR)
-    atexit.register(_outlet.drain)
+    sys.stderr = _non_blocking_stderr = NonBlockingStderr(STDERR)
+    atexit.register(_non_blocking_stderr.drain)
 
 
 def drain() -> None:
     """Wait a limited time until this process's log is written, unless the output is stalled."""
-    if _outlet is not None:
-        _outlet.drain()
+    if _non_blocking_stderr is not None:
+        _non_blocking_stderr.drain()
 
 
 def dropped() -> int:
     """Return how many lines of this process were lost."""
-    return 0 if _outlet is None else _outlet.dropped
+    return 0 if _non_blocking_stderr is None else _non_blocking_stderr.dropped
 
 
 def configure(*, level: str, form: str) -> None:
     """Configure structlog for this process; `level` and `form` are the options of `meshlb run`."""
-    chosen.update(level=level, form=form)
+    current_options.update(level=level, form=form)
     min_level = logging.getLevelName(level.upper())
     in_colour = sys.stderr.isatty()
     as_text = form == "text" or (form == "auto" and in_colour)
 
     processors: list[structlog.typing.Processor] = [
-        _RepeatedErrors(),
+        _TracebackThrottle(),
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
-        _keep_and_filter(min_level),
+        _record_and_filter(min_level),
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
     render: structlog.typing.Processor
     if as_text:
-        processors.append(_legibly)
+        processors.append(_escape_unprintable)
         render = structlog.dev.ConsoleRenderer(
             colors=in_colour, exception_formatter=_write_traceback
         )
     else:
-        processors += [structlog.processors.format_exc_info, _begin_with_the_event]
+        processors += [structlog.processors.format_exc_info, _put_main_fields_first]
         render = structlog.processors.JSONRenderer()
-    processors.append(_for_the_journal(render) if journald.is_stderr() else render)
+    processors.append(_with_journal_priority(render) if journald.stderr_is_journal() else render)
 
     structlog.configure(
         processors=processors,
@@ -241,7 +244,7 @@ def configure(*, level: str, form: str) -> None:
     )
 
     accept_logger = logging.getLogger("trio.serve_listeners")
-    accept_logger.handlers = [_AcceptFailures()]
+    accept_logger.handlers = [_AcceptFailureHandler()]
     accept_logger.propagate = False
 
 
@@ -272,7 +275,7 @@ def _report_failure_to_log(fields: Mapping[str, Any]) -> None:
         report_bug("logging")
 
 
-def _keep_and_filter(min_level: int) -> structlog.typing.Processor:
+def _record_and_filter(min_level: int) -> structlog.typing.Processor:
     """Return a processor that records each event as recent, and drops those below `min_level`.
 
     So the list of recent events is the same at every level of the log.
@@ -297,7 +300,7 @@ ERROR_LOG_EVERY_S_MAX: Final = 6 * 3_600.0
 """The time before the log repeats an internal error doubles between these limits."""
 
 
-class _RepeatedErrors:
+class _TracebackThrottle:
     """Drops a traceback that was logged a short time ago, as each client may hit the same bug."""
 
     def __init__(self) -> None:
@@ -315,11 +318,11 @@ class _RepeatedErrors:
         return fields
 
 
-WAITING_LOG_EVERY_S: Final = 60.0
+ACCEPT_FAILURE_LOG_EVERY_S: Final = 60.0
 """How often the log repeats that connections cannot be accepted, as for lack of descriptors."""
 
 
-class _AcceptFailures(logging.Handler):
+class _AcceptFailureHandler(logging.Handler):
     """Logs in one line why trio cannot accept connections, which it reports ten times a second.
 
     This covers the ports of the admin API, Redis, the cluster and DNS. The proxy's listeners log
@@ -328,7 +331,7 @@ class _AcceptFailures(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
-        self._throttle = LogThrottle(WAITING_LOG_EVERY_S)
+        self._throttle = LogThrottle(ACCEPT_FAILURE_LOG_EVERY_S)
 
     def emit(self, record: logging.LogRecord) -> None:
         """Log the failure, unless one was logged within the last minute."""
@@ -351,7 +354,7 @@ class _Quoted:
         return repr(self._text)
 
 
-def _legibly(
+def _escape_unprintable(
     logger: object, method: str, fields: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
     """Escape all unprintable characters, so that a terminal gets nothing but text."""
@@ -367,14 +370,14 @@ def _write_traceback(file: TextIO, exc_info: structlog.typing.ExcInfo) -> None:
     file.write(legible_lines(buffer.getvalue()))
 
 
-def _begin_with_the_event(
+def _put_main_fields_first(
     logger: object, method: str, fields: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
     """Put the time, level and event first, as a pager shows only the beginning of a line."""
     return {name: fields.pop(name) for name in ("timestamp", "level", "event")} | dict(fields)
 
 
-def _for_the_journal(render: structlog.typing.Processor) -> structlog.typing.Processor:
+def _with_journal_priority(render: structlog.typing.Processor) -> structlog.typing.Processor:
     """Wrap the renderer `render`, so that each line begins with its priority for the journal."""
 
     def render_with_priority(

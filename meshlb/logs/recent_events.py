@@ -27,7 +27,7 @@ only in the log.
 
 LEVELS: Final = ("info", "warning", "error")
 
-ROUTINE: Final = frozenset(
+ROUTINE_EVENTS: Final = frozenset(
     {
         # Anybody on the network can cause these.
         "TLS handshake failed",
@@ -66,41 +66,41 @@ class RecentEvents:
     """A bounded list of events, to which any thread may add."""
 
     def __init__(self) -> None:
-        self._by_kind: dict[str, deque[LoggedEvent]] = {}
+        self._by_message: dict[str, deque[LoggedEvent]] = {}
         """The events by their message, oldest first."""
-        self.added = 0
+        self.added_count = 0
         """How many events were added since the start; it shows whether there are new ones."""
         self._lock = threading.RLock()  # A destructor may log while an event is added.
 
     def add(self, level: str, event: str, fields: Mapping[str, Any]) -> None:
         """Keep an event that has just happened, unless it is routine or only for debugging."""
-        if level in LEVELS and event not in ROUTINE:
+        if level in LEVELS and event not in ROUTINE_EVENTS:
             field_names = islice((name for name in fields if name not in _NOT_FIELDS), FIELDS_MAX)
-            plain_fields = {_text(name): _plain(fields[name]) for name in field_names}
-            self._keep(LoggedEvent(time.time(), level, _text(event), plain_fields))
+            plain_fields = {_short_text(name): _serialisable(fields[name]) for name in field_names}
+            self._keep(LoggedEvent(time.time(), level, _short_text(event), plain_fields))
 
     def _keep(self, event: LoggedEvent) -> None:
         with self._lock:
-            self.added += 1
-            self._by_kind.setdefault(event.event, deque()).append(event)
-            kinds = list(self._by_kind.values())
+            self.added_count += 1
+            self._by_message.setdefault(event.event, deque()).append(event)
+            kinds = list(self._by_message.values())
             if sum(map(len, kinds)) > EVENTS_MAX:
                 most_frequent = max(kinds, key=len)
                 oldest = most_frequent.popleft()
                 if not most_frequent:
-                    del self._by_kind[oldest.event]
+                    del self._by_message[oldest.event]
 
     def all(self) -> list[LoggedEvent]:
         """Return the events, oldest first."""
         with self._lock:
-            events = list(chain.from_iterable(self._by_kind.values()))
+            events = list(chain.from_iterable(self._by_message.values()))
         return sorted(events, key=lambda event: event.at)
 
     def take(self) -> list[LoggedEvent]:
         """Return the events, oldest first, and forget them."""
         with self._lock:
             events = self.all()
-            self._by_kind = {}
+            self._by_message = {}
         return events
 
     def inherit(self, rows: Iterable[Sequence[Any]]) -> None:
@@ -115,7 +115,7 @@ recent: Final = RecentEvents()
 """The events of this process; those of a node's main process include the events of its workers."""
 
 
-def _plain(value: object) -> object:
+def _serialisable(value: object) -> object:
     """Return `value` in a bounded form that JSON and msgpack can carry."""
     if value is None or isinstance(value, bool):
         return value
@@ -127,13 +127,13 @@ def _plain(value: object) -> object:
         value = [f"{name}: {item}" for name, item in value.items()]
     if isinstance(value, list | tuple | set | frozenset):
         if len(value) <= ITEMS_MAX:
-            return [_text(item) for item in value]
+            return [_short_text(item) for item in value]
         shown = ITEMS_MAX - 1  # The last item says how many are left out.
-        return [*map(_text, islice(value, shown)), f"and {len(value) - shown:,} more"]
-    return _text(value)
+        return [*map(_short_text, islice(value, shown)), f"and {len(value) - shown:,} more"]
+    return _short_text(value)
 
 
-def _text(value: object) -> str:
+def _short_text(value: object) -> str:
     """Return `value` as printable text of at most `CHARACTERS_MAX` characters."""
     text = legible(str(value)[: CHARACTERS_MAX + 1])
     return text if len(text) <= CHARACTERS_MAX else text[: CHARACTERS_MAX - 1] + "…"

@@ -14,7 +14,7 @@ from meshlb.config.loader import parse
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import ConfigError
 from meshlb.foreign_config import keepalived, toml_text
-from meshlb.foreign_config.closing import close_places
+from meshlb.foreign_config.closing import add_refusals_for_lost_rules
 from meshlb.foreign_config.draft import Draft
 from meshlb.foreign_config.haproxy import sections as haproxy
 from meshlb.foreign_config.nginx import http as nginx
@@ -32,7 +32,7 @@ from meshlb.migration.ingress import objects as ingress
 from meshlb.migration.shared_sessions import share_sessions
 from meshlb.records import dataclass
 
-_PLACE: Final = re.compile(
+_OPTION_PATH: Final = re.compile(
     r"(?:listener\[(?P<listener>\d+)\](?:\.routes\[(?P<route>\d+)\])?"
     r'|pool\."?(?P<pool>[\w.-]+?)"?(?:\.backend\[(?P<backend>\d+)\])?)(?=[.: ])',
     re.ASCII,
@@ -47,15 +47,15 @@ class Conversion:
     Attributes:
         files: the names and texts of other files that it needs in its folder.
         defaults: the advice for each default of the old proxy that meshlb does not share.
-        fronted: the names of the HTTP listeners that would mistake a proxy in front
-            of them for the client.
+        listeners_without_trusted_proxies: the names of the HTTP listeners that would mistake a
+            proxy in front of them for the client.
     """
 
     text: str
     notes: Notes
     files: Mapping[str, str]
     defaults: Mapping[str, str]
-    fronted: Sequence[str] = ()
+    listeners_without_trusted_proxies: Sequence[str] = ()
 
 
 def convert(
@@ -63,7 +63,7 @@ def convert(
     kind: SourceKind | None = None,
     *,
     directory: Path,
-    secrets: PurePath = ingress.SECRETS,
+    secrets: PurePath = ingress.SECRETS_DIRECTORY,
     more: Sequence[Path] = (),
     has_files: bool = False,
     leave_open: bool = False,
@@ -148,7 +148,7 @@ def convert_text(
 
     draft = Draft(has_files)
     try:
-        _read(kind, [(name, text), *more], draft, directory / secrets)
+        _run_reader(kind, [(name, text), *more], draft, directory / secrets)
         for file_name, file_text in keepalived_files:
             keepalived.read(file_text, SourceLine(file_name, 1), draft)
     except RecursionError:
@@ -157,11 +157,11 @@ def convert_text(
     draft.finish(directory)
     share_sessions(draft)
     # Fail closed: refuse clients wherever an access rule could not be converted.
-    close_places(draft, leave_open=leave_open)
-    return _checked(draft, text, name, directory)
+    add_refusals_for_lost_rules(draft, leave_open=leave_open)
+    return _write_and_validate(draft, text, name, directory)
 
 
-def _checked(draft: Draft, text: str, name: str, directory: Path) -> Conversion:
+def _write_and_validate(draft: Draft, text: str, name: str, directory: Path) -> Conversion:
     """Write a finished draft as TOML, and validate it as a node would.
 
     `text` and `name` are those of the old file, and are needed for messages.
@@ -169,7 +169,7 @@ def _checked(draft: Draft, text: str, name: str, directory: Path) -> Conversion:
     if not draft.listeners:
         hint = "; it looks like a template: render it first" if "{{" in text else ""
         reasons = "".join(f"\n{line}" for line in draft.notes.lines())
-        if options := ", ".join(toml_text.of_cluster(draft)):
+        if options := ", ".join(toml_text.cluster_options(draft)):
             raise UnreadableError(
                 f"{name}: has only floating addresses; import it together with the file of your "
                 f"proxy, or add them to [cluster] of each node: {options}{reasons}"
@@ -179,7 +179,7 @@ def _checked(draft: Draft, text: str, name: str, directory: Path) -> Conversion:
         reasons = "".join(f"\n{line}" for line in draft.notes.lines())
         raise UnreadableError(f"{name}: no listener can start without its certificates{reasons}")
 
-    new_text = toml_text.written(draft, source=name)
+    new_text = toml_text.render(draft, source=name)
     if len(new_text.encode()) > FILE_BYTES_MAX:
         raise UnreadableError(
             f"{name}: the new file would be larger than a node accepts; import it in parts"
@@ -187,7 +187,7 @@ def _checked(draft: Draft, text: str, name: str, directory: Path) -> Conversion:
     try:
         parse(new_text, directory=directory)
     except ConfigError as error:
-        if faults := list(_faults(error, draft, name, directory)):
+        if faults := list(_locate_faults(error, draft, name, directory)):
             raise UnreadableError("\n".join(faults)) from None
     listener_names = list(_listeners_without_trusted_proxies(draft))
     return Conversion(new_text, draft.notes, draft.files, draft.defaults, listener_names)
@@ -201,7 +201,7 @@ def _listeners_without_trusted_proxies(draft: Draft) -> Iterator[str]:
             yield listener.name
 
 
-def _read(
+def _run_reader(
     kind: SourceKind, files: Sequence[tuple[str, str]], draft: Draft, secrets: PurePath
 ) -> None:
     """Fill `draft` with the reader for `kind`; `files` are pairs of a name and a text."""
@@ -222,14 +222,14 @@ def _read(
             nginx.read(text, start, draft)
 
 
-def _faults(error: ConfigError, draft: Draft, name: str, directory: Path) -> Iterator[str]:
+def _locate_faults(error: ConfigError, draft: Draft, name: str, directory: Path) -> Iterator[str]:
     """Yield each validation error of the new file, with the old file's line that caused it."""
     # A listener that lacks something is written as a comment, so it has no index in the new file.
     listeners = [listener for listener in draft.listeners if not listener.waits_for]
     for fault in error.faults:
         if any(f"_file: {directory / file_name}" in fault for file_name in draft.files):
             continue  # This file will be written together with the new configuration.
-        match = _PLACE.match(fault)
+        match = _OPTION_PATH.match(fault)
         source_line = SourceLine(name, 1)
         if match and match["listener"]:
             listener = listeners[int(match["listener"])]

@@ -10,14 +10,14 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from meshlb.foreign_config.draft import KEY_FORM, Draft, Options, PoolDraft, source_of
+from meshlb.foreign_config.draft import KEY_FORMAT_OPTIONS, Draft, Options, PoolDraft, key_source_of
 from meshlb.foreign_config.notes import NOT_STICKY
 
-_APART: Final = (
+_NOT_SHARED_ADVICE: Final = (
     "a client may get another server here than in %s: give both pools the same backends and"
     " `sticky` rule, and set `sessions_of`"
 )
-_IN_SPLIT: Final = (
+_IN_SPLIT_ADVICE: Final = (
     "a client may get another server here than in %s, because a pool in a `split` cannot share its"
     " sessions"
 )
@@ -35,51 +35,53 @@ def share_sessions(draft: Draft) -> None:
     owners: dict[object, dict[str, PoolDraft]] = {}
     # Pools in a split come last, because they cannot share sessions.
     for pool in sorted(draft.pools.values(), key=lambda pool: pool.name in pools_in_splits):
-        may_have_several_backends = _machines(pool)[1:] or "discover" in pool.options
+        may_have_several_backends = _sticky_backends(pool)[1:] or "discover" in pool.options
         if not may_have_several_backends:
             continue
 
-        clues = _ties(pool)
+        clues = _sharing_clues(pool)
         candidates = {name: other for clue in clues for name, other in owners.get(clue, {}).items()}
         if pool.name in pools_in_splits and candidates:
             title = next(iter(candidates.values())).title
-            draft.notes.add(pool.place, pool.title, NOT_STICKY + _IN_SPLIT % title)
+            draft.notes.add(pool.place, pool.title, NOT_STICKY + _IN_SPLIT_ADVICE % title)
             continue
 
         # Share the sessions of the first candidate that fits; without one, the pool owns its own.
-        owner = next((other for other in candidates.values() if _join(pool, other)), pool)
+        owner = next((other for other in candidates.values() if _try_to_share(pool, other)), pool)
         for other in candidates.values():
-            if other is not owner and _were_together(pool, other):
-                draft.notes.add(pool.place, pool.title, NOT_STICKY + _APART % other.title)
+            if other is not owner and _shared_some_clients(pool, other):
+                draft.notes.add(
+                    pool.place, pool.title, NOT_STICKY + _NOT_SHARED_ADVICE % other.title
+                )
                 break
         owner.tables |= pool.tables
         for clue in clues:
             owners.setdefault(clue, {})[owner.name] = owner
 
 
-def _ties(pool: PoolDraft) -> list[object]:
+def _sharing_clues(pool: PoolDraft) -> list[object]:
     """Return the clues that a pool may have shared sessions with another pool.
 
     These are its stick tables in the old proxy, and its pairs of a session key and a host. Two
     pools with a clue in common may be able to share their sessions.
     """
     # A source IP picks the same machine in two pools only through a hash or a shared table.
-    keys = [key for key in _keys(pool) if key[0] != "source-ip" or _is_hashed(pool)]
-    hosts = [*map(_host, _machines(pool))] or [pool.options["discover"]]
+    keys = [key for key in _session_keys(pool) if key[0] != "source-ip" or _is_hashed(pool)]
+    hosts = [*map(_host, _sticky_backends(pool))] or [pool.options["discover"]]
     return [*sorted(pool.tables), *((key, host) for key in keys for host in hosts)]
 
 
-def _join(pool: PoolDraft, owner: PoolDraft) -> bool:
+def _try_to_share(pool: PoolDraft, owner: PoolDraft) -> bool:
     """Make `pool` use the sessions and the backend names of `owner`.
 
     Return False, and change nothing, if the two pools differ too much.
     """
-    backends = _machines(pool)
-    owner_backends = _machines(owner)
+    backends = _sticky_backends(pool)
+    owner_backends = _sticky_backends(owner)
     non_sticky_names = {row.options["name"] for row in pool.backends} - {
         backend["name"] for backend in backends
     }
-    common_keys = {*_keys(pool)} & {*_keys(owner)}
+    common_keys = {*_session_keys(pool)} & {*_session_keys(owner)}
     hashes_key = pool.options.get("old_proxy", {}).get("hash_of") == "key"
     # Without a common stick table, such pools chose the same machine only if their hashes agreed.
     relied_on_hash = (
@@ -91,7 +93,7 @@ def _join(pool: PoolDraft, owner: PoolDraft) -> bool:
         or pool.options.get("discover") != owner.options.get("discover")
         # After the renaming, two backends would have the same name.
         or any(backend["name"] in non_sticky_names for backend in owner_backends)
-        or (relied_on_hash and _old_hash(pool) != _old_hash(owner))
+        or (relied_on_hash and _old_hash_inputs(pool) != _old_hash_inputs(owner))
     ):
         return False
 
@@ -106,7 +108,7 @@ def _join(pool: PoolDraft, owner: PoolDraft) -> bool:
             pairs = zip(
                 sorted(backends, key=identity), sorted(owner_backends, key=identity), strict=True
             )
-            _rename(pool, {ours["name"]: theirs["name"] for ours, theirs in pairs})
+            _rename_backends(pool, {ours["name"]: theirs["name"] for ours, theirs in pairs})
             pool.options["sessions_of"] = owner.name
             return True
     return False
@@ -115,17 +117,17 @@ def _join(pool: PoolDraft, owner: PoolDraft) -> bool:
 def _compare_keys_differently(pool: PoolDraft, other: PoolDraft) -> bool:
     """Return whether the pools read the same key but treat it differently, as by `ignore_case`."""
     return any(
-        source_of(rule) == source_of(other_rule)
+        key_source_of(rule) == key_source_of(other_rule)
         and any(
             rule.get(option) != other_rule.get(option)
-            for option in (*KEY_FORM, "ipv4_prefix", "ipv6_prefix")
+            for option in (*KEY_FORMAT_OPTIONS, "ipv4_prefix", "ipv6_prefix")
         )
         for rule in pool.options["sticky"]
         for other_rule in other.options["sticky"]
     )
 
 
-def _rename(pool: PoolDraft, new_names: dict[str, str]) -> None:
+def _rename_backends(pool: PoolDraft, new_names: dict[str, str]) -> None:
     """Rename backends by `new_names`; the old proxy's cookies keep their former values."""
     backends = [row.options for row in pool.backends]
     old_proxy = pool.options.get("old_proxy", {})
@@ -141,19 +143,19 @@ def _rename(pool: PoolDraft, new_names: dict[str, str]) -> None:
         options["name"] = new_names.get(options["name"], options["name"])
 
 
-def _were_together(pool: PoolDraft, other: PoolDraft) -> bool:
+def _shared_some_clients(pool: PoolDraft, other: PoolDraft) -> bool:
     """Return whether the old proxy sent at least some clients to one machine in both pools."""
     has_common_key = any(
-        key_kind != "source-ip" for key_kind, _ in {*_keys(pool)} & {*_keys(other)}
+        key_kind != "source-ip" for key_kind, _ in {*_session_keys(pool)} & {*_session_keys(other)}
     )
     has_common_backend = any(
-        {*map(identity, _machines(pool))} & {*map(identity, _machines(other))}
+        {*map(identity, _sticky_backends(pool))} & {*map(identity, _sticky_backends(other))}
         for identity in (_address, _name_and_host)
     )
     return bool(pool.tables & other.tables) or (has_common_key and has_common_backend)
 
 
-def _old_hash(pool: PoolDraft) -> list[object]:
+def _old_hash_inputs(pool: PoolDraft) -> list[object]:
     """Return the inputs of the old proxy's hash; pools with equal inputs chose the same machine."""
     old_proxy = pool.options.get("old_proxy", {})
     if "hash" not in old_proxy:
@@ -184,7 +186,7 @@ def _old_hash(pool: PoolDraft) -> list[object]:
     return [old_proxy["mapped_ipv4"], ordered_hosts, [weight // divisor for weight in weights]]
 
 
-def _keys(pool: PoolDraft) -> list[tuple[str, str]]:
+def _session_keys(pool: PoolDraft) -> list[tuple[str, str]]:
     """Return (kind, name) for the key of each sticky rule, such as `("cookie", "SID")`."""
     return [(rule["by"], rule.get("name", "")) for rule in pool.options.get("sticky", ())]
 
@@ -193,7 +195,7 @@ def _is_hashed(pool: PoolDraft) -> bool:
     return pool.options.get("balance") == "rendezvous"
 
 
-def _machines(pool: PoolDraft) -> list[Options]:
+def _sticky_backends(pool: PoolDraft) -> list[Options]:
     return [row.options for row in pool.backends if row.options.get("sticky", True)]
 
 

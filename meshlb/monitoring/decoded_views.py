@@ -44,7 +44,7 @@ def _new_decoder(hint: Any) -> Callable[[Any], Any]:
             key: _decoder(type_args[1])(value) for key, value in (mapping or {}).items()
         }
     if is_dataclass(hint):
-        return _view_decoder(hint)
+        return _dataclass_decoder(hint)
     if isinstance(hint, EnumType):  # A value that only a later release defines stays a string.
         enum_members = {str(member): member for member in cast("Any", hint)}
         return lambda value: enum_members.get(value, value or "")
@@ -55,7 +55,7 @@ def _new_decoder(hint: Any) -> Callable[[Any], Any]:
 _decoder: Callable[[Any], Callable[[Any], Any]] = cache(_new_decoder)
 
 
-def _view_decoder(view: Any) -> Callable[[Any], Any]:
+def _dataclass_decoder(view: Any) -> Callable[[Any], Any]:
     decoders = {field.name: _decoder(field.type) for field in fields(view)}
     required = {
         field.name for field in fields(view) if field.default is field.default_factory is MISSING

@@ -14,17 +14,17 @@ from typing import Any, Final, NamedTuple
 from meshlb.logs.recent_events import LoggedEvent
 from meshlb.views import EventView, iso_time
 
-REPLAY_S: Final = 2.0
+REPLAY_AFTER_S: Final = 2.0
 """An override that is logged this long after it was set is a replay, as after a restart.
 
 An override is a backend state, weight, split or mute that an operator has set at run time.
 """
 
-REJOINING: Final = ("node started", "member changed", "this node is in the majority")
+REJOIN_EVENTS: Final = ("node started", "member changed", "this node is in the majority")
 """The events that the new process of an upgrade logs, although the node has never been away."""
 
 
-class Wording(NamedTuple):
+class EventWording(NamedTuple):
     """How one kind of log event is shown."""
 
     subject: str
@@ -33,7 +33,8 @@ class Wording(NamedTuple):
     """A template with field names in braces, or a function that picks one from the fields."""
 
 
-# Each of these functions returns a template, whose braces `_view` fills in with the event's fields.
+# Each of these functions returns a template, whose braces `_event_view` fills in with the event's
+# fields.
 def _member_changed(fields: Mapping[str, Any]) -> str:
     match fields["state"], fields["previous"]:
         case "alive", None:
@@ -79,98 +80,112 @@ def _split_set(fields: Mapping[str, Any]) -> str:
     return "An operator at {by} split new sessions by {weights}" + moves_clause
 
 
-def _order_given(fields: Mapping[str, Any]) -> str:
+def _admin_request(fields: Mapping[str, Any]) -> str:
     """Return the template for an audit entry, whose field `order` describes the admin request."""
     identity_clause = " (unverified: the caller claims to be {claims})" if fields["claims"] else ""
     return "Admin request by {by} at {at_node}: {order}" + identity_clause
 
 
 WORDINGS: Final = {
-    "order given": Wording("order", _order_given),
-    "finding started": Wording("finding", "Finding started: {text}"),
-    "finding ended": Wording("finding", "Finding ended: {text}"),
-    "member changed": Wording("member", _member_changed),
-    "node gave up duties": Wording("member", "Member {member} gave up duties: {duties} ({reason})"),
-    "node took duties back": Wording("member", "Member {member} took duties back: {duties}"),
-    "this node is in a minority": Wording("member", "This node is in a minority: {reason}"),
-    "this node is in the majority": Wording("member", "This node is in the majority"),
-    "voters changed; the new list has this serial number": Wording(
+    "order given": EventWording("order", _admin_request),
+    "finding started": EventWording("finding", "Finding started: {text}"),
+    "finding ended": EventWording("finding", "Finding ended: {text}"),
+    "member changed": EventWording("member", _member_changed),
+    "node gave up duties": EventWording(
+        "member", "Member {member} gave up duties: {duties} ({reason})"
+    ),
+    "node took duties back": EventWording("member", "Member {member} took duties back: {duties}"),
+    "this node is in a minority": EventWording("member", "This node is in a minority: {reason}"),
+    "this node is in the majority": EventWording("member", "This node is in the majority"),
+    "voters changed; the new list has this serial number": EventWording(
         "member", "The voters are now {voters}"
     ),
     "this node's disk was restored to an earlier state; it votes again once it has the cluster's"
-    " key-value data": Wording("member", "This node's disk was restored to an earlier state"),
+    " key-value data": EventWording("member", "This node's disk was restored to an earlier state"),
     "a member's disk was restored to an earlier state; it votes again once it has the cluster's"
-    " key-value data": Wording("member", "The disk of {member} was restored to an earlier state"),
-    "network partition healed; lists some session keys whose pins moved": Wording(
+    " key-value data": EventWording(
+        "member", "The disk of {member} was restored to an earlier state"
+    ),
+    "network partition healed; lists some session keys whose pins moved": EventWording(
         "member", "Pins were merged after an earlier absence of {members}; moved: {pins_moved}"
     ),
-    "parent proxy is down": Wording("backend", "Parent proxy {parent} is down: {reason}"),
-    "parent proxy is up": Wording("backend", "Parent proxy {parent} is up"),
-    "backend is down": Wording("backend", "Backend {backend} of pool {pool} is down: {reason}"),
-    "backend asks for a drain": Wording(
+    "parent proxy is down": EventWording("backend", "Parent proxy {parent} is down: {reason}"),
+    "parent proxy is up": EventWording("backend", "Parent proxy {parent} is up"),
+    "backend is down": EventWording(
+        "backend", "Backend {backend} of pool {pool} is down: {reason}"
+    ),
+    "backend asks for a drain": EventWording(
         "backend", "Backend {backend} of pool {pool} asks for a drain"
     ),
-    "backend no longer asks for a drain": Wording(
+    "backend no longer asks for a drain": EventWording(
         "backend", "Backend {backend} of pool {pool} no longer asks for a drain"
     ),
-    "backend is up": Wording("backend", "Backend {backend} of pool {pool} is up"),
-    "discovery changed the backends of a pool": Wording(
+    "backend is up": EventWording("backend", "Backend {backend} of pool {pool} is up"),
+    "discovery changed the backends of a pool": EventWording(
         "backend", "The backends of pool {pool} have changed; new: {new}; leaving: {leaving}"
     ),
-    "request failed: no complete response from a backend; logged at most once a minute": Wording(
+    "request failed: no complete response from a backend; logged at most once a minute": EventWording(
         "backend", _request_failed
     ),
-    "configuration reloaded": Wording(
+    "configuration reloaded": EventWording(
         "configuration", "The configuration was reloaded; changes: {changes}"
     ),
-    "replaced certificate files applied": Wording(
+    "replaced certificate files applied": EventWording(
         "configuration", "Replaced certificate files are now in use: {files}"
     ),
-    "replaced certificate file refused; keeping the previous one": Wording(
+    "replaced certificate file refused; keeping the previous one": EventWording(
         "configuration", "The changed file {file} was refused: {reason}"
     ),
-    "reload failed, and is partly applied": Wording("configuration", "A reload failed: {faults}"),
-    "reload failed; nothing was changed": Wording("configuration", "A reload failed: {faults}"),
-    "the cluster accepted a configuration pushed by this user, under this serial number": Wording(
+    "reload failed, and is partly applied": EventWording(
+        "configuration", "A reload failed: {faults}"
+    ),
+    "reload failed; nothing was changed": EventWording(
+        "configuration", "A reload failed: {faults}"
+    ),
+    "the cluster accepted a configuration pushed by this user, under this serial number": EventWording(
         "configuration", "The cluster accepted push {number} by {by}"
     ),
-    "wrote to disk the configuration with this serial number, pushed by this user": Wording(
+    "wrote to disk the configuration with this serial number, pushed by this user": EventWording(
         "configuration", "This node saved the configuration of push {number} by {by}"
     ),
-    "upgrade: the new program is there": Wording("upgrade", "An upgrade to {version} began"),
-    "upgrade: this process has taken over": Wording("upgrade", "The upgrade to {version} is done"),
-    "upgrade failed; this process keeps serving": Wording("upgrade", "An upgrade failed: {reason}"),
-    "applied a backend state that an operator set via node `by` at time `at`": Wording(
+    "upgrade: the new program is there": EventWording("upgrade", "An upgrade to {version} began"),
+    "upgrade: this process has taken over": EventWording(
+        "upgrade", "The upgrade to {version} is done"
+    ),
+    "upgrade failed; this process keeps serving": EventWording(
+        "upgrade", "An upgrade failed: {reason}"
+    ),
+    "applied a backend state that an operator set via node `by` at time `at`": EventWording(
         "operator", _state_set
     ),
-    "applied a backend weight that an operator set via node `by` at time `at`": Wording(
+    "applied a backend weight that an operator set via node `by` at time `at`": EventWording(
         "operator", _weight_set
     ),
-    "applied the weights of a split that an operator set via node `by` at time `at`": Wording(
+    "applied the weights of a split that an operator set via node `by` at time `at`": EventWording(
         "operator", _split_set
     ),
-    "applied a mute that an operator set via node `by` at time `at`": Wording(
+    "applied a mute that an operator set via node `by` at time `at`": EventWording(
         "operator", "An operator at {by} muted {target}"
     ),
-    "removed a mute that an operator ended via node `by` at time `at`": Wording(
+    "removed a mute that an operator ended via node `by` at time `at`": EventWording(
         "operator", "An operator at {by} unmuted {target}"
     ),
-    "moving the sessions of a drained backend": Wording(
+    "moving the sessions of a drained backend": EventWording(
         "operator", "The sessions of backend {backend} of pool {pool} are being moved"
     ),
     "this node is draining by an operator's command: it releases its floating addresses, but keeps"
-    " running": Wording("operator", "An operator drained this node"),
-    "this node is no longer draining, by an operator's command": Wording(
+    " running": EventWording("operator", "An operator drained this node"),
+    "this node is no longer draining, by an operator's command": EventWording(
         "operator", "An operator let this node serve again"
     ),
-    "certificate issued; it will be renewed on this date": Wording(
+    "certificate issued; it will be renewed on this date": EventWording(
         "certificate", "A certificate for {names} was issued"
     ),
-    "node started": Wording("node", "Node {node} started"),
+    "node started": EventWording("node", "Node {node} started"),
 }
 """The wording of each known event, by its log message."""
 
-SUBJECTS: Final = {
+SUBJECT_BY_KEYWORD: Final = {
     "operator": "operator",
     "upgrade": "upgrade",
     "earlier process": "upgrade",
@@ -187,7 +202,7 @@ SUBJECTS: Final = {
 def event_views(events: Iterable[LoggedEvent], match: str, limit: int) -> list[EventView]:
     """Return the latest `limit` events whose subject or sentence contains `match`, oldest first."""
     chronological = sorted(_without_replays(_without_rejoining(events)), key=lambda event: event.at)
-    views = map(_view, reversed(chronological))
+    views = map(_event_view, reversed(chronological))
     matching = (view for view in views if match in f"{view.subject}\n{view.text}".lower())
     return list(islice(matching, limit))[::-1]
 
@@ -201,7 +216,7 @@ def _without_rejoining(events: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:
             is_upgrading = entry.event == "upgrade: the new program is there"
         # A warning, or a member's change from a `previous` state, is news even during an upgrade.
         is_initial_state = entry.level == "info" and entry.fields.get("previous") is None
-        if not (is_upgrading and entry.event in REJOINING and is_initial_state):
+        if not (is_upgrading and entry.event in REJOIN_EVENTS and is_initial_state):
             yield entry
 
 
@@ -220,18 +235,20 @@ def _without_replays(events: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:
             yield entry
             continue
         override = entry.event, repr(entry.fields)
-        if entry.at - set_at < REPLAY_S:
+        if entry.at - set_at < REPLAY_AFTER_S:
             yield entry
         elif override not in seen:
             yield entry._replace(at=set_at)
         seen.add(override)
 
 
-def _view(entry: LoggedEvent) -> EventView:
-    field_texts = {name: _shown(value) for name, value in entry.fields.items()}
+def _event_view(entry: LoggedEvent) -> EventView:
+    field_texts = {name: _format_field(value) for name, value in entry.fields.items()}
 
     # Begin with the generic form, which is the log message followed by its fields.
-    subject = next((category for word, category in SUBJECTS.items() if word in entry.event), "node")
+    subject = next(
+        (category for word, category in SUBJECT_BY_KEYWORD.items() if word in entry.event), "node"
+    )
     field_list = "; ".join(f"{name}: {value}" for name, value in field_texts.items())
     text = entry.event[:1].upper() + entry.event[1:] + (f" ({field_list})" if field_list else "")
 
@@ -251,7 +268,7 @@ def _view(entry: LoggedEvent) -> EventView:
     )
 
 
-def _shown(value: object) -> str:
+def _format_field(value: object) -> str:
     if isinstance(value, list | tuple):
         return ", ".join(value) or "none"
     return "none" if value is None else str(value)

@@ -39,7 +39,7 @@ class HistoryFile:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._saved: Sequence[object] = []
+        self._saved_rows: Sequence[object] = []
 
     def load(self) -> list[Any]:
         """Return the rows, or an empty list if the file is missing or damaged."""
@@ -52,7 +52,7 @@ class HistoryFile:
 
     async def save(self, rows: Sequence[object]) -> int:
         """Write `rows` in a thread if they have changed, and return the bytes written."""
-        if rows != self._saved:
+        if rows != self._saved_rows:
             with contextlib.suppress(RuntimeError):  # No thread can be started right now.
                 return await trio.to_thread.run_sync(partial(self.write, rows, is_durable=True))
         return 0
@@ -67,7 +67,7 @@ class HistoryFile:
             write_private(self._path, content, is_durable=is_durable)
         except StoreError:
             return 0
-        self._saved = rows
+        self._saved_rows = rows
         return len(content)
 
 
@@ -77,7 +77,7 @@ def restore_events(data_dir: Path) -> None:
         recent.inherit(HistoryFile(data_dir / EVENTS_FILE).load())
 
 
-async def keep_events(data_dir: Path) -> None:
+async def keep_saving_events(data_dir: Path) -> None:
     """Save the recent events when there are new ones, and when cancelled."""
     file = HistoryFile(data_dir / EVENTS_FILE)
     added_at_last_save = 0  # The value of `recent.added`, a running count, at the last save.
@@ -86,12 +86,12 @@ async def keep_events(data_dir: Path) -> None:
     def may_save() -> bool:
         nonlocal allowed_bytes
         allowed_bytes = min(BURST_BYTES, allowed_bytes + BYTES_PER_S_MAX * SAVE_EVERY_S)
-        return recent.added != added_at_last_save and allowed_bytes > 0
+        return recent.added_count != added_at_last_save and allowed_bytes > 0
 
     try:
         while True:
             await alarms.until(may_save, SAVE_EVERY_S)
-            added_at_last_save = recent.added
+            added_at_last_save = recent.added_count
             allowed_bytes -= await file.save(recent.all())
     finally:
         file.write(recent.all())

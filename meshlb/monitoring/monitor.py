@@ -20,21 +20,21 @@ from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic, MemberDetail
 from meshlb.monitoring.facts.outage_watch import OutageWatch
 from meshlb.monitoring.facts.pool_states import PoolStates
 from meshlb.monitoring.facts.room_survey import RoomSurvey
-from meshlb.monitoring.facts.stickiness import RuleChecks, SessionFigures
+from meshlb.monitoring.facts.stickiness import RuleChecks, SessionStatistics
 from meshlb.monitoring.facts.traffic import Traffic
 from meshlb.monitoring.findings.cluster_findings import EVALUATE_EVERY_S, ClusterFindings
 from meshlb.monitoring.findings.health import Health
-from meshlb.monitoring.findings.merging import limited
+from meshlb.monitoring.findings.merging import limited_per_kind
 from meshlb.monitoring.messages.webhook import Webhook
 from meshlb.monitoring.pool_views import PoolViews
 from meshlb.monitoring.state import MonitoringState
 from meshlb.monitoring.status import (
     StatusSources,
     status_view,
-    unserved_at,
+    unserved_findings,
 )
 from meshlb.net.containment import Contained, keep_running
-from meshlb.node.sensors.pools import portions
+from meshlb.node.sensors.pools import pool_batches
 from meshlb.records import dataclass
 from meshlb.views import EventView, FindingView, InternalErrorView, MemberView, StatusView, iso_time
 
@@ -43,11 +43,11 @@ from meshlb.views import EventView, FindingView, InternalErrorView, MemberView, 
 class Monitor:
     """The monitoring components of a node; they are rebuilt whenever it rejoins the cluster."""
 
-    own: StatusSources
+    status_sources: StatusSources
     """The parts of this node from which its status is read."""
     state: MonitoringState
     """The state that is handed over to the next process in an upgrade."""
-    serves: trio.Event
+    started_serving: trio.Event
     """An event that is set once the node accepts clients."""
     cluster_findings: ClusterFindings
     health: Health
@@ -56,10 +56,10 @@ class Monitor:
     outages: OutageWatch
     traffic: Traffic
     cluster_traffic: ClusterTraffic
-    details: MemberDetails
+    member_details: MemberDetails
     rooms: RoomSurvey
     """The query for where the clients of a room (a shared session key) are connected."""
-    sessions: SessionFigures
+    sessions: SessionStatistics
     rule_checks: RuleChecks
     """The checks that look for faulty sticky rules, such as a wrong cookie name."""
     pools: PoolViews
@@ -71,12 +71,12 @@ class Monitor:
         async with trio.open_nursery() as nursery:
             # `keep_running` logs a task's exception under the given name, and restarts the task.
             nursery.start_soon(
-                keep_running, "checks of floating addresses", self.own.address_watch.run
+                keep_running, "checks of floating addresses", self.status_sources.address_watch.run
             )
             nursery.start_soon(keep_running, "traffic statistics", self.traffic.run)
             nursery.start_soon(keep_running, "traffic statistics", self.cluster_traffic.run)
             nursery.start_soon(keep_running, "room statistics", self.rooms.run)
-            nursery.start_soon(keep_running, "checks of limits", self.own.limits.run)
+            nursery.start_soon(keep_running, "checks of limits", self.status_sources.limits.run)
             nursery.start_soon(keep_running, "outage detection", self.outages.run)
             nursery.start_soon(keep_running, "findings", self._watch_health)
             nursery.start_soon(keep_running, "notifications", self.webhook.run)
@@ -84,16 +84,18 @@ class Monitor:
     async def _watch_health(self) -> None:
         """Update the findings periodically, for other members, the metric and the subscribers."""
         with trio.move_on_after(EVALUATE_EVERY_S):
-            await self.serves.wait()
+            await self.started_serving.wait()
 
         while True:
-            with self._keeping_findings():
+            with self._catching_bugs():
                 states = PoolStates()
                 # There may be thousands of pools, so clients are served between batches.
-                for batch in portions(self.own.serving.plane.pools.values()):
+                for batch in pool_batches(self.status_sources.serving.plane.pools.values()):
                     self.pools.scan(batch, states)
                     await trio.lowlevel.checkpoint()
-                states.keep_only(self.own.serving.plane.pools)  # A reload may have removed some.
+                states.keep_only(
+                    self.status_sources.serving.plane.pools
+                )  # A reload may have removed some.
                 with Contained("checks of stickiness"):
                     self._check_stickiness()
                 self._evaluate(states)
@@ -102,10 +104,10 @@ class Monitor:
             # Sleep until the next evaluation, which is aligned with the process's other timers, or
             # until the webhook has a finding to post.
             with trio.move_on_at(next_tick(trio.current_time() + EVALUATE_EVERY_S - TICK_S)):
-                await keep_running("notifications", self.webhook.wait_for_news)
+                await keep_running("notifications", self.webhook.wait_for_new_findings)
 
     @contextmanager
-    def _keeping_findings(self) -> Iterator[None]:
+    def _catching_bugs(self) -> Iterator[None]:
         """Catch and log an exception of the block, and mark the existing findings as outdated."""
         try:
             yield
@@ -115,11 +117,11 @@ class Monitor:
 
     def _check_stickiness(self) -> None:
         """Look for faulty sticky rules in sampled requests, and broadcast the session counts."""
-        plane = self.own.serving.plane
+        plane = self.status_sources.serving.plane
         now = time.monotonic()
         self.rule_checks.step(plane.samples.take(), plane.pools, now)
         if suspicious_pools := self.rule_checks.suspicious(now):
-            self.own.serving.sample_more(suspicious_pools)
+            self.status_sources.serving.sample_more(suspicious_pools)
         self.state.rule_faults = self.rule_checks.pack()  # Keep them ready for an upgrade.
         if any(pool.rules for pool in plane.pools.values()):
             self.sessions.step(now)
@@ -132,10 +134,10 @@ class Monitor:
         """
         if states is None:
             states = PoolStates()
-            self.pools.scan(self.own.serving.plane.pools.values(), states)
-        unserved_at_node = unserved_at(self.own, self.traffic)
-        status = status_view(self.own, states, unserved_at_node)
-        with self._keeping_findings():
+            self.pools.scan(self.status_sources.serving.plane.pools.values(), states)
+        unserved_at_node = unserved_findings(self.status_sources, self.traffic)
+        status = status_view(self.status_sources, states, unserved_at_node)
+        with self._catching_bugs():
             all_unserved = [*unserved_at_node, *states.unserved.values()]
             self.cluster_findings.report(
                 self.health.findings(status, self.members(), all_unserved, states.degraded_pools)
@@ -149,16 +151,19 @@ class Monitor:
         return replace(
             node_status,
             findings=tuple(
-                finding.view() for finding in limited(f for f in findings if not f.is_muted)
+                finding.view()
+                for finding in limited_per_kind(f for f in findings if not f.is_muted)
             ),
-            muted=tuple(finding.view() for finding in limited(f for f in findings if f.is_muted)),
+            muted=tuple(
+                finding.view() for finding in limited_per_kind(f for f in findings if f.is_muted)
+            ),
             unreported=self.cluster_findings.unreported(),
             internal_errors=tuple(map(_bug_view, bugs.all())),
         )
 
     def findings(self) -> list[FindingView]:
         """Return all findings of the cluster, also the muted ones."""
-        with self._keeping_findings():
+        with self._catching_bugs():
             self._evaluate()
         return [finding.view() for finding in self.cluster_findings.current()]
 

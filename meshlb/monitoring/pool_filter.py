@@ -30,10 +30,12 @@ def first_pools(pools: list[Pool], limit: int | None, failing: Collection[str] =
     """
     if limit is None or len(pools) <= limit:
         return pools
-    return sorted(pools, key=lambda pool: (pool.name not in failing, _soundness(pool)))[:limit]
+    return sorted(pools, key=lambda pool: (pool.name not in failing, _health_sort_key(pool)))[
+        :limit
+    ]
 
 
-def _soundness(pool: Pool) -> tuple[bool, bool, bool]:
+def _health_sort_key(pool: Pool) -> tuple[bool, bool, bool]:
     """Return a sort key that puts less healthy pools first.
 
     Pools with no backend up come first, then those with a backend down, then those whose backends

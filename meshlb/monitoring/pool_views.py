@@ -14,13 +14,13 @@ from meshlb.model import Address, BackendName, PoolName, StickyBy
 from meshlb.monitoring.facts.outage_watch import OutageWatch
 from meshlb.monitoring.facts.pool_states import PoolStates
 from meshlb.monitoring.facts.response_statistics import ResponseStatistics
-from meshlb.monitoring.facts.stickiness import SessionFigures
+from meshlb.monitoring.facts.stickiness import SessionStatistics
 from meshlb.monitoring.facts.traffic import Traffic, quantile
 from meshlb.monitoring.findings.cluster_findings import ClusterFindings
 from meshlb.monitoring.findings.merging import failing_backends
 from meshlb.monitoring.pool_filter import first_pools, matching_pools
-from meshlb.monitoring.rules.unserved import protocols_by_pool, why_pool
-from meshlb.monitoring.split_views import covered_pools
+from meshlb.monitoring.rules.unserved import protocols_by_pool, unserved_pool_finding
+from meshlb.monitoring.split_views import find_pools_with_fallback
 from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.node.backend_usage import BackendUsage
 from meshlb.node.serving import Serving
@@ -53,7 +53,7 @@ class PoolViews:
         cluster_findings: ClusterFindings,
         traffic: Traffic,
         outages: OutageWatch,
-        sessions: SessionFigures,
+        sessions: SessionStatistics,
     ) -> None:
         self._mesh = mesh
         self._store = store
@@ -77,42 +77,42 @@ class PoolViews:
     def _views_of(self, pools: Collection[Pool], *, with_loads: bool) -> tuple[PoolView, ...]:
         # Without `with_loads`, most cluster-wide figures are left empty, as `scan` needs none.
         plane = self._serving.plane
-        pins, with_fallback = self._store.counts(), covered_pools(plane)
-        loads = self.usage.everywhere() if with_loads else {}
-        response_stats = self._traffic.answers.everywhere()
+        pins, with_fallback = self._store.counts(), find_pools_with_fallback(plane)
+        loads = self.usage.cluster_loads() if with_loads else {}
+        response_stats = self._traffic.backend_stats.cluster_wide()
         waiting = self._serving.backend_counts.waiting()
         protocols = protocols_by_pool(plane.settings.listeners)
         failing = failing_backends(self._cluster_findings.current() if with_loads else ())
-        pool_clients = self._outages.clients.by("pool") if with_loads else {}
-        backend_clients = self._outages.clients.by("pool", "backend") if with_loads else {}
+        pool_clients = self._outages.clients.grouped_by("pool") if with_loads else {}
+        backend_clients = self._outages.clients.grouped_by("pool", "backend") if with_loads else {}
         sessions = self._sessions.views(pools) if with_loads else {}
 
         def view(pool: Pool) -> PoolView:
             # A backend in reserve is up, but gets no new sessions: it is a backup, for example.
-            reserve = pool.reserve()
+            reserve = pool.backends_in_reserve()
             # Backups have numbered tiers. This is the tier that gets new sessions now.
-            active_tier = pool.chooser.balancer.first[0]
+            active_tier = pool.chooser.balancer.best_precedence[0]
             # In panic mode, too many checks fail, so backends stay up although they fail theirs.
             in_panic = {kept.configured_backend for kept in kept_by_panic(pool) if kept.healthy}
             backends = tuple(
                 BackendView(
                     name=backend.name,
-                    address=_place(backend.address),
+                    address=_address_text(backend.address),
                     state=backend.state,
                     for_s=time.monotonic() - backend.state_since,
                     weight=backend.weight,
-                    connections=backend.in_use,
-                    connections_elsewhere=backend.elsewhere,
+                    connections=backend.node_connections,
+                    connections_elsewhere=backend.peer_connections,
                     waiting=waiting.get((pool.name, backend.name), 0),
-                    waiting_elsewhere=backend.waiting_elsewhere,
+                    waiting_elsewhere=backend.peer_queued_requests,
                     cluster=loads[pool.name, backend.name] if with_loads else ClusterLoadView(),
                     # The pools of a group share their sessions, so the pins of all of them count.
                     pins=sum(pins.get((p, backend.name), 0) for p in pool.group or [pool.name]),
-                    reason=_reason(pool, backend),
+                    reason=_state_reason(pool, backend),
                     failing=failing.get(pool.name, {}).get(backend.name, ""),
                     standby=backend.is_standby,
                     reserve=reserve.get(backend.name, ""),
-                    order=self._override(pool.name, backend.name),  # The API's name for it.
+                    order=self._state_override(pool.name, backend.name),  # The API's name for it.
                     configured_weight=backend.configured_weight,
                     warmth=backend.warmth,  # The progress of slow start.
                     in_panic=backend in in_panic,
@@ -120,13 +120,15 @@ class PoolViews:
                     weight_override=self._weight_override(pool.name, backend.name),
                     endpoints=tuple(endpoint.ip for endpoint in backend.endpoints),
                     clients=backend_clients.get((pool.name, backend.name)),
-                    **_answers(response_stats.get((pool.name, backend.name))),
+                    **_response_fields(response_stats.get((pool.name, backend.name))),
                 )
                 for backend in pool.backends.values()
             )
 
             discovery, client_protocols = discovery_view(plane, pool), protocols.get(pool.name, ())
-            unserved = why_pool(pool.name, pool.settings, backends, discovery, client_protocols)
+            unserved = unserved_pool_finding(
+                pool.name, pool.settings, backends, discovery, client_protocols
+            )
             return PoolView(
                 name=pool.name,
                 balance=pool.settings.balance,
@@ -146,7 +148,7 @@ class PoolViews:
 
     def scan(self, pools: Collection[Pool], states: PoolStates) -> None:
         """Add the backends' states of `pools` to `states`, and why any pool cannot serve."""
-        pools_with_fallback = covered_pools(self._serving.plane)
+        pools_with_fallback = find_pools_with_fallback(self._serving.plane)
         states.add(pools, pools_with_fallback)
 
         # Views are built only for pools that may be full, or whose backends take no new sessions.
@@ -160,13 +162,13 @@ class PoolViews:
         protocols = protocols_by_pool(self._serving.plane.settings.listeners) if at_risk else {}
         for pool, view in zip(at_risk, views, strict=True):
             listener_protocols = protocols.get(pool.name, ())
-            finding = why_pool(
+            finding = unserved_pool_finding(
                 pool.name, pool.settings, view.backends, view.discovery, listener_protocols
             )
             if finding and pool.name not in pools_with_fallback:
                 states.unserved[pool.name] = finding
 
-    def _override(self, pool: PoolName, backend: BackendName) -> OverrideView | None:
+    def _state_override(self, pool: PoolName, backend: BackendName) -> OverrideView | None:
         override = self._mesh.overrides.latest(pool, backend)
         if override is None:
             return None
@@ -185,25 +187,25 @@ class PoolViews:
 
 def discovery_view(plane: DataPlane, pool: Pool) -> DiscoveryView | None:
     """Return where `pool` finds its backends; None if the configuration lists them."""
-    discovery = plane.backend_watch.discoverer.of(pool.name)
+    discovery = plane.backend_watch.discoverer.state_of(pool.name)
     if discovery is None:
         return None
     return DiscoveryView(
         source=str(discovery.source),
-        backends=len(pool.found) - len(discovery.leaving),
+        backends=len(pool.discovered) - len(discovery.leaving),
         answered_at=None if discovery.answered_at is None else iso_time(discovery.answered_at),
         reason=discovery.fault,
     )
 
 
-def _place(address: Address) -> str:
+def _address_text(address: Address) -> str:
     """Return the address of a backend, with its IP address if it was found by name."""
     if isinstance(address, ResolvedAddress):
         return str(Address(address.ip, address.port))
     return str(address)
 
 
-def _reason(pool: Pool, backend: Backend) -> str:
+def _state_reason(pool: Pool, backend: Backend) -> str:
     if backend.is_standby:
         return "a healthy standby"
     # Without discovery, a leaving backend is one that only another node's configuration lists.
@@ -220,12 +222,12 @@ def _reason(pool: Pool, backend: Backend) -> str:
     return backend.reason
 
 
-def _answers(lately: ResponseStatistics | None) -> dict[str, Any]:
+def _response_fields(lately: ResponseStatistics | None) -> dict[str, Any]:
     if lately is None:
         return {}
     return {
         "requests": lately.requests,
         "errors": lately.errors,
-        "median_s": quantile(0.5, lately.times),
-        "p95_s": quantile(0.95, lately.times),
+        "median_s": quantile(0.5, lately.first_byte_histogram),
+        "p95_s": quantile(0.95, lately.first_byte_histogram),
     }

@@ -43,19 +43,21 @@ def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeigh
         route_labels = tuple(routes.get(weights, ()))
         return SplitView(name=name, routes=route_labels, override=override, pools=tuple(pools))
 
-    views = {weights: view(weights, _pools(split, pins)) for weights, split in splits.items()}
+    views = {
+        weights: view(weights, _split_pool_views(split, pins)) for weights, split in splits.items()
+    }
     # Add the overrides of splits that no route has any more.
     for name in sorted(overrides.keys() - {split.name for split in splits.values()}):
         weights = PoolWeights(overrides[name].weights.items())
-        views[weights] = view(weights, _unused_pools(overrides[name]))
+        views[weights] = view(weights, _orphaned_override_pools(overrides[name]))
     return views
 
 
 def _routes_of_splits(settings: Settings) -> dict[PoolWeights, dict[str, None]]:
     """Return the listeners, hosts and paths of the routes with each split."""
     routes: dict[PoolWeights, dict[str, None]] = {}  # The inner dicts serve as ordered sets.
-    # Most sites are simple and have no splits, so only the others (`special`) are searched.
-    special_sites = Sites(settings.sites.special)
+    # Most sites are simple and have no splits, so only the others (`non_simple`) are searched.
+    special_sites = Sites(settings.sites.non_simple)
     for listener in settings.listeners:
         if listener.split is not None:
             routes.setdefault(listener.split, {})[listener.name] = None
@@ -73,14 +75,14 @@ def _routes_of_splits(settings: Settings) -> dict[PoolWeights, dict[str, None]]:
     return routes
 
 
-def _pools(split: Split[Pool], pins: Mapping[PoolName, int]) -> Iterable[SplitPoolView]:
+def _split_pool_views(split: Split[Pool], pins: Mapping[PoolName, int]) -> Iterable[SplitPoolView]:
     shares = split.shares
     for pool in split.pools:
         yield SplitPoolView(
             name=pool.name,
             weight=split.weights[pool.name],
             # A backup pool is configured with a negative weight, which is shown as 0.
-            configured_weight=max(0, split.configured[pool.name]),
+            configured_weight=max(0, split.configured_weights[pool.name]),
             share=shares[pool.name],
             is_available=pool.chooser.balancer.accepts_sessions,
             moves_sessions=split.loses_sessions(pool),
@@ -88,14 +90,14 @@ def _pools(split: Split[Pool], pins: Mapping[PoolName, int]) -> Iterable[SplitPo
         )
 
 
-def _unused_pools(override: SplitOverride) -> Iterable[SplitPoolView]:
+def _orphaned_override_pools(override: SplitOverride) -> Iterable[SplitPoolView]:
     for name, weight in override.weights.items():
         # If the override moves sessions, it moves those of the pools with weight 0.
         moves_sessions = override.moves_sessions and not weight
         yield SplitPoolView(name=name, weight=weight, moves_sessions=moves_sessions)
 
 
-def covered_pools(plane: DataPlane) -> set[PoolName]:
+def find_pools_with_fallback(plane: DataPlane) -> set[PoolName]:
     """Return the unavailable pools whose routes can all use another pool of their split."""
     splits = plane.route_splits.values()
     pools = (pool for split in splits for pool in split.pools)
@@ -105,13 +107,13 @@ def covered_pools(plane: DataPlane) -> set[PoolName]:
 
     # A pool has no fallback if no pool of its split can take new sessions,
     without_fallback = {
-        pool.name for split in splits if not split.open_pools() for pool in split.pools
+        pool.name for split in splits if not split.available_pools() for pool in split.pools
     }
     # or if it has a share of a fixed split, which does not pass that share on to other pools,
     without_fallback.update(
         name
         for split in splits
-        if split.is_fixed
+        if split.has_fixed_shares
         for name, weight in split.weights.items()
         if weight
     )

@@ -10,7 +10,7 @@ from meshlb.core.monitoring.outages import OutageDetector
 from meshlb.node.upgrade.handoff import NodeState
 
 
-class _Packed(TypedDict):
+class _PackedState(TypedDict):
     outages: dict[str, Any]
     onsets: dict[str, str]
     rule_faults: Sequence[Sequence[str]]
@@ -26,7 +26,7 @@ class MonitoringState:
         self.rule_faults: Sequence[Sequence[str]] = ()
         """The sticky rules that do not work, as `RuleChecks.pack` returns them."""
 
-    def pack(self) -> _Packed:
+    def pack(self) -> _PackedState:
         """Return the fields for `NodeState`."""
         outages = self.outages.pack()
         onsets = dict(self.onsets)

@@ -23,16 +23,16 @@ from meshlb.config import Settings
 from meshlb.core.configuration.acme_schedule import SECOND_MS, Issuance, next_order_ms
 from meshlb.core.membership.members import Member
 from meshlb.model import BackendState, MemberState
-from meshlb.monitoring.facts.client_outcomes import OwnPorts
+from meshlb.monitoring.facts.client_outcomes import BuiltinServices
 from meshlb.monitoring.facts.pool_states import PoolStates
 from meshlb.monitoring.facts.reached_limits import ReachedLimits
 from meshlb.monitoring.facts.traffic import Traffic
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.pool_views import discovery_view
-from meshlb.monitoring.rules.unserved import full_listeners, why_node
+from meshlb.monitoring.rules.unserved import full_listeners, unserved_node_findings
 from meshlb.monitoring.split_views import split_views
 from meshlb.native import is_compiled
-from meshlb.net.descriptors import allowed
+from meshlb.net.descriptors import fd_limit
 from meshlb.net.tls.openssl import why_unavailable
 from meshlb.node.addresses.address_watch import AddressWatch
 from meshlb.node.config.parts import ConfigParts
@@ -61,7 +61,7 @@ from meshlb.views import (
     UpgradeView,
     iso_time,
 )
-from meshlb.wire.versions import ALL_FEATURES, Feature, common_of
+from meshlb.wire.versions import ALL_FEATURES, Feature, common_dialect
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,7 +71,7 @@ class StatusSources:
     mesh: Mesh
     store: LmdbPins
     serving: Serving
-    ports: OwnPorts
+    ports: BuiltinServices
     """The Redis port and the name server."""
     config: ConfigParts
     readiness: Readiness
@@ -92,7 +92,7 @@ def status_view(
 
     Args:
         pool_states: the result of a scan of all pools.
-        unserved: the result of `unserved_at`.
+        unserved: the result of `unserved_findings`.
     """
     why_not_ready = sources.readiness.explain()
     settings = sources.config.reloader.settings
@@ -123,7 +123,7 @@ def status_view(
         backends_down=pool_states.down,
         limits=sources.limits.view(),
         # These are the addresses in `cluster.join` at which no node has answered.
-        unmet=tuple(sorted(map(str, sources.mesh.membership.unmet))),
+        unmet=tuple(sorted(map(str, sources.mesh.membership.unmet_seeds))),
         minority=why_minority(sources.mesh.membership),
         voters=tuple(sorted(sources.mesh.membership.voters)),
         witnesses=tuple(
@@ -133,31 +133,31 @@ def status_view(
         duties_given_up={
             member.name: duties
             for member in sources.mesh.members()
-            if (duties := _given_up(sources.mesh, member))
+            if (duties := _duties_given_up(sources.mesh, member))
         },
         addresses=addresses,
-        dns=sources.ports.names.view(),
-        protocol=_protocol(sources.mesh),
+        dns=sources.ports.name_server.view(),
+        protocol=_common_protocol_version(sources.mesh),
         listeners={name: str(address) for name, address in sources.serving.plane.addresses.items()},
         sync=sync_views(sources.mesh),
-        store=_store(sources.store),
+        store=_store_view(sources.store),
         workers=sources.serving.workers,
-        upgrade=_upgrade(sources),
-        discovery=_discoveries(sources.serving.plane, settings),
+        upgrade=_upgrade_view(sources),
+        discovery=_discovery_views(sources.serving.plane, settings),
         splits=tuple(split_views(sources.mesh, sources.store, sources.serving.plane).values()),
-        kubernetes=_kubernetes(sources.config.kubernetes),
-        config=_configuration(sources.config),
+        kubernetes=_kubernetes_view(sources.config.kubernetes),
+        config=_config_view(sources.config),
         # Only releases up to 0.5.0 can have the kernel relay tunnels, but the field remains.
         kernel_relay=KernelRelayView(reason="this release has no kernel relay"),
         pubsub=sources.ports.redis.view(),
         values=None if sources.ports.values is None else sources.ports.values.view(),
-        certificates=tuple(map(_certificate, sources.config.certificates.known())),
+        certificates=tuple(map(_certificate_view, sources.config.certificates.issuances())),
         compiled=is_compiled(),
         openssl=OpenSslView(available=not why_unavailable(), reason=why_unavailable()),
     )
 
 
-def _discoveries(plane: DataPlane, settings: Settings) -> dict[str, DiscoveryView]:
+def _discovery_views(plane: DataPlane, settings: Settings) -> dict[str, DiscoveryView]:
     return {
         pool.name: discovery
         for pool in plane.pools.values()
@@ -166,7 +166,7 @@ def _discoveries(plane: DataPlane, settings: Settings) -> dict[str, DiscoveryVie
     }
 
 
-def _kubernetes(kubernetes: NodeKubernetes) -> KubernetesView | None:
+def _kubernetes_view(kubernetes: NodeKubernetes) -> KubernetesView | None:
     """Return the state of the Kubernetes integration; None if the node does not watch its API."""
     if kubernetes.mirror is None:
         return None
@@ -191,16 +191,16 @@ def _kubernetes(kubernetes: NodeKubernetes) -> KubernetesView | None:
     )
 
 
-def _store(store: LmdbPins) -> StoreView:
+def _store_view(store: LmdbPins) -> StoreView:
     return StoreView(
-        written=store.degraded is None,
-        reason=store.degraded or "",
-        waiting=store.unwritten,
-        forgotten=store.forgotten,
+        written=store.degraded_reason is None,
+        reason=store.degraded_reason or "",
+        waiting=store.uncommitted_count,
+        forgotten=store.dropped_pins,
     )
 
 
-def unserved_at(sources: StatusSources, traffic: Traffic) -> tuple[Finding, ...]:
+def unserved_findings(sources: StatusSources, traffic: Traffic) -> tuple[Finding, ...]:
     """Return findings for why clients of this node do not reach their pools.
 
     These are faults of the node or a listener, such as a floating address that no node holds.
@@ -211,35 +211,35 @@ def unserved_at(sources: StatusSources, traffic: Traffic) -> tuple[Finding, ...]
     listeners = sources.serving.counters().proxy.listeners
     processes = sources.serving.accepting_processes
     return (
-        *why_node(
+        *unserved_node_findings(
             is_strict=is_strict and not sources.mesh.is_quorate,
             minority=why_minority(sources.mesh.membership),
             # An address is not unserved if a member that this node cannot hear presumably holds it.
             addresses={
                 address: view
                 for address, view in addresses.items()
-                if not sources.addresses.is_held_unheard(address)
+                if not sources.addresses.is_held_by_silent_member(address)
             },
             unrouted=traffic.unrouted(sources.config.reloader.loaded_at),
-            full=full_listeners(listeners, processes=processes, descriptors=allowed()),
+            full=full_listeners(listeners, processes=processes, descriptors=fd_limit()),
         ),
         *traffic.overload.findings(listeners, trio.current_time()),
     )
 
 
-def _configuration(config: ConfigParts) -> ConfigView:
+def _config_view(config: ConfigParts) -> ConfigView:
     failure = config.reloader.last_failure
     return ConfigView(
         loaded_at=iso_time(config.reloader.loaded_at),
         failed_at=None if failure is None else iso_time(failure.at),
         faults=() if failure is None else failure.faults,
         digest=config.file.digest.hex(),
-        **_pushed(config),
-        **_rotations(config),
+        **_push_fields(config),
+        **_rotation_fields(config),
     )
 
 
-def _upgrade(sources: StatusSources) -> UpgradeView:
+def _upgrade_view(sources: StatusSources) -> UpgradeView:
     upgrader = sources.upgrader
     # These are the old processes that still serve connections which could not be moved.
     earlier = sources.serving.earlier.all
@@ -254,7 +254,7 @@ def _upgrade(sources: StatusSources) -> UpgradeView:
             EarlierProcessView(
                 pid=process.pid,
                 version=process.version,
-                since=iso_time(process.since + wall_offset_s),
+                since=iso_time(process.replaced_at + wall_offset_s),
                 connections=process.connections,
             )
             for process in reported
@@ -262,9 +262,9 @@ def _upgrade(sources: StatusSources) -> UpgradeView:
     )
 
 
-def _protocol(mesh: Mesh) -> int | None:
+def _common_protocol_version(mesh: Mesh) -> int | None:
     """Return the highest protocol version that all live members speak; None if there is none."""
-    common = common_of(member.versions for member in mesh.members() if member.is_live)
+    common = common_dialect(member.versions for member in mesh.members() if member.is_live)
     return None if common is None else common.version
 
 
@@ -295,7 +295,7 @@ def member_views(
             version=programs.of(member.name),
             zone=zones.of(member.name) or None,
             witness=member.is_witness,
-            duties_given_up=_given_up(mesh, member),
+            duties_given_up=_duties_given_up(mesh, member),
             clock_ahead_s=0.0 if member.name == mesh.name else wall_clocks.ahead_s(member.name),
         )
         for member in sorted(mesh.members(), key=lambda member: member.name)
@@ -308,7 +308,7 @@ def members_by_state(members: Iterable[Member]) -> dict[str, int]:
     return {state.name.lower(): counts[state] for state in MemberState}
 
 
-def _given_up(mesh: Mesh, member: Member) -> tuple[str, ...]:
+def _duties_given_up(mesh: Mesh, member: Member) -> tuple[str, ...]:
     """Return the duties, such as floating addresses, that a degraded member leaves to others."""
     duties = mesh.fitness.given_up(member.name) if member.is_live else ()
     return tuple(str(duty.name).lower() for duty in duties)
@@ -319,38 +319,38 @@ def sync_views(mesh: Mesh) -> dict[str, SyncView]:
     now = mesh.clock.now()
     return {
         peer: SyncView(age_s=max(0.0, now - sync.as_of), differing_keys=sync.differing)
-        for peer, sync in mesh.pins.repair.sync().items()
+        for peer, sync in mesh.pins.repair.last_comparisons().items()
     }
 
 
-def _rotations(config: ConfigParts) -> dict[str, Any]:
+def _rotation_fields(config: ConfigParts) -> dict[str, Any]:
     """Return the fields of `ConfigView` about overdue and failed key rotations."""
     if (rotator := config.rotator) is None:
         return {}
     return {"overdue_rotations": rotator.overdue(), "failed_rotations": rotator.faults}
 
 
-def _pushed(config: ConfigParts) -> dict[str, Any]:
+def _push_fields(config: ConfigParts) -> dict[str, Any]:
     """Return the fields of `ConfigView` about the configuration that is pushed to all nodes."""
-    if (pushing := config.pushing) is None:
+    if (pushing := config.pusher) is None:
         return {}
-    pushed = pushing.common.agreed
+    pushed = pushing.participant.agreed
     if pushed.file is None:  # Nothing has been pushed yet.
-        return {"differing": pushing.differing(), "waiting_for": pushing.waiting_for}
+        return {"differing": pushing.differing_members(), "waiting_for": pushing.waiting_for}
     return {
         "pushed": PushedView(
             number=pushed.number,
             digest=pushed.file.digest.hex(),
             by=pushed.file.by,
             at=iso_time(pushed.at_ms / SECOND_MS),
-            files=tuple(pushed.file.beside),  # The files that were pushed along with it.
+            files=tuple(pushed.file.attachments),  # The files that were pushed along with it.
         ),
-        "differing": pushing.differing(),
+        "differing": pushing.differing_members(),
         "waiting_for": pushing.waiting_for,
     }
 
 
-def _certificate(entry: tuple[tuple[str, ...], Issuance]) -> CertificateView:
+def _certificate_view(entry: tuple[tuple[str, ...], Issuance]) -> CertificateView:
     """Return the view of an ACME certificate, given its host names and the state of its order."""
     names, issuance = entry
     # One node at a time holds the lease on ordering a certificate.

@@ -33,20 +33,20 @@ class RateLimitAction(enum.Enum):
     """What to do with a query."""
 
     ANSWER = enum.auto()
-    BY_TCP = enum.auto()
+    TRUNCATE = enum.auto()
     """Send a truncated answer, which asks the client to retry over TCP."""
-    NOTHING = enum.auto()
+    DROP = enum.auto()
 
 
-class _Network:
+class _TokenBucket:
     """The token bucket of one network; each answer takes one token."""
 
-    __slots__ = ("as_of", "refused", "room")
+    __slots__ = ("over_limit", "refilled_at", "tokens")
 
     def __init__(self, now: float) -> None:
-        self.as_of = now
-        self.room = BURST
-        self.refused = 0
+        self.refilled_at = now
+        self.tokens = BURST
+        self.over_limit = 0
         """How many queries have exceeded the limit."""
 
 
@@ -54,29 +54,29 @@ class ResponseRateLimiter:
     """The rate limits of one name server, with a token bucket for each client network."""
 
     def __init__(self) -> None:
-        self._networks: OrderedDict[bytes, _Network] = OrderedDict()
+        self._buckets: OrderedDict[bytes, _TokenBucket] = OrderedDict()
 
-    def judge(self, client: str, now: float) -> RateLimitAction:
+    def action_for(self, client: str, now: float) -> RateLimitAction:
         """Count a query from `client`, an IP address, and return what to do with it.
 
         `now` is in monotonic seconds.
         """
         network = network_of(client)
-        bucket = self._networks.get(network)
+        bucket = self._buckets.get(network)
         if bucket is None:
-            if len(self._networks) >= NETWORKS_MAX:
-                self._networks.popitem(last=False)
-            bucket = self._networks[network] = _Network(now)
+            if len(self._buckets) >= NETWORKS_MAX:
+                self._buckets.popitem(last=False)
+            bucket = self._buckets[network] = _TokenBucket(now)
         else:
-            self._networks.move_to_end(network)
+            self._buckets.move_to_end(network)
 
-        bucket.room = min(BURST, bucket.room + (now - bucket.as_of) * ANSWERS_PER_S)
-        bucket.as_of = now
-        if bucket.room >= 1.0:
-            bucket.room -= 1.0
+        bucket.tokens = min(BURST, bucket.tokens + (now - bucket.refilled_at) * ANSWERS_PER_S)
+        bucket.refilled_at = now
+        if bucket.tokens >= 1.0:
+            bucket.tokens -= 1.0
             return RateLimitAction.ANSWER
-        bucket.refused += 1
-        return RateLimitAction.NOTHING if bucket.refused % SLIP else RateLimitAction.BY_TCP
+        bucket.over_limit += 1
+        return RateLimitAction.DROP if bucket.over_limit % SLIP else RateLimitAction.TRUNCATE
 
 
 def network_of(client: str) -> bytes:

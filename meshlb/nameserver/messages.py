@@ -31,7 +31,7 @@ import dns.rrset
 import dns.wire
 from dns.rdatatype import RdataType
 
-QUESTION_BYTES_MAX: Final = 1_232
+QUERY_BYTES_MAX: Final = 1_232
 """The longest query that is accepted; a longer message counts as malformed. A query has at most 271
 bytes without EDNS, and few more with it.
 """
@@ -43,7 +43,7 @@ network in one piece. A longer answer needs TCP."""
 DATAGRAM_BYTES: Final = 512
 """The length of an answer that every client accepts."""
 
-RECORDS_MAX: Final = 4
+ADDITIONAL_RECORDS_MAX: Final = 4
 """The most additional records in a query. EDNS uses one, and clients may add a signature."""
 
 ADDRESSES_MAX: Final = 8
@@ -60,7 +60,7 @@ TCP_BYTES_MAX: Final = 65_535
 """The longest message over TCP, where its length has two bytes."""
 
 _HEADER: Final = struct.Struct("!HHHHHH")
-_EMPTY: Final = bytes(_HEADER.size - 4)
+_ZERO_COUNTS: Final = bytes(_HEADER.size - 4)
 """The four section counts of a header, all zero."""
 _ANSWER_FLAG: Final = 0x80
 """The QR bit in the third byte of the header, which marks a message as a response."""
@@ -112,11 +112,11 @@ class Edns(NamedTuple):
 class DnsQuestion(NamedTuple):
     """A question, with the name in the client's own upper and lower case."""
 
-    number: int
+    message_id: int
     """The id of the query, which the answer repeats."""
-    is_recursive: bool
+    is_recursion_desired: bool
     name: dns.name.Name
-    kind: RdataType
+    rdtype: RdataType
     rdclass: dns.rdataclass.RdataClass
     edns: Edns | None
 
@@ -125,20 +125,20 @@ class MalformedError(ValueError):
     """A message begins like a question, but is not a valid one."""
 
 
-def read(wire: bytes) -> DnsQuestion:
+def parse_query(wire: bytes) -> DnsQuestion:
     """Parse a query; `wire` is at least as long as a DNS header.
 
     Raises:
         MalformedError: it is not a valid query.
     """
     try:
-        if len(wire) > QUESTION_BYTES_MAX:
+        if len(wire) > QUERY_BYTES_MAX:
             raise MalformedError("too long")
         parser = dns.wire.Parser(wire)
         message_id, flags, questions, answers, authorities, additionals = parser.get_struct(
             "!HHHHHH"
         )
-        if (questions, answers, authorities) != (1, 0, 0) or additionals > RECORDS_MAX:
+        if (questions, answers, authorities) != (1, 0, 0) or additionals > ADDITIONAL_RECORDS_MAX:
             raise MalformedError("expected exactly one question")
         name = parser.get_name()
         rdtype, rdclass = parser.get_struct("!HH")
@@ -199,7 +199,7 @@ class Zones:
         """The numbers of labels that delegated names have, the largest first."""
         self._nameservers = tuple(f"{name}." for name in nameservers)
 
-    def top_of(self, name: dns.name.Name) -> dns.name.Name | None:
+    def apex_of(self, name: dns.name.Name) -> dns.name.Name | None:
         """Return the apex of the zone with `name`, in the query's letter case; None if unknown."""
         for depth in self._depths:
             if depth <= len(name):
@@ -218,11 +218,11 @@ class Zones:
         # The numbers are serial, refresh, retry, expire and minimum TTL. No secondary server copies
         # these zones, so the serial never changes.
         text = f"{primary} hostmaster.{apex.to_text()} 1 3600 600 86400 {self.ttl_s}"
-        return _records(apex, RdataType.SOA, self.ttl_s, [text.lower()])
+        return _rrset(apex, RdataType.SOA, self.ttl_s, [text.lower()])
 
     def nameservers(self, apex: dns.name.Name) -> dns.rrset.RRset:
         """Return the NS records."""
-        return _records(apex, RdataType.NS, NS_TTL_S, self._nameservers)
+        return _rrset(apex, RdataType.NS, NS_TTL_S, self._nameservers)
 
 
 Addresses = Callable[[int], Sequence[str] | None]
@@ -232,7 +232,7 @@ in the order for the answer; or None if no node serves clients.
 
 
 def answer(
-    wire: bytes, zones: Zones, addresses: Addresses, *, by_tcp: bool, is_too_much: bool = False
+    wire: bytes, zones: Zones, addresses: Addresses, *, by_tcp: bool, is_rate_limited: bool = False
 ) -> tuple[DnsOutcome, bytes]:
     """Answer the DNS message `wire`; return the outcome and the encoded answer.
 
@@ -240,56 +240,56 @@ def answer(
 
     Args:
         by_tcp: whether the message came over TCP, where answers may be longer.
-        is_too_much: whether to send only a truncated answer, so that the client uses TCP.
+        is_rate_limited: whether to send only a truncated answer, so that the client uses TCP.
     """
     if len(wire) < _HEADER.size or wire[2] & _ANSWER_FLAG:
         return DnsOutcome.IGNORED, b""
     if dns.opcode.from_flags(int.from_bytes(wire[2:4], "big")) is not dns.opcode.QUERY:
-        return DnsOutcome.UNSUPPORTED, _head_alone(wire, dns.rcode.NOTIMP)
+        return DnsOutcome.UNSUPPORTED, _header_only_error(wire, dns.rcode.NOTIMP)
     try:
-        question = read(wire)
+        question = parse_query(wire)
     except MalformedError:
-        return DnsOutcome.MALFORMED, _head_alone(wire, dns.rcode.FORMERR)
+        return DnsOutcome.MALFORMED, _header_only_error(wire, dns.rcode.FORMERR)
 
-    reply = _begin(question)
-    if is_too_much:
+    reply = _empty_reply(question)
+    if is_rate_limited:
         reply.flags |= dns.flags.TC
         outcome = DnsOutcome.BY_TCP
     else:
-        outcome = _fill(reply, question, zones, addresses)
+        outcome = _fill_reply(reply, question, zones, addresses)
 
-    size_max = TCP_BYTES_MAX if by_tcp else _room(question.edns)
+    size_max = TCP_BYTES_MAX if by_tcp else _udp_size_limit(question.edns)
     encoded = reply.to_wire(max_size=size_max, prefer_truncation=True)
     is_truncated = encoded[2] & (dns.flags.TC >> 8)  # dnspython sets TC if the answer does not fit.
     return (DnsOutcome.BY_TCP if is_truncated else outcome), encoded
 
 
-def _room(edns: Edns | None) -> int:
+def _udp_size_limit(edns: Edns | None) -> int:
     """Return the longest UDP answer for a client with these EDNS parameters."""
     if edns is None:
         return DATAGRAM_BYTES
     return min(max(edns.payload_bytes, DATAGRAM_BYTES), DATAGRAM_BYTES_MAX)
 
 
-def _head_alone(wire: bytes, rcode: dns.rcode.Rcode) -> bytes:
+def _header_only_error(wire: bytes, rcode: dns.rcode.Rcode) -> bytes:
     """Return a header-only error, which is never longer than the message that it answers."""
     # Copy the opcode (0x7800) and the RD flag from the query.
     flags = int.from_bytes(wire[2:4], "big") & (0x7800 | dns.flags.RD)
-    return wire[:2] + (flags | dns.flags.QR | rcode).to_bytes(2, "big") + _EMPTY
+    return wire[:2] + (flags | dns.flags.QR | rcode).to_bytes(2, "big") + _ZERO_COUNTS
 
 
-def _begin(question: DnsQuestion) -> dns.message.Message:
+def _empty_reply(question: DnsQuestion) -> dns.message.Message:
     """Return a reply that repeats the question and its flags, and has no records yet."""
-    reply = dns.message.QueryMessage(id=question.number)
-    reply.flags = dns.flags.QR | (dns.flags.RD if question.is_recursive else 0)
-    reply.question = [dns.rrset.RRset(question.name, question.rdclass, question.kind)]
+    reply = dns.message.QueryMessage(id=question.message_id)
+    reply.flags = dns.flags.QR | (dns.flags.RD if question.is_recursion_desired else 0)
+    reply.question = [dns.rrset.RRset(question.name, question.rdclass, question.rdtype)]
     if question.edns is not None:
         flags = dns.flags.DO if question.edns.wants_dnssec else 0
         reply.use_edns(0, flags, DATAGRAM_BYTES_MAX)
     return reply
 
 
-def _fill(
+def _fill_reply(
     reply: dns.message.Message, question: DnsQuestion, zones: Zones, addresses: Addresses
 ) -> DnsOutcome:
     """Set the records, the flags and the response code of `reply`; return the outcome."""
@@ -297,15 +297,15 @@ def _fill(
         reply.set_rcode(dns.rcode.BADVERS)
         return DnsOutcome.UNSUPPORTED
 
-    apex = zones.top_of(question.name)
-    is_supported = question.rdclass == dns.rdataclass.IN and question.kind not in _REFUSED_TYPES
+    apex = zones.apex_of(question.name)
+    is_supported = question.rdclass == dns.rdataclass.IN and question.rdtype not in _REFUSED_TYPES
     if apex is None or not is_supported:
         reply.set_rcode(dns.rcode.REFUSED)
         return DnsOutcome.REFUSED
 
-    if question.kind == RdataType.TXT and (texts := zones.texts.get(question.name)):
+    if question.rdtype == RdataType.TXT and (texts := zones.texts.get(question.name)):
         reply.flags |= dns.flags.AA
-        reply.answer = [_records(question.name, RdataType.TXT, TXT_TTL_S, texts)]
+        reply.answer = [_rrset(question.name, RdataType.TXT, TXT_TTL_S, texts)]
         return DnsOutcome.ANSWERED
     if question.name != apex:
         # Below the apex there are no other records. The SOA record lets the client cache that.
@@ -315,28 +315,28 @@ def _fill(
             return DnsOutcome.NO_DATA
         reply.set_rcode(dns.rcode.NXDOMAIN)
         return DnsOutcome.NO_NAME
-    return _fill_at_top(reply, question, zones, addresses)
+    return _fill_apex_reply(reply, question, zones, addresses)
 
 
-def _fill_at_top(
+def _fill_apex_reply(
     reply: dns.message.Message, question: DnsQuestion, zones: Zones, addresses: Addresses
 ) -> DnsOutcome:
     """Fill `reply` for a question about the apex of a zone; return the outcome."""
     apex = question.name
     rrset = None
-    if question.kind == RdataType.SOA:
+    if question.rdtype == RdataType.SOA:
         rrset = zones.soa(apex)
-    elif question.kind == RdataType.NS:
+    elif question.rdtype == RdataType.NS:
         rrset = zones.nameservers(apex)
     # A query for ANY gets only one set of records (RFC 8482): A, or else AAAA.
     for rdtype, version in ((RdataType.A, 4), (RdataType.AAAA, 6)):
-        if rrset is None and question.kind in (rdtype, RdataType.ANY):
+        if rrset is None and question.rdtype in (rdtype, RdataType.ANY):
             ips = addresses(version)
             if ips is None:
                 reply.set_rcode(dns.rcode.SERVFAIL)
                 return DnsOutcome.UNSERVED
             if ips:
-                rrset = _records(apex, rdtype, zones.ttl_s, ips[:ADDRESSES_MAX])
+                rrset = _rrset(apex, rdtype, zones.ttl_s, ips[:ADDRESSES_MAX])
 
     reply.flags |= dns.flags.AA
     if rrset is None:
@@ -346,16 +346,16 @@ def _fill_at_top(
     return DnsOutcome.ANSWERED
 
 
-def _records(
-    owner: dns.name.Name, kind: RdataType, ttl_s: int, texts: Iterable[str]
+def _rrset(
+    owner: dns.name.Name, rdtype: RdataType, ttl_s: int, texts: Iterable[str]
 ) -> dns.rrset.RRset:
-    return dns.rrset.from_rdata_list(owner, ttl_s, [_record(kind, text) for text in texts])
+    return dns.rrset.from_rdata_list(owner, ttl_s, [_parse_rdata(rdtype, text) for text in texts])
 
 
-RECORDS_KEPT_MAX: Final = 1_024
+CACHED_RECORDS_MAX: Final = 1_024
 """The most parsed records that are cached, because parsing them takes time."""
 
 
-@lru_cache(RECORDS_KEPT_MAX)
-def _record(kind: RdataType, text: str) -> dns.rdata.Rdata:
-    return dns.rdata.from_text(dns.rdataclass.IN, kind, text)
+@lru_cache(CACHED_RECORDS_MAX)
+def _parse_rdata(rdtype: RdataType, text: str) -> dns.rdata.Rdata:
+    return dns.rdata.from_text(dns.rdataclass.IN, rdtype, text)

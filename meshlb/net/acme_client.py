@@ -42,7 +42,7 @@ from meshlb.net.tls.made_certificates import alternative_names
 TIMEOUT_S: Final = 30
 """How long the authority may take to send anything."""
 
-NONCES_MAX: Final = 3
+NONCE_ATTEMPTS_MAX: Final = 3
 """How many attempts are made while the authority rejects a request's nonce (RFC 8555 6.5). The
 library sends the request twice in each attempt.
 """
@@ -58,7 +58,7 @@ REASON_CHARACTERS_MAX: Final = 350
 still read.
 """
 
-SHORT_LIVED: Final = "shortlived"
+SHORT_LIVED_PROFILE: Final = "shortlived"
 """The profile of certificates that live for some days: the only one for which Let's Encrypt accepts
 IP addresses."""
 
@@ -66,10 +66,10 @@ T = TypeVar("T")
 
 _log = structlog.get_logger("meshlb.certificates")
 
-_AT_FAULT_ITSELF: Final = ("serverInternal", "badNonce")
+_SERVER_ERRORS: Final = ("serverInternal", "badNonce")
 """The ACME error types for which the authority itself is at fault."""
 
-_PASSING: Final = (*_AT_FAULT_ITSELF, "rateLimited", "orderNotReady")
+_TRANSIENT_ERRORS: Final = (*_SERVER_ERRORS, "rateLimited", "orderNotReady")
 """The ACME error types after which an order may still succeed."""
 
 _REMEDIES: Final = {
@@ -91,7 +91,7 @@ _DNS_REMEDIES: Final = _REMEDIES | dict.fromkeys(
 )
 """The remedies after a failed DNS challenge."""
 
-_ABOUT_NAMES: Final = {
+_NAME_ERRORS: Final = {
     *_REMEDIES,
     *("compound", "dnssec", "malformed", "rateLimited", "serverInternal", "tls"),
 }
@@ -195,16 +195,16 @@ class AuthorityClient:
         self.retry_after_s: float | None = None
         self._last_body: Mapping[str, Any] = {}
         """The JSON object in the authority's last response; empty if there was none."""
-        self._network.session.hooks["response"].append(self._note_answer)
-        with self._judging():
+        self._network.session.hooks["response"].append(self._on_response)
+        with self._translate_errors():
             self._directory = ClientV2.get_directory(account.directory, self._network)
             self._client = ClientV2(self._directory, self._network)
-            self._orders = str(self._directory["newOrder"])
+            self._new_order_url = str(self._directory["newOrder"])
 
     def sign_in(self) -> None:
         """Create the account, or look it up and update its contact."""
         if self._network.account is None:
-            with self._judging():  # A problem with the account is not the fault of a name.
+            with self._translate_errors():  # A problem with the account is not the fault of a name.
                 self._register()
 
     def _register(self) -> None:
@@ -241,7 +241,7 @@ class AuthorityClient:
             terms_of_service_agreed=bool(terms_url) or None,
         )
         try:
-            self._again(lambda: self._client.new_account(registration))
+            self._retry_bad_nonce(lambda: self._client.new_account(registration))
         except errors.ConflictError as conflict:  # The account exists already.
             registered_contact = self._last_body.get("contact") or ()
             self._network.account = messages.RegistrationResource(
@@ -253,7 +253,7 @@ class AuthorityClient:
     def _change_contact(self, account_url: str, contact: Sequence[str]) -> None:
         """Update the contact at the authority (RFC 8555 7.3.2); orders work without it."""
         try:
-            self._ask(account_url, _Json(contact=contact))
+            self._post(account_url, _Json(contact=contact))
         except messages.Error as problem:
             _log.warning(
                 "the certificate authority rejected the new contact address; orders work without"
@@ -277,27 +277,27 @@ class AuthorityClient:
         ]
         new_order = _Json(identifiers=identifiers)
         profiles = getattr(getattr(self._directory, "meta", None), "profiles", None) or ()
-        if SHORT_LIVED in profiles and any(
+        if SHORT_LIVED_PROFILE in profiles and any(
             identifier["type"] == "ip" for identifier in identifiers
         ):
-            new_order["profile"] = SHORT_LIVED
+            new_order["profile"] = SHORT_LIVED_PROFILE
         # Name the certificate that this order replaces, if the authority supports RFC 9773.
-        replaced_id = certificate_id(predecessor) if predecessor and self._renewals else ""
-        with self._judging(names):
-            response = self._replacing(new_order, replaced_id) if replaced_id else None
-            response = response or self._ask(self._orders, new_order)
+        replaced_id = certificate_id(predecessor) if predecessor and self._renewal_info_url else ""
+        with self._translate_errors(names):
+            response = self._order_replacement(new_order, replaced_id) if replaced_id else None
+            response = response or self._post(self._new_order_url, new_order)
             return _order(response.headers["Location"], response.json())
 
-    def _replacing(self, new_order: _Json, replaced_id: str) -> requests.Response | None:
+    def _order_replacement(self, new_order: _Json, replaced_id: str) -> requests.Response | None:
         """Order a replacement for a certificate; return None if the authority rejects that.
 
         The old certificate may have been replaced already, belong to another account, or be
         unknown. The caller then places an ordinary order.
         """
         try:
-            return self._ask(self._orders, _Json(new_order, replaces=replaced_id))
+            return self._post(self._new_order_url, _Json(new_order, replaces=replaced_id))
         except messages.Error as problem:
-            if _kind(problem) in ("rateLimited", "badNonce"):
+            if _error_type(problem) in ("rateLimited", "badNonce"):
                 raise
         except (errors.ConflictError, errors.ClientError):
             pass
@@ -305,8 +305,8 @@ class AuthorityClient:
 
     def look(self, url: str) -> Order:
         """Fetch the current state of the order at `url`."""
-        with self._judging(is_order=True):
-            return _order(url, self._ask(url).json())
+        with self._translate_errors(fetches_order=True):
+            return _order(url, self._post(url).json())
 
     def questions(self, order: Order, kind: str) -> list[DomainChallenge]:
         """Return the challenges of an order that still have to be answered.
@@ -315,9 +315,9 @@ class AuthorityClient:
             kind: the challenge type, such as `http-01` or `dns-01`.
         """
         pending = []
-        with self._judging():
+        with self._translate_errors():
             for url in order.authorizations:
-                authorization = self._ask(url).json()
+                authorization = self._post(url).json()
                 if authorization["status"] != "pending":
                     continue
                 name = _ordered_name(authorization)
@@ -344,9 +344,9 @@ class AuthorityClient:
         pending_names = []
         remedies = _REMEDIES
         error_types = {str(order.problem.get("type", ""))}
-        with self._judging():
+        with self._translate_errors():
             for url in order.authorizations:
-                authorization = self._ask(url).json()
+                authorization = self._post(url).json()
                 name = _ordered_name(authorization)
                 status = authorization["status"]
                 offered_challenges = authorization.get("challenges", ())
@@ -360,22 +360,22 @@ class AuthorityClient:
                     pending_names.append(name)
                 elif status != "valid":
                     error_types |= {str(problem.get("type", "")) for problem in problems if problem}
-                    reasons = [told(problem) for problem in problems if problem]
+                    reasons = [describe_problem(problem) for problem in problems if problem]
                     error_by_name[name] = f"{name}: {'; '.join(reasons) or status}"
 
         # The errors of single names are preferred to the error of the whole order.
         reason = "; ".join(error_by_name.values()) or "the authority gives no reason"
         if order.problem and not error_by_name:
-            reason = told(order.problem)
-        blamed = error_by_name or blamed_by(order.problem, order.names)
+            reason = describe_problem(order.problem)
+        blamed = error_by_name or names_blamed_by(order.problem, order.names)
         message = _with_remedy(reason, error_types, remedies)
         return AuthorityError(message, ends_order=True, blamed=[*blamed]), pending_names
 
     def answer(self, question: DomainChallenge) -> None:
         """Tell the authority that a challenge is ready to be validated."""
-        with self._judging():
+        with self._translate_errors():
             # The body is an empty JSON object for every challenge type (RFC 8555 7.5.1).
-            self._ask(question.url, challenges.HTTP01Response(key_authorization=""))
+            self._post(question.url, challenges.HTTP01Response(key_authorization=""))
 
     def finalize(self, order: Order, key: bytes) -> None:
         """Send the certificate signing request for the private `key`, which is in PEM."""
@@ -384,13 +384,13 @@ class AuthorityClient:
         builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
         builder = builder.add_extension(alternative_names(order.names), critical=False)
         request = builder.sign(private_key, hashes.SHA256())
-        with self._judging(order.names):
-            self._ask(order.finalize, messages.CertificateRequest(csr=request))
+        with self._translate_errors(order.names):
+            self._post(order.finalize, messages.CertificateRequest(csr=request))
 
     def download(self, order: Order) -> bytes:
         """Return the certificate with its chain, PEM."""
-        with self._judging():
-            chain: bytes = self._ask(order.certificate).content
+        with self._translate_errors():
+            chain: bytes = self._post(order.certificate).content
         if len(chain) > CHAIN_BYTES_MAX:
             raise AuthorityError("the certificate chain is too large", ends_order=True)
         return chain
@@ -398,10 +398,10 @@ class AuthorityClient:
     def renewal(self, chain: bytes) -> RenewalWindow:
         """Return when to renew a certificate, and when to ask again, as the authority suggests."""
         cert_id = certificate_id(chain)
-        if not self._renewals or not cert_id:
+        if not self._renewal_info_url or not cert_id:
             return RenewalWindow()
-        with self._judging():
-            document = self._network.get(f"{self._renewals}/{cert_id}").json()
+        with self._translate_errors():
+            document = self._network.get(f"{self._renewal_info_url}/{cert_id}").json()
             window = messages.RenewalInfo.from_json(document).suggested_window
             begin, end = window.start.timestamp(), window.end.timestamp()
             if end <= begin:
@@ -410,7 +410,7 @@ class AuthorityClient:
         return RenewalWindow(random.uniform(begin, end), self.retry_after_s, explanation_url)
 
     @property
-    def _renewals(self) -> str:
+    def _renewal_info_url(self) -> str:
         """The URL for renewal suggestions; empty if the authority makes none."""
         url = getattr(self._directory, "renewalInfo", None)
         return str(url or "").rstrip("/")
@@ -421,15 +421,17 @@ class AuthorityClient:
 
     # Errors ------------------------------------------------------------------------------
 
-    def _ask(self, url: str, message: Any = None) -> requests.Response:
+    def _post(self, url: str, message: Any = None) -> requests.Response:
         """Send a signed request; without a `message` it is a POST-as-GET (RFC 8555 6.3)."""
         self.sign_in()
         nonce_url = self._directory["newNonce"]
-        return self._again(lambda: self._network.post(url, message, new_nonce_url=nonce_url))
+        return self._retry_bad_nonce(
+            lambda: self._network.post(url, message, new_nonce_url=nonce_url)
+        )
 
-    def _again(self, send: Callable[[], T]) -> T:
+    def _retry_bad_nonce(self, send: Callable[[], T]) -> T:
         """Send a request, and retry while the authority rejects its nonce."""
-        for _ in range(NONCES_MAX - 1):
+        for _ in range(NONCE_ATTEMPTS_MAX - 1):
             try:
                 return send()
             except messages.Error as problem:
@@ -438,37 +440,40 @@ class AuthorityClient:
             time.sleep(NONCE_PAUSE_S)
         return send()
 
-    def _note_answer(self, response: requests.Response, **_: object) -> None:
+    def _on_response(self, response: requests.Response, **_: object) -> None:
         """Remember the `Retry-After` and the body of each response, which the library drops."""
-        self.retry_after_s = seconds_of(response.headers.get("Retry-After"), time.time())
+        self.retry_after_s = parse_retry_after(response.headers.get("Retry-After"), time.time())
         document = None
         with contextlib.suppress(ValueError):
             document = response.json()
         self._last_body = document if isinstance(document, dict) else {}
 
     @contextlib.contextmanager
-    def _judging(self, names: Sequence[str] = (), *, is_order: bool = False) -> Iterator[None]:
+    def _translate_errors(
+        self, names: Sequence[str] = (), *, fetches_order: bool = False
+    ) -> Iterator[None]:
         """Convert errors into an `AuthorityError` that says whether the order can continue.
 
         Args:
             names: the names in the request, some of which the authority may reject.
-            is_order: the request fetches an existing order. An error then ends that order, unless
-                it is transient: the authority may have forgotten the order.
+            fetches_order: the request fetches an existing order. An error then ends that order,
+                unless it is transient: the authority may have forgotten the order.
         """
         try:
             yield
         except messages.Error as problem:
-            error_type = _kind(problem)
+            error_type = _error_type(problem)
             details_url = self._last_body.get("instance")
-            is_about_names = bool(names) and error_type in _ABOUT_NAMES
-            reason = told(self._last_body)
+            is_about_names = bool(names) and error_type in _NAME_ERRORS
+            reason = describe_problem(self._last_body)
             raise AuthorityError(
                 (_with_remedy(reason, {error_type}) if is_about_names else reason)
                 + (f"; see {details_url}" if details_url else ""),
-                was_reached=error_type not in _AT_FAULT_ITSELF,
-                ends_order=(is_about_names or is_order) and error_type not in _PASSING,
+                was_reached=error_type not in _SERVER_ERRORS,
+                ends_order=(is_about_names or fetches_order)
+                and error_type not in _TRANSIENT_ERRORS,
                 retry_after_s=self.retry_after_s or 0.0,
-                blamed=blamed_by(self._last_body, names) if is_about_names else None,
+                blamed=names_blamed_by(self._last_body, names) if is_about_names else None,
             ) from problem
         except (errors.Error, requests.RequestException, OSError) as error:
             raise AuthorityError(
@@ -494,7 +499,7 @@ def certificate_id(chain: bytes) -> str:
     return ".".join(urlsafe_b64encode(part or b"").decode().rstrip("=") for part in parts)
 
 
-def seconds_of(retry_after: str | None, now: float) -> float | None:
+def parse_retry_after(retry_after: str | None, now: float) -> float | None:
     """Return how long a Retry-After field asks to wait (RFC 9110 10.2.3); None if it is invalid."""
     if retry_after is None:
         return None
@@ -506,15 +511,15 @@ def seconds_of(retry_after: str | None, now: float) -> float | None:
         return None
 
 
-def told(problem: Mapping[str, Any]) -> str:
+def describe_problem(problem: Mapping[str, Any]) -> str:
     """Return a problem document (RFC 7807) as one line of text."""
     kind = str(problem.get("type", "")).removeprefix(messages.ERROR_PREFIX)
     line = ": ".join(filter(None, (kind, str(problem.get("detail") or ""))))
-    parts = [told(part) for part in _subproblems(problem)]
+    parts = [describe_problem(part) for part in _subproblems(problem)]
     return " ".join("; ".join([line, *parts]).split()) or "no reason was given"
 
 
-def blamed_by(problem: Mapping[str, Any], names: Sequence[str]) -> Collection[str]:
+def names_blamed_by(problem: Mapping[str, Any], names: Sequence[str]) -> Collection[str]:
     """Return those of `names` that a problem document is about; none if it does not say.
 
     A problem document has `identifier` fields for the names (RFC 8555 6.7.1). Let's Encrypt omits
@@ -541,19 +546,19 @@ def _subproblems(problem: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     return [part for part in problem.get("subproblems") or () if isinstance(part, Mapping)]
 
 
-def _kind(problem: messages.Error) -> str:
+def _error_type(problem: messages.Error) -> str:
     """Return the ACME error type without its URN prefix, such as `badNonce`."""
     return str(problem.typ).removeprefix(messages.ERROR_PREFIX)
 
 
 def _with_remedy(
-    reason: str, kinds: Collection[str], remedy_by_type: Mapping[str, str] = _REMEDIES
+    reason: str, error_types: Collection[str], remedy_by_type: Mapping[str, str] = _REMEDIES
 ) -> str:
     """Return `reason`, followed by what an operator can do about it."""
-    kinds = {kind.removeprefix(messages.ERROR_PREFIX) for kind in kinds if kind}
-    if kinds <= {"rateLimited", "serverInternal"}:
+    error_types = {kind.removeprefix(messages.ERROR_PREFIX) for kind in error_types if kind}
+    if error_types <= {"rateLimited", "serverInternal"}:
         return reason  # Only time helps, and the next attempt is automatic.
-    remedies = [*dict.fromkeys(filter(None, map(remedy_by_type.get, sorted(kinds))))]
+    remedies = [*dict.fromkeys(filter(None, map(remedy_by_type.get, sorted(error_types))))]
     remedies.append("remove the name from `names`")
     return f"{reason[:REASON_CHARACTERS_MAX]}; to fix it: {', or '.join(remedies)}"
 

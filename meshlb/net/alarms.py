@@ -19,9 +19,9 @@ class Alarm:
     """A one-shot timer that calls a function at the time given to `set`, while `run` is awaited."""
 
     def __init__(self, callback: Callable[[], None]) -> None:
-        self._call = callback
+        self._callback = callback
         self._alarms = current_alarms()
-        self._sleep = trio.CancelScope()
+        self._sleep_scope = trio.CancelScope()
         self._error: Exception | None = None
         self.at = math.inf
         """When the alarm fires, on trio's clock; infinity if it is not set."""
@@ -38,33 +38,33 @@ class Alarm:
         previous_at = self.at
         self.at = at
         alarms = self._alarms
-        if not alarms.are_polled:
-            self._sleep.deadline = at
-        elif self is alarms.first and at <= alarms.others_at:
+        if not alarms.are_fired_by_reactor:
+            self._sleep_scope.deadline = at
+        elif self is alarms.earliest and at <= alarms.others_not_before:
             # This alarm stays the earliest. That needs no search, which matters because a time-out
             # is set and withdrawn for each new session that the cluster agrees on.
             alarms.next_at = at
         elif at <= alarms.next_at:  # This alarm becomes the earliest.
-            alarms.first = self
-            alarms.others_at = alarms.next_at
+            alarms.earliest = self
+            alarms.others_not_before = alarms.next_at
             alarms.next_at = at
         elif previous_at == alarms.next_at:  # It was the earliest, but now another one may be.
-            alarms.find_next()
-        elif at < alarms.others_at:
-            alarms.others_at = at
+            alarms.update_next_at()
+        elif at < alarms.others_not_before:
+            alarms.others_not_before = at
 
-    def ring(self, now: float) -> None:
+    def fire(self, now: float) -> None:
         """Call the alarm's function; if it raises, wake `run`, which raises that exception."""
         own_lag.note(now - self.at)
         self.at = math.inf
         try:
-            self._call()
+            self._callback()
         except Exception as error:
             self._error = error
             self.at = math.inf
-            self._sleep.cancel()
+            self._sleep_scope.cancel()
 
-    def _wake(self, _: object) -> trio.lowlevel.Abort:
+    def _on_cancel(self, _: object) -> trio.lowlevel.Abort:
         self.is_asleep = False
         return trio.lowlevel.Abort.SUCCEEDED
 
@@ -74,19 +74,19 @@ class Alarm:
         self.at = max(self.at, trio.current_time())
         try:
             while True:
-                with trio.CancelScope() as self._sleep:
+                with trio.CancelScope() as self._sleep_scope:
                     self.set(self.at)
                     self.is_asleep = True
                     # The reactor fires the alarm without waking this task; only a cancellation
                     # does.
-                    await trio.lowlevel.wait_task_rescheduled(self._wake)
+                    await trio.lowlevel.wait_task_rescheduled(self._on_cancel)
                 if self.at <= (now := trio.current_time()):
-                    self.ring(now)
+                    self.fire(now)
                 if self._error is not None:
                     raise self._error
         finally:
             self._alarms.running.remove(self)
-            self._alarms.find_next()
+            self._alarms.update_next_at()
 
 
 class Alarms:
@@ -94,45 +94,45 @@ class Alarms:
 
     Attributes:
         running: the alarms that have a task in `Alarm.run`.
-        are_polled: whether a reactor fires the alarms, by calling `ring_due`.
+        are_fired_by_reactor: whether a reactor fires the alarms, by calling `fire_due`.
         next_at: when the reactor has to do so next.
-        first: the alarm that is due at `next_at`; None if that is not known.
-        others_at: no alarm other than `first` is due before this time.
+        earliest: the alarm that is due at `next_at`; None if that is not known.
+        others_not_before: no alarm other than `earliest` is due before this time.
     """
 
     def __init__(self) -> None:
         self.running: list[Alarm] = []
-        self.are_polled = False
-        self.next_at = self.others_at = math.inf
-        self.first: Alarm | None = None
+        self.are_fired_by_reactor = False
+        self.next_at = self.others_not_before = math.inf
+        self.earliest: Alarm | None = None
 
-    def set_polled(self, *, are_polled: bool) -> None:
+    def set_fired_by_reactor(self, *, are_fired_by_reactor: bool) -> None:
         """Set whether the reactor fires the alarms; otherwise each alarm's `run` task does."""
-        self.are_polled = are_polled
+        self.are_fired_by_reactor = are_fired_by_reactor
         self.next_at = math.inf
-        self.first = None
+        self.earliest = None
         for alarm in self.running:
             alarm.set(alarm.at)
 
-    def ring_due(self, now: float) -> float:
+    def fire_due(self, now: float) -> float:
         """Fire the alarms that were due at the time `now`; return how many seconds that took."""
         # Keep `Alarm.set` from searching for the earliest alarm: that is done once, below.
-        self.next_at, self.first = -math.inf, None
+        self.next_at, self.earliest = -math.inf, None
         fired_at = trio.current_time()
         for alarm in self.running:
             if alarm.at <= now and alarm.is_asleep:
-                alarm.ring(fired_at)
-        self.find_next()
+                alarm.fire(fired_at)
+        self.update_next_at()
         return trio.current_time() - fired_at
 
-    def find_next(self) -> None:
+    def update_next_at(self) -> None:
         """Set `next_at` to the time of the earliest alarm; to infinity if no reactor fires them."""
         earliest_at = math.inf
-        for alarm in self.running if self.are_polled else ():
+        for alarm in self.running if self.are_fired_by_reactor else ():
             if alarm.at < earliest_at:
                 earliest_at = alarm.at
         self.next_at = earliest_at
-        self.first = None
+        self.earliest = None
 
 
 _ALARMS: Final = trio.lowlevel.RunVar[Alarms]("alarms")

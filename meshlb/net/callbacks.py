@@ -8,13 +8,13 @@ import trio
 
 T = TypeVar("T")
 
-Ask: TypeAlias = Callable[[Callable[[T | Exception], None]], None]
+CallbackOperation: TypeAlias = Callable[[Callable[[T | Exception], None]], None]
 """A function that starts an operation. It takes a callback, to which it passes the result or an
 exception.
 """
 
 
-async def answers_of(operations: Sequence[Ask[T]]) -> list[T | Exception]:
+async def await_callbacks(operations: Sequence[CallbackOperation[T]]) -> list[T | Exception]:
     """Start all `operations`, and return their results or exceptions, in the same order.
 
     Each operation has to call its callback once, and may do so before it returns.
@@ -37,7 +37,7 @@ async def answers_of(operations: Sequence[Ask[T]]) -> list[T | Exception]:
     return results
 
 
-async def answer_of(operation: Ask[T]) -> T:
+async def answer_of(operation: CallbackOperation[T]) -> T:
     """Start the operation `operation`, and return the result that it passes to its callback.
 
     The operation has to call the callback once, and may do so before it returns.
@@ -45,7 +45,7 @@ async def answer_of(operation: Ask[T]) -> T:
     Raises:
         Exception: the callback received this instead of a result.
     """
-    (result,) = await answers_of([operation])
+    (result,) = await await_callbacks([operation])
     if isinstance(result, Exception):
         raise result
     return result

@@ -14,7 +14,7 @@ from meshlb.config.schema.listener import ConnectionLimitSettings
 from meshlb.core.load.rate_limits import KEY_BYTES_MAX, Limit, LimitPlan, Limits
 from meshlb.core.protocols.http.forwarded import parse_address
 
-_MAPPED: Final = bytes(10) + b"\xff\xff"
+_IPV4_MAPPED_PREFIX: Final = bytes(10) + b"\xff\xff"
 """The prefix of IPv4-mapped IPv6 addresses."""
 
 
@@ -32,17 +32,17 @@ def key_of_address(client: bytes) -> bytes:
         if address is None:
             return client[:KEY_BYTES_MAX]
         packed = address.packed
-    if packed.startswith(_MAPPED):
-        return packed[len(_MAPPED) :]
+    if packed.startswith(_IPV4_MAPPED_PREFIX):
+        return packed[len(_IPV4_MAPPED_PREFIX) :]
     return packed[:8]
 
 
 def connection_limit_of(settings: ListenerSettings, limits: Limits | LimitPlan) -> Limit | None:
     """Return the connection limit of a listener for each client address, or None if it has none."""
-    return connection_limit_at(settings.name, settings.limit, limits)
+    return connection_limit_for_port(settings.name, settings.limit, limits)
 
 
-def connection_limit_at(
+def connection_limit_for_port(
     name: str, limit: ConnectionLimitSettings | None, limits: Limits | LimitPlan
 ) -> Limit | None:
     """Return the cluster-wide connection rate limit of the port called `name`, if it has one."""

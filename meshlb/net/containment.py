@@ -163,7 +163,7 @@ async def keep_running(
     With `nursery.start`, `run` gets a `task_status`. The caller goes on once `run` has reported
     that it has started, or has raised.
     """
-    first_start = _FirstStart(task_status)
+    first_start = _StartOnceStatus(task_status)
     keywords = {} if task_status is trio.TASK_STATUS_IGNORED else {"task_status": first_start}
     pause_s = PAUSE_S_MIN
     while True:
@@ -190,7 +190,7 @@ def call_until_done(nursery: trio.Nursery, part: str, step: Callable[[], object]
     nursery.start_soon(keep_running, part, retry)
 
 
-class _FirstStart:
+class _StartOnceStatus:
     """A task status that passes on only the first call of `started`."""
 
     def __init__(self, status: trio.TaskStatus[Any]) -> None:

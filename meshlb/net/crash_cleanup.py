@@ -20,66 +20,68 @@ import struct
 import sys
 import time
 
-WILL_BYTES_MAX = 1 << 17
+INSTRUCTIONS_BYTES_MAX = 1 << 17
 """The largest message of instructions for the helper; the kernel refuses larger ones
 (net.core.wmem_default).
 """
 
-TOLD_TIMES = 3
+SEND_COUNT = 3
 """How often each datagram is sent, as datagrams get lost; receivers ignore repetitions."""
 
-TOLD_EVERY_S = 0.03
+SEND_EVERY_S = 0.03
 
-ANSWER_S_MAX = 1.0
+NETLINK_TIMEOUT_S = 1.0
 """How long the kernel may take to answer a netlink request."""
 
-LEFT_FD = 3
+HANDOFF_FD = 3
 """The helper's descriptor of the file that it writes for the node's next process."""
 
-_TEXT = "" if __name__ == "__main__" else __spec__.loader.get_source(__name__)  # type: ignore[union-attr]  # files and archives have it
+_HELPER_SOURCE = "" if __name__ == "__main__" else __spec__.loader.get_source(__name__)  # type: ignore[union-attr]  # files and archives have it
 """The helper's source code, which is read now because an installation may replace the file."""
 
-_RUN = "import os; exec(os.environ['MESHLB_PROGRAM'])  # meshlb crash_cleanup"
+_HELPER_BOOTSTRAP = "import os; exec(os.environ['MESHLB_PROGRAM'])  # meshlb crash_cleanup"
 
 
 class CrashCleanup:
     """Clean-up that a helper performs if this process is killed. The first `write` enables it."""
 
-    def __init__(self, file: int | None = None) -> None:
+    def __init__(self, handoff_fd: int | None = None) -> None:
         """Prepare the clean-up, but start no helper yet.
 
         Args:
-            file: the descriptor of the file that the helper writes for the node's next process.
+            handoff_fd: the descriptor of the file that the helper writes for the node's next
+                process.
         """
-        self._file = file
+        self._handoff_fd = handoff_fd
         self._sock: socket.socket | None = None
-        self._pid = 0
+        self._helper_pid = 0
 
     def write(
         self,
         removals: list[bytes],
         datagram: bytes,
         members: list[tuple[int, tuple[str, int]]],
-        left: bytes = b"",
+        handoff_content: bytes = b"",
     ) -> None:
         """Replace the instructions for the clean-up.
 
         Args:
-            removals: netlink requests to the kernel, see `meshlb.net.addresses.interfaces.removal`.
+            removals: netlink requests to the kernel, see
+                `meshlb.net.addresses.interfaces.removal_request`.
             datagram: the message for the receivers, sent once the addresses have been removed.
             members: the address family and the address of each receiver.
-            left: the content of the file for the next process.
+            handoff_content: the content of the file for the next process.
 
         Raises:
             OSError: the instructions are too long, or no process can be started; there is no
                 clean-up now.
         """
-        instructions = marshal.dumps((removals, datagram, members, left))
-        if len(instructions) > WILL_BYTES_MAX:
+        instructions = marshal.dumps((removals, datagram, members, handoff_content))
+        if len(instructions) > INSTRUCTIONS_BYTES_MAX:
             self.revoke()
             raise OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE))
         if self._sock is None:
-            self._start()
+            self._start_helper()
         assert self._sock is not None
         try:
             self._sock.send(instructions)
@@ -89,24 +91,28 @@ class CrashCleanup:
     def revoke(self) -> None:
         """Cancel the clean-up, and end the helper."""
         if self._sock is not None:
-            os.kill(self._pid, signal.SIGKILL)
-            os.waitpid(self._pid, 0)
+            os.kill(self._helper_pid, signal.SIGKILL)
+            os.waitpid(self._helper_pid, 0)
             self._sock.close()
             self._sock = None
 
-    def _start(self) -> None:
+    def _start_helper(self) -> None:
         own_end, helper_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         null_fd = os.open(os.devnull, os.O_RDWR)
         try:
-            self._pid = os.posix_spawn(
+            self._helper_pid = os.posix_spawn(
                 sys.executable,
-                [sys.executable, "-I", "-S", "-c", _RUN],
-                {"MESHLB_PROGRAM": _TEXT},
+                [sys.executable, "-I", "-S", "-c", _HELPER_BOOTSTRAP],
+                {"MESHLB_PROGRAM": _HELPER_SOURCE},
                 file_actions=[
                     (os.POSIX_SPAWN_DUP2, helper_end.fileno(), 0),
                     (os.POSIX_SPAWN_DUP2, null_fd, 1),
                     (os.POSIX_SPAWN_DUP2, null_fd, 2),
-                    (os.POSIX_SPAWN_DUP2, null_fd if self._file is None else self._file, LEFT_FD),
+                    (
+                        os.POSIX_SPAWN_DUP2,
+                        null_fd if self._handoff_fd is None else self._handoff_fd,
+                        HANDOFF_FD,
+                    ),
                 ],
                 setsid=True,  # Ctrl-C in a terminal must reach only the node.
             )
@@ -120,7 +126,7 @@ class CrashCleanup:
         self._sock = own_end
 
 
-def _execute(
+def _clean_up(
     removals: list[bytes],
     datagram: bytes,
     members: list[tuple[int, tuple[str, int]]],
@@ -128,15 +134,15 @@ def _execute(
 ) -> None:
     """Remove the addresses, and only then notify the others and the next process."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
-        netlink.settimeout(ANSWER_S_MAX)
+        netlink.settimeout(NETLINK_TIMEOUT_S)
         for removal in removals:
             netlink.send(removal)
             # The error code of the acknowledgement follows the 16 bytes of the netlink header.
-            (code,) = struct.unpack_from("=i", netlink.recv(WILL_BYTES_MAX), 16)
+            (code,) = struct.unpack_from("=i", netlink.recv(INSTRUCTIONS_BYTES_MAX), 16)
             if code not in (0, -errno.EADDRNOTAVAIL, -errno.ENODEV):
                 return  # The address may still be here, so do not announce that it is free.
 
-    for repetition in range(TOLD_TIMES):
+    for repetition in range(SEND_COUNT):
         for family, address in members:
             with socket.socket(family, socket.SOCK_DGRAM) as sock:
                 try:
@@ -144,19 +150,19 @@ def _execute(
                 except OSError:
                     continue  # The others may still be reachable.
         if repetition == 0:
-            os.write(LEFT_FD, handoff_content)
-        time.sleep(TOLD_EVERY_S)
+            os.write(HANDOFF_FD, handoff_content)
+        time.sleep(SEND_EVERY_S)
 
 
-def _wait() -> None:
+def _run_helper() -> None:
     """Wait until the node's process has ended, then carry out its latest instructions."""
     instructions = None
     with socket.socket(fileno=0) as sock:
-        while message := sock.recv(WILL_BYTES_MAX):
+        while message := sock.recv(INSTRUCTIONS_BYTES_MAX):
             instructions = marshal.loads(message)
     if instructions is not None:
-        _execute(*instructions)
+        _clean_up(*instructions)
 
 
 if __name__ == "__main__":
-    _wait()
+    _run_helper()

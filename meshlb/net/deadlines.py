@@ -27,7 +27,7 @@ overloaded.
 GRACE_S: Final = 1.0
 """The extra time for peers after a late check. It is given once, so time-outs still expire."""
 
-ASKED_MAX: Final = 32
+CHECKS_MAX: Final = 32
 """How many objects are checked in one call of `expire`.
 
 Thousands of clients that connected together may time out together, and closing each takes a moment.
@@ -96,7 +96,7 @@ class Deadlines:
                 del self._buckets[tick]
 
     def expire(self, now: float) -> None:
-        """Check the objects that are due, but at most `ASKED_MAX`.
+        """Check the objects that are due, but at most `CHECKS_MAX`.
 
         If some of them are left, `next_at` stays in the past.
         """
@@ -104,16 +104,16 @@ class Deadlines:
             self._grace_until = now + GRACE_S
             self._may_give_grace = False
 
-        checks_left = self._check(self._exact_buckets, now, ASKED_MAX)
+        checks_left = self._check_due(self._exact_buckets, now, CHECKS_MAX)
         if now >= self._grace_until:
             # Allow another grace period only when all overdue checks have been made.
-            self._may_give_grace = self._check(self._buckets, now, checks_left) > 0
+            self._may_give_grace = self._check_due(self._buckets, now, checks_left) > 0
         self.next_at = min(
             max(min(self._buckets, default=math.inf) * TICK_S, self._grace_until),
             min(self._exact_buckets, default=math.inf) * TICK_S,
         )
 
-    def _check(self, buckets: _Buckets, now: float, checks_left: int) -> int:
+    def _check_due(self, buckets: _Buckets, now: float, checks_left: int) -> int:
         """Check at most `checks_left` objects that are due; return how many more may be checked."""
         for tick in sorted(tick for tick in buckets if tick * TICK_S <= now):
             bucket = buckets.get(tick)  # An earlier check may have removed it, by `forget`.

@@ -20,31 +20,31 @@ RESERVED_MAX: Final = 256
 """An eighth of the limit on open files is reserved, but at most this many descriptors."""
 
 
-def left_to_clients() -> int:
+def fd_limit_for_clients() -> int:
     """Return how many descriptors may be open while this process still accepts clients."""
-    limit = allowed()
+    limit = fd_limit()
     return limit - _reserved(limit)
 
 
 def left_to_requests() -> int:
     """Return how many descriptors may be open while connections to backends are still opened.
 
-    This is more than `left_to_clients`, because the clients that were already accepted may still
-    need a backend connection.
+    This is more than `fd_limit_for_clients`, because the clients that were already accepted may
+    still need a backend connection.
     """
-    limit = allowed()
+    limit = fd_limit()
     return limit - _reserved(limit) // 2
 
 
-def left_to_probes() -> int:
+def concurrent_probes_max() -> int:
     """Return how many health probes may run at a time: few once clients have used their share."""
-    limit = allowed()
-    free_fd = next_free()
-    is_running_low = free_fd is None or free_fd >= left_to_clients()
+    limit = fd_limit()
+    free_fd = next_free_fd()
+    is_running_low = free_fd is None or free_fd >= fd_limit_for_clients()
     return max(1, _reserved(limit) // 4 if is_running_low else limit // 8)
 
 
-def next_free() -> int | None:
+def next_free_fd() -> int | None:
     """Return the number that the next descriptor would get; None if none can be opened."""
     try:
         with socket.socket(socket.AF_UNIX) as probe:
@@ -53,7 +53,7 @@ def next_free() -> int | None:
         return None
 
 
-def uses_last(pid: int) -> bool:
+def has_reached_fd_limit(pid: int) -> bool:
     """Return whether the process `pid` has the highest descriptor open that its limit allows."""
     try:
         soft, _ = resource.prlimit(pid, resource.RLIMIT_NOFILE)
@@ -62,30 +62,30 @@ def uses_last(pid: int) -> bool:
     return os.path.lexists(f"/proc/{pid}/fd/{soft - 1}")
 
 
-def left_to_flows() -> int:
+def fd_limit_for_udp_listener() -> int:
     """Return how many descriptors the flows of one UDP listener may use.
 
     A flow is the datagrams of one client, and has its own socket to a backend. Anybody can begin
     flows by sending datagrams, and each lasts until it has been idle for a long time.
     """
-    return allowed() // 4
+    return fd_limit() // 4
 
 
-def left_to_all_flows() -> int:
+def fd_limit_for_all_udp() -> int:
     """Return how many descriptors the flows of all UDP listeners may use together."""
-    return allowed() // 2
+    return fd_limit() // 2
 
 
-def left_to_unauthenticated() -> int:
+def fd_limit_for_unauthenticated() -> int:
     """Return how many descriptors unauthenticated peers may hold at each of the node's own ports.
 
     There are four such ports (admin, mesh, Redis and DNS), so a flood at all of them takes half of
     the descriptors.
     """
-    return allowed() // 8
+    return fd_limit() // 8
 
 
-def allowed() -> int:
+def fd_limit() -> int:
     """Return how many descriptors this process may have open."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if soft == resource.RLIM_INFINITY else soft

@@ -24,10 +24,10 @@ import trio
 
 from meshlb.net.alarms import current_alarms
 from meshlb.net.containment import fatal
-from meshlb.net.fd_passing import NO_MEMORY, NO_MEMORY_PAUSE_S
+from meshlb.net.fd_passing import NO_MEMORY_ERRNOS, NO_MEMORY_PAUSE_S
 
 
-class _Ready(trio.abc.Instrument):
+class _ReadyTaskTracker(trio.abc.Instrument):
     """Tracks the tasks that trio is about to run, including those of its current pass."""
 
     def __init__(self) -> None:
@@ -46,8 +46,9 @@ class DirectPoll:
     Create it inside trio. Ready tasks are tracked for the duration of its `with` block.
 
     Attributes:
-        leads: whether the reactor waits for the whole process, and fires the `alarms`.
-        has_events: whether trio's descriptor was readable since the last `checkpoint`.
+        is_polling_directly: whether the reactor waits for the whole process, and fires the
+            `alarms`.
+        trio_has_events: whether trio's descriptor was readable since the last `checkpoint`.
         ready_tasks: the other tasks that trio is about to run.
     """
 
@@ -55,67 +56,75 @@ class DirectPoll:
         """Take the reactor's epoll descriptor, and its handlers by descriptor."""
         self._epoll = epoll
         self._handlers = handlers
-        self._ready = _Ready()
-        self._trios = None if clock_offset_s() is None else _inside_of_trio()
+        self._task_tracker = _ReadyTaskTracker()
+        self._trio_internals = None if clock_offset_s() is None else _find_trio_internals()
         """Trio's private state; None with a test's clock, or with an unsuitable version of trio."""
         self.alarms = current_alarms()
-        self.ready_tasks = self._ready.tasks
-        self.leads = self.has_events = False
+        self.ready_tasks = self._task_tracker.tasks
+        self.is_polling_directly = self.trio_has_events = False
 
     def __enter__(self) -> Self:
-        trio.lowlevel.add_instrument(self._ready)
+        trio.lowlevel.add_instrument(self._task_tracker)
         with contextlib.suppress(AttributeError):  # This patches private parts of trio.
             _retry_wake_ups()
         return self
 
     def __exit__(self, *_: object) -> None:
-        trio.lowlevel.remove_instrument(self._ready)
-        self._step_down()
+        trio.lowlevel.remove_instrument(self._task_tracker)
+        self._stop_polling_directly()
 
     @property
-    def may_lead(self) -> bool:
+    def can_poll_directly(self) -> bool:
         """Whether this reactor can start to poll directly, and no reactor does so yet."""
-        return not (self.alarms.are_polled or self._trios is None or self._trios.waiting_for_idle)
+        return not (
+            self.alarms.are_fired_by_reactor
+            or self._trio_internals is None
+            or self._trio_internals.waiting_for_idle
+        )
 
-    async def lead(self) -> None:
-        """Start polling for the whole process; call this only if `may_lead` is true."""
-        assert self._trios is not None
+    async def start_polling_directly(self) -> None:
+        """Start polling for the whole process; call this only if `can_poll_directly` is true."""
+        assert self._trio_internals is not None
         # Two epoll descriptors cannot watch each other, so first take ours out of trio's.
         trio.lowlevel.notify_closing(self._epoll.fileno())
-        self._epoll.register(self._trios.descriptor, select.EPOLLIN)
-        self._handlers[self._trios.descriptor] = self._note_events
-        self.leads = True
-        self.alarms.set_polled(are_polled=True)
+        self._epoll.register(self._trio_internals.epoll_fd, select.EPOLLIN)
+        self._handlers[self._trio_internals.epoll_fd] = self._on_trio_readable
+        self.is_polling_directly = True
+        self.alarms.set_fired_by_reactor(are_fired_by_reactor=True)
         for _ in range(2):  # Tasks that were ready before the tracking began run in these passes.
             await self.checkpoint()
 
-    def _step_down(self) -> None:
+    def _stop_polling_directly(self) -> None:
         """Go back to waiting through trio, if the reactor polls directly."""
-        if self.leads and self._trios is not None:
-            self.leads = False
-            self.alarms.set_polled(are_polled=False)
-            if self._handlers.pop(self._trios.descriptor, None) is not None:
-                self._epoll.unregister(self._trios.descriptor)
+        if self.is_polling_directly and self._trio_internals is not None:
+            self.is_polling_directly = False
+            self.alarms.set_fired_by_reactor(are_fired_by_reactor=False)
+            if self._handlers.pop(self._trio_internals.epoll_fd, None) is not None:
+                self._epoll.unregister(self._trio_internals.epoll_fd)
 
     @fatal("the reactor")
-    def _note_events(self, _: int) -> None:
-        self.has_events = True
+    def _on_trio_readable(self, _: int) -> None:
+        self.trio_has_events = True
 
     async def checkpoint(self) -> None:
         """Let trio make one pass of its loop."""
-        self.has_events = False
+        self.trio_has_events = False
         await trio.lowlevel.checkpoint()
-        if self._trios is not None and self._trios.waiting_for_idle:
-            self._step_down()
+        if self._trio_internals is not None and self._trio_internals.waiting_for_idle:
+            self._stop_polling_directly()
 
-    def free_until(self, now: float) -> float:
+    def trio_idle_until(self, now: float) -> float:
         """Return until when the reactor may keep trio waiting; -inf if trio has work now.
 
         Without direct polling the result is `now` at most, so that the reactor does not block.
         """
-        if self.ready_tasks or self.has_events:
+        if self.ready_tasks or self.trio_has_events:
             return -math.inf
-        return self._trios.next_deadline() if self.leads and self._trios is not None else now
+        return (
+            self._trio_internals.next_deadline()
+            if self.is_polling_directly and self._trio_internals is not None
+            else now
+        )
 
 
 def clock_offset_s() -> float | None:
@@ -128,17 +137,17 @@ class _TrioInternals(NamedTuple):
     """The private parts of trio that tell when it has work.
 
     Attributes:
-        descriptor: trio's epoll descriptor. A thread with work for trio also makes it readable.
+        epoll_fd: trio's epoll descriptor. A thread with work for trio also makes it readable.
         next_deadline: returns the earliest deadline of trio's cancel scopes.
         waiting_for_idle: the tasks in `trio.testing.wait_all_tasks_blocked`.
     """
 
-    descriptor: int
+    epoll_fd: int
     next_deadline: Callable[[], float]
     waiting_for_idle: Sized
 
 
-def _inside_of_trio() -> _TrioInternals | None:
+def _find_trio_internals() -> _TrioInternals | None:
     """Return the internals of the current trio run; None if this version keeps them elsewhere."""
     try:
         from trio._core._run import GLOBAL_RUN_CONTEXT
@@ -166,7 +175,7 @@ def _retry_wake_ups() -> None:
             try:
                 return wake_once(wakeup)
             except OSError as error:
-                if error.errno not in NO_MEMORY:
+                if error.errno not in NO_MEMORY_ERRNOS:
                     raise
             time.sleep(NO_MEMORY_PAUSE_S)
 
@@ -182,4 +191,4 @@ def missing_names() -> tuple[str, ...]:
         trio.lowlevel.current_trio_token()
     except RuntimeError:
         return ()
-    return () if _inside_of_trio() else ("the epoll or the deadlines of GLOBAL_RUN_CONTEXT",)
+    return () if _find_trio_internals() else ("the epoll or the deadlines of GLOBAL_RUN_CONTEXT",)

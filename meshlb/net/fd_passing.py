@@ -35,7 +35,7 @@ MESSAGE_BYTES_MAX: Final = 64 << 20
 DESCRIPTORS_MAX: Final = 250
 """How many descriptors are sent at a time; the kernel takes 253. A message may have any number."""
 
-NO_MEMORY = frozenset((errno.ENOBUFS, errno.ENOMEM))
+NO_MEMORY_ERRNOS = frozenset((errno.ENOBUFS, errno.ENOMEM))
 NO_MEMORY_PAUSE_S = 0.01
 """A write with one of these errors is repeated after this pause: the other process is not gone."""
 
@@ -111,7 +111,7 @@ class FdChannel:
                 unsent = unsent[sent_bytes:]
                 ancillary = []  # The descriptors have gone with the first bytes.
             except OSError as error:
-                if error.errno not in NO_MEMORY:
+                if error.errno not in NO_MEMORY_ERRNOS:
                     raise
                 await trio.sleep(NO_MEMORY_PAUSE_S)
 
@@ -119,14 +119,14 @@ class FdChannel:
         """Return the next message; the caller owns its sockets."""
         fds: list[int] = []
         try:
-            header = await self._receive_with(fds, _HEADER.size)
+            header = await self._receive_with_fds(fds, _HEADER.size)
             size, fd_count = _HEADER.unpack(header)
             # Each further batch of descriptors comes with one filler byte.
             while DESCRIPTORS_MAX <= len(fds) < fd_count:
-                await self._receive_with(fds, 1)
+                await self._receive_with_fds(fds, 1)
             if size > MESSAGE_BYTES_MAX or fd_count != len(fds):
                 raise HandOverError("the other process sent a malformed message")
-            what, payload = _read(await self._receive_exactly(size))
+            what, payload = _decode_content(await self._receive_exactly(size))
         except BaseException as error:
             for fd in fds:
                 os.close(fd)
@@ -138,7 +138,7 @@ class FdChannel:
         return FdMessage(
             str(what),
             payload,
-            [_adopted(fd) for fd in fds if is_socket[fd]],
+            [_socket_from_fd(fd) for fd in fds if is_socket[fd]],
             [io.FileIO(fd) for fd in fds if not is_socket[fd]],
         )
 
@@ -156,7 +156,7 @@ class FdChannel:
             )
         return message
 
-    async def _receive_with(self, fds: list[int], size_bytes: int) -> bytes:
+    async def _receive_with_fds(self, fds: list[int], size_bytes: int) -> bytes:
         """Return this many bytes; the descriptors that come with them are added to `fds`."""
         received = b""
         while len(received) < size_bytes:
@@ -184,7 +184,7 @@ class FdChannel:
         return bytes(content)
 
 
-def _read(content: bytes) -> tuple[object, Any]:
+def _decode_content(content: bytes) -> tuple[object, Any]:
     """Return the name and the payload of a message."""
     try:
         what, payload = msgpack.unpackb(content)
@@ -193,7 +193,7 @@ def _read(content: bytes) -> tuple[object, Any]:
     return what, payload
 
 
-def _adopted(fd: int) -> socket.socket:
+def _socket_from_fd(fd: int) -> socket.socket:
     sock = socket.socket(fileno=fd)
     with contextlib.suppress(OSError):
         sock.setblocking(False)

@@ -13,7 +13,7 @@ from typing import Final
 PAUSE_S_MAX: Final = 0.02
 """If a full collection takes more CPU time than this, its survivors are frozen."""
 
-EXEMPT_S_MAX: Final = 3.0
+FROZEN_SCAN_S_MAX: Final = 3.0
 """All objects are unfrozen once the collections that froze them add up to this CPU time. That is
 some 500 MB of objects, which bounds the uncollected garbage."""
 
@@ -22,7 +22,7 @@ FULL_EVERY: Final = 1
 frozen. A full collection then scans only newer objects, and the sooner it comes, the shorter it is.
 """
 
-_FULL: Final = 2
+_OLDEST_GENERATION: Final = 2
 
 
 class ShortPauses:
@@ -30,31 +30,31 @@ class ShortPauses:
 
     def __init__(self) -> None:
         """Begin with no frozen objects."""
-        self._began_at = self._exempt_s = 0.0
-        self._looks_at_all = False
+        self._began_at = self._frozen_scan_s = 0.0
+        self._scans_everything = False
         """Whether all objects have been unfrozen for the next full collection."""
 
     def __call__(self, phase: str, collection: dict[str, int]) -> None:
         """Note the start of a collection, or act on its end."""
-        if collection["generation"] != _FULL:
+        if collection["generation"] != _OLDEST_GENERATION:
             return
         if phase == "start":
             self._began_at = time.thread_time()
         else:
-            self.after_full(time.thread_time() - self._began_at)
+            self.on_full_collection(time.thread_time() - self._began_at)
 
-    def after_full(self, took_s: float) -> None:
+    def on_full_collection(self, took_s: float) -> None:
         """Freeze or unfreeze objects after a full collection that took `took_s` of CPU time."""
-        if self._looks_at_all:
+        if self._scans_everything:
             # This collection has scanned everything. Freeze its survivors, and count from zero.
-            self._looks_at_all = False
-            self._exempt_s = 0.0
+            self._scans_everything = False
+            self._frozen_scan_s = 0.0
             gc.freeze()
-        elif self._exempt_s + took_s > EXEMPT_S_MAX:
-            self._looks_at_all = True
+        elif self._frozen_scan_s + took_s > FROZEN_SCAN_S_MAX:
+            self._scans_everything = True
             gc.unfreeze()
         elif took_s > PAUSE_S_MAX:
-            self._exempt_s += took_s
+            self._frozen_scan_s += took_s
             gc.freeze()
             gc.set_threshold(*gc.get_threshold()[:2], FULL_EVERY)
 

@@ -34,7 +34,7 @@ class JobThread(Generic[T]):
     def __init__(self, reactor: Reactor) -> None:
         self._reactor = reactor
         self._jobs = deque[tuple[Callable[[], T], Callable[[T], None]]]()
-        self._done = deque[tuple[Callable[[T], None], T]]()
+        self._results = deque[tuple[Callable[[T], None], T]]()
         self._jobs_fd = self._results_fd = -1
         self.is_ending = False
 
@@ -56,7 +56,7 @@ class JobThread(Generic[T]):
             self._results_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
             self._reactor.register(self._results_fd, self._on_results)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._keep_thread)
+                nursery.start_soon(self._run_thread)
                 try:
                     await trio.sleep_forever()
                 finally:
@@ -67,7 +67,7 @@ class JobThread(Generic[T]):
             self._reactor.unregister(self._results_fd)
             for fd in {self._jobs_fd, self._results_fd} - {-1}:
                 os.close(fd)
-            self._return_results()
+            self._deliver_results()
             self.finish()
 
     def finish(self) -> None:
@@ -76,7 +76,7 @@ class JobThread(Generic[T]):
             job, on_result = self._jobs.popleft()
             on_result(job())
 
-    async def _keep_thread(self) -> None:
+    async def _run_thread(self) -> None:
         """Start the thread, with retries, and wait until it has ended."""
         limiter = trio.CapacityLimiter(1)  # Do not use up a slot of trio's default limiter.
         while True:
@@ -92,16 +92,16 @@ class JobThread(Generic[T]):
             os.read(self._jobs_fd, 8)  # Unlike `eventfd_read`, it goes on waiting after a signal.
             while self._jobs:
                 job, on_result = self._jobs.popleft()
-                self._done.append((on_result, job()))
+                self._results.append((on_result, job()))
                 os.eventfd_write(self._results_fd, 1)
 
     def _on_results(self, event: int) -> None:
         os.eventfd_read(self._results_fd)
-        self._return_results()
+        self._deliver_results()
 
-    def _return_results(self) -> None:
-        for _ in range(len(self._done)):  # Results that come meanwhile wait for the next event.
-            on_result, result = self._done.popleft()
+    def _deliver_results(self) -> None:
+        for _ in range(len(self._results)):  # Results that come meanwhile wait for the next event.
+            on_result, result = self._results.popleft()
             on_result(result)
 
 

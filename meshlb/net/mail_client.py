@@ -11,12 +11,12 @@ from email.utils import formatdate, make_msgid
 from typing import Any, Final
 from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
 
-PORTS: Final = {"smtp": 25, "smtp+starttls": 587, "smtps": 465}
+DEFAULT_PORTS: Final = {"smtp": 25, "smtp+starttls": 587, "smtps": 465}
 
-REPLY_S: Final = 300.0
+REPLY_TIMEOUT_S: Final = 300.0
 """How long a relay may take to greet or to answer a command (RFC 5321, 4.5.3.2)."""
 
-CONFIRM_S: Final = 600.0
+CONFIRM_TIMEOUT_S: Final = 600.0
 """How long a relay may take to confirm the mail's content (same section). A client that gives up
 sooner sends duplicates."""
 
@@ -38,13 +38,13 @@ class MailError(Exception):
         self.is_about_content = is_about_content
 
 
-class _PatientClient(smtplib.SMTP):
+class _LongDataTimeoutClient(smtplib.SMTP):
     """An SMTP client with a longer time-out for the reply to the mail's content."""
 
     def data(self, msg: Any) -> tuple[int, bytes]:
-        """Send the content, and wait up to `CONFIRM_S` for the relay to confirm it."""
+        """Send the content, and wait up to `CONFIRM_TIMEOUT_S` for the relay to confirm it."""
         assert self.sock is not None
-        self.sock.settimeout(CONFIRM_S)
+        self.sock.settimeout(CONFIRM_TIMEOUT_S)
         reply = super().data(msg)
         self.sock.settimeout(self.timeout)  # Nothing depends on later replies.
         return reply
@@ -75,24 +75,24 @@ def send(
         OSError: the connection fails.
     """
     relay = urlsplit(url)
-    mail = _mail(relay.query, text)
+    mail = _build_mail(relay.query, text)
     recipients = [
         address.addr_spec
         for address in mail["To"].addresses
         if not only or address.addr_spec in only
     ]
 
-    class Client(_PatientClient):
+    class Client(_LongDataTimeoutClient):
         def _get_socket(self, host: str, port: int, timeout: float) -> socket.socket:
             if proxy:
-                sock = _tunnel(urlsplit(proxy), host, port, timeout)
+                sock = _connect_through_proxy(urlsplit(proxy), host, port, timeout)
             else:
                 sock = socket.create_connection((host, port), timeout)
-            sock.settimeout(REPLY_S)
+            sock.settimeout(REPLY_TIMEOUT_S)
             return tls.wrap_socket(sock, server_hostname=host) if relay.scheme == "smtps" else sock
 
     host = relay.hostname or ""
-    port = relay.port or PORTS[relay.scheme]
+    port = relay.port or DEFAULT_PORTS[relay.scheme]
     try:
         with contextlib.closing(Client(host, port, "", timeout_s)) as client:
             # Greet the relay with our IP address: looking up the machine's name may hang, and
@@ -120,7 +120,7 @@ def send(
         ) from error
 
 
-def _mail(query: str, text: str) -> EmailMessage:
+def _build_mail(query: str, text: str) -> EmailMessage:
     # A "+" in a mail address must not be decoded as a space.
     addresses = parse_qs(query.replace("+", "%2B"))
     mail = EmailMessage()
@@ -134,7 +134,9 @@ def _mail(query: str, text: str) -> EmailMessage:
     return mail
 
 
-def _tunnel(proxy: SplitResult, host: str, port: int, timeout_s: float) -> socket.socket:
+def _connect_through_proxy(
+    proxy: SplitResult, host: str, port: int, timeout_s: float
+) -> socket.socket:
     """Connect through an HTTP proxy, with CONNECT.
 
     The response is read byte by byte: `http.client` would read ahead, and lose the relay's

@@ -12,11 +12,11 @@ import os
 from threading import Lock
 from typing import Final, Protocol
 
-KEEPS_ORDER: Final = os.uname().machine in ("x86_64", "i686")
+IS_STRONGLY_ORDERED: Final = os.uname().machine in ("x86_64", "i686")
 """Whether this processor needs no barrier between two reads, nor between two writes."""
 
 
-class Numbers(Protocol):
+class IntegerView(Protocol):
     """The part of `memoryview` that reads and writes one number."""
 
     def __getitem__(self, index: int, /) -> int: ...
@@ -24,9 +24,9 @@ class Numbers(Protocol):
     def __setitem__(self, index: int, number: int, /) -> None: ...
 
 
-def ordered(view: memoryview) -> Numbers:
+def ordered(view: memoryview) -> IntegerView:
     """Return a view whose reads stay in order with each other, and whose writes do too."""
-    return view if KEEPS_ORDER else _Fenced(view)
+    return view if IS_STRONGLY_ORDERED else _FencedView(view)
 
 
 def fence() -> None:
@@ -43,7 +43,7 @@ def fence() -> None:
     lock.acquire()
 
 
-class _Fenced:
+class _FencedView:
     """A view with a barrier before and after each access."""
 
     __slots__ = ("_view",)

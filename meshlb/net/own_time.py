@@ -51,7 +51,7 @@ class Timeout:
     @deadline.setter
     def deadline(self, deadline: float) -> None:
         self._deadline = deadline
-        self._clock.plan_for(self)
+        self._clock.schedule(self)
 
     @property
     def cancel_called(self) -> bool:
@@ -70,66 +70,66 @@ class Timeout:
     @contextmanager
     def applied(self) -> Iterator[Self]:
         """Run the block under this time-out."""
-        timeouts_by_task = self._clock.running
+        timeouts_by_task = self._clock.timeouts_by_task
         task = trio.lowlevel.current_task()
         timeouts_by_task.setdefault(task, []).append(self)
         try:
             with self._scope:
-                self._clock.plan_for(self)
+                self._clock.schedule(self)
                 yield self
         finally:
             timeouts_by_task[task].remove(self)
             if not timeouts_by_task[task]:
                 del timeouts_by_task[task]
                 if not timeouts_by_task:
-                    self._clock.rest()
+                    self._clock.on_idle()
 
 
 class _Clock:
     """A clock that stands still during stalls, with the task that makes its time-outs expire."""
 
     def __init__(self) -> None:
-        self.running: dict[trio.lowlevel.Task, list[Timeout]] = {}
-        self._lost_s = 0.0
+        self.timeouts_by_task: dict[trio.lowlevel.Task, list[Timeout]] = {}
+        self._stalled_s = 0.0
         """The total length of the stalls so far, by which this clock is behind trio's."""
         self._step_ends_at = math.inf
         """When the current step ends, on trio's clock. `now` stops there until `_run` wakes."""
-        self._sleep = trio.CancelScope()
+        self._sleep_scope = trio.CancelScope()
         trio.lowlevel.spawn_system_task(keep_running, "time-outs", self._run)
 
     def now(self) -> float:
-        return min(trio.current_time(), self._step_ends_at) - self._lost_s
+        return min(trio.current_time(), self._step_ends_at) - self._stalled_s
 
-    def rest(self) -> None:
+    def on_idle(self) -> None:
         """Stop waking up for steps, because no time-out is running any more."""
-        self._lost_s += max(0.0, trio.current_time() - self._step_ends_at)
-        self._step_ends_at = self._sleep.deadline = math.inf
+        self._stalled_s += max(0.0, trio.current_time() - self._step_ends_at)
+        self._step_ends_at = self._sleep_scope.deadline = math.inf
 
-    def plan_for(self, timeout: Timeout) -> None:
+    def schedule(self, timeout: Timeout) -> None:
         """Cancel `timeout` if it is due; else wake `_run` at its deadline, or after one step."""
-        self._plan_for(timeout, trio.current_time())
+        self._schedule(timeout, trio.current_time())
 
-    def _plan_for(self, timeout: Timeout, real_now: float) -> None:
-        due_at = timeout.deadline + self._lost_s  # On trio's clock.
+    def _schedule(self, timeout: Timeout, real_now: float) -> None:
+        due_at = timeout.deadline + self._stalled_s  # On trio's clock.
         if due_at <= min(real_now, self._step_ends_at):
             timeout.cancel()
             return
         self._step_ends_at = min(self._step_ends_at, real_now + timeout.step_s)
         wake_at = min(self._step_ends_at, due_at)
-        if wake_at < self._sleep.deadline:
-            self._sleep.deadline = wake_at
+        if wake_at < self._sleep_scope.deadline:
+            self._sleep_scope.deadline = wake_at
 
     async def _run(self) -> None:
         while True:
             real_now = trio.current_time()
             # The time by which this task has woken late counts as a stall.
-            self._lost_s += max(0.0, real_now - self._step_ends_at)
+            self._stalled_s += max(0.0, real_now - self._step_ends_at)
             self._step_ends_at = math.inf
-            self._sleep = trio.CancelScope()
-            for timeouts in self.running.values():
+            self._sleep_scope = trio.CancelScope()
+            for timeouts in self.timeouts_by_task.values():
                 for timeout in timeouts:
-                    self._plan_for(timeout, real_now)
-            with self._sleep:
+                    self._schedule(timeout, real_now)
+            with self._sleep_scope:
                 await trio.sleep_forever()
 
 
@@ -172,7 +172,7 @@ def fail_after(seconds: float) -> Iterator[Timeout]:
 def paused() -> Iterator[None]:
     """Suspend the calling task's time-outs during the block, as for a wait in our own queue."""
     clock = _clock()
-    timeouts = clock.running.get(trio.lowlevel.current_task(), ())
+    timeouts = clock.timeouts_by_task.get(trio.lowlevel.current_task(), ())
     remaining = [(timeout, timeout.deadline - clock.now()) for timeout in timeouts]
     for timeout, _ in remaining:
         timeout.deadline = math.inf

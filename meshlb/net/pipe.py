@@ -22,7 +22,7 @@ Each page holds one piece of received data, however small, so the pipe has to be
 """
 
 
-UNSUPPORTED: Final = frozenset({errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP})
+UNSUPPORTED_ERRNOS: Final = frozenset({errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP})
 """The errors by which a sandbox, or a container's system call filter, refuses splice(2)."""
 
 
@@ -35,7 +35,7 @@ class Pipe:
 
     def __init__(self) -> None:
         self.works = True
-        self._exit, self._entry = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._read_fd, self._write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._is_enlarged = False
 
     def _enlarge(self) -> None:
@@ -46,7 +46,7 @@ class Pipe:
         """
         self._is_enlarged = True
         with contextlib.suppress(OSError):  # A smaller pipe only moves less with each call.
-            fcntl.fcntl(self._entry, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+            fcntl.fcntl(self._write_fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
 
     def splice(self, source_fd: int, target_fd: int) -> tuple[int, bytes]:
         """Move received bytes from one socket to the other; both are non-blocking.
@@ -64,21 +64,21 @@ class Pipe:
             self._enlarge()
         try:
             read_bytes = bytes_in_pipe = os.splice(
-                source_fd, self._entry, SPLICE_BYTES_MAX, flags=_FLAGS
+                source_fd, self._write_fd, SPLICE_BYTES_MAX, flags=_FLAGS
             )
         except OSError as error:
-            if error.errno not in UNSUPPORTED:
+            if error.errno not in UNSUPPORTED_ERRNOS:
                 raise
             self.works = False
             raise BlockingIOError from error
 
         try:
             while bytes_in_pipe:
-                bytes_in_pipe -= os.splice(self._exit, target_fd, bytes_in_pipe, flags=_FLAGS)
+                bytes_in_pipe -= os.splice(self._read_fd, target_fd, bytes_in_pipe, flags=_FLAGS)
         except OSError as error:
             # Leave the pipe empty for the next connection.
-            unsent = os.read(self._exit, bytes_in_pipe)
-            if error.errno in UNSUPPORTED:
+            unsent = os.read(self._read_fd, bytes_in_pipe)
+            if error.errno in UNSUPPORTED_ERRNOS:
                 self.works = False
             elif not isinstance(error, BlockingIOError):
                 raise
@@ -87,8 +87,8 @@ class Pipe:
 
     def close(self) -> None:
         """Close both ends of the pipe."""
-        os.close(self._exit)
-        os.close(self._entry)
+        os.close(self._read_fd)
+        os.close(self._write_fd)
 
 
 _FLAGS: Final = 1 | 2  # SPLICE_F_MOVE | SPLICE_F_NONBLOCK

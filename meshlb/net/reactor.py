@@ -20,14 +20,14 @@ The reactor works in batches, each of which is the events that one call of epoll
 - A handler may read once and return, as it is called again while there is more. So no connection
   starves the others.
 - Closing a connection costs as much as several requests, and many clients may leave at once. So a
-  batch handles at most `ENDS_MAX` hang-ups; the kernel reports the others again,
+  batch handles at most `HANG_UPS_PER_BATCH_MAX` hang-ups; the kernel reports the others again,
   after newer events.
 - Work that costs as much as hundreds of events, such as a handshake, is limited by the `scheduler`.
 - After a long batch, trio's tasks may run for as long. An answer to a health probe or to another
   node takes dozens of passes of trio's loop, and must not wait for a batch in each of them.
 - A client must not be timed out because this process reads late. So a time-out takes effect only
   once all events that came before it were handled, even if that takes several batches
-  (`_all_read_until`).
+  (`_update_handled_until`).
 """
 
 import math
@@ -57,16 +57,16 @@ BATCH_EVENTS_MAX: Final = 512
 BUSY_EVENTS_MIN: Final = 8
 """After a batch of at least this many events, the next one is fetched without waiting."""
 
-ENDS: Final = BROKEN | select.EPOLLRDHUP
+HANG_UP_EVENTS: Final = BROKEN | select.EPOLLRDHUP
 """The events of a hang-up: the connection is broken, or its peer has finished sending."""
 
-ENDS_MAX: Final = 16
+HANG_UPS_PER_BATCH_MAX: Final = 16
 """The most hang-ups that one batch handles.
 
-It is also the most objects that `in_turns` handles at once.
+It is also the most objects that `for_each_in_batches` handles at once.
 """
 
-EVENTS_OF_END: Final = 4
+EVENTS_PER_CLOSE: Final = 4
 """The number of epoll events assumed for a closing connection: for its last request, its end of
 stream, and its sent response.
 """
@@ -87,7 +87,7 @@ If the process was stopped during the wait, the kernel reports none of the event
 TASKS_S_MAX: Final = 0.02
 """The longest time that the reactor leaves to other tasks after a long batch."""
 
-CROWDED_EVENTS_MIN: Final = 64
+LARGE_BATCH_EVENTS_MIN: Final = 64
 """Other tasks get up to `TASKS_S_MAX` after a batch this large, or while scheduled work waits."""
 
 SLOW_ALARMS_S: Final = 0.25
@@ -134,7 +134,7 @@ class FastPath(Protocol):
     def ends(self) -> int:
         """The number of hang-ups that the last batch has handled.
 
-        If it is `ENDS_MAX`, further ones may have been skipped.
+        If it is `HANG_UPS_PER_BATCH_MAX`, further ones may have been skipped.
         """
         ...
 
@@ -202,7 +202,8 @@ class FastPath(Protocol):
             key: the session key, if any.
             credentials: the client's credentials, for later access checks.
             tally: the tunnel's `TunnelTally`, if any.
-            event_flags: flags for the bytes that were sent before the start; see `tunnel.opening`.
+            event_flags: flags for the bytes that were sent before the start; see
+                `tunnel.outcome_flags`.
         """
         ...
 
@@ -242,16 +243,16 @@ class Reactor:
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._handlers: dict[int, Handler] = {}
-        self._changed: dict[int, int] = {}
+        self._deliverable_events: dict[int, int] = {}
         """For each descriptor whose interest has changed during this batch, the events that it has
         been watched for throughout. Only those are delivered."""
-        self._unread_events = 0
+        self._events_to_handle = 0
         """Under overload, how many more events must be handled before none is left that was ready
-        at `_unread_since`; see `_all_read_until`."""
-        self._unread_since = self._read_until = -math.inf
+        at `_count_began_at`; see `_update_handled_until`."""
+        self._count_began_at = self._handled_until = -math.inf
         self._after_batch: list[Callable[[], None]] = []
         self._fast_path: FastPath | None = None
-        self._asleep: trio.CancelScope | None = None
+        self._sleep_scope: trio.CancelScope | None = None
         """The cancel scope of `_sleep` while the reactor waits in trio; otherwise None."""
         self._poll = DirectPoll(self._epoll, self._handlers)
         self.batch = 0
@@ -271,7 +272,7 @@ class Reactor:
             clock_offset_s=clock_offset_s(),
             epoll=self._epoll.fileno(),
             handlers=self._handlers,
-            changed=self._changed,
+            changed=self._deliverable_events,
             after_batch=self._after_batch,
             ready_tasks=self._poll.ready_tasks,
         )
@@ -298,7 +299,7 @@ class Reactor:
     def __len__(self) -> int:
         """Return the number of registered descriptors."""
         # Trio's own descriptor, which is registered during direct polling, does not count.
-        return max(0, len(self._handlers) - self._poll.leads)
+        return max(0, len(self._handlers) - self._poll.is_polling_directly)
 
     def register(self, fd: int, handler: Handler, interest: int = READ) -> None:
         """Call `handler` when `fd` is ready for `interest`, or is broken.
@@ -310,10 +311,12 @@ class Reactor:
             interest: `READ`, `WRITE` or both; 0 to learn only of errors and hang-ups (`BROKEN`).
         """
         if fd in self._handlers:
-            self._epoll.modify(fd, _with_ends(interest))
+            self._epoll.modify(fd, _with_rdhup(interest))
         else:
-            self._epoll.register(fd, _with_ends(interest))
-        self._changed[fd] = 0  # Any events of the current batch are older than this handler.
+            self._epoll.register(fd, _with_rdhup(interest))
+        self._deliverable_events[fd] = (
+            0  # Any events of the current batch are older than this handler.
+        )
         self._handlers[fd] = handler
 
     def hand_over(self, fd: int, handler: Handler) -> None:
@@ -322,8 +325,10 @@ class Reactor:
 
     def watch(self, fd: int, interest: int) -> None:
         """Change the events that a registered descriptor is watched for; 0 leaves `BROKEN`."""
-        self._epoll.modify(fd, _with_ends(interest))
-        self._changed[fd] = self._changed.get(fd, -1) & (interest | BROKEN)  # -1: all events.
+        self._epoll.modify(fd, _with_rdhup(interest))
+        self._deliverable_events[fd] = self._deliverable_events.get(fd, -1) & (
+            interest | BROKEN
+        )  # -1: all events.
 
     def unregister(self, fd: int) -> None:
         """Forget a descriptor, before its socket is closed. Unknown ones are ignored."""
@@ -340,15 +345,15 @@ class Reactor:
             The bucket of the timer wheel (its tick), for `deadlines.forget`.
         """
         tick = self.deadlines.add(subject, at)
-        if self._asleep is not None:
-            self._asleep.deadline = self.deadlines.next_at
+        if self._sleep_scope is not None:
+            self._sleep_scope.deadline = self.deadlines.next_at
         return tick
 
     def schedule_exactly(self, subject: Expiring, at: float) -> None:
         """Like `schedule`, but without rounding up to a tick; see `Deadlines.add_exact`."""
         self.deadlines.add_exact(subject, at)
-        if self._asleep is not None:
-            self._asleep.deadline = self.deadlines.next_at
+        if self._sleep_scope is not None:
+            self._sleep_scope.deadline = self.deadlines.next_at
 
     def call_after_batch(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, after the events of this batch or the next.
@@ -356,14 +361,14 @@ class Reactor:
         If it raises, its owner is aborted like that of a `Handler`.
         """
         self._after_batch.append(callback)
-        if self._asleep is not None:
-            self._asleep.cancel()
+        if self._sleep_scope is not None:
+            self._sleep_scope.cancel()
 
-    def in_turns(self, subjects: Iterable[A], action: Callable[[A], None]) -> None:
+    def for_each_in_batches(self, subjects: Iterable[A], action: Callable[[A], None]) -> None:
         """Call `action` for each of `subjects`, without stalling the process if there are many.
 
-        The first `ENDS_MAX` calls are made at once, the others by the `scheduler` after later
-        batches. If `action` raises for an object, that object is aborted.
+        The first `HANG_UPS_PER_BATCH_MAX` calls are made at once, the others by the `scheduler`
+        after later batches. If `action` raises for an object, that object is aborted.
         """
         remaining = deque(subjects)
 
@@ -377,12 +382,12 @@ class Reactor:
         def scheduled_step() -> None:
             act_on_next()
             if remaining:
-                self.scheduler.enqueue(scheduled_step, Stage.BEGUN)
+                self.scheduler.enqueue(scheduled_step, Stage.IN_PROGRESS)
 
-        for _ in range(min(ENDS_MAX, len(remaining))):
+        for _ in range(min(HANG_UPS_PER_BATCH_MAX, len(remaining))):
             act_on_next()
         if remaining:
-            self.scheduler.enqueue(scheduled_step, Stage.BEGUN)
+            self.scheduler.enqueue(scheduled_step, Stage.IN_PROGRESS)
 
     def update_time(self) -> None:
         """Update `now`, for a task that has waited and continues with a connection."""
@@ -404,15 +409,15 @@ class Reactor:
         yielded_at = -math.inf
         with self._poll as poll:
             # Trio has no work before this time, so the reactor may block in epoll until then.
-            trio_idle_until = poll.free_until(self.now)
+            trio_idle_until = poll.trio_idle_until(self.now)
             while not self._epoll.closed:
                 handled_count = self._serve(trio_idle_until)
-                trio_idle_until = min(poll.free_until(self.now), yielded_at + WAIT_S_MAX)
+                trio_idle_until = min(poll.trio_idle_until(self.now), yielded_at + WAIT_S_MAX)
                 is_busy = handled_count >= BUSY_EVENTS_MIN or self._after_batch
                 if is_busy and self.now < yielded_at + YIELD_S_MAX:
                     # More work is likely to be ready, and the tasks have only just run.
                     continue
-                is_batch_long = handled_count >= CROWDED_EVENTS_MIN or self._were_alarms_slow
+                is_batch_long = handled_count >= LARGE_BATCH_EVENTS_MIN or self._were_alarms_slow
                 if is_batch_long or (not self.scheduler.is_idle and self.now >= trio_idle_until):
                     # Many events, slow alarms or scheduled work make batches long. With only one
                     # step after each batch, the tasks would starve.
@@ -420,10 +425,10 @@ class Reactor:
                 elif self.now < trio_idle_until:
                     # Trio has no work, so a pass of its loop would be wasted.
                     continue
-                elif poll.may_lead:
+                elif poll.can_poll_directly:
                     # No reactor polls directly yet, and that is cheaper than sleeping in trio.
-                    await poll.lead()
-                elif handled_count or poll.leads:
+                    await poll.start_polling_directly()
+                elif handled_count or poll.is_polling_directly:
                     # Give trio one pass, but do not sleep there: more events may be ready, and a
                     # reactor that polls directly does its waiting in `_serve`.
                     await poll.checkpoint()
@@ -431,7 +436,7 @@ class Reactor:
                     # The reactor is idle and cannot poll directly, so trio has to wake it.
                     await self._sleep()
                 yielded_at = self.now
-                trio_idle_until = min(poll.free_until(self.now), yielded_at + WAIT_S_MAX)
+                trio_idle_until = min(poll.trio_idle_until(self.now), yielded_at + WAIT_S_MAX)
 
     async def _let_tasks_run(self, poll: DirectPoll) -> None:
         """Yield to trio once. After a long batch, let ready tasks run for up to as long."""
@@ -465,15 +470,15 @@ class Reactor:
 
         may_block = until > self.now
         if self._fast_path is not None:
-            event_count = self._serve_by(self._fast_path, until)
+            event_count = self._serve_in_c(self._fast_path, until)
             hang_up_count = self._fast_path.ends
         else:
-            self._changed.clear()
+            self._deliverable_events.clear()
             wait_s = max(0.0, until - trio.current_time()) if may_block else 0
             events = self._epoll.poll(wait_s, BATCH_EVENTS_MAX)
             self.batch += 1
             self.now = trio.current_time()
-            hang_up_count = self._handle(events)
+            hang_up_count = self._dispatch_events(events)
             event_count = len(events)
         if may_block and not event_count and self.now > until + OVERSLEPT_S:
             # The process may have been stopped. Read what has arrived before any time-out fires.
@@ -488,21 +493,21 @@ class Reactor:
                 abort_callback_owner(callback)
 
         if self.now >= self.deadlines.next_at:
-            handled_until = self._all_read_until(event_count, hang_up_count)
+            handled_until = self._update_handled_until(event_count, hang_up_count)
             if handled_until >= self.deadlines.next_at:
                 self.deadlines.expire(handled_until)
 
-        if poll.has_events:
+        if poll.trio_has_events:
             # The event of trio's own descriptor is not a connection's.
             event_count = max(0, event_count - 1)
         self.events = event_count
         if self.now >= poll.alarms.next_at:
-            self._were_alarms_slow = poll.alarms.ring_due(self.now) > SLOW_ALARMS_S
+            self._were_alarms_slow = poll.alarms.fire_due(self.now) > SLOW_ALARMS_S
         if self._after_batch:
             return event_count + self._call_after_batch()
         return event_count
 
-    def _all_read_until(self, event_count: int, hang_up_count: int) -> float:
+    def _update_handled_until(self, event_count: int, hang_up_count: int) -> float:
         """Return the time before which all events have been handled, as known after a batch.
 
         A batch that is not full leaves no event behind, so the result is now. If more events are
@@ -514,24 +519,24 @@ class Reactor:
             event_count: the number of events in the batch.
             hang_up_count: how many hang-ups the batch has handled.
         """
-        if event_count < BATCH_EVENTS_MAX and hang_up_count < ENDS_MAX:
-            self._unread_events = 0
-            self._read_until = self.now
-            return self._read_until
-        if self._unread_events <= 0:  # Begin a new count.
-            self._unread_events = len(self._handlers)
-            self._unread_since = self.now
-        if hang_up_count == ENDS_MAX:
+        if event_count < BATCH_EVENTS_MAX and hang_up_count < HANG_UPS_PER_BATCH_MAX:
+            self._events_to_handle = 0
+            self._handled_until = self.now
+            return self._handled_until
+        if self._events_to_handle <= 0:  # Begin a new count.
+            self._events_to_handle = len(self._handlers)
+            self._count_began_at = self.now
+        if hang_up_count == HANG_UPS_PER_BATCH_MAX:
             # Further hang-ups may have been skipped, so `event_count` overstates what was handled.
             # Count only the closed connections, each of which may have taken several events.
-            self._unread_events -= ENDS_MAX // EVENTS_OF_END
+            self._events_to_handle -= HANG_UPS_PER_BATCH_MAX // EVENTS_PER_CLOSE
         else:
-            self._unread_events -= event_count
-        if self._unread_events <= 0:
-            self._read_until = self._unread_since
-        return self._read_until
+            self._events_to_handle -= event_count
+        if self._events_to_handle <= 0:
+            self._handled_until = self._count_began_at
+        return self._handled_until
 
-    def _serve_by(self, fast_path: FastPath, until: float) -> int:
+    def _serve_in_c(self, fast_path: FastPath, until: float) -> int:
         """Let the C loop handle a batch; if a handler raises, abort its owner and continue."""
         while True:
             try:
@@ -541,17 +546,17 @@ class Reactor:
                 self._abort_after_bug(*fast_path.failed)
                 until = -math.inf  # Finish the interrupted batch without waiting for more events.
 
-    def _handle(self, events: list[tuple[int, int]]) -> int:
+    def _dispatch_events(self, events: list[tuple[int, int]]) -> int:
         """Call the handlers of a batch; return how many hang-ups were handled."""
         handlers = self._handlers
-        deliverable = self._changed
-        hang_ups_left = ENDS_MAX
+        deliverable = self._deliverable_events
+        hang_ups_left = HANG_UPS_PER_BATCH_MAX
         for fd, event in events:
-            if event & ENDS:
+            if event & HANG_UP_EVENTS:
                 if not hang_ups_left:
                     continue  # The kernel reports it again in a later batch.
                 hang_ups_left -= 1
-                event = _without_end(event)
+                event = _without_rdhup(event)
             handler = handlers.get(fd)
             if handler is None:
                 continue  # It was closed in this batch.
@@ -563,7 +568,7 @@ class Reactor:
                 handler(event)
             except Exception:
                 self._abort_after_bug(fd, handler)
-        return ENDS_MAX - hang_ups_left
+        return HANG_UPS_PER_BATCH_MAX - hang_ups_left
 
     def _call_after_batch(self) -> int:
         """Call the callbacks that `call_after_batch` has queued; return their number."""
@@ -578,20 +583,20 @@ class Reactor:
 
     async def _sleep(self) -> None:
         """Wait for an event, a time-out, or a call that `call_after_batch` has asked for."""
-        with trio.CancelScope(deadline=self.deadlines.next_at) as self._asleep:
+        with trio.CancelScope(deadline=self.deadlines.next_at) as self._sleep_scope:
             await trio.lowlevel.wait_readable(self._epoll.fileno())
-        self._asleep = None
+        self._sleep_scope = None
 
     def _abort_after_bug(self, fd: int, handler: Handler) -> None:
         self.unregister(fd)
         abort_callback_owner(handler)
 
 
-def _with_ends(interest: int) -> int:
+def _with_rdhup(interest: int) -> int:
     """Add EPOLLRDHUP for a reader, so that an ending connection is known before it is read."""
     return interest | select.EPOLLRDHUP if interest & READ else interest
 
 
-def _without_end(event: int) -> int:
+def _without_rdhup(event: int) -> int:
     """Hide EPOLLRDHUP from a handler that reads: it will reach the end of the stream itself."""
     return event & ~select.EPOLLRDHUP if event & READ else event

@@ -31,12 +31,12 @@ neither connected nor new clients can starve the others. A step that has begun i
 STEPS_MAX: Final = 16
 """The most steps in a round, since a cheap step may cause expensive events in the next batch."""
 
-EVENTS_OF_NEW: Final = 3
+EVENTS_PER_NEW_CLIENT: Final = 3
 """How many events follow a new client's first step: its last handshake message, its request, and
 the response. Time spent on these events does not lengthen the next round. Otherwise rounds and
 batches would lengthen each other, and connected clients wait for both."""
 
-PASSED_OVER_MAX: Final = 16
+SKIPPED_ROUNDS_MAX: Final = 16
 """A stage that has been skipped for this many rounds gets one step ahead of the more urgent stages.
 """
 
@@ -60,7 +60,7 @@ class Stage(IntEnum):
     of all finishing late.
     """
 
-    BEGUN = 0
+    IN_PROGRESS = 0
     """The next step of a handshake, or the end of a connection."""
     ADMITTED = 1
     """A new backend connection, or a password check, for a request that has been read."""
@@ -68,7 +68,7 @@ class Stage(IntEnum):
     """A client for which nothing has been done yet."""
 
 
-class Batches(Protocol):
+class SchedulerReactor(Protocol):
     """The part of the reactor that a scheduler uses."""
 
     batch: int
@@ -86,22 +86,22 @@ class Scheduler:
         is_idle: whether no work is waiting.
     """
 
-    def __init__(self, reactor: Batches) -> None:
+    def __init__(self, reactor: SchedulerReactor) -> None:
         self._reactor = reactor
-        self._waiting: list[deque[Step]] = [deque() for _ in Stage]
-        self._passed_over = [0 for _ in Stage]
+        self._queues: list[deque[Step]] = [deque() for _ in Stage]
+        self._skipped_rounds = [0 for _ in Stage]
         """For each stage, the number of rounds in which it has waited since its last step."""
 
         # The budget of `try_now`, and the reactor's batch to which it applies.
-        self._batch = -1
+        self._budget_batch = -1
         self._spent_s = 0.0
         self._steps_left = 0
 
         self._busy_since = 0.0
-        self._events_to_come = 0
+        self._expected_events = 0
         """How many events are still expected from the first steps of new clients."""
-        self._hang_ups = select.epoll()
-        self._on_hang_up: dict[int, Callable[[int], None]] = {}
+        self._hang_up_epoll = select.epoll()
+        self._hang_up_handlers: dict[int, Callable[[int], None]] = {}
         self.is_idle = True
 
     @property
@@ -112,21 +112,21 @@ class Scheduler:
     def try_now(self, step: Step, stage: Stage) -> bool:
         """Call `step` now, unless this batch's budget is spent or queued work has priority.
 
-        `Stage.BEGUN` has a larger budget: it would be first in the next round anyway.
+        `Stage.IN_PROGRESS` has a larger budget: it would be first in the next round anyway.
 
         Returns:
             Whether it was called.
         """
-        if self._batch != self._reactor.batch:
-            self._batch = self._reactor.batch
+        if self._budget_batch != self._reactor.batch:
+            self._budget_batch = self._reactor.batch
             self._spent_s = 0.0
             self._steps_left = STEPS_MAX
-        if stage is Stage.BEGUN:
+        if stage is Stage.IN_PROGRESS:
             if self._spent_s >= ROUND_S_MAX:
                 return False
         elif self._spent_s >= ROUND_S_MIN or self._steps_left <= 0:
             return False
-        if not self.is_idle and any(self._waiting[: stage + 1]):
+        if not self.is_idle and any(self._queues[: stage + 1]):
             return False  # Steps of the same or a higher priority are queued.
 
         self._steps_left -= 1
@@ -142,7 +142,7 @@ class Scheduler:
 
         Each connection has at most one step here, so the limit on connections bounds the queue.
         """
-        self._waiting[stage].append(step)
+        self._queues[stage].append(step)
         if self.is_idle:
             self._reactor.call_after_batch(self._run_round)
             self.is_idle, self._busy_since = False, trio.current_time()
@@ -152,7 +152,7 @@ class Scheduler:
 
         It is not called after a cancellation. The time-outs of `own_time` do not count the wait.
         """
-        call = _Call(work)
+        call = _TaskCall(work)
         if not self.try_now(call.step, stage):
             self.enqueue(call.step, stage)
             with own_time.paused():
@@ -170,65 +170,66 @@ class Scheduler:
         hang-ups in each batch, and would take thousands of batches if very many clients left.
         `handler` gets the event mask, and has to call `forget_hang_up`.
         """
-        self._hang_ups.register(fd, select.EPOLLRDHUP)
-        self._on_hang_up[fd] = handler
+        self._hang_up_epoll.register(fd, select.EPOLLRDHUP)
+        self._hang_up_handlers[fd] = handler
 
     def forget_hang_up(self, fd: int) -> None:
         """Undo `watch_hang_up`, before the socket is closed. Unknown descriptors are ignored."""
-        if self._on_hang_up.pop(fd, None) is not None:
-            self._hang_ups.unregister(fd)
+        if self._hang_up_handlers.pop(fd, None) is not None:
+            self._hang_up_epoll.unregister(fd)
 
     def close(self) -> None:
         """Forget all work, and release the descriptor."""
-        self._on_hang_up.clear()
-        self._hang_ups.close()
-        for steps in self._waiting:
+        self._hang_up_handlers.clear()
+        self._hang_up_epoll.close()
+        for steps in self._queues:
             steps.clear()
 
     @fatal("the reactor")
     def _run_round(self) -> None:
         """Run queued steps for about as long as the preceding batch of events took."""
-        # The share of the batch that our own steps have caused is left out; see `EVENTS_OF_NEW`.
+        # The share of the batch that our own steps have caused is left out; see
+        # `EVENTS_PER_NEW_CLIENT`.
         event_count = self._reactor.events
-        own_event_count = min(event_count, self._events_to_come)
-        self._events_to_come = min(
-            self._events_to_come - own_event_count, EVENTS_OF_NEW * STEPS_MAX
+        own_event_count = min(event_count, self._expected_events)
+        self._expected_events = min(
+            self._expected_events - own_event_count, EVENTS_PER_NEW_CLIENT * STEPS_MAX
         )
         other_events_share = 1 - own_event_count / max(event_count, 1)
         batch_s = (trio.current_time() - self._reactor.now) * other_events_share
 
-        if self._on_hang_up:
+        if self._hang_up_handlers:
             self._handle_hang_ups()
 
         until = perf_counter() + min(max(batch_s, ROUND_S_MIN), ROUND_S_MAX)
-        for stage, steps in enumerate(self._waiting):
+        for stage, steps in enumerate(self._queues):
             if steps:
-                self._passed_over[stage] += 1
+                self._skipped_rounds[stage] += 1
         for _ in range(STEPS_MAX):
-            if not self._take_step() or perf_counter() >= until:
+            if not self._run_next_step() or perf_counter() >= until:
                 break
 
-        if any(self._waiting):
+        if any(self._queues):
             self._reactor.call_after_batch(self._run_round)
         else:
             self.is_idle = True
 
-    def _take_step(self) -> bool:
+    def _run_next_step(self) -> bool:
         """Call the next queued step; return False if there is none.
 
         The step is from the most urgent stage, unless another stage has been skipped too often.
         """
         chosen_stage = None
-        for stage, steps in enumerate(self._waiting):
-            if steps and (chosen_stage is None or self._passed_over[stage] > PASSED_OVER_MAX):
+        for stage, steps in enumerate(self._queues):
+            if steps and (chosen_stage is None or self._skipped_rounds[stage] > SKIPPED_ROUNDS_MAX):
                 chosen_stage = stage
         if chosen_stage is None:
             return False
 
-        self._passed_over[chosen_stage] = 0
+        self._skipped_rounds[chosen_stage] = 0
         if chosen_stage == Stage.NEW:
-            self._events_to_come += EVENTS_OF_NEW
-        step = self._waiting[chosen_stage].popleft()
+            self._expected_events += EVENTS_PER_NEW_CLIENT
+        step = self._queues[chosen_stage].popleft()
         try:
             step()
         except Exception:
@@ -236,8 +237,8 @@ class Scheduler:
         return True
 
     def _handle_hang_ups(self) -> None:
-        for fd, event in self._hang_ups.poll(0, HANG_UPS_MAX):
-            handler = self._on_hang_up.get(fd)
+        for fd, event in self._hang_up_epoll.poll(0, HANG_UPS_MAX):
+            handler = self._hang_up_handlers.get(fd)
             try:
                 if handler is not None:
                     handler(event)
@@ -246,7 +247,7 @@ class Scheduler:
                 abort_callback_owner(handler)
 
 
-class _Call:
+class _TaskCall:
     """A function that a task has given to `Scheduler.run`, and its result or exception."""
 
     __slots__ = ("_error", "_value", "_waiter", "_work")
@@ -259,9 +260,9 @@ class _Call:
 
     async def wait(self) -> None:
         self._waiter = trio.lowlevel.current_task()
-        await trio.lowlevel.wait_task_rescheduled(self._cancel)
+        await trio.lowlevel.wait_task_rescheduled(self._on_cancel)
 
-    def _cancel(self, _: object) -> trio.lowlevel.Abort:
+    def _on_cancel(self, _: object) -> trio.lowlevel.Abort:
         """Drop the work at once, since a round may come before the cancelled task runs again."""
         self._work = self._waiter = None
         return trio.lowlevel.Abort.SUCCEEDED

@@ -33,7 +33,7 @@ START_S_MAX: Final = 3_600.0
 GROWTH_BYTES_MIN: Final = 1 << 20
 """The growth in memory that counts as progress: a fiftieth of what the program's modules take."""
 
-_has_ended: Final = threading.Event()
+_start_ended: Final = threading.Event()
 
 
 class StartProgress:
@@ -41,22 +41,22 @@ class StartProgress:
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self._ends_at = time.monotonic() + START_S_MAX
+        self._give_up_at = time.monotonic() + START_S_MAX
         self._memory_bytes = self._disk_reads = 0
 
     def has_advanced(self) -> bool:
         """Return whether there has been progress since the previous call, or since the start."""
-        usage = list(_loaded_by_family(self.pid))
+        usage = list(_usage_with_children(self.pid))
         memory_bytes = sum(memory for memory, _ in usage)
         disk_reads = sum(reads for _, reads in usage)
         if memory_bytes < self._memory_bytes + GROWTH_BYTES_MIN and disk_reads <= self._disk_reads:
             return False
         self._memory_bytes = max(self._memory_bytes, memory_bytes)
         self._disk_reads = disk_reads
-        return time.monotonic() < self._ends_at
+        return time.monotonic() < self._give_up_at
 
 
-def _loaded_by_family(pid: int) -> Iterator[tuple[int, int]]:
+def _usage_with_children(pid: int) -> Iterator[tuple[int, int]]:
     """Yield the memory and the disk reads of the process `pid`, and of each of its children.
 
     The memory is the resident anonymous memory in bytes. The disk reads are the major page faults
@@ -91,23 +91,25 @@ def begin_extending() -> None:
     """Keep extending systemd's start time-out while there is progress, until `end_extending`."""
     if has_supervisor():
         with suppress(RuntimeError):  # No thread can be started right now.
-            threading.Thread(target=_extend, name="start progress", daemon=True).start()
+            threading.Thread(
+                target=_extend_timeout_loop, name="start progress", daemon=True
+            ).start()
 
 
 def end_extending() -> None:
     """Note that the start is over."""
-    _has_ended.set()
+    _start_ended.set()
 
 
 def has_start_ended() -> bool:
     """Return whether `end_extending` has been called."""
-    return _has_ended.is_set()
+    return _start_ended.is_set()
 
 
-def _extend() -> None:
+def _extend_timeout_loop() -> None:
     progress = StartProgress(os.getpid())
-    while not _has_ended.wait(CHECK_EVERY_S):
-        if progress.has_advanced() and not _has_ended.is_set():
+    while not _start_ended.wait(CHECK_EVERY_S):
+        if progress.has_advanced() and not _start_ended.is_set():
             with suppress(OSError), connect_to_supervisor() as sock:
                 sock.settimeout(STALL_S_MAX)  # Systemd's queue may be full while the machine boots.
                 sock.send(b"EXTEND_TIMEOUT_USEC=%d" % (STALL_S_MAX * 1_000_000))

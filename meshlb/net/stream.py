@@ -33,12 +33,12 @@ HUNG_UP: Final = select.EPOLLRDHUP
 READ_BYTES: Final = 65_536
 """The most that one `recv` takes, and so the most that one event moves."""
 
-FEW_BYTES: Final = 4_096
+SMALL_READ_BYTES: Final = 4_096
 """The most that one `recv` takes of data that is expensive to parse, so that the next event need
 not wait long.
 """
 
-IDLE_IN_MOVE_S: Final = 0.3
+ADDRESS_MOVE_IDLE_S: Final = 0.3
 """How long a silent client that awaits no response may delay the move of a floating address to
 another node.
 
@@ -81,10 +81,10 @@ class SocketChannel(Protocol):
         ...
 
 
-def close_in_turns(streams: "Sequence[ReactorStream]") -> None:
+def close_in_batches(streams: "Sequence[ReactorStream]") -> None:
     """Close streams of one reactor: the first few at once, the others after later batches."""
     if streams:
-        streams[0]._reactor.in_turns(streams, lambda stream: stream.close())
+        streams[0]._reactor.for_each_in_batches(streams, lambda stream: stream.close())
 
 
 class ReactorStream:
@@ -106,15 +106,15 @@ class ReactorStream:
     closed: bool
     backlog: bytearray | None
     progress_at: float
-    _tick: int
+    _check_tick: int
     """The bucket of the timer wheel in which the next check of time-outs is; 0 for none."""
 
     __slots__ = (
         "_acked_bytes",
+        "_check_tick",
         "_interest",
         "_reactor",
         "_sock",
-        "_tick",
         "backlog",
         "closed",
         "fd",
@@ -132,7 +132,7 @@ class ReactorStream:
         self.progress_at = reactor.now
         self._acked_bytes = 0
         self._interest = 0
-        self._tick = 0
+        self._check_tick = 0
 
     def on_event(self, event: int) -> None:
         """Flush the backlog, then read once; called by the reactor. The mask is a hint."""
@@ -178,12 +178,12 @@ class ReactorStream:
         """Act on time-outs that have passed; return when to check again, or None for never."""
         return None
 
-    def check_at(self, at: float) -> None:
+    def schedule_check(self, at: float) -> None:
         """Schedule a check of the time-outs at `at`, in addition to any other.
 
         Closing the stream or passing on its socket cancels the check that was scheduled last.
         """
-        self._tick = self._reactor.schedule(self, at)
+        self._check_tick = self._reactor.schedule(self, at)
 
     def check_by(self, at: float) -> None:
         """Make sure that the time-outs are checked by `at`, moving a later check forward.
@@ -191,14 +191,14 @@ class ReactorStream:
         This is for streams whose `check_deadline` calls `cancel_check`.
         """
         # A tick is the end of its bucket, so this compares `at` with the bucket's beginning.
-        if not self._tick or (self._tick - 1) * TICK_S > at:
+        if not self._check_tick or (self._check_tick - 1) * TICK_S > at:
             self.cancel_check()
-            self.check_at(at)
+            self.schedule_check(at)
 
     def cancel_check(self) -> None:
         """Forget the planned check, because `check_deadline` is about to plan the next one."""
-        self._reactor.deadlines.forget(self, self._tick)
-        self._tick = 0
+        self._reactor.deadlines.forget(self, self._check_tick)
+        self._check_tick = 0
 
     @property
     def handler(self) -> Handler:
@@ -221,10 +221,10 @@ class ReactorStream:
     def spend(self) -> None:
         """Mark this object as closed, but leave its socket open and registered for a successor."""
         self.closed = True
-        self._reactor.deadlines.forget(self, self._tick)
+        self._reactor.deadlines.forget(self, self._check_tick)
 
     @property
-    def suits_c(self) -> bool:
+    def can_leave_to_c(self) -> bool:
         """Whether the C fast path could take over the socket now."""
         # C can use a TLS channel only if that has a `RecordLayer`.
         is_supported = self.is_plain or getattr(self._sock, "records", None) is not None
@@ -326,19 +326,19 @@ class ReactorStream:
         return self._sock
 
     @property
-    def owed_bytes(self) -> int:
+    def undelivered_bytes(self) -> int:
         """The bytes that the peer has yet to acknowledge, in the backlog and in the kernel."""
         return len(self.backlog or b"") + unacked_bytes(self.sock)
 
-    def look_at_delivery(self) -> None:
+    def count_acks_as_progress(self) -> None:
         """Count as progress whatever the peer has acknowledged since the last call.
 
         Writes alone do not show the progress of a slow reader. The kernel reports the socket as
         writable only once a third of its buffer is free, which may take longer than a time-out.
         """
-        self.progress_at = max(self.progress_at, self.latest_delivery())
+        self.progress_at = max(self.progress_at, self.poll_last_delivery())
 
-    def latest_delivery(self) -> float:
+    def poll_last_delivery(self) -> float:
         """Return when the peer last took some bytes; -inf if it has taken none since the last call.
 
         The time comes from the kernel; using `now` would extend time-outs by the polling interval.
@@ -377,14 +377,14 @@ class ReactorStream:
             pass  # It is broken, which the next read will show.
         return True
 
-    def asked_before(self, at: float) -> bool:
+    def has_request_begun_by(self, at: float) -> bool:
         """Return whether a request that began by the time `at` is still in progress."""
         return False
 
     def drain(self) -> None:
         """Close now if nothing is in progress, because the node is shutting down."""
 
-    def drain_for_move(self) -> None:
+    def drain_for_address_move(self) -> None:
         """Like `drain`, but because the floating address is about to move to another node.
 
         The caller repeats this call.

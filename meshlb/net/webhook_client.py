@@ -17,14 +17,14 @@ import requests
 from meshlb import __version__
 from meshlb.config.certificates.loading import trusting
 from meshlb.config.loader import read_content
-from meshlb.config.schema.webhook import RECEIVER, URL, WebhookSettings
+from meshlb.config.schema.webhook import RECEIVER_URL, RECEIVER_URL_PATTERN, WebhookSettings
 from meshlb.core.monitoring.webhook_outbox import PostFailure
 from meshlb.net.requests_trust import TrustingAdapter
 
 TIMEOUT_S: Final = 5.0
 """How long the receiver may take to accept the connection, and with HTTP to send anything."""
 
-AUTHORIZATION: Final = r"(?:Bearer|Basic) [!-~]{1,8192}"
+AUTHORIZATION_PATTERN: Final = r"(?:Bearer|Basic) [!-~]{1,8192}"
 """The pattern for the content of `authorization_file`. The scheme is required, so that a
 configuration pushed to the cluster cannot make a node send some other file.
 """
@@ -47,7 +47,9 @@ def post(
         if conflict := settings.mail_conflict(url):
             return PostFailure(conflict)
         if file := settings.authorization_file:
-            headers["Authorization"] = _read(file, AUTHORIZATION, "`Bearer …` or `Basic …`")
+            headers["Authorization"] = _read_line(
+                file, AUTHORIZATION_PATTERN, "`Bearer …` or `Basic …`"
+            )
         if settings.ca_file:
             trusting(settings.ca_file)  # This only checks that the file can be used.
     except ValueError as error:
@@ -56,7 +58,7 @@ def post(
     if body is None:
         return None
     if url.startswith("smtp"):
-        return _mail(settings, url, text, only)
+        return _send_mail(settings, url, text, only)
     return None if only else _request(settings, "POST", url, headers, body)
 
 
@@ -69,7 +71,9 @@ def is_mail(settings: WebhookSettings) -> bool:
 
 def _url(settings: WebhookSettings) -> str:
     file = settings.url_file
-    return _read(file, URL, RECEIVER.allowed) if file else str(settings.url)
+    return (
+        _read_line(file, RECEIVER_URL_PATTERN, RECEIVER_URL.allowed) if file else str(settings.url)
+    )
 
 
 def ping(settings: WebhookSettings) -> PostFailure | None:
@@ -77,7 +81,7 @@ def ping(settings: WebhookSettings) -> PostFailure | None:
     return _request(settings, "GET", str(settings.heartbeat_url), {}, None)
 
 
-def _mail(
+def _send_mail(
     settings: WebhookSettings, url: str, text: str, only: tuple[str, ...]
 ) -> PostFailure | None:
     from meshlb.net import mail_client
@@ -125,10 +129,10 @@ def _request(
     hint = "; check `webhook.format`" if body and status in (400, 422) else ""
     reason = f"the response has status {status}{hint}"
     is_content_rejected = status in (400, 413, 422)
-    return PostFailure(reason, is_content_rejected, pause_s=_pause_s(response.headers))
+    return PostFailure(reason, is_content_rejected, pause_s=_retry_after_s(response.headers))
 
 
-def _pause_s(headers: Mapping[str, str]) -> float:
+def _retry_after_s(headers: Mapping[str, str]) -> float:
     """Return the pause that `Retry-After` asks for; 0 if it is missing or invalid.
 
     A date is compared with the receiver's own clock, if the response has a `Date`.
@@ -150,10 +154,10 @@ def _pause_s(headers: Mapping[str, str]) -> float:
 
 def _unreachable(settings: WebhookSettings, error: Exception) -> PostFailure:
     whom = "the receiver through the proxy" if settings.proxy else "the receiver"
-    return PostFailure(f"cannot reach {whom}: {_reason(error)}")
+    return PostFailure(f"cannot reach {whom}: {_describe_cause(error)}")
 
 
-def _read(file: Path, pattern: str, expected: str) -> str:
+def _read_line(file: Path, pattern: str, expected: str) -> str:
     """Return the one line in `file`; raise a `ValueError` unless it matches `pattern`."""
     content = read_content(file).decode("utf-8-sig", "replace").strip()
     if re.fullmatch(pattern, content, re.ASCII) is None:
@@ -161,7 +165,7 @@ def _read(file: Path, pattern: str, expected: str) -> str:
     return content
 
 
-def _reason(error: BaseException) -> str:
+def _describe_cause(error: BaseException) -> str:
     """Describe the root cause of `error`, without its message, which may contain the URL."""
     if refusal := re.search(r"Tunnel connection failed: (\d{3})", str(error)):
         return f"the proxy answered with status {refusal[1]}"

@@ -66,7 +66,7 @@ async def websocket_over(
         nursery.cancel_scope.cancel()
 
 
-def answered(socket: Any, name: str) -> list[str]:
+def handshake_header_values(socket: Any, name: str) -> list[str]:
     """Return the values of the header `name` (give it in lower case) in the handshake response."""
     return [
         value.decode("latin-1")

@@ -31,21 +31,21 @@ class BackendCounts:
             backends: yields the backends of all pools.
             counters: returns the sum of the counters of all processes.
         """
-        self._plane = planes.own
+        self._own_plane = planes.own
         self._workers = planes.workers
-        self._earlier = earlier
+        self._earlier_processes = earlier
         self._backends = backends
         self._find_backend = find_backend
         self._counters = counters
-        self._replaced: list[tuple[BackendId, Backend]] = []
+        self._replaced_backends: list[tuple[BackendId, Backend]] = []
         """Backends that a reload has replaced or removed while they had connections."""
 
-    def keep_replaced(self, in_use: Iterable[tuple[BackendId, Backend]]) -> None:
+    def keep_counting_replaced(self, in_use: Iterable[tuple[BackendId, Backend]]) -> None:
         """Keep counting the connections of the backends that a reload has just replaced.
 
         `in_use` are the backends that had connections before the reload.
         """
-        self._replaced += [
+        self._replaced_backends += [
             (backend_id, old_backend)
             for backend_id, old_backend in in_use
             if self._find_backend(*backend_id) is not old_backend
@@ -53,14 +53,14 @@ class BackendCounts:
 
     def connections(self) -> dict[BackendId, int]:
         """Return the number of this node's requests and tunnels at each backend."""
-        counts = {backend_id: backend.in_use for backend_id, backend in self._backends()}
-        self._replaced = [
+        counts = {backend_id: backend.node_connections for backend_id, backend in self._backends()}
+        self._replaced_backends = [
             (backend_id, old_backend)
-            for backend_id, old_backend in self._replaced
+            for backend_id, old_backend in self._replaced_backends
             if old_backend.connections
         ]
 
-        for backend_id, old_backend in self._replaced:
+        for backend_id, old_backend in self._replaced_backends:
             backend = self._find_backend(*backend_id)
             # Add the old connections to the new backend of the same name and address. With workers
             # that is not needed: `occupancy`, their counter in shared memory, has them already.
@@ -77,10 +77,10 @@ class BackendCounts:
 
     def tunnels(self) -> dict[BackendId, int]:
         """Return how many of the `connections` are tunnels, for each backend that has any."""
-        counts = self._plane.tunnels.counts(self._plane.pools.values())
+        counts = self._own_plane.tunnels.counts(self._own_plane.pools.values())
         for worker in self._workers.slots:
             counts.update(worker.counters.tunnels_at)
-        for process in self._earlier.all:
+        for process in self._earlier_processes.all:
             counts.update(process.tunnels)
         # The counts are keyed by "pool/backend". Without any tunnels, skip the scan of all pools.
         backend_ids = (backend_id for backend_id, _ in self._backends()) if counts else ()
@@ -90,17 +90,17 @@ class BackendCounts:
             if (count := counts["/".join(backend_id)])
         }
 
-    def set_elsewhere(self, backend_id: BackendId, connections: int) -> None:
+    def set_remote_connections(self, backend_id: BackendId, connections: int) -> None:
         """Set the number of connections that the other nodes have to a backend."""
         if (backend := self._find_backend(*backend_id)) is not None:
-            backend.elsewhere = connections
-        self._workers.set_elsewhere(backend_id, connections)
+            backend.peer_connections = connections
+        self._workers.set_remote_connections(backend_id, connections)
 
     def limited_connections(self) -> dict[BackendId, int]:
         """Return the same as `connections`, but only for pools with `max_connections`."""
         return {
-            (pool.name, backend.name): backend.in_use
-            for pool in self._plane.pools.values()
+            (pool.name, backend.name): backend.node_connections
+            for pool in self._own_plane.pools.values()
             if pool.settings.max_connections
             for backend in pool.backends.values()
         }
@@ -108,9 +108,9 @@ class BackendCounts:
     def waiting(self) -> dict[BackendId, int]:
         """Return how many requests and tunnels of this node are queued for each backend."""
         limited_pools = [
-            pool for pool in self._plane.pools.values() if pool.settings.max_connections
+            pool for pool in self._own_plane.pools.values() if pool.settings.max_connections
         ]
-        if limited_pools and (self._workers.size or self._earlier.has_had_any):
+        if limited_pools and (self._workers.worker_count or self._earlier_processes.has_had_any):
             queues = self._counters().proxy.queues
         else:
             # No other process has a queue to add. This method runs every second, so it avoids
@@ -125,7 +125,7 @@ class BackendCounts:
             if (label := f"{pool.name}/{name}") in queues
         }
 
-    def set_waiting_elsewhere(self, backend_id: BackendId, waiting: int) -> None:
+    def set_remote_waiting(self, backend_id: BackendId, waiting: int) -> None:
         """Set how many requests the other nodes have queued for a backend."""
         if (backend := self._find_backend(*backend_id)) is not None:
-            backend.waiting_elsewhere = waiting
+            backend.peer_queued_requests = waiting

@@ -9,7 +9,7 @@ import trio
 
 from meshlb.cluster.asking import unreachable_nodes
 from meshlb.cluster.backends.loads import CONNECTIONS, TUNNELS, WAITING, BackendLoads
-from meshlb.cluster.backends.survey import WRITING_MAX, BackendSurvey, BackendUse
+from meshlb.cluster.backends.survey import WRITING_ROOMS_MAX, BackendSurvey, BackendUse
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import BackendId, BackendState
 from meshlb.node.moved_sessions import MovedSessions
@@ -44,19 +44,20 @@ class BackendUsage:
             mesh,
             CONNECTIONS,
             here=serving.backend_counts.connections,
-            on_change=serving.backend_counts.set_elsewhere,
+            on_change=serving.backend_counts.set_remote_connections,
             urgent=serving.backend_counts.limited_connections,  # Changes of these are sent sooner.
-            reports_none=True,  # Also report a load of zero, so that `counted` knows of this node.
+            # Also report a load of zero, so that `counted_nodes` knows of this node.
+            reports_none=True,
         )
         self._tunnels = BackendLoads(mesh, TUNNELS, here=serving.backend_counts.tunnels)
         self._waiting = BackendLoads(
             mesh,
             WAITING,
             here=serving.backend_counts.waiting,
-            on_change=serving.backend_counts.set_waiting_elsewhere,
+            on_change=serving.backend_counts.set_remote_waiting,
         )
         self.survey = BackendSurvey(
-            mesh, here=self._here, close=serving.tunnel_closing.close_tunnels
+            mesh, own_use=self._local_use, close=serving.tunnel_closing.close_tunnels
         )
         self.moved_sessions = MovedSessions(mesh, serving)
 
@@ -67,8 +68,8 @@ class BackendUsage:
                 nursery.start_soon(loads.run)
             nursery.start_soon(self.moved_sessions.run)
 
-    def everywhere(self) -> dict[BackendId, ClusterLoadView]:
-        """Return each backend's load, summed over the last reports of the nodes in `counted`."""
+    def cluster_loads(self) -> dict[BackendId, ClusterLoadView]:
+        """Return each backend's load, summed over the last reports of the nodes in `counted_nodes`."""
         tunnels_here = self._serving.backend_counts.tunnels()
         waiting_here = self._serving.backend_counts.waiting()
         loads = {}
@@ -86,11 +87,11 @@ class BackendUsage:
             )
         return loads
 
-    def counted(self) -> CountedNodesView:
-        """Return which nodes are in the numbers of `everywhere`, and which are not."""
+    def counted_nodes(self) -> CountedNodesView:
+        """Return which nodes are in the numbers of `cluster_loads`, and which are not."""
         mesh = self._mesh
         # A node that lacks this feature does not report a load of zero.
-        outdated_nodes = tuple(self._mesh.lacking(Feature.DRAIN))
+        outdated_nodes = tuple(self._mesh.members_lacking(Feature.DRAIN))
         live_names = [member.name for member in mesh.proxies() if member.is_live]
         missing = {
             name: "it has not reported yet"
@@ -106,7 +107,7 @@ class BackendUsage:
             older=outdated_nodes,
         )
 
-    def _here(self, backend_id: BackendId) -> BackendUse:
+    def _local_use(self, backend_id: BackendId) -> BackendUse:
         """Return this node's use of a backend, in its pool and those that share its sessions."""
         serving = self._serving
         backend = self._serving.backend(*backend_id)
@@ -136,7 +137,7 @@ class BackendUsage:
             waiting=total(serving.backend_counts.waiting()),
             pins=total(self._store.counts()),
             # The reason why this node may have more at the backend than these numbers say.
-            doubt="it is being upgraded" if is_upgrading else serving.why_behind,
+            doubt="it is being upgraded" if is_upgrading else serving.why_workers_lag,
             # The rooms (sessions that many clients share) with writes that await a response.
-            writing=tuple(sorted(serving.rooms.writing_at(group_ids))[:WRITING_MAX]),
+            writing=tuple(sorted(serving.rooms.writing_at(group_ids))[:WRITING_ROOMS_MAX]),
         )

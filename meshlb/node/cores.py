@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from meshlb.files.cgroups import CGROUPS, PROC, own_groups
+from meshlb.files.cgroups import CGROUPS, PROC, own_cgroups
 
 
 def usable_cores(proc: Path = PROC, cgroups: Path = CGROUPS) -> int:
@@ -22,7 +22,7 @@ def usable_cores(proc: Path = PROC, cgroups: Path = CGROUPS) -> int:
 
 def _quotas(proc: Path, cgroups: Path) -> Iterator[float]:
     """Yield the quota of each cgroup of this process, in cores; groups without one are skipped."""
-    for group in own_groups("cpu", proc, cgroups):
+    for group in own_cgroups("cpu", proc, cgroups):
         try:
             if (group / "cpu.max").exists():  # Version 2 of cgroups.
                 quota, period = (group / "cpu.max").read_text().split()

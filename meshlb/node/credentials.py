@@ -43,11 +43,11 @@ class NodeSecrets:
     """The admin API's certificate and its checks of client certificates; None if it has no TLS."""
     redis_tls: "RedisTls | None" = field(default=None, repr=False)
     """The TLS settings of the Redis port, if it has any."""
-    earlier_password: bytes | None = field(default=None, repr=False)
+    old_password_digest: bytes | None = field(default=None, repr=False)
     """The SHA-256 of the previous Redis password, which works until its rotation is finished."""
     files: tuple[CredentialFile, ...] = ()
     """The files of the tokens, the password and the CA."""
-    refused: tuple[CredentialFile, ...] = ()
+    revoked_files: tuple[CredentialFile, ...] = ()
     """The `files` that contain a revoked credential.
 
     A random credential is in force in its place, because without any, everybody would get in.
@@ -87,7 +87,9 @@ class NodeSecrets:
 
         # While a rotation is unfinished, the old credential works too. Only its digest is known.
         old_digests = {
-            file.label: file.earlier for file in files if (file.kind, file.earlier) not in revoked
+            file.label: file.overlapping_digest
+            for file in files
+            if (file.kind, file.overlapping_digest) not in revoked
         }
         names_and_roles = {
             f"{TOKEN} {token.name}": (token.name, token.role) for token in settings.admin.tokens
@@ -111,9 +113,9 @@ class NodeSecrets:
             named_tokens=tuple(named_tokens),
             admin_tls=_admin_tls(settings),
             redis_tls=_redis_tls(settings),
-            earlier_password=old_digests.get(PASSWORD),
+            old_password_digest=old_digests.get(PASSWORD),
             files=files,
-            refused=refused,
+            revoked_files=refused,
             revoked=revoked,
         )
 
@@ -127,7 +129,7 @@ def _admin_tls(settings: Settings) -> "AdminTls | None":
 
 
 def _redis_tls(settings: Settings) -> "RedisTls | None":
-    if settings.redis_clients is None or settings.redis_clients.tls is None:
+    if settings.redis_or_pubsub is None or settings.redis_or_pubsub.tls is None:
         return None
     from meshlb.redis.clients.tls import RedisTls
 

@@ -9,7 +9,13 @@ from pathlib import Path
 
 from meshlb.errors import StoreError
 from meshlb.store.damaged_files import DamagedFileError, set_file_aside
-from meshlb.store.files import NO_CLUSTER, keyring_file, members_file, overrides_file, own_secret
+from meshlb.store.files import (
+    NO_CLUSTER,
+    keyring_file,
+    members_file,
+    overrides_file,
+    standalone_secret,
+)
 from meshlb.wire.seal import cluster_label
 
 
@@ -33,13 +39,15 @@ def _loaders(data_dir: Path, cluster: str | None) -> Iterator[Callable[[], objec
     label = NO_CLUSTER if cluster is None else cluster_label(cluster)
     yield overrides_file(data_dir, label).load
     if cluster is None:
-        yield partial(own_secret, data_dir)  # The secret for cookies of a node without a cluster.
+        yield partial(
+            standalone_secret, data_dir
+        )  # The secret for cookies of a node without a cluster.
         return
     yield keyring_file(data_dir, label).load
     yield members_file(data_dir, label).load
     # This file names the last pushed configuration that was applied. A witness has no such file,
     # and so avoids the import.
     if (data_dir / "pushed").exists():
-        from meshlb.node.config.common_file import taken_file
+        from meshlb.node.config.common_file import push_record_file
 
-        yield taken_file(data_dir, label).load
+        yield push_record_file(data_dir, label).load

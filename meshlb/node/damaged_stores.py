@@ -34,10 +34,16 @@ from meshlb.store import LmdbPins, Owner
 from meshlb.store.directory import set_store_aside, stores_set_aside
 from meshlb.store.environment import lock_directory
 from meshlb.store.files import keyring_file, members_file
-from meshlb.store.integrity import DATA, PINS, check_owner, damaged, distrusted
-from meshlb.store.journal import JOURNALS
-from meshlb.store.values.behind_mark import AHEAD
-from meshlb.store.values.lmdb_values import CONTENTS, DIRECTORY, LmdbValues
+from meshlb.store.integrity import (
+    DATA_FILE,
+    PINS,
+    check_owner,
+    damaged_store_error,
+    forcing_full_check,
+)
+from meshlb.store.journal import JOURNAL_FILES
+from meshlb.store.values.behind_mark import AHEAD_FILE
+from meshlb.store.values.lmdb_values import CONTENTS, VALUES_FOLDER, LmdbValues
 from meshlb.store.values.value_key import KEY_FILE
 from meshlb.wire.seal import Keyring, cluster_label
 
@@ -45,7 +51,7 @@ WAIT_S_MAX: Final = 600.0
 """How long a node waits for peers, which is longer than servers take to boot. Then it exits, so
 that `systemctl start` returns; its supervisor starts it again."""
 
-ALL_PEERS_S: Final = 20.0
+MORE_PEERS_WAIT_S: Final = 20.0
 """How long a node that has lost only its pins waits for more peers after the first has answered.
 
 The other peers may be waiting too, and any further pins that they have are merged later.
@@ -56,7 +62,7 @@ ASK_EVERY_S: Final = 2.0
 CHECK_S_MAX: Final = 3_600.0
 """How long the supervisor is asked to wait for the check of a large store on a slow disk."""
 
-SILENCE_S_MAX: Final = 30.0
+NOTIFY_GAP_S_MAX: Final = 30.0
 """The longest interval between messages to the supervisor while a node waits."""
 
 log = structlog.get_logger()
@@ -78,7 +84,7 @@ async def replace_damaged_stores(
     """
     owner = Owner(cluster.name, me)
     label = cluster_label(cluster.name)
-    folders = {PINS: data_dir, CONTENTS: data_dir / DIRECTORY}  # By name: "pins" and "values".
+    folders = {PINS: data_dir, CONTENTS: data_dir / VALUES_FOLDER}  # By name: "pins" and "values".
     damages: dict[str, DamagedStoreError] = {}
 
     def keyring() -> Keyring:
@@ -89,10 +95,10 @@ async def replace_damaged_stores(
 
     for store_name, folder in folders.items():
         try:
-            if (folder / DATA).exists() and (folder / DATA).stat().st_size:
+            if (folder / DATA_FILE).exists() and (folder / DATA_FILE).stat().st_size:
                 os.close(lock_directory(folder))  # Raises if another process is using the store.
-                # `distrusted` makes the store read every page when it is opened.
-                with _extended_start(), distrusted(folder):
+                # `forcing_full_check` makes the store read every page when it is opened.
+                with _start_timeout_extended(), forcing_full_check(folder):
                     if store_name == PINS:
                         LmdbPins(folder, owner=owner, is_durable=True).close()
                     else:
@@ -102,10 +108,10 @@ async def replace_damaged_stores(
         except UnusableStoreError:
             raise
         except (OSError, StoreError):
-            if not (reason := _bad_block(folder)):
+            if not (reason := _find_unreadable_file(folder)):
                 return True  # This is not damage, so the normal start will deal with it.
             check_owner(folder, owner, contents=store_name)
-            damages[store_name] = damaged(folder, reason, contents=store_name)
+            damages[store_name] = damaged_store_error(folder, reason, contents=store_name)
     if not damages:
         return True
 
@@ -115,46 +121,46 @@ async def replace_damaged_stores(
     first_damage = next(iter(damages.values()))
     if survey.is_alone:
         raise first_damage
-    # The file `AHEAD` marks values with writes that no majority has adopted yet.
-    if CONTENTS in damages and (folders[CONTENTS] / AHEAD).exists():
+    # The file `AHEAD_FILE` marks values with writes that no majority has adopted yet.
+    if CONTENTS in damages and (folders[CONTENTS] / AHEAD_FILE).exists():
         raise DamagedStoreError(
             f"{damages[CONTENTS]}. But they lack the writes that this node has confirmed without a"
             " majority, so deleted sessions may return"
         )
-    _check_room(data_dir, first_damage)
+    _check_free_space(data_dir, first_damage)
 
     on_wait()
     if not await _wait_for_peers(me, survey, first_damage, has_values=CONTENTS not in damages):
         return False
 
     for store_name, error in damages.items():
-        companion_files = JOURNALS if store_name == PINS else (*JOURNALS, KEY_FILE)
+        companion_files = JOURNAL_FILES if store_name == PINS else (*JOURNAL_FILES, KEY_FILE)
         set_store_aside(folders[store_name], error, *companion_files, contents=store_name)
     return True
 
 
 @contextmanager
-def _extended_start() -> Iterator[None]:
+def _start_timeout_extended() -> Iterator[None]:
     """Ask the supervisor (systemd) to extend the start timeout if the block takes long."""
 
     def extend() -> None:
-        sd_notify.tell_waiting("checking the stores", again_s=CHECK_S_MAX)
+        sd_notify.notify_waiting("checking the stores", extend_s=CHECK_S_MAX)
 
     # The check blocks the event loop, so a thread has to send the request.
-    timer = threading.Timer(SILENCE_S_MAX / 2, extend)
+    timer = threading.Timer(NOTIFY_GAP_S_MAX / 2, extend)
     with suppress(RuntimeError):  # No thread can be started right now.
         timer.start()
     try:
         yield
     finally:
-        if timer.finished.is_set():  # `extend` has run.
-            sd_notify.tell_waited()
+        if timer.finished.is_set():  # `set_seeds` has run.
+            sd_notify.notify_wait_ended()
         timer.cancel()
 
 
-def _bad_block(folder: Path) -> str:
+def _find_unreadable_file(folder: Path) -> str:
     """Return the name and the error of a store's file that the disk cannot read; else ""."""
-    for name in (DATA, *JOURNALS, KEY_FILE):
+    for name in (DATA_FILE, *JOURNAL_FILES, KEY_FILE):
         try:
             with (folder / name).open("rb") as file:
                 while file.read(1024 * 1024):
@@ -166,7 +172,7 @@ def _bad_block(folder: Path) -> str:
     return ""
 
 
-def _check_room(data_dir: Path, damage: DamagedStoreError) -> None:
+def _check_free_space(data_dir: Path, damage: DamagedStoreError) -> None:
     """Raise `DamagedStoreError` if the stores set aside earlier take more space than is free.
 
     This keeps a disk that damages one store after another from filling up with them.
@@ -202,9 +208,9 @@ async def _wait_for_peers(
                 no_answer_at = now
             # With `needs_votes`, every majority of the voters must include a peer with a complete
             # copy. Without it, one such peer is enough.
-            needs_votes = not has_values or now < no_answer_at + ALL_PEERS_S
+            needs_votes = not has_values or now < no_answer_at + MORE_PEERS_WAIT_S
             if not (reason := why_incomplete(me, peer_copies, needs_votes=needs_votes)):
-                sd_notify.tell_waited()
+                sd_notify.notify_wait_ended()
                 return True
             if now > started_at + WAIT_S_MAX:
                 raise DamagedStoreError(f"{damage}. But some may be lost, because {reason}")
@@ -215,7 +221,9 @@ async def _wait_for_peers(
                     reason=reason,
                     damage=str(damage),
                 )
-            sd_notify.tell_waiting(f"a store is damaged, and {reason}", again_s=3 * SILENCE_S_MAX)
+            sd_notify.notify_waiting(
+                f"a store is damaged, and {reason}", extend_s=3 * NOTIFY_GAP_S_MAX
+            )
             # Sleep until the next round, unless a signal arrives.
             with trio.move_on_after(ASK_EVERY_S):
                 await anext(signals)

@@ -5,7 +5,7 @@ completion of a `Command` is awaited; see `workers.control`.
 """
 
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
-from meshlb.workers.control import Command, Notice, apply, carry_out
+from meshlb.workers.control import Command, Notice, apply_notice, run_command
 from meshlb.workers.supervisor import Supervisor
 
 
@@ -23,11 +23,11 @@ class DataPlanes:
 
     def notify(self, notice: Notice) -> None:
         """Apply a notice in all processes."""
-        apply(self.own, notice)
+        apply_notice(self.own, notice)
         self.workers.send(notice)
 
     async def carry_out(self, command: Command, *, timeout_s: float) -> list[str]:
         """Carry out a command in all processes, wait for them, and return the errors."""
-        own_error = await carry_out(self.own, command)
-        worker_errors = await self.workers.obey(command, timeout_s=timeout_s)
+        own_error = await run_command(self.own, command)
+        worker_errors = await self.workers.run_command(command, timeout_s=timeout_s)
         return [own_error, *worker_errors] if own_error else worker_errors

@@ -33,7 +33,7 @@ PREPARE_S_MAX: Final = 40.0
 The old process waits a minute for the new one.
 """
 
-BIND_AGAIN_S: Final = 5.0
+BIND_RETRY_S: Final = 5.0
 """How often a node retries to bind a Gateway's port that another program is using."""
 
 log = structlog.get_logger()
@@ -56,24 +56,24 @@ class NodeKubernetes:
         self.controller: IngressController | None = None
         self._pods: ServicePods | None = None
         self._update_pods: Callable[[Collection[tuple[str, str]]], None] = lambda services: None
-        self._services: GatewayServices | None = None
-        self._due_services: Collection[tuple[str, str]] = ()
+        self._gateway_services: GatewayServices | None = None
+        self._changed_services: Collection[tuple[str, str]] = ()
         """The changed Services whose pods are not applied yet; they are retried after a bug."""
-        self._unbound = ""
+        self._bind_fault = ""
         """Why a Gateway's port cannot be bound; empty if all ports are bound."""
         self._is_needed = trio.Event()
         if self._settings.ingress_class is not None:
             from meshlb.kubernetes import controller
 
             assert self._folder is not None, "the configuration was checked"
-            mirror = self._open().mirror
+            mirror = self._open_pods().mirror
             self.controller = controller.IngressController(mirror, settings, self._folder)
             if self._settings.gateway_service is not None:
                 from meshlb.kubernetes.gateway import services
 
-                self._services = services.GatewayServices(mirror, settings)
+                self._gateway_services = services.GatewayServices(mirror, settings)
 
-    def _open(self) -> "ServicePods":
+    def _open_pods(self) -> "ServicePods":
         """Create `mirror` and the index of pods on first use, and let `run` begin to watch."""
         if self._pods is None:
             from meshlb.kubernetes.api import Api
@@ -85,24 +85,24 @@ class NodeKubernetes:
             self._is_needed.set()
         return self._pods
 
-    def feed(self, discoverer: Discoverer) -> None:
+    def attach_discoverer(self, discoverer: Discoverer) -> None:
         """Let `discoverer` look up the pods of Services, and notify it when they change."""
         self._update_pods = discoverer.update_pods
-        discoverer.open_pods = self._open
+        discoverer.open_pod_source = self._open_pods
 
     async def run(self) -> None:
         """Watch the API server until cancelled."""
         await self._is_needed.wait()
-        pods = self._open()
+        pods = self._open_pods()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, "Kubernetes watches", pods.mirror.run)
             await keep_running("Kubernetes pods", self._follow_pods, pods)
 
     async def _follow_pods(self, pods: "ServicePods") -> None:
         while True:
-            self._due_services = self._due_services or await pods.changed()
-            self._update_pods(self._due_services)
-            self._due_services = ()
+            self._changed_services = self._changed_services or await pods.changed()
+            self._update_pods(self._changed_services)
+            self._changed_services = ()
 
     async def prepare(self) -> None:
         """Translate all Ingress objects in advance, so that an upgrade pauses only briefly."""
@@ -114,9 +114,9 @@ class NodeKubernetes:
                         await self.controller.translate()
                     scope.cancel()
 
-    def complete(self, settings: Settings) -> Settings:
+    def with_ingress_settings(self, settings: Settings) -> Settings:
         """Return `settings`, which come from the file, plus what the Ingress objects configure."""
-        return settings if self.controller is None else self.controller.complete(settings)
+        return settings if self.controller is None else self.controller.add_routes_to(settings)
 
     def lifetimes(self) -> Collection[Lifetime | TrustFact]:
         """Return when the certificates, CAs and revocation lists of Secrets expire."""
@@ -147,14 +147,14 @@ class NodeKubernetes:
         keep_pauses_short()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, "Kubernetes objects", controller.run, apply, is_writer)
-            if self._services is not None:
+            if self._gateway_services is not None:
                 await controller.applied.wait()
                 nursery.start_soon(
                     keep_running, "ports of Gateways", self._keep_binding, apply, listeners
                 )
                 await keep_running(
                     "Services of Gateways",
-                    self._services.run,
+                    self._gateway_services.run,
                     # None says that another node maintains the Services of the Gateways.
                     lambda: controller.routes.gateways if is_writer() else None,
                 )
@@ -170,10 +170,10 @@ class NodeKubernetes:
             fault = next(
                 (f"listener {name}: {reason}" for name, reason in listeners.unbound.items()), ""
             )
-            if fault and not self._unbound:  # Log only the first of a series of failures.
+            if fault and not self._bind_fault:  # Log only the first of a series of failures.
                 log.warning("cannot listen for a Gateway; trying again", reason=fault)
-            self._unbound = fault and f"{fault}; see `kubernetes.gateway_ports`"
-            await trio.sleep(BIND_AGAIN_S)
+            self._bind_fault = fault and f"{fault}; see `kubernetes.gateway_ports`"
+            await trio.sleep(BIND_RETRY_S)
 
     async def wait_applied(self) -> None:
         """Wait until the node has its first routes: without them every client would get 404."""
@@ -186,8 +186,8 @@ class NodeKubernetes:
         controller_fault = "" if self.controller is None else self.controller.fault
         controller_fault = (
             controller_fault
-            or self._unbound
-            or ("" if self._services is None else self._services.fault)
+            or self._bind_fault
+            or ("" if self._gateway_services is None else self._gateway_services.fault)
         )
         api_fault = "" if self.mirror is None else self.mirror.fault or self.mirror.missing_rights
         return api_fault or controller_fault
@@ -203,7 +203,7 @@ class NodeKubernetes:
         return 0 if self.controller is None else len(self.controller.gateway_summary.rejected)
 
     @property
-    def lacks(self) -> str:
+    def why_not_ready(self) -> str:
         """Why the node cannot accept clients yet; empty if that is not because of Kubernetes."""
         if self.controller is None or self.controller.applied.is_set():
             return ""

@@ -25,7 +25,7 @@ from meshlb.cluster.transport.datagrams import bind_ports
 from meshlb.config import Settings, UnixPath
 from meshlb.config.changes import may_be_absent
 from meshlb.config.schema import binds_of
-from meshlb.config.schema.listener import SCOPE_MARK
+from meshlb.config.schema.listener import SCOPE_SEPARATOR
 from meshlb.errors import ListenError
 from meshlb.model import Address
 from meshlb.net.admin_port.listening import AdminSocket
@@ -43,13 +43,13 @@ from meshlb.net.sockets.tcp import (
 )
 from meshlb.node.supervision import sd_notify
 
-FRESH_S: Final = 1.0
+ABSENT_CACHE_S: Final = 1.0
 """How long the list of absent addresses is cached, because each DNS query needs it."""
 
 log = structlog.get_logger()
 
 
-def try_out(settings: Settings) -> None:
+def check_bindable(settings: Settings) -> None:
     """Bind every address that a node would, and release them again.
 
     Raises:
@@ -58,7 +58,7 @@ def try_out(settings: Settings) -> None:
     with ExitStack() as bound:
         for address, kind in binds_of(settings):
             bind = bind_tcp if kind is SOCK_STREAM else bind_udp
-            sock = bound.enter_context(bind(address, may_be_absent=settings.floats(address)))
+            sock = bound.enter_context(bind(address, may_be_absent=settings.is_floating(address)))
             if kind is SOCK_STREAM:
                 try:
                     sock.listen()
@@ -90,7 +90,7 @@ def missing_addresses(settings: Settings) -> list[str]:
     to them before.
     """
     hosts = {address.host: address for address, _ in binds_of(settings)}
-    hosts = {host: address for host, address in hosts.items() if not settings.floats(address)}
+    hosts = {host: address for host, address in hosts.items() if not settings.is_floating(address)}
     return [
         host for host, address in hosts.items() if not (address.is_wildcard or can_bind(address))
     ]
@@ -104,18 +104,18 @@ class AbsentAddresses:
         self._settings = settings
         self._stale_at = -math.inf
         self._hosts: tuple[str, ...] = ()
-        self._never_seen = frozenset[str]()  # `hosts` reads this, so it is set twice.
-        self._never_seen = frozenset(self.hosts())
+        self._always_absent = frozenset[str]()  # `hosts` reads this, so it is set twice.
+        self._always_absent = frozenset(self.hosts())
         """The addresses that were absent at every check so far."""
 
     def hosts(self) -> tuple[str, ...]:
         """Return the absent addresses, without floating ones."""
         if (now := trio.current_time()) >= self._stale_at:
-            self._stale_at = now + FRESH_S
+            self._stale_at = now + ABSENT_CACHE_S
             before = self._hosts
             self._hosts = tuple(missing_addresses(self._settings()))
             if self._hosts != before:
-                self._never_seen = self._never_seen.intersection(self._hosts)
+                self._always_absent = self._always_absent.intersection(self._hosts)
                 self._report()
         return self._hosts
 
@@ -125,9 +125,9 @@ class AbsentAddresses:
         An address that the machine has had before is not a reason, because keepalived may bring it
         back only to a node that is ready.
         """
-        if self._never_seen and self.hosts():
+        if self._always_absent and self.hosts():
             listener_hosts = {listener.bind.host for listener in self._settings().listeners}
-            if listener_hosts and listener_hosts.issubset(self._never_seen):
+            if listener_hosts and listener_hosts.issubset(self._always_absent):
                 return (
                     f"this machine lacks the listeners' address {', '.join(sorted(listener_hosts))}"
                 )
@@ -136,12 +136,12 @@ class AbsentAddresses:
     def close(self) -> None:
         """Clear the status at the supervisor, as the next process may bind other addresses."""
         if self._hosts:
-            sd_notify.tell_status("")
+            sd_notify.notify_status("")
 
     def _report(self) -> None:
         hosts = ", ".join(self._hosts)
         # Without absent addresses the text is empty, which clears the status.
-        sd_notify.tell_status(hosts and f"waiting until this machine has the address {hosts}")
+        sd_notify.notify_status(hosts and f"waiting until this machine has the address {hosts}")
         if not self._hosts:
             log.info("this machine has all addresses to listen on")
             return
@@ -175,7 +175,7 @@ class ListeningSockets:
             ListenError: an address cannot be bound; no socket is left open.
         """
         old_sockets = _InheritedSockets(inherited)
-        self.listeners = old_sockets.listeners(settings)
+        self.listeners = old_sockets.take_listeners(settings)
         self.cluster: Sequence[socket] = ()
         self.dns: list[socket] = []
         self.redis: socket | None = None
@@ -184,32 +184,36 @@ class ListeningSockets:
                 old_sockets.refuse_new_absent_addresses(settings)
             if settings.cluster is not None:
                 address = settings.cluster.bind
-                self.cluster = old_sockets.cluster(address) or _bind_ports(address, old_sockets)
+                self.cluster = old_sockets.take_cluster(address) or _bind_cluster_ports(
+                    address, old_sockets
+                )
             for address in () if settings.dns is None else settings.dns.bind:
                 self.dns.append(
-                    old_sockets.dns(address, SOCK_DGRAM) or old_sockets.bind(address, SOCK_DGRAM)
+                    old_sockets.take_dns(address, SOCK_DGRAM)
+                    or old_sockets.bind(address, SOCK_DGRAM)
                 )
                 self.dns.append(
-                    old_sockets.dns(address, SOCK_STREAM) or old_sockets.bind(address, SOCK_STREAM)
+                    old_sockets.take_dns(address, SOCK_STREAM)
+                    or old_sockets.bind(address, SOCK_STREAM)
                 )
-            if settings.redis_clients is not None:
-                address = settings.redis_clients.bind
-                self.redis = old_sockets.at(address, old_sockets.redis) or old_sockets.bind(
-                    address, SOCK_STREAM
-                )
+            if settings.redis_or_pubsub is not None:
+                address = settings.redis_or_pubsub.bind
+                self.redis = old_sockets.take_if_bound_to(
+                    address, old_sockets.redis
+                ) or old_sockets.bind(address, SOCK_STREAM)
             admin_address = settings.admin.bind
-            admin_sock = old_sockets.at(admin_address, old_sockets.admin)
+            admin_sock = old_sockets.take_if_bound_to(admin_address, old_sockets.admin)
             # `AdminSocket` binds its own socket if it gets none. But if the port has to be shared
             # with an inherited socket, it is bound here.
             if (
                 admin_sock is None
                 and isinstance(admin_address, Address)
-                and old_sockets.beside(admin_address)
+                and old_sockets.overlapping(admin_address)
             ):
                 admin_sock = old_sockets.bind(admin_address, SOCK_STREAM)
             self.admin = AdminSocket(admin_address, admin_sock)
         except BaseException:
-            self._close_others()
+            self._close_all_but_admin()
             raise
         finally:
             old_sockets.close()
@@ -217,25 +221,25 @@ class ListeningSockets:
     def close(self) -> None:
         """Close all sockets, as the node stops."""
         self.admin.close()
-        self._close_others()
+        self._close_all_but_admin()
 
     def hand_over(self) -> None:
         """Close this process's copies of the sockets, which another process has taken over."""
         self.admin.hand_over()
-        self._close_others()
+        self._close_all_but_admin()
 
-    def _close_others(self) -> None:
+    def _close_all_but_admin(self) -> None:
         """Close all sockets except that of the admin API."""
         for sock in (*self.cluster, *self.dns, *self.listeners.values(), self.redis):
             if sock is not None:
                 sock.close()
 
 
-def _bind_ports(bind: Address, old_sockets: "_InheritedSockets") -> Sequence[socket]:
+def _bind_cluster_ports(address: Address, old_sockets: "_InheritedSockets") -> Sequence[socket]:
     """Bind the cluster's UDP and TCP socket, sharing the port with old sockets that overlap."""
-    if old_sockets.beside(bind):
-        return [old_sockets.bind(bind, kind) for kind in (SOCK_DGRAM, SOCK_STREAM)]
-    return bind_ports(bind)
+    if old_sockets.overlapping(address):
+        return [old_sockets.bind(address, kind) for kind in (SOCK_DGRAM, SOCK_STREAM)]
+    return bind_ports(address)
 
 
 class _InheritedSockets:
@@ -248,7 +252,7 @@ class _InheritedSockets:
         listener_names: list[str] = [] if inherited is None else inherited.payload["listeners"]
         cluster_count: int = 0 if inherited is None else inherited.payload["cluster"]
         self._listeners = dict(zip(listener_names, sockets, strict=False))
-        self._ports = sockets[len(listener_names) : len(listener_names) + cluster_count]
+        self._cluster_sockets = sockets[len(listener_names) : len(listener_names) + cluster_count]
         dns_count: int = 0 if inherited is None else inherited.payload.get("dns", 0)
         self._dns = sockets[len(listener_names) + cluster_count :][:dns_count]
         self.redis = (  # The payload calls the Redis port "pubsub".
@@ -269,12 +273,12 @@ class _InheritedSockets:
             if address.host in new_absent_hosts and not is_tentative(address.host):
                 raise ListenError(f"cannot listen on {address}: {NO_SUCH_ADDRESS}")
 
-    def beside(self, bind: Address) -> list[socket]:
+    def overlapping(self, address: Address) -> list[socket]:
         """Return the sockets of the previous process whose address overlaps with this one."""
         ip_sockets = [sock for sock in self._sockets if sock.family is not AF_UNIX]
-        return [sock for sock in ip_sockets if bind.meets(address_of(sock))]
+        return [sock for sock in ip_sockets if address.meets(address_of(sock))]
 
-    def bind(self, bind: Address, kind: SocketKind) -> socket:
+    def bind(self, address: Address, kind: SocketKind) -> socket:
         """Bind a new socket; if it shares its port with an inherited one, listen at once.
 
         `listen` would fail once the port is no longer shared.
@@ -283,15 +287,15 @@ class _InheritedSockets:
             ListenError: the address cannot be bound.
         """
         bind_socket = bind_tcp if kind is SOCK_STREAM else bind_udp
-        overlapping = self.beside(bind)
+        overlapping = self.overlapping(address)
         with port_shared(overlapping) as bound:
-            sock = bind_socket(bind, may_be_absent=True, shares_port=bool(overlapping))
+            sock = bind_socket(address, may_be_absent=True, shares_port=bool(overlapping))
             bound.append(sock)
             if overlapping and kind is SOCK_STREAM:
                 sock.listen(BACKLOG_CONNECTIONS)
         return sock
 
-    def listeners(self, settings: Settings) -> dict[str, socket]:
+    def take_listeners(self, settings: Settings) -> dict[str, socket]:
         """Return a socket, by listener name, for each listener whose address is inherited.
 
         A listener whose address has changed gets the inherited socket at an overlapping address, if
@@ -316,7 +320,7 @@ class _InheritedSockets:
         # Then the listeners whose address overlaps with an old one, as 0.0.0.0:80 and 10.0.0.1:80.
         for listener in settings.listeners:
             kind = SOCK_DGRAM if listener.protocol == "udp" else SOCK_STREAM
-            if listener.name not in by_name and (overlapping := self.beside(listener.bind)):
+            if listener.name not in by_name and (overlapping := self.overlapping(listener.bind)):
                 available = (
                     sock for sock in overlapping if sock.type is kind and sock in self._untaken
                 )
@@ -327,27 +331,29 @@ class _InheritedSockets:
                     by_name[listener.name] = self.bind(listener.bind, kind)
 
         # Last, the listeners of Kubernetes Gateways. They do not come from the configuration file,
-        # where no name can contain `SCOPE_MARK`.
+        # where no name can contain `SCOPE_SEPARATOR`.
         for name, sock in self._listeners.items():
-            if SCOPE_MARK in name and sock in self._untaken:
+            if SCOPE_SEPARATOR in name and sock in self._untaken:
                 by_name[name] = self._take(sock)
         return by_name
 
-    def cluster(self, bind: Address) -> Sequence[socket]:
+    def take_cluster(self, bind: Address) -> Sequence[socket]:
         """Take the cluster's UDP and TCP socket if they are bound to `bind`; else return none."""
-        if not self._ports or (bind.port and address_of(self._ports[0]) != bind):
+        if not self._cluster_sockets or (
+            bind.port and address_of(self._cluster_sockets[0]) != bind
+        ):
             return ()
-        return [self._take(sock) for sock in self._ports]
+        return [self._take(sock) for sock in self._cluster_sockets]
 
-    def dns(self, bind: Address, kind: SocketKind) -> socket | None:
+    def take_dns(self, bind: Address, kind: SocketKind) -> socket | None:
         """Take the name server's socket of this address and kind; return None if there is none."""
         found = (sock for sock in self._dns if (address_of(sock), sock.type) == (bind, kind))
         sock = next(found, None)
         return None if sock is None else self._take(sock)
 
-    def at(self, bind: Address | UnixPath, sock: socket | None) -> socket | None:
+    def take_if_bound_to(self, bind: Address | UnixPath, sock: socket | None) -> socket | None:
         """Take `sock`, which is `redis` or `admin`, if it is bound to `bind`; else return None."""
-        return None if sock is None or not _is_at(sock, bind) else self._take(sock)
+        return None if sock is None or not _is_bound_to(sock, bind) else self._take(sock)
 
     def _take(self, sock: socket) -> socket:
         self._untaken.discard(sock)
@@ -359,7 +365,7 @@ class _InheritedSockets:
             sock.close()
 
 
-def _is_at(sock: socket, bind: Address | UnixPath) -> bool:
+def _is_bound_to(sock: socket, bind: Address | UnixPath) -> bool:
     """Return whether `sock` is bound to `bind`, in which port 0 matches any port."""
     sockname = sock.getsockname()
     if isinstance(bind, UnixPath):

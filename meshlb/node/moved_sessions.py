@@ -37,7 +37,7 @@ Even a rebalance at the highest rate does not reach this number.
 
 POLL_S: Final = 0.2
 
-AGAIN_S: Final = 4.0
+CLOSE_AGAIN_S: Final = 4.0
 """How often the closing is repeated, for a client that was still connecting to the old backend."""
 
 
@@ -56,9 +56,9 @@ WATCHING: Final = Topic("sessions-watching", int, in_lockdown=True)
 
 
 class _Watch(NamedTuple):
-    due_at: float
+    close_at: float
     """The earliest time at which the session's connections are closed, if its pin has moved."""
-    until: float
+    expires_at: float
     """When the key is forgotten."""
 
 
@@ -72,8 +72,8 @@ class MovedSessions:
         self._survey = Survey[bool]()
         self._watched: dict[tuple[BackendId, SessionKey], _Watch] = {}
         self._has_keys = trio.Event()
-        mesh.broadcasts.handle(LEAVING, self._answer)
-        mesh.broadcasts.handle(WATCHING, self._receive_answer)
+        mesh.broadcasts.handle(LEAVING, self._on_announcement)
+        mesh.broadcasts.handle(WATCHING, self._on_confirmation)
 
     async def announce(self, backend: BackendId, keys: Sequence[SessionKey]) -> list[NodeName]:
         """Make all nodes watch `keys`; return the live nodes that have not confirmed this."""
@@ -84,17 +84,17 @@ class MovedSessions:
         live = (member.name for member in self._mesh.proxies() if member.is_live)
         return [name for name in live if name != self._mesh.name and name not in confirmed]
 
-    def _answer(self, sender: NodeName, announcement: Announcement) -> None:
+    def _on_announcement(self, sender: NodeName, announcement: Announcement) -> None:
         # During an upgrade, do not confirm: the next process would not know these keys.
         if not self._serving.handover.is_paused:
             self._watch((announcement.pool, announcement.backend), announcement.keys)
             self._mesh.best_effort.post(WATCHING, announcement.number, to=sender)
 
-    def _receive_answer(self, sender: NodeName, number: int) -> None:
+    def _on_confirmation(self, sender: NodeName, number: int) -> None:
         self._survey.answers_to(number)[sender] = True
 
     def _watch(self, backend: BackendId, keys: Sequence[SessionKey]) -> None:
-        watch = _Watch(due_at=0.0, until=trio.current_time() + WATCH_S)
+        watch = _Watch(close_at=0.0, expires_at=trio.current_time() + WATCH_S)
         for key in keys:
             keep_newest(self._watched, (backend, key), watch, WATCHED_MAX)
         self._has_keys.set()
@@ -112,15 +112,15 @@ class MovedSessions:
     def _close_moved(self, now: float) -> None:
         moved: dict[BackendId, list[SessionKey]] = {}
         for (backend, key), watch in list(self._watched.items()):
-            if now >= watch.until:
+            if now >= watch.expires_at:
                 del self._watched[backend, key]
-            elif now >= watch.due_at and self._has_left(key, backend[1]):
-                self._watched[backend, key] = watch._replace(due_at=now + AGAIN_S)
+            elif now >= watch.close_at and self._has_moved_from(key, backend[1]):
+                self._watched[backend, key] = watch._replace(close_at=now + CLOSE_AGAIN_S)
                 moved.setdefault(backend, []).append(key)
         for backend, keys in moved.items():
             self._serving.tunnel_closing.close_sessions(backend, tuple(keys))
 
-    def _has_left(self, key: SessionKey, backend: BackendName) -> bool:
+    def _has_moved_from(self, key: SessionKey, backend: BackendName) -> bool:
         """Return whether `key` is now pinned to another backend than `backend`."""
         pin = self._mesh.table.look_up(key, self._mesh.clock.now())
         return pin is not None and pin.backend != backend

@@ -13,13 +13,13 @@ from datetime import UTC, datetime
 import structlog
 
 from meshlb.cluster.backends.mute_overrides import MUTE
-from meshlb.cluster.backends.overrides import WEIGHT, Overrides, Sighting, is_reset, target_of
+from meshlb.cluster.backends.overrides import WEIGHT, LocalTarget, Overrides, is_reset, target_of
 from meshlb.cluster.backends.split_overrides import SPLIT, split_override_of, split_overrides
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.node.serving import Serving
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.pool import Among, Pool
+from meshlb.upstream.pool import ChangedPools, Pool
 from meshlb.views import utc_time
 from meshlb.wire.messages import BackendOverride, Override, SettingOverride
 
@@ -29,14 +29,14 @@ log = structlog.get_logger()
 class AppliedOverrides:
     """Applies the overrides that a node knows to the parts that serve its clients."""
 
-    def __init__(self, known: Overrides, serving: Serving) -> None:
-        self._known = known
+    def __init__(self, overrides: Overrides, serving: Serving) -> None:
+        self._overrides = overrides
         self._serving = serving
         self._split_names: frozenset[str] | None = None
         """The names of the configured splits; None until they are needed, and after a reload."""
-        known.locate = self._locate
-        known.on_ended = self._end
-        known.is_undiscovered = self._is_undiscovered
+        overrides.locate = self._locate_target
+        overrides.on_forgotten = self._on_overrides_ended
+        overrides.is_undiscovered = self._is_undiscovered
 
     def _is_undiscovered(self, override: Override) -> bool:
         """Return whether the override's backend may be missing only because discovery fails.
@@ -46,18 +46,18 @@ class AppliedOverrides:
         if isinstance(override, SettingOverride) and override.setting != WEIGHT.name:
             return False  # Of the settings, only a weight belongs to a backend.
         pool_name = PoolName(target_of(override)[-2])  # The target ends with (pool, backend).
-        discovery = self._serving.plane.backend_watch.discoverer.of(pool_name)
+        discovery = self._serving.plane.backend_watch.discoverer.state_of(pool_name)
         return discovery is not None and (discovery.answered_at is None or bool(discovery.fault))
 
-    def _locate(self, override: Override) -> Sighting | None:
+    def _locate_target(self, override: Override) -> LocalTarget | None:
         """Return the target of an override, or None if this node does not have it."""
         plane = self._serving.plane
         if isinstance(override, BackendOverride) or override.setting == WEIGHT.name:
             pool, name = target_of(override)[-2:]
             if (backend := self._serving.backend(PoolName(pool), BackendName(name))) is None:
                 return None
-            discovery = plane.backend_watch.discoverer.of(PoolName(pool))
-            return Sighting(str(backend.address), is_discovered=discovery is not None)
+            discovery = plane.backend_watch.discoverer.state_of(PoolName(pool))
+            return LocalTarget(str(backend.address), is_discovered=discovery is not None)
 
         # The `scope` of the other settings is the name of a split or of a pool.
         if override.setting == SPLIT.name:
@@ -70,15 +70,15 @@ class AppliedOverrides:
             target_exists = override.setting == MUTE.name or (
                 override.setting == "rollout" and override.scope in plane.pools
             )
-        return Sighting() if target_exists else None
+        return LocalTarget() if target_exists else None
 
-    def _end(self, ended: Sequence[Override]) -> None:
+    def _on_overrides_ended(self, ended: Sequence[Override]) -> None:
         """Handle the overrides that this node has just forgotten."""
         if any(
             isinstance(override, SettingOverride) and override.setting == SPLIT.name
             for override in ended
         ):
-            self._serving.override_splits(split_overrides(self._known))
+            self._serving.override_splits(split_overrides(self._overrides))
         # A reset only undoes earlier overrides, so its end is not logged.
         if removed := [override for override in ended if not is_reset(override)]:
             log.info(
@@ -98,17 +98,17 @@ class AppliedOverrides:
         elif override.setting == MUTE.name:
             _log_mute(override)
 
-    def apply_to_found(self, pool: Pool, new: Iterable[Backend]) -> None:
+    def apply_to_discovered(self, pool: Pool, new_backends: Iterable[Backend]) -> None:
         """Apply the stored overrides to backends of `pool` that discovery has just found."""
-        self._known.note_discovery(pool.name)
-        for backend in new:
-            if (override := self._known.latest(pool.name, backend.name)) is not None:
+        self._overrides.note_discovery(pool.name)
+        for backend in new_backends:
+            if (override := self._overrides.latest(pool.name, backend.name)) is not None:
                 backend.set_admin_state(override.state, override.stamp_ms / 1_000)
-            weight = self._known.setting(WEIGHT, pool.name, backend.name)
+            weight = self._overrides.setting(WEIGHT, pool.name, backend.name)
             backend.override_weight(WEIGHT.value_of(weight))
 
     def apply_after_reload(
-        self, weights_before: Mapping[Backend, int], among: Among = None
+        self, weights_before: Mapping[Backend, int], among: ChangedPools = None
     ) -> Iterator[str]:
         """Apply overrides to the backends that a reload has added, and yield reminders of them.
 
@@ -121,7 +121,7 @@ class AppliedOverrides:
             among: the pools to look at; None means all.
         """
         for (pool, name), backend in self._serving.backends(among):
-            state_override = self._known.latest(pool, name)
+            state_override = self._overrides.latest(pool, name)
             if state_override is not None and backend not in weights_before:
                 self._apply_state(state_override)
                 if state_override.state is not BackendState.UP:
@@ -129,7 +129,7 @@ class AppliedOverrides:
                         pool, name, state_override.state, state_override, f"ready {name}"
                     )
 
-            weight_override = self._known.setting(WEIGHT, pool, name)
+            weight_override = self._overrides.setting(WEIGHT, pool, name)
             if (
                 weight_override is not None
                 and weights_before.get(backend) != backend.configured_weight
@@ -188,7 +188,7 @@ class AppliedOverrides:
         )
 
     def _apply_split(self, override: SettingOverride) -> None:
-        self._serving.override_splits(split_overrides(self._known))
+        self._serving.override_splits(split_overrides(self._overrides))
         value = split_override_of(override)
         log.info(
             "applied the weights of a split that an operator set via node `by` at time `at`",

@@ -10,8 +10,8 @@ connections. This module also makes roll calls: queries that name no backend, an
 whether all members answer.
 
 The stick table calls `check_move` before it repins a session. That sends a `ReachQuery` to other
-members, which probe the backend (`_answer`). `_form` turns their answers into a `_PeerHealth`,
-which all sessions of that backend share for `VALID_S`.
+members, which probe the backend (`_answer_query`). `_update_health` turns their answers into a
+`_PeerHealth`, which all sessions of that backend share for `RESULT_VALID_S`.
 
 Spec: protocol/spec/addresses.md, A19; protocol/spec/pins.md, "Shared keys".
 """
@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 import trio
 
 from meshlb.bounded import keep_newest
-from meshlb.cluster.asking import Survey, Waiter, query_number, unreachable_nodes
+from meshlb.cluster.asking import Survey, Waiter, new_query_id, unreachable_nodes
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.fitness.checks import Duty
 from meshlb.errors import UpstreamError
@@ -33,7 +33,7 @@ from meshlb.model import Address, BackendName, BackendState, MemberState, NodeNa
 from meshlb.net.callbacks import answer_of
 from meshlb.net.containment import Contained, call_each, run_once
 from meshlb.net.sockets.connecting import connect_tcp, describe_address
-from meshlb.node.sensors.pools import is_shared
+from meshlb.node.sensors.pools import is_shared_backend
 from meshlb.outcomes import Reason
 from meshlb.records import dataclass
 from meshlb.upstream.backend import ASKS_FOR_DRAIN, Backend, is_endpoint
@@ -42,24 +42,24 @@ from meshlb.upstream.pool import Pool
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
-ASKED_MAX: Final = 3
+QUERIED_MEMBERS_MAX: Final = 3
 """How many members are asked about a backend; for rooms, all members are asked."""
 
 ANSWER_S_MAX: Final = 0.5
 """How long sessions wait for the members' answers; then they move."""
 
-VALID_S: Final = 1.0
+RESULT_VALID_S: Final = 1.0
 """How long the result of a check is reused for further sessions of the backend."""
 
-KEPT_S_MAX: Final = 60.0
+HOLD_S_MAX: Final = 60.0
 """How long sessions stay pinned to a backend that only other members reach.
 
 Clients that still come to this node after that evidently cannot fail over, so they need a backend
 that all nodes reach.
 """
 
-FORGET_S: Final = 600.0
-"""If no session has tried to leave a backend for this long, `KEPT_S_MAX` starts afresh."""
+HOLD_RESET_S: Final = 600.0
+"""If no session has tried to leave a backend for this long, `HOLD_S_MAX` starts afresh."""
 
 STALL_S_MAX: Final = 15.0
 """How long rooms stay at a backend that no member can use, but that keeps its connections.
@@ -68,16 +68,16 @@ That outlasts a stall of some seconds and the probes after it. The rooms of a ma
 power have to wait just as long.
 """
 
-MISSED_S_MAX: Final = 600.0
+PARTITION_S_MAX: Final = 600.0
 """How long a dead member is assumed to serve rooms behind a partition; then balancing resumes."""
 
-PRESENT_S_PER_MEMBER: Final = 0.02
+COMPLETE_ROLL_S_PER_MEMBER: Final = 0.02
 """How long a roll call that all members answered is valid, for each member that was asked.
 
 So a node sends and answers at most 50 of these queries a second, in a cluster of any size.
 """
 
-ABSENT_S: Final = 2.0
+INCOMPLETE_ROLL_S: Final = 2.0
 """How long an incomplete roll call is valid; by then the silent member is usually suspected."""
 
 _PART: Final = "checks before a session moves"
@@ -106,18 +106,18 @@ ANSWER: Final = Topic("reach-answer", tuple[int, bool], in_lockdown=True)
 class _PeerHealth:
     """The result of asking the other members about one backend."""
 
-    at: float = -math.inf
+    checked_at: float = -math.inf
     """When the members' answers were last evaluated."""
-    kept_until: float | None = None
+    hold_until: float | None = None
     """Until when sessions stay pinned; None if the backend is at fault, so that they may move."""
-    stalled_at: float = -math.inf
+    stalled_since: float = -math.inf
     """For rooms: since when no member is known to reach the backend; infinite while one does."""
-    waiting: list[Callable[[bool], None]] = field(default_factory=list)
+    callbacks: list[Callable[[bool], None]] = field(default_factory=list)
     """The callbacks that wait for `may_move`; not empty while a query is under way."""
 
     @property
     def may_move(self) -> bool:
-        return self.kept_until is None or self.at >= self.kept_until
+        return self.hold_until is None or self.checked_at >= self.hold_until
 
 
 class PeerHealthChecks:
@@ -127,40 +127,42 @@ class PeerHealthChecks:
         self,
         mesh: Mesh,
         pools: Callable[[], Mapping[PoolName, Pool]],
-        watch: BackendWatch,
+        backend_watch: BackendWatch,
         *,
         is_in_use: Callable[[Backend], bool],
     ) -> None:
         self._mesh = mesh
         self._pools = pools
-        self._watch = watch
+        self._backend_watch = backend_watch
         self._health: dict[tuple[PoolName, BackendName, bool], _PeerHealth] = {}
         """What the peers last found, by (pool, backend, whether it is for rooms)."""
         self._is_in_use = is_in_use
-        self._began_at = trio.current_time()
-        self._roll_waiting: list[Callable[[bool], None]] = []
+        self._started_at = trio.current_time()
+        self._roll_callbacks: list[Callable[[bool], None]] = []
         """The callbacks that wait for the roll call that is under way."""
-        self._is_complete = False
+        self._is_roll_complete = False
         """Whether all members have answered the last roll call."""
         self._roll_valid_until = -math.inf
         self._answers = Survey[bool]()
         self._waiter = Waiter()
         self._nursery: trio.Nursery | None = None
-        mesh.broadcasts.handle(QUERY, self._receive_query)
-        mesh.broadcasts.handle(ANSWER, self._receive_answer)
+        mesh.broadcasts.handle(QUERY, self._on_query)
+        mesh.broadcasts.handle(ANSWER, self._on_answer)
 
     async def run(self) -> None:
         """Send and answer queries until cancelled."""
         # After a bug `run` is called again, and the queries of the failed run get no answers.
         self._health.clear()
-        self._roll_waiting.clear()
+        self._roll_callbacks.clear()
         async with trio.open_nursery() as self._nursery:
             try:
                 await trio.sleep_forever()
             finally:
                 self._nursery = None
 
-    def _find(self, pool: PoolName, name: BackendName, *, is_room: bool) -> Backend | None:
+    def _backend_to_check(
+        self, pool: PoolName, name: BackendName, *, is_room: bool
+    ) -> Backend | None:
         """Return the backend or endpoint `name`; None if its sessions may move without a check.
 
         An endpoint is one address of a backend that is configured by host name.
@@ -185,7 +187,7 @@ class PeerHealthChecks:
             or found.admin_state is not BackendState.UP
             # This node need not reach what others reach: a backend on localhost, for example, or
             # one in another zone.
-            or not is_shared(found.configured_backend)
+            or not is_shared_backend(found.configured_backend)
         ):
             return None
         return found
@@ -199,27 +201,27 @@ class PeerHealthChecks:
         is_room: bool = False,
     ) -> None:
         """Find out whether sessions (or rooms) may leave a backend; call back, perhaps at once."""
-        backend = self._find(pool, name, is_room=is_room)
+        backend = self._backend_to_check(pool, name, is_room=is_room)
         health = self._health.get((pool, name, is_room)) or _PeerHealth()
         if backend is None or self._nursery is None:
             # While `run` is not running, nobody can be asked: sessions move, and rooms stay.
             on_result(backend is None or not is_room)
-        elif trio.current_time() < health.at + VALID_S:
+        elif trio.current_time() < health.checked_at + RESULT_VALID_S:
             on_result(health.may_move)
-        elif health.waiting:  # A query is under way.
-            health.waiting.append(on_result)
-        elif (members := self._to_ask(is_room=is_room)) or is_room:
+        elif health.callbacks:  # A query is under way.
+            health.callbacks.append(on_result)
+        elif (members := self._members_to_query(is_room=is_room)) or is_room:
             # Rooms are checked even if there is no member to ask: the backend may only be stalled.
             keep_newest(self._health, (pool, name, is_room), health, BACKENDS_MAX)
-            query = ReachQuery(query_number(), pool, name, describe_address(backend.address))
+            query = ReachQuery(new_query_id(), pool, name, describe_address(backend.address))
             room_backend = backend if is_room else None
-            self._nursery.start_soon(self._ask, members, query, health, room_backend)
-            health.waiting.append(on_result)
+            self._nursery.start_soon(self._run_check, members, query, health, room_backend)
+            health.callbacks.append(on_result)
         else:  # There is no member to ask.
             on_result(True)
 
-    def _to_ask(self, *, is_room: bool) -> list[NodeName]:
-        """Return the members to query: all that can answer for rooms, else up to `ASKED_MAX`."""
+    def _members_to_query(self, *, is_room: bool) -> list[NodeName]:
+        """Return the members to query: all that can answer for rooms, else up to `QUERIED_MEMBERS_MAX`."""
         return [
             member.name
             for member in self._mesh.proxies()
@@ -228,21 +230,22 @@ class PeerHealthChecks:
             and Feature.FITNESS in member.versions.features
             # For an ordinary session, do not wait for a member that says it is too sick.
             and (is_room or Duty.AWAITED not in self._mesh.fitness.given_up(member.name))
-        ][: None if is_room else ASKED_MAX]
+        ][: None if is_room else QUERIED_MEMBERS_MAX]
 
-    async def _collect(self, asked: list[NodeName], query: ReachQuery) -> list[bool]:
+    async def _collect_answers(self, members: list[NodeName], query: ReachQuery) -> list[bool]:
         """Send `query`, and return the answers once one is True, all are in, or the time is up."""
         with self._answers.collecting(query.number) as answers:
-            for member in asked:
+            for member in members:
                 self._mesh.best_effort.post(QUERY, query, to=member)
             await self._waiter.until(
-                lambda: any(answers.values()) or len(answers) >= len(asked), timeout_s=ANSWER_S_MAX
+                lambda: any(answers.values()) or len(answers) >= len(members),
+                timeout_s=ANSWER_S_MAX,
             )
         return list(answers.values())
 
-    async def _ask(
+    async def _run_check(
         self,
-        asked: list[NodeName],
+        members: list[NodeName],
         query: ReachQuery,
         health: _PeerHealth,
         room_backend: Backend | None,
@@ -252,18 +255,18 @@ class PeerHealthChecks:
         If a bug interrupts the check, ordinary sessions may move, and rooms stay.
         """
         with Contained(_PART) as containment:
-            await self._form(asked, query, health, room_backend)
+            await self._update_health(members, query, health, room_backend)
         if containment.has_failed:
-            health.kept_until = None if room_backend is None else math.inf
+            health.hold_until = None if room_backend is None else math.inf
 
-        health.at = trio.current_time()
-        callbacks = health.waiting
-        health.waiting = []
+        health.checked_at = trio.current_time()
+        callbacks = health.callbacks
+        health.callbacks = []
         call_each(_PART, callbacks, health.may_move)
 
-    async def _form(
+    async def _update_health(
         self,
-        asked: list[NodeName],
+        members: list[NodeName],
         query: ReachQuery,
         health: _PeerHealth,
         room_backend: Backend | None,
@@ -272,28 +275,28 @@ class PeerHealthChecks:
 
         `room_backend` is the backend if the check is for rooms, and None for ordinary sessions.
         """
-        answers = await self._collect(asked, query)
+        answers = await self._collect_answers(members, query)
         # A peer's successful probe shows that the fault is at this node only if the probe fails
         # here. If it passes here too, probes do not show what is wrong with the backend.
         is_down_here = room_backend is not None and not (
-            room_backend.healthy or self._rest_counts(room_backend)
+            room_backend.healthy or self._cooldown_moves_rooms(room_backend)
         )
-        only_peers_reach = any(answers) and (is_down_here or not await self._passes(query))
+        only_peers_reach = any(answers) and (is_down_here or not await self._passes_probe(query))
 
         if room_backend is not None:
-            await self._judge_rooms(
+            await self._decide_room_hold(
                 room_backend,
                 health,
                 is_reached=only_peers_reach,
-                lacks_answer=len(answers) < len(asked),
+                lacks_answer=len(answers) < len(members),
             )
         elif not only_peers_reach:
-            health.kept_until = None
-        elif health.kept_until is None or trio.current_time() > health.at + FORGET_S:
+            health.hold_until = None
+        elif health.hold_until is None or trio.current_time() > health.checked_at + HOLD_RESET_S:
             # Later checks do not extend this deadline, so the sessions move in the end.
-            health.kept_until = trio.current_time() + KEPT_S_MAX
+            health.hold_until = trio.current_time() + HOLD_S_MAX
 
-    def _rest_counts(self, backend: Backend) -> bool:
+    def _cooldown_moves_rooms(self, backend: Backend) -> bool:
         """Return whether failed requests at this node alone may move the rooms of `backend`.
 
         The backend is in cooldown if it is down because of failed requests, which probes do not
@@ -301,11 +304,11 @@ class PeerHealthChecks:
         """
         pool = self._pools().get(backend.configured_backend.pool)
         # With `close_backups` the other nodes would move the rooms back at once.
-        return self._watch.prober.is_in_cooldown(backend) and not (
+        return self._backend_watch.prober.is_in_cooldown(backend) and not (
             pool and pool.settings.close_backups
         )
 
-    async def _judge_rooms(
+    async def _decide_room_hold(
         self, backend: Backend, health: _PeerHealth, *, is_reached: bool, lacks_answer: bool
     ) -> None:
         """Decide until when the rooms of `backend` stay there.
@@ -319,116 +322,126 @@ class PeerHealthChecks:
         # `state_since` is a time of `time.monotonic`, so convert it to trio's clock.
         state_changed_at = now - (time.monotonic() - backend.state_since)
         if is_reached:
-            health.kept_until = health.stalled_at = math.inf
+            health.hold_until = health.stalled_since = math.inf
             return
 
-        if now > health.at + KEPT_S_MAX:  # The last result may be about another fault.
-            health.stalled_at = now if backend.healthy or lacks_answer else state_changed_at
-        health.stalled_at = min(health.stalled_at, now)
+        if now > health.checked_at + HOLD_S_MAX:  # The last result may be about another fault.
+            health.stalled_since = now if backend.healthy or lacks_answer else state_changed_at
+        health.stalled_since = min(health.stalled_since, now)
 
         # A member that does not answer may still have clients of these rooms at the backend.
-        is_member_silent = not await answer_of(self.call_roll)
+        is_member_silent = not await answer_of(self.check_roll_call)
         has_no_clients = not is_member_silent and (
             backend.is_cut_off or not self._is_in_use(backend.configured_backend)
         )
-        if has_no_clients or await refuses(backend.address):
-            health.kept_until = None  # No client would be left behind, so the rooms may move.
-        elif is_member_silent and not mesh.is_quorate and mesh.count > 2:
+        if has_no_clients or await refuses_connections(backend.address):
+            health.hold_until = None  # No client would be left behind, so the rooms may move.
+        elif is_member_silent and not mesh.is_quorate and mesh.member_count > 2:
             # This node is in a minority, and the majority may well reach the backend.
-            health.kept_until = math.inf
+            health.hold_until = math.inf
         else:
-            health.kept_until = max(health.stalled_at, state_changed_at) + STALL_S_MAX
+            health.hold_until = max(health.stalled_since, state_changed_at) + STALL_S_MAX
 
-    def misses_member(self) -> bool:
+    def may_be_partitioned(self) -> bool:
         """Return whether a member is out of contact, and may be serving behind a partition."""
         mesh = self._mesh
-        cutoff = trio.current_time() - MISSED_S_MAX
+        cutoff = trio.current_time() - PARTITION_S_MAX
         state_since = {member.name: member.since for member in mesh.members()}
         # `other_side` are the members beyond a partial partition. The members in `mesh.ended` are
         # known to have exited.
         return bool(mesh.membership.ownership.other_side) or any(
-            name not in mesh.ended and state_since.get(name, self._began_at) > cutoff
+            name not in mesh.exited_members and state_since.get(name, self._started_at) > cutoff
             for name in unreachable_nodes(mesh)
         )
 
-    def call_roll(self, on_result: Callable[[bool], None]) -> None:
+    def check_roll_call(self, on_result: Callable[[bool], None]) -> None:
         """Call back, perhaps at once, with whether all members that may serve clients answer."""
         if trio.current_time() < self._roll_valid_until:
-            on_result(self._is_complete)
-        elif self._roll_waiting:  # A roll call is under way.
-            self._roll_waiting.append(on_result)
-        elif self._nursery is None or self.misses_member():
+            on_result(self._is_roll_complete)
+        elif self._roll_callbacks:  # A roll call is under way.
+            self._roll_callbacks.append(on_result)
+        elif self._nursery is None or self.may_be_partitioned():
             on_result(False)
         elif members := [
-            name for name in self._to_ask(is_room=True) if name not in self._mesh.ended
+            name
+            for name in self._members_to_query(is_room=True)
+            if name not in self._mesh.exited_members
         ]:
-            self._nursery.start_soon(self._call_roll, members)
-            self._roll_waiting.append(on_result)
+            self._nursery.start_soon(self._run_roll_call, members)
+            self._roll_callbacks.append(on_result)
         else:  # There is no member to ask.
             on_result(True)
 
-    async def _call_roll(self, asked: list[NodeName]) -> None:
-        self._is_complete = False
+    async def _run_roll_call(self, members: list[NodeName]) -> None:
+        self._is_roll_complete = False
         with Contained(_PART):
             # This query names no real backend, so each member answers at once, without a probe.
-            query = ReachQuery(query_number(), PoolName("@"), BackendName(""), "")
-            self._is_complete = len(await self._collect(asked, query)) >= len(asked)
+            query = ReachQuery(new_query_id(), PoolName("@"), BackendName(""), "")
+            self._is_roll_complete = len(await self._collect_answers(members, query)) >= len(
+                members
+            )
 
-        valid_s = PRESENT_S_PER_MEMBER * len(asked) if self._is_complete else ABSENT_S
+        valid_s = (
+            COMPLETE_ROLL_S_PER_MEMBER * len(members)
+            if self._is_roll_complete
+            else INCOMPLETE_ROLL_S
+        )
         self._roll_valid_until = trio.current_time() + valid_s
-        callbacks = self._roll_waiting
-        self._roll_waiting = []
-        call_each(_PART, callbacks, self._is_complete)
+        callbacks = self._roll_callbacks
+        self._roll_callbacks = []
+        call_each(_PART, callbacks, self._is_roll_complete)
 
-    async def _passes(self, query: ReachQuery) -> bool:
+    async def _passes_probe(self, query: ReachQuery) -> bool:
         """Probe the backend of `query` now, and return whether it passes.
 
         Unless its pool has rooms, a backend that has failed a probe lately fails without a new one.
         """
         has_rooms = self._has_rooms(query.pool)
-        backend = self._find(query.pool, query.backend, is_room=has_rooms)
+        backend = self._backend_to_check(query.pool, query.backend, is_room=has_rooms)
         if backend is None or describe_address(backend.address) != query.address:
             return False
-        if has_rooms or not self._watch.prober.has_failed_lately(backend):
+        if has_rooms or not self._backend_watch.prober.has_failed_lately(backend):
             with trio.move_on_after(ANSWER_S_MAX):
-                fault = await self._watch.probe_now(backend, self._pools()[query.pool])
+                fault = await self._backend_watch.probe_now(backend, self._pools()[query.pool])
                 return fault in ("", ASKS_FOR_DRAIN)  # A backend that asks to be drained is alive.
         return False
 
     def _has_rooms(self, pool: PoolName) -> bool:
         return pool in self._pools() and self._pools()[pool].has_rooms
 
-    async def _serves_rooms(self, query: ReachQuery) -> bool:
+    async def _can_serve_rooms(self, query: ReachQuery) -> bool:
         """Return whether this node can use the backend of that name, by whichever address."""
-        backend = self._find(query.pool, query.backend, is_room=True)
-        if backend is None or self._watch.prober.is_in_cooldown(backend):
+        backend = self._backend_to_check(query.pool, query.backend, is_room=True)
+        if backend is None or self._backend_watch.prober.is_in_cooldown(backend):
             return False
         with trio.move_on_after(ANSWER_S_MAX / 2):
-            fault = await self._watch.probe_now(backend, self._pools()[query.pool])
+            fault = await self._backend_watch.probe_now(backend, self._pools()[query.pool])
             return fault in ("", ASKS_FOR_DRAIN)
         # The probe has timed out, but a slow probe is not a failed one. Answer with the result of
         # the last regular probe, and bring the next one forward.
-        self._watch.prober.report_failure(backend)
+        self._backend_watch.prober.report_failure(backend)
         return any(
             endpoint.healthy and not endpoint.reason for endpoint in backend.endpoints or (backend,)
         )
 
-    def _receive_query(self, sender: NodeName, query: ReachQuery) -> None:
+    def _on_query(self, sender: NodeName, query: ReachQuery) -> None:
         if self._nursery is not None and len(self._nursery.child_tasks) < BACKENDS_MAX:
-            self._nursery.start_soon(run_once, _PART, self._answer, sender, query)
+            self._nursery.start_soon(run_once, _PART, self._answer_query, sender, query)
 
-    async def _answer(self, sender: NodeName, query: ReachQuery) -> None:
+    async def _answer_query(self, sender: NodeName, query: ReachQuery) -> None:
         """Probe the backend for the member `sender`, and send it the result."""
-        can_use_backend = self._serves_rooms if self._has_rooms(query.pool) else self._passes
+        can_use_backend = (
+            self._can_serve_rooms if self._has_rooms(query.pool) else self._passes_probe
+        )
         self._mesh.best_effort.post(ANSWER, (query.number, await can_use_backend(query)), to=sender)
 
-    def _receive_answer(self, sender: NodeName, answer: tuple[int, bool]) -> None:
+    def _on_answer(self, sender: NodeName, answer: tuple[int, bool]) -> None:
         number, passes = answer
         self._answers.answers_to(number)[sender] = passes
         self._waiter.wake()
 
 
-async def refuses(address: Address) -> bool:
+async def refuses_connections(address: Address) -> bool:
     """Return whether the machine at `address` says that nothing listens there, as after a crash."""
     try:
         (await connect_tcp(address, timeout_s=ANSWER_S_MAX)).close()

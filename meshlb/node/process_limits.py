@@ -13,10 +13,10 @@ import trio
 
 from meshlb.node.data_planes import DataPlanes
 from meshlb.wire.messages import Payload
-from meshlb.workers.control import apply
+from meshlb.workers.control import apply_notice
 from meshlb.workers.messages import Admitted, ShareLimits
 
-OFFSETS: Final = 1 << 16
+ROUND_ROBIN_OFFSETS: Final = 1 << 16
 """The number of different positions at which the nodes of a cluster may start round robin."""
 
 
@@ -30,22 +30,26 @@ class ProcessLimits:
     def __init__(self, planes: DataPlanes, accepting_processes: int) -> None:
         """Start as a node that has no peers, and so has each limit to itself."""
         self._planes = planes
-        self._plane = planes.own
+        self._own_plane = planes.own
         self.accepting_processes = accepting_processes
         self._send_to_nodes: Callable[[Sequence[Payload]], None] = lambda payloads: None
         self._shares: ShareLimits | None = None
         """The shares that were last sent to the data planes."""
         # The offset is random, so that a single node that is restarted often does not always start
         # its round robin at the same backend.
-        self.share_limits(part=1.0, nodes=1, owed_s=0.0, offset=random.randrange(OFFSETS))
-        planes.workers.on_admitted = self._receive_from_worker
-        planes.workers.known_admitted = self.known_admitted
+        self.share_limits(
+            part=1.0, nodes=1, owed_s=0.0, offset=random.randrange(ROUND_ROBIN_OFFSETS)
+        )
+        planes.workers.on_admitted = self._on_worker_admitted
+        planes.workers.known_admitted = self.bucket_levels
 
     @property
     def has_shared_limits(self) -> bool:
         """Whether the nodes share a limit on requests or on connections."""
-        pools = self._plane.pools.values()
-        return self._plane.limits.has_any or any(pool.settings.max_connections for pool in pools)
+        pools = self._own_plane.pools.values()
+        return self._own_plane.rate_limits.has_any or any(
+            pool.settings.max_connections for pool in pools
+        )
 
     def share_limits(self, *, part: float, nodes: int, owed_s: float, offset: int = 0) -> None:
         """Share the request limits with other nodes.
@@ -54,7 +58,7 @@ class ProcessLimits:
             part: the fraction of each limit that these nodes may use together.
             nodes: the number of nodes that reach each other, including this one.
             owed_s: an estimate of the requests that lost nodes have admitted without reporting
-                them, as seconds at each limit's rate; see `Limits.share`.
+                them, as seconds at each limit's rate; see `Limits.set_sharing`.
             offset: this node's rank among the nodes, which staggers their round robin; the ranks
                 need not start at 0.
         """
@@ -76,12 +80,12 @@ class ProcessLimits:
         """
         self._planes.notify(Admitted(payload, is_total))
 
-    def known_admitted(self, *, is_exact: bool = True) -> list[Payload]:
-        """Return the levels of the leaky buckets, for a newly started process; see `Limits.known`.
+    def bucket_levels(self, *, is_exact: bool = True) -> list[Payload]:
+        """Return the levels of the leaky buckets, for a newly started process; see `Limits.snapshot`.
 
         Another node needs `is_exact=False`, which rounds them down to whole requests.
         """
-        return self._plane.limits.known(trio.current_time(), is_exact=is_exact)
+        return self._own_plane.rate_limits.snapshot(trio.current_time(), is_exact=is_exact)
 
     def report_admitted(self, send: Callable[[Sequence[Payload]], None]) -> None:
         """Call `send` with the requests that this process has admitted since the last call.
@@ -89,17 +93,17 @@ class ProcessLimits:
         From the first call on, the reports of workers are also passed to `send` as they arrive.
         """
         self._send_to_nodes = send
-        if payloads := self._plane.limits.news():
+        if payloads := self._own_plane.rate_limits.drain_reports():
             send(payloads)
 
     def stop_reporting(self) -> None:
         """Forget the function that `report_admitted` was given."""
         self._send_to_nodes = lambda payloads: None
 
-    def _receive_from_worker(self, payload: Payload) -> None:
+    def _on_worker_admitted(self, payload: Payload) -> None:
         """Send the requests that a worker has admitted to the other nodes.
 
         This process counts them too, so that it can give the totals to processes that start later.
         """
-        apply(self._plane, Admitted(payload))
+        apply_notice(self._own_plane, Admitted(payload))
         self._send_to_nodes([payload])

@@ -7,8 +7,8 @@ each side of a partition uses only its share of the limits, as soon as a member 
 answer. For example, two nodes that lose contact with a third use two thirds of each limit.
 
 No share is reserved for a member whose process is known to have exited. Nor does the majority
-reserve one for a member that has been silent for `AWAY_S`, or that is so sick that others do not
-wait for its answers.
+reserve one for a member that has been silent for `RESERVE_SHARE_S`, or that is so sick that others
+do not wait for its answers.
 
 Spec: protocol/spec/broadcast.md, B18 and B92.
 """
@@ -26,7 +26,7 @@ from meshlb.core.load import rate_limits
 from meshlb.core.membership.members import Member
 from meshlb.model import BootId, MemberState, NodeName
 from meshlb.net import alarms
-from meshlb.node.process_limits import OFFSETS, ProcessLimits
+from meshlb.node.process_limits import ROUND_ROBIN_OFFSETS, ProcessLimits
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
@@ -36,10 +36,10 @@ ADMITTED: Final = Topic("admitted", Payload, in_lockdown=True)
 TOTALS: Final = Topic("admitted-totals", Payload, in_lockdown=True)
 """The topic for the current totals, which are sent to a member that has just started."""
 
-NEWCOMER_S: Final = 10.0
+NEW_MEMBER_S: Final = 10.0
 """For this long after its start, a member is not relied on to send the totals to new members."""
 
-AWAY_S: Final = 60.0
+RESERVE_SHARE_S: Final = 60.0
 """How long the majority reserves a silent member's share of each limit.
 
 Most partitions are shorter. A machine without power admits no clients, and its clients go to other
@@ -65,7 +65,7 @@ def _round_robin_offset(name: NodeName, reachable: Collection[Member]) -> int:
     if name not in names:
         return 0
     _, first_boot_id = nodes[0]
-    return first_boot_id % OFFSETS + names.index(name)
+    return first_boot_id % ROUND_ROBIN_OFFSETS + names.index(name)
 
 
 class ClusterLimits:
@@ -81,14 +81,14 @@ class ClusterLimits:
         """The unreachable members for which a share of the limits is reserved."""
         self._share = 1.0
         """The fraction of each limit that the reachable nodes may use together."""
-        self._joined_at: dict[tuple[NodeName, BootId], float] = {}
+        self._ready_at: dict[tuple[NodeName, BootId], float] = {}
         """When each member became ready for the totals; empty until this node is in sync."""
         self._connected: set[NodeName] = set()
         self._last_inputs: object = None
         """The state that the shares were last computed from; None forces a new computation."""
-        mesh.broadcasts.handle(ADMITTED, self._receive)
-        mesh.broadcasts.handle(TOTALS, self._receive_totals)
-        mesh.best_effort.watch(opened=self._note_stream, closed=self._connected.discard)
+        mesh.broadcasts.handle(ADMITTED, self._on_admitted)
+        mesh.broadcasts.handle(TOTALS, self._on_totals)
+        mesh.best_effort.watch(opened=self._on_peer_connected, closed=self._connected.discard)
 
     async def run(self) -> None:
         """Broadcast the requests that this node has admitted, until cancelled."""
@@ -98,18 +98,18 @@ class ClusterLimits:
         """Update the shares, broadcast admitted requests, and return the next call's period."""
         mesh = self._mesh
         limits = self._limits
-        silent = mesh.silent
+        silent = mesh.silent_voters
         inputs = mesh.members(), silent, mesh.is_quorate, limits.accepting_processes
         is_stable = inputs == self._last_inputs and self._share == 1 and mesh.is_quorate
         # While members are missing, the share can change with time alone.
-        if not is_stable or mesh.ended or silent:
+        if not is_stable or mesh.exited_members or silent:
             self._last_inputs = inputs
-            self.count_nodes(trio.current_time())
-            self.inform_newcomers(trio.current_time())
+            self.update_share(trio.current_time())
+            self.send_totals_to_new_members(trio.current_time())
         limits.report_admitted(self._broadcast)
         return TICK_S if is_stable and not limits.has_shared_limits else rate_limits.REPORT_EVERY_S
 
-    def _note_stream(self, peer: NodeName) -> None:
+    def _on_peer_connected(self, peer: NodeName) -> None:
         self._connected.add(peer)
         # Forget the nodes that are no longer members.
         for former_member in self._reported_at.keys() - {
@@ -118,11 +118,11 @@ class ClusterLimits:
             del self._reported_at[former_member]
         self._last_inputs = None
 
-    def count_nodes(self, now: float) -> None:
+    def update_share(self, now: float) -> None:
         """Determine this partition's share of the limits, and apply it."""
         all_members = self._mesh.members()
-        exited = self._mesh.ended
-        silent = self._mesh.silent
+        exited = self._mesh.exited_members
+        silent = self._mesh.silent_voters
         proxies = [member for member in all_members if not member.is_witness]
         reachable = [
             member
@@ -142,7 +142,7 @@ class ClusterLimits:
             # A minority may not know all members, so it also uses the size of the cluster.
             exited_count = sum(member.name in exited and not member.is_live for member in proxies)
             witness_count = len(all_members) - len(proxies)
-            node_count = max(node_count, self._mesh.count - witness_count - exited_count)
+            node_count = max(node_count, self._mesh.member_count - witness_count - exited_count)
         previous_share = self._share
         self._share = len(reachable) / node_count
 
@@ -166,7 +166,7 @@ class ClusterLimits:
         if member.is_live:  # It is not suspected yet, but its answer is overdue.
             is_sick = Duty.AWAITED in self._mesh.fitness.given_up(member.name)
             return not (is_sick and self._mesh.is_quorate)
-        is_long_gone = self._mesh.is_quorate and now - member.since > AWAY_S
+        is_long_gone = self._mesh.is_quorate and now - member.since > RESERVE_SHARE_S
         return member.state is MemberState.DEAD and not is_long_gone
 
     def _unreported_s(self, missing: Collection[NodeName], now: float) -> float:
@@ -179,11 +179,11 @@ class ClusterLimits:
 
         They are dropped if a member runs a release up to 0.4.1, which may send them again.
         """
-        if not self._mesh.lacking(Feature.TOTALS):
+        if not self._mesh.members_lacking(Feature.TOTALS):
             for payload in totals:
                 self._limits.receive_admitted(Payload(payload), is_total=True)
 
-    def inform_newcomers(self, now: float) -> None:
+    def send_totals_to_new_members(self, now: float) -> None:
         """Send the current counts to members that start after this node, once they can serve."""
         # A member that has restarted has a new boot id, and so counts as a new member.
         members_by_boot = {(member.name, member.boot_id): member for member in self._mesh.members()}
@@ -196,20 +196,20 @@ class ClusterLimits:
             return  # This node is not in sync yet itself.
 
         # The members that are ready at the first call were there before this node.
-        joined_at = self._joined_at or dict.fromkeys(ready, -math.inf)
-        self._joined_at = {
+        joined_at = self._ready_at or dict.fromkeys(ready, -math.inf)
+        self._ready_at = {
             boot: ready_at for boot, ready_at in joined_at.items() if boot in members_by_boot
         }
 
         for boot, peer in ready.items():
-            if boot not in self._joined_at and peer.name in self._connected:
-                self._joined_at[boot] = now
-                if self._must_inform(peer, ready.values(), now):
+            if boot not in self._ready_at and peer.name in self._connected:
+                self._ready_at[boot] = now
+                if self._must_send_totals(peer, ready.values(), now):
                     topic = TOTALS if Feature.TOTALS in peer.versions.features else ADMITTED
-                    totals = self._limits.known_admitted(is_exact=False)
+                    totals = self._limits.bucket_levels(is_exact=False)
                     self._mesh.best_effort.post(topic, *totals, to=peer.name)
 
-    def _must_inform(self, new_member: Member, ready: Iterable[Member], now: float) -> bool:
+    def _must_send_totals(self, new_member: Member, ready: Iterable[Member], now: float) -> bool:
         """Return whether it is up to this node to send the totals to a new member.
 
         That is so if no member with a lower name can be relied on to do it.
@@ -219,24 +219,24 @@ class ClusterLimits:
             member for member in ready if member.name < mesh.name and member is not new_member
         ]
         # Releases up to 0.4.1 add up all totals that they receive, so only one member may send.
-        if mesh.lacking(Feature.TOTALS):
+        if mesh.members_lacking(Feature.TOTALS):
             return not lower_named
-        unreachable = {*mesh.silent, *mesh.ended}
+        unreachable = {*mesh.silent_voters, *mesh.exited_members}
         return all(
             member.name in unreachable
-            or now - self._joined_at.get((member.name, member.boot_id), now) < NEWCOMER_S
+            or now - self._ready_at.get((member.name, member.boot_id), now) < NEW_MEMBER_S
             for member in lower_named
         )
 
     def _broadcast(self, payloads: Sequence[bytes]) -> None:
         self._mesh.best_effort.post(ADMITTED, *map(Payload, payloads))
 
-    def _receive(self, sender: NodeName, payload: Payload) -> None:
+    def _on_admitted(self, sender: NodeName, payload: Payload) -> None:
         # This only validates the payload: other nodes may report only whole requests.
         rate_limits.ADMITTED.unpack(payload)
         self._limits.receive_admitted(payload)
         self._reported_at[sender] = trio.current_time()
 
-    def _receive_totals(self, _sender: NodeName, payload: Payload) -> None:
+    def _on_totals(self, _sender: NodeName, payload: Payload) -> None:
         rate_limits.ADMITTED.unpack(payload)  # This only validates the payload.
         self._limits.receive_admitted(payload, is_total=True)

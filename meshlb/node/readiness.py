@@ -59,9 +59,9 @@ class Readiness:
     absent: AbsentAddresses
     """The `bind` addresses that the machine does not have."""
 
-    def lacks(self) -> str:
+    def why_not_voting(self) -> str:
         """Return why this node cannot do its part as a voter yet."""
-        return "" if self.voting is None else self.voting.lacks
+        return "" if self.voting is None else self.voting.why_not_voting
 
     def why_not_ready(self) -> str:
         """Return why the other nodes should not rely on this node when one of them stops."""
@@ -70,20 +70,22 @@ class Readiness:
         if self.addresses.is_away:
             remedy = f"`meshlb ready --node` on {self.mesh.name} undoes that"
             return f"an operator has drained the node; {remedy}"
-        return self.lacks()
+        return self.why_not_voting()
 
     @property
     def is_only_drained(self) -> bool:
         """Whether the node would be ready if an operator had not drained it."""
-        return self.addresses.is_away and not (why_closed(self.mesh, self.serving) or self.lacks())
+        return self.addresses.is_away and not (
+            why_closed(self.mesh, self.serving) or self.why_not_voting()
+        )
 
-    def count_pools(self) -> int:
+    def count_usable_pools(self) -> int:
         """Return the number of pools that have a healthy backend; 0 if no clients come here.
 
         The number helps to decide a tie: a partial partition in which both sides have a majority,
         and one side has to stand aside.
         """
-        if self._has_lost_clients() or self.addresses.is_away:
+        if self._has_lost_client_network() or self.addresses.is_away:
             return 0
         pools = self.serving.plane.pools.values()
         return sum(
@@ -91,7 +93,7 @@ class Readiness:
             for pool in pools
         )
 
-    def _has_lost_clients(self) -> bool:
+    def _has_lost_client_network(self) -> bool:
         """Return whether the gateway or the clients' network fails badly enough to lose a tie."""
         fitness = self.mesh.fitness
         failing_checks = [
@@ -118,7 +120,7 @@ class Readiness:
     def explain(self) -> str:
         """Return `why_not_ready` for operators, or its cause if the node waits for Kubernetes."""
         reason = self.why_not_ready()
-        return reason and (self.kubernetes.lacks or reason)
+        return reason and (self.kubernetes.why_not_ready or reason)
 
     def why_unfit(self) -> str:
         """Return why clients should use other nodes although this one is ready."""

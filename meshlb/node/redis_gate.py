@@ -8,7 +8,7 @@ import trio
 from meshlb.config import PubsubSettings
 from meshlb.core.load.rate_limits import Limits
 from meshlb.core.monitoring.connection_line import ConnectionLine
-from meshlb.net.connection_rate import connection_limit_at, key_of_address
+from meshlb.net.connection_rate import connection_limit_for_port, key_of_address
 from meshlb.net.dns.host_names import is_loopback
 from meshlb.outcomes import REDIS_PORT
 from meshlb.proxy.logs.access_log import AccessLogs
@@ -32,23 +32,27 @@ class RedisGate:
 
     def apply(self, settings: PubsubSettings) -> None:
         """Use these settings from now on."""
-        self._has_rules = bool(settings.from_ or settings.not_from)
-        self._networks = RouteConditions(among=settings.from_, not_among=settings.not_from)
-        self._rate = connection_limit_at(REDIS_PORT, settings.limit, self._limits)
-        destination = self._access_logs.at(settings.access_log)
+        self._has_address_rules = bool(settings.from_ or settings.not_from)
+        self._networks = RouteConditions(
+            allowed_networks=settings.from_, excluded_networks=settings.not_from
+        )
+        self._rate_limit = connection_limit_for_port(REDIS_PORT, settings.limit, self._limits)
+        destination = self._access_logs.log_for(settings.access_log)
         log_format = settings.access_log_format
         log_filter = settings.access_log_only
         self._log.apply(REDIS_PORT, destination, log_format, log_filter)
 
-    def has_place_for(self, client: str) -> bool:
+    def allows_address(self, client: str) -> bool:
         """Return whether `from` and `not_from` allow the client; neither allows an unknown one."""
-        return not self._has_rules or (bool(client) and self._networks.is_within(client.encode()))
+        return not self._has_address_rules or (
+            bool(client) and self._networks.allows_client(client.encode())
+        )
 
     def is_within_rate(self, client: str) -> bool:
         """Count a new connection, and return whether `limit` allows it."""
         if client and not is_loopback(client):
             self.remote_clients += 1
-        rate_limit = self._rate
+        rate_limit = self._rate_limit
         return rate_limit is None or rate_limit.admit(
             key_of_address(client.encode()), trio.current_time()
         )

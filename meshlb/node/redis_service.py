@@ -43,12 +43,12 @@ class RedisService:
         ports: the listening sockets for Redis clients; empty if the node serves none.
         address: the address of that socket; None if there is none.
         counters: the numbers of pub/sub messages, by what happened to them.
-        floating: the floating addresses (virtual IPs) of the cluster.
+        floating_addresses: the floating addresses (virtual IPs) of the cluster.
     """
 
     _server: "RedisServer | None" = None
     address: Address | None = None
-    floating: Collection[str] = ()
+    floating_addresses: Collection[str] = ()
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class RedisService:
     ) -> None:
         """Create the server, and subscribe to the broadcasts and the peers of `mesh`.
 
-        Call `use` before `open`, to set the password, TLS and the address rules.
+        Call `apply_settings` before `open`, to set the password, TLS and the address rules.
 
         Args:
             port: the listening socket; None if the node serves no Redis clients.
@@ -78,26 +78,26 @@ class RedisService:
 
         self.ports = (port,)
         self.address = address_of(port)
-        self._may_begin = trio.Event()
+        self._may_accept = trio.Event()
         self._hub = hub = Hub(mesh.best_effort.post)  # The hub routes pub/sub messages.
         self.counters = hub.counters
         self._gate = gate
         self._server = RedisServer(hub, values, reactor=reactor, password=None, gate=gate)
-        mesh.broadcasts.handle(PUBLICATIONS, hub.hear_publication)
-        mesh.broadcasts.handle(SUBSCRIPTIONS, hub.hear_subscriptions)
+        mesh.broadcasts.handle(PUBLICATIONS, hub.on_publication)
+        mesh.broadcasts.handle(SUBSCRIPTIONS, hub.on_subscriber_counts)
         mesh.best_effort.batch(PUBLICATIONS, reactor.call_after_batch)
-        mesh.best_effort.watch(opened=hub.opened, closed=hub.closed)
+        mesh.best_effort.watch(opened=hub.on_peer_connected, closed=hub.on_peer_disconnected)
         self._mesh = mesh
-        self._has_duty = True
+        self._is_fit = True
         """False while this node is sick, and leaves the Redis clients to other nodes."""
-        mesh.fitness.watch(self._fitness_changed)
+        mesh.fitness.watch(self._on_fitness_changed)
 
-    def _fitness_changed(self) -> None:
+    def _on_fitness_changed(self) -> None:
         """Begin or stop asking clients to reconnect elsewhere, if this node is or was sick."""
         is_fit = Duty.REDIS not in self._mesh.fitness.given_up(self._mesh.name)
-        if self._server is not None and is_fit != self._has_duty:
-            self._has_duty = is_fit
-            self._server.prefer_other_nodes(not is_fit, self.floating)
+        if self._server is not None and is_fit != self._is_fit:
+            self._is_fit = is_fit
+            self._server.prefer_other_nodes(not is_fit, self.floating_addresses)
 
     @property
     def keyspace(self) -> "Keyspace | None":
@@ -112,7 +112,7 @@ class RedisService:
     async def run(self) -> None:
         """Serve clients from the call of `open` until cancelled."""
         if self._server is not None:
-            await self._may_begin.wait()
+            await self._may_accept.wait()
             if self.ports[0].fileno() >= 0:  # `close` may have come first.
                 await self._server.run(*self.ports)
 
@@ -130,13 +130,13 @@ class RedisService:
                 # Another release may have other counters.
                 if hasattr(self.counters, name):
                     setattr(self.counters, name, count)
-        self._may_begin.set()
+        self._may_accept.set()
 
-    def use(self, settings: PubsubSettings | None, secrets: NodeSecrets) -> None:
+    def apply_settings(self, settings: PubsubSettings | None, secrets: NodeSecrets) -> None:
         """Apply the settings and the secrets, also to connected clients."""
         if (server := self._server) is not None and settings is not None:
             # If a bug interrupts the change, the server repeats it before it admits a client.
-            server.finish_change = lambda: self.use(settings, secrets)
+            server.retry_rules_change = lambda: self.apply_settings(settings, secrets)
             try:
                 self._gate.apply(settings)
                 server.review_addresses()
@@ -144,12 +144,12 @@ class RedisService:
             except Exception:
                 # Set a password even so. But do not remove one until the other rules are in force.
                 if secrets.redis_password is not None:
-                    server.use_password(secrets.redis_password, secrets.earlier_password)
+                    server.use_password(secrets.redis_password, secrets.old_password_digest)
                 raise
-            server.use_password(secrets.redis_password, secrets.earlier_password)
-            server.finish_change = None
+            server.use_password(secrets.redis_password, secrets.old_password_digest)
+            server.retry_rules_change = None
 
-    async def rest(
+    async def pause_for_upgrade(
         self, abilities: Collection[str], *, timeout_s: float
     ) -> "Sequence[ParkedClient]":
         """Stop serving for an upgrade, and park the clients that the next process can take over.
@@ -160,14 +160,14 @@ class RedisService:
             abilities: the `ABILITIES` of the next process.
 
         Returns:
-            The clients whose connections can be moved, see `RedisServer.rest`.
+            The clients whose connections can be moved, see `RedisServer.pause_for_upgrade`.
         """
         if self._server is None:
             return ()
-        parked = await self._server.rest(
-            moves="redis" in abilities,
-            subscribed="subscribers" in abilities,
-            complete="redis_state" in abilities,
+        parked = await self._server.pause_for_upgrade(
+            can_hand_over="redis" in abilities,
+            with_subscriptions="subscribers" in abilities,
+            with_all_state="redis_state" in abilities,
             timeout_s=timeout_s,
         )
         self._server.stop()
@@ -183,7 +183,7 @@ class RedisService:
         return shared_state.state_of(self._server.counters) | service_state
 
     def adopt(self, clients: Iterable[tuple[socket, dict[str, Any]]]) -> None:
-        """Continue to serve the clients that `rest` has parked, here or in the previous process."""
+        """Continue to serve the clients that `pause_for_upgrade` has parked, here or in the previous process."""
         if self._server is not None:
             self._server.adopt(clients)
             return
@@ -199,9 +199,9 @@ class RedisService:
     async def leave_addresses(self, hosts: Collection[str], *, timeout_s: float) -> None:
         """Disconnect the clients at these IP addresses, which another node is taking over."""
         if self._server is not None:
-            from meshlb.redis.clients.draining import ClientExit
+            from meshlb.redis.clients.draining import DrainMode
 
-            await self._server.send_away(ClientExit.BACK, timeout_s=timeout_s, hosts=hosts)
+            await self._server.drain_clients(DrainMode.RECONNECT, timeout_s=timeout_s, hosts=hosts)
 
     def clients_at(self, hosts: Collection[str]) -> "Sequence[Connection]":
         """Return the clients that have connected to these IP addresses."""
@@ -215,7 +215,7 @@ class RedisService:
     @property
     def staying(self) -> int:
         """The number of clients that a rebalance counts: those that are not being disconnected."""
-        return 0 if self._server is None else self._server.staying
+        return 0 if self._server is None else self._server.unfinished_count
 
     @property
     def rebalanced(self) -> int:
@@ -255,7 +255,7 @@ class RedisService:
     @property
     def subscriptions(self) -> int:
         """The number of channels and patterns to which this node's Redis clients subscribe."""
-        return 0 if self._server is None else self._hub.subscriptions_here()
+        return 0 if self._server is None else self._hub.local_subscription_count()
 
     def view(self) -> PubsubView | None:
         """Return the state for the admin API; None if the node serves no Redis clients."""

@@ -25,13 +25,13 @@ from meshlb.core.pins.pin import MS_PER_S, Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import Address, BackendName, KeySource, SessionKey
 from meshlb.net.containment import call_each, run_once
-from meshlb.node.peer_health import refuses
+from meshlb.node.peer_health import refuses_connections
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend, is_endpoint
 
 REVIEW_EVERY_S: Final = 0.1
 
-HELD_MAX: Final = 32_768
+HELD_CLAIMS_MAX: Final = 32_768
 """The most claims that are held, including those whose clients have left; further ones get 503.
 
 It is half of a worker's `CLAIMS_WAITING_MAX`, so that other sessions can still begin.
@@ -52,8 +52,8 @@ class RoomWaits:
     def __init__(self, plane: DataPlane) -> None:
         """Store the data plane of this process; the caller has to start `run`."""
         self._plane = plane
-        self._table = plane.table
-        self._left: dict[SessionKey, dict[BackendName, Departure]] = {}
+        self._table = plane.stick_table
+        self._recent_departures: dict[SessionKey, dict[BackendName, Departure]] = {}
         """For each room that has just moved, the wait for each backend that it has left."""
         self._held: dict[SessionKey, _HeldClaims] = {}
         self._held_count = 0
@@ -65,7 +65,11 @@ class RoomWaits:
         """Begin a wait if this change of a pin takes a room away from a server."""
         pool = self._plane.pools.get(old.pool)
         # `wait_s` is 0 in a pool without rooms. A load-balancer cookie identifies one client.
-        if pool is None or not (wait_s := pool.chooser.gate.wait_s) or old.by is KeySource.COOKIE:
+        if (
+            pool is None
+            or not (wait_s := pool.chooser.room_gate.wait_s)
+            or old.by is KeySource.COOKIE
+        ):
             return
         now = self._table.now()
         # No server is left if the pin had expired, or if it only named a pool of a split.
@@ -90,13 +94,15 @@ class RoomWaits:
                 return  # The room has already waited when its first pin changed the backend.
 
         address = None if old_server is None else old_server.address
-        self._left.setdefault(key, {})[old.backend] = Departure(now + wait_s, address)
+        self._recent_departures.setdefault(key, {})[old.backend] = Departure(now + wait_s, address)
         self._has_work.set()
 
-    def left_s(self, name: BackendName) -> float:
+    def remaining_wait_s(self, name: BackendName) -> float:
         """Return the longest remaining wait of the rooms that have left a backend of this name."""
         deadlines = (
-            by_backend[name].until for by_backend in self._left.values() if name in by_backend
+            by_backend[name].until
+            for by_backend in self._recent_departures.values()
+            if name in by_backend
         )
         return max(0.0, max(deadlines, default=0.0) - self._table.now())
 
@@ -108,9 +114,9 @@ class RoomWaits:
         # wait is over. If the pin is known here, the cluster need not be asked.
         is_only_checking = not (proposal.moved_from or proposal.by_hash)
         if is_only_checking and (pin := self._renewed_pin(proposal)) is not None:
-            self._answer(proposal, on_done, pin)
+            self._answer_or_hold(proposal, on_done, pin)
         else:
-            agree(proposal, partial(self._answer, proposal, on_done))
+            agree(proposal, partial(self._answer_or_hold, proposal, on_done))
 
     def _renewed_pin(self, proposal: Proposal) -> Pin | None:
         """Return the key's live pin, after postponing its expiry; None if it has none."""
@@ -118,11 +124,13 @@ class RoomWaits:
             self._table.touch(proposal.key, pin, proposal.ttl_s)
         return pin
 
-    def _answer(self, proposal: Proposal, on_done: OnClaimed, pin: Pin | NoQuorumError) -> None:
+    def _answer_or_hold(
+        self, proposal: Proposal, on_done: OnClaimed, pin: Pin | NoQuorumError
+    ) -> None:
         """Pass the outcome of a claim to `on_done`, or hold it back while the room has to wait."""
-        if not (isinstance(pin, Pin) and self._departures(proposal, pin)):
+        if not (isinstance(pin, Pin) and self._pending_departures(proposal, pin)):
             on_done(pin)
-        elif self._held_count >= HELD_MAX:
+        elif self._held_count >= HELD_CLAIMS_MAX:
             on_done(NoQuorumError("too many requests wait for rooms that have moved"))
         else:
             self._held_count += 1
@@ -130,17 +138,17 @@ class RoomWaits:
             held.callbacks.append(on_done)
             self._has_work.set()
 
-    def _departures(self, proposal: Proposal, pin: Pin) -> list[Departure]:
+    def _pending_departures(self, proposal: Proposal, pin: Pin) -> list[Departure]:
         """Return the waits that keep a room from opening at the backend of `pin`."""
         now = self._table.now()
-        by_backend = self._left.get(proposal.key, {})
+        by_backend = self._recent_departures.get(proposal.key, {})
         departures = [departure for name, departure in by_backend.items() if name != pin.backend]
         if (pool := self._plane.pools.get(proposal.pool)) is not None:
-            departures += pool.chooser.gate.departures(pin, now)
+            departures += pool.chooser.room_gate.departures(pin, now)
             # After a start or an upgrade, this process has not seen the move, so it takes the time
             # from the pin. A pin whose epoch is above 0 has been moved.
             if pin.epoch and (moved_at := pin.stamp_ms / MS_PER_S) < self._watched_since:
-                departures.append(Departure(moved_at + pool.chooser.gate.wait_s))
+                departures.append(Departure(moved_at + pool.chooser.room_gate.wait_s))
         return [departure for departure in departures if departure.until > now]
 
     async def run(self) -> None:
@@ -150,13 +158,15 @@ class RoomWaits:
         async with trio.open_nursery() as nursery:
             while True:
                 await self._has_work.wait()
-                while self._left or self._held:
-                    for address, departures in self._review().items():
-                        nursery.start_soon(run_once, "rooms", _probe, address, departures)
+                while self._recent_departures or self._held:
+                    for address, departures in self._release_due_claims().items():
+                        nursery.start_soon(
+                            run_once, "rooms", _end_waits_if_crashed, address, departures
+                        )
                     await trio.sleep(REVIEW_EVERY_S)
                 self._has_work = trio.Event()
 
-    def _review(self) -> dict[Address, list[Departure]]:
+    def _release_due_claims(self) -> dict[Address, list[Departure]]:
         """Answer the claims whose wait is over, and forget the waits that have ended.
 
         Returns:
@@ -166,23 +176,23 @@ class RoomWaits:
         to_probe: dict[Address, list[Departure]] = {}
         for key, held in list(self._held.items()):
             pin = self._renewed_pin(held.proposal) or held.pin  # The room may have moved again.
-            if not (departures := self._departures(held.proposal, pin)):
+            if not (departures := self._pending_departures(held.proposal, pin)):
                 self._held_count -= len(held.callbacks)
                 call_each("rooms", self._held.pop(key).callbacks, pin)
             for departure in departures:
-                if departure.unprobed is not None:
-                    to_probe.setdefault(departure.unprobed, []).append(departure)
-                    departure.unprobed = None
+                if departure.address_to_probe is not None:
+                    to_probe.setdefault(departure.address_to_probe, []).append(departure)
+                    departure.address_to_probe = None
 
         now = self._table.now()
-        for key, by_backend in list(self._left.items()):
+        for key, by_backend in list(self._recent_departures.items()):
             if all(departure.until <= now for departure in by_backend.values()):
-                del self._left[key]
+                del self._recent_departures[key]
         return to_probe
 
 
-async def _probe(address: Address, departures: list[Departure]) -> None:
+async def _end_waits_if_crashed(address: Address, departures: list[Departure]) -> None:
     """End these waits if their server refuses connections: it has crashed, so it saves nothing."""
-    if await refuses(address):
+    if await refuses_connections(address):
         for departure in departures:
             departure.until = 0.0

@@ -33,16 +33,16 @@ from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.store import LmdbPins
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.tunnel.room_register import ROWS_MAX, RoomBackend, RoomReport
-from meshlb.upstream.pool import Among
+from meshlb.upstream.pool import ChangedPools
 from meshlb.wire.messages import Rank
 
-GATHER_S: Final = 0.02
+BATCH_DELAY_S: Final = 0.02
 """How long changes are collected, so that a storm of clients causes few rounds of reviews."""
 
-REPEAT_S: Final = 0.25
+RECHECK_S: Final = 0.25
 """How often a room is reviewed while it has connections to close, or no agreed pin."""
 
-ROOMS_PER_TURN_MAX: Final = 128
+ROOMS_PER_BATCH_MAX: Final = 128
 """The most rooms that are reviewed before other tasks may run."""
 
 LOG_EVERY_S: Final = 10.0
@@ -57,7 +57,7 @@ class RoomProcess(Protocol):
         """Close its connections of these rooms at these backends; a lost command is repeated."""
 
 
-_Room: TypeAlias = dict[tuple[RoomProcess, RoomBackend], int]
+_RoomConnections: TypeAlias = dict[tuple[RoomProcess, RoomBackend], int]
 """One room's connections: how many each process has at each backend."""
 
 
@@ -69,34 +69,34 @@ class Rooms:
         self._plane = plane
         self._register = plane.tunnels.rooms
         """The register of this process's own connections to rooms."""
-        self._rooms: dict[SessionKey, _Room] = {}
+        self._rooms: dict[SessionKey, _RoomConnections] = {}
         self.waits = RoomWaits(plane)
         self._writing: set[tuple[RoomProcess, RoomBackend]] = set()
         """Where a request that may be saving a room has no response yet."""
-        self._apart: dict[SessionKey, _Room] = {}
+        self._misplaced: dict[SessionKey, _RoomConnections] = {}
         """The misplaced connections that the last review of each room has found."""
         self._due: set[SessionKey] = set()
         """The rooms to review in the next round."""
-        self._unsettled: set[SessionKey] = set()
-        """The rooms to review again at `_repeat_at`, even if nothing changes."""
+        self._to_recheck: set[SessionKey] = set()
+        """The rooms to review again at `_recheck_at`, even if nothing changes."""
         self._claiming: set[SessionKey] = set()
         self._key_secret = b""
-        self._void: dict[SessionKey, bytes] = {}
+        self._outdated_keys: dict[SessionKey, bytes] = {}
         """The rooms whose keys were hashed with an earlier secret, each with that secret."""
-        self._stored: Callable[[SessionKey], Pin | None] = lambda key: None
+        self._stored_pin: Callable[[SessionKey], Pin | None] = lambda key: None
         self._renew_at = math.inf
         """When all rooms are reviewed next, which renews their pins."""
-        self._repeat_at = math.inf
-        self._log_at = -math.inf
-        self._has_news = trio.Event()
-        self._register.on_news = self._wake
+        self._recheck_at = math.inf
+        self._next_log_at = -math.inf
+        self._has_changes = trio.Event()
+        self._register.on_reports_pending = self._wake
 
-    def follow(self, store: LmdbPins | None) -> None:
+    def watch_store(self, store: LmdbPins | None) -> None:
         """Watch the pins in `store` for moves; with None, stop reading the store."""
-        self._stored = (lambda key: None) if store is None else store.get
+        self._stored_pin = (lambda key: None) if store is None else store.get
         if store is not None:
-            store.buckets.on_moved = self._note_move
-            store.buckets.on_restart = self.review_all
+            store.buckets.on_moved = self._on_pin_moved
+            store.buckets.on_reset = self.review_all
 
     def connections_of(self, key: SessionKey) -> Counter[BackendName]:
         """Return how many connections of a room are at each backend."""
@@ -116,10 +116,10 @@ class Rooms:
             if (room_backend.pool, room_backend.backend) in backends
         }
 
-    def apart(self) -> list[tuple[PoolName, KeyRule, int]]:
+    def misplaced_counts(self) -> list[tuple[PoolName, KeyRule, int]]:
         """Return how many connections are misplaced, for each pool and sticky rule."""
         counts = Counter[tuple[PoolName, str]]()
-        for room in self._apart.values():
+        for room in self._misplaced.values():
             for (_, room_backend), count in room.items():
                 counts[room_backend.pool, room_backend.rule] += count
         find_rule = self._register.find_rule
@@ -160,14 +160,14 @@ class Rooms:
                 del room[process, room_backend]
             if not room:
                 del self._rooms[room_backend.key]
-                self._void.pop(room_backend.key, None)
+                self._outdated_keys.pop(room_backend.key, None)
             self._due.add(room_backend.key)
             self._wake()
         self._writing.update((process, room_backend) for room_backend in report.writing)
 
-    def review_all(self, among: Among = None) -> None:
+    def review_all(self, among: ChangedPools = None) -> None:
         """Review soon the rooms of the pools in `among`; all rooms if it is None."""
-        self._due.update(self._apart)
+        self._due.update(self._misplaced)
         for key, room in self._rooms.items():
             if among is None or any(room_backend.pool in among for _, room_backend in room):
                 self._due.add(key)
@@ -176,8 +176,8 @@ class Rooms:
     def note_key_secret(self, secret: bytes) -> None:
         """Note the secret that hashes session keys; a new secret gives each room another key."""
         if secret != self._key_secret:
-            secret_by_room = dict.fromkeys(self._rooms, self._key_secret) | self._void
-            self._void = {
+            secret_by_room = dict.fromkeys(self._rooms, self._key_secret) | self._outdated_keys
+            self._outdated_keys = {
                 key: room_secret
                 for key, room_secret in secret_by_room.items()
                 if room_secret != secret
@@ -185,7 +185,7 @@ class Rooms:
             self._key_secret = secret
             self.review_all()
 
-    def _note_move(self, key: SessionKey, old: Pin, new: Pin) -> None:
+    def _on_pin_moved(self, key: SessionKey, old: Pin, new: Pin) -> None:
         # The store is in the middle of a write, so no exception may escape from here.
         with Contained("rooms"):
             self.waits.note_move(key, old, new)
@@ -197,7 +197,7 @@ class Rooms:
                 self._wake()
 
     def _wake(self) -> None:
-        self._has_news.set()
+        self._has_changes.set()
 
     # Reviews
 
@@ -207,58 +207,60 @@ class Rooms:
         self.review_all()  # An earlier run may have failed halfway.
         self._wake()
         while True:
-            with trio.move_on_at(min(self._renew_at, self._repeat_at)):
-                await self._has_news.wait()
-            await trio.sleep(GATHER_S)
+            with trio.move_on_at(min(self._renew_at, self._recheck_at)):
+                await self._has_changes.wait()
+            await trio.sleep(BATCH_DELAY_S)
 
             self._collect_due()
-            self._has_news = trio.Event()
+            self._has_changes = trio.Event()
             due = list(self._due)
             self._due = set()
-            for start in range(0, len(due), ROOMS_PER_TURN_MAX):
+            for start in range(0, len(due), ROOMS_PER_BATCH_MAX):
                 # The stick table pauses for an upgrade. If that fails, `review_all` is called.
-                if self._plane.table.is_paused:
+                if self._plane.stick_table.is_paused:
                     break
-                self._review_some(due[start : start + ROOMS_PER_TURN_MAX])
+                self._review_batch(due[start : start + ROOMS_PER_BATCH_MAX])
                 await trio.lowlevel.checkpoint()
 
     def _collect_due(self) -> None:
         """Apply this process's own reports, and add the rooms whose timer has run out to `_due`."""
-        if not self._plane.table.is_paused:  # In an upgrade, the next process gets the reports.
+        if (
+            not self._plane.stick_table.is_paused
+        ):  # In an upgrade, the next process gets the reports.
             for report in self._register.take_reports():
                 self.receive(self._plane.room_connections, report)
         if trio.current_time() >= self._renew_at:
             self._due.update(self._rooms)
             self._renew_at = math.inf
-        if trio.current_time() >= self._repeat_at:
-            self._due |= self._unsettled
-            self._unsettled.clear()
-            self._repeat_at = math.inf
+        if trio.current_time() >= self._recheck_at:
+            self._due |= self._to_recheck
+            self._to_recheck.clear()
+            self._recheck_at = math.inf
 
-    def _review_some(self, keys: Sequence[SessionKey]) -> None:
+    def _review_batch(self, keys: Sequence[SessionKey]) -> None:
         """Review these rooms, and tell the processes to close their misplaced connections."""
         to_close: dict[RoomProcess, list[RoomBackend]] = {}
         for key in keys:
-            self._apart.pop(key, None)
+            self._misplaced.pop(key, None)
             with Contained("rooms") as containment:
                 misplaced = key in self._rooms and self._review(key, self._rooms[key])
             if containment.has_failed:
-                self._repeat(key)
+                self._schedule_recheck(key)
             elif misplaced:
-                self._apart[key] = misplaced
+                self._misplaced[key] = misplaced
                 for process, room_backend in misplaced:
                     if self._register.is_shared(room_backend.pool, room_backend.rule):
                         to_close.setdefault(process, []).append(room_backend)
-                        self._repeat(key)
+                        self._schedule_recheck(key)
                         self._log_closing(room_backend)
 
         for process, room_backends in to_close.items():
             for start in range(0, len(room_backends), ROWS_MAX):
                 process.close_rooms(room_backends[start : start + ROWS_MAX])
 
-    def _review(self, key: SessionKey, room: _Room) -> _Room:
+    def _review(self, key: SessionKey, room: _RoomConnections) -> _RoomConnections:
         """Keep the pin of a room alive, and return the room's misplaced connections."""
-        table = self._plane.table
+        table = self._plane.stick_table
         # The backend with the most connections in one process stands for the room.
         _, room_backend = max(room, key=room.__getitem__)
         self._plane.tunnels.renew_pins(key, room_backend.ttl_s)
@@ -267,7 +269,7 @@ class Rooms:
         )
 
         pin = table.look_up(key, table.now())
-        stored = self._stored(key)
+        stored = self._stored_pin(key)
         rule = self._register.find_rule(room_backend.pool, room_backend.rule)
         if pin is None and rule is not None and rule.is_shared:
             if stored is not None and stored.is_tombstone:
@@ -286,31 +288,31 @@ class Rooms:
         elif pin is not None and pin.rank is Rank.PROVISIONAL and pin != stored:
             # This pin was made here without agreement, and is not in the store. So no change in
             # the store will announce its end.
-            self._repeat(key)
+            self._schedule_recheck(key)
         return {
             (process, room_backend): count
             for (process, room_backend), count in room.items()
-            if self._is_apart(room_backend, pin)
+            if self._is_misplaced(room_backend, pin)
         }
 
     def _claim_again(self, proposal: Proposal) -> None:
         key = proposal.key
-        self._repeat(key)
+        self._schedule_recheck(key)
         if key not in self._claiming:
             self._claiming.add(key)
             try:
-                self._plane.table.claim_soon(proposal, partial(self._end_claim, key))
+                self._plane.stick_table.claim_soon(proposal, partial(self._on_claim_done, key))
             except Exception:
                 self._claiming.discard(key)
                 raise
 
-    def _end_claim(self, key: SessionKey, answer: Pin | NoQuorumError) -> None:
+    def _on_claim_done(self, key: SessionKey, answer: Pin | NoQuorumError) -> None:
         self._claiming.discard(key)
 
-    def _is_apart(self, room_backend: RoomBackend, pin: Pin | None) -> bool:
+    def _is_misplaced(self, room_backend: RoomBackend, pin: Pin | None) -> bool:
         """Return whether a client that joined the room now might get to another server."""
         if (
-            room_backend.key in self._void
+            room_backend.key in self._outdated_keys
             or self._register.find_rule(room_backend.pool, room_backend.rule) is None
         ):
             # The secret or the sticky rule has changed, so a new client may get another key.
@@ -321,7 +323,7 @@ class Rooms:
             return True
 
         pool = self._plane.pools.get(room_backend.pool)
-        table = self._plane.table
+        table = self._plane.stick_table
         if pool is None or (backend := pool.backends.get(room_backend.backend)) is None:
             return False  # The backend is gone. If another client comes, it moves the pin.
         if str(backend.address) != room_backend.address:
@@ -339,13 +341,13 @@ class Rooms:
             and endpoint_pin.backend != code_of(room_backend.ip)
         )
 
-    def _repeat(self, key: SessionKey) -> None:
-        self._unsettled.add(key)
-        self._repeat_at = min(self._repeat_at, trio.current_time() + REPEAT_S)
+    def _schedule_recheck(self, key: SessionKey) -> None:
+        self._to_recheck.add(key)
+        self._recheck_at = min(self._recheck_at, trio.current_time() + RECHECK_S)
 
     def _log_closing(self, room_backend: RoomBackend) -> None:
-        if trio.current_time() >= self._log_at:
-            self._log_at = trio.current_time() + LOG_EVERY_S
+        if trio.current_time() >= self._next_log_at:
+            self._next_log_at = trio.current_time() + LOG_EVERY_S
             log.info(
                 "closing connections whose shared pin has moved",
                 pool=room_backend.pool,

@@ -35,13 +35,13 @@ from meshlb.node.upgrade.serving_handover import ServingHandover
 from meshlb.proxy.data_plane.reload_preparation import PreparedChange
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.pool import Among, Pool, pools_among
+from meshlb.upstream.pool import ChangedPools, Pool, select_changed_pools
 from meshlb.views import WorkerView
 from meshlb.workers.messages import (
     Certificates,
-    DateCookies,
+    CookieClock,
     EarlierConnections,
-    MergeNames,
+    MergeRoomNames,
     OverrideSplits,
     SampleMore,
     Secrets,
@@ -65,7 +65,8 @@ class Serving:
 
     Attributes:
         plane: the data plane of this process; the states of its backends apply to all workers.
-        on_found: called with a pool, and with the new backends that discovery has found for it.
+        on_backends_discovered: called with a pool, and with the new backends that discovery has
+            found for it.
         earlier: the processes that still have connections from before an upgrade.
         rooms: closes the connections of a room, in all processes, when the room moves.
         accepting_processes: the number of processes that accept TCP clients.
@@ -83,19 +84,21 @@ class Serving:
         `plane` must have been created with the role that `workers` gives this process.
         """
         self.plane = plane
-        self.on_found: Callable[[Pool, Sequence[Backend]], None] = lambda pool, new: None
-        self.accepting_processes = workers.size or 1
-        self.processes = workers.size + 1
+        self.on_backends_discovered: Callable[[Pool, Sequence[Backend]], None] = lambda pool, new: (
+            None
+        )
+        self.accepting_processes = workers.worker_count or 1
+        self.processes = workers.worker_count + 1
         self._workers = workers
         self._planes = planes = DataPlanes(plane, workers)
-        self._merges_names = True
-        """Whether a room's name is the same room under all sticky rules; see `merge_names`."""
+        self._merges_room_names = True
+        """Whether a room's name is the same room under all sticky rules; see `merge_room_names`."""
 
         self.earlier = EarlierProcesses(plane)
         self.rooms = Rooms(plane)
         workers.on_rooms = self.earlier.on_rooms = self.rooms.receive
         self.earlier.on_connections = lambda counts: planes.notify(EarlierConnections(counts))
-        plane.backend_watch.await_processes_by(self._await_processes)
+        plane.backend_watch.set_process_barrier(self._sync_processes)
         self.backend_counts = BackendCounts(
             planes,
             self.earlier,
@@ -113,13 +116,13 @@ class Serving:
         self.address_drain = AddressDrain(planes, self.earlier)
         plane.backend_watch.discoverer.on_found = self._on_backends_found
 
-    def _on_backends_found(self, pool: Pool, new: Sequence[Backend]) -> None:
-        self.on_found(pool, new)
+    def _on_backends_found(self, pool: Pool, new_backends: Sequence[Backend]) -> None:
+        self.on_backends_discovered(pool, new_backends)
         self._workers.update_backends(pool)
 
     def _forget_cluster(self) -> None:
         """Drop the callbacks into the cluster's parts, as this process only lingers from now on."""
-        self.on_found = lambda pool, new: None
+        self.on_backends_discovered = lambda pool, new: None
         self.limits.stop_reporting()
 
     async def run(
@@ -149,10 +152,12 @@ class Serving:
 
             await may_listen.wait()
             await self._workers.ready.wait()
-            self._planes.notify(MergeNames(self._merges_names))  # This undoes `begin_unmerged`.
+            self._planes.notify(
+                MergeRoomNames(self._merges_room_names)
+            )  # This undoes `postpone_merging_room_names`.
             plane_may_listen.set()
             await self.plane.accepting.wait()
-            self._workers.open()
+            self._workers.start_accepting()
 
     async def wait_accepting(self) -> None:
         """Wait until every process that serves clients accepts them."""
@@ -164,9 +169,9 @@ class Serving:
         """Whether clients are accepted."""
         return self.plane.accepting.is_set() and self._workers.accepting.is_set()
 
-    def backends(self, among: Among = None) -> Iterator[tuple[BackendId, Backend]]:
+    def backends(self, among: ChangedPools = None) -> Iterator[tuple[BackendId, Backend]]:
         """Yield the backends of the pools named in `among`; of all pools if it is None."""
-        for pool in pools_among(self.plane.pools, among):
+        for pool in select_changed_pools(self.plane.pools, among):
             for backend in pool.backends.values():
                 yield (pool.name, backend.name), backend
 
@@ -183,7 +188,9 @@ class Serving:
 
         A precedence is the backup tier (0: not a backup), and whether they are in another zone.
         """
-        return {pool.name: pool.chooser.balancer.first for pool in self.plane.pools.values()}
+        return {
+            pool.name: pool.chooser.balancer.best_precedence for pool in self.plane.pools.values()
+        }
 
     def backend(self, pool: PoolName, name: BackendName) -> Backend | None:
         """Return the backend with this name, or None if it is not configured here."""
@@ -200,10 +207,10 @@ class Serving:
             self.plane.stats.counters,
             tunnels=len(self.plane.tunnels),
             websockets=self.plane.tunnels.websockets,
-            tunnels_of=self.plane.surplus.counts(),
+            tunnels_of=self.plane.surplus_closing.counts(),
         )
         other_counters = []
-        if self._workers.size:
+        if self._workers.worker_count:
             other_counters.append(self._workers.counters())
         # The counts of earlier processes stay in the sum after they have ended.
         if self.earlier.has_had_any:
@@ -249,16 +256,16 @@ class Serving:
             for worker in self._workers.slots
         )
 
-    async def caught_up(self, among: Among = None) -> None:
+    async def wait_for_workers(self, among: ChangedPools = None) -> None:
         """Wait, for a limited time, until all workers have applied this process's backend states.
 
         `among` names the pools that matter; None means all.
         """
-        await self._workers.caught_up(among)
+        await self._workers.wait_for_acks(among)
 
-    async def _await_processes(self) -> None:
+    async def _sync_processes(self) -> None:
         """Wait for the other processes; kill stuck workers that still use a failing backend."""
-        late_workers = await self._workers.caught_up(())
+        late_workers = await self._workers.wait_for_acks(())
         for worker in late_workers:
             # A backend `is_falling` if it has failed, but is marked down only once all processes
             # have closed their connections to it. `occupancy` counts those for each worker.
@@ -279,10 +286,10 @@ class Serving:
         await self.earlier.ask("long", timeout_s=0, hosts=[], for_s=0)
 
     @property
-    def why_behind(self) -> str:
-        """Why a change may not be in force in all processes after `caught_up`; empty if it is."""
+    def why_workers_lag(self) -> str:
+        """Why a change may not be in force in all processes after `wait_for_workers`; empty if it is."""
         return " and ".join(
-            f"its worker {number} does not answer" for number in self._workers.overdue()
+            f"its worker {number} does not answer" for number in self._workers.overdue_workers()
         )
 
     @property
@@ -292,29 +299,29 @@ class Serving:
         return [rule for rule in rules if rule.by is StickyBy.COOKIE]
 
     @property
-    def cookies_last_s(self) -> float:
+    def cookie_lifetime_s(self) -> float:
         """How long a load-balancer cookie stays valid after it is issued; 0 if there are none."""
         return max((rule.ttl_s + rule.reseal_s for rule in self.cookie_rules), default=0.0)
 
     def commit(self, change: PreparedChange) -> None:
         """Apply a prepared change of the configuration; see `DataPlane.commit`.
 
-        The workers follow asynchronously, and `caught_up` waits for them.
+        The workers follow asynchronously, and `wait_for_workers` waits for them.
         """
         in_use = [
             (backend_id, backend)
-            for backend_id, backend in self.backends(change.among)
+            for backend_id, backend in self.backends(change.changed_pool_names)
             if backend.connections
         ]
         self.plane.commit(change)
-        self.backend_counts.keep_replaced(in_use)
-        self._workers.reload(change.only)
+        self.backend_counts.keep_counting_replaced(in_use)
+        self._workers.reload(change.sites_change)
         self.earlier.follow_settings()
-        self.rooms.review_all(change.among)
+        self.rooms.review_all(change.changed_pool_names)
 
     def finish_commit(self) -> None:
         """Make the other processes follow a `commit` that failed halfway, and cannot be undone."""
-        self._workers.finish_reload()
+        self._workers.retry_unfinished_reload()
         call_each("reloads", (self.earlier.follow_settings, self.rooms.review_all))
 
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
@@ -322,38 +329,38 @@ class Serving:
         self._planes.notify(Secrets(cookie_secrets, key_secret))
         self.rooms.note_key_secret(key_secret)
 
-    def merge_names(self, *, merges: bool) -> None:
+    def merge_room_names(self, *, merges: bool) -> None:
         """Choose whether equal room names under different sticky rules are the same room.
 
         For example, `/ws?pad=a` and `/p/a/txt` may share one pin. Names are merged while the
         releases of all members support it. Connections whose session key changes are closed.
         """
-        if merges != self._merges_names:
-            self._planes.notify(MergeNames(merges))
+        if merges != self._merges_room_names:
+            self._planes.notify(MergeRoomNames(merges))
             self.rooms.review_all()
-            self._merges_names = merges
+            self._merges_room_names = merges
 
-    def begin_unmerged(self) -> None:
+    def postpone_merging_room_names(self) -> None:
         """Do not merge room names until `run` accepts clients.
 
         This is for an upgrade from a process that did not merge them. Merging changes the session
         keys of rooms, which makes their clients wait for a while.
         """
-        self._planes.notify(MergeNames(merges=False))
+        self._planes.notify(MergeRoomNames(merges=False))
 
-    def date_cookies(self, ahead_s: float) -> None:
+    def set_cookie_clock(self, ahead_s: float) -> None:
         """Date cookies by a clock that is `ahead_s` seconds ahead of the stick table's clock."""
-        self._planes.notify(DateCookies(ahead_s))
+        self._planes.notify(CookieClock(ahead_s))
 
     def override_splits(self, overrides: dict[str, SplitOverride]) -> None:
-        """Use these weights for splits, by their names; `caught_up` waits for all processes."""
+        """Use these weights for splits, by their names; `wait_for_workers` waits for all processes."""
         self._planes.notify(OverrideSplits(overrides))
 
     def sample_more(self, pools: tuple[PoolName, ...]) -> None:
         """Sample the requests of these pools more often for a while."""
         self._planes.notify(SampleMore(pools))
 
-    def use_issued(self, issued: IssuedCertificates) -> None:
+    def use_issued_certificates(self, issued: IssuedCertificates) -> None:
         """Use these certificates, which the cluster has obtained by ACME."""
         self._planes.notify(Certificates(issued))
 

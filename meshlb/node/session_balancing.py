@@ -26,7 +26,7 @@ from meshlb.model import BackendId, BackendName, PoolName, SessionKey
 from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
-WAVE_PART: Final = 0.25
+WAVE_FRACTION: Final = 0.25
 """The fraction of the waiting claims that one wave takes.
 
 Even if all nodes make the same choice, a backend's excess is at most this fraction of a burst. A
@@ -42,7 +42,7 @@ class _Burst:
     """The claims of one pool that are not decided yet."""
 
     waiting: deque[tuple[Proposal, OnClaimed]] = field(default_factory=deque)
-    under_way: int = 0
+    in_flight: int = 0
     """The number of claims of the current wave that have no answer yet."""
 
 
@@ -55,18 +55,18 @@ class SessionBalancer:
         pools: Callable[[], Mapping[PoolName, Pool]],
         *,
         sessions_at: Callable[[BackendId], int],
-        misses_member: Callable[[], bool],
+        may_be_partitioned: Callable[[], bool],
     ) -> None:
         """Store the dependencies.
 
         Args:
             sessions_at: returns the number of sessions that are pinned to a backend.
-            misses_member: returns whether a member may be serving behind a partition.
+            may_be_partitioned: returns whether a member may be serving behind a partition.
         """
         self._mesh = mesh
         self._pools = pools
         self._sessions_at = sessions_at
-        self._misses_member = misses_member
+        self._may_be_partitioned = may_be_partitioned
         self._bursts: dict[PoolName, _Burst] = {}
 
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
@@ -92,41 +92,47 @@ class SessionBalancer:
         """Send a claim to the cluster."""
         # A minority normally chooses the backend by hash, so that both sides of a partition choose
         # alike. If no missing member may be serving, the proposed backend stays.
-        if proposal.by_hash == ANY_BACKEND and not (self._mesh.is_quorate or self._misses_member()):
+        if proposal.by_hash == ANY_BACKEND and not (
+            self._mesh.is_quorate or self._may_be_partitioned()
+        ):
             proposal = replace(proposal, by_hash=NO_BACKEND)
         self._mesh.table.claim_as_proposed(proposal, on_done)
 
     def _send_waves(self, pool: PoolName, burst: _Burst) -> None:
         """Send the next wave of `burst` unless one is under way; forget a burst that has ended."""
         mesh = self._mesh
-        while burst.waiting and not burst.under_way:
+        while burst.waiting and not burst.in_flight:
             wave_size = len(burst.waiting)
             # Without agreement each wave could take a second, so all claims then go in one wave.
             first_key = burst.waiting[0][0].key
             may_lack_agreement = mesh.pins.claims.may_decide_alone(first_key, mesh.clock.now())
-            if mesh.count > 1 and not may_lack_agreement:
-                wave_size = math.ceil(wave_size * WAVE_PART)
+            if mesh.member_count > 1 and not may_lack_agreement:
+                wave_size = math.ceil(wave_size * WAVE_FRACTION)
             wave = [burst.waiting.popleft() for _ in range(wave_size)]
-            chosen = self._choose(self._pools().get(pool), [proposal for proposal, _ in wave])
+            chosen = self._choose_backends(
+                self._pools().get(pool), [proposal for proposal, _ in wave]
+            )
 
             # The extra 1 keeps claims that are answered at once from beginning the next wave
             # inside this loop.
-            burst.under_way = wave_size + 1
+            burst.in_flight = wave_size + 1
             for proposal, on_done in wave:
                 balanced = replace(proposal, backend=chosen.get(proposal.key, proposal.backend))
-                self._send(balanced, partial(self._end_claim, pool, burst, on_done))
-            burst.under_way -= 1
-        if not burst.under_way:
+                self._send(balanced, partial(self._on_claim_done, pool, burst, on_done))
+            burst.in_flight -= 1
+        if not burst.in_flight:
             del self._bursts[pool]
 
-    def _end_claim(
+    def _on_claim_done(
         self, pool: PoolName, burst: _Burst, on_done: OnClaimed, outcome: Pin | NoQuorumError
     ) -> None:
-        burst.under_way -= 1
+        burst.in_flight -= 1
         self._send_waves(pool, burst)
         on_done(outcome)
 
-    def _choose(self, pool: Pool | None, wave: list[Proposal]) -> dict[SessionKey, BackendName]:
+    def _choose_backends(
+        self, pool: Pool | None, wave: list[Proposal]
+    ) -> dict[SessionKey, BackendName]:
         """Return a backend for each key of `wave` that still needs one."""
         chosen: dict[SessionKey, BackendName] = {}
         if pool is None:

@@ -37,7 +37,7 @@ class SharedKeys:
         self._mesh = mesh
         self._pools = pools
         self._peer_health = peer_health
-        self._stored = mesh.pins.claims.replica.stored
+        self._stored_pin = mesh.pins.claims.replica.stored
 
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Claim a pin, as `StickTable.claim_soon` does.
@@ -45,18 +45,18 @@ class SharedKeys:
         If the room may not move yet, `on_done` gets the very pin that the proposal wants to leave.
         """
         if proposal.moved_from:
-            on_checked = partial(self._move, proposal, on_done)
+            on_checked = partial(self._on_move_checked, proposal, on_done)
             self._peer_health.check_move(
                 proposal.pool, proposal.moved_from, on_checked, is_room=True
             )
         else:
-            self._call_roll(proposal, on_done)
+            self._claim_after_roll_call(proposal, on_done)
 
-    def _move(self, proposal: Proposal, on_done: OnClaimed, may_move: bool) -> None:
+    def _on_move_checked(self, proposal: Proposal, on_done: OnClaimed, may_move: bool) -> None:
         """Continue the claim, now that `peer_health` has decided whether the room may move."""
-        pin = self._stored(proposal.key)
+        pin = self._stored_pin(proposal.key)
         if may_move or (pin is not None and not proposal.rejects(pin)):  # Or it has moved already.
-            self._call_roll(proposal, on_done)
+            self._claim_after_roll_call(proposal, on_done)
         elif pin is None or pin.backend != proposal.moved_from:
             on_done(NoQuorumError("the backend of this shared key cannot be used"))
         else:
@@ -64,7 +64,7 @@ class SharedKeys:
             self._mesh.table.touch(proposal.key, pin, proposal.ttl_s)
             on_done(pin)
 
-    def _call_roll(self, proposal: Proposal, on_done: OnClaimed) -> None:
+    def _claim_after_roll_call(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Send the claim; first make a roll call if a partition could split the room."""
         table = self._mesh.table
         if table.is_strict:  # In strict mode, only one side of a partition makes pins.
@@ -72,15 +72,15 @@ class SharedKeys:
         elif proposal.by_hash in (NO_BACKEND, ANY_IF_UNPINNED):  # The backend is already fixed.
             self._propose(proposal, on_done, is_complete=True)
         else:
-            self._peer_health.call_roll(partial(self._propose, proposal, on_done))
+            self._peer_health.check_roll_call(partial(self._propose, proposal, on_done))
 
     def _propose(self, proposal: Proposal, on_done: OnClaimed, is_complete: bool) -> None:
         """Send the claim; `is_complete` is False if a member has missed the roll call."""
         mesh = self._mesh
-        stored_pin = self._stored(proposal.key)
+        stored_pin = self._stored_pin(proposal.key)
         if not is_complete:
             # With `NO_BACKEND`, nothing replaces the backend that is chosen here.
-            proposal = replace(self._on_every_side(proposal), by_hash=NO_BACKEND)
+            proposal = replace(self._partition_safe_proposal(proposal), by_hash=NO_BACKEND)
         if (
             not mesh.is_quorate
             and stored_pin is not None
@@ -89,7 +89,7 @@ class SharedKeys:
             # A minority would serve this client by a local pin, which the other clients of the room
             # do not follow. A node that is alone can let the old pin expire and make a real one
             # instead, which loses to that of a majority.
-            if mesh.others():
+            if mesh.live_peers():
                 on_done(NoQuorumError("a minority of the cluster cannot move a shared key"))
                 return
             mesh.pins.expire(proposal.key, stored_pin)
@@ -100,7 +100,7 @@ class SharedKeys:
         is_unusable = known.is_tombstone or proposal.rejects(known)
         return is_unusable and known.expires_at > self._mesh.clock.now()
 
-    def _on_every_side(self, proposal: Proposal) -> Proposal:
+    def _partition_safe_proposal(self, proposal: Proposal) -> Proposal:
         """Return the proposal that both sides of a partition make.
 
         A pin that has expired on this side may be in use on the other, so the room keeps its last
@@ -108,7 +108,7 @@ class SharedKeys:
         room without an old pin gets its backend by hash.
         """
         pool = self._pools().get(proposal.pool)
-        last_pin = self._stored(proposal.key)
+        last_pin = self._stored_pin(proposal.key)
         is_new_room = proposal.by_hash == ANY_BACKEND and not proposal.moved_from
         if (
             is_new_room
@@ -119,7 +119,7 @@ class SharedKeys:
             return replace(proposal, backend=last_pin.backend)
         # A proposal with `session_keys` chooses between the pools of a split. If the room has had a
         # backend in one of them, propose that pool.
-        for pin in map(self._stored, proposal.session_keys):
+        for pin in map(self._stored_pin, proposal.session_keys):
             if pin is not None and pin.backend and not pool_named_by(pin.backend):
                 return replace(proposal, pool=pin.pool, backend=version_name(pin.pool))
         return self._mesh.pins.with_hashed_backend(proposal)

@@ -15,12 +15,12 @@ from meshlb.node.upgrade.earlier_processes import EarlierProcesses
 from meshlb.node.upgrade.serving_handover import ServingHandover
 from meshlb.proxy.upgrade.staying_connections import BackendRef
 from meshlb.upstream.backend import Backend
-from meshlb.workers.messages import CloseSurplus, CloseTunnels
+from meshlb.workers.messages import CloseSurplusTunnels, CloseTunnels
 from meshlb.workers.worker_slot import WorkerSlot
 
 
 def _close_surplus_in(worker: WorkerSlot, count: int, kind: ConnectionKind) -> None:
-    worker.send(CloseSurplus(count, kind.value))
+    worker.send(CloseSurplusTunnels(count, kind.value))
 
 
 class TunnelClosing:
@@ -35,9 +35,9 @@ class TunnelClosing:
         find_backend: Callable[[PoolName, BackendName], Backend | None],
     ) -> None:
         self._planes = planes
-        self._plane = planes.own
+        self._own_plane = planes.own
         self._workers = planes.workers
-        self._earlier = earlier
+        self._earlier_processes = earlier
         self._handover = handover
         self._find_backend = find_backend
 
@@ -47,17 +47,20 @@ class TunnelClosing:
         def count_of_kind(websockets: int, others: Counter[str]) -> int:
             return websockets if kind is ConnectionKind.WEBSOCKETS else others[kind]
 
-        own_surplus = self._plane.surplus
+        own_surplus = self._own_plane.surplus_closing
         # For each process: a function that closes some of its tunnels, and how many it has.
         processes: list[tuple[Callable[[int, ConnectionKind], object], int]] = [
-            (own_surplus.close, count_of_kind(self._plane.tunnels.websockets, own_surplus.counts()))
+            (
+                own_surplus.close,
+                count_of_kind(self._own_plane.tunnels.websockets, own_surplus.counts()),
+            )
         ]
         for worker in self._workers.slots:
             tunnels = count_of_kind(worker.counters.websockets, worker.counters.tunnels_of)
             processes.append((partial(_close_surplus_in, worker), tunnels))
-        for process in self._earlier.all:
+        for process in self._earlier_processes.all:
             tunnels = count_of_kind(process.websockets, process.tunnels_of)
-            processes.append((partial(self._earlier.close_surplus, process), tunnels))
+            processes.append((partial(self._earlier_processes.close_surplus, process), tunnels))
 
         closers, counts = zip(*processes, strict=True)
         if sum(counts) > 0 and not self._handover.is_paused:  # Close none during an upgrade.
@@ -66,26 +69,28 @@ class TunnelClosing:
             for close, share in Counter(drawn).items():
                 close(share, kind)
 
-    def close_tunnels(self, name: BackendId, upto: int) -> None:
+    def close_tunnels(self, backend_id: BackendId, upto: int) -> None:
         """Close tunnels to a backend in all processes, if it is drained; see `BackendClosing`.
 
         A tunnel is closed if its position, a number derived from its session key, is below `upto`.
         """
-        backend = self._find_backend(*name)
+        backend = self._find_backend(*backend_id)
         if backend and backend.admin_state is not BackendState.UP and not self._handover.is_paused:
-            self._planes.notify(CloseTunnels(name, upto))
-            self._earlier.close_tunnels(BackendRef(*name, str(backend.address)), upto)
+            self._planes.notify(CloseTunnels(backend_id, upto))
+            self._earlier_processes.close_tunnels(
+                BackendRef(*backend_id, str(backend.address)), upto
+            )
 
-    def close_sessions(self, name: BackendId, keys: tuple[SessionKey, ...]) -> None:
+    def close_sessions(self, backend_id: BackendId, keys: tuple[SessionKey, ...]) -> None:
         """Close the tunnels of sessions that have left a backend, in all pools that share them."""
-        pool_name, backend_name = name
-        pool = self._plane.pools.get(pool_name)
+        pool_name, backend_name = backend_id
+        pool = self._own_plane.pools.get(pool_name)
         if pool is None or backend_name not in pool.backends:
             return
         upto = 0  # No position is below 0, so only `keys` select tunnels.
-        for sharing_pool in pool.sharing(backend_name):
+        for sharing_pool in pool.pools_sharing_backend(backend_name):
             ref = BackendRef(
                 sharing_pool.name, backend_name, str(sharing_pool.backends[backend_name].address)
             )
             self._planes.notify(CloseTunnels((sharing_pool.name, backend_name), upto, keys))
-            self._earlier.close_tunnels(ref, upto, keys)
+            self._earlier_processes.close_tunnels(ref, upto, keys)

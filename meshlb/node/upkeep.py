@@ -44,13 +44,13 @@ pins that it lacks.
 DOWNTIME_GRACE_S_MAX: Final = 86_400.0
 """The longest time for which it keeps those pins, even if it does not meet the majority."""
 
-UNWRITTEN_EVERY_S: Final = 10.0
+DISK_CHECK_EVERY_S: Final = 10.0
 """How often failed writes of overrides and secrets are retried, and free space is measured."""
 
 REVIEW_EVERY_S: Final = 10
 """How often a node checks whether the targets of overrides, such as backends, still exist."""
 
-AGES_EVERY_S: Final = 600
+SAVE_AGES_EVERY_S: Final = 600
 """How often a node saves for how long the targets of overrides have been missing."""
 
 SYNC_EVERY_S: Final = 1.0
@@ -68,20 +68,20 @@ TOUCH_EVERY_S: Final = 5.0
 log = structlog.get_logger()
 
 
-async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
+async def maintain_pin_store(store: LmdbPins, mesh: Mesh) -> None:
     """Sweep expired pins from the store, a few at a time, and flush the store in a thread.
 
     The same loop records contact with the majority, and retries failed writes of small files.
     """
     now = trio.lowlevel.current_clock().current_time
     sync_at = now() + SYNC_EVERY_S
-    retry_writes_at = now() + UNWRITTEN_EVERY_S
+    retry_writes_at = now() + DISK_CHECK_EVERY_S
     record_contact_at = -math.inf
 
     # After a long downtime, a member of a cluster does not trust its clock at first; see
     # `DOWNTIME_GRACE_S`. For a node that never had contact, `downtime_s` is minus infinity.
     downtime_s = mesh.clock.now() - (store.last_contact() or math.inf)
-    distrusts_clock = downtime_s > TOMBSTONE_GRACE_S and store.last_count() > 1
+    distrusts_clock = downtime_s > TOMBSTONE_GRACE_S and store.last_member_count() > 1
     keep_expired_until = now() + DOWNTIME_GRACE_S_MAX if distrusts_clock else -math.inf
 
     available_bytes = store.environment.available_bytes()
@@ -107,7 +107,7 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
         nonlocal retry_writes_at, record_contact_at, keep_expired_until
         table_now = mesh.clock.now()
         step_at = now()
-        store.fit_to_disk(table_now, available_bytes)
+        store.update_quota(table_now, available_bytes)
         if store.needs_sweep(cutoff := sweep_cutoff()):
             store.sweep(cutoff)
         store.note_wall_clock(mesh.clock.now(), time.time())
@@ -119,10 +119,10 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
             # During the grace period no contact is recorded, so that the expired pins would be
             # kept after another restart too.
             if step_at >= keep_expired_until:
-                store.note_contact(table_now, members=mesh.count)
+                store.note_contact(table_now, members=mesh.member_count)
 
         if step_at >= retry_writes_at:
-            retry_writes_at = step_at + UNWRITTEN_EVERY_S
+            retry_writes_at = step_at + DISK_CHECK_EVERY_S
             mesh.disk.submit("free space", measure_free_space)
             mesh.overrides.save()
             if mesh.keys is not None:
@@ -132,7 +132,7 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
         return None if is_flush_due else next_pause_s()
 
     with Contained("upkeep of the stores"):
-        store.fit_to_disk(mesh.clock.now(), available_bytes)
+        store.update_quota(mesh.clock.now(), available_bytes)
     flushes_work = True
     while True:
         with Contained("upkeep of the stores") as containment:
@@ -140,12 +140,12 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
         # After a bug the pause is short and does not grow, because flushes have to go on.
         if containment.has_failed:
             await trio.sleep(SWEEP_STEP_S_MAX)
-        flushes_work = await _flush_pins(store, measure_free_space, was_flushed=flushes_work)
+        flushes_work = await _flush_pins(store, measure_free_space, last_flush_worked=flushes_work)
         sync_at = next_tick(now(), SYNC_EVERY_S)
 
 
 async def _flush_pins(
-    store: LmdbPins, measure_free_space: Callable[[], None], *, was_flushed: bool
+    store: LmdbPins, measure_free_space: Callable[[], None], *, last_flush_worked: bool
 ) -> bool:
     """Measure the free space and flush the pins in a thread; return whether flushes work.
 
@@ -163,12 +163,12 @@ async def _flush_pins(
         if await trio.to_thread.run_sync(flush):
             store.begin_journal()
     except StoreError as error:
-        if was_flushed:
+        if last_flush_worked:
             log.error("cannot flush pins to disk", reason=str(error))
         return False
     except RuntimeError:  # No thread can be started right now.
-        return was_flushed
-    if not was_flushed:
+        return last_flush_worked
+    if not last_flush_worked:
         log.info("flushing pins to disk works again")
     return True
 
@@ -179,13 +179,13 @@ async def forget_expired_pins(mesh: Mesh) -> None:
     def step() -> float:
         if mesh.pins.replication.trim(mesh.clock.now()):
             return SWEEP_STEP_S_MIN  # More may be left to remove.
-        mesh.pins.history.pack_expired(mesh.clock.now())
+        mesh.pins.history.archive_expired(mesh.clock.now())
         return FORGET_EVERY_S
 
     await alarms.repeat(step, FORGET_EVERY_S)
 
 
-async def keep_overrides(mesh: Mesh) -> None:
+async def age_overrides(mesh: Mesh) -> None:
     """Age the overrides whose targets are missing, so that they expire in the end.
 
     Age is measured by counting steps, so that no clock jump or suspension expires an override.
@@ -196,7 +196,7 @@ async def keep_overrides(mesh: Mesh) -> None:
         nonlocal running_s
         running_s += REVIEW_EVERY_S
         mesh.review_overrides(REVIEW_EVERY_S)
-        if running_s % AGES_EVERY_S == 0:
+        if running_s % SAVE_AGES_EVERY_S == 0:
             mesh.overrides.save_ages()
         return REVIEW_EVERY_S
 
@@ -206,22 +206,22 @@ async def keep_overrides(mesh: Mesh) -> None:
         mesh.overrides.save_ages()
 
 
-async def keep_temporary(directory: StoreDirectory) -> None:
+async def touch_temporary_directory(directory: StoreDirectory) -> None:
     """Keep clean-up tools from deleting the files of a running node; see `StoreDirectory.touch`."""
     while directory.is_temporary:
         await in_own_thread(directory.touch)
         await trio.sleep(TOUCH_EVERY_S)
 
 
-async def watch_unusable(directory: StoreDirectory) -> None:
+async def watch_unusable_stores(directory: StoreDirectory) -> None:
     """Keep the list of damaged stores that were set aside current, until all have been deleted."""
-    directory.unusable = await in_own_thread(lambda: stores_set_aside(directory.path))
-    while directory.unusable:
-        await trio.sleep(UNWRITTEN_EVERY_S)
-        directory.unusable = await in_own_thread(lambda: stores_set_aside(directory.path))
+    directory.unusable_stores = await in_own_thread(lambda: stores_set_aside(directory.path))
+    while directory.unusable_stores:
+        await trio.sleep(DISK_CHECK_EVERY_S)
+        directory.unusable_stores = await in_own_thread(lambda: stores_set_aside(directory.path))
 
 
-COLLECT_AFTER: Final = (2_000, 5, 20)
+GC_THRESHOLDS: Final = (2_000, 5, 20)
 """The thresholds of the garbage collector's three generations.
 
 Collecting the youngest objects less often halves the cost. A full collection stops a node with full
@@ -236,7 +236,7 @@ def freeze_gc() -> None:
     to 100 ms.
     """
     gc.freeze()
-    gc.set_threshold(*COLLECT_AFTER)
+    gc.set_threshold(*GC_THRESHOLDS)
     gc.enable()
 
 

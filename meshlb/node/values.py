@@ -16,7 +16,7 @@ import structlog
 import trio
 
 from meshlb.cluster.mesh import Mesh, wall_ms
-from meshlb.cluster.values.replicated_values import ReplicatedValues, ValuesRoom
+from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
 from meshlb.cluster.values.shared_clock import CLOCK_FILE, SharedClock, migrated_time
 from meshlb.config import Settings
 from meshlb.config.schema.node import NodeSettings
@@ -33,11 +33,11 @@ from meshlb.net.containment import keep_running, run_once
 from meshlb.net.job_thread import CommitThread
 from meshlb.net.reactor import Reactor
 from meshlb.store.integrity import Owner
-from meshlb.store.values.behind_mark import AHEAD, is_marked_behind, mark_ahead, mark_behind
-from meshlb.store.values.lmdb_values import DIRECTORY, open_values
+from meshlb.store.values.behind_mark import AHEAD_FILE, is_marked_behind, mark_ahead, mark_behind
+from meshlb.store.values.lmdb_values import VALUES_FOLDER, open_values
 from meshlb.views import ValuesView
 from meshlb.wire.seal import Keyring
-from meshlb.wire.versions import Feature, common_of
+from meshlb.wire.versions import Feature, common_dialect
 
 SYNC_EVERY_S: Final = 1.0
 """How often values are flushed with `flush = "second"`.
@@ -45,18 +45,18 @@ SYNC_EVERY_S: Final = 1.0
 A power failure of all nodes can cost the writes of this many seconds.
 """
 
-NO_ROOM: Final = ValuesRoom(0, 0)
+NO_QUOTA: Final = ValueSizeLimits(0, 0)
 """The size limits for values on a node that accepts no Redis clients."""
 
 log = structlog.get_logger("meshlb.values")
 
 
-def flush_of(node: NodeSettings) -> Literal["always", "second"] | None:
+def flush_policy_of(node: NodeSettings) -> Literal["always", "second"] | None:
     """Return when values are flushed; None (never) without `data_dir`, as no start reads them."""
     return None if node.data_dir is None else node.flush
 
 
-def _written_ms(folder: Path) -> int:
+def _last_write_ms(folder: Path) -> int:
     """Return when a file in `folder` was last written, by the wall clock then; 0 if unknown."""
     try:
         return max(file.lstat().st_mtime_ns for file in folder.iterdir()) // 1_000_000
@@ -95,9 +95,9 @@ class NodeValues:
         self._mesh = mesh
         cluster = settings.cluster
         redis_settings = settings.redis
-        flush = flush_of(settings.node)
+        flush = flush_policy_of(settings.node)
         # Read this first, because opening the store may change the files.
-        last_write_ms = _written_ms(directory / DIRECTORY)
+        last_write_ms = _last_write_ms(directory / VALUES_FOLDER)
         self._is_flushed_late = flush == "second"
         self._store = open_values(
             directory,
@@ -113,9 +113,9 @@ class NodeValues:
             mesh.keys.clock_ms = self._clock.now_ms
 
         quota = (
-            ValuesRoom(redis_settings.max_total_bytes, redis_settings.max_value_bytes)
+            ValueSizeLimits(redis_settings.max_total_bytes, redis_settings.max_value_bytes)
             if redis_settings
-            else NO_ROOM
+            else NO_QUOTA
         )
         self.shared = ReplicatedValues(
             self._agreement,
@@ -125,22 +125,22 @@ class NodeValues:
             loop=mesh.loop,
             thread=CommitThread(reactor),
             wall_ms=self._clock.now_ms,
-            may_divide=self._may_divide,
+            may_divide=self._may_divide_keys,
         )
 
         self._on_clock = on_clock
-        self._clock.on_change = self._use_time
-        self.shared.on_clusters = self._clock.clusters_changed
+        self._clock.on_change = self._on_clock_changed
+        self.shared.on_cluster_changed = self._clock.on_cluster_changed
         self.shared.on_behind = self._mark_behind
         self.shared.on_ahead = self._mark_ahead
         self._mark_behind(self._agreement.is_disk_behind)
         self._clock.store()
-        mesh.share_values(self.shared)
+        mesh.attach_values(self.shared)
 
         self._flush_failure: str | None = None
         mesh.fitness.add_sensor(self._disk_readings)
-        mesh.fitness.watch(self._fitness_changed)
-        self._fitness_changed()
+        mesh.fitness.watch(self._on_fitness_changed)
+        self._on_fitness_changed()
 
     def _disk_readings(self) -> list[Reading]:
         """Return the results of this node's check of its own disk."""
@@ -148,9 +148,11 @@ class NodeValues:
         # If another node's disk is slow, also report a quick disk, as proof that this node is
         # fitter.
         is_slow_elsewhere = bool(self._mesh.fitness.failing_elsewhere(Check.DISK_SLOW))
-        return self.shared.disk.readings(self._mesh.name, failure, needs_proof=is_slow_elsewhere)
+        return self.shared.disk_sensor.readings(
+            self._mesh.name, failure, needs_proof=is_slow_elsewhere
+        )
 
-    def _fitness_changed(self) -> None:
+    def _on_fitness_changed(self) -> None:
         """Tell the consensus which members are too sick to be waited for."""
         duties_given_up_by = self._mesh.fitness.given_up
         unfit = (
@@ -168,9 +170,9 @@ class NodeValues:
             random.Random(secrets.randbits(64)),
             mode="strict" if settings.cluster is None else settings.cluster.mode,
             is_flushed_late=self._is_flushed_late,
-            is_behind=is_marked_behind(directory / DIRECTORY),
+            is_behind=is_marked_behind(directory / VALUES_FOLDER),
         )
-        agreement.is_ahead = (directory / DIRECTORY / AHEAD).exists()
+        agreement.has_minority_changes = (directory / VALUES_FOLDER / AHEAD_FILE).exists()
         return agreement
 
     def _mark_ahead(self, is_ahead: bool) -> None:
@@ -184,10 +186,10 @@ class NodeValues:
         self._mesh.disk.submit("behind", lambda: mark_behind(folder, is_behind=is_behind))
 
     def _new_clock(self, directory: Path, last_write_ms: int, *, is_durable: bool) -> SharedClock:
-        file = directory / DIRECTORY / CLOCK_FILE
+        file = directory / VALUES_FOLDER / CLOCK_FILE
         stored_time = self._agreement.stored_time
         # A store that has been used, but has no time, is from a release up to 0.4.0.
-        if stored_time is None and (self._store.keys or self.voters_list.number):
+        if stored_time is None and (self._store.key_count or self.voters_list.number):
             stored_time = migrated_time(file, min(last_write_ms, wall_ms()))
         return SharedClock(
             self._mesh,
@@ -196,8 +198,8 @@ class NodeValues:
             stored=stored_time or StoredTime(),
             file=file,
             is_durable=is_durable,
-            has_values=lambda: self._store.keys > 0,
-            changes=lambda: self._store.changes,
+            has_values=lambda: self._store.key_count > 0,
+            changes=lambda: self._store.committed_records,
         )
 
     def _clock_peers(self) -> ClockPeers:
@@ -206,16 +208,18 @@ class NodeValues:
             agreement.voters_list.names, agreement.related_peers(), agreement.has_former_clock
         )
 
-    def _use_time(self, frame: TimeFrame, stored_time: StoredTime, steps: list[ClockStep]) -> None:
+    def _on_clock_changed(
+        self, frame: TimeFrame, stored_time: StoredTime, steps: list[ClockStep]
+    ) -> None:
         """Pass a change of the cluster's clock on to the values, and to `on_clock`."""
         self.shared.use_time(frame, stored_time, steps)
         ahead_ms = self._clock.now_ms() + frame.offset_ms - self._mesh.clock.now() * 1000
         # Clocks that differ by no more than `DRIFT_MS` count as equal.
         self._on_clock(round(ahead_ms / 1000, 0) if abs(ahead_ms) > DRIFT_MS else 0.0)
 
-    def _may_divide(self) -> bool:
+    def _may_divide_keys(self) -> bool:
         """Return whether all live members can read a Redis key stored as several values."""
-        common_versions = common_of(
+        common_versions = common_dialect(
             member.versions for member in self._mesh.members() if member.is_live
         )
         return common_versions is not None and common_versions.has(Feature.DIVIDED)
@@ -225,9 +229,9 @@ class NodeValues:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run_once, "the cluster's clock", self._clock.run)
             nursery.start_soon(self.shared.run)
-            nursery.start_soon(keep_running, "upkeep of the stores", self._keep_store)
+            nursery.start_soon(keep_running, "upkeep of the stores", self._flush_periodically)
 
-    async def _keep_store(self) -> None:
+    async def _flush_periodically(self) -> None:
         """With `flush = "second"`, flush the store periodically, and tell the consensus."""
         while self._is_flushed_late:
             # This is a sleep whose end is aligned with the node's other periodic work.
@@ -251,7 +255,7 @@ class NodeValues:
 
     async def agree_on_time(self) -> None:
         """Wait until this node's clock agrees with that of the other members."""
-        await self._clock.agree()
+        await self._clock.wait_until_set()
 
     @property
     def voters_list(self) -> VotersList:
@@ -259,7 +263,7 @@ class NodeValues:
         return self._agreement.voters_list
 
     @property
-    def lacks(self) -> str:
+    def why_not_voting(self) -> str:
         """Why others may not rely on this node as a voter yet; empty if they may.
 
         A voter that abstains cannot catch up, so an upgrade must not wait for that.
@@ -267,7 +271,7 @@ class NodeValues:
         agreement = self._agreement
         if agreement.abstains:
             return "" if agreement.is_in_sync else agreement.abstains
-        return agreement.lacks
+        return agreement.why_not_ready
 
     @property
     def file_bytes(self) -> int:
@@ -280,14 +284,14 @@ class NodeValues:
         return ValuesView(
             keys=shared.count,
             size_bytes=shared.size_bytes,
-            room_bytes=shared.room.total_bytes,
+            room_bytes=shared.size_limits.total_bytes,
             written=shared.degraded is None,
             reason=shared.degraded or "",
             voters=tuple(sorted(self._agreement.voters.voters)),
             in_sync=self._agreement.is_in_sync and not self._agreement.awaited_voters,
         )
 
-    def settle(self) -> None:
+    def on_takeover_final(self) -> None:
         """Open the journal, now that the previous process can no longer resume with this store."""
         self._mesh.disk.submit("journal", self._open_journal)
 

@@ -19,10 +19,10 @@ class BackgroundWriter:
 
     def __init__(self, environment: Environment) -> None:
         self._environment = environment
-        self._job: tuple[Future[Any], Callable[[Any], None]] | None = None
+        self._running_job: tuple[Future[Any], Callable[[Any], None]] | None = None
         """The running job and the callback for its result; None if no job is running."""
-        self._began_at = 0.0
-        self.took_s = 0.0
+        self._started_at = 0.0
+        self.last_duration_s = 0.0
         """How long the latest job has waited for the disk; always 0 if the store is not durable."""
 
     def run(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
@@ -40,14 +40,14 @@ class BackgroundWriter:
 
         def end(failure: Exception | None) -> None:
             try:
-                is_written = self._environment.end(failure)
+                is_written = self._environment.end_commit(failure)
             except StoreError as error:
                 on_done(error)
             else:
                 on_done(is_written)
 
         try:
-            self._start(lambda: self._environment.begin(action), end)
+            self._start(lambda: self._environment.begin_commit(action), end)
         except StoreError as error:
             on_done(error)
 
@@ -59,7 +59,7 @@ class BackgroundWriter:
         Both run in the same thread, because LMDB requires a write transaction to be committed by
         the thread that began it.
         """
-        assert self._job is None
+        assert self._running_job is None
         executor = ThreadPoolExecutor(1)
         try:
             prepared = executor.submit(prepare) if self._environment.is_durable else None
@@ -67,20 +67,22 @@ class BackgroundWriter:
             prepared = None
         try:
             if prepared is None:  # Without a thread, the caller waits for the whole job.
-                on_done(self.timed(prepare()))
+                on_done(self.run_timed(prepare()))
             else:
-                self._job = executor.submit(self.timed, prepared.result()), on_done
-                self._began_at = time.monotonic()
+                self._running_job = executor.submit(self.run_timed, prepared.result()), on_done
+                self._started_at = time.monotonic()
         finally:
             executor.shutdown(wait=False)
 
-    def timed(self, job: Callable[[], Any]) -> Any:
-        """Run `job` in this thread and return its result; record its duration in `took_s`."""
+    def run_timed(self, job: Callable[[], Any]) -> Any:
+        """Run `job` in this thread and return its result; record its duration in `last_duration_s`."""
         started_at = time.monotonic()
         try:
             return job()
         finally:
-            self.took_s = time.monotonic() - started_at if self._environment.is_durable else 0.0
+            self.last_duration_s = (
+                time.monotonic() - started_at if self._environment.is_durable else 0.0
+            )
 
     def finish(self, timeout_s: float | None = None) -> bool:
         """Wait for the running job, if any, and pass its result to its callback.
@@ -92,12 +94,12 @@ class BackgroundWriter:
         Returns:
             False if the job is still running, otherwise True.
         """
-        if self._job is not None:
-            job, on_done = self._job
+        if self._running_job is not None:
+            job, on_done = self._running_job
             if timeout_s:
-                wait([job], max(0.0, self._began_at + timeout_s - time.monotonic()))
+                wait([job], max(0.0, self._started_at + timeout_s - time.monotonic()))
             if timeout_s is not None and not job.done():
                 return False
-            self._job = None
+            self._running_job = None
             on_done(job.result())
         return True

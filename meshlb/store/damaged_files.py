@@ -18,7 +18,7 @@ overwrites another.
 _log = structlog.get_logger(__name__)
 
 
-def free_suffix(*paths: Path) -> str:
+def unused_suffix(*paths: Path) -> str:
     """Return the first of `.unusable`, `.2.unusable`, … that is still unused for all `paths`."""
     suffixes = chain([ASIDE], (f".{number}{ASIDE}" for number in count(2)))
     return next(s for s in suffixes if not any(Path(f"{path}{s}").exists() for path in paths))
@@ -40,7 +40,7 @@ def set_file_aside(path: Path, reason: str) -> None:
         StoreError: it cannot be renamed.
     """
     try:
-        new_path = path.replace(f"{path}{free_suffix(path)}")
+        new_path = path.replace(f"{path}{unused_suffix(path)}")
     except OSError as error:
         raise StoreError(f"{path} is damaged, and cannot be moved: {error.strerror}") from error
     _log.error(

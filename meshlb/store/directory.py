@@ -20,8 +20,8 @@ import structlog
 from meshlb.errors import StoreError, UnusableStoreError
 from meshlb.store.damaged_files import ASIDE
 from meshlb.store.environment import lock_directory
-from meshlb.store.integrity import DATA, PINS, Owner, set_aside, set_aside_if_empty
-from meshlb.store.journal import JOURNAL, JOURNALS
+from meshlb.store.integrity import DATA_FILE, PINS, Owner, set_aside, set_aside_if_empty
+from meshlb.store.journal import JOURNAL_FILE, JOURNAL_FILES
 from meshlb.store.pins.lmdb_pins import LmdbPins
 
 
@@ -31,7 +31,7 @@ class StoreDirectory:
     Attributes:
         path: the configured directory, or a temporary one.
         is_temporary: whether the directory is removed when the node ends.
-        unusable: the damaged stores that were set aside, and that nobody has deleted yet.
+        unusable_stores: the damaged stores that were set aside, and that nobody has deleted yet.
     """
 
     def __init__(self, configured: Path | None, *, inherited: Path | None = None) -> None:
@@ -40,15 +40,15 @@ class StoreDirectory:
         Args:
             configured: `node.data_dir`; None for a temporary directory.
             inherited: in a hot upgrade, the directory of the old process. That process remains
-                its owner until `own` is called.
+                its owner until `take_ownership` is called.
 
         Raises:
             StoreError: a temporary directory cannot be created.
         """
         self.is_temporary = configured is None
-        self._is_ours = inherited is None
-        self.path = configured or inherited or _make()
-        self.unusable: Sequence[Path] = ()
+        self._owns_directory = inherited is None
+        self.path = configured or inherited or _create_temporary_directory()
+        self.unusable_stores: Sequence[Path] = ()
 
     def touch(self) -> None:
         """Update the times of all files, so that no cleaner of temporary files removes them."""
@@ -57,21 +57,21 @@ class StoreDirectory:
                 with contextlib.suppress(OSError):
                     os.utime(path)
 
-    def own(self) -> None:
+    def take_ownership(self) -> None:
         """Take over the directory after a hot upgrade, because the old process has ended."""
-        self._is_ours = True
+        self._owns_directory = True
 
     def hand_over(self) -> None:
         """Leave the directory to the new process of a hot upgrade; `close` will not remove it."""
-        self._is_ours = False
+        self._owns_directory = False
 
     def close(self) -> None:
         """Remove a temporary directory that this process owns."""
-        if self.is_temporary and self._is_ours:
+        if self.is_temporary and self._owns_directory:
             shutil.rmtree(self.path, ignore_errors=True)
 
 
-def _make() -> Path:
+def _create_temporary_directory() -> Path:
     try:
         return Path(tempfile.mkdtemp(prefix="meshlb-"))
     except OSError as error:
@@ -88,21 +88,21 @@ OnUnusable = Literal["stop", "empty"] | None
 
 
 def open_pins(data_dir: Path, owner: Owner, *, on_unusable: OnUnusable) -> LmdbPins:
-    """Open the stick table of `owner` in `data_dir`, as `opened` does; the caller closes it."""
+    """Open the stick table of `owner` in `data_dir`, as `open_or_replace` does; the caller closes it."""
     set_aside_if_empty(data_dir)
     with contextlib.suppress(OSError):
-        if (data_dir / JOURNAL).stat().st_size and not (data_dir / DATA).exists():
+        if (data_dir / JOURNAL_FILE).stat().st_size and not (data_dir / DATA_FILE).exists():
             # The journal belongs to an LMDB file that was moved away.
-            set_aside(data_dir, *JOURNALS)
-    return opened(
+            set_aside(data_dir, *JOURNAL_FILES)
+    return open_or_replace(
         lambda: LmdbPins(data_dir, owner=owner, is_durable=True),
         data_dir,
-        *JOURNALS,
+        *JOURNAL_FILES,
         on_unusable=on_unusable,
     )
 
 
-def opened(
+def open_or_replace(
     open_store: Callable[[], T],
     directory: Path,
     *other_files: str,
@@ -153,7 +153,7 @@ def stores_set_aside(data_dir: Path) -> list[Path]:
         found = (
             match
             for subfolder in ("", "values/")
-            for match in data_dir.glob(f"{subfolder}{DATA}*{ASIDE}")
+            for match in data_dir.glob(f"{subfolder}{DATA_FILE}*{ASIDE}")
         )
         return sorted(path for path in found if path.stat().st_size)
     except OSError:

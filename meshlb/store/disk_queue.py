@@ -22,16 +22,17 @@ import trio
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.net.containment import Contained, call_each, run_once
 
-HUNG_S: Final = 20.0
+HUNG_AFTER_S: Final = 20.0
 """How long a job may take before the disk is considered failed, like a full one."""
 
 COMMAND_WAIT_S_MAX: Final = 6.0
 """How long an operator's command waits for this disk; the command line gives up after 10 s."""
 
 WAITERS_MAX: Final = 4_096
-"""The most callbacks of `after` that wait for one batch; with more, the oldest is dropped."""
+"""The most callbacks of `call_when_done` that wait for one batch; with more, the oldest is dropped.
+"""
 
-_PART: Final = "files in data_dir"
+_COMPONENT: Final = "files in data_dir"
 """The name under which a bug in a job or a callback is reported."""
 
 T = TypeVar("T")
@@ -48,10 +49,10 @@ class _Batch:
         self.waiters: deque[Callable[[], object]] = deque(maxlen=WAITERS_MAX)
         self.has_jobs = trio.Event()
 
-    def release(self) -> None:
+    def call_waiters(self) -> None:
         """Call and remove all waiters; an exception in one does not stop the others."""
         while self.waiters:
-            with Contained(_PART):
+            with Contained(_COMPONENT):
                 self.waiters.popleft()()
 
 
@@ -59,10 +60,10 @@ class DiskQueue:
     """The queue of disk jobs that the parts of one cluster member share."""
 
     def __init__(self) -> None:
-        self._next = _Batch()
+        self._next_batch = _Batch()
         """The batch that collects new jobs."""
-        self._current: _Batch | None = None
-        self._failed = _Batch()
+        self._running_batch: _Batch | None = None
+        self._retry_batch = _Batch()
         """The jobs that have raised an exception; they run again with the next batch."""
         self._is_running = self._is_hung = False
 
@@ -76,39 +77,39 @@ class DiskQueue:
         and the job is tried again with the next batch.
         """
         if self._is_running:
-            self._next.jobs[key] = job, on_result
-            self._next.has_jobs.set()
+            self._next_batch.jobs[key] = job, on_result
+            self._next_batch.has_jobs.set()
         else:
-            with self._attempt(key, job, on_result):
+            with self._retry_on_failure(key, job, on_result):
                 on_result(job())
 
     @contextmanager
-    def _attempt(
+    def _retry_on_failure(
         self, key: Hashable, job: Callable[[], T], on_result: Callable[[T], object]
     ) -> Iterator[None]:
         """Report an exception in the block as a bug, and keep the job for another try."""
-        with Contained(_PART) as attempt:
+        with Contained(_COMPONENT) as attempt:
             yield
-            self._failed.jobs.pop(key, None)
+            self._retry_batch.jobs.pop(key, None)
         if attempt.has_failed:
-            self._failed.jobs[key] = job, on_result
+            self._retry_batch.jobs[key] = job, on_result
 
     @property
-    def _last(self) -> _Batch | None:
+    def _newest_batch(self) -> _Batch | None:
         """The batch that has the most recent job; None if no job is queued or running."""
-        return self._next if self._next.jobs else self._current
+        return self._next_batch if self._next_batch.jobs else self._running_batch
 
-    def after(self, callback: Callable[[], object]) -> None:
+    def call_when_done(self, callback: Callable[[], object]) -> None:
         """Call `callback` once all jobs submitted so far have ended, or the disk hangs."""
-        if self._last is None or self._is_hung:
+        if self._newest_batch is None or self._is_hung:
             callback()
         else:
-            self._last.waiters.append(callback)
+            self._newest_batch.waiters.append(callback)
 
     async def wait(self, *, spent_s: float = 0.0) -> bool:
         """Wait for all jobs submitted so far, on behalf of an operator's command.
 
-        Like `after`, this stops waiting once the disk is considered hung.
+        Like `call_when_done`, this stops waiting once the disk is considered hung.
 
         Args:
             spent_s: how long the command has waited already; it is deducted from the time limit.
@@ -117,11 +118,11 @@ class DiskQueue:
             False if a job has raised an exception, or if `COMMAND_WAIT_S_MAX` has passed.
         """
         ended = trio.Event()
-        self.after(ended.set)
+        self.call_when_done(ended.set)
         if not ended.is_set():
             with trio.move_on_after(max(0.0, COMMAND_WAIT_S_MAX - spent_s)):
                 await ended.wait()
-        return ended.is_set() and not self._failed.jobs
+        return ended.is_set() and not self._retry_batch.jobs
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run jobs until this task is cancelled, and then finish those that are still queued."""
@@ -129,39 +130,39 @@ class DiskQueue:
         task_status.started()
         try:
             while True:
-                await self._next.has_jobs.wait()
+                await self._next_batch.has_jobs.wait()
                 await self._run_batch()
         finally:
-            while self._next.jobs:
+            while self._next_batch.jobs:
                 await self._run_batch()
             self._is_running = False
 
     async def _run_batch(self) -> None:
-        batch = self._current = self._next
-        self._next = _Batch()
+        batch = self._running_batch = self._next_batch
+        self._next_batch = _Batch()
         result_callbacks = []
 
         # The shield lets the batch finish even if the node is stopping.
         with trio.CancelScope(shield=True):
-            for key, (job, on_result) in (self._failed.jobs | batch.jobs).items():
+            for key, (job, on_result) in (self._retry_batch.jobs | batch.jobs).items():
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(run_once, _PART, self._notice_hang, batch)
-                    with self._attempt(key, job, on_result):
+                    nursery.start_soon(run_once, _COMPONENT, self._watchdog, batch)
+                    with self._retry_on_failure(key, job, on_result):
                         result_callbacks.append(partial(on_result, await in_own_thread(job)))
                     nursery.cancel_scope.cancel()  # This stops the watchdog.
 
         if self._is_hung:
             _log.info("the disk of data_dir responds again")
-        self._current = None
+        self._running_batch = None
         self._is_hung = False
-        call_each(_PART, result_callbacks)
-        batch.release()
+        call_each(_COMPONENT, result_callbacks)
+        batch.call_waiters()
 
-    async def _notice_hang(self, batch: _Batch) -> None:
-        """Declare the disk hung and call all waiters, unless cancelled within `HUNG_S`."""
-        await trio.sleep(HUNG_S)
+    async def _watchdog(self, batch: _Batch) -> None:
+        """Declare the disk hung and call all waiters, unless cancelled within `HUNG_AFTER_S`."""
+        await trio.sleep(HUNG_AFTER_S)
         if not self._is_hung:
             _log.error("the disk of data_dir does not respond; changes wait in memory")
         self._is_hung = True
-        batch.release()
-        self._next.release()
+        batch.call_waiters()
+        self._next_batch.call_waiters()

@@ -4,9 +4,9 @@
 
 Durability: the stores of a node are opened with `is_durable`. LMDB then flushes new pages before it
 writes the meta page that refers to them, and flushes that page too. So a commit is on the disk once
-it ends, and no power cut can harm an earlier one. Such a commit waits for the disk, so `begin`
-leaves it to a thread. Programs that fill a store while no node is running do not set `is_durable`:
-their store is safe only after `sync` or `close`.
+it ends, and no power cut can harm an earlier one. Such a commit waits for the disk, so
+`begin_commit` leaves it to a thread. Programs that fill a store while no node is running do not set
+`is_durable`: their store is safe only after `sync` or `close`.
 
 The memory map is read-only, so that a full disk causes an error and not a SIGBUS. The only map to
 which LMDB writes is its reader table; see `lock_file`.
@@ -24,11 +24,11 @@ import lmdb
 
 from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
 from meshlb.store import integrity, lock_file
-from meshlb.store.files import flush_names
+from meshlb.store.files import fsync_directory
 from meshlb.store.integrity import Owner
 from meshlb.store.lock_file import READERS_MAX
 
-MAP_BYTES_FIRST = 256 * 1024 * 1024
+INITIAL_MAP_BYTES = 256 * 1024 * 1024
 """The initial size of the memory map, which is doubled whenever it is full.
 
 It takes address space, not memory, and is enough for about three million pins.
@@ -46,7 +46,7 @@ The store of pins has the most: `meta`, `names`, and two stick tables of three d
 
 T = TypeVar("T")
 
-Failure = lmdb.Error | None
+CommitFailure = lmdb.Error | None
 """Why a commit has failed; None if it has succeeded."""
 
 
@@ -56,8 +56,8 @@ class Environment:
     Attributes:
         lmdb: the environment.
         directory: the folder of its files.
-        readers: the inode number of LMDB's reader table, by which a worker process checks that it
-            uses the same table; see `lock_file`.
+        reader_table_id: the inode number of LMDB's reader table, by which a worker process checks
+            that it uses the same table; see `lock_file`.
         on_write: called at the end of `write`, with whether the transaction was committed. The
             store of pins also calls it after a commit to its journal.
         on_reopened: called when all tables have to be opened again. That is the case when `lmdb`
@@ -70,7 +70,7 @@ class Environment:
         *,
         owner: Owner | None = None,
         contents: str = integrity.PINS,
-        map_bytes: int = MAP_BYTES_FIRST,
+        map_bytes: int = INITIAL_MAP_BYTES,
         is_durable: bool = False,
         is_shared: bool = True,
     ) -> None:
@@ -94,32 +94,32 @@ class Environment:
         self._contents = contents
         self.on_write: Callable[[bool], None] = lambda committed: None
         self.on_reopened: Callable[[], None] = lambda: None
-        self._reader: Any = None
+        self._shared_reader: Any = None
         """The read transaction that all reads share until the next write; None if none is open."""
         self.is_durable = is_durable
         self._is_shared = is_shared
         self.needs_sync = True
         """Whether there may be commits that `sync` has not flushed."""
-        self._lock = lock_directory(data_dir)
+        self._lock_fd = lock_directory(data_dir)
         """The descriptor that holds the lock on the directory; -1 after `close`."""
         try:
-            self._check(owner)
+            self._check_store(owner)
             lock_file.prepare(data_dir)
             if is_durable:
-                _create(data_dir)
+                _create_if_missing(data_dir)
             self.lmdb = self._open(map_bytes)
-            self.readers = lock_file.number(data_dir)
+            self.reader_table_id = lock_file.reader_table_id(data_dir)
         except BaseException:
             self.close()
             raise
 
-    def _check(self, owner: Owner | None) -> None:
+    def _check_store(self, owner: Owner | None) -> None:
         """Check the store for damage, and that it belongs to the cluster of `owner`.
 
         If it fails both checks, the error about the other cluster is the one that is raised.
         """
         try:
-            self._is_sound = integrity.check_pages(self.directory, contents=self._contents)
+            self._is_known_intact = integrity.check_pages(self.directory, contents=self._contents)
         except DamagedStoreError:
             self._check_owner(owner)
             raise
@@ -129,11 +129,11 @@ class Environment:
         if owner is not None:
             integrity.check_owner(self.directory, owner, contents=self._contents)
 
-    def read(self) -> Any:
+    def read_transaction(self) -> Any:
         """Return a read transaction that sees every commit so far, and is valid until `write`."""
-        if self._reader is None:
-            self._reader = self.lmdb.begin()
-        return self._reader
+        if self._shared_reader is None:
+            self._shared_reader = self.lmdb.begin()
+        return self._shared_reader
 
     def _open(self, map_bytes: int) -> Any:
         return _open(
@@ -160,15 +160,15 @@ class Environment:
                 return min(MAP_BYTES_MAX, self.used_bytes + disk.f_bavail * disk.f_frsize)
         return MAP_BYTES_MAX
 
-    def free_readers(self) -> None:
+    def clear_dead_readers(self) -> None:
         """Clear the reader slots of dead processes, so that LMDB can reuse the pages they read."""
         self.lmdb.reader_check()
 
     def _end_reader(self) -> None:
         """End the shared read transaction, because LMDB cannot reuse the pages that it sees."""
-        if self._reader is not None:
-            self._reader.abort()
-            self._reader = None
+        if self._shared_reader is not None:
+            self._shared_reader.abort()
+            self._shared_reader = None
 
     def write(self, action: Callable[[Any], T], *, is_reported: bool = True) -> T:
         """Run `action` in one write transaction, and again with a larger map if the map is full.
@@ -195,15 +195,16 @@ class Environment:
                 with self.lmdb.begin(write=True) as transaction:
                     return action(transaction)
             except lmdb.Error as error:
-                self._recover(error)
+                self._grow_map_or_raise(error)
 
-    def begin(self, action: Callable[[Any], None]) -> Callable[[], Failure]:
+    def begin_commit(self, action: Callable[[Any], None]) -> Callable[[], CommitFailure]:
         """Run `action` in a write transaction, and leave its commit to a thread.
 
-        Readers see the old state until `end`, which must be called before the next transaction.
+        Readers see the old state until `end_commit`, which must be called before the next
+        transaction.
 
         Returns:
-            A function that commits the transaction. Pass its result to `end`.
+            A function that commits the transaction. Pass its result to `end_commit`.
 
         Raises:
             StoreError: the disk is full or fails; nothing was written.
@@ -211,11 +212,11 @@ class Environment:
         self._end_reader()
         while True:
             try:
-                return self._begin(action)
+                return self._try_begin_commit(action)
             except lmdb.Error as error:
-                self._recover(error)
+                self._grow_map_or_raise(error)
 
-    def _begin(self, action: Callable[[Any], None]) -> Callable[[], Failure]:
+    def _try_begin_commit(self, action: Callable[[Any], None]) -> Callable[[], CommitFailure]:
         transaction = self.lmdb.begin(write=True)
         try:
             action(transaction)
@@ -224,11 +225,11 @@ class Environment:
             raise
         # Open the read transaction now, because none may be opened while the commit writes the meta
         # page.
-        self.read()
+        self.read_transaction()
         return partial(_commit, transaction)
 
-    def end(self, failure: Exception | None) -> bool:
-        """Finish the commit that `begin` has started; `failure` is what its function returned.
+    def end_commit(self, failure: Exception | None) -> bool:
+        """Finish the commit that `begin_commit` has started; `failure` is what its function returned.
 
         Returns:
             True if the commit has succeeded. False if the memory map was full: it has grown now,
@@ -240,10 +241,10 @@ class Environment:
         self._end_reader()
         self.needs_sync |= not self.is_durable
         if failure is not None:
-            self._recover(failure)
+            self._grow_map_or_raise(failure)
         return failure is None
 
-    def _recover(self, failure: Exception) -> None:
+    def _grow_map_or_raise(self, failure: Exception) -> None:
         """Double the memory map if `failure` says that it is full; otherwise raise StoreError."""
         if isinstance(failure, lmdb.MapFullError):
             map_bytes = self.lmdb.info()["map_size"] * 2
@@ -256,20 +257,22 @@ class Environment:
             return
 
         if isinstance(failure, lmdb.CorruptedError | lmdb.PageNotFoundError):
-            self._is_sound = False
-            raise integrity.damaged(self.directory, str(failure), contents=self._contents)
+            self._is_known_intact = False
+            raise integrity.damaged_store_error(
+                self.directory, str(failure), contents=self._contents
+            )
 
-        self._revive()
-        raise self.unwritable(failure) from failure
+        self._reopen_after_panic()
+        raise self.write_error(failure) from failure
 
-    def unwritable(self, failure: Exception) -> StoreError:
+    def write_error(self, failure: Exception) -> StoreError:
         """Return the error for a disk that is full or fails."""
         # LMDB reports an incomplete write as an I/O error, so the free space is added to show
         # whether the disk is full.
         free_space = f"{_free_bytes(self.directory):,} bytes free"
         return StoreError(f"cannot write to {self.directory}, {free_space}: {failure}")
 
-    def _revive(self) -> None:
+    def _reopen_after_panic(self) -> None:
         """Reopen the environment if LMDB has panicked, as after a failed write of a meta page."""
         try:
             self.lmdb.begin().abort()
@@ -290,20 +293,20 @@ class Environment:
             self.lmdb.sync(True)
         except lmdb.Error as error:
             self.needs_sync = True
-            self._is_sound = False  # The kernel may have dropped what it could not write.
+            self._is_known_intact = False  # The kernel may have dropped what it could not write.
             raise StoreError(f"cannot flush {self.directory}: {error}") from error
 
     def close(self) -> None:
         """Flush and close the store. Closing twice does no harm."""
         environment = getattr(self, "lmdb", None)  # It is missing if `__init__` has failed.
-        if environment is not None and self._lock >= 0:
-            self._close(environment)
-        if self._lock >= 0:
+        if environment is not None and self._lock_fd >= 0:
+            self._flush_and_close(environment)
+        if self._lock_fd >= 0:
             lock_file.discard(self.directory)
-            os.close(self._lock)
-            self._lock = -1
+            os.close(self._lock_fd)
+            self._lock_fd = -1
 
-    def _close(self, environment: Any) -> None:
+    def _flush_and_close(self, environment: Any) -> None:
         self._end_reader()
         try:
             if self.needs_sync:
@@ -313,11 +316,11 @@ class Environment:
         else:
             environment.close()
             # Without the mark, the next start checks every page for damage.
-            if self._is_sound:
+            if self._is_known_intact:
                 integrity.mark_clean(self.directory)
 
 
-def _commit(transaction: Any) -> Failure:
+def _commit(transaction: Any) -> CommitFailure:
     """Commit `transaction`; return the error instead of raising it, and None on success."""
     try:
         transaction.commit()
@@ -326,14 +329,14 @@ def _commit(transaction: Any) -> Failure:
     return None
 
 
-def _create(directory: Path) -> None:
+def _create_if_missing(directory: Path) -> None:
     """Create the LMDB file atomically if it is missing or empty.
 
     LMDB does not flush the first two pages of a new file. So the file is created under a temporary
     name, flushed, and then renamed.
     """
-    path = directory / integrity.DATA
-    temporary_path = directory / f"{integrity.DATA}.new"
+    path = directory / integrity.DATA_FILE
+    temporary_path = directory / f"{integrity.DATA_FILE}.new"
     try:
         if path.exists() and path.stat().st_size:
             return
@@ -344,15 +347,15 @@ def _create(directory: Path) -> None:
     except (OSError, lmdb.Error) as error:
         reason = str(error).removeprefix(f"{temporary_path}: ")
         raise StoreError(f"data_dir {directory} cannot be used: {reason}") from error
-    _flush_names(directory)
+    _fsync_with_parents(directory)
 
 
-def _flush_names(directory: Path) -> None:
+def _fsync_with_parents(directory: Path) -> None:
     """Fsync `directory` and its two parents; otherwise a power cut may lose even a flushed file."""
     # The node's own directory may be new as well.
     for folder in (directory, *directory.absolute().parents[:2]):
         with contextlib.suppress(OSError):  # Directories above may be unreadable.
-            flush_names(folder)
+            fsync_directory(folder)
 
 
 def _free_bytes(directory: Path) -> int:
@@ -405,7 +408,7 @@ def _open(
             meminit=True,  # Otherwise unused parts of pages would leak freed memory to the disk.
         )
     except (lmdb.InvalidError, lmdb.CorruptedError) as error:
-        raise integrity.damaged(directory, str(error), contents=contents) from error
+        raise integrity.damaged_store_error(directory, str(error), contents=contents) from error
     except lmdb.VersionMismatchError as error:
         raise UnusableStoreError(
             f"the store in {directory} was written by an LMDB of another format: install the"
@@ -415,7 +418,7 @@ def _open(
     except lmdb.Error as error:
         # A full disk leaves an empty file, which the next start would take for a damaged one.
         with contextlib.suppress(OSError):
-            if not (directory / integrity.DATA).stat().st_size:
-                (directory / integrity.DATA).unlink()
+            if not (directory / integrity.DATA_FILE).stat().st_size:
+                (directory / integrity.DATA_FILE).unlink()
         reason = str(error).removeprefix(f"{directory}: ")
         raise StoreError(f"data_dir {directory} cannot be used: {reason}") from error

@@ -21,7 +21,7 @@ from meshlb.errors import StoreError, WireError
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import CLUSTER_SECRET_BYTES, NodeName
 from meshlb.store.damaged_files import DamagedFileError
-from meshlb.store.retired_secrets import note_retired, retired_in
+from meshlb.store.retired_secrets import read_removal_markers, write_removal_markers
 from meshlb.wire.codec import decode, encode, record_codec
 from meshlb.wire.messages import KeyOverride, KeyringState, MemberUpdate, Message, Override
 from meshlb.wire.seal import CLUSTER_LABEL_BYTES, ClusterLabel, key_id_of
@@ -35,7 +35,7 @@ def write_private(path: Path, content: bytes, *, is_durable: bool = True) -> Non
     Raises:
         StoreError: the file cannot be written.
     """
-    temporary_path = _draft_of(path)
+    temporary_path = _temporary_path(path)
     try:
         descriptor = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(descriptor, "wb") as file:
@@ -45,16 +45,16 @@ def write_private(path: Path, content: bytes, *, is_durable: bool = True) -> Non
                 os.fsync(file.fileno())
         temporary_path.replace(path)
         if is_durable:
-            flush_names(path.parent)
+            fsync_directory(path.parent)
     except OSError as error:
         raise StoreError(f"{path}: {error.strerror}") from error
 
 
-def _draft_of(path: Path) -> Path:
+def _temporary_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.new")
 
 
-def flush_names(directory: Path) -> None:
+def fsync_directory(directory: Path) -> None:
     """Fsync `directory`, so that new and renamed files in it survive a power cut."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -77,7 +77,7 @@ def read_private(path: Path) -> bytes | None:
         raise StoreError(f"{path}: {error.strerror}") from error
 
 
-def own_secret(data_dir: Path) -> bytes:
+def standalone_secret(data_dir: Path) -> bytes:
     """Return the secret of a node without a cluster; generate it at the first start.
 
     Raises:
@@ -162,14 +162,14 @@ class ClusterFile(Generic[T]):
                 _log.warning(
                     "a state file in data_dir belongs to another cluster; it is unused, and kept"
                     " at this path",
-                    kept=str(self._of(label)),
+                    kept=str(self._path_for_cluster(label)),
                 )
-                _move(self._path, self._of(label))
+                _rename_if_exists(self._path, self._path_for_cluster(label))
                 content = None
 
         # If the node has been in its present cluster before, restore the file from that time.
         if content is None:
-            _move(self._of(self._label), self._path)
+            _rename_if_exists(self._path_for_cluster(self._label), self._path)
             content = read_private(self._path)
         if content is None:
             return None
@@ -193,7 +193,7 @@ class ClusterFile(Generic[T]):
                     return self._unpack(file.read())
         return None
 
-    def _of(self, label: ClusterLabel | bytes) -> Path:
+    def _path_for_cluster(self, label: ClusterLabel | bytes) -> Path:
         """Return the path that the file of the cluster `label` has while the node is in another."""
         assert self._path is not None
         return self._path.with_name(f"{self._path.name}.{label.hex()}")
@@ -225,7 +225,7 @@ class ClusterFile(Generic[T]):
         return True
 
 
-def _move(source: Path, target: Path) -> None:
+def _rename_if_exists(source: Path, target: Path) -> None:
     """Rename `source` to `target`; do nothing if `source` does not exist."""
     try:
         source.replace(target)
@@ -250,7 +250,7 @@ class KeyringFile(ClusterFile[KeyringState]):
     """
 
     @property
-    def _retired(self) -> Path | None:
+    def _markers_folder(self) -> Path | None:
         """The folder with the marker files of removed secrets; None without a `data_dir`."""
         name = f"retired-secrets.{self._label.hex()}"
         return None if self._path is None else self._path.with_name(name)
@@ -266,35 +266,39 @@ class KeyringFile(ClusterFile[KeyringState]):
         try:
             keyring = super().load()
         except DamagedFileError as damage:
-            if self._has_complete_notes():
+            if self._has_complete_markers():
                 raise
             raise StoreError(f"{damage}. Only this file said which secrets were removed") from None
         if keyring is not None:
             with suppress(StoreError):  # A full disk must not keep the node from starting.
-                self._note(keyring)  # A release up to 0.3.1 may have saved it without markers.
-                self._mark_notes_complete()
+                self._write_markers(
+                    keyring
+                )  # A release up to 0.3.1 may have saved it without markers.
+                self._declare_markers_complete()
         return keyring
 
     def save(self, value: KeyringState) -> None:
-        self._note(value)
+        self._write_markers(value)
         super().save(value)
-        self._mark_notes_complete()
+        self._declare_markers_complete()
 
-    def _mark_notes_complete(self) -> None:
+    def _declare_markers_complete(self) -> None:
         """Create the empty `keyring.new`, which shows that every removal has its marker file."""
-        if self._path is not None and not self._has_complete_notes():
+        if self._path is not None and not self._has_complete_markers():
             with suppress(OSError):  # Without that file, a damaged keyring merely stops the node.
                 os.close(
-                    os.open(_draft_of(self._path), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+                    os.open(
+                        _temporary_path(self._path), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600
+                    )
                 )
-                flush_names(self._path.parent)
+                fsync_directory(self._path.parent)
 
-    def _has_complete_notes(self) -> bool:
-        if self._path is None or self._retired is None:
+    def _has_complete_markers(self) -> bool:
+        if self._path is None or self._markers_folder is None:
             return False
-        temporary_path = _draft_of(self._path)
+        temporary_path = _temporary_path(self._path)
         return (
-            self._retired.is_dir()
+            self._markers_folder.is_dir()
             and temporary_path.is_file()
             and temporary_path.stat().st_size == 0
         )
@@ -304,16 +308,22 @@ class KeyringFile(ClusterFile[KeyringState]):
 
         They include old removals for which the keyring no longer has space.
         """
-        return () if self._retired is None else retired_in(self._retired, by=by)
+        return (
+            ()
+            if self._markers_folder is None
+            else read_removal_markers(self._markers_folder, by=by)
+        )
 
-    def _note(self, state: KeyringState) -> None:
+    def _write_markers(self, state: KeyringState) -> None:
         """Update the marker files to match the removed and the installed secrets of `state`."""
         installed = [*(key_id_of(key.secret) for key in state.installed), *state.held]
         try:
-            if self._retired is not None and note_retired(self._retired, state.removed, installed):
-                flush_names(self._retired)
+            if self._markers_folder is not None and write_removal_markers(
+                self._markers_folder, state.removed, installed
+            ):
+                fsync_directory(self._markers_folder)
         except OSError as error:
-            raise StoreError(f"{self._retired}: {error.strerror}") from error
+            raise StoreError(f"{self._markers_folder}: {error.strerror}") from error
 
 
 _pack_keyring, _unpack_keyring = record_codec(KeyringState)

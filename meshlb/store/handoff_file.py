@@ -12,7 +12,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-LEFT_BYTES_MAX: Final = 1 << 20
+HANDOFF_BYTES_MAX: Final = 1 << 20
 """The limit for reading the file; meshlb never writes more."""
 
 
@@ -20,7 +20,7 @@ class HandoffFile:
     """The handoff file of this process, and the content of the previous one.
 
     Attributes:
-        found: the bytes that the previous process has left; empty if there are none.
+        inherited: the bytes that the previous process has left; empty if there are none.
         fd: the descriptor of the new file; None if it cannot be created, or is closed. If this
             process is killed, a helper process may write to the file in its place.
     """
@@ -30,20 +30,20 @@ class HandoffFile:
 
         If the directory is not writable, the next process finds nothing.
         """
-        self.found = b""
+        self.inherited = b""
         self.fd: int | None = None
         try:
             with contextlib.suppress(FileNotFoundError):
                 with path.open("rb") as file:
-                    content = file.read(LEFT_BYTES_MAX)
+                    content = file.read(HANDOFF_BYTES_MAX)
                 path.unlink()
-                self.found = content
+                self.inherited = content
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             self.fd = os.open(path, flags, 0o600)
         except OSError:
             return
 
-    def leave(self, content: bytes) -> None:
+    def write_and_close(self, content: bytes) -> None:
         """Write `content` for the next process, and close the file."""
         if self.fd is not None:
             with contextlib.suppress(OSError):

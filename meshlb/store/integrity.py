@@ -24,17 +24,17 @@ from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
 from meshlb.files.kept_program import child_python
 from meshlb.records import dataclass
 from meshlb.store import walk
-from meshlb.store.damaged_files import free_suffix, set_file_aside
-from meshlb.store.files import flush_names, read_private, write_private
+from meshlb.store.damaged_files import set_file_aside, unused_suffix
+from meshlb.store.files import fsync_directory, read_private, write_private
 
-DATA: Final = "data.mdb"
-LOCK: Final = "lock.mdb"
-CLEAN: Final = "clean"
-OWNER: Final = "owner"
+DATA_FILE: Final = "data.mdb"
+LOCK_FILE: Final = "lock.mdb"
+CLEAN_FILE: Final = "clean"
+OWNER_FILE: Final = "owner"
 PINS: Final = "pins"
 """The default for the `contents` arguments, which tell error messages what a store holds."""
 
-ENDINGS_BY_DAMAGE: Final = frozenset(
+DAMAGE_SIGNALS: Final = frozenset(
     {
         signal.SIGABRT,
         signal.SIGALRM,
@@ -68,17 +68,17 @@ def check_pages(directory: Path, *, contents: str = PINS) -> bool:
     """
     set_aside_if_empty(directory)
     try:
-        with (directory / DATA).open("rb") as file:
+        with (directory / DATA_FILE).open("rb") as file:
             if not file.read(1):
                 return True  # An empty file has no pages to check.
     except FileNotFoundError:
         return True
     except OSError as error:
-        raise _unreachable(directory, error) from error
+        raise _unusable_directory_error(directory, error) from error
 
     unchecked_reason = ""
-    if read_private(directory / CLEAN) != _fingerprint(directory):
-        unchecked_reason = _read_through(directory, contents)
+    if read_private(directory / CLEAN_FILE) != _fingerprint(directory):
+        unchecked_reason = _check_in_subprocess(directory, contents)
     if unchecked_reason:
         _log.warning(
             "could not check a store in data_dir for damage: using it unchecked",
@@ -86,9 +86,9 @@ def check_pages(directory: Path, *, contents: str = PINS) -> bool:
         )
 
     try:
-        (directory / CLEAN).unlink(missing_ok=True)
+        (directory / CLEAN_FILE).unlink(missing_ok=True)
     except OSError as error:
-        raise _unreachable(directory, error) from error
+        raise _unusable_directory_error(directory, error) from error
     return not unchecked_reason
 
 
@@ -99,11 +99,11 @@ def set_aside_if_empty(directory: Path) -> None:
     cause this.
     """
     with suppress(OSError, StoreError):
-        if (directory / OWNER).exists() and not (directory / DATA).stat().st_size:
-            set_file_aside(directory / DATA, "it is empty")
+        if (directory / OWNER_FILE).exists() and not (directory / DATA_FILE).stat().st_size:
+            set_file_aside(directory / DATA_FILE, "it is empty")
 
 
-def _read_through(directory: Path, contents: str) -> str:
+def _check_in_subprocess(directory: Path, contents: str) -> str:
     """Run the program `walk`, which reads every page of the store, in a child process.
 
     Returns:
@@ -133,12 +133,12 @@ def _read_through(directory: Path, contents: str) -> str:
         return f"cannot start the checking process: {error}"
 
     if process.returncode < 0:  # A signal has killed the child.
-        if -process.returncode not in ENDINGS_BY_DAMAGE:
+        if -process.returncode not in DAMAGE_SIGNALS:
             return f"the checking process was killed by {_signal_name(-process.returncode)}"
         reason = f"reading it crashes with {_signal_name(-process.returncode)}"
-        raise damaged(directory, reason, contents=contents)
-    if process.returncode == walk.DAMAGED and process.stdout.strip():
-        raise damaged(directory, _last_line(process.stdout), contents=contents)
+        raise damaged_store_error(directory, reason, contents=contents)
+    if process.returncode == walk.EXIT_DAMAGED and process.stdout.strip():
+        raise damaged_store_error(directory, _last_line(process.stdout), contents=contents)
     if process.returncode:
         return _last_line(process.stderr) or f"status {process.returncode}"
     return ""
@@ -158,7 +158,7 @@ def _last_line(text: str) -> str:
 def mark_clean(directory: Path) -> None:
     """Mark a store as closed and flushed, so that the next start need not read all of it."""
     try:
-        write_private(directory / CLEAN, _fingerprint(directory), is_durable=False)
+        write_private(directory / CLEAN_FILE, _fingerprint(directory), is_durable=False)
     except (OSError, StoreError) as error:
         _log.info(
             "cannot mark a store in data_dir as cleanly closed: the next start will check all of"
@@ -168,25 +168,25 @@ def mark_clean(directory: Path) -> None:
 
 
 @contextmanager
-def distrusted(directory: Path) -> Iterator[None]:
+def forcing_full_check(directory: Path) -> Iterator[None]:
     """Make a store that is opened in this block check every page, even after a clean shutdown.
 
     A bad disk block does not change the mtime, so the file `clean` cannot rule out such damage.
     """
-    paths = [path for path in directory.iterdir() if path.name != LOCK]
+    paths = [path for path in directory.iterdir() if path.name != LOCK_FILE]
     last_write_ns = max(path.lstat().st_mtime_ns for path in paths)
-    (directory / CLEAN).unlink(missing_ok=True)
+    (directory / CLEAN_FILE).unlink(missing_ok=True)
     yield
 
     # Values that releases up to 0.4.1 have stored are dated by the last write in the directory, so
     # the new file `clean` must not look more recent than that.
     with suppress(OSError):
-        os.utime(directory / CLEAN, ns=(last_write_ns, last_write_ns))
+        os.utime(directory / CLEAN_FILE, ns=(last_write_ns, last_write_ns))
 
 
 def _fingerprint(directory: Path) -> bytes:
     """Return the size and mtime of the LMDB file, in the form that the file `clean` has."""
-    stat = (directory / DATA).stat()
+    stat = (directory / DATA_FILE).stat()
     return b"%d %d\n" % (stat.st_size, stat.st_mtime_ns)
 
 
@@ -208,13 +208,13 @@ def check_owner(directory: Path, owner: Owner, *, contents: str = PINS) -> None:
         UnusableStoreError: the store belongs to another cluster.
         StoreError: the file with the owner cannot be read or written.
     """
-    path = directory / OWNER
+    path = directory / OWNER_FILE
     expected_text = f'cluster = "{owner.cluster}"\nnode = "{owner.node}"\n'
     saved_text = read_private(path)
     if saved_text == expected_text.encode():
         return
 
-    if saved_text is not None and (directory / DATA).exists():
+    if saved_text is not None and (directory / DATA_FILE).exists():
         try:
             saved = Owner(**tomllib.loads(saved_text.decode()))
         except (ValueError, TypeError):
@@ -222,9 +222,9 @@ def check_owner(directory: Path, owner: Owner, *, contents: str = PINS) -> None:
             saved = owner
         if saved.cluster != owner.cluster:
             raise UnusableStoreError(
-                f"expected the {contents} of {_named(owner.cluster)} in {directory}, and found "
-                f"those of {_named(saved.cluster)}: give this node a data_dir of its own, or move "
-                f"{DATA} away; if only the name has changed, remove {path}"
+                f"expected the {contents} of {_describe_cluster(owner.cluster)} in {directory}, and found "
+                f"those of {_describe_cluster(saved.cluster)}: give this node a data_dir of its own, or move "
+                f"{DATA_FILE} away; if only the name has changed, remove {path}"
             )
         if saved.node != owner.node:
             _log.warning(
@@ -237,7 +237,7 @@ def check_owner(directory: Path, owner: Owner, *, contents: str = PINS) -> None:
     write_private(path, expected_text.encode())
 
 
-def _named(cluster: str) -> str:
+def _describe_cluster(cluster: str) -> str:
     return f'the cluster "{cluster}"' if cluster else "a node without a cluster"
 
 
@@ -253,27 +253,29 @@ def set_aside(directory: Path, *other_files: str) -> Path:
         StoreError: the files cannot be renamed.
     """
     names = [
-        name for name in (DATA, LOCK, OWNER, CLEAN, *other_files) if (directory / name).exists()
+        name
+        for name in (DATA_FILE, LOCK_FILE, OWNER_FILE, CLEAN_FILE, *other_files)
+        if (directory / name).exists()
     ]
-    suffix = free_suffix(*(directory / name for name in names))
+    suffix = unused_suffix(*(directory / name for name in names))
     try:
         for name in names:
             os.replace(directory / name, directory / f"{name}{suffix}")
             # The data file is renamed first, and each rename is flushed, so that no power cut
             # leaves the data in place without its owner or its key.
-            flush_names(directory)
+            fsync_directory(directory)
     except OSError as error:
-        raise _unreachable(directory, error) from error
-    return directory / f"{DATA}{suffix}"
+        raise _unusable_directory_error(directory, error) from error
+    return directory / f"{DATA_FILE}{suffix}"
 
 
-def damaged(directory: Path, reason: str, *, contents: str = PINS) -> DamagedStoreError:
+def damaged_store_error(directory: Path, reason: str, *, contents: str = PINS) -> DamagedStoreError:
     """Return the error for a store that cannot be read."""
     return DamagedStoreError(
-        f"the store in {directory} is damaged ({reason}); move {DATA} and {LOCK} away and start"
+        f"the store in {directory} is damaged ({reason}); move {DATA_FILE} and {LOCK_FILE} away and start"
         f" again: the {contents} come back from the other nodes"
     )
 
 
-def _unreachable(directory: Path, error: OSError) -> StoreError:
+def _unusable_directory_error(directory: Path, error: OSError) -> StoreError:
     return StoreError(f"data_dir {directory} cannot be used: {error.strerror}")

@@ -28,17 +28,17 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.errors import StoreError, UnusableStoreError
-from meshlb.store.files import flush_names, read_private
-from meshlb.store.integrity import damaged
+from meshlb.store.files import fsync_directory, read_private
+from meshlb.store.integrity import damaged_store_error
 
-JOURNAL: Final = "journal"
+JOURNAL_FILE: Final = "journal"
 """The name of the main journal file, which is next to the LMDB files."""
 
-BRIDGE: Final = "journal.bridge"
+BRIDGE_FILE: Final = "journal.bridge"
 """The name of the second journal file, which takes new pins during a checkpoint of the first."""
-JOURNALS: Final = JOURNAL, BRIDGE
+JOURNAL_FILES: Final = JOURNAL_FILE, BRIDGE_FILE
 
-_IN_BRIDGE: Final = b"brdg"
+_BRIDGE_GENERATION_PREFIX: Final = b"brdg"
 """The prefix of the ids of generations that are in the bridge file."""
 
 JOURNAL_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -49,34 +49,34 @@ It holds some thousand changes, which LMDB writes in some milliseconds.
 
 GENERATION_BYTES: Final = 8
 
-_HEAD: Final = struct.Struct(f"<{GENERATION_BYTES}sII")
+_HEADER: Final = struct.Struct(f"<{GENERATION_BYTES}sII")
 """The header of an entry: its generation, its sequence number, and the length of its payload.
 
 A CRC-32 of header and payload follows, and then the payload.
 """
-_CHECK: Final = struct.Struct("<I")
-_BEFORE: Final = _HEAD.size + _CHECK.size
+_CHECKSUM: Final = struct.Struct("<I")
+_PAYLOAD_OFFSET: Final = _HEADER.size + _CHECKSUM.size
 _END_MARK: Final = b"meshlb journal end\n"
 _PAGE_BYTES: Final = 4_096
-_AHEAD_BYTES: Final = 256 * 1024
+_PREFETCH_BYTES: Final = 256 * 1024
 """How much of the file the kernel is asked to cache, from where the next entry is written."""
 
 
-def file_of(generation: bytes) -> str:
+def journal_file_of(generation: bytes) -> str:
     """Return the name of the journal file that has the entries of `generation`."""
-    return BRIDGE if generation.startswith(_IN_BRIDGE) else JOURNAL
+    return BRIDGE_FILE if generation.startswith(_BRIDGE_GENERATION_PREFIX) else JOURNAL_FILE
 
 
-def new_generation(name: str = JOURNAL) -> bytes:
+def new_generation(name: str = JOURNAL_FILE) -> bytes:
     """Return a random generation id for the journal file `name`."""
-    prefix = _IN_BRIDGE if name == BRIDGE else b"j"
+    prefix = _BRIDGE_GENERATION_PREFIX if name == BRIDGE_FILE else b"j"
     return prefix + os.urandom(GENERATION_BYTES - len(prefix))
 
 
 class Journal:
     """A journal file that is open for writing until `close`.
 
-    `append`, `mark_end` and `flush` may be called in any thread.
+    `write_and_flush`, `mark_end` and `flush` may be called in any thread.
 
     Attributes:
         has_failed: whether a write or a flush has failed in this generation. Further changes then
@@ -84,7 +84,9 @@ class Journal:
             write.
     """
 
-    def __init__(self, directory: Path, name: str = JOURNAL, *, flushes_name: bool = True) -> None:
+    def __init__(
+        self, directory: Path, name: str = JOURNAL_FILE, *, flushes_name: bool = True
+    ) -> None:
         """Open or create the journal file `name` in `directory`.
 
         If `flushes_name` is False, the directory is not fsynced until `resize`.
@@ -95,27 +97,27 @@ class Journal:
         self._path = directory / name
         self._generation = b""
         """The id with which new entries begin; empty while the journal is not in use."""
-        self._number = self._end = 0
-        self._room_bytes = JOURNAL_BYTES_MAX
+        self._next_sequence_number = self._write_offset = 0
+        self._capacity_bytes = JOURNAL_BYTES_MAX
         """The space for entries; the end mark is at this offset."""
         self.has_failed = False
         try:
             flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
             self._descriptor = os.open(self._path, flags, 0o600)
             if flushes_name:
-                flush_names(directory)
+                fsync_directory(directory)
         except OSError as error:
             raise StoreError(f"{self._path}: {error.strerror}") from error
 
-    def resize(self, room_bytes: int) -> bool:
+    def resize(self, capacity_bytes: int) -> bool:
         """Set the space for entries, and write the end mark; return whether that has succeeded.
 
         Call this only when LMDB no longer needs the entries in this file.
         """
-        self._room_bytes = room_bytes
+        self._capacity_bytes = capacity_bytes
         try:
-            os.ftruncate(self._descriptor, room_bytes)
-            flush_names(self._path.parent)
+            os.ftruncate(self._descriptor, capacity_bytes)
+            fsync_directory(self._path.parent)
             # A file without links has been deleted, so the next start would not find it.
             return os.fstat(self._descriptor).st_nlink > 0 and self.mark_end()
         except OSError:
@@ -127,33 +129,33 @@ class Journal:
             os.ftruncate(self._descriptor, 0)
 
     def mark_end(self) -> bool:
-        """Write the mark that `check_end` expects, and return whether it is on the disk."""
+        """Write the mark that `check_end_mark` expects, and return whether it is on the disk."""
         try:
-            if not self._is_marked():
-                os.pwrite(self._descriptor, _END_MARK, self._room_bytes)
+            if not self._has_end_mark():
+                os.pwrite(self._descriptor, _END_MARK, self._capacity_bytes)
             os.fdatasync(self._descriptor)
             # Reading the file has cached it in large chunks, and a small write would make a whole
             # chunk dirty. So drop the cache, and prefetch only the part that is written next.
             os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-            os.posix_fadvise(self._descriptor, 0, _AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
+            os.posix_fadvise(self._descriptor, 0, _PREFETCH_BYTES, os.POSIX_FADV_WILLNEED)
         except OSError:
             return False
         return True
 
-    def _is_marked(self) -> bool:
-        return os.pread(self._descriptor, len(_END_MARK), self._room_bytes) == _END_MARK
+    def _has_end_mark(self) -> bool:
+        return os.pread(self._descriptor, len(_END_MARK), self._capacity_bytes) == _END_MARK
 
-    def begin(self, generation: bytes) -> None:
+    def begin_generation(self, generation: bytes) -> None:
         """Start `generation` at the beginning of the file, because LMDB has all entries so far."""
         self._generation = generation
-        self._number = 0
-        self._end = 0
+        self._next_sequence_number = 0
+        self._write_offset = 0
         self.has_failed = False
 
-    def has_room(self, payload_bytes: int) -> bool:
+    def has_space_for(self, payload_bytes: int) -> bool:
         """Return whether the journal is writable, and has space for a payload of this size."""
-        end = self._end + _BEFORE + payload_bytes
-        return self.is_writable and end <= self._room_bytes
+        end = self._write_offset + _PAYLOAD_OFFSET + payload_bytes
+        return self.is_writable and end <= self._capacity_bytes
 
     @property
     def is_writable(self) -> bool:
@@ -161,33 +163,33 @@ class Journal:
         return bool(self._generation) and not self.has_failed
 
     @property
-    def filled(self) -> float:
+    def fill_ratio(self) -> float:
         """The fraction of the journal that is in use, from 0 to 1."""
-        return self._end / max(1, self._room_bytes)
+        return self._write_offset / max(1, self._capacity_bytes)
 
-    def append(self, group: bytes) -> OSError | None:
+    def write_and_flush(self, payload: bytes) -> OSError | None:
         """Append an entry and flush it to the disk; return the error, or None on success."""
-        return self.write(group, is_durable=True)
+        return self.write(payload, is_durable=True)
 
-    def write(self, group: bytes, *, is_durable: bool = False) -> OSError | None:
+    def write(self, payload: bytes, *, is_durable: bool = False) -> OSError | None:
         """Append an entry; return the error, or None on success.
 
         The entry survives a crash of the process. With `is_durable` it is flushed, and so also
         survives a power cut.
         """
-        header = _HEAD.pack(self._generation, self._number, len(group))
-        remaining = header + _CHECK.pack(zlib.crc32(group, zlib.crc32(header))) + group
+        header = _HEADER.pack(self._generation, self._next_sequence_number, len(payload))
+        remaining = header + _CHECKSUM.pack(zlib.crc32(payload, zlib.crc32(header))) + payload
         try:
             while remaining:
-                written = os.pwrite(self._descriptor, remaining, self._end)
-                self._end += written
+                written = os.pwrite(self._descriptor, remaining, self._write_offset)
+                self._write_offset += written
                 remaining = remaining[written:]
             if is_durable:
                 os.fdatasync(self._descriptor)
         except OSError as error:
             self.has_failed = True
             return error
-        self._number += 1
+        self._next_sequence_number += 1
         return None
 
     def flush(self) -> None:
@@ -198,10 +200,12 @@ class Journal:
         """
         try:
             os.fdatasync(self._descriptor)
-            if not os.fstat(self._descriptor).st_nlink or not self._is_marked():
+            if not os.fstat(self._descriptor).st_nlink or not self._has_end_mark():
                 raise OSError(errno.ENOENT, "it was removed or emptied")
             # A write to a part of a page would wait for the disk if that page is not cached.
-            os.posix_fadvise(self._descriptor, self._end, _AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
+            os.posix_fadvise(
+                self._descriptor, self._write_offset, _PREFETCH_BYTES, os.POSIX_FADV_WILLNEED
+            )
         except OSError as error:
             self.has_failed = True
             raise StoreError(f"cannot flush {self._path}: {error.strerror}") from error
@@ -219,39 +223,39 @@ class JournalTail:
     def __init__(self, directory: Path) -> None:
         """Open the journal in `directory`; if there is none, only `read` fails."""
         self.generation = b""
-        self._end = 0
+        self._read_offset = 0
         self._descriptors: dict[str, int] = {}
-        for name in JOURNALS:
+        for name in JOURNAL_FILES:
             with suppress(FileNotFoundError):
                 descriptor = os.open(directory / name, os.O_RDONLY | os.O_CLOEXEC)
                 # Turn read-ahead off: it caches large chunks, which the writer would make dirty.
                 os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
                 self._descriptors[name] = descriptor
 
-    def begin(self, generation: bytes) -> None:
+    def begin_generation(self, generation: bytes) -> None:
         """Continue with the first entry of `generation`."""
         self.generation = generation
-        self._end = 0
+        self._read_offset = 0
 
     def read(self) -> Iterator[bytes]:
         """Yield the payloads of the entries completed since the last call; may raise OSError."""
         generation = self.generation
         read_bytes = _PAGE_BYTES
-        descriptor = self._descriptors.get(file_of(generation), -1)
+        descriptor = self._descriptors.get(journal_file_of(generation), -1)
         while generation:  # An empty generation means that the store has no journal.
-            content = os.pread(descriptor, read_bytes, self._end)
+            content = os.pread(descriptor, read_bytes, self._read_offset)
             offset = 0
-            while content.startswith(generation, offset) and (entry := _group_at(content, offset)):
+            while content.startswith(generation, offset) and (entry := _entry_at(content, offset)):
                 yield entry[1]
-                offset += _BEFORE + len(entry[1])
-            self._end += offset
+                offset += _PAYLOAD_OFFSET + len(entry[1])
+            self._read_offset += offset
 
             # Stop at the end of the file, or if the next bytes cannot begin another entry.
             next_bytes = content[offset : offset + GENERATION_BYTES]
             if len(content) < read_bytes or not generation.startswith(next_bytes):
                 return
             if not offset:  # An entry begins here, but it was not read completely.
-                if _BEFORE + _HEAD.unpack_from(content)[2] <= read_bytes:
+                if _PAYLOAD_OFFSET + _HEADER.unpack_from(content)[2] <= read_bytes:
                     return  # It fits into what was read, so it is still being written.
                 read_bytes *= 4
 
@@ -261,7 +265,7 @@ class JournalTail:
             os.close(self._descriptors.popitem()[1])
 
 
-def check_end(directory: Path, name: str = JOURNAL, *, contents: str) -> None:
+def check_end_mark(directory: Path, name: str = JOURNAL_FILE, *, contents: str) -> None:
     """Check that a journal file still ends with the mark that `Journal.mark_end` has written.
 
     Raises:
@@ -276,10 +280,10 @@ def check_end(directory: Path, name: str = JOURNAL, *, contents: str) -> None:
     except OSError as error:
         raise StoreError(f"{directory / name}: {error.strerror}") from error
     if end != _END_MARK:
-        raise damaged(directory, "its journal has lost its end", contents=contents)
+        raise damaged_store_error(directory, "its journal has lost its end", contents=contents)
 
 
-def groups_in(
+def read_entries(
     directory: Path, generation: bytes, *, contents: str, ends_at_gap: bool = False
 ) -> Iterator[bytes]:
     """Yield the payloads of the entries of `generation` in a store's journal, in order.
@@ -293,46 +297,46 @@ def groups_in(
         UnusableStoreError: an entry other than the last one is damaged.
         StoreError: the file cannot be read.
     """
-    for expected, (number, payload) in enumerate(numbered_groups(directory, generation)):
+    for expected, (number, payload) in enumerate(numbered_entries(directory, generation)):
         if number != expected:
             if ends_at_gap:
                 return
-            raise gap_before(number, directory, contents=contents)
+            raise gap_error(number, directory, contents=contents)
         yield payload
 
 
-def gap_before(number: int, directory: Path, *, contents: str) -> UnusableStoreError:
+def gap_error(number: int, directory: Path, *, contents: str) -> UnusableStoreError:
     """Return the error for a journal that has lost a flushed entry before the entry `number`."""
     reason = f"group {number + 1} of its journal follows a damaged one"
-    return damaged(directory, reason, contents=contents)
+    return damaged_store_error(directory, reason, contents=contents)
 
 
-def numbered_groups(directory: Path, generation: bytes) -> Iterator[tuple[int, bytes]]:
+def numbered_entries(directory: Path, generation: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield (sequence number, payload) of each intact entry of `generation`.
 
     Raises:
         StoreError: the file cannot be read.
     """
-    content = read_private(directory / file_of(generation)) or b""
+    content = read_private(directory / journal_file_of(generation)) or b""
     offset = 0
-    if not content.startswith(generation) and _group_at(content, 0):
+    if not content.startswith(generation) and _entry_at(content, 0):
         return  # The file begins with an intact entry of another generation.
     while (offset := content.find(generation, offset)) >= 0:
-        if (entry := _group_at(content, offset)) is None:
+        if (entry := _entry_at(content, offset)) is None:
             offset += 1  # The entry is damaged, and its length may be too, so search for the next.
             continue
         yield entry
-        offset += _BEFORE + len(entry[1])
+        offset += _PAYLOAD_OFFSET + len(entry[1])
 
 
-def _group_at(content: bytes, start: int) -> tuple[int, bytes] | None:
+def _entry_at(content: bytes, start: int) -> tuple[int, bytes] | None:
     """Return (sequence number, payload) of the entry at `start`; None unless it is intact."""
-    if start + _BEFORE > len(content):
+    if start + _PAYLOAD_OFFSET > len(content):
         return None
-    header = content[start : start + _HEAD.size]
-    _, number, payload_bytes = _HEAD.unpack(header)
-    (checksum,) = _CHECK.unpack_from(content, start + _HEAD.size)
-    payload = content[start + _BEFORE : start + _BEFORE + payload_bytes]
+    header = content[start : start + _HEADER.size]
+    _, number, payload_bytes = _HEADER.unpack(header)
+    (checksum,) = _CHECKSUM.unpack_from(content, start + _HEADER.size)
+    payload = content[start + _PAYLOAD_OFFSET : start + _PAYLOAD_OFFSET + payload_bytes]
     is_intact = (
         len(payload) == payload_bytes and zlib.crc32(payload, zlib.crc32(header)) == checksum
     )

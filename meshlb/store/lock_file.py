@@ -19,7 +19,7 @@ from typing import Final
 import structlog
 
 from meshlb.files.memory_files import SHARED_MEMORY
-from meshlb.store.integrity import LOCK
+from meshlb.store.integrity import LOCK_FILE
 
 SETTLED_S: Final = 60.0
 """The age from which an unlocked reader table is considered abandoned.
@@ -27,7 +27,7 @@ SETTLED_S: Final = 60.0
 A live process would have locked its table by then.
 """
 
-_NAMES: Final = "meshlb-readers-"
+_NAME_PREFIX: Final = "meshlb-readers-"
 
 READERS_MAX: Final = 1_024
 """The most processes and threads that can read at the same time; each worker counts as one.
@@ -39,11 +39,11 @@ _READER_BYTES: Final = 64
 _TABLE_BYTES: Final = (READERS_MAX + 64) * _READER_BYTES
 """One cache line of the processor for each reader, and some for the header of the table."""
 
-_own: Final[set[Path]] = set()
+_tables_in_use: Final[set[Path]] = set()
 """The reader tables that this process uses.
 
-`_sweep` must not open them, because closing any descriptor of a file releases the process's POSIX
-locks on it, and so LMDB's.
+`_remove_abandoned_tables` must not open them, because closing any descriptor of a file releases the
+process's POSIX locks on it, and so LMDB's.
 """
 
 _log = structlog.get_logger(__name__)
@@ -51,11 +51,11 @@ _log = structlog.get_logger(__name__)
 
 def prepare(directory: Path) -> None:
     """Create an empty reader table for the store in `directory`, which this process has locked."""
-    link = directory / LOCK
+    link = directory / LOCK_FILE
     try:
-        table_path = _make(link, _prefix(directory))
-        _link(link, table_path)
-        _own.add(table_path)
+        table_path = _create_in_shared_memory(link, _table_name_prefix(directory))
+        _point_link_to(link, table_path)
+        _tables_in_use.add(table_path)
     except (OSError, AttributeError) as error:  # Some systems have no `os.posix_fallocate`.
         _log.info(
             "cannot keep a store's LMDB lock file in memory: using the disk", reason=str(error)
@@ -66,10 +66,10 @@ def prepare(directory: Path) -> None:
             _allocate(link, os.O_CREAT)
 
 
-def number(directory: Path) -> int:
+def reader_table_id(directory: Path) -> int:
     """Return the inode number of the reader table of the store in `directory`; 0 if it has none."""
     try:
-        return (directory / LOCK).stat().st_ino
+        return (directory / LOCK_FILE).stat().st_ino
     except OSError:
         return 0
 
@@ -80,22 +80,22 @@ def discard(directory: Path) -> None:
     The link stays, because a full disk might have no space for a new one.
     """
     with contextlib.suppress(OSError):
-        table_path = Path(os.readlink(directory / LOCK))
-        if table_path.name.startswith(_prefix(directory)):
-            _own.discard(table_path)
+        table_path = Path(os.readlink(directory / LOCK_FILE))
+        if table_path.name.startswith(_table_name_prefix(directory)):
+            _tables_in_use.discard(table_path)
             table_path.unlink()
 
 
-def _prefix(directory: Path) -> str:
+def _table_name_prefix(directory: Path) -> str:
     """Return the prefix of the file names of this directory's reader tables.
 
     It contains the directory's device and inode, so a copy of the directory gets another prefix.
     """
     stat = directory.stat()
-    return f"{_NAMES}{stat.st_dev:x}-{stat.st_ino:x}-"
+    return f"{_NAME_PREFIX}{stat.st_dev:x}-{stat.st_ino:x}-"
 
 
-def _make(link: Path, prefix: str) -> Path:
+def _create_in_shared_memory(link: Path, prefix: str) -> Path:
     """Create a reader table in shared memory, and return its path.
 
     If possible it gets the path to which `link` already points, so that the link can stay.
@@ -106,18 +106,18 @@ def _make(link: Path, prefix: str) -> Path:
             with contextlib.suppress(FileNotFoundError):
                 table_path.unlink()
             return _allocate(table_path, os.O_CREAT | os.O_EXCL)
-    _sweep()
+    _remove_abandoned_tables()
     return _allocate(SHARED_MEMORY / (prefix + secrets.token_hex(8)), os.O_CREAT | os.O_EXCL)
 
 
-def _sweep() -> None:
+def _remove_abandoned_tables() -> None:
     """Remove the reader tables that killed nodes have left in shared memory.
 
     LMDB holds a lock on a table that is in use, so a table that can be locked is abandoned. But
     trying to lock a new table could make its store look damaged, so only old ones are tried. Their
     age is measured against the folder's ctime, not this process's clock.
     """
-    for table_path in set(SHARED_MEMORY.glob(f"{_NAMES}*")) - _own:
+    for table_path in set(SHARED_MEMORY.glob(f"{_NAME_PREFIX}*")) - _tables_in_use:
         with contextlib.suppress(OSError), table_path.open("r+b") as file:
             if SHARED_MEMORY.stat().st_ctime - os.fstat(file.fileno()).st_ctime >= SETTLED_S:
                 fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # This raises if it is in use.
@@ -138,11 +138,11 @@ def _allocate(table_path: Path, flags: int) -> Path:
     return table_path
 
 
-def _link(link: Path, table_path: Path) -> None:
+def _point_link_to(link: Path, table_path: Path) -> None:
     """Atomically point `link` to `table_path`; if that fails, remove the table and raise."""
     if link.is_symlink() and os.readlink(link) == str(table_path):
         return
-    temporary_link = link.with_name(f"{LOCK}.new")
+    temporary_link = link.with_name(f"{LOCK_FILE}.new")
     try:
         temporary_link.unlink(missing_ok=True)
         temporary_link.symlink_to(table_path)

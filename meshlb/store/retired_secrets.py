@@ -14,17 +14,17 @@ from meshlb.errors import StoreError
 from meshlb.model import KEY_ID_BYTES, KeyId, NodeName
 from meshlb.wire.messages import KeyOverride
 
-_NAME: Final = re.compile(rf"([0-9a-f]{{{2 * KEY_ID_BYTES}}})-([0-9]{{1,20}})")
+_MARKER_NAME: Final = re.compile(rf"([0-9a-f]{{{2 * KEY_ID_BYTES}}})-([0-9]{{1,20}})")
 
 
-def retired_in(folder: Path, *, by: NodeName) -> tuple[KeyOverride, ...]:
+def read_removal_markers(folder: Path, *, by: NodeName) -> tuple[KeyOverride, ...]:
     """Return the removals that the marker files record, as if the node `by` had made them.
 
     Raises:
         StoreError: the folder cannot be read.
     """
     try:
-        matches = [_NAME.fullmatch(path.name) for path in folder.iterdir()]
+        matches = [_MARKER_NAME.fullmatch(path.name) for path in folder.iterdir()]
     except FileNotFoundError:
         return ()
     except OSError as error:
@@ -34,7 +34,9 @@ def retired_in(folder: Path, *, by: NodeName) -> tuple[KeyOverride, ...]:
     )
 
 
-def note_retired(folder: Path, removed: Iterable[KeyOverride], installed: Iterable[KeyId]) -> bool:
+def write_removal_markers(
+    folder: Path, removed: Iterable[KeyOverride], installed: Iterable[KeyId]
+) -> bool:
     """Create a marker file for each of the `removed` secrets.
 
     An existing marker stays until its secret is `installed` again, or a marker for another removal
@@ -48,7 +50,7 @@ def note_retired(folder: Path, removed: Iterable[KeyOverride], installed: Iterab
     """
     wanted = {f"{removal.key_id.hex()}-{removal.stamp_ms}" for removal in removed}
     folder.mkdir(mode=0o700, exist_ok=True)
-    present = {path.name for path in folder.iterdir() if _NAME.fullmatch(path.name)}
+    present = {path.name for path in folder.iterdir() if _MARKER_NAME.fullmatch(path.name)}
 
     # Keep the old markers of all secrets that the arguments do not mention.
     mentioned = {name.split("-")[0] for name in wanted} | {key_id.hex() for key_id in installed}

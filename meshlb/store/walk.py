@@ -2,8 +2,8 @@
 
 LMDB trusts its pages. A damaged page can cause an error, an endless loop or the end of the process,
 so `meshlb.store.integrity` has this program read a store that may be damaged. The exit status is 0
-for a good store. For a damaged one, the program prints the fault and exits with `DAMAGED`, or a
-signal ends it, which is SIGPROF for an endless loop. Any other problem is only written to stderr.
+for a good store. For a damaged one, the program prints the fault and exits with `EXIT_DAMAGED`, or
+a signal ends it, which is SIGPROF for an endless loop. Any other problem is only written to stderr.
 
 Imports nothing of meshlb, and not even `pathlib`, to start fast.
 """
@@ -18,7 +18,7 @@ import lmdb
 TABLES_MAX = 32
 """The most named databases in one LMDB file, with a reserve for those of later versions."""
 
-DAMAGED = 1
+EXIT_DAMAGED = 1
 """The exit status for a damaged store."""
 
 WALK_S_MAX = 120
@@ -83,4 +83,4 @@ if __name__ == "__main__":
         if isinstance(error, SYSTEM_ERRORS) or type(error) is lmdb.Error:
             sys.exit(str(error))
         print(error)
-        sys.exit(DAMAGED)
+        sys.exit(EXIT_DAMAGED)

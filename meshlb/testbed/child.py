@@ -17,7 +17,7 @@ import trio
 
 from meshlb.net.addresses import namespaces
 
-GRACE_S: Final = 6.0
+STOP_GRACE_S: Final = 6.0
 """How long a process may take to exit after SIGTERM, before it is killed."""
 POLL_S: Final = 0.02
 """The time between two checks of whether the process has exited.
@@ -30,7 +30,7 @@ PR_SET_PDEATHSIG: Final = 1
 _LIBC: Final = ctypes.CDLL(None)
 
 
-def begin(network: int | None = None) -> None:
+def prepare_child(network: int | None = None) -> None:
     """Have the child killed when its parent dies, and move it to the namespace `network`, if any.
 
     This is a `preexec_fn`, which runs between fork and exec, so it must not take any lock.
@@ -57,9 +57,9 @@ class Child:
             network: the descriptor of a network namespace in which to run it.
         """
         self.name = name
-        self._network = network
+        self._netns_fd = network
         self._arguments = [sys.executable, "-m", *arguments]
-        self._log = log
+        self._log_path = log
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -79,14 +79,14 @@ class Child:
         as the parent's death, and trio's worker threads come and go.
         """
         assert not self.is_running
-        with self._log.open("ab") as log:
+        with self._log_path.open("ab") as log:
             self._process = subprocess.Popen(
                 self._arguments,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                preexec_fn=partial(begin, self._network),
+                preexec_fn=partial(prepare_child, self._netns_fd),
             )
 
     async def wait(self) -> int:
@@ -106,7 +106,7 @@ class Child:
         if self._process is None or not self.is_running:
             return
         self._process.terminate()
-        with trio.move_on_after(GRACE_S):
+        with trio.move_on_after(STOP_GRACE_S):
             await self.wait()
         self.kill()
         self._process.wait()
@@ -114,12 +114,12 @@ class Child:
     def log_tail(self) -> str:
         """Return the end of the log, for a process that ended unexpectedly."""
         with contextlib.suppress(OSError):
-            lines = self._log.read_text(encoding="utf-8", errors="replace").splitlines()
+            lines = self._log_path.read_text(encoding="utf-8", errors="replace").splitlines()
             return "\n".join(lines[-LOG_TAIL_LINES:])
         return ""
 
 
-def ending(status: int) -> str:
+def describe_exit(status: int) -> str:
     """Describe the exit `status` of a process, as in "exited with 1"."""
     return (
         f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with {status}"

@@ -11,7 +11,7 @@ import trio
 from trio_websocket import ConnectionClosed, HandshakeError
 
 from meshlb.core.protocols.http.cookie_jar import CookieJar
-from meshlb.net.websocket_client import answered, open_websocket
+from meshlb.net.websocket_client import handshake_header_values, open_websocket
 
 CONNECTION_ERRORS: Final = (
     OSError,
@@ -32,14 +32,14 @@ class ClientSession:
     def __init__(
         self, cookies: Mapping[str, str] | None = None, *, fields: Mapping[str, str] | None = None
     ) -> None:
-        self._own_fields = dict(fields or {})
+        self._fixed_fields = dict(fields or {})
         self.jar = CookieJar(**(cookies or {}))
 
     @property
-    def fields(self) -> dict[str, str]:
+    def header_fields(self) -> dict[str, str]:
         """The header fields for each request of this client."""
-        cookies = self.jar.field
-        return {**self._own_fields, **({"Cookie": cookies} if cookies else {})}
+        cookies = self.jar.cookie_header
+        return {**self._fixed_fields, **({"Cookie": cookies} if cookies else {})}
 
     @asynccontextmanager
     async def open_websocket(
@@ -57,10 +57,10 @@ class ClientSession:
         async with open_websocket(
             address,
             path,
-            fields={**self.fields, **(fields or {})},
+            fields={**self.header_fields, **(fields or {})},
             timeout_s=timeout_s,
         ) as socket:
-            self.jar.keep(answered(socket, "set-cookie"), time.time())
+            self.jar.update(handshake_header_values(socket, "set-cookie"), time.time())
             yield socket
 
 
@@ -68,16 +68,16 @@ class RequestPacer:
     """A rate limiter for `rate` requests per second, in order of arrival and without bursts."""
 
     def __init__(self, rate: float) -> None:
-        self._every_s = 1 / rate
+        self._interval_s = 1 / rate
         self._next_at = 0.0
 
-    async def turn(self) -> None:
+    async def acquire(self) -> None:
         """Wait until the next request may be sent. Idle time earns no credit for later requests."""
         send_at = max(trio.current_time(), self._next_at)
-        self._next_at = send_at + self._every_s
+        self._next_at = send_at + self._interval_s
         await trio.sleep_until(send_at)
 
 
-def another(nodes: Sequence[N], former: N | None) -> N:
+def pick_other_node(nodes: Sequence[N], previous: N | None) -> N:
     """Return a random node to reconnect to, other than the previous one if there is a choice."""
-    return random.choice([node for node in nodes if node != former] or nodes)
+    return random.choice([node for node in nodes if node != previous] or nodes)

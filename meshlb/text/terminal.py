@@ -28,12 +28,12 @@ def legible_lines(text: str) -> str:
     return "\n".join(map(legible, text.split("\n")))
 
 
-def legible_answer(value: Any) -> Any:
+def legible_json(value: Any) -> Any:
     """Apply `legible` to all strings in a value read from JSON, including its keys."""
     if isinstance(value, str):
         return legible(value)
     if isinstance(value, list):
-        return [legible_answer(item) for item in value]
+        return [legible_json(item) for item in value]
     if isinstance(value, dict):
-        return {legible(name): legible_answer(item) for name, item in value.items()}
+        return {legible(name): legible_json(item) for name, item in value.items()}
     return value

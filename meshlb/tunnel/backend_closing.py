@@ -26,26 +26,27 @@ from meshlb.net.containment import abort_after_bug
 from meshlb.net.native_clients import NativeClient
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_pair_of
-from meshlb.tunnel.registry import Tunnels, tunnel_of
+from meshlb.tunnel.registry import Tunnels, as_python_tunnel
 from meshlb.tunnel.surplus_closing import EXAMINED_MAX
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import QUIET_LATE_S, QUIET_S, SWEEP_S, WebSocketClosing
 from meshlb.upstream.backend import ALL_ADDRESSES, Backend
 
-COMMAND_S: Final = 1.0
+COMMAND_TTL_S: Final = 1.0
 """How long a command stays in force, so that closing ends soon after the operator stops it."""
 
-INTERRUPT_S: Final = 0.5
+INTERRUPT_AFTER_S: Final = 0.5
 """How long a drain waits for a WebSocket's backend to pause, so that no message is lost.
 
 After that, the Close frame follows the next complete message.
 """
 
-CUT_S: Final = 10.0
+CUT_AFTER_S: Final = 10.0
 """How long a drain waits for the end of a message, such as a large one to a slow client."""
 
-ROOM_CUT_S: Final = 0.5
-"""Replaces `CUT_S` when a room has moved, as its clients miss messages until they reconnect."""
+ROOM_CUT_AFTER_S: Final = 0.5
+"""Replaces `CUT_AFTER_S` when a room has moved, as its clients miss messages until they reconnect.
+"""
 
 
 IsLeaving = Callable[[SessionKey | None, object], bool]
@@ -61,7 +62,7 @@ class _ClosingTimes(NamedTuple):
     """When to stop waiting for that pause, and to look for the end of a message as well."""
     cut_at: float
     """When to close the tunnel in any case."""
-    lapses_at: float
+    expires_at: float
     """When the command expires. A WebSocket that has had no Close frame by then stays open."""
 
 
@@ -81,33 +82,33 @@ class BackendClosing:
         self._reactor = reactor
         self._tunnels = tunnels
         self._end_streams = end_streams
-        self._closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
-        self._due: dict[Tunnel, _ClosingTimes] = {}
+        self._websocket_closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
+        self._scheduled: dict[Tunnel, _ClosingTimes] = {}
         self._has_command = trio.Event()
 
     def close(self, backend: Backend, upto: int, keys: Collection[SessionKey] = ()) -> None:
         """Close the tunnels to `backend` with a drain position below `upto`, or one of `keys`."""
 
         def is_leaving(key: SessionKey | None, connection: object) -> bool:
-            return key in keys or (upto > 0 and position(key, connection) < upto)
+            return key in keys or (upto > 0 and drain_position(key, connection) < upto)
 
         # The last step of a drain covers all positions, and accepts a shorter pause.
         quiet_s = QUIET_S if upto < POSITIONS else QUIET_LATE_S
         now = trio.current_time()
-        lapses_at = math.inf if keys else now + COMMAND_S
-        times = _ClosingTimes(quiet_s, now + INTERRUPT_S, now + CUT_S, lapses_at)
+        lapses_at = math.inf if keys else now + COMMAND_TTL_S
+        times = _ClosingTimes(quiet_s, now + INTERRUPT_AFTER_S, now + CUT_AFTER_S, lapses_at)
         self._reactor.update_time()
         self._end_streams(backend, is_leaving)
 
         def schedule_if_leaving(candidate: Tunnel | NativeClient) -> None:
-            tunnel = tunnel_of(candidate)
+            tunnel = as_python_tunnel(candidate)
             if tunnel is not None and is_leaving(tunnel.key, tunnel):
                 self._schedule_closing(tunnel, times)
 
         # Turning a tunnel of the C code into a Python object is work, so select the likely ones
         # first, and convert them in batches.
         native_tunnels = []
-        for candidate in self._tunnels.to(backend):
+        for candidate in self._tunnels.to_backend(backend):
             if isinstance(candidate, Tunnel):
                 schedule_if_leaving(candidate)
                 continue
@@ -115,31 +116,31 @@ class BackendClosing:
             # Without a key, the position depends on the Python object, which does not exist yet.
             if (key is None and upto > 0) or is_leaving(key, candidate):
                 native_tunnels.append(candidate)
-        self._reactor.in_turns(native_tunnels, schedule_if_leaving)
+        self._reactor.for_each_in_batches(native_tunnels, schedule_if_leaving)
 
     def close_quickly(self, tunnel: Tunnel) -> None:
         """Close a tunnel of a room that has moved, without waiting for a pause."""
         now = trio.current_time()
         self._schedule_closing(
-            tunnel, _ClosingTimes(QUIET_LATE_S, now, now + ROOM_CUT_S, now + COMMAND_S)
+            tunnel, _ClosingTimes(QUIET_LATE_S, now, now + ROOM_CUT_AFTER_S, now + COMMAND_TTL_S)
         )
         # The old server saves the room only once all its clients have left.
-        self._closing.hurry(tunnel, now + ROOM_CUT_S)
+        self._websocket_closing.shorten_reply_deadline(tunnel, now + ROOM_CUT_AFTER_S)
 
     def _schedule_closing(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
-        """Schedule the closing of a tunnel; a repeated command can postpone only `lapses_at`."""
-        earliest = _ClosingTimes._make(map(min, times, self._due.get(tunnel, times)))
-        self._due[tunnel] = earliest._replace(lapses_at=times.lapses_at)
+        """Schedule the closing of a tunnel; a repeated command can postpone only `expires_at`."""
+        earliest = _ClosingTimes._make(map(min, times, self._scheduled.get(tunnel, times)))
+        self._scheduled[tunnel] = earliest._replace(expires_at=times.expires_at)
         self._has_command.set()
 
     async def run(self) -> None:
         """Carry out commands until cancelled."""
         while True:
             await self._has_command.wait()
-            while self._due or self._closing.unanswered:
+            while self._scheduled or self._websocket_closing.unanswered_count:
                 self._reactor.update_time()  # The reactor's cached time advances only at events.
-                self._closing.end_unanswered()
-                for _ in range(0, len(self._due), EXAMINED_MAX):
+                self._websocket_closing.end_unanswered()
+                for _ in range(0, len(self._scheduled), EXAMINED_MAX):
                     self._sweep()
                     await trio.lowlevel.checkpoint()
                 await trio.sleep(SWEEP_S)
@@ -147,46 +148,46 @@ class BackendClosing:
 
     def _sweep(self) -> None:
         """Advance the closing of the first `EXAMINED_MAX` tunnels; unfinished ones queue again."""
-        for tunnel in list(islice(self._due, EXAMINED_MAX)):
-            times = self._due.pop(tunnel)
+        for tunnel in list(islice(self._scheduled, EXAMINED_MAX)):
+            times = self._scheduled.pop(tunnel)
             try:
                 if not tunnel.params.is_websocket:
-                    self._cut(tunnel, times)
-                elif self._closing.may_ask(tunnel):
+                    self._reset_when_delivered(tunnel, times)
+                elif self._websocket_closing.needs_close_frame(tunnel):
                     self._close_websocket(tunnel, times)
             except Exception:
                 abort_after_bug(tunnel)
 
-    def _cut(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
+    def _reset_when_delivered(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
         """Reset a tunnel that is not a WebSocket, or queue it again.
 
         A reset discards the bytes that are still on their way, so wait for those while there is
         time.
         """
-        if trio.current_time() >= min(times.cut_at, times.lapses_at):
+        if trio.current_time() >= min(times.cut_at, times.expires_at):
             tunnel.cut()
-        elif not tunnel.owes_bytes:
+        elif not tunnel.has_unacked_bytes:
             tunnel.cut_client_first()
         if not tunnel.closed:
-            self._due[tunnel] = times
+            self._scheduled[tunnel] = times
 
     def _close_websocket(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
         """Send a Close frame if the backend pauses; else give up, cut or wait, as `times` says."""
-        closing = self._closing
+        closing = self._websocket_closing
         now = trio.current_time()
-        if closing.ask(tunnel, quiet_s=times.quiet_s):
+        if closing.send_close_if_quiet(tunnel, quiet_s=times.quiet_s):
             return
-        if now > times.lapses_at:
-            closing.spare(tunnel)
+        if now > times.expires_at:
+            closing.cancel_pending_close(tunnel)
         elif now >= times.cut_at:
-            closing.end(tunnel)
+            closing.force_close(tunnel)
         else:
             if now >= times.interrupt_at:
-                closing.interrupt(tunnel)
-            self._due[tunnel] = times
+                closing.close_after_next_message(tunnel)
+            self._scheduled[tunnel] = times
 
 
-def position(key: SessionKey | None, connection: object) -> int:
+def drain_position(key: SessionKey | None, connection: object) -> int:
     """Return a session's drain position; a drain closes lower positions first.
 
     Without a key, the position is a hash of the identity of `connection`.

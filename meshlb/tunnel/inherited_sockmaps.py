@@ -23,7 +23,7 @@ from meshlb.tunnel.tunnel import SockmapSlot, TunnelEnd, TunnelState
 
 log = structlog.get_logger()
 
-_ROW: Final = struct.Struct("=8xQ32x")
+_COUNTER_ROW: Final = struct.Struct("=8xQ32x")
 """The BPF program's counters for one socket; only the bytes passed to user space are read."""
 
 
@@ -57,13 +57,15 @@ class Sockmap:
         with ExitStack() as opened:
             for file in files:
                 opened.enter_context(file)
-            rows = mmap.mmap(files[1].fileno(), 2 * pairs_max * _ROW.size, prot=mmap.PROT_READ)
-            self._rows = opened.enter_context(rows)
+            rows = mmap.mmap(
+                files[1].fileno(), 2 * pairs_max * _COUNTER_ROW.size, prot=mmap.PROT_READ
+            )
+            self._counter_rows = opened.enter_context(rows)
             weakref.finalize(self, opened.pop_all().close)
 
     def passed_bytes(self, slot: int) -> int:
         """Return how many bytes the BPF program has passed to user space for socket `slot`."""
-        passed: int = _ROW.unpack_from(self._rows, slot * _ROW.size)[0]
+        passed: int = _COUNTER_ROW.unpack_from(self._counter_rows, slot * _COUNTER_ROW.size)[0]
         return passed
 
 
@@ -92,13 +94,13 @@ class SockmapEnd(TunnelEnd):
         end._read_bytes = state.slot.read_bytes
         return end
 
-    def state_to_move(self) -> TunnelState:
+    def handover_state(self) -> TunnelState:
         """Return everything that another process needs to continue with this end and its slot."""
         slot = self._slot._replace(read_bytes=self._read_bytes)
-        return replace(super().state_to_move(), slot=slot)
+        return replace(super().handover_state(), slot=slot)
 
     @property
-    def may_rest(self) -> bool:
+    def may_hibernate(self) -> bool:
         """False, as a hibernating tunnel keeps only descriptors, and would lose the sockmap."""
         return False
 
@@ -116,27 +118,27 @@ class SockmapEnd(TunnelEnd):
     def _is_all_read(self) -> bool:
         return self._read_bytes >= self._sockmap.passed_bytes(self._slot.number)
 
-    def _pass_on(self, chunk: bytes) -> None:
+    def _forward(self, chunk: bytes) -> None:
         self._read_bytes += len(chunk)
-        super()._pass_on(chunk)
+        super()._forward(chunk)
 
-    def _end(self) -> None:
+    def _on_eof(self) -> None:
         if self._is_all_read:
-            super()._end()
+            super()._on_eof()
         else:
             # The kernel may report the FIN before the last bytes, and raises no event for those.
             # So stop reading, and let `check_deadline` try again.
             self.watch_reading(False)
-            self.check_at(self._reactor.now)
+            self.schedule_check(self._reactor.now)
 
     def check_deadline(self, now: float) -> None:
         """Resume reading after a FIN that came too early, if the other end can take bytes."""
-        if self.closed or self.ended:
+        if self.closed or self.at_eof:
             return
-        if not (self.peer.backlog or self.peer.deaf or self.peer.lost):
+        if not (self.peer.backlog or self.peer.is_unwritable or self.peer.is_lost):
             self.watch_reading(True)
 
     def attach(self) -> None:
         """Undo `detach`, and schedule `check_deadline`, which may have been skipped meanwhile."""
         super().attach()
-        self.check_at(self._reactor.now)
+        self.schedule_check(self._reactor.now)

@@ -5,8 +5,8 @@ settings share a `TunnelPlan`, where the C code reads time-outs and adds up byte
 those sums to the metrics. Only when Python has to act on a tunnel does `adopt` build a `Tunnel`.
 
 A tunnel's event flags record which sides have sent bytes or closed. They decide whether it counts
-as served or failed; see `opening`. If many clients share its session key, the tunnel belongs to a
-room; see `room_register`.
+as served or failed; see `decryption_key`. If many clients share its session key, the tunnel belongs
+to a room; see `room_register`.
 """
 
 import socket
@@ -22,20 +22,20 @@ from meshlb.model import SessionKey
 from meshlb.native import c_struct
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.native_clients import NativeClient
-from meshlb.net.reactor import ENDS_MAX, Reactor
+from meshlb.net.reactor import HANG_UPS_PER_BATCH_MAX, Reactor
 from meshlb.net.stream import READ_BYTES, ReactorStream
-from meshlb.outcomes import WAITED_S
-from meshlb.tunnel.opening import (
+from meshlb.outcomes import GAVE_UP_AFTER_S
+from meshlb.tunnel.outcome_flags import (
     CARRIES_TLS,
     CLOSING,
     WAS_BRIEF,
     has_client_sent_last,
-    is_cut_short,
-    judge,
+    has_closed_right_after_reply,
+    outcome_of,
 )
 from meshlb.tunnel.room_register import RoomBackend, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
-from meshlb.tunnel.tunnel import Tunnel, TunnelHost, TunnelParams, TunnelState
+from meshlb.tunnel.tunnel import Tunnel, TunnelListener, TunnelParams, TunnelState
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import HealthSignal
 
@@ -61,19 +61,21 @@ class TunnelHistory(NamedTuple):
     key: SessionKey | None
     """The tunnel's session key; None if it has none."""
     origin: Any
-    """The client's credentials for access rules, or a raw form for `TunnelPlan.describe`."""
+    """The client's credentials for access rules, or a raw form for
+    `TunnelPlan.credentials_and_tally`.
+    """
     tally: TunnelTally | None
     """The access-log data from before the C code took over.
 
-    None if the tunnel is not logged, or if `TunnelPlan.describe` creates the tally.
+    None if the tunnel is not logged, or if `TunnelPlan.credentials_and_tally` creates the tally.
     """
     began_at: float
     wait_s: float
     """For how long the client has waited for its backend since `began_at`."""
     received_bytes: int
     sent_bytes: int
-    seen: int
-    """The event flags that decide its outcome; `opening` defines the bits."""
+    event_flags: int
+    """The event flags that decide its outcome; `decryption_key` defines the bits."""
 
 
 class Registry(Protocol):
@@ -95,7 +97,7 @@ class Registry(Protocol):
         states: Sequence[TunnelState],
         credentials: Hashable,
         *,
-        seen: int | None,
+        event_flags: int | None,
         renew_at: float,
     ) -> Tunnel: ...
 
@@ -112,21 +114,21 @@ class TunnelPlan:
     """The settings that a group of tunnels shares, in a form that C reads, and C's counters.
 
     Attributes:
-        host: the listener that has accepted the clients.
+        listener: the listener that has accepted the clients.
         tunnels: the open tunnels of the group.
         backend: the backend, or the address of its host name, that they lead to.
         is_shared: whether they belong to rooms, so that all of them are in the `RoomRegister`.
         active_s: the number of seconds in which the backend has sent bytes.
         dropped: how many WebSockets the backend has closed on its own. Rollouts compare this and
             `active_s` between backends; see `comparison.Tally`.
-        evidence: for each combination of event flags (see `opening`), the number of tunnels with
-            those flags whose outcome has not been counted yet.
+        event_flag_counts: for each combination of event flags (see `decryption_key`), the number of
+            tunnels with those flags whose outcome has not been counted yet.
         address, connect_s, short_of_ports_until, take_back: set if the C code also connects to the
             backend; see `proxy.listeners.tcp_plan`.
     """
 
     owner: "OwnedTunnels"
-    host: TunnelHost
+    listener: TunnelListener
     backend: Backend
     tunnels: Sequence[NativeClient]
     idle_s: float
@@ -139,7 +141,7 @@ class TunnelPlan:
     connects: int
     active_s: int
     dropped: int
-    evidence: dict[int, int]
+    event_flag_counts: dict[int, int]
     address: bytes
     connect_s: float
     short_of_ports_until: float
@@ -153,12 +155,12 @@ class TunnelPlan:
         "connects",
         "down_bytes",
         "dropped",
-        "evidence",
-        "host",
+        "event_flag_counts",
         "idle_s",
         "is_logged",
         "is_shared",
         "is_websocket",
+        "listener",
         "owner",
         "params",
         "renew_every_s",
@@ -174,21 +176,21 @@ class TunnelPlan:
         self.owner = owner
         self.params = params
         self.backend = backend
-        self.host = params.host
+        self.listener = params.listener
         self.tunnels = owner.reactor.native_clients()
         self.idle_s = params.idle_s
         self.renew_every_s = params.renew_every_s
         self.is_websocket = params.is_websocket
         self.is_logged = is_logged
-        self.is_shared = owner.registry.rooms.is_shared(params.backend.pool, params.rule)
+        self.is_shared = owner.registry.rooms.is_shared(params.backend.pool, params.rule_label)
         self.up_bytes = self.down_bytes = self.connects = self.active_s = self.dropped = 0
-        self.evidence = {}
+        self.event_flag_counts = {}
         self.address = b""
         self.take_back = None
         self.connect_s = self.short_of_ports_until = 0.0
         owner.drop_spare_plans()
 
-    def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
+    def credentials_and_tally(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
         """Return the client's credentials, and the access-log tally without the bytes from C."""
         return history.origin, history.tally
 
@@ -200,27 +202,32 @@ class TunnelPlan:
         if self.up_bytes or self.down_bytes:
             counters.relayed_up_bytes += self.up_bytes
             counters.relayed_down_bytes += self.down_bytes
-            params.host.count_bytes(params.backend, self.up_bytes, self.down_bytes)
-        params.host.count_use(params.backend, "active_s", self.active_s)
-        params.host.count_use(params.backend, "dropped", self.dropped)
+            params.listener.count_bytes(params.backend, self.up_bytes, self.down_bytes)
+        params.listener.count_use(params.backend, "active_s", self.active_s)
+        params.listener.count_use(params.backend, "dropped", self.dropped)
         self.up_bytes = self.down_bytes = self.connects = self.active_s = self.dropped = 0
 
         if params.labels:  # Without labels, outcomes are not counted here.
-            for event_flags, tunnel_count in self.evidence.items():
-                # C reports only whether the age was below `WAITED_S`, which is all that matters.
-                age_s = 0.0 if event_flags & WAS_BRIEF else WAITED_S
-                reason = judge(event_flags, age_s, is_websocket=params.is_websocket)
-                is_brief = is_cut_short(event_flags, age_s, is_websocket=params.is_websocket)
-                params.host.tunnel_judged(reason, params.labels, tunnel_count, is_brief=is_brief)
+            for event_flags, tunnel_count in self.event_flag_counts.items():
+                # C reports only whether the age was below `GAVE_UP_AFTER_S`, which is all that
+                # matters.
+                age_s = 0.0 if event_flags & WAS_BRIEF else GAVE_UP_AFTER_S
+                reason = outcome_of(event_flags, age_s, is_websocket=params.is_websocket)
+                is_brief = has_closed_right_after_reply(
+                    event_flags, age_s, is_websocket=params.is_websocket
+                )
+                params.listener.count_tunnel_outcome(
+                    reason, params.labels, tunnel_count, is_brief=is_brief
+                )
                 websockets = tunnel_count if params.is_websocket else 0
-                params.host.count_use(params.backend, "websockets", websockets)
-        self.evidence.clear()
+                params.listener.count_use(params.backend, "websockets", websockets)
+        self.event_flag_counts.clear()
 
     # Calls from the C code
 
     def reached(self) -> None:
         """Record a successful connection to a backend that had been failing."""
-        self.backend.record(HealthSignal.GOOD)
+        self.backend.record_health_signal(HealthSignal.GOOD)
         self.backend.outage.end()
 
     def renew(self, key: SessionKey) -> None:
@@ -230,7 +237,9 @@ class TunnelPlan:
     def join_room(self, tunnel: NativeClient) -> None:
         """Enter a tunnel into the `RoomRegister`."""
         if (key := self.owner.key_of(tunnel)) is not None:
-            room_backend = RoomBackend.at(self.backend, key, self.params.rule, self.params.ttl_s)
+            room_backend = RoomBackend.at(
+                self.backend, key, self.params.rule_label, self.params.ttl_s
+            )
             self.owner.registry.rooms.join(tunnel, room_backend)
 
     def leave_room(self, tunnel: NativeClient) -> None:
@@ -279,16 +288,16 @@ class TunnelPlan:
                     (socks[1], up, down),
                 )
             ]
-            credentials, tally = self.describe(history)
+            credentials, tally = self.credentials_and_tally(history)
             uncounted_flags = (
-                history.seen if self.params.labels and not is_outcome_counted else None
+                history.event_flags if self.params.labels and not is_outcome_counted else None
             )
             tunnel = registry.take_over(
                 self.params,
                 history.key,
                 states,
                 credentials,
-                seen=uncounted_flags,
+                event_flags=uncounted_flags,
                 renew_at=renew_at,
             )
         except Exception:
@@ -300,12 +309,12 @@ class TunnelPlan:
 
         try:
             tunnel.began_at = history.began_at
-            tunnel.client_sent_last = has_client_sent_last(history.seen)
+            tunnel.client_sent_last = has_client_sent_last(history.event_flags)
             if history.sent_bytes:  # Only the backend's first bytes show whether it speaks TLS.
-                tunnel.carries_tls = bool(history.seen & CARRIES_TLS)
-            tunnel.closing = history.seen & CLOSING
+                tunnel.carries_tls = bool(history.event_flags & CARRIES_TLS)
+            tunnel.close_flags = history.event_flags & CLOSING
             if tally is not None:
-                tally.add(history.received_bytes, history.sent_bytes, history.seen)
+                tally.add(history.received_bytes, history.sent_bytes, history.event_flags)
                 tunnel.tally = tally
 
             ends = tunnel.open_ends()
@@ -314,7 +323,7 @@ class TunnelPlan:
             elif now >= progress_at + self.idle_s:
                 tunnel.check_deadline(now)
             else:
-                tunnel.rest_soon()
+                tunnel.hibernate_soon()
         except Exception:
             abort_after_bug(tunnel)
         return tunnel
@@ -358,7 +367,7 @@ class OwnedTunnels:
         self.in_rooms = registry.rooms.backend_of
         self._plans_max = SPARE_PLANS_MAX
 
-    def where(self, applies: Callable[[TunnelParams], bool]) -> list[NativeClient]:
+    def matching(self, applies: Callable[[TunnelParams], bool]) -> list[NativeClient]:
         """Return the tunnels whose parameters satisfy `applies`, oldest first."""
         matching = [
             tunnel for plan in self.plans if applies(plan.params) for tunnel in plan.tunnels
@@ -370,12 +379,12 @@ class OwnedTunnels:
         fast_path = self.reactor.fast_path
         return None if fast_path is None else fast_path.key_of(tunnel)
 
-    async def give_up_in_turns(self) -> None:
+    async def convert_all_to_python(self) -> None:
         """Convert all tunnels to Python objects, with pauses for other work."""
         # As a predicate, `bool` selects all tunnels.
-        for number, tunnel in enumerate(self.where(bool), 1):
+        for number, tunnel in enumerate(self.matching(bool), 1):
             tunnel.to_python()
-            if number % ENDS_MAX == 0:
+            if number % HANG_UPS_PER_BATCH_MAX == 0:
                 await trio.lowlevel.checkpoint()
 
     def sum_up(self) -> None:
@@ -401,9 +410,9 @@ class OwnedTunnels:
         try:
             for plan, fields, ended_at in ended:
                 history = TunnelHistory(*fields)
-                _, tally = plan.describe(history)
+                _, tally = plan.credentials_and_tally(history)
                 if tally is not None:
-                    tally.add(history.received_bytes, history.sent_bytes, history.seen)
+                    tally.add(history.received_bytes, history.sent_bytes, history.event_flags)
                     tally.finish(ago_s=trio.current_time() - ended_at)
         except Exception:
             report_bug("access logs")

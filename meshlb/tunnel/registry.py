@@ -6,9 +6,9 @@ client. Its pins are its session's entries in the stick table. If many clients s
 as in a chat, the tunnel also belongs to a room; see `room_register`.
 
 A `Tunnel` enters by `start` if it is new, by `adopt` from another process, or by `take_over` from
-the C code, and leaves by `release`. Meanwhile `note` collects its event flags, which record which
-sides have sent bytes or closed. From these, `judge` counts it once as served or failed; see
-`opening`.
+the C code, and leaves by `release`. Meanwhile `add_event_flags` collects its event flags, which
+record which sides have sent bytes or closed. From these, `outcome_of` counts it once as served or
+failed; see `decryption_key`.
 """
 
 from collections import Counter
@@ -32,17 +32,17 @@ from meshlb.net.sockets.tcp import address_pair_of, local_host
 from meshlb.net.stream import ReactorStream
 from meshlb.tunnel.inherited_sockmaps import Sockmap, SockmapEnd
 from meshlb.tunnel.native_tunnels import OwnedTunnels, TunnelPlan
-from meshlb.tunnel.opening import (
+from meshlb.tunnel.outcome_flags import (
     BACKEND_SENT,
     CLIENT_SENT_LAST,
     ENDED,
     has_client_sent_last,
-    is_cut_short,
-    judge,
+    has_closed_right_after_reply,
+    outcome_of,
 )
 from meshlb.tunnel.room_register import RoomBackend, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
-from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelHost, TunnelParams, TunnelState
+from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelListener, TunnelParams, TunnelState
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import HealthSignal
 from meshlb.upstream.pool import Pool
@@ -54,7 +54,7 @@ PARAMS_MAX = 128
 """How many `TunnelParams`, and how many credentials, are cached so that tunnels can share them."""
 
 
-def _itself(value: Hashable) -> Hashable:
+def _identity(value: Hashable) -> Hashable:
     """Return `value`. Wrapped in `lru_cache`, this interns equal values."""
     return value
 
@@ -64,18 +64,18 @@ def _params_of(
     ttl_s: float | None,
     idle_s: float,
     is_websocket: bool,
-    host: TunnelHost,
+    listener: TunnelListener,
     labels: str,
     rule_label: str,
 ) -> TunnelParams:
     """Return the parameters of new tunnels; `ttl_s` is None if they have no pins."""
     renew_every_s = idle_s if ttl_s is None else ttl_s / RENEWALS_PER_TTL
     return TunnelParams(
-        backend, ttl_s or 0.0, renew_every_s, idle_s, is_websocket, host, labels, rule_label
+        backend, ttl_s or 0.0, renew_every_s, idle_s, is_websocket, listener, labels, rule_label
     )
 
 
-def _retired(backends: Iterable[Backend]) -> dict[Hashable, list[Backend]]:
+def _retired_by_address(backends: Iterable[Backend]) -> dict[Hashable, list[Backend]]:
     """Return those of `backends` that a reload has removed or replaced, by name and address."""
     found: dict[Hashable, list[Backend]] = {}
     for backend in backends:
@@ -84,7 +84,7 @@ def _retired(backends: Iterable[Backend]) -> dict[Hashable, list[Backend]]:
     return found
 
 
-def tunnel_of(found: Tunnel | NativeClient) -> Tunnel | None:
+def as_python_tunnel(found: Tunnel | NativeClient) -> Tunnel | None:
     """Return a tunnel as a Python object, converting one of C's; None if it has ended there."""
     return found if isinstance(found, Tunnel) else found.to_python()
 
@@ -125,14 +125,14 @@ class Tunnels:
         self.rooms = RoomRegister()
         self.native = OwnedTunnels(reactor, self)
         self._websockets = 0
-        self._streams_at: Counter[TunnelHost] = Counter()
+        self._non_websockets_by_listener: Counter[TunnelListener] = Counter()
         self.carriers: dict[Tunnel, Carrier] = {}
         self._reactor = reactor
         self._table = table
         self._table_now = table_now
         self.params_of = lru_cache(PARAMS_MAX)(_params_of)
         self.plan_of = lru_cache(PARAMS_MAX)(partial(TunnelPlan, self.native))
-        self.shared = lru_cache(PARAMS_MAX)(_itself)
+        self.shared = lru_cache(PARAMS_MAX)(_identity)
         self._open: dict[Tunnel, int | None] = {}
         """The tunnels in Python, each with its event flags; None if no outcome is left to count."""
         self._by_backend: Counter[Backend] = Counter()
@@ -144,16 +144,16 @@ class Tunnels:
         return len(self._open) + self.native.count
 
     def __iter__(self) -> Iterator[Tunnel]:
-        """Iterate over all tunnels, in the order that `where` describes."""
-        return self.where(bool)  # As a predicate, `bool` selects all tunnels.
+        """Iterate over all tunnels, in the order that `matching` describes."""
+        return self.matching(bool)  # As a predicate, `bool` selects all tunnels.
 
-    def where(self, applies: Callable[[TunnelParams], bool]) -> Iterator[Tunnel]:
+    def matching(self, applies: Callable[[TunnelParams], bool]) -> Iterator[Tunnel]:
         """Iterate over the open tunnels whose parameters satisfy `applies`.
 
         The Python tunnels come first, then those of the C code, each group oldest first. A C tunnel
         becomes a Python object when the iteration reaches it. Tunnels may end in the meantime.
         """
-        return filter(None, map(tunnel_of, self.find(applies)))
+        return filter(None, map(as_python_tunnel, self.matching_unconverted(applies)))
 
     def forget_params(self) -> None:
         """Empty the caches that would keep replaced backends, and their pools, in memory."""
@@ -166,11 +166,13 @@ class Tunnels:
         for tunnel in list(self._open):
             tunnel.count_bytes()
 
-    def find(self, applies: Callable[[TunnelParams], bool]) -> list[Tunnel | NativeClient]:
-        """Like `where`, but leave C's tunnels unconverted; `tunnel_of` converts one."""
+    def matching_unconverted(
+        self, applies: Callable[[TunnelParams], bool]
+    ) -> list[Tunnel | NativeClient]:
+        """Like `matching`, but leave C's tunnels unconverted; `as_python_tunnel` converts one."""
         return [
             *(tunnel for tunnel in self._open if applies(tunnel.params)),
-            *self.native.where(applies),
+            *self.native.matching(applies),
         ]
 
     def local_host_of(self, tunnel: Tunnel | NativeClient) -> str:
@@ -179,7 +181,7 @@ class Tunnels:
             assert self._reactor.fast_path is not None
             if (fd := self._reactor.fast_path.client_fd_of(tunnel)) >= 0:
                 return local_host(fd)
-            converted = tunnel_of(tunnel)
+            converted = as_python_tunnel(tunnel)
             return "" if converted is None else self.local_host_of(converted)
         if tunnel.closed:
             return ""
@@ -193,26 +195,28 @@ class Tunnels:
         return self._websockets + self.native.websockets
 
     @property
-    def streams_at(self) -> Counter[TunnelHost]:
+    def non_websockets_by_listener(self) -> Counter[TunnelListener]:
         """The number of open tunnels that are not WebSockets, by listener."""
-        counts = self._streams_at.copy()
+        counts = self._non_websockets_by_listener.copy()
         for plan in self.native.plans:
             if plan.tunnels and not plan.is_websocket:
-                counts[plan.host] += len(plan.tunnels)
+                counts[plan.listener] += len(plan.tunnels)
         return counts
 
-    def to(self, backend: Backend) -> list[Tunnel | NativeClient]:
+    def to_backend(self, backend: Backend) -> list[Tunnel | NativeClient]:
         """Return the tunnels to `backend`, also those to a predecessor that a reload replaced."""
         incarnations = {
             backend,
-            *_retired(self._per_backend()).get((backend.name, backend.address), ()),
+            *_retired_by_address(self._counts_by_backend()).get(
+                (backend.name, backend.address), ()
+            ),
         }
-        return self.find(lambda params: params.backend in incarnations)
+        return self.matching_unconverted(lambda params: params.backend in incarnations)
 
     def counts(self, pools: Iterable[Pool]) -> Counter[str]:
-        """Return the tunnels of each backend that has any, such as `{"app/web1": 3}`; see `to`."""
-        per_backend = self._per_backend()
-        retired = _retired(per_backend)
+        """Return the tunnels of each backend that has any, such as `{"app/web1": 3}`; see `to_backend`."""
+        per_backend = self._counts_by_backend()
+        retired = _retired_by_address(per_backend)
         counts = Counter[str]()
         if not per_backend:
             return counts
@@ -223,7 +227,7 @@ class Tunnels:
                     counts[f"{pool.name}/{backend.name}"] = count
         return counts
 
-    def _per_backend(self) -> dict[Backend, int]:
+    def _counts_by_backend(self) -> dict[Backend, int]:
         counts = dict(self._by_backend)
         for plan in self.native.plans:
             if count := len(plan.tunnels):
@@ -239,9 +243,9 @@ class Tunnels:
         *,
         idle_s: float,
         is_websocket: bool,
-        host: TunnelHost,
+        listener: TunnelListener,
         labels: str = "",
-        seen: int = 0,
+        event_flags: int = 0,
         credentials: Hashable = None,
         tally: TunnelTally | None = None,
         needs_object: bool = True,
@@ -252,38 +256,39 @@ class Tunnels:
         The passive health check counts a success now, since a tunnel has no response to judge by.
 
         Args:
-            host: the listener, which is notified when the tunnel ends.
+            listener: the listener, which is notified when the tunnel ends.
             labels: the labels under which the outcome is counted; see `TunnelParams`.
-            seen: the event flags (see `opening`) for bytes that were sent before the start.
+            event_flags: the event flags (see `decryption_key`) for bytes that were sent before the
+                start.
             credentials: what the listener needs to check the client's access again later.
             needs_object: whether the caller needs a `Tunnel`, which rules out the C code.
 
         Returns:
             The tunnel; None if the C code relays it.
         """
-        backend.record(HealthSignal.GOOD)
+        backend.record_health_signal(HealthSignal.GOOD)
         rule = decision.rule
         ttl_s, rule_label = (None, "") if rule is None else (rule.ttl_s, rule.label)
         params = self.params_of(
-            backend.configured_backend, ttl_s, idle_s, is_websocket, host, labels, rule_label
+            backend.configured_backend, ttl_s, idle_s, is_websocket, listener, labels, rule_label
         )
         key = decision.key if rule is not None else None
         interned_credentials = self.shared(credentials)
 
         fast_path = self._reactor.fast_path
-        if fast_path and not needs_object and downstream.suits_c and upstream.suits_c:
+        if fast_path and not needs_object and downstream.can_leave_to_c and upstream.can_leave_to_c:
             plan = self.plan_of(params, backend, tally is not None)
             socks = downstream.leave_to_c(), upstream.leave_to_c()
-            fast_path.relay(plan, *socks, key, interned_credentials, tally, seen)
+            fast_path.relay(plan, *socks, key, interned_credentials, tally, event_flags)
             return None
 
-        down = TunnelEnd.of(self._reactor, downstream)
-        up = TunnelEnd.of(self._reactor, upstream)
-        tunnel = self._join(params, key, down, up, interned_credentials)
+        down = TunnelEnd.from_stream(self._reactor, downstream)
+        up = TunnelEnd.from_stream(self._reactor, upstream)
+        tunnel = self._register(params, key, down, up, interned_credentials)
         if labels:  # Only then is the outcome counted.
-            self._open[tunnel] = seen
-        if seen:
-            tunnel.client_sent_last = has_client_sent_last(seen)
+            self._open[tunnel] = event_flags
+        if event_flags:
+            tunnel.client_sent_last = has_client_sent_last(event_flags)
         tunnel.tally = tally
         tunnel.start()
         return tunnel
@@ -300,7 +305,7 @@ class Tunnels:
         """Continue a tunnel that another process has sent."""
         params.backend.enter()
         down, up = map(self._end_of, (downstream, upstream))
-        tunnel = self._join(params, key, down, up, self.shared(credentials))
+        tunnel = self._register(params, key, down, up, self.shared(credentials))
         tunnel.tally = tally
         tunnel.open_ends()
         return tunnel
@@ -312,18 +317,18 @@ class Tunnels:
         states: Sequence[TunnelState],
         credentials: Hashable,
         *,
-        seen: int | None,
+        event_flags: int | None,
         renew_at: float,
     ) -> Tunnel:
         """Register a tunnel that the C code hands over; the caller then calls its `open_ends`.
 
-        `states` are its client's and its backend's end. `seen` holds its event flags, or is None if
-        no outcome is left to count.
+        `states` are its client's and its backend's end. `event_flags` holds its event flags, or is
+        None if no outcome is left to count.
         """
         down, up = map(self._end_of, states)
-        tunnel = self._join(params, key, down, up, self.shared(credentials), renew_at)
-        self._open[tunnel] = seen
-        params.host.tunnel_began()
+        tunnel = self._register(params, key, down, up, self.shared(credentials), renew_at)
+        self._open[tunnel] = event_flags
+        params.listener.tunnel_began()
         return tunnel
 
     def _end_of(self, state: TunnelState) -> TunnelEnd:
@@ -331,7 +336,7 @@ class Tunnels:
             return TunnelEnd.adopted(self._reactor, state)
         return SockmapEnd.inherited(self._reactor, state, self.sockmaps[state.slot.sockmap])
 
-    def _join(
+    def _register(
         self,
         params: TunnelParams,
         key: SessionKey | None,
@@ -355,8 +360,8 @@ class Tunnels:
             self._emptied = trio.Event()
         self._open[tunnel] = None
         self._by_backend[params.backend] += 1
-        self._count(params, 1)
-        if key is not None and self.rooms.is_shared(params.backend.pool, params.rule):
+        self._adjust_counts(params, 1)
+        if key is not None and self.rooms.is_shared(params.backend.pool, params.rule_label):
             self.join_room(tunnel)
         return tunnel
 
@@ -370,7 +375,7 @@ class Tunnels:
         """Enter a tunnel that has a session key into `rooms`."""
         assert tunnel.key is not None
         params = tunnel.params
-        room_backend = RoomBackend.at(params.backend, tunnel.key, params.rule, params.ttl_s)
+        room_backend = RoomBackend.at(params.backend, tunnel.key, params.rule_label, params.ttl_s)
         # The backend has a host name, so also record which of its addresses the tunnel leads to.
         if params.backend.endpoints:
             with suppress(OSError):  # A broken tunnel is about to end.
@@ -383,15 +388,17 @@ class Tunnels:
             self.join_room(tunnel)  # It is not in `rooms` yet if its pool is gone.
             self.rooms.reroute(tunnel)
 
-    def _count(self, params: TunnelParams, change: int) -> None:
+    def _adjust_counts(self, params: TunnelParams, change: int) -> None:
         """Add `change` to the count of WebSockets, or to the listener's count of other tunnels."""
         if params.is_websocket:
             self._websockets += change
-        elif count := self._streams_at.pop(params.host, 0) + change:
-            self._streams_at[params.host] = count  # A listener whose count is 0 stays removed.
+        elif count := self._non_websockets_by_listener.pop(params.listener, 0) + change:
+            self._non_websockets_by_listener[params.listener] = (
+                count  # A listener whose count is 0 stays removed.
+            )
 
-    def note(self, tunnel: Tunnel, event_flags: int) -> None:
-        """Add event flags (see `opening`) to those that decide the outcome of `tunnel`."""
+    def add_event_flags(self, tunnel: Tunnel, event_flags: int) -> None:
+        """Add event flags (see `decryption_key`) to those that decide the outcome of `tunnel`."""
         if (old_flags := self._open.get(tunnel)) is not None:
             if event_flags & BACKEND_SENT:
                 old_flags &= ~CLIENT_SENT_LAST
@@ -399,16 +406,18 @@ class Tunnels:
             new_flags = event_flags & ~ENDED if old_flags & ENDED else event_flags
             self._open[tunnel] = old_flags | new_flags
 
-    def judge(self, tunnel: Tunnel) -> bool:
+    def count_outcome(self, tunnel: Tunnel) -> bool:
         """Count `tunnel` as served or failed; return False if no outcome was left to count."""
         if (event_flags := self._open[tunnel]) is not None:
             self._open[tunnel] = None
             params = tunnel.params
-            event_flags |= tunnel.closing
-            reason = judge(event_flags, tunnel.age_s, is_websocket=params.is_websocket)
-            is_brief = is_cut_short(event_flags, tunnel.age_s, is_websocket=params.is_websocket)
-            params.host.tunnel_judged(reason, params.labels, is_brief=is_brief)
-            params.host.count_use(params.backend, "websockets", params.is_websocket)
+            event_flags |= tunnel.close_flags
+            reason = outcome_of(event_flags, tunnel.age_s, is_websocket=params.is_websocket)
+            is_brief = has_closed_right_after_reply(
+                event_flags, tunnel.age_s, is_websocket=params.is_websocket
+            )
+            params.listener.count_tunnel_outcome(reason, params.labels, is_brief=is_brief)
+            params.listener.count_use(params.backend, "websockets", params.is_websocket)
         return event_flags is not None
 
     def renew(self, tunnel: Tunnel) -> None:
@@ -435,18 +444,18 @@ class Tunnels:
         self._by_backend[backend] -= 1
         if not self._by_backend[backend]:
             del self._by_backend[backend]
-        self.judge(tunnel)
+        self.count_outcome(tunnel)
         del self._open[tunnel]
-        self._count(tunnel.params, -1)
+        self._adjust_counts(tunnel.params, -1)
         self.carriers.pop(tunnel, None)
         self.rooms.leave(tunnel)
         if not self._open:
             self._emptied.set()
-        tunnel.params.host.tunnel_ended()
+        tunnel.params.listener.tunnel_ended()
 
     async def wait_empty(self) -> None:
         """Return when no tunnel is left."""
-        await self.native.give_up_in_turns()
+        await self.native.convert_all_to_python()
         await self._emptied.wait()
 
     def cut_all(self) -> None:

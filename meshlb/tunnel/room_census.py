@@ -47,40 +47,42 @@ class RoomCensus:
             with trio.move_on_at(next_tick(trio.current_time() + pause_s)):
                 await self._is_due.wait()
             self._is_due = trio.Event()
-            await self._look_at_native()
-            await self._look_at_others()
+            await self._scan_native_tunnels()
+            await self._scan_python_tunnels()
 
-    async def _look_at_native(self) -> None:
+    async def _scan_native_tunnels(self) -> None:
         """Scan the tunnels of the C code, which are grouped into plans by backend and settings."""
         native = self._tunnels.native
         for plan in [candidate for candidate in native.plans if not candidate.is_shared]:
             # A reload may have set `shared` since the plan was made.
             plan.is_shared = self._is_shared(plan.params)
-            if plan.is_shared or self._is_counted(plan.params):
+            if plan.is_shared or self._may_have_shared_key(plan.params):
                 for number, tunnel in enumerate(list(plan.tunnels)):
                     if number % EXAMINED_MAX == 0:
                         await trio.lowlevel.checkpoint()
-                    if plan.is_shared or self._seems_apart(native.key_of(tunnel), plan.params):
+                    if plan.is_shared or self._may_be_off_pin(native.key_of(tunnel), plan.params):
                         plan.join_room(tunnel)
 
-    async def _look_at_others(self) -> None:
+    async def _scan_python_tunnels(self) -> None:
         for number, tunnel in enumerate(self._tunnels.outside_rooms()):
             if number % EXAMINED_MAX == 0:
                 await trio.lowlevel.checkpoint()
             params = tunnel.params
-            is_off_pin = self._is_counted(params) and self._seems_apart(tunnel.key, params)
+            is_off_pin = self._may_have_shared_key(params) and self._may_be_off_pin(
+                tunnel.key, params
+            )
             if not tunnel.closed and (is_off_pin or self._is_shared(params)):
                 self._tunnels.join_room(tunnel)
 
     def _is_shared(self, params: TunnelParams) -> bool:
-        return self._tunnels.rooms.is_shared(params.backend.pool, params.rule)
+        return self._tunnels.rooms.is_shared(params.backend.pool, params.rule_label)
 
-    def _is_counted(self, params: TunnelParams) -> bool:
+    def _may_have_shared_key(self, params: TunnelParams) -> bool:
         """Return whether the tunnel's sticky rule still exists, and is not meshlb's own cookie."""
-        rule = self._tunnels.rooms.find_rule(params.backend.pool, params.rule)
+        rule = self._tunnels.rooms.find_rule(params.backend.pool, params.rule_label)
         return rule is not None and rule.by is not StickyBy.COOKIE
 
-    def _seems_apart(self, key: SessionKey | None, params: TunnelParams) -> bool:
+    def _may_be_off_pin(self, key: SessionKey | None, params: TunnelParams) -> bool:
         """Return whether the pin of `key` may name another backend than the tunnel leads to."""
         if key is None:
             return False

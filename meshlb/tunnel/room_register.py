@@ -74,7 +74,9 @@ class RoomReport(NamedTuple):
     rows: tuple[tuple[RoomBackend, int], ...]
     """Each changed room backend, with its number of connections."""
     writing: tuple[RoomBackend, ...] = ()
-    """The room backends among `rows` with an unanswered write; see `RoomRegister.writes`."""
+    """The room backends among `rows` with an unanswered write; see
+    `RoomRegister.unanswered_writes`.
+    """
 
 
 class RoomRegister:
@@ -82,33 +84,33 @@ class RoomRegister:
 
     Attributes:
         backend_of: the `RoomBackend` of each connection; the C code reads it too.
-        writes: the unanswered requests that may be saving data, each with its deadline, which is
-            infinite until one is set.
+        unanswered_writes: the unanswered requests that may be saving data, each with its deadline,
+            which is infinite until one is set.
         find_pool: returns the current pool with a name, if there is one.
-        on_news: called when `take_reports` has something to report again.
+        on_reports_pending: called when `take_reports` has something to report again.
     """
 
     def __init__(self) -> None:
         self.backend_of: dict[object, RoomBackend] = {}
-        self.writes: dict[object, float] = {}
+        self.unanswered_writes: dict[object, float] = {}
         self.find_pool: Callable[[PoolName], Pool | None] = lambda name: None
-        self.on_news: Callable[[], None] = lambda: None
+        self.on_reports_pending: Callable[[], None] = lambda: None
         self._connections: dict[RoomBackend, set[object]] = {}
         self._changed: dict[RoomBackend, bool] = {}
         """The room backends to report, each with whether its last report had any connections."""
-        self._is_first = False
+        self._next_report_is_first = False
 
-    def find_rule(self, name: PoolName, label: str) -> KeyRule | None:
+    def find_rule(self, pool_name: PoolName, label: str) -> KeyRule | None:
         """Return the pool's sticky rule with `label`; None if a reload changed or removed it."""
-        pool = self.find_pool(name)
+        pool = self.find_pool(pool_name)
         return next((rule for rule in pool.rules if rule.label == label), None) if pool else None
 
-    def is_shared(self, name: PoolName, label: str) -> bool:
+    def is_shared(self, pool_name: PoolName, label: str) -> bool:
         """Return whether connections under the sticky rule `label` of a pool belong to rooms.
 
         They do if the rule has `shared`. In a pool with rooms, so do those of a removed rule.
         """
-        if (pool := self.find_pool(name)) is None or not pool.has_rooms:
+        if (pool := self.find_pool(pool_name)) is None or not pool.has_rooms:
             return label == REROUTED
         rules = (*pool.rules, *pool.chooser.sessions.id_rules)
         return all(rule.is_shared for rule in rules if rule.label == label)
@@ -129,7 +131,7 @@ class RoomRegister:
         if (room_backend := self.backend_of.pop(connection, None)) is None:
             return
         self._note_change(room_backend)
-        self.writes.pop(connection, None)
+        self.unanswered_writes.pop(connection, None)
         self._connections[room_backend].remove(connection)
         if not self._connections[room_backend]:
             del self._connections[room_backend]
@@ -140,19 +142,19 @@ class RoomRegister:
     def reroute(self, connection: object) -> None:
         """Mark a connection as `REROUTED`, so that it is closed: its route has another pool now."""
         room_backend = self.backend_of[connection]
-        write_deadline = self.writes.get(connection)
+        write_deadline = self.unanswered_writes.get(connection)
         self.leave(connection)
         self.join(connection, room_backend._replace(rule=REROUTED))
         if write_deadline is not None:
-            self.writes[connection] = write_deadline
+            self.unanswered_writes[connection] = write_deadline
 
     def begin_write(self, connection: object) -> None:
         """Note that a registered request may be saving data, or cannot be repeated."""
-        self.writes.setdefault(connection, math.inf)
+        self.unanswered_writes.setdefault(connection, math.inf)
 
     def end_write(self, connection: object) -> None:
         """Note that a request has its response, and stays registered only as a stream."""
-        if self.writes.pop(connection, None) is not None:
+        if self.unanswered_writes.pop(connection, None) is not None:
             self._note_change(self.backend_of[connection])
 
     def connections_at(self, room_backend: RoomBackend) -> list[object]:
@@ -162,18 +164,18 @@ class RoomRegister:
     def _note_change(self, room_backend: RoomBackend) -> None:
         """Queue `room_backend` for the next report; call this before its connections change."""
         if not self._changed:
-            self.on_news()
+            self.on_reports_pending()
         self._changed.setdefault(room_backend, room_backend in self._connections)
 
     def start_over(self) -> None:
         """Report everything again, because another process gets the reports from now on."""
         self._changed = dict.fromkeys(self._connections, False)
-        self._is_first = True
-        self.on_news()
+        self._next_report_is_first = True
+        self.on_reports_pending()
 
     def take_reports(self) -> Iterator[RoomReport]:
         """Yield what has changed since the last call."""
-        while self._changed or self._is_first:
+        while self._changed or self._next_report_is_first:
             room_backends = [
                 self._changed.popitem()[0] for _ in range(min(ROWS_MAX, len(self._changed)))
             ]
@@ -181,9 +183,9 @@ class RoomRegister:
                 (room_backend, len(self._connections.get(room_backend, ())))
                 for room_backend in room_backends
             )
-            is_first = self._is_first
-            self._is_first = False
-            writing = {self.backend_of[request] for request in self.writes}.intersection(
+            is_first = self._next_report_is_first
+            self._next_report_is_first = False
+            writing = {self.backend_of[request] for request in self.unanswered_writes}.intersection(
                 room_backends
             )
             yield RoomReport(is_first, rows, tuple(writing))

@@ -67,9 +67,9 @@ class SurplusClosing:
         self._tunnels = tunnels
         self._listeners = listeners
         self._kind = ConnectionKind.WEBSOCKETS
-        self._closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
+        self._websocket_closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
         self._candidates: Iterator[Tunnel] = iter(())
-        self._due = self._sweeps_left = 0
+        self._left_to_close = self._sweeps_left = 0
         self._has_command = trio.Event()
 
     def counts(self) -> Counter[str]:
@@ -77,7 +77,7 @@ class SurplusClosing:
         counts = Counter[str]()
         if len(self._tunnels) > self._tunnels.websockets:
             kinds = tunnel_kinds(self._listeners())
-            for listener, count in self._tunnels.streams_at.items():
+            for listener, count in self._tunnels.non_websockets_by_listener.items():
                 if listener.name in kinds:
                     counts[kinds[listener.name].value] += count
         return counts
@@ -98,7 +98,7 @@ class SurplusClosing:
 
         def may_close(tunnel: Tunnel) -> bool:
             params = tunnel.params
-            listener_kind = kinds.get(params.host.name)
+            listener_kind = kinds.get(params.listener.name)
             if kind is not (ConnectionKind.WEBSOCKETS if params.is_websocket else listener_kind):
                 return False
             # The destinations of a forward proxy are in no pool, and have no state.
@@ -106,52 +106,66 @@ class SurplusClosing:
 
         # The previous command may have a sweep left, so its remainder is carried over. The cap
         # keeps remainders from piling up into a burst.
-        self._due = count + (min(self._due, count) if kind is self._kind else 0)
+        self._left_to_close = count + (min(self._left_to_close, count) if kind is self._kind else 0)
         self._kind = kind
         self._sweeps_left = SWEEPS
         self._candidates = filter(may_close, self._tunnels)
         if kind is not ConnectionKind.WEBSOCKETS:
-            self._candidates = _answered_first(self._candidates)
+            self._candidates = _awaiting_response_last(self._candidates)
         self._has_command.set()
 
     async def run(self) -> None:
         """Carry out commands until cancelled."""
         while True:
             await self._has_command.wait()
-            while self._sweeps_left or self._closing.unanswered:
+            while self._sweeps_left or self._websocket_closing.unanswered_count:
                 self._reactor.update_time()  # The reactor's cached time advances only at events.
-                self._tunnels.counters.websockets_rebalanced += self._closing.end_unanswered()
+                self._tunnels.counters.websockets_rebalanced += (
+                    self._websocket_closing.end_unanswered()
+                )
                 if self._sweeps_left:
                     self._sweep()
                 await trio.sleep(SWEEP_S)
 
             self._candidates = iter(())
-            self._due = 0
+            self._left_to_close = 0
             self._has_command = trio.Event()
 
     def _sweep(self) -> None:
         """Close this sweep's share of the tunnels. Busy ones go to the end of the queue."""
         self._sweeps_left -= 1
-        for_later_sweeps = math.floor(self._due * self._sweeps_left / (self._sweeps_left + 1))
-        examined = islice(filter(self._may_ask, self._candidates), EXAMINED_MAX)
+        for_later_sweeps = math.floor(
+            self._left_to_close * self._sweeps_left / (self._sweeps_left + 1)
+        )
+        examined = islice(filter(self._is_still_closable, self._candidates), EXAMINED_MAX)
         busy = []
-        while self._due > for_later_sweeps and (tunnel := next(examined, None)) is not None:
+        while (
+            self._left_to_close > for_later_sweeps and (tunnel := next(examined, None)) is not None
+        ):
             try:
-                if self._ask(tunnel):
-                    self._due -= 1
+                if self._try_close(tunnel):
+                    self._left_to_close -= 1
                 else:
                     busy.append(tunnel)
             except Exception:
                 abort_after_bug(tunnel)
         self._candidates = chain(self._candidates, busy)
 
-    def _may_ask(self, tunnel: Tunnel) -> bool:
-        return self._closing.may_ask(tunnel) if tunnel.params.is_websocket else not tunnel.closed
+    def _is_still_closable(self, tunnel: Tunnel) -> bool:
+        return (
+            self._websocket_closing.needs_close_frame(tunnel)
+            if tunnel.params.is_websocket
+            else not tunnel.closed
+        )
 
-    def _ask(self, tunnel: Tunnel) -> bool:
+    def _try_close(self, tunnel: Tunnel) -> bool:
         """Begin to close `tunnel` if it is silent; return whether it was."""
         http2_connection = self._tunnels.carriers.get(tunnel)
-        try_close = self._closing.ask if tunnel.params.is_websocket else self._close_if_silent
+        try_close = (
+            self._websocket_closing.send_close_if_quiet
+            if tunnel.params.is_websocket
+            else self._close_if_silent
+        )
         if not try_close(tunnel):
             return False
         # Send a GOAWAY too, or an HTTP/2 client would reconnect on its present connection, and so
@@ -163,18 +177,18 @@ class SurplusClosing:
     def _close_if_silent(self, tunnel: Tunnel) -> bool:
         for end in (tunnel.downstream, tunnel.upstream):
             # A side that has sent its FIN waits for a response, after which the tunnel ends anyway.
-            if end.ended or not end.is_silent_for(QUIET_S):
+            if end.at_eof or not end.is_silent_for(QUIET_S):
                 return False
         tunnel.cut()
         self._tunnels.counters.tunnels_rebalanced[self._kind.value] += 1
         return True
 
 
-def _answered_first(tunnels: Iterable[Tunnel]) -> Iterator[Tunnel]:
+def _awaiting_response_last(tunnels: Iterable[Tunnel]) -> Iterator[Tunnel]:
     """Yield `tunnels`, but put up to `EXAMINED_MAX` whose client awaits a response last."""
     waiting: list[Tunnel] = []
     for tunnel in tunnels:
-        if len(waiting) < EXAMINED_MAX and not tunnel.closed and tunnel.awaits_answer():
+        if len(waiting) < EXAMINED_MAX and not tunnel.closed and tunnel.client_awaits_response():
             waiting.append(tunnel)
         else:
             yield tunnel

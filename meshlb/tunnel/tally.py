@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy, OpeningRequest
 from meshlb.errors import Cause
-from meshlb.tunnel.opening import BACKEND_ENDED, BACKEND_RESET, CLIENT_ENDED, CLIENT_RESET
+from meshlb.tunnel.outcome_flags import BACKEND_ENDED, BACKEND_RESET, CLIENT_ENDED, CLIENT_RESET
 
 WriteLine = Callable[[ConnectionLine, float], None]
 """Logs a connection that has ended; the number is the seconds since its end."""
@@ -28,7 +28,7 @@ class TunnelTally:
         "_began_at",
         "_ended_by",
         "_error",
-        "_has_end",
+        "_is_end_recorded",
         "_line",
         "_write",
         "received_bytes",
@@ -43,25 +43,29 @@ class TunnelTally:
         self._began_at = time.monotonic() - line.duration_s
         self.received_bytes = line.received_bytes
         self.sent_bytes = line.sent_bytes
-        self._has_end = False
+        self._is_end_recorded = False
         self._ended_by = line.ended_by
         self._error = line.error
 
     def note_end(self, ended_by: EndedBy, error: Cause | None = None) -> None:
         """Note who ends the tunnel, unless another party has begun to end it."""
-        if not self._has_end:
-            self._has_end = True
+        if not self._is_end_recorded:
+            self._is_end_recorded = True
             self._ended_by = ended_by
             self._error = error
 
-    def add(self, received_bytes: int, sent_bytes: int, seen: int) -> None:
-        """Add what the C code has counted, and who has ended the tunnel by its `opening` flags."""
+    def add(self, received_bytes: int, sent_bytes: int, event_flags: int) -> None:
+        """Add what the C code has counted, and who has ended the tunnel by its `decryption_key` flags."""
         self.received_bytes += received_bytes
         self.sent_bytes += sent_bytes
-        if seen & CLIENT_ENDED:
-            self.note_end(EndedBy.CLIENT, Cause.CLIENT_CLOSED if seen & CLIENT_RESET else None)
-        elif seen & BACKEND_ENDED:
-            self.note_end(EndedBy.BACKEND, Cause.BACKEND_FAILED if seen & BACKEND_RESET else None)
+        if event_flags & CLIENT_ENDED:
+            self.note_end(
+                EndedBy.CLIENT, Cause.CLIENT_CLOSED if event_flags & CLIENT_RESET else None
+            )
+        elif event_flags & BACKEND_ENDED:
+            self.note_end(
+                EndedBy.BACKEND, Cause.BACKEND_FAILED if event_flags & BACKEND_RESET else None
+            )
 
     def finish(self, *, ago_s: float = 0.0) -> None:
         """Write the log line of a tunnel that has ended `ago_s` seconds ago.
@@ -69,9 +73,9 @@ class TunnelTally:
         If no end was recorded before, the line says that this node has aborted the tunnel.
         """
         self.note_end(EndedBy.NODE, Cause.ABORTED)
-        self._write(self._so_far(ago_s), ago_s)
+        self._write(self._current_line(ago_s), ago_s)
 
-    def _so_far(self, ago_s: float = 0.0) -> ConnectionLine:
+    def _current_line(self, ago_s: float = 0.0) -> ConnectionLine:
         return self._line._replace(
             ended_by=self._ended_by,
             error=self._error,
@@ -82,7 +86,7 @@ class TunnelTally:
 
     def pack(self) -> dict[str, Any]:
         """Return the tally as a message for another process; `unpack` is the inverse."""
-        return {**self._so_far()._asdict(), "has_end": self._has_end}
+        return {**self._current_line()._asdict(), "has_end": self._is_end_recorded}
 
     @classmethod
     def unpack(cls, packed: Mapping[str, Any], write: WriteLine) -> Self:
@@ -93,5 +97,5 @@ class TunnelTally:
         # A later release may append fields to the request.
         request = None if line.request is None else OpeningRequest(*line.request[:3])
         tally = cls(line._replace(tried=tuple(line.tried), request=request), write)
-        tally._has_end = packed["has_end"]
+        tally._is_end_recorded = packed["has_end"]
         return tally

@@ -15,16 +15,16 @@ truncated.
 A reset must not overtake bytes either. When the connection of one end breaks, the other side first
 gets all bytes that had come from there, and then a reset. The broken end has two stages:
 
-1. `deaf`: nothing can be sent to it any more, but what it has sent is still read.
-2. `lost`: nothing is left to read. The tunnel is aborted once the other side has acknowledged all
-   bytes.
+1. `is_unwritable`: nothing can be sent to it any more, but what it has sent is still read.
+2. `is_lost`: nothing is left to read. The tunnel is aborted once the other side has acknowledged
+   all bytes.
 
 An idle tunnel hibernates to save memory: it keeps only a `Tunnel` and two descriptors, without
 ends, buffers, socket objects or a task. The next event, or access to an end, wakes the tunnel.
 
 A tunnel has no status code, so it reports event flags to the registry: which sides have sent bytes
 or closed. By these, the registry counts it as served or failed, at its first `check_deadline` or at
-its end; see `opening`.
+its end; see `decryption_key`.
 
 In a hot upgrade of the node, `detach` stops a tunnel. `abandon` follows if the next process has
 taken it over, and `attach` if not.
@@ -49,9 +49,9 @@ from meshlb.net.sockets.tcp import (
 )
 from meshlb.net.stream import READ_BYTES, ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, was_cut
-from meshlb.outcomes import SILENT_S, Reason
+from meshlb.outcomes import STILL_WAITING_AFTER_S, Reason
 from meshlb.records import dataclass
-from meshlb.tunnel.opening import (
+from meshlb.tunnel.outcome_flags import (
     BACKEND_ENDED,
     BACKEND_RESET,
     BACKEND_SENT,
@@ -59,10 +59,10 @@ from meshlb.tunnel.opening import (
     CLIENT_SENT,
     CLIENT_SENT_LAST,
     CLOSE_FRAME,
-    END_JUDGED,
+    DROP_DECIDED,
     TLS_HANDSHAKE,
-    close_frame_in,
-    is_dropped,
+    close_frame_flags,
+    is_dropped_by_backend,
 )
 
 if TYPE_CHECKING:
@@ -89,9 +89,9 @@ class TunnelState:
     sock: socket.socket
     backlog: bytes
     """The bytes that still have to be written to the socket."""
-    ended: bool
+    at_eof: bool
     """Whether a FIN has been received on the socket."""
-    shut: bool
+    fin_forwarded: bool
     """Whether the other end's FIN has been forwarded to the socket."""
     silent_s: float
     """Seconds since the last byte."""
@@ -129,23 +129,24 @@ class TunnelEnd(ReactorStream):
 
     Attributes:
         peer: the other end of the same tunnel.
-        deaf: the connection has broken, so nothing can be sent, but received bytes are still read.
-        ended: a FIN has been received on this socket, or the end is `lost`.
+        is_unwritable: the connection has broken, so nothing can be sent, but received bytes are
+            still read.
+        at_eof: a FIN has been received on this socket, or the end is `is_lost`.
         is_bulky: the latest read was larger than most messages are, so splicing pays off.
-        lost: the connection has broken, and nothing is left to read.
+        is_lost: the connection has broken, and nothing is left to read.
         moved_bytes: bytes read from this end that the tunnel has not added to the counters yet.
-        shut: the peer's FIN has been forwarded to this socket.
+        fin_forwarded: the peer's FIN has been forwarded to this socket.
     """
 
     __slots__ = (
         "_tap",
-        "deaf",
-        "ended",
+        "at_eof",
+        "fin_forwarded",
         "is_bulky",
-        "lost",
+        "is_lost",
+        "is_unwritable",
         "moved_bytes",
         "peer",
-        "shut",
         "tunnel",
     )
 
@@ -157,12 +158,12 @@ class TunnelEnd(ReactorStream):
 
     def __init__(self, reactor: Reactor, sock: SocketChannel) -> None:
         super().__init__(reactor, sock)
-        self.ended = self.shut = self.is_bulky = self.deaf = self.lost = False
+        self.at_eof = self.fin_forwarded = self.is_bulky = self.is_unwritable = self.is_lost = False
         self.moved_bytes = 0
         self._tap = None
 
     @classmethod
-    def of(cls, reactor: Reactor, stream: ReactorStream) -> Self:
+    def from_stream(cls, reactor: Reactor, stream: ReactorStream) -> Self:
         """Return an end with the socket of `stream`, which must not be used afterwards."""
         end = cls(reactor, stream._sock)
         end.take_over(stream)
@@ -172,15 +173,15 @@ class TunnelEnd(ReactorStream):
     def adopted(cls, reactor: Reactor, state: TunnelState) -> Self:
         """Return an end that another process has sent; bytes flow after `Tunnel.open_ends`."""
         end = cls(reactor, state.sock)
-        end.ended = state.ended
-        end.shut = state.shut
+        end.at_eof = state.at_eof
+        end.fin_forwarded = state.fin_forwarded
         end.backlog = bytearray(state.backlog) or None
         end.progress_at = reactor.now - state.silent_s
         return end
 
     @classmethod
-    def awake(cls, reactor: Reactor, fd: int, silent_since: float) -> Self:
-        """Recreate an end of a hibernating tunnel; `fd` is the result of `rest`."""
+    def from_hibernation(cls, reactor: Reactor, fd: int, silent_since: float) -> Self:
+        """Recreate an end of a hibernating tunnel; `fd` is the result of `hibernate`."""
         # The address family may be wrong, but it matters only for reading addresses from the socket
         # object, which no code does at this stage.
         end = cls(reactor, socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fd))
@@ -190,20 +191,22 @@ class TunnelEnd(ReactorStream):
         return end
 
     @property
-    def may_rest(self) -> bool:
+    def may_hibernate(self) -> bool:
         """Whether this end is idle and unencrypted, so that it may shrink to its descriptor."""
         return (
             self._interest == READ
-            and not (self.ended or self.shut or self.backlog or self.is_bulky or self.muted)
+            and not (
+                self.at_eof or self.fin_forwarded or self.backlog or self.is_bulky or self.muted
+            )
             and self.is_plain
             and self._tap is None
         )
 
-    def rest(self) -> int:
+    def hibernate(self) -> int:
         """Give up this object and its socket object; the descriptor's events go to the tunnel.
 
         Returns:
-            The descriptor, from which `awake` recreates the end.
+            The descriptor, from which `from_hibernation` recreates the end.
         """
         self._reactor.hand_over(self.fd, self.tunnel)
         self.unlink()
@@ -223,19 +226,21 @@ class TunnelEnd(ReactorStream):
         """Return whether no byte has passed this end for `quiet_s`, and none is on its way."""
         return (
             self._reactor.now >= self.progress_at + quiet_s
-            and not self.owed_bytes
+            and not self.undelivered_bytes
             and self.is_receive_queue_empty
         )
 
     @property
-    def may_move(self) -> bool:
+    def may_hand_over(self) -> bool:
         """Whether another process could take over this end."""
-        return self.is_plain and not (self.deaf or self.lost)
+        return self.is_plain and not (self.is_unwritable or self.is_lost)
 
-    def state_to_move(self) -> TunnelState:
+    def handover_state(self) -> TunnelState:
         """Return everything that another process needs to continue with this end."""
         silent_s = max(0.0, self._reactor.now - self.progress_at)
-        return TunnelState(self.sock, bytes(self.backlog or b""), self.ended, self.shut, silent_s)
+        return TunnelState(
+            self.sock, bytes(self.backlog or b""), self.at_eof, self.fin_forwarded, silent_s
+        )
 
     @property
     def handler(self) -> Handler:
@@ -299,10 +304,10 @@ class TunnelEnd(ReactorStream):
         except BlockingIOError:
             return False
         except OSError:
-            self._lose()
+            self._on_lost()
             return True
         if not chunk:
-            self._end()
+            self._on_eof()
             return True
         self.progress_at = self._reactor.now
         if not self.moved_bytes and chunk.startswith(TLS_HANDSHAKE):
@@ -311,7 +316,7 @@ class TunnelEnd(ReactorStream):
         self.is_bulky = len(chunk) >= BULKY_BYTES_MIN
         if chunk[0] == CLOSE_FRAME:
             self._note_close(chunk)
-        self._pass_on(chunk)
+        self._forward(chunk)
         return True
 
     def _note_tls(self) -> None:
@@ -323,8 +328,8 @@ class TunnelEnd(ReactorStream):
     def _note_close(self, chunk: bytes) -> None:
         """Record a WebSocket's first Close frame, if `chunk` is one."""
         tunnel = self.tunnel
-        if tunnel.params.is_websocket and not tunnel.closing:
-            tunnel.closing = close_frame_in(chunk, is_from_backend=self is tunnel.upstream)
+        if tunnel.params.is_websocket and not tunnel.close_flags:
+            tunnel.close_flags = close_frame_flags(chunk, is_from_backend=self is tunnel.upstream)
 
     def _splice(self) -> bool:
         """Do as `_relay_read`, without a copy in user space. This pays off only for bulk data."""
@@ -336,48 +341,48 @@ class TunnelEnd(ReactorStream):
             # If the pipe has turned out not to work, fall back to an ordinary read.
             return False if pipe.works else self._relay_read()
         except OSError:
-            self._lose()
+            self._on_lost()
             return True
         if not spliced_bytes:
-            self._end()
+            self._on_eof()
             return True
         self.progress_at = self._reactor.now
         self.moved_bytes += spliced_bytes
         self.is_bulky = spliced_bytes >= BULKY_BYTES_MIN
         if unsent:
-            self._pass_on(unsent)
+            self._forward(unsent)
         return True
 
     def handle_read(self, result: bytes | OSError) -> None:
         """Handle the result of a read by the C code, which has counted the bytes already."""
         if isinstance(result, OSError):
-            self._lose()
+            self._on_lost()
         elif result:
-            self._pass_on(result)
+            self._forward(result)
         else:
-            self._end()
+            self._on_eof()
 
-    def _pass_on(self, chunk: bytes) -> None:
+    def _forward(self, chunk: bytes) -> None:
         """Send `chunk` to the peer, and stop reading if the peer cannot take all of it now."""
         if self._tap is not None and not (chunk := self._tap(chunk)):
             return
         if not self.peer.send(chunk):
             self.watch_reading(False)
 
-    def _lose(self) -> None:
+    def _on_lost(self) -> None:
         """Handle a broken connection that is fully read: reset the peer once it has all bytes."""
         self.tunnel.note_end(self, is_reset=True)
         self._reset_after_delivery()
 
-    def pass_on_unread(self) -> None:
+    def forward_unread(self) -> None:
         """Forward the bytes that the kernel has received, even if the peer has a backlog."""
         # Stop after the bytes that are queued now, even if the sender goes on.
         last_byte = self.moved_bytes + unread_bytes(self.fd)
-        while self.moved_bytes <= last_byte and not (self.closed or self.ended):
+        while self.moved_bytes <= last_byte and not (self.closed or self.at_eof):
             if not self._relay_read():
                 return
 
-    def reset_alone(self) -> None:
+    def reset_before_peer(self) -> None:
         """Reset this connection now, and that of the peer once it has all bytes."""
         disconnect(self.fd)
         self.stop_writing()
@@ -385,18 +390,18 @@ class TunnelEnd(ReactorStream):
 
     def _reset_after_delivery(self) -> None:
         """Mark this end as lost, and abort the tunnel once the other side has all its bytes."""
-        self.lost = self.ended = True
-        if self.peer.lost or self.peer.has_delivered:
+        self.is_lost = self.at_eof = True
+        if self.peer.is_lost or self.peer.has_delivered:
             self.tunnel.abort()
             return
         self.mute()
         self.peer.watch_reading(False)
-        self.tunnel.await_delivery()
+        self.tunnel.abort_after_delivery()
 
     @property
     def has_delivered(self) -> bool:
         """Whether the remote side has acknowledged everything that was sent to it, or is gone."""
-        return self.is_gone or not self.owed_bytes
+        return self.is_gone or not self.undelivered_bytes
 
     @property
     def is_gone(self) -> bool:
@@ -404,13 +409,15 @@ class TunnelEnd(ReactorStream):
         _, is_gone = acked_bytes(self.sock)
         return is_gone
 
-    def _end(self) -> None:
+    def _on_eof(self) -> None:
         """Handle a FIN from this end."""
-        if self.deaf:  # The connection has broken, so this is the end of its input and not a FIN.
-            self._lose()
+        if (
+            self.is_unwritable
+        ):  # The connection has broken, so this is the end of its input and not a FIN.
+            self._on_lost()
             return
         self.tunnel.note_end(self)
-        self.ended = True
+        self.at_eof = True
         source = self._sock
         sink = self.peer._sock
         # A TLS stream that ended without close_notify may be truncated, and must not look complete
@@ -423,15 +430,15 @@ class TunnelEnd(ReactorStream):
 
     def on_drained(self) -> None:
         """Resume reading the peer, or forward its FIN, now that all its bytes have been written."""
-        if self.peer.lost:
+        if self.peer.is_lost:
             return  # The tunnel's `check_deadline` sends the reset once the bytes are acknowledged.
-        if not self.peer.ended:
+        if not self.peer.at_eof:
             self.peer.watch_reading(True)
             return
         if not self.shutdown_writing():
             return  # TLS cannot send its close_notify yet; this method is called again later.
-        self.shut = True
-        if self.peer.shut:  # Both directions have ended.
+        self.fin_forwarded = True
+        if self.peer.fin_forwarded:  # Both directions have ended.
             self.tunnel.close()
 
     def on_broken(self) -> None:
@@ -440,11 +447,11 @@ class TunnelEnd(ReactorStream):
         if not self.is_gone:
             self.tunnel.abort()  # The connection still exists, so its input may never end.
             return
-        self.deaf = True
+        self.is_unwritable = True
         self.stop_writing()
         self.peer.watch_reading(False)
-        if self.ended:
-            self._lose()
+        if self.at_eof:
+            self._on_lost()
 
     def abort(self) -> None:
         """End the whole tunnel with a reset; the reactor calls this when a handler has raised."""
@@ -468,23 +475,25 @@ class TunnelParams:
     """Seconds without a byte in either direction after which a tunnel is closed."""
     is_websocket: bool
     """Whether the bytes are WebSocket frames."""
-    host: "TunnelHost"
+    listener: "TunnelListener"
     """The listener, which is notified once for each tunnel that has ended."""
     labels: str = ""
     """The labels, `pool/backend/route`, under which the outcome is counted.
 
     If this is empty, the tunnel's outcome is not counted.
     """
-    rule: str = ""
+    rule_label: str = ""
     """The `KeyRule.label` of the session's sticky rule; empty if it has none or is unknown."""
 
 
-class TunnelHost(Hashable, Protocol):
+class TunnelListener(Hashable, Protocol):
     """The listener that accepted the client of a tunnel."""
 
     name: str
 
-    def tunnel_judged(self, reason: Reason, labels: str, times: int = 1, *, is_brief: bool) -> None:
+    def count_tunnel_outcome(
+        self, reason: Reason, labels: str, times: int = 1, *, is_brief: bool
+    ) -> None:
         """Count `times` tunnels with the outcome `reason`.
 
         `is_brief` says that the backend has sent bytes and then closed at once.
@@ -524,7 +533,7 @@ STALL_S_MAX = 30.0
 """How long a pending reset waits for a side that acknowledges none of its remaining bytes."""
 
 
-class TunnelOwner(Protocol):
+class TunnelRegistry(Protocol):
     """The part of the registry that a tunnel needs."""
 
     @property
@@ -532,11 +541,11 @@ class TunnelOwner(Protocol):
         """The counters of the process."""
         ...
 
-    def note(self, tunnel: "Tunnel", event_flags: int) -> None:
-        """Add event flags (see `opening`) to those that decide the outcome of `tunnel`."""
+    def add_event_flags(self, tunnel: "Tunnel", event_flags: int) -> None:
+        """Add event flags (see `decryption_key`) to those that decide the outcome of `tunnel`."""
         ...
 
-    def judge(self, tunnel: "Tunnel") -> bool:
+    def count_outcome(self, tunnel: "Tunnel") -> bool:
         """Count `tunnel` as served or failed; return False if no outcome was left to count."""
         ...
 
@@ -564,23 +573,23 @@ class Tunnel:
         began_at: when it began, or came from another process, on the reactor's clock.
         carries_tls: the backend has opened with a TLS handshake; None: that is not known yet.
         client_sent_last: the latest bytes that `count_bytes` has seen came from the client.
-        closing: how a WebSocket has begun to end, in the bits of `opening.CLOSING`.
+        close_flags: how a WebSocket has begun to end, in the bits of `decryption_key.CLOSING`.
         key: the session key whose pin the tunnel keeps alive; None: there is no pin.
         tally: the data for the access log; None: the tunnel is not logged.
     """
 
     __slots__ = (
         "_downstream",
-        "_owner",
         "_reactor",
+        "_registry",
         "_renew_at",
         "_silent_since",
         "_upstream",
         "began_at",
         "carries_tls",
         "client_sent_last",
+        "close_flags",
         "closed",
-        "closing",
         "credentials",
         "key",
         "params",
@@ -596,7 +605,7 @@ class Tunnel:
 
     def __init__(
         self,
-        owner: TunnelOwner,
+        owner: TunnelRegistry,
         params: TunnelParams,
         *,
         key: SessionKey | None,
@@ -606,7 +615,7 @@ class Tunnel:
         renew_at: float | None = None,
     ) -> None:
         """Join two ends, which may already have a backlog."""
-        self._owner = owner
+        self._registry = owner
         self._reactor = reactor
         self._silent_since = 0.0
         self.credentials: Hashable = None
@@ -616,12 +625,12 @@ class Tunnel:
         self.key = key
         self.closed = self.client_sent_last = False
         self.carries_tls: bool | None = None
-        self.closing = 0
+        self.close_flags = 0
         self._join(downstream, upstream)
         self._renew_at = reactor.now + params.renew_every_s if renew_at is None else renew_at
 
         # If the outcome is to be counted, the first `check_deadline` does that, so it comes early.
-        first_check_s = SILENT_S - self.age_s if params.labels else RECHECK_S_MAX
+        first_check_s = STILL_WAITING_AFTER_S - self.age_s if params.labels else RECHECK_S_MAX
         due_at = min(
             downstream.progress_at + params.idle_s, self._renew_at, reactor.now + first_check_s
         )
@@ -654,7 +663,7 @@ class Tunnel:
         down = self._downstream
         return down if isinstance(down, int) else down.fd
 
-    def rest(self) -> None:
+    def hibernate(self) -> None:
         """Hibernate if the tunnel is idle: free both ends, and keep only their descriptors."""
         down = self._downstream
         up = self._upstream
@@ -662,16 +671,16 @@ class Tunnel:
             self.closed
             or isinstance(down, int)
             or isinstance(up, int)
-            or not (down.may_rest and up.may_rest)
+            or not (down.may_hibernate and up.may_hibernate)
         ):
             return
         self.count_bytes()
         self._silent_since = self._progress_at
-        self._downstream, self._upstream = down.rest(), up.rest()
+        self._downstream, self._upstream = down.hibernate(), up.hibernate()
 
-    def rest_soon(self) -> None:
-        """Call `rest` after the events that are being handled now."""
-        self._reactor.call_after_batch(self.rest)
+    def hibernate_soon(self) -> None:
+        """Call `hibernate` after the events that are being handled now."""
+        self._reactor.call_after_batch(self.hibernate)
 
     def wake(self) -> None:
         """Recreate both ends if the tunnel is hibernating."""
@@ -680,8 +689,8 @@ class Tunnel:
         since = self._silent_since
         if isinstance(down, int) and isinstance(up, int):
             self._join(
-                TunnelEnd.awake(self._reactor, down, since),
-                TunnelEnd.awake(self._reactor, up, since),
+                TunnelEnd.from_hibernation(self._reactor, down, since),
+                TunnelEnd.from_hibernation(self._reactor, up, since),
             )
 
     def __call__(self, event: int) -> None:
@@ -696,25 +705,25 @@ class Tunnel:
         if not self.closed:
             up.start()
         if down.is_plain:  # An end with TLS cannot hibernate.
-            self.rest_soon()
+            self.hibernate_soon()
 
     def open_ends(self) -> tuple[TunnelEnd, TunnelEnd]:
         """Register both adopted ends with the reactor, and return them; the client's is first."""
         ends = self.downstream, self.upstream
         for end in ends:
-            may_read = not (end.ended or end.peer.backlog)
+            may_read = not (end.at_eof or end.peer.backlog)
             end.open((READ if may_read else 0) | (WRITE if end.backlog else 0))
         return ends
 
     @property
     def is_plain(self) -> bool:
         """Whether this process neither encrypts nor decrypts for either end."""
-        return self._is_at_rest or (self.downstream.is_plain and self.upstream.is_plain)
+        return self._is_hibernating or (self.downstream.is_plain and self.upstream.is_plain)
 
     @property
-    def may_move(self) -> bool:
+    def may_hand_over(self) -> bool:
         """Whether another process could take over the tunnel."""
-        return not self.closed and self.downstream.may_move and self.upstream.may_move
+        return not self.closed and self.downstream.may_hand_over and self.upstream.may_hand_over
 
     def detach(self) -> None:
         """Stop moving bytes, because another process may take over the tunnel."""
@@ -735,7 +744,7 @@ class Tunnel:
         """Close the sockets without a FIN, because another process has taken over the tunnel."""
         self.downstream.abandon()
         self.upstream.abandon()
-        self._end()
+        self._unregister()
 
     def check_deadline(self, now: float) -> float | None:
         """Do the tunnel's periodic work; return the time of the next check, or None for none.
@@ -747,17 +756,17 @@ class Tunnel:
             return None
         active_s = self._estimate_active_s(now)
         self.count_bytes()
-        is_first_check = self._owner.judge(self)
+        is_first_check = self._registry.count_outcome(self)
         if active_s and not is_first_check:
-            self.params.host.count_use(self.params.backend, "active_s", active_s)
-        if self._is_delivering:
-            return self._deliver(now)
+            self.params.listener.count_use(self.params.backend, "active_s", active_s)
+        if self._is_reset_pending:
+            return self._abort_if_delivered(now)
 
         params = self.params
         idle_deadline = self._progress_at + params.idle_s
         if now >= idle_deadline:
             self.note_ended_by(EndedBy.TIMEOUT)
-            if self.owes_bytes:
+            if self.has_unacked_bytes:
                 # After a plain close, the kernel would keep those bytes for a reader that is gone.
                 self.abort()
             else:
@@ -766,8 +775,8 @@ class Tunnel:
 
         if now >= self._renew_at:
             self._renew_at = now + params.renew_every_s
-            self._owner.renew(self)
-        self.rest()
+            self._registry.renew(self)
+        self.hibernate()
         is_new_and_busy = is_first_check and active_s and now < self._progress_at + 1
         return min(
             idle_deadline,
@@ -780,32 +789,36 @@ class Tunnel:
 
         This extrapolates from the last second, so that messages need no bookkeeping.
         """
-        if self._is_at_rest or not (sent_bytes := self.upstream.moved_bytes):
+        if self._is_hibernating or not (sent_bytes := self.upstream.moved_bytes):
             return 0
         sent_in_last_second = now < self.upstream.progress_at + 1
-        active_s_max = min(RECHECK_S_MAX, self.age_s - SILENT_S, sent_bytes / MESSAGE_BYTES_MIN)
+        active_s_max = min(
+            RECHECK_S_MAX, self.age_s - STILL_WAITING_AFTER_S, sent_bytes / MESSAGE_BYTES_MIN
+        )
         return max(1, int(active_s_max)) if sent_in_last_second else 1
 
     def note_end(self, end: TunnelEnd, *, is_reset: bool = False) -> None:
         """Record that the remote side of `end` has closed or reset its connection."""
         if self.params.is_websocket:
             client_sent_last = self.downstream.progress_at > self.upstream.progress_at
-            event_flags = self.closing | (CLIENT_SENT_LAST if client_sent_last else 0)
-            if is_dropped(event_flags, by_backend=end is self._upstream):
-                self.params.host.count_use(self.params.backend, "dropped", 1)
-            self.closing |= END_JUDGED
+            event_flags = self.close_flags | (CLIENT_SENT_LAST if client_sent_last else 0)
+            if is_dropped_by_backend(event_flags, by_backend=end is self._upstream):
+                self.params.listener.count_use(self.params.backend, "dropped", 1)
+            self.close_flags |= DROP_DECIDED
         if end is self._downstream:
-            self._owner.note(self, CLIENT_ENDED)
+            self._registry.add_event_flags(self, CLIENT_ENDED)
             if self.tally is not None:
                 self.tally.note_end(EndedBy.CLIENT, Cause.CLIENT_CLOSED if is_reset else None)
         else:
-            self._owner.note(self, BACKEND_ENDED | (BACKEND_RESET if is_reset else 0))
+            self._registry.add_event_flags(self, BACKEND_ENDED | (BACKEND_RESET if is_reset else 0))
             if self.tally is not None:
                 self.tally.note_end(EndedBy.BACKEND, Cause.BACKEND_FAILED if is_reset else None)
 
     def note_ended_by(self, ended_by: EndedBy) -> None:
         """Note that this node begins to end the tunnel in an orderly way."""
-        self.closing |= END_JUDGED  # The backend's close that follows does not count as a drop.
+        self.close_flags |= (
+            DROP_DECIDED  # The backend's close that follows does not count as a drop.
+        )
         if self.tally is not None:
             self.tally.note_end(ended_by)
 
@@ -815,14 +828,16 @@ class Tunnel:
         return self._reactor.now - self._renew_at + self.params.renew_every_s
 
     @property
-    def owes_bytes(self) -> bool:
+    def has_unacked_bytes(self) -> bool:
         """Whether the tunnel is open, and a side has yet to acknowledge some bytes."""
-        return not self.closed and bool(self.downstream.owed_bytes or self.upstream.owed_bytes)
+        return not self.closed and bool(
+            self.downstream.undelivered_bytes or self.upstream.undelivered_bytes
+        )
 
-    def awaits_answer(self) -> bool:
+    def client_awaits_response(self) -> bool:
         """Return whether the client has sent its FIN, or bytes after the backend's last ones."""
         self.count_bytes()
-        if self.client_sent_last or self.downstream.ended:
+        if self.client_sent_last or self.downstream.at_eof:
             return True
         # Also ask the kernel whether it has sent to the backend more recently than it has received.
         # It knows of bytes that waited in a backlog, or passed in an earlier process. It cannot
@@ -834,18 +849,18 @@ class Tunnel:
         except OSError:  # A Unix socket has no TCP_INFO.
             return False
 
-    def await_delivery(self) -> None:
+    def abort_after_delivery(self) -> None:
         """Have `check_deadline` abort the tunnel once the surviving side has all its bytes."""
         self._reactor.schedule(self, self._reactor.now)
 
     @property
-    def _is_delivering(self) -> bool:
-        return not self._is_at_rest and (self.downstream.lost or self.upstream.lost)
+    def _is_reset_pending(self) -> bool:
+        return not self._is_hibernating and (self.downstream.is_lost or self.upstream.is_lost)
 
-    def _deliver(self, now: float) -> float | None:
+    def _abort_if_delivered(self, now: float) -> float | None:
         """Abort if the surviving side has all bytes or stalls; else return when to check again."""
-        reader = self.downstream if self.upstream.lost else self.upstream
-        reader.look_at_delivery()
+        reader = self.downstream if self.upstream.is_lost else self.upstream
+        reader.count_acks_as_progress()
         if reader.has_delivered or now >= reader.progress_at + STALL_S_MAX:
             self.abort()
             return None
@@ -853,16 +868,16 @@ class Tunnel:
 
     def close(self) -> None:
         """Close both connections with a FIN; one with unsent bytes is reset instead."""
-        if self._finish():
+        if self._mark_closed():
             for end in (self.downstream, self.upstream):
                 if end.backlog:
                     end.reset_on_close()
                 end.close()
-            self._end()
+            self._unregister()
 
     def reroute(self) -> None:
         """Have the tunnel closed, because a reload has given its route another pool."""
-        self._owner.reroute(self)
+        self._registry.reroute(self)
 
     def cut(self) -> None:
         """End the tunnel early, with resets, so that neither side takes its stream for complete.
@@ -871,29 +886,29 @@ class Tunnel:
         """
         if not (self.closed or self.params.is_websocket):
             for end in (self.downstream, self.upstream):
-                if not end.shut:
+                if not end.fin_forwarded:
                     end.reset_on_close()
         self.close()
 
     def cut_client_first(self) -> None:
         """Like `cut`, but the backend still gets all bytes that have arrived from the client."""
-        if self.closed or self.downstream.lost:
+        if self.closed or self.downstream.is_lost:
             return
-        self.downstream.pass_on_unread()
-        if self.owes_bytes:
-            self.downstream.reset_alone()
+        self.downstream.forward_unread()
+        if self.has_unacked_bytes:
+            self.downstream.reset_before_peer()
         else:
             self.cut()
 
     def abort(self) -> None:
         """Close both connections with a reset, because one of them has broken."""
-        if self._finish():
+        if self._mark_closed():
             # `TunnelEnd.abort` would only call this method again, so use that of the base class.
             ReactorStream.abort(self.downstream)
             ReactorStream.abort(self.upstream)
-            self._end()
+            self._unregister()
 
-    def _finish(self) -> bool:
+    def _mark_closed(self) -> bool:
         """Mark the tunnel as closed, count its bytes and log it; return False if already closed."""
         if self.closed:
             return False
@@ -908,9 +923,9 @@ class Tunnel:
             report_bug("connections")
         return True
 
-    def _end(self) -> None:
+    def _unregister(self) -> None:
         """Leave the registry, and drop both ends after this batch of events, which may use them."""
-        self._owner.release(self)
+        self._registry.release(self)
         self._reactor.call_after_batch(self._unlink)
 
     def _unlink(self) -> None:
@@ -920,23 +935,23 @@ class Tunnel:
         self._downstream = self._upstream = -1
 
     @property
-    def _is_at_rest(self) -> bool:
+    def _is_hibernating(self) -> bool:
         return isinstance(self._downstream, int)
 
     @property
     def _progress_at(self) -> float:
         """When the last byte was seen."""
-        if self._is_at_rest:
+        if self._is_hibernating:
             return self._silent_since
         return max(self.downstream.progress_at, self.upstream.progress_at)
 
     def count_bytes(self) -> None:
         """Add the bytes that have moved since the last call to the counters."""
-        if self._is_at_rest:
+        if self._is_hibernating:
             return  # Nothing has moved: any byte would have woken the tunnel.
         down = self.downstream
         up = self.upstream
-        counters = self._owner.counters
+        counters = self._registry.counters
         counters.relayed_up_bytes += down.moved_bytes
         counters.relayed_down_bytes += up.moved_bytes
         # Each side that has sent bytes contributes its flag; 0 means that nothing has moved.
@@ -947,8 +962,8 @@ class Tunnel:
             if down.moved_bytes and (not up.moved_bytes or down.progress_at > up.progress_at):
                 event_flags |= CLIENT_SENT_LAST
                 self.client_sent_last = True
-            self._owner.note(self, event_flags)
-            self.params.host.count_bytes(self.params.backend, down.moved_bytes, up.moved_bytes)
+            self._registry.add_event_flags(self, event_flags)
+            self.params.listener.count_bytes(self.params.backend, down.moved_bytes, up.moved_bytes)
             if self.tally is not None:
                 self.tally.received_bytes += down.moved_bytes
                 self.tally.sent_bytes += up.moved_bytes

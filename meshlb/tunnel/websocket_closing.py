@@ -33,7 +33,7 @@ QUIET_LATE_S: Final = 0.05
 SPREAD_FRACTION: Final = 0.5
 """The fraction of a drain over which Close frames are spread, to stagger the reconnects."""
 
-ANSWER_S_MAX: Final = 2.0
+CLOSE_REPLY_S_MAX: Final = 2.0
 """The time from our Close frame to the end of the tunnel if the client does not answer."""
 
 SWEEP_S: Final = 0.05
@@ -50,9 +50,9 @@ async def close_websockets(
     """
     closing = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=within_s * SPREAD_FRACTION)
     if only is None:
-        await tunnels.native.give_up_in_turns()
+        await tunnels.native.convert_all_to_python()
     while True:
-        closing.say(list(tunnels) if only is None else only)
+        closing.send_due_frames(list(tunnels) if only is None else only)
         await trio.sleep(SWEEP_S)
 
 
@@ -60,43 +60,46 @@ class WebSocketClosing:
     """Sends Close frames to clients, and ends the tunnels of those that do not reply."""
 
     def __init__(self, code: CloseCode, *, spread_s: float = 0.0) -> None:
-        """Use the close code `code`; `say` spreads the frames over `spread_s` seconds from now."""
+        """Use the close code `code`; `send_due_frames` spreads the frames over `spread_s` seconds from now."""
         self._code = code
         self._spread_s = spread_s
         self._began_at = trio.current_time()
-        self._told = 0
-        self._answers_due: dict[Tunnel, float] = {}
+        self._frames_sent = 0
+        self._reply_deadlines: dict[Tunnel, float] = {}
         """For each tunnel that has had its Close frame, the deadline for the client's reply."""
 
-    def say(self, tunnels: Sequence[Tunnel]) -> None:
+    def send_due_frames(self, tunnels: Sequence[Tunnel]) -> None:
         """Send the Close frames that are due now, and end tunnels whose clients do not answer."""
         now = trio.current_time()
         self.end_unanswered()
-        waiting = list(filter(self.may_ask, tunnels))
+        waiting = list(filter(self.needs_close_frame, tunnels))
 
         # The share of tunnels that have had their frame keeps pace with the elapsed time.
         elapsed_fraction = (now - self._began_at) / self._spread_s if self._spread_s else 1.0
         frames_due = (
-            math.ceil((self._told + len(waiting)) * min(1.0, elapsed_fraction)) - self._told
+            math.ceil((self._frames_sent + len(waiting)) * min(1.0, elapsed_fraction))
+            - self._frames_sent
         )
         for tunnel in waiting:
             if frames_due <= 0:
                 break
-            if self.ask(tunnel, quiet_s=QUIET_S if elapsed_fraction < 1 else QUIET_LATE_S):
+            if self.send_close_if_quiet(
+                tunnel, quiet_s=QUIET_S if elapsed_fraction < 1 else QUIET_LATE_S
+            ):
                 frames_due -= 1
             if elapsed_fraction >= 1 and self._spread_s:  # Time is up, so stop relying on a pause.
-                self.interrupt(tunnel)
+                self.close_after_next_message(tunnel)
 
     @property
-    def unanswered(self) -> int:
+    def unanswered_count(self) -> int:
         """The number of tunnels that have had their Close frame, and have not been seen to end."""
-        return len(self._answers_due)
+        return len(self._reply_deadlines)
 
-    def may_ask(self, tunnel: Tunnel) -> bool:
+    def needs_close_frame(self, tunnel: Tunnel) -> bool:
         """Return whether `tunnel` is an open WebSocket that has had no Close frame."""
-        return tunnel.params.is_websocket and not (tunnel.closed or tunnel in self._answers_due)
+        return tunnel.params.is_websocket and not (tunnel.closed or tunnel in self._reply_deadlines)
 
-    def ask(self, tunnel: Tunnel, *, quiet_s: float = QUIET_S) -> bool:
+    def send_close_if_quiet(self, tunnel: Tunnel, *, quiet_s: float = QUIET_S) -> bool:
         """Send the client a Close frame if the backend is between frames; return whether it was."""
         now = trio.current_time()
         if not _is_between_frames(tunnel.upstream, now, quiet_s):
@@ -104,7 +107,7 @@ class WebSocketClosing:
         tunnel.downstream.send(self._begin_closing(tunnel))
         return True
 
-    def interrupt(self, tunnel: Tunnel) -> None:
+    def close_after_next_message(self, tunnel: Tunnel) -> None:
         """Send the Close frame after the next message whose end is found, even without a pause."""
         if tunnel.closed or tunnel.upstream.tap is not None:
             return  # A tap means that the search has begun, or that the Close frame was sent.
@@ -118,36 +121,36 @@ class WebSocketClosing:
 
         tunnel.upstream.tap = tap
 
-    def spare(self, tunnel: Tunnel) -> None:
-        """Undo `interrupt`, unless the Close frame has been sent."""
+    def cancel_pending_close(self, tunnel: Tunnel) -> None:
+        """Undo `close_after_next_message`, unless the Close frame has been sent."""
         if not tunnel.closed and tunnel.upstream.tap is not _drop:
             tunnel.upstream.tap = None
 
     def _begin_closing(self, tunnel: Tunnel) -> bytes:
         """Return the Close frame for the client, and drop all later bytes from the backend."""
-        self._told += 1
+        self._frames_sent += 1
         tunnel.note_ended_by(EndedBy.NODE)
-        self._answers_due[tunnel] = trio.current_time() + ANSWER_S_MAX
+        self._reply_deadlines[tunnel] = trio.current_time() + CLOSE_REPLY_S_MAX
         tunnel.upstream.tap = _drop
         return close_frame(self._code)
 
-    def hurry(self, tunnel: Tunnel, due_at: float) -> None:
+    def shorten_reply_deadline(self, tunnel: Tunnel, due_at: float) -> None:
         """Wait no longer than `due_at` for the answer to a Close frame, if one has been sent."""
-        if tunnel in self._answers_due:
-            self._answers_due[tunnel] = min(due_at, self._answers_due[tunnel])
+        if tunnel in self._reply_deadlines:
+            self._reply_deadlines[tunnel] = min(due_at, self._reply_deadlines[tunnel])
 
     def end_unanswered(self) -> int:
         """End tunnels whose clients are overdue; return how many it has now seen to be closed."""
         now = trio.current_time()
-        before = self.unanswered
-        for tunnel, due_at in list(self._answers_due.items()):
+        before = self.unanswered_count
+        for tunnel, due_at in list(self._reply_deadlines.items()):
             if tunnel.closed:
-                del self._answers_due[tunnel]
+                del self._reply_deadlines[tunnel]
             elif now >= due_at:
-                self.end(tunnel)
-        return before - self.unanswered
+                self.force_close(tunnel)
+        return before - self.unanswered_count
 
-    def end(self, tunnel: Tunnel) -> None:
+    def force_close(self, tunnel: Tunnel) -> None:
         """Close the tunnel now, and send the backend a Close frame on the client's behalf."""
         # A Close frame must not land in the middle of a frame from the client.
         if _is_between_frames(tunnel.downstream, trio.current_time(), QUIET_S):
@@ -162,7 +165,7 @@ def _drop(chunk: bytes) -> bytes:
 def _is_between_frames(end: TunnelEnd, now: float, quiet_s: float) -> bool:
     """Return whether all bytes from `end` were forwarded, and it has been silent for `quiet_s`."""
     return (
-        not (end.ended or end.closed or end.peer.ended or end.peer.backlog)
+        not (end.at_eof or end.closed or end.peer.at_eof or end.peer.backlog)
         and now >= end.progress_at + quiet_s
         and end.is_receive_queue_empty
     )

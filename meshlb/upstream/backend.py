@@ -18,8 +18,8 @@ any     | MAINTENANCE |                | MAINTENANCE | no             | no      
 
 Two conditions override the table. For a backend that `is_retired`, all four predicates are false.
 For one that `is_cut_off`, `accepts_pinned` and `accepts_new` are false, but `is_ready` and
-`is_in_service` are unaffected. `may_return` is `accepts_pinned`, except that it also holds before
-the first probe of a backend that is not retired. `is_full` depends only on the load.
+`is_in_service` are unaffected. `is_worth_waiting_for` is `accepts_pinned`, except that it also
+holds before the first probe of a backend that is not retired. `is_full` depends only on the load.
 
 Each use of the backend by a request, tunnel or UDP flow begins with `enter` and
 ends with `leave`, which keeps connection counts and passive health checks in one place. The one
@@ -46,7 +46,7 @@ from meshlb.model import Address, BackendName, BackendState, PoolName
 from meshlb.net.dns.host_names import ResolvedAddress, SocketAddress, UnixSocketAddress
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.connecting import known_sockaddr
-from meshlb.net.stream import ReactorStream, close_in_turns
+from meshlb.net.stream import ReactorStream, close_in_batches
 from meshlb.upstream.health.outage import Outage
 from meshlb.upstream.health.udp_port import UdpPort
 from meshlb.upstream.outcome import UNUSED, BackendOutcome, HealthSignal
@@ -57,19 +57,19 @@ NOT_PROBED: Final = "not probed yet"
 
 ASKS_FOR_DRAIN: Final = "its health check asks for a drain"
 
-STARTING_S: Final = 120.0
+STARTUP_GRACE_S: Final = 120.0
 """How long a backend that is new, or back in service, may take to come up without an alarm."""
 
 ALL_ADDRESSES: Final = ("*",)
-"""The value of `Backend.cut_off_at` if the connections to all addresses have to be closed."""
+"""The value of `Backend.cut_off_ips` if the connections to all addresses have to be closed."""
 
 FAILURE_STATUS_MIN: Final = 500
-"""The lowest status that counts as a failure of the backend, except for `UNSUPPORTED`."""
+"""The lowest status that counts as a failure of the backend, except for `UNSUPPORTED_STATUSES`."""
 
-UNSUPPORTED: Final = frozenset((501, 505))
+UNSUPPORTED_STATUSES: Final = frozenset((501, 505))
 """Statuses of a healthy backend for unsupported requests, as in HAProxy's `observe layer7`."""
 
-_NONE: Final = HealthSignal.NONE
+_NO_SIGNAL: Final = HealthSignal.NONE
 
 
 class DnsPresence(enum.Enum):
@@ -92,18 +92,18 @@ class Occupancy(Protocol):
 
     Attributes:
         processes: how many processes serve clients.
-        own: a view of one C int, which counts the connections of this process. Two `Backend`
-            objects may add to it: a replaced one whose last tunnels are still open, and its
-            successor of the same name.
+        own_counter: a view of one C int, which counts the connections of this process. Two
+            `Backend` objects may add to it: a replaced one whose last tunnels are still open, and
+            its successor of the same name.
     """
 
     processes: int
-    own: memoryview
+    own_counter: memoryview
 
-    def here(self) -> int:
+    def node_total(self) -> int:
         """Return the number of connections from all processes of this node."""
 
-    def everywhere(self) -> int:
+    def cluster_total(self) -> int:
         """Return the number of connections from all nodes, as far as they are known."""
 
 
@@ -128,8 +128,8 @@ class Backend:
             configured `drain_status`. This is not an `admin_state`, since no operator has allowed
             its sessions to move.
         stands_by: whether the latest probe has found it to be a standby; see `is_standby`.
-        starts_until: the end of the grace period in which it may be down without an alarm, because
-            it may still be starting; in seconds of the monotonic clock.
+        startup_grace_until: the end of the grace period in which it may be down without an alarm,
+            because it may still be starting; in seconds of the monotonic clock.
         drained_at: the wall-clock time at which an operator started its drain; else 0.
         presence: see `DnsPresence`; `set_presence` changes it.
         is_falling: whether it has failed, but is not marked down yet, because the node's processes
@@ -144,8 +144,9 @@ class Backend:
         warmth: the fraction of its full share of new sessions that it gets; see `slow_start`.
 
     Attributes of its addresses:
-        is_named: whether the address is a host name, so that connections belong to `endpoints`.
-        sockaddr: the address to connect to; None if `is_named`.
+        has_host_name: whether the address is a host name, so that connections belong to
+            `endpoints`.
+        sockaddr: the address to connect to; None if `has_host_name`.
         endpoints: the addresses of the host name; empty before it has been looked up.
         configured_backend: for an endpoint, the backend that it belongs to; else the backend
             itself. That may also be a discovered backend.
@@ -174,7 +175,7 @@ class Backend:
         udp_port: tracks the replies and refusals that datagrams to the backend have got.
 
     Callbacks, in addition to the `on_change` of the constructor:
-        on_share: called when its share of new sessions has changed, or `accepts_new` or
+        on_share_changed: called when its share of new sessions has changed, or `accepts_new` or
             `has_many_endpoints`.
         on_update: called with this backend after each probe and each change of its state.
         on_state: called like `on_update`; it belongs to the pool, and `on_update` to slow start.
@@ -197,8 +198,8 @@ class Backend:
 
     __slots__ = (
         "_admin_state",
-        "_dated_state",
         "_healthy",
+        "_last_state",
         "_on_change",
         "_retired",
         "accepts_new",
@@ -209,25 +210,27 @@ class Backend:
         "configured_backend",
         "configured_weight",
         "connections",
-        "cut_off_at",
+        "cut_off_ips",
         "drained_at",
-        "elsewhere",
         "endpoints",
         "failure_threshold",
         "failures",
+        "has_host_name",
         "has_many_endpoints",
         "health",
         "idle",
         "is_falling",
-        "is_named",
         "is_sticky",
         "name",
         "occupancy",
         "on_failure",
-        "on_share",
+        "on_share_changed",
         "on_state",
         "on_update",
         "outage",
+        "passed_standby_check",
+        "peer_connections",
+        "peer_queued_requests",
         "pick_count",
         "pool",
         "precedence",
@@ -237,11 +240,9 @@ class Backend:
         "reserved",
         "shared_count",
         "sockaddr",
-        "stands_by",
-        "starts_until",
+        "startup_grace_until",
         "state_since",
         "udp_port",
-        "waiting_elsewhere",
         "warmth",
         "weight",
         "weight_override",
@@ -268,29 +269,29 @@ class Backend:
         self._admin_state = BackendState.UP
         self._retired = self.is_falling = False
         self.accepts_new = self.accepts_pinned = False
-        self._dated_state = BackendState.UP  # The state to which `state_since` refers.
+        self._last_state = BackendState.UP  # The state to which `state_since` refers.
         self.state_since = time.monotonic()
         self.reason = ""
-        self.asks_for_drain = self.stands_by = False
-        self.starts_until = time.monotonic() + STARTING_S
+        self.asks_for_drain = self.passed_standby_check = False
+        self.startup_grace_until = time.monotonic() + STARTUP_GRACE_S
         self.drained_at = 0.0
         self.presence = DnsPresence.PRESENT
-        self.cut_off_at: tuple[str, ...] = ()
+        self.cut_off_ips: tuple[str, ...] = ()
         # Share of new sessions
         self.weight = self.configured_weight = settings.weight
         self.weight_override: int | None = None
         self.warmth = 1.0
         # Addresses
         self.sockaddr: SocketAddress | UnixSocketAddress | None = known_sockaddr(settings.address)
-        self.is_named = self.sockaddr is None
+        self.has_host_name = self.sockaddr is None
         self.endpoints: list[Endpoint] = []
         self.configured_backend = self
         self.has_many_endpoints = False
         self.pick_count: int | None = None
         # Load
-        self.connections = self.elsewhere = self.waiting_elsewhere = 0
+        self.connections = self.peer_connections = self.peer_queued_requests = 0
         self.occupancy = occupancy
-        self.shared_count = None if occupancy is None else occupancy.own
+        self.shared_count = None if occupancy is None else occupancy.own_counter
         self.capacity = None
         # Reuse of connections
         self.idle = []
@@ -300,12 +301,12 @@ class Backend:
         self.outage = Outage()
         self.udp_port = UdpPort()
         # Callbacks; `on_change` is set last, so that it is not called for the initial state.
-        self.on_share: Callable[[], None] = lambda: None
+        self.on_share_changed: Callable[[], None] = lambda: None
         self.on_update: Callable[[Backend], None] = lambda backend: None
         self.on_state = self.on_update
         self.on_failure: Callable[[Backend], None] = lambda backend: None
         self._on_change: Callable[[], None] = lambda: None
-        self._derive()
+        self._recompute_state()
         self._on_change = on_change
 
     # State
@@ -328,7 +329,9 @@ class Backend:
     @property
     def is_standby(self) -> bool:
         """Whether the backend is down only because of its role, as a database's replica is."""
-        return not self._healthy and any(target.stands_by for target in self.endpoints or (self,))
+        return not self._healthy and any(
+            target.passed_standby_check for target in self.endpoints or (self,)
+        )
 
     def set_healthy(self, healthy: bool) -> None:
         """Record whether the backend can serve, as the prober has found."""
@@ -341,12 +344,12 @@ class Backend:
         if healthy and not self._healthy:
             self.failures = 0
         self._healthy = healthy and not self._retired
-        self._derive()
+        self._recompute_state()
 
     def set_presence(self, presence: DnsPresence) -> None:
         """Record whether the pool's DNS name still leads to this backend."""
         self.presence = presence
-        self._derive()
+        self._recompute_state()
 
     def derive_health(self) -> None:
         """Derive the health from the endpoints: the backend is healthy as long as one of them is.
@@ -379,14 +382,14 @@ class Backend:
         """
         if state is not self._admin_state and not self._healthy:
             # A backend that is put back into service may need time to come up.
-            self.starts_until = time.monotonic() + STARTING_S
+            self.startup_grace_until = time.monotonic() + STARTUP_GRACE_S
         self._admin_state = state
         self.drained_at = ordered_at if state is BackendState.DRAINING else 0.0
         for endpoint in self.endpoints:
             endpoint.set_admin_state(state)
-        self._derive()
+        self._recompute_state()
 
-    def apply_ranking(self, settings: BackendSettings, *, zone: str | None) -> None:
+    def apply_balancing_settings(self, settings: BackendSettings, *, zone: str | None) -> None:
         """Apply the options that steer new sessions: `sticky`, `backup`, `zone` and `weight`.
 
         The argument `zone` is the zone of this node.
@@ -396,20 +399,20 @@ class Backend:
         precedence = settings.backup, is_in_other_zone
         if precedence != self.precedence:
             self.precedence = precedence
-            self.on_share()
+            self.on_share_changed()
         self.configured_weight = settings.weight
-        self._derive()
+        self._recompute_state()
 
     def override_weight(self, weight: int | None) -> None:
         """Apply the weight that an operator has set; with None, use the configured one again."""
         self.weight_override = weight
-        self._derive()
+        self._recompute_state()
 
     def set_warmth(self, warmth: float) -> None:
         """Give the backend this fraction of its full share of new sessions, for slow start."""
         if warmth != self.warmth:
             self.warmth = warmth
-            self.on_share()
+            self.on_share_changed()
             self._on_change()
 
     def retire(self) -> None:
@@ -417,27 +420,27 @@ class Backend:
         self._retired = True
         for endpoint in self.endpoints:
             endpoint.retire()
-        self._derive()
+        self._recompute_state()
 
     def set_falling(self, is_falling: bool) -> None:
         """Mark a failed backend whose connections are being closed before it is reported down."""
         self.is_falling = is_falling
-        self._derive()
+        self._recompute_state()
         # If this is an endpoint, notify the pool through its backend: a pool sets no callbacks on
         # endpoints.
         self.configured_backend.on_state(self.configured_backend)
 
     def set_cut_off(self, ips: tuple[str, ...]) -> None:
         """Set the IP addresses to which no connection may stay open; the caller closes them."""
-        self.cut_off_at = ips
+        self.cut_off_ips = ips
         for endpoint in self.endpoints:
             endpoint.set_cut_off(ALL_ADDRESSES if endpoint.ip in ips else ())
-        self._derive()
+        self._recompute_state()
 
     @property
     def is_cut_off(self) -> bool:
         """Whether failover forbids all connections to this backend or endpoint; see `failover`."""
-        return ALL_ADDRESSES in (self.cut_off_at, self.configured_backend.cut_off_at)
+        return ALL_ADDRESSES in (self.cut_off_ips, self.configured_backend.cut_off_ips)
 
     @property
     def is_ready(self) -> bool:
@@ -460,7 +463,7 @@ class Backend:
         return self._retired
 
     @property
-    def may_return(self) -> bool:
+    def is_worth_waiting_for(self) -> bool:
         """Whether it is worth waiting for the backend while it refuses connections."""
         return self.accepts_pinned or (self.reason == NOT_PROBED and not self._retired)
 
@@ -471,7 +474,7 @@ class Backend:
             return BackendState.DRAINING
         return self._admin_state
 
-    def _derive(self) -> None:
+    def _recompute_state(self) -> None:
         """Recompute `weight`, `accepts_new` and `accepts_pinned`, and notify the callbacks."""
         state = self.state
         before = self.accepts_new, self.accepts_pinned, self.weight
@@ -483,14 +486,14 @@ class Backend:
         )
         if self.is_cut_off:
             self.accepts_new = self.accepts_pinned = False
-        if state is not self._dated_state:
-            self._dated_state = state
+        if state is not self._last_state:
+            self._last_state = state
             self.state_since = time.monotonic()
         if not self.accepts_pinned:
             self.close_idle()
 
         if (self.accepts_new, self.accepts_pinned, self.weight) != before:
-            self.on_share()
+            self.on_share_changed()
         self.on_update(self)
         if self.capacity is not None:
             # Queued requests may have to go to another backend now, or may be admitted here.
@@ -504,26 +507,28 @@ class Backend:
         self,
         max_connections: int | None,
         *,
-        wait_s: float,
+        queue_timeout_s: float,
         reactor: Reactor,
-        side: Callable[[], LimitSharing],
+        limit_sharing: Callable[[], LimitSharing],
         redispatchable: Queue,
     ) -> None:
         """Limit the concurrent exchanges and tunnels; see `Capacity`.
 
         Args:
             max_connections: the limit, or None for no limit.
-            wait_s: how long a request may wait in the queue.
-            side: returns the processes of the cluster that share the limit.
+            queue_timeout_s: how long a request may wait in the queue.
+            limit_sharing: returns the processes of the cluster that share the limit.
             redispatchable: the pool's queued requests that any of its backends may serve.
         """
         capacity = self.capacity
         if max_connections is not None and capacity is None:
-            capacity = self.capacity = Capacity(self, reactor, side)
+            capacity = self.capacity = Capacity(self, reactor, limit_sharing)
         if capacity is not None:
             # If the limit is being removed, infinity releases the requests that are still queued.
-            capacity.limit(
-                max_connections or math.inf, wait_s=wait_s, redispatchable=redispatchable
+            capacity.set_limit(
+                max_connections or math.inf,
+                queue_timeout_s=queue_timeout_s,
+                redispatchable=redispatchable,
             )
         if max_connections is None:
             self.capacity = None
@@ -540,9 +545,9 @@ class Backend:
         return len(self.idle) + sum(len(endpoint.idle) for endpoint in self.endpoints)
 
     @property
-    def in_use(self) -> int:
+    def node_connections(self) -> int:
         """How many exchanges and tunnels of this node use the backend now."""
-        return self.connections if self.occupancy is None else self.occupancy.here()
+        return self.connections if self.occupancy is None else self.occupancy.node_total()
 
     @property
     def processes(self) -> int:
@@ -553,8 +558,8 @@ class Backend:
     def load(self) -> int:
         """How many exchanges and tunnels of all nodes, as far as known, use the backend now."""
         if self.occupancy is None:
-            return self.connections + self.elsewhere
-        return self.occupancy.everywhere()
+            return self.connections + self.peer_connections
+        return self.occupancy.cluster_total()
 
     # Uses of the backend
 
@@ -574,14 +579,14 @@ class Backend:
         if configured_backend.capacity is not None:
             configured_backend.capacity.wake_next()
         status = outcome.status
-        if status >= FAILURE_STATUS_MIN and status not in UNSUPPORTED:
-            self.record(HealthSignal.FAILED)
+        if status >= FAILURE_STATUS_MIN and status not in UNSUPPORTED_STATUSES:
+            self.record_health_signal(HealthSignal.FAILED)
         elif status:  # Any other response shows that the backend works.
             self.failures = 0
-        elif outcome.signal is not _NONE:
-            self.record(outcome.signal)
+        elif outcome.signal is not _NO_SIGNAL:
+            self.record_health_signal(outcome.signal)
 
-    def record(self, signal: HealthSignal) -> None:
+    def record_health_signal(self, signal: HealthSignal) -> None:
         """Record a result for passive health checks; `leave` calls this at the end of each use."""
         if signal is HealthSignal.GOOD:
             self.failures = 0
@@ -589,11 +594,11 @@ class Backend:
         if self.is_cut_off:
             return  # The node has ended this use itself, so the backend is not to blame.
         self.failures += 1
-        if signal is HealthSignal.UNREACHED or self.is_exhausting:
+        if signal is HealthSignal.UNREACHED or self.is_at_failure_threshold:
             self.configured_backend.on_failure(self)
 
     @property
-    def is_exhausting(self) -> bool:
+    def is_at_failure_threshold(self) -> bool:
         """Whether the consecutive failures have just reached a multiple of `failure_threshold`."""
         failure_threshold = self.configured_backend.failure_threshold
         return (
@@ -615,7 +620,7 @@ class Backend:
                 self.idle.append(upstream)
             else:
                 to_close.append(upstream)
-        close_in_turns(to_close)
+        close_in_batches(to_close)
 
 
 class Endpoint(Backend):
@@ -639,7 +644,7 @@ class Endpoint(Backend):
             configured_backend.address.host, configured_backend.address.port, ip
         )
         self.sockaddr = known_sockaddr(self.address)
-        self.is_named = False
+        self.has_host_name = False
         self.configured_backend = configured_backend
         self.ip = ip
         self.since_ms = since_ms
@@ -663,7 +668,7 @@ def is_endpoint(name: BackendName) -> bool:
 def probe_targets(backends: Iterable[Backend]) -> Iterator[Backend]:
     """Yield the targets of health checks: each endpoint, and each backend without a host name."""
     for backend in backends:
-        if backend.is_named:
+        if backend.has_host_name:
             yield from backend.endpoints
         else:
             yield backend
@@ -693,7 +698,7 @@ def set_addresses(backend: Backend, addresses: Sequence[tuple[str, int]]) -> Non
     # IPv6 ones only if there are no others.
     if not backend.has_many_endpoints and (ipv4_count or ipv6_count) > 1:
         backend.has_many_endpoints = True
-        backend.on_share()
+        backend.on_share_changed()
 
     for endpoint in old_endpoints:
         if endpoint not in backend.endpoints:
@@ -714,7 +719,7 @@ class EndpointState(NamedTuple):
 
 
 def endpoint_states(backend: Backend) -> tuple[EndpointState, ...]:
-    """Return the endpoints of `backend`, for `use_endpoints` in another process."""
+    """Return the endpoints of `backend`, for `apply_endpoint_states` in another process."""
     return tuple(
         [
             EndpointState(e.ip, e.since_ms, e.healthy, e.reason == NOT_PROBED, e.asks_for_drain)
@@ -723,7 +728,7 @@ def endpoint_states(backend: Backend) -> tuple[EndpointState, ...]:
     )
 
 
-def use_endpoints(backend: Backend, states: Sequence[EndpointState]) -> None:
+def apply_endpoint_states(backend: Backend, states: Sequence[EndpointState]) -> None:
     """Give `backend` the endpoints that it has in the process that probes them."""
     set_addresses(backend, [(ip, since_ms) for ip, since_ms, *_ in states])
     for endpoint, (_, _, healthy, is_new, asks_for_drain) in zip(

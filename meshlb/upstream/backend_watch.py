@@ -19,7 +19,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.discovery.host_names import BackendResolver
 from meshlb.upstream.discovery.service_discovery import Discoverer
 from meshlb.upstream.health.prober import HealthSource, Prober
-from meshlb.upstream.pool import Among, Pool, pools_among
+from meshlb.upstream.pool import ChangedPools, Pool, select_changed_pools
 from meshlb.upstream.slow_start import SlowStart
 from meshlb.upstream.upgrade import pack_backends, restore_backends
 
@@ -43,7 +43,7 @@ class BackendWatch:
         health: HealthSource,
         table_now: Callable[[], float],
         *,
-        resolves: bool,
+        resolves_names: bool,
         inherited: Mapping[str, Any] | None,
     ) -> None:
         """Create the parts, which do nothing until `run` is called.
@@ -51,22 +51,22 @@ class BackendWatch:
         Args:
             pools: returns the pools in use.
             table_now: returns the time on the stick table's clock, in seconds.
-            resolves: whether this process resolves names itself. If not, another process does
+            resolves_names: whether this process resolves names itself. If not, another process does
                 that, and sends the addresses.
             inherited: in an upgrade, the result of `pack` in the node's previous process.
         """
         self._pools = pools
-        self._resolves = resolves
+        self._resolves_names = resolves_names
         self._inherited = inherited
-        self._running = trio.CancelScope()
+        self._cancel_scope = trio.CancelScope()
         self.health = health
         self.resolver = BackendResolver(self.follow_backends)
-        self.discoverer = Discoverer(pools, self._follow_found, table_now)
+        self.discoverer = Discoverer(pools, self._on_backends_discovered, table_now)
         self.slow_start = SlowStart(pools)
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Probe the backends and resolve their names, until `stop`."""
-        with self._running:
+        with self._cancel_scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(keep_running, "health checks", self.health.run)
                 nursery.start_soon(keep_running, "slow start", self.slow_start.run)
@@ -76,16 +76,16 @@ class BackendWatch:
 
     def stop(self) -> None:
         """End `run`; the backends keep their last state."""
-        self._running.cancel()
-        self.slow_start.stand_alone()
+        self._cancel_scope.cancel()
+        self.slow_start.detach_from_cluster()
 
     async def probe_now(self, backend: Backend, pool: Pool) -> str:
         """Return the result of an extra probe; see `Prober.probe_now`."""
         return await self.prober.probe_now(backend, pool)
 
-    def await_processes_by(self, wait: Callable[[], Awaitable[None]]) -> None:
+    def set_process_barrier(self, wait: Callable[[], Awaitable[None]]) -> None:
         """Set the function with which the prober waits until other processes apply its messages."""
-        self.prober.await_processes = wait
+        self.prober.wait_for_other_processes = wait
 
     # Backends that are new
 
@@ -94,27 +94,29 @@ class BackendWatch:
 
         The pools in `resolved` need no look-up, because `inherit` has restored their addresses.
         """
-        if self._resolves:
+        if self._resolves_names:
             pools = self._pools()
             await self._resolve([pool for name, pool in pools.items() if name not in resolved])
             self.follow_pools()
-        with trio.move_on_after(self._first_probes_s):
+        with trio.move_on_after(self._first_probes_timeout_s):
             await self.health.wait_first_round()
 
-    async def look_at_new(self, pools: Collection[Pool], changed_pools: Among = None) -> None:
+    async def prepare_new_backends(
+        self, pools: Collection[Pool], changed_pools: ChangedPools = None
+    ) -> None:
         """Find and probe the new backends of `pools`, which are not in use yet."""
-        if self._resolves:
+        if self._resolves_names:
             await self._resolve(pools, changed_pools)
-        with trio.move_on_after(self._first_probes_s):
+        with trio.move_on_after(self._first_probes_timeout_s):
             await self.health.probe_new(pools)
 
-    async def _resolve(self, pools: Collection[Pool], changed_pools: Among = None) -> None:
+    async def _resolve(self, pools: Collection[Pool], changed_pools: ChangedPools = None) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.resolver.look_up_new, pools)
             nursery.start_soon(self.discoverer.look_up_new, pools, changed_pools)
 
     @property
-    def _first_probes_s(self) -> float:
+    def _first_probes_timeout_s(self) -> float:
         """How long to wait for the first probes of backends.
 
         The time is limited during an upgrade, because clients are waiting too.
@@ -123,22 +125,22 @@ class BackendWatch:
 
     # Changes of pools and backends
 
-    def follow_pools(self, changed_pools: Among = None) -> None:
+    def follow_pools(self, changed_pools: ChangedPools = None) -> None:
         """Resolve the names of the current pools from now on, and probe their backends."""
-        if self._resolves:
-            pools = pools_among(self._pools(), changed_pools)
+        if self._resolves_names:
+            pools = select_changed_pools(self._pools(), changed_pools)
             self.resolver.follow(pools, changed_pools)
             self.discoverer.follow(pools, changed_pools)
         self.follow_backends(changed_pools)
 
-    def _follow_found(self, changed_pools: Among) -> None:
+    def _on_backends_discovered(self, changed_pools: ChangedPools) -> None:
         """Handle a change of the discovered backends, which may have host names to resolve."""
-        self.resolver.follow(pools_among(self._pools(), changed_pools), changed_pools)
+        self.resolver.follow(select_changed_pools(self._pools(), changed_pools), changed_pools)
         self.follow_backends(changed_pools)
 
-    def follow_backends(self, changed_pools: Among = None) -> None:
+    def follow_backends(self, changed_pools: ChangedPools = None) -> None:
         """Probe the current backends and addresses of the pools from now on."""
-        self.health.follow(pools_among(self._pools(), changed_pools), changed_pools)
+        self.health.follow(select_changed_pools(self._pools(), changed_pools), changed_pools)
         self.slow_start.follow(changed_pools)
 
     # Hot upgrades
@@ -160,7 +162,7 @@ class BackendWatch:
         self._inherited = None
         if inherited is not None:
             self.prober.stop_waiting()
-        if self._resolves:
+        if self._resolves_names:
             self.slow_start.begin(None if inherited is None else inherited.get("serving"))
 
     @property

@@ -9,7 +9,7 @@ from meshlb.net.containment import Abortable
 
 
 class Claimant(Abortable, Protocol):
-    """The party that waits for a claim. It is aborted if its `claimed` raises."""
+    """The party that waits for a claim. It is aborted if its `on_claimed` raises."""
 
-    def claimed(self) -> None:
+    def on_claimed(self) -> None:
         """Continue with the request or response, now that the claim has been decided."""

@@ -18,7 +18,7 @@ import trio
 from meshlb.config.schema import BackendSettings, ListenerSettings, PoolSettings
 from meshlb.core.access.destinations import AllowList
 from meshlb.core.access.forward_access import AllowedAddresses
-from meshlb.core.affinity.address_pins import FORWARD
+from meshlb.core.affinity.address_pins import FORWARD_POOL
 from meshlb.core.affinity.decision import Decision
 from meshlb.errors import DownstreamError, UpstreamError
 from meshlb.model import Address, BackendName, PoolName, SessionKey
@@ -29,7 +29,7 @@ from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.discovery.destination_affinity import (
-    RULE,
+    DESTINATION_RULE,
     AddressChooser,
     ClaimLimit,
     ClientDecision,
@@ -41,16 +41,16 @@ from meshlb.upstream.pool import Pool
 DESTINATIONS_MAX: Final = 1_024
 """How many (host, port) pairs a listener remembers; the least recently used one is dropped."""
 
-FORGET_S: Final = RULE.ttl_s
+FORGET_AFTER_S: Final = DESTINATION_RULE.ttl_s
 """A host that has not been requested for this long is forgotten when a new one is added."""
 
-LOOK_UP_S: Final = 5.0
+LOOK_UP_TIMEOUT_S: Final = 5.0
 """The time-out for an answer of the name servers."""
 
-PARENT_ANSWER_S: Final = 10.0
+PARENT_ANSWER_TIMEOUT_S: Final = 10.0
 """How long a parent may take to answer a CONNECT, if another one could be asked."""
 
-_other_characters = re.compile(r"[^A-Za-z0-9._-]")
+_invalid_name_characters = re.compile(r"[^A-Za-z0-9._-]")
 """Matches the characters that a backend's name must not contain."""
 
 
@@ -80,38 +80,40 @@ class HostHop:
     def __init__(
         self,
         address: Address,
-        role: AllowedAddresses | Parent,
+        allowed_or_parent: AllowedAddresses | Parent,
         context: PoolContext,
         timeout_s: float,
-        claims: ClaimLimit,
+        claim_limit: ClaimLimit,
     ) -> None:
         """Create the pool for `address`, whose host name is not looked up yet.
 
         Args:
-            role: for a destination, the IP addresses that it may have. For a parent proxy, that
-                `Parent`, which may have any address.
+            allowed_or_parent: for a destination, the IP addresses that it may have. For a parent
+                proxy, that `Parent`, which may have any address.
             timeout_s: how long the host may take to respond.
-            claims: limits how fast a client may add pins to the stick table.
+            claim_limit: limits how fast a client may add pins to the stick table.
         """
         # Make a valid backend name, which has at most 63 characters.
-        name = _other_characters.sub("-", address.host)[-63:]
+        name = _invalid_name_characters.sub("-", address.host)[-63:]
         backend_settings = BackendSettings.model_validate({"name": name, "address": str(address)})
         settings = PoolSettings().model_copy(
             update={"backends": (backend_settings,), "response_timeout_s": timeout_s}
         )
-        self.pool = Pool(FORWARD, settings, context, on_failure=lambda _: None)
-        self.parent = role if isinstance(role, Parent) else None
+        self.pool = Pool(FORWARD_POOL, settings, context, on_failure=lambda _: None)
+        self.parent = allowed_or_parent if isinstance(allowed_or_parent, Parent) else None
         self.used_at = trio.current_time()
         self._context = context
         self._backend = self.pool.backends[BackendName(name)]
-        if self._backend.is_named:
+        if self._backend.has_host_name:
             self._backend.set_healthy(False)  # No connection uses the name itself.
 
         def is_allowed(ip: str) -> bool:
-            return isinstance(role, Parent) or role.takes_address(ip_address(ip), address.port)
+            return isinstance(allowed_or_parent, Parent) or allowed_or_parent.allows_address(
+                ip_address(ip), address.port
+            )
 
         self._is_allowed = is_allowed
-        self.addresses = AddressChooser(self._backend, context, is_allowed, claims)
+        self.addresses = AddressChooser(self._backend, context, is_allowed, claim_limit)
         self.pool.connector.endpoints = self.addresses
 
     def decide(self, client: bytes, user: str, destination: Address) -> Decision[Backend]:
@@ -119,16 +121,21 @@ class HostHop:
         self.used_at = trio.current_time()
         backend = self._backend
         secret = self._context.key_secret
-        if not backend.is_named:  # An IP address leaves nothing to choose, and needs no pin.
+        if not backend.has_host_name:  # An IP address leaves nothing to choose, and needs no pin.
             return Decision(backend)
         key = client_key(secret, client, user, destination)
         if self.parent is None:
-            return ClientDecision(backend, RULE, key, client=client, user=user)
+            return ClientDecision(backend, DESTINATION_RULE, key, client=client, user=user)
         # Through a parent, the client has a second key, which is pinned to an address of that
         # parent.
         key_at_parent = client_key(secret, client, user, destination, backend.address)
         return ClientDecision(
-            backend, RULE, key_at_parent, other_keys=((RULE, key),), client=client, user=user
+            backend,
+            DESTINATION_RULE,
+            key_at_parent,
+            other_keys=((DESTINATION_RULE, key),),
+            client=client,
+            user=user,
         )
 
     async def look_up(self, decision: Decision[Backend]) -> Endpoint | None:
@@ -139,22 +146,22 @@ class HostHop:
                 allowed.
             UpstreamError: the name does not resolve, and none of its addresses is known.
         """
-        if not self._backend.is_named:
+        if not self._backend.has_host_name:
             return None
         try:
-            self.addresses.note_answer(await self._resolve())
+            self.addresses.record_dns_answer(await self._resolve())
         except UpstreamError:
             # An earlier DNS answer, or the client's pinned address, still serves if DNS fails.
-            if not (self.addresses.has_answer or self.addresses.pinned(decision)):
+            if not (self.addresses.has_resolved or self.addresses.pinned_endpoint(decision)):
                 raise
-        return self.addresses.pinned(decision)
+        return self.addresses.pinned_endpoint(decision)
 
     async def _resolve(self) -> list[str]:
         """Ask DNS for the host's addresses, and return those that the access rules allow."""
         host = self._backend.address.host
-        self.addresses.note_question()
+        self.addresses.record_dns_query()
         try:
-            with own_time.fail_after(LOOK_UP_S):
+            with own_time.fail_after(LOOK_UP_TIMEOUT_S):
                 resolved = await look_up(self._backend.address)
         except trio.TooSlowError as error:
             reason = f"`{host}` cannot be looked up: the name servers do not answer"
@@ -181,17 +188,17 @@ class Hops:
         self.pools: Mapping[PoolName, Pool] = {}
         """The configured pools that the option `parents` refers to, by name."""
         self._idle_s = settings.timeouts.idle_s
-        self.claims = ClaimLimit(settings.name)
-        self._direct = AllowList(settings.direct)
+        self.claim_limit = ClaimLimit(settings.name)
+        self._direct_destinations = AllowList(settings.direct)
         self._parents = [Parent(parent, settings.name) for parent in parents_of(settings)]
-        self._known: OrderedDict[tuple[Address, AllowedAddresses], HostHop] = OrderedDict()
+        self._direct_hops: OrderedDict[tuple[Address, AllowedAddresses], HostHop] = OrderedDict()
         """The hops that go directly to a destination, least recently used first."""
         self._parent_hops: dict[tuple[Parent, bool, float], HostHop] = {}
         """The hops to parent proxies, by parent, whether they are for tunnels, and time-out."""
 
     def parents_for(self, destination: Address) -> list[Parent]:
         """Return the parent proxies for `destination` in order; empty if it is reached directly."""
-        if not self._parents or is_listed(destination, self._direct):
+        if not self._parents or is_listed(destination, self._direct_destinations):
             return []
         return [parent for parent in self._parents if parent.serves(destination)]
 
@@ -201,7 +208,7 @@ class Hops:
         """Return the next hops on the way to `destination`, in the order in which to try them.
 
         Args:
-            destination: the result of `destination_of`.
+            destination: the result of `parse_authority`.
             allowed: the addresses that the client may reach. Clients with other rights get another
                 hop, so that they never reuse its connections.
             is_tunnel: whether the request is a CONNECT.
@@ -213,12 +220,12 @@ class Hops:
                 self._parent_hop(parent, is_tunnel=is_tunnel, is_last=parent is parents[-1])
                 for parent in parents
             ]
-        hop = self._known.get((destination, allowed))
+        hop = self._direct_hops.get((destination, allowed))
         if hop is None:
-            self._make_room()
-            hop = HostHop(destination, allowed, self._context, self._idle_s, self.claims)
-            self._known[destination, allowed] = hop
-        self._known.move_to_end((destination, allowed))
+            self._evict_old_hops()
+            hop = HostHop(destination, allowed, self._context, self._idle_s, self.claim_limit)
+            self._direct_hops[destination, allowed] = hop
+        self._direct_hops.move_to_end((destination, allowed))
         return [hop]
 
     def keys_of(self, client: bytes, user: str, destination: Address) -> list[SessionKey]:
@@ -228,43 +235,45 @@ class Hops:
         secret = self._context.key_secret
         return [client_key(secret, client, user, destination, url) for url in parent_urls]
 
-    def allow(self, destination: Address, allowed: AllowedAddresses, ip: str) -> bool:
+    def may_keep_tunnel(self, destination: Address, allowed: AllowedAddresses, ip: str) -> bool:
         """Return whether clients may keep a tunnel to `destination`, which is connected to `ip`."""
         # Only the address of a direct connection is checked: a parent may have any address.
         is_checked = bool(ip) and not self.parents_for(destination)
-        return not is_checked or allowed.takes_address(ip_address(ip), destination.port)
+        return not is_checked or allowed.allows_address(ip_address(ip), destination.port)
 
     def _parent_hop(self, parent: Parent, *, is_tunnel: bool, is_last: bool) -> Hop:
         """Return the hop through `parent`; `is_last` means that no other parent follows it."""
         if parent.settings.pool is not None:
             return PoolHop(self.pools[parent.settings.pool], parent, self._context)
         assert parent.settings.url is not None
-        timeout_s = min(self._idle_s, PARENT_ANSWER_S if is_tunnel and not is_last else math.inf)
+        timeout_s = min(
+            self._idle_s, PARENT_ANSWER_TIMEOUT_S if is_tunnel and not is_last else math.inf
+        )
         key = parent, is_tunnel, timeout_s
         if key not in self._parent_hops:
             self._parent_hops[key] = HostHop(
-                parent.settings.url, parent, self._context, timeout_s, self.claims
+                parent.settings.url, parent, self._context, timeout_s, self.claim_limit
             )
         return self._parent_hops[key]
 
-    def _make_room(self) -> None:
+    def _evict_old_hops(self) -> None:
         """Forget the hosts that have long been unused, and the oldest ones if the table is full."""
-        idle_since = trio.current_time() - FORGET_S
-        while self._known:
-            oldest = next(iter(self._known.values()))
-            if len(self._known) < DESTINATIONS_MAX and oldest.used_at > idle_since:
+        idle_since = trio.current_time() - FORGET_AFTER_S
+        while self._direct_hops:
+            oldest = next(iter(self._direct_hops.values()))
+            if len(self._direct_hops) < DESTINATIONS_MAX and oldest.used_at > idle_since:
                 return
-            self._known.popitem(last=False)
+            self._direct_hops.popitem(last=False)
             oldest.pool.retire()
 
     def backends(self) -> Iterator[Backend]:
         """Yield the backends of all known hosts."""
-        for hop in (*self._known.values(), *self._parent_hops.values()):
+        for hop in (*self._direct_hops.values(), *self._parent_hops.values()):
             yield from hop.pool.backends.values()
 
     def forget(self) -> None:
         """Forget all hosts: connections in use continue, and idle ones are closed."""
-        for hop in (*self._known.values(), *self._parent_hops.values()):
+        for hop in (*self._direct_hops.values(), *self._parent_hops.values()):
             hop.pool.retire()
-        self._known.clear()
+        self._direct_hops.clear()
         self._parent_hops.clear()

@@ -30,17 +30,17 @@ def watch_failover(
 
     Args:
         pool: a pool that is in use.
-        cut_off: called with a backend, and the new value for its `Backend.cut_off_at`.
+        cut_off: called with a backend, and the new value for its `Backend.cut_off_ips`.
         call_soon: schedules a call for later.
     """
     if pool.settings.close_when_down or pool.settings.close_backups:
-        pool.on_state = _Failover(pool, cut_off, call_soon).review
+        pool.on_state = _Failover(pool, cut_off, call_soon).on_backend_state
         for backend in pool.backends.values():
             pool.on_state(backend)
     else:
         # Neither option is set, so end any cut-off that remains from earlier settings.
         for backend in pool.backends.values():
-            if backend.cut_off_at:
+            if backend.cut_off_ips:
                 cut_off(backend, ())
 
 
@@ -56,37 +56,43 @@ class _Failover:
         self._pool = pool
         self._cut_off = cut_off
         self._call_soon = call_soon
-        self._leader: Backend | None = None
+        self._active_backend: Backend | None = None
         """A backend of the lowest tier that is in service; None if no such backend is known."""
-        self._tier = math.inf
-        """The tier of `_leader`, or infinity without one. Backends of higher tiers are cut off."""
-        self._is_due = False
+        self._active_tier = math.inf
+        """The tier of `_active_backend`, or infinity without one. Backends of higher tiers are cut
+        off.
+        """
+        self._is_choice_scheduled = False
         if pool.settings.close_backups and any(
             backend.is_cut_off and backend.healthy for backend in pool.backends.values()
         ):
-            self._rank()  # Backups stay cut off through a reload.
+            self._choose_active_tier()  # Backups stay cut off through a reload.
 
-    def review(self, backend: Backend) -> None:
+    def on_backend_state(self, backend: Backend) -> None:
         """Handle a probe of `backend`, or a change of its state."""
         tier = backend.precedence[0] if backend.is_in_service else math.inf
-        if backend is self._leader and tier > self._tier:
-            self._rank()  # It has left its tier, so a backup may have to take over.
-        elif self._pool.settings.close_backups and tier < self._tier and not self._is_due:
+        if backend is self._active_backend and tier > self._active_tier:
+            self._choose_active_tier()  # It has left its tier, so a backup may have to take over.
+        elif (
+            self._pool.settings.close_backups
+            and tier < self._active_tier
+            and not self._is_choice_scheduled
+        ):
             # A lower tier is in service again. Switch to it later, because a new backend gets an
             # operator's overrides, such as maintenance, just after it appears.
-            self._is_due = True
-            self._call_soon(self._rank)
-        self._judge(backend)
+            self._is_choice_scheduled = True
+            self._call_soon(self._choose_active_tier)
+        self._update_cut_off(backend)
 
     def abort(self) -> None:
-        """Recover from an internal error: the next probe makes `review` choose a tier again."""
-        self._is_due = False
-        self._tier = math.inf
+        """Recover from an internal error: the next probe makes `on_backend_state` choose a tier again."""
+        self._is_choice_scheduled = False
+        self._active_tier = math.inf
 
-    def _rank(self) -> None:
+    def _choose_active_tier(self) -> None:
         """Find the lowest tier that is in service, and update the cut-off of all backends."""
-        self._is_due = False
-        if not self._pool.chooser.balancer.is_notified:
+        self._is_choice_scheduled = False
+        if not self._pool.chooser.balancer.is_notified_of_changes:
             return  # A reload has replaced the pool.
         backends = self._pool.backends.values()
         in_service = (
@@ -94,24 +100,28 @@ class _Failover:
             for candidate in backends
             if candidate.is_in_service and candidate.reason != NOT_PROBED
         )
-        self._leader = min(in_service, key=lambda candidate: candidate.precedence, default=None)
-        self._tier = math.inf if self._leader is None else self._leader.precedence[0]
+        self._active_backend = min(
+            in_service, key=lambda candidate: candidate.precedence, default=None
+        )
+        self._active_tier = (
+            math.inf if self._active_backend is None else self._active_backend.precedence[0]
+        )
         for backend in backends:
-            self._judge(backend)
+            self._update_cut_off(backend)
 
-    def _judge(self, backend: Backend) -> None:
+    def _update_cut_off(self, backend: Backend) -> None:
         """Work out at which addresses `backend` is cut off, and report it if that has changed."""
         addresses: tuple[str, ...]
-        if backend.precedence[0] > self._tier or self._is_down(backend):
+        if backend.precedence[0] > self._active_tier or self._must_close_as_down(backend):
             addresses = ALL_ADDRESSES
         else:
             addresses = tuple(
-                endpoint.ip for endpoint in backend.endpoints if self._is_down(endpoint)
+                endpoint.ip for endpoint in backend.endpoints if self._must_close_as_down(endpoint)
             )
-        if addresses != backend.cut_off_at:
+        if addresses != backend.cut_off_ips:
             self._cut_off(backend, addresses)
 
-    def _is_down(self, backend: Backend) -> bool:
+    def _must_close_as_down(self, backend: Backend) -> bool:
         """Return whether `backend` has failed, and the pool has `close_when_down` set."""
         is_down = backend.is_falling or not (backend.healthy or backend.reason == NOT_PROBED)
         return is_down and self._pool.settings.close_when_down

@@ -24,15 +24,15 @@ class BackendOutcome(NamedTuple):
 
     status: int = 0
     """The status that the client has received; 0 if this was not a request."""
-    asked_at: float = 0.0
+    request_at: float = 0.0
     """When the head of the request had arrived."""
-    answered_at: float = 0.0
+    response_at: float = 0.0
     """When the head of the response had arrived."""
-    over_at: float = 0.0
+    ended_at: float = 0.0
     """When the exchange ended."""
-    up_bytes: int = 0
+    request_body_bytes: int = 0
     """The size of the request body."""
-    down_bytes: int = 0
+    response_body_bytes: int = 0
     """The size of the response body."""
     signal: HealthSignal = HealthSignal.NONE
     """The evidence about the backend's health if `status` is 0. Otherwise `Backend.leave` judges

@@ -64,20 +64,20 @@ class Parent:
         if settings.credentials_file is not None:
             token = base64.b64encode(read_credentials(settings.credentials_file))
             self.authorization = b"Proxy-Authorization: Basic %b\r\n" % token
-        self._to = AllowList(settings.to)
+        self._destinations = AllowList(settings.to)
         self._has_failed = False
         self._cooldown_until = -math.inf
-        self._probe_at = math.inf
+        self._next_probe_at = math.inf
         """When the next probe is due; infinite unless the parent is unreachable."""
 
     def serves(self, destination: Address) -> bool:
         """Return whether the parent handles `destination`: its option `to` matches, or is unset."""
-        return not self.settings.to or is_listed(destination, self._to)
+        return not self.settings.to or is_listed(destination, self._destinations)
 
     def is_in_cooldown(self) -> bool:
         """Return whether other parents go first, because this one has failed lately."""
         # A probe is scheduled as long as the parent is unreachable.
-        return self._probe_at < math.inf or trio.current_time() < self._cooldown_until
+        return self._next_probe_at < math.inf or trio.current_time() < self._cooldown_until
 
     def note_attempt(self) -> None:
         """Note that a request tries this parent; renew the cooldown if the parent has failed.
@@ -100,19 +100,19 @@ class Parent:
         """Try the parent last until a probe connects, so that no further client waits for it."""
         if self.settings.url is not None:  # Otherwise it is a pool, with its own health checks.
             self.note_failure(reason)
-            self._probe_at = trio.current_time()
+            self._next_probe_at = trio.current_time()
 
     def probe_if_due(self, nursery: trio.Nursery) -> None:
         """Find out in the background whether the parent accepts connections again."""
-        if self.settings.url is not None and trio.current_time() >= self._probe_at:
-            self._probe_at = trio.current_time() + PROBE_S
+        if self.settings.url is not None and trio.current_time() >= self._next_probe_at:
+            self._next_probe_at = trio.current_time() + PROBE_S
             nursery.start_soon(run_once, "health checks", self._probe, self.settings.url)
 
     async def _probe(self, address: Address) -> None:
         """End the cooldown if the parent accepts a connection."""
         with suppress(UpstreamError):
             (await connect(address, None, timeout_s=PROBE_S)).close()
-            self._probe_at = math.inf
+            self._next_probe_at = math.inf
             self._cooldown_until = -math.inf
 
     def note_response(self) -> None:
@@ -121,4 +121,4 @@ class Parent:
             log.info("parent proxy is up", listener=self._listener, parent=self.name)
         self._has_failed = False
         self._cooldown_until = -math.inf
-        self._probe_at = math.inf
+        self._next_probe_at = math.inf

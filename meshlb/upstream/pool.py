@@ -6,7 +6,7 @@ health and idle connections.
 
 A reload takes two steps, so that it can still fail: the constructor leaves the old pool alone,
 and `replace` puts the new one in use. Only the pool in use has its balancer notified when a
-backend changes, so `Balancer.is_notified` also tells whether a pool is in use.
+backend changes, so `Balancer.is_notified_of_changes` also tells whether a pool is in use.
 
 A pin is the stick table's entry for a session. A room is a session whose key many clients share,
 such as a document. The option `old_proxy` describes a proxy that meshlb replaces, so that the
@@ -21,7 +21,7 @@ from functools import partial
 from typing import NamedTuple
 
 from meshlb.config.schema import BackendSettings, PoolSettings, PoolTlsSettings
-from meshlb.config.schema.pool import FINISH_TIME_S, PersistenceSettings, RemotePoolSettings
+from meshlb.config.schema.pool import DEFAULT_FINISH_TIME_S, PersistenceSettings, RemotePoolSettings
 from meshlb.config.values.kinds import ServicePort
 from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
@@ -30,35 +30,35 @@ from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.room_names import RoomNames
 from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.load.rate_limits import LimitSharing
-from meshlb.core.upstream.balancing import HASHED_MAX, FindOffset, Policy, policy_named
+from meshlb.core.upstream.balancing import RENDEZVOUS_BACKENDS_MAX, FindOffset, Policy, policy_named
 from meshlb.counters import QueueCounters
 from meshlb.model import BackendName, BackendState, PoolName, StickyBy
-from meshlb.net.tls.to_backends import ClientTls
+from meshlb.net.tls.to_backends import UpstreamTls
 from meshlb.upstream.backend import Backend, DnsPresence
 from meshlb.upstream.connections.connector import Connector, PoolContext
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend, UnknownBackends
 from meshlb.upstream.queueing import Queue
 
-FILES = PoolName("@files")
-DASHBOARD = PoolName("@dashboard")
+FILES_POOL = PoolName("@files")
+DASHBOARD_POOL = PoolName("@dashboard")
 """The pools that stand for served directories and for the admin API.
 
 No pool in a configuration has such a name.
 """
 
-Listed = tuple[BackendSettings, ...]
+BackendSettingsList = tuple[BackendSettings, ...]
 MakeBackend = Callable[[PoolName, BackendSettings], Backend]
 
-Among = Collection[PoolName] | None
+ChangedPools = Collection[PoolName] | None
 """The names of the only pools that may have changed, appeared or gone; None: any pool may."""
 
-FOLLOWED_MAX = 8
+RELATED_POOLS_MAX = 8
 """How many pools of a `sessions_of` group are searched for sessions older than the group."""
 
 _serials = itertools.count()
 
 
-class PoolNeeds(NamedTuple):
+class PoolSummary(NamedTuple):
     """A summary of a pool's settings for the listeners that use the pool.
 
     Thousands of pools may have equal summaries.
@@ -76,9 +76,9 @@ class PoolNeeds(NamedTuple):
     """Whether a session key may be in a SOAP message."""
 
 
-def _know_all(pool: "Pool", unknown: UnknownBackend) -> None:
+def _assume_gone(pool: "Pool", unknown: UnknownBackend) -> None:
     """Treat the unknown backend as gone. This is the default for `identify` of a `Pool`."""
-    pool.unknown.decide(unknown.name, gone_before=math.inf)
+    pool.unknown.end_search(unknown.name, gone_before=math.inf)
 
 
 class Pool:
@@ -88,12 +88,12 @@ class Pool:
         serial: a number that distinguishes it from earlier and later pools of the same name.
         backends: the backends by name; the configured ones come first, in the configured order.
             The dict is changed in place.
-        found: the settings of the backends that service discovery has found.
+        discovered: the settings of the backends that service discovery has found.
         unknown: backends that pins refer to, and that only other nodes may have discovered so far.
         tls: the TLS settings for backends; None if connections to them are in plain text.
         cookie_name: the name of the load-balancer cookie; None if no rule sets one.
-        side: returns the processes that share `max_connections`: all of the cluster, or those on
-            this side of a partition.
+        limit_sharing: returns the processes that share `max_connections`: all of the cluster, or
+            those on this side of a partition.
         zone: the zone of this node.
         has_tcp_clients: whether a listener other than a UDP one names the pool.
         versions: all pools of the weighted splits that include this pool, such as stable and
@@ -115,12 +115,12 @@ class Pool:
         *,
         on_failure: Callable[[Backend], None],
         make_backend: MakeBackend = lambda pool, settings: Backend(settings),
-        identify: "Callable[[Pool, UnknownBackend], None]" = _know_all,
+        identify: "Callable[[Pool, UnknownBackend], None]" = _assume_gone,
         meets_tls: bool = False,
         takes_connections: bool = False,
         group: Sequence[PoolName] = (),
         before: "Pool | None" = None,
-        tls: ClientTls | None = None,
+        tls: UpstreamTls | None = None,
     ) -> None:
         """Build a pool; nothing changes for `before` until `replace` is called.
 
@@ -141,30 +141,32 @@ class Pool:
         self.serial = next(_serials)
         self.settings = settings
         self.tls = tls or tls_of(name, settings)
-        self._made_for = meets_tls, takes_connections
+        self._listener_flags = meets_tls, takes_connections
         """The arguments `meets_tls` and `takes_connections` with which the pool was built."""
-        self._probe_tls: ClientTls | None = None
-        self._make = make_backend
+        self._probe_tls: UpstreamTls | None = None
+        self._make_backend = make_backend
         self._on_failure = on_failure
-        self.side: Callable[[], LimitSharing] = LimitSharing
+        self.limit_sharing: Callable[[], LimitSharing] = LimitSharing
         self.unknown = UnknownBackends(partial(identify, self), context.table_now)
         self.on_state: Callable[[Backend], None] | None = None
-        self._is_led = False
+        self._has_early_backend_list = False
         """Whether `set_backends` has run before `replace`, which then keeps that list."""
         self._redispatchable = Queue()  # The queued requests that any backend may serve.
         self._reactor = context.reactor
 
-        self.found: Listed = before.found if before and settings.discover else ()
-        self._listed = _listed(settings, self.found)
+        self.discovered: BackendSettingsList = (
+            before.discovered if before and settings.discover else ()
+        )
+        self._backend_settings = _all_backend_settings(settings, self.discovered)
         """The settings of all backends: the configured ones, then the discovered ones."""
-        self.backends = self._backends(before)
+        self.backends = self._make_backends(before)
 
         self.group = group
-        self._owner = group[0] if group else None
+        self._session_owner = group[0] if group else None
         """The pool whose name the whole `group` uses for its session keys and cookies."""
         # Sessions that are older than the group may still be stored under these pools' own names.
-        related = list(dict.fromkeys((*group[:FOLLOWED_MAX], name))) if group else []
-        self.rules = _rules(settings, related)
+        related = list(dict.fromkeys((*group[:RELATED_POOLS_MAX], name))) if group else []
+        self.rules = _make_key_rules(settings, related)
 
         cookie_rule = next((rule for rule in self.rules if rule.by is StickyBy.COOKIE), None)
         self.cookie_name = (
@@ -173,21 +175,21 @@ class Pool:
         self._cookie_secrets = context.cookie_secrets
         # The encrypted load-balancer cookie is bound to the name of a pool.
         cookie_pool_name = (
-            settings.seals_as if isinstance(settings, RemotePoolSettings) else self._owner
+            settings.seals_as if isinstance(settings, RemotePoolSettings) else self._session_owner
         )
-        self._sealer = _sealer(cookie_pool_name or name, cookie_rule, context)
+        self._sealer = _make_cookie_sealer(cookie_pool_name or name, cookie_rule, context)
 
-        self._policy: Policy = _policy(settings, before, context.find_offset)
-        self.chooser = self._chooser(
-            context, meets_tls=meets_tls, takes_connections=takes_connections
+        self._policy: Policy = _choose_policy(settings, before, context.find_offset)
+        self.chooser = self._make_chooser(
+            context, has_tls_clients=meets_tls, has_l4_listener=takes_connections
         )
         save_times_s = [rule.save_time_s for rule in settings.sticky if rule.shared]
-        self.chooser.gate = RoomGate(max([0.0, *save_times_s]))
-        self.connector: Connector = self._connector(context, before)
-        self.needs = self._needs(settings)
+        self.chooser.room_gate = RoomGate(max([0.0, *save_times_s]))
+        self.connector: Connector = self._make_connector(context, before)
+        self.summary = self._make_summary(settings)
 
-    def _needs(self, settings: PoolSettings) -> PoolNeeds:
-        return PoolNeeds(
+    def _make_summary(self, settings: PoolSettings) -> PoolSummary:
+        return PoolSummary(
             min(settings.response_timeout_s, settings.stream_timeout_s or math.inf),
             min((rule.ttl_s for rule in self.rules), default=math.inf),
             self.cookie_name,
@@ -195,9 +197,9 @@ class Pool:
             bool(self.chooser.issued_keys.soap_names),
         )
 
-    def _connector(self, context: PoolContext, before: "Pool | None") -> Connector:
-        """Return a new connector; it keeps the session counts of `before` if both are sticky."""
-        meter = before.connector.meter if before and before.rules and self.rules else None
+    def _make_connector(self, context: PoolContext, old_pool: "Pool | None") -> Connector:
+        """Return a new connector; it keeps the session counts of `old_pool` if both are sticky."""
+        meter = old_pool.connector.meter if old_pool and old_pool.rules and self.rules else None
         return Connector(
             self.name, self.settings, context, chooser=self.chooser, tls=self.tls, meter=meter
         )
@@ -211,14 +213,16 @@ class Pool:
     def finish_time_s(self) -> float:
         """How long a write request may still run at a backend after its room has moved away."""
         times = (rule.finish_time_s for rule in self.settings.sticky if rule.shared)
-        return max(times, default=FINISH_TIME_S)
+        return max(times, default=DEFAULT_FINISH_TIME_S)
 
     @property
-    def takes_connections(self) -> bool:
+    def has_l4_listener(self) -> bool:
         """Whether a TCP or UDP listener uses the pool."""
-        return self._made_for[1]
+        return self._listener_flags[1]
 
-    def is_like(self, settings: PoolSettings, *, meets_tls: bool, takes_connections: bool) -> bool:
+    def can_be_kept(
+        self, settings: PoolSettings, *, meets_tls: bool, takes_connections: bool
+    ) -> bool:
         """Return whether a reload can keep this pool of Kubernetes pods instead of rebuilding it.
 
         That matters because a Kubernetes cluster may have thousands of such pools. A pool with TLS
@@ -227,11 +231,11 @@ class Pool:
         return (
             isinstance(settings.discover, ServicePort)
             and settings.tls is None
-            and self._made_for == (meets_tls, takes_connections)
+            and self._listener_flags == (meets_tls, takes_connections)
             and (settings is self.settings or settings == self.settings)
         )
 
-    def probe_tls(self, scheme: str | None) -> ClientTls | None:
+    def probe_tls(self, scheme: str | None) -> UpstreamTls | None:
         """Return the TLS settings for health checks; None if they use plain text.
 
         `scheme` is the health check's option of that name; with None, probes connect as requests
@@ -242,18 +246,25 @@ class Pool:
         if scheme == "https" and self._probe_tls is None:
             # If the pool itself has no TLS settings, probes do not verify the certificate.
             unverified = PoolTlsSettings.model_validate({"verify": False})
-            self._probe_tls = (self.tls or ClientTls(unverified, pool=self.name)).for_http1()
+            self._probe_tls = (self.tls or UpstreamTls(unverified, pool=self.name)).for_http1()
         return self._probe_tls if scheme == "https" else None
 
-    def _backends(self, before: "Pool | None") -> dict[BackendName, Backend]:
-        """Return the backends by name, reusing the unchanged ones of `before`."""
+    def _make_backends(self, old_pool: "Pool | None") -> dict[BackendName, Backend]:
+        """Return the backends by name, reusing the unchanged ones of `old_pool`."""
         # If the connection settings differ, the old backends' idle connections must not be used.
-        connects_alike = before is not None and self._connects_as(before)
-        reused = before.staying(self._listed) if before is not None and connects_alike else {}
+        connects_alike = old_pool is not None and self._connects_like(old_pool)
+        reused = (
+            old_pool.reusable_backends(self._backend_settings)
+            if old_pool is not None and connects_alike
+            else {}
+        )
         for settings in self.settings.backends:
             if settings.name in reused and reused[settings.name].is_retired:
                 del reused[settings.name]  # It was learned from other nodes, and then retired.
-        return {b.name: reused.get(b.name) or self._make(self.name, b) for b in self._listed}
+        return {
+            b.name: reused.get(b.name) or self._make_backend(self.name, b)
+            for b in self._backend_settings
+        }
 
     @property
     def is_in_maintenance(self) -> bool:
@@ -261,19 +272,19 @@ class Pool:
         states = {backend.admin_state for backend in self.backends.values()}
         return states == {BackendState.MAINTENANCE}
 
-    def sharing(self, backend: BackendName) -> "list[Pool]":
+    def pools_sharing_backend(self, backend: BackendName) -> "list[Pool]":
         """Return this pool, and its partners that have a backend of this name."""
         return [self, *(partner for partner in self.partners if backend in partner.backends)]
 
-    def reserve(self) -> dict[BackendName, str]:
+    def backends_in_reserve(self) -> dict[BackendName, str]:
         """Return the backends that are up but get no new sessions from this node, with reasons."""
         # A precedence is the pair of a backend's backup number, and whether it is in another zone.
-        active_precedence = self.chooser.balancer.first
+        active_precedence = self.chooser.balancer.best_precedence
         return {
             settings.name: "in reserve, as a backup"
             if self.backends[settings.name].precedence[0] > active_precedence[0]
             else f"in reserve, as it is in zone {settings.zone}"
-            for settings in self._listed
+            for settings in self._backend_settings
             if self.backends[settings.name].is_ready
             and self.backends[settings.name].precedence > active_precedence
         }
@@ -288,7 +299,7 @@ class Pool:
             if backend.capacity is not None
         }
 
-    def _connects_as(self, other: "Pool") -> bool:
+    def _connects_like(self, other: "Pool") -> bool:
         """Return whether both pools connect to backends in the same way."""
         ours = self.settings
         theirs = other.settings
@@ -298,34 +309,34 @@ class Pool:
         trusted = [None if pool.tls is None else pool.tls.authorities for pool in (self, other)]
         return trusted[0] == trusted[1]
 
-    def _watch_backends(self) -> None:
+    def _attach_backends(self) -> None:
         """Give the backends this pool's callbacks and limits, and mark the pool as in use."""
-        for settings in self._listed:
+        for settings in self._backend_settings:
             backend = self.backends[settings.name]
             backend.proxy_protocol = settings.proxy_protocol or self.settings.proxy_protocol
-            backend.on_share = self.chooser.balancer.backends_changed
+            backend.on_share_changed = self.chooser.balancer.backends_changed
             backend.pool = self.name
-            backend.on_state = self._note_state
+            backend.on_state = self._on_backend_state
             backend.on_failure = self._on_failure
             # This many failures in a row trigger `on_failure`; 0 turns that off.
             backend.failure_threshold = self.settings.health.failures or 0
             backend.set_capacity(
                 self.settings.max_connections,
-                wait_s=self.settings.queue_timeout_s,
+                queue_timeout_s=self.settings.queue_timeout_s,
                 reactor=self._reactor,
-                side=self.side,
+                limit_sharing=self.limit_sharing,
                 redispatchable=self._redispatchable,
             )
-        self.chooser.balancer.may_wait = self.settings.max_connections is not None
+        self.chooser.balancer.has_connection_limit = self.settings.max_connections is not None
         self.chooser.balancer.backends_changed()
-        self.chooser.balancer.is_notified = True
+        self.chooser.balancer.is_notified_of_changes = True
 
-    def _note_state(self, backend: Backend) -> None:
+    def _on_backend_state(self, backend: Backend) -> None:
         if self.on_state is not None:
             self.on_state(backend)
 
-    def _chooser(
-        self, context: PoolContext, *, meets_tls: bool, takes_connections: bool
+    def _make_chooser(
+        self, context: PoolContext, *, has_tls_clients: bool, has_l4_listener: bool
     ) -> BackendChooser[Backend]:
         return BackendChooser(
             self.name,
@@ -335,88 +346,92 @@ class Pool:
             table=context.table,
             sealer=self._sealer,
             key_secret=context.key_secret,
-            draw=os.urandom,
-            meets_tls=meets_tls,
-            takes_connections=takes_connections,
+            random_bytes=os.urandom,
+            clients_may_use_tls=has_tls_clients,
+            has_non_http_clients=has_l4_listener,
             hash_by=self.settings.hash_by,
             old_cookie=_old_cookie(self.settings),
             old_hash=_old_hash(self.settings),
-            owner=self._owner,
-            find_unknown=self.find,
+            owner=self._session_owner,
+            find_unknown_backend=self.find,
         )
 
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
         """Encrypt cookies and hash session keys with these secrets from now on."""
         if self._sealer is not None and cookie_secrets != self._cookie_secrets:
-            self._sealer.use(cookie_secrets)
+            self._sealer.use_secrets(cookie_secrets)
         self._cookie_secrets = cookie_secrets
         self.chooser.hasher.secret = key_secret
 
-    def name_rooms(self, group: Sequence[PoolSettings], before: "Pool | None") -> None:
+    def init_room_names(self, group: Sequence[PoolSettings], old_pool: "Pool | None") -> None:
         """Work out the form in which all shared rules hash room names; see `room_names`.
 
         `group` has the settings of all pools that share sessions with this one.
         """
-        rules = [rule for settings in group for rule in _rules(settings, ())] or self.rules
-        names_before = before.chooser.hasher.room_names if before else None
+        rules = [rule for settings in group for rule in _make_key_rules(settings, ())] or self.rules
+        names_before = old_pool.chooser.hasher.room_names if old_pool else None
         self.chooser.hasher.room_names = RoomNames(rules, names_before)
 
-    def merge_names(self, *, merges: bool) -> None:
+    def merge_room_names(self, *, merges: bool) -> None:
         """Set whether a room name gets the same key under all shared rules; see `room_names`."""
         names = self.chooser.hasher.room_names
         rules = [names.applied_to(rule, merges=merges) for rule in self.rules]
         if rules != self.rules:
             self.rules = rules
-            self.chooser.use_rules(rules, takes_connections=self.takes_connections)
+            self.chooser.use_rules(rules, has_non_http_clients=self.has_l4_listener)
 
     def forget_cookies(self) -> None:
         """Clear the cache of decrypted cookies, because the cookie clock has changed."""
         if self._sealer is not None:
-            self._sealer.forget()
+            self._sealer.clear_caches()
 
-    def staying(self, wanted: Iterable[BackendSettings]) -> dict[BackendName, Backend]:
-        """Return the backends of this pool that can be reused for `wanted`; see `_is_same`."""
-        current = {settings.name: settings for settings in self._listed}
+    def reusable_backends(self, wanted: Iterable[BackendSettings]) -> dict[BackendName, Backend]:
+        """Return the backends of this pool that can be reused for `wanted`; see `_is_same_backend`."""
+        current = {settings.name: settings for settings in self._backend_settings}
         return {
             settings.name: self.backends[settings.name]
             for settings in wanted
-            if settings.name in current and _is_same(current[settings.name], settings)
+            if settings.name in current and _is_same_backend(current[settings.name], settings)
         }
 
-    def replace(self, before: "Pool | None") -> None:
-        """Put this pool in use instead of `before`, and retire the backends that it has dropped."""
+    def replace(self, old_pool: "Pool | None") -> None:
+        """Put this pool in use instead of `old_pool`, and retire the backends that it has dropped."""
         self.connector.meter.sample_more()
-        if before is self:
-            return  # The reload has kept this pool; see `is_like`.
-        if before is not None:
-            before.on_state = None
-        if before is not None and self.settings.discover is not None and not self._is_led:
+        if old_pool is self:
+            return  # The reload has kept this pool; see `can_be_kept`.
+        if old_pool is not None:
+            old_pool.on_state = None
+        if (
+            old_pool is not None
+            and self.settings.discover is not None
+            and not self._has_early_backend_list
+        ):
             # The name may resolve to other backends since this pool was made.
-            self.found = before.found
-            self._list(_listed(self.settings, self.found), before)
+            self.discovered = old_pool.discovered
+            self._update_backends(_all_backend_settings(self.settings, self.discovered), old_pool)
 
-        for settings in self._listed:
-            self.backends[settings.name].apply_ranking(settings, zone=self.zone)
+        for settings in self._backend_settings:
+            self.backends[settings.name].apply_balancing_settings(settings, zone=self.zone)
         # A backend that is configured no longer depends on DNS, even if it was discovered earlier.
         for settings in self.settings.backends:
             if self.backends[settings.name].presence is not DnsPresence.PRESENT:
                 self.backends[settings.name].set_presence(DnsPresence.PRESENT)
-        self._watch_backends()
+        self._attach_backends()
 
-        if before is not None:
-            before.chooser.balancer.take_back_picks()
-            before.chooser.balancer.is_notified = False
-            before.chooser.is_replaced = True
-            self._dismiss(before.backends.values())
+        if old_pool is not None:
+            old_pool.chooser.balancer.undo_advance_picks()
+            old_pool.chooser.balancer.is_notified_of_changes = False
+            old_pool.chooser.is_replaced = True
+            self._retire_removed(old_pool.backends.values())
             self._policy.keep_only(self.backends)
 
-    def _dismiss(self, former: Iterable[Backend]) -> None:
+    def _retire_removed(self, former: Iterable[Backend]) -> None:
         """Retire those of the `former` backends that are no longer in this pool."""
         for backend in set(former).difference(self.backends.values()):
             backend.retire()
             # Drop the callbacks. Otherwise an old pool would, through its backends, keep all later
             # pools in memory.
-            backend.on_share = lambda: None
+            backend.on_share_changed = lambda: None
             backend.on_state = lambda backend: None
 
     def retire(self) -> None:
@@ -427,9 +442,9 @@ class Pool:
     # Backends that arrive and leave
 
     @property
-    def settings_now(self) -> PoolSettings:
+    def current_settings(self) -> PoolSettings:
         """The settings, with all backends that the pool has now."""
-        return self.settings.model_copy(update={"backends": self._listed})
+        return self.settings.model_copy(update={"backends": self._backend_settings})
 
     def set_discovered(
         self, found: Sequence[BackendSettings], *, returned: Collection[BackendName] = ()
@@ -440,48 +455,48 @@ class Pool:
             found: the discovered backends; a configured one with the same name takes precedence.
             returned: backends that had gone and are back; their earlier state is dropped.
         """
-        self.found = tuple(found)
-        return self.set_backends(_listed(self.settings, found), returned=returned)
+        self.discovered = tuple(found)
+        return self.set_backends(_all_backend_settings(self.settings, found), returned=returned)
 
     def set_backends(
         self, listed: Sequence[BackendSettings], *, returned: Collection[BackendName] = ()
     ) -> list[Backend]:
         """Use exactly these backends from now on, in one step; see `set_discovered`."""
         old_backends = set(self.backends.values())
-        self._list(listed, returned=returned)
-        if self.chooser.balancer.is_notified:  # The pool is in use.
-            self._dismiss(old_backends)
+        self._update_backends(listed, returned=returned)
+        if self.chooser.balancer.is_notified_of_changes:  # The pool is in use.
+            self._retire_removed(old_backends)
             for settings in listed:
-                self.backends[settings.name].apply_ranking(settings, zone=self.zone)
-            self._watch_backends()
+                self.backends[settings.name].apply_balancing_settings(settings, zone=self.zone)
+            self._attach_backends()
             self._policy.keep_only(self.backends)
         else:
             # Not in use yet: the old pool still needs its backends, and `replace` must not copy
             # its list over this one.
-            self._is_led = True
+            self._has_early_backend_list = True
         return [backend for backend in self.backends.values() if backend not in old_backends]
 
-    def _list(
+    def _update_backends(
         self,
         listed: Sequence[BackendSettings],
-        before: "Pool | None" = None,
+        old_pool: "Pool | None" = None,
         *,
         returned: Collection[BackendName] = (),
     ) -> None:
-        """Make `backends` match `listed`, reusing unchanged ones of this pool or of `before`."""
-        reused = self.staying(listed)
-        if before is not None and self._connects_as(before):
-            reused = {**before.staying(listed), **reused}
+        """Make `backends` match `listed`, reusing unchanged ones of this pool or of `old_pool`."""
+        reused = self.reusable_backends(listed)
+        if old_pool is not None and self._connects_like(old_pool):
+            reused = {**old_pool.reusable_backends(listed), **reused}
         backends = {
             settings.name: reused[settings.name]
             if settings.name in reused and settings.name not in returned
-            else self._make(self.name, settings)
+            else self._make_backend(self.name, settings)
             for settings in listed
         }
-        self._listed = tuple(listed)
+        self._backend_settings = tuple(listed)
         self.backends.clear()
         self.backends.update(backends)
-        self.unknown.found(backends)
+        self.unknown.on_found(backends)
 
     def find(self, name: BackendName, made_at: float) -> Backend | None:
         """Return the backend that a pin names; `made_at` is the pin's time on the table's clock.
@@ -507,12 +522,14 @@ class Pool:
                 isinstance(other_service, ServicePort)
                 and other_service.namespace == own_service.namespace
             )
-            if is_same_namespace and name in other.backends and self._connects_as(other):
+            if is_same_namespace and name in other.backends and self._connects_like(other):
                 return other.backends[name]
         return None
 
 
-def pools_among(pools: Mapping[PoolName, Pool], changed_pools: Among) -> Collection[Pool]:
+def select_changed_pools(
+    pools: Mapping[PoolName, Pool], changed_pools: ChangedPools
+) -> Collection[Pool]:
     """Return those of `pools` that may have changed."""
     return (
         pools.values()
@@ -521,14 +538,14 @@ def pools_among(pools: Mapping[PoolName, Pool], changed_pools: Among) -> Collect
     )
 
 
-def tls_of(name: PoolName, settings: PoolSettings) -> ClientTls | None:
+def tls_of(name: PoolName, settings: PoolSettings) -> UpstreamTls | None:
     """Return the TLS settings for requests to the backends; None if they use plain text."""
     if settings.tls is None:
         return None
-    return ClientTls(settings.tls, pool=name, protocol=settings.protocol)
+    return UpstreamTls(settings.tls, pool=name, protocol=settings.protocol)
 
 
-def _listed(
+def _all_backend_settings(
     settings: PoolSettings, found: Iterable[BackendSettings]
 ) -> tuple[BackendSettings, ...]:
     """Return the configured backends, followed by the discovered ones that have other names."""
@@ -536,7 +553,7 @@ def _listed(
     return (*settings.backends, *(backend for backend in found if backend.name not in names))
 
 
-def _is_same(one: BackendSettings, other: BackendSettings) -> bool:
+def _is_same_backend(one: BackendSettings, other: BackendSettings) -> bool:
     """Return whether the settings are equal, apart from the options that steer new sessions.
 
     This must be fast, as it is called for thousands of backends.
@@ -547,7 +564,7 @@ def _is_same(one: BackendSettings, other: BackendSettings) -> bool:
     return one.__dict__ | balancing_options == other.__dict__
 
 
-def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]:
+def _make_key_rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]:
     """Return the pool's sticky rules; `related` names the pools that may hold its sessions."""
     remote = settings if isinstance(settings, RemotePoolSettings) else None
     return [
@@ -557,11 +574,11 @@ def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]
             ttl_s=sticky.ttl_s,
             max_age_s=sticky.max_age_s,
             is_shared=sticky.shared,
-            shared_before=sum(earlier.shared for earlier in settings.sticky[:index]),
+            shared_rules_before=sum(earlier.shared for earlier in settings.sticky[:index]),
             regex=sticky.regex,
             ignores_case=sticky.ignore_case,
             learn=sticky.learn or "",
-            prefixes=sticky.prefixes,
+            prefixes=sticky.prefix_lengths,
             cookie=CookieOptions(
                 persistent=sticky.persistent,
                 same_site=sticky.same_site,
@@ -574,7 +591,7 @@ def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]
                 is_in_header=isinstance(sticky, PersistenceSettings) and sticky.is_in_header,
                 outlives_pin=isinstance(sticky, PersistenceSettings) and sticky.outlives_pin,
             ),
-            related=remote.related
+            related_pools=remote.related
             if remote
             else tuple((pool, sticky.key_name) for pool in related),
             old_key_length=settings.old_proxy.key_length if settings.old_proxy else None,
@@ -619,7 +636,9 @@ def _old_hash(settings: PoolSettings) -> OldHash | None:
     return OldHash(old.hash, _old_servers(settings), maps_ipv4=old.mapped_ipv4, hash_of=old.hash_of)
 
 
-def _sealer(pool: PoolName, cookie: KeyRule | None, context: PoolContext) -> CookieSealer | None:
+def _make_cookie_sealer(
+    pool: PoolName, cookie: KeyRule | None, context: PoolContext
+) -> CookieSealer | None:
     """Return the cipher for the load-balancer cookie of the rule `cookie`; None without one."""
     if cookie is None:
         return None
@@ -628,17 +647,19 @@ def _sealer(pool: PoolName, cookie: KeyRule | None, context: PoolContext) -> Coo
         pool=pool,
         name=cookie.name,
         clock=context.cookie_clock,
-        related=cookie.related,
+        related=cookie.related_pools,
     )
 
 
-def _policy(settings: PoolSettings, before: Pool | None, find_offset: FindOffset) -> Policy:
-    """Return the policy of `before` if of the same kind, as it knows which backend is next."""
+def _choose_policy(
+    settings: PoolSettings, old_pool: Pool | None, find_offset: FindOffset
+) -> Policy:
+    """Return the policy of `old_pool` if of the same kind, as it knows which backend is next."""
     # The kind of hashing depends on the number of backends. With discovery, nodes may know
     # different backends for a while, but have to hash alike. So such a pool always counts as large.
     uses_discovery = settings.discover is not None
-    backend_count = HASHED_MAX + 1 if uses_discovery else len(settings.backends)
+    backend_count = RENDEZVOUS_BACKENDS_MAX + 1 if uses_discovery else len(settings.backends)
     policy = policy_named(settings.balance, backends=backend_count, find_offset=find_offset)
-    if before is not None and type(before._policy) is type(policy):
-        return before._policy
+    if old_pool is not None and type(old_pool._policy) is type(policy):
+        return old_pool._policy
     return policy

@@ -54,10 +54,10 @@ ADMITTED_MAX: Final = 64
 IS_FULL: Final = "is_full"
 """The attribute of a `Capacity` that the fast path reads."""
 
-PART_S: Final = 0.1
-"""How long a process may rely on `part` without checking the other processes again."""
+QUOTA_VALID_S: Final = 0.1
+"""How long a process may rely on `process_quota` without checking the other processes again."""
 
-ROOM_POLL_S: Final = 0.1
+QUEUE_POLL_S: Final = 0.1
 """How often a queue is checked for time-outs and for free slots. Polling is needed because no
 notice arrives when an exchange ends in another process.
 """
@@ -65,10 +65,10 @@ notice arrives when an exchange ends in another process.
 BORROW_EVERY_S: Final = 0.25
 """How often a node borrows more unused slots; by then it knows how many the other nodes took."""
 
-ROUNDING: Final = 1e-6
+ROUNDING_EPSILON: Final = 1e-6
 """Added before a share is rounded down, so that three times a third of the limit is all of it."""
 
-CONTEND_S: Final = 0.02
+SHARED_QUEUE_POLL_S: Final = 0.02
 """The average interval of queue checks if several processes of a node share the backend."""
 
 
@@ -86,7 +86,7 @@ class LimitedBackend(Protocol):
         """How many processes of this node use the backend."""
 
     @property
-    def in_use(self) -> int:
+    def node_connections(self) -> int:
         """How many requests and tunnels of this node use the backend."""
 
     @property
@@ -103,19 +103,19 @@ class LimitedBackend(Protocol):
 class WaitResult(enum.Enum):
     """Why a request has left its queue."""
 
-    ROOM = enum.auto()
-    """The backend has a free slot. The request has to use it at once, or call `hold_place`."""
-    ELSEWHERE = enum.auto()
+    SLOT_FREE = enum.auto()
+    """The backend has a free slot. The request has to use it at once, or call `hold_slot`."""
+    REDISPATCH = enum.auto()
     """The backend accepts no more requests, or another suitable backend has a free slot.
 
     The request calls `wake_next` only when it continues, so that the requests behind it do not
     overtake it.
     """
-    TOO_LATE = enum.auto()
+    TIMED_OUT = enum.auto()
     """No slot became free in time; see `Capacity.refusal`."""
 
 
-ROOM, ELSEWHERE, TOO_LATE = WaitResult
+SLOT_FREE, REDISPATCH, TIMED_OUT = WaitResult
 
 
 @c_struct
@@ -126,23 +126,23 @@ class QueuedRequest:
         on_end: called once the request has left the queue, unless it left by calling `leave`.
         owner: the object that is aborted if `on_end` raises.
         result: why the wait has ended; None while the request waits.
-        backup: the `backup` number of the backend that the request waits for. It is not
+        backup_tier: the `backup_tier` number of the backend that the request waits for. It is not
             redispatched to a backend with a higher number.
-        until: the deadline of the wait, on the reactor's clock.
+        deadline: the deadline of the wait, on the reactor's clock.
     """
 
     owner: Abortable | None
     result: WaitResult | None
 
     __slots__ = (
-        "_held",
+        "_holds_slot",
         "_redispatchable",
-        "backup",
+        "backup_tier",
         "capacity",
+        "deadline",
         "on_end",
         "owner",
         "result",
-        "until",
     )
 
     def __init__(
@@ -151,15 +151,15 @@ class QueuedRequest:
         on_end: "Callable[[QueuedRequest], None]",
         owner: Abortable | None,
         redispatchable: "Queue | None",
-        until: float,
+        deadline: float,
     ) -> None:
         self.capacity = capacity
         self.on_end = on_end
         self.owner = owner
         self.result = None
-        self.backup = capacity.backend.precedence[0]
-        self.until = until
-        self._held = False
+        self.backup_tier = capacity.backend.precedence[0]
+        self.deadline = deadline
+        self._holds_slot = False
         self._redispatchable = redispatchable
         capacity.waiting[self] = None
         if redispatchable is not None:
@@ -167,31 +167,31 @@ class QueuedRequest:
 
     def end(self, result: WaitResult) -> None:
         """Take the request out of the queue, and report `result` to its `on_end`."""
-        self._take_out()
+        self._dequeue()
         self.result = result
         try:
             self.on_end(self)
         except Exception:
             abort_after_bug(self)
 
-    def _take_out(self) -> None:
+    def _dequeue(self) -> None:
         del self.capacity.waiting[self]
         if self._redispatchable is not None:
             del self._redispatchable[self]
 
-    def hold_place(self) -> None:
+    def hold_slot(self) -> None:
         """Reserve the free slot until `leave` is called, for a task that runs later."""
-        self._held = True
+        self._holds_slot = True
         self.capacity.backend.enter()
 
     def leave(self) -> bool:
-        """Stop waiting, or free the slot that `hold_place` reserved; return True for the latter."""
-        was_held = self._held
-        self._held = False
+        """Stop waiting, or free the slot that `hold_slot` reserved; return True for the latter."""
+        was_held = self._holds_slot
+        self._holds_slot = False
         if was_held:
             self.capacity.backend.leave()
         elif self in self.capacity.waiting:
-            self._take_out()
+            self._dequeue()
             self.capacity.wake_next()
         return was_held
 
@@ -214,10 +214,12 @@ class Capacity:
     """The connection limit of one backend, and the queue of requests that wait for it.
 
     Attributes:
-        most: how many requests and tunnels the backend may have at a time; `limit` changes it.
-        part: how many slots this process may use without checking the counts of other processes.
-        part_until: when `part` has to be computed again, on the reactor's clock.
-        wait_s: how long a request may wait for a slot.
+        max_connections: how many requests and tunnels the backend may have at a time; `set_limit`
+            changes it.
+        process_quota: how many slots this process may use without checking the counts of other
+            processes.
+        quota_valid_until: when `process_quota` has to be computed again, on the reactor's clock.
+        queue_timeout_s: how long a request may wait for a slot.
         waiting: the requests that wait for this backend, oldest first.
         redispatchable: the requests that wait at any backend of the pool and may go to another one,
             oldest first.
@@ -227,95 +229,97 @@ class Capacity:
     waiting: Queue
     redispatchable: Queue
     will_admit: bool
-    part: float
-    part_until: float
+    process_quota: float
+    quota_valid_until: float
 
     __slots__ = (
         "_borrowed_at",
         "_check_at",
-        "_is_contending",
-        "_most_here",
-        "_node_part",
+        "_failed_wait_count",
+        "_is_check_scheduled",
+        "_limit_sharing",
+        "_may_exceed_share",
+        "_node_limit",
+        "_node_share",
         "_peak",
         "_reactor",
-        "_side",
-        "_waits",
-        "_waits_failed",
-        "_will_check",
+        "_wait_count",
         "backend",
-        "most",
-        "part",
-        "part_until",
+        "max_connections",
+        "process_quota",
+        "queue_timeout_s",
+        "quota_valid_until",
         "redispatchable",
-        "wait_s",
         "waiting",
         "will_admit",
     )
 
     def __init__(
-        self, backend: LimitedBackend, reactor: Reactor, side: Callable[[], LimitSharing]
+        self, backend: LimitedBackend, reactor: Reactor, limit_sharing: Callable[[], LimitSharing]
     ) -> None:
-        """Begin without a limit; `side` returns the processes of the cluster that share it."""
+        """Begin without a limit; `limit_sharing` returns the processes of the cluster that share it."""
         self.backend = backend
         self._reactor = reactor
-        self._side = side
-        self.will_admit = self._will_check = False
-        self._is_contending = False
+        self._limit_sharing = limit_sharing
+        self.will_admit = self._is_check_scheduled = False
+        self._may_exceed_share = False
         """Whether the next `_admit` may exceed this process's share; see `check_deadline`."""
-        self._waits = self._waits_failed = 0
+        self._wait_count = self._failed_wait_count = 0
         self._borrowed_at = self._check_at = -math.inf
-        self._most_here = 0
+        self._node_limit = 0
         """This node's limit, including the slots that it has borrowed from other nodes."""
-        self._node_part = 0
+        self._node_share = 0
         """This node's fair share of the limit, without borrowed slots."""
         self._peak = 0
         """The most slots that this node has used at a time since the last `_borrow`."""
-        self.most = math.inf
-        self.part = 1.0
-        self.part_until = -math.inf
-        self.wait_s = 0.0
+        self.max_connections = math.inf
+        self.process_quota = 1.0
+        self.quota_valid_until = -math.inf
+        self.queue_timeout_s = 0.0
         self.waiting = Queue()
         self.redispatchable = Queue()
 
     @property
     def counters(self) -> QueueCounters:
         """The counters of the queue."""
-        return QueueCounters(len(self.waiting), self._waits, self._waits_failed)
+        return QueueCounters(len(self.waiting), self._wait_count, self._failed_wait_count)
 
-    def limit(self, max_connections: float, *, wait_s: float, redispatchable: Queue) -> None:
+    def set_limit(
+        self, max_connections: float, *, queue_timeout_s: float, redispatchable: Queue
+    ) -> None:
         """Set the limit, which may free slots for requests that wait."""
-        self.most = max_connections
-        self.wait_s = wait_s
-        self.part_until = -math.inf
+        self.max_connections = max_connections
+        self.queue_timeout_s = queue_timeout_s
+        self.quota_valid_until = -math.inf
         self.redispatchable = redispatchable
         self.wake_next()
 
     @property
     def is_full(self) -> bool:
         """Whether a new request has to queue: others are already waiting, or no slot is free."""
-        return bool(self.waiting) or not self._has_room()
+        return bool(self.waiting) or not self._has_free_slot()
 
-    def _has_room(self) -> bool:
-        """Return whether this node has a free slot, its own or borrowed; also update `part`."""
-        if math.isinf(self.most):
+    def _has_free_slot(self) -> bool:
+        """Return whether this node has a free slot, its own or borrowed; also update `process_quota`."""
+        if math.isinf(self.max_connections):
             return True
         backend = self.backend
-        sharing = self._side()
+        sharing = self._limit_sharing()
         now = trio.current_time()
-        in_use = backend.in_use
+        in_use = backend.node_connections
         node_count = max(1, sharing.processes // backend.processes)
         # During a network partition, this side has only a fraction of the limit.
-        cluster_limit = self.most * sharing.part
-        node_share = self._node_part = max(1, int(cluster_limit / node_count + ROUNDING))
+        cluster_limit = self.max_connections * sharing.fraction
+        node_share = self._node_share = max(1, int(cluster_limit / node_count + ROUNDING_EPSILON))
         # This process may keep its connections, and take an equal share of the node's free slots.
-        self.part = backend.connections + max(0, node_share - in_use) // backend.processes
-        self.part_until = now + PART_S
+        self.process_quota = backend.connections + max(0, node_share - in_use) // backend.processes
+        self.quota_valid_until = now + QUOTA_VALID_S
 
         if now >= self._borrowed_at + BORROW_EVERY_S:
             self._borrow(now, cluster_limit, node_count)
         # Beyond its fair share, a node needs a slot that is unused in the cluster, and borrowed.
         has_free_slot = in_use < node_share or (
-            backend.load < cluster_limit and (node_count == 1 or in_use < self._most_here)
+            backend.load < cluster_limit and (node_count == 1 or in_use < self._node_limit)
         )
         if has_free_slot:
             self._peak = max(self._peak, in_use + 1)
@@ -323,11 +327,11 @@ class Capacity:
 
     def _borrow(self, now: float, cluster_limit: float, node_count: int) -> None:
         """Set this node's limit to its recent peak plus its share of the unused slots."""
-        in_use = self.backend.in_use
+        in_use = self.backend.node_connections
         recent_peak = self._peak
         if now >= self._borrowed_at + 2 * BORROW_EVERY_S:  # The peak is out of date.
             recent_peak = min(recent_peak, in_use)
-        self._most_here = recent_peak + math.ceil((cluster_limit - self.backend.load) / node_count)
+        self._node_limit = recent_peak + math.ceil((cluster_limit - self.backend.load) / node_count)
         self._borrowed_at = now
         self._peak = in_use
 
@@ -336,13 +340,14 @@ class Capacity:
         backend = self.backend
         if backend.processes == 1:
             is_within_quota = (
-                backend.connections < self.part and self._reactor.now < self.part_until
+                backend.connections < self.process_quota
+                and self._reactor.now < self.quota_valid_until
             )
-            return is_within_quota or self._has_room()
+            return is_within_quota or self._has_free_slot()
         # Leave the slots beyond this process's share to the periodic checks of all processes.
-        node_slots = max(backend.in_use + 1, self._node_part)
+        node_slots = max(backend.node_connections + 1, self._node_share)
         is_in_share = (backend.connections + 1) * backend.processes <= node_slots
-        return (is_in_share or self._is_contending) and self._has_room()
+        return (is_in_share or self._may_exceed_share) and self._has_free_slot()
 
     def wake_next(self) -> None:
         """Check the queue after this batch of events: the backend may have a slot, or be gone."""
@@ -355,7 +360,7 @@ class Capacity:
         remaining = ADMITTED_MAX
         while remaining and self._admit_next():
             remaining -= 1
-        self.will_admit = self._is_contending = False
+        self.will_admit = self._may_exceed_share = False
         if not remaining:
             self.wake_next()
 
@@ -364,13 +369,13 @@ class Capacity:
         backend = self.backend
         if self.waiting:
             if not backend.accepts_pinned:  # It is down, in maintenance, cut off or retired.
-                next(iter(self.waiting)).end(ELSEWHERE)
+                next(iter(self.waiting)).end(REDISPATCH)
                 return False  # That request calls `wake_next` when it continues.
             if has_free_slot := self._may_admit():
-                next(iter(self.waiting)).end(ROOM)
+                next(iter(self.waiting)).end(SLOT_FREE)
             return has_free_slot
         # Nobody waits here, so offer any free slot to a request that waits at another backend.
-        if not (self.redispatchable and backend.accepts_new and self._has_room()):
+        if not (self.redispatchable and backend.accepts_new and self._has_free_slot()):
             return False
         backup_tier = backend.precedence[0]
         connections_before = backend.connections
@@ -378,12 +383,12 @@ class Capacity:
             (
                 queue_entry
                 for queue_entry in self.redispatchable
-                if queue_entry.backup >= backup_tier
+                if queue_entry.backup_tier >= backup_tier
             ),
             None,
         )
         if first is not None:
-            first.end(ELSEWHERE)
+            first.end(REDISPATCH)
         # Continue only if the request has taken a slot here; otherwise it calls `wake_next` later.
         return backend.connections > connections_before
 
@@ -399,12 +404,12 @@ class Capacity:
         Returns:
             None if the queue is full or queueing is switched off; see `refusal`.
         """
-        if len(self.waiting) >= WAITING_MAX or not self.wait_s:
+        if len(self.waiting) >= WAITING_MAX or not self.queue_timeout_s:
             return None
-        self._waits += 1
-        if not self._will_check:
+        self._wait_count += 1
+        if not self._is_check_scheduled:
             self._check_later()
-        deadline = self._reactor.now + self.wait_s
+        deadline = self._reactor.now + self.queue_timeout_s
         return QueuedRequest(
             self, on_end, owner, self.redispatchable if may_redispatch else None, deadline
         )
@@ -412,30 +417,33 @@ class Capacity:
     def refusal(self, *, has_waited: bool) -> UpstreamError:
         """Count a request that gets no slot, and return its error; the status is 503."""
         if not has_waited:  # Otherwise `join` has counted it.
-            self._waits += 1
-        self._waits_failed += 1
+            self._wait_count += 1
+        self._failed_wait_count += 1
         reason = "is at `max_connections`, and its queue is full or too slow; see `queue_timeout`"
         outcome = Reason.QUEUE_TIMEOUT if has_waited else Reason.QUEUE_FULL
         return UpstreamError(503, f"{self.backend.name} {reason}", outcome=outcome)
 
     def _check_later(self) -> None:
         """Schedule the next call of `check_deadline`."""
-        self._will_check = True
+        self._is_check_scheduled = True
         # With several processes the interval is random, so that each has a chance to be first.
-        poll_s = ROOM_POLL_S if self.backend.processes == 1 else uniform(0, 2 * CONTEND_S)
-        self._check_at = self._reactor.now + min(poll_s, self.wait_s or poll_s)
+        poll_s = (
+            QUEUE_POLL_S if self.backend.processes == 1 else uniform(0, 2 * SHARED_QUEUE_POLL_S)
+        )
+        self._check_at = self._reactor.now + min(poll_s, self.queue_timeout_s or poll_s)
         self._reactor.schedule_exactly(self, self._check_at)
 
     def check_deadline(self, now: float) -> None:
         """End the waits that have timed out, and look for slots that other processes have freed."""
-        self._will_check = False
+        self._is_check_scheduled = False
         if self.waiting:
             self._allow_for_lag(now)
             self._check_later()
-            self._is_contending = True
+            self._may_exceed_share = True
             self.wake_next()
-            self._reactor.in_turns(
-                [queue_entry for queue_entry in self.waiting if queue_entry.until <= now], _time_out
+            self._reactor.for_each_in_batches(
+                [queue_entry for queue_entry in self.waiting if queue_entry.deadline <= now],
+                _time_out,
             )
 
     def _allow_for_lag(self, now: float) -> None:
@@ -443,11 +451,11 @@ class Capacity:
         lag_s = now - self._check_at
         if lag_s > LATE_S:
             for queue_entry in self.waiting:
-                queue_entry.until = min(queue_entry.until + lag_s, now + self.wait_s)
+                queue_entry.deadline = min(queue_entry.deadline + lag_s, now + self.queue_timeout_s)
 
     def abort(self) -> None:
         """Recover from an internal error: the next periodic check serves the queue again."""
-        self.will_admit = self._will_check = False
+        self.will_admit = self._is_check_scheduled = False
         self._check_later()
 
     async def wait(self, *, may_redispatch: bool = False) -> bool:
@@ -457,7 +465,7 @@ class Capacity:
 
         Returns:
             True if this backend has a slot; False if the request has to go to another backend (see
-            `WaitResult.ELSEWHERE`).
+            `WaitResult.REDISPATCH`).
 
         Raises:
             UpstreamError: see `refusal`.
@@ -468,9 +476,9 @@ class Capacity:
         ended = trio.Event()
 
         def wake(queue_entry: QueuedRequest) -> None:
-            if queue_entry.result is ROOM:
+            if queue_entry.result is SLOT_FREE:
                 # Keep other requests from taking the slot before this task runs again.
-                queue_entry.hold_place()
+                queue_entry.hold_slot()
             ended.set()
 
         self._reactor.update_time()
@@ -482,12 +490,12 @@ class Capacity:
         finally:
             queue_entry.leave()
             self.wake_next()
-        if queue_entry.result is TOO_LATE:
+        if queue_entry.result is TIMED_OUT:
             raise self.refusal(has_waited=True)
-        return queue_entry.result is ROOM
+        return queue_entry.result is SLOT_FREE
 
 
 def _time_out(queue_entry: QueuedRequest) -> None:
     # Time-outs are handled in batches, so the request may have left the queue meanwhile.
     if queue_entry in queue_entry.capacity.waiting:
-        queue_entry.end(TOO_LATE)
+        queue_entry.end(TIMED_OUT)

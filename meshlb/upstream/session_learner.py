@@ -16,14 +16,14 @@ import structlog
 from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.issued_session_ids import (
     EVENT_STREAM,
-    begins_event_stream,
-    begins_session,
+    event_stream_scanner,
     has_id_field,
+    session_id_scanner,
 )
 from meshlb.core.affinity.json_ids import CREATING_STATUSES, IdOutcome, JsonIdReader
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.affinity.table import StickTable
-from meshlb.core.pins.pin import INQUIRED, Pin, Proposal, inquiry_key
+from meshlb.core.pins.pin import INQUIRY_BACKEND, Pin, Proposal, inquiry_key
 from meshlb.core.protocols.http.body_scanner import BodyScanner, is_searchable
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
@@ -65,9 +65,9 @@ class SessionLearner:
         reactor: Reactor,
     ) -> None:
         """Use these parts; the learner owns none of them."""
-        self._keys = chooser.issued_keys
-        self.is_active = self._keys.has_configured_keys or self._keys.has_protocol_ids
-        self.reads_locations = self._keys.reads_locations
+        self._issued_keys = chooser.issued_keys
+        self.is_active = self._issued_keys.has_configured_keys or self._issued_keys.has_protocol_ids
+        self.reads_locations = self._issued_keys.reads_locations
         self._pool = pool
         self._chooser = chooser
         self._meter = meter
@@ -90,38 +90,38 @@ class SessionLearner:
         If the session id may be in the body, `upstream` is told to scan the body for it.
         `location_ids` are the ids in the `Location` header, from `IssuedKeys.location_in`.
         """
-        issued_keys = self._keys
+        issued_keys = self._issued_keys
         # Parsed heads are cached, and `is_without_id` records that an earlier check of the same
         # head found no session id.
         if (
-            response.is_without_id
+            response.has_no_session_id
             and request
-            and request.is_without_id
+            and request.has_no_session_id
             and not issued_keys.has_configured_keys
         ):
             return False
 
         # First look for the session ids of known protocols, such as Socket.IO.
-        # `hold_for` delays the whole response while its body is searched for an id. `watch_for`
-        # lets the body through, and delays only the piece that has the id.
+        # `hold_and_scan` delays the whole response while its body is searched for an id.
+        # `scan_while_forwarding` lets the body through, and delays only the piece that has the id.
         if issued_keys.has_protocol_ids and request is not None:
-            protocol_scanner = begins_session(request, response)
+            protocol_scanner = session_id_scanner(request, response)
             if protocol_scanner is not None:
-                upstream.hold_for(protocol_scanner)
+                upstream.hold_and_scan(protocol_scanner)
                 return True
-            event_scanner = begins_event_stream(request, response)
+            event_scanner = event_stream_scanner(request, response)
             if event_scanner is not None:
-                upstream.watch_for(response, event_scanner)
-        if not (issued_keys.has_configured_keys or has_id_field(response.forward)):
+                upstream.scan_while_forwarding(response, event_scanner)
+        if not (issued_keys.has_configured_keys or has_id_field(response.lines_to_forward)):
             # A body of unknown length may be an event stream, so that result is not cached.
-            response.is_without_id = response.body.length >= 0
+            response.has_no_session_id = response.body.length >= 0
             return False
 
         # Some rules expect their id in a SOAP Header or in a JSON body.
         if issued_keys.soap_names:
             scanner = soap_scanner(response, issued_keys.soap_names)
             if scanner is not None:
-                upstream.hold_for(scanner)
+                upstream.hold_and_scan(scanner)
                 return True
         if (
             issued_keys.learning_rules
@@ -129,12 +129,12 @@ class SessionLearner:
             and (json_scanner := self.json_scanner(request, response))
         ):
             if response.body.length >= 0:
-                upstream.hold_for(json_scanner)
+                upstream.hold_and_scan(json_scanner)
                 return True
             # A body of unknown length may be a stream without any id, which must not be held.
-            upstream.watch_for(response, json_scanner)
+            upstream.scan_while_forwarding(response, json_scanner)
 
-        return self.learn(response.forward, upstream.backend, upstream, location_ids)
+        return self.learn(response.lines_to_forward, upstream.backend, upstream, location_ids)
 
     def json_scanner(self, request: RequestHead, response: ResponseHead) -> BodyScanner | None:
         """Return a scanner for the ids that sticky rules with `learn` expect in a JSON response.
@@ -172,12 +172,12 @@ class SessionLearner:
         Returns:
             Whether `claimant.claimed` will be called, once all claims are decided.
         """
-        proposals = self._keys.propose_pins(lines, backend, self._table_now(), new_ids)
+        proposals = self._issued_keys.propose_pins(lines, backend, self._table_now(), new_ids)
         # If the backend has several addresses, the session is also pinned to one of them.
         proposals += endpoint_proposals(proposals, backend)
         undecided_count = len(proposals)
         is_waiting = False
-        checks_duplicates = new_ids and self._keys.learning_rules
+        checks_duplicates = new_ids and self._issued_keys.learning_rules
 
         def on_decided(_: Pin | NoQuorumError) -> None:
             nonlocal undecided_count
@@ -189,7 +189,7 @@ class SessionLearner:
                 try:
                     if checks_duplicates:
                         self._report_duplicate(new_ids, backend)
-                    claimant.claimed()
+                    claimant.on_claimed()
                 except Exception:
                     abort_after_bug(claimant)
 
@@ -202,12 +202,14 @@ class SessionLearner:
 
     def learn_from_interim(self, response: ResponseHead, backend: Backend) -> None:
         """Pin the session of a 1xx response without holding it, as few clients read these."""
-        for proposal in self._keys.propose_pins(response.forward, backend, self._table_now()):
+        for proposal in self._issued_keys.propose_pins(
+            response.lines_to_forward, backend, self._table_now()
+        ):
             self._table.claim_soon(proposal, _ignore)
 
     def _report_duplicate(self, new_ids: Mapping[str, bytes], backend: Backend) -> None:
         """Count and log it if `backend` has issued an id that is pinned to another backend."""
-        pin = self._keys.other_issuer(new_ids, backend, self._table_now())
+        pin = self._issued_keys.conflicting_pin(new_ids, backend, self._table_now())
         if pin is None:
             return
         self._meter.count_id(IdOutcome.DUPLICATE)
@@ -228,16 +230,16 @@ class SessionLearner:
         Return an error if the id is one that backends issue, the cluster has no quorum, and strict
         mode forbids guessing the backend. Otherwise return None.
         """
-        # For a learned id, the inquiry claims the placeholder backend `INQUIRED` under a separate
-        # key. That fetches the real pin without creating one; see `inquiry_key`.
-        is_learned = inquiry.backend == INQUIRED
+        # For a learned id, the inquiry claims the placeholder backend `INQUIRY_BACKEND` under a
+        # separate key. That fetches the real pin without creating one; see `inquiry_key`.
+        is_learned = inquiry.backend == INQUIRY_BACKEND
         try:
             pin = await self._table.claim(inquiry)
         except NoQuorumError as error:
             is_refused = is_learned and self._table.is_strict
             return UpstreamError(503, str(error), outcome=Reason.NO_QUORUM) if is_refused else None
         # The cluster has a real pin. Remember that, as a worker may be unable to look the pin up.
-        if is_learned and pin.backend != INQUIRED:
+        if is_learned and pin.backend != INQUIRY_BACKEND:
             self._chooser.sessions.presume_issued(inquiry_key(inquiry.key), self._table_now())
         return None
 

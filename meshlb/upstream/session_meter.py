@@ -17,20 +17,20 @@ from meshlb.native import c_struct
 from meshlb.net.deferred import DeferredCalls
 from meshlb.upstream.backend import Backend
 
-RUN_SAMPLES: Final = 64
+SAMPLES_PER_BURST: Final = 64
 """How many consecutive exchanges a burst has, so that it catches a login after a redirect."""
-RUN_EVERY_S: Final = 60.0
+BURST_EVERY_S: Final = 60.0
 """The pause between two bursts of a process, whose pools take turns."""
 
-QUICK_RUNS: Final = 12
+QUICK_BURSTS: Final = 12
 """How many bursts have the short pause after a start, a reload or a sign of a faulty rule."""
-QUICK_RUN_EVERY_S: Final = 5.0
+QUICK_BURST_EVERY_S: Final = 5.0
 """The short pause between two bursts."""
 
 WAITING_SAMPLES_MAX: Final = 512
 """The most samples that wait to be analysed; the oldest ones are dropped."""
 
-ARRIVALS: Final = ("known", "new", "keyless")
+SESSION_KINDS: Final = ("known", "new", "keyless")
 """The labels for requests whose session is already pinned, is new, or is absent."""
 
 
@@ -50,32 +50,40 @@ class SessionMeter:
 
     Attributes:
         known: how many requests, connections and UDP flows had a session that was already pinned.
-        begun: how many began a session.
+        new_sessions: how many began a session.
         keyless: how many had no session key.
         sample_at: when the next burst of samples may begin, on the reactor's clock.
-        sampled: how many exchanges have been sampled.
-        quick_runs: how many of the `QUICK_RUNS` are left.
+        sample_count: how many exchanges have been sampled.
+        quick_bursts_left: how many of the `QUICK_BURSTS` are left.
     """
 
     known: int
-    begun: int
+    new_sessions: int
     keyless: int
     sample_at: float
 
-    __slots__ = ("_events", "begun", "keyless", "known", "quick_runs", "sample_at", "sampled")
+    __slots__ = (
+        "_events",
+        "keyless",
+        "known",
+        "new_sessions",
+        "quick_bursts_left",
+        "sample_at",
+        "sample_count",
+    )
 
     def __init__(self, *, is_sticky: bool) -> None:
-        self.known = self.begun = self.keyless = self.sampled = 0
+        self.known = self.new_sessions = self.keyless = self.sample_count = 0
         self.sample_at = -math.inf if is_sticky else math.inf
         self._events = Counter[str]()
         """The counts by the values of `MoveReason` and `IdOutcome`."""
-        self.quick_runs = QUICK_RUNS
+        self.quick_bursts_left = QUICK_BURSTS
 
     def sample_more(self) -> None:
         """End a long pause between bursts of samples, and keep the next pauses short."""
-        if not self.quick_runs:
+        if not self.quick_bursts_left:
             self.sample_at = -math.inf
-        self.quick_runs = QUICK_RUNS
+        self.quick_bursts_left = QUICK_BURSTS
 
     def count(self, decision: Decision[Backend]) -> None:
         """Count a new `decision`, unless no backend is available; see `count_session` in C."""
@@ -83,10 +91,10 @@ class SessionMeter:
             return
         if decision.key is None:
             self.keyless += 1
-        elif decision.earlier_backend:
+        elif decision.previous_backend:
             self.known += 1
         else:
-            self.begun += 1
+            self.new_sessions += 1
 
     def count_move(self, old_backend: Backend | None) -> None:
         """Count a session that has moved away from `old_backend`; None if that was removed."""
@@ -105,42 +113,47 @@ class SessionMeter:
         self._events[outcome.value] += 1
 
     def counts(self) -> dict[str, int]:
-        """Return the counts by `ARRIVALS`, `MoveReason` and `IdOutcome`.
+        """Return the counts by `SESSION_KINDS`, `MoveReason` and `IdOutcome`.
 
-        The `ARRIVALS` are left out as long as all of them are zero.
+        The `SESSION_KINDS` are left out as long as all of them are zero.
         """
-        if not (self.known or self.begun or self.keyless):
+        if not (self.known or self.new_sessions or self.keyless):
             return self._events
-        return {"known": self.known, "new": self.begun, "keyless": self.keyless, **self._events}
+        return {
+            "known": self.known,
+            "new": self.new_sessions,
+            "keyless": self.keyless,
+            **self._events,
+        }
 
 
 class SampleQueue(deque[SessionSample]):
     """The sampled exchanges of all pools of a process.
 
     Attributes:
-        unmade: deferred calls, each of which builds a sample and appends it.
+        deferred: deferred calls, each of which builds a sample and appends it.
     """
 
     def __init__(self) -> None:
         super().__init__(maxlen=WAITING_SAMPLES_MAX)
-        self._next_run_at = self._next_quick_run_at = -math.inf
-        self.unmade = DeferredCalls()
+        self._next_burst_at = self._next_quick_burst_at = -math.inf
+        self.deferred = DeferredCalls()
 
-    def charge(self, meter: SessionMeter, now: float) -> None:
+    def count_sample(self, meter: SessionMeter, now: float) -> None:
         """Count a sample for `meter`; at the end of a burst, schedule that pool's next one."""
-        meter.sampled += 1
-        if meter.sampled % RUN_SAMPLES:
+        meter.sample_count += 1
+        if meter.sample_count % SAMPLES_PER_BURST:
             return  # The burst continues.
-        if meter.quick_runs:
-            meter.quick_runs -= 1
-            self._next_quick_run_at = max(self._next_quick_run_at, now) + QUICK_RUN_EVERY_S
-            meter.sample_at = self._next_quick_run_at
+        if meter.quick_bursts_left:
+            meter.quick_bursts_left -= 1
+            self._next_quick_burst_at = max(self._next_quick_burst_at, now) + QUICK_BURST_EVERY_S
+            meter.sample_at = self._next_quick_burst_at
         else:
-            meter.sample_at = self._next_run_at = max(self._next_run_at, now) + RUN_EVERY_S
+            meter.sample_at = self._next_burst_at = max(self._next_burst_at, now) + BURST_EVERY_S
 
     def take(self) -> tuple[SessionSample, ...]:
         """Remove and return all samples, oldest first."""
-        self.unmade.run()
+        self.deferred.run()
         taken = tuple(sorted(self, key=lambda sample: sample.at))
         self.clear()
         return taken

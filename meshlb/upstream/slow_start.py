@@ -18,7 +18,7 @@ import trio
 from meshlb.core.upstream.slow_start import Observation, warmth_at
 from meshlb.model import Address, BackendId, PoolName
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.pool import Among, Pool, pools_among
+from meshlb.upstream.pool import ChangedPools, Pool, select_changed_pools
 
 STEP_S: Final = 0.1
 """How often the warmth of cold backends is brought up to date."""
@@ -28,7 +28,7 @@ class SlowStart:
     """Sets the warmth of the backends, in the process that probes them.
 
     Attributes:
-        elsewhere: returns the other nodes' observations of a backend.
+        peer_observations: returns the other nodes' observations of a backend.
         on_change: called soon after `observations` has changed.
     """
 
@@ -40,11 +40,11 @@ class SlowStart:
         self._cold: set[BackendId] = set()
         self._has_begun = False
         self._changed = trio.Event()
-        self.stand_alone()
+        self.detach_from_cluster()
 
-    def stand_alone(self) -> None:
+    def detach_from_cluster(self) -> None:
         """Stop using other nodes' observations, and drop the references to the cluster."""
-        self.elsewhere: Callable[[BackendId], Iterable[Observation]] = lambda backend: ()
+        self.peer_observations: Callable[[BackendId], Iterable[Observation]] = lambda backend: ()
         self.on_change: Callable[[], None] = lambda: None
 
     def begin(self, packed: Iterable[Any] | None = None) -> None:
@@ -61,7 +61,7 @@ class SlowStart:
                 if backend_id in inherited and inherited[backend_id][0] == str(backend.address):
                     self._serving[backend_id] = (
                         backend.address,
-                        Observation.of_ages(*inherited[backend_id][1], now=now),
+                        Observation.from_ages(*inherited[backend_id][1], now=now),
                     )
         self._has_begun = True
         self.follow()
@@ -76,7 +76,7 @@ class SlowStart:
             for backend_id, (address, observation) in self._serving.items()
         ]
 
-    def follow(self, changed_pools: Among = None) -> None:
+    def follow(self, changed_pools: ChangedPools = None) -> None:
         """Observe the current backends of the changed pools; new ones begin their slow start.
 
         If `changed_pools` is None, any pool may have changed.
@@ -96,7 +96,7 @@ class SlowStart:
                 self._serving[backend_id] = previous[backend_id]
             backend.on_update = partial(self._observe, backend_id)
             self._observe(backend_id, backend)
-            self._set_warmth(backend_id)
+            self._update_warmth(backend_id)
         # `observations` may have changed, unless the changed pools had no serving backend before,
         # and have no backend with a slow start now.
         if (
@@ -114,10 +114,10 @@ class SlowStart:
             if self._duration_s(backend_id)
         }
 
-    def review(self, backends: Collection[BackendId]) -> None:
+    def on_peer_observations(self, backends: Collection[BackendId]) -> None:
         """Recompute the warmth of these backends, as other nodes' observations have changed."""
         for backend_id in backends:
-            self._set_warmth(backend_id)
+            self._update_warmth(backend_id)
         if self._cold:
             self._changed.set()
 
@@ -129,10 +129,10 @@ class SlowStart:
                 self._changed = trio.Event()
                 self.on_change()
             for backend_id in list(self._cold):
-                self._set_warmth(backend_id)
+                self._update_warmth(backend_id)
 
-    def _backends(self, changed_pools: Among = None) -> Iterator[tuple[BackendId, Backend]]:
-        for pool in pools_among(self._pools(), changed_pools):
+    def _backends(self, changed_pools: ChangedPools = None) -> Iterator[tuple[BackendId, Backend]]:
+        for pool in select_changed_pools(self._pools(), changed_pools):
             for backend in pool.backends.values():
                 yield (pool.name, backend.name), backend
 
@@ -165,10 +165,10 @@ class SlowStart:
         else:
             return
         if self._duration_s(backend_id):
-            self._set_warmth(backend_id)
+            self._update_warmth(backend_id)
             self._changed.set()
 
-    def _set_warmth(self, backend_id: BackendId) -> None:
+    def _update_warmth(self, backend_id: BackendId) -> None:
         """Recompute the warmth of a backend, and note whether it is still cold."""
         self._cold.discard(backend_id)
         pool = self._pools().get(backend_id[0])
@@ -176,7 +176,7 @@ class SlowStart:
             return
         warmth = 1.0
         if (duration_s := pool.settings.slow_start_s) and backend_id in self._serving:
-            observations = [self._serving[backend_id][1], *self.elsewhere(backend_id)]
+            observations = [self._serving[backend_id][1], *self.peer_observations(backend_id)]
             warmth = warmth_at(trio.current_time(), observations, duration_s=duration_s)
         backend.set_warmth(warmth)
         if warmth < 1:

@@ -29,7 +29,9 @@ def _pack_pool(pool: Pool) -> dict[str, Any]:
     discovers_by_dns = isinstance(pool.settings.discover, BackendSource)
     return {
         "discover": str(pool.settings.discover) if discovers_by_dns else "",
-        "found": [_pack_found(pool, settings) for settings in pool.found if discovers_by_dns],
+        "found": [
+            _pack_discovered(pool, settings) for settings in pool.discovered if discovers_by_dns
+        ],
         "named": {
             backend.name: {
                 "address": str(backend.address),
@@ -38,12 +40,12 @@ def _pack_pool(pool: Pool) -> dict[str, Any]:
                 "reason": backend.reason,
             }
             for backend in pool.backends.values()
-            if backend.is_named
+            if backend.has_host_name
         },
     }
 
 
-def _pack_found(pool: Pool, settings: BackendSettings) -> dict[str, Any]:
+def _pack_discovered(pool: Pool, settings: BackendSettings) -> dict[str, Any]:
     """Return the settings of one discovered backend, and whether it is still in DNS."""
     address = settings.address
     assert isinstance(address, ResolvedAddress)
@@ -88,15 +90,15 @@ def _restore_pool(pool: Pool, packed: Mapping[str, Any]) -> bool:
     is_complete = source is None
     # The discovered backends are valid only if the pool still uses the same DNS name.
     if isinstance(source, BackendSource) and str(source) == packed["discover"]:
-        _restore_found(pool, packed["found"])
+        _restore_discovered(pool, packed["found"])
         is_complete = True
     for backend in pool.backends.values():
-        if backend.is_named:
+        if backend.has_host_name:
             is_complete &= _restore_addresses(backend, packed["named"].get(backend.name))
     return is_complete
 
 
-def _restore_found(pool: Pool, packed_backends: list[Mapping[str, Any]]) -> None:
+def _restore_discovered(pool: Pool, packed_backends: list[Mapping[str, Any]]) -> None:
     new_backends = pool.set_discovered(
         [
             BackendSettings.model_construct(

@@ -20,7 +20,7 @@ from meshlb.model import BackendName, HashKey, KeySource, PoolName, SessionKey
 from meshlb.wire.messages import CookieKey
 from meshlb.wire.topics import PayloadCodec
 
-DATABASES: Final = 16
+DATABASE_COUNT: Final = 16
 """The number of Redis databases, as in the default configuration of Redis."""
 
 PAGE_KEYS: Final = 1_000
@@ -89,7 +89,7 @@ class CopyOutcome(enum.StrEnum):
     EXPIRED = "expired"
 
 
-def outcome_of(write: ValueWrite, current: SavedValue) -> str:
+def decide_write(write: ValueWrite, current: SavedValue) -> str:
     """Decide what `write` does to a key whose value is `current`; nothing is changed here.
 
     Return a `CopyOutcome`, or an error message if the key could not be read.
@@ -102,7 +102,7 @@ def outcome_of(write: ValueWrite, current: SavedValue) -> str:
     return CopyOutcome.UNCHANGED if current.content == write.value.content else CopyOutcome.KEPT
 
 
-WRITTEN: Final = (CopyOutcome.COPIED, CopyOutcome.DELETED)
+WRITING_OUTCOMES: Final = (CopyOutcome.COPIED, CopyOutcome.DELETED)
 """The outcomes for which the target has to be written."""
 
 
@@ -149,13 +149,13 @@ class SavedCluster(NamedTuple):
 
 
 # The codecs for the records in a backup file, and for the bodies of the admin API's backup routes.
-CLUSTER: Final = PayloadCodec(SavedCluster)
-PINS: Final = PayloadCodec(tuple[SavedPin, ...])
-FOREIGN_PINS: Final = PayloadCodec(ForeignPins)
-FILE_DIGESTS: Final = PayloadCodec(tuple[tuple[str, bytes], ...])
-KEYS: Final = PayloadCodec(tuple[bytes, ...])
-VALUES: Final = PayloadCodec(ValuePage)
-WRITES: Final = PayloadCodec(tuple[ValueWrite, ...])
+CLUSTER_CODEC: Final = PayloadCodec(SavedCluster)
+PINS_CODEC: Final = PayloadCodec(tuple[SavedPin, ...])
+FOREIGN_PINS_CODEC: Final = PayloadCodec(ForeignPins)
+FILE_DIGESTS_CODEC: Final = PayloadCodec(tuple[tuple[str, bytes], ...])
+KEYS_CODEC: Final = PayloadCodec(tuple[bytes, ...])
+VALUES_CODEC: Final = PayloadCodec(ValuePage)
+WRITES_CODEC: Final = PayloadCodec(tuple[ValueWrite, ...])
 
 
 def pack_content(kind: str, body: Any) -> bytes:
@@ -179,23 +179,23 @@ def unpack_content(content: bytes) -> tuple[str, Any]:
     """Reverse `pack_content`: return the type and the body, or raise `ValueError` if malformed."""
     try:
         kind, body = msgpack.unpackb(content, use_list=False)
-        if _is_valid(kind, body):
+        if _is_valid_content(kind, body):
             return kind, body
     except (ValueError, TypeError):
         pass
     raise ValueError("a value is malformed, or has a type that this release does not know")
 
 
-def _is_valid(kind: object, body: Any) -> bool:
+def _is_valid_content(kind: object, body: Any) -> bool:
     """Return whether `body` has the shape that `pack_content` describes for the type `kind`."""
     # The pattern `(_, *_)` matches a sequence that is not empty.
     match kind, body:
         case "string", bytes():
             return True
         case "list" | "set", (_, *_):
-            return _are(bytes, body)
+            return _is_tuple_of(bytes, body)
         case "hash", (_, *_):
-            return all(_are(bytes, pair) and len(pair) == 2 for pair in body)
+            return all(_is_tuple_of(bytes, pair) and len(pair) == 2 for pair in body)
         case "zset", (_, *_):
             return all(
                 (type(member), type(score)) == (bytes, float) and not math.isnan(score)
@@ -205,23 +205,24 @@ def _is_valid(kind: object, body: Any) -> bool:
             ids = [entry_id for entry_id, _ in entries]
             return (
                 all(
-                    _are(int, entry_id) and len(entry_id) == 2 and min(entry_id) >= 0
+                    _is_tuple_of(int, entry_id) and len(entry_id) == 2 and min(entry_id) >= 0
                     for entry_id in (*ids, last_id)
                 )
                 # The ids are unique and ascending, above 0-0 and not above the last id.
                 and ids == sorted({entry_id for entry_id in ids if (0, 0) < entry_id <= last_id})
                 # The fields of an entry are names and values in turn.
                 and all(
-                    _are(bytes, fields) and fields and len(fields) % 2 == 0 for _, fields in entries
+                    _is_tuple_of(bytes, fields) and fields and len(fields) % 2 == 0
+                    for _, fields in entries
                 )
             )
     return False
 
 
-def _are(item_type: type, items: Iterable[object]) -> bool:
+def _is_tuple_of(item_type: type, items: Iterable[object]) -> bool:
     return type(items) is tuple and set(map(type, items)) <= {item_type}
 
 
-def fingerprint_of(hash_key: bytes) -> str:
+def cluster_fingerprint(hash_key: bytes) -> str:
     """Return an id for a cluster, which survives the rotation of secrets and reveals no secret."""
     return blake2b(hash_key, digest_size=16, person=b"meshlb cluster").hexdigest()

@@ -30,25 +30,27 @@ from meshlb.wire.limits import (
 from meshlb.wire.messages import TYPE_IDS, Message
 from meshlb.wire.schema import CodecGenerator, ValueReader, ValueWriter
 
-_forms: Final = CodecGenerator()
-_numbers: Final = {cls: type_id for type_id, cls in TYPE_IDS.items()}
+_generator: Final = CodecGenerator()
+_type_id_by_class: Final = {cls: type_id for type_id, cls in TYPE_IDS.items()}
 
 
 # A reader or writer is None until the first message of its type is received or sent. A node without
 # a cluster needs none of them, and generating all would block the event loop for too long.
 _readers: Final[dict[int, ValueReader | None]] = dict.fromkeys(TYPE_IDS)
-_writers: Final[dict[type, ValueWriter | None]] = dict.fromkeys(_numbers)
+_writers: Final[dict[type, ValueWriter | None]] = dict.fromkeys(_type_id_by_class)
 
 
-def _reader(cls: type[Any]) -> ValueReader:
+def _generate_reader(cls: type[Any]) -> ValueReader:
     # The first item of the array is the type id, which is not a field.
-    read: ValueReader = _forms.function(_forms.reader(cls, skipped=1))
-    _readers[_numbers[cls]] = read
+    read: ValueReader = _generator.compile_function(_generator.generate_reader(cls, skipped=1))
+    _readers[_type_id_by_class[cls]] = read
     return read
 
 
-def _writer(cls: type[Any]) -> ValueWriter:
-    write: ValueWriter = _forms.function(_forms.writer(cls, _numbers[cls]))
+def _generate_writer(cls: type[Any]) -> ValueWriter:
+    write: ValueWriter = _generator.compile_function(
+        _generator.generate_writer(cls, _type_id_by_class[cls])
+    )
     _writers[cls] = write
     return write
 
@@ -59,7 +61,7 @@ def encode_message(message: Message) -> bytes:
     Raises:
         WireError: the message is larger than a frame, which is a bug in the caller.
     """
-    write = _writers[type(message)] or _writer(type(message))
+    write = _writers[type(message)] or _generate_writer(type(message))
     packed = _pack(write(message))
     if len(packed) > MESSAGE_BYTES_MAX:
         raise WireError(
@@ -71,7 +73,7 @@ def encode_message(message: Message) -> bytes:
 def join(encoded: Sequence[bytes]) -> bytes:
     """Join at most `MESSAGES_PER_FRAME_MAX` encoded messages into a batch."""
     assert len(encoded) <= MESSAGES_PER_FRAME_MAX
-    return _array_header(len(encoded)) + b"".join(encoded)
+    return _pack_array_header(len(encoded)) + b"".join(encoded)
 
 
 def encode(messages: Iterable[Message]) -> bytes:
@@ -97,7 +99,7 @@ def decode(
         if type(item) is not tuple or not item or type(type_id := item[0]) is not int:
             raise WireError("a message is an array that begins with its type id")
         if type_id in _readers:
-            read = _readers[type_id] or _reader(TYPE_IDS[type_id])
+            read = _readers[type_id] or _generate_reader(TYPE_IDS[type_id])
             messages.append(read(item))
         elif type_id >= 0:
             on_unknown(type_id)
@@ -106,14 +108,14 @@ def decode(
     return tuple(messages)
 
 
-def encode_alone(message: Message) -> bytes:
+def encode_large(message: Message) -> bytes:
     """Encode one message of any size, outside a batch, for `parts` to split it up."""
     message_class: Any = type(message)
-    return _pack(_writer(message_class)(message))
+    return _pack(_generate_writer(message_class)(message))
 
 
-def decode_alone(encoded: bytes, *, bin_bytes_max: int) -> Message:
-    """Decode a message that `encode_alone` has encoded.
+def decode_large(encoded: bytes, *, bin_bytes_max: int) -> Message:
+    """Decode a message that `encode_large` has encoded.
 
     Args:
         bin_bytes_max: the size limit for a byte string in the message.
@@ -124,13 +126,16 @@ def decode_alone(encoded: bytes, *, bin_bytes_max: int) -> Message:
     item = _unpack(encoded, bin_bytes_max=bin_bytes_max)
     if type(item) is not tuple or not item or type(item[0]) is not int or item[0] not in TYPE_IDS:
         raise WireError("a message is an array that begins with its type id")
-    message: Message = _reader(TYPE_IDS[item[0]])(item)
+    message: Message = _generate_reader(TYPE_IDS[item[0]])(item)
     return message
 
 
 def record_codec(cls: type[Any]) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
     """Return the encoder and the decoder of a dataclass that is sent without a type id."""
-    write, read = [_forms.function(name) for name in (_forms.writer(cls), _forms.reader(cls))]
+    write, read = [
+        _generator.compile_function(name)
+        for name in (_generator.generate_writer(cls), _generator.generate_reader(cls))
+    ]
     return lambda record: _pack(write(record)), lambda encoded: read(_unpack(encoded))
 
 
@@ -159,5 +164,5 @@ def _unpack(encoded: bytes, bin_bytes_max: int = BIN_BYTES_MAX) -> Any:
 
 _packer = msgpack.Packer(autoreset=True)
 _pack: Callable[[Any], bytes] = _packer.pack
-_headers = msgpack.Packer(autoreset=True)
-_array_header: Callable[[int], bytes] = _headers.pack_array_header
+_header_packer = msgpack.Packer(autoreset=True)
+_pack_array_header: Callable[[int], bytes] = _header_packer.pack_array_header

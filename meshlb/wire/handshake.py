@@ -35,7 +35,7 @@ from meshlb.records import dataclass
 from meshlb.wire.codec import record_codec
 from meshlb.wire.limits import HANDSHAKE_FRAME_BYTES_MAX
 from meshlb.wire.refusal import Refusal
-from meshlb.wire.schema import byte_string, text
+from meshlb.wire.schema import register_bytes_type, register_text_type
 from meshlb.wire.seal import (
     CLUSTER_LABEL_BYTES,
     ClusterLabel,
@@ -44,20 +44,20 @@ from meshlb.wire.seal import (
     Keyring,
     derive,
 )
-from meshlb.wire.versions import OURS, Dialect, Feature, Versions
+from meshlb.wire.versions import OUR_VERSIONS, Dialect, Feature, Versions
 
 PublicKey = NewType("PublicKey", bytes)
 Proof = NewType("Proof", bytes)
 Reason = NewType("Reason", str)
-EPHEMERAL_BYTES = 32
+EPHEMERAL_KEY_BYTES = 32
 PROOF_BYTES = 32
-TLS_RECORD = b"\x16"
+TLS_FIRST_BYTE = b"\x16"
 """The first byte that a TLS client sends: the content type of a handshake record."""
 
-byte_string(ClusterLabel, CLUSTER_LABEL_BYTES)
-byte_string(PublicKey, EPHEMERAL_BYTES)
-byte_string(Proof, PROOF_BYTES)
-text(Reason)
+register_bytes_type(ClusterLabel, CLUSTER_LABEL_BYTES)
+register_bytes_type(PublicKey, EPHEMERAL_KEY_BYTES)
+register_bytes_type(Proof, PROOF_BYTES)
+register_text_type(Reason)
 
 
 class FrameKind(enum.IntEnum):
@@ -130,7 +130,7 @@ class Refuse:
 _pack_hello, _unpack_hello = record_codec(Hello)
 _pack_welcome, _unpack_welcome = record_codec(Welcome)
 _pack_refuse, _unpack_refuse = record_codec(Refuse)
-_FRAME = struct.Struct("!BH")
+_FRAME_HEADER = struct.Struct("!BH")
 """The header of a handshake message: its kind, and the length of its body."""
 
 
@@ -146,7 +146,11 @@ class StreamKeys:
 
 
 def derive_keys(
-    key_id: KeyId, secret: bytes, private: X25519PrivateKey, public: bytes, transcript: bytes
+    key_id: KeyId,
+    secret: bytes,
+    private_key: X25519PrivateKey,
+    peer_public_key: bytes,
+    transcript: bytes,
 ) -> StreamKeys:
     """Derive a stream's keys from the X25519 exchange, the cluster's secret and the transcript.
 
@@ -155,7 +159,7 @@ def derive_keys(
             would not depend on our private key.
     """
     try:
-        shared_secret = private.exchange(X25519PublicKey.from_public_bytes(public))
+        shared_secret = private_key.exchange(X25519PublicKey.from_public_bytes(peer_public_key))
     except ValueError as error:
         raise WireError("the public key is a low-order point") from error
     purpose = b"meshlb stream" + transcript
@@ -200,7 +204,7 @@ class SecureStream:
     """The encryptor for outgoing frames."""
     opener: FrameOpener
     """The decryptor for incoming frames."""
-    rest: bytes
+    trailing_data: bytes
     """The bytes that were received after the handshake; pass them to `opener`."""
 
 
@@ -235,15 +239,15 @@ class PeerRefusal:
 HandshakeStep = Send | PeerProof | SecureStream | RefusePeer | PeerRefusal
 
 
-def frame(kind: FrameKind, body: bytes = b"") -> bytes:
+def pack_frame(kind: FrameKind, body: bytes = b"") -> bytes:
     """Put the header in front of `body`, and return a handshake message that is ready to send."""
     assert len(body) <= HANDSHAKE_FRAME_BYTES_MAX
-    return _FRAME.pack(kind, len(body)) + body
+    return _FRAME_HEADER.pack(kind, len(body)) + body
 
 
 def refuse_frame(reason: Refusal, *, is_synced: bool = True) -> bytes:
     """Return the unencrypted message that tells a peer why it is refused."""
-    return frame(FrameKind.REFUSE, _pack_refuse(Refuse(Reason(reason.value), is_synced)))
+    return pack_frame(FrameKind.REFUSE, _pack_refuse(Refuse(Reason(reason.value), is_synced)))
 
 
 class _Side:
@@ -258,7 +262,7 @@ class _Side:
         keyring: Keyring,
         label: ClusterLabel,
         ephemeral: bytes,
-        versions: Versions = OURS,
+        versions: Versions = OUR_VERSIONS,
         is_synced: bool = True,
     ) -> None:
         """Prepare one handshake.
@@ -267,18 +271,18 @@ class _Side:
             ephemeral: fresh random bytes, which become this side's X25519 private key.
             is_synced: whether this node has finished joining its cluster; sent in a REFUSE.
         """
-        assert len(ephemeral) == EPHEMERAL_BYTES
+        assert len(ephemeral) == EPHEMERAL_KEY_BYTES
         self.me = me
         self._versions = versions
         self._is_synced = is_synced
         self._keyring = keyring
         self._label = label
-        self._private = X25519PrivateKey.from_private_bytes(ephemeral)
-        self._public = PublicKey(self._private.public_key().public_bytes_raw())
+        self._private_key = X25519PrivateKey.from_private_bytes(ephemeral)
+        self._public_key = PublicKey(self._private_key.public_key().public_bytes_raw())
         self._buffer = bytearray()
         self._peer: Identity | None = None
         """The identity that the peer has claimed, which may not be proven yet."""
-        self._done = False
+        self._has_ended = False
 
     def receive(self, chunk: bytes) -> list[HandshakeStep]:
         """Process bytes from the peer, and return the steps that the caller has to carry out.
@@ -288,7 +292,7 @@ class _Side:
         Raises:
             WireError: the peer does not speak this protocol; close without an answer.
         """
-        assert not self._done, "the handshake has ended"
+        assert not self._has_ended, "the handshake has ended"
         self._buffer += chunk
         steps: list[HandshakeStep] = []
         while (received := self._next_frame()) is not None:
@@ -296,9 +300,9 @@ class _Side:
             if kind is FrameKind.REFUSE:
                 refuse: Refuse = _unpack_refuse(body)
                 refusal = Refusal.of(refuse.reason)
-                step: HandshakeStep = self._end(PeerRefusal(refusal, refuse.is_synced))
+                step: HandshakeStep = self._end_with(PeerRefusal(refusal, refuse.is_synced))
             else:
-                step = self._step(kind, body)
+                step = self._handle_frame(kind, body)
             steps.append(step)
             if not isinstance(step, Send):
                 break  # The handshake has ended, or the caller has to decide whether to go on.
@@ -306,7 +310,7 @@ class _Side:
 
     def refuse(self, reason: Refusal, detail: str = "") -> RefusePeer:
         """End the handshake, because the node does not want this peer."""
-        self._done = True
+        self._has_ended = True
         claimed_name = self._peer.name if self._peer else None
         payload = refuse_frame(reason, is_synced=self._is_synced)
         return RefusePeer(reason, claimed_name, payload, detail)
@@ -321,24 +325,24 @@ class _Side:
         except ValueError as error:
             raise WireError("expected a handshake message") from error
 
-        if len(self._buffer) < _FRAME.size:
+        if len(self._buffer) < _FRAME_HEADER.size:
             return None
-        _, length = _FRAME.unpack_from(self._buffer)
+        _, length = _FRAME_HEADER.unpack_from(self._buffer)
         if length > HANDSHAKE_FRAME_BYTES_MAX:
             raise WireError("a handshake message is too long")
 
-        end = _FRAME.size + length
+        end = _FRAME_HEADER.size + length
         if len(self._buffer) < end:
             return None
-        body = bytes(self._buffer[_FRAME.size : end])
+        body = bytes(self._buffer[_FRAME_HEADER.size : end])
         del self._buffer[:end]
         return kind, body
 
-    def _end(self, step: HandshakeStep) -> HandshakeStep:
-        self._done = True
+    def _end_with(self, step: HandshakeStep) -> HandshakeStep:
+        self._has_ended = True
         return step
 
-    def _refusal_of(self, peer: Identity, label: ClusterLabel) -> Refusal | None:
+    def _check_claimed_identity(self, peer: Identity, label: ClusterLabel) -> Refusal | None:
         """Record the identity that the peer claims, and check what needs no proof.
 
         Return the reason to refuse the peer, or None if there is none so far.
@@ -350,14 +354,16 @@ class _Side:
             return Refusal.SELF if peer.boot_id == self.me.boot_id else Refusal.NAME_TAKEN
         return None
 
-    def _established(self, keys: StreamKeys, send_key: bytes, receive_key: bytes) -> SecureStream:
+    def _make_secure_stream(
+        self, keys: StreamKeys, send_key: bytes, receive_key: bytes
+    ) -> SecureStream:
         assert self._peer is not None
         sealer = FrameSealer(send_key)
         opener = FrameOpener(receive_key)
         trailing_data = bytes(self._buffer)
         return SecureStream(self._peer, self._dialect, keys.key_id, sealer, opener, trailing_data)
 
-    def _step(self, kind: FrameKind, body: bytes) -> HandshakeStep:
+    def _handle_frame(self, kind: FrameKind, body: bytes) -> HandshakeStep:
         """Handle one message.
 
         Subclasses handle those that they expect, and leave the others to this.
@@ -381,33 +387,37 @@ class Initiator(_Side):
             self._keyring.key_ids,
             self._label,
             self.me,
-            self._public,
+            self._public_key,
             self._versions.features,
         )
-        self._hello = frame(FrameKind.HELLO, _pack_hello(hello))
-        return Send(self._hello)
+        self._hello_frame = pack_frame(FrameKind.HELLO, _pack_hello(hello))
+        return Send(self._hello_frame)
 
-    def _step(self, kind: FrameKind, body: bytes) -> HandshakeStep:
+    def _handle_frame(self, kind: FrameKind, body: bytes) -> HandshakeStep:
         if kind is FrameKind.WELCOME and self._keys is None:
             return self._read_welcome(body)
         if kind is FrameKind.ACCEPT and self._has_confirmed and not body:
             keys = self._keys
             assert keys is not None
-            return self._end(self._established(keys, keys.to_responder, keys.to_initiator))
-        return super()._step(kind, body)
+            return self._end_with(
+                self._make_secure_stream(keys, keys.to_responder, keys.to_initiator)
+            )
+        return super()._handle_frame(kind, body)
 
     def _read_welcome(self, body: bytes) -> HandshakeStep:
         encoded_welcome, proof = body[:-PROOF_BYTES], body[-PROOF_BYTES:]
         welcome: Welcome = _unpack_welcome(encoded_welcome)
-        if (reason := self._refusal_of(welcome.identity, welcome.label)) is not None:
+        if (reason := self._check_claimed_identity(welcome.identity, welcome.label)) is not None:
             return self.refuse(reason)
         if not self._versions.lowest <= welcome.version <= self._versions.highest:
             return self.refuse(Refusal.OTHER_VERSION)
         if (secret := self._keyring.secret(welcome.key_id)) is None:
             return self.refuse(Refusal.OTHER_SECRET)
 
-        transcript = hashlib.sha256(self._hello + encoded_welcome).digest()
-        keys = derive_keys(welcome.key_id, secret, self._private, welcome.public_key, transcript)
+        transcript = hashlib.sha256(self._hello_frame + encoded_welcome).digest()
+        keys = derive_keys(
+            welcome.key_id, secret, self._private_key, welcome.public_key, transcript
+        )
         if not hmac.compare_digest(proof, proof_of(keys.responder_proof)):
             return self.refuse(Refusal.OTHER_SECRET)
 
@@ -420,7 +430,7 @@ class Initiator(_Side):
         assert self._keys is not None, "confirm comes after PeerProof"
         assert not self._has_confirmed
         self._has_confirmed = True
-        return Send(frame(FrameKind.PROVE, proof_of(self._keys.initiator_proof)))
+        return Send(pack_frame(FrameKind.PROVE, proof_of(self._keys.initiator_proof)))
 
 
 class Responder(_Side):
@@ -428,7 +438,7 @@ class Responder(_Side):
 
     _keys: StreamKeys | None = None
     """The keys of the stream; None until an acceptable HELLO has arrived."""
-    _proven = False
+    _is_peer_proven = False
 
     def receive(self, chunk: bytes) -> list[HandshakeStep]:
         """Process bytes from the peer, and return the steps that the caller has to carry out.
@@ -436,48 +446,50 @@ class Responder(_Side):
         A peer that begins with TLS is told that this node has no certificate.
         """
         is_first_chunk = self._keys is None and not self._buffer
-        if is_first_chunk and chunk[:1] == TLS_RECORD:
+        if is_first_chunk and chunk[:1] == TLS_FIRST_BYTE:
             return [self.refuse(Refusal.NO_TLS)]
         return super().receive(chunk)
 
-    def _step(self, kind: FrameKind, body: bytes) -> HandshakeStep:
+    def _handle_frame(self, kind: FrameKind, body: bytes) -> HandshakeStep:
         if kind is FrameKind.HELLO and self._keys is None:
             return self._read_hello(body)
-        if kind is FrameKind.PROVE and self._keys is not None and not self._proven:
+        if kind is FrameKind.PROVE and self._keys is not None and not self._is_peer_proven:
             assert self._peer is not None
             if not hmac.compare_digest(body, proof_of(self._keys.initiator_proof)):
                 return self.refuse(Refusal.OTHER_SECRET)
-            self._proven = True
+            self._is_peer_proven = True
             return PeerProof(self._peer)
-        return super()._step(kind, body)
+        return super()._handle_frame(kind, body)
 
     def _read_hello(self, body: bytes) -> HandshakeStep:
         hello: Hello = _unpack_hello(body)
-        if (reason := self._refusal_of(hello.identity, hello.label)) is not None:
+        if (reason := self._check_claimed_identity(hello.identity, hello.label)) is not None:
             return self.refuse(reason)
         peer_versions = Versions(hello.version_min, hello.version_max, Feature(hello.features))
-        if (dialect := self._versions.common(peer_versions)) is None:
+        if (dialect := self._versions.negotiate(peer_versions)) is None:
             return self.refuse(
                 Refusal.OTHER_VERSION, f"it speaks {peer_versions}, not {self._versions}"
             )
-        if (key_id := self._keyring.common(hello.key_ids)) is None:
+        if (key_id := self._keyring.first_common_key_id(hello.key_ids)) is None:
             return self.refuse(Refusal.OTHER_SECRET)
 
         secret = self._keyring.secret(key_id)
         assert secret is not None
         welcome = _pack_welcome(
-            Welcome(dialect.version, key_id, self._label, self.me, self._public, dialect.features)
+            Welcome(
+                dialect.version, key_id, self._label, self.me, self._public_key, dialect.features
+            )
         )
-        transcript = hashlib.sha256(frame(FrameKind.HELLO, body) + welcome).digest()
-        self._keys = derive_keys(key_id, secret, self._private, hello.public_key, transcript)
+        transcript = hashlib.sha256(pack_frame(FrameKind.HELLO, body) + welcome).digest()
+        self._keys = derive_keys(key_id, secret, self._private_key, hello.public_key, transcript)
         self._dialect = dialect
-        return Send(frame(FrameKind.WELCOME, welcome + proof_of(self._keys.responder_proof)))
+        return Send(pack_frame(FrameKind.WELCOME, welcome + proof_of(self._keys.responder_proof)))
 
     def accept(self) -> tuple[Send, SecureStream]:
         """Admit the proven peer; return the ACCEPT message to send, and the established stream."""
-        assert self._proven, "accept comes after PeerProof"
+        assert self._is_peer_proven, "accept comes after PeerProof"
         keys = self._keys
         assert keys is not None
-        self._done = True
-        stream = self._established(keys, keys.to_initiator, keys.to_responder)
-        return Send(frame(FrameKind.ACCEPT)), stream
+        self._has_ended = True
+        stream = self._make_secure_stream(keys, keys.to_initiator, keys.to_responder)
+        return Send(pack_frame(FrameKind.ACCEPT)), stream

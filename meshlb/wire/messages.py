@@ -530,7 +530,7 @@ class KeyringState:
 TopicName = NewType("TopicName", str)
 """The subject of a broadcast; each topic has a handler."""
 
-POSTED: Final = 0
+BEST_EFFORT_NUMBER: Final = 0
 """The `number` of a best-effort broadcast, which is not acknowledged."""
 
 
@@ -541,7 +541,7 @@ class Broadcast:
     number: int
     """The sequence number of the broadcast, counted since the sender started.
 
-    A repeated number means a repeated broadcast, unless it is `POSTED`.
+    A repeated number means a repeated broadcast, unless it is `BEST_EFFORT_NUMBER`.
     """
     topic: TopicName
     payload: Payload

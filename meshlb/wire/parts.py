@@ -8,7 +8,7 @@ Spec: protocol/spec/values.md, "Parts and common answers".
 from typing import Final
 
 from meshlb.errors import WireError
-from meshlb.wire.codec import decode_alone, encode_alone
+from meshlb.wire.codec import decode_large, encode_large
 from meshlb.wire.limits import VALUE_PART_BYTES_MAX
 from meshlb.wire.values import (
     Accept,
@@ -21,18 +21,18 @@ from meshlb.wire.values import (
     ValuesPart,
 )
 
-WHOLE_BYTES_MAX: Final = 1024 * 1024 + 4 * 1024
+JOINED_BYTES_MAX: Final = 1024 * 1024 + 4 * 1024
 """The size limit of a reassembled message: the largest value, with its key and all other fields.
 
 A longer message is dropped.
 """
 
-_WITH_VALUE: Final = (Accept, RecordAnswer, DelegateAsk, DelegateAnswer)
+_MESSAGES_WITH_VALUE: Final = (Accept, RecordAnswer, DelegateAsk, DelegateAnswer)
 
 
 def is_large(message: ValuesMessage) -> bool:
     """Return whether the value in `message` makes it too large for a frame."""
-    if type(message) in _WITH_VALUE:  # `isinstance` would take much longer to say no.
+    if type(message) in _MESSAGES_WITH_VALUE:  # `isinstance` would take much longer to say no.
         value: Value | None = message.value  # type: ignore[union-attr]  # each of these has one
     elif type(message) is Records and len(message.records) == 1:
         value = message.records[0].value
@@ -41,11 +41,11 @@ def is_large(message: ValuesMessage) -> bool:
     return value is not None and len(value.data) > VALUE_PART_BYTES_MAX
 
 
-def cut(message: ValuesMessage) -> tuple[ValuesMessage, ...]:
+def split_if_large(message: ValuesMessage) -> tuple[ValuesMessage, ...]:
     """Return `message` itself if it fits into a frame, otherwise its parts in order."""
     if not is_large(message):
         return (message,)
-    encoded = encode_alone(message)
+    encoded = encode_large(message)
     offsets = range(0, len(encoded), VALUE_PART_BYTES_MAX)
     return tuple(
         ValuesPart(encoded[offset : offset + VALUE_PART_BYTES_MAX], offset == offsets[-1])
@@ -58,7 +58,7 @@ class MessageAssembler:
 
     def __init__(self) -> None:
         self._parts: list[bytes] = []
-        self._size = 0
+        self._size_bytes = 0
 
     def add(self, part: ValuesPart) -> ValuesMessage | None:
         """Add a part, and return the whole message if that part was the last one.
@@ -66,19 +66,19 @@ class MessageAssembler:
         Return None if more parts are to come, or if the parts do not form a valid message.
         """
         self._parts.append(part.data)
-        self._size += len(part.data)
-        if self._size > WHOLE_BYTES_MAX:  # Drop what has arrived of an oversized message.
+        self._size_bytes += len(part.data)
+        if self._size_bytes > JOINED_BYTES_MAX:  # Drop what has arrived of an oversized message.
             self._parts = []
-            self._size = 0
+            self._size_bytes = 0
         if not part.is_last:
             return None
 
         encoded = b"".join(self._parts)
         self._parts = []
-        self._size = 0
+        self._size_bytes = 0
         try:
-            message = decode_alone(encoded, bin_bytes_max=WHOLE_BYTES_MAX)
+            message = decode_large(encoded, bin_bytes_max=JOINED_BYTES_MAX)
         except WireError:
             return None
         # Only the messages that carry a value are sent in parts.
-        return message if isinstance(message, (_WITH_VALUE, Records)) else None
+        return message if isinstance(message, (_MESSAGES_WITH_VALUE, Records)) else None

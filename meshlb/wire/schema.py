@@ -13,10 +13,10 @@ writer, which turns the object into a tuple for msgpack. Named tuples need no wr
 The functions are generated once, as `dataclass` generates a constructor. A loop over the fields
 would take three times as long, and a node does nothing more often than this.
 
-`CodecGenerator.reader` and `writer` collect the source text of a function and return its name;
-`CodecGenerator.function` compiles it. The type hint of each field gives two expressions. The check
-says whether the parsed value is valid, and is empty if none is needed. The conversion makes the
-field's value from it.
+`CodecGenerator.generate_reader` and `generate_writer` collect the source text of a function and
+return its name; `CodecGenerator.compile_function` compiles it. The type hint of each field gives
+two expressions. The check says whether the parsed value is valid, and is empty if none is needed.
+The conversion makes the field's value from it.
 
 Spec: protocol/spec/messages.md.
 """
@@ -90,10 +90,10 @@ ValueReader = Callable[[Any], Any]
 ValueWriter = Callable[[Any], tuple[Any, ...]]
 """A function that converts a value into the tuple that msgpack packs."""
 
-NAMES_REMEMBERED_MAX = 4_096
+NAME_CACHE_SIZE_MAX = 4_096
 """The number of node names for which the result of `is_node_name` is cached."""
 
-_COUNT_MAX: dict[object, int] = {
+_ARRAY_LENGTH_MAX: dict[object, int] = {
     MemberUpdate: MEMBERS_PER_MESSAGE_MAX,
     PinRecord: PINS_PER_MESSAGE_MAX,
     CookieKey: KEY_OVERRIDES_MAX,
@@ -111,69 +111,69 @@ _COUNT_MAX: dict[object, int] = {
 }
 """The maximum length of an array, by the type of its items."""
 _PORT_MAX = 65_535
-_NODE_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{NAME_BYTES_MAX}}}").fullmatch
+_match_node_name = re.compile(rf"[A-Za-z0-9._-]{{1,{NAME_BYTES_MAX}}}").fullmatch
 
 
-@lru_cache(NAMES_REMEMBERED_MAX)
+@lru_cache(NAME_CACHE_SIZE_MAX)
 def is_node_name(text: str) -> bool:
     """Return whether a node may have this name."""
-    return _NODE_NAME(text) is not None
+    return _match_node_name(text) is not None
 
 
 # These are templates of checks, in which `{0}` stands for the variable. They need no upper bounds:
 # msgpack has checked the length of strings, and has no integer above 2**64 - 1.
-_UNSIGNED = "type({0}) is int and {0} >= 0"
-_TEXT = "type({0}) is str"
-_FILLED_TEXT = "type({0}) is str and {0} != ''"
+_UNSIGNED_CHECK = "type({0}) is int and {0} >= 0"
+_TEXT_CHECK = "type({0}) is str"
+_NONEMPTY_TEXT_CHECK = "type({0}) is str and {0} != ''"
 
 
-def _exactly(size_bytes: int) -> str:
+def _fixed_bytes_check(size_bytes: int) -> str:
     """Return the check template for a byte string of exactly `size_bytes` bytes."""
     return f"type({{0}}) is bytes and len({{0}}) == {size_bytes}"
 
 
-def _at_most(count_max: int, item_bytes: int = 1) -> str:
+def _bounded_bytes_check(count_max: int, item_bytes: int = 1) -> str:
     """Return the check template for a byte string with up to `count_max` items of a fixed size."""
     length_check = f"len({{0}}) <= {count_max * item_bytes}"
     return f"type({{0}}) is bytes and len({{0}}) % {item_bytes} == 0 and {length_check}"
 
 
-_SCALARS: dict[Any, str] = {
-    int: _UNSIGNED,
+_SCALAR_CHECKS: dict[Any, str] = {
+    int: _UNSIGNED_CHECK,
     bool: "type({0}) is bool",
-    BootId: _UNSIGNED,
-    Hash64: _UNSIGNED,
-    RequestNumber: _UNSIGNED,
-    TopicName: _FILLED_TEXT,
-    Payload: _at_most(PAYLOAD_BYTES_MAX),
-    RunName: _FILLED_TEXT,
-    PackedPins: _at_most(RUN_PINS_MAX, PACKED_PIN_BYTES),
-    PackedEnds: _at_most(RUN_PINS_MAX, PACKED_END_BYTES),
+    BootId: _UNSIGNED_CHECK,
+    Hash64: _UNSIGNED_CHECK,
+    RequestNumber: _UNSIGNED_CHECK,
+    TopicName: _NONEMPTY_TEXT_CHECK,
+    Payload: _bounded_bytes_check(PAYLOAD_BYTES_MAX),
+    RunName: _NONEMPTY_TEXT_CHECK,
+    PackedPins: _bounded_bytes_check(RUN_PINS_MAX, PACKED_PIN_BYTES),
+    PackedEnds: _bounded_bytes_check(RUN_PINS_MAX, PACKED_END_BYTES),
     BucketNumber: f"type({{0}}) is int and 0 <= {{0}} < {BUCKETS}",
     NodeName: "type({0}) is str and is_node_name({0})",
-    PoolName: _FILLED_TEXT,
-    BackendName: _TEXT,
-    SessionKey: _exactly(SESSION_KEY_BYTES),
-    KeyId: _exactly(KEY_ID_BYTES),
-    ClusterSecret: _exactly(CLUSTER_SECRET_BYTES),
-    HashKey: _exactly(HASH_KEY_BYTES),
+    PoolName: _NONEMPTY_TEXT_CHECK,
+    BackendName: _TEXT_CHECK,
+    SessionKey: _fixed_bytes_check(SESSION_KEY_BYTES),
+    KeyId: _fixed_bytes_check(KEY_ID_BYTES),
+    ClusterSecret: _fixed_bytes_check(CLUSTER_SECRET_BYTES),
+    HashKey: _fixed_bytes_check(HASH_KEY_BYTES),
     ValueKey: f"type({{0}}) is bytes and 0 < len({{0}}) <= {VALUE_KEY_BYTES_MAX}",
     PackedBallot: "type({0}) is bytes",
     bytes: "type({0}) is bytes",
-    str: _TEXT,
+    str: _TEXT_CHECK,
     float: "type({0}) in (float, int)",
 }
 """The check template for each type of field whose parsed value `{0}` needs no conversion."""
 
 
-def byte_string(name: Any, size_bytes: int) -> None:
+def register_bytes_type(new_type: Any, size_bytes: int) -> None:
     """Allow a NewType as the type of fields, which then hold exactly `size_bytes` bytes."""
-    _SCALARS[name] = _exactly(size_bytes)
+    _SCALAR_CHECKS[new_type] = _fixed_bytes_check(size_bytes)
 
 
-def text(name: Any) -> None:
+def register_text_type(new_type: Any) -> None:
     """Allow a NewType as the type of fields, which then hold a string that is not empty."""
-    _SCALARS[name] = _FILLED_TEXT
+    _SCALAR_CHECKS[new_type] = _NONEMPTY_TEXT_CHECK
 
 
 class CodecGenerator:
@@ -182,30 +182,30 @@ class CodecGenerator:
     def __init__(self, *, items_max: int = VALUES_PER_FIELD_MAX) -> None:
         """Create a generator; `items_max` limits the arrays of item types without a limit."""
         self._items_max = items_max
-        self._names: dict[str, Any] = {"WireError": WireError}
+        self._namespace: dict[str, Any] = {"WireError": WireError}
         """The globals of the generated code: the compiled functions, and what they refer to."""
-        self._tables: dict[str, str] = {}
+        self._enum_table_sources: dict[str, str] = {}
         """The source of the dicts that map values to the members of enums, by name."""
-        self._functions: dict[str, str] = {}
+        self._function_sources: dict[str, str] = {}
         """The source of the generated functions, by name."""
 
-    def function(self, name: str) -> Any:
+    def compile_function(self, name: str) -> Any:
         """Return the generated function called `name`, and compile it first if necessary."""
-        if name not in self._names:
-            sources = {**self._tables, **self._functions}
+        if name not in self._namespace:
+            sources = {**self._enum_table_sources, **self._function_sources}
             # Compile everything that is not compiled yet, since the function may call other ones.
             exec(
-                "\n".join(sources[new_name] for new_name in sources.keys() - self._names),
-                self._names,
+                "\n".join(sources[new_name] for new_name in sources.keys() - self._namespace),
+                self._namespace,
             )
-        return self._names[name]
+        return self._namespace[name]
 
     # Reading -----------------------------------------------------------------------------
 
-    def any_reader(self, hint: Any) -> str:
+    def generate_any_reader(self, hint: Any) -> str:
         """Generate a reader for any type `hint`, which need not be a class; return its name."""
-        check, conversion = self._value(hint, "value")
-        self._functions["read"] = f"""
+        check, conversion = self._check_and_conversion(hint, "value")
+        self._function_sources["read"] = f"""
 def read(value):
     if not ({check or "True"}):
         raise WireError("a value of another type than expected")
@@ -213,7 +213,7 @@ def read(value):
 """
         return "read"
 
-    def reader(self, cls: type[Any], *, skipped: int = 0) -> str:
+    def generate_reader(self, cls: type[Any], *, skipped: int = 0) -> str:
         """Generate a reader for the dataclass or named tuple `cls`, and return its name.
 
         The reader skips the first `skipped` items of its array, such as a type id. It ignores
@@ -223,7 +223,7 @@ def read(value):
             TypeError: an annotation has no encoding on the wire, which is a bug in meshlb.
         """
         name = f"read_{cls.__name__}" + (f"_behind_{skipped}" if skipped else "")
-        if name in self._functions:
+        if name in self._function_sources:
             return name
 
         hints = typing.get_type_hints(cls)
@@ -232,7 +232,7 @@ def read(value):
         checks = []
         conversions = []
         for variable, field_name in zip(variables, fields, strict=True):
-            check, conversion = self._value(hints[field_name], variable)
+            check, conversion = self._check_and_conversion(hints[field_name], variable)
             if check:
                 checks += [check]
             conversions.append(conversion)
@@ -247,20 +247,20 @@ def read(value):
         # These are the arguments of `completed`, which adjusts an array of another length.
         shape = f"{cls.__name__!r}, {count}, {count - len(defaults)}, {defaults!r}"
 
-        self._names |= {cls.__name__: cls, "completed": completed}
-        self._names |= {"new_tuple": tuple.__new__, "new_object": object.__new__}
-        self._functions[name] = f"""
+        self._namespace |= {cls.__name__: cls, "completed": completed}
+        self._namespace |= {"new_tuple": tuple.__new__, "new_object": object.__new__}
+        self._function_sources[name] = f"""
 def {name}(values):
     if type(values) is not tuple or len(values) != {count}:
         values = completed(values, {shape})
     {"".join(f"{variable}, " for variable in ["_"] * skipped + variables) or "()"} = values
     if not ({" and ".join(checks) or "True"}):
         raise WireError("a field of a {cls.__name__} is invalid")
-    {_construction(cls, dict(zip(fields, conversions, strict=True)))}
+    {_construction_source(cls, dict(zip(fields, conversions, strict=True)))}
 """
         return name
 
-    def _value(self, hint: Any, variable: str) -> tuple[str, str]:
+    def _check_and_conversion(self, hint: Any, variable: str) -> tuple[str, str]:
         """Return the source of two expressions for a `variable` that should have the type `hint`.
 
         The first checks the parsed value, and is empty if no check is needed here. The second
@@ -269,22 +269,22 @@ def {name}(values):
         if hint is Any:
             return "", variable
 
-        inner_hint, is_optional = _without_none(hint)
+        inner_hint, is_optional = _unwrap_optional(hint)
         if is_optional:
-            check, conversion = self._value(inner_hint, variable)
+            check, conversion = self._check_and_conversion(inner_hint, variable)
             none_check = f"{variable} is None"
             optional_check = f"({none_check} or {check})" if check else ""
             return optional_check, f"None if {none_check} else {conversion}"
 
-        if hint in _SCALARS:
-            if "is_node_name" in _SCALARS[hint]:  # The generated check calls this function.
-                self._names["is_node_name"] = is_node_name
-            return _SCALARS[hint].format(variable), variable
+        if hint in _SCALAR_CHECKS:
+            if "is_node_name" in _SCALAR_CHECKS[hint]:  # The generated check calls this function.
+                self._namespace["is_node_name"] = is_node_name
+            return _SCALAR_CHECKS[hint].format(variable), variable
 
         if isinstance(hint, type) and issubclass(hint, enum.Enum):
             table = f"{hint.__name__}_BY_VALUE"
-            self._names[hint.__name__] = hint
-            self._tables[table] = (
+            self._namespace[hint.__name__] = hint
+            self._enum_table_sources[table] = (
                 f"{table} = {{member.value: member for member in {hint.__name__}}}"
             )
             # Check the type first: True equals 1, and an unhashable value would raise a TypeError.
@@ -295,31 +295,31 @@ def {name}(values):
             )
 
         # A compound type has a reader of its own, which does the checking.
-        return "", f"{self._nested(hint)}({variable})"
+        return "", f"{self._compound_reader(hint)}({variable})"
 
-    def _nested(self, hint: Any) -> str:
+    def _compound_reader(self, hint: Any) -> str:
         """Return the name of the reader for a compound type, and generate it if necessary."""
         if hint is Address:
-            self._names[read_address.__name__] = read_address
+            self._namespace[read_address.__name__] = read_address
             return read_address.__name__
         if dataclasses.is_dataclass(hint) or hasattr(hint, "_fields"):  # The latter: a named tuple.
-            return self.reader(typing.cast("type[Any]", hint))
+            return self.generate_reader(typing.cast("type[Any]", hint))
         origin = typing.get_origin(hint)
         type_arguments = typing.get_args(hint)
         if origin is Sequence or type_arguments[1:] == (...,):  # `Sequence[X]` or `tuple[X, ...]`
-            return self._sequence(type_arguments[0])
+            return self._sequence_reader(type_arguments[0])
         if origin is tuple:
-            return self._tuple(hint, type_arguments)
+            return self._tuple_reader(hint, type_arguments)
         if origin in (dict, Mapping):
-            return self._mapping(hint, *type_arguments)
+            return self._mapping_reader(hint, *type_arguments)
         raise TypeError(f"no wire form for {hint!r}")
 
-    def _tuple(self, hint: Any, item_hints: tuple[Any, ...]) -> str:
+    def _tuple_reader(self, hint: Any, item_hints: tuple[Any, ...]) -> str:
         """Generate a reader for a tuple of fixed length, such as `tuple[X, Y]`; return its name."""
-        name = f"read_{_name_of(hint)}"
+        name = f"read_{_identifier_for(hint)}"
         items = [f"item{index}" for index in range(len(item_hints))]
-        checks, conversions = zip(*map(self._value, item_hints, items), strict=True)
-        self._functions[name] = f"""
+        checks, conversions = zip(*map(self._check_and_conversion, item_hints, items), strict=True)
+        self._function_sources[name] = f"""
 def {name}(values):
     if type(values) is not tuple or len(values) != {len(items)}:
         raise WireError("expected an array of {len(items)}")
@@ -330,13 +330,15 @@ def {name}(values):
 """
         return name
 
-    def _mapping(self, hint: Any, key_hint: Any, value_hint: Any) -> str:
+    def _mapping_reader(self, hint: Any, key_hint: Any, value_hint: Any) -> str:
         """Generate a reader for a dict, and return its name."""
-        name = f"read_{_name_of(hint)}"
+        name = f"read_{_identifier_for(hint)}"
         checks, conversions = zip(
-            self._value(key_hint, "key"), self._value(value_hint, "item"), strict=True
+            self._check_and_conversion(key_hint, "key"),
+            self._check_and_conversion(value_hint, "item"),
+            strict=True,
         )
-        self._functions[name] = f"""
+        self._function_sources[name] = f"""
 def {name}(values):
     if type(values) is not dict:
         raise WireError("expected a map")
@@ -346,13 +348,13 @@ def {name}(values):
 """
         return name
 
-    def _sequence(self, item_hint: Any) -> str:
+    def _sequence_reader(self, item_hint: Any) -> str:
         """Generate a reader for an array whose items all have one type, and return its name."""
-        name = f"read_each_{_name_of(item_hint)}"
-        check, conversion = self._value(item_hint, "item")
-        count_max = _COUNT_MAX.get(item_hint, self._items_max)
+        name = f"read_each_{_identifier_for(item_hint)}"
+        check, conversion = self._check_and_conversion(item_hint, "item")
+        count_max = _ARRAY_LENGTH_MAX.get(item_hint, self._items_max)
         # If the items need no conversion, the reader returns the parsed tuple without copying it.
-        self._functions[name] = f"""
+        self._function_sources[name] = f"""
 def {name}(values):
     if type(values) is not tuple or len(values) > {count_max}:
         raise WireError("expected an array of at most {count_max}")
@@ -364,38 +366,38 @@ def {name}(values):
 
     # Writing -----------------------------------------------------------------------------
 
-    def writer(self, cls: type[Any], *prefix: int) -> str:
+    def generate_writer(self, cls: type[Any], *prefix: int) -> str:
         """Generate a writer for the dataclass `cls`, and return its name.
 
         The writer returns a tuple of the numbers in `prefix`, such as a type id, followed by the
         fields.
         """
         name = f"write_{cls.__name__}" + "".join(f"_as_{number}" for number in prefix)
-        if name not in self._functions:
-            items = "".join(f"{number}, " for number in prefix) + self._parts(cls, "value")
-            self._functions[name] = f"""
+        if name not in self._function_sources:
+            items = "".join(f"{number}, " for number in prefix) + self._fields_source(cls, "value")
+            self._function_sources[name] = f"""
 def {name}(value):
     return ({items})
 """
         return name
 
-    def _parts(self, cls: type[Any], value: str) -> str:
+    def _fields_source(self, cls: type[Any], value: str) -> str:
         """Return the source that lists the fields of the expression `value`, each with a comma."""
         hints = typing.get_type_hints(cls)
         return "".join(
-            f"{self._part(hints[field.name], f'{value}.{field.name}')}, "
+            f"{self._field_source(hints[field.name], f'{value}.{field.name}')}, "
             for field in dataclasses.fields(cls)
         )
 
-    def _part(self, hint: Any, value: str) -> str:
+    def _field_source(self, hint: Any, value: str) -> str:
         """Return the source that converts the expression `value`; dataclasses become tuples."""
-        inner_hint, is_optional = _without_none(hint)
+        inner_hint, is_optional = _unwrap_optional(hint)
         if dataclasses.is_dataclass(inner_hint):
-            as_tuple = f"({self._parts(typing.cast('type[Any]', inner_hint), value)})"
+            as_tuple = f"({self._fields_source(typing.cast('type[Any]', inner_hint), value)})"
             return f"None if {value} is None else {as_tuple}" if is_optional else as_tuple
         item_hint = next(iter(typing.get_args(hint)), None)
         if typing.get_origin(hint) is tuple and dataclasses.is_dataclass(item_hint):
-            item_writer = self.writer(typing.cast("type[Any]", item_hint))
+            item_writer = self.generate_writer(typing.cast("type[Any]", item_hint))
             return f"tuple([{item_writer}(item) for item in {value}])"
         return value
 
@@ -421,7 +423,7 @@ def completed(
     return values[:count] + defaults[len(values[:count]) - required :]
 
 
-def _construction(cls: type[Any], fields: Mapping[str, str]) -> str:
+def _construction_source(cls: type[Any], fields: Mapping[str, str]) -> str:
     """Return a line of source that builds and returns an instance of `cls`.
 
     `fields` has the expression for each field. Calling the constructor is slow, so the line
@@ -437,7 +439,7 @@ def _construction(cls: type[Any], fields: Mapping[str, str]) -> str:
     return f"made = new_object({cls.__name__}); {assignments}return made"
 
 
-def _name_of(hint: Any) -> str:
+def _identifier_for(hint: Any) -> str:
     """Return a name for the type `hint` that is unique, and valid as part of a function's name."""
     return re.sub(r"\W+", "_", str(hint)) if typing.get_args(hint) else str(hint.__name__)
 
@@ -453,7 +455,7 @@ def _fields_of(cls: type[Any]) -> dict[str, Any]:
     }
 
 
-def _without_none(hint: Any) -> tuple[Any, bool]:
+def _unwrap_optional(hint: Any) -> tuple[Any, bool]:
     """Return `(X, True)` for the hint `X | None`, and `(hint, False)` for any other hint."""
     arguments = typing.get_args(hint)
     is_union = typing.get_origin(hint) in (types.UnionType, typing.Union)

@@ -43,7 +43,7 @@ ClusterLabel = NewType("ClusterLabel", bytes)
 CLUSTER_LABEL_BYTES = 8
 
 DATAGRAM_VERSION = 1
-_HEADER = struct.Struct(f"!B{KEY_ID_BYTES}s{CLUSTER_LABEL_BYTES}sQQB")
+_DATAGRAM_HEADER = struct.Struct(f"!B{KEY_ID_BYTES}s{CLUSTER_LABEL_BYTES}sQQB")
 """A datagram's version, key id, cluster label, boot id, counter, and the length of the sender's
 name, which follows."""
 _FRAME_LENGTH = struct.Struct("!I")
@@ -51,13 +51,13 @@ _NONCE = struct.Struct("!IQ")
 """The layout of a nonce: four zero bytes and the counter."""
 _COUNTER_MAX = 2**64 - 1
 
-GAP_S_MIN = 10.0
+SNAPSHOT_GAP_S_MIN = 10.0
 """The gap between two datagrams above which the machine may have been restored from a snapshot."""
 
-GAP_S_MAX = 1e8
+SNAPSHOT_GAP_S_MAX = 1e8
 """The longest gap that is counted, so that a wrong clock cannot use up the counter."""
 
-SKIPPED_PER_S = 1 << 18
+COUNTERS_SKIPPED_PER_S = 1 << 18
 """The counter values that are skipped per second of a gap; no node seals that many datagrams."""
 
 
@@ -96,7 +96,7 @@ class Keyring:
                 return secret
         return None
 
-    def common(self, key_ids: Sequence[KeyId]) -> KeyId | None:
+    def first_common_key_id(self, key_ids: Sequence[KeyId]) -> KeyId | None:
         """Return the first id of this keyring that is also in `key_ids`."""
         return next((key_id for key_id in self.key_ids if key_id in key_ids), None)
 
@@ -116,11 +116,11 @@ class DatagramSealer:
         self._sender = sender
         self._boot_id = boot_id
         self._counter = 0
-        self._noted_at: float | None = None
-        """The wall-clock time of the last call of `note_time`."""
+        self._last_wall_time: float | None = None
+        """The wall-clock time of the last call of `skip_nonces_after_gap`."""
         self.set_keyring(keyring)
 
-    def note_time(self, wall_now: float) -> None:
+    def skip_nonces_after_gap(self, wall_now: float) -> None:
         """Advance the counter if the wall clock has jumped ahead since the last call.
 
         The machine may have been restored from a snapshot, and would then repeat the nonces that it
@@ -128,10 +128,10 @@ class DatagramSealer:
 
         Spec: protocol/spec/sealing.md, S2.
         """
-        gap_s = 0.0 if self._noted_at is None else wall_now - self._noted_at
-        self._noted_at = wall_now
-        if gap_s > GAP_S_MIN and self._counter < _COUNTER_MAX // 2:
-            self._counter += int(min(gap_s, GAP_S_MAX) * SKIPPED_PER_S)
+        gap_s = 0.0 if self._last_wall_time is None else wall_now - self._last_wall_time
+        self._last_wall_time = wall_now
+        if gap_s > SNAPSHOT_GAP_S_MIN and self._counter < _COUNTER_MAX // 2:
+            self._counter += int(min(gap_s, SNAPSHOT_GAP_S_MAX) * COUNTERS_SKIPPED_PER_S)
 
     def set_keyring(self, keyring: Keyring) -> None:
         """Seal with the first secret of `keyring` from now on. The counter is not reset."""
@@ -145,7 +145,7 @@ class DatagramSealer:
         self._counter += 1
         name = self._sender.encode()
         header = (
-            _HEADER.pack(
+            _DATAGRAM_HEADER.pack(
                 DATAGRAM_VERSION,
                 self._key_id,
                 self._label,
@@ -227,35 +227,35 @@ class DatagramOpener:
 
     Datagrams from the sender's current boot can be replays too, if this node started later than the
     sender. So opened datagrams are marked as unproven until the sender has answered a challenge,
-    which the caller reports with `prove`.
+    which the caller reports with `mark_proven`.
     """
 
     def __init__(self, keyring: Keyring, *, label: ClusterLabel) -> None:
         self._label = label
         self._keyring = keyring
-        self._peers: dict[tuple[str, int], ReplayWindow | None] = {}
-        """The replay window of each known (name, boot id); None until `prove` is called."""
-        self._ciphers = lru_cache(maxsize=2 * REPLAY_SENDERS_MAX)(_datagram_cipher)
+        self._windows: dict[tuple[str, int], ReplayWindow | None] = {}
+        """The replay window of each known (name, boot id); None until `mark_proven` is called."""
+        self._cached_cipher = lru_cache(maxsize=2 * REPLAY_SENDERS_MAX)(_datagram_cipher)
 
     def set_keyring(self, keyring: Keyring) -> None:
         """Open with the secrets of `keyring` from now on. The replay windows are kept."""
         self._keyring = keyring
-        self._ciphers.cache_clear()
+        self._cached_cipher.cache_clear()
 
     def introduce(self, sender: NodeName, boot_id: BootId) -> None:
         """Accept datagrams from this boot of `sender`; at the limit, forget the oldest sender."""
-        if (sender, boot_id) in self._peers:
+        if (sender, boot_id) in self._windows:
             return
-        keep_newest(self._peers, (sender, boot_id), None, REPLAY_SENDERS_MAX)
+        keep_newest(self._windows, (sender, boot_id), None, REPLAY_SENDERS_MAX)
 
-    def prove(self, sender: NodeName, boot_id: BootId, *, counter: int) -> None:
+    def mark_proven(self, sender: NodeName, boot_id: BootId, *, counter: int) -> None:
         """Record that `sender` has answered our challenge, in the datagram numbered `counter`.
 
         This starts its replay window: only datagrams with a higher counter are accepted from now
         on.
         """
-        if (sender, boot_id) in self._peers and self._peers[sender, boot_id] is None:
-            self._peers[sender, boot_id] = ReplayWindow(counter)
+        if (sender, boot_id) in self._windows and self._windows[sender, boot_id] is None:
+            self._windows[sender, boot_id] = ReplayWindow(counter)
 
     def open(self, datagram: bytes) -> OpenedDatagram:
         """Verify and decrypt `datagram`.
@@ -263,9 +263,11 @@ class DatagramOpener:
         Raises:
             DatagramError: a check has failed; the replay window is unchanged.
         """
-        if not _HEADER.size + SEAL_TAG_BYTES < len(datagram) <= DATAGRAM_BYTES_MAX:
+        if not _DATAGRAM_HEADER.size + SEAL_TAG_BYTES < len(datagram) <= DATAGRAM_BYTES_MAX:
             raise DatagramError("malformed")
-        version, key_id, label, boot_id, counter, name_length = _HEADER.unpack_from(datagram)
+        version, key_id, label, boot_id, counter, name_length = _DATAGRAM_HEADER.unpack_from(
+            datagram
+        )
         if version != DATAGRAM_VERSION:
             raise DatagramError("version")
         if label != self._label:
@@ -273,19 +275,19 @@ class DatagramOpener:
         if (secret := self._keyring.secret(key_id)) is None:
             raise DatagramError("key")
 
-        header_length = _HEADER.size + name_length
+        header_length = _DATAGRAM_HEADER.size + name_length
         if not 1 <= name_length <= NAME_BYTES_MAX or len(datagram) < header_length + SEAL_TAG_BYTES:
             raise DatagramError("malformed")
         header = datagram[:header_length]
         # Unlike UTF-8, Latin-1 decodes any bytes. Valid names are ASCII.
-        sender = header[_HEADER.size :].decode("latin-1")
-        if (sender, boot_id) not in self._peers:
+        sender = header[_DATAGRAM_HEADER.size :].decode("latin-1")
+        if (sender, boot_id) not in self._windows:
             raise DatagramError("unknown")
-        window = self._peers[sender, boot_id]
+        window = self._windows[sender, boot_id]
         if window is not None and not window.is_fresh(counter):
             raise DatagramError("replay")
 
-        cipher = self._ciphers(secret, key_id, sender, boot_id)
+        cipher = self._cached_cipher(secret, key_id, sender, boot_id)
         try:
             plain = cipher.decrypt(_NONCE.pack(0, counter), datagram[header_length:], header)
         except InvalidTag as error:
@@ -320,7 +322,7 @@ class FrameOpener:
         self._cipher = AESGCM(key)
         self._counter = 0
         self._buffer = bytearray()
-        self._awaited_bytes = 0
+        self._needed_bytes = 0
         """The full size of the partial frame in the buffer, or of its header if that is partial."""
 
     def receive(self, chunk: bytes) -> Iterator[bytes]:
@@ -334,7 +336,7 @@ class FrameOpener:
         # Most chunks consist of whole frames, so only an incomplete frame is buffered.
         if self._buffer:
             self._buffer += chunk
-            if len(self._buffer) < self._awaited_bytes:
+            if len(self._buffer) < self._needed_bytes:
                 return
             chunk = bytes(self._buffer)
             self._buffer.clear()
@@ -350,7 +352,7 @@ class FrameOpener:
                 end += length
             if end > size:  # The header or the ciphertext is incomplete.
                 self._buffer += chunk[start:]
-                self._awaited_bytes = end - start
+                self._needed_bytes = end - start
                 return
             nonce = _NONCE.pack(0, self._counter)
             try:

@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 @cache
-def _getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
+def _fields_getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
     return attrgetter(*(field.name for field in dataclasses.fields(cls)))
 
 
@@ -34,7 +34,7 @@ def _fields_of(value: Any) -> tuple[Any, ...]:
 
     The dataclass needs at least two fields, since `attrgetter` returns no tuple for a single name.
     """
-    return _getter(value.__class__)(value)
+    return _fields_getter(value.__class__)(value)
 
 
 _idle_packers: list[msgpack.Packer] = []
@@ -57,17 +57,17 @@ def pack(value: Any) -> bytes:
 class PayloadCodec(Generic[T]):
     """Converts values of one type to payloads and back."""
 
-    def __init__(self, form: type[T]) -> None:
+    def __init__(self, payload_type: type[T]) -> None:
         """Create the codec for a type.
 
         That is a plain type, a named tuple, `tuple[X, ...]`, `tuple[X, Y]` or `dict[K, V]`. `Any`
         accepts everything. A `Payload` is sent as it is, because the sender has already packed it.
         """
-        self._form = form
+        self._payload_type = payload_type
 
     def pack(self, value: T) -> Payload:
         """Return the payload for a value."""
-        return Payload(value if self._form is Payload else pack(value))  # type: ignore[arg-type]  # bytes
+        return Payload(value if self._payload_type is Payload else pack(value))  # type: ignore[arg-type]  # bytes
 
     def unpack(self, payload: bytes) -> T:
         """Return the value in a payload.
@@ -75,7 +75,7 @@ class PayloadCodec(Generic[T]):
         Raises:
             ValueError: the payload is malformed, or does not have this codec's type.
         """
-        if self._form is Payload:
+        if self._payload_type is Payload:
             return payload  # type: ignore[return-value]  # T is bytes
         try:
             return self.read(msgpack.unpackb(payload, use_list=False, strict_map_key=False))
@@ -89,7 +89,9 @@ class PayloadCodec(Generic[T]):
         It expects arrays to have been parsed as tuples.
         """
         generator = CodecGenerator(items_max=PAYLOAD_BYTES_MAX)
-        read: Callable[[Any], T] = generator.function(generator.any_reader(self._form))
+        read: Callable[[Any], T] = generator.compile_function(
+            generator.generate_any_reader(self._payload_type)
+        )
         return read
 
 
@@ -98,13 +100,13 @@ class Topic(PayloadCodec[T]):
 
     Attributes:
         name: the name that identifies the topic on the wire.
-        in_lockdown: whether the topic is still sent and handled during a lockdown, the state in
-            which a stolen secret may let an attacker in. Such a topic must neither reveal nor
-            change a file or a credential.
+        is_allowed_in_lockdown: whether the topic is still sent and handled during a lockdown, the
+            state in which a stolen secret may let an attacker in. Such a topic must neither reveal
+            nor change a file or a credential.
     """
 
-    def __init__(self, name: str, form: type[T], *, in_lockdown: bool = False) -> None:
+    def __init__(self, name: str, payload_type: type[T], *, in_lockdown: bool = False) -> None:
         """Define the topic `name`, whose payloads have the given type; see `PayloadCodec`."""
-        super().__init__(form)
+        super().__init__(payload_type)
         self.name = TopicName(name)
-        self.in_lockdown = in_lockdown
+        self.is_allowed_in_lockdown = in_lockdown

@@ -91,7 +91,7 @@ That counter changes when a member gives up its share of the session keys or tak
 up to 0.4.1 pass these bits on, whereas they would drop a new field.
 """
 
-TERMS: Final = 1 << 16
+TERM_MODULUS: Final = 1 << 16
 """The modulus at which `Member.term` wraps around."""
 
 ALL_FEATURES: Final = (
@@ -125,7 +125,7 @@ ALL_FEATURES: Final = (
 NO_FEATURES: Final = Feature(0)
 """The empty set of features."""
 
-FEATURE_OF: Final = {
+FEATURE_BY_MESSAGE: Final = {
     **dict.fromkeys(typing.get_args(ValuesMessage), Feature.VALUES),
     **dict.fromkeys(typing.get_args(AbstentionMessage), Feature.ABSTENTION),
     SettingOverride: Feature.SETTINGS,
@@ -145,17 +145,17 @@ class Dialect:
         return feature in self.features
 
     @property
-    def kinds(self) -> frozenset[type]:
+    def message_classes(self) -> frozenset[type]:
         """The classes of messages that may be sent."""
-        return _kinds(self.features)
+        return _message_classes(self.features)
 
 
 @cache
-def _kinds(features: Feature) -> frozenset[type]:
+def _message_classes(features: Feature) -> frozenset[type]:
     return frozenset(
         message_class
         for message_class in TYPE_IDS.values()
-        if FEATURE_OF.get(message_class, NO_FEATURES) in features
+        if FEATURE_BY_MESSAGE.get(message_class, NO_FEATURES) in features
     )
 
 
@@ -170,9 +170,9 @@ class Versions:
     def __str__(self) -> str:
         return f"versions {self.lowest} to {self.highest}"
 
-    def common(self, other: "Versions") -> Dialect | None:
+    def negotiate(self, other: "Versions") -> Dialect | None:
         """Return the dialect of this node and `other`; None if they have no version in common."""
-        return common_of((self, other))
+        return common_dialect((self, other))
 
     def dialect(self, version: int, features: int) -> Dialect:
         """Return this node's dialect in `version`, with those of `features` that it has as well."""
@@ -186,14 +186,14 @@ class Versions:
         return cls(update.version_min, update.version_max, features)
 
 
-OURS: Final = Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES)
+OUR_VERSIONS: Final = Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES)
 """The versions and features of this implementation."""
 
-WITNESS: Final = Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES | Feature.WITNESS)
+WITNESS_VERSIONS: Final = Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES | Feature.WITNESS)
 """The versions and features of a member that only votes."""
 
 
-def announced_by(*, is_witness: bool, is_strict: bool) -> Versions:
+def versions_to_announce(*, is_witness: bool, is_strict: bool) -> Versions:
     """Return the versions and features that a member of this release announces.
 
     Args:
@@ -201,15 +201,15 @@ def announced_by(*, is_witness: bool, is_strict: bool) -> Versions:
             availability.
     """
     if is_witness:
-        return WITNESS
+        return WITNESS_VERSIONS
     if is_strict:
-        return OURS
+        return OUR_VERSIONS
     # Only a strict member announces TIES. A member of release 0.7.0 would otherwise stand aside in
     # any mode, which it does only while all members have TIES.
     return Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES & ~Feature.TIES)
 
 
-def common_of(members: Iterable[Versions]) -> Dialect | None:
+def common_dialect(members: Iterable[Versions]) -> Dialect | None:
     """Return the dialect of one or more `members`; None if they have no version in common."""
     all_versions = list(members)
     version = min(versions.highest for versions in all_versions)

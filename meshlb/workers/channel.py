@@ -20,7 +20,7 @@ from typing import Final
 import trio
 
 from meshlb.errors import WorkerError, WorkerGoneError
-from meshlb.net.fd_passing import NO_MEMORY, NO_MEMORY_PAUSE_S
+from meshlb.net.fd_passing import NO_MEMORY_ERRNOS, NO_MEMORY_PAUSE_S
 from meshlb.workers.messages import Message, decode, encode
 
 OUTBOX_BYTES_MAX: Final = 16 << 20
@@ -38,37 +38,37 @@ MESSAGE_BYTES_MAX: Final = 256 << 20
 revocation lists. A larger frame is an error of the other end.
 """
 
-FDS_AT_A_TIME_MAX: Final = 250
+FDS_PER_CALL_MAX: Final = 250
 """The most descriptors in one system call (the kernel allows 253); a frame may have any number."""
 
 _READ_BYTES: Final = 256 << 10
 _HEADER: Final = struct.Struct("<I")
-_ANCILLARY_BYTES: Final = socket.CMSG_SPACE(FDS_AT_A_TIME_MAX * array.array("i").itemsize)
+_ANCILLARY_BYTES: Final = socket.CMSG_SPACE(FDS_PER_CALL_MAX * array.array("i").itemsize)
 
 
 class Channel:
     """One end of the connection. It owns the socket, and received descriptors until `take_fds`."""
 
-    def __init__(self, sock: socket.socket, *, takes_fds: bool = False) -> None:
+    def __init__(self, sock: socket.socket, *, accepts_fds: bool = False) -> None:
         """Take ownership of a connected stream socket.
 
         Args:
             sock: one end of a socket pair.
-            takes_fds: whether to accept descriptors; otherwise the kernel drops them.
+            accepts_fds: whether to accept descriptors; otherwise the kernel drops them.
         """
         sock.setblocking(False)
         self._sock = sock
-        self._takes_fds = takes_fds
+        self._accepts_fds = accepts_fds
         self._queue: deque[tuple[bytes, list[int]]] = deque()
         """The encoded messages that are not in a frame yet, each with its descriptors."""
         self._queued_bytes = 0
-        self._largest_bytes = 0
+        self._largest_message_bytes = 0
         """The size of the largest message since the outbox was last empty."""
         self._sending = memoryview(b"")
         """The unsent part of the current frame."""
         self._sending_fds: list[int] = []
-        self._work = trio.Event()
-        self._buffer = bytearray()
+        self._has_unsent = trio.Event()
+        self._receive_buffer = bytearray()
         self._received_fds: deque[int] = deque()
 
     @property
@@ -83,8 +83,8 @@ class Channel:
             WorkerError: the other end does not read; the message is lost.
         """
         if not self.outbox_bytes:
-            self._largest_bytes = 0
-        elif self.outbox_bytes - self._largest_bytes > OUTBOX_BYTES_MAX:
+            self._largest_message_bytes = 0
+        elif self.outbox_bytes - self._largest_message_bytes > OUTBOX_BYTES_MAX:
             raise WorkerError("the other process is not reading its messages")
         encoded = encode(message)
         copies: list[int] = []
@@ -96,8 +96,8 @@ class Channel:
             raise
         self._queue.append((encoded, copies))
         self._queued_bytes += len(encoded)
-        self._largest_bytes = max(self._largest_bytes, len(encoded))
-        self._work.set()
+        self._largest_message_bytes = max(self._largest_message_bytes, len(encoded))
+        self._has_unsent.set()
 
     async def send_all(self) -> None:
         """Send queued messages until cancelled.
@@ -106,31 +106,31 @@ class Channel:
             WorkerGoneError: the other end has closed the connection.
         """
         while True:
-            await self._work.wait()
-            self._work = trio.Event()
+            await self._has_unsent.wait()
+            self._has_unsent = trio.Event()
             try:
-                while self._send_some():
+                while self._send_until_blocked():
                     await trio.lowlevel.wait_writable(self._sock)
             except OSError:  # The kernel is short of memory; other errors are `WorkerGoneError`.
-                self._work.set()
+                self._has_unsent.set()
                 await trio.sleep(NO_MEMORY_PAUSE_S)
 
     def flush(self) -> None:
         """Send what the kernel accepts without waiting; for a process that is about to exit."""
         with contextlib.suppress(WorkerGoneError, OSError):
-            self._send_some()
+            self._send_until_blocked()
 
-    def _send_some(self) -> bool:
+    def _send_until_blocked(self) -> bool:
         """Send until the kernel accepts no more; return True if something is left."""
         while self._sending or self._queue:
             if not self._sending:
-                self._next_frame()
+                self._build_next_frame()
             try:
                 sent = self._send_once()
             except BlockingIOError:
                 return True
             except OSError as error:
-                if error.errno in NO_MEMORY:
+                if error.errno in NO_MEMORY_ERRNOS:
                     raise
                 raise WorkerGoneError("the other process is gone") from error
             self._sending = self._sending[sent:]
@@ -140,8 +140,8 @@ class Channel:
         """Send a part of the current frame in one system call; return the number of bytes sent."""
         if not self._sending_fds:
             return self._sock.send(self._sending)
-        fds = self._sending_fds[:FDS_AT_A_TIME_MAX]
-        remaining_fds = self._sending_fds[FDS_AT_A_TIME_MAX:]
+        fds = self._sending_fds[:FDS_PER_CALL_MAX]
+        remaining_fds = self._sending_fds[FDS_PER_CALL_MAX:]
         # Each batch of descriptors needs a byte to accompany it, so save bytes for later batches.
         sent = socket.send_fds(
             self._sock, [self._sending[:1] if remaining_fds else self._sending], fds
@@ -150,7 +150,7 @@ class Channel:
         self._sending_fds = remaining_fds
         return sent
 
-    def _next_frame(self) -> None:
+    def _build_next_frame(self) -> None:
         """Build the next frame from queued messages; a message with descriptors is sent alone."""
         encoded, self._sending_fds = self._queue.popleft()
         batch = [encoded]
@@ -170,18 +170,18 @@ class Channel:
         """Whether more data has arrived than `receive` has returned."""
         poll = select.poll()
         poll.register(self._sock, select.POLLIN)
-        return bool(self._buffer or poll.poll(0))
+        return bool(self._receive_buffer or poll.poll(0))
 
     async def receive(self) -> list[Message]:
         """Return the messages of the next complete frames; `take_fds` returns their descriptors."""
-        while not (frames := self._frames()):
+        while not (frames := self._take_complete_frames()):
             await trio.lowlevel.wait_readable(self._sock)
             self._read()
         return [message for frame in frames for message in decode(frame)]
 
     def _read(self) -> None:
         try:
-            if self._takes_fds:
+            if self._accepts_fds:
                 chunk, ancillary, _, _ = self._sock.recvmsg(
                     _READ_BYTES, _ANCILLARY_BYTES, socket.MSG_CMSG_CLOEXEC
                 )
@@ -194,23 +194,23 @@ class Channel:
             raise WorkerGoneError("the other process is gone") from error
         if not chunk:
             raise WorkerGoneError("the other process is gone")
-        self._buffer += chunk
+        self._receive_buffer += chunk
 
-    def _frames(self) -> list[bytes]:
+    def _take_complete_frames(self) -> list[bytes]:
         """Remove the complete frames from the receive buffer, and return their bodies."""
         frames: list[bytes] = []
         frame_start = 0
-        while len(self._buffer) - frame_start >= _HEADER.size:
-            (size,) = _HEADER.unpack_from(self._buffer, frame_start)
+        while len(self._receive_buffer) - frame_start >= _HEADER.size:
+            (size,) = _HEADER.unpack_from(self._receive_buffer, frame_start)
             if size > MESSAGE_BYTES_MAX:
                 raise WorkerError("the other process sent a frame that is too large")
             body_start = frame_start + _HEADER.size
-            if len(self._buffer) < body_start + size:
+            if len(self._receive_buffer) < body_start + size:
                 break
             frame_start = body_start + size
-            frames.append(bytes(self._buffer[body_start:frame_start]))
+            frames.append(bytes(self._receive_buffer[body_start:frame_start]))
         if frame_start:
-            del self._buffer[:frame_start]
+            del self._receive_buffer[:frame_start]
         return frames
 
     def take_fds(self, count: int) -> list[int]:

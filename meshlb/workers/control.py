@@ -20,15 +20,15 @@ from meshlb.workers.messages import (
     Certificates,
     CloseAfterResponse,
     CloseRooms,
-    CloseSurplus,
+    CloseSurplusTunnels,
     CloseTunnels,
+    CookieClock,
     CutAddresses,
-    DateCookies,
     DrainAddresses,
     EarlierConnections,
     FindLongRequests,
     KeepConnections,
-    MergeNames,
+    MergeRoomNames,
     OverrideSplits,
     SampleMore,
     Secrets,
@@ -44,12 +44,12 @@ Notice = (
     | CloseAfterResponse
     | KeepConnections
     | CloseRooms
-    | CloseSurplus
+    | CloseSurplusTunnels
     | CloseTunnels
     | EarlierConnections
     | OverrideSplits
-    | MergeNames
-    | DateCookies
+    | MergeRoomNames
+    | CookieClock
     | SampleMore
 )
 """The messages that take effect at once, and get no answer."""
@@ -58,7 +58,7 @@ Command = FindLongRequests | DrainAddresses | CutAddresses | SendConnections
 """The messages that take a while to carry out. A worker answers each with `Done`."""
 
 
-def apply(plane: DataPlane, notice: Notice) -> None:
+def apply_notice(plane: DataPlane, notice: Notice) -> None:
     """Apply `notice` from now on.
 
     Raises:
@@ -67,23 +67,23 @@ def apply(plane: DataPlane, notice: Notice) -> None:
     match notice:
         case Secrets(cookie_secrets, key_secret):
             plane.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
-        case DateCookies(ahead_s):
-            plane.date_cookies(ahead_s)
+        case CookieClock(ahead_s):
+            plane.set_cookie_clock(ahead_s)
         case Certificates(certificates):
-            plane.use_issued(certificates)
+            plane.use_issued_certificates(certificates)
         case ShareLimits(limit_fraction, processes, owed_s, round_robin_offset):
-            plane.round_offset = round_robin_offset
-            plane.limits.share(part=limit_fraction, processes=processes, owed_s=owed_s)
+            plane.round_robin_offset = round_robin_offset
+            plane.rate_limits.set_sharing(part=limit_fraction, processes=processes, owed_s=owed_s)
         case Admitted(payload, is_total):
-            plane.limits.receive(payload, trio.current_time(), is_total=is_total)
+            plane.rate_limits.receive(payload, trio.current_time(), is_total=is_total)
         case CloseAfterResponse():
             address_draining.close_after_response(plane)
         case KeepConnections():
             address_draining.keep_connections(plane)
         case CloseRooms(room_backends):
             plane.room_connections.close_rooms(room_backends)
-        case CloseSurplus(tunnel_count, kind):
-            plane.surplus.close(tunnel_count, ConnectionKind(kind))
+        case CloseSurplusTunnels(tunnel_count, kind):
+            plane.surplus_closing.close(tunnel_count, ConnectionKind(kind))
         case CloseTunnels((pool_name, backend_name), drain_position, keys):
             if pool_name in plane.pools and (
                 backend := plane.pools[pool_name].backends.get(backend_name)
@@ -91,12 +91,12 @@ def apply(plane: DataPlane, notice: Notice) -> None:
                 plane.backend_closing.close(backend, drain_position, frozenset(keys))
         case EarlierConnections(connections_by_listener):
             for listener in plane.stream_listeners:
-                listener.context.gate.connections_earlier = connections_by_listener.get(
+                listener.context.gate.earlier_process_connections = connections_by_listener.get(
                     listener.name, 0
                 )
                 # The fast path must not accept more clients before the limit is checked again.
                 listener.clients.accept_credit = 0
-        case MergeNames(merges):
+        case MergeRoomNames(merges):
             plane.merge_names(merges=merges)
         case SampleMore(pool_names):
             for suspect_pool in filter(None, map(plane.pools.get, pool_names)):
@@ -107,7 +107,9 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             assert_never(notice)
 
 
-async def carry_out(plane: DataPlane, command: Command, channels: Sequence[FdChannel] = ()) -> str:
+async def run_command(
+    plane: DataPlane, command: Command, channels: Sequence[FdChannel] = ()
+) -> str:
     """Carry out `command`, and return an error message; empty if it succeeded.
 
     Args:
@@ -117,12 +119,12 @@ async def carry_out(plane: DataPlane, command: Command, channels: Sequence[FdCha
     """
     match command:
         case FindLongRequests(hosts, duration_s):
-            has_long_request = await plane.clients.has_requests_for(duration_s, hosts)
+            has_long_request = await plane.clients.has_request_older_than(duration_s, hosts)
             return "a long request is under way" if has_long_request else ""
         case DrainAddresses(hosts, timeout_s):
             await address_draining.drain_addresses(plane, hosts, timeout_s=timeout_s)
         case CutAddresses(hosts, delivery_s):
-            await address_draining.cut_addresses(plane, hosts, delivery_s=delivery_s)
+            await address_draining.cut_addresses(plane, hosts, delivery_timeout_s=delivery_s)
         case SendConnections(_, timeout_s, will_linger):
             try:
                 await handover.send_connections(

@@ -71,7 +71,7 @@ class ClaimResult(NamedTuple):
     reason: str
 
 
-class BackendSeen(NamedTuple):
+class BackendSnapshot(NamedTuple):
     """The state of a backend as the main process knows it; the fields are those of `Backend`."""
 
     id: BackendId
@@ -89,15 +89,15 @@ class BackendSeen(NamedTuple):
     """Whether the backend has answered its health check with the configured `drain_status`."""
 
 
-class States(NamedTuple):
+class BackendStates(NamedTuple):
     """An update with the new states of some backends."""
 
     serial: int
     """The number that the worker returns in its `Applied`."""
-    backends: tuple[BackendSeen, ...]
+    backends: tuple[BackendSnapshot, ...]
 
 
-class DateCookies(NamedTuple):
+class CookieClock(NamedTuple):
     """A notice of the clock by which to timestamp cookies, which is the cluster's clock."""
 
     ahead_s: float
@@ -117,7 +117,7 @@ class Certificates(NamedTuple):
     issued: IssuedCertificates
 
 
-class Open(NamedTuple):
+class StartAccepting(NamedTuple):
     """A command to start accepting clients; the worker then answers `Accepting`."""
 
 
@@ -157,10 +157,10 @@ class CutAddresses(NamedTuple):
 
 
 class CountLongLived(NamedTuple):
-    """A query about tunnels and long requests; the worker answers `LastingClients`."""
+    """A query about tunnels and long requests; the worker answers `LongLivedCounts`."""
 
 
-class LastingClients(NamedTuple):
+class LongLivedCounts(NamedTuple):
     """The worker's answer to `CountLongLived`."""
 
     number: int
@@ -183,7 +183,7 @@ class CloseRooms(NamedTuple):
     """Each room, with the backend at which its connections are to be closed."""
 
 
-class CloseSurplus(NamedTuple):
+class CloseSurplusTunnels(NamedTuple):
     """A command to close some tunnels, so that their clients spread over the nodes."""
 
     tunnels: int
@@ -217,7 +217,7 @@ class OverrideSplits(NamedTuple):
     overrides: dict[str, SplitOverride]
 
 
-class MergeNames(NamedTuple):
+class MergeRoomNames(NamedTuple):
     """A notice of whether equal names under a pool's different `shared` rules are the same room.
 
     If so, `/ws?pad=a` and `/p/a/txt`, for example, may give the same session key.
@@ -282,7 +282,7 @@ class Reload(NamedTuple):
     places: dict[BackendId, int]
     """The index of each backend on the scoreboard."""
     listeners: tuple[str, ...]
-    backends: tuple[BackendSeen, ...]
+    backends: tuple[BackendSnapshot, ...]
     """The states of all backends. With a `SitesChange`, this and `places` cover only its pools."""
 
 
@@ -295,7 +295,7 @@ class BackendsFound(NamedTuple):
     """A pickle of the settings of all backends of the pool."""
     places: dict[BackendId, int]
     """The index of each backend on the scoreboard."""
-    backends: tuple[BackendSeen, ...]
+    backends: tuple[BackendSnapshot, ...]
 
 
 class BackendIdentified(NamedTuple):
@@ -330,7 +330,7 @@ class ReportRooms(NamedTuple):
 
 
 class Ready(NamedTuple):
-    """The worker is set up, and waits for `Open`."""
+    """The worker is set up, and waits for `StartAccepting`."""
 
 
 class Accepting(NamedTuple):
@@ -383,7 +383,7 @@ class IdentifyBackend(NamedTuple):
 
 
 class Applied(NamedTuple):
-    """An acknowledgement of the `States`, `Reload` or `BackendsFound` with this serial number."""
+    """An acknowledgement of the `BackendStates`, `Reload` or `BackendsFound` with this serial number."""
 
     serial: int
 
@@ -425,7 +425,7 @@ class CounterReport(NamedTuple):
     largest_lag_s: float = 0.0
 
 
-class Logged(NamedTuple):
+class LogReport(NamedTuple):
     """An event of the worker's log, for the node's list of recent events."""
 
     level: str
@@ -451,23 +451,23 @@ class SampleReport(NamedTuple):
 Message = (
     Setup
     | ClaimResult
-    | States
+    | BackendStates
     | Secrets
     | Certificates
-    | Open
+    | StartAccepting
     | Drain
     | FindLongRequests
     | CloseAfterResponse
     | DrainAddresses
     | CutAddresses
     | CountLongLived
-    | LastingClients
+    | LongLivedCounts
     | KeepConnections
-    | CloseSurplus
+    | CloseSurplusTunnels
     | CloseTunnels
     | EarlierConnections
     | OverrideSplits
-    | MergeNames
+    | MergeRoomNames
     | Linger
     | Pause
     | SendConnections
@@ -489,8 +489,8 @@ Message = (
     | Done
     | Admitted
     | CounterReport
-    | Logged
-    | DateCookies
+    | LogReport
+    | CookieClock
     | SampleReport
     | RoomReport
     | CloseRooms
@@ -499,11 +499,11 @@ Message = (
     | SampleMore
 )
 
-Essential = (
+EssentialMessage = (
     Reload
     | Secrets
-    | MergeNames
-    | Open
+    | MergeRoomNames
+    | StartAccepting
     | Pause
     | Resume
     | SendConnections
@@ -516,22 +516,24 @@ with outdated access rules or secrets, or disagree with the main process about d
 who accepts clients.
 """
 
-PART: Final = "messages of workers"
+BUG_LABEL: Final = "messages of workers"
 """The name under which an exception in the handling of any other message is reported as a bug. Such
 a report makes the supervisor send all states again.
 """
 
-News = Accepting | Admitted | ConnectFailed | IdentifyBackend | SampleReport | RoomReport
+SupervisorMessage = (
+    Accepting | Admitted | ConnectFailed | IdentifyBackend | SampleReport | RoomReport
+)
 """The messages that a `WorkerSlot` passes on to the supervisor."""
 
-_FORMS: Final = [PayloadCodec[Message](kind) for kind in get_args(Message)]
-_NUMBERS: Final = {kind: number for number, kind in enumerate(get_args(Message))}
+_CODECS: Final = [PayloadCodec[Message](kind) for kind in get_args(Message)]
+_TYPE_NUMBERS: Final = {kind: number for number, kind in enumerate(get_args(Message))}
 """The number that identifies each type of message: its position in `Message`."""
 
 
 def encode(message: Message) -> bytes:
     """Encode one message of a batch."""
-    return pack((_NUMBERS[type(message)], message))
+    return pack((_TYPE_NUMBERS[type(message)], message))
 
 
 def decode(batch: bytes) -> list[Message]:
@@ -545,6 +547,6 @@ def decode(batch: bytes) -> list[Message]:
             max_buffer_size=len(batch), use_list=False, strict_map_key=False
         )
         unpacker.feed(batch)
-        return [_FORMS[number].read(fields) for number, fields in unpacker]
+        return [_CODECS[number].read(fields) for number, fields in unpacker]
     except (WireError, ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
         raise WorkerError(f"malformed message: {error}") from error

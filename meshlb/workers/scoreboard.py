@@ -43,7 +43,7 @@ BACKENDS_MAX: Final = 4_096
 """The number of backends with an index on the scoreboard; connections to others are counted by each
 worker separately."""
 
-ELSEWHERE: Final = 0
+OTHER_NODES_ROW: Final = 0
 """The row for the connections of other nodes. Each worker has the row of its number, from 1; the
 main process, which serves datagrams, has the one after them."""
 
@@ -56,20 +56,20 @@ main process, which serves datagrams, has the one after them."""
 _ROWS: Final = WORKERS_MAX + 2
 _HEADER_BYTES: Final = 4_096
 _CELL_BYTES: Final = 4
-_COUNTERS_AT: Final = _HEADER_BYTES + BACKENDS_MAX * _ROWS * _CELL_BYTES
-_BUFFERS_AT: Final = _COUNTERS_AT + 8 * CHANGE_COUNTERS
-_BOARD_BYTES: Final = _BUFFERS_AT + 8 * 2 * _ROWS
+_COUNTERS_OFFSET: Final = _HEADER_BYTES + BACKENDS_MAX * _ROWS * _CELL_BYTES
+_BUFFERS_OFFSET: Final = _COUNTERS_OFFSET + 8 * CHANGE_COUNTERS
+_BOARD_BYTES: Final = _BUFFERS_OFFSET + 8 * 2 * _ROWS
 """The total size, five megabytes of address space; pages that are never written take no memory."""
 
 # The indices of the numbers in the header.
-_CHANGES: Final = 0
+_WRITE_COUNT: Final = 0
 _DEGRADED: Final = 1
 _CLIENTS: Final = 2
 """Worker n has its number of clients at the index `_CLIENTS + n`."""
 
-_READERS: Final = _HEADER_BYTES // 8 - 1
+_READER_TABLE: Final = _HEADER_BYTES // 8 - 1
 
-VACANT: Final = 1 << 62
+NOT_ACCEPTING: Final = 1 << 62
 """The client count of a worker that is not accepting; so high that it never has the fewest."""
 
 
@@ -81,38 +81,38 @@ class Scoreboard:
         self.fd = fd
         self._map = mmap.mmap(fd, _BOARD_BYTES)
         memory = memoryview(self._map)
-        self._numbers = memory[:_HEADER_BYTES].cast("Q")
-        self._cells = memory[_HEADER_BYTES:_COUNTERS_AT].cast("i")
-        self._change_counters = memory[_COUNTERS_AT:_BUFFERS_AT].cast("Q")
-        self._buffers = memory[_BUFFERS_AT:].cast("Q")
+        self._header = memory[:_HEADER_BYTES].cast("Q")
+        self._connection_cells = memory[_HEADER_BYTES:_COUNTERS_OFFSET].cast("i")
+        self._change_counters = memory[_COUNTERS_OFFSET:_BUFFERS_OFFSET].cast("Q")
+        self._buffered_bytes = memory[_BUFFERS_OFFSET:].cast("Q")
         # These two views access the same memory, but with memory barriers.
-        self._ordered_numbers = ordered(self._numbers)
+        self._ordered_header = ordered(self._header)
         self._ordered_counters = ordered(self._change_counters)
 
     @classmethod
-    def make(cls) -> Self:
+    def create(cls) -> Self:
         """Return a new scoreboard without clients; `close` closes its descriptor."""
         fd = memory_file(_BOARD_BYTES)
         scoreboard = cls(fd)
         for worker in range(WORKERS_MAX + 1):
-            scoreboard.set_clients(worker, VACANT)
+            scoreboard.set_clients(worker, NOT_ACCEPTING)
         return scoreboard
 
     def close(self) -> None:
         """Unmap the scoreboard, and close its descriptor."""
-        self._numbers.release()
-        self._cells.release()
+        self._header.release()
+        self._connection_cells.release()
         self._change_counters.release()
-        self._buffers.release()
+        self._buffered_bytes.release()
         os.close(self.fd)
 
     # The store ---------------------------------------------------------------------------
 
-    def changes(self) -> int:
+    def write_count(self) -> int:
         """Return how often the store was written."""
-        return self._ordered_numbers[_CHANGES]
+        return self._ordered_header[_WRITE_COUNT]
 
-    def note_write(
+    def publish_write(
         self, committed: bool, change_counters: memoryview, changed_indices: set[int]
     ) -> None:
         """Publish a write to the store, or its failure, to the workers.
@@ -123,9 +123,9 @@ class Scoreboard:
             changed_indices: the indices of the counters that have changed; it is cleared here.
         """
         if committed:
-            self._ordered_numbers[_CHANGES] += 1
+            self._ordered_header[_WRITE_COUNT] += 1
         else:
-            self._ordered_numbers[_DEGRADED] = 1
+            self._ordered_header[_DEGRADED] = 1
         for index in changed_indices:
             self._change_counters[index] = change_counters[index]
         changed_indices.clear()
@@ -139,39 +139,39 @@ class Scoreboard:
 
     def is_degraded(self) -> bool:
         """Return whether some pins are only in the main process's memory, not in the store."""
-        return self._ordered_numbers[_DEGRADED] != 0
+        return self._ordered_header[_DEGRADED] != 0
 
     def set_degraded(self, degraded: bool) -> None:
         """Set whether some pins are only in the main process's memory."""
-        self._ordered_numbers[_DEGRADED] = degraded
+        self._ordered_header[_DEGRADED] = degraded
         if degraded:
             self._ordered_counters[0] = 0  # Workers stop using cached routing decisions.
 
-    def readers(self) -> int:
+    def reader_table(self) -> int:
         """Return the id of the LMDB reader table in use (`store.lock_file`); 0 if unknown."""
-        return self._numbers[_READERS]
+        return self._header[_READER_TABLE]
 
-    def set_readers(self, table: int) -> None:
+    def set_reader_table(self, table: int) -> None:
         """Set the reader table of the store that the main process has opened."""
-        self._numbers[_READERS] = table
+        self._header[_READER_TABLE] = table
 
     # Clients -----------------------------------------------------------------------------
 
     def set_clients(self, worker: int, clients: int) -> None:
-        """Set the number of clients of a worker; `VACANT` if it accepts none."""
-        self._numbers[_CLIENTS + worker] = clients
+        """Set the number of clients of a worker; `NOT_ACCEPTING` if it accepts none."""
+        self._header[_CLIENTS + worker] = clients
 
     def least_clients(self, workers: int) -> int:
         """Return the number of clients of the worker that has the fewest."""
         first = _CLIENTS + 1  # Workers are numbered from 1.
-        return min(self._numbers[first : first + workers])
+        return min(self._header[first : first + workers])
 
     # Buffers -----------------------------------------------------------------------------
 
     def buffer_usage(self, *, worker: int, workers: int) -> BufferUsage:
         """Return a view of all workers' buffered bytes, which writes to the cells of `worker`."""
-        memory = self._buffers[:_ROWS]
-        disk = self._buffers[_ROWS:]
+        memory = self._buffered_bytes[:_ROWS]
+        disk = self._buffered_bytes[_ROWS:]
         return BufferUsage(memory[: workers + 1], disk[: workers + 1], worker)
 
     # Connections -------------------------------------------------------------------------
@@ -183,47 +183,53 @@ class Scoreboard:
         """
         assert 0 <= index < BACKENDS_MAX
         assert workers <= WORKERS_MAX
-        return SharedOccupancy(self._cells, index * _ROWS, worker=worker, workers=workers)
+        return SharedOccupancy(
+            self._connection_cells, index * _ROWS, worker=worker, workers=workers
+        )
 
-    def set_elsewhere(self, index: int, connections: int) -> None:
+    def set_remote_connections(self, index: int, connections: int) -> None:
         """Set the number of connections of other nodes to the backend at `index`."""
-        self._cells[index * _ROWS + ELSEWHERE] = connections
+        self._connection_cells[index * _ROWS + OTHER_NODES_ROW] = connections
 
     def is_idle(self, index: int) -> bool:
         """Return whether no process of this node has a connection to the backend at `index`."""
-        return not any(self._cells[index * _ROWS + ELSEWHERE + 1 : (index + 1) * _ROWS])
+        return not any(
+            self._connection_cells[index * _ROWS + OTHER_NODES_ROW + 1 : (index + 1) * _ROWS]
+        )
 
-    def clear(self, worker: int, indices: Mapping[BackendId, int]) -> None:
+    def clear_worker(self, worker: int, indices: Mapping[BackendId, int]) -> None:
         """Clear the clients, buffers and connections of a worker that has ended."""
-        self._buffers[worker] = self._buffers[_ROWS + worker] = 0  # In memory, and on disk.
-        self.set_clients(worker, VACANT)
+        self._buffered_bytes[worker] = self._buffered_bytes[_ROWS + worker] = (
+            0  # In memory, and on disk.
+        )
+        self.set_clients(worker, NOT_ACCEPTING)
         for index in indices.values():
-            self._cells[index * _ROWS + worker] = 0
+            self._connection_cells[index * _ROWS + worker] = 0
 
 
 class SharedOccupancy:
     """The connections to one backend; implements `meshlb.upstream.backend.Occupancy`."""
 
-    __slots__ = ("_cells", "_end", "_here", "_start", "own", "processes")
+    __slots__ = ("_cells", "_end", "_local_start", "_start", "own_counter", "processes")
 
     def __init__(self, cells: memoryview, start: int, *, worker: int, workers: int) -> None:
-        """Use the backend's cells from index `start` on; `own` is the cell of `worker`."""
+        """Use the backend's cells from index `start` on; `own_counter` is the cell of `worker`."""
         self._cells = cells
         self._start = start
-        self._here = start + 1  # The first cell is that of the other nodes.
+        self._local_start = start + 1  # The first cell is that of the other nodes.
         self._end = start + workers + 2  # The last cell is that of the main process.
-        self.own = cells[start + worker : start + worker + 1]
+        self.own_counter = cells[start + worker : start + worker + 1]
         self.processes = workers
 
     def of_worker(self, worker: int) -> int:
         """Return the connections of one worker."""
         return self._cells[self._start + worker]
 
-    def here(self) -> int:
+    def node_total(self) -> int:
         """Return the connections of all processes of this node."""
-        return sum(self._cells[self._here : self._end])
+        return sum(self._cells[self._local_start : self._end])
 
-    def everywhere(self) -> int:
+    def cluster_total(self) -> int:
         """Return the connections of all nodes, as far as they are known."""
         return sum(self._cells[self._start : self._end])
 
@@ -239,73 +245,84 @@ class BackendIndices:
 
     def __init__(self, scoreboard: Scoreboard) -> None:
         self._scoreboard = scoreboard
-        self.all: dict[BackendId, int] = {}
+        self.assigned: dict[BackendId, int] = {}
         """The index of each backend, including the removed ones."""
-        self._there: set[BackendId] = set()
-        self._gone: dict[BackendId, None] = {}
+        self._existing: set[BackendId] = set()
+        self._removed: dict[BackendId, None] = {}
         """The removed backends that still have an index, as an ordered set: the oldest comes first.
         """
 
     @property
     def present(self) -> dict[BackendId, int]:
         """The indices of the backends that have not been removed."""
-        return {backend: index for backend, index in self.all.items() if backend not in self._gone}
+        return {
+            backend: index
+            for backend, index in self.assigned.items()
+            if backend not in self._removed
+        }
 
-    def of(self, pool: PoolName, backend: BackendName) -> int | None:
+    def assign(self, pool: PoolName, backend: BackendName) -> int | None:
         """Return the index of a backend, a new one if needed; None if the scoreboard is full.
 
-        The index is not reused before `have` or `have_in` has marked the backend as removed.
+        The index is not reused before `set_backends` or `set_backends_of_pools` has marked the
+        backend as removed.
         """
         backend_id = pool, backend
-        self._gone.pop(backend_id, None)
-        index = self.all.get(backend_id)
+        self._removed.pop(backend_id, None)
+        index = self.assigned.get(backend_id)
         if index is None:
-            index = len(self.all)
+            index = len(self.assigned)
             if index >= BACKENDS_MAX:
                 # Reuse the index of a removed backend that has no connections left.
                 idle_removed = (
-                    removed for removed in self._gone if self._scoreboard.is_idle(self.all[removed])
+                    removed
+                    for removed in self._removed
+                    if self._scoreboard.is_idle(self.assigned[removed])
                 )
                 evicted = next(idle_removed, None)
                 if evicted is None:
                     return None
-                del self._gone[evicted]
-                index = self.all.pop(evicted)
-                self._scoreboard.set_elsewhere(index, 0)
-            self.all[backend_id] = index
+                del self._removed[evicted]
+                index = self.assigned.pop(evicted)
+                self._scoreboard.set_remote_connections(index, 0)
+            self.assigned[backend_id] = index
         return index
 
-    def have(self, backends: Iterable[BackendId]) -> None:
+    def set_backends(self, backends: Iterable[BackendId]) -> None:
         """Note that exactly these backends exist from now on."""
-        self._there = set(backends)
+        self._existing = set(backends)
         # Backends that were removed before stay at the front.
-        removed = [backend for backend in [*self._gone, *self.all] if backend not in self._there]
-        self._gone = dict.fromkeys(removed)
+        removed = [
+            backend for backend in [*self._removed, *self.assigned] if backend not in self._existing
+        ]
+        self._removed = dict.fromkeys(removed)
 
-    def have_in(self, pools: Collection[PoolName], backends: Iterable[BackendId]) -> None:
+    def set_backends_of_pools(
+        self, pools: Collection[PoolName], backends: Iterable[BackendId]
+    ) -> None:
         """Note that exactly these backends exist in `pools` from now on."""
-        old_backends = {backend for backend in self._there if backend[0] in pools}
+        old_backends = {backend for backend in self._existing if backend[0] in pools}
         new_backends = set(backends)
-        self._there -= old_backends
-        self._there |= new_backends
-        self._gone.update(dict.fromkeys((old_backends - new_backends) & self.all.keys()))
+        self._existing -= old_backends
+        self._existing |= new_backends
+        self._removed.update(dict.fromkeys((old_backends - new_backends) & self.assigned.keys()))
 
 
-AHEAD_MAX: Final = 2
+LEAD_MAX: Final = 2
 """A worker pauses accepting once its lead over the least loaded worker exceeds this many
 clients."""
 
-ASIDE_S: Final = 0.01
+YIELD_S: Final = 0.01
 """The length of that pause: enough for another worker to wake, yet short for a client."""
 
-IN_ANY_CASE_MAX: Final = 64
+FORCED_ACCEPTS_MAX: Final = 64
 """The most clients that a worker accepts after a pause regardless of its lead. That number begins
 at one, and doubles with each pause in which the other workers accept nobody.
 """
 
 
 class AcceptShare:
-    """Spreads new clients over the workers; implements `AcceptTurn` for one of them.
+    """Spreads new clients over the workers; implements `AcceptBalancer` for one of them.
 
     All workers accept on the same sockets, and the worker that happens to run would take a whole
     burst of clients before another has woken. So a worker that has more clients than another pauses
@@ -326,45 +343,47 @@ class AcceptShare:
         self._scoreboard = scoreboard
         self._worker = worker
         self._workers = workers
-        self._clients = clients
-        self._in_any_case = 0
-        self._allowance = 1
-        self._least = 0
+        self._count_clients = clients
+        self._forced_accepts_left = 0
+        self._forced_accepts_per_pause = 1
+        self._least_at_last_pause = 0
         self.nursery: trio.Nursery | None = None
 
-    def part_of(self, connections: int) -> int:
+    def share_of(self, connections: int) -> int:
         """Return this worker's share of the connections that a listener may have."""
         per_worker, remainder = divmod(connections, self._workers)
         return per_worker + (
             self._worker <= remainder
         )  # The first workers get one of the remainder each.
 
-    def show(self) -> int:
+    def publish_client_count(self) -> int:
         """Write this worker's number of clients to the scoreboard, and return it."""
-        clients = self._clients()
+        clients = self._count_clients()
         self._scoreboard.set_clients(self._worker, clients)
         return clients
 
-    def yields(self) -> bool:
+    def should_yield(self) -> bool:
         """Return whether to leave the next client to another worker."""
-        clients = self.show()
-        if self._in_any_case:
-            self._in_any_case -= 1
+        clients = self.publish_client_count()
+        if self._forced_accepts_left:
+            self._forced_accepts_left -= 1
             return False
         least = self._scoreboard.least_clients(self._workers)
-        if clients <= least + AHEAD_MAX:
+        if clients <= least + LEAD_MAX:
             return False
-        others_took_some = least > self._least
-        self._allowance = 1 if others_took_some else min(2 * self._allowance, IN_ANY_CASE_MAX)
-        self._least = least
+        others_took_some = least > self._least_at_last_pause
+        self._forced_accepts_per_pause = (
+            1 if others_took_some else min(2 * self._forced_accepts_per_pause, FORCED_ACCEPTS_MAX)
+        )
+        self._least_at_last_pause = least
         return True
 
-    def later(self, resume: Callable[[], None]) -> None:
+    def resume_later(self, resume: Callable[[], None]) -> None:
         """Call `resume` after a pause in which the other workers can accept."""
         assert self.nursery is not None
-        self.nursery.start_soon(keep_running, "listeners", self._wait, resume)
+        self.nursery.start_soon(keep_running, "listeners", self._resume_after_pause, resume)
 
-    async def _wait(self, resume: Callable[[], None]) -> None:
-        await trio.sleep(ASIDE_S)
-        self._in_any_case = self._allowance
+    async def _resume_after_pause(self, resume: Callable[[], None]) -> None:
+        await trio.sleep(YIELD_S)
+        self._forced_accepts_left = self._forced_accepts_per_pause
         resume()

@@ -50,7 +50,7 @@ TOUCH_AGAIN_S: Final = 1.0
 
 UNSENT_BYTES_MAX: Final = 256 << 10
 """While this many bytes are queued for the main process, only claims are sent. Other messages would
-arrive late and delay the claims, and it is safe to drop them: see `WorkerTable._send`.
+arrive late and delay the claims, and it is safe to drop them: see `WorkerTable._send_or_drop`.
 """
 
 OnDone = Callable[[Pin | NoQuorumError], None]
@@ -83,17 +83,17 @@ class WorkerTable:
             is_strict: whether a session starts only once the cluster has agreed on its pin.
             counters: counts refused claims and dropped messages.
         """
-        self._read = read
+        self._read_store = read
         self._put = put
-        self._waiting_bytes = waiting_bytes
+        self._unsent_bytes = waiting_bytes
         self._now = now
         self._is_degraded = is_degraded
         self._counters = counters
         self._tokens = itertools.count()
-        self._waiting: dict[int, tuple[SessionKey, OnDone]] = {}
+        self._pending_claims: dict[int, tuple[SessionKey, OnDone]] = {}
         """The key and the callback of each unanswered claim, by its token."""
         self._local_pins = LocalPins()
-        self._touched: BriefCache[SessionKey, float] = BriefCache()
+        self._next_touch_at: BriefCache[SessionKey, float] = BriefCache()
         """The earliest time of the next touch, for each key that was just touched."""
         self.change_counters = change_counters
         self.is_strict = is_strict
@@ -102,7 +102,7 @@ class WorkerTable:
         """Return the pin of `key` that is live at `now`, without asking the main process."""
         if self._is_degraded():
             return None  # The store may be outdated, so the main process has to be asked.
-        pin = self._read(key)
+        pin = self._read_store(key)
         if self._local_pins and (local := self._local_pins.find(key, pin, now)) is not None:
             return local
         if pin is None or not pin.is_live(now):
@@ -113,7 +113,7 @@ class WorkerTable:
 
     def claim_soon(self, proposal: Proposal, on_done: OnDone) -> None:
         """Make the main process agree on a pin with the cluster, and pass it to `on_done`."""
-        if len(self._waiting) >= CLAIMS_WAITING_MAX:
+        if len(self._pending_claims) >= CLAIMS_WAITING_MAX:
             self._counters.claims_refused += 1
             on_done(NoQuorumError("too many new sessions at once"))
             return
@@ -124,33 +124,33 @@ class WorkerTable:
             self._counters.claims_refused += 1
             on_done(NoQuorumError(str(error)))
         else:
-            self._waiting[token] = (proposal.key, on_done)
+            self._pending_claims[token] = (proposal.key, on_done)
 
     async def claim(self, proposal: Proposal) -> Pin:
         """Claim a pin from a task; see `claim_soon`."""
         return await answer_of(lambda on_done: self.claim_soon(proposal, on_done))
 
-    def receive_answer(self, answer: ClaimResult) -> None:
+    def on_claim_result(self, answer: ClaimResult) -> None:
         """Handle the main process's answer to a claim."""
-        if answer.token not in self._waiting:
+        if answer.token not in self._pending_claims:
             return  # The main process has already refused this claim, after an internal error.
-        key, on_done = self._waiting.pop(answer.token)
+        key, on_done = self._pending_claims.pop(answer.token)
         try:
             if answer.pin is None:
                 on_done(NoQuorumError(answer.reason))
             else:
                 try:
-                    self._note_local_pin(key, answer.pin)
+                    self._keep_if_not_stored(key, answer.pin)
                 finally:  # The client gets its answer, even if the store cannot be read.
                     on_done(answer.pin)
         except Exception:
             abort_callback_owner(on_done)  # Report the bug, and close only this client.
 
-    def _note_local_pin(self, key: SessionKey, pin: Pin) -> None:
+    def _keep_if_not_stored(self, key: SessionKey, pin: Pin) -> None:
         """Cache `pin` if it is not in the store, so that not every request has to claim it."""
         if self._is_degraded():
             return
-        stored = self._read(key)
+        stored = self._read_store(key)
         if stored is None or not same_pin(stored, pin):
             self._local_pins.add(key, pin, stored, until=self._now() + LOCAL_PIN_S)
 
@@ -158,10 +158,10 @@ class WorkerTable:
         """Pin a key that nobody else can be claiming; the main process stores the pin."""
         assert epoch is not None or not self.is_strict
         now = self._now()
-        stored = self._read(proposal.key)
-        if stored is not None and stored.has_reached(epoch or 0, now):
+        stored = self._read_store(proposal.key)
+        if stored is not None and stored.prevails_over_epoch(epoch or 0, now):
             return stored  # The store already has a record of the same or a later epoch (version).
-        self._send(CreateUnclaimed(proposal, epoch))
+        self._send_or_drop(CreateUnclaimed(proposal, epoch))
         # The main process sets the real pin's rank (who has agreed on it), stamp and claimer. This
         # stand-in is only used for routing.
         return new_pin(
@@ -177,25 +177,25 @@ class WorkerTable:
         """Tell the main process that `pin` was used; repeats within `TOUCH_AGAIN_S` are skipped."""
         now = self._now()
         # `touched` returns None if the pin's expiry would move too little to be worth a write.
-        if touched(pin, ttl_s, now) is None or now < self._touched.get(key, 0.0):
+        if touched(pin, ttl_s, now) is None or now < self._next_touch_at.get(key, 0.0):
             return
-        self._touched.keep(key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
-        self._send(Touch(key, pin.backend, pin.epoch, ttl_s))
+        self._next_touch_at.keep(key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
+        self._send_or_drop(Touch(key, pin.backend, pin.epoch, ttl_s))
 
     def touch_unseen(self, key: SessionKey, ttl_s: float) -> None:
         """Ask the main process to renew this session's pins, which this worker cannot read."""
-        if (now := self._now()) >= self._touched.get(key, 0.0):
-            self._touched.keep(key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
+        if (now := self._now()) >= self._next_touch_at.get(key, 0.0):
+            self._next_touch_at.keep(key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
             # A session has a second pin if its backend has several addresses.
             for pin_key in (key, endpoint_key(key)):
-                self._send(Touch(pin_key, NO_BACKEND, 0, ttl_s))
+                self._send_or_drop(Touch(pin_key, NO_BACKEND, 0, ttl_s))
 
-    def _send(self, message: Message) -> None:
+    def _send_or_drop(self, message: Message) -> None:
         """Send a message, or drop it if the channel is congested; its content is repeated later.
 
         The client's next request brings the pin's cookie again, or touches the pin again.
         """
-        if self._waiting_bytes() > UNSENT_BYTES_MAX:
+        if self._unsent_bytes() > UNSENT_BYTES_MAX:
             self._counters.messages_dropped += 1
             return
         try:

@@ -20,18 +20,21 @@ class TableServer:
     """Serves the stick table to one worker. Claims can outlive it, so call `close` when it ends."""
 
     def __init__(
-        self, table: StickTable, now: Callable[[], float], answer: Callable[[ClaimResult], None]
+        self,
+        table: StickTable,
+        now: Callable[[], float],
+        send_result: Callable[[ClaimResult], None],
     ) -> None:
         """Store the dependencies.
 
         Args:
             table: the main process's stick table.
             now: reads the stick table's clock.
-            answer: sends an answer to the worker; must not raise.
+            send_result: sends an answer to the worker; must not raise.
         """
         self._table = table
         self._now = now
-        self._answer = answer
+        self._send_result = send_result
         self._is_open = True
 
     def close(self) -> None:
@@ -58,15 +61,17 @@ class TableServer:
         match message:
             case Claim(token, proposal):
                 table = self._table
-                table.claim_soon(_checked(proposal), partial(self._claimed, table, token))
+                table.claim_soon(
+                    _checked_proposal(proposal), partial(self._on_claimed, table, token)
+                )
             case CreateUnclaimed(proposal, epoch):
-                _check(epoch or 0)
+                _check_ranges(epoch or 0)
                 # Without an epoch the key is newly generated, and in strict mode such a key needs a
                 # claim.
                 if epoch is not None or not self._table.is_strict:
-                    self._table.create_unclaimed(_checked(proposal), epoch=epoch)
+                    self._table.create_unclaimed(_checked_proposal(proposal), epoch=epoch)
             case Touch(key, backend, epoch, ttl_s):
-                _check(epoch, ttl_s)
+                _check_ranges(epoch, ttl_s)
                 pin = self._table.look_up(key, self._now())
                 # A touch that names no backend applies to whichever pin the key has.
                 if pin is not None and (
@@ -74,17 +79,17 @@ class TableServer:
                 ):
                     self._table.touch(key, pin, ttl_s)
 
-    def _claimed(self, asked: StickTable, token: int, outcome: Pin | NoQuorumError) -> None:
+    def _on_claimed(self, table: StickTable, token: int, outcome: Pin | NoQuorumError) -> None:
         """Send the worker the outcome of its claim, unless that table is no longer in use."""
-        if not self._is_open or asked is not self._table:
+        if not self._is_open or table is not self._table:
             return
         if isinstance(outcome, NoQuorumError):
-            self._answer(ClaimResult(token, None, str(outcome)))
+            self._send_result(ClaimResult(token, None, str(outcome)))
         else:
-            self._answer(ClaimResult(token, outcome, ""))
+            self._send_result(ClaimResult(token, outcome, ""))
 
 
-def _check(epoch: int, *lifetimes_s: float) -> None:
+def _check_ranges(epoch: int, *lifetimes_s: float) -> None:
     """Raise `WorkerError` if the epoch or a lifetime does not fit into a stored pin."""
     if epoch > EPOCH_MAX or not all(
         0 <= lifetime_s <= LIFETIME_S_MAX for lifetime_s in lifetimes_s
@@ -92,6 +97,6 @@ def _check(epoch: int, *lifetimes_s: float) -> None:
         raise WorkerError("the epoch or lifetime of a pin is out of range")
 
 
-def _checked(proposal: Proposal) -> Proposal:
-    _check(proposal.moved_from_epoch, proposal.ttl_s, proposal.max_age_s or 0.0)
+def _checked_proposal(proposal: Proposal) -> Proposal:
+    _check_ranges(proposal.moved_from_epoch, proposal.ttl_s, proposal.max_age_s or 0.0)
     return proposal

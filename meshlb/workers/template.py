@@ -19,7 +19,7 @@ from typing import Final
 import trio
 
 from meshlb.logs import log_output
-from meshlb.records import constructors
+from meshlb.records import generate_constructors
 from meshlb.workers.upgrade.warm_up import warm_up
 from meshlb.workers.worker import serve
 from meshlb.workers.worker_process import end_with_parent
@@ -36,7 +36,7 @@ def main(fd: str, main_pid: str, log_level: str, log_format: str) -> None:
 
     # Do once, for all workers, what is otherwise done on first use. The loop generates the
     # `__init__` methods of dataclasses.
-    for _ in constructors():
+    for _ in generate_constructors():
         pass
     trio.run(warm_up)
     gc.collect()
@@ -44,12 +44,12 @@ def main(fd: str, main_pid: str, log_level: str, log_format: str) -> None:
     gc.enable()
 
     with socket.socket(fileno=int(fd)) as command_socket:
-        sock = _next_worker(command_socket)
+        sock = _fork_on_request(command_socket)
     if sock is not None:  # This is a newly forked worker.
-        _work(sock, int(main_pid), log_level, log_format)
+        _run_worker(sock, int(main_pid), log_level, log_format)
 
 
-def _next_worker(command_socket: socket.socket) -> socket.socket | None:
+def _fork_on_request(command_socket: socket.socket) -> socket.socket | None:
     """Fork a worker for each socket that the main process sends.
 
     Returns:
@@ -62,14 +62,14 @@ def _next_worker(command_socket: socket.socket) -> socket.socket | None:
             _, fds, _, _ = socket.recv_fds(command_socket, 1, 1)  # One byte, and one descriptor.
             if not fds:
                 return None
-            if _fork():
+            if _double_fork():
                 return socket.socket(fileno=fds[0])
             os.close(fds[0])
     except ConnectionError:
         return None
 
 
-def _fork() -> bool:
+def _double_fork() -> bool:
     """Fork twice, so that the main process adopts the worker; return True only in the worker.
 
     The intermediate process exits at once. Its child, the worker, then passes to the main process,
@@ -97,11 +97,11 @@ def _fork() -> bool:
     return True
 
 
-def _work(sock: socket.socket, main_pid: int, log_level: str, log_format: str) -> None:
+def _run_worker(sock: socket.socket, main_pid: int, log_level: str, log_format: str) -> None:
     """Tell the main process this worker's PID, and serve until the worker ends."""
     _die_with(main_pid)
     sock.send(struct.pack("=i", os.getpid()))
-    log_output.unblock()
+    log_output.make_stderr_non_blocking()
     log_output.configure(level=log_level, form=log_format)
     trio.run(serve, sock)
 

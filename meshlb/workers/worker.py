@@ -50,19 +50,19 @@ from meshlb.net.dns.host_names import use_own_threads
 from meshlb.net.fd_passing import FdChannel
 from meshlb.net.garbage import keep_pauses_short
 from meshlb.net.loop_lag import own_lag
-from meshlb.net.memory import keep_memory
+from meshlb.net.memory import manage_memory
 from meshlb.net.reactor import Reactor
-from meshlb.proxy.data_plane.address_draining import LONG_S
+from meshlb.proxy.data_plane.address_draining import LONG_REQUEST_S
 from meshlb.proxy.data_plane.reload_preparation import ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
 from meshlb.store.pins.reading import PinReader
-from meshlb.upstream.backend import Backend, use_endpoints
+from meshlb.upstream.backend import Backend, apply_endpoint_states
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.pool import Pool
 from meshlb.workers import control, messages
 from meshlb.workers.channel import Channel
-from meshlb.workers.health import ReportedHealth
+from meshlb.workers.health import FailureReporter
 from meshlb.workers.scoreboard import AcceptShare, Scoreboard
 from meshlb.workers.table import WorkerTable
 from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
@@ -73,7 +73,7 @@ REPORT_EVERY_S: Final = 0.1
 connections to backends are counted in shared memory; see `scoreboard`.
 """
 
-REPORT_ANYWAY_S: Final = 1.0
+HEARTBEAT_S: Final = 1.0
 """How often a worker without new counters sends them anyway, to show that it is alive."""
 
 ACCEPTS_PER_EVENT_MAX: Final = 1
@@ -87,7 +87,7 @@ log = structlog.get_logger()
 async def serve(sock: socket.socket) -> None:
     """Run a worker for the main process behind `sock`, until told to end or disconnected."""
     use_own_threads()
-    channel = Channel(sock, takes_fds=True)
+    channel = Channel(sock, accepts_fds=True)
     # Cancelling this closes the channel, while the worker keeps running.
     channel_scope = trio.CancelScope()
 
@@ -131,67 +131,67 @@ class Worker:
         self._channel = channel
         self._setup = setup
         self._scoreboard = Scoreboard(scoreboard_fd)
-        self._given = dict(zip(setup.listeners, map(_socket_of, fds), strict=True))
+        self._received_sockets = dict(zip(setup.listeners, map(_socket_of, fds), strict=True))
         """The listening sockets from the main process that the data plane has not taken yet."""
         self._indices = setup.places
         """The index of each backend on the scoreboard, the memory that all processes share."""
         self._counters = WorkerCounters()
         self._table = self._open_table(setup.directory, setup.clock_ahead_s)
         self._reactor = Reactor()
-        self._share = AcceptShare(
+        self._accept_share = AcceptShare(
             self._scoreboard,
             worker=setup.number,
             workers=setup.workers,
-            clients=self._clients,
+            clients=self._count_clients,
         )
         self._plane = DataPlane(
             with_contents(*pickle.loads(setup.settings)),
             self._table,
             reactor=self._reactor,
-            table_now=self._now,
+            table_now=self._table_now,
             cookie_secrets=setup.cookie_secrets,
             key_secret=setup.key_secret,
-            sockets=self._take_given(),
+            sockets=self._take_received_sockets(),
             role=ProcessRole(
                 accepts_max=ACCEPTS_PER_EVENT_MAX,
-                turn=self._share,
-                part_of=self._share.part_of,
+                accept_turn=self._accept_share,
+                share_of=self._accept_share.share_of,
                 buffer_usage=self._scoreboard.buffer_usage(
                     worker=setup.number, workers=setup.workers
                 ),
-                probing=lambda pools: ReportedHealth(pools, channel.put),
+                make_health_source=lambda pools: FailureReporter(pools, channel.put),
                 make_backend=self._make_backend,
                 bind=self._bind,
                 number=setup.number - 1,  # Workers are numbered from 1, but this counts from 0.
                 # The main process validates the settings, and resolves the backends' names.
-                is_first=False,
-                resolves=False,
-                identify=self._identify,
+                validates_settings=False,
+                resolves_names=False,
+                identify_backend=self._identify_backend,
             ),
         )
-        self._plane.use_issued(setup.issued)
+        self._plane.use_issued_certificates(setup.issued)
         self._counters.proxy = self._plane.stats.counters
         self._may_listen = trio.Event()
-        self._earlier: EarlierProcess | None = None
+        self._earlier_process: EarlierProcess | None = None
         """The reporter to the node's next process, from the latest `Pause`."""
-        self._lingers = False
+        self._is_lingering = False
         """Whether the worker has detached from the main process, to finish its connections after an
         upgrade.
         """
         self._command_number = 0
-        self._is_to_open = False
+        self._is_accept_pending = False
         """Whether `Open` has arrived, but accepting has not begun yet."""
 
     def _open_table(self, directory: str, clock_ahead_s: float) -> WorkerTable:
         """Return a stick table that reads the store, and sends writes to the main process."""
         # All processes share `perf_counter`, but trio's clock has a different offset in each.
-        self._ahead_s = clock_ahead_s + time.perf_counter() - trio.current_time()
+        self._table_clock_offset_s = clock_ahead_s + time.perf_counter() - trio.current_time()
         self._reader = self._open_reader(Path(directory))
         return WorkerTable(
             (lambda key: None) if self._reader is None else self._reader.get,
             self._channel.put,
             waiting_bytes=lambda: self._channel.outbox_bytes,
-            now=self._now,
+            now=self._table_now,
             # Without a reader, the store counts as degraded, so that the main process is asked.
             is_degraded=self._scoreboard.is_degraded if self._reader is not None else lambda: True,
             change_counters=self._scoreboard.change_counters,
@@ -201,8 +201,8 @@ class Worker:
 
     def _open_reader(self, directory: Path) -> PinReader | None:
         """Open the store for reading; None if that fails."""
-        write_count = self._scoreboard.changes
-        reader_table = self._scoreboard.readers()
+        write_count = self._scoreboard.write_count
+        reader_table = self._scoreboard.reader_table()
         try:
             return PinReader(directory, changes=write_count, readers=reader_table)
         except StoreError as error:
@@ -213,8 +213,8 @@ class Worker:
             )
             return None
 
-    def _now(self) -> float:
-        return trio.current_time() + self._ahead_s
+    def _table_now(self) -> float:
+        return trio.current_time() + self._table_clock_offset_s
 
     def close(self) -> None:
         """Close everything that does not belong to the data plane."""
@@ -222,24 +222,24 @@ class Worker:
         if self._reader is not None:
             self._reader.close()
         self._scoreboard.close()
-        for sock in self._given.values():
+        for sock in self._received_sockets.values():
             sock.close()
 
-    def _clients(self) -> int:
+    def _count_clients(self) -> int:
         return sum(len(listener.clients) for listener in self._plane.listeners) + len(
             self._plane.tunnels
         )
 
-    def _take_given(self) -> dict[str, socket.socket]:
-        sockets = self._given
-        self._given = {}
+    def _take_received_sockets(self) -> dict[str, socket.socket]:
+        sockets = self._received_sockets
+        self._received_sockets = {}
         return sockets
 
     def _bind(
         self, listener: ListenerSettings, may_be_absent: bool, shares_port: bool
     ) -> socket.socket:
         """Return the socket that the main process has bound for `listener`; a worker binds none."""
-        sock = self._given.pop(listener.name, None)
+        sock = self._received_sockets.pop(listener.name, None)
         if sock is None:
             raise ListenError(f"the main process passed no socket for {listener.bind}")
         return sock
@@ -253,18 +253,22 @@ class Worker:
         )
         return Backend(settings, occupancy=occupancy)
 
-    def _identify(self, pool: Pool, unknown: UnknownBackend) -> None:
+    def _identify_backend(self, pool: Pool, unknown: UnknownBackend) -> None:
         """Ask the main process about a backend that a pin names, but this worker does not know."""
         try:
-            self._channel.put(messages.IdentifyBackend(pool.name, unknown.name, unknown.made_at))
+            self._channel.put(
+                messages.IdentifyBackend(pool.name, unknown.name, unknown.pin_made_at)
+            )
         except WorkerError:
-            pool.unknown.decide(unknown.name, gone_before=None)  # The query has no result.
+            pool.unknown.end_search(unknown.name, gone_before=None)  # The query has no result.
 
-    async def run(self, early: list[messages.Message], *, detach: Callable[[], None]) -> None:
+    async def run(
+        self, early_messages: list[messages.Message], *, detach: Callable[[], None]
+    ) -> None:
         """Serve until told to end.
 
         Args:
-            early: the messages that have arrived together with `Setup`.
+            early_messages: the messages that have arrived together with `Setup`.
             detach: closes the socket to the main process.
 
         Raises:
@@ -275,16 +279,18 @@ class Worker:
             await self._plane.run(may_listen=self._may_listen, task_status=task_status)
 
         async with trio.open_nursery() as nursery:
-            self._nursery = self._share.nursery = nursery
+            self._nursery = self._accept_share.nursery = nursery
             nursery.start_soon(self._reactor.run)
-            nursery.start_soon(keep_running, "memory upkeep", keep_memory, self._setup.workers + 1)
+            nursery.start_soon(
+                keep_running, "memory upkeep", manage_memory, self._setup.workers + 1
+            )
             await nursery.start(serve_clients)
             self._channel.put(messages.Ready())
             nursery.start_soon(keep_running, "reports of workers", self._report_accepting)
             nursery.start_soon(keep_running, "reports of workers", self._report_counters)
             nursery.start_soon(keep_running, "reports of workers", alarms.repeat, self._report_bugs)
             # Handle the main process's messages, one batch after another.
-            batch = early
+            batch = early_messages
             while True:
                 for message in batch:
                     if isinstance(message, messages.Drain):
@@ -295,41 +301,41 @@ class Worker:
                         await self._linger(detach)
                         nursery.cancel_scope.cancel()
                         return
-                    await self._receive(message)
+                    await self._handle_or_report_bug(message)
                 # Accept clients only once all waiting messages are applied, such as a reload that
                 # was sent while this worker was starting.
-                if self._is_to_open and not self._channel.has_unread:
+                if self._is_accept_pending and not self._channel.has_unread:
                     self._may_listen.set()
-                    self._is_to_open = False
+                    self._is_accept_pending = False
                 batch = await self._channel.receive()
 
-    async def _receive(self, message: messages.Message) -> None:
+    async def _handle_or_report_bug(self, message: messages.Message) -> None:
         """Handle a message. After a bug the worker continues, unless the message is essential."""
         try:
             await self._handle(message)
         except Exception as error:
-            if isinstance(error, WorkerError) or isinstance(message, messages.Essential):
+            if isinstance(error, WorkerError) or isinstance(message, messages.EssentialMessage):
                 raise
-            report_bug(messages.PART)
+            report_bug(messages.BUG_LABEL)
 
     async def _handle(self, message: messages.Message) -> None:
         match message:
             case messages.ClaimResult():
-                self._table.receive_answer(message)
-            case messages.States(serial, backends):
+                self._table.on_claim_result(message)
+            case messages.BackendStates(serial, backends):
                 self._apply_states(backends)
                 self._channel.put(messages.Applied(serial))
             case messages.ReportRooms():
                 self._plane.tunnels.rooms.start_over()
-            case messages.Open():
-                self._is_to_open = True
+            case messages.StartAccepting():
+                self._is_accept_pending = True
             case messages.Reload():
                 await self._reload(message)
             case messages.BackendsFound():
                 self._update_backends(message)
             case messages.BackendIdentified(pool, name, gone_before):
                 if (known_pool := self._plane.pools.get(pool)) is not None:
-                    known_pool.unknown.decide(name, gone_before=gone_before)
+                    known_pool.unknown.end_search(name, gone_before=gone_before)
             case messages.Pause(has_control_socket):
                 self._pause(_socket_of(*self._channel.take_fds(1)) if has_control_socket else None)
             case messages.Resume(directory, clock_ahead_s):
@@ -344,11 +350,11 @@ class Worker:
             case messages.CommandNumber(number):
                 self._command_number = number
             case _ if isinstance(message, control.Notice):
-                control.apply(self._plane, message)
+                control.apply_notice(self._plane, message)
             case _ if isinstance(message, control.Command):
                 socket_count = message.lines if isinstance(message, messages.SendConnections) else 0
                 self._nursery.start_soon(
-                    self._obey,
+                    self._run_command,
                     self._command_number,
                     message,
                     self._take_handover_channels(socket_count),
@@ -358,7 +364,7 @@ class Worker:
                     f"unexpected message from the main process: {type(message).__name__}"
                 )
 
-    def _apply_states(self, backends: Iterable[messages.BackendSeen]) -> None:
+    def _apply_states(self, backends: Iterable[messages.BackendSnapshot]) -> None:
         for state in backends:
             (
                 (pool, name),
@@ -374,7 +380,7 @@ class Worker:
             known_pool = self._plane.pools.get(pool)
             backend = known_pool.backends.get(name) if known_pool is not None else None
             if backend is not None:
-                use_endpoints(backend, endpoints)
+                apply_endpoint_states(backend, endpoints)
                 backend.asks_for_drain = asks_for_drain
                 backend.set_healthy(healthy)
                 backend.set_admin_state(admin_state, drained_at)
@@ -384,7 +390,7 @@ class Worker:
 
     async def _reload(self, message: messages.Reload) -> None:
         sockets = map(_socket_of, self._channel.take_fds(len(message.listeners)))
-        self._given = dict(zip(message.listeners, sockets, strict=True))
+        self._received_sockets = dict(zip(message.listeners, sockets, strict=True))
         payload = pickle.loads(message.settings)
         if isinstance(payload, SitesChange):  # Only the Kubernetes routing has changed.
             keep_pauses_short()
@@ -394,7 +400,7 @@ class Worker:
             self._indices = message.places
             await self._plane.apply(with_contents(*payload))
         self._apply_states(message.backends)
-        for sock in self._take_given().values():
+        for sock in self._take_received_sockets().values():
             sock.close()  # The data plane has not taken it, because it already has that socket.
         self._channel.put(messages.Applied(message.serial))
 
@@ -411,42 +417,46 @@ class Worker:
             self._apply_states(found.backends)
         self._channel.put(messages.Applied(found.serial))
 
-    async def _report_long_lived(self, number: int) -> None:
+    async def _report_long_lived(self, command_number: int) -> None:
         counts: dict[str, int] = {}
         with Contained("workers"):
-            counts.update(await self._plane.clients.count_long_lived(LONG_S))
-        self._channel.put(messages.LastingClients(number, counts))
+            counts.update(await self._plane.clients.count_long_lived(LONG_REQUEST_S))
+        self._channel.put(messages.LongLivedCounts(command_number, counts))
 
-    async def _obey(self, number: int, command: control.Command, channels: list[FdChannel]) -> None:
+    async def _run_command(
+        self, command_number: int, command: control.Command, channels: list[FdChannel]
+    ) -> None:
         error_message = "internal error in a worker"  # This stays if the command raises.
         with Contained("workers"):
-            error_message = await control.carry_out(self._plane, command, channels)
-        self._channel.put(messages.Done(number, error_message))
+            error_message = await control.run_command(self._plane, command, channels)
+        self._channel.put(messages.Done(command_number, error_message))
 
     def _take_handover_channels(self, count: int) -> list[FdChannel]:
         return [FdChannel(_socket_of(fd)) for fd in self._channel.take_fds(count)]
 
     def _pause(self, control_socket: socket.socket | None) -> None:
-        self._earlier = pause(self._plane, control_socket, self._own_counters, self._nursery)
+        self._earlier_process = pause(
+            self._plane, control_socket, self._current_counters, self._nursery
+        )
         self._channel.put(messages.Done(self._command_number, ""))
 
-    def _own_counters(self) -> WorkerCounters:
+    def _current_counters(self) -> WorkerCounters:
         self._counters.proxy = self._plane.stats.counters
         return self._counters
 
     def _resume(self, directory: str, clock_ahead_s: float) -> None:
         """Continue after a failed upgrade, with the store that the main process has reopened."""
-        if self._earlier is not None:
-            self._earlier.give_up()
+        if self._earlier_process is not None:
+            self._earlier_process.cancel()
         if self._reader is not None:
             self._reader.close()
         self._table = self._open_table(directory, clock_ahead_s)
-        self._plane.use_table(self._table, self._now)
+        self._plane.use_table(self._table, self._table_now)
         handover.resume(self._plane)
 
     async def _report_accepting(self) -> None:
         await self._plane.accepting.wait()
-        self._share.show()
+        self._accept_share.publish_client_count()
         self._channel.put(messages.Accepting())
 
     def _report_bugs(self) -> float:
@@ -455,27 +465,28 @@ class Worker:
         After the first bug, even empty reports are sent. They show that the worker is alive if that
         bug keeps it from reporting its counters.
         """
-        if bugs.total and not self._lingers:
+        if bugs.total and not self._is_lingering:
             self._channel.put(messages.BugReport(tuple(bugs.take())))
-        return REPORT_ANYWAY_S
+        return HEARTBEAT_S
 
     async def _report_counters(self) -> None:
-        """Send the counters soon after any activity, and otherwise every `REPORT_ANYWAY_S`."""
+        """Send the counters soon after any activity, and otherwise every `HEARTBEAT_S`."""
         last_sent: object = None
         heartbeat_at = 0.0
 
         def report() -> None:
             nonlocal last_sent, heartbeat_at
-            if self._lingers:
+            if self._is_lingering:
                 return  # The channel to the main process is closed.
             if self._reader is not None:
-                self._reader.catch_up()  # Read the store's journal now, not in the next look-up.
-            self._collect_news()
+                # Read the store's journal now, not in the next look-up.
+                self._reader.read_journal_ahead()
+            self._update_counters_and_send_reports()
 
             counts = self._counters.pack()
             now = trio.current_time()
             if counts != last_sent or now >= heartbeat_at:
-                heartbeat_at = next_tick(now, REPORT_ANYWAY_S)
+                heartbeat_at = next_tick(now, HEARTBEAT_S)
                 self._channel.put(
                     messages.CounterReport(counts, own_lag.latest_s, own_lag.largest_s)
                 )
@@ -497,15 +508,15 @@ class Worker:
         report()
         await alarm.run()
 
-    def _collect_news(self) -> None:
+    def _update_counters_and_send_reports(self) -> None:
         """Update the counters, and send rate-limit counts, rooms, samples and log events."""
         if self._plane.accepting.is_set() and not self._plane.draining:
-            self._share.show()
+            self._accept_share.publish_client_count()
         self._counters.proxy = self._plane.stats.counters
         self._counters.proxy.log_lines_dropped = log_output.dropped()
         self._counters.tunnels = len(self._plane.tunnels)
         self._counters.websockets = self._plane.tunnels.websockets
-        self._counters.tunnels_of = self._plane.surplus.counts()
+        self._counters.tunnels_of = self._plane.surplus_closing.counts()
         self._counters.tunnels_at = self._plane.tunnels.counts(self._plane.pools.values())
         self._counters.idle_upstreams = sum(
             backend.idle_count
@@ -513,39 +524,41 @@ class Worker:
             for backend in pool.backends.values()
         )
 
-        for payload in self._plane.limits.news():
+        for payload in self._plane.rate_limits.drain_reports():
             self._channel.put(messages.Admitted(payload))
-        if not self._plane.table.is_paused:  # In an upgrade, the next process gets these reports.
+        if (
+            not self._plane.stick_table.is_paused
+        ):  # In an upgrade, the next process gets these reports.
             for report in self._plane.tunnels.rooms.take_reports():
                 self._channel.put(report)
         for sample in self._plane.samples.take():
             self._channel.put(messages.SampleReport(sample))
         for logged in recent.take():
-            self._channel.put(messages.Logged(logged.level, logged.event, logged.fields))
+            self._channel.put(messages.LogReport(logged.level, logged.event, logged.fields))
 
     async def _drain(self, timeout_s: float) -> None:
         async with trio.open_nursery() as nursery:
             # The requests in progress still need the results of their claims.
-            nursery.start_soon(self._keep_listening)
+            nursery.start_soon(self._handle_messages_during_drain)
             await self._plane.drain(timeout_s=timeout_s)
             nursery.cancel_scope.cancel()
 
     async def _linger(self, detach: Callable[[], None]) -> None:
         """Serve the remaining clients without the main process and its store, until they leave."""
-        assert self._earlier is not None, "`Pause` comes first"
-        self._lingers = True
+        assert self._earlier_process is not None, "`Pause` comes first"
+        self._is_lingering = True
         end_with_parent(False)  # From now on, survive the exit of the main process.
         detach()
         if self._reader is not None:
             self._reader.close()
             self._reader = None
-        await self._earlier.linger()
+        await self._earlier_process.linger()
 
-    async def _keep_listening(self) -> None:
+    async def _handle_messages_during_drain(self) -> None:
         while True:
             for message in await self._channel.receive():
                 if not isinstance(message, messages.Drain):
-                    await self._receive(message)
+                    await self._handle_or_report_bug(message)
 
 
 def _socket_of(fd: int) -> socket.socket:

@@ -2,7 +2,7 @@
 
 A worker and the main process each notice the other's exit because their socket closes. Importing
 the program takes up to a second on a busy machine, so only one process does that: the template.
-`Standby` forks the workers from it, so a crashed worker is replaced at once.
+`WorkerSpawner` forks the workers from it, so a crashed worker is replaced at once.
 """
 
 import contextlib
@@ -43,20 +43,20 @@ class WorkerProcess:
         """Whether the process keeps running after its socket has closed, to finish its connections
         after an upgrade.
         """
-        self._status: int | None = None
+        self._exit_status: int | None = None
         """The exit status, negative for a signal; None while the process is running."""
 
     @property
     def is_alive(self) -> bool:
         """Whether the process is still running."""
-        if self._status is None:
+        if self._exit_status is None:
             try:
                 pid, status = os.waitpid(self.pid, os.WNOHANG)
             except ChildProcessError:
-                self._status = 0  # Other code has already collected its exit status.
+                self._exit_status = 0  # Other code has already collected its exit status.
             else:
-                self._status = os.waitstatus_to_exitcode(status) if pid else None
-        return self._status is None
+                self._exit_status = os.waitstatus_to_exitcode(status) if pid else None
+        return self._exit_status is None
 
     def kill(self) -> None:
         """Kill the process."""
@@ -72,14 +72,14 @@ class WorkerProcess:
         self.sock.close()
         if self.is_released:
             return "not yet: it keeps its connections"
-        if not await _ends_soon(self):
+        if not await _wait_for_exit(self):
             self.kill()
-            if not await _ends_soon(self):
+            if not await _wait_for_exit(self):
                 return "not yet: it is stuck in the kernel"
-        return how(self._status or 0)
+        return describe_exit(self._exit_status or 0)
 
 
-async def _ends_soon(process: "WorkerProcess | _Template") -> bool:
+async def _wait_for_exit(process: "WorkerProcess | _Template") -> bool:
     """Wait for at most `REAP_S`, even if cancelled, and return whether the process has ended."""
     pause_s = POLL_S_MIN
     # `move_on_after` has no `shield` argument before trio 0.27.
@@ -90,7 +90,7 @@ async def _ends_soon(process: "WorkerProcess | _Template") -> bool:
     return not process.is_alive
 
 
-def how(status: int) -> str:
+def describe_exit(status: int) -> str:
     """Return a description of an exit status."""
     if status >= 0:
         return f"with status {status}"
@@ -109,7 +109,7 @@ FORK_S_MAX: Final = 10.0
 TEMPLATE_CHECK_S: Final = 0.5
 """How often the main process checks that the process from which workers are forked is running."""
 
-AGAIN_S: Final = 1.0
+REPLACE_DELAY_S: Final = 1.0
 """The delay before the template is replaced after a crash, so that the new worker gets the CPU
 first.
 """
@@ -128,7 +128,7 @@ def end_with_parent(enabled: bool) -> None:
 
 
 @contextlib.contextmanager
-def _adopting() -> Iterator[None]:
+def _as_subreaper() -> Iterator[None]:
     """Adopt descendants whose parent ends, while the context lasts; see prctl(2).
 
     This must be brief, because nobody would reap adopted processes that are not workers.
@@ -154,13 +154,13 @@ class _Template:
             WorkerError: this machine cannot start a process now.
         """
         self._is_loaded = False
-        self._commands, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._commands.setblocking(False)
+        self._command_socket, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._command_socket.setblocking(False)
         # The child imports from this node's copy of the program, which needs these descriptors.
         python, program_fds = child_python("-P")
         command = [*python, "-m", "meshlb.workers"]
-        log_level = log_output.chosen["level"]
-        log_format = log_output.chosen["form"]
+        log_level = log_output.current_options["level"]
+        log_format = log_output.current_options["form"]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         try:
             with child_end:
@@ -171,7 +171,7 @@ class _Template:
                     env=environment,
                 )
         except OSError as error:
-            self._commands.close()
+            self._command_socket.close()
             raise WorkerError(f"cannot start a worker: {error}") from error
 
     @property
@@ -187,7 +187,9 @@ class _Template:
         """
         if not self._is_loaded:
             progress = StartProgress(self._child.pid)
-            self._is_loaded = bool(await _hear(self._commands, LOAD_S_MAX, progress))
+            self._is_loaded = bool(
+                await _receive_first_message(self._command_socket, LOAD_S_MAX, progress)
+            )
 
     async def fork(self) -> WorkerProcess:
         """Return a new worker; call this after `load`.
@@ -199,11 +201,11 @@ class _Template:
         try:
             # The template forks twice, so that the worker is orphaned and this process adopts it.
             # That takes milliseconds; if it were cancelled, it would leave a child behind.
-            with _adopting(), trio.CancelScope(shield=True):
+            with _as_subreaper(), trio.CancelScope(shield=True):
                 with worker_end:
-                    socket.send_fds(self._commands, [b"+"], [worker_end.fileno()])
+                    socket.send_fds(self._command_socket, [b"+"], [worker_end.fileno()])
                 own_end.setblocking(False)
-                (pid,) = _PID.unpack(await _hear(own_end, FORK_S_MAX))
+                (pid,) = _PID.unpack(await _receive_first_message(own_end, FORK_S_MAX))
         except OSError as error:
             own_end.close()
             raise WorkerError(f"cannot start a worker: {error}") from error
@@ -214,12 +216,12 @@ class _Template:
 
     async def reap(self) -> None:
         """Kill the process, and wait for its end; workers that were forked from it continue."""
-        self._commands.close()
+        self._command_socket.close()
         self._child.kill()
-        await _ends_soon(self)
+        await _wait_for_exit(self)
 
 
-async def _hear(
+async def _receive_first_message(
     sock: socket.socket, timeout_s: float, progress: StartProgress | None = None
 ) -> bytes:
     """Return the first message of a child: the template's "loaded", or a worker's PID.
@@ -238,7 +240,7 @@ async def _hear(
             raise WorkerError(f"cannot start a worker: {reason}")
 
 
-class Standby:
+class WorkerSpawner:
     """Starts the workers of one node, by forking a template process that has imported the program.
 
     A spare worker is started before it is needed, as each step of a fork is slow on a busy machine.
@@ -247,19 +249,19 @@ class Standby:
     def __init__(self) -> None:
         self._template: _Template | None = None
         self._spare: WorkerProcess | None = None
-        self._turn = trio.Lock()
-        self._is_to_be_replaced = False
+        self._lock = trio.Lock()
+        self._is_replacement_due = False
 
     async def load(self) -> None:
-        """Import the program in advance, so that `worker` takes milliseconds.
+        """Import the program in advance, so that `take_worker` takes milliseconds.
 
         Raises:
             WorkerError: the import has failed.
         """
-        async with self._turn:
-            await self._load()
+        async with self._lock:
+            await self._load_template()
 
-    async def _load(self) -> _Template:
+    async def _load_template(self) -> _Template:
         """Return the template once it has imported the program; start one if none is running."""
         if self._template is None or not self._template.is_alive:
             await self._reap_template()
@@ -271,13 +273,13 @@ class Standby:
             raise
         return self._template
 
-    async def worker(self) -> WorkerProcess:
+    async def take_worker(self) -> WorkerProcess:
         """Return a worker process that is not set up yet: the spare, or else a new one.
 
         Raises:
             WorkerError: no process can be started.
         """
-        async with self._turn:
+        async with self._lock:
             spare = self._spare
             self._spare = None
             if spare is not None:
@@ -287,54 +289,54 @@ class Standby:
             return await self._fork()
 
     async def _fork(self) -> WorkerProcess:
-        template = await self._load()
+        template = await self._load_template()
         try:
             return await template.fork()
         except WorkerError:
             await self._reap_template()
             raise
 
-    def replace_soon(self) -> None:
-        """Have `keep` start a new template, from which later workers are forked.
+    def replace_template_soon(self) -> None:
+        """Have `maintain` start a new template, from which later workers are forked.
 
         This is done after a crash. All workers that are forked from one template have the same
         memory layout, and an attacker who can crash workers must not be able to discover that
         layout, one crash after another.
         """
-        self._is_to_be_replaced = True
+        self._is_replacement_due = True
 
-    async def keep(self) -> None:
+    async def maintain(self) -> None:
         """Keep a template and a spare worker running, until cancelled."""
         while True:
             await trio.sleep(TEMPLATE_CHECK_S)
-            if not self._has_work():
-                await alarms.until(self._has_work, TEMPLATE_CHECK_S)
+            if not self._needs_maintenance():
+                await alarms.until(self._needs_maintenance, TEMPLATE_CHECK_S)
             try:
-                async with self._turn:
+                async with self._lock:
                     if self._spare is None:
                         self._spare = await self._fork()
                     else:
-                        await self._load()
-                if self._is_to_be_replaced:
-                    await trio.sleep(AGAIN_S)
-                    await self._replace()
+                        await self._load_template()
+                if self._is_replacement_due:
+                    await trio.sleep(REPLACE_DELAY_S)
+                    await self._replace_template()
             except (WorkerError, OSError):  # It is logged when a slot fails to get a worker.
                 await trio.sleep(RETRY_S)
 
-    def _has_work(self) -> bool:
+    def _needs_maintenance(self) -> bool:
         is_loaded = self._template is not None and self._template.is_alive
-        return self._spare is None or self._is_to_be_replaced or not is_loaded
+        return self._spare is None or self._is_replacement_due or not is_loaded
 
-    async def _replace(self) -> None:
+    async def _replace_template(self) -> None:
         """Start a new template; until it is loaded, workers are forked from the old one."""
         # This is the new template until the swap, and then the old one. It is reaped at the end.
         unused_template: _Template | None = _Template()
         try:
             assert unused_template is not None
             await unused_template.load()
-            async with self._turn:
+            async with self._lock:
                 self._template, unused_template = unused_template, self._template
-                self._is_to_be_replaced = False
+                self._is_replacement_due = False
                 # The spare worker has the old template's memory layout, so replace it too.
                 old_spare, self._spare = self._spare, await self._fork()
             if old_spare is not None:

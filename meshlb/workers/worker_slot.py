@@ -27,7 +27,7 @@ from meshlb.workers.table import UNSENT_BYTES_MAX
 from meshlb.workers.table_server import TableServer
 from meshlb.workers.worker_process import WorkerProcess
 
-MESSAGES_PER_TURN_MAX: Final = 64
+MESSAGES_PER_TIME_SLICE_MAX: Final = 64
 """How many messages are handled before other tasks get to run: some milliseconds of work."""
 
 TICK_S: Final = 1.0
@@ -57,43 +57,44 @@ class WorkerSlot:
         table_server: handles the worker's requests for the stick table.
         is_ready: whether the worker is set up.
         is_accepting: whether the worker accepts clients.
-        seen: the serial number of the latest update that the worker has applied; -1 before any.
+        applied_serial: the serial number of the latest update that the worker has applied; -1
+            before any.
         counters: the counters of the worker.
         lag: the lag of the worker's event loop; its maximum includes the slot's former workers.
         restarts: the number of workers that have ended in this slot.
-        fault: the error of the worker's last command; empty if it succeeded.
+        command_error: the error of the worker's last command; empty if it succeeded.
         long_lived_clients: the worker's last count of tunnels and long requests, by local address.
-        obeyed: set once the worker has answered the current command, or has ended.
-        turn: held from sending a command until its answer, so that commands do not overlap.
-        tried: set once the slot's first worker is ready or has ended.
-        vacant: set once the slot is empty and will not be filled again.
+        command_done: set once the worker has answered the current command, or has ended.
+        command_lock: held from sending a command until its answer, so that commands do not overlap.
+        start_attempted: set once the slot's first worker is ready or has ended.
+        retired: set once the slot is empty and will not be filled again.
     """
 
     def __init__(
-        self, number: int, *, on_news: "Callable[[WorkerSlot, messages.News], None]"
+        self, number: int, *, on_message: "Callable[[WorkerSlot, messages.SupervisorMessage], None]"
     ) -> None:
-        """Start without a worker; `on_news` gets the messages that the supervisor handles."""
+        """Start without a worker; `on_message` gets the messages that the supervisor handles."""
         self.number = number
-        self._on_news = on_news
+        self._on_message = on_message
         self.pid: int | None = None
         self.channel: Channel | None = None
         self.table_server: TableServer | None = None
         self.is_ready = self.is_accepting = False
-        self.seen = -1
+        self.applied_serial = -1
         self.counters = WorkerCounters()
-        self._reported: object = None
+        self._packed_counters: object = None
         """The counters as the worker sent them last, so that an equal report is not unpacked again.
         """
         self.lag = LoopLag()
         self.restarts = 0
-        self._silent_ticks = self._disk_ticks = 0
+        self._silent_ticks = self._disk_wait_ticks = 0
         self._command_number = 0
-        self.fault = ""
+        self.command_error = ""
         self.long_lived_clients: dict[str, int] = {}
-        self.obeyed = trio.Event()
-        self.turn = trio.Lock()
-        self.tried = trio.Event()
-        self.vacant = trio.Event()
+        self.command_done = trio.Event()
+        self.command_lock = trio.Lock()
+        self.start_attempted = trio.Event()
+        self.retired = trio.Event()
         self._process: WorkerProcess | None = None
 
     async def run(
@@ -101,7 +102,7 @@ class WorkerSlot:
         process: WorkerProcess,
         *,
         setup: tuple[messages.Setup, list[int]],
-        first: list[messages.Message],
+        initial_messages: list[messages.Message],
         table: StickTable,
         now: Callable[[], float],
     ) -> None:
@@ -110,26 +111,28 @@ class WorkerSlot:
         Args:
             process: a worker that was not set up yet.
             setup: the first message, with its descriptors.
-            first: the messages after that.
+            initial_messages: the messages after that.
             table: the stick table that handles the worker's claims.
             now: reads the stick table's clock.
         """
         channel = Channel(process.sock)
-        table_server = self.table_server = TableServer(table, now, partial(self._answer, channel))
+        table_server = self.table_server = TableServer(
+            table, now, partial(self._send_claim_result, channel)
+        )
         self._process = process
         self.pid = process.pid
         self.channel = channel
-        self._silent_ticks = self._disk_ticks = 0
+        self._silent_ticks = self._disk_wait_ticks = 0
         try:
             channel.put(*setup)
-            for message in first:
+            for message in initial_messages:
                 channel.put(message)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(channel.send_all)
                 while True:
                     for count, message in enumerate(await channel.receive(), 1):
                         self._receive(message, table_server)
-                        if count % MESSAGES_PER_TURN_MAX == 0:
+                        if count % MESSAGES_PER_TIME_SLICE_MAX == 0:
                             await trio.lowlevel.checkpoint()
         except* WorkerGoneError:
             pass  # The worker has closed its socket; the supervisor finds out why.
@@ -144,8 +147,8 @@ class WorkerSlot:
             table_server.close()
             channel.close()
             self.channel = self.table_server = None
-            self.tried.set()
-            self.obeyed.set()
+            self.start_attempted.set()
+            self.command_done.set()
 
     def _receive(self, message: messages.Message, table_server: TableServer) -> None:
         """Handle a message of the worker.
@@ -153,13 +156,13 @@ class WorkerSlot:
         Raises:
             WorkerError: the message is malformed.
         """
-        self._silent_ticks = self._disk_ticks = 0
+        self._silent_ticks = self._disk_wait_ticks = 0
         try:
             self._handle(message, table_server)
         except Exception as error:
-            if isinstance(error, WorkerError) or isinstance(message, messages.Essential):
+            if isinstance(error, WorkerError) or isinstance(message, messages.EssentialMessage):
                 raise
-            report_bug(messages.PART)
+            report_bug(messages.BUG_LABEL)
             if isinstance(message, messages.Claim):  # A client is waiting for the result.
                 self.send(messages.ClaimResult(message.token, None, "internal error"))
 
@@ -170,42 +173,42 @@ class WorkerSlot:
             case messages.CounterReport(counts, lag_s, largest_lag_s):
                 self.lag.note(largest_lag_s)
                 self.lag.note(lag_s)  # This comes second, so that it stays as the latest lag.
-                if counts != self._reported:
+                if counts != self._packed_counters:
                     self.counters = WorkerCounters.unpack(counts)
-                    self._reported = counts
-            case messages.Logged(level, event, fields):
+                    self._packed_counters = counts
+            case messages.LogReport(level, event, fields):
                 recent.add(level, event, fields)
             case messages.BugReport():
                 for bug in message.bugs:
                     bugs.add(bug._replace(last_at=time.monotonic()))
             case messages.Applied(serial):
-                self.seen = serial
-            case messages.Done() | messages.LastingClients():
-                self._note_answer(message)
+                self.applied_serial = serial
+            case messages.Done() | messages.LongLivedCounts():
+                self._on_command_answer(message)
             case messages.Ready():
                 self.is_ready = True
-                self.tried.set()
+                self.start_attempted.set()
             case messages.Accepting():
                 self.is_accepting = True
-                self._on_news(self, message)
-            case _ if isinstance(message, messages.News):
-                self._on_news(self, message)
+                self._on_message(self, message)
+            case _ if isinstance(message, messages.SupervisorMessage):
+                self._on_message(self, message)
             case _:
                 raise WorkerError(f"unexpected message from a worker: {type(message).__name__}")
 
-    def _note_answer(self, answer: messages.Done | messages.LastingClients) -> None:
+    def _on_command_answer(self, answer: messages.Done | messages.LongLivedCounts) -> None:
         if answer.number != self._command_number:
             return  # It is a late answer to an earlier command.
         if isinstance(answer, messages.Done):
-            self.fault = answer.fault
+            self.command_error = answer.fault
         else:
             self.long_lived_clients = answer.counts
-        self.obeyed.set()
+        self.command_done.set()
 
     def send_command(self, command: messages.Message, fds: Sequence[int]) -> None:
-        """Send a command whose answer sets `obeyed`; ignore the answers to earlier commands."""
-        self.fault = ""
-        self.obeyed = trio.Event()
+        """Send a command whose answer sets `command_done`; ignore the answers to earlier commands."""
+        self.command_error = ""
+        self.command_done = trio.Event()
         self._command_number += 1
         self.send(messages.CommandNumber(self._command_number))
         self.send(command, fds)
@@ -231,29 +234,29 @@ class WorkerSlot:
         if self.channel is not None and self.channel.outbox_bytes < UNSENT_BYTES_MAX:
             self.send(messages.CloseRooms(tuple(room_backends)))
 
-    def _answer(self, channel: Channel, answer: messages.ClaimResult) -> None:
+    def _send_claim_result(self, channel: Channel, answer: messages.ClaimResult) -> None:
         # A worker that does not read is killed by the next `send`.
         with contextlib.suppress(WorkerError):
             channel.put(answer)
 
-    def vacate(self) -> None:
+    def on_worker_ended(self) -> None:
         """Reset the slot, because its worker has ended."""
         self.pid = self._process = None
         self.is_ready = self.is_accepting = False
-        self.seen = -1
+        self.applied_serial = -1
         self.counters = WorkerCounters()
-        self._reported = None
+        self._packed_counters = None
         self.lag.note(0.0)
         self.restarts += 1
         # An empty first report voids all that the worker has reported about its rooms.
-        self._on_news(self, RoomReport(is_first=True, rows=()))
+        self._on_message(self, RoomReport(is_first=True, rows=()))
 
     def detach_table(self) -> None:
         """Ignore the worker's requests for the stick table from now on."""
         if self.table_server is not None:
             self.table_server.close()
 
-    def tick(self) -> None:
+    def check_heartbeat(self) -> None:
         """Count a tick of silence, and kill the worker if it seems stuck.
 
         Every message resets the count, and a ready worker sends at least one every second.
@@ -261,9 +264,9 @@ class WorkerSlot:
         self._silent_ticks += 1
         if self.is_ready and self._silent_ticks > USUAL_SILENT_TICKS:
             self.lag.note((self._silent_ticks - USUAL_SILENT_TICKS) * TICK_S)
-            if self.pid and self._disk_ticks < DISK_TICKS_MAX and waits_for_disk(self.pid):
-                self._disk_ticks += 1
-        if self.is_ready and self._silent_ticks - self._disk_ticks > SILENT_TICKS_MAX:
+            if self.pid and self._disk_wait_ticks < DISK_TICKS_MAX and waits_for_disk(self.pid):
+                self._disk_wait_ticks += 1
+        if self.is_ready and self._silent_ticks - self._disk_wait_ticks > SILENT_TICKS_MAX:
             log.error("worker is stuck; killing it", worker=self.number, pid=self.pid)
             self.kill()
 

@@ -74,7 +74,7 @@ def basket(user: int, size_bytes: int) -> str:
 
 
 def generated(sessions: int, size_bytes: int) -> Iterator[tuple[Section, bytes]]:
-    yield Section.CLUSTER, backup.CLUSTER.pack(backup.SavedCluster(HASH_KEY, encode(())))
+    yield Section.CLUSTER, backup.CLUSTER_CODEC.pack(backup.SavedCluster(HASH_KEY, encode(())))
     ends_ms, by = round(time.time() + 86_400) * 1_000, KeySource.HEADER
     for start in range(0, sessions, backup.PAGE_KEYS):
         pins, values = [], []
@@ -84,17 +84,17 @@ def generated(sessions: int, size_bytes: int) -> Iterator[tuple[Section, bytes]]
             pins.append(backup.SavedPin(key, APP, backend, by, 0, ends_ms, 0))
             content = backup.pack_content("string", basket(user, size_bytes).encode())
             values.append(backup.SavedValue(b"\0session:%d" % user, content, ends_ms))
-        yield Section.PINS, backup.PINS.pack(tuple(pins))
-        yield Section.VALUES, backup.VALUES.pack(backup.ValuePage(tuple(values), 0))
+        yield Section.PINS, backup.PINS_CODEC.pack(tuple(pins))
+        yield Section.VALUES, backup.VALUES_CODEC.pack(backup.ValuePage(tuple(values), 0))
 
 
 def fingerprints(path: Path) -> Iterator[int]:
     with path.open("rb") as file:
         for section, record in read_frames(file, KEY):
             if section == Section.PINS:
-                yield from (hash((it.key, it.backend)) for it in backup.PINS.unpack(record))
+                yield from (hash((it.key, it.backend)) for it in backup.PINS_CODEC.unpack(record))
             elif section == Section.VALUES:
-                yield from map(hash, backup.VALUES.unpack(record).values)
+                yield from map(hash, backup.VALUES_CODEC.unpack(record).values)
 
 
 def under_load(mesh: Mesh, node: Node, way: str, root: Path) -> list[float]:

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from meshlb.redis.keys.document import Document, encode
 from meshlb.store import LmdbPins
-from meshlb.store.integrity import DATA, LOCK, OWNER
-from meshlb.store.values.lmdb_values import DIRECTORY, LmdbValues
+from meshlb.store.integrity import DATA_FILE, LOCK_FILE, OWNER_FILE
+from meshlb.store.values.lmdb_values import VALUES_FOLDER, LmdbValues
 from meshlb.wire.seal import Keyring
 from tests.bench.frame import ending, origins
 from tests.peers.harness import tables
@@ -68,15 +68,15 @@ def filled_mesh(root: Path, backends: Sequence[Backend], sessions: int, stores: 
         _copy(kept / "pins", state)
         with closing(LmdbPins(state)) as pins:
             pins.note_contact(time.time())
-        _copy(kept / DIRECTORY, state / DIRECTORY)
-        with closing(LmdbValues(state / DIRECTORY, KEYRING)) as values:
+        _copy(kept / VALUES_FOLDER, state / VALUES_FOLDER)
+        with closing(LmdbValues(state / VALUES_FOLDER, KEYRING)) as values:
             values.save_state((kept / f"{node.name}.vote").read_bytes())
     return mesh
 
 
 def _copy(store: Path, to: Path) -> None:
-    shutil.copytree(store, to, ignore=shutil.ignore_patterns(LOCK))
-    cache_by_pages(to / DATA)
+    shutil.copytree(store, to, ignore=shutil.ignore_patterns(LOCK_FILE))
+    cache_by_pages(to / DATA_FILE)
 
 
 def cache_by_pages(path: Path) -> None:
@@ -101,12 +101,12 @@ def _fill(kept: Path, sessions: int) -> None:
         time.sleep(1)
     models = []
     for number, node in enumerate(mesh.nodes):
-        with closing(LmdbValues(node.folder / "state" / DIRECTORY, KEYRING)) as values:
+        with closing(LmdbValues(node.folder / "state" / VALUES_FOLDER, KEYRING)) as values:
             (kept / f"{node.name}.vote").write_bytes(values.load_state())
             models.append(values.get(b"\0" + key_of(number).encode()))
-    (mesh.nodes[0].folder / "state" / DIRECTORY).rename(kept / DIRECTORY)
-    (kept / DIRECTORY / OWNER).unlink()
-    with closing(LmdbValues(kept / DIRECTORY, KEYRING)) as values:
+    (mesh.nodes[0].folder / "state" / VALUES_FOLDER).rename(kept / VALUES_FOLDER)
+    (kept / VALUES_FOLDER / OWNER_FILE).unlink()
+    with closing(LmdbValues(kept / VALUES_FOLDER, KEYRING)) as values:
         for number in range(sessions):
             model = models[number % len(models)]
             value = encode(Document(value_of(number).encode(), model.value.expires_at_ms - number))

@@ -14,7 +14,7 @@ from typing import Any, Literal, get_args, get_origin
 from meshlb.config import paths
 from meshlb.config.schema import ListenerSettings, PoolSettings
 from meshlb.config.schema.table import Table
-from meshlb.core.protocols.http.placeholders import IN_FIELDS, OF_CERTIFICATE
+from meshlb.core.protocols.http.placeholders import CERTIFICATE_PLACEHOLDERS, IN_FIELDS
 from tests.bench.application import BROWSERS, PAGES
 from tests.bench.https_load import ANY_SIZE, BROWSER, HOST, Load
 from tests.fakes.soap import CLIENT_ID, element, envelope
@@ -506,7 +506,9 @@ def unaccounted(rows: Mapping[str, Row]) -> list[str]:
     missing = [name for name in wanted if name not in used and not f"{name} ".startswith(excused)]
     fields = "".join(line for text in texts for line in text.splitlines() if "headers." in line)
     return missing + [
-        each for each in IN_FIELDS.values if each not in fields and each not in OF_CERTIFICATE
+        each
+        for each in IN_FIELDS.values
+        if each not in fields and each not in CERTIFICATE_PLACEHOLDERS
     ]
 
 

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from meshlb.store.pins.pin_journal import batch_pins
+from meshlb.store.pins.pin_journal import batch_size
 from tests.bench.frame import ending, origins, rows_named
 from tests.bench.scale_tiers import PATIENCE_S, FilledTier, wait_calmly
 from tests.bench.sessions import Clients, clients_of
@@ -162,7 +162,7 @@ def new_pins(clients: Clients, count: int) -> list[Cost]:
     counts = []
     for tier in clients.tiers:
         pins = 0
-        while pins < (batch := batch_pins(tier.size + pins, sys.maxsize)):
+        while pins < (batch := batch_size(tier.size + pins, sys.maxsize)):
             pins = batch
         clients.run(pins // 6, only=tier)  # So many may come while a batch is being written.
         counts.append(pins)

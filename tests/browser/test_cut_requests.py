@@ -75,7 +75,7 @@ async def cut_during(rig: Rig, shop: Shop, path: str, ask: Callable[[], object])
 
     async def cut() -> None:
         await eventually(lambda: path in shop.seen)
-        await cut_addresses(rig.plane, ["127.0.0.1"], delivery_s=0)
+        await cut_addresses(rig.plane, ["127.0.0.1"], delivery_timeout_s=0)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cut)

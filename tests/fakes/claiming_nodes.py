@@ -128,7 +128,7 @@ def connected(stack: ExitStack) -> list[Node]:
             if peer is not node:
                 node.wires.connect(peer.name, peer.wires)
                 node.turns.on_stream_opened(peer.name, BootId(NAMES.index(peer.name) + 1))
-    while any(node.turns.claims.barrier_missing or node.wires.arrived for node in nodes):
+    while any(node.turns.claims.missing_markers or node.wires.arrived for node in nodes):
         for node in nodes:
             node.round(window=0)
     return nodes

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins.claim_machine import ClaimMachine
 from meshlb.core.pins.events import (
+    AppendToLog,
     ClaimDone,
     ClaimStarted,
     Effect,
@@ -14,7 +15,6 @@ from meshlb.core.pins.events import (
     PeerMessages,
     PinMessage,
     Send,
-    Stored,
 )
 from meshlb.core.pins.pin import Pin, Proposal, claim_from_proposal, record_from_pin
 from meshlb.core.pins.slots import SLOTS, SlotMap
@@ -44,7 +44,9 @@ def key_held_by(
 ) -> SessionKey:
     """A key with these holders."""
     slots = SlotMap(owners)
-    slots = [slot for slot in range(SLOTS) if slots.slot_holders(slot) == (primary, backup)]
+    slots = [
+        slot for slot in range(SLOTS) if slots.primary_and_backup_of_slot(slot) == (primary, backup)
+    ]
     return a_key(slot=slots[nth])
 
 
@@ -147,5 +149,5 @@ def announced(effects: list[Effect]) -> list[tuple[SessionKey, str, int]]:
     return [
         (effect.key, effect.pin.backend, effect.pin.rank)
         for effect in effects
-        if isinstance(effect, Stored)
+        if isinstance(effect, AppendToLog)
     ]

@@ -4,14 +4,14 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 from meshlb.cluster.fitness import Fitness, Transport
-from meshlb.core.fitness.checks import ENTRY_DUTIES, Check, Duty, Reading
+from meshlb.core.fitness.checks import CLIENT_TRAFFIC_DUTIES, Check, Duty, Reading
 from meshlb.core.fitness.reports import FITNESS
 from meshlb.core.membership.timings import LAN
 from tests.fakes.mesh import a_member
 from tests.sim.world import World
 
 TICK_S = 0.5
-CLIENT_DUTIES = ENTRY_DUTIES | Duty.REDIS
+CLIENT_DUTIES = CLIENT_TRAFFIC_DUTIES | Duty.REDIS
 
 
 class FitCluster:
@@ -51,7 +51,7 @@ class FitCluster:
         """Change a member in all views."""
         self.members[name] = replace(self.members[name], **changes)
         for node in self.nodes.values():
-            node.view_changed()
+            node.on_view_changed()
 
     def _count_move(self) -> None:
         self.moves += 1
@@ -64,7 +64,7 @@ class FitCluster:
     def _tick(self, name: str) -> None:
         self.world.after(TICK_S, self._tick, name)
         if self.members[name].is_live:
-            self.nodes[name].lagged(self.lag_s[name] * self.rng.expovariate(1))
+            self.nodes[name].on_lag(self.lag_s[name] * self.rng.expovariate(1))
             self.nodes[name].tick()
 
     def fail(self, name: str, *checks: Check, pools: str = "", percent: int = 100) -> None:

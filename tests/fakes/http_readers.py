@@ -11,7 +11,7 @@ import h11
 import httptools
 
 from meshlb.core.protocols.http.fields import (
-    Fault,
+    ErrorFactory,
     backend_fault,
     client_fault,
     find_head_end,
@@ -151,7 +151,7 @@ def llhttp_response(stream: bytes) -> Reading | None:
 
 
 def collect_head(
-    pieces: Iterable[bytes], fault: Fault = client_fault
+    pieces: Iterable[bytes], fault: ErrorFactory = client_fault
 ) -> tuple[bytes, bytes] | None:
     """The first head in a stream, and what follows in its last piece; None: it does not end."""
     buffer = b""

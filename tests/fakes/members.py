@@ -64,7 +64,7 @@ class Member:
         self.turns.buckets.replace(key, pin, None)
 
     def sync(self, peer: str) -> LastComparison | None:
-        return self.turns.repair.sync().get(NodeName(peer))
+        return self.turns.repair.last_comparisons().get(NodeName(peer))
 
 
 class World:

@@ -7,7 +7,7 @@ from meshlb.cluster.transport.broadcasts import Broadcasts, Receipt
 from meshlb.core.fitness.checks import NO_DUTY, Check, Duty
 from meshlb.core.membership.members import Member
 from meshlb.model import Address, BootId, MemberState, NodeName
-from meshlb.wire.messages import POSTED, Broadcast, Payload
+from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, Payload
 from meshlb.wire.topics import Topic
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ class FakeFitness:
         self.offers: dict[Duty, Callable[[], bool]] = {}
         self.offer = self.offers.__setitem__
 
-    def strained(self) -> set[str]:
+    def strained_members(self) -> set[str]:
         return set()
 
     def given_up(self, member: str) -> Duty:
@@ -81,9 +81,9 @@ class FakeMesh:
         """Members die."""
         self.view = [member for member in self.view if member.name not in names]
         for name in names:
-            self._broadcasts.gone(NodeName(name))
+            self._broadcasts.on_member_gone(NodeName(name))
 
     def hear(self, sender: str, topic: Topic[Any], payload: bytes) -> None:
         """A member tells something, in whatever form."""
-        said = Broadcast(POSTED, topic.name, Payload(payload))
+        said = Broadcast(BEST_EFFORT_NUMBER, topic.name, Payload(payload))
         self._broadcasts.receive(NodeName(sender), BootId(1), said)

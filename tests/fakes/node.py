@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from prometheus_client.core import Metric
 
 from meshlb.cluster.transport.broadcasts import Receipt
-from meshlb.cluster.values.replicated_values import ValuesCounters, ValuesRoom
+from meshlb.cluster.values.replicated_values import ValuesCounters, ValueSizeLimits
 from meshlb.core.configuration.acme_schedule import Issuance
 from meshlb.core.fitness.checks import Duty
 from meshlb.core.pins.slots import ClaimCounters
@@ -25,12 +25,12 @@ from meshlb.errors import AdminError, ConfigError, UpgradeError
 from meshlb.logs.recent_events import RecentEvents
 from meshlb.model import BackendName, BackendState, ClusterSecret, KeyId, MemberState, PoolName
 from meshlb.monitoring.events import event_views
-from meshlb.monitoring.findings.earlier_releases import of_sentences
+from meshlb.monitoring.findings.earlier_releases import findings_from_legacy_status
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.prometheus.exposition import make_registry
 from meshlb.monitoring.prometheus.metrics import current_metrics
-from meshlb.monitoring.rules.all_rules import findings_of
+from meshlb.monitoring.rules.all_rules import evaluate_rules
 from meshlb.net.loop_lag import LoopLag
 from meshlb.views import (
     BackendView,
@@ -75,7 +75,7 @@ SYNC = {"lb-2": SyncView(age_s=3.0, differing_keys=0)}
 THREE_VALUES = SimpleNamespace(
     count=3,
     size_bytes=300,
-    room=ValuesRoom(total_bytes=1_000, value_bytes=100),
+    size_limits=ValueSizeLimits(total_bytes=1_000, value_bytes=100),
     counters=ValuesCounters(refused=Counter(OOM=2)),
     degraded=None,
 )
@@ -129,8 +129,8 @@ def _proxy_counters() -> ProxyCounters:
 def _config_parts() -> SimpleNamespace:
     issuance, dates = Issuance(ends_ms=5_000, failures=1), SimpleNamespace(ends={})
     return SimpleNamespace(
-        pushing=None,
-        reloader=SimpleNamespace(succeeded=2, failed=1, last_failure=None, dates=dates),
+        pusher=None,
+        reloader=SimpleNamespace(succeeded=2, failed=1, last_failure=None, certificate_dates=dates),
         kubernetes=SimpleNamespace(fault="", rejected_count=0, gateway_rejected_count=0),
         certificates=SimpleNamespace(known=lambda: [(("shop.example",), issuance)]),
     )
@@ -139,10 +139,10 @@ def _config_parts() -> SimpleNamespace:
 class NoConfirmations:
     """Adds nothing to the answers of commands, like a node of release 0.3."""
 
-    def before_change(self) -> None:
+    def snapshot(self) -> None:
         return None
 
-    async def of_change(self, *change: object) -> dict[str, object]:
+    async def confirm_change(self, *change: object) -> dict[str, object]:
         return {}
 
 
@@ -207,7 +207,7 @@ class FakeNode:
             monitor=SimpleNamespace(
                 status=self.status,
                 members=self.members,
-                details=SimpleNamespace(added_to=self.with_details),
+                member_details=SimpleNamespace(added_to=self.with_details),
                 events=self.events,
                 traffic=self.traffic,
                 cluster_traffic=SimpleNamespace(view=self.cluster_traffic),
@@ -218,7 +218,7 @@ class FakeNode:
             ),
             confirmations=NoConfirmations(),
             find_routes=self.routes,
-            inviter=SimpleNamespace(invitation=self.invitation, turn=None),
+            inviter=SimpleNamespace(encrypted_files=self.invitation, thread_limiter=None),
             keys=self.keys,
             metrics=make_registry(self.metrics),
             audit_log=SimpleNamespace(note=lambda request, body, by: None),
@@ -238,7 +238,7 @@ class FakeNode:
             for pool, names in self.backend_names().items()
         }
         for pool in pools.values():
-            pool.partners, pool.sharing = (), lambda backend, pool=pool: [pool]
+            pool.partners, pool.pools_sharing_backend = (), lambda backend, pool=pool: [pool]
             pool.has_rooms = False
         members = [
             SimpleNamespace(name=each.name, state=MemberState[each.state.upper()])
@@ -262,7 +262,7 @@ class FakeNode:
             config=SimpleNamespace(
                 pushing=self,
                 reloader=SimpleNamespace(
-                    reload=self.reload, warnings=(), dates=SimpleNamespace(lifetimes=())
+                    reload=self.reload, warnings=(), certificate_dates=SimpleNamespace(lifetimes=())
                 ),
             ),
             serving=SimpleNamespace(
@@ -274,7 +274,9 @@ class FakeNode:
     def status(self) -> StatusView:
         facts = self._facts()
         status, members = asdict(facts), [asdict(each) for each in self.members()]
-        found = findings_of(evidence_from(status, members, NOW, list(of_sentences(status))))
+        found = evaluate_rules(
+            evidence_from(status, members, NOW, list(findings_from_legacy_status(status)))
+        )
         found = Incidents({}).update([*self.more_findings, *found], now=NOW, uptime_s=0)
         return replace(facts, findings=tuple(each.view() for each in found))
 
@@ -355,7 +357,7 @@ class FakeNode:
                 began_at=1_767_323_045.678,
                 members=("lb-2",),
                 is_over=True,
-                moved=self.moves,
+                moved_count=self.moves,
                 moves=(move,) * self.moves,
             ),
         )
@@ -471,7 +473,7 @@ class FakeNode:
                 counters=MeshCounters(datagrams_refused=Counter(seal=3)),
                 pins=SimpleNamespace(
                     claims=SimpleNamespace(counters=ClaimCounters()),
-                    healed_partitions=SimpleNamespace(count=0, moved=0),
+                    healed_partitions=SimpleNamespace(count=0, moved_count=0),
                     repair=SimpleNamespace(sync=lambda: sync),
                 ),
                 clock=SimpleNamespace(now=lambda: 3.5),
@@ -479,27 +481,30 @@ class FakeNode:
                 members=list,
                 is_quorate=self.quorate,
                 best_effort=SimpleNamespace(missed=0),
-                fitness=SimpleNamespace(given_up=lambda name: Duty.DNS, moves={Duty.DNS: 1}),
+                fitness=SimpleNamespace(given_up=lambda name: Duty.DNS, duty_changes={Duty.DNS: 1}),
             ),
             addresses=SimpleNamespace(
                 holders=lambda: {"10.0.0.101": "lb-1"},
                 held_for_s=lambda: {"10.0.0.101": 60.0},
-                taken=1,
+                takeover_count=1,
             ),
             upgrader=SimpleNamespace(failed_at=None),
             config=_config_parts(),
             store=SimpleNamespace(
-                counts=lambda: {(POOL, "s1"): 1}, degraded=None, unwritten=0, forgotten=0
+                counts=lambda: {(POOL, "s1"): 1},
+                degraded_reason=None,
+                uncommitted_count=0,
+                dropped_pins=0,
             ),
             ports=SimpleNamespace(
                 redis=IDLE_REDIS,
                 values=SimpleNamespace(shared=THREE_VALUES),
-                names=SimpleNamespace(outcomes={"answered": 4}),
+                name_server=SimpleNamespace(outcomes={"answered": 4}),
                 earlier_outcomes={},
             ),
         )
         verdict = SimpleNamespace(current=lambda names_this_node: self.more_findings)
-        lost_clients = SimpleNamespace(known=90, told=40)
+        lost_clients = SimpleNamespace(known_client_count=90, notified_count=40)
         return current_metrics(own, verdict, SimpleNamespace(progress=None), lost_clients)
 
     async def unpin(self, pool: PoolName, key: str) -> bool:
@@ -595,7 +600,7 @@ class FakeNode:
     async def push(
         self,
         content: bytes,
-        beside: Mapping[str, bytes],
+        attachments: Mapping[str, bytes],
         *,
         by: str,
         is_forced: bool,
@@ -604,7 +609,7 @@ class FakeNode:
     ) -> PushView:
         if self.faults:
             raise AdminError(422, "faulty_configuration", "not pushed", faults=self.faults)
-        self.pushed, self.brought = (content, by, is_forced, is_for_upgrade), dict(beside)
+        self.pushed, self.brought = (content, by, is_forced, is_for_upgrade), dict(attachments)
         return PushView(number=7, taken_by=("lb-1", "lb-2"), waiting_for=(), away=self.away)
 
     async def upgrade(self) -> NextProcess:

@@ -17,5 +17,5 @@ def killed(store: LmdbPins, to: Path) -> Path:
     to.mkdir()
     for name in ("data.mdb", "journal", "journal.bridge"):
         shutil.copy(store.environment.directory / name, to)
-    (to / integrity.CLEAN).write_bytes(integrity._fingerprint(to))
+    (to / integrity.CLEAN_FILE).write_bytes(integrity._fingerprint(to))
     return to

@@ -19,7 +19,7 @@ def main() -> None:
     parser.add_argument("--stops-half-way", action="store_true")
     arguments = parser.parse_args()
     if arguments.map_bytes:
-        reading.MAP_BYTES_FIRST = arguments.map_bytes  # type: ignore[misc]  # an old, small file
+        reading.INITIAL_MAP_BYTES = arguments.map_bytes  # type: ignore[misc]  # an old, small file
     reader = reading.PinReader(
         arguments.directory, changes=(lambda: 1) if arguments.count_stands_still else None
     )
@@ -27,7 +27,7 @@ def main() -> None:
     for line in sys.stdin:
         pin = reader.get(SessionKey(bytes.fromhex(line)))
         if arguments.stops_half_way:
-            held.append(reader._begin())
+            held.append(reader._begin_transaction())
         print("none" if pin is None else f"{pin.backend} {pin.epoch}", flush=True)
 
 

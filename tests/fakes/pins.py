@@ -8,7 +8,7 @@ from meshlb.core.pins.digest import Buckets
 from meshlb.core.pins.pin import NEVER, NO_BACKEND, Pin, Proposal
 from meshlb.core.pins.quota import PinQuota
 from meshlb.model import BackendName, KeySource, NodeName, PoolName, SessionKey
-from meshlb.store.pins.bulk import PackedRun, RunTranslator, cut
+from meshlb.store.pins.bulk import PackedRun, RunTranslator, make_run
 from meshlb.store.pins.names import NameNumbers
 from meshlb.store.pins.packing import pack, unpack
 from meshlb.wire.limits import RUN_PINS_MAX
@@ -109,7 +109,7 @@ class DictStore(dict[SessionKey, Pin]):
 
     def pack_run(self, after: SessionKey | None) -> PackedRun:
         page = [(key, pack(pin, self.names)) for key, pin in self.scan(after, self.run_pins)]
-        return cut(page, is_end=len(page) < self.run_pins)
+        return make_run(page, is_end=len(page) < self.run_pins)
 
     def incoming(self) -> "DictCopy":
         return DictCopy(self.names, self.use)
@@ -119,7 +119,7 @@ class DictStore(dict[SessionKey, Pin]):
         self.before = dict(self)
         self.clear()
         self.update(records)
-        self.buckets.restart(checksums)
+        self.buckets.reset(checksums)
 
     @property
     def has_replaced(self) -> bool:
@@ -145,15 +145,15 @@ class DictCopy(IncomingCopy):
     ) -> None:
         self._names, self._use = names, use
         self._translator = RunTranslator(names)
-        self._records: dict[SessionKey, Pin] = {}
+        self._record_count: dict[SessionKey, Pin] = {}
 
     def add(self, run: TableRun, now: float) -> None:
         for key, value in self._translator.translate(run, now):
-            assert not self._records or key > next(reversed(self._records))
-            self._records[SessionKey(key)] = unpack(value, self._names)
+            assert not self._record_count or key > next(reversed(self._record_count))
+            self._record_count[SessionKey(key)] = unpack(value, self._names)
 
     def activate(self) -> None:
-        self._use(self._records, self._translator.checksums)
+        self._use(self._record_count, self._translator.checksums)
 
     def abandon(self) -> None:
         """Nothing of it is anywhere."""

@@ -5,7 +5,7 @@ from itertools import pairwise
 import trio
 
 from meshlb.redis.clients.client import ClientState
-from meshlb.redis.commands.answering import answer, call_of
+from meshlb.redis.commands.dispatch import execute_and_encode, look_up_call
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol.resp import RESP2, ReplyDialect
 from meshlb.redis.pubsub.hub import Hub
@@ -18,7 +18,7 @@ PATIENCE_S = 120
 def nobody() -> Hub:
     """The hub of a node that stands alone; until the test ends, it continues its long work."""
     hub = Hub(lambda topic, *payloads, to=None: None)
-    trio.lowlevel.spawn_system_task(hub.turns.run)
+    trio.lowlevel.spawn_system_task(hub.jobs.run)
     return hub
 
 
@@ -28,8 +28,8 @@ class RedisClient:
     def __init__(self, values: ValuesInMemory | None = None, hub: Hub | None = None) -> None:
         hub = hub or nobody()
         keyspace = Keyspace(Commits(values or ValuesInMemory()), hub)
-        keyspace.listen()
-        self._turns = hub.turns
+        keyspace.register_callbacks()
+        self._turns = hub.jobs
         self.sent: list[bytes] = []
         self.client = ClientState(hub, keyspace, number=1, password=None, send=self.sent.append)
 
@@ -42,7 +42,7 @@ class RedisClient:
     async def ask(self, *words: str | bytes | int) -> bytes:
         request = [word if isinstance(word, bytes) else str(word).encode() for word in words]
         with trio.move_on_after(PATIENCE_S):
-            reply = await answer(self.client, call_of(self.client, request))
+            reply = await execute_and_encode(self.client, look_up_call(self.client, request))
             while not self._turns.is_idle:  # Subscribers get their messages before a test looks.
                 await trio.lowlevel.checkpoint()
             return reply

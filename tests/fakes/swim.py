@@ -16,7 +16,7 @@ from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.timings import LAN
 from meshlb.model import Address, BootId, MemberState, NodeName
 from meshlb.wire.messages import MemberUpdate, Message
-from meshlb.wire.versions import OURS
+from meshlb.wire.versions import OUR_VERSIONS
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
 
@@ -37,9 +37,9 @@ def told(
         "state": state,
         "synced": False,
         "reporter": NodeName(name),
-        "version_min": OURS.lowest,
-        "version_max": OURS.highest,
-        "features": int(OURS.features),
+        "version_min": OUR_VERSIONS.lowest,
+        "version_max": OUR_VERSIONS.highest,
+        "features": int(OUR_VERSIONS.features),
     }
     return MemberUpdate(**{**defaults, **fields})
 

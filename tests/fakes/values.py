@@ -61,7 +61,7 @@ class ValuesInMemory(SharedValues):
     def delete_hidden(self, key: bytes) -> None:
         """Do nothing, because the time is never a guess here."""
 
-    def known(self, key: bytes) -> Value | None:
+    def read_locally(self, key: bytes) -> Value | None:
         self._is_known = not self._is_known
         return self._live(key) if self._is_known else None
 

@@ -7,11 +7,11 @@ from itertools import permutations
 from typing import Any, Literal, TypeVar
 
 from meshlb.core.consensus.agreement import Agreement
-from meshlb.core.consensus.electorate import ALONE_AFTER_S, CONSIDER_S
+from meshlb.core.consensus.electorate import CHECK_EVERY_S, MINORITY_AFTER_S
 from meshlb.core.consensus.events import (
-    ChangeAsked,
     ChangeDone,
     ChangeFailed,
+    ChangeRequested,
     Effect,
     Event,
     MembersChanged,
@@ -57,7 +57,7 @@ class Cluster:
         self.members: dict[NodeName, Agreement] = {}
         self.sent: list[ValuesMessage] = []
         self.effects: list[tuple[NodeName, Effect]] = []
-        self._untold = defaultdict[NodeName, deque[Effect]](deque)
+        self._peers_awaiting_state = defaultdict[NodeName, deque[Effect]](deque)
         self.deaf = ""
         self.now = 0.0
         self.zones, self._witnesses, self._founders = zones, witnesses, len(names)
@@ -89,7 +89,7 @@ class Cluster:
         for name, peer in self._across_the_cut():
             self.tell(name, PeerLost(peer))
         self._tell_who_lives()
-        self.run(ALONE_AFTER_S + CONSIDER_S)
+        self.run(MINORITY_AFTER_S + CHECK_EVERY_S)
 
     def heal(self) -> None:
         pairs, self._minority = self._across_the_cut(), ""
@@ -105,7 +105,9 @@ class Cluster:
         self._tell_who_lives()
         for name, peer in pairs:  # Both ends know of a stream before a message arrives.
             if self._are_together(name, peer):
-                self._untold[name] += self.members[name].receive(PeerConnected(peer), self.now)
+                self._peers_awaiting_state[name] += self.members[name].receive(
+                    PeerConnected(peer), self.now
+                )
         for name, _ in pairs:
             self.carry(name, [])
 
@@ -121,7 +123,7 @@ class Cluster:
     def begin(self, name: str, key: bytes, change: Change[Any], **options: Any) -> int:
         """Ask a member for a change; return the token for `answer`."""
         token = self._token = self._token + 1
-        self.tell(NodeName(name), ChangeAsked(token, key, change, **options))
+        self.tell(NodeName(name), ChangeRequested(token, key, change, **options))
         return token
 
     def answer(self, token: int) -> Any:
@@ -179,7 +181,7 @@ class Cluster:
 
     def carry(self, name: NodeName, effects: list[Effect]) -> None:
         """Carry out a member's effects, after its earlier ones: a stream keeps its order."""
-        untold = self._untold[name]
+        untold = self._peers_awaiting_state[name]
         untold += effects
         while untold:
             effect = untold.popleft()

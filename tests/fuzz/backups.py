@@ -37,11 +37,11 @@ BODIES = {
 
 
 def frames() -> Iterator[tuple[bytes, bytes]]:
-    yield Section.CLUSTER, backup.CLUSTER.pack(CLUSTER)
-    yield Section.PINS, backup.PINS.pack((PIN,))
+    yield Section.CLUSTER, backup.CLUSTER_CODEC.pack(CLUSTER)
+    yield Section.PINS, backup.PINS_CODEC.pack((PIN,))
     for kind, body in BODIES.items():
         value = backup.SavedValue(b"\3" + kind.encode(), backup.pack_content(kind, body), 2**42)
-        yield Section.VALUES, backup.VALUES.pack(backup.ValuePage((value,), 2**40))
+        yield Section.VALUES, backup.VALUES_CODEC.pack(backup.ValuePage((value,), 2**40))
 
 
 def is_accepted(content: bytes) -> bool:

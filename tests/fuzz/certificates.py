@@ -46,8 +46,8 @@ def check(given: bytes, ours: Callable[[bytes], CertificateNames] = read_names) 
         assert attributes == [(each.oid.dotted_string, each.value) for each in other]
     if alternatives is not None:
         kinds = tuple(map(type, ALTERNATIVES))
-        assert len(read.alternatives) == sum(isinstance(each, kinds) for each in alternatives)
-        hosts = [name for kind, name in read.alternatives if kind == "DNS"]
+        assert len(read.alt_names) == sum(isinstance(each, kinds) for each in alternatives)
+        hosts = [name for kind, name in read.alt_names if kind == "DNS"]
         assert hosts == alternatives.get_values_for_type(x509.DNSName)
 
 

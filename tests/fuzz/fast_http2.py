@@ -123,7 +123,7 @@ def decoded(decoder: Decoder, block: bytes) -> object:
 
 
 def table_of(decoder: Decoder) -> object:
-    return decoder._table, decoder._table_bytes, decoder._room_bytes
+    return decoder._table, decoder._table_bytes, decoder._table_bytes_max
 
 
 def seeds() -> Iterator[bytes]:

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from meshlb.core.affinity.cookie import without_replacing
+from meshlb.core.affinity.cookie import drop_conflicting_line
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.protocols.http.fields import find_head_end, find_response_end
 from meshlb.core.protocols.http.framing import BodyKind, ChunkedReader
@@ -23,11 +23,18 @@ from meshlb.core.protocols.http2.hpack import encode
 from meshlb.core.protocols.http2.translation import field_list
 from meshlb.core.protocols.tls.names_and_tickets import offers_ticket
 from meshlb.model import KeySource, StickyBy
-from meshlb.proxy.decision_cache.decisions import packed_names
-from meshlb.proxy.fast_path.session_questions import UnparsedHead
+from meshlb.proxy.decision_cache.decisions import pack_cookie_names
+from meshlb.proxy.fast_path.session_callbacks import LazyRequestHead
 from meshlb.proxy.logs.access_line import escaped
-from meshlb.proxy.plans.facts import READERS, Escape, Fact, Piece, fact_of_rule, key_template
-from meshlb.proxy.route_parts.place import host_of
+from meshlb.proxy.plans.facts import (
+    FACT_READERS,
+    Escape,
+    Fact,
+    Piece,
+    cache_key_template,
+    fact_of_rule,
+)
+from meshlb.proxy.route_parts.host_path import host_of
 from tests.native.building import hook
 
 fill = hook("fill")
@@ -133,14 +140,14 @@ def check(given: bytes, read: ReadRequest = read_request) -> None:
 
 def check_request(chunk: bytes, read: ReadRequest = read_request) -> bool:
     """Compare the readings of a request; returns whether it is a usual one."""
-    ours = read(chunk, packed_names(COOKIES))
+    ours = read(chunk, pack_cookie_names(COOKIES))
     if ours is None:
         return False
     forward, host, lb_cookies, body, is_over, is_chunked, left_bytes, is_last = ours
     end = find_head_end(chunk, limit=len(chunk), scanned=0)
     assert body == chunk[end:]
     request = RequestParser(head_bytes_max=end, drop_cookies=COOKIES).parse(chunk[:end])
-    assert forward == request.line + request.forward + request.upgrade_forward
+    assert forward == request.line + request.lines_to_forward + request.upgrade_lines
     assert request.websocket == bool(request.upgrade)
     assert (host, lb_cookies) == (request.host, b";".join(request.lb_cookies))
     assert request.minor == 1 or is_last
@@ -152,7 +159,9 @@ def check_request(chunk: bytes, read: ReadRequest = read_request) -> bool:
         assert is_over == (not left_bytes)
         assert len(body) + left_bytes == request.body.length
     assert request.keep_alive is not is_last
-    assert not any((request.expect_continue, request.is_final_recipient, request.logs_in))
+    assert not any(
+        (request.expect_continue, request.is_final_recipient, request.authenticates_connection)
+    )
     return True
 
 
@@ -166,7 +175,7 @@ def check_switch(chunk: bytes) -> bool:
     protocol = agreed_protocols(b"websocket", response.field(b"upgrade"))
     assert response.begins_tunnel
     assert protocol
-    lines = response.line + response.forward
+    lines = response.line + response.lines_to_forward
     assert ours == b"%bConnection: Upgrade\r\nUpgrade: %b\r\n\r\n%b" % (
         lines,
         protocol,
@@ -177,14 +186,14 @@ def check_switch(chunk: bytes) -> bool:
 
 def check_facts(head: bytes, lb_cookies: bytes, request: RequestHead) -> None:
     """Both read the same facts in `head`, and escape them alike."""
-    unparsed = UnparsedHead(
+    unparsed = LazyRequestHead(
         RequestParser(head_bytes_max=len(head), drop_cookies=COOKIES), head, lb_cookies
     )
     for piece in SESSION_FACTS:
-        value = READERS[piece.fact](piece.argument, request, ADDRESS)
-        assert READERS[piece.fact](piece.argument, unparsed, ADDRESS) == value
+        value = FACT_READERS[piece.fact](piece.argument, request, ADDRESS)
+        assert FACT_READERS[piece.fact](piece.argument, unparsed, ADDRESS) == value
         expected = b"k\n" + (b"\n" if value is None else value + b"\r\n")
-        ours = fill(key_template(b"k", [piece]), head, lb_cookies, ADDRESS)
+        ours = fill(cache_key_template(b"k", [piece]), head, lb_cookies, ADDRESS)
         assert ours == expected or (ours is None and head.lower().count(b"\ncookie:") > 1)
     agent = request.field(b"user-agent") or b""
     for piece, expected in (
@@ -219,15 +228,20 @@ def check_response(chunk: bytes, cut: int = 0, *, is_head: bool = False) -> bool
     response = ResponseParser().parse(chunk[:end], method=method)
     body, kind = chunk[end:], response.body.kind
     if kind is BodyKind.CLOSE:
-        response = response.in_chunks
-    head = response.line + response.forward + (b"" if response.is_dated else date_line(AT_S))
+        response = response.chunked_copy
+    head = (
+        response.line + response.lines_to_forward + (b"" if response.has_date else date_line(AT_S))
+    )
     assert forward == b"%b\r\n%b" % (head, body)
     assert last[0] == b"%bConnection: close\r\n\r\n%b" % (head, body)
     first = read_response(pieces, is_head, False, AT_S, COOKIE_LINE)
-    added = without_replacing(COOKIE_LINE, response.forward) + response.guard()
-    added += head.removeprefix(response.line + response.forward)
+    added = (
+        drop_conflicting_line(COOKIE_LINE, response.lines_to_forward)
+        + response.cache_control_for_cookie()
+    )
+    added += head.removeprefix(response.line + response.lines_to_forward)
     assert first is not None
-    assert first[0] == b"%b%b%b\r\n%b" % (response.line, response.forward, added, body)
+    assert first[0] == b"%b%b%b\r\n%b" % (response.line, response.lines_to_forward, added, body)
     fields = [(b":status", b"%d" % status), *field_list(head.removeprefix(response.line))]
     assert write_block(head + b"\r\n") == encode(fields)
     assert (status, body_bytes) == (response.status, len(body))
@@ -250,7 +264,7 @@ def check_chunks(body: bytes, left_bytes: int, *, is_over: bool, is_response: bo
     """Python reads the same in the `body` that has come, and goes on from there."""
     reader: Any = ChunkedReader(is_response=is_response)
     assert reader.feed(body) == (len(body), is_over)
-    assert reader.forwarded(body) == body
+    assert reader.bytes_to_forward(body) == body
     if not is_over:
         rest = b"x" * (left_bytes - 2) + b"\r\n" if left_bytes else b""
         rest += b"1\r\ny\r\n0\r\n\r\n"

@@ -10,8 +10,8 @@ Input: a byte that says what it is (see `Kind`), then a stream that begins with 
 
 from collections.abc import Callable, Iterator
 
-from meshlb.core.protocols.http.fields import Fault, backend_fault, client_fault
-from meshlb.core.protocols.http.forwarded import elements_from_the_last
+from meshlb.core.protocols.http.fields import ErrorFactory, backend_fault, client_fault
+from meshlb.core.protocols.http.forwarded import forwarded_elements_reversed
 from meshlb.core.protocols.http.framing import Body, BodyError, BodyKind, ChunkedReader
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.protocols.http.response import ResponseParser
@@ -75,7 +75,7 @@ def check_values(value: bytes) -> None:
         again = read_set_cookie(b"%b=%b;secure;path=/" % (cookie.name, cookie.value), now=0)
         assert again is not None
         assert (again.name, again.value) == (cookie.name, cookie.value), "not as it came"
-    last = next(elements_from_the_last(value + b", for=proxy"))
+    last = next(forwarded_elements_reversed(value + b", for=proxy"))
     assert last == {b"for": b"proxy"}, "a client hides what its proxy says"
 
 
@@ -113,7 +113,7 @@ def agree(ours: Reading, *theirs: Reading | None) -> None:
         assert reading == ours, "framed differently"
 
 
-def in_pieces(stream: bytes, size: int, fault: Fault) -> object:
+def in_pieces(stream: bytes, size: int, fault: ErrorFactory) -> object:
     """What is made of a stream that comes in pieces of `size`."""
     pieces = [stream[start : start + size] for start in range(0, len(stream), size or 1)]
     try:
@@ -138,7 +138,7 @@ def in_pieces(stream: bytes, size: int, fault: Fault) -> object:
     return head, position, ended, chunks.payload()
 
 
-def body_of(head: bytes, fault: Fault) -> Body:
+def body_of(head: bytes, fault: ErrorFactory) -> Body:
     if fault is client_fault:
         return RequestParser().parse(head).body
     return ResponseParser().parse(head, method=b"GET").body
@@ -151,7 +151,12 @@ def sent_upstream(stream: bytes) -> bytes | None:
     request = RequestParser(drop_cookies=[b"a"]).parse(found[0])
     if request.websocket:
         return None
-    return request.line + request.forward + b"\r\n" + body_that_goes_on(request.body, found[1])
+    return (
+        request.line
+        + request.lines_to_forward
+        + b"\r\n"
+        + body_that_goes_on(request.body, found[1])
+    )
 
 
 def sent_downstream(stream: bytes) -> bytes | None:
@@ -161,13 +166,13 @@ def sent_downstream(stream: bytes) -> bytes | None:
     response = ResponseParser().parse(found[0], method=b"GET")
     if response.body.kind is BodyKind.CLOSE or response.status == 101:
         return None
-    return response.kept + body_that_goes_on(response.body, found[1], is_response=True)
+    return response.keep_alive_head + body_that_goes_on(response.body, found[1], is_response=True)
 
 
 def body_that_goes_on(body: Body, rest: bytes, *, is_response: bool = False) -> bytes:
     if body.kind is BodyKind.CHUNKED:
         chunks = ChunkedReader(is_response=is_response)
-        return chunks.forwarded(rest[: chunks.feed(rest)[0]])
+        return chunks.bytes_to_forward(rest[: chunks.feed(rest)[0]])
     return rest[: body.length]
 
 

@@ -6,7 +6,7 @@ Input: a byte with the size of the pieces, and the body.
 import json
 from collections.abc import Iterator
 
-from meshlb.core.affinity.issued_session_ids import ANSWER_BYTES_MAX
+from meshlb.core.affinity.issued_session_ids import SCANNED_BYTES_MAX
 from meshlb.core.affinity.json_ids import ID_BYTES_MAX, IdOutcome, JsonIdReader
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import StickyBy
@@ -44,7 +44,7 @@ def check(given: bytes) -> None:
         return
     if not 0 < len(expected) <= ID_BYTES_MAX:
         assert isinstance(found, IdOutcome)
-    elif len(body) <= ANSWER_BYTES_MAX:
+    elif len(body) <= SCANNED_BYTES_MAX:
         assert found == expected
 
 

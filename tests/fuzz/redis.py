@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.clients.connection import REQUEST_LIMITS
-from meshlb.redis.commands.answering import answer, call_of
+from meshlb.redis.commands.dispatch import execute_and_encode, look_up_call
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol.resp import Request, RequestError, RequestReader
 from meshlb.redis.pubsub.hub import Hub
@@ -67,7 +67,7 @@ def read(reply: bytes, at: int = 0) -> int:
 
 async def reply_to(client: ClientState, request: Request) -> bytes:
     """What a connection answers."""
-    return await answer(client, call_of(client, request))
+    return await execute_and_encode(client, look_up_call(client, request))
 
 
 def check(given: bytes, reply_to: Answer = reply_to) -> None:

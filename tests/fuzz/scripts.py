@@ -14,7 +14,7 @@ from meshlb.redis.keys.changes import CommandError
 from meshlb.redis.protocol.replies import Reply
 from meshlb.redis.scripts.library import script_of
 from meshlb.redis.scripts.runner import run as run_script
-from meshlb.redis.turns import in_turns
+from meshlb.redis.time_slices import run_in_time_slices
 from tests.runtime.redis.key_transcripts import SCRIPTS
 
 WORDS = (
@@ -49,7 +49,7 @@ def run(script: bytes) -> Reply:
         return [*request, None, len(request)]
 
     steps = run_script(script_of(script), [b"a"], [b"1", b"x", b"2.5"], 0, call)
-    return trio.run(in_turns, steps)
+    return trio.run(run_in_time_slices, steps)
 
 
 def check(given: bytes, run: Run = run) -> None:

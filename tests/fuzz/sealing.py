@@ -51,7 +51,7 @@ class Opener(Protocol):
 def opener() -> DatagramOpener:
     made = DatagramOpener(Keyring(SECRETS), label=LABEL)
     made.introduce(*PROVEN)
-    made.prove(*PROVEN, counter=0)
+    made.mark_proven(*PROVEN, counter=0)
     made.introduce(*INTRODUCED)
     return made
 

@@ -11,7 +11,7 @@ import quopri
 from collections.abc import Iterator
 
 from meshlb.core.protocols.http.request import RequestParser
-from meshlb.core.protocols.http.soap import ROUNDS_MAX, SoapHeaderReader, soap_scanner
+from meshlb.core.protocols.http.soap import PARSE_CALLS_MAX, SoapHeaderReader, soap_scanner
 from meshlb.errors import DownstreamError
 from tests.fakes.soap import CLIENT_ID, SOAP_12, dime, element, envelope, part, reply_to
 from tests.native.building import hook
@@ -104,7 +104,7 @@ def check(given: bytes) -> None:
     if not body:
         return
     compare_with_c(body)
-    size = 1 + given[0] + 2 * len(body) // ROUNDS_MAX
+    size = 1 + given[0] + 2 * len(body) // PARSE_CALLS_MAX
     try:
         key = read(content_type, body, len(body))[0]
     except DownstreamError:

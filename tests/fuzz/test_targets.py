@@ -85,7 +85,7 @@ def finds_a_fault(target: ModuleType, fault: object) -> bool:
 
 
 def test_the_target_of_certificates_notices_names_that_are_left_out() -> None:
-    assert finds_a_fault(certificates, lambda der: read_names(der)._replace(alternatives=[]))
+    assert finds_a_fault(certificates, lambda der: read_names(der)._replace(alt_names=[]))
 
 
 def test_the_target_of_the_codec_notices_a_reader_that_is_too_lenient() -> None:

@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import cache
 
-from meshlb.upstream.session_meter import RUN_SAMPLES
+from meshlb.upstream.session_meter import SAMPLES_PER_BURST
 from tests.gate.clients import Browser, WebSocket
 from tests.gate.cluster import KEYED_PATH, Cluster
 
@@ -86,7 +86,7 @@ def session(cluster: Cluster) -> float:
 def _unsampled_browser(cluster: Cluster) -> Browser:
     """Return a browser that has used up the samples which the node takes until its clock moves."""
     browser = Browser(cluster.lockstep, cluster.counted.port)
-    for _ in range(RUN_SAMPLES):
+    for _ in range(SAMPLES_PER_BURST):
         browser.request()
     return browser
 

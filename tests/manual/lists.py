@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from meshlb.kubernetes.translation import config_map
 from meshlb.kubernetes.translation.annotations import TABLE, Treatment
 from meshlb.monitoring.prometheus.metrics import FAMILIES
-from meshlb.redis.commands import answering
+from meshlb.redis.commands import dispatch
 from tests.manual.markdown import listed, table
 
 REDIS_GROUPS = {
@@ -31,10 +31,10 @@ def metrics() -> str:
 
 def redis_commands() -> str:
     groups = {
-        group: sorted(name for module in modules for name in getattr(answering, module).COMMANDS)
+        group: sorted(name for module in modules for name in getattr(dispatch, module).COMMANDS)
         for group, modules in REDIS_GROUPS.items()
     }
-    assert set().union(*groups.values()) == answering.COMMANDS.keys(), "complete REDIS_GROUPS"
+    assert set().union(*groups.values()) == dispatch.COMMANDS.keys(), "complete REDIS_GROUPS"
     rows = ((group, ", ".join(names).replace("|", " ")) for group, names in groups.items())
     return table(("group", "commands"), rows)
 
@@ -50,9 +50,12 @@ def annotations() -> str:
         head = "reason" if treatment is Treatment.REJECTED else "effect"
         parts += [f"## {treatment.capitalize()}\n", table(("annotations", head), grouped(meanings))]
     keys = (
-        *config_map.APPLIED.items(),
-        *((key, f"none; set {option}") for key, option in config_map.OPTIONS.items()),
-        *((key, "all objects are rejected if it is on") for key in sorted(config_map.GUARDS)),
+        *config_map.APPLIED_KEYS.items(),
+        *((key, f"none; set {option}") for key, option in config_map.REPLACEMENT_OPTIONS.items()),
+        *(
+            (key, "all objects are rejected if it is on")
+            for key in sorted(config_map.UNENFORCEABLE_KEYS)
+        ),
     )
     return "\n".join((*parts, "## The ConfigMap\n", table(("keys", "effect"), grouped(keys))))
 

@@ -27,7 +27,7 @@ from meshlb.admin.api import ROUTES
 from meshlb.admin.confirming import Confirmation, Warnings
 from meshlb.admin.guard import ErrorView
 from meshlb.admin.route import AdminRoute, Parameter
-from meshlb.config.reference import docstrings_of, prose
+from meshlb.config.reference import docstrings_of, unwrap_paragraphs
 from tests.manual.markdown import listed, table
 
 JSON = "application/json"
@@ -55,7 +55,7 @@ class WithoutTitles(GenerateJsonSchema):
 
 
 def text_of(docstring: str | None) -> str:
-    return re.sub(r"\bNone\b", "`null`", prose(docstring))
+    return re.sub(r"\bNone\b", "`null`", unwrap_paragraphs(docstring))
 
 
 def is_record(kind: Any) -> bool:
@@ -121,7 +121,7 @@ def responses(route: AdminRoute, schemas: dict[str, Schema]) -> Schema:
         content = {each: {} for each in notes if isinstance(each, str)}
     else:
         schema = schema_of(kind, schemas)
-        if route.confirm is not None and not route.confirm.exempt:
+        if route.confirm is not None and not route.confirm.skip_because:
             added = Warnings if route.confirm.drains_node else Confirmation
             schema = {"allOf": [schema, schema_of(added, schemas)]}
         content = {JSON: {"schema": schema}}
@@ -130,7 +130,7 @@ def responses(route: AdminRoute, schemas: dict[str, Schema]) -> Schema:
         for status in [each for each in notes if isinstance(each, int)] or [200]
     }
     errors = {status: codes.split() for status, codes in route.errors.items()}
-    if not route.in_lockdown:
+    if not route.allowed_in_lockdown:
         errors[409] = sorted([*errors.get(409, ()), "stolen"])
     for name in NAMES_IN_PATHS:
         if f"{{{name}}}" in route.path:
@@ -144,7 +144,9 @@ def responses(route: AdminRoute, schemas: dict[str, Schema]) -> Schema:
 def request_body(body: Sequence[Parameter] | str, schemas: dict[str, Schema]) -> Schema:
     if isinstance(body, str):
         return {"content": {body: {}}}
-    properties = {it.name: schema_of(it.kind, schemas) | {"description": it.meaning} for it in body}
+    properties = {
+        it.name: schema_of(it.value_type, schemas) | {"description": it.description} for it in body
+    }
     required = [it.name for it in body if it.is_required]
     schema = {"type": "object", "properties": properties, "required": required}
     return {"required": True, "content": {JSON: {"schema": schema}}}
@@ -160,9 +162,9 @@ def operation(route: AdminRoute, schemas: dict[str, Schema]) -> Schema:
         {
             "name": it.name,
             "in": "query",
-            "description": it.meaning,
+            "description": it.description,
             "required": it.is_required,
-            "schema": schema_of(it.kind, schemas),
+            "schema": schema_of(it.value_type, schemas),
         }
         for it in route.query
     ]

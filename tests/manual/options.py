@@ -9,7 +9,7 @@ from pydantic.fields import FieldInfo
 
 from meshlb.config import paths
 from meshlb.config.changes import Difference
-from meshlb.config.reference import HEAD, Chapter, default_of, prose, tables
+from meshlb.config.reference import INTRODUCTION, Chapter, default_of, tables, unwrap_paragraphs
 from meshlb.config.schema.declarations import declaration_of
 from tests.manual.markdown import escaped, link, listed, table
 
@@ -54,7 +54,7 @@ def chapters() -> str:
     }
     families = groupby(found[1:], lambda each: each.path.partition(".")[0])
     parts = [
-        HEAD.partition("\n")[2],
+        INTRODUCTION.partition("\n")[2],
         "## Tables",
         "\n".join(f"- {', '.join(link(f'`{it.title}`') for it in each)}" for _, each in families),
         "## Types",
@@ -77,7 +77,9 @@ def chapter(it: Chapter, types: dict[str, str], first_headings: dict[object, str
         first = first_headings.setdefault(it.table, heading)
         yield f"## {heading}"
         yield (
-            prose(it.table.__doc__) if first == heading else f"It has the options of {link(first)}."
+            unwrap_paragraphs(it.table.__doc__)
+            if first == heading
+            else f"It has the options of {link(first)}."
         )
         yield declared(it.field)
         yield f"```toml\n{EXAMPLES[it.title]}\n```"

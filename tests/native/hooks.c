@@ -25,7 +25,7 @@ static int
 begin_output(Writer *out, size_t size)
 {
     Buffer buffer;
-    if (!allocate(&buffer, Py_MIN(size, output_bytes_max)))
+    if (!allocate_buffer(&buffer, Py_MIN(size, output_bytes_max)))
         return 0;
     *out = writer_of(buffer);
     return 1;
@@ -91,8 +91,9 @@ hook_read_request(PyObject *module, PyObject *args)
         Py_RETURN_NONE;
     Request request = {0};
     Writer out;
-    if (!allocate(&request.key, SESSION_BYTES_MAX) || !begin_output(&out, out_bytes())) {
-        PyMem_Free(request.key.at);
+    if (!allocate_buffer(&request.lb_cookies_buffer, SESSION_CACHE_KEY_BYTES_MAX) ||
+        !begin_output(&out, out_buffer_bytes())) {
+        PyMem_Free(request.lb_cookies_buffer.at);
         return PyErr_NoMemory();
     }
     int done =
@@ -105,10 +106,11 @@ hook_read_request(PyObject *module, PyObject *args)
             : Py_BuildValue("(y#y#y#y#iinO)", out.begin, (Py_ssize_t)written(&out).size,
                             request.host.at, (Py_ssize_t)request.host.size, request.lb_cookies.at,
                             (Py_ssize_t)request.lb_cookies.size, request.body.at,
-                            (Py_ssize_t)request.body.size, request.rest.is_over,
-                            request.rest.is_chunked, (Py_ssize_t)request.rest.left_bytes,
+                            (Py_ssize_t)request.body.size, request.body_state.is_complete,
+                            request.body_state.is_chunked,
+                            (Py_ssize_t)request.body_state.left_bytes,
                             request.is_last ? Py_True : Py_False);
-    PyMem_Free(request.key.at);
+    PyMem_Free(request.lb_cookies_buffer.at);
     PyMem_Free(out.begin);
     return result;
 }
@@ -134,18 +136,18 @@ hook_read_response(PyObject *module, PyObject *args)
     if (size > READ_BYTES || more_bytes > READ_BYTES || cookie_bytes > READ_BYTES)
         Py_RETURN_NONE;
     Writer out;
-    if (!begin_output(&out, out_bytes() + READ_BYTES))
+    if (!begin_output(&out, out_buffer_bytes() + READ_BYTES))
         return PyErr_NoMemory();
     Response response;
     int done = read_response(chunk, size, !is_head, &out, &response);
     if (done) {
-        write_own_lines(&out, field_lines((Span){out.begin, out.end - out.begin}),
-                        (Span){cookie_lines, cookie_bytes}, &response, at_s);
+        write_added_fields(&out, field_lines((Span){out.begin, out.end - out.begin}),
+                           (Span){cookie_lines, cookie_bytes}, &response, at_s);
         end_head(&out, is_last);
         append(&out, (Span){chunk + size - response.body_bytes, response.body_bytes});
     }
     if (done && more_bytes) {
-        done = read_body(&response.rest, more, more + more_bytes, NULL);
+        done = read_body(&response.body_state, more, more + more_bytes, NULL);
         append(&out, (Span){more, more_bytes});
         response.body_bytes += more_bytes;
     }
@@ -154,9 +156,9 @@ hook_read_response(PyObject *module, PyObject *args)
             ? Py_NewRef(Py_None)
             : Py_BuildValue("(y#iiiniini)", out.begin, (Py_ssize_t)written(&out).size,
                             response.status, response.idle_s, response.may_begin_login,
-                            (Py_ssize_t)response.body_bytes, response.rest.is_over,
-                            response.rest.is_chunked, (Py_ssize_t)response.rest.left_bytes,
-                            response.closes);
+                            (Py_ssize_t)response.body_bytes, response.body_state.is_complete,
+                            response.body_state.is_chunked,
+                            (Py_ssize_t)response.body_state.left_bytes, response.closes_connection);
     PyMem_Free(out.begin);
     return result;
 }
@@ -171,12 +173,13 @@ hook_read_switch(PyObject *Py_UNUSED(module), PyObject *args)
     if (!PyArg_ParseTuple(args, "S", &chunk))
         return NULL;
     Writer out;
-    if (!begin_output(&out, PyBytes_GET_SIZE(chunk) + ENDING_ROOM))
+    if (!begin_output(&out, PyBytes_GET_SIZE(chunk) + HEAD_ENDING_BYTES_MAX))
         return PyErr_NoMemory();
-    Switch accepted;
-    int done = read_switch(PyBytes_AS_STRING(chunk), PyBytes_GET_SIZE(chunk), &out, &accepted);
+    UpgradeResponse accepted;
+    int done =
+        read_upgrade_response(PyBytes_AS_STRING(chunk), PyBytes_GET_SIZE(chunk), &out, &accepted);
     if (done)
-        end_switch(&out, &accepted);
+        end_upgrade_response(&out, &accepted);
     return end_output(&out, done);
 }
 
@@ -210,10 +213,11 @@ hook_read_block(PyObject *Py_UNUSED(module), PyObject *args)
         return NULL;
     if (PyBytes_GET_SIZE(text) > FRAME_BYTES_MAX)
         Py_RETURN_NONE;
-    Block block;
+    DecodedBlock block;
     Buffer strings;
     Writer head;
-    if (!allocate(&strings, 2 * PyBytes_GET_SIZE(text)) || !begin_output(&head, READ_BYTES)) {
+    if (!allocate_buffer(&strings, 2 * PyBytes_GET_SIZE(text)) ||
+        !begin_output(&head, READ_BYTES)) {
         PyMem_Free(strings.at);
         return PyErr_NoMemory();
     }
@@ -221,7 +225,7 @@ hook_read_block(PyObject *Py_UNUSED(module), PyObject *args)
     int done = decode_block(decoder, span_of(text), &block) &&
                translate_request(block.fields, block.count, &has_body, &head);
     PyObject *result = end_output(&head, done);
-    if (result != NULL && done && commit_block(decoder, &block) < 0)
+    if (result != NULL && done && commit_table_changes(decoder, &block) < 0)
         Py_CLEAR(result);
     PyMem_Free(strings.at);
     return result;
@@ -240,12 +244,13 @@ hook_apply_frame(PyObject *Py_UNUSED(module), PyObject *args)
         return NULL;
     Frame frame;
     Span text = span_of(bytes), payload;
-    if (session->_block_of || !next_frame(&text, &frame) || !apply_control_frame(session, &frame))
+    if (session->_block_stream_id || !next_frame(&text, &frame) ||
+        !apply_control_frame(session, &frame))
         Py_RETURN_NONE;
     char room[32];
     Writer reply = ARRAY_WRITER(room);
-    if (awaits_ack(&frame, &payload))
-        write_frame(&reply, frame.kind, ACK, 0, payload);
+    if (needs_ack(&frame, &payload))
+        write_frame(&reply, frame.type, ACK, 0, payload);
     return PyBytes_FromStringAndSize(room, written(&reply).size);
 }
 
@@ -276,21 +281,22 @@ hook_read_response_block(PyObject *Py_UNUSED(module), PyObject *args)
     PyObject *text;
     if (!PyArg_ParseTuple(args, "O!S", Decoder_class, &decoder, &text))
         return NULL;
-    Block block;
-    StatedBody body;
+    DecodedBlock block;
+    DeclaredBody body;
     Buffer strings;
     Writer lines = {0};
-    if (!allocate(&strings, 2 * PyBytes_GET_SIZE(text)))
+    if (!allocate_buffer(&strings, 2 * PyBytes_GET_SIZE(text)))
         return PyErr_NoMemory();
     begin_decoding(decoder, strings, &block);
-    block.is_of_backend = 1;
+    block.is_from_backend = 1;
     int done = decode_block(decoder, span_of(text), &block) &&
-               begin_output(&lines, list_bytes(block.fields, block.count) + STATUS_ROOM) &&
+               begin_output(&lines, header_list_bytes(block.fields, block.count) +
+                                        STATUS_LINES_BYTES_MAX) &&
                write_response_lines(block.fields, block.count, &lines, &body);
     PyObject *result = NULL;
     if (!done && !PyErr_Occurred())
         result = Py_NewRef(Py_None);
-    else if (done && commit_block(decoder, &block) == 0)
+    else if (done && commit_table_changes(decoder, &block) == 0)
         result = Py_BuildValue("(y#L)", lines.begin, (Py_ssize_t)written(&lines).size, body.length);
     PyMem_Free(strings.at);
     PyMem_Free(lines.begin);
@@ -310,7 +316,7 @@ hook_write_request_block(PyObject *Py_UNUSED(module), PyObject *args)
     RequestFields list;
     if (!list_request_fields(span_of(head), TEXT("http"), &list))
         Py_RETURN_NONE;
-    size_t size = list_bytes(list.fields, list.count);
+    size_t size = header_list_bytes(list.fields, list.count);
     Writer block;
     if (!begin_output(&block, size))
         return PyErr_NoMemory();
@@ -320,18 +326,18 @@ hook_write_request_block(PyObject *Py_UNUSED(module), PyObject *args)
 }
 
 PyDoc_STRVAR(find_route_doc, "find_route(paths, path) -> Route | None\n\n"
-                             "The first of `Paths.matching`.");
+                             "The first of `PathTable.matching`.");
 
 static PyObject *
 hook_find_route(PyObject *Py_UNUSED(module), PyObject *args)
 {
     PyObject *paths, *path;
-    if (!PyArg_ParseTuple(args, "O!S", Paths_class, &paths, &path))
+    if (!PyArg_ParseTuple(args, "O!S", PathTable_class, &paths, &path))
         return NULL;
     if (!begins_with(span_of(path), TEXT("/")))
         return PyErr_Format(PyExc_ValueError, "the path has no slash");
-    Search search = {NULL, NULL};
-    int found = try_paths(&search, paths, span_of(path));
+    PathSearch search = {NULL, NULL};
+    int found = search_paths(&search, paths, span_of(path));
     return found < 0 ? NULL : Py_NewRef(found ? search.found : Py_None);
 }
 
@@ -346,8 +352,9 @@ hook_fill(PyObject *Py_UNUSED(module), PyObject *args)
         return NULL;
     Facts facts = {.head = span_of(head), .peer = address, .lb_cookies = span_of(lb_cookies)};
     Scratch scratch = {0};
-    Filled filled;
-    int done = make_scratch(&scratch) ? fill(&scratch, &facts, NULL, template, &filled) : 0;
+    FilledTemplate filled;
+    int done =
+        make_scratch(&scratch) ? fill_template(&scratch, &facts, NULL, template, &filled) : 0;
     if (done >= 0)
         result =
             done ? PyBytes_FromStringAndSize(filled.text.at, filled.text.size) : Py_NewRef(Py_None);
@@ -365,7 +372,7 @@ hook_admit(PyObject *module, PyObject *args)
     PyObject *limit, *key, *now;
     if (!PyArg_ParseTuple(args, "OSO!", &limit, &key, &PyFloat_Type, &now))
         return NULL;
-    int is_beyond, done = admit(limit, key, now, &is_beyond);
+    int is_beyond, done = try_admit(limit, key, now, &is_beyond);
     return done < 0 ? NULL : PyBool_FromLong(done);
 }
 
@@ -406,7 +413,7 @@ PyMODINIT_FUNC PyInit__hooks(void);
 PyMODINIT_FUNC
 PyInit__hooks(void)
 {
-    fill_kinds();
+    init_char_classes();
     if (import_constants() < 0 || find_slots() < 0)
         return NULL;
     fill_hpack_tables();

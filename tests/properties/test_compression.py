@@ -11,14 +11,17 @@ import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.proxy.filters.compression import to_gzip, to_zstd
-from meshlb.proxy.rewriting.body_changes import BodyChange
+from meshlb.proxy.filters.compression import gzip_compressor, zstd_compressor
+from meshlb.proxy.rewriting.body_changes import BodyTransform
 from tests.examples import examples
 
 LIBRARIES = ["zlib"] + ["isal.isal_zlib"] * (importlib.util.find_spec("isal") is not None)
-CODINGS: list[tuple[Callable[..., BodyChange], Callable[[], Any]]] = [
-    *((partial(to_gzip, library=name), lambda: zlib.decompressobj(31)) for name in LIBRARIES),
-    (to_zstd, lambda: zstandard.ZstdDecompressor().decompressobj()),
+CODINGS: list[tuple[Callable[..., BodyTransform], Callable[[], Any]]] = [
+    *(
+        (partial(gzip_compressor, library=name), lambda: zlib.decompressobj(31))
+        for name in LIBRARIES
+    ),
+    (zstd_compressor, lambda: zstandard.ZstdDecompressor().decompressobj()),
 ]
 
 TEXT = st.builds(lambda word, count: word * count, st.binary(max_size=40), st.integers(0, 3_000))
@@ -36,7 +39,7 @@ def test_a_body_comes_out_as_it_went_in(make, read, pieces: list[bytes]) -> None
             if packed := change.feed(piece):
                 seen += reader.decompress(packed)
             assert is_held or seen == said
-        seen += reader.decompress(change.rest())
+        seen += reader.decompress(change.finish())
         assert seen == said
         assert reader.eof
         assert not reader.unused_data

@@ -7,13 +7,13 @@ from hypothesis import strategies as st
 
 from meshlb.core.expressions import path_expression_of
 from meshlb.core.load.rate_limits import Limits
-from meshlb.core.protocols.http.path_patterns import pieces_of, starred
+from meshlb.core.protocols.http.path_patterns import pieces_of, wildcard_captures
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.native import is_compiled
 from meshlb.proxy.plans.facts import Fact, Piece
-from meshlb.proxy.route_parts.place import RoutePlace
+from meshlb.proxy.route_parts.host_path import HostPath
 from meshlb.proxy.routing.route import Route
-from meshlb.proxy.routing.route_matching import Paths, RouteTable
+from meshlb.proxy.routing.route_matching import PathTable, RouteTable
 from tests.fuzz import fast_http2
 from tests.fuzz.fast_path import (
     CHUNKED_FORM,
@@ -188,11 +188,11 @@ def native():
 @example([(b"", b"*b/*a", "is_pattern"), (b"", b"/a", "")], b"a.test", "/aB/ab/A", False)
 def test_a_route_is_found_as_python_would(native, table, host, path, first_wins) -> None:
     routes = RouteTable(
-        [Route(place=RoutePlace(host=h, path=p, **{k: True} if k else {})) for h, p, k in table],
+        [Route(host_path=HostPath(host=h, path=p, **{k: True} if k else {})) for h, p, k in table],
         first_wins=first_wins,
     )
     plain = compared_path(path.encode())
-    for paths in routes._places(host.replace(b"*", b"c") or b"other"):
+    for paths in routes._path_tables_of(host.replace(b"*", b"c") or b"other"):
         assert native.find_route(paths, plain) is next(paths.matching(plain), None)
 
 
@@ -202,10 +202,10 @@ expressions = st.sampled_from(["^/a", "(?i)^/a(b)?/(.*)", "^/ab|b$", "a;b", r"^/
 @given(st.lists(expressions, min_size=1, max_size=3), paths, st.sampled_from(["", "%3Bb", "%0A"]))
 def test_the_route_of_an_expression_is_found_as_python_would(native, texts, path, end) -> None:
     routes = [
-        Route(place=RoutePlace(is_pattern=True, expression=path_expression_of(text)))
+        Route(host_path=HostPath(is_pattern=True, expression=path_expression_of(text)))
         for text in texts
     ]
-    paths, plain = Paths.of(routes, b""), compared_path((path + end).encode())
+    paths, plain = PathTable.of(routes, b""), compared_path((path + end).encode())
     assert native.find_route(paths, plain) is next(paths.matching(plain), None)
 
 
@@ -223,7 +223,7 @@ def test_a_path_is_read_as_python_would(native, parts, stripped) -> None:
 def test_the_stars_of_a_pattern_match_as_in_python(native, pattern, path, star) -> None:
     pieces, head = pieces_of(f"*{''.join(pattern)}".encode()), f"GET {path} HTTP/1.1\r\n\r\n"
     ours = native.fill((Piece(Fact.STAR, (pieces, star)),), head.encode(), b"", b"")
-    matched = starred(pieces, compared_path(path.encode())) or []
+    matched = wildcard_captures(pieces, compared_path(path.encode())) or []
     assert ours in (None, b"".join(matched[star : star + 1]))
 
 
@@ -234,7 +234,7 @@ steps = st.tuples(st.floats(0.0, 1.0), st.sampled_from([b"c", b"d"]), st.integer
 def test_a_limit_lets_in_what_python_would(native, visits, processes) -> None:
     sides = [Limits(), Limits()]
     for side in sides:
-        side.share(part=1.0, processes=processes)
+        side.set_sharing(part=1.0, processes=processes)
     plain, usual = (side.of(b"a route ", requests_per_s=5.0, burst=4) for side in sides)
     now = 1.0
     for pause_s, client, heard in visits:
@@ -246,7 +246,7 @@ def test_a_limit_lets_in_what_python_would(native, visits, processes) -> None:
             plain.add(client, heard, now)
             usual.add(client, heard, now)
         if pause_s > 0.5:
-            assert sides[0].news() == sides[1].news()
+            assert sides[0].drain_reports() == sides[1].drain_reports()
 
 
 def test_the_usual_client_is_let_in_without_python(native) -> None:

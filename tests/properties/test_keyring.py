@@ -31,7 +31,7 @@ def states(draw: st.DrawFn) -> KeyringState:
             case "remove":
                 book = book.remove(key_id_of(secret), by=by, wall_ms=wall_ms)
             case _:
-                book = book.serve(wall_ms=wall_ms)
+                book = book.mark_hash_key_used(wall_ms=wall_ms)
     return book.state()
 
 

@@ -105,8 +105,8 @@ def test_one_change_of_the_owners_moves_a_slot_as_little_as_it_can(
     owners: set[str], newcomer: str, slot: int
 ) -> None:
     """Read forwards `newcomer` joins, read backwards it goes."""
-    without = SlotMap(map(NodeName, owners)).slot_holders(slot)
-    with_newcomer = SlotMap(map(NodeName, {*owners, newcomer})).slot_holders(slot)
+    without = SlotMap(map(NodeName, owners)).primary_and_backup_of_slot(slot)
+    with_newcomer = SlotMap(map(NodeName, {*owners, newcomer})).primary_and_backup_of_slot(slot)
     if with_newcomer[0] == newcomer:
         assert with_newcomer[1] == without[0]
     elif with_newcomer[1] == newcomer:

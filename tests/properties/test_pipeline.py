@@ -6,23 +6,24 @@ from hypothesis import strategies as st
 
 from meshlb.redis.clients.pipeline import (
     COMBINED_WRITES_MIN,
+    READS_IN_FLIGHT_MAX,
     REQUESTS_MAX,
-    UNDER_WAY_MAX,
     PendingReply,
     Pipeline,
 )
-from meshlb.redis.keys.changes import CommandPlan, KeyEdit, KeyOutcome
+from meshlb.redis.keys.changes import CommandPlan, KeyOutcome, KeyStep
 
 PLANS = st.builds(
     lambda key, may_overlap: CommandPlan(
-        [KeyEdit(key, lambda document, now_ms: KeyOutcome(document, None))], may_overlap=may_overlap
+        [KeyStep(key, lambda document, now_ms: KeyOutcome(document, None))],
+        may_run_concurrently=may_overlap,
     ),
     st.sampled_from([b"a", b"b"]),
     st.booleans(),
 )
 
 
-@given(st.lists(PLANS, max_size=2 * UNDER_WAY_MAX), st.data())
+@given(st.lists(PLANS, max_size=2 * READS_IN_FLIGHT_MAX), st.data())
 def test_replies_have_the_order_of_requests_and_changes_that_of_their_client(
     plans: list[CommandPlan], data: st.DataObject
 ) -> None:
@@ -32,17 +33,17 @@ def test_replies_have_the_order_of_requests_and_changes_that_of_their_client(
     coming = list(plans)
     while coming or pipeline:
         for _ in range(data.draw(st.integers(not pipeline, max(1, len(coming))))):
-            if coming and pipeline.has_room:
+            if coming and pipeline.has_capacity:
                 pipeline.add(coming.pop(0))
-        while places := pipeline.begin():
+        while places := pipeline.start_next():
             assert [place.plan for place in places] == plans[begun : begun + len(places)]
             open_groups.append(list(enumerate(places, begun)))
             begun += len(places)
-            reads = [place.plan.may_overlap for group in open_groups for _, place in group]
-            assert len(open_groups) == 1 or (all(reads) and len(reads) <= UNDER_WAY_MAX)
+            reads = [place.plan.may_run_concurrently for group in open_groups for _, place in group]
+            assert len(open_groups) == 1 or (all(reads) and len(reads) <= READS_IN_FLIGHT_MAX)
         assert 0 < len(pipeline) <= REQUESTS_MAX
         for number, place in open_groups.pop(data.draw(st.integers(0, len(open_groups) - 1))):
-            pipeline.answer(place, bytes([number]))
+            pipeline.set_reply(place, bytes([number]))
         assert pipeline.is_idle == (not open_groups)
         replies, work = pipeline.pop_ready()
         written += replies
@@ -53,8 +54,8 @@ def test_replies_have_the_order_of_requests_and_changes_that_of_their_client(
 def plan(word: str) -> CommandPlan:
     """A read of the key with this name, or with a capital letter a change."""
     key = word.lower().encode()
-    step = KeyEdit(key, lambda document, now_ms: KeyOutcome(document, None))
-    return CommandPlan([step], may_overlap=word.islower())
+    step = KeyStep(key, lambda document, now_ms: KeyOutcome(document, None))
+    return CommandPlan([step], may_run_concurrently=word.islower())
 
 
 @pytest.mark.parametrize(
@@ -74,8 +75,8 @@ def test_changes_that_would_wait_for_each_other_are_one(requests: str, together:
     pipeline = Pipeline()
     for word in requests:
         pipeline.add(plan(word))
-    assert len(pipeline.begin()) == together
-    assert not pipeline.begin()
+    assert len(pipeline.start_next()) == together
+    assert not pipeline.start_next()
 
 
 def test_what_a_task_has_to_do_is_done_before_anything_else_begins() -> None:
@@ -85,15 +86,15 @@ def test_what_a_task_has_to_do_is_done_before_anything_else_begins() -> None:
     pipeline = Pipeline()
     for word in "Ab":
         pipeline.add(plan(word))
-    (place,) = pipeline.begin()
-    pipeline.answer(place, work)
-    assert not pipeline.begin()
+    (place,) = pipeline.start_next()
+    pipeline.set_reply(place, work)
+    assert not pipeline.start_next()
     assert pipeline.pop_ready() == (b"", work)
-    assert len(pipeline.begin()) == 1
+    assert len(pipeline.start_next()) == 1
 
 
 def test_a_client_has_so_many_requests_under_way_and_no_more() -> None:
     pipeline = Pipeline()
-    while pipeline.has_room:
+    while pipeline.has_capacity:
         pipeline.add(plan("ABC"[len(pipeline) % COMBINED_WRITES_MIN]))
-    assert len(pipeline) == len(pipeline.begin()) == REQUESTS_MAX
+    assert len(pipeline) == len(pipeline.start_next()) == REQUESTS_MAX

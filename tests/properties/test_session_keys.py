@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.affinity.cookie import CookieSealer, LbCookie
-from meshlb.core.affinity.session_key import KeyRule, extract
+from meshlb.core.affinity.session_key import KeyRule, extract_key
 from meshlb.core.protocols.http.request import RequestParser, find_cookie, split_lb_cookies
 from meshlb.model import BackendName, PoolName, SessionKey, StickyBy
 from tests.examples import examples
@@ -23,7 +23,7 @@ names = words.filter(bool)
 def find(by: StickyBy, name: str, target: str, *lines: str) -> bytes | None:
     every = (f"GET {target} HTTP/1.1", "Host: a", *lines, "", "")
     head = RequestParser().parse("\r\n".join(every).encode())
-    return extract(KeyRule(by, name, ttl_s=1), head, b"")
+    return extract_key(KeyRule(by, name, ttl_s=1), head, b"")
 
 
 def first(pairs: list[tuple[str, str]], name: str) -> bytes | None:

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.consensus.acceptor import Acceptor
-from meshlb.core.consensus.ballots import COUNT_BITS, base_of, next_of
+from meshlb.core.consensus.ballots import COUNT_BITS, next_ballot, without_stamp
 from meshlb.core.consensus.copying import Copying
 from meshlb.core.consensus.events import Send
 from meshlb.core.consensus.state import LocalMember, Quorum
@@ -66,13 +66,13 @@ def test_a_comparison_leaves_nothing_out(
 ) -> None:
     member, acceptor, disk = a_member(mine)
     copying, source = Copying(member, acceptor), Copying(*a_member(theirs)[:2])
-    copying.stream_changed(PEER, knows_packed=knows_packed)
+    copying.on_stream_changed(PEER, knows_packed=knows_packed)
     copying.pull_next([PEER], 0.0)
     while member.effects:
         (pull,), member.effects = member.effects, []
         assert isinstance(pull, Send)
         assert isinstance(pull.message, RecordsPull)
-        copying.receive(PEER, source.answer(pull.message), 0.0, is_hurried=True)
+        copying.receive(PEER, source.answer(pull.message), 0.0, is_urgent=True)
     disk.commit()
     assert accepted(disk) == accepted(a_member(mine + theirs)[2])
     assert copying.is_caught_up()
@@ -80,7 +80,7 @@ def test_a_comparison_leaves_nothing_out(
 
 @given(ballots, ballots)
 def test_a_minority_never_overrides_a_later_attempt(base: Ballot, other: Ballot) -> None:
-    changed = base_of(base)._replace(stamp=2**62)
-    assert base_of(changed) == base_of(base) < changed < next_of(changed)
+    changed = without_stamp(base)._replace(stamp=2**62)
+    assert without_stamp(changed) == without_stamp(base) < changed < next_ballot(changed)
     if other.counter > base.counter:
         assert changed < other

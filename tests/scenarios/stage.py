@@ -4,11 +4,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from meshlb.core.pins.events import (
+    AppendToLog,
     Effect,
     PeerLost,
     PinMessage,
     Send,
-    Stored,
     SuspectsChanged,
     TablesCompared,
 )
@@ -138,7 +138,7 @@ class Member(claims.Stage):
             case "sends":
                 return [(each.peer, each.message) for each in self._sent() if not _is_marker(each)]
             case "tells":
-                return [each.pin for each in self.effects if isinstance(each, Stored)]
+                return [each.pin for each in self.effects if isinstance(each, AppendToLog)]
             case "serves":
                 return claims.the_done(self.effects).pin.backend
             case "routed":
@@ -157,11 +157,11 @@ def _is_marker(effect: Send) -> bool:
 
 
 def _is_in_order(effect: Effect) -> bool:
-    return isinstance(effect, Stored) or (isinstance(effect, Send) and _is_marker(effect))
+    return isinstance(effect, AppendToLog) or (isinstance(effect, Send) and _is_marker(effect))
 
 
 def _order(effect: Effect) -> str:
-    if isinstance(effect, Stored):
+    if isinstance(effect, AppendToLog):
         return f"log {effect.pin.backend}"
     assert isinstance(effect, Send)
     return f"marker {effect.peer}"

@@ -16,7 +16,7 @@ OUTCOMES = ("sends", "tells", "order", "serves", "routed")
 def test_a_key_has_the_primary_and_the_backup_that_its_name_says(holders: str) -> None:
     key = key_of(FILE["keys"][holders])
     slots = SlotMap(map(NodeName, "abc"))
-    assert " ".join(map(str, slots.holders(key))) == holders
+    assert " ".join(map(str, slots.primary_and_backup(key))) == holders
     assert reference.holders("abc", reference.slot(key))[:2] == holders.split()
 
 
@@ -25,7 +25,7 @@ def test_the_reference_has_every_slot_held_by_the_same() -> None:
     for number in range(0, SLOTS, 7):
         key = key_of((number << 6).to_bytes(2, "big").hex())
         assert slot_of(key) == reference.slot(key) == number
-        assert list(slots.holders(key)) == reference.holders(slots.owners, number)[:2]
+        assert list(slots.primary_and_backup(key)) == reference.holders(slots.owners, number)[:2]
 
 
 @pytest.mark.parametrize("scenario", named(FILE["scenario"]))

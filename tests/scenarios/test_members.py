@@ -54,7 +54,7 @@ def test_the_greatest_report_stays_in_any_order(scenario: Fields) -> None:
             witnessed = reference.newer(witnessed, as_reference(update))
         assert known is not None
         assert agrees(known, scenario["expect"]), f"expected {scenario['expect']}, got {known}"
-        assert witnessed == as_reference(known.update())
+        assert witnessed == as_reference(known.to_update())
 
 
 @pytest.mark.parametrize("scenario", named(FILE["refutation"]))
@@ -94,7 +94,7 @@ def test_owners_view_id_and_quorum_are_those_of_the_scenario(scenario: Fields) -
         reports = [replace(update, incarnation=update.incarnation + 1) for update in reports]
     machine.receive(StreamReceived(NodeName("z"), tuple(reports)), 0.0)
     ownership = machine.ownership
-    members = [as_reference(known.update()) for known in machine.members()]
+    members = [as_reference(known.to_update()) for known in machine.members()]
     was_quorate = scenario.get("was_quorate", False)
     may_found = reference.may_found(members, to_be=scenario["to_be"], was_quorate=was_quorate)
     assert ownership.quorate == may_found == scenario["quorate"]

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from meshlb.core.addresses.holder import KERNEL_S
+from meshlb.core.addresses.holder import KERNEL_REMOVAL_S
 from meshlb.core.addresses.sites import NO_SITE, Site, SiteReport, Sites
 from meshlb.core.consensus.value import VotersList
 from tests.sim.addresses import HEALED_S, Lan, Machine
@@ -69,21 +69,21 @@ class Wan(Lan):
         me, voters = machine.name, machine.voters.names
         if me in self.older:
             return NO_SITE
-        answering = [name for name in voters if name == me or self._talk(me, name, SILENT_S)]
+        answering = [name for name in voters if name == me or self._chat(me, name, SILENT_S)]
         place, others = self.places[me], [name for name in self.machines if name != me]
         own = SiteReport(NEAR[place], place == "x", 2 * len(answering) <= len(voters))
-        helpers = [me, *(name for name in others if self._talk(me, name, DEAD_S))]
-        live = [n for n in others if n in helpers or any(self._talk(h, n, DEAD_S) for h in helpers)]
+        helpers = [me, *(name for name in others if self._chat(me, name, DEAD_S))]
+        live = [n for n in others if n in helpers or any(self._chat(h, n, DEAD_S) for h in helpers)]
         for name in others:
             if own.is_cut_off or self._has_report.get((name, me)) != own:
                 self._send(machine, self.machines[name], self._reported, me, own)
             if not own.is_cut_off:
                 self._write_off(me, name, is_out=name not in live)
         sites = self._sites[me]
-        self._terms[me] = sites.review(own, now, others=others, live=live, older=self.older)
+        self._terms[me] = sites.review(own, now, others=others, live=live, unsupporting=self.older)
         return self._terms[me]
 
-    def _talk(self, one: str, other: str, within_s: float) -> bool:
+    def _chat(self, one: str, other: str, within_s: float) -> bool:
         return self.now < min(self._heard_at[one, other], self._heard_at[other, one]) + within_s
 
     def _reported(self, machine: Machine, sender: str, report: SiteReport) -> None:
@@ -92,7 +92,7 @@ class Wan(Lan):
         self._write_off(machine.name, sender, is_out=report.is_cut_off)
 
     def _write_off(self, name: str, other: str, *, is_out: bool) -> None:
-        until = min(self._written_off.get((name, other), 0.0), self.now + KERNEL_S + 0.5)
+        until = min(self._written_off.get((name, other), 0.0), self.now + KERNEL_REMOVAL_S + 0.5)
         self._written_off[name, other] = float("inf") if is_out else until
 
     def _asked(self, machine: Machine, sender: str, request: Any) -> None:
@@ -109,9 +109,9 @@ class Wan(Lan):
         if not is_refusal and (sender.name, to.name) not in self.one_way:
             super()._send(sender, to, do, *said)
 
-    def _probe(self, machine: Machine, address: str, number: int) -> None:
+    def _probe(self, machine: Machine, address: str, request_number: int) -> None:
         self._asked_network_at[machine.name] = self.now
-        super()._probe(machine, address, number)
+        super()._probe(machine, address, request_number)
 
     def _start(self, machine: Machine) -> None:
         self._sites[machine.name] = self._new_sites(self._sites[machine.name].reports, 0.0)
@@ -125,10 +125,10 @@ class Wan(Lan):
             self._both_since[address, one, other] = since, self.now
             is_allowed = "w" in self.places.values() and any(
                 self.now < self._written_off.get((name, rival), 0.0)
-                and self.now < self._asked_network_at.get(name, 0.0) + KERNEL_S + 0.5
+                and self.now < self._asked_network_at.get(name, 0.0) + KERNEL_REMOVAL_S + 0.5
                 for name, rival in ((one, other), (other, one))
             )
-            if not is_allowed or self.now > since + KERNEL_S + HEALED_S:
+            if not is_allowed or self.now > since + KERNEL_REMOVAL_S + HEALED_S:
                 self.violations.append(f"{self.now:.3f} s: {one} and {other} have {address}")
 
     def _pairs(self, *links: str) -> set[frozenset[str]]:

@@ -21,10 +21,15 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from meshlb.core.addresses.holder import KERNEL_S, USE_S, VALID_S, Holder
+from meshlb.core.addresses.holder import (
+    ADDRESS_LIFETIME_S,
+    KERNEL_REMOVAL_S,
+    LEASE_USABLE_S,
+    Holder,
+)
 from meshlb.core.addresses.leases import AddressLeases, read_snapshot
-from meshlb.core.addresses.neighbourhood import Answer, Neighbourhood
-from meshlb.core.addresses.network_vote import SILENCE_S, VOTERS
+from meshlb.core.addresses.neighbourhood import NeighbourAnswer, Neighbourhood
+from meshlb.core.addresses.network_vote import PROBE_TIMEOUT_S, TWO_VOTERS
 from meshlb.core.addresses.sites import NO_SITE, Site
 from meshlb.core.consensus.value import NO_VOTERS, VotersList
 from tests.sim.world import World
@@ -169,7 +174,7 @@ class Lan(World):
 
     def _keep(self, machine: Machine) -> None:
         self._step(machine)
-        self.call_in(machine.holder.next_in_s / machine.rate, machine, self._keep)
+        self.call_in(machine.holder.step_interval_s / machine.rate, machine, self._keep)
 
     def _step(self, machine: Machine) -> None:
         alive = {m.name for m in self.machines.values() if not self._is_lost(machine, m)}
@@ -178,7 +183,7 @@ class Lan(World):
         facts = {"able": able, "alive": alive, "voters": machine.voters, "unfit": machine.unfit}
         facts |= {"slow": machine.slow, "site": self._site(machine, now)}
         step = machine.holder.step(now, **facts)
-        if moved := step.for_fitter or step.surplus[:1]:
+        if moved := step.for_healthier_member or step.surplus[:1]:
             for address in (*moved, *step.given_up):
                 machine.kernel.pop(address, None)
             machine.holder.release(moved, now)
@@ -200,16 +205,16 @@ class Lan(World):
         return machine.voters if machine.name in machine.voters.names else None
 
     def _survey(self, machine: Machine, now: float) -> None:
-        is_calm = any(machine.holder.able(address, now) for address in self.addresses)
+        is_calm = any(machine.holder.peers_able_to_hold(address, now) for address in self.addresses)
         if is_calm and self.now >= machine.surveyed_at + SURVEY_EVERY_S:
             machine.surveyed_at = self.now
-            machine.neighbourhood.note_calm(self._answers(machine), **self._known(machine))
+            machine.neighbourhood.record_baseline(self._answers(machine), **self._known(machine))
 
     def _known(self, machine: Machine) -> dict[str, Any]:
         others = [name for name in machine.voters.names if name != machine.name]
         return {"others": others, "gateways": self.gateways}
 
-    def _answers(self, machine: Machine) -> dict[str, Answer]:
+    def _answers(self, machine: Machine) -> dict[str, NeighbourAnswer]:
         """What known neighbours answer now."""
         answering = [
             other.name
@@ -220,10 +225,10 @@ class Lan(World):
             answering.append(NEIGHBOUR)
         if machine.reach is Reach.EVERYBODY:
             answering += self.gateways
-        answers = {name: Answer(name, CABLE) for name in answering}
-        return answers | {GUEST: Answer(GUEST, VIRTUAL_PORT, is_virtual=True)}
+        answers = {name: NeighbourAnswer(name, CABLE) for name in answering}
+        return answers | {GUEST: NeighbourAnswer(GUEST, VIRTUAL_PORT, is_virtual=True)}
 
-    def _probe(self, machine: Machine, address: str, number: int) -> None:
+    def _probe(self, machine: Machine, address: str, request_number: int) -> None:
         """Kernels answer by themselves, and whoever is asking hears others that ask."""
         others = [
             other
@@ -231,7 +236,7 @@ class Lan(World):
             if other is not machine and frozenset((machine.name, other.name)) not in self.separated
         ]
         asking: set[int] = set()
-        machine.probing[address] = self.now + SILENCE_S, asking
+        machine.probing[address] = self.now + PROBE_TIMEOUT_S, asking
         for other in others:
             until, heard = other.probing.get(address, (0.0, set()))
             if self.now < until:
@@ -239,10 +244,14 @@ class Lan(World):
         having = [other for other in others if other.kernel.get(address, 0.0) > self.now]
         if having:
             delay_s = self.rng.uniform(0, ARP_S)
-            self.call_in(delay_s, machine, self._oppose, address, number, having[0].netns, True)
+            self.call_in(
+                delay_s, machine, self._oppose, address, request_number, having[0].netns, True
+            )
         else:
             answers = self._answers(machine)
-            self.call_in(SILENCE_S, machine, self._silence, address, number, asking, answers)
+            self.call_in(
+                PROBE_TIMEOUT_S, machine, self._silence, address, request_number, asking, answers
+            )
 
     def _silence(
         self,
@@ -250,26 +259,30 @@ class Lan(World):
         address: str,
         number: int,
         asking: set[int],
-        answers: dict[str, Answer],
+        answers: dict[str, NeighbourAnswer],
     ) -> None:
         if asking:
             self._oppose(machine, address, number, min(asking), False)
             return
         now, known = self._clock(machine), self._known(machine)
         why_unproven = machine.neighbourhood.why_unproven(answers, now=now, **known)
-        renewed = machine.holder.silent(address, number, now, is_proven=not why_unproven)
+        renewed = machine.holder.on_probe_unanswered(
+            address, number, now, is_proven=not why_unproven
+        )
         self._renew_later(machine, number, renewed)
 
     def _oppose(
         self, machine: Machine, address: str, number: int, netns: int, has_it: bool
     ) -> None:
         now, is_first = self._clock(machine), netns < machine.netns
-        if machine.holder.opposed(address, number, now, has_it=has_it, is_first=is_first):
+        if machine.holder.on_probe_conflict(
+            address, number, now, neighbour_has_address=has_it, neighbour_has_lower_mac=is_first
+        ):
             machine.kernel.pop(address, None)
             machine.holder.release((address,), now)
             self._step(machine)
         else:
-            renewed = machine.holder.insists(address, number, now, has_it=has_it)
+            renewed = machine.holder.defend(address, number, now, neighbour_has_address=has_it)
             self._renew_later(machine, number, renewed)
 
     def _is_lost(self, machine: Machine, other: Machine) -> bool:
@@ -289,9 +302,9 @@ class Lan(World):
         if sender != machine.name:
             machine.holder.receive(sender, request, now)
         if voters := self._lends_by(machine, sender):
-            granted = machine.lender.granted
-            leased = machine.lender.answer(request, voters, now)
-            if machine.lender.granted > granted:
+            granted = machine.lender.granted_count
+            leased = machine.lender.grant(request, voters, now)
+            if machine.lender.granted_count > granted:
                 machine.left = machine.lender.snapshot(now)
             self._send(
                 machine,
@@ -303,7 +316,7 @@ class Lan(World):
             )
 
     def _answered(self, machine: Machine, voter: str, number: int, leased: Any) -> None:
-        renewed = machine.holder.answered(voter, number, leased, self._clock(machine))
+        renewed = machine.holder.on_lease_reply(voter, number, leased, self._clock(machine))
         self._renew_later(machine, number, renewed)
 
     def _renew_later(self, machine: Machine, number: int, renewed: tuple[str, ...]) -> None:
@@ -315,16 +328,16 @@ class Lan(World):
         elif renewed:
             self._renew(machine, number, renewed)
 
-    def _renew(self, machine: Machine, number: int, addresses: tuple[str, ...]) -> None:
-        if not machine.holder.may_use(number, self._clock(machine)):
+    def _renew(self, machine: Machine, request_number: int, addresses: tuple[str, ...]) -> None:
+        if not machine.holder.is_request_fresh(request_number, self._clock(machine)):
             return
         for address in addresses:
-            is_lost = machine.kernel.get(address, 0.0) + USE_S <= self.now
+            is_lost = machine.kernel.get(address, 0.0) + LEASE_USABLE_S <= self.now
             if is_lost and self._is_alone(machine) and address not in machine.had:
                 self.violations.append(f"{self.now:.3f} s: {machine.name} takes {address} alone")
             machine.had.add(address)
             late_s = self.rng.uniform(0, KERNEL_LATE_S)
-            machine.kernel[address] = self.now + VALID_S / machine.rate + late_s
+            machine.kernel[address] = self.now + ADDRESS_LIFETIME_S / machine.rate + late_s
             self._judge(address)
 
     def _is_alone(self, machine: Machine) -> bool:
@@ -332,8 +345,8 @@ class Lan(World):
         others = [name for name in machine.voters.names if name != machine.name]
         return (
             machine.reach is not Reach.EVERYBODY
-            and self.now > machine.cut_off_at + USE_S
-            and len(machine.voters.names) == VOTERS
+            and self.now > machine.cut_off_at + LEASE_USABLE_S
+            and len(machine.voters.names) == TWO_VOTERS
             and all(frozenset((machine.name, other)) in self.separated for other in others)
         )
 
@@ -341,7 +354,7 @@ class Lan(World):
         having = [m.name for m in self.machines.values() if m.kernel.get(address, 0.0) > self.now]
         for pair in map(frozenset, itertools.combinations(having, 2)):
             is_idle = any(self.now < self.machines[name].idle_until for name in pair)
-            late_s = KERNEL_S if is_idle else HEALED_S
+            late_s = KERNEL_REMOVAL_S if is_idle else HEALED_S
             if (
                 pair not in self.separated
                 and self.now >= self._separated_until.get(pair, 0.0) + late_s
@@ -359,7 +372,7 @@ class Lan(World):
         if self.rng.random() < 0.3:
             machine.left = b""
         machine.life += 1
-        machine.paused_until, machine.idle_until = 0.0, self.now + KERNEL_S
+        machine.paused_until, machine.idle_until = 0.0, self.now + KERNEL_REMOVAL_S
         self.call_in(self.rng.uniform(0.05, 4), machine, self._start)
 
     def _start(self, machine: Machine) -> None:
@@ -387,7 +400,7 @@ class Lan(World):
     def pause(self, name: str, seconds: float) -> None:
         machine = self.machines[name]
         machine.paused_until = self.now + seconds
-        idle_until = self.now + min(seconds, KERNEL_S) + HEALED_S
+        idle_until = self.now + min(seconds, KERNEL_REMOVAL_S) + HEALED_S
         machine.idle_until = max(machine.idle_until, idle_until)
 
     def change_voters(self) -> None:
@@ -429,7 +442,9 @@ class Lan(World):
             self.at(machine.paused_until, self._adopt, machine, voters)
         elif voters.number > machine.voters.number:
             machine.voters = voters._replace(may_lease=machine.name in voters.names)
-            machine.idle_until = self.now + KERNEL_S  # With a third voter nobody asks neighbours.
+            machine.idle_until = (
+                self.now + KERNEL_REMOVAL_S
+            )  # With a third voter nobody asks neighbours.
 
     def trouble(self, seconds: float) -> None:
         """Faults of all kinds, for so long."""

@@ -13,8 +13,8 @@ from random import Random
 
 from meshlb.cluster.dispatcher import MembershipTimers
 from meshlb.core.membership.events import (
-    Contact,
     DatagramReceived,
+    DialAddress,
     Effect,
     Event,
     MemberChanged,
@@ -144,7 +144,7 @@ class Cluster:
         for effect in effects:
             self._perform(name, effect)
         if (process := self._processes.get(name)) is not None:
-            process.timers.update()
+            process.timers.reschedule()
 
     def is_running(self, name: NodeName, process: Process) -> bool:
         """Whether `process` is the present start of that member."""
@@ -248,7 +248,7 @@ class Cluster:
                 self._account(name, messages)
                 if frozenset((name, peer)) in self._links:
                     self._stream(name, peer, StreamReceived(name, messages))
-            case Contact(address):
+            case DialAddress(address):
                 if (target := self._by_address.get(address)) is not None:
                     self._dial(name, target)
             case MemberChanged(member):

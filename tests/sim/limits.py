@@ -42,7 +42,7 @@ class Cluster:
         self.sides = [set(side) for side in sides]
         for side in self.sides:
             for number in side:
-                self.nodes[number].share(part=len(side) / len(self.live), processes=len(side))
+                self.nodes[number].set_sharing(part=len(side) / len(self.live), processes=len(side))
 
     def kill(self, number: int) -> None:
         """The others notice some seconds later, which is for `divide`."""
@@ -67,7 +67,7 @@ class Cluster:
     def _tell(self, number: int) -> None:
         if self.now >= self.tells_at[number]:
             self.tells_at[number] += REPORT_EVERY_S
-            for payload in self.nodes[number].news():
+            for payload in self.nodes[number].drain_reports():
                 self.payloads += 1
                 self.mail += [
                     (self.now + self.delay_s, number, other, payload)

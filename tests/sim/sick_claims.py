@@ -106,7 +106,7 @@ class SickRun:
     def _learn(self, name: NodeName, member: Member) -> None:
         known = self._known[name]
         known[member.name] = max(known[member.name], member, key=lambda m: (m.term, m.state))
-        view = ViewChanged.to(known.values(), quorate=True)
+        view = ViewChanged.from_members(known.values(), quorate=True)
         if self._views.get(name) != view:
             self._views[name] = view
             self._sim.nodes[name].receive(view)

@@ -65,9 +65,9 @@ class NoRivals(Sites):
 class NoOwnLease(Holder):
     """Takes from a majority what it has leased to a rival."""
 
-    def _has_majority(self, asked: Any, address: str) -> bool:
-        self._lends_until = 0.0
-        return super()._has_majority(asked, address)
+    def _has_majority(self, request: Any, address: str) -> bool:
+        self._granted_leases_end_at = 0.0
+        return super()._has_majority(request, address)
 
 
 @pytest.mark.parametrize("layout", ["eewwx", "eswwx", "epwwx"])

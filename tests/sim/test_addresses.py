@@ -286,7 +286,7 @@ class MeekHolder(holder.Holder):
 
     def __init__(self, *arguments: Any, present: Any, now: float, **options: Any) -> None:
         super().__init__(*arguments, present=present, now=now, **options)
-        self._network = MeekNetwork(present, now)
+        self._network_vote = MeekNetwork(present, now)
 
 
 class ObstinateHolder(holder.Holder):
@@ -294,15 +294,15 @@ class ObstinateHolder(holder.Holder):
 
     def __init__(self, *arguments: Any, present: Any, now: float, **options: Any) -> None:
         super().__init__(*arguments, present=present, now=now, **options)
-        self._network = ObstinateNetwork(present, now)
+        self._network_vote = ObstinateNetwork(present, now)
 
 
 class BoldHolder(holder.Holder):
     """Believes that it was the last one to have every address."""
 
-    def silent(self, address: str, *arguments: Any, **options: Any) -> tuple[str, ...]:
-        self.had_last.add(address)
-        return super().silent(address, *arguments, **options)
+    def on_probe_unanswered(self, address: str, *arguments: Any, **options: Any) -> tuple[str, ...]:
+        self.last_held.add(address)
+        return super().on_probe_unanswered(address, *arguments, **options)
 
 
 @pytest.mark.parametrize(
@@ -333,9 +333,9 @@ def test_a_holder_that_is_too_meek_is_noticed() -> None:
 class ForgetfulLender(leases.AddressLeases):
     """Leases as soon as it has started."""
 
-    def answer(self, asked: Any, voters: Any, now: float) -> tuple[str, ...]:
+    def grant(self, request: Any, voters: Any, now: float) -> tuple[str, ...]:
         self._voters = voters.number, voters.origin
-        return super().answer(asked, voters, now)
+        return super().grant(request, voters, now)
 
 
 class SilentLender(leases.AddressLeases):
@@ -352,7 +352,7 @@ class SilentLender(leases.AddressLeases):
 class LateHolder(holder.Holder):
     """Believes answers however late they come."""
 
-    def may_use(self, number: int, now: float) -> bool:
+    def is_request_fresh(self, number: int, now: float) -> bool:
         return True
 
 
@@ -360,10 +360,10 @@ class GreedyHolder(holder.Holder):
     """Takes by a late answer what it has given back."""
 
     def step(self, now: float, **facts: Any) -> holder.Step:
-        named = {number: asked.named for number, asked in self._asked.items()}
+        named = {number: asked.addresses for number, asked in self._requests.items()}
         step = super().step(now, **facts)
-        for number in named.keys() & self._asked.keys():
-            self._asked[number].named = named[number]
+        for number in named.keys() & self._requests.keys():
+            self._requests[number].addresses = named[number]
         return step
 
 
@@ -377,17 +377,31 @@ class HeedlessHolder(holder.Holder):
 class StubbornHolder(holder.Holder):
     """Never lets go of an address that another machine has as well."""
 
-    def opposed(self, address: str, number: int, now: float, **other: Any) -> bool:
-        return address not in self.history and super().opposed(address, number, now, **other)
+    def on_probe_conflict(self, address: str, number: int, now: float, **other: Any) -> bool:
+        return address not in self.history and super().on_probe_conflict(
+            address, number, now, **other
+        )
 
 
 class PushyHolder(holder.Holder):
     """Goes on asking for an address, although a neighbour with precedence asks for it too."""
 
-    def opposed(
-        self, address: str, number: int, now: float, *, has_it: bool, is_first: bool
+    def on_probe_conflict(
+        self,
+        address: str,
+        number: int,
+        now: float,
+        *,
+        neighbour_has_address: bool,
+        neighbour_has_lower_mac: bool,
     ) -> bool:
-        return has_it and super().opposed(address, number, now, has_it=True, is_first=is_first)
+        return neighbour_has_address and super().on_probe_conflict(
+            address,
+            number,
+            now,
+            neighbour_has_address=True,
+            neighbour_has_lower_mac=neighbour_has_lower_mac,
+        )
 
 
 def contest(seed: int, **broken: type) -> list[str]:

@@ -64,4 +64,4 @@ def test_a_healed_partition_tells_where_pins_were_before_it_and_not_in_between(s
         for key, backend in before.items()
         if after[key].backend != backend
     }
-    assert partition.moved == len(told) > 0
+    assert partition.moved_count == len(told) > 0

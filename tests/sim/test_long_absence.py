@@ -36,7 +36,7 @@ def _brief_tombstones(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (pin, replicated_pins):
         monkeypatch.setattr(module, "TOMBSTONE_GRACE_S", GRACE_S)
     for module in (pin, disk):
-        monkeypatch.setattr(module, "TOMBSTONE_FADES_S", FADES_S)
+        monkeypatch.setattr(module, "TOMBSTONE_EXTEND_BELOW_S", FADES_S)
 
 
 def names(*numbers: int) -> tuple[NodeName, ...]:

@@ -52,7 +52,7 @@ class Cluster:
         for _ in range(10):
             self.world.run(seconds / 10)
             for store in self.stores.values():
-                store.fit_to_disk(self.world.now, store.environment.available_bytes())
+                store.update_quota(self.world.now, store.environment.available_bytes())
                 store.sweep(self.world.now)
 
     def ask(self, at: str, key: SessionKey, *, is_issued: bool = False) -> str:
@@ -114,7 +114,7 @@ def test_a_small_disk_moves_no_session_and_repair_does_not_refill_it(cluster: Cl
     users = cluster.begin("ac", 3 * BOUND)
     small = cluster.stores["b"]
     cluster.run(3 * COMPARE_EVERY_S)
-    assert (small.quota.records, small.forgotten) == (BOUND, 2 * BOUND - IN_MEMORY)
+    assert (small.quota.records, small.dropped_pins) == (BOUND, 2 * BOUND - IN_MEMORY)
     assert {key: cluster.ask("b", key) for key in users} == users
     cluster.run(2 * quota.TRIAL_S)
     assert cluster.table("a") == cluster.table("c") == users

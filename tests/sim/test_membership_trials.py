@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshlb.core.membership.majority import RENEWALS
+from meshlb.core.membership.majority import RENEWALS_PER_LEASE
 from meshlb.core.membership.timings import LAN, LOCAL, WAN
 from meshlb.model import MemberState
 from tests.sim.cluster import Cluster, name_of
@@ -202,7 +202,7 @@ def test_probes_rest_among_voters_and_a_hang_is_still_suspected_in_time(nodes):
         cluster.vote()
         assert 0.6 < datagrams_per_s(cluster) < 1
         cluster.crash(name_of(1), hang=True)
-        limit_s = LAN.suspicion_s / RENEWALS + LAN.probe_interval_s + 0.01
+        limit_s = LAN.suspicion_s / RENEWALS_PER_LEASE + LAN.probe_interval_s + 0.01
         assert cluster.run(limit_s, cluster.all_hold(name_of(1), SUSPECT)), seed
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.wire.versions import ALL_FEATURES, OURS, Feature, Versions
+from meshlb.wire.versions import ALL_FEATURES, OUR_VERSIONS, Feature, Versions
 from tests.sim.mesh.plan import draw_plan
 from tests.sim.mesh.trial import Trial, run_plan
 from tests.sim.mesh.variants import FIRST_RELEASE, Direction, rolling_plan
@@ -21,7 +21,7 @@ def test_a_mesh_that_is_restarted_into_another_release_keeps_every_invariant(
         assert not result.violation, f"seed {seed} {direction}: {result.violation}"
 
 
-@pytest.mark.parametrize(("direction", "at_last"), [("up", OURS), ("down", FIRST_RELEASE)])
+@pytest.mark.parametrize(("direction", "at_last"), [("up", OUR_VERSIONS), ("down", FIRST_RELEASE)])
 def test_hosts_go_over_and_links_between_releases_have_the_features_of_both(
     direction: Direction, at_last: Versions
 ) -> None:

@@ -9,7 +9,7 @@ from meshlb.cluster.fitness import PADDING
 from meshlb.core.fitness.checks import MEMBER_DUTIES, Check, Duty
 from meshlb.model import NodeName
 from meshlb.wire.messages import Broadcast
-from meshlb.wire.versions import OURS, Feature
+from meshlb.wire.versions import OUR_VERSIONS, Feature
 from tests.sim.mesh.plan import Fault, draw_plan
 from tests.sim.mesh.ports import Datagram
 from tests.sim.mesh.trial import Trial
@@ -170,7 +170,7 @@ def test_a_tunnel_that_never_carried_large_datagrams_is_not_sick() -> None:
 def test_a_slow_node_of_an_older_release_is_named_and_nobody_yields() -> None:
     cluster = SickCluster()
     cluster.mesh.hosts[cluster.sick].versions = replace(
-        OURS, features=OURS.features & ~Feature.FITNESS
+        OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.FITNESS
     )
     cluster.start().mesh.processes()[0].dispatcher.fitness.freeze_for_upgrade()
     cluster.delay(0.15)

@@ -46,7 +46,7 @@ class StoreAgainstDict(RuleBasedStateMachine):
 
     @rule(limit=st.integers(1, 2))
     def write_slice(self, limit: int) -> None:
-        self.store.empty_journal(limit)
+        self.store.checkpoint_next_slice(limit)
 
     @rule(key=keys, pin=pins)
     def put(self, key: SessionKey, pin: Pin) -> None:

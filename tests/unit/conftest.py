@@ -22,6 +22,6 @@ def _no_local_node(refusing_admin: str, monkeypatch: pytest.MonkeyPatch) -> None
 
     With this variable, it asks neither the default address nor that of /etc/meshlb/environment.
     """
-    for name in (*own_node.PLACES, own_node.CA):
+    for name in (*own_node.ADMIN_AND_TOKEN_VARIABLES, own_node.CA_VARIABLE):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("MESHLB_ADMIN", refusing_admin)

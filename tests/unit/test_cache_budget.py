@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from meshlb.bounded import BRIEF_S, BriefCache, Memo, RecentCache
+from meshlb.bounded import BRIEF_LIFETIME_S, BriefCache, Memo, RecentCache
 from meshlb.cache_budget import GRANT_BYTES, budget
 from meshlb.core.load.rate_limits import Limits
-from meshlb.proxy.decision_cache.decisions import Remembered
-from meshlb.redis.keys.parts import RANKED_S, PartCache
+from meshlb.proxy.decision_cache.decisions import RandomEvictionCache
+from meshlb.redis.keys.parts import RANKING_IDLE_S, PartCache
 from tests.memory import expire_caches
 
 KEYS = [b"%04d" % number for number in range(4_000)]
@@ -21,9 +21,9 @@ def _unused_budget() -> Iterator[None]:
     budget.__init__()
 
 
-def decisions(keys: list[bytes], until: float = 100.0) -> Remembered[float]:
+def decisions(keys: list[bytes], until: float = 100.0) -> RandomEvictionCache[float]:
     """Return a cache whose entries take 1,000 bytes."""
-    known = Remembered(float, 996)
+    known = RandomEvictionCache(float, 996)
     for key in keys:
         known.keep(key, until)
     return known
@@ -76,7 +76,7 @@ def test_entries_go_after_each_crowd_except_for_records_in_use():
     memo, brief, recent = Memo(), BriefCache(), RecentCache(10_000)
     for start in (0, 100):
         fill(memo, brief, recent)
-        for now in range(start, start + int(BRIEF_S) + 1):
+        for now in range(start, start + int(BRIEF_LIFETIME_S) + 1):
             assert len(memo) == len(brief) == len(KEYS)
             budget.tidy(now)
             assert recent.get(KEYS[0])
@@ -97,6 +97,6 @@ def test_the_order_of_a_sorted_set_stays_only_while_it_is_used():
     cache = PartCache()
     used, unused = cache.ranking(b"used"), cache.ranking(b"unused")
     for turn in range(3):
-        budget.tidy(turn * RANKED_S)
+        budget.tidy(turn * RANKING_IDLE_S)
         assert cache.ranking(b"used") is used
     assert cache.ranking(b"unused") is not unused

@@ -16,7 +16,7 @@ import pytest
 from meshlb.core.load.rate_limits import Bucket
 from meshlb.model import BackendName
 from meshlb.native import c_struct, check_struct, check_type, is_compiled
-from meshlb.proxy.logs.request_counts import Latest
+from meshlb.proxy.logs.request_counts import PendingCounts
 from meshlb.proxy.plans.steps import Plan
 
 PACKAGE = Path(__file__).parents[2] / "meshlb"
@@ -108,13 +108,13 @@ def test_importing_a_struct_leaves_a_forked_node_the_choice_of_plain_python() ->
 
 @compiled
 @pytest.mark.parametrize(
-    ("name", "value"), [("usual_bytes", 0.5), ("usual_s", None), ("ended", ()), ("served", None)]
+    ("name", "value"), [("simple_bytes", 0.5), ("usual_s", None), ("ended", ()), ("served", None)]
 )
 def test_a_field_takes_no_other_type_and_cannot_be_deleted(name: str, value: object) -> None:
     with pytest.raises(TypeError):
-        setattr(Latest(""), name, value)
+        setattr(PendingCounts(""), name, value)
     with pytest.raises(TypeError):
-        delattr(Latest(""), name)
+        delattr(PendingCounts(""), name)
 
 
 def test_a_struct_is_copied_and_compared_like_any_object() -> None:
@@ -125,8 +125,8 @@ def test_a_struct_is_copied_and_compared_like_any_object() -> None:
 
 @pytest.mark.parametrize("is_cycle", [False, True])
 def test_a_struct_releases_its_objects(is_cycle: bool) -> None:
-    latest, held = Latest(""), annotated(int)()
-    latest.ended.append(held)
+    latest, held = PendingCounts(""), annotated(int)()
+    latest.finished.append(held)
     held.owner = latest if is_cycle else None
     watch = weakref.ref(held)
     del latest, held

@@ -27,11 +27,11 @@ TRAVEL_S = 0.05
 """A round trip between two healthy, busy members."""
 
 CLAIM_S, CHANGE_S = claimer.CLAIM_TIMEOUT_S, proposer.CHANGE_TIMEOUT_S
-DIAL_S = links.CONNECT_S + links.HANDSHAKE_S
+DIAL_S = links.CONNECT_TIMEOUT_S + links.HANDSHAKE_TIMEOUT_S
 
 NESTED = {
     "a command outlasts the checks before an upgrade": (
-        rolling_upgrade.ASK_S_MAX,
+        rolling_upgrade.REQUEST_TIMEOUT_S,
         on_request.CHECK_S_MAX,
     ),
     "those checks outlast the installed program": (on_request.CHECK_S_MAX, obstacles.PROGRAM_S_MAX),
@@ -41,7 +41,7 @@ NESTED = {
     ),
     "a claim outlasts its latest hedge": (
         CLAIM_S,
-        slots.BUSY_TIMEOUT_S + primary.MAKING_TIMEOUT_S + TRAVEL_S,
+        slots.BUSY_TIMEOUT_S + primary.AGREEMENT_TIMEOUT_S + TRAVEL_S,
     ),
     "a busy primary gets more time than a silent one": (
         slots.BUSY_TIMEOUT_S,
@@ -52,56 +52,56 @@ NESTED = {
         slots.SUSPECTED_TIMEOUT_S + TRAVEL_S,
     ),
     "a claim is repeated while its pin is being made": (
-        primary.MAKING_TIMEOUT_S,
-        slots.BUSY_TIMEOUT_S + claimer.REPEAT_S + TRAVEL_S,
+        primary.AGREEMENT_TIMEOUT_S,
+        slots.BUSY_TIMEOUT_S + claimer.RESEND_AFTER_S + TRAVEL_S,
     ),
     "a pin is held until its primary has announced it": (
-        backup.HELD_S,
-        primary.MAKING_TIMEOUT_S + replication.GATHER_S + backup.RECENT_S,
+        backup.HOLD_TIMEOUT_S,
+        primary.AGREEMENT_TIMEOUT_S + replication.COALESCE_S + backup.RECENT_S,
     ),
     "a proposal is remembered while it may be held": (
-        unconfirmed.UNCONFIRMED_S,
-        link.SILENCE_S + backup.HELD_S,
+        unconfirmed.UNCONFIRMED_TTL_S,
+        link.RECEIVE_TIMEOUT_S + backup.HOLD_TIMEOUT_S,
     ),
     "a local pin outlasts the next claim of its move": (
         local_pins.LOCAL_PIN_S,
         replica.CONFIRM_EVERY_S + CLAIM_S,
     ),
     "a move is claimed for longer than a barrier may wait": (
-        replica.MOVE_S_MAX,
-        anti_entropy.EXPEDITED_S_MAX + slots.HANDOVER_S_MAX,
+        replica.MOVE_RETRY_S_MAX,
+        anti_entropy.EXPEDITED_S_MAX + slots.EXCUSED_WAIT_S_MAX,
     ),
-    "hashing outlasts the next claim": (claimer.ALONE_S, CLAIM_S),
+    "hashing outlasts the next claim": (claimer.EXPECT_NO_AGREEMENT_S, CLAIM_S),
     "an inquiry outlasts the claims of its request": (
         backend_chooser.UNKNOWN_ID_TTL_S,
         3 * CLAIM_S,
     ),
     "a version pin outlasts a lost update": (
-        version_pins.FIRST_TTL_S,
+        version_pins.NEW_SESSION_TTL_S,
         CLAIM_S + anti_entropy.COMPARE_EVERY_S,
     ),
     "a leave outlasts a pin and its acknowledgement": (
         mesh.FLUSH_S_MAX,
-        primary.MAKING_TIMEOUT_S + replication.ACK_S + TRAVEL_S,
+        primary.AGREEMENT_TIMEOUT_S + replication.ACK_DELAY_S + TRAVEL_S,
     ),
-    "a stream outlasts two keep-alives": (link.SILENCE_S, 2 * link.KEEPALIVE_S),
+    "a stream outlasts two keep-alives": (link.RECEIVE_TIMEOUT_S, 2 * link.KEEPALIVE_S),
     "an idle Redis client outlasts eight lost probes": (
-        redis_server.GONE_S,
+        redis_server.DEAD_CLIENT_TIMEOUT_S,
         liveness.KEEPALIVE_S + 8 * tcp.KEEPALIVE_EVERY_S,
     ),
-    "a join outlasts a connect": (initial_sync.DISCOVERY_S_MAX, links.CONNECT_S),
-    "a join outlasts a handshake": (initial_sync.LINKS_S_MAX, DIAL_S),
+    "a join outlasts a connect": (initial_sync.DISCOVERY_S_MAX, links.CONNECT_TIMEOUT_S),
+    "a join outlasts a handshake": (initial_sync.CONNECT_WAIT_S_MAX, DIAL_S),
     "a change outlasts a lease and a lost request": (
         CHANGE_S,
         leases.LEASE_S + proposer.RESEND_S + proposer.BACKOFF_S_MAX,
     ),
-    "a read lease outlasts two renewals": (leases.LEASE_S, 2 * leases.RENEW_S + TRAVEL_S),
+    "a read lease outlasts two renewals": (leases.LEASE_S, 2 * leases.RENEW_AFTER_S + TRAVEL_S),
     "a deletion outlasts a change": (upkeep.FORGET_AFTER_S, CHANGE_S),
     "a transaction outlasts a lease and a lost request": (
-        multi_key_commit.CLAIM_S_MAX,
+        multi_key_commit.UNDECIDED_S_MAX,
         leases.LEASE_S + proposer.RESEND_S,
     ),
-    "a push outlasts a change and a read": (pushing.DECIDE_S_MAX, 2 * CHANGE_S),
+    "a push outlasts a change and a read": (pushing.COMMIT_S_MAX, 2 * CHANGE_S),
     "a question is repeated in time": (asking.ANSWER_S_MAX, asking.REPEAT_S + TRAVEL_S),
     "a command outlasts a change and its broadcast": (
         client.TIMEOUT_S,
@@ -121,7 +121,8 @@ NESTED = {
     ),
     "an upgrade outlasts a join with a stalled pull": (
         upgrading.READY_S_MAX,
-        initial_sync.LINKS_S_MAX + replication.PULL_STALL_S * (2**replication.STALLS_MAX - 1),
+        initial_sync.CONNECT_WAIT_S_MAX
+        + replication.PULL_STALL_S * (2**replication.STALLS_MAX - 1),
     ),
     "an upgrade outlasts the release of its workers": (
         upgrading.GOODBYE_S_MAX,
@@ -142,19 +143,19 @@ for name, timings in PROFILES.items():
         ),
         f"{name}: the majority outlasts a lost renewal": (
             timings.suspicion_s,
-            2 * timings.suspicion_s / majority.RENEWALS + timings.ping_timeout_s,
+            2 * timings.suspicion_s / majority.RENEWALS_PER_LEASE + timings.ping_timeout_s,
         ),
         f"{name}: a move is claimed until its primary is replaced": (
-            replica.MOVE_S_MAX,
+            replica.MOVE_RETRY_S_MAX,
             timings.suspicion_s * timings.suspicion_stretch + CLAIM_S,
         ),
         f"{name}: a refusal outlasts the next dial": (
-            initial_sync.REFUSED_S,
+            initial_sync.REFUSAL_TTL_S,
             timings.contact_max_s + DIAL_S,
         ),
         f"{name}: a member dials again before it gives up its cluster": (
-            electorate.GIVES_UP_AFTER_S,
-            timings.contact_max_s + links.CONNECT_S,
+            electorate.ABANDON_CLUSTER_AFTER_S,
+            timings.contact_max_s + links.CONNECT_TIMEOUT_S,
         ),
     }
 

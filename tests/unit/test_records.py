@@ -6,7 +6,7 @@ from dataclasses import field
 
 import pytest
 
-from meshlb.records import constructors, dataclass
+from meshlb.records import dataclass, generate_constructors
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -88,8 +88,8 @@ def test_constructors_that_nobody_has_used_are_written_one_a_step() -> None:
         x: int
 
     Used(1)
-    written = [name.rpartition(".")[2] for name in constructors()]
+    written = [name.rpartition(".")[2] for name in generate_constructors()]
     assert "Unused" in written
     assert "Used" not in written
-    assert list(constructors()) == []
+    assert list(generate_constructors()) == []
     assert Unused(1).x == 1

@@ -175,5 +175,5 @@ def test_the_versions_and_features_are_those_of_the_schema() -> None:
 @pytest.mark.parametrize("cls", TYPE_IDS.values())
 def test_a_message_is_part_of_the_feature_that_the_schema_says(cls: type) -> None:
     message = SCHEMA["message"][cls.__name__]
-    feature = versions.FEATURE_OF.get(cls)
+    feature = versions.FEATURE_BY_MESSAGE.get(cls)
     assert message.get("feature") == (None if feature is None else feature.name)

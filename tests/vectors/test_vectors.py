@@ -5,7 +5,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from meshlb.cluster.backends.override_gossip import IN_USE, REFUSED
+from meshlb.cluster.backends.override_gossip import IN_USE_TOPIC, REFUSED_TOPIC
 from meshlb.core.pins.digest import bucket_of, record_hash
 from meshlb.core.pins.pin import NEVER, Pin
 from meshlb.errors import WireError
@@ -71,7 +71,7 @@ def test_a_malformed_batch_is_refused(vector: dict[str, Any]) -> None:
 
 def test_the_topics_and_bits_of_totals_and_vouching_are_those_of_the_vectors() -> None:
     read = {each["name"]: decode(bytes.fromhex(each["hex"])) for each in MESSAGES["valid"]}
-    for topic in (IN_USE, REFUSED):
+    for topic in (IN_USE_TOPIC, REFUSED_TOPIC):
         assert decode(read[f"broadcast of {topic.name}"][0].payload) == read["backend-override"]
     assert read[f"broadcast of {TOTALS.name}"][0].topic == TOTALS.name
     (update,) = read["member-update with the features TOTALS and VOUCHING"]

@@ -21,15 +21,15 @@ import trio
 from meshlb.admin.commands.invitations import InvitationFiles
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.credential_files import digest_of
-from meshlb.config.kept_files import OF_NODE, contents_of, proof_of_reading
+from meshlb.config.kept_files import NODE_SECTIONS, contents_of, proof_of_reading
 from meshlb.config.loader import read_content
 from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.pins.pin import EPOCH_MAX, GRACE_S_MAX, LIFETIME_S_MAX, MS_PER_S, NEVER, Proposal
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.errors import AdminError, StoreError
 from meshlb.model import HashKey, NodeName, SessionKey
-from meshlb.monitoring.facts.client_outcomes import OwnPorts
-from meshlb.net.callbacks import answers_of
+from meshlb.monitoring.facts.client_outcomes import BuiltinServices
+from meshlb.net.callbacks import await_callbacks
 from meshlb.node.config.parts import ConfigParts
 from meshlb.store import LmdbPins
 from meshlb.upstream.pool import Pool
@@ -38,7 +38,7 @@ from meshlb.wire.backup import PAGE_KEYS, ForeignPin, SavedCluster, SavedPin
 if TYPE_CHECKING:
     from meshlb.node.values import NodeValues
 
-CLAIMS_AT_A_TIME: Final = 128
+CLAIMS_PER_BATCH: Final = 128
 """The size of a batch of restored pins; a client's claim waits behind at most one batch."""
 
 COMPARISONS_S_MAX: Final = 100.0
@@ -47,12 +47,12 @@ COMPARISONS_S_MAX: Final = 100.0
 POLL_S: Final = 0.01
 
 
-class SessionStores(NamedTuple):
+class BackupParts(NamedTuple):
     """The components of a node that a backup reads, and a restore writes."""
 
     mesh: Mesh
     store: LmdbPins
-    ports: OwnPorts
+    ports: BuiltinServices
     """The node's own services, among them its Redis port."""
     voting: "NodeValues | None"
     """The replicated values, such as Redis data; a node may hold them without a Redis port."""
@@ -105,13 +105,13 @@ async def _compare_pins(mesh: Mesh, peer: NodeName) -> bool:
 
     # Wait until it is complete.
     while not repair.has_just_compared(peer, since=began_at):
-        if not (repair.is_asking and repair.is_linked(peer)):
+        if not (repair.is_comparing and repair.is_linked(peer)):
             return False
         await trio.sleep(POLL_S)
     return True
 
 
-def saved_pins(store: LmdbPins, after: SessionKey | None) -> tuple[SavedPin, ...]:
+def read_page_of_pins(store: LmdbPins, after: SessionKey | None) -> tuple[SavedPin, ...]:
     """Return a page of the pins and tombstones whose keys follow `after`; empty at the end."""
     return tuple(
         SavedPin(
@@ -138,7 +138,7 @@ def files_not_in_force(config_parts: ConfigParts, digests: Mapping[str, bytes]) 
     ]
 
 
-def files_before_edits(config_parts: ConfigParts, proofs: Mapping[str, bytes]) -> InvitationFiles:
+def read_files_in_force(config_parts: ConfigParts, proofs: Mapping[str, bytes]) -> InvitationFiles:
     """Return the content in force of each file that the caller has read on this node's disk.
 
     `proofs` has a digest of each file's content on disk, by its relative path. Content can be
@@ -156,7 +156,7 @@ def files_before_edits(config_parts: ConfigParts, proofs: Mapping[str, bytes]) -
             if hmac.compare_digest(proofs[name], proof_of_reading(read_content(path))):
                 files[name] = path.stat().st_mode & 0o777, in_force[name]
     if main_file.name in files:  # The caller has read the main file.
-        for name, text in _by_name(config_parts.file.texts, main_file.parent).items():
+        for name, text in _by_relative_path(config_parts.file.contents, main_file.parent).items():
             path = main_file.parent / name
             # A file that has been removed gets the mode of the main file.
             files[name] = (path if path.exists() else main_file).stat().st_mode & 0o777, text
@@ -167,11 +167,13 @@ def files_before_edits(config_parts: ConfigParts, proofs: Mapping[str, bytes]) -
 
 def _contents_in_force(config_parts: ConfigParts) -> dict[str, bytes]:
     """Return the files of the configuration as the node has loaded them, by relative path."""
-    contents = contents_of(config_parts.reloader.settings, OF_NODE) | config_parts.file.texts
-    return _by_name(contents, config_parts.file.path.absolute().parent)
+    contents = (
+        contents_of(config_parts.reloader.settings, NODE_SECTIONS) | config_parts.file.contents
+    )
+    return _by_relative_path(contents, config_parts.file.path.absolute().parent)
 
 
-def _by_name(contents: Mapping[Path, bytes], folder: Path) -> dict[str, bytes]:
+def _by_relative_path(contents: Mapping[Path, bytes], folder: Path) -> dict[str, bytes]:
     """Return the contents of the files within `folder`, by their relative paths."""
     by_relative_path = {
         os.path.relpath(str(path), folder): content for path, content in contents.items()
@@ -181,7 +183,7 @@ def _by_name(contents: Mapping[Path, bytes], folder: Path) -> dict[str, bytes]:
     }
 
 
-def adopt_hash_key(stores: SessionStores, saved: SavedCluster, *, is_new: bool) -> str:
+def adopt_hash_key(stores: BackupParts, saved: SavedCluster, *, is_new: bool) -> str:
     """Adopt the backup's key for hashing session keys, without which its pins match no client.
 
     Args:
@@ -208,14 +210,14 @@ def adopt_hash_key(stores: SessionStores, saved: SavedCluster, *, is_new: bool) 
             "this cluster has another hash key, and pins of its own; restore into a new cluster"
             " before it gets clients"
         )
-    if not mesh.is_quorate or mesh.membership.voters - {mesh.name, *mesh.others()}:
+    if not mesh.is_quorate or mesh.membership.voters - {mesh.name, *mesh.live_peers()}:
         return "this cluster has another hash key, and an absent member may have pins; start it"
     mesh.keys.replace_hash_key(saved.hash_key)
     mesh.keys.restore_cookie_keys(saved.cookie_keys)
     return ""
 
 
-async def restore_pins(stores: SessionStores, pins: Iterable[SavedPin]) -> dict[str, int]:
+async def restore_pins(stores: BackupParts, pins: Iterable[SavedPin]) -> dict[str, int]:
     """Restore the pins of keys that have none yet, and return the number for each outcome.
 
     The outcomes are `copied` from the backup, `kept` because the key already has a record, and
@@ -247,8 +249,8 @@ async def restore_pins(stores: SessionStores, pins: Iterable[SavedPin]) -> dict[
     return counts
 
 
-async def load_pins(
-    stores: SessionStores, pool: Pool, pins: Iterable[ForeignPin]
+async def import_foreign_pins(
+    stores: BackupParts, pool: Pool, pins: Iterable[ForeignPin]
 ) -> dict[str, int]:
     """Pin the keys of another proxy's table, and return the number of pins for each outcome.
 
@@ -267,7 +269,7 @@ async def load_pins(
                 " what HAProxy's `stick` line names, or choose another pool"
             )
             raise AdminError(409, "no_rule", message)
-        for session in pool.chooser.sessions.of_text(key, now, may_be_target=False):
+        for session in pool.chooser.sessions.find_by_text(key, now, may_be_target=False):
             if (rule := session.rule) in fitting_rules:
                 ttl_s = min(remaining_ms / MS_PER_S, rule.ttl_s) if remaining_ms > 0 else rule.ttl_s
                 if session.pin is not None and session.pin.backend == backend:
@@ -287,7 +289,7 @@ async def load_pins(
     return {"copied": pinned_count, "kept": len(proposals) - pinned_count}
 
 
-async def claim_pins(stores: SessionStores, proposals: Sequence[Proposal]) -> int:
+async def claim_pins(stores: BackupParts, proposals: Sequence[Proposal]) -> int:
     """Claim the keys that have neither a pin nor a tombstone; return how many got their pin.
 
     Raises:
@@ -295,11 +297,11 @@ async def claim_pins(stores: SessionStores, proposals: Sequence[Proposal]) -> in
     """
     table = stores.mesh.table
     pinned_count = 0
-    for start in range(0, len(proposals), CLAIMS_AT_A_TIME):
-        batch = proposals[start : start + CLAIMS_AT_A_TIME]
+    for start in range(0, len(proposals), CLAIMS_PER_BATCH):
+        batch = proposals[start : start + CLAIMS_PER_BATCH]
         # Any live pin or tombstone supersedes the lowest epoch, 0.
         batch = [proposal for proposal in batch if not table.supersedes(proposal.key, 0)]
-        pins = await answers_of([partial(table.claim_soon, proposal) for proposal in batch])
+        pins = await await_callbacks([partial(table.claim_soon, proposal) for proposal in batch])
         for proposal, pin in zip(batch, pins, strict=True):
             if isinstance(pin, Exception):
                 raise AdminError(503, "not_ready", str(pin))
@@ -309,7 +311,7 @@ async def claim_pins(stores: SessionStores, proposals: Sequence[Proposal]) -> in
     return pinned_count
 
 
-async def _flush_pins(stores: SessionStores) -> None:
+async def _flush_pins(stores: BackupParts) -> None:
     """Flush the pins to this node's disk, since nobody repeats a restore that reported success.
 
     A store that is known to be degraded, as on a full disk, causes no error here: the pins stay in
@@ -328,7 +330,7 @@ async def _flush_pins(stores: SessionStores) -> None:
     stores.store.commit()
     stores.mesh.disk.submit("restored pins", flush)
     flushed_or_hung = trio.Event()
-    stores.mesh.disk.after(flushed_or_hung.set)
+    stores.mesh.disk.call_when_done(flushed_or_hung.set)
     await flushed_or_hung.wait()
-    if fault and stores.store.degraded is None:
+    if fault and stores.store.degraded_reason is None:
         raise AdminError(503, "not_ready", f"the pins are not on this node's disk: {fault}")

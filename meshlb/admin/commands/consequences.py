@@ -19,14 +19,14 @@ from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 
-EVERYTHING = "*"
+ALL_POOLS = "*"
 """The scope of a change that may affect any pool."""
 
 
-def without_backend(plane: DataPlane, scope: str) -> Iterator[str]:
+def warn_of_unusable_pools(plane: DataPlane, scope: str) -> Iterator[str]:
     """Yield a warning for each pool or split in `scope` that cannot serve new clients.
 
-    `scope` is the name of a pool or of a split, or `EVERYTHING`.
+    `scope` is the name of a pool or of a split, or `ALL_POOLS`.
     """
     # A pool that is only used through splits is checked with those, further down.
     directly_used = set[PoolName]().union(
@@ -35,17 +35,17 @@ def without_backend(plane: DataPlane, scope: str) -> Iterator[str]:
     )
     for name, pool in plane.pools.items():
         if (
-            scope in (EVERYTHING, name)
+            scope in (ALL_POOLS, name)
             and name in directly_used
             and not pool.chooser.balancer.accepts_sessions
         ):
-            yield f"new clients of pool {name} get no backend: {_why_closed(pool)}"
+            yield f"new clients of pool {name} get no backend: {_why_no_new_sessions(pool)}"
     for split in plane.route_splits.values():
-        if scope in (EVERYTHING, split.name, *split.weights):
-            yield from _closed_pools(split, is_changed=scope == split.name)
+        if scope in (ALL_POOLS, split.name, *split.weights):
+            yield from _warn_of_split(split, is_changed=scope == split.name)
 
 
-def _closed_pools(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:
+def _warn_of_split(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:
     """Yield a warning for each pool that has a weight in `split`, but takes no new sessions.
 
     If the other pools take its clients, it warns only if the split itself `is_changed`.
@@ -59,28 +59,28 @@ def _closed_pools(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:
         if pool in usable_pools or not split.weights[pool.name]:
             continue
         # A fixed split does not fail over to its other pools.
-        if split.is_fixed or not split.open_pools():
+        if split.has_fixed_shares or not split.available_pools():
             yield (
                 f"new clients of split {split.name} get 503 from pool {pool.name}:"
-                f" {_why_closed(pool)}"
+                f" {_why_no_new_sessions(pool)}"
                 + (f", or run `meshlb split {advised_weights}`" if usable_pools else "")
             )
         elif is_changed:
-            yield f"pool {pool.name} has a weight, but gets no clients: {_why_closed(pool)}"
+            yield f"pool {pool.name} has a weight, but gets no clients: {_why_no_new_sessions(pool)}"
 
 
-def _why_closed(pool: Pool) -> str:
+def _why_no_new_sessions(pool: Pool) -> str:
     """Explain why a pool takes no new sessions, naming the cause that is quickest to fix."""
     backends = [candidate for candidate in pool.backends.values() if candidate.is_sticky]
     if not backends:
         return "it has no backend that takes sessions; add one"
     backend = max(backends, key=lambda candidate: candidate.healthy)  # A healthy one, if any.
-    if backend.healthy and (blocker := _obstacle(pool, backend)):
+    if backend.healthy and (blocker := _blocker(pool, backend)):
         return blocker
     return f"its backends are down ({backend.name}: {backend.reason}); start or repair them"
 
 
-def _obstacle(pool: Pool, backend: Backend) -> str:
+def _blocker(pool: Pool, backend: Backend) -> str:
     """Return the setting that keeps new sessions from `backend`, and how to undo it; or ""."""
     name = f"{pool.name}/{backend.name}"
     if backend.admin_state is not BackendState.UP:
@@ -93,7 +93,9 @@ def _obstacle(pool: Pool, backend: Backend) -> str:
     return ""
 
 
-def _backends_in(plane: DataPlane, change: Mapping[str, Any]) -> Iterable[tuple[Pool, Backend]]:
+def _changed_backends(
+    plane: DataPlane, change: Mapping[str, Any]
+) -> Iterable[tuple[Pool, Backend]]:
     """Return the backend that `change` names, or all backends of its pool if it names none."""
     pool = plane.pools.get(change.get("pool", ""))
     if pool is None:
@@ -105,12 +107,12 @@ def _backends_in(plane: DataPlane, change: Mapping[str, Any]) -> Iterable[tuple[
     ]
 
 
-def hidden_effects(plane: DataPlane, change: Mapping[str, Any]) -> Iterator[str]:
+def warn_if_ineffective(plane: DataPlane, change: Mapping[str, Any]) -> Iterator[str]:
     """Yield warnings if a backend that was just enabled or weighted still gets no new sessions."""
     if change.get("state") != BackendState.UP and not change.get("weight"):
         return
-    for pool, backend in _backends_in(plane, change):
-        if blocker := _obstacle(pool, backend):
+    for pool, backend in _changed_backends(plane, change):
+        if blocker := _blocker(pool, backend):
             yield f"{backend.name} of pool {pool.name} still gets no new sessions: {blocker}"
     # The pool as a whole may get no sessions, because an operator has given it weight 0.
     for split in plane.route_splits.values():
@@ -121,10 +123,12 @@ def hidden_effects(plane: DataPlane, change: Mapping[str, Any]) -> Iterator[str]
             )
 
 
-def overruled(plane: DataPlane, overrides: Overrides, change: Mapping[str, Any]) -> Iterator[str]:
+def warn_if_overruled(
+    plane: DataPlane, overrides: Overrides, change: Mapping[str, Any]
+) -> Iterator[str]:
     """Yield a warning if `change` has lost against an override with a later timestamp."""
     advice = "another override has a later time; repeat this command to replace it"
-    for pool, backend in _backends_in(plane, change):
+    for pool, backend in _changed_backends(plane, change):
         name = f"{backend.name} of pool {pool.name}"
         latest = overrides.latest(pool.name, backend.name)
         if latest is not None and change.get("state", latest.state) != latest.state:
@@ -138,7 +142,7 @@ class OverridesInForce:
 
     def __init__(self, plane: DataPlane) -> None:
         self._plane = plane
-        self._backends: dict[BackendId, tuple[Backend, BackendState]] = {
+        self._overridden_backends: dict[BackendId, tuple[Backend, BackendState]] = {
             (pool.name, name): (backend, backend.admin_state)
             for pool in plane.pools.values()
             for name, backend in pool.backends.items()
@@ -146,10 +150,12 @@ class OverridesInForce:
         }
         """Each backend whose state or weight is overridden, with its state before the change."""
         overrides = plane.splits.overrides.items()
-        self._splits = {
+        self._split_overrides = {
             name: override for name, override in overrides if name in plane.settings.splits
         }
-        self._configured = [(split.name, split.configured) for split in plane.route_splits.values()]
+        self._configured_weights = [
+            (split.name, split.configured_weights) for split in plane.route_splits.values()
+        ]
         """The name and the configured weights of each route's split; names may repeat."""
 
     def extended_splits(self) -> Iterator[tuple[str, str, SplitOverride]]:
@@ -159,37 +165,39 @@ class OverridesInForce:
         the new name, and the override with weight 0 for the new pools.
         """
         splits = self._plane.settings.splits
-        for new_name in splits.keys() - dict(self._configured):
+        for new_name in splits.keys() - dict(self._configured_weights):
             # Several routes may have this split, each with its own configured weights.
             new_weights = [
-                split.configured
+                split.configured_weights
                 for split in self._plane.route_splits.values()
                 if split.name == new_name
             ]
             zeros = {pool: 0 for weights in new_weights for pool in weights}
 
             # Find the old splits that equal the new one after padding with weights of 0.
-            padded = [(old_name, {**zeros, **weights}) for old_name, weights in self._configured]
+            padded = [
+                (old_name, {**zeros, **weights}) for old_name, weights in self._configured_weights
+            ]
             origins = {old_name for old_name, weights in padded if weights in new_weights}
             if len(origins) != 1:
                 continue
             old_name = origins.pop()
-            if old_name in splits or old_name not in self._splits:
+            if old_name in splits or old_name not in self._split_overrides:
                 continue  # The old split still exists, or had no override.
 
             # An override applies to all routes with these pools, so none may have other weights.
             if all((old_name, weights) in padded for weights in new_weights):
-                override = self._splits[old_name]
+                override = self._split_overrides[old_name]
                 yield old_name, new_name, override._replace(weights=zeros | override.weights)
 
     def mark_carried_over(self, split: str) -> None:
-        """Note that the override of `split` was carried over, so that `ended` does not warn."""
-        self._splits.pop(split, None)
+        """Note that the override of `split` was carried over, so that `warn_of_ended` does not warn."""
+        self._split_overrides.pop(split, None)
 
-    def ended(self) -> Iterator[str]:
+    def warn_of_ended(self) -> Iterator[str]:
         """Yield a warning for each override that the change has ended as a side effect."""
-        yield from self._ended_for_backends()
-        for name, old_override in self._splits.items():
+        yield from self._warn_of_ended_for_backends()
+        for name, old_override in self._split_overrides.items():
             new_override = self._plane.splits.overrides.get(name)
             weights = old_override.weights.items()
             if name not in self._plane.settings.splits:
@@ -204,11 +212,11 @@ class OverridesInForce:
                 if not all(new_override.weights[pool] for pool in emptied):
                     yield f"this ends the --move of split {name}; add --move to continue it"
 
-    def _ended_for_backends(self) -> Iterator[str]:
+    def _warn_of_ended_for_backends(self) -> Iterator[str]:
         """Yield warnings about a maintenance that has ended, and about renamed backends."""
         pools = self._plane.pools
         orphans = {}  # The overrides of backends that no longer exist, described, by address.
-        for (pool_name, name), (old_backend, old_state) in self._backends.items():
+        for (pool_name, name), (old_backend, old_state) in self._overridden_backends.items():
             new_backend = pools[pool_name].backends.get(name) if pool_name in pools else None
             if new_backend is None:
                 overridden = (
@@ -228,7 +236,10 @@ class OverridesInForce:
         if orphans:
             for pool in pools.values():
                 for name, backend in pool.backends.items():
-                    if backend.address in orphans and (pool.name, name) not in self._backends:
+                    if (
+                        backend.address in orphans
+                        and (pool.name, name) not in self._overridden_backends
+                    ):
                         yield (
                             f"{orphans[backend.address]} does not apply to {pool.name}/{name},"
                             " which has the same address; set it again for that name"

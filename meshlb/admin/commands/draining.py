@@ -20,18 +20,18 @@ import structlog
 import trio
 
 from meshlb.admin.commands.pin_moves import (
-    PINS_PER_TURN_MAX,
-    WRITES_POLL_S,
-    WRITES_S_MAX,
+    PINS_PER_TIME_SLICE_MAX,
+    ROOM_WRITES_POLL_S,
+    ROOM_WRITES_S_MAX,
     Redirect,
     move_pins,
-    targets_in,
+    move_targets,
 )
 from meshlb.cluster.backends.survey import BackendSurvey, BackendUse
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split
-from meshlb.core.affinity.version_pins import FIRST_TTL_S, version_name
+from meshlb.core.affinity.version_pins import NEW_SESSION_TTL_S, version_name
 from meshlb.core.pins.pin import MS_PER_S, Pin, touch_interval_s
 from meshlb.core.upstream.balancing import score, shares_of, weights_that_fit
 from meshlb.errors import AdminError
@@ -61,24 +61,25 @@ class DrainCommands:
         mesh: Mesh,
         store: LmdbPins,
         survey: BackendSurvey,
-        ahead_s: Callable[[NodeName], float | None],
+        clock_ahead_s: Callable[[NodeName], float | None],
         saving_rooms_s: Callable[[BackendName], float] = lambda name: 0.0,
     ) -> None:
         """Store the dependencies.
 
         Args:
             survey: asks all nodes about their use of a backend, and has them close its tunnels.
-            ahead_s: returns how far the clock of a member is ahead, or None if that is unknown.
+            clock_ahead_s: returns how far the clock of a member is ahead, or None if that is
+                unknown.
             saving_rooms_s: returns for how long a backend may still save the rooms that have left
                 it.
         """
-        self._ahead_s = ahead_s
-        self._saving_s = saving_rooms_s
+        self._clock_ahead_s = clock_ahead_s
+        self._saving_rooms_s = saving_rooms_s
         self._mesh = mesh
         self._store = store
         self._survey = survey
 
-    async def remainder(
+    async def remaining_use(
         self, pool: Pool, backend: Backend, *, ignored: Collection[str] = ()
     ) -> RemainderView:
         """Ask all nodes what still uses `backend`; nodes in `ignored` need not answer."""
@@ -91,21 +92,21 @@ class DrainCommands:
 
         # Even without a live pin, clients may return: with a cookie that names the backend, or in
         # the grace period of an expired pin. The latter takes a scan, so it is checked last.
-        serves_sessions = any(map(_accepts_sessions, uses))
-        sharing_pools = pool.sharing(backend.name) if serves_sessions else ()
+        serves_sessions = any(map(_serves_existing_sessions, uses))
+        sharing_pools = pool.pools_sharing_backend(backend.name) if serves_sessions else ()
         returning_s = max(
-            (self._cookies_return_s(sharing_pool, backend) for sharing_pool in sharing_pools),
+            (self._cookies_valid_s(sharing_pool, backend) for sharing_pool in sharing_pools),
             default=0.0,
         )
         if serves_sessions and not (pins or returning_s):
-            returning_s = await self._expired_pins_return_s(pool, backend)
+            returning_s = await self._grace_left_s(pool, backend)
 
-        is_saving = pool.has_rooms and self._saving_s(backend.name)
+        is_saving = pool.has_rooms and self._saving_rooms_s(backend.name)
         return RemainderView(
             pool=pool.name,
             backend=backend.name,
             order=self._override_state(pool, backend),
-            empty=not (missing or returning_s or is_saving) and all(map(_is_empty, uses)),
+            empty=not (missing or returning_s or is_saving) and all(map(_is_unused, uses)),
             in_flight=sum(use.in_flight for use in uses),
             tunnels=sum(use.tunnels for use in uses),
             waiting=sum(use.waiting for use in uses),
@@ -121,7 +122,7 @@ class DrainCommands:
         override = self._mesh.overrides.latest(pool.name, backend.name)
         return BackendState.UP if override is None else override.state
 
-    def _cookies_return_s(self, pool: Pool, backend: Backend) -> float:
+    def _cookies_valid_s(self, pool: Pool, backend: Backend) -> float:
         """Return for how long the cookies from before the drain stay valid without a pin."""
         # The cookies of a proxy that meshlb replaces (`old_proxy`) name their backend too.
         rules = [
@@ -140,15 +141,19 @@ class DrainCommands:
 
         # The drain's timestamp is by the clock of the node that got the command. It is corrected
         # only if that clock is behind: one that is ahead may have jumped since then.
-        behind_s = max(0.0, -(self._ahead_s(override.by) or 0.0))
+        behind_s = max(0.0, -(self._clock_ahead_s(override.by) or 0.0))
         return max(0.0, override.stamp_ms / MS_PER_S + behind_s + valid_s - time.time())
 
-    async def _expired_pins_return_s(self, pool: Pool, backend: Backend) -> float:
+    async def _grace_left_s(self, pool: Pool, backend: Backend) -> float:
         """Return for how long clients may still come back whose pins have just expired."""
-        rules = (rule for sharing_pool in pool.sharing(backend.name) for rule in sharing_pool.rules)
+        rules = (
+            rule
+            for sharing_pool in pool.pools_sharing_backend(backend.name)
+            for rule in sharing_pool.rules
+        )
         grace_s = max(map(_grace_s, rules), default=0.0)
         until = -math.inf
-        async with aclosing(self._pins(pool, backend, range(POSITIONS))) as pages:
+        async with aclosing(self._pages_of_pins(pool, backend, range(POSITIONS))) as pages:
             async for page in pages:
                 until = max(
                     [until, *(min(pin.expires_at + grace_s, pin.ends_at) for _, pin in page)]
@@ -178,7 +183,9 @@ class DrainCommands:
             message = f"expected {backend.name} to be draining or in maintenance; drain it first"
             raise AdminError(409, "not_draining", message)
 
-        redirect = _to_backends(pool, backend, onto or {}) or _to_versions(pool, splits)
+        redirect = _redirect_to_backends(pool, backend, onto or {}) or _redirect_to_split_pools(
+            pool, splits
+        )
         if redirect is None:
             message = f"no other backend takes the new sessions of pool {pool.name}"
             raise AdminError(409, "no_backend", message)
@@ -189,12 +196,12 @@ class DrainCommands:
             )
         positions = range(int(start * POSITIONS), int(end * POSITIONS))
         moved = await self._move_range(pool, backend, positions, redirect)
-        for sharing_pool in pool.sharing(backend.name):
+        for sharing_pool in pool.pools_sharing_backend(backend.name):
             self._survey.close_tunnels((sharing_pool.name, backend.name), positions.stop)
 
         # After the last range the caller may stop the backend, so let that save its rooms first.
         if start < end == 1:
-            await trio.sleep(self._saving_s(backend.name))
+            await trio.sleep(self._saving_rooms_s(backend.name))
         return MovedView(pool=pool.name, backend=backend.name, moved=moved)
 
     async def _move_range(
@@ -204,9 +211,11 @@ class DrainCommands:
 
         A room with a write request in progress is skipped and tried again, until a deadline.
         """
-        has_rooms = any(sharing_pool.has_rooms for sharing_pool in pool.sharing(backend.name))
+        has_rooms = any(
+            sharing_pool.has_rooms for sharing_pool in pool.pools_sharing_backend(backend.name)
+        )
         moved = 0
-        deadline = trio.current_time() + min(WRITES_S_MAX, pool.finish_time_s)
+        deadline = trio.current_time() + min(ROOM_WRITES_S_MAX, pool.finish_time_s)
         while True:
             writing: set[int] = set()  # The positions of the rooms with writes in progress.
             if has_rooms and positions and trio.current_time() < deadline:
@@ -215,32 +224,32 @@ class DrainCommands:
                     position for use in uses for position in use.writing if position in positions
                 }
 
-            async with aclosing(self._pins(pool, backend, positions)) as pages:
+            async with aclosing(self._pages_of_pins(pool, backend, positions)) as pages:
                 async for page in pages:
                     ready = [(key, pin) for key, pin in page if position_of(key) not in writing]
                     moved += await move_pins(self._mesh, ready, redirect)
             if not writing:
                 return moved
-            await trio.sleep(WRITES_POLL_S)
+            await trio.sleep(ROOM_WRITES_POLL_S)
 
-    async def _pins(
+    async def _pages_of_pins(
         self, pool: Pool, backend: Backend, positions: range
     ) -> AsyncGenerator[list[tuple[SessionKey, Pin]], None]:
         """Yield the pins of a backend at these positions, also expired ones, a page at a time."""
-        for sharing_pool in pool.sharing(backend.name):
+        for sharing_pool in pool.pools_sharing_backend(backend.name):
             # A prefix of two bytes sorts just before all keys at that position.
             after = SessionKey(positions.start.to_bytes(2)) if positions else None
             while after is not None and position_of(after) in positions:
                 page, after = self._store.search(
-                    sharing_pool.name, backend.name, after, PINS_PER_TURN_MAX
+                    sharing_pool.name, backend.name, after, PINS_PER_TIME_SLICE_MAX
                 )
                 yield [(key, pin) for key, pin in page if position_of(key) in positions]
                 await trio.lowlevel.checkpoint()
 
 
-def _to_backends(pool: Pool, drained: Backend, onto: Mapping[str, int]) -> Redirect | None:
+def _redirect_to_backends(pool: Pool, drained: Backend, onto: Mapping[str, int]) -> Redirect | None:
     """Return a move to the other backends of `pool`; None if none of them takes new sessions."""
-    targets = targets_in(pool)
+    targets = move_targets(pool)
 
     # Use the caller's weights, if any apply. `warmth` reduces them during a slow start.
     onto_weights = {
@@ -251,7 +260,7 @@ def _to_backends(pool: Pool, drained: Backend, onto: Mapping[str, int]) -> Redir
     if onto_weights:
         # Salt the hash with the old backend: an earlier move has biased these keys' scores.
         return lambda pin: replace(
-            pin, backend=_choose(pin.key + pin.backend.encode(), onto_weights)
+            pin, backend=_choose_by_hash(pin.key + pin.backend.encode(), onto_weights)
         )
 
     weights = {
@@ -261,10 +270,12 @@ def _to_backends(pool: Pool, drained: Backend, onto: Mapping[str, int]) -> Redir
     if pool.has_rooms and (max_connections := pool.settings.max_connections) is not None:
         free = {target.name: max_connections - target.load for target in targets}
         weights = weights_that_fit(weights, free, drained.load)
-    return (lambda pin: replace(pin, backend=_choose(pin.key, weights))) if weights else None
+    return (
+        (lambda pin: replace(pin, backend=_choose_by_hash(pin.key, weights))) if weights else None
+    )
 
 
-def _to_versions(pool: Pool, splits: Iterable[Split[Pool]]) -> Redirect | None:
+def _redirect_to_split_pools(pool: Pool, splits: Iterable[Split[Pool]]) -> Redirect | None:
     """Return a move to the pools that share a split with `pool`; None if none takes new sessions.
 
     The moved pins become version pins, which name a pool in place of a backend.
@@ -273,19 +284,23 @@ def _to_versions(pool: Pool, splits: Iterable[Split[Pool]]) -> Redirect | None:
         version_name(other.name): weight
         for split in splits
         if pool in split.pools
-        for other, weight in split.open_pools([pool]).items()
+        for other, weight in split.available_pools([pool]).items()
     }
     if not weights:
         return None
     # Such a pin has to outlast the session's cookie. It is recorded as coming from a cookie, so
     # that it does not look like a session id that a backend of `pool` has issued.
-    ttl_s = max((rule.ttl_s + rule.reseal_s for rule in pool.rules), default=FIRST_TTL_S)
+    ttl_s = max((rule.ttl_s + rule.reseal_s for rule in pool.rules), default=NEW_SESSION_TTL_S)
     return lambda pin: replace(
-        pin, backend=_choose(pin.key, weights), by=KeySource.COOKIE, ttl_s=ttl_s, max_age_s=None
+        pin,
+        backend=_choose_by_hash(pin.key, weights),
+        by=KeySource.COOKIE,
+        ttl_s=ttl_s,
+        max_age_s=None,
     )
 
 
-def _choose(key: bytes, weights: Mapping[BackendName, int]) -> BackendName:
+def _choose_by_hash(key: bytes, weights: Mapping[BackendName, int]) -> BackendName:
     """Choose a backend by a weighted hash of `key`.
 
     The pool's balancing policy is not used: least connections would pick one backend for all keys.
@@ -293,14 +308,14 @@ def _choose(key: bytes, weights: Mapping[BackendName, int]) -> BackendName:
     return max(weights, key=lambda name: score(key, name, weights[name]))
 
 
-def _accepts_sessions(use: BackendUse) -> bool:
+def _serves_existing_sessions(use: BackendUse) -> bool:
     """Return whether a node may still send the clients with a pin or a cookie to the backend."""
     return use.state not in ("", BackendState.MAINTENANCE)
 
 
-def _is_empty(use: BackendUse) -> bool:
+def _is_unused(use: BackendUse) -> bool:
     """Return whether a node has drained the backend, and has no traffic or sessions left there."""
-    has_sessions = use.pins > 0 and _accepts_sessions(use)
+    has_sessions = use.pins > 0 and _serves_existing_sessions(use)
     return use.is_drained and not (use.in_flight or use.tunnels or use.waiting or has_sessions)
 
 

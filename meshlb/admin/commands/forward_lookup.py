@@ -6,7 +6,7 @@ the session keys of those pins, and says what the listener would do with a URL.
 
 from collections.abc import Iterable, Iterator
 
-from meshlb.core.access.destinations import destination_of
+from meshlb.core.access.destinations import parse_authority
 from meshlb.core.access.networks import Networks
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.core.protocols.http.forwarded import as_ip, unmapped
@@ -26,7 +26,7 @@ def forward_keys(text: str, listeners: Iterable[Listener]) -> Iterator[SessionKe
     if (
         not client
         or not text.isprintable()
-        or (destination := destination_of(host_port.encode())) is None
+        or (destination := parse_authority(host_port.encode())) is None
     ):
         return
     ip = as_ip(client)
@@ -45,7 +45,7 @@ def forward_route(
 ) -> RouteView:
     """Explain a GET of `path` at `host_port` (HOST:PORT), or a CONNECT if `path` is empty."""
     try:
-        status, action = 200, _action(listener, host_port, path, client, user)
+        status, action = 200, _describe_action(listener, host_port, path, client, user)
     except DownstreamError as error:
         status = error.status
         action = f"refuses it: {error}"
@@ -60,7 +60,7 @@ def forward_route(
     )
 
 
-def _action(listener: Listener, host_port: str, path: str, client: str, user: str) -> str:
+def _describe_action(listener: Listener, host_port: str, path: str, client: str, user: str) -> str:
     """Say how the proxy would connect; raise `DownstreamError` if it would refuse the request."""
     settings = listener.settings
     routes = listener.pools.routes
@@ -73,11 +73,11 @@ def _action(listener: Listener, host_port: str, path: str, client: str, user: st
 
     request_line = f"GET http://{host_port}{path}" if path else f"CONNECT {host_port}"
     request = listener.context.heads.parser.parse(f"{request_line} HTTP/1.0\r\n\r\n".encode())
-    if (destination := destination_of(host_port.encode())) is None:
+    if (destination := parse_authority(host_port.encode())) is None:
         raise DownstreamError(400, "the request names no host and port")
     try:
         # This raises if the listener's access rules do not allow the destination.
-        routes.rights.clear(request, destination, client.encode(), user)
+        routes.access_rules.authorise(request, destination, client.encode(), user)
     except DownstreamError as error:
         if routes.users is not None and not user:
             raise DownstreamError(407, "it needs a login; try USER@HOST in the URL") from error

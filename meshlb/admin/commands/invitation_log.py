@@ -14,7 +14,7 @@ import trio
 from meshlb.admin.callers import caller
 from meshlb.logs.throttle import LogThrottle
 
-UNPROVEN_EVERY_S: Final = 60.0
+UNPROVEN_LOG_INTERVAL_S: Final = 60.0
 
 log = structlog.get_logger(__name__)
 
@@ -24,21 +24,21 @@ class InvitationLog:
 
     def __init__(self) -> None:
         # An eavesdropper can replay a proof, so each proof is accepted only once.
-        self._proofs = LogThrottle(math.inf)
-        self._unproven = LogThrottle(UNPROVEN_EVERY_S)
+        self._proof_throttle = LogThrottle(math.inf)
+        self._unproven_throttle = LogThrottle(UNPROVEN_LOG_INTERVAL_S)
 
-    def sent(self, until: int, proof: str | None) -> None:
+    def log_request(self, until: int, proof: str | None) -> None:
         """Log that the current request has got the files.
 
         `until` is the token's expiry in seconds since 1970. `proof` is None unless the request has
         a valid one.
         """
         now = trio.current_time()
-        if proof is not None and self._proofs.due(now, proof):
+        if proof is not None and self._proof_throttle.due(now, proof):
             log.info(
                 "sent this member's files, encrypted for an invitation", to=caller(), until=until
             )
-        elif count := self._unproven.due(now):
+        elif count := self._unproven_throttle.due(now):
             log.info(
                 "sent encrypted files without proof of an invitation; logged at most once a minute",
                 to=caller(),

@@ -20,7 +20,12 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.config import Settings, includes, paths
-from meshlb.config.attached_files import needed_by, own_keys, place_of, redis_keys
+from meshlb.config.attached_files import (
+    files_needed_by,
+    path_inside,
+    per_node_tls_files,
+    unpushed_redis_tls_files,
+)
 from meshlb.config.credential_files import TOKEN, digest_of, history_path
 from meshlb.config.loader import read_content
 from meshlb.config.schema import ClusterSettings
@@ -30,12 +35,12 @@ from meshlb.store.files import keyring_file
 from meshlb.wire.seal import cluster_label
 from meshlb.wire.topics import PayloadCodec
 
-VALID_S: Final = 3_600
+TOKEN_LIFETIME_S: Final = 3_600
 
-FOR_COMMANDS: Final = ("environment", "ca.pem")
+CLI_FILES: Final = ("environment", "ca.pem")
 """The files that `meshlb` commands need; they are sent although no option names them."""
 
-_PURPOSE: Final = b"meshlb invitation"
+_CRYPTO_LABEL: Final = b"meshlb invitation"
 """Goes into each HMAC and encryption here, so that the results are of no use elsewhere."""
 _NONCE_BYTES: Final = 12
 
@@ -56,7 +61,7 @@ class JoinToken(NamedTuple):
     """The key with which the members encrypt their files for the holder of this token."""
 
     def __str__(self) -> str:
-        return base64.urlsafe_b64encode(_TOKEN.pack(self)).decode().rstrip("=")
+        return base64.urlsafe_b64encode(_TOKEN_CODEC.pack(self)).decode().rstrip("=")
 
     @classmethod
     def parse(cls, text: str) -> "JoinToken":
@@ -67,7 +72,7 @@ class JoinToken(NamedTuple):
         """
         try:
             packed = base64.urlsafe_b64decode(text.strip() + "=" * (-len(text.strip()) % 4))
-            return _TOKEN.unpack(packed)
+            return _TOKEN_CODEC.unpack(packed)
         except ValueError:
             raise InvitationError(
                 "not a join token, or part of it is missing; `meshlb invite` on a node prints a"
@@ -89,9 +94,9 @@ class InvitationFiles(NamedTuple):
 
     def document(self, name: str) -> dict[str, Any]:
         """Return the parsed TOML of a file; empty if it is missing, or has become invalid."""
-        return includes.document_of(self.content[name][1]) if name in self.content else {}
+        return includes.parse_or_empty(self.content[name][1]) if name in self.content else {}
 
-    def own_file(self, folder: Path) -> str:
+    def own_file_name(self, folder: Path) -> str:
         """Return the name of the file that has the settings of this member alone.
 
         That is the file in the option `node.own_file`, or else the main file. `folder` is where the
@@ -102,20 +107,22 @@ class InvitationFiles(NamedTuple):
                 return name
         return self.config
 
-    def own_keys(self, folder: Path) -> set[str]:
+    def per_machine_keys(self, folder: Path) -> set[str]:
         """Return the names of the certificates and keys that each machine must have for itself."""
-        return own_keys(self.document(self.config), self.document(self.own_file(folder)), folder)
+        return per_node_tls_files(
+            self.document(self.config), self.document(self.own_file_name(folder)), folder
+        )
 
-    def without_own_keys(self, folder: Path) -> "InvitationFiles":
+    def without_per_machine_keys(self, folder: Path) -> "InvitationFiles":
         """Return these files without the per-machine certificates and keys, or copies of those."""
-        excluded = {*self.own_keys(folder), *_copies_of_own_keys(self, folder)}
+        excluded = {*self.per_machine_keys(folder), *_copies_of_per_machine_keys(self, folder)}
         return self._replace(
             content={name: file for name, file in self.content.items() if name not in excluded}
         )
 
 
-_TOKEN: Final = PayloadCodec(JoinToken)
-_FILES: Final = PayloadCodec(InvitationFiles)
+_TOKEN_CODEC: Final = PayloadCodec(JoinToken)
+_FILES_CODEC: Final = PayloadCodec(InvitationFiles)
 
 
 def secret_in_use(cluster: ClusterSettings, data_dir: Path | None) -> bytes:
@@ -152,27 +159,27 @@ def inviting_secret(
                 raise ValueError(f"{on_disk}: the file is empty")
             if (TOKEN, digest_of(content)) in revoked:
                 raise ValueError(f"{on_disk}: the token is revoked; put the current one there")
-            secret = hmac.digest(secret, _PURPOSE + content.strip(), "sha256")
+            secret = hmac.digest(secret, _CRYPTO_LABEL + content.strip(), "sha256")
     return secret
 
 
-def key_of(secret: bytes, cluster: str, until: int) -> bytes:
+def derive_token_key(secret: bytes, cluster: str, until: int) -> bytes:
     """Return the key of all tokens of a cluster that expire at `until`."""
-    return hmac.digest(secret, _PURPOSE + b"%d " % until + cluster.encode(), "sha256")
+    return hmac.digest(secret, _CRYPTO_LABEL + b"%d " % until + cluster.encode(), "sha256")
 
 
-def proof_of(key: bytes, nonce: str | None = None) -> str:
+def make_proof(key: bytes, nonce: str | None = None) -> str:
     """Return `NONCE.HMAC`, which proves possession of a token without revealing its `key`."""
     nonce = os.urandom(_NONCE_BYTES).hex() if nonce is None else nonce
-    return f"{nonce}.{hmac.digest(key, _PURPOSE + nonce.encode(), 'sha256').hex()}"
+    return f"{nonce}.{hmac.digest(key, _CRYPTO_LABEL + nonce.encode(), 'sha256').hex()}"
 
 
-def is_proof(text: str, key: bytes) -> bool:
-    """Return whether `proof_of` has made `text` with `key`."""
-    return text.isascii() and hmac.compare_digest(text, proof_of(key, text.partition(".")[0]))
+def is_valid_proof(text: str, key: bytes) -> bool:
+    """Return whether `make_proof` has made `text` with `key`."""
+    return text.isascii() and hmac.compare_digest(text, make_proof(key, text.partition(".")[0]))
 
 
-def files_beside(config: Path, own_host: str) -> InvitationFiles:
+def collect_node_files(config: Path, own_host: str) -> InvitationFiles:
     """Return the files that a node like this one needs; `own_host` is this node's host.
 
     These are the configuration and the files that it names, except for this machine's own keys.
@@ -181,25 +188,27 @@ def files_beside(config: Path, own_host: str) -> InvitationFiles:
     """
     config = config.absolute()
     content = dict[str, tuple[int, bytes]]()
-    for name in (config.name, *needed_by(config), *FOR_COMMANDS, *_ca_of_commands(config.parent)):
+    for name in (config.name, *files_needed_by(config), *CLI_FILES, *_cli_ca_file(config.parent)):
         # A credential's history file lists the values that it has replaced.
         for path in (config.parent / name, history_path(config.parent / name)):
-            if path == config or (path.is_file() and _is_wanted(path)):
+            if path == config or (path.is_file() and _should_read(path)):
                 with open_to_read(path) as file:
                     mode = os.fstat(file.fileno()).st_mode & 0o777
                     content[str(path.relative_to(config.parent))] = mode, file.read()
-    return InvitationFiles(own_host, config.name, content).without_own_keys(config.parent)
+    return InvitationFiles(own_host, config.name, content).without_per_machine_keys(config.parent)
 
 
-def _copies_of_own_keys(files: InvitationFiles, folder: Path) -> Iterator[str]:
+def _copies_of_per_machine_keys(files: InvitationFiles, folder: Path) -> Iterator[str]:
     """Yield the Redis port's TLS files, if they contain this machine's cluster or admin key.
 
     Those files are otherwise sent, and would reveal that key under another name.
     """
     main_document = files.document(files.config)
-    own_document = files.document(files.own_file(folder))
-    redis_files = redis_keys(main_document, folder) & files.content.keys()
-    redis_forms = {form for name in redis_files for form in _identities(files.content[name][1])}
+    own_document = files.document(files.own_file_name(folder))
+    redis_files = unpushed_redis_tls_files(main_document, folder) & files.content.keys()
+    redis_forms = {
+        form for name in redis_files for form in _comparable_forms(files.content[name][1])
+    }
     if not redis_files:
         return
 
@@ -207,11 +216,11 @@ def _copies_of_own_keys(files: InvitationFiles, folder: Path) -> Iterator[str]:
         for _, name in paths.find([main_document, own_document], f"*.{table}.tls.key"):
             with suppress(ValueError):
                 key = read_content(folder / str(name), open_to_read)
-                if redis_forms.intersection(_identities(key)):
+                if redis_forms.intersection(_comparable_forms(key)):
                     yield from redis_files
 
 
-def _identities(content: bytes) -> Iterator[bytes]:
+def _comparable_forms(content: bytes) -> Iterator[bytes]:
     """Yield values by which two files with the same private key can be recognised.
 
     These are the file's content, and the public half of each private key in it, whatever the
@@ -227,23 +236,23 @@ def _identities(content: bytes) -> Iterator[bytes]:
         yield bytes(public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
 
 
-def _ca_of_commands(folder: Path) -> list[str]:
+def _cli_ca_file(folder: Path) -> list[str]:
     """Return the admin API's CA file, as `environment` names it, if readable and in `folder`."""
     with suppress(OSError, UnicodeError), open_to_read(folder / "environment") as file:
         for name in re.findall(r"""(?m)^MESHLB_ADMIN_CA=["']?([^"'\n]+)""", file.read().decode()):
-            if (path := place_of(name, folder)) and os.access(path, os.R_OK):
+            if (path := path_inside(name, folder)) and os.access(path, os.R_OK):
                 return [str(path.relative_to(folder))]
     return []
 
 
-def _is_wanted(path: Path) -> bool:
-    """Return False for a file of `FOR_COMMANDS` that is unreadable; a node can do without it."""
-    return path.name not in FOR_COMMANDS or os.access(path, os.R_OK)
+def _should_read(path: Path) -> bool:
+    """Return False for a file of `CLI_FILES` that is unreadable; a node can do without it."""
+    return path.name not in CLI_FILES or os.access(path, os.R_OK)
 
 
 def pack_files(files: InvitationFiles) -> bytes:
     """Encode the files, for an invitation or a backup."""
-    return _FILES.pack(files)
+    return _FILES_CODEC.pack(files)
 
 
 def unpack_files(packed: bytes) -> InvitationFiles:
@@ -252,28 +261,28 @@ def unpack_files(packed: bytes) -> InvitationFiles:
     Raises:
         ValueError: `packed` is malformed.
     """
-    files = _FILES.unpack(packed)
+    files = _FILES_CODEC.unpack(packed)
     folder = Path("/folder")  # Any folder will do for checking relative paths.
-    located = ((place_of(name, folder), file) for name, file in files.content.items())
+    located = ((path_inside(name, folder), file) for name, file in files.content.items())
     return files._replace(
         content={str(path.relative_to(folder)): file for path, file in located if path}
     )
 
 
-def seal(files: InvitationFiles, key: bytes) -> bytes:
+def encrypt_files(files: InvitationFiles, key: bytes) -> bytes:
     """Encrypt the files for the holder of the token."""
     nonce = os.urandom(_NONCE_BYTES)
-    return nonce + AESGCM(key).encrypt(nonce, pack_files(files), _PURPOSE)
+    return nonce + AESGCM(key).encrypt(nonce, pack_files(files), _CRYPTO_LABEL)
 
 
-def open_sealed(sealed: bytes, key: bytes) -> InvitationFiles:
-    """Decrypt the files that `seal` has encrypted.
+def decrypt_files(sealed: bytes, key: bytes) -> InvitationFiles:
+    """Decrypt the files that `encrypt_files` has encrypted.
 
     Raises:
         InvitationError: they were encrypted with another key.
     """
     try:
-        plain = AESGCM(key).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], _PURPOSE)
+        plain = AESGCM(key).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], _CRYPTO_LABEL)
         return unpack_files(plain)
     except (InvalidTag, ValueError):
         raise InvitationError(
@@ -283,6 +292,6 @@ def open_sealed(sealed: bytes, key: bytes) -> InvitationFiles:
 
 
 def invite(cluster: str, secret: bytes, members: Sequence[str], now: float) -> JoinToken:
-    """Return a token that is valid for `VALID_S` from `now`."""
-    until = int(now) + VALID_S
-    return JoinToken(cluster, until, tuple(members), key_of(secret, cluster, until))
+    """Return a token that is valid for `TOKEN_LIFETIME_S` from `now`."""
+    until = int(now) + TOKEN_LIFETIME_S
+    return JoinToken(cluster, until, tuple(members), derive_token_key(secret, cluster, until))

@@ -12,13 +12,13 @@ import trio
 
 from meshlb.admin.commands.invitation_log import InvitationLog
 from meshlb.admin.commands.invitations import (
-    VALID_S,
+    TOKEN_LIFETIME_S,
     InvitationFiles,
-    files_beside,
+    collect_node_files,
+    derive_token_key,
+    encrypt_files,
     inviting_secret,
-    is_proof,
-    key_of,
-    seal,
+    is_valid_proof,
 )
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import ClusterKeys
@@ -28,7 +28,7 @@ from meshlb.errors import AdminError
 from meshlb.node.config.parts import ConfigParts
 from meshlb.views import MemberView
 
-CLOCKS_APART_S = 300
+CLOCK_SKEW_S = 300
 """How far the clock of the machine that created a token may be ahead."""
 
 
@@ -39,20 +39,20 @@ class Inviter:
         self, mesh: Mesh, config: ConfigParts, members: Callable[[], Sequence[MemberView]]
     ) -> None:
         self._mesh = mesh
-        self._file = config.file
+        self._config_file = config.file
         self._reloader = config.reloader
         self._members = members
         self._log = InvitationLog()
-        self.turn = trio.CapacityLimiter(1)
+        self.thread_limiter = trio.CapacityLimiter(1)
         """Limits invitations to one thread. If the disk hangs, anonymous requests could otherwise
         occupy all of the node's threads.
         """
 
-    def invitation(self, until: int, proof: str) -> bytes:
+    def encrypted_files(self, until: int, proof: str) -> bytes:
         """Return the node's files, encrypted for holders of a token valid until `until`.
 
         `proof` shows that the caller has such a token, which matters only for the log. This reads
-        the disk, so call it in a thread, with `turn` as the limiter.
+        the disk, so call it in a thread, with `thread_limiter` as the limiter.
         """
         cluster = self._reloader.settings.cluster
         keys = self._mesh.keys
@@ -61,7 +61,7 @@ class Inviter:
                 409, "no_cluster", "this node is not in a cluster, so it cannot be joined"
             )
 
-        if not time.time() < until <= time.time() + VALID_S + CLOCKS_APART_S:
+        if not time.time() < until <= time.time() + TOKEN_LIFETIME_S + CLOCK_SKEW_S:
             message = "the token has expired; `meshlb invite` on a member prints a new one"
             raise AdminError(410, "expired", message)
         # This node's clock may be behind, so also check by the median of the members' clocks.
@@ -76,9 +76,9 @@ class Inviter:
             )
             raise AdminError(410, "expired", message)
 
-        config_path = self._file.path
+        config_path = self._config_file.path
         try:
-            files = files_beside(config_path, self._mesh.membership.me.address.host)
+            files = collect_node_files(config_path, self._mesh.membership.me.address.host)
         except OSError as error:
             raise AdminError(500, "unreadable", f"{config_path.parent}: {error.strerror}") from None
         settings = self._reloader.settings
@@ -89,18 +89,18 @@ class Inviter:
             raise AdminError(500, "unreadable", str(error)) from None
 
         alive = [(member.name, member.address) for member in members if member.state == "alive"]
-        files = self._with_secrets(files._replace(members=tuple(alive)), keys)
-        files = self._with_revoked(files)
+        files = self._with_current_secrets(files._replace(members=tuple(alive)), keys)
+        files = self._with_revoked_credentials(files)
         # Refuse while stolen secrets are being replaced. This is checked after reading the files,
         # as they may have got the new secret meanwhile.
         keys.refuse_in_lockdown()
 
-        key = key_of(secret, cluster.name, until)
-        valid_proof = proof if is_proof(proof, key) else None
-        trio.from_thread.run_sync(self._log.sent, until, valid_proof)
-        return seal(files, key)
+        key = derive_token_key(secret, cluster.name, until)
+        valid_proof = proof if is_valid_proof(proof, key) else None
+        trio.from_thread.run_sync(self._log.log_request, until, valid_proof)
+        return encrypt_files(files, key)
 
-    def _with_revoked(self, files: InvitationFiles) -> InvitationFiles:
+    def _with_revoked_credentials(self, files: InvitationFiles) -> InvitationFiles:
         """Add all revoked credentials to the history files that are sent.
 
         A history file lists the digests of the values that a credential has replaced. A tool may
@@ -116,7 +116,7 @@ class Inviter:
             if replacement.is_finished
         }
         for file in credentials.files:
-            name = os.path.relpath(file.path, self._file.path.parent)
+            name = os.path.relpath(file.path, self._config_file.path.parent)
             revoked = {digest for kind, digest in credentials.revoked if kind == file.kind}
             unlisted = revoked - listed
             if unlisted and name in content:
@@ -128,10 +128,10 @@ class Inviter:
                 content[str(history_path(Path(name)))] = mode, text
         return files._replace(content=content)
 
-    def _with_secrets(self, files: InvitationFiles, keys: ClusterKeys) -> InvitationFiles:
+    def _with_current_secrets(self, files: InvitationFiles, keys: ClusterKeys) -> InvitationFiles:
         """Put the secrets in use into the `secrets_file` that is sent, if that is out of date."""
         cluster = self._reloader.settings.cluster
-        folder = self._file.path.parent
+        folder = self._config_file.path.parent
         assert cluster is not None
         secrets = keys.keyring.secrets
         if (path := cluster.secrets_file) is None:
@@ -145,7 +145,7 @@ class Inviter:
         else:
             name = os.path.relpath(path, folder)
             if name in files.content and cluster.secrets != secrets:
-                updated = with_secrets(path, secrets, keys.note_for(secrets))
+                updated = with_secrets(path, secrets, keys.theft_note_for(secrets))
                 mode = files.content[name][0]
                 return files._replace(content={**files.content, name: (mode, updated.content)})
         return files

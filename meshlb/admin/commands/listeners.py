@@ -10,7 +10,7 @@ from typing import Final
 from meshlb.config.redaction import redact
 from meshlb.config.schema import ListenerSettings, RouteSettings
 from meshlb.config.schema.declarations import keys_in_use
-from meshlb.config.schema.route import CONDITIONS, FILTERS, METRICS
+from meshlb.config.schema.route import CONDITIONS, FILTERS, METRICS_PAGE
 from meshlb.views import ClientsView, ConfiguredRouteView, ListenerView
 
 _NAMED_CONDITIONS: Final = tuple(key for key in CONDITIONS if key not in ("host", "path"))
@@ -52,8 +52,8 @@ def listener_view(
                 path=path,
                 target=target,
                 clients=clients.get((settings.name, host + path)),
-                conditions=_given(route, _NAMED_CONDITIONS),
-                options=_given(route, FILTERS),
+                conditions=_options_in_use(route, _NAMED_CONDITIONS),
+                options=_options_in_use(route, FILTERS),
             )
             for host, path, target, route in matching[:limit]
         ),
@@ -64,7 +64,7 @@ def listener_view(
 def _routes(listener: ListenerSettings) -> Iterator[tuple[str, str, str, RouteSettings | None]]:
     """Yield the host, path, target and settings of each route, SNI rule and default pool."""
     for route in listener.routes:
-        yield route.host or "", route.path or "", _target(route), route
+        yield route.host or "", route.path or "", _describe_target(route), route
     for sni in listener.sni:
         yield ", ".join(sni.names), "", f"pool {' or '.join(sni.pools)}", None
     if listener.split is not None:
@@ -73,7 +73,7 @@ def _routes(listener: ListenerSettings) -> Iterator[tuple[str, str, str, RouteSe
         yield "", "", f"pool {listener.pool}", None
 
 
-def _target(route: RouteSettings) -> str:
+def _describe_target(route: RouteSettings) -> str:
     if route.redirect is not None:
         return f"redirect to {redact(route.redirect)}"
     if route.refuse is not None:
@@ -81,13 +81,13 @@ def _target(route: RouteSettings) -> str:
     if route.answer is not None:
         return f"answer with {route.answer.status}"
     if route.status_page:
-        return "metrics" if route.status_page == METRICS else "dashboard"
+        return "metrics" if route.status_page == METRICS_PAGE else "dashboard"
     files = [f"files in {route.files}"] if route.files is not None else []
     pools = [f"pool {' or '.join(route.pools)}"] if route.pools else []
     return ", then ".join(files + pools)
 
 
-def _given(route: RouteSettings | None, keys: tuple[str, ...]) -> tuple[str, ...]:
+def _options_in_use(route: RouteSettings | None, keys: tuple[str, ...]) -> tuple[str, ...]:
     """Return those of the options `keys` that the route uses."""
     used = set() if route is None else keys_in_use(route)
     return tuple(key for key in keys if key in used)

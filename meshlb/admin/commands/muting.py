@@ -12,14 +12,14 @@ from typing import TypedDict
 from meshlb.admin.commands.overriding import ReceiptView, receipt_view
 from meshlb.cluster.backends.mute_overrides import MUTE, MUTE_S_MAX, Mute
 from meshlb.cluster.backends.overrides import Overrides, Setting
-from meshlb.cluster.transport.broadcasts import Receipt, merged
+from meshlb.cluster.transport.broadcasts import Receipt, merge_receipts
 from meshlb.errors import AdminError
 from meshlb.monitoring.findings.cluster_findings import ClusterFindings
-from meshlb.monitoring.findings.dead_backends import summaries
-from meshlb.monitoring.findings.earlier_releases import former_ids
+from meshlb.monitoring.findings.dead_backends import pool_summaries
+from meshlb.monitoring.findings.earlier_releases import legacy_ids
 from meshlb.monitoring.findings.finding import KINDS, WARNING
 from meshlb.monitoring.findings.mutes import MUTES_MAX, free_slot, mutes_in_force
-from meshlb.monitoring.rules.backends import after_grace
+from meshlb.monitoring.rules.backends import after_grace_period
 from meshlb.views import iso_time
 
 
@@ -57,11 +57,11 @@ class MuteCommands:
     ) -> None:
         self._overrides = overrides
         self._cluster_findings = cluster_findings
-        self._override = override
+        self._set_override = override
 
     def all(self) -> list[MuteView]:
         """Return the mutes in force."""
-        return [_view(mute) for mute in sorted(self._in_force().values())]
+        return [_view(mute) for mute in sorted(self._mutes_by_slot().values())]
 
     async def mute(self, target: str, for_s: object) -> NewMute:
         """Mute `target` on all nodes, in place of an earlier mute of it.
@@ -75,18 +75,18 @@ class MuteCommands:
         # A warning that becomes an error after its grace period is treated as that error, so that
         # the mute does not end then.
         findings = [
-            after_grace(finding).with_incident(muted_until=None)
+            after_grace_period(finding).with_incident(muted_until=None)
             for finding in self._cluster_findings.current()
         ]
         # The target may also be a finding's id in releases up to 0.4.1, or the id of the summary
         # of a pool's dead backends.
-        former_id_of = former_ids(findings)
+        former_id_of = legacy_ids(findings)
         matching = [
             finding
             for finding in findings
             if target in (finding.id, finding.kind, former_id_of[finding.id])
         ]
-        matching += [summary for summary, _ in summaries(findings) if summary.id == target]
+        matching += [summary for summary, _ in pool_summaries(findings) if summary.id == target]
         if not matching and target not in KINDS:
             message = (
                 f"expected the id of a finding in `meshlb status`, or a kind; found {target!r}."
@@ -95,7 +95,9 @@ class MuteCommands:
             raise AdminError(404, "unknown_finding", message)
 
         # Reuse the target's slots if it is muted already; otherwise take a free one, if any.
-        slots = self._slots_of(target) or [*filter(None, [free_slot(target, self._in_force())])]
+        slots = self._slots_of(target) or [
+            *filter(None, [free_slot(target, self._mutes_by_slot())])
+        ]
         if not slots:
             message = f"a cluster keeps at most {MUTES_MAX} mutes; unmute some, and mute their kind"
             raise AdminError(409, "too_many", message)
@@ -120,7 +122,7 @@ class MuteCommands:
         receipt = await self._write(slots, Mute(target, 0, 0, covers_errors=False))
 
         # A finding's id begins with its kind and a dash, so either may cover the other.
-        others = sorted(mute.target for mute in self._in_force().values())
+        others = sorted(mute.target for mute in self._mutes_by_slot().values())
         overlapping = [
             other
             for other in others
@@ -128,15 +130,17 @@ class MuteCommands:
         ]
         return {"target": target, "still_muted": overlapping, **receipt}
 
-    def _in_force(self) -> dict[str, Mute]:
+    def _mutes_by_slot(self) -> dict[str, Mute]:
         return mutes_in_force(self._overrides, time.time())
 
     def _slots_of(self, target: str) -> list[str]:
-        return [slot for slot, mute in self._in_force().items() if mute.target == target]
+        return [slot for slot, mute in self._mutes_by_slot().items() if mute.target == target]
 
     async def _write(self, slots: list[str], mute: Mute) -> ReceiptView:
         """Store `mute` in each of `slots` on all nodes; return which members acknowledged it."""
-        return receipt_view(merged([await self._override(MUTE, slot, "", mute) for slot in slots]))
+        return receipt_view(
+            merge_receipts([await self._set_override(MUTE, slot, "", mute) for slot in slots])
+        )
 
 
 def _view(mute: Mute) -> MuteView:

@@ -53,7 +53,7 @@ async def override_setting(
 
     `scope` and `name` say what the setting is for, such as a pool and one of its backends.
     """
-    if value is not None and (too_old_members := mesh.lacking(Feature.SETTINGS)):
+    if value is not None and (too_old_members := mesh.members_lacking(Feature.SETTINGS)):
         raise too_old(too_old_members, f"`meshlb {setting.name}`")
     try:
         return await mesh.override_setting(setting, scope, name, value)

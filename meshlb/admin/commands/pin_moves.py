@@ -17,28 +17,28 @@ from meshlb.model import SessionKey
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 
-PINS_PER_TURN_MAX: Final = 2_000
+PINS_PER_TIME_SLICE_MAX: Final = 2_000
 """The most records that a search of the stick table reads before other tasks may run."""
 
-CLAIMS_MAX: Final = 32
+CONCURRENT_CLAIMS_MAX: Final = 32
 """The most pins that move at a time, so that the claims of clients do not queue behind them."""
 
-WRITES_S_MAX: Final = 10.0
+ROOM_WRITES_S_MAX: Final = 10.0
 """How long a move waits for the write requests of rooms (sessions that many clients share) to
 finish, unless the option `finish_time` is shorter.
 """
 
-WRITES_POLL_S: Final = 0.25
+ROOM_WRITES_POLL_S: Final = 0.25
 
 Redirect = Callable[[Proposal], Proposal]
 """A function that changes a proposed pin to name the session's new backend or pool."""
 
 
-def targets_in(pool: Pool) -> list[Backend]:
+def move_targets(pool: Pool) -> list[Backend]:
     """Return the backends to which sessions may be moved."""
     # A precedence is a backend's backup tier, and whether it is in another zone than this node.
     # Use only the tier that now gets new sessions, since the clients may be at any node.
-    active_tier, _ = pool.chooser.balancer.first
+    active_tier, _ = pool.chooser.balancer.best_precedence
     targets = [
         backend
         for backend in pool.backends.values()
@@ -50,7 +50,10 @@ def targets_in(pool: Pool) -> list[Backend]:
     preferred = [
         backend
         for backend in targets
-        if all(other.backends[backend.name].accepts_new for other in pool.sharing(backend.name))
+        if all(
+            other.backends[backend.name].accepts_new
+            for other in pool.pools_sharing_backend(backend.name)
+        )
     ]
     return preferred or targets
 
@@ -84,7 +87,7 @@ async def move_pins(mesh: Mesh, pins: Sequence[tuple[SessionKey, Pin]], redirect
                 refusal = str(error)
 
     async with trio.open_nursery() as nursery:
-        for _ in range(min(CLAIMS_MAX, len(pins))):
+        for _ in range(min(CONCURRENT_CLAIMS_MAX, len(pins))):
             nursery.start_soon(move_remaining)
     if refusal:
         raise AdminError(409, "no_majority", f"sessions cannot be moved: {refusal}")

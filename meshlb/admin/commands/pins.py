@@ -3,7 +3,7 @@
 The operator gives a session key as the client sends it, or by its hash. There are two special
 cases:
 
-- The clients of forward proxies are pinned to IP addresses, in the pseudo-pool `FORWARD`.
+- The clients of forward proxies are pinned to IP addresses, in the pseudo-pool `FORWARD_POOL`.
 - A session with meshlb's own cookie may have no pin yet, because the cookie names its backend.
 """
 
@@ -17,7 +17,7 @@ import trio
 from meshlb.admin.commands.forward_lookup import forward_keys
 from meshlb.admin.refusals import pool_named
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.affinity.address_pins import FORWARD, code_of, pinned_address
+from meshlb.core.affinity.address_pins import FORWARD_POOL, code_of, pinned_address
 from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
@@ -29,9 +29,9 @@ from meshlb.upstream.backend import is_endpoint
 from meshlb.upstream.pool import Pool
 from meshlb.views import RANK_OF_COOKIES, Explanation, PinChange, PinView, iso_time
 
-SCAN_PINS = 500
+DENSE_SCAN_PINS = 500
 """How many pins a listing reads at a time, so that other tasks run about every millisecond."""
-SEARCHED_PINS = 2_000
+SPARSE_SCAN_PINS = 2_000
 """The number of pins read at a time when few of them match."""
 
 _is_hash = re.compile(r"(?:[0-9a-fA-F]{2}){8,16}").fullmatch
@@ -51,7 +51,7 @@ class PinCommands:
     ) -> tuple[PinView, ...]:
         """Return at most `limit` live pins, of one pool or backend if given."""
         requested_backend = backend
-        if pool == FORWARD and backend is not None:
+        if pool == FORWARD_POOL and backend is not None:
             # These pins store a short code for the IP address. Several addresses may have the same
             # code, so the results are filtered by `requested_backend` again.
             backend = code_of(backend)
@@ -61,22 +61,22 @@ class PinCommands:
             count
             for (pin_pool, pin_backend), count in self._store.counts().items()
             if pool in (None, pin_pool)
-            and (_is_listed(pin_pool, pin_backend) if backend is None else pin_backend == backend)
+            and (_is_main_pin(pin_pool, pin_backend) if backend is None else pin_backend == backend)
         )
         limit = min(limit, stored_count)
 
         found: list[PinView] = []
         after: SessionKey | None = None
-        scan_size = SCAN_PINS
+        scan_size = DENSE_SCAN_PINS
         while len(found) < limit:
             page, after = self._store.search(pool, backend, after, scan_size)
             # Skipping a record is much cheaper than returning it, so read more if few match.
-            scan_size = SCAN_PINS if len(page) > SCAN_PINS // 4 else SEARCHED_PINS
+            scan_size = DENSE_SCAN_PINS if len(page) > DENSE_SCAN_PINS // 4 else SPARSE_SCAN_PINS
             now = self._mesh.clock.now()
             live = (
-                PinView(**self._fields_of(key, pin, now))
+                PinView(**self._view_fields(key, pin, now))
                 for key, pin in page
-                if pin.is_live(now) and _is_listed(pin.pool, pin.backend)
+                if pin.is_live(now) and _is_main_pin(pin.pool, pin.backend)
             )
             wanted = (view for view in live if requested_backend in (None, view.backend))
             found += islice(wanted, limit - len(found))
@@ -89,9 +89,9 @@ class PinCommands:
         """Return the details of the pin of `key`; None if it has neither a pin nor a cookie."""
         now = self._mesh.clock.now()
         if (key_and_pin := self._find_forward(pool, key)) is not None:
-            fields = self._fields_of(*key_and_pin, now)
+            fields = self._view_fields(*key_and_pin, now)
             return self._explanation(key_and_pin[0], **fields, backend_state="not probed")
-        if pool == FORWARD:
+        if pool == FORWARD_POOL:
             return None
 
         session_pool = pool_named(self._serving, pool)
@@ -101,7 +101,7 @@ class PinCommands:
             fields = _pin_fields(session_key, pin, now)
             # A key that is given by its hash may belong to another pool.
             session_pool = self._serving.plane.pools.get(pin.pool, session_pool)
-        elif (unrecorded := self._find_unrecorded(session_pool, key)) is not None:
+        elif (unrecorded := self._find_cookie_without_pin(session_pool, key)) is not None:
             proposal, cookie = unrecorded
             session_key = cookie.key
             backend_name = cookie.backend
@@ -110,21 +110,25 @@ class PinCommands:
             return None
 
         # Find the sticky rules that lead from `key` to this session; for a hash there are none.
-        sessions = session_pool.chooser.sessions.of_text(key.encode(errors="surrogateescape"), now)
+        sessions = session_pool.chooser.sessions.find_by_text(
+            key.encode(errors="surrogateescape"), now
+        )
         matching_rules = [session.rule for session in sessions if session.key == session_key]
         fields["rule"] = _configured_source(fields["by"], matching_rules or _rules_of(session_pool))
 
         backend = session_pool.backends.get(backend_name)
         state = backend.state.value if backend is not None else "removed"
         endpoint = (
-            "" if backend is None else session_pool.connector.endpoints.of(session_key, backend)
+            ""
+            if backend is None
+            else session_pool.connector.endpoints.ip_of_session(session_key, backend)
         )
-        reserve_reason = session_pool.reserve().get(backend_name, "")
+        reserve_reason = session_pool.backends_in_reserve().get(backend_name, "")
         return self._explanation(
             session_key, **fields, backend_state=state, reserve=reserve_reason, endpoint=endpoint
         )
 
-    def _fields_of(self, key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
+    def _view_fields(self, key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
         """Return the fields of a `PinView`; for a forward proxy, the backend is an IP address."""
         ip = pinned_address(key, pin, lambda other_key: self._mesh.table.look_up(other_key, now))
         rule = _configured_source(pin.by.value, _rules_of(self._serving.plane.pools.get(pin.pool)))
@@ -133,7 +137,7 @@ class PinCommands:
     def _explanation(self, session_key: SessionKey, **fields: Any) -> Explanation:
         """Add to `fields` the two nodes that agree on the key's pin, and the pin's history."""
         primary, backup = self._mesh.holders(session_key)
-        notes = self._mesh.pins.history.of(session_key)
+        notes = self._mesh.pins.history.events_of(session_key)
         return Explanation(
             **fields,
             home=primary or "",
@@ -143,10 +147,10 @@ class PinCommands:
 
     async def unpin(self, pool: PoolName, key: str) -> bool:
         """Delete the pin of `key` in the whole cluster, and sync the disk; False if it had none."""
-        if not self._unpin(pool, key):
+        if not self._remove_pins(pool, key):
             return False
         store = self._store
-        if (why_not_saved := store.degraded) is None:
+        if (why_not_saved := store.degraded_reason) is None:
             try:
                 await trio.to_thread.run_sync(store.sync)
             except (StoreError, RuntimeError) as error:  # RuntimeError: no thread can be started.
@@ -160,14 +164,14 @@ class PinCommands:
             )
         return True
 
-    def _unpin(self, pool: PoolName, key: str) -> bool:
+    def _remove_pins(self, pool: PoolName, key: str) -> bool:
         """Replace the pins of `key` with tombstones; return whether it had any."""
         key_and_pin = self._find_forward(pool, key)
-        if key_and_pin is not None or pool == FORWARD:
+        if key_and_pin is not None or pool == FORWARD_POOL:
             return key_and_pin is not None and self._mesh.table.unpin(key_and_pin[0])
 
         session_pool = pool_named(self._serving, pool)
-        if (unrecorded := self._find_unrecorded(session_pool, key)) is not None:
+        if (unrecorded := self._find_cookie_without_pin(session_pool, key)) is not None:
             # Only a tombstone keeps the cookie from being followed. So create the cookie's pin,
             # which the loop below removes.
             proposal, cookie = unrecorded
@@ -189,7 +193,7 @@ class PinCommands:
         `key` may also be the hash that `search` lists, or the half of it that the dashboard shows.
         """
         now = self._mesh.clock.now()
-        sessions = pool.chooser.sessions.of_text(key.encode(errors="surrogateescape"), now)
+        sessions = pool.chooser.sessions.find_by_text(key.encode(errors="surrogateescape"), now)
         for candidate in (*(session.key for session in sessions), *self._keys_beginning_with(key)):
             if (pin := self._mesh.table.look_up(candidate, now)) is not None:
                 return candidate, pin
@@ -198,16 +202,17 @@ class PinCommands:
     def _find_forward(self, pool: PoolName, key: str) -> tuple[SessionKey, Pin] | None:
         """Return the session key and the pin of `key`, if it is that of a forward proxy's client.
 
-        A hash is found whatever `pool` is, but the form `CLIENT HOST:PORT` only with `FORWARD`.
+        A hash is found whatever `pool` is, but the form `CLIENT HOST:PORT` only with
+        `FORWARD_POOL`.
         """
         candidates = self._keys_beginning_with(key)
         now = self._mesh.clock.now()
         candidates += [endpoint_key(candidate) for candidate in candidates]
-        if pool == FORWARD:
+        if pool == FORWARD_POOL:
             candidates += forward_keys(key, self._serving.plane.listeners)
         pins = ((candidate, self._mesh.table.look_up(candidate, now)) for candidate in candidates)
         return next(
-            ((candidate, pin) for candidate, pin in pins if pin and pin.pool == FORWARD), None
+            ((candidate, pin) for candidate, pin in pins if pin and pin.pool == FORWARD_POOL), None
         )
 
     def _keys_beginning_with(self, digits: str) -> list[SessionKey]:
@@ -221,12 +226,14 @@ class PinCommands:
         # which differ from its own only in the last byte.
         page, _ = self._store.search(None, None, SessionKey(prefix), 3)
         return [
-            key for key, pin in page if key.startswith(prefix) and _is_listed(pin.pool, pin.backend)
+            key
+            for key, pin in page
+            if key.startswith(prefix) and _is_main_pin(pin.pool, pin.backend)
         ]
 
-    def _find_unrecorded(self, pool: Pool, key: str) -> tuple[Proposal, LbCookie] | None:
+    def _find_cookie_without_pin(self, pool: Pool, key: str) -> tuple[Proposal, LbCookie] | None:
         """If `key` is meshlb's own cookie without a pin, return a proposed pin and the cookie."""
-        proposal_and_cookie = pool.chooser.unrecorded(
+        proposal_and_cookie = pool.chooser.proposal_for_cookie(
             key.encode(errors="surrogateescape"), self._mesh.clock.now()
         )
         # A pin or tombstone with at least the cookie's epoch takes precedence over the cookie.
@@ -237,9 +244,9 @@ class PinCommands:
         return proposal_and_cookie
 
 
-def _is_listed(pool: PoolName, backend: BackendName) -> bool:
+def _is_main_pin(pool: PoolName, backend: BackendName) -> bool:
     """Return False for an endpoint pin, which only adds an IP address to a session's main pin."""
-    return pool == FORWARD or not is_endpoint(backend)
+    return pool == FORWARD_POOL or not is_endpoint(backend)
 
 
 def _rules_of(pool: Pool | None) -> Sequence[KeyRule]:

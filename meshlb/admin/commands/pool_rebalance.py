@@ -18,15 +18,15 @@ from typing import Final
 import trio
 
 from meshlb.admin.commands.pin_moves import (
-    PINS_PER_TURN_MAX,
-    WRITES_POLL_S,
-    WRITES_S_MAX,
+    PINS_PER_TIME_SLICE_MAX,
+    ROOM_WRITES_POLL_S,
+    ROOM_WRITES_S_MAX,
     move_pins,
-    targets_in,
+    move_targets,
 )
 from meshlb.cluster.asking import unreachable_nodes
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.load.pool_rebalancing import IssuedIds, changes_for, take_move
+from meshlb.core.load.pool_rebalancing import IssuedIds, session_changes_for, take_move
 from meshlb.core.pins.pin import ANY_IF_UNPINNED, Pin, Proposal
 from meshlb.errors import AdminError
 from meshlb.model import BackendName, SessionKey, position_of
@@ -35,7 +35,7 @@ from meshlb.store import LmdbPins
 from meshlb.upstream.pool import Pool
 from meshlb.views import PoolBalanceView, PoolStepView
 
-PAGE_PINS: Final = PINS_PER_TURN_MAX // 8
+PINS_PER_PAGE: Final = PINS_PER_TIME_SLICE_MAX // 8
 """How many records are read before other tasks may run. These are fewer than for a drain, because
 each may have to be hashed.
 """
@@ -54,15 +54,15 @@ class PoolRebalance:
 
         `rate` is the configured number of moves per second, which is only passed on to the command.
         """
-        weights = _weights_in(pool)
-        issued_ids = _issued_in(pool)
-        backend_by_hash = _hash_of(pool)
+        weights = _target_weights(pool)
+        issued_ids = _issued_ids_of(pool)
+        backend_by_hash = _hash_chooser_of(pool)
 
         # Count the movable sessions by their backend, and also by the backend of their hash.
         sessions = Counter[BackendName]()
         sessions_by_hash = Counter[tuple[BackendName, BackendName | None]]()
         issued_count = 0
-        async with aclosing(self._pins(pool, None)) as pins:
+        async with aclosing(self._live_pins(pool, None)) as pins:
             async for key, pin in pins:
                 if not issued_ids.may_include(pin, self._mesh.clock.now()):
                     sessions[pin.backend] += 1
@@ -71,20 +71,20 @@ class PoolRebalance:
                     issued_count += 1
 
         # The hashes may not allow all wanted moves. So simulate them, and see which are left over.
-        wanted = changes_for(sessions, weights)
+        wanted = session_changes_for(sessions, weights)
         left_over = dict(wanted)
         for (source, by_hash), count in sessions_by_hash.items():
             for number in range(count):
                 if take_move(left_over, source, by_hash) is None:
                     break
-                if number % PINS_PER_TURN_MAX == 0:
+                if number % PINS_PER_TIME_SLICE_MAX == 0:
                     await trio.lowlevel.checkpoint()
         return PoolBalanceView(
             pool=pool.name,
             sessions={name: sessions[name] for name in weights},
             changes={name: wanted[name] - left_over[name] for name in weights},
             issued=issued_count,
-            hashes=pool.chooser.hashes,
+            hashes=pool.chooser.balances_by_hash,
             rate=rate,
         )
 
@@ -96,7 +96,7 @@ class PoolRebalance:
         `changes` says how many sessions each backend still has to gain (+) or lose (-).
         """
         remaining = {BackendName(name): change for name, change in changes.items()}
-        weights = _weights_in(pool)
+        weights = _target_weights(pool)
         # The pool may have changed since the plan was made.
         for name, change in remaining.items():
             if (change and name not in weights) or (change > 0 and not weights[name]):
@@ -104,11 +104,11 @@ class PoolRebalance:
                 raise AdminError(409, "no_backend", message)
 
         # Choose the sessions and their new backends; `take_move` deducts each from `remaining`.
-        issued_ids = _issued_in(pool)
-        backend_by_hash = _hash_of(pool)
+        issued_ids = _issued_ids_of(pool)
+        backend_by_hash = _hash_chooser_of(pool)
         leaving: dict[BackendName, dict[SessionKey, Pin]] = {}
         targets: dict[SessionKey, BackendName] = {}
-        async with aclosing(self._pins(pool, after)) as pins:
+        async with aclosing(self._live_pins(pool, after)) as pins:
             async for key, pin in pins:
                 if len(targets) == limit or not any(remaining.values()):
                     break
@@ -118,11 +118,11 @@ class PoolRebalance:
                     leaving.setdefault(pin.backend, {})[key] = pin
                     targets[key] = target
 
-        deadline = trio.current_time() + min(WRITES_S_MAX, pool.finish_time_s)
+        deadline = trio.current_time() + min(ROOM_WRITES_S_MAX, pool.finish_time_s)
         moved = 0
         for source, source_pins in leaving.items():
             await self._announce(pool, source, list(source_pins))
-            moved += await self._move(pool, source, source_pins, targets, deadline)
+            moved += await self._move_from(pool, source, source_pins, targets, deadline)
 
         # A scan that has found fewer than `limit` sessions has reached the end of the table.
         is_done = len(targets) < limit or not any(remaining.values())
@@ -153,7 +153,7 @@ class PoolRebalance:
             )
             raise AdminError(409, "unconfirmed", message)
 
-    async def _move(
+    async def _move_from(
         self,
         pool: Pool,
         source: BackendName,
@@ -171,7 +171,9 @@ class PoolRebalance:
             # The marker says that the target is fixed, and that this move is not a failover.
             return replace(pin, backend=targets[pin.key], by_hash=ANY_IF_UNPINNED)
 
-        has_rooms = any(sharing_pool.has_rooms for sharing_pool in pool.sharing(source))
+        has_rooms = any(
+            sharing_pool.has_rooms for sharing_pool in pool.pools_sharing_backend(source)
+        )
         moved = 0
         while pins:
             writing: set[int] = set()  # The key-space positions of rooms with writes in progress.
@@ -181,12 +183,14 @@ class PoolRebalance:
             ready = [(key, pins.pop(key)) for key in list(pins) if position_of(key) not in writing]
             moved += await move_pins(self._mesh, ready, redirect)
             for key, pin in ready:
-                self._mesh.pins.history.moving(key, pin.epoch, "an operator rebalanced the pool")
+                self._mesh.pins.history.note_move_reason(
+                    key, pin.epoch, "an operator rebalanced the pool"
+                )
             if pins:
-                await trio.sleep(WRITES_POLL_S)
+                await trio.sleep(ROOM_WRITES_POLL_S)
         return moved
 
-    async def _pins(
+    async def _live_pins(
         self, pool: Pool, after: SessionKey | None
     ) -> AsyncGenerator[tuple[SessionKey, Pin], None]:
         """Yield the live pins to the backends of `pool`, whose keys follow `after`, in their order.
@@ -196,7 +200,7 @@ class PoolRebalance:
         pool_names = {sharing_pool.name for sharing_pool in (pool, *pool.partners)}
         pool_filter = None if pool.partners else pool.name  # The store can filter by one pool only.
         while True:
-            page, after = self._store.search(pool_filter, None, after, PAGE_PINS)
+            page, after = self._store.search(pool_filter, None, after, PINS_PER_PAGE)
             now = self._mesh.clock.now()
             for key, pin in page:
                 if pin.pool in pool_names and pin.backend in pool.backends and pin.is_live(now):
@@ -206,7 +210,7 @@ class PoolRebalance:
             await trio.lowlevel.checkpoint()
 
 
-def _weights_in(pool: Pool) -> dict[BackendName, int]:
+def _target_weights(pool: Pool) -> dict[BackendName, int]:
     """Return the weights of the backends that take part in a rebalance.
 
     A backup backend that is not needed now gets weight 0, so that it loses its sessions.
@@ -220,7 +224,7 @@ def _weights_in(pool: Pool) -> dict[BackendName, int]:
     if pool.settings.old_proxy is not None:
         message = f"the old proxy would lose the moved sessions; remove pool.{pool.name}.old_proxy"
         raise AdminError(409, "old_proxy", message)
-    if not (targets := targets_in(pool)):
+    if not (targets := move_targets(pool)):
         raise AdminError(409, "no_backend", f"no backend of pool {pool.name} takes new sessions")
     if in_slow_start := [target.name for target in targets if target.warmth < 1]:
         message = (
@@ -237,20 +241,21 @@ def _weights_in(pool: Pool) -> dict[BackendName, int]:
     return {target.name: target.weight for target in targets} | backups
 
 
-def _issued_in(pool: Pool) -> IssuedIds:
+def _issued_ids_of(pool: Pool) -> IssuedIds:
     """Return a recogniser for the pins of session ids that the pool's backends have issued."""
     return IssuedIds(
-        [sharing_pool.rules for sharing_pool in (pool, *pool.partners)], hashes=pool.chooser.hashes
+        [sharing_pool.rules for sharing_pool in (pool, *pool.partners)],
+        balances_by_hash=pool.chooser.balances_by_hash,
     )
 
 
-def _hash_of(pool: Pool) -> Callable[[SessionKey], BackendName | None]:
+def _hash_chooser_of(pool: Pool) -> Callable[[SessionKey], BackendName | None]:
     """Return a function that gives the backend of a key's hash, or None if the pool uses no hash.
 
     It ignores this node's zone and the backends' load.
     """
-    if not pool.chooser.hashes:
+    if not pool.chooser.balances_by_hash:
         return lambda key: None
-    policy = pool.chooser.balancer.copy_of_policy()
-    targets = targets_in(pool)
+    policy = pool.chooser.balancer.copy_of_hash_policy()
+    targets = move_targets(pool)
     return lambda key: (policy.choose(targets, key) or targets[0]).name

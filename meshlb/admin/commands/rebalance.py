@@ -25,29 +25,31 @@ class RebalanceCommands:
         rebalancer = self._rebalancer
         if (progress := rebalancer.progress) is None:
             return RebalanceView()
-        other_kinds = rebalancer.others_than(rebalancer.kind) if rebalancer.is_leader else {}
+        other_kinds = (
+            rebalancer.counts_of_other_kinds(rebalancer.kind) if rebalancer.is_leader else {}
+        )
         return _view(progress, rebalancer.leader, rebalancer.kind, other_kinds)
 
     async def begin(
         self, *, kind: ConnectionKind, rate: int | None, is_forced: bool, is_dry_run: bool
     ) -> RebalanceView:
         """Begin a rebalance that this node leads; see `Rebalancer.begin`."""
-        with _refusals():
+        with _as_admin_errors():
             progress = await self._rebalancer.begin(
                 kind=kind, rate=rate, is_forced=is_forced, is_dry_run=is_dry_run
             )
         leader = None if is_dry_run else self._rebalancer.leader
-        return _view(progress, leader, kind, self._rebalancer.others_than(kind))
+        return _view(progress, leader, kind, self._rebalancer.counts_of_other_kinds(kind))
 
     async def stop(self) -> RebalanceView:
         """End the running rebalance, and return its last state."""
-        with _refusals():
+        with _as_admin_errors():
             await self._rebalancer.stop()
         return self.latest()
 
 
 @contextmanager
-def _refusals() -> Iterator[None]:
+def _as_admin_errors() -> Iterator[None]:
     try:
         yield
     except RebalanceError as error:

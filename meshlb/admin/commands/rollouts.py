@@ -11,7 +11,7 @@ from collections.abc import Callable
 from operator import add
 from typing import Annotated, TypedDict
 
-from meshlb.cluster.asking import SILENT, unreachable_nodes
+from meshlb.cluster.asking import NO_ANSWER_REASON, unreachable_nodes
 from meshlb.cluster.backends.overrides import OverrideLimitError
 from meshlb.cluster.backends.results import ResultsSurvey
 from meshlb.cluster.mesh import Mesh
@@ -46,13 +46,13 @@ class RolloutCommands:
 
     def __init__(self, mesh: Mesh, counters: Callable[[], WorkerCounters]) -> None:
         self._mesh = mesh
-        self._survey = ResultsSurvey(mesh, lambda pool: _results_in(counters(), pool))
+        self._survey = ResultsSurvey(mesh, lambda pool: _tally_by_backend(counters(), pool))
 
     async def results(self, pool: PoolName) -> PoolResults:
         """Ask all nodes for their counts of the backends of `pool`."""
         answers = await self._survey.ask(pool)
         live = [member.name for member in self._mesh.proxies() if member.is_live]
-        why_missing = dict.fromkeys(live, f"{SILENT}, or its release is too old")
+        why_missing = dict.fromkeys(live, f"{NO_ANSWER_REASON}, or its release is too old")
         why_missing |= unreachable_nodes(self._mesh)
         return {
             "nodes": {
@@ -73,7 +73,7 @@ class RolloutCommands:
         self, pool: PoolName, *, owner: str, progress: str, revision: str
     ) -> RolloutView:
         """Replace the record if `owner` holds it, or if its revision is still `revision`."""
-        if too_old_members := self._mesh.lacking(Feature.SETTINGS):
+        if too_old_members := self._mesh.members_lacking(Feature.SETTINGS):
             raise too_old(too_old_members, "`meshlb rollout`")
         stored = self.record(pool)
         if owner == stored["owner"] or revision == stored["revision"]:
@@ -88,7 +88,7 @@ class RolloutCommands:
         return stored
 
 
-def _results_in(counters: WorkerCounters, pool: PoolName) -> dict[str, Tally]:
+def _tally_by_backend(counters: WorkerCounters, pool: PoolName) -> dict[str, Tally]:
     """Sum this node's counters over all listeners, for each backend of `pool`."""
     tallies: dict[str, Tally] = {}
 

@@ -26,11 +26,11 @@ from meshlb.views import PassedView, RouteView, SplitView
 DEFAULT_PORTS = {"http": 80, "https": 443, "tls": 443, "tcp": 0, "udp": 0}
 """The port of a URL that names none, by scheme; 0 if the URL has to name one."""
 
-UNRESERVED = "%/?:@!$&'()*+,;=-._~[]"
+UNESCAPED_CHARACTERS = "%/?:@!$&'()*+,;=-._~[]"
 """Characters that may appear in a path or a query; browsers escape all others."""
 
 
-def routes_at(
+def routes_at_open_listeners(
     mesh: Mesh, store: LmdbPins, serving: Serving, url: str, client: str
 ) -> tuple[RouteView, ...]:
     """Return the route that `url` takes at each open listener of this node."""
@@ -67,16 +67,16 @@ def routes_for(
     has_tls = url_parts.scheme in ("https", "tls")
     sni_name = in_ascii(url_parts.hostname) if has_tls else ""
     host = in_brackets(in_ascii(url_parts.hostname))
-    target = quote(url_parts.path or "/", safe=UNRESERVED)
+    target = quote(url_parts.path or "/", safe=UNESCAPED_CHARACTERS)
     if url_parts.query:
-        target += "?" + quote(url_parts.query, safe=UNRESERVED)
+        target += "?" + quote(url_parts.query, safe=UNESCAPED_CHARACTERS)
     head = f"GET {target} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n".encode()
 
     direct = tuple(
-        _route_at(listener, head, client.encode(), splits, secure=has_tls)
-        if isinstance(listener, StreamListener) and _reads_requests(listener, sni_name)
-        else _tunnel_at(listener, sni_name, client.encode(), splits)
-        for listener in _reached(listeners, url_parts.scheme, url_parts.hostname, port)
+        _explain_http_route(listener, head, client.encode(), splits, secure=has_tls)
+        if isinstance(listener, StreamListener) and _parses_http(listener, sni_name)
+        else _explain_tunnel(listener, sni_name, client.encode(), splits)
+        for listener in _listeners_for_url(listeners, url_parts.scheme, url_parts.hostname, port)
     )
 
     # A client may also request any URL through a forward proxy: plain HTTP with its path, and
@@ -92,7 +92,9 @@ def routes_for(
     return (*direct, *(view for view in forwarded if view.status == 200 or not direct))
 
 
-def _reached(listeners: Iterable[Listener], scheme: str, host: str, port: int) -> list[Listener]:
+def _listeners_for_url(
+    listeners: Iterable[Listener], scheme: str, host: str, port: int
+) -> list[Listener]:
     """Return the listeners that a client of this URL reaches, which are those at its port.
 
     If there are none, another proxy or a container's port mapping is presumably in front. Then
@@ -111,7 +113,7 @@ def _reached(listeners: Iterable[Listener], scheme: str, host: str, port: int) -
     else:
         if has_tls:
             passing_through = [
-                listener for listener in candidates if _passes_through(listener, in_ascii(host))
+                listener for listener in candidates if _passes_tls_through(listener, in_ascii(host))
             ]
             if passing_through:
                 return passing_through
@@ -126,21 +128,25 @@ def _reached(listeners: Iterable[Listener], scheme: str, host: str, port: int) -
     ] or candidates
 
 
-def _passes_through(listener: Listener, name: str) -> bool:
+def _passes_tls_through(listener: Listener, sni_name: str) -> bool:
     """Return whether `listener` relays TLS for this SNI name to a pool, without terminating it."""
-    return bool(name and listener.pools.passes_through and listener.pools.passed_through(name))
+    return bool(
+        sni_name
+        and listener.pools.has_tls_passthrough
+        and listener.pools.passthrough_target(sni_name)
+    )
 
 
-def _reads_requests(listener: Listener, name: str) -> bool:
-    return listener.settings.speaks_http and not _passes_through(listener, name)
+def _parses_http(listener: Listener, sni_name: str) -> bool:
+    return listener.settings.speaks_http and not _passes_tls_through(listener, sni_name)
 
 
-def _tunnel_at(
-    listener: Listener, name: str, client: bytes, splits: Mapping[PoolWeights, SplitView]
+def _explain_tunnel(
+    listener: Listener, sni_name: str, client: bytes, splits: Mapping[PoolWeights, SplitView]
 ) -> RouteView:
-    """Explain where a TCP, TLS or UDP client goes; `name` is empty if it sends no SNI."""
+    """Explain where a TCP, TLS or UDP client goes; `sni_name` is empty if it sends no SNI."""
     settings = listener.settings
-    passthrough_target = listener.pools.passed_through(name) if name else None
+    passthrough_target = listener.pools.passthrough_target(sni_name) if sni_name else None
     target = passthrough_target or listener.pools.target
     if settings.protocol == "udp":
         action = "passes datagrams on unchanged"
@@ -157,21 +163,21 @@ def _tunnel_at(
     }
     return RouteView(
         listener=listener.name,
-        route=name if passthrough_target else "",
+        route=sni_name if passthrough_target else "",
         pool=target.name if isinstance(target, Pool) else None,
         split=None
         if isinstance(target, Pool)
-        else splits.get(PoolWeights(target.configured.items())),
+        else splits.get(PoolWeights(target.configured_weights.items())),
         status=None,
         location="",
         filters=tuple(text for text, applies in checks.items() if applies),
         action=f"at {listener.acceptor.address}, {action}",
         protocol="udp" if settings.protocol == "udp" else "tcp",
-        is_refused=bool(client) and not listener.context.gate.access_policy.has_place_for(client),
+        is_refused=bool(client) and not listener.context.gate.access_policy.allows_address(client),
     )
 
 
-def _route_at(
+def _explain_http_route(
     listener: StreamListener,
     head: bytes,
     client: bytes,
@@ -186,11 +192,11 @@ def _route_at(
     except DownstreamError as error:
         raise ValueError(str(error)) from None
 
-    route = context.routes.answering(request, client=client, secure=secure)
-    skipped_routes = context.routes.passed_over(request, route, client=client, secure=secure)
+    route = context.routes.select_route(request, client=client, secure=secure)
+    skipped_routes = context.routes.skipped_routes(request, route, client=client, secure=secure)
     plan = plan_of(context, route)  # The route as it is compiled for the C fast path.
     request_line = head.partition(b"\r\n")[0]
-    compiled, python_reason = _carrier(plan, request_line)
+    compiled, python_reason = _fast_path_use(plan, request_line)
     *filters, action = route.explain()  # A line of text for each filter, and one for the action.
     return RouteView(
         listener=listener.name,
@@ -198,7 +204,7 @@ def _route_at(
         pool=None if route.pool is None else route.pool.name,
         split=None
         if route.split is None
-        else splits.get(PoolWeights(route.split.configured.items())),
+        else splits.get(PoolWeights(route.split.configured_weights.items())),
         status=None if route.pools else route.action.status,
         location=route.action.answer(request).location.decode(),
         passed=tuple(
@@ -208,18 +214,18 @@ def _route_at(
         python_reason=python_reason,
         filters=tuple(filters),
         action=action,
-        obstacle=plan.obstacle,
+        obstacle=plan.python_only_option,
         needs_certificate=route.needs_certificate,
     )
 
 
-def _carrier(plan: Plan, request_line: bytes) -> tuple[bool, str]:
+def _fast_path_use(plan: Plan, request_line: bytes) -> tuple[bool, str]:
     """Return whether the C fast path handles a request, and the reason for Python to do so.
 
     With True, the reason is empty, or "file" if Python takes over in case a static file exists.
     """
     if not is_compiled():
         return False, "not_compiled"
-    if (reason := plan.leaves(request_line)) is not None:
+    if (reason := plan.fallback_reason(request_line)) is not None:
         return False, reason.name.lower()
     return True, "file" if any(step.do is Do.LOOK_FOR_FILE for step in plan.request) else ""

@@ -11,7 +11,7 @@ from meshlb.admin.commands.overriding import override_setting
 from meshlb.cluster.backends.split_overrides import SPLIT
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.transport.broadcasts import Receipt
-from meshlb.config.values.pool_weights import NUMBERS, PoolWeights, read_weights
+from meshlb.config.values.pool_weights import WEIGHTS_DESCRIPTION, PoolWeights, read_weights
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.errors import AdminError
 from meshlb.monitoring.split_views import split_views
@@ -39,18 +39,18 @@ class SplitCommands:
         sessions of the pools with weight 0 move too.
         """
         splits = self._serving.plane.settings.splits
-        override = wanted_override(splits, name, weights, moves_sessions=moves_sessions)
+        override = parse_override(splits, name, weights, moves_sessions=moves_sessions)
         return await override_setting(self._mesh, SPLIT, name, "", override)
 
     async def reset(self, name: str) -> Receipt:
         """Return to the configured weights, cluster-wide, even if no route has the split now."""
         known_names = dict.fromkeys(split.name for split in self.all())
         if name not in known_names:
-            raise unknown_split(name, known_names)
+            raise unknown_split_error(name, known_names)
         return await override_setting(self._mesh, SPLIT, name, "", None)
 
 
-def wanted_override(
+def parse_override(
     splits: Mapping[str, PoolWeights], name: str, weights: object, *, moves_sessions: bool
 ) -> SplitOverride:
     """Return the override for one of the configured `splits`, from the `weights` of a request.
@@ -60,11 +60,11 @@ def wanted_override(
     """
     configured = splits.get(name)
     if configured is None:
-        raise unknown_split(name, splits)
+        raise unknown_split_error(name, splits)
     try:
         requested = dict(read_weights(weights))
     except ValueError:
-        raise AdminError(400, "bad_request", f"`weights` must be {NUMBERS}") from None
+        raise AdminError(400, "bad_request", f"`weights` must be {WEIGHTS_DESCRIPTION}") from None
     if requested.keys() != set(configured.pools):
         expected = ", ".join(configured.pools)
         raise AdminError(400, "bad_request", f"`weights` must name exactly the pools {expected}")
@@ -74,7 +74,7 @@ def wanted_override(
     return SplitOverride({pool: requested[pool] for pool in configured.pools}, moves_sessions)
 
 
-def unknown_split(name: str, known_names: Iterable[str]) -> AdminError:
+def unknown_split_error(name: str, known_names: Iterable[str]) -> AdminError:
     """Return the error for a split that no route has."""
     listed = ", ".join(known_names) or "none"
     return AdminError(404, "unknown_split", f"there is no split {name!r}; the node has: {listed}")

@@ -14,7 +14,7 @@ from meshlb.admin.commands.overriding import (
     override_states,
     receipt_view,
 )
-from meshlb.admin.confirming import BY_ALL_NODES, Change, ProbeResults
+from meshlb.admin.confirming import BY_ALL_NODES, ConfirmPolicy, ProbeResults
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.cluster.backends.overrides import WEIGHT
@@ -24,16 +24,18 @@ from meshlb.views import (
     RemainderView,
 )
 
-BACKEND: Final = "/v1/pools/{pool}/backends/{backend}"
+BACKEND_PATH: Final = "/v1/pools/{pool}/backends/{backend}"
 
 SETTABLE_STATES: Final = (BackendState.UP, BackendState.DRAINING, BackendState.MAINTENANCE)
 """The states that an operator can set. `down` is missing, as only health checks set it."""
 
 
-STATE: Final = Parameter(
+STATE_PARAMETER: Final = Parameter(
     "state", SETTABLE_STATES, "`up` leaves it to the health checks.", is_required=True
 )
-IGNORE: Final = Parameter("ignore", str, "Nodes not to wait for, with commas between their names.")
+IGNORE_PARAMETER: Final = Parameter(
+    "ignore", str, "Nodes not to wait for, with commas between their names."
+)
 
 
 class PoolOrder(ReceiptView):
@@ -60,19 +62,19 @@ class WeightOrder(ReceiptView):
 
 @route(
     "PUT",
-    f"{BACKEND}/state",
+    f"{BACKEND_PATH}/state",
     role=STEER,
     confirm=BY_ALL_NODES,
-    body=[STATE],
+    body=[STATE_PARAMETER],
     errors={409: "too_many"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _set_state(call: Call) -> BackendOrder:
     """Set the state of a backend."""
     call.backend()  # Refuse an unknown backend before waiting for the body.
-    state = await _wanted_state(call)
+    state = await _requested_state(call)
     pool, backend = call.backend()  # Look it up again, as a reload may have replaced it meanwhile.
-    for sharing_pool in pool.sharing(backend.name):
+    for sharing_pool in pool.pools_sharing_backend(backend.name):
         receipt = await override_states(call.mesh, sharing_pool.name, [backend.name], state)
     return {"pool": pool.name, "backend": backend.name, "state": state, **receipt_view(receipt)}
 
@@ -82,14 +84,14 @@ async def _set_state(call: Call) -> BackendOrder:
     "/v1/pools/{pool}/state",
     role=STEER,
     confirm=BY_ALL_NODES,
-    body=[STATE],
+    body=[STATE_PARAMETER],
     errors={409: "too_many"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _set_all_states(call: Call) -> PoolOrder:
     """Set the state of all backends of a pool."""
     call.pool()  # Refuse an unknown pool before waiting for the body.
-    state = await _wanted_state(call)
+    state = await _requested_state(call)
     pool = call.pool()  # Look it up again, as a reload may have replaced it meanwhile.
     for sharing_pool in (pool, *pool.partners):
         receipt = await override_states(
@@ -98,8 +100,8 @@ async def _set_all_states(call: Call) -> PoolOrder:
     return {"pool": pool.name, "state": state, **receipt_view(receipt)}
 
 
-async def _wanted_state(call: Call) -> BackendState:
-    requested = (await call.body()).get("state")
+async def _requested_state(call: Call) -> BackendState:
+    requested = (await call.json_body()).get("state")
     if requested not in SETTABLE_STATES:
         choices = ", ".join(f'"{state}"' for state in SETTABLE_STATES)
         raise bad_request(f"`state` must be one of {choices}")
@@ -108,18 +110,18 @@ async def _wanted_state(call: Call) -> BackendState:
 
 @route(
     "PUT",
-    f"{BACKEND}/weight",
+    f"{BACKEND_PATH}/weight",
     role=STEER,
     confirm=BY_ALL_NODES,
     body=[
         Parameter("weight", range(WEIGHT_MAX + 1), "Its share of new sessions.", is_required=True)
     ],
     errors={409: "node_too_old too_many"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _set_weight(call: Call) -> WeightOrder:
     """Override the weight of a backend."""
-    requested = (await call.body()).get("weight")
+    requested = (await call.json_body()).get("weight")
     if type(requested) is not int or not 0 <= requested <= WEIGHT_MAX:
         raise bad_request(f"`weight` must be a whole number from 0 to {WEIGHT_MAX}")
     return await _override_weight(call, requested)
@@ -127,11 +129,11 @@ async def _set_weight(call: Call) -> WeightOrder:
 
 @route(
     "DELETE",
-    f"{BACKEND}/weight",
+    f"{BACKEND_PATH}/weight",
     role=STEER,
     confirm=BY_ALL_NODES,
     errors={409: "too_many"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _reset_weight(call: Call) -> WeightOrder:
     """Return to the configured weight of a backend."""
@@ -142,7 +144,7 @@ async def _override_weight(call: Call, weight: int | None) -> WeightOrder:
     """Override the weight of the backend in the path; None returns to the configured weight."""
     pool, backend = call.backend()
     configured = backend.configured_weight
-    for sharing_pool in pool.sharing(backend.name):
+    for sharing_pool in pool.pools_sharing_backend(backend.name):
         receipt = await override_setting(call.mesh, WEIGHT, sharing_pool.name, backend.name, weight)
     return {
         "pool": pool.name,
@@ -153,33 +155,39 @@ async def _override_weight(call: Call, weight: int | None) -> WeightOrder:
     }
 
 
-@route("GET", f"{BACKEND}/remainder", role=READ, query=[IGNORE], in_lockdown=True)
-async def _remainder(call: Call) -> RemainderView:
+@route(
+    "GET",
+    f"{BACKEND_PATH}/remainder",
+    role=READ,
+    query=[IGNORE_PARAMETER],
+    allowed_in_lockdown=True,
+)
+async def _remaining_use(call: Call) -> RemainderView:
     """Ask all nodes what is left at a backend."""
     ignored = call.query.get("ignore", "").split(",")
-    return await call.parts.draining.remainder(*call.backend(), ignored=ignored)
+    return await call.parts.draining.remaining_use(*call.backend(), ignored=ignored)
 
 
 @route(
     "POST",
-    f"{BACKEND}/move",
+    f"{BACKEND_PATH}/move",
     role=STEER,
-    confirm=Change(exempt="`remainder` shows the result"),
-    is_step=True,
+    confirm=ConfirmPolicy(skip_because="`remainder` shows the result"),
+    is_repeated_step=True,
     body=[
         Parameter("from", float, "The start of a part of all session keys; 0 by default."),
         Parameter("to", float, "The end of that part, at most 1.", is_required=True),
         Parameter("onto", dict[str, int], "The backends that get the sessions, with weights."),
     ],
     errors={409: "not_draining no_backend no_majority"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
-async def _move(call: Call) -> MovedView:
+async def _move_sessions(call: Call) -> MovedView:
     """Move a part of a draining backend's sessions to other backends or versions.
 
     All nodes also close its tunnels, up to the end of that part.
     """
-    body = await call.body()
+    body = await call.json_body()
     start = body.pop("from", 0)
     end = body.pop("to", None)
     onto = body.pop("onto", {})
@@ -197,15 +205,15 @@ async def _move(call: Call) -> MovedView:
 
 @route(
     "POST",
-    f"{BACKEND}/probe",
+    f"{BACKEND_PATH}/probe",
     role=STEER,
-    confirm=Change(exempt="it changes no state"),
-    is_step=True,
-    query=[IGNORE],
-    in_lockdown=True,
+    confirm=ConfirmPolicy(skip_because="it changes no state"),
+    is_repeated_step=True,
+    query=[IGNORE_PARAMETER],
+    allowed_in_lockdown=True,
 )
 async def _probe(call: Call) -> ProbeResults:
     """Have every node send one health check now, which changes no state."""
     pool, backend = call.backend()
     ignored = call.query.get("ignore", "").split(",")
-    return await call.parts.confirmations.of_health((pool.name, backend.name), ignored)
+    return await call.parts.confirmations.probe_from_all_nodes((pool.name, backend.name), ignored)

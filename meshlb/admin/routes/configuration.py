@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final, Literal
 
 from meshlb.admin.call import Call
-from meshlb.admin.confirming import Change
+from meshlb.admin.confirming import ConfirmPolicy
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, Parameter, route
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
@@ -22,16 +22,18 @@ from meshlb.views import (
     RotationView,
 )
 
-BY_CHARACTERS_MAX: Final = 100
+AUTHOR_CHARACTERS_MAX: Final = 100
 """The longest name that the author of a push may give."""
 
 PUSHED_BYTES_MAX: Final = 3 * FILE_BYTES_MAX
 """The largest body that pushes a configuration and its files, encoded in base64."""
 
-FORCE: Final = Parameter("force", bool, "Like `meshlb push --force`.")
-TAKE: Final = Parameter("take_addresses", bool, "Like `meshlb push --take-addresses`.")
-BY: Final = Parameter("by", str, "Who asks, for the events.")
-FILES: Final = (
+FORCE_PARAMETER: Final = Parameter("force", bool, "Like `meshlb push --force`.")
+TAKE_ADDRESSES_PARAMETER: Final = Parameter(
+    "take_addresses", bool, "Like `meshlb push --take-addresses`."
+)
+AUTHOR_PARAMETER: Final = Parameter("by", str, "Who asks, for the events.")
+FILE_PARAMETERS: Final = (
     Parameter("configuration", str, "The file, in base64.", is_required=True),
     Parameter("files", dict[str, str], "Further files by name, in base64.", is_required=True),
 )
@@ -41,9 +43,9 @@ FILES: Final = (
     "POST",
     "/v1/reload",
     role=EVERYTHING,
-    confirm=Change(is_local=True, affects_all_pools=True),
+    confirm=ConfirmPolicy(is_local=True, affects_all_pools=True),
     errors={422: "faulty_configuration"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
     """Make this node apply its configuration file again."""
@@ -60,14 +62,14 @@ async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
     "PUT",
     "/v1/configuration",
     role=EVERYTHING,
-    confirm=Change(affects_all_pools=True),
+    confirm=ConfirmPolicy(affects_all_pools=True),
     query=[
-        FORCE,
+        FORCE_PARAMETER,
         Parameter("for_upgrade", bool, "Also accept changes that need an upgrade."),
-        TAKE,
-        BY,
+        TAKE_ADDRESSES_PARAMETER,
+        AUTHOR_PARAMETER,
     ],
-    body=FILES,
+    body=FILE_PARAMETERS,
     errors={
         409: "busy outdated no_majority no_cluster node_too_old",
         422: "faulty_configuration",
@@ -82,16 +84,16 @@ async def _push(call: Call) -> PushView:
     author = _author(call)
     is_forced = call.flag("force")
     is_for_upgrade = call.flag("for_upgrade")
-    content, attached_files = _with_files(call, await call.content(PUSHED_BYTES_MAX))
-    if call.config.pushing is None:
-        raise _no_cluster()
-    return await call.config.pushing.push(
+    content, attached_files = _parse_pushed_files(call, await call.read_body(PUSHED_BYTES_MAX))
+    if call.config.pusher is None:
+        raise _no_cluster_error()
+    return await call.config.pusher.push(
         content,
-        beside=attached_files,
+        attachments=attached_files,
         by=author,
         is_forced=is_forced,
         is_for_upgrade=is_for_upgrade,
-        takes_addresses=call.flag(TAKE.name),
+        takes_addresses=call.flag(TAKE_ADDRESSES_PARAMETER.name),
     )
 
 
@@ -99,36 +101,36 @@ async def _push(call: Call) -> PushView:
     "POST",
     "/v1/configuration/preview",
     role=EVERYTHING,
-    confirm=Change(exempt="it changes nothing"),
-    query=[FORCE, TAKE, BY],
-    body=FILES,
+    confirm=ConfirmPolicy(skip_because="it changes nothing"),
+    query=[FORCE_PARAMETER, TAKE_ADDRESSES_PARAMETER, AUTHOR_PARAMETER],
+    body=FILE_PARAMETERS,
     errors={409: "busy outdated no_majority no_cluster", 422: "faulty_configuration"},
 )
 async def _preview(call: Call) -> PushPreviewView:
     """Have all live members check a file as for a push, and say what it would change."""
     author = _author(call)
     is_forced = call.flag("force")
-    content, attached_files = _with_files(call, await call.content(PUSHED_BYTES_MAX))
-    if call.config.pushing is None:
-        raise _no_cluster()
-    return await call.config.pushing.preview(
+    content, attached_files = _parse_pushed_files(call, await call.read_body(PUSHED_BYTES_MAX))
+    if call.config.pusher is None:
+        raise _no_cluster_error()
+    return await call.config.pusher.preview(
         content,
-        beside=attached_files,
+        attachments=attached_files,
         by=author,
         is_forced=is_forced,
-        takes_addresses=call.flag(TAKE.name),
+        takes_addresses=call.flag(TAKE_ADDRESSES_PARAMETER.name),
     )
 
 
 def _author(call: Call) -> str:
     """Return the name that the caller gives for itself in the parameter `author`."""
     author = call.query.get("by") or "somebody"
-    if len(author) > BY_CHARACTERS_MAX or not author.isprintable():
-        raise bad_request(f"`by` must have at most {BY_CHARACTERS_MAX} printable characters")
+    if len(author) > AUTHOR_CHARACTERS_MAX or not author.isprintable():
+        raise bad_request(f"`by` must have at most {AUTHOR_CHARACTERS_MAX} printable characters")
     return author
 
 
-def _no_cluster() -> AdminError:
+def _no_cluster_error() -> AdminError:
     message = "this node is not in a cluster: edit its file and run `meshlb reload`"
     return AdminError(409, "no_cluster", message)
 
@@ -137,7 +139,7 @@ def _no_cluster() -> AdminError:
     "POST",
     "/v1/rotations",
     role=EVERYTHING,
-    confirm=Change(exempt="each node reports whether it has applied the step"),
+    confirm=ConfirmPolicy(skip_because="each node reports whether it has applied the step"),
     body=[
         Parameter(
             "credential", str, "`token`, `token NAME`, `redis-password` or `ca`.", is_required=True
@@ -149,9 +151,9 @@ def _no_cluster() -> AdminError:
         409: "no_cluster no_majority not_begun rotation_refused",
     },
 )
-async def _rotate(call: Call) -> RotationView:
+async def _rotate_credential(call: Call) -> RotationView:
     """Begin or finish the rotation of an admin token, the Redis password or the CA."""
-    body = await call.body()
+    body = await call.json_body()
     credential = body.pop("credential", None)
     finish = body.pop("finish", False)
     # Any field that is left in `body` is unknown.
@@ -168,7 +170,7 @@ async def _rotate(call: Call) -> RotationView:
     return await call.config.rotator.rotate(credential, finish=finish)
 
 
-def _with_files(call: Call, body: bytes) -> tuple[bytes, dict[str, bytes]]:
+def _parse_pushed_files(call: Call, body: bytes) -> tuple[bytes, dict[str, bytes]]:
     """Return the configuration file that a request carries, and the files that come with it.
 
     A JSON body has all of them in base64. Any other body is the configuration file itself.

@@ -9,7 +9,7 @@ from typing import Literal
 
 from meshlb.admin.call import Call
 from meshlb.admin.commands.muting import EndedMute, MuteView, NewMute
-from meshlb.admin.confirming import BY_ALL_NODES, Change
+from meshlb.admin.confirming import BY_ALL_NODES, ConfirmPolicy
 from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.monitoring.messages.webhook import DeliveredTest
 from meshlb.views import (
@@ -17,13 +17,13 @@ from meshlb.views import (
 )
 
 
-@route("GET", "/v1/findings", role=READ, in_lockdown=True)
+@route("GET", "/v1/findings", role=READ, allowed_in_lockdown=True)
 async def _findings(call: Call) -> dict[Literal["findings"], Sequence[FindingView]]:
     """List the findings, also muted ones, up to 500 of a kind for each node."""
     return {"findings": call.monitor.findings()}
 
 
-@route("GET", "/v1/mutes", role=READ, in_lockdown=True)
+@route("GET", "/v1/mutes", role=READ, allowed_in_lockdown=True)
 async def _mutes(call: Call) -> dict[Literal["mutes"], Sequence[MuteView]]:
     """List the mutes."""
     return {"mutes": call.parts.mutes.all()}
@@ -36,11 +36,11 @@ async def _mutes(call: Call) -> dict[Literal["mutes"], Sequence[MuteView]]:
     confirm=BY_ALL_NODES,
     body=[Parameter("for_s", int, "How long the mute lasts.", is_required=True)],
     errors={404: "unknown_finding", 409: "node_too_old too_many"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _mute(call: Call) -> NewMute:
     """Mute a kind of finding, or one finding by its id."""
-    return await call.parts.mutes.mute(call.path["target"], (await call.body()).get("for_s"))
+    return await call.parts.mutes.mute(call.path["target"], (await call.json_body()).get("for_s"))
 
 
 @route(
@@ -49,7 +49,7 @@ async def _mute(call: Call) -> NewMute:
     role=STEER,
     confirm=BY_ALL_NODES,
     errors={404: "not_muted"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _unmute(call: Call) -> EndedMute:
     """End a mute."""
@@ -60,9 +60,9 @@ async def _unmute(call: Call) -> EndedMute:
     "POST",
     "/v1/webhook/test",
     role=STEER,
-    confirm=Change(exempt="it changes no state"),
+    confirm=ConfirmPolicy(skip_because="it changes no state"),
     errors={409: "no_webhook webhook_failed"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _test_webhook(call: Call) -> DeliveredTest:
     """Post a test message to the webhook."""

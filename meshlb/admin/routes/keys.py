@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from meshlb.admin.call import Call
-from meshlb.admin.confirming import BY_ALL_NODES, Change
+from meshlb.admin.confirming import BY_ALL_NODES, ConfirmPolicy
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, READ, Parameter, route
 from meshlb.config.values.kinds import SECRET
@@ -22,10 +22,10 @@ from meshlb.views import (
     TheftView,
 )
 
-KEY_ID: Final = re.compile(rf"[0-9a-f]{{{2 * KEY_ID_BYTES}}}")
+KEY_ID_PATTERN: Final = re.compile(rf"[0-9a-f]{{{2 * KEY_ID_BYTES}}}")
 
 
-@route("GET", "/v1/keys", role=READ, in_lockdown=True)
+@route("GET", "/v1/keys", role=READ, allowed_in_lockdown=True)
 async def _keys(call: Call) -> dict[Literal["keys"], Sequence[KeyView]]:
     """List the cluster's secrets by their ids."""
     return {"keys": call.parts.keys.all()}
@@ -41,7 +41,7 @@ async def _keys(call: Call) -> dict[Literal["keys"], Sequence[KeyView]]:
 )
 async def _install(call: Call) -> KeyStep:
     """Give all members another secret."""
-    return await call.parts.keys.install(_secret((await call.body()).get("secret")))
+    return await call.parts.keys.install(_parse_secret((await call.json_body()).get("secret")))
 
 
 @route(
@@ -57,8 +57,8 @@ async def _install(call: Call) -> KeyStep:
 )
 async def _use(call: Call) -> KeyStep:
     """Make all members encrypt with a secret."""
-    key_id = _key_id(call.path["key"])
-    body = await call.body()
+    key_id = _parse_key_id(call.path["key"])
+    body = await call.json_body()
     if body.get("use") is not True or not isinstance(body.get("force", False), bool):
         raise bad_request('the body must be {"use": true}, optionally with "force": true')
     return await call.parts.keys.use(key_id, force=body.get("force", False))
@@ -74,7 +74,7 @@ async def _use(call: Call) -> KeyStep:
 )
 async def _remove(call: Call) -> KeyStep:
     """Remove a secret from all members."""
-    return await call.parts.keys.remove(_key_id(call.path["key"]), force=call.flag("force"))
+    return await call.parts.keys.remove(_parse_key_id(call.path["key"]), force=call.flag("force"))
 
 
 @route(
@@ -88,8 +88,8 @@ async def _remove(call: Call) -> KeyStep:
 )
 async def _rotate(call: Call) -> KeyStep:
     """Replace all secrets with `secret`, or with a new one; their cookies stay valid."""
-    encoded = (await call.body()).get("secret")
-    secret = None if encoded is None else _secret(encoded)
+    encoded = (await call.json_body()).get("secret")
+    secret = None if encoded is None else _parse_secret(encoded)
     return await call.parts.keys.rotate(secret, force=call.flag("force"))
 
 
@@ -97,16 +97,16 @@ async def _rotate(call: Call) -> KeyStep:
     "POST",
     "/v1/theft/{key}",
     role=EVERYTHING,
-    confirm=Change(exempt="it returns its progress"),
+    confirm=ConfirmPolicy(skip_because="it returns its progress"),
     query=[Parameter("force", bool, "Drop the stolen secrets although members lack the new one.")],
     errors={409: "busy other_node", 422: "faulty_configuration"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
-async def _theft(call: Call) -> TheftView:
+async def _recover_from_theft(call: Call) -> TheftView:
     """Reload the files that `meshlb keys rotate --stolen` has written for the new secret."""
-    key_id = _key_id(call.path["key"])
+    key_id = _parse_key_id(call.path["key"])
     force = call.flag("force")
-    pusher = call.config.pushing
+    pusher = call.config.pusher
     try:
         await call.config.reloader.reload()
     except ConfigError as error:
@@ -116,17 +116,17 @@ async def _theft(call: Call) -> TheftView:
     if pusher is not None:
         # A configuration push from before the lockdown could still read the new files.
         await pusher.wait_until_idle()
-    last_push_number = None if pusher is None else pusher.common.running.number
-    return await call.parts.keys.theft(key_id, force=force, push=last_push_number)
+    last_push_number = None if pusher is None else pusher.participant.running_config.number
+    return await call.parts.keys.recover_from_theft(key_id, force=force, push=last_push_number)
 
 
-def _key_id(text: str) -> KeyId:
-    if KEY_ID.fullmatch(text) is None:
+def _parse_key_id(text: str) -> KeyId:
+    if KEY_ID_PATTERN.fullmatch(text) is None:
         raise bad_request(f"a key id must be {2 * KEY_ID_BYTES} hexadecimal digits")
     return KeyId(bytes.fromhex(text))
 
 
-def _secret(text: object) -> ClusterSecret:
+def _parse_secret(text: object) -> ClusterSecret:
     """Return the secret that a request carries; the error does not reveal `text`."""
     try:
         # Parse it like a secret in the configuration; the folder for relative paths is unused.

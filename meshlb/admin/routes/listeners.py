@@ -11,7 +11,7 @@ from meshlb.admin.call import Call
 from meshlb.admin.commands.listeners import listener_view
 from meshlb.admin.guard import token_of
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import EVERYTHING, LIMITS, MATCH, READ, Parameter, route
+from meshlb.admin.route import EVERYTHING, LIMIT_RANGE, MATCH_PARAMETER, READ, Parameter, route
 from meshlb.config.redaction import redact
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.proxy.routing.routes_from_settings import all_routes
@@ -34,19 +34,19 @@ class ListenerList(TypedDict):
     "GET",
     "/v1/listeners",
     role=READ,
-    query=[MATCH, Parameter("limit", LIMITS, "The most routes of each listener.")],
-    in_lockdown=True,
+    query=[MATCH_PARAMETER, Parameter("limit", LIMIT_RANGE, "The most routes of each listener.")],
+    allowed_in_lockdown=True,
 )
 async def _listeners(call: Call) -> ListenerList:
     """List the listeners and their routes."""
     serving = call.serving
-    match = call.match()
+    match = call.filter_text()
     limit = call.limit()
     plane = serving.plane
     counters = serving.counters().proxy.listeners
     # The outcomes of recent clients, both for each listener and for each of its routes.
-    clients = call.monitor.outages.clients.by("listener")
-    clients |= call.monitor.outages.clients.by("listener", "route")
+    clients = call.monitor.outages.clients.grouped_by("listener")
+    clients |= call.monitor.outages.clients.grouped_by("listener", "route")
 
     views = (
         listener_view(
@@ -64,9 +64,9 @@ async def _listeners(call: Call) -> ListenerList:
         CertificateFileView(
             file=str(certificate.path),
             names=certificate.names,
-            ends=iso_time(certificate.ends.timestamp()),
+            ends=iso_time(certificate.not_after.timestamp()),
         )
-        for certificate in call.config.reloader.dates.lifetimes
+        for certificate in call.config.reloader.certificate_dates.lifetimes
     ]
     return {"listeners": [view for view in views if view is not None], "certificate_files": files}
 
@@ -79,7 +79,7 @@ async def _listeners(call: Call) -> ListenerList:
         Parameter("url", str, "Its scheme may also be `tcp`, `udp` or `tls`.", is_required=True),
         Parameter("client", str, "The client's IP address."),
     ],
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _routes(call: Call) -> dict[Literal["routes"], Sequence[RouteView]]:
     """Show which route a URL takes at each listener that it can reach.

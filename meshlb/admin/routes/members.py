@@ -30,12 +30,12 @@ from meshlb.views import (
     "/v1/members",
     role=READ,
     query=[Parameter("details", bool, "Also ask each member for its load; takes up to 1 s.")],
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _members(call: Call) -> dict[Literal["members"], Sequence[MemberView]]:
     """List the members as this node sees them."""
     if call.flag("details"):
-        return {"members": await call.monitor.details.added_to(call.monitor.members())}
+        return {"members": await call.monitor.member_details.with_details(call.monitor.members())}
     return {"members": call.monitor.members()}
 
 
@@ -45,7 +45,7 @@ async def _members(call: Call) -> dict[Literal["members"], Sequence[MemberView]]
     role=EVERYTHING,
     confirm=BY_ALL_NODES,
     errors={409: "not_dead"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _forget(call: Call) -> dict[Literal["forgotten"], str]:
     """Treat a dead member as having left, cluster-wide; it loses its vote."""
@@ -63,15 +63,15 @@ async def _forget(call: Call) -> dict[Literal["forgotten"], str]:
     return {"forgotten": name}
 
 
-@route("GET", "/v1/heals", role=READ, in_lockdown=True)
-async def _heals(call: Call) -> dict[Literal["heals"], Sequence[HealedPartitionView]]:
+@route("GET", "/v1/heals", role=READ, allowed_in_lockdown=True)
+async def _healed_partitions(call: Call) -> dict[Literal["heals"], Sequence[HealedPartitionView]]:
     """Return the latest healed partitions, oldest first, and which pins moved then."""
     heals = tuple(
         HealedPartitionView(
             at=iso_time(partition.began_at),
             members=tuple(sorted(partition.members)),
             over=partition.is_over,
-            pins_moved=partition.moved,
+            pins_moved=partition.moved_count,
             moves=tuple(
                 MoveView(
                     key=move.key.hex(),
@@ -104,5 +104,7 @@ async def _invitation(call: Call) -> dict[Literal["sealed"], str]:
         raise bad_request("`until` must be a time in seconds since 1970")
     proof = call.query.get("proof", "")
     inviter = call.parts.inviter
-    sealed = await trio.to_thread.run_sync(inviter.invitation, until, proof, limiter=inviter.turn)
+    sealed = await trio.to_thread.run_sync(
+        inviter.encrypted_files, until, proof, limiter=inviter.thread_limiter
+    )
     return {"sealed": b64encode(sealed).decode()}

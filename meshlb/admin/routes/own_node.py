@@ -12,15 +12,23 @@ from starlette.responses import HTMLResponse, Response
 
 from meshlb.admin import dashboard
 from meshlb.admin.call import LIMIT_DEFAULT, Call
-from meshlb.admin.confirming import Change
+from meshlb.admin.confirming import ConfirmPolicy
 from meshlb.admin.guard import error_response
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import EVERYTHING, LIMITS, MATCH, READ, STEER, Parameter, route
+from meshlb.admin.route import (
+    EVERYTHING,
+    LIMIT_RANGE,
+    MATCH_PARAMETER,
+    READ,
+    STEER,
+    Parameter,
+    route,
+)
 from meshlb.cluster.membership.member_changes import cost_of_leaving
 from meshlb.cluster.membership.retirements import RETIRING
 from meshlb.errors import AdminError, UpgradeError
-from meshlb.monitoring.prometheus.exposition import exposition
-from meshlb.proxy.actions.status_page import READER
+from meshlb.monitoring.prometheus.exposition import render_metrics
+from meshlb.proxy.actions.status_page import READ_ONLY_FIELD
 from meshlb.views import (
     ClusterTrafficView,
     EventView,
@@ -29,28 +37,31 @@ from meshlb.views import (
     TrafficView,
 )
 
-OWN_STATES: Final = ("up", "draining")
+SETTABLE_NODE_STATES: Final = ("up", "draining")
 """The states that an operator can set for the node itself."""
 
 log = structlog.get_logger()
 
 
-@route("GET", "/", role=None, in_lockdown=True)
+@route("GET", "/", role=None, allowed_in_lockdown=True)
 async def _dashboard(call: Call) -> Annotated[Response, "text/html"]:
     """Serve the dashboard."""
     # A listener's `status_page` route adds this header field when it forwards the request.
-    page = dashboard.page(is_read_only=READER in call.request.headers)
-    headers = {"Content-Security-Policy": dashboard.POLICY, "X-Content-Type-Options": "nosniff"}
+    page = dashboard.page(is_read_only=READ_ONLY_FIELD in call.request.headers)
+    headers = {
+        "Content-Security-Policy": dashboard.CONTENT_SECURITY_POLICY,
+        "X-Content-Type-Options": "nosniff",
+    }
     return HTMLResponse(page, headers=headers)
 
 
-@route("GET", "/healthz", role=None, in_lockdown=True)
+@route("GET", "/healthz", role=None, allowed_in_lockdown=True)
 async def _healthz(call: Call) -> dict[Literal["status"], str]:
     """Respond with 200 while the process is alive."""
     return {"status": "ok"}
 
 
-@route("GET", "/readyz", role=None, errors={503: "not_ready unfit"}, in_lockdown=True)
+@route("GET", "/readyz", role=None, errors={503: "not_ready unfit"}, allowed_in_lockdown=True)
 async def _readyz(call: Call) -> dict[Literal["status"], str] | Response:
     """Respond with 200 if the node is ready for clients, and otherwise with 503 and the reason.
 
@@ -65,13 +76,13 @@ async def _readyz(call: Call) -> dict[Literal["status"], str] | Response:
     return {"status": "ready"}
 
 
-@route("GET", "/metrics", role=READ, in_lockdown=True)
+@route("GET", "/metrics", role=READ, allowed_in_lockdown=True)
 async def _metrics(call: Call) -> Annotated[Response, "text/plain"]:
     """Serve the metrics for Prometheus."""
-    return Response(await exposition(call.parts.metrics), media_type=CONTENT_TYPE_LATEST)
+    return Response(await render_metrics(call.parts.metrics), media_type=CONTENT_TYPE_LATEST)
 
 
-@route("GET", "/v1/status", role=READ, in_lockdown=True)
+@route("GET", "/v1/status", role=READ, allowed_in_lockdown=True)
 async def _status(call: Call) -> StatusView:
     """Show the state of this node, and what is wrong in the cluster."""
     return call.monitor.status()
@@ -81,8 +92,11 @@ async def _status(call: Call) -> StatusView:
     "GET",
     "/v1/events",
     role=READ,
-    query=[MATCH, Parameter("limit", LIMITS, "How many of the latest to list; 100 by default.")],
-    in_lockdown=True,
+    query=[
+        MATCH_PARAMETER,
+        Parameter("limit", LIMIT_RANGE, "How many of the latest to list; 100 by default."),
+    ],
+    allowed_in_lockdown=True,
 )
 async def _events(call: Call) -> dict[Literal["events"], Sequence[EventView]]:
     """List this node's recent events, oldest first.
@@ -92,7 +106,7 @@ async def _events(call: Call) -> dict[Literal["events"], Sequence[EventView]]:
     during a long flood of events. Beyond 1,000 events, the oldest of the most frequent kind is
     forgotten, so a flapping backend does not displace a push.
     """
-    return {"events": call.monitor.events(call.match(), call.limit() or LIMIT_DEFAULT)}
+    return {"events": call.monitor.events(call.filter_text(), call.limit() or LIMIT_DEFAULT)}
 
 
 @route(
@@ -100,7 +114,7 @@ async def _events(call: Call) -> dict[Literal["events"], Sequence[EventView]]:
     "/v1/traffic",
     role=READ,
     query=[Parameter("scope", ("node", "cluster"), "Whose traffic to show; `node` by default.")],
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _traffic(
     call: Call,
@@ -122,10 +136,10 @@ async def _traffic(
     "PUT",
     "/v1/state",
     role=STEER,
-    confirm=Change(drains_node=True),
-    body=[Parameter("state", OWN_STATES, "The state of this node.", is_required=True)],
+    confirm=ConfirmPolicy(drains_node=True),
+    body=[Parameter("state", SETTABLE_NODE_STATES, "The state of this node.", is_required=True)],
     errors={409: "busy"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
     """Stop or resume directing new clients to this node.
@@ -133,8 +147,8 @@ async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
     When this returns after draining, the floating addresses have moved to other nodes. The node
     stays a member, and still serves clients that connect to it.
     """
-    requested = (await call.body()).get("state")
-    if requested not in OWN_STATES:
+    requested = (await call.json_body()).get("state")
+    if requested not in SETTABLE_NODE_STATES:
         raise bad_request('`state` must be one of "up", "draining"')
 
     # To drain a node is to give its floating addresses (virtual IPs) to other nodes.
@@ -156,9 +170,9 @@ async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
     "POST",
     "/v1/upgrade",
     role=EVERYTHING,
-    confirm=Change(exempt="it only begins; the new process' status shows the result"),
+    confirm=ConfirmPolicy(skip_because="it only begins; the new process' status shows the result"),
     errors={409: "not_upgraded"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _upgrade(call: Call) -> Annotated[NextProcess, 202]:
     """Start the installed program, which takes this node over a moment later."""
@@ -174,8 +188,8 @@ async def _upgrade(call: Call) -> Annotated[NextProcess, 202]:
     "POST",
     "/v1/leave",
     role=EVERYTHING,
-    confirm=Change(exempt="it only begins; `cost_of_leaving` warns beforehand"),
-    in_lockdown=True,
+    confirm=ConfirmPolicy(skip_because="it only begins; `cost_of_leaving` warns beforehand"),
+    allowed_in_lockdown=True,
 )
 async def _leave(call: Call) -> Annotated[dict[Literal["leaving"], bool], 202]:
     """Make this node drain, leave its cluster and exit."""
@@ -188,19 +202,21 @@ async def _leave(call: Call) -> Annotated[dict[Literal["leaving"], bool], 202]:
     "POST",
     "/v1/retire",
     role=EVERYTHING,
-    confirm=Change(exempt="it only begins; the response names the members that have agreed"),
+    confirm=ConfirmPolicy(
+        skip_because="it only begins; the response names the members that have agreed"
+    ),
     errors={409: "no_majority last_node not_confirmed"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _retire(call: Call) -> Annotated[dict[Literal["forgotten_by"], tuple[str, ...]], 202]:
     """Make this node leave, and the other members end its vote afterwards."""
     mesh = call.mesh
-    absent_voters = mesh.membership.voters - {mesh.name, *mesh.others()}
+    absent_voters = mesh.membership.voters - {mesh.name, *mesh.live_peers()}
     # `cost_of_leaving` is a warning if the other live voters have no majority without this node.
     if not mesh.is_quorate or (absent_voters and cost_of_leaving(mesh.membership)):
         message = "the others would have no majority; start or forget the missing members first"
         raise AdminError(409, "no_majority", message)
-    if not any(member.name in mesh.others() and member.synced for member in mesh.proxies()):
+    if not any(member.name in mesh.live_peers() and member.synced for member in mesh.proxies()):
         message = "no other node has the sessions; to stop this one anyway, use `meshlb leave`"
         raise AdminError(409, "last_node", message)
 

@@ -1,6 +1,6 @@
 """The routes that list, explain and delete pins, the stick table's entries.
 
-The pins of forward proxies' clients are in the pseudo-pool `FORWARD`, whose backends are IP
+The pins of forward proxies' clients are in the pseudo-pool `FORWARD_POOL`, whose backends are IP
 addresses. A lockdown is the time while stolen cluster secrets are being replaced.
 """
 
@@ -12,8 +12,8 @@ from urllib.parse import parse_qs
 from meshlb.admin.call import LIMIT_DEFAULT, Call
 from meshlb.admin.confirming import BY_ALL_NODES, ChangeQuery
 from meshlb.admin.refusals import backend_named, bad_request, pool_named
-from meshlb.admin.route import LIMITS, READ, STEER, Parameter, route
-from meshlb.core.affinity.address_pins import FORWARD
+from meshlb.admin.route import LIMIT_RANGE, READ, STEER, Parameter, route
+from meshlb.core.affinity.address_pins import FORWARD_POOL
 from meshlb.errors import AdminError
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.net.sockets.tcp import is_ip
@@ -26,7 +26,7 @@ KEY_CHARACTERS_MAX: Final = 4_096
 """The longest session key that a request may name."""
 
 
-SESSION: Final = (
+SESSION_PARAMETERS: Final = (
     Parameter("pool", str, "The pool of the session.", is_required=True),
     Parameter("key", str, "The session key as the client sends it, or its hash.", is_required=True),
 )
@@ -39,10 +39,10 @@ SESSION: Final = (
     query=[
         Parameter("pool", str, "Only the pins of this pool."),
         Parameter("backend", str, "Only those of this backend of the pool."),
-        Parameter("limit", LIMITS, "The most pins to list; 100 by default."),
+        Parameter("limit", LIMIT_RANGE, "The most pins to list; 100 by default."),
     ],
     errors={404: "unknown_pool unknown_backend"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _pins(call: Call) -> dict[Literal["pins"], Sequence[PinView]]:
     """List live pins."""
@@ -51,11 +51,11 @@ async def _pins(call: Call) -> dict[Literal["pins"], Sequence[PinView]]:
     if backend is not None and pool is None:
         raise bad_request("`backend` requires `pool`")
     limit = call.limit() or LIMIT_DEFAULT
-    if pool == FORWARD and backend is not None and not is_ip(backend):
-        raise bad_request(f"in the pool {FORWARD}, `backend` must be an IP address")
+    if pool == FORWARD_POOL and backend is not None and not is_ip(backend):
+        raise bad_request(f"in the pool {FORWARD_POOL}, `backend` must be an IP address")
 
     pools = [None if pool is None else PoolName(pool)]  # None stands for all pools.
-    if pool is not None and pool != FORWARD:
+    if pool is not None and pool != FORWARD_POOL:
         configured_pool = pool_named(call.serving, pool)
         # Its partners share its sessions, so their pins are listed too.
         pools += [partner.name for partner in configured_pool.partners]
@@ -74,9 +74,9 @@ async def _pins(call: Call) -> dict[Literal["pins"], Sequence[PinView]]:
     "/v1/pins",
     role=STEER,
     confirm=BY_ALL_NODES,
-    query=SESSION,
+    query=SESSION_PARAMETERS,
     errors={404: "no_pin unknown_pool", 503: "not_saved"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
     """Remove the pin of a session.
@@ -89,7 +89,7 @@ async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
         unpinned = (SessionKey(bytes.fromhex(pin.key)),)
         call.change_query = ChangeQuery(unpinned=unpinned, epoch=pin.epoch)
     if not await call.parts.pins.unpin(pool, key):
-        raise _no_pin(pool)
+        raise _no_pin_error(pool)
     return {"unpinned": True}
 
 
@@ -97,9 +97,9 @@ async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
     "GET",
     "/v1/explain",
     role=READ,
-    query=SESSION,
+    query=SESSION_PARAMETERS,
     errors={404: "no_pin unknown_pool"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _explain(call: Call) -> Explanation:
     """Explain the pin of a session, from this node's replica.
@@ -109,7 +109,7 @@ async def _explain(call: Call) -> Explanation:
     pool, key = _pool_and_key(call)
     explanation = call.parts.pins.explain(pool, key)
     if explanation is None:
-        raise _no_pin(pool)
+        raise _no_pin_error(pool)
 
     # A room is a session whose key many clients share.
     session_pool = call.serving.plane.pools.get(PoolName(explanation.pool))
@@ -133,13 +133,13 @@ def _pool_and_key(call: Call) -> tuple[PoolName, str]:
         raise bad_request("`pool` and `key` are required")
     if len(key) > KEY_CHARACTERS_MAX:
         raise bad_request(f"`key` must have at most {KEY_CHARACTERS_MAX} characters")
-    if pool != FORWARD:
+    if pool != FORWARD_POOL:
         pool_named(call.serving, pool)  # This raises for an unknown pool.
     return PoolName(pool), key
 
 
-def _no_pin(pool: str) -> AdminError:
-    if pool == FORWARD:
+def _no_pin_error(pool: str) -> AdminError:
+    if pool == FORWARD_POOL:
         form = "'CLIENT HOST:PORT', with an address or a user as CLIENT, and a name as HOST"
         return AdminError(404, "no_pin", f"the key has no pin; a forward proxy's keys are {form}")
     return AdminError(404, "no_pin", f"the key has no pin in the pool {pool!r} on this node")

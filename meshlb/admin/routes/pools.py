@@ -10,9 +10,9 @@ from typing import TypedDict
 
 from meshlb.admin.call import Call
 from meshlb.admin.commands.rollouts import PoolResults, RolloutView
-from meshlb.admin.confirming import Change
+from meshlb.admin.confirming import ConfirmPolicy
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import LIMITS, MATCH, READ, STEER, Parameter, route
+from meshlb.admin.route import LIMIT_RANGE, MATCH_PARAMETER, READ, STEER, Parameter, route
 from meshlb.views import (
     CountedNodesView,
     PoolView,
@@ -32,25 +32,28 @@ class PoolList(TypedDict):
     "GET",
     "/v1/pools",
     role=READ,
-    query=[MATCH, Parameter("limit", LIMITS, "Beyond so many, pools with trouble come first.")],
-    in_lockdown=True,
+    query=[
+        MATCH_PARAMETER,
+        Parameter("limit", LIMIT_RANGE, "Beyond so many, pools with trouble come first."),
+    ],
+    allowed_in_lockdown=True,
 )
 async def _pools(call: Call) -> PoolList:
     """List the pools and their backends.
 
-    `match` finds names, addresses and states.
+    `filter_text` finds names, addresses and states.
     """
-    pools, matching = call.monitor.pools.matching(call.match(), call.limit())
-    return {"pools": pools, "matching": matching, "nodes": call.monitor.pools.usage.counted()}
+    pools, matching = call.monitor.pools.matching(call.filter_text(), call.limit())
+    return {"pools": pools, "matching": matching, "nodes": call.monitor.pools.usage.counted_nodes()}
 
 
-@route("GET", "/v1/pools/{pool}/results", role=READ, in_lockdown=True)
+@route("GET", "/v1/pools/{pool}/results", role=READ, allowed_in_lockdown=True)
 async def _results(call: Call) -> PoolResults:
     """Ask all nodes how many clients each backend has served and failed."""
     return await call.parts.rollouts.results(call.pool().name)
 
 
-@route("GET", "/v1/pools/{pool}/rollout", role=READ, in_lockdown=True)
+@route("GET", "/v1/pools/{pool}/rollout", role=READ, allowed_in_lockdown=True)
 async def _rollout(call: Call) -> RolloutView:
     """Return the record of the pool's rollout."""
     return call.parts.rollouts.record(call.pool().name)
@@ -60,20 +63,20 @@ async def _rollout(call: Call) -> RolloutView:
     "PUT",
     "/v1/pools/{pool}/rollout",
     role=STEER,
-    confirm=Change(exempt="it stores a note, which affects no client"),
-    is_step=True,
+    confirm=ConfirmPolicy(skip_because="it stores a note, which affects no client"),
+    is_repeated_step=True,
     body=[
         Parameter("owner", str, "The command that runs the rollout.", is_required=True),
         Parameter("progress", str, "How far it has come.", is_required=True),
         Parameter("revision", str, "The revision that it has read.", is_required=True),
     ],
     errors={409: "rollout_running node_too_old too_many"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _write_rollout(call: Call) -> RolloutView:
     """Replace the record, unless both `owner` and `revision` differ from the stored ones."""
     pool = call.pool().name
-    body = await call.body()
+    body = await call.json_body()
     are_all_ascii = all(isinstance(value, str) and value.isascii() for value in body.values())
     if body.keys() != {"owner", "progress", "revision"} or not are_all_ascii or not body["owner"]:
         raise bad_request("the body must have `owner`, `progress` and `revision`, as ASCII texts")

@@ -9,7 +9,7 @@ import re
 from typing import Annotated
 
 from meshlb.admin.call import Call
-from meshlb.admin.confirming import Change
+from meshlb.admin.confirming import ConfirmPolicy
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.config.schema.cluster import RebalanceSettings
@@ -23,8 +23,8 @@ from meshlb.views import (
 )
 
 
-@route("GET", "/v1/rebalance", role=READ, in_lockdown=True)
-async def _latest(call: Call) -> RebalanceView:
+@route("GET", "/v1/rebalance", role=READ, allowed_in_lockdown=True)
+async def _show_node_rebalance(call: Call) -> RebalanceView:
     """Show the running rebalance, or the last one."""
     return call.parts.rebalance.latest()
 
@@ -33,7 +33,7 @@ async def _latest(call: Call) -> RebalanceView:
     "POST",
     "/v1/rebalance",
     role=STEER,
-    confirm=Change(exempt="it only begins; each node reports its progress"),
+    confirm=ConfirmPolicy(skip_because="it only begins; each node reports its progress"),
     body=[
         Parameter("kind", ConnectionKind, "The connections to spread; `websockets` by default."),
         Parameter("rate", range(1, RATE_MAX + 1), "The most connections to close in a second."),
@@ -41,11 +41,11 @@ async def _latest(call: Call) -> RebalanceView:
         Parameter("dry_run", bool, "Only show the plan."),
     ],
     errors={409: "busy not_ready alone"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
-async def _begin(call: Call) -> Annotated[RebalanceView, 200, 202]:
+async def _begin_node_rebalance(call: Call) -> Annotated[RebalanceView, 200, 202]:
     """Spread connections evenly over the nodes; the status is 202 while that runs."""
-    body = await call.body()
+    body = await call.json_body()
     rate = body.pop("rate", None)
     force = body.pop("force", False)
     dry_run = body.pop("dry_run", False)
@@ -71,11 +71,11 @@ async def _begin(call: Call) -> Annotated[RebalanceView, 200, 202]:
     "DELETE",
     "/v1/rebalance",
     role=STEER,
-    confirm=Change(exempt="it returns the last state"),
+    confirm=ConfirmPolicy(skip_because="it returns the last state"),
     errors={409: "not_running unconfirmed"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
-async def _stop(call: Call) -> RebalanceView:
+async def _stop_node_rebalance(call: Call) -> RebalanceView:
     """Stop the rebalance."""
     return await call.parts.rebalance.stop()
 
@@ -85,9 +85,9 @@ async def _stop(call: Call) -> RebalanceView:
     "/v1/pools/{pool}/rebalance",
     role=READ,
     errors={409: "no_rule old_proxy slow_start no_backend"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
-async def _plan(call: Call) -> PoolBalanceView:
+async def _plan_pool_rebalance(call: Call) -> PoolBalanceView:
     """Show how many sessions have to move to spread a pool's sessions by weight."""
     cluster = call.parts.config.reloader.settings.cluster
     settings = RebalanceSettings() if cluster is None else cluster.rebalance
@@ -98,20 +98,20 @@ async def _plan(call: Call) -> PoolBalanceView:
     "POST",
     "/v1/pools/{pool}/rebalance",
     role=STEER,
-    confirm=Change(exempt="all nodes confirm a step before it moves a pin"),
-    is_step=True,
-    stands_alone=True,
+    confirm=ConfirmPolicy(skip_because="all nodes confirm a step before it moves a pin"),
+    is_repeated_step=True,
+    has_no_logged_start=True,
     body=[
         Parameter("changes", dict[str, int], "What is left of the plan.", is_required=True),
         Parameter("after", str, "The value that the last step has returned; empty at first."),
         Parameter("limit", range(1, KEYS_MAX + 1), "The most sessions to move.", is_required=True),
     ],
     errors={409: "no_rule old_proxy slow_start no_backend no_majority unconfirmed"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
-async def _step(call: Call) -> PoolStepView:
+async def _step_pool_rebalance(call: Call) -> PoolStepView:
     """Move some sessions of that plan, with their connections and flows."""
-    body = await call.body()
+    body = await call.json_body()
     changes = body.pop("changes", None)
     after = body.pop("after", "")
     limit = body.pop("limit", None)

@@ -26,7 +26,7 @@ class SplitOrder(ReceiptView):
     splits: Sequence[SplitView]
 
 
-@route("GET", "/v1/splits", role=READ, in_lockdown=True)
+@route("GET", "/v1/splits", role=READ, allowed_in_lockdown=True)
 async def _splits(call: Call) -> dict[Literal["splits"], Sequence[SplitView]]:
     """List the splits.
 
@@ -45,18 +45,18 @@ async def _splits(call: Call) -> dict[Literal["splits"], Sequence[SplitView]]:
         Parameter("move", bool, "Like `meshlb split --move`."),
     ],
     errors={409: "node_too_old too_many"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _set_split(call: Call) -> SplitOrder:
     """Override the weights of a split."""
-    body = await call.body()
+    body = await call.json_body()
     weights = body.pop("weights", None)
     move = body.pop("move", False)
     # Refuse unknown fields, or a request with a misspelt `move` would succeed and move no session.
     if body or not isinstance(move, bool):
         raise bad_request("the body may only have `weights`, and `move` as `true` or `false`")
     receipt = await call.parts.splits.set(call.path["split"], weights, moves_sessions=move)
-    return _changed(call, receipt)
+    return _response_after_change(call, receipt)
 
 
 @route(
@@ -65,14 +65,14 @@ async def _set_split(call: Call) -> SplitOrder:
     role=STEER,
     confirm=BY_ALL_NODES,
     errors={409: "too_many"},
-    in_lockdown=True,
+    allowed_in_lockdown=True,
 )
 async def _reset_split(call: Call) -> SplitOrder:
     """Return to the configured weights of a split."""
-    return _changed(call, await call.parts.splits.reset(call.path["split"]))
+    return _response_after_change(call, await call.parts.splits.reset(call.path["split"]))
 
 
-def _changed(call: Call, receipt: Receipt) -> SplitOrder:
+def _response_after_change(call: Call, receipt: Receipt) -> SplitOrder:
     """Return the state of the split in the path, and the members that have got its change."""
     name = call.path["split"]
     splits = tuple(split for split in call.parts.splits.all() if split.name == name)

@@ -6,10 +6,10 @@ In an upgrade, a node starts the installed program, and that new process takes t
 from typing import Literal
 
 from meshlb.admin.call import Call
-from meshlb.admin.confirming import Change
+from meshlb.admin.confirming import ConfirmPolicy
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, Parameter, route
-from meshlb.cluster.asking import SILENT
+from meshlb.cluster.asking import NO_ANSWER_REASON
 from meshlb.config.releases import UNKNOWN_TO
 from meshlb.errors import AdminError
 from meshlb.model import MemberState
@@ -18,7 +18,7 @@ from meshlb.views import MemberUpgradeView
 from meshlb.wire.upgrades import UpgradeQuery, UpgradeReport
 from meshlb.wire.versions import Feature
 
-Members = dict[Literal["upgrades"], list[MemberUpgradeView]]
+MemberUpgrades = dict[Literal["upgrades"], list[MemberUpgradeView]]
 
 
 @route(
@@ -30,7 +30,7 @@ Members = dict[Literal["upgrades"], list[MemberUpgradeView]]
         Parameter("release", tuple(UNKNOWN_TO), "Check the files for this release instead."),
     ],
 )
-async def _upgrades(call: Call) -> Members:
+async def _upgrades(call: Call) -> MemberUpgrades:
     """Ask all members, including witnesses, whether they are ready for an upgrade."""
     release = call.query.get("release", "")
     # `UNKNOWN_TO` maps versions, such as "0.4.1", to the options that they do not have.
@@ -40,18 +40,18 @@ async def _upgrades(call: Call) -> Members:
             " `meshlb check`"
         )
     should_check = call.flag("check") or bool(release)
-    return await _ask(call, UpgradeQuery(should_check, release))
+    return await _query_members(call, UpgradeQuery(should_check, release))
 
 
 @route(
     "POST",
     "/v1/upgrades/{member}",
     role=EVERYTHING,
-    confirm=Change(exempt="it only begins; `/v1/upgrades` shows the result"),
+    confirm=ConfirmPolicy(skip_because="it only begins; `/v1/upgrades` shows the result"),
     query=[Parameter("pid", int, "The process to replace; no other one is.", is_required=True)],
     errors={409: "not_upgraded"},
 )
-async def _upgrade_member(call: Call) -> Members:
+async def _upgrade_member(call: Call) -> MemberUpgrades:
     """Make a member begin its upgrade."""
     name = call.path["member"]
     pid = whole_number(call.query.get("pid", ""), at_least=1, at_most=2**31)
@@ -61,14 +61,14 @@ async def _upgrade_member(call: Call) -> Members:
     if Feature.UPGRADES not in features.get(name, ()):
         message = f"{name} is not a member, or its release is too old: run `meshlb upgrade` there"
         raise AdminError(409, "not_upgraded", message)
-    return await _ask(call, UpgradeQuery(member=name, pid=pid))
+    return await _query_members(call, UpgradeQuery(member=name, pid=pid))
 
 
-async def _ask(call: Call, upgrade_query: UpgradeQuery) -> Members:
+async def _query_members(call: Call, upgrade_query: UpgradeQuery) -> MemberUpgrades:
     """Send `upgrade_query` to all members; list each with its report, or why it has sent none."""
     parts = call.parts
     mesh = call.mesh
-    reports = await parts.upgrades_on_request.ask(upgrade_query)
+    reports = await parts.member_upgrades.ask(upgrade_query)
 
     # A voter keeps this entry if it has left, or if this node has not seen it.
     voters = mesh.membership.voters
@@ -84,12 +84,12 @@ async def _ask(call: Call, upgrade_query: UpgradeQuery) -> Members:
         elif is_older:  # Its release cannot answer the query.
             reason = "" if member.synced or member.is_witness else "it is not in sync"
         else:
-            reason = SILENT
+            reason = NO_ANSWER_REASON
         views[member.name] = MemberUpgradeView(
             name=member.name,
             is_self=member.name == mesh.name,
             is_older=is_older,
-            version=parts.programs.of(member.name),
+            version=parts.member_releases.of(member.name),
             **reports.get(member.name, UpgradeReport(not_ready=reason))._asdict(),
         )
     return {"upgrades": [views[name] for name in sorted(views)]}

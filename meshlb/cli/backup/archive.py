@@ -42,7 +42,7 @@ _HEADER: Final = struct.Struct(f">{len(MAGIC)}sH32s8s")
 _LENGTH_BYTES: Final = 4
 _NONCE_BYTES: Final = 12
 
-_date = re.compile(r"(?:\d\d[-_.]\d\d[-_.]20\d\d|20\d\d[-_./]?[01]\d)[-_./:T\d]*")
+_DATE_IN_PATH = re.compile(r"(?:\d\d[-_.]\d\d[-_.]20\d\d|20\d\d[-_./]?[01]\d)[-_./:T\d]*")
 """Matches a date in a path, such as `31.01.2025` or `2025-01-31`, and any time after it."""
 
 
@@ -64,7 +64,7 @@ class ArchiveError(click.ClickException):
     """A file is not a complete backup that this release can read with this key; exit code 1."""
 
 
-def _cipher(key: bytes, salt: bytes) -> tuple[AESGCM, bytes]:
+def _derive_cipher(key: bytes, salt: bytes) -> tuple[AESGCM, bytes]:
     """Return the cipher of one file, and the 8 header bytes that detect a wrong key."""
     derived = blake2b(salt, key=key, person=b"meshlb-backup", digest_size=40).digest()
     return AESGCM(derived[:32]), derived[32:]
@@ -73,7 +73,7 @@ def _cipher(key: bytes, salt: bytes) -> tuple[AESGCM, bytes]:
 def write_frames(file: IO[bytes], key: bytes, frames: Iterable[tuple[bytes, bytes]]) -> None:
     """Write a complete backup; each of `frames` is a section and its record."""
     salt = os.urandom(32)
-    cipher, key_check = _cipher(key, salt)
+    cipher, key_check = _derive_cipher(key, salt)
     file.write(header := _HEADER.pack(MAGIC, VERSION, salt, key_check))
     for number, (section, record) in enumerate(chain(frames, [(Section.END, b"")])):
         ciphertext = cipher.encrypt(number.to_bytes(_NONCE_BYTES), section + record, header)
@@ -90,7 +90,7 @@ def read_frames(file: IO[bytes], key: bytes) -> Iterator[tuple[bytes, bytes]]:
     _, version, salt, key_check = _HEADER.unpack(header)
     if version != VERSION:
         raise ArchiveError(f"expected format {VERSION}, found {version}; use a later meshlb")
-    cipher, expected_key_check = _cipher(key, salt)
+    cipher, expected_key_check = _derive_cipher(key, salt)
     if key_check != expected_key_check:
         raise ArchiveError("the backup was made with another key, or its first bytes are damaged")
 
@@ -127,23 +127,23 @@ def verify(file: IO[bytes], key: bytes) -> Counter[str]:
     try:
         for section, record in read_frames(file, key):
             if section == Section.CLUSTER:
-                counts["orders"] = len(decode(backup.CLUSTER.unpack(record).orders))
+                counts["orders"] = len(decode(backup.CLUSTER_CODEC.unpack(record).orders))
             elif section == Section.PINS:
-                counts["pins"] += len(backup.PINS.unpack(record))
+                counts["pins"] += len(backup.PINS_CODEC.unpack(record))
             elif section == Section.VALUES:
-                for value in backup.VALUES.unpack(record).values:
+                for value in backup.VALUES_CODEC.unpack(record).values:
                     backup.unpack_content(value.content)  # This raises if it is malformed.
                     counts["values"] += 1
             elif section != Section.FILES:
                 raise ValueError("it has an unknown section")
-        if files := saved_files(file, key):
+        if files := read_config_files(file, key):
             counts["files"] = len(files.content)
     except (ValueError, WireError) as error:
         raise ArchiveError(f"this release cannot read the backup: {error}") from None
     return counts
 
 
-def saved_files(file: IO[bytes], key: bytes) -> "InvitationFiles | None":
+def read_config_files(file: IO[bytes], key: bytes) -> "InvitationFiles | None":
     """Return the node's configuration files, or None if the backup has none."""
     # The frames with the files directly follow the first frame.
     frames = islice(read_frames(file, key), 1, None)
@@ -155,10 +155,10 @@ def saved_files(file: IO[bytes], key: bytes) -> "InvitationFiles | None":
     return unpack_files(b"".join(parts))
 
 
-def earlier_backup(path: Path) -> str | None:
+def find_earlier_backup(path: Path) -> str | None:
     """Find a backup in the folder of `path`, or in a folder whose name differs only by a date."""
     folder_pattern = glob.escape(str(path.absolute().parent))
-    folder_pattern = _date.sub(lambda date: re.sub(r"\d", "[0-9]", date[0]), folder_pattern)
+    folder_pattern = _DATE_IN_PATH.sub(lambda date: re.sub(r"\d", "[0-9]", date[0]), folder_pattern)
     for candidate in filter(os.path.isfile, glob.iglob(f"{folder_pattern}/*")):
         with suppress(OSError), open(candidate, "rb") as file:
             if file.read(len(MAGIC)) == MAGIC:
@@ -166,7 +166,7 @@ def earlier_backup(path: Path) -> str | None:
     return None
 
 
-def check_has_no_files(path: Path, key: bytes) -> None:
+def refuse_to_overwrite_config(path: Path, key: bytes) -> None:
     """Raise an error if `path` is a backup with the configuration, which the new one lacks."""
     if path.is_file():
         with path.open("rb") as file, suppress(ArchiveError):
@@ -177,7 +177,7 @@ def check_has_no_files(path: Path, key: bytes) -> None:
                 )
 
 
-def check_is_empty(path: Path, key: bytes) -> None:
+def refuse_to_overwrite_sessions(path: Path, key: bytes) -> None:
     """Raise an error unless the file at `path` is missing, empty, or a backup without sessions.
 
     Call this if the new backup has no sessions. A cluster that has lost them all should not replace
@@ -196,7 +196,7 @@ def check_is_empty(path: Path, key: bytes) -> None:
 
 
 @contextmanager
-def replacing(path: Path) -> Iterator[IO[bytes]]:
+def atomic_replace(path: Path) -> Iterator[IO[bytes]]:
     """Yield a temporary file of mode 600; after the block, flush it and rename it to `path`."""
     if os.path.lexists(path) and not _is_replaceable(path):
         raise CommandUsageError(f"{path} exists, and is not an earlier backup; choose another name")

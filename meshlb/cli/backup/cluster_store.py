@@ -42,37 +42,41 @@ class ClusterStore:
             is_new: `restore --init` has just started this cluster, so any pins that it already has
                 may be lost in favour of the backup's.
         """
-        self._is_new = is_new
+        self._is_new_cluster = is_new
         self._client = client
-        self._force = "true" if force else "false"
-        self.status = client.ask("/v1/status")
-        self._ahead_ms: float | None = None
+        self._force_param = "true" if force else "false"
+        self.status = client.get("/v1/status")
+        self._clock_offset_ms: float | None = None
         """The cluster's clock minus this machine's monotonic clock; None until it is first needed.
         """
 
     def now_ms(self) -> int:
         """Return the time on the cluster's clock, so that this machine's does not matter."""
-        if self._ahead_ms is None:
+        if self._clock_offset_ms is None:
             # Read no keys: even an empty page carries the time.
-            page = self._fetch("/v1/backup/values", backup.KEYS.pack(()), backup.VALUES)
-            self._ahead_ms = page.now_ms - time.monotonic() * 1_000
-        return round(time.monotonic() * 1_000 + self._ahead_ms)
+            page = self._fetch_record(
+                "/v1/backup/values", backup.KEYS_CODEC.pack(()), backup.VALUES_CODEC
+            )
+            self._clock_offset_ms = page.now_ms - time.monotonic() * 1_000
+        return round(time.monotonic() * 1_000 + self._clock_offset_ms)
 
     def begin_backup(self) -> SavedCluster:
         """Return the key that hashes session keys, and the overrides.
 
         All nodes log that a backup is being made.
         """
-        return self._fetch("/v1/backup", b"", backup.CLUSTER)
+        return self._fetch_record("/v1/backup", b"", backup.CLUSTER_CODEC)
 
     def files_not_in_force(self, digests: Mapping[str, bytes]) -> list[str]:
         """Return the names of the files that differ from the content that the node is using.
 
         `digests` has the digest of each file's content, by the file's name.
         """
-        body = backup.FILE_DIGESTS.pack(tuple(digests.items()))
+        body = backup.FILE_DIGESTS_CODEC.pack(tuple(digests.items()))
         try:
-            return list(self._post(self._client.send, "/v1/backup/files", body)["not_in_force"])
+            return list(
+                self._post_with_retries(self._client.send, "/v1/backup/files", body)["not_in_force"]
+            )
         except NodeRefusedError as error:
             if error.code != "not_found":  # Releases up to 0.5.1 cannot tell.
                 raise
@@ -84,9 +88,9 @@ class ClusterStore:
         `proofs` has a digest of each file on the disk, which proves that the caller may read it.
         Return None if the node lacks this request, as releases up to 0.6.0 do.
         """
-        body = backup.FILE_DIGESTS.pack(tuple(proofs.items()))
+        body = backup.FILE_DIGESTS_CODEC.pack(tuple(proofs.items()))
         try:
-            return self._post(self._client.fetch, "/v1/backup/contents", body)
+            return self._post_with_retries(self._client.send_for_bytes, "/v1/backup/contents", body)
         except NodeRefusedError as error:
             if error.code != "not_found":
                 raise
@@ -97,10 +101,10 @@ class ClusterStore:
 
         All nodes log that a restore has begun.
         """
-        send = partial(self._client.send, new=str(self._is_new).lower())
-        return self._post(send, "/v1/restore", backup.CLUSTER.pack(saved))
+        send = partial(self._client.send, new=str(self._is_new_cluster).lower())
+        return self._post_with_retries(send, "/v1/restore", backup.CLUSTER_CODEC.pack(saved))
 
-    def log_restore(self) -> str:
+    def begin_empty_restore(self) -> str:
         """Begin a restore without a hash key or overrides, so that the nodes log it.
 
         Return the cluster's fingerprint, which identifies the cluster.
@@ -110,7 +114,7 @@ class ClusterStore:
     def pins(self) -> Iterator[tuple[SavedPin, ...]]:
         """Yield all pins in pages."""
         last_key = b""
-        while page := self._fetch("/v1/backup/pins", last_key, backup.PINS):
+        while page := self._fetch_record("/v1/backup/pins", last_key, backup.PINS_CODEC):
             yield page
             last_key = page[-1].key
 
@@ -118,7 +122,9 @@ class ClusterStore:
         """Yield all values in pages."""
         last_key = b""
         try:
-            while page := self._fetch("/v1/backup/range", last_key, backup.VALUES).values:
+            while page := self._fetch_record(
+                "/v1/backup/range", last_key, backup.VALUES_CODEC
+            ).values:
                 yield page
                 last_key = page[-1].key
         except NodeRefusedError as error:
@@ -129,12 +135,12 @@ class ClusterStore:
 
     def restore_pins(self, page: bytes) -> dict[str, int]:
         """Send a packed page of pins from a backup, and return the count for each outcome."""
-        return dict(self._post(self._client.send, "/v1/restore/pins", page))
+        return dict(self._post_with_retries(self._client.send, "/v1/restore/pins", page))
 
-    def load_pins(self, page: backup.ForeignPins) -> dict[str, int]:
+    def import_foreign_pins(self, page: backup.ForeignPins) -> dict[str, int]:
         """Send a page of another proxy's stick table, and return the count for each outcome."""
-        body = backup.FOREIGN_PINS.pack(page)
-        return dict(self._post(self._client.send, "/v1/restore/table", body))
+        body = backup.FOREIGN_PINS_CODEC.pack(page)
+        return dict(self._post_with_retries(self._client.send, "/v1/restore/table", body))
 
     def count(self) -> int:
         """Return how many keys the node reported at the start."""
@@ -148,38 +154,42 @@ class ClusterStore:
     def scan(self) -> Iterator[Sequence[bytes]]:
         """Yield all keys in pages."""
         start = b""
-        while page := self._fetch("/v1/backup/keys", start, backup.KEYS):
+        while page := self._fetch_record("/v1/backup/keys", start, backup.KEYS_CODEC):
             yield page
             start = page[-1] + b"\0"  # The smallest possible key after the last one.
 
     def read(self, keys: Sequence[bytes]) -> Iterator[Sequence[SavedValue]]:
         """Yield the values of `keys` in pages; the node may return only the first few at a time."""
         while keys:
-            page = self._fetch("/v1/backup/values", backup.KEYS.pack(tuple(keys)), backup.VALUES)
+            page = self._fetch_record(
+                "/v1/backup/values", backup.KEYS_CODEC.pack(tuple(keys)), backup.VALUES_CODEC
+            )
             yield page.values
             keys = keys[len(page.values) :]
 
     def write(self, writes: Sequence[ValueWrite]) -> Sequence[str]:
         """Carry out the conditional `writes`, and return the outcome or error message of each."""
-        body = backup.WRITES.pack(tuple(writes))
-        return list(self._post(self._client.send, "/v1/restore/values", body)["outcomes"])
+        body = backup.WRITES_CODEC.pack(tuple(writes))
+        return list(
+            self._post_with_retries(self._client.send, "/v1/restore/values", body)["outcomes"]
+        )
 
-    def _fetch(self, path: str, body: bytes, codec: PayloadCodec[T]) -> T:
+    def _fetch_record(self, path: str, body: bytes, codec: PayloadCodec[T]) -> T:
         """POST `body` to `path`, and decode the binary response with `codec`."""
         try:
-            return codec.unpack(self._post(self._client.fetch, path, body))
+            return codec.unpack(self._post_with_retries(self._client.send_for_bytes, path, body))
         except ValueError:
             raise NodeRefusedError(f"{self._client.address}: not a meshlb admin API") from None
 
-    def _post(self, send: Callable[..., T], path: str, body: bytes) -> T:
+    def _post_with_retries(self, send: Callable[..., T], path: str, body: bytes) -> T:
         """POST `body` with the client's method `send`, and retry while the node is not ready."""
         retries = 0
         while True:
             try:
-                return send("POST", path, body=body, timeout_s=TIMEOUT_S, force=self._force)
+                return send("POST", path, body=body, timeout_s=TIMEOUT_S, force=self._force_param)
             except NodeRefusedError as error:
                 # A cluster that has just been started may not have its majority yet.
-                is_still_forming = self._is_new and error.code == "minority"
+                is_still_forming = self._is_new_cluster and error.code == "minority"
                 # An error without a code means that the node has not responded.
                 is_temporary = is_still_forming or error.code in ("", "not_ready")
                 if not is_temporary or retries == RETRIES_MAX:

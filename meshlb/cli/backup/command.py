@@ -30,9 +30,9 @@ from meshlb.cli.exit_codes import CommandUsageError, echo
 from meshlb.cli.options import admin_options, take_addresses_option
 from meshlb.cli.setup.keygen import new_secret
 from meshlb.cli.setup.node_files import (
-    CONFIG,
-    HOME,
-    PRIVATE,
+    CONFIG_FILE,
+    DEFAULT_FOLDER,
+    PRIVATE_MODE,
     local_folder,
     node_folder_of,
     write_files,
@@ -61,14 +61,14 @@ class CopyOptions(NamedTuple):
     redis_key: Path | None
 
 
-class _FirstNode(NamedTuple):
+class _InitOptions(NamedTuple):
     """The options of `restore --init`."""
 
-    is_wanted: bool
+    is_requested: bool
     """Whether `--init` was given."""
     folder: Path
     address: str | None
-    pairs: tuple[str, ...]
+    address_changes: tuple[str, ...]
     """The OLD=NEW arguments, each of which replaces an IP address in the configuration."""
     without_floating: bool
     take_addresses: bool
@@ -104,7 +104,7 @@ def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
 _folder_option = click.option(
     "--folder",
     type=click.Path(file_okay=False, path_type=Path),
-    help=f"The folder with the node's configuration files. Default: {HOME} for the local node.",
+    help=f"The folder with the node's configuration files. Default: {DEFAULT_FOLDER} for the local node.",
 )
 
 
@@ -204,15 +204,20 @@ def restore(
         # Of the `CopyOptions`, only `--force` is allowed.
         if check or any(options._replace(force=False)):
             raise CommandUsageError("--haproxy-table takes no options of backups or of Redis")
-        with _file_errors(place), click.open_file(place, "rb") as file:
+        with _reporting_file_errors(place), click.open_file(place, "rb") as file:
             table = read_table(file, place)
         load_table(client, table, pool, tally, force=options.force)
         _check_pins_are_saved(client, tally)
     elif pool is not None:
         raise CommandUsageError("--pool needs --haproxy-table")
     elif "://" not in place:
-        init_options = _FirstNode(
-            init, (folder or HOME).absolute(), address, pairs, without_floating, take_addresses
+        init_options = _InitOptions(
+            init,
+            (folder or DEFAULT_FOLDER).absolute(),
+            address,
+            pairs,
+            without_floating,
+            take_addresses,
         )
         _restore_file(client, place, init_options, options, tally, check=check)
     elif check:
@@ -232,13 +237,17 @@ def _save_file(
     # If `--key-file` names a missing file, a new key is made. That is refused next to earlier
     # backups, as the operator then probably means the key of those.
     new_key_file = options.key_file if not os.path.lexists(options.key_file or "") else None
-    if new_key_file and file_name != "-" and (earlier := archive.earlier_backup(Path(file_name))):
+    if (
+        new_key_file
+        and file_name != "-"
+        and (earlier := archive.find_earlier_backup(Path(file_name)))
+    ):
         raise CommandUsageError(
             f"{new_key_file.absolute()}: there is no such file, but there is {earlier}; name the"
             f" key of that backup, or for a new one run `meshlb keygen --output {new_key_file}`"
         )
     is_new_backup_file = file_name != "-" and not os.path.lexists(file_name)
-    key = _key(options, is_backup=True, may_be_new=is_new_backup_file)
+    key = _read_or_create_key(options, is_backup=True, may_be_new=is_new_backup_file)
     if new_key_file and os.path.realpath(new_key_file) == os.path.realpath(file_name):
         raise CommandUsageError("expected different files for the backup and its key")
     if file_name == "-" and sys.stdout.isatty():
@@ -252,30 +261,35 @@ def _save_file(
 
         files = configuration.files_in_force(folder, cluster, tally)
         config_frames = configuration.file_frames(files, tally)
-        unsaved = configuration.lacking_files(files, folder.absolute())
+        unsaved = configuration.missing_files(files, folder.absolute())
     elif file_name != "-":
-        with _file_errors(file_name):
-            archive.check_has_no_files(Path(file_name), key)
+        with _reporting_file_errors(file_name):
+            archive.refuse_to_overwrite_config(Path(file_name), key)
     if unsaved:
-        tally.remark(f"the backup lacks {', '.join(unsaved)}; save these yourself", lacks=unsaved)
+        tally.add_remark(
+            f"the backup lacks {', '.join(unsaved)}; save these yourself", lacks=unsaved
+        )
 
     # Treat SIGTERM like Ctrl-C, so that the partial file is removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     output = (
-        nullcontext(sys.stdout.buffer) if file_name == "-" else archive.replacing(Path(file_name))
+        nullcontext(sys.stdout.buffer)
+        if file_name == "-"
+        else archive.atomic_replace(Path(file_name))
     )
-    with _file_errors(file_name), output as file:
+    with _reporting_file_errors(file_name), output as file:
         with tally.progress(cluster.count() + cluster.status["pins"]):
-            archive.write_frames(file, key, _frames(cluster, config_frames, tally))
+            archive.write_frames(file, key, _backup_frames(cluster, config_frames, tally))
         is_without_sessions = file_name != "-" and not tally.total("pins") + tally.total("values")
         if is_without_sessions:
-            archive.check_is_empty(Path(file_name), key)
+            archive.refuse_to_overwrite_sessions(Path(file_name), key)
         # Write a new key last, or the retry of a failed backup would trust a leftover key.
         if new_key_file:
             if os.path.lexists(new_key_file):
                 raise ArchiveError(f"another command has just made {new_key_file}; repeat this one")
             write_files(
-                new_key_file.parent, {new_key_file.name: (PRIVATE, base64.b64encode(key) + b"\n")}
+                new_key_file.parent,
+                {new_key_file.name: (PRIVATE_MODE, base64.b64encode(key) + b"\n")},
             )
             echo(f"{new_key_file}: made a new key; keep a copy apart from the backups", err=True)
 
@@ -283,7 +297,7 @@ def _save_file(
 def _restore_file(
     client: AdminClient,
     file_name: str,
-    init_options: _FirstNode,
+    init_options: _InitOptions,
     options: CopyOptions,
     tally: Tally,
     *,
@@ -293,16 +307,16 @@ def _restore_file(
     from meshlb.cli.backup import configuration  # These are slow to import.
     from meshlb.cli.setup.renumbering import parse_pairs
 
-    key = _key(options)
-    address_changes = parse_pairs(init_options.pairs)
-    with _file_errors(file_name), _opened(file_name) as file:
+    key = _read_or_create_key(options)
+    address_changes = parse_pairs(init_options.address_changes)
+    with _reporting_file_errors(file_name), _open_seekable(file_name) as file:
         try:
             counts = archive.verify(file, key)
         except ArchiveError as error:
             raise ArchiveError(f"{file_name}: {error.message}; nothing was changed") from None
-        files = archive.saved_files(file, key)
+        files = archive.read_config_files(file, key)
         if files is not None and init_options.without_floating:
-            files = configuration.without_floating(files, init_options.folder)
+            files = configuration.without_floating_addresses(files, init_options.folder)
 
         if check:
             for category, count in counts.items():
@@ -310,16 +324,18 @@ def _restore_file(
             configuration.check_init(
                 files,
                 init_options.folder,
-                address_changes if init_options.is_wanted else None,
+                address_changes if init_options.is_requested else None,
                 tally,
             )
             if files is not None and not init_options.take_addresses:
                 configuration.warn_of_conflicts(files, init_options.folder, address_changes, tally)
             return
 
-        is_new_cluster = init_options.is_wanted and not os.path.exists(init_options.folder / CONFIG)
-        if init_options.is_wanted:
-            client = configuration.first_node(
+        is_new_cluster = init_options.is_requested and not os.path.exists(
+            init_options.folder / CONFIG_FILE
+        )
+        if init_options.is_requested:
+            client = configuration.ensure_first_node(
                 files,
                 init_options.folder,
                 init_options.address,
@@ -338,23 +354,25 @@ def _check_pins_are_saved(client: AdminClient, tally: Tally) -> None:
     """Report a failure if pins were restored, but the node cannot write them to its disk."""
     if not tally.total("pins"):
         return
-    store = client.ask("/v1/status")["store"]
+    store = client.get("/v1/status")["store"]
     if not store["written"]:
         remedy = "repair that, and repeat this command"
-        tally.fail("pins", 0, f"the node has the pins only in memory: {store['reason']}; {remedy}")
+        tally.add_failure(
+            "pins", 0, f"the node has the pins only in memory: {store['reason']}; {remedy}"
+        )
 
 
-def _frames(
+def _backup_frames(
     cluster: ClusterStore, config_frames: Iterable[tuple[Section, bytes]], tally: Tally
 ) -> Iterator[tuple[Section, bytes]]:
     """Yield all frames of a backup, fetching them from the cluster, and count their items."""
     saved = cluster.begin_backup()
-    yield Section.CLUSTER, records.CLUSTER.pack(saved)
+    yield Section.CLUSTER, records.CLUSTER_CODEC.pack(saved)
     yield from config_frames
     tally.add("orders", {CopyOutcome.COPIED: len(decode(saved.orders))})
 
     for pins in cluster.pins():
-        yield Section.PINS, records.PINS.pack(pins)
+        yield Section.PINS, records.PINS_CODEC.pack(pins)
         tally.add("pins", {CopyOutcome.COPIED: len(pins)})
 
     if not cluster.status.get("values"):  # The node stores no Redis data.
@@ -362,7 +380,7 @@ def _frames(
     for page in cluster.values():
         # A value without content has been deleted, or could not be read (`fault`).
         values = tuple(value for value in page if value.content)
-        yield Section.VALUES, records.VALUES.pack(ValuePage(values, cluster.now_ms()))
+        yield Section.VALUES, records.VALUES_CODEC.pack(ValuePage(values, cluster.now_ms()))
         tally.add("values", {CopyOutcome.COPIED: len(values)})
         for value in page:
             if value.fault:
@@ -380,17 +398,17 @@ def _restore_frames(
         # A node that stores no Redis data refuses this request, before anything has changed.
         cluster.now_ms()
 
-    saved = records.CLUSTER.unpack(next(frames)[1])
+    saved = records.CLUSTER_CODEC.unpack(next(frames)[1])
     response = cluster.begin_restore(saved)
     tally.add("orders", response["orders"])
     # If the cluster cannot take the pins, this is the reason. The values are restored anyway.
     pins_refusal = response["pins_refused"]
     if pins_refusal and counts["pins"]:
-        tally.fail("pins", counts["pins"], f"pins: {pins_refusal}")
+        tally.add_failure("pins", counts["pins"], f"pins: {pins_refusal}")
 
     for section, record in frames:
         if section == Section.VALUES:
-            values = records.VALUES.unpack(record).values
+            values = records.VALUES_CODEC.unpack(record).values
             now_ms = cluster.now_ms()
             # Skip the values that have expired; an expiry time of 0 means never.
             writes = [
@@ -412,10 +430,10 @@ def _copy_redis(
     from redis import AuthenticationError, RedisError
 
     from meshlb.cli.backup.copy_state import CopyState
-    from meshlb.cli.backup.copying import CopyPass, check_servers
+    from meshlb.cli.backup.copying import CopyPass, check_same_servers
     from meshlb.cli.backup.redis_store import RedisStore
 
-    password = _secret_in(options.password_file) if options.password_file else None
+    password = _read_secret(options.password_file) if options.password_file else None
     tls = ClientTls(options.redis_ca, options.redis_cert, options.redis_key)
     # `cluster` does not exist yet, but the lambda is only called after it has been created.
     redis = RedisStore(url, password, tls, lambda: cluster.now_ms())
@@ -428,7 +446,7 @@ def _copy_redis(
     cluster: ClusterStore = ClusterStore(client, force=options.force)
     source, target = (cluster, redis) if is_backup else (redis, cluster)
     try:
-        with _file_errors(options.state), closing(redis), ExitStack() as stack:
+        with _reporting_file_errors(options.state), closing(redis), ExitStack() as stack:
             server = redis.connect()
             state = stack.enter_context(
                 closing(CopyState(options.state, redis.database, options.match))
@@ -436,28 +454,30 @@ def _copy_redis(
             copy_pass = CopyPass(source, target, state, cluster.now_ms)
 
             # The state file is only valid for the same two sides as in the previous pass.
-            previous_server = state.swap_server(server)
+            previous_server = state.record_redis(server)
             if is_backup:
-                fingerprint = records.fingerprint_of(cluster.begin_backup().hash_key or b"")
+                fingerprint = records.cluster_fingerprint(cluster.begin_backup().hash_key or b"")
             else:
-                fingerprint = cluster.log_restore()
-            is_other_cluster = state.swap_cluster(cluster.status.get("cluster") or "", fingerprint)
+                fingerprint = cluster.begin_empty_restore()
+            is_other_cluster = state.record_cluster(
+                cluster.status.get("cluster") or "", fingerprint
+            )
             if not options.trust_state:
-                copy_pass.check_sides()
-                check_servers(previous_server, server, is_other_cluster=is_other_cluster)
+                copy_pass.check_not_emptied()
+                check_same_servers(previous_server, server, is_other_cluster=is_other_cluster)
 
             if not is_backup:
                 # The check reads all keys once more, so skip it if Redis obviously fits.
                 if not 0 < redis.memory_bytes < cluster.free_bytes() / 4:
-                    copy_pass.check_room(cluster.free_bytes())
-                for database, count in redis.sizes.items():
-                    if database >= records.DATABASES:
-                        tally.fail("values", count, f"meshlb has no database {database}")
+                    copy_pass.check_free_space(cluster.free_bytes())
+                for database, count in redis.key_counts.items():
+                    if database >= records.DATABASE_COUNT:
+                        tally.add_failure("values", count, f"meshlb has no database {database}")
 
             with tally.progress(source.count()):
                 copy_pass.run(tally)
-            for pattern in sorted(state.unmatched):
-                tally.fail("values", 0, f"no key of {source.name} matches {pattern!r}")
+            for pattern in sorted(state.unmatched_patterns):
+                tally.add_failure("values", 0, f"no key of {source.name} matches {pattern!r}")
     except RedisError as error:
         remedy = "; check --password-file" if isinstance(error, AuthenticationError) else ""
         raise click.ClickException(f"Redis: {str(error).rstrip('.')}{remedy}") from None
@@ -467,7 +487,9 @@ def _copy_redis(
         raise click.ClickException(f"--state {options.state}: {reason}") from None
 
 
-def _key(options: CopyOptions, *, is_backup: bool = False, may_be_new: bool = False) -> bytes:
+def _read_or_create_key(
+    options: CopyOptions, *, is_backup: bool = False, may_be_new: bool = False
+) -> bytes:
     """Read `--key-file`. If the file is missing and `may_be_new`, return a new, unsaved key."""
     # All options but these two are for Redis.
     if any(options._replace(force=False, key_file=None)):
@@ -489,7 +511,7 @@ def _key(options: CopyOptions, *, is_backup: bool = False, may_be_new: bool = Fa
 
     if options.key_file is not None:
         with suppress(ValueError):
-            key = base64.b64decode(_secret_in(options.key_file), validate=True)
+            key = base64.b64decode(_read_secret(options.key_file), validate=True)
             if len(key) == CLUSTER_SECRET_BYTES:
                 return key
 
@@ -502,9 +524,9 @@ def _key(options: CopyOptions, *, is_backup: bool = False, may_be_new: bool = Fa
     )
 
 
-def _secret_in(path: Path) -> str:
+def _read_secret(path: Path) -> str:
     """Return the key or password in a file, without surrounding white space."""
-    with _file_errors(path), path.open("rb") as file:
+    with _reporting_file_errors(path), path.open("rb") as file:
         try:
             return text_of(path, file.read(SECRET_BYTES_MAX)).strip()
         except ValueError as error:
@@ -512,7 +534,7 @@ def _secret_in(path: Path) -> str:
 
 
 @contextmanager
-def _opened(file_name: str) -> Iterator[IO[bytes]]:
+def _open_seekable(file_name: str) -> Iterator[IO[bytes]]:
     """Yield a file that can be read twice; a pipe is copied to the disk, still encrypted."""
     with nullcontext(sys.stdin.buffer) if file_name == "-" else open(file_name, "rb") as file:
         if file.seekable():
@@ -524,7 +546,7 @@ def _opened(file_name: str) -> Iterator[IO[bytes]]:
 
 
 @contextmanager
-def _file_errors(name: object) -> Iterator[None]:
+def _reporting_file_errors(name: object) -> Iterator[None]:
     """Turn an `OSError` in the block into an error message that begins with `name`."""
     try:
         yield

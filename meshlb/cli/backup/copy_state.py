@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from meshlb.cli.exit_codes import CommandUsageError
-from meshlb.redis.protocol.patterns import compiled
-from meshlb.wire.backup import DATABASES, PAGE_KEYS, SavedValue
+from meshlb.redis.protocol.patterns import compile_glob
+from meshlb.wire.backup import DATABASE_COUNT, PAGE_KEYS, SavedValue
 
 APPLICATION_ID: Final = int.from_bytes(b"mlb1")
 """The number in SQLite's file header that marks a database as a state file of meshlb."""
@@ -41,8 +41,8 @@ COMMIT;
 """The tables of the file.
 
 `copied` has the version of each key at its last copy, and `pending` the writes that are under way.
-`server` and `cluster` identify the two sides of the last pass. `seen` has the keys that the source
-has listed in this pass.
+`server` and `cluster` identify the two sides of the last pass. `seen_keys` has the keys that the
+source has listed in this pass.
 """
 
 
@@ -61,7 +61,7 @@ class KeyVersion(NamedTuple):
         return cls(value.digest, value.expires_at_ms)
 
 
-class RedisRun(NamedTuple):
+class RedisIdentity(NamedTuple):
     """Identifies a Redis process by its INFO, so that the next pass notices a restart."""
 
     run_id: bytes = b""
@@ -84,9 +84,9 @@ class CopyState:
             patterns: the glob patterns of `--match`; without any, all keys are copied.
         """
         self._patterns = tuple(
-            (pattern, compiled(os.fsencode(pattern))) for pattern in patterns or ("*",)
+            (pattern, compile_glob(os.fsencode(pattern))) for pattern in patterns or ("*",)
         )
-        self.unmatched = frozenset(patterns)
+        self.unmatched_patterns = frozenset(patterns)
         """The `--match` patterns that have matched no key so far."""
 
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
@@ -112,32 +112,34 @@ class CopyState:
                     f"{path} is not a state file of meshlb; choose another name"
                 )
             self._db.executescript(_SCHEMA)
-            self._db.create_function("is_chosen", 1, self.is_chosen)
+            self._db.create_function("is_chosen", 1, self.is_selected)
             on_error.pop_all()
 
-        self.prefix = b"" if database is None else bytes([database])
-        self.databases = range(DATABASES) if database is None else range(database, database + 1)
+        self.database_prefix = b"" if database is None else bytes([database])
+        self.databases = (
+            range(DATABASE_COUNT) if database is None else range(database, database + 1)
+        )
 
-    def is_chosen(self, key: bytes) -> bool:
+    def is_selected(self, key: bytes) -> bool:
         """Return whether this pass deals with `key`; it neither copies nor deletes other keys."""
-        patterns = self._patterns if key.startswith(self.prefix) else ()
+        patterns = self._patterns if key.startswith(self.database_prefix) else ()
         # Match from offset 1, after the number of the database.
         matching = {text for text, pattern in patterns if pattern.fullmatch(key, 1)}
-        self.unmatched -= matching
+        self.unmatched_patterns -= matching
         return bool(matching)
 
     def close(self) -> None:
         """Close the file; what was not committed is dropped."""
         self._db.close()
 
-    def swap_server(self, server: RedisRun) -> RedisRun:
+    def record_redis(self, server: RedisIdentity) -> RedisIdentity:
         """Record this pass's Redis; return the previous pass's, or `server` if there was none."""
         row = self._db.execute("SELECT * FROM server").fetchone()
         self._db.execute("DELETE FROM server")
         self._db.execute("INSERT INTO server VALUES (?, ?)", server)
-        return RedisRun(*row) if row else server
+        return RedisIdentity(*row) if row else server
 
-    def swap_cluster(self, name: str, fingerprint: str) -> bool:
+    def record_cluster(self, name: str, fingerprint: str) -> bool:
         """Record this pass's cluster, and return whether the previous pass had a different one."""
         digest = hashlib.blake2b((fingerprint + name).encode(), person=b"meshlb copy").digest()
         row = self._db.execute("SELECT * FROM cluster").fetchone()
@@ -153,7 +155,7 @@ class CopyState:
     def put(self, key: bytes, version: KeyVersion) -> None:
         """Remember `version` for `key`. A version with an empty digest forgets the key."""
         if version.digest:
-            row = key, version.digest, _storable(version.expires_at_ms), version.is_deleted
+            row = key, version.digest, _clamp_to_int64(version.expires_at_ms), version.is_deleted
             self._db.execute("REPLACE INTO copied VALUES (?, ?, ?, ?)", row)
         else:
             self._db.execute("DELETE FROM copied WHERE key = ?", (key,))
@@ -165,7 +167,8 @@ class CopyState:
         copy is interrupted, the next pass checks which of them have arrived.
         """
         rows = (
-            (value.key, value.digest, _storable(value.expires_at_ms), target) for value in pending
+            (value.key, value.digest, _clamp_to_int64(value.expires_at_ms), target)
+            for value in pending
         )
         self._db.execute("DELETE FROM pending")
         self._db.executemany("INSERT INTO pending VALUES (?, ?, ?, ?)", rows)
@@ -176,12 +179,12 @@ class CopyState:
         rows = self._db.execute("SELECT * FROM pending WHERE target = ?", (target,))
         return {row[0]: KeyVersion(*row[1:3]) for row in rows}
 
-    def see(self, keys: Iterable[bytes]) -> None:
+    def mark_seen(self, keys: Iterable[bytes]) -> None:
         """Record that the source has listed `keys` in this pass."""
         # `zip` wraps each key in a tuple.
         self._db.executemany("INSERT OR IGNORE INTO seen VALUES (?)", zip(keys))
 
-    def seen(self) -> Iterator[list[bytes]]:
+    def seen_keys(self) -> Iterator[list[bytes]]:
         """Yield the keys that the source has listed, in sorted pages.
 
         If they were copied in Redis's random order, each key would rewrite a separate disk page on
@@ -193,11 +196,13 @@ class CopyState:
             yield page
             last_key = page[-1]
 
-    def unseen(self) -> Iterator[list[bytes]]:
+    def unseen_keys(self) -> Iterator[list[bytes]]:
         """Yield in pages the keys that were copied before, but that the source no longer lists."""
-        start = self.prefix
+        start = self.database_prefix
         last_database = self.databases[-1]
-        while page := self._keys(start, last_database, "key NOT IN seen ORDER BY key", PAGE_KEYS):
+        while page := self._query_keys(
+            start, last_database, "key NOT IN seen ORDER BY key", PAGE_KEYS
+        ):
             yield page
             start = page[-1] + b"\0"  # The smallest possible key after the last one.
 
@@ -205,9 +210,11 @@ class CopyState:
         """Return random copied keys that both sides should still have, unless they were deleted."""
         # An expiry time of 0 means never.
         alive = f"NOT is_deleted AND expires_at_ms NOT BETWEEN 1 AND {now_ms:d}"
-        return self._keys(bytes([database]), database, f"{alive} ORDER BY random()", SAMPLE_KEYS)
+        return self._query_keys(
+            bytes([database]), database, f"{alive} ORDER BY random()", SAMPLE_KEYS
+        )
 
-    def _keys(self, start: bytes, last_database: int, clause: str, limit: int) -> list[bytes]:
+    def _query_keys(self, start: bytes, last_database: int, clause: str, limit: int) -> list[bytes]:
         """Return selected keys from `start` to the end of `last_database` that fulfil `clause`."""
         clause = f"is_chosen(key) AND {clause}"
         query = f"SELECT key FROM copied WHERE key >= ? AND key < ? AND {clause} LIMIT ?"
@@ -215,6 +222,6 @@ class CopyState:
         return [key for (key,) in rows]
 
 
-def _storable(at_ms: int) -> int:
+def _clamp_to_int64(at_ms: int) -> int:
     """Limit a time to the largest integer that SQLite can store."""
     return min(at_ms, 2**63 - 1)

@@ -21,12 +21,12 @@ from typing import Final, Protocol
 
 import click
 
-from meshlb.cli.backup.copy_state import CopyState, KeyVersion, RedisRun
+from meshlb.cli.backup.copy_state import CopyState, KeyVersion, RedisIdentity
 from meshlb.cli.backup.tally import Tally
 from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from meshlb.wire.backup import CopyOutcome, SavedValue, ValueWrite, unpack_content
 
-JITTER_MS: Final = 2_000
+EXPIRY_TOLERANCE_MS: Final = 2_000
 """Expiry times this close count as equal: Redis reports TTLs, which age on their way here."""
 
 MISSING_KEYS_MIN: Final = 3
@@ -68,7 +68,9 @@ def merge(
     A version with an empty digest means that the key does not exist.
     """
     # A key that is missing after its base's expiry time has probably expired, and was not deleted.
-    may_have_expired = not base.is_deleted and 0 < base.expires_at_ms <= now_ms + JITTER_MS
+    may_have_expired = (
+        not base.is_deleted and 0 < base.expires_at_ms <= now_ms + EXPIRY_TOLERANCE_MS
+    )
 
     if not source.digest:  # The key is missing at the source.
         if may_have_expired or not target.digest:
@@ -84,46 +86,52 @@ def merge(
 
     if target.digest not in (base.digest, source.digest):
         return target, source  # A client has changed the content at the target.
-    if _end_together(target, base):
+    if _have_same_expiry(target, base):
         return source, source  # The target's expiry is unchanged too.
 
     # The source's content is copied, but the target has a new expiry. That stays, unless the target
     # has extended the lifetime and the source has changed it too: then the later expiry wins.
-    is_shortened = _end(target) < _end(base)
-    if is_shortened or _end_together(source, base):
+    is_shortened = _expiry_or_infinity(target) < _expiry_or_infinity(base)
+    if is_shortened or _have_same_expiry(source, base):
         expiry_winner = target
     else:
-        expiry_winner = max(source, target, key=_end)
+        expiry_winner = max(source, target, key=_expiry_or_infinity)
     return source._replace(expires_at_ms=expiry_winner.expires_at_ms), source
 
 
-def _end(version: KeyVersion) -> float:
+def _expiry_or_infinity(version: KeyVersion) -> float:
     return version.expires_at_ms or math.inf
 
 
-def _end_together(one: KeyVersion, other: KeyVersion) -> bool:
-    return abs(one.expires_at_ms - other.expires_at_ms) < JITTER_MS
+def _have_same_expiry(one: KeyVersion, other: KeyVersion) -> bool:
+    return abs(one.expires_at_ms - other.expires_at_ms) < EXPIRY_TOLERANCE_MS
 
 
 def _is_same(one: KeyVersion, other: KeyVersion) -> bool:
-    return one.digest == other.digest and _end_together(one, other)
+    return one.digest == other.digest and _have_same_expiry(one, other)
 
 
-def check_servers(before: RedisRun, current: RedisRun, *, is_other_cluster: bool) -> None:
+def check_same_servers(
+    previous: RedisIdentity, current: RedisIdentity, *, is_other_cluster: bool
+) -> None:
     """Raise an error if Redis or the cluster is not the same as in the previous pass.
 
     The effects of a restart, another server or a clock jump could be mistaken for clients' writes,
     and be copied.
     """
     if is_other_cluster:
-        raise _doubt("the last pass was with another meshlb cluster")
-    if current.run_id != before.run_id:
-        raise _doubt("since the last pass, Redis has restarted or is another server")
-    if abs(current.ahead_ms - before.ahead_ms) > CLOCK_JUMP_MS_MAX:
-        raise _doubt("since the last pass, the clock of Redis or of meshlb has jumped")
+        raise _untrusted_state_error("the last pass was with another meshlb cluster")
+    if current.run_id != previous.run_id:
+        raise _untrusted_state_error(
+            "since the last pass, Redis has restarted or is another server"
+        )
+    if abs(current.ahead_ms - previous.ahead_ms) > CLOCK_JUMP_MS_MAX:
+        raise _untrusted_state_error(
+            "since the last pass, the clock of Redis or of meshlb has jumped"
+        )
 
 
-def _doubt(reason: str) -> click.ClickException:
+def _untrusted_state_error(reason: str) -> click.ClickException:
     return click.ClickException(
         f"{reason}. If data may be lost or out of date, use a new --state file, whose first pass"
         " only adds keys. If clients have made all changes, add --trust-state"
@@ -143,14 +151,14 @@ class CopyPass:
         self._samples: dict[int, dict[bytes, KeyVersion]] = {}
         """For each database, some keys that were copied before, with their base versions."""
 
-    def check_sides(self) -> None:
+    def check_not_emptied(self) -> None:
         """Raise an error if a database seems to have been emptied or replaced on either side.
 
         Otherwise the loss of its keys would be taken for deletions by clients. `run` repeats the
         check with the same samples.
         """
         for database in self._state.databases:
-            keys = self._state.sample(database, self._now_ms() + JITTER_MS)
+            keys = self._state.sample(database, self._now_ms() + EXPIRY_TOLERANCE_MS)
             self._samples[database] = {key: self._state.get(key) for key in keys}
             for store in (self._source, self._target):
                 self._check_sample(store, database)
@@ -158,34 +166,36 @@ class CopyPass:
     def _check_sample(self, store: ValueStore, database: int) -> None:
         """Raise an error if `store` lacks more than half of the sampled keys of `database`."""
         sample = self._samples.get(database, {})
-        soon_ms = self._now_ms() + JITTER_MS
+        soon_ms = self._now_ms() + EXPIRY_TOLERANCE_MS
         # Leave out the keys that may have expired by now.
-        keys = [key for key, base in sample.items() if _end(base) > soon_ms]
-        missing = sum(map(_is_missing, _values(store, keys)))
+        keys = [key for key, base in sample.items() if _expiry_or_infinity(base) > soon_ms]
+        missing = sum(map(_is_missing, _read_values(store, keys)))
         if missing >= MISSING_KEYS_MIN and 2 * missing > len(keys):
-            raise _doubt(
+            raise _untrusted_state_error(
                 f"{store.name} lacks {missing / len(keys):.0%} of the keys of database {database}"
                 " that were copied before"
             )
 
-    def _read(self, store: ValueStore, keys: Sequence[bytes]) -> Iterator[Sequence[SavedValue]]:
+    def _read_checked(
+        self, store: ValueStore, keys: Sequence[bytes]
+    ) -> Iterator[Sequence[SavedValue]]:
         """Yield the values of `keys` in pages; if one is missing, check for an emptied database."""
         for page in store.read(keys):
             for database in {value.key[0] for value in page if _is_missing(value)}:
                 self._check_sample(store, database)
             yield page
 
-    def check_room(self, free_bytes: int) -> None:
+    def check_free_space(self, free_bytes: int) -> None:
         """Raise an error if the changed keys would fill the target, and block clients' writes."""
         needed_bytes = 0
         for keys in self._source.scan():
             new_sizes = {
                 value.key: _size_bytes(value)
-                for value in _values(self._source, [*filter(self._state.is_chosen, keys)])
+                for value in _read_values(self._source, [*filter(self._state.is_selected, keys)])
                 if value.content and value.digest != self._state.get(value.key).digest
             }
             # Count only what exceeds the size that a key already has at the target.
-            for target_value in _values(self._target, [*new_sizes]):
+            for target_value in _read_values(self._target, [*new_sizes]):
                 needed_bytes += max(0, new_sizes[target_value.key] - _size_bytes(target_value))
             if needed_bytes > FREE_SHARE_MAX * free_bytes:
                 raise click.ClickException(
@@ -202,21 +212,21 @@ class CopyPass:
         # become the base, so that they are not taken for clients' writes.
         for store in (self._source, self._target):
             pending = state.pending(store.name)
-            for value in _values(store, [*pending]):
+            for value in _read_values(store, [*pending]):
                 if not value.fault and _is_same(KeyVersion.of(value), pending[value.key]):
                     state.put(value.key, pending[value.key])
         state.commit()
 
         for listed in self._source.scan():
-            state.see(filter(state.is_chosen, listed))
+            state.mark_seen(filter(state.is_selected, listed))
 
         # The unseen keys were copied before, but are now missing from the source's list.
-        for keys in chain(state.seen(), state.unseen()):
-            for page in self._read(self._source, keys):
-                with _uninterrupted():
-                    self._copy(page, tally)
+        for keys in chain(state.seen_keys(), state.unseen_keys()):
+            for page in self._read_checked(self._source, keys):
+                with _deferring_stop_signals():
+                    self._copy_page(page, tally)
 
-    def _copy(self, page: Sequence[SavedValue], tally: Tally) -> None:
+    def _copy_page(self, page: Sequence[SavedValue], tally: Tally) -> None:
         """Merge a page of the source's values into the target, and record their new bases."""
         # For each key that differs from its base, this has the source's value and that base.
         changed: dict[bytes, tuple[SavedValue, KeyVersion]] = {}
@@ -230,7 +240,7 @@ class CopyPass:
         # A new key is not read at the target: its write succeeds only if it is absent there.
         writes = [ValueWrite(value) for value, base in changed.values() if not base.digest]
         keys_with_base = [key for key, (_, base) in changed.items() if base.digest]
-        for target_value in chain.from_iterable(self._read(self._target, keys_with_base)):
+        for target_value in chain.from_iterable(self._read_checked(self._target, keys_with_base)):
             value, base = changed[target_value.key]
             target = KeyVersion.of(target_value)
             merged, base = merge(base, KeyVersion.of(value), target, self._now_ms())
@@ -268,12 +278,12 @@ def _is_missing(value: SavedValue) -> bool:
     return not (value.content or value.fault)
 
 
-def _values(store: ValueStore, keys: Sequence[bytes]) -> Iterator[SavedValue]:
+def _read_values(store: ValueStore, keys: Sequence[bytes]) -> Iterator[SavedValue]:
     return chain.from_iterable(store.read(keys))
 
 
 @contextmanager
-def _uninterrupted() -> Iterator[None]:
+def _deferring_stop_signals() -> Iterator[None]:
     """Defer the first stop signal until the block ends, so that the state file has all writes."""
     is_stop_requested = False
 

@@ -16,8 +16,8 @@ from meshlb.cli.backup.cluster_store import ClusterStore
 from meshlb.cli.backup.tally import Tally
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError
-from meshlb.cli.identifiers import the_pool
-from meshlb.foreign_config.draft import label
+from meshlb.cli.identifiers import resolve_pool
+from meshlb.foreign_config.draft import to_label
 from meshlb.foreign_config.haproxy.table_dump import TableDump, TableDumpError, parse_table
 from meshlb.model import BackendName, PoolName
 from meshlb.text.saved_files import text_of
@@ -54,33 +54,39 @@ def load_table(
     If `pool` is None, use the pool that has the table's name, or else the only pool.
     """
     cluster = ClusterStore(client, force=force)
-    backends_by_pool = {view["name"]: view["backends"] for view in client.ask("/v1/pools")["pools"]}
+    backends_by_pool = {view["name"]: view["backends"] for view in client.get("/v1/pools")["pools"]}
     if pool is None:
-        # `label` turns an HAProxy name into a valid name for meshlb.
+        # `to_label` turns an HAProxy name into a valid name for meshlb.
         pool = (
-            label(table.name) if label(table.name) in backends_by_pool else the_pool(client, None)
+            to_label(table.name)
+            if to_label(table.name) in backends_by_pool
+            else resolve_pool(client, None)
         )
     if pool not in backends_by_pool:
         raise CommandUsageError(
             f"there is no pool {pool}; the node has: {', '.join(backends_by_pool)}"
         )
-    if table.missing > 0:
-        client.warn(f"the file lacks {table.missing:,} of the entries that HAProxy has counted")
+    if table.missing_entries > 0:
+        client.warn(
+            f"the file lacks {table.missing_entries:,} of the entries that HAProxy has counted"
+        )
 
     backend_names = {
         backend[field]: backend["name"]
         for field in ("address", "name")
         for backend in backends_by_pool[pool]
     }
-    pins = _pins(table, backend_names, tally)
-    cluster.log_restore()
+    pins = _entries_to_pins(table, backend_names, tally)
+    cluster.begin_empty_restore()
     with tally.progress(len(table.entries)):
         for start in range(0, len(pins), PAGE_KEYS):
             page = ForeignPins(PoolName(pool), tuple(pins[start : start + PAGE_KEYS]))
-            tally.add("pins", cluster.load_pins(page))
+            tally.add("pins", cluster.import_foreign_pins(page))
 
 
-def _pins(table: TableDump, backends: Mapping[str, BackendName], tally: Tally) -> list[ForeignPin]:
+def _entries_to_pins(
+    table: TableDump, backends: Mapping[str, BackendName], tally: Tally
+) -> list[ForeignPin]:
     """Return pins for the entries whose server is in `backends`; count the others as failed.
 
     `backends` maps both the address and the name of each backend to its name.
@@ -91,12 +97,12 @@ def _pins(table: TableDump, backends: Mapping[str, BackendName], tally: Tally) -
         # `server` is a name, or an address (with `srvkey addr`), or empty. If it is empty or an
         # address that the pool lacks, find the name by the server's id.
         name = server
-        if not server or (":" in server and not backends.keys() & {server, label(server)}):
+        if not server or (":" in server and not backends.keys() & {server, to_label(server)}):
             name = table.server_names.get(server_id) or server
 
         # Try the address first, because `meshlb import` renames the backends of pools that share
         # sessions.
-        candidates = (table.addresses.get(name, ""), name, name and label(name))
+        candidates = (table.addresses.get(name, ""), name, name and to_label(name))
         backend = next(filter(None, map(backends.get, candidates)), None)
         if backend:
             pins.append(ForeignPin(key, backend, remaining_ms))
@@ -106,5 +112,5 @@ def _pins(table: TableDump, backends: Mapping[str, BackendName], tally: Tally) -
             fault = f"server id {server_id}: add the output of `show servers state BACKEND`"
             failure_counts[fault] += 1
     for fault, count in failure_counts.items():
-        tally.fail("pins", count, fault)
+        tally.add_failure("pins", count, fault)
     return pins

@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 import click
 from redis import Connection, ResponseError, SSLConnection
 
-from meshlb.cli.backup.copy_state import RedisRun
+from meshlb.cli.backup.copy_state import RedisIdentity
 from meshlb.cli.client import ClientTls
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.config.certificates.tls_policy import allowed_params
@@ -29,7 +29,7 @@ TRIES_MAX: Final = 10
 ARGUMENTS_MAX: Final = 1_000
 """The most elements in one command. A larger value takes several commands in one transaction."""
 
-_READ: Final = {
+_READ_COMMANDS: Final = {
     "string": ("GET",),
     "hash": ("HGETALL",),
     "set": ("SMEMBERS",),
@@ -38,7 +38,7 @@ _READ: Final = {
     "stream": ("XRANGE", "-", "+"),
 }
 """For each type, the command that reads a whole value, and its arguments after the key."""
-_ADD: Final = {"hash": "HSET", "set": "SADD", "zset": "ZADD", "list": "RPUSH"}
+_ADD_COMMANDS: Final = {"hash": "HSET", "set": "SADD", "zset": "ZADD", "list": "RPUSH"}
 """For each type of collection, the command that adds elements."""
 
 Command = tuple[Any, ...]
@@ -93,17 +93,19 @@ class RedisStore:
         self._now_ms = now_ms
         self.database = None if database_match[1] is None else int(database_match[1])
         """The database that the URL names; None for all of them."""
-        self.sizes: dict[int, int] = {}
+        self.key_counts: dict[int, int] = {}
         """The number of keys in each database, or only in the one that the URL names."""
         self.memory_bytes = 0
         """The memory that the whole server uses; 0 if its INFO does not say."""
 
-    def connect(self) -> RedisRun:
+    def connect(self) -> RedisIdentity:
         """Log in, count the keys, and return the identity of the server."""
-        self._ask(("PING",))
+        self._execute(("PING",))
         now_ms = self._now_ms()
         # If the server refuses INFO, the text is empty.
-        info_text = b"".join(reply for reply in self._try([("INFO",)]) if isinstance(reply, bytes))
+        info_text = b"".join(
+            reply for reply in self._execute_unchecked([("INFO",)]) if isinstance(reply, bytes)
+        )
         if re.search(rb"cluster_enabled:1|_mode:sentinel|master_link_status:down", info_text):
             raise click.ClickException(
                 "this is a Sentinel, a node of Redis Cluster or a replica without its master, so it"
@@ -111,20 +113,23 @@ class RedisStore:
             )
 
         # Also count the keys of databases that meshlb lacks, so that the summary can report them.
-        databases = {*range(backup.DATABASES), *map(int, re.findall(rb"\ndb(\d+):keys", info_text))}
+        databases = {
+            *range(backup.DATABASE_COUNT),
+            *map(int, re.findall(rb"\ndb(\d+):keys", info_text)),
+        }
         for database in sorted(databases) if self.database is None else [self.database]:
-            if self._try([("SELECT", database)]) == [b"OK"]:
-                (self.sizes[database],) = self._ask(("DBSIZE",))
-        if not self.sizes:
+            if self._execute_unchecked([("SELECT", database)]) == [b"OK"]:
+                (self.key_counts[database],) = self._execute(("DBSIZE",))
+        if not self.key_counts:
             # Every SELECT has failed. Repeat one, to raise the server's own error.
-            self._ask(("SELECT", self.database or 0))
+            self._execute(("SELECT", self.database or 0))
 
         info_fields = dict(re.findall(rb"\n(\w+):(\w+)", info_text))
         used_memory = info_fields.get(b"used_memory", b"")
         self.memory_bytes = int(used_memory) if used_memory.isdigit() else 0
         time_us = info_fields.get(b"server_time_usec", b"")
         clock_offset_ms = int(time_us) // 1_000 - now_ms if time_us.isdigit() else 0
-        return RedisRun(info_fields.get(b"run_id", b""), clock_offset_ms)
+        return RedisIdentity(info_fields.get(b"run_id", b""), clock_offset_ms)
 
     def close(self) -> None:
         """Disconnect."""
@@ -132,15 +137,15 @@ class RedisStore:
 
     def count(self) -> int:
         """Return how many keys there were when `connect` ran."""
-        return sum(self.sizes.values())
+        return sum(self.key_counts.values())
 
     def scan(self) -> Iterator[Sequence[bytes]]:
         """Yield all keys in pages, from the databases that meshlb has too."""
-        for database in filter(range(backup.DATABASES).__contains__, self.sizes):
+        for database in filter(range(backup.DATABASE_COUNT).__contains__, self.key_counts):
             cursor = None
             while cursor != b"0":
                 scan = ("SCAN", cursor or 0, "COUNT", backup.PAGE_KEYS)
-                _, (cursor, names) = self._ask(("SELECT", database), scan)
+                _, (cursor, names) = self._execute(("SELECT", database), scan)
                 # SCAN may return a key more than once.
                 yield [bytes([database]) + name for name in dict.fromkeys(names)]
 
@@ -148,8 +153,8 @@ class RedisStore:
         """Yield the values of `keys`, in pages whose size is estimated with MEMORY USAGE."""
         for database, group in groupby(keys, lambda key: key[0]):
             database_keys = [*group]
-            self._ask(("SELECT", database))
-            sizes = self._try([("MEMORY", "USAGE", key[1:]) for key in database_keys])
+            self._execute(("SELECT", database))
+            sizes = self._execute_unchecked([("MEMORY", "USAGE", key[1:]) for key in database_keys])
 
             page = list[bytes]()
             page_bytes = 0
@@ -170,25 +175,28 @@ class RedisStore:
 
     def _read_page(self, keys: Sequence[bytes]) -> list[SavedValue]:
         """Read keys of one database, with one pipeline for their types and one for the values."""
-        self._ask(("SELECT", keys[0][0]))
-        type_replies = self._try([("TYPE", key[1:]) for key in keys])
+        self._execute(("SELECT", keys[0][0]))
+        type_replies = self._execute_unchecked([("TYPE", key[1:]) for key in keys])
         key_types = [
             reply.decode() if isinstance(reply, bytes) else reply for reply in type_replies
         ]
 
         commands: list[Command] = []
         for key, key_type in zip(keys, key_types, strict=True):
-            if key_type in _READ:
-                commands += [(_READ[key_type][0], key[1:], *_READ[key_type][1:]), ("PTTL", key[1:])]
+            if key_type in _READ_COMMANDS:
+                commands += [
+                    (_READ_COMMANDS[key_type][0], key[1:], *_READ_COMMANDS[key_type][1:]),
+                    ("PTTL", key[1:]),
+                ]
         now_ms = self._now_ms()
-        replies = iter(self._try(commands))
+        replies = iter(self._execute_unchecked(commands))
 
         page = []
         for key, key_type in zip(keys, key_types, strict=True):
-            if key_type in _READ:
+            if key_type in _READ_COMMANDS:
                 body = next(replies)
                 ttl_ms = next(replies)
-                page.append(self._saved(key, key_type, body, ttl_ms, now_ms))
+                page.append(self._to_saved_value(key, key_type, body, ttl_ms, now_ms))
             elif isinstance(key_type, ResponseError):
                 page.append(SavedValue(key, fault=str(key_type)))
             else:
@@ -197,68 +205,74 @@ class RedisStore:
                 page.append(SavedValue(key, fault=fault))
         return page
 
-    def _saved(self, key: bytes, kind: str, body: Any, ttl_ms: Any, now_ms: int) -> SavedValue:
+    def _to_saved_value(
+        self, key: bytes, key_type: str, body: Any, ttl_ms: Any, now_ms: int
+    ) -> SavedValue:
         """Convert the replies to a key's read command (`body`) and to PTTL into a `SavedValue`."""
         # The key has vanished since TYPE: PTTL says -2, or there is no content. Of the collections,
         # only a stream can exist while it is empty.
-        if ttl_ms == -2 or body is None or (body == [] and kind != "stream"):
+        if ttl_ms == -2 or body is None or (body == [] and key_type != "stream"):
             return SavedValue(key)
 
-        stream_info = self._try([("XINFO", "STREAM", key[1:])])[0] if kind == "stream" else []
+        stream_info = (
+            self._execute_unchecked([("XINFO", "STREAM", key[1:])])[0]
+            if key_type == "stream"
+            else []
+        )
         for reply in (body, ttl_ms, stream_info):
             if isinstance(reply, ResponseError):
                 return SavedValue(key, fault=str(reply))
 
-        if kind == "hash":
+        if key_type == "hash":
             body = _pairs(body)
-        elif kind == "zset":
+        elif key_type == "zset":
             body = ((member, float(score)) for member, score in _pairs(body))
-        elif kind == "stream":
+        elif key_type == "stream":
             stream_info = dict(_pairs(stream_info))
             if stream_info[b"groups"]:
                 return SavedValue(key, fault="meshlb has no consumer groups")
             body = (
-                _id(stream_info[b"last-generated-id"]),
-                [(_id(entry_id), fields) for entry_id, fields in body],
+                _parse_stream_id(stream_info[b"last-generated-id"]),
+                [(_parse_stream_id(entry_id), fields) for entry_id, fields in body],
             )
         expires_at_ms = 0 if ttl_ms < 0 else now_ms + ttl_ms  # PTTL says -1 for no expiry.
-        return SavedValue(key, backup.pack_content(kind, body), expires_at_ms)
+        return SavedValue(key, backup.pack_content(key_type, body), expires_at_ms)
 
     def write(self, writes: Sequence[ValueWrite]) -> Sequence[str]:
         """Carry out the conditional `writes`, and return the outcome or error message of each."""
         groups = groupby(writes, lambda write: write.value.key[0])
-        return [outcome for _, group in groups for outcome in self._write([*group])]
+        return [outcome for _, group in groups for outcome in self._write_transaction([*group])]
 
-    def _write(self, writes: Sequence[ValueWrite], tries: int = 1) -> list[str]:
+    def _write_transaction(self, writes: Sequence[ValueWrite], tries: int = 1) -> list[str]:
         """Write keys of one database in a transaction; after a WATCH conflict, retry in halves."""
         by_key = {write.value.key: write for write in writes}
-        if (database := writes[0].value.key[0]) not in self.sizes:
+        if (database := writes[0].value.key[0]) not in self.key_counts:
             return [f"Redis has no database {database}"] * len(writes)
 
         # Compare and swap: WATCH the keys, read them, and write those that have the expected value.
-        self._ask(("SELECT", database), ("WATCH", *(key[1:] for key in by_key)))
+        self._execute(("SELECT", database), ("WATCH", *(key[1:] for key in by_key)))
         current_values = chain.from_iterable(self.read([*by_key]))
         outcomes = {
-            value.key: backup.outcome_of(by_key[value.key], value) for value in current_values
+            value.key: backup.decide_write(by_key[value.key], value) for value in current_values
         }
         values_to_write = (
-            write.value for key, write in by_key.items() if outcomes[key] in backup.WRITTEN
+            write.value for key, write in by_key.items() if outcomes[key] in backup.WRITING_OUTCOMES
         )
-        self._ask(("MULTI",))
-        commands = chain.from_iterable(map(self._commands, values_to_write))
-        replies = self._ask(*commands, ("EXEC",))[-1]
+        self._execute(("MULTI",))
+        commands = chain.from_iterable(map(self._write_commands, values_to_write))
+        replies = self._execute(*commands, ("EXEC",))[-1]
         if replies is not None:
-            _checked(replies)
+            _raise_first_error(replies)
             return [outcomes[key] for key in by_key]
 
         # EXEC has returned nil, so a client has changed one of the watched keys.
         if half := len(writes) // 2:
-            return self._write(writes[:half]) + self._write(writes[half:])
+            return self._write_transaction(writes[:half]) + self._write_transaction(writes[half:])
         if tries < TRIES_MAX:
-            return self._write(writes, tries + 1)
+            return self._write_transaction(writes, tries + 1)
         return ["it changes all the time"]
 
-    def _commands(self, value: SavedValue) -> Iterator[Command]:
+    def _write_commands(self, value: SavedValue) -> Iterator[Command]:
         """Yield the commands that replace a key with `value`, or delete it if that is empty."""
         name = value.key[1:]
         if not value.content:
@@ -281,7 +295,7 @@ class RedisStore:
                 yield "XADD", name, "MAXLEN", 0, "0-1", "", ""
             yield "XSETID", name, b"%d-%d" % last_id
 
-        element_count = len(body) if key_type in _ADD else 0
+        element_count = len(body) if key_type in _ADD_COMMANDS else 0
         for start in range(0, element_count, ARGUMENTS_MAX):
             elements = body[start : start + ARGUMENTS_MAX]
             if key_type in ("hash", "zset"):
@@ -289,16 +303,16 @@ class RedisStore:
                 elements = chain.from_iterable(
                     elements if key_type == "hash" else map(reversed, elements)
                 )
-            yield _ADD[key_type], name, *elements
+            yield _ADD_COMMANDS[key_type], name, *elements
 
         if value.expires_at_ms:
             yield "PEXPIRE", name, min(value.expires_at_ms - self._now_ms(), 2**62)
 
-    def _ask(self, *commands: Command) -> list[Any]:
+    def _execute(self, *commands: Command) -> list[Any]:
         """Return the replies to a pipeline; raise the first error among them."""
-        return _checked(self._try(commands))
+        return _raise_first_error(self._execute_unchecked(commands))
 
-    def _try(self, commands: Sequence[Command]) -> list[Any]:
+    def _execute_unchecked(self, commands: Sequence[Command]) -> list[Any]:
         """Return the replies to a pipeline; an error is returned in its place instead of raised."""
         self._connection.send_packed_command(self._connection.pack_commands(commands))
         replies = []
@@ -310,7 +324,7 @@ class RedisStore:
         return replies
 
 
-def _checked(replies: list[Any]) -> list[Any]:
+def _raise_first_error(replies: list[Any]) -> list[Any]:
     for reply in replies:
         if isinstance(reply, ResponseError):
             raise reply
@@ -321,6 +335,6 @@ def _pairs(items: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
     return zip(items[::2], items[1::2], strict=True)
 
 
-def _id(text: bytes) -> tuple[int, ...]:
+def _parse_stream_id(text: bytes) -> tuple[int, ...]:
     """Return the two numbers of a stream id such as `1526919030474-55`."""
     return tuple(map(int, text.split(b"-")))

@@ -15,7 +15,7 @@ from meshlb.wire.backup import CopyOutcome
 FAULTS_MAX: Final = 20
 """The most errors that the summary lists; further ones are only counted."""
 
-NAME_BYTES_SHOWN: Final = 16
+KEY_PREFIX_BYTES: Final = 16
 """The bytes of a key that are printed: enough to find it, but not a whole session id."""
 
 _OUTCOMES: Final = frozenset(CopyOutcome)
@@ -32,7 +32,7 @@ class Tally:
         self._counts = defaultdict[str, Counter[str]](Counter)
         self._faults: list[str] = []
         self._remarks: list[str] = []
-        self._fields: dict[str, object] = {}
+        self._json_fields: dict[str, object] = {}
         console = Console(stderr=True)
         self._bar = Progress(
             *Progress.get_default_columns(),
@@ -41,37 +41,37 @@ class Tally:
             transient=True,
             redirect_stdout=False,
         )
-        self._task = self._bar.add_task("copying")
+        self._bar_task = self._bar.add_task("copying")
 
     @contextmanager
     def progress(self, total: int) -> Iterator[None]:
         """Show a progress bar during the block, if stderr is a terminal."""
-        self._bar.update(self._task, total=total)
+        self._bar.update(self._bar_task, total=total)
         if self._bar.console.is_terminal:
             with self._bar:
                 yield
         else:
             yield
 
-    def add(self, subject: str, counts: Mapping[str, int]) -> None:
-        """Add the count for each outcome to `subject`, and advance the progress bar."""
-        self._counts[subject].update(counts)
-        self._bar.advance(self._task, sum(counts.values()))
+    def add(self, category: str, counts: Mapping[str, int]) -> None:
+        """Add the count for each outcome to `category`, and advance the progress bar."""
+        self._counts[category].update(counts)
+        self._bar.advance(self._bar_task, sum(counts.values()))
 
     def total(self, category: str) -> int:
         """Return the sum of the counts of all outcomes for `category`."""
         return self._counts[category].total()
 
-    def fail(self, category: str, count: int, fault: str) -> None:
+    def add_failure(self, category: str, count: int, fault: str) -> None:
         """Count `count` items as failed, and keep the error message `fault` for the summary."""
         self.add(category, {"failed": count})
         if len(self._faults) < FAULTS_MAX:
             self._faults.append(fault)
 
-    def remark(self, line: str, **fields: object) -> None:
+    def add_remark(self, line: str, **fields: object) -> None:
         """Add `line` to the summary as text, and `fields` to the summary as JSON."""
         self._remarks.append(line)
-        self._fields |= fields
+        self._json_fields |= fields
 
     def add_value(self, key: bytes, outcome: str) -> bool:
         """Count the outcome for a Redis key, and return whether it is a success.
@@ -83,10 +83,10 @@ class Tally:
             return True
 
         # The first byte of a key is its database. `[1:]` after `repr` removes the `b` of b'…'.
-        ellipsis = "…" if len(key) > NAME_BYTES_SHOWN + 1 else ""
-        name = repr(key[1:][:NAME_BYTES_SHOWN])[1:] + ellipsis
+        ellipsis = "…" if len(key) > KEY_PREFIX_BYTES + 1 else ""
+        name = repr(key[1:][:KEY_PREFIX_BYTES])[1:] + ellipsis
         key_description = f"key {name} in database {int.from_bytes(key[:1])}"
-        self.fail("values", 1, f"{key_description}: {outcome.removeprefix('ERR ')}")
+        self.add_failure("values", 1, f"{key_description}: {outcome.removeprefix('ERR ')}")
         return False
 
     def report(self, *, as_json: bool, err: bool = False) -> None:
@@ -100,7 +100,7 @@ class Tally:
         ]
         lines = [*(lines or ["there was nothing to copy"]), *self._remarks]
         if as_json:
-            lines = [json.dumps({**counts, **self._fields, "faults": self._faults}, indent=2)]
+            lines = [json.dumps({**counts, **self._json_fields, "faults": self._faults}, indent=2)]
         echo("\n".join(lines), err=err)
         if self._faults:
             raise IncompleteChangeError("\n  ".join(["not everything was copied:", *self._faults]))

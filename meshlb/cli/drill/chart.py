@@ -55,14 +55,14 @@ class TimelineChart:
         backends = self._timeline.backends
         # Draw the panels first: the fault's band and the time axis need the final `_y`.
         panels = [
-            *self._lanes("Nodes", list(nodes.items())),
-            *self._lanes("Backends", list(backends.items())),
-            *self._requests(),
-            *self._latencies(max_gap_s),
+            *self._lanes_panel("Nodes", list(nodes.items())),
+            *self._lanes_panel("Backends", list(backends.items())),
+            *self._requests_panel(),
+            *self._latency_panel(max_gap_s),
         ]
         return tag(
             "svg",
-            *self._fault(),
+            *self._fault_band(),
             *panels,
             *self._time_axis(),
             viewBox=f"0 0 {WIDTH} {self._y + 24:g}",
@@ -87,7 +87,7 @@ class TimelineChart:
             yield tag("rect", x=x + 12, y=y - 8, width=9, height=9, rx=2, class_=css_class)
             yield tag("text", label, x=x + 25, y=y)
 
-    def _fault(self) -> Iterator[Element]:
+    def _fault_band(self) -> Iterator[Element]:
         """Yield the shaded band that marks the time of the fault, if there was one."""
         from_s = self._timeline.fault_from_s
         until_s = self._timeline.fault_until_s
@@ -101,7 +101,7 @@ class TimelineChart:
         # Keep the label inside the chart, even if the fault began late.
         yield tag("text", label, x=min(left, RIGHT - 80.0), y=12, class_="fault-label")
 
-    def _lanes(
+    def _lanes_panel(
         self, title: str, lanes: Sequence[tuple[str, Sequence[StateChange]]]
     ) -> Iterator[Element]:
         """Yield a panel with a lane for each pair of a name and its changes of state."""
@@ -119,10 +119,10 @@ class TimelineChart:
             # Each state lasts until the next change, and the last state until the end.
             end_times_s = [*(change.at_s for change in changes[1:]), self._timeline.seconds]
             for change, until_s in zip(changes, end_times_s, strict=True):
-                yield from self._span(name, change, until_s)
+                yield from self._state_span(name, change, until_s)
             self._y += LANE_HEIGHT
 
-    def _span(self, name: str, change: StateChange, until_s: float) -> Iterator[Element]:
+    def _state_span(self, name: str, change: StateChange, until_s: float) -> Iterator[Element]:
         """Yield the part of a lane for one state, with the state's name if that fits."""
         left = self._x(change.at_s)
         severity = _severity(change.state)
@@ -140,7 +140,7 @@ class TimelineChart:
         yield tag("path", d=f"M{LEFT} {y:.1f}H{RIGHT}", class_="grid")
         yield tag("text", label, x=LEFT - 8, y=y + 4, class_="end")
 
-    def _requests(self) -> Iterator[Element]:
+    def _requests_panel(self) -> Iterator[Element]:
         """Yield the panel of requests: a bar for each interval, stacked by outcome."""
         legend = (
             ("served", "served"),
@@ -177,7 +177,7 @@ class TimelineChart:
                     y -= height
                     yield tag("rect", x=left, y=y, width=width, height=height, class_=outcome)
 
-    def _latencies(self, max_gap_s: float) -> Iterator[Element]:
+    def _latency_panel(self, max_gap_s: float) -> Iterator[Element]:
         """Yield the panel of latencies, which has a logarithmic axis."""
         legend = (
             ("median", "median response"),

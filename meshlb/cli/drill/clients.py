@@ -24,9 +24,14 @@ import trio
 
 from meshlb.cli.drill.nodes import DrillNodes
 from meshlb.cli.drill.options import DrillOptions, port_of
-from meshlb.cli.drill.report import CLIENTS, NEXT_ADDRESS, ClientWait
-from meshlb.cli.drill.traffic.choice import visit_for
-from meshlb.cli.drill.traffic.visit import FAILURES, DrillSession, WorseResponseError, is_response
+from meshlb.cli.drill.report import CLIENT_KINDS, NEXT_ADDRESS, ClientWait
+from meshlb.cli.drill.traffic.attempt import (
+    FAILURES,
+    DrillSession,
+    WorseResponseError,
+    is_bad_response,
+)
+from meshlb.cli.drill.traffic.choice import attempt_function_for
 from meshlb.errors import first_of
 from meshlb.testbed.clients import RequestPacer
 
@@ -35,7 +40,7 @@ PAUSE_S: Final = 1.0
 RETRY_S: Final = 0.5
 """A client's pause after an attempt that got no response."""
 
-DEAD_S: Final = 2.0
+OUTAGE_AFTER_S: Final = 2.0
 """At the end of a drill, attempts that have been failing for this long count as an outage, rather
 than as one lost connection.
 """
@@ -83,7 +88,7 @@ class WaitTimer:
     def __init__(self) -> None:
         self.is_failing = False
         """Whether an attempt has failed during the current wait."""
-        self._since = math.inf
+        self._began_at = math.inf
         """When the current wait began; infinity if there is none."""
         self._longest = 0.0, 0.0
         """The length and the start time of the longest wait that has ended."""
@@ -93,54 +98,58 @@ class WaitTimer:
 
         `at` may be in the future, for a ping that is yet to be sent.
         """
-        self._since = min(self._since, at)
+        self._began_at = min(self._began_at, at)
         self.is_failing |= has_failed
 
     def end(self) -> None:
         """End the current wait, unless its start is still in the future."""
-        if self._since <= trio.current_time():
+        if self._began_at <= trio.current_time():
             self._longest = self.longest()
-            self._since = math.inf
+            self._began_at = math.inf
             self.is_failing = False
 
     def longest(self) -> tuple[float, float]:
         """Return the length and the start time of the longest wait, ended or current."""
-        return max(self._longest, (trio.current_time() - self._since, self._since))
+        return max(self._longest, (trio.current_time() - self._began_at, self._began_at))
 
-    def has_run_since(self, at: float) -> bool:
+    def is_waiting_since(self, at: float) -> bool:
         """Return whether a wait that began before `at` is still running."""
-        return self._since < at
+        return self._began_at < at
 
 
-class ModelClients:
+class RealisticClients:
     """Runs the realistic clients of one kind of traffic, and measures their waits."""
 
-    def __init__(self, plan: DrillOptions, nodes: DrillNodes, session_pacer: RequestPacer) -> None:
+    def __init__(
+        self, options: DrillOptions, nodes: DrillNodes, session_pacer: RequestPacer
+    ) -> None:
         """Prepare the clients; `session_pacer` is the rate limiter of the sessions."""
-        self._plan = plan
+        self._options = options
         self._nodes = nodes
         # The clients connect to IP addresses, so they need the site's name for Host and SNI.
-        self._visit = visit_for(replace(plan, host=plan.site_host))
-        self._waits = {(kind, url): WaitTimer() for kind in CLIENTS for url in plan.addresses}
+        self._attempt = attempt_function_for(replace(options, host=options.site_host))
+        self._client_timers = {
+            (kind, url): WaitTimer() for kind in CLIENT_KINDS for url in options.addresses
+        }
         """The timer of each client, by its kind and the address at which it starts."""
-        self._silences: dict[httpx.URL, WaitTimer] = defaultdict(WaitTimer)
+        self._address_timers: dict[httpx.URL, WaitTimer] = defaultdict(WaitTimer)
         """How long each address has responded to nobody. This differs from a client's wait, which
         also includes the time for which its backend fails.
         """
         # Clients whose wait is checked are not rate-limited, so that they ask once a second.
-        is_wait_checked = plan.max_gap_for in CLIENTS
+        is_wait_checked = options.max_gap_for in CLIENT_KINDS
         self._pacers = (
-            [] if is_wait_checked else [RequestPacer(plan.rate * RATE_SHARE), session_pacer]
+            [] if is_wait_checked else [RequestPacer(options.rate * RATE_SHARE), session_pacer]
         )
 
     def start(self, nursery: trio.Nursery) -> None:
         """Start all clients."""
-        for (kind, url), timer in self._waits.items():
+        for (kind, url), timer in self._client_timers.items():
             nursery.start_soon(self._run, kind, url, timer)
 
-    def answered(self, url: httpx.URL) -> None:
+    def on_response(self, url: httpx.URL) -> None:
         """Record that an address has sent a response, good or bad."""
-        self._silences[url].end()
+        self._address_timers[url].end()
 
     def is_settled(self, ended_at: float) -> bool:
         """Return whether the clients that `--max-gap-for` checks have ended their waits.
@@ -148,16 +157,18 @@ class ModelClients:
         Only waits count that began before `ended_at`, the end of the scenario.
         """
         checked_timers = (
-            timer for (kind, _), timer in self._waits.items() if kind == self._plan.max_gap_for
+            timer
+            for (kind, _), timer in self._client_timers.items()
+            if kind == self._options.max_gap_for
         )
-        return not any(wait.has_run_since(ended_at) for wait in checked_timers)
+        return not any(wait.is_waiting_since(ended_at) for wait in checked_timers)
 
-    def waits(self) -> dict[str, ClientWait]:
+    def worst_waits(self) -> dict[str, ClientWait]:
         """Return the worst wait of each kind of client."""
-        urls = self._plan.addresses
+        urls = self._options.addresses
         return {
-            kind: max(self._result(url, self._waits[kind, url]) for url in urls)
-            for kind in CLIENTS
+            kind: max(self._longest_wait(url, self._client_timers[kind, url]) for url in urls)
+            for kind in CLIENT_KINDS
             if urls
         }
 
@@ -168,13 +179,13 @@ class ModelClients:
         fault lasted. A floating address is a virtual IP that should have moved to a live node.
         """
         floating_ips = self._nodes.floating_addresses
-        for url in self._plan.addresses:
-            downtime = self._result(url, self._silences[url])
-            if downtime.meets(self._plan.max_gap_s):
+        for url in self._options.addresses:
+            downtime = self._longest_wait(url, self._address_timers[url])
+            if downtime.is_within(self._options.max_gap_s):
                 continue
             if url.host in floating_ips:
                 advice = "`meshlb status` says why no other node took this floating address"
-                if downtime.seconds <= self._plan.max_gap_s:
+                if downtime.seconds <= self._options.max_gap_s:
                     continue  # The fault was too short to show whether the address would move.
             elif floating_ips:
                 advice = (
@@ -184,18 +195,20 @@ class ModelClients:
                 advice = "a floating address (cluster.addresses) would move to another node"
             yield downtime, f"If its node has failed, {advice}; see docs/dns-round-robin.md"
 
-    def _result(self, url: httpx.URL, timer: WaitTimer) -> ClientWait:
+    def _longest_wait(self, url: httpx.URL, timer: WaitTimer) -> ClientWait:
         """Return a timer's longest wait, and whether that lasted as long as the fault."""
         seconds, wait_began_at = timer.longest()
         recorder = self._nodes.recorder
         needed_repair = False
-        if self._plan.repair:
+        if self._options.repair:
             # A wait counts as ended only by the repair if it lasted until then, and had begun more
             # than half of `--hold` earlier.
             before_repair_s = recorder.fault_until_s - recorder.since_start(wait_began_at)
             reached_repair = recorder.since_start(wait_began_at + seconds) >= recorder.fault_until_s
-            needed_repair = reached_repair and before_repair_s > self._plan.hold_s / 2
-        is_unserved = timer.is_failing and timer.has_run_since(trio.current_time() - DEAD_S)
+            needed_repair = reached_repair and before_repair_s > self._options.hold_s / 2
+        is_unserved = timer.is_failing and timer.is_waiting_since(
+            trio.current_time() - OUTAGE_AFTER_S
+        )
         return ClientWait(
             outlasted_fault=needed_repair or is_unserved,
             seconds=round(seconds, 3),
@@ -204,15 +217,17 @@ class ModelClients:
 
     async def _run(self, kind: str, url: httpx.URL, wait_timer: WaitTimer) -> None:
         """Run one client, which starts at `url`, until it is cancelled."""
-        session = DrillSession(self._plan.header, self._plan.first_source, keeps_connection=True)
+        session = DrillSession(
+            self._options.header, self._options.first_source, keeps_connection=True
+        )
         try:
             while True:
                 for pacer in self._pacers:
-                    await pacer.turn()
+                    await pacer.acquire()
                 # Retry until some response arrives, good or bad.
-                while (failure := await self._ask(session, url, wait_timer)) and not is_response(
-                    failure
-                ):
+                while (
+                    failure := await self._make_attempt(session, url, wait_timer)
+                ) and not is_bad_response(failure):
                     await trio.sleep(RETRY_S)
                     if kind == NEXT_ADDRESS:
                         url = await self._next_address(url, failure)
@@ -221,7 +236,7 @@ class ModelClients:
             if session.transport is not None:
                 await session.transport.aclose()
 
-    async def _ask(
+    async def _make_attempt(
         self, session: DrillSession, url: httpx.URL, wait_timer: WaitTimer
     ) -> BaseException | None:
         """Make one attempt; return its failure, or None if it has succeeded.
@@ -229,45 +244,45 @@ class ModelClients:
         A connection that can be pinged, such as a WebSocket, is used until it fails.
         """
         failure = None
-        timers = (wait_timer, self._silences[url])
+        timers = (wait_timer, self._address_timers[url])
         for timer in timers:
             timer.begin(trio.current_time())
         try:
-            async with self._visit(url, session) as response:
+            async with self._attempt(url, session) as response:
                 if httpx.codes.is_server_error(response.status):
                     raise WorseResponseError
                 while True:
                     for timer in timers:
                         timer.end()
-                    if not response.pings:
+                    if not response.is_pinged:
                         break
                     # The next wait begins with the ping, which is sent after the pause.
                     for timer in timers:
                         timer.begin(trio.current_time() + PAUSE_S)
-                    await response.stay(PAUSE_S)
+                    await response.hold_open(PAUSE_S)
         except* FAILURES as failures:
             failure = first_of(failures)
             for timer in timers:
                 timer.begin(trio.current_time(), has_failed=True)
             # A bad response shows that the address is alive, but the client goes on waiting.
-            if is_response(failure):
-                self.answered(url)
+            if is_bad_response(failure):
+                self.on_response(url)
         return failure
 
-    async def _next_address(self, former: httpx.URL, failure: BaseException) -> httpx.URL:
-        """Return the first address that accepts a connection, trying `former` first.
+    async def _next_address(self, current_url: httpx.URL, failure: BaseException) -> httpx.URL:
+        """Return the first address that accepts a connection, trying `current_url` first.
 
-        `failure` is how the last attempt at `former` has failed. If no address accepts a
-        connection, return `former`.
+        `failure` is how the last attempt at `current_url` has failed. If no address accepts a
+        connection, return `current_url`.
         """
-        options = self._plan
+        options = self._options
         urls = options.addresses
         if options.site is not None:
             urls, _ = await trio.to_thread.run_sync(
                 resolve, options.site, options.first_source, abandon_on_cancel=True
             )
 
-        start_index = urls.index(former) if former in urls else 0
+        start_index = urls.index(current_url) if current_url in urls else 0
         for url in (*urls[start_index:], *urls[:start_index]):
             if url.scheme != "udp":
                 with suppress(OSError), trio.move_on_after(options.timeout_s):
@@ -275,7 +290,7 @@ class ModelClients:
                     source = options.first_source or None
                     async with await trio.open_tcp_stream(host, port_of(url), local_address=source):
                         return url
-            elif url != former or not isinstance(failure, OSError):
+            elif url != current_url or not isinstance(failure, OSError):
                 # UDP has no connection to try. Only an ICMP error (`OSError`) counts as a refusal.
                 return url
-        return former
+        return current_url

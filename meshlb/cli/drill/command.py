@@ -17,15 +17,21 @@ from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, ClientTls, show_json
 from meshlb.cli.drill.traffic_flags import SESSIONS_MAX, shell_command, traffic_flags
 from meshlb.cli.exit_codes import NodeRefusedError, echo
-from meshlb.cli.options import NumberRange, SecondsRange, admins_options, pool_option, token_in
+from meshlb.cli.options import (
+    NumberRange,
+    SecondsRange,
+    multi_admin_options,
+    pool_option,
+    read_token,
+)
 from meshlb.records import dataclass
 
 if TYPE_CHECKING:
     from meshlb.cli.drill.scenarios import DrillOutcome
 
-DOCUMENT: Final = click.Path(dir_okay=False, readable=False, path_type=Path)
+REPORT_PATH: Final = click.Path(dir_okay=False, readable=False, path_type=Path)
 
-OPTIONS_OF_MACHINE: Final = (
+USED_BY_MACHINE: Final = (
     *("sessions", "rate", "hold_s", "timeout_s"),
     *("max_gap_s", "max_gap_for", "max_errors"),
 )
@@ -42,7 +48,7 @@ REFUSED_BY_MACHINE: Final = (
 
 
 @click.command()
-@admins_options
+@multi_admin_options
 @pool_option
 @click.option(
     "--url",
@@ -134,8 +140,8 @@ REFUSED_BY_MACHINE: Final = (
     type=SecondsRange(0.1, 86_400.0),
     help="Seconds after which either command is stopped, and the drill fails.",
 )
-@click.option("--report", "html", type=DOCUMENT, help="Write a report as one HTML page to FILE.")
-@click.option("--junit", type=DOCUMENT, help="Write the checks as JUnit XML to FILE.")
+@click.option("--report", "html", type=REPORT_PATH, help="Write a report as one HTML page to FILE.")
+@click.option("--junit", type=REPORT_PATH, help="Write the checks as JUnit XML to FILE.")
 @click.option("--title", default="", help="The heading of the reports.")
 @traffic_flags
 @click.argument(
@@ -175,7 +181,7 @@ def _run_file(
     admin_clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool
 ) -> bool:
     """Run the drills of a file, and return whether all have passed."""
-    from meshlb.cli.drill.documents import Documents
+    from meshlb.cli.drill.documents import ReportFiles
     from meshlb.cli.drill.drill_file import ADMIN_KEYS, read
     from meshlb.cli.drill.installation import InstallationDrill
     from meshlb.cli.drill.report import installation_lines
@@ -194,17 +200,17 @@ def _run_file(
     admin_addresses, token_file, *tls_files = (
         common_options.pop(name, ctx.params[name]) for name in ADMIN_KEYS
     )
-    report_files = Documents(
+    report_files = ReportFiles(
         common_options.pop("html"), common_options.pop("junit"), admins=admin_addresses
     )
     title = common_options.pop("title") or path.name
     installation_drill = InstallationDrill(drill_file, common_options, title)
-    report_files.reserve(installation_drill.report())
+    report_files.write_provisional(installation_drill.report())
 
     try:
         # The clients were made before the file was read, so replace them if it has admin options.
         if drill_file.common.keys() & set(ADMIN_KEYS):
-            token = None if token_file is None else token_in(token_file)
+            token = None if token_file is None else read_token(token_file)
             tls = ClientTls(*tls_files)
             if not (tls.cert or tls.key):
                 # Keep any client certificate that the local node's environment file has named.
@@ -230,13 +236,13 @@ def _run_one(
     admin_clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool
 ) -> bool:
     """Run the drill of the command line, and return whether it has passed."""
-    from meshlb.cli.drill.documents import Documents
+    from meshlb.cli.drill.documents import ReportFiles
     from meshlb.cli.drill.preparation import blank_report, check_commands
-    from meshlb.cli.drill.report import concluded, lines
+    from meshlb.cli.drill.report import report_lines, with_steps_check
 
     check_commands(options)
     html, junit, title = map(options.pop, ("html", "junit", "title"))
-    report_files = Documents(html, junit, admins=[client.address for client in admin_clients])
+    report_files = ReportFiles(html, junit, admins=[client.address for client in admin_clients])
     empty_report = blank_report(title, options)
 
     try:
@@ -245,24 +251,32 @@ def _run_one(
         report_files.urls = prepared.urls
         # Write a placeholder now: an unwritable path then stops the drill before its fault, and a
         # killed drill does not leave an earlier drill's report behind.
-        report_files.reserve(concluded(empty_report, "the drill has not finished"))
-        outcome = prepared.conduct()
+        report_files.write_provisional(with_steps_check(empty_report, "the drill has not finished"))
+        outcome = prepared.run()
         if not outcome.reports:
             # The drill has ended before its sessions were open: it has failed, or was interrupted.
             raise NodeRefusedError(outcome.problem) if outcome.problem else click.Abort
     except NodeRefusedError as error:
-        report_files.write(concluded(empty_report, error.format_message()))
+        report_files.write(with_steps_check(empty_report, error.format_message()))
         raise
 
     (traffic_report,) = outcome.reports
     problem = outcome.problem
-    warnings = [*prepared.remarks, *filter(None, [prepared.untested]), *traffic_report.warnings]
-    report = concluded(replace(traffic_report, title=title, warnings=warnings), problem)
+    warnings = [
+        *prepared.remarks,
+        *filter(None, [prepared.coverage_warning]),
+        *traffic_report.warnings,
+    ]
+    report = with_steps_check(replace(traffic_report, title=title, warnings=warnings), problem)
     # Print the result even if a report file cannot be written.
     try:
         report_files.write(report)
     finally:
-        _print(asdict(report), lines(report, untested=prepared.untested), as_json=as_json)
+        _print(
+            asdict(report),
+            report_lines(report, coverage_warning=prepared.coverage_warning),
+            as_json=as_json,
+        )
     if problem:
         raise NodeRefusedError(problem)
     return report.passed
@@ -272,36 +286,36 @@ def _run_one(
 class PreparedDrill:
     """A drill whose options have been checked against the nodes, or against the file."""
 
-    conduct: Callable[[], "DrillOutcome"]
+    run: Callable[[], "DrillOutcome"]
     """Runs the drill."""
     urls: Sequence[str] = ()
     """The sessions' URLs, whose logins and queries must stay out of the report files."""
     remarks: Sequence[str] = ()
     """Notes on how a simulated cluster differs from the configuration."""
-    untested: str = ""
+    coverage_warning: str = ""
     """A warning if the sessions reach only some of the nodes; otherwise empty."""
 
 
 def _prepare(admin_clients: Sequence[AdminClient], options: dict[str, Any]) -> PreparedDrill:
     """Prepare a drill of the running cluster."""
-    from meshlb.cli.drill.preparation import plan_for, untested_nodes
-    from meshlb.cli.drill.scenarios import conduct
+    from meshlb.cli.drill.preparation import prepare_options, untested_nodes_warning
+    from meshlb.cli.drill.scenarios import run_drill
 
-    drill_options = plan_for(admin_clients, options)
-    coverage_warning = untested_nodes(admin_clients[0], drill_options)
+    drill_options = prepare_options(admin_clients, options)
+    coverage_warning = untested_nodes_warning(admin_clients[0], drill_options)
     if coverage_warning and not options["urls"]:
         echo(f"meshlb: {coverage_warning}", err=True)
     urls = [str(url) for url in drill_options.urls]
     return PreparedDrill(
-        conduct=partial(conduct, [drill_options], admin_clients),
+        run=partial(run_drill, [drill_options], admin_clients),
         urls=urls,
-        untested=coverage_warning,
+        coverage_warning=coverage_warning,
     )
 
 
 def _prepare_machine(options: dict[str, Any]) -> PreparedDrill:
     """Prepare the scenario `machine`, whose argument `backend` names a configuration file."""
-    from meshlb.cli.drill.machine_loss import conduct, read
+    from meshlb.cli.drill.machine_loss import read, run_machine_drill
     from meshlb.cli.drill.options import DrillOptions
 
     if not options["backend"]:
@@ -311,8 +325,10 @@ def _prepare_machine(options: dict[str, Any]) -> PreparedDrill:
             "the scenario 'machine' sends its own HTTP requests to its own backends"
         )
     config = read(Path(options["backend"]), options["pool"])
-    make_options = partial(DrillOptions, **{name: options[name] for name in OPTIONS_OF_MACHINE})
-    return PreparedDrill(conduct=partial(conduct, config, make_options), remarks=config.remarks)
+    make_options = partial(DrillOptions, **{name: options[name] for name in USED_BY_MACHINE})
+    return PreparedDrill(
+        run=partial(run_machine_drill, config, make_options), remarks=config.remarks
+    )
 
 
 def _print(fields: dict[str, Any], lines: Sequence[str], *, as_json: bool) -> None:
@@ -321,4 +337,4 @@ def _print(fields: dict[str, Any], lines: Sequence[str], *, as_json: bool) -> No
         show_json(fields)
         return
     for line in lines:
-        plain_text.line(line)
+        plain_text.print_line(line)

@@ -11,14 +11,14 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from meshlb.cli.drill.markup import tag
-from meshlb.cli.drill.nodes import public
+from meshlb.cli.drill.nodes import redact_url
 from meshlb.cli.drill.page import page
-from meshlb.cli.drill.report import CHECKS, InstallationReport, Report, lines
+from meshlb.cli.drill.report import CHECKS, InstallationReport, Report, report_lines
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.files.foreign_paths import target_to_write
 
 
-class Documents:
+class ReportFiles:
     """The files of `--report` and `--junit`.
 
     `urls` are the drill's URLs, which are redacted in errors; the caller sets them once known.
@@ -35,15 +35,15 @@ class Documents:
                 f"--report and --junit both name {html}; give each its own file"
             )
         self.urls: Sequence[str] = ()
-        self._admins = admins
+        self._admin_addresses = admins
         self._files = [
             (path, render) for path, render in ((html, page), (junit, junit_xml)) if path
         ]
         """The path of each requested file, with the function that renders a report for it."""
 
-    def reserve(self, placeholder: Report | InstallationReport) -> None:
+    def write_provisional(self, placeholder: Report | InstallationReport) -> None:
         """Write a provisional report. Pipes are skipped, as they cannot be overwritten later."""
-        self._write(placeholder, only_to_files=True)
+        self._write(placeholder, skip_pipes=True)
 
     def write(self, report: Report | InstallationReport) -> None:
         """Write the final report to all files that can be written.
@@ -51,24 +51,24 @@ class Documents:
         Raises:
             CommandUsageError: one of the files cannot be written.
         """
-        self._write(report, only_to_files=False)
+        self._write(report, skip_pipes=False)
 
     def redacted(self, report: InstallationReport) -> InstallationReport:
         """Return the report of a drill file without its secrets."""
-        addresses = [*self.urls, *self._admins]
+        addresses = [*self.urls, *self._admin_addresses]
         return replace(
             report, drills=[without_secrets(drill, addresses) for drill in report.drills]
         )
 
-    def _write(self, report: Report | InstallationReport, *, only_to_files: bool) -> None:
+    def _write(self, report: Report | InstallationReport, *, skip_pipes: bool) -> None:
         failures = []
         if isinstance(report, Report):
-            report = without_secrets(report, [*self.urls, *self._admins])
+            report = without_secrets(report, [*self.urls, *self._admin_addresses])
         else:
             report = self.redacted(report)
         for path, render in self._files:
             try:
-                if not only_to_files or path.is_file() or not path.exists():
+                if not skip_pipes or path.is_file() or not path.exists():
                     with open(path, "w", encoding="utf-8", opener=open_report) as file:
                         file.write(render(report))
             except OSError as error:
@@ -97,7 +97,7 @@ def without_secrets(report: Report, addresses: Sequence[str]) -> Report:
     # Replace longer addresses first, because they may contain shorter ones.
     def redact(text: str) -> str:
         for address in sorted(addresses, key=len, reverse=True):
-            text = text.replace(address, public(address))
+            text = text.replace(address, redact_url(address))
         return text
 
     # Errors that differed only in a secret become one kind of error, so add up their counts.
@@ -150,7 +150,7 @@ def _suite(report: Report) -> ElementTree.Element:
             *(tag("property", name=name, value=value) for name, value in properties.items()),
         ),
         *cases,
-        tag("system-out", "\n".join(lines(report)) if report.sessions else ""),
+        tag("system-out", "\n".join(report_lines(report)) if report.sessions else ""),
         name=report.heading,
         timestamp=report.started_at[: len("2000-01-01T00:00:00")],
         skipped=0,

@@ -14,21 +14,21 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from meshlb.cli.drill.options import STATES
-from meshlb.cli.drill.traffic_flags import FOLDER, content_of
+from meshlb.cli.drill.options import STATE_BY_SCENARIO
+from meshlb.cli.drill.traffic_flags import FOLDER_KEY, read_file_bytes
 from meshlb.cli.exit_codes import CommandUsageError
-from meshlb.cli.own_node import NAMED_IN
+from meshlb.cli.own_node import ENVIRONMENT_FILE_META_KEY
 from meshlb.files.foreign_paths import open_to_run
 from meshlb.records import dataclass
 from meshlb.text.saved_files import text_of
 
 ADMIN_KEYS: Final = ("admin", "token_file", "admin_ca", "admin_cert", "admin_key")
 """The keys that say how to reach the nodes' admin APIs."""
-WHOLE_KEYS: Final = frozenset({"title", *ADMIN_KEYS, "report", "junit"})
+TOP_LEVEL_KEYS: Final = frozenset({"title", *ADMIN_KEYS, "report", "junit"})
 """The keys that apply to the whole run, so that no table may have them."""
 TIMING_KEYS: Final = frozenset({"hold", "seconds", "command_timeout"})
 LIMIT_KEYS: Final = frozenset({"max_gap", "max_errors"})
-FAULT_KEYS: Final = TIMING_KEYS | LIMIT_KEYS | {"command", "repair", *STATES}
+FAULT_KEYS: Final = TIMING_KEYS | LIMIT_KEYS | {"command", "repair", *STATE_BY_SCENARIO}
 """The keys that a `[[fault]]` table may have, apart from `name`."""
 
 TYPE_NAMES: Final = {
@@ -60,18 +60,22 @@ def read(path: Path, ctx: click.Context) -> DrillFile:
             commands), or it has a mistake.
     """
     try:
-        document = tomllib.loads(text_of(path, content_of(path, open_to_run)))
+        document = tomllib.loads(text_of(path, read_file_bytes(path, open_to_run)))
     except tomllib.TOMLDecodeError as error:
         raise CommandUsageError(f"{path}: {error}") from None
     except (ValueError, click.BadParameter) as error:
         raise CommandUsageError(str(error)) from None
 
-    ctx.meta[FOLDER] = path.parent  # The flags' callbacks resolve relative paths against it.
-    common_keys = _flags(ctx).keys() - {"json", "command", "repair"}
+    ctx.meta[FOLDER_KEY] = path.parent  # The flags' callbacks resolve relative paths against it.
+    common_keys = _flags_by_key(ctx).keys() - {"json", "command", "repair"}
     try:
-        traffic = _tables(ctx, document, "traffic", common_keys - WHOLE_KEYS - TIMING_KEYS)
-        faults = [_with_scenario(table) for table in _tables(ctx, document, "fault", FAULT_KEYS)]
-        common = _values(ctx, document, common_keys)  # `_tables` has removed the tables by now.
+        traffic = _pop_tables(ctx, document, "traffic", common_keys - TOP_LEVEL_KEYS - TIMING_KEYS)
+        faults = [
+            _with_scenario(table) for table in _pop_tables(ctx, document, "fault", FAULT_KEYS)
+        ]
+        common = _parse_table(
+            ctx, document, common_keys
+        )  # `_pop_tables` has removed the tables by now.
     except ValueError as error:
         raise CommandUsageError(f"{path}: {error}") from None
     if not traffic:
@@ -79,7 +83,7 @@ def read(path: Path, ctx: click.Context) -> DrillFile:
 
     if "token_file" in common:
         # The token is read later, with a check that those who can write this file may read it.
-        ctx.meta[NAMED_IN] = path
+        ctx.meta[ENVIRONMENT_FILE_META_KEY] = path
     set_on_command_line = {
         name for name in common if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
     }
@@ -88,7 +92,7 @@ def read(path: Path, ctx: click.Context) -> DrillFile:
     )
 
 
-def _flags(ctx: click.Context) -> dict[str, click.Option]:
+def _flags_by_key(ctx: click.Context) -> dict[str, click.Option]:
     """Return the command's flags by their keys in the file, where `--fault` is `command`."""
     options = (option for option in ctx.command.params if isinstance(option, click.Option))
     flags = {option.opts[0].removeprefix("--").replace("-", "_"): option for option in options}
@@ -96,7 +100,7 @@ def _flags(ctx: click.Context) -> dict[str, click.Option]:
     return flags
 
 
-def _tables(
+def _pop_tables(
     ctx: click.Context, document: dict[str, Any], kind: str, allowed_keys: Collection[str]
 ) -> list[dict[str, Any]]:
     """Remove the `[[traffic]]` or `[[fault]]` tables from the document; return their options.
@@ -112,7 +116,7 @@ def _tables(
         if not isinstance(name, str) or not name or name in options_by_name:
             raise ValueError(f"[[{kind}]] number {number} needs a `name` that no other has")
         try:
-            options_by_name[name] = {"name": name, **_values(ctx, table, allowed_keys)}
+            options_by_name[name] = {"name": name, **_parse_table(ctx, table, allowed_keys)}
         except ValueError as error:
             raise ValueError(f"{kind} {name!r}: {error}") from None
     return list(options_by_name.values())
@@ -124,26 +128,26 @@ def _with_scenario(fault: dict[str, Any]) -> dict[str, Any]:
     `drain = "s1"` becomes the scenario `drain` with the backend `s1`. The key `command` has already
     become the parameter `fault`.
     """
-    causes = [key for key in ("fault", *STATES) if key in fault]
+    causes = [key for key in ("fault", *STATE_BY_SCENARIO) if key in fault]
     if len(causes) != 1:
         raise ValueError(
             f"fault {fault['name']!r}: expected exactly one of `command`, `drain` and `maintenance`"
         )
-    if causes[0] in STATES:
+    if causes[0] in STATE_BY_SCENARIO:
         fault.update(scenario=causes[0], backend=fault.pop(causes[0]))
     return fault
 
 
-def _values(
+def _parse_table(
     ctx: click.Context, table: Mapping[str, Any], allowed_keys: Collection[str]
 ) -> dict[str, Any]:
     """Validate the values of a table; return them by the command's parameter names."""
-    flags = _flags(ctx)
+    flags = _flags_by_key(ctx)
     values = {}
     for key, value in table.items():
         if key not in allowed_keys:
             if key in flags:
-                raise ValueError(f"`{key}` does not belong here; move it {_place_of(key)}")
+                raise ValueError(f"`{key}` does not belong here; move it {_where_to_move(key)}")
             hint = "".join(
                 f"; did you mean `{similar_key}`?"
                 for similar_key in get_close_matches(key, allowed_keys, 1)
@@ -152,22 +156,22 @@ def _values(
         # `drain` and `maintenance` are not flags of the command, so they get a plain string flag.
         flag = flags.get(key) or click.Option([f"--{key}"])
         try:
-            values[str(flag.name)] = _value(ctx, flag, value)
+            values[str(flag.name)] = _parse_value(ctx, flag, value)
         except click.BadParameter as error:
             raise ValueError(f"{key}: {error.message}") from None
     return values
 
 
-def _place_of(key: str) -> str:
+def _where_to_move(key: str) -> str:
     """Return where a misplaced key belongs, as the end of an error message."""
     if key == "json":
         return "to the command line"
-    if key in WHOLE_KEYS:
+    if key in TOP_LEVEL_KEYS:
         return "above the first table"
     return "into a [[fault]]" if key in FAULT_KEYS else "into a [[traffic]]"
 
 
-def _value(ctx: click.Context, flag: click.Option, value: Any) -> Any:
+def _parse_value(ctx: click.Context, flag: click.Option, value: Any) -> Any:
     """Check the TOML type of a value, and let its flag convert and validate it."""
     expected_type: type = bool if flag.is_flag else str
     if isinstance(flag.type, click.IntRange | click.FloatRange):
@@ -180,5 +184,5 @@ def _value(ctx: click.Context, flag: click.Option, value: Any) -> Any:
         raise click.BadParameter(f"expected {TYPE_NAMES[expected_type]}{list_hint}")
 
     if isinstance(flag.type, click.Path):
-        value = ctx.meta[FOLDER] / value
+        value = ctx.meta[FOLDER_KEY] / value
     return flag.process_value(ctx, items if flag.multiple else value)

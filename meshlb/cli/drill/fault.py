@@ -86,7 +86,7 @@ class ShellCommand:
         self.pid = self._process.pid
 
     @property
-    def status(self) -> int | None:
+    def exit_status(self) -> int | None:
         """The exit status, negative for a signal; None while the process waits or runs."""
         return self._process.poll()
 
@@ -98,7 +98,7 @@ class ShellCommand:
     async def wait(self, timeout_s: float) -> None:
         """Wait until the command has ended, but no longer than `timeout_s`."""
         with trio.move_on_after(timeout_s):
-            while self.status is None:  # noqa: ASYNC110 - see POLL_S
+            while self.exit_status is None:  # noqa: ASYNC110 - see POLL_S
                 await trio.sleep(POLL_S)
 
     async def stop(self) -> None:
@@ -166,7 +166,7 @@ class CommandedFault:
         finally:
             self._recorder.end_fault(trio.current_time())
             if repair is not None:
-                if repair.status is not None:  # The fault has killed the waiting process too.
+                if repair.exit_status is not None:  # The fault has killed the waiting process too.
                     repair.close()
                     repair = ShellCommand("repair", self._repair)
                 with trio.CancelScope(shield=True):
@@ -190,7 +190,7 @@ class CommandedFault:
                 await command.wait(GRACE_S)
             raise
         finally:
-            status = command.status
+            status = command.exit_status
             ended_at = trio.current_time()
             if status is None:
                 with trio.CancelScope(shield=True):
@@ -202,7 +202,7 @@ class CommandedFault:
                     at_s=self._recorder.since_start(began_at),
                     seconds=round(ended_at - began_at, 3),
                     exit_code=status,
-                    outcome=outcome_if_running if status is None else ending(status),
+                    outcome=outcome_if_running if status is None else describe_exit(status),
                 )
             )
             output = command.close().strip()
@@ -211,6 +211,6 @@ class CommandedFault:
                     echo(f"meshlb: the {command.role} command printed:\n{output}", err=True)
 
 
-def ending(status: int) -> str:
+def describe_exit(status: int) -> str:
     """Describe an exit status, which is negative for a signal, as part of a sentence."""
     return f"was killed by signal {-status}" if status < 0 else f"exited with {status}"

@@ -14,15 +14,20 @@ from typing import Any
 import click
 
 from meshlb.cli.client import AdminClient
-from meshlb.cli.drill.documents import Documents
+from meshlb.cli.drill.documents import ReportFiles
 from meshlb.cli.drill.drill_file import DrillFile
-from meshlb.cli.drill.options import SCHEMES, DrillOptions, TrafficKind, port_of
-from meshlb.cli.drill.preparation import blank_report, check_commands, plan_for, untested_nodes
-from meshlb.cli.drill.report import InstallationReport, Report, concluded
-from meshlb.cli.drill.scenarios import DrillOutcome, conduct
+from meshlb.cli.drill.options import KIND_BY_SCHEME, DrillOptions, TrafficKind, port_of
+from meshlb.cli.drill.preparation import (
+    blank_report,
+    check_commands,
+    prepare_options,
+    untested_nodes_warning,
+)
+from meshlb.cli.drill.report import InstallationReport, Report, with_steps_check
+from meshlb.cli.drill.scenarios import DrillOutcome, run_drill
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
-from meshlb.cli.identifiers import the_backend
-from meshlb.cli.queries import ask_pools, ask_status
+from meshlb.cli.identifiers import resolve_backend
+from meshlb.cli.queries import fetch_pools, fetch_status
 from meshlb.monitoring.decoded_views import decode_each
 from meshlb.text.host_port import split_port
 from meshlb.views import ListenerView
@@ -36,8 +41,8 @@ class InstallationDrill:
         self._title = title
         # A file without faults still runs its traffic once.
         self._faults = file.faults or [{"name": ""}]
-        self._options = [
-            [_combined(common, traffic, fault) for traffic in file.traffic]
+        self._flags_per_fault = [
+            [_merged_options(common, traffic, fault) for traffic in file.traffic]
             for fault in self._faults
         ]
         """For each fault, the options of each kind of traffic."""
@@ -49,10 +54,10 @@ class InstallationDrill:
         """Return the results so far; drills that have not run count as failed, with `reason`."""
         empty_reports = [
             blank_report(_heading(fault["name"], traffic["name"]), traffic)
-            for fault, all_traffic in zip(self._faults, self._options, strict=True)
+            for fault, all_traffic in zip(self._faults, self._flags_per_fault, strict=True)
             for traffic in all_traffic
         ]
-        not_run = [concluded(drill, reason) for drill in empty_reports[len(self._reports) :]]
+        not_run = [with_steps_check(drill, reason) for drill in empty_reports[len(self._reports) :]]
         drills = self._reports + not_run
         return InstallationReport(
             title=self._title,
@@ -62,24 +67,28 @@ class InstallationDrill:
             warnings=self._warnings,
         )
 
-    def run(self, clients: Sequence[AdminClient], documents: Documents) -> InstallationReport:
+    def run(
+        self, admin_clients: Sequence[AdminClient], report_files: ReportFiles
+    ) -> InstallationReport:
         """Check all options against the nodes, and then cause the faults.
 
         Raises:
             CommandUsageError: the options contradict each other or the nodes' configuration.
             NodeRefusedError: a node does not answer before the first fault.
         """
-        options_per_fault = [_plans(clients, flags) for flags in self._options]
+        options_per_fault = [
+            _validated_options(admin_clients, flags) for flags in self._flags_per_fault
+        ]
         # All faults run under the same traffic, so the options of the first one stand for all.
-        documents.urls = [str(url) for traffic in options_per_fault[0] for url in traffic.urls]
-        self._warnings = _gaps(clients[0], options_per_fault[0])
+        report_files.urls = [str(url) for traffic in options_per_fault[0] for url in traffic.urls]
+        self._warnings = _coverage_warnings(admin_clients[0], options_per_fault[0])
 
         for fault, traffic_options in zip(self._faults, options_per_fault, strict=True):
-            outcome = conduct(traffic_options, clients)
+            outcome = run_drill(traffic_options, admin_clients)
             self._record(fault["name"], traffic_options, outcome)
-            if outcome.obstacle:
-                return self.report(f"the fault was not caused, because {outcome.obstacle}")
-            documents.reserve(self.report())
+            if outcome.stop_reason:
+                return self.report(f"the fault was not caused, because {outcome.stop_reason}")
+            report_files.write_provisional(self.report())
         return self.report()
 
     def _record(
@@ -88,15 +97,15 @@ class InstallationDrill:
         """Store the reports of one fault: one for each kind of traffic."""
         if not outcome.reports:
             # The sessions did not open, so keep an empty, failed report for each kind of traffic.
-            padded_reports = self.report(outcome.problem or outcome.obstacle).drills
+            padded_reports = self.report(outcome.problem or outcome.stop_reason).drills
             self._reports = list(padded_reports[: len(self._reports) + len(traffic_options)])
             return
         for options, report in zip(traffic_options, outcome.reports, strict=True):
             title = _heading(fault_name, options.name)
-            self._reports.append(concluded(replace(report, title=title), outcome.problem))
+            self._reports.append(with_steps_check(replace(report, title=title), outcome.problem))
 
 
-def _combined(
+def _merged_options(
     common: Mapping[str, Any], traffic: Mapping[str, Any], fault: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the options of one drill. If both tables set a limit, the higher one applies."""
@@ -112,7 +121,7 @@ def _heading(fault: str, traffic: str) -> str:
     return f"{fault}, {traffic}" if fault else traffic
 
 
-def _plans(
+def _validated_options(
     admin_clients: Sequence[AdminClient], flags_per_traffic: Sequence[Mapping[str, Any]]
 ) -> list[DrillOptions]:
     """Return the validated options of each kind of traffic that runs during one fault."""
@@ -121,15 +130,15 @@ def _plans(
     pool = ""
     backend = flags_per_traffic[0]["backend"]
     if backend:
-        pool, backend = the_backend(admin_clients[0], None, backend)
+        pool, backend = resolve_backend(admin_clients[0], None, backend)
         # The result is not needed: the node refuses this query if it has no such backend.
-        admin_clients[0].ask("/v1/pins", pool=pool, backend=backend, limit="1")
+        admin_clients[0].get("/v1/pins", pool=pool, backend=backend, limit="1")
 
     traffic_options = []
     for flags in flags_per_traffic:
         try:
             traffic_options.append(
-                plan_for(admin_clients, {**flags, "backend": backend, "backend_pool": pool})
+                prepare_options(admin_clients, {**flags, "backend": backend, "backend_pool": pool})
             )
         except (click.UsageError, CommandUsageError) as error:
             raise CommandUsageError(
@@ -145,7 +154,7 @@ def _plans(
     return traffic_options
 
 
-def _untested(
+def _untested_listeners(
     client: AdminClient, listeners: Mapping[str, str], traffic_options: Sequence[DrillOptions]
 ) -> list[str]:
     """Return the names of the listeners that get no traffic.
@@ -155,7 +164,7 @@ def _untested(
     """
     udp_listeners = []
     with suppress(NodeRefusedError):  # The node's release may not have this endpoint.
-        listeners_json = client.ask("/v1/listeners", limit="1")["listeners"]
+        listeners_json = client.get("/v1/listeners", limit="1")["listeners"]
         udp_listeners = [
             view.name
             for view in decode_each(ListenerView, listeners_json)
@@ -173,23 +182,24 @@ def _untested(
     ]
 
 
-def _gaps(client: AdminClient, traffic_options: Sequence[DrillOptions]) -> list[str]:
+def _coverage_warnings(client: AdminClient, traffic_options: Sequence[DrillOptions]) -> list[str]:
     """Return a warning for each part of the installation that the verdict says nothing about."""
-    status = ask_status(client)
+    status = fetch_status(client)
     tested_pools = {pool for options in traffic_options for pool in options.pools}
-    pools = [view.name for view in ask_pools(client)]
+    pools = [view.name for view in fetch_pools(client)]
     untested = [f"pool {name}" for name in pools if name not in tested_pools]
     untested += [
-        f"listener {name}" for name in _untested(client, status.listeners, traffic_options)
+        f"listener {name}"
+        for name in _untested_listeners(client, status.listeners, traffic_options)
     ]
-    kinds = {SCHEMES[options.urls[0].scheme] for options in traffic_options}
+    kinds = {KIND_BY_SCHEME[options.urls[0].scheme] for options in traffic_options}
     if status.values and TrafficKind.VALUES not in kinds:  # `values` describes the Redis data.
         untested.append("the Redis port")
 
     warnings = [
         f"{options.name}: {warning}"
         for options in traffic_options
-        if (warning := untested_nodes(client, options))
+        if (warning := untested_nodes_warning(client, options))
     ]
     if not (traffic_options[0].fault or traffic_options[0].backend):
         warnings.append("the drill caused no fault, because its file has no [[fault]] table")

@@ -29,7 +29,13 @@ from meshlb.errors import ConfigError
 from meshlb.model import Address, StickyBy
 from meshlb.net.addresses.namespaces import isolate
 from meshlb.records import dataclass
-from meshlb.testbed.machines import MOVE_S, SAMPLE, DrillMachines, MachinesError, Network
+from meshlb.testbed.machines import (
+    FAILOVER_TIMEOUT_S,
+    SAMPLE_ADDRESSES,
+    DrillMachines,
+    InterfaceAddress,
+    MachinesError,
+)
 
 BACKENDS_MAX: Final = 16
 """The most backends that get a stub; more would only take longer."""
@@ -45,7 +51,7 @@ class DrilledConfig:
     """The part of a configuration that the drill tests."""
 
     pool: str
-    addresses: Sequence[Network]
+    addresses: Sequence[InterfaceAddress]
     """The floating addresses, with their prefix lengths."""
     backends: Sequence[str]
     """The names of the pool's backends."""
@@ -66,12 +72,14 @@ def read(path: Path, pool: str | None) -> DrilledConfig:
         settings = load(path)
     except ConfigError as error:
         raise NodeRefusedError(f"{path}: {error.faults[0]}") from None
-    pool_name, pool_settings = _pool(settings, pool)
+    pool_name, pool_settings = _choose_pool(settings, pool)
 
     remarks = []
-    addresses: Sequence[Network] = () if settings.cluster is None else settings.cluster.addresses
+    addresses: Sequence[InterfaceAddress] = (
+        () if settings.cluster is None else settings.cluster.addresses
+    )
     if not addresses:
-        addresses = SAMPLE
+        addresses = SAMPLE_ADDRESSES
         remarks.append("cluster.addresses is not set: the drill uses three sample addresses")
     backends = [str(backend.name) for backend in pool_settings.backends[:BACKENDS_MAX]]
 
@@ -83,7 +91,7 @@ def read(path: Path, pool: str | None) -> DrilledConfig:
         for candidate in pool_settings.sticky
         if not (candidate.regex or candidate.learn) and candidate.key_name.lower() != "host"
     )
-    rule = next((rule for rule in plain_rules if rule.by in _KNOWN), None)
+    rule = next((rule for rule in plain_rules if rule.by in _SUPPORTED_KEY_KINDS), None)
     if rule is None:
         remarks.append(
             f"the drill pins the sessions of pool {pool_name} by a cookie, unlike its configuration"
@@ -93,11 +101,11 @@ def read(path: Path, pool: str | None) -> DrilledConfig:
     return DrilledConfig(pool_name, addresses, backends or ["s1", "s2"], sticky, remarks)
 
 
-_KNOWN: Final = (StickyBy.COOKIE, StickyBy.APP_COOKIE, StickyBy.HEADER)
+_SUPPORTED_KEY_KINDS: Final = (StickyBy.COOKIE, StickyBy.APP_COOKIE, StickyBy.HEADER)
 """The kinds of session keys that the clients of a drill can send."""
 
 
-def _pool(settings: Settings, name: str | None) -> tuple[str, PoolSettings]:
+def _choose_pool(settings: Settings, name: str | None) -> tuple[str, PoolSettings]:
     """Return the name and the settings of the pool `name`, or of the only pool if it is None."""
     pools = {str(pool_name): pool for pool_name, pool in settings.pools.items()}
     if name is None and len(pools) == 1:
@@ -109,7 +117,7 @@ def _pool(settings: Settings, name: str | None) -> tuple[str, PoolSettings]:
     return name, pools[name]
 
 
-def conduct(config: DrilledConfig, make_options: "partial[DrillOptions]") -> DrillOutcome:
+def run_machine_drill(config: DrilledConfig, make_options: "partial[DrillOptions]") -> DrillOutcome:
     """Move this process into a network namespace of its own, and run the drill there.
 
     `make_options` has the options of the command line bound to it, and is later called with those
@@ -138,7 +146,7 @@ async def _run(
     """Start the stub backends and the machines, run the drill, and stop them again."""
     machines = DrillMachines(folder, config.addresses)
     async with trio.open_nursery() as nursery:
-        toml_tables = [await _pool_with_stand_ins(nursery, config, machines.address)]
+        toml_tables = [await _start_stub_backends(nursery, config, machines.address)]
         try:
             await machines.start(f'pool = "{config.pool}"', "\n".join(toml_tables))
             outcome = await _drill(config, machines, make_options)
@@ -166,15 +174,15 @@ async def _drill(
     # `drill` and `options` are assigned below, before this is called.
     async def disruption() -> None:
         drill.recorder.begin_fault(trio.current_time())
-        machines.lose(lost_machine)
+        machines.disconnect(lost_machine)
         lost_addresses = [
             address for address, name in node_by_address.items() if name == lost_machine.node.name
         ]
-        downtime_s.update(await machines.silent_s(lost_addresses))
+        downtime_s.update(await machines.measure_downtime_s(lost_addresses))
         await trio.sleep(options.hold_s)
         drill.recorder.end_fault(trio.current_time())
-        machines.bring_back(lost_machine)
-        await trio.sleep(options.round_s)  # Time for one more request of each session.
+        machines.reconnect(lost_machine)
+        await trio.sleep(options.request_interval_s)  # Time for one more request of each session.
 
     sticky_by = config.sticky["by"]
     name = config.sticky.get("name", "")
@@ -201,7 +209,9 @@ async def _drill(
 
     dead_addresses = [address for address, waited_s in downtime_s.items() if waited_s is None]
     if dead_addresses:
-        problem = f"{', '.join(dead_addresses)} did not answer again within {MOVE_S:g} s"
+        problem = (
+            f"{', '.join(dead_addresses)} did not answer again within {FAILOVER_TIMEOUT_S:g} s"
+        )
         return replace(outcome, problem=problem)
     rounded_s = {address: round(waited_s or 0.0, 1) for address, waited_s in downtime_s.items()}
     reports = [replace(report, addresses_silent_s=rounded_s) for report in outcome.reports]
@@ -211,7 +221,7 @@ async def _drill(
 # The backends ------------------------------------------------------------------------------
 
 
-async def _pool_with_stand_ins(nursery: trio.Nursery, config: DrilledConfig, host: str) -> str:
+async def _start_stub_backends(nursery: trio.Nursery, config: DrilledConfig, host: str) -> str:
     """Start a stub on `host` for each backend; return the pool's table as TOML."""
     rule = ", ".join(f"{option} = {json.dumps(value)}" for option, value in config.sticky.items())
     lines = [f"[pool.{config.pool}]", f"sticky = [{{ {rule} }}]"]
@@ -220,13 +230,13 @@ async def _pool_with_stand_ins(nursery: trio.Nursery, config: DrilledConfig, hos
     for name in config.backends:
         listeners = await trio.open_tcp_listeners(0, host=host)
         port = listeners[0].socket.getsockname()[1]
-        nursery.start_soon(trio.serve_listeners, partial(_stand_in, name, cookie), listeners)
+        nursery.start_soon(trio.serve_listeners, partial(_serve_as_stub, name, cookie), listeners)
         lines += [f"[[pool.{config.pool}.backend]]", f'name = "{name}"']
         lines += [f'address = "{Address(host, port)}"']
     return "\n".join(lines)
 
 
-async def _stand_in(name: str, cookie: str, stream: trio.SocketStream) -> None:
+async def _serve_as_stub(name: str, cookie: str, stream: trio.SocketStream) -> None:
     """Answer each GET with the backend's name in `BACKEND_HEADER`.
 
     Unless `cookie` is empty, set a cookie of that name for each client that does not send it, as an

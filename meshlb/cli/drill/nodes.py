@@ -20,18 +20,18 @@ import click
 import httpx
 import trio
 
-from meshlb.cli.client import AdminClient, in_path, state_path
-from meshlb.cli.drill.options import SCHEMES, at_path, port_of
-from meshlb.cli.drill.redundancy import lost_redundancy, serves
+from meshlb.cli.client import AdminClient, quote_path_segment, state_path
+from meshlb.cli.drill.options import KIND_BY_SCHEME, at_path, port_of
+from meshlb.cli.drill.redundancy import can_serve, lost_redundancy
 from meshlb.cli.drill.report import DrilledCluster, DrilledMember
 from meshlb.cli.drill.timeline import TimelineRecorder, states_reported
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.queries import ask_status
+from meshlb.cli.queries import fetch_status
 from meshlb.cli.rollout.journal import is_running, process_name
 from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.model import Address, BackendName
 from meshlb.monitoring.decoded_views import decode, decode_each
-from meshlb.monitoring.facts.rollout_record import DRILL, RENEW_S, progress_in
+from meshlb.monitoring.facts.rollout_record import DRILL, RENEW_S, unpack_progress
 from meshlb.testbed.judgement import Outages, ReportedPin
 from meshlb.views import (
     RANK_OF_COOKIES,
@@ -47,18 +47,18 @@ from meshlb.views import (
 
 V = TypeVar("V")
 
-ASK_S_MAX: Final = 3.0
+REQUEST_S_MAX: Final = 3.0
 """The time-out of an ordinary request to an admin API."""
 OVERRIDE_S_MAX: Final = 15.0
 """The time-out for setting an override, during which the node waits for silent members."""
 POLL_S: Final = 0.5
 """The pause between two polls of a node."""
-ASKED_AT_ONCE: Final = 4
+CONCURRENT_LOOKUPS: Final = 4
 """The most concurrent look-ups of pins at one node, so that the drill does not slow its clients."""
 
 REVOKE_S_MAX: Final = 60.0
 """How long to keep trying to undo an override, for example while no node answers."""
-TRY_AGAIN_S: Final = 0.5
+REVOKE_RETRY_S: Final = 0.5
 """The pause between those attempts."""
 
 LISTENER_SCHEMES: Final = {"tcp": ("tcp", "tls"), "udp": ("udp", "udp")}
@@ -70,18 +70,18 @@ class DrillNode:
 
     def __init__(self, client: AdminClient) -> None:
         self.address = client.address
-        self.answers = True
+        self.is_responding = True
         """False after a request without a response, until a later one (such as a poll) gets one."""
         self.name = ""
         """The node's name; empty until it has answered."""
         self.was_polled = False
         """Whether the first poll has ended, with or without a response."""
         self._client = client
-        self.turns = trio.CapacityLimiter(ASKED_AT_ONCE)
+        self.lookup_limiter = trio.CapacityLimiter(CONCURRENT_LOOKUPS)
         """Limits the concurrent look-ups of pins (stick-table entries) at this node."""
 
     async def ask(
-        self, method: str, path: str, *, timeout_s: float = ASK_S_MAX, **arguments: Any
+        self, method: str, path: str, *, timeout_s: float = REQUEST_S_MAX, **arguments: Any
     ) -> Any:
         """Return the node's response; arguments and errors are those of `AdminClient.send`."""
 
@@ -91,12 +91,12 @@ class DrillNode:
         try:
             response = await trio.to_thread.run_sync(send)
         except NodeRefusedError as error:
-            self.answers = bool(error.code)  # After a time-out, for example, it has no code.
+            self.is_responding = bool(error.code)  # After a time-out, for example, it has no code.
             raise
-        self.answers = True
+        self.is_responding = True
         return response
 
-    async def listed(self, name: str, view: type[V]) -> list[V]:
+    async def fetch_list(self, name: str, view: type[V]) -> list[V]:
         """Fetch a list such as `/v1/pools`, and decode each item as the class `view`."""
         return decode_each(view, (await self.ask("GET", f"/v1/{name}"))[name])
 
@@ -126,19 +126,19 @@ class DrillNodes:
         self.recorder = recorder
         self._nodes = [DrillNode(client) for client in clients]
         self.outages = outages
-        self._branches = [self]
+        self._subscribers = [self]
         """The objects that record the results of this object's polls: itself and its children."""
-        self._owner = DRILL + secrets.token_hex(8)
-        """This drill's name in the rollout record; see `sign`."""
+        self._owner_name = DRILL + secrets.token_hex(8)
+        """This drill's name in the rollout record; see `register_override`."""
 
-    def branch(self, pools: Sequence[str]) -> "DrillNodes":
+    def child_for(self, pools: Sequence[str]) -> "DrillNodes":
         """Return an object that watches the same nodes for other pools.
 
         It has its own outages and timeline, but gets its data from this object's polls.
         """
-        child = DrillNodes([], pools, Outages(), self.recorder.branch())
+        child = DrillNodes([], pools, Outages(), self.recorder.new_child())
         child._nodes = self._nodes
-        self._branches.append(child)
+        self._subscribers.append(child)
         return child
 
     @property
@@ -156,33 +156,35 @@ class DrillNodes:
         """Poll every node for its own state, and for those of the members and the backends."""
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
-                nursery.start_soon(self._follow, node)
+                nursery.start_soon(self._poll_forever, node)
 
-    async def _follow(self, node: DrillNode) -> None:
+    async def _poll_forever(self, node: DrillNode) -> None:
         while True:
             polled_at = trio.current_time()
             try:
                 await self._poll(node)
             except NodeRefusedError as error:
                 if not error.code:  # The node has not responded at all.
-                    for subscriber in self._branches:
-                        subscriber.recorder.silent(node.name, polled_at, trio.current_time())
+                    for subscriber in self._subscribers:
+                        subscriber.recorder.record_silence(
+                            node.name, polled_at, trio.current_time()
+                        )
             node.was_polled = True
             await trio.sleep(POLL_S)
 
     async def _poll(self, node: DrillNode) -> None:
-        pools = await node.listed("pools", PoolView)
+        pools = await node.fetch_list("pools", PoolView)
         status = decode(StatusView, await node.ask("GET", "/v1/status"))
-        members = await node.listed("members", MemberView)
+        members = await node.fetch_list("members", MemberView)
         node.name = status.node
         splits = []
         # Only traffic that goes to a split has several pools.
-        if any(len(subscriber.pools) > 1 for subscriber in self._branches):
-            splits = await node.listed("splits", SplitView)
-        for subscriber in self._branches:
-            subscriber.record(status, members, pools, splits)
+        if any(len(subscriber.pools) > 1 for subscriber in self._subscribers):
+            splits = await node.fetch_list("splits", SplitView)
+        for subscriber in self._subscribers:
+            subscriber.record_poll(status, members, pools, splits)
 
-    def record(
+    def record_poll(
         self,
         status: StatusView,
         members: Sequence[MemberView],
@@ -190,7 +192,7 @@ class DrillNodes:
         splits: Sequence[SplitView],
     ) -> None:
         """Record one node's responses to a poll."""
-        backends = self._note_backends(pools)
+        backends = self._record_backends(pools)
         states = states_reported(status, members, backends)
 
         # If the pools form a split, record their weights. An operator may also move the sessions
@@ -203,7 +205,7 @@ class DrillNodes:
                 for name in backends:
                     if split_pool.moves_sessions and name.startswith(f"{split_pool.name}/"):
                         self.outages.add(name, "its sessions were moved", trio.current_time())
-        self.recorder.reported(status.node, states, trio.current_time())
+        self.recorder.record_states(status.node, states, trio.current_time())
         if not self.cluster.members:  # This is the first response.
             self.floating_addresses = [cidr.partition("/")[0] for cidr in status.addresses]
             self.cluster = DrilledCluster(
@@ -221,45 +223,47 @@ class DrillNodes:
         Raises:
             NodeRefusedError: the node does not answer, or has no such pool.
         """
-        pools = await node.listed("pools", PoolView)
+        pools = await node.fetch_list("pools", PoolView)
         if missing := set(self.pools) - {pool.name for pool in pools}:
             raise NodeRefusedError(
                 f"{node.address}: there is no pool {min(missing)!r}", code="unknown_pool"
             )
-        return self._note_backends(pools)
+        return self._record_backends(pools)
 
-    def _note_backends(self, pools: Sequence[PoolView]) -> dict[str, BackendView]:
+    def _record_backends(self, pools: Sequence[PoolView]) -> dict[str, BackendView]:
         """Record the outages in a node's list of pools; return the watched backends by name."""
         backends = {
-            self._name(pool.name, backend.name): backend
+            self._backend_name(pool.name, backend.name): backend
             for pool in pools
             if pool.name in self.pools
             for backend in pool.backends
         }
         backends_json = ({**view.json, "name": name} for name, view in backends.items())
-        self.outages.note(backends_json, trio.current_time())
+        self.outages.record_report(backends_json, trio.current_time())
         return backends
 
-    def _name(self, pool: str, backend: str) -> str:
+    def _backend_name(self, pool: str, backend: str) -> str:
         return f"{pool}/{backend}" if len(self.pools) > 1 else backend
 
-    async def pins(self, *keys: str, or_cookie: bool = False) -> list[ReportedPin] | None:
+    async def look_up_pins(
+        self, *keys: str, include_cookies: bool = False
+    ) -> list[ReportedPin] | None:
         """Ask all nodes for the pins (stick-table entries) of a session's keys.
 
         Return the pin from each node that knows one. Return None if none was found, and for some
         pool and key no node has responded.
 
-        With `or_cookie`, a load-balancer cookie that has no pin yet counts as a pin.
+        With `include_cookies`, a load-balancer cookie that has no pin yet counts as a pin.
         """
         found_pins: list[tuple[str, Explanation]] = []
         unanswered = set(product(self.pools, keys))
 
         async def look_up(node: DrillNode, pool: str, key: str) -> None:
             try:
-                async with node.turns:
+                async with node.lookup_limiter:
                     # The node may have gone silent while this task waited for the limiter. Without
                     # this check, each session would wait for a time-out of its own.
-                    if not node.answers:
+                    if not node.is_responding:
                         return
                     response = await node.ask("GET", "/v1/explain", pool=pool, key=key)
             except NodeRefusedError as error:
@@ -268,12 +272,12 @@ class DrillNodes:
                 return
             unanswered.discard((pool, key))
             pin = decode(Explanation, response)
-            if or_cookie or pin.rank != RANK_OF_COOKIES:
+            if include_cookies or pin.rank != RANK_OF_COOKIES:
                 found_pins.append((pool, pin))
 
         async with trio.open_nursery() as nursery:
             for node, pool, key in product(self._nodes, self.pools, keys):
-                if node.answers:
+                if node.is_responding:
                     nursery.start_soon(look_up, node, pool, key)
         if unanswered and not found_pins:
             return None
@@ -283,16 +287,16 @@ class DrillNodes:
         moved_keys = {pin.key for _, pin in found_pins if pool_named_by(BackendName(pin.backend))}
         return [
             ReportedPin(
-                self._name(pool, pin.backend),
+                self._backend_name(pool, pin.backend),
                 pin.epoch,
-                agreed=pin.rank == "quorate",  # Nodes of the majority have agreed on it.
+                is_agreed=pin.rank == "quorate",  # Nodes of the majority have agreed on it.
                 pool=pool if len(self.pools) > 1 else "",
             )
             for pool, pin in found_pins
             if pin.key not in moved_keys
         ]
 
-    async def first(self) -> DrillNode:
+    async def responding_node(self) -> DrillNode:
         """Return the first node that answers now, and knows the pools.
 
         Raises:
@@ -316,14 +320,16 @@ class DrillNodes:
         Raises:
             NodeRefusedError: the nodes cannot be queried.
         """
-        node = await self.first()
-        tested_pools = {pool for subscriber in self._branches for pool in subscriber.pools}
-        pools = [view for view in await node.listed("pools", PoolView) if view.name in tested_pools]
-        members = await node.listed("members", MemberView)
+        node = await self.responding_node()
+        tested_pools = {pool for subscriber in self._subscribers for pool in subscriber.pools}
+        pools = [
+            view for view in await node.fetch_list("pools", PoolView) if view.name in tested_pools
+        ]
+        members = await node.fetch_list("members", MemberView)
         status = decode(StatusView, await node.ask("GET", "/v1/status"))
         return "; ".join(lost_redundancy(status, members, pools))
 
-    async def sign(
+    async def register_override(
         self, node: DrillNode, backend: str, override_at: str, *, is_over: bool = False
     ) -> None:
         """Register an override as this drill's, so that the nodes can report it if the drill dies.
@@ -337,18 +343,18 @@ class DrillNodes:
             override_at: the override's timestamp; an empty string removes the note.
             is_over: whether the drill is ending, so that the record names no running process.
         """
-        path = f"/v1/pools/{in_path(self.pool)}/rollout"
+        path = f"/v1/pools/{quote_path_segment(self.pool)}/rollout"
         with suppress(NodeRefusedError):  # Releases up to 0.3.2 keep no record.
             record = await node.ask("GET", path)
-            progress = progress_in(record)
+            progress = unpack_progress(record)
             # `is_running` returns None if it cannot tell, as for a process on another machine.
             if record["owner"].startswith(DRILL) or is_running(progress.process) is False:
                 # `held` lists the overrides that the record's owner has yet to undo.
                 progress.held[backend] = [override_at, DRILL]
                 if not override_at:
                     del progress.held[backend]
-                progress.process = "" if is_over else process_name(os.getpid()) or self._owner
-                body = {**record, "owner": self._owner, "progress": progress.pack()}
+                progress.process = "" if is_over else process_name(os.getpid()) or self._owner_name
+                body = {**record, "owner": self._owner_name, "progress": progress.pack()}
                 await node.ask("PUT", path, body=body)
 
     async def set_state(self, node: DrillNode, backend: str, state: str) -> None:
@@ -361,7 +367,7 @@ class DrillNodes:
         await node.ask("PUT", path, body={"state": state}, timeout_s=OVERRIDE_S_MAX)
 
 
-class Override:
+class TemporaryOverride:
     """Puts one backend into the state `draining` or `maintenance` for a limited time.
 
     Attributes:
@@ -382,7 +388,7 @@ class Override:
         Raises:
             NodeRefusedError: the backend is unknown, out of service, or the only one that is up.
         """
-        backends = await self._nodes.backends(await self._nodes.first())
+        backends = await self._nodes.backends(await self._nodes.responding_node())
         pool = self._nodes.pool
         name = self._backend
         if name not in backends:
@@ -390,7 +396,7 @@ class Override:
         if backends[name].state != "up":
             raise NodeRefusedError(f"{name} is already out of service: {backends[name].state}")
         if not any(
-            serves(backend) for other_name, backend in backends.items() if other_name != name
+            can_serve(backend) for other_name, backend in backends.items() if other_name != name
         ):
             raise NodeRefusedError(f"{name} is the only backend of the pool {pool!r} that is up")
 
@@ -401,16 +407,16 @@ class Override:
             NodeRefusedError: a node has refused or failed to answer. The override is undone as
                 usual.
         """
-        node = await self._nodes.first()
+        node = await self._nodes.responding_node()
         own_override: OverrideView | None = None
         may_be_set = True
         try:
             await self._nodes.set_state(node, self._backend, self._state)
-            own_override = await self._latest(node)
+            own_override = await self._current_override(node)
             with trio.move_on_after(seconds):
                 # Keep renewing the note, or the nodes would take the drill for dead.
                 while True:
-                    await self._sign(node, own_override)
+                    await self._register(node, own_override)
                     await trio.sleep(RENEW_S)
         except NodeRefusedError as error:
             # A token without the role has changed nothing, and could not undo anything either.
@@ -421,16 +427,16 @@ class Override:
             if may_be_set:
                 with trio.CancelScope(shield=True):
                     await self._revoke(own_override)
-                    await self._sign(node, own_override, is_over=True)
+                    await self._register(node, own_override, is_over=True)
 
-    async def _sign(
+    async def _register(
         self, node: DrillNode, own_override: OverrideView | None, *, is_over: bool = False
     ) -> None:
-        """Register the override, if it is known, as this drill's; see `DrillNodes.sign`."""
+        """Register the override, if it is known, as this drill's; see `DrillNodes.register_override`."""
         if own_override is not None:
             # If the override could not be undone, leave the note, so that the nodes report it.
             override_at = "" if is_over and not self.problem else own_override.at
-            await self._nodes.sign(node, self._backend, override_at, is_over=is_over)
+            await self._nodes.register_override(node, self._backend, override_at, is_over=is_over)
 
     async def _revoke(self, own_override: OverrideView | None) -> None:
         """Undo the override through any node; set `problem` if that keeps failing.
@@ -441,8 +447,8 @@ class Override:
         with trio.move_on_after(REVOKE_S_MAX):
             while True:
                 try:
-                    node = await self._nodes.first()
-                    current_override = await self._latest(node)
+                    node = await self._nodes.responding_node()
+                    current_override = await self._current_override(node)
                     # Leave an override alone that somebody else has set since then.
                     if (
                         own_override is None
@@ -453,13 +459,13 @@ class Override:
                     return
                 except NodeRefusedError as error:
                     last_error = error.format_message()
-                    await trio.sleep(TRY_AGAIN_S)
+                    await trio.sleep(REVOKE_RETRY_S)
         self.problem = (
             f"{self._backend} may still be {self._state}, because the drill could not undo that:"
             f" {last_error}; run `meshlb ready {self._backend} --pool {self._nodes.pool}`"
         )
 
-    async def _latest(self, node: DrillNode) -> OverrideView | None:
+    async def _current_override(self, node: DrillNode) -> OverrideView | None:
         """Return the backend's current override, which the admin API calls `order`."""
         return (await self._nodes.backends(node))[self._backend].order
 
@@ -478,17 +484,17 @@ def parse_urls(texts: Sequence[str]) -> list[httpx.URL]:
         try:
             url = httpx.URL(text if "://" in text else f"http://{text}")
         except httpx.InvalidURL as error:
-            raise click.UsageError(f"--url {public(text)}: {error}") from None
-        if url.scheme not in SCHEMES or not url.host or not 0 < port_of(url) < 2**16:
+            raise click.UsageError(f"--url {redact_url(text)}: {error}") from None
+        if url.scheme not in KIND_BY_SCHEME or not url.host or not 0 < port_of(url) < 2**16:
             raise click.UsageError(
-                f"--url {public(text)}: expected SCHEME://HOST:PORT, with"
-                f" one of {', '.join(SCHEMES)}"
+                f"--url {redact_url(text)}: expected SCHEME://HOST:PORT, with"
+                f" one of {', '.join(KIND_BY_SCHEME)}"
             )
         urls.append(url)
     return urls
 
 
-def public(address: str) -> str:
+def redact_url(address: str) -> str:
     """Return a URL or an admin address without its login, parameters and query.
 
     Those parts may hold secrets.
@@ -509,7 +515,7 @@ def with_path(urls: Sequence[httpx.URL], path: str) -> list[httpx.URL]:
     return [at_path(url, path) if url.raw_path == b"/" else url for url in urls]
 
 
-def site(url: httpx.URL, host: str, path: str) -> str:
+def site_url(url: httpx.URL, host: str, path: str) -> str:
     """Return the URL as clients know it, given a `url` with the address of a node.
 
     `host` (the Host header, perhaps with a port) and `path`, if given, replace those of `url`.
@@ -530,11 +536,11 @@ def listener_urls(admin_clients: Sequence[AdminClient], name: str = "") -> list[
     """
     urls = []
     for client in admin_clients:
-        status = ask_status(client)
-        url = listener(status, client.address, name)
+        status = fetch_status(client)
+        url = listener_url(status, client.address, name)
         # Correct the scheme. A node that does not list its listeners is assumed to serve HTTP.
         with suppress(NodeRefusedError):
-            listeners_json = client.ask("/v1/listeners", limit="1")["listeners"]
+            listeners_json = client.get("/v1/listeners", limit="1")["listeners"]
             for view in decode_each(ListenerView, listeners_json):
                 if view.name == (name or next(iter(status.listeners))):
                     plain_scheme, tls_scheme = LISTENER_SCHEMES.get(
@@ -546,11 +552,11 @@ def listener_urls(admin_clients: Sequence[AdminClient], name: str = "") -> list[
     return urls
 
 
-def listener(status: StatusView, admin: str, name: str = "") -> httpx.URL:
+def listener_url(status: StatusView, admin_address: str, name: str = "") -> httpx.URL:
     """Return the `http://` URL of a node's listener, from its response to `/v1/status`.
 
     If `name` is empty, the node must have exactly one listener. For a listener that is bound to all
-    addresses, the URL gets the host of `admin`, the address of the node's admin API.
+    addresses, the URL gets the host of `admin_address`, the address of the node's admin API.
     """
     listeners = status.listeners
     if name not in listeners and (name or len(listeners) != 1):
@@ -562,5 +568,9 @@ def listener(status: StatusView, admin: str, name: str = "") -> httpx.URL:
     bound = Address.parse(listeners[name or next(iter(listeners))])
     host = bound.host
     if host in ("0.0.0.0", "::"):
-        host = "127.0.0.1" if admin.startswith("unix:") else parse_urls([admin])[0].host
+        host = (
+            "127.0.0.1"
+            if admin_address.startswith("unix:")
+            else parse_urls([admin_address])[0].host
+        )
     return httpx.URL(f"http://{Address(host, bound.port)}")

@@ -16,12 +16,12 @@ from meshlb.records import dataclass
 from meshlb.testbed.judgement import Limits
 from meshlb.text.host_port import in_brackets
 
-STATES: Final = {"drain": "draining", "maintenance": "maintenance"}
+STATE_BY_SCENARIO: Final = {"drain": "draining", "maintenance": "maintenance"}
 """The state into which each of these scenarios puts its backend. Both can be undone, unlike
 `meshlb leave`.
 """
 
-SESSION: Final = "{session}"
+KEY_PLACEHOLDER: Final = "{session}"
 """The placeholder that is replaced with a session's key in whatever the session sends."""
 
 DEFAULT_PORTS: Final = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379}
@@ -43,7 +43,7 @@ class TrafficKind(StrEnum):
     PROBE = "probe commands"
 
 
-SCHEMES: Final = {
+KIND_BY_SCHEME: Final = {
     **dict.fromkeys(("http", "https"), TrafficKind.HTTP),
     **dict.fromkeys(("tcp", "tls"), TrafficKind.TCP),
     "udp": TrafficKind.UDP,
@@ -53,18 +53,20 @@ SCHEMES: Final = {
 
 # Groups of fields of `DrillOptions`: for all traffic whose responses can be checked, for traffic
 # that also sends the operator's bytes, and for traffic over HTTP.
-_READING: Final = frozenset({"expect", "backend_pattern", "key_pattern", "no_sticky", "room_size"})
-_SENDING: Final = _READING | {"send", "send_first"}
-_WEB: Final = _SENDING | {"header", "cookie", "backend_header", "fields"}
-OPTIONS_OF_KINDS: Final = {
-    TrafficKind.HTTP: _WEB | {"method"},
-    TrafficKind.WEBSOCKET: _WEB | {"websocket", "connect"},
-    TrafficKind.SOCKET_IO: _WEB | {"socket_io"},
-    TrafficKind.TCP: _SENDING | {"keep_open"},
-    TrafficKind.TUNNEL: _SENDING | {"keep_open", "connect"},
-    TrafficKind.UDP: _SENDING,
+_RESPONSE_OPTIONS: Final = frozenset(
+    {"expect", "backend_pattern", "key_pattern", "no_sticky", "room_size"}
+)
+_PAYLOAD_OPTIONS: Final = _RESPONSE_OPTIONS | {"send", "send_first"}
+_HTTP_OPTIONS: Final = _PAYLOAD_OPTIONS | {"header", "cookie", "backend_header", "fields"}
+OPTIONS_BY_KIND: Final = {
+    TrafficKind.HTTP: _HTTP_OPTIONS | {"method"},
+    TrafficKind.WEBSOCKET: _HTTP_OPTIONS | {"websocket", "connect"},
+    TrafficKind.SOCKET_IO: _HTTP_OPTIONS | {"socket_io"},
+    TrafficKind.TCP: _PAYLOAD_OPTIONS | {"keep_open"},
+    TrafficKind.TUNNEL: _PAYLOAD_OPTIONS | {"keep_open", "connect"},
+    TrafficKind.UDP: _PAYLOAD_OPTIONS,
     TrafficKind.VALUES: frozenset[str](),
-    TrafficKind.PROBE: _READING | {"probe", "connect"},
+    TrafficKind.PROBE: _RESPONSE_OPTIONS | {"probe", "connect"},
 }
 """The traffic options that apply to each kind of traffic. The others among them are refused,
 because ignoring one would weaken the drill unnoticed.
@@ -170,28 +172,28 @@ class DrillOptions:
 
     def __post_init__(self) -> None:
         self._check_traffic()
-        if (self.scenario in STATES) != bool(self.backend):
-            requirement = "needs a" if self.scenario in STATES else "takes no"
+        if (self.scenario in STATE_BY_SCENARIO) != bool(self.backend):
+            requirement = "needs a" if self.scenario in STATE_BY_SCENARIO else "takes no"
             raise click.UsageError(f"the scenario {self.scenario!r} {requirement} BACKEND")
         # Each session has to send a request during the fault.
-        if (self.backend or self.fault) and self.hold_s < self.round_s:
+        if (self.backend or self.fault) and self.hold_s < self.request_interval_s:
             raise click.UsageError(
                 f"--hold {self.hold_s:g} is too short: {self.sessions} sessions at --rate"
-                f" {self.rate:g} need {self.round_s:g} s to send one request each"
+                f" {self.rate:g} need {self.request_interval_s:g} s to send one request each"
             )
 
     def _check_traffic(self) -> None:
         for flag, path in ("--websocket", self.websocket), ("--socket-io", self.socket_io):
             if path and not path.startswith("/"):
                 raise click.UsageError(f"{flag} {path}: the path must begin with /")
-        if len({SCHEMES[url.scheme] for url in self.urls}) > 1:
+        if len({KIND_BY_SCHEME[url.scheme] for url in self.urls}) > 1:
             raise click.UsageError(
                 "each --url must have the same protocol; to mix them, use a file"
             )
 
         # Refuse the options that belong only to other kinds of traffic.
-        traffic_options = set().union(*OPTIONS_OF_KINDS.values())
-        for name in sorted(traffic_options - OPTIONS_OF_KINDS[self.kind]):
+        traffic_options = set().union(*OPTIONS_BY_KIND.values())
+        for name in sorted(traffic_options - OPTIONS_BY_KIND[self.kind]):
             if getattr(self, name):
                 flag = "field" if name == "fields" else name.replace("_", "-")
                 raise click.UsageError(f"--{flag} does not apply to {self.kind}: leave it out")
@@ -224,7 +226,7 @@ class DrillOptions:
         """The kind of traffic, which follows from the flags and the URL's scheme."""
         if self.probe:
             return TrafficKind.PROBE
-        if self.urls and (kind := SCHEMES[self.urls[0].scheme]) is not TrafficKind.HTTP:
+        if self.urls and (kind := KIND_BY_SCHEME[self.urls[0].scheme]) is not TrafficKind.HTTP:
             return kind
         if self.websocket:
             return TrafficKind.WEBSOCKET
@@ -233,17 +235,19 @@ class DrillOptions:
         return TrafficKind.HTTP if self.connect is None else TrafficKind.TUNNEL
 
     @property
-    def has_cookies(self) -> bool:
+    def speaks_http(self) -> bool:
         """Whether the sessions speak HTTP with a backend, and so may have cookies."""
-        return "cookie" in OPTIONS_OF_KINDS[self.kind]
+        return "cookie" in OPTIONS_BY_KIND[self.kind]
 
     @property
-    def has_pools(self) -> bool:
+    def goes_to_pool(self) -> bool:
         """Whether the traffic goes to a pool, unlike that for a forward proxy or the Redis port."""
-        return self.connect is None and SCHEMES[self.urls[0].scheme] is not TrafficKind.VALUES
+        return (
+            self.connect is None and KIND_BY_SCHEME[self.urls[0].scheme] is not TrafficKind.VALUES
+        )
 
     @property
-    def reads_responses(self) -> bool:
+    def checks_content(self) -> bool:
         """Whether the content of responses is checked, by `--expect` or a pattern."""
         return bool(self.expect or self.backend_pattern or self.key_pattern)
 
@@ -275,7 +279,7 @@ class DrillOptions:
         These are the parts that contain the placeholder, such as `doc-{session}`, and the path.
         """
         target = self.websocket or self.socket_io or self.urls[0].raw_path.decode()
-        target = target.replace(quote(SESSION), SESSION)
+        target = target.replace(quote(KEY_PLACEHOLDER), KEY_PLACEHOLDER)
         values = [value for _, value in self.fields]
         request_text = "\n".join([target, *values, self.send.decode(errors="replace")])
         # The rule is not known here, so try several cuts: whole header values, the values in
@@ -286,14 +290,16 @@ class DrillOptions:
             *re.split(r"[^\w{}-]", request_text),
         ]
         path = self.socket_io_path or target.partition("?")[0]
-        return list(dict.fromkeys([*(part for part in candidates if SESSION in part), path]))
+        return list(
+            dict.fromkeys([*(part for part in candidates if KEY_PLACEHOLDER in part), path])
+        )
 
     def login(self, url: httpx.URL) -> tuple[str, str]:
         """Return the user and the password to send to the node at `url`."""
         return url.username, self.password or url.password
 
     @property
-    def round_s(self) -> float:
+    def request_interval_s(self) -> float:
         """The time between two requests of a session, in which every session sends one."""
         return self.sessions / self.rate
 

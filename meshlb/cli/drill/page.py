@@ -12,7 +12,14 @@ from xml.etree.ElementTree import Element, tostring
 
 from meshlb.cli.drill.chart import chart
 from meshlb.cli.drill.markup import tag
-from meshlb.cli.drill.report import CHECKS, KEPT, InstallationReport, Report, course, result_of
+from meshlb.cli.drill.report import (
+    CHECKS,
+    PASSED_SUMMARIES,
+    InstallationReport,
+    Report,
+    chronology,
+    result_line,
+)
 from meshlb.text.durations import duration
 
 ROWS_MAX: Final = 100
@@ -20,7 +27,7 @@ ROWS_MAX: Final = 100
 VIOLATIONS_MAX: Final = 10
 """The most kinds of violations that are listed."""
 
-POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
+CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
 """The Content-Security-Policy, which lets the page load nothing from elsewhere."""
 
 Cell = Element | str
@@ -32,7 +39,7 @@ def page(report: Report | InstallationReport) -> str:
         return _installation_page(report)
     verdict = "Passed" if report.passed else "Failed"
     # A drill that ended before its sessions were open has no figures and no timeline.
-    sections = _sections(report) if report.sessions else [_checks(report), _setup(report)]
+    sections = _sections(report) if report.sessions else [_checks(report), _method_section(report)]
     return document(
         *sections,
         title=f"{verdict}: {report.heading} – meshlb drill, {report.started_at[:10]}",
@@ -54,18 +61,20 @@ def _installation_page(report: InstallationReport) -> str:
     details = []
     for number, drill in enumerate(report.drills, start=1):
         link = tag("a", drill.heading, href=f"#drill-{number}")
-        rows.append((_result(passed=drill.passed), link, result_of(drill)))
+        rows.append((_result_label(passed=drill.passed), link, result_line(drill)))
         sections = _sections(drill) if drill.sessions else [_checks(drill)]
         heading = tag("h1", drill.heading)
         details.append(
-            tag("article", heading, *_notes(drill.warnings), *sections, id=f"drill-{number}")
+            tag(
+                "article", heading, *_warning_boxes(drill.warnings), *sections, id=f"drill-{number}"
+            )
         )
 
     failure_lines = [
-        f"{drill.heading}: {result_of(drill)}." for drill in report.drills if not drill.passed
+        f"{drill.heading}: {result_line(drill)}." for drill in report.drills if not drill.passed
     ]
     dead_address_lines = [
-        f"{drill.heading}: {result_of(drill)}." for drill in report.drills if drill.dead_addresses
+        f"{drill.heading}: {result_line(drill)}." for drill in report.drills if drill.dead_addresses
     ]
     overview = table_of(("Result", "Drill", "Found"), rows, kind="checks", rows_max=len(rows))
     return document(
@@ -86,11 +95,11 @@ def _installation_page(report: InstallationReport) -> str:
     )
 
 
-def _notes(warnings: Iterable[str]) -> list[Element]:
+def _warning_boxes(warnings: Iterable[str]) -> list[Element]:
     return [tag("p", tag("b", "Warning: "), warning, class_="warning") for warning in warnings]
 
 
-def _result(*, passed: bool) -> Element:
+def _result_label(*, passed: bool) -> Element:
     return tag("b", "✓ passed", class_="good") if passed else tag("b", "✗ failed", class_="bad")
 
 
@@ -124,7 +133,7 @@ def document(
         "head",
         tag("meta", charset="utf-8"),
         tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
-        tag("meta", http_equiv="Content-Security-Policy", content=POLICY),
+        tag("meta", http_equiv="Content-Security-Policy", content=CONTENT_SECURITY_POLICY),
         tag("title", title),
         # An empty icon keeps browsers from requesting one.
         tag("link", rel="icon", href="data:,"),
@@ -144,14 +153,14 @@ def document(
         id="verdict",
         class_=class_if_passed if passed else "failed",
     )
-    body = tag("body", tag("main", header, verdict_box, *_notes(warnings), *sections))
+    body = tag("body", tag("main", header, verdict_box, *_warning_boxes(warnings), *sections))
     html = tostring(tag("html", head, body, lang="en"), encoding="unicode", method="html")
     return f"<!doctype html>\n{html}\n"
 
 
 def _sections(report: Report) -> Iterator[Element]:
     """Yield the sections of one drill's report, from top to bottom."""
-    yield _figures(report)
+    yield _key_figures(report)
     svg = chart(report.timeline, max_gap_s=report.limits.max_gap_s)
     note = (
         "A node or backend is drawn in the worst state that any node reported. A request is drawn"
@@ -164,7 +173,7 @@ def _sections(report: Report) -> Iterator[Element]:
     yield _events(report)
     if report.timeline.phases or report.errors:
         yield section("Requests", *_requests(report))
-    yield _setup(report)
+    yield _method_section(report)
     yield _cluster(report)
 
 
@@ -194,14 +203,14 @@ def _summary(report: Report) -> list[str]:
         else f"{worse_count or 'No'} response was"
     )
     return [
-        f"All {report.sessions:,} sessions were served, and {KEPT[report.keeps]}.",
+        f"All {report.sessions:,} sessions were served, and {PASSED_SUMMARIES[report.keeps]}.",
         f"{responses} worse than before, and the longest wait was"
         f" {duration(report.longest_wait_s)} for a session.",
         *sentences,
     ]
 
 
-def _figures(report: Report) -> Element:
+def _key_figures(report: Report) -> Element:
     """Return the row of key figures; a figure is red if its check has failed."""
     failed_checks = {check.name for check in report.checks if not check.passed}
     # Each figure has a label, a value, and the name of its check, if any.
@@ -229,7 +238,7 @@ def _figures(report: Report) -> Element:
 def _checks(report: Report) -> Element:
     rows: list[Sequence[Cell]] = [
         (
-            _result(passed=check.passed),
+            _result_label(passed=check.passed),
             CHECKS[check.name],
             check.limit,
             check.found,
@@ -262,7 +271,7 @@ def _events(report: Report) -> Element:
             description if seen_by else tag("b", description),
             seen_by,
         )
-        for at_s, description, seen_by in course(report)
+        for at_s, description, seen_by in chronology(report)
     ]
     if not rows:
         return section("Events", tag("p", "No node reported a change."))
@@ -293,7 +302,7 @@ def _requests(report: Report) -> Iterator[Element]:
         )
 
 
-def _setup(report: Report) -> Element:
+def _method_section(report: Report) -> Element:
     """Return the section "Method", which describes the load and the limits of the drill."""
     load = report.load
     limits = report.limits
@@ -313,7 +322,7 @@ def _setup(report: Report) -> Element:
     )
     for address, silent_s in report.addresses_silent_s.items():
         details[address] = f"answered again after {silent_s:.1f} s, at another node"
-    return section("Method", fact_list(details))
+    return section("Method", definition_list(details))
 
 
 def _cluster(report: Report) -> Element:
@@ -342,7 +351,7 @@ def section(title: str, *content: Element) -> Element:
     return tag("section", tag("h2", title), *content)
 
 
-def fact_list(facts: Mapping[str, str]) -> Element:
+def definition_list(facts: Mapping[str, str]) -> Element:
     """Return a definition list of names and their values."""
     pairs = ((tag("dt", name), tag("dd", value)) for name, value in facts.items())
     return tag("dl", *(element for pair in pairs for element in pair), class_="facts")

@@ -14,13 +14,25 @@ import httpx
 
 from meshlb.cli.client import AdminClient
 from meshlb.cli.drill.clients import resolve
-from meshlb.cli.drill.nodes import listener_urls, parse_urls, public, site, with_path
+from meshlb.cli.drill.nodes import listener_urls, parse_urls, redact_url, site_url, with_path
 from meshlb.cli.drill.options import DrillOptions
-from meshlb.cli.drill.report import CLIENTS, Report, not_begun, partial_trial, scenario_name
+from meshlb.cli.drill.report import (
+    CLIENT_KINDS,
+    Report,
+    coverage_warning_for,
+    report_without_sessions,
+    scenario_name,
+)
 from meshlb.cli.drill.traffic.choice import tls_for
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
-from meshlb.cli.identifiers import FORWARD, is_name, the_backend, the_pool, the_pool_for
-from meshlb.cli.queries import ask_members, ask_pools, ask_routes
+from meshlb.cli.identifiers import (
+    FORWARD_PROXY_POOL,
+    is_bare_name,
+    resolve_backend,
+    resolve_pool,
+    resolve_pool_for_url,
+)
+from meshlb.cli.queries import fetch_members, fetch_pools, fetch_routes
 from meshlb.testbed.judgement import Limits
 
 
@@ -37,7 +49,7 @@ def check_commands(flags: Mapping[str, Any]) -> None:
 
 def blank_report(title: str, flags: Mapping[str, Any]) -> Report:
     """Return the report for a drill that ends before its sessions are open."""
-    return not_begun(
+    return report_without_sessions(
         scenario=scenario_name(flags["scenario"], flags["backend"], flags["fault"]),
         pool=flags["pool"] or "",
         title=title,
@@ -46,7 +58,7 @@ def blank_report(title: str, flags: Mapping[str, Any]) -> Report:
     )
 
 
-def plan_for(admin_clients: Sequence[AdminClient], flags: Mapping[str, Any]) -> DrillOptions:
+def prepare_options(admin_clients: Sequence[AdminClient], flags: Mapping[str, Any]) -> DrillOptions:
     """Return the options for a drill of the running cluster, given the values of its flags.
 
     Raises:
@@ -58,38 +70,38 @@ def plan_for(admin_clients: Sequence[AdminClient], flags: Mapping[str, Any]) -> 
     if urls and listener:
         raise click.UsageError("--url and --listener both name the nodes: leave one out")
     # BACKEND may also be an address, or POOL/NAME. For a drill file, it has already been resolved.
-    if not is_name(arguments["backend"]) and not arguments.get("backend_pool"):
-        pool, arguments["backend"] = the_backend(client, pool, arguments["backend"])
+    if not is_bare_name(arguments["backend"]) and not arguments.get("backend_pool"):
+        pool, arguments["backend"] = resolve_backend(client, pool, arguments["backend"])
     if arguments["connect"] is not None:
-        arguments["connect"] = _destination(arguments["connect"])
+        arguments["connect"] = _parse_destination(arguments["connect"])
 
     urls = with_path(parse_urls(urls) or listener_urls(admin_clients, listener), path)
     options = _with_addresses(DrillOptions(urls=urls, **arguments))
     options = replace(options, hosts=[*_hosts_of(options)])
     if options.client_cert:
         tls_for(options)  # Called only to refuse an unusable certificate or key now.
-    if path and not (options.has_cookies or options.probe):
+    if path and not (options.speaks_http or options.probe):
         raise click.UsageError(f"--path does not apply to {options.kind}: leave it out")
 
-    if not options.has_pools:  # The traffic is for a forward proxy or for the Redis port.
+    if not options.goes_to_pool:  # The traffic is for a forward proxy or for the Redis port.
         if pool or (options.backend and not options.backend_pool):
             raise click.UsageError(
                 f"these {options.kind} have no pool: leave out --pool and BACKEND"
             )
         # A forward proxy pins each client to one address of a destination's name, in the
-        # pseudo-pool `FORWARD`. A backend's name in the response is better evidence than such a
-        # pin, and also works through a parent proxy.
+        # pseudo-pool `FORWARD_PROXY_POOL`. A backend's name in the response is better evidence than
+        # such a pin, and also works through a parent proxy.
         response_names_backend = options.backend_pattern or options.backend_header
         has_pins = (
             options.connect is not None
-            and not _is_address(options.connect)
+            and not _has_ip_address(options.connect)
             and not response_names_backend
         )
-        return replace(options, pools=[FORWARD] if has_pins else [])
+        return replace(options, pools=[FORWARD_PROXY_POOL] if has_pins else [])
 
     pools = _pools_for(client, options, pool)
     if options.backend and not options.backend_pool:
-        pool = pools[0] if len(pools) == 1 else the_pool(client, pool, backend=options.backend)
+        pool = pools[0] if len(pools) == 1 else resolve_pool(client, pool, backend=options.backend)
         if pool not in pools:
             raise CommandUsageError(f"{options.backend} is not in the split {', '.join(pools)}")
         options = replace(options, backend_pool=pool)
@@ -105,7 +117,7 @@ def _with_addresses(options: DrillOptions) -> DrillOptions:
     url, *other_urls = options.urls
     # A probe resolves names in its own way, and few nodes listen at both addresses of localhost.
     should_resolve = not (
-        other_urls or _is_address(url) or options.probe or url.host == "localhost"
+        other_urls or _has_ip_address(url) or options.probe or url.host == "localhost"
     )
     if not should_resolve:
         return replace(options, addresses=options.urls)
@@ -115,7 +127,7 @@ def _with_addresses(options: DrillOptions) -> DrillOptions:
     if not addresses:
         return replace(options, addresses=options.urls)
     options = replace(options, site=url, addresses=addresses)
-    if options.max_gap_for not in CLIENTS:  # `--max-gap` applies only to the sessions.
+    if options.max_gap_for not in CLIENT_KINDS:  # `--max-gap` applies only to the sessions.
         return options
     # Send the sessions to each address too. The resolver may always put one address first, but
     # stickiness must hold at all nodes.
@@ -129,13 +141,13 @@ def _hosts_of(options: DrillOptions) -> Iterator[str]:
             yield resolved.host
 
 
-def _destination(text: str) -> httpx.URL:
+def _parse_destination(text: str) -> httpx.URL:
     """Parse the value of `--connect`; its scheme defaults to `tcp`."""
     with suppress(click.UsageError):
         (url,) = parse_urls([text if "://" in text else f"tcp://{text}"])
         if url.scheme in ("tcp", "tls") and url.raw_path == b"/":
             return url
-    raise click.UsageError(f"--connect {public(text)}: expected HOST:PORT or tls://HOST:PORT")
+    raise click.UsageError(f"--connect {redact_url(text)}: expected HOST:PORT or tls://HOST:PORT")
 
 
 def _pools_for(client: AdminClient, options: DrillOptions, requested_pool: str | None) -> list[str]:
@@ -146,43 +158,43 @@ def _pools_for(client: AdminClient, options: DrillOptions, requested_pool: str |
     Raises:
         CommandUsageError: the options fit several pools.
     """
-    pool_names = [pool.name for pool in ask_pools(client)]
+    pool_names = [pool.name for pool in fetch_pools(client)]
     if requested_pool is not None and requested_pool not in pool_names:
         raise NodeRefusedError(
             f"there is no pool {requested_pool!r}; the node has: {', '.join(pool_names)}"
         )
     if len(pool_names) <= 1:
-        return [the_pool(client, requested_pool)]
+        return [resolve_pool(client, requested_pool)]
 
-    url = site(options.urls[0], options.host, options.websocket or options.socket_io_path)
+    url = site_url(options.urls[0], options.host, options.websocket or options.socket_io_path)
     try:
-        routes = ask_routes(client, url)
+        routes = fetch_routes(client, url)
     except NodeRefusedError:  # Releases up to 0.3.2 find routes only for HTTP.
-        return [the_pool(client, requested_pool)]
+        return [resolve_pool(client, requested_pool)]
     for route in routes:
         split_pools = [split_pool.name for split_pool in route.split.pools] if route.split else []
         if split_pools and requested_pool in (None, *split_pools):
             return split_pools
 
     try:
-        return [requested_pool or the_pool_for(client, url)]
+        return [requested_pool or resolve_pool_for_url(client, url)]
     except CommandUsageError as error:
         if not options.backend or options.backend_pool:
             # The message quotes the URL, which may hold secrets.
-            raise CommandUsageError(error.message.replace(url, public(url))) from None
+            raise CommandUsageError(error.message.replace(url, redact_url(url))) from None
         # The URL does not determine a pool, but the scenario's backend may.
-        return [the_pool(client, None, backend=options.backend)]
+        return [resolve_pool(client, None, backend=options.backend)]
 
 
-def untested_nodes(client: AdminClient, options: DrillOptions) -> str:
+def untested_nodes_warning(client: AdminClient, options: DrillOptions) -> str:
     """Return a warning if the sessions reach only some of the nodes; otherwise ""."""
     # A host name may lead to all nodes.
-    if options.site is not None or not all(map(_is_address, options.urls)):
+    if options.site is not None or not all(map(_has_ip_address, options.urls)):
         return ""
-    live_members = sum(member.state in ("alive", "suspect") for member in ask_members(client))
-    return partial_trial(len(options.urls), live_members)
+    live_members = sum(member.state in ("alive", "suspect") for member in fetch_members(client))
+    return coverage_warning_for(len(options.urls), live_members)
 
 
-def _is_address(url: httpx.URL) -> bool:
+def _has_ip_address(url: httpx.URL) -> bool:
     """Return whether a URL's host is an IP address rather than a name."""
     return url.host.replace(".", "").isdigit() or ":" in url.host

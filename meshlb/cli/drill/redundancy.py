@@ -7,13 +7,15 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from meshlb.cli.rollout.cluster import is_failing, override_state
 from meshlb.core.majorities import majority_of
-from meshlb.monitoring.findings.earlier_releases import with_facts
+from meshlb.monitoring.findings.earlier_releases import with_legacy_flags
 from meshlb.views import BackendView, MemberView, PoolView, StatusView
 
 
-def serves(backend: BackendView) -> bool:
+def can_serve(backend: BackendView) -> bool:
     """Return whether a backend could take another one's clients: up, healthy and weighted."""
-    return bool(backend.state == "up" and backend.weight) and not is_failing(with_facts(backend))
+    return bool(backend.state == "up" and backend.weight) and not is_failing(
+        with_legacy_flags(backend)
+    )
 
 
 def lost_redundancy(
@@ -26,7 +28,7 @@ def lost_redundancy(
         unavailable = [
             backend.name
             for backend in pool.backends
-            if not (serves(backend) or (backend.standby and override_state(backend) == "up"))
+            if not (can_serve(backend) or (backend.standby and override_state(backend) == "up"))
         ]
         if unavailable and len(pool.backends) - len(unavailable) == 1:
             yield f"pool {pool.name} is down to its last backend, without {', '.join(unavailable)}"

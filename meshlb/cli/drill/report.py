@@ -3,8 +3,9 @@
 `meshlb.testbed.judgement` checks the promises to each session, such as that it keeps its backend
 and does not wait too long. A violation is a promise that was broken for one session.
 
-`build` makes a `Report` with a check for each promise. The `with_…` functions and `concluded` add
-further checks, and `lines` formats the result. This module does no I/O.
+`build_report` makes a `Report` with a check for each promise. The `with_…` functions and
+`with_steps_check` add further checks, and `report_lines` formats the result. This module does no
+I/O.
 """
 
 import math
@@ -40,7 +41,7 @@ CHECKS: Final = {
 }
 """The name of each check in the JSON, and its title."""
 
-KEPT: Final = {
+PASSED_SUMMARIES: Final = {
     "backend": "no session lost its backend without cause",
     "values": "no confirmed value was lost",
     "": "stickiness was not tested",
@@ -49,7 +50,7 @@ KEPT: Final = {
 
 NEXT_ADDRESS: Final = "next-address"
 SAME_ADDRESS: Final = "same-address"
-CLIENTS: Final = {
+CLIENT_KINDS: Final = {
     NEXT_ADDRESS: "a client that tries the next address if it cannot connect",
     SAME_ADDRESS: "a client that stays with its address",
 }
@@ -74,7 +75,7 @@ class ClientWait:
         suffix = ", as long as the fault lasted" if self.outlasted_fault else ""
         return f"{self.seconds:.1f} s{suffix}"
 
-    def meets(self, max_gap_s: float) -> bool:
+    def is_within(self, max_gap_s: float) -> bool:
         """Return whether the wait has ended within `max_gap_s`, without needing the repair."""
         return self.seconds <= max_gap_s and not self.outlasted_fault
 
@@ -197,14 +198,14 @@ class Report:
     keeps: str = "backend"
     """What sessions must keep: "backend" (stickiness), "values" (Redis data), or "" (nothing)."""
     client_waits: Mapping[str, ClientWait] = field(default_factory=dict)
-    """The worst wait for each of `CLIENTS`."""
+    """The worst wait for each of `CLIENT_KINDS`."""
     dead_addresses: Sequence[ClientWait] = ()
     """The downtime of each address that stayed dead for too long."""
 
     @property
     def client_summary(self) -> list[str]:
         """The waits of the realistic clients and the dead addresses, as clauses for a headline."""
-        waits = [f"{CLIENTS[kind]} waited {wait}" for kind, wait in self.client_waits.items()]
+        waits = [f"{CLIENT_KINDS[kind]} waited {wait}" for kind, wait in self.client_waits.items()]
         return waits + [
             f"the address {downtime.address} stayed dead" for downtime in self.dead_addresses
         ]
@@ -248,9 +249,9 @@ def scenario_name(scenario: str, backend: str, fault: str) -> str:
     return scenario if scenario == "machine" else f"{scenario} {backend}".rstrip()
 
 
-def not_begun(**report_fields: Any) -> Report:
+def report_without_sessions(**report_fields: Any) -> Report:
     """Return the report of a drill without sessions, with the given fields of `Report`."""
-    return build([], Outages(), nodes=0, seconds=0.0, requests=0, errors={}, **report_fields)
+    return build_report([], Outages(), nodes=0, seconds=0.0, requests=0, errors={}, **report_fields)
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
@@ -258,7 +259,7 @@ def percentile(values: Sequence[float], percent: float) -> float:
     return sorted(values)[max(0, math.ceil(len(values) * percent / 100) - 1)]
 
 
-def build(
+def build_report(
     records: Sequence[SessionRecord], outages: Outages, limits: Limits, **report_fields: Any
 ) -> Report:
     """Return the report on all sessions, with a check for each promise to them.
@@ -266,11 +267,11 @@ def build(
     `outages` has the periods in which backends were out of service, which excuse a session's move.
     `report_fields` are further fields of `Report`.
     """
-    affected = [record for record in records if record.affected]
-    unserved = sum(record.failing for record in affected)
-    rehomed = sum(record.rehomed and not record.failing for record in affected)
+    affected = [record for record in records if record.is_affected]
+    unserved = sum(record.is_failing for record in affected)
+    rehomed = sum(record.has_moved and not record.is_failing for record in affected)
     interruptions_s = [wait_s for record in records for wait_s in record.interruptions_s]
-    worse_responses = sum(record.worse for record in records)
+    worse_responses = sum(record.bad_response_count for record in records)
 
     # For each session, its broken promises with their descriptions, the most important first.
     broken_per_session = [
@@ -289,7 +290,7 @@ def build(
         returned=len(affected) - rehomed - unserved,
         rehomed=rehomed,
         unserved=unserved,
-        unchecked=sum(not record.checked for record in records),
+        unchecked=sum(not record.was_pin_checked for record in records),
         served_again_s={
             "p50": round(percentile(interruptions_s, 50), 3),
             "p99": round(percentile(interruptions_s, 99), 3),
@@ -303,7 +304,7 @@ def build(
             if promises
         ],
         limits=limits,
-        moved=sum(record.rehomed for record in records),
+        moved=sum(record.has_moved for record in records),
         worse_responses=worse_responses,
         longest_wait_s=round(max((record.longest_wait_s for record in records), default=0.0), 3),
         **report_fields,
@@ -372,9 +373,9 @@ def with_clients(report: Report, waits: Mapping[str, ClientWait], checked_kind: 
         return report
     check = DrillCheck(
         name="client_wait",
-        passed=waits[checked_kind].meets(limit_s),
+        passed=waits[checked_kind].is_within(limit_s),
         limit=f"at most {limit_s:g} s, before the repair",
-        found=f"{CLIENTS[checked_kind]} waited {waits[checked_kind]}",
+        found=f"{CLIENT_KINDS[checked_kind]} waited {waits[checked_kind]}",
     )
     return _with_checks(report, check)
 
@@ -404,7 +405,7 @@ def with_effect(report: Report, effect: str) -> Report:
     )
 
 
-def concluded(report: Report, problem: str) -> Report:
+def with_steps_check(report: Report, problem: str) -> Report:
     """Add the last check; `problem` is what the drill failed to do or to undo, if anything."""
     found = problem or "none failed"
     return _with_checks(
@@ -412,7 +413,7 @@ def concluded(report: Report, problem: str) -> Report:
     )
 
 
-def grouped(events: Sequence[DrillEvent]) -> list[tuple[DrillEvent, list[str]]]:
+def group_events(events: Sequence[DrillEvent]) -> list[tuple[DrillEvent, list[str]]]:
     """Return each event once, at its first report, with the names of all who have reported it."""
     groups: list[tuple[DrillEvent, list[str]]] = []
     reporters: dict[tuple[str, str, str], list[str]] = {}
@@ -428,7 +429,7 @@ def grouped(events: Sequence[DrillEvent]) -> list[tuple[DrillEvent, list[str]]]:
     return groups
 
 
-def course(report: Report) -> list[tuple[float, str, str]]:
+def chronology(report: Report) -> list[tuple[float, str, str]]:
     """Return the drill's own steps and the nodes' events, sorted by time.
 
     Each item has the seconds since the start, a description, and who has reported it (empty for a
@@ -437,7 +438,7 @@ def course(report: Report) -> list[tuple[float, str, str]]:
     timeline = report.timeline
     steps = [
         (event.at_s, event.text, ", ".join(reporters))
-        for event, reporters in grouped(timeline.events)
+        for event, reporters in group_events(timeline.events)
     ]
     for command in report.commands:
         program = f" ({command.program})" if command.program else ""
@@ -450,11 +451,11 @@ def course(report: Report) -> list[tuple[float, str, str]]:
     return sorted(steps)
 
 
-def lines(report: Report, *, untested: str = "") -> list[str]:
+def report_lines(report: Report, *, coverage_warning: str = "") -> list[str]:
     """Return the report as lines of text; the last ones are the verdict.
 
-    `untested` is the warning that the drill has reached only some nodes, if any. It is shown as
-    part of a good verdict, and not among the other warnings.
+    `coverage_warning` is the warning that the drill has reached only some nodes, if any. It is
+    shown as part of a good verdict, and not among the other warnings.
     """
     failed_requests = sum(report.errors.values())
     # Each row has a label, a count and a remark.
@@ -495,25 +496,27 @@ def lines(report: Report, *, untested: str = "") -> list[str]:
 
     node_count = f"{report.nodes} node{'' if report.nodes == 1 else 's'}"
     title = f"{report.subject}: {report.seconds:.0f} s through {node_count}"
-    warnings = [f"warning: {warning}" for warning in report.warnings if warning != untested]
-    client_lines = [f"{CLIENTS[kind]} waited {wait}" for kind, wait in report.client_waits.items()]
+    warnings = [f"warning: {warning}" for warning in report.warnings if warning != coverage_warning]
+    client_lines = [
+        f"{CLIENT_KINDS[kind]} waited {wait}" for kind, wait in report.client_waits.items()
+    ]
     return [
         title,
         "",
         *table,
         "",
-        *_course(report),
+        *_chronology_lines(report),
         *client_lines,
         *warnings,
-        *_verdict(report, untested),
+        *_verdict(report, coverage_warning),
     ]
 
 
-def result_of(report: Report) -> str:
+def result_line(report: Report) -> str:
     """Return why a drill has failed, or what it has shown, in one line."""
     failures = [check.found for check in report.checks if not check.passed]
     clauses = failures or [
-        KEPT[report.keeps],
+        PASSED_SUMMARIES[report.keeps],
         f"the longest wait was {report.longest_wait_s:.2f} s",
     ]
     return "; ".join(dict.fromkeys([*clauses, *report.client_summary]))
@@ -524,23 +527,23 @@ def installation_lines(report: InstallationReport) -> list[str]:
     output = [report.title, ""]
     for drill in report.drills:
         output.append(
-            f"{'passed' if drill.passed else 'FAILED'}  {drill.heading}: {result_of(drill)}"
+            f"{'passed' if drill.passed else 'FAILED'}  {drill.heading}: {result_line(drill)}"
         )
         output += [f"        warning: {warning}" for warning in drill.warnings]
     warnings = [f"warning: {warning}" for warning in report.warnings]
     return [*output, "", *warnings, f"{'PASSED' if report.passed else 'FAILED'}: {report.verdict}"]
 
 
-def _course(report: Report) -> list[str]:
+def _chronology_lines(report: Report) -> list[str]:
     """Return the first steps and events of the drill as lines of text."""
-    steps = course(report)
+    steps = chronology(report)
     output = [f"{at_s:6.1f} s  {description}" for at_s, description, _ in steps[:SHOWN_MAX]]
     if len(steps) > SHOWN_MAX:
         output.append(f"{'':10}and {len(steps) - SHOWN_MAX:,} more events")
     return [*output, ""] if output else []
 
 
-def partial_trial(tried: int, members: int) -> str:
+def coverage_warning_for(tried: int, members: int) -> str:
     """Return a warning if the drill reaches only some of the nodes; else an empty string."""
     if tried >= members:
         return ""
@@ -559,7 +562,7 @@ def _verdict(report: Report, coverage_warning: str) -> list[str]:
     if report.passed:
         dead_addresses = ", ".join(downtime.address for downtime in report.dead_addresses)
         caveat = f", but {dead_addresses} stayed dead" if dead_addresses else ""
-        return [f"no violations: {KEPT[report.keeps]}{caveat}"]
+        return [f"no violations: {PASSED_SUMMARIES[report.keeps]}{caveat}"]
     failure_lines = [
         f"FAILED  {CHECKS[check.name]}: {check.found}"
         for check in report.checks
@@ -579,7 +582,7 @@ def _verdict(report: Report, coverage_warning: str) -> list[str]:
     ]
 
 
-def progress(*reports: Report) -> str:
+def progress_line(*reports: Report) -> str:
     """Return a line of progress for a running drill, with all its kinds of traffic."""
     failed = sum(sum(report.errors.values()) for report in reports)
     counts = [

@@ -10,7 +10,7 @@ from itertools import combinations
 from typing import NamedTuple
 
 
-class _Stay(NamedTuple):
+class _BackendPeriod(NamedTuple):
     """The period for which a client is known to have been at its latest backend."""
 
     backend: str
@@ -24,32 +24,32 @@ class DrilledRoom:
     """The latest backend of each client of one room."""
 
     def __init__(self, first: Hashable) -> None:
-        self.first = first
+        self.first_client = first
         """The client that has opened the room."""
-        self._stays: dict[Hashable, _Stay] = {}
+        self._periods: dict[Hashable, _BackendPeriod] = {}
 
-    def seen(self, client: Hashable, backend: str, sent_at: float, now: float) -> bool:
+    def record_backend(self, client: Hashable, backend: str, sent_at: float, now: float) -> bool:
         """Record that `backend` has answered a request that the client sent at `sent_at`.
 
         Return whether the client's previous response came from the same backend. An empty `backend`
         means that it is unknown; the client's earlier backend is then forgotten.
         """
-        previous = self._stays.pop(client, None)
+        previous = self._periods.pop(client, None)
         if previous is not None and previous.backend == backend:
-            self._stays[client] = previous._replace(until=sent_at)
+            self._periods[client] = previous._replace(until=sent_at)
             return True
         if backend:
-            self._stays[client] = _Stay(backend, now, sent_at)
+            self._periods[client] = _BackendPeriod(backend, now, sent_at)
         return False
 
     def forget(self, client: Hashable) -> None:
         """Record that a client has lost its connection."""
-        self._stays.pop(client, None)
+        self._periods.pop(client, None)
 
     @property
-    def split(self) -> str:
+    def split_between(self) -> str:
         """The names of two backends that the room is split between; empty if it is not split."""
-        for first, second in combinations(sorted(self._stays.values()), 2):
+        for first, second in combinations(sorted(self._periods.values()), 2):
             # Different backends, in periods that overlap.
             if (
                 first.backend != second.backend

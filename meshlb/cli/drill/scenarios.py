@@ -18,10 +18,10 @@ from rich.text import Text
 
 from meshlb.cli.client import AdminClient
 from meshlb.cli.drill.fault import CommandedFault
-from meshlb.cli.drill.nodes import DrillNodes, Override
-from meshlb.cli.drill.options import STATES, DrillOptions
-from meshlb.cli.drill.report import Report, progress, with_effect
-from meshlb.cli.drill.sessions import SessionGroup, until
+from meshlb.cli.drill.nodes import DrillNodes, TemporaryOverride
+from meshlb.cli.drill.options import STATE_BY_SCENARIO, DrillOptions
+from meshlb.cli.drill.report import Report, progress_line, with_effect
+from meshlb.cli.drill.sessions import SessionGroup, poll_until
 from meshlb.cli.drill.timeline import TimelineRecorder
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.records import dataclass
@@ -39,11 +39,11 @@ class DrillOutcome:
     """A report for each kind of traffic; empty if the drill ended before its sessions were open."""
     problem: str
     """What the drill failed to do or to undo; empty if nothing failed."""
-    obstacle: str = ""
+    stop_reason: str = ""
     """Why a drill file must not go on to its next fault; empty if it may."""
 
 
-def conduct(
+def run_drill(
     traffic_options: Sequence[DrillOptions], admin_clients: Sequence[AdminClient]
 ) -> DrillOutcome:
     """Run one scenario; `traffic_options` has the options of each kind of traffic."""
@@ -55,7 +55,7 @@ def conduct(
     return trio.run(run)
 
 
-async def draw(reports: Callable[[], Sequence[Report]]) -> None:
+async def show_progress(reports: Callable[[], Sequence[Report]]) -> None:
     """Show a transient line of progress on stderr, if that is a terminal."""
     console = Console(stderr=True, highlight=False)
     if not console.is_terminal:
@@ -63,7 +63,7 @@ async def draw(reports: Callable[[], Sequence[Report]]) -> None:
     # The drill outlives a terminal that is closed, to repair its fault and to write its reports.
     with suppress(OSError), Live(console=console, transient=True, auto_refresh=False) as live:
         while True:
-            text = Text(legible(progress(*reports())), no_wrap=True, overflow="ellipsis")
+            text = Text(legible(progress_line(*reports())), no_wrap=True, overflow="ellipsis")
             live.update(text, refresh=True)
             await trio.sleep(1 / FRAMES_PER_SECOND)
 
@@ -80,7 +80,7 @@ class Drill:
     def __init__(
         self,
         traffic_options: Sequence[DrillOptions],
-        clients: Sequence[AdminClient],
+        admin_clients: Sequence[AdminClient],
         *,
         disruption: Callable[[], Awaitable[None]] = trio.sleep_forever,
     ) -> None:
@@ -92,14 +92,17 @@ class Drill:
         self.problem = ""
         # The scenario is the same in all options. Take those whose sessions send least often, so
         # that a pause of one request interval is long enough for every kind of traffic.
-        self._plan = options = max(traffic_options, key=lambda traffic: traffic.round_s)
+        self._options = options = max(
+            traffic_options, key=lambda traffic: traffic.request_interval_s
+        )
         self._disruption = disruption
         self._started_at = datetime.now(UTC).isoformat(timespec="milliseconds")
         self.recorder = TimelineRecorder(trio.current_time())
         pools = [options.backend_pool] if options.backend else []
-        self._nodes = DrillNodes(clients, pools, Outages(), self.recorder)
+        self._nodes = DrillNodes(admin_clients, pools, Outages(), self.recorder)
         self._groups = [
-            SessionGroup(traffic, self._nodes.branch(traffic.pools)) for traffic in traffic_options
+            SessionGroup(traffic, self._nodes.child_for(traffic.pools))
+            for traffic in traffic_options
         ]
         self._fault = CommandedFault(
             options.fault, options.repair, self.recorder, timeout_s=options.command_timeout_s
@@ -107,26 +110,28 @@ class Drill:
         self._warnings: list[str] = []
         self._override = None
         if options.backend:
-            self._override = Override(self._nodes, options.backend, STATES[options.scenario])
+            self._override = TemporaryOverride(
+                self._nodes, options.backend, STATE_BY_SCENARIO[options.scenario]
+            )
         self._was_stopped = False
         """Whether a signal has stopped the drill."""
         self._began_at: float | None = None
         """When all sessions were open, and the scenario began."""
         self._ended_at: float | None = None
         """When the scenario ended."""
-        self._phase = trio.CancelScope()
+        self._signal_scope = trio.CancelScope()
         """The scope that a signal cancels: first the scenario, then the wait for recovery."""
 
     async def run(self) -> DrillOutcome:
         """Open the sessions, run the scenario, and wait until the verdict is final."""
         async with trio.open_nursery() as nursery:
-            await nursery.start(self._obey_signals)
+            await nursery.start(self._cancel_on_signals)
             nursery.start_soon(self._nodes.run)
             nursery.start_soon(
-                draw, lambda: [group.report(self._seconds) for group in self._groups]
+                show_progress, lambda: [group.report(self._elapsed_s) for group in self._groups]
             )
 
-            with self._phase:
+            with self._signal_scope:
                 try:
                     await self._open_sessions(nursery)
                     await self._run_scenario()
@@ -140,10 +145,12 @@ class Drill:
             if self._began_at is not None:
                 # A signal may have cancelled the old scope; it takes a second one to cut this wait
                 # short.
-                self._phase = trio.CancelScope()
-                settle_timeout_s = max(group.plan.settle_timeout_s for group in self._groups)
-                with self._phase, trio.move_on_after(settle_timeout_s):
-                    await until(lambda: all(group.is_settled(ended_at) for group in self._groups))
+                self._signal_scope = trio.CancelScope()
+                settle_timeout_s = max(group.options.settle_timeout_s for group in self._groups)
+                with self._signal_scope, trio.move_on_after(settle_timeout_s):
+                    await poll_until(
+                        lambda: all(group.is_settled(ended_at) for group in self._groups)
+                    )
                 reports = [self._final_report(group) for group in self._groups]
             nursery.cancel_scope.cancel()
 
@@ -154,15 +161,15 @@ class Drill:
                 f"the final backend of {unchecked} sessions is unknown, because no admin API"
                 " could be reached; give --admin for more than one node"
             )
-        return DrillOutcome(reports, self.problem, self._obstacle())
+        return DrillOutcome(reports, self.problem, self._stop_reason())
 
-    def _obstacle(self) -> str:
+    def _stop_reason(self) -> str:
         """Return why no further fault may follow this one; "" if one may."""
         if self._was_stopped:
             return "the drill was stopped"
         if self.problem:
             return "an earlier step has failed"
-        return self._unrecovered() if self._plan.fault else ""
+        return self._unrecovered() if self._options.fault else ""
 
     def _unrecovered(self) -> str:
         """Describe the nodes and backends that have not recovered from the fault; "" if none."""
@@ -174,16 +181,16 @@ class Drill:
         )
 
     @property
-    def _seconds(self) -> float:
+    def _elapsed_s(self) -> float:
         """How long the scenario has run; 0 before it has begun."""
         now = trio.current_time() if self._ended_at is None else self._ended_at
         return 0.0 if self._began_at is None else round(now - self._began_at, 1)
 
     def _final_report(self, group: SessionGroup) -> Report:
-        report = group.final_report(self._seconds)
+        report = group.final_report(self._elapsed_s)
         commands = self._fault.results
         warnings = [*self._warnings, *report.warnings]
-        if self._plan.fault and (unrecovered := self._unrecovered()):
+        if self._options.fault and (unrecovered := self._unrecovered()):
             warnings.append(unrecovered)
         report = replace(report, warnings=warnings, started_at=self._started_at, commands=commands)
         # Check for an effect only if the operator's fault command has run, and succeeded.
@@ -191,19 +198,19 @@ class Drill:
             return report
         # A fault may hit only one pool, so an effect on any kind of traffic is enough.
         effects_elsewhere = (
-            other_group.named(effect)
+            other_group.with_traffic_name(effect)
             for other_group in self._groups
             if (effect := other_group.recorder.effect())
         )
         return with_effect(report, group.recorder.effect() or next(effects_elsewhere, ""))
 
-    async def _obey_signals(self, task_status: trio.TaskStatus[None]) -> None:
+    async def _cancel_on_signals(self, task_status: trio.TaskStatus[None]) -> None:
         signals = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
         with trio.open_signal_receiver(*signals) as received:
             task_status.started()
             async for _ in received:
                 self._was_stopped = True
-                self._phase.cancel()
+                self._signal_scope.cancel()
 
     async def _open_sessions(self, nursery: trio.Nursery) -> None:
         """Start all sessions, and wait until each is pinned to a backend.
@@ -224,37 +231,41 @@ class Drill:
         self._began_at = trio.current_time()
 
     async def _run_scenario(self) -> None:
-        if self._plan.fault:
+        if self._options.fault:
             await self._run_commands()
             return
 
         # Changes are found by comparing polls, so each node must be polled once before the fault.
-        await until(lambda: self._nodes.were_polled)
-        with trio.move_on_after(self._plan.seconds):
+        await poll_until(lambda: self._nodes.were_polled)
+        with trio.move_on_after(self._options.seconds):
             if self._override is None:
                 await self._disruption()
                 return
             self.recorder.begin_fault(trio.current_time())
             try:
-                await self._override.hold(self._plan.hold_s)
+                await self._override.hold(self._options.hold_s)
             finally:
                 self.recorder.end_fault(trio.current_time())
                 self.problem = self._override.problem
-            await trio.sleep(self._plan.round_s)  # Let each session send one more request.
+            await trio.sleep(
+                self._options.request_interval_s
+            )  # Let each session send one more request.
 
     async def _run_commands(self) -> None:
         """Run `--fault` and `--repair` if the cluster is healthy, and watch it recover."""
-        options = self._plan
+        options = self._options
         # This stays the result if a signal cancels one of the waits before the fault.
         self.problem = "the drill was stopped before its fault"
-        await until(lambda: self._nodes.were_polled)
-        await trio.sleep(options.round_s)  # Let each session send a request without the fault.
+        await poll_until(lambda: self._nodes.were_polled)
+        await trio.sleep(
+            options.request_interval_s
+        )  # Let each session send a request without the fault.
 
         for group in self._groups:
             if failed_checks := [
-                check for check in group.report(self._seconds).checks if not check.passed
+                check for check in group.report(self._elapsed_s).checks if not check.passed
             ]:
-                failure = group.named(failed_checks[0].found)
+                failure = group.with_traffic_name(failed_checks[0].found)
                 self.problem = f"the fault was not caused, as the drill fails without it: {failure}"
                 return
         try:
@@ -274,7 +285,7 @@ class Drill:
             finally:
                 self.problem = self._fault.problem
             # The nodes may need a moment to notice a repair that restarts something.
-            await trio.sleep(options.round_s)
+            await trio.sleep(options.request_interval_s)
             with trio.move_on_after(options.recovery_s):
-                await until(lambda: not self._unrecovered())
-            await trio.sleep(options.round_s)  # Let each session send one more request.
+                await poll_until(lambda: not self._unrecovered())
+            await trio.sleep(options.request_interval_s)  # Let each session send one more request.

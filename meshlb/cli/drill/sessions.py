@@ -25,36 +25,36 @@ import httpx
 import trio
 from trio_websocket import ConnectionRejected
 
-from meshlb.cli.drill.clients import ModelClients
+from meshlb.cli.drill.clients import RealisticClients
 from meshlb.cli.drill.fault import OUTPUT_BYTES_MAX
-from meshlb.cli.drill.nodes import DrillNodes, public
-from meshlb.cli.drill.options import SESSION, DrillOptions, TrafficKind
+from meshlb.cli.drill.nodes import DrillNodes, redact_url
+from meshlb.cli.drill.options import KEY_PLACEHOLDER, DrillOptions, TrafficKind
 from meshlb.cli.drill.report import (
     DrillLoad,
     Report,
-    build,
+    build_report,
     scenario_name,
     with_clients,
     with_rooms,
 )
 from meshlb.cli.drill.rooms import DrilledRoom
-from meshlb.cli.drill.traffic.choice import tls_for, visit_for
-from meshlb.cli.drill.traffic.visit import (
+from meshlb.cli.drill.traffic.attempt import (
     FAILURES,
     DrillSession,
     PingTimeoutError,
     ProbeError,
     SessionResponse,
     WorseResponseError,
-    filled,
-    is_response,
+    is_bad_response,
     reason_of,
+    with_session_key,
 )
+from meshlb.cli.drill.traffic.choice import attempt_function_for, tls_for
 from meshlb.cli.exit_codes import NodeRefusedError, echo
-from meshlb.cli.local_shortcuts import names_without_dns, reached_locally
+from meshlb.cli.local_shortcuts import hosts_file_warnings, local_address_warnings
 from meshlb.errors import first_of
 from meshlb.testbed.clients import RequestPacer
-from meshlb.testbed.judgement import Limits, ReportedPin, SessionRecord, may_clear
+from meshlb.testbed.judgement import Limits, ReportedPin, SessionRecord, may_still_resolve
 
 RETRY_S: Final = 0.25
 """A session's pause after a request has failed for good, at all nodes that it has tried."""
@@ -67,15 +67,15 @@ ERRORS_MAX: Final = 100
 """The most kinds of errors that are counted separately."""
 
 # The sources of a session key other than a cookie. No cookie can have one of these names.
-OWN_KEY: Final = "(key)"
+FROM_SESSION: Final = "(key)"
 """The key that the session has made up, or that `--key-pattern` has found in a response."""
-ADDRESS: Final = "(address)"
+FROM_ADDRESS: Final = "(address)"
 """The session's IP address."""
-USER: Final = "(user)"
+FROM_USER: Final = "(user)"
 """The user who logs in at a forward proxy."""
-CERTIFICATE: Final = "(certificate)"
+FROM_CERTIFICATE: Final = "(certificate)"
 """The fingerprint of the client certificate."""
-SENT: Final = "(sent)"
+FROM_REQUEST: Final = "(sent)"
 """The prefix for a part of the request; one of `DrillOptions.key_templates` follows it."""
 
 NO_PIN: Final = ReportedPin("")
@@ -83,10 +83,10 @@ NO_PIN: Final = ReportedPin("")
 
 
 class WorseStatusError(WorseResponseError):
-    """`SessionRecord.accepts` has rejected a status, and has already counted it as worse."""
+    """`SessionRecord.record_status` has rejected a status, and has already counted it as worse."""
 
 
-async def until(condition: Callable[[], bool]) -> None:
+async def poll_until(condition: Callable[[], bool]) -> None:
     """Poll until `condition` holds."""
     while True:
         if condition():
@@ -96,7 +96,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 def _agreed_backend(pins: list[ReportedPin] | None) -> str:
     """Return the backend that all pins name; "" if they differ, or any of them is not agreed."""
-    backends = {pin.backend if pin.agreed else "" for pin in pins or ()}
+    backends = {pin.backend if pin.is_agreed else "" for pin in pins or ()}
     return backends.pop() if len(backends) == 1 else ""
 
 
@@ -108,44 +108,44 @@ class SessionGroup:
         clients: the realistic clients, which measure how long real users would wait.
     """
 
-    def __init__(self, plan: DrillOptions, nodes: DrillNodes) -> None:
-        self.plan = plan
+    def __init__(self, options: DrillOptions, nodes: DrillNodes) -> None:
+        self.options = options
         self.nodes = nodes
         self.recorder = nodes.recorder
-        self._visit = visit_for(plan)
-        self._has_pins = not plan.no_sticky and bool(plan.pools)
-        self._key_place = OWN_KEY if plan.header else plan.cookie
-        """Where the session key is: the name of a cookie, or a constant such as `OWN_KEY`. If no
-        flag says so, it is empty until `_find_key` has found out.
+        self._attempt = attempt_function_for(options)
+        self._has_pins = not options.no_sticky and bool(options.pools)
+        self._key_source = FROM_SESSION if options.header else options.cookie
+        """Where the session key is: the name of a cookie, or a constant such as `FROM_SESSION`. If
+        no flag says so, it is empty until `_find_key_source` has found out.
         """
-        self._pace = RequestPacer(plan.rate)
-        self.clients = ModelClients(plan, nodes, self._pace)
-        self._fingerprint = tls_for(plan)[1] if plan.client_cert else ""
+        self._pacer = RequestPacer(options.rate)
+        self.clients = RealisticClients(options, nodes, self._pacer)
+        self._fingerprint = tls_for(options)[1] if options.client_cert else ""
         self._records: dict[DrillSession, SessionRecord] = {}
         self._rooms: dict[str, DrilledRoom] = {}
         """The rooms by the name that their sessions share. Without `--room-size`, each session has
         a room of its own.
         """
 
-        sources = cycle(plan.sources or [""])
+        sources = cycle(options.sources or [""])
         room_name = ""
-        for number in range(plan.sessions):
+        for number in range(options.sessions):
             # The first session of a room makes up a name, and the others reuse it.
-            index_in_room = number % (plan.room_size or 1)
+            index_in_room = number % (options.room_size or 1)
             session = DrillSession(
-                plan.header, next(sources), name=room_name if index_in_room else ""
+                options.header, next(sources), name=room_name if index_in_room else ""
             )
             self._records[session] = SessionRecord()
             room_name = session.name
             self._rooms.setdefault(room_name, DrilledRoom(session))
 
-        self._local_warnings = {*reached_locally(plan.hosts)}
+        self._local_warnings = {*local_address_warnings(options.hosts)}
         """The warnings that an address of the site was on this very machine. They are collected
         throughout the drill, because floating addresses move.
         """
-        self._local_check_at = 0.0
-        self._requests = 0
-        self._has_seen_names = False
+        self._next_local_check_at = 0.0
+        self._request_count = 0
+        self._has_seen_backend_name = False
         """Whether any response has named its backend."""
         self._is_ending = False
         self._in_flight: dict[SessionRecord, float] = {}
@@ -158,21 +158,21 @@ class SessionGroup:
 
     def report(self, seconds: float) -> Report:
         """Return the results so far."""
-        options = self.plan
-        report = build(
+        options = self.options
+        report = build_report(
             # A session without a pin has not opened yet.
             [record for record in self._records.values() if record.pin],
             self.nodes.outages,
             Limits(max_gap_s=options.max_gap_s, max_errors=options.max_errors),
             scenario=scenario_name(options.scenario, options.backend, options.fault),
             pool="" if options.destination else ", ".join(options.pools),
-            keeps=self._keeps(),
+            keeps=self._what_is_kept(),
             nodes=len(options.urls),
             seconds=seconds,
-            requests=self._requests,
+            requests=self._request_count,
             errors=dict(self._errors),
             load=DrillLoad(
-                urls=[public(str(url)) for url in options.urls],
+                urls=[redact_url(str(url)) for url in options.urls],
                 kind=options.kind.value,
                 destination=options.destination,
                 websocket=bool(options.websocket),
@@ -181,12 +181,12 @@ class SessionGroup:
             ),
         )
         if options.room_size:
-            report = with_rooms(report, [room.split for room in self._rooms.values()])
-        return with_clients(report, self.clients.waits(), options.max_gap_for)
+            report = with_rooms(report, [room.split_between for room in self._rooms.values()])
+        return with_clients(report, self.clients.worst_waits(), options.max_gap_for)
 
-    def _keeps(self) -> str:
+    def _what_is_kept(self) -> str:
         """Return what the sessions must keep, for `Report.keeps`."""
-        options = self.plan
+        options = self.options
         if options.kind is TrafficKind.VALUES:
             return "values"
         return (
@@ -200,9 +200,9 @@ class SessionGroup:
         """
         now = trio.current_time()
         for record in self._records.values():
-            if record.failing or record in self._in_flight:
-                since, wait_s = record.waited(self._in_flight.get(record, now), now)
-                self.recorder.waited(since, wait_s)
+            if record.is_failing or record in self._in_flight:
+                since, wait_s = record.record_wait(self._in_flight.get(record, now), now)
+                self.recorder.record_wait(since, wait_s)
         return replace(
             self.report(seconds),
             warnings=list(self._warnings()),
@@ -215,11 +215,11 @@ class SessionGroup:
         """Yield warnings about dead addresses, and about what the drill has not really tested."""
         for downtime, advice in self.clients.dead_addresses():
             yield f"{downtime.address} stayed dead for {downtime}. {advice}"
-        urls = [self.plan.site] if self.plan.site else self.plan.urls
-        yield from names_without_dns(url.raw_host.decode() for url in urls)
-        yield from sorted(self._local_warnings.union(reached_locally(self.plan.hosts)))
-        for address in self.plan.unreachable:
-            source = self.plan.first_source or "this machine"
+        urls = [self.options.site] if self.options.site else self.options.urls
+        yield from hosts_file_warnings(url.raw_host.decode() for url in urls)
+        yield from sorted(self._local_warnings.union(local_address_warnings(self.options.hosts)))
+        for address in self.options.unreachable:
+            source = self.options.first_source or "this machine"
             yield (
                 f"the site's address {address} was not tested, as {source} has no route to it;"
                 " repeat the drill from an address that has one"
@@ -232,28 +232,31 @@ class SessionGroup:
                 f"the best response was status {status}, which proves little about the application;"
                 " name one of its pages with --path"
             )
-        if self._key_place == ADDRESS and len({session.address for session in self._records}) == 1:
+        if (
+            self._key_source == FROM_ADDRESS
+            and len({session.address for session in self._records}) == 1
+        ):
             yield (
                 "all sessions came from one address, so they tested one pin; name more addresses of"
                 " this machine with --source"
             )
-        if self.plan.backend_header and not self._has_seen_names:
+        if self.options.backend_header and not self._has_seen_backend_name:
             yield (
-                f"no response had the header {self.plan.backend_header}, so only pins were"
+                f"no response had the header {self.options.backend_header}, so only pins were"
                 " compared; check --backend-header"
             )
-        if self._key_place == USER:
+        if self._key_source == FROM_USER:
             yield "all sessions came from one user, so they tested one pin"
-        if self._key_place == CERTIFICATE:
+        if self._key_source == FROM_CERTIFICATE:
             yield "all sessions had one certificate, so they tested one pin"
-        if self._key_place.startswith(SENT) and SESSION not in self._key_place:
-            yield f"all sessions had one path, so they tested one pin; put {SESSION} into it"
-        if len(self.plan.pools) > 1 and self._has_pins:
+        if self._key_source.startswith(FROM_REQUEST) and KEY_PLACEHOLDER not in self._key_source:
+            yield f"all sessions had one path, so they tested one pin; put {KEY_PLACEHOLDER} into it"
+        if len(self.options.pools) > 1 and self._has_pins:
             # With a traffic split, backends are called POOL/NAME; `first` is a session's first
             # backend.
-            used_pools = {record.first.rpartition("/")[0] for record in records}
+            used_pools = {record.first_backend.rpartition("/")[0] for record in records}
             used_pools |= {record.pin.pool for record in records if record.pin}
-            if unused_pools := [pool for pool in self.plan.pools if pool not in used_pools]:
+            if unused_pools := [pool for pool in self.options.pools if pool not in used_pools]:
                 yield f"no session went to these pools of the split: {', '.join(unused_pools)}"
 
     def end(self) -> None:
@@ -279,9 +282,11 @@ class SessionGroup:
         It may once the drill is ending, and more requests cannot clear a violation.
         """
         # A room that is split between backends may still come together.
-        if not self._is_ending or self._rooms[session.name].split:
+        if not self._is_ending or self._rooms[session.name].split_between:
             return False
-        return not may_clear(self._records[session], self.nodes.outages, trio.current_time())
+        return not may_still_resolve(
+            self._records[session], self.nodes.outages, trio.current_time()
+        )
 
     async def try_nodes(self) -> None:
         """Send the first session to each node, to check that it serves and to find the key.
@@ -290,13 +295,13 @@ class SessionGroup:
             NodeRefusedError: a node does not serve, or no node knows the pin of a session.
         """
         session = next(iter(self._records))
-        for url in self.plan.urls:
+        for url in self.options.urls:
             if failure := await self._send_request(session, url):
                 if isinstance(failure, ProbeError) and (output := failure.output.strip()):
                     echo(f"meshlb: the probe printed:\n{output[-OUTPUT_BYTES_MAX:]}", err=True)
-                raise self._refusal(f"{url}: {reason_of(failure)}")
+                raise self._error(f"{url}: {reason_of(failure)}")
             if self._has_pins:
-                await self._find_key(session, url)
+                await self._find_key_source(session, url)
 
     def start(self, nursery: trio.Nursery) -> None:
         """Start all sessions."""
@@ -310,42 +315,44 @@ class SessionGroup:
             NodeRefusedError: that takes too long.
         """
         # With meshlb's own cookie, a session is pinned only at its second request.
-        with trio.move_on_after(2 * self.plan.round_s + self.plan.settle_timeout_s):
-            await until(lambda: all(record.pin for record in self._records.values()))
+        with trio.move_on_after(
+            2 * self.options.request_interval_s + self.options.settle_timeout_s
+        ):
+            await poll_until(lambda: all(record.pin for record in self._records.values()))
             return
         top_error = "".join(f"; {kind}" for kind, _ in self._errors.most_common(1))
         verb = "agreed on a backend for" if self._has_pins else "served"
-        raise self._refusal(f"the nodes have not {verb} every session in time{top_error}")
+        raise self._error(f"the nodes have not {verb} every session in time{top_error}")
 
-    def _refusal(self, reason: str) -> NodeRefusedError:
-        return NodeRefusedError(self.named(reason))
+    def _error(self, reason: str) -> NodeRefusedError:
+        return NodeRefusedError(self.with_traffic_name(reason))
 
-    def named(self, text: str) -> str:
+    def with_traffic_name(self, text: str) -> str:
         """Prefix `text` with the name that this traffic has in a drill file, if any."""
-        return f"{self.plan.name}: {text}" if self.plan.name else text
+        return f"{self.options.name}: {text}" if self.options.name else text
 
-    async def _find_key(self, session: DrillSession, url: httpx.URL) -> None:
+    async def _find_key_source(self, session: DrillSession, url: httpx.URL) -> None:
         """Find out by which key the nodes have pinned a session that they have just served.
 
-        The result is stored in `_key_place`. Each candidate for the key is looked up at the nodes,
+        The result is stored in `_key_source`. Each candidate for the key is looked up at the nodes,
         again and again, until one has a pin.
 
         Raises:
             NodeRefusedError: no candidate has a pin in time, or several cookies have.
         """
-        options = self.plan
+        options = self.options
         # Groups of candidates, which are tried in order. The first group has all cookies.
-        candidate_groups = [list(session.jar.values), [OWN_KEY]]
-        if options.has_cookies:
-            candidate_groups += [[SENT + template] for template in options.key_templates]
+        candidate_groups = [list(session.jar.values), [FROM_SESSION]]
+        if options.speaks_http:
+            candidate_groups += [[FROM_REQUEST + template] for template in options.key_templates]
         if options.client_cert:
-            candidate_groups.append([CERTIFICATE])
-        if options.sources or not options.has_cookies:
-            candidate_groups.append([ADDRESS])
+            candidate_groups.append([FROM_CERTIFICATE])
+        if options.sources or not options.speaks_http:
+            candidate_groups.append([FROM_ADDRESS])
         if options.destination:  # A forward proxy pins by the user or by the client's address.
-            candidate_groups = [[USER], [ADDRESS]]
-        elif self._key_place:  # A flag, or an earlier call, has determined it.
-            candidate_groups = [[self._key_place]]
+            candidate_groups = [[FROM_USER], [FROM_ADDRESS]]
+        elif self._key_source:  # A flag, or an earlier call, has determined it.
+            candidate_groups = [[self._key_source]]
 
         with trio.move_on_after(options.settle_timeout_s):
             for key_sources in cycle(candidate_groups):
@@ -353,65 +360,71 @@ class SessionGroup:
                 source_by_key = {
                     key: key_source
                     for key_source in reversed(key_sources)
-                    if (key := self._key_at(session, key_source))
-                    and await self.nodes.pins(key, or_cookie=True)
+                    if (key := self._key_from(session, key_source))
+                    and await self.nodes.look_up_pins(key, include_cookies=True)
                 }
                 # With TLS, one key may come in two cookies; only different keys are ambiguous.
                 if len(source_by_key) > 1:
                     names = " or ".join(sorted(source_by_key.values()))
-                    raise self._refusal(f"name the session cookie with --cookie: {names}")
+                    raise self._error(f"name the session cookie with --cookie: {names}")
                 if source_by_key:
-                    (self._key_place,) = source_by_key.values()
+                    (self._key_source,) = source_by_key.values()
                     return
                 await trio.sleep(POLL_S)
 
         advice = f"the pool pins by source-ip, and sees this machine as {session.address}"
         if options.destination:
             advice = "no parent looks the destination up, or use --backend-pattern"
-        elif options.has_cookies:
+        elif options.speaks_http:
             advice = (
                 "the pool pins by a cookie, or use --cookie, --header, --key-pattern, --source or"
-                f" --client-cert, or put {SESSION} where the key belongs in --path or --send"
+                f" --client-cert, or put {KEY_PLACEHOLDER} where the key belongs in --path or --send"
             )
-        raise self._refusal(
+        raise self._error(
             f"{url}: the nodes at --admin have no pin for the test session; check that this URL"
             f" belongs to their cluster and that {advice}. If it is not meant to be sticky, use"
             " --no-sticky"
         )
 
-    def _key_at(self, session: DrillSession, key_source: str) -> str:
+    def _key_from(self, session: DrillSession, key_source: str) -> str:
         """Return a session's key from a cookie or another source; "" if it has none yet."""
-        if key_source in (ADDRESS, USER):
-            client = session.address if key_source == ADDRESS else self.plan.urls[0].username
+        if key_source in (FROM_ADDRESS, FROM_USER):
+            client = (
+                session.address if key_source == FROM_ADDRESS else self.options.urls[0].username
+            )
             # The key of a forward proxy is "CLIENT HOST:PORT"; otherwise there is no destination.
-            return client and f"{client} {self.plan.destination}".rstrip()
-        if key_source == OWN_KEY:
+            return client and f"{client} {self.options.destination}".rstrip()
+        if key_source == FROM_SESSION:
             return session.issued_key or session.name
-        if key_source == CERTIFICATE:
+        if key_source == FROM_CERTIFICATE:
             return self._fingerprint
-        if key_source.startswith(SENT):
-            return filled(key_source.removeprefix(SENT).encode(), session).decode()
+        if key_source.startswith(FROM_REQUEST):
+            return with_session_key(
+                key_source.removeprefix(FROM_REQUEST).encode(), session
+            ).decode()
         return session.jar.values.get(key_source, "")
 
-    def _note_local_addresses(self) -> None:
+    def _check_local_addresses(self) -> None:
         """Check, at most once per request interval, whether this machine has a site's address."""
-        if trio.current_time() >= self._local_check_at:
-            self._local_check_at = trio.current_time() + self.plan.round_s
-            self._local_warnings.update(reached_locally(self.plan.hosts))
+        if trio.current_time() >= self._next_local_check_at:
+            self._next_local_check_at = trio.current_time() + self.options.request_interval_s
+            self._local_warnings.update(local_address_warnings(self.options.hosts))
 
     async def _run_session(self, session: DrillSession) -> None:
         """Send the requests of one session through random nodes, until the drill ends."""
         record = self._records[session]
-        urls = list(self.plan.urls)
+        urls = list(self.options.urls)
         while True:
-            await self._pace.turn()
+            await self._pacer.acquire()
             if self._is_done(session):
                 return
-            self._note_local_addresses()
+            self._check_local_addresses()
 
             # Once service has resumed, time spent waiting for the rate limiter is not part of this
             # session's outage.
-            idle_s = max(0.0, trio.current_time() - self._serving_since) if record.failing else 0.0
+            idle_s = (
+                max(0.0, trio.current_time() - self._serving_since) if record.is_failing else 0.0
+            )
             failing_since = record.failing_since
 
             # Without a response, a session tries the other nodes at once. A single URL is tried
@@ -420,9 +433,9 @@ class SessionGroup:
             candidates = urls if len(urls) > 1 else 2 * urls
             for url in candidates[:ATTEMPTS_MAX]:
                 failure = await self._send_request(
-                    session, url, stay_s=self.plan.round_s, idle_s=idle_s
+                    session, url, keep_open_s=self.options.request_interval_s, idle_s=idle_s
                 )
-                if failure is None or is_response(failure):
+                if failure is None or is_bad_response(failure):
                     break
                 if record.failing_since != failing_since:
                     # A new outage has begun, for example because the session was served and then
@@ -434,47 +447,53 @@ class SessionGroup:
                 await trio.sleep(RETRY_S)
 
     async def _send_request(
-        self, session: DrillSession, url: httpx.URL, *, stay_s: float = 0.0, idle_s: float = 0.0
+        self,
+        session: DrillSession,
+        url: httpx.URL,
+        *,
+        keep_open_s: float = 0.0,
+        idle_s: float = 0.0,
     ) -> BaseException | None:
         """Send one request of a session and record the outcome; return its failure, if any.
 
         Args:
             session: the session that sends the request.
             url: the node to send it to.
-            stay_s: how long a long-lived connection, such as a WebSocket, stays open afterwards.
+            keep_open_s: how long a long-lived connection, such as a WebSocket, stays open
+                afterwards.
             idle_s: the time spent waiting for the rate limiter, which is not part of an outage.
         """
-        self._requests += 1
+        self._request_count += 1
         record = self._records[session]
         failure = None
-        previous_key = self._key_at(session, self._key_place)
+        previous_key = self._key_from(session, self._key_source)
         previous_pin = record.pin
         self._in_flight[record] = sent_at = trio.current_time()
         try:
-            async with self._visit(url, session) as response:
-                self.clients.answered(url)
-                if not record.accepts(response.status):
+            async with self._attempt(url, session) as response:
+                self.clients.on_response(url)
+                if not record.record_status(response.status):
                     raise WorseStatusError(f"status {response.status}")
-                now = self._served(record, idle_s=idle_s)
+                now = self._record_success(record, idle_s=idle_s)
                 if not self._has_pins:
                     # Set the placeholder first. `SessionRecord` ignores the backend's name in a
                     # response that changes the pin, and would thus miss the first name.
-                    record.found_at([NO_PIN], now)
-                pins = await self._pins(session)
-                record.answered(
+                    record.record_pins([NO_PIN], now)
+                pins = await self._look_up_pins(session)
+                record.record_good_response(
                     sent_at,
                     now,
                     pins,
                     answered_by=response.backend,
                     idle_s=idle_s,
-                    has_new_key=self._key_at(session, self._key_place) != previous_key,
+                    has_new_key=self._key_from(session, self._key_source) != previous_key,
                 )
-                record.loss = response.loss
-                self._has_seen_names |= bool(response.backend)
+                record.data_loss = response.loss
+                self._has_seen_backend_name |= bool(response.backend)
                 if previous_pin and record.pin and previous_pin.backend != record.pin.backend:
-                    self.recorder.count("moved", sent_at, now)
+                    self.recorder.record_outcome("moved", sent_at, now)
                 await self._hold_connection(
-                    session, response, _agreed_backend(pins), sent_at, stay_s
+                    session, response, _agreed_backend(pins), sent_at, keep_open_s
                 )
         except* FAILURES as failures:
             failure = first_of(failures)
@@ -483,13 +502,15 @@ class SessionGroup:
             self._rooms[session.name].forget(session)
             # If the request had been served, its open connection has failed only now.
             was_served = self._in_flight.pop(record, None) is None
-            self._failed(record, url, failure, trio.current_time() if was_served else sent_at)
-            if is_response(failure):
+            self._record_failure(
+                record, url, failure, trio.current_time() if was_served else sent_at
+            )
+            if is_bad_response(failure):
                 # A worse response, such as a redirect to the login, may have come from another
                 # backend.
-                pins = await self._pins(session)
-                has_new_key = self._key_at(session, self._key_place) != previous_key
-                record.found_at(pins or (), trio.current_time(), has_new_key=has_new_key)
+                pins = await self._look_up_pins(session)
+                has_new_key = self._key_from(session, self._key_source) != previous_key
+                record.record_pins(pins or (), trio.current_time(), has_new_key=has_new_key)
         return failure
 
     async def _hold_connection(
@@ -507,56 +528,58 @@ class SessionGroup:
         """
         room = self._rooms[session.name]
         backend = response.backend or pinned_backend
-        is_same_backend = room.seen(session, backend, sent_at, trio.current_time())
-        await response.stay(seconds)
-        is_first_in_room = self.plan.room_size and session is room.first
+        is_same_backend = room.record_backend(session, backend, sent_at, trio.current_time())
+        await response.hold_open(seconds)
+        is_first_in_room = self.options.room_size and session is room.first_client
         # Only a connection that is pinged shows that it still reaches its backend.
-        keeps_connection = is_first_in_room and response.pings and seconds
+        keeps_connection = is_first_in_room and response.is_pinged and seconds
         # Keep it only at an agreed backend that has answered this session twice in a row.
         while (
             keeps_connection and pinned_backend and is_same_backend and not self._is_done(session)
         ):
             sent_at = trio.current_time()
-            await response.stay(seconds)
-            room.seen(session, backend, sent_at, trio.current_time())
+            await response.hold_open(seconds)
+            room.record_backend(session, backend, sent_at, trio.current_time())
 
-    async def _pins(self, session: DrillSession) -> list[ReportedPin] | None:
+    async def _look_up_pins(self, session: DrillSession) -> list[ReportedPin] | None:
         """Look up the session's pin at all nodes; return None if no node could be asked."""
         if not self._has_pins:
             return [NO_PIN]
-        key_sources = [self._key_place]
-        if len(self.plan.pools) > 1:  # Pools of a traffic split may call their cookies NAME+POOL.
-            base_name = self._key_place.partition("+")[0]
+        key_sources = [self._key_source]
+        if (
+            len(self.options.pools) > 1
+        ):  # Pools of a traffic split may call their cookies NAME+POOL.
+            base_name = self._key_source.partition("+")[0]
             key_sources += [
                 cookie for cookie in session.jar.values if cookie.partition("+")[0] == base_name
             ]
-        keys = {self._key_at(session, key_source) for key_source in key_sources} - {""}
-        return await self.nodes.pins(*keys) if keys else []
+        keys = {self._key_from(session, key_source) for key_source in key_sources} - {""}
+        return await self.nodes.look_up_pins(*keys) if keys else []
 
-    def _served(self, record: SessionRecord, *, idle_s: float) -> float:
+    def _record_success(self, record: SessionRecord, *, idle_s: float) -> float:
         """Record that a session's request has got a good response; return the current time."""
         sent_at = self._in_flight.pop(record)
         now = trio.current_time()
         self._serving_since = min(self._serving_since, now)
-        self.recorder.served(sent_at, now)
-        since, wait_s = record.waited(sent_at, now, idle_s=idle_s)
-        self.recorder.waited(since, wait_s)
+        self.recorder.record_served(sent_at, now)
+        since, wait_s = record.record_wait(sent_at, now, idle_s=idle_s)
+        self.recorder.record_wait(since, wait_s)
         return now
 
-    def _failed(
+    def _record_failure(
         self, record: SessionRecord, url: httpx.URL, failure: BaseException, since: float
     ) -> None:
         """Record a failed request; `since` is the time at which the session lost service."""
         if isinstance(failure, PingTimeoutError):
             since = failure.sent_at
-        # Count a bad response as worse, unless `SessionRecord.accepts` has already done so.
+        # Count a bad response as worse, unless `SessionRecord.record_status` has already done so.
         if isinstance(failure, ConnectionRejected):
-            record.reject(f"status {failure.status_code} instead of a WebSocket")
-        elif is_response(failure) and not isinstance(failure, WorseStatusError):
-            record.reject(str(failure))
-        record.failed(since)
-        outcome = "worse" if is_response(failure) else "unanswered"
-        self.recorder.count(outcome, since, trio.current_time())
+            record.record_bad_response(f"status {failure.status_code} instead of a WebSocket")
+        elif is_bad_response(failure) and not isinstance(failure, WorseStatusError):
+            record.record_bad_response(str(failure))
+        record.record_failure(since)
+        outcome = "worse" if is_bad_response(failure) else "unanswered"
+        self.recorder.record_outcome(outcome, since, trio.current_time())
         description = f"{url}: {reason_of(failure)}"
         if description in self._errors or len(self._errors) < ERRORS_MAX:
             self._errors[description] += 1

@@ -2,9 +2,10 @@
 
 Times are passed in as readings of one clock, and come out as seconds since the drill started.
 
-A request has one of three outcomes: `served`, `unanswered`, or `worse`, which is a server error or
-a response that is worse than the session's earlier ones. `TimelineRecorder` counts each request
-twice: in its interval (one bar of the chart), and in its phase (before, during or after the fault).
+A request has one of three outcomes: `record_served`, `unanswered`, or `worse`, which is a server
+error or a response that is worse than the session's earlier ones. `TimelineRecorder` counts each
+request twice: in its interval (one bar of the chart), and in its phase (before, during or after the
+fault).
 """
 
 import math
@@ -44,7 +45,7 @@ STATES: Final = (
 """The states of nodes and backends, from best to worst. Where nodes disagree, the worst counts."""
 HEALTHY: Final = ("alive", "up")
 
-WORDING: Final = {
+EVENT_SENTENCES: Final = {
     "member": "{name} is {state}",
     "node": "{name} is {state}",
     "backend": "backend {name} is {state}",
@@ -86,7 +87,7 @@ class DrillEvent:
     seen_by: str
     """The node that has reported the change; empty if the drill has seen it itself."""
     kind: str
-    """A key of `WORDING`."""
+    """A key of `EVENT_SENTENCES`."""
     name: str
     state: str
 
@@ -100,7 +101,7 @@ class DrillEvent:
         if self.state == "left":
             return f"{self.name} has left"
         state = "in maintenance" if self.state == "maintenance" else self.state
-        return WORDING[self.kind].format(name=self.name, state=state)
+        return EVENT_SENTENCES[self.kind].format(name=self.name, state=state)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,13 +144,13 @@ class RequestTally:
         """The number of served requests for each latency, rounded to two significant digits."""
         self.longest_wait_s = 0.0
 
-    def absorb(self, other: "RequestTally") -> None:
+    def merge(self, other: "RequestTally") -> None:
         """Add the requests of `other`."""
         self.outcomes += other.outcomes
         self.latencies_s += other.latencies_s
         self.longest_wait_s = max(self.longest_wait_s, other.longest_wait_s)
 
-    def latency_s(self, percent: float) -> float | None:
+    def percentile_s(self, percent: float) -> float | None:
         """Return a percentile by the nearest rank; None if no request was served."""
         latencies = sorted(self.latencies_s)
         cumulative_counts = accumulate(self.latencies_s[value] for value in latencies)
@@ -170,8 +171,8 @@ class RequestTally:
             unanswered=self.outcomes["unanswered"],
             worse=self.outcomes["worse"],
             moved=self.outcomes["moved"],
-            p50_s=self.latency_s(50),
-            p99_s=self.latency_s(99),
+            p50_s=self.percentile_s(50),
+            p99_s=self.percentile_s(99),
             longest_wait_s=round(self.longest_wait_s, 3),
         )
 
@@ -220,21 +221,21 @@ class TimelineRecorder:
         self._events_left_out = 0
         self._first_effect = ""
         """The first bad event during the fault, as a sentence."""
-        self._reported: dict[str, Mapping[Subject, str]] = {}
+        self._latest_reports: dict[str, Mapping[Subject, str]] = {}
         """The latest report of each node."""
-        self._silent: set[str] = set()
+        self._silent_nodes: set[str] = set()
         """The nodes whose admin API has stopped answering."""
-        self._worst: dict[Subject, str] = {}
+        self._worst_states: dict[Subject, str] = {}
         """The current state of each node and backend: the worst that any node reports."""
         self._worst_before_fault: dict[Subject, str] = {}
         self._changes: dict[Subject, list[StateChange]] = defaultdict(list)
-        """The history of `_worst`."""
-        self._branches: list[TimelineRecorder] = []
+        """The history of `_worst_states`."""
+        self._children: list[TimelineRecorder] = []
 
-    def branch(self) -> "TimelineRecorder":
+    def new_child(self) -> "TimelineRecorder":
         """Return a recorder for one kind of traffic, which shares this one's start and fault."""
-        self._branches.append(TimelineRecorder(self._started_at))
-        return self._branches[-1]
+        self._children.append(TimelineRecorder(self._started_at))
+        return self._children[-1]
 
     def since_start(self, now: float) -> float:
         """Convert a clock reading to seconds since the drill started."""
@@ -243,28 +244,28 @@ class TimelineRecorder:
     def begin_fault(self, now: float) -> None:
         """Record that the drill causes its fault now."""
         self._fault_from_s = self.since_start(now)
-        self._worst_before_fault = dict(self._worst)
-        for child in self._branches:
+        self._worst_before_fault = dict(self._worst_states)
+        for child in self._children:
             child.begin_fault(now)
 
     def end_fault(self, now: float) -> None:
         """Record that the drill begins to undo its fault now."""
         self.fault_until_s = self.since_start(now)
-        for child in self._branches:
+        for child in self._children:
             child.end_fault(now)
 
-    def served(self, sent_at: float, now: float) -> None:
+    def record_served(self, sent_at: float, now: float) -> None:
         """Record a good response."""
         for tally in self._interval(now), self._phases[self._phase(sent_at, now)]:
             # Rounding keeps the number of distinct latencies small.
             tally.latencies_s[float(f"{now - sent_at:.2g}")] += 1
 
-    def count(self, outcome: str, sent_at: float, now: float) -> None:
+    def record_outcome(self, outcome: str, sent_at: float, now: float) -> None:
         """Record a request that was `unanswered` or `worse`, or whose session has `moved`."""
         for tally in self._interval(now), self._phases[self._phase(sent_at, now)]:
             tally.outcomes[outcome] += 1
 
-    def waited(self, since: float, wait_s: float) -> None:
+    def record_wait(self, since: float, wait_s: float) -> None:
         """Record that a session has waited `wait_s` for a good response, from the time `since`."""
         for tally in self._interval(since), self._phases[self._phase(since, since + wait_s)]:
             tally.longest_wait_s = max(tally.longest_wait_s, wait_s)
@@ -275,7 +276,7 @@ class TimelineRecorder:
         # If the drill has outlasted the intervals, merge them in pairs.
         while at_s >= INTERVALS_MAX * self._interval_s:
             for first, second in zip(self._intervals[::2], self._intervals[1::2], strict=False):
-                first.absorb(second)
+                first.merge(second)
             self._intervals = self._intervals[::2]
             self._interval_s *= 2
         index = int(at_s / self._interval_s)
@@ -288,12 +289,12 @@ class TimelineRecorder:
             return "before"
         return "during" if self.since_start(since) < self.fault_until_s else "after"
 
-    def reported(self, node: str, states: Mapping[Subject, str], now: float) -> None:
+    def record_states(self, node: str, states: Mapping[Subject, str], now: float) -> None:
         """Record a node's `states_reported`; each change since its last report is an event."""
         # A node's first report is compared with itself, so it causes no events.
-        previous = dict(self._reported.get(node, states))
-        if node in self._silent:
-            self._silent.remove(node)
+        previous = dict(self._latest_reports.get(node, states))
+        if node in self._silent_nodes:
+            self._silent_nodes.remove(node)
             previous["node", node] = "silent"
         if previous["process", node] != states["process", node]:
             # A new process has of course read its configuration and started its workers, so those
@@ -302,7 +303,7 @@ class TimelineRecorder:
 
         # A backend that the node no longer lists has been removed.
         removed = {subject: "removed" for subject in previous if subject[0] == "backend"}
-        self._reported[node] = states = {**removed, **states}
+        self._latest_reports[node] = states = {**removed, **states}
         for (kind, name), state in states.items():
             # The process of a member that has just joined is not a restart.
             is_new_member = kind == "process" and (kind, name) not in previous
@@ -310,23 +311,23 @@ class TimelineRecorder:
                 self._add_event(node, kind, name, state, now)
         self._update_worst(now)
 
-    def silent(self, node: str, asked_at: float, now: float) -> None:
-        """Record that a node has not answered the poll that was sent at `asked_at`.
+    def record_silence(self, node: str, polled_at: float, now: float) -> None:
+        """Record that a node has not answered the poll that was sent at `polled_at`.
 
         This is ignored for a node that has never answered, or is already known to be silent.
         """
-        if node in self._reported and node not in self._silent:
-            self._silent.add(node)
-            since = asked_at
-            if self._phase(asked_at, now) == "during":
+        if node in self._latest_reports and node not in self._silent_nodes:
+            self._silent_nodes.add(node)
+            since = polled_at
+            if self._phase(polled_at, now) == "during":
                 # The poll may have been sent before the fault; date the event within the fault.
-                since = max(asked_at, self._started_at + self._fault_from_s + 0.001)
+                since = max(polled_at, self._started_at + self._fault_from_s + 0.001)
             self._add_event("", "node", node, "silent", since)
             self._update_worst(since)
 
     def _add_event(self, seen_by: str, kind: str, name: str, state: str, now: float) -> None:
         # Hide the values that only serve to detect a change, such as a process id.
-        state = state if "{state}" in WORDING[kind] else "changed"
+        state = state if "{state}" in EVENT_SENTENCES[kind] else "changed"
         at_s = self.since_start(now)
         event = DrillEvent(at_s=at_s, seen_by=seen_by, kind=kind, name=name, state=state)
         if self._phase(now, now) == "during" and state not in HEALTHY:
@@ -338,10 +339,10 @@ class TimelineRecorder:
 
     def _update_worst(self, now: float) -> None:
         """Recompute the worst reported state of each node and backend, and record changes."""
-        worst = dict.fromkeys(self._worst, "unknown")
-        for node, states in self._reported.items():
+        worst = dict.fromkeys(self._worst_states, "unknown")
+        for node, states in self._latest_reports.items():
             # The last report of a silent node is stale, so only its silence counts.
-            current = {("node", node): "silent"} if node in self._silent else states
+            current = {("node", node): "silent"} if node in self._silent_nodes else states
             for (kind, name), state in current.items():
                 subject = ("node" if kind == "member" else kind, name)
                 if subject[0] in ("node", "backend") and state in STATES:
@@ -349,12 +350,12 @@ class TimelineRecorder:
 
         for subject, state in worst.items():
             changes = self._changes[subject]
-            if state != self._worst.get(subject) and len(changes) < EVENTS_MAX:
+            if state != self._worst_states.get(subject) and len(changes) < EVENTS_MAX:
                 # A silence is dated from the unanswered poll, which may precede the last change.
                 # Keep the changes in order.
                 at_s = max([self.since_start(now), *(change.at_s for change in changes[-1:])])
                 changes.append(StateChange(at_s, state))
-        self._worst = worst
+        self._worst_states = worst
 
     def effect(self) -> str:
         """Return the first sign that the fault has reached the cluster; empty if there is none."""
@@ -367,7 +368,7 @@ class TimelineRecorder:
         if during.outcomes["moved"]:
             return "sessions moved to another backend"
 
-        slow_threshold_s = 2 * (before.latency_s(100) or 0.0) + SLOWER_BY_S
+        slow_threshold_s = 2 * (before.percentile_s(100) or 0.0) + SLOWER_BY_S
         slow_responses = sum(
             count for latency_s, count in during.latencies_s.items() if latency_s > slow_threshold_s
         )
@@ -380,9 +381,9 @@ class TimelineRecorder:
     def unrecovered(self) -> list[str]:
         """Describe each node and backend that was healthy before the fault, and is not now."""
         return [
-            f"{kind} {name} is {self._worst[kind, name]}"
+            f"{kind} {name} is {self._worst_states[kind, name]}"
             for (kind, name), state in self._worst_before_fault.items()
-            if state in HEALTHY and self._worst[kind, name] not in HEALTHY
+            if state in HEALTHY and self._worst_states[kind, name] not in HEALTHY
         ]
 
     def timeline(self, now: float) -> Timeline:

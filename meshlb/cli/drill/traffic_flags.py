@@ -18,7 +18,7 @@ from meshlb.files.foreign_paths import open_to_read
 from meshlb.text.host_port import in_ascii
 from meshlb.text.saved_files import text_of
 
-FOLDER: Final = "meshlb.drill.folder"
+FOLDER_KEY: Final = "meshlb.drill.folder"
 """The key in click's `Context.meta` for the drill file's folder, the base of relative paths."""
 
 SESSIONS_MAX: Final = 1_000
@@ -46,7 +46,7 @@ def shell_command(ctx: click.Context, param: click.Parameter, value: str | None)
     return value or ""
 
 
-def content_of(path: Path, opener: Callable[[Path], BinaryIO] = open_to_read) -> bytes:
+def read_file_bytes(path: Path, opener: Callable[[Path], BinaryIO] = open_to_read) -> bytes:
     """Return the bytes of a file, or raise `click.BadParameter`."""
     try:
         with opener(path) as file:
@@ -58,12 +58,12 @@ def content_of(path: Path, opener: Callable[[Path], BinaryIO] = open_to_read) ->
     return content
 
 
-def _bytes(ctx: click.Context, param: click.Parameter, value: str | None) -> bytes:
+def _parse_bytes(ctx: click.Context, param: click.Parameter, value: str | None) -> bytes:
     """Parse bytes: the content of a file for `@FILE`, or else text with backslash escapes."""
     if value is None:
         return b""
     if value.startswith("@"):
-        content = content_of(Path(ctx.meta.get(FOLDER, ""), value[1:]))
+        content = read_file_bytes(Path(ctx.meta.get(FOLDER_KEY, ""), value[1:]))
     else:
         content = re.sub(
             rb"\\(?:x([0-9a-fA-F]{2})|([rnt\\]))",
@@ -75,7 +75,7 @@ def _bytes(ctx: click.Context, param: click.Parameter, value: str | None) -> byt
     return content
 
 
-def _pattern(
+def _parse_pattern(
     ctx: click.Context, param: click.Parameter, value: str | None
 ) -> re.Pattern[bytes] | None:
     try:
@@ -84,19 +84,19 @@ def _pattern(
         raise click.BadParameter(f"expected a regular expression: {error}") from None
 
 
-def _token(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+def _check_token(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
     if value and not re.fullmatch(TOKEN, value):
         raise click.BadParameter("expected one word, without spaces or a colon")
     return value or ""
 
 
-def _path(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+def _check_path(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
     if value and not value.isprintable():
         raise click.BadParameter("expected a path of printable characters")
     return value or ""
 
 
-def _fields(
+def _parse_headers(
     ctx: click.Context, param: click.Parameter, value: Sequence[str]
 ) -> list[tuple[str, str]]:
     """Parse the values of `--field` into pairs of a header's name and value."""
@@ -111,7 +111,7 @@ def _fields(
     return fields
 
 
-def _sources(ctx: click.Context, param: click.Parameter, value: Sequence[str]) -> list[str]:
+def _parse_sources(ctx: click.Context, param: click.Parameter, value: Sequence[str]) -> list[str]:
     """Expand the values of `--source` to single addresses, which must be this machine's."""
     try:
         networks = [ipaddress.ip_network(text) for text in value]
@@ -128,10 +128,10 @@ def _sources(ctx: click.Context, param: click.Parameter, value: Sequence[str]) -
     return addresses
 
 
-def _password(ctx: click.Context, param: click.Parameter, value: Path | None) -> str:
+def _read_password(ctx: click.Context, param: click.Parameter, value: Path | None) -> str:
     """Read the password from the file of `--password-file`; "" without that flag."""
     try:
-        return "" if value is None else text_of(value, content_of(value)).strip()
+        return "" if value is None else text_of(value, read_file_bytes(value)).strip()
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -146,7 +146,7 @@ FLAGS: Final = (
     click.option(
         "--websocket",
         metavar="PATH",
-        callback=_path,
+        callback=_check_path,
         help="Open WebSockets to PATH instead of sending HTTP requests.",
     ),
     click.option(
@@ -157,7 +157,10 @@ FLAGS: Final = (
         help="The host name to send if --url has IP addresses; certificates must match it.",
     ),
     click.option(
-        "--path", metavar="PATH", callback=_path, help="The path to request if --url has none."
+        "--path",
+        metavar="PATH",
+        callback=_check_path,
+        help="The path to request if --url has none.",
     ),
     click.option(
         "--cookie",
@@ -166,7 +169,10 @@ FLAGS: Final = (
         help="The cookie that identifies a session. Default: the one that the pool pins by.",
     ),
     click.option(
-        "--header", metavar="NAME", callback=_token, help="The header that identifies a session."
+        "--header",
+        metavar="NAME",
+        callback=_check_token,
+        help="The header that identifies a session.",
     ),
     click.option(
         "--backend-header",
@@ -177,7 +183,7 @@ FLAGS: Final = (
     click.option(
         "--send",
         metavar="BYTES",
-        callback=_bytes,
+        callback=_parse_bytes,
         help=r"The body, message or datagram to send: text with \r, \n and \xFF, or @FILE."
         " {session} stands for the session's key."
         " It also does in --path and --field.",
@@ -185,16 +191,16 @@ FLAGS: Final = (
     click.option(
         "--send-first",
         metavar="BYTES",
-        callback=_bytes,
+        callback=_parse_bytes,
         help="What a session sends instead the first time, such as a login.",
     ),
     click.option(
-        "--expect", metavar="BYTES", callback=_bytes, help="What a good response contains."
+        "--expect", metavar="BYTES", callback=_parse_bytes, help="What a good response contains."
     ),
     click.option(
         "--backend-pattern",
         metavar="REGEX",
-        callback=_pattern,
+        callback=_parse_pattern,
         help="Finds the backend's name in a response; the drill checks it too."
         " The first group is the name. Over TCP, also match what follows it, as a response may"
         " arrive in pieces.",
@@ -202,24 +208,24 @@ FLAGS: Final = (
     click.option(
         "--key-pattern",
         metavar="REGEX",
-        callback=_pattern,
+        callback=_parse_pattern,
         help="Finds the session key that a response issues.",
     ),
     click.option(
-        "--method", metavar="NAME", callback=_token, help="Default: GET, or POST with --send."
+        "--method", metavar="NAME", callback=_check_token, help="Default: GET, or POST with --send."
     ),
     click.option(
         "--field",
         "fields",
         metavar="'NAME: VALUE'",
         multiple=True,
-        callback=_fields,
+        callback=_parse_headers,
         help="A header to send; repeat it for more.",
     ),
     click.option(
         "--socket-io",
         metavar="PATH",
-        callback=_path,
+        callback=_check_path,
         help="Connect to Socket.IO at PATH, which is usually /socket.io."
         " --send '42[\"ping\"]' emits an event, and --send-first is the packet that connects.",
     ),
@@ -249,7 +255,7 @@ FLAGS: Final = (
         "sources",
         metavar="ADDRESS",
         multiple=True,
-        callback=_sources,
+        callback=_parse_sources,
         help="An address or network of this machine for sessions to come from; repeat it for more.",
     ),
     click.option(
@@ -276,7 +282,7 @@ FLAGS: Final = (
         "--password-file",
         "password",
         type=click.Path(dir_okay=False, path_type=Path),
-        callback=_password,
+        callback=_read_password,
         help="The file with the password of the Redis port, or of the user in --url.",
     ),
 )

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from meshlb import native
 from meshlb.cli.inspect import health
-from meshlb.cli.setup.new_node import is_service
+from meshlb.cli.setup.new_node import has_systemd_unit
 from meshlb.config import Settings, advice
 from meshlb.config.certificates import register
 from meshlb.config.certificates.dates import Lifetime, utc_now
@@ -31,23 +31,23 @@ from meshlb.model import Address
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.machine_limits import measure
 from meshlb.monitoring.findings.finding import WARNING, Finding, Wording
-from meshlb.monitoring.rules.certificates import of_certificates
+from meshlb.monitoring.rules.certificates import certificate_findings
 from meshlb.monitoring.rules.evidence import Evidence
-from meshlb.monitoring.rules.members import of_clocks
-from meshlb.monitoring.rules.outlook import as_for_doctor, of_near_limit
+from meshlb.monitoring.rules.members import clock_findings
+from meshlb.monitoring.rules.outlook import near_limit_finding, with_doctor_margin
 from meshlb.net.sockets.tcp import describe
 from meshlb.net.tls import openssl
 from meshlb.text.host_port import split_port
-from meshlb.text.name_lists import some
+from meshlb.text.name_lists import shortened_list
 from meshlb.views import KeyView, MemberView, StatusView
 
-OTHER_FILES: Final = 1_000
+RESERVED_DESCRIPTORS: Final = 1_000
 """The file descriptors that a node needs in addition to those for its clients."""
 
 SLOW_FLUSH_S: Final = 0.02
 """The time above which a flush is reported; session writes wait for a majority of disks."""
 
-FLUSHES: Final = 5
+FLUSH_SAMPLES: Final = 5
 """The number of test writes whose median is taken."""
 
 REMEDIES: Final = {
@@ -57,15 +57,15 @@ REMEDIES: Final = {
 }
 """The remedies for some kinds of findings; the manual has the others."""
 
-ALSO_IF_MUTED: Final = frozenset(("backends_down", "limits_reached", "majority"))
+KINDS_REPORTED_IF_MUTED: Final = frozenset(("backends_down", "limits_reached", "majority"))
 """The kinds reported for this node even if muted, because scripts rely on the exit code."""
 
-ADVICE: Final = "advice"
+ADVICE_KIND: Final = "advice"
 """The kind of the findings that only this command makes. Their `detail` is their remedy."""
 
-CONNECT_S: Final = 2.0
+CONNECT_TIMEOUT_S: Final = 2.0
 
-CLOCK_OFF_S: Final = 2.0
+CLOCK_SKEW_LIMIT_S: Final = 2.0
 """The clock difference between members that is reported; synchronised clocks differ far less."""
 
 _UNSYNCHRONISED: Final = 5
@@ -74,11 +74,11 @@ _UNSYNCHRONISED: Final = 5
 _TIMEX_BYTES: Final = 256
 """A size that is larger than the `struct timex` which adjtimex takes."""
 
-IN_MEMORY: Final = frozenset({"tmpfs", "ramfs"})
-REMOTE: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "fuse.sshfs", "9p"})
+MEMORY_FILE_SYSTEMS: Final = frozenset({"tmpfs", "ramfs"})
+NETWORK_FILE_SYSTEMS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "fuse.sshfs", "9p"})
 
 
-class NodeAnswers(NamedTuple):
+class NodeResponses(NamedTuple):
     """The responses of the running node's admin API; all are empty if no node runs."""
 
     status: StatusView = decode(StatusView, {})
@@ -87,25 +87,25 @@ class NodeAnswers(NamedTuple):
     keys: Sequence[KeyView] = ()
 
 
-def findings(settings: Settings, config: Path, responses: NodeAnswers) -> Iterator[Finding]:
+def run_all_checks(settings: Settings, config: Path, responses: NodeResponses) -> Iterator[Finding]:
     """Yield the findings of all checks."""
-    yield from reported(responses)
-    yield from by_rules(settings, responses)
-    yield from compiled_part(responses.status)
-    yield from hidden_openssl(settings, responses.status)
-    yield from libraries(settings)
+    yield from findings_from_node(responses)
+    yield from check_monitoring_rules(settings, responses)
+    yield from check_c_extension(responses.status)
+    yield from check_openssl_access(settings, responses.status)
+    yield from check_compression_libraries(settings)
     for warning in (*advice.warnings(settings), *advice.exposed_secrets(settings, config)):
-        yield problem(warning, "change the configuration, then run `meshlb reload`")
+        yield doctor_finding(warning, "change the configuration, then run `meshlb reload`")
     for warning in advice.refused_certificates(settings):
-        yield problem(warning, "replace the file, then run `meshlb reload`")
+        yield doctor_finding(warning, "replace the file, then run `meshlb reload`")
 
     # If a service is not running, the limit of this process says nothing about its limit.
-    if responses.status.pid or not is_service(config):
-        yield from open_files(settings, responses.status.pid or None)
+    if responses.status.pid or not has_systemd_unit(config):
+        yield from check_open_file_limit(settings, responses.status.pid or None)
     if settings.node.data_dir is not None:
-        yield from disk(settings.node.data_dir)
-    yield from clock()
-    yield from secrets(settings, config, responses.keys)
+        yield from check_disk(settings.node.data_dir)
+    yield from check_clock()
+    yield from check_rotated_secret(settings, config, responses.keys)
 
     # If the node has peers and all voters are alive, an unreachable `join` address is just that of
     # a former machine. `[""]` makes the test fail if no voters are known.
@@ -118,19 +118,19 @@ def findings(settings: Settings, config: Path, responses: NodeAnswers) -> Iterat
     if responses.status.cost_of_leaving and any(
         member.state == "dead" for member in responses.members
     ):
-        yield problem(
+        yield doctor_finding(
             responses.status.cost_of_leaving, "start the dead members; see `meshlb members`"
         )
 
 
-def problem(description: str, remedy: str) -> Finding:
+def doctor_finding(description: str, remedy: str) -> Finding:
     """Return a finding that only `meshlb doctor` makes, with its remedy."""
-    return Finding(WARNING, ADVICE, Wording(description, remedy))
+    return Finding(WARNING, ADVICE_KIND, Wording(description, remedy))
 
 
-def described(finding: Finding, status: StatusView) -> dict[str, str]:
+def describe_finding(finding: Finding, status: StatusView) -> dict[str, str]:
     """Return what is wrong, and what to do about it."""
-    if finding.kind == ADVICE:
+    if finding.kind == ADVICE_KIND:
         return {"trouble": finding.text, "remedy": finding.detail}
     return {
         "trouble": "; ".join(line.plain for line in health.finding_lines(finding, status)),
@@ -138,7 +138,7 @@ def described(finding: Finding, status: StatusView) -> dict[str, str]:
     }
 
 
-def reported(responses: NodeAnswers) -> Iterator[Finding]:
+def findings_from_node(responses: NodeResponses) -> Iterator[Finding]:
     """Yield the cluster's findings, and the faults in this node's status that raise no alarm."""
     status = responses.status
 
@@ -146,14 +146,14 @@ def reported(responses: NodeAnswers) -> Iterator[Finding]:
         return not finding.incident.nodes or status.node in finding.incident.nodes
 
     for message in status.unserved:
-        yield problem(message, "see `meshlb status`, and the log of the node")
+        yield doctor_finding(message, "see `meshlb status`, and the log of the node")
     for message in status.unserved_pools.values():
-        yield problem(message, "see `meshlb pools`, and start or fix its backends")
+        yield doctor_finding(message, "see `meshlb pools`, and start or fix its backends")
 
     muted = (
         finding
-        for finding in health.muted(status)
-        if finding.kind in ALSO_IF_MUTED and concerns_this_node(finding)
+        for finding in health.muted_findings(status)
+        if finding.kind in KINDS_REPORTED_IF_MUTED and concerns_this_node(finding)
     )
     # "not_ready" is no fault: it means that a node is starting, stopping or drained.
     relevant = [finding for finding in (*responses.findings, *muted) if finding.kind != "not_ready"]
@@ -169,21 +169,21 @@ def reported(responses: NodeAnswers) -> Iterator[Finding]:
     }
     for pool, backend_names in status.backends_down.items():
         if pool not in reported_pools:
-            description = f"pool {pool} has backends that are down: {some(backend_names)}"
-            yield problem(description, REMEDIES["backends_down"])
+            description = f"pool {pool} has backends that are down: {shortened_list(backend_names)}"
+            yield doctor_finding(description, REMEDIES["backends_down"])
 
 
-def by_rules(settings: Settings, responses: NodeAnswers) -> Iterator[Finding]:
+def check_monitoring_rules(settings: Settings, responses: NodeResponses) -> Iterator[Finding]:
     """Apply the monitoring rules to this machine; skip findings that the node has reported."""
     # Reading the certificate files gives their lifetimes, and facts about which CAs are trusted.
-    certificate_facts = register.read_facts(settings, register.files_of(settings))
+    certificate_facts = register.read_expiry_facts(settings, register.all_expiring_files(settings))
     now = utc_now()
     evidence = Evidence(
         decode(StatusView, {}),
         responses.members,
         now.timestamp(),
         certificates=[fact for fact in certificate_facts if isinstance(fact, Lifetime)],
-        trust=list(
+        trust_warnings=list(
             trust_warnings(
                 (fact for fact in certificate_facts if not isinstance(fact, Lifetime)), now
             )
@@ -191,15 +191,15 @@ def by_rules(settings: Settings, responses: NodeAnswers) -> Iterator[Finding]:
     )
 
     # Measure how full the disk of `data_dir` and the kernel's conntrack table are.
-    usages = measure(map(_existing, filter(None, [settings.node.data_dir])), [])
+    usages = measure(map(_nearest_existing_folder, filter(None, [settings.node.data_dir])), [])
     near_limit_findings = (
-        of_near_limit(usage) for usage in map(as_for_doctor, usages) if usage.is_near()
+        near_limit_finding(usage) for usage in map(with_doctor_margin, usages) if usage.is_near()
     )
 
     reported_ids = {finding.id for finding in responses.findings}
     for finding in (
-        *of_certificates(evidence),
-        *of_clocks(evidence, CLOCK_OFF_S),
+        *certificate_findings(evidence),
+        *clock_findings(evidence, CLOCK_SKEW_LIMIT_S),
         *near_limit_findings,
     ):
         # A finding with `after_s` only counts once it has persisted, which one check cannot show.
@@ -207,20 +207,20 @@ def by_rules(settings: Settings, responses: NodeAnswers) -> Iterator[Finding]:
             yield finding
 
 
-def compiled_part(status: StatusView) -> Iterator[Finding]:
+def check_c_extension(status: StatusView) -> Iterator[Finding]:
     """Report a node that runs, or would run, without the C extension (the compiled part)."""
     cost = "so requests take about twice the CPU"
     if not native.is_installed():
-        yield problem(f"the compiled part is not installed, {cost}", native.HOW_TO_COMPILE)
+        yield doctor_finding(f"the compiled part is not installed, {cost}", native.HOW_TO_COMPILE)
     elif native.is_compiled() and not (status.compiled or status.lacks("compiled")):
-        yield problem(
+        yield doctor_finding(
             f"the node does not use the compiled part, {cost}",
             "run `meshlb upgrade`; if the node's environment has MESHLB_NATIVE=0, remove that and"
             " restart it",
         )
 
 
-def hidden_openssl(settings: Settings, status: StatusView) -> Iterator[Finding]:
+def check_openssl_access(settings: Settings, status: StatusView) -> Iterator[Finding]:
     """Report a node with TLS whose Python does not let it call OpenSSL's functions.
 
     If no node runs, or it is of release 0.2 and does not report this, examine this command's
@@ -236,29 +236,31 @@ def hidden_openssl(settings: Settings, status: StatusView) -> Iterator[Finding]:
     cost = "requests over TLS are not handled in C and take three to five times the CPU"
     if serves_tls:
         cost += ", and TLS sessions resume only where they began"
-    yield problem(
+    yield doctor_finding(
         f"{python} hides OpenSSL's functions, so {cost} ({reason})",
         "install meshlb with a Python that uses the system's OpenSSL 3, such as Debian's"
         " /usr/bin/python3 (with uv: `--python /usr/bin/python3`), then restart the node",
     )
 
 
-def libraries(settings: Settings) -> Iterator[Finding]:
+def check_compression_libraries(settings: Settings) -> Iterator[Finding]:
     """Report missing compression libraries, without which `compress` takes more CPU."""
     missing = [name for name in ("zstandard", "isal") if find_spec(name) is None]
     if missing and any(listener.compress for listener in settings.listeners):
-        yield problem(
+        yield doctor_finding(
             f"`compress` takes more CPU than necessary without {' and '.join(missing)}",
             f"run `pip install {' '.join(missing)}`, then `meshlb upgrade`",
         )
 
 
-def open_files(
+def check_open_file_limit(
     settings: Settings, pid: int | None, proc: Path = Path("/proc")
 ) -> Iterator[Finding]:
     """Report if the node `pid`, or else this process, may not open enough files."""
     # Each client needs a descriptor for itself, and one for its backend connection.
-    needed = OTHER_FILES + 2 * sum(listener.max_connections for listener in settings.listeners)
+    needed = RESERVED_DESCRIPTORS + 2 * sum(
+        listener.max_connections for listener in settings.listeners
+    )
     allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # The hard limit.
     with contextlib.suppress(OSError, ValueError, IndexError):
         for line in (proc / str(pid) / "limits").read_text().splitlines():
@@ -266,45 +268,45 @@ def open_files(
                 hard_limit = line.split()[4]
                 allowed = resource.RLIM_INFINITY if hard_limit == "unlimited" else int(hard_limit)
     if 0 <= allowed < needed:  # RLIM_INFINITY is negative.
-        yield problem(
+        yield doctor_finding(
             f"the node may open {allowed:,} files, but needs {needed:,} when all listeners reach"
             " `max_connections`",
             "set LimitNOFILE=1048576 in the systemd unit, or lower `max_connections`",
         )
 
 
-def disk(folder: Path, mounts: Path = Path("/proc/mounts")) -> Iterator[Finding]:
+def check_disk(folder: Path, mounts: Path = Path("/proc/mounts")) -> Iterator[Finding]:
     """Report a data directory that is volatile, remote or slow."""
-    existing_folder = _existing(folder)
-    fs_type = file_system(existing_folder, mounts)
-    if fs_type in IN_MEMORY:
-        yield problem(
+    existing_folder = _nearest_existing_folder(folder)
+    fs_type = file_system_type(existing_folder, mounts)
+    if fs_type in MEMORY_FILE_SYSTEMS:
+        yield doctor_finding(
             f"{folder} is in memory ({fs_type}): a restart of the machine loses it",
             "put `data_dir` on a disk",
         )
-    if fs_type in REMOTE:
-        yield problem(
+    if fs_type in NETWORK_FILE_SYSTEMS:
+        yield doctor_finding(
             f"{folder} is on a network file system ({fs_type}), whose locks are not reliable",
             "put `data_dir` on a local disk",
         )
     with contextlib.suppress(OSError):  # Perhaps only the node's user may write there.
-        flush_time_s = flush_s(existing_folder)
+        flush_time_s = measure_flush_s(existing_folder)
         if flush_time_s > SLOW_FLUSH_S:
-            yield problem(
+            yield doctor_finding(
                 f"the disk of {folder} takes {1_000 * flush_time_s:.0f} ms to flush a write, and"
                 " every write of a session waits for that",
                 'use a faster disk, or set `flush = "second"`',
             )
 
 
-def _existing(folder: Path) -> Path:
+def _nearest_existing_folder(folder: Path) -> Path:
     """Return `folder`, or if that does not exist yet, its nearest ancestor that does."""
     return next(
         candidate for candidate in (folder, *folder.absolute().parents) if candidate.exists()
     )
 
 
-def file_system(path: Path, mounts: Path) -> str:
+def file_system_type(path: Path, mounts: Path) -> str:
     """Return the type of the file system that `path` is on; empty if unknown."""
     best_mount = Path()
     best_type = ""
@@ -320,11 +322,11 @@ def file_system(path: Path, mounts: Path) -> str:
     return best_type
 
 
-def flush_s(folder: Path) -> float:
+def measure_flush_s(folder: Path) -> float:
     """Measure how long a small write takes to reach the disk."""
     durations_s = []
     with tempfile.TemporaryFile(dir=folder) as file:
-        for _ in range(FLUSHES):
+        for _ in range(FLUSH_SAMPLES):
             started_at = time.monotonic()
             file.write(bytes(4_096))
             file.flush()
@@ -333,18 +335,20 @@ def flush_s(folder: Path) -> float:
     return statistics.median(durations_s)
 
 
-def clock() -> Iterator[Finding]:
+def check_clock() -> Iterator[Finding]:
     """Report a clock that is not synchronised; certificates, cookies and logs depend on it."""
     # With a zeroed structure, adjtimex changes nothing, and only returns the clock's state.
     state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))
     if state == _UNSYNCHRONISED:
-        yield problem(
+        yield doctor_finding(
             "the clock of this machine is not synchronised",
             "run `apt install chrony` or `timedatectl set-ntp true`",
         )
 
 
-def secrets(settings: Settings, config: Path, keys: Iterable[KeyView]) -> Iterator[Finding]:
+def check_rotated_secret(
+    settings: Settings, config: Path, keys: Iterable[KeyView]
+) -> Iterator[Finding]:
     """Report if the configuration lacks the secret that the cluster uses since a rotation."""
     from meshlb.wire.seal import key_id_of
 
@@ -353,7 +357,7 @@ def secrets(settings: Settings, config: Path, keys: Iterable[KeyView]) -> Iterat
     if cluster is not None and key_ids_in_use - {
         key_id_of(secret).hex() for secret in cluster.secrets
     }:
-        yield problem(
+        yield doctor_finding(
             f"the cluster's secret was rotated, but the new one is not in"
             f" {cluster.secrets_file or config}: a node that has lost its disk would be refused",
             "add the new secret to that file on every node, or run `meshlb keys rotate secret`",
@@ -367,20 +371,22 @@ def members(settings: Settings) -> Iterator[Finding]:
         return
     own_address = cluster.advertise or cluster.bind
     for seed in cluster.join:
-        for address in places_of(seed):
+        for address in resolve_addresses(seed):
             if address == own_address:
                 continue
             try:
-                socket.create_connection((address.host, address.port), timeout=CONNECT_S).close()
+                socket.create_connection(
+                    (address.host, address.port), timeout=CONNECT_TIMEOUT_S
+                ).close()
             except OSError as error:
-                yield problem(
+                yield doctor_finding(
                     f"{seed}: no member can be reached at {address}: {describe(error)}",
                     f"start that node, open TCP and UDP port {address.port} in the firewall, or"
                     " remove the address from `cluster.join` and from DNS",
                 )
 
 
-def places_of(host_port: object) -> list[Address]:
+def resolve_addresses(host_port: object) -> list[Address]:
     """Resolve a `HOST:PORT`, such as an item of `cluster.join`; return [] if that fails."""
     host, port = split_port(str(host_port))
     try:

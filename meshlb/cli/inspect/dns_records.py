@@ -16,35 +16,42 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Final
 
-from meshlb.cli.inspect.diagnosis import CONNECT_S, NodeAnswers, places_of, problem
-from meshlb.cli.local_shortcuts import names_without_dns, reached_locally
+from meshlb.cli.inspect.diagnosis import (
+    CONNECT_TIMEOUT_S,
+    NodeResponses,
+    doctor_finding,
+    resolve_addresses,
+)
+from meshlb.cli.local_shortcuts import hosts_file_warnings, local_address_warnings
 from meshlb.config import Settings
 from meshlb.model import Address
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.net.addresses.interfaces import Interfaces
 from meshlb.net.sockets.tcp import describe
 from meshlb.text.host_port import split_port
-from meshlb.text.name_lists import some
+from meshlb.text.name_lists import shortened_list
 from meshlb.views import MemberView
 
 PORTS_MAX: Final = 4
 """The most listener ports that are tried at one address, as each attempt may time out."""
 
 
-class RecordCheck:
+class DnsRecordCheck:
     """Checks the DNS records of sites, and appends to `notes` what it cannot verify from here."""
 
-    def __init__(self, settings: Settings, answers: NodeAnswers, notes: list[str]) -> None:
+    def __init__(self, settings: Settings, responses: NodeResponses, notes: list[str]) -> None:
         self._settings = settings
         self._notes = notes
-        self._members = answers.members
-        self._floating = answers.status.addresses
+        self._members = responses.members
+        self._floating_addresses = responses.status.addresses
         # If several members have had an address, the last in this order wins: one that serves.
         ordered_members = sorted(
-            answers.members, key=lambda member: (_serves(member), member.is_self)
+            responses.members, key=lambda member: (_serves_clients(member), member.is_self)
         )
-        self._owners = {host: member for member in ordered_members for host in _hosts_of(member)}
-        self._known = {*self._owners, *self._floating}
+        self._member_by_host = {
+            host: member for member in ordered_members for host in _hosts_of(member)
+        }
+        self._cluster_hosts = {*self._member_by_host, *self._floating_addresses}
 
     def findings(self, sites: Sequence[Address]) -> Iterator[Finding]:
         """Yield a finding for each record where nobody serves, and each node without a record.
@@ -52,28 +59,32 @@ class RecordCheck:
         A site with port 0 is tried at the ports of the listeners.
         """
         if not self._members:
-            yield problem("the DNS records were not checked", "run this on a node that answers")
+            yield doctor_finding(
+                "the DNS records were not checked", "run this on a node that answers"
+            )
             return
 
         recorded_hosts = set[str]()
         unknown_hosts = set[str]()
-        self._notes += names_without_dns(site.host for site in sites)
+        self._notes += hosts_file_warnings(site.host for site in sites)
         for site in sites:
-            hosts = [address.host for address in places_of(site)]
+            hosts = [address.host for address in resolve_addresses(site)]
             if not hosts:
-                yield problem(f"{site.host} does not resolve", "check the name and its DNS records")
+                yield doctor_finding(
+                    f"{site.host} does not resolve", "check the name and its DNS records"
+                )
             with ThreadPoolExecutor() as threads:
-                reasons = threads.map(partial(self._why_dead, port=site.port), hosts)
+                reasons = threads.map(partial(self._why_not_served, port=site.port), hosts)
                 fault_by_host = dict(zip(hosts, reasons, strict=True))
 
             for host, fault in fault_by_host.items():
-                if host not in self._known and (
-                    not fault or self._may_be_outside(host, fault_by_host)
+                if host not in self._cluster_hosts and (
+                    not fault or self._may_be_nat_or_balancer(host, fault_by_host)
                 ):
                     unknown_hosts.add(host)
-                    self._notes.append(_doubt(site.host, host, fault))
+                    self._notes.append(_unknown_address_note(site.host, host, fault))
                 elif fault:
-                    if host in self._floating:
+                    if host in self._floating_addresses:
                         remedy = (
                             "see `meshlb status`, and check that a listener is bound to this"
                             " address"
@@ -81,10 +92,12 @@ class RecordCheck:
                     else:
                         record_type = "AAAA" if ":" in host else "A"
                         remedy = f"remove that {record_type} record, or make a node serve there"
-                    yield problem(
+                    yield doctor_finding(
                         f"{site.host} leads to {host}, where nobody serves: {fault}", remedy
                     )
-            self._notes += reached_locally([host for host in hosts if not fault_by_host[host]])
+            self._notes += local_address_warnings(
+                [host for host in hosts if not fault_by_host[host]]
+            )
             recorded_hosts.update(hosts)
 
         # An unknown address may lead to any node. And for a delegated name, the cluster's own DNS
@@ -97,10 +110,12 @@ class RecordCheck:
         ):
             yield from self._nodes_without_record(recorded_hosts)
 
-    def _why_dead(self, host: str, port: int) -> str:
+    def _why_not_served(self, host: str, port: int) -> str:
         """Return why clients are not served at `host`; empty if they seem to be."""
-        owner = self._owners.get(host)
-        if owner is not None and not _serves(owner):  # A frozen node still accepts connections.
+        owner = self._member_by_host.get(host)
+        if owner is not None and not _serves_clients(
+            owner
+        ):  # A frozen node still accepts connections.
             return f"its member {owner.name} is {'a witness' if owner.witness else 'away'}"
 
         # Try first the ports of the listeners that are bound to `host` or to all addresses.
@@ -114,14 +129,14 @@ class RecordCheck:
         faults = []
         for tried_port in ports_to_try:
             try:
-                socket.create_connection((host, tried_port), CONNECT_S).close()
+                socket.create_connection((host, tried_port), CONNECT_TIMEOUT_S).close()
             except OSError as error:
                 faults.append(f"port {tried_port}: {describe(error)}")
             else:
                 return ""
         return ", ".join(faults)
 
-    def _may_be_outside(self, host: str, records: Collection[str]) -> bool:
+    def _may_be_nat_or_balancer(self, host: str, records: Collection[str]) -> bool:
         """Return whether NAT or a balancer could explain why `host` does not answer.
 
         `host` belongs to no node, and `records` has all addresses of its site.
@@ -129,20 +144,26 @@ class RecordCheck:
         with suppress(OSError), closing(Interfaces()) as interfaces:
             if any(ip_address(host) in local.address.network for local in interfaces.addresses()):
                 return False  # It is in a subnet of this machine, so it should be reachable.
-        if self._known.isdisjoint(records):
+        if self._cluster_hosts.isdisjoint(records):
             return True  # No record names a node, so the whole site may be behind NAT.
 
         # Other records name nodes directly. That only fits NAT if those are IPv6 and this one is
         # IPv4, because IPv4 is commonly translated while IPv6 is not.
-        return ":" not in host and all(":" in known for known in self._known.intersection(records))
+        return ":" not in host and all(
+            ":" in known for known in self._cluster_hosts.intersection(records)
+        )
 
     def _nodes_without_record(self, recorded_hosts: set[str]) -> Iterator[Finding]:
         """Yield a finding for each serving node that no address in `recorded_hosts` leads to."""
         # The kinds of the floating addresses that have a record; empty if the site uses none.
-        floating_kinds = {_scope(host) for host in recorded_hosts.intersection(self._floating)}
-        for member in filter(_serves, self._members):
+        floating_kinds = {
+            _address_kind(host) for host in recorded_hosts.intersection(self._floating_addresses)
+        }
+        for member in filter(_serves_clients, self._members):
             held_floating = [
-                host for host, view in self._floating.items() if view.holder == member.name
+                host
+                for host, view in self._floating_addresses.items()
+                if view.holder == member.name
             ]
             if member.condition == "drained":
                 continue
@@ -151,20 +172,20 @@ class RecordCheck:
             needing_record = [
                 host
                 for host in held_floating
-                if not floating_kinds or _scope(host) in floating_kinds
+                if not floating_kinds or _address_kind(host) in floating_kinds
             ]
             # If the site uses floating addresses, a node that holds none of that kind is a standby,
             # and needs no record.
             if needing_record or not floating_kinds:
-                addresses = some(needing_record or _hosts_of(member))
-                yield problem(
+                addresses = shortened_list(needing_record or _hosts_of(member))
+                yield doctor_finding(
                     f"no record leads to node {member.name}, so it gets no clients",
                     f"add a record for its address ({addresses}); if the node serves another"
                     " name, give that with a further --site",
                 )
 
 
-def _serves(member: MemberView) -> bool:
+def _serves_clients(member: MemberView) -> bool:
     """Return whether `member` is alive and not a witness, which only votes."""
     return member.state == "alive" and not member.witness
 
@@ -175,12 +196,12 @@ def _hosts_of(member: MemberView) -> list[str]:
     return list(dict.fromkeys([*(member.client_hosts or ()), *cluster_hosts]))
 
 
-def _scope(host: str) -> tuple[int, bool]:
+def _address_kind(host: str) -> tuple[int, bool]:
     """Return the kind of an IP address: its version, and whether it is private."""
     return ip_address(host).version, ip_address(host).is_private
 
 
-def _doubt(site: str, host: str, fault: str) -> str:
+def _unknown_address_note(site: str, host: str, fault: str) -> str:
     """Return the note about an address of `site` that belongs to no node."""
     open_question = "which nodes it leads to"
     if fault:

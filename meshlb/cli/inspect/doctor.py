@@ -24,13 +24,13 @@ from meshlb import __version__
 from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error
 from meshlb.cli.options import DEFAULT_ADMIN, admin_options
-from meshlb.cli.queries import ask_status
-from meshlb.cli.run import CONFIG, address_warnings
-from meshlb.cli.setup.new_node import next_step
-from meshlb.cli.setup.node_files import CONFIG as CONFIG_NAME
-from meshlb.cli.setup.node_files import HOME
+from meshlb.cli.queries import fetch_status
+from meshlb.cli.run import CONFIG_PATH_TYPE, address_warnings
+from meshlb.cli.setup.new_node import advice_for_unreachable_node
+from meshlb.cli.setup.node_files import CONFIG_FILE as CONFIG_NAME
+from meshlb.cli.setup.node_files import DEFAULT_FOLDER
 from meshlb.config import load
-from meshlb.config.loader import read_token, stated_in
+from meshlb.config.loader import read_merged_document, read_token
 from meshlb.config.redaction import LEFT_OUT, redact, redact_settings, redacted_parts
 from meshlb.config.secrets_file import HEADER, comments_in
 from meshlb.errors import ConfigError
@@ -45,12 +45,12 @@ LOG_LINES: Final = 5_000
 JOURNAL_S_MAX: Final = 30.0
 """The longest wait for journalctl; a report without the log is better than none."""
 
-REPORTED: Final = ("status", "members", "pools", "heals", "traffic")
+REPORTED_RESOURCES: Final = ("status", "members", "pools", "heals", "traffic")
 """The resources of the admin API that go into a report, each fetched from `/v1/NAME`."""
 
 R = TypeVar("R")
 
-_logged_fields = re.compile(
+_LOGGED_PRIVATE_VALUES = re.compile(
     r"(\b(?:headers\.[a-z_]+|header|cookie|query|text): )"
     r"(?:[^\"\\]|\\.)*?(?:→|\\u2192)(?:[^\"\\]|\\.)*"
 )
@@ -60,17 +60,17 @@ An example is `cookie: OLD → NEW`. The arrow may also appear as a JSON escape.
 """
 
 
-def of_node(function: Callable[..., R]) -> Callable[..., R]:
+def with_config_argument(function: Callable[..., R]) -> Callable[..., R]:
     """Add the argument CONFIG, a node's configuration file, and point `client` at that node."""
 
     @admin_options
-    @click.argument("config", type=CONFIG, default=HOME / CONFIG_NAME)
+    @click.argument("config", type=CONFIG_PATH_TYPE, default=DEFAULT_FOLDER / CONFIG_NAME)
     @functools.wraps(function)
     def wrapper(*args: Any, client: AdminClient, config: Path, **kwargs: Any) -> R:
         # Unlike `Path.exists`, this is also False if the user may not enter the folder.
         if not os.path.exists(config):
-            if config == HOME / CONFIG_NAME:
-                advice = next_step()
+            if config == DEFAULT_FOLDER / CONFIG_NAME:
+                advice = advice_for_unreachable_node()
             else:
                 advice = "give the path of the node's configuration file"
             raise CommandUsageError(f"{config}: there is no such file; {advice}")
@@ -87,7 +87,7 @@ def of_node(function: Callable[..., R]) -> Callable[..., R]:
 def _client_for(config: Path, tls: ClientTls) -> AdminClient | None:
     """Return a client for the admin API in `config`; None if that gives no usable address."""
     try:
-        admin = load(config, guarded=True).admin
+        admin = load(config, guard_foreign_paths=True).admin
     except ConfigError:
         return None
 
@@ -104,11 +104,11 @@ def _client_for(config: Path, tls: ClientTls) -> AdminClient | None:
     # Without TLS files, use the plain HTTP that a node accepts from its own machine.
     url = "https://127.0.0.1" if admin.tls is not None and any(tls) else DEFAULT_ADMIN
     # `url` supplies the scheme, and the host if the node listens on all addresses.
-    return AdminClient(url, token=token, tls=tls).moved_to(str(admin.bind))
+    return AdminClient(url, token=token, tls=tls).for_new_bind_address(str(admin.bind))
 
 
 @click.command()
-@of_node
+@with_config_argument
 @click.option(
     "--site",
     "sites",
@@ -125,7 +125,7 @@ def doctor(client: AdminClient, as_json: bool, config: Path, sites: Sequence[str
     reached, and the status of the running node. The exit code is 1 if a problem is found.
     """
     notes: list[str] = []
-    found = _findings(client, config, [_site(site) for site in sites], notes)
+    found = _collect_findings(client, config, [_parse_site(site) for site in sites], notes)
     if as_json:
         click.echo(json.dumps({"findings": found, **({"notes": notes} if sites else {})}))
     else:
@@ -141,7 +141,7 @@ def doctor(client: AdminClient, as_json: bool, config: Path, sites: Sequence[str
     return 1 if found else 0
 
 
-def _site(argument: str) -> Address:
+def _parse_site(argument: str) -> Address:
     """Return the host and port in a name or URL; the port is 0 if it names none."""
     with suppress(ValueError):
         url = urlsplit(("" if "://" in argument else "//") + in_ascii(argument))
@@ -150,7 +150,7 @@ def _site(argument: str) -> Address:
     raise CommandUsageError(f"--site {argument}: expected a name such as shop.example")
 
 
-def _findings(
+def _collect_findings(
     client: AdminClient, config: Path, sites: Sequence[Address], notes: list[str]
 ) -> list[dict[str, str]]:
     """Run all checks, and return the "trouble" and the "remedy" of each problem.
@@ -158,46 +158,53 @@ def _findings(
     What the check of `sites` cannot verify is appended to `notes`.
     """
     from meshlb.cli.inspect import health
-    from meshlb.cli.inspect.diagnosis import NodeAnswers, described, findings, problem
-    from meshlb.cli.inspect.dns_records import RecordCheck
+    from meshlb.cli.inspect.diagnosis import (
+        NodeResponses,
+        describe_finding,
+        doctor_finding,
+        run_all_checks,
+    )
+    from meshlb.cli.inspect.dns_records import DnsRecordCheck
 
-    responses = NodeAnswers()
+    responses = NodeResponses()
     problems = []
     try:
-        status = ask_status(client)
-        members = _listed(client, "members", MemberView, details="true")
-        keys = _listed(client, "keys", KeyView)
-        responses = NodeAnswers(status, health.findings(client, status), members, keys)
+        status = fetch_status(client)
+        members = _fetch_list(client, "members", MemberView, details="true")
+        keys = _fetch_list(client, "keys", KeyView)
+        responses = NodeResponses(status, health.active_findings(client, status), members, keys)
     except NodeRefusedError as refusal:
         remedy = "start the node, or give its address with --admin"
-        problems.append(problem(f"no node answers: {refusal}", remedy))
+        problems.append(doctor_finding(f"no node answers: {refusal}", remedy))
 
     try:
-        settings = load(config, guarded=True)
+        settings = load(config, guard_foreign_paths=True)
     except ConfigError as error:
         remedy = f"correct {config}, and see `meshlb check`"
-        problems += [problem(fault, remedy) for fault in error.faults]
+        problems += [doctor_finding(fault, remedy) for fault in error.faults]
     else:
-        problems += [problem(warning, remedy) for warning, remedy in address_warnings(settings)]
-        problems += findings(settings, config, responses)
+        problems += [
+            doctor_finding(warning, remedy) for warning, remedy in address_warnings(settings)
+        ]
+        problems += run_all_checks(settings, config, responses)
         if sites:
-            problems += RecordCheck(settings, responses, notes).findings(sites)
+            problems += DnsRecordCheck(settings, responses, notes).findings(sites)
         # A rotation of the cluster's secret leaves its header comment in the secrets file.
         if settings.cluster and HEADER in comments_in(file := settings.cluster.secrets_file):
             echo(f"note: a rotation has changed {file}; older copies of it are outdated", err=True)
-    return [described(finding, responses.status) for finding in problems]
+    return [describe_finding(finding, responses.status) for finding in problems]
 
 
-def _listed(client: AdminClient, name: str, view: type[R], **query: str) -> list[R]:
+def _fetch_list(client: AdminClient, name: str, view: type[R], **query: str) -> list[R]:
     """Return a list from the admin API, such as `keys`; empty if the request is refused."""
     try:
-        return decode_each(view, client.ask(f"/v1/{name}", **query)[name])
+        return decode_each(view, client.get(f"/v1/{name}", **query)[name])
     except NodeRefusedError:
         return []
 
 
 @click.command()
-@of_node
+@with_config_argument
 @click.option(
     "--output", type=click.Path(path_type=Path), help="The file to write; it must not exist yet."
 )
@@ -212,15 +219,15 @@ def report(client: AdminClient, as_json: bool, output: Path | None, config: Path
     settings, secrets = _redacted_settings(config)
     redact_text = _redactor(secrets)
     content_makers: dict[str, Callable[[], str]] = {
-        "machine.txt": _machine,
+        "machine.txt": _describe_machine,
         "configuration.json": lambda: _as_json(settings),
-        "findings.json": lambda: _as_json(_findings(client, config, (), [])),
-        "log.txt": _log,
-        "metrics.txt": lambda: client.text("/metrics"),
+        "findings.json": lambda: _as_json(_collect_findings(client, config, (), [])),
+        "log.txt": _read_journal,
+        "metrics.txt": lambda: client.get_text("/metrics"),
     }
-    for name in REPORTED:
+    for name in REPORTED_RESOURCES:
         content_makers[f"{name}.json"] = partial(
-            lambda name: _as_json(client.ask(f"/v1/{name}")), name
+            lambda name: _as_json(client.get(f"/v1/{name}")), name
         )
 
     with _new_file(path) as file, tarfile.open(fileobj=file, mode="w:gz") as archive:
@@ -257,34 +264,34 @@ def _redactor(secrets: Collection[str]) -> Callable[[str], str]:
     longest_first = sorted(secrets, key=len, reverse=True)
     secrets_pattern = re.compile("|".join(map(re.escape, longest_first)) or r"(?!)")
     return lambda text: secrets_pattern.sub(
-        LEFT_OUT, _logged_fields.sub(r"\1changed", redact(text))
+        LEFT_OUT, _LOGGED_PRIVATE_VALUES.sub(r"\1changed", redact(text))
     )
 
 
 def _redacted_settings(config: Path) -> tuple[Any, set[str]]:
     """Return the redacted settings of a configuration, and the texts removed from them."""
     try:
-        document = stated_in(config, guarded=True)
+        document = read_merged_document(config, guard_foreign_paths=True)
     except ConfigError as error:
         return {"error": str(error)}, set()
     settings = redact_settings(document, config.absolute().parent)
     return settings, redacted_parts(document, settings)
 
 
-def _machine() -> str:
-    load = _read("/proc/loadavg").strip()
-    memory = _read("/proc/meminfo")
+def _describe_machine() -> str:
+    load = _read_or_error_text("/proc/loadavg").strip()
+    memory = _read_or_error_text("/proc/meminfo")
     return f"meshlb {__version__}\n{platform.platform()}\nload {load}\n{memory}"
 
 
-def _read(path: str) -> str:
+def _read_or_error_text(path: str) -> str:
     try:
         return Path(path).read_text(errors="replace")
     except OSError as error:
         return f"{error}\n"
 
 
-def _log() -> str:
+def _read_journal() -> str:
     """Return the last lines of the service's log, or a text that says why they are missing."""
     journalctl = shutil.which("journalctl")
     if journalctl is None:

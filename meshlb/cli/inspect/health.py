@@ -17,63 +17,63 @@ from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.options import admin_options
-from meshlb.cli.queries import ask_members, ask_status
+from meshlb.cli.queries import fetch_members, fetch_status
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.findings.finding import Finding, Incident, Wording
-from meshlb.text.name_lists import some
+from meshlb.text.name_lists import shortened_list
 from meshlb.text.terminal import legible
 from meshlb.views import EventView, FindingView, StatusView
 
-STYLES: Final = {"error": "bold red", "warning": "yellow"}
-FINDINGS_IN_VERDICT: Final = 2
+SEVERITY_STYLES: Final = {"error": "bold red", "warning": "yellow"}
+FINDINGS_IN_SUMMARY: Final = 2
 """The number of findings that the one-line summary names; further ones are only counted."""
 
 
-def findings(client: AdminClient, status: StatusView) -> list[Finding]:
+def active_findings(client: AdminClient, status: StatusView) -> list[Finding]:
     """Return the findings that are not muted.
 
     A node of a release up to 0.2.0 reports none, so for such a node the rules are applied here.
     """
     if not status.lacks("findings"):
-        return listed(status)
-    from meshlb.monitoring.findings.earlier_releases import of_sentences
-    from meshlb.monitoring.findings.merging import limited
-    from meshlb.monitoring.rules.all_rules import findings_of
+        return findings_in_status(status)
+    from meshlb.monitoring.findings.earlier_releases import findings_from_legacy_status
+    from meshlb.monitoring.findings.merging import limited_per_kind
+    from meshlb.monitoring.rules.all_rules import evaluate_rules
     from meshlb.monitoring.rules.evidence import Evidence
 
-    unserved = list(of_sentences(status.json))
-    found = findings_of(Evidence(status, ask_members(client), time.time(), unserved))
+    unserved = list(findings_from_legacy_status(status.json))
+    found = evaluate_rules(Evidence(status, fetch_members(client), time.time(), unserved))
     # A finding with `after_s` only counts once it has persisted, which one check cannot show.
-    return limited(finding for finding in found if not finding.after_s)
+    return limited_per_kind(finding for finding in found if not finding.after_s)
 
 
-def listed(status: StatusView) -> list[Finding]:
+def findings_in_status(status: StatusView) -> list[Finding]:
     """Return the findings in a `status` that are not muted; a node up to 0.2.0 lists none."""
-    return list(map(_finding, status.findings))
+    return list(map(_finding_from_view, status.findings))
 
 
-def muted(status: StatusView) -> list[Finding]:
+def muted_findings(status: StatusView) -> list[Finding]:
     """Return the muted findings in a `status`."""
-    return list(map(_finding, status.muted))
+    return list(map(_finding_from_view, status.muted))
 
 
 def with_all_findings(client: AdminClient, status: StatusView) -> StatusView:
     """Return `status` with all findings, not only ten of each kind, if the node can list them."""
     if status.lacks("muted"):  # The node's release is too old for that.
         return status
-    all_findings = client.ask("/v1/findings")["findings"]
+    all_findings = client.get("/v1/findings")["findings"]
     active = [finding for finding in all_findings if not finding["muted_until"]]
     muted = [finding for finding in all_findings if finding["muted_until"]]
     return decode(StatusView, {**status.json, "findings": active, "muted": muted})
 
 
-def _finding(view: FindingView) -> Finding:
+def _finding_from_view(view: FindingView) -> Finding:
     common_fields = {name: getattr(view, name) for name in Finding._fields if hasattr(view, name)}
     incident = Incident(view.id, view.since or None, view.nodes, view.muted_until)
     return Finding(**common_fields, wording=Wording(view.text, view.detail), incident=incident)
 
 
-def verdict(found: Sequence[Finding], muted: Sequence[Finding] = ()) -> Text:
+def summary_line(found: Sequence[Finding], muted: Sequence[Finding] = ()) -> Text:
     """Return one coloured line that says whether all is well, and if not, what is wrong."""
     if muted and not found:
         return Text(
@@ -81,31 +81,33 @@ def verdict(found: Sequence[Finding], muted: Sequence[Finding] = ()) -> Text:
         )
     if not found:
         return Text("All is well", "bold green")
-    texts = [finding.text for finding in found[:FINDINGS_IN_VERDICT]]
+    texts = [finding.text for finding in found[:FINDINGS_IN_SUMMARY]]
     # One finding may stand for several, as "And 12 more" does.
     if remaining_count := sum(finding.stands_for for finding in found) - len(texts):
         texts.append(f"and {remaining_count:,} more")
-    return Text(legible(" · ".join(texts)), STYLES.get(found[0].severity, ""))
+    return Text(legible(" · ".join(texts)), SEVERITY_STYLES.get(found[0].severity, ""))
 
 
 def finding_rows(found: Sequence[Finding], status: StatusView) -> dict[str, Text]:
     """Return the rows of `meshlb status` by name: one for each kind, and one for all muted."""
     lines_by_row: dict[str, list[Text]] = {}
     if not found:
-        lines_by_row["health"] = [verdict(found, muted(status))]
-    for finding in (*found, *muted(status)):
+        lines_by_row["health"] = [summary_line(found, muted_findings(status))]
+    for finding in (*found, *muted_findings(status)):
         row = "muted" if finding.is_muted else finding.kind.replace("_", " ")
         lines_by_row.setdefault(row, []).extend(finding_lines(finding, status))
 
     if names := status.unreported:  # These live members have not sent their findings.
         why = "starting, unreachable or of an older release; ask there too"
-        lines_by_row["not included"] = [Text(legible(f"findings of {some(names)}: {why}"))]
+        lines_by_row["not included"] = [
+            Text(legible(f"findings of {shortened_list(names)}: {why}"))
+        ]
     return {row: Text("\n").join(row_lines) for row, row_lines in lines_by_row.items()}
 
 
 def finding_lines(finding: Finding, status: StatusView) -> list[Text]:
     """Return a line with what is wrong, since when and where, and a line for each cause."""
-    style = "" if finding.is_muted else STYLES.get(finding.severity, "")
+    style = "" if finding.is_muted else SEVERITY_STYLES.get(finding.severity, "")
     line = Text.assemble((legible(finding.text), style))
     line.append(f": {legible(finding.detail)}" if finding.detail else "")
     line.append("".join(f"; {phrase}" for phrase in circumstances(finding.incident, status)), "dim")
@@ -120,17 +122,17 @@ def circumstances(incident: Incident, status: StatusView) -> Iterator[str]:
     """Yield since when a finding exists, at which nodes, and until when it is muted."""
     if incident.since is not None:
         age_s = max(0.0, time.time() - datetime.fromisoformat(incident.since).timestamp())
-        yield f"since {plain_text.moment(incident.since)} ({plain_text.duration(age_s)})"
+        yield f"since {plain_text.format_time(incident.since)} ({plain_text.format_duration(age_s)})"
     if incident.nodes and status.cluster:
-        yield f"seen at {legible(some(incident.nodes))}"
+        yield f"seen at {legible(shortened_list(incident.nodes))}"
     if incident.muted_until:
-        yield f"muted until {plain_text.moment(incident.muted_until)}"
+        yield f"muted until {plain_text.format_time(incident.muted_until)}"
 
 
 def recent_events(client: AdminClient, *, limit: int, match: str = "") -> list[EventView] | None:
     """Return the node's latest events, oldest first; None if its release does not keep any."""
     try:
-        response = client.ask("/v1/events", limit=str(limit), match=match)
+        response = client.get("/v1/events", limit=str(limit), match=match)
         return decode_each(EventView, response["events"])
     except NodeRefusedError as refusal:
         if refusal.code != "not_found":
@@ -140,8 +142,8 @@ def recent_events(client: AdminClient, *, limit: int, match: str = "") -> list[E
 
 def event_line(event: EventView) -> Text:
     """Return an event as one line."""
-    styled_text = event.text, STYLES.get(event.level, "")
-    return Text.assemble((f"{plain_text.moment(event.at)}  ", "dim"), styled_text)
+    styled_text = event.text, SEVERITY_STYLES.get(event.level, "")
+    return Text.assemble((f"{plain_text.format_time(event.at)}  ", "dim"), styled_text)
 
 
 @click.command()
@@ -163,7 +165,7 @@ def events(client: AdminClient, as_json: bool, limit: int, text: str) -> None:
     """
     found_events = recent_events(client, limit=limit, match=text)
     if found_events is None:
-        status = ask_status(client)
+        status = fetch_status(client)
         raise NodeRefusedError(
             f"node {status.node} is too old to list events (meshlb {status.version});"
             " upgrade it, or read its log"
@@ -173,4 +175,4 @@ def events(client: AdminClient, as_json: bool, limit: int, text: str) -> None:
     elif found_events:
         console().print(Text("\n").join(map(event_line, found_events)), soft_wrap=True)
     else:
-        plain_text.line(f"no recent event contains {text!r}" if text else "no events yet")
+        plain_text.print_line(f"no recent event contains {text!r}" if text else "no events yet")

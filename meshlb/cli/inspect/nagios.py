@@ -10,7 +10,7 @@ import click
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeUnreachableError
 from meshlb.cli.inspect import health
-from meshlb.cli.queries import ask_status
+from meshlb.cli.queries import fetch_status
 from meshlb.monitoring.findings.finding import ERROR
 from meshlb.text.terminal import legible
 
@@ -33,7 +33,7 @@ class PluginCommand(click.Command):
         except click.ClickException as error:
             if not is_plugin:
                 raise
-            ctx.exit(_report(UNKNOWN, error.format_message()))
+            ctx.exit(_print_result(UNKNOWN, error.format_message()))
 
     def invoke(self, ctx: click.Context) -> Any:
         """Report a node that does not answer as CRITICAL, and a refusal as UNKNOWN."""
@@ -43,14 +43,14 @@ class PluginCommand(click.Command):
             if not ctx.params["is_plugin"]:
                 raise
             state = CRITICAL if isinstance(error, NodeUnreachableError) else UNKNOWN
-            return _report(state, error.format_message())
+            return _print_result(state, error.format_message())
 
 
 def check(client: AdminClient) -> int:
     """Print whether all is well in the cluster, and return the plugin's exit code."""
-    status = ask_status(client)
-    findings = health.findings(client, status)
-    muted = health.muted(status)
+    status = fetch_status(client)
+    findings = health.active_findings(client, status)
+    muted = health.muted_findings(status)
 
     # One finding may stand for several, as "And 12 more" does.
     errors = sum(finding.stands_for for finding in findings if finding.severity == ERROR)
@@ -69,10 +69,12 @@ def check(client: AdminClient) -> int:
         state = WARNING
     else:
         state = OK
-    return _report(state, health.verdict(findings, muted).plain, " ".join(performance_data))
+    return _print_result(
+        state, health.summary_line(findings, muted).plain, " ".join(performance_data)
+    )
 
 
-def _report(state: int, text: str, performance_data: str = "") -> int:
+def _print_result(state: int, text: str, performance_data: str = "") -> int:
     """Print the plugin's line, and return `state`."""
     # The text must be one line without `|`, which begins the performance data.
     line = legible(" ".join(text.split())).replace("|", "/").replace(" · ", ", ")

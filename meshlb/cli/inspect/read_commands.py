@@ -15,20 +15,26 @@ from meshlb import views
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
-from meshlb.cli.identifiers import FORWARD, is_split, the_backend, the_pool_for, the_pool_of_key
+from meshlb.cli.identifiers import (
+    FORWARD_PROXY_POOL,
+    has_split_route,
+    resolve_backend,
+    resolve_pool_for_key,
+    resolve_pool_for_url,
+)
 from meshlb.cli.inspect import health, nagios, show, split_wording
 from meshlb.cli.options import admin_options, pool_option, secret_argument
-from meshlb.cli.queries import ask_routes, ask_status
+from meshlb.cli.queries import fetch_routes, fetch_status
 from meshlb.monitoring.decoded_views import decode, decode_each
 
-NAMES_SHOWN: Final = 3
+CERTIFICATE_NAMES_SHOWN: Final = 3
 """The most names shown for a certificate; `--json` has all."""
 NO_PIN_HINT: Final = (
     "A `key` in the access log has none until its cookie comes back. If this is a request id,"
     " search the access log for it"
 )
 """The addition to the error for a KEY without a pin that looks like an id from the access log."""
-RANKS: Final = {
+RANK_DESCRIPTIONS: Final = {
     "quorate": "quorate: agreed on the side of the majority",
     "minority": "minority: agreed while cut off from the majority",
     "provisional": "provisional: made by one node, not agreed yet",
@@ -48,7 +54,7 @@ def status(client: AdminClient, as_json: bool, shows_all: bool, is_plugin: bool)
     """
     if is_plugin:
         return nagios.check(client)
-    node_status = ask_status(client)
+    node_status = fetch_status(client)
     if shows_all:
         node_status = health.with_all_findings(client, node_status)
     if as_json:
@@ -60,10 +66,10 @@ def status(client: AdminClient, as_json: bool, shows_all: bool, is_plugin: bool)
         "node": (
             f"{node_status.node} (pid {node_status.pid}, meshlb {node_status.version}, {build})"
         ),
-        **health.finding_rows(health.findings(client, node_status), node_status),
+        **health.finding_rows(health.active_findings(client, node_status), node_status),
     }
     # The groups of rows have no headings or indentation, because scripts search for row names.
-    show.facts(
+    show.named_rows(
         summary_rows,
         _node_rows(node_status),
         _cluster_rows(node_status),
@@ -77,11 +83,11 @@ def _node_rows(node_status: views.StatusView) -> dict[str, str | None]:
     return {
         "ready": "yes" if node_status.ready else f"no: {node_status.reason}",
         "do not stop": node_status.cost_of_leaving,
-        "up for": plain_text.duration(node_status.uptime_s),
+        "up for": plain_text.format_duration(node_status.uptime_s),
         "zone": node_status.zone,
-        "configuration": _configuration(node_status.config),
-        "workers": _workers(node_status.workers),
-        **_earlier(node_status.upgrade.earlier),
+        "configuration": _describe_configuration(node_status.config),
+        "workers": _describe_workers(node_status.workers),
+        **_earlier_process_rows(node_status.upgrade.earlier),
         # Only releases up to 0.5.0 report this.
         "tunnels": "relayed by the kernel" if node_status.kernel_relay.active else None,
     }
@@ -105,8 +111,8 @@ def _cluster_rows(node_status: views.StatusView) -> dict[str, str | None]:
             for name in node_status.voters
         ),
         "pins": f"{node_status.pins:,}" + (" in the cluster" if node_status.cluster else ""),
-        "stick table": show.table_of(node_status),
-        "values": _values(node_status.values),
+        "stick table": show.describe_stick_table(node_status),
+        "values": _describe_redis_data(node_status.values),
     }
 
 
@@ -114,32 +120,32 @@ def _service_rows(node_status: views.StatusView) -> dict[str, str | None]:
     """Return the rows about what the node serves: listeners, addresses, certificates and more."""
     return {
         **{f"listener {name}": address for name, address in node_status.listeners.items()},
-        "publish/subscribe": _pubsub(node_status.pubsub),
-        **_addresses(node_status.addresses),
-        "dns": _names(node_status.dns),
-        **_certificates(node_status.certificates),
+        "publish/subscribe": _describe_pubsub(node_status.pubsub),
+        **_floating_address_rows(node_status.addresses),
+        "dns": _describe_dns(node_status.dns),
+        **_certificate_rows(node_status.certificates),
         "splits": "\n".join(
             f"{split.name}: {split_wording.summary(split)}" for split in node_status.splits
         ),
-        **_discovery(node_status.discovery),
-        **_kubernetes(node_status.kubernetes),
+        **_discovery_rows(node_status.discovery),
+        **_kubernetes_rows(node_status.kubernetes),
     }
 
 
-def _configuration(config: views.ConfigView) -> str:
+def _describe_configuration(config: views.ConfigView) -> str:
     """Say since when the configuration is in force, and who made the last `meshlb push`."""
-    text = f"in force since {plain_text.moment(config.loaded_at)}"
+    text = f"in force since {plain_text.format_time(config.loaded_at)}"
     pushed = config.pushed
     if pushed is None:
         return text
-    return f"{text}; push {pushed.number} was by {pushed.by}, {plain_text.moment(pushed.at)}"
+    return f"{text}; push {pushed.number} was by {pushed.by}, {plain_text.format_time(pushed.at)}"
 
 
-def _addresses(addresses: Mapping[str, views.FloatingAddressView]) -> dict[str, str]:
+def _floating_address_rows(addresses: Mapping[str, views.FloatingAddressView]) -> dict[str, str]:
     """Describe which node holds each floating address (virtual IP), and any trouble with it."""
     return {
         f"address {address}": (f"at {view.holder}" if view.holder else "at no node")
-        + (f" since {plain_text.moment(view.since)}" if view.since else "")
+        + (f" since {plain_text.format_time(view.since)}" if view.since else "")
         + (f", because {view.why}" if view.why else "")
         + (f"; another machine has it too: {view.also_at}" if view.also_at else "")
         + (f"; this node cannot take it: {view.why_not}" if view.why_not else "")
@@ -147,7 +153,7 @@ def _addresses(addresses: Mapping[str, views.FloatingAddressView]) -> dict[str, 
     }
 
 
-def _names(dns: views.DnsView | None) -> str | None:
+def _describe_dns(dns: views.DnsView | None) -> str | None:
     """Describe the DNS names that the node answers for, if any, and their addresses."""
     if dns is None:
         return None
@@ -155,7 +161,7 @@ def _names(dns: views.DnsView | None) -> str | None:
     return f"{', '.join(dns.names)}: {answers}"
 
 
-def _discovery(pools: Mapping[str, views.DiscoveryView]) -> dict[str, str]:
+def _discovery_rows(pools: Mapping[str, views.DiscoveryView]) -> dict[str, str]:
     """Describe the pools whose backends are discovered, and any failed look-up."""
     return {
         f"pool {name}": f"{discovery.backends} backends from {discovery.source}"
@@ -164,7 +170,7 @@ def _discovery(pools: Mapping[str, views.DiscoveryView]) -> dict[str, str]:
     }
 
 
-def _kubernetes(kubernetes: views.KubernetesView | None) -> dict[str, str]:
+def _kubernetes_rows(kubernetes: views.KubernetesView | None) -> dict[str, str]:
     """Describe the connection to Kubernetes, and the objects that are not wholly served."""
     if kubernetes is None:
         return {}
@@ -176,29 +182,29 @@ def _kubernetes(kubernetes: views.KubernetesView | None) -> dict[str, str]:
         state = f"may be outdated: {kubernetes.reason}"
     else:
         state = f"watching {kubernetes.api}"
-    rows = {f"Ingress {name}": fault for name, fault in _faults_of_objects(kubernetes).items()}
+    rows = {f"Ingress {name}": fault for name, fault in _object_faults(kubernetes).items()}
     if gateway_api := kubernetes.gateway_api:
         served_counts += (
             f"; Gateways: {gateway_api.gateways:,}; their routes: {gateway_api.routes:,}"
         )
-        rows |= _faults_of_objects(gateway_api)
+        rows |= _object_faults(gateway_api)
     return {"Kubernetes": state + served_counts, **dict(sorted(rows.items()))}
 
 
-def _faults_of_objects(view: views.KubernetesView | views.GatewayApiView) -> dict[str, str]:
+def _object_faults(view: views.KubernetesView | views.GatewayApiView) -> dict[str, str]:
     """Return, by name, why Kubernetes objects were rejected or only partly applied."""
     faults = {name: f"partly applied: {'; '.join(notes)}" for name, notes in view.notes.items()}
     return faults | {name: f"rejected: {reason}" for name, reason in view.rejected.items()}
 
 
-def _certificates(certificates: Iterable[views.CertificateView]) -> dict[str, str]:
+def _certificate_rows(certificates: Iterable[views.CertificateView]) -> dict[str, str]:
     """Describe the certificates that the cluster orders automatically, by ACME."""
     rows = {}
     for certificate in certificates:
         expires_at = certificate.ends
-        next_order_at = plain_text.moment(certificate.next_order)
+        next_order_at = plain_text.format_time(certificate.next_order)
         if expires_at:
-            line = f"valid until {plain_text.moment(expires_at)}"
+            line = f"valid until {plain_text.format_time(expires_at)}"
         else:
             line = "none yet, clients see a self-signed or an earlier one"
 
@@ -212,14 +218,14 @@ def _certificates(certificates: Iterable[views.CertificateView]) -> dict[str, st
         if certificate.reason:
             line += f"; failed for {', '.join(certificate.names)}: {certificate.reason}"
 
-        names = certificate.names[:NAMES_SHOWN]
-        hidden_count = len(certificate.names) - NAMES_SHOWN
+        names = certificate.names[:CERTIFICATE_NAMES_SHOWN]
+        hidden_count = len(certificate.names) - CERTIFICATE_NAMES_SHOWN
         suffix = f" and {hidden_count} more" if hidden_count > 0 else ""
         rows[f"certificate {', '.join(names)}" + suffix] = line
     return rows
 
 
-def _earlier(processes: Iterable[views.EarlierProcessView]) -> dict[str, str]:
+def _earlier_process_rows(processes: Iterable[views.EarlierProcessView]) -> dict[str, str]:
     """Describe the processes that still have connections from before an upgrade."""
     return {
         f"earlier process {process.pid}": (
@@ -230,7 +236,7 @@ def _earlier(processes: Iterable[views.EarlierProcessView]) -> dict[str, str]:
     }
 
 
-def _workers(workers: Sequence[views.WorkerView]) -> str | None:
+def _describe_workers(workers: Sequence[views.WorkerView]) -> str | None:
     if not workers:
         return None
     accepting = sum(worker.accepting for worker in workers)
@@ -240,18 +246,18 @@ def _workers(workers: Sequence[views.WorkerView]) -> str | None:
     return f"{text}; restarts: {restarts}" if restarts else text
 
 
-def _pubsub(pubsub: views.PubsubView | None) -> str | None:
+def _describe_pubsub(pubsub: views.PubsubView | None) -> str | None:
     if pubsub is None:
         return None
     counts = f"{pubsub.clients} clients with {pubsub.subscriptions} subscriptions"
     return f"{pubsub.address}, {counts} at this node"
 
 
-def _values(values: views.ValuesView | None) -> str | None:
+def _describe_redis_data(values: views.ValuesView | None) -> str | None:
     """Describe the values that Redis clients have stored, if the node keeps any."""
     if values is None:
         return None
-    space_used = f"{show.size(values.size_bytes)} of {show.size(values.room_bytes)}"
+    space_used = f"{show.format_size(values.size_bytes)} of {show.format_size(values.room_bytes)}"
     voters = ", ".join(values.voters) or "none yet"
     text = f"{values.keys:,} in the cluster, {space_used}; voters: {voters}"
     if not values.written:
@@ -266,7 +272,7 @@ def members(client: AdminClient, as_json: bool) -> None:
 
     Requests and CPU are averages over ten seconds. CPU includes the workers, and 100% is one core.
     """
-    response = client.ask("/v1/members", details="true")
+    response = client.get("/v1/members", details="true")
     if as_json:
         show_json(response)
     else:
@@ -281,7 +287,7 @@ def pools(client: AdminClient, as_json: bool, pool: str | None) -> None:
 
     Connections are requests in flight and tunnels. A `+` marks a figure that lacks a node.
     """
-    response = client.ask("/v1/pools")
+    response = client.get("/v1/pools")
     if pool is not None:
         pools_by_name = {view["name"]: view for view in response["pools"]}
         if pool not in pools_by_name:
@@ -314,10 +320,10 @@ def pins(
     """List the live pins of this node, with hashed keys."""
     params = {"limit": str(limit)}
     if backend is not None:
-        params["pool"], params["backend"] = the_backend(client, pool, backend)
+        params["pool"], params["backend"] = resolve_backend(client, pool, backend)
     elif pool is not None:
         params["pool"] = pool
-    response = client.ask("/v1/pins", **params)
+    response = client.get("/v1/pins", **params)
     if as_json:
         show_json(response)
     else:
@@ -357,7 +363,7 @@ def explain(
 
     # With `--json` only one document is printed, and that is the key's if there is a key.
     if url is not None and not (as_json and key is not None):
-        routes = client.ask("/v1/routes", url=url, client=address or "")
+        routes = client.get("/v1/routes", url=url, client=address or "")
         if as_json:
             show_json(routes)
         else:
@@ -366,13 +372,13 @@ def explain(
         return
 
     # If the route splits sessions between pools, the URL does not say which pool has the pin.
-    if pool is None and url is not None and not is_split(client, url):
-        pool = the_pool_for(client, url)
-        if pool == FORWARD and " " not in key:
+    if pool is None and url is not None and not has_split_route(client, url):
+        pool = resolve_pool_for_url(client, url)
+        if pool == FORWARD_PROXY_POOL and " " not in key:
             # A forward proxy's key is `CLIENT HOST:PORT`, and its route is that destination.
-            key += " " + ask_routes(client, url)[0].route
+            key += " " + fetch_routes(client, url)[0].route
 
-    response = _explanation(client, pool, key)
+    response = _fetch_explanation(client, pool, key)
     if as_json:
         show_json(response)
     else:
@@ -391,24 +397,26 @@ def _show_explanation(explanation: views.Explanation) -> None:
         "backend": f"{explanation.backend} ({state}) of pool {explanation.pool}",
         "address": explanation.endpoint,
         "recognised by": explanation.rule or explanation.by,
-        "pinned by": f"{explanation.made_by}, {plain_text.moment(explanation.made_at)}",
-        "moved": show.times(explanation.epoch),  # The epoch counts how often it was pinned again.
-        "rank": RANKS.get(explanation.rank, explanation.rank),
-        "expires in": f"{plain_text.duration(explanation.expires_in_s)}, unless used",
+        "pinned by": f"{explanation.made_by}, {plain_text.format_time(explanation.made_at)}",
+        "moved": show.format_times(
+            explanation.epoch
+        ),  # The epoch counts how often it was pinned again.
+        "rank": RANK_DESCRIPTIONS.get(explanation.rank, explanation.rank),
+        "expires in": f"{plain_text.format_duration(explanation.expires_in_s)}, unless used",
         "kept by": f"{explanation.home}, {backup_note}" if explanation.home else None,
     }
     if not explanation.made_by:  # There is no pin in the stick table yet.
         rows["pinned by"] = None
         rows["rank"] = "none: only the cookie names the backend, until it comes back"
     if explanation.room:
-        rows |= _facts_of_room(explanation.room)
+        rows |= _shared_key_rows(explanation.room)
 
-    show.facts(rows)
+    show.named_rows(rows)
     for change in explanation.history:
-        plain_text.line(f"{plain_text.moment(change.at)}  {change.what}")
+        plain_text.print_line(f"{plain_text.format_time(change.at)}  {change.what}")
 
 
-def _facts_of_room(room: views.RoomView) -> dict[str, str | None]:
+def _shared_key_rows(room: views.RoomView) -> dict[str, str | None]:
     """Return a row for each node with its connections for a key that many clients share."""
     rows: dict[str, str | None] = {}
     for node, counts in room.connections.items():
@@ -419,10 +427,10 @@ def _facts_of_room(room: views.RoomView) -> dict[str, str | None]:
     return rows
 
 
-def _explanation(client: AdminClient, pool: str | None, key: str) -> Any:
+def _fetch_explanation(client: AdminClient, pool: str | None, key: str) -> Any:
     """Return the node's JSON explanation of the pin of `key`."""
     try:
-        return client.ask("/v1/explain", pool=the_pool_of_key(client, pool, key), key=key)
+        return client.get("/v1/explain", pool=resolve_pool_for_key(client, pool, key), key=key)
     except NodeRefusedError as refusal:
         # The access log shows both hashed keys and request ids as 32 hexadecimal digits.
         if refusal.code != "no_pin" or not re.fullmatch("[0-9a-f]{32}", key):
@@ -437,12 +445,12 @@ def _explanation(client: AdminClient, pool: str | None, key: str) -> Any:
 )
 def heals(client: AdminClient, as_json: bool, shows_all: bool) -> None:
     """List healed partitions, and the pins that moved."""
-    response = client.ask("/v1/heals")
+    response = client.get("/v1/heals")
     if as_json:
         show_json(response)
     elif healed := decode_each(views.HealedPartitionView, response["heals"]):
         show.healed_partitions(healed, moves_max=None if shows_all else show.MOVES_SHOWN)
     else:
-        status = ask_status(client)
-        uptime = plain_text.duration(status.uptime_s)
-        plain_text.line(f"no partition has ended since {status.node} started, {uptime} ago")
+        status = fetch_status(client)
+        uptime = plain_text.format_duration(status.uptime_s)
+        plain_text.print_line(f"no partition has ended since {status.node} started, {uptime} ago")

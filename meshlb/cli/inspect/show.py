@@ -12,7 +12,7 @@ from rich.text import Text
 
 from meshlb.cli.console import TextTable, show
 from meshlb.cli.inspect import split_wording
-from meshlb.cli.plain_text import duration, line, moment
+from meshlb.cli.plain_text import format_duration, format_time, print_line
 from meshlb.text.terminal import legible
 from meshlb.views import (
     BackendView,
@@ -37,7 +37,7 @@ JUST_NOW_S = 1.5
 NOT_FOUND = 404
 """The status of requests that match no route."""
 
-STYLES = {
+STATE_STYLES = {
     "alive": "green",
     "sealing": "green",
     "up": "green",
@@ -59,7 +59,7 @@ STYLES = {
 """The colour of each state of a member, a backend or a secret, and of each rank of a pin."""
 
 
-def facts(*groups: Mapping[str, str | Text | None]) -> None:
+def named_rows(*groups: Mapping[str, str | Text | None]) -> None:
     """Print a name and its value on each line, and an empty line between groups.
 
     Values that are None or empty are skipped.
@@ -90,12 +90,12 @@ def member_state(member: MemberView) -> str:
     return member.condition or ("sick" if member.duties_given_up else "alive")
 
 
-def state(word: str) -> Text:
+def styled_state(word: str) -> Text:
     """Return a state in its colour."""
-    return Text(word, STYLES.get(word, ""))
+    return Text(word, STATE_STYLES.get(word, ""))
 
 
-def size(size_bytes: int) -> str:
+def format_size(size_bytes: int) -> str:
     """Format a size in its largest unit, rounded down: `12 MiB`."""
     for unit, bits in (("GiB", 30), ("MiB", 20), ("KiB", 10)):
         if size_bytes >> bits:
@@ -103,12 +103,12 @@ def size(size_bytes: int) -> str:
     return f"{size_bytes} B"
 
 
-def ago_of(seconds: float) -> str:
+def format_ago(seconds: float) -> str:
     """Format how long ago something happened."""
-    return "now" if seconds < JUST_NOW_S else f"{duration(seconds)} ago"
+    return "now" if seconds < JUST_NOW_S else f"{format_duration(seconds)} ago"
 
 
-def times(count: int) -> str:
+def format_times(count: int) -> str:
     """Format a count as "never", "once" or "3 times"."""
     return {0: "never", 1: "once"}.get(count, f"{count} times")
 
@@ -118,7 +118,7 @@ def members(member_views: Sequence[MemberView]) -> None:
     show(members_table(member_views))
     for member in member_views:
         if duties := ", ".join(member.duties_given_up):
-            line(f"{member.name} has given up duties: {duties}; see `meshlb status`")
+            print_line(f"{member.name} has given up duties: {duties}; see `meshlb status`")
 
 
 def members_table(member_views: Sequence[MemberView]) -> TextTable:
@@ -141,24 +141,24 @@ def members_table(member_views: Sequence[MemberView]) -> TextTable:
         name = Text(member.name, "bold" if member.is_self else "")
         if member.is_self:
             name.append(" (this node)", "dim")
-        detailed_state = state(member_state(member))
+        detailed_state = styled_state(member_state(member))
         table.add_row(
             name,
             Text(member.state, detailed_state.style),
-            duration(member.for_s),
+            format_duration(member.for_s),
             Text(member.address),
-            _stick_table(member),
+            _stick_table_cell(member),
             Text(member.version or "unknown", "" if member.version else "dim"),
             str(member.incarnation),
             Text(member.boot_id, "dim"),
-            *_member_load(member),
+            *_member_load_cells(member),
             # The unnamed last column has "drained", "sick" or "unready", if that applies.
             "" if detailed_state.plain == member.state else detailed_state,
         )
     return table
 
 
-def _member_load(member: MemberView) -> list[Text]:
+def _member_load_cells(member: MemberView) -> list[Text]:
     """Return the cells for a member's requests per second, connections and CPU."""
     has_no_load = member.witness or member.state in ("dead", "left")
     unknown = Text("" if has_no_load else "unknown", "dim")
@@ -166,7 +166,7 @@ def _member_load(member: MemberView) -> list[Text]:
     return [unknown if value is None else Text(format(value, spec)) for value, spec in figures]
 
 
-def _stick_table(member: MemberView) -> Text:
+def _stick_table_cell(member: MemberView) -> Text:
     """Describe a member's stick table, by its own report and its last comparison with ours."""
     if member.state in ("dead", "left"):
         return Text("unknown", "dim")
@@ -177,13 +177,13 @@ def _stick_table(member: MemberView) -> Text:
     comparison = member.sync
     if comparison is None:  # The member is this node, or has not been compared with it yet.
         return Text("in sync")
-    ago = f"as of {ago_of(comparison.age_s)}"
+    ago = f"as of {format_ago(comparison.age_s)}"
     if not comparison.differing_keys:
         return Text(f"in sync {ago}")
     return Text(f"{comparison.differing_keys:,} keys differed {ago}", "yellow")
 
 
-def table_of(status: StatusView) -> str:
+def describe_stick_table(status: StatusView) -> str:
     """Describe a node's own stick table, and its last comparison with a peer."""
     if not status.in_sync:
         return "behind"
@@ -193,7 +193,7 @@ def table_of(status: StatusView) -> str:
     differing_keys = sum(sync.differing_keys for sync in status.sync.values())
     age_s, peer = min(comparison_ages)
     if differing_keys == 0:
-        return f"in sync, equal to that of {peer} as of {ago_of(age_s)}"
+        return f"in sync, equal to that of {peer} as of {format_ago(age_s)}"
     return f"in sync; {differing_keys:,} keys differed when last compared, see `meshlb members`"
 
 
@@ -206,16 +206,18 @@ def healed_partitions(partitions: Sequence[HealedPartitionView], *, moves_max: i
         names = ", ".join(partition.members)
         merging_note = "" if partition.over else ", still merging"
         count = partition.pins_moved
-        line(f"{moment(partition.at)}  {names} came back{merging_note}; {moved(count)}")
+        print_line(
+            f"{format_time(partition.at)}  {names} came back{merging_note}; {format_pins_moved(count)}"
+        )
         shown_moves = partition.moves[:moves_max]
         for move in shown_moves:
             destination = move.moved_to or "unpinned"
-            line(f"  {move.key}  pool {move.pool}  {move.moved_from} → {destination}")
+            print_line(f"  {move.key}  pool {move.pool}  {move.moved_from} → {destination}")
         if hidden_count := count - len(shown_moves):
-            line(f"  and {hidden_count:,} more")
+            print_line(f"  and {hidden_count:,} more")
 
 
-def moved(count: int) -> str:
+def format_pins_moved(count: int) -> str:
     """Format a count as "no pin moved" or "3 pins moved"."""
     return f"{count:,} pin{'' if count == 1 else 's'} moved" if count else "no pin moved"
 
@@ -226,11 +228,11 @@ def pools(pool_views: Sequence[PoolView], nodes: CountedNodesView | None = None)
     `nodes` is None for a node of a release up to 0.2.0, which does not report that.
     """
     for pool in pool_views:
-        show(pool_table(pool, nodes), *_stickiness(pool.sessions))
-    show(*whose_figures(nodes))
+        show(pool_table(pool, nodes), *_stickiness_lines(pool.sessions))
+    show(*coverage_notes(nodes))
 
 
-def _stickiness(sessions: SessionsView | None) -> list[Text]:
+def _stickiness_lines(sessions: SessionsView | None) -> list[Text]:
     """Return a line on the sessions of a sticky pool, if it has been used lately."""
     if sessions is None:
         return []
@@ -247,7 +249,7 @@ def _stickiness(sessions: SessionsView | None) -> list[Text]:
     return [Text(text)] if total or moves_by_reason else []
 
 
-def whose_figures(nodes: CountedNodesView | None) -> list[Text]:
+def coverage_notes(nodes: CountedNodesView | None) -> list[Text]:
     """Return the lines that say which nodes' load is in the figures of the pool tables."""
     if nodes is None:
         text = "figures are of all live nodes, states as this node sees them; it is too old to say"
@@ -286,19 +288,19 @@ def pool_table(pool: PoolView, nodes: CountedNodesView | None = None) -> TextTab
     for backend in pool.backends:
         table.add_row(
             Text(backend.name),
-            state(backend_state(backend)),
+            styled_state(backend_state(backend)),
             Text(" ".join([backend.address, *map("({})".format, backend.endpoints)])),
             str(backend.weight),
-            _connections(backend, pool.max_connections, lower_bound_mark),
+            _connections_cell(backend, pool.max_connections, lower_bound_mark),
             "" if backend.lacks("cluster") else f"{backend.cluster.tunnels:,}{tunnels_mark}",
             f"{backend.pins:,}",
-            *_recent_requests(backend),
-            Text(_why(backend), "dim"),
+            *_recent_request_cells(backend),
+            Text(_state_reasons(backend), "dim"),
         )
     return table
 
 
-def load_of(backend: BackendView) -> ClusterLoadView:
+def cluster_load(backend: BackendView) -> ClusterLoadView:
     """Return the load of all nodes on a backend, which nodes up to 0.2.0 report in two parts."""
     if not backend.lacks("cluster"):
         return backend.cluster
@@ -308,19 +310,19 @@ def load_of(backend: BackendView) -> ClusterLoadView:
     )
 
 
-def _connections(backend: BackendView, limit: int | None, more: str) -> str:
+def _connections_cell(backend: BackendView, limit: int | None, lower_bound_mark: str) -> str:
     """Format the connections (requests in flight and tunnels) of all nodes to a backend.
 
     `limit` is the pool's `max_connections`, if any.
 
-    `more` is "+" if some nodes are not counted, and otherwise empty.
+    `lower_bound_mark` is "+" if some nodes are not counted, and otherwise empty.
     """
-    load = load_of(backend)
-    text = f"{load.connections:,}{more}" + ("" if limit is None else f" of {limit:,}")
-    return text + (f", {load.waiting:,}{more} waiting" if load.waiting else "")
+    load = cluster_load(backend)
+    text = f"{load.connections:,}{lower_bound_mark}" + ("" if limit is None else f" of {limit:,}")
+    return text + (f", {load.waiting:,}{lower_bound_mark} waiting" if load.waiting else "")
 
 
-def _recent_requests(backend: BackendView) -> tuple[str | Text, ...]:
+def _recent_request_cells(backend: BackendView) -> tuple[str | Text, ...]:
     """Return the cells for the last minutes: requests, 5xx responses, and latencies."""
     if not backend.requests:
         return "", "", "", ""
@@ -328,19 +330,19 @@ def _recent_requests(backend: BackendView) -> tuple[str | Text, ...]:
     return (
         f"{backend.requests:,}",
         Text(errors, "bold red") if backend.errors else errors,
-        latency(backend.median_s),
-        latency(backend.p95_s),
+        format_latency(backend.median_s),
+        format_latency(backend.p95_s),
     )
 
 
-def latency(seconds: float | None) -> str:
+def format_latency(seconds: float | None) -> str:
     """Format a response time; empty if there is none."""
     if seconds is None:
         return ""
     return f"{seconds:.1f} s" if seconds >= 1 else f"{seconds * 1_000:.0f} ms"
 
 
-def _why(backend: BackendView) -> str:
+def _state_reasons(backend: BackendView) -> str:
     """Return the reasons for a backend's state, such as an override or its last health check."""
     # `reserve` says why new sessions avoid a backend although it is up: it is a backup, or is in
     # another zone.
@@ -351,11 +353,13 @@ def _why(backend: BackendView) -> str:
         reasons.append(f"slow start: {100 * backend.warmth:.0f} % of its share")
 
     if (weight_override := backend.weight_override) is not None:
-        origin = f"set by an operator at {weight_override.by}, {moment(weight_override.at)}"
+        origin = f"set by an operator at {weight_override.by}, {format_time(weight_override.at)}"
         reasons.append(f"weight {origin} (configured: {backend.configured_weight})")
     state_override = backend.order
     if state_override is not None and state_override.state != "up":
-        reasons.insert(0, f"set by an operator at {state_override.by}, {moment(state_override.at)}")
+        reasons.insert(
+            0, f"set by an operator at {state_override.by}, {format_time(state_override.at)}"
+        )
     return "; ".join(reasons)
 
 
@@ -363,8 +367,8 @@ def routes(route_views: Sequence[RouteView]) -> None:
     """Print for each listener the route that a request takes there, and what the route does."""
     for route in route_views:
         if route.protocol == "forward":  # At a forward proxy, `route.route` is the destination.
-            line(f"listener {route.listener}, destination {route.route} → {route.status}")
-            line(f"  {route.action}")
+            print_line(f"listener {route.listener}, destination {route.route} → {route.status}")
+            print_line(f"  {route.action}")
             continue
 
         matched = f"route {route.route}" if route.route else "any host and path"
@@ -389,27 +393,27 @@ def routes(route_views: Sequence[RouteView]) -> None:
 
         if route.protocol != "http":  # TCP or UDP. Nodes up to 0.3.2 explain only HTTP.
             matched = f"server name {route.route}" if route.route else route.protocol.upper()
-            line(f"listener {route.listener}, {matched} → {outcome}")
+            print_line(f"listener {route.listener}, {matched} → {outcome}")
             if not route.is_refused:
                 for step in (*route.filters, route.action):
-                    line(f"  {step}")
+                    print_line(f"  {step}")
             continue
 
-        line(f"listener {route.listener}, {matched} → {outcome}")
+        print_line(f"listener {route.listener}, {matched} → {outcome}")
         if route.action:
-            for step in (*route.filters, route.action, _carrier(route)):
-                line(f"  {step}")
+            for step in (*route.filters, route.action, _fast_path_note(route)):
+                print_line(f"  {step}")
         elif (route.pool or split) and not route.lacks("compiled"):
             # Nodes up to 0.3.2 send no `action`, and explain only routes to pools.
-            line(f"  {_carrier(route)}")
+            print_line(f"  {_fast_path_note(route)}")
         for skipped in route.passed:  # Nodes up to 0.2.0.dev0 do not report it.
             name = skipped.route or "for any host and path"
-            line(f"  skipped route {name}, because of its {skipped.why}")
+            print_line(f"  skipped route {name}, because of its {skipped.why}")
     if not route_views:
-        line("the node has no listener for this URL")
+        print_line("the node has no listener for this URL")
 
 
-def _carrier(route: RouteView) -> str:
+def _fast_path_note(route: RouteView) -> str:
     """Say whether a request uses the fast path in C, and if it does not, why."""
     reason = route.python_reason
     if route.compiled:
@@ -442,10 +446,10 @@ def pins(pin_views: Sequence[PinView]) -> None:
             Text(pin.pool),
             Text(pin.backend),
             pin.rule or pin.by,
-            state(pin.rank),
+            styled_state(pin.rank),
             Text(pin.made_by),
             str(pin.epoch),  # The epoch counts how often the key was pinned again.
-            duration(pin.expires_in_s),
+            format_duration(pin.expires_in_s),
         )
     show(table)
 
@@ -458,6 +462,6 @@ def keys(key_views: Sequence[KeyView]) -> None:
     member_names = list(dict.fromkeys(name for key in key_views for name in key.members))
     table = TextTable("key", *member_names)
     for key in key_views:
-        state_cells = [state(key.members.get(name, "unknown")) for name in member_names]
+        state_cells = [styled_state(key.members.get(name, "unknown")) for name in member_names]
         table.add_row(Text(key.id, "bold" if key.sealing else ""), *state_cells)
     show(table)

@@ -24,7 +24,7 @@ from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import health, show
 from meshlb.cli.options import SecondsRange, admin_options
-from meshlb.cli.queries import ask_member_details, ask_status
+from meshlb.cli.queries import fetch_member_details, fetch_status
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.text.terminal import legible
 from meshlb.views import BackendView, CountedNodesView, PoolView, TrafficView
@@ -37,7 +37,7 @@ EVENTS_SHOWN: Final = 3
 BARS: Final = "▁▂▃▄▅▆▇█"
 CAPTION_WIDTH: Final = 24
 """The width of the name and the latest value in front of each chart."""
-URGENCY: Final = {"down": 0, "failing": 0, "draining": 1, "maintenance": 1}
+STATE_SORT_ORDER: Final = {"down": 0, "failing": 0, "draining": 1, "maintenance": 1}
 """The sort order of backends by state; all other states come last."""
 HEADINGS: Final = (
     *("backend", "state", "for", "weight", "conns", "pins", "requests", "errors", "95 %"),
@@ -60,29 +60,29 @@ def top(client: AdminClient, as_json: bool, interval: float) -> None:
     """
     if as_json:
         parts = ("status", "members", "pools", "traffic")
-        show_json({part: client.ask(f"/v1/{part}") for part in parts})
+        show_json({part: client.get(f"/v1/{part}") for part in parts})
         return
 
     terminal = console()
     if not terminal.is_terminal:
-        terminal.print(Picture(client, height=None))
+        terminal.print(TopScreen(client, height=None))
         return
 
-    first_screen = Picture(client, height=terminal.height)
+    first_screen = TopScreen(client, height=terminal.height)
 
     def refresh_forever(live: Live) -> None:
         current_screen = first_screen
         while True:
             time.sleep(interval)
             try:
-                current_screen = Picture(client, height=terminal.height)
+                current_screen = TopScreen(client, height=terminal.height)
             except NodeRefusedError as error:
                 # Keep the previous screen, with the error in its first line.
                 current_screen.failure = f"{error.format_message()}; retrying"
             live.update(current_screen)
 
     with (
-        _single_keys(),
+        _cbreak_mode(),
         Live(
             first_screen, console=terminal, screen=True, refresh_per_second=FRAMES_PER_SECOND
         ) as live,
@@ -97,7 +97,7 @@ def top(client: AdminClient, as_json: bool, interval: float) -> None:
 
 
 @contextlib.contextmanager
-def _single_keys() -> Iterator[None]:
+def _cbreak_mode() -> Iterator[None]:
     """Make the terminal pass on each key at once, without echo."""
     if not sys.stdin.isatty():
         yield
@@ -111,7 +111,7 @@ def _single_keys() -> Iterator[None]:
             termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, saved_attributes)
 
 
-class Picture:
+class TopScreen:
     """One snapshot of the node as a screen, whose lines are cut to the terminal's width.
 
     Attributes:
@@ -122,21 +122,21 @@ class Picture:
         """Fetch as much from the node as `height` lines can show, or everything if it is None."""
         self.failure = ""
         self._height = height
-        self._status = ask_status(client)
-        self._findings = health.findings(client, self._status)
-        self._members = ask_member_details(client)
-        self._traffic = decode_each(TrafficView, client.ask("/v1/traffic")["traffic"])
+        self._status = fetch_status(client)
+        self._findings = health.active_findings(client, self._status)
+        self._members = fetch_member_details(client)
+        self._traffic = decode_each(TrafficView, client.get("/v1/traffic")["traffic"])
         limit_param = {} if height is None else {"limit": str(min(height, POOLS_MAX))}
-        response = client.ask("/v1/pools", **limit_param)
+        response = client.get("/v1/pools", **limit_param)
         self._pools = decode_each(PoolView, response["pools"])
-        self._missing = decode(CountedNodesView, response.get("nodes", {})).missing
+        self._uncounted_nodes = decode(CountedNodesView, response.get("nodes", {})).missing
         self._events = health.recent_events(client, limit=EVENTS_SHOWN) or []
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Yield the lines; the backends get the height that the other parts leave."""
         width = options.max_width
-        top_lines = [*self._head(), *self._charts(width), Text(), self._membership()]
-        top_lines += [Text(), self._scope()]
+        top_lines = [*self._header_lines(), *self._charts(width), Text(), self._members_line()]
+        top_lines += [Text(), self._coverage_line()]
         event_lines = [Text(), *map(health.event_line, self._events)] if self._events else []
 
         free_lines = (
@@ -147,15 +147,15 @@ class Picture:
             free_lines = free_lines + len(event_lines)
             event_lines = []
 
-        for line in (*top_lines, *self._backends(width, free_lines), *event_lines):
+        for line in (*top_lines, *self._backend_lines(width, free_lines), *event_lines):
             if self._height is not None:
                 line.truncate(width, overflow="ellipsis")
             yield line
 
-    def _head(self) -> Iterator[Text]:
+    def _header_lines(self) -> Iterator[Text]:
         """Yield the summary of the findings, details of the worst one, and a line on the node."""
         status = self._status
-        summary = health.verdict(self._findings, health.muted(status))
+        summary = health.summary_line(self._findings, health.muted_findings(status))
         yield Text(self.failure, "bold red") if self.failure else summary
         if self._findings:
             worst = self._findings[0]
@@ -165,7 +165,7 @@ class Picture:
         node_details = [
             f"cluster {status.cluster}" if status.cluster else "standalone",
             f"{status.pins:,} pins" + ("" if status.in_sync else ", behind"),
-            f"up {plain_text.duration(status.uptime_s)}",
+            f"up {plain_text.format_duration(status.uptime_s)}",
             "q quits",
         ]
         yield Text.assemble((status.node, "bold"), (f" · {' · '.join(node_details)}", "dim"))
@@ -179,72 +179,82 @@ class Picture:
         charts: list[tuple[str, list[float | None], Callable[[float], str], str]] = [
             ("requests/s", [sample.requests_per_s for sample in samples], "{:,.1f}".format, "cyan"),
             ("errors/s", [sample.errors_per_s for sample in samples], "{:,.1f}".format, "red"),
-            ("95 % below", [sample.p95_s for sample in samples], show.latency, "blue"),
+            ("95 % below", [sample.p95_s for sample in samples], show.format_latency, "blue"),
         ]
         for name, values, format_value, colour in charts:
             latest = format_value(values[-1]) if values and values[-1] is not None else "-"
             caption = f"{name}{latest:>{CAPTION_WIDTH - len(name)}} "
             yield Text.assemble(caption, (_bars(values), colour if any(values) else "dim"))
 
-    def _membership(self) -> Text:
+    def _members_line(self) -> Text:
         """Return one line with the members grouped by state; those that are alive come last."""
         names_by_state: dict[str, list[str]] = {}
         alive_last = sorted(self._members, key=lambda member: show.member_state(member) == "alive")
         for member in alive_last:
             names_by_state.setdefault(show.member_state(member), []).append(member.name)
         parts = (
-            show.state(state) + f": {', '.join(group)}" for state, group in names_by_state.items()
+            show.styled_state(state) + f": {', '.join(group)}"
+            for state, group in names_by_state.items()
         )
         return Text.assemble(("members  ", "bold"), Text(" · ").join(parts))
 
-    def _scope(self) -> Text:
+    def _coverage_line(self) -> Text:
         """Return the line that says which nodes are counted in the backends' figures."""
-        missing = ", ".join(self._missing)
+        missing = ", ".join(self._uncounted_nodes)
         counted = f"all nodes but {missing}" if missing else "all nodes"
         return Text(f"states of this node, figures of {counted}", "dim")
 
-    def _backends(self, width: int, free_lines: int | None) -> list[Text]:
+    def _backend_lines(self, width: int, free_lines: int | None) -> list[Text]:
         """Return the table of backends in at most `free_lines` lines; those not up come first."""
         backends = [(pool, backend) for pool in self._pools for backend in pool.backends]
-        backends.sort(key=lambda pair: URGENCY.get(show.backend_state(pair[1]), len(URGENCY)))
+        backends.sort(
+            key=lambda pair: STATE_SORT_ORDER.get(
+                show.backend_state(pair[1]), len(STATE_SORT_ORDER)
+            )
+        )
         # The response may have been cut by `limit`, so take the total from the status.
         total = sum(self._status.backends.values()) or len(backends)
         # The headings take one line, and "and N more" takes another.
         if free_lines is not None and total > free_lines - 1:
             del backends[max(0, free_lines - 2) :]
 
-        is_lower_bound = bool(self._missing)
+        is_lower_bound = bool(self._uncounted_nodes)
         rows = [[Text(heading, "bold") for heading in HEADINGS]]
-        rows += [_cells(pool, backend, is_minimum=is_lower_bound) for pool, backend in backends]
-        lines = _aligned(rows, width)
+        rows += [
+            _backend_cells(pool, backend, is_lower_bound=is_lower_bound)
+            for pool, backend in backends
+        ]
+        lines = _align_rows(rows, width)
         if total > len(backends):
             lines.append(Text(f"and {total - len(backends):,} more; see `meshlb pools`", "dim"))
         return lines
 
 
-def _cells(pool: PoolView, backend: BackendView, *, is_minimum: bool) -> list[Text]:
+def _backend_cells(pool: PoolView, backend: BackendView, *, is_lower_bound: bool) -> list[Text]:
     """Return a backend's cells, in the order of `HEADINGS`.
 
-    With `is_minimum`, some nodes are not counted, and the connections get a `+`.
+    With `is_lower_bound`, some nodes are not counted, and the connections get a `+`.
     """
     # `for_s` is the age of the health state, not of "failing". Nodes up to 0.2.0 do not send it.
     has_state_age = show.backend_state(backend) != "failing" and not backend.lacks("for_s")
-    mark = "+" if is_minimum else ""
+    mark = "+" if is_lower_bound else ""
     return [
         Text(f"{pool.name}/{backend.name}"),
-        show.state(show.backend_state(backend)),
+        show.styled_state(show.backend_state(backend)),
         # Keep only the largest unit of the duration.
-        Text(" ".join(plain_text.duration(backend.for_s).split()[:2]) if has_state_age else ""),
+        Text(
+            " ".join(plain_text.format_duration(backend.for_s).split()[:2]) if has_state_age else ""
+        ),
         Text(str(backend.weight)),
-        Text(f"{show.load_of(backend).connections:,}{mark}"),
+        Text(f"{show.cluster_load(backend).connections:,}{mark}"),
         Text(f"{backend.pins:,}"),
         Text(f"{backend.requests:,}"),
         Text(f"{backend.errors:,}", "bold red" if backend.errors else ""),
-        Text(show.latency(backend.p95_s)),
+        Text(show.format_latency(backend.p95_s)),
     ]
 
 
-def _aligned(rows: Sequence[Sequence[Text]], width: int) -> list[Text]:
+def _align_rows(rows: Sequence[Sequence[Text]], width: int) -> list[Text]:
     """Return a line for each row; if they are too wide, the names in front are shortened."""
     widths = [max(cell.cell_len for cell in column) for column in zip(*rows, strict=True)]
     other_columns_width = sum(

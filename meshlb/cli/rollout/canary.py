@@ -7,9 +7,9 @@ becomes 0, provided that another pool of the split can take the sessions.
 
 from collections.abc import Sequence
 
-from meshlb.cli.client import in_path
+from meshlb.cli.client import quote_path_segment
 from meshlb.cli.exit_codes import CommandUsageError
-from meshlb.cli.rollout.cluster import RolloutCluster, is_failing, is_spare, override_state
+from meshlb.cli.rollout.cluster import RolloutCluster, is_failing, is_standby, override_state
 from meshlb.cli.rollout.journal import Journal
 from meshlb.cli.rollout.report import (
     BadReleaseError,
@@ -17,7 +17,7 @@ from meshlb.cli.rollout.report import (
     RolloutStopError,
     ScarceTrafficError,
 )
-from meshlb.cli.rollout.watch import Meter, ReleaseWatch
+from meshlb.cli.rollout.watch import ReleaseWatch, TrafficMeter
 from meshlb.monitoring.decoded_views import decode_each
 from meshlb.views import SplitPoolView, SplitView
 
@@ -56,15 +56,17 @@ class CanaryRelease:
         self._journal = journal
         self._progress = journal.progress
         self._narrator = narrator
-        self._steps = {f"{pool} at {percent} %": percent for percent in percents}
+        self._percent_by_step = {f"{pool} at {percent} %": percent for percent in percents}
         """The canary's share in each step, by the step's name."""
-        self._split, pools = split_of(cluster, pool)
-        self._weights = {name: split_pool.weight for name, split_pool in pools.items()}
+        self._split_name, pools = split_of(cluster, pool)
+        self._expected_weights = {name: split_pool.weight for name, split_pool in pools.items()}
         """The weights that the split should have now, unless somebody else has changed it."""
 
-        other_weights = {name: weight for name, weight in self._weights.items() if name != pool}
+        other_weights = {
+            name: weight for name, weight in self._expected_weights.items() if name != pool
+        }
         progress = self._progress
-        if not self._weights[pool] and not progress.failure:
+        if not self._expected_weights[pool] and not progress.failure:
             # If an interrupted run had passed steps, somebody has rolled them back since.
             progress.done = []
         # Record the other pools' initial weights, for a rollback. A resumed run has them already.
@@ -75,13 +77,13 @@ class CanaryRelease:
         """Return the remaining steps, or raise `RolloutStopError` if they cannot start."""
         if self._progress.failure:
             return []  # An interrupted run has failed, and only its rollback is left.
-        if not self._has_way_back():
+        if not self._can_roll_back():
             reason = f"no pool next to {self._pool} takes new sessions, so there is no way back"
             raise RolloutStopError("stopped", f"{reason}; see `meshlb split`")
-        if not self._in_service():
+        if not self._backends_in_service():
             ready = f"`meshlb ready --pool {self._pool} --all`"
             raise RolloutStopError("stopped", f"pool {self._pool} is out of service; run {ready}")
-        return [step for step in self._steps if step not in self._progress.done]
+        return [step for step in self._percent_by_step if step not in self._progress.done]
 
     def run(self) -> str:
         """Raise the canary to its last step, and return a summary for the user.
@@ -94,16 +96,16 @@ class CanaryRelease:
         move_sessions = True
         try:
             steps = self.plan()
-            serving = self._in_service() if steps else []
+            serving = self._backends_in_service() if steps else []
             for name in serving:
                 self._watch.until_healthy(self._pool, name)
             if steps:
-                self._watch.note_past(list(progress.weights))
+                self._watch.measure_before_rollout(list(progress.weights))
             for step in steps:
-                self._narrator.step(step, "passed", self._raise_to(step, serving))
+                self._narrator.record_step(step, "passed", self._raise_to(step, serving))
                 progress.done.append(step)
         except BadReleaseError as error:
-            self._narrator.step(step, error.outcome, str(error))
+            self._narrator.record_step(step, error.outcome, str(error))
             progress.failure = [error.outcome, f"{step}: {error}"]
             # Too little traffic is no fault, so the canary may then keep its sessions.
             move_sessions = not isinstance(error, ScarceTrafficError)
@@ -113,29 +115,29 @@ class CanaryRelease:
         if progress.failure:
             outcome = progress.failure[0]
             raise BadReleaseError(outcome, f"{progress.failure[1]}; {rollback_result}")
-        return f"pool {self._pool} gets {max(self._steps.values())} % of the new sessions"
+        return f"pool {self._pool} gets {max(self._percent_by_step.values())} % of the new sessions"
 
-    def _in_service(self) -> list[str]:
+    def _backends_in_service(self) -> list[str]:
         """Return the canary's backends that are meant to get new sessions."""
         backends = self._cluster.backends(self._pool).items()
         return [
             name
             for name, backend in backends
-            if override_state(backend) == "up" and not is_spare(backend)
+            if override_state(backend) == "up" and not is_standby(backend)
         ]
 
-    def _has_way_back(self) -> bool:
+    def _can_roll_back(self) -> bool:
         """Return whether another pool of the split could take over the sessions."""
-        pools = self._pools()
+        pools = self._checked_pools()
         return any(
             weight and pools[name].is_available for name, weight in self._progress.weights.items()
         )
 
-    def _pools(self) -> dict[str, SplitPoolView]:
+    def _checked_pools(self) -> dict[str, SplitPoolView]:
         """Return the pools of the split; stop if somebody else has changed their weights."""
         _, pools = split_of(self._cluster, self._pool)
-        if {name: pool.weight for name, pool in pools.items()} != self._weights:
-            raise RolloutStopError("stopped", f"somebody else has changed split {self._split}")
+        if {name: pool.weight for name, pool in pools.items()} != self._expected_weights:
+            raise RolloutStopError("stopped", f"somebody else has changed split {self._split_name}")
         return pools
 
     def _raise_to(self, step: str, healthy: Sequence[str]) -> str:
@@ -144,17 +146,17 @@ class CanaryRelease:
         `healthy` names the canary's backends that passed their health checks at the start. The
         result is a sentence with the measured figures.
         """
-        percent = self._steps[step]
+        percent = self._percent_by_step[step]
         others = self._progress.weights
-        meter = Meter(self._cluster, [self._pool, *others])
+        meter = TrafficMeter(self._cluster, [self._pool, *others])
         total = sum(others.values())
         # The other pools share the rest in their initial proportions; `-(-a // b)` rounds up.
         rest = {name: -(-(100 - percent) * weight // total) for name, weight in others.items()}
-        self._set({**rest, self._pool: percent}, move=False)
+        self._set_weights({**rest, self._pool: percent}, move=False)
 
         def on_poll(lacks_traffic: bool) -> bool:
             """Fail if the canary has become unhealthy; never ask to prolong the step."""
-            if not self._pools()[self._pool].is_available:
+            if not self._checked_pools()[self._pool].is_available:
                 raise BadReleaseError("failed", "none of its backends is up")
             for name, backend in self._cluster.backends(self._pool).items():
                 if name in healthy and is_failing(backend):
@@ -164,23 +166,23 @@ class CanaryRelease:
 
         new = [(self._pool, name) for name in self._cluster.backends(self._pool)]
         old = [(pool, name) for pool in others for name in self._cluster.backends(pool)]
-        return self._watch.judge(step, meter, new=new, old=old, tend=on_poll).found
+        return self._watch.judge(step, meter, new=new, old=old, on_poll=on_poll).description
 
     def _roll_back(self, *, move: bool) -> str:
         """Give the canary weight 0, and describe the result; `move` also moves its sessions."""
-        if not self._has_way_back():
+        if not self._can_roll_back():
             return "it was not rolled back, as no other pool takes sessions"
-        self._set({**self._progress.weights, self._pool: 0}, move=move)
+        self._set_weights({**self._progress.weights, self._pool: 0}, move=move)
         if not move:
             return "it gets no new sessions, and keeps those that it has"
         return "it was rolled back, and its sessions move at their next request"
 
-    def _set(self, weights: dict[str, int], *, move: bool) -> None:
-        self._pools()  # This raises if somebody else has changed the split.
+    def _set_weights(self, weights: dict[str, int], *, move: bool) -> None:
+        self._checked_pools()  # This raises if somebody else has changed the split.
         self._journal.save()  # This raises if another rollout has taken over.
         body = {"weights": weights, "move": move}
-        self._cluster.send("PUT", f"/v1/splits/{in_path(self._split)}", body=body)
-        self._weights = weights
-        self._narrator.say(
+        self._cluster.send("PUT", f"/v1/splits/{quote_path_segment(self._split_name)}", body=body)
+        self._expected_weights = weights
+        self._narrator.record_event(
             "split " + " ".join(f"{name}={weight}" for name, weight in weights.items())
         )

@@ -8,13 +8,13 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from meshlb.cli.client import AdminClient, backend_path, in_path
+from meshlb.cli.client import AdminClient, backend_path, quote_path_segment
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.rollout.report import Narrator, RolloutStopError
-from meshlb.cli.steer.backend_waiting import ABSENCE_S_MAX, PROBE_TIMEOUT_S
+from meshlb.cli.steer.backend_waiting import PROBE_TIMEOUT_S, UNREACHABLE_S_MAX
 from meshlb.core.monitoring.comparison import Tally
 from meshlb.monitoring.decoded_views import decode, decode_each
-from meshlb.monitoring.findings.earlier_releases import with_facts
+from meshlb.monitoring.findings.earlier_releases import with_legacy_flags
 from meshlb.views import BackendView, MemberView, PoolView, RemainderView, StatusView
 
 POLL_S: Final = 0.25
@@ -49,7 +49,7 @@ class RolloutCluster:
                     failure = refusal
                 else:
                     self.client = client
-                    self._retry_for_s = ABSENCE_S_MAX
+                    self._retry_for_s = UNREACHABLE_S_MAX
                     return answer
             if time.monotonic() >= deadline:
                 self._retry_for_s = 0.0
@@ -58,7 +58,7 @@ class RolloutCluster:
 
     def backends(self, pool: str) -> dict[str, BackendView]:
         """Return the backends of a pool by their names."""
-        return {backend.name: with_facts(backend) for backend in self.pool(pool).backends}
+        return {backend.name: with_legacy_flags(backend) for backend in self.pool(pool).backends}
 
     def pool(self, pool: str) -> PoolView:
         """Return a pool as it is now."""
@@ -74,11 +74,11 @@ class RolloutCluster:
         """
         path = f"{backend_path(pool, backend)}/remainder"
         remainder = decode(RemainderView, self.send("GET", path))
-        if skipped := self._excused(remainder.missing):
+        if skipped := self._nodes_to_skip(remainder.missing):
             return decode(RemainderView, self.send("GET", path, ignore=",".join(skipped)))
         return remainder
 
-    def faults(self, pool: str, backend: str) -> tuple[dict[str, str], str]:
+    def check_health(self, pool: str, backend: str) -> tuple[dict[str, str], str]:
         """Have all nodes run a backend's health check now.
 
         Returns:
@@ -92,7 +92,7 @@ class RolloutCluster:
         states = self.remainder(pool, backend).nodes
         faults = {node.name: "still down" for node in states if node.state == "down"}
         faults |= {node: fault for node, fault in answer["nodes"].items() if fault}
-        return faults, self._awaited(answer["missing"])
+        return faults, self._describe_missing(answer["missing"])
 
     def results(self, pool: str) -> tuple[dict[str, dict[str, Tally]], str]:
         """Return the cumulative counts of a pool's traffic.
@@ -101,7 +101,7 @@ class RolloutCluster:
             The counts by node and backend, and a sentence about the nodes that have not answered
                 (empty if all have).
         """
-        answer = self.send("GET", f"/v1/pools/{in_path(pool)}/results")
+        answer = self.send("GET", f"/v1/pools/{quote_path_segment(pool)}/results")
         counts = {
             node: {
                 name: Tally(*(fields.get(field, 0) for field in Tally._fields))
@@ -109,14 +109,16 @@ class RolloutCluster:
             }
             for node, backends in answer["nodes"].items()
         }
-        return counts, self._awaited(answer["missing"])
+        return counts, self._describe_missing(answer["missing"])
 
-    def _awaited(self, missing: Mapping[str, str]) -> str:
+    def _describe_missing(self, missing: Mapping[str, str]) -> str:
         """Describe the `missing` nodes that the rollout cannot do without; empty if none."""
-        skipped = self._excused(missing)
-        return unknown_at({node: why for node, why in missing.items() if node not in skipped})
+        skipped = self._nodes_to_skip(missing)
+        return describe_silent_nodes(
+            {node: why for node, why in missing.items() if node not in skipped}
+        )
 
-    def _excused(self, missing: Mapping[str, str]) -> set[str]:
+    def _nodes_to_skip(self, missing: Mapping[str, str]) -> set[str]:
         """Return the nodes in `missing` that the rollout can do without, and warn of each.
 
         `missing` maps each node that has not answered to the reason.
@@ -134,7 +136,7 @@ class RolloutCluster:
         return skipped
 
 
-def unknown_at(missing: Mapping[str, str]) -> str:
+def describe_silent_nodes(missing: Mapping[str, str]) -> str:
     """Return which nodes have not answered, and why; empty if all have."""
     return "; ".join(f"nothing is known of node {node}, as {why}" for node, why in missing.items())
 
@@ -152,6 +154,6 @@ def is_failing(backend: BackendView) -> bool:
     return backend.state == "down" or backend.in_panic
 
 
-def is_spare(backend: BackendView) -> bool:
+def is_standby(backend: BackendView) -> bool:
     """Return whether a backend gets no new clients even while it is up."""
     return not backend.weight or backend.is_idle_backup

@@ -10,7 +10,7 @@ import click
 
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error
-from meshlb.cli.options import NumberRange, admins_options, duration_option, pool_option
+from meshlb.cli.options import NumberRange, duration_option, multi_admin_options, pool_option
 from meshlb.text.digits import whole_number
 
 if TYPE_CHECKING:
@@ -26,14 +26,16 @@ DEFAULTS: Final = {
 }
 """The defaults of options; durations are in seconds.
 
-They are not given to click, so that `_check` can tell which options the user has set.
+They are not given to click, so that `_check_options` can tell which options the user has set.
 """
 
 ONLY_ROLLING: Final = ("pool", "rollback", "drain", "move", "command_timeout")
 """The options that go with `--deploy`, but not with `--canary`."""
 
 
-def _percents(ctx: click.Context, param: click.Parameter, given: str | None) -> list[int] | None:
+def _parse_percents(
+    ctx: click.Context, param: click.Parameter, given: str | None
+) -> list[int] | None:
     if given is None:
         return None
     # An invalid number becomes 0, which is refused below.
@@ -46,7 +48,7 @@ def _percents(ctx: click.Context, param: click.Parameter, given: str | None) -> 
 
 
 @click.command()
-@admins_options
+@multi_admin_options
 @pool_option
 @click.option(
     "--deploy",
@@ -61,17 +63,20 @@ def _percents(ctx: click.Context, param: click.Parameter, given: str | None) -> 
     help="Install the old release there again."
     " After a failure this runs for each backend that got the release, the latest first.",
 )
-@duration_option("--drain", meaning="How long a backend keeps its sessions; 1m by default.")
-@duration_option("--move", meaning="The time over which they move after that; 10s by default.")
-@duration_option("--command-timeout", meaning="How long a command may take; 30m by default.")
+@duration_option("--drain", help_text="How long a backend keeps its sessions; 1m by default.")
+@duration_option("--move", help_text="The time over which they move after that; 10s by default.")
+@duration_option("--command-timeout", help_text="How long a command may take; 30m by default.")
 @click.option("--canary", metavar="POOL", help="Raise this pool's share of its split.")
 @click.option(
-    "--steps", metavar="PERCENTS", callback=_percents, help="Its shares; 5,25,50,100 by default."
+    "--steps",
+    metavar="PERCENTS",
+    callback=_parse_percents,
+    help="Its shares; 5,25,50,100 by default.",
 )
-@duration_option("--observe", meaning="Watch each step at least this long; 30s by default.")
+@duration_option("--observe", help_text="Watch each step at least this long; 30s by default.")
 @duration_option(
     "--timeout",
-    meaning="How long to wait for last requests, health checks or traffic; 5m by default.",
+    help_text="How long to wait for last requests, health checks or traffic; 5m by default.",
 )
 @click.option(
     "--min-requests",
@@ -143,24 +148,24 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
     `passed` or `planned` (exit code 0), `failed` or `stopped` (1), `inconclusive` or `timeout` (3),
     `unknown` (4) or `interrupted` (130).
     """
-    from meshlb.cli.drill.nodes import public
-    from meshlb.cli.rollout.conduct import conduct
+    from meshlb.cli.drill.nodes import redact_url
+    from meshlb.cli.rollout.assembly import run_rollout
     from meshlb.cli.rollout.report import EXIT_CODES, Narrator, RolloutReport, RolloutStopError
 
-    _check(given)
+    _check_options(given)
     options = given | {name: value for name, value in DEFAULTS.items() if given[name] is None}
-    report = RolloutReport(title="Rollout", options=_method(options))
+    report = RolloutReport(title="Rollout", options=_options_for_report(options))
     # Write a first report now, so that a rollout that is killed does not leave the report of an
     # earlier one behind. That does not apply to a pipe or a device.
     if html is not None and (html.is_file() or not html.exists()):
-        _write(html, report)
+        _write_report(html, report)
     # Treat these signals like Ctrl-C, unless they are ignored, as under nohup.
     for signal_number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(signal_number) is not signal.SIG_IGN:
             signal.signal(signal_number, signal.default_int_handler)
 
     try:
-        report.reason = conduct(clients, Narrator(report, to_stderr=as_json), options)
+        report.reason = run_rollout(clients, Narrator(report, to_stderr=as_json), options)
         report.outcome = "planned" if options["dry_run"] else "passed"
     except RolloutStopError as stop:
         report.outcome = stop.outcome
@@ -173,11 +178,11 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
 
     # An admin address may contain a password, which must not end up in the report.
     for client in clients:
-        report.reason = report.reason.replace(client.address, public(client.address))
+        report.reason = report.reason.replace(client.address, redact_url(client.address))
     exit_code = EXIT_CODES[report.outcome]
     try:
         if html is not None:
-            _write(html, report)
+            _write_report(html, report)
     finally:
         if as_json:
             show_json(asdict(report))
@@ -188,7 +193,7 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
     return exit_code
 
 
-def _check(given: dict[str, Any]) -> None:
+def _check_options(given: dict[str, Any]) -> None:
     """Refuse options that do not go together."""
     if bool((given["deploy"] or "").strip()) == bool(given["canary"]):
         raise CommandUsageError("give either --deploy COMMAND or --canary POOL")
@@ -206,7 +211,7 @@ def _check(given: dict[str, Any]) -> None:
             raise CommandUsageError(f"--{name.replace('_', '-')} is only of use with {other_form}")
 
 
-def _method(options: dict[str, Any]) -> dict[str, str]:
+def _options_for_report(options: dict[str, Any]) -> dict[str, str]:
     """Return the thresholds and times in use, as text by option, for the report."""
     units = {"min_requests": "", "max_errors": " %", "max_refusals": " %", "max_slowdown": " times"}
     durations = ("observe", "timeout", *(() if options["canary"] else ("drain", "move")))
@@ -216,12 +221,12 @@ def _method(options: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def _write(path: Path, report: "RolloutReport") -> None:
+def _write_report(path: Path, report: "RolloutReport") -> None:
     from meshlb.cli.drill.documents import open_report
-    from meshlb.cli.rollout.report import page
+    from meshlb.cli.rollout.report import html_page
 
     try:
         with open(path, "w", encoding="utf-8", opener=open_report) as file:
-            file.write(page(report))
+            file.write(html_page(report))
     except OSError as error:
         raise CommandUsageError(f"cannot write the report {path}: {error.strerror}") from None

@@ -15,11 +15,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from meshlb.cli.client import in_path
+from meshlb.cli.client import quote_path_segment
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.rollout.cluster import POLL_S, RolloutCluster
 from meshlb.cli.rollout.report import Narrator, RolloutStopError
-from meshlb.monitoring.facts.rollout_record import LEASE_S, RENEW_S, progress_in
+from meshlb.monitoring.facts.rollout_record import LEASE_S, RENEW_S, unpack_progress
 
 NAMES_BYTES_MAX: Final = 1_300
 """The most bytes of a packed record that has nothing but the names of all backends.
@@ -70,25 +70,27 @@ class Journal:
         self._cluster = cluster
         self._narrator = narrator
         self._pool = pools[0]
-        self._owner = secrets.token_hex(8)
-        self._lock = threading.Lock()
+        self._owner_id = secrets.token_hex(8)
+        self._write_lock = threading.Lock()
         """Keeps the writes of `save` and of the renewing thread apart."""
-        records = {pool: self._abandoned(pool) for pool in sorted(pools)}
+        records = {pool: self._read_unowned_record(pool) for pool in sorted(pools)}
         self._revisions = {pool: record["revision"] for pool, record in records.items()}
         """A node lets a new owner write a record only if it still has this revision."""
-        self._all = {pool: progress_in(record) for pool, record in records.items()}
-        self._saved: dict[str, str] = {}
+        self._progress_by_pool = {pool: unpack_progress(record) for pool, record in records.items()}
+        self._packed_by_pool: dict[str, str] = {}
         """The packed progress of each pool at the last `save`, which renewals write again."""
-        self.progress = self._all[self._pool]
+        self.progress = self._progress_by_pool[self._pool]
 
-    def _abandoned(self, pool: str) -> Any:
+    def _read_unowned_record(self, pool: str) -> Any:
         """Return a pool's record, after making sure that no running command owns it."""
         record = self._cluster.send("GET", _path(pool))
-        is_owner_running = is_running(progress_in(record).process)
+        is_owner_running = is_running(unpack_progress(record).process)
         if (
             is_owner_running is None
         ):  # The process cannot be seen from here, so watch for a renewal.
-            self._narrator.say(f"checking whether an earlier rollout of pool {pool} still runs")
+            self._narrator.record_event(
+                f"checking whether an earlier rollout of pool {pool} still runs"
+            )
             deadline = time.monotonic() + LEASE_S
             while not is_owner_running and time.monotonic() < deadline:
                 time.sleep(POLL_S)
@@ -101,7 +103,9 @@ class Journal:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Hold the pools' locks during the block, and renew them in a thread."""
-        self._all[self._pool] = self.progress  # The caller may have replaced `progress`.
+        self._progress_by_pool[self._pool] = (
+            self.progress
+        )  # The caller may have replaced `progress`.
         ended = threading.Event()
 
         def renew() -> None:
@@ -110,17 +114,17 @@ class Journal:
                     self._write()
 
         try:
-            self._sign(process_name(os.getpid()) or self._owner)
+            self._set_lock_holder(process_name(os.getpid()) or self._owner_id)
             threading.Thread(target=renew, daemon=True).start()
             yield
         finally:
             ended.set()
             with suppress(NodeRefusedError):
-                self._sign("")
+                self._set_lock_holder("")
 
-    def _sign(self, process: str) -> None:
+    def _set_lock_holder(self, process: str) -> None:
         """Save `process` as the holder of all locks; an empty name releases them."""
-        for progress in self._all.values():
+        for progress in self._progress_by_pool.values():
             progress.process = process
         self.save()
 
@@ -129,15 +133,21 @@ class Journal:
 
         So call it before each change to the cluster.
         """
-        self._saved = {pool: progress.pack() for pool, progress in self._all.items()}
+        self._packed_by_pool = {
+            pool: progress.pack() for pool, progress in self._progress_by_pool.items()
+        }
         self._write()
 
     def _write(self) -> None:
-        with self._lock:
-            for pool, text in self._saved.items():
-                body = {"owner": self._owner, "progress": text, "revision": self._revisions[pool]}
+        with self._write_lock:
+            for pool, text in self._packed_by_pool.items():
+                body = {
+                    "owner": self._owner_id,
+                    "progress": text,
+                    "revision": self._revisions[pool],
+                }
                 self._cluster.send("PUT", _path(pool), body=body)
 
 
 def _path(pool: str) -> str:
-    return f"/v1/pools/{in_path(pool)}/rollout"
+    return f"/v1/pools/{quote_path_segment(pool)}/rollout"

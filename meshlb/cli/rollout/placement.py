@@ -1,7 +1,7 @@
 """Decides where a drained backend's sessions go in a rollout, so that few have to move again.
 
 Suppose web1 already has the new release, web2 is being emptied, and web3 is next. Sessions that
-went to web3 would soon move again, so web1 gets as many as `LOAD_MAX` allows.
+went to web3 would soon move again, so web1 gets as many as `LOAD_FACTOR_MAX` allows.
 """
 
 import math
@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from meshlb.model import WEIGHT_MAX
 
-LOAD_MAX: Final = 1.5
+LOAD_FACTOR_MAX: Final = 1.5
 """An updated backend gets moved sessions only up to this multiple of its fair share."""
 
 TARGETS_MAX: Final = 50
@@ -25,7 +25,7 @@ class TargetBackend(NamedTuple):
     """The number of sessions that it has."""
 
 
-def destinations(
+def destination_weights(
     moving: int, targets: Mapping[str, TargetBackend], done: Collection[str]
 ) -> dict[str, int]:
     """Return weights that spread `moving` sessions, preferring the backends in `done`.
@@ -41,20 +41,22 @@ def destinations(
     updated = {name: target for name, target in targets.items() if name in done}
     not_updated = {name: target for name, target in targets.items() if name not in done}
     capacity = sum(
-        max(0, math.ceil(LOAD_MAX * fair_pins_per_weight * backend.weight) - backend.pins)
+        max(0, math.ceil(LOAD_FACTOR_MAX * fair_pins_per_weight * backend.weight) - backend.pins)
         for backend in updated.values()
     )
-    return scaled(_fill(updated, min(moving, capacity)) | _fill(not_updated, moving - capacity))
+    return scale_to_weights(
+        _level_up(updated, min(moving, capacity)) | _level_up(not_updated, moving - capacity)
+    )
 
 
-def scaled(parts: Mapping[str, float]) -> dict[str, int]:
+def scale_to_weights(parts: Mapping[str, float]) -> dict[str, int]:
     """Scale each backend's part of the sessions to a weight; keep only the largest parts."""
     total = sum(parts.values()) or 1
     largest = sorted(parts, key=lambda name: -parts[name])[:TARGETS_MAX]
     return {name: round(WEIGHT_MAX * parts[name] / total) for name in largest}
 
 
-def _fill(targets: Mapping[str, TargetBackend], count: int) -> dict[str, float]:
+def _level_up(targets: Mapping[str, TargetBackend], count: int) -> dict[str, float]:
     """Divide `count` sessions so that the emptiest backends end up level, for their weights."""
     while targets and count > 0:
         total_pins = sum(backend.pins for backend in targets.values())

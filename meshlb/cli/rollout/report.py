@@ -10,8 +10,8 @@ from typing import Final
 
 from meshlb import __version__
 from meshlb.cli.drill.markup import tag
-from meshlb.cli.drill.page import document, fact_list, section, table_of
-from meshlb.cli.exit_codes import INTERRUPTED, echo
+from meshlb.cli.drill.page import definition_list, document, section, table_of
+from meshlb.cli.exit_codes import INTERRUPTED_EXIT_CODE, echo
 from meshlb.records import dataclass
 from meshlb.views import iso_time
 
@@ -23,7 +23,7 @@ EXIT_CODES: Final = {
     "inconclusive": 3,
     "timeout": 3,
     "unknown": 4,
-    "interrupted": INTERRUPTED,
+    "interrupted": INTERRUPTED_EXIT_CODE,
 }
 """The exit code for each outcome; "unknown" means that a node has not answered."""
 
@@ -90,15 +90,15 @@ class Narrator:
         self._to_stderr = to_stderr
         self._printed_at = time.monotonic()
 
-    def say(self, text: str) -> None:
+    def record_event(self, text: str) -> None:
         """Record an event."""
         self.report.events.append({"at": iso_time(time.time()), "text": text})
         self._print(text)
 
-    def step(self, name: str, result: str, found: str) -> None:
+    def record_step(self, name: str, result: str, detail: str) -> None:
         """Record the result of a step."""
-        self.report.steps.append(RolloutStep(name, result, found))
-        self.say(f"{name}: {result}: {found}")
+        self.report.steps.append(RolloutStep(name, result, detail))
+        self.record_event(f"{name}: {result}: {detail}")
 
     def warn(self, text: str) -> None:
         """Record a warning, once."""
@@ -117,7 +117,7 @@ class Narrator:
             echo(text, err=self._to_stderr)
 
 
-def page(report: RolloutReport) -> str:
+def html_page(report: RolloutReport) -> str:
     """Return the report as one HTML page."""
     colours = {"passed": "good", "failed": "bad", "inconclusive": "bad"}
     steps = [
@@ -131,7 +131,7 @@ def page(report: RolloutReport) -> str:
     return document(
         section("Steps", table_of(("Result", "Step", "Found"), steps, rows_max=len(steps))),
         section("Events", table_of(("UTC", "Event"), events, rows_max=len(events))),
-        section("Method", fact_list(report.options)),
+        section("Method", definition_list(report.options)),
         title=f"{verdict}: {report.title} – meshlb rollout, {started[:10]}",
         kind="meshlb rollout",
         heading=report.title,

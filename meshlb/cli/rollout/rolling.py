@@ -25,15 +25,15 @@ from meshlb.cli.rollout.report import (
 )
 from meshlb.cli.rollout.scripts import Scripts
 from meshlb.cli.rollout.steering import PoolSteering
-from meshlb.cli.rollout.watch import Meter, ReleaseWatch
+from meshlb.cli.rollout.watch import ReleaseWatch, TrafficMeter
 from meshlb.core.monitoring.comparison import Comparison, Tally, handicap_of, summed
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
 from meshlb.views import BackendView
 
-TRIAL_STEP: Final = 0.1
+TEST_TRAFFIC_STEP: Final = 0.1
 """The share of the next backend's sessions that moves at a time to a backend short of traffic."""
 
-TRIAL_SHARE_MAX: Final = 0.5
+TEST_TRAFFIC_SHARE_MAX: Final = 0.5
 """The most of the next backend's sessions that move for that purpose, as a share.
 
 These sessions have to move anyway, but a bad release makes them move twice.
@@ -59,13 +59,13 @@ class RollingDeployment:
         self._progress = journal.progress
         self._narrator = narrator
         self._pool = steering.pool
-        self._named = named
-        self._trial_share = 0.0
+        self._selected = named
+        self._moved_share = 0.0
         """The share of the next backend's sessions that has moved to the backend being watched."""
-        self._trial_at = 0.0
+        self._next_move_at = 0.0
         """The earliest time at which more of them may move."""
         backends = steering.backends()
-        self._suspects = {
+        self._maybe_bad = {
             name for name, backend in backends.items() if override_state(backend) == "maintenance"
         }
         """The backends found in maintenance, where an earlier rollout may have failed."""
@@ -73,10 +73,10 @@ class RollingDeployment:
     def plan(self) -> list[str]:
         """Return the backends left to deploy, or raise an error if the first cannot start."""
         backends = self._steering.backends()
-        if unknown := [name for name in self._named if name not in backends]:
+        if unknown := [name for name in self._selected if name not in backends]:
             names = ", ".join(backends)
             raise CommandUsageError(f"pool {self._pool} has no {unknown[0]!r}; it has: {names}")
-        if len(RolloutProgress(done=list(self._named or backends)).pack()) > NAMES_BYTES_MAX:
+        if len(RolloutProgress(done=list(self._selected or backends)).pack()) > NAMES_BYTES_MAX:
             raise CommandUsageError("too many backends for one rollout; name some of them")
         if self._progress.failure:
             return []  # An interrupted run has failed, and only its rollback is left.
@@ -88,27 +88,27 @@ class RollingDeployment:
         # Refuse early if the first backend is the last one that serves. Skip that check if an
         # earlier run has left a backend out of service, or in the middle of its deployment.
         if pending and not self._progress.held and not self._progress.is_installed:
-            self._steering.check_spare(pending[0])
+            self._steering.require_not_last(pending[0])
         return pending
 
     def run(self) -> str:
         """Deploy to all backends, and return a summary for the user."""
         progress = self._progress
-        self._scripts.await_earlier()
+        self._scripts.wait_for_leftover_command()
         try:
-            self._release_untouched()
-            self._watch.note_past([self._pool])
+            self._restore_undeployed()
+            self._watch.measure_before_rollout([self._pool])
             while not progress.failure and (pending := self._pending()):
                 self._deploy(pending[0], pending[1:])
             if progress.failure:
-                self._watch.forget_past()
+                self._watch.forget_before_rollout()
                 rollback_result = self._roll_back()
                 progress.plan = ""  # Mark the rollout as ended.
                 outcome = progress.failure[0]
                 raise BadReleaseError(outcome, f"{progress.failure[1]}; {rollback_result}")
         finally:
             with suppress(NodeRefusedError, RolloutStopError):
-                self._release_untouched()
+                self._restore_undeployed()
         progress.plan = ""
         return f"the release is on {', '.join(progress.done)}"
 
@@ -121,46 +121,48 @@ class RollingDeployment:
         steering = self._steering
         backends = self._steering.backends()
         sort_keys = {}
-        for name in self._named or backends:
+        for name in self._selected or backends:
             if name in self._progress.done or name not in backends:
                 continue
-            if steering.is_foreign(backends[name]):
+            if steering.is_out_by_operator(backends[name]):
                 self._narrator.warn(f"{name} is skipped, as an operator has taken it out")
                 continue
             is_up = override_state(backends[name]) == "up" and not is_failing(backends[name])
             # False sorts before True.
-            sort_keys[name] = name != self._progress.current, name in steering.spares, is_up
+            sort_keys[name] = name != self._progress.current, name in steering.standbys, is_up
         return sorted(sort_keys, key=sort_keys.__getitem__)
 
-    def _release_untouched(self) -> None:
+    def _restore_undeployed(self) -> None:
         """Return to service the backends that the rollout has drained but not deployed to."""
         for name, backend in self._steering.backends().items():
-            may_have_release = name == self._progress.current or name in self._suspects
-            if self._steering.is_held(backend) and not may_have_release:
+            may_have_release = name == self._progress.current or name in self._maybe_bad
+            if self._steering.is_out_by_rollout(backend) and not may_have_release:
                 self._steering.set_state(name, "up")
-                self._narrator.say(f"{name}: back in service")
+                self._narrator.record_event(f"{name}: back in service")
 
     def _deploy(self, name: str, later: Sequence[str]) -> None:
         """Deploy to the backend `name`, judge it, and save the result; `later` come after it."""
         progress = self._progress
-        spares = self._steering.spares
+        spares = self._steering.standbys
         next_backend = next((other for other in later if other not in spares), "")
         try:
             slowness_factor = self._install("deploy", name, done=progress.done)
-            result, detail = self._serve(name, next_backend, handicap=slowness_factor)
+            result, detail = self._enable_and_judge(
+                name, next_backend, slowness_factor=slowness_factor
+            )
         except BadReleaseError as error:
             if error.backend in progress.done:
                 # A backend of an earlier step has failed after all. Swap the two: the failed one
                 # is taken out of service, and `name` is listed as having the release.
                 progress.done[progress.done.index(error.backend)] = name
                 name = progress.current = error.backend
-            self._narrator.step(name, error.outcome, str(error))
+            self._narrator.record_step(name, error.outcome, str(error))
             if isinstance(error, ScarceTrafficError):
                 self._stop_if_in_use(name, later, error)
             progress.failure = [error.outcome, f"{name}: {error}"]
             progress.is_installed = False
         else:
-            self._narrator.step(name, "passed" if result == "good" else "unjudged", detail)
+            self._narrator.record_step(name, "passed" if result == "good" else "unjudged", detail)
             if result != "good":
                 self._narrator.warn(
                     f"{name} had too little traffic to be judged; it passes its health checks, and"
@@ -199,53 +201,57 @@ class RollingDeployment:
         moved_before = self._narrator.report.moved
         # An interrupted run may have completed the command already.
         if not (progress.current == name and progress.is_installed):
-            meter = Meter(steering.cluster, [self._pool])
-            steering.empty(name, done=done, is_urgent=role == "rollback")
+            meter = TrafficMeter(steering.cluster, [self._pool])
+            steering.empty_backend(name, done=done, is_urgent=role == "rollback")
             counts = meter.read()
             own_counts = counts.pop((self._pool, name), Tally())
             slowness_factor = handicap_of(own_counts, summed(counts.values()))
             progress.current = name
             progress.is_installed = False
             self._journal.save()
-            self._scripts.run(role, self._pool, steering.own(name))
+            self._scripts.run(role, self._pool, steering.checked_backend(name))
             progress.is_installed = True
             self._journal.save()
         self._watch.until_healthy(self._pool, name)
         self._watch.begin_step(has_moved=self._narrator.report.moved > moved_before)
         return slowness_factor
 
-    def _serve(self, name: str, next_backend: str, *, handicap: float = 1.0) -> Comparison:
+    def _enable_and_judge(
+        self, name: str, next_backend: str, *, slowness_factor: float = 1.0
+    ) -> Comparison:
         """Put a backend into service, and watch it until it passes and its slow start ends.
 
         Args:
             next_backend: the backend whose sessions may supply traffic; "" if there is none.
-            handicap: how many times slower than the others this machine is anyway.
+            slowness_factor: how many times slower than the others this machine is anyway.
         """
         steering = self._steering
-        others = [other for other in steering.backends() if other not in (name, *steering.spares)]
+        others = [other for other in steering.backends() if other not in (name, *steering.standbys)]
         # At the last step no backend has the old release, so compare with all the others.
         old = [other for other in others if other not in self._progress.done] or others
         passed = [] if self._progress.failure else self._progress.done
-        meter = Meter(steering.cluster, [self._pool])
+        meter = TrafficMeter(steering.cluster, [self._pool])
         steering.set_state(name, "up")
         self._watch.until_healthy(self._pool, name)  # Maintenance has hidden whether it is down.
-        self._suspects.discard(name)
-        self._narrator.say(f"{name}: healthy and in service; watching its clients")
-        self._trial_share = self._trial_at = 0.0
+        self._maybe_bad.discard(name)
+        self._narrator.record_event(f"{name}: healthy and in service; watching its clients")
+        self._moved_share = self._next_move_at = 0.0
 
         def on_poll(lacks_traffic: bool) -> bool:
             """Check the health of the backends, supply traffic, and say whether to keep waiting."""
-            warmth = steering.own(name).warmth  # This rises to 1 during slow start.
+            warmth = steering.checked_backend(name).warmth  # This rises to 1 during slow start.
             backends = steering.backends()
             for checked in [name, *passed]:
                 if checked in backends and is_failing(backends[checked]):
                     reason = f"its health checks fail: {backends[checked].reason}"
                     raise BadReleaseError("failed", reason, backend=checked)
-            if next_backend not in backends or steering.is_foreign(backends[next_backend]):
+            if next_backend not in backends or steering.is_out_by_operator(backends[next_backend]):
                 return False
-            has_traffic = (self._pool, next_backend) in meter.used
-            is_useful = self._would_help(backends[next_backend], has_traffic)
-            is_moving = lacks_traffic and is_useful and self._lend(next_backend, name, warmth)
+            has_traffic = (self._pool, next_backend) in meter.active_backends
+            is_useful = self._would_bring_traffic(backends[next_backend], has_traffic)
+            is_moving = (
+                lacks_traffic and is_useful and self._move_test_traffic(next_backend, name, warmth)
+            )
             return bool(is_moving or warmth < 1)
 
         def may_end_unjudged(served: int, is_time_up: bool) -> bool:
@@ -255,52 +261,54 @@ class RollingDeployment:
                 return bool(self._progress.failure)
             # The release has passed elsewhere, and the last backend can get only new sessions,
             # unless users move once more. Wait for more traffic only if it has had some.
-            return is_time_up if served else not steering.own(name).cluster.in_flight
+            return is_time_up if served else not steering.checked_backend(name).cluster.in_flight
 
         return self._watch.judge(
             name,
             meter,
             new=[(self._pool, name)],
             old=[(self._pool, other) for other in old],
-            tend=on_poll,
+            on_poll=on_poll,
             passed=[(self._pool, other) for other in passed],
-            excuse=may_end_unjudged,
-            handicap=handicap,
+            may_end_unjudged=may_end_unjudged,
+            handicap=slowness_factor,
         )
 
-    def _would_help(self, next_backend: BackendView, has_traffic: bool) -> bool:
+    def _would_bring_traffic(self, next_backend: BackendView, has_traffic: bool) -> bool:
         """Return whether moving sessions of `next_backend` would bring useful traffic."""
         tunnels = next_backend.cluster.tunnels
-        if has_traffic or self._trial_share:
+        if has_traffic or self._moved_share:
             return bool(next_backend.pins or tunnels)
         # Its users are idle, so each open tunnel would bring just one request, when it reconnects.
-        return bool(tunnels * TRIAL_SHARE_MAX >= self._watch.limits.requests_min)
+        return bool(tunnels * TEST_TRAFFIC_SHARE_MAX >= self._watch.limits.requests_min)
 
-    def _lend(self, next_backend: str, name: str, warmth: float) -> bool:
+    def _move_test_traffic(self, next_backend: str, name: str, warmth: float) -> bool:
         """Give `name` some sessions of the next backend; return whether more of them may follow.
 
         `warmth`, the progress of its slow start from 0 to 1, also limits the share.
         """
-        share = min(self._trial_share + TRIAL_STEP, TRIAL_SHARE_MAX, warmth)
-        if share <= self._trial_share:
+        share = min(self._moved_share + TEST_TRAFFIC_STEP, TEST_TRAFFIC_SHARE_MAX, warmth)
+        if share <= self._moved_share:
             return False
         drain_left_s = self._steering.drain(next_backend)
-        if drain_left_s <= 0 and time.monotonic() >= self._trial_at:
-            self._narrator.say(
+        if drain_left_s <= 0 and time.monotonic() >= self._next_move_at:
+            self._narrator.record_event(
                 f"{name}: needs traffic, so it gets {share:.0%} of {next_backend}'s users"
             )
-            self._steering.move(next_backend, self._trial_share, share, {name: 1})
+            self._steering.move(next_backend, self._moved_share, share, {name: 1})
             self._watch.note_move()
-            self._trial_share = share
-            self._trial_at = time.monotonic() + self._watch.observe_s / 2
+            self._moved_share = share
+            self._next_move_at = time.monotonic() + self._watch.observe_s / 2
         return True
 
     def _roll_back(self) -> str:
         """Take the release out of service as far as possible; describe the resulting state."""
         progress = self._progress
-        self._release_untouched()
+        self._restore_undeployed()
         # With `is_installed`, an interrupted run has already restored the old release there.
-        description = self._take_out() if progress.current and not progress.is_installed else ""
+        description = (
+            self._take_out_of_service() if progress.current and not progress.is_installed else ""
+        )
         if not self._scripts.commands["rollback"]:
             if progress.done:
                 description += f"; the release stays on {', '.join(progress.done)}"
@@ -311,26 +319,26 @@ class RollingDeployment:
             try:
                 old = [other for other in self._steering.backends() if other not in progress.done]
                 self._install("rollback", name, done=old)
-                self._serve(name, "")
+                self._enable_and_judge(name, "")
             except BadReleaseError as error:
-                self._narrator.step(name, "failed", f"after the rollback: {error}")
-                return f"the rollback failed too: {error}; {self._take_out()}"
-            self._narrator.step(name, "rolled back", "it is healthy and in service")
+                self._narrator.record_step(name, "failed", f"after the rollback: {error}")
+                return f"the rollback failed too: {error}; {self._take_out_of_service()}"
+            self._narrator.record_step(name, "rolled back", "it is healthy and in service")
             progress.done = [other for other in progress.done if other != name]
             progress.current = ""
             progress.is_installed = False
             self._journal.save()
         return "the release was rolled back"
 
-    def _take_out(self) -> str:
+    def _take_out_of_service(self) -> str:
         """Put the current backend into maintenance, if another serves; describe the result."""
         name = self._progress.current
         steering = self._steering
-        if not steering.targets(name) or not steering.can_spare(name):
+        if not steering.targets(name) or not steering.can_do_without(name):
             steering.set_state(name, "up")
             return f"{name} stays in service, as no other backend serves"
         steering.set_state(name, "maintenance")
         steering.move(name, 1.0, 1.0, {})  # This empty range only closes all its tunnels.
-        self._narrator.say(f"{name}: out of service")
+        self._narrator.record_event(f"{name}: out of service")
         ready = f"`meshlb ready {self._pool}/{name}`"
         return f"{name} stays in maintenance until the next rollout, or {ready}"

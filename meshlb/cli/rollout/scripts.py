@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import trio
 
-from meshlb.cli.drill.fault import ShellCommand, ending
+from meshlb.cli.drill.fault import ShellCommand, describe_exit
 from meshlb.cli.exit_codes import echo
 from meshlb.cli.rollout.cluster import POLL_S
 from meshlb.cli.rollout.journal import Journal, is_running, process_name
@@ -29,7 +29,7 @@ class Scripts:
         self._narrator = narrator
         self._timeout_s = timeout_s
 
-    def await_earlier(self) -> None:
+    def wait_for_leftover_command(self) -> None:
         """Wait for the command that an interrupted rollout has left running on this machine."""
         script = self._journal.progress.script  # See `process_name`; the second word is the pid.
         deadline = time.monotonic() + self._timeout_s
@@ -57,7 +57,7 @@ class Scripts:
             "MESHLB_BACKEND_HOST": host.strip("[]"),
             "MESHLB_BACKEND_PORT": port,
         }
-        self._narrator.say(f"{name}: running the {role} command")
+        self._narrator.record_event(f"{name}: running the {role} command")
         command = ShellCommand(role, self.commands[role], variables)
         try:
             # The process waits for `release`. Record it first, so that a later rollout can wait for
@@ -66,7 +66,7 @@ class Scripts:
             self._journal.save()
             command.release()
             deadline = time.monotonic() + self._timeout_s
-            while (status := command.status) is None and time.monotonic() < deadline:
+            while (status := command.exit_status) is None and time.monotonic() < deadline:
                 self._narrator.waiting(f"{name}: the {role} command is still running")
                 time.sleep(POLL_S)
             if status is None:  # It has timed out.
@@ -78,5 +78,7 @@ class Scripts:
             if output:
                 with suppress(OSError):  # The terminal may be gone.
                     echo(f"meshlb: the {role} command printed:\n{output}", err=True)
-            failure = "did not end within --command-timeout" if status is None else ending(status)
+            failure = (
+                "did not end within --command-timeout" if status is None else describe_exit(status)
+            )
             raise BadReleaseError("failed", f"the {role} command {failure}")

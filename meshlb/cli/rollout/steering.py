@@ -12,15 +12,20 @@ from meshlb.cli.client import backend_path, state_path
 from meshlb.cli.rollout.cluster import (
     POLL_S,
     RolloutCluster,
+    describe_silent_nodes,
     is_failing,
-    is_spare,
+    is_standby,
     override_state,
-    unknown_at,
 )
 from meshlb.cli.rollout.journal import Journal
-from meshlb.cli.rollout.placement import TargetBackend, destinations, scaled
+from meshlb.cli.rollout.placement import TargetBackend, destination_weights, scale_to_weights
 from meshlb.cli.rollout.report import Narrator, RolloutStopError
-from meshlb.cli.steer.backend_waiting import STEP_S_MAX, paced_shares, wait_for_empty, what_is_left
+from meshlb.cli.steer.backend_waiting import (
+    MOVE_STEP_TIMEOUT_S,
+    describe_remainder,
+    paced_key_ranges,
+    wait_for_empty,
+)
 from meshlb.core.upstream.balancing import weights_that_fit
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import BackendView, MovedView, RemainderView
@@ -50,16 +55,16 @@ class PoolSteering:
         self._drain_s = drain_s
         self._move_s = move_s
         self._finish_s = finish_s
-        self._deadlines: dict[str, float] = {}
+        self._drain_deadlines: dict[str, float] = {}
         """For each draining backend, the time until which it keeps its sessions."""
-        self.spares = {name for name, backend in self.backends().items() if is_spare(backend)}
+        self.standbys = {name for name, backend in self.backends().items() if is_standby(backend)}
         """The backends that got no new clients at the start: idle backups, or of weight 0."""
 
     def backends(self) -> dict[str, BackendView]:
         """Return the backends as they are now."""
         return self.cluster.backends(self.pool)
 
-    def is_held(self, backend: BackendView) -> bool:
+    def is_out_by_rollout(self, backend: BackendView) -> bool:
         """Return whether a rollout's override keeps `backend` out of service."""
         override = backend.order
         # The journal has the state while an override is being set, and afterwards its timestamp.
@@ -70,14 +75,14 @@ class PoolSteering:
             and (override.at in journalled or override.state in journalled)
         )
 
-    def is_foreign(self, backend: BackendView) -> bool:
+    def is_out_by_operator(self, backend: BackendView) -> bool:
         """Return whether an operator has taken `backend` out of service."""
-        return override_state(backend) != "up" and not self.is_held(backend)
+        return override_state(backend) != "up" and not self.is_out_by_rollout(backend)
 
-    def own(self, name: str) -> BackendView:
+    def checked_backend(self, name: str) -> BackendView:
         """Return a backend; stop the rollout if somebody has removed it or taken it out."""
         backend = self.backends().get(name)
-        if backend is None or self.is_foreign(backend):
+        if backend is None or self.is_out_by_operator(backend):
             raise RolloutStopError("stopped", f"somebody else has taken {name} out of service")
         return backend
 
@@ -87,7 +92,7 @@ class PoolSteering:
         The state is journalled before the request, and the override's timestamp after it. So a
         later run recognises the override as the rollout's, wherever this one is interrupted.
         """
-        backend = self.own(name)
+        backend = self.checked_backend(name)
         held = self._journal.progress.held
         if override_state(backend) != state:
             held[name] = [*held.get(name, ()), state]
@@ -95,8 +100,8 @@ class PoolSteering:
             self.cluster.send("PUT", state_path(self.pool, name), body={"state": state})
         if state == "up":
             held.pop(name, None)
-            self._deadlines.pop(name, None)
-        elif override := self.own(name).order:
+            self._drain_deadlines.pop(name, None)
+        elif override := self.checked_backend(name).order:
             held[name] = [override.at]
         self._journal.save()
 
@@ -105,11 +110,11 @@ class PoolSteering:
         return {
             other: TargetBackend(backend.weight, backend.pins)
             for other, backend in self.backends().items()
-            if other not in (name, *self.spares) and backend.state == "up" and backend.weight
+            if other not in (name, *self.standbys) and backend.state == "up" and backend.weight
             if not is_failing(backend)
         }
 
-    def can_spare(self, name: str) -> bool:
+    def can_do_without(self, name: str) -> bool:
         """Return whether every node that still uses backend `name` has another backend up."""
         nodes = self.cluster.remainder(self.pool, name).nodes
         dependent_nodes = {node.name for node in nodes if node.state in ("up", "draining")}
@@ -120,22 +125,22 @@ class PoolSteering:
                 break
         return not dependent_nodes
 
-    def check_spare(self, name: str) -> None:
+    def require_not_last(self, name: str) -> None:
         """Stop the rollout if `name` is the last backend that serves at some node."""
-        if not self.can_spare(name):
+        if not self.can_do_without(name):
             reason = f"{name} is the last backend of pool {self.pool} that serves clients"
             raise RolloutStopError("stopped", f"{reason}; bring up another one first")
 
     def drain(self, name: str) -> float:
         """Drain a backend, unless that has begun; return how much longer its sessions stay."""
-        if name not in self._deadlines:
-            self.check_spare(name)
+        if name not in self._drain_deadlines:
+            self.require_not_last(name)
             self.set_state(name, "draining")
-            self._narrator.say(f"{name}: draining")
-            self._deadlines[name] = time.monotonic() + self._drain_s
-        return self._deadlines[name] - time.monotonic()
+            self._narrator.record_event(f"{name}: draining")
+            self._drain_deadlines[name] = time.monotonic() + self._drain_s
+        return self._drain_deadlines[name] - time.monotonic()
 
-    def empty(self, name: str, *, done: Collection[str], is_urgent: bool = False) -> None:
+    def empty_backend(self, name: str, *, done: Collection[str], is_urgent: bool = False) -> None:
         """Drain a backend, move its sessions, put it into maintenance, and wait until it is empty.
 
         Args:
@@ -143,29 +148,33 @@ class PoolSteering:
             is_urgent: move the sessions without waiting for them to end.
         """
         onto: Mapping[str, int] = {}
-        if override_state(self.own(name)) != "maintenance":
+        if override_state(self.checked_backend(name)) != "maintenance":
             drain_left_s = self.drain(name)
             remainder = self._until_empty(name, 0.0 if is_urgent else drain_left_s)
             if not remainder.empty and (targets := self.targets(name)):
-                onto = self._within_limit(
-                    destinations(remainder.pins, targets, done), name, targets
+                onto = self._fit_max_connections(
+                    destination_weights(remainder.pins, targets, done), name, targets
                 )
-                self._narrator.say(f"{name}: moving its sessions to {', '.join(sorted(onto))}")
-                for start, end in paced_shares(remainder.pins, self._move_s):
+                self._narrator.record_event(
+                    f"{name}: moving its sessions to {', '.join(sorted(onto))}"
+                )
+                for start, end in paced_key_ranges(remainder.pins, self._move_s):
                     self._poll(name)
                     self.move(name, start, end, onto)
-            self.check_spare(name)
+            self.require_not_last(name)
             self.set_state(name, "maintenance")
             # During the move, clients with a sticky cookie may have got new pins at this backend.
             if onto:
                 self.move(name, 0.0, 1.0, onto)
         remainder = self._until_empty(name, self._finish_s)
         if remainder.missing:
-            raise RolloutStopError("unknown", unknown_at(remainder.missing))
+            raise RolloutStopError("unknown", describe_silent_nodes(remainder.missing))
         if not remainder.empty:
-            raise RolloutStopError("timeout", f"something is left at {what_is_left(remainder)}")
+            raise RolloutStopError(
+                "timeout", f"something is left at {describe_remainder(remainder)}"
+            )
 
-    def _within_limit(
+    def _fit_max_connections(
         self, onto: dict[str, int], name: str, targets: Collection[str]
     ) -> dict[str, int]:
         """Return the weights `onto`, changed if they would exceed a target's `max_connections`.
@@ -180,7 +189,7 @@ class PoolSteering:
             for backend in pool.backends
         }
         free = {target: pool.max_connections - loads.get(target, 0) for target in targets}
-        return scaled(weights_that_fit(onto, free, loads.get(name, 0)))
+        return scale_to_weights(weights_that_fit(onto, free, loads.get(name, 0)))
 
     def move(self, name: str, start: float, end: float, onto: Mapping[str, int]) -> None:
         """Move the sessions from `start` to `end` of the key space (0 to 1), with their tunnels.
@@ -189,7 +198,7 @@ class PoolSteering:
         """
         path = f"{backend_path(self.pool, name)}/move"
         body = {"from": start, "to": end, "onto": onto}
-        answer = self.cluster.send("POST", path, body=body, timeout_s=STEP_S_MAX)
+        answer = self.cluster.send("POST", path, body=body, timeout_s=MOVE_STEP_TIMEOUT_S)
         self._narrator.report.moved += decode(MovedView, answer).moved
 
     def _until_empty(self, name: str, timeout_s: float) -> RemainderView:
@@ -199,7 +208,7 @@ class PoolSteering:
         """
 
         def close() -> None:
-            if override_state(self.own(name)) == "maintenance" and self.targets(name):
+            if override_state(self.checked_backend(name)) == "maintenance" and self.targets(name):
                 self.move(name, 1.0, 1.0, {})  # This empty range only closes all its tunnels.
 
         return wait_for_empty(
@@ -208,10 +217,10 @@ class PoolSteering:
 
     def _poll(self, name: str) -> RemainderView:
         """Return what is left at a backend; stop the rollout if it may no longer be emptied."""
-        if override_state(self.own(name)) == "up":
+        if override_state(self.checked_backend(name)) == "up":
             raise RolloutStopError("stopped", f"somebody else has put {name} back into service")
         if not self.targets(name):
-            self.check_spare(name)
+            self.require_not_last(name)
         remainder = self.cluster.remainder(self.pool, name)
-        self._narrator.waiting(what_is_left(remainder))
+        self._narrator.waiting(describe_remainder(remainder))
         return remainder

@@ -2,8 +2,8 @@
 
 The errors and response times of the new release are compared with those of the old one. Both are
 also compared with the pool before the rollout, because a bad database migration would make them
-fail alike. A rollout calls `note_past` first, and then `judge` for each step. The counts between
-two polls (a period) are one `Tally`. A `Comparison` has one of these results:
+fail alike. A rollout calls `measure_before_rollout` first, and then `judge` for each step. The
+counts between two polls (a period) are one `Tally`. A `Comparison` has one of these results:
 
 - "good": within all limits.
 - "scarce": there is too little traffic to say.
@@ -40,32 +40,32 @@ from meshlb.core.monitoring.comparison import (
     compare,
     summed,
 )
-from meshlb.outcomes import SILENT_S
+from meshlb.outcomes import STILL_WAITING_AFTER_S
 
 PAUSE_S_MAX: Final = 2.0
 """The longest pause between two polls. Pauses grow during a step, as each poll asks all nodes."""
 
-HANG_SHOWS_S: Final = SILENT_S + 7
+HANG_DETECTION_S: Final = STILL_WAITING_AFTER_S + 7
 """The longest delay until a hanging request appears in the counts.
 
-A request counts as hanging after `SILENT_S`, and nodes check for that every 5 s.
+A request counts as hanging after `STILL_WAITING_AFTER_S`, and nodes check for that every 5 s.
 """
 
-PAST_S_MAX: Final = 5.0
+MEASURE_BEFORE_S_MAX: Final = 5.0
 """The longest wait for enough traffic to measure the pools before the first change."""
 
-EXCUSED_S: Final = 10.0
+MOVE_GRACE_S: Final = 10.0
 """How long moved clients may get 4xx statuses because their new backend does not know them."""
 
 
-class Meter:
+class TrafficMeter:
     """Turns the nodes' cumulative traffic counts into the counts between two readings.
 
     Attributes:
         missing: a sentence about the nodes that the latest reading lacks; empty if there are none.
             Their counts are included in a later reading.
-        earlier: each backend's cumulative counts at the time when this meter was created.
-        used: the backends that have had traffic since then.
+        counts_at_start: each backend's cumulative counts at the time when this meter was created.
+        active_backends: the backends that have had traffic since then.
     """
 
     def __init__(self, cluster: RolloutCluster, pools: Sequence[str]) -> None:
@@ -74,12 +74,12 @@ class Meter:
         self._last: dict[tuple[str, str], dict[str, Tally]] = {}
         """The latest cumulative counts, by (pool, node) and then by backend."""
         self.missing = ""
-        self.used = set[BackendKey]()
+        self.active_backends = set[BackendKey]()
         self.read()
-        self.earlier = defaultdict[BackendKey, Tally](Tally)
+        self.counts_at_start = defaultdict[BackendKey, Tally](Tally)
         for (pool, _), counts in self._last.items():
             for name, tally in counts.items():
-                self.earlier[pool, name] = summed((self.earlier[pool, name], tally))
+                self.counts_at_start[pool, name] = summed((self.counts_at_start[pool, name], tally))
 
     def read(self) -> defaultdict[BackendKey, Tally]:
         """Return what has been counted since the previous reading."""
@@ -96,39 +96,42 @@ class Meter:
                     delta = Tally(*map(sub, tally, before.get(name, Tally())))
                     if min(delta) >= 0:  # Otherwise the node has restarted.
                         deltas[pool, name] = summed((deltas[pool, name], delta))
-        self.used.update(backend for backend, tally in deltas.items() if any(tally))
+        self.active_backends.update(backend for backend, tally in deltas.items() if any(tally))
         return deltas
 
 
-class MoveExcuse:
+class MoveGracePeriod:
     """The grace period in which backends may refuse clients that the rollout has moved to them.
 
     It begins with the first 4xx status after a move, and not with the move itself: a session that
     many clients share first waits for its old backend.
 
     Attributes:
-        is_due: whether clients have moved, and none has been refused since.
-        until: when the grace period ends; minus infinity if none has begun.
-        later: the counts of each period after the grace period; all periods if none has begun.
+        awaits_first_refusal: whether clients have moved, and none has been refused since.
+        ends_at: when the grace period ends; minus infinity if none has begun.
+        periods_after: the counts of each period after the grace period; all periods if none has
+            begun.
     """
 
     def __init__(self) -> None:
-        self.is_due = False
-        self.until = -math.inf
-        self.later = list[Tally]()
+        self.awaits_first_refusal = False
+        self.ends_at = -math.inf
+        self.periods_after = list[Tally]()
 
     def add(self, period: Tally, now: float) -> None:
         """Note the counts of the period that ends `now`."""
-        if self.is_due and (period.doubtful or period.denied):  # These count 4xx statuses.
-            self.is_due = False
-            self.until = now + EXCUSED_S
-            self.later = []
-        if now >= self.until:
-            self.later.append(period)
+        if self.awaits_first_refusal and (
+            period.doubtful or period.denied
+        ):  # These count 4xx statuses.
+            self.awaits_first_refusal = False
+            self.ends_at = now + MOVE_GRACE_S
+            self.periods_after = []
+        if now >= self.ends_at:
+            self.periods_after.append(period)
 
-    def unexcused(self, periods: list[Tally], at: float) -> list[Tally]:
+    def without_grace_period(self, periods: list[Tally], at: float) -> list[Tally]:
         """Return `periods`, or only those after the grace period if that had ended by `at`."""
-        return [*self.later] if -math.inf < self.until <= at else periods
+        return [*self.periods_after] if -math.inf < self.ends_at <= at else periods
 
 
 class ReleaseWatch:
@@ -150,9 +153,9 @@ class ReleaseWatch:
         self.timeout_s = timeout_s
         self._baseline: list[Tally] = []
         """The old release's counts with which the new one is compared; it outlasts a step."""
-        self._at_release: dict[BackendKey, Tally] = {}
+        self._counts_at_release: dict[BackendKey, Tally] = {}
         """Each backend's cumulative counts when its step began."""
-        self._past = Tally()
+        self._before_rollout = Tally()
         """The counts of the pools before the rollout."""
         self._was_failing = False
         """Whether the pools were in trouble even before the rollout."""
@@ -160,27 +163,27 @@ class ReleaseWatch:
 
     def begin_step(self, *, has_moved: bool) -> None:
         """Forget earlier moves; `has_moved` says that the old release has just got sessions."""
-        self._at_new = MoveExcuse()
-        self._at_old = MoveExcuse()
-        self._at_old.is_due = has_moved
+        self._new_grace = MoveGracePeriod()
+        self._old_grace = MoveGracePeriod()
+        self._old_grace.awaits_first_refusal = has_moved
         self._has_moved_to_new = False
 
     def note_move(self) -> None:
         """Note that sessions have just moved to the release that is being judged."""
-        self._at_new.is_due = self._has_moved_to_new = True
+        self._new_grace.awaits_first_refusal = self._has_moved_to_new = True
 
-    def note_past(self, pools: Sequence[str]) -> None:
+    def measure_before_rollout(self, pools: Sequence[str]) -> None:
         """Measure `pools` before the rollout, as the new release may also break the old one."""
         if not self.limits.requests_min:
             return  # With `--min-requests 0`, health checks are enough.
-        meter = Meter(self._cluster, pools)
+        meter = TrafficMeter(self._cluster, pools)
         recent = Tally()
-        deadline = time.monotonic() + min(self.observe_s, PAST_S_MAX)
+        deadline = time.monotonic() + min(self.observe_s, MEASURE_BEFORE_S_MAX)
         while recent.clients < self.limits.requests_min and time.monotonic() < deadline:
             time.sleep(POLL_S)
             recent = summed((recent, *meter.read().values()))
 
-        lifetime = summed(meter.earlier.values())
+        lifetime = summed(meter.counts_at_start.values())
         limits = self.limits.for_past()
         self._was_failing = compare([recent], [lifetime], limits).result != "good" or any(
             backend.failing for pool in pools for backend in self._cluster.backends(pool).values()
@@ -188,19 +191,19 @@ class ReleaseWatch:
         has_recovered = recent.clients and compare([lifetime], [recent], limits).is_worse
         # If the pools have lately got worse or better, their long-term counts would mislead.
         long_term = _websockets_of(lifetime) if self._was_failing or has_recovered else lifetime
-        self._past = summed((long_term, recent))
+        self._before_rollout = summed((long_term, recent))
         if self._was_failing and recent.clients >= self.limits.requests_min:
-            self._baseline = [self._past]
+            self._baseline = [self._before_rollout]
 
-    def forget_past(self) -> None:
+    def forget_before_rollout(self) -> None:
         """Stop comparing with the time before the rollout: a rollback has to go on regardless."""
-        self._past = Tally()
+        self._before_rollout = Tally()
 
     def until_healthy(self, pool: str, name: str) -> None:
         """Wait until health checks that begin from now on pass at all nodes."""
         deadline = time.monotonic() + self.timeout_s
         while True:
-            by_node, missing = self._cluster.faults(pool, name)
+            by_node, missing = self._cluster.check_health(pool, name)
             faults = "; ".join(dict.fromkeys(by_node.values()))
             if not faults and not missing:
                 return
@@ -215,13 +218,13 @@ class ReleaseWatch:
     def judge(
         self,
         step: str,
-        meter: Meter,
+        meter: TrafficMeter,
         *,
         new: Collection[BackendKey],
         old: Collection[BackendKey],
-        tend: Callable[[bool], bool],
+        on_poll: Callable[[bool], bool],
         passed: Collection[BackendKey] = (),
-        excuse: Callable[[int, bool], bool] = lambda served, is_over: False,
+        may_end_unjudged: Callable[[int, bool], bool] = lambda served, is_over: False,
         handicap: float = 1.0,
     ) -> Comparison:
         """Compare the release until it has passed; raise `BadReleaseError` if it does not.
@@ -230,21 +233,23 @@ class ReleaseWatch:
 
         Args:
             new, old: the backends with the new release, and those to compare them with.
-            tend: called at each poll. Its argument says that `observe_s` has passed with too little
-                traffic. While it returns True, the step neither passes nor times out.
+            on_poll: called at each poll. Its argument says that `observe_s` has passed with too
+                little traffic. While it returns True, the step neither passes nor times out.
             passed: the backends of earlier steps, which may fail now that they have more load.
-            excuse: returns whether the step may end with too little traffic, given the number of
-                clients served and whether its time is up.
+            may_end_unjudged: returns whether the step may end with too little traffic, given the
+                number of clients served and whether its time is up.
             handicap: how many times slower than the others the new release's machine is anyway.
         """
         started_at = time.monotonic()
         new_periods = list[Tally]()
         old_periods = list[Tally]()
-        self._at_release |= {backend: meter.earlier[backend] for backend in new}
-        passed_counts = {key: self._since_release(key, meter.earlier[key]) for key in passed}
+        self._counts_at_release |= {backend: meter.counts_at_start[backend] for backend in new}
+        passed_counts = {
+            key: self._websockets_since_release(key, meter.counts_at_start[key]) for key in passed
+        }
         deadline = started_at + self.observe_s + self.timeout_s
         hangs_show_at = math.inf
-        earlier = self._baseline or [summed(meter.earlier[backend] for backend in old)]
+        earlier = self._baseline or [summed(meter.counts_at_start[backend] for backend in old)]
         while True:
             time.sleep(min(PAUSE_S_MAX, POLL_S + (time.monotonic() - started_at) / 100))
             deltas = meter.read()
@@ -255,43 +260,43 @@ class ReleaseWatch:
             # Allow for moved clients. The new release gets a full time-out after its grace period.
             # The counts of the old release's grace period are dropped once there are `observe_s`
             # of later counts to replace them.
-            self._at_new.add(new_periods[-1], now)
-            self._at_old.add(old_periods[-1], now)
-            deadline = max(deadline, self._at_new.until + self.timeout_s)
-            old_periods = self._at_old.unexcused(old_periods, now - self.observe_s)
+            self._new_grace.add(new_periods[-1], now)
+            self._old_grace.add(old_periods[-1], now)
+            deadline = max(deadline, self._new_grace.ends_at + self.timeout_s)
+            old_periods = self._old_grace.without_grace_period(old_periods, now - self.observe_s)
             self._baseline = self._baseline_of(earlier, old_periods)
 
             # "worse" may pass as the application warms up, so it fails only after `observe_s`.
             is_observed = now >= started_at + self.observe_s
             is_time_up = now >= deadline
-            result, detail = self._compare_moved(new_periods, handicap, is_over=is_time_up)
+            result, detail = self._compare_with_grace(new_periods, handicap, is_time_up=is_time_up)
             if result == "broken" or (result == "worse" and is_observed):
                 raise BadReleaseError("failed", detail)
 
             # In the last step, `old` consists of backends that have passed with the new release.
             has_old_release = passed_counts.keys().isdisjoint(old)
             baseline = self._baseline if has_old_release else earlier
-            self._check_passed(passed_counts, deltas, baseline)
+            self._check_passed_backends(passed_counts, deltas, baseline)
             must_check_old = is_observed and result == "good" and has_old_release
-            is_old_unclear = must_check_old and not self._check_old(old_periods, now)
+            is_old_unclear = must_check_old and not self._check_old_release(old_periods, now)
 
             served, failed = summed(new_periods)[:2]
             is_scarce = summed(new_periods).traffic < self.limits.requests_min
             shows_no_fault = result == "scarce" and failed <= served
-            is_ok = result == "good" or (shows_no_fault and excuse(served, is_time_up))
+            is_ok = result == "good" or (shows_no_fault and may_end_unjudged(served, is_time_up))
             # Hanging requests are counted late. So while requests are open, the result has to
             # stay acceptable until they would show.
-            hangs_show_at = min(hangs_show_at, now + HANG_SHOWS_S) if is_ok else math.inf
+            hangs_show_at = min(hangs_show_at, now + HANG_DETECTION_S) if is_ok else math.inf
 
             needs_traffic = is_observed and is_scarce and not is_ok
-            if tend(needs_traffic) or is_old_unclear:
+            if on_poll(needs_traffic) or is_old_unclear:
                 deadline = max(deadline, now + self.timeout_s)
             elif is_observed and is_ok and not meter.missing:
-                if now >= hangs_show_at or not self._may_hang(new):
+                if now >= hangs_show_at or not self._has_open_requests(new):
                     return Comparison(result, detail)
             elif is_time_up:
-                raise _timed_out(
-                    detail, meter.missing, is_scarce=is_scarce, is_blameless=shows_no_fault
+                raise _timeout_error(
+                    detail, meter.missing, is_scarce=is_scarce, shows_no_fault=shows_no_fault
                 )
             self._narrator.waiting(f"{step}: so far, {meter.missing or detail}")
 
@@ -306,27 +311,27 @@ class ReleaseWatch:
             return [_websockets_of(summed(earlier)), *old_periods]
         return [*earlier, *old_periods]
 
-    def _since_release(self, backend: BackendKey, lifetime: Tally) -> Tally:
+    def _websockets_since_release(self, backend: BackendKey, lifetime: Tally) -> Tally:
         """Return a backend's WebSocket counts since it got the release, given its cumulative ones.
 
         WebSockets may be dropped long after the backend's step has passed.
         """
         # If the starting counts are unknown (the step was in an interrupted run), or a restart has
         # reset the counters, take all WebSockets and none of the drops so far.
-        before = self._at_release.get(backend, Tally(dropped=lifetime.dropped))
+        before = self._counts_at_release.get(backend, Tally(dropped=lifetime.dropped))
         delta = _websockets_of(Tally(*map(sub, lifetime, before)))
         return delta if min(delta) >= 0 else Tally(websockets=lifetime.websockets)
 
-    def _compare_moved(
-        self, new_periods: Sequence[Tally], handicap: float, *, is_over: bool
+    def _compare_with_grace(
+        self, new_periods: Sequence[Tally], handicap: float, *, is_time_up: bool
     ) -> Comparison:
         """Do as `_compare`, but ignore the 4xx statuses of a move if later clients fare well.
 
         `handicap` is how many times slower than the others the new release's machine is anyway.
         """
         strict = self._compare(new_periods, handicap)
-        later = self._at_new.later
-        has_no_grace = self._at_new.until == -math.inf
+        later = self._new_grace.periods_after
+        has_no_grace = self._new_grace.ends_at == -math.inf
         if strict.result in ("good", "scarce") or has_no_grace:
             return strict
 
@@ -334,7 +339,7 @@ class ReleaseWatch:
         lenient = self._compare(without_4xx, handicap)
         after_grace = self._compare(later, handicap)
         # When time is up, a little faultless traffic after the grace period has to be enough.
-        must_suffice = is_over and after_grace.result == "scarce" and summed(later).traffic
+        must_suffice = is_time_up and after_grace.result == "scarce" and summed(later).traffic
         if lenient.is_worse or after_grace.result == "good" or must_suffice:
             return lenient
         return after_grace if after_grace.is_worse else strict._replace(result="unclear")
@@ -356,24 +361,26 @@ class ReleaseWatch:
             # improve the mean. So allow a delay that a person would not notice.
             limits = limits._replace(noise_s=SLOW_S)
             versus_old = compare(new_periods, self._baseline, limits, handicap=handicap)
-        if versus_old.is_worse or not self._past.clients:
+        if versus_old.is_worse or not self._before_rollout.clients:
             return versus_old
 
         limits = limits.for_past()
-        versus_past = compare(new_periods, [self._past], limits, handicap=handicap)
+        versus_past = compare(new_periods, [self._before_rollout], limits, handicap=handicap)
         # If there were too few clients before the rollout, waiting cannot make that comparison more
         # certain. So do without it, provided that the new release looks sound by itself.
         is_past_too_short = (
-            self._past.clients < self.limits.requests_min
+            self._before_rollout.clients < self.limits.requests_min
             and total.failed <= limits.errors_max * total.clients
             and total.bad_share < 1 - limits.doubtful_max
         )
         is_undecidable = is_past_too_short or versus_old.result == "unclear"
         if versus_past.result == "good" or (is_undecidable and not versus_past.is_worse):
             return versus_old
-        return versus_past._replace(found=f"worse than before the rollout: {versus_past.found}")
+        return versus_past._replace(
+            description=f"worse than before the rollout: {versus_past.description}"
+        )
 
-    def _check_old(self, old_periods: Sequence[Tally], now: float) -> bool:
+    def _check_old_release(self, old_periods: Sequence[Tally], now: float) -> bool:
         """Stop the rollout if only the old release has got worse than before the rollout.
 
         There is no rollback then, as it would send the old release more clients.
@@ -384,18 +391,18 @@ class ReleaseWatch:
         """
         # WebSockets that end now were opened before this step, so their share means nothing.
         old_periods = [period._replace(dropped=0) for period in old_periods]
-        versus_past = compare(old_periods, [self._past], self.limits.for_past())
-        if versus_past.is_worse and self._past.clients and not self._was_failing:
-            if self._at_old.until > now - self.observe_s:
+        versus_past = compare(old_periods, [self._before_rollout], self.limits.for_past())
+        if versus_past.is_worse and self._before_rollout.clients and not self._was_failing:
+            if self._old_grace.ends_at > now - self.observe_s:
                 return False
             raise RolloutStopError(
                 "stopped",
-                f"the old release is now worse than before the rollout: {versus_past.found};"
+                f"the old release is now worse than before the rollout: {versus_past.description};"
                 " repair what it shares with the new one, or repeat this command to replace it",
             )
         return True
 
-    def _check_passed(
+    def _check_passed_backends(
         self,
         passed_counts: dict[BackendKey, Tally],
         deltas: dict[BackendKey, Tally],
@@ -412,16 +419,16 @@ class ReleaseWatch:
             passed_counts[backend] = summed((before, deltas[backend]))
             comparison = compare([passed_counts[backend]], [summed(baseline)], self.limits)
             if comparison.result == "broken":
-                raise BadReleaseError("failed", comparison.found, backend=backend[1])
+                raise BadReleaseError("failed", comparison.description, backend=backend[1])
 
             # For dropped WebSockets, "worse" is enough to fail.
             new_websockets = _websockets_of(passed_counts[backend])
             old_websockets = _websockets_of(summed(baseline))
             comparison = compare([new_websockets], [old_websockets], self.limits)
             if comparison.is_worse:
-                raise BadReleaseError("failed", comparison.found, backend=backend[1])
+                raise BadReleaseError("failed", comparison.description, backend=backend[1])
 
-    def _may_hang(self, backends: Collection[BackendKey]) -> bool:
+    def _has_open_requests(self, backends: Collection[BackendKey]) -> bool:
         """Return whether requests or tunnels are open whose outcome the step has to wait for."""
         cluster = self._cluster
         remainders = (
@@ -439,14 +446,14 @@ def _websockets_of(tally: Tally) -> Tally:
     return Tally(websockets=tally.websockets, dropped=tally.dropped)
 
 
-def _timed_out(
-    detail: str, missing: str, *, is_scarce: bool, is_blameless: bool
+def _timeout_error(
+    detail: str, missing: str, *, is_scarce: bool, shows_no_fault: bool
 ) -> RolloutStopError:
     """Return the error for a step whose time is up without its having passed."""
     if missing:
         return RolloutStopError("unknown", missing)
     if is_scarce:
         advice = "raise --timeout, or lower --min-requests"
-        error_class = ScarceTrafficError if is_blameless else BadReleaseError
+        error_class = ScarceTrafficError if shows_no_fault else BadReleaseError
         return error_class("inconclusive", f"too little traffic: {detail}; {advice}")
     return BadReleaseError("failed", detail)

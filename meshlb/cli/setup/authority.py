@@ -10,12 +10,12 @@ from typing import Final
 import click
 
 from meshlb.cli.exit_codes import NodeRefusedError, echo
-from meshlb.cli.setup.node_files import HOME, PUBLIC, SECRET, write_files
+from meshlb.cli.setup.node_files import DEFAULT_FOLDER, PUBLIC_MODE, SECRET_MODE, write_files
 from meshlb.files.foreign_paths import open_to_read
 
-ISSUER: Final = "issuer.pem"
+ISSUER_FILE: Final = "issuer.pem"
 """The file with the CA's certificate and private key, for the nodes."""
-CA: Final = "ca.pem"
+CA_FILE: Final = "ca.pem"
 """The file with only the CA's certificate, for clients."""
 
 
@@ -26,7 +26,7 @@ def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
     from meshlb.config.certificates.formats import certificates_in
     from meshlb.config.certificates.issuer import new_authority
 
-    path = folder / ISSUER
+    path = folder / ISSUER_FILE
     try:
         with open_to_read(path) as file:
             issuer_pem = file.read()
@@ -42,14 +42,14 @@ def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
         raise NodeRefusedError(f"{path}: {error.strerror or error}; nothing was written") from None
     except ValueError as error:
         raise NodeRefusedError(f"{error}; nothing was written") from None
-    return {ISSUER: (SECRET, issuer_pem), CA: (PUBLIC, ca_pem)}
+    return {ISSUER_FILE: (SECRET_MODE, issuer_pem), CA_FILE: (PUBLIC_MODE, ca_pem)}
 
 
 @click.command("make-ca")
 @click.option(
     "--folder",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    default=HOME,
+    default=DEFAULT_FOLDER,
     show_default=True,
     help="The folder with the node's configuration files.",
 )
@@ -62,13 +62,13 @@ def make_ca(folder: Path) -> None:
     folder = folder.absolute()
     files = authority_files(folder)
     try:
-        if os.path.lexists(folder / CA):
-            with open_to_read(folder / CA) as file:
-                _, ca_pem = files[CA]
+        if os.path.lexists(folder / CA_FILE):
+            with open_to_read(folder / CA_FILE) as file:
+                _, ca_pem = files[CA_FILE]
                 # Not an exact comparison, since ca.pem has two certificates during a rotation.
                 if ca_pem not in file.read():
                     raise NodeRefusedError(
-                        f"{folder / CA} is of another CA; nothing was written. Move it away, or"
+                        f"{folder / CA_FILE} is of another CA; nothing was written. Move it away, or"
                         " choose another --folder"
                     )
     except OSError as error:
@@ -78,5 +78,5 @@ def make_ca(folder: Path) -> None:
         name: file for name, file in files.items() if not os.path.lexists(folder / name)
     }
     write_files(folder, missing_files, is_for_node=True)
-    echo(f"{folder / ISSUER}: keep it secret, and name it in `issuer_file`")
-    echo(f"{folder / CA}: give it to clients")
+    echo(f"{folder / ISSUER_FILE}: keep it secret, and name it in `issuer_file`")
+    echo(f"{folder / CA_FILE}: give it to clients")

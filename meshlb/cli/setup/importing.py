@@ -17,7 +17,7 @@ from meshlb.cli.exit_codes import (
     echo,
     print_error,
 )
-from meshlb.cli.setup.node_files import PUBLIC, PUSHED, SECRET, write_files
+from meshlb.cli.setup.node_files import PUBLIC_MODE, PUSHED_MODE, SECRET_MODE, write_files
 from meshlb.files.foreign_paths import target_to_write
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 KINDS: Final = ("haproxy", "nginx", "ingress", "keepalived", "squid")
 
 
-SHOWN_MAX: Final = 5
+NAMED_LISTENERS_MAX: Final = 5
 """The most listeners that a message names; further ones become "and others"."""
 
 
@@ -125,9 +125,15 @@ def _print_notes(converted: "Conversion") -> None:
         print_error("defaults of the old proxy that differ here:")
         for default, advice in converted.defaults.items():
             echo(f"{default}: {advice}", err=True)
-    if converted.fronted:  # These listeners would mistake a proxy in front of them for the client.
-        names = ", ".join(converted.fronted[:SHOWN_MAX])
-        and_others = " and others" if converted.fronted[SHOWN_MAX:] else ""
+    if (
+        converted.listeners_without_trusted_proxies
+    ):  # These listeners would mistake a proxy in front of them for the client.
+        names = ", ".join(converted.listeners_without_trusted_proxies[:NAMED_LISTENERS_MAX])
+        and_others = (
+            " and others"
+            if converted.listeners_without_trusted_proxies[NAMED_LISTENERS_MAX:]
+            else ""
+        )
         print_error(
             f"is there a proxy in front of {names}{and_others}? Add it to"
             " `trusted_proxies`: otherwise applications see it as the client, and see the scheme"
@@ -152,11 +158,14 @@ def _write(output: Path, text: str, companions: Mapping[str, str]) -> None:
             target_to_write(output)  # As root, this refuses a link that may have been planted.
             output.write_text(text, encoding="utf-8")
             return
-        files = {name: (SECRET, content.encode()) for name, content in companions.items()}
+        files = {name: (SECRET_MODE, content.encode()) for name, content in companions.items()}
         # Editors validate the configuration with this JSON Schema, to which its first line links.
         if not os.path.lexists(output.with_name(json_schema.FILE_NAME)):
-            files[json_schema.FILE_NAME] = PUBLIC, json_schema.render().encode()
-        files[output.name] = PUSHED | PUBLIC, (json_schema.LINK + text).encode()
+            files[json_schema.FILE_NAME] = PUBLIC_MODE, json_schema.render().encode()
+        files[output.name] = (
+            PUSHED_MODE | PUBLIC_MODE,
+            (json_schema.SCHEMA_DIRECTIVE + text).encode(),
+        )
         write_files(output.parent, files)
     except NodeRefusedError as error:
         raise CommandUsageError(error.message) from None

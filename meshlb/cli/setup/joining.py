@@ -28,14 +28,22 @@ import click
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.options import secret_argument, take_addresses_option
-from meshlb.cli.setup.authority import CA, ISSUER, authority_files
+from meshlb.cli.setup.authority import CA_FILE, ISSUER_FILE, authority_files
 from meshlb.cli.setup.new_node import (
-    is_service,
+    advice_for_unreachable_node,
+    has_systemd_unit,
     new_node,
-    next_step,
-    refuse_second,
+    refuse_if_node_exists,
 )
-from meshlb.cli.setup.node_files import CONFIG, ENVIRONMENT, HOME, PUBLIC, PUSHED, SECRET, Files
+from meshlb.cli.setup.node_files import (
+    CONFIG_FILE,
+    DEFAULT_FOLDER,
+    ENVIRONMENT_FILE,
+    PUBLIC_MODE,
+    PUSHED_MODE,
+    SECRET_MODE,
+    Files,
+)
 from meshlb.cli.setup.starter_config import listener_and_pool
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import CLUSTER_SECRET_BYTES
@@ -43,14 +51,14 @@ from meshlb.text.host_port import in_brackets
 
 if TYPE_CHECKING:
     from meshlb.admin.commands.invitations import InvitationFiles
-    from meshlb.cli.setup.own_lines import Renumbering
+    from meshlb.cli.setup.config_editing import Renumbering
     from meshlb.config import Settings
     from meshlb.config.paths import OptionPath
 
 CLUSTER_PORT: Final = 7946
 ADMIN_PORT: Final = 7900
 
-FIRST: Final = """\
+SHARED_CONFIG_TEMPLATE: Final = """\
 # The configuration that all nodes share. `meshlb check FILE` lists its errors, `meshlb push FILE`
 # applies it on all nodes, and `meshlb options` explains every option.
 
@@ -69,11 +77,11 @@ token_file = "token"
 {tls}
 """
 
-TLS: Final = f'tls = {{ issuer_file = "{ISSUER}" }}    # clients trust {CA}\n'
+TLS_LINE: Final = f'tls = {{ issuer_file = "{ISSUER_FILE}" }}    # clients trust {CA_FILE}\n'
 
-FLOATING: Final = "addresses = {}    # floating: they move to live nodes\n"
+FLOATING_TEMPLATE: Final = "addresses = {}    # floating: they move to live nodes\n"
 
-IPV6_LISTENER: Final = """\
+IPV6_LISTENER_TEMPLATE: Final = """\
 [[listener]]
 name = "web6"
 bind = "[::]:{port}"
@@ -81,14 +89,14 @@ pool = "app"
 
 """
 
-REDIS: Final = """\
+REDIS_TEMPLATE: Final = """\
 [redis]
 bind = "{wildcard}:6379"
 password_file = "redis-password"
 {tls}
 """
 
-OWN: Final = """\
+OWN_FILE_TEMPLATE: Final = """\
 # Settings for this node only. `meshlb reload` applies changes.
 
 [cluster]
@@ -98,7 +106,7 @@ bind = "{address}:7946"    # where members reach it
 bind = "{address}:7900"    # for commands and metrics
 """
 
-WITNESS: Final = """\
+WITNESS_TEMPLATE: Final = """\
 # A witness: it votes, so that a cluster of two nodes survives the loss of one. It serves no
 # clients.
 
@@ -117,7 +125,7 @@ SEEDS_MAX: Final = 7
 folder_option = click.option(
     "--folder",
     type=click.Path(path_type=Path),
-    default=HOME,
+    default=DEFAULT_FOLDER,
     callback=lambda _context, _option, folder: folder.absolute(),
     show_default=True,
     help="The folder for the node's configuration files.",
@@ -184,32 +192,36 @@ def init(
     Writes its configuration and secrets, starts it if the systemd unit is installed, and prints the
     DNS records to create and the command to run on the next machine.
     """
-    from meshlb.cli.setup.site_addresses import check_unused, print_ports, print_records
-    from meshlb.config.json_schema import LINK
+    from meshlb.cli.setup.site_addresses import (
+        check_floating_unused,
+        print_dns_records,
+        print_ports,
+    )
+    from meshlb.config.json_schema import SCHEMA_DIRECTIVE
 
-    refuse_second(folder)
+    refuse_if_node_exists(folder)
     _check_option("name", ("cluster", "name"), name)
     _check_option("health", ("pool", "app", "health", "path"), health)
     _check_option("backend", ("pool", "app", "backend", 0, "address"), *backends)
     _check_option("floating", ("cluster", "addresses", 0), *floating)
-    check_unused(floating, take_addresses=take_addresses)
+    check_floating_unused(floating, take_addresses=take_addresses)
 
     local_ip = _local_ip(address)
-    tls_line = TLS if tls else ""
+    tls_line = TLS_LINE if tls else ""
     wildcard = "[::]" if ":" in local_ip else "0.0.0.0"
     text = (
-        LINK
-        + FIRST.format(
-            data_dir="/var/lib/meshlb" if folder == HOME else "data",
+        SCHEMA_DIRECTIVE
+        + SHARED_CONFIG_TEMPLATE.format(
+            data_dir="/var/lib/meshlb" if folder == DEFAULT_FOLDER else "data",
             name=name,
             address=local_ip,
-            floating=FLOATING.format(json.dumps(floating)) if floating else "",
+            floating=FLOATING_TEMPLATE.format(json.dumps(floating)) if floating else "",
             tls=tls_line,
         )
-        + (REDIS.format(wildcard=wildcard, tls=tls_line) if redis else "")
+        + (REDIS_TEMPLATE.format(wildcard=wildcard, tls=tls_line) if redis else "")
         # The starter listener binds only IPv4, so a floating IPv6 address needs a second one.
         + (
-            IPV6_LISTENER.format(port=port)
+            IPV6_LISTENER_TEMPLATE.format(port=port)
             if any(":" in floating_ip for floating_ip in floating)
             else ""
         )
@@ -220,13 +232,13 @@ def init(
         )
     )
 
-    files = _first_files(folder, text, local_ip, tls=tls, redis=redis)
+    files = _first_node_files(folder, text, local_ip, tls=tls, redis=redis)
     with new_node(folder, files) as settings:
-        token = _token(folder / CONFIG, settings)
+        token = _make_join_token(folder / CONFIG_FILE, settings)
     if tls:
-        echo(f"Clients such as Prometheus need the CA in {folder / CA}.", err=True)
+        echo(f"Clients such as Prometheus need the CA in {folder / CA_FILE}.", err=True)
     print_ports(settings)
-    print_records(settings, local_ip)
+    print_dns_records(settings, local_ip)
     _print_invitation(token)
 
 
@@ -241,29 +253,32 @@ def _print_invitation(token: str) -> None:
     )
 
 
-def _first_files(
+def _first_node_files(
     folder: Path, text: str, local_ip: str, *, tls: bool, redis: bool
 ) -> dict[str, tuple[int, bytes]]:
     """Return the mode and the content of each file of a node with the configuration `text`."""
     files = {
-        "secret": (SECRET, _secret(folder / "secret")),
-        "token": (SECRET, _secret(folder / "token")),
-        ENVIRONMENT: (PUBLIC, _environment(folder, local_ip, has_tls=tls).encode()),
-        CONFIG: (PUSHED | PUBLIC, text.encode()),
-        "own.toml": (PUBLIC, OWN.format(address=local_ip).encode()),
+        "secret": (SECRET_MODE, _read_or_make_secret(folder / "secret")),
+        "token": (SECRET_MODE, _read_or_make_secret(folder / "token")),
+        ENVIRONMENT_FILE: (PUBLIC_MODE, _environment_text(folder, local_ip, has_tls=tls).encode()),
+        CONFIG_FILE: (PUSHED_MODE | PUBLIC_MODE, text.encode()),
+        "own.toml": (PUBLIC_MODE, OWN_FILE_TEMPLATE.format(address=local_ip).encode()),
     }
     if tls:
         files |= authority_files(folder)
     if redis:
-        files["redis-password"] = SECRET, _secret(folder / "redis-password", is_for_urls=True)
+        files["redis-password"] = (
+            SECRET_MODE,
+            _read_or_make_secret(folder / "redis-password", is_for_urls=True),
+        )
     return files
 
 
-def _environment(folder: Path, local_ip: str, *, has_tls: bool) -> str:
+def _environment_text(folder: Path, local_ip: str, *, has_tls: bool) -> str:
     """Return the content of the `environment` file, which tells commands how to reach the node."""
     url = f"{'https' if has_tls else 'http'}://{local_ip}:{ADMIN_PORT}"
     text = f"MESHLB_ADMIN={url}\nMESHLB_TOKEN_FILE={folder}/token\n"
-    return f"{text}MESHLB_ADMIN_CA={folder / CA}\n" if has_tls else text
+    return f"{text}MESHLB_ADMIN_CA={folder / CA_FILE}\n" if has_tls else text
 
 
 @click.command()
@@ -276,11 +291,13 @@ def invite(folder: Path) -> None:
     from meshlb.config import load
     from meshlb.errors import ConfigError
 
-    config = folder / CONFIG
+    config = folder / CONFIG_FILE
     if not os.path.exists(config):
-        raise CommandUsageError(f"{config}: there is no such file; {next_step(folder)}")
+        raise CommandUsageError(
+            f"{config}: there is no such file; {advice_for_unreachable_node(folder)}"
+        )
     try:
-        click.echo(_token(config, load(config)))
+        click.echo(_make_join_token(config, load(config)))
     except ConfigError as error:
         raise NodeRefusedError("; ".join(error.faults)) from None
 
@@ -317,8 +334,13 @@ def join(
     With --witness the node only votes, so that a cluster of two nodes survives the loss of one. Any
     small machine will do for that.
     """
-    from meshlb.admin.commands.invitations import InvitationError, JoinToken, open_sealed, proof_of
-    from meshlb.cli.setup import own_facts, renumbering, site_addresses
+    from meshlb.admin.commands.invitations import (
+        InvitationError,
+        JoinToken,
+        decrypt_files,
+        make_proof,
+    )
+    from meshlb.cli.setup import machine_options, renumbering, site_addresses
 
     if renumber:
         if address is not None:
@@ -330,7 +352,7 @@ def join(
     if not are_all_pairs or (witness and pairs):  # A witness takes the token alone.
         raise CommandUsageError("expected one TOKEN, or --renumber with pairs of addresses")
     changes = renumbering.parse_pairs(pairs)
-    refuse_second(folder)
+    refuse_if_node_exists(folder)
 
     # Fetch the member's files. The request proves that we have the token's key without revealing
     # it, and the response is encrypted with that key.
@@ -338,8 +360,8 @@ def join(
         invitation = JoinToken.parse(secret_argument(None, None, words[0]) or "")
         if invitation.until < time.time():
             raise InvitationError("the token has expired; `meshlb invite` prints a new one")
-        sealed = _request_files(invitation.members, invitation.until, proof_of(invitation.key))
-        files = open_sealed(sealed, invitation.key)
+        sealed = _request_files(invitation.members, invitation.until, make_proof(invitation.key))
+        files = decrypt_files(sealed, invitation.key)
     except InvitationError as error:
         raise NodeRefusedError(str(error)) from None
 
@@ -351,34 +373,36 @@ def join(
             f"this machine is a witness of {invitation.cluster}; `meshlb members` lists the members"
         )
         return
-    adapted_files = _member_files(files, local_ip, folder, is_first=False, changes=changes)
+    adapted_files = _adapt_member_files(files, local_ip, folder, is_first=False, changes=changes)
     with new_node(folder, adapted_files) as settings:
-        own_facts.warn_of_copied_options(files, folder)
+        machine_options.warn_of_copied_options(files, folder)
         _refuse_duplicate_name(
-            files, settings.node.name, local_ip, will_start=is_service(folder / CONFIG)
+            files, settings.node.name, local_ip, will_start=has_systemd_unit(folder / CONFIG_FILE)
         )
         # Print the ports before the node starts: its start waits for members, which a firewall
         # may block.
         site_addresses.print_ports(settings)
     echo(f"this machine is a node of {invitation.cluster}; `meshlb members` lists the members")
-    site_addresses.print_records(settings, local_ip)
+    site_addresses.print_dns_records(settings, local_ip)
 
 
-def init_from(
+def init_from_member_files(
     files: "InvitationFiles", folder: Path, address: str | None, changes: "Renumbering"
 ) -> None:
     """Set up the first node of a cluster with the files of a member that no longer exists.
 
     This is how a backup is restored. `files.own` is the address that the member had.
     """
-    from meshlb.cli.setup.own_facts import warn_of_copied_options
+    from meshlb.cli.setup.machine_options import warn_of_copied_options
 
     local_ip = _local_ip(address, to=files.own)
-    with new_node(folder, _member_files(files, local_ip, folder, is_first=True, changes=changes)):
+    with new_node(
+        folder, _adapt_member_files(files, local_ip, folder, is_first=True, changes=changes)
+    ):
         warn_of_copied_options(files, folder, "dns.addresses")
 
 
-def _member_files(
+def _adapt_member_files(
     files: "InvitationFiles",
     local_ip: str,
     folder: Path,
@@ -392,59 +416,59 @@ def _member_files(
         is_first: whether the cluster is being restored, so that there is no member to contact.
         changes: further addresses of the member, each mapped to that of this machine.
     """
-    from meshlb.cli.setup import own_lines
-    from meshlb.cli.setup.own_facts import warn_of_copied_addresses, without_local_backends
+    from meshlb.cli.setup import config_editing
+    from meshlb.cli.setup.machine_options import warn_of_copied_addresses, without_local_backends
     from meshlb.config import json_schema
     from meshlb.text.saved_files import text_of
 
-    own_file = files.own_file(folder)
-    local_key_files = _keys_to_keep(files, folder)
+    own_file = files.own_file_name(folder)
+    local_key_files = _local_key_files(files, folder)
     member_ip = in_brackets(files.own)
     port = _cluster_port(files, own_file)
 
     def adapted(name: str, text: str) -> str:
-        if name == ENVIRONMENT:
-            text = _with_admin_moved(text, member_ip, local_ip, changes)
-            text = _leading_to(local_ip, text)
-            return _with_paths_in(folder, text, files)
-        text = own_lines.with_own_addresses(text, changes)
+        if name == ENVIRONMENT_FILE:
+            text = _with_admin_address_replaced(text, member_ip, local_ip, changes)
+            text = _with_admin_at(local_ip, text)
+            return _with_local_paths(folder, text, files)
+        text = config_editing.with_own_addresses(text, changes)
         if name == own_file:
-            text = own_lines.adapt_own_file(text, member_ip, local_ip, socket.gethostname())
+            text = config_editing.adapt_own_file(text, member_ip, local_ip, socket.gethostname())
         # `cluster.size` counted the nodes with which the cluster first started.
-        text = own_lines.with_option(text, "cluster.size", None)
+        text = config_editing.with_option(text, "cluster.size", None)
         if is_first:
-            return own_lines.with_option(text, "cluster.join", [f"{local_ip}:{port}"])
+            return config_editing.with_option(text, "cluster.join", [f"{local_ip}:{port}"])
         warn_of_copied_addresses(name, text, local_ip, changes)
         text = without_local_backends(files, name, text)
-        return own_lines.with_seeds(text, _seeds(files, port), are_all=True)
+        return config_editing.with_seeds(text, _seeds(files, port), replace_generated=True)
 
     copies = {}
     for name, (mode, content) in files.content.items():
         if name in (*local_key_files, json_schema.FILE_NAME):
             continue  # Releases up to 0.4.1 send these too, but they must not be copied.
-        new_content = _without_command(name, content)
+        new_content = _without_dns_command(name, content)
         # The shared configuration stays unchanged, unless it has the per-node settings too, or
         # there is no other node.
-        if name in (own_file, ENVIRONMENT) or (is_first and name == files.config):
+        if name in (own_file, ENVIRONMENT_FILE) or (is_first and name == files.config):
             with suppress(ValueError):  # Invalid TOML is reported when the new files are loaded.
                 new_content = adapted(name, text_of(Path(name), new_content)).encode()
         is_main = name == files.config
-        copies[CONFIG if is_main else name] = _mode_of_copy(mode, is_main=is_main), new_content
+        copies[CONFIG_FILE if is_main else name] = _mode_of_copy(mode, is_main=is_main), new_content
     return copies
 
 
-def _keys_to_keep(files: "InvitationFiles", folder: Path) -> set[str]:
+def _local_key_files(files: "InvitationFiles", folder: Path) -> set[str]:
     """Return the names of the certificates and keys in `folder` that no copy may replace.
 
     Raises:
         NodeRefusedError: a file that each machine must have for itself is missing.
     """
-    from meshlb.config.attached_files import redis_keys
+    from meshlb.config.attached_files import unpushed_redis_tls_files
 
-    own_keys = files.own_keys(folder)
-    _require(folder, own_keys)
+    own_keys = files.per_machine_keys(folder)
+    _require_key_files(folder, own_keys)
     # Keep the Redis port's certificate and key too, if this machine already has them.
-    redis_key_files = redis_keys(files.document(files.config), folder)
+    redis_key_files = unpushed_redis_tls_files(files.document(files.config), folder)
     return own_keys | {name for name in redis_key_files if os.path.exists(folder / name)}
 
 
@@ -457,14 +481,16 @@ def _cluster_port(files: "InvitationFiles", own_file: str) -> str:
     return next((str(bind).rpartition(":")[2] for _, bind in chain(*binds)), str(CLUSTER_PORT))
 
 
-def _with_admin_moved(
+def _with_admin_address_replaced(
     environment: str, member_ip: str, local_ip: str, changes: "Renumbering"
 ) -> str:
     """Replace the member's addresses with this machine's in the MESHLB_ADMIN line."""
-    from meshlb.cli.setup import own_lines
+    from meshlb.cli.setup import config_editing
 
     def replace_in(line: re.Match[str]) -> str:
-        return own_lines.moved(own_lines.renumbered(line[0], changes), member_ip, local_ip)
+        return config_editing.with_address_replaced(
+            config_editing.renumbered(line[0], changes), member_ip, local_ip
+        )
 
     return re.sub(r"(?m)^\s*MESHLB_ADMIN\b.*", replace_in, environment)
 
@@ -475,8 +501,8 @@ def _mode_of_copy(mode_at_member: int, *, is_main: bool) -> int:
     Other users may read the copy only if they may read the original. The group may always read it,
     and may write only the main configuration, which the node overwrites at a push.
     """
-    at_least = PUSHED if is_main else SECRET
-    return (mode_at_member & PUBLIC) | at_least
+    at_least = PUSHED_MODE if is_main else SECRET_MODE
+    return (mode_at_member & PUBLIC_MODE) | at_least
 
 
 def _seeds(files: "InvitationFiles", port: str) -> list[str]:
@@ -489,7 +515,7 @@ def _seeds(files: "InvitationFiles", port: str) -> list[str]:
     return live or [f"{in_brackets(files.own)}:{port}"]
 
 
-def _leading_to(local_ip: str, environment: str) -> str:
+def _with_admin_at(local_ip: str, environment: str) -> str:
     """Point MESHLB_ADMIN at this machine, if it still names another host.
 
     Otherwise a command such as `meshlb leave` would act on the member that sent the files.
@@ -498,11 +524,14 @@ def _leading_to(local_ip: str, environment: str) -> str:
     match = re.search(r"""(?m)^(MESHLB_ADMIN=["']?https?://)(\[.*\]|[\w.-]+)""", environment)
     if match is None or match[2] in (local_ip, "localhost", "127.0.0.1", "[::1]"):
         return environment
-    echo(f"meshlb: warning: commands use {local_ip}, not {match[2]}; see {ENVIRONMENT}", err=True)
+    echo(
+        f"meshlb: warning: commands use {local_ip}, not {match[2]}; see {ENVIRONMENT_FILE}",
+        err=True,
+    )
     return environment.replace(match[0], match[1] + local_ip)
 
 
-def _with_paths_in(folder: Path, environment: str, files: "InvitationFiles") -> str:
+def _with_local_paths(folder: Path, environment: str, files: "InvitationFiles") -> str:
     """Make the variables name this machine's copies of the member's files."""
     for path in re.findall(r"(?m)^MESHLB_\w+=(/.*)$", environment):
         if names := [name for name in files.content if path.endswith(f"/{name}")]:
@@ -513,7 +542,7 @@ def _with_paths_in(folder: Path, environment: str, files: "InvitationFiles") -> 
     return environment
 
 
-def _require(folder: Path, own_keys: set[str]) -> None:
+def _require_key_files(folder: Path, own_keys: set[str]) -> None:
     """Refuse to go on unless `folder` has these certificate and key files."""
     if missing := sorted(name for name in own_keys if not os.path.exists(folder / name)):
         raise NodeRefusedError(
@@ -548,17 +577,17 @@ def _witness_files(
     Raises:
         NodeRefusedError: the member's files have become invalid since its node read them.
     """
-    from meshlb.cli.setup.own_lines import option_line
-    from meshlb.config.changes import WITNESS_KEEPS
-    from meshlb.config.json_schema import LINK
-    from meshlb.config.own_file import lay_over
+    from meshlb.cli.setup.config_editing import option_line
+    from meshlb.config.changes import OPTIONS_COPIED_TO_WITNESS
+    from meshlb.config.json_schema import SCHEMA_DIRECTIVE
+    from meshlb.config.own_file import merge_own_document
     from meshlb.text.saved_files import text_of
 
     merged: dict[str, Any] = {}
     try:
         # Merge the shared configuration and the per-node file, which may be the same file.
-        for name in dict.fromkeys((files.config, files.own_file(folder))):
-            lay_over(merged, tomllib.loads(text_of(Path(name), files.content[name][1])))
+        for name in dict.fromkeys((files.config, files.own_file_name(folder))):
+            merge_own_document(merged, tomllib.loads(text_of(Path(name), files.content[name][1])))
         cluster = merged["cluster"]
         port = str(merged["cluster"]["bind"]).rpartition(":")[2]
     except (ValueError, KeyError):
@@ -569,13 +598,14 @@ def _witness_files(
         raise NodeRefusedError(f"{message}. Nothing was written") from None
 
     seeds = [*cluster.get("join", ()), *_seeds(files, port)]
-    text = LINK + WITNESS.format(
-        data_dir="/var/lib/meshlb" if folder == HOME else "data", bind=f"{local_ip}:{port}"
+    text = SCHEMA_DIRECTIVE + WITNESS_TEMPLATE.format(
+        data_dir="/var/lib/meshlb" if folder == DEFAULT_FOLDER else "data",
+        bind=f"{local_ip}:{port}",
     )
-    copied_options = {key: cluster[key] for key in WITNESS_KEEPS if key in cluster}
+    copied_options = {key: cluster[key] for key in OPTIONS_COPIED_TO_WITNESS if key in cluster}
     for key, value in {**copied_options, "join": list(dict.fromkeys(seeds))}.items():
         text += option_line(key, value)
-    yield CONFIG, (SECRET, text.encode())
+    yield CONFIG_FILE, (SECRET_MODE, text.encode())
 
     # Copy the secrets and TLS files that `[cluster]` names, except for per-machine certificates
     # and keys, which have to be here already.
@@ -585,21 +615,23 @@ def _witness_files(
         for file_name in named_files
         if isinstance(file_name, str)
     }
-    own_keys = files.own_keys(folder)
-    _require(folder, {name for name in own_keys if os.path.normpath(folder / name) in wanted})
+    own_keys = files.per_machine_keys(folder)
+    _require_key_files(
+        folder, {name for name in own_keys if os.path.normpath(folder / name) in wanted}
+    )
     for name, (_, content) in files.content.items():
         if os.path.normpath(folder / name) in wanted and name not in own_keys:
-            yield name, (SECRET, content)
+            yield name, (SECRET_MODE, content)
 
 
-def _without_command(name: str, content: bytes) -> bytes:
+def _without_dns_command(name: str, content: bytes) -> bytes:
     """Return a member's file without `node.dns_command`; each machine has to set that itself."""
-    from meshlb.cli.setup.own_lines import with_option
+    from meshlb.cli.setup.config_editing import with_option
     from meshlb.config import includes, paths
     from meshlb.config.dns_command import OPTION
     from meshlb.text.saved_files import text_of
 
-    if not any(paths.find(includes.document_of(content), OPTION)):
+    if not any(paths.find(includes.parse_or_empty(content), OPTION)):
         return content
     echo(f"`{OPTION}` was not copied; set it in {name} if this node should order certificates")
     return with_option(text_of(Path(name), content), OPTION, None).encode()
@@ -613,7 +645,7 @@ def _local_ip(address: str | None, to: str | None = None) -> str:
     Raises:
         CommandUsageError: other machines could not reach this one at that address.
     """
-    host = (address or own_address(to)).strip("[]")
+    host = (address or source_address(to)).strip("[]")
     try:
         parsed = ipaddress.ip_address(host)
     except ValueError:
@@ -627,7 +659,7 @@ def _local_ip(address: str | None, to: str | None = None) -> str:
     return in_brackets(str(parsed))
 
 
-def own_address(to: str | None = None) -> str:
+def source_address(to: str | None = None) -> str:
     """Return the address by which this machine reaches `to`, or by default the Internet.
 
     Connecting a UDP socket makes the kernel choose a source address, and sends nothing.
@@ -663,7 +695,7 @@ def _check_option(option: str, option_path: "OptionPath", *values: str | None) -
             raise CommandUsageError(f"--{option} {text}: expected {value_type.allowed}") from None
 
 
-def _token(config: Path, settings: "Settings") -> str:
+def _make_join_token(config: Path, settings: "Settings") -> str:
     """Return a token for `meshlb join`, which names the admin API of the node with `settings`."""
     from meshlb.admin.commands.invitations import invite, inviting_secret, secret_in_use
     from meshlb.config.credential_files import known_revoked
@@ -698,7 +730,7 @@ def _request_files(members: Sequence[str], until: int, proof: str) -> bytes:
     for member in members:
         try:
             client = AdminClient(member, token=None)
-            answer = client.ask("/v1/invitation", until=str(until), proof=proof)
+            answer = client.get("/v1/invitation", until=str(until), proof=proof)
             return base64.b64decode(answer["sealed"])
         except NodeRefusedError as error:
             refusal = error
@@ -712,7 +744,7 @@ def _request_files(members: Sequence[str], until: int, proof: str) -> bytes:
     raise refusal
 
 
-def _secret(path: Path, *, is_for_urls: bool = False) -> bytes:
+def _read_or_make_secret(path: Path, *, is_for_urls: bool = False) -> bytes:
     """Return the content of `path`, or a new secret if there is no such file."""
     if not os.path.exists(path):
         secret = os.urandom(CLUSTER_SECRET_BYTES)

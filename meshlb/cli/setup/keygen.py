@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from meshlb.cli.exit_codes import CommandUsageError, echo
-from meshlb.cli.setup.node_files import PRIVATE, SECRET, node_folder_of, write_files
+from meshlb.cli.setup.node_files import PRIVATE_MODE, SECRET_MODE, node_folder_of, write_files
 from meshlb.model import CLUSTER_SECRET_BYTES
 
 
@@ -34,7 +34,7 @@ def keygen(kubernetes: str | None, output: Path | None) -> None:
         if os.path.lexists(output):
             raise CommandUsageError(f"{output} exists, and was kept; choose another name")
         # In a node's folder, the node has to read the file too, by way of its group.
-        mode = SECRET if node_folder_of(output.parent) else PRIVATE
+        mode = SECRET_MODE if node_folder_of(output.parent) else PRIVATE_MODE
         write_files(output.parent, {output.name: (mode, f"{secret}\n".encode())})
         echo(f"{output}: written")
         return
@@ -46,7 +46,7 @@ def keygen(kubernetes: str | None, output: Path | None) -> None:
         raise click.BadParameter(problem, param_hint="--kubernetes")
     import trio
 
-    is_new = trio.run(_create, kubernetes, secret)
+    is_new = trio.run(_create_kubernetes_secret, kubernetes, secret)
     click.echo(f"Secret {kubernetes} {'created' if is_new else 'exists, and stays as it is'}")
 
 
@@ -58,7 +58,7 @@ def new_secret() -> str:
             return secret
 
 
-async def _create(secret_name: str, secret: str) -> bool:
+async def _create_kubernetes_secret(secret_name: str, secret: str) -> bool:
     """Create the Secret NAMESPACE/NAME; return False if it exists."""
     from meshlb.config.schema import KubernetesSettings
     from meshlb.kubernetes.api import Api, ApiError

@@ -17,24 +17,24 @@ import click
 
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.setup.node_files import (
-    CONFIG,
-    HOME,
-    PUBLIC,
+    CONFIG_FILE,
+    DEFAULT_FOLDER,
+    PUBLIC_MODE,
     Files,
-    report_shared,
-    share_named_files,
+    grant_access_to_named_files,
+    report_granted_access,
     writing_files,
 )
 
 if TYPE_CHECKING:
     from meshlb.config import Settings
 
-UNIT: Final = "meshlb.service"
+SYSTEMD_UNIT: Final = "meshlb.service"
 
 START_S_MAX: Final = 120.0
 """How long systemd may take to stop the node, or to start one that makes no progress."""
 
-REASON_LINES: Final = 3
+LOG_LINES_SHOWN: Final = 3
 """How many lines of the node's log are shown if it does not start."""
 
 
@@ -53,19 +53,19 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
     from meshlb.config.drafts import DraftPath
     from meshlb.errors import ConfigError
 
-    config = folder / CONFIG
+    config = folder / CONFIG_FILE
     new_folders = [
         directory for directory in (folder, *folder.parents) if not os.path.exists(directory)
     ]
     # For editors, write the JSON Schema that the configuration's first line links to.
-    _, config_content = files[CONFIG]
-    links_to_schema = config_content.startswith(json_schema.LINK.encode())
+    _, config_content = files[CONFIG_FILE]
+    links_to_schema = config_content.startswith(json_schema.SCHEMA_DIRECTIVE.encode())
     if links_to_schema and not os.path.lexists(folder / json_schema.FILE_NAME):
-        files = {**files, json_schema.FILE_NAME: (PUBLIC, json_schema.render().encode())}
+        files = {**files, json_schema.FILE_NAME: (PUBLIC_MODE, json_schema.render().encode())}
 
     try:
         # Identical files may exist, so that an interrupted set-up can be repeated.
-        conflicts = [name for name in files if _is_another(folder / name, files[name][1])]
+        conflicts = [name for name in files if _has_other_content(folder / name, files[name][1])]
         if conflicts:
             raise NodeRefusedError(
                 f"{folder} already has {', '.join(conflicts)} from another node; nothing was"
@@ -74,7 +74,7 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
         folder.mkdir(parents=True, exist_ok=True)
         with writing_files(folder, files, is_for_node=True):
             settings = load(DraftPath(config))  # This reads the drafts.
-            if is_service(config):
+            if has_systemd_unit(config):
                 _check_ports(settings)
             yield settings
     except BaseException as error:
@@ -89,7 +89,7 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
             reason = f"{error.filename or folder}: {error.strerror or error}"
             raise NodeRefusedError(f"{reason}; nothing was written") from None
         raise
-    report_shared(share_named_files(folder, config))
+    report_granted_access(grant_access_to_named_files(folder, config))
     _start(config)
 
 
@@ -101,17 +101,17 @@ def has_node(folder: Path) -> bool:
     """
     from meshlb.config.drafts import recover
 
-    config = folder / CONFIG
+    config = folder / CONFIG_FILE
     with suppress(OSError):
         recover(config)
     if not os.path.exists(config):
         return False
-    return not is_service(config) or _is_active()
+    return not has_systemd_unit(config) or _is_active()
 
 
-def refuse_second(folder: Path) -> None:
+def refuse_if_node_exists(folder: Path) -> None:
     """Raise `NodeRefusedError` if a node is already set up in `folder`."""
-    config = folder / CONFIG
+    config = folder / CONFIG_FILE
     if has_node(folder):
         raise NodeRefusedError(
             f"{config} already exists: this machine has a node. `meshlb invite` prints a token with"
@@ -119,48 +119,54 @@ def refuse_second(folder: Path) -> None:
         )
 
 
-def next_step(home: Path = HOME) -> str:
+def advice_for_unreachable_node(home: Path = DEFAULT_FOLDER) -> str:
     """Return advice for a user whose local node does not respond."""
     if os.path.exists(home) and not os.access(home, os.R_OK | os.X_OK):
         return (
             f"{home} is readable only by root and the node: run this as root, or give a node's"
             " address with --admin"
         )
-    if not os.path.exists(home / CONFIG):
+    if not os.path.exists(home / CONFIG_FILE):
         return (
             "this machine has no node yet: `meshlb init --backend HOST:PORT` starts a new cluster,"
             " and `meshlb join TOKEN` joins one; use --admin for a node on another machine"
         )
-    if is_service(home / CONFIG):
-        return f"`systemctl start {UNIT}` starts the node, and `systemctl status {UNIT}` says more"
-    return f"`meshlb run {home / CONFIG}` starts the node"
+    if has_systemd_unit(home / CONFIG_FILE):
+        return f"`systemctl start {SYSTEMD_UNIT}` starts the node, and `systemctl status {SYSTEMD_UNIT}` says more"
+    return f"`meshlb run {home / CONFIG_FILE}` starts the node"
 
 
-def _is_another(path: Path, content: bytes) -> bool:
+def _has_other_content(path: Path, content: bytes) -> bool:
     return os.path.exists(path) and path.read_bytes() != content
 
 
-def is_service(config: Path) -> bool:
+def has_systemd_unit(config: Path) -> bool:
     """Return whether this configuration belongs to an installed systemd unit."""
     systemctl = shutil.which("systemctl")
-    if systemctl is None or not Path("/run/systemd/system").is_dir() or config.parent != HOME:
+    if (
+        systemctl is None
+        or not Path("/run/systemd/system").is_dir()
+        or config.parent != DEFAULT_FOLDER
+    ):
         return False
-    return subprocess.run([systemctl, "cat", UNIT], capture_output=True).returncode == 0
+    return subprocess.run([systemctl, "cat", SYSTEMD_UNIT], capture_output=True).returncode == 0
 
 
 def _is_active() -> bool:
     """Return whether systemd runs the node, or is about to."""
-    result = subprocess.run(["systemctl", "is-active", UNIT], capture_output=True, text=True)
+    result = subprocess.run(
+        ["systemctl", "is-active", SYSTEMD_UNIT], capture_output=True, text=True
+    )
     return result.stdout.strip() not in ("inactive", "failed")
 
 
 def _check_ports(settings: "Settings") -> None:
     """Refuse addresses that this machine does not have, and ports that are in use."""
     from meshlb.errors import ListenError
-    from meshlb.node.listening import missing_addresses, try_out
+    from meshlb.node.listening import check_bindable, missing_addresses
 
     try:
-        try_out(settings)
+        check_bindable(settings)
     except ListenError as error:
         hint = "; `ss -ltnup` shows which process has it" if "in use" in str(error) else ""
         # Except with `init`, the settings come from another machine, and may have its addresses.
@@ -173,30 +179,32 @@ def _check_ports(settings: "Settings") -> None:
 
 def _start(config: Path) -> None:
     """Start the node if it has a systemd unit, or print how to start it."""
-    if not is_service(config):
+    if not has_systemd_unit(config):
         click.echo(f"{config} is written; start the node with: meshlb run {config}", err=True)
         return
-    start_service(config, "enable")
+    run_systemctl(config, "enable")
     # Make the unit's enabling survive a power cut before the node runs: after that, the set-up is
     # not resumed.
-    _flush_enabling()
-    start_service(config, "start")
+    _sync_unit_link()
+    run_systemctl(config, "start")
     click.echo(f"{config} is written, and the node is started", err=True)
 
 
-def _flush_enabling() -> None:
+def _sync_unit_link() -> None:
     """Sync the symlink that starts the node at boot to disk, which `systemctl` does not do."""
-    from meshlb.store.files import flush_names
+    from meshlb.store.files import fsync_directory
 
     with suppress(OSError):
-        flush_names(Path("/etc/systemd/system/multi-user.target.wants"))
+        fsync_directory(Path("/etc/systemd/system/multi-user.target.wants"))
 
 
 def disable_service() -> bool:
     """Disable the systemd unit and wait for the node to exit; return False if systemd refuses."""
-    if subprocess.run(["systemctl", "--quiet", "--no-ask-password", "disable", UNIT]).returncode:
+    if subprocess.run(
+        ["systemctl", "--quiet", "--no-ask-password", "disable", SYSTEMD_UNIT]
+    ).returncode:
         return False
-    _flush_enabling()
+    _sync_unit_link()
     deadline = time.monotonic() + START_S_MAX
     while _is_active() and time.monotonic() < deadline:
         time.sleep(0.2)
@@ -214,7 +222,7 @@ def _wait_for_start(systemctl: "subprocess.Popen[bytes]") -> bool:
         # A whole `START_S_MAX` has passed. Keep waiting only if the node's process is still
         # advancing.
         if progress is None:
-            show_pid_command = ["systemctl", "show", "--property=MainPID", "--value", UNIT]
+            show_pid_command = ["systemctl", "show", "--property=MainPID", "--value", SYSTEMD_UNIT]
             progress = StartProgress(
                 int(subprocess.run(show_pid_command, capture_output=True).stdout or 0)
             )
@@ -222,9 +230,9 @@ def _wait_for_start(systemctl: "subprocess.Popen[bytes]") -> bool:
             return False
 
 
-def start_service(config: Path, *verb: str) -> None:
+def run_systemctl(config: Path, *verb: str) -> None:
     """Run `systemctl VERB` for the node; if that fails, show its log and raise an error."""
-    with subprocess.Popen(["systemctl", *verb, UNIT]) as systemctl:
+    with subprocess.Popen(["systemctl", *verb, SYSTEMD_UNIT]) as systemctl:
         try:
             if _wait_for_start(systemctl):
                 return
@@ -233,13 +241,13 @@ def start_service(config: Path, *verb: str) -> None:
     log_command = [
         "journalctl",
         "--quiet",
-        f"--unit={UNIT}",
-        f"--lines={REASON_LINES}",
+        f"--unit={SYSTEMD_UNIT}",
+        f"--lines={LOG_LINES_SHOWN}",
         "--output=cat",
     ]
     with suppress(OSError):
         subprocess.run([*log_command, "--no-pager"], stdout=2)
     raise NodeRefusedError(
         f"{config} is written, but the node did not start: see above. After fixing that, run"
-        f" `systemctl restart {UNIT}`"
+        f" `systemctl restart {SYSTEMD_UNIT}`"
     )

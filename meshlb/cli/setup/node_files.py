@@ -17,30 +17,30 @@ import click
 from click.core import ParameterSource
 
 from meshlb.cli.exit_codes import NodeRefusedError, echo
-from meshlb.cli.own_node import NAMED_IN
+from meshlb.cli.own_node import ENVIRONMENT_FILE_META_KEY
 
 if TYPE_CHECKING:
     from meshlb.cli.client import AdminClient
 
-HOME: Final = Path("/etc/meshlb")
-CONFIG: Final = "node.toml"
+DEFAULT_FOLDER: Final = Path("/etc/meshlb")
+CONFIG_FILE: Final = "node.toml"
 """The name of a node's configuration file in its folder."""
 
-ENVIRONMENT: Final = "environment"
+ENVIRONMENT_FILE: Final = "environment"
 """The name of the file with the variables that tell commands how to reach the node."""
 
-PRIVATE: Final = 0o600
+PRIVATE_MODE: Final = 0o600
 """The mode of a secret that is not for the node."""
-SECRET: Final = 0o640
+SECRET_MODE: Final = 0o640
 """The mode of a secret that the node reads by way of its group."""
-PUBLIC: Final = 0o644
-PUSHED: Final = 0o660
+PUBLIC_MODE: Final = 0o644
+PUSHED_MODE: Final = 0o660
 """The mode of the configuration, which the node overwrites at a `meshlb push`."""
 
 Files = Mapping[str, tuple[int, bytes]]
 """Files to write, by relative path: `{"token": (0o640, content)}`."""
 
-SharedFiles = dict[Path, os.stat_result]
+GrantedFiles = dict[Path, os.stat_result]
 """The files to which the node was given access, each with its former owner and mode."""
 
 
@@ -69,7 +69,7 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
     os.umask(umask := os.umask(0o077))
     try:
         if node_folder:
-            owner = _owner_in(node_folder.stat())
+            owner = _settable_owner(node_folder.stat())
             allowed_bits = 0o777  # A node's folder ignores the umask.
         else:
             owner = None
@@ -77,10 +77,10 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
         new_files = {
             folder / name: NewFile.in_place_of(folder / name, content)
             if os.path.exists(folder / name)
-            else NewFile(content, mode & allowed_bits, None if mode == PRIVATE else owner)
+            else NewFile(content, mode & allowed_bits, None if mode == PRIVATE_MODE else owner)
             for name, (mode, content) in files.items()
         }
-        with drafts((node_folder or folder) / CONFIG, new_files) as staged:
+        with drafts((node_folder or folder) / CONFIG_FILE, new_files) as staged:
             yield
             staged.commit()
     except OSError as error:
@@ -88,7 +88,7 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
         raise NodeRefusedError(f"{reason}; nothing was written") from None
 
 
-def _owner_in(folder: os.stat_result) -> tuple[int, int]:
+def _settable_owner(folder: os.stat_result) -> tuple[int, int]:
     """Return a folder's uid and gid for `chown`, with -1 for any that the caller may not set."""
     if os.geteuid() == 0:
         return folder.st_uid, folder.st_gid
@@ -99,28 +99,30 @@ def _owner_in(folder: os.stat_result) -> tuple[int, int]:
 def node_folder_of(folder: Path) -> Path | None:
     """Return the node's folder that is or contains `folder`; None if there is none.
 
-    A node's folder is `HOME`, or one that `meshlb init` or `meshlb join` has set up.
+    A node's folder is `DEFAULT_FOLDER`, or one that `meshlb init` or `meshlb join` has set up.
     """
     folder = Path(os.path.abspath(folder))
     for candidate in (folder, *folder.parents):
-        is_set_up = all(os.path.exists(candidate / name) for name in (CONFIG, ENVIRONMENT))
+        is_set_up = all(
+            os.path.exists(candidate / name) for name in (CONFIG_FILE, ENVIRONMENT_FILE)
+        )
         # Distrust a world-writable folder: anybody can put such files into /tmp.
         is_set_up = is_set_up and not candidate.stat().st_mode & stat.S_IWOTH
-        if os.path.realpath(candidate) == os.path.realpath(HOME) or is_set_up:
+        if os.path.realpath(candidate) == os.path.realpath(DEFAULT_FOLDER) or is_set_up:
             return candidate
     return None
 
 
 def local_folder() -> Path | None:
-    """Return `HOME` if the running command talks to the node that has its files there."""
+    """Return `DEFAULT_FOLDER` if the running command talks to the node that has its files there."""
     context = click.get_current_context()
     # The command talks to the local node unless `--admin` or the user's environment names one.
-    # In the latter case `NAMED_IN` is None; see `find_own_node`.
+    # In the latter case `ENVIRONMENT_FILE_META_KEY` is None; see `find_own_node`.
     has_admin_option = context.get_parameter_source("admin") is ParameterSource.COMMANDLINE
-    is_local = context.meta.get(NAMED_IN) and not has_admin_option
+    is_local = context.meta.get(ENVIRONMENT_FILE_META_KEY) and not has_admin_option
     # `own.toml` has the settings that differ from node to node.
-    has_files = any(os.path.exists(HOME / name) for name in (CONFIG, "own.toml"))
-    return HOME if is_local and has_files else None
+    has_files = any(os.path.exists(DEFAULT_FOLDER / name) for name in (CONFIG_FILE, "own.toml"))
+    return DEFAULT_FOLDER if is_local and has_files else None
 
 
 @contextmanager
@@ -137,17 +139,19 @@ def letting_node_read(client: "AdminClient", config: Path | None = None) -> Iter
     if folder is None:
         yield
         return
-    shared = share_named_files(folder, config or folder / CONFIG, is_for_push=config is not None)
+    shared = grant_access_to_named_files(
+        folder, config or folder / CONFIG_FILE, is_for_push=config is not None
+    )
     try:
         yield
     finally:
         if client.may_have_changed:
-            report_shared(shared)
+            report_granted_access(shared)
         else:
-            _unshare(folder, shared)
+            _revoke_access(folder, shared)
 
 
-def report_shared(shared: SharedFiles) -> None:
+def report_granted_access(shared: GrantedFiles) -> None:
     """Print the files to which the node keeps its new access."""
     for path in shared:
         echo(f"{path}: gave the node access to it", err=True)
@@ -161,30 +165,36 @@ def refresh_schema() -> None:
         if os.path.isfile(folder / json_schema.FILE_NAME):
             with suppress(NodeRefusedError):
                 content = json_schema.render().encode()
-                write_files(folder, {json_schema.FILE_NAME: (PUBLIC, content)})
+                write_files(folder, {json_schema.FILE_NAME: (PUBLIC_MODE, content)})
 
 
-def share_named_files(folder: Path, config: Path, *, is_for_push: bool = True) -> SharedFiles:
+def grant_access_to_named_files(
+    folder: Path, config: Path, *, is_for_push: bool = True
+) -> GrantedFiles:
     """Give the node access to the files in `folder`, as `letting_node_read` describes."""
-    shared: SharedFiles = {}
+    shared: GrantedFiles = {}
     with suppress(OSError):
         folder_stat = folder.stat()
         if (folder_stat.st_uid, folder_stat.st_gid) == (os.geteuid(), os.getegid()):
             return shared  # The node runs as the caller.
         wanted_bits = 0o070 if is_for_push else 0o050  # The group's rwx, or r-x.
-        shared |= _share(folder, folder / CONFIG, wanted_bits)
+        shared |= _grant_access(folder, folder / CONFIG_FILE, wanted_bits)
         # Finding the files that the configuration names takes a slow import, so first check
         # whether any file lacks a permission at all.
-        if any(_lacking(path.lstat(), folder_stat, wanted_bits) for path in folder.rglob("*")):
-            from meshlb.config.attached_files import needed_by
+        if any(
+            _bits_to_grant(path.lstat(), folder_stat, wanted_bits) for path in folder.rglob("*")
+        ):
+            from meshlb.config.attached_files import files_needed_by
 
-            for name in dict.fromkeys([*needed_by(folder / CONFIG), *needed_by(config)]):
+            for name in dict.fromkeys(
+                [*files_needed_by(folder / CONFIG_FILE), *files_needed_by(config)]
+            ):
                 # If a path occurs twice, keep its first entry, which has the original mode.
-                shared = _share(folder, folder / name, wanted_bits) | shared
+                shared = _grant_access(folder, folder / name, wanted_bits) | shared
     return shared
 
 
-def _lacking(
+def _bits_to_grant(
     file_stat: os.stat_result,
     folder_stat: os.stat_result,
     wanted_bits: int,
@@ -230,27 +240,27 @@ def _lacking(
     return needed if needed & wanted_bits & ~present else 0
 
 
-def _share(folder: Path, path: Path, wanted_bits: int) -> SharedFiles:
+def _grant_access(folder: Path, path: Path, wanted_bits: int) -> GrantedFiles:
     """Give the node access to `path`, and to the folders on the way to it."""
     shared = {}
     folder_stat = folder.stat()
     with suppress(OSError):
-        for step_path, descriptor in _way_to(path, folder):
+        for step_path, descriptor in _open_each_component(path, folder):
             file_stat = os.fstat(descriptor)
-            if needed_bits := _lacking(
-                file_stat, folder_stat, wanted_bits, is_config=step_path == folder / CONFIG
+            if needed_bits := _bits_to_grant(
+                file_stat, folder_stat, wanted_bits, is_config=step_path == folder / CONFIG_FILE
             ):
-                os.fchown(descriptor, *_owner_in(folder_stat))
+                os.fchown(descriptor, *_settable_owner(folder_stat))
                 shared[step_path] = file_stat
                 os.fchmod(descriptor, file_stat.st_mode & ~stat.S_ISUID | needed_bits)
     return shared
 
 
-def _unshare(folder: Path, shared: SharedFiles) -> None:
+def _revoke_access(folder: Path, shared: GrantedFiles) -> None:
     """Restore the former owners and modes, unless a file has been replaced meanwhile."""
     for path, before in shared.items():
         with suppress(OSError):
-            for _, descriptor in _way_to(path, folder):
+            for _, descriptor in _open_each_component(path, folder):
                 if os.path.samestat(os.fstat(descriptor), before):
                     os.fchown(descriptor, before.st_uid, before.st_gid)
                     # The node may have written to a file, so it gets no setuid or setgid bit.
@@ -258,7 +268,7 @@ def _unshare(folder: Path, shared: SharedFiles) -> None:
                     os.fchmod(descriptor, before.st_mode & bits)
 
 
-def _way_to(path: Path, folder: Path) -> Iterator[tuple[Path, int]]:
+def _open_each_component(path: Path, folder: Path) -> Iterator[tuple[Path, int]]:
     """Yield the path and an open descriptor for each component from `folder` down to `path`.
 
     Symbolic links are not followed: they raise `OSError`.

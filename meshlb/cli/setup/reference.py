@@ -11,7 +11,7 @@ import click
 
 from meshlb.cli.exit_codes import CommandUsageError
 
-_CHAPTERS: Final = re.compile(r"^(?=##+ `)", re.MULTILINE)
+_CHAPTER_START: Final = re.compile(r"^(?=##+ `)", re.MULTILINE)
 """Matches where a chapter of the Markdown begins: "##" for a TOML table, "###" for an option."""
 
 _TITLE: Final = re.compile(r"##+ `\[*([^\]`]+)")
@@ -61,7 +61,7 @@ def _chapters_of(name: str, text: str) -> list[str]:
     found = list[str]()
     current_table = ""
     is_in_wanted_table = False
-    for chapter in _CHAPTERS.split(text)[1:]:
+    for chapter in _CHAPTER_START.split(text)[1:]:
         title = _TITLE.match(chapter)
         assert title is not None
         if chapter.startswith("## "):  # A table; the chapters of its options follow.
@@ -69,7 +69,7 @@ def _chapters_of(name: str, text: str) -> list[str]:
             is_in_wanted_table = current_table == name
             if is_in_wanted_table:
                 found.append(chapter)
-        elif is_in_wanted_table or (title[1] == option and _is_called(current_table, table)):
+        elif is_in_wanted_table or (title[1] == option and _table_matches(current_table, table)):
             # An option that is shown without its table's chapter says which table it is in.
             if is_in_wanted_table or not current_table:
                 found.append(chapter)
@@ -78,6 +78,6 @@ def _chapters_of(name: str, text: str) -> list[str]:
     return found
 
 
-def _is_called(table: str, name: str) -> bool:
+def _table_matches(table: str, name: str) -> bool:
     """Return whether `name` is empty, or names `table` wholly or by its last parts."""
     return not name or f".{table}".endswith(f".{name}")

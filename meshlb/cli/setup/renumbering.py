@@ -13,9 +13,9 @@ from pathlib import Path
 
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.run import report
-from meshlb.cli.setup.new_node import is_service, next_step, start_service
-from meshlb.cli.setup.node_files import CONFIG, ENVIRONMENT, PUBLIC, writing_files
-from meshlb.cli.setup.own_lines import Renumbering, mentioned, renumbered, with_seeds
+from meshlb.cli.setup.config_editing import Renumbering, old_addresses_in, renumbered, with_seeds
+from meshlb.cli.setup.new_node import advice_for_unreachable_node, has_systemd_unit, run_systemctl
+from meshlb.cli.setup.node_files import CONFIG_FILE, ENVIRONMENT_FILE, PUBLIC_MODE, writing_files
 from meshlb.config import Settings, load
 from meshlb.config.drafts import DraftPath
 from meshlb.config.file import ConfigFile
@@ -32,12 +32,14 @@ from meshlb.text.saved_files import text_of
 def renumber(folder: Path, pairs: Sequence[str]) -> None:
     """Put the new addresses into the node's files, and restart it if one of them is its own."""
     changes = parse_pairs(pairs)
-    config = folder / CONFIG
+    config = folder / CONFIG_FILE
     if not os.path.exists(config):
-        raise CommandUsageError(f"{config}: there is no such file; {next_step(folder)}")
+        raise CommandUsageError(
+            f"{config}: there is no such file; {advice_for_unreachable_node(folder)}"
+        )
     ConfigFile(config).recover()
     try:
-        before = load(config, guarded=True)
+        before = load(config, guard_foreign_paths=True)
         with writing_files(folder, _new_files(before, config, changes), is_for_node=True):
             after = load(DraftPath(config))
             _check_addresses(before, after, changes)
@@ -45,7 +47,7 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
         report(config, error)  # This exits.
 
     # With a per-node file, the shared configuration was not edited.
-    if before.node.own_file and (stale := mentioned(_text(config), changes)):
+    if before.node.own_file and (stale := old_addresses_in(_read_text(config), changes)):
         echo(
             f"meshlb: warning: {config} still names {', '.join(stale)}; edit and push it", err=True
         )
@@ -55,23 +57,23 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
         echo("meshlb: warning: list only present nodes in `join`, or set `cluster.size`", err=True)
 
     name = after.node.name
-    host = _address_of(after).host
+    host = _cluster_address(after).host
     has_new_address = {*changes.values()} & {*map(ip_address, _hosts(after))}
     if not has_new_address:
         # Renumbered members may not know this node's address, so it has to reload and find them.
         # Only a witness (a member that only votes) is reloaded automatically: the file of any other
         # node may hold edits that are meant for a later push.
-        if after.cluster and after.cluster.witness and is_service(config):
+        if after.cluster and after.cluster.witness and has_systemd_unit(config):
             # If the reload fails, the node runs on as before, and its log has been shown.
             with suppress(NodeRefusedError):
-                start_service(config, "try-reload-or-restart")
+                run_systemctl(config, "try-reload-or-restart")
                 echo(f"{name} stays at {host}, and now uses the new addresses")
                 return
         echo(f"{name} stays at {host}; run `meshlb reload`, so that it finds the others")
     elif after.node.data_dir is None:
         echo(f"{name} is now at {host}; run `meshlb upgrade`, as a restart would lose its sessions")
-    elif is_service(config):
-        start_service(config, "restart")
+    elif has_systemd_unit(config):
+        run_systemctl(config, "restart")
         echo(f"{name} is now at {host}, and was restarted")
     else:
         echo(f"{name} is now at {host}; restart its node")
@@ -100,28 +102,28 @@ def _new_files(
 ) -> dict[str, tuple[int, bytes]]:
     """Return the per-node configuration and the `environment` file, with the new addresses."""
     path_to_edit = settings.node.own_file or config
-    environment = config.with_name(ENVIRONMENT)
+    environment = config.with_name(ENVIRONMENT_FILE)
     # The node's user can choose this path, so don't let it make root write to another folder.
     if not path_to_edit.resolve().is_relative_to(config.parent.resolve()):
         raise NodeRefusedError(
             f"{path_to_edit} is not in {config.parent}; edit it, and restart the node"
         )
-    cluster_address = _address_of(settings)
+    cluster_address = _cluster_address(settings)
     reachable = (
         new for new in changes.values() if new.version == ip_address(cluster_address.host).version
     )
     seeds = [str(Address(str(new), cluster_address.port)) for new in reachable]
-    texts = {path_to_edit: with_seeds(renumbered(_text(path_to_edit), changes), seeds)}
+    texts = {path_to_edit: with_seeds(renumbered(_read_text(path_to_edit), changes), seeds)}
     if environment.exists():
-        texts[environment] = renumbered(_text(environment), changes)
-    return {str(path): (PUBLIC, text.encode()) for path, text in texts.items()}
+        texts[environment] = renumbered(_read_text(environment), changes)
+    return {str(path): (PUBLIC_MODE, text.encode()) for path, text in texts.items()}
 
 
 def _check_addresses(before: Settings, after: Settings, changes: Renumbering) -> None:
     """Refuse files with which the node could not start, or not be reached."""
-    old = _address_of(before)
-    new = _address_of(after)
-    if after.floats(new):
+    old = _cluster_address(before)
+    new = _cluster_address(after)
+    if after.is_floating(new):
         raise NodeRefusedError(
             f"{new.host} is a floating address, which moves. Nothing was written"
         )
@@ -143,7 +145,7 @@ def _check_addresses(before: Settings, after: Settings, changes: Renumbering) ->
         )
 
 
-def _address_of(settings: Settings) -> Address:
+def _cluster_address(settings: Settings) -> Address:
     """Return the address at which the other members reach the node."""
     if settings.cluster is None:
         raise NodeRefusedError("this node has no [cluster]; edit its file, and restart it")
@@ -152,10 +154,10 @@ def _address_of(settings: Settings) -> Address:
 
 def _hosts(settings: Settings) -> list[str]:
     """Return the addresses at which the node is reached."""
-    return [_address_of(settings).host, *(address.host for address, _ in binds_of(settings))]
+    return [_cluster_address(settings).host, *(address.host for address, _ in binds_of(settings))]
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return text_of(path, read_content(path, open_to_read))
     except ValueError as error:

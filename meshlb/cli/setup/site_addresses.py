@@ -25,10 +25,10 @@ from meshlb.net.addresses.interfaces import (
     why_no_interface,
 )
 
-TAKE_ANYWAY: Final = "--take-addresses takes them anyway, as under proxy ARP"
+TAKE_ADDRESSES_HINT: Final = "--take-addresses takes them anyway, as under proxy ARP"
 
 
-def check_unused(floating: Sequence[str], *, take_addresses: bool) -> None:
+def check_floating_unused(floating: Sequence[str], *, take_addresses: bool) -> None:
     """Refuse a floating address that this machine cannot hold, or that another machine uses.
 
     `take_addresses` skips the second check.
@@ -44,7 +44,7 @@ def check_unused(floating: Sequence[str], *, take_addresses: bool) -> None:
     if not take_addresses and (conflicts := describe_conflicts([*map(ip_interface, floating)])):
         raise CommandUsageError(
             f"--floating: expected unused addresses, but {conflicts}. Choose others, or leave"
-            f" --floating out; {TAKE_ANYWAY}"
+            f" --floating out; {TAKE_ADDRESSES_HINT}"
         )
 
 
@@ -93,14 +93,14 @@ def print_ports(settings: Settings) -> None:
     echo("".join(dict.fromkeys(lines)), err=True)
 
 
-def print_records(settings: Settings, local_ip: str) -> None:
+def print_dns_records(settings: Settings, local_ip: str) -> None:
     """Print the DNS records that lead clients to the node with the address `local_ip`."""
     for warning, remedy in address_warnings(settings):
         echo(f"meshlb: warning: {warning}; {remedy}", err=True)
     floating = (
         [str(address.ip) for address in settings.cluster.addresses] if settings.cluster else []
     )
-    served = settings.client_hosts(floating or [local_ip.strip("[]")])
+    served = settings.listener_ips(floating or [local_ip.strip("[]")])
     # Prefer floating addresses, which keep working if this machine fails.
     hosts = [host for host in served if host in floating] or served
     if not hosts or settings.dns is not None:  # With `[dns]`, the nodes serve the records.

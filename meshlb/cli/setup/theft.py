@@ -22,13 +22,13 @@ from typing import Any, Final, NamedTuple
 
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
-from meshlb.cli.setup.authority import CA
+from meshlb.cli.setup.authority import CA_FILE
 from meshlb.config import Settings, load
-from meshlb.config.credential_changes import after_theft
+from meshlb.config.credential_changes import replacements_after_theft
 from meshlb.config.credential_files import credential_paths
 from meshlb.config.drafts import NewFile, drafts, recover
 from meshlb.config.schema import ClusterSettings, Table
-from meshlb.config.secrets_file import Theft, theft_in, with_secrets
+from meshlb.config.secrets_file import Theft, theft_note_in, with_secrets
 from meshlb.core.affinity.cookie import cookie_key_of
 from meshlb.errors import ConfigError, ListenError
 from meshlb.model import CLUSTER_SECRET_BYTES, Address
@@ -37,17 +37,17 @@ from meshlb.store.files import KEYRING_FILE, keyring_file
 from meshlb.wire.limits import KEYRING_SECRETS_MAX
 from meshlb.wire.seal import cluster_label, derive, key_id_of
 
-RELOAD_S_MAX: Final = 150.0
+RELOAD_TIMEOUT_S: Final = 150.0
 """The time-out of a reload, which may have to wait while the node validates a push."""
 
-NEVER_SENT: Final = (
+CREDENTIAL_OPTIONS: Final = (
     *("node.data_dir", "cluster.secrets_file", "admin.token_file", "admin.tokens.token_file"),
     *("redis.password_file", "pubsub.password_file"),
     *(f"{port}.tls.issuer_file" for port in ("admin", "redis", "pubsub")),
 )
 """The options that may safely name credential files. Any other option might expose its file."""
 
-REMAINS: Final = (
+MANUAL_STEPS_TEXT: Final = (
     "Give your applications the new password, tokens and CA. Then replace the keys of your sites'"
     " and members' certificates, and other passwords in the configuration."
 )
@@ -111,7 +111,7 @@ def replace_stolen(
             replace the code of an earlier run.
     """
     code = TheftCode(os.urandom(CLUSTER_SECRET_BYTES)) if given is None else TheftCode.parse(given)
-    settings, cluster, file = _read(config)  # `file` is the cluster's secrets file.
+    settings, cluster, file = _load_settings(config)  # `file` is the cluster's secrets file.
     theft = Theft(key_id_of(code.secret))
     is_running = _is_bound(cluster.bind)
 
@@ -120,9 +120,9 @@ def replace_stolen(
         if not is_running:
             return {"id": note.new_id.hex(), "done": False, "waiting_for": [], "push": None}
         path = f"/v1/theft/{note.new_id.hex()}"
-        return client.send("POST", path, timeout_s=RELOAD_S_MAX, force=str(force).lower())
+        return client.send("POST", path, timeout_s=RELOAD_TIMEOUT_S, force=str(force).lower())
 
-    earlier = theft_in(file)  # The note of an earlier run, if any.
+    earlier = theft_note_in(file)  # The note of an earlier run, if any.
     if earlier and earlier.new_id in map(key_id_of, cluster.secrets) and not (given or is_reviewed):
         raise NodeRefusedError(
             "this machine already has a code; give it with `--code -`. If it is lost, add"
@@ -134,11 +134,11 @@ def replace_stolen(
         _refuse_earlier_code(settings, cluster, code.secret)
 
         # Put the node into lockdown with the note alone; take the note back if that fails.
-        _write(config, {file: with_secrets(file, _stolen(cluster, theft), theft)})
+        _write_files(config, {file: with_secrets(file, _stolen_secrets(cluster, theft), theft)})
         try:
             lockdown = reload()
         except NodeRefusedError:
-            _write(config, {file: with_secrets(file, cluster.secrets, earlier)})
+            _write_files(config, {file: with_secrets(file, cluster.secrets, earlier)})
             raise
 
         code = code._replace(push=lockdown["push"]) if given is None else code
@@ -151,10 +151,10 @@ def replace_stolen(
         except NodeRefusedError:
             # Restore the earlier note, from which the next attempt learns that it replaces a code.
             if earlier and replaces_code:
-                _write(config, {file: with_secrets(file, cluster.secrets, earlier)})
+                _write_files(config, {file: with_secrets(file, cluster.secrets, earlier)})
                 reload(earlier)
             raise
-        echo("\n".join((*report_lines, REMAINS)), err=True)
+        echo("\n".join((*report_lines, MANUAL_STEPS_TEXT)), err=True)
 
     if given is None and not as_json:
         echo("Give this code to `meshlb keys rotate --stolen --code -` on each machine:", err=True)
@@ -200,18 +200,20 @@ def _replace_files(
     `push` is the number of the last push that this node has applied.
     """
     # Read the files again, as a push may have changed them before the lockdown began.
-    settings, cluster, secrets_file = _read(config)
+    settings, cluster, secrets_file = _load_settings(config)
     try:
         seed = code.derive(b"meshlb theft credentials")
-        files, report_lines = after_theft(config, settings, seed, replaces_code=replaces_code)
+        files, report_lines = replacements_after_theft(
+            config, settings, seed, replaces_code=replaces_code
+        )
     except ValueError as error:
         raise NodeRefusedError(f"{error}; no credential was replaced") from None
     # The node goes on encrypting with the old first secret for now. The new secret goes second, so
     # that it is not cut off if the keyring is full.
-    first, *others = _stolen(cluster, theft)
+    first, *others = _stolen_secrets(cluster, theft)
     secrets = (first, code.secret, *others)[:KEYRING_SECRETS_MAX]
     files[secrets_file] = with_secrets(secrets_file, secrets, theft)
-    risks = [*_doubts(settings, config.parent, files)]
+    risks = [*_tampering_risks(settings, config.parent, files)]
     if push is not None and code.push is not None and push > code.push:
         risks.append(f"this node has applied push {push}, which the first machine had not")
     if risks and not is_reviewed:
@@ -220,17 +222,17 @@ def _replace_files(
             f"{'; '.join(risks)}. This node refuses pushes now. Correct its files, and run the"
             " command again with --reviewed"
         )
-    _write(config, files)
+    _write_files(config, files)
     return report_lines
 
 
-def _stolen(cluster: ClusterSettings, theft: Theft) -> list[bytes]:
+def _stolen_secrets(cluster: ClusterSettings, theft: Theft) -> list[bytes]:
     """Return the old secrets to keep for now, except any that a thief forged with the new id."""
     others = [secret for secret in cluster.secrets if key_id_of(secret) != theft.new_id]
     return others or [os.urandom(CLUSTER_SECRET_BYTES)]  # The file must have a secret.
 
 
-def _doubts(settings: Settings, folder: Path, files: Collection[Path]) -> Iterator[str]:
+def _tampering_risks(settings: Settings, folder: Path, files: Collection[Path]) -> Iterator[str]:
     """Yield each way in which a tampered configuration might expose the new credential `files`.
 
     That includes making root write outside `folder`.
@@ -244,7 +246,7 @@ def _doubts(settings: Settings, folder: Path, files: Collection[Path]) -> Iterat
 
     # No other option may name a secret file, or a folder that contains one. The CA's certificate
     # is public.
-    secret_paths = [path.resolve() for path in files if path.name != CA]
+    secret_paths = [path.resolve() for path in files if path.name != CA_FILE]
     if settings.node.data_dir:
         secret_paths += [settings.node.data_dir.resolve() / KEYRING_FILE]
     for option, path in _paths_in(settings):
@@ -253,7 +255,7 @@ def _doubts(settings: Settings, folder: Path, files: Collection[Path]) -> Iterat
         contains_secret = any(
             secret_path.is_relative_to(path.resolve()) for secret_path in secret_paths
         )
-        if option not in NEVER_SENT and (contains_secret or is_in_proc):
+        if option not in CREDENTIAL_OPTIONS and (contains_secret or is_in_proc):
             yield f"`{option}` names {path}, and so may reveal the new credentials"
 
 
@@ -281,11 +283,11 @@ def _outcome(answer: Any) -> str:
     )
 
 
-def _read(config: Path) -> tuple[Settings, ClusterSettings, Path]:
+def _load_settings(config: Path) -> tuple[Settings, ClusterSettings, Path]:
     """Return the node's settings, their `[cluster]`, and its `secrets_file`."""
     try:
         recover(config)
-        settings = load(config, guarded=True)
+        settings = load(config, guard_foreign_paths=True)
     except OSError as error:
         raise NodeRefusedError(f"{config}: {error.strerror}; run this as root") from None
     except ConfigError as error:
@@ -298,7 +300,7 @@ def _read(config: Path) -> tuple[Settings, ClusterSettings, Path]:
     return settings, settings.cluster, settings.cluster.secrets_file
 
 
-def _write(config: Path, files: Mapping[Path, NewFile]) -> None:
+def _write_files(config: Path, files: Mapping[Path, NewFile]) -> None:
     try:
         with drafts(config, files) as made:
             made.commit()

@@ -10,29 +10,29 @@ from typing import Any, Final
 import click
 
 from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, in_path, show_json, state_path
+from meshlb.cli.client import AdminClient, quote_path_segment, show_json, state_path
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
-from meshlb.cli.identifiers import the_backends, the_pool
+from meshlb.cli.identifiers import resolve_backends, resolve_pool
 from meshlb.cli.options import admin_options, duration_option, pool_option
-from meshlb.cli.queries import ask_member_details, ask_pools, ask_status
+from meshlb.cli.queries import fetch_member_details, fetch_pools, fetch_status
 from meshlb.cli.steer.backend_waiting import BackendKey, BackendWait
-from meshlb.text.name_lists import some
+from meshlb.text.name_lists import shortened_list
 from meshlb.views import BackendView, MemberView
 
-NODE_STATE_S_MAX: Final = 3_660.0
+NODE_STATE_TIMEOUT_S: Final = 3_660.0
 """The time-out for draining a node.
 
 It is long because the node gives its clients up to `shutdown_timeout` before its floating addresses
 (virtual IPs) move to other nodes.
 """
 
-POOL_STATE_S_MAX: Final = 60.0
+POOL_STATE_TIMEOUT_S: Final = 60.0
 """The time-out for setting the state of a whole pool.
 
 After every few dozen backends, the node waits for the members that have not confirmed the change.
 """
 
-FINISH_S: Final = 60.0
+DEFAULT_FINISH_S: Final = 60.0
 """The default of `--finish`: how long requests in flight may take after `--move`."""
 
 _node_option = click.option(
@@ -42,7 +42,7 @@ _all_option = click.option(
     "--all", "are_all", is_flag=True, help="Apply to all backends of the pool."
 )
 _timeout_option = duration_option(
-    "--timeout", "timeout_s", meaning="Wait at most this long, such as 10m; implies --wait."
+    "--timeout", "timeout_s", help_text="Wait at most this long, such as 10m; implies --wait."
 )
 _ignore_option = click.option(
     "--ignore",
@@ -63,13 +63,13 @@ _ignore_option = click.option(
 @duration_option(
     "--move",
     "move_s",
-    meaning="After --timeout, move the remaining sessions elsewhere, spread over this time."
+    help_text="After --timeout, move the remaining sessions elsewhere, spread over this time."
     " Event streams and tunnels end.",
 )
 @duration_option(
     "--finish",
     "finish_s",
-    meaning="How long requests in flight may take after --move; 1m by default.",
+    help_text="How long requests in flight may take after --move; 1m by default.",
 )
 @_ignore_option
 @click.argument("backends", metavar="[BACKEND]...", nargs=-1)
@@ -107,20 +107,20 @@ def drain(
         raise CommandUsageError("--move begins at the time-out; give --timeout too, such as 0s")
     if finish_s is not None and move_s is None:
         raise CommandUsageError("--finish is the time after a move; give --move too")
-    if not _waits(wait, timeout_s, ignored, is_node=is_node):
+    if not _should_wait(wait, timeout_s, ignored, is_node=is_node):
         _set_state(client, as_json, "draining", pool, backends, is_node=is_node, are_all=are_all)
         return None
-    backend_keys = _places(client, pool, backends, are_all=are_all)
+    backend_keys = _selected_backends(client, pool, backends, are_all=are_all)
     waiter = BackendWait(client, backend_keys, ignored=ignored, as_json=as_json)
     if move_s is not None:
-        _require_room_for_move(client, backend_keys)
+        _require_target_for_move(client, backend_keys)
     # Skip the backends that are already out of service. Draining one again would end its
     # maintenance, and restart the wait for its sticky cookies to expire.
-    _set_each(client, "draining", waiter.in_service(), is_quiet=as_json)
+    _set_backend_states(client, "draining", waiter.in_service(), is_quiet=as_json)
     if not as_json:
         for pool_name in _pools_of(backend_keys):
-            warn_if_closed(client, pool_name)
-    finish_s = FINISH_S if finish_s is None else finish_s
+            warn_if_no_backend_accepts(client, pool_name)
+    finish_s = DEFAULT_FINISH_S if finish_s is None else finish_s
     return waiter.until_empty(timeout_s=timeout_s, move_s=move_s, finish_s=finish_s)
 
 
@@ -151,11 +151,11 @@ def ready(
     With --wait, a backend stays out of service while it fails its health check. The exit code is 3
     if a backend is not up at the time-out, and 4 if a node has not answered.
     """
-    if not _waits(wait, timeout_s, ignored, is_node=is_node):
+    if not _should_wait(wait, timeout_s, ignored, is_node=is_node):
         are_all = are_all and not is_node
         _set_state(client, as_json, "up", pool, backends, is_node=is_node, are_all=are_all)
         return None
-    backend_keys = _places(client, pool, backends, are_all=are_all)
+    backend_keys = _selected_backends(client, pool, backends, are_all=are_all)
     waiter = BackendWait(client, backend_keys, ignored=ignored, as_json=as_json)
     return waiter.until_up(timeout_s=timeout_s)
 
@@ -182,7 +182,9 @@ def maintenance(
     _set_state(client, as_json, "maintenance", pool, backends, are_all=are_all)
 
 
-def _waits(wait: bool, timeout_s: float | None, ignored: Sequence[str], *, is_node: bool) -> bool:
+def _should_wait(
+    wait: bool, timeout_s: float | None, ignored: Sequence[str], *, is_node: bool
+) -> bool:
     """Return whether the command has to wait; refuse options that do not go with that."""
     should_wait = wait or timeout_s is not None
     if should_wait and is_node:
@@ -192,15 +194,15 @@ def _waits(wait: bool, timeout_s: float | None, ignored: Sequence[str], *, is_no
     return should_wait
 
 
-def _places(
+def _selected_backends(
     client: AdminClient, pool: str | None, backends: Sequence[str], *, are_all: bool
 ) -> list[BackendKey]:
     """Return the (pool, name) of each backend that the command line names, or that --all means."""
     if bool(backends) == are_all:
         raise CommandUsageError("give either a BACKEND or --all")
     if not are_all:
-        return the_backends(client, pool, backends)
-    pool = the_pool(client, pool)
+        return resolve_backends(client, pool, backends)
+    pool = resolve_pool(client, pool)
     backend_keys = [(pool, backend.name) for backend in _backends_of(client, pool)]
     if not backend_keys:
         raise NodeRefusedError(f"there is no pool {pool!r}, or it has no backends")
@@ -215,43 +217,45 @@ def _pools_of(backend_keys: Sequence[BackendKey]) -> list[str]:
 def _backends_of(client: AdminClient, pool: str) -> list[BackendView]:
     return [
         backend
-        for pool_view in ask_pools(client)
+        for pool_view in fetch_pools(client)
         if pool_view.name == pool
         for backend in pool_view.backends
     ]
 
 
-def _has_room(client: AdminClient, pool: str, leaving: Sequence[BackendKey] = ()) -> bool:
+def _accepts_new_sessions(
+    client: AdminClient, pool: str, leaving: Sequence[BackendKey] = ()
+) -> bool:
     """Return whether some backend, apart from those in `leaving`, accepts new sessions of `pool`.
 
     If a route splits its traffic between `pool` and other pools, their backends count too.
     """
     target_pools = {pool}
-    for split in ask_status(client).splits:  # Nodes up to 0.2.0 report no splits.
+    for split in fetch_status(client).splits:  # Nodes up to 0.2.0 report no splits.
         if split.routes and any(split_pool.name == pool for split_pool in split.pools):
             target_pools.update(split_pool.name for split_pool in split.pools if split_pool.weight)
     return any(
         backend.state == "up" and backend.weight and (pool_view.name, backend.name) not in leaving
-        for pool_view in ask_pools(client)
+        for pool_view in fetch_pools(client)
         if pool_view.name in target_pools
         for backend in pool_view.backends
     )
 
 
-def _require_room_for_move(client: AdminClient, leaving: Sequence[BackendKey]) -> None:
+def _require_target_for_move(client: AdminClient, leaving: Sequence[BackendKey]) -> None:
     """Refuse a move if the sessions of a `leaving` backend would have nowhere to go."""
     for pool in _pools_of(leaving):
-        if not _has_room(client, pool, leaving):
+        if not _accepts_new_sessions(client, pool, leaving):
             raise NodeRefusedError(
                 f"--move needs another backend that takes the new sessions of pool {pool}, and"
                 " there is none; nothing was changed"
             )
 
 
-def warn_if_closed(client: AdminClient, pool: str) -> None:
+def warn_if_no_backend_accepts(client: AdminClient, pool: str) -> None:
     """Print a warning if the new clients of `pool` have nowhere to go."""
-    if not _has_room(client, pool):
-        plain_text.line(
+    if not _accepts_new_sessions(client, pool):
+        plain_text.print_line(
             f"no backend of pool {pool} accepts new sessions now: new clients are refused"
         )
 
@@ -270,18 +274,18 @@ def _set_state(
     if are_all and not is_node:
         if backends:
             raise CommandUsageError("give either a BACKEND or --all, not both")
-        path = f"/v1/pools/{in_path(the_pool(client, pool))}/state"
-        timeout_s = POOL_STATE_S_MAX
+        path = f"/v1/pools/{quote_path_segment(resolve_pool(client, pool))}/state"
+        timeout_s = POOL_STATE_TIMEOUT_S
     elif is_node and not (backends or are_all) and pool is None:
         path = "/v1/state"
-        timeout_s = NODE_STATE_S_MAX
+        timeout_s = NODE_STATE_TIMEOUT_S
     elif backends and not is_node:
-        backend_keys = the_backends(client, pool, backends)
-        answers = _set_each(client, state, backend_keys, is_quiet=as_json)
+        backend_keys = resolve_backends(client, pool, backends)
+        answers = _set_backend_states(client, state, backend_keys, is_quiet=as_json)
         if as_json:
             show_json(answers[0] if len(backends) == 1 else {"backends": answers})
         elif state != "up":
-            _warn(client, backend_keys, is_draining=state == "draining")
+            _warn_of_side_effects(client, backend_keys, is_draining=state == "draining")
         return
     else:
         raise CommandUsageError("name a BACKEND, or use --node for this node itself")
@@ -291,43 +295,45 @@ def _set_state(
     if as_json:
         show_json(answer)
         return
-    _show_receipt(answer)
+    _print_confirmation(answer)
     if are_all and state == "draining":
-        warn_if_closed(client, answer["pool"])
+        warn_if_no_backend_accepts(client, answer["pool"])
     if is_node and state == "draining":
-        remind_of_record(client)
+        remind_of_dns_record(client)
     elif is_node:
-        _name_drained_nodes(client)
+        _print_drained_nodes(client)
 
 
-def remind_of_record(client: AdminClient) -> None:
+def remind_of_dns_record(client: AdminClient) -> None:
     """Remind the operator that DNS may still send clients to the node's own addresses.
 
     Floating addresses need no reminder, since they move to another node.
     """
-    for member in _members(client):
+    for member in _members_or_empty(client):
         if member.is_self and member.client_hosts:
             echo(
-                f"If your site has a DNS record for this machine ({some(member.client_hosts)}),"
+                f"If your site has a DNS record for this machine ({shortened_list(member.client_hosts)}),"
                 " remove it: clients keep coming until its TTL has passed.",
                 err=True,
             )
 
 
-def _name_drained_nodes(client: AdminClient) -> None:
-    if names := [member.name for member in _members(client) if member.condition == "drained"]:
-        echo(f"still drained: {some(names)}; run `meshlb ready --node` there", err=True)
+def _print_drained_nodes(client: AdminClient) -> None:
+    if names := [
+        member.name for member in _members_or_empty(client) if member.condition == "drained"
+    ]:
+        echo(f"still drained: {shortened_list(names)}; run `meshlb ready --node` there", err=True)
 
 
-def _members(client: AdminClient) -> list[MemberView]:
+def _members_or_empty(client: AdminClient) -> list[MemberView]:
     """Return the members of the cluster; none if the node cannot be asked."""
     try:
-        return ask_member_details(client)
+        return fetch_member_details(client)
     except NodeRefusedError:
         return []  # A hint must not make its command fail.
 
 
-def _set_each(
+def _set_backend_states(
     client: AdminClient, state: str, backend_keys: Sequence[BackendKey], *, is_quiet: bool
 ) -> list[Any]:
     """Set the state of these backends, and return the node's answers."""
@@ -336,28 +342,30 @@ def _set_each(
         answer = client.send("PUT", state_path(*backend_key), body={"state": state})
         answers.append(answer)
         if not is_quiet:
-            _show_receipt(answer)
+            _print_confirmation(answer)
     return answers
 
 
-def _show_receipt(answer: Any) -> None:
+def _print_confirmation(answer: Any) -> None:
     """Print the node's confirmation that a state was set."""
     target = "this node"
     if "pool" in answer:
         target = f"{answer.get('backend', 'all backends')} of pool {answer['pool']}"
-    plain_text.line(f"{target}: {answer['state']}{plain_text.unacknowledged(answer)}")
+    plain_text.print_line(f"{target}: {answer['state']}{plain_text.unacknowledged_suffix(answer)}")
 
 
-def _warn(client: AdminClient, backend_keys: Sequence[BackendKey], *, is_draining: bool) -> None:
+def _warn_of_side_effects(
+    client: AdminClient, backend_keys: Sequence[BackendKey], *, is_draining: bool
+) -> None:
     """Print what operators may not expect once these backends are out of service."""
-    for pool in ask_pools(client):
+    for pool in fetch_pools(client):
         if pool.name not in _pools_of(backend_keys):
             continue
-        warn_if_closed(client, pool.name)
+        warn_if_no_backend_accepts(client, pool.name)
         # A client that has made only one request has a sticky cookie, but no pin (stick-table
         # entry) yet. So the pin count understates who may come back.
         if is_draining and (ttl_s := pool.cookie_ttl_s):
-            plain_text.line(
+            plain_text.print_line(
                 "pins do not include clients that have made only one request; those may return"
-                f" for {plain_text.duration(ttl_s)}, and --wait waits for them too"
+                f" for {plain_text.format_duration(ttl_s)}, and --wait waits for them too"
             )

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, backend_path, show_json, state_path
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, print_error
-from meshlb.cli.queries import ask_members, ask_status
+from meshlb.cli.queries import fetch_members, fetch_status
 from meshlb.errors import too_old
 from meshlb.monitoring.decoded_views import decode
 from meshlb.records import dataclass
@@ -34,7 +34,7 @@ POLL_S: Final = 0.5
 POLL_S_MAX: Final = 5.0
 """The longest pause while only cookies have to expire; each poll makes the node scan its pins."""
 
-CONFIRM_S: Final = 0.25
+CONFIRM_EMPTY_S: Final = 0.25
 """The pause before a backend that seems empty is polled again to make sure.
 
 A node's worker processes report their requests a moment late.
@@ -46,13 +46,13 @@ PRINT_EVERY_S: Final = 2.0
 REPEAT_EVERY_S: Final = 30.0
 """The interval between progress lines while nothing changes."""
 
-ABSENCE_S_MAX: Final = 30.0
+UNREACHABLE_S_MAX: Final = 30.0
 """How long the node may be unreachable, as it is during an upgrade; then the command fails."""
 
-STEP_PINS_MAX: Final = 2_000
+MOVE_STEP_PINS_MAX: Final = 2_000
 """Roughly the most pins that one request moves."""
 
-STEP_S_MAX: Final = 60.0
+MOVE_STEP_TIMEOUT_S: Final = 60.0
 """The time-out of a request that moves pins."""
 
 PROBE_TIMEOUT_S: Final = 130.0
@@ -75,7 +75,7 @@ def wait_for_empty(
     timeout_s: float | None,
     *,
     close_tunnels: Callable[[], None] = lambda: None,
-    progress: Callable[[], None] = lambda: None,
+    on_progress: Callable[[], None] = lambda: None,
     pause_s_max: float = POLL_S_MAX,
 ) -> Sequence[RemainderView]:
     """Poll until all backends are empty twice in a row, or time is up; return the last poll.
@@ -84,7 +84,7 @@ def wait_for_empty(
         poll: returns the current remainder of each backend.
         timeout_s: None waits for ever.
         close_tunnels: called after each poll that finds open tunnels, unless time is up.
-        progress: called after each poll that finds something left, unless time is up.
+        on_progress: called after each poll that finds something left, unless time is up.
         pause_s_max: the longest pause between two polls.
     """
     deadline = _deadline(timeout_s)
@@ -96,25 +96,25 @@ def wait_for_empty(
             if was_empty:
                 return remainders
             was_empty = True
-            time.sleep(CONFIRM_S)
+            time.sleep(CONFIRM_EMPTY_S)
             continue  # Confirm the result, even after the deadline.
         if time.monotonic() >= deadline:
             return remainders
         was_empty = False
 
-        progress()
+        on_progress()
         if any(remainder.tunnels for remainder in remainders):
             close_tunnels()
         # Poll less often if all that remains is the time in which clients may still return, for
         # example with a sticky cookie.
-        is_busy = any(any(_counts(remainder)) for remainder in remainders)
+        is_busy = any(any(_usage_counts(remainder)) for remainder in remainders)
         pause_s = (
             POLL_S if is_busy else max(POLL_S, *(remainder.returning_s for remainder in remainders))
         )
         time.sleep(max(0.0, min(pause_s, pause_s_max, deadline - time.monotonic())))
 
 
-def paced_shares(pins: int, spread_s: float) -> Iterator[tuple[float, float]]:
+def paced_key_ranges(pins: int, spread_s: float) -> Iterator[tuple[float, float]]:
     """Yield consecutive ranges of the key space, so that `pins` pins move within `spread_s`.
 
     The space of all session keys runs from 0 to 1, so (0, 0.05) is about 5 % of the pins. Between
@@ -126,7 +126,7 @@ def paced_shares(pins: int, spread_s: float) -> Iterator[tuple[float, float]]:
         # Work one poll interval ahead of the schedule, and then sleep until it has caught up.
         due_end = (time.monotonic() - began_at + POLL_S) / spread_s if spread_s else 1.0
         start = end
-        end = min(due_end, end + STEP_PINS_MAX / max(1, pins), 1.0)
+        end = min(due_end, end + MOVE_STEP_PINS_MAX / max(1, pins), 1.0)
         yield start, end
         time.sleep(max(0.0, began_at + end * spread_s - time.monotonic()))
 
@@ -141,7 +141,7 @@ class BackendWait:
     def __init__(
         self,
         client: AdminClient,
-        places: Sequence[BackendKey],
+        backend_keys: Sequence[BackendKey],
         *,
         ignored: Sequence[str],
         as_json: bool,
@@ -152,25 +152,29 @@ class BackendWait:
             NodeRefusedError: a backend is unknown, or a node is too old.
         """
         self._client = client
-        self._places = places
+        self._backend_keys = backend_keys
         self._as_json = as_json
-        self._ignored = ",".join(ignored)
-        self._moved = 0
-        self._held_back: dict[BackendKey, str] = {}
+        self._ignored_nodes = ",".join(ignored)
+        self._moved_pins = 0
+        self._not_in_service: dict[BackendKey, str] = {}
         """The backends that `until_up` has yet to put into service, each with its initial state."""
-        self._printed: tuple[object, float] = None, -math.inf
+        self._last_progress: tuple[object, float] = None, -math.inf
         """The progress lines that were printed last, and when."""
-        self._describe: Callable[[ProbedRemainder], str] = what_is_left
-        self._left = [self._remainder(backend_key, client.send) for backend_key in places]
+        self._describe: Callable[[ProbedRemainder], str] = describe_remainder
+        self._remainders = [
+            self._fetch_remainder(backend_key, client.send) for backend_key in backend_keys
+        ]
         """The result of the latest poll, for each backend."""
-        if too_old_nodes := self._left[0].older:  # These nodes cannot report a remainder.
+        if too_old_nodes := self._remainders[0].older:  # These nodes cannot report a remainder.
             raise NodeRefusedError(str(too_old(too_old_nodes, "--wait")))
         if ignored:
-            _check_members(client, ignored)
+            _require_known_nodes(client, ignored)
 
     def in_service(self) -> list[BackendKey]:
         """Return the backends that were neither draining nor in maintenance at the last poll."""
-        return [_place(remainder) for remainder in self._left if remainder.order == "up"]
+        return [
+            _backend_key(remainder) for remainder in self._remainders if remainder.order == "up"
+        ]
 
     def until_empty(self, *, timeout_s: float | None, move_s: float | None, finish_s: float) -> int:
         """Wait until nothing is left at the drained backends, and return the exit code.
@@ -181,27 +185,30 @@ class BackendWait:
             finish_s: how long to wait for requests in flight after the move.
         """
         try:
-            is_empty = self._become_empty(timeout_s, lambda: None)  # Tunnels stay open so far.
+            is_empty = self._poll_until_empty(timeout_s, lambda: None)  # Tunnels stay open so far.
             if not is_empty and move_s is not None:
-                self._move(move_s)
+                self._move_sessions(move_s)
                 # A move closes the tunnels from 0 up to the end of its range. So the empty range
                 # at 1.0 closes all tunnels, and moves no pins.
-                is_empty = self._become_empty(finish_s, lambda: self._move_part(1.0, 1.0))
+                is_empty = self._poll_until_empty(finish_s, lambda: self._move_key_range(1.0, 1.0))
         except (KeyboardInterrupt, NodeRefusedError) as error:
             # Report up-to-date figures, if the node still answers.
             with suppress(NodeRefusedError):
-                self._left = [
-                    self._remainder(backend_key, self._client.send) for backend_key in self._places
+                self._remainders = [
+                    self._fetch_remainder(backend_key, self._client.send)
+                    for backend_key in self._backend_keys
                 ]
-            self._end("interrupted" if isinstance(error, KeyboardInterrupt) else "failed")
-            print_error(f"stopped waiting; {self._how_to_go_on()}")
+            self._report_outcome(
+                "interrupted" if isinstance(error, KeyboardInterrupt) else "failed"
+            )
+            print_error(f"stopped waiting; {self._advice_for_drain()}")
             raise
         if is_empty:
-            return self._end("done")
-        has_silent_node = any(remainder.missing for remainder in self._left)
-        exit_code = self._end("unknown" if has_silent_node else "timeout")
+            return self._report_outcome("done")
+        has_silent_node = any(remainder.missing for remainder in self._remainders)
+        exit_code = self._report_outcome("unknown" if has_silent_node else "timeout")
         reason = "not every node has answered" if has_silent_node else "something is left"
-        print_error(f"timed out, and {reason}; {self._how_to_go_on()}")
+        print_error(f"timed out, and {reason}; {self._advice_for_drain()}")
         return exit_code
 
     def until_up(self, *, timeout_s: float | None) -> int:
@@ -210,71 +217,73 @@ class BackendWait:
         A backend is put into service once its health check fails at no node. The wait ends when all
         nodes report it as up, and a fresh health check passes too.
         """
-        self._describe = _where_it_is_up
-        self._held_back = {_place(remainder): remainder.order for remainder in self._left}
+        self._describe = _describe_health
+        self._not_in_service = {
+            _backend_key(remainder): remainder.order for remainder in self._remainders
+        }
         try:
-            if self._come_up(timeout_s):
-                return self._end("done")
+            if self._poll_until_up(timeout_s):
+                return self._report_outcome("done")
         except KeyboardInterrupt:
-            self._end("interrupted")
-            print_error(f"stopped waiting; {self._what_follows()}")
+            self._report_outcome("interrupted")
+            print_error(f"stopped waiting; {self._advice_for_ready()}")
             raise
-        has_silent_node = any(remainder.missing for remainder in self._left)
-        exit_code = self._end("unknown" if has_silent_node else "timeout")
-        print_error(f"timed out; {self._what_follows()}, see `meshlb pools`")
-        for remainder in self._left:
+        has_silent_node = any(remainder.missing for remainder in self._remainders)
+        exit_code = self._report_outcome("unknown" if has_silent_node else "timeout")
+        print_error(f"timed out; {self._advice_for_ready()}, see `meshlb pools`")
+        for remainder in self._remainders:
             if remainder.order == "up" and any(remainder.probes.values()):
-                name = "/".join(_place(remainder))
+                name = "/".join(_backend_key(remainder))
                 print_error(f"{name} gets clients until it is down; run `meshlb drain {name}`")
         return exit_code
 
     # Waiting
 
-    def _become_empty(self, timeout_s: float | None, close_tunnels: Callable[[], None]) -> bool:
+    def _poll_until_empty(self, timeout_s: float | None, close_tunnels: Callable[[], None]) -> bool:
         """Poll until all backends are empty; return False on time-out."""
         remainders = wait_for_empty(
             self._poll_drained,
             timeout_s,
             close_tunnels=close_tunnels,
-            progress=self._print_progress,
+            on_progress=self._print_progress,
         )
         return all(remainder.empty for remainder in remainders)
 
-    def _come_up(self, timeout_s: float | None) -> bool:
+    def _poll_until_up(self, timeout_s: float | None) -> bool:
         """Poll at least once, until all backends are up; return False on time-out."""
         deadline = _deadline(timeout_s)
-        while not self._are_up():
+        while not self._enable_and_check():
             if time.monotonic() >= deadline:
                 return False
             self._print_progress()
             time.sleep(max(0.0, min(POLL_S, deadline - time.monotonic())))
         return True
 
-    def _are_up(self) -> bool:
+    def _enable_and_check(self) -> bool:
         """Put healthy backends into service, poll once, and return whether all are up."""
-        faults = self._admit()
+        faults = self._enable_healthy()
         self._poll()
         if faults:
             # Keep the health-check errors for the output, since the poll has replaced the
             # remainders.
-            for remainder in self._left:
-                self._amend(remainder, probes=faults.get(_place(remainder), {}))
+            for remainder in self._remainders:
+                self._update_remainder(remainder, probes=faults.get(_backend_key(remainder), {}))
             return False
-        states = {node.state for remainder in self._left for node in remainder.nodes}
-        if states != {"up"} or any(remainder.missing for remainder in self._left):
+        states = {node.state for remainder in self._remainders for node in remainder.nodes}
+        if states != {"up"} or any(remainder.missing for remainder in self._remainders):
             return False
         # "up" may still stem from checks of the release that was just replaced, so check again.
-        checks_passed = [self._probe(remainder)[0] for remainder in self._left]
+        checks_passed = [self._probe(remainder)[0] for remainder in self._remainders]
         return all(checks_passed)
 
-    def _admit(self) -> dict[BackendKey, Mapping[str, str]]:
+    def _enable_healthy(self) -> dict[BackendKey, Mapping[str, str]]:
         """Put healthy backends into service; return each other backend's errors, by node."""
         faults = {}
-        for remainder in self._left:
-            backend_key = _place(remainder)
-            if backend_key not in self._held_back:
+        for remainder in self._remainders:
+            backend_key = _backend_key(remainder)
+            if backend_key not in self._not_in_service:
                 continue
-            if remainder.order not in ("up", self._held_back[backend_key]):
+            if remainder.order not in ("up", self._not_in_service[backend_key]):
                 raise NodeRefusedError(
                     f"another command has set {backend_key[1]} to {remainder.order}"
                 )
@@ -285,8 +294,8 @@ class BackendWait:
             if not has_passed and any(error_by_node.values()):
                 faults[backend_key] = error_by_node
             else:
-                self._send("PUT", state_path(*backend_key), body={"state": "up"})
-                del self._held_back[backend_key]
+                self._send_with_retries("PUT", state_path(*backend_key), body={"state": "up"})
+                del self._not_in_service[backend_key]
         return faults
 
     def _probe(self, remainder: ProbedRemainder) -> tuple[bool, Mapping[str, str]]:
@@ -295,9 +304,11 @@ class BackendWait:
         Returns:
             Whether it has passed, and each node's error ("" for none).
         """
-        path = f"{backend_path(*_place(remainder))}/probe"
+        path = f"{backend_path(*_backend_key(remainder))}/probe"
         try:
-            result = self._send("POST", path, ignore=self._ignored, timeout_s=PROBE_TIMEOUT_S)
+            result = self._send_with_retries(
+                "POST", path, ignore=self._ignored_nodes, timeout_s=PROBE_TIMEOUT_S
+            )
         except NodeRefusedError as refusal:
             if refusal.code != "not_found":
                 raise
@@ -305,17 +316,20 @@ class BackendWait:
             result = {"passed": True, "nodes": {}, "missing": {}, "older": ["this node"]}
         for name in result["older"]:
             self._client.warn(f"{name} is too old to probe on request; its state may be outdated")
-        self._amend(remainder, probes=result["nodes"], missing=result["missing"])
+        self._update_remainder(remainder, probes=result["nodes"], missing=result["missing"])
         return result["passed"], result["nodes"]
 
-    def _amend(self, remainder: ProbedRemainder, **changes: Mapping[str, str]) -> None:
+    def _update_remainder(self, remainder: ProbedRemainder, **changes: Mapping[str, str]) -> None:
         """Update fields of a backend's latest remainder, including its raw JSON for `--json`."""
-        self._left[self._left.index(remainder)] = decode(
+        self._remainders[self._remainders.index(remainder)] = decode(
             ProbedRemainder, {**remainder.json, **changes}
         )
 
     def _poll(self) -> None:
-        self._left = [self._remainder(backend_key, self._send) for backend_key in self._places]
+        self._remainders = [
+            self._fetch_remainder(backend_key, self._send_with_retries)
+            for backend_key in self._backend_keys
+        ]
 
     def _poll_drained(self) -> Sequence[RemainderView]:
         """Poll the backends, and fail if somebody has undone the drain of one."""
@@ -323,15 +337,17 @@ class BackendWait:
         if back_in_service := self.in_service():
             names = ", ".join(name for _, name in back_in_service)
             raise NodeRefusedError(f"another command has put {names} back into service")
-        return self._left
+        return self._remainders
 
-    def _remainder(self, backend_key: BackendKey, send: Callable[..., Any]) -> ProbedRemainder:
+    def _fetch_remainder(
+        self, backend_key: BackendKey, send: Callable[..., Any]
+    ) -> ProbedRemainder:
         path = f"{backend_path(*backend_key)}/remainder"
-        return decode(ProbedRemainder, send("GET", path, ignore=self._ignored))
+        return decode(ProbedRemainder, send("GET", path, ignore=self._ignored_nodes))
 
-    def _send(self, method: str, path: str, **options: Any) -> Any:
+    def _send_with_retries(self, method: str, path: str, **options: Any) -> Any:
         """Send a request; retry while the node does not answer or is starting."""
-        deadline = time.monotonic() + ABSENCE_S_MAX
+        deadline = time.monotonic() + UNREACHABLE_S_MAX
         while True:
             try:
                 return self._client.send(method, path, **options)
@@ -343,66 +359,70 @@ class BackendWait:
 
     # Moving
 
-    def _move(self, spread_s: float) -> None:
+    def _move_sessions(self, spread_s: float) -> None:
         """Move the sessions at an even pace, and put the backends into maintenance."""
         self._print(
-            f"timed out; moving the remaining sessions within {plain_text.duration(spread_s)}"
+            f"timed out; moving the remaining sessions within {plain_text.format_duration(spread_s)}"
         )
-        for start, end in paced_shares(max(remainder.pins for remainder in self._left), spread_s):
-            self._move_part(start, end)
+        for start, end in paced_key_ranges(
+            max(remainder.pins for remainder in self._remainders), spread_s
+        ):
+            self._move_key_range(start, end)
             self._poll_drained()
             self._print_progress()
         # A draining backend still gets clients with a sticky cookie but no pin, and some of these
         # were pinned during the move. Only maintenance keeps them away. Then move those late pins.
-        for backend_key in self._places:
-            self._send("PUT", state_path(*backend_key), body={"state": "maintenance"})
-        self._move_part(0.0, 1.0)
+        for backend_key in self._backend_keys:
+            self._send_with_retries("PUT", state_path(*backend_key), body={"state": "maintenance"})
+        self._move_key_range(0.0, 1.0)
 
-    def _move_part(self, start: float, end: float) -> None:
+    def _move_key_range(self, start: float, end: float) -> None:
         """Move the sessions whose keys are between `start` and `end` of the key space (0 to 1)."""
-        for backend_key in self._places:
+        for backend_key in self._backend_keys:
             path = f"{backend_path(*backend_key)}/move"
             body = {"from": start, "to": end}
-            answer = self._send("POST", path, body=body, timeout_s=STEP_S_MAX)
-            self._moved += decode(MovedView, answer).moved
+            answer = self._send_with_retries("POST", path, body=body, timeout_s=MOVE_STEP_TIMEOUT_S)
+            self._moved_pins += decode(MovedView, answer).moved
 
     # Output
 
     def _print(self, text: str) -> None:
         if not self._as_json:
-            plain_text.line(text)
+            plain_text.print_line(text)
 
     def _print_progress(self) -> None:
         # Compare the lines without the countdown `returning_s`, which changes at every poll.
-        lines = [self._describe(replace(remainder, returning_s=0)) for remainder in self._left]
-        printed_lines, printed_at = self._printed
+        lines = [
+            self._describe(replace(remainder, returning_s=0)) for remainder in self._remainders
+        ]
+        printed_lines, printed_at = self._last_progress
         interval_s = REPEAT_EVERY_S if lines == printed_lines else PRINT_EVERY_S
         if time.monotonic() >= printed_at + interval_s:
-            self._printed = lines, time.monotonic()
-            for remainder in self._left:
+            self._last_progress = lines, time.monotonic()
+            for remainder in self._remainders:
                 if not remainder.empty:
                     self._print(self._describe(remainder))
 
-    def _end(self, outcome: str) -> int:
+    def _report_outcome(self, outcome: str) -> int:
         """Print the last state, and return the exit code."""
         if self._as_json:
-            backends = [remainder.json for remainder in self._left]
-            show_json({"outcome": outcome, "moved": self._moved, "backends": backends})
-        for remainder in self._left:
+            backends = [remainder.json for remainder in self._remainders]
+            show_json({"outcome": outcome, "moved": self._moved_pins, "backends": backends})
+        for remainder in self._remainders:
             self._print(self._describe(remainder))
-        if self._moved:
-            self._print(f"{_count(self._moved, 'pin')} moved to other backends")
+        if self._moved_pins:
+            self._print(f"{_format_count(self._moved_pins, 'pin')} moved to other backends")
         return EXIT_CODES.get(outcome, 1)
 
-    def _what_follows(self) -> str:
+    def _advice_for_ready(self) -> str:
         """Return advice for the operator after `until_up` has ended without success."""
-        if names := " ".join(map("/".join, self._held_back)):
+        if names := " ".join(map("/".join, self._not_in_service)):
             return f"still out of service: {names}. Repeat this command once the health checks pass"
         return "a backend gets sessions as soon as it is up"
 
-    def _how_to_go_on(self) -> str:
+    def _advice_for_drain(self) -> str:
         """Return advice for the operator after `until_empty` has ended without success."""
-        drained = [remainder for remainder in self._left if remainder.order != "up"]
+        drained = [remainder for remainder in self._remainders if remainder.order != "up"]
         if not drained:
             return "no backend is draining"
         states = ", ".join(
@@ -410,14 +430,14 @@ class BackendWait:
             f" {'in ' if remainder.order == 'maintenance' else ''}{remainder.order}"
             for remainder in drained
         )
-        names = " ".join("/".join(_place(remainder)) for remainder in drained)
+        names = " ".join("/".join(_backend_key(remainder)) for remainder in drained)
         return f"{states}. Repeat this command to go on, or undo it with `meshlb ready {names}`"
 
 
-def _check_members(client: AdminClient, names: Sequence[str]) -> None:
+def _require_known_nodes(client: AdminClient, names: Sequence[str]) -> None:
     """Raise `CommandUsageError` unless the node knows all these names."""
-    known = {member.name for member in ask_members(client)}
-    known.update(ask_status(client).voters)
+    known = {member.name for member in fetch_members(client)}
+    known.update(fetch_status(client).voters)
     if unknown := [name for name in names if name not in known]:
         known_names = ", ".join(sorted(known))
         raise CommandUsageError(
@@ -425,22 +445,22 @@ def _check_members(client: AdminClient, names: Sequence[str]) -> None:
         )
 
 
-def _place(remainder: RemainderView) -> BackendKey:
+def _backend_key(remainder: RemainderView) -> BackendKey:
     return remainder.pool, remainder.backend
 
 
-def _counts(remainder: RemainderView) -> tuple[int, int, int, int]:
+def _usage_counts(remainder: RemainderView) -> tuple[int, int, int, int]:
     """Return the numbers of requests in flight, queued requests, tunnels and pins."""
     # A pin leads no client to a backend in maintenance.
     pins = 0 if remainder.order == "maintenance" else remainder.pins
     return remainder.in_flight, remainder.waiting, remainder.tunnels, pins
 
 
-def _count(number: int, noun: str) -> str:
+def _format_count(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
-def what_is_left(remainder: RemainderView) -> str:
+def describe_remainder(remainder: RemainderView) -> str:
     """Return the remainder of a backend as one line."""
     name = f"{remainder.backend} of pool {remainder.pool}"
     nodes = remainder.nodes
@@ -448,19 +468,21 @@ def what_is_left(remainder: RemainderView) -> str:
         return f"{name}: nothing is left at {', '.join(node.name for node in nodes)}"
     nouns = ("running request", "queued request", "tunnel", "pin")
     counts = [
-        _count(count, noun) for count, noun in zip(_counts(remainder), nouns, strict=True) if count
+        _format_count(count, noun)
+        for count, noun in zip(_usage_counts(remainder), nouns, strict=True)
+        if count
     ]
     parts = [", ".join(counts)] if counts else []
     if remainder.returning_s:
         parts.append(
-            f"clients may come back for {plain_text.duration(math.ceil(remainder.returning_s))}"
+            f"clients may come back for {plain_text.format_duration(math.ceil(remainder.returning_s))}"
         )
     if not_draining := [node.name for node in nodes if not node.drained]:
         parts.append(f"not draining at {', '.join(not_draining)}")
-    return f"{name}: {'; '.join([*parts, *_unknown(remainder)]) or 'no request, tunnel or pin'}"
+    return f"{name}: {'; '.join([*parts, *_describe_silent_nodes(remainder)]) or 'no request, tunnel or pin'}"
 
 
-def _where_it_is_up(remainder: ProbedRemainder) -> str:
+def _describe_health(remainder: ProbedRemainder) -> str:
     """Return one line with the backend's health, as each node sees it."""
     nodes_by_state: dict[str, list[str]] = {}
     for node in remainder.nodes:
@@ -468,11 +490,9 @@ def _where_it_is_up(remainder: ProbedRemainder) -> str:
         state = f"fails its health check ({fault})" if fault else node.state
         nodes_by_state.setdefault(state or "not configured", []).append(node.name)
     parts = [f"{state} at {', '.join(names)}" for state, names in nodes_by_state.items()]
-    return (
-        f"{remainder.backend} of pool {remainder.pool}: {'; '.join([*parts, *_unknown(remainder)])}"
-    )
+    return f"{remainder.backend} of pool {remainder.pool}: {'; '.join([*parts, *_describe_silent_nodes(remainder)])}"
 
 
-def _unknown(remainder: RemainderView) -> list[str]:
+def _describe_silent_nodes(remainder: RemainderView) -> list[str]:
     """Return a phrase for each node that has not answered."""
     return [f"unknown at {node}, as {why}" for node, why in remainder.missing.items()]

@@ -10,20 +10,20 @@ from typing import Any, Final
 import click
 
 from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, in_path, show_json
+from meshlb.cli.client import AdminClient, quote_path_segment, show_json
 from meshlb.cli.exit_codes import (
     CommandUsageError,
     IncompleteChangeError,
     NodeRefusedError,
+    advise_rerun_if_interrupted,
     echo,
     print_error,
-    repeatable,
 )
 from meshlb.cli.options import admin_options, pool_option, secret_argument
-from meshlb.cli.setup.new_node import disable_service, is_service
-from meshlb.cli.setup.node_files import CONFIG, letting_node_read, local_folder, refresh_schema
+from meshlb.cli.setup.new_node import disable_service, has_systemd_unit
+from meshlb.cli.setup.node_files import CONFIG_FILE, letting_node_read, local_folder, refresh_schema
 
-RELOAD_S_MAX = 90.0
+RELOAD_TIMEOUT_S = 90.0
 """The time-out of a reload, which first probes new backends; a probe may take a minute."""
 
 
@@ -36,13 +36,15 @@ def unpin(client: AdminClient, as_json: bool, pool: str | None, key: str) -> Non
 
     `-` reads KEY from standard input.
     """
-    from meshlb.cli.identifiers import the_pool_of_key
+    from meshlb.cli.identifiers import resolve_pool_for_key
 
-    answer = client.send("DELETE", "/v1/pins", pool=the_pool_of_key(client, pool, key), key=key)
+    answer = client.send(
+        "DELETE", "/v1/pins", pool=resolve_pool_for_key(client, pool, key), key=key
+    )
     if as_json:
         show_json(answer)
     else:
-        plain_text.line(_done(answer, "unpinned"))
+        plain_text.print_line(_outcome_text(answer, "unpinned"))
 
 
 @click.command()
@@ -60,10 +62,10 @@ def forget(client: AdminClient, as_json: bool, is_sure: bool, member: str | None
     If the majority is lost, MEMBER may be left out to forget all unreachable voters. That may lose
     data that only they have, so the command asks for confirmation.
     """
-    from meshlb.cli.identifiers import the_member
+    from meshlb.cli.identifiers import resolve_member
 
-    lost_voters = _lost_majority(client)
-    member = member and the_member(client, member)
+    lost_voters = _voters_lost_with_majority(client)
+    member = member and resolve_member(client, member)
     if member is None and not lost_voters:
         raise CommandUsageError(
             "name the MEMBER to forget (it may be left out only when the majority is lost)"
@@ -73,24 +75,24 @@ def forget(client: AdminClient, as_json: bool, is_sure: bool, member: str | None
     may_lose_data = member is None or member in lost_voters
     if not is_sure and may_lose_data:
         _confirm_forgetting(names, lost_voters)
-    answers = [client.send("DELETE", f"/v1/members/{in_path(name)}") for name in names]
+    answers = [client.send("DELETE", f"/v1/members/{quote_path_segment(name)}") for name in names]
     if as_json:
         show_json(answers[0] if member is not None else {"forgotten": names})
         return
     for answer in answers:
-        plain_text.line(f"{answer['forgotten']} is forgotten")
+        plain_text.print_line(f"{answer['forgotten']} is forgotten")
     if still_lost := [name for name in lost_voters if name not in names]:
-        plain_text.line(f"still no majority: start or forget {', '.join(still_lost)} too")
+        plain_text.print_line(f"still no majority: start or forget {', '.join(still_lost)} too")
 
 
-def _lost_majority(client: AdminClient) -> list[str]:
+def _voters_lost_with_majority(client: AdminClient) -> list[str]:
     """Return the unreachable voters if the node has lost the majority, or else an empty list."""
-    from meshlb.cli.queries import ask_members, ask_status
+    from meshlb.cli.queries import fetch_members, fetch_status
 
-    status = ask_status(client)
+    status = fetch_status(client)
     if status.quorate or not status.voters:
         return []
-    alive = {member.name for member in ask_members(client) if member.state == "alive"}
+    alive = {member.name for member in fetch_members(client) if member.state == "alive"}
     return [name for name in status.voters if name not in alive]
 
 
@@ -122,12 +124,12 @@ def reload(client: AdminClient, as_json: bool) -> None:
     All connections stay open. If the file has errors, all of them are listed and nothing changes.
     """
     with letting_node_read(client):
-        answer = client.send("POST", "/v1/reload", timeout_s=RELOAD_S_MAX)
+        answer = client.send("POST", "/v1/reload", timeout_s=RELOAD_TIMEOUT_S)
     if as_json:
         show_json(answer)
         return
     for change in answer["changes"] or ["reloaded, including certificates; no setting has changed"]:
-        plain_text.line(change)
+        plain_text.print_line(change)
 
 
 @click.command()
@@ -164,7 +166,7 @@ def upgrade(
     the first member that does not come back, and continues there when you run it again. It exits
     with 4 if it had to leave out members of a release up to 0.4.1.
     """
-    from meshlb.cli.steer.own_upgrade import upgrade_node, wait_for_earlier
+    from meshlb.cli.steer.own_upgrade import upgrade_node, wait_for_old_processes
     from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
 
     if wait and (is_for_all or check_for):
@@ -173,19 +175,19 @@ def upgrade(
         raise CommandUsageError("--check-for needs a version, such as 0.4.1")
     rolling = RollingUpgrade(client, as_json=as_json)
     if check_for:
-        result = rolling.check_for(check_for)
+        result = rolling.check_downgrade(check_for)
         success_message = (
             f"meshlb {check_for} has all options in use at {', '.join(result['checked'])}"
         )
         if as_json:
             show_json(result)
         else:
-            plain_text.line(success_message)
+            plain_text.print_line(success_message)
         for warning in result["warnings"]:
             print_error(f"warning: {warning}")
         return
     if is_for_all:
-        with repeatable(), letting_node_read(client):
+        with advise_rerun_if_interrupted(), letting_node_read(client):
             rolling.run()
         refresh_schema()
         if as_json:
@@ -198,9 +200,9 @@ def upgrade(
         if as_json:
             show_json(answer)
         else:
-            plain_text.line(f"upgraded: {description}")
+            plain_text.print_line(f"upgraded: {description}")
         if wait:
-            wait_for_earlier(client)
+            wait_for_old_processes(client)
 
 
 @click.command()
@@ -222,14 +224,14 @@ def leave(client: AdminClient, as_json: bool, is_sure: bool, is_final: bool) -> 
 
     Warns first if the other members would lose the majority without it.
     """
-    from meshlb.cli.steer.backend_states import remind_of_record
+    from meshlb.cli.steer.backend_states import remind_of_dns_record
 
     if not as_json:
-        remind_of_record(client)
+        remind_of_dns_record(client)
     if is_final:
         _leave_for_good(client, as_json)
         return
-    if warning := _cost_of_leaving(client):
+    if warning := _warning_against_leaving(client):
         echo(f"{warning}.", err=True)
         if sys.stdin.isatty() and not is_sure and not click.confirm("Leave anyway?", err=True):
             raise NodeRefusedError("cancelled; the node keeps running")
@@ -237,7 +239,7 @@ def leave(client: AdminClient, as_json: bool, is_sure: bool, is_final: bool) -> 
     if as_json:
         show_json(answer)
         return
-    plain_text.line(_done(answer, "leaving"))
+    plain_text.print_line(_outcome_text(answer, "leaving"))
     echo(REJOIN_HINT, err=True)
 
 
@@ -245,17 +247,17 @@ def _leave_for_good(client: AdminClient, as_json: bool) -> None:
     """Have the other members forget the node; disable its systemd unit if it runs here."""
     answer = client.send("POST", "/v1/retire")
     folder = local_folder()
-    has_unit = folder is not None and is_service(folder / CONFIG)
+    has_unit = folder is not None and has_systemd_unit(folder / CONFIG_FILE)
     is_disabled = has_unit and disable_service()
     if not is_disabled:
         echo(REJOIN_HINT, err=True)
     elif not as_json:
-        plain_text.line("the node has left, and its systemd unit is disabled")
+        plain_text.print_line("the node has left, and its systemd unit is disabled")
     message = f"{', '.join(answer['forgotten_by'])} will forget it"
     if as_json:
         show_json(answer)
     else:
-        plain_text.line(message)
+        plain_text.print_line(message)
     if has_unit and not is_disabled:
         raise IncompleteChangeError("the node is leaving, but its systemd unit is still enabled")
 
@@ -267,16 +269,16 @@ REJOIN_HINT: Final = (
 """Printed after `leave`, for operators who want to remove the node permanently."""
 
 
-def _cost_of_leaving(client: AdminClient) -> str:
+def _warning_against_leaving(client: AdminClient) -> str:
     """Return the node's warning against leaving; empty if it has none or cannot be asked."""
-    from meshlb.cli.queries import ask_status
+    from meshlb.cli.queries import fetch_status
 
     try:
-        return ask_status(client).cost_of_leaving
+        return fetch_status(client).cost_of_leaving
     except NodeRefusedError:
         return ""
 
 
-def _done(answer: Any, word: str) -> str:
+def _outcome_text(answer: Any, field: str) -> str:
     """Return the name of a boolean field of `answer`, with "not" in front if it is false."""
-    return word if answer[word] else f"not {word}"
+    return field if answer[field] else f"not {field}"

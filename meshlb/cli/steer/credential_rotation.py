@@ -11,12 +11,12 @@ import click
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
-from meshlb.cli.exit_codes import NodeRefusedError, repeatable
+from meshlb.cli.exit_codes import NodeRefusedError, advise_rerun_if_interrupted
 from meshlb.cli.options import admin_options
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import RotationView
 
-ROTATE_S_MAX: Final = 100.0
+ROTATE_TIMEOUT_S: Final = 100.0
 """The time-out of a step, for which all members first validate and then apply the change."""
 
 finish_option = click.option(
@@ -65,7 +65,7 @@ def ca(client: AdminClient, as_json: bool, finish: bool) -> None:
 COMMANDS: Final = (token, redis_password, ca)
 
 
-@repeatable()
+@advise_rerun_if_interrupted()
 def _rotate(client: AdminClient, label: str, noun: str, *, finish: bool, as_json: bool) -> None:
     """Request one step of a rotation, and print which nodes have taken it.
 
@@ -74,7 +74,7 @@ def _rotate(client: AdminClient, label: str, noun: str, *, finish: bool, as_json
         noun: what the output calls it, such as "password".
     """
     body = {"credential": label, "finish": finish}
-    answer = client.send("POST", "/v1/rotations", body=body, timeout_s=ROTATE_S_MAX)
+    answer = client.send("POST", "/v1/rotations", body=body, timeout_s=ROTATE_TIMEOUT_S)
     step = decode(RotationView, answer)
     state = f"uses only the new {noun}" if finish else f"has the old and the new {noun}"
     lines = [
@@ -93,7 +93,7 @@ def _rotate(client: AdminClient, label: str, noun: str, *, finish: bool, as_json
         show_json(answer)
     else:
         for line in lines:
-            plain_text.line(line)
+            plain_text.print_line(line)
     if step.failed:
         faults = "".join(f"\nmeshlb: {name}: {why}" for name, why in step.failed.items())
         raise NodeRefusedError(f"not in force on all nodes yet; run this again{faults}")

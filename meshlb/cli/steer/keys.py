@@ -18,17 +18,17 @@ from click.core import ParameterSource
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.commands import CommandGroup
-from meshlb.cli.exit_codes import NodeRefusedError, repeatable
+from meshlb.cli.exit_codes import NodeRefusedError, advise_rerun_if_interrupted
 from meshlb.cli.inspect import show
 from meshlb.cli.options import admin_options, secret_argument
-from meshlb.cli.setup.node_files import CONFIG, HOME
+from meshlb.cli.setup.node_files import CONFIG_FILE, DEFAULT_FOLDER
 from meshlb.cli.steer import credential_rotation
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.views import KeyStep, KeyView
 
 KEY_ID = re.compile(r"[0-9a-fA-F]{8}")
 
-ROTATE_S_MAX = 60.0
+ROTATE_TIMEOUT_S = 60.0
 """How long a node may take for the three steps of a rotation."""
 
 force_option = click.option(
@@ -53,7 +53,7 @@ def keys() -> None:
 @admin_options
 def list_keys(client: AdminClient, as_json: bool) -> None:
     """List the ids of the secrets, and how each member uses them."""
-    answer = client.ask("/v1/keys")
+    answer = client.get("/v1/keys")
     if as_json:
         show_json(answer)
     else:
@@ -65,9 +65,9 @@ def list_keys(client: AdminClient, as_json: bool) -> None:
 @click.argument("key", metavar="SECRET", callback=secret_argument)
 def install(client: AdminClient, as_json: bool, key: str) -> None:
     """Add a new SECRET on all members: base64, or - for stdin."""
-    secret = _secret(key)
+    secret = _decode_secret(key)
     text = base64.b64encode(secret).decode()
-    _report(client.send("POST", "/v1/keys", body={"secret": text}), "holds", as_json=as_json)
+    _report_step(client.send("POST", "/v1/keys", body={"secret": text}), "holds", as_json=as_json)
 
 
 @keys.command()
@@ -81,7 +81,7 @@ def use(client: AdminClient, as_json: bool, force: bool, key: str) -> None:
     """
     body = {"use": True, "force": force}
     answer = client.send("PUT", f"/v1/keys/{_key_id(key)}", body=body)
-    _report(answer, "seals with", as_json=as_json)
+    _report_step(answer, "seals with", as_json=as_json)
 
 
 @keys.command()
@@ -95,10 +95,10 @@ def remove(client: AdminClient, as_json: bool, force: bool, key: str) -> None:
     sealed with KEY, which would become invalid.
     """
     answer = client.send("DELETE", f"/v1/keys/{_key_id(key)}", force="true" if force else "false")
-    _report(answer, "has removed", as_json=as_json)
+    _report_step(answer, "has removed", as_json=as_json)
 
 
-def _without_subcommand(function: Callable[..., None]) -> Callable[..., None]:
+def _only_without_subcommand(function: Callable[..., None]) -> Callable[..., None]:
     """Decorate a click group's function so that it runs only if no subcommand is given.
 
     With a subcommand, the group's own options are refused, since they would have no effect.
@@ -118,7 +118,7 @@ def _without_subcommand(function: Callable[..., None]) -> Callable[..., None]:
 
 
 @keys.group(cls=CommandGroup, invoke_without_command=True)
-@_without_subcommand
+@_only_without_subcommand
 @admin_options
 @click.option("--stolen", is_flag=True, help="Replace all credentials of this machine.")
 @click.option(
@@ -130,7 +130,7 @@ def _without_subcommand(function: Callable[..., None]) -> Callable[..., None]:
 @click.option(
     "--folder",
     type=click.Path(path_type=Path),
-    default=HOME,
+    default=DEFAULT_FOLDER,
     show_default=True,
     help="The folder with the node's configuration files.",
 )
@@ -144,7 +144,7 @@ def _without_subcommand(function: Callable[..., None]) -> Callable[..., None]:
     is_flag=True,
     help="Go on although the configuration looks as if a thief changed it.",
 )
-@repeatable()
+@advise_rerun_if_interrupted()
 def rotate(
     client: AdminClient,
     code: str | None,
@@ -165,7 +165,7 @@ def rotate(
 
     if not stolen:
         raise click.UsageError("expected the name of a credential, or --stolen")
-    config = folder.absolute() / CONFIG
+    config = folder.absolute() / CONFIG_FILE
     replace_stolen(client, config, code, force=force, is_reviewed=reviewed, as_json=as_json)
 
 
@@ -182,21 +182,23 @@ for _command in credential_rotation.COMMANDS:
     " when it returns or loses its data_dir, until it gets that file from another member.",
 )
 @click.argument("key", metavar="[SECRET]", required=False, callback=secret_argument)
-@repeatable()
+@advise_rerun_if_interrupted()
 def rotate_secret(client: AdminClient, as_json: bool, force: bool, key: str | None) -> None:
     """Replace the cluster's secret on all members; no session is lost.
 
     Each node updates its `secrets_file`. If another tool owns that file, add a new SECRET there
     first, and give it here: base64, or - for stdin.
     """
-    body = {} if key is None else {"secret": base64.b64encode(_secret(key)).decode()}
+    body = {} if key is None else {"secret": base64.b64encode(_decode_secret(key)).decode()}
     answer = client.send(
-        "PUT", "/v1/keys", body=body, timeout_s=ROTATE_S_MAX, force=str(force).lower()
+        "PUT", "/v1/keys", body=body, timeout_s=ROTATE_TIMEOUT_S, force=str(force).lower()
     )
-    _report(answer, "has replaced its secret with", as_json=as_json, away="is away and locked out")
+    _report_step(
+        answer, "has replaced its secret with", as_json=as_json, away="is away and locked out"
+    )
 
 
-def _report(
+def _report_step(
     answer: Any,
     verb: str,
     *,
@@ -214,9 +216,9 @@ def _report(
         show_json(answer)
     else:
         for name in step.acknowledged:
-            plain_text.line(f"{name} {verb} {step.id}")
+            plain_text.print_line(f"{name} {verb} {step.id}")
         for name in step.away:
-            plain_text.line(f"{name} {away}")
+            plain_text.print_line(f"{name} {away}")
     if step.waiting_for:
         names = ", ".join(step.waiting_for)
         raise NodeRefusedError(
@@ -224,7 +226,7 @@ def _report(
         )
 
 
-def _secret(text: str) -> bytes:
+def _decode_secret(text: str) -> bytes:
     """Decode the secret in `text`; errors do not reveal it."""
     from meshlb.model import CLUSTER_SECRET_BYTES
 
@@ -245,4 +247,4 @@ def _key_id(text: str) -> str:
         return text.lower()
     from meshlb.wire.seal import key_id_of
 
-    return key_id_of(_secret(text)).hex()
+    return key_id_of(_decode_secret(text)).hex()

@@ -40,16 +40,16 @@ def mute(client: AdminClient, as_json: bool, duration: str, finding: str | None)
         raise CommandUsageError(f"--for: {error}") from None
     if finding is None:
         answer = _send(client, "GET", "/v1/mutes")
-        lines = list(map(_described, answer["mutes"])) or ["nothing is muted"]
+        lines = list(map(_describe_mute, answer["mutes"])) or ["nothing is muted"]
     else:
-        answer = _send(client, "PUT", _path(finding), {"for_s": for_s})
+        answer = _send(client, "PUT", _mute_path(finding), {"for_s": for_s})
         matching = f"; matching findings now: {answer['findings']:,}"
-        lines = [_described(answer) + matching + plain_text.unacknowledged(answer)]
+        lines = [_describe_mute(answer) + matching + plain_text.unacknowledged_suffix(answer)]
     if as_json:
         show_json(answer)
         return
     for line in lines:
-        plain_text.line(line)
+        plain_text.print_line(line)
 
 
 @click.command()
@@ -57,23 +57,23 @@ def mute(client: AdminClient, as_json: bool, duration: str, finding: str | None)
 @click.argument("finding")
 def unmute(client: AdminClient, as_json: bool, finding: str) -> None:
     """End the mute of a FINDING or a kind, on all nodes."""
-    answer = _send(client, "DELETE", _path(finding))
+    answer = _send(client, "DELETE", _mute_path(finding))
     if as_json:
         show_json(answer)
         return
     still_muted = (
         f"; still muted: {', '.join(answer['still_muted'])}" if answer["still_muted"] else ""
     )
-    plain_text.line(
-        f"the mute of {answer['target']} has ended{still_muted}{plain_text.unacknowledged(answer)}"
+    plain_text.print_line(
+        f"the mute of {answer['target']} has ended{still_muted}{plain_text.unacknowledged_suffix(answer)}"
     )
 
 
-def _described(mute: Mapping[str, Any]) -> str:
-    return f"{mute['target']} is muted until {plain_text.moment(mute['until'])}"
+def _describe_mute(mute: Mapping[str, Any]) -> str:
+    return f"{mute['target']} is muted until {plain_text.format_time(mute['until'])}"
 
 
-def _path(finding: str) -> str:
+def _mute_path(finding: str) -> str:
     # `meshlb status` shows an id in brackets, and a kind with spaces, so accept these forms too.
     target = finding.strip("[]").replace(" ", "_")
     if not re.fullmatch(r"[a-z0-9_-]{1,100}", target):

@@ -9,14 +9,14 @@ from typing import Any
 
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.queries import ask_status
+from meshlb.cli.queries import fetch_status
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import NextProcess
 
 UPGRADE_S_MAX = 200.0
 """How long the new process may take to start, and again to be ready."""
 
-EARLIER_POLL_S = 0.5
+OLD_PROCESS_POLL_S = 0.5
 """The pause between checks whether the replaced processes have exited."""
 
 UPGRADE_POLL_S = 0.1
@@ -31,7 +31,7 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
     """
     try:
         # Note the time of the last failed upgrade, to recognise a new failure later.
-        previous_failure_at = ask_status(client).upgrade.failed_at
+        previous_failure_at = fetch_status(client).upgrade.failed_at
     except NodeRefusedError as refusal:
         # A witness of 0.3.0 or 0.3.1 may be able to do nothing but upgrade; see
         # `meshlb.admin.earlier_witness`.
@@ -48,12 +48,12 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
         # The new configuration may move the admin API; after a failed upgrade it has not moved.
         for candidate in (
             client,
-            client.moved_to(new_admin_address) if new_admin_address else None,
+            client.for_new_bind_address(new_admin_address) if new_admin_address else None,
         ):
             if not candidate:
                 continue
-            suffix = _version_of(
-                candidate, pid, previous_failure_at, has_worked=candidate is client
+            suffix = _describe_if_ready(
+                candidate, pid, previous_failure_at, reached_old_process=candidate is client
             )
             if suffix is not None:
                 return answer, candidate, f"process {pid}{suffix}"
@@ -64,7 +64,7 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
     )
 
 
-def wait_for_earlier(client: AdminClient) -> None:
+def wait_for_old_processes(client: AdminClient) -> None:
     """Return once the processes that upgrades have replaced have exited.
 
     Such a process keeps running while it has connections that could not be handed over.
@@ -75,7 +75,7 @@ def wait_for_earlier(client: AdminClient) -> None:
     last_response_at = time.monotonic()
     while True:
         try:
-            upgrade = ask_status(client).upgrade
+            upgrade = fetch_status(client).upgrade
         except NodeRefusedError as refusal:
             # The admin API is briefly unavailable during a further upgrade.
             if (
@@ -87,11 +87,11 @@ def wait_for_earlier(client: AdminClient) -> None:
             last_response_at = time.monotonic()
             if not (upgrade.taking_over or upgrade.earlier):
                 return
-        time.sleep(EARLIER_POLL_S)
+        time.sleep(OLD_PROCESS_POLL_S)
 
 
-def _version_of(
-    client: AdminClient, pid: int, previous_failure_at: str | None, *, has_worked: bool
+def _describe_if_ready(
+    client: AdminClient, pid: int, previous_failure_at: str | None, *, reached_old_process: bool
 ) -> str | None:
     """Return None until the new process `pid` is ready, and then text to append to its name.
 
@@ -99,16 +99,17 @@ def _version_of(
 
     Args:
         previous_failure_at: when an upgrade last failed before this one, if ever.
-        has_worked: whether `client` could reach the old process. Only then does a TLS failure prove
-            that there is a new process: at another address, the certificate may simply not match.
+        reached_old_process: whether `client` could reach the old process. Only then does a TLS
+            failure prove that there is a new process: at another address, the certificate may
+            simply not match.
 
     Raises:
         NodeRefusedError: the upgrade failed, and the old process keeps running.
     """
     try:
-        status = ask_status(client)
+        status = fetch_status(client)
     except NodeRefusedError as refusal:
-        if refusal.code == "tls_required" or (refusal.code == "tls_failed" and has_worked):
+        if refusal.code == "tls_required" or (refusal.code == "tls_failed" and reached_old_process):
             return ", whose admin API has other TLS settings; check it with `meshlb status`"
         if refusal.code != "unauthorized":
             return None  # The admin API is briefly unavailable during the handover.
@@ -128,7 +129,7 @@ def _version_of(
 def _is_ready(client: AdminClient) -> bool:
     """Return whether the node accepts clients; this request needs no token."""
     try:
-        return bool(client.ask("/readyz"))
+        return bool(client.get("/readyz"))
     except NodeRefusedError as refusal:
         # "unfit" means that the node has started, but is too unhealthy to want new clients.
         return refusal.code == "unfit"

@@ -11,18 +11,18 @@ from dataclasses import asdict
 from typing import Final
 
 from meshlb.cli import console, plain_text
-from meshlb.cli.client import AdminClient, in_path, show_json
+from meshlb.cli.client import AdminClient, quote_path_segment, show_json
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import PoolBalanceView, PoolStepView
 
-ANSWER_S_MAX: Final = 300.0
+REQUEST_TIMEOUT_S: Final = 300.0
 """The time-out of a request; to answer, the node may have to read millions of sessions."""
 
 STEPS_PER_S: Final = 4
 PRINT_EVERY_S: Final = 2.0
 
-LOSS: Final = (
+LOSS_WARNING: Final = (
     "a moved session loses what its server keeps in memory, such as a login or NetFlow's"
     " templates, and its connections are closed"
 )
@@ -35,11 +35,11 @@ def rebalance_pool(
 
     `rate` is the number of sessions to move in a second; None uses the configured rate.
     """
-    path = f"/v1/pools/{in_path(pool)}/rebalance"
+    path = f"/v1/pools/{quote_path_segment(pool)}/rebalance"
     plan = _ask_for_plan(client, path)
     rate = rate or plan.rate
     planned = sum(change for change in plan.changes.values() if change > 0)
-    print_line = (lambda _: None) if as_json else plain_text.line
+    print_line = (lambda _: None) if as_json else plain_text.print_line
     if not as_json:
         _show_plan(plan)
     moved = 0
@@ -47,14 +47,14 @@ def rebalance_pool(
         limit = "their keys' hashes allow" if plan.hashes else "possible"
         print_line(f"the sessions that may move are as even as {limit}; nothing was moved")
     elif is_dry_run:
-        min_time = plain_text.duration(math.ceil(planned / rate))
+        min_time = plain_text.format_duration(math.ceil(planned / rate))
         print_line(
             f"would move {planned:,} of the sessions in {min_time} or more; nothing was moved"
         )
     else:
         printed_at = time.monotonic()
         try:
-            for count in _take_steps(client, path, plan, rate):
+            for count in _move_in_steps(client, path, plan, rate):
                 moved += count
                 if time.monotonic() >= printed_at + PRINT_EVERY_S:
                     print_line(f"moving: {moved:,} of {planned:,}")
@@ -70,7 +70,7 @@ def rebalance_pool(
 
 def _ask_for_plan(client: AdminClient, path: str) -> PoolBalanceView:
     try:
-        return decode(PoolBalanceView, client.send("GET", path, timeout_s=ANSWER_S_MAX))
+        return decode(PoolBalanceView, client.send("GET", path, timeout_s=REQUEST_TIMEOUT_S))
     except NodeRefusedError as refusal:
         if refusal.code != "not_found":
             raise
@@ -83,12 +83,16 @@ def _show_plan(plan: PoolBalanceView) -> None:
         table.add_row(name, f"{count:,}", f"{count + plan.changes[name]:,}")
     console.show(table)
     if plan.issued:
-        plain_text.line(f"pins that stay, as a server may have issued their ids: {plan.issued:,}")
+        plain_text.print_line(
+            f"pins that stay, as a server may have issued their ids: {plan.issued:,}"
+        )
     if any(plan.changes.values()):
-        plain_text.line(LOSS)
+        plain_text.print_line(LOSS_WARNING)
 
 
-def _take_steps(client: AdminClient, path: str, plan: PoolBalanceView, rate: int) -> Iterator[int]:
+def _move_in_steps(
+    client: AdminClient, path: str, plan: PoolBalanceView, rate: int
+) -> Iterator[int]:
     """Yield how many sessions each step has moved."""
     sessions_per_step = math.ceil(rate / STEPS_PER_S)
     # Each response has the rest of the plan, and a cursor (`after`) that is empty at the end.
@@ -96,7 +100,9 @@ def _take_steps(client: AdminClient, path: str, plan: PoolBalanceView, rate: int
     while True:
         next_at = time.monotonic() + sessions_per_step / rate
         body = {"changes": step.changes, "after": step.after, "limit": sessions_per_step}
-        step = decode(PoolStepView, client.send("POST", path, body=body, timeout_s=ANSWER_S_MAX))
+        step = decode(
+            PoolStepView, client.send("POST", path, body=body, timeout_s=REQUEST_TIMEOUT_S)
+        )
         yield step.moved
         if not step.after:
             return

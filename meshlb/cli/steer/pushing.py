@@ -16,30 +16,35 @@ from typing import Any, Final
 import click
 
 from meshlb.cli import plain_text
-from meshlb.cli.client import PREVIEW, AdminClient, show_json
+from meshlb.cli.client import PREVIEW_PATH, AdminClient, show_json
 from meshlb.cli.exit_codes import (
     CommandUsageError,
     IncompleteChangeError,
     NodeRefusedError,
+    advise_rerun_if_interrupted,
     echo,
-    repeatable,
 )
 from meshlb.cli.options import admin_options, take_addresses_option
-from meshlb.cli.queries import ask_members, ask_status
+from meshlb.cli.queries import fetch_members, fetch_status
 from meshlb.cli.setup.node_files import letting_node_read
-from meshlb.cli.steer.rolling_upgrade import RollingUpgrade, by_line, own_member, refuse_if_any
+from meshlb.cli.steer.rolling_upgrade import (
+    RollingUpgrade,
+    connected_member,
+    group_nodes_by_line,
+    refuse_if_any,
+)
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import PushPreviewView, PushView
 
-PUSH_S_MAX: Final = 130.0
+PUSH_TIMEOUT_S: Final = 130.0
 """The time-out of a push. Every node probes new backends first, which may take a minute."""
 
 POLL_S: Final = 2.0
 """How often to check which nodes a push waits for; most pushes finish sooner."""
 
-NEEDS: Final = {
+NEEDS_TEXTS: Final = {
     "nothing": "no change",
     "reload": "needs a reload, which `meshlb push` does",
     "upgrade": "needs an upgrade, which `meshlb push --upgrade` does",
@@ -112,25 +117,25 @@ def push(
     """
     if upgrade and for_upgrade:
         raise CommandUsageError("use either --upgrade or --for-upgrade")
-    body = _body_of(client, file, is_alone=is_alone)
+    body = _request_body(client, file, without_files=is_alone)
 
     def send(method: str, path: str, **query: str) -> Any:
         query |= {"force": str(force).lower(), "by": _user_at_host()}
         if take_addresses:
             query["take_addresses"] = "true"
         with _printing_progress(client):
-            return client.send(method, path, body=body, timeout_s=PUSH_S_MAX, **query)
+            return client.send(method, path, body=body, timeout_s=PUSH_TIMEOUT_S, **query)
 
     if dry_run or upgrade:
-        _require_preview(client)
+        _require_preview_support(client)
     with letting_node_read(client, Path(file) if file != "-" and Path(file).is_file() else None):
         if dry_run:
-            _show_preview(decode(PushPreviewView, send("POST", PREVIEW)), as_json=as_json)
+            _show_preview(decode(PushPreviewView, send("POST", PREVIEW_PATH)), as_json=as_json)
         else:
             _apply(client, send, as_json=as_json, upgrade=upgrade, for_upgrade=for_upgrade)
 
 
-@repeatable()
+@advise_rerun_if_interrupted()
 def _apply(
     client: AdminClient,
     send: Callable[..., Any],
@@ -146,17 +151,17 @@ def _apply(
     rolling = RollingUpgrade(client, as_json=as_json)
     to_upgrade = set[str]()
     if upgrade:
-        preview = decode(PushPreviewView, send("POST", PREVIEW))
+        preview = decode(PushPreviewView, send("POST", PREVIEW_PATH))
         refuse_if_any("not pushed, and nothing was changed", preview.faults)
         to_upgrade = {name for name, node in preview.nodes.items() if node.needs == "upgrade"}
         if to_upgrade:
-            rolling.check_ready(to_upgrade)
+            rolling.require_upgradable(to_upgrade)
 
     raw_answer = send("PUT", "/v1/configuration", for_upgrade=str(upgrade or for_upgrade).lower())
     answer = decode(PushView, raw_answer)
     if upgrade:
         to_upgrade |= {*answer.to_upgrade}
-    _report(answer, as_json=as_json, upgrades=upgrade)
+    _report(answer, as_json=as_json, will_upgrade=upgrade)
 
     # A node that has not saved the file yet would restart with its previous one.
     if to_upgrade & {*answer.waiting_for}:
@@ -164,7 +169,7 @@ def _apply(
     if not_applied_by := answer.waiting_for:
         # If such a member is alive, it has failed to save or apply the file: exit with code 4.
         client.is_change_incomplete |= any(
-            node.name in not_applied_by and node.state == "alive" for node in ask_members(client)
+            node.name in not_applied_by and node.state == "alive" for node in fetch_members(client)
         )
     if to_upgrade:
         rolling.run(to_upgrade)
@@ -174,16 +179,16 @@ def _apply(
         rolling.finish()
 
 
-def _body_of(client: AdminClient, file: str, *, is_alone: bool) -> object:
+def _request_body(client: AdminClient, file: str, *, without_files: bool) -> object:
     """Return the body of the request: the configuration, and the files that go with it."""
-    content = _content_of(file)
+    content = _read_configuration(file)
     has_folder = file != "-" and Path(file).is_file()  # A pipe has no files next to it.
-    attachments = _included_by(content, Path(file) if has_folder else None)
-    if has_folder and not is_alone:
-        attachments |= _files_of([content, *attachments.values()], Path(file))
+    attachments = _included_files(content, Path(file) if has_folder else None)
+    if has_folder and not without_files:
+        attachments |= _attached_files([content, *attachments.values()], Path(file))
     body: object = content
     if attachments:
-        _refuse_to_leave_out(client, attachments)
+        _require_file_support(client, attachments)
         encoded = {
             name: base64.b64encode(attachment).decode() for name, attachment in attachments.items()
         }
@@ -191,9 +196,9 @@ def _body_of(client: AdminClient, file: str, *, is_alone: bool) -> object:
     return body
 
 
-def _require_preview(client: AdminClient) -> None:
+def _require_preview_support(client: AdminClient) -> None:
     """Refuse to go on if the node's release has neither `--dry-run` nor `--upgrade`."""
-    member = own_member(client)
+    member = connected_member(client)
     if "upgrades" not in member.features:
         raise NodeRefusedError(
             f"{member.name} runs meshlb {member.version}, which has neither --dry-run nor"
@@ -208,23 +213,27 @@ def _show_preview(preview: PushPreviewView, *, as_json: bool) -> None:
     if as_json:
         show_json(preview.json)
     else:
-        for change, names in by_line({name: nodes[name].changes for name in nodes}).items():
+        for change, names in group_nodes_by_line(
+            {name: nodes[name].changes for name in nodes}
+        ).items():
             echo(change if len(names) == len(nodes) else f"{change} (at {', '.join(names)})")
-        for need, names in by_line({name: [nodes[name].needs] for name in nodes}).items():
-            echo(f"{', '.join(names)}: {NEEDS.get(need, need)}")
+        for need, names in group_nodes_by_line(
+            {name: [nodes[name].needs] for name in nodes}
+        ).items():
+            echo(f"{', '.join(names)}: {NEEDS_TEXTS.get(need, need)}")
         if preview.away:
             echo(f"{', '.join(preview.away)}: away, so not checked")
-    _name_witnesses(preview)
+    _warn_of_witnesses(preview)
     refuse_if_any("the push would be refused; nothing was changed", preview.faults)
     echo("dry run: every live node accepts the file; nothing was changed", err=as_json)
 
 
-def _report(answer: PushView, *, as_json: bool, upgrades: bool) -> None:
+def _report(answer: PushView, *, as_json: bool, will_upgrade: bool) -> None:
     if not as_json:
-        plain_text.line(_summary(answer, upgrades=upgrades))
+        plain_text.print_line(_summary(answer, will_upgrade=will_upgrade))
     if not as_json and (changed := answer.changed):
         echo(f"changed: {', '.join(changed)}", err=True)
-    _name_witnesses(answer)
+    _warn_of_witnesses(answer)
     if others := answer.other_admin_token:
         echo(
             f"another admin token is still valid at {', '.join(others)}: a push does not carry"
@@ -233,7 +242,7 @@ def _report(answer: PushView, *, as_json: bool, upgrades: bool) -> None:
         )
 
 
-def _name_witnesses(answer: PushView | PushPreviewView) -> None:
+def _warn_of_witnesses(answer: PushView | PushPreviewView) -> None:
     """Warn of changes that have to be repeated by hand on witnesses, the members that only vote."""
     for name, changes in answer.for_witnesses.items():
         echo(
@@ -243,7 +252,7 @@ def _name_witnesses(answer: PushView | PushPreviewView) -> None:
         )
 
 
-def _content_of(file: str) -> bytes:
+def _read_configuration(file: str) -> bytes:
     try:
         with click.open_file(file, "rb") if file == "-" else open_to_read(Path(file)) as stream:
             content = stream.read(FILE_BYTES_MAX + 1)
@@ -254,18 +263,18 @@ def _content_of(file: str) -> bytes:
     return content
 
 
-def _included_by(content: bytes, file: Path | None) -> dict[str, bytes]:
+def _included_files(content: bytes, file: Path | None) -> dict[str, bytes]:
     """Return the included files to send; warn of those that each node has to have itself.
 
     `file` is the path of the configuration `content`, or None if that came from a pipe.
     """
     from meshlb.config import includes
     from meshlb.config.loader import read_content
-    from meshlb.config.values.include_patterns import is_shared, patterns_in
+    from meshlb.config.values.include_patterns import is_pushed, patterns_in
 
-    patterns = patterns_in(includes.document_of(content))
+    patterns = patterns_in(includes.parse_or_empty(content))
     # A push carries only the files in the configuration's folder or below.
-    if outside := [pattern for pattern in patterns if not is_shared(pattern)]:
+    if outside := [pattern for pattern in patterns if not is_pushed(pattern)]:
         echo(
             f"not sent, because the path is absolute or leaves the folder: {', '.join(outside)};"
             " each node includes its own files",
@@ -279,29 +288,29 @@ def _included_by(content: bytes, file: Path | None) -> dict[str, bytes]:
             " pushed"
         )
     try:
-        return includes.read_shared(
+        return includes.read_pushed_includes(
             content, file.absolute().parent, lambda path: read_content(path, open_to_read)
         )
     except ValueError as error:
         raise CommandUsageError(f"include: {error}; nothing was pushed") from None
 
 
-def _files_of(contents: list[bytes], file: Path) -> dict[str, bytes]:
+def _attached_files(contents: list[bytes], file: Path) -> dict[str, bytes]:
     """Return the certificates and other files to send; warn of named files that are missing.
 
     `contents` has the text of the configuration at `file`, and of the files that it includes.
     """
-    from meshlb.config.attached_files import beside, named_in
-    from meshlb.config.includes import document_of
+    from meshlb.config.attached_files import attachments_named_in, read_attachments
+    from meshlb.config.includes import parse_or_empty
 
-    documents = [document_of(content) for content in contents]
+    documents = [parse_or_empty(content) for content in contents]
     found = dict[str, bytes]()
     try:
         for document in documents:
-            found |= beside(document, file.absolute().parent)
+            found |= read_attachments(document, file.absolute().parent)
     except ValueError as error:
         raise CommandUsageError(f"{error}; nothing was pushed") from None
-    if missing := [name for name in named_in(*documents) if name not in found]:
+    if missing := [name for name in attachments_named_in(*documents) if name not in found]:
         echo(
             f"not sent, because not found next to {file}: {', '.join(missing)}; each node uses its"
             " own copy",
@@ -310,20 +319,20 @@ def _files_of(contents: list[bytes], file: Path) -> dict[str, bytes]:
     return found
 
 
-def _refuse_to_leave_out(client: AdminClient, beside: Collection[str]) -> None:
+def _require_file_support(client: AdminClient, attachments: Collection[str]) -> None:
     """Refuse to send files to a node whose version cannot receive them."""
-    member = own_member(client)
+    member = connected_member(client)
     if "files" not in member.features:
         raise NodeRefusedError(
             f"{member.name} runs meshlb {member.version}, which cannot receive files"
-            f" with a push: upgrade it first, or copy {', '.join(beside)} to each node and push"
+            f" with a push: upgrade it first, or copy {', '.join(attachments)} to each node and push"
             " --without-files"
         )
 
 
-def _summary(answer: PushView, *, upgrades: bool) -> str:
+def _summary(answer: PushView, *, will_upgrade: bool) -> str:
     text = f"push {answer.number}: applied by {', '.join(answer.taken_by) or 'no node'}"
-    if answer.to_upgrade and upgrades:
+    if answer.to_upgrade and will_upgrade:
         saved = ", ".join(sorted({*answer.taken_by, *answer.to_upgrade}))
         text = f"push {answer.number}: saved by {saved}"
     elif answer.to_upgrade:
@@ -357,7 +366,7 @@ def _printing_progress(client: AdminClient) -> Iterator[None]:
         last_printed = ""
         while not has_ended.wait(POLL_S):
             try:
-                waiting_for = ask_status(client).config.waiting_for or ()
+                waiting_for = fetch_status(client).config.waiting_for or ()
             except NodeRefusedError:
                 continue
             names = ", ".join(waiting_for)

@@ -30,14 +30,14 @@ from meshlb.views import RebalanceView
 
 PATH: Final = "/v1/rebalance"
 
-ANSWER_S_MAX: Final = 30.0
+REQUEST_TIMEOUT_S: Final = 30.0
 """The time-out of a request; the node may first wait for members that do not answer."""
 
 PRINT_EVERY_S: Final = 2.0
 
 KINDS: Final = tuple(kind.value for kind in ConnectionKind)
 
-EVEN: Final = f"within {100 * TOLERANCE:.0f} % of even"
+WITHIN_TOLERANCE_TEXT: Final = f"within {100 * TOLERANCE:.0f} % of even"
 
 
 @click.command()
@@ -106,7 +106,7 @@ def rebalance(
             body["kind"] = kind
         try:
             view = _send(client, "POST", body)
-            view = _follow(client, view, is_quiet=as_json)
+            view = _poll_until_ended(client, view, is_quiet=as_json)
         except KeyboardInterrupt:
             # The rebalance runs in the node, so it would go on without this command.
             if not dry_run:
@@ -120,7 +120,7 @@ def rebalance(
 
 def _send(client: AdminClient, method: str, body: dict[str, object] | None = None) -> RebalanceView:
     try:
-        answer = client.send(method, PATH, body=body, timeout_s=ANSWER_S_MAX)
+        answer = client.send(method, PATH, body=body, timeout_s=REQUEST_TIMEOUT_S)
     except NodeRefusedError as refusal:
         if refusal.code == "bad_request" and body and "kind" in body:
             message = "this node's release can rebalance only WebSockets; ask a newer node"
@@ -133,15 +133,15 @@ def _send(client: AdminClient, method: str, body: dict[str, object] | None = Non
     return decode(RebalanceView, {**answer, "state": answer["state"]})
 
 
-def _follow(client: AdminClient, view: RebalanceView, *, is_quiet: bool) -> RebalanceView:
+def _poll_until_ended(client: AdminClient, view: RebalanceView, *, is_quiet: bool) -> RebalanceView:
     """Print the progress of a rebalance until it has ended, and return its last state."""
     last_printed = ""
     printed_at = -math.inf
     while view.state == "running":
         counts = ", ".join(f"{node.name} {node.websockets:,}" for node in view.nodes)
-        text = f"{_closed(view)}: {counts}"
+        text = f"{_describe_closed(view)}: {counts}"
         if not is_quiet and text != last_printed and time.monotonic() >= printed_at + PRINT_EVERY_S:
-            plain_text.line(text)
+            plain_text.print_line(text)
             last_printed = text
             printed_at = time.monotonic()
         time.sleep(STEP_S)
@@ -156,31 +156,31 @@ def _show(view: RebalanceView, *, as_json: bool, has_summary: bool = True) -> No
         show_json(view.json)
         return
     if view.nodes:
-        table = console.TextTable("node", "#before", f"#{_noun(view)}", "#surplus")
+        table = console.TextTable("node", "#before", f"#{_connection_noun(view)}", "#surplus")
         for node in view.nodes:
             numbers = (f"{number:,}" for number in (node.before, node.websockets, node.surplus))
             table.add_row(node.name, *numbers)
         console.show(table)
     for name, reason in view.left_out.items():
-        plain_text.line(f"{name} does not take part: {reason}")
+        plain_text.print_line(f"{name} does not take part: {reason}")
     # Point out other kinds of connections that are uneven too.
     for kind, counts in view.others.items():
         if surplus_of({NodeName(name): count for name, count in counts.items()}):
             counts_by_node = ", ".join(f"{name} {count:,}" for name, count in counts.items())
             advice = f"`--kind {kind}` spreads them" if kind in KINDS else "no rebalance moves them"
-            plain_text.line(
+            plain_text.print_line(
                 f"{NOUNS.get(kind, kind)} are uneven and stay ({counts_by_node}); {advice}"
             )
     if has_summary:
-        plain_text.line(_summary(view))
+        plain_text.print_line(_summary(view))
 
 
-def _noun(view: RebalanceView) -> str:
+def _connection_noun(view: RebalanceView) -> str:
     """Return what to call the connections that are being spread, such as "WebSockets"."""
     return NOUNS.get(view.kind, "connections")
 
 
-def _closed(view: RebalanceView) -> str:
+def _describe_closed(view: RebalanceView) -> str:
     of_expected = f" of about {view.expected:,}" if view.closed < view.expected else ""
     return f"closed {view.closed:,}{of_expected}"
 
@@ -188,23 +188,25 @@ def _closed(view: RebalanceView) -> str:
 def _summary(view: RebalanceView) -> str:
     closed = view.closed
     expected = view.expected
-    noun = _noun(view)
+    noun = _connection_noun(view)
     match view.state:
         case "none":
             return "this node knows of no rebalance"
         case "planned" if expected:
-            min_time = plain_text.duration(math.ceil(expected / view.rate))
+            min_time = plain_text.format_duration(math.ceil(expected / view.rate))
             return (
                 f"would close about {expected:,} {noun} in {min_time} or more, as clients come"
                 " back to any node; nothing was closed"
             )
         case "planned" | "even" if not closed:
-            return f"counting only {noun}, the nodes are {EVEN}; nothing was closed"
+            return (
+                f"counting only {noun}, the nodes are {WITHIN_TOLERANCE_TEXT}; nothing was closed"
+            )
         case "even":
-            return f"the nodes are {EVEN}, after {closed:,} {noun} were closed"
+            return f"the nodes are {WITHIN_TOLERANCE_TEXT}, after {closed:,} {noun} were closed"
         case "running":
             kind = "an automatic" if view.automatic else "a"
-            return f"{view.leader} leads {kind} rebalance, and has {_closed(view)}"
+            return f"{view.leader} leads {kind} rebalance, and has {_describe_closed(view)}"
         case "stopped":
             return f"stopped {view.reason}, after {closed:,} {noun} were closed"
     return f"not rebalanced: {view.reason}"

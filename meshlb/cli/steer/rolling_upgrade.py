@@ -9,17 +9,17 @@ import time
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from meshlb.cli.client import AdminClient, in_path
+from meshlb.cli.client import AdminClient, quote_path_segment
 from meshlb.cli.exit_codes import IncompleteChangeError, NodeRefusedError, echo
-from meshlb.cli.queries import ask_members
+from meshlb.cli.queries import fetch_members
 from meshlb.cli.steer.own_upgrade import UPGRADE_S_MAX, upgrade_node
 from meshlb.monitoring.decoded_views import decode_each
 from meshlb.views import MemberUpgradeView, MemberView
 
-ASK_S_MAX: Final = 110.0
+REQUEST_TIMEOUT_S: Final = 110.0
 """The time-out of a request to `/v1/upgrades`; the node may wait for the checks of all members."""
 
-AWAY_S_MAX: Final = 15.0
+SILENT_S_MAX: Final = 15.0
 """How long to wait for a member that does not answer, before an upgrade begins.
 
 It may be in the middle of an upgrade that an interrupted run has started.
@@ -34,7 +34,7 @@ If the new process does not get ready, the old one resumes serving after a minut
 STEADY_S: Final = 2.0
 """How long an upgraded member must stay ready before the next one is upgraded."""
 
-OLDER_STEADY_S: Final = 6.0
+UNREPORTED_STEADY_S: Final = 6.0
 """Replaces `STEADY_S` for a member that now runs a release up to 0.4.1.
 
 Such a member does not report its state, so a crash shows only when its gossip probes fail.
@@ -67,14 +67,14 @@ class RollingUpgrade:
         """The names of the upgraded members and of those left out, for `--json`."""
         return {"upgraded": self.upgraded, "by_hand": self.by_hand}
 
-    def check_for(self, release: str) -> dict[str, list[str]]:
+    def check_downgrade(self, release: str) -> dict[str, list[str]]:
         """Check before a downgrade that `release` knows all options in use; return the JSON."""
-        members = self._ask(release=release)
-        refuse_if_any(f"not ready for meshlb {release}", _faults(members))
-        warnings = by_line({name: member.warnings for name, member in members.items()})
+        members = self._fetch_members(release=release)
+        refuse_if_any(f"not ready for meshlb {release}", _describe_faults(members))
+        warnings = group_nodes_by_line({name: member.warnings for name, member in members.items()})
         return {"checked": [*members], "warnings": [*warnings]}
 
-    def check_ready(self, names: Collection[str] | None = None) -> None:
+    def require_upgradable(self, names: Collection[str] | None = None) -> None:
         """Wait until all members are ready, and refuse if one of `names` runs in a container.
 
         None stands for all members.
@@ -84,7 +84,7 @@ class RollingUpgrade:
             (
                 f"{name}: an upgrade would end its container. Give the container the new image or"
                 " file, and replace it; see docs/containers.md"
-                for name, member in self._when_ready().items()
+                for name, member in self._wait_until_all_ready().items()
                 if member.is_container and (names is None or name in names)
             ),
         )
@@ -95,22 +95,26 @@ class RollingUpgrade:
         A member needs an upgrade if another release is installed than it runs, or if its
         configuration file has changes that a reload cannot apply.
         """
-        node = own_member(self._client)
+        node = connected_member(self._client)
         if "upgrades" not in node.features:
             # A node up to 0.4.1 cannot tell the others to upgrade, so it has to go first.
-            self._upgrade_own(node.name)
-            if "upgrades" not in own_member(self._client).features:
+            self._upgrade_connected(node.name)
+            if "upgrades" not in connected_member(self._client).features:
                 raise IncompleteChangeError(
                     f"the release at {node.name} cannot upgrade other nodes: run `meshlb upgrade`"
                     " on each of them, one after the other"
                 )
 
-        self._when_ready()
-        members = self._ask(check="true")  # Each checks its files with its installed release.
+        self._wait_until_all_ready()
+        members = self._fetch_members(
+            check="true"
+        )  # Each checks its files with its installed release.
         members = {
             name: member for name, member in members.items() if names is None or name in names
         }
-        refuse_if_any("the check failed, so these nodes keep running as they are", _faults(members))
+        refuse_if_any(
+            "the check failed, so these nodes keep running as they are", _describe_faults(members)
+        )
         to_upgrade = [
             name
             for name, member in members.items()
@@ -118,7 +122,7 @@ class RollingUpgrade:
         ]
         # If all members are containers, refuse even if none of them is due for an upgrade.
         are_all_containers = all(member.is_container for member in members.values())
-        self.check_ready(names if are_all_containers else to_upgrade)
+        self.require_upgradable(names if are_all_containers else to_upgrade)
 
         # The connected node (`is_self`) sorts last.
         for name, member in sorted(members.items(), key=lambda item: item[1].is_self):
@@ -130,11 +134,13 @@ class RollingUpgrade:
             elif name in to_upgrade:
                 goal = f"from {member.version} to {member.installed}"
                 self._print(f"{name}: upgrading {goal if changes_version else 'to apply its file'}")
-                current = self._when_ready().get(name)
+                current = self._wait_until_all_ready().get(name)
                 if current is None or current.pid != member.pid:
-                    raise self._stopped(f"{name}: something else has just upgraded or stopped it")
+                    raise self._stop_error(
+                        f"{name}: something else has just upgraded or stopped it"
+                    )
                 if member.is_self:
-                    self._upgrade_own(name)
+                    self._upgrade_connected(name)
                 else:
                     self._upgrade_other(member)
             else:
@@ -149,13 +155,13 @@ class RollingUpgrade:
             )
         self._print(f"done: upgraded {', '.join(sorted(self.upgraded)) or 'no node'}")
 
-    def _upgrade_own(self, name: str) -> None:
+    def _upgrade_connected(self, name: str) -> None:
         """Upgrade the connected node, and follow its admin API if that moves."""
         try:
             _, self._client, description = upgrade_node(self._client)
         except NodeRefusedError as error:
-            raise self._stopped(f"{name}: {error.message}") from None
-        self._done(name, description)
+            raise self._stop_error(f"{name}: {error.message}") from None
+        self._record_upgraded(name, description)
 
     def _upgrade_other(self, before: MemberUpgradeView) -> None:
         """Have the connected node upgrade another member, and wait until that is ready again.
@@ -164,31 +170,33 @@ class RollingUpgrade:
         """
         name = before.name
         old_pid = before.pid
-        self._client.send("POST", f"/v1/upgrades/{in_path(name)}", pid=str(old_pid))
+        self._client.send("POST", f"/v1/upgrades/{quote_path_segment(name)}", pid=str(old_pid))
         changed_at = started_at = time.monotonic()
         last_state = None
         while True:
-            current = self._ask().get(name) or MemberUpgradeView(name=name, not_ready="it has left")
+            current = self._fetch_members().get(name) or MemberUpgradeView(
+                name=name, not_ready="it has left"
+            )
             state = (current.pid, current.not_ready)
             if state != last_state:
                 changed_at = time.monotonic()
             last_state = state
             # Without a pid, a ready member runs a release that does not report one.
-            steady_s = STEADY_S if current.pid else OLDER_STEADY_S
+            steady_s = STEADY_S if current.pid else UNREPORTED_STEADY_S
             if not current.not_ready and time.monotonic() >= changed_at + steady_s:
                 break
             is_lost = not current.pid and time.monotonic() > changed_at + DEAD_S_MAX
             if is_lost or time.monotonic() > started_at + 2 * UPGRADE_S_MAX:
                 reason = current.not_ready or "it keeps restarting"
-                raise self._stopped(f"{name}: has not come back, as {reason}; see its log")
+                raise self._stop_error(f"{name}: has not come back, as {reason}; see its log")
             time.sleep(POLL_S)
         if current.pid == old_pid:  # The old process has resumed.
             faults = [f"{name}: {fault}" for fault in current.faults]
-            raise self._stopped(f"{name}: not upgraded, and serves as before", *faults)
+            raise self._stop_error(f"{name}: not upgraded, and serves as before", *faults)
         process = f"process {current.pid}, " if current.pid else ""
-        self._done(name, f"{process}meshlb {current.version or before.installed}")
+        self._record_upgraded(name, f"{process}meshlb {current.version or before.installed}")
 
-    def _when_ready(self) -> Members:
+    def _wait_until_all_ready(self) -> Members:
         """Wait until all members are ready, and return them.
 
         The other members have to stand in for the one that is being upgraded.
@@ -196,7 +204,7 @@ class RollingUpgrade:
         started_at = time.monotonic()
         printed = set[str]()
         while True:
-            members = self._ask()
+            members = self._fetch_members()
             unready = [
                 member for member in members.values() if member.not_ready or not member.version
             ]
@@ -207,9 +215,9 @@ class RollingUpgrade:
             ]
             # A member that answers may be starting a new process, which takes longer.
             do_all_answer = all(member.pid for member in unready)
-            timeout_s = UPGRADE_S_MAX if do_all_answer else AWAY_S_MAX
+            timeout_s = UPGRADE_S_MAX if do_all_answer else SILENT_S_MAX
             if time.monotonic() > started_at + timeout_s:
-                raise self._stopped(
+                raise self._stop_error(
                     *reasons,
                     "all members must be ready. Start or `meshlb forget` a missing one; or do"
                     " without it, by `meshlb push --for-upgrade` and `meshlb upgrade` on each node",
@@ -219,15 +227,15 @@ class RollingUpgrade:
                 printed.add(reason)
             time.sleep(POLL_S)
 
-    def _ask(self, **query: str) -> Members:
-        answer = self._client.send("GET", "/v1/upgrades", timeout_s=ASK_S_MAX, **query)
+    def _fetch_members(self, **query: str) -> Members:
+        answer = self._client.send("GET", "/v1/upgrades", timeout_s=REQUEST_TIMEOUT_S, **query)
         return {each.name: each for each in decode_each(MemberUpgradeView, answer["upgrades"])}
 
-    def _done(self, name: str, process: str) -> None:
+    def _record_upgraded(self, name: str, process: str) -> None:
         self.upgraded.append(name)
         self._print(f"{name}: upgraded: {process}")
 
-    def _stopped(self, *reasons: str) -> NodeRefusedError:
+    def _stop_error(self, *reasons: str) -> NodeRefusedError:
         """Return an error with `reasons`, what was upgraded so far, and how to continue."""
         done = ", ".join(self.upgraded) or "no node"
         advice = f"stopped after upgrading {done}; to continue, run this command again"
@@ -237,22 +245,25 @@ class RollingUpgrade:
         echo(line, err=self._as_json)
 
 
-def own_member(client: AdminClient) -> MemberView:
+def connected_member(client: AdminClient) -> MemberView:
     """Return the item of `/v1/members` for the node that `client` is connected to."""
-    return next(member for member in ask_members(client) if member.is_self)
+    return next(member for member in fetch_members(client) if member.is_self)
 
 
-def _faults(members: Members) -> list[str]:
+def _describe_faults(members: Members) -> list[str]:
     """Return each fault of a check once, with the members that have it."""
     faults_by_member = {
         name: member.faults if member.pid else [f"not checked, as {member.not_ready}"]
         for name, member in members.items()
         if not member.is_older
     }
-    return [f"{', '.join(names)}: {fault}" for fault, names in by_line(faults_by_member).items()]
+    return [
+        f"{', '.join(names)}: {fault}"
+        for fault, names in group_nodes_by_line(faults_by_member).items()
+    ]
 
 
-def by_line(lines_by_node: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
+def group_nodes_by_line(lines_by_node: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
     """Invert a mapping from nodes to lines of text, so that each line is printed only once."""
     nodes_by_line: dict[str, list[str]] = {}
     for name, node_lines in lines_by_node.items():

@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 import click
 
 from meshlb.cli import console, plain_text
-from meshlb.cli.client import AdminClient, in_path, show_json
+from meshlb.cli.client import AdminClient, quote_path_segment, show_json
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.cli.inspect import split_wording
 from meshlb.cli.options import admin_options
@@ -45,13 +45,13 @@ def split(
     """
     if moves_sessions and (reset or not words):
         raise CommandUsageError("--move needs weights, such as `stable=100 canary=0`")
-    weights = {} if reset else _weights_in(words)
-    splits = decode_each(SplitView, client.ask("/v1/splits")["splits"])
+    weights = {} if reset else _parse_weights(words)
+    splits = decode_each(SplitView, client.get("/v1/splits")["splits"])
     if reset:
-        answer = client.send("DELETE", _path(_to_reset(splits, words)))
+        answer = client.send("DELETE", _path(_split_to_reset(splits, words)))
     elif weights:
         body = {"weights": weights, "move": moves_sessions}
-        answer = client.send("PUT", _path(_to_change(splits, weights)), body=body)
+        answer = client.send("PUT", _path(_split_to_change(splits, weights)), body=body)
     else:
         if as_json:
             show_json({"splits": [split.json for split in splits]})
@@ -63,11 +63,13 @@ def split(
         return
     if changed := decode_each(SplitView, answer["splits"]):
         _show(changed)
-    unacknowledged = plain_text.unacknowledged(answer)
-    plain_text.line(f"split {answer['split']}: {'reset' if reset else 'changed'}{unacknowledged}")
+    unacknowledged = plain_text.unacknowledged_suffix(answer)
+    plain_text.print_line(
+        f"split {answer['split']}: {'reset' if reset else 'changed'}{unacknowledged}"
+    )
 
 
-def _weights_in(words: Sequence[str]) -> dict[str, int]:
+def _parse_weights(words: Sequence[str]) -> dict[str, int]:
     """Parse arguments of the form POOL=WEIGHT."""
     weights: dict[str, int] = {}
     for word in words:
@@ -86,7 +88,7 @@ def _weights_in(words: Sequence[str]) -> dict[str, int]:
     return weights
 
 
-def _to_change(splits: Sequence[SplitView], pools: Collection[str]) -> SplitView:
+def _split_to_change(splits: Sequence[SplitView], pools: Collection[str]) -> SplitView:
     """Return the split between exactly these pools: a weight means nothing without the others."""
     # A split without routes is no longer configured; only an operator's override of it is left.
     in_use = [split for split in splits if split.routes]
@@ -102,7 +104,7 @@ def _to_change(splits: Sequence[SplitView], pools: Collection[str]) -> SplitView
     )
 
 
-def _to_reset(splits: Sequence[SplitView], words: Sequence[str]) -> SplitView:
+def _split_to_reset(splits: Sequence[SplitView], words: Sequence[str]) -> SplitView:
     """Return the one split that `words` can mean: its name, or some of its pools."""
     if any("=" in word for word in words):
         raise CommandUsageError("--reset takes the names of pools, without weights")
@@ -122,7 +124,7 @@ def _pools_of(split: SplitView) -> set[str]:
 
 
 def _path(split: SplitView) -> str:
-    return f"/v1/splits/{in_path(split.name)}"
+    return f"/v1/splits/{quote_path_segment(split.name)}"
 
 
 def _show(splits: Sequence[SplitView]) -> None:
@@ -130,9 +132,9 @@ def _show(splits: Sequence[SplitView]) -> None:
     for split in splits:
         # A split without routes is no longer configured; only its override is left.
         if not split.routes:
-            plain_text.line(f"split {split.name}: {split_wording.summary(split)}")
+            plain_text.print_line(f"split {split.name}: {split_wording.summary(split)}")
             continue
-        title = legible(f"split {split.name}, at {_routes(split.routes)}")
+        title = legible(f"split {split.name}, at {_describe_routes(split.routes)}")
         # "#" marks a column of numbers, and "~" one whose text may wrap.
         columns = ("pool", "#new sessions here", "#weight", "#in file", "#pins in cluster", "~")
         table = console.TextTable(*columns, title=title)
@@ -142,14 +144,14 @@ def _show(splits: Sequence[SplitView]) -> None:
             table.add_row(legible(pool.name), *cells, split_wording.remark(pool))
         console.show(table)
         if override := split.override:
-            plain_text.line(
-                f"set at {override.by}, {plain_text.moment(override.at)}; --reset undoes that"
+            plain_text.print_line(
+                f"set at {override.by}, {plain_text.format_time(override.at)}; --reset undoes that"
             )
     if not splits:
-        plain_text.line("no route of this node has `split`")
+        plain_text.print_line("no route of this node has `split`")
 
 
-def _routes(routes: Sequence[str]) -> str:
+def _describe_routes(routes: Sequence[str]) -> str:
     unnamed_count = len(routes) - ROUTES_NAMED_MAX
     return ", ".join(routes[:ROUTES_NAMED_MAX]) + (
         f" and {unnamed_count:,} more routes" if unnamed_count > 0 else ""

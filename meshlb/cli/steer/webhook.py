@@ -31,4 +31,6 @@ def send_test(client: AdminClient, as_json: bool) -> None:
     if as_json:
         show_json(answer)
     else:
-        plain_text.line(f"the receiver has accepted a test message from node {answer['node']}")
+        plain_text.print_line(
+            f"the receiver has accepted a test message from node {answer['node']}"
+        )

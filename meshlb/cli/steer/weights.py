@@ -5,9 +5,9 @@ import click
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, backend_path, show_json
 from meshlb.cli.exit_codes import CommandUsageError
-from meshlb.cli.identifiers import the_backend
+from meshlb.cli.identifiers import resolve_backend
 from meshlb.cli.options import admin_options, pool_option
-from meshlb.cli.steer.backend_states import warn_if_closed
+from meshlb.cli.steer.backend_states import warn_if_no_backend_accepts
 from meshlb.model import WEIGHT_MAX
 from meshlb.text.digits import whole_number
 
@@ -34,22 +34,22 @@ def weight(
     has_weight = given is not None
     if is_reset == has_weight:  # Both, or neither.
         raise CommandUsageError("give either a WEIGHT or --reset")
-    body = None if given is None else {"weight": _weight_in(given)}
-    pool, backend = the_backend(client, pool, backend)
+    body = None if given is None else {"weight": _parse_weight(given)}
+    pool, backend = resolve_backend(client, pool, backend)
     path = f"{backend_path(pool, backend)}/weight"
     answer = client.send("DELETE" if is_reset else "PUT", path, body=body)
     if as_json:
         show_json(answer)
         return
     source = "as configured" if is_reset else f"configured: {answer['configured_weight']}"
-    unacknowledged = plain_text.unacknowledged(answer)
-    plain_text.line(
+    unacknowledged = plain_text.unacknowledged_suffix(answer)
+    plain_text.print_line(
         f"{backend} of pool {pool}: weight {answer['weight']} ({source}){unacknowledged}"
     )
-    warn_if_closed(client, pool)
+    warn_if_no_backend_accepts(client, pool)
 
 
-def _weight_in(text: str) -> int:
+def _parse_weight(text: str) -> int:
     number = whole_number(text, at_most=WEIGHT_MAX)
     if number is None:
         raise CommandUsageError(

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.reports import Reports, Until
-from meshlb.core.addresses.dns_answers import NodeAddresses, NodeStanding, ObservedNode
+from meshlb.core.addresses.dns_answers import NodeAddresses, NodeStanding, Reachability
 from meshlb.core.membership.members import Member
 from meshlb.model import MemberState, NodeName
 from meshlb.net import alarms
@@ -36,44 +36,44 @@ class MemberAddresses(NamedTuple):
     addresses: tuple[str, ...]
 
 
-CLIENT_ADDRESSES: Final = Topic("client-addresses", MemberAddresses, in_lockdown=True)
+CLIENT_ADDRESSES_TOPIC: Final = Topic("client-addresses", MemberAddresses, in_lockdown=True)
 
 
 class ClientAddresses:
     """Exchanges client addresses between nodes that have a `[dns]` table."""
 
-    def __init__(self, mesh: Mesh, here: Callable[[], MemberAddresses]) -> None:
-        """Listen to the other members in `mesh`; `here` returns this member's own state."""
+    def __init__(self, mesh: Mesh, own_state: Callable[[], MemberAddresses]) -> None:
+        """Listen to the other members in `mesh`; `own_state` returns this member's own state."""
         self._mesh = mesh
-        self._here = here
-        self._told = MemberAddresses(NodeStanding.CLOSED, ())
+        self._own_state = own_state
+        self._sent_state = MemberAddresses(NodeStanding.CLOSED, ())
         """This member's state as it was last broadcast."""
-        self._known = Reports[MemberAddresses](
+        self._peer_reports = Reports[MemberAddresses](
             mesh,
-            CLIENT_ADDRESSES,
+            CLIENT_ADDRESSES_TOPIC,
             self._receive,
             Until.DISCONNECTED,
             # Keep the report of a disconnected member; `_tick` drops it when the member is
             # forgotten.
             grace_s=math.inf,
-            greet=self._post,
+            on_reconnected=self._post,
         )
 
     def _receive(self, sender: NodeName, report: MemberAddresses) -> None:
         if len(report.addresses) > ADDRESSES_MAX or not all(map(is_ip, report.addresses)):
             raise ValueError("the list of addresses for clients is malformed or too long")
-        self._known.keep(sender, report)
+        self._peer_reports.store(sender, report)
 
     def _post(self, peer: NodeName | None = None) -> None:
         """Send this member's state to `peer`, or to all members."""
-        report = self._told._replace(addresses=self._told.addresses[:ADDRESSES_MAX])
-        self._mesh.best_effort.post(CLIENT_ADDRESSES, report, to=peer)
+        report = self._sent_state._replace(addresses=self._sent_state.addresses[:ADDRESSES_MAX])
+        self._mesh.best_effort.post(CLIENT_ADDRESSES_TOPIC, report, to=peer)
 
     def announce(self) -> None:
         """Send this member's state to all others if it has changed."""
-        report = self._here()
-        if report != self._told:
-            self._told = report
+        report = self._own_state()
+        if report != self._sent_state:
+            self._sent_state = report
             self._post()
 
     async def run(self) -> None:
@@ -84,22 +84,24 @@ class ClientAddresses:
         """Broadcast any change, forget former members, and return the seconds to the next call."""
         self.announce()
         member_names = {member.name for member in self._mesh.members()}
-        self._known.forget(*self._known.latest().keys() - member_names)
+        self._peer_reports.forget(*self._peer_reports.latest().keys() - member_names)
         return POLL_S
 
-    def places(self) -> Iterator[NodeAddresses]:
+    def all_nodes(self) -> Iterator[NodeAddresses]:
         """Yield the client addresses and the state of this member, and then of each other one."""
-        standing, addresses = self._here()
-        yield NodeAddresses(addresses, standing, ObservedNode.WELL)
-        reports = self._known.latest()
+        standing, addresses = self._own_state()
+        yield NodeAddresses(addresses, standing, Reachability.REACHABLE)
+        reports = self._peer_reports.latest()
         for member in self._mesh.members()[1:]:
             if member.name in reports and member.state is not MemberState.LEFT:
                 standing, addresses = reports[member.name]
-                yield NodeAddresses(addresses, standing, self._sight_of(member))
+                yield NodeAddresses(addresses, standing, self._observed_state_of(member))
 
-    def _sight_of(self, member: Member) -> ObservedNode:
+    def _observed_state_of(self, member: Member) -> Reachability:
         """Return how `member` looks from here: dead, doubtful (suspect or disconnected) or well."""
         if not member.is_live:
-            return ObservedNode.LOST
-        is_well = member.state is MemberState.ALIVE and not self._known.has_ended(member.name)
-        return ObservedNode.WELL if is_well else ObservedNode.DOUBTFUL
+            return Reachability.DEAD
+        is_well = member.state is MemberState.ALIVE and not self._peer_reports.has_expired(
+            member.name
+        )
+        return Reachability.REACHABLE if is_well else Reachability.SUSPECT

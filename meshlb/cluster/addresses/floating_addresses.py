@@ -38,9 +38,17 @@ from meshlb.cluster.addresses.permanent_addresses import PermanentAddresses
 from meshlb.cluster.addresses.site_reports import SiteReports
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.values.kinds import IpInterface
-from meshlb.core.addresses.holder import KERNEL_S, SEEK_S, VALID_S, Acquired, Holder, Holding, Step
+from meshlb.core.addresses.holder import (
+    ACQUIRE_EVERY_S,
+    ADDRESS_LIFETIME_S,
+    KERNEL_REMOVAL_S,
+    Acquired,
+    Holder,
+    Holding,
+    Step,
+)
 from meshlb.core.addresses.leases import LEASE_S, AddressLeases, LeaseRequest, read_snapshot
-from meshlb.core.addresses.network_vote import VOTERS
+from meshlb.core.addresses.network_vote import TWO_VOTERS
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.fitness.checks import Duty
 from meshlb.core.majorities import majority_of
@@ -51,7 +59,7 @@ from meshlb.net.addresses.interfaces import (
     Interfaces,
     interfaces_for,
     networks_of,
-    removal,
+    removal_request,
 )
 from meshlb.net.addresses.neighbours import Neighbours
 from meshlb.net.containment import Contained, keep_running, run_once
@@ -72,18 +80,18 @@ class LeaseReply(NamedTuple):
     """The addresses that the voter leases to the sender of the request."""
 
 
-ADDRESSES: Final = Topic("addresses", LeaseRequest, in_lockdown=True)
-LEASED: Final = Topic("addresses-leased", LeaseReply, in_lockdown=True)
-TAKEN: Final = Topic("addresses-taken", dict[str, tuple[float, str]], in_lockdown=True)
+LEASE_REQUEST_TOPIC: Final = Topic("addresses", LeaseRequest, in_lockdown=True)
+LEASE_REPLY_TOPIC: Final = Topic("addresses-leased", LeaseReply, in_lockdown=True)
+ACQUIRED_TOPIC: Final = Topic("addresses-taken", dict[str, tuple[float, str]], in_lockdown=True)
 """The topic on which a member maps each address that it holds to (seconds since it acquired the
 address, reason).
 """
 
-HISTORY_EVERY_S: Final = 10.0
+REPORT_ACQUIRED_EVERY_S: Final = 10.0
 """How often a member repeats since when it has held its addresses, as other members may have
 started meanwhile. Changes are sent at once."""
 
-LOOK_AROUND_EVERY_S: Final = 10.0
+SURVEY_NEIGHBOURS_EVERY_S: Final = 10.0
 """How often this member records which neighbours answer probes in normal times. It needs to know
 that later, if the network has to vote in place of a silent member.
 """
@@ -100,28 +108,28 @@ move to other members.
 INTERFACES_POLL_S: Final = 2.0
 """How often this member checks the networks of its interfaces."""
 
-REFUSED_S: Final = 10.0
+ERROR_BACKOFF_S: Final = 10.0
 """How long this member leaves its addresses to others after the kernel has refused to add one,
 because the interface may be down.
 """
 
-ANNOUNCED_AFTER_S: Final = (0.0, 0.2, 1.0, 3.0, 8.0, 20.0)
+ANNOUNCE_AFTER_S: Final = (0.0, 0.2, 1.0, 3.0, 8.0, 20.0)
 """The times after acquiring an address at which it is announced by gratuitous ARP or NDP. There are
 several, because announcements get lost, and switches learn late.
 """
 
-ALONE_ANNOUNCED_S: Final = 1.0
+ANNOUNCE_ALONE_EVERY_S: Final = 1.0
 """How often the series of announcements restarts while the other one of two voters is silent."""
 
-NAMED_MAX: Final = 1_024
+REQUEST_ADDRESSES_MAX: Final = 1_024
 """The most addresses in each list of a lease request; a longer list is malformed."""
 
-_PART: Final = "floating addresses"
+_COMPONENT: Final = "floating addresses"
 """The name of this component in bug reports."""
 
-_AWAY: Final = "this node is drained or leaving"
+_DRAINED_REASON: Final = "this node is drained or leaving"
 
-_draw = partial(random.SystemRandom().randint, 0)
+_random_up_to = partial(random.SystemRandom().randint, 0)
 """Returns a random integer from 0 to its argument, inclusive."""
 
 _log = structlog.get_logger("meshlb.addresses")
@@ -141,12 +149,12 @@ class AddressClients(Protocol):
         """Wait a limited time for long requests at `hosts` to end; clients notice nothing."""
 
     def drained(self, hosts: Collection[str]) -> AbstractAsyncContextManager[None]:
-        """Do as `newcomers_waiting`, but first give connected clients a few seconds to leave."""
+        """Do as `delaying_new_connections`, but first give connected clients a few seconds to leave."""
 
-    def newcomers_waiting(self, hosts: Collection[str]) -> AbstractContextManager[None]:
+    def delaying_new_connections(self, hosts: Collection[str]) -> AbstractContextManager[None]:
         """Return a context in which new connections to `hosts` wait."""
 
-    async def cut(self, hosts: Collection[str]) -> None:
+    async def disconnect(self, hosts: Collection[str]) -> None:
         """End the connections to `hosts`, and wait briefly until their clients know that."""
 
     async def close_stranded(self, hosts: Collection[str]) -> None:
@@ -157,28 +165,32 @@ class AddressCleanup:
     """Removes this process's addresses if it is killed, and saves its leases for the next one.
 
     Attributes:
-        found: the packed snapshot of the leases that the previous process had granted; empty if
-            there is none.
+        previous_leases: the packed snapshot of the leases that the previous process had granted;
+            empty if there is none.
     """
 
     def __init__(self, mesh: Mesh, folder: Path) -> None:
         """Read the previous process's leases from `folder`; no clean-up is prepared yet."""
         self._mesh = mesh
         self._file = HandoffFile(folder / LEASES_FILE)
-        self.found = self._file.found
-        self._last_will = CrashCleanup(self._file.fd)
-        self._is_told = False
+        self.previous_leases = self._file.inherited
+        self._crash_cleanup = CrashCleanup(self._file.fd)
+        self._has_warned = False
 
-    def write(
-        self, held: Sequence[tuple[IpInterface, int]], farewell: LeaseRequest, left: bytes
+    def prepare(
+        self,
+        held: Sequence[tuple[IpInterface, int]],
+        release_request: LeaseRequest,
+        lease_snapshot: bytes,
     ) -> None:
         """Prepare the clean-up for the case that this process is killed.
 
         Args:
             held: the addresses to remove, each with the index of its interface.
-            farewell: the request that releases the leases. It is sent to all members, but only
-                after the addresses are removed.
-            left: a snapshot of the leases that this voter has granted, for the next process.
+            release_request: the request that releases the leases. It is sent to all members, but
+                only after the addresses are removed.
+            lease_snapshot: a snapshot of the leases that this voter has granted, for the next
+                process.
         """
         peer_addresses = [
             member.address for member in self._mesh.members()[1:]
@@ -186,14 +198,17 @@ class AddressCleanup:
         destinations = [
             (int(family_of(peer.host)), (peer.host, peer.port)) for peer in peer_addresses
         ]
-        removals = [removal(address, index) for address, index in held]
+        removals = [removal_request(address, index) for address, index in held]
         try:
-            self._last_will.write(
-                removals, self._mesh.sealed(ADDRESSES, farewell), destinations, left
+            self._crash_cleanup.write(
+                removals,
+                self._mesh.seal_datagram(LEASE_REQUEST_TOPIC, release_request),
+                destinations,
+                lease_snapshot,
             )
         except OSError as error:
-            if not self._is_told:
-                self._is_told = True
+            if not self._has_warned:
+                self._has_warned = True
                 _log.warning(
                     "cannot set up crash clean-up: floating addresses will move more slowly if"
                     " this node is killed",
@@ -202,11 +217,11 @@ class AddressCleanup:
 
     def revoke(self) -> None:
         """Cancel the clean-up."""
-        self._last_will.revoke()
+        self._crash_cleanup.revoke()
 
-    def leave(self, lease_snapshot: bytes) -> None:
+    def save_leases(self, lease_snapshot: bytes) -> None:
         """Save the snapshot of granted leases for the next process, as this one ends normally."""
-        self._file.leave(lease_snapshot)
+        self._file.write_and_close(lease_snapshot)
 
 
 class FloatingAddresses:
@@ -214,8 +229,8 @@ class FloatingAddresses:
 
     Attributes:
         addresses: the configured floating addresses, by their IP address as text.
-        lacks: why this process may not hold addresses; empty if it may.
-        taken: how often this member has taken over an address.
+        blocker: why this process may not hold addresses; empty if it may.
+        takeover_count: how often this member has taken over an address.
         networks: this machine's own address on each network that has floating addresses.
         on_taken: called with each address that this member takes over.
     """
@@ -230,11 +245,11 @@ class FloatingAddresses:
         netns: int,
         interfaces: Interfaces,
         neighbours: Neighbours,
-        lacks: str,
+        blocker: str,
         voters: Callable[[], VotersList],
         may_serve: Callable[[], bool],
         clients: AddressClients,
-        will: AddressCleanup,
+        cleanup: AddressCleanup,
         sites: SiteReports,
         permanent: PermanentAddresses,
     ) -> None:
@@ -244,10 +259,10 @@ class FloatingAddresses:
             addresses: the floating addresses in the configuration.
             netns: identifies this kernel and network namespace; see `core.addresses.leases`.
             neighbours: sends ARP and NDP packets on these interfaces.
-            lacks: why this process may not hold addresses; empty if it may.
+            blocker: why this process may not hold addresses; empty if it may.
             voters: returns the voters, as far as this member knows.
             may_serve: returns whether this node serves clients that connect to it.
-            will: removes the addresses if this process is killed.
+            cleanup: removes the addresses if this process is killed.
             sites: knows which members are on the network of each address.
             permanent: knows which of the addresses belong to a machine, and must not move.
         """
@@ -259,76 +274,82 @@ class FloatingAddresses:
         self._probes = NeighbourProbes(
             interfaces, neighbours, [str(address.ip) for address in addresses]
         )
-        self._looked_around_at = -LOOK_AROUND_EVERY_S
-        self._others = tuple[str, ...]()
+        self._neighbours_surveyed_at = -SURVEY_NEIGHBOURS_EVERY_S
+        self._peer_ips = tuple[str, ...]()
         """The latest known IP addresses of the other voter, or of the site's other members."""
-        self.lacks = lacks
+        self.blocker = blocker
         self._voters = voters
         self._may_serve = may_serve
         self._clients = clients
-        self._will = will
+        self._cleanup = cleanup
         self._permanent = permanent
         self.addresses = {str(address.ip): address for address in addresses}
         self._ahead_s = time.monotonic() - trio.current_time()
         """How far the machine's monotonic clock is ahead of trio's."""
-        self._lender = AddressLeases(netns, read_snapshot(will.found), now=self._now())
+        self._granted_leases = AddressLeases(
+            netns, read_snapshot(cleanup.previous_leases), now=self._now()
+        )
         """The leases that this member grants as a voter."""
-        self._request: LeaseRequest | None = None
+        self._last_request: LeaseRequest | None = None
         """The latest request of this member; None while no clean-up is prepared."""
         self._interface_indices: dict[str, int] = {}
         """Maps each floating address to the index of the interface in whose network it lies."""
-        self._interfaces_at = -INTERFACES_POLL_S
+        self._interfaces_read_at = -INTERFACES_POLL_S
         """When the interfaces were last read."""
-        self._saved_grants = self._lender.granted
+        self._saved_grants = self._granted_leases.granted_count
         """How many leases had been granted when their snapshot was last saved."""
         self._fails_since = math.inf
         """Since when renewals have been raising unexpected errors; infinity if they work."""
-        self._refusal = ""
+        self._last_error = ""
         """The kernel's latest error when interfaces were read or changed."""
-        self._refused_until = 0.0
+        self._backoff_until = 0.0
         """Until when this member holds no addresses because of that error."""
-        self._given = self._find_interfaces(self._now())
+        self._installed_on = self._find_interfaces(self._now())
         """The index of the interface that has each address now, as far as this process knows."""
-        self._holder = Holder(mesh.name, netns, _draw, present=self._given, now=self._now())
+        self._holder = Holder(
+            mesh.name, netns, _random_up_to, present=self._installed_on, now=self._now()
+        )
         """Decides which addresses this member holds; they are the keys of its `history`."""
-        self._told = dict[str, Acquired]()
-        """What this member last reported on the topic `TAKEN`."""
-        self._told_at = 0.0
-        self._announcing: dict[str, tuple[float, int]] = {}
+        self._reported_history = dict[str, Acquired]()
+        """What this member last reported on the topic `ACQUIRED_TOPIC`."""
+        self._history_reported_at = 0.0
+        self._announcements: dict[str, tuple[float, int]] = {}
         """For each address held, when its series of announcements began, and how many were sent."""
-        self.taken = 0
-        self._is_resting = False
+        self.takeover_count = 0
+        self._has_stopped_renewing = False
         """Whether this process has stopped renewing, and leaves the addresses to the next one."""
         self._is_away = False
-        self._released: dict[str, str] = {}
+        self._release_reasons: dict[str, str] = {}
         """Why this member last released each address, if that was its own decision."""
-        self._used = set[str]()
+        self._in_use = set[str]()
         """The addresses at which this node may have connections."""
-        self._prepare_moves()
-        self._join(mesh)
+        self._init_move_state()
+        self._subscribe(mesh)
 
-    def _prepare_moves(self) -> None:
+    def _init_move_state(self) -> None:
         """Create the state for addresses that pass to another member or process."""
-        self._moving = trio.Lock()
-        self._due: tuple[str, ...] = ()
+        self._move_lock = trio.Lock()
+        self._due_to_move: tuple[str, ...] = ()
         """The addresses that should move to another member, as of the last step."""
-        self._long_wait = trio.CancelScope()
+        self._long_requests_scope = trio.CancelScope()
         """The scope in which a move waits for long requests; an upgrade cancels it."""
-        self._is_free = trio.Event()
+        self._step_now = trio.Event()
         """Set to run the next step at once, for instance as another member has released an address.
         """
         self._inherited = frozenset[str]()
         """The addresses inherited from the previous process; empty once this process serves."""
-        self._is_handing_over = False
-        """Whether the next process is about to take over; see `prepare_rest`."""
+        self._is_upgrading = False
+        """Whether the next process is about to take over; see `prepare_upgrade`."""
 
-    def _join(self, mesh: Mesh) -> None:
+    def _subscribe(self, mesh: Mesh) -> None:
         """Register for the address topics, and offer to take over a sick member's addresses."""
-        mesh.broadcasts.handle(ADDRESSES, self.receive_request)
-        mesh.broadcasts.handle(LEASED, self.receive_answer)
-        mesh.broadcasts.handle(TAKEN, self._receive_history)
-        mesh.best_effort.watch(opened=self._ask_new_peer)
-        mesh.fitness.offer(Duty.ADDRESS, lambda: bool(self._able(may_serve=self._may_serve())))
+        mesh.broadcasts.handle(LEASE_REQUEST_TOPIC, self.receive_request)
+        mesh.broadcasts.handle(LEASE_REPLY_TOPIC, self.receive_answer)
+        mesh.broadcasts.handle(ACQUIRED_TOPIC, self._receive_history)
+        mesh.best_effort.watch(opened=self._on_peer_connected)
+        mesh.fitness.offer(
+            Duty.ADDRESS, lambda: bool(self._holdable_addresses(may_serve=self._may_serve()))
+        )
 
     def _now(self) -> float:
         """Return the machine's monotonic time, because trio's clock differs between processes."""
@@ -346,19 +367,19 @@ class FloatingAddresses:
     def holdings(self) -> dict[str, Holding | None]:
         """Return the holder of each configured address, and since when and why it holds it."""
         holdings = self._holder.holders(self._now())
-        permanent = self.permanent_at()
+        permanent = self.permanent_owners()
         return {
             address: None if address in permanent else holdings.get(address)
             for address in self.addresses
         }
 
-    def permanent_at(self) -> dict[str, NodeName]:
+    def permanent_owners(self) -> dict[str, NodeName]:
         """Map each address that must not move to the member whose machine has it permanently."""
         return self._permanent.owners()
 
-    def able(self, address: str) -> list[NodeName]:
+    def peers_able_to_hold(self, address: str) -> list[NodeName]:
         """Return the other members that could hold an address."""
-        return self._holder.able(address, self._now())
+        return self._holder.peers_able_to_hold(address, self._now())
 
     def held_for_s(self) -> dict[str, float]:
         """Return for how long each address has had its present holder; 0 if it has none."""
@@ -368,21 +389,21 @@ class FloatingAddresses:
             for address, holding in self.holdings().items()
         }
 
-    def why_not(self, address: str) -> str:
+    def why_cannot_hold(self, address: str) -> str:
         """Return why this member cannot hold an address; empty if it can."""
-        if owner := self.permanent_at().get(address):
+        if owner := self.permanent_owners().get(address):
             return f"{address} is the permanent address of {owner}"
-        if self.lacks:
-            return self.lacks
-        if self._now() < self._refused_until:
-            return self._refusal
+        if self.blocker:
+            return self.blocker
+        if self._now() < self._backoff_until:
+            return self._last_error
         if address not in self._interface_indices:
             return f"no interface of this machine has a network with {address}"
         has_holder = address in self._holder.holders(self._now())
         # If nobody holds the address, the network probes may explain why this member does not.
         return "" if has_holder else self._warnings.reasons.get(address, "")
 
-    def holds_in_minority(self) -> bool:
+    def may_hold_in_minority(self) -> bool:
         """Return whether this member may hold an address although it is not in the majority."""
         site = self._sites.site
         # A cut-off site may keep its addresses. This member needs no other lease for an address
@@ -390,21 +411,21 @@ class FloatingAddresses:
         needs_no_other_lease = site.may_keep and frozenset() in site.rivals.values()
         return self._may_serve() and (needs_no_other_lease or self._mesh.membership.has_majority)
 
-    def is_held_unheard(self, address: str) -> bool:
+    def is_held_by_silent_member(self, address: str) -> bool:
         """Return whether `address` is presumably held by a member that is alive but silent.
 
         A member is silent if its lease requests do not arrive here. It must be the holder if this
         member could hold the address and reaches a majority, yet gets no lease. That is also
         assumed if only silent members are on the address's network.
         """
-        if address in self.permanent_at():
+        if address in self.permanent_owners():
             return False
 
         alive = [member for member in self._mesh.members()[1:] if member.state is MemberState.ALIVE]
-        silent = self._holder.unheard(
+        silent = self._holder.silent_members(
             (member.name for member in alive if not member.is_witness), self._now()
         )
-        on_its_network = self._sites.sites.near(address).intersection(
+        on_its_network = self._sites.sites.members_on_network(address).intersection(
             member.name for member in alive
         )
         if on_its_network and on_its_network <= silent and address not in self._interface_indices:
@@ -415,10 +436,14 @@ class FloatingAddresses:
         votes = len(responsive & {*voters.names})
         reaches_majority = voters.may_lease and votes >= majority_of(len(voters.names))
         return (
-            bool(silent) and reaches_majority and address in self._able(may_serve=self._may_serve())
+            bool(silent)
+            and reaches_majority
+            and address in self._holdable_addresses(may_serve=self._may_serve())
         )
 
-    def others_at(self, own: InterfaceAddress, *, only_gateway: bool = False) -> list[str]:
+    def gateways_or_neighbours(
+        self, own: InterfaceAddress, *, only_gateway: bool = False
+    ) -> list[str]:
         """Return the gateways in the network of this machine's address `own`.
 
         If there are none, return the neighbours seen there instead, unless `only_gateway` is set.
@@ -427,22 +452,25 @@ class FloatingAddresses:
         index = own.interface
         network = own.address.network
         with contextlib.suppress(OSError):
-            neighbour_ips = *self._neighbours.heard(index), *self._interfaces.neighbours(index)
+            neighbour_ips = (
+                *self._neighbours.recent_senders(index),
+                *self._interfaces.neighbours(index),
+            )
             for ips in (self._interfaces.gateways(index), () if only_gateway else neighbour_ips):
                 other_ips = (ip for ip in ips if ip not in (*self.addresses, str(own.address.ip)))
                 if found := [ip for ip in other_ips if ip_address(ip) in network]:
                     return found
         return []
 
-    def kept(self) -> dict[str, tuple[float, str]]:
+    def held_history(self) -> dict[str, tuple[float, str]]:
         """Return since when and why this member holds each address, for its next process."""
         return {**self._holder.history}
 
-    def used(self) -> list[str]:
+    def addresses_in_use(self) -> list[str]:
         """Return the addresses at which this node may have connections, held or not."""
-        return sorted(self._used)
+        return sorted(self._in_use)
 
-    def recall(
+    def restore(
         self,
         held_history: Mapping[str, tuple[float, str]],
         addresses_in_use: Iterable[str] = (),
@@ -451,65 +479,73 @@ class FloatingAddresses:
     ) -> None:
         """Restore the state that the previous process had when it handed over in an upgrade."""
         self._is_away = is_away
-        self._used.update(held_history, addresses_in_use)
+        self._in_use.update(held_history, addresses_in_use)
         self._inherited = frozenset(held_history)
-        self._holder.recall(
+        self._holder.restore_history(
             {address: Acquired(*since_and_why) for address, since_and_why in held_history.items()}
         )
 
-    def _announce_history(self) -> None:
+    def _report_history(self) -> None:
         """Send since when and why this member holds its addresses, if others may not know."""
         now = self._now()
         history = dict(self._holder.history)
-        if history != self._told or (history and now >= self._told_at + HISTORY_EVERY_S):
-            self._told = history
-            self._told_at = now
+        if history != self._reported_history or (
+            history and now >= self._history_reported_at + REPORT_ACQUIRED_EVERY_S
+        ):
+            self._reported_history = history
+            self._history_reported_at = now
             # Send ages rather than times, because the members' clocks are unrelated.
             ages = {
                 address: (now - acquired.since, acquired.why)
                 for address, acquired in history.items()
             }
-            self._mesh.best_effort.post(TAKEN, ages)
+            self._mesh.best_effort.post(ACQUIRED_TOPIC, ages)
 
     def _receive_history(self, sender: NodeName, ages: Mapping[str, tuple[float, str]]) -> None:
         now = self._now()
         history = {address: Acquired(now - age_s, why) for address, (age_s, why) in ages.items()}
-        self._holder.history_received(sender, history)
+        self._holder.on_peer_history(sender, history)
 
     # Requests and leases -----------------------------------------------------------------
 
     def receive_request(self, sender: NodeName, request: LeaseRequest) -> None:
         """Handle a member's request, which reports its addresses and asks for leases."""
-        if max(map(len, (request.held, request.sought, request.able))) > NAMED_MAX:
+        if max(map(len, (request.held, request.sought, request.able))) > REQUEST_ADDRESSES_MAX:
             raise ValueError("the lease request lists too many addresses")
         now = self._now()
         has_released_address = self._holder.receive(sender, request, now)
         if has_released_address:
-            self._is_free.set()
+            self._step_now.set()
 
         # Besides the voters, a member with site-local addresses grants leases too.
         voters = self._voters()
         is_at_site = self._sites.site.rivals and sender in self._sites.sites.reports
         if self._mesh.name in voters.names or is_at_site:
-            leased = self._lease(request, voters, now)
+            leased = self._grant_leases(request, voters, now)
             if leased:
-                self._mesh.best_effort.post(LEASED, LeaseReply(request.number, leased), to=sender)
+                self._mesh.best_effort.post(
+                    LEASE_REPLY_TOPIC, LeaseReply(request.number, leased), to=sender
+                )
 
-    def _lease(self, request: LeaseRequest, voters: VotersList, now: float) -> tuple[str, ...]:
+    def _grant_leases(
+        self, request: LeaseRequest, voters: VotersList, now: float
+    ) -> tuple[str, ...]:
         """Grant the leases that are possible, and return their addresses."""
         if self._mesh.name not in voters.names:  # Only the members of its site count this lease.
             voters = voters._replace(may_lease=True)
-        leased = self._lender.answer(request, voters, now)
+        leased = self._granted_leases.grant(request, voters, now)
         # Save each new lease before it is sent, so that the next process knows it after a crash.
-        if self._lender.granted > self._saved_grants:
+        if self._granted_leases.granted_count > self._saved_grants:
             self._prepare_cleanup()
-            self._saved_grants = self._lender.granted
+            self._saved_grants = self._granted_leases.granted_count
         return leased
 
     def receive_answer(self, voter: NodeName, reply: LeaseReply) -> None:
         """Use the leases that a voter has granted to this member."""
-        with Contained(_PART) as renewal:  # This reports an exception as a bug, and swallows it.
-            renewed = [*self._holder.answered(voter, *reply, self._now())]
+        with Contained(
+            _COMPONENT
+        ) as renewal:  # This reports an exception as a bug, and swallows it.
+            renewed = [*self._holder.on_lease_reply(voter, *reply, self._now())]
             if renewed:
                 for address in renewed:
                     self._renew(address, reply.number)
@@ -517,31 +553,33 @@ class FloatingAddresses:
         if renewal.has_failed:
             self._fails_since = min(self._fails_since, self._now())
             # Leases that this member cannot use would only keep others from the addresses.
-            if self._now() >= self._fails_since + VALID_S:
-                self._refused("an internal error keeps this node from using its leases")
+            if self._now() >= self._fails_since + ADDRESS_LIFETIME_S:
+                self._back_off("an internal error keeps this node from using its leases")
 
-    async def _look_around(self) -> None:
+    async def _survey_neighbours(self) -> None:
         """Record which neighbours answer probes in normal times, for comparison after a failure."""
         now = self._now()
-        self._looked_around_at = now
+        self._neighbours_surveyed_at = now
         for interface_index in {*self._interface_indices.values()}:
             with contextlib.suppress(OSError, KeyError):  # The interface is being removed.
-                await self._probes.look_around(interface_index, self._other_voter(), now)
+                await self._probes.survey_neighbours(interface_index, self._ips_of_peers(), now)
 
-    def _is_calm(self) -> bool:
-        """Return whether it is time to call `_look_around`.
+    def _is_survey_due(self) -> bool:
+        """Return whether it is time to call `_survey_neighbours`.
 
         That is only needed where the network may have to vote, with two voters or at a site. And it
         is only done while another member that could hold an address is reachable.
         """
         now = self._now()
         return (
-            now >= self._looked_around_at + LOOK_AROUND_EVERY_S
-            and (len(self._voters().names) == VOTERS or bool(self._sites.site.rivals))
-            and any(self._holder.able(address, now) for address in self._interface_indices)
+            now >= self._neighbours_surveyed_at + SURVEY_NEIGHBOURS_EVERY_S
+            and (len(self._voters().names) == TWO_VOTERS or bool(self._sites.site.rivals))
+            and any(
+                self._holder.peers_able_to_hold(address, now) for address in self._interface_indices
+            )
         )
 
-    def _other_voter(self) -> tuple[str, ...]:
+    def _ips_of_peers(self) -> tuple[str, ...]:
         """Return the IP addresses that belong to the peers whose silence the network may vote on.
 
         Those peers are the other one of two voters, or the other members of the site. The floating
@@ -549,79 +587,93 @@ class FloatingAddresses:
         """
         names: Collection[NodeName] = self._voters().names
         if site_addresses := self._sites.site.rivals:
-            names = {name for address in site_addresses for name in self._sites.sites.near(address)}
+            names = {
+                name
+                for address in site_addresses
+                for name in self._sites.sites.members_on_network(address)
+            }
         # A voter that has been gone for long is no longer a member; then keep its last address.
         hosts = [
             str(member.address.host) for member in self._mesh.members()[1:] if member.name in names
         ]
-        self._others = tuple(hosts) or self._others
-        return *self._others, *(self._interface_indices.keys() - self._holder.history.keys())
+        self._peer_ips = tuple(hosts) or self._peer_ips
+        return *self._peer_ips, *(self._interface_indices.keys() - self._holder.history.keys())
 
-    async def _probe(self, addresses: Collection[str], interface_index: int, number: int) -> None:
+    async def _probe(
+        self, addresses: Collection[str], interface_index: int, request_number: int
+    ) -> None:
         """Probe by ARP or NDP for addresses whose leases lack a majority, and act on the result.
 
         `request_number` identifies the lease request that these probes belong to.
         """
         try:
-            replies = await self._probes.ask(
-                addresses, interface_index, self._other_voter(), self._now()
+            replies = await self._probes.probe(
+                addresses, interface_index, self._ips_of_peers(), self._now()
             )
         except KeyError:
             return  # The interface is gone.
         for address, reply in replies.items():
-            if not self._is_resting:
-                self._follow(address, reply, number)
+            if not self._has_stopped_renewing:
+                self._on_probe_reply(address, reply, request_number)
 
         # Close the connections at addresses that another machine has answered for. That is not done
         # at a site, where a switch may answer on behalf of this machine.
-        if len(self._voters().names) == VOTERS:
+        if len(self._voters().names) == TWO_VOTERS:
             held_elsewhere = [
-                address for address, reply in replies.items() if reply.other and reply.other.has_it
+                address
+                for address, reply in replies.items()
+                if reply.other and reply.other.has_address
             ]
-            if stranded := self._take_stranded(held_elsewhere):
+            if stranded := self._pop_stranded(held_elsewhere):
                 await self._clients.close_stranded(stranded)
 
-    def _follow(self, address: str, reply: ProbeReply, number: int) -> None:
+    def _on_probe_reply(self, address: str, reply: ProbeReply, request_number: int) -> None:
         """Keep, take or release an address, depending on the neighbours' answers."""
         now = self._now()
         other_machine = reply.other
         self._warnings.note(address, reply, now, is_here=address in self._holder.history)
 
         if other_machine is not None:  # Another machine has the address, or is probing for it too.
-            must_yield = self._holder.opposed(
-                address, number, now, has_it=other_machine.has_it, is_first=other_machine.is_first
+            must_yield = self._holder.on_probe_conflict(
+                address,
+                request_number,
+                now,
+                neighbour_has_address=other_machine.has_address,
+                neighbour_has_lower_mac=other_machine.has_lower_mac,
             )
             if must_yield:
                 self._release((address,), self._warnings.reasons[address])
-                self._is_free.set()
+                self._step_now.set()
             else:
-                for renewed in self._holder.insists(
-                    address, number, now, has_it=other_machine.has_it
+                for renewed in self._holder.defend(
+                    address, request_number, now, neighbour_has_address=other_machine.has_address
                 ):
-                    self._renew(renewed, number)
-                    if other_machine.has_it:
+                    self._renew(renewed, request_number)
+                    if other_machine.has_address:
                         # Clients may have cached the other machine's MAC address. So announce the
                         # address again, once that machine has released it.
-                        self._announcing[renewed] = now, 0
+                        self._announcements[renewed] = now, 0
         elif not reply.error:
             # Nobody answered. That proves something only if a known neighbour did answer its own
             # probe, which shows that this machine is not the one that is cut off.
             is_proven = not reply.why_unproven
-            for renewed in self._holder.silent(address, number, now, is_proven=is_proven):
-                self._renew(renewed, number)
+            for renewed in self._holder.on_probe_unanswered(
+                address, request_number, now, is_proven=is_proven
+            ):
+                self._renew(renewed, request_number)
             if is_proven:
                 self._announce_alone(address, now)
 
-    def _renew(self, address: str, number: int) -> None:
+    def _renew(self, address: str, request_number: int) -> None:
         """Put the address on its interface for another second; announce it if it is new there."""
         if address not in self._interface_indices:
             return  # The interface is no longer in that network.
         ip_interface = self.addresses[address]
         index = self._interface_indices[address]
         try:
-            self._given[address] = index
-            self._interfaces.add(ip_interface, index, valid_s=VALID_S)
-            if not self._holder.may_use(number, self._now()):
+            self._installed_on[address] = index
+            self._interfaces.add(ip_interface, index, valid_s=ADDRESS_LIFETIME_S)
+            if not self._holder.is_request_fresh(request_number, self._now()):
                 # This process was suspended meanwhile, so the lease may have ended.
                 self._remove(address)
                 return
@@ -629,15 +681,15 @@ class FloatingAddresses:
             _log.error(
                 "cannot add a floating address to its interface", address=address, reason=str(error)
             )
-            self._refused(str(error))
+            self._back_off(str(error))
             return
 
-        if address not in self._announcing:  # This member has only just acquired the address.
-            self.taken += 1
-            self._announcing[address] = self._now(), 0
+        if address not in self._announcements:  # This member has only just acquired the address.
+            self.takeover_count += 1
+            self._announcements[address] = self._now(), 0
             reason = self._holder.history[address].why
             _log.info("this node acquired a floating address", address=address, reason=reason)
-            self._announce_again(self._now(), (address,))
+            self._announce_if_due(self._now(), (address,))
             self.on_taken(address)
             self._remove_copies(address, index)
 
@@ -648,19 +700,19 @@ class FloatingAddresses:
         machine's permanent address if the machine lost its own.
         """
         with contextlib.suppress(InterfaceError, OSError):  # `_remove` tries again.
-            if not self._permanent.is_here_now(address):
+            if not self._permanent.is_permanent_now(address):
                 self._interfaces.remove_copies(self.addresses[address], index)
 
     def _remove_lost_copies(self, now: float) -> None:
         """Remove addresses found on the interfaces at the start, once another member holds them."""
-        for address in self._given.keys() - self._holder.history.keys():
+        for address in self._installed_on.keys() - self._holder.history.keys():
             holding = self.holdings()[address]
             # A member that has just started reports the addresses that it found as held, without
             # any lease. So trust the report only after the duration of a lease.
             if holding is None or now < holding.since + LEASE_S:
                 continue
 
-            index = self._given.pop(address)
+            index = self._installed_on.pop(address)
             ip = self.addresses[address].ip
             # A copy on another interface, such as `lo`, may serve direct server return. In IPv6, a
             # copy cannot be told from the machine's own address.
@@ -674,21 +726,21 @@ class FloatingAddresses:
                 ]
                 # Another node on this machine may hold a leased copy.
                 is_leased = any(assigned.is_leased for assigned in copies)
-                if not is_leased and not self._permanent.is_here_now(address):
+                if not is_leased and not self._permanent.is_permanent_now(address):
                     self._interfaces.remove(self.addresses[address], index)
 
     def _remove(self, address: str) -> None:
         """Remove an address from its interface, unless it has become the machine's own."""
-        index = self._given.pop(address, None)
+        index = self._installed_on.pop(address, None)
         # The machine may have been renumbered since this member acquired the address.
-        if index is not None and not self._permanent.is_here_now(address):
+        if index is not None and not self._permanent.is_permanent_now(address):
             # If the interface is gone, so is the address.
             with contextlib.suppress(InterfaceError):
                 self._interfaces.remove(self.addresses[address], index)
 
-    def _refused(self, reason: str) -> None:
-        """Leave all addresses to other members for `REFUSED_S`, and remember why."""
-        self._refusal, self._refused_until = reason, self._now() + REFUSED_S
+    def _back_off(self, reason: str) -> None:
+        """Leave all addresses to other members for `ERROR_BACKOFF_S`, and remember why."""
+        self._last_error, self._backoff_until = reason, self._now() + ERROR_BACKOFF_S
 
     # Steps -------------------------------------------------------------------------------
 
@@ -702,16 +754,18 @@ class FloatingAddresses:
                 async with trio.open_nursery() as nursery:
                     if self._inherited:
                         # Inherited addresses have to be renewed even before this process serves.
-                        nursery.start_soon(run_once, _PART, self._wait_for_clients, UPGRADE_S_MAX)
+                        nursery.start_soon(
+                            run_once, _COMPONENT, self._wait_until_serving, UPGRADE_S_MAX
+                        )
                     else:
-                        await run_once(_PART, self._wait_for_clients, KERNEL_S)
-                    await keep_running(_PART, self._hold, nursery)
+                        await run_once(_COMPONENT, self._wait_until_serving, KERNEL_REMOVAL_S)
+                    await keep_running(_COMPONENT, self._run_steps, nursery)
                     nursery.cancel_scope.cancel()
         finally:
             # Leave the addresses in place for the other process of an upgrade: the next one, or the
             # previous one, which resumes if this process ends before it has served.
-            if not self._is_resting and not self._inherited:
-                with Contained(_PART):
+            if not self._has_stopped_renewing and not self._inherited:
+                with Contained(_COMPONENT):
                     self.give_up()
             self._revoke_cleanup()
             self._neighbours.close()
@@ -719,84 +773,90 @@ class FloatingAddresses:
 
     def close(self) -> None:
         """Save the leases that this voter has granted for its next process, at a normal end."""
-        self._will.leave(self._lender.snapshot(self._now()))
+        self._cleanup.save_leases(self._granted_leases.snapshot(self._now()))
 
-    async def _hold(self, nursery: trio.Nursery) -> None:
-        """Run steps, and start the moves and probes that they call for, until `rest`."""
-        while not self._is_resting:
+    async def _run_steps(self, nursery: trio.Nursery) -> None:
+        """Run steps, and start the moves and probes that they call for, until `stop_renewing`."""
+        while not self._has_stopped_renewing:
             step = self._step(may_serve=self._may_serve())
             if not self._inherited:
                 self._start_move(step, nursery)
-            if stranded := self._take_stranded(self._holder.holders(self._now())):
-                nursery.start_soon(run_once, _PART, self._clients.close_stranded, stranded)
+            if stranded := self._pop_stranded(self._holder.holders(self._now())):
+                nursery.start_soon(run_once, _COMPONENT, self._clients.close_stranded, stranded)
 
             # Probe for the addresses that lack a majority, in one task for each interface.
             for index in {self._interface_indices[address] for address in step.probed}:
                 probed = [
                     address for address in step.probed if self._interface_indices[address] == index
                 ]
-                nursery.start_soon(run_once, _PART, self._probe, probed, index, step.request.number)
-            if self._is_calm():
-                nursery.start_soon(run_once, _PART, self._look_around)
+                nursery.start_soon(
+                    run_once, _COMPONENT, self._probe, probed, index, step.request.number
+                )
+            if self._is_survey_due():
+                nursery.start_soon(run_once, _COMPONENT, self._survey_neighbours)
 
             # During an upgrade, renew more often, so that the addresses outlast the handover.
-            self._is_free = trio.Event()
-            renews_often = self._is_handing_over or self._inherited
-            with trio.move_on_after(SEEK_S if renews_often else self._holder.next_in_s):
-                await self._is_free.wait()
+            self._step_now = trio.Event()
+            renews_often = self._is_upgrading or self._inherited
+            with trio.move_on_after(
+                ACQUIRE_EVERY_S if renews_often else self._holder.step_interval_s
+            ):
+                await self._step_now.wait()
 
     def _start_move(self, step: Step, nursery: trio.Nursery) -> None:
         """Start to move addresses to a healthier member, or one with fewer, if `step` says so."""
-        if self._moving.locked() or self._is_handing_over:
+        if self._move_lock.locked() or self._is_upgrading:
             return
-        if step.for_fitter:
+        if step.for_healthier_member:
             reason = "another node is fitter"
-            nursery.start_soon(run_once, _PART, self._hand_over, step.for_fitter, reason)
+            nursery.start_soon(
+                run_once, _COMPONENT, self._hand_over, step.for_healthier_member, reason
+            )
         elif step.surplus:
-            nursery.start_soon(run_once, _PART, self._rebalance, step.surplus)
+            nursery.start_soon(run_once, _COMPONENT, self._rebalance, step.surplus)
 
-    def _take_stranded(self, held_addresses: Iterable[str]) -> set[str]:
+    def _pop_stranded(self, held_addresses: Iterable[str]) -> set[str]:
         """Return the addresses that may still have connections here, but are now held elsewhere.
 
         `held_addresses` lists the addresses that have a holder. Each address is returned only once.
         """
-        self._used.update(self._holder.history)
+        self._in_use.update(self._holder.history)
         # While an upgrade moves connections between processes, some of them might not be found.
-        if self._inherited or self._is_handing_over or self._clients.are_changing_process:
+        if self._inherited or self._is_upgrading or self._clients.are_changing_process:
             return set()
-        stranded = self._used.intersection(held_addresses).difference(self._holder.history)
-        self._used -= stranded
+        stranded = self._in_use.intersection(held_addresses).difference(self._holder.history)
+        self._in_use -= stranded
         return stranded
 
-    async def _wait_for_clients(self, timeout_s: float) -> None:
+    async def _wait_until_serving(self, timeout_s: float) -> None:
         """Wait for at most `timeout_s` until this process serves clients.
 
         After that, inherited addresses are no exception: it holds addresses only while it serves.
         """
-        with Contained(_PART), trio.move_on_after(timeout_s):
+        with Contained(_COMPONENT), trio.move_on_after(timeout_s):
             while not self._may_serve():  # noqa: ASYNC110 - it depends on many things
                 await trio.sleep(READY_POLL_S)
         self._inherited = frozenset()
 
-    def _ask_new_peer(self, peer: NodeName) -> None:
+    def _on_peer_connected(self, peer: NodeName) -> None:
         """Request leases at once when a voter connects during an upgrade."""
         if self._inherited and peer in self._voters().names:
-            self._is_free.set()
+            self._step_now.set()
 
-    async def prepare_rest(self) -> None:
+    async def prepare_upgrade(self) -> None:
         """Prepare an upgrade: renew often, so that the leases last until the next process starts.
 
         A move that clients have noticed, or that an operator has ordered, is completed first. Any
         other move is left to the next process.
         """
-        self._is_handing_over = True
-        self._is_free.set()
-        self._long_wait.cancel()
-        await self._moving.acquire()  # It is never released, so no further move begins.
+        self._is_upgrading = True
+        self._step_now.set()
+        self._long_requests_scope.cancel()
+        await self._move_lock.acquire()  # It is never released, so no further move begins.
 
-    def rest(self) -> None:
+    def stop_renewing(self) -> None:
         """Stop renewing the addresses, but leave them on the interfaces for the next process."""
-        self._is_resting = True
+        self._has_stopped_renewing = True
         self._revoke_cleanup()
 
     def give_up(self) -> None:
@@ -805,16 +865,16 @@ class FloatingAddresses:
             self._is_away = True
             self._step(may_serve=False)
 
-    async def cut_and_give_up(self) -> None:
+    async def disconnect_and_give_up(self) -> None:
         """Disconnect clients, and release the addresses that `stay_away` had no time to drain."""
         if held := [*self._holder.history]:
-            with self._clients.newcomers_waiting(held):
-                await self._clients.cut(held)
+            with self._clients.delaying_new_connections(held):
+                await self._clients.disconnect(held)
                 self.give_up()
 
     async def stay_away(self) -> None:
         """Drain and release this member's addresses, and hold none until `come_back`."""
-        await self._hand_over(self._holder.history, _AWAY, for_good=True)
+        await self._hand_over(self._holder.history, _DRAINED_REASON, then_stay_away=True)
 
     @property
     def is_away(self) -> bool:
@@ -824,87 +884,92 @@ class FloatingAddresses:
     @property
     def is_upgrading(self) -> bool:
         """Whether the next process is about to take over, so that no move can begin."""
-        return self._is_handing_over
+        return self._is_upgrading
 
     def come_back(self) -> None:
         """Hold addresses again after `stay_away`."""
         self._is_away = False
 
     async def _hand_over(
-        self, addresses: Collection[str], reason: str, *, for_good: bool = False
+        self, addresses: Collection[str], reason: str, *, then_stay_away: bool = False
     ) -> None:
-        async with self._moving:
-            await self._drain_and_release(addresses, reason, for_good=for_good)
+        async with self._move_lock:
+            await self._drain_and_release(addresses, reason, then_stay_away=then_stay_away)
 
     async def _rebalance(self, surplus: Sequence[str]) -> None:
-        async with self._moving:
+        async with self._move_lock:
             address = await self._clients.least_used(surplus)
             reason = "rebalancing: another node holds fewer addresses"
-            await self._drain_and_release((address,), reason, for_good=False)
+            await self._drain_and_release((address,), reason, then_stay_away=False)
 
     async def _drain_and_release(
-        self, addresses: Collection[str], reason: str, *, for_good: bool
+        self, addresses: Collection[str], reason: str, *, then_stay_away: bool
     ) -> None:
         """Wait for long requests, drain the clients, disconnect the rest, and release `addresses`.
 
-        With `for_good`, this member holds no addresses until `come_back`. Otherwise the move may be
-        called off, if it is no longer due or an upgrade begins.
+        With `then_stay_away`, this member holds no addresses until `come_back`. Otherwise the move
+        may be called off, if it is no longer due or an upgrade begins.
         """
 
         def still_due(among: Collection[str]) -> list[str]:
             held = [address for address in among if address in self._holder.history]
-            return [address for address in held if for_good or address in self._due]
+            return [address for address in held if then_stay_away or address in self._due_to_move]
 
         # First let long requests finish, which clients do not notice.
         moving = still_due(addresses)
-        if moving and for_good:
+        if moving and then_stay_away:
             # An upgrade must not shorten this wait, as the clients would then be disconnected.
             await self._clients.wait_for_long_requests(moving)
-        elif moving and not self._is_handing_over:
-            with trio.CancelScope() as self._long_wait:
+        elif moving and not self._is_upgrading:
+            with trio.CancelScope() as self._long_requests_scope:
                 await self._clients.wait_for_long_requests(moving)
-        if self._is_handing_over and not for_good:
+        if self._is_upgrading and not then_stay_away:
             return  # The move is left to the next process.
 
         # Then give the clients a few seconds to leave, while new connections wait.
         moving = still_due(addresses)
-        candidates_before = {address: self._takers(address) for address in moving}
+        candidates_before = {address: self._healthy_candidates(address) for address in moving}
         async with self._clients.drained(moving) if moving else contextlib.nullcontext():
-            if not for_good:
+            if not then_stay_away:
                 # The clients have left by now. So complete even a move that is no longer due,
                 # unless one of the members that could take the address has dropped out.
                 moving = [
                     address
                     for address in moving
-                    if address in self._due or candidates_before[address] <= self._takers(address)
+                    if address in self._due_to_move
+                    or candidates_before[address] <= self._healthy_candidates(address)
                 ]
             if moving:
-                await run_once("draining", self._clients.cut, moving)
-            self._is_away |= for_good
+                await run_once("draining", self._clients.disconnect, moving)
+            self._is_away |= then_stay_away
             self._release(
                 [address for address in moving if address in self._holder.history], reason
             )
 
             # Take a step at once, so that the other members learn of the release.
-            if self.addresses and not self._is_resting:
+            if self.addresses and not self._has_stopped_renewing:
                 self._step(may_serve=self._may_serve())
 
-    def _takers(self, address: str) -> set[NodeName]:
+    def _healthy_candidates(self, address: str) -> set[NodeName]:
         """Return the other members that could hold an address, and are not too sick for that."""
         duties_given_up = self._mesh.fitness.given_up
-        return {name for name in self.able(address) if Duty.ADDRESS not in duties_given_up(name)}
+        return {
+            name
+            for name in self.peers_able_to_hold(address)
+            if Duty.ADDRESS not in duties_given_up(name)
+        }
 
     def _release(self, addresses: Collection[str], reason: str) -> None:
         for address in addresses:
             self._remove(address)
-        self._released |= dict.fromkeys(addresses, reason)
+        self._release_reasons |= dict.fromkeys(addresses, reason)
         self._holder.release(addresses, self._now())
 
-    def _able(self, *, may_serve: bool) -> Collection[str]:
+    def _holdable_addresses(self, *, may_serve: bool) -> Collection[str]:
         """Return the addresses that this member could hold, regardless of its own health checks."""
-        if self._is_away or self.lacks or self._now() < self._refused_until:
+        if self._is_away or self.blocker or self._now() < self._backoff_until:
             return ()
-        movable = self._interface_indices.keys() - self.permanent_at().keys()
+        movable = self._interface_indices.keys() - self.permanent_owners().keys()
         if self._inherited:  # These are kept even before this process serves.
             return self._inherited.intersection(movable)
         return movable if may_serve else ()
@@ -912,70 +977,70 @@ class FloatingAddresses:
     def _step(self, *, may_serve: bool) -> Step:
         """Decide which addresses to hold, report them to all members, and request their leases."""
         now = self._now()
-        if now >= self._interfaces_at + INTERFACES_POLL_S:
+        if now >= self._interfaces_read_at + INTERFACES_POLL_S:
             self._find_interfaces(now)
 
         # Collect what the decision depends on.
-        holdable = self._able(may_serve=may_serve)
+        holdable = self._holdable_addresses(may_serve=may_serve)
         voters = self._voters()
         alive = [
             member.name for member in self._mesh.members() if member.state is MemberState.ALIVE
         ]
         unfit = {name for name in alive if Duty.ADDRESS in self._mesh.fitness.given_up(name)}
         self._sites.review(voters.names, now, is_joining=bool(self._inherited))
-        slow = self._mesh.fitness.strained()
+        slow = self._mesh.fitness.strained_members()
         site = self._sites.site
         step = self._holder.step(
             now, able=holdable, alive=alive, voters=voters, unfit=unfit, slow=slow, site=site
         )
-        self._due = (*step.surplus, *step.for_fitter)
+        self._due_to_move = (*step.surplus, *step.for_healthier_member)
 
         # Addresses have to leave the interfaces before the request reports them as released.
         for address in step.given_up:
             self._remove(address)
             if address in holdable:
-                self._released[address] = "another node took it during a partition"
+                self._release_reasons[address] = "another node took it during a partition"
         self._remove_lost_copies(now)
-        for address in self._announcing.keys() - self._holder.history.keys():
-            del self._announcing[address]
+        for address in self._announcements.keys() - self._holder.history.keys():
+            del self._announcements[address]
             reason = self._why_given_up(address, may_serve=may_serve)
             _log.info("this node released a floating address", address=address, reason=reason)
 
         self._warnings.forget_all_but(step.probed)
         # Addresses that are being probed wait for the result; see `_announce_alone`.
-        self._announce_again(now, self._announcing.keys() - {*step.probed})
+        self._announce_if_due(now, self._announcements.keys() - {*step.probed})
 
         # Prepare no clean-up of inherited addresses: if the upgrade fails, the previous process
         # needs them.
         if not self._inherited:
-            self._request = step.request
+            self._last_request = step.request
         self._prepare_cleanup()
 
         # Report this machine's permanent addresses as held too, because releases up to 0.8.0 leave
         # an address alone only while another member reports that.
         request = step.request._replace(held=(*step.request.held, *self._permanent.here))
-        self._mesh.best_effort.post(ADDRESSES, request)
-        self._announce_history()
+        self._mesh.best_effort.post(LEASE_REQUEST_TOPIC, request)
+        self._report_history()
 
         # If this member grants leases, it answers its own request as well.
         if self._mesh.name in voters.names or site.rivals:
-            leased = self._lease(request, voters, now)
+            leased = self._grant_leases(request, voters, now)
             self.receive_answer(self._mesh.name, LeaseReply(step.request.number, leased))
         return step
 
     def _why_given_up(self, address: str, *, may_serve: bool) -> str:
         """Return why this member no longer holds `address`, for the log."""
         if self._is_away:
-            return _AWAY
-        if reason := self.why_not(address):
+            return _DRAINED_REASON
+        if reason := self.why_cannot_hold(address):
             return reason
         if not may_serve:
             return "this node does not serve clients"
-        return self._released.pop(address, "most voters do not answer")
+        return self._release_reasons.pop(address, "most voters do not answer")
 
     def _prepare_cleanup(self) -> None:
         """Arrange for the addresses and their leases to be released if this process is killed."""
-        request = self._request
+        request = self._last_request
         if request is not None:
             requested = [
                 ip for ip in (*request.held, *request.sought) if ip in self._interface_indices
@@ -984,18 +1049,18 @@ class FloatingAddresses:
             release_request = request._replace(
                 number=request.number + 1, held=(), sought=(), able=()
             )
-            self._will.write(
+            self._cleanup.prepare(
                 [
                     (self.addresses[address], self._interface_indices[address])
                     for address in requested
                 ],
                 release_request,
-                self._lender.snapshot(self._now()),
+                self._granted_leases.snapshot(self._now()),
             )
 
     def _revoke_cleanup(self) -> None:
-        self._request = None
-        self._will.revoke()
+        self._last_request = None
+        self._cleanup.revoke()
 
     def _find_interfaces(self, now: float) -> dict[str, int]:
         """Read the interfaces, and assign each floating address to the one that is in its network.
@@ -1003,7 +1068,7 @@ class FloatingAddresses:
         Return the floating addresses that are on an interface already, each with that interface's
         index. Permanent addresses of this machine are left out.
         """
-        self._interfaces_at = now
+        self._interfaces_read_at = now
         try:
             own_addresses = self._interfaces.addresses() if self.addresses else []
             if self.addresses:
@@ -1011,14 +1076,14 @@ class FloatingAddresses:
             self._interface_indices = interfaces_for([*self.addresses.values()], own_addresses)
             self._probes.set_interfaces({*self._interface_indices.values()}, own_addresses, now)
         except OSError as error:
-            self._refused(f"cannot read the network interfaces: {error}")
+            self._back_off(f"cannot read the network interfaces: {error}")
             own_addresses = []
             self._interface_indices = {}
 
         # Tell the other members which floating addresses lie in this machine's networks.
         self.networks = networks_of([*self.addresses.values()], own_addresses)
         own_networks = [own.address.network for own in self.networks.values()]
-        self._sites.add_near(
+        self._sites.add_local_addresses(
             [
                 address
                 for address, floating in self.addresses.items()
@@ -1041,13 +1106,13 @@ class FloatingAddresses:
         for own in own_addresses:
             if (address := str(own.address.ip)) in freed:
                 # `_remove` only removes an address whose interface is recorded here.
-                self._given[address] = own.interface
+                self._installed_on[address] = own.interface
                 self._remove(address)
 
     def announce(self, address: str) -> None:
         """Restart the announcements of an address, if this member holds it."""
-        if address in self._announcing:
-            self._announcing[address] = self._now(), 0
+        if address in self._announcements:
+            self._announcements[address] = self._now(), 0
 
     def _announce_alone(self, address: str, now: float) -> None:
         """Keep announcing an address that this member holds without the other voter's lease.
@@ -1055,21 +1120,21 @@ class FloatingAddresses:
         The other voter may have announced it too, behind a partition, and releases it once the
         partition has healed.
         """
-        if address in self._announcing:
-            series_began_at, _ = self._announcing[address]
-            if now >= series_began_at + ALONE_ANNOUNCED_S:
-                self._announcing[address] = now, 0
-            self._announce_again(now, (address,))
+        if address in self._announcements:
+            series_began_at, _ = self._announcements[address]
+            if now >= series_began_at + ANNOUNCE_ALONE_EVERY_S:
+                self._announcements[address] = now, 0
+            self._announce_if_due(now, (address,))
 
-    def _announce_again(self, now: float, addresses: Iterable[str]) -> None:
+    def _announce_if_due(self, now: float, addresses: Iterable[str]) -> None:
         """Send the next ARP or NDP announcement of each address, if it is due."""
         for address in addresses:
-            series_began_at, sent_count = self._announcing[address]
+            series_began_at, sent_count = self._announcements[address]
             if (
-                sent_count < len(ANNOUNCED_AFTER_S)
-                and now >= series_began_at + ANNOUNCED_AFTER_S[sent_count]
+                sent_count < len(ANNOUNCE_AFTER_S)
+                and now >= series_began_at + ANNOUNCE_AFTER_S[sent_count]
             ):
-                self._announcing[address] = series_began_at, sent_count + 1
+                self._announcements[address] = series_began_at, sent_count + 1
                 try:
                     self._neighbours.announce(
                         self.addresses[address].ip, self._interface_indices[address]

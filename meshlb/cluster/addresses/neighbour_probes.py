@@ -16,21 +16,21 @@ from typing import Final, NamedTuple
 import structlog
 import trio
 
-from meshlb.core.addresses.neighbourhood import Answer, Neighbourhood
-from meshlb.core.addresses.network_vote import SILENCE_S
+from meshlb.core.addresses.neighbourhood import NeighbourAnswer, Neighbourhood
+from meshlb.core.addresses.network_vote import PROBE_TIMEOUT_S
 from meshlb.net.addresses.interfaces import InterfaceAddress, Interfaces
 from meshlb.net.addresses.neighbours import NeighbourMachine, Neighbours
 from meshlb.net.sockets.tcp import describe
 
-CANDIDATES_S: Final = 2.0
+NEIGHBOURS_CACHE_S: Final = 2.0
 """How long the kernel's list of gateways and neighbours is cached, as it may be long."""
 
-HOLDERS_MAX: Final = 2
+PROBED_FLOATING_MAX: Final = 2
 """How many floating addresses of other members are probed while the other voter is reachable. Each
 answer shows behind which port of a bridge the holder is."""
 
 
-UNPROVEN_S: Final = 2.0
+WARN_UNPROVEN_AFTER_S: Final = 2.0
 """How long the silence about an address may stay unproven before a warning is logged. A starting
 node hears from the other members sooner than that.
 """
@@ -53,15 +53,15 @@ class _Interface:
     """What is known about the neighbours on one network interface."""
 
     def __init__(self, own: IPv4Address | None, now: float) -> None:
-        self.own = own
+        self.own_ip = own
         """This machine's own IPv4 address on the interface; never a floating one."""
         self.neighbourhood = Neighbourhood(now)
         """Remembers which neighbours usually answer, and judges whether a silence is proven."""
         self.gateways: tuple[str, ...] = ()
-        self.heard: tuple[str, ...] = ()
+        self.kernel_neighbours: tuple[str, ...] = ()
         """The neighbours' IP addresses in the kernel's table."""
-        self.found_at = -CANDIDATES_S
-        """When `gateways` and `heard` were last read from the kernel."""
+        self.read_at = -NEIGHBOURS_CACHE_S
+        """When `gateways` and `kernel_neighbours` were last read from the kernel."""
 
 
 class NeighbourProbes:
@@ -80,7 +80,7 @@ class NeighbourProbes:
         self._interfaces = interfaces
         self._neighbours = neighbours
         self._floating = frozenset(floating)
-        self._at: dict[int, _Interface] = {}
+        self._by_index: dict[int, _Interface] = {}
 
     def set_interfaces(
         self, indices: Collection[int], own_addresses: Sequence[InterfaceAddress], now: float
@@ -95,11 +95,13 @@ class NeighbourProbes:
             ip = own_address.address.ip
             if isinstance(ip, IPv4Address) and str(ip) not in self._floating:
                 source_ips.setdefault(own_address.interface, ip)
-        self._at = {index: self._at.get(index) or _Interface(None, now) for index in indices}
-        for index, interface in self._at.items():
-            interface.own = source_ips.get(index)
+        self._by_index = {
+            index: self._by_index.get(index) or _Interface(None, now) for index in indices
+        }
+        for index, interface in self._by_index.items():
+            interface.own_ip = source_ips.get(index)
 
-    async def look_around(self, index: int, peer_ips: Collection[str], now: float) -> None:
+    async def survey_neighbours(self, index: int, peer_ips: Collection[str], now: float) -> None:
         """Record which neighbours answer while the other voter is reachable, for comparison later.
 
         Args:
@@ -109,7 +111,7 @@ class NeighbourProbes:
         Raises:
             OSError: the interface is being removed.
         """
-        interface = self._at[index]
+        interface = self._by_index[index]
         # With IPv6, the machines that look for an address are only heard after subscribing to it.
         for peer_ip in map(ip_address, peer_ips):
             if isinstance(peer_ip, IPv6Address) and str(peer_ip) in self._floating:
@@ -117,25 +119,27 @@ class NeighbourProbes:
 
         floating_ips = [ip for ip in peer_ips if ip in self._floating]
         fixed_ips = [ip for ip in peer_ips if ip not in self._floating]
-        targets = fixed_ips + floating_ips[:HOLDERS_MAX]
-        answers = await self._answers(index, interface, targets, now)
-        interface.neighbourhood.note_calm(answers, others=peer_ips, gateways=interface.gateways)
+        targets = fixed_ips + floating_ips[:PROBED_FLOATING_MAX]
+        answers = await self._probe_known_neighbours(index, interface, targets, now)
+        interface.neighbourhood.record_baseline(
+            answers, peer_ips=peer_ips, gateways=interface.gateways
+        )
 
-    async def ask(
-        self, addresses: Collection[str], index: int, others: Collection[str], now: float
+    async def probe(
+        self, addresses: Collection[str], index: int, peer_ips: Collection[str], now: float
     ) -> dict[str, ProbeReply]:
         """Probe for these floating addresses on the interface `index`; return each one's result.
 
-        `others` are the IP addresses of the other voter's machine, floating ones included.
+        `peer_ips` are the IP addresses of the other voter's machine, floating ones included.
         """
-        interface = self._at[index]
+        interface = self._by_index[index]
         replies = dict[str, ProbeReply]()
         why_unproven = ""
 
         async def ask_one(address: str) -> None:
             try:
-                other_machine = await self._neighbours.other_with(
-                    ip_address(address), index, SILENCE_S
+                other_machine = await self._neighbours.probe(
+                    ip_address(address), index, PROBE_TIMEOUT_S
                 )
                 replies[address] = ProbeReply(other_machine)
             except OSError as error:
@@ -146,10 +150,10 @@ class NeighbourProbes:
                 nursery.start_soon(ask_one, address)
             # Meanwhile probe known neighbours, to see whether any answer can reach this machine.
             try:
-                fixed_ips = [ip for ip in others if ip not in self._floating]
-                answers = await self._answers(index, interface, fixed_ips, now)
+                fixed_ips = [ip for ip in peer_ips if ip not in self._floating]
+                answers = await self._probe_known_neighbours(index, interface, fixed_ips, now)
                 why_unproven = interface.neighbourhood.why_unproven(
-                    answers, others=others, gateways=interface.gateways, now=now
+                    answers, peer_ips=peer_ips, gateways=interface.gateways, now=now
                 )
             except OSError as error:
                 why_unproven = describe(error)
@@ -158,30 +162,36 @@ class NeighbourProbes:
             for floating_ip, reply in replies.items()
         }
 
-    async def _answers(
+    async def _probe_known_neighbours(
         self, index: int, interface: _Interface, peer_ips: Iterable[str], now: float
-    ) -> dict[str, Answer]:
+    ) -> dict[str, NeighbourAnswer]:
         """Probe the neighbours that can prove a silence; return their answers by IP address."""
-        if now >= interface.found_at + CANDIDATES_S:
-            interface.found_at = now
+        if now >= interface.read_at + NEIGHBOURS_CACHE_S:
+            interface.read_at = now
             interface.gateways = tuple(self._interfaces.gateways(index))
-            interface.heard = tuple(self._interfaces.neighbours(index))
+            interface.kernel_neighbours = tuple(self._interfaces.neighbours(index))
 
-        seen_ips = (*self._neighbours.heard(index), *interface.heard)
+        seen_ips = (*self._neighbours.recent_senders(index), *interface.kernel_neighbours)
         peer_ips = tuple(peer_ips)
-        chosen = interface.neighbourhood.to_ask(
-            others=peer_ips,
+        chosen = interface.neighbourhood.neighbours_to_probe(
+            peer_ips=peer_ips,
             gateways=interface.gateways,
-            heard=[ip for ip in seen_ips if ip not in self._floating],
+            seen_ips=[ip for ip in seen_ips if ip not in self._floating],
         )
         targets = [ip for ip in chosen if ip in peer_ips or ip not in self._floating]
-        mac_by_ip = await self._neighbours.answering(targets, index, interface.own, SILENCE_S)
-        return {host: self._located(index, mac) for host, mac in mac_by_ip.items()}
+        mac_by_ip = await self._neighbours.resolve(
+            targets, index, interface.own_ip, PROBE_TIMEOUT_S
+        )
+        return {host: self._with_bridge_port(index, mac) for host, mac in mac_by_ip.items()}
 
-    def _located(self, index: int, hardware_address: str) -> Answer:
+    def _with_bridge_port(self, index: int, hardware_address: str) -> NeighbourAnswer:
         """Return a neighbour's answer, with the bridge port that it is behind, if that is known."""
         port = self._interfaces.bridge_port(index, hardware_address)
-        return Answer(hardware_address) if port is None else Answer(hardware_address, *port)
+        return (
+            NeighbourAnswer(hardware_address)
+            if port is None
+            else NeighbourAnswer(hardware_address, *port)
+        )
 
 
 class TakeoverWarnings:
@@ -208,7 +218,7 @@ class TakeoverWarnings:
 
         if reply.other is not None or not reply.why_unproven:
             self._unproven_since.pop(address, None)
-        elif now >= self._unproven_since.setdefault(address, now) + UNPROVEN_S:
+        elif now >= self._unproven_since.setdefault(address, now) + WARN_UNPROVEN_AFTER_S:
             self._unproven_since[address] = math.inf  # Do not log it again.
             if is_here:
                 _log.warning(

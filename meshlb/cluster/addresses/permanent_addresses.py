@@ -33,7 +33,7 @@ from meshlb.net.addresses.interfaces import (
 from meshlb.store.files import NO_CLUSTER, ClusterFile
 from meshlb.wire.topics import PayloadCodec, Topic
 
-PERMANENT: Final = Topic("addresses-permanent", tuple[str, ...], in_lockdown=True)
+PERMANENT_TOPIC: Final = Topic("addresses-permanent", tuple[str, ...], in_lockdown=True)
 
 PERMANENT_FILE: Final = "addresses-permanent"
 
@@ -41,7 +41,7 @@ UNLISTED_MAX: Final = 64
 """How many addresses a member reports besides those that it lists as floating. It leaves out the
 newest interfaces, which usually belong to containers."""
 
-FRESH_S: Final = 2.0
+INTERFACES_CACHE_S: Final = 2.0
 """How long one reading of the interfaces is reused for the reports on new streams."""
 
 ABSENT_S_MAX: Final = 120.0
@@ -49,7 +49,7 @@ ABSENT_S_MAX: Final = 120.0
 has answered. The wait has to end, because the address may have been removed so that it can float.
 """
 
-_SAVED: Final = PayloadCodec(dict[NodeName, tuple[str, ...]])
+_FILE_CODEC: Final = PayloadCodec(dict[NodeName, tuple[str, ...]])
 
 _log = structlog.get_logger("meshlb.addresses")
 
@@ -73,7 +73,7 @@ class PermanentAddresses:
         self._mesh = mesh
         self._floating = floating
         self._interfaces = interfaces
-        self._listed = frozenset(str(address.ip) for address in floating)
+        self._floating_ips = frozenset(str(address.ip) for address in floating)
         """The floating addresses in this node's configuration, as text."""
         self.here: tuple[str, ...] = ()
         self._report: tuple[str, ...] = ()
@@ -83,27 +83,27 @@ class PermanentAddresses:
         lacks it. The addresses are saved to disk, but not the times.
         """
         self._read_at = -math.inf
-        self._has_greeted = False
+        self._has_had_stream = False
         """Whether any stream has opened; before that, the mesh may not be running."""
-        self._elsewhere: dict[NodeName, tuple[str, ...]] = {}
+        self._peer_reports: dict[NodeName, tuple[str, ...]] = {}
         """The floating addresses that each other member has reported as permanent; never empty."""
         remedy = "no action is needed: the other members report again"
         self._file = ClusterFile(
             folder,
             PERMANENT_FILE,
             NO_CLUSTER,
-            pack=_SAVED.pack,
-            unpack=_SAVED.unpack,
+            pack=_FILE_CODEC.pack,
+            unpack=_FILE_CODEC.unpack,
             remedy=remedy,
         )
         self._load()
-        mesh.broadcasts.handle(PERMANENT, self._receive)
-        mesh.best_effort.watch(opened=self._greet)
+        mesh.broadcasts.handle(PERMANENT_TOPIC, self._receive)
+        mesh.best_effort.watch(opened=self._on_stream_opened)
 
     def owners(self) -> dict[str, NodeName]:
         """Map each floating address that must not move to the member whose machine has it."""
         peer_owners = {
-            address: name for name, addresses in self._elsewhere.items() for address in addresses
+            address: name for name, addresses in self._peer_reports.items() for address in addresses
         }
         return peer_owners | dict.fromkeys(self.here, self._mesh.name)
 
@@ -132,12 +132,12 @@ class PermanentAddresses:
         if previous.keys() != self._own_until.keys():
             self._save()
 
-        report = (*self.here, *self._unlisted(own_addresses))
-        if report != self._report and self._has_greeted:
-            self._mesh.best_effort.post(PERMANENT, report)
+        report = (*self.here, *self._permanent_but_not_floating(own_addresses))
+        if report != self._report and self._has_had_stream:
+            self._mesh.best_effort.post(PERMANENT_TOPIC, report)
         self._report = report
 
-    def is_here_now(self, address: str) -> bool:
+    def is_permanent_now(self, address: str) -> bool:
         """Read the interfaces again; return whether `address` is permanent, or raise `OSError`."""
         return address in permanent_among(self._floating, self._interfaces.addresses())
 
@@ -157,7 +157,7 @@ class PermanentAddresses:
         # addresses.
         return not any(configured.ip in own.network for own in usable)
 
-    def _unlisted(self, own_addresses: Sequence[InterfaceAddress]) -> list[str]:
+    def _permanent_but_not_floating(self, own_addresses: Sequence[InterfaceAddress]) -> list[str]:
         """Return this machine's permanent addresses that are not configured as floating here."""
         me = self._mesh.members()[0]
         if me.is_witness:
@@ -175,7 +175,7 @@ class PermanentAddresses:
             for own in own_addresses
             if own.has_network
             and not (own.address.ip.is_loopback or own.address.ip.is_link_local)
-            and str(own.address.ip) not in self._listed
+            and str(own.address.ip) not in self._floating_ips
         ]
         return [
             ip
@@ -183,23 +183,23 @@ class PermanentAddresses:
             for ip in permanent_among([address], own_addresses)
         ]
 
-    def _greet(self, peer: NodeName) -> None:
+    def _on_stream_opened(self, peer: NodeName) -> None:
         """Send this member's report to a peer that has just connected."""
         # Nothing else calls `update` at a member without floating addresses.
-        if not self._listed and trio.current_time() >= self._read_at + FRESH_S:
+        if not self._floating_ips and trio.current_time() >= self._read_at + INTERFACES_CACHE_S:
             with suppress(OSError):  # A sandbox may hide the interfaces.
                 self.update(self._interfaces.addresses())
-        self._has_greeted = True
-        self._mesh.best_effort.post(PERMANENT, self._report, to=peer)
+        self._has_had_stream = True
+        self._mesh.best_effort.post(PERMANENT_TOPIC, self._report, to=peer)
 
     def _receive(self, sender: NodeName, report: tuple[str, ...]) -> None:
-        floating_ips = tuple(sorted(self._listed.intersection(report)))
-        if floating_ips == self._elsewhere.get(sender, ()):
+        floating_ips = tuple(sorted(self._floating_ips.intersection(report)))
+        if floating_ips == self._peer_reports.get(sender, ()):
             return
         if floating_ips:
-            keep_newest(self._elsewhere, sender, floating_ips, MEMBERS_MAX)
+            keep_newest(self._peer_reports, sender, floating_ips, MEMBERS_MAX)
         else:
-            del self._elsewhere[sender]
+            del self._peer_reports[sender]
         self._save()
 
     def _load(self) -> None:
@@ -210,12 +210,12 @@ class PermanentAddresses:
             self._save()
             return
         for name, report in saved.items():
-            if floating_ips := tuple(sorted(self._listed.intersection(report))):
-                self._elsewhere[name] = floating_ips
+            if floating_ips := tuple(sorted(self._floating_ips.intersection(report))):
+                self._peer_reports[name] = floating_ips
 
         # This member's own entry is in the same file.
-        has_changed = self._elsewhere != saved
-        own = self._elsewhere.pop(self._mesh.name, ())
+        has_changed = self._peer_reports != saved
+        own = self._peer_reports.pop(self._mesh.name, ())
         self._own_until = dict.fromkeys(own, trio.current_time() + ABSENT_S_MAX)
         # Drop addresses that are no longer floating from the file, so that one which is configured
         # again later starts afresh.
@@ -224,7 +224,7 @@ class PermanentAddresses:
 
     def _save(self) -> None:
         error_message = "cannot save the permanent addresses of members"
-        reports = dict(self._elsewhere)
+        reports = dict(self._peer_reports)
         if self._own_until:
             reports[self._mesh.name] = tuple(sorted(self._own_until))
         save = partial(self._file.try_to_save, reports, _log.warning, error_message)

@@ -16,7 +16,7 @@ from typing import Final
 import structlog
 
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.addresses.network_vote import VOTERS
+from meshlb.core.addresses.network_vote import TWO_VOTERS
 from meshlb.core.addresses.sites import NO_SITE, Site, SiteReport, Sites
 from meshlb.core.majorities import majority_of
 from meshlb.errors import StoreError
@@ -25,11 +25,11 @@ from meshlb.store.files import NO_CLUSTER, ClusterFile
 from meshlb.wire.topics import PayloadCodec, Topic
 from meshlb.wire.versions import Feature
 
-SITE: Final = Topic("address-site", SiteReport, in_lockdown=True)
+SITE_TOPIC: Final = Topic("address-site", SiteReport, in_lockdown=True)
 
 SITES_FILE: Final = "address-sites"
 
-_SAVED: Final = PayloadCodec(dict[NodeName, SiteReport])
+_FILE_CODEC: Final = PayloadCodec(dict[NodeName, SiteReport])
 
 _log = structlog.get_logger("meshlb.addresses")
 
@@ -44,20 +44,29 @@ class SiteReports:
     """
 
     def __init__(
-        self, mesh: Mesh, folder: Path | None, refuses: Callable[[float], bool], now: float
+        self,
+        mesh: Mesh,
+        folder: Path | None,
+        must_refuse_clients: Callable[[float], bool],
+        now: float,
     ) -> None:
         """Read the saved reports from `folder`.
 
         Args:
-            refuses: returns whether this node must refuse new clients, if it has been cut off
-                since the given time.
+            must_refuse_clients: returns whether this node must refuse new clients, if it has been
+                cut off since the given time.
         """
         self._mesh = mesh
-        self._refuses = refuses
+        self._must_refuse_clients = must_refuse_clients
         self.site = NO_SITE
         remedy = "no action is needed: the other members report again"
         self._file = ClusterFile(
-            folder, SITES_FILE, NO_CLUSTER, pack=_SAVED.pack, unpack=_SAVED.unpack, remedy=remedy
+            folder,
+            SITES_FILE,
+            NO_CLUSTER,
+            pack=_FILE_CODEC.pack,
+            unpack=_FILE_CODEC.unpack,
+            remedy=remedy,
         )
         self._saved: dict[NodeName, SiteReport] | None = None
         """The reports as they were last saved; None if the file could not be read."""
@@ -66,20 +75,24 @@ class SiteReports:
         except StoreError as error:
             _log.warning("cannot read the saved sites of members", reason=str(error))
         self.sites = Sites(self._saved or {}, now)
-        self._own = self._told = SiteReport((), mesh.members()[0].is_witness, is_cut_off=False)
-        mesh.broadcasts.handle(SITE, self.sites.receive)
+        self._own_report = self._sent_report = SiteReport(
+            (), mesh.members()[0].is_witness, is_cut_off=False
+        )
+        mesh.broadcasts.handle(SITE_TOPIC, self.sites.receive)
         mesh.best_effort.watch(opened=self._post)
 
     def _post(self, peer: NodeName | None = None) -> None:
         """Send this member's report to `peer`, or to all members."""
-        self._mesh.best_effort.post(SITE, self._own, to=peer)
+        self._mesh.best_effort.post(SITE_TOPIC, self._own_report, to=peer)
 
-    def add_near(self, addresses: Collection[str]) -> None:
+    def add_local_addresses(self, addresses: Collection[str]) -> None:
         """Report from now on that these addresses lie in this machine's networks.
 
         No address is withdrawn again, because a network that vanishes may be back at any time.
         """
-        self._own = self._own._replace(near=tuple(sorted({*addresses, *self._own.near})))
+        self._own_report = self._own_report._replace(
+            near=tuple(sorted({*addresses, *self._own_report.near}))
+        )
 
     def review(self, voters: Collection[NodeName], now: float, *, is_joining: bool = False) -> Site:
         """Report whether this member is cut off; return how it may hold its site's addresses.
@@ -89,17 +102,19 @@ class SiteReports:
         """
         mesh = self._mesh
         # Sites need three or more voters; with two, the network votes on every address anyway.
-        if len(voters) <= VOTERS:
+        if len(voters) <= TWO_VOTERS:
             self.site = NO_SITE
             return self.site
 
         # The report is sent on each change, and again and again while this member is cut off.
         reachable_voters = mesh.membership.proven_voters.intersection(voters).difference(
-            mesh.silent
+            mesh.silent_voters
         )
-        own_report = self._own._replace(is_cut_off=len(reachable_voters) < majority_of(len(voters)))
-        if not is_joining and (own_report.is_cut_off or own_report != self._told):
-            self._own = self._told = own_report
+        own_report = self._own_report._replace(
+            is_cut_off=len(reachable_voters) < majority_of(len(voters))
+        )
+        if not is_joining and (own_report.is_cut_off or own_report != self._sent_report):
+            self._own_report = self._sent_report = own_report
             self._post()
 
         others = {*voters, *(member.name for member in mesh.members())} - {mesh.name}
@@ -109,7 +124,7 @@ class SiteReports:
             if Feature.SITES not in member.versions.features
         ]
         self.site = self.sites.review(
-            own_report, now, others=others, live=mesh.others(), older=without_feature
+            own_report, now, others=others, live=mesh.live_peers(), unsupporting=without_feature
         )
 
         if own_report.near and not is_joining:
@@ -118,7 +133,11 @@ class SiteReports:
             self._save(dict(self.sites.reports) if self.site.rivals and self.site.may_keep else {})
 
         # A member that is cut off keeps no address at which it would only refuse new clients.
-        if self.site.rivals and self.site.is_cut_off and self._refuses(self.sites.majority_at):
+        if (
+            self.site.rivals
+            and self.site.is_cut_off
+            and self._must_refuse_clients(self.sites.majority_at)
+        ):
             self.site = self.site._replace(may_keep=False)
         return self.site
 

@@ -43,7 +43,7 @@ TUNNELS: Final = Topic("tunnels", Loads, in_lockdown=True)
 BROADCAST_EVERY_S: Final = 1.0
 """How often changed numbers are sent, and thus how old those of another node may be."""
 
-HURRY_EVERY_S: Final = 0.1
+URGENT_EVERY_S: Final = 0.1
 """How often changes are sent for urgent backends, which are those with a connection limit."""
 
 REPEAT_EVERY_S: Final = 10.0
@@ -81,20 +81,25 @@ class BackendLoads:
         """
         self._mesh = mesh
         self._topic = topic
-        self._here = here
+        self._own_loads = here
         self._on_change = on_change
-        self._urgent = urgent
-        self._told: dict[BackendId, int] = {}
+        self._urgent_loads = urgent
+        self._sent_counts: dict[BackendId, int] = {}
         """The count that was last sent for each backend."""
-        self._reports_none = reports_none
+        self._reports_idle = reports_none
         self._repeat_at = -math.inf
         """When all numbers are next sent, changed or not."""
         self._began_at = math.inf
-        self._due_at = -math.inf
-        self._audience = frozenset[NodeName]()
+        self._broadcast_at = -math.inf
+        self._known_peers = frozenset[NodeName]()
         """The other members at the last regular broadcast."""
         self._reports = BackendReports[int](
-            mesh, topic, self._receive, Until.GONE, greet=self._repeat_soon, on_end=self._subtract
+            mesh,
+            topic,
+            self._receive,
+            Until.GONE,
+            on_reconnected=self._repeat_soon,
+            on_expired=self._on_member_gone,
         )
 
     def _repeat_soon(self, peer: NodeName) -> None:
@@ -109,61 +114,63 @@ class BackendLoads:
     def _tick(self) -> float:
         """Broadcast what is due, and return the seconds until the next call."""
         now = trio.current_time()
-        urgent = self._urgent()
-        if now < self._due_at:
+        urgent = self._urgent_loads()
+        if now < self._broadcast_at:
             # Between two regular broadcasts, send only the urgent changes.
-            changed = self._changed(urgent)
+            changed = self._changed_counts(urgent)
             pages = self._pages(changed) if changed else []
         else:
-            self._due_at = next_tick(now, BROADCAST_EVERY_S)
-            previous_peers = self._audience
-            self._audience = frozenset(self._mesh.others())
+            self._broadcast_at = next_tick(now, BROADCAST_EVERY_S)
+            previous_peers = self._known_peers
+            self._known_peers = frozenset(self._mesh.live_peers())
             # Send all numbers periodically, and when there is a new member.
-            sends_all = now >= self._repeat_at or not self._audience <= previous_peers
-            pages = self.news(everything=sends_all)
+            sends_all = now >= self._repeat_at or not self._known_peers <= previous_peers
+            pages = self.pages_to_send(everything=sends_all)
             if sends_all:
                 self._repeat_at = next_tick(now, REPEAT_EVERY_S)
-                if not pages and self._reports_none:
+                if not pages and self._reports_idle:
                     pages = [()]  # One empty report says that there is no load.
         if pages:
             self._mesh.best_effort.post(self._topic, *pages)
-        return HURRY_EVERY_S if urgent else BROADCAST_EVERY_S
+        return URGENT_EVERY_S if urgent else BROADCAST_EVERY_S
 
-    def news(self, *, everything: bool = False) -> list[Loads]:
+    def pages_to_send(self, *, everything: bool = False) -> list[Loads]:
         """Return the payloads with the numbers that have changed, and record them as sent.
 
         With `everything`, the unchanged numbers that were sent before are included too.
         """
-        own_loads = self._here()
-        if not (everything or any(own_loads.values()) or any(self._told.values())):
+        own_loads = self._own_loads()
+        if not (everything or any(own_loads.values()) or any(self._sent_counts.values())):
             return []  # There is no load, and the other members know that already.
 
         # A backend that is gone counts as 0.
-        counts = {**dict.fromkeys(self._told, 0), **own_loads}
-        repeated = {name: counts[name] for name in counts if everything and name in self._told}
-        to_send = repeated | self._changed(counts)
+        counts = {**dict.fromkeys(self._sent_counts, 0), **own_loads}
+        repeated = {
+            name: counts[name] for name in counts if everything and name in self._sent_counts
+        }
+        to_send = repeated | self._changed_counts(counts)
 
         # That 0 is sent, repeated once, and then forgotten.
         gone_backends = [
             name
-            for name, sent_count in self._told.items()
+            for name, sent_count in self._sent_counts.items()
             if everything and not sent_count and name not in own_loads
         ]
         pages = self._pages(to_send)
         for backend in gone_backends:
-            del self._told[backend]
+            del self._sent_counts[backend]
         return pages
 
-    def _changed(self, counts: Mapping[BackendId, int]) -> dict[BackendId, int]:
+    def _changed_counts(self, counts: Mapping[BackendId, int]) -> dict[BackendId, int]:
         return {
             backend: count
             for backend, count in counts.items()
-            if count != self._told.get(backend, 0)
+            if count != self._sent_counts.get(backend, 0)
         }
 
     def _pages(self, counts: Mapping[BackendId, int]) -> list[Loads]:
         """Return the payloads for `counts`, and record these numbers as sent."""
-        self._told.update(counts)
+        self._sent_counts.update(counts)
         loads = (
             BackendLoad(*backend, min(count, CONNECTIONS_MAX)) for backend, count in counts.items()
         )
@@ -175,11 +182,11 @@ class BackendLoads:
             raise ValueError("a connection count is out of range")
         # None deletes the row of a backend without load.
         rows = {(load.pool, load.backend): load.number or None for load in loads}
-        self._report_sums(self._reports.patch(sender, rows))
+        self._notify_totals(self._reports.patch(sender, rows))
 
-    def _subtract(self, member: NodeName, loads: Collection[BackendId] | None) -> None:
+    def _on_member_gone(self, member: NodeName, loads: Collection[BackendId] | None) -> None:
         """Update the totals of the backends on which a departed member had load."""
-        self._report_sums(loads or ())
+        self._notify_totals(loads or ())
 
     def knows(self, member: NodeName, *, reports_none: bool) -> bool:
         """Return whether the numbers of `member` are known.
@@ -192,8 +199,8 @@ class BackendLoads:
 
     def elsewhere(self, backend: BackendId) -> int:
         """Return the total load of all other nodes on a backend."""
-        return sum(self._reports.of(backend))
+        return sum(self._reports.rows_for(backend))
 
-    def _report_sums(self, backends: Collection[BackendId]) -> None:
+    def _notify_totals(self, backends: Collection[BackendId]) -> None:
         for backend in backends:
             self._on_change(backend, self.elsewhere(backend))

@@ -20,7 +20,7 @@ from meshlb.net import own_time
 from meshlb.wire.topics import Topic
 
 
-class BackendAddress(NamedTuple):
+class LookupQuery(NamedTuple):
     """A query for the address of a backend."""
 
     pool: PoolName
@@ -37,15 +37,15 @@ class LookupReply(NamedTuple):
     """When the configuration of that node was applied, by the wall clock."""
 
 
-SOUGHT: Final = Topic("backend-sought", BackendAddress, in_lockdown=True)
-FOUND: Final = Topic("backend-found", LookupReply, in_lockdown=True)
+QUERY_TOPIC: Final = Topic("backend-sought", LookupQuery, in_lockdown=True)
+REPLY_TOPIC: Final = Topic("backend-found", LookupReply, in_lockdown=True)
 
 ANSWER_S_MAX: Final = 1.0
 """How long to wait for answers, while a client is kept waiting. Members whose version does not know
 the query never answer.
 """
 
-ASKED_MAX: Final = 64
+OPEN_QUERIES_MAX: Final = 64
 """The most queries that this node may have open. Any further backend is treated as gone."""
 
 
@@ -68,13 +68,13 @@ class BackendLookup:
             since_ms: returns when that configuration was applied, by the wall clock.
             ahead_s: returns how far the wall clock of a member is ahead, if that is known.
         """
-        self._ahead_s = ahead_s
+        self._clock_skew_s = ahead_s
         self._mesh = mesh
-        self._listed = listed
-        self._since_ms = since_ms
+        self._configured_address = listed
+        self._config_applied_at_ms = since_ms
         self._survey = Survey[LookupReply]()
-        mesh.broadcasts.handle(SOUGHT, self._receive_query)
-        mesh.broadcasts.handle(FOUND, self._receive_answer)
+        mesh.broadcasts.handle(QUERY_TOPIC, self._receive_query)
+        mesh.broadcasts.handle(REPLY_TOPIC, self._receive_answer)
 
     async def find(self, pool: PoolName, backend: BackendName) -> Address | None:
         """Return the backend's address in another node's configuration that is newer than ours.
@@ -82,8 +82,8 @@ class BackendLookup:
         Return None if no node has one, if a query for this backend is already open, or if too many
         queries are.
         """
-        query = BackendAddress(pool, backend)
-        if query in self._survey.open or len(self._survey.open) >= ASKED_MAX:
+        query = LookupQuery(pool, backend)
+        if query in self._survey.pending or len(self._survey.pending) >= OPEN_QUERIES_MAX:
             return None
 
         def may_skip(silent: Collection[NodeName]) -> bool:
@@ -91,30 +91,32 @@ class BackendLookup:
 
             A sick member is waited for only if the session would otherwise lose its backend.
             """
-            is_found = any(answer.since_ms > self._since_ms() for answer in answers.values())
+            is_found = any(
+                answer.since_ms > self._config_applied_at_ms() for answer in answers.values()
+            )
             duties_given_up = self._mesh.fitness.given_up
             return is_found and all(Duty.AWAITED in duties_given_up(name) for name in silent)
 
         with self._survey.collecting(query) as answers, own_time.move_on_after(ANSWER_S_MAX):
-            await self._mesh.broadcasts.broadcast(SOUGHT, query, may_skip=may_skip)
+            await self._mesh.broadcasts.broadcast(QUERY_TOPIC, query, may_skip=may_skip)
         newest = max(answers.values(), key=lambda answer: answer.since_ms, default=None)
-        if newest is None or newest.since_ms <= self._since_ms():
+        if newest is None or newest.since_ms <= self._config_applied_at_ms():
             return None
         return Address.parse(newest.address)
 
-    def _receive_query(self, sender: NodeName, query: BackendAddress) -> None:
+    def _receive_query(self, sender: NodeName, query: LookupQuery) -> None:
         """Send this node's address of the backend, ahead of the query's acknowledgement."""
-        address = self._listed(*query)
+        address = self._configured_address(*query)
         # A Unix socket exists only on this machine, so its address is useless to others.
         if address is not None and not isinstance(address, UnixAddress):
-            reply = LookupReply(*query, str(address), self._since_ms())
-            self._mesh.best_effort.post(FOUND, reply, to=sender)
+            reply = LookupReply(*query, str(address), self._config_applied_at_ms())
+            self._mesh.best_effort.post(REPLY_TOPIC, reply, to=sender)
 
     def _receive_answer(self, sender: NodeName, reply: LookupReply) -> None:
         """Record an answer, with its time converted to this node's wall clock."""
         # This raises if the address is malformed, before anything changes.
         Address.parse(reply.address)
-        ahead_ms = round((self._ahead_s(sender) or 0) * 1000)
+        ahead_ms = round((self._clock_skew_s(sender) or 0) * 1000)
         if abs(ahead_ms) > DRIFT_MS:
             reply = reply._replace(since_ms=reply.since_ms - ahead_ms)
-        self._survey.answers_to(BackendAddress(reply.pool, reply.backend))[sender] = reply
+        self._survey.answers_to(LookupQuery(reply.pool, reply.backend))[sender] = reply

@@ -40,7 +40,7 @@ class ServingReport(NamedTuple):
     backends: tuple[ServingBackend, ...]
 
 
-SERVING: Final = Topic("backends-serving", ServingReport, in_lockdown=True)
+SERVING_TOPIC: Final = Topic("backends-serving", ServingReport, in_lockdown=True)
 
 
 class SharedObservations:
@@ -60,26 +60,26 @@ class SharedObservations:
             on_change: called with the backends for which `elsewhere` returns something new.
         """
         self._best_effort = mesh.best_effort
-        self._here = here
+        self._own_observations = here
         self._on_change = on_change
         self._sent: Mapping[BackendId, Observation] = {}
         self._reports = BackendReports[Observation](
             mesh,
-            SERVING,
+            SERVING_TOPIC,
             self._receive,
             Until.DISCONNECTED,
-            greet=self._send_all,
-            on_end=lambda member, backends: on_change(backends or ()),
+            on_reconnected=self._send_all,
+            on_expired=lambda member, backends: on_change(backends or ()),
         )
 
     def elsewhere(self, backend: BackendId) -> list[Observation]:
         """Return the observations of the other members that send new sessions to `backend`."""
-        return self._reports.of(backend)
+        return self._reports.rows_for(backend)
 
     def send_changes(self) -> None:
         """Send the observations that have changed to all members."""
         previous = self._sent
-        self._sent = self._here()
+        self._sent = self._own_observations()
         # A backend that is no longer observed maps to None, which withdraws its observation.
         current = {**dict.fromkeys(previous), **self._sent}
         changed = {
@@ -88,18 +88,18 @@ class SharedObservations:
             if observation != previous.get(backend)
         }
         if changed:
-            self._best_effort.post(SERVING, *_pages(changed, is_first=False))
+            self._best_effort.post(SERVING_TOPIC, *_pages(changed, is_first=False))
 
     def _send_all(self, member: NodeName) -> None:
         """Send all observations to a member that has just connected."""
         self.send_changes()
-        self._best_effort.post(SERVING, *_pages(self._sent, is_first=True), to=member)
+        self._best_effort.post(SERVING_TOPIC, *_pages(self._sent, is_first=True), to=member)
 
     def _receive(self, sender: NodeName, report: ServingReport) -> None:
         now = trio.current_time()
         rows = {
             (pool, name): (
-                None if steady_ms is None else Observation.of_ages(started_ms, steady_ms, now=now)
+                None if steady_ms is None else Observation.from_ages(started_ms, steady_ms, now=now)
             )
             for pool, name, started_ms, steady_ms in report.backends
         }

@@ -28,14 +28,14 @@ from meshlb.wire.messages import Message, Override, Payload
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
-BACKEND_STATE: Final = Topic("backend-state", Payload, in_lockdown=True)
+NEW_OVERRIDE_TOPIC: Final = Topic("backend-state", Payload, in_lockdown=True)
 """The topic of a new override from an operator, whether of a state or of a setting."""
-IN_USE: Final = Topic("overrides-in-use", Payload, in_lockdown=True)
+IN_USE_TOPIC: Final = Topic("overrides-in-use", Payload, in_lockdown=True)
 """The topic on which members say that they have the backends, pools or splits of overrides."""
-REFUSED: Final = Topic("override-refused", Payload, in_lockdown=True)
+REFUSED_TOPIC: Final = Topic("override-refused", Payload, in_lockdown=True)
 """The topic on which a member says that its table is too full for a new override."""
 
-SAVING_S: Final = 3.0
+DISK_WAIT_S: Final = 3.0
 """How much longer to wait for the acknowledgement of a live member, which may only be waiting for
 its disk.
 """
@@ -49,7 +49,7 @@ class OverrideGossip:
         overrides: Overrides,
         *,
         broadcasts: Broadcasts,
-        on_news: Callable[[Override], None],
+        on_new_override: Callable[[Override], None],
         send_to_all: Callable[[Message, NodeName], None],
     ) -> None:
         """Start to listen on `broadcasts`.
@@ -57,26 +57,26 @@ class OverrideGossip:
         Args:
             overrides: the overrides of this node.
             broadcasts: carries overrides for which an operator awaits acknowledgements.
-            on_news: called with each new override from another node.
+            on_new_override: called with each new override from another node.
             send_to_all: sends a message on all streams except the one to the given member.
         """
         self._overrides = overrides
         self._broadcasts = broadcasts
-        self._on_news = on_news
+        self._on_new_override = on_new_override
         self._send_to_all = send_to_all
         self._legacy_tables: dict[NodeName, _LegacyTable] = {}
         """An estimate of the table of each member that runs a release up to 0.4."""
         self._refused_by: dict[Payload, set[NodeName]] = {}
         """For each broadcast under way, the members that have refused its override."""
         broadcasts.handle(
-            BACKEND_STATE,
+            NEW_OVERRIDE_TOPIC,
             self._receive_override,
-            gone=self._forget_member,
+            on_gone=self._forget_member,
             # Acknowledge an override only once it is on disk.
-            defer_ack=overrides.disk.after,
+            defer_ack=overrides.disk.call_when_done,
         )
-        broadcasts.handle(IN_USE, self._receive_in_use)
-        broadcasts.handle(REFUSED, self._receive_refusal)
+        broadcasts.handle(IN_USE_TOPIC, self._receive_in_use)
+        broadcasts.handle(REFUSED_TOPIC, self._receive_refusal)
 
     def send_all(self, link: Link) -> None:
         """Send the known overrides on a new stream."""
@@ -105,7 +105,7 @@ class OverrideGossip:
             # only an override that it forwards is known to be in its table.
             self._legacy_tables[sender].note(overrides, are_held=not is_in_use)
         for override in self._overrides.merge(overrides, is_in_use=is_in_use):
-            self._on_news(override)
+            self._on_new_override(override)
             self._send_to_all(override, sender)
             self._note_sent(override)
         self._overrides.save()
@@ -129,7 +129,7 @@ class OverrideGossip:
             for override in received
         )
         if is_refused:
-            self._broadcasts.send_once(REFUSED, payload)
+            self._broadcasts.send_once(REFUSED_TOPIC, payload)
 
     def _receive_refusal(self, sender: NodeName, payload: Payload) -> None:
         self._refused_by.get(payload, set()).add(sender)
@@ -140,7 +140,7 @@ class OverrideGossip:
             return
         payload = Payload(encode(overrides))
         if len(payload) <= PAYLOAD_BYTES_MAX:
-            self._broadcasts.send_once(IN_USE, payload)
+            self._broadcasts.send_once(IN_USE_TOPIC, payload)
         else:  # Halve the list until each part fits into a message.
             self.refresh(overrides[: len(overrides) // 2])
             self.refresh(overrides[len(overrides) // 2 :])
@@ -150,7 +150,7 @@ class OverrideGossip:
     ) -> tuple[Receipt, set[NodeName]]:
         """Send an override to all members, and wait for their acknowledgements.
 
-        `alive` returns the members for which it is worth waiting `SAVING_S` longer.
+        `alive` returns the members for which it is worth waiting `DISK_WAIT_S` longer.
 
         Returns:
             Which members have acknowledged it, and the members whose table was too full for it.
@@ -160,9 +160,9 @@ class OverrideGossip:
         self._note_sent(override)
         try:
             receipt = await self._broadcasts.broadcast(
-                BACKEND_STATE,
+                NEW_OVERRIDE_TOPIC,
                 payload,
-                extra_s=lambda silent: SAVING_S if {*silent} & {*alive()} else 0,
+                extra_s=lambda silent: DISK_WAIT_S if {*silent} & {*alive()} else 0,
             )
         finally:
             self._refused_by.pop(payload, None)
@@ -181,19 +181,26 @@ class _LegacyTable:
     """
 
     def __init__(self) -> None:
-        self._held: set[OverrideTarget] = set()
+        self._stored_targets: set[OverrideTarget] = set()
         """The targets for which the member is known to have stored an override."""
-        self._offered: set[OverrideTarget] = set()
+        self._offered_targets: set[OverrideTarget] = set()
         """The targets of all overrides that the member has sent or was sent."""
 
     def note(self, overrides: Iterable[Override], *, are_held: bool = False) -> None:
         """Note overrides that the member has seen; `are_held` if it has certainly stored them."""
         for target in map(target_of, overrides):
-            target_sets = (self._offered, self._held) if are_held else (self._offered,)
+            target_sets = (
+                (self._offered_targets, self._stored_targets)
+                if are_held
+                else (self._offered_targets,)
+            )
             for targets in target_sets:
                 if len(targets) <= OVERRIDES_MAX:  # One more than the limit shows the overflow.
                     targets.add(target)
 
     def may_lack(self, override: Override) -> bool:
         """Return whether the member's table may have been too full for an override."""
-        return len(self._offered) > OVERRIDES_MAX and target_of(override) not in self._held
+        return (
+            len(self._offered_targets) > OVERRIDES_MAX
+            and target_of(override) not in self._stored_targets
+        )

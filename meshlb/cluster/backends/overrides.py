@@ -114,7 +114,7 @@ def target_of(override: Override) -> OverrideTarget:
     return override.setting, override.scope, override.name
 
 
-def _order_of(override: Override) -> tuple[int, NodeName]:
+def _precedence_of(override: Override) -> tuple[int, NodeName]:
     """Return the sort key by which the later of two overrides of one target wins."""
     return override.stamp_ms, override.by
 
@@ -132,7 +132,7 @@ def is_reset(override: Override) -> bool:
     return not override.value
 
 
-class Sighting(NamedTuple):
+class LocalTarget(NamedTuple):
     """Describes the target of an override that exists at this node now."""
 
     address: str = ""
@@ -154,29 +154,29 @@ class _Entry:
     """
     address: str = ""
     """The backend's address when this node first saw it under this override."""
-    is_inherited: bool = False
+    may_be_other_machine: bool = False
     """Whether the backend may by now be another machine than the one that the operator meant."""
-    is_here: bool | None = None
+    has_target: bool | None = None
     """Whether this node had the target at the last check; None until this process has had it."""
-    quiet_s: int = 0
+    since_refresh_s: int = 0
     """The seconds since a member last refreshed the override."""
 
-    def see(self, local_target: Sighting | None) -> None:
+    def note_target(self, local_target: LocalTarget | None) -> None:
         """Record the target as this node has it now; None means that this node lacks it."""
         if local_target is None:
-            self.is_here = None if self.is_here is None else False
+            self.has_target = None if self.has_target is None else False
             return
 
         # The name may now belong to another machine if a discovered backend has gone and come back,
         # or if the backend's address has changed.
         self.address = self.address or local_target.address
-        if self.is_here is False:
-            self.is_inherited |= local_target.is_discovered
-        self.is_inherited |= local_target.address != self.address
-        self.is_here = True
+        if self.has_target is False:
+            self.may_be_other_machine |= local_target.is_discovered
+        self.may_be_other_machine |= local_target.address != self.address
+        self.has_target = True
 
 
-class _Age(NamedTuple):
+class _SavedAge(NamedTuple):
     """The fields of an `_Entry` that are saved across a restart, in addition to the override."""
 
     subject: OverrideTarget
@@ -189,9 +189,9 @@ class _Age(NamedTuple):
     is_inherited: bool
 
 
-def ages_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[tuple[_Age, ...]]:
+def ages_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[tuple[_SavedAge, ...]]:
     """Return the file that says for how long the targets of overrides have been missing."""
-    codec = PayloadCodec(tuple[_Age, ...])
+    codec = PayloadCodec(tuple[_SavedAge, ...])
     return ClusterFile(
         data_dir,
         "override-ages",
@@ -209,7 +209,7 @@ class Overrides:
     Attributes:
         locate: returns the target of an override, or None if this node does not have it.
         is_undiscovered: returns whether a target may be missing only because discovery fails.
-        on_ended: called with the overrides that this node has just forgotten.
+        on_forgotten: called with the overrides that this node has just forgotten.
         disk: the queue that writes the files in the background.
     """
 
@@ -217,7 +217,7 @@ class Overrides:
         self,
         me: NodeName,
         file: ClusterFile[Iterable[Override]],
-        ages: ClusterFile[tuple[_Age, ...]] | None = None,
+        ages: ClusterFile[tuple[_SavedAge, ...]] | None = None,
         disk: DiskQueue | None = None,
     ) -> None:
         """Load the overrides in `file`, and from `ages` for how long their targets were missing.
@@ -225,14 +225,14 @@ class Overrides:
         Raises:
             StoreError: the saved overrides cannot be read.
         """
-        self.locate: Callable[[Override], Sighting | None] = lambda override: Sighting()
+        self.locate: Callable[[Override], LocalTarget | None] = lambda override: LocalTarget()
         self.is_undiscovered: Callable[[Override], bool] = lambda override: False
-        self.on_ended: Callable[[Sequence[Override]], None] = lambda overrides: None
+        self.on_forgotten: Callable[[Sequence[Override]], None] = lambda overrides: None
         self._me = me
         self.disk = disk or DiskQueue()
         self._file = file
-        self._ages = ages or ages_file(None, NO_CLUSTER)
-        self._latest = {
+        self._ages_file = ages or ages_file(None, NO_CLUSTER)
+        self._entries = {
             target_of(override): _Entry(override, was_in_use=True)
             for override in filter(_is_acceptable, file.load() or ())
         }
@@ -241,11 +241,12 @@ class Overrides:
         """The hash of the ages that were last saved, to skip writes that would change nothing."""
         # Without this file, the week until an override expires begins again.
         with suppress(StoreError):
-            for age in self._ages.load() or ():
-                entry = self._latest.get(age.subject)
+            for age in self._ages_file.load() or ():
+                entry = self._entries.get(age.subject)
                 if entry is not None and entry.override.stamp_ms == age.stamp_ms:
-                    # The remaining fields of `_Age` are in the same order as those of `_Entry`.
-                    self._latest[age.subject] = _Entry(entry.override, *age[2:])
+                    # The remaining fields of `_SavedAge` are in the same order as those of
+                    # `_Entry`.
+                    self._entries[age.subject] = _Entry(entry.override, *age[2:])
 
     def make(
         self, pool: PoolName, backends: Iterable[BackendName], state: BackendState, *, wall_ms: int
@@ -286,13 +287,13 @@ class Overrides:
 
     def _add_own(self, overrides: Sequence[Override]) -> None:
         """Store overrides of this node's operator, either all of them or none."""
-        previous_entries = dict(self._latest)
+        previous_entries = dict(self._entries)
         inserted = self._insert(overrides, is_in_use=True)
-        to_evict = self._surplus(inserted.keys() - previous_entries.keys())
+        to_evict = self._targets_to_evict(inserted.keys() - previous_entries.keys())
         # If a new override would itself be evicted, the table is full. For a reset that is
         # harmless.
         if any(target in inserted and not is_reset(inserted[target]) for target in to_evict):
-            self._latest = previous_entries
+            self._entries = previous_entries
             raise OverrideLimitError(
                 f"a cluster keeps at most {OVERRIDES_MAX:,} overrides in force, and has no room"
                 " for this one. Undo others, or change the configuration file instead"
@@ -312,13 +313,16 @@ class Overrides:
         `is_in_use` says that the sender has their targets.
         """
         overrides = list(overrides)
-        new_targets = {target for target in map(target_of, overrides) if target not in self._latest}
+        new_targets = {
+            target for target in map(target_of, overrides) if target not in self._entries
+        }
         inserted = self._insert(overrides, is_in_use=is_in_use)
 
-        # An override that is evicted on arrival was never in force, so `on_ended` does not get it.
-        to_evict = self._surplus(new_targets)
+        # An override that is evicted on arrival was never in force, so `on_forgotten` does not get
+        # it.
+        to_evict = self._targets_to_evict(new_targets)
         for target in new_targets.intersection(to_evict):
-            del self._latest[target]
+            del self._entries[target]
             del inserted[target]
         self._forget([target for target in to_evict if target not in new_targets])
         if inserted:
@@ -332,21 +336,21 @@ class Overrides:
         inserted = {}
         for override in filter(_is_acceptable, overrides):
             target = target_of(override)
-            entry = self._latest.get(target)
-            if entry is None or _order_of(override) > _order_of(entry.override):
-                entry = self._latest[target] = _Entry(override)
+            entry = self._entries.get(target)
+            if entry is None or _precedence_of(override) > _precedence_of(entry.override):
+                entry = self._entries[target] = _Entry(override)
                 inserted[target] = override
                 if (local_target := self.locate(override)) is not None:
-                    entry.see(local_target)
+                    entry.note_target(local_target)
                     entry.was_in_use = True
             if is_in_use:
                 entry.was_in_use = True
                 entry.absent_s = 0
                 # If the sender's override is outdated, have the next `review` send ours.
-                entry.quiet_s = 0 if override == entry.override else REFRESH_EVERY_S
+                entry.since_refresh_s = 0 if override == entry.override else REFRESH_EVERY_S
         return inserted
 
-    def _surplus(self, new_targets: Container[OverrideTarget]) -> list[OverrideTarget]:
+    def _targets_to_evict(self, new_targets: Container[OverrideTarget]) -> list[OverrideTarget]:
         """Return the targets whose overrides have to be evicted to keep the table within its limit.
 
         `new_targets` were only just added to the table. Overrides whose target is missing compete
@@ -360,7 +364,7 @@ class Overrides:
         #   2: a reset;
         #   3: an override that is in force here.
         def eviction_rank(target: OverrideTarget) -> tuple[int, ...]:
-            entry = self._latest[target]
+            entry = self._entries[target]
             is_incumbent = target not in new_targets
             override = entry.override
             if self.locate(override) is None:
@@ -371,33 +375,33 @@ class Overrides:
                 return 2, override.stamp_ms, is_incumbent
             return 3, is_incumbent
 
-        excess = len(self._latest) - OVERRIDES_MAX
-        return heapq.nsmallest(excess, self._latest, key=eviction_rank) if excess > 0 else []
+        excess = len(self._entries) - OVERRIDES_MAX
+        return heapq.nsmallest(excess, self._entries, key=eviction_rank) if excess > 0 else []
 
     def _forget(self, targets: Iterable[OverrideTarget]) -> None:
-        if forgotten := [self._latest.pop(target).override for target in targets]:
+        if forgotten := [self._entries.pop(target).override for target in targets]:
             self._is_saved = False
-            self.on_ended(forgotten)
+            self.on_forgotten(forgotten)
 
-    def review(self, elapsed_s: int, *, hears_all: bool = True) -> list[Override]:
+    def review(self, elapsed_s: int, *, reaches_all_members: bool = True) -> list[Override]:
         """Expire overrides whose targets are long gone; return the overrides to refresh now.
 
         Args:
             elapsed_s: the seconds since the last call.
-            hears_all: whether this node gets the refreshes of all members. If not, one of them may
-                have a target, so nothing expires.
+            reaches_all_members: whether this node gets the refreshes of all members. If not, one of
+                them may have a target, so nothing expires.
         """
         to_refresh = []
         last_hour_begins_s = ABSENT_S_MAX - BRIEF_ABSENCE_S
-        for entry in self._latest.values():
-            entry.quiet_s += elapsed_s
+        for entry in self._entries.values():
+            entry.since_refresh_s += elapsed_s
             local_target = self.locate(entry.override)
-            entry.see(local_target)
+            entry.note_target(local_target)
             if local_target is None:
                 entry.absent_s += elapsed_s
                 # While the target may exist unnoticed, the last hour keeps starting again.
                 if entry.absent_s > last_hour_begins_s and (
-                    not hears_all or self.is_undiscovered(entry.override)
+                    not reaches_all_members or self.is_undiscovered(entry.override)
                 ):
                     entry.absent_s = last_hour_begins_s
                 continue
@@ -406,40 +410,40 @@ class Overrides:
             others_may_lack = entry.absent_s > 0 or not entry.was_in_use
             entry.was_in_use = True
             entry.absent_s = 0
-            if others_may_lack or entry.quiet_s >= REFRESH_EVERY_S:
-                entry.quiet_s = 0
+            if others_may_lack or entry.since_refresh_s >= REFRESH_EVERY_S:
+                entry.since_refresh_s = 0
                 to_refresh.append(entry.override)
 
         self._forget(
-            [target for target, entry in self._latest.items() if entry.absent_s >= ABSENT_S_MAX]
+            [target for target, entry in self._entries.items() if entry.absent_s >= ABSENT_S_MAX]
         )
         self.save()
         return to_refresh
 
     def note_discovery(self, pool: PoolName) -> None:
         """Check the backends of `pool` now, as one may go and return between two reviews."""
-        for target, entry in self._latest.items():
+        for target, entry in self._entries.items():
             if target[-2] == pool:  # That is a backend state's pool, or a setting's scope.
-                entry.see(self.locate(entry.override))
+                entry.note_target(self.locate(entry.override))
 
     def save_ages(self) -> None:
         """Save for how long targets were missing, so that restarts do not keep overrides alive."""
         ages = tuple(
-            _Age(
+            _SavedAge(
                 target,
                 entry.override.stamp_ms,
                 entry.was_in_use,
                 entry.absent_s,
                 entry.address,
-                entry.is_inherited,
+                entry.may_be_other_machine,
             )
-            for target, entry in self._latest.items()
+            for target, entry in self._entries.items()
         )
 
         def write() -> None:
             if hash(ages) != self._ages_hash:
                 with suppress(StoreError):  # The next call tries again.
-                    self._ages.save(ages)
+                    self._ages_file.save(ages)
                     self._ages_hash = hash(ages)
 
         self.disk.submit("ages", write)
@@ -464,7 +468,7 @@ class Overrides:
 
     def of(self, target: OverrideTarget) -> Override | None:
         """Return the latest override of a target, or None."""
-        entry = self._latest.get(target)
+        entry = self._entries.get(target)
         return None if entry is None else entry.override
 
     def latest(self, pool: PoolName, backend: BackendName) -> BackendOverride | None:
@@ -489,7 +493,7 @@ class Overrides:
 
     def all(self) -> tuple[Override, ...]:
         """Return the latest override of each target, in the order in which targets were added."""
-        return tuple([entry.override for entry in self._latest.values()])
+        return tuple([entry.override for entry in self._entries.values()])
 
     def known_in_use(self) -> list[Override]:
         """Return the overrides that were in use, or whose targets this node has or may discover.
@@ -499,15 +503,17 @@ class Overrides:
         """
         return [
             entry.override
-            for entry in self._latest.values()
+            for entry in self._entries.values()
             if entry.was_in_use
             or self.locate(entry.override) is not None
             or self.is_undiscovered(entry.override)
         ]
 
-    def inherited(self) -> list[Override]:
+    def possibly_misapplied(self) -> list[Override]:
         """Return the overrides in force for backends that may be other machines by now."""
-        candidates = (entry.override for entry in self._latest.values() if entry.is_inherited)
+        candidates = (
+            entry.override for entry in self._entries.values() if entry.may_be_other_machine
+        )
         return [
             override
             for override in candidates

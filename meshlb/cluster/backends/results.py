@@ -33,42 +33,42 @@ class ResultsReport(NamedTuple):
     backends: dict[str, Tally]
 
 
-QUERY: Final = Topic("results-survey", ResultsQuery, in_lockdown=True)
-REPORT: Final = Topic("results-report", ResultsReport, in_lockdown=True)
+QUERY_TOPIC: Final = Topic("results-survey", ResultsQuery, in_lockdown=True)
+REPORT_TOPIC: Final = Topic("results-report", ResultsReport, in_lockdown=True)
 
-ByNode = dict[NodeName, dict[str, Tally]]
+TalliesByNode = dict[NodeName, dict[str, Tally]]
 """The counts of each backend by its name, for each node."""
 
 
 class ResultsSurvey:
     """Asks the other nodes for their counts, and answers their queries, while this is a member."""
 
-    def __init__(self, mesh: Mesh, here: Callable[[PoolName], Mapping[str, Tally]]) -> None:
-        """Answer the other members from now on; `here` returns this node's counts."""
+    def __init__(self, mesh: Mesh, own_tallies: Callable[[PoolName], Mapping[str, Tally]]) -> None:
+        """Answer the other members from now on; `own_tallies` returns this node's counts."""
         self._mesh = mesh
-        self._here = here
+        self._own_tallies = own_tallies
         self._survey = Survey[ResultsReport]()
-        mesh.broadcasts.handle(QUERY, self._answer)
-        mesh.broadcasts.handle(REPORT, self._receive)
+        mesh.broadcasts.handle(QUERY_TOPIC, self._answer)
+        mesh.broadcasts.handle(REPORT_TOPIC, self._receive)
 
-    async def ask(self, pool: PoolName) -> ByNode:
+    async def ask(self, pool: PoolName) -> TalliesByNode:
         """Return the counts of this node, and of the nodes whose answers have arrived in full."""
         reports = await self._survey.ask(
-            self._mesh, QUERY, lambda number: ResultsQuery(number, pool)
+            self._mesh, QUERY_TOPIC, lambda number: ResultsQuery(number, pool)
         )
         complete = {
             name: report.backends
             for name, report in reports.items()
             if len(report.backends) == report.total
         }
-        return complete | {self._mesh.name: dict(self._here(pool))}
+        return complete | {self._mesh.name: dict(self._own_tallies(pool))}
 
     def _answer(self, sender: NodeName, query: ResultsQuery) -> None:
         """Send this node's counts, which arrive before the acknowledgement of the query."""
-        rows = self._here(query.pool)
+        rows = self._own_tallies(query.pool)
         for page in paginate(rows.items()):
             report = ResultsReport(query.number, len(rows), dict(page))
-            self._mesh.best_effort.post(REPORT, report, to=sender)
+            self._mesh.best_effort.post(REPORT_TOPIC, report, to=sender)
 
     def _receive(self, sender: NodeName, report: ResultsReport) -> None:
         if any(min(counts) < 0 for counts in report.backends.values()):

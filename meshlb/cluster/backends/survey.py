@@ -10,13 +10,13 @@ Spec: protocol/spec/broadcast.md, B41 to B44.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from meshlb.cluster.asking import SILENT, Survey, unreachable_nodes
+from meshlb.cluster.asking import NO_ANSWER_REASON, Survey, unreachable_nodes
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import POSITIONS, BackendId, BackendName, NodeName, PoolName
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
-WRITING_MAX: Final = 1_024
+WRITING_ROOMS_MAX: Final = 1_024
 """The most items in `BackendUse.writing`, so that a report fits into one payload."""
 
 
@@ -68,9 +68,9 @@ class TunnelOrder(NamedTuple):
     upto: int
 
 
-QUERY: Final = Topic("backend-survey", BackendQuery, in_lockdown=True)
-REPORT: Final = Topic("backend-report", BackendReport, in_lockdown=True)
-CLOSE: Final = Topic("backend-close", TunnelOrder, in_lockdown=True)
+QUERY_TOPIC: Final = Topic("backend-survey", BackendQuery, in_lockdown=True)
+REPORT_TOPIC: Final = Topic("backend-report", BackendReport, in_lockdown=True)
+CLOSE_TOPIC: Final = Topic("backend-close", TunnelOrder, in_lockdown=True)
 
 
 class ClusterUse(NamedTuple):
@@ -90,35 +90,35 @@ class BackendSurvey:
         self,
         mesh: Mesh,
         *,
-        here: Callable[[BackendId], BackendUse],
+        own_use: Callable[[BackendId], BackendUse],
         close: Callable[[BackendId, int], None],
     ) -> None:
         """Answer the other members in `mesh` from now on.
 
         Args:
-            here: returns this node's requests, tunnels and pins at a backend.
+            own_use: returns this node's requests, tunnels and pins at a backend.
             close: carries out a `TunnelOrder` at this node.
         """
         self._mesh = mesh
         self._survey = Survey[BackendUse]()
-        self._here = here
+        self._own_use = own_use
         self._close = close
-        mesh.broadcasts.handle(QUERY, self._answer)
-        mesh.broadcasts.handle(REPORT, self._receive_report)
-        mesh.broadcasts.handle(CLOSE, self._receive_close)
+        mesh.broadcasts.handle(QUERY_TOPIC, self._answer)
+        mesh.broadcasts.handle(REPORT_TOPIC, self._receive_report)
+        mesh.broadcasts.handle(CLOSE_TOPIC, self._receive_close)
 
     async def ask(self, backend: BackendId) -> ClusterUse:
         """Return each node's requests, tunnels and pins at `backend`."""
         reports = await self._survey.ask(
-            self._mesh, QUERY, lambda number: BackendQuery(number, *backend)
+            self._mesh, QUERY_TOPIC, lambda number: BackendQuery(number, *backend)
         )
-        reports[self._mesh.name] = self._here(backend)
+        reports[self._mesh.name] = self._own_use(backend)
 
         # Give each node a reason why its numbers are unknown; later lines overrule earlier ones. A
         # live node that has answered gets its `doubt`, which is empty if its numbers are complete.
         live = [member.name for member in self._mesh.proxies() if member.is_live]
-        too_old = tuple(self._mesh.lacking(Feature.DRAIN))
-        reasons = dict.fromkeys(live, SILENT) | unreachable_nodes(self._mesh)
+        too_old = tuple(self._mesh.members_lacking(Feature.DRAIN))
+        reasons = dict.fromkeys(live, NO_ANSWER_REASON) | unreachable_nodes(self._mesh)
         reasons |= dict.fromkeys(too_old, "its release is too old to report this")
         reasons |= {name: use.doubt for name, use in reports.items() if name in live}
 
@@ -132,13 +132,13 @@ class BackendSurvey:
 
         The command is not acknowledged: the next one makes up for one that is lost.
         """
-        self._mesh.best_effort.post(CLOSE, TunnelOrder(*backend, upto))
+        self._mesh.best_effort.post(CLOSE_TOPIC, TunnelOrder(*backend, upto))
         self._close(backend, upto)
 
     def _answer(self, sender: NodeName, query: BackendQuery) -> None:
         """Send the report, which arrives before the acknowledgement of the query."""
-        use = self._here((query.pool, query.backend))
-        self._mesh.best_effort.post(REPORT, BackendReport(query.number, use), to=sender)
+        use = self._own_use((query.pool, query.backend))
+        self._mesh.best_effort.post(REPORT_TOPIC, BackendReport(query.number, use), to=sender)
 
     def _receive_report(self, sender: NodeName, report: BackendReport) -> None:
         use = report.use

@@ -10,11 +10,11 @@ from meshlb.cluster.transport.link import CloseReason
 from meshlb.core.membership.members import Member
 from meshlb.model import Address, NodeName
 
-_BY_THE_PEER = frozenset[CloseReason | None]({"hung-up", "broken"})
+_CLOSED_BY_PEER = frozenset[CloseReason | None]({"hung-up", "broken"})
 """The reasons for which a link closes when the peer's machine has closed or reset it."""
 
 
-class EndedMembers:
+class ExitedMembers:
     """Keeps track of members whose process has exited.
 
     Attributes:
@@ -25,16 +25,18 @@ class EndedMembers:
     def __init__(self) -> None:
         self.names: set[NodeName] = set()
 
-    def opened(self, name: NodeName) -> None:
+    def on_link_opened(self, name: NodeName) -> None:
         """Note that a link to a member has opened, so its process is running."""
         self.names.discard(name)
 
-    def closed(self, name: NodeName, reason: CloseReason | None, members: Iterable[Member]) -> None:
+    def on_link_closed(
+        self, name: NodeName, reason: CloseReason | None, members: Iterable[Member]
+    ) -> None:
         """Note that the link to the member `name` has closed; `members` are all known members."""
-        if reason in _BY_THE_PEER:
+        if reason in _CLOSED_BY_PEER:
             self.names &= {member.name for member in members}  # Drop forgotten members.
             self.names.add(name)
 
-    def vacant(self, address: Address, members: Iterable[Member]) -> None:
+    def on_connection_refused(self, address: Address, members: Iterable[Member]) -> None:
         """Note that a machine has refused a connection, as nothing listens at `address`."""
         self.names |= {member.name for member in members if member.address == address}

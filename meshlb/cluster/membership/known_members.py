@@ -37,20 +37,20 @@ class KnownMembers:
             _log.warning("cannot read the saved addresses of members", reason=str(error))
         self._saved = frozenset(self.addresses)
 
-    def note(self, others: Iterable[Member]) -> None:
+    def save_if_changed(self, others: Iterable[Member]) -> None:
         """Save the addresses of the live members if they have changed, unless none is live."""
         live = [member for member in others if member.is_live]
         addresses = frozenset(member.address for member in live)
         if live and addresses != self._saved:
             failure_message = "cannot save the addresses of members"
             self._saved = addresses
-            updates = [each.update() for each in live]
+            updates = [each.to_update() for each in live]
             self._disk.submit(
                 "members",
                 lambda: self._file.try_to_save(updates, _log.warning, failure_message),
-                self._retry_unless,
+                self._on_save_finished,
             )
 
-    def _retry_unless(self, is_saved: bool) -> None:
+    def _on_save_finished(self, is_saved: bool) -> None:
         if not is_saved:
-            self._saved = frozenset()  # This makes the next call of `note` try again.
+            self._saved = frozenset()  # This makes the next call of `save_if_changed` try again.

@@ -17,7 +17,7 @@ from meshlb.bounded import keep_newest
 from meshlb.cluster.pins.initial_sync import SyncedPeers
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.cluster.transport.broadcasts import Broadcasts
-from meshlb.cluster.transport.datagrams import REACHABILITY_CHECK, DatagramPort
+from meshlb.cluster.transport.datagrams import REACHABILITY_ADVICE, DatagramPort
 from meshlb.cluster.transport.links import Links
 from meshlb.core.majorities import majority_of
 from meshlb.core.membership.members import MEMBERS_MAX, Member
@@ -58,7 +58,7 @@ class MemberChanges:
         self._suspects: frozenset[NodeName] = frozenset()
         self._is_quorate = False
 
-    def quorum_counted(self, *, is_quorate: bool, reason: str = "") -> None:
+    def log_quorum_change(self, *, is_quorate: bool, reason: str = "") -> None:
         """Log when this node loses or regains the majority, on which new sessions depend.
 
         `reason` says why this node is in a minority.
@@ -70,7 +70,9 @@ class MemberChanges:
             else:
                 _log.warning("this node is in a minority", reason=reason)
 
-    def changed(self, member: Member, previous_state: MemberState | None, reason: str) -> None:
+    def on_member_changed(
+        self, member: Member, previous_state: MemberState | None, reason: str
+    ) -> None:
         """Handle a change of the view; see `meshlb.core.membership.events.MemberChanged`."""
         if member.name == self._me:
             return
@@ -88,7 +90,7 @@ class MemberChanges:
 
         if member.state is MemberState.DEAD:
             keep_newest(self._dead, member.name, member.boot_id, MEMBERS_MAX)
-            self._synced_peers.given_up(member.name)
+            self._synced_peers.on_peer_dead(member.name)
         elif member.is_live and self._dead.pop(member.name, None) == member.boot_id:
             # The same process is back, so it was cut off, and has not restarted.
             self._pins.on_member_returned(member.name)
@@ -96,8 +98,8 @@ class MemberChanges:
         if member.is_live:
             self._port.introduce(member.name, member.boot_id)
         else:
-            self.linked(member.name)
-            self._broadcasts.gone(member.name)
+            self.reset_dial_count(member.name)
+            self._broadcasts.on_member_gone(member.name)
             self._links().close(member.name, "gone")
 
     def _update_suspects(self, member: Member) -> None:
@@ -108,7 +110,7 @@ class MemberChanges:
             self._suspects = suspects
             self._pins.on_event(SuspectsChanged(suspects))
 
-    def dialled(self, address: Address, members: Iterable[Member]) -> None:
+    def count_dial(self, address: Address, members: Iterable[Member]) -> None:
         """Count a dial to `address`; warn once if the dials to a live member keep failing."""
         for member in members:
             if member.address == address and member.is_live:
@@ -119,10 +121,10 @@ class MemberChanges:
                         " other",
                         member=member.name,
                         address=str(member.address),
-                        check=REACHABILITY_CHECK.format("both nodes'"),
+                        check=REACHABILITY_ADVICE.format("both nodes'"),
                     )
 
-    def linked(self, member: NodeName) -> None:
+    def reset_dial_count(self, member: NodeName) -> None:
         """Reset the count of dials to a member, as there is now a link to it, or it is gone."""
         self._dials.pop(member, None)
 
@@ -134,29 +136,31 @@ class RemovedVoters:
     """
 
     def __init__(self) -> None:
-        self._given_up: set[NodeName] = set()
+        self._removal_pending: set[NodeName] = set()
         """The removed members that are still in the list of voters."""
-        self._out: set[NodeName] = set()
+        self._removed: set[NodeName] = set()
         """The removed members that are no longer in the list of voters."""
 
-    def give_up(self, name: NodeName) -> None:
+    def on_removed(self, name: NodeName) -> None:
         """Note that an operator has removed a member that will not return."""
-        self._given_up.add(name)
+        self._removal_pending.add(name)
 
-    def voters_changed(self, names: Iterable[NodeName]) -> None:
+    def on_voters_changed(self, names: Iterable[NodeName]) -> None:
         """Take the new list of voters, and warn about any that an operator had removed."""
         voters = {*names}
-        for name in sorted(self._out & voters):
+        for name in sorted(self._removed & voters):
             _log.warning(
                 "a member that an operator had removed is back, and is a voter again",
                 member=name,
-                check=KEPT_OUT,
+                check=KEEP_OUT_ADVICE,
             )
-        self._out = (self._out | self._given_up) - voters
-        self._given_up &= voters
+        self._removed = (self._removed | self._removal_pending) - voters
+        self._removal_pending &= voters
 
 
-KEPT_OUT: Final = "to keep it out, run `meshlb leave` and `systemctl disable meshlb` on that node"
+KEEP_OUT_ADVICE: Final = (
+    "to keep it out, run `meshlb leave` and `systemctl disable meshlb` on that node"
+)
 
 FAILED_DIALS_MIN: Final = 12
 """The number of unsuccessful dials to a live member after which a warning is logged.
@@ -177,7 +181,7 @@ def why_minority(membership: Membership) -> str:
         return "this node is not in sync yet"
     # It has lost a tie: two groups reach a third member but not each other, and one has to yield.
     if membership.me.stands_aside and membership.has_majority:
-        winners = _some(sorted(membership.ownership.other_side)) or "other members"
+        winners = _abbreviated_list(sorted(membership.ownership.other_side)) or "other members"
         return (
             f"it stands aside because its network link to {winners} has failed, and returns once"
             " that link has been stable for a while"
@@ -188,14 +192,14 @@ def why_minority(membership: Membership) -> str:
     if voters := membership.voters:
         present = len(voters & live)
         clauses = [f"{present} of {len(voters)} voters {'is' if present == 1 else 'are'} present"]
-        if missing := _called(membership, voters - live):
+        if missing := _labelled_names(membership, voters - live):
             clauses.append(
-                f"missing: {_some(missing)} (run `meshlb forget NAME` for each that will not come"
+                f"missing: {_abbreviated_list(missing)} (run `meshlb forget NAME` for each that will not come"
                 " back)"
             )
             if unproven := sorted((voters & live) - membership.proven_voters):
                 clauses.append(
-                    f"present but not voting: {_some(unproven)} (a voter that was away for long, or"
+                    f"present but not voting: {_abbreviated_list(unproven)} (a voter that was away for long, or"
                     " has lost its disk, first needs a new copy from a majority of the voters)"
                 )
         elif not membership.has_majority:
@@ -205,10 +209,10 @@ def why_minority(membership: Membership) -> str:
         return "; ".join(clauses)
 
     # There are no voters yet, so the cluster is still being founded.
-    clauses = [f"{len(live)} of the {membership.count} initial nodes are present"]
-    if silent := sorted(map(str, membership.unmet)):
+    clauses = [f"{len(live)} of the {membership.cluster_size} initial nodes are present"]
+    if silent := sorted(map(str, membership.unmet_seeds)):
         clauses.append(
-            f"no node answered at {_some(silent)} (if none is expected there, remove the address"
+            f"no node answered at {_abbreviated_list(silent)} (if none is expected there, remove the address"
             " from `cluster.join`, or set `cluster.size` to the number of nodes)"
         )
     elif len(live) == 1:
@@ -229,21 +233,25 @@ def cost_of_leaving(membership: Membership) -> str:
     # without.
     if present <= {me} or not len(present) >= quorum > len(present - {me}):
         return ""
-    missing = _called(membership, voters - present)
+    missing = _labelled_names(membership, voters - present)
     return (
         f"{len(present)} of {len(voters)} voters are present"
-        + (f", {_some(missing)} {'is' if len(missing) == 1 else 'are'} missing" if missing else "")
+        + (
+            f", {_abbreviated_list(missing)} {'is' if len(missing) == 1 else 'are'} missing"
+            if missing
+            else ""
+        )
         + ": without this node the cluster cannot agree on new sessions or on writes until"
         " another voter is back"
     )
 
 
-def _called(membership: Membership, names: Iterable[NodeName]) -> list[str]:
+def _labelled_names(membership: Membership, names: Iterable[NodeName]) -> list[str]:
     """Return the sorted `names` for a message, with witnesses labelled as such."""
     return [f"the witness {n}" if membership.is_witness(n) else n for n in sorted(names)]
 
 
-def _some(names: Sequence[str]) -> str:
+def _abbreviated_list(names: Sequence[str]) -> str:
     """Join at most `LISTED_MAX` of the `names`, and count the others."""
     omitted_count = len(names) - LISTED_MAX
     return ", ".join(names[:LISTED_MAX]) + (

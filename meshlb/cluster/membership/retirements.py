@@ -25,24 +25,28 @@ class Retirements:
     ) -> None:
         self._membership = membership
         self._forget = forget
-        self._boots: dict[NodeName, int] = {}
+        self._retiring_boot_ids: dict[NodeName, int] = {}
         """The boot id with which each retiring member has made its request."""
         broadcasts.handle(RETIRING, self._receive)
 
     def _receive(self, sender: NodeName, _: bytes) -> None:
         """Note the request; it is void if the sender restarts."""
-        self._boots |= {m.name: m.boot_id for m in self._membership.members() if m.name == sender}
+        self._retiring_boot_ids |= {
+            m.name: m.boot_id for m in self._membership.members() if m.name == sender
+        }
 
     def review(self) -> None:
         """Forget retiring voters that have left, and repeat that until they are no longer voters.
 
         A member that is only silent or dead may still be running, so it is not forgotten.
         """
-        if not self._boots:
+        if not self._retiring_boot_ids:
             return
         voters = (m for m in self._membership.members() if m.name in self._membership.voters)
-        retiring = [voter for voter in voters if self._boots.get(voter.name) == voter.boot_id]
-        self._boots = {voter.name: voter.boot_id for voter in retiring}
+        retiring = [
+            voter for voter in voters if self._retiring_boot_ids.get(voter.name) == voter.boot_id
+        ]
+        self._retiring_boot_ids = {voter.name: voter.boot_id for voter in retiring}
         for member in retiring:
             if member.state is MemberState.LEFT:
                 self._forget(member.name)

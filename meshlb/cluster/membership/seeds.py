@@ -25,10 +25,10 @@ from meshlb.model import Address
 from meshlb.net.containment import run_once
 from meshlb.records import dataclass
 
-RESOLVE_S: Final = 3.0
+RESOLVE_TIMEOUT_S: Final = 3.0
 RESOLVE_EVERY_S: Final = 15.0
 
-RESOLVE_AGAIN_S: Final = 1.0
+RESOLVE_RETRY_S: Final = 1.0
 """How often names are looked up while one of them has never resolved."""
 
 SEEDS_MAX: Final = 256
@@ -50,7 +50,7 @@ class Seeds:
     @property
     def resolve_again_s(self) -> float:
         """The time until names are looked up again."""
-        return RESOLVE_AGAIN_S if self.unresolved else RESOLVE_EVERY_S
+        return RESOLVE_RETRY_S if self.unresolved else RESOLVE_EVERY_S
 
 
 class SeedResolver:
@@ -61,17 +61,19 @@ class SeedResolver:
         self._join = tuple(join)
         self._changed = trio.Event()
         self._family = family
-        self._known: dict[DnsSeed, list[Address]] = {}
+        self._resolved: dict[DnsSeed, list[Address]] = {}
         self._failing: set[DnsSeed] = set()
 
     def set_join(self, join: Iterable[Address | DnsSeed]) -> None:
         """Use another `join` list from now on."""
         self._join = tuple(join)
-        self._known = {name: self._known[name] for name in self._known if name in self._join}
+        self._resolved = {
+            name: self._resolved[name] for name in self._resolved if name in self._join
+        }
         self._changed.set()
 
-    async def run(self, tell: Callable[[Seeds], None]) -> None:
-        """Resolve the DNS names repeatedly until cancelled, and call `tell` with each result.
+    async def run(self, on_resolved: Callable[[Seeds], None]) -> None:
+        """Resolve the DNS names repeatedly until cancelled, and call `on_resolved` with each result.
 
         If `join` only has addresses, this just waits for `set_join`.
         """
@@ -80,7 +82,7 @@ class SeedResolver:
             resolve_again_s = math.inf
             if self.seeds().has_names:
                 seeds = await self.resolve()
-                tell(seeds)
+                on_resolved(seeds)
                 resolve_again_s = seeds.resolve_again_s
             with trio.move_on_after(resolve_again_s):
                 await changed.wait()
@@ -89,14 +91,14 @@ class SeedResolver:
         """Return the addresses that are known now."""
         found: dict[Address, None] = {}
         for seed in self._join:
-            addresses = [seed] if isinstance(seed, Address) else self._known.get(seed, [])
+            addresses = [seed] if isinstance(seed, Address) else self._resolved.get(seed, [])
             found.update(dict.fromkeys(addresses))
         names = [seed for seed in self._join if isinstance(seed, DnsSeed)]
-        unresolved = sum(name not in self._known for name in names)
+        unresolved = sum(name not in self._resolved for name in names)
         return Seeds(tuple(found)[:SEEDS_MAX], unresolved, has_names=bool(names))
 
     async def resolve(self) -> Seeds:
-        """Look up all names at once, for at most `RESOLVE_S`; return what is known then."""
+        """Look up all names at once, for at most `RESOLVE_TIMEOUT_S`; return what is known then."""
         async with trio.open_nursery() as nursery:
             for seed in self._join:
                 if isinstance(seed, DnsSeed):
@@ -105,7 +107,7 @@ class SeedResolver:
 
     async def _resolve(self, seed: DnsSeed) -> None:
         try:
-            with trio.fail_after(RESOLVE_S):
+            with trio.fail_after(RESOLVE_TIMEOUT_S):
                 answers = await trio.socket.getaddrinfo(
                     seed.name, seed.port, family=self._family, type=socket.SOCK_STREAM
                 )
@@ -114,14 +116,14 @@ class SeedResolver:
                 self._failing.add(seed)
                 cause = getattr(error, "strerror", "") or str(error)
                 family_name = "IPv6" if self._family is socket.AF_INET6 else "IPv4"
-                reason = f"no {family_name} address: {cause or f'no answer within {RESOLVE_S:g} s'}"
+                reason = f"no {family_name} address: {cause or f'no answer within {RESOLVE_TIMEOUT_S:g} s'}"
                 _log.warning(
                     "a name in `cluster.join` does not resolve; retrying",
                     name=seed.name,
                     reason=reason,
                 )
             return
-        self._known[seed] = [Address(str(sockaddr[0]), seed.port) for *_, sockaddr in answers]
+        self._resolved[seed] = [Address(str(sockaddr[0]), seed.port) for *_, sockaddr in answers]
         if seed in self._failing:
             self._failing.discard(seed)
             _log.info("a name in `cluster.join` resolves again", name=seed.name)
@@ -131,43 +133,44 @@ class JoinAttempts:
     """Tracks which seed addresses have been dialled since this node started.
 
     Attributes:
-        latest: the addresses at which to look now.
+        seeds: the addresses at which to look now.
     """
 
-    def __init__(self, me: Address, seeds: Seeds, *, alone_at: float = math.inf) -> None:
+    def __init__(self, me: Address, seeds: Seeds, *, dns_settles_at: float = math.inf) -> None:
         """Start with all addresses untried.
 
         Args:
             me: this node's own address, which need not be tried.
             seeds: the addresses at which to look.
-            alone_at: until this time, DNS names are expected to resolve to further members.
+            dns_settles_at: until this time, DNS names are expected to resolve to further members.
         """
         self._me = me
-        self._alone_at = alone_at
+        self._dns_settles_at = dns_settles_at
         self._known = {me}
-        """The addresses that have been seeds so far, which `extend` does not mark as untried again.
+        """The addresses that have been seeds so far, which `set_seeds` does not mark as untried
+        again.
         """
         self._untried = set[Address]()
         self._accepted = set[Address]()
-        self.extend(seeds)
+        self.set_seeds(seeds)
 
     @property
-    def left(self) -> int:
+    def untried_count(self) -> int:
         """The number of addresses not tried yet, and of names that have not resolved yet."""
-        return len(self._untried) + self.latest.unresolved
+        return len(self._untried) + self.seeds.unresolved
 
     @property
-    def is_accepted(self) -> bool:
+    def has_pending_handshake(self) -> bool:
         """Whether an untried address has accepted a connection, but no handshake has ended."""
         return not self._untried.isdisjoint(self._accepted)
 
-    def may_be_more(self, now: float) -> bool:
+    def may_get_more_seeds(self, now: float) -> bool:
         """Return whether DNS names may soon resolve to further addresses."""
-        return self.latest.unresolved > 0 or (self.latest.has_names and now < self._alone_at)
+        return self.seeds.unresolved > 0 or (self.seeds.has_names and now < self._dns_settles_at)
 
-    def extend(self, seeds: Seeds) -> None:
+    def set_seeds(self, seeds: Seeds) -> None:
         """Use `seeds` from now on, and mark the new addresses among them as untried."""
-        self.latest = seeds
+        self.seeds = seeds
         self._untried |= {*seeds.addresses} - self._known
         self._known.update(seeds.addresses)
         # Limit the memory: in Kubernetes, a name resolves to new pods after each deployment.
@@ -176,11 +179,11 @@ class JoinAttempts:
             self._untried &= self._known
             self._accepted &= self._known
 
-    def accepted(self, address: Address) -> None:
+    def mark_accepted(self, address: Address) -> None:
         """Note that `address` has accepted a connection."""
         if address in self._untried:
             self._accepted.add(address)
 
-    def tried(self, *addresses: Address | None) -> None:
+    def mark_tried(self, *addresses: Address | None) -> None:
         """Note that it is now known whether there is a node at `addresses`; None is ignored."""
         self._untried.difference_update(addresses)

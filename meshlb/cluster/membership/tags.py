@@ -39,38 +39,42 @@ class Tag:
     ) -> None:
         """Prepare to send `own_value`; call `on_change` when another member's tag changes."""
         self._mesh = mesh
-        self.mine = own_value
+        self.own_value = own_value
         self._on_change = on_change
-        self._topic, self._allowed = kind
-        self._told: dict[NodeName, BootId] = {}
+        self._topic, self._valid_pattern = kind
+        self._acknowledged_by: dict[NodeName, BootId] = {}
         """The members that have acknowledged `own_value`, with their boot ids."""
-        self._tags = Reports[str](mesh, self._topic, self._receive, Until.GONE, greet=self._repeat)
+        self._tags = Reports[str](
+            mesh, self._topic, self._receive, Until.GONE, on_reconnected=self._mark_unsent
+        )
 
-    def _repeat(self, member: NodeName) -> None:
+    def _mark_unsent(self, member: NodeName) -> None:
         """Have `run` send the tag again: a member that considered this node dead has dropped it."""
-        self._told.pop(member, None)
+        self._acknowledged_by.pop(member, None)
 
     def of(self, member: NodeName) -> str | None:
         """Return the tag of a member; None if it has not sent one."""
-        return self.mine if member == self._mesh.name else self._tags.latest().get(member)
+        return self.own_value if member == self._mesh.name else self._tags.latest().get(member)
 
     def _receive(self, sender: NodeName, payload: Payload) -> None:
         """Store the tag of a member; malformed ones are ignored."""
-        if self._allowed.fullmatch(payload) and self.of(sender) != (text := payload.decode()):
-            self._tags.keep(sender, text)
+        if self._valid_pattern.fullmatch(payload) and self.of(sender) != (text := payload.decode()):
+            self._tags.store(sender, text)
             self._on_change()
 
     async def run(self) -> None:
         """Send the tag to members that have not got it yet, until cancelled."""
-        payload = Payload(self.mine.encode())
+        payload = Payload(self.own_value.encode())
         while True:
-            live = self._mesh.others()
+            live = self._mesh.live_peers()
             # The boot ids are compared too, so that a restarted member gets the tag again.
-            if live.items() - self._told.items():
+            if live.items() - self._acknowledged_by.items():
                 acknowledged = (
                     await self._mesh.broadcasts.broadcast(self._topic, payload)
                 ).acknowledged
-                self._told = {
+                self._acknowledged_by = {
                     name: boot_id for name, boot_id in live.items() if name in acknowledged
                 }
-            await alarms.until(lambda: self._mesh.others().items() - self._told.items(), POLL_S)
+            await alarms.until(
+                lambda: self._mesh.live_peers().items() - self._acknowledged_by.items(), POLL_S
+            )

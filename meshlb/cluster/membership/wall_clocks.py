@@ -22,14 +22,14 @@ WALL_CLOCK: Final = Topic("wall-clock", float, in_lockdown=True)
 
 ANNOUNCE_EVERY_S: Final = 10.0
 
-KEPT: Final = 6
+SAMPLES_MAX: Final = 6
 """The number of recent offset samples that are kept for each member.
 
 A delayed message makes the sender's clock seem to be behind, so the greatest sample is the most
 accurate.
 """
 
-STEP_S: Final = 10.0
+CLOCK_JUMP_S: Final = 10.0
 """A change of the offset that is taken for a jump of a clock, and not for a delayed message."""
 
 
@@ -40,33 +40,35 @@ class WallClocks:
         """Store the dependencies; `wall_s` reads the wall clock of this node."""
         self._mesh = mesh
         self._wall_s = wall_s
-        self._ahead_s = Reports[Sequence[float]](
-            mesh, WALL_CLOCK, self._receive, Until.GONE, greet=self._greet
+        self._offset_samples = Reports[Sequence[float]](
+            mesh, WALL_CLOCK, self._receive, Until.GONE, on_reconnected=self._on_reconnected
         )
         """The samples of how far each member's clock is ahead, newest first."""
 
-    def _greet(self, member: NodeName) -> None:
+    def _on_reconnected(self, member: NodeName) -> None:
         """Start over with a member that has reconnected, and send it this node's time at once."""
-        self._ahead_s.forget(member)
+        self._offset_samples.forget(member)
         self._mesh.best_effort.post(WALL_CLOCK, self._wall_s(), to=member)
 
     def ahead_s(self, member: NodeName) -> float | None:
         """Return how far a member's clock is ahead of this node's; None if it is unknown."""
-        samples = self._ahead_s.latest().get(member)
+        samples = self._offset_samples.latest().get(member)
         return None if samples is None else max(samples)
 
-    def has_slower_member(self) -> bool:
+    def has_member_behind(self) -> bool:
         """Return whether a member's clock is further behind than a delay would explain."""
-        return any(max(samples) < -STEP_S for samples in self._ahead_s.latest().values())
+        return any(
+            max(samples) < -CLOCK_JUMP_S for samples in self._offset_samples.latest().values()
+        )
 
     def _receive(self, sender: NodeName, peer_time_s: float) -> None:
         ahead_s = peer_time_s - self._wall_s()
         if math.isfinite(ahead_s):
-            previous, *earlier = self._ahead_s.latest().get(sender) or (ahead_s,)
+            previous, *earlier = self._offset_samples.latest().get(sender) or (ahead_s,)
             # Drop samples from before a backward jump of the sender's clock. It takes two messages
             # to show such a jump, as one may just have been delayed.
-            valid = [sample for sample in earlier if sample < max(ahead_s, previous) + STEP_S]
-            self._ahead_s.keep(sender, (ahead_s, previous, *valid)[:KEPT])
+            valid = [sample for sample in earlier if sample < max(ahead_s, previous) + CLOCK_JUMP_S]
+            self._offset_samples.store(sender, (ahead_s, previous, *valid)[:SAMPLES_MAX])
 
     async def run(self) -> None:
         """Broadcast the wall clock until cancelled."""

@@ -15,7 +15,7 @@ comparison, and `ComparisonServer` at its peer:
 
 The usual merge decides which of two pins wins. Pins that the server lacks go into the client's
 replication log, and so reach every member. Each step is bounded: a round of the member's loop reads
-about `SCAN_PINS` records, and nothing is read for a peer whose send buffer is full.
+about `RECORDS_PER_ROUND` records, and nothing is read for a peer whose send buffer is full.
 
 All methods are called within a round of the member's loop. All times are table time, the clock by
 which pins expire (see `meshlb.core.pins.pin`).
@@ -37,9 +37,9 @@ from meshlb.cluster.pins.interfaces import LocalTable, TableStore
 from meshlb.cluster.pins.replication import COMPARE_STALL_S, Replication
 from meshlb.core.clock.ticks import next_tick
 from meshlb.core.pins.digest import (
-    before,
     bucket_of,
     bucket_range,
+    key_before,
     live_hash,
     record_hash,
 )
@@ -84,7 +84,7 @@ its turn, and still longer pauses would raise alerts.
 COMPARE_EVERY_S: Final = 30.0
 """How often this node compares its table with the peer whose last comparison is the oldest."""
 
-WORK_EVERY_S: Final = 0.005
+STEP_EVERY_S: Final = 0.005
 """The pause between two steps of a comparison."""
 
 EXPEDITED_EVERY_S: Final = 0.2
@@ -93,7 +93,7 @@ EXPEDITED_EVERY_S: Final = 0.2
 EXPEDITED_S_MAX: Final = 10.0
 """How long new pins wait for the comparison with a peer, which may never answer."""
 
-SCAN_PINS: Final = 512
+RECORDS_PER_ROUND: Final = 512
 """The number of records that one round reads for repair, which takes one or two milliseconds."""
 
 RepairMessage = Digest | BucketHashes | BucketsDiffering | BucketKeys | BucketPins
@@ -118,31 +118,31 @@ class OwnComparison:
 
     peer: NodeName
     request: int
-    claimed: tuple[BootId, int] | None
+    peer_log_end: tuple[BootId, int] | None
     """The end of the peer's own log when the comparison began, as (boot id, sequence number).
 
     The comparison fetches everything up to there. None if the peer had not sent a digest yet.
     """
-    vector: Positions
+    peer_positions: Positions
     """How much of the other logs the peer had merged at the start; after the comparison, this node
     has that too."""
     began_at: float
-    heard_at: float
+    last_activity_at: float
     """When the peer last showed a sign of life; the time-out counts from then."""
-    sent_at: float
+    keys_sent_at: float
     """When this node last sent the keys of a bucket; see `KEEPALIVE_S`."""
-    differing: int = 0
+    differing_keys: int = 0
     """The number of differing keys found so far."""
-    told: int = 0
+    buckets_listed: int = 0
     """The number of differing buckets that the peer has listed; any beyond `BUCKETS` are ignored.
     """
-    todo: deque[tuple[BucketNumber, int]] = field(default_factory=deque)
+    pending_buckets: deque[tuple[BucketNumber, int]] = field(default_factory=deque)
     """The buckets still to check, each with the peer's hash of its live records."""
-    has_all: bool = False
+    is_bucket_list_complete: bool = False
     """Whether the peer has listed all buckets that differ."""
-    has_client_done: bool = False
+    has_sent_end: bool = False
     """Whether this node has sent its final, empty `BucketKeys`."""
-    ranges_open: int = 0
+    unanswered_ranges: int = 0
     """The number of `BucketKeys` messages that the peer has yet to answer."""
 
 
@@ -156,229 +156,249 @@ class RepairSchedule:
         self._buckets = table.store.buckets
         self._streams = table.streams
         self._replication = replication
-        self._vector = VersionVector()
+        self._version_vector = VersionVector()
         """How far each peer has read the logs of other members, according to its digests."""
-        self._client = ComparisonClient(table, replication, self._client_done)
-        self._server = ComparisonServer(table, self._server_done)
-        self._peers: dict[NodeName, dict[NodeName, Position]] = {}
+        self._client = ComparisonClient(table, replication, self._on_client_done)
+        self._server = ComparisonServer(table, self._on_server_done)
+        self._connected_peers: dict[NodeName, dict[NodeName, Position]] = {}
         """The connected peers, in the order in which they get their next digests. Each maps to the
         log positions that it was last sent, by the name of the log's owner.
         """
-        self._repeated: dict[NodeName, tuple[object, int]] = {}
+        self._last_digests: dict[NodeName, tuple[object, int]] = {}
         """For each peer, the log end and table checksum in its latest digest, and how many digests
         in a row have repeated them.
         """
-        self._claimed: dict[NodeName, tuple[BootId, int]] = {}
+        self._peer_log_ends: dict[NodeName, tuple[BootId, int]] = {}
         """The end of each peer's own log, as (boot id, sequence number), from its latest digest."""
-        self._missed_from: set[NodeName] = set()
+        self._peers_with_missed_entries: set[NodeName] = set()
         """Peers with log entries that this node has missed."""
-        self._unknown: set[NodeName] = set()
+        self._uncompared_peers: set[NodeName] = set()
         """Peers whose table was neither proved equal nor compared since their stream opened."""
-        self._awaited: dict[NodeName, float] = {}
+        self._expedited_peers: dict[NodeName, float] = {}
         """Peers whose table must be compared before new pins are made, each with its deadline."""
-        self._alike: set[NodeName] = set()
+        self._equal_peers: set[NodeName] = set()
         """Peers whose latest digest has proved that the tables are equal."""
-        self._sync: dict[NodeName, LastComparison] = {}
-        self._last_own: tuple[NodeName | None, float] = None, -math.inf
+        self._last_comparisons: dict[NodeName, LastComparison] = {}
+        self._last_own_comparison: tuple[NodeName | None, float] = None, -math.inf
         """The peer and the start of the last complete comparison that this node has started."""
-        self._postponed: dict[NodeName, BucketHashes] = {}
+        self._postponed_requests: dict[NodeName, BucketHashes] = {}
         """Comparisons that peers have started while this node was still receiving its table."""
         self.on_compared: Callable[[NodeName], None] = lambda peer: None
         """Called with a peer after each complete comparison that this node has started."""
-        self.on_met: Callable[[NodeName], None] = lambda peer: None
+        self.on_peer_up_to_date: Callable[[NodeName], None] = lambda peer: None
         """Called with a peer once it has, or is being sent, everything in this node's table."""
         self._digest_at = math.inf
         """When digests are next sent. This and the next three deadlines are infinite if unset."""
         self._compare_at = math.inf
         """When the next periodic comparison starts."""
-        self._work_at = math.inf
+        self._step_at = math.inf
         """When the comparisons that are under way take their next step."""
         self._expedite_at = math.inf
-        """When the peers in `_awaited` get their next extra digest."""
+        """When the peers in `_expedited_peers` get their next extra digest."""
 
     # Streams -----------------------------------------------------------------------------
 
-    def opened(self, peer: NodeName, now: float) -> None:
+    def on_stream_opened(self, peer: NodeName, now: float) -> None:
         """Start sending digests to `peer`, which has a new stream."""
-        self.closed(peer)  # Discard what is left of an earlier stream.
-        self._peers[peer] = {}
-        self._unknown.add(peer)
+        self.on_stream_closed(peer)  # Discard what is left of an earlier stream.
+        self._connected_peers[peer] = {}
+        self._uncompared_peers.add(peer)
         self._digest_at = min(self._digest_at, now + DIGEST_EVERY_S)
         self._compare_at = min(self._compare_at, now + COMPARE_EVERY_S)
 
-    def closed(self, peer: NodeName) -> None:
+    def on_stream_closed(self, peer: NodeName) -> None:
         """Forget `peer`, as its stream has closed."""
-        self._peers.pop(peer, None)
-        self._repeated.pop(peer, None)
-        self._claimed.pop(peer, None)
-        self._missed_from.discard(peer)
-        self._alike.discard(peer)
-        self._unknown.discard(peer)
-        self._awaited.pop(peer, None)
-        self._vector.forget(peer)
-        self._postponed.pop(peer, None)
-        self._client.closed(peer)
-        self._server.closed(peer)
+        self._connected_peers.pop(peer, None)
+        self._last_digests.pop(peer, None)
+        self._peer_log_ends.pop(peer, None)
+        self._peers_with_missed_entries.discard(peer)
+        self._equal_peers.discard(peer)
+        self._uncompared_peers.discard(peer)
+        self._expedited_peers.pop(peer, None)
+        self._version_vector.forget(peer)
+        self._postponed_requests.pop(peer, None)
+        self._client.on_stream_closed(peer)
+        self._server.on_stream_closed(peer)
 
-    def sync(self) -> dict[NodeName, LastComparison]:
+    def last_comparisons(self) -> dict[NodeName, LastComparison]:
         """Return the latest comparison with each connected peer, if there was one."""
-        return {peer: self._sync[peer] for peer in self._peers if peer in self._sync}
+        return {
+            peer: self._last_comparisons[peer]
+            for peer in self._connected_peers
+            if peer in self._last_comparisons
+        }
 
     def is_linked(self, peer: NodeName) -> bool:
         """Return whether there is a stream to `peer`."""
-        return peer in self._peers
+        return peer in self._connected_peers
 
     def has_just_compared(self, peer: NodeName, *, since: float) -> bool:
         """Return whether this node's last complete comparison was with `peer`, and is recent.
 
         It is recent if it began at the time `since` or later.
         """
-        return self._last_own[0] == peer and self._last_own[1] >= since
+        return self._last_own_comparison[0] == peer and self._last_own_comparison[1] >= since
 
     # Time --------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return when `handle_timer` has something to do; infinity while there are no peers."""
-        if not self._peers:
+        if not self._connected_peers:
             return math.inf
-        if self._work_at == self._expedite_at == math.inf and self._digest_at <= self._compare_at:
+        if self._step_at == self._expedite_at == math.inf and self._digest_at <= self._compare_at:
             return self._digest_at  # A shortcut for the usual case; this runs twice a round.
-        return min(self._digest_at, self._compare_at, self._work_at, self._expedite_at)
+        return min(self._digest_at, self._compare_at, self._step_at, self._expedite_at)
 
     def handle_timer(self, now: float) -> None:
         """Send digests, and start or continue a comparison, as is due."""
-        if now >= self._work_at:
-            self._work(now)
+        if now >= self._step_at:
+            self._step_comparisons(now)
         if now >= self._expedite_at:
-            self._expedite_all(now)
+            self._send_expedited_digests(now)
         if now >= self._digest_at:
             # Align the digests with the process's other periodic work, to save wake-ups. Those
             # ticks are on the loop's clock, not in table time.
             self._digest_at = next_tick(now - self._ahead_s, DIGEST_EVERY_S) + self._ahead_s
             self._client.give_up_stalled(now)
             self._server.give_up_stalled(now)
-            for peer in list(self._peers)[:DIGEST_PEERS_MAX]:
+            for peer in list(self._connected_peers)[:DIGEST_PEERS_MAX]:
                 self._send_digest(peer)
-            self._compare_where_missed(now)
+            self._compare_to_fetch_missed_entries(now)
         if now >= self._compare_at:
             self._compare_at = now + COMPARE_EVERY_S
-            self._compare_with_the_least_known(now)
+            self._compare_with_most_overdue_peer(now)
 
-    def postpone(self, lag_s: float, now: float) -> None:
+    def extend_timeouts(self, lag_s: float, now: float) -> None:
         """Extend the time-outs of comparisons by `lag_s`, for which this process was held up."""
-        for peer, deadline in self._awaited.items():
-            self._awaited[peer] = min(deadline + lag_s, now + EXPEDITED_S_MAX)
-        self._client.postpone(lag_s, now)
-        self._server.postpone(lag_s, now)
+        for peer, deadline in self._expedited_peers.items():
+            self._expedited_peers[peer] = min(deadline + lag_s, now + EXPEDITED_S_MAX)
+        self._client.extend_timeout(lag_s, now)
+        self._server.extend_timeouts(lag_s, now)
 
-    def _work(self, now: float) -> None:
+    def _step_comparisons(self, now: float) -> None:
         """Let all comparisons take one bounded step, and schedule the next step if needed."""
-        self._work_at = math.inf
+        self._step_at = math.inf
         # Once this node has received its table, it knows the checksums that these peers asked for.
         if not self._replication.is_receiving:
-            for peer, message in self._postponed.items():
+            for peer, message in self._postponed_requests.items():
                 self._server.begin(peer, message, now)
-            self._postponed.clear()
+            self._postponed_requests.clear()
         self._server.advance(now)
         self._client.advance(now)
-        if self._client.has_work or self._server.has_work or self._postponed:
-            self._work_at = now + WORK_EVERY_S
+        if self._client.has_work or self._server.has_work or self._postponed_requests:
+            self._step_at = now + STEP_EVERY_S
 
     # When to compare ---------------------------------------------------------------------
 
     @property
-    def is_asking(self) -> bool:
+    def is_comparing(self) -> bool:
         """Whether a comparison that this node has started is under way."""
         return self._client.is_busy
 
     def expedite(self, peer: NodeName, now: float) -> None:
         """Send digests to `peer` at once and often, to get the two tables compared soon.
 
-        New pins wait until `on_met` is called for `peer`, for at most `EXPEDITED_S_MAX`.
+        New pins wait until `on_peer_up_to_date` is called for `peer`, for at most
+        `EXPEDITED_S_MAX`.
         """
-        self._awaited[peer] = now + EXPEDITED_S_MAX
+        self._expedited_peers[peer] = now + EXPEDITED_S_MAX
         self._expedite_at = now
 
-    def _expedite_all(self, now: float) -> None:
-        """Send another digest to each peer in `_awaited`, or stop waiting at its deadline."""
-        for peer, deadline in list(self._awaited.items()):
+    def _send_expedited_digests(self, now: float) -> None:
+        """Send another digest to each peer in `_expedited_peers`, or stop waiting at its deadline."""
+        for peer, deadline in list(self._expedited_peers.items()):
             if now >= deadline:
                 _log.warning("timed out comparing stick tables with a peer", peer=peer)
-                self._met(peer)
+                self._mark_up_to_date(peer)
             else:
                 self._send_digest(peer)
 
         # A peer gets no digest until it has reported its position in this node's log, so try again
         # sooner in that case.
-        lacks_position = any(self._replication.log_end(peer) is None for peer in self._awaited)
-        wait_s = WORK_EVERY_S if lacks_position else EXPEDITED_EVERY_S
-        self._expedite_at = now + wait_s if self._awaited else math.inf
+        lacks_position = any(
+            self._replication.log_end(peer) is None for peer in self._expedited_peers
+        )
+        wait_s = STEP_EVERY_S if lacks_position else EXPEDITED_EVERY_S
+        self._expedite_at = now + wait_s if self._expedited_peers else math.inf
 
-    def _met(self, peer: NodeName) -> None:
-        self._awaited.pop(peer, None)
-        self.on_met(peer)
+    def _mark_up_to_date(self, peer: NodeName) -> None:
+        self._expedited_peers.pop(peer, None)
+        self.on_peer_up_to_date(peer)
 
     def compare(self, peer: NodeName, now: float) -> bool:
         """Start a comparison with `peer`; return False during a table transfer or comparison."""
         if self._replication.is_receiving:
             return False
-        has_begun = self._client.begin(peer, self._claimed.get(peer), self._vector.of(peer), now)
+        has_begun = self._client.begin(
+            peer, self._peer_log_ends.get(peer), self._version_vector.positions_of(peer), now
+        )
         if has_begun:
-            self._work_at = now
+            self._step_at = now
         return has_begun
 
-    def _compare_where_missed(self, now: float) -> None:
+    def _compare_to_fetch_missed_entries(self, now: float) -> None:
         """Start a comparison with a peer that has merged log entries which this node has missed.
 
         Entries of the peer's own log come first. Otherwise choose a peer that stays ahead in the
         log of a member to which this node has no stream.
         """
-        peer = min(self._missed_from, default=None) or self._vector.ahead(
-            self._replication.positions(), linked=self._peers, me=self._me, now=now
+        peer = min(
+            self._peers_with_missed_entries, default=None
+        ) or self._version_vector.find_peer_ahead(
+            self._replication.positions(),
+            connected=self._connected_peers,
+            own_name=self._me,
+            now=now,
         )
         if peer is not None:
             self.compare(peer, now)
 
-    def _compare_with_the_least_known(self, now: float) -> None:
+    def _compare_with_most_overdue_peer(self, now: float) -> None:
         """Compare with the peer whose last comparison is the oldest, skipping equal tables."""
         never_compared = LastComparison(-math.inf, 0)
         candidates = {
-            peer: self._sync.get(peer, never_compared) for peer in self._peers.keys() - self._alike
+            peer: self._last_comparisons.get(peer, never_compared)
+            for peer in self._connected_peers.keys() - self._equal_peers
         }
         if candidates:
             self.compare(min(candidates, key=lambda peer: (candidates[peer].as_of, peer)), now)
 
-    def _client_done(self, asked: OwnComparison, now: float) -> None:
+    def _on_client_done(self, comparison: OwnComparison, now: float) -> None:
         """Note that this node's table now holds all that the peer's held at the start."""
-        self._unknown.discard(asked.peer)
-        self._last_own = asked.peer, asked.began_at
-        keep_newest(self._sync, asked.peer, LastComparison(now, asked.differing), PEERS_MAX)
+        self._uncompared_peers.discard(comparison.peer)
+        self._last_own_comparison = comparison.peer, comparison.began_at
+        keep_newest(
+            self._last_comparisons,
+            comparison.peer,
+            LastComparison(now, comparison.differing_keys),
+            PEERS_MAX,
+        )
 
         # The log entries that the peer had merged at the start now count as merged here too.
-        self._vector.cover(asked.vector)
-        if asked.claimed is not None:
-            self._replication.filled(asked.peer, *asked.claimed)
-            self._missed_from.discard(asked.peer)
-        self._met(asked.peer)
-        self.on_compared(asked.peer)
+        self._version_vector.mark_merged(comparison.peer_positions)
+        if comparison.peer_log_end is not None:
+            self._replication.mark_merged_up_to(comparison.peer, *comparison.peer_log_end)
+            self._peers_with_missed_entries.discard(comparison.peer)
+        self._mark_up_to_date(comparison.peer)
+        self.on_compared(comparison.peer)
 
         # Only one comparison runs at a time, so an expedited peer may have been waiting for this
         # one to end. Of two nodes, the one with the lower name starts the comparison.
-        for peer in self._awaited:
-            if peer in self._claimed and peer in self._unknown and self._me < peer:
+        for peer in self._expedited_peers:
+            if peer in self._peer_log_ends and peer in self._uncompared_peers and self._me < peer:
                 self.compare(peer, now)
 
-    def _server_done(self, peer: NodeName, differing_keys: int, now: float) -> None:
-        self._unknown.discard(peer)
-        keep_newest(self._sync, peer, LastComparison(now, differing_keys), PEERS_MAX)
-        self._met(peer)
+    def _on_server_done(self, peer: NodeName, differing_keys: int, now: float) -> None:
+        self._uncompared_peers.discard(peer)
+        keep_newest(self._last_comparisons, peer, LastComparison(now, differing_keys), PEERS_MAX)
+        self._mark_up_to_date(peer)
 
     # Digests -----------------------------------------------------------------------------
 
     def _send_digest(self, peer: NodeName) -> None:
         """Send `peer` a digest, unless it can be skipped because nothing has changed for long."""
-        sent_positions = self._peers.pop(peer)
-        self._peers[peer] = sent_positions  # Move `peer` to the end of the order.
+        sent_positions = self._connected_peers.pop(peer)
+        self._connected_peers[peer] = sent_positions  # Move `peer` to the end of the order.
         log_end = self._replication.log_end(peer)
         if log_end is None:
             return  # `peer` has not yet reported how far it has read this node's log.
@@ -402,73 +422,73 @@ class RepairSchedule:
 
         # Count the identical digests in a row, but only to a peer whose table is equal, and for
         # which no new pins wait.
-        previous_digest, repeats = self._repeated.get(peer, (None, 0))
+        previous_digest, repeats = self._last_digests.get(peer, (None, 0))
         is_repeat = (
             previous_digest == (log_end, table_checksum)
             and table_checksum is not None
             and not new_positions
         )
-        may_skip = is_repeat and peer in self._alike and peer not in self._awaited
+        may_skip = is_repeat and peer in self._equal_peers and peer not in self._expedited_peers
         repeats = repeats + 1 if may_skip else 0
-        self._repeated[peer] = (log_end, table_checksum), repeats
+        self._last_digests[peer] = (log_end, table_checksum), repeats
 
         is_due = repeats < EQUAL_DIGESTS_MAX or repeats % EQUAL_DIGESTS_MAX == 0
-        if is_due or len(self._peers) > FEW_PEERS_MAX:
+        if is_due or len(self._connected_peers) > FEW_PEERS_MAX:
             self._streams.send(peer, Digest(*log_end, table_checksum, tuple(new_positions)))
 
     def _receive_digest(self, peer: NodeName, digest: Digest, now: float) -> None:
         """Record what a digest says about `peer`, and start a comparison if it calls for one."""
-        self._vector.update(peer, digest.positions)
-        self._claimed[peer] = (digest.boot_id, digest.seq)
+        self._version_vector.update(peer, digest.positions)
+        self._peer_log_ends[peer] = (digest.boot_id, digest.seq)
         # A peer without a checksum is still receiving its table, and cannot answer a comparison
         # yet. It is alive though, so the comparison has not stalled.
-        if digest.table is None and self._client.wait_longer(peer, now):
-            self._replication.heard(peer, now)
+        if digest.table is None and self._client.keep_waiting_for(peer, now):
+            self._replication.note_comparison_progress(peer, now)
 
         if digest.table == self._buckets.total:
-            keep_newest(self._sync, peer, LastComparison(now, 0), PEERS_MAX)
-            self._alike.add(peer)
-            self._unknown.discard(peer)
-            self._met(peer)
+            keep_newest(self._last_comparisons, peer, LastComparison(now, 0), PEERS_MAX)
+            self._equal_peers.add(peer)
+            self._uncompared_peers.discard(peer)
+            self._mark_up_to_date(peer)
         else:
-            self._alike.discard(peer)
+            self._equal_peers.discard(peer)
             # Each table may contain pins from disk that were never in its node's log. So compare
             # once on each stream; the node with the lower name starts that.
-            if peer in self._unknown and self._me < peer and digest.table is not None:
+            if peer in self._uncompared_peers and self._me < peer and digest.table is not None:
                 self.compare(peer, now)
 
         # The peer has sent its log up to `digest.seq`. If less was merged here, entries were lost.
         position = self._replication.position(peer)
         merged_seq = position.seq if position.boot_id == digest.boot_id else 0
         if digest.seq > merged_seq:
-            self._missed_from.add(peer)
+            self._peers_with_missed_entries.add(peer)
             self.compare(peer, now)
         else:
-            self._missed_from.discard(peer)
+            self._peers_with_missed_entries.discard(peer)
 
     # Messages from peers -----------------------------------------------------------------
 
     def receive(self, peer: NodeName, message: RepairMessage, now: float) -> None:
         """Handle a message from a connected peer; the pins in it have already been merged."""
-        if peer not in self._peers:
+        if peer not in self._connected_peers:
             return
         match message:
             case Digest():
                 self._receive_digest(peer, message, now)
             case BucketHashes() if self._replication.is_receiving:
                 # This node does not know its checksums yet, and answers as soon as it does.
-                if peer in self._postponed or len(self._postponed) < SERVED_MAX:
-                    self._postponed[peer] = message
-                self._work_at = min(self._work_at, now + WORK_EVERY_S)
+                if peer in self._postponed_requests or len(self._postponed_requests) < SERVED_MAX:
+                    self._postponed_requests[peer] = message
+                self._step_at = min(self._step_at, now + STEP_EVERY_S)
             case BucketHashes():
                 self._server.begin(peer, message, now)
-                self._work_at = now
+                self._step_at = now
             case BucketKeys():
                 self._server.answer(peer, message, now)
             case BucketsDiffering() | BucketPins():
                 self._client.receive(peer, message, now)
                 if self._client.has_work:
-                    self._work_at = min(self._work_at, now)
+                    self._step_at = min(self._step_at, now)
 
 
 KEEPALIVE_S: Final = 2.0
@@ -486,7 +506,7 @@ its peer starts it again later."""
 RANGES_OPEN_MAX: Final = 16
 """The number of key ranges that may be waiting for the peer's answer."""
 
-PAGE_PINS: Final = 32
+FIRST_PAGE_RECORDS: Final = 32
 """The number of records that the first read of a bucket fetches; later reads fetch more."""
 
 
@@ -506,7 +526,7 @@ class ComparisonClient:
         self._replication = replication
         self._on_done = on_done
         self._current: OwnComparison | None = None
-        self._requests = 0
+        self._request_count = 0
         """The number of comparisons started so far, which is also the latest one's request id."""
 
     @property
@@ -520,33 +540,43 @@ class ComparisonClient:
         comparison = self._current
         return (
             comparison is not None
-            and bool(comparison.todo)
-            and comparison.ranges_open < RANGES_OPEN_MAX
+            and bool(comparison.pending_buckets)
+            and comparison.unanswered_ranges < RANGES_OPEN_MAX
         )
 
     def begin(
-        self, peer: NodeName, claimed: tuple[BootId, int] | None, vector: Positions, now: float
+        self,
+        peer: NodeName,
+        peer_log_end: tuple[BootId, int] | None,
+        peer_positions: Positions,
+        now: float,
     ) -> bool:
         """Start a comparison with `peer`; return False if another one is under way.
 
-        `claimed` and `vector` are from the peer's digests; see `OwnComparison`.
+        `peer_log_end` and `peer_positions` are from the peer's digests; see `OwnComparison`.
         """
         if self._current is not None:
             return False
-        self._requests += 1
+        self._request_count += 1
         self._current = OwnComparison(
-            peer, self._requests, claimed, vector, began_at=now, heard_at=now, sent_at=now
+            peer,
+            self._request_count,
+            peer_log_end,
+            peer_positions,
+            began_at=now,
+            last_activity_at=now,
+            keys_sent_at=now,
         )
         self._counters.comparisons += 1
-        self._streams.send(peer, BucketHashes(self._requests, self._store.buckets.checksums()))
+        self._streams.send(peer, BucketHashes(self._request_count, self._store.buckets.checksums()))
         return True
 
-    def closed(self, peer: NodeName) -> None:
+    def on_stream_closed(self, peer: NodeName) -> None:
         """End the comparison with `peer`, as its stream has closed."""
         if self._current is not None and self._current.peer == peer:
             self._current = None
 
-    def wait_longer(self, peer: NodeName, now: float) -> bool:
+    def keep_waiting_for(self, peer: NodeName, now: float) -> bool:
         """Restart the time-out of the comparison with `peer`, which is still receiving its table.
 
         Return False if there is no such comparison, or it began more than `RECEIVING_S_MAX` ago.
@@ -558,17 +588,17 @@ class ComparisonClient:
             or now > comparison.began_at + RECEIVING_S_MAX
         ):
             return False
-        comparison.heard_at = now
+        comparison.last_activity_at = now
         return True
 
-    def postpone(self, lag_s: float, now: float) -> None:
+    def extend_timeout(self, lag_s: float, now: float) -> None:
         """Extend the time-out by `lag_s`, for which this process was held up."""
         if self._current is not None:
-            self._current.heard_at = min(self._current.heard_at + lag_s, now)
+            self._current.last_activity_at = min(self._current.last_activity_at + lag_s, now)
 
     def give_up_stalled(self, now: float) -> None:
         """End a comparison whose peer does not answer."""
-        if self._current is not None and now - self._current.heard_at > COMPARE_STALL_S:
+        if self._current is not None and now - self._current.last_activity_at > COMPARE_STALL_S:
             self._current = None
 
     def receive(self, peer: NodeName, message: BucketsDiffering | BucketPins, now: float) -> None:
@@ -577,14 +607,14 @@ class ComparisonClient:
         if comparison is None or (comparison.peer, comparison.request) != (peer, message.request):
             # This answer belongs to a comparison that has ended or was given up.
             return
-        comparison.heard_at = now
+        comparison.last_activity_at = now
         if isinstance(message, BucketsDiffering):
-            buckets_left = BUCKETS - comparison.told
-            comparison.todo.extend(
+            buckets_left = BUCKETS - comparison.buckets_listed
+            comparison.pending_buckets.extend(
                 islice(zip(message.buckets, message.hashes, strict=False), buckets_left)
             )
-            comparison.told += min(len(message.buckets), buckets_left)
-            comparison.has_all |= message.last
+            comparison.buckets_listed += min(len(message.buckets), buckets_left)
+            comparison.is_bucket_list_complete |= message.last
         else:
             self._repair(comparison, message)
         self._finish_if_done(comparison, now)
@@ -596,23 +626,23 @@ class ComparisonClient:
             return
         records_read = 0
         while (
-            comparison.todo
-            and records_read < SCAN_PINS
-            and comparison.ranges_open < RANGES_OPEN_MAX
+            comparison.pending_buckets
+            and records_read < RECORDS_PER_ROUND
+            and comparison.unanswered_ranges < RANGES_OPEN_MAX
         ):
             if not self._streams.accepts_more(comparison.peer):
                 break
-            bucket, peer_hash = comparison.todo.popleft()
-            records = _live(self._store, bucket, now)
+            bucket, peer_hash = comparison.pending_buckets.popleft()
+            records = _live_records(self._store, bucket, now)
             records_read += (
                 len(records) + 1
             )  # An empty bucket counts too, so that the loop is bounded.
-            if live_hash(records, now) != peer_hash or now >= comparison.sent_at + KEEPALIVE_S:
-                comparison.sent_at = now
+            if live_hash(records, now) != peer_hash or now >= comparison.keys_sent_at + KEEPALIVE_S:
+                comparison.keys_sent_at = now
                 self._send_keys(comparison, bucket, records)
         self._finish_if_done(comparison, now)
 
-    def _send_keys(self, asked: OwnComparison, bucket: BucketNumber, records: Records) -> None:
+    def _send_keys(self, comparison: OwnComparison, bucket: BucketNumber, records: Records) -> None:
         """Send the keys and hashes of a bucket's `records`, in key ranges that cover the bucket."""
         range_start, bucket_end = bucket_range(bucket)
         # An empty bucket needs one message as well, as the peer may have pins in it.
@@ -625,19 +655,20 @@ class ComparisonClient:
             )  # The last key of this message's range.
             keys = tuple(KeyHash(key, record_hash(key, pin)) for key, pin in batch)
             self._streams.send(
-                asked.peer, BucketKeys(asked.request, range_start, range_end, keys, last=False)
+                comparison.peer,
+                BucketKeys(comparison.request, range_start, range_end, keys, last=False),
             )
-            asked.ranges_open += 1
+            comparison.unanswered_ranges += 1
             if not is_last_batch:
-                range_start = _after(range_end)
+                range_start = _next_key(range_end)
 
-    def _repair(self, asked: OwnComparison, message: BucketPins) -> None:
+    def _repair(self, comparison: OwnComparison, message: BucketPins) -> None:
         """Replicate the pins that the peer lacks, and those that have won against the peer's."""
         differing_keys = len(message.pins) + len(message.wanted)
-        asked.differing += differing_keys
+        comparison.differing_keys += differing_keys
         self._counters.keys_repaired += differing_keys
         if message.last:  # The answer for one key range may take several messages.
-            asked.ranges_open -= 1
+            comparison.unanswered_ranges -= 1
 
         # The peer's pins are already merged, so a pin that still differs here has won.
         for record in message.pins:
@@ -649,22 +680,24 @@ class ComparisonClient:
             if local_pin is not None:
                 self._replication.append(key, local_pin)
 
-    def _finish_if_done(self, asked: OwnComparison, now: float) -> None:
+    def _finish_if_done(self, comparison: OwnComparison, now: float) -> None:
         """Once all differing buckets are handled, tell the peer, and then await its answers.
 
         The comparison ends when every message has been answered, including that last one.
         """
-        if not asked.has_all or asked.todo:
+        if not comparison.is_bucket_list_complete or comparison.pending_buckets:
             return
-        if not asked.has_client_done:
-            asked.has_client_done = True
+        if not comparison.has_sent_end:
+            comparison.has_sent_end = True
             # The final message has to carry a key range, although that range is not compared.
             first, _ = bucket_range(BucketNumber(0))
-            self._streams.send(asked.peer, BucketKeys(asked.request, first, first, (), last=True))
-            asked.ranges_open += 1
-        elif asked.ranges_open <= 0:
+            self._streams.send(
+                comparison.peer, BucketKeys(comparison.request, first, first, (), last=True)
+            )
+            comparison.unanswered_ranges += 1
+        elif comparison.unanswered_ranges <= 0:
             self._current = None
-            self._on_done(asked, now)
+            self._on_done(comparison, now)
 
 
 @dataclass(slots=True)
@@ -672,13 +705,13 @@ class _PeerComparison:
     """A comparison that a peer has started."""
 
     request: int
-    heard_at: float
+    last_activity_at: float
     """When the peer last sent a message or was sent hashes; the time-out counts from then."""
-    todo: deque[BucketNumber]
+    pending_buckets: deque[BucketNumber]
     """The differing buckets whose hashes have yet to be sent."""
-    is_told: bool = False
+    has_sent_all_hashes: bool = False
     """Whether the hashes of all differing buckets have been sent."""
-    differing: int = 0
+    differing_keys: int = 0
     """The number of differing keys found so far."""
 
 
@@ -690,12 +723,12 @@ class ComparisonServer:
         self._store = table.store
         self._streams = table.streams
         self._on_done = on_done
-        self._served: dict[NodeName, _PeerComparison] = {}
+        self._comparisons: dict[NodeName, _PeerComparison] = {}
 
     @property
     def has_work(self) -> bool:
         """Whether `advance` has something to do."""
-        return any(not comparison.is_told for comparison in self._served.values())
+        return any(not comparison.has_sent_all_hashes for comparison in self._comparisons.values())
 
     def begin(self, peer: NodeName, message: BucketHashes, now: float) -> None:
         """Start to serve a comparison for `peer`, in place of any earlier one of that peer.
@@ -704,83 +737,85 @@ class ComparisonServer:
         """
         if len(message.hashes) != BUCKETS:
             return
-        if peer in self._served or len(self._served) < SERVED_MAX:
+        if peer in self._comparisons or len(self._comparisons) < SERVED_MAX:
             differing_buckets = deque(self._store.buckets.differing(message.hashes))
-            self._served[peer] = _PeerComparison(message.request, now, differing_buckets)
+            self._comparisons[peer] = _PeerComparison(message.request, now, differing_buckets)
 
-    def closed(self, peer: NodeName) -> None:
+    def on_stream_closed(self, peer: NodeName) -> None:
         """End the comparison with `peer`, as its stream has closed."""
-        self._served.pop(peer, None)
+        self._comparisons.pop(peer, None)
 
-    def postpone(self, lag_s: float, now: float) -> None:
+    def extend_timeouts(self, lag_s: float, now: float) -> None:
         """Extend the time-outs by `lag_s`, for which this process was held up."""
-        for comparison in self._served.values():
-            comparison.heard_at = min(comparison.heard_at + lag_s, now)
+        for comparison in self._comparisons.values():
+            comparison.last_activity_at = min(comparison.last_activity_at + lag_s, now)
 
     def give_up_stalled(self, now: float) -> None:
         """End the comparisons whose peers are silent."""
-        for peer, comparison in list(self._served.items()):
-            if now - comparison.heard_at > COMPARE_STALL_S:
-                del self._served[peer]
+        for peer, comparison in list(self._comparisons.items()):
+            if now - comparison.last_activity_at > COMPARE_STALL_S:
+                del self._comparisons[peer]
 
     def advance(self, now: float) -> None:
         """Send the peers the hashes of the next buckets that differ, as far as one round allows."""
         records_read = 0
-        for peer, comparison in self._served.items():
+        for peer, comparison in self._comparisons.items():
             if (
-                not comparison.is_told
-                and records_read < SCAN_PINS
+                not comparison.has_sent_all_hashes
+                and records_read < RECORDS_PER_ROUND
                 and self._streams.accepts_more(peer)
             ):
                 records_read += self._send_hashes(peer, comparison, now)
-                comparison.heard_at = now  # The peer need not answer hashes that equal its own.
+                comparison.last_activity_at = (
+                    now  # The peer need not answer hashes that equal its own.
+                )
 
     def _send_hashes(self, peer: NodeName, comparison: _PeerComparison, now: float) -> int:
         """Send the hashes of the next buckets; return how many records were read."""
         buckets: list[BucketNumber] = []
         hashes: list[Hash64] = []
         records_read = 0
-        while comparison.todo and records_read < SCAN_PINS:
-            bucket = comparison.todo.popleft()
-            records = _live(self._store, bucket, now)
+        while comparison.pending_buckets and records_read < RECORDS_PER_ROUND:
+            bucket = comparison.pending_buckets.popleft()
+            records = _live_records(self._store, bucket, now)
             records_read += (
                 len(records) + 1
             )  # An empty bucket counts too, so that the loop is bounded.
             buckets.append(bucket)
             hashes.append(live_hash(records, now))
-        comparison.is_told = not comparison.todo
+        comparison.has_sent_all_hashes = not comparison.pending_buckets
         message = BucketsDiffering(
-            comparison.request, tuple(buckets), tuple(hashes), comparison.is_told
+            comparison.request, tuple(buckets), tuple(hashes), comparison.has_sent_all_hashes
         )
         self._streams.send(peer, message)
         return records_read
 
-    def answer(self, peer: NodeName, asked: BucketKeys, now: float) -> None:
+    def answer(self, peer: NodeName, key_range: BucketKeys, now: float) -> None:
         """Answer with the differences in a key range, or acknowledge the end of the comparison."""
-        comparison = self._served.get(peer)
-        if comparison is None or comparison.request != asked.request:
+        comparison = self._comparisons.get(peer)
+        if comparison is None or comparison.request != key_range.request:
             return
-        comparison.heard_at = now
+        comparison.last_activity_at = now
 
-        if bucket_of(asked.first) != bucket_of(asked.final):
+        if bucket_of(key_range.first) != bucket_of(key_range.final):
             # A range must stay within one bucket, or one message could cause a whole table scan.
-            del self._served[peer]
+            del self._comparisons[peer]
             return
-        if asked.last:
-            del self._served[peer]
-            self._streams.send(peer, BucketPins(asked.request, (), (), last=True))
-            self._on_done(peer, comparison.differing, now)
+        if key_range.last:
+            del self._comparisons[peer]
+            self._streams.send(peer, BucketPins(key_range.request, (), (), last=True))
+            self._on_done(peer, comparison.differing_keys, now)
             return
 
-        pins, wanted_keys = self._difference(asked, now)
-        comparison.differing += len(pins) + len(wanted_keys)
+        pins, wanted_keys = self._difference(key_range, now)
+        comparison.differing_keys += len(pins) + len(wanted_keys)
         for start in range(0, len(pins), PINS_PER_MESSAGE_MAX):
             batch = tuple(pins[start : start + PINS_PER_MESSAGE_MAX])
-            self._streams.send(peer, BucketPins(asked.request, batch, (), last=False))
-        self._streams.send(peer, BucketPins(asked.request, (), wanted_keys, last=True))
+            self._streams.send(peer, BucketPins(key_range.request, batch, (), last=False))
+        self._streams.send(peer, BucketPins(key_range.request, (), wanted_keys, last=True))
 
     def _difference(
-        self, asked: BucketKeys, now: float
+        self, key_range: BucketKeys, now: float
     ) -> tuple[list[PinRecord], tuple[SessionKey, ...]]:
         """Compare the client's keys in one range with this node's table.
 
@@ -789,40 +824,40 @@ class ComparisonServer:
             client's keys whose records this node wants.
         """
         # Keys are removed from this as they are matched; those that remain are wanted.
-        client_hashes = {key_hash.key: key_hash.hash for key_hash in asked.keys}
+        client_hashes = {key_hash.key: key_hash.hash for key_hash in key_range.keys}
         pins = []
-        for key, pin in _between(self._store, asked.first, asked.final):
+        for key, pin in _records_between(self._store, key_range.first, key_range.final):
             is_identical = client_hashes.get(key) == record_hash(key, pin)
             if is_identical or pin.expires_at > now:
                 client_hashes.pop(key, None)
             if not is_identical and pin.expires_at > now:
                 pins.append(record_from_pin(key, pin, now=now))
         # A full table asks for no keys, as they would only evict other pins.
-        return pins, () if self._store.quota.would_displace(math.inf) else tuple(client_hashes)
+        return pins, () if self._store.quota.would_evict(math.inf) else tuple(client_hashes)
 
 
-def _live(store: TableStore, bucket: BucketNumber, now: float) -> Records:
+def _live_records(store: TableStore, bucket: BucketNumber, now: float) -> Records:
     """Return the records of `bucket` that have not expired, including tombstones."""
-    records = _between(store, *bucket_range(bucket))
+    records = _records_between(store, *bucket_range(bucket))
     return [(key, pin) for key, pin in records if pin.expires_at > now]
 
 
-def _between(
+def _records_between(
     store: TableStore, first: SessionKey, final: SessionKey
 ) -> Iterator[tuple[SessionKey, Pin]]:
     """Yield the records with keys from `first` to `final`, both included, in key order."""
-    after = before(first)  # `scan` starts after the given key.
-    limit = PAGE_PINS
+    after = key_before(first)  # `scan` starts after the given key.
+    limit = FIRST_PAGE_RECORDS
     while page := store.scan(after, limit):
         for key, pin in page:
             if key > final:
                 return
             yield key, pin
         after = page[-1][0]
-        limit = min(2 * limit, SCAN_PINS)
+        limit = min(2 * limit, RECORDS_PER_ROUND)
 
 
-def _after(key: SessionKey) -> SessionKey:
+def _next_key(key: SessionKey) -> SessionKey:
     """Return the next higher key."""
     return SessionKey((int.from_bytes(key, "big") + 1).to_bytes(len(key), "big"))
 

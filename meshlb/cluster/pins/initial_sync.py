@@ -4,24 +4,25 @@ A node that became the primary of some keys with an empty table would mistake ex
 new ones, and pin them to other backends. So it first pulls a peer's table, and only then is "in
 sync". It must also have no gap, that is, no missed entries of a peer's replication log.
 
-`judge` is the rule, as a pure function of the present situation. `TableSync` tracks that situation,
-and acts on the decision. A node may own slots (the key ranges that it decides on) only once
+`next_sync_step` is the rule, as a pure function of the present situation. `TableSync` tracks that
+situation, and acts on the decision. A node may own slots (the key ranges that it decides on) only
+once
 
 * every seed address has been tried, as a member may be there, or `DISCOVERY_S_MAX` has passed. The
-  limit is `LINKS_S_MAX` while a node has accepted a connection but not answered yet, and this node
-  has met no other;
+  limit is `CONNECT_WAIT_S_MAX` while a node has accepted a connection but not answered yet, and
+  this node has met no other;
 * members that look for this node have had time to find it, if it has neither met a member nor any
   history: it may replace a machine whose address they know;
 * there is a stream to every live member, so that their decisions reach this node from now on, or
-  `LINKS_S_MAX` has passed: one member without a stream must not stop all others;
+  `CONNECT_WAIT_S_MAX` has passed: one member without a stream must not stop all others;
 * the table of a member in sync was pulled, if there is a live one, however long it takes to reach
   it;
 * or, if no member is in sync (the whole cluster has just started), the tables of all live members
   were pulled: each may have loaded pins from its disk. In this case, also
   - no member in sync refuses this node, and fewer nodes refuse it than are on its side (itself, and
     those that it has met): otherwise there is another cluster, to which its side does not belong;
-  - members with lower names are in sync first, or `LINKS_S_MAX` has passed: two that got in sync at
-    the same instant would each consider itself the only owner;
+  - members with lower names are in sync first, or `CONNECT_WAIT_S_MAX` has passed: two that got in
+    sync at the same instant would each consider itself the only owner;
 * no gap is left.
 
 Witnesses only vote and have no table: nobody pulls a table from them, and they pull none. A sick
@@ -59,10 +60,10 @@ _log = structlog.get_logger("meshlb.cluster")
 DISCOVERY_S_MAX: Final = 3.5
 """How long a starting node waits for untried seed addresses: longer than a dial may take."""
 
-LINKS_S_MAX: Final = 10.0
+CONNECT_WAIT_S_MAX: Final = 10.0
 """How long a starting node waits for streams to members: longer than a dial and a handshake."""
 
-OTHER_CLUSTERS: Final = frozenset({Refusal.OTHER_CLUSTER, Refusal.SEPARATE})
+OTHER_CLUSTER_REFUSALS: Final = frozenset({Refusal.OTHER_CLUSTER, Refusal.SEPARATE})
 """Refusals by members of other clusters, which have no data that this node's cluster lacks."""
 
 
@@ -72,7 +73,7 @@ class RefusalByPeer:
 
     address: Address
     refusal: Refusal
-    is_by_cluster: bool
+    is_peer_synced: bool
     """Whether the refusing node reports that it is in sync."""
 
     def __str__(self) -> str:
@@ -85,20 +86,20 @@ class SyncSituation:
 
     age_s: float
     """The time since the start of the node, without periods in which its process was suspended."""
-    untried: int
+    untried_seeds: int
     """The number of seed addresses not tried yet, plus the names that have not resolved yet."""
-    is_accepted: bool
+    has_seed_accepted: bool
     """Whether one of the untried addresses has accepted a connection."""
-    may_be_sought_s: float = 0.0
-    """How long to wait for members to dial this node; see `Membership.may_be_sought_s`."""
-    exclusions: Collection[RefusalByPeer]
+    wait_for_contact_s: float = 0.0
+    """How long to wait for members to dial this node; see `Membership.discovery_wait_s`."""
+    refusals: Collection[RefusalByPeer]
     """Recent refusals by nodes that have not admitted this one since."""
     me: NodeName
     others: tuple[Member, ...]
     """All members except this node, in the order in which to ask for their tables."""
-    linked: Collection[NodeName]
+    connected_peers: Collection[NodeName]
     """The peers to which there is a stream, without witnesses."""
-    pulled: Collection[NodeName]
+    pulled_from: Collection[NodeName]
     """The peers whose whole table this node has pulled."""
     has_pulled_synced: bool
     """Whether this node has pulled the table of a member that was in sync."""
@@ -121,54 +122,62 @@ class SyncDecision:
 IN_SYNC: Final = SyncDecision("")
 
 
-def judge(now: SyncSituation) -> SyncDecision:
+def next_sync_step(situation: SyncSituation) -> SyncDecision:
     """Return the next step towards holding the whole table; the module's docstring has the rule."""
     # A seed that has accepted the connection may be a member that is slow to answer.
-    seed_wait_s = LINKS_S_MAX if now.is_accepted and not now.linked else DISCOVERY_S_MAX
-    if now.untried and now.age_s < seed_wait_s:
+    seed_wait_s = (
+        CONNECT_WAIT_S_MAX
+        if situation.has_seed_accepted and not situation.connected_peers
+        else DISCOVERY_S_MAX
+    )
+    if situation.untried_seeds and situation.age_s < seed_wait_s:
         return SyncDecision("looking for members")
-    if not now.linked and now.exclusions:
-        return SyncDecision(_excluded(now))
-    if not now.others and now.age_s < now.may_be_sought_s:
+    if not situation.connected_peers and situation.refusals:
+        return SyncDecision(_exclusion_reason(situation))
+    if not situation.others and situation.age_s < situation.wait_for_contact_s:
         return SyncDecision("waiting for other members to contact this node")
     # Until a connected peer is in the member list, it is unknown whether that peer is in sync.
-    if unlisted_peers := set(now.linked) - {member.name for member in now.others}:
+    if unlisted_peers := set(situation.connected_peers) - {
+        member.name for member in situation.others
+    }:
         return SyncDecision(f"waiting to hear from {min(unlisted_peers)}")
 
-    live = [member for member in now.others if member.is_live]
-    connected = [member for member in live if member.name in now.linked]
+    live = [member for member in situation.others if member.is_live]
+    connected = [member for member in live if member.name in situation.connected_peers]
     # Members that are suspect, or that have withdrawn from owning slots, are not waited for.
     unconnected = [
         member
         for member in live
-        if member.name not in now.linked
+        if member.name not in situation.connected_peers
         and member.state is MemberState.ALIVE
         and not (member.has_resigned or member.stands_aside)
     ]
-    if unconnected and now.age_s < LINKS_S_MAX:
-        return _link(unconnected[0])
+    if unconnected and situation.age_s < CONNECT_WAIT_S_MAX:
+        return _wait_for_stream(unconnected[0])
 
     synced = [member for member in connected if member.synced]
     if synced:
-        if now.gaps or not now.has_pulled_synced:
-            return _pull(synced)
+        if situation.gaps or not situation.has_pulled_synced:
+            return _pull_from_best(synced)
     elif unconnected_synced := [member for member in live if member.synced]:
-        return _link(unconnected_synced[0])
-    elif exclusion_reason := _excluded(now):
+        return _wait_for_stream(unconnected_synced[0])
+    elif exclusion_reason := _exclusion_reason(situation):
         return SyncDecision(exclusion_reason)
     else:
         # No member is in sync: the whole cluster has just started, each member from its own disk.
-        unpulled = [member for member in connected if member.name not in now.pulled]
+        unpulled = [member for member in connected if member.name not in situation.pulled_from]
         if unpulled:
-            return _pull(unpulled)
+            return _pull_from_best(unpulled)
         # Two members that got in sync at the same instant would each own all slots.
-        lowest_name = min((member.name for member in connected), default=now.me)
-        if lowest_name < now.me and now.age_s < LINKS_S_MAX:
+        lowest_name = min((member.name for member in connected), default=situation.me)
+        if lowest_name < situation.me and situation.age_s < CONNECT_WAIT_S_MAX:
             return SyncDecision(f"waiting for {lowest_name} to be in sync first")
     return IN_SYNC
 
 
-def gap_filler(gaps: Collection[NodeName], connected: Collection[Member]) -> Member | None:
+def choose_peer_to_fill_gaps(
+    gaps: Collection[NodeName], connected: Collection[Member]
+) -> Member | None:
     """Choose whose table to pull, in order to get the missed log entries of the peers in `gaps`.
 
     Prefer one of those peers, or else a member in sync. Return None if there are no gaps, or no
@@ -181,7 +190,7 @@ def gap_filler(gaps: Collection[NodeName], connected: Collection[Member]) -> Mem
     )
 
 
-def _excluded(situation: SyncSituation) -> str:
+def _exclusion_reason(situation: SyncSituation) -> str:
     """Return why this node and its connected peers are excluded from the cluster; empty if not.
 
     They are excluded if a member of the same cluster that is in sync refuses this node, or if at
@@ -189,30 +198,30 @@ def _excluded(situation: SyncSituation) -> str:
     """
     by_synced_members = [
         refused
-        for refused in situation.exclusions
-        if refused.is_by_cluster and refused.refusal not in OTHER_CLUSTERS
+        for refused in situation.refusals
+        if refused.is_peer_synced and refused.refusal not in OTHER_CLUSTER_REFUSALS
     ]
-    nodes_on_this_side = 1 + len(situation.linked)  # This node, and its peers.
+    nodes_on_this_side = 1 + len(situation.connected_peers)  # This node, and its peers.
     decisive_refusals = by_synced_members or (
-        situation.exclusions if len(situation.exclusions) >= nodes_on_this_side else ()
+        situation.refusals if len(situation.refusals) >= nodes_on_this_side else ()
     )
     return str(next(iter(decisive_refusals), ""))
 
 
-def _link(member: Member) -> SyncDecision:
+def _wait_for_stream(member: Member) -> SyncDecision:
     return SyncDecision(f"waiting for a TCP connection to {member.name}", waits_for=member)
 
 
-def _pull(candidates: list[Member]) -> SyncDecision:
+def _pull_from_best(candidates: list[Member]) -> SyncDecision:
     """Pull from the first candidate, but prefer those that have not given up their slots."""
     best = min(candidates, key=lambda member: (member.stands_aside, member.has_resigned))
     return SyncDecision(f"pulling the stick table from {best.name}", pull_from=best, waits_for=best)
 
 
-REFUSED_S: Final = 30.0
+REFUSAL_TTL_S: Final = 30.0
 """How long a refusal is remembered: longer than the wait between two dials and their timeouts."""
 
-MTU_CHECK: Final = "the path MTU between the two nodes, and that ICMP is not blocked"
+MTU_HINT: Final = "the path MTU between the two nodes, and that ICMP is not blocked"
 
 
 class TableSync:
@@ -236,48 +245,48 @@ class TableSync:
         self._pins = pins
         self._join_attempts = join_attempts
         self._started_at = started_at
-        self._stood_still_s = 0.0
+        self._suspended_s = 0.0
         """For how long the process was suspended in total since `_started_at`."""
         self._on_synced = on_synced
-        self._exclusions: dict[Address, tuple[RefusalByPeer, float]] = {}
+        self._refusals: dict[Address, tuple[RefusalByPeer, float]] = {}
         """The latest refusal at each address, and when it expires."""
         self._logged_stalled: set[NodeName] = set()
         """The members whose stalled pulls have already been logged."""
         self._is_in_sync = False
         self.reason = "starting"
 
-    def postpone(self, lag_s: float) -> None:
+    def extend_timeouts(self, lag_s: float) -> None:
         """Extend the time limits by `lag_s`, for which this process was suspended.
 
         That time does not count, because answers of other nodes may still be unread.
         """
-        self._stood_still_s += lag_s
+        self._suspended_s += lag_s
 
-    def refused(
+    def on_refused(
         self, address: Address, refusal: Refusal, *, is_peer_synced: bool | None, now: float
     ) -> None:
         """Note that the node at `address` has refused this one."""
-        refusal_by_peer = RefusalByPeer(address, refusal, is_by_cluster=bool(is_peer_synced))
+        refusal_by_peer = RefusalByPeer(address, refusal, is_peer_synced=bool(is_peer_synced))
         # Drop the refusals that have expired.
-        self._exclusions = {
+        self._refusals = {
             peer_address: refusal_and_expiry
-            for peer_address, refusal_and_expiry in self._exclusions.items()
+            for peer_address, refusal_and_expiry in self._refusals.items()
             if now < refusal_and_expiry[1]
         }
-        self._exclusions[address] = refusal_by_peer, now + REFUSED_S
+        self._refusals[address] = refusal_by_peer, now + REFUSAL_TTL_S
 
-    def admitted(self, *addresses: Address | None) -> None:
+    def forget_refusals(self, *addresses: Address | None) -> None:
         """Forget refusals at `addresses`, as no node there refuses this one any more."""
         for address in addresses:
             if address is not None:
-                self._exclusions.pop(address, None)
+                self._refusals.pop(address, None)
 
     @property
     def is_complete(self) -> bool:
         """Whether this node is in sync and has no gaps."""
         return self._is_in_sync and not self._pins.replication.gaps
 
-    def consider(self, connected: set[NodeName], now: float) -> None:
+    def advance(self, connected: set[NodeName], now: float) -> None:
         """Pull a table if something is missing, and determine whether this node is in sync.
 
         `connected` contains the peers to which there is a stream.
@@ -288,31 +297,31 @@ class TableSync:
         ignored = {member.name for member in others if me.is_witness or member.is_witness}
         others = [member for member in others if member.name not in ignored]
         connected = connected - ignored
-        if replication.stuck:  # Prefer the members with the fewest stalled pulls.
-            others.sort(key=lambda member: replication.stuck[member.name])
+        if replication.stalls_by_peer:  # Prefer the members with the fewest stalled pulls.
+            others.sort(key=lambda member: replication.stalls_by_peer[member.name])
 
         if not self._is_in_sync:
             self._warn_of_stalls(others)
-            decision = judge(
+            decision = next_sync_step(
                 SyncSituation(
-                    age_s=now - self._started_at - self._stood_still_s,
-                    untried=self._join_attempts.left,
-                    is_accepted=self._join_attempts.is_accepted,
-                    may_be_sought_s=self._membership.may_be_sought_s,
-                    exclusions=[
+                    age_s=now - self._started_at - self._suspended_s,
+                    untried_seeds=self._join_attempts.untried_count,
+                    has_seed_accepted=self._join_attempts.has_pending_handshake,
+                    wait_for_contact_s=self._membership.discovery_wait_s,
+                    refusals=[
                         refusal
-                        for refusal, expires_at in self._exclusions.values()
+                        for refusal, expires_at in self._refusals.values()
                         if now < expires_at
                     ],
                     me=me.name,
                     others=tuple(others),
-                    linked=connected,
-                    pulled=replication.pulled_from,
+                    connected_peers=connected,
+                    pulled_from=replication.pulled_from,
                     has_pulled_synced=replication.has_pulled_synced,
                     gaps=replication.gaps,
                 )
             )
-            self.reason = self._stalled(decision) or decision.reason
+            self.reason = self._stall_hint(decision) or decision.reason
             if not decision.reason:
                 self._is_in_sync = True
                 _log.info(
@@ -322,23 +331,23 @@ class TableSync:
                 self._on_synced(now)
             pull_from = decision.pull_from
         else:
-            pull_from = gap_filler(
+            pull_from = choose_peer_to_fill_gaps(
                 replication.gaps, [member for member in others if member.name in connected]
             )
 
         if pull_from is not None and replication.pulling_from is None:
             self._pins.pull(pull_from.name, is_synced=pull_from.synced)
 
-    def _stalled(self, decision: SyncDecision) -> str:
+    def _stall_hint(self, decision: SyncDecision) -> str:
         """Return a hint for operators if a pull from the awaited member has stalled, or else ""."""
         member = decision.waits_for
-        if member is None or member.name not in self._pins.replication.stuck:
+        if member is None or member.name not in self._pins.replication.stalls_by_peer:
             return ""
-        return f"connected to {member.name}, but nothing large arrives: check {MTU_CHECK}"
+        return f"connected to {member.name}, but nothing large arrives: check {MTU_HINT}"
 
     def _warn_of_stalls(self, members: Iterable[Member]) -> None:
         """Log a warning, once for each member, if a pull from that member has stalled."""
-        stall_counts = self._pins.replication.stuck
+        stall_counts = self._pins.replication.stalls_by_peer
         for member in members:
             if member.name in stall_counts and member.name not in self._logged_stalled:
                 self._logged_stalled.add(member.name)
@@ -346,11 +355,11 @@ class TableSync:
                     "connected to a member, but nothing large arrives; the path MTU may be wrong",
                     member=member.name,
                     address=str(member.address),
-                    check=MTU_CHECK,
+                    check=MTU_HINT,
                 )
 
 
-LIVES_MAX: Final = 1_024
+SYNCED_PEERS_MAX: Final = 1_024
 """The number of peers remembered as having been in sync with this node. Beyond it, the oldest is
 forgotten, and its table is compared again.
 """
@@ -366,57 +375,57 @@ class SyncedPeers:
 
     def __init__(self, pins: ReplicatedPins) -> None:
         self._pins = pins
-        self._met: dict[NodeName, BootId] = {}
+        self._synced_boot_ids: dict[NodeName, BootId] = {}
         """The boot ids of peers that were in sync with this node when their last stream closed, and
         have not been considered dead since."""
-        self._unheard: set[NodeName] = set()
+        self._awaiting_report: set[NodeName] = set()
         """Peers that have not reported yet whether they are in sync."""
         self._uncompared: set[NodeName] = set()
         """Peers that may lack pins of this node, and so must not get its `ViewMarker` yet."""
-        pins.repair.on_met = self._tables_met
+        pins.repair.on_peer_up_to_date = self._on_peer_up_to_date
 
-    def opened(self, peer: NodeName, boot_id: BootId, *, am_synced: bool) -> None:
+    def on_stream_opened(self, peer: NodeName, boot_id: BootId, *, am_synced: bool) -> None:
         """Decide whether tables must be compared first on a new stream to `peer`.
 
         `am_synced` says whether this node is in sync.
         """
-        self._unheard.discard(peer)
+        self._awaiting_report.discard(peer)
         self._uncompared.discard(peer)
-        has_diverged = am_synced and self._met.get(peer) != boot_id
+        has_diverged = am_synced and self._synced_boot_ids.get(peer) != boot_id
         if has_diverged:
-            self._unheard.add(peer)
+            self._awaiting_report.add(peer)
             self._uncompared.add(peer)
         self._pins.on_stream_opened(peer, boot_id, has_diverged=has_diverged)
 
-    def heard(self, peer: NodeName, messages: Iterable[object]) -> None:
+    def on_messages(self, peer: NodeName, messages: Iterable[object]) -> None:
         """Look for the first `PushPull` (member list) of `peer`, to learn whether it is in sync."""
-        if peer not in self._unheard:
+        if peer not in self._awaiting_report:
             return
         for message in messages:
             if isinstance(message, PushPull):
-                self._unheard.discard(peer)
+                self._awaiting_report.discard(peer)
                 if any(member.name == peer and member.synced for member in message.members):
                     self._pins.compare_soon(peer)
                 else:  # `peer` pulls the table of a member in sync before it makes any pin.
-                    self._tables_met(peer)
+                    self._on_peer_up_to_date(peer)
                 return
 
-    def given_up(self, peer: NodeName) -> None:
+    def on_peer_dead(self, peer: NodeName) -> None:
         """Forget that `peer` was in sync, as it is considered dead.
 
         Either side may have missed pins that were made since.
         """
-        self._met.pop(peer, None)
+        self._synced_boot_ids.pop(peer, None)
 
-    def _tables_met(self, peer: NodeName) -> None:
+    def _on_peer_up_to_date(self, peer: NodeName) -> None:
         if peer in self._uncompared:
             self._uncompared.discard(peer)
             self._pins.on_event(TablesCompared(peer))
 
-    def closed(self, peer: NodeName, boot_id: BootId, *, are_synced: bool) -> None:
+    def on_stream_closed(self, peer: NodeName, boot_id: BootId, *, are_synced: bool) -> None:
         """Note that the stream to `peer` has closed; `are_synced` if both are live and in sync."""
         if are_synced and peer not in self._uncompared:
-            keep_newest(self._met, peer, boot_id, LIVES_MAX)
-        self._unheard.discard(peer)
+            keep_newest(self._synced_boot_ids, peer, boot_id, SYNCED_PEERS_MAX)
+        self._awaiting_report.discard(peer)
         self._uncompared.discard(peer)
         self._pins.on_stream_closed(peer)

@@ -6,12 +6,12 @@ claim has ended.
 
 `claim_soon`, `on_event` and `on_frame` feed the `ClaimMachine`, which is the protocol without I/O,
 and collect its effects: messages to send, stored pins and ended claims. The effects are carried out
-in the next round of `meshlb.cluster.member_loop`, which calls `decide`, `commit`, `tell` and
-`answer`. That commit does not wait for a flush to disk. Within a round the replication log is sent
-before the messages, so that a `ViewMarker` ("you now have all my pins") never overtakes the pins
-that were confirmed before it.
+in the next round of `meshlb.cluster.member_loop`, which calls `decide`, `commit`, `send_to_peers`
+and `answer_clients`. That commit does not wait for a flush to disk. Within a round the replication
+log is sent before the messages, so that a `ViewMarker` ("you now have all my pins") never overtakes
+the pins that were confirmed before it.
 
-`CatchingUp` chooses among three ways to get a peer's table:
+`TableFetcher` chooses among three ways to get a peer's table:
 
 * a bulk copy replaces this node's table, if that is empty or out of date and not in use yet;
 * tables that can only differ a little are compared, and the differences are exchanged;
@@ -39,6 +39,7 @@ from meshlb.cluster.pins.table_transfer import PullServer
 from meshlb.core.affinity.version_pins import pool_named_by, version_name
 from meshlb.core.pins.claim_machine import ClaimMachine
 from meshlb.core.pins.events import (
+    AppendToLog,
     ClaimDone,
     ClaimStarted,
     Effect,
@@ -49,7 +50,6 @@ from meshlb.core.pins.events import (
     PeerMessages,
     PinMessage,
     Send,
-    Stored,
 )
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import (
@@ -60,7 +60,7 @@ from meshlb.core.pins.pin import (
     TOMBSTONE_GRACE_S,
     Pin,
     Proposal,
-    prolonged,
+    extended_tombstone,
     same_pin,
     with_lifetime,
 )
@@ -95,13 +95,13 @@ PINS_MESSAGES: Final[frozenset[type]] = frozenset(get_args(PinsMessage))
 CLAIM_MESSAGES: Final[frozenset[type]] = frozenset({Claim, ClaimAnswer, Replicate, ReplicateAnswer})
 """The messages that concern only the claim machine, which can handle several in one call."""
 
-LATE_S: Final = 0.02
+LATE_ROUND_S: Final = 0.02
 """How late a round may start before time-outs are extended, as peers' answers may be unread."""
 
 GRACE_S_MAX: Final = 1.0
 """The longest extension of timeouts after a late round."""
 
-GATHER_S: Final = 0.005
+BUSY_BATCH_S: Final = 0.005
 """The longest time for which a busy node batches events before a round, which costs as much as
 three claims. A node that is not busy does not wait.
 """
@@ -120,7 +120,7 @@ class ReplicatedPins(Machine[Effect]):
         repair: finds and repairs what replication has missed.
         healed_partitions: counts the pins that moved when network partitions healed.
         history: the latest changes of each key's pin, for operators.
-        catching_up: chooses how to get a peer's table.
+        table_fetcher: chooses how to get a peer's table.
         pull_server: sends this node's table to peers.
         buckets: the table's checksums; code that drops records from the store has to update them.
         counters: the counters behind the cluster's metrics.
@@ -128,9 +128,9 @@ class ReplicatedPins(Machine[Effect]):
         wake: makes a round run soon, as there may be something to send.
     """
 
-    busy_gather_s = GATHER_S
+    busy_batch_delay_s = BUSY_BATCH_S
     # Let each new deadline replace the previous one, which saves needless wake-ups.
-    withdraws_deadlines = True  # Nearly every claim is answered long before its time-outs.
+    replaces_deadlines = True  # Nearly every claim is answered long before its time-outs.
 
     def __init__(
         self,
@@ -157,14 +157,14 @@ class ReplicatedPins(Machine[Effect]):
         self.history = History()
         self.replication = Replication(table, log, self.claims.stamps)
         self.replication.on_stale = self.expire
-        self.replication.on_replaced = self._merge_replaced
+        self.replication.merge_old_record = self._merge_replaced
         self.pull_server = PullServer(table, self.claims.stamps)
         self.repair = RepairSchedule(table, self.replication, ahead_s)
         self.repair.on_compared = self._on_compared
         self.healed_partitions = HealedPartitions()
         self.on_pulled: Callable[[], None] = lambda: None
         """Called when a pull of a peer's table ends in a round, rather than on a received frame."""
-        self.catching_up = CatchingUp(table.store, self.replication, self.repair)
+        self.table_fetcher = TableFetcher(table.store, self.replication, self.repair)
         self._name = table.name
         self._store = table.store
         self._streams = table.streams
@@ -174,20 +174,20 @@ class ReplicatedPins(Machine[Effect]):
         self.wake = self.lane.wake
         self._effects: list[Effect] = []
         """The effects that the next round has to carry out."""
-        self._waiting: dict[int, Callable[[Pin], None]] = {}
+        self._claim_callbacks: dict[int, Callable[[Pin], None]] = {}
         """The callbacks of this node's claims that are under way, by the claim's token."""
-        self._moving: set[SessionKey] = set()
+        self._moving_keys: set[SessionKey] = set()
         """The keys for which a claim of this node is under way that may move a live pin."""
         self.on_moved: Callable[[Proposal], None] = lambda proposal: None
         """Called with each claim of this node that has moved a live pin."""
         self.choose_by_hash: Callable[[Proposal], BackendName] = lambda proposal: proposal.backend
         """Returns the backend that hashing a proposal's key gives, in place of `ANY_BACKEND`."""
-        self._token = 0
+        self._last_token = 0
         """The token of the latest claim. Tokens are consecutive numbers."""
         self._was_replaying = False
         """Whether this round had to merge records of the old table into a peer's copy of it."""
         self._grace_until = -math.inf
-        """No claim times out before this time; see `LATE_S`."""
+        """No claim times out before this time; see `LATE_ROUND_S`."""
         self.lane.wake_at(self.next_deadline())
 
     # Claims of this node -----------------------------------------------------------------
@@ -196,15 +196,15 @@ class ReplicatedPins(Machine[Effect]):
         """Ask the cluster to agree on a pin; `on_done` gets that pin at the end of a round."""
         now = self._now()
         proposal = self._adjust_proposal(proposal, now)
-        self._token += 1
+        self._last_token += 1
         # Of several claims that move one key at the same time, only the first reports the move.
-        if proposal.is_failover and proposal.key not in self._moving:
+        if proposal.is_failover and proposal.key not in self._moving_keys:
             pin = self.claims.replica.look_up(proposal.key, now)
             if pin is not None and pin.backend == proposal.moved_from:
-                self._moving.add(proposal.key)
+                self._moving_keys.add(proposal.key)
                 on_done = partial(self._on_move_claimed, proposal, on_done)
-        self._waiting[self._token] = on_done
-        self._effects += self.claims.receive(ClaimStarted(self._token, proposal), now)
+        self._claim_callbacks[self._last_token] = on_done
+        self._effects += self.claims.receive(ClaimStarted(self._last_token, proposal), now)
         self.wake()
 
     def _adjust_proposal(self, proposal: Proposal, now: float) -> Proposal:
@@ -224,7 +224,7 @@ class ReplicatedPins(Machine[Effect]):
             proposal = self._use_pins_in_memory(proposal)
 
         # When space is short, a new key that a client may have made up gets only a brief lifetime.
-        if proposal.is_unproven and quota.is_crowded and self._store.get(proposal.key) is None:
+        if proposal.is_unproven and quota.is_half_full and self._store.get(proposal.key) is None:
             proposal = replace(proposal, ttl_s=min(proposal.ttl_s, TRIAL_S))
         return proposal
 
@@ -278,7 +278,7 @@ class ReplicatedPins(Machine[Effect]):
         This looks at the pin, because the claim's outcome does not show whether a provisional pin
         (one made without agreement) is a move.
         """
-        self._moving.remove(proposal.key)
+        self._moving_keys.remove(proposal.key)
         if pin.claimer == self._name and pin.backend != proposal.moved_from:
             with Contained("history of pins"):
                 self.on_moved(proposal)
@@ -293,7 +293,7 @@ class ReplicatedPins(Machine[Effect]):
 
     def on_stored(self, key: SessionKey, pin: Pin) -> None:
         """Send `pin`, written to the table without a claim, to all peers in the next round."""
-        self._effects.append(Stored(key, pin))
+        self._effects.append(AppendToLog(key, pin))
         self.wake()
 
     def on_stored_from_cookie(self, key: SessionKey, pin: Pin) -> None:
@@ -306,7 +306,7 @@ class ReplicatedPins(Machine[Effect]):
             self.on_stored(key, pin)
             return
         with Contained("history of pins"):
-            self.history.note(key, pin, teller=self._name, now=self._now())
+            self.history.note(key, pin, sender=self._name, now=self._now())
         self.replication.append_deferred(key, pin)
         self.wake()
 
@@ -315,12 +315,12 @@ class ReplicatedPins(Machine[Effect]):
         self.claims.add_provisional(key, self._now())
         self.wake()
 
-    def prolong(self, key: SessionKey, tombstone: Pin) -> bool:
+    def prolong_tombstone(self, key: SessionKey, tombstone: Pin) -> bool:
         """Keep `tombstone` for longer, as a member is away; return False if it is too old for that.
 
         It goes into the replication log, and so also reaches members that return.
         """
-        extended = prolonged(tombstone, now=self._now())
+        extended = extended_tombstone(tombstone, now=self._now())
         if extended is not None:
             self._store.put(key, extended)
             self.on_stored(key, extended)
@@ -328,7 +328,7 @@ class ReplicatedPins(Machine[Effect]):
 
     def on_member_returned(self, member: NodeName) -> None:
         """Note that `member` was considered dead, but has been alive all the time."""
-        self.healed_partitions.returned(member, self._now())
+        self.healed_partitions.on_member_returned(member, self._now())
 
     def compare_soon(self, peer: NodeName) -> None:
         """Compare tables with `peer` at once, as new pins wait for that."""
@@ -344,17 +344,19 @@ class ReplicatedPins(Machine[Effect]):
         """
         self._drop_messages_to(peer)
         self.on_event(PeerConnected(peer, boot_id, has_diverged))
-        self.replication.opened(peer)
-        self.pull_server.closed(peer)  # Stop a transfer that began on the previous stream.
-        self.repair.opened(peer, self._now())
+        self.replication.on_stream_opened(peer)
+        self.pull_server.on_stream_closed(
+            peer
+        )  # Stop a transfer that began on the previous stream.
+        self.repair.on_stream_opened(peer, self._now())
 
     def on_stream_closed(self, peer: NodeName) -> None:
         """Stop exchanging pins with `peer`, as its stream has closed."""
         self._drop_messages_to(peer)
         self.on_event(PeerLost(peer))
-        self.replication.closed(peer)
-        self.pull_server.closed(peer)
-        self.repair.closed(peer)
+        self.replication.on_stream_closed(peer)
+        self.pull_server.on_stream_closed(peer)
+        self.repair.on_stream_closed(peer)
 
     def _drop_messages_to(self, peer: NodeName) -> None:
         """Drop the queued messages for `peer`, which were meant for its previous stream.
@@ -377,14 +379,14 @@ class ReplicatedPins(Machine[Effect]):
         """Return whether a peer has yet to acknowledge something that this node has to send."""
         # The excused member is a sick one that has given up its slots; it is not waited for.
         awaited = (peer for peer in self._streams.peers() if peer != self.claims.excused)
-        return bool(self._effects) or self.replication.has_unread(awaited)
+        return bool(self._effects) or self.replication.has_unacknowledged(awaited)
 
     def pull(self, peer: NodeName, *, is_synced: bool) -> None:
-        """Get the table of `peer` as `CatchingUp` chooses, unless a transfer is under way.
+        """Get the table of `peer` as `TableFetcher` chooses, unless a transfer is under way.
 
         `is_synced` says whether `peer` is in sync, that is, has the cluster's whole table.
         """
-        self.catching_up.begin(peer, is_synced=is_synced, now=self._now())
+        self.table_fetcher.begin(peer, is_synced=is_synced, now=self._now())
         self.wake()
 
     def on_frame(self, peer: NodeName, messages: Iterable[PinsMessage]) -> None:
@@ -402,11 +404,11 @@ class ReplicatedPins(Machine[Effect]):
             if type(message) is Delta:  # A batch of entries of the peer's replication log.
                 try:
                     for record in message.pins:
-                        self.history.note(record.key, record, teller=peer, now=now)
+                        self.history.note(record.key, record, sender=peer, now=now)
                 except Exception:
                     report_bug("history of pins")
                 self._merge(peer, message, now)
-                self.replication.merged(peer, message)
+                self.replication.on_delta_merged(peer, message)
             else:
                 self._receive_message(peer, message, now)
         if batch:
@@ -420,30 +422,30 @@ class ReplicatedPins(Machine[Effect]):
         """Pass a message, other than a delta or one about a claim, to the part that handles it."""
         match message:
             case DeltaAck():
-                self.replication.acked(peer, message)
+                self.replication.on_ack(peer, message)
             case PullRequest():
-                self.pull_server.asked(peer, message)
+                self.pull_server.on_pull_request(peer, message)
             case PullChunk():
                 self._merge(peer, message, now)
-                self._release_markers(self.replication.chunk_merged(peer, message, now), now)
+                self._release_markers(self.replication.on_chunk_merged(peer, message, now), now)
             case TableRun():
-                self.replication.run_arrived(peer, message, now)
+                self.replication.on_table_run(peer, message, now)
             case BucketPins():
                 useful_records = tuple(
                     record for record in message.pins if self._is_worth_merging(record, now)
                 )
                 self._merge(peer, replace(message, pins=useful_records), now)
-                self.replication.heard(peer, now)
+                self.replication.note_comparison_progress(peer, now)
                 self.repair.receive(peer, message, now)
             case BucketsDiffering():
-                self.replication.heard(peer, now)
+                self.replication.note_comparison_progress(peer, now)
                 self.repair.receive(peer, message, now)
             case Digest() | BucketHashes() | BucketKeys():
                 self.repair.receive(peer, message, now)
-            case ViewMarker() if self.replication.hold_back(peer, message):
+            case ViewMarker() if self.replication.hold_back_marker(peer, message):
                 # Log entries of `peer` are missing here, so its marker ("you have all my pins") is
                 # not true yet. `_release_markers` delivers it once a pull has fetched them.
-                self.claims.void_marker(peer)
+                self.claims.discard_marker(peer)
             case _:
                 self._pass_to_claims(peer, (message,), now)
 
@@ -451,22 +453,20 @@ class ReplicatedPins(Machine[Effect]):
         """Return whether to merge a record of a comparison: it is unexpired, and evicts no pin."""
         if not record.expires_in_ms:
             return False
-        if record.backend and self._store.quota.would_displace(
-            now + record.expires_in_ms / MS_PER_S
-        ):
+        if record.backend and self._store.quota.would_evict(now + record.expires_in_ms / MS_PER_S):
             # There is no space for a new key, but an update of a stored key evicts nothing.
             return self._store.get(record.key) is not None
         return True
 
     def _merge(self, peer: NodeName, message: Delta | PullChunk | BucketPins, now: float) -> None:
         """Merge a peer's records. While a partition is healing, count the pins that move."""
-        if not self.healed_partitions.is_open:
+        if not self.healed_partitions.is_healing:
             self._pass_to_claims(peer, (message,), now)
             return
         get_pin = self._store.get
-        previous_pins = self.healed_partitions.before(message.pins, get_pin, now)
+        previous_pins = self.healed_partitions.pins_before_merge(message.pins, get_pin, now)
         self._pass_to_claims(peer, (message,), now)
-        self.healed_partitions.after(previous_pins, get_pin)
+        self.healed_partitions.count_moves_after_merge(previous_pins, get_pin)
 
     def _release_markers(self, markers: Iterable[tuple[NodeName, ViewMarker]], now: float) -> None:
         """Deliver the markers that were held back until their senders' pins had been pulled."""
@@ -474,7 +474,7 @@ class ReplicatedPins(Machine[Effect]):
             self._pass_to_claims(peer, (marker,), now)
 
     def _on_compared(self, peer: NodeName) -> None:
-        self._release_markers(self.replication.compared(peer), self._now())
+        self._release_markers(self.replication.finish_comparison(peer), self._now())
 
     def _merge_replaced(self, key: SessionKey, pin: Pin) -> bool:
         """Merge a record of this node's old table into the peer's copy that has replaced it.
@@ -522,12 +522,12 @@ class ReplicatedPins(Machine[Effect]):
 
         The first part of the result is empty, because all effects have to wait for the commit.
         """
-        if late_s > LATE_S:
+        if late_s > LATE_ROUND_S:
             # Peers that seem silent may have answered while this node could not read. So claims get
             # more time, in which it reads their messages.
             self._grace_until = now + min(late_s, GRACE_S_MAX)
-            self.replication.postpone(late_s, now)
-            self.repair.postpone(late_s, now)
+            self.replication.extend_timeout(late_s, now)
+            self.repair.extend_timeouts(late_s, now)
         if late_s >= 0:  # Most rounds come before any deadline.
             self._handle_timers(now)
 
@@ -535,9 +535,9 @@ class ReplicatedPins(Machine[Effect]):
         if self._was_replaying:
             self._release_markers(self.replication.replay(now), now)
 
-        # These peers count as caught up already, because `tell` sends them the missing log entries
-        # before any message that results from this.
-        for peer in self.replication.newly_placed:
+        # These peers count as caught up already, because `send_to_peers` sends them the missing log
+        # entries before any message that results from this.
+        for peer in self.replication.peers_to_catch_up:
             self._effects += self.claims.receive(PeerCaughtUp(peer), now)
         effects = self._effects
         self._effects = []
@@ -555,19 +555,19 @@ class ReplicatedPins(Machine[Effect]):
         self._store.commit()
         return DONE
 
-    def tell(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
+    def send_to_peers(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
         """Send the replication log, the queued messages, and what repairs and pulls need.
 
-        Return the effects that end claims, for `answer`.
+        Return the effects that end claims, for `answer_clients`.
         """
         sends: list[Send] = []
         ended_claims: list[Effect] = []
         for effect in effects:
             if type(effect) is Send:  # `match` takes five times as long.
                 sends.append(effect)
-            elif type(effect) is Stored:
+            elif type(effect) is AppendToLog:
                 try:
-                    self.history.note(effect.key, effect.pin, teller=self._name, now=now)
+                    self.history.note(effect.key, effect.pin, sender=self._name, now=now)
                 except Exception:
                     report_bug("history of pins")
                 self.replication.append(effect.key, effect.pin)
@@ -577,26 +577,28 @@ class ReplicatedPins(Machine[Effect]):
         is_repair_due = self.repair.next_deadline() <= now
         # The log goes first: a marker must not overtake the pins that were confirmed before it.
         # Deferred log entries are sent along as soon as a message or a digest is due.
-        if self.replication.has_unsent or (self.replication.deferred and (sends or is_repair_due)):
+        if self.replication.has_unsent or (
+            self.replication.deferred_count and (sends or is_repair_due)
+        ):
             recipients = map(_PEER_OF, sends)
-            self.replication.flush(self._streams.peers(), table_now=now, addressed=recipients)
+            self.replication.flush(self._streams.peers(), table_now=now, urgent_peers=recipients)
         for send in sends:
             self._streams.send(send.peer, send.message)
         if is_repair_due:
             self.repair.handle_timer(now)
 
-        has_more_to_serve = self.pull_server.served and self.pull_server.serve(table_now=now)
+        has_more_to_serve = self.pull_server.transfers and self.pull_server.serve(table_now=now)
         if has_more_to_serve or self._was_replaying:
             self.wake()
         self._streams.flush()
         return ended_claims
 
-    def answer(self, answers: Sequence[Effect]) -> None:
+    def answer_clients(self, answers: Sequence[Effect]) -> None:
         """Call back the callers whose claims have ended."""
         for ended_claim in answers:
             assert isinstance(ended_claim, ClaimDone)
             self.counters.claims[str(ended_claim.outcome)] += 1
-            on_done = self._waiting.pop(ended_claim.token)
+            on_done = self._claim_callbacks.pop(ended_claim.token)
             try:
                 on_done(ended_claim.pin)
             except Exception:
@@ -615,7 +617,7 @@ the next use of each pin corrects its lifetime.
 """
 
 
-class CatchingUp:
+class TableFetcher:
     """Chooses how to fetch the pins of a peer: by a bulk copy, by a comparison, or in chunks."""
 
     def __init__(self, store: TableStore, replication: Replication, repair: RepairSchedule) -> None:
@@ -624,10 +626,10 @@ class CatchingUp:
         self._repair = repair
         self._is_joining = True
         """Whether this node has not been in sync since it started, so its table is not in use."""
-        self._was_here_lately = False
+        self._is_table_recent = False
         """Whether this node is in sync, or was in the majority within `AWAY_S_MAX` of its start."""
 
-    def came_back(self, away_since: float | None, now: float) -> None:
+    def note_absence(self, away_since: float | None, now: float) -> None:
         """Note for how long this node was away before this start.
 
         `away_since` is when it was last in the majority; None if it never was.
@@ -635,17 +637,17 @@ class CatchingUp:
         away_s = math.inf if away_since is None else now - away_since
         if away_s < -AWAY_S_MAX:  # The wall clock has gone back, which may hide any absence.
             away_s = math.inf
-        self._was_here_lately = away_s <= AWAY_S_MAX
+        self._is_table_recent = away_s <= AWAY_S_MAX
         # After so long, peers may have dropped the tombstones of pins that this table still has.
         if away_since is not None and away_s > TOMBSTONE_GRACE_S:
             self._replication.away_since_ms = round(away_since * MS_PER_S)
             # Allow for pins that peers with slow clocks stamp from now on.
             self._replication.back_since_ms = round(now * MS_PER_S) - DRIFT_MS_MAX
 
-    def synced(self) -> None:
+    def on_synced(self) -> None:
         """Note that this node now holds the whole table."""
         self._is_joining = False
-        self._was_here_lately = True
+        self._is_table_recent = True
 
     def begin(self, peer: NodeName, *, is_synced: bool, now: float) -> None:
         """Get the table of `peer`, unless a pull or a comparison is under way.
@@ -658,14 +660,14 @@ class CatchingUp:
             # A copy replaces this node's table, which is only allowed before that table is in use.
             may_copy = self._is_joining and (is_synced or self._is_empty())
             self._replication.pull(peer, is_synced=is_synced, now=now, may_copy=may_copy)
-        elif not self._repair.is_asking:  # If one is under way, the caller tries again soon.
+        elif not self._repair.is_comparing:  # If one is under way, the caller tries again soon.
             self._repair.compare(peer, now)
             # Register the comparison as a pull, so that its end fills gaps as a pull does.
-            self._replication.compare(peer, is_synced=is_synced, now=now)
+            self._replication.begin_comparison(peer, is_synced=is_synced, now=now)
 
     def _may_compare(self, peer: NodeName, *, is_synced: bool) -> bool:
         """Return whether the tables are probably similar, and may be compared."""
-        is_likely_alike = self._was_here_lately or not is_synced
+        is_likely_alike = self._is_table_recent or not is_synced
         return (
             is_likely_alike
             # After a long absence, a comparison would spread pins that were deleted meanwhile.

@@ -20,10 +20,11 @@ each of them bounded:
 
 Two things are delayed a little, so that fewer frames are sent:
 
-* `Acks`: acknowledgements are cumulative, and only a member that leaves asks for them. They
+* `AckScheduler`: acknowledgements are cumulative, and only a member that leaves asks for them. They
   would otherwise be a third of the frames that a single new pin takes. Other members get them with
   the next digest (the periodic summary of a table), so that a quiet member does not have to ask.
-* `Coalescing`: above `PEERS_AT_ONCE_MAX` peers, the log is sent at most every `GATHER_S`, in one
+* `LogCoalescer`: above `PEERS_AT_ONCE_MAX` peers, the log is sent at most every `COALESCE_S`, in
+one
   frame to each peer. After a quiet moment it is sent at once, and so is everything that a message
   to one peer must not overtake.
 
@@ -67,7 +68,7 @@ FEW_PINS: Final = 1_024
 """Below this many pins, pulling the table in chunks is faster than repeating a stalled comparison.
 """
 
-REPLAY_PINS: Final = 512
+REPLAY_PINS_PER_ROUND: Final = 512
 """The number of records of the old table that one round merges into a peer's copy. That takes a
 millisecond, or three if all are new.
 """
@@ -75,7 +76,7 @@ millisecond, or three if all are new.
 DEFERRED_MAX: Final = 64
 """The most log entries that `append_deferred` holds back; a larger batch would save no more."""
 
-EARLIER_PEER: Final = NodeName("")
+UNKNOWN_PEER: Final = NodeName("")
 """The placeholder for the peer of a pull that was interrupted by a restart of this node."""
 
 
@@ -85,14 +86,14 @@ class _Pull:
 
     peer: NodeName
     request: int
-    from_synced: bool
+    is_peer_synced: bool
     """Whether the peer was in sync, that is, had the cluster's whole table."""
-    fills: frozenset[NodeName]
+    gaps_filled: frozenset[NodeName]
     """The peers whose missed log entries this node will have once the pull is complete."""
-    heard_at: float
-    stall_s: float
-    """For how long after `heard_at` the pull may make no progress before it is given up."""
-    upto: SessionKey | None = None
+    progress_at: float
+    timeout_s: float
+    """For how long after `progress_at` the pull may make no progress before it is given up."""
+    last_key: SessionKey | None = None
     """The last key received in a chunk, or read from the old table; None at the beginning."""
     copy: IncomingCopy | None = None
     """The peer's copy while its batches arrive; None again once it is in use."""
@@ -100,7 +101,7 @@ class _Pull:
     """True while the copy is in use, and the old table is being merged into it."""
     is_comparison: bool = False
     """True if `RepairSchedule` compares the tables, so the peer sends neither a copy nor chunks."""
-    is_telling: bool = False
+    had_own_pins: bool = False
     """True if this node's table held pins when the pull started, which other members may lack."""
 
 
@@ -118,24 +119,24 @@ class Replication:
         self._store = table.store
         self._streams = table.streams
         self._counters = table.counters
-        self._unplaced: set[NodeName] = set()
+        self._awaiting_position: set[NodeName] = set()
         """Peers that have not reported yet how far they have read this node's log."""
-        self.newly_placed: list[NodeName] = []
+        self.peers_to_catch_up: list[NodeName] = []
         """Peers that have just reported how far they have read this node's log. The next `flush`
         sends them the remaining entries.
         """
-        self._acks = Acks()
-        self._coalescing = Coalescing()
+        self._acks = AckScheduler()
+        self._coalescer = LogCoalescer()
         self._flushed_seq = 0
         """The sequence number up to which this node's log was sent to all peers."""
-        self.deferred = 0
+        self.deferred_count = 0
         """How many unsent log entries can wait until something else causes a `flush`."""
         self._deferred_max = DEFERRED_MAX
         self.gaps: set[NodeName] = set()
         """The peers with log entries that are missing here."""
         self._held_markers: dict[NodeName, ViewMarker] = {}
-        self._pull: _Pull | None = self._left_over()
-        self._pulls = 0
+        self._pull: _Pull | None = self._interrupted_pull()
+        self._pull_count = 0
         """The number of pulls started so far, which is also the latest one's request id."""
         self.pulled_from: set[NodeName] = set()
         """Peers whose whole table was pulled on the present stream."""
@@ -148,82 +149,82 @@ class Replication:
         kept. An older pin that a member in sync lacks was deleted: it is dropped, and not sent."""
         self.on_stale: Callable[[SessionKey, Pin], None] = lambda key, pin: None
         """Called to drop each pin that the cluster deleted while this node was away."""
-        self.on_replaced: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
+        self.merge_old_record: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
         """Merges a record of the old table into the peer's copy; returns True if the record wins.
         """
-        self.stuck: Counter[NodeName] = Counter()
+        self.stalls_by_peer: Counter[NodeName] = Counter()
         """How many pulls in a row have stalled with each peer, also on earlier streams."""
-        self._plain: set[NodeName] = set()
+        self._chunks_only_peers: set[NodeName] = set()
         """Peers that are asked for chunks, as a copy or a comparison with them has failed."""
-        self._stalls: Counter[NodeName] = Counter()
+        self._stalls_on_stream: Counter[NodeName] = Counter()
         """How many pulls in a row have stalled with each peer, on the present stream only."""
 
-    def _left_over(self) -> _Pull | None:
+    def _interrupted_pull(self) -> _Pull | None:
         """Return a pull that resumes merging the old table, if a restart has interrupted that."""
         if not self._store.has_replaced:
             return None
         return _Pull(
-            EARLIER_PEER,
+            UNKNOWN_PEER,
             request=0,
-            from_synced=False,
-            fills=frozenset(),
-            heard_at=0.0,
-            stall_s=math.inf,
+            is_peer_synced=False,
+            gaps_filled=frozenset(),
+            progress_at=0.0,
+            timeout_s=math.inf,
             is_replaying=True,
-            is_telling=True,
+            had_own_pins=True,
         )
 
     # Streams -----------------------------------------------------------------------------
 
-    def opened(self, peer: NodeName) -> None:
+    def on_stream_opened(self, peer: NodeName) -> None:
         """Tell `peer`, on its new stream, how far this node has read the peer's log."""
-        self.closed(peer)  # Discard what is left of an earlier stream.
-        self._plain.discard(peer)
-        self._unplaced.add(peer)
+        self.on_stream_closed(peer)  # Discard what is left of an earlier stream.
+        self._chunks_only_peers.discard(peer)
+        self._awaiting_position.add(peer)
         self._streams.send(peer, self._positions.position(peer))
 
-    def closed(self, peer: NodeName) -> None:
+    def on_stream_closed(self, peer: NodeName) -> None:
         """Forget everything that was under way on the stream to `peer`, which has closed."""
-        self._stalls.pop(peer, None)
-        self._unplaced.discard(peer)
+        self._stalls_on_stream.pop(peer, None)
+        self._awaiting_position.discard(peer)
         self._log.close(peer)
         self._acks.drop(peer)
         self._held_markers.pop(peer, None)
         self.pulled_from.discard(peer)
         # A pull that is replaying already has the whole copy, and no longer needs the peer.
         if self._pull is not None and self._pull.peer == peer and not self.is_replaying:
-            self._give_up()
+            self._abandon_pull()
 
     # Messages from peers -----------------------------------------------------------------
 
-    def acked(self, peer: NodeName, ack: DeltaAck) -> None:
+    def on_ack(self, peer: NodeName, ack: DeltaAck) -> None:
         """Note how far `peer` has read this node's log.
 
         The first acknowledgement on a stream says where to resume sending the log.
         """
-        if peer in self._unplaced:
-            self._unplaced.discard(peer)
+        if peer in self._awaiting_position:
+            self._awaiting_position.discard(peer)
             self._log.open(peer, ack.boot_id, ack.seq)
-            self.newly_placed.append(peer)
+            self.peers_to_catch_up.append(peer)
         else:
             self._log.ack(peer, ack.boot_id, ack.seq)
 
-    def merged(self, peer: NodeName, delta: Delta) -> None:
+    def on_delta_merged(self, peer: NodeName, delta: Delta) -> None:
         """Note that the pins of `delta` were merged; entries missing before them are a gap."""
         self._counters.deltas_received += 1
         if delta.wants_ack:
             # An empty delta is how a leaving peer asks for an immediate acknowledgement.
-            self._acks.owe(peer, is_urgent=delta.after_seq == delta.upto_seq)
+            self._acks.schedule(peer, is_urgent=delta.after_seq == delta.upto_seq)
         else:
-            self._acks.unasked.add(peer)
+            self._acks.piggybacked.add(peer)
 
         has_gap = not self._positions.advance(peer, delta)
         if has_gap:
             self.gaps.add(peer)
             if self._pull is not None:  # The pull may already have passed the missing keys.
-                self._pull.fills -= {peer}
+                self._pull.gaps_filled -= {peer}
 
-    def hold_back(self, peer: NodeName, marker: ViewMarker) -> bool:
+    def hold_back_marker(self, peer: NodeName, marker: ViewMarker) -> bool:
         """Keep `marker` if log entries of `peer` are missing here; return whether it was kept.
 
         The pull that fetches those entries returns the marker when it ends.
@@ -233,7 +234,7 @@ class Replication:
         self._held_markers[peer] = marker
         return True
 
-    def chunk_merged(
+    def on_chunk_merged(
         self, peer: NodeName, chunk: PullChunk, now: float
     ) -> list[tuple[NodeName, ViewMarker]]:
         """Note that `chunk` was merged, and return the markers that waited for the last chunk.
@@ -244,38 +245,38 @@ class Replication:
         pull = self._pull
         if pull is None or pull.peer != peer or pull.request != chunk.request:
             return []  # The chunk belongs to a pull that is no longer under way.
-        pull.heard_at = now
-        last_key = chunk.pins[-1].key if chunk.pins else pull.upto
+        pull.progress_at = now
+        last_key = chunk.pins[-1].key if chunk.pins else pull.last_key
         range_end = None if chunk.last else last_key  # The last chunk covers all remaining keys.
-        self._log_what_is_missing(chunk, after=pull.upto, upto=range_end, now=now)
-        pull.upto = last_key
+        self._replicate_pins_missing_from(chunk, after=pull.last_key, upto=range_end, now=now)
+        pull.last_key = last_key
         self._counters.pins_pulled += len(chunk.pins)
-        return self._pulled(pull) if chunk.last else []
+        return self._finish_pull(pull) if chunk.last else []
 
-    def _pulled(self, pull: _Pull) -> list[tuple[NodeName, ViewMarker]]:
+    def _finish_pull(self, pull: _Pull) -> list[tuple[NodeName, ViewMarker]]:
         """End a pull whose table is complete; return the markers that were held back for it."""
         self._pull = None
-        self.stuck.pop(pull.peer, None)
-        self._plain.discard(pull.peer)
-        self._stalls.pop(pull.peer, None)
-        if pull.from_synced:
+        self.stalls_by_peer.pop(pull.peer, None)
+        self._chunks_only_peers.discard(pull.peer)
+        self._stalls_on_stream.pop(pull.peer, None)
+        if pull.is_peer_synced:
             # The pins that were deleted during this node's absence have now been dropped.
             self.away_since_ms = None
         self.pulled_from.add(pull.peer)
-        self.has_pulled_synced |= pull.from_synced
-        self.gaps -= pull.fills
+        self.has_pulled_synced |= pull.is_peer_synced
+        self.gaps -= pull.gaps_filled
         return [
             (peer, self._held_markers.pop(peer))
-            for peer in sorted(pull.fills)
+            for peer in sorted(pull.gaps_filled)
             if peer in self._held_markers
         ]
 
-    def run_arrived(self, peer: NodeName, run: TableRun, now: float) -> None:
+    def on_table_run(self, peer: NodeName, run: TableRun, now: float) -> None:
         """Store a batch of a peer's copy; the last batch makes the copy the table in use."""
         pull = self._pull
         if pull is None or pull.peer != peer or pull.request != run.request or self.is_replaying:
             return
-        pull.heard_at = now
+        pull.progress_at = now
         # Pins that this node makes from now on need later stamps than those in the copy.
         self._stamps.observe(run.stamp_ms, now)
         try:
@@ -288,8 +289,8 @@ class Replication:
                 pull.is_replaying = True
         except (StoreError, WireError) as error:
             _log.warning("copying a peer's stick table failed", peer=peer, reason=str(error))
-            self._plain.add(peer)
-            self._give_up()
+            self._chunks_only_peers.add(peer)
+            self._abandon_pull()
         else:
             self._counters.pins_pulled += len(run.records) // PACKED_PIN_BYTES
 
@@ -310,14 +311,14 @@ class Replication:
         """
         pull = self._pull
         assert pull is not None
-        pull.heard_at = now
-        records, pull.upto = self._store.replaced(pull.upto, REPLAY_PINS)
+        pull.progress_at = now
+        records, pull.last_key = self._store.replaced(pull.last_key, REPLAY_PINS_PER_ROUND)
         for key, pin in records:
             self._merge_replaced(key, pin, now)
-        if pull.upto is not None:
+        if pull.last_key is not None:
             return []
         self._store.drop_replaced()
-        return self._pulled(pull)
+        return self._finish_pull(pull)
 
     def _merge_replaced(self, key: SessionKey, pin: Pin, now: float) -> None:
         """Merge one record of the old table, and replicate it if peers may lack it."""
@@ -326,10 +327,10 @@ class Replication:
         # Skip a pin that has expired, or that the cluster deleted while this node was away.
         if pin.expires_at <= now or (is_missing_in_copy and self._is_stale(pin, now)):
             return
-        if self.on_replaced(key, pin) and self._pull.is_telling:
+        if self.merge_old_record(key, pin) and self._pull.had_own_pins:
             self._log.append(key, pin)
 
-    def _log_what_is_missing(
+    def _replicate_pins_missing_from(
         self,
         chunk: PullChunk,
         *,
@@ -366,7 +367,7 @@ class Replication:
         quorum.
         """
         assert self._pull is not None
-        if self.away_since_ms is None or not self._pull.from_synced:
+        if self.away_since_ms is None or not self._pull.is_peer_synced:
             # Only the table of a member in sync shows that a missing pin was deleted.
             return False
         is_made_since_return = self.back_since_ms <= pin.stamp_ms <= now * MS_PER_S + DRIFT_MS_MAX
@@ -392,10 +393,10 @@ class Replication:
         seq = self._log.sent_seq(peer)
         return None if seq is None else (self._log.boot_id, seq)
 
-    def filled(self, peer: NodeName, boot_id: BootId, seq: int) -> None:
+    def mark_merged_up_to(self, peer: NodeName, boot_id: BootId, seq: int) -> None:
         """Note that a comparison has fetched everything that `peer` had logged up to `seq`."""
-        self._positions.cover(peer, boot_id, seq)
-        self._acks.owe(peer)
+        self._positions.mark_merged(peer, boot_id, seq)
+        self._acks.schedule(peer)
 
     # Pulling -----------------------------------------------------------------------------
 
@@ -413,135 +414,142 @@ class Replication:
                 table fills only the gap in that peer's own log.
             may_copy: whether a copy may replace this node's table, which must not be in use yet.
         """
-        pull = self._begin(peer, is_synced=is_synced, now=now)
-        pull.is_telling = bool(self._store.scan(None, 1))
-        wants_copy = may_copy and peer not in self._plain
+        pull = self._begin_pull(peer, is_synced=is_synced, now=now)
+        pull.had_own_pins = bool(self._store.scan(None, 1))
+        wants_copy = may_copy and peer not in self._chunks_only_peers
         self._streams.send(peer, PullRequest(pull.request, wants_copy))
 
     def may_compare(self, peer: NodeName) -> bool:
         """Return False if a copy or a comparison with `peer` has failed."""
-        return peer not in self._plain
+        return peer not in self._chunks_only_peers
 
-    def compare(self, peer: NodeName, *, is_synced: bool, now: float) -> None:
-        """Treat a comparison with `peer` as the current pull, until `compared` ends it.
+    def begin_comparison(self, peer: NodeName, *, is_synced: bool, now: float) -> None:
+        """Treat a comparison with `peer` as the current pull, until `finish_comparison` ends it.
 
         `RepairSchedule` exchanges the messages of that comparison.
         """
-        pull = self._begin(peer, is_synced=is_synced, now=now)
+        pull = self._begin_pull(peer, is_synced=is_synced, now=now)
         pull.is_comparison = True
         # A small table keeps the time-out of a pull, as it can quickly be pulled in chunks instead.
         if not self._has_few_pins():
-            pull.stall_s = COMPARE_STALL_S
+            pull.timeout_s = COMPARE_STALL_S
 
     def _has_few_pins(self) -> bool:
         return len(self._store.scan(None, FEW_PINS)) < FEW_PINS
 
-    def _begin(self, peer: NodeName, *, is_synced: bool, now: float) -> _Pull:
+    def _begin_pull(self, peer: NodeName, *, is_synced: bool, now: float) -> _Pull:
         assert self._pull is None
-        self._pulls += 1
+        self._pull_count += 1
         gaps_filled = frozenset(self.gaps if is_synced else {peer})
-        timeout_s = PULL_STALL_S * 2 ** min(self._stalls[peer], STALLS_MAX)
+        timeout_s = PULL_STALL_S * 2 ** min(self._stalls_on_stream[peer], STALLS_MAX)
         self._pull = _Pull(
             peer,
-            self._pulls,
-            from_synced=is_synced,
-            fills=gaps_filled,
-            heard_at=now,
-            stall_s=timeout_s,
+            self._pull_count,
+            is_peer_synced=is_synced,
+            gaps_filled=gaps_filled,
+            progress_at=now,
+            timeout_s=timeout_s,
         )
         self._counters.pulls_started += 1
         return self._pull
 
-    def compared(self, peer: NodeName) -> list[tuple[NodeName, ViewMarker]]:
+    def finish_comparison(self, peer: NodeName) -> list[tuple[NodeName, ViewMarker]]:
         """End the pull if it is a comparison with `peer`; return the markers held back for it."""
         pull = self._pull
         if pull is None or pull.peer != peer or not pull.is_comparison:
             return []
-        return self._pulled(pull)
+        return self._finish_pull(pull)
 
-    def heard(self, peer: NodeName, now: float) -> None:
+    def note_comparison_progress(self, peer: NodeName, now: float) -> None:
         """Note that a message of a comparison with `peer` has arrived."""
         if self._pull is not None and self._pull.peer == peer:
-            self._pull.heard_at = now
+            self._pull.progress_at = now
 
-    def postpone(self, lag_s: float, now: float) -> None:
+    def extend_timeout(self, lag_s: float, now: float) -> None:
         """Extend the time-out of the pull by `lag_s`, for which this process was held up."""
         if self._pull is not None:
-            self._pull.heard_at = min(self._pull.heard_at + lag_s, now)
+            self._pull.progress_at = min(self._pull.progress_at + lag_s, now)
 
     def give_up_stalled(self, now: float) -> None:
         """End a pull whose peer has stopped sending."""
         pull = self._pull
         if pull is None or pull.is_replaying:
             return
-        if now - pull.heard_at > pull.stall_s:
-            self._stalls[pull.peer] += 1
+        if now - pull.progress_at > pull.timeout_s:
+            self._stalls_on_stream[pull.peer] += 1
             is_small_comparison = pull.is_comparison and self._has_few_pins()
-            if is_small_comparison or self._stalls[pull.peer] >= STALLS_MAX:
-                self._plain.add(pull.peer)
-            self.stuck[pull.peer] += 1
-            self._give_up()
+            if is_small_comparison or self._stalls_on_stream[pull.peer] >= STALLS_MAX:
+                self._chunks_only_peers.add(pull.peer)
+            self.stalls_by_peer[pull.peer] += 1
+            self._abandon_pull()
 
-    def _give_up(self) -> None:
+    def _abandon_pull(self) -> None:
         pull = self._pull
         self._pull = None
         if pull is not None and pull.copy is not None:
             pull.copy.abandon()
 
     def ask_for_acks(self) -> None:
-        """Make peers acknowledge this node's log from now on, which `has_unread` needs."""
+        """Make peers acknowledge this node's log from now on, which `has_unacknowledged` needs."""
         # This node is about to leave, so no log entry may be deferred any more.
-        self.deferred = self._deferred_max = 0
+        self.deferred_count = self._deferred_max = 0
         for peer, delta in self._log.ask_for_acks().items():
             self._streams.send(peer, delta)
 
-    def has_unread(self, peers: Iterable[NodeName]) -> bool:
+    def has_unacknowledged(self, peers: Iterable[NodeName]) -> bool:
         """Return whether one of `peers` has not acknowledged all of this node's log.
 
-        Peers for which `opened` was not called keep no pins, and are ignored.
+        Peers for which `on_stream_opened` was not called keep no pins, and are ignored.
         """
         readers = [
-            name for name in peers if name in self._unplaced or self._log.sent_seq(name) is not None
+            name
+            for name in peers
+            if name in self._awaiting_position or self._log.sent_seq(name) is not None
         ]
-        return any(self._log.unread(peer) for peer in readers)
+        return any(self._log.unacked_count(peer) for peer in readers)
 
     # Sending -----------------------------------------------------------------------------
 
     def append_deferred(self, key: SessionKey, pin: Pin) -> None:
         """Add a pin to the log without causing a `flush`, unless `DEFERRED_MAX` entries wait."""
         self._log.append(key, pin)
-        self.deferred = min(self.deferred + 1, self._deferred_max)
+        self.deferred_count = min(self.deferred_count + 1, self._deferred_max)
 
     @property
     def has_unsent(self) -> bool:
         """Whether `flush` has something to do, now or at `next_deadline`."""
-        has_new_entries = self._log.last_seq > self._flushed_seq + self.deferred
-        return has_new_entries or bool(self.newly_placed or self._acks.owed)
+        has_new_entries = self._log.last_seq > self._flushed_seq + self.deferred_count
+        return has_new_entries or bool(self.peers_to_catch_up or self._acks.owed)
 
     def flush(
-        self, peers: Collection[NodeName], *, table_now: float, addressed: Iterable[NodeName] = ()
+        self,
+        peers: Collection[NodeName],
+        *,
+        table_now: float,
+        urgent_peers: Iterable[NodeName] = (),
     ) -> None:
         """Send `peers` the log entries that they lack, and acknowledgements that are due.
 
-        In a large cluster the log may wait a little, see `Coalescing`. The peers in `addressed` get
-        it at once, because they are about to get messages that must not overtake it.
+        In a large cluster the log may wait a little, see `LogCoalescer`. The peers in
+        `urgent_peers` get it at once, because they are about to get messages that must not overtake
+        it.
         """
-        self.deferred = 0
+        self.deferred_count = 0
         has_new_entries = self._log.last_seq > self._flushed_seq
-        if self._coalescing.is_held_back(len(peers), table_now, has_news=has_new_entries):
+        if self._coalescer.is_held_back(len(peers), table_now, has_new_entries=has_new_entries):
             # `dict.fromkeys` removes duplicates, and keeps the order.
-            self._send_log(dict.fromkeys((*addressed, *self.newly_placed)), table_now)
-        elif has_new_entries or self.newly_placed:
+            self._send_log(dict.fromkeys((*urgent_peers, *self.peers_to_catch_up)), table_now)
+        elif has_new_entries or self.peers_to_catch_up:
             self._send_log(peers, table_now)
             self._flushed_seq = self._log.last_seq
-        for peer in self._acks.due(table_now):
+        for peer in self._acks.pop_due(table_now):
             self._streams.send(peer, self._positions.position(peer))
-        self.newly_placed = []
+        self.peers_to_catch_up = []
 
     def acknowledge(self, peer: NodeName) -> None:
         """Send `peer` the acknowledgement that it did not ask for, along with a digest."""
-        if peer in self._acks.unasked:
-            self._acks.unasked.remove(peer)
+        if peer in self._acks.piggybacked:
+            self._acks.piggybacked.remove(peer)
             self._streams.send(peer, self._positions.position(peer))
 
     def _send_log(self, peers: Iterable[NodeName], table_now: float) -> None:
@@ -552,27 +560,27 @@ class Replication:
 
     def next_deadline(self) -> float:
         """Return when to `flush` even without events; infinity for never."""
-        log_at = self._coalescing.due_at
+        log_at = self._coalescer.due_at
         acks_at = self._acks.due_at
         return log_at if log_at < acks_at else acks_at
 
 
-ACK_S: Final = 0.05
+ACK_DELAY_S: Final = 0.05
 """How long requested acknowledgements are delayed, so that one covers several deltas."""
 
 
-class Acks:
+class AckScheduler:
     """Decides when to acknowledge the deltas of which peers, so that few frames are needed."""
 
     def __init__(self) -> None:
         self.owed: dict[NodeName, None] = {}
         """The peers that wait for an acknowledgement; the dict serves as an ordered set."""
-        self.unasked: set[NodeName] = set()
+        self.piggybacked: set[NodeName] = set()
         """The peers that have not asked for an acknowledgement, and get it with the next digest."""
         self.due_at = math.inf
         """When the peers in `owed` are acknowledged; infinity if there are none."""
 
-    def owe(self, peer: NodeName, *, is_urgent: bool = False) -> None:
+    def schedule(self, peer: NodeName, *, is_urgent: bool = False) -> None:
         """Schedule an acknowledgement for `peer`; if `is_urgent`, it is sent in this round."""
         self.owed[peer] = None
         if is_urgent:
@@ -581,15 +589,15 @@ class Acks:
     def drop(self, peer: NodeName) -> None:
         """Forget `peer`, as its stream has closed."""
         self.owed.pop(peer, None)
-        self.unasked.discard(peer)
+        self.piggybacked.discard(peer)
         if not self.owed:
             self.due_at = math.inf
 
-    def due(self, now: float) -> list[NodeName]:
+    def pop_due(self, now: float) -> list[NodeName]:
         """Remove and return the peers to acknowledge now; called at the end of each round."""
         if not self.owed:
             return []
-        self.due_at = min(self.due_at, now + ACK_S)
+        self.due_at = min(self.due_at, now + ACK_DELAY_S)
         if now < self.due_at:
             return []
         peers = list(self.owed)
@@ -599,16 +607,17 @@ class Acks:
 
 
 PEERS_AT_ONCE_MAX: Final = 32
-"""The most peers that get each change at once. With more peers, changes are batched for `GATHER_S`.
+"""The most peers that get each change at once. With more peers, changes are batched for
+`COALESCE_S`.
 """
 
-GATHER_S: Final = 0.02
+COALESCE_S: Final = 0.02
 """How long changes are batched in a large cluster. Members that have not claimed a pin see it this
 much later.
 """
 
 
-class Coalescing:
+class LogCoalescer:
     """Limits how often the log is sent in a large cluster, so that changes share a frame."""
 
     def __init__(self) -> None:
@@ -616,16 +625,17 @@ class Coalescing:
         self.due_at = math.inf
         """When the entries that are held back must be sent; infinity if there are none."""
 
-    def is_held_back(self, peer_count: int, now: float, *, has_news: bool) -> bool:
+    def is_held_back(self, peer_count: int, now: float, *, has_new_entries: bool) -> bool:
         """Return whether sending the log has to wait; if not, assume that it is sent now.
 
-        This is called whenever the log could be sent. `has_news` says whether it has new entries.
+        This is called whenever the log could be sent. `has_new_entries` says whether it has new
+        entries.
         """
-        if peer_count > PEERS_AT_ONCE_MAX and now < self._flushed_at + GATHER_S:
-            if has_news:
-                self.due_at = self._flushed_at + GATHER_S
+        if peer_count > PEERS_AT_ONCE_MAX and now < self._flushed_at + COALESCE_S:
+            if has_new_entries:
+                self.due_at = self._flushed_at + COALESCE_S
             return True
-        if has_news:
+        if has_new_entries:
             self._flushed_at = now
         self.due_at = math.inf
         return False

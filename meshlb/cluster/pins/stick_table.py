@@ -24,7 +24,7 @@ from functools import partial
 import trio
 
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
-from meshlb.core.pins.pin import INQUIRED, Pin, Proposal, inquiry_key, is_in_grace
+from meshlb.core.pins.pin import INQUIRY_BACKEND, Pin, Proposal, inquiry_key, is_in_grace
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendName, KeySource, PoolName, SessionKey
 from meshlb.net.callbacks import answer_of
@@ -77,16 +77,16 @@ class MemberTable:
         """Agree with the cluster on a pin for the proposal's key; `on_done` gets the outcome."""
         if proposal.is_shared:
             self.claim_shared(proposal, on_done)
-        elif proposal.backend == INQUIRED:
-            self._inquire(proposal, on_done)
+        elif proposal.backend == INQUIRY_BACKEND:
+            self._answer_inquiry(proposal, on_done)
         elif proposal.is_failover and self.look_up(proposal.key, self._now()) is not None:
             # Before a live session is moved, find out whether other nodes still reach its backend.
-            on_checked = partial(self._move, proposal, on_done)
+            on_checked = partial(self._on_move_checked, proposal, on_done)
             self.check_move(proposal.pool, proposal.moved_from, on_checked)
         else:
             self.claim_balanced(proposal, on_done)
 
-    def _inquire(self, inquiry: Proposal, on_done: OnClaimed) -> None:
+    def _answer_inquiry(self, inquiry: Proposal, on_done: OnClaimed) -> None:
         """Look up a pin for the caller, without creating one if there is none.
 
         An inquiry is a claim of a dummy key. The primary sends its earlier pins ahead of its
@@ -102,7 +102,7 @@ class MemberTable:
                 lambda dummy_result: on_done(self.look_up(real_key, self._now()) or dummy_result),
             )
 
-    def _move(self, proposal: Proposal, on_done: OnClaimed, may_move: bool) -> None:
+    def _on_move_checked(self, proposal: Proposal, on_done: OnClaimed, may_move: bool) -> None:
         """Go on with a failover, once `check_move` has said whether the session may move.
 
         If it may not, and is still pinned to that backend, answer with the existing pin; in strict
@@ -112,7 +112,7 @@ class MemberTable:
         if pin is None or pin.backend != proposal.moved_from:
             self.claim_balanced(proposal, on_done)
         elif self.is_strict:
-            on_done(self._refused("only other nodes reach the backend of this session"))
+            on_done(self._count_refusal("only other nodes reach the backend of this session"))
         else:
             on_done(pin)
 
@@ -123,18 +123,18 @@ class MemberTable:
             if not proposal.is_failover:
                 # This follows a move by the proxy that meshlb is replacing.
                 reason = "the old proxy has moved the session"
-            self._pins.history.moving(proposal.key, proposal.moved_from_epoch, reason)
+            self._pins.history.note_move_reason(proposal.key, proposal.moved_from_epoch, reason)
 
         if not self.is_strict:
             self._pins.claim_soon(proposal, on_done)
         elif self._is_quorate():
-            self._pins.claim_soon(proposal, lambda pin: on_done(self._if_agreed(pin)))
+            self._pins.claim_soon(proposal, lambda pin: on_done(self._pin_if_agreed(pin)))
         else:
             # Without the majority, strict mode starts no session, but lets an existing one go on.
-            pin = self._renewed_in_grace(proposal)
-            on_done(pin or self._refused("this node is in a minority of the cluster"))
+            pin = self._renew_if_in_grace(proposal)
+            on_done(pin or self._count_refusal("this node is in a minority of the cluster"))
 
-    def _renewed_in_grace(self, proposal: Proposal) -> Pin | None:
+    def _renew_if_in_grace(self, proposal: Proposal) -> Pin | None:
         """Renew and return an agreed pin that has only just expired; None if there is no such pin.
 
         Not every use of a pin extends it, so the session may have been used within its ttl.
@@ -152,9 +152,9 @@ class MemberTable:
         """Claim a pin from a task; see `claim_soon`."""
         return await answer_of(lambda on_done: self.claim_soon(proposal, on_done))
 
-    def _if_agreed(self, pin: Pin) -> Pin | NoQuorumError:
+    def _pin_if_agreed(self, pin: Pin) -> Pin | NoQuorumError:
         if pin.rank is not Rank.QUORATE:
-            return self._refused("the cluster did not agree on a backend in time")
+            return self._count_refusal("the cluster did not agree on a backend in time")
         return pin
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
@@ -175,9 +175,9 @@ class MemberTable:
     def supersedes(self, key: SessionKey, epoch: int) -> bool:
         """Return whether a pin or tombstone of `key` takes precedence over a cookie of `epoch`."""
         known = self._replica.stored(key)
-        return known is not None and known.has_reached(epoch, self._now())
+        return known is not None and known.prevails_over_epoch(epoch, self._now())
 
-    def _refused(self, reason: str) -> NoQuorumError:
+    def _count_refusal(self, reason: str) -> NoQuorumError:
         self._pins.counters.sessions_refused += 1
         return NoQuorumError(reason)
 

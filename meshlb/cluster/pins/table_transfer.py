@@ -61,7 +61,7 @@ class CopySender:
         """The numbers by which packed records refer to pools, backends and nodes. Each copy has its
         own numbering, as the store may reuse a number meanwhile.
         """
-        self._names_told = 0
+        self._names_sent = 0
         self._checksums_sent: int | None = 0
         """The number of buckets (key ranges) whose checksums were sent; None once the receiver has
         to compute the checksums itself.
@@ -78,25 +78,25 @@ class CopySender:
         """
         batch = self._store.pack_run(self._after)
         records = renumbered(batch.records, old=self._store.names, new=self._names)
-        new_names = tuple(map(RunName, self._names.since(self._names_told, RUN_NAMES_MAX)))
+        new_names = tuple(map(RunName, self._names.names_from(self._names_sent, RUN_NAMES_MAX)))
         now_ms = round(now * MS_PER_S)
 
         # A name has to arrive before or with the records that use it. If there may be more new
         # names than fit, send only names; the next call reads the same records again.
         if len(new_names) == RUN_NAMES_MAX:
-            self._names_told += len(new_names)
+            self._names_sent += len(new_names)
             no_records = PackedPins(b""), PackedEnds(b""), ()
             return TableRun(self._request, now_ms, stamp_ms, new_names, *no_records, last=False)
 
-        self._names_told += len(new_names)
-        self._after = batch.upto
-        checksums = self._checksums_upto(batch.buckets_upto)
-        is_last = batch.upto is None
+        self._names_sent += len(new_names)
+        self._after = batch.last_key
+        checksums = self._take_checksums_up_to(batch.complete_buckets)
+        is_last = batch.last_key is None
         return TableRun(
             self._request, now_ms, stamp_ms, new_names, records, batch.ends, checksums, last=is_last
         )
 
-    def _checksums_upto(self, bucket: int | None) -> tuple[Hash64, ...]:
+    def _take_checksums_up_to(self, bucket: int | None) -> tuple[Hash64, ...]:
         """Return the checksums not sent yet of the buckets below `bucket`, and count them as sent.
 
         `bucket` is None if the batch ends inside a bucket. From then on no checksums are sent.
@@ -120,23 +120,25 @@ class PullServer:
         self._streams = table.streams
         self._counters = table.counters
         self._stamps = stamps
-        self.served: dict[NodeName, ChunkSender | CopySender] = {}
+        self.transfers: dict[NodeName, ChunkSender | CopySender] = {}
         """The peers that are being sent the table, each with the object that produces its parts."""
-        self._failed: set[NodeName] = set()
+        self._chunks_only_peers: set[NodeName] = set()
         """The peers for which a copy could not be packed on the present stream."""
 
-    def closed(self, peer: NodeName) -> None:
+    def on_stream_closed(self, peer: NodeName) -> None:
         """Stop sending the table to `peer`, as its stream has closed."""
-        self.served.pop(peer, None)
-        self._failed.discard(peer)
+        self.transfers.pop(peer, None)
+        self._chunks_only_peers.discard(peer)
 
-    def asked(self, peer: NodeName, request: PullRequest) -> None:
+    def on_pull_request(self, peer: NodeName, request: PullRequest) -> None:
         """Start a transfer of the table to `peer`; `serve` sends its parts."""
-        if peer in self.served or len(self.served) < PULLS_SERVED_MAX:
+        if peer in self.transfers or len(self.transfers) < PULLS_SERVED_MAX:
             sender_class = (
-                CopySender if request.packed and peer not in self._failed else ChunkSender
+                CopySender
+                if request.packed and peer not in self._chunks_only_peers
+                else ChunkSender
             )
-            self.served[peer] = sender_class(self._store, request.request)
+            self.transfers[peer] = sender_class(self._store, request.request)
             self._counters.pulls_served += 1
 
     def serve(self, *, table_now: float) -> bool:
@@ -146,17 +148,17 @@ class PullServer:
             True if there is more to send at once.
         """
         has_more = False
-        for peer, sender in list(self.served.items()):
+        for peer, sender in list(self.transfers.items()):
             if self._streams.accepts_more(peer):
                 try:
                     part = sender.next_part(stamp_ms=self._stamps.last_ms, now=table_now)
                 except StoreError:
                     # The peer's pull will time out, and its next pull gets chunks.
-                    del self.served[peer]
-                    self._failed.add(peer)
+                    del self.transfers[peer]
+                    self._chunks_only_peers.add(peer)
                     continue
                 self._streams.send(peer, part)
                 if part.last:
-                    del self.served[peer]
+                    del self.transfers[peer]
                 has_more |= not part.last
         return has_more

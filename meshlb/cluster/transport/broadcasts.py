@@ -37,12 +37,12 @@ from meshlb.net.containment import call_each
 from meshlb.records import dataclass
 from meshlb.wire.codec import encode_message
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
-from meshlb.wire.messages import POSTED, Broadcast, BroadcastAck, Message, TopicName
+from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, BroadcastAck, Message, TopicName
 from meshlb.wire.topics import Topic
 
 _log = structlog.get_logger("meshlb.cluster")
 
-UNDER_WAY_MAX: Final = 64
+IN_FLIGHT_MAX: Final = 64
 """The most broadcasts that this node may have in flight; further ones wait."""
 
 TIMEOUT_S: Final = 2.0
@@ -72,7 +72,7 @@ MaySkip = Callable[[Collection[NodeName]], bool]
 IsRefused = Callable[[Topic[Any]], bool]
 """A predicate for whether a lockdown forbids a topic now."""
 
-_PART: Final = "messages between members"
+_COMPONENT: Final = "messages between members"
 """The name under which bugs in handlers are reported."""
 
 MALFORMED: Final = (ValueError, TypeError, WireError)
@@ -90,7 +90,7 @@ class Receipt:
     """Members that died or left before they acknowledged."""
 
 
-def merged(receipts: Iterable[Receipt]) -> Receipt:
+def merge_receipts(receipts: Iterable[Receipt]) -> Receipt:
     """Merge the outcomes of several broadcasts.
 
     A member is only listed as acknowledged if no receipt lists it as silent or gone.
@@ -104,7 +104,7 @@ def merged(receipts: Iterable[Receipt]) -> Receipt:
     return Receipt(*(tuple(sorted(names)) for names in (acknowledged, waiting_for, gone)))
 
 
-class _UnderWay:
+class _InFlight:
     """A broadcast of this node that waits for acknowledgements."""
 
     def __init__(
@@ -118,8 +118,8 @@ class _UnderWay:
         self.gone: set[NodeName] = set()
         self.done = trio.Event()
 
-    def move(self, member: NodeName, into: set[NodeName]) -> None:
-        """Stop waiting for `member`, and add it to `into`, which is `acknowledged` or `gone`."""
+    def settle(self, member: NodeName, into: set[NodeName]) -> None:
+        """Stop waiting for `member`, and add it to `into`, which is `acknowledged` or `on_member_gone`."""
         if member in self.waiting_for:
             self.waiting_for.discard(member)
             into.add(member)
@@ -155,40 +155,40 @@ class Broadcasts:
         ] = {}
         """For each topic name, the arguments of `handle`: topic, handler, refuse and defer_ack."""
         self._on_gone: list[OnPeer] = []
-        self._under_way: dict[int, _UnderWay] = {}
+        self._in_flight: dict[int, _InFlight] = {}
         self._handled: OrderedDict[tuple[NodeName, BootId, int], None] = OrderedDict()
         """The sender, its boot id and the number of each recently handled broadcast."""
-        self._streams: dict[NodeName, object] = {}
+        self._link_tokens: dict[NodeName, object] = {}
         """A token for each peer's current link, by which a deferred ack notices a reconnect."""
-        self._numbers = 0
-        self._slots = trio.Semaphore(UNDER_WAY_MAX)
+        self._last_number = 0
+        self._in_flight_limit = trio.Semaphore(IN_FLIGHT_MAX)
 
     def handle(
         self,
         topic: Topic[T],
         handler: Handler[T],
         *,
-        gone: OnPeer = lambda member: None,
-        refuse: Handler[T] = lambda member, content: None,
+        on_gone: OnPeer = lambda member: None,
+        on_refused: Handler[T] = lambda member, content: None,
         defer_ack: Deferral = lambda send: send(),
     ) -> None:
         """Call `handler` with the messages of other members on `topic`.
 
         Args:
-            gone: called with each member that is dead or has left, so that its messages can be
+            on_gone: called with each member that is dead or has left, so that its messages can be
                 forgotten.
-            refuse: called instead of `handler` while a lockdown forbids the topic; it can inform
-                the sender.
+            on_refused: called instead of `handler` while a lockdown forbids the topic; it can
+                inform the sender.
             defer_ack: gets a function that sends the acknowledgement, and may call it later, such
                 as after a write to disk.
         """
-        self._handlers[topic.name] = topic, handler, refuse, defer_ack
-        self._on_gone.append(gone)
+        self._handlers[topic.name] = topic, handler, on_refused, defer_ack
+        self._on_gone.append(on_gone)
 
     def send_once(self, topic: Topic[T], content: T) -> None:
         """Send a message to every live member, and do not wait for acknowledgements."""
-        self._numbers += 1
-        message = Broadcast(self._numbers, topic.name, topic.pack(content))
+        self._last_number += 1
+        message = Broadcast(self._last_number, topic.name, topic.pack(content))
         for member in self._members():
             self._send_to(member, topic, message)
 
@@ -224,13 +224,13 @@ class Broadcasts:
                 f"a payload may have at most {PAYLOAD_BYTES_MAX} bytes, found {len(payload)}"
             )
 
-        async with self._slots:
-            self._numbers += 1
-            message = Broadcast(self._numbers, topic.name, payload)
-            in_flight = _UnderWay(topic, message, self._members(), may_skip)
+        async with self._in_flight_limit:
+            self._last_number += 1
+            message = Broadcast(self._last_number, topic.name, payload)
+            in_flight = _InFlight(topic, message, self._members(), may_skip)
             for member in sorted(in_flight.waiting_for):
                 self._send_to(member, topic, message)
-            self._under_way[message.number] = in_flight
+            self._in_flight[message.number] = in_flight
 
             try:
                 if in_flight.waiting_for:
@@ -240,40 +240,43 @@ class Broadcasts:
                         with own_time.move_on_after(extra_wait_s):
                             await in_flight.done.wait()
             finally:
-                del self._under_way[message.number]
+                del self._in_flight[message.number]
             return in_flight.receipt()
 
-    def linked(self, peer: NodeName) -> None:
+    def on_link_opened(self, peer: NodeName) -> None:
         """Repeat broadcasts on the new stream to `peer`, as the previous one may have lost them."""
-        self._streams.pop(peer, None)
-        for in_flight in self._under_way.values():
+        self._link_tokens.pop(peer, None)
+        for in_flight in self._in_flight.values():
             if peer in in_flight.waiting_for:
                 self._send_to(peer, in_flight.topic, in_flight.message)
 
-    def gone(self, member: NodeName) -> None:
+    def on_member_gone(self, member: NodeName) -> None:
         """Stop waiting for `member`, which is dead or has left."""
-        self._streams.pop(member, None)
-        call_each(_PART, self._on_gone, member)
-        for in_flight in self._under_way.values():
-            in_flight.move(member, in_flight.gone)
+        self._link_tokens.pop(member, None)
+        call_each(_COMPONENT, self._on_gone, member)
+        for in_flight in self._in_flight.values():
+            in_flight.settle(member, in_flight.gone)
 
     def receive(self, peer: NodeName, boot_id: BootId, message: Broadcast | BroadcastAck) -> None:
         """Handle a broadcast or an acknowledgement from `peer`, whose process has `boot_id`."""
         if isinstance(message, BroadcastAck):
-            in_flight = self._under_way.get(message.number)
+            in_flight = self._in_flight.get(message.number)
             if in_flight is not None:
-                in_flight.move(peer, in_flight.acknowledged)
+                in_flight.settle(peer, in_flight.acknowledged)
             return
         if message.topic not in self._handlers:
             return  # As this node does not acknowledge, the sender's receipt lists it as missing.
         try:
-            # Best-effort messages (`POSTED`) and those on a forbidden topic are not acknowledged.
-            if message.number == POSTED or self._is_refused(self._handlers[message.topic][0]):
+            # Best-effort messages (`BEST_EFFORT_NUMBER`) and those on a forbidden topic are not
+            # acknowledged.
+            if message.number == BEST_EFFORT_NUMBER or self._is_refused(
+                self._handlers[message.topic][0]
+            ):
                 self._handle(peer, message)
             else:
                 self._handle_once(peer, boot_id, message)
         except Exception:  # The message stays unacknowledged; the link, which pins need, survives.
-            report_bug(_PART, topic=message.topic)
+            report_bug(_COMPONENT, topic=message.topic)
 
     def _handle_once(self, peer: NodeName, boot_id: BootId, message: Broadcast) -> None:
         """Handle a broadcast unless it is a duplicate, and acknowledge it in either case."""
@@ -284,12 +287,12 @@ class Broadcasts:
             self._handle(peer, message)
             self._handled[message_id] = None
 
-        link_token = self._streams.setdefault(peer, object())
+        link_token = self._link_tokens.setdefault(peer, object())
 
         def acknowledge() -> None:
             # After a reconnect, send no ack: the peer repeats the broadcast on the new link, or it
             # has restarted and uses the number for another one.
-            if self._streams.get(peer) is link_token:
+            if self._link_tokens.get(peer) is link_token:
                 self._send(peer, BroadcastAck(message.number))
 
         *_, defer_ack = self._handlers[message.topic]
@@ -309,21 +312,21 @@ class Broadcasts:
             )
 
 
-WAITING_BYTES_MAX: Final = 32 * 1024 * 1024
+BACKLOG_BYTES_MAX: Final = 32 * 1024 * 1024
 """The limit for messages queued for a member, in addition to the outbox of its link.
 
-Beyond it the member misses messages. When it has caught up, the `opened` callbacks of `watch` are
-called.
+Beyond it the member misses messages. When it has caught up, the `on_link_opened` callbacks of
+`watch` are called.
 """
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _Backlog:
     """The best-effort messages for one member that wait for space in its link's outbox."""
 
     encoded: deque[bytes] = field(default_factory=deque)
     size_bytes: int = 0
-    is_late: bool = False
+    has_overflowed: bool = False
     """Whether the member has missed a message; it gets no more until its link has space again."""
 
 
@@ -340,12 +343,12 @@ class BestEffortBroadcasts:
         """Store `links`, which returns the open links."""
         self._links = links
         self._is_refused = is_refused
-        self._waiting: dict[NodeName, _Waiting] = defaultdict(_Waiting)
+        self._backlogs: dict[NodeName, _Backlog] = defaultdict(_Backlog)
         self._on_opened: list[OnPeer] = []
         self._on_closed: list[OnPeer] = []
         self._batched: dict[TopicName, Deferral] = {}
         """The topics that were passed to `batch`, each with the function that defers its flush."""
-        self._is_to_flush = False
+        self._is_flush_scheduled = False
         self.missed = 0
 
     def batch(self, topic: Topic[T], defer: Deferral) -> None:
@@ -373,71 +376,72 @@ class BestEffortBroadcasts:
         if self._is_refused(topic):
             return
         encoded = [
-            encode_message(Broadcast(POSTED, topic.name, topic.pack(item))) for item in items
+            encode_message(Broadcast(BEST_EFFORT_NUMBER, topic.name, topic.pack(item)))
+            for item in items
         ]
         defer = self._batched.get(topic.name)
         for link in self._links():
             if to is not None and to != link.name:
                 continue
-            backlog = self._waiting[link.name]
-            if not backlog.is_late:
-                has_space = link.is_low and not backlog.encoded
+            backlog = self._backlogs[link.name]
+            if not backlog.has_overflowed:
+                has_space = link.has_outbox_space and not backlog.encoded
                 # A single message on a batched topic goes straight to the outbox, which is flushed
                 # later.
                 if defer and has_space and len(encoded) == 1:
                     link.enqueue(encoded[0])
-                    if not self._is_to_flush:
-                        self._is_to_flush = True
+                    if not self._is_flush_scheduled:
+                        self._is_flush_scheduled = True
                         defer(self._flush_batch)
                     # Flush a full outbox now: senders that wait for space are woken only by socket
                     # events.
-                    if not link.is_low:
+                    if not link.has_outbox_space:
                         link.flush()
                     continue
                 backlog.encoded += encoded
                 backlog.size_bytes += sum(map(len, encoded))
-                _flush(link, backlog)
+                _drain_backlog(link, backlog)
             # The member reads too slowly: drop its backlog, and skip it until `resume`.
-            if backlog.is_late or backlog.size_bytes > WAITING_BYTES_MAX:
+            if backlog.has_overflowed or backlog.size_bytes > BACKLOG_BYTES_MAX:
                 self.missed += 1
                 backlog.encoded.clear()
                 backlog.size_bytes = 0
-                backlog.is_late = True
+                backlog.has_overflowed = True
 
     def _flush_batch(self) -> None:
-        self._is_to_flush = False
+        self._is_flush_scheduled = False
         for link in self._links():
             link.flush()
 
-    def opened(self, peer: NodeName) -> None:
+    def on_link_opened(self, peer: NodeName) -> None:
         """Notify the watchers that `peer` has a new stream, and may have missed messages."""
-        self._waiting.pop(peer, None)
-        self._greet(peer)
+        self._backlogs.pop(peer, None)
+        self._notify_opened(peer)
 
-    def closed(self, peer: NodeName) -> None:
+    def on_link_closed(self, peer: NodeName) -> None:
         """Drop messages queued for `peer`, as its stream has closed, and notify the watchers."""
-        self._waiting.pop(peer, None)
-        call_each(_PART, self._on_closed, peer)
+        self._backlogs.pop(peer, None)
+        call_each(_COMPONENT, self._on_closed, peer)
 
     def resume(self) -> None:
         """Send queued messages, as some link has space again; report peers that have caught up."""
         for link in self._links():
-            backlog = self._waiting.get(link.name)
+            backlog = self._backlogs.get(link.name)
             if backlog is not None and backlog.encoded:
-                _flush(link, backlog)
-            elif backlog is not None and backlog.is_late and link.is_low:
-                backlog.is_late = False
-                self._greet(link.name)
+                _drain_backlog(link, backlog)
+            elif backlog is not None and backlog.has_overflowed and link.has_outbox_space:
+                backlog.has_overflowed = False
+                self._notify_opened(link.name)
 
-    def _greet(self, peer: NodeName) -> None:
-        call_each(_PART, self._on_opened, peer)
+    def _notify_opened(self, peer: NodeName) -> None:
+        call_each(_COMPONENT, self._on_opened, peer)
 
 
-def _flush(link: Link, backlog: _Waiting) -> None:
+def _drain_backlog(link: Link, backlog: _Backlog) -> None:
     """Move messages from the backlog to the link's outbox, while that has space."""
     # A flush may free space in the outbox, hence the outer loop.
-    while backlog.encoded and link.is_low:
-        while backlog.encoded and link.is_low:
+    while backlog.encoded and link.has_outbox_space:
+        while backlog.encoded and link.has_outbox_space:
             encoded = backlog.encoded.popleft()
             backlog.size_bytes -= len(encoded)
             link.enqueue(encoded)

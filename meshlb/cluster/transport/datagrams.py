@@ -60,7 +60,7 @@ CHALLENGES: Final[frozenset[type]] = frozenset({Challenge, ChallengeAnswer})
 _ARRAY_HEADER_BYTES_MAX: Final = 3
 """The largest MessagePack array header that can precede the messages of a datagram."""
 
-Arrived = Callable[[NodeName, BootId, Address, tuple[Message, ...]], None]
+OnDatagram = Callable[[NodeName, BootId, Address, tuple[Message, ...]], None]
 """A callback for a datagram: its sender, the sender's boot id, its source address, its messages."""
 
 
@@ -84,8 +84,8 @@ class DatagramPort:
         self._counters = counters
         self._nonces: dict[tuple[NodeName, BootId], int] = {}
         """The nonce of each unanswered challenge, by the peer's name and boot id."""
-        self._latest: dict[Address, bytes] = {}
-        """The plaintext of the last datagram to each address, for `_repeat`."""
+        self._last_sent: dict[Address, bytes] = {}
+        """The plaintext of the last datagram to each address, for `_resend_last`."""
 
     def introduce(self, name: NodeName, boot_id: BootId) -> None:
         """Accept datagrams from the process `boot_id` of a member, once it answers a challenge."""
@@ -103,7 +103,7 @@ class DatagramPort:
     def _seal(self, plaintext: bytes) -> bytes:
         # The sealer skips counters after a jump of the clock, so that a machine which was restored
         # from a snapshot does not reuse a nonce.
-        self._sealer.note_time(time.time())
+        self._sealer.skip_nonces_after_gap(time.time())
         return self._sealer.seal(plaintext)
 
     def send(self, to: Address, messages: tuple[Message, ...]) -> None:
@@ -121,7 +121,7 @@ class DatagramPort:
 
     def _send_batch(self, to: Address, batch: list[bytes]) -> None:
         plaintext = join(batch)
-        keep_newest(self._latest, to, plaintext, REPLAY_SENDERS_MAX)
+        keep_newest(self._last_sent, to, plaintext, REPLAY_SENDERS_MAX)
         self._send_plain(to, plaintext)
 
     def _send_plain(self, to: Address, plaintext: bytes) -> None:
@@ -132,7 +132,7 @@ class DatagramPort:
         else:
             self._counters.datagrams_sent += 1
 
-    async def run(self, reactor: Reactor, arrived: Arrived) -> None:
+    async def run(self, reactor: Reactor, on_datagram: OnDatagram) -> None:
         """Receive until cancelled, then close the socket; a bug only loses the current datagram."""
 
         def on_event(_: int) -> None:
@@ -140,7 +140,7 @@ class DatagramPort:
             # That saves an EAGAIN, and the reactor reports any further datagram.
             try:
                 for _ in range(BURST_MAX if reactor.events > 1 else 1):
-                    if not self._receive(arrived):
+                    if not self._receive(on_datagram):
                         break
             except Exception:
                 report_bug("cluster links")
@@ -153,7 +153,7 @@ class DatagramPort:
             finally:
                 reactor.unregister(descriptor)
 
-    def _receive(self, on_datagram: Arrived) -> bool:
+    def _receive(self, on_datagram: OnDatagram) -> bool:
         """Receive one datagram; return False if there is none."""
         try:
             # One extra byte lets an oversized datagram be recognised, and refused.
@@ -182,10 +182,10 @@ class DatagramPort:
             self._counters.datagrams_received += 1
             on_datagram(opened.sender, opened.boot_id, Address(source[0], source[1]), messages)
         else:
-            self._prove(opened, Address(source[0], source[1]), messages)
+            self._handle_replay_check(opened, Address(source[0], source[1]), messages)
         return True
 
-    def _prove(
+    def _handle_replay_check(
         self, opened: OpenedDatagram, source: Address, messages: tuple[Message, ...]
     ) -> None:
         """Handle a challenge, its answer, or an unproven peer's datagram, which may be a replay."""
@@ -194,10 +194,10 @@ class DatagramPort:
                 # A recorded challenge is answered too: its nonce is no longer of use to anyone.
                 self._counters.datagrams_received += 1
                 self._send_plain(source, encode([ChallengeAnswer(nonce)]))
-                self._repeat(source)
-            case (ChallengeAnswer(nonce),) if self._is_awaited(opened, nonce):
+                self._resend_last(source)
+            case (ChallengeAnswer(nonce),) if self._consume_nonce(opened, nonce):
                 self._counters.datagrams_received += 1
-                self._opener.prove(opened.sender, opened.boot_id, counter=opened.counter)
+                self._opener.mark_proven(opened.sender, opened.boot_id, counter=opened.counter)
             case (ChallengeAnswer(),) if opened.is_proven:
                 # This answers a duplicate of a challenge that has been answered already.
                 self._counters.datagrams_received += 1
@@ -213,12 +213,12 @@ class DatagramPort:
             keep_newest(self._nonces, peer_boot, nonce, REPLAY_SENDERS_MAX)
         self._send_plain(source, encode([Challenge(self._nonces[peer_boot])]))
 
-    def _repeat(self, to: Address) -> None:
+    def _resend_last(self, to: Address) -> None:
         """Resend the latest datagram, which the peer dropped before its challenge was answered."""
-        if (plaintext := self._latest.pop(to, None)) is not None:
+        if (plaintext := self._last_sent.pop(to, None)) is not None:
             self._send_plain(to, plaintext)
 
-    def _is_awaited(self, opened: OpenedDatagram, nonce: int) -> bool:
+    def _consume_nonce(self, opened: OpenedDatagram, nonce: int) -> bool:
         """Return whether `nonce` answers this node's challenge; each answer is accepted once."""
         peer_boot = (opened.sender, opened.boot_id)
         if self._nonces.get(peer_boot) != nonce:
@@ -280,7 +280,7 @@ def bind_ports(bind: Address) -> tuple[socket.socket, socket.socket]:
     raise AssertionError("unreachable")
 
 
-PROBES_MIN: Final = 5
+TCP_PROBES_TO_WARN: Final = 5
 """A warning is logged after this many probes in a row needed TCP; single datagrams may be lost."""
 
 PROBE_GAP_S_MIN: Final = 0.1
@@ -288,7 +288,7 @@ PROBE_GAP_S_MIN: Final = 0.1
 their datagrams may still be unread.
 """
 
-REACHABILITY_CHECK: Final = (
+REACHABILITY_ADVICE: Final = (
     "{} `cluster.advertise`, and that UDP and TCP pass between the nodes, both ways"
 )
 """The advice in a warning; `{}` stands for the node whose option is to be checked."""
@@ -300,20 +300,20 @@ class Reachability:
     def __init__(self, me: Address) -> None:
         """Store `me`, the address that this node advertises."""
         self._me = me
-        self._asked = _Streaks()
+        self._tcp_pings = _Streaks()
         """The pings of each peer that came over TCP since its last one by UDP."""
-        self._answered = _Streaks()
+        self._tcp_acks = _Streaks()
         """The acks of each peer that came over TCP since its last one by UDP."""
 
-    def by_datagram(self, peer: NodeName, messages: Iterable[Message]) -> None:
+    def on_udp_messages(self, peer: NodeName, messages: Iterable[Message]) -> None:
         """Note `messages` that arrived by datagram."""
         for message in messages:
             if isinstance(message, Ping):
-                self._asked.end(peer)
+                self._tcp_pings.reset(peer)
             elif isinstance(message, Ack):
-                self._answered.end(peer)
+                self._tcp_acks.reset(peer)
 
-    def by_stream(
+    def on_tcp_messages(
         self, peer: NodeName, address: Address, messages: Iterable[Message], now: float
     ) -> None:
         """Note `messages` that came over the stream; `address` is what `peer` advertises."""
@@ -322,26 +322,26 @@ class Reachability:
                 continue  # Pings that renew the quorum lease use TCP, even if datagrams pass.
             if isinstance(message, Ping):
                 # One warning is enough, whichever peer it is about.
-                has_warned = self._asked.has_long
-                if self._asked.grow(peer, now) and not has_warned:
+                has_warned = self._tcp_pings.has_reached_threshold
+                if self._tcp_pings.increment(peer, now) and not has_warned:
                     _log.warning(
                         "UDP from a member does not reach this node at its advertised address",
                         address=str(self._me),
                         member=peer,
-                        check=REACHABILITY_CHECK.format("this node's"),
+                        check=REACHABILITY_ADVICE.format("this node's"),
                     )
-            elif isinstance(message, Ack) and self._answered.grow(peer, now):
+            elif isinstance(message, Ack) and self._tcp_acks.increment(peer, now):
                 _log.warning(
                     "UDP does not reach a member at its advertised address",
                     address=str(address),
                     member=peer,
-                    check=REACHABILITY_CHECK.format("that node's"),
+                    check=REACHABILITY_ADVICE.format("that node's"),
                 )
 
     def forget(self, peer: NodeName) -> None:
         """Forget `peer`, as its stream has closed."""
-        self._asked.end(peer)
-        self._answered.end(peer)
+        self._tcp_pings.reset(peer)
+        self._tcp_acks.reset(peer)
 
 
 class _Streaks:
@@ -352,18 +352,18 @@ class _Streaks:
         """The count of each peer, and when it last grew."""
 
     @property
-    def has_long(self) -> bool:
-        """Whether any peer has reached `PROBES_MIN`."""
-        return any(count >= PROBES_MIN for count, _ in self._by_peer.values())
+    def has_reached_threshold(self) -> bool:
+        """Whether any peer has reached `TCP_PROBES_TO_WARN`."""
+        return any(count >= TCP_PROBES_TO_WARN for count, _ in self._by_peer.values())
 
-    def grow(self, peer: NodeName, now: float) -> bool:
-        """Count a message, unless it follows too soon; return True on reaching `PROBES_MIN`."""
+    def increment(self, peer: NodeName, now: float) -> bool:
+        """Count a message, unless it follows too soon; return True on reaching `TCP_PROBES_TO_WARN`."""
         count, latest_at = self._by_peer.get(peer, (0, -math.inf))
         if now < latest_at + PROBE_GAP_S_MIN:
             return False
         self._by_peer[peer] = count + 1, now
-        return count + 1 == PROBES_MIN
+        return count + 1 == TCP_PROBES_TO_WARN
 
-    def end(self, peer: NodeName) -> None:
+    def reset(self, peer: NodeName) -> None:
         """Reset the count, as a datagram has arrived or the stream has closed."""
         self._by_peer.pop(peer, None)

@@ -38,22 +38,22 @@ It allows for twice the contents of a full replication log, and for a transfer o
 addition.
 """
 
-OUTBOX_BYTES_LOW: Final = 512 * 1024
+OUTBOX_LOW_WATER_BYTES: Final = 512 * 1024
 """The low-water mark: below it the outbox accepts bulk messages, such as a table transfer."""
 
 READ_BYTES: Final = 128 * 1024
 
 KEEPALIVE_S: Final = 4.5
-"""How often an idle link sends an empty frame: twice within `SILENCE_S`.
+"""How often an idle link sends an empty frame: twice within `RECEIVE_TIMEOUT_S`.
 
 With 32 members these are most of an idle node's packets. SWIM's probes, not links, determine
 whether a member is alive.
 """
 
-SILENCE_S: Final = 10.0
+RECEIVE_TIMEOUT_S: Final = 10.0
 """The time without a whole frame after which a link is closed, even if single bytes trickle in."""
 
-STALL_S: Final = 10.0
+SEND_TIMEOUT_S: Final = 10.0
 """How long a peer may take to accept a frame before the link is closed."""
 
 CloseReason = Literal[
@@ -67,7 +67,7 @@ certificate."""
 _ARRAY_HEADER_BYTES_MAX: Final = 5
 """The largest MessagePack array header, which precedes the messages of a frame."""
 
-Deliver = Callable[["Link", tuple[Message, ...]], None]
+OnMessages = Callable[["Link", tuple[Message, ...]], None]
 """A callback for the messages of one frame, or of several that have arrived together."""
 
 
@@ -93,7 +93,7 @@ class Link:
             reactor: moves the bytes while `run` runs.
             dialled: the address that this node dialled; None if the peer dialled.
             now: the time in monotonic seconds.
-            on_low: called when a write has left the outbox below `OUTBOX_BYTES_LOW`.
+            on_low: called when a write has left the outbox below `OUTBOX_LOW_WATER_BYTES`.
             on_unknown: called with the type id of a message that only a later version knows.
         """
         self.peer: Identity = established.peer
@@ -102,39 +102,39 @@ class Link:
         """The id of the cluster secret that authenticated the handshake."""
         self.dialect = established.dialect
         """The protocol version and the features that the two sides have negotiated."""
-        self._kinds = established.dialect.kinds
+        self._supported_types = established.dialect.message_classes
         """The message types that the peer understands."""
-        self.dialled = dialled
+        self.dialled_address = dialled
         self.opened_at = now
         self.is_open = True
         """Whether the link is in use; once it has started to close, `enqueue` drops messages."""
         self.close_reason: CloseReason | None = None
-        self._on_low = on_low
+        self._on_outbox_space = on_low
         self._on_unknown = on_unknown
         self._stream = stream
         self._established = established
         self._outbox: deque[bytes] = deque()
         self.outbox_bytes = 0
         """The size of all messages that are in no frame yet; at most `OUTBOX_BYTES_MAX`."""
-        self._scope = trio.CancelScope()
+        self._cancel_scope = trio.CancelScope()
         self._reactor = reactor
         self._tls = stream if isinstance(stream, TlsStream) else None
         self._descriptor = (stream.raw if isinstance(stream, TlsStream) else stream).socket.fileno()
-        self._deliver: Deliver = lambda link, messages: None
+        self._deliver: OnMessages = lambda link, messages: None
         self._is_registered = False
         self._unwritten = b""
         """The rest of a frame that the kernel has not accepted yet, as it goes on the wire."""
         self._now = trio.lowlevel.current_clock().current_time
-        self._heard_at = self._sent_at = now
-        self._stuck_since = math.inf
+        self._received_at = self._sent_at = now
+        self._stalled_since = math.inf
         """When the kernel first accepted only a part of the current frame."""
-        self._nap = trio.CancelScope()
-        """The scope in which `_watch_time` sleeps until the next check of the timeouts."""
+        self._sleep_scope = trio.CancelScope()
+        """The scope in which `_watch_timeouts` sleeps until the next check of the timeouts."""
 
     @property
-    def is_low(self) -> bool:
+    def has_outbox_space(self) -> bool:
         """Whether the link is open and below its low-water mark, so it accepts bulk messages."""
-        return self.is_open and self.outbox_bytes < OUTBOX_BYTES_LOW
+        return self.is_open and self.outbox_bytes < OUTBOX_LOW_WATER_BYTES
 
     def is_accepted_by(self, tls: MutualTls) -> bool:
         """Return whether the peer's certificate is valid under these settings."""
@@ -142,13 +142,13 @@ class Link:
 
     def supports(self, kind: type[Message]) -> bool:
         """Return whether the peer understands messages of `kind`; no others may be sent."""
-        return kind in self._kinds
+        return kind in self._supported_types
 
     def send(self, *messages: Message) -> None:
         """Queue those of `messages` that the peer understands, until `flush`."""
         try:
             for message in messages:
-                if type(message) in self._kinds:
+                if type(message) in self._supported_types:
                     self.enqueue(encode_message(message))
         except Exception:  # A stream must not go on without one of its messages.
             abort_after_bug(self)
@@ -201,26 +201,26 @@ class Link:
             self.close_reason = reason
             self._outbox.clear()
             self.outbox_bytes = 0
-            self._scope.cancel()
+            self._cancel_scope.cancel()
 
     def abort(self) -> None:
         """Close the link because of a bug; called by the reactor."""
         self.close("broken")
 
-    async def run(self, deliver: Deliver) -> CloseReason:
+    async def run(self, deliver: OnMessages) -> CloseReason:
         """Move bytes until the link ends, then close the stream and return the reason."""
         self._deliver = deliver
         try:
             # The read that ended the handshake may have included the first frames.
-            self._receive(self._established.rest)
+            self._receive(self._established.trailing_data)
             if self._tls is not None:  # The handshake may have left records in TLS's buffers.
                 self._receive_records(self._tls, b"")
             if self.is_open:
                 interest = READ | WRITE if self._unwritten else READ
                 self._reactor.register(self._descriptor, self.on_event, interest)
                 self._is_registered = True
-                with self._scope:
-                    await self._watch_time()
+                with self._cancel_scope:
+                    await self._watch_timeouts()
         finally:
             self.close("shutdown")
             await trio.aclose_forcefully(self._stream)
@@ -229,26 +229,28 @@ class Link:
 
     # Time --------------------------------------------------------------------------------
 
-    async def _watch_time(self) -> None:
+    async def _watch_timeouts(self) -> None:
         """Check the timeouts, and send keep-alives, until the link closes."""
         while self.is_open:
-            with trio.CancelScope(deadline=self._check_time(trio.current_time())) as self._nap:
+            with trio.CancelScope(
+                deadline=self._check_timeouts(trio.current_time())
+            ) as self._sleep_scope:
                 await trio.sleep_forever()
-            if trio.current_time() > self._nap.deadline + LATE_S:
-                self._excuse(trio.current_time())
+            if trio.current_time() > self._sleep_scope.deadline + LATE_S:
+                self._extend_timeouts(trio.current_time())
 
-    def _excuse(self, now: float) -> None:
+    def _extend_timeouts(self, now: float) -> None:
         """Give the peer a little more time, as this process was suspended and could do no I/O."""
-        self._heard_at = max(self._heard_at, now - SILENCE_S + GRACE_S)
+        self._received_at = max(self._received_at, now - RECEIVE_TIMEOUT_S + GRACE_S)
         if self._unwritten:
-            self._stuck_since = max(self._stuck_since, now - STALL_S + GRACE_S)
+            self._stalled_since = max(self._stalled_since, now - SEND_TIMEOUT_S + GRACE_S)
 
-    def _check_time(self, now: float) -> float:
+    def _check_timeouts(self, now: float) -> float:
         """Close a silent or stalled link, keep an idle one alive; return when to check again."""
-        if now >= self._heard_at + SILENCE_S:
+        if now >= self._received_at + RECEIVE_TIMEOUT_S:
             self.close("silent")
         elif self._unwritten:
-            if now >= self._stuck_since + STALL_S:
+            if now >= self._stalled_since + SEND_TIMEOUT_S:
                 self.close("stalled")
         elif now >= self._sent_at + KEEPALIVE_S:
             # Normally the outbox is empty, so this sends an empty frame as a keep-alive.
@@ -256,9 +258,9 @@ class Link:
             self.flush()
 
         write_due_at = (
-            self._stuck_since + STALL_S if self._unwritten else self._sent_at + KEEPALIVE_S
+            self._stalled_since + SEND_TIMEOUT_S if self._unwritten else self._sent_at + KEEPALIVE_S
         )
-        due_at = min(self._heard_at + SILENCE_S, write_due_at)
+        due_at = min(self._received_at + RECEIVE_TIMEOUT_S, write_due_at)
         # Check a little early, at a periodic tick at which the process is awake anyway. Traffic
         # has usually moved the deadline by then, which saves a wake-up.
         return next_tick(due_at - 2 * TICK_S) if due_at > now + 2 * TICK_S else due_at
@@ -268,7 +270,7 @@ class Link:
     def on_event(self, event: int) -> None:
         """Handle a socket that is ready or broken."""
         if event & WRITE:
-            self._write_rest()
+            self._resume_writing()
             if event == WRITE or not self.is_open:
                 return
         try:
@@ -288,8 +290,8 @@ class Link:
     def _receive_records(self, tls: TlsStream, chunk: bytes) -> None:
         """Decrypt `chunk` with TLS and deliver the result; close the link if TLS has ended."""
         self._receive(tls.decrypt(chunk))
-        if tls.end is not None:
-            self.close(tls.end)
+        if tls.close_reason is not None:
+            self.close(tls.close_reason)
 
     def _receive(self, chunk: bytes) -> None:
         """Deliver the messages of the frames that `chunk` completes."""
@@ -303,7 +305,7 @@ class Link:
                         raise WireError("received a message that is not allowed on a stream")
                 # Until the socket is registered, the reactor's cached time may be long past.
                 if self._is_registered:
-                    self._heard_at = self._reactor.now
+                    self._received_at = self._reactor.now
                 received += messages
         except (SealError, WireError):
             is_malformed = True
@@ -341,17 +343,19 @@ class Link:
         self._sent_at = self._now()
         if (written := write_some(self._descriptor, frame)) < len(frame):
             self._unwritten = frame[written:]
-            self._stuck_since = self._sent_at
-            self._nap.deadline = min(self._nap.deadline, self._stuck_since + STALL_S)
+            self._stalled_since = self._sent_at
+            self._sleep_scope.deadline = min(
+                self._sleep_scope.deadline, self._stalled_since + SEND_TIMEOUT_S
+            )
             if self._is_registered:
                 self._reactor.watch(self._descriptor, READ | WRITE)
 
-    def _write_rest(self) -> None:
+    def _resume_writing(self) -> None:
         """Write the rest of a frame, then everything queued, until the kernel accepts no more."""
         self._sent_at = self._now()
         self._unwritten = self._unwritten[write_some(self._descriptor, self._unwritten) :]
         self.flush()
         if not self._unwritten:
             self._reactor.watch(self._descriptor, READ)
-        if self.is_low:
-            self._on_low()
+        if self.has_outbox_space:
+            self._on_outbox_space()

@@ -2,8 +2,8 @@
 
 `meshlb.wire.handshake` is the sans-I/O protocol, with an `Initiator` for the node that dials and a
 `Responder` for the node that accepts. This module does its I/O, turns TLS errors into refusals, and
-can check that the certificate names the peer. A `Judge` callback decides which peers to admit. The
-caller applies timeouts.
+can check that the certificate names the peer. A `AdmissionCheck` callback decides which peers to
+admit. The caller applies timeouts.
 
 Spec: protocol/spec/handshake.md.
 """
@@ -33,15 +33,17 @@ from meshlb.wire.refusal import Refusal
 READ_BYTES: Final = 1_024
 """The size of a read, which is larger than any message of the handshake."""
 
-Greeting = SecureStream | RefusePeer | PeerRefusal
+HandshakeOutcome = SecureStream | RefusePeer | PeerRefusal
 """The outcome of a handshake: success, a refusal by this node, or a refusal by the peer."""
 
-Judge = Callable[[Identity], Refusal | None]
+AdmissionCheck = Callable[[Identity], Refusal | None]
 """A callback that returns why this node refuses an authenticated peer; None to admit it."""
 
 
-async def greet(stream: trio.abc.Stream, side: Initiator | Responder, judge: Judge) -> Greeting:
-    """Run one side of the handshake; `judge` decides whether to accept the authenticated peer.
+async def run_handshake(
+    stream: trio.abc.Stream, side: Initiator | Responder, admit: AdmissionCheck
+) -> HandshakeOutcome:
+    """Run one side of the handshake; `admit` decides whether to accept the authenticated peer.
 
     Raises:
         WireError: the peer speaks another protocol, or hangs up.
@@ -55,7 +57,7 @@ async def greet(stream: trio.abc.Stream, side: Initiator | Responder, judge: Jud
                 case Send(payload):
                     await stream.send_all(payload)
                 case PeerProof(peer):  # The peer has proven that it holds a cluster secret.
-                    if (refusal := judge(peer)) is not None:
+                    if (refusal := admit(peer)) is not None:
                         refused = side.refuse(refusal)
                         await stream.send_all(refused.payload)
                         return refused
@@ -80,61 +82,65 @@ async def _read(stream: trio.abc.Stream) -> bytes:
     return chunk
 
 
-HELLO: Final = bytes([FrameKind.HELLO])
+PLAINTEXT_HELLO: Final = bytes([FrameKind.HELLO])
 """The first byte of a handshake in the clear, which tells it from a TLS record."""
 
-Greeted = tuple[MemberStream, Greeting]
+StreamAndOutcome = tuple[MemberStream, HandshakeOutcome]
 """The stream, which is a TLS one if TLS is in use, and the outcome of the handshake on it."""
 
 
-class HandshakeChannel:
+class Handshaker:
     """Runs handshakes inside TLS, or on the plain connection if `tls` is None."""
 
     def __init__(self, tls: MutualTls | None) -> None:
         self._tls = tls
 
-    async def greet(
-        self, raw: trio.SocketStream, side: Initiator | Responder, judge: Judge
-    ) -> Greeted:
+    async def handshake(
+        self, tcp_stream: trio.SocketStream, side: Initiator | Responder, admit: AdmissionCheck
+    ) -> StreamAndOutcome:
         """Run the handshake; if TLS is required, refuse a peer that dials without it."""
         if self._tls is None:
-            return raw, await greet(raw, side, judge)
+            return tcp_stream, await run_handshake(tcp_stream, side, admit)
         is_server = isinstance(side, Responder)
-        if is_server and await raw.socket.recv(1, socket.MSG_PEEK) == HELLO:
+        if is_server and await tcp_stream.socket.recv(1, socket.MSG_PEEK) == PLAINTEXT_HELLO:
             refused = side.refuse(Refusal.TLS_REQUIRED)
-            await raw.send_all(refused.payload)
-            return raw, refused
+            await tcp_stream.send_all(refused.payload)
+            return tcp_stream, refused
         context = self._tls.server if is_server else self._tls.client
-        stream = TlsStream(raw, context, server_side=is_server)
-        return stream, await _inside_tls(stream, side, self._judge_by_name(stream, judge))
+        stream = TlsStream(tcp_stream, context, server_side=is_server)
+        return stream, await _handshake_inside_tls(
+            stream, side, self._with_name_check(stream, admit)
+        )
 
     def accepts(self, stream: trio.abc.Stream, name: str) -> bool:
         """Return whether the present certificates still admit the peer that has opened `stream`."""
         return self._tls is None or self._tls.accepts(stream, name)
 
-    def _judge_by_name(self, stream: TlsStream, admit: Judge) -> Judge:
+    def _with_name_check(self, stream: TlsStream, admit: AdmissionCheck) -> AdmissionCheck:
         """Wrap `admit` so that it also refuses a peer whose certificate lacks its node name."""
         assert self._tls is not None
         if not self._tls.verify_names:
             return admit
 
         def admit_if_named(peer: Identity) -> Refusal | None:
-            return admit(peer) if peer.name in stream.names() else Refusal.CERTIFICATE
+            return admit(peer) if peer.name in stream.peer_names() else Refusal.CERTIFICATE
 
         return admit_if_named
 
 
-async def _inside_tls(stream: TlsStream, side: Initiator | Responder, admit: Judge) -> Greeting:
+async def _handshake_inside_tls(
+    stream: TlsStream, side: Initiator | Responder, admit: AdmissionCheck
+) -> HandshakeOutcome:
     """Run the TLS handshake, then that of the members; treat a TLS error as a refusal."""
     try:
         await stream.do_handshake()
-        outcome = await greet(stream, side, admit)
+        outcome = await run_handshake(stream, side, admit)
     except trio.BrokenResourceError as error:
-        outcome = _refusal(error)
-    return _with_names(outcome, stream)
+        outcome = _refusal_from_tls_error(error)
+    return _with_certificate_names(outcome, stream)
 
 
-def _refusal(error: trio.BrokenResourceError) -> RefusePeer:
+def _refusal_from_tls_error(error: trio.BrokenResourceError) -> RefusePeer:
     """Return the refusal that corresponds to a TLS error; re-raise any other error."""
     failure = tls_failure(error)
     if failure is None:
@@ -144,7 +150,7 @@ def _refusal(error: trio.BrokenResourceError) -> RefusePeer:
     return RefusePeer(reason, None, b"", failure.detail)
 
 
-def _with_names(outcome: Greeting, stream: TlsStream) -> Greeting:
+def _with_certificate_names(outcome: HandshakeOutcome, stream: TlsStream) -> HandshakeOutcome:
     """Add the names in the certificate to a refusal that they caused; keep any other outcome."""
     if (
         not isinstance(outcome, RefusePeer)
@@ -152,7 +158,7 @@ def _with_names(outcome: Greeting, stream: TlsStream) -> Greeting:
         or outcome.detail  # A refusal from a TLS error already has its explanation.
     ):
         return outcome
-    names = ", ".join(stream.names()) or "nobody"
+    names = ", ".join(stream.peer_names()) or "nobody"
     return replace(
         outcome, detail=(f"the certificate of {outcome.claimed_name} was issued for {names}")
     )

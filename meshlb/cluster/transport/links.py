@@ -1,7 +1,8 @@
 """All TCP connections of a node to other members: accepted or dialled, at most one to each.
 
 A link (or stream) is a TCP connection whose handshake has authenticated the peer. Both `_dial` and
-`_accepted` run that handshake in `_greet`, and then stay in `_run_link` until the link ends.
+`_serve_accepted` run that handshake in `_handshake`, and then stay in `_run_link` until the link
+ends.
 
 * `Links` owns the listening side, dialling, the limits on unfinished handshakes, and which of two
   links to one member stays. It asks `LinkEvents` which peers to admit, and reports what opened,
@@ -10,7 +11,7 @@ A link (or stream) is a TCP connection whose handshake has authenticated the pee
   a link's outbox: another sender might flush that before the store has committed what led to them.
 * `LinkRekeying` replaces links that were authenticated by an older secret: one by one while both
   secrets are held, at once when the older one is removed. A link that outlives its secret by
-  `REMOVED_S_MAX` is closed.
+  `REMOVED_SECRET_GRACE_S_MAX` is closed.
 * `RefusalLog` logs why nodes refuse each other, in few lines. A refused node logs one error for
   each address and reason until something changes there; a refusing node counts each refusal, and
   logs each reason at most once a minute. docs/troubleshooting.md says what to do about each reason.
@@ -34,7 +35,12 @@ from meshlb.bounded import keep_newest
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.transport.datagrams import BACKLOG
 from meshlb.cluster.transport.link import CloseReason, Link
-from meshlb.cluster.transport.link_handshake import READ_BYTES, Greeted, HandshakeChannel, Judge
+from meshlb.cluster.transport.link_handshake import (
+    READ_BYTES,
+    AdmissionCheck,
+    Handshaker,
+    StreamAndOutcome,
+)
 from meshlb.core.membership.members import MEMBERS_LIVE_MAX
 from meshlb.counters import MeshCounters
 from meshlb.errors import WireError
@@ -44,13 +50,13 @@ from meshlb.net import own_time
 from meshlb.net.containment import abort_after_bug, keep_running, run_once
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.accepting import accept_streams
-from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import NO_SUCH_ADDRESS, can_bind
+from meshlb.net.sockets.unauthenticated import Strangers
 from meshlb.net.tls.between_nodes import MemberStream, MutualTls
 from meshlb.records import dataclass
 from meshlb.wire.codec import encode_message
 from meshlb.wire.handshake import (
-    EPHEMERAL_BYTES,
+    EPHEMERAL_KEY_BYTES,
     Identity,
     Initiator,
     PeerRefusal,
@@ -82,32 +88,32 @@ LINKS_MAX: Final = 1_024
 A further one is refused (`too-many-connections`).
 """
 
-CONNECT_S: Final = 3.0
+CONNECT_TIMEOUT_S: Final = 3.0
 
-HANDSHAKE_S: Final = 5.0
+HANDSHAKE_TIMEOUT_S: Final = 5.0
 """How long a handshake may take. Two links that opened closer together than this may come from two
 members that dialled each other at the same time, see `losing_link`."""
 
-FAREWELL_S: Final = 1.0
+REFUSAL_LINGER_S: Final = 1.0
 """How long a refused peer gets to read the reason before its connection is closed."""
 
 
-BRIEF_S: Final = 1.0
-BRIEF_LINKS_MAX: Final = 8
+SHORT_LIVED_S: Final = 1.0
+SHORT_LIVED_LINKS_MAX: Final = 8
 """The back-off for links that keep failing.
 
-After `BRIEF_LINKS_MAX` links in a row to one address have each ended within `BRIEF_S`, a dial first
-waits for `BRIEF_S`. Any reason for closing counts, because only one side knows if a frame was
-malformed.
+After `SHORT_LIVED_LINKS_MAX` links in a row to one address have each ended within `SHORT_LIVED_S`,
+a dial first waits for `SHORT_LIVED_S`. Any reason for closing counts, because only one side knows
+if a frame was malformed.
 """
 
 
 class DialFailure(enum.Enum):
     """Why a dial has reached no node."""
 
-    SILENT = enum.auto()
+    TIMED_OUT = enum.auto()
     """No answer came in time; there may be a node or not."""
-    VACANT = enum.auto()
+    PORT_CLOSED = enum.auto()
     """The machine has answered that nothing listens on this port."""
     BROKEN = enum.auto()
     """The address is unreachable, or the connection broke before the end of the handshake."""
@@ -124,19 +130,19 @@ class LinkEvents(Protocol):
         """Return why an authenticated peer may not have a link; None if it may."""
         ...
 
-    def link_opened(self, link: Link) -> None:
+    def on_link_opened(self, link: Link) -> None:
         """Use `link` for its peer from now on."""
         ...
 
-    def link_closed(self, link: Link) -> None:
+    def on_link_closed(self, link: Link) -> None:
         """Stop using `link`, as there is no longer a link to its peer."""
         ...
 
-    def outbox_low(self) -> None:
+    def on_outbox_space(self) -> None:
         """Send messages that were held back, as the outbox of some link has space again."""
         ...
 
-    def dial_accepted(self, address: Address) -> None:
+    def on_dial_accepted(self, address: Address) -> None:
         """Note that `address` has accepted a dial; the handshake follows."""
         ...
 
@@ -144,11 +150,11 @@ class LinkEvents(Protocol):
         """Return whether this node has the whole stick table, for the handshake."""
         ...
 
-    def dial_failed(self, address: Address, failure: DialFailure) -> None:
+    def on_dial_failed(self, address: Address, failure: DialFailure) -> None:
         """Note that a dial has opened no link."""
         ...
 
-    def dial_refused(
+    def on_dial_refused(
         self, address: Address, refusal: Refusal, *, is_peer_synced: bool | None
     ) -> None:
         """Note that the handshake of a dial has ended with a refusal by either side.
@@ -184,31 +190,31 @@ class Links:
         events: LinkEvents,
         counters: MeshCounters,
         refusals: "RefusalLog",
-        draw: Callable[[int], bytes],
+        random_bytes: Callable[[int], bytes],
         tls: MutualTls | None = None,
-        awaited: Address | None = None,
+        missing_address: Address | None = None,
     ) -> None:
         """Store the dependencies.
 
         Args:
-            draw: returns the given number of random bytes, suitable for keys.
+            random_bytes: returns the given number of random bytes, suitable for keys.
             tls: the certificates; None for plain TCP.
-            awaited: this node's cluster address, if the machine does not have it yet. Dials fail
-                until it appears.
+            missing_address: this node's cluster address, if the machine does not have it yet. Dials
+                fail until it appears.
         """
-        self._awaited = awaited
+        self._missing_address = missing_address
         self._reactor = reactor
         self._credentials = credentials
         self._events = events
         self._counters = counters
         self._refusals = refusals
-        self._draw = draw
-        self._channel = HandshakeChannel(tls)
+        self._random_bytes = random_bytes
+        self._handshaker = Handshaker(tls)
         self._by_name: dict[NodeName, Link] = {}
         self._half_open = Strangers(HALF_OPEN_MAX)
         self._dialling: set[Address] = set()
-        self._brief_links: dict[Address, int] = {}
-        """How many links in a row to each address have ended within `BRIEF_S`."""
+        self._short_lived_links: dict[Address, int] = {}
+        """How many links in a row to each address have ended within `SHORT_LIVED_S`."""
         self._renewing: dict[Address, Link] = {}
         """The links that `renew` is replacing, by the address that is being dialled for that."""
         self._nursery: trio.Nursery | None = None
@@ -221,7 +227,7 @@ class Links:
     ) -> None:
         """Accept and dial until cancelled; then close all links."""
         async with trio.open_nursery() as self._nursery:
-            serve = partial(run_once, "cluster links", self._accepted)
+            serve = partial(run_once, "cluster links", self._serve_accepted)
             accept = partial(accept_streams, listener, serve, self._nursery, backlog=BACKLOG)
             self._nursery.start_soon(keep_running, "cluster links", accept)
             task_status.started()
@@ -240,7 +246,7 @@ class Links:
 
     def set_tls(self, tls: MutualTls | None) -> None:
         """Use other certificates from now on; close links to members that these do not admit."""
-        self._channel = HandshakeChannel(tls)
+        self._handshaker = Handshaker(tls)
         for link in self.all():
             if tls is not None and not link.is_accepted_by(tls):
                 link.close("certificate")
@@ -279,9 +285,9 @@ class Links:
     async def _dial(self, address: Address) -> None:
         """Connect to `address`, and run the link until it ends; or report why there is none."""
         try:
-            if self._brief_links.get(address, 0) >= BRIEF_LINKS_MAX:
-                await trio.sleep(BRIEF_S)
-            handshake = await self._reach(address)
+            if self._short_lived_links.get(address, 0) >= SHORT_LIVED_LINKS_MAX:
+                await trio.sleep(SHORT_LIVED_S)
+            handshake = await self._connect_and_handshake(address)
         finally:
             self._dialling.discard(address)
             self._renewing.pop(address, None)
@@ -295,50 +301,52 @@ class Links:
                     await trio.aclose_forcefully(stream)
             case (_, PeerRefusal(reason, is_synced)):
                 self._refusals.refused_by(address, reason)
-                self._events.dial_refused(address, reason, is_peer_synced=is_synced)
+                self._events.on_dial_refused(address, reason, is_peer_synced=is_synced)
             case (_, RefusePeer(reason) as refused):
                 self._refusals.refused_by(address, reason, refused.detail)
-                self._events.dial_refused(address, reason, is_peer_synced=None)
+                self._events.on_dial_refused(address, reason, is_peer_synced=None)
             case DialFailure() as failure:
-                self._events.dial_failed(address, failure)
+                self._events.on_dial_failed(address, failure)
 
-    async def _reach(self, address: Address) -> Greeted | DialFailure:
+    async def _connect_and_handshake(self, address: Address) -> StreamAndOutcome | DialFailure:
         """Connect and run the handshake; return its outcome, or why it was not completed."""
-        outcome: Greeted | DialFailure = DialFailure.BROKEN
+        outcome: StreamAndOutcome | DialFailure = DialFailure.BROKEN
         with self._failures_counted():
             try:
-                outcome = await self._greet(
-                    await self._connect(address), Initiator, self._judge_dialled
+                outcome = await self._handshake(
+                    await self._connect(address), Initiator, self._admit_dialled
                 )
             except trio.TooSlowError:
-                outcome = DialFailure.SILENT
+                outcome = DialFailure.TIMED_OUT
                 # `_failures_counted` counts the error, and swallows it.
                 raise
             except OSError as error:
-                if _is_refused(error):
-                    outcome = DialFailure.VACANT
+                if _is_connection_refused(error):
+                    outcome = DialFailure.PORT_CLOSED
                 raise
         return outcome
 
     async def _connect(self, address: Address) -> trio.SocketStream:
-        if self._awaited is not None and not can_bind(self._awaited):
+        if self._missing_address is not None and not can_bind(self._missing_address):
             # If it dialled from another address, a clone of a member's machine would be taken for
             # that member.
             raise OSError(errno.EADDRNOTAVAIL, NO_SUCH_ADDRESS)
-        with own_time.fail_after(CONNECT_S):
+        with own_time.fail_after(CONNECT_TIMEOUT_S):
             stream = await trio.open_tcp_stream(address.host, address.port)
-        self._events.dial_accepted(address)
+        self._events.on_dial_accepted(address)
         return stream
 
-    async def _greet(
-        self, tcp_stream: trio.SocketStream, side: type[Side], admit: Judge
-    ) -> Greeted:
+    async def _handshake(
+        self, tcp_stream: trio.SocketStream, side: type[Side], admit: AdmissionCheck
+    ) -> StreamAndOutcome:
         """Run the handshake as `side`, and close the connection unless the handshake succeeds."""
-        handshake: Greeted | None = None
+        handshake: StreamAndOutcome | None = None
         initial_keyring = self._credentials.keyring
         try:
-            with own_time.fail_after(HANDSHAKE_S):
-                stream, outcome = await self._channel.greet(tcp_stream, self._side(side), admit)
+            with own_time.fail_after(HANDSHAKE_TIMEOUT_S):
+                stream, outcome = await self._handshaker.handshake(
+                    tcp_stream, self._new_handshake(side), admit
+                )
                 if isinstance(outcome, SecureStream):
                     # The keyring may have changed while the handshake was waiting.
                     key_id = outcome.key_id
@@ -346,13 +354,13 @@ class Links:
                         raise trio.BrokenResourceError("the secret was removed meanwhile")
                 handshake = stream, outcome
                 if side is Responder and isinstance(handshake[1], RefusePeer):
-                    await self._turn_away(tcp_stream, handshake[1])
+                    await self._log_refusal_and_linger(tcp_stream, handshake[1])
         finally:
             if handshake is None or not isinstance(handshake[1], SecureStream):
                 await trio.aclose_forcefully(tcp_stream)
         return handshake
 
-    def _judge_dialled(self, peer: Identity) -> Refusal | None:
+    def _admit_dialled(self, peer: Identity) -> Refusal | None:
         """Return why a dialled peer is refused; None to admit it.
 
         Several addresses may lead to one member, so a peer that already has a link is refused,
@@ -368,31 +376,33 @@ class Links:
             return Refusal.LINKED
         return self._events.admit(peer)
 
-    async def _accepted(self, tcp_stream: trio.SocketStream) -> None:
+    async def _serve_accepted(self, tcp_stream: trio.SocketStream) -> None:
         """Run the handshake on an accepted connection, and then the link until it ends."""
-        handshake: Greeted | None = None
-        with self._half_opened(), self._failures_counted():
-            handshake = await self._greet(tcp_stream, Responder, self._judge_accepted)
+        handshake: StreamAndOutcome | None = None
+        with self._limit_half_open(), self._failures_counted():
+            handshake = await self._handshake(tcp_stream, Responder, self._admit_accepted)
         match handshake:
             case (stream, SecureStream() as established):
                 await self._run_link(stream, established, dialled=None)
 
-    async def _turn_away(self, tcp_stream: trio.SocketStream, refused: RefusePeer) -> None:
+    async def _log_refusal_and_linger(
+        self, tcp_stream: trio.SocketStream, refused: RefusePeer
+    ) -> None:
         """Log a refusal, and give the peer time to read it."""
-        self._refusals.refused(
-            _source(tcp_stream),
+        self._refusals.refused_peer(
+            _peer_address(tcp_stream),
             refused.reason,
             refused.claimed_name,
             now=trio.current_time(),
             detail=refused.detail,
         )
         # Closing a socket with unread bytes sends a reset, which can overtake the refusal.
-        with trio.move_on_after(FAREWELL_S):
+        with trio.move_on_after(REFUSAL_LINGER_S):
             await tcp_stream.send_eof()
             while await tcp_stream.receive_some(READ_BYTES):
                 pass
 
-    def _judge_accepted(self, peer: Identity) -> Refusal | None:
+    def _admit_accepted(self, peer: Identity) -> Refusal | None:
         """Return why a peer that has dialled is refused; None to admit it.
 
         The limit of links is checked here, after the handshake, so only an authenticated member
@@ -402,18 +412,18 @@ class Links:
             return Refusal.TOO_MANY
         return self._events.admit(peer)
 
-    def _side(self, side: type[Side]) -> Side:
+    def _new_handshake(self, side: type[Side]) -> Side:
         """Create the handshake's state machine, with a fresh ephemeral key."""
         return side(
             replace(self._credentials.me, clusters=self._events.clusters()),
             keyring=self._credentials.keyring,
             label=self._credentials.label,
-            ephemeral=self._draw(EPHEMERAL_BYTES),
+            ephemeral=self._random_bytes(EPHEMERAL_KEY_BYTES),
             is_synced=self._events.is_synced(),
         )
 
     @contextmanager
-    def _half_opened(self) -> Iterator[None]:
+    def _limit_half_open(self) -> Iterator[None]:
         """Count the block as an unfinished handshake; one too many cancels the oldest."""
         with trio.CancelScope() as scope:
             if self._half_open.add(scope.cancel):
@@ -441,9 +451,9 @@ class Links:
         self, stream: MemberStream, established: SecureStream, *, dialled: Address | None
     ) -> None:
         """Use `stream` as a link until that ends; the caller closes the stream."""
-        if not self._channel.accepts(stream, established.peer.name):
+        if not self._handshaker.accepts(stream, established.peer.name):
             return  # The CA was removed during the handshake.
-        link = self._link(stream, established, dialled)
+        link = self._new_link(stream, established, dialled)
         current = self._by_name.get(link.name)
         if current is not None:
             loser = losing_link(current, link, me=self._credentials.me.name)
@@ -453,24 +463,24 @@ class Links:
         self._by_name[link.name] = link
         self._counters.links_opened += 1
         try:
-            self._events.link_opened(link)
+            self._events.on_link_opened(link)
             await link.run(self._events.deliver)
         finally:
             link.close("broken")  # This has no effect if the link is already closed.
             self._counters.links_closed[link.close_reason or "shutdown"] += 1
             if self._by_name.get(link.name) is link:  # Otherwise a new link has replaced it.
                 del self._by_name[link.name]
-                self._events.link_closed(link)
+                self._events.on_link_closed(link)
                 self._note_lifetime(link)
 
     def _note_lifetime(self, link: Link) -> None:
         """Count a short-lived link towards the back-off of dials; a longer one resets the count."""
-        for address in {link.peer.address, link.dialled or link.peer.address}:
-            count = self._brief_links.pop(address, 0)
-            if trio.current_time() < link.opened_at + BRIEF_S:
-                keep_newest(self._brief_links, address, count + 1, LINKS_MAX)
+        for address in {link.peer.address, link.dialled_address or link.peer.address}:
+            count = self._short_lived_links.pop(address, 0)
+            if trio.current_time() < link.opened_at + SHORT_LIVED_S:
+                keep_newest(self._short_lived_links, address, count + 1, LINKS_MAX)
 
-    def _link(
+    def _new_link(
         self, stream: MemberStream, established: SecureStream, dialled: Address | None
     ) -> Link:
         return Link(
@@ -479,7 +489,7 @@ class Links:
             reactor=self._reactor,
             dialled=dialled,
             now=trio.current_time(),
-            on_low=self._events.outbox_low,
+            on_low=self._events.on_outbox_space,
             on_unknown=self._counters.count_unknown,
         )
 
@@ -492,17 +502,17 @@ def losing_link(current: Link, new: Link, *, me: NodeName) -> Link:
     """
     is_simultaneous_dial = (
         current.peer.boot_id == new.peer.boot_id
-        and (current.dialled is None) != (new.dialled is None)
-        and new.opened_at - current.opened_at <= HANDSHAKE_S
+        and (current.dialled_address is None) != (new.dialled_address is None)
+        and new.opened_at - current.opened_at <= HANDSHAKE_TIMEOUT_S
     )
     if not is_simultaneous_dial:
         return current
     has_lower_name = me < new.name
-    is_new_ours = new.dialled is not None
+    is_new_ours = new.dialled_address is not None
     return current if is_new_ours == has_lower_name else new
 
 
-def _is_refused(error: OSError) -> bool:
+def _is_connection_refused(error: OSError) -> bool:
     # `trio.open_tcp_stream` groups the errors of its attempts in the cause of an `OSError`.
     attempts = error.__cause__
     return isinstance(attempts, ExceptionGroup) and isinstance(
@@ -510,7 +520,7 @@ def _is_refused(error: OSError) -> bool:
     )
 
 
-def _source(stream: trio.SocketStream) -> Address:
+def _peer_address(stream: trio.SocketStream) -> Address:
     """Return the peer's address for the log; 0.0.0.0:0 if it is no longer known."""
     try:
         host, port = stream.socket.getpeername()[:2]
@@ -528,7 +538,7 @@ class LinkStreams:
     def __init__(self) -> None:
         self.links: Links | None = None
         """The node's links; None if it belongs to no cluster."""
-        self._waiting: dict[Link, list[bytes]] = {}
+        self._buffered: dict[Link, list[bytes]] = {}
         self._encoded: dict[int, tuple[bytes, Message]] = {}
         """The encodings of the buffered messages by `id()`, so that one for many peers is encoded
         once.
@@ -547,12 +557,12 @@ class LinkStreams:
             except Exception:
                 abort_after_bug(link)
                 return
-        self._waiting.setdefault(link, []).append(cached[0])
+        self._buffered.setdefault(link, []).append(cached[0])
 
     def accepts_more(self, peer: NodeName) -> bool:
         """Return whether the link to `peer` has space for bulk messages, which can wait."""
         link = None if self.links is None else self.links.to(peer)
-        return link is not None and link.is_low
+        return link is not None and link.has_outbox_space
 
     def peers(self) -> Collection[NodeName]:
         """Return all members to which there is a link."""
@@ -560,9 +570,9 @@ class LinkStreams:
 
     def flush(self) -> None:
         """Send the messages queued since the last call."""
-        if self._waiting:
-            waiting = self._waiting
-            self._waiting = {}
+        if self._buffered:
+            waiting = self._buffered
+            self._buffered = {}
             self._encoded.clear()
             for link in waiting:
                 try:
@@ -571,10 +581,10 @@ class LinkStreams:
                     abort_after_bug(link)
 
 
-RENEW_S: Final = 0.5
+REKEY_INTERVAL_S: Final = 0.5
 """The pause between two replaced links while both secrets are held; each repeats some claims."""
 
-REMOVED_S_MAX: Final = 4.0
+REMOVED_SECRET_GRACE_S_MAX: Final = 4.0
 """How long a link may stay after `LinkRekeying.step` has found that its secret was removed.
 
 The manual promises 5 s, which includes the waits for that step and for the one that closes the
@@ -588,10 +598,10 @@ class LinkRekeying:
     def __init__(self, me: NodeName, keys: ClusterKeys) -> None:
         self._me = me
         self._keys = keys
-        self._due: dict[Link, float] = {}
+        self._close_at: dict[Link, float] = {}
         """When to close each link whose secret was removed."""
-        self._next_at = 0.0
-        self._renewed = 0
+        self._next_renewal_at = 0.0
+        self._renewal_count = 0
         """The number of attempts so far, by which the links are picked in round-robin order."""
         self.is_busy = False
         """Whether the last step has found links to replace."""
@@ -603,31 +613,35 @@ class LinkRekeying:
         stale = [link for link in links.all() if link.key_id != keyring.key_ids[0]]
         self.is_busy = bool(stale)
         if not stale:
-            self._due.clear()
+            self._close_at.clear()
             return
 
         # Links whose secret was removed are all replaced at once, or closed at their deadline.
         removed = [link for link in stale if link.key_id not in keyring.key_ids]
-        self._due = {link: self._due.get(link, now + REMOVED_S_MAX) for link in removed}
-        for link, close_at in self._due.items():
+        self._close_at = {
+            link: self._close_at.get(link, now + REMOVED_SECRET_GRACE_S_MAX) for link in removed
+        }
+        for link, close_at in self._close_at.items():
             if now >= close_at:
                 link.close("key-removed")
-            elif self._is_ours(link):
+            elif self._should_redial(link):
                 links.renew(link)
 
         # The others still have a valid secret, so they are replaced one at a time.
-        still_valid = [link for link in stale if link not in self._due and self._is_ours(link)]
-        if still_valid and now >= self._next_at:
-            self._next_at = now + RENEW_S
-            self._renewed += 1
-            links.renew(still_valid[self._renewed % len(still_valid)])
+        still_valid = [
+            link for link in stale if link not in self._close_at and self._should_redial(link)
+        ]
+        if still_valid and now >= self._next_renewal_at:
+            self._next_renewal_at = now + REKEY_INTERVAL_S
+            self._renewal_count += 1
+            links.renew(still_valid[self._renewal_count % len(still_valid)])
 
-    def _is_ours(self, link: Link) -> bool:
+    def _should_redial(self, link: Link) -> bool:
         """Return whether it is up to this node to replace `link` now.
 
         The node with the lower name dials, once both sides encrypt with the same secret.
         """
-        report = self._keys.report(link.name)
+        report = self._keys.report_of(link.name)
         uses_same_secret = report is not None and report.sealing == self._keys.keyring.key_ids[0]
         return uses_same_secret and self._me < link.name
 
@@ -638,7 +652,7 @@ REFUSING_ADDRESSES_MAX: Final = 1_024
 """The most addresses whose last refusal is remembered; beyond it the oldest is forgotten."""
 
 # The explanations for the log. A refusal that is not listed here is only counted.
-_MEANING: Final = {
+_EXPLANATIONS: Final = {
     Refusal.OTHER_SECRET: "this node has none of the cluster's secrets",
     Refusal.OTHER_CLUSTER: "the member belongs to a cluster with a different name",
     Refusal.SEPARATE: (
@@ -667,14 +681,14 @@ class RefusalLog:
     def refused_by(self, address: Address, reason: Refusal, detail: str = "") -> None:
         """Note that the member at `address` has refused this node."""
         self._counters.refused_by_peers[reason.value] += 1
-        if reason not in _MEANING or self._logged.get(address) is reason:
+        if reason not in _EXPLANATIONS or self._logged.get(address) is reason:
             return
         keep_newest(self._logged, address, reason, REFUSING_ADDRESSES_MAX)
         _log.error(
             "a member refused this node; retrying",
             member=str(address),
             reason=reason.value,
-            meaning=_MEANING[reason],
+            meaning=_EXPLANATIONS[reason],
             **_detail_field(detail),
         )
 
@@ -682,7 +696,7 @@ class RefusalLog:
         """Note that a handshake succeeded, so that a later refusal by `address` is logged."""
         self._logged.pop(address, None)
 
-    def refused(
+    def refused_peer(
         self,
         source: Address,
         reason: Refusal,
@@ -693,7 +707,7 @@ class RefusalLog:
     ) -> None:
         """Note that this node has refused a connection; `now` is in monotonic seconds."""
         self._counters.handshakes_refused[reason.value] += 1
-        if reason not in _MEANING or not self._throttle.due(now, reason):
+        if reason not in _EXPLANATIONS or not self._throttle.due(now, reason):
             return
         _log.warning(
             "refused a connection from another node; logged at most once a minute",

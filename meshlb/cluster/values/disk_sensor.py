@@ -30,7 +30,7 @@ RECENT_FLUSHES: Final = 30
 RECENT_S: Final = 30.0
 """How many flushes are considered, and for how long after the last slow one."""
 
-SMALL_BYTES: Final = 256 * 1024
+FLUSH_BYTES_MAX: Final = 256 * 1024
 """The largest flush that is considered; a larger one is slow because of its size alone."""
 
 T = TypeVar("T")
@@ -41,10 +41,10 @@ class DiskSensor:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._began_at: float | None = None
+        self._flush_began_at: float | None = None
         """When the flush that is under way began; None if there is none."""
-        self._slow_at = 0.0
-        self._took_s = deque([0.0] * RECENT_FLUSHES, maxlen=RECENT_FLUSHES)
+        self._last_slow_flush_at = 0.0
+        self._durations_s = deque([0.0] * RECENT_FLUSHES, maxlen=RECENT_FLUSHES)
 
     def timed(self, flush: Callable[[], T], size_bytes: int) -> Callable[[], T]:
         """Wrap `flush` in a function that records how long it takes.
@@ -53,14 +53,14 @@ class DiskSensor:
         """
 
         def run() -> T:
-            began_at = self._began_at = self._clock()
+            began_at = self._flush_began_at = self._clock()
             outcome = flush()
-            self._began_at = None
+            self._flush_began_at = None
             ended_at = self._clock()
-            if size_bytes <= SMALL_BYTES:
-                self._took_s.append(ended_at - began_at)
+            if size_bytes <= FLUSH_BYTES_MAX:
+                self._durations_s.append(ended_at - began_at)
                 if ended_at - began_at >= SLOW_S:
-                    self._slow_at = ended_at
+                    self._last_slow_flush_at = ended_at
             return outcome
 
         return run
@@ -73,8 +73,10 @@ class DiskSensor:
             needs_proof: whether to report a quick disk too, because another node's disk is slow.
         """
         now = self._clock()
-        began_at = self._began_at
-        durations_s = sorted(self._took_s.copy())  # The disk thread may append to it meanwhile.
+        began_at = self._flush_began_at
+        durations_s = sorted(
+            self._durations_s.copy()
+        )  # The disk thread may append to it meanwhile.
         waited_s = 0.0 if began_at is None else now - began_at
         # Allow for twice the quickest flush, because a disk that is always this slow is not hung.
         if waited_s > HUNG_S + 2 * durations_s[0]:
@@ -84,7 +86,7 @@ class DiskSensor:
 
         # `SLOW_FLUSHES` of the recent flushes took at least this long.
         nth_slowest_s = durations_s[-SLOW_FLUSHES]
-        if nth_slowest_s >= SLOW_S and now < self._slow_at + RECENT_S:
+        if nth_slowest_s >= SLOW_S and now < self._last_slow_flush_at + RECENT_S:
             return [Reading(me, Check.DISK_SLOW, amount=round(nth_slowest_s * 1000))]
         if needs_proof and nth_slowest_s < QUICK_S:
             return [Reading(me, Check.DISK_SLOW, is_failing=False)]

@@ -41,7 +41,7 @@ class ValuePeers:
         """Call `emit` with each event from now on; call this before there is any stream."""
         self._emit = emit
         self._last_view = None
-        self.view_changed()
+        self.on_view_changed()
 
     @property
     def is_outdated(self) -> bool:
@@ -49,22 +49,22 @@ class ValuePeers:
         last = self._last_view
         return last is not None and last.has_majority != self._membership.has_majority
 
-    def opened(self, link: Link) -> None:
+    def on_stream_opened(self, link: Link) -> None:
         """Report a new stream, if the peer takes part in the consensus."""
         if link.supports(VotersState):
             supports_packed_ballots = link.dialect.has(Feature.PACKED_BALLOTS)
             self._emit(PeerConnected(link.name, link.supports(Abstention), supports_packed_ballots))
 
-    def closed(self, link: Link) -> None:
+    def on_stream_closed(self, link: Link) -> None:
         """Report that a stream has closed."""
         if link.supports(VotersState):
             self._emit(PeerLost(link.name))
 
-    def heard(self, link: Link, messages: tuple[ValuesMessage, ...]) -> None:
+    def on_messages(self, link: Link, messages: tuple[ValuesMessage, ...]) -> None:
         """Pass on the consensus messages from one frame of a peer."""
         self._emit(PeerMessages(link.name, messages))
 
-    def view_changed(self) -> None:
+    def on_view_changed(self) -> None:
         """Report the members again if this node's view of them has changed."""
         membership = self._membership
         live = [member for member in membership.members() if member.is_live]
@@ -72,7 +72,7 @@ class ValuePeers:
         zones = {name: zone for name, zone in reported_zones.items() if zone is not None}
         view = MembersChanged(
             live=frozenset(reported_zones),
-            founders=membership.count,
+            founder_count=membership.cluster_size,
             # The first voters may be chosen if there are none yet, but not by a witness.
             may_found=not (membership.voters or membership.me.is_witness)
             and membership.ownership.quorate,

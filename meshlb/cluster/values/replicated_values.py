@@ -5,8 +5,8 @@ machine without I/O, in `core.consensus.agreement`. `ReplicatedValues` runs that
 `meshlb.cluster.member_loop`, holds the commands that wait for it, and enforces the size limits.
 
 A command goes from `change_soon` into a queue of events, which the loop's next round handles. In
-each round, the loop calls `decide` (run the consensus), `commit` (write the store), `tell` (send to
-peers) and `answer` (complete commands).
+each round, the loop calls `decide` (run the consensus), `commit` (write the store), `send_to_peers`
+(send to peers) and `answer_clients` (complete commands).
 
 Messages that depend on records of this node are sent once these records are on disk. A thread waits
 for the disk while rounds continue; everything that those rounds store meanwhile is written by the
@@ -36,25 +36,25 @@ from meshlb.cluster.member_loop import DONE, FAILED, FLUSHING, Commit, Machine, 
 from meshlb.cluster.membership.member_changes import RemovedVoters
 from meshlb.cluster.pins.interfaces import Streams
 from meshlb.cluster.values.disk_sensor import HUNG_S, DiskSensor
-from meshlb.core.clock.expiries import ClockStep, StoredTime, TimeFrame, moved
+from meshlb.core.clock.expiries import ClockStep, StoredTime, TimeFrame, with_shifted_expiry
 from meshlb.core.clock.ticks import next_tick
 from meshlb.core.consensus.events import (
-    ChangeAsked,
     ChangeDone,
     ChangeFailed,
+    ChangeRequested,
     DiskBehind,
     DiskRestored,
     Effect,
     Event,
-    Expired,
+    KeyExpired,
+    KeysStored,
     ListedKeys,
     OwnVote,
     PeerMessages,
     ProcessLagged,
     ProcessPaused,
-    RangeAsked,
+    RangeRequested,
     Send,
-    Stored,
     VotersChanged,
     VotersProven,
     WallClock,
@@ -62,7 +62,7 @@ from meshlb.core.consensus.events import (
 from meshlb.core.consensus.proposer import CHANGE_TIMEOUT_S
 from meshlb.core.consensus.state import OUTDATED
 from meshlb.core.consensus.value import (
-    ASKER,
+    IS_CLIENT_WAITING,
     KEY_BYTES_MAX,
     WAITS_SINCE_MS,
     Ballot,
@@ -100,48 +100,50 @@ have had a chance to run. This many take some milliseconds, and a commit of a si
 bring hundreds.
 """
 
-GATHER_FROM: Final = 8
-GATHER_S: Final = 0.000_25
-GATHER_S_MAX: Final = 0.005
+BATCH_COMMANDS_MIN: Final = 8
+BATCH_DELAY_PER_COMMAND_S: Final = 0.000_25
+BATCH_DELAY_S_MAX: Final = 0.005
 """Batching under load, which saves CPU: each round sends a frame to every member and wakes it up.
 
-While a flush runs and at least `GATHER_FROM` commands wait, the next round is delayed by `GATHER_S`
-per command, at most `GATHER_S_MAX`. A write takes two or three rounds, so the delays cost at most
-0.75 ms per write. That permits over 1,000 writes a second; a node's CPU is the tighter limit."""
+While a flush runs and at least `BATCH_COMMANDS_MIN` commands wait, the next round is delayed by
+`BATCH_DELAY_PER_COMMAND_S` per command, at most `BATCH_DELAY_S_MAX`. A write takes two or three
+rounds, so the delays cost at most 0.75 ms per write. That permits over 1,000 writes a second; a
+node's CPU is the tighter
+limit."""
 
 CHANGES_WAITING_MAX: Final = 20_000
 """The number of commands that may wait for the consensus; further ones are refused."""
 
-ASK_AGAIN_S: Final = 1.0
+RANGE_RETRY_S: Final = 1.0
 """How long `sync_keys` waits before it asks the other members for their keys again, as a request is
 lost if its stream is replaced.
 """
 
-LACKS_POLL_S: Final = 0.05
+CATCH_UP_POLL_S: Final = 0.05
 """How often `sync_keys` checks whether this member has received the keys that it lacked."""
 
 RANGE_KEYS_MAX: Final = KEY_BALLOTS_PER_MESSAGE_MAX
 RANGE_BYTES_MAX: Final = 1024 * 1024
 """The most records and bytes that one `read_range` reads, because clients wait meanwhile."""
 
-RETRY_S: Final = 1.0
+DISK_RETRY_S: Final = 1.0
 """The time between two attempts to write to a disk that has failed."""
 
-WALL_CLOCK_S: Final = 1.0
+WALL_CLOCK_EVERY_S: Final = 1.0
 """How often the consensus machine, which reads no clock itself, is given the time."""
 
-STALL_S: Final = 1.5
+SUSPENDED_AFTER_S: Final = 1.5
 """The gap between two rounds that shows that the process was suspended. Normally there is a round
 at least every second.
 """
 
-LAG_STEP_S: Final = 0.1
+LAG_CHECK_EVERY_S: Final = 0.1
 """How often there is a round while commands wait, so that this process notices when it lags."""
 
 LAG_S_MIN: Final = 0.02
 """The delay of a round above which it counts as lag; less is an event loop's normal jitter."""
 
-SIGNS_S: Final = 0.25
+RESUME_DELAY_S: Final = 0.25
 """How long the next round waits for signs of life from clients after this process was suspended.
 
 A client that has left meanwhile may have retried elsewhere, so its queued writes are refused; see
@@ -151,21 +153,21 @@ FINAL_AFTER_S: Final = 2.0
 """How long after the majority returns `is_final` stays false: until then, an answer may still
 rest on provisional data from the time without a majority."""
 
-UNSENT_MAX: Final = 65_536
+UNCOMMITTED_EFFECTS_MAX: Final = 65_536
 UNWRITTEN_BYTES_MAX: Final = 128 * 1024 * 1024
 """The limits on what may wait for the disk: the number of effects plus their changed keys, and the
 bytes of values. Beyond them the node acts as if the disk were full.
 """
 
-DELETIONS_BYTES_MAX: Final = 256 * 1024 * 1024
+TOMBSTONE_BYTES_MAX: Final = 256 * 1024 * 1024
 """The space for tombstones at a node without Redis clients, such as a witness. Other nodes use
 their option `max_total` for that, whose default is the same.
 """
 
-SLOW_S: Final = 1.0
+SLOW_COMMIT_S: Final = 1.0
 """The duration from which a commit is logged as slow."""
 
-TIMES_MAX: Final = 4_096
+DURATIONS_BUFFERED_MAX: Final = 4_096
 """The number of durations that are buffered before they are added to their histogram."""
 
 T = TypeVar("T")
@@ -174,7 +176,7 @@ _log = structlog.get_logger("meshlb.values")
 
 
 @dataclass(frozen=True, slots=True)
-class ValuesRoom:
+class ValueSizeLimits:
     """The limits on the size of values."""
 
     total_bytes: int
@@ -185,23 +187,23 @@ class ValuesRoom:
     """The limit for one value."""
 
 
-class DurationSum:
+class LazyHistogram:
     """A histogram of durations, which is only computed when it is read."""
 
     def __init__(self) -> None:
         self._histogram = Histogram()
-        self._new: list[float] = []
+        self._buffered_s: list[float] = []
 
     def add(self, duration_s: float) -> None:
         """Add one duration."""
-        self._new.append(duration_s)
-        if len(self._new) >= TIMES_MAX:
+        self._buffered_s.append(duration_s)
+        if len(self._buffered_s) >= DURATIONS_BUFFERED_MAX:
             self.sum_up()
 
     def sum_up(self) -> Histogram:
         """Return the histogram of all durations so far."""
-        buffered_s = self._new
-        self._new = []
+        buffered_s = self._buffered_s
+        self._buffered_s = []
         self._histogram.add(buffered_s)
         return self._histogram
 
@@ -210,8 +212,8 @@ class DurationSum:
 class ValuesCounters:
     """The durations and refusals of clients' commands since the start of the process."""
 
-    reads: DurationSum = field(default_factory=DurationSum)
-    writes: DurationSum = field(default_factory=DurationSum)
+    reads: LazyHistogram = field(default_factory=LazyHistogram)
+    writes: LazyHistogram = field(default_factory=LazyHistogram)
     refused: Counter[str] = field(default_factory=Counter)
     """Refused commands by the code of their error: `OOM`, `NOREPLICAS`, …"""
 
@@ -220,20 +222,20 @@ class ReplicatedValues(Machine[Effect]):
     """Implements `meshlb.core.consensus.value.SharedValues` while this node is a member.
 
     Attributes:
-        machine: the consensus state machine.
-        room: the limits on the size of values.
+        consensus: the consensus state machine.
+        size_limits: the limits on the size of values.
         clock: reads the monotonic clock of the loop.
         clock_ms: reads the cluster's calendar time, in milliseconds since 1970.
         frame: how that calendar time relates to the clock of stored expiry times.
         counters: the durations and refusals of commands.
         degraded: why the disk accepts no writes; None if it does.
-        disk: measures how long flushes take.
+        disk_sensor: measures how long flushes take.
         on_stored: called with each key whose record here has changed.
         on_expired: called with each key whose value has expired; only one member of the cluster is
             notified.
         on_voters: called with the voters whenever they change.
-        on_clusters: called when this member or a peer may have joined another cluster, before any
-            peer is told.
+        on_cluster_changed: called when this member or a peer may have joined another cluster,
+            before any peer is told.
         on_behind: called with whether this member is behind, that is, its disk may lack
             acknowledged writes. The flag is to be saved for the next start.
         on_ahead: called with whether this member is ahead, whenever that changes. It is ahead if it
@@ -246,9 +248,9 @@ class ReplicatedValues(Machine[Effect]):
     _was_ahead: bool | None = None
     """The last value passed to `on_ahead`; None before the first round."""
 
-    withdraws_deadlines = True  # Each `next_deadline` cancels the loop's previous timer.
+    replaces_deadlines = True  # Each `next_deadline` cancels the loop's previous timer.
 
-    _listed: tuple[trio.lowlevel.Task, ListedKeys] | None = None
+    _listed_keys: tuple[trio.lowlevel.Task, ListedKeys] | None = None
     """The result of the latest `sync_keys` while this member abstains, with the task that called
     it. Such a member stores nothing, so that task's next `keys` answers from here. The next round
     clears it.
@@ -261,7 +263,7 @@ class ReplicatedValues(Machine[Effect]):
         machine: "Agreement",
         store: "LmdbValues",
         *,
-        room: ValuesRoom,
+        room: ValueSizeLimits,
         streams: Streams,
         loop: MemberLoop,
         thread: JobThread[Any],
@@ -281,9 +283,9 @@ class ReplicatedValues(Machine[Effect]):
             may_divide: returns whether all members can read a Redis key whose elements are divided
                 among several values.
         """
-        self.machine = machine
+        self.consensus = machine
         self._store = store
-        self.room = room
+        self.size_limits = room
         self._streams = streams
         self._thread = thread
         self.clock_ms = wall_ms
@@ -295,43 +297,43 @@ class ReplicatedValues(Machine[Effect]):
         self.counters = ValuesCounters()
         self.frame = TimeFrame()
         self.degraded: str | None = None
-        self.disk = DiskSensor(self.clock)
+        self.disk_sensor = DiskSensor(self.clock)
         self.on_stored: Callable[[bytes], None] = lambda key: None
         self.on_expired: Callable[[bytes], None] = lambda key: None
         self.on_voters: Callable[[VotersProven], None] = lambda voters: None
-        self.on_clusters: Callable[[], None] = lambda: None
+        self.on_cluster_changed: Callable[[], None] = lambda: None
         self.on_behind: Callable[[bool], None] = lambda is_behind: None
         self.memory_restored = trio.Event()
         self._events: list[Event] = []
         """The events that wait for the next round."""
-        self._untaken: dict[bytes, int] = {}
+        self._queued_tokens: dict[bytes, int] = {}
         """For each key, the token of its last command in `_events`, which a local read must not
         overtake.
         """
-        self._unsent = 0
+        self._uncommitted_count = 0
         """The number of effects that wait for the next commit, plus the changed keys in them."""
         self._flushing_since: float | None = None
         """When the flush that is under way began; None if there is none."""
-        self._waiting: dict[int, _Command] = {}
+        self._pending_commands: dict[int, _Command] = {}
         """The commands that have not been answered yet, by token."""
-        self._listing: dict[int, Callable[[bytes | ListedKeys | None], None]] = {}
+        self._pending_listings: dict[int, Callable[[bytes | ListedKeys | None], None]] = {}
         """The callbacks of the `sync_keys` calls that are under way, by token."""
-        self._token = 0
+        self._last_token = 0
         """The latest token, which is the number that ties a request to its answer."""
         self._is_running = False
         self.now = self.clock()
         """When the latest round started."""
         self.stalled_s = 0.0
         """The total time for which this process was suspended or late, as of the latest round."""
-        self._goes_on_at = -math.inf
+        self._resume_at = -math.inf
         """When the next round may start after a suspension."""
-        self._retry_at = -math.inf
+        self._disk_retry_at = -math.inf
         """When a failed disk is tried again."""
-        self._alone_at = -math.inf
+        self._last_without_majority_at = -math.inf
         """When this member last reached too few voters for a majority."""
-        self._tells_time_at = self._checks_lag_at = -math.inf
+        self._next_wall_clock_at = self._next_lag_check_at = -math.inf
         """When the consensus is next given the time, and when a round next checks for lag."""
-        self._due_at = math.inf
+        self._consensus_due_at = math.inf
         """The next deadline of the consensus machine, cached because only a round changes it."""
 
     # Interface for commands --------------------------------------------------------------
@@ -351,28 +353,30 @@ class ReplicatedValues(Machine[Effect]):
         `on_done` is called with the answer, or with an exception. With `is_versioned` the answer is
         a `VersionedAnswer`.
         """
-        self._token += 1
-        command = _Command(self._token, key, change, since, is_versioned, resolve, on_done, self)
+        self._last_token += 1
+        command = _Command(
+            self._last_token, key, change, since, is_versioned, resolve, on_done, self
+        )
         refusal = self._refusal(key)
         if refusal is not None:
-            command.end(refusal)
+            command.complete(refusal)
             return
-        self._untaken[key] = self._token
-        self._waiting[self._token] = command
+        self._queued_tokens[key] = self._last_token
+        self._pending_commands[self._last_token] = command
         self.receive(command)
 
-    def known(self, key: bytes) -> Value | None:
+    def read_locally(self, key: bytes) -> Value | None:
         """Return the value of `key` if a lease allows a local read; else None, to ask voters."""
-        if key in self._untaken or self.degraded is not None:
+        if key in self._queued_tokens or self.degraded is not None:
             return None
-        value = self.machine.leased(key, self.clock())
+        value = self.consensus.read_leased(key, self.clock())
         if value is not None:
             if (
                 self.frame.offset_ms
             ):  # Convert the expiry from the cluster's clock to calendar time.
-                value = moved(value, -self.frame.offset_ms)
+                value = with_shifted_expiry(value, -self.frame.offset_ms)
             self.counters.reads.add(0.0)  # A local read waits for nothing.
-            if self.machine.is_renewal_due:  # The next round renews the lease.
+            if self.consensus.is_renewal_due:  # The next round renews the lease.
                 self._lane.wake()
         return value
 
@@ -383,8 +387,10 @@ class ReplicatedValues(Machine[Effect]):
         reappear if the estimate turned out to be wrong, even though a client has deleted its key.
         """
         if self.frame.is_guess and self._is_running:
-            self.machine.delete_hidden(key, self.clock())
-            self.receive(self._time())  # Any event causes a round, which commits the deletion.
+            self.consensus.delete_hidden(key, self.clock())
+            self.receive(
+                self._wall_clock_event()
+            )  # Any event causes a round, which commits the deletion.
 
     async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         """Read and change a value from a task; see `change_soon`.
@@ -414,8 +420,8 @@ class ReplicatedValues(Machine[Effect]):
         Return the last key that is up to date now, or None if all further keys are.
         """
         self._refuse_if_behind()
-        self._token += 1
-        token = self._token
+        self._last_token += 1
+        token = self._last_token
         answers: list[bytes | ListedKeys | None] = []
         answered = trio.Event()
 
@@ -423,27 +429,27 @@ class ReplicatedValues(Machine[Effect]):
             answers.append(answer)
             answered.set()
 
-        self._listing[token] = on_answer
+        self._pending_listings[token] = on_answer
         # The deadline leaves out the time for which this process is suspended or late.
         deadline = self.clock() - self.stalled_s + CHANGE_TIMEOUT_S
         try:
-            while not answers and self._note_time(self.clock()) - self.stalled_s < deadline:
-                self.receive(RangeAsked(token, after, limit))
-                with trio.move_on_after(ASK_AGAIN_S):
+            while not answers and self._account_for_lag(self.clock()) - self.stalled_s < deadline:
+                self.receive(RangeRequested(token, after, limit))
+                with trio.move_on_after(RANGE_RETRY_S):
                     await answered.wait()
             # A member that was away, or is new, may still be receiving records.
-            while self._lacks_keys:
-                if self._note_time(self.clock()) - self.stalled_s >= deadline:
+            while self._is_catching_up:
+                if self._account_for_lag(self.clock()) - self.stalled_s >= deadline:
                     break
-                await trio.sleep(LACKS_POLL_S)
+                await trio.sleep(CATCH_UP_POLL_S)
         finally:
-            del self._listing[token]
-            self.receive(RangeAsked(token, after, 0))  # A limit of 0 cancels the request.
+            del self._pending_listings[token]
+            self.receive(RangeRequested(token, after, 0))  # A limit of 0 cancels the request.
 
         if not answers:
             raise NoMajorityError("too few members answer; nothing was changed")
         if isinstance(answers[0], ListedKeys):  # This member abstains, so it has stored nothing.
-            self._listed = trio.lowlevel.current_task(), answers[0]
+            self._listed_keys = trio.lowlevel.current_task(), answers[0]
             return answers[0].upto
         return answers[0]
 
@@ -453,10 +459,10 @@ class ReplicatedValues(Machine[Effect]):
         Raises:
             ValuesError: this member does not have all keys.
         """
-        if self._listed is not None and self._listed[0] is trio.lowlevel.current_task():
+        if self._listed_keys is not None and self._listed_keys[0] is trio.lowlevel.current_task():
             # This member abstains, and the calling task has just fetched the keys from others.
-            now_ms = self._time().wall_ms
-            expiries_ms = self._listed[1].expiries_ms
+            now_ms = self._wall_clock_event().wall_ms
+            expiries_ms = self._listed_keys[1].expiries_ms
             live_keys = (
                 key
                 for key, expires_at_ms in expiries_ms.items()
@@ -464,16 +470,16 @@ class ReplicatedValues(Machine[Effect]):
             )
             return [key for key in live_keys if key > (after or b"")][:limit]
 
-        if self.machine.abstains:
-            raise ValuesError("MISCONF", self.machine.abstains)
+        if self.consensus.abstains:
+            raise ValuesError("MISCONF", self.consensus.abstains)
         self._refuse_if_behind()
-        if not self.machine.has_all:
-            if not self._lacks_keys:
+        if not self.consensus.has_all_keys:
+            if not self._is_catching_up:
                 raise ValuesError(
                     "ERR", "this node is not a voter and cannot list keys: ask another node"
                 )
             raise ValuesError("LOADING", "this node does not have all keys yet: try again")
-        return self._store.live_keys(after, limit, upto, now_ms=self._time().wall_ms)
+        return self._store.live_keys(after, limit, upto, now_ms=self._wall_clock_event().wall_ms)
 
     async def read_range(self, after: bytes | None) -> ValueRange:
         """Return the next values from this member's store, after a comparison with a majority.
@@ -485,8 +491,12 @@ class ReplicatedValues(Machine[Effect]):
             ValuesError: too few members answer, or this member does not have all keys.
         """
         upto = await self.sync_keys(after, RANGE_KEYS_MAX)
-        machine = self.machine
-        if machine.abstains or machine.is_alone or not (machine.has_all and self.is_final):
+        machine = self.consensus
+        if (
+            machine.abstains
+            or machine.is_in_minority
+            or not (machine.has_all_keys and self.is_final)
+        ):
             # The local records may not be the agreed ones. So return only the keys; None tells the
             # caller to read each value from the cluster.
             keys = self.keys(after, RANGE_KEYS_MAX, upto)
@@ -496,12 +506,12 @@ class ReplicatedValues(Machine[Effect]):
         found: list[tuple[bytes, Value | None]] = []
         size_bytes = 0
         offset_ms = self.frame.offset_ms
-        stored = self._store.live_values(after, now_ms=self._time().wall_ms)
+        stored = self._store.live_values(after, now_ms=self._wall_clock_event().wall_ms)
         for count, (key, value) in enumerate(stored, 1):
             if upto is not None and key > upto:
                 break
             if value is not None:  # None is a deleted or expired value.
-                found.append((key, moved(value, -offset_ms) if offset_ms else value))
+                found.append((key, with_shifted_expiry(value, -offset_ms) if offset_ms else value))
                 size_bytes += len(value.data)
             if count == RANGE_KEYS_MAX or size_bytes >= RANGE_BYTES_MAX:
                 return ValueRange(found, key)
@@ -509,14 +519,14 @@ class ReplicatedValues(Machine[Effect]):
 
     def _refuse_if_behind(self) -> None:
         """Raise an error if this member has missed writes, and the voters with them are absent."""
-        if voters := self.machine.awaited_voters:
+        if voters := self.consensus.awaited_voters:
             raise MissedWritesError(voters)
 
     @property
-    def _lacks_keys(self) -> bool:
+    def _is_catching_up(self) -> bool:
         """Whether this member will soon receive keys that it may lack, as it was away or is new."""
-        machine = self.machine
-        if machine.has_all or machine.abstains:
+        machine = self.consensus
+        if machine.has_all_keys or machine.abstains:
             return False
         # A member that is neither a voter nor in sync is about to become a voter.
         return machine.is_voter or not machine.is_in_sync
@@ -525,19 +535,19 @@ class ReplicatedValues(Machine[Effect]):
     def count(self) -> int:
         """The number of values, as this member knows them."""
         # Undo notes are internal records in the same store; see `core.consensus.guesses`.
-        return self._store.keys - self.machine.undo_notes
+        return self._store.key_count - self.consensus.undo_note_count
 
     @property
     def size_bytes(self) -> int:
         """The size of all values with their keys, as this member knows them."""
         # While this member abstains, the voter that writes for it (its delegate) reports the size.
-        delegate_bytes = self.machine.delegate_bytes
+        delegate_bytes = self.consensus.size_at_delegate_bytes
         return self._store.size_bytes if delegate_bytes is None else delegate_bytes
 
     @property
     def room_bytes(self) -> int:
         """The limit for `size_bytes`."""
-        return self.room.total_bytes
+        return self.size_limits.total_bytes
 
     @property
     def may_divide(self) -> bool:
@@ -547,27 +557,30 @@ class ReplicatedValues(Machine[Effect]):
     @property
     def is_alone(self) -> bool:
         """Whether this member reaches no majority of voters, so its writes may be overridden."""
-        return self.machine.is_alone
+        return self.consensus.is_in_minority
 
     @property
     def is_final(self) -> bool:
         """Whether answers are final, so that no majority can override them later."""
-        return self.clock() >= self._alone_at + FINAL_AFTER_S and not self.frame.is_guess
+        return (
+            self.clock() >= self._last_without_majority_at + FINAL_AFTER_S
+            and not self.frame.is_guess
+        )
 
     def _refusal(self, key: bytes) -> ValuesError | None:
         """Return why a new command for `key` is refused at once, or None if it is accepted."""
         if not 1 <= len(key) <= KEY_BYTES_MAX:
             return ValuesError("ERR", f"a key must have 1 to {KEY_BYTES_MAX} bytes")
-        if len(self._waiting) >= CHANGES_WAITING_MAX:
+        if len(self._pending_commands) >= CHANGES_WAITING_MAX:
             return ValuesError(
                 "BUSY", (f"{CHANGES_WAITING_MAX:,} commands are already waiting; try again")
             )
         return None
 
-    def give_up(self, name: NodeName) -> None:
+    def give_up_voter(self, name: NodeName) -> None:
         """Take away the vote of member `name`, which according to an operator will not return."""
-        self._removed_voters.give_up(name)
-        self.machine.give_up(name, self.clock())
+        self._removed_voters.on_removed(name)
+        self.consensus.give_up_voter(name, self.clock())
         self._lane.wake()
 
     # Start and end -----------------------------------------------------------------------
@@ -576,7 +589,7 @@ class ReplicatedValues(Machine[Effect]):
         """Start to handle events; the caller runs the disk thread, and finally calls `stop`."""
         self._is_running = True
         self.now = self.clock()
-        self.machine.limit_deletions(self.room.total_bytes or DELETIONS_BYTES_MAX)
+        self.consensus.set_tombstone_quota(self.size_limits.total_bytes or TOMBSTONE_BYTES_MAX)
         self._lane.wake()
 
     async def run(self) -> None:
@@ -607,20 +620,20 @@ class ReplicatedValues(Machine[Effect]):
 
         Late votes of the slower voters are dropped, as nothing waits for them.
         """
-        if not (type(event) is PeerMessages and self.machine.are_late(event.messages)):
+        if not (type(event) is PeerMessages and self.consensus.are_late_votes(event.messages)):
             self._events.append(event)
             self._lane.wake()
 
     def use_time(self, frame: TimeFrame, time: StoredTime, steps: Iterable[ClockStep]) -> None:
         """Follow a change of the cluster's time, and store it with the next commit."""
         self.frame = frame
-        self.machine.use_time(frame, time, steps)
+        self.consensus.set_time(frame, time, steps)
         # Queued readings of the old time are out of date, and the new one has to come first.
         other_events = (event for event in self._events if type(event) is not WallClock)
-        self._events = [self._time(), *other_events]
+        self._events = [self._wall_clock_event(), *other_events]
         self._lane.wake()
 
-    def _time(self) -> WallClock:
+    def _wall_clock_event(self) -> WallClock:
         """Return an event with the cluster's clock, as the consensus reads no clock itself."""
         return WallClock(self.clock_ms() + self.frame.offset_ms, self.clock())
 
@@ -628,22 +641,24 @@ class ReplicatedValues(Machine[Effect]):
         """Return when a round is due even without events; infinity for never."""
         if not self._is_running:
             return math.inf
-        if self.now < self._goes_on_at:  # No round runs right after a suspension; see `SIGNS_S`.
-            return self._goes_on_at
+        if (
+            self.now < self._resume_at
+        ):  # No round runs right after a suspension; see `RESUME_DELAY_S`.
+            return self._resume_at
 
-        due = self._due_at
-        if self.degraded is not None and self._retry_at > self.now:
-            due = min(due, self._retry_at)
+        due = self._consensus_due_at
+        if self.degraded is not None and self._disk_retry_at > self.now:
+            due = min(due, self._disk_retry_at)
 
         # Lag only has to be measured while a client waits, because it extends that client's limit.
-        if not (self._waiting or self._listing):
-            self._checks_lag_at = -math.inf
-            return min(due, self._tells_time_at)
-        if self._checks_lag_at <= self.now:
-            self._checks_lag_at = self.now + LAG_STEP_S
-        return min(due, self._tells_time_at, self._checks_lag_at)
+        if not (self._pending_commands or self._pending_listings):
+            self._next_lag_check_at = -math.inf
+            return min(due, self._next_wall_clock_at)
+        if self._next_lag_check_at <= self.now:
+            self._next_lag_check_at = self.now + LAG_CHECK_EVERY_S
+        return min(due, self._next_wall_clock_at, self._next_lag_check_at)
 
-    def _note_time(self, now: float, late_s: float = 0.0) -> float:
+    def _account_for_lag(self, now: float, late_s: float = 0.0) -> float:
         """Extend all time limits if this process was suspended or is late; return `now`.
 
         `late_s` is by how much the current round has missed its deadline.
@@ -654,15 +669,15 @@ class ReplicatedValues(Machine[Effect]):
         self.now = now
 
         # The machine has to learn of a delay before any event that arrived during it.
-        if gap_s > STALL_S:
+        if gap_s > SUSPENDED_AFTER_S:
             # Count a little of the gap as normal time, so that time limits are eventually reached.
-            gap_s -= LAG_STEP_S
+            gap_s -= LAG_CHECK_EVERY_S
             self.stalled_s += gap_s
             self._events.insert(0, ProcessPaused(gap_s))
             # Do not wait twice in a row, or a process starved of CPU would never get a round.
-            if previous_round_at >= self._goes_on_at:
-                self._goes_on_at = now + SIGNS_S
-                self._lane.wake_at(self._goes_on_at)
+            if previous_round_at >= self._resume_at:
+                self._resume_at = now + RESUME_DELAY_S
+                self._lane.wake_at(self._resume_at)
         elif lag_s > LAG_S_MIN:
             self.stalled_s += lag_s
             self._events.insert(0, ProcessLagged(lag_s))
@@ -676,59 +691,66 @@ class ReplicatedValues(Machine[Effect]):
         """
         if not self._is_running:
             return None
-        if self._note_time(now, late_s) < self._goes_on_at:
-            return None  # This process was just suspended; see `SIGNS_S`.
-        if now >= self._tells_time_at:
-            self._tells_time_at = next_tick(now, WALL_CLOCK_S)
-            self._events.append(self._time())
-        self._listed = None
+        if self._account_for_lag(now, late_s) < self._resume_at:
+            return None  # This process was just suspended; see `RESUME_DELAY_S`.
+        if now >= self._next_wall_clock_at:
+            self._next_wall_clock_at = next_tick(now, WALL_CLOCK_EVERY_S)
+            self._events.append(self._wall_clock_event())
+        self._listed_keys = None
 
         # Take the events for this round from the queue.
-        machine = self.machine
+        machine = self.consensus
         events = self._events
         if len(events) <= EVENTS_PER_ROUND_MAX:
             self._events = []
-            self._untaken.clear()
+            self._queued_tokens.clear()
         else:
             events = events[:EVENTS_PER_ROUND_MAX]
             del self._events[:EVENTS_PER_ROUND_MAX]
             for event in events:
-                if isinstance(event, ChangeAsked) and self._untaken.get(event.key) == event.token:
-                    del self._untaken[event.key]
+                if (
+                    isinstance(event, ChangeRequested)
+                    and self._queued_tokens.get(event.key) == event.token
+                ):
+                    del self._queued_tokens[event.key]
 
-        if machine.is_alone:
-            self._alone_at = now
-        previous_clusters_seen = machine.clusters_seen
-        effects = self._abstain_if_due(now) if self.degraded is not None or machine.is_sick else []
+        if machine.is_in_minority:
+            self._last_without_majority_at = now
+        previous_clusters_seen = machine.cluster_change_count
+        effects = (
+            self._update_abstention(now) if self.degraded is not None or machine.is_sick else []
+        )
         if events:
             effects += machine.receive_all(events, now)
-        self._due_at = machine.next_deadline()
-        if self._due_at <= now:
+        self._consensus_due_at = machine.next_deadline()
+        if self._consensus_due_at <= now:
             effects += machine.handle_timer(now)
-            self._due_at = machine.next_deadline()
+            self._consensus_due_at = machine.next_deadline()
 
         # Report what has changed in the machine's state.
-        if machine.is_ahead is not self._was_ahead:
-            self._was_ahead = machine.is_ahead
-            self.on_ahead(machine.is_ahead)
-        if machine.clusters_seen != previous_clusters_seen:
-            self.on_clusters()
+        if machine.has_minority_changes is not self._was_ahead:
+            self._was_ahead = machine.has_minority_changes
+            self.on_ahead(machine.has_minority_changes)
+        if machine.cluster_change_count != previous_clusters_seen:
+            self.on_cluster_changed()
         if machine.abstains:
-            effects = self._without_disk(effects, now)
+            effects = self._report_voters_without_commit(effects, now)
 
         immediate: list[Effect] = []
         after_commit: list[Effect] = []
         for effect in effects:
-            if effect.at_once:
+            if effect.before_commit:
                 immediate.append(effect)
             else:
                 after_commit.append(effect)
-                self._unsent += (1 + len(effect.keys)) if type(effect) is Stored else 1
+                self._uncommitted_count += (
+                    (1 + len(effect.keys)) if type(effect) is KeysStored else 1
+                )
         return immediate, after_commit
 
-    def _abstain_if_due(self, now: float) -> list[Effect]:
+    def _update_abstention(self, now: float) -> list[Effect]:
         """Stop or resume voting, as this node's disk and speed require; return the effects."""
-        machine = self.machine
+        machine = self.consensus
         flushing_since = self._flushing_since
         is_hung = flushing_since is not None and now > flushing_since + HUNG_S
         reason = ""  # An empty reason means that this member votes.
@@ -744,7 +766,7 @@ class ReplicatedValues(Machine[Effect]):
             self._reported_voters = None
             # Drop the votes and answers that wait for the disk, and fail the commands concerned.
             error = ValuesError("MISCONF", f"{reason}; the change may still take effect")
-            withdrawn = self._lane.withdraw(_ends_with_vote)
+            withdrawn = self._lane.withdraw(_is_dropped_on_abstaining)
             effects += [
                 ChangeFailed(effect.token, error)
                 for effect in withdrawn
@@ -752,16 +774,18 @@ class ReplicatedValues(Machine[Effect]):
             ]
         return effects + machine.abstain(reason, now, takes_records=self.degraded is None)
 
-    def _without_disk(self, effects: list[Effect], now: float) -> list[Effect]:
+    def _report_voters_without_commit(self, effects: list[Effect], now: float) -> list[Effect]:
         """Pass the voters to `on_voters` while this member abstains; return the other effects.
 
         A `VotersProven` effect would wait for a commit that may never come. But the stick table
         needs the voters in order to keep its majority.
         """
-        machine = self.machine
-        if machine.is_alone:  # The voter that acts for this member may just have reported that.
-            self._alone_at = now
-        if machine.voters is not self._reported_voters and machine.is_vote_written:
+        machine = self.consensus
+        if (
+            machine.is_in_minority
+        ):  # The voter that acts for this member may just have reported that.
+            self._last_without_majority_at = now
+        if machine.voters is not self._reported_voters and machine.is_voter_status_on_disk:
             self._reported_voters = machine.voters
             self.on_voters(machine.voters)
         return [effect for effect in effects if not isinstance(effect, VotersProven)]
@@ -769,21 +793,24 @@ class ReplicatedValues(Machine[Effect]):
     def end_round(self, now: float) -> None:
         """Abstain if too much waits for the disk, and plan the next round."""
         is_disk_overloaded = (
-            self._unsent > UNSENT_MAX or self._store.unflushed_bytes > UNWRITTEN_BYTES_MAX
+            self._uncommitted_count > UNCOMMITTED_EFFECTS_MAX
+            or self._store.uncommitted_bytes > UNWRITTEN_BYTES_MAX
         )
         if is_disk_overloaded and self.degraded is None:
-            self._fail("the disk is too slow")
+            self._on_disk_failed("the disk is too slow")
         if self._events:
             self._lane.wake()
-        elif self._flushing_since is not None and len(self._waiting) >= GATHER_FROM:
-            # Under load, delay the next round to batch more commands; see `GATHER_S_MAX`.
-            self._lane.gathers_until = now + min(len(self._waiting) * GATHER_S, GATHER_S_MAX)
+        elif self._flushing_since is not None and len(self._pending_commands) >= BATCH_COMMANDS_MIN:
+            # Under load, delay the next round to batch more commands; see `BATCH_DELAY_S_MAX`.
+            self._lane.batch_until = now + min(
+                len(self._pending_commands) * BATCH_DELAY_PER_COMMAND_S, BATCH_DELAY_S_MAX
+            )
 
     def commit(self) -> Commit:
         """Write everything stored so far; if the store needs a flush, the disk thread does that."""
         if not self._is_running or self._thread.is_ending:
             return FAILED
-        if self.degraded is not None and self.clock() < self._retry_at:
+        if self.degraded is not None and self.clock() < self._disk_retry_at:
             return FAILED
 
         try:
@@ -791,10 +818,11 @@ class ReplicatedValues(Machine[Effect]):
             while (write := self._store.begin_commit()) is not None:
                 began_at = self.clock()
                 if self._store.is_durable:
-                    self._unsent = 0
+                    self._uncommitted_count = 0
                     self._flushing_since = began_at
                     self._thread.submit(
-                        self.disk.timed(write, self._store.unflushed_bytes), self._flushed
+                        self.disk_sensor.timed(write, self._store.uncommitted_bytes),
+                        self._on_flushed,
                     )
                     return FLUSHING
                 outcome = write()
@@ -802,15 +830,15 @@ class ReplicatedValues(Machine[Effect]):
                 if self._store.end_commit(outcome):
                     break
         except StoreError as error:
-            self._fail(str(error))
+            self._on_disk_failed(str(error))
             return FAILED
 
-        self._unsent = 0
+        self._uncommitted_count = 0
         if self.degraded is not None:
-            self._recover()
+            self._on_disk_recovered()
         return DONE
 
-    def _flushed(self, outcome: Any) -> None:
+    def _on_flushed(self, outcome: Any) -> None:
         """Release the effects that waited for a flush, and start the next commit.
 
         `outcome` is what the store's write function has returned in the disk thread.
@@ -822,36 +850,36 @@ class ReplicatedValues(Machine[Effect]):
         try:
             is_written = self._store.end_commit(outcome)
         except StoreError as error:
-            self._lane.flushed(now, is_written=False)
-            self._fail(str(error))
+            self._lane.on_flushed(now, is_written=False)
+            self._on_disk_failed(str(error))
             return
 
         if not self._is_running:
             return
         if is_written and self.degraded is not None:
-            self._recover()
-        self._lane.flushed(now, is_written=is_written)
+            self._on_disk_recovered()
+        self._lane.on_flushed(now, is_written=is_written)
         if self._events:  # Let a round handle these first, so that they share the next commit.
             self._lane.wake()
         else:
             self._lane.commit(now)
 
-    def _recover(self) -> None:
+    def _on_disk_recovered(self) -> None:
         _log.info("writing key-value data to disk works again")
         self.degraded = None
-        if self.machine.is_disk_behind:  # A read-only disk could not even save this flag.
+        if self.consensus.is_disk_behind:  # A read-only disk could not even save this flag.
             self.on_behind(True)
         self._lane.wake()
 
-    def _fail(self, reason: str) -> None:
+    def _on_disk_failed(self, reason: str) -> None:
         """Note that the disk accepts no writes; this member stops voting in the next round."""
         if self.degraded is None:
             _log.error("cannot write key-value data to disk: refusing commands", reason=reason)
         self.degraded = reason
-        self._retry_at = self.clock() + RETRY_S
+        self._disk_retry_at = self.clock() + DISK_RETRY_S
         self._lane.wake()
 
-    def tell(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
+    def send_to_peers(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
         """Send messages to peers, and report changes; return the answers to commands."""
         if not effects:
             return ()
@@ -859,7 +887,7 @@ class ReplicatedValues(Machine[Effect]):
         for effect in effects:
             if isinstance(effect, Send):
                 self._streams.send(effect.peer, effect.message)
-            elif isinstance(effect, Stored):
+            elif isinstance(effect, KeysStored):
                 for key in effect.keys:
                     try:
                         self.on_stored(key)
@@ -869,43 +897,43 @@ class ReplicatedValues(Machine[Effect]):
                 answers.append(effect)
             elif isinstance(effect, OwnVote):
                 # This member's own vote is now on disk, so it counts, like that of a peer.
-                if not self.machine.are_late((effect.answer,)):
+                if not self.consensus.are_late_votes((effect.answer,)):
                     self.receive(effect)
-            elif isinstance(effect, Expired):
+            elif isinstance(effect, KeyExpired):
                 with Contained("Redis clients"):
                     self.on_expired(effect.key)
             elif isinstance(effect, VotersProven):
                 self.on_voters(effect)
             elif isinstance(effect, VotersChanged):
-                self._report_voters(effect)
+                self._on_voters_changed(effect)
             elif isinstance(effect, DiskBehind):
-                self.on_behind(effect.is_behind or self.machine.is_disk_behind)
+                self.on_behind(effect.is_behind or self.consensus.is_disk_behind)
             elif isinstance(effect, DiskRestored):
                 _log_restore(effect)
-                if effect.has_memory:
+                if effect.includes_memory:
                     self.memory_restored.set()
             else:  # The effect is a `StraysOffered`.
                 _log.warning(
                     "offered the cluster the key-value data that this node stored while separated"
                     " from it; counts the keys taken and those it had already",
-                    taken=effect.taken,
+                    taken=effect.adopted,
                     known_already=effect.refused,
                 )
         self._streams.flush()
         return answers
 
-    def answer(self, answers: Sequence[Effect]) -> None:
+    def answer_clients(self, answers: Sequence[Effect]) -> None:
         """Pass each answer to the command or listing that waits for it."""
         for answer in answers:
             assert isinstance(answer, (ChangeDone, ChangeFailed))
-            if answer.token in self._listing and isinstance(answer, ChangeDone):
-                self._listing[answer.token](answer.answer)
+            if answer.token in self._pending_listings and isinstance(answer, ChangeDone):
+                self._pending_listings[answer.token](answer.answer)
                 continue
-            command = self._waiting.pop(answer.token, None)
+            command = self._pending_commands.pop(answer.token, None)
             if command is not None:
-                command.end(answer.answer if isinstance(answer, ChangeDone) else answer.error)
+                command.complete(answer.answer if isinstance(answer, ChangeDone) else answer.error)
 
-    def _report_voters(self, change: VotersChanged) -> None:
+    def _on_voters_changed(self, change: VotersChanged) -> None:
         """Log a new list of voters, and warn if the change puts data at risk."""
         names = [voter.name for voter in change.voters]
         _log.info(
@@ -913,7 +941,7 @@ class ReplicatedValues(Machine[Effect]):
             number=change.number,
             voters=names,
         )
-        self._removed_voters.voters_changed(names)
+        self._removed_voters.on_voters_changed(names)
         # The list marks an outdated voter by a flag in the number of its store.
         if outdated := [voter.name for voter in change.voters if voter.store & OUTDATED]:
             _log.warning(
@@ -934,7 +962,7 @@ class ReplicatedValues(Machine[Effect]):
             )
 
 
-def _ends_with_vote(effect: Effect) -> bool:
+def _is_dropped_on_abstaining(effect: Effect) -> bool:
     """Return whether to drop an effect that waits for the disk when this member stops voting."""
     if isinstance(effect, Send):
         # A `LeaseEnd` is still needed, or its receiver would keep reading an old value locally.
@@ -948,7 +976,7 @@ def _log_restore(restored: DiskRestored) -> None:
             "this node's disk was restored to an earlier state; it votes again once it has the"
             " cluster's key-value data",
             noticed_by=restored.peer,
-            with_memory=restored.has_memory,
+            with_memory=restored.includes_memory,
         )
     else:
         _log.warning(
@@ -959,14 +987,14 @@ def _log_restore(restored: DiskRestored) -> None:
 
 
 def _warn_if_slow(took_s: float) -> None:
-    if took_s > SLOW_S:
+    if took_s > SLOW_COMMIT_S:
         _log.warning("writing key-value data to disk is slow", took_s=round(took_s, 1))
 
 
-_NOTHING_SEEN: Final = object()
+_NOT_CACHED: Final = object()
 
 
-class _Command(ChangeAsked):
+class _Command(ChangeRequested):
     """A client's change of one key, with the limits that apply to it, and its callback."""
 
     def __init__(
@@ -982,22 +1010,24 @@ class _Command(ChangeAsked):
     ) -> None:
         super().__init__(token, key, change, since, is_versioned, WAITS_SINCE_MS.get())
         self._resolve = resolve
-        self._take = on_done
+        self._on_done = on_done
         self._values = values
         self._began_at = values.clock()
-        self._frame = values.frame
+        self._start_frame = values.frame
         """The relation of calendar time to the cluster's clock when the command began."""
         if self.waits_since_ms:  # Convert it from calendar time to the cluster's clock.
-            self.waits_since_ms += self._frame.offset_ms
-        self._stalled_s = values.stalled_s
+            self.waits_since_ms += self._start_frame.offset_ms
+        self._stalled_at_start_s = values.stalled_s
         """The total delay of this process when the command began; later delays extend its limit."""
-        self._is_waited_for = ASKER.get()
+        self._is_client_waiting = IS_CLIENT_WAITING.get()
         """A function that returns whether the client still waits; None to write in any case."""
         self._is_write = False
-        self._seen: Value | object | None = _NOTHING_SEEN
+        self._cached_input: Value | object | None = _NOT_CACHED
         """The stored value to which the change was last applied."""
-        self._made: tuple[Value | None, Any] = None, None
-        """The new value and the answer for `_seen`, cached because the proposer may ask again."""
+        self._cached_outcome: tuple[Value | None, Any] = None, None
+        """The new value and the answer for `_cached_input`, cached because the proposer may ask
+        again.
+        """
 
     def outcome(self, stored: Value | None) -> tuple[Value | None, Any]:
         """Apply the change to `stored`, and check the limits; return the new value and the answer.
@@ -1007,27 +1037,27 @@ class _Command(ChangeAsked):
         frame = self._values.frame
         try:
             # Usually the cached outcome still holds when the proposer asks again.
-            if stored is not self._seen or frame is not self._frame:
+            if stored is not self._cached_input or frame is not self._start_frame:
                 resolve = self._resolve
-                if frame.offset_ms or frame is not self._frame:
-                    self._made = self._change_by_dates(stored)
+                if frame.offset_ms or frame is not self._start_frame:
+                    self._cached_outcome = self._change_in_calendar_time(stored)
                 else:
                     present = stored if stored is None or resolve is None else resolve(stored)
-                    self._made = self.change(present)
-                self._seen = stored
+                    self._cached_outcome = self.change(present)
+                self._cached_input = stored
 
-            new_value, _ = self._made
+            new_value, _ = self._cached_outcome
             self._is_write = new_value is not stored
             refusal = self._refusal(stored, new_value) if self._is_write else None
         except Exception as error:  # It must not reach the consensus, which all commands share.
             return stored, error
-        return self._made if refusal is None else (stored, refusal)
+        return self._cached_outcome if refusal is None else (stored, refusal)
 
-    def _change_by_dates(self, stored: Value | None) -> tuple[Value | None, Any]:
+    def _change_in_calendar_time(self, stored: Value | None) -> tuple[Value | None, Any]:
         """Apply the change, converting the stored expiry time to calendar time and back."""
-        offset_ms = self._values.frame.offset_since(self._frame)
+        offset_ms = self._values.frame.offset_since(self._start_frame)
         resolve = self._resolve
-        client_value = stored and moved(stored, -offset_ms)
+        client_value = stored and with_shifted_expiry(stored, -offset_ms)
         present = client_value if client_value is None or resolve is None else resolve(client_value)
         new_value, answer = self.change(present)
 
@@ -1041,7 +1071,7 @@ class _Command(ChangeAsked):
         ):
             # The expiry is unchanged, so keep the stored one instead of converting it back.
             return Value(new_value.data, stored.expires_at_ms), answer
-        return new_value and moved(new_value, offset_ms), answer
+        return new_value and with_shifted_expiry(new_value, offset_ms), answer
 
     def _refusal(self, stored: Value | None, new_value: Value | None) -> ValuesError | None:
         """Return why `new_value` may not be written (too late, or too large); None if it may."""
@@ -1051,7 +1081,7 @@ class _Command(ChangeAsked):
         # The size limits apply neither to deletions nor to meshlb's own keys.
         if new_value is None or self.key.startswith(OWN_KEYS):
             return None
-        limits = self._values.room
+        limits = self._values.size_limits
         value_bytes = len(new_value.data)
         if value_bytes > limits.value_bytes:
             return ValuesError("ERR", f"a value may have at most {limits.value_bytes:,} bytes")
@@ -1066,20 +1096,20 @@ class _Command(ChangeAsked):
         Carrying it out now might undo writes that were made since.
         """
         values = self._values
-        stalled_s = values.stalled_s - self._stalled_s
+        stalled_s = values.stalled_s - self._stalled_at_start_s
         if values.now >= self._began_at + stalled_s + CHANGE_TIMEOUT_S:
             return True
-        return self._is_waited_for is not None and not self._is_waited_for()
+        return self._is_client_waiting is not None and not self._is_client_waiting()
 
-    def end(self, answer: Any) -> None:
+    def complete(self, answer: Any) -> None:
         """Count the command, and pass its answer or error to the callback."""
         try:
             try:
                 self._count(answer)
             finally:
-                self._take(answer)
+                self._on_done(answer)
         except Exception:
-            abort_callback_owner(self._take)
+            abort_callback_owner(self._on_done)
 
     def _count(self, answer: object) -> None:
         counters = self._values.counters

@@ -22,10 +22,10 @@ import trio
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.clock.cluster_clock import (
     CORRECT_AFTER_S,
-    DISPUTE_S,
+    DISAGREEMENT_WAIT_S,
     ClockPeers,
-    ClockReport,
     ClusterClock,
+    LegacyClockReport,
     TimeReport,
 )
 from meshlb.core.clock.expiries import ClockStep, SavedClock, StoredTime, TimeFrame
@@ -40,8 +40,8 @@ from meshlb.store.damaged_files import set_file_aside
 from meshlb.store.files import read_private, write_private
 from meshlb.wire.topics import PayloadCodec, Topic
 
-TIME: Final = Topic("time", TimeReport, in_lockdown=True)
-CLOCK: Final = Topic("clock", ClockReport, in_lockdown=True)
+TIME_TOPIC: Final = Topic("time", TimeReport, in_lockdown=True)
+LEGACY_CLOCK_TOPIC: Final = Topic("clock", LegacyClockReport, in_lockdown=True)
 """The topic of the clock reports that releases up to 0.3.1 understand."""
 
 CLOCK_FILE: Final = "clock"
@@ -69,16 +69,16 @@ IDLE_SAVE_EVERY_S: Final = 120.0
 """How often the time is saved, and how often while no value changes. After a crash, the node cannot
 tell the time since the last save from downtime."""
 
-FILE_EVERY_S: Final = 600.0
+WRITE_FILE_EVERY_S: Final = 600.0
 """How often `CLOCK_FILE` is written, in addition to each change and the shutdown."""
 
-AGREED_S_MAX: Final = 1.0
+STARTUP_WAIT_S_MAX: Final = 1.0
 """How long a starting node waits for the others' reports before it serves with a guessed time."""
 
 POLL_S: Final = 0.01
 """How often a starting node checks whether the clock has been set."""
 
-_SAVED: Final = PayloadCodec(SavedClock)
+_SAVED_CLOCK_CODEC: Final = PayloadCodec(SavedClock)
 
 _log = structlog.get_logger("meshlb.values")
 
@@ -119,26 +119,26 @@ class SharedClock:
         self._peers = peers
         self._file = file
         self._is_durable = is_durable
-        self._is_failing = False
+        self._is_save_failing = False
         """Whether the last write of `CLOCK_FILE` has failed."""
         self._has_values = has_values
         self._had_values = has_values()
-        self._changes = changes
+        self._change_count = changes
         self._now = trio.lowlevel.current_clock().current_time
         self._clock = ClusterClock(mesh.name, stored, self._now(), wall_ms())
-        self._clock.is_former = peers().has_former_clock
+        self._clock.is_of_former_cluster = peers().has_former_clock
         self._changed = trio.Event()
         """Set when the clock has changed since `CLOCK_FILE` was last written."""
         self._announce_at = self._stable_at = 0.0
         """When the clock is next broadcast, and from when it counts as stable again."""
-        self._last_facts: dict[NodeName, tuple[object, float]] = {}
+        self._last_states: dict[NodeName, tuple[object, float]] = {}
         """For each member, its state at its last change, and how many milliseconds its wall clock
         was then ahead of this node's monotonic clock.
         """
         self.on_change: Callable[[TimeFrame, StoredTime, list[ClockStep]], None] = lambda *_: None
-        mesh.broadcasts.handle(TIME, self._receive)
-        mesh.broadcasts.handle(CLOCK, self._receive_legacy)
-        mesh.best_effort.watch(opened=self._announce, closed=self._forget)
+        mesh.broadcasts.handle(TIME_TOPIC, self._on_report)
+        mesh.broadcasts.handle(LEGACY_CLOCK_TOPIC, self._on_legacy_report)
+        mesh.best_effort.watch(opened=self._announce, closed=self._on_stream_closed)
 
     @property
     def frame(self) -> TimeFrame:
@@ -149,17 +149,17 @@ class SharedClock:
         """Return the cluster's calendar time in milliseconds since 1970."""
         return self._clock.date_ms(self._now())
 
-    async def agree(self) -> None:
+    async def wait_until_set(self) -> None:
         """Wait for a limited time until the clock is set, if there are other members to set it."""
         self._review()
         began_at = self._now()
-        while self.frame.is_guess and self._mesh.others():
+        while self.frame.is_guess and self._mesh.live_peers():
             is_new_and_undisputed = not (self._peers().voters or self.frame.is_disputed)
-            if is_new_and_undisputed and self._clock.has_reports_from(self._mesh.others()):
+            if is_new_and_undisputed and self._clock.has_reports_from(self._mesh.live_peers()):
                 return  # The cluster has no voters to set the clock yet, and all guesses agree.
             # If another member's clock contradicts the guess, wait longer for further voters.
-            dispute_s = DISPUTE_S if self.frame.is_disputed else 0.0
-            if self._now() >= began_at + AGREED_S_MAX + dispute_s:
+            dispute_s = DISAGREEMENT_WAIT_S if self.frame.is_disputed else 0.0
+            if self._now() >= began_at + STARTUP_WAIT_S_MAX + dispute_s:
                 return
             await trio.sleep(POLL_S)
             self._review()
@@ -171,9 +171,9 @@ class SharedClock:
                 nursery.start_soon(keep_running, "the cluster's clock", self._save_periodically)
                 await keep_running("the cluster's clock", alarms.repeat, self._tick)
         finally:
-            self._clock.review(self._now(), self._wall_ms(), self._peers())
+            self._clock.update(self._now(), self._wall_ms(), self._peers())
             self.store()
-            self._save(self._clock.to_save(self._now()).known)
+            self._write_file(self._clock.to_save(self._now()).known)
 
     @fatal("the commits of the stores")
     def store(self) -> None:
@@ -208,28 +208,28 @@ class SharedClock:
         step of the member's wall clock, `wall_ms`, counts as a change too.
         """
         ahead_ms = wall_ms - now * 1000
-        last_state, last_ahead_ms = self._last_facts.get(member, (None, 0.0))
+        last_state, last_ahead_ms = self._last_states.get(member, (None, 0.0))
         if (
             state != last_state
             or abs(ahead_ms - last_ahead_ms) > STEP_MS_MIN
             or self.frame.is_guess
         ):
-            self._last_facts[member] = state, ahead_ms
+            self._last_states[member] = state, ahead_ms
             self._stable_at = now + STABLE_AFTER_S
         return now >= self._stable_at
 
-    def _forget(self, member: NodeName) -> None:
+    def _on_stream_closed(self, member: NodeName) -> None:
         self._clock.forget(member)
-        self._last_facts.clear()
+        self._last_states.clear()
 
     def _announce(self, to: NodeName | None = None) -> None:
         """Send this node's clock to the member `to`, or to all, in both forms of report."""
         now = self._now()
-        self._mesh.best_effort.post(TIME, self._clock.report(now, self._wall_ms()), to=to)
-        self._mesh.best_effort.post(CLOCK, self._clock.legacy_report(now), to=to)
+        self._mesh.best_effort.post(TIME_TOPIC, self._clock.report(now, self._wall_ms()), to=to)
+        self._mesh.best_effort.post(LEGACY_CLOCK_TOPIC, self._clock.legacy_report(now), to=to)
 
-    def _receive(self, member: NodeName, report: TimeReport) -> None:
-        self._clock.hear(member, report, now := self._now())
+    def _on_report(self, member: NodeName, report: TimeReport) -> None:
+        self._clock.on_report(member, report, now := self._now())
         state = report.name, report.known.generation, report.known.offset_ms  # `name` is an id.
         if self._track_stability(member, state, report.wall_ms, now):
             return  # Nothing has changed lately, so the periodic check is enough.
@@ -238,15 +238,15 @@ class SharedClock:
         if self.frame.is_guess or not report.known.generation or member in self._peers().voters:
             self._review()
 
-    def _receive_legacy(self, member: NodeName, report: ClockReport) -> None:
+    def _on_legacy_report(self, member: NodeName, report: LegacyClockReport) -> None:
         self._clock.receive_legacy(member, report, self._now())
         # Such a report is urgent only while this node has no clock of its present cluster.
-        if self.frame.is_guess or self._clock.is_former:
+        if self.frame.is_guess or self._clock.is_of_former_cluster:
             self._review()
 
-    def clusters_changed(self) -> None:
+    def on_cluster_changed(self) -> None:
         """Re-evaluate the time, because this member or a peer has another list of voters."""
-        self._last_facts.clear()
+        self._last_states.clear()
         self._review()
 
     def _review(self) -> None:
@@ -256,8 +256,8 @@ class SharedClock:
         previous_rank = clock.rank
         if self._has_values():
             clock.outrank_standalone_peers()
-        has_changed = clock.review(self._now(), self._wall_ms(), self._peers())
-        # `outrank_standalone_peers` may have changed the rank, which `review` does not report.
+        has_changed = clock.update(self._now(), self._wall_ms(), self._peers())
+        # `outrank_standalone_peers` may have changed the rank, which `update` does not report.
         if not has_changed and clock.rank == previous_rank:
             return
 
@@ -266,7 +266,7 @@ class SharedClock:
         step_ms -= clock.frame.offset_ms - previous_frame.offset_ms
         if abs(step_ms) > DRIFT_MS:
             _log.warning("time of key-value data corrected", by_s=round(step_ms / 1000))
-        self._last_facts.clear()
+        self._last_states.clear()
         self.store()
         self._announce()
         self._changed.set()
@@ -274,37 +274,44 @@ class SharedClock:
     async def _save_periodically(self) -> None:
         """Store the time with the values, and write `CLOCK_FILE`, each when it is due."""
         write_file_at = store_at = self._now()
-        change_count = self._changes()
+        change_count = self._change_count()
         while True:
             with trio.move_on_after(SAVE_EVERY_S):
                 await self._changed.wait()
 
-            if self._has_values() and (change_count != self._changes() or self._now() >= store_at):
-                change_count = self._changes()
+            if self._has_values() and (
+                change_count != self._change_count() or self._now() >= store_at
+            ):
+                change_count = self._change_count()
                 store_at = self._now() + IDLE_SAVE_EVERY_S
                 self.store()
 
             # A write that has failed is tried again each time.
-            if not (self._changed.is_set() or self._is_failing) and self._now() < write_file_at:
+            if (
+                not (self._changed.is_set() or self._is_save_failing)
+                and self._now() < write_file_at
+            ):
                 continue
             self._changed = trio.Event()
-            write_file_at = self._now() + FILE_EVERY_S
+            write_file_at = self._now() + WRITE_FILE_EVERY_S
             saved_clock = self._clock.to_save(self._now()).known
-            await in_own_thread(self._save, saved_clock)
+            await in_own_thread(self._write_file, saved_clock)
 
-    def _save(self, saved_clock: SavedClock) -> None:
+    def _write_file(self, saved_clock: SavedClock) -> None:
         """Write `CLOCK_FILE`; flush it only if the time has an offset from the wall clocks."""
         has_offset = saved_clock.offset_ms != 0
         try:
             write_private(
-                self._file, _SAVED.pack(saved_clock), is_durable=self._is_durable and has_offset
+                self._file,
+                _SAVED_CLOCK_CODEC.pack(saved_clock),
+                is_durable=self._is_durable and has_offset,
             )
         except StoreError as error:
-            if not self._is_failing:
+            if not self._is_save_failing:
                 _log.warning("cannot save the cluster's time", reason=str(error))
-            self._is_failing = True
+            self._is_save_failing = True
         else:
-            self._is_failing = False
+            self._is_save_failing = False
 
 
 def migrated_time(file: Path, written_ms: int) -> StoredTime:
@@ -317,7 +324,7 @@ def _load(file: Path) -> SavedClock:
     """Read `CLOCK_FILE`; return an empty clock if the file is missing or unreadable."""
     try:
         packed = read_private(file)
-        return SavedClock() if packed is None else _SAVED.unpack(packed)
+        return SavedClock() if packed is None else _SAVED_CLOCK_CODEC.unpack(packed)
     except (StoreError, ValueError) as error:
         _log.warning(
             "cannot read the saved time: starting without it", path=str(file), reason=str(error)

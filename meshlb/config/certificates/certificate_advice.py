@@ -1,7 +1,8 @@
 """Warns about certificates that a node can start with, but that its peers will refuse.
 
 An example is a chain without its intermediate CA. These are warnings and not errors, because only
-the peers know what they trust. `dates` warns about the expiry of the leaf certificate itself.
+the peers know what they trust. `certificate_dates` warns about the expiry of the leaf certificate
+itself.
 """
 
 import functools
@@ -45,16 +46,16 @@ def warnings(settings: Settings, *, with_guesses: bool) -> Iterator[str]:
     """
     tls_tables = [listener.tls for listener in settings.listeners if listener.tls is not None]
     trusted_roots: list[x509.Certificate] = []
-    for path in _files_of_authorities(settings):
+    for path in _ca_files(settings):
         with suppress(ValueError):
             authorities = Authorities(path)
             trusted_roots += filter(is_root, authorities.certificates)
-            yield from _without_root(path, authorities)
+            yield from _missing_root_warnings(path, authorities)
 
     for path in dict.fromkeys(pair.cert for tls in tls_tables for pair in tls.pairs):
         with suppress(ValueError):
             leaf, *chain_cas = read_certificates(path)
-            yield from _unusable(path, leaf)
+            yield from _leaf_warnings(path, leaf)
             # The leaf has not expired yet, but the intermediate that issued it has.
             if usable_until([leaf, *chain_cas]) < utc_now() < leaf.not_valid_after_utc:
                 issuer = issuer_of(leaf).rfc4514_string()
@@ -62,10 +63,10 @@ def warnings(settings: Settings, *, with_guesses: bool) -> Iterator[str]:
             # An issuer URL suggests a public CA, so a missing issuer is then more than a guess.
             checks_issuer = with_guesses or _issuer_url(leaf)
             if checks_issuer and _lacks_issuer(leaf, [*chain_cas, *trusted_roots]):
-                yield _missing_issuer(path, leaf)
+                yield _missing_issuer_warning(path, leaf)
 
 
-def _files_of_authorities(settings: Settings) -> list[Path]:
+def _ca_files(settings: Settings) -> list[Path]:
     """Return the CA files of the listeners, the pools and the cluster, without duplicates."""
     ca_files = [
         listener.tls.client_ca for listener in settings.listeners if listener.tls is not None
@@ -76,7 +77,7 @@ def _files_of_authorities(settings: Settings) -> list[Path]:
     return list(dict.fromkeys(filter(None, ca_files)))
 
 
-def _without_root(path: Path, authorities: Authorities) -> Iterator[str]:
+def _missing_root_warnings(path: Path, authorities: Authorities) -> Iterator[str]:
     """Warn about intermediate CAs whose issuer is missing from a file that has other roots.
 
     OpenSSL does not trust such a CA. In a file without any root it does; see `Authorities.load`.
@@ -98,7 +99,7 @@ def _without_root(path: Path, authorities: Authorities) -> Iterator[str]:
             )
 
 
-def _unusable(path: Path, leaf: x509.Certificate) -> Iterator[str]:
+def _leaf_warnings(path: Path, leaf: x509.Certificate) -> Iterator[str]:
     """Warn about a key type, key usage or lack of names for which clients refuse a certificate."""
     if key_type_of(leaf) not in KEY_TYPES:
         yield (
@@ -120,15 +121,15 @@ def _lacks_issuer(leaf: x509.Certificate, known_cas: Certificates) -> bool:
         return False
     issuer_der = issuer_of(leaf).public_bytes()
     # This searches each system CA's DER for the encoded name, without parsing the certificate.
-    return not any(issuer_der in der for der in _system_authorities())
+    return not any(issuer_der in der for der in _system_cas_der())
 
 
 @functools.cache
-def _system_authorities() -> list[bytes]:
+def _system_cas_der() -> list[bytes]:
     return ssl.create_default_context().get_ca_certs(binary_form=True)
 
 
-def _missing_issuer(path: Path, leaf: x509.Certificate) -> str:
+def _missing_issuer_warning(path: Path, leaf: x509.Certificate) -> str:
     """Return the warning about a missing issuer, with a command that completes the chain."""
     quoted_path = shlex.quote(str(path))
     url = _issuer_url(leaf)

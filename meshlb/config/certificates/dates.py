@@ -22,28 +22,30 @@ from typing import Final
 
 from meshlb.records import dataclass
 
-SOON: Final = timedelta(days=14)
+EXPIRY_WARNING_PERIOD: Final = timedelta(days=14)
 """How long before its expiry a certificate causes a warning."""
 
 SHORT_LIVED: Final = timedelta(hours=12)
 """A certificate or token with at most this lifetime is assumed to be renewed automatically."""
 
-SOON_SHARE: Final = 0.2
+OVERDUE_FRACTION: Final = 0.2
 """A renewal is overdue once only this fraction of the lifetime is left.
 
 Most renewals happen when a third is left.
 """
 
 
-def notice(lifetime: timedelta, *, is_renewed: bool, share: float = SOON_SHARE) -> timedelta:
+def warning_period(
+    lifetime: timedelta, *, is_renewed: bool, share: float = OVERDUE_FRACTION
+) -> timedelta:
     """Return how long before its expiry an item causes a warning.
 
     An item that is renewed regularly (`is_renewed`), or is short-lived, causes a warning only once
     its renewal is overdue, that is, in the last `share` of its lifetime.
     """
     if is_renewed or lifetime <= SHORT_LIVED:
-        return min(SOON, lifetime * share)
-    return SOON
+        return min(EXPIRY_WARNING_PERIOD, lifetime * share)
+    return EXPIRY_WARNING_PERIOD
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,34 +53,38 @@ class Lifetime:
     """The validity period of a certificate, as of when its file was read."""
 
     path: Path
-    begins: datetime
-    ends: datetime
+    not_before: datetime
+    not_after: datetime
     names: tuple[str, ...] = ()
     """The DNS names and IP addresses that the certificate is valid for."""
     is_renewed: bool = False
     """Whether the certificate is renewed regularly, so that its warning can come later."""
-    chain_ends: datetime | None = field(default=None, compare=False)
+    chain_not_after: datetime | None = field(default=None, compare=False)
     """The earliest expiry among the CA certificates in the same file; None if it has none."""
 
-    def condition(self, now: datetime) -> str:
+    def validity_problem(self, now: datetime) -> str:
         """Return why the certificate is invalid at `now` or soon will be; empty if neither."""
-        if now > self.ends:
-            return f"expired at {_shown(self.ends)}"
-        if now < self.begins:
-            return f"is not valid before {_shown(self.begins)}"
-        warn_before = notice(self.ends - self.begins, is_renewed=self.is_renewed)
-        return f"expires soon, at {_shown(self.ends)}" if self.ends < now + warn_before else ""
+        if now > self.not_after:
+            return f"expired at {_format_utc(self.not_after)}"
+        if now < self.not_before:
+            return f"is not valid before {_format_utc(self.not_before)}"
+        warn_before = warning_period(self.not_after - self.not_before, is_renewed=self.is_renewed)
+        return (
+            f"expires soon, at {_format_utc(self.not_after)}"
+            if self.not_after < now + warn_before
+            else ""
+        )
 
     def fault(self, now: datetime) -> str | None:
         """Return why the certificate is not valid at `now`, or None if it is."""
-        return None if self.begins <= now <= self.ends else self.warning(now)
+        return None if self.not_before <= now <= self.not_after else self.warning(now)
 
     def warning(self, now: datetime) -> str | None:
         """Return the file's path and its validity problem as one line; None if there is none."""
-        return f"{self.path}: {condition}" if (condition := self.condition(now)) else None
+        return f"{self.path}: {condition}" if (condition := self.validity_problem(now)) else None
 
 
-def out_of_date(path: Path, now: datetime) -> Iterator[str]:
+def cluster_certificate_faults(path: Path, now: datetime) -> Iterator[str]:
     """Yield an error if the node's cluster certificate at `path` is not valid at `now`.
 
     Other members refuse such a certificate. An unreadable file yields nothing.
@@ -103,7 +109,7 @@ def lifetimes(paths: Iterable[Path]) -> Iterator[Lifetime]:
                 leaf.not_valid_before_utc,
                 leaf.not_valid_after_utc,
                 names,
-                chain_ends=chain_ends,
+                chain_not_after=chain_ends,
             )
 
 
@@ -112,5 +118,5 @@ def utc_now() -> datetime:
     return datetime.now(UTC)
 
 
-def _shown(moment: datetime) -> str:
+def _format_utc(moment: datetime) -> str:
     return f"{moment:%Y-%m-%d %H:%M} UTC"

@@ -12,14 +12,16 @@ from meshlb.config.values.kinds import DELEGATED_NAME, DNS_NAME
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.text.saved_files import text_of
 
-ALGORITHMS: Final = ("hmac-sha256", "hmac-sha384", "hmac-sha512", "hmac-sha224", "hmac-sha1")
+TSIG_ALGORITHMS: Final = ("hmac-sha256", "hmac-sha384", "hmac-sha512", "hmac-sha224", "hmac-sha1")
 """The algorithms of TSIG keys; RFC 8945 forbids MD5."""
 
 KEY_FILE_BYTES_MAX: Final = 64 << 10
 """How much of a key file is read; a key takes a hundred bytes, and the rest is for comments."""
 
 # Splits BIND's syntax into (quoted text, bare word) pairs. Comments match with both parts empty.
-_words = re.compile(r'"([^"\n]*)"|(?:#|//)[^\n]*|/\*.*?(?:\*/|\Z)|([^\s{};"]+)', re.DOTALL).findall
+_tokenize = re.compile(
+    r'"([^"\n]*)"|(?:#|//)[^\n]*|/\*.*?(?:\*/|\Z)|([^\s{};"]+)', re.DOTALL
+).findall
 _is_base64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*[A-Za-z0-9+/]{2,4}={0,2}").fullmatch
 
 
@@ -52,7 +54,7 @@ def read_tsig_key(path: Path) -> TsigKey:
     """
     try:
         with path.open("rb") as file:
-            tokens = _words(text_of(path, file.read(KEY_FILE_BYTES_MAX)))
+            tokens = _tokenize(text_of(path, file.read(KEY_FILE_BYTES_MAX)))
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror or error}") from None
 
@@ -73,8 +75,8 @@ def read_tsig_key(path: Path) -> TsigKey:
                 ' key "NAME" { algorithm hmac-sha256; secret "BASE64"; };'
             )
 
-    if algorithm.lower() not in ALGORITHMS:
-        raise ValueError(f"{path}: expected one of the algorithms {', '.join(ALGORITHMS)}")
+    if algorithm.lower() not in TSIG_ALGORITHMS:
+        raise ValueError(f"{path}: expected one of the algorithms {', '.join(TSIG_ALGORITHMS)}")
     if len(secret) % 4 or not _is_base64(secret):
         raise ValueError(f"{path}: expected a secret in base64")
     return TsigKey(name, algorithm.lower(), secret)
@@ -123,9 +125,9 @@ def faults(
         for option in sorted(dns.keys() & {"nameservers", "propagation_timeout"}):
             yield f'{shown}.dns.{option}: has no effect with `by = "nodes"`; remove it'
         # The nodes' own name server can publish a record only in a zone that `[dns]` serves.
-        zones = _normalised([raw for _, raw in paths.find(document, "dns.names")])
-        hosts = _normalised([name.removeprefix("*.") for name in names])
-        records = _normalised(dns.get("alias")) or [record_name(host, None) for host in hosts]
+        zones = _canonical_names([raw for _, raw in paths.find(document, "dns.names")])
+        hosts = _canonical_names([name.removeprefix("*.") for name in names])
+        records = _canonical_names(dns.get("alias")) or [record_name(host, None) for host in hosts]
         for record in records:
             if not any(f".{record}".endswith(f".{zone}") for zone in zones):
                 yield (
@@ -134,7 +136,7 @@ def faults(
                 )
 
 
-def _normalised(raw: object) -> list[str]:
+def _canonical_names(raw: object) -> list[str]:
     """Return the DNS names in an option's value in canonical form, without duplicates.
 
     Invalid names are skipped, because the schema reports them.

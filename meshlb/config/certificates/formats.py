@@ -23,11 +23,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 # The labels of PEM blocks, as in `-----BEGIN CERTIFICATE-----`.
 _CERTIFICATE: Final = "CERTIFICATE"
-_TRUSTED: Final = "TRUSTED CERTIFICATE"
-_KEY: Final = "PRIVATE KEY"
-_LOCKED_KEY: Final = "ENCRYPTED PRIVATE KEY"
+_TRUSTED_CERTIFICATE: Final = "TRUSTED CERTIFICATE"
+_PRIVATE_KEY: Final = "PRIVATE KEY"
+_ENCRYPTED_KEY: Final = "ENCRYPTED PRIVATE KEY"
 
-_pem_blocks = re.compile(
+_find_pem_blocks = re.compile(
     # A block begins at the start of a line or right after the previous block, and may be indented
     # or quoted. Any other text in front of it, such as `#`, comments it out.
     r"""(?:^|(?<=-----))[ \t"']*-----BEGIN (?P<label>[A-Z0-9 #]{1,40})-----"""
@@ -35,14 +35,14 @@ _pem_blocks = re.compile(
     re.MULTILINE | re.DOTALL,
 ).finditer
 
-_SEQUENCE: Final = b"\x30"
-_JAVA_KEY_STORES: Final = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")  # JKS and JCEKS
+_DER_SEQUENCE_TAG: Final = b"\x30"
+_JAVA_KEY_STORE_MAGICS: Final = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")  # JKS and JCEKS
 # PKCS#12 begins with a SEQUENCE, its length, the INTEGER 3 (the version), and another SEQUENCE.
 _is_pkcs12 = re.compile(rb"\x30[\x80-\x83].{0,3}\x02\x01\x03\x30", re.DOTALL).match
-_RC2: Final = bytes.fromhex("060a2a864886f70d010c0106")
+_RC2_OID: Final = bytes.fromhex("060a2a864886f70d010c0106")
 """The OID of RC2 in DER. Old PKCS#12 files use this cipher, for which OpenSSL 3 needs `-legacy`."""
 
-_UNREADABLE: Final = (ValueError, UnsupportedAlgorithm, InternalError, x509.InvalidVersion)
+_PARSE_ERRORS: Final = (ValueError, UnsupportedAlgorithm, InternalError, x509.InvalidVersion)
 
 
 class FoundCertificate(NamedTuple):
@@ -77,35 +77,37 @@ class _Block(NamedTuple):
 
 
 @contextmanager
-def _quietly() -> Iterator[None]:
+def _warnings_ignored() -> Iterator[None]:
     """Silence `cryptography` about flaws that OpenSSL accepts, and that even public CAs have."""
     with warnings.catch_warnings(action="ignore", category=UserWarning):
         yield
 
 
-@_quietly()
+@_warnings_ignored()
 def certificates_in(path: Path, content: bytes) -> list[FoundCertificate]:
     """Return the certificates in `content`, which was read from `path`, in their order.
 
     Raises:
         ValueError: there is none, or one is damaged; the message says what to do.
     """
-    blocks = _blocks(path, content)
+    blocks = _blocks_in(path, content)
     found: list[FoundCertificate] = []
     for block in blocks:
         try:
-            found += _certificates(block)
-        except _UNREADABLE:
+            found += _certificates_in_block(block)
+        except _PARSE_ERRORS:
             damage = block.damage or "is damaged"
             raise ValueError(
                 f"{path}: certificate {len(found) + 1} {damage}; copy the file again"
             ) from None
     if not found:
-        raise ValueError(f"{path}: expected a certificate, but {_instead(content, blocks)}")
+        raise ValueError(
+            f"{path}: expected a certificate, but {_describe_wrong_content(content, blocks)}"
+        )
     return found
 
 
-@_quietly()
+@_warnings_ignored()
 def key_in(path: Path, content: bytes, *, validate: bool) -> FoundKey:
     """Return the first private key in `content`, which was read from `path`.
 
@@ -116,19 +118,23 @@ def key_in(path: Path, content: bytes, *, validate: bool) -> FoundKey:
     Raises:
         ValueError: there is no usable key; the message says what to do.
     """
-    blocks = _blocks(path, content)
-    block = next((candidate for candidate in blocks if candidate.label.endswith(_KEY)), None)
+    blocks = _blocks_in(path, content)
+    block = next(
+        (candidate for candidate in blocks if candidate.label.endswith(_PRIVATE_KEY)), None
+    )
     if block is None:
-        raise ValueError(f"{path}: expected a private key, but {_instead(content, blocks)}")
+        raise ValueError(
+            f"{path}: expected a private key, but {_describe_wrong_content(content, blocks)}"
+        )
 
-    source_file = _quoted(path)
-    plain_file = _quoted(path, "-plain.pem")
-    if block.label == _LOCKED_KEY:
+    source_file = _shell_path(path)
+    plain_file = _shell_path(path, "-plain.pem")
+    if block.label == _ENCRYPTED_KEY:
         raise ValueError(
             f"{path}: expected a key without a passphrase, but it has one; run"
             f" `openssl pkey -in {source_file} -out {plain_file}`, and use that file"
         )
-    if block.label == f"OPENSSH {_KEY}":
+    if block.label == f"OPENSSH {_PRIVATE_KEY}":
         raise ValueError(f"{path}: expected the key of a certificate, but found a key for SSH")
 
     try:
@@ -140,7 +146,7 @@ def key_in(path: Path, content: bytes, *, validate: bool) -> FoundKey:
             f"{path}: expected an RSA, ECDSA or EdDSA key, but found another type or a rare curve;"
             " get a certificate for a new key"
         ) from None
-    except (*_UNREADABLE, TypeError):
+    except (*_PARSE_ERRORS, TypeError):
         damage = block.damage or "is damaged"
         raise ValueError(f"{path}: the key {damage}; copy the file again") from None
     return FoundKey(parsed, block.pem)
@@ -149,20 +155,22 @@ def key_in(path: Path, content: bytes, *, validate: bool) -> FoundKey:
 def keys_in(path: Path, content: bytes) -> Iterator[FoundKey]:
     """Yield all readable private keys in `content`, without the slow validation."""
     with suppress(ValueError):
-        for block in _blocks(path, content):
+        for block in _blocks_in(path, content):
             with suppress(ValueError):
                 yield key_in(path, block.pem, validate=False)
 
 
-def _certificates(block: _Block) -> list[FoundCertificate]:
+def _certificates_in_block(block: _Block) -> list[FoundCertificate]:
     """Return the certificates in a block; none if it is of another kind."""
     if block.label in (_CERTIFICATE, "X509 CERTIFICATE", "PKCS7", "PKCS #7 SIGNED DATA"):
         try:
             parsed = [x509.load_der_x509_certificate(block.der)]
         except ValueError:
-            parsed = _pkcs7(block.der)  # Windows also labels PKCS#7 bundles as CERTIFICATE.
+            parsed = _parse_pkcs7(block.der)  # Windows also labels PKCS#7 bundles as CERTIFICATE.
         return [FoundCertificate(cert, cert.public_bytes(Encoding.PEM)) for cert in parsed]
-    if block.label == _TRUSTED:  # In this form, OpenSSL's trust settings follow the certificate.
+    if (
+        block.label == _TRUSTED_CERTIFICATE
+    ):  # In this form, OpenSSL's trust settings follow the certificate.
         certificate = x509.load_der_x509_certificate(_first_element(block.der))
         return [FoundCertificate(certificate, block.pem)]
     return []
@@ -178,7 +186,7 @@ def _first_element(der: bytes) -> bytes:
     return der[: header_bytes + int.from_bytes(der[2:header_bytes])]
 
 
-def _pkcs7(der: bytes) -> list[x509.Certificate]:
+def _parse_pkcs7(der: bytes) -> list[x509.Certificate]:
     from cryptography.hazmat.primitives.serialization import pkcs7  # Late, as it imports `email`.
 
     return pkcs7.load_der_pkcs7_certificates(der)
@@ -187,27 +195,27 @@ def _pkcs7(der: bytes) -> list[x509.Certificate]:
 # Containers --------------------------------------------------------------------------------
 
 
-def _blocks(path: Path, content: bytes) -> list[_Block]:
+def _blocks_in(path: Path, content: bytes) -> list[_Block]:
     """Return the objects in a file, which may be in base64, as vaults and Kubernetes supply it."""
-    return _unwrapped(path, content) or _unwrapped(path, _from_base64(_ascii(content)))
+    return _parse_blocks(path, content) or _parse_blocks(path, _from_base64(_ascii_text(content)))
 
 
-def _unwrapped(path: Path, content: bytes) -> list[_Block]:
+def _parse_blocks(path: Path, content: bytes) -> list[_Block]:
     """Return the objects in PKCS#12, PEM or DER; raise `ValueError` for a Java key store."""
-    if content.startswith(_JAVA_KEY_STORES):
-        p12_out = _quoted(path, "-converted.p12")
+    if content.startswith(_JAVA_KEY_STORE_MAGICS):
+        p12_out = _shell_path(path, "-converted.p12")
         raise ValueError(
             f"{path}: expected PEM, DER or PKCS#12, but found a Java key store; run `keytool"
-            f" -importkeystore -srckeystore {_quoted(path)} -destkeystore {p12_out} -deststoretype"
-            f" PKCS12 && openssl pkcs12 -in {p12_out} -nodes -out {_quoted(path, '-plain.pem')}`,"
+            f" -importkeystore -srckeystore {_shell_path(path)} -destkeystore {p12_out} -deststoretype"
+            f" PKCS12 && openssl pkcs12 -in {p12_out} -nodes -out {_shell_path(path, '-plain.pem')}`,"
             " and use that file"
         )
     if _is_pkcs12(content):
-        return _pkcs12(path, content)
-    return list(_pem(_ascii(content))) or _der(content)
+        return _parse_pkcs12(path, content)
+    return list(_parse_pem(_ascii_text(content))) or _parse_der(content)
 
 
-def _ascii(content: bytes) -> str:
+def _ascii_text(content: bytes) -> str:
     """Return the ASCII characters of a text in any encoding, or in several, with LF as line end.
 
     Dropping NUL and non-ASCII bytes takes care of UTF-16 and of byte order marks.
@@ -226,55 +234,55 @@ def _from_base64(text: str) -> bytes:
         return b""
 
 
-def _pem(text: str) -> Iterator[_Block]:
+def _parse_pem(text: str) -> Iterator[_Block]:
     """Yield the PEM blocks in `text`; one that is not valid base64 has an empty `der`."""
-    for match in _pem_blocks(text):
+    for match in _find_pem_blocks(text):
         if "Proc-Type: 4,ENCRYPTED" in match["body"]:  # OpenSSL's traditional encrypted key.
-            yield _Block(_LOCKED_KEY, b"")
+            yield _Block(_ENCRYPTED_KEY, b"")
         elif match["end"] is None:
             yield _Block(match["label"], b"", "is cut short: it has no END line")
         else:
             yield _Block(match["label"], _from_base64(match["body"]))
 
 
-def _der(content: bytes) -> list[_Block]:
+def _parse_der(content: bytes) -> list[_Block]:
     """Return the one object in a DER file, or an empty list if it is of no known kind."""
-    if not content.startswith(_SEQUENCE):
+    if not content.startswith(_DER_SEQUENCE_TAG):
         return []
 
     # DER has no labels, so try each parser in turn.
-    with suppress(*_UNREADABLE):
+    with suppress(*_PARSE_ERRORS):
         try:
             key = serialization.load_der_private_key(
                 content, password=None, unsafe_skip_rsa_key_validation=True
             )
         except TypeError:  # This is how `cryptography` reports that a password is needed.
-            return [_Block(_LOCKED_KEY, b"")]
+            return [_Block(_ENCRYPTED_KEY, b"")]
         return [_key_block(key)]
     readers: dict[str, Callable[[bytes], object]] = {
         _CERTIFICATE: x509.load_der_x509_certificate,
         "CERTIFICATE REQUEST": x509.load_der_x509_csr,
-        "PKCS7": _pkcs7,
+        "PKCS7": _parse_pkcs7,
     }
     for label, read in readers.items():
-        with suppress(*_UNREADABLE):
+        with suppress(*_PARSE_ERRORS):
             read(content)
             return [_Block(label, content)]
     return []
 
 
-def _pkcs12(path: Path, content: bytes) -> list[_Block]:
+def _parse_pkcs12(path: Path, content: bytes) -> list[_Block]:
     """Return the certificates and the key in a PKCS#12 file that has no password."""
     from cryptography.hazmat.primitives.serialization import pkcs12
 
     try:
         key, leaf, cas = pkcs12.load_key_and_certificates(content, password=None)
-    except (*_UNREADABLE, TypeError):
-        legacy = " -legacy" if _RC2 in content else ""
+    except (*_PARSE_ERRORS, TypeError):
+        legacy = " -legacy" if _RC2_OID in content else ""
         raise ValueError(
             f"{path}: expected PKCS#12 without a password, but it has one or is damaged; run"
-            f" `openssl pkcs12{legacy} -in {_quoted(path)} -nodes -out"
-            f" {_quoted(path, '-plain.pem')}`, and use that file"
+            f" `openssl pkcs12{legacy} -in {_shell_path(path)} -nodes -out"
+            f" {_shell_path(path, '-plain.pem')}`, and use that file"
         ) from None
     certificates = cas if leaf is None else [leaf, *cas]
     blocks = [
@@ -284,13 +292,15 @@ def _pkcs12(path: Path, content: bytes) -> list[_Block]:
 
 
 def _key_block(key: Any) -> _Block:
-    return _Block(_KEY, key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()))
+    return _Block(
+        _PRIVATE_KEY, key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+    )
 
 
 # Explanations ------------------------------------------------------------------------------
 
 
-def _instead(content: bytes, blocks: list[_Block]) -> str:
+def _describe_wrong_content(content: bytes, blocks: list[_Block]) -> str:
     """Return the end of an error message: what the file contains instead, and what to do."""
     if not content.strip():
         return "the file is empty"
@@ -299,14 +309,14 @@ def _instead(content: bytes, blocks: list[_Block]) -> str:
     labels = {block.label for block in blocks}
     if any(label.endswith("REQUEST") for label in labels):
         return "found a signing request (CSR); use the certificate that the CA has issued for it"
-    if any(label.endswith(_KEY) for label in labels):
+    if any(label.endswith(_PRIVATE_KEY) for label in labels):
         return "found only a private key, which belongs in `key`"
     if _CERTIFICATE in labels:
         return "found only certificates; use the key with which the certificate was requested"
     return f"found only {', '.join(sorted(labels))}"
 
 
-def _quoted(path: Path, ending: str = "") -> str:
+def _shell_path(path: Path, ending: str = "") -> str:
     """Quote `path` + `ending` for a shell command in an error message.
 
     A file that came with a push of the configuration (see `drafts`) is shown as `./NAME`. The node

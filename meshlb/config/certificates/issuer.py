@@ -31,8 +31,8 @@ from meshlb.core.configuration.acme_schedule import CertificatePair
 
 CA_NAME: Final = "meshlb CA"
 
-BEGINS: Final = datetime(1970, 1, 1, tzinfo=UTC)
-ENDS: Final = datetime(2999, 12, 31, tzinfo=UTC)
+NOT_BEFORE: Final = datetime(1970, 1, 1, tzinfo=UTC)
+NOT_AFTER: Final = datetime(2999, 12, 31, tzinfo=UTC)
 
 
 def new_authority(seed: bytes | None = None) -> CertificatePair:
@@ -46,16 +46,16 @@ def new_authority(seed: bytes | None = None) -> CertificatePair:
     material = hashlib.sha512(seed or secrets.token_bytes()).digest()
     curve = ec.SECP256R1()
     key = ec.derive_private_key(int.from_bytes(material[:44]) % (curve.group_order - 1) + 1, curve)
-    name = _name(f"{CA_NAME} {material[44:48].hex()}")
+    name = _x509_name(f"{CA_NAME} {material[44:48].hex()}")
     serial = int.from_bytes(material[48:]) + 1
-    builder = _builder(name, name, key, is_ca=True).serial_number(serial)
+    builder = _certificate_builder(name, name, key, is_ca=True).serial_number(serial)
 
     # Only OpenSSL 3.2 and later sign deterministically; the wheels of `cryptography` have it.
     is_deterministic = seed is not None and backend.ecdsa_deterministic_supported()
-    return _in_pem(key, builder.sign(key, hashes.SHA256(), ecdsa_deterministic=is_deterministic))
+    return _pem_pair(key, builder.sign(key, hashes.SHA256(), ecdsa_deterministic=is_deterministic))
 
 
-def own_authorities(path: Path, content: bytes) -> list[bytes]:
+def meshlb_cas_in(path: Path, content: bytes) -> list[bytes]:
     """Return the certificates in a file as PEM if `new_authority` made them all; otherwise []."""
     try:
         certificates = [ca.parsed for ca in certificates_in(path, content)]
@@ -81,30 +81,32 @@ class Issuer:
                 f"{path}: expected a CA certificate with its RSA or ECDSA key; `meshlb make-ca`"
                 " writes such a file"
             )
-        self._own = cas_of_key[0]
+        self._ca_certificate = cas_of_key[0]
 
     def issue(self, names: x509.SubjectAlternativeName) -> CertificatePair:
         """Return a new certificate for a server, with its chain and its key."""
         key = ec.generate_private_key(ec.SECP256R1())
         builder = (
-            _builder(_name("meshlb node"), self._own.subject, key, is_ca=False)
+            _certificate_builder(
+                _x509_name("meshlb node"), self._ca_certificate.subject, key, is_ca=False
+            )
             .serial_number(x509.random_serial_number())
             .add_extension(names, critical=False)
             .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         )
-        if (ca_key_id := extension(self._own, x509.SubjectKeyIdentifier)) is not None:
+        if (ca_key_id := extension(self._ca_certificate, x509.SubjectKeyIdentifier)) is not None:
             authority_key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(
                 ca_key_id
             )
             builder = builder.add_extension(authority_key_id, critical=False)
-        return _in_pem(key, builder.sign(self._key, hashes.SHA256()), *self._chain)
+        return _pem_pair(key, builder.sign(self._key, hashes.SHA256()), *self._chain)
 
 
-def _name(text: str) -> x509.Name:
+def _x509_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
 
-def _builder(
+def _certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, *, is_ca: bool
 ) -> x509.CertificateBuilder:
     """Return a builder with the extensions that strict clients, such as Python 3.13, demand."""
@@ -124,8 +126,8 @@ def _builder(
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key.public_key())
-        .not_valid_before(BEGINS)
-        .not_valid_after(ENDS)
+        .not_valid_before(NOT_BEFORE)
+        .not_valid_after(NOT_AFTER)
         # A path length of 0 lets the CA sign only leaf certificates.
         .add_extension(x509.BasicConstraints(is_ca, 0 if is_ca else None), critical=True)
         .add_extension(usage, critical=True)
@@ -133,7 +135,7 @@ def _builder(
     )
 
 
-def _in_pem(key: ec.EllipticCurvePrivateKey, *chain: x509.Certificate) -> CertificatePair:
+def _pem_pair(key: ec.EllipticCurvePrivateKey, *chain: x509.Certificate) -> CertificatePair:
     return CertificatePair(
         b"".join(certificate.public_bytes(Encoding.PEM) for certificate in chain),
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),

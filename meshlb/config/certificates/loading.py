@@ -1,8 +1,8 @@
 """Reads certificates, private keys and CAs from files, and loads them into TLS contexts.
 
 Every part of meshlb reads such files here, so `meshlb check` and a node cannot disagree. Each chain
-is converted to PEM, ordered leaf first and checked against its key before OpenSSL gets it. `dates`
-checks the validity period. No message shows a key.
+is converted to PEM, ordered leaf first and checked against its key before OpenSSL gets it.
+`certificate_dates` checks the validity period. No message shows a key.
 """
 
 import hashlib
@@ -27,10 +27,10 @@ from meshlb.files.memory_files import file_with
 PEM_BYTES_MAX: Final = 1 << 20
 """The size limit for a file of certificates; a bundle of all public CAs takes a quarter of it."""
 
-LISTS_BYTES_MAX: Final = 64 << 20
+CRL_FILE_BYTES_MAX: Final = 64 << 20
 """The size limit for a CRL file, enough for over a million entries. That loads in seconds."""
 
-CHAIN_MAX: Final = 10
+CHAIN_LENGTH_MAX: Final = 10
 """The most certificates that are followed from a leaf towards its root; two are usual."""
 
 SITE_KEY_BITS_MAX: Final = 8_192
@@ -40,7 +40,7 @@ All other clients wait while a handshake is signed, and a key of twice that leng
 as long.
 """
 
-_TOO_WEAK: Final = {
+_TOO_WEAK_MESSAGES: Final = {
     "EE_KEY_TOO_SMALL": "expected a key of at least 2048 bits (RSA) or 224 bits (ECDSA), but the"
     " certificate has a shorter one; get a certificate for a new key",
     "CA_KEY_TOO_SMALL": "expected CAs with keys of at least 2048 bits (RSA), but one in the chain"
@@ -60,7 +60,7 @@ MALFORMED: Final = (
 """The errors that `cryptography` raises for a malformed field, which it parses on first use."""
 
 # The END line is optional, so that a truncated CRL is found too, and then fails to parse.
-_lists_in = re.compile(rb"-----BEGIN X509 CRL-----[^-]*(?:-----END X509 CRL-----)?").findall
+_find_pem_crls = re.compile(rb"-----BEGIN X509 CRL-----[^-]*(?:-----END X509 CRL-----)?").findall
 
 Certificates = Sequence[x509.Certificate]
 
@@ -71,7 +71,7 @@ def read_certificates(path: Path) -> Certificates:
     Raises:
         ValueError: the file cannot be read, or has no certificate; the message names the path.
     """
-    return _chain([found.parsed for found in certificates_in(path, _read(path))])
+    return _sorted_chain([found.parsed for found in certificates_in(path, _read(path))])
 
 
 def read_key(path: Path) -> Any:
@@ -92,7 +92,7 @@ def load_certificate(context: ssl.SSLContext, cert: Path, key: Path | None) -> C
     Raises:
         ValueError: one of the files cannot be read or used; the message names it.
     """
-    return _load(context, cert, *_read_pair(cert, key or cert))
+    return _load_into(context, cert, *_read_pair(cert, key or cert))
 
 
 def read_site_certificate(path: Path, context: ssl.SSLContext | None = None) -> Certificates:
@@ -117,7 +117,7 @@ def read_site_certificate(path: Path, context: ssl.SSLContext | None = None) -> 
         )
     if context is None and is_surely_strong:
         return chain
-    return _load(context or trial_context(), path, chain, private_key)
+    return _load_into(context or trial_context(), path, chain, private_key)
 
 
 def _is_surely_strong(certificate: x509.Certificate) -> bool:
@@ -140,13 +140,13 @@ def _read_pair(cert: Path, key: Path) -> tuple[Certificates, FoundKey]:
     """Return the chain in the file `cert` and the key in the file `key`, which must match."""
     private_key = key_in(key, _read(key), validate=False)
     certificates = [entry.parsed for entry in certificates_in(cert, _read(cert))]
-    chain = _chain(certificates, private_key.parsed)
+    chain = _sorted_chain(certificates, private_key.parsed)
     if not are_a_pair(chain[0], private_key.parsed):
         raise ValueError(f"{key}: is not the key of the certificate in {cert}")
     return chain, private_key
 
 
-def _load(
+def _load_into(
     context: ssl.SSLContext, cert: Path, chain: Certificates, private_key: FoundKey
 ) -> Certificates:
     pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in chain)
@@ -155,7 +155,7 @@ def _load(
         with file_with(pem + private_key.pem) as path:
             context.load_cert_chain(path)
     except ssl.SSLError as error:
-        raise _refusal(cert, error) from None
+        raise _openssl_refusal(cert, error) from None
     return chain
 
 
@@ -178,7 +178,7 @@ class Authorities:
         entries = certificates_in(path, _read(path))
         self._path = path
         self._pem = b"".join(entry.pem for entry in entries)
-        self._lists = b"" if revoked is None else read_revocation_lists(revoked)
+        self._crls_pem = b"" if revoked is None else read_revocation_lists(revoked)
         self.certificates: Certificates = [entry.parsed for entry in entries]
         self.digests = frozenset(
             hashlib.sha256(ca.public_bytes(Encoding.DER)).digest() for ca in self.certificates
@@ -193,15 +193,15 @@ class Authorities:
             ValueError: OpenSSL refuses one of them; the message names the path.
         """
         try:
-            with file_with(self._pem + self._lists) as path:
+            with file_with(self._pem + self._crls_pem) as path:
                 context.load_verify_locations(path)
         except ssl.SSLError as error:
-            raise _refusal(self._path, error) from None
+            raise _openssl_refusal(self._path, error) from None
 
         if not self.has_root:
             # Let a chain end at an intermediate CA. Otherwise OpenSSL would accept no peer at all.
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        if self._lists:
+        if self._crls_pem:
             # Without a root, OpenSSL checks only the leaf; `net.tls.verification` checks its CAs.
             context.verify_flags |= (
                 ssl.VERIFY_CRL_CHECK_CHAIN if self.has_root else ssl.VERIFY_CRL_CHECK_LEAF
@@ -214,18 +214,18 @@ def read_revocation_lists(path: Path) -> bytes:
     Raises:
         ValueError: the file cannot be read, or has no CRL; the message names the path.
     """
-    return b"".join(crl.public_bytes(Encoding.PEM) for crl in revocation_lists_in(path))
+    return b"".join(crl.public_bytes(Encoding.PEM) for crl in read_crls(path))
 
 
-def revocation_lists_in(path: Path) -> list[x509.CertificateRevocationList]:
+def read_crls(path: Path) -> list[x509.CertificateRevocationList]:
     """Return the parsed CRLs in a file, which has any number of them in PEM, or one in DER.
 
     Raises:
         ValueError: the file cannot be read, or has no CRL or a damaged one; the message names it.
     """
-    content = _read(path, LISTS_BYTES_MAX)
+    content = _read(path, CRL_FILE_BYTES_MAX)
     try:
-        crls = [x509.load_pem_x509_crl(pem) for pem in _lists_in(content)]
+        crls = [x509.load_pem_x509_crl(pem) for pem in _find_pem_crls(content)]
         crls = crls or [x509.load_der_x509_crl(content)]
     except (ValueError, x509.InvalidVersion):
         raise ValueError(
@@ -235,11 +235,11 @@ def revocation_lists_in(path: Path) -> list[x509.CertificateRevocationList]:
     return crls
 
 
-def intact_lists_in(content: bytes) -> list[x509.CertificateRevocationList]:
+def intact_crls_in(content: bytes) -> list[x509.CertificateRevocationList]:
     """Return the revocation lists in `content`, and skip those that are damaged."""
     crls = []
     # Content without PEM blocks is tried as one CRL in DER.
-    for encoded in _lists_in(content) or [content]:
+    for encoded in _find_pem_crls(content) or [content]:
         load = x509.load_pem_x509_crl if encoded.startswith(b"-") else x509.load_der_x509_crl
         try:
             crls.append(load(encoded))
@@ -263,13 +263,13 @@ def trusting(ca_file: Path | None) -> ssl.SSLContext:
     return context
 
 
-def _refusal(path: Path, error: ssl.SSLError) -> ValueError:
+def _openssl_refusal(path: Path, error: ssl.SSLError) -> ValueError:
     """Return the error to raise, with advice, after OpenSSL has refused the file at `path`."""
     reason = getattr(error, "reason", None) or "DAMAGED"
     generic_message = (
         f"OpenSSL cannot use it ({reason.lower().replace('_', ' ')}); get a new certificate"
     )
-    return ValueError(f"{path}: {_TOO_WEAK.get(reason, generic_message)}")
+    return ValueError(f"{path}: {_TOO_WEAK_MESSAGES.get(reason, generic_message)}")
 
 
 def _read(path: Path, bytes_max: int = PEM_BYTES_MAX) -> bytes:
@@ -287,7 +287,7 @@ def _read(path: Path, bytes_max: int = PEM_BYTES_MAX) -> bytes:
 # Chains ------------------------------------------------------------------------------------
 
 
-def _chain(certificates: Certificates, key: Any = None) -> Certificates:
+def _sorted_chain(certificates: Certificates, key: Any = None) -> Certificates:
     """Sort certificates into a chain: the leaf, its issuers in order, and then all others.
 
     Duplicates are dropped. If a private `key` is given, the leaf is the certificate that matches
@@ -303,7 +303,7 @@ def _chain(certificates: Certificates, key: Any = None) -> Certificates:
 
     chain: list[x509.Certificate] = []
     next_link: x509.Certificate | None = min(remaining, key=leaf_rank)
-    while next_link is not None and len(chain) < CHAIN_MAX:
+    while next_link is not None and len(chain) < CHAIN_LENGTH_MAX:
         chain.append(next_link)
         remaining.remove(next_link)
         next_link = next((ca for ca in remaining if subject_of(ca) == issuer_of(chain[-1])), None)
@@ -326,7 +326,7 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
 def leads_to(chain: Certificates, authorities: Certificates) -> bool:
     """Return whether `chain` connects its first certificate to one of `authorities`."""
     current = chain[0]
-    for _ in range(CHAIN_MAX):
+    for _ in range(CHAIN_LENGTH_MAX):
         if any(is_issued_by(current, authority) for authority in authorities):
             return True
         issuers = [ca for ca in chain[1:] if ca != current and is_issued_by(current, ca)]
@@ -353,15 +353,15 @@ def usable_until(chain: Certificates) -> datetime:
 
 def subject_of(certificate: x509.Certificate) -> x509.Name:
     """Return the certificate's subject; an empty name if it is malformed."""
-    return _name(certificate, "subject")
+    return _name_or_empty(certificate, "subject")
 
 
 def issuer_of(certificate: x509.Certificate) -> x509.Name:
     """Return the certificate's issuer; an empty name if it is malformed."""
-    return _name(certificate, "issuer")
+    return _name_or_empty(certificate, "issuer")
 
 
-def _name(certificate: x509.Certificate, field: str) -> x509.Name:
+def _name_or_empty(certificate: x509.Certificate, field: str) -> x509.Name:
     try:
         name: x509.Name = getattr(certificate, field)
     except MALFORMED:
@@ -407,7 +407,7 @@ def are_a_pair(certificate: x509.Certificate, key: Any) -> bool:
     It compares their public keys, so `key` may also be another certificate.
     """
     try:
-        return _public(certificate) == _public(key)
+        return _public_key_der(certificate) == _public_key_der(key)
     except (ValueError, UnsupportedAlgorithm):
         return False
 
@@ -431,16 +431,16 @@ def common_names(certificate: x509.Certificate) -> list[str]:
     return [str(attribute.value) for attribute in attributes]
 
 
-def names_in(content: bytes) -> frozenset[str]:
+def leaf_names_in(content: bytes) -> frozenset[str]:
     """Return the names and addresses in the leaf certificate of `content`; empty without one."""
     try:
         entries = certificates_in(Path(), content)
     except ValueError:
         return frozenset()
-    return frozenset(served_names(_chain([entry.parsed for entry in entries])[0]))
+    return frozenset(served_names(_sorted_chain([entry.parsed for entry in entries])[0]))
 
 
-def _public(certificate_or_key: Any) -> bytes:
+def _public_key_der(certificate_or_key: Any) -> bytes:
     """Return the public key of a certificate or of a private key, in DER."""
     encoded: bytes = certificate_or_key.public_key().public_bytes(
         Encoding.DER, PublicFormat.SubjectPublicKeyInfo

@@ -16,14 +16,14 @@ from meshlb.config.certificates.tokens import tokens_in, tokens_in_file
 from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.schema import Settings, Table
 
-SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 """The directory in which Kubernetes gives a pod its API token and the API server's CA."""
 
-Fact = Lifetime | TrustFact
+ExpiryFact = Lifetime | TrustFact
 """A validity period or a defect that was read from a file; warnings are made from it."""
 
 
-class Content(Enum):
+class FileContent(Enum):
     """What a file holds."""
 
     CHAIN = auto()
@@ -31,57 +31,62 @@ class Content(Enum):
     TOKEN = auto()
 
 
-CONTENTS: Final[Mapping[str, Content | None]] = {
-    "cert": Content.CHAIN,
-    "issuer_file": Content.AUTHORITIES,
-    "ca": Content.AUTHORITIES,
-    "ca_file": Content.AUTHORITIES,
-    "client_ca": Content.AUTHORITIES,
+CONTENT_BY_OPTION: Final[Mapping[str, FileContent | None]] = {
+    "cert": FileContent.CHAIN,
+    "issuer_file": FileContent.AUTHORITIES,
+    "ca": FileContent.AUTHORITIES,
+    "ca_file": FileContent.AUTHORITIES,
+    "client_ca": FileContent.AUTHORITIES,
     "client_crl": None,  # It is read together with `client_ca`.
-    "token_file": Content.TOKEN,
-    "parent_credentials_file": Content.TOKEN,
-    "credentials_file": Content.TOKEN,
+    "token_file": FileContent.TOKEN,
+    "parent_credentials_file": FileContent.TOKEN,
+    "credentials_file": FileContent.TOKEN,
     # In the following groups, `fromkeys` without a second argument maps each option to None.
     **dict.fromkeys(("account_key_file", "key", "password_file", "secrets_file", "users_file")),
     **dict.fromkeys(("dns_command", "key_file")),
-    **dict.fromkeys(("authorization_file", "url_file"), Content.TOKEN),
+    **dict.fromkeys(("authorization_file", "url_file"), FileContent.TOKEN),
     **dict.fromkeys(("access_log", "data_dir", "directory", "files", "own_file")),
 }
 """What each file option's file holds; None if it has no dates, or another option covers them."""
 
-_EXPIRING: Final = {option: content for option, content in CONTENTS.items() if content}
-_OF_TRACING: Final = {"CERTIFICATE": Content.AUTHORITIES, "CLIENT_CERTIFICATE": Content.CHAIN}
+_EXPIRING_CONTENT_BY_OPTION: Final = {
+    option: content for option, content in CONTENT_BY_OPTION.items() if content
+}
+_CONTENT_BY_OTLP_SUFFIX: Final = {
+    "CERTIFICATE": FileContent.AUTHORITIES,
+    "CLIENT_CERTIFICATE": FileContent.CHAIN,
+}
 """What the files in the variables `OTEL_EXPORTER_OTLP_*` hold, by the end of the name."""
 
 
 class ExpiringFile(NamedTuple):
     """A file with something that may expire. For a file of CAs, `crl` is their CRL file, if any."""
 
-    content: Content
+    content: FileContent
     path: Path
     crl: Path | None = None
 
-    def read(self) -> list[Fact]:
+    def read(self) -> list[ExpiryFact]:
         """Return the dates and defects in the file; an empty list if it cannot be read."""
-        if self.content is Content.TOKEN:
+        if self.content is FileContent.TOKEN:
             # Kubernetes renews the token of a service account regularly.
-            return [*tokens_in_file(self.path, is_renewed=self.path.parent == SERVICE_ACCOUNT)]
+            return [*tokens_in_file(self.path, is_renewed=self.path.parent == SERVICE_ACCOUNT_DIR)]
 
         from meshlb.config.certificates import trust_reading  # Many nodes never need it.
 
-        if self.content is Content.CHAIN:
-            return [*lifetimes([self.path]), *trust_reading.read_issuers(self.path)]
-        return [*trust_reading.read_trust(self.path, self.crl)]
+        if self.content is FileContent.CHAIN:
+            return [*lifetimes([self.path]), *trust_reading.read_chain_facts(self.path)]
+        return [*trust_reading.read_ca_facts(self.path, self.crl)]
 
 
-def files_in(table: Table) -> Iterator[ExpiringFile]:
+def expiring_files_in(table: Table) -> Iterator[ExpiringFile]:
     """Yield the expiring files that `table` and all tables within it name, except in `[admin]`."""
     options = vars(table)
     for option, value in options.items():
         if not value:
             continue
-        if (content := _EXPIRING.get(option)) and isinstance(value, Path):
-            if content is not Content.AUTHORITIES:
+        if (content := _EXPIRING_CONTENT_BY_OPTION.get(option)) and isinstance(value, Path):
+            if content is not FileContent.AUTHORITIES:
                 yield ExpiringFile(content, value)
             elif options.get("verify", True):  # With `verify = false`, a pool's CAs do not matter.
                 yield ExpiringFile(content, value, options.get("client_crl"))
@@ -90,46 +95,46 @@ def files_in(table: Table) -> Iterator[ExpiringFile]:
             items = value.values() if isinstance(value, Mapping) else (value,)
             for item in value if isinstance(value, tuple) else items:
                 if isinstance(item, Table):
-                    yield from files_in(item)
+                    yield from expiring_files_in(item)
 
 
-def files_of(settings: Settings) -> list[ExpiringFile]:
+def all_expiring_files(settings: Settings) -> list[ExpiringFile]:
     """Return all expiring files that a node loads, including those that its environment names."""
-    files = list(files_in(settings))
+    files = list(expiring_files_in(settings))
     if settings.admin.tls is not None:  # The search above has skipped `[admin]`.
-        files += files_in(settings.admin.tls)
+        files += expiring_files_in(settings.admin.tls)
     if (cluster := settings.cluster) is not None and cluster.tls is not None:
         # Other members need every CA in this node's chain, so watch the chain as a CA file too.
-        files.append(ExpiringFile(Content.AUTHORITIES, cluster.tls.cert))
+        files.append(ExpiringFile(FileContent.AUTHORITIES, cluster.tls.cert))
 
     # By default, a node in a pod uses the files of its service account.
     if (kubernetes := settings.kubernetes) is not None:
         if kubernetes.token_file is None:
-            files.append(ExpiringFile(Content.TOKEN, SERVICE_ACCOUNT / "token"))
+            files.append(ExpiringFile(FileContent.TOKEN, SERVICE_ACCOUNT_DIR / "token"))
         if kubernetes.ca_file is None and not kubernetes.api:
-            files.append(ExpiringFile(Content.AUTHORITIES, SERVICE_ACCOUNT / "ca.crt"))
+            files.append(ExpiringFile(FileContent.AUTHORITIES, SERVICE_ACCOUNT_DIR / "ca.crt"))
 
-    for suffix, content in _OF_TRACING.items():
-        files += [ExpiringFile(content, Path(path)) for _, path in _of_tracing(settings, suffix)]
+    for suffix, content in _CONTENT_BY_OTLP_SUFFIX.items():
+        files += [ExpiringFile(content, Path(path)) for _, path in _otlp_variable(settings, suffix)]
     return list(dict.fromkeys(files))
 
 
-def read_facts(settings: Settings, files: Iterable[ExpiringFile]) -> list[Fact]:
+def read_expiry_facts(settings: Settings, files: Iterable[ExpiringFile]) -> list[ExpiryFact]:
     """Return the dates and defects in `files`, and those of the tokens in the OTLP headers."""
     facts = [fact for file in files for fact in file.read()]
-    for variable, text in _of_tracing(settings, "HEADERS"):
+    for variable, text in _otlp_variable(settings, "HEADERS"):
         facts += tokens_in(text, Path(variable))
     return facts
 
 
-def _of_tracing(settings: Settings, name: str) -> Iterator[tuple[str, str]]:
+def _otlp_variable(settings: Settings, suffix: str) -> Iterator[tuple[str, str]]:
     """Yield the name and value of the OTLP environment variable with the given suffix.
 
     The variable for traces takes precedence over the general one. Nothing is yielded if neither is
     set, or if no listener exports traces.
     """
     if any(listener.tracing is not None for listener in settings.listeners):
-        for variable in (f"OTEL_EXPORTER_OTLP_TRACES_{name}", f"OTEL_EXPORTER_OTLP_{name}"):
+        for variable in (f"OTEL_EXPORTER_OTLP_TRACES_{suffix}", f"OTEL_EXPORTER_OTLP_{suffix}"):
             if value := os.environ.get(variable):
                 yield variable, value
                 return

@@ -27,7 +27,7 @@ from meshlb.config.certificates.issuer import Issuer
 from meshlb.config.certificates.loading import Authorities, Certificates, issuer_of, subject_of
 from meshlb.config.certificates.tls_policy import trial_context
 from meshlb.config.certificates.trust import TrustPeriods
-from meshlb.config.certificates.trust_reading import read_trust
+from meshlb.config.certificates.trust_reading import read_ca_facts
 from meshlb.config.kept_files import kept_path, tables_of
 from meshlb.config.schema import PoolTlsSettings, Settings
 from meshlb.files.memory_files import file_with
@@ -35,7 +35,7 @@ from meshlb.files.memory_files import file_with
 _IF_INTENDED = "if that is intended, run `meshlb reload`"
 
 # Matches a BEGIN line of PEM that breaks off, such as `-----BEGIN CERT`.
-_is_cut_marker = re.compile(rb"-{1,5}|-----B[A-Z0-9 #]*-{0,4}").fullmatch
+_is_truncated_begin_line = re.compile(rb"-{1,5}|-----B[A-Z0-9 #]*-{0,4}").fullmatch
 
 _Check = tuple[tuple[Path, ...], Callable[[], object]]
 """The files that a check covers, and its function, which raises `ValueError` to refuse them."""
@@ -45,7 +45,8 @@ class Replacements:
     """The new contents of replaced files, which `judge` divides into accepted and refused ones.
 
     In these methods, reading a path from the settings gives the content that is in use, which the
-    node keeps in memory (see `kept_files`). `_new` returns a path that reads the replacement.
+    node keeps in memory (see `kept_files`). `_with_new_content` returns a path that reads the
+    replacement.
 
     Attributes:
         accepted: the new contents that have not been refused, by path. For a refused CRL file, it
@@ -69,7 +70,7 @@ class Replacements:
         self.accepted = dict(contents)
         self.refused: dict[Path, str] = {}
         self.former_roots = set(former_roots)
-        self._contents = contents
+        self._new_contents = contents
         self._renamed = renamed
         self._now = now
 
@@ -94,20 +95,22 @@ class Replacements:
         if len(self.refused) > 1:
             groups = (frozenset(self.refused.keys() & covered) for covered, _ in checks)
             for group in dict.fromkeys(groups):
-                self._try_alone(self.refused.keys() & group, checks)
+                self._retry_group(self.refused.keys() & group, checks)
 
         for table in tables_of(settings):
             if (crl := getattr(table, "client_crl", None)) and crl in self.refused:
                 # Errors are ignored here; the file has already been refused with a reason.
-                _fault_of(partial(self._take_revocations, crl, checks))
+                _fault_of(partial(self._salvage_revocations, crl, checks))
 
-    def _take_revocations(self, crl: Path, checks: list[_Check]) -> None:
+    def _salvage_revocations(self, crl: Path, checks: list[_Check]) -> None:
         """From a refused CRL file, accept each CA's CRLs if they are valid and add revocations."""
-        offered = loading.intact_lists_in(self._contents[crl])
+        offered = loading.intact_crls_in(self._new_contents[crl])
         for issuer in dict.fromkeys(entry.issuer for entry in offered):
-            in_use = loading.revocation_lists_in(self._new(crl))
+            in_use = loading.read_crls(self._with_new_content(crl))
             new = [entry for entry in offered if entry.issuer == issuer]
-            if _serials(new) <= _serials([entry for entry in in_use if entry.issuer == issuer]):
+            if _revoked_serials(new) <= _revoked_serials(
+                [entry for entry in in_use if entry.issuer == issuer]
+            ):
                 continue  # This CA has revoked nothing new.
 
             # Swap in this CA's CRLs, and undo that if a check fails.
@@ -118,9 +121,9 @@ class Replacements:
             if any(_fault_of(check) for files, check in checks if crl in files):
                 self.accepted = before
 
-    def _try_alone(self, group: set[Path], checks: list[_Check]) -> None:
+    def _retry_group(self, group: set[Path], checks: list[_Check]) -> None:
         """Accept the refused files in `group` if they pass the checks on their own."""
-        self.accepted |= {path: self._contents[path] for path in group}
+        self.accepted |= {path: self._new_contents[path] for path in group}
         is_bad = any(_fault_of(check) for files, check in checks if group.intersection(files))
         for path in group:
             if is_bad:
@@ -131,7 +134,7 @@ class Replacements:
     def _checks(self, settings: Settings) -> Iterator[_Check]:
         """Yield all checks for the replaced files and for the TLS files in `settings`."""
         for path in sorted(self.accepted):
-            yield (path,), partial(self._check_end, path)
+            yield (path,), partial(self._check_not_truncated, path)
 
         for table in tables_of(settings):
             files = {name: path for name, path in vars(table).items() if isinstance(path, Path)}
@@ -142,21 +145,21 @@ class Replacements:
             if ca := files.get("ca") or files.get("client_ca"):
                 yield (ca,), partial(self._check_authorities, ca)
                 if crl := files.get("client_crl"):
-                    yield (ca, crl), partial(self._check_lists, ca, crl)
+                    yield (ca, crl), partial(self._check_crls, ca, crl)
             if issuer := files.get("issuer_file"):
                 yield (issuer,), partial(self._check_issuer, issuer)
 
         if settings.cluster is not None and (tls := settings.cluster.tls) is not None:
-            yield (tls.cert, tls.key, tls.ca), partial(self._check_member, vars(tls), settings)
+            yield (tls.cert, tls.key, tls.ca), partial(self._check_cluster_tls, vars(tls), settings)
 
-    def _new(self, path: Path) -> Path:
+    def _with_new_content(self, path: Path) -> Path:
         """Return a path that reads the new content of `path` if it is accepted, or else the old."""
         return kept_path(path, self.accepted[path]) if path in self.accepted else path
 
-    def _check_end(self, path: Path) -> None:
+    def _check_not_truncated(self, path: Path) -> None:
         """Refuse a file that ends within a BEGIN line, which parsers take for a comment."""
         content = self.accepted[path]
-        if b"-----END " in content and _is_cut_marker(content.rpartition(b"\n")[2]):
+        if b"-----END " in content and _is_truncated_begin_line(content.rpartition(b"\n")[2]):
             raise ValueError("the file is cut short; copy it again")
 
     def _check_pair(self, cert: Path, key: Path, *, serves: bool) -> None:
@@ -165,8 +168,12 @@ class Replacements:
         `serves` says whether it is a server's certificate, whose key usage and names matter too.
         """
         trial = trial_context()
-        loading.read_key(self._new(key))  # This validates the key, which the next line does not.
-        new_chain = loading.load_certificate(trial, self._new(cert), self._new(key))
+        loading.read_key(
+            self._with_new_content(key)
+        )  # This validates the key, which the next line does not.
+        new_chain = loading.load_certificate(
+            trial, self._with_new_content(cert), self._with_new_content(key)
+        )
         old_chain = loading.read_certificates(cert)
         # If neither chain is valid now, nothing is lost, and this machine's clock may be wrong.
         if (fault := self._date_fault(cert, new_chain)) and not self._date_fault(cert, old_chain):
@@ -197,15 +204,15 @@ class Replacements:
         not_after = loading.usable_until(chain)
         return Lifetime(path, not_before, not_after).fault(self._now)
 
-    def _valid(self, ca: Path) -> Certificates:
+    def _valid_cas(self, ca: Path) -> Certificates:
         """Return the certificates in the CA file `ca` that are valid at the current time."""
         return [cert for cert in Authorities(ca).certificates if not self._date_fault(ca, [cert])]
 
     def _check_authorities(self, ca: Path) -> None:
         """Refuse a bundle that may have lost a CA by accident: a truncated one can look valid."""
-        Authorities(self._new(ca)).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-        old_cas = self._valid(ca)
-        new_cas = self._valid(self._new(ca))
+        Authorities(self._with_new_content(ca)).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+        old_cas = self._valid_cas(ca)
+        new_cas = self._valid_cas(self._with_new_content(ca))
         removed_roots = (cert for cert in old_cas if loading.is_root(cert) and cert not in new_cas)
         self.former_roots.update(subject_of(cert).rfc4514_string() for cert in removed_roots)
         if any(map(_may_issue, old_cas)) and not any(map(_may_issue, new_cas)):
@@ -223,18 +230,18 @@ class Replacements:
                     " `meshlb reload`"
                 )
 
-    def _check_lists(self, ca: Path, crl: Path) -> None:
+    def _check_crls(self, ca: Path, crl: Path) -> None:
         """Refuse files that leave a CA without a valid CRL, or replace a CRL with an older one."""
-        new_ca = self._new(ca)
-        new_crl = self._new(crl)
+        new_ca = self._with_new_content(ca)
+        new_crl = self._with_new_content(crl)
         Authorities(new_ca, revoked=new_crl).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
 
         # A CA's name appears in these lists once for each of its keys and CRL scopes.
-        covered_before = self._covered(ca, crl)
-        covered_after = self._covered(new_ca, new_crl)
-        new_cas = self._valid(new_ca)
+        covered_before = self._cas_with_valid_crl(ca, crl)
+        covered_after = self._cas_with_valid_crl(new_ca, new_crl)
+        new_cas = self._valid_cas(new_ca)
         ca_names = {subject_of(cert).rfc4514_string() for cert in new_cas}
-        keeps_all_cas = set(self._valid(ca)) <= set(new_cas)
+        keeps_all_cas = set(self._valid_cas(ca)) <= set(new_cas)
         if keeps_all_cas:
             lacking = {
                 name
@@ -257,33 +264,33 @@ class Replacements:
                 f" would be refused; put its current list into the file, or {_IF_INTENDED}"
             )
 
-        issued_in_use = _latest_lists(crl)
-        for name, issued in _latest_lists(new_crl).items():
+        issued_in_use = _latest_crl_dates(crl)
+        for name, issued in _latest_crl_dates(new_crl).items():
             # An older CRL is acceptable if the one in use is dated in the future.
             if issued < issued_in_use.get(name, issued) <= self._now:
                 raise ValueError(
                     f"{crl}: the list of the CA {name} is older than the one in use; {_IF_INTENDED}"
                 )
 
-    def _covered(self, ca: Path, crl: Path) -> list[str]:
+    def _cas_with_valid_crl(self, ca: Path, crl: Path) -> list[str]:
         """Return the name of each CA with a valid CRL, once for each of its keys and CRL scopes."""
         return [
             fact.authority
-            for fact in read_trust(ca, crl)
-            if isinstance(fact, TrustPeriods) and fact.of_lists
+            for fact in read_ca_facts(ca, crl)
+            if isinstance(fact, TrustPeriods) and fact.is_for_crls
             if any(begins <= self._now < ends for begins, ends in fact.periods)
         ]
 
     def _check_issuer(self, issuer: Path) -> None:
         """Refuse a new `issuer_file` that cannot sign, or is worse than the one in use."""
-        Issuer(self._new(issuer))
+        Issuer(self._with_new_content(issuer))
         self._check_pair(issuer, issuer, serves=False)
 
-    def _check_member(self, options: Mapping[str, object], settings: Settings) -> None:
+    def _check_cluster_tls(self, options: Mapping[str, object], settings: Settings) -> None:
         """Check `cluster.tls` as a reload does, which needs files that can be opened by name."""
         with ExitStack() as stack:
             temporary_paths = {
-                name: str(stack.enter_context(file_with(self._new(path).read_bytes())))
+                name: str(stack.enter_context(file_with(self._with_new_content(path).read_bytes())))
                 for name, path in options.items()
                 if isinstance(path, Path)
             }
@@ -330,11 +337,11 @@ def _loses_all_names(old: x509.Certificate, new: x509.Certificate) -> bool:
     )
 
 
-def _serials(crls: list[x509.CertificateRevocationList]) -> set[int]:
+def _revoked_serials(crls: list[x509.CertificateRevocationList]) -> set[int]:
     return {revoked.serial_number for crl in crls for revoked in crl}
 
 
-def _latest_lists(crl: Path) -> dict[str, datetime]:
+def _latest_crl_dates(crl: Path) -> dict[str, datetime]:
     """Return when the latest CRL of each CA in the file was issued, by the CA's name."""
-    oldest_first = sorted(loading.revocation_lists_in(crl), key=lambda entry: entry.last_update_utc)
+    oldest_first = sorted(loading.read_crls(crl), key=lambda entry: entry.last_update_utc)
     return {entry.issuer.rfc4514_string(): entry.last_update_utc for entry in oldest_first}

@@ -46,7 +46,7 @@ if TYPE_CHECKING:  # Nodes up to 0.3.1 import this module late, and their `paths
 ACME_NAMES_MAX: Final = 100
 """The most names in one certificate; Let's Encrypt accepts no more."""
 
-_ROLES: Final = {
+_MEMBER_KEY_USAGES: Final = {
     ExtendedKeyUsageOID.SERVER_AUTH: "serverAuth",
     ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth",
 }
@@ -61,24 +61,24 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
     """Yield a line for each TLS error in the parsed file, except for the dates of certificates."""
     for _, table in paths.find(document, "cluster.tls"):
         if isinstance(table, Mapping):
-            yield from _cluster(table, directory, node_name)
+            yield from _cluster_faults(table, directory, node_name)
     for option_path, listener in paths.find(document, "listener.*"):
         if isinstance(listener, Mapping):
-            yield from _listener(option_path, listener, directory)
+            yield from _listener_faults(option_path, listener, directory)
     for name in ("admin", "redis", "pubsub"):
         for option_path, table in paths.find(document, f"{name}.tls"):
             if isinstance(table, Mapping):
-                yield from _own_port(option_path, table, directory)
+                yield from _admin_or_redis_faults(option_path, table, directory)
 
-    yield from _acme(document, directory)
-    yield from _forbidden_by_machine(document)
-    yield from _names_are_unique(document)
-    yield from _pools_are_known(document)
+    yield from _acme_faults(document, directory)
+    yield from _machine_policy_faults(document)
+    yield from _duplicate_name_faults(document)
+    yield from _unknown_sni_pool_faults(document)
 
     for option_path, table in paths.find(document, "pool.*.tls"):
         if isinstance(table, Mapping):
-            yield from _optional_pair(option_path, table, directory)
-            yield from _read(_authorities, (*option_path, "ca"), table, directory)
+            yield from _optional_pair_faults(option_path, table, directory)
+            yield from _read_file_option(_load_cas, (*option_path, "ca"), table, directory)
             if table.get("alt_names") and table.get("verify") is False:
                 shown = paths.show(option_path, "alt_names")
                 yield f"{shown}: needs a verified certificate; remove `verify = false`"
@@ -92,13 +92,13 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
 
     for option_path, table in paths.find(document, "kubernetes"):
         if isinstance(table, Mapping):
-            yield from _read(_authorities, (*option_path, "ca_file"), table, directory)
+            yield from _read_file_option(_load_cas, (*option_path, "ca_file"), table, directory)
 
 
 # Tables ------------------------------------------------------------------------------------
 
 
-def _forbidden_by_machine(document: Document) -> Iterator[str]:
+def _machine_policy_faults(document: Document) -> Iterator[str]:
     """Yield an error for each `tls` table for which the machine's policy allows no cipher."""
     for section in ("cluster", "admin", "redis", "pubsub", "listener.*", "pool.*"):
         for option_path, table in paths.find(document, f"{section}.tls"):
@@ -111,11 +111,11 @@ def _forbidden_by_machine(document: Document) -> Iterator[str]:
                     yield f"{paths.show(option_path)}: {error}"
 
 
-def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Iterator[str]:
+def _cluster_faults(table: Mapping[str, Any], directory: Path, node_name: str) -> Iterator[str]:
     """Yield the errors in `[cluster.tls]`, including those for which members refuse the node."""
     option_path: OptionPath = ("cluster", "tls")
-    chain = yield from _pair(option_path, table, directory)
-    authorities = yield from _read(_authorities, (*option_path, "ca"), table, directory)
+    chain = yield from _pair_faults(option_path, table, directory)
+    authorities = yield from _read_file_option(_load_cas, (*option_path, "ca"), table, directory)
     for certificate in authorities or ():
         if not is_authority(certificate):
             subject = subject_of(certificate).rfc4514_string()
@@ -137,7 +137,9 @@ def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Itera
     # A certificate without this extension may be used for any purpose.
     usage = extension(chain[0], x509.ExtendedKeyUsage)
     missing_usages = (
-        [] if usage is None else [name for oid, name in _ROLES.items() if oid not in usage]
+        []
+        if usage is None
+        else [name for oid, name in _MEMBER_KEY_USAGES.items() if oid not in usage]
     )
     if missing_usages:
         yield (
@@ -154,7 +156,7 @@ def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Itera
         )
 
 
-def _listener(
+def _listener_faults(
     option_path: OptionPath, listener: Mapping[str, Any], directory: Path
 ) -> Iterator[str]:
     """Yield the errors in one listener's `tls`, and in its use of `sni`."""
@@ -178,14 +180,14 @@ def _listener(
         or listener.get("ingress") is True
     ):
         yield f"{paths.show(option_path)}: required: `cert` and `key`, or `certificates`, or `acme`"
-    yield from _optional_pair(option_path, tls, directory)
+    yield from _optional_pair_faults(option_path, tls, directory)
     for index, pair in enumerate(
         extra_certificates if isinstance(extra_certificates, list) else []
     ):
         if isinstance(pair, Mapping):
-            yield from _optional_pair((*option_path, "certificates", index), pair, directory)
+            yield from _optional_pair_faults((*option_path, "certificates", index), pair, directory)
 
-    yield from _client_check(option_path, tls, directory)
+    yield from _client_certificate_faults(option_path, tls, directory)
     if tls.get("hosts") and protocol != "http":
         yield (
             f'{paths.show(option_path, "hosts")}: only for `protocol = "http"`; '
@@ -193,10 +195,12 @@ def _listener(
         )
     for host_path, host in paths.find(tls, "hosts.*"):
         if isinstance(host, Mapping):
-            yield from _client_check((*option_path, *host_path), host, directory)
+            yield from _client_certificate_faults((*option_path, *host_path), host, directory)
 
 
-def _own_port(option_path: OptionPath, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
+def _admin_or_redis_faults(
+    option_path: OptionPath, table: Mapping[str, Any], directory: Path
+) -> Iterator[str]:
     """Yield the errors in the `tls` table of the admin API or the Redis port."""
     has_issuer = "issuer_file" in table
     has_pair = bool(table.keys() & {"cert", "key"})
@@ -209,17 +213,19 @@ def _own_port(option_path: OptionPath, table: Mapping[str, Any], directory: Path
         yield (
             f"{paths.show(option_path, 'names')}: requires `issuer_file`; set that, or remove this"
         )
-    yield from _read(Issuer, (*option_path, "issuer_file"), table, directory)
-    yield from _optional_pair(option_path, table, directory)
-    yield from _client_check(option_path, table, directory)
+    yield from _read_file_option(Issuer, (*option_path, "issuer_file"), table, directory)
+    yield from _optional_pair_faults(option_path, table, directory)
+    yield from _client_certificate_faults(option_path, table, directory)
 
 
-def _client_check(
+def _client_certificate_faults(
     option_path: OptionPath, table: Mapping[str, Any], directory: Path
 ) -> Iterator[str]:
     """Yield the errors in a table's options for client certificates."""
-    yield from _read(_authorities, (*option_path, "client_ca"), table, directory)
-    yield from _read(read_revocation_lists, (*option_path, "client_crl"), table, directory)
+    yield from _read_file_option(_load_cas, (*option_path, "client_ca"), table, directory)
+    yield from _read_file_option(
+        read_revocation_lists, (*option_path, "client_crl"), table, directory
+    )
     for option in ("client_crl", "client_verify", "client_verify_depth"):
         if option in table and "client_ca" not in table:
             yield (
@@ -227,7 +233,7 @@ def _client_check(
             )
 
 
-def _acme(document: Document, directory: Path) -> Iterator[str]:
+def _acme_faults(document: Document, directory: Path) -> Iterator[str]:
     """Yield the errors in the `acme` tables of all listeners."""
     node = document.get("node")
     has_data_dir = isinstance(node, Mapping) and "data_dir" in node
@@ -244,7 +250,9 @@ def _acme(document: Document, directory: Path) -> Iterator[str]:
         if isinstance(names, list) and not 1 <= len(names) <= ACME_NAMES_MAX:
             yield f"{acme_path}.names: expected 1 to {ACME_NAMES_MAX} names, but found {len(names)}"
 
-        default_challenge = "http-01" if _serves_plain_http(document, at=":80") else "tls-alpn-01"
+        default_challenge = (
+            "http-01" if _serves_plain_http(document, bind_suffix=":80") else "tls-alpn-01"
+        )
         challenge = "dns-01" if "dns" in acme else acme.get("challenge", default_challenge)
         yield from dns_challenge.faults(document, acme, acme_path, directory)
         tls = document["listener"][option_path[1]]["tls"]
@@ -260,21 +268,21 @@ def _acme(document: Document, directory: Path) -> Iterator[str]:
 
         if ("account_id" in acme) != ("account_key_file" in acme):
             yield f"{acme_path}: expected `account_id` and `account_key_file` together, or neither"
-        yield from _read(_authorities, (*option_path, "ca_file"), acme, directory)
+        yield from _read_file_option(_load_cas, (*option_path, "ca_file"), acme, directory)
 
 
-def _serves_plain_http(document: Document, *, at: str = "") -> bool:
+def _serves_plain_http(document: Document, *, bind_suffix: str = "") -> bool:
     """Return whether there is an HTTP listener without TLS whose `bind` has the given suffix."""
     return any(
         isinstance(listener, Mapping)
         and listener.get("protocol", "http") == "http"
         and "tls" not in listener
-        and str(listener.get("bind")).endswith(at)
+        and str(listener.get("bind")).endswith(bind_suffix)
         for _, listener in paths.find(document, "listener.*")
     )
 
 
-def _names_are_unique(document: Document) -> Iterator[str]:
+def _duplicate_name_faults(document: Document) -> Iterator[str]:
     """Yield an error for each server name that repeats within one `sni` or `tls.hosts` list."""
     searches = (paths.find(document, f"listener.*.{key}") for key in ("sni", "tls.hosts"))
     for option_path, rules in (found for search in searches for found in search):
@@ -291,7 +299,7 @@ def _names_are_unique(document: Document) -> Iterator[str]:
                 )
 
 
-def _pools_are_known(document: Document) -> Iterator[str]:
+def _unknown_sni_pool_faults(document: Document) -> Iterator[str]:
     """Yield an error for each `sni` rule that names a pool which does not exist."""
     pools = document.get("pool", {})
     for option_path, name in paths.find(document, "listener.*.sni.*.pool"):
@@ -302,17 +310,17 @@ def _pools_are_known(document: Document) -> Iterator[str]:
 # Files -------------------------------------------------------------------------------------
 
 
-def _optional_pair(
+def _optional_pair_faults(
     option_path: OptionPath, table: Mapping[str, Any], directory: Path
 ) -> Iterator[str]:
     """Yield the errors in `cert` and `key` of a table that may have both or neither."""
     for option, other in (("cert", "key"), ("key", "cert")):
         if option not in table and other in table:
             yield f"{paths.show(option_path, option)}: required together with `{other}`"
-    yield from _pair(option_path, table, directory)
+    yield from _pair_faults(option_path, table, directory)
 
 
-def _pair(
+def _pair_faults(
     option_path: OptionPath, table: Mapping[str, Any], directory: Path
 ) -> Generator[str, None, Certificates]:
     """Yield the errors in `cert` and `key`, as a node would find them.
@@ -320,8 +328,10 @@ def _pair(
     The generator returns the chain, which is empty if it is missing, cannot be read, or OpenSSL
     refuses it.
     """
-    chain = yield from _read(read_certificates, (*option_path, "cert"), table, directory)
-    key = yield from _read(read_key, (*option_path, "key"), table, directory)
+    chain = yield from _read_file_option(
+        read_certificates, (*option_path, "cert"), table, directory
+    )
+    key = yield from _read_file_option(read_key, (*option_path, "key"), table, directory)
     if not (chain and key):
         return chain or ()
     if not any(are_a_pair(certificate, key) for certificate in chain):
@@ -338,14 +348,14 @@ def _pair(
     return ()
 
 
-def _authorities(path: Path) -> Certificates:
+def _load_cas(path: Path) -> Certificates:
     """Return the CA certificates in a file, after loading them as a node does."""
     authorities = Authorities(path)
     authorities.load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     return authorities.certificates
 
 
-def _read(
+def _read_file_option(
     reader: Callable[[Path], _Content],
     option_path: OptionPath,
     table: Mapping[str, Any],

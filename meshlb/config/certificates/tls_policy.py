@@ -35,7 +35,7 @@ _GET_MIN_VERSION: Final = 130
 Context = TypeVar("Context", bound=ssl.SSLContext)
 
 
-class _Policy(NamedTuple):
+class _MachinePolicy(NamedTuple):
     ciphers: frozenset[str]
     """The parts of the machine's policy that Python replaces; `ciphers` has OpenSSL's names."""
     min_version: int
@@ -63,7 +63,7 @@ def restricted(context: Context, min_version: str = "1.2", *, to_node: bool = Fa
     """
     is_server = to_node or context.protocol == ssl.PROTOCOL_TLS_SERVER
     params = allowed_params(min_version, is_server=is_server)
-    context.set_ciphers(_with_level(params.ciphers, to_node=to_node))
+    context.set_ciphers(_with_security_level(params.ciphers, to_node=to_node))
     context.minimum_version = params.versions[0]
     context.maximum_version = params.versions[-1]
     return context
@@ -72,7 +72,7 @@ def restricted(context: Context, min_version: str = "1.2", *, to_node: bool = Fa
 def trial_context(*, to_node: bool = False) -> ssl.SSLContext:
     """Return a throwaway context for testing whether a certificate is strong enough."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.set_ciphers(_with_level(CLIENT_CIPHERS, to_node=to_node))
+    context.set_ciphers(_with_security_level(CLIENT_CIPHERS, to_node=to_node))
     return context
 
 
@@ -115,7 +115,7 @@ def allowed_params(min_version: str = "1.2", *, is_server: bool) -> TlsParams:
         )
 
     # OpenSSL refuses an empty list, even if TLS 1.2 is off.
-    return TlsParams(_with_level(ciphers or meshlb_ciphers), versions)
+    return TlsParams(_with_security_level(ciphers or meshlb_ciphers), versions)
 
 
 @functools.cache
@@ -129,13 +129,13 @@ def security_level() -> int:
     return max(python_level, _machine_policy().security_level)
 
 
-def _with_level(ciphers: str, *, to_node: bool = False) -> str:
+def _with_security_level(ciphers: str, *, to_node: bool = False) -> str:
     """Append the security level to a cipher string; it overrides any earlier level there."""
     return f"{ciphers}:@SECLEVEL={max(security_level(), SAFE_SECURITY_LEVEL if to_node else 0)}"
 
 
 @functools.cache
-def _machine_policy() -> _Policy:
+def _machine_policy() -> _MachinePolicy:
     """Return the machine's policy from `openssl.cnf`.
 
     If OpenSSL cannot be called directly, return the settings of a Python context instead.
@@ -143,13 +143,15 @@ def _machine_policy() -> _Policy:
     with suppress(OSError, AttributeError):
         # OpenSSL's functions are found through Python's `_ssl` module, which has no file if it is
         # built into the interpreter.
-        return _ask_openssl(ctypes.PyDLL(getattr(sys.modules["_ssl"], "__file__", None)))
+        return _read_policy_from_openssl(
+            ctypes.PyDLL(getattr(sys.modules["_ssl"], "__file__", None))
+        )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     names = frozenset(cipher["name"] for cipher in context.get_ciphers())
-    return _Policy(names, context.minimum_version, context.security_level)
+    return _MachinePolicy(names, context.minimum_version, context.security_level)
 
 
-def _ask_openssl(library: ctypes.PyDLL) -> _Policy:
+def _read_policy_from_openssl(library: ctypes.PyDLL) -> _MachinePolicy:
     """Read the policy from a new `SSL_CTX`, which Python has not changed."""
 
     def call(result_type: Any, name: str, *arguments: object) -> Any:
@@ -167,7 +169,7 @@ def _ask_openssl(library: ctypes.PyDLL) -> _Policy:
         stack = call(c_void_p, "SSL_CTX_get_ciphers", context)
         count = call(c_int, "OPENSSL_sk_num", stack)
         ciphers = (call(c_void_p, "OPENSSL_sk_value", stack, index) for index in range(count))
-        return _Policy(
+        return _MachinePolicy(
             frozenset(call(c_char_p, "SSL_CIPHER_get_name", cipher).decode() for cipher in ciphers),
             call(c_long, "SSL_CTX_ctrl", context, _GET_MIN_VERSION, c_long(0), None),
             call(c_int, "SSL_CTX_get_security_level", context),

@@ -9,13 +9,13 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
-from meshlb.config.certificates.dates import notice
+from meshlb.config.certificates.dates import warning_period
 from meshlb.config.certificates.trust import Expiry
 
 READ_BYTES_MAX: Final = 16 << 10
 """How much of a file is searched for tokens; few servers accept a longer header field."""
 
-SOON_SHARE: Final = 0.1
+TOKEN_OVERDUE_FRACTION: Final = 0.1
 """A regularly renewed token causes a warning once only this fraction of its lifetime is left.
 
 Kubernetes renews its tokens when a fifth is left.
@@ -23,7 +23,7 @@ Kubernetes renews its tokens when a fifth is left.
 
 # Finds the claims, a token's middle part. They are a JSON object, whose base64 begins with `ey` or
 # `ew`.
-_claims_in = re.compile(r"\.(e[wy][\w-]+)=*\.", re.ASCII).findall
+_find_encoded_claims = re.compile(r"\.(e[wy][\w-]+)=*\.", re.ASCII).findall
 
 
 def tokens_in_file(path: Path, *, is_renewed: bool) -> Iterator[Expiry]:
@@ -40,14 +40,16 @@ def tokens_in(text: str, source: Path, *, is_renewed: bool = False) -> Iterator[
     `source` is the file or variable that warnings name. `is_renewed` says whether the tokens are
     renewed regularly, so that the warning can come later.
     """
-    for encoded in _claims_in(text):
+    for encoded in _find_encoded_claims(text):
         # The match may be any text that merely looks like a token, so skip what does not parse.
         with suppress(ValueError, TypeError, KeyError, OverflowError, OSError, RecursionError):
             # Tokens omit the padding of base64, and the decoder ignores excess padding.
             claims = json.loads(base64.urlsafe_b64decode(encoded + "=="))
             expires_at = datetime.fromtimestamp(claims["exp"], UTC)
             lifetime = timedelta(seconds=claims["exp"] - claims.get("iat", claims.get("nbf", 0)))
-            warn_before = notice(lifetime, is_renewed=is_renewed, share=SOON_SHARE)
+            warn_before = warning_period(
+                lifetime, is_renewed=is_renewed, share=TOKEN_OVERDUE_FRACTION
+            )
             yield Expiry(
                 source, f"token in {source.name}", expires_at, warn_before, "get a new token"
             )

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
 
-from meshlb.config.certificates.dates import SOON, notice
+from meshlb.config.certificates.dates import EXPIRY_WARNING_PERIOD, warning_period
 
 Period = tuple[datetime, datetime]
 """The start and the end of a validity period."""
@@ -35,7 +35,7 @@ class TrustWarning(NamedTuple):
     ends: datetime | None = None
     """The expiry date of `thing`; None if the warning is not about dates.
 
-    Unlike `what`, both `thing` and this date stay the same when the item expires.
+    Unlike `item_name`, both `thing` and this date stay the same when the item expires.
     """
 
     def __str__(self) -> str:
@@ -49,7 +49,7 @@ class TrustPeriods(NamedTuple):
     authority: str
     """The name of the CA."""
     periods: Sequence[Period]
-    of_lists: bool
+    is_for_crls: bool
     """Whether the periods are those of CRLs, rather than of certificates."""
     is_needed: bool
     """Whether having no valid period is an error; an expired CA may just be a leftover."""
@@ -58,21 +58,25 @@ class TrustPeriods(NamedTuple):
         """Return a warning if no period covers `now`, or if the last one ends soon."""
         last_start, last_end = max(self.periods, key=lambda period: period[1])
         # CRLs are reissued regularly, so they cause a warning only once that is overdue.
-        warn_before = notice(last_end - last_start, is_renewed=True) if self.of_lists else SOON
+        warn_before = (
+            warning_period(last_end - last_start, is_renewed=True)
+            if self.is_for_crls
+            else EXPIRY_WARNING_PERIOD
+        )
         is_valid = any(start <= now < end for start, end in self.periods)
         if is_valid and now + warn_before <= last_end:
             return None
 
         state = "expires soon, at" if is_valid else "expired at"
         moment = last_end
-        remedy = "get the current list" if self.of_lists else "renew or remove it"
+        remedy = "get the current list" if self.is_for_crls else "renew or remove it"
         remedy = f"{remedy}, and reload"
         if not is_valid and now < last_start:
             state = "is not valid before"
             moment = last_start
             remedy = "check this machine's clock"
 
-        kind = "revocation list" if self.of_lists else "certificate"
+        kind = "revocation list" if self.is_for_crls else "certificate"
         then = "then " if is_valid else ""
         return TrustWarning(
             self.path,
@@ -88,19 +92,21 @@ class Expiry(NamedTuple):
     """When a token or a certificate from `path` expires, and how long before that to warn."""
 
     path: Path
-    what: str
-    ends: datetime
-    soon: timedelta
+    item_name: str
+    expires_at: datetime
+    warn_before: timedelta
     remedy: str
 
     def warning(self, now: datetime) -> TrustWarning | None:
         """Return a warning if the item has expired at `now`, or soon will."""
-        has_expired = now >= self.ends
-        if not has_expired and self.ends - now >= self.soon:
+        has_expired = now >= self.expires_at
+        if not has_expired and self.expires_at - now >= self.warn_before:
             return None
         state = "expired at" if has_expired else "expires soon, at"
-        what = f"{self.what} {state} {self.ends:%Y-%m-%d %H:%M} UTC"
-        return TrustWarning(self.path, what, self.remedy, has_expired, self.what, self.ends)
+        what = f"{self.item_name} {state} {self.expires_at:%Y-%m-%d %H:%M} UTC"
+        return TrustWarning(
+            self.path, what, self.remedy, has_expired, self.item_name, self.expires_at
+        )
 
 
 TrustFact = TrustWarning | TrustPeriods | Expiry

@@ -23,36 +23,36 @@ from meshlb.config.certificates.loading import (
     is_root,
     issuer_of,
     read_certificates,
-    revocation_lists_in,
+    read_crls,
     subject_of,
 )
 from meshlb.config.certificates.trust import Period, TrustFact, TrustPeriods, TrustWarning
 
-_List = x509.CertificateRevocationList
+_Crl = x509.CertificateRevocationList
 
-AUTHORITIES_MAX: Final = 50
+WATCHED_CAS_MAX: Final = 50
 """The most CAs that a file may have for their dates to be watched.
 
 A larger file is a bundle of public CAs, some of which have always expired.
 """
 
 _NEVER: Final = datetime.max.replace(tzinfo=UTC)
-_MAY_BE_CRITICAL: Final = (
+_SUPPORTED_CRITICAL_EXTENSIONS: Final = (
     x509.AuthorityKeyIdentifier,
     x509.DeltaCRLIndicator,
     x509.IssuingDistributionPoint,
 )
-_GET_LIST: Final = "put the CA's complete and current list into the file, and reload"
+_CRL_REMEDY: Final = "put the CA's complete and current list into the file, and reload"
 
 
-def read_trust(ca: Path, crl: Path | None) -> list[TrustFact]:
+def read_ca_facts(ca: Path, crl: Path | None) -> list[TrustFact]:
     """Return the dates and defects in the CA file `ca` and in its CRL file `crl`, if it has one.
 
     The list is empty if either file cannot be read.
     """
     try:
         certificates = Authorities(ca).certificates
-        crls = [] if crl is None else revocation_lists_in(crl)
+        crls = [] if crl is None else read_crls(crl)
     except ValueError:
         return []
 
@@ -63,29 +63,29 @@ def read_trust(ca: Path, crl: Path | None) -> list[TrustFact]:
         periods_by_ca.setdefault(subject_of(cert).rfc4514_string(), []).append(period)
     # A file's only CA is certainly needed. Among several, an expired one may be a leftover.
     facts: list[TrustFact] = [
-        TrustPeriods(ca, name, periods, of_lists=False, is_needed=len(periods_by_ca) == 1)
+        TrustPeriods(ca, name, periods, is_for_crls=False, is_needed=len(periods_by_ca) == 1)
         for name, periods in periods_by_ca.items()
-        if len(periods_by_ca) <= AUTHORITIES_MAX
+        if len(periods_by_ca) <= WATCHED_CAS_MAX
     ]
 
     if crl is not None:
         try:
-            facts += _of_lists(crl, crls, authorities)
+            facts += _crl_facts(crl, crls, authorities)
         except MALFORMED:
             what = "revocation lists cannot be checked, because one is malformed"
-            facts.append(TrustWarning(crl, what, _GET_LIST, is_error=False))
+            facts.append(TrustWarning(crl, what, _CRL_REMEDY, is_error=False))
     return facts
 
 
-def read_issuers(cert: Path) -> list[TrustFact]:
-    """Return the dates of the CAs in a chain file (see `issuers_of`); none if it is unreadable."""
+def read_chain_facts(cert: Path) -> list[TrustFact]:
+    """Return the dates of the CAs in a chain file (see `chain_facts`); none if it is unreadable."""
     try:
-        return issuers_of(cert, read_certificates(cert))
+        return chain_facts(cert, read_certificates(cert))
     except ValueError:
         return []
 
 
-def issuers_of(path: Path, chain: Certificates) -> list[TrustFact]:
+def chain_facts(path: Path, chain: Certificates) -> list[TrustFact]:
     """Return the validity periods of the CAs in `chain` that expire before its leaf certificate.
 
     Only the intermediate that issued the leaf is certainly needed: peers skip a cross-signed
@@ -100,7 +100,9 @@ def issuers_of(path: Path, chain: Certificates) -> list[TrustFact]:
     # The name of the leaf's issuer, if that is an intermediate in the chain; otherwise empty.
     needed = {subject_of(ca) for ca in cas if not is_root(ca)} & {issuer_of(leaf)}
     return [
-        TrustPeriods(path, name.rfc4514_string(), periods, of_lists=False, is_needed=name in needed)
+        TrustPeriods(
+            path, name.rfc4514_string(), periods, is_for_crls=False, is_needed=name in needed
+        )
         for name, periods in periods_by_ca.items()
         if (ca_expiry := max(end for _, end in periods)) < leaf.not_valid_after_utc
         # Any other CA is ignored if it had already expired when the leaf became valid.
@@ -108,23 +110,27 @@ def issuers_of(path: Path, chain: Certificates) -> list[TrustFact]:
     ]
 
 
-def _of_lists(path: Path, crls: Sequence[_List], authorities: Certificates) -> Iterator[TrustFact]:
+def _crl_facts(path: Path, crls: Sequence[_Crl], authorities: Certificates) -> Iterator[TrustFact]:
     """Yield the validity periods of the usable CRLs, and warnings about bad or missing ones."""
     # The key is the issuer's name, the CA certificates that signed the CRL, and the CRL's scope.
     periods: dict[tuple[str, frozenset[x509.Certificate], object], list[Period]] = {}
     for crl in crls:
         name = crl.issuer.rfc4514_string()
-        named_cas = [ca for ca in authorities if _folded(subject_of(ca)) == _folded(crl.issuer)]
+        named_cas = [
+            ca
+            for ca in authorities
+            if _comparable_name(subject_of(ca)) == _comparable_name(crl.issuer)
+        ]
         signers = [ca for ca in named_cas if _has_signed(ca, crl)]
         if fault := _fault_of_signers(named_cas, signers) or _fault_of_extensions(crl):
             what = f"revocation list of the CA {name} {fault}"
-            yield TrustWarning(path, what, _GET_LIST, is_error=False)
+            yield TrustWarning(path, what, _CRL_REMEDY, is_error=False)
         elif extension(crl, x509.DeltaCRLIndicator) is None:  # A delta CRL alone covers no CA.
             scope = repr(extension(crl, x509.IssuingDistributionPoint))
             period = crl.last_update_utc, crl.next_update_utc or _NEVER
             periods.setdefault((name, frozenset(signers), scope), []).append(period)
     for (name, *_), crl_periods in periods.items():
-        yield TrustPeriods(path, name, crl_periods, of_lists=True, is_needed=True)
+        yield TrustPeriods(path, name, crl_periods, is_for_crls=True, is_needed=True)
 
     # Warn about each CA without a usable, complete CRL. It is an error if none of them has one.
     covered_cas = {ca for _, cas, _ in periods for ca in cas}
@@ -133,21 +139,21 @@ def _of_lists(path: Path, crls: Sequence[_List], authorities: Certificates) -> I
     issuers = {crl.issuer.rfc4514_string() for crl in crls}
     for name in sorted(issuers.difference(name for name, *_ in periods).union(uncovered)):
         what = f"CA {name} has no complete revocation list that can be used"
-        remedy = f"certificates from this CA are refused: {_GET_LIST}"
+        remedy = f"certificates from this CA are refused: {_CRL_REMEDY}"
         yield TrustWarning(path, what, remedy, is_error=not covered_cas)
 
     scopes = (extension(crl, x509.IssuingDistributionPoint) for crl in crls)
     if all(scope is not None and scope.only_contains_ca_certs for scope in scopes):
         what = "revocation lists are only for CAs, so all clients are refused"
-        yield TrustWarning(path, what, _GET_LIST, is_error=True)
+        yield TrustWarning(path, what, _CRL_REMEDY, is_error=True)
 
 
-def _folded(name: x509.Name) -> list[str]:
+def _comparable_name(name: x509.Name) -> list[str]:
     """Return a name without case and extra spaces, which OpenSSL ignores in comparisons."""
     return name.rfc4514_string().lower().split()
 
 
-def _has_signed(authority: x509.Certificate, crl: _List) -> bool:
+def _has_signed(authority: x509.Certificate, crl: _Crl) -> bool:
     """Return whether `authority` signed the CRL; True also if only OpenSSL could verify that."""
     try:
         is_legacy_hash = isinstance(crl.signature_hash_algorithm, hashes.SHA1 | hashes.MD5)
@@ -171,10 +177,12 @@ def _fault_of_signers(named_cas: Certificates, signers: Certificates) -> str:
     return ""
 
 
-def _fault_of_extensions(crl: _List) -> str:
+def _fault_of_extensions(crl: _Crl) -> str:
     """Return why a CRL's extensions make it unusable; empty if they do not."""
     for crl_extension in crl.extensions:
-        if crl_extension.critical and not isinstance(crl_extension.value, _MAY_BE_CRITICAL):
+        if crl_extension.critical and not isinstance(
+            crl_extension.value, _SUPPORTED_CRITICAL_EXTENSIONS
+        ):
             return f"has the unsupported critical extension {crl_extension.oid.dotted_string}"
     scope = extension(crl, x509.IssuingDistributionPoint)
     if scope is not None and scope.indirect_crl:

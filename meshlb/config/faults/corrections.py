@@ -17,7 +17,7 @@ from meshlb.config import paths
 from meshlb.config.schema import Table
 from meshlb.config.values.kinds import SECRET, ValueKind, show_size
 
-FLAGS: Final = {
+BOOLEAN_WORDS: Final = {
     "true": True,
     "yes": True,
     "on": True,
@@ -28,7 +28,7 @@ FLAGS: Final = {
     "0": False,
 }
 
-UNITS: Final = {
+FOREIGN_UNITS: Final = {
     "msec": "ms",
     "sec": "s",
     "secs": "s",
@@ -55,9 +55,11 @@ UNITS: Final = {
 
 _NUMBER_AND_UNIT: Final = re.compile(r"([0-9.]+)\s*([A-Za-z]*)", re.ASCII)
 
-_POSITION: Final = re.compile(r" \(at line (\d+), column (\d+)\)$")
+_TOMLLIB_POSITION: Final = re.compile(r" \(at line (\d+), column (\d+)\)$")
 
-_WORDS: Final = re.compile(r"\s*([\w.-]+)\s*=\s*([^\s\"'\[{#][^\"'#]*?)\s*(#.*)?", re.ASCII)
+_UNQUOTED_ASSIGNMENT: Final = re.compile(
+    r"\s*([\w.-]+)\s*=\s*([^\s\"'\[{#][^\"'#]*?)\s*(#.*)?", re.ASCII
+)
 """Matches a line whose value lacks its quotes; the groups are key, value and comment."""
 
 _OTHER_FORMATS: Final = {
@@ -138,17 +140,17 @@ def _spellings(raw: Any) -> Iterator[Any]:
     yield word if isinstance(raw, bool) else text
     yield word
     yield text.upper()
-    if word in FLAGS:
-        yield FLAGS[word]
+    if word in BOOLEAN_WORDS:
+        yield BOOLEAN_WORDS[word]
     if "/" in text:
-        yield from _network(text)
+        yield from _without_host_bits(text)
     if text.isascii() and text.isdecimal():
         yield int(text)
     if (match := _NUMBER_AND_UNIT.fullmatch(text)) is not None:
         number = match[1]
         unit = match[2].lower()
         if unit:
-            yield number + UNITS.get(unit, unit)
+            yield number + FOREIGN_UNITS.get(unit, unit)
             if unit == "m":  # Tried as minutes above; it may also mean megabytes.
                 yield number + "MiB"
         else:
@@ -156,7 +158,7 @@ def _spellings(raw: Any) -> Iterator[Any]:
             yield from _sizes(number)
 
 
-def _network(text: str) -> Iterator[str]:
+def _without_host_bits(text: str) -> Iterator[str]:
     with contextlib.suppress(ValueError):
         yield str(ipaddress.ip_network(text, strict=False))
 
@@ -180,7 +182,7 @@ def explain_syntax(error: tomllib.TOMLDecodeError, text: str) -> str:
             "configurations of HAProxy, nginx and Kubernetes Ingress"
         )
     reason = str(error)
-    match = _POSITION.search(reason)
+    match = _TOMLLIB_POSITION.search(reason)
     if match is None:
         return f"not valid TOML: {reason}"
     line_number = int(match[1])
@@ -190,7 +192,7 @@ def explain_syntax(error: tomllib.TOMLDecodeError, text: str) -> str:
     fault = (
         f"line {line_number}: not valid TOML: {reason.removesuffix(match[0])} at column {column}"
     )
-    hint = _hint(line, line[column - 1 : column], reason)
+    hint = _syntax_hint(line, line[column - 1 : column], reason)
     return f"{fault}; {hint}" if hint else fault
 
 
@@ -210,7 +212,7 @@ def _other_format(text: str) -> str:
     )
 
 
-def _hint(line: str, character: str, reason: str) -> str:
+def _syntax_hint(line: str, character: str, reason: str) -> str:
     """Return advice for a syntax error in `line`; empty if there is none.
 
     `character` is the one at the error, or empty at the end of the line. `reason` is the message of
@@ -223,7 +225,7 @@ def _hint(line: str, character: str, reason: str) -> str:
         return f"`{line.partition('=')[0].strip()}` is already set"
     if not character and line.count('"') % 2:
         return "the closing quote is missing"
-    unquoted = _WORDS.fullmatch(line)
+    unquoted = _UNQUOTED_ASSIGNMENT.fullmatch(line)
     if unquoted is None:
         return ""
     if unquoted[2].lower() in ("true", "false"):

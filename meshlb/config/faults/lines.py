@@ -29,7 +29,7 @@ _TOKEN: Final = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 
-_SHOWN_OPTION_PATH: Final = re.compile(r'(?:\.?[\w-]+|\.?"[^"]*"|\[\d+\])+')
+_OPTION_PATH_TEXT: Final = re.compile(r'(?:\.?[\w-]+|\.?"[^"]*"|\[\d+\])+')
 
 
 def with_lines(faults: list[str], text: str, own: OwnFile | None = None) -> list[str]:
@@ -48,7 +48,7 @@ def with_lines(faults: list[str], text: str, own: OwnFile | None = None) -> list
             *_in_own_file(own_file_faults, own),
         ]
     line_by_path = {
-        paths.show(option_path): line for option_path, line in _Walk(text).option_paths()
+        paths.show(option_path): line for option_path, line in _TomlScanner(text).option_paths()
     }
     numbered = [(_line_of(fault, line_by_path), fault) for fault in faults]
     numbered.sort(key=itemgetter(0))
@@ -67,7 +67,7 @@ def _in_own_file(faults: list[str], own: OwnFile) -> list[str]:
 
 def option_path_of(fault: str) -> str:
     """Return the option path, such as `pool.app.sticky[0]`, that a fault begins with, or ""."""
-    found = _SHOWN_OPTION_PATH.match(fault)
+    found = _OPTION_PATH_TEXT.match(fault)
     return "" if found is None else found[0]
 
 
@@ -80,7 +80,7 @@ def _line_of(fault: str, line_by_path: dict[str, int]) -> int:
     return line_by_path.get(path_text, 0)
 
 
-class _Walk:
+class _TomlScanner:
     """Scans the tokens of a valid TOML text, to find the line of each option path."""
 
     def __init__(self, text: str) -> None:
@@ -88,7 +88,7 @@ class _Walk:
         self._token = "\n"
         """The current token; empty at the end of the text."""
         self._line = 1
-        self._lists: dict[OptionPath, int] = {}
+        self._last_index_by_list: dict[OptionPath, int] = {}
         """For each list of tables, the index of the latest `[[…]]` header so far."""
 
     def _read(self, text: str) -> Iterator[tuple[str, int]]:
@@ -98,47 +98,51 @@ class _Walk:
                 yield match[0], line
             line += match[0].count("\n")
 
-    def _next(self) -> None:
+    def _advance(self) -> None:
         self._token, self._line = next(self._tokens, ("", self._line))
 
     def option_paths(self) -> Iterator[tuple[OptionPath, int]]:
         """Yield every table, key and list item, with its line."""
         table: OptionPath = ()
-        self._next()
+        self._advance()
         while self._token:
             line = self._line
             if self._token == "[":
-                table = self._header()
+                table = self._scan_header()
                 yield table, line
             elif self._token != "\n":
-                yield from self._pair(table)
+                yield from self._scan_key_value(table)
             while self._token not in ("\n", ""):
-                self._next()
-            self._next()
+                self._advance()
+            self._advance()
 
-    def _header(self) -> OptionPath:
+    def _scan_header(self) -> OptionPath:
         """Return the path of the table whose header begins here; `[[x]]` adds one to a list."""
-        self._next()
+        self._advance()
         is_list = self._token == "["
         if is_list:
-            self._next()
-        *parents, last = self._key()
+            self._advance()
+        *parents, last = self._scan_key()
         option_path: OptionPath = ()
         for part in parents:
-            option_path = self._latest((*option_path, part))
+            option_path = self._with_last_index((*option_path, part))
         option_path = (*option_path, last)
         if is_list:
-            self._next()
-            self._lists[option_path] = self._lists.get(option_path, -1) + 1
-        return self._latest(option_path)
+            self._advance()
+            self._last_index_by_list[option_path] = (
+                self._last_index_by_list.get(option_path, -1) + 1
+            )
+        return self._with_last_index(option_path)
 
-    def _latest(self, option_path: OptionPath) -> OptionPath:
+    def _with_last_index(self, option_path: OptionPath) -> OptionPath:
         """Append the index of the latest table if `option_path` is a list of tables."""
         return (
-            (*option_path, self._lists[option_path]) if option_path in self._lists else option_path
+            (*option_path, self._last_index_by_list[option_path])
+            if option_path in self._last_index_by_list
+            else option_path
         )
 
-    def _key(self) -> OptionPath:
+    def _scan_key(self) -> OptionPath:
         """Return the parts of a dotted key; stop at the token after it."""
         parts: list[str] = []
         while self._token not in ("=", "]", ""):
@@ -147,33 +151,33 @@ class _Walk:
                 parts.append(tomllib.loads(f"key = {self._token}")["key"])
             else:
                 parts += filter(None, self._token.split("."))
-            self._next()
+            self._advance()
         return tuple(parts)
 
-    def _pair(self, table: OptionPath) -> Iterator[tuple[OptionPath, int]]:
+    def _scan_key_value(self, table: OptionPath) -> Iterator[tuple[OptionPath, int]]:
         line = self._line
-        option_path = (*table, *self._key())
+        option_path = (*table, *self._scan_key())
         yield option_path, line
-        self._next()
-        yield from self._value(option_path)
+        self._advance()
+        yield from self._scan_value(option_path)
 
-    def _value(self, option_path: OptionPath) -> Iterator[tuple[OptionPath, int]]:
+    def _scan_value(self, option_path: OptionPath) -> Iterator[tuple[OptionPath, int]]:
         """Yield the option paths within a value; stop at its last token."""
         if self._token == "[":
             index = 0
-            while self._step_into("]"):
+            while self._advance_to_item("]"):
                 yield (*option_path, index), self._line
-                yield from self._value((*option_path, index))
+                yield from self._scan_value((*option_path, index))
                 index += 1
         elif self._token == "{":
-            while self._step_into("}"):
-                yield from self._pair(option_path)
+            while self._advance_to_item("}"):
+                yield from self._scan_key_value(option_path)
 
-    def _step_into(self, closing_bracket: str) -> bool:
+    def _advance_to_item(self, closing_bracket: str) -> bool:
         """Go to the next item of a list or an inline table; return whether there is one."""
-        self._next()
+        self._advance()
         while self._token not in (closing_bracket, ""):
             if self._token not in ("\n", ","):
                 return True
-            self._next()
+            self._advance()
         return False

@@ -11,7 +11,7 @@ from meshlb.config.includes import IncludedFile
 from meshlb.config.own_file import OwnFile
 
 _ROUTE: Final = r"listener\[\d+\]\.routes\[\d+\]"
-_SUBJECT: Final = re.compile(rf'{_ROUTE}|pool\.(?:"[^"]*"|[\w-]+)|')
+_LEADING_ROUTE_OR_POOL: Final = re.compile(rf'{_ROUTE}|pool\.(?:"[^"]*"|[\w-]+)|')
 """Matches the path of the route or pool with which a message begins, or else the empty string."""
 
 Origins = Mapping[str, tuple[str, str]]
@@ -70,7 +70,7 @@ def _relocate(message: str, origins: Origins) -> tuple[str, str]:
 
     Return the included file that the message is about ("" for the main file), and the new message.
     """
-    leading_path = _SUBJECT.match(message)
+    leading_path = _LEADING_ROUTE_OR_POOL.match(message)
     assert leading_path is not None
     file, option_path = origins.get(leading_path[0], ("", leading_path[0]))
 

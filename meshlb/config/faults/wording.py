@@ -45,7 +45,7 @@ def in_order(messages: list[str]) -> list[str]:
     return sorted(messages, key=rank)
 
 
-def _legible(text: str) -> str:
+def _escape_lookalikes(text: str) -> str:
     """Escape invisible characters, and letters of other alphabets that may pass for ASCII."""
 
     def escaped(match: re.Match[str]) -> str:
@@ -70,7 +70,7 @@ def show_value(value: object) -> str:
         case str():
             value = redact(value)
             shortened = value if len(value) <= SHOWN_CHARACTERS_MAX else value[:77] + "…"
-            return '"' + _legible(shortened) + '"'
+            return '"' + _escape_lookalikes(shortened) + '"'
         case Mapping():
             return "a table"
         case list():
@@ -83,13 +83,13 @@ def from_error(details: ErrorDetails) -> str:
     """Return the message for one validation error of pydantic."""
     option_path: OptionPath = details["loc"]
     if details["type"] == "extra_forbidden":
-        return _unknown(option_path)
+        return _unknown_key_message(option_path)
     # With "[key]", pydantic marks an error in the name of a table, such as that of a pool.
     if option_path[-1] == "[key]":
         return f"{paths.show(option_path[:-1])}: expected a name of {LABEL.allowed}"
     where = paths.show(option_path)
     if details["type"] == "missing":
-        return f"{where}: required: {_allowed(option_path)}"
+        return f"{where}: required: {_describe_allowed(option_path)}"
     # With these two types, the `ValueKind` has worded the error itself.
     if details["type"] == FAULTY_PART:
         return f"{where}: {details['msg']}"
@@ -104,14 +104,14 @@ def from_error(details: ErrorDetails) -> str:
         and not kind.is_public
         and (kind is SECRET or isinstance(raw, (str, list)))
     ):
-        return f"{where}: expected {_allowed(option_path)}"
+        return f"{where}: expected {_describe_allowed(option_path)}"
     if option_path[0] == "webhook" and "://" in str(raw):  # Even the path of its URLs is secret.
-        return f"{where}: expected {_allowed(option_path)}"
-    correction = _correction(option_path, raw)
+        return f"{where}: expected {_describe_allowed(option_path)}"
+    correction = _correction_hint(option_path, raw)
     if isinstance(raw, str) and _is_table(option_path) and not correction:
         # A string in place of a table may have been meant for a secret option in that table.
-        return f"{where}: expected {_allowed(option_path)}"
-    return f"{where} = {show_value(raw)}: expected {_allowed(option_path)}{correction}"
+        return f"{where}: expected {_describe_allowed(option_path)}"
+    return f"{where} = {show_value(raw)}: expected {_describe_allowed(option_path)}{correction}"
 
 
 def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
@@ -139,7 +139,7 @@ def _is_table(option_path: OptionPath) -> bool:
     return isinstance(option, type) and issubclass(option, Table)
 
 
-def _correction(option_path: OptionPath, raw: Any) -> str:
+def _correction_hint(option_path: OptionPath, raw: Any) -> str:
     """Return a hint to append to an error, such as `; write ttl = "30s"`, or else ""."""
     # Imported here, as it is needed only for a fault.
     from meshlb.config.faults.corrections import as_table, corrected, with_wildcard
@@ -147,7 +147,7 @@ def _correction(option_path: OptionPath, raw: Any) -> str:
     kind: Any = paths.at(Settings, option_path)
     if _is_table(option_path):
         *_, key = [part for part in option_path if isinstance(part, str)]
-        is_list = paths.many_at(Settings, option_path) == "list"
+        is_list = paths.collection_kind_at(Settings, option_path) == "list"
         # The number is for an invented name, such as "backend-2".
         number = option_path[-1] + 1 if isinstance(option_path[-1], int) else 1
         table = as_table(kind, raw, name=f"{key}-{number}")
@@ -159,7 +159,9 @@ def _correction(option_path: OptionPath, raw: Any) -> str:
         return ""
     if option_path[-1] == "bind" and (wildcard := with_wildcard(kind, raw)):
         return f'; for all IPv4 addresses write bind = "{wildcard}"'
-    corrected_value = corrected(kind, raw, is_list=paths.many_at(Settings, option_path) == "list")
+    corrected_value = corrected(
+        kind, raw, is_list=paths.collection_kind_at(Settings, option_path) == "list"
+    )
     needs_quotes = kind.is_text and not isinstance(raw, (str, list, Mapping))
     if corrected_value is None:
         return "; put it in quotes" if needs_quotes else ""
@@ -175,7 +177,7 @@ def _correction(option_path: OptionPath, raw: Any) -> str:
     return f"; write {suggestion}{quotes_hint}"
 
 
-def _unknown(option_path: OptionPath) -> str:
+def _unknown_key_message(option_path: OptionPath) -> str:
     """Return the message for an unknown key, without its value, which might be a secret."""
     if option_path[-1] == "include":
         return (
@@ -193,27 +195,29 @@ def _unknown(option_path: OptionPath) -> str:
     return f"{paths.show(option_path)}: unknown key; {hint}"
 
 
-def _allowed(option_path: OptionPath) -> str:
+def _describe_allowed(option_path: OptionPath) -> str:
     """Describe what the schema allows at `option_path`, to follow the word "expected"."""
-    collection = paths.many_at(Settings, option_path)
+    collection = paths.collection_kind_at(Settings, option_path)
     option: Any = paths.at(Settings, option_path)
     if collection == "list":
         if isinstance(option, ValueKind):
             return f"a list, each {option.allowed}"
-        return f"a list of tables, [[{_header(option_path)}]]"
+        return f"a list of tables, [[{_toml_header(option_path)}]]"
     if collection == "map":
-        return f"tables with a name, [{_header(option_path)}.NAME]"
+        return f"tables with a name, [{_toml_header(option_path)}.NAME]"
     if isinstance(option, ValueKind):
         return option.allowed
     *parent_path, key = option_path
     if isinstance(key, int):
-        return f"a table, [[{_header(option_path)}]]"
+        return f"a table, [[{_toml_header(option_path)}]]"
     # The name was probably forgotten, as in `[pool]` with `sticky` directly inside it.
-    if paths.many_at(Settings, tuple(parent_path)) == "map" and key in paths.known_keys(option):
-        return f"a table with a name, [{_header(tuple(parent_path))}.NAME], with `{key}` inside it"
-    return f"a table, [{_header(option_path)}]"
+    if paths.collection_kind_at(Settings, tuple(parent_path)) == "map" and key in paths.known_keys(
+        option
+    ):
+        return f"a table with a name, [{_toml_header(tuple(parent_path))}.NAME], with `{key}` inside it"
+    return f"a table, [{_toml_header(option_path)}]"
 
 
-def _header(option_path: OptionPath) -> str:
+def _toml_header(option_path: OptionPath) -> str:
     """Return the table header for an option path: without indices, as in TOML."""
     return paths.show(tuple(part for part in option_path if isinstance(part, str)))

@@ -144,12 +144,12 @@ class Settings(Table):
         changed._sites = sites
         return changed
 
-    def floats(self, address: Address) -> bool:
+    def is_floating(self, address: Address) -> bool:
         """Return whether `address` is a floating IP, which this node holds only at times."""
         floating = () if self.cluster is None else self.cluster.addresses
         return any(str(interface.ip) == address.host for interface in floating)
 
-    def client_hosts(self, machine_ips: Sequence[str]) -> list[str]:
+    def listener_ips(self, machine_ips: Sequence[str]) -> list[str]:
         """Return the IP addresses at which the listeners accept clients, without duplicates.
 
         A wildcard `bind` expands to the machine's own addresses of the same IP version, which the
@@ -183,12 +183,12 @@ class Settings(Table):
         return groups
 
     @property
-    def redis_clients(self) -> RedisSettings | PubsubSettings | None:
+    def redis_or_pubsub(self) -> RedisSettings | PubsubSettings | None:
         """The table `[redis]`, or else `[pubsub]`; None if the node serves no Redis clients."""
         return self.redis or self.pubsub
 
     @property
-    def logging_tables(self) -> dict[tuple[str | int, ...], ListenerSettings | PubsubSettings]:
+    def access_log_tables(self) -> dict[tuple[str | int, ...], ListenerSettings | PubsubSettings]:
         """The tables that may have an `access_log`, by option path, such as `("listener", 0)`."""
         redis_tables = {"redis": self.redis, "pubsub": self.pubsub}
         return {
@@ -197,7 +197,7 @@ class Settings(Table):
         }
 
     @property
-    def client_addresses(self) -> tuple[str, ...]:
+    def dns_answer_addresses(self) -> tuple[str, ...]:
         """The addresses of this node that the built-in name server (`[dns]`) gives to clients."""
         if self.dns is None:
             return ()
@@ -216,8 +216,8 @@ def binds_of(settings: Settings) -> Iterator[tuple[Address, SocketKind]]:
         for bind in settings.dns.bind:
             yield bind, SOCK_STREAM
             yield bind, SOCK_DGRAM
-    if settings.redis_clients is not None:
-        yield settings.redis_clients.bind, SOCK_STREAM
+    if settings.redis_or_pubsub is not None:
+        yield settings.redis_or_pubsub.bind, SOCK_STREAM
     if isinstance(settings.admin.bind, Address):  # Otherwise it is a Unix socket.
         yield settings.admin.bind, SOCK_STREAM
     for listener in settings.listeners:

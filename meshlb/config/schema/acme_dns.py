@@ -18,7 +18,7 @@ from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.model import Address
 
 
-def _read_name(raw: Any, directory: Path) -> str:
+def _read_acme_name(raw: Any, directory: Path) -> str:
     """Parse an entry of `acme.names`: a DNS name, an IP address, or a wildcard (`*.a.com`)."""
     if not (isinstance(raw, str) and raw.startswith("*.")):
         return str(NAME_OR_IP.read(raw, directory))
@@ -29,8 +29,8 @@ def _read_name(raw: Any, directory: Path) -> str:
     return f"*.{domain}"
 
 
-ORDERED_NAME: Final = public_kind(
-    f'{NAME_OR_IP.allowed}; or "*." and at least two labels', _read_name
+ACME_NAME: Final = public_kind(
+    f'{NAME_OR_IP.allowed}; or "*." and at least two labels', _read_acme_name
 )
 """The kind of value for a name that a certificate is ordered for."""
 

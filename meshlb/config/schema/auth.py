@@ -7,23 +7,23 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from meshlb.config.schema.table import LABEL, Table, unset
+from meshlb.config.schema.table import LABEL, Table, if_unset
 from meshlb.config.values.kinds import (
     FLAG,
     HEADER_NAME,
-    OWN_HEADERS,
+    PROXY_MANAGED_HEADERS,
     duration,
     host_text,
     public_text,
 )
-from meshlb.core.protocols.http.placeholders import IN_SIGN_IN
+from meshlb.core.protocols.http.placeholders import LOGIN_URL_PLACEHOLDERS
 from meshlb.model import PoolName
 
-_OWN: Final = "|".join(sorted(OWN_HEADERS))
+_PROXY_MANAGED_HEADERS: Final = "|".join(sorted(PROXY_MANAGED_HEADERS))
 
 # Each kind of value below is a regular expression, and its description for errors and the manual.
-_FIELD: Final = public_text(
-    rf"(?!(?i:{_OWN})(?:\Z|=)){HEADER_NAME}(?:={HEADER_NAME})?",
+_COPIED_HEADER: Final = public_text(
+    rf"(?!(?i:{_PROXY_MANAGED_HEADERS})(?:\Z|=)){HEADER_NAME}(?:={HEADER_NAME})?",
     'the name of a header that the proxy does not manage itself, such as "Remote-User", or '
     '"X-User=Remote-User" to rename it',
 )
@@ -34,15 +34,15 @@ _PATH: Final = public_text(
 _METHOD: Final = public_text(
     "GET|POST|PUT|PATCH|DELETE|OPTIONS", "GET, POST, PUT, PATCH, DELETE or OPTIONS"
 )
-_SITE: Final = host_text(
+_HOST_HEADER: Final = host_text(
     r"(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?",
     'a host with or without a port, such as "login.example"',
 )
 # An optional origin, and then a path. The path cannot begin with `//`, `/\` or `/{target}`, which a
 # browser would take for the address of another host.
-_SIGN_IN: Final = host_text(
+_SIGN_IN_URL: Final = host_text(
     r"(?:(?:https?|\{scheme\})://(?:\{host\}|[A-Za-z0-9._-]{1,253})(?::[0-9]{1,5})?)?"
-    rf"/(?![/\\]|\{{target\}})(?:[!#-\[\]-z|~]|{IN_SIGN_IN.pattern}){{0,1023}}",
+    rf"/(?![/\\]|\{{target\}})(?:[!#-\[\]-z|~]|{LOGIN_URL_PLACEHOLDERS.pattern}){{0,1023}}",
     'an address, such as "/oauth2/start?rd={path}" or "https://login.example/?rd={url}"',
 )
 
@@ -72,7 +72,7 @@ class AuthSettings(Table):
     pool: Annotated[PoolName, LABEL]
     """The pool in which the service runs."""
 
-    path: Annotated[str, _PATH] | None = unset("`/`")
+    path: Annotated[str, _PATH] | None = if_unset("`/`")
     """The path to request from the service: `/oauth2/auth` for oauth2-proxy,
     `/api/authz/forward-auth` for Authelia. If it is not set, `/` is requested. Many services show a
     public page there, so an HTML response then admits nobody. It may have the placeholders of
@@ -81,16 +81,16 @@ class AuthSettings(Table):
     method: Annotated[str, _METHOD] = "GET"
     """The method of the request to the service, which never has a body."""
 
-    fields: tuple[Annotated[str, _FIELD], ...] = ()
+    fields: tuple[Annotated[str, _COPIED_HEADER], ...] = ()
     """Headers to copy from the service's response into the request to the backend, such as
     `["Remote-User", "Remote-Groups"]`. `"X-User=Remote-User"` copies `Remote-User` as `X-User`.
     Headers that the client sent under these or similar names are always dropped, and so are the
     service's other headers."""
 
-    host: Annotated[str, _SITE] | None = unset("the host that the client asks for")
+    host: Annotated[str, _HOST_HEADER] | None = if_unset("the host that the client asks for")
     """The `Host` header to send to the service. Set it if the service hosts several sites."""
 
-    sign_in: Annotated[str, _SIGN_IN] | None = unset("the client gets the 401")
+    sign_in: Annotated[str, _SIGN_IN_URL] | None = if_unset("the client gets the 401")
     """Where to redirect a client, with 302, when the service responds with 401. Set it for a
     service that does not redirect to its login page. `{path}` stands for the requested path and
     `{url}` for the whole URL, both percent-encoded. `{scheme}`, `{host}` and `{method}` are those
@@ -105,7 +105,7 @@ class AuthSettings(Table):
     """How long to wait for the service's response. After that the client gets 503."""
 
     @property
-    def granted(self) -> tuple[tuple[str, str], ...]:
+    def copied_headers(self) -> tuple[tuple[str, str], ...]:
         """The `fields` as pairs: (name sent to the backend, name in the service's response)."""
         partitioned = (field.partition("=") for field in self.fields)
         return tuple([(name, source_name or name) for name, _, source_name in partitioned])

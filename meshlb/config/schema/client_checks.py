@@ -12,14 +12,14 @@ from meshlb.config.schema.sites import Sites
 from meshlb.config.schema.tls import ClientCheckSettings, TlsSettings
 from meshlb.core.protocols.tls.names_and_tickets import ServerNames
 
-CheckParams = tuple[Path | None, Path | None, str, int]
+ClientCheckParams = tuple[Path | None, Path | None, str, int]
 """The options of a `ClientCheckSettings`: CA file, CRL file, verify mode and verify depth.
 
 Hosts whose options are equal may share a client connection.
 """
 
 
-def params_of(settings: ClientCheckSettings) -> CheckParams:
+def client_check_params(settings: ClientCheckSettings) -> ClientCheckParams:
     """Return the client certificate options of `settings`, as a tuple that can be compared."""
     return (
         settings.client_ca,
@@ -29,7 +29,7 @@ def params_of(settings: ClientCheckSettings) -> CheckParams:
     )
 
 
-class ChecksByHost:
+class ClientChecksByHost:
     """The client certificate options of one listener, by host.
 
     An instance is false if no host has options of its own.
@@ -39,24 +39,26 @@ class ChecksByHost:
         """Index the options in `tls.hosts`, and those of the `sites` that have their own."""
         self._tls = tls
         self._sites = sites
-        self._own = ServerNames({name: host for host in tls.hosts for name in host.names})
-        self.of_sites = {
-            key: site.client_check for key, site in sites.special.items() if site.client_check
+        self._from_tls_hosts = ServerNames(
+            {name: host for host in tls.hosts for name in host.names}
+        )
+        self.from_sites = {
+            key: site.client_check for key, site in sites.non_simple.items() if site.client_check
         }
 
     def __bool__(self) -> bool:
-        return bool(self._tls.hosts or self.of_sites)
+        return bool(self._tls.hosts or self.from_sites)
 
     def find(self, host: bytes) -> ClientCheckSettings:
         """Return the options for `host`, a requested host or SNI name in lower case, or empty."""
         name = host.decode("latin-1")
-        found: ClientCheckSettings | None = self._own.find(name)
-        if found is None and self.of_sites:
-            site_key = self._sites.key_of(name)
+        found: ClientCheckSettings | None = self._from_tls_hosts.find(name)
+        if found is None and self.from_sites:
+            site_key = self._sites.best_match(name)
             if site_key is not None:
-                found = self.of_sites.get(site_key)
+                found = self.from_sites.get(site_key)
         return found or self._tls
 
     def differ(self, host: bytes, other_host: bytes) -> bool:
         """Return whether two hosts have different client certificate options."""
-        return params_of(self.find(host)) != params_of(self.find(other_host))
+        return client_check_params(self.find(host)) != client_check_params(self.find(other_host))

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from meshlb.config.schema.table import LABEL, Table, unset
+from meshlb.config.schema.table import LABEL, Table, if_unset
 from meshlb.config.values.kinds import (
     ATTACHED_FILE,
     FILE_PATH,
@@ -23,7 +23,7 @@ from meshlb.config.values.kinds import (
     IpInterface,
     duration,
     ip_port,
-    whole,
+    whole_number,
 )
 from meshlb.core.load.rebalancing import RATE_MAX
 from meshlb.core.membership.members import MEMBERS_LIVE_MAX
@@ -73,7 +73,7 @@ class RebalanceSettings(Table):
     balancer in front, takes to send clients to a node. The second attempt waits 4 times as long,
     and the third 16 times."""
 
-    rate: Annotated[int, whole(1, RATE_MAX)] = 50
+    rate: Annotated[int, whole_number(1, RATE_MAX)] = 50
     """The most WebSockets that all nodes together close in a second. Your backends see as many new
     connections."""
 
@@ -89,7 +89,7 @@ class ClusterSettings(Table):
     """The address on which this node listens for members, by UDP and TCP. All traffic is
     authenticated and encrypted."""
 
-    advertise: Annotated[Address, ip_port()] | None = unset("the same as `bind`")
+    advertise: Annotated[Address, ip_port()] | None = if_unset("the same as `bind`")
     """The address at which other members should reach this node. Set it if `bind` is a wildcard, or
     if the node is behind NAT."""
 
@@ -98,7 +98,7 @@ class ClusterSettings(Table):
     of its addresses are tried. One live member is enough. The list may include the node's own
     address, so all nodes can share it."""
 
-    size: Annotated[int, whole(1, MEMBERS_LIVE_MAX)] | None = unset("derived from `join`")
+    size: Annotated[int, whole_number(1, MEMBERS_LIVE_MAX)] | None = if_unset("derived from `join`")
     """The number of nodes in a new cluster, which forms once more than half of them are present. If
     it is not set, each address in `join` counts as one node until then. Set it, to the same value
     on every node, if that count would be wrong: for instance if a DNS name at first resolves to too

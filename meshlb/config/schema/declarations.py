@@ -30,7 +30,7 @@ FORWARD: Final = ("forward",)
 ALL_PROTOCOLS: Final = HTTP + TCP + UDP + FORWARD
 """The values of a listener's `protocol`."""
 
-WITH_POOLS: Final = HTTP + TCP + UDP
+PROTOCOLS_WITH_POOLS: Final = HTTP + TCP + UDP
 """The protocols whose clients go to a pool: all but the forward proxy."""
 
 REQUIRED: Final = ...
@@ -48,7 +48,7 @@ class Role(StrEnum):
     """The option decides who responds, such as a pool or the node itself; see `proxy/actions/`."""
 
 
-class Elsewhere(Enum):
+class OnOtherProtocols(Enum):
     """What happens if an option is set on a listener whose protocol it does not apply to.
 
     A new option is always declared as `REFUSED`. The more lenient values exist so that files which
@@ -56,7 +56,7 @@ class Elsewhere(Enum):
     """
 
     REFUSED = auto()
-    REFUSED_IF_ON = auto()
+    REFUSED_IF_ENABLED = auto()
     """The option is refused unless its value is `false` or an empty list."""
     WARNING = auto()
     IGNORED = auto()
@@ -84,7 +84,7 @@ class Declaration:
     is_detail: bool = False
     requires: tuple[str, ...] = ()
     in_python: bool = False
-    elsewhere: Elsewhere = Elsewhere.REFUSED
+    elsewhere: OnOtherProtocols = OnOtherProtocols.REFUSED
     advice: str = "remove it"
     not_forward: str = ""
 
@@ -108,34 +108,34 @@ class _RouteArguments(_Arguments, total=False):
 
 
 class _ProtocolArguments(_Arguments, total=False):
-    elsewhere: Elsewhere
+    elsewhere: OnOtherProtocols
     advice: str
     not_forward: str
 
 
 def condition(default: object = None, **arguments: Unpack[_RouteArguments]) -> Any:
     """Return the pydantic field for a route option that decides which requests match."""
-    return _field(default, protocols=HTTP, role=Role.CONDITION, **arguments)
+    return _declared_field(default, protocols=HTTP, role=Role.CONDITION, **arguments)
 
 
 def filter_(default: object = None, **arguments: Unpack[_RouteArguments]) -> Any:
     """Return the pydantic field for a route option that checks or changes requests or responses."""
-    return _field(default, protocols=HTTP, role=Role.FILTER, **arguments)
+    return _declared_field(default, protocols=HTTP, role=Role.FILTER, **arguments)
 
 
 def action(default: object = None, **arguments: Unpack[_RouteArguments]) -> Any:
     """Return the pydantic field for a route option that decides who responds."""
-    return _field(default, protocols=HTTP, role=Role.ACTION, **arguments)
+    return _declared_field(default, protocols=HTTP, role=Role.ACTION, **arguments)
 
 
 def option_for(
     protocols: tuple[str, ...], default: object = None, **arguments: Unpack[_ProtocolArguments]
 ) -> Any:
     """Return the pydantic field for a listener or pool option that applies to `protocols`."""
-    return _field(default, protocols=protocols, **arguments)
+    return _declared_field(default, protocols=protocols, **arguments)
 
 
-def _field(default: object, *, shown: str = "", **arguments: Any) -> Any:
+def _declared_field(default: object, *, shown: str = "", **arguments: Any) -> Any:
     """Return a pydantic field that carries a `Declaration` in its `json_schema_extra`."""
     # Take out the arguments of `Field`; the remaining ones are for `Declaration`.
     field_arguments: dict[str, Any] = {
@@ -180,7 +180,7 @@ def declarations(table: type[Table]) -> Mapping[str, Declaration]:
     }
 
 
-def keys_with(role: Role, table: type[Table]) -> tuple[str, ...]:
+def keys_with_role(role: Role, table: type[Table]) -> tuple[str, ...]:
     """Return the TOML keys of the options with `role`, except those that only adjust another."""
     declared = declarations(table).items()
     return tuple(key for key, option in declared if option.role is role and not option.is_detail)

@@ -5,7 +5,7 @@ from typing import Annotated, Final, Literal
 from pydantic import Field
 
 from meshlb.config.schema.route import REQUESTS_MAX
-from meshlb.config.schema.table import Table, unset
+from meshlb.config.schema.table import Table, if_unset
 from meshlb.config.values.kinds import (
     DESTINATION,
     FLAG,
@@ -13,7 +13,7 @@ from meshlb.config.values.kinds import (
     duration,
     expression,
     public_text,
-    whole,
+    whole_number,
 )
 from meshlb.core.access.destinations import AllowedDestination
 from meshlb.core.expressions import expression_of
@@ -98,13 +98,13 @@ class RequestLimitSettings(Table):
     [that of a route](#listenerrouteslimit).
     """
 
-    requests: Annotated[int, whole(1, REQUESTS_MAX)]
+    requests: Annotated[int, whole_number(1, REQUESTS_MAX)]
     """How many requests a client may send in each period `per`, on average."""
 
     per_s: Annotated[float, duration("1s", "1d")] = Field(default=1.0, alias="per")
     """The period to which `requests` refers."""
 
-    burst: Annotated[int, whole(1, REQUESTS_MAX)] | None = unset("the same as `requests`")
+    burst: Annotated[int, whole_number(1, REQUESTS_MAX)] | None = if_unset("the same as `requests`")
     """How many requests a client may send at once after a pause."""
 
     by: Literal["client", "user"] = "client"

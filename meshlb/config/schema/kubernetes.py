@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field
 
-from meshlb.config.schema.table import Table, unset
+from meshlb.config.schema.table import Table, if_unset
 from meshlb.config.values.kinds import (
     FILE_PATH,
     FLAG,
@@ -15,11 +15,13 @@ from meshlb.config.values.kinds import (
     host_text,
     public_kind,
     public_text,
-    whole,
+    whole_number,
 )
 
 # Most kinds of value below are a regular expression, and a description for errors and the manual.
-_CLASS: Final = public_text(r"[a-z0-9][a-z0-9./-]{0,252}", 'a class of Ingress, such as "nginx"')
+_INGRESS_CLASS: Final = public_text(
+    r"[a-z0-9][a-z0-9./-]{0,252}", 'a class of Ingress, such as "nginx"'
+)
 _NAMESPACE: Final = public_text(KUBERNETES_LABEL, 'the name of a namespace, such as "shop"')
 _SERVICE: Final = public_text(
     f"{KUBERNETES_LABEL}/{KUBERNETES_LABEL}", '"NAMESPACE/SERVICE", such as "meshlb/meshlb"'
@@ -32,11 +34,11 @@ _SECRET: Final = public_text(
     rf"{KUBERNETES_LABEL}/[a-z0-9][a-z0-9.-]{{0,252}}",
     '"NAMESPACE/SECRET", such as "meshlb/wildcard"',
 )
-_API: Final = host_text(
+_API_URL: Final = host_text(
     r"https://(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?(?:/[!$-9A-~]{0,1023})?",
     'a URL that begins with https://, such as "https://10.0.0.1:6443"',
 )
-_CONTROLLER: Final = public_text(
+_CONTROLLER_NAME: Final = public_text(
     r"[a-z0-9][a-z0-9.-]{0,126}/[A-Za-z0-9/._~-]{1,125}",
     'a domain and a path, such as "meshlb.io/gateway"',
 )
@@ -45,7 +47,7 @@ _GATEWAY: Final = public_text(
 )
 
 
-def _port_range(raw: Any, _: Path) -> str:
+def _read_port_range(raw: Any, _: Path) -> str:
     """Check a range of unprivileged ports, such as `20000-29999`, and return it as text."""
     bounds = re.fullmatch(r"([0-9]{4,5})-([0-9]{4,5})", str(raw))
     if bounds is None or not 1024 <= int(bounds[1]) <= int(bounds[2]) <= 65535:
@@ -53,7 +55,9 @@ def _port_range(raw: Any, _: Path) -> str:
     return bounds[0]
 
 
-_PORTS: Final = public_kind('a range within 1024-65535, such as "20000-29999"', _port_range)
+_PORT_RANGE: Final = public_kind(
+    'a range within 1024-65535, such as "20000-29999"', _read_port_range
+)
 
 
 class KubernetesSettings(Table):
@@ -63,7 +67,7 @@ class KubernetesSettings(Table):
     only has pools with `discover = "k8s:…"` needs no such table.
     """
 
-    ingress_class: Annotated[str, _CLASS] | None = unset("no Ingress is served")
+    ingress_class: Annotated[str, _INGRESS_CLASS] | None = if_unset("no Ingress is served")
     """The class of the Ingress objects that listeners with [`ingress`](#listeneringress) serve.
     Objects without a class are served too if the IngressClass of this name is the cluster's
     default. Requires `node.data_dir`.
@@ -90,7 +94,7 @@ class KubernetesSettings(Table):
     Ingress that has one is rejected. Allow them only if you trust everybody who may write an
     Ingress: a snippet can send requests to any address."""
 
-    config_map: Annotated[str, _CONFIG_MAP] | None = unset("the defaults of ingress-nginx")
+    config_map: Annotated[str, _CONFIG_MAP] | None = if_unset("the defaults of ingress-nginx")
     """The ConfigMap of ingress-nginx, whose defaults and access rules then apply to all objects. If
     it is deleted, a node keeps its last version; one that has never seen it rejects all objects.
     The role must allow `list` and `watch` for it."""
@@ -100,7 +104,7 @@ class KubernetesSettings(Table):
     belongs to the namespace of the oldest object that has it as a host, as an alias or below a
     wildcard, and the rules of other namespaces for it are rejected."""
 
-    default_certificate: Annotated[str, _SECRET] | None = unset("a self-signed one")
+    default_certificate: Annotated[str, _SECRET] | None = if_unset("a self-signed one")
     """The Secret with the certificate for clients that get no other one, like ingress-nginx's
     `--default-ssl-certificate`. Listeners with a default certificate of their own keep that."""
 
@@ -112,7 +116,7 @@ class KubernetesSettings(Table):
     status_addresses: tuple[Annotated[str, NAME_OR_IP], ...] = ()
     """Addresses to write into the status of each Ingress, instead of those of `status_service`."""
 
-    gateway_controller: Annotated[str, _CONTROLLER] | None = unset("no Gateway is served")
+    gateway_controller: Annotated[str, _CONTROLLER_NAME] | None = if_unset("no Gateway is served")
     """The `controllerName` of the GatewayClasses whose Gateways the node serves. Requires
     `ingress_class`.
 
@@ -131,7 +135,7 @@ class KubernetesSettings(Table):
     """The Gateway that stands for the listeners with `ingress`, so that its routes have the address
     of the Ingress objects. It may have one port for HTTP and one for HTTPS."""
 
-    gateway_service: Annotated[str, _SERVICE] | None = unset("only `gateway` is served")
+    gateway_service: Annotated[str, _SERVICE] | None = if_unset("only `gateway` is served")
     """The Service in front of the nodes. Each other Gateway gets a copy of it in the same
     namespace, and so an address of its own. The role must allow `create`, `patch` and
     `delete` for Services there.
@@ -143,21 +147,23 @@ class KubernetesSettings(Table):
     its certificates, pools or routes, not even routes that refuse clients.
     """
 
-    gateway_ports: Annotated[str, _PORTS] = "20000-29999"
+    gateway_ports: Annotated[str, _PORT_RANGE] = "20000-29999"
     """The ports at which nodes listen for these Gateways. No other program may use them. A port
     that becomes free is not used again for an hour."""
 
-    gateways_per_namespace: Annotated[int, whole(0, 1_000)] = 16
+    gateways_per_namespace: Annotated[int, whole_number(0, 1_000)] = 16
     """How many Gateways of one namespace get a Service; newer ones are refused. In a cloud, each
     Service of the type `LoadBalancer` costs money."""
 
-    api: Annotated[str, _API] | None = unset("the API server of the pod's cluster")
+    api: Annotated[str, _API_URL] | None = if_unset("the API server of the pod's cluster")
     """The URL of the API server, for a node outside of a pod. Such a node needs a route to the
     addresses of pods."""
 
-    token_file: Annotated[Path, FILE_PATH] | None = unset("the pod's service account")
+    token_file: Annotated[Path, FILE_PATH] | None = if_unset("the pod's service account")
     """A file with the bearer token for the API server. It is read for each request, so it may be
     replaced at any time."""
 
-    ca_file: Annotated[Path, FILE_PATH] | None = unset("the pod's, or with `api` the system's CAs")
+    ca_file: Annotated[Path, FILE_PATH] | None = if_unset(
+        "the pod's, or with `api` the system's CAs"
+    )
     """The CA certificates that the API server is verified against."""

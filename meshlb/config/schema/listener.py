@@ -13,17 +13,17 @@ from meshlb.config.schema.declarations import (
     ALL_PROTOCOLS,
     FORWARD,
     HTTP,
+    PROTOCOLS_WITH_POOLS,
     REQUIRED,
     TCP,
     UDP,
-    WITH_POOLS,
     DeclaredTable,
-    Elsewhere,
+    OnOtherProtocols,
     option_for,
 )
 from meshlb.config.schema.forward_access import AccessSettings, RequestLimitSettings
 from meshlb.config.schema.route import REQUESTS_MAX, HeaderSettings, RouteSettings
-from meshlb.config.schema.table import LABEL, Table, unset
+from meshlb.config.schema.table import LABEL, Table, if_unset
 from meshlb.config.schema.tls import SniSettings, TlsSettings
 from meshlb.config.schema.tracing import LogFilterSettings, TracingSettings
 from meshlb.config.values.error_pages import ERROR_PAGES, NO_PAGES
@@ -36,7 +36,7 @@ from meshlb.config.values.kinds import (
     duration,
     ip_port,
     size,
-    whole,
+    whole_number,
 )
 from meshlb.config.values.log_destinations import LOG_DESTINATION, LogDestination
 from meshlb.config.values.pool_weights import POOL_WEIGHTS, PoolWeights
@@ -47,7 +47,7 @@ from meshlb.model import Address, PoolName
 CONNECTIONS_MAX: Final = 1_000_000
 """The highest `max_connections`; a process cannot have more file descriptors."""
 
-SCOPE_MARK: Final = "@"
+SCOPE_SEPARATOR: Final = "@"
 """The separator in `NAME@SCOPE`, the name of a listener that is generated for a Kubernetes Gateway.
 
 The scope says which sites the listener serves; see `sites`. No name in a file can contain this
@@ -87,13 +87,15 @@ class ConnectionLimitSettings(Table):
     UDP it limits new flows, not the datagrams within a flow; those of a refused flow are dropped.
     """
 
-    connections: Annotated[int, whole(1, REQUESTS_MAX)]
+    connections: Annotated[int, whole_number(1, REQUESTS_MAX)]
     """How many connections a client may open in each period `per`, on average."""
 
     per_s: Annotated[float, duration("1s", "1d")] = Field(default=1.0, alias="per")
     """The period to which `connections` refers."""
 
-    burst: Annotated[int, whole(1, REQUESTS_MAX)] | None = unset("the same as `connections`")
+    burst: Annotated[int, whole_number(1, REQUESTS_MAX)] | None = if_unset(
+        "the same as `connections`"
+    )
     """How many connections a client may open at once after a pause. A browser opens six per
     site."""
 
@@ -146,7 +148,7 @@ class ListenerSettings(DeclaredTable):
     """
 
     pool: Annotated[PoolName, LABEL] | None = option_for(
-        WITH_POOLS, not_forward="clients name their destination themselves"
+        PROTOCOLS_WITH_POOLS, not_forward="clients name their destination themselves"
     )
     """The pool that serves this listener's clients. With `routes`, it gets the requests that no
     route matches. Required unless there are routes or a `split`. A forward proxy has no pool."""
@@ -161,25 +163,27 @@ class ListenerSettings(DeclaredTable):
     routes: tuple[RouteSettings, ...] = option_for(
         HTTP,
         default=(),
-        elsewhere=Elsewhere.REFUSED_IF_ON,
+        elsewhere=OnOtherProtocols.REFUSED_IF_ENABLED,
         not_forward="clients name their destination themselves",
     )
     """Rules that choose a pool by host and path."""
 
     first_route_wins: Annotated[bool, FLAG] = option_for(
-        HTTP, default=False, elsewhere=Elsewhere.IGNORED
+        HTTP, default=False, elsewhere=OnOtherProtocols.IGNORED
     )
     """Use the first of the `routes` that matches a request, in the order of the file, as HAProxy
     and Caddy do. By default the most specific route wins, whatever the order."""
 
     ingress: Annotated[bool, FLAG] = option_for(
-        HTTP, default=False, elsewhere=Elsewhere.REFUSED_IF_ON
+        HTTP, default=False, elsewhere=OnOtherProtocols.REFUSED_IF_ENABLED
     )
     """Serve the [Ingress objects](kubernetes.md) of `kubernetes.ingress_class`. With `tls`, which
     may be empty, clients get the certificates from their Secrets. The listener's own `routes` come
     first, and require `first_route_wins`. Its `pool` gets the requests that no Ingress matches."""
 
-    compress: Annotated[bool, FLAG] = option_for(HTTP, default=False, elsewhere=Elsewhere.WARNING)
+    compress: Annotated[bool, FLAG] = option_for(
+        HTTP, default=False, elsewhere=OnOtherProtocols.WARNING
+    )
     """Compress text and similar responses with `zstd` or `gzip`, unless the backend has compressed
     them. Streamed responses are still passed on piece by piece. `zstd` needs the Python package
     `zstandard`, and `isal` makes `gzip` three times as fast. The Debian package and the image
@@ -193,13 +197,16 @@ class ListenerSettings(DeclaredTable):
     headers: HeaderSettings = option_for(
         HTTP,
         default_factory=HeaderSettings,
-        elsewhere=Elsewhere.WARNING,
+        elsewhere=OnOtherProtocols.WARNING,
         not_forward="it passes headers on unchanged",
     )
     """Changes to the headers of all requests and responses of this listener."""
 
     http2: Annotated[bool, FLAG] = option_for(
-        HTTP, default=False, elsewhere=Elsewhere.WARNING, not_forward="its clients speak HTTP/1.1"
+        HTTP,
+        default=False,
+        elsewhere=OnOtherProtocols.WARNING,
+        not_forward="its clients speak HTTP/1.1",
     )
     """Accept HTTP/2, including WebSockets and gRPC. With TLS it is used for clients that offer
     `h2`; without TLS, for clients that open with the HTTP/2 preface. Other clients use HTTP/1.1."""
@@ -254,7 +261,7 @@ class ListenerSettings(DeclaredTable):
     """The certificates to present to clients. Without them the listener does not use TLS."""
 
     sni: tuple[SniSettings, ...] = option_for(
-        HTTP + TCP, default=(), elsewhere=Elsewhere.REFUSED_IF_ON
+        HTTP + TCP, default=(), elsewhere=OnOtherProtocols.REFUSED_IF_ENABLED
     )
     """Rules that choose a pool by the server name (SNI) when TLS is passed through to the
     backends."""
@@ -275,7 +282,7 @@ class ListenerSettings(DeclaredTable):
     """A rate limit on each client's new connections or UDP flows. By default there is none."""
 
     proxy_protocol: Annotated[bool, FLAG] = option_for(
-        HTTP + TCP + FORWARD, default=False, elsewhere=Elsewhere.REFUSED_IF_ON
+        HTTP + TCP + FORWARD, default=False, elsewhere=OnOtherProtocols.REFUSED_IF_ENABLED
     )
     """Require a PROXY protocol header, version 1 or 2, at the start of every connection, and close
     connections without one. The client address in the header is used for stickiness and
@@ -288,7 +295,10 @@ class ListenerSettings(DeclaredTable):
     """
 
     trusted_proxies: NetworkList = option_for(
-        HTTP, default=(), elsewhere=Elsewhere.WARNING, not_forward="it ignores `X-Forwarded-For`"
+        HTTP,
+        default=(),
+        elsewhere=OnOtherProtocols.WARNING,
+        not_forward="it ignores `X-Forwarded-For`",
     )
     """The proxies whose `X-Forwarded-*` and `Forwarded` headers are trusted, both for the client's
     address and for the scheme (`X-Forwarded-Proto: https`). These headers are dropped if they come
@@ -302,7 +312,7 @@ class ListenerSettings(DeclaredTable):
     """
 
     abort_on_close: Annotated[bool, FLAG] = option_for(
-        HTTP + FORWARD, default=True, elsewhere=Elsewhere.IGNORED
+        HTTP + FORWARD, default=True, elsewhere=OnOtherProtocols.IGNORED
     )
     """Abort a request, and tell the backend at once, when the client closes its side of the
     connection. Usually that means that the user has closed the page. Set `false` for clients that
@@ -379,12 +389,12 @@ class ListenerSettings(DeclaredTable):
     """How long to wait for clients."""
 
     max_head_bytes: Annotated[int, size("1KiB", "1MiB")] = option_for(
-        HTTP + FORWARD, default=32 << 10, alias="max_head", elsewhere=Elsewhere.IGNORED
+        HTTP + FORWARD, default=32 << 10, alias="max_head", elsewhere=OnOtherProtocols.IGNORED
     )
     """The size limit for the request line and all headers together. A request that exceeds it, or
     has more than 100 headers, gets 431."""
 
-    max_connections: Annotated[int, whole(1, CONNECTIONS_MAX)] = option_for(
+    max_connections: Annotated[int, whole_number(1, CONNECTIONS_MAX)] = option_for(
         ALL_PROTOCOLS, default=10_000
     )
     """How many clients the listener serves at a time, across all workers. Further clients wait in
@@ -396,7 +406,7 @@ class ListenerSettings(DeclaredTable):
 
         It is empty, except for a listener that was generated for a Gateway.
         """
-        return self.name.partition(SCOPE_MARK)[2]
+        return self.name.partition(SCOPE_SEPARATOR)[2]
 
     @property
     def speaks_http(self) -> bool:

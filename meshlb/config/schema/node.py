@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal
 from pydantic import Field
 
 from meshlb.config.admin_tokens import AdminRole
-from meshlb.config.schema.table import LABEL, Table, unset
+from meshlb.config.schema.table import LABEL, Table, if_unset
 from meshlb.config.schema.tls import PortTlsSettings
 from meshlb.config.values.kinds import (
     ATTACHED_FILE,
@@ -22,7 +22,7 @@ from meshlb.config.values.kinds import (
     choice,
     duration,
     size,
-    whole,
+    whole_number,
 )
 from meshlb.model import Address, NodeName
 
@@ -55,7 +55,7 @@ class BufferSettings(Table):
     """The size of one file. A larger request gets 413, unless its route has a `max_body`, which
     then applies instead. A larger response continues at the pace of its client."""
 
-    directory: Annotated[Path, FILE_PATH] | None = unset("`$TMPDIR`, `/var/tmp` or `/tmp`")
+    directory: Annotated[Path, FILE_PATH] | None = if_unset("`$TMPDIR`, `/var/tmp` or `/tmp`")
     """The directory for the files. They have no names, so not even a crash leaves any behind.
 
     Under systemd, add a directory of your own to the unit's `ReadWritePaths`.
@@ -113,7 +113,7 @@ class NodeSettings(Table):
     file over the old one. Never delete it first, or a half-written file may be used.
     """
 
-    workers: Annotated[int | Literal["auto"], whole(0, 256, or_word="auto")] = 0
+    workers: Annotated[int | Literal["auto"], whole_number(0, 256, or_word="auto")] = 0
     """The number of processes that serve clients, in addition to the main process, which takes part
     in the cluster. With 0 the main process does everything, which suits tests and small nodes.
     `"auto"` starts one worker per core, or as many as a container's CPU quota allows. Workers need

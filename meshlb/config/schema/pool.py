@@ -11,20 +11,20 @@ from pydantic import Field
 
 from meshlb.config.schema.declarations import (
     HTTP,
+    PROTOCOLS_WITH_POOLS,
     TCP,
     UDP,
-    WITH_POOLS,
     DeclaredTable,
     option_for,
 )
 from meshlb.config.schema.probes import (
-    PROBE_FIELDS,
+    PROBE_HEADERS,
     PROBE_PATTERN,
     PROBE_TEXT,
     STATUSES,
     ProbeStepSettings,
 )
-from meshlb.config.schema.table import LABEL, Table, unset
+from meshlb.config.schema.table import LABEL, Table, if_unset
 from meshlb.config.schema.tls import PoolTlsSettings
 from meshlb.config.values.kinds import (
     BACKEND_SOURCE,
@@ -39,14 +39,14 @@ from meshlb.config.values.kinds import (
     host_text,
     ip_port,
     public_text,
-    whole,
+    whole_number,
 )
 from meshlb.core.affinity.key_form import check_expression
 from meshlb.core.affinity.key_kinds import KINDS, KeyKind
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
 from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName, StickyBy
 
-BACKUPS_MAX: Final = 100
+BACKUP_TIER_MAX: Final = 100
 """The highest tier that a backend's `backup` can have; nobody needs more tiers."""
 
 # Each kind of value below is a regular expression, and its description for errors and the manual.
@@ -54,7 +54,7 @@ _REQUEST_PATH = public_text(
     r"/[!-~]{0,1023}", "a path that begins with `/`, printable ASCII without spaces"
 )
 _METHOD = public_text(r"(?!CONNECT$)[A-Z-]{1,32}", "a method in capitals, such as HEAD or POST")
-_SITE = host_text(
+_HOST_HEADER = host_text(
     r"[A-Za-z0-9.-]{1,253}(:[0-9]{1,5})?",
     "a host name, with or without a port, such as shop.example",
 )
@@ -64,14 +64,14 @@ _STICKY_NAME = public_text(
 )
 
 
-_DOMAIN = host_text(
+_COOKIE_DOMAIN = host_text(
     r"(?=.{1,253}\Z)[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)+", "a domain, such as shop.example"
 )
 _COOKIE_PATH = public_text(
     r"/[A-Za-z0-9._~%/-]{0,255}", "a path of letters, digits and `._~%/-`, such as /shop"
 )
 
-FINISH_TIME_S: Final = 30.0
+DEFAULT_FINISH_TIME_S: Final = 30.0
 """The default of a sticky rule's `finish_time`."""
 _JSON_PATH = public_text(
     r"(?!\$\.)[^.\[\]\s]{1,100}(?:\.[^.\[\]\s]{1,100}){0,15}",
@@ -111,7 +111,7 @@ class StickySettings(Table):
     does not.
     """
 
-    name: Annotated[str, _STICKY_NAME] | None = unset("`MESHLB` for `cookie`, else none")
+    name: Annotated[str, _STICKY_NAME] | None = if_unset("`MESHLB` for `cookie`, else none")
     """The name of the cookie, header or parameter (`jsessionid` for `;jsessionid=`). For
     `soap` it is the element's name, as `{namespace}local`. It is optional for `cookie`, not allowed
     for `source-ip`, `url-path` and `certificate`, and required otherwise.
@@ -139,12 +139,12 @@ class StickySettings(Table):
     """Treat keys that differ only in letter case as one key; `regex` then ignores case too. Not for
     `cookie`, `source-ip` and `certificate`."""
 
-    ipv4_prefix: Annotated[int, whole(1, 32)] = 32
+    ipv4_prefix: Annotated[int, whole_number(1, 32)] = 32
     """How many leading bits of an IPv4 address are the key. With 24, all clients of a /24 network
     have one backend, as with nginx's `ip_hash`, so a user may change addresses within it. A change
     begins new sessions. Only for `by = "source-ip"`."""
 
-    ipv6_prefix: Annotated[int, whole(1, 128)] = 128
+    ipv6_prefix: Annotated[int, whole_number(1, 128)] = 128
     """The prefix length for IPv6. With 64, a new temporary address keeps its backend."""
 
     ttl_s: Annotated[float, duration("1s", "7d")] = Field(default=1_200.0, alias="ttl")
@@ -170,7 +170,7 @@ class StickySettings(Table):
     does not count against `queue_timeout`. The longest time of a pool's shared rules applies."""
 
     finish_time_s: Annotated[float, duration("0s", "1m")] = Field(
-        default=FINISH_TIME_S, alias="finish_time"
+        default=DEFAULT_FINISH_TIME_S, alias="finish_time"
     )
     """How long a request that cannot be repeated, such as a POST, can stay unanswered at the old
     backend after its `shared` key has moved. Then it gets 504. Shorten it for long polls by POST,
@@ -180,7 +180,7 @@ class StickySettings(Table):
     """Let the cookie survive a restart of the browser, for about the `ttl`. With `false` the
     session ends when the browser is closed. Only for `by = "cookie"`."""
 
-    same_site: Literal["lax", "strict", "none"] | None = unset("the browser's default")
+    same_site: Literal["lax", "strict", "none"] | None = if_unset("the browser's default")
     """The cookie's `SameSite` attribute, which decides whether browsers send it with requests that
     come from other sites. `"lax"` sends it when a user follows a link, `"strict"` never, and
     `"none"` always. Use `"none"` if other sites call or embed this one. Browsers accept such a
@@ -201,7 +201,7 @@ class StickySettings(Table):
     one cookie for each site that embeds this one, so an embedded widget stays with its backend.
     Only for `by = "cookie"` with `same_site = "none"`."""
 
-    domain: Annotated[str, _DOMAIN] | None = unset("only the requested host")
+    domain: Annotated[str, _COOKIE_DOMAIN] | None = if_unset("only the requested host")
     """The cookie's `Domain` attribute, which makes browsers send it to all hosts in that domain.
     With `"shop.example"`, a client that moves from `www.shop.example` to `my.shop.example` keeps
     its backend. Browsers reject the cookie if the requested host is outside the domain. Only for
@@ -217,7 +217,7 @@ class StickySettings(Table):
         return KINDS[self.by]
 
     @property
-    def prefixes(self) -> tuple[int, int] | None:
+    def prefix_lengths(self) -> tuple[int, int] | None:
         """The prefix lengths for IPv4 and IPv6; None if whole addresses are the keys."""
         lengths = self.ipv4_prefix, self.ipv6_prefix
         return None if lengths == (32, 128) else lengths
@@ -245,8 +245,12 @@ _SERVER_IN_COOKIE = public_text(
     r"[!-:<-{}]{1,128}",
     "1 to 128 printable ASCII characters without spaces, semicolons, bars and `~`",
 )
-_OLD_ADDRESS = public_text(r"[ -~]{1,300}", "an address as in nginx's file, such as app1:3000")
-_ATTRIBUTES = public_text(r"[!-~]([ -~]{0,510}[!-~])?", "attributes such as `Path=/; HttpOnly`")
+_NGINX_SERVER_ADDRESS = public_text(
+    r"[ -~]{1,300}", "an address as in nginx's file, such as app1:3000"
+)
+_COOKIE_ATTRIBUTES = public_text(
+    r"[!-~]([ -~]{0,510}[!-~])?", "attributes such as `Path=/; HttpOnly`"
+)
 
 
 class OldServerSettings(Table):
@@ -259,13 +263,13 @@ class OldServerSettings(Table):
     name: Annotated[BackendName, LABEL]
     """The name of the backend. If the pool has no such backend, the server counts as down."""
 
-    cookie: Annotated[str, _SERVER_IN_COOKIE] | None = unset("its `name`")
+    cookie: Annotated[str, _SERVER_IN_COOKIE] | None = if_unset("its `name`")
     """The text that stands for this server in the cookie."""
 
-    weight: Annotated[int, whole(1, WEIGHT_MAX)] = 1
+    weight: Annotated[int, whole_number(1, WEIGHT_MAX)] = 1
     """The server's weight in the `hash`."""
 
-    address: Annotated[str, _OLD_ADDRESS] | None = unset("the backend's `address`")
+    address: Annotated[str, _NGINX_SERVER_ADDRESS] | None = if_unset("the backend's `address`")
     """The address exactly as in nginx's `server` line, for `hash = "nginx-consistent"`."""
 
 
@@ -299,7 +303,7 @@ class OldProxySettings(Table):
     a prefix have ended. Meanwhile, new ids that contain a `~` break.
     """
 
-    attributes: Annotated[str, _ATTRIBUTES] = "Path=/"
+    attributes: Annotated[str, _COOKIE_ATTRIBUTES] = "Path=/"
     """The attributes with which the old proxy sets a whole cookie."""
 
     hash: Literal["nginx", "nginx-consistent", "haproxy"] | None = None
@@ -316,7 +320,7 @@ class OldProxySettings(Table):
     """Hash IPv4 addresses as `::ffff:192.0.2.1`. The old proxy does so if it accepts them on an
     IPv6 socket, as with `bind :::80` or `ipv6only=off`."""
 
-    key_length: Annotated[int, whole(1, 16_384)] | None = None
+    key_length: Annotated[int, whole_number(1, 16_384)] | None = None
     """The bytes of a key that HAProxy's stick table keeps: its `len`, or 31 without one. A longer
     key starts at the backend that [the loaded table](moving.md#stick-tables) has for these."""
 
@@ -327,7 +331,7 @@ class OldProxySettings(Table):
 class HealthSettings(Table):
     """The health checks, which each node runs against each backend."""
 
-    path: Annotated[str, _REQUEST_PATH] | None = unset("a TCP connect")
+    path: Annotated[str, _REQUEST_PATH] | None = if_unset("a TCP connect")
     """The path that probes request. A probe succeeds if it gets a well-formed response with an
     expected `status`. Choose a page that fails when the application cannot serve. If it is not set,
     `protocol` and `step` decide how to probe."""
@@ -335,13 +339,13 @@ class HealthSettings(Table):
     method: Annotated[str, _METHOD] = "GET"
     """The method of the request for `path`."""
 
-    headers: Annotated[HeaderFields, PROBE_FIELDS] | None = None
+    headers: Annotated[HeaderFields, PROBE_HEADERS] | None = None
     """More headers for the request, such as `Authorization`. Values are never shown."""
 
     body: Annotated[str, PROBE_TEXT] | None = None
     """The body of the request. Set its `Content-Type` in `headers`."""
 
-    status: Annotated[str, STATUSES] | None = unset("200 to 399")
+    status: Annotated[str, STATUSES] | None = if_unset("200 to 399")
     """The statuses of a healthy backend. Redirects are not followed."""
 
     drain_status: Annotated[str, STATUSES] | None = None
@@ -380,16 +384,16 @@ class HealthSettings(Table):
     keep their sessions, and `meshlb status` reports it. Those that are drained or in maintenance
     stay so, and are not counted. Do not set it where the check selects a database's primary."""
 
-    host: Annotated[str, _SITE] | None = unset("the backend's address")
+    host: Annotated[str, _HOST_HEADER] | None = if_unset("the backend's address")
     """The `Host` header of probes. Set it for backends that host several sites and respond with 404
     to a request for their bare address."""
 
-    scheme: Literal["http", "https"] | None = unset("the same as for requests")
+    scheme: Literal["http", "https"] | None = if_unset("the same as for requests")
     """Whether probes use TLS. Set `"https"` for backends that terminate their clients' TLS
     themselves, such as those behind a listener with `protocol = "tcp"`. Such a probe accepts any
     certificate, unless the pool has `tls`."""
 
-    port: Annotated[int, whole(1, 65_535)] | None = unset("the backend's port")
+    port: Annotated[int, whole_number(1, 65_535)] | None = if_unset("the backend's port")
     """The port to probe. Set it if a separate service reports the backend's health. For instance,
     Patroni reports on port 8008 which PostgreSQL server accepts writes."""
 
@@ -408,10 +412,10 @@ class HealthSettings(Table):
     """How long to wait for the response before a probe fails. Time during which the node itself was
     stalled is not counted."""
 
-    rise: Annotated[int, whole(1, 100)] = 2
+    rise: Annotated[int, whole_number(1, 100)] = 2
     """How many probes in a row must succeed to bring a backend up."""
 
-    fall: Annotated[int, whole(1, 100)] = 3
+    fall: Annotated[int, whole_number(1, 100)] = 3
     """How many probes in a row must fail to take a backend down, which lets its sessions move. A
     dead backend is detected after about `interval` × `fall`. If the value is too low, a brief
     hiccup moves every session.
@@ -422,7 +426,9 @@ class HealthSettings(Table):
     backend at once, and wait only if no other backend is up, not counting backups.
     """
 
-    failures: Annotated[int, whole(1, 1_000)] | None = unset("only probes take a backend down")
+    failures: Annotated[int, whole_number(1, 1_000)] | None = if_unset(
+        "only probes take a backend down"
+    )
     """Passive health checking: after this many failed requests in a row, from any clients, a
     backend is taken down for the time `rest`. `5` is a common choice. A request fails if the
     backend does not accept the connection, sends an incomplete response, or responds with a 5xx
@@ -444,10 +450,12 @@ class HealthSettings(Table):
 class BackendHealthSettings(Table):
     """Overrides of the pool's health checks for one backend."""
 
-    scheme: Literal["http", "https"] | None = unset("the same as in the pool's `health`")
+    scheme: Literal["http", "https"] | None = if_unset("the same as in the pool's `health`")
     """Whether the probes of this backend use TLS."""
 
-    port: Annotated[int, whole(1, 65_535)] | None = unset("the same as in the pool's `health`")
+    port: Annotated[int, whole_number(1, 65_535)] | None = if_unset(
+        "the same as in the pool's `health`"
+    )
     """The port to probe for this backend. Set it if several backends on one machine each have their
     own health port."""
 
@@ -472,16 +480,16 @@ class BackendSettings(Table):
     `own_file` on its machine.
     """
 
-    weight: Annotated[int, whole(1, WEIGHT_MAX)] = 1
+    weight: Annotated[int, whole_number(1, WEIGHT_MAX)] = 1
     """The backend's share of the new sessions, relative to the other backends of the pool.
     [`meshlb weight`](backends.md#weights-and-slow-start) overrides it."""
 
-    zone: Annotated[str, LABEL] | None = unset("local to all nodes")
+    zone: Annotated[str, LABEL] | None = if_unset("local to all nodes")
     """The site where the backend runs, such as `"east"`. Nodes with the same `node.zone` prefer it
     for new sessions. Other nodes choose it only while no backend in their own zone has capacity. A
     session stays with its backend, whichever node its client reaches."""
 
-    backup: Annotated[int, whole(1, BACKUPS_MAX, or_flag=True)] = Field(
+    backup: Annotated[int, whole_number(1, BACKUP_TIER_MAX, or_flag=True)] = Field(
         default=0, json_schema_extra={"shown": "`false`"}
     )
     """With `true`, the backend gets new sessions only while no regular backend is up in any zone.
@@ -494,7 +502,7 @@ class BackendSettings(Table):
     a "sorry" page. Clients keep their existing pins, and return to their own backend as soon as it
     is up."""
 
-    proxy_protocol: ProxyVersion | None = unset("the same as for the pool")
+    proxy_protocol: ProxyVersion | None = if_unset("the same as for the pool")
     """Like the pool's `proxy_protocol`, but only for this backend."""
 
     health: BackendHealthSettings | None = None
@@ -512,7 +520,7 @@ class PoolSettings(DeclaredTable):
     # `option_for` takes the listener protocols that an option applies to. Its argument `shown` is
     # the default as the manual describes it.
     balance: Literal["round-robin", "least-connections", "least-sessions", "rendezvous"] = (
-        option_for(WITH_POOLS, default="round-robin")
+        option_for(PROTOCOLS_WITH_POOLS, default="round-robin")
     )
     """How to choose the backend for a new session; all methods respect `weight`. `"round-robin"`
     takes each backend in turn, and each node starts at a different one. `"least-connections"` takes
@@ -526,7 +534,7 @@ class PoolSettings(DeclaredTable):
     path. Use it for caches: all nodes send an address to the same backend, and store no pins."""
 
     slow_start_s: Annotated[float, duration("0s", "1h")] = option_for(
-        WITH_POOLS, default=0.0, alias="slow_start"
+        PROTOCOLS_WITH_POOLS, default=0.0, alias="slow_start"
     )
     """How long it takes until a backend that is new, up again or back from `meshlb drain` gets its
     full share of the new sessions. The share grows evenly, with every `balance`, and existing
@@ -574,7 +582,7 @@ class PoolSettings(DeclaredTable):
     is longer than the listener's time-outs, it also applies to silent WebSockets, and to a backend
     that does not read a request body. A client that stops reading gets no more time."""
 
-    max_connections: Annotated[int, whole(1, 1_000_000)] | None = option_for(
+    max_connections: Annotated[int, whole_number(1, 1_000_000)] | None = option_for(
         HTTP + TCP, shown="no limit"
     )
     """The limit on concurrent requests and tunnels per backend, across all nodes. Idle keep-alive
@@ -594,13 +602,13 @@ class PoolSettings(DeclaredTable):
     gets 503, but keeps its pin. A client without a pin goes to the first backend that has
     capacity."""
 
-    close_when_down: Annotated[bool, FLAG] = option_for(WITH_POOLS, default=False)
+    close_when_down: Annotated[bool, FLAG] = option_for(PROTOCOLS_WITH_POOLS, default=False)
     """Reset all connections to a backend as soon as it is down, so that their clients connect to
     another one. Bytes that the node has not sent yet are discarded, and requests in progress fail.
     Set it where the health check selects [a database's primary](databases.md). By default, open
     connections stay. A drain or maintenance alone closes nothing."""
 
-    close_backups: Annotated[bool, FLAG] = option_for(WITH_POOLS, default=False)
+    close_backups: Annotated[bool, FLAG] = option_for(PROTOCOLS_WITH_POOLS, default=False)
     """Reset all connections to a `backup` as soon as a regular backend, or a backup of an earlier
     tier, takes new sessions again. The sessions of the backup move too, and it gets no client
     until the health checks take the others down again."""
@@ -619,14 +627,14 @@ class PoolSettings(DeclaredTable):
     No byte is delayed. Event streams, gRPC calls and responses with `X-Accel-Buffering: no` are not
     buffered."""
 
-    sticky: tuple[StickySettings, ...] = option_for(WITH_POOLS, default=())
+    sticky: tuple[StickySettings, ...] = option_for(PROTOCOLS_WITH_POOLS, default=())
     """The rules that recognize returning clients, in order. Without any, no client is pinned."""
 
-    old_proxy: OldProxySettings | None = option_for(WITH_POOLS)
+    old_proxy: OldProxySettings | None = option_for(PROTOCOLS_WITH_POOLS)
     """How the proxy that meshlb replaces finds a client's backend."""
 
     sessions_of: Annotated[PoolName, LABEL] | None = option_for(
-        WITH_POOLS, shown="the pool has its own sessions"
+        PROTOCOLS_WITH_POOLS, shown="the pool has its own sessions"
     )
     """Another pool of the same machines, with which this one [shares its
     sessions](stickiness.md#several-pools-one-session). Both need the same names for their backends,
@@ -640,11 +648,11 @@ class PoolSettings(DeclaredTable):
     tls: PoolTlsSettings | None = option_for(HTTP + TCP)
     """TLS to the backends, for requests and probes. By default they get plain text."""
 
-    health: HealthSettings = option_for(WITH_POOLS, default_factory=HealthSettings)
+    health: HealthSettings = option_for(PROTOCOLS_WITH_POOLS, default_factory=HealthSettings)
     """How backends are probed."""
 
     discover: Annotated[BackendSource | ServicePort, BACKEND_SOURCE] | None = option_for(
-        WITH_POOLS, shown="only the listed backends"
+        PROTOCOLS_WITH_POOLS, shown="only the listed backends"
     )
     """Where to discover backends, so that you need not list them. With
     `"dns:app.internal:8080"`, each address of the name is a backend. With
@@ -661,13 +669,15 @@ class PoolSettings(DeclaredTable):
     """
 
     resolvers: tuple[Annotated[Address, ip_port()], ...] = option_for(
-        WITH_POOLS, default=(), shown="the name servers in `/etc/resolv.conf`"
+        PROTOCOLS_WITH_POOLS, default=(), shown="the name servers in `/etc/resolv.conf`"
     )
     """The name servers to query for `discover`, in order, such as `["10.0.0.2:53"]`, or
     `["127.0.0.1:8600"]` for Consul. The name is queried exactly as written, without the machine's
     search domains."""
 
-    backends: tuple[BackendSettings, ...] = option_for(WITH_POOLS, default=(), alias="backend")
+    backends: tuple[BackendSettings, ...] = option_for(
+        PROTOCOLS_WITH_POOLS, default=(), alias="backend"
+    )
     """The backends; at least one, unless there is `discover`."""
 
 
@@ -680,14 +690,14 @@ class RemotePoolSettings(PoolSettings):
     allows_loopback: ClassVar[bool] = False
 
     # If false, clients get no new cookie from this pool; existing cookies are still followed.
-    begins_sessions: bool = option_for(WITH_POOLS, default=True)
+    begins_sessions: bool = option_for(PROTOCOLS_WITH_POOLS, default=True)
     """See `CookieOptions.begins_sessions`."""
 
     # The pools that have the same backends and share sessions, each with its sticky rule's name.
-    related: tuple[tuple[PoolName, str], ...] = option_for(WITH_POOLS, default=())
-    """See `KeyRule.related`."""
+    related: tuple[tuple[PoolName, str], ...] = option_for(PROTOCOLS_WITH_POOLS, default=())
+    """See `KeyRule.related_pools`."""
 
-    seals_as: PoolName | None = option_for(WITH_POOLS, shown="its own name")
+    seals_as: PoolName | None = option_for(PROTOCOLS_WITH_POOLS, shown="its own name")
     """The name of the pool to which its cookies are bound."""
 
 

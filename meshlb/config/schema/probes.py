@@ -13,7 +13,7 @@ from meshlb.config.schema.table import Table
 from meshlb.config.values.kinds import ValueKind, expression, header_values, public_kind, text
 from meshlb.core.expressions import expression_of
 
-SENT_BYTES_MAX: Final = 16_384
+PROBE_TEXT_BYTES_MAX: Final = 16_384
 """The longest text that a check sends or expects; it fits one datagram, and one HTTP/2 frame."""
 
 
@@ -32,13 +32,13 @@ def _read_statuses(raw: Any, directory: Path) -> str:
     return str(raw)
 
 
-def _read_text(raw: Any, directory: Path) -> str:
-    if not isinstance(raw, str) or not 0 < len(raw.encode()) <= SENT_BYTES_MAX:
+def _read_probe_text(raw: Any, directory: Path) -> str:
+    if not isinstance(raw, str) or not 0 < len(raw.encode()) <= PROBE_TEXT_BYTES_MAX:
         raise ValueError("not a short text")
     return raw
 
 
-def _read_fields(raw: Any, directory: Path) -> Any:
+def _read_probe_headers(raw: Any, directory: Path) -> Any:
     """Parse a probe's request headers, refusing `Host` and placeholders such as `{client}`."""
     fields = header_values().read(raw, directory)
     if any(name.lower() == "host" or re.search(r"\{\w+\}", value) for name, value in fields):
@@ -51,15 +51,15 @@ STATUSES: Final = public_kind(
     _read_statuses,
     json={"anyOf": [{"type": "string"}, {"type": "integer"}]},
 )
-PROBE_TEXT: Final = ValueKind(f"a text of 1 to {SENT_BYTES_MAX} bytes", _read_text)
+PROBE_TEXT: Final = ValueKind(f"a text of 1 to {PROBE_TEXT_BYTES_MAX} bytes", _read_probe_text)
 PROBE_PATTERN: Final = expression(expression_of, "up|ready")
-PROBE_FIELDS: Final = replace(
+PROBE_HEADERS: Final = replace(
     header_values(),
     allowed="a table of header names and values, without placeholders; for Host, set `host`",
-    read=_read_fields,
+    read=_read_probe_headers,
 )
 _HEX: Final = text(
-    rf"(?:[0-9A-Fa-f]{{2}} ?){{1,{SENT_BYTES_MAX}}}", 'bytes in hexadecimal, such as "00 ff"'
+    rf"(?:[0-9A-Fa-f]{{2}} ?){{1,{PROBE_TEXT_BYTES_MAX}}}", 'bytes in hexadecimal, such as "00 ff"'
 )
 
 

@@ -18,9 +18,9 @@ from meshlb.config.schema.declarations import (
     action,
     condition,
     filter_,
-    keys_with,
+    keys_with_role,
 )
-from meshlb.config.schema.table import LABEL, Table, unset
+from meshlb.config.schema.table import LABEL, Table, if_unset
 from meshlb.config.values.error_pages import ERROR_PAGES, NO_PAGES
 from meshlb.config.values.kinds import (
     ATTACHED_FILE,
@@ -44,7 +44,7 @@ from meshlb.config.values.kinds import (
     public_text,
     size,
     text,
-    whole,
+    whole_number,
 )
 from meshlb.config.values.pool_weights import POOL_WEIGHTS, PoolWeights
 from meshlb.config.values.status_fields import NO_FIELDS, StatusFields, by_status
@@ -62,7 +62,7 @@ _PATH: Final = public_text(
     "a path that begins with `/`, without spaces, `?` and `#`; percent-encode non-ASCII "
     "characters, as in /caf%C3%A9",
 )
-_PLACE: Final = public_text(
+_PATH_PATTERN: Final = public_text(
     r"(?:/|\*(?=[^*]))[!\"$-<=@-~]{0,1023}",
     "a path that begins with `/` or `*`, without spaces, `?` and `#`; percent-encode non-ASCII "
     "characters, as in /caf%C3%A9",
@@ -89,30 +89,32 @@ They need no extra header, and are not about the connection or the framing of th
 """
 
 _METHOD: Final = public_text(r"[A-Z][A-Z_-]{0,31}", "a method in upper case, such as POST")
-_ANSWER: Final = text(r"(?s:.{0,65536})", "at most 65,536 characters")
+_ANSWER_BODY: Final = text(r"(?s:.{0,65536})", "at most 65,536 characters")
 _MEDIA_TYPE: Final = public_text(
     r"[A-Za-z0-9!#$&^_.+-]{1,127}/[A-Za-z0-9!#$&^_.+-]{1,127}",
     'a media type, such as "text/html" or "application/json"',
 )
-_FILE: Final = public_text(
+_RELATIVE_FILE: Final = public_text(
     r"(?!/)[^\0?#\\]{1,1024}", 'a file within the folder, such as "index.html"'
 )
-_ENDING: Final = public_text(r"\.[A-Za-z0-9]{1,15}", 'a file name extension, such as ".html"')
+_FILE_EXTENSION: Final = public_text(
+    r"\.[A-Za-z0-9]{1,15}", 'a file name extension, such as ".html"'
+)
 _REALM: Final = public_text(
     r"[ !#-\[\]-~]{1,200}", "printable ASCII without quotes and backslashes"
 )
-_HEADER: Final = public_text(HEADER_NAME, "the name of a header")
-_VALUES: Final = header_values()
+_HEADER_NAME: Final = public_text(HEADER_NAME, "the name of a header")
+_HEADER_TABLE: Final = header_values()
 
 OWN_PLACES: Final = "own"
 """The value of `map_locations` that rewrites only the backend's own address."""
 
-METRICS: Final = "metrics"
+METRICS_PAGE: Final = "metrics"
 """The value of `status_page` that serves the metrics."""
 
 NO_HEADERS: Final = HeaderFields()
 
-TARGETS: Final = ("pool", "split", "files")
+POOL_SPLIT_OR_FILES: Final = ("pool", "split", "files")
 """The actions that pass a request on to a backend or to the file server."""
 
 
@@ -122,7 +124,7 @@ class HeaderSettings(Table):
     A listener's changes apply to all of its routes, and a route's changes are applied on top.
     """
 
-    set_request: Annotated[HeaderFields, header_values(of_certificate=True)] = NO_HEADERS
+    set_request: Annotated[HeaderFields, header_values(allows_certificate=True)] = NO_HEADERS
     """Headers to set in requests to backends. They replace the client's headers of the same name,
     and those that applications may confuse with it: `X-User` also replaces `X_User` and `X.User`.
 
@@ -142,17 +144,17 @@ class HeaderSettings(Table):
     PEM. `{cert_base64}` between two colons is the `Client-Cert` of RFC 9440.
     """
 
-    add_request: Annotated[HeaderFields, _VALUES] = NO_HEADERS
+    add_request: Annotated[HeaderFields, _HEADER_TABLE] = NO_HEADERS
     """Headers to add to requests. The client's headers of the same name are kept."""
 
-    default_request: Annotated[HeaderFields, _VALUES] = NO_HEADERS
+    default_request: Annotated[HeaderFields, _HEADER_TABLE] = NO_HEADERS
     """Headers to add to a request only if the client has sent none of that name."""
 
-    remove_request: tuple[Annotated[str, _HEADER], ...] = ()
+    remove_request: tuple[Annotated[str, _HEADER_NAME], ...] = ()
     """Headers to remove from requests. A `-` in a name also matches `_` and other punctuation,
     because many applications do not tell them apart. Any other punctuation matches only itself."""
 
-    set_response: Annotated[HeaderFields, _VALUES] = NO_HEADERS
+    set_response: Annotated[HeaderFields, _HEADER_TABLE] = NO_HEADERS
     """Headers to set in responses, such as `{ "Strict-Transport-Security" = "max-age=31536000" }`.
     They replace the backend's headers of the same name.
 
@@ -162,23 +164,23 @@ class HeaderSettings(Table):
     avoid that, put them in `set_on_status` for `2xx`.
     """
 
-    add_response: Annotated[HeaderFields, _VALUES] = NO_HEADERS
+    add_response: Annotated[HeaderFields, _HEADER_TABLE] = NO_HEADERS
     """Headers to add to responses, such as `{ "Vary" = "Origin" }`. The backend's headers of the
     same name are kept."""
 
-    default_response: Annotated[HeaderFields, _VALUES] = NO_HEADERS
+    default_response: Annotated[HeaderFields, _HEADER_TABLE] = NO_HEADERS
     """Headers to add to a response only if the backend has sent none of that name, such as `{
     "X-Frame-Options" = "DENY" }`."""
 
-    set_on_status: Annotated[StatusFields, by_status(_VALUES)] = NO_FIELDS
+    set_on_status: Annotated[StatusFields, by_status(_HEADER_TABLE)] = NO_FIELDS
     """Like `set_response`, but only for certain statuses: `{ "4xx 5xx" = { "Cache-Control" =
     "no-store" } }`. It takes precedence over `set_response`, and also applies to the node's own
     errors."""
 
-    add_on_status: Annotated[StatusFields, by_status(_VALUES)] = NO_FIELDS
+    add_on_status: Annotated[StatusFields, by_status(_HEADER_TABLE)] = NO_FIELDS
     """Like `add_response`, but only for certain statuses."""
 
-    remove_response: tuple[Annotated[str, _HEADER], ...] = ()
+    remove_response: tuple[Annotated[str, _HEADER_NAME], ...] = ()
     """Headers to remove from the backend's responses, such as `["Server", "X-Powered-By"]`."""
 
 
@@ -194,17 +196,17 @@ class SplitHeaderSettings(HeaderSettings):
     """Whether they differ for requests, which a plan completes before it chooses the pool."""
 
 
-ANSWERS: Final = (200, 201, 202, 204, *REFUSALS)
+ANSWER_STATUSES: Final = (200, 201, 202, 204, *REFUSALS)
 """The statuses that `answer` allows; redirects have the option `redirect`."""
 
 
 class AnswerSettings(Table):
     """A fixed response from the node: `answer = { text = "ok" }` or `answer = { status = 204 }`."""
 
-    status: Annotated[int, one_of(*ANSWERS)] = 200
+    status: Annotated[int, one_of(*ANSWER_STATUSES)] = 200
     """The status of the response. An error status blocks the path in the same way as `refuse`."""
 
-    text: Annotated[str, _ANSWER] | None = unset("the status as text")
+    text: Annotated[str, _ANSWER_BODY] | None = if_unset("the status as text")
     """The body of the response, sent as UTF-8."""
 
     type_: Annotated[str, _MEDIA_TYPE] = Field(default="text/plain", alias="type")
@@ -225,13 +227,13 @@ class LimitSettings(Table):
     to each node; [the guarantees](guarantees.md#limits) say how exact it is.
     """
 
-    requests: Annotated[int, whole(1, REQUESTS_MAX)]
+    requests: Annotated[int, whole_number(1, REQUESTS_MAX)]
     """How many requests a client may send in each period `per`, on average."""
 
     per_s: Annotated[float, duration("1s", "1d")] = Field(default=1.0, alias="per")
     """The period to which `requests` refers."""
 
-    burst: Annotated[int, whole(1, REQUESTS_MAX)] | None = unset("the same as `requests`")
+    burst: Annotated[int, whole_number(1, REQUESTS_MAX)] | None = if_unset("the same as `requests`")
     """How many requests a client may send at once after a pause. A page with images may need
     dozens."""
 
@@ -243,10 +245,10 @@ class LimitSettings(Table):
     client without a session or without the header is identified by its address, and so is one whose
     key is `shared` or from `url-path`."""
 
-    name: Annotated[str, _HEADER] | None = unset("none")
+    name: Annotated[str, _HEADER_NAME] | None = if_unset("none")
     """The name of the header, for `by = "header"`."""
 
-    group: Annotated[str, LABEL] | None = unset("each route counts on its own")
+    group: Annotated[str, LABEL] | None = if_unset("each route counts on its own")
     """A name under which several routes with the same limit count a client's requests together."""
 
 
@@ -257,10 +259,10 @@ class UnlessSettings(Table):
     { path = "*.css" }]`, or that fails one table of `also`.
     """
 
-    host: Annotated[str, _HOST] | None = unset("any")
+    host: Annotated[str, _HOST] | None = if_unset("any")
     """The host to match, written like the route's `host`."""
 
-    path: Annotated[str, _PLACE] | None = unset("any")
+    path: Annotated[str, _PATH_PATTERN] | None = if_unset("any")
     """The path to match, written like the route's `path`."""
 
     exact: Annotated[bool, FLAG] = False
@@ -325,7 +327,7 @@ class RouteSettings(DeclaredTable):
     one or more. A `*` anywhere else matches any characters, or none, as in `shop-*` or `*.shop.*`.
     Such patterns are tried after the hosts with whole labels, in the order of the file."""
 
-    path: Annotated[str, _PLACE] | None = condition(shown="any")
+    path: Annotated[str, _PATH_PATTERN] | None = condition(shown="any")
     """The path to match, including everything below it: `/api` matches `/api` and `/api/users`, but
     not `/apiary`. A trailing `/` makes no difference.
 
@@ -450,11 +452,11 @@ class RouteSettings(DeclaredTable):
     Neither is anything outside the folder, even through a symbolic link.
     """
 
-    fallback: Annotated[str, _FILE] | None = action(is_detail=True)
+    fallback: Annotated[str, _RELATIVE_FILE] | None = action(is_detail=True)
     """The file in `files` to serve if the requested one does not exist, such as `"index.html"`. Use
     it for single-page applications that handle their paths in the browser."""
 
-    ending: Annotated[str, _ENDING] | None = action(is_detail=True, requires=("files",))
+    ending: Annotated[str, _FILE_EXTENSION] | None = action(is_detail=True, requires=("files",))
     """A file name extension to try if the requested file does not exist. With `".html"`, the path
     `/about` serves `about.html`, unless there is a file `about`. Use it for the output of static
     site generators."""
@@ -465,14 +467,14 @@ class RouteSettings(DeclaredTable):
     answer: AnswerSettings | None = action()
     """A fixed response from the node."""
 
-    status_page: Annotated[bool | str, flag(or_word=METRICS)] = action(
+    status_page: Annotated[bool | str, flag(or_word=METRICS_PAGE)] = action(
         default=False, in_python=True
     )
     """Serve the node's [dashboard](monitoring/dashboard.md), read-only. With `"metrics"`, serve
     [its metrics](monitoring/metrics.md) for Prometheus instead. The route must restrict access with
     `users_file`, `auth` or `from`."""
 
-    strip_prefix: Annotated[str, _PATH] | None = filter_(requires=TARGETS)
+    strip_prefix: Annotated[str, _PATH] | None = filter_(requires=POOL_SPLIT_OR_FILES)
     """A prefix to remove from the path before the backend gets it: with `/api`, `/api/users`
     becomes `/users`. It must be `path` or a leading part of it. The backend gets the prefix in
     `X-Forwarded-Prefix`.
@@ -550,11 +552,11 @@ class RouteSettings(DeclaredTable):
     login challenge), or concern the connection or the message (408, 413).
     """
 
-    limit: LimitSettings | None = filter_(requires=TARGETS)
+    limit: LimitSettings | None = filter_(requires=POOL_SPLIT_OR_FILES)
     """A rate limit on each client's requests to `pool` or `files`. By default there is none."""
 
     max_body_bytes: Annotated[int, size("1B", "1024GiB")] | None = filter_(
-        alias="max_body", shown="no limit", requires=TARGETS
+        alias="max_body", shown="no limit", requires=POOL_SPLIT_OR_FILES
     )
     """The size limit for a request body, such as `"10MiB"`. A larger body gets 413. The size of a
     chunked body is not known in advance, so the backend then sees an aborted request, unless
@@ -571,7 +573,7 @@ class RouteSettings(DeclaredTable):
     )
     """Overrides the pool's `buffer_responses` for this route."""
 
-    retry_on: tuple[Annotated[int, whole(400, 599)], ...] = filter_(
+    retry_on: tuple[Annotated[int, whole_number(400, 599)], ...] = filter_(
         default=(), requires=("pool", "split")
     )
     """The statuses after which a request is sent again, such as `[502, 503]`. This applies only to
@@ -579,7 +581,7 @@ class RouteSettings(DeclaredTable):
     with its backend; other requests try another one. See
     [retries](routes.md#retries)."""
 
-    retries: Annotated[int, whole(1, RETRIES_MAX)] = filter_(
+    retries: Annotated[int, whole_number(1, RETRIES_MAX)] = filter_(
         default=1, is_detail=True, requires=("retry_on",)
     )
     """How often `retry_on` sends one request again. The client gets the last response."""
@@ -662,9 +664,9 @@ class RouteSettings(DeclaredTable):
 
 
 # The TOML keys of a route's options by role, without those that only adjust another option.
-CONDITIONS: Final = keys_with(Role.CONDITION, RouteSettings)
-FILTERS: Final = keys_with(Role.FILTER, RouteSettings)
-ACTIONS: Final = keys_with(Role.ACTION, RouteSettings)
+CONDITIONS: Final = keys_with_role(Role.CONDITION, RouteSettings)
+FILTERS: Final = keys_with_role(Role.FILTER, RouteSettings)
+ACTIONS: Final = keys_with_role(Role.ACTION, RouteSettings)
 
 FURTHER_CONDITIONS: Final = tuple(key for key in CONDITIONS if key not in ("host", "path", "exact"))
 """The conditions that distinguish routes for the same host and path."""

@@ -26,7 +26,7 @@ from meshlb.records import dataclass
 K = TypeVar("K")
 V = TypeVar("V")
 
-_SCOPE_END: Final = " "
+_SCOPE_SEPARATOR: Final = " "
 """The character between the scope and the host in the key of a site."""
 _NAME_CHARACTERS_MAX: Final = 253
 """The longest name in DNS, and so the longest suffix that a wildcard can have."""
@@ -79,15 +79,15 @@ class Site:
     def unsplit_pools(self) -> frozenset[PoolName]:
         """The pools that the site uses directly, rather than through a weighted split."""
         direct_pools = (self.passthrough, *(route.pool for route in self._routes))
-        return self.asked_pools.union(filter(None, direct_pools))
+        return self.auth_pools.union(filter(None, direct_pools))
 
     @cached_property
-    def asked_pools(self) -> frozenset[PoolName]:
+    def auth_pools(self) -> frozenset[PoolName]:
         """The pools of the external `auth` services that authorize the site's requests."""
         return frozenset(route.auth.pool for route in self._routes if route.auth is not None)
 
     @cached_property
-    def guarded_pools(self) -> frozenset[PoolName]:
+    def protected_pools(self) -> frozenset[PoolName]:
         """The pools of the routes that require authorization by an `auth` service."""
         return frozenset(pool for route in self._routes if route.auth for pool in route.pools)
 
@@ -97,7 +97,7 @@ class Site:
         return frozenset(route.users_file for route in self._routes if route.users_file)
 
     @property
-    def guard_files(self) -> frozenset[Path]:
+    def access_control_files(self) -> frozenset[Path]:
         """The files that control access: `htpasswd` files, and the CAs and CRLs for clients."""
         check = self.client_check
         tls_files = (check.client_ca, check.client_crl) if check else ()
@@ -112,7 +112,7 @@ class Site:
     def is_simple(self) -> bool:
         """Whether the site has no logins, splits, TLS passthrough or client certificates."""
         # Most sites are simple, so code that looks for these features can skip them.
-        has_login = self.asked_pools or self.users_files or self.client_check
+        has_login = self.auth_pools or self.users_files or self.client_check
         return not (has_login or self.splits or self.passthrough)
 
 
@@ -141,7 +141,7 @@ class Sites:
     @cached_property
     def _scopes(self) -> Mapping[str, "Sites"]:
         """The sites by scope; an empty mapping if all of them are in the scope "", as is usual."""
-        if _SCOPE_END not in "".join(self.hosts):
+        if _SCOPE_SEPARATOR not in "".join(self.hosts):
             return {}
 
         hosts_by_scope: dict[str, dict[str, Site]] = {}
@@ -156,11 +156,11 @@ class Sites:
             scopes[scope] = Sites(hosts, pools)
         return scopes
 
-    def claims(self, key: str) -> bool:
+    def has_regular_site(self, key: str) -> bool:
         """Return whether there is a site under `key` that serves more than ACME challenges."""
         return key in self.hosts and not self.hosts[key].has_only_challenges
 
-    def key_of(self, host: str) -> str | None:
+    def best_match(self, host: str) -> str | None:
         """Return the key of the most specific site that matches the requested `host`, or None.
 
         For `a.example.com` the order is: that exact host, `*.example.com`, patterns such as
@@ -168,7 +168,7 @@ class Sites:
         """
         for key in (host, f"*.{host.partition('.')[2]}"):
             # A requested host that itself contains a star is never an exact match.
-            if self.claims(key) and (key != host or "*" not in host):
+            if self.has_regular_site(key) and (key != host or "*" not in host):
                 return key
 
         encoded = host.encode()
@@ -176,13 +176,13 @@ class Sites:
         broader = (key for key in (*deep_wildcards(host), "", "**") if key in self.hosts)
         return next(chain(matching, broader), None)
 
-    def tried_for(self, host: str, *, has_tls: bool) -> Iterator[str]:
+    def keys_to_try(self, host: str, *, has_tls: bool) -> Iterator[str]:
         """Yield the keys of the sites whose routes are tried for a request to `host`, in order."""
-        if host in self.hosts and not self.claims(host):
+        if host in self.hosts and not self.has_regular_site(host):
             yield host  # This site only answers ACME challenges; other requests fall through.
-        yield from self.tried_at(self.key_of(host), has_tls=has_tls)
+        yield from self.with_fallbacks(self.best_match(host), has_tls=has_tls)
 
-    def tried_at(self, key: str | None, *, has_tls: bool) -> Iterator[str]:
+    def with_fallbacks(self, key: str | None, *, has_tls: bool) -> Iterator[str]:
         """Yield the `key` of the best matching site, if any, and then its fallback hosts."""
         if key is None:
             return
@@ -193,7 +193,7 @@ class Sites:
             if site and (site.plain or site.secure):
                 yield host
 
-    def lends_certificates(self, host: str, name: str) -> bool:
+    def may_offer_certificates(self, host: str, name: str) -> bool:
         """Return whether a client with the SNI name `name` may get the certificates of site `host`.
 
         It may, unless `host` is a Gateway's wildcard and `name` has a more specific site that the
@@ -202,7 +202,7 @@ class Sites:
         # A Gateway's wildcards are written `**.example.com` or `**`. The Ingress host
         # `*.example.com` is treated as one too, if a Gateway has the same wildcard.
         is_gateway_wildcard = host.startswith("**") or f"*{host}" in self.hosts
-        best_key = self.key_of(name) if is_gateway_wildcard else None
+        best_key = self.best_match(name) if is_gateway_wildcard else None
         return best_key is None or best_key == host or not self.hosts[best_key].is_excluded
 
     @cached_property
@@ -212,14 +212,14 @@ class Sites:
         return [(key, path_patterns.pieces_of(key.encode())) for key in keys]
 
     @cached_property
-    def special(self) -> Mapping[str, Site]:
+    def non_simple(self) -> Mapping[str, Site]:
         """The sites that have logins, splits, TLS passthrough or client certificates, by key."""
         return {host: site for host, site in self.hosts.items() if not site.is_simple}
 
     @property
     def splits(self) -> Iterator[PoolWeights]:
         """The weighted splits between pools in all sites."""
-        return (split for site in self.special.values() for split in site.splits)
+        return (split for site in self.non_simple.values() for split in site.splits)
 
 
 NO_SITES: Final = Sites()
@@ -227,12 +227,12 @@ NO_SITES: Final = Sites()
 
 def site_key(scope: str, host: str) -> str:
     """Return the key of a site in `Sites.hosts`."""
-    return f"{scope}{_SCOPE_END}{host}" if scope else host
+    return f"{scope}{_SCOPE_SEPARATOR}{host}" if scope else host
 
 
 def split_key(key: str) -> tuple[str, str]:
     """Return the scope and the host of a `site_key`."""
-    scope, _, host = key.rpartition(_SCOPE_END)
+    scope, _, host = key.rpartition(_SCOPE_SEPARATOR)
     return scope, host
 
 
@@ -250,7 +250,7 @@ def _is_wildcard(host: str) -> bool:
     return host == "**" or (first_label in ("*", "**") and bool(domain) and "*" not in domain)
 
 
-def differing(old: Mapping[K, V], new: Mapping[K, V]) -> dict[K, V | None]:
+def diff_by_identity(old: Mapping[K, V], new: Mapping[K, V]) -> dict[K, V | None]:
     """Return the entries of `new` that were added or replaced, and None for each removed key.
 
     Values are compared by identity, not by equality.
@@ -265,7 +265,7 @@ def differing(old: Mapping[K, V], new: Mapping[K, V]) -> dict[K, V | None]:
     return changes
 
 
-def patched(old: Mapping[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
+def apply_diff(old: Mapping[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
     """Return a copy of `old` with `changes` applied; a value of None removes its key."""
     new = dict(old)
     for key, value in changes.items():

@@ -31,7 +31,7 @@ class Table(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
 
 
-def shortened(name: str) -> str:
+def shorten_to_label(name: str) -> str:
     """Return `name`, or if it is too long for a `LABEL`, its beginning followed by its hash."""
     if len(name) <= LABEL_CHARACTERS_MAX:
         return name
@@ -39,7 +39,7 @@ def shortened(name: str) -> str:
     return f"{name[: LABEL_CHARACTERS_MAX - 1 - len(digest)]}-{digest}"
 
 
-def unset(default_text: str) -> Any:
+def if_unset(default_text: str) -> Any:
     """Return the pydantic field for an option whose default is None.
 
     The argument says what applies while the option is not set, such as "the system's CAs". The

@@ -7,9 +7,9 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from meshlb.config.schema.acme_dns import ORDERED_NAME, AcmeDnsSettings
+from meshlb.config.schema.acme_dns import ACME_NAME, AcmeDnsSettings
 from meshlb.config.schema.declarations import HTTP, option_for
-from meshlb.config.schema.table import LABEL, Table, unset
+from meshlb.config.schema.table import LABEL, Table, if_unset
 from meshlb.config.values.kinds import (
     ATTACHED_FILE,
     FILE_PATH,
@@ -17,7 +17,7 @@ from meshlb.config.values.kinds import (
     NAME_OR_IP,
     host_text,
     text,
-    whole,
+    whole_number,
 )
 from meshlb.config.values.pool_weights import POOL_WEIGHTS, PoolWeights
 from meshlb.core.protocols.http.forwarded import as_ip
@@ -35,7 +35,7 @@ _ALT_NAME: Final = text(
     rf"{DNS_PATTERN}|[A-Za-z][A-Za-z0-9+.-]*:[!-~]+",
     'a DNS name, or a URI such as "spiffe://example.com/shop"',
 )
-_SERVER_NAMES: Final = host_text(
+_SERVER_NAME_OR_WILDCARD: Final = host_text(
     rf"(?=.{{1,{DNS_NAME_BYTES_MAX}}}\Z)(?:{DNS_PATTERN})",
     'a DNS name, such as "app.example.com", or "*." and at least two labels',
 )
@@ -43,7 +43,7 @@ _SERVER_NAMES: Final = host_text(
 
 LETS_ENCRYPT: Final = "https://acme-v02.api.letsencrypt.org/directory"
 
-_DIRECTORY: Final = host_text(
+_ACME_DIRECTORY_URL: Final = host_text(
     r"https://[!-~]{1,2000}", f'a URL that begins with https://, such as "{LETS_ENCRYPT}"'
 )
 _CONTACT: Final = text(r"[!-~]+@[!-~]+", 'an e-mail address, such as "ops@shop.example"')
@@ -65,13 +65,13 @@ class AcmeSettings(Table):
     and in the end twice a day.
     """
 
-    names: tuple[Annotated[str, ORDERED_NAME], ...]
+    names: tuple[Annotated[str, ACME_NAME], ...]
     """The DNS names and IP addresses to obtain certificates for, at most 100. The names share one
     certificate, and the addresses another. A name that does not resolve to these nodes does not
     hold up the others: it is left out and retried automatically. A wildcard (`*.`) needs `dns`,
     and covers one label, but not the domain itself."""
 
-    directory: Annotated[str, _DIRECTORY] = LETS_ENCRYPT
+    directory: Annotated[str, _ACME_DIRECTORY_URL] = LETS_ENCRYPT
     """The URL of the CA's ACME directory. Use the CA's staging environment for experiments."""
 
     accept_terms: Annotated[bool, FLAG] = False
@@ -93,7 +93,7 @@ class AcmeSettings(Table):
     forwarded to other ports of this machine. Challenges for applications that obtain their own
     certificates are routed like any other request."""
 
-    ca_file: Annotated[Path, ATTACHED_FILE] | None = unset("the system's CAs")
+    ca_file: Annotated[Path, ATTACHED_FILE] | None = if_unset("the system's CAs")
     """The CA certificates that the ACME server is verified against. Set it for a private CA, such
     as step-ca."""
 
@@ -137,7 +137,7 @@ class CertificateSettings(Table):
     key: Annotated[Path, ATTACHED_FILE]
     """The private key, without a passphrase."""
 
-    names: tuple[Annotated[str, _SERVER_NAMES], ...] = Field(
+    names: tuple[Annotated[str, _SERVER_NAME_OR_WILDCARD], ...] = Field(
         default=(), json_schema_extra={"shown": "its alternative names"}
     )
     """Use the certificate only for these server names, and never as the default. If all of a
@@ -156,7 +156,7 @@ class ClientCheckSettings(Table):
     """With `"optional"`, clients without a certificate may connect too, and routes decide with
     `require_certificate` or `certificate`. An invalid certificate ends the handshake either way."""
 
-    client_verify_depth: Annotated[int, whole(0, VERIFY_DEPTH_MAX)] = VERIFY_DEPTH_MAX
+    client_verify_depth: Annotated[int, whole_number(0, VERIFY_DEPTH_MAX)] = VERIFY_DEPTH_MAX
     """The most intermediate CAs between a client's certificate and the root in `client_ca`, like
     `ssl_verify_depth` of nginx. A depth of 0 admits only certificates that the root has signed."""
 
@@ -179,7 +179,7 @@ class TlsHostSettings(ClientCheckSettings):
     table gets 421, after which browsers open a new connection. Only for `protocol = "http"`.
     """
 
-    names: tuple[Annotated[str, _SERVER_NAMES], ...]
+    names: tuple[Annotated[str, _SERVER_NAME_OR_WILDCARD], ...]
     """The hosts. `*.` matches one label; an exact name takes precedence."""
 
 
@@ -269,14 +269,16 @@ class PoolTlsSettings(Table):
     An empty table (`tls = {}`) is enough to turn it on.
     """
 
-    ca: Annotated[Path, ATTACHED_FILE] | None = unset("the system's CAs")
+    ca: Annotated[Path, ATTACHED_FILE] | None = if_unset("the system's CAs")
     """The CA certificates that backends are verified against."""
 
     verify: Annotated[bool, FLAG] = True
     """Require a valid certificate that matches the backend's name. With `false` connections are
     still encrypted, but an attacker on the path can read and change everything."""
 
-    server_name: Annotated[str, _SERVER_NAME] | None = unset("the host of the backend's `address`")
+    server_name: Annotated[str, _SERVER_NAME] | None = if_unset(
+        "the host of the backend's `address`"
+    )
     """The server name to send (SNI), which the backend's certificate must match. Set it if a
     backend's `address` is an IP address but its certificate has a DNS name."""
 
@@ -316,7 +318,7 @@ class SniSettings(Table):
     421, so that the browser connects again, unless a more specific route takes it.
     """
 
-    names: tuple[Annotated[str, _SERVER_NAMES], ...]
+    names: tuple[Annotated[str, _SERVER_NAME_OR_WILDCARD], ...]
     """The server names to match. `*.` matches one label; an exact name takes precedence."""
 
     pool: Annotated[PoolName, LABEL] | None = None

@@ -4,8 +4,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from meshlb.config.schema.table import Table, unset
-from meshlb.config.values.kinds import FLAG, PERCENTAGE, duration, public_text, text, whole
+from meshlb.config.schema.table import Table, if_unset
+from meshlb.config.values.kinds import FLAG, PERCENTAGE, duration, public_text, text, whole_number
 
 COLLECTOR_URL = text(
     r"https?://(?:[A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?(?:/[\w./~%-]{0,512})?",
@@ -20,7 +20,7 @@ class LogFilterSettings(Table):
     so has an `error`, is always logged.
     """
 
-    status_from: Annotated[int, whole(200, 599)] = 500
+    status_from: Annotated[int, whole_number(200, 599)] = 500
     """Log responses with this status or a higher one."""
 
     slower_than_s: Annotated[float, duration("1ms", "1d")] | None = Field(
@@ -46,17 +46,17 @@ class TracingSettings(Table):
     propagator W3C Trace Context. `meshlb check` warns of other values, which are ignored.
     """
 
-    endpoint: Annotated[str, COLLECTOR_URL] | None = unset(
+    endpoint: Annotated[str, COLLECTOR_URL] | None = if_unset(
         "`OTEL_EXPORTER_OTLP_ENDPOINT`, or else port 4318 of this machine"
     )
     """The collector, which has to take OTLP over HTTP. A URL without a path gets `/v1/traces`."""
 
     service: Annotated[str, public_text(r"[ -~]{1,255}", "1 to 255 characters of ASCII")] | None = (
-        unset('`OTEL_SERVICE_NAME`, or else `"meshlb"`')
+        if_unset('`OTEL_SERVICE_NAME`, or else `"meshlb"`')
     )
     """The `service.name` of the spans."""
 
-    sample: Annotated[float, PERCENTAGE] | None = unset("by `OTEL_TRACES_SAMPLER`, or else all")
+    sample: Annotated[float, PERCENTAGE] | None = if_unset("by `OTEL_TRACES_SAMPLER`, or else all")
     """The share of requests that get a span, unless their caller decides; see `follow`."""
 
     follow: Literal["trusted_proxies", "all", "none"] = "trusted_proxies"

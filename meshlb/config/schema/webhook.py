@@ -27,11 +27,11 @@ The recipients are required in the URL itself. So a configuration that is pushed
 cannot point `url_file` at another program's mail login and use it.
 """
 
-URL: Final = f"{_HTTP_URL}|{_MAIL_URL}"
+RECEIVER_URL_PATTERN: Final = f"{_HTTP_URL}|{_MAIL_URL}"
 # These URLs may contain credentials, so their kind is `text`, which logs and reports do not show.
 SECRET_URL = text(_HTTP_URL, "a URL that begins with http:// or https://")
-RECEIVER = text(
-    URL,
+RECEIVER_URL = text(
+    RECEIVER_URL_PATTERN,
     f"{SECRET_URL.allowed}, or `smtp://HOST?from=ADDRESS&to=ADDRESS`;"
     " a login for mail needs `smtps://` or `smtp+starttls://`",
 )
@@ -45,7 +45,7 @@ class WebhookSettings(Table):
     See [notifications](monitoring/notifications.md).
     """
 
-    url: Annotated[str, RECEIVER] | None = None
+    url: Annotated[str, RECEIVER_URL] | None = None
     """The receiver. It is treated as a secret. Set either this or `url_file`.
 
     For mail, `smtp://` uses port 25 without encryption, `smtp+starttls://` port 587, and `smtps://`

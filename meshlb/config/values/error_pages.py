@@ -21,7 +21,7 @@ from meshlb.core.protocols.http.error_pages import (
     ErrorPages,
 )
 
-RESPONSE: Final = ".http"
+RESPONSE_SUFFIX: Final = ".http"
 """The suffix of a file with a whole HTTP response, as for HAProxy's `errorfile`."""
 
 PAGE_BYTES_MAX: Final = 256 << 10
@@ -30,24 +30,28 @@ PAGE_BYTES_MAX: Final = 256 << 10
 Pages are kept in memory, and clients that cause errors get them at once; pictures belong elsewhere.
 """
 
-KINDS: Final[Mapping[str, bytes]] = {".html": HTML, ".htm": HTML, ".json": JSON, ".txt": TEXT}
+MEDIA_TYPES: Final[Mapping[str, bytes]] = {".html": HTML, ".htm": HTML, ".json": JSON, ".txt": TEXT}
 """The media type of a file, by its ending."""
 
-_head_of = re.compile(rb"HTTP/[0-9.]+ .*?\n\r?\n", re.DOTALL).match
-_redirection_to = re.compile(rb"(?is)^HTTP/[0-9.]+ 30[12378] .*?\nlocation:[ \t]*([^\s]+)").search
-_stated_kind = re.compile(rb"(?im)^content-type:[ \t]*([a-z0-9.+-]+/[a-z0-9.+-]+)").search
+_match_response_head = re.compile(rb"HTTP/[0-9.]+ .*?\n\r?\n", re.DOTALL).match
+_find_redirect_location = re.compile(
+    rb"(?is)^HTTP/[0-9.]+ 30[12378] .*?\nlocation:[ \t]*([^\s]+)"
+).search
+_find_content_type = re.compile(rb"(?im)^content-type:[ \t]*([a-z0-9.+-]+/[a-z0-9.+-]+)").search
 
-_is_key = re.compile(rf"[45](?:[0-9][0-9]|xx)|{MAINTENANCE}").fullmatch
+_is_status_key = re.compile(rf"[45](?:[0-9][0-9]|xx)|{MAINTENANCE}").fullmatch
 
 
 def _read(raw: Any, directory: Path) -> ErrorPages:
     if not isinstance(raw, Mapping):
         raise ValueError("not a table")
-    return ErrorPages((key, _pages(key, raw_files, directory)) for key, raw_files in raw.items())
+    return ErrorPages(
+        (key, _read_pages_of_status(key, raw_files, directory)) for key, raw_files in raw.items()
+    )
 
 
-def _pages(key: str, raw_files: Any, directory: Path) -> tuple[ErrorPage, ...]:
-    if _is_key(key) is None:
+def _read_pages_of_status(key: str, raw_files: Any, directory: Path) -> tuple[ErrorPage, ...]:
+    if _is_status_key(key) is None:
         raise entry_fault(key, 'expected an error status, such as "404" or "5xx", or "maintenance"')
     names = raw_files if isinstance(raw_files, list) else [raw_files]
     if not names or not all(isinstance(name, str) and name for name in names):
@@ -65,8 +69,8 @@ def read_page(path: Path) -> ErrorPage:
         ValueError: the file cannot be read, or is not a page; the message names the path.
     """
     suffix = path.suffix.lower()
-    if suffix not in (*KINDS, RESPONSE):
-        raise ValueError(f"{path}: expected a name that ends in {', '.join(KINDS)}")
+    if suffix not in (*MEDIA_TYPES, RESPONSE_SUFFIX):
+        raise ValueError(f"{path}: expected a name that ends in {', '.join(MEDIA_TYPES)}")
     try:
         with path.open("rb") as file:
             content = file.read(PAGE_BYTES_MAX + 1)
@@ -78,23 +82,25 @@ def read_page(path: Path) -> ErrorPage:
         content.decode()
     except UnicodeDecodeError:
         raise ValueError(f"{path}: not valid UTF-8; save the file in that encoding") from None
-    if suffix != RESPONSE:
-        return ErrorPage(str(path), KINDS[suffix], content)
+    if suffix != RESPONSE_SUFFIX:
+        return ErrorPage(str(path), MEDIA_TYPES[suffix], content)
 
     # Of a whole response, only the body and its media type are used, or the target of a redirect.
-    head = _head_of(content)
+    head = _match_response_head(content)
     if head is None:
         raise ValueError(f"{path}: expected a whole HTTP response, with a status line and headers")
-    if (location := _redirection_to(head[0])) is not None:
-        return ErrorPage(str(path), HTML, _leading_to(location[1]), leads_to=location[1].decode())
-    content_type = _stated_kind(head[0])
+    if (location := _find_redirect_location(head[0])) is not None:
+        return ErrorPage(
+            str(path), HTML, _redirecting_page(location[1]), leads_to=location[1].decode()
+        )
+    content_type = _find_content_type(head[0])
     media_type = content_type[1].lower() if content_type is not None else TEXT
     return ErrorPage(
-        str(path), media_type if media_type in KINDS.values() else TEXT, content[head.end() :]
+        str(path), media_type if media_type in MEDIA_TYPES.values() else TEXT, content[head.end() :]
     )
 
 
-def _leading_to(location: bytes) -> bytes:
+def _redirecting_page(location: bytes) -> bytes:
     """Return a page that redirects browsers; for other clients the response remains an error."""
     url = html.escape(location.decode())
     return (
@@ -105,7 +111,7 @@ def _leading_to(location: bytes) -> bytes:
 
 ERROR_PAGES: Final = public_kind(
     'a table of statuses and files, such as { "503" = "busy.html", "5xx" = ["error.html", '
-    f'"error.json"] }}; each file ends in {", ".join(KINDS)}, or {RESPONSE} for a whole response '
+    f'"error.json"] }}; each file ends in {", ".join(MEDIA_TYPES)}, or {RESPONSE_SUFFIX} for a whole response '
     f"as in HAProxy, and is at most {show_size(PAGE_BYTES_MAX)}",
     _read,
     lambda pages: "{}",

@@ -47,7 +47,7 @@ def patterns_in(document: Mapping[str, Any]) -> list[str]:
     return patterns
 
 
-def is_shared(name: str) -> bool:
+def is_pushed(name: str) -> bool:
     """Return whether a push carries the file with this name, or the files of this pattern.
 
     A push carries only relative paths that stay within the configuration's folder.

@@ -27,15 +27,19 @@ from meshlb.core.access.destinations import AllowedDestination
 from meshlb.core.access.networks import Networks, network_text
 from meshlb.core.expressions import ExpressionError, expression_of
 from meshlb.core.protocols.http.forwarded import as_ip
-from meshlb.core.protocols.http.placeholders import IN_FIELDS, OF_CERTIFICATE, names_certificate
+from meshlb.core.protocols.http.placeholders import (
+    CERTIFICATE_PLACEHOLDERS,
+    IN_FIELDS,
+    find_certificate_placeholder,
+)
 from meshlb.core.protocols.tls.client_identity import MATCHED
 from meshlb.core.protocols.tls.names_and_tickets import is_dns_name
 from meshlb.model import CLUSTER_SECRET_BYTES, Address, UnixAddress
 from meshlb.records import dataclass
 from meshlb.text.host_port import in_ascii
 
-_SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
-_BYTES: Final = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+_SECONDS_PER_UNIT: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
+_BYTES_PER_UNIT: Final = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 
 _DURATION: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,6})?)\s*(ms|s|m|h|d)", re.ASCII)
 _SIZE: Final = re.compile(r"([0-9]{1,12})\s*(B|KiB|MiB|GiB)", re.ASCII)
@@ -50,7 +54,7 @@ def parse_duration(text: str) -> float:
     match = _DURATION.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text!r} is not a duration; expected a number and ms, s, m, h or d")
-    return float(match[1]) * _SECONDS[match[2]]
+    return float(match[1]) * _SECONDS_PER_UNIT[match[2]]
 
 
 def parse_size(text: str) -> int:
@@ -62,13 +66,13 @@ def parse_size(text: str) -> int:
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text!r} is not a size; expected a whole number and B, KiB, MiB or GiB")
-    return int(match[1]) * _BYTES[match[2]]
+    return int(match[1]) * _BYTES_PER_UNIT[match[2]]
 
 
 def show_duration(seconds: float) -> str:
     """Return `seconds` in the shortest notation with one unit; the inverse of `parse_duration`."""
     for unit in ("d", "h", "m", "s"):
-        count = seconds / _SECONDS[unit]
+        count = seconds / _SECONDS_PER_UNIT[unit]
         if count >= 1 and count == int(count):
             return f"{int(count)}{unit}"
     return f"{round(seconds * 1_000)}ms" if seconds else "0s"
@@ -77,15 +81,15 @@ def show_duration(seconds: float) -> str:
 def show_size(size_bytes: int) -> str:
     """Return `size_bytes` in the shortest notation with one unit; the inverse of `parse_size`."""
     for unit in ("GiB", "MiB", "KiB"):
-        if size_bytes and size_bytes % _BYTES[unit] == 0:
-            return f"{size_bytes // _BYTES[unit]}{unit}"
+        if size_bytes and size_bytes % _BYTES_PER_UNIT[unit] == 0:
+            return f"{size_bytes // _BYTES_PER_UNIT[unit]}{unit}"
     return f"{size_bytes}B"
 
 
 UNIX_PATH_BYTES_MAX: Final = 107
 """The longest path that fits into `sun_path` on Linux, without the final NUL."""
 
-OWN_HEADERS: Final = frozenset(
+PROXY_MANAGED_HEADERS: Final = frozenset(
     (
         "connection",
         "content-length",
@@ -109,7 +113,8 @@ HOST_HEADERS: Final = frozenset(
 """Header fields whose value begins with a host name, with or without a scheme."""
 
 FAULTY_PART: Final = "faulty_part"
-"""The pydantic error type of a message that replaces the usual "expected …"; see `_fault`."""
+"""The pydantic error type of a message that replaces the usual "expected …"; see `_custom_error`.
+"""
 
 FAULTY_ENTRY: Final = "faulty_entry"
 """The pydantic error type of a message that begins with a table's key; see `entry_fault`."""
@@ -124,7 +129,7 @@ HEADER_NAME: Final = r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128}"
 
 _is_header_name = re.compile(HEADER_NAME, re.ASCII).fullmatch
 _is_header_value = re.compile(r"[ -~]*", re.ASCII).fullmatch
-_placeholders = re.compile(r"\{[a-z_]*\}").findall
+_find_placeholders = re.compile(r"\{[a-z_]*\}").findall
 
 HOST_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,252}", re.ASCII)
 
@@ -207,7 +212,7 @@ class ValueKind:
     """
     show: Callable[[Any], str] = '"{}"'.format
     """The function that formats a value as in the file, for the reference."""
-    between: tuple[float, float] | None = None
+    value_range: tuple[float, float] | None = None
     """The (minimum, maximum) of a duration, a size or a whole number, for `meshlb import`."""
     is_text: bool = True
     """Whether the value is in quotes in the file."""
@@ -223,7 +228,7 @@ class ValueKind:
     """The JSON Schema of the values; None if `is_text` says all there is to say."""
 
     @property
-    def shape(self) -> Mapping[str, Any]:
+    def json_schema(self) -> Mapping[str, Any]:
         """A JSON Schema that accepts at least the allowed values."""
         return self.json or ({"type": "string"} if self.is_text else {})
 
@@ -242,25 +247,25 @@ public_kind = functools.partial(ValueKind, is_public=True)
 """Creates a kind whose values logs and reports may show."""
 
 
-def _text(raw: Any) -> str:
+def _require_string(raw: Any) -> str:
     if not isinstance(raw, str):
         raise ValueError("not a string")
     return raw
 
 
-def _with_host(raw: Any) -> str:
+def _with_ascii_host(raw: Any) -> str:
     """Return a string that contains a host name, with that name in ASCII (Punycode).
 
     For example, `bücher.example:80` becomes `xn--bcher-kva.example:80`.
     """
-    value = _text(raw)
+    value = _require_string(raw)
     try:
         return in_ascii(value)
     except ValueError as error:
-        raise _fault(str(error)) from None
+        raise _custom_error(str(error)) from None
 
 
-def _matching(pattern: re.Pattern[str]) -> dict[str, Any]:
+def _string_schema(pattern: re.Pattern[str]) -> dict[str, Any]:
     """Return the JSON Schema of strings that match `pattern`, with optional space around them."""
     return {"type": "string", "pattern": rf"^\s*{pattern.pattern}\s*$"}
 
@@ -269,14 +274,14 @@ def duration(minimum: str, maximum: str) -> ValueKind:
     """Return a kind for durations, with a unit in the file and seconds as a float in Python."""
 
     def read(raw: Any, directory: Path) -> float:
-        seconds = parse_duration(_text(raw))
+        seconds = parse_duration(_require_string(raw))
         if not parse_duration(minimum) <= seconds <= parse_duration(maximum):
             raise ValueError("out of range")
         return seconds
 
     allowed = f"a duration from {minimum} to {maximum} (units: ms, s, m, h, d)"
     value_range = (parse_duration(minimum), parse_duration(maximum))
-    schema = _matching(_DURATION)
+    schema = _string_schema(_DURATION)
     return public_kind(
         allowed, read, lambda seconds: f'"{show_duration(seconds)}"', value_range, json=schema
     )
@@ -286,20 +291,22 @@ def size(minimum: str, maximum: str) -> ValueKind:
     """Return a kind for sizes, with a unit in the file and bytes as an int in Python."""
 
     def read(raw: Any, directory: Path) -> int:
-        size_bytes = parse_size(_text(raw))
+        size_bytes = parse_size(_require_string(raw))
         if not parse_size(minimum) <= size_bytes <= parse_size(maximum):
             raise ValueError("out of range")
         return size_bytes
 
     allowed = f"a size from {minimum} to {maximum} (units: B, KiB, MiB, GiB)"
     value_range = (parse_size(minimum), parse_size(maximum))
-    schema = _matching(_SIZE)
+    schema = _string_schema(_SIZE)
     return public_kind(
         allowed, read, lambda size_bytes: f'"{show_size(size_bytes)}"', value_range, json=schema
     )
 
 
-def whole(minimum: int, maximum: int, *, or_word: str = "", or_flag: bool = False) -> ValueKind:
+def whole_number(
+    minimum: int, maximum: int, *, or_word: str = "", or_flag: bool = False
+) -> ValueKind:
     """Return a kind for whole numbers in a range.
 
     `or_word`, if given, is a word that is accepted too, and lets the node choose the number. With
@@ -364,7 +371,7 @@ FLAG: Final = flag()
 
 
 def _read_percentage(raw: Any, directory: Path) -> float:
-    match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,6})?) ?%", _text(raw), re.ASCII)
+    match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,6})?) ?%", _require_string(raw), re.ASCII)
     if match is None or float(match[1]) > 100:
         raise ValueError("not a percentage")
     return float(match[1]) / 100
@@ -383,7 +390,7 @@ def choice(words: Iterable[str], result_type: type[str] = str) -> ValueKind:
     allowed_words = tuple(words)
 
     def read(raw: Any, directory: Path) -> str:
-        if _text(raw) not in allowed_words:
+        if _require_string(raw) not in allowed_words:
             raise ValueError("not one of the words")
         return result_type(raw)
 
@@ -401,7 +408,7 @@ def text(pattern: str, allowed: str, *, is_public: bool = False) -> ValueKind:
     """
 
     def read(raw: Any, directory: Path) -> str:
-        if re.fullmatch(pattern, _text(raw), re.ASCII) is None:
+        if re.fullmatch(pattern, _require_string(raw), re.ASCII) is None:
             raise ValueError("does not match")
         return str(raw)
 
@@ -415,11 +422,11 @@ public_text = functools.partial(text, is_public=True)
 def host_text(pattern: str, allowed: str) -> ValueKind:
     """Return a public `text` kind for a host or a URL; `pattern` sees the host name in ASCII."""
     read = text(pattern, allowed).read
-    return public_kind(allowed, lambda raw, directory: read(_with_host(raw), directory))
+    return public_kind(allowed, lambda raw, directory: read(_with_ascii_host(raw), directory))
 
 
 def _read_name_or_ip(raw: Any, directory: Path) -> str:
-    name = _with_host(raw)
+    name = _with_ascii_host(raw)
     ends_in_number = name.rpartition(".")[2].isdecimal()  # No DNS name ends with a numeric label.
     if "%" in name or (as_ip(name) is None and (ends_in_number or not is_dns_name(name))):
         raise ValueError("neither of them")
@@ -432,7 +439,7 @@ NAME_OR_IP: Final = public_kind(
 
 
 def _read_path(raw: Any, directory: Path) -> Path:
-    path = _text(raw)
+    path = _require_string(raw)
     if not path or "\0" in path:
         raise ValueError("not a path")
     return directory / path
@@ -447,7 +454,7 @@ ATTACHED_FILE: Final = public_kind(FILE_PATH.allowed, _read_path, is_attached=Tr
 
 def _read_address(raw: Any, port_min: int = 1) -> Address:
     """Return an IP address and a port, in the shortest notation."""
-    address = Address.parse(_text(raw))
+    address = Address.parse(_require_string(raw))
     if address.port < port_min:
         raise ValueError("port out of range")
     return Address(str(ipaddress.ip_address(address.host)), address.port)
@@ -464,7 +471,7 @@ def ip_port(port_min: int = 1) -> ValueKind:
 
 def _unix_path(raw: Any) -> str:
     """Return the path in `unix:PATH`; empty for an address of another kind."""
-    if not _text(raw).startswith("unix:"):
+    if not _require_string(raw).startswith("unix:"):
         return ""
     path: str = raw.removeprefix("unix:")
     if not path.startswith("/") or len(path.encode()) > UNIX_PATH_BYTES_MAX or "\0" in path:
@@ -484,9 +491,9 @@ IP_PORT_OR_UNIX: Final = public_kind(ip_port(0).allowed + _OR_UNIX, _read_addres
 
 
 def _read_seed(raw: Any, directory: Path) -> Address | DnsSeed:
-    if not _text(raw).startswith("dns:"):
+    if not _require_string(raw).startswith("dns:"):
         return _read_address(raw)
-    address = Address.parse(_with_host(raw).removeprefix("dns:"))
+    address = Address.parse(_with_ascii_host(raw).removeprefix("dns:"))
     if not address.port or not HOST_NAME.fullmatch(address.host):
         raise ValueError("not a name and a port")
     return DnsSeed(address.host, address.port)
@@ -500,18 +507,18 @@ KUBERNETES_LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 """Matches the name of a namespace, a Service or a port."""
 
 
-def _read_source(raw: Any, directory: Path) -> BackendSource | ServicePort:
-    scheme, _, rest = _text(raw).partition(":")
+def _read_backend_source(raw: Any, directory: Path) -> BackendSource | ServicePort:
+    scheme, _, rest = _require_string(raw).partition(":")
     if scheme == "k8s":
         match = re.fullmatch("(L)/(L):(L)".replace("L", KUBERNETES_LABEL), rest)
         if match is None:
             raise ValueError("not a port of a Service")
         return ServicePort(*match.groups())
     if scheme == "dns":
-        address = Address.parse(_with_host(rest))
+        address = Address.parse(_with_ascii_host(rest))
         source = BackendSource(address.host, address.port)
     elif scheme == "srv":
-        source = BackendSource(_with_host(rest))
+        source = BackendSource(_with_ascii_host(rest))
     else:
         raise ValueError("not dns:, srv: or k8s:")
     is_ip_address = source.name.replace(".", "").isdigit()
@@ -524,13 +531,13 @@ BACKEND_SOURCE: Final = public_kind(
     '"dns:NAME:PORT", such as "dns:app.internal:8080", '
     '"srv:NAME", such as "srv:_http._tcp.app.internal", '
     'or "k8s:NAMESPACE/SERVICE:PORT", such as "k8s:shop/app:http"',
-    _read_source,
+    _read_backend_source,
 )
 """A DNS name or a Kubernetes Service that leads to backends."""
 
 
 def _read_host_and_port(raw: Any, directory: Path) -> Address:
-    address = Address.parse(_with_host(raw))
+    address = Address.parse(_with_ascii_host(raw))
     # Anything that is not a host name has to be an IP address.
     if not HOST_NAME.fullmatch(address.host) or address.host.replace(".", "").isdigit():
         return _read_address(raw)
@@ -558,14 +565,14 @@ DESTINATION: Final = public_kind(
     'a host and a port, such as "control.example:443", "*.control.example:443", '
     '".control.example:443", "10.0.0.7:8443", "10.0.0.0/8:443" or "[::1]:443"; '
     "`*` for any host or port",
-    lambda raw, directory: AllowedDestination.parse(_with_host(raw)),
+    lambda raw, directory: AllowedDestination.parse(_with_ascii_host(raw)),
 )
 """Hosts and ports that clients of a forward proxy may reach."""
 
 
 def _read_proxy_url(raw: Any, directory: Path) -> Address:
     """Return the address of the proxy; a `/` at the end makes no difference."""
-    if not _text(raw).startswith("http://"):
+    if not _require_string(raw).startswith("http://"):
         raise ValueError("not http")
     return _read_host_and_port(raw.removeprefix("http://").removesuffix("/"), directory)
 
@@ -578,7 +585,7 @@ PROXY_URL: Final = public_kind(
 
 NETWORK: Final = public_kind(
     'a network or an address, such as "10.0.0.0/8" or "::1"',
-    lambda raw, directory: network_text(_text(raw)),
+    lambda raw, directory: network_text(_require_string(raw)),
 )
 """An IP network. A value with host bits, such as `10.0.0.1/8`, is refused, not masked."""
 
@@ -611,7 +618,7 @@ NetworkList = Annotated[tuple[Annotated[str, NETWORK], ...], WrapValidator(_read
 """The type of an option with networks; a value that the file has set is a `Networks`."""
 
 
-def _fault(reason: str) -> PydanticCustomError:
+def _custom_error(reason: str) -> PydanticCustomError:
     """Return an error that is shown as `reason`, in place of the usual "expected …"."""
     return PydanticCustomError(FAULTY_PART, "{reason}", {"reason": reason})
 
@@ -623,45 +630,53 @@ def entry_fault(key: str, reason: str) -> PydanticCustomError:
     return PydanticCustomError(FAULTY_ENTRY, ".{place}: {reason}", context)
 
 
-def _with_host_field(fields: Mapping[str, Any]) -> dict[str, Any]:
+def _with_ascii_hosts(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return header fields in which those that hold a host name have it in ASCII."""
     return {
-        name: _with_host(raw) if name.lower() in HOST_HEADERS and isinstance(raw, str) else raw
+        name: _with_ascii_host(raw)
+        if name.lower() in HOST_HEADERS and isinstance(raw, str)
+        else raw
         for name, raw in fields.items()
     }
 
 
-def header_values(*, of_certificate: bool = False) -> ValueKind:
+def header_values(*, allows_certificate: bool = False) -> ValueKind:
     """Return a kind for a table of header fields to set, which keeps the order of the file.
 
-    With `of_certificate`, values may have placeholders that describe the client's certificate.
+    With `allows_certificate`, values may have placeholders that describe the client's certificate.
     """
     usable_placeholders = (
-        name for name in IN_FIELDS.values if of_certificate or name not in OF_CERTIFICATE
+        name
+        for name in IN_FIELDS.values
+        if allows_certificate or name not in CERTIFICATE_PLACEHOLDERS
     )
     placeholder_list = ", ".join(f"`{placeholder}`" for placeholder in usable_placeholders)
 
     def read(raw: Any, directory: Path) -> HeaderFields:
         if not isinstance(raw, Mapping):
             raise ValueError("not a table")
-        raw = _with_host_field(raw)
+        raw = _with_ascii_hosts(raw)
         for name, value in raw.items():
             if _is_header_name(name) is None:
-                raise _fault(f'"{name}" is not a valid header name')
-            if name.lower() in OWN_HEADERS:
-                raise _fault(f"`{name}` is managed by the proxy and cannot be set")
+                raise _custom_error(f'"{name}" is not a valid header name')
+            if name.lower() in PROXY_MANAGED_HEADERS:
+                raise _custom_error(f"`{name}` is managed by the proxy and cannot be set")
             if not isinstance(value, str) or _is_header_value(value) is None:
-                raise _fault(f"`{name}`: expected a string of printable ASCII characters")
+                raise _custom_error(f"`{name}`: expected a string of printable ASCII characters")
             if len(value) > HEADER_VALUE_BYTES_MAX:
                 size_limit = show_size(HEADER_VALUE_BYTES_MAX)
-                raise _fault(f"`{name}` has {len(value)} bytes: expected at most {size_limit}")
-            if not of_certificate and (certificate_placeholder := names_certificate(value)):
-                raise _fault(
+                raise _custom_error(
+                    f"`{name}` has {len(value)} bytes: expected at most {size_limit}"
+                )
+            if not allows_certificate and (
+                certificate_placeholder := find_certificate_placeholder(value)
+            ):
+                raise _custom_error(
                     f"`{name}` has {certificate_placeholder[0]}, which is only for `set_request`,"
                     " where clients cannot send the header themselves; move it there"
                 )
-            if unknown := sorted(set(_placeholders(value)) - IN_FIELDS.values.keys()):
-                raise _fault(
+            if unknown := sorted(set(_find_placeholders(value)) - IN_FIELDS.values.keys()):
+                raise _custom_error(
                     f"`{name}` has the unknown placeholder {unknown[0]}:"
                     f" expected {placeholder_list}"
                 )
@@ -680,7 +695,7 @@ MATCH_BYTES_MAX: Final = 1_024
 """The longest name or value that a route can look for in requests."""
 
 
-def _named_values(
+def _value_conditions_kind(
     keys_description: str,
     is_name: Callable[[str], object],
     as_sent: Callable[[Mapping[str, Any]], Mapping[str, Any]] = dict,
@@ -712,30 +727,30 @@ def _named_values(
     )
 
 
-def _is_name(name: str) -> bool:
+def _has_valid_name_length(name: str) -> bool:
     return 0 < len(name) <= MATCH_BYTES_MAX
 
 
-HEADER_VALUES: Final = _named_values("header names", _is_header_name, _with_host_field)
-NAMED_VALUES: Final = _named_values("names", _is_name)
+HEADER_VALUES: Final = _value_conditions_kind("header names", _is_header_name, _with_ascii_hosts)
+NAMED_VALUES: Final = _value_conditions_kind("names", _has_valid_name_length)
 
 
 def expression(compile_text: Callable[[str], object], example: str) -> ValueKind:
     """Return a kind for regular expressions that `compile_text` accepts; they stay strings."""
 
     def read(raw: Any, directory: Path) -> str:
-        if not _text(raw) or not raw.isprintable():
+        if not _require_string(raw) or not raw.isprintable():
             raise ValueError("not printable")
         try:
             compile_text(raw)
         except ExpressionError as error:
-            raise _fault(str(error)) from None
+            raise _custom_error(str(error)) from None
         return str(raw)
 
     return public_kind(f"a regular expression in the syntax of RE2, such as `'{example}'`", read)
 
 
-def _named_expressions(keys_description: str, is_name: Callable[[str], object]) -> ValueKind:
+def _regex_conditions_kind(keys_description: str, is_name: Callable[[str], object]) -> ValueKind:
     """Return a kind for regular expressions that parts of requests must match, by name."""
 
     def read(raw: Any, directory: Path) -> HeaderFields:
@@ -757,28 +772,36 @@ def _named_expressions(keys_description: str, is_name: Callable[[str], object]) 
     )
 
 
-HEADER_EXPRESSIONS: Final = _named_expressions("header names", _is_header_name)
-NAMED_EXPRESSIONS: Final = _named_expressions("names", _is_name)
+HEADER_EXPRESSIONS: Final = _regex_conditions_kind("header names", _is_header_name)
+NAMED_EXPRESSIONS: Final = _regex_conditions_kind("names", _has_valid_name_length)
 
-_TEXTS: Final = f"texts of a certificate ({', '.join(f'`{name}`' for name in MATCHED)})"
+_CERTIFICATE_FIELDS_TEXT: Final = (
+    f"texts of a certificate ({', '.join(f'`{name}`' for name in MATCHED)})"
+)
 
 
-def _is_text_of_certificate(name: str) -> bool:
+def _require_certificate_field(name: str) -> bool:
     """Return True if routes can match this field of a certificate; otherwise raise an error."""
     if name not in MATCHED:
-        raise entry_fault(name, f"expected one of the {_TEXTS}")
+        raise entry_fault(name, f"expected one of the {_CERTIFICATE_FIELDS_TEXT}")
     return True
 
 
-CERTIFICATE_VALUES: Final = _named_values(_TEXTS, _is_text_of_certificate)
-CERTIFICATE_EXPRESSIONS: Final = _named_expressions(_TEXTS, _is_text_of_certificate)
+CERTIFICATE_VALUES: Final = _value_conditions_kind(
+    _CERTIFICATE_FIELDS_TEXT, _require_certificate_field
+)
+CERTIFICATE_EXPRESSIONS: Final = _regex_conditions_kind(
+    _CERTIFICATE_FIELDS_TEXT, _require_certificate_field
+)
 
 
 def _read_secret(raw: Any, directory: Path) -> bytes:
     """Return the bytes of a secret; an error reveals nothing of `raw`."""
     try:
         # The loader puts the secrets of a `secrets_file` into the document already decoded.
-        secret = raw if isinstance(raw, bytes) else base64.b64decode(_text(raw), validate=True)
+        secret = (
+            raw if isinstance(raw, bytes) else base64.b64decode(_require_string(raw), validate=True)
+        )
     except binascii.Error:
         raise ValueError("not base64") from None
     if len(secret) != CLUSTER_SECRET_BYTES:
@@ -795,7 +818,7 @@ SECRET: Final = ValueKind(
 
 
 def _read_interface_address(raw: Any, directory: Path) -> IpInterface:
-    address = ipaddress.ip_interface(_text(raw))
+    address = ipaddress.ip_interface(_require_string(raw))
     ip = address.ip
     if ip.is_unspecified or ip.is_loopback or ip.is_multicast or ip.is_link_local:
         raise ValueError("not an address that can move between machines")
@@ -823,7 +846,7 @@ than the zone's own name.
 
 def _read_delegated_name(raw: Any, directory: Path) -> str:
     """Return the name in lower case, without a dot at the end, and in its DNS encoding."""
-    name = _with_host(raw).lower().removesuffix(".")
+    name = _with_ascii_host(raw).lower().removesuffix(".")
     if len(name) > NAME_CHARACTERS_MAX or DNS_NAME.fullmatch(name) is None:
         raise ValueError("not a DNS name")
     if name.replace(".", "").isdigit():
@@ -839,7 +862,7 @@ DELEGATED_NAME: Final = public_kind(
 
 
 def _read_client_address(raw: Any, directory: Path) -> str:
-    address = ipaddress.ip_address(_text(raw))
+    address = ipaddress.ip_address(_require_string(raw))
     if address.is_unspecified or address.is_multicast or address.is_link_local:
         raise ValueError("not an address that clients can reach")
     return str(address)

@@ -49,7 +49,7 @@ class Syslog:
 
 LogDestination = Path | Syslog
 
-_WORDS: Final[Mapping[str, LogDestination | None]] = {
+_DESTINATION_BY_KEYWORD: Final[Mapping[str, LogDestination | None]] = {
     **dict.fromkeys(("stdout", "-", "fd@1"), STDOUT),
     **dict.fromkeys(("stderr", "fd@2"), STDERR),
     **dict.fromkeys(("syslog", "journal", "journald", "/dev/log"), Syslog(LOCAL_SYSLOG)),
@@ -58,18 +58,18 @@ _WORDS: Final[Mapping[str, LogDestination | None]] = {
 """The words that name a destination instead of a file; None turns the log off."""
 
 _HOST: Final = r"(?P<host>[A-Za-z0-9_-]{1,63}(?:\.[A-Za-z0-9_-]{1,63})*|\[[0-9A-Fa-f:.]+\])"
-_server = re.compile(_HOST + r"(?::(?P<port>[1-9][0-9]{0,4}))?").fullmatch
-_as_server = re.compile(rf"(?:udp|syslog)(?:@|://)(.*)|({_HOST}:[0-9]+)").fullmatch
+_match_server = re.compile(_HOST + r"(?::(?P<port>[1-9][0-9]{0,4}))?").fullmatch
+_match_syslog_shorthand = re.compile(rf"(?:udp|syslog)(?:@|://)(.*)|({_HOST}:[0-9]+)").fullmatch
 """Matches `udp@SERVER`, `syslog://SERVER` and the like (group 1), or `HOST:PORT` (group 2)."""
 _is_tag = re.compile(r"[A-Za-z0-9_.-]{1,32}").fullmatch
-_looks_foreign = re.compile(r"(?i)on|yes|true|console|\|.*|\w+[@:].*|\S+ .*").fullmatch
+_is_unlikely_file_name = re.compile(r"(?i)on|yes|true|console|\|.*|\w+[@:].*|\S+ .*").fullmatch
 
 
 def _read(raw: Any, directory: Path) -> LogDestination | None:
     if isinstance(raw, str):
-        if raw.lower() in _WORDS:
-            return _WORDS[raw.lower()]
-        if (match := _as_server(raw)) is not None:
+        if raw.lower() in _DESTINATION_BY_KEYWORD:
+            return _DESTINATION_BY_KEYWORD[raw.lower()]
+        if (match := _match_syslog_shorthand(raw)) is not None:
             return Syslog(_read_server(match[1] or match[2] or ""))
         if raw.lower().startswith("syslog:"):
             return _read_syslog(raw.partition(":")[2])
@@ -94,15 +94,15 @@ def _read_syslog(parameters: str) -> Syslog:
 def _read_server(text: str) -> Address:
     if text.startswith("unix:/") and "\0" not in text:
         return UnixAddress.at(text.removeprefix("unix:"))
-    match = _server(text)
+    match = _match_server(text)
     if match is None:
         raise ValueError("not a server")
     return Address.parse(f"{match['host']}:{match['port'] or SYSLOG_PORT}")
 
 
-def looks_foreign(destination: LogDestination | None) -> bool:
+def is_unlikely_file_name(destination: LogDestination | None) -> bool:
     """Return whether a file name, such as `console`, was probably not meant as a file."""
-    return isinstance(destination, Path) and _looks_foreign(destination.name) is not None
+    return isinstance(destination, Path) and _is_unlikely_file_name(destination.name) is not None
 
 
 LOG_DESTINATION: Final = public_kind(

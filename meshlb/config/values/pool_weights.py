@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from meshlb.config.schema.table import shortened
+from meshlb.config.schema.table import shorten_to_label
 from meshlb.config.values.kinds import entry_fault, public_kind
 from meshlb.model import BACKUP_WEIGHT, WEIGHT_MAX, PoolName
 
@@ -18,7 +18,7 @@ POOLS_MAX: Final = 8
 If a node does not remember the pool of a session, it has to search each of them.
 """
 
-BACKUP: Final = "backup"
+BACKUP_WORD: Final = "backup"
 """The word that stands for `BACKUP_WEIGHT` in a file.
 
 A backup pool gets new sessions only if no other pool of the split can accept them.
@@ -42,7 +42,7 @@ class PoolWeights(tuple[tuple[PoolName, int], ...]):
 
     def __str__(self) -> str:
         return " ".join(
-            f"{pool}={BACKUP if weight == BACKUP_WEIGHT else weight}" for pool, weight in self
+            f"{pool}={BACKUP_WORD if weight == BACKUP_WEIGHT else weight}" for pool, weight in self
         )
 
 
@@ -65,14 +65,14 @@ class FixedShares(PoolWeights):
 
 def split_name(pools: Iterable[str]) -> str:
     """Return the name that all splits between these pools share, such as `canary+stable`."""
-    return shortened("+".join(sorted(pools)))
+    return shorten_to_label("+".join(sorted(pools)))
 
 
 def read_weights(raw: Any) -> PoolWeights:
     """Return the weights in a table of numbers.
 
     Raises:
-        ValueError: it is not what `NUMBERS` describes.
+        ValueError: it is not what `WEIGHTS_DESCRIPTION` describes.
     """
     if not isinstance(raw, Mapping) or not 2 <= len(raw) <= POOLS_MAX:
         raise ValueError("not a table of several pools")
@@ -90,17 +90,21 @@ def _read_with_backups(raw: Any, directory: Path) -> PoolWeights:
         return raw  # It does not come from a file, and has been checked already.
     table = raw if isinstance(raw, Mapping) else {}
     # Backup pools count as 0 for the validation, and get their special weight afterwards.
-    weights = read_weights({pool: 0 if value == BACKUP else value for pool, value in table.items()})
+    weights = read_weights(
+        {pool: 0 if value == BACKUP_WORD else value for pool, value in table.items()}
+    )
     return PoolWeights(
-        (pool, BACKUP_WEIGHT if raw[pool] == BACKUP else weight) for pool, weight in weights
+        (pool, BACKUP_WEIGHT if raw[pool] == BACKUP_WORD else weight) for pool, weight in weights
     )
 
 
-NUMBERS: Final = (
+WEIGHTS_DESCRIPTION: Final = (
     f"a table of 2 to {POOLS_MAX} pools with weights from 0 to {WEIGHT_MAX}, not all of them 0, "
     "such as { stable = 95, canary = 5 }"
 )
 
 POOL_WEIGHTS: Final = public_kind(
-    f'{NUMBERS}; a weight may also be "{BACKUP}"', _read_with_backups, is_text=False
+    f'{WEIGHTS_DESCRIPTION}; a weight may also be "{BACKUP_WORD}"',
+    _read_with_backups,
+    is_text=False,
 )

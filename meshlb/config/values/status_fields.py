@@ -12,7 +12,7 @@ from pydantic_core import PydanticCustomError
 
 from meshlb.config.values.kinds import HeaderFields, ValueKind, entry_fault
 
-_is_key = re.compile(r"(?:[2-5](?:[0-9][0-9]|xx)(?: (?!\Z)|\Z))+").fullmatch
+_is_status_list = re.compile(r"(?:[2-5](?:[0-9][0-9]|xx)(?: (?!\Z)|\Z))+").fullmatch
 
 
 class StatusFields(tuple[tuple[str, HeaderFields], ...]):
@@ -20,7 +20,7 @@ class StatusFields(tuple[tuple[str, HeaderFields], ...]):
 
     __slots__ = ()
 
-    def at(self, status: int) -> Iterator[tuple[str, str]]:
+    def for_status(self, status: int) -> Iterator[tuple[str, str]]:
         """Yield the name and the value of each header field that applies to `status`."""
         matching_statuses = {str(status), f"{status // 100}xx"}
         for statuses, fields in self:
@@ -37,7 +37,7 @@ def by_status(fields_kind: ValueKind) -> ValueKind:
         return StatusFields((key, read_fields(key, fields)) for key, fields in raw.items())
 
     def read_fields(key: str, raw: Any) -> HeaderFields:
-        if _is_key(key) is None:
+        if _is_status_list(key) is None:
             raise entry_fault(key, 'expected statuses, such as "404", "5xx" or "200 206 3xx"')
         try:
             fields: HeaderFields = fields_kind.read(raw, Path())

@@ -36,7 +36,7 @@ PORT_MAX: Final = 65_535
 
 ALL_PORTS: Final = range(1, PORT_MAX + 1)
 
-_is_name = re.compile(
+_match_host_name = re.compile(
     r"(?=.{1,253}\Z)(?:[a-z0-9_][a-z0-9_-]{0,62}\.)*(?![0-9]+\Z|0x)[a-z0-9_][a-z0-9_-]{0,62}",
     re.ASCII,
 ).fullmatch
@@ -49,7 +49,7 @@ name in DNS ends like that.
 _UNICAST: Final = IPv6Network("2000::/3")
 """The addresses assigned to hosts of the Internet (RFC 4291 2.4, RFC 3587 2)."""
 
-_NEAR: Final = (
+_LOCAL_DESPITE_LOOKING_PUBLIC: Final = (
     IPv4Network("192.0.0.0/24"),  # RFC 6890 2.2.2; older Pythons consider most of it public.
     IPv4Network("168.63.129.16"),  # Azure's own services for the machine that asks.
 )
@@ -115,7 +115,7 @@ def _read_host(host: str) -> tuple[str, IPv4Network | IPv6Network | None]:
     lowered = host.lower()
     if lowered.replace(".", "").replace("/", "").isdigit():
         return "", IPv4Network(host)
-    if lowered != ANY and _is_name(re.sub(r"\A\*?\.", "", lowered)) is None:
+    if lowered != ANY and _match_host_name(re.sub(r"\A\*?\.", "", lowered)) is None:
         raise ValueError(f"{host!r} is neither a host name nor an address")
     return lowered, None
 
@@ -148,7 +148,7 @@ class AllowList:
 
     def __init__(self, entries: Iterable[AllowedDestination], *, private: bool = False) -> None:
         """Index `entries`; treat private addresses like public ones if `private` is set."""
-        self._private = private
+        self._allows_private = private
         self._names: dict[str, list[range]] = {}
         """The port ranges of each name pattern."""
         networks: dict[range, list[object]] = {}
@@ -178,46 +178,46 @@ class AllowList:
         """Return whether any entry for `port` names an address or a network."""
         return any(port in ports for ports in self._networks)
 
-    def takes_host(self, destination: Address) -> bool:
-        """Return whether a request may ask for `destination`, as parsed by `destination_of`."""
+    def allows_host(self, destination: Address) -> bool:
+        """Return whether a request may ask for `destination`, as parsed by `parse_authority`."""
         ip = as_ip(destination.host)
         if ip is not None:
-            return self.takes_address(ip, destination.port, is_named=False)
+            return self.allows_address(ip, destination.port, is_resolved=False)
         return self.has_name(destination.host, destination.port)
 
-    def takes_address(self, ip: Ip, port: int, *, is_named: bool = True) -> bool:
+    def allows_address(self, ip: Ip, port: int, *, is_resolved: bool = True) -> bool:
         """Return whether the proxy may connect to `ip` and `port`.
 
         Args:
-            is_named: whether `ip` was resolved from an allowed host name. If not, the client has
+            is_resolved: whether `ip` was resolved from an allowed host name. If not, the client has
                 asked for the address itself.
         """
         if self.has_address(ip, port):
             return True
         counts_as_public = is_public(ip) or (
-            self._private and _PRIVATE.has(unmapped(ip)) and not _METADATA.has(unmapped(ip))
+            self._allows_private and _PRIVATE.has(unmapped(ip)) and not _METADATA.has(unmapped(ip))
         )
         # An address that the client wrote itself, and that has no entry, needs the wildcard.
-        return counts_as_public and (is_named or self.has_name(ANY, port))
+        return counts_as_public and (is_resolved or self.has_name(ANY, port))
 
 
-_with_port: Final[Memo[Address]] = Memo()
+_authority_cache: Final[Memo[Address]] = Memo()
 """A cache of parsed authorities that include a port, such as the targets of CONNECT."""
 
 
-def destination_of(authority: bytes, *, default_port: int | None = None) -> Address | None:
+def parse_authority(authority: bytes, *, default_port: int | None = None) -> Address | None:
     """Return the host and port of a request's `authority`, normalised; None if it is invalid.
 
     Args:
         authority: `host:port`, as in RFC 3986 3.2, without user information.
         default_port: the port for an authority without one. If None, a port is required.
     """
-    destination = _with_port.get(authority)
+    destination = _authority_cache.get(authority)
     if destination is None:
         destination = _parse_destination(authority, default_port)
         # The key does not include `default_port`, so cache only results that cannot depend on it.
         if destination is not None and default_port is None:
-            _with_port.keep(authority, destination)
+            _authority_cache.keep(authority, destination)
     return destination
 
 
@@ -238,7 +238,7 @@ def _parse_destination(authority: bytes, default_port: int | None) -> Address | 
         ip = as_ip(host[1:-1]) if host.endswith("]") and "%" not in host else None
         return None if ip is None else Address(str(unmapped(ip)), port_number)
     host = host.removesuffix(".")
-    if _is_name(host) is None and not isinstance(as_ip(host), IPv4Address):
+    if _match_host_name(host) is None and not isinstance(as_ip(host), IPv4Address):
         return None
     return Address(host, port_number)
 
@@ -255,5 +255,9 @@ def is_public(ip: Ip) -> bool:
         if ip.sixtofour is not None:
             return is_public(ip.sixtofour)
         return ip in _UNICAST and ip.is_global
-    is_special = ip.is_multicast or ip.is_reserved or any(ip in network for network in _NEAR)
+    is_special = (
+        ip.is_multicast
+        or ip.is_reserved
+        or any(ip in network for network in _LOCAL_DESPITE_LOOKING_PUBLIC)
+    )
     return ip.is_global and not is_special

@@ -60,15 +60,15 @@ class AccessCondition:
     """A set of tests that a request has to pass, all of them; empty ones are skipped.
 
     Attributes:
-        among: networks, one of which must contain the client's address.
-        not_among: networks that must not contain the client's address.
+        from_networks: networks, one of which must contain the client's address.
+        not_from_networks: networks that must not contain the client's address.
         users: login names; `*` stands for any client that has logged in.
         hosts, paths, urls: regular expressions, of which at least one in each list must match.
         to: the destinations, one of which must match.
     """
 
-    among: Networks | None = None
-    not_among: Networks | None = None
+    from_networks: Networks | None = None
+    not_from_networks: Networks | None = None
     users: frozenset[str] = frozenset()
     methods: frozenset[str] = frozenset()
     hosts: Sequence[Expression] = ()
@@ -76,17 +76,17 @@ class AccessCondition:
     urls: Sequence[Expression] = ()
     to: AllowList | None = None
 
-    def test(self, asked: AccessRequest) -> bool | AllowList:
+    def test(self, request: AccessRequest) -> bool | AllowList:
         """Return whether the request meets this condition.
 
         If that depends on the address to which its host name resolves, return the list that has to
         contain this address instead.
         """
-        if not (self._takes_client(asked) and self._takes_request(asked)):
+        if not (self._matches_client(request) and self._matches_request(request)):
             return False
         destinations = self.to
-        host = asked.destination.host
-        port = asked.destination.port
+        host = request.destination.host
+        port = request.destination.port
         if destinations is None or destinations.has_name(host, port):
             return True
         if not destinations.has_networks(port):
@@ -96,26 +96,28 @@ class AccessCondition:
             return destinations
         return destinations.has_address(ip, port)
 
-    def _takes_client(self, asked: AccessRequest) -> bool:
-        if self.among or self.not_among:
-            if asked.client is None:
+    def _matches_client(self, request: AccessRequest) -> bool:
+        if self.from_networks or self.not_from_networks:
+            if request.client is None:
                 raise DownstreamError(403, "`access` needs the client's address, which is unknown")
-            if self.among and not self.among.has(asked.client):
+            if self.from_networks and not self.from_networks.has(request.client):
                 return False
-            if self.not_among and self.not_among.has(asked.client):
+            if self.not_from_networks and self.not_from_networks.has(request.client):
                 return False
-        return not self.users or (bool(asked.user) and not self.users.isdisjoint((asked.user, ANY)))
+        return not self.users or (
+            bool(request.user) and not self.users.isdisjoint((request.user, ANY))
+        )
 
-    def _takes_request(self, asked: AccessRequest) -> bool:
+    def _matches_request(self, request: AccessRequest) -> bool:
         return (
-            (not self.methods or asked.method in self.methods)
-            and (not self.hosts or _is_found(self.hosts, asked.destination.host.encode()))
-            and (not self.paths or _is_found(self.paths, asked.decoded_path()))
-            and (not self.urls or _is_found(self.urls, asked.url()))
+            (not self.methods or request.method in self.methods)
+            and (not self.hosts or _any_matches(self.hosts, request.destination.host.encode()))
+            and (not self.paths or _any_matches(self.paths, request.decoded_path()))
+            and (not self.urls or _any_matches(self.urls, request.url()))
         )
 
 
-def _is_found(expressions: Iterable[Expression], text: bytes) -> bool:
+def _any_matches(expressions: Iterable[Expression], text: bytes) -> bool:
     return bool(text) and any(expression.matches(text) for expression in expressions)
 
 
@@ -160,16 +162,16 @@ class AccessRule:
     required: Sequence[AccessCondition] = ()
     unless: Sequence[AccessCondition] = ()
 
-    def match(self, asked: AccessRequest) -> AddressRule | None:
+    def match(self, request: AccessRequest) -> AddressRule | None:
         """Return the checks that are left for addresses; None if the rule does not match."""
-        if self.allowed is not None and not self.allowed.takes_host(asked.destination):
+        if self.allowed is not None and not self.allowed.allows_host(request.destination):
             return None
         # Conditions that need the resolved address: under True those that must hold, under False
         # those that must not.
         deferred: dict[bool, list[AllowList]] = {True: [], False: []}
         for must_hold, conditions in ((True, self.required), (False, self.unless)):
             for condition in conditions:
-                result = condition.test(asked)
+                result = condition.test(request)
                 if isinstance(result, AllowList):
                     deferred[must_hold].append(result)
                 elif result != must_hold:
@@ -186,20 +188,20 @@ class AllowedAddresses:
 
     @property
     def needs_addresses(self) -> bool:
-        """Whether the name has to be resolved first, because `takes_name` may refuse it."""
+        """Whether the name has to be resolved first, because `allows_name` may refuse it."""
         return self.rules[0].is_conditional
 
-    def takes_address(self, ip: Ip, port: int) -> bool:
+    def allows_address(self, ip: Ip, port: int) -> bool:
         """Return whether this node may connect to `ip`."""
         for rule in self.rules:
             if rule.matches(ip, port):
                 if rule.allowed is None:
                     return False
-                if rule.allowed.takes_address(ip, port):
+                if rule.allowed.allows_address(ip, port):
                     return True
         return False
 
-    def takes_name(self, addresses: Sequence[Ip], port: int) -> bool:
+    def allows_name(self, addresses: Sequence[Ip], port: int) -> bool:
         """Return whether the rules allow a name with these addresses, public or not.
 
         One refused address refuses the name, as the others lead to the same service.
@@ -212,7 +214,7 @@ class AllowedAddresses:
         )
 
 
-def allowed_addresses_of(rules: Iterable[AccessRule], asked: AccessRequest) -> AllowedAddresses:
+def allowed_addresses_of(rules: Iterable[AccessRule], request: AccessRequest) -> AllowedAddresses:
     """Apply `rules` to the request itself; return the checks that are left for its addresses.
 
     Raises:
@@ -221,7 +223,7 @@ def allowed_addresses_of(rules: Iterable[AccessRule], asked: AccessRequest) -> A
     address_rules = []
     reason = "is not in `allow`"
     for number, rule in enumerate(rules):
-        if (address_rule := rule.match(asked)) is None:
+        if (address_rule := rule.match(request)) is None:
             continue
         if address_rule.allowed is None and not address_rule.is_conditional:
             # This rule denies every address, so later rules cannot matter.
@@ -229,5 +231,5 @@ def allowed_addresses_of(rules: Iterable[AccessRule], asked: AccessRequest) -> A
             break
         address_rules.append(address_rule)
     if all(candidate.allowed is None for candidate in address_rules):
-        raise DownstreamError(403, f"`{asked.destination}` {reason}")
+        raise DownstreamError(403, f"`{request.destination}` {reason}")
     return AllowedAddresses(tuple(address_rules))

@@ -12,12 +12,12 @@ from functools import cached_property
 from typing import Any, Final
 
 _OCTET: Final = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
-_usual_ipv4 = re.compile(
+_match_common_ipv4 = re.compile(
     rf"{_OCTET}\.{_OCTET}\.{_OCTET}\.{_OCTET}(?:/(3[0-2]|[12]?[0-9]))?"
 ).fullmatch
-_usual_ipv6 = re.compile(r"((?:[1-9a-f][0-9a-f]{0,3}:){1,4}):/([1-6]?[0-9])").fullmatch
+_match_common_ipv6 = re.compile(r"((?:[1-9a-f][0-9a-f]{0,3}:){1,4}):/([1-6]?[0-9])").fullmatch
 
-_IPV6_FROM: Final = 1 << 33
+_IPV6_OFFSET: Final = 1 << 33
 """The offset added to IPv6 addresses, so that both families fit into one list of numbers."""
 
 
@@ -27,24 +27,24 @@ def network_text(text: str) -> str:
     Raises:
         ValueError: `text` is neither, or has bits to the right of its mask.
     """
-    if _usual_range(text) is None:
+    if _fast_range(text) is None:
         return str(ipaddress.ip_network(text))
     return text if "/" in text else f"{text}/32"
 
 
-def _usual_range(text: str) -> tuple[int, int] | None:
+def _fast_range(text: str) -> tuple[int, int] | None:
     """Like `_range`, but faster, for common forms such as `10.0.0.0/8` and `2001:db8::/32`.
 
     Return None for any other form, and for a network with bits to the right of its mask.
     """
-    if match := _usual_ipv4(text):
+    if match := _match_common_ipv4(text):
         a, b, c, d, prefix_length = map(int, match.groups("32"))  # The default is a single address.
         offset = 0
         first = a << 24 | b << 16 | c << 8 | d
         size = 1 << (32 - prefix_length)
-    elif match := _usual_ipv6(text):
+    elif match := _match_common_ipv6(text):
         digits = "".join([group.zfill(4) for group in match[1].split(":")]).ljust(32, "0")
-        offset = _IPV6_FROM
+        offset = _IPV6_OFFSET
         first = int(digits, 16)
         size = 1 << (128 - int(match[2]))
     else:
@@ -55,12 +55,12 @@ def _usual_range(text: str) -> tuple[int, int] | None:
 def _range(text: str) -> tuple[int, int]:
     """Return the number of the first address of a network, and of the first one after it."""
     network = ipaddress.ip_network(text)
-    first = _number(network.network_address)
+    first = _address_number(network.network_address)
     return first, first + network.num_addresses
 
 
-def _number(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> int:
-    return int(address) + (_IPV6_FROM if address.version == 6 else 0)
+def _address_number(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> int:
+    return int(address) + (_IPV6_OFFSET if address.version == 6 else 0)
 
 
 class Networks(tuple[str, ...]):
@@ -74,13 +74,13 @@ class Networks(tuple[str, ...]):
     def has(self, address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
         """Return whether `address` is in one of the networks."""
         # Starts and ends alternate, so an odd index is between a start and its end.
-        return bisect_right(self._bounds, _number(address)) % 2 == 1
+        return bisect_right(self._bounds, _address_number(address)) % 2 == 1
 
     @cached_property
     def _bounds(self) -> list[int]:
         """The merged ranges as one list, [start, end, start, end, ...]; ends are exclusive."""
         bounds: list[int] = []
-        for first, end in sorted(_usual_range(text) or _range(text) for text in self):
+        for first, end in sorted(_fast_range(text) or _range(text) for text in self):
             if bounds and first <= bounds[-1]:
                 bounds[-1] = max(bounds[-1], end)
             else:

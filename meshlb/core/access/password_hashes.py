@@ -32,7 +32,7 @@ SHA_ROUNDS_MAX: Final = 100_000
 This many rounds take a sixth of a second.
 """
 
-SHA_ROUNDS: Final = 5_000
+SHA_ROUNDS_DEFAULT: Final = 5_000
 """The number of rounds if a hash does not name it."""
 
 SHA_ROUNDS_MIN: Final = 1_000
@@ -54,15 +54,15 @@ ROUNDS_PER_STEP: Final = 250
 
 ALPHABET: Final = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
-_bcrypt = re.compile(rb"\$2[abxy]\$([0-9]{2})\$[./A-Za-z0-9]{53}").fullmatch
+_match_bcrypt = re.compile(rb"\$2[abxy]\$([0-9]{2})\$[./A-Za-z0-9]{53}").fullmatch
 """Matches a bcrypt hash; the group is its cost."""
-_md5 = re.compile(rb"(\$(?:apr1|1)\$)([!-#%-9;-~]{0,8})\$([./0-9A-Za-z]{22})").fullmatch
+_match_md5_crypt = re.compile(rb"(\$(?:apr1|1)\$)([!-#%-9;-~]{0,8})\$([./0-9A-Za-z]{22})").fullmatch
 """Matches an MD5-crypt hash; the groups are its prefix, salt and checksum."""
-_sha = re.compile(
+_match_sha_crypt = re.compile(
     rb"\$([56])\$(?:rounds=([0-9]{1,9})\$)?([!-#%-9;-~]{0,16})\$([./0-9A-Za-z]{43}|[./0-9A-Za-z]{86})"
 ).fullmatch
 """Matches a SHA-crypt hash; the groups are its variant (5 or 6), rounds, salt and checksum."""
-_sha1 = re.compile(
+_match_sha1 = re.compile(
     rb"\{S?SHA\}((?:[A-Za-z0-9+/]{4}){6}[A-Za-z0-9+/]{3}(?:=|[A-Za-z0-9+/]"
     rb"(?:[A-Za-z0-9+/]{4}){0,10}(?:[A-Za-z0-9+/]{2}(?:==|[A-Za-z0-9+/]=))?))"
 ).fullmatch
@@ -82,23 +82,23 @@ _SHA512_ORDER: Final = (
 """Byte indexes of a digest, in groups that encode as four characters; most significant first."""
 
 
-_UNKNOWN: Final = (
+_UNSUPPORTED_MESSAGE: Final = (
     "expected NAME:HASH, as `htpasswd -B` writes it; plain text, DES and yescrypt are not supported"
 )
 
 
 def fault_of(hashed: bytes) -> str:
     """Return why `hashed` is not supported, as a message; empty if `matches` can check it."""
-    if (match := _bcrypt(hashed)) is not None:
+    if (match := _match_bcrypt(hashed)) is not None:
         if int(match[1]) > BCRYPT_COST_MAX:
             return f"a cost above {BCRYPT_COST_MAX} takes seconds for each login"
         return ""
-    if (match := _sha(hashed)) is not None:
+    if (match := _match_sha_crypt(hashed)) is not None:
         if int(match[2] or 0) > SHA_ROUNDS_MAX:
             return f"more than {SHA_ROUNDS_MAX} rounds take too long; `htpasswd -B` is just as safe"
         # The checksum has 43 characters with SHA-256, and 86 with SHA-512.
-        return "" if len(match[4]) == (43 if match[1] == b"5" else 86) else _UNKNOWN
-    return "" if _md5(hashed) or _sha1(hashed) else _UNKNOWN
+        return "" if len(match[4]) == (43 if match[1] == b"5" else 86) else _UNSUPPORTED_MESSAGE
+    return "" if _match_md5_crypt(hashed) or _match_sha1(hashed) else _UNSUPPORTED_MESSAGE
 
 
 def matches(hashed: bytes, password: bytes) -> bool:
@@ -124,21 +124,23 @@ def match_in_steps(hashed: bytes, password: bytes) -> Iterator[bool | None]:
         yield bcrypt.checkpw(password[:BCRYPT_BYTES_MAX], hashed)
     elif len(password) > PASSWORD_BYTES_MAX:
         yield False
-    elif (match := _sha1(hashed)) is not None:
+    elif (match := _match_sha1(hashed)) is not None:
         stored = base64.b64decode(match[1])  # 20 bytes of digest, then the salt.
         yield hmac.compare_digest(hashlib.sha1(password + stored[20:]).digest(), stored[:20])
-    elif (match := _md5(hashed)) is not None:
+    elif (match := _match_md5_crypt(hashed)) is not None:
         checksum = yield from _md5_crypt(password, match[2], match[1])
         yield hmac.compare_digest(checksum, match[3])
     else:
-        match = _sha(hashed)
+        match = _match_sha_crypt(hashed)
         assert match is not None
-        rounds = max(SHA_ROUNDS_MIN, int(match[2] or SHA_ROUNDS))
-        checksum = yield from _sha_crypt(password, match[3], rounds, *_SHA[match[1]])
+        rounds = max(SHA_ROUNDS_MIN, int(match[2] or SHA_ROUNDS_DEFAULT))
+        checksum = yield from _sha_crypt(password, match[3], rounds, *_SHA_VARIANTS[match[1]])
         yield hmac.compare_digest(checksum, match[4])
 
 
-_SHA: Final[dict[bytes, tuple[Callable[[bytes], "hashlib._Hash"], tuple[tuple[int, ...], ...]]]] = {
+_SHA_VARIANTS: Final[
+    dict[bytes, tuple[Callable[[bytes], "hashlib._Hash"], tuple[tuple[int, ...], ...]]]
+] = {
     b"5": (hashlib.sha256, _SHA256_ORDER),
     b"6": (hashlib.sha512, _SHA512_ORDER),
 }
@@ -149,16 +151,18 @@ def _md5_crypt(password: bytes, salt: bytes, magic: bytes) -> Generator[None, No
     """Return the MD5-crypt checksum, yielding now and then; `magic` is the hash's prefix."""
     size = len(password)
     alternate_digest = hashlib.md5(password + salt + password, usedforsecurity=False).digest()
-    initial_input = password + magic + salt + _stretched(alternate_digest, size)
+    initial_input = password + magic + salt + _repeat_to_size(alternate_digest, size)
     while size:
         initial_input += b"\0" if size & 1 else password[:1]
         size >>= 1
     digest = hashlib.md5(initial_input, usedforsecurity=False).digest()
     for n in range(MD5_ROUNDS):
-        digest = hashlib.md5(_mixed(n, digest, password, salt), usedforsecurity=False).digest()
+        digest = hashlib.md5(
+            _round_input(n, digest, password, salt), usedforsecurity=False
+        ).digest()
         if not n % ROUNDS_PER_STEP:
             yield
-    return _written(digest, _MD5_ORDER)
+    return _encode_checksum(digest, _MD5_ORDER)
 
 
 def _sha_crypt(
@@ -171,32 +175,32 @@ def _sha_crypt(
     """Return the SHA-crypt checksum, yielding every `ROUNDS_PER_STEP` rounds."""
     size = len(password)
     alternate_digest = hash_function(password + salt + password).digest()
-    initial_input = password + salt + _stretched(alternate_digest, size)
+    initial_input = password + salt + _repeat_to_size(alternate_digest, size)
     while size:
         initial_input += alternate_digest if size & 1 else password
         size >>= 1
     digest = hash_function(initial_input).digest()
-    password = _stretched(hash_function(password * len(password)).digest(), len(password))
-    salt = _stretched(hash_function(salt * (16 + digest[0])).digest(), len(salt))
+    password = _repeat_to_size(hash_function(password * len(password)).digest(), len(password))
+    salt = _repeat_to_size(hash_function(salt * (16 + digest[0])).digest(), len(salt))
     for n in range(rounds):
-        digest = hash_function(_mixed(n, digest, password, salt)).digest()
+        digest = hash_function(_round_input(n, digest, password, salt)).digest()
         if not n % ROUNDS_PER_STEP:
             yield
-    return _written(digest, byte_order)
+    return _encode_checksum(digest, byte_order)
 
 
-def _mixed(n: int, digest: bytes, password: bytes, salt: bytes) -> bytes:
+def _round_input(n: int, digest: bytes, password: bytes, salt: bytes) -> bytes:
     """Return the input of the digest in round `n`."""
     between = (salt if n % 3 else b"") + (password if n % 7 else b"")
     return password + between + digest if n & 1 else digest + between + password
 
 
-def _stretched(digest: bytes, size: int) -> bytes:
+def _repeat_to_size(digest: bytes, size: int) -> bytes:
     """Repeat `digest` until it has exactly `size` bytes."""
     return (digest * (size // len(digest) + 1))[:size]
 
 
-def _written(digest: bytes, byte_order: tuple[tuple[int, ...], ...]) -> bytes:
+def _encode_checksum(digest: bytes, byte_order: tuple[tuple[int, ...], ...]) -> bytes:
     """Encode `digest` in the base64 variant of crypt, taking its bytes in `byte_order`."""
     encoded = bytearray()
     for indexes in byte_order:

@@ -3,7 +3,7 @@
 Suppose the machine that holds the address loses power. A client that only listens never notices
 that its connection is lost, so the member that takes over has to notify it. Each holder therefore
 reports which connections have opened and closed (`OwnClients`), and its peers keep the list
-(`OthersClients`).
+(`PeerClients`).
 
 A connection is packed into a byte string: the floating address and port, and the client's address
 and port, as in packets (12 bytes for IPv4). A report names the floating address only once, so its
@@ -26,10 +26,10 @@ CLIENTS_MAX: Final = 2**17
 After a failover, any further clients have to wait for their own timeouts.
 """
 
-KEPT_S: Final = 900.0
+KEEP_UNHELD_S: Final = 900.0
 """How long the clients of an address that no member holds are remembered."""
 
-TAKEN_S: Final = 60.0
+KEEP_AFTER_TAKEOVER_S: Final = 60.0
 """How long the clients of an address are remembered once another member holds it.
 
 The new holder notifies them, but it may fail while it does so.
@@ -45,7 +45,7 @@ _CLIENTS_PER_PAYLOAD: Final = {
 
 _COMPACT_AFTER_BYTES: Final = 4_096
 
-CHANGES_MAX: Final = 1_000
+DELTAS_MAX: Final = 1_000
 """The most reports, per member and address, that are stored before they are merged into one."""
 
 
@@ -71,8 +71,8 @@ class ClientReport(NamedTuple):
 class OwnClients:
     """The connections to its floating addresses that this member has reported to its peers.
 
-    To find the changes, scan all open connections in batches: call `begin`, then `see` for each
-    batch, and then `end`.
+    To find the changes, scan all open connections in batches: call `begin_scan`, then `add_batch`
+    for each batch, and then `end_scan`.
     """
 
     def __init__(self) -> None:
@@ -80,16 +80,16 @@ class OwnClients:
         self._unseen: set[bytes] = set()
         self._new: set[bytes] = set()
 
-    def begin(self) -> None:
+    def begin_scan(self) -> None:
         self._unseen = set(self.reported)
         self._new = set()
 
-    def see(self, connections: frozenset[bytes]) -> None:
+    def add_batch(self, connections: frozenset[bytes]) -> None:
         """Add a batch of open connections to the scan."""
         self._new |= connections - self.reported
         self._unseen -= connections
 
-    def end(self) -> ClientReportChanges:
+    def end_scan(self) -> ClientReportChanges:
         """End the scan; return the changes to report, which count as reported from now on."""
         closed = self._unseen
         self._unseen = set()
@@ -108,7 +108,7 @@ class OwnClients:
             self.reported.difference_update(_connections_to(address, self.reported))
 
 
-def pages(
+def build_reports(
     address: str, changes: ClientReportChanges, *, is_snapshot: bool = False
 ) -> list[ClientReport]:
     """Split the changes at one address into reports, each of which fits into a payload."""
@@ -169,7 +169,7 @@ class _ReportedClients:
         self._delta_bytes += len(opened) + len(closed)
         self.count += (len(opened) - len(closed)) // self._client_bytes
         has_grown = self._delta_bytes > max(self._compacted_bytes, _COMPACT_AFTER_BYTES)
-        if has_grown or len(self._deltas) > CHANGES_MAX:
+        if has_grown or len(self._deltas) > DELTAS_MAX:
             self._compact()
 
     def _compact(self) -> None:
@@ -191,7 +191,7 @@ def _split(joined: bytes, size: int) -> list[bytes]:
     return [joined[start : start + size] for start in range(0, len(joined), size)]
 
 
-class OthersClients:
+class PeerClients:
     """The reported clients of other members, at addresses that this member could take over."""
 
     def __init__(self, addresses: Iterable[str]) -> None:
@@ -220,7 +220,7 @@ class OthersClients:
         if is_snapshot or (sender, address) not in self._stored:
             self._stored[sender, address] = _ReportedClients(client_bytes)
         stored = self._stored[sender, address]
-        stored.expires_at = now + KEPT_S
+        stored.expires_at = now + KEEP_UNHELD_S
         stored.add(opened, closed)
 
     def sweep(self, holders: Mapping[str, NodeName | None], now: float) -> None:
@@ -228,13 +228,13 @@ class OthersClients:
         for (name, address), stored in [*self._stored.items()]:
             holder = holders.get(address)
             if holder == name:
-                stored.expires_at = now + KEPT_S
+                stored.expires_at = now + KEEP_UNHELD_S
             elif holder is not None:
-                stored.expires_at = min(stored.expires_at, now + TAKEN_S)
+                stored.expires_at = min(stored.expires_at, now + KEEP_AFTER_TAKEOVER_S)
             if now >= stored.expires_at:
                 del self._stored[name, address]
 
-    def at(self, address: str) -> set[bytes]:
+    def clients_at(self, address: str) -> set[bytes]:
         """Return the packed clients that other members have, or had, at `address`."""
         found: set[bytes] = set()
         for (_, stored_address), stored in self._stored.items():

@@ -1,6 +1,6 @@
 """Chooses the nodes that a DNS name leads to: those that serve clients best at the moment.
 
-Nodes are ranked by how well this node reaches them (`ObservedNode`), and then by the state that
+Nodes are ranked by how well this node reaches them (`Reachability`), and then by the state that
 they report (`NodeStanding`). Only the nodes of the best rank are in the answer. Suppose A is ready,
 B is sick and C is draining: the answer has only A. If A dies, the answer has B, so it is never
 empty while any node serves.
@@ -16,19 +16,19 @@ class NodeStanding(enum.IntEnum):
 
     CLOSED = 0
     """The node accepts no clients, because it is starting or draining."""
-    SERVES = 1
+    DEGRADED = 1
     """The node serves, but others do better: it is sick, in a minority, or otherwise not ready."""
     READY = 2
 
 
-class ObservedNode(enum.IntEnum):
+class Reachability(enum.IntEnum):
     """The state of a node as another node sees it."""
 
-    LOST = 0
+    DEAD = 0
     """The node is considered dead."""
-    DOUBTFUL = 1
+    SUSPECT = 1
     """The node is suspected, or there is no stream to it."""
-    WELL = 2
+    REACHABLE = 2
 
 
 class NodeAddresses(NamedTuple):
@@ -36,30 +36,30 @@ class NodeAddresses(NamedTuple):
 
     addresses: tuple[str, ...]
     standing: NodeStanding
-    sight: ObservedNode
+    reachability: Reachability
 
 
-def best(
-    nodes: Iterable[NodeAddresses], version: int, *, names_lost: bool = False
+def best_addresses(
+    nodes: Iterable[NodeAddresses], version: int, *, include_unreachable: bool = False
 ) -> tuple[str, ...]:
     """Return the addresses of the best nodes in one IP version; empty if no node serves there.
 
     Args:
         version: the IP version, 4 or 6.
-        names_lost: whether to list all nodes, even those considered dead, as plain DNS would. This
-            is for a node that may not start any sessions, while the nodes that it cannot reach
-            perhaps can.
+        include_unreachable: whether to list all nodes, even those considered dead, as plain DNS
+            would. This is for a node that may not start any sessions, while the nodes that it
+            cannot reach perhaps can.
     """
-    by_rank: dict[tuple[ObservedNode, NodeStanding], list[str]] = {}
+    by_rank: dict[tuple[Reachability, NodeStanding], list[str]] = {}
     for node in nodes:
         if node.standing is NodeStanding.CLOSED or (
-            node.sight is ObservedNode.LOST and not names_lost
+            node.reachability is Reachability.DEAD and not include_unreachable
         ):
             continue
-        if names_lost:
-            rank = (ObservedNode.LOST, NodeStanding.SERVES)  # All nodes get the same rank.
+        if include_unreachable:
+            rank = (Reachability.DEAD, NodeStanding.DEGRADED)  # All nodes get the same rank.
         else:
-            rank = (node.sight, node.standing)
+            rank = (node.reachability, node.standing)
         by_rank.setdefault(rank, []).extend(of_version(node.addresses, version))
 
     # Take the highest rank that has an address of this version, and drop duplicates.

@@ -6,8 +6,9 @@ automatically. So a member that is killed, hangs or is cut off loses its address
 run any code, and before the voters lease them to anybody else.
 
 The caller runs `Holder.step` periodically, sends the `LeaseRequest` that it returns to all members,
-and passes the voters' replies to `answered`. A request lists the addresses that the member holds,
-the free ones that it wants to take (`sought`), and all that it could serve (`able`).
+and passes the voters' replies to `on_lease_reply`. A request lists the addresses that the member
+holds, the free ones that it wants to take (`sought`), and all that it could serve
+(`peers_able_to_hold`).
 
 In two cases the network has a vote too: the member probes for the address by ARP or IPv6 neighbour
 discovery (NDP), and no answer counts as a lease.
@@ -27,60 +28,64 @@ from typing import Final, NamedTuple
 
 from meshlb.bounded import keep_newest
 from meshlb.core.addresses.leases import LEASE_S, LeaseRequest
-from meshlb.core.addresses.network_vote import NETWORK, VOTERS, NetworkVote
+from meshlb.core.addresses.network_vote import NETWORK_VOTER, TWO_VOTERS, NetworkVote
 from meshlb.core.addresses.sites import NO_SITE, Site
-from meshlb.core.addresses.spread import fittest, surplus, takers
+from meshlb.core.addresses.spread import (
+    assign_free_addresses,
+    prefer_fit_members,
+    surplus_addresses,
+)
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.majorities import majority_of
 from meshlb.core.membership.members import MEMBERS_MAX
 from meshlb.model import NodeName
 from meshlb.records import dataclass
 
-USE_S: Final = 0.5
+LEASE_USABLE_S: Final = 0.5
 """How long after a lease request its answers may be used; later answers change nothing.
 
 The address must have been renewed on the interface by then.
 """
 
-VALID_S: Final = 1
+ADDRESS_LIFETIME_S: Final = 1
 """The lifetime with which an address is put on the interface; the kernel counts whole seconds."""
 
-KERNEL_S: Final = 2.1
+KERNEL_REMOVAL_S: Final = 2.1
 """The time after which the kernel has removed an address that is not renewed.
 
 It looks for expired addresses at most once a second (`check_lifetime` in net/ipv4/devinet.c,
 `addrconf_verify_rtnl` in net/ipv6/addrconf.c).
 """
 
-ASK_S: Final = 0.3
+RENEW_EVERY_S: Final = 0.3
 """How often a member requests its leases; two requests may fail before it loses an address."""
 
-SEEK_S: Final = 0.1
+ACQUIRE_EVERY_S: Final = 0.1
 """How often a member requests leases while it tries to take a free address."""
 
-HEARD_S: Final = 2.0
+REPORT_VALID_S: Final = 2.0
 """How long a member's last `LeaseRequest`, which also reports its state, stays valid."""
 
-GATHER_S: Final = 1.0
+STARTUP_GRACE_S: Final = 1.0
 """How long a member that has just started reserves addresses for voters it has not heard from.
 
 If all members start at once, the first would otherwise take all addresses, and hand some back
 later.
 """
 
-STEADY_S: Final = 30.0
+STABLE_AFTER_S: Final = 30.0
 """How long a member has to be present before others hand addresses over to it."""
 
 MOVE_EVERY_S: Final = 10.0
 """The pause between two moves of addresses, because each one breaks the connections to it."""
 
-ORPHANED_S: Final = 5.0
+ORPHANED_AFTER_S: Final = 5.0
 """How long a free address is left to the member that should take it; longer than a lease.
 
 After that the address counts as orphaned, and this member takes it.
 """
 
-STAND_IN_S_MAX: Final = 3_600.0
+KEEP_ORPHAN_S_MAX: Final = 3_600.0
 """The longest time for which a member keeps an orphaned address instead of passing it on.
 
 The time begins at `MOVE_EVERY_S`, and doubles whenever a release leaves the address without a
@@ -90,37 +95,37 @@ holder.
 REQUESTS_MAX: Final = 8
 """The most requests that are remembered; answers to older ones come too late."""
 
-PARTS_MAX: Final = 4
+SPLIT_VOTES_MAX: Final = 4
 """How many split votes in a row (leases from only a minority) a wanted address may get.
 
 After that, another member is assumed to want the same address, and to have the other votes.
 """
 
-REST_ROUNDS_MAX: Final = 6
+BACKOFF_ROUNDS_MAX: Final = 6
 """The longest random back-off, counted in lease requests, after such a split vote."""
 
 
 @dataclass(slots=True)
-class _Asked:
+class _SentRequest:
     """One lease request of this member, and the answers so far."""
 
-    at: float
+    sent_at: float
     voters: VotersList
-    named: frozenset[str]
+    addresses: frozenset[str]
     """The requested addresses, without those that this member has given up since."""
     probed: tuple[str, ...]
     """The addresses that were also probed by ARP or neighbour discovery."""
-    answers: dict[str, set[NodeName]] = field(default_factory=dict)
-    """The members that have leased each address; `NETWORK` stands for the network's vote."""
+    votes: dict[str, set[NodeName]] = field(default_factory=dict)
+    """The members that have leased each address; `NETWORK_VOTER` stands for the network's vote."""
     won: set[str] = field(default_factory=set)
     """The addresses that have got enough votes."""
 
 
-class _Member(NamedTuple):
+class _PeerState(NamedTuple):
     """The latest lease request of another member, and when it arrived."""
 
-    said: LeaseRequest
-    at: float
+    request: LeaseRequest
+    received_at: float
     able_since: float
     """Since when the member has been able to hold any address."""
     held_since: dict[str, float]
@@ -151,8 +156,10 @@ class Step(NamedTuple):
     surplus: tuple[str, ...]
     """Addresses of which one should move to even out the spread; release it after a drain."""
     probed: tuple[str, ...]
-    """Addresses to probe on the network now; pass the result to `silent` or `opposed`."""
-    for_fitter: tuple[str, ...]
+    """Addresses to probe on the network now; pass the result to `on_probe_unanswered` or
+    `on_probe_conflict`.
+    """
+    for_healthier_member: tuple[str, ...]
     """Addresses that a healthier member should hold; release them without waiting for long."""
 
 
@@ -161,14 +168,14 @@ class Holder:
 
     Attributes:
         history: the addresses that this member holds now, since when, and why.
-        had_last: the addresses that it holds, or was the last member to hold, as far as it knows.
+        last_held: the addresses that it holds, or was the last member to hold, as far as it knows.
     """
 
     def __init__(
         self,
         me: NodeName,
         netns: int,
-        draw: Callable[[int], int],
+        random_up_to: Callable[[int], int],
         *,
         present: Iterable[str] = (),
         now: float,
@@ -177,32 +184,32 @@ class Holder:
 
         Args:
             netns: the id of this member's kernel and network namespace; see `leases`.
-            draw: returns a random number from 0 to its argument, inclusive.
+            random_up_to: returns a random number from 0 to its argument, inclusive.
             present: the addresses that an earlier process has left at the interfaces. They are held
                 until they are given up, because no voter may consider them free.
         """
         self._me = me
         self._netns = netns
-        self._draw = draw
-        self._members: dict[NodeName, _Member] = {}
-        self._asked: dict[int, _Asked] = {}
+        self._random_up_to = random_up_to
+        self._peers: dict[NodeName, _PeerState] = {}
+        self._requests: dict[int, _SentRequest] = {}
         # Backdated, so that an inherited address is lost once the kernel has removed it.
-        self._leased_at = dict.fromkeys(present, now - (LEASE_S - KERNEL_S))
+        self._leased_at = dict.fromkeys(present, now - (LEASE_S - KERNEL_REMOVAL_S))
         """For each held address, when this member sent the last request that won a majority."""
-        self._network = NetworkVote(self._leased_at, now)
+        self._network_vote = NetworkVote(self._leased_at, now)
         self.history = dict.fromkeys(
             self._leased_at, Acquired(now, "the previous process of this node held it")
         )
-        self.had_last = {*self._leased_at}
-        self._told: dict[NodeName, Mapping[str, Acquired]] = {}
+        self.last_held = {*self._leased_at}
+        self._peer_histories: dict[NodeName, Mapping[str, Acquired]] = {}
         """The `history` of other members, as far as they have reported it."""
-        self._latest: dict[str, NodeName] = {}
+        self._last_peer_holders: dict[str, NodeName] = {}
         """The other member that last held each address."""
         self._sought: tuple[str, ...] = ()
         """The free addresses that this member is trying to take."""
-        self._parts: Counter[str] = Counter()
+        self._split_votes: Counter[str] = Counter()
         """The number of split votes in a row, for each address in `_sought`."""
-        self._rests: dict[str, int] = {}
+        self._backoff_rounds: dict[str, int] = {}
         """The back-off for each address: the number of lease requests that still leave it out."""
         self._able: tuple[str, ...] = ()
         """The addresses that this member is able to hold."""
@@ -214,71 +221,77 @@ class Holder:
         """The holder of each address, or its last holder if it is free; it may be this member."""
         self._free_since: dict[str, float] = {}
         """Since when each address has been free, while it is left to a healthier or slow member."""
-        self._stand_ins: dict[str, float] = {}
+        self._keep_orphan_s: dict[str, float] = {}
         """How many seconds this member keeps each orphaned address that it has taken."""
         self._site = NO_SITE
-        self._lends_until = now + LEASE_S
+        self._granted_leases_end_at = now + LEASE_S
         """Until when another member may rely on a lease that this member has granted."""
-        self._recalled: frozenset[str] = frozenset()
+        self._inherited: frozenset[str] = frozenset()
         """The previous process's addresses, while the voters' leases may still reserve them."""
         self._started_at = now
 
     def receive(self, sender: NodeName, request: LeaseRequest, now: float) -> bool:
         """Store another member's request; return whether that member has released an address."""
-        previous = self._members.get(sender)
+        previous = self._peers.get(sender)
         if (
             previous
-            and previous.said.place == request.place
-            and previous.said.number > request.number
+            and previous.request.place == request.place
+            and previous.request.number > request.number
         ):
             return False  # A later request from the same network namespace has overtaken it.
-        if previous is None or previous.said.held != request.held:
+        if previous is None or previous.request.held != request.held:
             self._moved_at = now
 
         # Carry the times over from the previous request, unless that has expired.
         able_since = now
         previous_held_since = dict[str, float]()
-        if previous is not None and now < previous.at + HEARD_S:
-            able_since = previous.able_since if previous.said.able else now
+        if previous is not None and now < previous.received_at + REPORT_VALID_S:
+            able_since = previous.able_since if previous.request.able else now
             previous_held_since = previous.held_since
         held_since = {address: previous_held_since.get(address, now) for address in request.held}
         keep_newest(
-            self._members, sender, _Member(request, now, able_since, held_since), MEMBERS_MAX
+            self._peers, sender, _PeerState(request, now, able_since, held_since), MEMBERS_MAX
         )
 
-        self._latest.update(dict.fromkeys(request.held, sender))
-        self.had_last.difference_update({*request.held} - self._leased_at.keys())
-        return previous is not None and not set(previous.said.held) <= set(request.held)
+        self._last_peer_holders.update(dict.fromkeys(request.held, sender))
+        self.last_held.difference_update({*request.held} - self._leased_at.keys())
+        return previous is not None and not set(previous.request.held) <= set(request.held)
 
     def holders(self, now: float) -> dict[str, Holding]:
         """Return the holder of each address, as far as this member knows."""
         holdings = {}
-        for name, member in self._recent(now).items():
-            peer_history = self._told.get(name, {})
+        for name, member in self._recent_peers(now).items():
+            peer_history = self._peer_histories.get(name, {})
             for address, since in member.held_since.items():
                 reported = peer_history.get(address, Acquired(since, ""))
                 holdings[address] = Holding(name, min(since, reported.since), reported.why)
         return holdings | {a: Holding(self._me, *acquired) for a, acquired in self.history.items()}
 
-    def recall(self, history: Mapping[str, Acquired]) -> None:
+    def restore_history(self, history: Mapping[str, Acquired]) -> None:
         """Adopt the previous process's `history`: since when and why it held its addresses."""
         self.history |= {a: acquired for a, acquired in history.items() if a in self.history}
-        self._recalled = frozenset(history)
+        self._inherited = frozenset(history)
 
-    def history_received(self, sender: NodeName, history: Mapping[str, Acquired]) -> None:
+    def on_peer_history(self, sender: NodeName, history: Mapping[str, Acquired]) -> None:
         """Store the `history` that another member has reported."""
-        keep_newest(self._told, sender, history, MEMBERS_MAX)
+        keep_newest(self._peer_histories, sender, history, MEMBERS_MAX)
 
-    def able(self, address: str, now: float) -> list[NodeName]:
+    def peers_able_to_hold(self, address: str, now: float) -> list[NodeName]:
         """Return the other members that are able to hold `address`."""
-        return [name for name, peer in self._recent(now).items() if address in peer.said.able]
+        return [
+            name for name, peer in self._recent_peers(now).items() if address in peer.request.able
+        ]
 
-    def unheard(self, members: Iterable[NodeName], now: float) -> set[NodeName]:
+    def silent_members(self, members: Iterable[NodeName], now: float) -> set[NodeName]:
         """Return those of `members` from which no lease request has arrived recently."""
-        return {*members} - self._recent(now).keys()
+        return {*members} - self._recent_peers(now).keys()
 
-    def _recent(self, now: float) -> dict[NodeName, _Member]:
-        return {name: peer for name, peer in self._members.items() if now < peer.at + HEARD_S}
+    def _recent_peers(self, now: float) -> dict[NodeName, _PeerState]:
+        return {
+            name: peer
+            for name, peer in self._peers.items()
+            if now < peer.received_at + REPORT_VALID_S
+        }
 
     def step(
         self,
@@ -304,10 +317,10 @@ class Holder:
         self._site = site
         # This member grants leases as a voter, and at a site even if it is not a voter.
         if voters.may_lease or self._me not in voters.names:
-            self._lends_until = now + ASK_S + LEASE_S
+            self._granted_leases_end_at = now + RENEW_EVERY_S + LEASE_S
         for address, requested_at in [*self._leased_at.items()]:
             if now >= requested_at + LEASE_S:
-                self._lose(address, now)
+                self._drop_address(address, now)
 
         was_able = bool(self._able)
         self._able = tuple(sorted(able))
@@ -315,26 +328,32 @@ class Holder:
             self._able_since = now
 
         # Give up the addresses that this member can no longer hold, or has to yield.
-        members = {name: peer for name, peer in self._recent(now).items() if name in alive}
-        yielded = self._yielded(members, voters, now) if len(voters.names) == VOTERS else ()
+        members = {name: peer for name, peer in self._recent_peers(now).items() if name in alive}
+        yielded = (
+            self._addresses_to_yield(members, voters, now)
+            if len(voters.names) == TWO_VOTERS
+            else ()
+        )
         given_up = tuple([a for a in self._leased_at if a not in self._able or a in yielded])
-        self.had_last.difference_update(yielded)
+        self.last_held.difference_update(yielded)
         self.release(given_up, now)
 
         self._unfit = unfit
         self._slow = slow
-        for_healthier = self._left_to_fitter(members, now)
-        expected_members = voters.names if now < self._able_since + GATHER_S else ()
-        self._seek(members, expected_members, now)
+        for_healthier = self._leave_to_healthier(members, now)
+        expected_members = voters.names if now < self._able_since + STARTUP_GRACE_S else ()
+        self._choose_free_addresses(members, expected_members, now)
 
         # The time in microseconds numbers the requests, so the number also rises across a restart.
         number = round(now * 1_000_000)
         requested = frozenset((*self._leased_at, *self._sought))
         # A late answer to an earlier request must not bring back an address that was given up.
-        for earlier_request in self._asked.values():
-            earlier_request.named &= requested
-        probed = self._probed(voters, now)
-        keep_newest(self._asked, number, _Asked(now, voters, requested, probed), REQUESTS_MAX)
+        for earlier_request in self._requests.values():
+            earlier_request.addresses &= requested
+        probed = self._addresses_to_probe(voters, now)
+        keep_newest(
+            self._requests, number, _SentRequest(now, voters, requested, probed), REQUESTS_MAX
+        )
 
         request = LeaseRequest(
             number=number,
@@ -349,20 +368,24 @@ class Holder:
             request,
             self._surplus(members, now),
             probed,
-            tuple([a for a in for_healthier if a in self.history and not self._stands_in(a, now)]),
+            tuple(
+                [a for a in for_healthier if a in self.history and not self._keeps_orphan(a, now)]
+            ),
         )
 
-    def _left_to_fitter(self, members: dict[NodeName, _Member], now: float) -> list[str]:
+    def _leave_to_healthier(self, members: dict[NodeName, _PeerState], now: float) -> list[str]:
         """Return the addresses that this member, if it is sick, leaves to healthier members.
 
         Also record since when an address that is left to another member has been free.
         """
-        able = {self._me: self._able, **{name: peer.said.able for name, peer in members.items()}}
-        for_healthier = sorted({*self._able}.difference(fittest(able, self._unfit)[self._me]))
-        held_by_peers = {address for member in members.values() for address in member.said.held}
-        self._stand_ins = {
+        able = {self._me: self._able, **{name: peer.request.able for name, peer in members.items()}}
+        for_healthier = sorted(
+            {*self._able}.difference(prefer_fit_members(able, self._unfit)[self._me])
+        )
+        held_by_peers = {address for member in members.values() for address in member.request.held}
+        self._keep_orphan_s = {
             a: keep_s
-            for a, keep_s in self._stand_ins.items()
+            for a, keep_s in self._keep_orphan_s.items()
             if a in for_healthier and a not in held_by_peers
         }
         # While others are slow, any address may have been left to one that fails to take it.
@@ -372,14 +395,14 @@ class Holder:
         return for_healthier
 
     def _is_orphaned(self, address: str, now: float) -> bool:
-        return now >= self._free_since.get(address, now) + ORPHANED_S
+        return now >= self._free_since.get(address, now) + ORPHANED_AFTER_S
 
-    def _stands_in(self, address: str, now: float) -> bool:
+    def _keeps_orphan(self, address: str, now: float) -> bool:
         """Return whether this member still keeps an orphaned address from healthier members."""
-        return now < self.history[address].since + self._stand_ins.get(address, 0.0)
+        return now < self.history[address].since + self._keep_orphan_s.get(address, 0.0)
 
-    def _yielded(
-        self, members: dict[NodeName, _Member], voters: VotersList, now: float
+    def _addresses_to_yield(
+        self, members: dict[NodeName, _PeerState], voters: VotersList, now: float
     ) -> list[str]:
         """Return the addresses to give up as the other of two voters holds them too.
 
@@ -390,18 +413,18 @@ class Holder:
         contested = {
             address: name < self._me
             for name, member in members.items()
-            for address in self._leased_at.keys() & set(member.said.held)
-            if member.said.voters >= (voters.number, voters.origin)
+            for address in self._leased_at.keys() & set(member.request.held)
+            if member.request.voters >= (voters.number, voters.origin)
         }
-        return self._network.yielded_to_voter(contested, now)
+        return self._network_vote.addresses_to_yield(contested, now)
 
-    def _probed(self, voters: VotersList, now: float) -> tuple[str, ...]:
+    def _addresses_to_probe(self, voters: VotersList, now: float) -> tuple[str, ...]:
         """Return the addresses to probe for by ARP or NDP, so that the network can vote.
 
         With two voters, a free address is not probed if a reachable member could hold it: that
         member leases the address to this one, or needs it itself.
         """
-        if len(voters.names) != VOTERS:
+        if len(voters.names) != TWO_VOTERS:
             # The network votes only on local addresses, and on free ones only if the site is cut
             # off from the majority.
             local_addresses = self._site.rivals if self._site.may_keep else {}
@@ -410,49 +433,53 @@ class Holder:
                 *held,
                 *(address for address in self._sought if address in local_addresses),
             ]
-            return self._network.to_ask(held, requested if self._site.is_cut_off else (), now)
+            return self._network_vote.addresses_to_probe(
+                held, requested if self._site.is_cut_off else (), now
+            )
 
-        sought = [address for address in self._sought if not self.able(address, now)]
-        return self._network.to_ask(self._leased_at, sought, now)
+        sought = [address for address in self._sought if not self.peers_able_to_hold(address, now)]
+        return self._network_vote.addresses_to_probe(self._leased_at, sought, now)
 
     def release(self, addresses: Iterable[str], now: float) -> None:
         """Give up these addresses; call `step` right afterwards, which informs the others."""
         for address in addresses:
-            self._lose(address, now)
+            self._drop_address(address, now)
 
-    def _surplus(self, members: dict[NodeName, _Member], now: float) -> tuple[str, ...]:
+    def _surplus(self, members: dict[NodeName, _PeerState], now: float) -> tuple[str, ...]:
         """Return the addresses of which one should move to a member that holds fewer."""
         # Do not rebalance while this member keeps an orphan, is new, or has just seen a move.
-        if self._stand_ins or now < max(self._able_since + STEADY_S, self._moved_at + MOVE_EVERY_S):
+        if self._keep_orphan_s or now < max(
+            self._able_since + STABLE_AFTER_S, self._moved_at + MOVE_EVERY_S
+        ):
             return ()
         stable_peers = {
             name: peer
             for name, peer in members.items()
-            if now >= peer.able_since + STEADY_S and name not in self._slow
+            if now >= peer.able_since + STABLE_AFTER_S and name not in self._slow
         }
         able = {
             self._me: self._able,
-            **{name: peer.said.able for name, peer in stable_peers.items()},
+            **{name: peer.request.able for name, peer in stable_peers.items()},
         }
         held = {
             self._me: [*self._leased_at],
-            **{name: peer.said.held for name, peer in stable_peers.items()},
+            **{name: peer.request.held for name, peer in stable_peers.items()},
         }
-        return surplus(self._me, fittest(able, self._unfit), held)
+        return surplus_addresses(self._me, prefer_fit_members(able, self._unfit), held)
 
-    def _seek(
-        self, members: dict[NodeName, _Member], expected: Collection[NodeName], now: float
+    def _choose_free_addresses(
+        self, members: dict[NodeName, _PeerState], expected: Collection[NodeName], now: float
     ) -> None:
         """Choose the free addresses that this member ought to take, and store them in `_sought`.
 
         The `expected` members get a share of the free addresses even if they have not reported yet.
         """
-        self._rest()
-        held = {self._me: [*self._leased_at], **{n: m.said.held for n, m in members.items()}}
+        self._update_backoffs()
+        held = {self._me: [*self._leased_at], **{n: m.request.held for n, m in members.items()}}
         able = {
             **dict.fromkeys(expected, self._able),
             self._me: self._able,
-            **{name: member.said.able for name, member in members.items()},
+            **{name: member.request.able for name, member in members.items()},
         }
         holders = {address: name for name, addresses in held.items() for address in addresses}
         free = {address for addresses in able.values() for address in addresses} - holders.keys()
@@ -462,105 +489,134 @@ class Holder:
         lapsed = {address: name for address, name in self._last_holders.items() if address in free}
         self._last_holders = holders | lapsed
         slow = {*self._slow} - {*lapsed.values()}
-        assignments = takers(free, fittest(fittest(able, self._unfit), slow), held)
+        assignments = assign_free_addresses(
+            free, prefer_fit_members(prefer_fit_members(able, self._unfit), slow), held
+        )
 
         # While the previous process's leases last, nobody else can get its addresses.
         if now >= self._started_at + LEASE_S:
-            self._recalled = frozenset()
+            self._inherited = frozenset()
         assignments |= dict.fromkeys(
-            sorted(free.intersection(self._recalled, self._able)), self._me
+            sorted(free.intersection(self._inherited, self._able)), self._me
         )
 
         mine = [
             a for a, name in assignments.items() if name == self._me or self._is_orphaned(a, now)
         ]
-        self._sought = tuple([address for address in mine if address not in self._rests])
+        self._sought = tuple([address for address in mine if address not in self._backoff_rounds])
 
-    def _rest(self) -> None:
+    def _update_backoffs(self) -> None:
         """Count down the back-offs, and start one for each address with too many split votes."""
-        self._rests = {address: rounds - 1 for address, rounds in self._rests.items() if rounds > 1}
+        self._backoff_rounds = {
+            address: rounds - 1 for address, rounds in self._backoff_rounds.items() if rounds > 1
+        }
 
         # Find the addresses that got some votes in the latest request. A probed address may only
         # be waiting for the network's vote, so it counts only if a rival has not leased it.
         partly_leased = {
             address
-            for request in [*self._asked.values()][-1:]
-            for address, voters in request.answers.items()
-            if voters and (address not in request.probed or self._lacks_rival(request, address))
+            for request in [*self._requests.values()][-1:]
+            for address, voters in request.votes.items()
+            if voters
+            and (address not in request.probed or self._lacks_rival_vote(request, address))
         }
         for address in self._sought:
             if address not in partly_leased or address in self.history:
-                del self._parts[address]
+                del self._split_votes[address]
                 continue
-            self._parts[address] += 1
-            if self._parts[address] >= PARTS_MAX:
-                del self._parts[address]
-                self._leave(address)
+            self._split_votes[address] += 1
+            if self._split_votes[address] >= SPLIT_VOTES_MAX:
+                del self._split_votes[address]
+                self._back_off(address)
 
-    def _lacks_rival(self, asked: _Asked, address: str) -> bool:
+    def _lacks_rival_vote(self, request: _SentRequest, address: str) -> bool:
         """Return whether some rival at this site has not leased `address` to this member."""
-        return not self._site.rivals.get(address, frozenset()) <= asked.answers[address]
+        return not self._site.rivals.get(address, frozenset()) <= request.votes[address]
 
-    def _leave(self, address: str) -> None:
+    def _back_off(self, address: str) -> None:
         """Leave `address` out of a random number of lease requests."""
-        self._rests[address] = 1 + self._draw(REST_ROUNDS_MAX)
+        self._backoff_rounds[address] = 1 + self._random_up_to(BACKOFF_ROUNDS_MAX)
 
-    def answered(
+    def on_lease_reply(
         self, voter: NodeName, number: int, leased: Iterable[str], now: float
     ) -> tuple[str, ...]:
         """Handle a voter's answer to the request `number`, in which it has `leased` addresses.
 
         Return the addresses that have enough votes now. The caller puts them on the interface, with
-        a lifetime of `VALID_S`.
+        a lifetime of `ADDRESS_LIFETIME_S`.
         """
-        request = self._asked.get(number)
-        if request is None or now > request.at + USE_S:
+        request = self._requests.get(number)
+        if request is None or now > request.sent_at + LEASE_USABLE_S:
             # The answer is too late to be used, but its leases still keep other members from these
             # addresses. So back off from those that another member wants.
             wanted_by_peers = {
-                a for member in self._recent(now).values() for a in member.said.sought
+                a for member in self._recent_peers(now).values() for a in member.request.sought
             }
-            self._rests |= dict.fromkeys(wanted_by_peers.intersection(leased), REST_ROUNDS_MAX)
+            self._backoff_rounds |= dict.fromkeys(
+                wanted_by_peers.intersection(leased), BACKOFF_ROUNDS_MAX
+            )
             return ()
-        return self._leased(request, voter, request.named.intersection(leased), now)
+        return self._count_vote(request, voter, request.addresses.intersection(leased), now)
 
-    def silent(self, address: str, number: int, now: float, *, is_proven: bool) -> tuple[str, ...]:
+    def on_probe_unanswered(
+        self, address: str, number: int, now: float, *, is_proven: bool
+    ) -> tuple[str, ...]:
         """Record that no neighbour answered the probe for `address` sent with request `number`.
 
         Return the addresses to put on the interface now. `is_proven` says whether a known neighbour
         answered meanwhile, which shows that this machine is not the one that is cut off.
         """
-        request = self._asked.get(number)
-        if request is None or address not in request.named or now > request.at + USE_S:
+        request = self._requests.get(number)
+        if (
+            request is None
+            or address not in request.addresses
+            or now > request.sent_at + LEASE_USABLE_S
+        ):
             return ()  # The result is too late, or the address was given up meanwhile.
-        has_two_voters = len(request.voters.names) == VOTERS
-        if has_two_voters and address not in self._leased_at and self.able(address, now):
+        has_two_voters = len(request.voters.names) == TWO_VOTERS
+        if (
+            has_two_voters
+            and address not in self._leased_at
+            and self.peers_able_to_hold(address, now)
+        ):
             return ()  # A reachable member could hold the address, so the voters decide.
 
-        is_on_interface = self._is_here(address, now)
-        was_last_holder = address in self.had_last
-        if not self._network.is_silent(
-            address, is_here=is_on_interface, is_proven=is_proven, was_here=was_last_holder
+        is_on_interface = self._is_on_interface(address, now)
+        was_last_holder = address in self.last_held
+        if not self._network_vote.record_silence(
+            address,
+            is_on_interface=is_on_interface,
+            is_proven=is_proven,
+            was_last_holder=was_last_holder,
         ):
             return ()
-        return self._leased(request, NETWORK, (address,), now)
+        return self._count_vote(request, NETWORK_VOTER, (address,), now)
 
-    def insists(self, address: str, number: int, now: float, *, has_it: bool) -> tuple[str, ...]:
+    def defend(
+        self, address: str, number: int, now: float, *, neighbour_has_address: bool
+    ) -> tuple[str, ...]:
         """Renew an address that another machine wants, or has too but is expected to release.
 
-        Return the addresses to put on the interface now. `has_it` says whether the other machine
-        has the address; this member then keeps it only if the clients have stayed here.
+        Return the addresses to put on the interface now. `neighbour_has_address` says whether the
+        other machine has the address; this member then keeps it only if the clients have stayed
+        here.
         """
-        request = self._asked.get(number)
-        may_keep = self._is_here(address, now)
-        if has_it and not self._network.has_clients(address):
+        request = self._requests.get(number)
+        may_keep = self._is_on_interface(address, now)
+        if neighbour_has_address and not self._network_vote.has_clients(address):
             may_keep = False
-        if request is None or not may_keep or not self.may_use(number, now):
+        if request is None or not may_keep or not self.is_request_fresh(number, now):
             return ()
-        return self._leased(request, NETWORK, (address,), now)
+        return self._count_vote(request, NETWORK_VOTER, (address,), now)
 
-    def opposed(
-        self, address: str, number: int, now: float, *, has_it: bool, is_first: bool
+    def on_probe_conflict(
+        self,
+        address: str,
+        number: int,
+        now: float,
+        *,
+        neighbour_has_address: bool,
+        neighbour_has_lower_mac: bool,
     ) -> bool:
         """Handle a neighbour that has or wants `address`; return whether to give the address up.
 
@@ -569,112 +625,127 @@ class Holder:
         Args:
             number: the number of the request with which the probe was sent; a late answer
                 changes nothing.
-            has_it: whether the neighbour has the address; otherwise it is probing for it too.
-            is_first: whether the neighbour's hardware address is lower than this machine's.
+            neighbour_has_address: whether the neighbour has the address; otherwise it is probing
+                for it too.
+            neighbour_has_lower_mac: whether the neighbour's hardware address is lower than this
+                machine's.
         """
-        if not self.may_use(number, now):
+        if not self.is_request_fresh(number, now):
             return False
-        if address in self._site.rivals and self._network.is_agreed_since(address, now - KERNEL_S):
+        if address in self._site.rivals and self._network_vote.has_majority_lease_since(
+            address, now - KERNEL_REMOVAL_S
+        ):
             return False  # The majority is only late, and a switch may answer for this machine.
 
-        if self._is_here(address, now):
-            must_yield = has_it and self._network.is_yielded(address, now, to_first=is_first)
+        if self._is_on_interface(address, now):
+            must_yield = neighbour_has_address and self._network_vote.must_yield(
+                address, now, other_has_lower_mac=neighbour_has_lower_mac
+            )
             if must_yield:
-                self.had_last.discard(address)
+                self.last_held.discard(address)
             return must_yield
 
-        if has_it:
-            self.had_last.discard(address)
+        if neighbour_has_address:
+            self.last_held.discard(address)
         # If both only want the address, the machine with the lower hardware address goes on.
-        if not has_it and not is_first:
+        if not neighbour_has_address and not neighbour_has_lower_mac:
             return False
-        self._network.refused(address)
-        self._leave(address)
+        self._network_vote.reset_silences(address)
+        self._back_off(address)
         return address in self._leased_at  # It may be held, but have expired on the interface.
 
-    def _is_here(self, address: str, now: float) -> bool:
+    def _is_on_interface(self, address: str, now: float) -> bool:
         """Return whether the interface still has `address`; it expires if this process stalls."""
-        return address in self._leased_at and now < self._leased_at[address] + VALID_S
+        return address in self._leased_at and now < self._leased_at[address] + ADDRESS_LIFETIME_S
 
-    def _leased(
-        self, asked: _Asked, voter: NodeName, leased: Iterable[str], now: float
+    def _count_vote(
+        self, request: _SentRequest, voter: NodeName, leased: Iterable[str], now: float
     ) -> tuple[str, ...]:
         """Count the leases of `voter`; return the addresses that have just got enough votes."""
         renewed = []
         for address in sorted(leased):  # The order of a set would differ from process to process.
-            votes = asked.answers.setdefault(address, set())
+            votes = request.votes.setdefault(address, set())
             votes.add(voter)
-            has_majority = self._has_majority(asked, address)
+            has_majority = self._has_majority(request, address)
             if has_majority:
-                self._network.agreed(address, asked.at, may_insist=address not in self._site.rivals)
-            if address not in asked.won and (
-                has_majority or self._has_network(asked, address, now)
+                self._network_vote.on_majority_lease(
+                    address, request.sent_at, may_defend=address not in self._site.rivals
+                )
+            if address not in request.won and (
+                has_majority or self._wins_with_network_vote(request, address, now)
             ):
-                asked.won.add(address)
-                self._leased_at[address] = max(asked.at, self._leased_at.get(address, asked.at))
+                request.won.add(address)
+                self._leased_at[address] = max(
+                    request.sent_at, self._leased_at.get(address, request.sent_at)
+                )
                 if address not in self.history:  # This is a takeover, not a renewal.
-                    self.had_last.add(address)
+                    self.last_held.add(address)
                     self._moved_at = now
                     self.history[address] = Acquired(now, self._why_free(address, now))
                     if self._is_orphaned(address, now):
-                        keep_s = 2 * self._stand_ins.get(address, MOVE_EVERY_S / 2)
-                        self._stand_ins[address] = min(keep_s, STAND_IN_S_MAX)
+                        keep_s = 2 * self._keep_orphan_s.get(address, MOVE_EVERY_S / 2)
+                        self._keep_orphan_s[address] = min(keep_s, KEEP_ORPHAN_S_MAX)
                 renewed.append(address)
         return tuple(renewed)
 
-    def _has_majority(self, asked: _Asked, address: str) -> bool:
-        """Return whether most voters have leased `address` in answer to the request `asked`."""
-        votes = asked.answers[address]
-        voter_names = asked.voters.names
+    def _has_majority(self, request: _SentRequest, address: str) -> bool:
+        """Return whether most voters have leased `address` in answer to the request `request`."""
+        votes = request.votes[address]
+        voter_names = request.voters.names
         is_local_takeover = address in self._site.rivals and address not in self._leased_at
         # A rival may hold this local address on the strength of this member's own lease. So this
         # member takes it only with its own vote, or once all leases that it granted have ended.
-        if is_local_takeover and self._me not in votes and asked.at < self._lends_until:
+        if (
+            is_local_takeover
+            and self._me not in votes
+            and request.sent_at < self._granted_leases_end_at
+        ):
             return False
         return len(votes.intersection(voter_names)) >= majority_of(len(voter_names))
 
-    def _has_network(self, asked: _Asked, address: str, now: float) -> bool:
+    def _wins_with_network_vote(self, request: _SentRequest, address: str, now: float) -> bool:
         """Return whether the network's vote makes up for the missing majority."""
-        votes = asked.answers[address]
-        voter_names = asked.voters.names
-        if NETWORK not in votes:
+        votes = request.votes[address]
+        voter_names = request.voters.names
+        if NETWORK_VOTER not in votes:
             return False
-        if len(voter_names) == VOTERS:
+        if len(voter_names) == TWO_VOTERS:
             return not votes.isdisjoint(voter_names)  # One voter and the network are two of three.
-        if address not in self._site.rivals or self._lacks_rival(asked, address):
+        if address not in self._site.rivals or self._lacks_rival_vote(request, address):
             return False  # The address is not local, or a rival has not leased it.
 
         # Reachable members must consent: to a renewal those that hold the address too, and to a
         # takeover all that are able to hold it.
         return self._me in votes and all(
             name in votes
-            for name, member in self._recent(now).items()
-            if address in (member.said.held if address in self._leased_at else member.said.able)
+            for name, member in self._recent_peers(now).items()
+            if address
+            in (member.request.held if address in self._leased_at else member.request.able)
         )
 
     def _why_free(self, address: str, now: float) -> str:
         """Return, for operators, why `address` was free when this member took it."""
-        last_holder = self._latest.pop(address, None)
+        last_holder = self._last_peer_holders.pop(address, None)
         if last_holder is None:
             return "no node held it"
         return (
             f"{last_holder} released it"
-            if last_holder in self._recent(now)
+            if last_holder in self._recent_peers(now)
             else f"{last_holder} failed"
         )
 
-    def _lose(self, address: str, now: float) -> None:
+    def _drop_address(self, address: str, now: float) -> None:
         del self._leased_at[address]
         del self.history[address]
-        self._network.lost(address)
+        self._network_vote.forget(address)
         self._moved_at = now
 
-    def may_use(self, number: int, now: float) -> bool:
+    def is_request_fresh(self, number: int, now: float) -> bool:
         """Return whether an address that was requested with `number` may be renewed now."""
-        asked = self._asked.get(number)
-        return asked is not None and now <= asked.at + USE_S
+        asked = self._requests.get(number)
+        return asked is not None and now <= asked.sent_at + LEASE_USABLE_S
 
     @property
-    def next_in_s(self) -> float:
+    def step_interval_s(self) -> float:
         """How many seconds to wait before the next step."""
-        return SEEK_S if self._sought or self._network.is_opposed else ASK_S
+        return ACQUIRE_EVERY_S if self._sought or self._network_vote.has_conflict else RENEW_EVERY_S

@@ -24,8 +24,8 @@ from meshlb.wire.topics import PayloadCodec
 LEASE_S: Final = 2.75
 """How long a voter leases an address.
 
-This is longer than a member uses the lease (`holder.USE_S`) and the kernel keeps the address
-(`holder.KERNEL_S`), by as much as two clocks may differ.
+This is longer than a member uses the lease (`holder.LEASE_USABLE_S`) and the kernel keeps the
+address (`holder.KERNEL_REMOVAL_S`), by as much as two clocks may differ.
 """
 
 LEASED_MAX: Final = 4_096
@@ -35,7 +35,7 @@ Members with wrong configurations may name any address.
 """
 
 
-LEFT_S_MAX: Final = 60.0
+SNAPSHOT_AGE_S_MAX: Final = 60.0
 """The age at which a snapshot is ignored, because its directory may come from a backup."""
 
 
@@ -91,17 +91,17 @@ class AddressLeases:
     """The leases that one voter has granted.
 
     Attributes:
-        granted: how many new leases it has granted; each of them changes the snapshot.
+        granted_count: how many new leases it has granted; each of them changes the snapshot.
     """
 
     def __init__(
-        self, netns: int = 0, left: LeaseSnapshot | None = None, *, now: float = 0.0
+        self, netns: int = 0, snapshot: LeaseSnapshot | None = None, *, now: float = 0.0
     ) -> None:
         """Continue with the leases of an earlier process, if they are known.
 
         Args:
             netns: the id of this voter's own kernel and network namespace.
-            left: the snapshot of an earlier process; None if there is none.
+            snapshot: the snapshot of an earlier process; None if there is none.
         """
         self._netns = netns
         self._voters: tuple[int, int] | None = None
@@ -110,16 +110,20 @@ class AddressLeases:
         """Until when there may be leases that this voter does not know of, so it grants no new
         ones.
         """
-        self._latest: dict[int, int] = {}
+        self._latest_request_numbers: dict[int, int] = {}
         """The number of the latest request from each namespace."""
-        self.granted = 0
-        if left is not None and left.place == netns and 0 <= now - left.at < LEFT_S_MAX:
-            self._voters = left.voters
-            self._latest = left.latest
+        self.granted_count = 0
+        if (
+            snapshot is not None
+            and snapshot.place == netns
+            and 0 <= now - snapshot.at < SNAPSHOT_AGE_S_MAX
+        ):
+            self._voters = snapshot.voters
+            self._latest_request_numbers = snapshot.latest
             # The snapshot has no expiry times, so each lease is taken to have just been renewed.
             self._leases = {
                 address: _Lease(holder_netns, now + LEASE_S)
-                for address, holder_netns in left.leases.items()
+                for address, holder_netns in snapshot.leases.items()
             }
 
     def snapshot(self, now: float) -> bytes:
@@ -129,45 +133,49 @@ class AddressLeases:
         leases = {
             address: lease.netns for address, lease in self._leases.items() if lease.until > now
         }
-        latest = {netns: self._latest[netns] for netns in leases.values()}
+        latest = {netns: self._latest_request_numbers[netns] for netns in leases.values()}
         return _SNAPSHOT.pack(LeaseSnapshot(self._netns, now, self._voters, leases, latest))
 
-    def answer(self, asked: LeaseRequest, voters: VotersList, now: float) -> tuple[str, ...]:
+    def grant(self, request: LeaseRequest, voters: VotersList, now: float) -> tuple[str, ...]:
         """Grant or renew leases, and return the addresses that the requesting member may hold.
 
         `voters` is the list of voters as this voter knows it.
         """
-        if self._latest.get(asked.place, -1) >= asked.number:
+        if self._latest_request_numbers.get(request.place, -1) >= request.number:
             return ()  # A later request has overtaken it, and may have released these addresses.
         if (voters.number, voters.origin) != self._voters:
             # Voters of another list may have granted leases that this voter does not know of.
             self._voters = voters.number, voters.origin
             self._renews_only_until = now + LEASE_S
-        self._forget(now)
-        self._latest[asked.place] = asked.number
+        self._drop_expired(now)
+        self._latest_request_numbers[request.place] = request.number
 
         # The member releases an address by leaving it out of its request.
-        requested = (*asked.held, *asked.sought)
+        requested = (*request.held, *request.sought)
         for address, lease in [*self._leases.items()]:
-            if lease.netns == asked.place and address not in requested:
+            if lease.netns == request.place and address not in requested:
                 del self._leases[address]
 
         # Grant nothing if the member uses another list of voters, or the list is about to change.
-        if asked.voters != self._voters or not voters.may_lease:
+        if request.voters != self._voters or not voters.may_lease:
             return ()
-        return tuple([address for address in requested if self._lease(address, asked.place, now)])
+        return tuple(
+            [address for address in requested if self._try_lease(address, request.place, now)]
+        )
 
-    def _forget(self, now: float) -> None:
+    def _drop_expired(self, now: float) -> None:
         self._leases = {
             address: lease for address, lease in self._leases.items() if lease.until > now
         }
-        if len(self._latest) > LEASED_MAX:
+        if len(self._latest_request_numbers) > LEASED_MAX:
             namespaces = {lease.netns for lease in self._leases.values()}
-            self._latest = {
-                netns: number for netns, number in self._latest.items() if netns in namespaces
+            self._latest_request_numbers = {
+                netns: number
+                for netns, number in self._latest_request_numbers.items()
+                if netns in namespaces
             }
 
-    def _lease(self, address: str, netns: int, now: float) -> bool:
+    def _try_lease(self, address: str, netns: int, now: float) -> bool:
         """Lease `address` to `netns`, or renew that lease; return False if that is refused."""
         lease = self._leases.get(address)
         if lease is None:
@@ -177,5 +185,5 @@ class AddressLeases:
         if may_grant:
             self._leases[address] = _Lease(netns, now + LEASE_S)
             if lease is None:
-                self.granted += 1
+                self.granted_count += 1
         return may_grant

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from meshlb.bounded import keep_newest
 
-ASKED_MAX: Final = 8
+PROBED_MAX: Final = 8
 """The most neighbours probed at a time; one answer is enough, and each probe is a broadcast."""
 
 REMEMBERED_MAX: Final = 64
@@ -27,7 +27,7 @@ The one that answered longest ago is forgotten first; it is probed again once it
 GATEWAY_MISSES_MAX: Final = 3
 """A gateway is ignored once it misses this many probes in a row while the voters are in contact."""
 
-OPENING_S: Final = 35.0
+SPANNING_TREE_DELAY_S: Final = 35.0
 """How long after the start any gateway is required to answer, even one that has never answered.
 
 Until then, a switch that runs spanning tree may forward nothing but traffic between its own
@@ -35,7 +35,7 @@ machines (two delays of 15 s in IEEE 802.1D).
 """
 
 
-class Answer(NamedTuple):
+class NeighbourAnswer(NamedTuple):
     """A neighbour's answer to a probe for its own address."""
 
     hardware_address: str
@@ -49,35 +49,39 @@ class Neighbourhood:
     """The known neighbours of one interface, by their IP addresses as text."""
 
     def __init__(self, now: float) -> None:
-        self._since = now
+        self._started_at = now
         self._answered: dict[str, None] = {}
         """The neighbours that have answered, as an ordered set with the latest one last."""
         self._gateway_misses: dict[str, int] = {}
         """The gateways that have ever answered, and how many answers in a row each has missed."""
-        self._machines: dict[str, str] = {}
+        self._peer_macs: dict[str, str] = {}
         """The hardware address of the other voter's machine, by each of its addresses."""
-        self._ports: set[int] = set()
+        self._peer_ports: set[int] = set()
         """The bridge ports at which the other voter's machine has answered."""
 
-    def to_ask(
-        self, *, others: Iterable[str], gateways: Iterable[str], heard: Iterable[str]
+    def neighbours_to_probe(
+        self, *, peer_ips: Iterable[str], gateways: Iterable[str], seen_ips: Iterable[str]
     ) -> tuple[str, ...]:
         """Choose the neighbours to probe now.
 
         Args:
-            others: the addresses of the other voter's machine.
+            peer_ips: the addresses of the other voter's machine.
             gateways: the gateways of the interface.
-            heard: further machines that were seen on the interface, the latest one first.
+            seen_ips: further machines that were seen on the interface, the latest one first.
         """
         latest = reversed(self._answered)
-        chosen = dict.fromkeys((*others, *gateways, *islice(latest, ASKED_MAX // 2), *heard))
-        return tuple(chosen)[:ASKED_MAX]
+        chosen = dict.fromkeys((*peer_ips, *gateways, *islice(latest, PROBED_MAX // 2), *seen_ips))
+        return tuple(chosen)[:PROBED_MAX]
 
-    def note_calm(
-        self, answers: Mapping[str, Answer], *, others: Collection[str], gateways: Collection[str]
+    def record_baseline(
+        self,
+        answers: Mapping[str, NeighbourAnswer],
+        *,
+        peer_ips: Collection[str],
+        gateways: Collection[str],
     ) -> None:
         """Record which neighbours answer in normal times, while the voters are in contact."""
-        self._remember(answers, others, gateways)
+        self._remember(answers, peer_ips, gateways)
         for gateway in self._gateway_misses.keys() - answers.keys():
             self._gateway_misses[gateway] += 1
         self._gateway_misses = {
@@ -88,9 +92,9 @@ class Neighbourhood:
 
     def why_unproven(
         self,
-        answers: Mapping[str, Answer],
+        answers: Mapping[str, NeighbourAnswer],
         *,
-        others: Collection[str],
+        peer_ips: Collection[str],
         gateways: Collection[str],
         now: float,
     ) -> str:
@@ -98,7 +102,7 @@ class Neighbourhood:
 
         `answers` are those that known neighbours gave at the time of that probe, by IP address.
         """
-        peer_macs = self._remember(answers, others, gateways)
+        peer_macs = self._remember(answers, peer_ips, gateways)
         # A guest of this machine would answer even with the cable pulled.
         outside = {ip: answer for ip, answer in answers.items() if self._is_outside(answer)}
         if any(answer.hardware_address in peer_macs for answer in outside.values()):
@@ -108,23 +112,26 @@ class Neighbourhood:
 
         # Other neighbours are enough only if no gateway is expected to answer.
         required_gateways = [gateway for gateway in gateways if gateway in self._gateway_misses]
-        if not required_gateways and now < self._since + OPENING_S:
+        if not required_gateways and now < self._started_at + SPANNING_TREE_DELAY_S:
             required_gateways = [*gateways]
         if required_gateways:
             return f"the gateway {required_gateways[0]} does not answer"
         return "" if outside else "no known machine on its network answers"
 
     def _remember(
-        self, answers: Mapping[str, Answer], peer_ips: Collection[str], gateways: Collection[str]
+        self,
+        answers: Mapping[str, NeighbourAnswer],
+        peer_ips: Collection[str],
+        gateways: Collection[str],
     ) -> set[str]:
         """Learn from answers; return the hardware addresses of the other voter's machine."""
-        self._machines = {ip: mac for ip, mac in self._machines.items() if ip in peer_ips}
+        self._peer_macs = {ip: mac for ip, mac in self._peer_macs.items() if ip in peer_ips}
         for ip, answer in answers.items():
             keep_newest(self._answered, ip, None, REMEMBERED_MAX)
             if ip in peer_ips:
-                self._machines[ip] = answer.hardware_address
-                self._ports.add(answer.port)
-        peer_macs = {*self._machines.values()}
+                self._peer_macs[ip] = answer.hardware_address
+                self._peer_ports.add(answer.port)
+        peer_macs = {*self._peer_macs.values()}
         for gateway in {*gateways} & answers.keys():
             # A gateway on the other voter's machine fails together with it, so it is not required
             # to answer.
@@ -134,6 +141,6 @@ class Neighbourhood:
                 self._gateway_misses[gateway] = 0
         return peer_macs
 
-    def _is_outside(self, answer: Answer) -> bool:
+    def _is_outside(self, answer: NeighbourAnswer) -> bool:
         """Return whether an answer came from outside this machine."""
-        return not answer.is_virtual or answer.port in self._ports
+        return not answer.is_virtual or answer.port in self._peer_ports

@@ -54,7 +54,8 @@ class Sites:
     """One member's knowledge of which networks the other members are on.
 
     Attributes:
-        reports: the last report of each other member; only `near` and `is_witness` are kept.
+        reports: the last report of each other member; only `members_on_network` and `is_witness`
+            are kept.
         majority_at: when this member last reached a majority, or started.
     """
 
@@ -64,17 +65,17 @@ class Sites:
         self.majority_at = now
         self._settled_at = math.inf
         """From when this member's view counts as the majority's; infinity while it is cut off."""
-        self._out: set[NodeName] = set()
+        self._out_of_majority: set[NodeName] = set()
         """The members that no majority reaches, as far as this one knows."""
 
     def receive(self, sender: NodeName, report: SiteReport) -> None:
         """Store another member's report."""
         keep_newest(self.reports, sender, report._replace(is_cut_off=False), MEMBERS_MAX)
-        self._out.discard(sender)
+        self._out_of_majority.discard(sender)
         if report.is_cut_off:
-            self._out.add(sender)
+            self._out_of_majority.add(sender)
 
-    def near(self, address: str) -> frozenset[NodeName]:
+    def members_on_network(self, address: str) -> frozenset[NodeName]:
         """Return the other members that are on the network of `address`."""
         return frozenset(name for name, report in self.reports.items() if address in report.near)
 
@@ -85,14 +86,14 @@ class Sites:
         *,
         others: Collection[NodeName],
         live: Collection[NodeName],
-        older: Collection[NodeName],
+        unsupporting: Collection[NodeName],
     ) -> Site:
         """Return the conditions under which this member may hold its local addresses now.
 
         Args:
             own: this member's own report.
             others: all other members and voters, live or not.
-            older: the members whose release lacks the feature SITES.
+            unsupporting: the members whose release lacks the feature SITES.
         """
         if own.is_cut_off:
             self._settled_at = math.inf
@@ -101,17 +102,19 @@ class Sites:
             self._settled_at = min(self._settled_at, now + SETTLED_S)
             if now >= self._settled_at:
                 # From now on, a member that is not live here is out of the majority's reach.
-                self._out = {*others}
+                self._out_of_majority = {*others}
                 self.reports = {
                     name: report for name, report in self.reports.items() if name in others
                 }
-            self._out.difference_update(live)
+            self._out_of_majority.difference_update(live)
 
         serving = [report for report in self.reports.values() if not report.is_witness]
         local = [
             address for address in own.near if any(address not in report.near for report in serving)
         ]
         # A member that has not reported, or lacks the feature, might be an unknown rival.
-        unknown = {*others}.difference(self.reports).union(older) - self._out
-        rivals = {address: self.near(address) - self._out for address in local}
+        unknown = {*others}.difference(self.reports).union(unsupporting) - self._out_of_majority
+        rivals = {
+            address: self.members_on_network(address) - self._out_of_majority for address in local
+        }
         return Site(rivals, may_keep=not unknown, is_cut_off=own.is_cut_off)

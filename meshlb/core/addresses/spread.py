@@ -10,33 +10,37 @@ from collections.abc import Collection, Iterable, Mapping
 
 from meshlb.model import NodeName
 
-Able = Mapping[NodeName, Collection[str]]
+AbleByMember = Mapping[NodeName, Collection[str]]
 """The addresses that each member is able to hold."""
 
-Held = Mapping[NodeName, Collection[str]]
+HeldByMember = Mapping[NodeName, Collection[str]]
 """The addresses that each member holds."""
 
 
-def fittest(able: Able, unfit: Collection[NodeName]) -> Able:
+def prefer_fit_members(able: AbleByMember, unfit: Collection[NodeName]) -> AbleByMember:
     """Return `able`, with `unfit` members left only the addresses that no fit one can hold."""
     covered = {address for name in able if name not in unfit for address in able[name]}
     return {name: {*own} - covered if name in unfit else own for name, own in able.items()}
 
 
-def takers(free: Iterable[str], able: Able, held: Held) -> dict[str, NodeName]:
+def assign_free_addresses(
+    free: Iterable[str], able: AbleByMember, held: HeldByMember
+) -> dict[str, NodeName]:
     """Assign each free address to the member that can hold it, and holds the fewest."""
     held_counts = Counter({name: len(held.get(name, ())) for name in able})
     chosen: dict[str, NodeName] = {}
     for address in sorted(free):
         candidates = [name for name in able if address in able[name]]
         if candidates:
-            taker = min(candidates, key=lambda name: (held_counts[name], _draw(address, name)))
+            taker = min(
+                candidates, key=lambda name: (held_counts[name], _tie_breaker(address, name))
+            )
             chosen[address] = taker
             held_counts[taker] += 1
     return chosen
 
 
-def surplus(me: NodeName, able: Able, held: Held) -> tuple[str, ...]:
+def surplus_addresses(me: NodeName, able: AbleByMember, held: HeldByMember) -> tuple[str, ...]:
     """Return the addresses of which `me` should hand one over to a member with at least two fewer.
 
     Only the member with the most addresses gets any result, so that one address moves at a time.
@@ -50,6 +54,6 @@ def surplus(me: NodeName, able: Able, held: Held) -> tuple[str, ...]:
     return tuple(sorted(acceptable.intersection(own)))
 
 
-def _draw(address: str, name: NodeName) -> bytes:
+def _tie_breaker(address: str, name: NodeName) -> bytes:
     """Return a pseudo-random sort key that is the same on all members."""
     return hashlib.blake2b(f"{address}\0{name}".encode(), digest_size=8).digest()

@@ -24,28 +24,28 @@ from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import GRACE_S_MAX, Pin
 from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey
 
-FORWARD: Final = PoolName("@forward")
+FORWARD_POOL: Final = PoolName("@forward")
 """The pool of the pins of all clients of forward proxies.
 
 No pool in a configuration can have this name, so nodes without forward proxies keep these pins, but
 never route by them.
 """
 
-ADDRESSES: Final = PoolName("@addresses")
+ADDRESSES_POOL: Final = PoolName("@addresses")
 """The pool of the pins that describe addresses, which operators never see."""
 
 PIECE_TTL_S: Final = 7_200.0
 """The ttl of the pin that holds a piece. It has to outlast the client's pin and its grace period.
 """
 
-CODES: Final = 1 << 14
+CODES_PER_FAMILY: Final = 1 << 14
 """How many different codes there are for each address family.
 
 If a backend's host name resolves to two addresses with the same code, the second address is not
 used. This cannot happen within a network of up to this many IPv4 addresses.
 """
 
-_PIECES: Final = {4: (2, 9), 6: (10, 13)}
+_PIECE_LAYOUTS: Final = {4: (2, 9), 6: (10, 13)}
 """(number of pieces, bits in each), by IP version. A piece is written like a code: `@01ff`."""
 
 _is_code = re.compile("@[0-7][0-9a-f]{3}").fullmatch
@@ -61,36 +61,38 @@ def code_of(ip: str) -> BackendName:
     """
     address = ip_address(ip.partition("%")[0])
     if address.version == 4:
-        return _name(int(address) % CODES)
+        return _encode_number(int(address) % CODES_PER_FAMILY)
     digest = hashlib.blake2b(address.packed, digest_size=2).digest()
-    return _name(CODES + int.from_bytes(digest) % CODES)
+    return _encode_number(CODES_PER_FAMILY + int.from_bytes(digest) % CODES_PER_FAMILY)
 
 
 def chain_for(key: SessionKey, ip: str) -> dict[SessionKey, BackendName]:
     """Return the keys and backend names of the pins that bind `key` to `ip`; `key` comes first."""
     address = ip_address(ip.partition("%")[0])
-    piece_count, bits_per_piece = _PIECES[address.version]
+    piece_count, bits_per_piece = _PIECE_LAYOUTS[address.version]
     # The code already holds the last bits of an IPv4 address, but only a hash of an IPv6 address.
-    remaining_bits = int(address) // CODES if address.version == 4 else int(address)
+    remaining_bits = int(address) // CODES_PER_FAMILY if address.version == 4 else int(address)
     chain = {key: code_of(ip)}
     for index in range(piece_count):
         key = _next_key(key, chain[key])
-        chain[key] = _name((remaining_bits >> index * bits_per_piece) % (1 << bits_per_piece))
+        chain[key] = _encode_number(
+            (remaining_bits >> index * bits_per_piece) % (1 << bits_per_piece)
+        )
     return chain
 
 
 def pinned_address(key: SessionKey, pin: Pin, look_up: LookUp) -> str:
     """Return the address that `pin`, the pin of `key`, stands for; empty if a piece is missing."""
-    pieces = [_number(piece) for _, piece in _pieces(key, pin, look_up)]
+    pieces = [_decode_number(piece) for _, piece in _pieces(key, pin, look_up)]
     if not pieces:
         return ""
-    piece_count, bits_per_piece = _PIECES[_version(pin)]
+    piece_count, bits_per_piece = _PIECE_LAYOUTS[_ip_version(pin)]
     if len(pieces) < piece_count:
         return ""
     remaining_bits = sum(piece << index * bits_per_piece for index, piece in enumerate(pieces))
     try:
-        if _version(pin) == 4:
-            return str(IPv4Address(remaining_bits * CODES + _number(pin)))
+        if _ip_version(pin) == 4:
+            return str(IPv4Address(remaining_bits * CODES_PER_FAMILY + _decode_number(pin)))
         return str(IPv6Address(remaining_bits))
     # The pieces have more bits than an address.
     except ValueError:
@@ -109,9 +111,9 @@ def _pieces(key: SessionKey, pin: Pin, look_up: LookUp) -> Iterator[tuple[Sessio
 
     Only the pin of a forward proxy's client has pieces.
     """
-    if pin.pool != FORWARD or not _is_code(pin.backend):
+    if pin.pool != FORWARD_POOL or not _is_code(pin.backend):
         return
-    for _ in range(_PIECES[_version(pin)][0]):
+    for _ in range(_PIECE_LAYOUTS[_ip_version(pin)][0]):
         key = _next_key(key, pin.backend)
         piece = look_up(key)
         if piece is None or not _is_code(piece.backend):
@@ -126,13 +128,13 @@ def _next_key(key: SessionKey, name: BackendName) -> SessionKey:
     return SessionKey(key[:2] + digest)
 
 
-def _name(number: int) -> BackendName:
+def _encode_number(number: int) -> BackendName:
     return BackendName(f"@{number:04x}")
 
 
-def _number(pin: Pin) -> int:
+def _decode_number(pin: Pin) -> int:
     return int(pin.backend[1:], 16)
 
 
-def _version(pin: Pin) -> int:
-    return 4 if _number(pin) < CODES else 6
+def _ip_version(pin: Pin) -> int:
+    return 4 if _decode_number(pin) < CODES_PER_FAMILY else 6

@@ -49,7 +49,7 @@ class OldProxySessions(Generic[B]):
         backends: Mapping[BackendName, B],
         table: StickTable,
         hasher: KeyHasher,
-        draw: Callable[[int], bytes],
+        random_bytes: Callable[[int], bytes],
         usable_backend: Callable[[Pin], B | None],
     ) -> None:
         """Set up the search; `BackendChooser` describes most arguments.
@@ -58,12 +58,12 @@ class OldProxySessions(Generic[B]):
             usable_backend: returns the backend of a pin, or None if that backend cannot be used.
         """
         self.cookie = cookie
-        self._hash = old_hash
+        self._old_hash = old_hash
         self._pool = pool
         self._backends = backends
         self._table = table
         self._hasher = hasher
-        self._draw = draw
+        self._random_bytes = random_bytes
         self._usable_backend = usable_backend
 
     def backend_of(
@@ -80,14 +80,14 @@ class OldProxySessions(Generic[B]):
         """
         backend = None
         if self.cookie is not None:
-            backend = self.named_by_cookie(rule, request, now, session.value)
+            backend = self.backend_in_cookie(rule, request, now, session.value)
         if backend is None and session.rule.old_key_length is not None:
-            backend = self._by_truncated_key(session, request, now)
-        if backend is None and self._hash is not None:
-            backend = self._hash.find(client, _as_sent(session, request), self._backends)
+            backend = self._backend_by_truncated_key(session, request, now)
+        if backend is None and self._old_hash is not None:
+            backend = self._old_hash.find(client, _key_as_sent(session, request), self._backends)
         return backend
 
-    def named_by_cookie(
+    def backend_in_cookie(
         self, rule: KeyRule, request: RequestHead | None, now: float, key: bytes = b""
     ) -> B | None:
         """Return the usable backend that the old proxy's cookie names, if there is one.
@@ -103,7 +103,7 @@ class OldProxySessions(Generic[B]):
         )
         return old_cookie.find(value, self._backends, now=now, ttl_s=rule.ttl_s)
 
-    def _by_truncated_key(
+    def _backend_by_truncated_key(
         self, session: FoundSession, request: RequestHead | None, now: float
     ) -> B | None:
         """Look up a long key by its prefix, as the old proxy's stick table has truncated it."""
@@ -135,7 +135,7 @@ class OldProxySessions(Generic[B]):
         Args:
             key: the session's key; None to generate a new one.
         """
-        key = key or SessionKey(self._draw(SESSION_KEY_BYTES))
+        key = key or SessionKey(self._random_bytes(SESSION_KEY_BYTES))
         # The client may have made the key up, so its pin may be short-lived. Tunnels are exempt,
         # because they renew their pins too rarely for that.
         is_unproven = request is not None and not request.upgrade
@@ -155,7 +155,7 @@ class OldProxySessions(Generic[B]):
         old_cookie = self.cookie
         if not (old_cookie and request and old_cookie.was_replaced(request, cookie.backend)):
             return None
-        named_backend = self.named_by_cookie(rule, request, now)
+        named_backend = self.backend_in_cookie(rule, request, now)
         if named_backend is None or named_backend.name == pin.backend or named_backend.drained_at:
             return None
         move = propose_pin(
@@ -170,7 +170,7 @@ class OldProxySessions(Generic[B]):
         return Decision(None, rule, cookie.key, proposal=move, client_cookie=cookie)
 
 
-def _as_sent(session: FoundSession, request: RequestHead | None) -> bytes:
+def _key_as_sent(session: FoundSession, request: RequestHead | None) -> bytes:
     """Return the key of `session` as the client spelled it, unless a `regex` has extracted it."""
     rule = session.rule
     return (request and not rule.regex and rule.kind.find(rule, request)) or session.value

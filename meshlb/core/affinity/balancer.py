@@ -47,10 +47,10 @@ class Balancer(Generic[B]):
         partners: the balancers of the pools that share sessions with this one (`sessions_of`).
         undo_picks: set by the fast path while it holds picks that it has made in advance. It is a
             callback that returns the unused ones with `put_back`.
-        is_notified: whether the pool calls `backends_changed` each time a backend's share of new
-            sessions changes. If not, the cached candidates cannot be trusted, and each pick
-            examines all backends.
-        may_wait: whether the pool has `max_connections`, so that backends can be full.
+        is_notified_of_changes: whether the pool calls `backends_changed` each time a backend's
+            share of new sessions changes. If not, the cached candidates cannot be trusted, and each
+            pick examines all backends.
+        has_connection_limit: whether the pool has `max_connections`, so that backends can be full.
     """
 
     partners: "Sequence[Balancer[B]]" = ()
@@ -61,11 +61,11 @@ class Balancer(Generic[B]):
         """Balance among `backends`, which may change in place."""
         self.hash_by = hash_by
         self.undo_picks: Callable[[], None] | None = None
-        self.is_notified = False
-        self.may_wait = False
+        self.is_notified_of_changes = False
+        self.has_connection_limit = False
         self._backends = backends
         self._policy = policy
-        self._hashing: Policy | None = None
+        self._rendezvous_policy: Policy | None = None
         """The cached result of `hash_policy`, if the pool's own policy does not hash."""
         self._candidates: list[B] | None = None
         """The cached result of `_find_candidates`; None after a change of the backends."""
@@ -78,7 +78,7 @@ class Balancer(Generic[B]):
         return self._policy.follows_load
 
     @property
-    def first(self) -> tuple[int, bool]:
+    def best_precedence(self) -> tuple[int, bool]:
         """The precedence of the backends where new sessions start unless they are full."""
         return _lowest_precedence(b for b in self._backends.values() if b.accepts_new)
 
@@ -86,15 +86,15 @@ class Balancer(Generic[B]):
     def accepts_sessions(self) -> bool:
         """Whether a new session can begin in this pool; a "sorry" page begins none."""
         candidates = self._candidates
-        if candidates is None or not self.is_notified:
+        if candidates is None or not self.is_notified_of_changes:
             candidates = self._find_candidates(())
         return any(backend.is_sticky for backend in candidates)
 
     def backends_changed(self) -> None:
         """Drop cached candidates and advance picks, here and in the pools that share sessions."""
         for balancer in (self, *self.partners):
-            balancer.take_back_picks()
-            balancer._candidates = balancer._hashing = None
+            balancer.undo_advance_picks()
+            balancer._candidates = balancer._rendezvous_policy = None
 
     def has_alternative(self, backend: B, failed: Collection[BackendName] = ()) -> bool:
         """Return whether a new session could start at another backend of no worse precedence.
@@ -129,7 +129,7 @@ class Balancer(Generic[B]):
         if not placement.may_choose:
             return None
         if self.undo_picks is not None:
-            self.take_back_picks()
+            self.undo_advance_picks()
         backend = placement.favoured
         if (
             backend is not None
@@ -138,9 +138,9 @@ class Balancer(Generic[B]):
         ):
             return backend
         candidates = self._candidates
-        if candidates is None or failed or not self.is_notified:
+        if candidates is None or failed or not self.is_notified_of_changes:
             candidates = self._find_candidates(failed)
-        if self.may_wait:
+        if self.has_connection_limit:
             candidates = self._prefer_not_full(candidates)
         return (policy or self._policy).choose(candidates, key) if candidates else None
 
@@ -148,14 +148,14 @@ class Balancer(Generic[B]):
         self, key: bytes, failed: Collection[BackendName] = (), placement: Placement[B] = BY_POLICY
     ) -> B | None:
         """Choose only among sticky backends, because a key that many clients share needs a pin."""
-        return self.choose(key, {*failed, *self._not_sticky()}, placement=placement)
+        return self.choose(key, {*failed, *self._non_sticky_names()}, placement=placement)
 
     def put_back(self, backend: B) -> None:
         """Undo the policy's pick of `backend`, because the caller has not used that decision."""
         if self.hash_by is None:  # Hashing does not advance the round robin.
             self._policy.put_back(backend)
 
-    def take_back_picks(self) -> None:
+    def undo_advance_picks(self) -> None:
         """Undo the unused picks that were made in advance, so that the policy keeps its order."""
         undo = self.undo_picks
         self.undo_picks = None
@@ -170,8 +170,8 @@ class Balancer(Generic[B]):
 
     def candidates_for(self, proposal: Proposal) -> list[B]:
         """Return the backends that could replace the one in `proposal`, if any backend will do."""
-        found = self._find_candidates({proposal.moved_from, *self._not_sticky()})
-        return self._prefer_not_full(found) if self.may_wait else found
+        found = self._find_candidates({proposal.moved_from, *self._non_sticky_names()})
+        return self._prefer_not_full(found) if self.has_connection_limit else found
 
     def choose_by_hash(self, proposal: Proposal) -> BackendName:
         """Return the backend that any node would choose for the key; do not advance the policy.
@@ -180,7 +180,7 @@ class Balancer(Generic[B]):
         proposed one is returned.
         """
         if proposal.is_shared:
-            return self._hash_shared(proposal)
+            return self._hash_shared_key(proposal)
         previous_backend = self._backends.get(proposal.moved_from)
         # A session that is being moved must not be hashed back to the backend that it leaves.
         excluded = (
@@ -191,7 +191,7 @@ class Balancer(Generic[B]):
         chosen = self.choose(proposal.key, excluded, self.hash_policy())
         return chosen.name if chosen is not None and chosen.is_sticky else proposal.backend
 
-    def _hash_shared(self, proposal: Proposal) -> BackendName:
+    def _hash_shared_key(self, proposal: Proposal) -> BackendName:
         """Choose the backend for a key that many clients share, by rendezvous hashing.
 
         Zones, queues and slow starts are ignored, because they may differ from node to node.
@@ -208,11 +208,11 @@ class Balancer(Generic[B]):
         """Return the pool's policy if it hashes keys, and otherwise rendezvous hashing."""
         if self._policy.hashes_key:
             return self._policy
-        if self._hashing is None:
-            self._hashing = policy_named("rendezvous", backends=len(self._backends))
-        return self._hashing
+        if self._rendezvous_policy is None:
+            self._rendezvous_policy = policy_named("rendezvous", backends=len(self._backends))
+        return self._rendezvous_policy
 
-    def copy_of_policy(self) -> Policy:
+    def copy_of_hash_policy(self) -> Policy:
         """Return a copy of `hash_policy`, for use with another list of candidates."""
         return copy(self.hash_policy())
 
@@ -233,7 +233,9 @@ class Balancer(Generic[B]):
             if any(b.name in up_in_partner and b.is_sticky for b in candidates):
                 candidates = [b for b in candidates if b.name in up_in_partner or not b.is_sticky]
 
-        if not self.may_wait:  # Otherwise `_prefer_not_full` decides on the zone, for each pick.
+        if (
+            not self.has_connection_limit
+        ):  # Otherwise `_prefer_not_full` decides on the zone, for each pick.
             best_precedence = _lowest_precedence(candidates)
             candidates = [b for b in candidates if b.precedence == best_precedence]
         if not failed:
@@ -252,7 +254,7 @@ class Balancer(Generic[B]):
             candidates = [b for b in candidates if not b.precedence[1]] or candidates
         return candidates
 
-    def _not_sticky(self) -> list[BackendName]:
+    def _non_sticky_names(self) -> list[BackendName]:
         return [b.name for b in self._backends.values() if not b.is_sticky]
 
 

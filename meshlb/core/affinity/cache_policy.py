@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from typing import Final, Generic, TypeVar
 
-from meshlb.core.affinity.cookie_writer import FRESH_S
+from meshlb.core.affinity.cookie_writer import COOKIE_FRESH_S
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.table import StickTable, change_count_of, counter_index_of
@@ -37,7 +37,7 @@ class CachePolicy(Generic[B]):
             id_rules: the rules for session ids that backends issue, and that may outrank cookies.
         """
         self._table = table
-        self._rules_without_ids = {id(rule) for rule in rules if rule not in id_rules}
+        self._ordinary_rule_ids = {id(rule) for rule in rules if rule not in id_rules}
         """The `id()` of each rule that is not among `id_rules`."""
 
     def validity(
@@ -56,13 +56,13 @@ class CachePolicy(Generic[B]):
             The decision is valid up to `until`, while the keys' change counters add up to
             `change_count`. From `check_logins_from` on, a response that sets cookies or redirects
             has to be checked for a login, which needs a fresh cookie; see
-            `CookieWriter.refreshed`.
+            `CookieWriter.refresh_for_login`.
         """
         key = decision.key
         pin = decision.pin
         rule = decision.rule
         sent_cookie = decision.client_cookie
-        depends_on_id = id(rule) not in self._rules_without_ids or bool(decision.other_keys)
+        depends_on_id = id(rule) not in self._ordinary_rule_ids or bool(decision.other_keys)
         if (
             key is None
             or pin is None
@@ -96,7 +96,7 @@ class CachePolicy(Generic[B]):
             if rule.max_age_s is not None:
                 until = min(until, sent_cookie.made_at + rule.max_age_s)
             if rule.cookie.same_site is None:
-                check_logins_from = sent_cookie.refreshed_at + FRESH_S
+                check_logins_from = sent_cookie.refreshed_at + COOKIE_FRESH_S
 
         for other_rule, other_key in decision.other_keys:
             change_count += self._table.change_counters[

@@ -3,7 +3,7 @@
 A pin is the stick-table entry that binds a session key to a backend. The cookie's value is sealed
 (encrypted and authenticated) with AES-256-GCM, so that a client can neither read nor forge it. It
 is bound to the pool and the cookie's name, so that it opens only there and in pools that share
-their sessions (`KeyRule.related`). What a node does with an opened cookie is up to
+their sessions (`KeyRule.related_pools`). What a node does with an opened cookie is up to
 `meshlb.core.affinity.backend_chooser`.
 
 Browsers keep one cookie per name and host, whatever the port. So if another pool of the host may
@@ -48,25 +48,25 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.bounded import BriefCache
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.core.protocols.http.request import SUFFIX_SEPARATOR, plain_name
+from meshlb.core.protocols.http.request import SUFFIX_SEPARATOR, without_secure_prefix
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.records import dataclass
 
 COOKIE_BYTES_MAX: Final = 256
 """The longest cookie value that is opened; a longer one is ignored."""
 
-OPENED_MAX: Final = 16_384
+CACHED_COOKIES_MAX: Final = 16_384
 """The most decrypted values that are cached; beyond that, the cache is emptied."""
 
-LINES_REMEMBERED_MAX: Final = 256
+CACHED_TEMPLATES_MAX: Final = 256
 """The most Set-Cookie templates that are cached; a rule has only a few."""
 
-_VALUE = b"\0"
+_VALUE_PLACEHOLDER = b"\0"
 """The placeholder for the value in a template; it cannot occur in a name."""
 
-_FIXED = struct.Struct(">16sLLL")
+_FIXED_FIELDS = struct.Struct(">16sLLL")
 """The fixed-size part of the plaintext: session key, epoch, made at, and refreshed at."""
-_NUMBER_MAX = 2**32 - 1
+_UINT32_MAX = 2**32 - 1
 _URL_SAFE = bytes.maketrans(b"+/", b"-_")
 _FROM_URL_SAFE = bytes.maketrans(b"-_", b"+/")
 _AES_KEY_BYTES = 32
@@ -75,7 +75,7 @@ _KEY_PURPOSE = b"meshlb-cookie"
 COOKIE_KEY_BYTES: Final = _AES_KEY_BYTES + 1
 """The size of the result of `cookie_key_of`."""
 
-_REPLACED = struct.Struct(f">{COOKIE_KEY_BYTES}sQ")
+_REPLACED_SECRET = struct.Struct(f">{COOKIE_KEY_BYTES}sQ")
 """The result of `replaced_secret`: a cookie key with its id, and the time of its retirement."""
 
 
@@ -137,29 +137,29 @@ class CookieSealer:
             secrets: at least one secret of 16 to 64 bytes. The first one seals cookies, and all of
                 them open cookies. Those after the first may also come from `replaced_secret`.
             name: the name of the cookie.
-            clock: shared by all sealers of a process; call `forget` when it has changed.
+            clock: shared by all sealers of a process; call `clear_caches` when it has changed.
             related: the other pools whose cookies are opened too, each with its cookie's name.
         """
         self._clock = clock or CookieClock()
-        self._associated = _associated(pool, name)
+        self._associated_data = _associated_data_for(pool, name)
         self._owners = ((pool, name), *(owner for owner in related if owner != (pool, name)))
         """The (pool, cookie name) pairs whose cookies are accepted; this pool's comes first."""
         self._opened: BriefCache[bytes, LbCookie] = BriefCache()
-        self._others: BriefCache[bytes, None] = BriefCache()
+        self._foreign_values: BriefCache[bytes, None] = BriefCache()
         """The values that have the id of one of our keys, but do not open for this pool."""
-        self.use(secrets)
+        self.use_secrets(secrets)
 
-    def use(self, secrets: Sequence[bytes]) -> None:
+    def use_secrets(self, secrets: Sequence[bytes]) -> None:
         """Replace the secrets: the first one seals cookies from now on, and only these open any."""
         self._keys = tuple(
-            _derive(secret, is_older=position > 0) for position, secret in enumerate(secrets)
+            _derive_key(secret, is_older=position > 0) for position, secret in enumerate(secrets)
         )
-        self.forget()
+        self.clear_caches()
 
-    def forget(self) -> None:
+    def clear_caches(self) -> None:
         """Empty the caches of decrypted cookies."""
         self._opened.forget()
-        self._others.forget()
+        self._foreign_values.forget()
 
     def seal(self, cookie: LbCookie, nonce: bytes) -> bytes:
         """Return the cookie value that carries the content `cookie`.
@@ -170,24 +170,28 @@ class CookieSealer:
         """
         assert len(nonce) == self.NONCE_BYTES
         # The numbers are clamped to their unsigned 32-bit fields.
-        plaintext = _FIXED.pack(
+        plaintext = _FIXED_FIELDS.pack(
             cookie.key,
-            min(cookie.epoch, _NUMBER_MAX),
-            min(max(int(cookie.made_at + self._clock.ahead_s), 0), _NUMBER_MAX),
-            min(max(int(cookie.refreshed_at + self._clock.ahead_s), 0), _NUMBER_MAX),
+            min(cookie.epoch, _UINT32_MAX),
+            min(max(int(cookie.made_at + self._clock.ahead_s), 0), _UINT32_MAX),
+            min(max(int(cookie.refreshed_at + self._clock.ahead_s), 0), _UINT32_MAX),
         )
         return self._seal(plaintext + cookie.backend.encode(), nonce)
 
-    def seal_first(self, key: SessionKey, backend: BackendName, now: float, nonce: bytes) -> bytes:
+    def seal_new_session(
+        self, key: SessionKey, backend: BackendName, now: float, nonce: bytes
+    ) -> bytes:
         """Do as `seal` for a session that begins `now`, without the cost of an `LbCookie`."""
         now += self._clock.ahead_s
         # Clamp the time to its unsigned 32-bit field. The 0 below is the epoch.
-        sealed_at = int(now) if 0 <= now <= _NUMBER_MAX else _NUMBER_MAX if now > 0 else 0
-        return self._seal(_FIXED.pack(key, 0, sealed_at, sealed_at) + backend.encode(), nonce)
+        sealed_at = int(now) if 0 <= now <= _UINT32_MAX else _UINT32_MAX if now > 0 else 0
+        return self._seal(
+            _FIXED_FIELDS.pack(key, 0, sealed_at, sealed_at) + backend.encode(), nonce
+        )
 
     def _seal(self, plaintext: bytes, nonce: bytes) -> bytes:
         key = self._keys[0]
-        sealed = key.cipher.encrypt(nonce, plaintext, self._associated)
+        sealed = key.cipher.encrypt(nonce, plaintext, self._associated_data)
         return b2a_base64(key.key_id + nonce + sealed).translate(_URL_SAFE, b"=\n")
 
     def open(self, value: bytes) -> LbCookie | None:
@@ -197,15 +201,15 @@ class CookieSealer:
         related one. Opening the same value again costs only a look-up.
         """
         cookie = self._opened.get(value)
-        if cookie is None and value not in self._others:
+        if cookie is None and value not in self._foreign_values:
             cookie = self._open(value)
             if cookie is not None:
-                self._opened.keep(value, cookie, OPENED_MAX)
+                self._opened.keep(value, cookie, CACHED_COOKIES_MAX)
         return cookie
 
     def is_of_another_pool(self, value: bytes) -> bool:
         """Return whether a secret of this cluster sealed `value`, but for another pool or name."""
-        return self.open(value) is None and value in self._others
+        return self.open(value) is None and value in self._foreign_values
 
     def _open(self, value: bytes) -> LbCookie | None:
         if len(value) > COOKIE_BYTES_MAX:
@@ -224,30 +228,40 @@ class CookieSealer:
             # Only keys with the value's key id are tried, for each accepted pool.
             for owner_index, owner in enumerate(self._owners if key.key_id == raw[:1] else ()):
                 try:
-                    plaintext = key.cipher.decrypt(nonce, sealed, _associated(*owner))
+                    plaintext = key.cipher.decrypt(nonce, sealed, _associated_data_for(*owner))
                 except InvalidTag:
-                    self._others.keep(value, None, OPENED_MAX)
+                    self._foreign_values.keep(value, None, CACHED_COOKIES_MAX)
                     continue
-                self._others.pop(value, None)  # An attempt for an earlier pool may have failed.
-                return _read(plaintext, self._clock.ahead_s, key, is_related=owner_index > 0)
+                self._foreign_values.pop(
+                    value, None
+                )  # An attempt for an earlier pool may have failed.
+                return _parse_plaintext(
+                    plaintext, self._clock.ahead_s, key, is_related=owner_index > 0
+                )
         return None
 
 
 def set_cookie_lines(
-    rule: KeyRule, value: bytes, *, pool: PoolName, secure: bool, is_taken: bool, meets_tls: bool
+    rule: KeyRule,
+    value: bytes,
+    *,
+    pool: PoolName,
+    secure: bool,
+    is_name_taken: bool,
+    clients_may_use_tls: bool,
 ) -> bytes:
     """Return the Set-Cookie lines, each with its CRLF.
 
     Args:
         secure: whether the client connected by TLS.
-        is_taken: whether another pool has the cookie's name, so that it needs a suffix.
-        meets_tls: whether the client may also have visited this host by TLS.
+        is_name_taken: whether another pool has the cookie's name, so that it needs a suffix.
+        clients_may_use_tls: whether the client may also have visited this host by TLS.
     """
-    return value.join(around_value(rule, pool, secure, is_taken, meets_tls))
+    return value.join(set_cookie_template(rule, pool, secure, is_name_taken, clients_may_use_tls))
 
 
-@lru_cache(LINES_REMEMBERED_MAX)
-def around_value(
+@lru_cache(CACHED_TEMPLATES_MAX)
+def set_cookie_template(
     rule: KeyRule, pool: PoolName, secure: bool, is_name_taken: bool, clients_may_use_tls: bool
 ) -> list[bytes]:
     """Return the pieces of the Set-Cookie lines, which are to be joined by the cookie's value.
@@ -259,7 +273,7 @@ def around_value(
         # A shared cache would give the field, and so the session, to all of its users.
         return [name + b": ", b"\r\nCache-Control: private\r\n"]
 
-    unprefixed_name = plain_name(name)  # Without a prefix such as `__Host-`.
+    unprefixed_name = without_secure_prefix(name)  # Without a prefix such as `__Host-`.
     # Browsers reject a cookie with `SameSite=None` or with such a prefix unless it is `Secure`.
     needs_tls = rule.cookie.same_site == "none" or unprefixed_name != name
     pool_suffix = SUFFIX_SEPARATOR + pool.encode()
@@ -268,17 +282,17 @@ def around_value(
     needs_suffix = is_name_taken or rule.cookie.shares_name
 
     if not is_name_taken:  # NAME
-        lines = _line(rule, name, secure=secure or needs_tls)
+        lines = _template_line(rule, name, secure=secure or needs_tls)
     if secure and needs_suffix:  # NAME+POOL
-        lines += _line(rule, name + pool_suffix, secure=True)
+        lines += _template_line(rule, name + pool_suffix, secure=True)
     if not secure and (needs_suffix or needs_tls or clients_may_use_tls):  # NAME+POOL+http
-        lines += _line(
+        lines += _template_line(
             rule, unprefixed_name + pool_suffix + SUFFIX_SEPARATOR + b"http", secure=False
         )
-    return lines.split(_VALUE)
+    return lines.split(_VALUE_PLACEHOLDER)
 
 
-def without_replacing(own_lines: bytes, backend_lines: bytes) -> bytes:
+def drop_conflicting_line(own_lines: bytes, backend_lines: bytes) -> bytes:
     """Return our Set-Cookie lines, without one that would overwrite a cookie of the backend.
 
     If there are two `own_lines`, and `backend_lines` set the name of the first, that first line is
@@ -296,8 +310,8 @@ def without_replacing(own_lines: bytes, backend_lines: bytes) -> bytes:
     return own_lines
 
 
-def _line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
-    """Return a Set-Cookie line with `_VALUE` in place of the value."""
+def _template_line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
+    """Return a Set-Cookie line with `_VALUE_PLACEHOLDER` in place of the value."""
     path = rule.cookie.path.encode()
     attributes = b""
     # Browsers reject `SameSite=None` without `Secure`.
@@ -312,10 +326,15 @@ def _line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
         attributes += b"; Max-Age=%d" % (rule.ttl_s + rule.reseal_s)
     if secure:
         attributes += b"; Secure; Partitioned" if rule.cookie.partitioned else b"; Secure"
-    return b"Set-Cookie: %b=%b; Path=%b; HttpOnly%b\r\n" % (name, _VALUE, path, attributes)
+    return b"Set-Cookie: %b=%b; Path=%b; HttpOnly%b\r\n" % (
+        name,
+        _VALUE_PLACEHOLDER,
+        path,
+        attributes,
+    )
 
 
-def _associated(pool: PoolName, name: str) -> bytes:
+def _associated_data_for(pool: PoolName, name: str) -> bytes:
     """Return the associated data of AES-GCM, which binds a cookie to its pool and name."""
     return f"{pool}\0{name}".encode()
 
@@ -331,33 +350,33 @@ def replaced_secret(cookie_key: bytes, until_s: int) -> bytes:
     Its cookies count as sealed at `until_s` at the latest. So even cookies that are forged with
     that secret later end with their `ttl`.
     """
-    return _REPLACED.pack(cookie_key, until_s)
+    return _REPLACED_SECRET.pack(cookie_key, until_s)
 
 
-def is_replaced(secret: bytes) -> bool:
+def is_replaced_secret(secret: bytes) -> bool:
     """Return whether `secret` comes from `replaced_secret`."""
-    return len(secret) == _REPLACED.size
+    return len(secret) == _REPLACED_SECRET.size
 
 
-def _derive(secret: bytes, *, is_older: bool) -> _SealingKey:
-    if is_replaced(secret):
-        derived, until_s = _REPLACED.unpack(secret)
+def _derive_key(secret: bytes, *, is_older: bool) -> _SealingKey:
+    if is_replaced_secret(secret):
+        derived, until_s = _REPLACED_SECRET.unpack(secret)
     else:
         derived = cookie_key_of(secret)
         until_s = math.inf
     return _SealingKey(derived[-1:], AESGCM(derived[:_AES_KEY_BYTES]), is_older, until_s)
 
 
-def _read(
+def _parse_plaintext(
     plaintext: bytes, ahead_s: float, sealing_key: _SealingKey, *, is_related: bool
 ) -> LbCookie | None:
     """Parse a decrypted cookie; only one forged with a stolen secret can be malformed."""
-    if len(plaintext) < _FIXED.size:
+    if len(plaintext) < _FIXED_FIELDS.size:
         return None
-    key, epoch, made_at, refreshed_at = _FIXED.unpack_from(plaintext)
+    key, epoch, made_at, refreshed_at = _FIXED_FIELDS.unpack_from(plaintext)
     return LbCookie(
         key=SessionKey(key),
-        backend=BackendName(plaintext[_FIXED.size :].decode(errors="replace")),
+        backend=BackendName(plaintext[_FIXED_FIELDS.size :].decode(errors="replace")),
         epoch=epoch,
         made_at=min(made_at, sealing_key.until_s) - ahead_s,
         refreshed_at=min(refreshed_at, sealing_key.until_s) - ahead_s,

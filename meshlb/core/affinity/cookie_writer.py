@@ -11,7 +11,12 @@ from collections.abc import Callable
 from copy import copy
 from typing import Final, Generic, TypeVar
 
-from meshlb.core.affinity.cookie import CookieSealer, LbCookie, around_value, set_cookie_lines
+from meshlb.core.affinity.cookie import (
+    CookieSealer,
+    LbCookie,
+    set_cookie_lines,
+    set_cookie_template,
+)
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.old_proxy import OldCookie
 from meshlb.core.affinity.session_key import KeyRule
@@ -19,8 +24,8 @@ from meshlb.core.protocols.http.request import RequestHead, find_cookie
 from meshlb.core.upstream.balancing import Routable
 from meshlb.model import SESSION_KEY_BYTES, PoolName
 
-FRESH_S: Final = 30.0
-"""The age below which `refreshed` does not seal a cookie again."""
+COOKIE_FRESH_S: Final = 30.0
+"""The age below which `refresh_for_login` does not seal a cookie again."""
 
 _KEY_AND_NONCE: Final = struct.Struct(f"{SESSION_KEY_BYTES}s{CookieSealer.NONCE_BYTES}s")
 
@@ -35,8 +40,8 @@ class CookieWriter(Generic[B]):
         pool: PoolName,
         *,
         sealer: CookieSealer | None,
-        draw: Callable[[int], bytes],
-        meets_tls: bool,
+        random_bytes: Callable[[int], bytes],
+        clients_may_use_tls: bool,
         old_cookie: OldCookie | None,
         keyless_rule: KeyRule | None,
     ) -> None:
@@ -45,21 +50,22 @@ class CookieWriter(Generic[B]):
         Args:
             pool: the pool in whose name cookies are set.
             sealer: encrypts the cookies; None if the pool has no `cookie` rule.
-            draw: returns the given number of random bytes.
-            meets_tls: whether clients may use TLS, even if only to another pool of the host.
+            random_bytes: returns the given number of random bytes.
+            clients_may_use_tls: whether clients may use TLS, even if only to another pool of the
+                host.
             old_cookie: the cookie of the proxy that meshlb replaces, which may have to be set
                 together with ours.
             keyless_rule: the `cookie` rule, if it makes the key of a request that has none.
         """
         self._pool = pool
         self._sealer = sealer
-        self._draw = draw
-        self._meets_tls = meets_tls
+        self._random_bytes = random_bytes
+        self._clients_may_use_tls = clients_may_use_tls
         self._old_cookie = old_cookie
         self._keyless_rule = keyless_rule
-        self._around_first_cookie = [
+        self._first_cookie_templates = [
             # The False says that no other pool has taken the cookie's name.
-            around_value(keyless_rule, pool, secure, False, meets_tls)
+            set_cookie_template(keyless_rule, pool, secure, False, clients_may_use_tls)
             for secure in (False, True)
             if keyless_rule is not None
         ]
@@ -72,8 +78,8 @@ class CookieWriter(Generic[B]):
         assert self._sealer is not None
         # Get the random bytes only now: a stock of them would be reused after a VM snapshot is
         # restored.
-        key, nonce = _KEY_AND_NONCE.unpack(self._draw(_KEY_AND_NONCE.size))
-        cookie = self._sealer.seal_first(key, backend.name, now, nonce)
+        key, nonce = _KEY_AND_NONCE.unpack(self._random_bytes(_KEY_AND_NONCE.size))
+        cookie = self._sealer.seal_new_session(key, backend.name, now, nonce)
         # This runs for each first visit, and keywords would cost time. The arguments after `key`
         # are `pin`, `proposal`, `minted`, `cookie` and `minted_at`.
         return Decision(backend, rule, key, None, None, True, cookie, now)
@@ -91,11 +97,11 @@ class CookieWriter(Generic[B]):
                 made_at=now if sent_cookie is None else sent_cookie.made_at,
                 refreshed_at=now,
             ),
-            self._draw(CookieSealer.NONCE_BYTES),
+            self._random_bytes(CookieSealer.NONCE_BYTES),
         )
 
-    def refreshed(self, decision: Decision[B], now: float) -> Decision[B]:
-        """Return `decision` with a fresh cookie if the client's is older than `FRESH_S`.
+    def refresh_for_login(self, decision: Decision[B], now: float) -> Decision[B]:
+        """Return `decision` with a fresh cookie if the client's is older than `COOKIE_FRESH_S`.
 
         The client may be about to log in at another site, which will send it back with a form.
         Chromium sends cookies without SameSite with such a form only for two minutes after they
@@ -109,7 +115,7 @@ class CookieWriter(Generic[B]):
             and rule is not None
             and rule.cookie.same_site is None
             and decision.cookie is None
-            and now > sent_cookie.refreshed_at + FRESH_S
+            and now > sent_cookie.refreshed_at + COOKIE_FRESH_S
         ):
             decision = copy(decision)  # The original may be cached for other requests.
             self.reseal(decision, now)
@@ -121,33 +127,34 @@ class CookieWriter(Generic[B]):
         request: RequestHead,
         *,
         secure: bool,
-        beside_others: bool = False,
+        with_other_pools: bool = False,
     ) -> bytes:
         """Return the Set-Cookie lines for `decision`; they are empty if it has no cookie to set.
 
         Args:
             request: the request whose response sets the cookie.
             secure: whether the client connected by TLS.
-            beside_others: whether another pool may set a cookie with the same response.
+            with_other_pools: whether another pool may set a cookie with the same response.
         """
         sealer = self._sealer
         if decision.cookie is None or decision.rule is None or sealer is None:
             return b""
-        if decision.rule is self._keyless_rule and not (beside_others or request.lb_cookies):
+        if decision.rule is self._keyless_rule and not (with_other_pools or request.lb_cookies):
             return self.first_visit_lines(decision, secure)
         return self._old_cookie_line(decision) + set_cookie_lines(
             decision.rule,
             decision.cookie,
             pool=self._pool,
             secure=secure,
-            is_taken=beside_others or _is_name_taken(decision.rule, decision, request, sealer),
-            meets_tls=self._meets_tls,
+            is_name_taken=with_other_pools
+            or _is_name_taken(decision.rule, decision, request, sealer),
+            clients_may_use_tls=self._clients_may_use_tls,
         )
 
     def first_visit_lines(self, decision: Decision[B], secure: bool) -> bytes:
         """Return the same as `lines`, for a client that sent no load-balancer cookie."""
         assert decision.cookie is not None
-        lines = decision.cookie.join(self._around_first_cookie[secure])
+        lines = decision.cookie.join(self._first_cookie_templates[secure])
         return lines if self._old_cookie is None else self._old_cookie_line(decision) + lines
 
     def _old_cookie_line(self, decision: Decision[B]) -> bytes:

@@ -18,8 +18,8 @@ set show which kind of decision it is:
 
 Once the pin of a minted key is stored, only the flag `minted` distinguishes its decision from a
 pinned one. If a stand-in decision has a pin, that pin normally names another backend. There is also
-no backend if this pool may not move the key; see `BackendChooser.redirect` and
-`BackendChooser.without_pin`.
+no backend if this pool may not move the key; see `BackendChooser.redispatch` and
+`BackendChooser.choose_stand_in`.
 """
 
 from typing import Generic, TypeVar
@@ -85,7 +85,7 @@ class Decision(Generic[B]):
         return self.is_shared and self.pin is not None and bool(pool_named_by(self.pin.backend))
 
     @property
-    def earlier_backend(self) -> str:
+    def previous_backend(self) -> str:
         """The name of the backend that the session has had so far; empty if it has had none.
 
         Read it before a claim, whose result replaces `pin`.

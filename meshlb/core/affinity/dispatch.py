@@ -6,10 +6,11 @@ change its route, and its room (a session that many clients share) may move. The
 or UDP reports to a `Dispatch` how each wait has ended, and then carries out the next `step`:
 
 * CHOOSE: if the route is a split between several pools, have the cluster agree on one, and call
-  `recheck` or `fail`. Then let the pool choose a backend, and call `follow`.
+  `recheck` or `fail`. Then let the pool choose a backend, and call `start_in_pool`.
 * CLAIM: have the cluster agree on the pin, and call `resume` or `fail`.
 * CONNECT: if this node does not know the backend yet, identify it, and call `resume`. Otherwise
-  queue if need be, connect, and call `recheck`, `unreachable`, `turned_away`, `divert` or `fail`.
+  queue if need be, connect, and call `recheck`, `on_unreachable`, `on_turned_away`, `use_stand_in`
+  or `fail`.
 * START_OVER: admit the client by the new settings, and then do as for CHOOSE.
 * REFUSE: give the client the `error`.
 
@@ -28,7 +29,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.split import Split, Version
+from meshlb.core.affinity.split import Split, SplitPool
 from meshlb.core.upstream.balancing import Routable
 from meshlb.errors import SharedKeyError, UpstreamError
 from meshlb.model import BackendName
@@ -71,17 +72,17 @@ class DispatchRules:
 
     attempts_max: float = ATTEMPTS_MAX
     reloads_max: float = math.inf
-    keeps_turn: bool = False
+    keeps_queue_position: bool = False
     """Whether a reload that keeps the client's pool and backend never makes the client queue again.
     """
-    asks_stand_in: bool = False
+    accepts_stand_in: bool = False
     """Whether a temporary stand-in backend will do if a reload has changed the pinned backend."""
 
 
 HTTP_REQUEST: Final = DispatchRules()
-TCP_CONNECTION: Final = DispatchRules(reloads_max=RELOADS_MAX, keeps_turn=True)
+TCP_CONNECTION: Final = DispatchRules(reloads_max=RELOADS_MAX, keeps_queue_position=True)
 UDP_FLOW: Final = DispatchRules(attempts_max=math.inf)
-LOGIN_CHECK: Final = DispatchRules(asks_stand_in=True)
+LOGIN_CHECK: Final = DispatchRules(accepts_stand_in=True)
 
 
 class DispatchBackend(Routable, Protocol):
@@ -92,7 +93,7 @@ class DispatchBackend(Routable, Protocol):
         """Whether nothing begins at the backend any more, whatever its health checks find."""
 
 
-class DispatchPool(Version, Protocol):
+class DispatchPool(SplitPool, Protocol):
     """A pool as a dispatch sees it."""
 
     @property
@@ -133,10 +134,10 @@ class Dispatch(Generic[P, B]):
     """
 
     __slots__ = (
-        "_attempts",
-        "_claims",
+        "_attempt_count",
+        "_claim_count",
         "_find_route",
-        "_reloads",
+        "_reload_count",
         "_rules",
         "decision",
         "error",
@@ -161,7 +162,7 @@ class Dispatch(Generic[P, B]):
         """
         self._rules = rules
         self._find_route = find_route
-        self._attempts = self._claims = self._reloads = 0
+        self._attempt_count = self._claim_count = self._reload_count = 0
         self.failed: dict[BackendName, UpstreamError] = {}
         self.failed_pools: tuple[P, ...] = ()
         self.step = CHOOSE
@@ -173,15 +174,15 @@ class Dispatch(Generic[P, B]):
 
     @property
     def is_last_attempt(self) -> bool:
-        return self._attempts >= self._rules.attempts_max
+        return self._attempt_count >= self._rules.attempts_max
 
     # Events that the protocol's code reports
 
-    def follow(self, pool: P, decision: Decision[B]) -> None:
+    def start_in_pool(self, pool: P, decision: Decision[B]) -> None:
         """Begin the attempts in `pool` with its `decision`, which each attempt updates in place."""
         self.pool = pool
         self.decision = decision
-        self._attempts = self._claims = 0
+        self._attempt_count = self._claim_count = 0
         self.failed.clear()
         self.step = CONNECT
         self.resume()
@@ -198,20 +199,20 @@ class Dispatch(Generic[P, B]):
             awaited_backend: the backend for which the client has waited, if any.
             now: the time on the stick table's clock, in seconds; needed with `awaited_backend`.
         """
-        if self._still_holds(awaited_backend, now):
+        if self._is_still_valid(awaited_backend, now):
             return True
         reason = "the settings changed while the client was connecting"
         self.error = UpstreamError(503, reason, outcome=Reason.NO_BACKEND)
         self._start_over()
         return False
 
-    def turned_away(self) -> None:
+    def on_turned_away(self) -> None:
         """Choose another backend, because the client no longer waits for the one in `decision`."""
-        self._claims = 0
-        self.pool.chooser.redirect(self.decision, self.failed)
+        self._claim_count = 0
+        self.pool.chooser.redispatch(self.decision, self.failed)
         self._advance()
 
-    def unreachable(self, backend: B, error: UpstreamError) -> bool:
+    def on_unreachable(self, backend: B, error: UpstreamError) -> bool:
         """Continue after a failure to reach `backend`; return whether the backend is to blame."""
         is_overloaded = error.status == 503  # Such as a full queue, or a lack of descriptors.
         # A reload has replaced both, and the new pool may have the backend at another address.
@@ -220,35 +221,35 @@ class Dispatch(Generic[P, B]):
             self.fail(error)
             return False
         self.failed[backend.name] = error
-        self.turned_away()
+        self.on_turned_away()
         return True
 
-    def divert(self, backend: B, error: UpstreamError) -> None:
+    def use_stand_in(self, backend: B, error: UpstreamError) -> None:
         """Continue at a temporary stand-in backend, and leave the pin as it is.
 
         This is for a `backend` that has failed this client, but still serves other protocols.
         """
         self.failed[backend.name] = error
-        self.pool.chooser.without_pin(self.decision, self.failed)
+        self.pool.chooser.choose_stand_in(self.decision, self.failed)
         self._advance()
 
     def fail(self, error: UpstreamError) -> None:
         """Refuse the client with `error`, unless new settings or a split offer another way."""
         self.error = error
-        if not self._still_holds(has_failed=True):
+        if not self._is_still_valid(has_failed=True):
             self._start_over()
         elif self.has_pool and self._has_other_pool():
             self._choose_again(CHOOSE, (*self.failed_pools, self.pool))
         elif self._needs_stand_in():
-            self._reloads += 1
-            self.pool.chooser.without_pin(self.decision, ())
-            self.follow(self.pool, self.decision)
+            self._reload_count += 1
+            self.pool.chooser.choose_stand_in(self.decision, ())
+            self.start_in_pool(self.pool, self.decision)
         else:
             self.step = REFUSE
 
     # Finding the next step
 
-    def _still_holds(
+    def _is_still_valid(
         self, awaited_backend: B | None = None, now: float = 0.0, *, has_failed: bool = False
     ) -> bool:
         """Return whether the client's route, pool, backend and pin are still valid after a wait.
@@ -273,7 +274,7 @@ class Dispatch(Generic[P, B]):
         ):
             return False
         route = self._find_route()
-        if self._rules.keeps_turn:
+        if self._rules.keeps_queue_position:
             return any(pool.name == self.pool.name for pool in route.pools)
         return not route.has_changed
 
@@ -285,16 +286,16 @@ class Dispatch(Generic[P, B]):
             return
         if decision.backend is not None and decision.backend.name in self.failed:
             # The cluster has answered with a pin to a backend that this client could not reach.
-            self.pool.chooser.redirect(decision, self.failed)
-        if decision.proposal is not None and self._claims >= CLAIMS_MAX:
+            self.pool.chooser.redispatch(decision, self.failed)
+        if decision.proposal is not None and self._claim_count >= CLAIMS_MAX:
             # The cluster does not move the pin, so use a stand-in.
-            self.pool.chooser.without_pin(decision, self.failed)
+            self.pool.chooser.choose_stand_in(decision, self.failed)
 
         if decision.proposal is not None:
-            self._claims += 1
+            self._claim_count += 1
             self.step = CLAIM
         elif decision.backend is not None:
-            self._attempts += 1
+            self._attempt_count += 1
             self.step = CONNECT
         else:
             self.fail(_final_error(decision, self.failed))
@@ -303,11 +304,11 @@ class Dispatch(Generic[P, B]):
         """Route the client again, or refuse it if it has queued or started over for long enough."""
         assert self._find_route is not None
         if self._find_route().has_changed:
-            self._reloads += 1
+            self._reload_count += 1
         has_queued_long_enough = (
-            self._rules.keeps_turn and self.error.outcome is Reason.QUEUE_TIMEOUT
+            self._rules.keeps_queue_position and self.error.outcome is Reason.QUEUE_TIMEOUT
         )
-        if has_queued_long_enough or self._reloads > self._rules.reloads_max:
+        if has_queued_long_enough or self._reload_count > self._rules.reloads_max:
             self.step = REFUSE
         else:
             self._choose_again(START_OVER, ())
@@ -327,24 +328,24 @@ class Dispatch(Generic[P, B]):
         """Return whether `error` is the failure of `pool`, and a split has another one."""
         pool = self.pool
         split = None if self._find_route is None else self._find_route().split
-        if split is None or pool in self.failed_pools or not _is_to_blame(pool, self.error):
+        if split is None or pool in self.failed_pools or not _is_failure_of_pool(pool, self.error):
             return False
         # With fixed shares, a pool without backends still gets its share of the clients that have
         # no session cookie.
-        if split.is_fixed and not pool.backends and self.decision.client_cookie is None:
+        if split.has_fixed_shares and not pool.backends and self.decision.client_cookie is None:
             return False
         if self.decision.has_left_pool:
             return True  # The room has moved to a pool that keeps it even with a weight of 0.
-        return bool(split.open_pools((*self.failed_pools, pool)))
+        return bool(split.available_pools((*self.failed_pools, pool)))
 
     def _needs_stand_in(self) -> bool:
         """Return whether to try a stand-in, once, as a reload has left the client no backend."""
-        if not self._rules.asks_stand_in or self._reloads:
+        if not self._rules.accepts_stand_in or self._reload_count:
             return False
         return self.pool.chooser.is_replaced and self.error.outcome is Reason.NO_BACKEND
 
 
-def _is_to_blame(pool: DispatchPool, error: UpstreamError) -> bool:
+def _is_failure_of_pool(pool: DispatchPool, error: UpstreamError) -> bool:
     """Return whether `error` is a failure of `pool`, and not of a full queue or of this node."""
     # A 503 means overload or no backend, except for a shared key whose backend is unusable.
     is_unreachable = error.status != 503 or isinstance(error, SharedKeyError)

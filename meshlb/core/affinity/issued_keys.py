@@ -27,7 +27,13 @@ from meshlb.core.affinity.decision import Decision, propose_pin
 from meshlb.core.affinity.key_hasher import KeyHasher
 from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.affinity.old_proxy import OldCookie
-from meshlb.core.affinity.room_names import CREATED, CREATED_AT, LOCATION, REDIRECTS, target_of
+from meshlb.core.affinity.room_names import (
+    CREATED_LOCATION,
+    CREATED_STATUSES,
+    LOCATION,
+    REDIRECT_STATUSES,
+    resolve_location,
+)
 from meshlb.core.affinity.rule_order import rules_for_application_keys, rules_for_issued_ids
 from meshlb.core.affinity.session_key import (
     NO_IDS,
@@ -64,12 +70,12 @@ class IssuedKeys(Generic[B]):
         creation_rules: the other rules that may find a new id there, if the status is 201 or 202.
         reads_locations: whether there are `location_rules` or `creation_rules`.
         splits: the names of the splits that the pool is in.
-        versions: the `IssuedKeys` of all pools in those splits, including this one; empty if the
+        split_pools: the `IssuedKeys` of all pools in those splits, including this one; empty if the
             pool is in no split.
     """
 
     splits: Sequence[str] = ()
-    versions: "Sequence[IssuedKeys[B]]" = ()
+    split_pools: "Sequence[IssuedKeys[B]]" = ()
 
     def __init__(
         self,
@@ -78,19 +84,19 @@ class IssuedKeys(Generic[B]):
         table: StickTable,
         hasher: KeyHasher,
         old_cookie: OldCookie | None,
-        pool_hashes: bool,
+        balances_by_hash: bool,
     ) -> None:
         """Create the finder for `pool`.
 
         Args:
             old_cookie: the cookie of the proxy that meshlb replaces, if it has one.
-            pool_hashes: whether the hash of a key decides on its backend.
+            balances_by_hash: whether the hash of a key decides on its backend.
         """
         self._pool = pool
         self._table = table
         self._hasher = hasher
         self._old_cookie = old_cookie
-        self._pool_hashes = pool_hashes
+        self._balances_by_hash = balances_by_hash
 
     def use_rules(
         self, rules: Sequence[KeyRule], routing_rules: Sequence[KeyRule], sessions: SessionFinder
@@ -104,7 +110,7 @@ class IssuedKeys(Generic[B]):
         target_rules = [r for r in routing_rules if r.kind.carrier is KeyCarrier.TARGET]
         self.location_rules = tuple(rule for rule in target_rules if rule.is_shared)
         self.creation_rules = tuple(
-            r for r in target_rules if not r.is_shared and (r.learn or not self._pool_hashes)
+            r for r in target_rules if not r.is_shared and (r.learn or not self._balances_by_hash)
         )
         self.reads_locations = bool(self.location_rules or self.creation_rules)
 
@@ -166,7 +172,7 @@ class IssuedKeys(Generic[B]):
                     value = old_cookie.edit_value(issued_value, backend.name)
                 if not (value := rule.form.key_in(value)):
                     continue
-                if rule.is_shared and self._has_begun(rule, value, now):
+                if rule.is_shared and self._is_pinned_anywhere(rule, value, now):
                     continue  # Any backend may mention a room that is at another backend.
                 key = self._hasher.hash(rule, value)
                 if self._table.look_up(key, now) is None:  # No response moves a pin.
@@ -174,7 +180,7 @@ class IssuedKeys(Generic[B]):
 
         if new_ids and (self.reads_locations or self.learning_rules):
             for rule, value in self._created_keys(new_ids):
-                if not self._has_begun(rule, value, now):
+                if not self._is_pinned_anywhere(rule, value, now):
                     key = self._hasher.hash(rule, value)
                     proposals += self._pins_for(rule, value, key, backend)
         return proposals
@@ -184,7 +190,7 @@ class IssuedKeys(Generic[B]):
         proposals = [propose_pin(self._pool, rule, key, backend.name)]
         # The client may reach another node before the first pin does.
         for split in self.splits:
-            version_key = self._hasher.hash_in(split, rule, value)
+            version_key = self._hasher.hash_for_split(split, rule, value)
             proposals.append(first_version_pin(version_key, self._pool, rule))
         return proposals
 
@@ -198,17 +204,22 @@ class IssuedKeys(Generic[B]):
             lines: the field lines of the response.
             target: the target of the request, against which a relative `Location` is resolved.
         """
-        may_create = status in CREATED or (status in REDIRECTS and not self._pool_hashes)
+        may_create = status in CREATED_STATUSES or (
+            status in REDIRECT_STATUSES and not self._balances_by_hash
+        )
         location = field_value(b"\n" + lines, b"location") if may_create else None
         if not location:
             return NO_IDS
-        names = (LOCATION, CREATED_AT) if status in CREATED else (LOCATION,)
-        return dict.fromkeys(names, target_of(location, target))
+        names = (LOCATION, CREATED_LOCATION) if status in CREATED_STATUSES else (LOCATION,)
+        return dict.fromkeys(names, resolve_location(location, target))
 
     def _created_keys(self, new_ids: Mapping[str, bytes]) -> Iterator[tuple[KeyRule, bytes]]:
         """Yield the keys that a response names in its JSON or in `Location`, with their rules."""
         yield from self._ids_in_json(new_ids)
-        for name, rules in ((LOCATION, self.location_rules), (CREATED_AT, self.creation_rules)):
+        for name, rules in (
+            (LOCATION, self.location_rules),
+            (CREATED_LOCATION, self.creation_rules),
+        ):
             for rule in rules:
                 if value := key_in_target(rule, new_ids.get(name, b"")):
                     yield rule, value
@@ -218,7 +229,7 @@ class IssuedKeys(Generic[B]):
         """Return the ids that rules with `learn` have found in a JSON body."""
         return [(r, new_ids[r.label]) for r in self.learning_rules if r.label in new_ids]
 
-    def with_issued(self, decision: Decision[B], new_ids: Mapping[str, bytes]) -> Decision[B]:
+    def with_issued_ids(self, decision: Decision[B], new_ids: Mapping[str, bytes]) -> Decision[B]:
         """Return a copy of `decision` that also keeps alive the pins of the issued `new_ids`."""
         ids = [
             (r, r.form.key_in(new_ids[r.name])) for r in self._protocol_rules if r.name in new_ids
@@ -228,7 +239,7 @@ class IssuedKeys(Generic[B]):
         decision.other_keys += tuple((rule, self._hasher.hash(rule, value)) for rule, value in ids)
         return decision
 
-    def other_issuer(self, new_ids: Mapping[str, bytes], backend: B, now: float) -> Pin | None:
+    def conflicting_pin(self, new_ids: Mapping[str, bytes], backend: B, now: float) -> Pin | None:
         """Return the pin of an id that `backend` has issued, if that pin names another backend.
 
         This detects ids that are not unique across backends. Only rules with `learn` count, and not
@@ -237,7 +248,7 @@ class IssuedKeys(Generic[B]):
         for rule, value in self._created_keys(new_ids):
             if rule.is_shared or not rule.learn:
                 continue
-            for pool_keys in self.versions or (self,):
+            for pool_keys in self.split_pools or (self,):
                 pin = pool_keys._sessions.pin_of(rule, value, now)
                 if pin is None or pool_named_by(pin.backend):
                     continue  # The key has no pin in that pool, or has left it.
@@ -245,21 +256,22 @@ class IssuedKeys(Generic[B]):
                     return pin
         return None
 
-    def _has_begun(self, rule: KeyRule, name: bytes, now: float) -> bool:
-        """Return whether the key `name` has a pin, here or in any other pool of a split."""
+    def _is_pinned_anywhere(self, rule: KeyRule, value: bytes, now: float) -> bool:
+        """Return whether the key `value` has a pin, here or in any other pool of a split."""
         for split in self.splits:
-            pin = self._table.look_up(self._hasher.hash_in(split, rule, name), now)
+            pin = self._table.look_up(self._hasher.hash_for_split(split, rule, value), now)
             # A pin with the source COOKIE only records that a node has asked about the key.
             if pin is not None and pin.by is not KeySource.COOKIE:
                 return True
         return any(
-            pool_keys._sessions.pin_of(rule, name, now) for pool_keys in self.versions or (self,)
+            pool_keys._sessions.pin_of(rule, value, now)
+            for pool_keys in self.split_pools or (self,)
         )
 
     def has_moved_here(self, session: FoundSession, now: float) -> bool:
         """Return whether another pool of a split has passed the key of `session` to this one."""
         pins = (
             pool_keys._sessions.pin_of(session.rule, session.value, now)
-            for pool_keys in self.versions
+            for pool_keys in self.split_pools
         )
         return any(pin is not None and pool_named_by(pin.backend) == self._pool for pin in pins)

@@ -25,12 +25,12 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead, ResponseParser
 from meshlb.model import StickyBy
 
-ANSWER_BYTES_MAX: Final = 4 << 10
+SCANNED_BYTES_MAX: Final = 4 << 10
 """How many bytes at the start of a body are searched for the id. Responses that issue an id have
 only a few hundred bytes; an id that comes after this limit is missed.
 """
 
-SESSION_STATUS: Final = 200
+ISSUING_STATUS: Final = 200
 """The status of all responses whose body issues an id."""
 
 
@@ -39,21 +39,21 @@ class SessionProtocol(NamedTuple):
 
     parameter: str
     """The query parameter that carries the id in further requests."""
-    begins: re.Pattern[bytes]
+    opening_request: re.Pattern[bytes]
     """A pattern that matches the method and the target of a request for a new session."""
-    names: tuple[re.Pattern[bytes], ...]
+    id_patterns: tuple[re.Pattern[bytes], ...]
     """The patterns that find the id in the body, in order of preference. A later one is used only
     if none before it matches anywhere in the response.
     """
-    hint: bytes
-    """A substring of each target that `begins` matches, for a quick test."""
-    continues: bytes = b""
+    target_hint: bytes
+    """A substring of each target that `opening_request` matches, for a quick test."""
+    continuation_parameter: bytes = b""
     """The query parameter, such as `sid=`, whose value shows that a request continues a session
     instead of beginning one; empty if there is none.
     """
 
 
-def _json(key: bytes) -> re.Pattern[bytes]:
+def _json_string_pattern(key: bytes) -> re.Pattern[bytes]:
     """Return a pattern that finds the string value of the JSON member `key`."""
     return re.compile(rb'"%b"\s*:\s*"([^"\\]++)"' % key)
 
@@ -71,21 +71,21 @@ PROTOCOLS: Final = (
     SessionProtocol(  # SignalR
         "id",
         re.compile(rb"POST [^?]*/negotiate(?:\?|\Z)"),
-        (_json(b"connectionToken"), _json(b"connectionId")),
+        (_json_string_pattern(b"connectionToken"), _json_string_pattern(b"connectionId")),
         b"/negotiate",
     ),
     SessionProtocol(  # SignalR of ASP.NET before Core
         "connectionToken",
         re.compile(rb"GET [^?]*/negotiate(?:\?|\Z)"),
-        (_json(b"ConnectionToken"),),
+        (_json_string_pattern(b"ConnectionToken"),),
         b"/negotiate",
     ),
 )
 
-HINTS: Final = tuple(dict.fromkeys(protocol.hint for protocol in PROTOCOLS))
+TARGET_HINTS: Final = tuple(dict.fromkeys(protocol.target_hint for protocol in PROTOCOLS))
 """Substrings for a quick test: a target with none of them begins no session of `PROTOCOLS`."""
 
-_has_hint: Final = re.compile(b"|".join(map(re.escape, HINTS))).search
+_has_hint: Final = re.compile(b"|".join(map(re.escape, TARGET_HINTS))).search
 
 _MCP_FIELD: Final = b"mcp-session-id"
 
@@ -95,20 +95,22 @@ ENDPOINT_PARAMETERS: Final = ("sessionId", "session_id", "sessionid")
 """The names that servers of the Model Context Protocol give the id in the URL of their `endpoint`
 event. The specification leaves that to them."""
 
-PLACES: Final = (
+ID_SOURCES: Final = (
     *((StickyBy.QUERY, protocol.parameter) for protocol in PROTOCOLS),
     *((StickyBy.QUERY, parameter) for parameter in ENDPOINT_PARAMETERS),
     (StickyBy.HEADER, _MCP_FIELD.decode()),
 )
 """Where clients send issued ids, as (source, name): for example (QUERY, "sid")."""
 
-ID_PARAMETERS: Final = tuple(b"%b=" % name.encode() for by, name in PLACES if by is StickyBy.QUERY)
+ID_PARAMETERS: Final = tuple(
+    b"%b=" % name.encode() for by, name in ID_SOURCES if by is StickyBy.QUERY
+)
 """The query parameters among these sources, written as `sid=`."""
 
 has_id_parameter: Final = re.compile(rb"[?&](?:%b)" % b"|".join(ID_PARAMETERS)).search
 """Searches a target for any of `ID_PARAMETERS`, more quickly than a search for each of them."""
 
-_USUAL_REQUESTS: Final = {
+_TYPICAL_REQUESTS: Final = {
     "sid": re.compile(rb".*[?&]EIO=[0-9]"),
     "id": re.compile(rb".*[?&]id=[\w-]{22}(?:&|\Z)"),  # 16 bytes in base64
     "connectionToken": re.compile(rb""),  # Matches any request.
@@ -119,12 +121,12 @@ parameter usually is a session id.
 """
 
 
-def has_id_place(request: RequestHead) -> object:
+def may_carry_id(request: RequestHead) -> object:
     """Return a true value if `request` has a parameter or header that may carry an issued id."""
     return has_id_parameter(request.target) or request.field(_MCP_FIELD)
 
 
-_mentions_id: Final = re.compile(b"|".join(map(re.escape, ID_PARAMETERS + HINTS))).search
+_mentions_id: Final = re.compile(b"|".join(map(re.escape, ID_PARAMETERS + TARGET_HINTS))).search
 
 
 def rule_out_id(request: RequestHead) -> bool:
@@ -132,8 +134,8 @@ def rule_out_id(request: RequestHead) -> bool:
 
     The result is stored in `request.is_without_id`, so that a repeated head is searched only once.
     """
-    request.is_without_id = not (_mentions_id(request.target) or request.field(_MCP_FIELD))
-    return request.is_without_id
+    request.has_no_session_id = not (_mentions_id(request.target) or request.field(_MCP_FIELD))
+    return request.has_no_session_id
 
 
 def has_id_field(lines: bytes) -> bool:
@@ -143,10 +145,10 @@ def has_id_field(lines: bytes) -> bool:
 
 def looks_issued(parameter: str, method: bytes, target: bytes) -> bool:
     """Return whether `parameter` seems to carry an issued id, unlike an ordinary `?id=7`."""
-    return _USUAL_REQUESTS[parameter].match(b"%b %b" % (method, target)) is not None
+    return _TYPICAL_REQUESTS[parameter].match(b"%b %b" % (method, target)) is not None
 
 
-class NameReader:
+class ProtocolIdReader:
     """Looks for the session id of one protocol in the body of one response.
 
     Attributes:
@@ -156,17 +158,19 @@ class NameReader:
     def __init__(self, protocol: SessionProtocol) -> None:
         self.found: dict[str, bytes] = {}
         self._protocol = protocol
-        self._begun = b""
+        self._received = b""
         self._has_ended = False
 
     def feed(self, piece: bytes, *, ended: bool = False) -> bool:
         """Read the next piece of the body, and return whether `found` is complete."""
-        self._begun += piece
-        ended = self._has_ended = self._has_ended or ended or len(self._begun) >= ANSWER_BYTES_MAX
+        self._received += piece
+        ended = self._has_ended = (
+            self._has_ended or ended or len(self._received) >= SCANNED_BYTES_MAX
+        )
         # Until the body has ended, the preferred pattern may still match in a later piece.
-        preferred, *fallbacks = self._protocol.names
+        preferred, *fallbacks = self._protocol.id_patterns
         for pattern in (preferred, *fallbacks) if ended else (preferred,):
-            match = pattern.search(self._begun)
+            match = pattern.search(self._received)
             if match is not None:
                 # Escape the same characters as JavaScript's `encodeURIComponent`.
                 encoded_id = quote(match[1], safe="!'()*-._~").encode()
@@ -184,14 +188,14 @@ class EndpointReader:
 
     def __init__(self) -> None:
         self.found: dict[str, bytes] = {}
-        self._begun = b""
+        self._received = b""
 
     def feed(self, piece: bytes, *, ended: bool = False) -> bool:
         """Read the next piece of the stream, and return whether `found` is complete."""
-        self._begun += piece[: ANSWER_BYTES_MAX - len(self._begun)]
-        event = _first_event(self._begun)
+        self._received += piece[: SCANNED_BYTES_MAX - len(self._received)]
+        event = _first_event(self._received)
         if event is None:
-            return ended or len(self._begun) >= ANSWER_BYTES_MAX
+            return ended or len(self._received) >= SCANNED_BYTES_MAX
         if event.get(b"event") == b"endpoint":
             query = event[b"data"].partition(b"#")[0].partition(b"?")[2]
             for pair in query.split(b"&"):
@@ -206,7 +210,7 @@ class EndpointReader:
 
         That is so if only complete lines without an event, such as comments, have been read.
         """
-        return self._begun.endswith(b"\n") and not re.search(rb"event|data", self._begun)
+        return self._received.endswith(b"\n") and not re.search(rb"event|data", self._received)
 
 
 def _first_event(stream: bytes) -> dict[bytes, bytes] | None:
@@ -228,18 +232,18 @@ def may_ask_for_id(request: RequestHead) -> bool:
     return _has_hint(request.target) is not None
 
 
-def begins_session(request: RequestHead, response: ResponseHead) -> BodyScanner | None:
+def session_id_scanner(request: RequestHead, response: ResponseHead) -> BodyScanner | None:
     """Return a scanner that looks for an id in the body of `response`; None if it issues none."""
     if not (may_ask_for_id(request) and _has_readable_body(response)):
         return None
     method_and_target = b"%b %b" % (request.method, request.target)
     for protocol in PROTOCOLS:
-        if protocol.begins.match(method_and_target) is not None:
-            return BodyScanner(response, NameReader(protocol))
+        if protocol.opening_request.match(method_and_target) is not None:
+            return BodyScanner(response, ProtocolIdReader(protocol))
     return None
 
 
-def begins_event_stream(request: RequestHead, response: ResponseHead) -> BodyScanner | None:
+def event_stream_scanner(request: RequestHead, response: ResponseHead) -> BodyScanner | None:
     """Return a scanner that looks for an id in the first event; None if no event stream follows.
 
     Most streams have no id, and their first event may come much later than their head.
@@ -253,7 +257,7 @@ def begins_event_stream(request: RequestHead, response: ResponseHead) -> BodySca
     return None
 
 
-_CHUNKED: Final = ResponseParser().parse(
+_CHUNKED_HEAD: Final = ResponseParser().parse(
     b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", method=b"GET"
 )
 """A placeholder head for a chunked stream whose real head the C fast path has handled."""
@@ -267,15 +271,15 @@ def may_issue_id(chunks: bytes) -> bool | None:
             begun yet.
     """
     reader = EndpointReader()
-    if BodyScanner(_CHUNKED, reader).feed(chunks):
+    if BodyScanner(_CHUNKED_HEAD, reader).feed(chunks):
         return bool(reader.found)
     return None if reader.is_between_events else True
 
 
 def rest_of_event_stream() -> tuple[ResponseHead, BodyScanner]:
     """Return a head and a scanner for a chunked stream whose first event has not begun yet."""
-    return _CHUNKED, BodyScanner(_CHUNKED, EndpointReader())
+    return _CHUNKED_HEAD, BodyScanner(_CHUNKED_HEAD, EndpointReader())
 
 
 def _has_readable_body(response: ResponseHead) -> bool:
-    return response.status == SESSION_STATUS and is_searchable(response)
+    return response.status == ISSUING_STATUS and is_searchable(response)

@@ -6,7 +6,7 @@ lets the `json` module skip all other values. So text that only looks like the m
 for it. The rest of the body need not have arrived. In an event stream, the JSON is the first
 event's data.
 
-Only the first `ANSWER_BYTES_MAX` bytes are read; see `issued_session_ids` for further limits.
+Only the first `SCANNED_BYTES_MAX` bytes are read; see `issued_session_ids` for further limits.
 
 Spec: protocol/spec/sealing.md, "Ids that servers return".
 """
@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 from urllib.parse import quote_from_bytes
 
-from meshlb.core.affinity.issued_session_ids import ANSWER_BYTES_MAX
+from meshlb.core.affinity.issued_session_ids import SCANNED_BYTES_MAX
 from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.affinity.session_key import KeyRule
 
@@ -56,12 +56,13 @@ class _MemberSearch:
     def __init__(self, path: str) -> None:
         self.outcome: IdOutcome | None = None
         self.value = b""
-        self._names = path.split(".")
+        self._member_names = path.split(".")
         self._depth = 0
         """How many of the path's member names have been found."""
-        self._at = 0
+        self._offset = 0
         self._is_at_value = True
-        """Whether a value on the path begins at `_at`; otherwise an object's next member does."""
+        """Whether a value on the path begins at `_offset`; otherwise an object's next member does.
+        """
 
     def read(self, text: str) -> None:
         """Continue the search in `text`, which is all that has arrived so far."""
@@ -78,8 +79,8 @@ class _MemberSearch:
 
     def _enter_value(self, text: str) -> None:
         """Take the next value as the id if the path ends there, and otherwise step into it."""
-        offset = _token_at(text, self._at)
-        is_id = self._depth == len(self._names)
+        offset = _token_at(text, self._offset)
+        is_id = self._depth == len(self._member_names)
         if is_id and text[offset] == '"':
             self.value = _decode_value(text, offset)[0].encode()
             is_valid = 0 < len(self.value) <= ID_BYTES_MAX
@@ -88,7 +89,7 @@ class _MemberSearch:
             is_null = text[offset] == "n"
             self.outcome = IdOutcome.ABSENT if is_null else IdOutcome.UNREADABLE
         elif text[offset] == "{":
-            self._at = offset + 1
+            self._offset = offset + 1
             self._is_at_value = False
         elif self._depth or text[offset] == "[":
             # This is JSON, but the path leads through something other than an object.
@@ -98,14 +99,14 @@ class _MemberSearch:
 
     def _read_member(self, text: str) -> None:
         """Enter the next member if it is on the path, and otherwise skip it and its comma."""
-        offset = _token_at(text, self._at, expected='"}')
+        offset = _token_at(text, self._offset, expected='"}')
         if text[offset] == "}":
             self.outcome = IdOutcome.ABSENT
             return
         name, offset = _decode_value(text, offset)
         offset = _token_at(text, offset, expected=":") + 1
-        if name == self._names[self._depth]:
-            self._at = offset
+        if name == self._member_names[self._depth]:
+            self._offset = offset
             self._depth += 1
             self._is_at_value = True
             return
@@ -113,7 +114,7 @@ class _MemberSearch:
         _, offset = _decode_value(text, _token_at(text, offset))
         # Until a delimiter has arrived, a number may still get more digits.
         offset = _token_at(text, offset, expected=",}")
-        self._at = offset + 1 if text[offset] == "," else offset
+        self._offset = offset + 1 if text[offset] == "," else offset
 
 
 def _token_at(text: str, start: int, expected: str = "") -> int:
@@ -135,26 +136,28 @@ class JsonIdReader:
     """
 
     def __init__(
-        self, rules: Sequence[KeyRule], count: Callable[[IdOutcome], None], *, is_stream: bool
+        self, rules: Sequence[KeyRule], on_outcome: Callable[[IdOutcome], None], *, is_stream: bool
     ) -> None:
         """Prepare a search for each of `rules`.
 
         Args:
-            count: called with the outcome for each rule, for the metrics.
+            on_outcome: called with the outcome for each rule, for the metrics.
             is_stream: whether the body consists of Server-Sent Events.
         """
         self.found: dict[str, bytes] = {}
         self._searches = [(rule, _MemberSearch(rule.learn)) for rule in rules]
-        self._count = count
+        self._on_outcome = on_outcome
         self._is_stream = is_stream
-        self._begun = b""
+        self._received = b""
 
     def feed(self, piece: bytes, *, ended: bool = False) -> bool:
         """Read the next piece of the body, and return whether `found` is complete."""
-        self._begun += piece[: ANSWER_BYTES_MAX - len(self._begun)]
-        ended = ended or len(self._begun) >= ANSWER_BYTES_MAX
+        self._received += piece[: SCANNED_BYTES_MAX - len(self._received)]
+        ended = ended or len(self._received) >= SCANNED_BYTES_MAX
         # Skip a byte order mark, even if only a part of it has arrived.
-        content = b"" if BOM_UTF8.startswith(self._begun) else self._begun.removeprefix(BOM_UTF8)
+        content = (
+            b"" if BOM_UTF8.startswith(self._received) else self._received.removeprefix(BOM_UTF8)
+        )
         if self._is_stream:
             content, is_event_complete = _data_of_first_event(content)
             ended = ended or is_event_complete
@@ -166,7 +169,7 @@ class JsonIdReader:
             return False
 
         for rule, search in self._searches:
-            self._count(search.outcome or (IdOutcome.UNREADABLE if text else IdOutcome.ABSENT))
+            self._on_outcome(search.outcome or (IdOutcome.UNREADABLE if text else IdOutcome.ABSENT))
             if search.outcome is IdOutcome.FOUND:
                 self.found[rule.label] = _key_of(rule, search.value)
         self._searches.clear()

@@ -40,7 +40,7 @@ def check_expression(text: str) -> None:
     """Raise `ExpressionError` unless a rule can use the regex `text`, with any other options."""
     for decode in (None, decode_path, decode_parameter, unquote_to_bytes):
         for flags in ("", "(?i)"):
-            if _compile(flags + text, decode).most_work(SEARCHED_BYTES_MAX) > SEARCH_WORK_MAX:
+            if _compile(flags + text, decode).worst_case_work(SEARCHED_BYTES_MAX) > SEARCH_WORK_MAX:
                 raise ExpressionError(
                     "expected an expression that is quick for any request, but this one may take"
                     " too long; write `+` in place of counts such as `{1,200}`, or divide it"
@@ -124,12 +124,12 @@ class NameForm(NamedTuple):
     by: KeySource
     name: str
     ignores_case: bool
-    joins_plus: bool
+    plus_is_space: bool
     """Whether `+` and a space count as the same character, as in a query."""
 
-    def parts(self, key: bytes) -> tuple[KeySource, str, bytes]:
+    def hash_inputs(self, key: bytes) -> tuple[KeySource, str, bytes]:
         """Return the source, the name and the value to hash for a key that any rule has found."""
-        if self.joins_plus:
+        if self.plus_is_space:
             key = key.replace(b" ", b"+") if self.by is KeySource.QUERY else key.replace(b"+", b" ")
         return self.by, self.name, _fold_case(key) if self.ignores_case else key
 

@@ -30,20 +30,20 @@ class KeyHasher:
         """
         self.secret = secret
         self._pool = pool
-        self._owner = owner
+        self._owner_pool = owner
 
     def hash(self, rule: KeyRule, value: bytes, pool: PoolName | None = None) -> SessionKey:
         """Return the session key of a value that a rule has found.
 
         With `pool`, return the key that the value has there instead of in this pool.
         """
-        pool = pool or self._owner or self._pool
-        if rule.merged is None:
+        pool = pool or self._owner_pool or self._pool
+        if rule.merged_form is None:
             return hash_key(self.secret, pool, rule.kind.recorded_as, rule.name, value)
         # All shared rules of the pool hash a room's name alike, so that it has one key.
-        return hash_key(self.secret, pool, *rule.merged.parts(value))
+        return hash_key(self.secret, pool, *rule.merged_form.hash_inputs(value))
 
-    def hash_in(self, split: str, rule: KeyRule, value: bytes) -> SessionKey:
+    def hash_for_split(self, split: str, rule: KeyRule, value: bytes) -> SessionKey:
         """Return the key of the pin that says in which pool of `split` the session `value` is.
 
         All pools of the split compute the same key; see `version_pins`.
@@ -52,7 +52,7 @@ class KeyHasher:
 
     def earlier_keys(self, rule: KeyRule, name: bytes) -> Iterator[SessionKey]:
         """Yield the keys under which the room `name` may have been pinned with other settings."""
-        pools = [pool for pool, _ in rule.related] if self._owner else [self._pool]
+        pools = [pool for pool, _ in rule.related_pools] if self._owner_pool else [self._pool]
         for parts in self.room_names.spellings(name):
             for pool in pools:
                 yield hash_key(self.secret, pool, *parts)

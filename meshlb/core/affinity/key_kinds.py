@@ -57,7 +57,7 @@ class KeyOptions(Protocol):
     def is_by_host(self) -> bool: ...
 
 
-_Issued = Callable[[KeyOptions, Iterable[SetCookie], Mapping[str, bytes]], list[bytes]]
+_FindIssued = Callable[[KeyOptions, Iterable[SetCookie], Mapping[str, bytes]], list[bytes]]
 """Takes a rule, a response's cookies, and the ids in its body by name; returns the issued keys."""
 
 
@@ -67,7 +67,7 @@ class NameSyntax:
 
     expected: str = ""
     """The description of a valid name, for error messages."""
-    allow: Callable[[str], object] = bool
+    is_valid: Callable[[str], object] = bool
     """Returns a true value for a valid name."""
 
 
@@ -83,11 +83,11 @@ class KeyKind:
     """
 
     # The configuration
-    names: NameSyntax | None = NameSyntax()
+    name_syntax: NameSyntax | None = NameSyntax()
     """The syntax of the rule's `name`; None if rules of this kind have no such option."""
     default_name: str | None = None
     """The name of a rule whose configuration gives none; None if a name is required."""
-    has_case: bool = True
+    is_case_sensitive: bool = True
     """Whether names are case-sensitive."""
     options: tuple[str, ...] = ()
     """The options that this kind allows in addition to those that all kinds have."""
@@ -99,11 +99,11 @@ class KeyKind:
     """Returns the raw key in a request."""
     find_in_client: Callable[[KeyOptions, bytes], bytes] | None = None
     """Returns the key from the client's connection instead, so that the kind works without HTTP."""
-    parameter: bytes = b"%b"
+    target_regex: bytes = b"%b"
     """A regex that finds the key in a target, from its start, in linear time. `%b` stands for the
     rule's name.
     """
-    issued: _Issued | None = None
+    find_issued: _FindIssued | None = None
     """Returns the keys that a response issues (see `extract_issued`); None if responses issue none.
     """
     decode: Callable[[bytes], bytes] | None = None
@@ -113,7 +113,7 @@ class KeyKind:
     # Traits
     is_personal: bool = False
     """Whether each user has a key of their own, which therefore cannot name a shared room."""
-    names_page: bool = False
+    identifies_resource: bool = False
     """Whether a key says what is requested, and not who requests it. Every request then has a key.
     """
     is_issued: bool = False
@@ -148,12 +148,12 @@ def _network_of(client: bytes, prefixes: tuple[int, int]) -> bytes:
     return f"{type(address)(int(address) >> host_bits << host_bits)}/{prefix_length}".encode()
 
 
-def _in_target(rule: KeyOptions, request: RequestHead) -> bytes | None:
+def _find_in_target(rule: KeyOptions, request: RequestHead) -> bytes | None:
     found = rule.pattern.match(request.target)
     return found[1] if found else None
 
 
-def _in_links(
+def _issued_for_links(
     rule: KeyOptions, cookies: Iterable[SetCookie], _: Mapping[str, bytes]
 ) -> list[bytes]:
     """Return the keys that a response issues for a query or path parameter.
@@ -181,7 +181,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
     StickyBy.COOKIE: KeyKind(
         carrier=KeyCarrier.LB_COOKIE,
         recorded_as=KeySource.COOKIE,
-        names=_TOKEN,
+        name_syntax=_TOKEN,
         default_name="MESHLB",
         options=("persistent", "same_site", "secure", "partitioned", "domain", "path"),
         yields_to_ids=True,
@@ -189,9 +189,9 @@ KINDS: Final[Mapping[str, KeyKind]] = {
     StickyBy.APP_COOKIE: KeyKind(
         carrier=KeyCarrier.COOKIE,
         recorded_as=KeySource.APP_COOKIE,
-        names=_TOKEN,
+        name_syntax=_TOKEN,
         find=lambda rule, request: find_cookie(request.cookies, rule.token),
-        issued=lambda rule, cookies, _: [c.value for c in cookies if c.name == rule.token],
+        find_issued=lambda rule, cookies, _: [c.value for c in cookies if c.name == rule.token],
         decode=unquote_to_bytes,
         is_personal=True,
         is_issued=True,
@@ -200,7 +200,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
     StickyBy.SOURCE_IP: KeyKind(
         carrier=KeyCarrier.ADDRESS,
         recorded_as=KeySource.SOURCE_IP,
-        names=None,
+        name_syntax=None,
         default_name="",
         options=("ipv4_prefix", "ipv6_prefix"),
         described_as="the client's address",
@@ -210,7 +210,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
     StickyBy.CERTIFICATE: KeyKind(
         carrier=KeyCarrier.CERTIFICATE,
         recorded_as=KeySource.HEADER,
-        names=None,
+        name_syntax=None,
         default_name="(certificate)",
         described_as="the client's certificate",
         find_in_client=lambda _, client: identity_of(client).fingerprint,
@@ -219,23 +219,23 @@ KINDS: Final[Mapping[str, KeyKind]] = {
     StickyBy.URL_PATH: KeyKind(
         carrier=KeyCarrier.TARGET,
         recorded_as=KeySource.PATH,
-        names=None,
+        name_syntax=None,
         default_name="",
         options=("regex", "learn"),
         described_as="the path",
-        find=_in_target,
-        parameter=rb"([^?]+)",
+        find=_find_in_target,
+        target_regex=rb"([^?]+)",
         decode=decode_path,
-        names_page=True,
+        identifies_resource=True,
     ),
     StickyBy.HEADER: KeyKind(
         carrier=KeyCarrier.FIELD,
         recorded_as=KeySource.HEADER,
-        names=_TOKEN,
-        has_case=False,
+        name_syntax=_TOKEN,
+        is_case_sensitive=False,
         options=("regex", "learn"),
         find=lambda rule, request: request.host if rule.is_by_host else request.field(rule.token),
-        issued=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
+        find_issued=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
         decode=unquote_to_bytes,
         is_echoed=True,
     ),
@@ -243,26 +243,26 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         carrier=KeyCarrier.TARGET,
         recorded_as=KeySource.QUERY,
         options=("regex", "learn"),
-        find=_in_target,
-        parameter=rb"[^?]*+\?(?:[^&]*+&)*?%b=([^&]+)",
-        issued=_in_links,
+        find=_find_in_target,
+        target_regex=rb"[^?]*+\?(?:[^&]*+&)*?%b=([^&]+)",
+        find_issued=_issued_for_links,
         decode=decode_parameter,
     ),
     StickyBy.PATH: KeyKind(
         carrier=KeyCarrier.TARGET,
         recorded_as=KeySource.PATH,
-        find=_in_target,
-        parameter=rb"[^?]*?;%b=([^;/?]+)",
-        issued=_in_links,
+        find=_find_in_target,
+        target_regex=rb"[^?]*?;%b=([^;/?]+)",
+        find_issued=_issued_for_links,
         decode=unquote_to_bytes,
         is_issued=True,
     ),
     StickyBy.SOAP: KeyKind(
         carrier=KeyCarrier.BODY,
         recorded_as=KeySource.SOAP,
-        names=_ELEMENT,
+        name_syntax=_ELEMENT,
         find=lambda rule, request: request.soap_elements.get(rule.name),
-        issued=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
+        find_issued=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
         is_issued=True,
         is_echoed=True,
     ),

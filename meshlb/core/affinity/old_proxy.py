@@ -72,8 +72,8 @@ class OldCookie:
     Attributes:
         is_inserted: whether this node sets it together with the load-balancer cookie.
         is_edited: whether this node writes the server's name into it when a backend sets it.
-        inserted: the values that this node inserts.
-        of_other_pools: the values that unrelated pools insert under the same cookie name.
+        inserted_values: the values that this node inserts.
+        values_of_other_pools: the values that unrelated pools insert under the same cookie name.
     """
 
     def __init__(
@@ -84,14 +84,14 @@ class OldCookie:
         self._attributes = attributes.encode()
         self.is_inserted = is_set and part == "whole"
         self.is_edited = is_set and part != "suffix"
-        self._values = {server.name: server.cookie for server in servers}
-        self.inserted = frozenset(self._values.values() if self.is_inserted else ())
-        self.of_other_pools = frozenset[bytes]()
-        self._names: dict[bytes, list[BackendName]] = {}
+        self._value_by_server = {server.name: server.cookie for server in servers}
+        self.inserted_values = frozenset(self._value_by_server.values() if self.is_inserted else ())
+        self.values_of_other_pools = frozenset[bytes]()
+        self._servers_by_value: dict[bytes, list[BackendName]] = {}
         # Several servers may have one value; backups, which have the weight 0, come last.
         for server in sorted(servers, key=lambda server: not server.weight):
-            self._names.setdefault(server.cookie, []).append(server.name)
-        self._set_by_backend = re.compile(
+            self._servers_by_value.setdefault(server.cookie, []).append(server.name)
+        self._set_cookie_pattern = re.compile(
             rb"(?m)^((?i:set-cookie):[ \t]*+%b[ \t]*+=[ \t]*+)([^;\r\n]++)" % re.escape(self.name)
         )
 
@@ -99,12 +99,14 @@ class OldCookie:
         """Return the cookie's value in `request`; empty if the request lacks the cookie."""
         return find_cookie(request.cookies, self.name) or b""
 
-    def _names_in(self, value: bytes) -> Sequence[BackendName]:
+    def _servers_named_by(self, value: bytes) -> Sequence[BackendName]:
         """Return the names of the servers for which the cookie's `value` stands."""
         if self.part == "suffix":
-            return self._names.get(value.strip(b'"').partition(b".")[2], ())
+            return self._servers_by_value.get(value.strip(b'"').partition(b".")[2], ())
         # With `maxidle` or `maxlife`, HAProxy appends dates after a `|`.
-        return self._names.get(value.partition(b"~" if self.part == "prefix" else b"|")[0], ())
+        return self._servers_by_value.get(
+            value.partition(b"~" if self.part == "prefix" else b"|")[0], ()
+        )
 
     def find(
         self, value: bytes, backends: Mapping[BackendName, B], *, now: float, ttl_s: float
@@ -114,7 +116,7 @@ class OldCookie:
         The cookie does not show its age, so it can name a draining backend only during the first
         `ttl_s` of the drain. A drain that is dated far in the future does not extend that time.
         """
-        for backend in filter(None, map(backends.get, self._names_in(value))):
+        for backend in filter(None, map(backends.get, self._servers_named_by(value))):
             drain_allows = not backend.drained_at or abs(now - backend.drained_at) < ttl_s
             if drain_allows and backend.accepts_pinned and backend.is_sticky:
                 return backend
@@ -122,9 +124,9 @@ class OldCookie:
 
     def is_stale(self, request: RequestHead, backend: BackendName) -> bool:
         """Return whether this node inserts the cookie, and the client's does not name `backend`."""
-        if not self.is_inserted or backend not in self._values:
+        if not self.is_inserted or backend not in self._value_by_server:
             return False
-        return backend not in self._names_in(self.value_in(request))
+        return backend not in self._servers_named_by(self.value_in(request))
 
     def was_replaced(self, request: RequestHead, backend: BackendName) -> bool:
         """Return whether the old proxy has set the cookie to another server than `backend`.
@@ -132,8 +134,8 @@ class OldCookie:
         Call this if the cookie `is_stale`. It does not count if an unrelated pool may have set that
         value, or if a further cookie of the same name still names `backend`.
         """
-        return self.value_in(request) not in self.of_other_pools and not any(
-            backend in self._names_in(value)
+        return self.value_in(request) not in self.values_of_other_pools and not any(
+            backend in self._servers_named_by(value)
             for value in find_further_cookies(request.cookies, self.name)
         )
 
@@ -141,24 +143,32 @@ class OldCookie:
         """Return whether the request's cookie names a server, but none of `backends`."""
         value = self.value_in(request)
         separator = _SEPARATORS.get(self.part, b"")
-        is_known = any(name in backends for name in self._names_in(value))
-        return bool(value) and separator in value and not (is_known or value in self.of_other_pools)
+        is_known = any(name in backends for name in self._servers_named_by(value))
+        return (
+            bool(value)
+            and separator in value
+            and not (is_known or value in self.values_of_other_pools)
+        )
 
     def line_for(self, backend: BackendName) -> bytes:
         """Return the Set-Cookie line that names `backend`; empty if this node inserts none."""
-        if not self.is_inserted or backend not in self._values:
+        if not self.is_inserted or backend not in self._value_by_server:
             return b""
-        return b"Set-Cookie: %b=%b; %b\r\n" % (self.name, self._values[backend], self._attributes)
+        return b"Set-Cookie: %b=%b; %b\r\n" % (
+            self.name,
+            self._value_by_server[backend],
+            self._attributes,
+        )
 
     def edit_value(self, value: bytes, backend: BackendName) -> bytes:
         """Return what the client gets if `backend` sets the cookie to `value`."""
-        if not self.is_edited or backend not in self._values:
+        if not self.is_edited or backend not in self._value_by_server:
             return value
-        return self._values[backend] + (b"~" + value if self.part == "prefix" else b"")
+        return self._value_by_server[backend] + (b"~" + value if self.part == "prefix" else b"")
 
     def edit_lines(self, lines: bytes, backend: BackendName) -> bytes:
         """Apply `edit_value` to the field `lines` of a response."""
-        return self._set_by_backend.sub(
+        return self._set_cookie_pattern.sub(
             lambda match: match[1] + self.edit_value(match[2], backend), lines
         )
 
@@ -190,9 +200,9 @@ class OldHash:
     def __init__(
         self, proxy: str, servers: Sequence[OldServer], *, maps_ipv4: bool, hash_of: str
     ) -> None:
-        self._choose = _as_nginx if proxy == "nginx" else _as_haproxy
+        self._choose = _nginx_ip_hash if proxy == "nginx" else _haproxy_source_hash
         self._servers = [server for server in servers if server.weight]
-        self._before_ipv4 = _MAPPED_IPV4 if maps_ipv4 else b""
+        self._ipv4_prefix = _MAPPED_IPV4 if maps_ipv4 else b""
         self._ring = _ring_of(tuple(self._servers)) if proxy == "nginx-consistent" else None
         self._hash_of = hash_of
 
@@ -217,7 +227,7 @@ class OldHash:
         """Return the address in the form that the old proxy hashes; empty if it is not one."""
         if (address := parse_address(client)) is None:
             return b""
-        mapped_prefix = self._before_ipv4 if address.version == 4 else b""
+        mapped_prefix = self._ipv4_prefix if address.version == 4 else b""
         if self._ring and self._hash_of == "address":  # nginx's `$remote_addr` is text.
             return (b"::ffff:" if mapped_prefix else b"") + str(address).encode()
         return mapped_prefix + address.packed
@@ -257,7 +267,7 @@ class _NginxRing:
 _ring_of = lru_cache(SERVER_MAPS_MAX)(_NginxRing)
 
 
-def _as_nginx(
+def _nginx_ip_hash(
     address: bytes, servers: Sequence[OldServer], up: set[BackendName]
 ) -> BackendName | None:
     """Hash like nginx's `ip_hash`, in which a server that is down keeps its range of hashes."""
@@ -272,7 +282,7 @@ def _as_nginx(
     return None
 
 
-def _as_haproxy(
+def _haproxy_source_hash(
     address: bytes, servers: Sequence[OldServer], up: set[BackendName]
 ) -> BackendName | None:
     """Hash like HAProxy's `balance source` with `hash-type map-based`, over the servers in `up`."""

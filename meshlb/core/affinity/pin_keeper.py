@@ -2,8 +2,8 @@
 
 A pin is the stick table's entry for a session key. A key that this node has minted (generated) for
 a load-balancer cookie normally gets its pin only when the cookie comes back (decision 52 in
-docs/adr); `restore` does that. `record` stores the pin earlier, for a session that cannot rely on
-its cookie.
+docs/adr); `restore_from_cookie` does that. `store_minted` stores the pin earlier, for a session
+that cannot rely on its cookie.
 
 Spec: protocol/spec/pins.md.
 """
@@ -14,13 +14,13 @@ from meshlb.core.affinity.address_pins import renew_address
 from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.affinity.decision import Decision, propose_pin
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.core.affinity.sessions import FoundSession, is_over
+from meshlb.core.affinity.sessions import FoundSession, has_expired
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import Pin, endpoint_key
 from meshlb.core.upstream.balancing import Routable
 from meshlb.model import PoolName, SessionKey
 
-UNRECORDED_S_MAX: Final = 5.0
+WITHOUT_PIN_S_MAX: Final = 5.0
 """How long a session's first request may run before `renew` stores its pin. Most requests end
 earlier, and store no pin even if a timer calls `renew` while they run."""
 
@@ -34,7 +34,7 @@ class PinKeeper(Generic[B]):
         self._pool = pool
         self._table = table
 
-    def record(self, decision: Decision[B]) -> None:
+    def store_minted(self, decision: Decision[B]) -> None:
         """Store the pin of a newly minted key now, unless the key already has one.
 
         Nothing is stored in strict mode, where the cluster has to agree on each new pin.
@@ -49,14 +49,14 @@ class PinKeeper(Generic[B]):
                 propose_pin(self._pool, rule, key, backend.name)
             )
 
-    def restore(self, rule: KeyRule, cookie: LbCookie, now: float) -> Pin | None:
+    def restore_from_cookie(self, rule: KeyRule, cookie: LbCookie, now: float) -> Pin | None:
         """Store and return the pin that `cookie` describes; None if it has expired or was unpinned.
 
         The pin is stored even if its backend cannot be used. It then moves like any other pin, and
         gets a higher epoch (version number). So it cannot conflict with the pin that a node which
         still reaches the backend restores from the same cookie.
         """
-        if is_over(rule, cookie, now):
+        if has_expired(rule, cookie, now):
             return None
         pin = self._table.create_unclaimed(
             propose_pin(self._pool, rule, cookie.key, cookie.backend), epoch=cookie.epoch
@@ -71,7 +71,7 @@ class PinKeeper(Generic[B]):
         """
         if outranked.pin is not None or outranked.cookie is None:
             return False
-        return self.restore(outranked.rule, outranked.cookie, now) is not None
+        return self.restore_from_cookie(outranked.rule, outranked.cookie, now) is not None
 
     def renew(self, decision: Decision[B], now: float) -> None:
         """Keep the pins of `decision` alive, because its exchange or tunnel is still under way."""
@@ -79,8 +79,10 @@ class PinKeeper(Generic[B]):
         session_key = decision.key
         if rule is not None and session_key is not None:
             # A long first request may not bring its cookie back soon, so its pin is stored now.
-            if decision.minted and now >= decision.minted_at + min(UNRECORDED_S_MAX, rule.reseal_s):
-                self.record(decision)
+            if decision.minted and now >= decision.minted_at + min(
+                WITHOUT_PIN_S_MAX, rule.reseal_s
+            ):
+                self.store_minted(decision)
             # A worker cannot read the pins that the main process has only in memory.
             if decision.pin is not None and self._table.look_up(session_key, now) is None:
                 self._table.touch_unseen(session_key, rule.ttl_s)

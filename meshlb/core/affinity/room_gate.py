@@ -35,7 +35,7 @@ class Departure:
 
     until: float
     """The time, on the stick table's clock, at which the server is assumed to have saved."""
-    unprobed: Address | None = None
+    address_to_probe: Address | None = None
     """The server's address, to be probed for whether it refuses connections; None if it is unknown
     or has been probed.
     """
@@ -48,11 +48,11 @@ class RoomGate:
         wait_s: how long the requests of a room wait after a move; 0 in a pool without rooms.
     """
 
-    __slots__ = ("_closed", "_confirmed", "wait_s")
+    __slots__ = ("_confirmed", "_departures", "wait_s")
 
     def __init__(self, save_s: float = 0.0) -> None:
         self.wait_s = save_s and CLOSING_S + save_s
-        self._closed: dict[BackendName, Departure] = {}
+        self._departures: dict[BackendName, Departure] = {}
         """The waits from `close`, by backend; that for `NO_BACKEND` applies to the whole pool."""
         self._confirmed: dict[SessionKey, tuple[int, int]] = {}
         """By key, the epoch and the stamp of the moved pin whose wait is over."""
@@ -61,25 +61,27 @@ class RoomGate:
         self, now: float, name: BackendName = NO_BACKEND, old_address: Address | None = None
     ) -> None:
         """Make all rooms wait, or only those of the backend `name`, which was at `old_address`."""
-        self._closed[name] = Departure(now + self.wait_s, old_address)
+        self._departures[name] = Departure(now + self.wait_s, old_address)
 
-    def inherit(self, before: "RoomGate", now: float) -> None:
+    def inherit(self, old_gate: "RoomGate", now: float) -> None:
         """Continue the waits of the gate that a reload replaces."""
-        self._closed = {
-            name: departure for name, departure in before._closed.items() if departure.until > now
+        self._departures = {
+            name: departure
+            for name, departure in old_gate._departures.items()
+            if departure.until > now
         }
 
     def departures(self, pin: Pin, now: float) -> list[Departure]:
         """Return the waits from `close` that still apply to `pin`."""
-        found = map(self._closed.get, (NO_BACKEND, pin.backend))
+        found = map(self._departures.get, (NO_BACKEND, pin.backend))
         return [departure for departure in found if departure is not None and departure.until > now]
 
-    def must_ask(self, key: SessionKey, pin: Pin, now: float) -> bool:
+    def needs_confirmation(self, key: SessionKey, pin: Pin, now: float) -> bool:
         """Return whether a claim has to confirm `pin` before a request follows it."""
         # A pin with an epoch above 0 has replaced another one, so its room may have moved.
         if self.wait_s and pin.epoch and self._confirmed.get(key) != (pin.epoch, pin.stamp_ms):
             return True
-        return bool(self._closed and self.departures(pin, now))
+        return bool(self._departures and self.departures(pin, now))
 
     def confirm(self, key: SessionKey, pin: Pin) -> None:
         """Note that a claim has ended with `pin`, so that its wait is over."""

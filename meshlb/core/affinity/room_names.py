@@ -24,38 +24,44 @@ from meshlb.model import KeySource
 LOCATION: Final = "(location)"
 """The key under which a `Location` is listed among the ids of a response; no rule has this name."""
 
-CREATED_AT: Final = "(created at)"
+CREATED_LOCATION: Final = "(created at)"
 """The same for the `Location` of a 201 or 202, in which rules without `shared` look for an id."""
 
 STATUS_CREATED: Final = 201
 STATUS_ACCEPTED: Final = 202
-CREATED: Final = (STATUS_CREATED, STATUS_ACCEPTED)
-REDIRECTS: Final = (301, 302, 303, 307, 308)
+CREATED_STATUSES: Final = (STATUS_CREATED, STATUS_ACCEPTED)
+REDIRECT_STATUSES: Final = (301, 302, 303, 307, 308)
 
 
 class RoomNames:
     """The forms in which the names of a pool's rooms are hashed, or have been."""
 
-    def __init__(self, rules: Sequence[KeyRule] = (), before: "RoomNames | None" = None) -> None:
+    def __init__(self, rules: Sequence[KeyRule] = (), previous: "RoomNames | None" = None) -> None:
         """Work out the merged form.
 
         Args:
             rules: the sticky rules of all pools that share sessions.
-            before: the `RoomNames` from before a reload, whose keys may still have pins.
+            previous: the `RoomNames` from before a reload, whose keys may still have pins.
         """
         forms = [_form_of(rule) for rule in rules if rule.names_rooms]
-        self._merged: NameForm | None = None
+        self._merged_form: NameForm | None = None
         if forms:
-            self._merged = forms[0]._replace(
+            self._merged_form = forms[0]._replace(
                 ignores_case=any(form.ignores_case for form in forms),
-                joins_plus=any(form.joins_plus for form in forms),
+                plus_is_space=any(form.plus_is_space for form in forms),
             )
 
-        self._replaced: NameForm | None = None
+        self._previous_form: NameForm | None = None
         """The merged form before its latest change, if it has changed."""
-        if before is not None:
-            self._replaced = before._replaced if before._merged == self._merged else before._merged
-        self._forms = tuple(dict.fromkeys(filter(None, (self._replaced, self._merged, *forms))))
+        if previous is not None:
+            self._previous_form = (
+                previous._previous_form
+                if previous._merged_form == self._merged_form
+                else previous._merged_form
+            )
+        self._forms = tuple(
+            dict.fromkeys(filter(None, (self._previous_form, self._merged_form, *forms)))
+        )
         """All forms under which a room may have a pin, the likeliest first."""
 
     def applied_to(self, rule: KeyRule, *, merges: bool) -> KeyRule:
@@ -63,15 +69,17 @@ class RoomNames:
 
         `merges` is whether all nodes of the cluster support merged keys.
         """
-        if not rule.names_rooms or _form_of(rule) == self._merged:
+        if not rule.names_rooms or _form_of(rule) == self._merged_form:
             return rule
-        return replace(rule, merged=self._merged if merges else None)
+        return replace(rule, merged_form=self._merged_form if merges else None)
 
     def spellings(self, name: bytes) -> Iterator[tuple[KeySource, str, bytes]]:
         """Yield the hash inputs that an earlier pin of `name` may have had, the likeliest first."""
         texts = dict.fromkeys((name, name.replace(b"+", b" "), name.replace(b" ", b"+")))
         if len(self._forms) > 1:  # With only one form, the room cannot have had another key.
-            yield from dict.fromkeys(form.parts(text) for form in self._forms for text in texts)
+            yield from dict.fromkeys(
+                form.hash_inputs(text) for form in self._forms for text in texts
+            )
 
 
 def _form_of(rule: KeyRule) -> NameForm:
@@ -79,11 +87,13 @@ def _form_of(rule: KeyRule) -> NameForm:
     return NameForm(source, rule.token.decode(), rule.ignores_case, source is KeySource.QUERY)
 
 
-def target_of(location: bytes, asked: bytes) -> bytes:
-    """Resolve `location` against the request target `asked`; return b"" if it is invalid."""
+def resolve_location(location: bytes, request_target: bytes) -> bytes:
+    """Resolve `location` against the request target `request_target`; return b"" if it is invalid."""
     try:
         # Only the path and the query are used, so any host will do.
-        url = urlsplit(urljoin("http://site" + asked.decode("latin-1"), location.decode("latin-1")))
+        url = urlsplit(
+            urljoin("http://site" + request_target.decode("latin-1"), location.decode("latin-1"))
+        )
     except ValueError:
         return b""
     return f"{url.path or '/'}?{url.query}".encode("latin-1")

@@ -31,7 +31,7 @@ from meshlb.core.affinity.samples import KeyCookie, RuleFlaw, SessionCookie, Ses
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import KeySource, StickyBy
 
-FOLLOWED_MAX: Final = 256
+TRACKED_MAX: Final = 256
 """The most cookies, and the most addresses, that are remembered; the oldest ones are forgotten."""
 
 OBSERVATIONS_MAX: Final = 100
@@ -58,7 +58,7 @@ RECOVERY_S: Final = 60.0
 RECOVERY_HITS: Final = 10
 """A fault ends after this time and this many hits without new evidence."""
 
-SILENT_S: Final = 24 * 3_600.0
+NO_EVIDENCE_S: Final = 24 * 3_600.0
 """A fault also ends after this long without evidence; a mere quiet night must not end it."""
 
 
@@ -105,15 +105,17 @@ class RuleCheck:
         self.rules = rules
         self.fault = fault
         self.sampled_at = now
-        self._app_cookies = {rule.name for rule in rules if rule.by is StickyBy.APP_COOKIE}
-        self._room_sources: set[KeySource | None] = {
+        self._app_cookie_names = {rule.name for rule in rules if rule.by is StickyBy.APP_COOKIE}
+        self._non_client_sources: set[KeySource | None] = {
             r.kind.recorded_as for r in rules if not r.identifies_client
         }
         """The sources of keys that name a shared room, a job or a page instead of a client. A
         client may use many such keys, or none, so their requests are no evidence.
         """
         if rules and not any(rule.identifies_client for rule in rules):
-            self._room_sources.add(None)  # Then a request without a key is no evidence either.
+            self._non_client_sources.add(
+                None
+            )  # Then a request without a key is no evidence either.
 
         self._app_sessions: dict[int, _AppSession] = {}
         """The followed sessions, by the hash of their cookie's value."""
@@ -133,7 +135,7 @@ class RuleCheck:
         self._hits_since_failure = 0
 
     def add(self, sample: SessionSample) -> None:
-        """Add the evidence in `sample`. This does not update `fault`; `judge` does."""
+        """Add the evidence in `sample`. This does not update `fault`; `update_fault` does."""
         self.sampled_at = now = sample.at
         if sample.relayed_for:
             self._observe(sample, sample.relayed_for, RuleFault(RuleFlaw.SHARED_ADDRESS))
@@ -143,14 +145,14 @@ class RuleCheck:
             self._observe(
                 sample, observed_id, RuleFault(RuleFlaw.UNKNOWN_SERVER, sample.stray_cookie)
             )
-        elif sample.by in self._room_sources:
+        elif sample.by in self._non_client_sources:
             # A known room counts towards recovery, but an unknown one proves nothing.
             self._hits_since_failure += sample.is_known
             return
         elif sample.is_known:
             self._last_hit_at = now
             self._hits_since_failure = self._hits_since_failure + 1
-            keep_newest(self._address_hit_at, sample.address, now, FOLLOWED_MAX)
+            keep_newest(self._address_hit_at, sample.address, now, TRACKED_MAX)
             self._observe(sample, sample.key, None)
         else:
             self._check_miss(sample)
@@ -163,7 +165,7 @@ class RuleCheck:
             if value_hash in self._suspect_cookies:
                 # The cookie has come back after all, so its attributes work for some clients.
                 cache_key(
-                    self._working_attributes, self._suspect_cookies.pop(value_hash), FOLLOWED_MAX
+                    self._working_attributes, self._suspect_cookies.pop(value_hash), TRACKED_MAX
                 )
             session = self._app_sessions.get(value_hash)
             if session and now < session.seen_at + APP_SESSION_TTL_S:
@@ -171,9 +173,9 @@ class RuleCheck:
         for cookie in sample.given:
             if cookie.value not in sample.sent:  # Some applications repeat whatever they get.
                 session = _AppSession(cookie, sample.backend, sample.key, now, now)
-                keep_newest(self._app_sessions, cookie.value, session, FOLLOWED_MAX)
+                keep_newest(self._app_sessions, cookie.value, session, TRACKED_MAX)
 
-    def judge(self, now: float) -> None:
+    def update_fault(self, now: float) -> None:
         """Bring `fault` up to date: drop a fault that has ended, and report one with evidence."""
         if self.fault is not None and now > self._last_failure_at + self._recovery_s(self.fault):
             self.fault = None
@@ -193,7 +195,7 @@ class RuleCheck:
     def _recovery_s(self, fault: RuleFault) -> float:
         """Return how long after its last failure `fault` ends."""
         if self._hits_since_failure < RECOVERY_HITS:
-            return SILENT_S
+            return NO_EVIDENCE_S
         return APP_SESSION_TTL_S if fault.flaw is RuleFlaw.EXPIRES_EARLY else RECOVERY_S
 
     def _fault_with_enough_evidence(self, now: float) -> RuleFault | None:
@@ -225,7 +227,7 @@ class RuleCheck:
         if len(failed_addresses) >= FAILURES_MIN:
             return True
         served_addresses = {
-            address for address, at in self._address_hit_at.items() if now < at + SILENT_S
+            address for address, at in self._address_hit_at.items() if now < at + NO_EVIDENCE_S
         }
         works_for_others = len(served_addresses - failed_addresses) >= FAILURES_MIN
         return (
@@ -255,7 +257,7 @@ class RuleCheck:
         """Collect evidence from a request without a known session."""
         seen_at, misses = self._misses_by_address.get(sample.address, (-math.inf, 0))
         misses = misses + 1 if sample.at < seen_at + APP_SESSION_TTL_S else 1
-        keep_newest(self._misses_by_address, sample.address, (sample.at, misses), FOLLOWED_MAX)
+        keep_newest(self._misses_by_address, sample.address, (sample.at, misses), TRACKED_MAX)
         is_returning = misses >= RETURNING_MISSES_MIN
 
         if sample.key and sample.by not in (KeySource.COOKIE, KeySource.APP_COOKIE):
@@ -277,13 +279,13 @@ class RuleCheck:
         """Collect evidence from a miss whose response sets the `cookie` of a sticky rule."""
         should_have_cookie = is_returning and sample.is_browser and not sample.key
         if cookie.flaw is None:
-            cache_key(self._working_attributes, cookie.attributes, FOLLOWED_MAX)
+            cache_key(self._working_attributes, cookie.attributes, TRACKED_MAX)
             # At night, the only clients may be crawlers that pose as browsers.
-            has_no_hit_for_a_day = sample.at > self._last_hit_at + SILENT_S
+            has_no_hit_for_a_day = sample.at > self._last_hit_at + NO_EVIDENCE_S
             if should_have_cookie and sample.follows_page and has_no_hit_for_a_day:
                 self._observe(sample, sample.address, _not_returned_fault(cookie, sample))
         elif cookie.attributes not in self._working_attributes:
-            keep_newest(self._suspect_cookies, cookie.value, cookie.attributes, FOLLOWED_MAX)
+            keep_newest(self._suspect_cookies, cookie.value, cookie.attributes, TRACKED_MAX)
             if should_have_cookie:
                 self._observe(sample, cookie.value, RuleFault(cookie.flaw, cookie.name))
 
@@ -293,20 +295,20 @@ class RuleCheck:
         expected_backend = sample.backend if sample.is_known else session.backend
         cookie = session.cookie
         if sample.backend == session.backend and cookie.replaces and _is_replaced(cookie, sample):
-            keep_newest(self._rotated_at, cookie.name, sample.at, FOLLOWED_MAX)
+            keep_newest(self._rotated_at, cookie.name, sample.at, TRACKED_MAX)
         is_lost = sample.backend != expected_backend and self._needs_affinity(
             session.cookie, sample
         )
         if is_lost and (fault := self._diagnose_lost_session(session, sample)) is not None:
             self._observe(sample, session.cookie.value, fault)
         session = session._replace(backend=expected_backend, key=sample.key, seen_at=sample.at)
-        keep_newest(self._app_sessions, session.cookie.value, session, FOLLOWED_MAX)
+        keep_newest(self._app_sessions, session.cookie.value, session, TRACKED_MAX)
 
     def _needs_affinity(self, cookie: SessionCookie, sample: SessionSample) -> bool:
         """Return whether the session of `cookie` seems to need its backend; many work with any."""
         # Laravel and Rails set a new value in each response, although the session goes on.
         rotated_at = self._rotated_at.get(cookie.name, -math.inf)
-        keeps_changing = cookie.is_sealed or sample.at < rotated_at + SILENT_S
+        keeps_changing = cookie.is_sealed or sample.at < rotated_at + NO_EVIDENCE_S
         is_replaced = _is_replaced(cookie, sample) and not keeps_changing
         # The name does not suggest a session, so stronger evidence is needed.
         if not cookie.is_likely:
@@ -327,7 +329,7 @@ class RuleCheck:
             # An application that sets the rule's cookie only now has not needed it before.
             is_set_by_meshlb = sample.by is KeySource.COOKIE
             return _not_returned_fault(sample.key_cookie, sample) if is_set_by_meshlb else None
-        if sample.key != session.key and name not in self._app_cookies:
+        if sample.key != session.key and name not in self._app_cookie_names:
             return RuleFault(RuleFlaw.KEY_CHANGES if session.key else RuleFlaw.KEY_MISSING)
         has_pin_expired = any(
             sample.at > session.seen_at + rule.ttl_s
@@ -339,7 +341,7 @@ class RuleCheck:
 
     def _missing_key_fault(self, cookie: SessionCookie) -> RuleFault:
         """Return the fault if an application sets `cookie`, but no rule finds a key."""
-        if self._app_cookies:
+        if self._app_cookie_names:
             return RuleFault(RuleFlaw.WRONG_NAME, cookie.name)
         return RuleFault(RuleFlaw.KEY_MISSING)
 

@@ -2,7 +2,7 @@
 
 With the rules `cookie`, `header`, for example, the header decides only on a client's first visit,
 before it has the load-balancer cookie. Rules after `source-ip` are never reached, because every
-client has an address. If the pool also has TCP or UDP clients (`takes_connections`), a `source-ip`
+client has an address. If the pool also has TCP or UDP clients (`has_l4_listener`), a `source-ip`
 rule after `cookie` applies only to those.
 """
 
@@ -15,13 +15,15 @@ from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import StickyBy
 
 
-def rule_without_keys(rules: Sequence[KeyRule], *, takes_connections: bool) -> KeyRule | None:
+def rule_for_keyless_requests(
+    rules: Sequence[KeyRule], *, has_non_http_clients: bool
+) -> KeyRule | None:
     """Return the `cookie` rule, if it makes the key of a request in which no rule finds one.
 
     It does not if a `source-ip` rule applies, because every request has an address.
     """
     after_cookie = (
-        rule for rule, _ in rules_of_first_visits(rules, takes_connections=takes_connections)
+        rule for rule, _ in rules_of_first_visits(rules, has_non_http_clients=has_non_http_clients)
     )
     before_cookie = takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules)
     if any(rule.kind.is_always_found for rule in (*before_cookie, *after_cookie)):
@@ -30,7 +32,7 @@ def rule_without_keys(rules: Sequence[KeyRule], *, takes_connections: bool) -> K
 
 
 def rules_of_first_visits(
-    rules: Sequence[KeyRule], *, takes_connections: bool
+    rules: Sequence[KeyRule], *, has_non_http_clients: bool
 ) -> Iterator[tuple[KeyRule, KeyRule]]:
     """Yield each rule after the `cookie_rule` rule, paired with a copy of the `cookie_rule` rule.
 
@@ -41,15 +43,17 @@ def rules_of_first_visits(
     cookie_rule = next(remaining, None)
     if cookie_rule is not None:
         for rule in remaining:
-            if rule.kind.is_always_found and takes_connections:
+            if rule.kind.is_always_found and has_non_http_clients:
                 return  # This `source-ip` rule is only for the clients without HTTP.
             yield rule, replace(cookie_rule, ttl_s=rule.ttl_s, max_age_s=rule.max_age_s)
 
 
-def rules_asked(rules: Sequence[KeyRule], *, takes_connections: bool) -> Iterator[KeyRule]:
+def http_routing_rules(
+    rules: Sequence[KeyRule], *, has_non_http_clients: bool
+) -> Iterator[KeyRule]:
     """Yield the rules that can route an HTTP request, up to `source-ip`, which always matches."""
     after_cookie = [
-        rule for rule, _ in rules_of_first_visits(rules, takes_connections=takes_connections)
+        rule for rule, _ in rules_of_first_visits(rules, has_non_http_clients=has_non_http_clients)
     ]
     before_cookie = list(takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules))
     for rule in (*rules[: len(before_cookie) + 1], *after_cookie):
@@ -61,7 +65,7 @@ def rules_asked(rules: Sequence[KeyRule], *, takes_connections: bool) -> Iterato
 def rules_for_application_keys(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     """Return the reachable rules whose keys a response issues under the rule's name."""
     reachable = takewhile(lambda rule: not rule.kind.is_always_found, rules)
-    return (rule for rule in reachable if rule.kind.issued is not None and not rule.learn)
+    return (rule for rule in reachable if rule.kind.find_issued is not None and not rule.learn)
 
 
 def rules_for_issued_ids(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
@@ -73,7 +77,7 @@ def rules_for_issued_ids(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     reachable = list(takewhile(lambda rule: not rule.kind.is_always_found, rules))
     cookie_rule = next((rule for rule in reachable if rule.by is StickyBy.COOKIE), None)
     configured = {(rule.by, rule.token): rule for rule in reachable}
-    for by, name in issued_session_ids.PLACES:
+    for by, name in issued_session_ids.ID_SOURCES:
         # The temporary rule only serves to spell the name as a configured rule's `token` does.
         rule = configured.get((by, KeyRule(by, name, 0.0).token))
         if rule is None and cookie_rule is not None:
@@ -82,7 +86,7 @@ def rules_for_issued_ids(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
             yield rule
 
 
-def rules_before_cookies(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
+def rules_outranking_cookies(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     """Yield the rules for backends' session ids that take precedence over cookies.
 
     Only a pool with a `cookie` rule has them. A rule that is configured before the `cookie` rule is

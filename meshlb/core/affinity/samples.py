@@ -17,13 +17,13 @@ from meshlb.core.protocols.http.request import (
     SUFFIX_SEPARATOR,
     RequestHead,
     find_cookie,
-    plain_name,
+    without_secure_prefix,
 )
 from meshlb.core.protocols.http.set_cookie import SetCookie
 from meshlb.model import KeySource, StickyBy
 
-SENT_COOKIES_MAX: Final = 64
-GIVEN_COOKIES_MAX: Final = 4
+REQUEST_COOKIES_MAX: Final = 64
+RESPONSE_COOKIES_MAX: Final = 4
 COOKIE_NAME_BYTES_MAX: Final = 64
 """The limits on the size of a sample; further cookies are ignored, and longer names are cut."""
 
@@ -35,9 +35,9 @@ ID_BYTES_MAX: Final = 100
 
 _REDIRECTS: Final = (302, 303, 307)
 _REFUSALS: Final = (401, 403, 419)  # Laravel answers 419 to a form whose session is lost.
-_names_session = re.compile(rb"(?i)sess|sid$").search
-_names_form_token = re.compile(rb"(?i)[cx]srf|forgery|verification|nonce|correlation").search
-_names_crawler = re.compile(rb"(?i)bot|crawl|spider|compatible;|http").search
+_looks_like_session = re.compile(rb"(?i)sess|sid$").search
+_looks_like_form_token = re.compile(rb"(?i)[cx]srf|forgery|verification|nonce|correlation").search
+_looks_like_crawler = re.compile(rb"(?i)bot|crawl|spider|compatible;|http").search
 
 
 class RuleFlaw(enum.StrEnum):
@@ -144,7 +144,7 @@ class SampledExchange(NamedTuple):
         request = self.request
         user_agent = request.field(b"user-agent") or b""
         fetch_site = request.field(b"sec-fetch-site")
-        cookie_pairs = b";".join(request.cookies).split(b";", SENT_COOKIES_MAX)
+        cookie_pairs = b";".join(request.cookies).split(b";", REQUEST_COOKIES_MAX)
         sent_values = [
             *request.lb_cookies,
             *(pair.partition(b"=")[2].strip() for pair in cookie_pairs),
@@ -152,7 +152,7 @@ class SampledExchange(NamedTuple):
 
         forwarded_for = request.field(b"x-forwarded-for") or request.field(b"forwarded") or b""
         address = parse_address(self.client.address)
-        is_relayed = self.client.is_relayed  # A trusted proxy has passed the request on.
+        is_relayed = self.client.is_via_trusted_proxy  # A trusted proxy has passed the request on.
         is_private = address is None or not address.is_global
         # If this address is an untrusted proxy, `source-ip` gives all its clients one key.
         hides_clients = by is KeySource.SOURCE_IP and address and is_private and not is_relayed
@@ -169,12 +169,12 @@ class SampledExchange(NamedTuple):
             address=crc32(self.client.address),
             may_be_proxy=is_private and not (forwarded_for and is_relayed),
             relayed_for=crc32(forwarded_for) if hides_clients else 0,
-            is_browser=user_agent.startswith(b"Mozilla/") and not _names_crawler(user_agent),
+            is_browser=user_agent.startswith(b"Mozilla/") and not _looks_like_crawler(user_agent),
             follows_page=fetch_site not in (None, b"none") or bool(request.field(b"referer")),
             is_cross_site=fetch_site == b"cross-site",
             asks_for_login=is_redirected_get or self.status in _REFUSALS,
-            sent=tuple(map(crc32, sent_values[:SENT_COOKIES_MAX])),
-            given=tuple(self._session_cookies())[:GIVEN_COOKIES_MAX],
+            sent=tuple(map(crc32, sent_values[:REQUEST_COOKIES_MAX])),
+            given=tuple(self._session_cookies())[:RESPONSE_COOKIES_MAX],
             key_cookie=min(self._key_cookies(), key=lambda cookie: bool(cookie.flaw), default=None),
         )
 
@@ -183,25 +183,33 @@ class SampledExchange(NamedTuple):
         for cookie in self.cookies:
             name = cookie.name
             value = cookie.value
-            if len(value) < ID_BYTES_MIN or _names_form_token(name) or self._is_own(name):
+            if (
+                len(value) < ID_BYTES_MIN
+                or _looks_like_form_token(name)
+                or self._is_lb_cookie(name)
+            ):
                 continue
             rule_names = (rule.token.lower() for rule in self.rules)
-            is_likely = bool(_names_session(name)) or name.lower() in rule_names
+            is_likely = bool(_looks_like_session(name)) or name.lower() in rule_names
             if is_likely or cookie.is_http_only:
                 replaces = find_cookie(self.request.cookies, name) not in (None, value)
                 is_sealed = len(value) > ID_BYTES_MAX
-                yield SessionCookie(_text(name), crc32(value), is_likely, replaces, is_sealed)
+                yield SessionCookie(
+                    _printable_name(name), crc32(value), is_likely, replaces, is_sealed
+                )
 
-    def _is_own(self, name: bytes) -> bool:
+    def _is_lb_cookie(self, name: bytes) -> bool:
         """Return whether `name` is that of the load-balancer cookie, with any prefix or suffix."""
-        plain = plain_name(name).partition(SUFFIX_SEPARATOR)[0]
-        return any(r.by is StickyBy.COOKIE and plain_name(r.token) == plain for r in self.rules)
+        plain = without_secure_prefix(name).partition(SUFFIX_SEPARATOR)[0]
+        return any(
+            r.by is StickyBy.COOKIE and without_secure_prefix(r.token) == plain for r in self.rules
+        )
 
     def _key_cookies(self) -> Iterable[KeyCookie]:
         """Yield the response's cookies that carry the key of a sticky rule."""
         for cookie in self.cookies:
             rule_names = (rule.token for rule in self.rules if rule.by is StickyBy.APP_COOKIE)
-            if cookie.value and (cookie.name in rule_names or self._is_own(cookie.name)):
+            if cookie.value and (cookie.name in rule_names or self._is_lb_cookie(cookie.name)):
                 attributes = b"%b;%b;%b;%d" % (
                     cookie.domain,
                     cookie.path,
@@ -210,22 +218,22 @@ class SampledExchange(NamedTuple):
                 )
                 if self._can_judge(cookie):
                     yield KeyCookie(
-                        _text(cookie.name),
+                        _printable_name(cookie.name),
                         crc32(cookie.value),
                         crc32(attributes),
-                        self._flaw(cookie),
+                        self._find_flaw(cookie),
                     )
                 else:
-                    yield KeyCookie(_text(cookie.name), crc32(cookie.value), 0, None)
+                    yield KeyCookie(_printable_name(cookie.name), crc32(cookie.value), 0, None)
 
     def _can_judge(self, cookie: SetCookie) -> bool:
         """Return whether this request can reveal a flaw in the attributes of `cookie`.
 
         It can if it shows the URL with which users come to the site.
         """
-        if self.request.forwarded and not self.client.is_relayed:
+        if self.request.forwarding_headers and not self.client.is_via_trusted_proxy:
             return False  # An untrusted proxy is in front, so users may see another URL.
-        if self._flaw(cookie) is RuleFlaw.NEEDS_TLS and self._may_have_used_tls():
+        if self._find_flaw(cookie) is RuleFlaw.NEEDS_TLS and self._may_have_used_tls():
             return False
         is_by_address = cookie.domain and parse_address(self.host.strip(b"[]")) is not None
         # Scanners ask for missing pages, and come by IP address instead of the site's name.
@@ -243,9 +251,9 @@ class SampledExchange(NamedTuple):
             return scheme == b"https"
         if field(b"x-forwarded-proto") or b"proto=" in (field(b"forwarded") or b""):
             return False  # The proxy does state the scheme.
-        return self.client.is_relayed or bool(field(b"via") or field(b"x-real-ip"))
+        return self.client.is_via_trusted_proxy or bool(field(b"via") or field(b"x-real-ip"))
 
-    def _flaw(self, cookie: SetCookie) -> RuleFlaw | None:
+    def _find_flaw(self, cookie: SetCookie) -> RuleFlaw | None:
         """Return why a browser would not send `cookie` back with this request; None if it would."""
         if cookie.same_site == b"none" and not cookie.is_secure:
             return RuleFlaw.NEEDS_SECURE
@@ -257,5 +265,5 @@ class SampledExchange(NamedTuple):
         return RuleFlaw.NEEDS_TLS if cookie.is_secure and not self.client.secure else None
 
 
-def _text(name: bytes) -> str:
+def _printable_name(name: bytes) -> str:
     return name[:COOKIE_NAME_BYTES_MAX].decode("ascii", "replace")

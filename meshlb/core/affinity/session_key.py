@@ -29,7 +29,7 @@ from meshlb.records import dataclass
 HASH_PURPOSE = b"meshlb-key"
 """Separates this use of the cluster's secret from all others (BLAKE2b's `person`)."""
 
-HASHES_BEGUN_MAX = 256
+HASH_PREFIXES_MAX = 256
 """The size of the LRU cache of hash states that have been fed a rule, but no value yet."""
 
 COOKIE_REFRESH_FRACTION: Final = 0.25
@@ -85,7 +85,7 @@ class KeyRule:
     max_age_s: float | None = None
     """The maximum age of a pin, however much it is used; None for no limit."""
     cookie: CookieOptions = _DEFAULT_COOKIE
-    related: tuple[tuple[PoolName, str], ...] = ()
+    related_pools: tuple[tuple[PoolName, str], ...] = ()
     """The pools that have the same backends and share sessions, each with the `name` of its rule. A
     client without a session in this pool follows the one that it has there. New keys are balanced
     as in the first of these pools.
@@ -109,9 +109,9 @@ class KeyRule:
     """How many leading bits of an IPv4 and of an IPv6 address are the key; None for all bits."""
     form: KeyForm = field(init=False, repr=False, compare=False)
     """The steps that turn the text which the rule has found into its key."""
-    shared_before: int = 0
+    shared_rules_before: int = 0
     """How many rules with shared keys come before this one, and so may match requests first."""
-    merged: NameForm | None = None
+    merged_form: NameForm | None = None
     """The form in which all shared rules of the pool hash their keys, so that a room has one key;
     None if this rule hashes in its own form. See `room_names`.
     """
@@ -131,7 +131,7 @@ class KeyRule:
     """
     kind: KeyKind = field(init=False, repr=False, compare=False)
     pattern: re.Pattern[bytes] = field(init=False, repr=False, compare=False)
-    """The compiled `KeyKind.parameter` for this name."""
+    """The compiled `KeyKind.target_regex` for this name."""
 
     def __post_init__(self) -> None:
         assert isinstance(self.by, StickyBy)
@@ -145,25 +145,25 @@ class KeyRule:
         reads_host = (self.by, self.name.lower()) == (StickyBy.HEADER, "host")
         object.__setattr__(self, "is_by_host", reads_host and not form.is_verbatim)
 
-        is_case_sensitive = kind.has_case and not self.cookie.is_in_header
+        is_case_sensitive = kind.is_case_sensitive and not self.cookie.is_in_header
         token = (self.name if is_case_sensitive else self.name.lower()).encode()
         object.__setattr__(self, "token", token)
         object.__setattr__(self, "quiet_s", self.ttl_s - touch_interval_s(self.ttl_s))
 
         label = f"{kind.recorded_as} {token.decode()} {self.is_shared:d}{self.ignores_case:d}"
         label += "" if self.prefixes is None else f"{self.prefixes}"
-        label += "" if self.merged is None else "[{} {} {:d}{:d}]".format(*self.merged)
-        object.__setattr__(self, "label", f"{label}{self.shared_before} {self.regex or ''}")
+        label += "" if self.merged_form is None else "[{} {} {:d}{:d}]".format(*self.merged_form)
+        object.__setattr__(self, "label", f"{label}{self.shared_rules_before} {self.regex or ''}")
 
         object.__setattr__(self, "reseal_s", self.ttl_s * COOKIE_REFRESH_FRACTION)
         object.__setattr__(self, "kind", kind)
-        pattern = re.compile(kind.parameter.replace(b"%b", re.escape(token)))
+        pattern = re.compile(kind.target_regex.replace(b"%b", re.escape(token)))
         object.__setattr__(self, "pattern", pattern)
 
     @property
     def identifies_client(self) -> bool:
         """Whether a key stands for one client, and not for a room, a job or a page."""
-        return not (self.is_shared or self.learn or self.kind.names_page)
+        return not (self.is_shared or self.learn or self.kind.identifies_resource)
 
     @property
     def names_rooms(self) -> bool:
@@ -171,7 +171,7 @@ class KeyRule:
         return self.is_shared and self.kind.is_text
 
 
-def extract(rule: KeyRule, request: RequestHead | None, client: bytes) -> bytes | None:
+def extract_key(rule: KeyRule, request: RequestHead | None, client: bytes) -> bytes | None:
     """Return the raw session key that `rule` finds, in the form in which it is hashed.
 
     Args:
@@ -229,7 +229,7 @@ def extract_issued(
         The values. There may be several cookies with one name, for different paths: which of them
         comes first in a request depends on the page.
     """
-    find_issued = rule.kind.issued
+    find_issued = rule.kind.find_issued
     values = [] if find_issued is None else find_issued(rule, cookies, new_ids)
     return [value for value in dict.fromkeys(values) if value]
 
@@ -246,7 +246,7 @@ def hash_key(secret: bytes, pool: PoolName, by: KeySource, name: str, value: byt
         by: the source of the value.
         name: the name of the cookie, header or parameter that holds the value.
     """
-    digest = _begun(secret, pool, by, name).copy()
+    digest = _hash_prefix(secret, pool, by, name).copy()
     digest.update(value)
     return SessionKey(digest.digest())
 
@@ -260,11 +260,11 @@ def hash_target(target: bytes, part: str) -> bytes:
     return hashlib.blake2b(value, digest_size=SESSION_KEY_BYTES).digest()
 
 
-@lru_cache(HASHES_BEGUN_MAX)
-def _begun(secret: bytes, pool: PoolName, by: KeySource, name: str) -> "hashlib.blake2b":
+@lru_cache(HASH_PREFIXES_MAX)
+def _hash_prefix(secret: bytes, pool: PoolName, by: KeySource, name: str) -> "hashlib.blake2b":
     """Return the hash state before the value is added; a copy costs a third of a new hash."""
     digest = hashlib.blake2b(digest_size=SESSION_KEY_BYTES, key=secret, person=HASH_PURPOSE)
-    if not KINDS[by].has_case:
+    if not KINDS[by].is_case_sensitive:
         name = name.lower()
     for part in (pool.encode(), by.encode(), name.encode()):
         digest.update(len(part).to_bytes(2) + part)

@@ -2,15 +2,15 @@
 
 The pool's sticky rules are tried in order, and the first one that finds a key wins. But suppose a
 request has a load-balancer cookie for web1, and a Socket.IO `sid` that web2 has issued. Only web2
-knows that id, so it outranks the cookie. `SessionFinder.find` therefore has two steps: `by_rules`,
-and then the search for a session id that a backend has issued.
+knows that id, so it outranks the cookie. `SessionFinder.find` therefore has two steps:
+`find_by_rules`, and then the search for a session id that a backend has issued.
 
 This module only reads pins (stick-table entries); `backend_chooser`, `pin_keeper` and `issued_keys`
 make them.
 
 A room is a session whose key many clients share (`shared = true`), such as a document's name. Pools
-that have the same backends can share sessions (`KeyRule.related`): a client without a session in
-one of them follows its session in another.
+that have the same backends can share sessions (`KeyRule.related_pools`): a client without a session
+in one of them follows its session in another.
 
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """
@@ -22,12 +22,12 @@ from meshlb.core.affinity.cookie import CookieSealer, LbCookie
 from meshlb.core.affinity.issued_session_ids import has_id_parameter, looks_issued
 from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.affinity.rule_order import (
-    rules_asked,
-    rules_before_cookies,
+    http_routing_rules,
     rules_for_issued_ids,
     rules_of_first_visits,
+    rules_outranking_cookies,
 )
-from meshlb.core.affinity.session_key import KeyRule, extract, key_in_target
+from meshlb.core.affinity.session_key import KeyRule, extract_key, key_in_target
 from meshlb.core.affinity.table import StickTable, change_count_of
 from meshlb.core.pins.pin import Pin
 from meshlb.core.protocols.http.forwarded import parse_address
@@ -40,7 +40,7 @@ COOKIES_TRIED_MAX: Final = 180
 """The most cookies of one name whose pins are looked up; further ones are ignored. Chromium and
 Firefox keep no more for a whole domain."""
 
-PRESUMED_S: Final = 1.0
+PRESUMED_ISSUED_S: Final = 1.0
 """How long `presume_issued` applies; the request that needs it is routed at once."""
 
 _COOKIE: Final[StickyBy] = StickyBy.COOKIE
@@ -60,9 +60,9 @@ class FoundSession:
     """The key's change counter (`change_count_of`), read before `pin` was looked up."""
     pin: Pin | None
     """The live pin of the key, if it has one."""
-    place: int = 0
+    rule_index: int = 0
     """The index of `rule` in the order in which the pool's rules are tried."""
-    position: int = 0
+    cookie_index: int = 0
     """The index of the value among the request's cookies of that name. For an application's cookie,
     the forms with and without quotes are counted separately.
     """
@@ -72,7 +72,7 @@ class FoundSession:
     """The `cookie` rule, if the client lacks the load-balancer cookie and a later rule has found
     this key. The client is then to get a cookie that carries this key.
     """
-    other: "FoundSession | None" = None
+    outranked: "FoundSession | None" = None
     """The session that was outranked, if the request has both a cookie and an id that a backend has
     issued.
     """
@@ -104,7 +104,7 @@ class SessionFinder:
         earlier_keys: Callable[[KeyRule, bytes], Iterable[SessionKey]],
         usable_backend: Callable[[Pin], Routable | None],
         has_moved_here: Callable[[FoundSession, float], bool],
-        takes_connections: bool,
+        has_non_http_clients: bool,
     ) -> None:
         """Set up the search; `BackendChooser` describes most arguments.
 
@@ -123,22 +123,24 @@ class SessionFinder:
         self._has_moved_here = has_moved_here
         self._earlier_keys = earlier_keys
 
-        cookie_rules = dict(rules_of_first_visits(rules, takes_connections=takes_connections))
-        routing = rules_asked(rules, takes_connections=takes_connections)
-        self._asked = tuple(
+        cookie_rules = dict(rules_of_first_visits(rules, has_non_http_clients=has_non_http_clients))
+        routing = http_routing_rules(rules, has_non_http_clients=has_non_http_clients)
+        self._routing_rules = tuple(
             (index, rule, cookie_rules.get(rule)) for index, rule in enumerate(routing)
         )
         """(index, rule, `FoundSession.cookie_rule`) for each rule, in the order of trying."""
-        self._soap_place = next((at for at, r, _ in self._asked if r.by is StickyBy.SOAP), None)
+        self._soap_rule_index = next(
+            (at for at, r, _ in self._routing_rules if r.by is StickyBy.SOAP), None
+        )
         """The index of the first `soap` rule; None if there is none."""
-        self.id_rules = tuple(rules_before_cookies(rules))
-        self.learning_rules = tuple(rule for _, rule, _ in self._asked if rule.learn)
+        self.id_rules = tuple(rules_outranking_cookies(rules))
+        self.learning_rules = tuple(rule for _, rule, _ in self._routing_rules if rule.learn)
         self._presumed: tuple[SessionKey | None, float] = None, 0.0
         """The latest key that was passed to `presume_issued`, and until when it counts as issued.
         """
-        self._id_fields = tuple(r for r in self.id_rules if r.by is StickyBy.HEADER)
-        self._id_parameters = tuple(r for r in self.id_rules if r.by is StickyBy.QUERY)
-        self._searched: tuple[bytes, tuple[tuple[KeyRule, bytes], ...]] = b"", ()
+        self._id_header_rules = tuple(r for r in self.id_rules if r.by is StickyBy.HEADER)
+        self._id_query_rules = tuple(r for r in self.id_rules if r.by is StickyBy.QUERY)
+        self._last_query_ids: tuple[bytes, tuple[tuple[KeyRule, bytes], ...]] = b"", ()
         """A cache of the latest request target with an id parameter, and of the ids in it. One
         decision needs them four times.
         """
@@ -152,9 +154,9 @@ class SessionFinder:
             now: the time on the stick table's clock, in seconds.
         """
         if request is None:
-            return self.by_rules(None, client, now)
-        session = self.by_rules(request, client, now)
-        if not self.id_rules or (issued := self._by_issued_id(request, now)) is None:
+            return self.find_by_rules(None, client, now)
+        session = self.find_by_rules(request, client, now)
+        if not self.id_rules or (issued := self._find_by_issued_id(request, now)) is None:
             return session
 
         # The request has an id that a backend has issued. That wins outright if the other key
@@ -164,12 +166,12 @@ class SessionFinder:
         if not session.yields_to_ids:
             return session
         if self._outranks(issued, session):
-            issued.other = session
+            issued.outranked = session
             return issued
-        session.other = issued
+        session.outranked = issued
         return session
 
-    def by_rules(
+    def find_by_rules(
         self, request: RequestHead | None, client: bytes, now: float
     ) -> FoundSession | None:
         """Return the session that the first matching rule finds; None if no rule finds a key.
@@ -178,32 +180,36 @@ class SessionFinder:
         """
         if request is None:
             for rule in self._rules:
-                if (value := extract(rule, None, client)) is not None:
-                    return self._of_value(rule, value, now)
+                if (value := extract_key(rule, None, client)) is not None:
+                    return self._session_of_value(rule, value, now)
             return None
 
-        for index, rule, cookie_rule in self._asked:
+        for index, rule, cookie_rule in self._routing_rules:
             if rule.by is _COOKIE:
                 values = (
-                    _in_header(rule, request) if rule.cookie.is_in_header else request.lb_cookies
+                    _values_in_header(rule, request)
+                    if rule.cookie.is_in_header
+                    else request.lb_cookies
                 )
-                if (session := self._of_cookies(rule, values, now)) is None:
+                if (session := self._session_of_lb_cookies(rule, values, now)) is None:
                     continue
-            elif (value := extract(rule, request, client)) is not None:
-                session = self._of_value(rule, value, now)
+            elif (value := extract_key(rule, request, client)) is not None:
+                session = self._session_of_value(rule, value, now)
                 if rule.learn and not self._is_issued(session, now):
                     continue  # No backend has issued this id, so the next rule decides.
                 if session.pin is None and rule.by is _APP_COOKIE:
                     further_values = find_further_cookies(request.cookies, rule.token)
-                    session = self._among_cookies(session, further_values, now)
+                    session = self._session_of_app_cookies(session, further_values, now)
             else:
                 continue
-            session.place = index
+            session.rule_index = index
             session.cookie_rule = cookie_rule
             return session
         return None
 
-    def of_text(self, text: bytes, now: float, *, may_be_target: bool = True) -> list[FoundSession]:
+    def find_by_text(
+        self, text: bytes, now: float, *, may_be_target: bool = True
+    ) -> list[FoundSession]:
         """Return what each rule would find if a client sent `text`, which an operator has typed.
 
         This serves commands such as `meshlb explain`. `text` is the key itself, in any spelling, so
@@ -213,24 +219,26 @@ class SessionFinder:
         sessions: list[FoundSession | None] = []
         is_target = may_be_target and text.startswith(b"/")
         for rule in dict.fromkeys((*self._rules, *rules_for_issued_ids(self._rules))):
-            session = self._of_value(rule, rule.form.normalize(text), now)
+            session = self._session_of_value(rule, rule.form.normalize(text), now)
             if rule.by is _COOKIE:
-                sessions.append(self._of_cookies(rule, [text], now))
+                sessions.append(self._session_of_lb_cookies(rule, [text], now))
             elif rule.by is _APP_COOKIE:
-                sessions.append(self._among_cookies(session, [], now))
+                sessions.append(self._session_of_app_cookies(session, [], now))
             elif rule.kind.carrier is KeyCarrier.ADDRESS and (address := parse_address(text)):
                 # Spell the address as for a connection, and reduce it to the rule's network prefix.
-                value = extract(rule, None, str(address).encode()) or text
-                sessions.append(self._of_value(rule, value, now))
-            elif rule.kind.names_page and is_target and session.pin is None:
+                value = extract_key(rule, None, str(address).encode()) or text
+                sessions.append(self._session_of_value(rule, value, now))
+            elif rule.kind.identifies_resource and is_target and session.pin is None:
                 value = key_in_target(rule, text)
-                sessions.append(self._of_value(rule, value, now) if value else session)
+                sessions.append(self._session_of_value(rule, value, now) if value else session)
             else:
                 sessions.append(session)
 
         by_key: dict[SessionKey, FoundSession] = {}  # Rules that differ in `regex` share keys.
         for found in filter(None, sessions):
-            if found.pin is None and (earlier := self.earlier_pin(found.rule, found.value, now)):
+            if found.pin is None and (
+                earlier := self.pin_under_other_name(found.rule, found.value, now)
+            ):
                 found.key, found.pin = earlier
             by_key.setdefault(found.key, found)
         return list(by_key.values())
@@ -245,10 +253,12 @@ class SessionFinder:
         # Looking up at an earlier time finds the pins in their grace period too.
         pin = session.pin or self._table.look_up(session.key, now - (rule.ttl_s - rule.quiet_s))
         if pin is None and rule.is_shared:
-            _, pin = self.earlier_pin(rule, session.value, now) or (None, None)
+            _, pin = self.pin_under_other_name(rule, session.value, now) or (None, None)
         return pin if pin is not None and now < pin.ends_at else None
 
-    def earlier_pin(self, rule: KeyRule, name: bytes, now: float) -> tuple[SessionKey, Pin] | None:
+    def pin_under_other_name(
+        self, rule: KeyRule, name: bytes, now: float
+    ) -> tuple[SessionKey, Pin] | None:
         """Return the key and the pin that the room `name` has under another form of its name.
 
         That form depends on the settings; see `room_names`. Return None if there is no such pin.
@@ -262,9 +272,9 @@ class SessionFinder:
 
     def pin_of(self, rule: KeyRule, value: bytes, now: float) -> Pin | None:
         """Return the pin that a request with the key `value` would follow or renew."""
-        return self.renewable_pin(self._of_value(rule, value, now), now)
+        return self.renewable_pin(self._session_of_value(rule, value, now), now)
 
-    def has_begun(self, session: FoundSession, now: float) -> bool:
+    def is_established(self, session: FoundSession, now: float) -> bool:
         """Return whether `session` has a valid cookie or a pin, so that it is not just made up."""
         return session.cookie is not None or self.renewable_pin(session, now) is not None
 
@@ -273,12 +283,12 @@ class SessionFinder:
 
         It does if no rule before the first `soap` rule finds a key.
         """
-        if self._soap_place is None:
+        if self._soap_rule_index is None:
             return False
-        session = self.by_rules(request, client, now)
-        return session is None or session.place >= self._soap_place
+        session = self.find_by_rules(request, client, now)
+        return session is None or session.rule_index >= self._soap_rule_index
 
-    def _of_value(
+    def _session_of_value(
         self, rule: KeyRule, value: bytes, now: float, pool: PoolName | None = None
     ) -> FoundSession:
         """Return the session of the key `value` in `pool`.
@@ -292,12 +302,14 @@ class SessionFinder:
             rule, value, key, change_count_of(table.change_counters, key), table.look_up(key, now)
         )
         if own_session.pin is None and pool is None:
-            for related_pool, _ in rule.related:
-                if (session := self._of_value(rule, value, now, related_pool)).pin is not None:
+            for related_pool, _ in rule.related_pools:
+                if (
+                    session := self._session_of_value(rule, value, now, related_pool)
+                ).pin is not None:
                     return session
         return own_session
 
-    def _of_cookies(
+    def _session_of_lb_cookies(
         self, rule: KeyRule, values: Sequence[bytes], now: float
     ) -> FoundSession | None:
         """Return the session of the best load-balancer cookie in `values`; None if none is valid.
@@ -307,7 +319,7 @@ class SessionFinder:
         """
         best = None
         position = 0
-        for index, value in enumerate(values[:COOKIES_TRIED_MAX] if rule.related else values):
+        for index, value in enumerate(values[:COOKIES_TRIED_MAX] if rule.related_pools else values):
             if self._sealer is None or (cookie := self._sealer.open(value)) is None:
                 continue
             if rule.max_age_s is not None and now > cookie.made_at + rule.max_age_s:
@@ -316,7 +328,7 @@ class SessionFinder:
             if best is None or (best.is_of_related_pool and not cookie.is_of_related_pool):
                 best = cookie
                 position = index
-            elif cookie is not best and _renews(cookie, best):
+            elif cookie is not best and _is_later_copy(cookie, best):
                 best = cookie
         if best is None:
             return None
@@ -324,12 +336,12 @@ class SessionFinder:
         key = best.key
         table = self._table
         change_count = change_count_of(table.change_counters, key)
-        # The 0 is `index`, which `by_rules` fills in.
+        # The 0 is `index`, which `find_by_rules` fills in.
         return FoundSession(
             rule, key, key, change_count, table.look_up(key, now), 0, position, best
         )
 
-    def _among_cookies(
+    def _session_of_app_cookies(
         self, first: FoundSession, further: Sequence[bytes], now: float
     ) -> FoundSession:
         """Return the session of an application's cookie, under whichever of its values has a pin.
@@ -344,12 +356,12 @@ class SessionFinder:
         other_values = [*filter(None, further)][: COOKIES_TRIED_MAX - 1]
         values = (first.value, *map(first.rule.form.key_in, other_values))
         spellings = dict.fromkeys(
-            spelling for value in values for spelling in (value, _requoted(value))
+            spelling for value in values for spelling in (value, _toggle_quotes(value))
         )
         tried = []
         for position, spelling in enumerate(spellings):
-            session = self._of_value(first.rule, spelling, now) if position else first
-            session.position = position
+            session = self._session_of_value(first.rule, spelling, now) if position else first
+            session.cookie_index = position
             if session.pin is not None:
                 return session
             tried.append(session)
@@ -361,7 +373,9 @@ class SessionFinder:
     def _is_issued(self, session: FoundSession, now: float) -> bool:
         """Return whether a backend is known or presumed to have issued the key of `session`."""
         presumed_key, presumed_until = self._presumed
-        if self.has_begun(session, now) or (session.key == presumed_key and now < presumed_until):
+        if self.is_established(session, now) or (
+            session.key == presumed_key and now < presumed_until
+        ):
             return True
         return self._has_moved_here(session, now)
 
@@ -370,7 +384,7 @@ class SessionFinder:
 
         This is for a worker, which may be unable to look up a pin that the cluster has reported.
         """
-        self._presumed = key, now + PRESUMED_S
+        self._presumed = key, now + PRESUMED_ISSUED_S
 
     def unknown_ids(self, request: RequestHead, now: float) -> Iterator[FoundSession]:
         """Yield the keys that rules with `learn` ignore, because they have no pin here.
@@ -378,9 +392,9 @@ class SessionFinder:
         The search ends at the first key that has a pin.
         """
         for rule in self.learning_rules:
-            if (value := extract(rule, request, b"")) is not None:
-                session = self._of_value(rule, value, now)
-                if self.has_begun(session, now):
+            if (value := extract_key(rule, request, b"")) is not None:
+                session = self._session_of_value(rule, value, now)
+                if self.is_established(session, now):
                     return
                 yield session
 
@@ -389,21 +403,21 @@ class SessionFinder:
         return [
             rule
             for rule in self.learning_rules
-            if not ((value := extract(rule, request, b"")) and self.pin_of(rule, value, now))
+            if not ((value := extract_key(rule, request, b"")) and self.pin_of(rule, value, now))
         ]
 
     # Session ids of protocols such as Socket.IO, which may outrank cookies
 
-    def _by_issued_id(self, request: RequestHead, now: float) -> FoundSession | None:
+    def _find_by_issued_id(self, request: RequestHead, now: float) -> FoundSession | None:
         """Return the session of the first id in `request` that a backend has issued, if any."""
         for rule, value in self.ids_in(request):
-            if (session := self.issued(rule, value, now)) is not None:
+            if (session := self.issued_session(rule, value, now)) is not None:
                 return session
         return None
 
-    def issued(self, rule: KeyRule, value: bytes, now: float) -> FoundSession | None:
+    def issued_session(self, rule: KeyRule, value: bytes, now: float) -> FoundSession | None:
         """Return the session of an id that `ids_in` has found, if a backend has issued that id."""
-        session = self._of_value(rule, value, now)
+        session = self._session_of_value(rule, value, now)
         # A pin with another source was made for a request, and not for a backend's response.
         if session.pin is not None and session.pin.by is rule.kind.recorded_as:
             return session
@@ -427,23 +441,23 @@ class SessionFinder:
         Those in header fields come first, and then those in the query.
         """
         ids = self._ids_in_query(request.target)
-        for rule in self._id_fields:
-            if value := extract(rule, request, b""):
+        for rule in self._id_header_rules:
+            if value := extract_key(rule, request, b""):
                 ids.insert(0, (rule, value))
         return ids
 
     def _ids_in_query(self, target: bytes) -> list[tuple[KeyRule, bytes]]:
-        if target == self._searched[0]:
-            return list(self._searched[1])
-        if not (self._id_parameters and has_id_parameter(target)):
+        if target == self._last_query_ids[0]:
+            return list(self._last_query_ids[1])
+        if not (self._id_query_rules and has_id_parameter(target)):
             return []
         ids = [
             (rule, value)
-            for rule in self._id_parameters
+            for rule in self._id_query_rules
             if rule.token in target and (match := rule.pattern.match(target))
             if (value := rule.form.key_in(match[1]))
         ]
-        self._searched = target, tuple(ids)
+        self._last_query_ids = target, tuple(ids)
         return ids
 
     def ids_to_ask_about(self, request: RequestHead) -> list[tuple[KeyRule, bytes]]:
@@ -455,12 +469,13 @@ class SessionFinder:
         return ids and [
             (rule, value)
             for rule, value in ids
-            if rule in self._id_fields or looks_issued(rule.name, request.method, request.target)
+            if rule in self._id_header_rules
+            or looks_issued(rule.name, request.method, request.target)
         ]
 
     def may_have_issued_id(self, request: RequestHead, now: float) -> bool:
         """Return whether a session id in `request` may outrank its cookies."""
-        for rule in self._id_fields:
+        for rule in self._id_header_rules:
             if request.field(rule.token):
                 return True
         return self.may_have_issued_id_in(request.method, request.target, now)
@@ -479,7 +494,7 @@ class SessionFinder:
         return False
 
 
-def is_over(rule: KeyRule, cookie: LbCookie, now: float) -> bool:
+def has_expired(rule: KeyRule, cookie: LbCookie, now: float) -> bool:
     """Return whether the session of `cookie` has been idle for too long, judging by the cookie.
 
     A cookie in use is renewed only every `reseal_s`, so that time is added to the ttl.
@@ -487,7 +502,7 @@ def is_over(rule: KeyRule, cookie: LbCookie, now: float) -> bool:
     return not rule.cookie.outlives_pin and now > cookie.refreshed_at + rule.ttl_s + rule.reseal_s
 
 
-def _renews(new: LbCookie, old: LbCookie) -> bool:
+def _is_later_copy(new: LbCookie, old: LbCookie) -> bool:
     """Return whether `new` is a later copy of `old`, which was set under another name."""
     return (new.key, new.is_of_related_pool) == (old.key, old.is_of_related_pool) and (
         (new.epoch, new.refreshed_at, not new.sealed_by_older_key)
@@ -495,13 +510,13 @@ def _renews(new: LbCookie, old: LbCookie) -> bool:
     )
 
 
-def _in_header(rule: KeyRule, request: RequestHead) -> list[bytes]:
+def _values_in_header(rule: KeyRule, request: RequestHead) -> list[bytes]:
     """Return the load-balancer "cookie" of a rule that keeps it in a header field, as a list."""
     value = request.field(rule.token)
     return [value] if value else []
 
 
-def _requoted(value: bytes) -> bytes:
+def _toggle_quotes(value: bytes) -> bytes:
     """Return a cookie's value without its quotes, or with them if it has none."""
     bare = value.strip(b'"')
     return b'"%b"' % bare if bare == value else bare

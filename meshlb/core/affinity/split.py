@@ -17,7 +17,7 @@ cluster agrees on it before the session's own pin:
 
 Like the chooser, a split never waits. `choose` returns a pool, and perhaps a proposal for a version
 pin. The caller claims that proposal (has the cluster agree on it), and passes the resulting pin to
-`agreed`.
+`pool_after_claim`.
 
 A room is a session that many clients share. For session ids that backends issue, see `sessions`.
 
@@ -32,7 +32,7 @@ from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from meshlb.core.affinity.backend_chooser import UNKNOWN_ID_TTL_S, BackendChooser
 from meshlb.core.affinity.decision import pinned_at
-from meshlb.core.affinity.sessions import FoundSession, is_over
+from meshlb.core.affinity.sessions import FoundSession, has_expired
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by, version_name
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
@@ -46,7 +46,7 @@ _GOLDEN_RATIO: Final = (math.sqrt(5) - 1) / 2
 """
 
 
-class Version(Protocol):
+class SplitPool(Protocol):
     """A pool as a split sees it."""
 
     @property
@@ -56,7 +56,7 @@ class Version(Protocol):
     def chooser(self) -> BackendChooser[Any]: ...
 
 
-V = TypeVar("V", bound=Version)
+V = TypeVar("V", bound=SplitPool)
 
 
 class PoolSession(NamedTuple):
@@ -85,7 +85,7 @@ class SplitOverride(NamedTuple):
     """Whether the pools with weight 0 lose their sessions, too."""
 
 
-class Splits:
+class SplitRegistry:
     """The state of all splits of a process, by their names; it outlasts reloads.
 
     Attributes:
@@ -121,46 +121,54 @@ class Split(Generic[V]):
 
     Attributes:
         name: identifies the split; it is the same for all routes with these pools.
-        configured: the weights in the configuration. `BACKUP_WEIGHT` marks a pool that gets new
-            sessions only if no other one can.
-        is_fixed: whether a pool in which no session can begin still gets its share of the requests
-            without a session.
+        configured_weights: the weights in the configuration. `BACKUP_WEIGHT` marks a pool that gets
+            new sessions only if no other one can.
+        has_fixed_shares: whether a pool in which no session can begin still gets its share of the
+            requests without a session.
     """
 
-    __slots__ = ("_by_name", "_shared", "_weights", "configured", "is_fixed", "name", "pools")
+    __slots__ = (
+        "_by_name",
+        "_process_state",
+        "_weights",
+        "configured_weights",
+        "has_fixed_shares",
+        "name",
+        "pools",
+    )
 
     def __init__(
         self,
         name: str,
         weights: Mapping[PoolName, int],
         pools: Mapping[PoolName, V],
-        shared: Splits,
+        process_state: SplitRegistry,
         *,
         is_fixed: bool = False,
     ) -> None:
         self.name = name
-        self.configured = weights
-        self.is_fixed = is_fixed
+        self.configured_weights = weights
+        self.has_fixed_shares = is_fixed
         # `BACKUP_WEIGHT` is negative, and counts as 0 here.
         self._weights = {pool: max(0, weight) for pool, weight in weights.items()}
         self.pools = tuple(pools[pool] for pool in weights)
         self._by_name = {pool.name: pool for pool in self.pools}
-        self._shared = shared
+        self._process_state = process_state
 
     # Weights
 
     @property
     def weights(self) -> Mapping[PoolName, int]:
         """The weights in force."""
-        override = self._shared.overrides.get(self.name)
+        override = self._process_state.overrides.get(self.name)
         return self._weights if override is None else override.weights
 
     def loses_sessions(self, pool: V) -> bool:
         """Return whether an operator's override moves the sessions out of `pool`."""
-        override = self._shared.overrides.get(self.name)
+        override = self._process_state.overrides.get(self.name)
         return override is not None and override.moves_sessions and not override.weights[pool.name]
 
-    def open_pools(self, failed: Collection[V] = ()) -> dict[V, int]:
+    def available_pools(self, failed: Collection[V] = ()) -> dict[V, int]:
         """Return the pools in which new sessions can begin now, with their weights.
 
         If no pool with a weight is available, the backup pools are returned, with equal weights.
@@ -174,20 +182,20 @@ class Split(Generic[V]):
         return {pool: weights[pool.name] for pool in accepting if weights[pool.name]} or {
             pool: 1
             for pool in accepting
-            if self.configured[pool.name] == BACKUP_WEIGHT and not self.loses_sessions(pool)
+            if self.configured_weights[pool.name] == BACKUP_WEIGHT and not self.loses_sessions(pool)
         }
 
     @property
     def shares(self) -> dict[PoolName, float]:
         """The fraction of the new sessions that each pool gets now; all 0 if none can get any."""
-        weights = self._all_pools() if self.is_fixed else self.open_pools()
+        weights = self._all_weights() if self.has_fixed_shares else self.available_pools()
         total = sum(weights.values()) or 1
         return {pool.name: weights.get(pool, 0) / total for pool in self.pools}
 
-    def _all_pools(self) -> dict[V, int]:
+    def _all_weights(self) -> dict[V, int]:
         return {pool: self.weights[pool.name] for pool in self.pools}
 
-    def draw(self, count: int, failed: Collection[V] = (), *, moves: bool = False) -> list[V]:
+    def draw(self, count: int, failed: Collection[V] = (), *, is_move: bool = False) -> list[V]:
         """Draw pools by weight for the next `count` sessions.
 
         If no pool accepts new sessions, all pools with a weight take turns, because each has its
@@ -195,48 +203,50 @@ class Split(Generic[V]):
 
         Args:
             failed: the pools that could not serve this request.
-            moves: whether the draw is for an existing session that has to leave its pool.
+            is_move: whether the draw is for an existing session that has to leave its pool.
         """
-        self.take_back_picks()
-        skips_unavailable = not self.is_fixed or moves or failed
-        weights = (self.open_pools(failed) if skips_unavailable else None) or self._all_pools()
+        self.undo_advance_picks()
+        skips_unavailable = not self.has_fixed_shares or is_move or failed
+        weights = (
+            self.available_pools(failed) if skips_unavailable else None
+        ) or self._all_weights()
 
         pools = list(weights)
         weight_bounds = list(accumulate(weights.values()))
         total = weight_bounds[-1]
-        draws = self._shared.count_draws(self.name, count)
+        draws = self._process_state.count_draws(self.name, count)
         # Each draw gives a point between 0 and `total`, which falls into the range of one pool.
         return [pools[bisect(weight_bounds, draw * _GOLDEN_RATIO % 1 * total)] for draw in draws]
 
     def put_back(self, count: int) -> None:
         """Undo the latest `count` draws, which nobody has used."""
-        self._shared.count_draws(self.name, -count)
+        self._process_state.count_draws(self.name, -count)
 
-    def take_back_picks(self) -> None:
+    def undo_advance_picks(self) -> None:
         """Undo the unused draws that the fast path made in advance; see `Balancer.undo_picks`."""
         for pool in self.pools:
-            pool.chooser.balancer.take_back_picks()
+            pool.chooser.balancer.undo_advance_picks()
 
     # Requests
 
     def inquiry(
-        self, request: RequestHead, now: float, asked: Collection[SessionKey] = ()
+        self, request: RequestHead, now: float, already_asked: Collection[SessionKey] = ()
     ) -> Proposal | None:
         """Return a claim to await before `choose`, if a session id in `request` has no pin here.
 
         Another node may have pinned the id in any of the pools, and the claim fetches that pin; see
-        `BackendChooser.inquiry`. The keys in `asked` were already claimed, and are skipped.
+        `BackendChooser.inquiry`. The keys in `already_asked` were already claimed, and are skipped.
         """
         first_pool = self.pools[0]  # All pools have the same rules, so any of them finds the ids.
-        look_up = self._shared.table.look_up
+        look_up = self._process_state.table.look_up
         finder = first_pool.chooser.sessions
         ids = finder.ids_to_ask_about(request)
         if finder.learning_rules:
             ids = [(found.rule, found.value) for found in finder.unknown_ids(request, now)] + ids
         for rule, value in ids:
-            key = first_pool.chooser.hasher.hash_in(self.name, rule, value)
+            key = first_pool.chooser.hasher.hash_for_split(self.name, rule, value)
             keys = (key, *(pool.chooser.hasher.hash(rule, value) for pool in self.pools))
-            if key not in asked and all(look_up(any_key, now) is None for any_key in keys):
+            if key not in already_asked and all(look_up(any_key, now) is None for any_key in keys):
                 # The claim has to name some pool. `KeySource.COOKIE` keeps the resulting pin from
                 # counting as that of an id which a backend has issued.
                 name = version_name(first_pool.name)
@@ -245,15 +255,17 @@ class Split(Generic[V]):
                 )
         return None
 
-    def follow(self, request: RequestHead | None, client: bytes, now: float) -> V | None:
+    def pool_if_pinned(self, request: RequestHead | None, client: bytes, now: float) -> V | None:
         """Return the pool of a session that stays where it is; None if `choose` has to decide."""
-        sessions = self._sessions(request, client, now)
-        issuing_pool = self._issuer(sessions, request, now, ())
+        sessions = self._find_sessions(request, client, now)
+        issuing_pool = self._issuing_pool(sessions, request, now, ())
         if issuing_pool is not None:
             return issuing_pool
 
-        active = _begun(sessions)  # (session, pool) pairs, beginning with the session to follow.
-        return active[0][1] if active and self._keeps(*active[0], ()) else None
+        active = _active_sessions(
+            sessions
+        )  # (session, pool) pairs, beginning with the session to follow.
+        return active[0][1] if active and self._can_stay(*active[0], ()) else None
 
     def choose(
         self,
@@ -261,72 +273,72 @@ class Split(Generic[V]):
         client: bytes,
         now: float,
         *,
-        near: V | None = None,
+        favoured: V | None = None,
         failed: Collection[V] = (),
     ) -> tuple[V, Proposal | None]:
         """Return the pool for `request`, and a proposal that has to be claimed first, if any.
 
-        Pass the result of that claim to `agreed`. No state changes until all stick-table look-ups
-        are done.
+        Pass the result of that claim to `pool_after_claim`. No state changes until all stick-table
+        look-ups are done.
 
         Args:
             request: None for a client without HTTP.
-            near: a pool that already knows the client, and is used if any pool will do.
+            favoured: a pool that already knows the client, and is used if any pool will do.
             failed: the pools whose backends this request could not reach.
         """
-        sessions = self._sessions(request, client, now)
-        issuing_pool = self._issuer(sessions, request, now, failed)
+        sessions = self._find_sessions(request, client, now)
+        issuing_pool = self._issuing_pool(sessions, request, now, failed)
         if issuing_pool is not None:
             return issuing_pool, None
 
         # A session stays in its pool if it can, or if it has nowhere to go. Otherwise it moves,
         # preferably to a pool in which the client has another session.
-        if active := _begun(sessions):
+        if active := _active_sessions(sessions):
             (session, pool), *others = active
-            if self._keeps(session, pool, failed) or not self.open_pools(failed):
+            if self._can_stay(session, pool, failed) or not self.available_pools(failed):
                 return pool, None
             usable_pools = (
                 other_pool
                 for other_session, other_pool in others
-                if self._keeps(other_session, other_pool, failed)
+                if self._can_stay(other_session, other_pool, failed)
             )
             return self._move(session, pool, failed, next(usable_pools, None))
 
         # Only version pins remain: the session has left these pools. Follow its latest move.
         if moved := [pair for pair in sessions if pair[0].backend]:
             session, pool = max(moved, key=lambda pair: pair[0].pinned_at)
-            if (target := self._named_by(session.backend, failed)) is not None:
-                return target, _confirmation(session, pool)
+            if (target := self._usable_pool_named(session.backend, failed)) is not None:
+                return target, _room_wait_claim(session, pool)
             return self._move(session, pool, failed)
 
         # The client has no session yet.
-        if near is not None and (near in failed or self.loses_sessions(near)):
-            near = None
+        if favoured is not None and (favoured in failed or self.loses_sessions(favoured)):
+            favoured = None
         if not sessions:  # It has no key either, so there is nothing to agree on.
-            return near or self.draw(1, failed)[0], None
-        return self._begin(sessions, now, near, failed)
+            return favoured or self.draw(1, failed)[0], None
+        return self._place_new_key(sessions, now, favoured, failed)
 
-    def agreed(self, pin: Pin, proposed: V, failed: Collection[V] = ()) -> V:
+    def pool_after_claim(self, pin: Pin, proposed: V, failed: Collection[V] = ()) -> V:
         """Return the pool for a request whose claim has ended with `pin`.
 
         If `pin` is not a version pin, another node has found the session a backend in its own pool.
         If the pool of `pin` cannot be used, the result is the `proposed` one.
         """
         name = pin.backend if pool_named_by(pin.backend) else version_name(pin.pool)
-        return self._named_by(name, failed) or proposed
+        return self._usable_pool_named(name, failed) or proposed
 
-    def _sessions(
+    def _find_sessions(
         self, request: RequestHead | None, client: bytes, now: float
     ) -> list[tuple[PoolSession, V]]:
         """Return each pool's session for the client, with that pool; the one to follow is first."""
         found = [
-            (_located(session, pool.chooser, request, now), pool)
+            (_locate_session(session, pool.chooser, request, now), pool)
             for pool in self.pools
-            if (session := pool.chooser.sessions.by_rules(request, client, now)) is not None
+            if (session := pool.chooser.sessions.find_by_rules(request, client, now)) is not None
         ]
-        return sorted(found, key=_precedence) if len(found) > 1 else found
+        return sorted(found, key=_session_sort_key) if len(found) > 1 else found
 
-    def _issuer(
+    def _issuing_pool(
         self,
         sessions: Sequence[tuple[PoolSession, V]],
         request: RequestHead | None,
@@ -338,11 +350,13 @@ class Split(Generic[V]):
             return None
 
         chooser = self.pools[0].chooser  # All pools have the same rules.
-        ids = chooser.sessions.ids_in(request) if _yield_to_ids(sessions) else []
+        ids = chooser.sessions.ids_in(request) if _may_yield_to_ids(sessions) else []
         if chooser.sessions.learning_rules:
             # A rule with `learn` ignores an id without a pin, but that pin may arrive after the
             # id's version pin. So also try the ignored ids of rules before the one that matched.
-            earlier_rules = chooser.rules_asked[: sessions[0][0].found.place if sessions else None]
+            earlier_rules = chooser.routing_rules[
+                : sessions[0][0].found.rule_index if sessions else None
+            ]
             unknown = chooser.sessions.unknown_ids(request, now)
             ids = [
                 (found.rule, found.value) for found in unknown if found.rule in earlier_rules
@@ -350,21 +364,23 @@ class Split(Generic[V]):
 
         for rule, value in ids:
             for pool in self.pools:
-                if pool.chooser.sessions.issued(rule, value, now) is not None:
+                if pool.chooser.sessions.issued_session(rule, value, now) is not None:
                     return None if pool in failed or self.loses_sessions(pool) else pool
-            pin = self._shared.table.look_up(chooser.hasher.hash_in(self.name, rule, value), now)
+            pin = self._process_state.table.look_up(
+                chooser.hasher.hash_for_split(self.name, rule, value), now
+            )
             # A version pin with another source is from `inquiry`, and not from a response.
             if pin is not None and pin.by is rule.kind.recorded_as:
-                return self._named_by(pin.backend, failed)
+                return self._usable_pool_named(pin.backend, failed)
         return None
 
-    def _keeps(self, session: PoolSession, pool: V, failed: Collection[V]) -> bool:
+    def _can_stay(self, session: PoolSession, pool: V, failed: Collection[V]) -> bool:
         """Return whether `session` can stay in `pool`."""
         if pool in failed or self.loses_sessions(pool):
             return False
-        return pool.chooser.can_keep(session.backend, session.pinned_at)
+        return pool.chooser.can_serve_session(session.backend, session.pinned_at)
 
-    def _named_by(self, name: BackendName, failed: Collection[V]) -> V | None:
+    def _usable_pool_named(self, name: BackendName, failed: Collection[V]) -> V | None:
         """Return the pool that a version pin names, if a session can begin there."""
         pool = self._by_name.get(pool_named_by(name))
         return pool if pool is not None and self._can_begin(pool, failed) else None
@@ -376,7 +392,7 @@ class Split(Generic[V]):
             and pool.chooser.balancer.accepts_sessions
         )
 
-    def _begin(
+    def _place_new_key(
         self,
         sessions: Sequence[tuple[PoolSession, V]],
         now: float,
@@ -385,9 +401,9 @@ class Split(Generic[V]):
     ) -> tuple[V, Proposal | None]:
         """Choose the pool for a key that has no pin in any pool, and propose its version pin."""
         session = sessions[0][0].found
-        key = self.pools[0].chooser.hasher.hash_in(self.name, session.rule, session.value)
-        pin = self._shared.table.look_up(key, now)
-        if pin is not None and (pool := self._named_by(pin.backend, failed)) is not None:
+        key = self.pools[0].chooser.hasher.hash_for_split(self.name, session.rule, session.value)
+        pin = self._process_state.table.look_up(key, now)
+        if pin is not None and (pool := self._usable_pool_named(pin.backend, failed)) is not None:
             return pool, None
 
         pool = favoured or self.draw(1, failed)[0]
@@ -398,17 +414,17 @@ class Split(Generic[V]):
             for pool_session, its_pool in sessions
             if self._can_begin(its_pool, failed)
         )
-        by_hash = NO_BACKEND if favoured else self._by_hash(key, failed)
+        by_hash = NO_BACKEND if favoured else self._choose_by_hash(key, failed)
         return pool, first_version_pin(
             key, pool.name, session.rule, in_place_of=pin, session_keys=keys, by_hash=by_hash
         )
 
-    def _by_hash(self, key: bytes, failed: Collection[V]) -> BackendName:
+    def _choose_by_hash(self, key: bytes, failed: Collection[V]) -> BackendName:
         """Return the `@pool:NAME` that every node would choose for `key`, by rendezvous hashing.
 
         The result is empty if no pool accepts new sessions.
         """
-        weights = self.open_pools(failed).items()
+        weights = self.available_pools(failed).items()
         scores = [(score(key, pool.name, weight), pool.name) for pool, weight in weights]
         return version_name(max(scores)[1]) if scores else NO_BACKEND
 
@@ -420,8 +436,8 @@ class Split(Generic[V]):
         Return the new pool, and the proposal of a version pin that replaces the session's pin in
         `pool`. It outlasts the session's cookie for that pool.
         """
-        by_hash = NO_BACKEND if target else self._by_hash(session.found.key, failed)
-        target = target or self.draw(1, failed, moves=True)[0]
+        by_hash = NO_BACKEND if target else self._choose_by_hash(session.found.key, failed)
+        target = target or self.draw(1, failed, is_move=True)[0]
         rule = session.found.rule
         key = session.found.key
         name = version_name(target.name)
@@ -441,7 +457,7 @@ class Split(Generic[V]):
         )
 
 
-def _located(
+def _locate_session(
     found: FoundSession, chooser: BackendChooser[Any], request: RequestHead | None, now: float
 ) -> PoolSession:
     """Return where the session is, by its pin or else by its cookie."""
@@ -452,23 +468,23 @@ def _located(
     else:
         # Cookies have whole seconds. Their order breaks ties, because clients send the older one
         # first (RFC 6265, 5.4).
-        began_at = cookie.made_at + found.position / (len(request.lb_cookies) or 1)
+        began_at = cookie.made_at + found.cookie_index / (len(request.lb_cookies) or 1)
 
     if pin is not None:
         return PoolSession(found, began_at, pin.backend, pin.epoch, pinned_at(pin, cookie))
-    if cookie is None or is_over(found.rule, cookie, now):
+    if cookie is None or has_expired(found.rule, cookie, now):
         return PoolSession(found, began_at)
     sealed_at = cookie.refreshed_at
     overdue_s = max(0.0, now - sealed_at - found.rule.ttl_s - found.rule.reseal_s)
     return PoolSession(found, began_at, cookie.backend, cookie.epoch, sealed_at, overdue_s)
 
 
-def _yield_to_ids(sessions: Sequence[tuple[PoolSession, V]]) -> bool:
+def _may_yield_to_ids(sessions: Sequence[tuple[PoolSession, V]]) -> bool:
     """Return whether a session id that a backend has issued may outrank the client's sessions."""
     return not sessions or sessions[0][0].found.yields_to_ids
 
 
-def _confirmation(session: PoolSession, pool: Version) -> Proposal | None:
+def _room_wait_claim(session: PoolSession, pool: SplitPool) -> Proposal | None:
     """Return the claim by which a room that has left `pool` waits for its old server to save.
 
     Return None for a session that is not a room.
@@ -482,7 +498,7 @@ def _confirmation(session: PoolSession, pool: Version) -> Proposal | None:
     )
 
 
-def _precedence(session_and_pool: tuple[PoolSession, Version]) -> tuple[object, ...]:
+def _session_sort_key(session_and_pool: tuple[PoolSession, SplitPool]) -> tuple[object, ...]:
     """Return the sort key that decides which session to follow, if a client has several.
 
     The order of the rules counts first, and then how long a session is overdue. After that,
@@ -491,11 +507,11 @@ def _precedence(session_and_pool: tuple[PoolSession, Version]) -> tuple[object, 
     """
     session = session_and_pool[0]
     has_other_routes = session_and_pool[1].chooser.has_other_routes
-    rule_order = session.found.place, 0 if session.found.cookie else session.found.position
+    rule_order = session.found.rule_index, 0 if session.found.cookie else session.found.cookie_index
     age_order = session.began_at if has_other_routes else -session.began_at
     return rule_order, session.overdue_s, has_other_routes, age_order
 
 
-def _begun(sessions: Sequence[tuple[PoolSession, V]]) -> list[tuple[PoolSession, V]]:
+def _active_sessions(sessions: Sequence[tuple[PoolSession, V]]) -> list[tuple[PoolSession, V]]:
     """Return the sessions that are at a backend, and so are not new, expired or moved away."""
     return [pair for pair in sessions if pair[0].backend and not pool_named_by(pair[0].backend)]

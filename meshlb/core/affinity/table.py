@@ -122,7 +122,7 @@ class StickTable(Protocol):
         """
 
 
-_REASON: Final = "this process has no stick table"
+_NO_TABLE_MESSAGE: Final = "this process has no stick table"
 
 
 class ClosedTable:
@@ -137,15 +137,15 @@ class ClosedTable:
     def claim_soon(
         self, proposal: Proposal, on_done: Callable[[Pin | NoQuorumError], None]
     ) -> None:
-        on_done(NoQuorumError(_REASON))
+        on_done(NoQuorumError(_NO_TABLE_MESSAGE))
 
     async def claim(self, proposal: Proposal) -> NoReturn:
         """Always raise `NoQuorumError`."""
-        raise NoQuorumError(_REASON)
+        raise NoQuorumError(_NO_TABLE_MESSAGE)
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> NoReturn:
         """Always raise `NoQuorumError`."""
-        raise NoQuorumError(_REASON)
+        raise NoQuorumError(_NO_TABLE_MESSAGE)
 
     def touch(self, key: SessionKey, pin: Pin, ttl_s: float) -> None:
         """Do nothing, because there is no pin to keep alive."""

@@ -13,7 +13,7 @@ from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
 from meshlb.model import BackendName, PoolName, SessionKey
 
-FIRST_TTL_S: Final = 60.0
+NEW_SESSION_TTL_S: Final = 60.0
 """How long the version pin of a new session lasts. By then the session's own pin has reached all
 nodes, even if the node that should have sent it has died."""
 
@@ -51,7 +51,7 @@ def first_version_pin(
         by_hash: the choice to use instead if this node may have to decide alone.
     """
     moved_from, epoch = (in_place_of.backend, in_place_of.epoch) if in_place_of else (NO_BACKEND, 0)
-    ttl_s = min(FIRST_TTL_S, rule.ttl_s)
+    ttl_s = min(NEW_SESSION_TTL_S, rule.ttl_s)
     return Proposal(
         key,
         pool,

@@ -20,8 +20,8 @@ member joins another cluster, because each cluster has its own clock.
 The clock's generation grows each time that a majority sets it, as after a restart of all members.
 Of two clocks, the later generation normally wins; see `rank`.
 
-The caller sends `report` to the peers, passes their reports to `hear`, and calls `review`. It then
-stores `to_save` together with `take_steps`.
+The caller sends `report` to the peers, passes their reports to `on_report`, and calls `update`. It
+then stores `to_save` together with `take_steps`.
 
 Spec: protocol/spec/broadcast.md, B11; protocol/spec/values.md, "Time".
 """
@@ -35,18 +35,18 @@ from meshlb.core.clock.restart import DRIFT_MS, resumed_ms
 from meshlb.core.majorities import majority_of
 from meshlb.model import NodeName
 
-DISPUTE_S: Final = 5.0
+DISAGREEMENT_WAIT_S: Final = 5.0
 """How long a majority of voters whose wall clocks disagree waits for further voters to say which is
 right. Other waits for a peer's clock are derived from it.
 """
 
-LONG_PAUSE_MS: Final = 900_000
+LONG_DOWNTIME_MS: Final = 900_000
 """An apparent downtime so long that the wall clock may be ahead instead, as with a wrong time zone.
 """
 
-PROBATION_S: Final = 600.0
+LONG_DOWNTIME_WAIT_S: Final = 600.0
 """How long a sole voter puts off setting the clock, and so deleting values, after an apparent
-downtime above `LONG_PAUSE_MS`. That leaves time to correct its wall clock.
+downtime above `LONG_DOWNTIME_MS`. That leaves time to correct its wall clock.
 """
 
 CORRECT_AFTER_S: Final = 3.0
@@ -54,7 +54,7 @@ CORRECT_AFTER_S: Final = 3.0
 wrong date too.
 """
 
-DATE_OFF_MS: Final = 500
+DATE_TOLERANCE_MS: Final = 500
 """How far the date may be from the wall clocks of the majority. Smaller steps of the clock are
 disregarded too.
 """
@@ -62,12 +62,12 @@ disregarded too.
 REPORT_VALID_S: Final = 10.0
 """How long a member's report of its clocks is used after it has arrived."""
 
-PROVEN_AFTER_S: Final = 60.0
+LEGACY_TRUSTED_AFTER_S: Final = 60.0
 """How long the clock of a release up to 0.3.1 must have run to be adopted without a majority."""
 
-GENERATION_S: Final = 1e10
-"""The seconds that each generation adds to a clock's age in a `ClockReport`. Releases up to 0.3.1
-know no generations, and adopt the oldest clock.
+LEGACY_AGE_PER_GENERATION_S: Final = 1e10
+"""The seconds that each generation adds to a clock's age in a `LegacyClockReport`. Releases up to
+0.3.1 know no generations, and adopt the oldest clock.
 """
 
 READING_MAX: Final = 2**48
@@ -86,13 +86,14 @@ class TimeReport(NamedTuple):
     wall_ms: int
 
 
-class ClockReport(NamedTuple):
+class LegacyClockReport(NamedTuple):
     """A member's clock in the form of releases up to 0.3.1."""
 
     name: float
     """The clock's id."""
     age_s: float
-    """The seconds since the clock was set, plus `GENERATION_S` for each generation."""
+    """The seconds since the clock was set, plus `LEGACY_AGE_PER_GENERATION_S` for each generation.
+    """
     clock_ms: float
 
 
@@ -100,7 +101,7 @@ class ClockPeers(NamedTuple):
     """The members whose reports `ClusterClock` takes into account."""
 
     voters: Collection[NodeName]
-    related: Mapping[NodeName, bool]
+    in_same_cluster: Mapping[NodeName, bool]
     """For each peer, whether it is of this member's cluster; no entry while that is unknown."""
     has_former_clock: bool = False
     """Whether this member still has the clock of a cluster that it has left."""
@@ -110,19 +111,19 @@ class _Reading(NamedTuple):
     """A member's report, and the monotonic time at which it arrived."""
 
     report: TimeReport
-    at: float
+    received_at: float
     is_legacy: bool = False
-    """Whether it was converted from the `ClockReport` of a release up to 0.3.1."""
+    """Whether it was converted from the `LegacyClockReport` of a release up to 0.3.1."""
 
     def wall_ms(self, now: float) -> float:
         """Return what the member's wall clock shows at `now`."""
-        return self.report.wall_ms + (now - self.at) * 1000
+        return self.report.wall_ms + (now - self.received_at) * 1000
 
     def clock_ms(self, now: float) -> float:
         """Return what the member's cluster clock, or its guess of that clock, shows at `now`."""
         clock_id, known, wall_ms = self.report
         guess_ms = resumed_ms(wall_ms, last_ms=known.last_ms, offset_ms=known.offset_ms)
-        return (known.last_ms if clock_id else guess_ms) + (now - self.at) * 1000
+        return (known.last_ms if clock_id else guess_ms) + (now - self.received_at) * 1000
 
     def wall_only(self) -> "_Reading":
         """Return the reading without its cluster clock, for a member of another cluster."""
@@ -132,7 +133,7 @@ class _Reading(NamedTuple):
 class ClusterClock:
     """One member's cluster clock, by which values expire, and the date that its clients see.
 
-    `review` updates both from the peers' reports. In all methods, `now` is monotonic time in
+    `update` updates both from the peers' reports. In all methods, `now` is monotonic time in
     seconds, and `wall_ms` is this member's wall clock.
 
     Attributes:
@@ -142,7 +143,7 @@ class ClusterClock:
     def __init__(self, me: NodeName, stored: StoredTime, now: float, wall_ms: float) -> None:
         """Start with a guess of the clock, from the `stored` time and the wall clock."""
         saved = stored.known
-        self._me = me
+        self._own_name = me
         self._saved = saved
         self._started_at = now
         guess_ms = resumed_ms(wall_ms, last_ms=saved.last_ms, offset_ms=saved.offset_ms)
@@ -150,18 +151,18 @@ class ClusterClock:
         """How far the clock is ahead of monotonic time."""
         doubt_ms = round(guess_ms - stored.certain_ms)  # The downtime that the guess assumes.
         self._steps: list[ClockStep] = []
-        if doubt_ms < stored.doubt_ms - DATE_OFF_MS:
+        if doubt_ms < stored.doubt_ms - DATE_TOLERANCE_MS:
             # The previous process assumed a longer downtime, so the guess has stepped back.
             step_ms = doubt_ms - stored.doubt_ms
             self._steps.append(ClockStep(StepCause.NEW_GUESS, step_ms, int(guess_ms), doubt_ms))
 
-        self.is_former = False
+        self.is_of_former_cluster = False
         """Whether this is the clock of a cluster that the member has left."""
         self._generation = saved.generation
-        self._id = 0
+        self._clock_id = 0
         """The clock's id, which is the time it showed when it was set; 0 while it is a guess."""
         self._readings: dict[NodeName, _Reading] = {}
-        self._disputed_since = self._wrong_since = math.inf
+        self._majority_present_since = self._date_wrong_since = math.inf
         """Since when a majority has been present without settling the clock, and since when the
         date has seemed wrong. Each is infinity while that is not the case."""
         self._confirmed_offset_ms: int | None = None
@@ -169,7 +170,7 @@ class ClusterClock:
         self._lowest_offset_ms = saved.offset_ms
         """The lowest offset that may be right, as of the last reports of a majority."""
         self.frame = TimeFrame(
-            offset_ms=_snap(guess_ms - wall_ms, (0, saved.offset_ms)),
+            offset_ms=_snap_offset(guess_ms - wall_ms, (0, saved.offset_ms)),
             doubt_ms=doubt_ms,
             is_guess=True,
         )
@@ -181,9 +182,9 @@ class ClusterClock:
     def _clock_ms(self, now: float) -> int:
         return int(now * 1000 + self._ahead_ms)
 
-    def known(self, now: float) -> SavedClock:
+    def last_certain(self, now: float) -> SavedClock:
         """Return the latest time that the clock has certainly reached, and the date then."""
-        if self._id:
+        if self._clock_id:
             return SavedClock(self._generation, self._clock_ms(now), max(0, self.date_ms(now)))
         if not self._saved.last_ms:
             return self._saved  # This member has never had a clock, so all fields are zero.
@@ -197,8 +198,8 @@ class ClusterClock:
         Until a majority has confirmed the date, this has the latest date that may be right. If the
         date came from a slow wall clock, its correction would otherwise look like downtime.
         """
-        known = self.known(now)
-        if self._id and known.offset_ms != self._confirmed_offset_ms:
+        known = self.last_certain(now)
+        if self._clock_id and known.offset_ms != self._confirmed_offset_ms:
             known = known._replace(
                 date_ms=max(known.date_ms, known.last_ms - self._lowest_offset_ms)
             )
@@ -213,18 +214,18 @@ class ClusterClock:
     @property
     def rank(self) -> tuple[int, int]:
         """The precedence of the clock: the later generation wins, then the one set earlier."""
-        return self._generation, -self._id
+        return self._generation, -self._clock_id
 
     # Reports -----------------------------------------------------------------------------
 
     def report(self, now: float, wall_ms: float) -> TimeReport:
         """Return the report to send to the peers."""
-        if self.is_former:
+        if self.is_of_former_cluster:
             # The new cluster must not adopt the former one's clock, so report only the wall clock.
             return TimeReport(0, SavedClock(), int(wall_ms))
-        return TimeReport(self._id, self.known(now), int(wall_ms))
+        return TimeReport(self._clock_id, self.last_certain(now), int(wall_ms))
 
-    def hear(self, member: NodeName, report: TimeReport, now: float) -> None:
+    def on_report(self, member: NodeName, report: TimeReport, now: float) -> None:
         """Record the report of `member`; raise `ValueError` if a number is out of range."""
         if max(map(abs, (report.name, *report.known, report.wall_ms))) > READING_MAX:
             raise ValueError("a number in the time report is out of range")
@@ -239,22 +240,25 @@ class ClusterClock:
 
     # Setting the clock and the date ------------------------------------------------------
 
-    def review(self, now: float, wall_ms: float, peers: ClockPeers) -> bool:
+    def update(self, now: float, wall_ms: float, peers: ClockPeers) -> bool:
         """Adopt or set the clock, and correct the date; return whether anything has changed.
 
         A member that knows no voters sets no clock, as it may be about to join a cluster that has
         one.
         """
-        previous_state = self.frame, self.rank, self.is_former
-        self._review(now, wall_ms, peers)
-        return bool(self._steps) or (self.frame, self.rank, self.is_former) != previous_state
+        previous_state = self.frame, self.rank, self.is_of_former_cluster
+        self._update(now, wall_ms, peers)
+        return (
+            bool(self._steps)
+            or (self.frame, self.rank, self.is_of_former_cluster) != previous_state
+        )
 
-    def _review(self, now: float, wall_ms: float, peers: ClockPeers) -> None:
-        voters, in_same_cluster, self.is_former = peers
+    def _update(self, now: float, wall_ms: float, peers: ClockPeers) -> None:
+        voters, in_same_cluster, self.is_of_former_cluster = peers
         fresh = {
             name: reading
             for name, reading in self._readings.items()
-            if now < reading.at + REPORT_VALID_S
+            if now < reading.received_at + REPORT_VALID_S
         }
         # Of a peer in another cluster, only the wall clock counts.
         readings = {
@@ -262,34 +266,34 @@ class ClusterClock:
             for name, reading in fresh.items()
             if name in in_same_cluster
         }
-        if self.is_former:
+        if self.is_of_former_cluster:
             voters_present = sum(
-                name == self._me or in_same_cluster.get(name, False) for name in voters
+                name == self._own_name or in_same_cluster.get(name, False) for name in voters
             )
-            self._switch(
+            self._switch_to_new_cluster(
                 readings.values(), now, has_majority=voters_present >= majority_of(len(voters))
             )
             return
 
-        own = readings[self._me] = _Reading(self.report(now, wall_ms), now)
+        own = readings[self._own_name] = _Reading(self.report(now, wall_ms), now)
         votes = [readings[name] for name in sorted(voters) if name in readings]
         quorum = majority_of(len(voters))
-        is_sole_voter = tuple(voters) == (self._me,)
+        is_sole_voter = tuple(voters) == (self._own_name,)
 
         # First, consider each clock that a peer reports as set, which gives it a `name` (an id).
         # One of generation 0 was set by a single node, and counts only if it comes from a voter.
         for name, reading in readings.items():
             is_trusted = reading.report.known.generation or name in voters
             if reading is not own and reading.report.name and is_trusted:
-                self._adopt(reading, votes, quorum, now)
+                self._adopt_if_better(reading, votes, quorum, now)
 
         # If there was no clock to adopt, try to set one.
-        if not self._id and is_sole_voter:
-            self._set_alone(now, wall_ms, has_peers=len(readings) > 1)
-        elif not self._id and len(voters) > 1:
+        if not self._clock_id and is_sole_voter:
+            self._set_as_sole_voter(now, wall_ms, has_peers=len(readings) > 1)
+        elif not self._clock_id and len(voters) > 1:
             self._set_by_vote(votes, quorum, now, has_all=len(votes) == len(voters))
 
-        if self._id:  # The clock is set, so only the date follows the wall clocks.
+        if self._clock_id:  # The clock is set, so only the date follows the wall clocks.
             if len(voters) == 1:  # The other members are about to become voters, so they count.
                 votes = [readings[name] for name in sorted(readings)]
                 quorum = majority_of(len(readings))
@@ -303,15 +307,19 @@ class ClusterClock:
         skews_ms = (abs(reading.clock_ms(now) - self._clock_ms(now)) for reading in fresh.values())
         self.frame = self.frame._replace(is_disputed=max(skews_ms, default=0) > DRIFT_MS)
 
-    def _switch(self, readings: Iterable[_Reading], now: float, *, has_majority: bool) -> None:
+    def _switch_to_new_cluster(
+        self, readings: Iterable[_Reading], now: float, *, has_majority: bool
+    ) -> None:
         """Take the clock of the cluster that this member has joined, once a peer reports it.
 
         If a majority is present for a while and reports no clock, this member's date becomes the
         clock: the first builds of 0.1.0 have no clock, and the members that had one may be lost.
         """
         reading = next((candidate for candidate in readings if candidate.report.name), None)
-        self._disputed_since = min(self._disputed_since, now) if has_majority else math.inf
-        if reading is None and now < self._disputed_since + 2 * DISPUTE_S:
+        self._majority_present_since = (
+            min(self._majority_present_since, now) if has_majority else math.inf
+        )
+        if reading is None and now < self._majority_present_since + 2 * DISAGREEMENT_WAIT_S:
             return  # A clock may still be reported.
         if reading is None:
             # Make up the report of a clock of generation 1 that shows the date.
@@ -319,37 +327,39 @@ class ClusterClock:
             reading = _Reading(TimeReport(date_ms, SavedClock(1, date_ms, date_ms), date_ms), now)
 
         clock_id, new_clock, _ = reading.report
-        if not self._id:
+        if not self._clock_id:
             # Settle this member's guess first. Its own date and the cluster's each imply a
             # downtime, and the shorter one is used.
-            own_clock = self.known(now)
+            own_clock = self.last_certain(now)
             cluster_date_ms = reading.clock_ms(now) - new_clock.offset_ms
             clock_ms = resumed_ms(
                 cluster_date_ms, last_ms=own_clock.last_ms, offset_ms=own_clock.offset_ms
             )
-            self._set(min(clock_ms - now * 1000, self._ahead_ms), own_clock.offset_ms, now)
+            self._set_clock(min(clock_ms - now * 1000, self._ahead_ms), own_clock.offset_ms, now)
 
-        self._step(new_clock.last_ms - reading.at * 1000, StepCause.OTHER_CLUSTER, now)
-        self._set(self._ahead_ms, new_clock.offset_ms, now)
+        self._step(new_clock.last_ms - reading.received_at * 1000, StepCause.OTHER_CLUSTER, now)
+        self._set_clock(self._ahead_ms, new_clock.offset_ms, now)
         self._generation = max(1, new_clock.generation)
-        self._id = clock_id
-        self.is_former = False
+        self._clock_id = clock_id
+        self.is_of_former_cluster = False
         self._confirmed_offset_ms = None
         self._lowest_offset_ms = new_clock.offset_ms
 
-    def _adopt(self, reading: _Reading, votes: list[_Reading], quorum: int, now: float) -> None:
+    def _adopt_if_better(
+        self, reading: _Reading, votes: list[_Reading], quorum: int, now: float
+    ) -> None:
         """Adopt a peer's clock if it wins by its `rank`, or because a majority uses it.
 
         `votes` are the readings of the voters. Spec: protocol/spec/values.md, E51.
         """
         clock_id, (generation, clock_ms, date_ms), _ = reading.report
-        ahead_ms = clock_ms - reading.at * 1000
+        ahead_ms = clock_ms - reading.received_at * 1000
         clock_ids = [vote.report.name for vote in votes]
         peer_votes = clock_ids.count(clock_id)
-        own_votes = clock_ids.count(self._id)
+        own_votes = clock_ids.count(self._clock_id)
         is_far_apart = abs(ahead_ms - self._ahead_ms) > DRIFT_MS
 
-        if not self._id:
+        if not self._clock_id:
             # A set clock beats a guess, unless this member has saved a later generation.
             is_better = max(1, generation) >= self._generation or peer_votes >= quorum
         elif is_far_apart and max(peer_votes, own_votes) >= quorum > 1:
@@ -360,13 +370,13 @@ class ClusterClock:
 
         if is_better:
             self._generation = max(1, generation)  # A clock that members share has at least 1.
-            self._id = clock_id
-            self._set(ahead_ms, clock_ms - date_ms, now)
-        elif clock_id == self._id and max(1, generation) >= self._generation:
+            self._clock_id = clock_id
+            self._set_clock(ahead_ms, clock_ms - date_ms, now)
+        elif clock_id == self._clock_id and max(1, generation) >= self._generation:
             # Both use the same clock. Delayed reports and suspended machines only make it lag, so
             # the later reading is the more accurate one.
             self._generation = max(1, generation)
-            self._set(max(ahead_ms, self._ahead_ms), self.frame.offset_ms, now)
+            self._set_clock(max(ahead_ms, self._ahead_ms), self.frame.offset_ms, now)
 
     def _set_by_vote(
         self, votes: list[_Reading], quorum: int, now: float, *, has_all: bool
@@ -376,7 +386,7 @@ class ClusterClock:
         `votes` are the readings of the voters, and `has_all` says that no voter's is missing.
         """
         if len(votes) < quorum:
-            self._disputed_since = math.inf
+            self._majority_present_since = math.inf
             return
 
         walls_ms = sorted(vote.wall_ms(now) for vote in votes)
@@ -388,8 +398,8 @@ class ClusterClock:
         offset_ms = known.offset_ms
 
         is_agreed = sum(abs(wall_ms - earliest_ms) <= DRIFT_MS for wall_ms in walls_ms) >= quorum
-        self._disputed_since = min(self._disputed_since, now)
-        if not (is_agreed or has_all or now >= self._disputed_since + DISPUTE_S):
+        self._majority_present_since = min(self._majority_present_since, now)
+        if not (is_agreed or has_all or now >= self._majority_present_since + DISAGREEMENT_WAIT_S):
             return  # The wall clocks disagree, and a further voter may still say which is right.
 
         clock_ms = resumed_ms(earliest_ms, last_ms=last_ms, offset_ms=offset_ms)
@@ -397,28 +407,32 @@ class ClusterClock:
         is_plausible = earliest_ms >= min(last_ms, known.date_ms) - DRIFT_MS
         date_ms = earliest_ms if is_plausible else latest_ms
         self._generation = generation + 1
-        self._id = max(1, int(clock_ms))  # An id of 0 would mean a guess.
-        self._set(clock_ms - now * 1000, _snap(clock_ms - date_ms, (0, offset_ms)), now)
+        self._clock_id = max(1, int(clock_ms))  # An id of 0 would mean a guess.
+        self._set_clock(
+            clock_ms - now * 1000, _snap_offset(clock_ms - date_ms, (0, offset_ms)), now
+        )
 
-    def _set_alone(self, now: float, wall_ms: float, *, has_peers: bool) -> None:
+    def _set_as_sole_voter(self, now: float, wall_ms: float, *, has_peers: bool) -> None:
         """Set the clock as the only voter, unless the guess may yet turn out to be wrong."""
-        known = self.known(now)
+        known = self.last_certain(now)
         guess_ms = now * 1000 + self._ahead_ms
         uptime_s = now - self._started_at
         clock_ms = resumed_ms(wall_ms, last_ms=known.last_ms, offset_ms=known.offset_ms)
         # The downtime seems very long, and the wall clock has not been set back since the start.
-        may_be_ahead = self.frame.doubt_ms > LONG_PAUSE_MS and clock_ms > guess_ms - DRIFT_MS
+        may_be_ahead = self.frame.doubt_ms > LONG_DOWNTIME_MS and clock_ms > guess_ms - DRIFT_MS
 
-        if self._generation and uptime_s < DISPUTE_S:
+        if self._generation and uptime_s < DISAGREEMENT_WAIT_S:
             return  # This node has shared its clock with members that may still be running.
-        if may_be_ahead and known.last_ms and uptime_s < PROBATION_S and not has_peers:
+        if may_be_ahead and known.last_ms and uptime_s < LONG_DOWNTIME_WAIT_S and not has_peers:
             return  # Leave time to correct the wall clock, before values expire by it.
 
         clock_ms = min(clock_ms, guess_ms)
-        self._id = max(1, int(clock_ms))
-        self._set(clock_ms - now * 1000, _snap(clock_ms - wall_ms, (0, known.offset_ms)), now)
+        self._clock_id = max(1, int(clock_ms))
+        self._set_clock(
+            clock_ms - now * 1000, _snap_offset(clock_ms - wall_ms, (0, known.offset_ms)), now
+        )
 
-    def _set(self, ahead_ms: float, offset_ms: int, now: float) -> None:
+    def _set_clock(self, ahead_ms: float, offset_ms: int, now: float) -> None:
         """Set the clock to `ahead_ms` ahead of monotonic time; it is then no longer a guess."""
         self._step(ahead_ms, StepCause.CLOCK_SET if self.frame.is_guess else None, now)
         self.frame = TimeFrame(offset_ms=offset_ms, stepped_ms=self.frame.stepped_ms)
@@ -431,7 +445,9 @@ class ClusterClock:
         """
         step_ms = round(ahead_ms - self._ahead_ms)
         self._ahead_ms = ahead_ms
-        step_ms = step_ms if abs(step_ms) > DATE_OFF_MS else 0  # A small step needs no correction.
+        step_ms = (
+            step_ms if abs(step_ms) > DATE_TOLERANCE_MS else 0
+        )  # A small step needs no correction.
         frame = self.frame
         doubt_ms = frame.doubt_ms + step_ms
         self.frame = frame._replace(stepped_ms=frame.stepped_ms + step_ms, doubt_ms=doubt_ms)
@@ -441,7 +457,7 @@ class ClusterClock:
     def _correct_date(self, votes: list[_Reading], quorum: int, now: float) -> None:
         """Move the date if the wall clocks of a majority are all ahead of it, or all behind."""
         if len(votes) < quorum:
-            self._wrong_since = math.inf
+            self._date_wrong_since = math.inf
             return
 
         earliest_ms, latest_ms = majority_range(sorted(vote.wall_ms(now) for vote in votes), quorum)
@@ -451,34 +467,36 @@ class ClusterClock:
         offsets_in_use = [
             vote.report.known.offset_ms for vote in votes if vote.report.name and not vote.is_legacy
         ]
-        offset_ms = _snap(self._clock_ms(now) - date_ms, (0, *offsets_in_use, self.frame.offset_ms))
+        offset_ms = _snap_offset(
+            self._clock_ms(now) - date_ms, (0, *offsets_in_use, self.frame.offset_ms)
+        )
 
-        if self._id:  # `to_save` needs to know how certain the date is.
-            self._lowest_offset_ms = _snap(self._clock_ms(now) - latest_ms, (offset_ms,))
+        if self._clock_id:  # `to_save` needs to know how certain the date is.
+            self._lowest_offset_ms = _snap_offset(self._clock_ms(now) - latest_ms, (offset_ms,))
             if latest_ms - earliest_ms <= DRIFT_MS:
                 self._confirmed_offset_ms = offset_ms
 
         # A small change applies at once. A large one has to persist first, because a delayed
         # report looks like a wrong date too.
-        self._wrong_since = min(self._wrong_since, now)
-        is_certain = quorum == 1 or now >= self._wrong_since + CORRECT_AFTER_S
-        if is_certain or abs(offset_ms - self.frame.offset_ms) <= DATE_OFF_MS:
-            self._wrong_since = math.inf
+        self._date_wrong_since = min(self._date_wrong_since, now)
+        is_certain = quorum == 1 or now >= self._date_wrong_since + CORRECT_AFTER_S
+        if is_certain or abs(offset_ms - self.frame.offset_ms) <= DATE_TOLERANCE_MS:
+            self._date_wrong_since = math.inf
             self.frame = self.frame._replace(offset_ms=offset_ms)
 
     # Only for releases up to 0.4.0 -------------------------------------------------------
 
-    def legacy_report(self, now: float) -> ClockReport:
+    def legacy_report(self, now: float) -> LegacyClockReport:
         """Return a report for releases up to 0.3.1, which adopt any clock older than their own."""
         clock_ms = self._clock_ms(now)
-        if self.is_former or not self._id:
+        if self.is_of_former_cluster or not self._clock_id:
             # This id and age mark a guess. They answer it with their own clock, and do not adopt
             # it.
-            return ClockReport(2**53, -GENERATION_S, clock_ms)
-        age_s = self._generation * GENERATION_S + (clock_ms - self._id) / 1000
-        return ClockReport(self._id, age_s, clock_ms)
+            return LegacyClockReport(2**53, -LEGACY_AGE_PER_GENERATION_S, clock_ms)
+        age_s = self._generation * LEGACY_AGE_PER_GENERATION_S + (clock_ms - self._clock_id) / 1000
+        return LegacyClockReport(self._clock_id, age_s, clock_ms)
 
-    def receive_legacy(self, member: NodeName, report: ClockReport, now: float) -> None:
+    def receive_legacy(self, member: NodeName, report: LegacyClockReport, now: float) -> None:
         """Record the clock of a release up to 0.3.1; raise `ValueError` if it is out of range."""
         if not all(map(math.isfinite, report)):
             raise ValueError("a time in the clock report is not a finite number")
@@ -486,24 +504,28 @@ class ClusterClock:
             return  # The member also sends the current form of report, which takes precedence.
 
         clock_ms = int(report.clock_ms)
-        offset_ms = self.known(now).offset_ms
+        offset_ms = self.last_certain(now).offset_ms
         # Such a release starts a clock of its own. That counts as set once it has run for a while,
         # unless this member has a shared clock already. Otherwise it counts as a wall clock.
-        counts_as_set = report.age_s >= PROVEN_AFTER_S and not (self._id and self._generation)
-        if self.is_former:  # This member is waiting for the clock of its new cluster.
+        counts_as_set = report.age_s >= LEGACY_TRUSTED_AFTER_S and not (
+            self._clock_id and self._generation
+        )
+        if self.is_of_former_cluster:  # This member is waiting for the clock of its new cluster.
             offset_ms = 0
             counts_as_set = True
 
-        generation = max(0, round(report.age_s / GENERATION_S))
+        generation = max(0, round(report.age_s / LEGACY_AGE_PER_GENERATION_S))
         clock_id = 0
-        if generation or report.name == self._id:  # The sender has adopted a clock that was set.
+        if (
+            generation or report.name == self._clock_id
+        ):  # The sender has adopted a clock that was set.
             clock_id = int(report.name)
         elif counts_as_set:
             generation = max(1, self._generation)
             clock_id = max(1, clock_ms)
 
         known = SavedClock(generation, clock_ms, clock_ms - offset_ms) if clock_id else SavedClock()
-        self.hear(member, TimeReport(clock_id, known, clock_ms - offset_ms), now)
+        self.on_report(member, TimeReport(clock_id, known, clock_ms - offset_ms), now)
         self._readings[member] = self._readings[member]._replace(is_legacy=True)
 
     def outrank_standalone_peers(self) -> None:
@@ -513,7 +535,9 @@ class ClusterClock:
         their clock with them when they join, unless it is outranked.
         """
         reports = (reading.report for reading in self._readings.values())
-        if self._id and any(report.name and not report.known.generation for report in reports):
+        if self._clock_id and any(
+            report.name and not report.known.generation for report in reports
+        ):
             self._generation = max(1, self._generation)
 
 
@@ -526,7 +550,7 @@ def majority_range(wall_clocks_ms: list[float], quorum: int) -> tuple[float, flo
     return wall_clocks_ms[-quorum], wall_clocks_ms[quorum - 1]
 
 
-def _snap(offset_ms: float, preferred: Iterable[int]) -> int:
+def _snap_offset(offset_ms: float, preferred: Iterable[int]) -> int:
     """Return the first of the `preferred` offsets that is accurate enough, or else `offset_ms`."""
-    near = (candidate for candidate in preferred if abs(candidate - offset_ms) <= DATE_OFF_MS)
+    near = (candidate for candidate in preferred if abs(candidate - offset_ms) <= DATE_TOLERANCE_MS)
     return next(near, round(offset_ms))

@@ -92,7 +92,7 @@ class ClockStep(NamedTuple):
     pause_ms: int
     """How long the member was down, as it now knows or guesses."""
 
-    def corrected(self, assumed_downtime_ms: int) -> int:
+    def actual_downtime_ms(self, assumed_downtime_ms: int) -> int:
         """Return the actual downtime, for a write that assumed a downtime of `assumed_downtime_ms`.
 
         If the member has restarted again since that write, it is unknown how the total divides
@@ -101,7 +101,7 @@ class ClockStep(NamedTuple):
         return min(assumed_downtime_ms + max(0, self.by_ms), self.pause_ms)
 
 
-def moved(value: Value, by_ms: int) -> Value:
+def with_shifted_expiry(value: Value, by_ms: int) -> Value:
     """Return `value` with its expiry, if it has one, shifted by `by_ms`, which may be negative."""
     if not (by_ms and value.expires_at_ms):
         return value

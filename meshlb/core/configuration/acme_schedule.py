@@ -32,7 +32,7 @@ LEASE_MS: Final = 10 * SECOND_MS
 If the holder dies, another node continues its order after this time.
 """
 
-RENEWED_AT: Final = 2 / 3
+RENEWAL_FRACTION: Final = 2 / 3
 """The fraction of its lifetime after which a certificate is renewed, as Let's Encrypt recommends.
 
 This applies unless the CA suggests a time through ACME Renewal Information (ARI, RFC 9773).
@@ -53,19 +53,19 @@ PAUSES_S: Final = (10, 60, 300, 900, 3_600, 10_800, 21_600, 43_200)
 Let's Encrypt lets a name fail five times an hour.
 """
 
-UNREACHED_PAUSES_S: Final = (5, 10, 20, 60, 300, 900, 3_600)
+UNREACHABLE_BACKOFF_S: Final = (5, 10, 20, 60, 300, 900, 3_600)
 """Like `PAUSES_S`, for when the CA is unreachable or has an error of its own."""
 
-PAUSE_S_MAX: Final = 7 * 86_400
+RETRY_AFTER_S_MAX: Final = 7 * 86_400
 """The longest `Retry-After` of the CA that is honoured; a longer one is cut to this."""
 
-URGENT_PAUSE_S_MIN: Final = 900
+BACKOFF_CAP_S_MIN: Final = 900
 """The lowest cap on the back-off while a certificate that is due for renewal is still valid.
 
 The cap is an eighth of the certificate's remaining lifetime, but never less than this.
 """
 
-ASK_S_MIN, ASK_S_USUAL, ASK_S_MAX = 60.0, 6 * 3_600.0, 86_400.0
+POLL_S_MIN, POLL_S_DEFAULT, POLL_S_MAX = 60.0, 6 * 3_600.0, 86_400.0
 """The shortest, default and longest interval between polls for the CA's renewal time (ARI).
 
 The CA may choose the interval within these limits. The default applies if the CA gives no valid
@@ -79,17 +79,17 @@ A faulty CA may ask for every certificate to be replaced at once, although it is
 week.
 """
 
-EARLY_PART: Final = 1 / 3
+EARLY_RENEWAL_FRACTION: Final = 1 / 3
 """A certificate counts as replaced early if that happens within this fraction of its lifetime."""
 
-KEPT_MS: Final = 90 * DAY_MS
+RETENTION_MS: Final = 90 * DAY_MS
 """How long an `Issuance` is stored after its last write, or after its certificate has expired."""
 
 SPLIT_PAUSE_MS: Final = SECOND_MS
 """The pause between an order that has failed for some names and the order for the others."""
 
-RETRY_PAUSES_S: Final = PAUSES_S[:4]
-"""The shorter pauses that `expedited` applies, by the number of failures in a row."""
+EXPEDITED_BACKOFF_S: Final = PAUSES_S[:4]
+"""The shorter pauses that `shorten_backoff` applies, by the number of failures in a row."""
 
 PERSISTENT_FAILURES: Final = 6
 """The consecutive failures after which a single name, or the pending order, is suspected.
@@ -152,7 +152,7 @@ class Issuance:
     Each line has the names of one of these certificates, separated by spaces.
     """
     haste: int = 0
-    """How many certificates in a row were replaced early; see `EARLY_PART`."""
+    """How many certificates in a row were replaced early; see `EARLY_RENEWAL_FRACTION`."""
     contact: str = ""
     """The contact address that was registered with the CA."""
     unknown: tuple[tuple[str, Any], ...] = field(default=(), repr=False)
@@ -162,16 +162,16 @@ class Issuance:
     def kept_until_ms(self) -> int:
         """When the record may expire, unless it is written again."""
         latest = max(self.ends_ms, self.renew_ms, self.retry_ms, self.held_until_ms)
-        return latest + KEPT_MS
+        return latest + RETENTION_MS
 
 
-_NAMES: Final = frozenset(each.name for each in fields(Issuance)) - {"unknown"}
+_KNOWN_FIELDS: Final = frozenset(each.name for each in fields(Issuance)) - {"unknown"}
 """The fields of a stored record that this release knows."""
 
 
 def pack(issuance: Issuance) -> bytes:
     """Serialize the record with MessagePack."""
-    values = {name: getattr(issuance, name) for name in sorted(_NAMES)}
+    values = {name: getattr(issuance, name) for name in sorted(_KNOWN_FIELDS)}
     packed: bytes = msgpack.packb(values | dict(issuance.unknown))
     return packed
 
@@ -179,7 +179,7 @@ def pack(issuance: Issuance) -> bytes:
 def unpack(data: bytes) -> Issuance:
     """Deserialize a record; fields added by later releases are kept for `pack`."""
     values: dict[str, Any] = msgpack.unpackb(data)
-    unknown = tuple((name, values.pop(name)) for name in list(values) if name not in _NAMES)
+    unknown = tuple((name, values.pop(name)) for name in list(values) if name not in _KNOWN_FIELDS)
     return Issuance(**values, unknown=unknown)
 
 
@@ -192,7 +192,7 @@ class IssuanceTask(enum.Enum):
     WAIT = enum.auto()
     ORDER = enum.auto()
     """Order a certificate, or continue the pending order."""
-    ASK = enum.auto()
+    POLL_RENEWAL_TIME = enum.auto()
     """Poll the CA for its suggested renewal time (ARI)."""
 
 
@@ -215,7 +215,7 @@ def next_step(issuance: Issuance, node: NodeName, now_ms: int) -> IssuanceStep:
     # An expired certificate is not polled for; 0 means never.
     poll_ms = issuance.ask_ms if now_ms < issuance.ends_ms else 0
     if poll_ms and now_ms >= poll_ms:
-        return IssuanceStep(IssuanceTask.ASK, now_ms)
+        return IssuanceStep(IssuanceTask.POLL_RENEWAL_TIME, now_ms)
     return IssuanceStep(IssuanceTask.WAIT, min(order_ms, poll_ms or order_ms))
 
 
@@ -257,7 +257,7 @@ def shares(hosts: Sequence[str], issuance: Issuance) -> list[tuple[str, ...]]:
     return [remaining, *other_groups]
 
 
-def released(issuance: Issuance) -> Issuance:
+def release_lease(issuance: Issuance) -> Issuance:
     """Release the lease."""
     return replace(issuance, holder="", held_until_ms=0)
 
@@ -284,14 +284,16 @@ def issued(
         draw: a random number from 0 to 1, for the jitter.
     """
     lifetime_ms = ends_ms - begins_ms
-    renewal_fraction = RENEWED_AT if lifetime_ms >= SHORT_LIFE_MS else 1 / 2
+    renewal_fraction = RENEWAL_FRACTION if lifetime_ms >= SHORT_LIFE_MS else 1 / 2
 
     # Back off if the previous certificate is being replaced early in its life.
-    early_until_ms = issuance.begins_ms + EARLY_PART * (issuance.ends_ms - issuance.begins_ms)
+    early_until_ms = issuance.begins_ms + EARLY_RENEWAL_FRACTION * (
+        issuance.ends_ms - issuance.begins_ms
+    )
     early_renewals = issuance.haste + 1 if issuance.chain and now_ms < early_until_ms else 0
     pause_s = EARLY_RENEWAL_PAUSES_S[min(early_renewals, len(EARLY_RENEWAL_PAUSES_S) - 1)]
     return replace(
-        released(issuance),
+        release_lease(issuance),
         chain=pair.chain,
         key=pair.key,
         names=" ".join(names),
@@ -320,9 +322,11 @@ def advised(
         ask_after_s: the CA's interval until the next poll; None if it gave none.
     """
     latest_ms = issuance.ends_ms - (issuance.ends_ms - issuance.begins_ms) // 10
-    wait_s = ASK_S_USUAL if ask_after_s is None else min(max(ask_after_s, ASK_S_MIN), ASK_S_MAX)
+    wait_s = (
+        POLL_S_DEFAULT if ask_after_s is None else min(max(ask_after_s, POLL_S_MIN), POLL_S_MAX)
+    )
     return replace(
-        released(issuance),
+        release_lease(issuance),
         renew_ms=issuance.renew_ms if renew_ms is None else min(renew_ms, latest_ms),
         ask_ms=now_ms + round(wait_s * SECOND_MS),
     )
@@ -345,14 +349,14 @@ def failed(
         ends_order: whether the pending order can no longer be used.
         retry_after_s: the CA's `Retry-After`; 0 if it sent none.
     """
-    pauses = PAUSES_S if was_reached else UNREACHED_PAUSES_S
+    pauses = PAUSES_S if was_reached else UNREACHABLE_BACKOFF_S
     pause_s: float = pauses[min(issuance.failures, len(pauses) - 1)]
     if issuance.chain and (remaining_ms := issuance.ends_ms - now_ms) > 0:
         # The closer the certificate is to its expiry, the more often its renewal is tried.
-        pause_s = min(pause_s, max(URGENT_PAUSE_S_MIN, remaining_ms / SECOND_MS / 8))
-    pause_s = max(pause_s, min(retry_after_s, PAUSE_S_MAX))
+        pause_s = min(pause_s, max(BACKOFF_CAP_S_MIN, remaining_ms / SECOND_MS / 8))
+    pause_s = max(pause_s, min(retry_after_s, RETRY_AFTER_S_MAX))
     updated = replace(
-        released(issuance),
+        release_lease(issuance),
         failures=issuance.failures + 1,
         retry_ms=now_ms + round(pause_s * SECOND_MS),
         fault=fault[:FAULT_CHARACTERS_MAX],
@@ -362,14 +366,16 @@ def failed(
     return updated
 
 
-def expedited(issuance: Issuance, now_ms: int, *, at_once: bool) -> Issuance:
+def shorten_backoff(issuance: Issuance, now_ms: int, *, at_once: bool) -> Issuance:
     """Shorten the back-off, because an operator may have fixed the cause of the failures.
 
     `at_once` skips the back-off altogether; it is set if the operator has changed the settings.
     """
     if not issuance.failures:
         return issuance
-    pause_s = 0 if at_once else RETRY_PAUSES_S[min(issuance.failures, len(RETRY_PAUSES_S)) - 1]
+    pause_s = (
+        0 if at_once else EXPEDITED_BACKOFF_S[min(issuance.failures, len(EXPEDITED_BACKOFF_S)) - 1]
+    )
     return replace(issuance, retry_ms=min(issuance.retry_ms, now_ms + pause_s * SECOND_MS))
 
 

@@ -1,9 +1,10 @@
 """The replicated record through which all nodes agree on a pushed configuration file.
 
 Suppose an operator pushes a new file to one node. That node writes it as a proposal into
-`AgreedFile`, a value that the cluster replicates by consensus (`proposed`). Every node tries the
-file out, and then the proposal is committed (`accepted`) or aborted (`dropped`). Whichever of these
-happens first is final, so a node that dies in the middle leaves nothing undecided.
+`AgreedFile`, a value that the cluster replicates by consensus (`propose_push`). Every node tries
+the file out, and then the proposal is committed (`commit_push`) or aborted (`abort_push`).
+Whichever of these happens first is final, so a node that dies in the middle leaves nothing
+undecided.
 
 The functions here compute the next record; `node.config` does the I/O. Times are in milliseconds
 since 1970, by the clock that all members share.
@@ -35,7 +36,7 @@ The file in force and a proposed one have to fit into one replicated value. Each
 50,000 backends, or 150 certificates.
 """
 
-EARLIER_MAX: Final = 64
+EARLIER_DIGESTS_MAX: Final = 64
 """The most digests of earlier files that are kept; an older file looks like a manual edit."""
 
 REPLACED_MAX: Final = 1_024
@@ -44,7 +45,7 @@ REPLACED_MAX: Final = 1_024
 SIGNATURE_BYTES: Final = 8
 """The length of a push's signature, and also of the random bytes before it in the push's id."""
 
-MAIN: Final = "the main file"
+MAIN_FILE_LABEL: Final = "the main file"
 """The label of the configuration file itself among the files of a push."""
 
 
@@ -84,13 +85,13 @@ class PushedFile(NamedTuple):
         *,
         by: str,
         asked: NodeName,
-        beside: Mapping[str, AttachedFile] = MappingProxyType({}),
+        attachments: Mapping[str, AttachedFile] = MappingProxyType({}),
         included: Iterable[str] = (),
     ) -> "PushedFile":
         """Compress the configuration file `content` and its attachments.
 
         Args:
-            beside: the attachments, by file name.
+            attachments: the attachments, by file name.
             included: the names of the attachments that the configuration includes as text. Only
                 these count towards the digest.
 
@@ -99,23 +100,23 @@ class PushedFile(NamedTuple):
         """
         packed = zlib.compress(content)
         packed_attachments = b""
-        if beside:
-            packed_attachments = msgpack.packb(dict(beside))
+        if attachments:
+            packed_attachments = msgpack.packb(dict(attachments))
             packed += zlib.compress(packed_attachments)
         if (
             max(len(content), len(packed_attachments)) > FILE_BYTES_MAX
             or len(packed) > PACKED_BYTES_MAX
         ):
             attachments_note = (
-                f" and the {len(beside)} sent with it have {len(packed_attachments):,}"
-                if beside
+                f" and the {len(attachments)} sent with it have {len(packed_attachments):,}"
+                if attachments
                 else ""
             )
             raise ValueError(
                 f"the file has {len(content):,} bytes{attachments_note}, {len(packed):,} when"
                 f" compressed; the limits are {FILE_BYTES_MAX:,} and {PACKED_BYTES_MAX:,}"
             )
-        included_contents = {name: beside[name].content for name in included}
+        included_contents = {name: attachments[name].content for name in included}
         return cls(ident, packed, digest_of(content, included_contents), by, asked)
 
     def signed(self, secret: bytes) -> "PushedFile":
@@ -133,7 +134,7 @@ class PushedFile(NamedTuple):
         return zlib.decompressobj().decompress(self.packed, FILE_BYTES_MAX)
 
     @property
-    def beside(self) -> dict[str, AttachedFile]:
+    def attachments(self) -> dict[str, AttachedFile]:
         """The attached files, by their names."""
         main_stream = zlib.decompressobj()
         # Decompress the first zlib stream only to find where the second one begins.
@@ -150,10 +151,11 @@ class PushedFile(NamedTuple):
     def fingerprints(self) -> dict[bytes, str]:
         """Return {fingerprint: name} for each file; a fingerprint hashes name and content."""
         files = {
-            posixpath.normpath(name): attachment.content for name, attachment in self.beside.items()
+            posixpath.normpath(name): attachment.content
+            for name, attachment in self.attachments.items()
         }
         attached = {digest_of(b"", {name: files[name]})[:16]: name for name in sorted(files)}
-        return {digest_of(self.content)[:16]: MAIN, **attached}
+        return {digest_of(self.content)[:16]: MAIN_FILE_LABEL, **attached}
 
     def changes_from(self, other: "PushedFile | None") -> dict[bytes, str]:
         """Return the `fingerprints` of the files that are missing or different in `other`."""
@@ -183,7 +185,7 @@ class AgreedFile:
     number: int = 0
     """How many pushes have been committed, including this one; 0 before the first."""
     file: PushedFile | None = None
-    """The file in force; None before the first push, and after `withdrawn`."""
+    """The file in force; None before the first push, and after `forget_untrusted_pushes`."""
     at_ms: int = 0
     """Since when `file` has been in force."""
     proposed: PushedFile | None = None
@@ -211,14 +213,14 @@ class AgreedFile:
         return (file.digest in self.earlier and not is_in_force) or bool(self.outdated_in(file))
 
 
-_NAMES: Final = tuple(each.name for each in fields(AgreedFile) if each.name != "unknown")
+_KNOWN_FIELDS: Final = tuple(each.name for each in fields(AgreedFile) if each.name != "unknown")
 """The fields of a stored record that this release knows."""
 
 
 def pack(agreed: AgreedFile) -> bytes:
     """Serialize the record with MessagePack."""
-    values = {name: getattr(agreed, name) for name in _NAMES}
-    files = {"file": _row(agreed.file), "proposed": _row(agreed.proposed)}
+    values = {name: getattr(agreed, name) for name in _KNOWN_FIELDS}
+    files = {"file": _file_to_row(agreed.file), "proposed": _file_to_row(agreed.proposed)}
     packed: bytes = msgpack.packb(values | files | dict(agreed.unknown))
     return packed
 
@@ -228,28 +230,28 @@ def unpack(data: bytes) -> AgreedFile:
     values: dict[str, Any] = msgpack.unpackb(data)
     return AgreedFile(
         number=values["number"],
-        file=_file(values["file"]),
+        file=_file_from_row(values["file"]),
         at_ms=values["at_ms"],
-        proposed=_file(values["proposed"]),
+        proposed=_file_from_row(values["proposed"]),
         until_ms=values["until_ms"],
         earlier=tuple(values["earlier"]),
         replaced=tuple(values.get("replaced", ())),  # Releases up to 0.4.0 drop it.
-        unknown=tuple(item for item in values.items() if item[0] not in _NAMES),
+        unknown=tuple(item for item in values.items() if item[0] not in _KNOWN_FIELDS),
     )
 
 
-def _row(file: PushedFile | None) -> tuple[Any, ...] | None:
+def _file_to_row(file: PushedFile | None) -> tuple[Any, ...] | None:
     """Flatten `file` for MessagePack, with the contents of `unknown` as trailing fields."""
     return None if file is None else (*file[:-1], *file.unknown)
 
 
-def _file(row: list[Any] | None) -> PushedFile | None:
-    """Reverse `_row`: trailing fields that this release does not know go into `unknown`."""
+def _file_from_row(row: list[Any] | None) -> PushedFile | None:
+    """Reverse `_file_to_row`: trailing fields that this release does not know go into `unknown`."""
     known_count = PushedFile._fields.index("unknown")
     return None if row is None else PushedFile._make((*row[:known_count], tuple(row[known_count:])))
 
 
-def proposed(
+def propose_push(
     agreed: AgreedFile,
     file: PushedFile,
     *,
@@ -268,7 +270,7 @@ def proposed(
     return replace(agreed, proposed=file, until_ms=until_ms)
 
 
-def accepted(agreed: AgreedFile, ident: bytes, now_ms: int) -> AgreedFile | None:
+def commit_push(agreed: AgreedFile, ident: bytes, now_ms: int) -> AgreedFile | None:
     """Return the record with the proposal `ident` in force; None if it is no longer proposed."""
     file = agreed.proposed
     if file is None or file.ident != ident:
@@ -276,7 +278,7 @@ def accepted(agreed: AgreedFile, ident: bytes, now_ms: int) -> AgreedFile | None
 
     # Remember what this push replaces. `dict.fromkeys` removes duplicates, and keeps the order.
     outgoing_digest = () if agreed.file is None else (agreed.file.digest,)
-    earlier = tuple(dict.fromkeys((*outgoing_digest, *agreed.earlier)))[:EARLIER_MAX]
+    earlier = tuple(dict.fromkeys((*outgoing_digest, *agreed.earlier)))[:EARLIER_DIGESTS_MAX]
     outgoing_files = {} if agreed.file is None else agreed.file.changes_from(file)
     replaced = tuple(dict.fromkeys((*outgoing_files, *agreed.replaced)))[:REPLACED_MAX]
 
@@ -285,14 +287,14 @@ def accepted(agreed: AgreedFile, ident: bytes, now_ms: int) -> AgreedFile | None
     )
 
 
-def dropped(agreed: AgreedFile, ident: bytes) -> AgreedFile:
+def abort_push(agreed: AgreedFile, ident: bytes) -> AgreedFile:
     """Return the record without the proposal `ident`; unchanged if that is not proposed."""
     if agreed.proposed is None or agreed.proposed.ident != ident:
         return agreed
     return replace(agreed, proposed=None, until_ms=0)
 
 
-def is_still_run(pushed: bytes, *, own: bytes, others: Sequence[bytes]) -> bool:
+def should_adopt_push(pushed: bytes, *, own: bytes, others: Sequence[bytes]) -> bool:
     """Return whether a node that has missed a push should still replace its own file with it.
 
     Other members may have changed their files since the push, so the majority of them decides. In a
@@ -307,7 +309,7 @@ def is_still_run(pushed: bytes, *, own: bytes, others: Sequence[bytes]) -> bool:
     return lead > 0 or (lead == 0 and own not in others)
 
 
-def withdrawn(agreed: AgreedFile, safe_secret: bytes | None) -> AgreedFile:
+def forget_untrusted_pushes(agreed: AgreedFile, safe_secret: bytes | None) -> AgreedFile:
     """Forget all pushes after a cluster secret was stolen, since the thief may have made them.
 
     The record stays as it is if the file in force was signed with `safe_secret`, a secret that is

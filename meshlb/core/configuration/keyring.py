@@ -29,7 +29,7 @@ from meshlb.wire.limits import KEY_OVERRIDES_MAX, KEYRING_SECRETS_MAX
 from meshlb.wire.messages import CookieKey, InstalledKey, KeyOverride, KeyringState
 from meshlb.wire.seal import Keyring, key_id_of
 
-UNBORN: Final = 0
+NEVER_USED: Final = 0
 """The value of `hash_key_born_ms` until a member serves clients with that hash key."""
 
 STAMP_MS_MAX: Final = 2**64 - 1
@@ -68,7 +68,7 @@ class KeyBook:
     use: KeyOverride | None = None
     """The override that chooses the secret to encrypt with; None if there has been none."""
     hash_key: HashKey = field(default=HashKey(b""), repr=False)
-    hash_key_born_ms: int = UNBORN
+    hash_key_born_ms: int = NEVER_USED
     """When a member first served clients with `hash_key`, in milliseconds since 1970."""
     cookie_keys: tuple[CookieKey, ...] = ()
     """The keys that still decrypt the cookies of retired secrets, latest first."""
@@ -83,7 +83,7 @@ class KeyBook:
     def keyring(self) -> Keyring | None:
         """Return the secrets that decrypt, of which the first encrypts; None if none is left."""
         removed_ids = {record.key_id for record in self.removed}
-        newest_first = sorted(self.installed, key=_rank, reverse=True)
+        newest_first = sorted(self.installed, key=_total_order, reverse=True)
         candidates = [
             *(secret for secret in self.configured if key_id_of(secret) not in removed_ids),
             *(key.secret for key in newest_first),
@@ -103,7 +103,7 @@ class KeyBook:
         """Return whether an override has removed the secret that `key_id` names."""
         return any(record.key_id == key_id for record in self.removed)
 
-    def stale(self) -> tuple[KeyId, ...]:
+    def removed_but_configured(self) -> tuple[KeyId, ...]:
         """Return the ids of configured secrets that an operator has removed.
 
         The configuration file should not list them any more.
@@ -121,7 +121,9 @@ class KeyBook:
         removed = {record.key_id: record for record in reversed(self.removed)}
         # These dicts serve as ordered sets.
         still_held = dict.fromkeys(
-            key_id for key_id in (*self.stale(), *held_elsewhere) if key_id in removed
+            key_id
+            for key_id in (*self.removed_but_configured(), *held_elsewhere)
+            if key_id in removed
         )
         key_ids = dict.fromkeys([*islice(still_held, KEY_OVERRIDES_MAX // 2), *removed])
         keyring = self.keyring()
@@ -130,7 +132,8 @@ class KeyBook:
             installed=self.installed,
             removed=tuple(
                 sorted(
-                    (removed[key_id] for key_id in islice(key_ids, KEY_OVERRIDES_MAX)), key=_rank
+                    (removed[key_id] for key_id in islice(key_ids, KEY_OVERRIDES_MAX)),
+                    key=_total_order,
                 )
             ),
             use=self.use,
@@ -145,26 +148,32 @@ class KeyBook:
 
     def merge(self, state: KeyringState) -> Self:
         """Merge the state of a peer, or of the last start of this node."""
-        use = max((record for record in (self.use, state.use) if record), key=_rank, default=None)
+        use = max(
+            (record for record in (self.use, state.use) if record), key=_total_order, default=None
+        )
         their_hash_key = (state.hash_key_born_ms, state.hash_key)
-        born_ms, hash_key = min((self.hash_key_born_ms, self.hash_key), their_hash_key, key=_age)
-        merged = self._with(self.installed + state.installed, self.removed + state.removed)
+        born_ms, hash_key = min(
+            (self.hash_key_born_ms, self.hash_key), their_hash_key, key=_hash_key_seniority
+        )
+        merged = self._with_overrides(
+            self.installed + state.installed, self.removed + state.removed
+        )
         merged = merged._with_cookie_keys(state.cookie_keys)
         return replace(merged, use=use, hash_key=hash_key, hash_key_born_ms=born_ms)
 
     def install(self, secret: ClusterSecret, *, by: NodeName, wall_ms: int) -> Self:
         """Have all members add `secret`; `by` is the member that took the command."""
-        record = InstalledKey(secret, self._stamp(wall_ms), by)
-        return self._with((*self.installed, record), self.removed)
+        record = InstalledKey(secret, self._next_stamp(wall_ms), by)
+        return self._with_overrides((*self.installed, record), self.removed)
 
     def use_key(self, key_id: KeyId, *, by: NodeName, wall_ms: int) -> Self:
         """Have all members encrypt with the secret that `key_id` names."""
-        return replace(self, use=KeyOverride(key_id, self._stamp(wall_ms), by))
+        return replace(self, use=KeyOverride(key_id, self._next_stamp(wall_ms), by))
 
     def remove(self, key_id: KeyId, *, by: NodeName, wall_ms: int) -> Self:
         """Have all members drop the secret that `key_id` names."""
-        record = KeyOverride(key_id, self._stamp(wall_ms), by)
-        return self._with(self.installed, (*self.removed, record))
+        record = KeyOverride(key_id, self._next_stamp(wall_ms), by)
+        return self._with_overrides(self.installed, (*self.removed, record))
 
     def retire(self, secrets: Iterable[bytes], *, by: NodeName, wall_ms: int, now_s: int) -> Self:
         """Have all members drop `secrets`, but still accept their cookies from before `now_s`."""
@@ -189,7 +198,11 @@ class KeyBook:
         The thief may have dated removals and cookie keys into the future, so those times are reset.
         """
         secrets = {*self.configured, *(key.secret for key in self.installed)}
-        others = [secret for secret in secrets if key_id_of(secret) not in (key_id, *self.stale())]
+        others = [
+            secret
+            for secret in secrets
+            if key_id_of(secret) not in (key_id, *self.removed_but_configured())
+        ]
         book = replace(
             self,
             installed=(),
@@ -206,39 +219,39 @@ class KeyBook:
 
     def all_cookie_keys(self, now_s: int) -> tuple[CookieKey, ...]:
         """Return the cookie keys of current and retired secrets, for a backup."""
-        return (*(CookieKey(key, now_s) for key in self._held_cookie_keys()), *self.cookie_keys)
+        return (*(CookieKey(key, now_s) for key in self._current_cookie_keys()), *self.cookie_keys)
 
     def with_restored_cookies(self, keys: Iterable[CookieKey]) -> Self:
         """Accept the cookies of a backup's cluster too, as if its secrets had been retired."""
-        current_keys = self._held_cookie_keys()
+        current_keys = self._current_cookie_keys()
         return self._with_cookie_keys(cookie for cookie in keys if cookie.key not in current_keys)
 
-    def _held_cookie_keys(self) -> list[bytes]:
+    def _current_cookie_keys(self) -> list[bytes]:
         keyring = self.keyring()
         return [] if keyring is None else [*map(cookie_key_of, keyring.secrets)]
 
-    def _with_cookie_keys(self, more: Iterable[CookieKey]) -> Self:
+    def _with_cookie_keys(self, new_keys: Iterable[CookieKey]) -> Self:
         """Add cookie keys, and keep the latest `KEY_OVERRIDES_MAX`, each with its latest time."""
         latest: dict[bytes, CookieKey] = {}
         for cookie_key in sorted(
-            (*self.cookie_keys, *more), key=lambda cookie: (-cookie.until_s, cookie.key)
+            (*self.cookie_keys, *new_keys), key=lambda cookie: (-cookie.until_s, cookie.key)
         ):
             if len(cookie_key.key) == COOKIE_KEY_BYTES:
                 latest.setdefault(cookie_key.key, cookie_key)
         return replace(self, cookie_keys=tuple(islice(latest.values(), KEY_OVERRIDES_MAX)))
 
-    def serve(self, *, wall_ms: int) -> Self:
+    def mark_hash_key_used(self, *, wall_ms: int) -> Self:
         """Record when clients were first served with the hash key, unless that is known already."""
-        if self.hash_key_born_ms != UNBORN:
+        if self.hash_key_born_ms != NEVER_USED:
             return self
-        return replace(self, hash_key_born_ms=max(wall_ms, UNBORN + 1))
+        return replace(self, hash_key_born_ms=max(wall_ms, NEVER_USED + 1))
 
     def with_hash_key(self, hash_key: HashKey) -> Self:
         """Replace the hash key, and date the new one 1 ms earlier so that it wins every merge."""
-        born_ms = max(self.hash_key_born_ms - 1, UNBORN + 1)
+        born_ms = max(self.hash_key_born_ms - 1, NEVER_USED + 1)
         return replace(self, hash_key=hash_key, hash_key_born_ms=born_ms)
 
-    def _stamp(self, wall_ms: int) -> int:
+    def _next_stamp(self, wall_ms: int) -> int:
         """Return a timestamp later than those of all known overrides, whatever the clock says."""
         records: list[InstalledKey | KeyOverride] = [*self.installed, *self.removed]
         if self.use is not None:
@@ -246,19 +259,21 @@ class KeyBook:
         latest_ms = max((record.stamp_ms for record in records), default=0)
         return min(max(wall_ms, latest_ms + 1), STAMP_MS_MAX)
 
-    def _with(self, installed: Iterable[InstalledKey], removed: Iterable[KeyOverride]) -> Self:
+    def _with_overrides(
+        self, installed: Iterable[InstalledKey], removed: Iterable[KeyOverride]
+    ) -> Self:
         """Return a copy with these overrides, of which only the latest for each secret is kept.
 
         They are sorted in the order that all members use.
         """
         latest_removed: dict[KeyId, KeyOverride] = {}
-        for record in sorted(removed, key=_age_of):
+        for record in sorted(removed, key=_precedence):
             latest_removed[record.key_id] = record
 
         latest_installed: dict[KeyId, InstalledKey] = {}
-        for key in sorted(installed, key=_age_of):
+        for key in sorted(installed, key=_precedence):
             removal = latest_removed.get(key_id_of(key.secret))
-            if removal is None or _age_of(removal) < _age_of(key):  # Removal wins a tie.
+            if removal is None or _precedence(removal) < _precedence(key):  # Removal wins a tie.
                 latest_installed[key_id_of(key.secret)] = key
 
         removals = [
@@ -266,26 +281,28 @@ class KeyBook:
         ]
         # Removals of configured secrets sort last, so that `REMOVALS_MAX` evicts others first.
         configured_ids = {*map(key_id_of, self.configured)}
-        removals.sort(key=lambda removal: (removal.key_id in configured_ids, _rank(removal)))
+        removals.sort(key=lambda removal: (removal.key_id in configured_ids, _total_order(removal)))
         return replace(
             self,
-            installed=tuple(sorted(latest_installed.values(), key=_rank)[-KEYRING_SECRETS_MAX:]),
-            removed=tuple(sorted(removals[-REMOVALS_MAX:], key=_rank)),
+            installed=tuple(
+                sorted(latest_installed.values(), key=_total_order)[-KEYRING_SECRETS_MAX:]
+            ),
+            removed=tuple(sorted(removals[-REMOVALS_MAX:], key=_total_order)),
         )
 
 
-def _age_of(record: InstalledKey | KeyOverride) -> tuple[int, str]:
+def _precedence(record: InstalledKey | KeyOverride) -> tuple[int, str]:
     """Return the sort key by which the later of two overrides of one secret wins."""
     return record.stamp_ms, record.by
 
 
-def _rank(record: InstalledKey | KeyOverride) -> tuple[int, str, bytes]:
+def _total_order(record: InstalledKey | KeyOverride) -> tuple[int, str, bytes]:
     """Return a sort key that gives records of different secrets the same order on all members."""
     secret_or_id = record.secret if isinstance(record, InstalledKey) else record.key_id
     return record.stamp_ms, record.by, secret_or_id
 
 
-def _age(dated_key: tuple[int, HashKey]) -> tuple[bool, int, bytes]:
+def _hash_key_seniority(dated_key: tuple[int, HashKey]) -> tuple[bool, int, bytes]:
     """Return a sort key that puts the oldest hash key first, and one that is unused last."""
     born_ms, hash_key = dated_key
-    return born_ms == UNBORN, born_ms, hash_key
+    return born_ms == NEVER_USED, born_ms, hash_key

@@ -22,25 +22,25 @@ COUNT_BITS: Final = 43
 COUNT_MAX: Final = (1 << COUNT_BITS) - 1
 """The greatest count that a ballot can have."""
 
-COUNT_HEEDED_MAX: Final = COUNT_MAX // 2
+COUNT_ADOPTED_MAX: Final = COUNT_MAX // 2
 """The greatest count adopted from a peer; no honest member ever reaches it."""
 
 LISTS_MAX: Final = 1 << 20
 """The most lists of voters in a cluster's life; it keeps a counter within 63 bits, for storage."""
 
-RESERVED: Final = 1 << 20
+COUNTS_PER_RESERVATION: Final = 1 << 20
 """How many counts are reserved on disk at a time, so that a restarted node never reuses one."""
 
 ZERO: Final = Ballot(0, 0)
 """The ballot below every attempt: nothing has been accepted yet."""
 
 
-def list_of(ballot: Ballot) -> int:
+def list_number_of(ballot: Ballot) -> int:
     """Return the number of the list of voters that `ballot` was made under."""
     return ballot.counter >> COUNT_BITS
 
 
-def next_of(ballot: Ballot) -> Ballot:
+def next_ballot(ballot: Ballot) -> Ballot:
     """Return the ballot that an acceptor of `ballot` promises to the same proposer in advance.
 
     The proposer uses it without a prepare phase, but only if a majority has accepted `ballot`.
@@ -48,7 +48,7 @@ def next_of(ballot: Ballot) -> Ballot:
     return tuple.__new__(Ballot, (ballot[0] + 1, ballot[1], 0))  # Twice as fast as `Ballot`.
 
 
-def base_of(ballot: Ballot) -> Ballot:
+def without_stamp(ballot: Ballot) -> Ballot:
     """Return `ballot` without its stamp, which leaves the ballot of a Paxos attempt.
 
     A change that is made without a majority keeps the ballot of the record that it replaces, and
@@ -71,16 +71,16 @@ def is_outbid(ballot: Ballot, promised: Ballot) -> bool:
     return ballot.counter < promised.counter
 
 
-def is_at_rest(accepted: Ballot, promised: Ballot, known: Ballot) -> bool:
+def is_settled(accepted: Ballot, promised: Ballot, known: Ballot) -> bool:
     """Return whether a voter has accepted the ballot `known`, and no other attempt is under way.
 
-    A promise of `next_of(accepted)` is not a sign of another attempt, since it comes with each
+    A promise of `next_ballot(accepted)` is not a sign of another attempt, since it comes with each
     Accept.
     """
-    return accepted == known and (promised == accepted or promised == next_of(accepted))
+    return accepted == known and (promised == accepted or promised == next_ballot(accepted))
 
 
-class Ballots:
+class BallotGenerator:
     """Issues this node's ballots, each used only once for a key, even across restarts."""
 
     def __init__(self, store: int, reserved: int) -> None:
@@ -88,28 +88,29 @@ class Ballots:
 
         Counting resumes at `reserved`, because earlier processes may have used the counts up to it.
         """
-        self.store = store
+        self.store_id = store
         self._count = reserved
-        self.reserved = reserved
+        self.reserved_count = reserved
         """The greatest count that may have been used; it is on disk before a message leaves."""
 
     def observe(self, ballot: Ballot) -> None:
         """Ensure that this node's next ballot is above `ballot`, which another attempt uses."""
         count = ballot.counter & COUNT_MAX
-        if self._count < count <= COUNT_HEEDED_MAX:
-            self._set(count)
+        if self._count < count <= COUNT_ADOPTED_MAX:
+            self._set_count(count)
 
-    def new(self, list_number: int, lead: int = 0) -> Ballot:
+    def new(self, list_number: int, extra_counts: int = 0) -> Ballot:
         """Return a ballot above all that this node has seen under this list or an earlier one.
 
-        It skips one count, which acceptors may have promised to this node in advance (`next_of`).
-        A proposer that has been outbid skips `lead` more, to get ahead of its rival.
+        It skips one count, which acceptors may have promised to this node in advance
+        (`next_ballot`). A proposer that has been outbid skips `extra_counts` more, to get ahead of
+        its rival.
         """
-        self._set(self._count + 2 + lead)
-        return Ballot(list_number << COUNT_BITS | self._count, self.store)
+        self._set_count(self._count + 2 + extra_counts)
+        return Ballot(list_number << COUNT_BITS | self._count, self.store_id)
 
-    def _set(self, count: int) -> None:
+    def _set_count(self, count: int) -> None:
         assert count < COUNT_MAX, "2**43 attempts to change values"
         self._count = count
-        if count >= self.reserved:
-            self.reserved = count + RESERVED
+        if count >= self.reserved_count:
+            self.reserved_count = count + COUNTS_PER_RESERVATION

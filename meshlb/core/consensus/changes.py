@@ -12,7 +12,7 @@ the outcome is unknown.
 A member that is cut off meanwhile cannot ask whether its 6 has arrived. It makes the change on its
 own record instead, and perhaps goes on to 7. Such a change in a minority keeps the ballot of the 5,
 and only adds a timestamp to it (`Ballot.stamp`). It would lose to the 6 when the partition heals.
-So the record also names the unanswered attempt, and thereby supersedes it; see `rank`.
+So the record also names the unanswered attempt, and thereby supersedes it; see `effective_ballot`.
 
 Spec: protocol/spec/values.md, "Proposers" and "Minorities".
 """
@@ -20,8 +20,8 @@ Spec: protocol/spec/values.md, "Proposers" and "Minorities".
 from collections.abc import Iterable
 from typing import Any, Final
 
-from meshlb.core.consensus.ballots import ZERO, base_of
-from meshlb.core.consensus.events import ChangeAsked
+from meshlb.core.consensus.ballots import ZERO, without_stamp
+from meshlb.core.consensus.events import ChangeRequested
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, ChangedError, Record, Value
 from meshlb.errors import NoMajorityError, ValuesError
 from meshlb.records import dataclass
@@ -48,14 +48,14 @@ class AppliedChanges:
 
     record: Record
     """The record to propose; it gets its ballot later."""
-    changes: int
+    write_count: int
     """How many of the changes modified the value, each on top of the one before."""
-    is_end: bool
+    replaces_expired: bool
     """Whether the value replaces one that has expired."""
 
 
-def apply(
-    waiting: Iterable[ChangeAsked],
+def apply_changes(
+    waiting: Iterable[ChangeRequested],
     record: Record,
     now: float,
     *,
@@ -75,7 +75,7 @@ def apply(
     live = record.value
     expired = None
     writes = 0
-    ancestry = came_from(record)
+    ancestry = ancestry_of(record)
     base_ballot = ancestry[0]
     if has_expired(live, wall_ms):
         live, expired = None, live
@@ -84,28 +84,30 @@ def apply(
     has_minority_mark = began_in_minority(record)
 
     for change in waiting:
-        change.changes = -1  # Unknown, unless the change is computed below.
+        change.writes_seen = -1  # Unknown, unless the change is computed below.
 
         # An earlier attempt with this change has won, so its answer stands.
-        if change.tried and (ballot := _newest_in(change.tried, ancestry)) is not None:
-            change.answer = change.tried[ballot]
+        if change.proposals and (ballot := _newest_in(change.proposals, ancestry)) is not None:
+            change.answer = change.proposals[ballot]
             continue
         # An earlier attempt may have won without leaving a trace, so a retry might apply it twice.
-        is_too_old = now >= change.known_until
-        if change.tried and (is_too_old or _may_be_left_out(change.tried, record.earlier)):
+        is_too_old = now >= change.verifiable_until
+        if change.proposals and (is_too_old or _may_be_left_out(change.proposals, record.earlier)):
             change.answer = NoMajorityError(
                 "the outcome is unknown; the change may have taken effect"
             )
             continue
         # A record that the voters may lack is offered to them. They take it only if they still have
         # the attempt that it builds on, and no later change on top of that.
-        if change.base is not None:
-            if base_of(change.base) != base_ballot or record.accepted > change.base:
+        if change.offered is not None:
+            if without_stamp(change.offered) != base_ballot or record.accepted > change.offered:
                 change.answer = False
                 continue
             has_minority_mark = has_minority_mark or base_ballot == ZERO
         # A compare-and-swap fails if the version differs. Without a record, any version matches.
-        if change.since is not None and (writes or record.accepted not in (change.since, ZERO)):
+        if change.if_version is not None and (
+            writes or record.accepted not in (change.if_version, ZERO)
+        ):
             change.answer = ChangedError()
             continue
 
@@ -121,7 +123,7 @@ def apply(
             live, expired = (None, after) if has_expired(after, wall_ms) else (after, None)
             writes += 1
         saw_none = saw_none or (change.is_versioned and before is None)
-        change.changes = writes
+        change.writes_seen = writes
 
     if expired is not None and not saw_none and wall_ms < expired.expires_at_ms + EXPIRED_KEPT_MS:
         # Keep the expired value briefly, for other clients that were already waiting.
@@ -145,15 +147,15 @@ def began_in_minority(record: Record) -> bool:
     Later records of that key inherit this mark, as the ballot `ZERO` in `Record.earlier`.
     """
     accepted = record.accepted
-    return ZERO in record.earlier or bool(accepted.stamp and base_of(accepted) == ZERO)
+    return ZERO in record.earlier or bool(accepted.stamp and without_stamp(accepted) == ZERO)
 
 
-def came_from(record: Record) -> tuple[Ballot, ...]:
+def ancestry_of(record: Record) -> tuple[Ballot, ...]:
     """Return the ballots of the attempts whose changes are part of `record`, the latest first."""
-    return (base_of(record.accepted), *record.earlier)
+    return (without_stamp(record.accepted), *record.earlier)
 
 
-def rank(record: Record, rival: Ballot) -> Ballot:
+def effective_ballot(record: Record, rival: Ballot) -> Ballot:
     """Return the ballot with which `record` competes against a record that has the ballot `rival`.
 
     That is usually its own ballot. But if `record` was made in a minority and supersedes the
@@ -161,7 +163,7 @@ def rank(record: Record, rival: Ballot) -> Ballot:
     this rival, or it would beat the later changes of other minorities.
     """
     own = record.accepted
-    if own.stamp and own < base_of(rival) and base_of(rival) in record.earlier:
+    if own.stamp and own < without_stamp(rival) and without_stamp(rival) in record.earlier:
         return rival._replace(stamp=own.stamp)
     return own
 
@@ -169,7 +171,7 @@ def rank(record: Record, rival: Ballot) -> Ballot:
 def later_of(first: Record, second: Record) -> Record:
     """Return the record that wins among two of the same key, with the ballot that it wins by."""
     lower, higher = (first, second) if first.accepted < second.accepted else (second, first)
-    ballot = rank(lower, higher.accepted)
+    ballot = effective_ballot(lower, higher.accepted)
     if ballot > higher.accepted:  # `lower` supersedes the attempt of `higher`.
         return higher._replace(accepted=ballot, value=lower.value)
     return higher

@@ -27,7 +27,7 @@ from dataclasses import replace
 from typing import Final
 
 from meshlb.core.consensus.acceptor import Acceptor
-from meshlb.core.consensus.events import ChangeDone, ListedKeys, RangeAsked
+from meshlb.core.consensus.events import ChangeDone, ListedKeys, RangeRequested
 from meshlb.core.consensus.state import LocalMember
 from meshlb.core.consensus.value import Ballot, Record
 from meshlb.model import NodeName
@@ -35,12 +35,12 @@ from meshlb.records import dataclass
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX, PACKED_BALLOTS_MAX
 from meshlb.wire.values import KeyRecord, Records, RecordsPull, ValueKey
 
-SILENCE_S: Final = 1.0
+ANSWER_TIMEOUT_S: Final = 1.0
 """How long to wait for a voter's answer before asking it again, or another one."""
 
 DOUBLINGS_MAX: Final = 4
-"""How often `SILENCE_S` may double while all voters are late. It is limited because a request may
-also have been lost.
+"""How often `ANSWER_TIMEOUT_S` may double while all voters are late. It is limited because a
+request may also have been lost.
 """
 
 GRACE_PER_RANGE_S: Final = 0.1
@@ -50,11 +50,11 @@ GRACE_S_MAX: Final = 10.0
 time up.
 """
 
-NEXT_STEP_S: Final = 0.001
+APPLY_DELAY_S: Final = 0.001
 """How soon received records are stored, unless another event causes that first."""
 
 
-KEYS_AT_LEISURE: Final = 128
+KEYS_PER_BACKGROUND_PULL: Final = 128
 """How many keys each call of `pull_next` compares while nobody waits for the result."""
 
 
@@ -64,81 +64,81 @@ class Copying:
     def __init__(self, member: LocalMember, acceptor: Acceptor) -> None:
         self._member = member
         self._acceptor = acceptor
-        self._compared: set[NodeName] = set()
+        self._compared_voters: set[NodeName] = set()
         """The voters with which all keys have been compared."""
         self._timeouts: Counter[NodeName] = Counter()
         """How often each voter has not answered in time."""
         self._peer: NodeName | None = None
         """The voter whose records are being compared."""
-        self._after: dict[NodeName, ValueKey | None] = {}
+        self._last_compared_key: dict[NodeName, ValueKey | None] = {}
         """The last key compared with each voter, so that a time-out does not lose the progress."""
-        self._request = 0
+        self._last_request = 0
         """The number of the latest request."""
-        self._asked_at = self._grace_s = 0.0
-        self._asked_keys = 0
-        self._asked_upto: ValueKey | None = None
-        self._know_packed: set[NodeName] = set()
+        self._requested_at = self._grace_s = 0.0
+        self._requested_key_count = 0
+        self._requested_upto: ValueKey | None = None
+        self._peers_with_packed_ballots: set[NodeName] = set()
         """The connected members that have the feature PACKED_BALLOTS."""
-        self.is_busy = False
+        self.awaits_answer = False
         """Whether a request is unanswered. Its answer may hold an older record than this member
         has, so no tombstone may be removed meanwhile.
         """
-        self.unapplied: tuple[KeyRecord, ...] = ()
+        self.unstored_records: tuple[KeyRecord, ...] = ()
         """Records that were received, but not stored yet.
 
-        Call `apply` before handling any other message, because the removal of tombstones relies on
-        the order of messages.
+        Call `store_received` before handling any other message, because the removal of tombstones
+        relies on the order of messages.
         """
         self.due_at = math.inf
-        """The latest time at which to call `apply`."""
+        """The latest time at which to call `store_received`."""
 
     def restart(self) -> None:
         """Forget all progress, so that every voter is compared again from the first key."""
-        self._compared.clear()
+        self._compared_voters.clear()
         self._timeouts.clear()
-        self._after.clear()
+        self._last_compared_key.clear()
         self._peer = None
-        self.is_busy = False
+        self.awaits_answer = False
 
-    def stream_changed(self, peer: NodeName, *, knows_packed: bool) -> None:
+    def on_stream_changed(self, peer: NodeName, *, knows_packed: bool) -> None:
         """Handle the opening or closing of the stream to `peer`."""
-        self.lost(peer)
-        self._know_packed.discard(peer)
+        self.restart_with(peer)
+        self._peers_with_packed_ballots.discard(peer)
         if knows_packed:
-            self._know_packed.add(peer)
+            self._peers_with_packed_ballots.add(peer)
 
-    def lost(self, peer: NodeName) -> None:
+    def restart_with(self, peer: NodeName) -> None:
         """Start over with `peer`, because messages from it may have been lost."""
-        self._compared.discard(peer)
+        self._compared_voters.discard(peer)
         self._timeouts.pop(peer, None)
-        self._after.pop(peer, None)
+        self._last_compared_key.pop(peer, None)
         if self._peer == peer:
             self._peer = None
-            self.is_busy = False
+            self.awaits_answer = False
 
     def is_caught_up(self) -> bool:
         """Return whether a majority, including this member, has been compared."""
         quorum = self._member.quorum
-        return len(self._compared & set(quorum.names)) + 1 >= quorum.needed
+        return len(self._compared_voters & set(quorum.names)) + 1 >= quorum.majority
 
     def has_compared(self, voters: Iterable[NodeName]) -> bool:
         """Return whether the comparison with each of `voters` has ended."""
-        return self._compared.issuperset(voters)
+        return self._compared_voters.issuperset(voters)
 
     def pull_next(self, voters: Iterable[NodeName], now: float) -> None:
         """Request the next range from one of the reachable `voters`; call this regularly."""
-        if self._peer is not None and not self.is_busy:
-            self._ask(KEYS_AT_LEISURE, now)
+        if self._peer is not None and not self.awaits_answer:
+            self._request_range(KEYS_PER_BACKGROUND_PULL, now)
 
         # Stay with the current voter until its answer is overdue.
-        remaining = [name for name in voters if name not in self._compared]
+        remaining = [name for name in voters if name not in self._compared_voters]
         if self._peer is not None:
             # The time-out doubles only once every remaining voter has been late.
             fewest_timeouts = min((self._timeouts[name] for name in remaining), default=0)
-            if self._peer not in remaining or self._peer in self._member.unfit:
+            if self._peer not in remaining or self._peer in self._member.unfit_members:
                 self._grace_s = 0.0  # A voter that is gone or sick gets no extra time.
-            if now < self._asked_at + max(
-                self._grace_s, SILENCE_S * 2 ** min(fewest_timeouts, DOUBLINGS_MAX)
+            if now < self._requested_at + max(
+                self._grace_s, ANSWER_TIMEOUT_S * 2 ** min(fewest_timeouts, DOUBLINGS_MAX)
             ):
                 return
             self._timeouts[self._peer] += 1
@@ -147,77 +147,77 @@ class Copying:
         peer = min(remaining, key=self._timeouts.__getitem__, default=None)
         if peer != self._peer:
             self._peer = peer
-            self.is_busy = False
+            self.awaits_answer = False
             self._grace_s = 0.0
         if peer is not None:
-            self._ask(KEYS_AT_LEISURE, now)
+            self._request_range(KEYS_PER_BACKGROUND_PULL, now)
 
-    def _ask(self, key_count: int, now: float) -> None:
+    def _request_range(self, key_count: int, now: float) -> None:
         """Ask the current voter for its newer records in the range of the next `key_count` keys."""
         assert self._peer is not None
         # A repeated request keeps its number, so that a late answer counts.
-        if not self.is_busy:
-            self._request += 1
-        self._asked_at = now
-        self.is_busy = True
-        after = self._after.get(self._peer)
+        if not self.awaits_answer:
+            self._last_request += 1
+        self._requested_at = now
+        self.awaits_answer = True
+        after = self._last_compared_key.get(self._peer)
         # Packed ballots are faster, but make the peer send its older records too. Once this member
         # has caught up, the peer is rarely ahead, so those would be all that it sends.
-        if self._peer in self._know_packed and not self.is_caught_up():
-            pull = self._acceptor.packed_pull(self._request, after, key_count)
+        if self._peer in self._peers_with_packed_ballots and not self.is_caught_up():
+            pull = self._acceptor.build_packed_pull(self._last_request, after, key_count)
         else:
-            pull = self._acceptor.pull(
-                self._request, after, min(key_count, KEY_BALLOTS_PER_MESSAGE_MAX)
+            pull = self._acceptor.build_pull(
+                self._last_request, after, min(key_count, KEY_BALLOTS_PER_MESSAGE_MAX)
             )
-        self._asked_keys = key_count
-        self._asked_upto = pull.upto
+        self._requested_key_count = key_count
+        self._requested_upto = pull.upto
         # A member that abstains from voting may have a broken disk, so it does not wait for a
         # commit.
-        self._member.send(self._peer, pull, at_once=bool(self._member.abstains))
+        self._member.send(self._peer, pull, before_commit=bool(self._member.abstains))
 
-    def answer(self, asked: RecordsPull) -> Records:
+    def answer(self, pull: RecordsPull) -> Records:
         """Answer a peer's request with the records that may be newer here."""
-        if asked.packed:
-            found, upto = self._acceptor.differing(asked)
+        if pull.packed:
+            found, upto = self._acceptor.differing_records(pull)
         else:
-            known: dict[bytes, Ballot] = {entry.key: entry.accepted for entry in asked.known}
-            found, upto = self._acceptor.newer(known, asked.after, asked.upto)
-        return Records(asked.request, upto, tuple(found))
+            known: dict[bytes, Ballot] = {entry.key: entry.accepted for entry in pull.known}
+            found, upto = self._acceptor.newer_records(known, pull.after, pull.upto)
+        return Records(pull.request, upto, tuple(found))
 
-    def receive(self, sender: NodeName, answer: Records, now: float, *, is_hurried: bool) -> None:
+    def receive(self, sender: NodeName, answer: Records, now: float, *, is_urgent: bool) -> None:
         """Handle a voter's answer and store the records that are newer.
 
-        With `is_hurried`, somebody is waiting for the comparison. The next range is then requested
-        first, and the records are left for a later `apply`, so that both sides work at the same
-        time.
+        With `is_urgent`, somebody is waiting for the comparison. The next range is then requested
+        first, and the records are left for a later `store_received`, so that both sides work at the
+        same time.
         """
-        self.apply()
-        if sender != self._peer or answer.request != self._request or not self.is_busy:
+        self.store_received()
+        if sender != self._peer or answer.request != self._last_request or not self.awaits_answer:
             return  # The answer is to an earlier request, or a duplicate.
-        self.is_busy = False
-        self._after[sender] = answer.upto
-        late_s = max(now - self._asked_at - SILENCE_S, 0.0)
+        self.awaits_answer = False
+        self._last_compared_key[sender] = answer.upto
+        late_s = max(now - self._requested_at - ANSWER_TIMEOUT_S, 0.0)
         self._grace_s = min(max(self._grace_s - late_s, 0.0) + GRACE_PER_RANGE_S, GRACE_S_MAX)
-        self.unapplied = answer.records
+        self.unstored_records = answer.records
 
-        if answer.upto is not None and is_hurried:
+        if answer.upto is not None and is_urgent:
             # Double the range if the answer has covered all of it. If the answer was full before
             # that, the keys beyond its end were read in vain, so return to a small range.
-            doubled = min(2 * self._asked_keys, PACKED_BALLOTS_MAX)
-            covers_range = answer.upto == self._asked_upto
-            self._ask(doubled if covers_range else KEY_BALLOTS_PER_MESSAGE_MAX, now)
-            self.due_at = now + NEXT_STEP_S
+            doubled = min(2 * self._requested_key_count, PACKED_BALLOTS_MAX)
+            covers_range = answer.upto == self._requested_upto
+            self._request_range(doubled if covers_range else KEY_BALLOTS_PER_MESSAGE_MAX, now)
+            self.due_at = now + APPLY_DELAY_S
             return
 
-        self.apply()
+        self.store_received()
         if answer.upto is None:  # The last key has been compared.
-            self._compared.add(sender)
+            self._compared_voters.add(sender)
             self._peer = None
 
-    def apply(self) -> None:
+    def store_received(self) -> None:
         """Store the received records that are newer, and note if this member has missed writes."""
-        unapplied = self.unapplied
-        self.unapplied = ()
+        unapplied = self.unstored_records
+        self.unstored_records = ()
         self.due_at = math.inf
         for record in unapplied:
             # If this member had caught up before (`is_whole`), a newer record may just belong to a
@@ -230,19 +230,19 @@ class Copying:
 # Ranges that a client is about to list -----------------------------------------------------
 
 
-FIRST_REQUEST: Final = 1 << 32
+FIRST_LISTING_REQUEST: Final = 1 << 32
 """The first request number of `Listing`; `Copying` uses the numbers below it."""
 
 
 @dataclass(slots=True)
-class _Range:
+class _PendingRange:
     """A range of keys for which `Listing` waits for the voters' newer records."""
 
     token: int
-    """The token of the `RangeAsked` event, which its answer repeats."""
+    """The token of the `RangeRequested` event, which its answer repeats."""
     upto: ValueKey | None
     """The last key of the range; None if the range has all further keys."""
-    needed: int
+    answers_needed: int
     """How many voters have yet to send all their newer records."""
     found: dict[bytes, tuple[Ballot, int | None]] | None = None
     """For each key, its newest ballot and its expiry time, which is None for a tombstone.
@@ -264,37 +264,41 @@ class Listing:
     def __init__(self, member: LocalMember, acceptor: Acceptor) -> None:
         self._member = member
         self._acceptor = acceptor
-        self._last_request = FIRST_REQUEST
-        self._ranges: dict[int, _Range] = {}
+        self._last_request = FIRST_LISTING_REQUEST
+        self._ranges: dict[int, _PendingRange] = {}
 
     @property
-    def is_busy(self) -> bool:
-        """Whether a request is unanswered; see `Copying.is_busy`."""
+    def awaits_answer(self) -> bool:
+        """Whether a request is unanswered; see `Copying.awaits_answer`."""
         return bool(self._ranges)
 
-    def ask(self, event: RangeAsked, near: Collection[NodeName] = ()) -> None:
+    def request_range(
+        self, event: RangeRequested, reachable_voters: Collection[NodeName] = ()
+    ) -> None:
         """Ask all other voters for newer records; the fastest majority is enough.
 
         Answers to an earlier request with the same token are still accepted, since members may be
-        slow. A member that abstains from voting waits for all reachable voters (`near`), since any
-        of them may have changed values without a majority.
+        slow. A member that abstains from voting waits for all reachable voters
+        (`reachable_voters`), since any of them may have changed values without a majority.
         """
         after = ValueKey(event.after) if event.after else None
         self._last_request += 1
         limit = min(event.limit, KEY_BALLOTS_PER_MESSAGE_MAX)
-        pull = self._acceptor.pull(self._last_request, after, limit)
-        others_needed = self._member.quorum.needed - 1
+        pull = self._acceptor.build_pull(self._last_request, after, limit)
+        others_needed = self._member.quorum.majority - 1
         if self._member.abstains:
-            pending = self._ranges[pull.request] = _Range(event.token, pull.upto, len(near), {})
+            pending = self._ranges[pull.request] = _PendingRange(
+                event.token, pull.upto, len(reachable_voters), {}
+            )
             for key, _ in pull.known if self._acceptor.is_voter else ():
-                pending.add(key, self._acceptor.known(key))
+                pending.add(key, self._acceptor.record_of(key))
             if not self._acceptor.is_voter:  # Its records may be older than forgotten deletions.
                 pull = replace(pull, known=())
-            for name in near:
-                self._member.send(name, pull, at_once=True)
+            for name in reachable_voters:
+                self._member.send(name, pull, before_commit=True)
             self._end_if_answered(pull.request)
         elif others_needed:
-            self._ranges[pull.request] = _Range(event.token, pull.upto, others_needed)
+            self._ranges[pull.request] = _PendingRange(event.token, pull.upto, others_needed)
             self._member.send_to_voters(pull)
         else:  # This member is a majority by itself.
             self._member.effects.append(ChangeDone(event.token, pull.upto))
@@ -303,7 +307,7 @@ class Listing:
         """Drop all requests; their callers ask again."""
         self._ranges.clear()
 
-    def give_up(self, token: int) -> None:
+    def cancel(self, token: int) -> None:
         """Drop the requests of `token`, because nobody is waiting for them any longer."""
         self._ranges = {
             request: pending for request, pending in self._ranges.items() if pending.token != token
@@ -326,19 +330,19 @@ class Listing:
             # The answer ends before the range does, so ask the same voter for the rest.
             known = tuple(
                 entry
-                for entry in self._acceptor.range_behind(answer.upto, KEY_BALLOTS_PER_MESSAGE_MAX)
+                for entry in self._acceptor.ballots_after(answer.upto, KEY_BALLOTS_PER_MESSAGE_MAX)
                 if pending.upto is None or entry.key <= pending.upto
             )
-            list_number = self._member.quorum.number
+            list_number = self._member.quorum.list_number
             pull = RecordsPull(answer.request, list_number, answer.upto, pending.upto, known)
             self._member.send(sender, pull)
             return
-        pending.needed -= 1
+        pending.answers_needed -= 1
         self._end_if_answered(answer.request)
 
     def _end_if_answered(self, request: int) -> None:
         """Report the result for the range of `request`, if enough voters have answered."""
-        if self._ranges[request].needed:
+        if self._ranges[request].answers_needed:
             return
         pending = self._ranges.pop(request)
         if pending.found is None:
@@ -350,4 +354,4 @@ class Listing:
             if expires_at_ms is not None and (pending.upto is None or key <= pending.upto)
         }
         listed = ListedKeys(pending.upto, expiries_ms)
-        self._member.effects.append(ChangeDone(pending.token, listed, at_once=True))
+        self._member.effects.append(ChangeDone(pending.token, listed, before_commit=True))

@@ -10,8 +10,8 @@ Spec: protocol/spec/values.md, "Sick members".
 
 from typing import Final
 
-from meshlb.core.consensus.events import ChangeAsked
-from meshlb.core.consensus.proposer import Completed, Proposer, WallClockEstimate
+from meshlb.core.consensus.events import ChangeRequested
+from meshlb.core.consensus.proposer import CompletedChange, Proposer, WallClockEstimate
 from meshlb.core.consensus.state import LocalMember
 from meshlb.core.consensus.value import (
     KEY_BYTES_MAX,
@@ -23,7 +23,7 @@ from meshlb.core.consensus.value import (
 from meshlb.model import NodeName
 from meshlb.wire.values import DelegateAnswer, DelegateAsk, DelegateResult
 
-ASK_AGE_MS_MAX: Final = 5_000
+REQUEST_AGE_MS_MAX: Final = 5_000
 """The age at which a request is refused, as a tombstone that supersedes it may be gone by then."""
 
 
@@ -41,50 +41,52 @@ class Delegate:
         self._records = records
         self._proposer = proposer
         self._clock = clock
-        self._open: dict[int, tuple[NodeName, int, ChangeAsked]] = {}
+        self._pending: dict[int, tuple[NodeName, int, ChangeRequested]] = {}
         """The requests under way, by token: the sender, its request number, and the change."""
 
-    def start(self, token: int, sender: NodeName, asked: DelegateAsk, now: float) -> None:
+    def start(self, token: int, sender: NodeName, message: DelegateAsk, now: float) -> None:
         """Start the read or change that `sender` asks for."""
-        is_old = abs(self._clock.wall_ms(now) - asked.sent_at_ms) > ASK_AGE_MS_MAX
-        if is_old or self._member.abstains or len(asked.key) > KEY_BYTES_MAX:
-            refusal = DelegateAnswer(asked.request, DelegateResult.REFUSED, None, None, False, 0)
-            self._member.send(sender, refusal, at_once=True)
+        is_old = abs(self._clock.wall_ms(now) - message.sent_at_ms) > REQUEST_AGE_MS_MAX
+        if is_old or self._member.abstains or len(message.key) > KEY_BYTES_MAX:
+            refusal = DelegateAnswer(message.request, DelegateResult.REFUSED, None, None, False, 0)
+            self._member.send(sender, refusal, before_commit=True)
             return
 
         def change(current: Value | None) -> tuple[Value | None, object]:
-            if asked.since is None:  # No version is to be replaced, so this is a read.
+            if message.since is None:  # No version is to be replaced, so this is a read.
                 return current, current
             # The proposer compares the version. But the value may have expired under the same
             # version, or the sender's stream may have ended.
-            if (current is not None) != asked.has_value or token not in self._open:
+            if (current is not None) != message.has_value or token not in self._pending:
                 return current, ChangedError()
-            return asked.value, None
+            return message.value, None
 
-        local_request = ChangeAsked(token, asked.key, change, asked.since, is_versioned=True)
-        self._open[token] = sender, asked.request, local_request
+        local_request = ChangeRequested(
+            token, message.key, change, message.since, is_versioned=True
+        )
+        self._pending[token] = sender, message.request, local_request
         self._proposer.start(local_request, now)
 
-    def lost(self, peer: NodeName) -> None:
+    def on_peer_lost(self, peer: NodeName) -> None:
         """Drop the requests of `peer`, whose stream has ended."""
-        self._open = {token: entry for token, entry in self._open.items() if entry[0] != peer}
+        self._pending = {token: entry for token, entry in self._pending.items() if entry[0] != peer}
 
-    def completed(self, done: Completed) -> None:
+    def on_change_completed(self, done: CompletedChange) -> None:
         """Send the answer, if a peer has asked for this change."""
-        if done.token not in self._open:
+        if done.token not in self._pending:
             return
-        sender, request, local_request = self._open.pop(done.token)
+        sender, request, local_request = self._pending.pop(done.token)
         value = version = None
         if isinstance(done.answer, VersionedAnswer):
             result = DelegateResult.DONE
             value, version = done.answer
-        elif local_request.tried and (done.answer is None or done.is_alone):
+        elif local_request.proposals and (done.answer is None or done.is_in_minority):
             # The change was proposed, and no majority has shown that it has lost.
             result = DelegateResult.UNKNOWN
         else:
             result = DelegateResult.REFUSED if done.answer is None else DelegateResult.CHANGED
 
         size_bytes = self._records.size_bytes
-        answer = DelegateAnswer(request, result, version, value, done.is_alone, size_bytes)
+        answer = DelegateAnswer(request, result, version, value, done.is_in_minority, size_bytes)
         # A result without a majority rests on this member's disk, so it has to wait for the commit.
-        self._member.send(sender, answer, at_once=not done.is_alone)
+        self._member.send(sender, answer, before_commit=not done.is_in_minority)

@@ -20,7 +20,7 @@ DISTANT_EXPIRIES_MAX: Final = EXPIRIES_MAX // 2
 would fill it, and values that are due would wait for a scan.
 """
 
-DELETIONS_MAX: Final = 65_536
+TOMBSTONES_MAX: Final = 65_536
 """The most tombstones that are indexed; a scan finds the others."""
 
 STALE_MAX: Final = 65_536
@@ -30,13 +30,13 @@ UNSHARED_MAX: Final = EXPIRIES_MAX
 """The most keys that are tracked as unknown to all peers; the tombstones of further ones are kept.
 """
 
-DELETION_BYTES: Final = 100
+TOMBSTONE_BYTES: Final = 100
 """The approximate disk space of a tombstone, in addition to its key."""
 
 
-def deletion_bytes(key: bytes) -> int:
+def tombstone_bytes(key: bytes) -> int:
     """Return the approximate disk space that the tombstone of `key` takes."""
-    return len(key) + DELETION_BYTES
+    return len(key) + TOMBSTONE_BYTES
 
 
 class DueKeys:
@@ -45,62 +45,62 @@ class DueKeys:
     def __init__(self) -> None:
         self.expiries = KeyTimers[bytes]()
         """The times at which values may expire, in milliseconds of the wall clock."""
-        self.soon_ms = 0.0
+        self.horizon_ms = 0.0
         """The time up to which an expiry has to be indexed, because it cannot wait for the next
         scan.
         """
-        self.distant_ms = math.inf
+        self.first_unindexed_expiry_ms = math.inf
         """The earliest expiry that was not indexed, but left to a later scan."""
-        self.deletions: dict[bytes, int] = {}
+        self.tombstones: dict[bytes, int] = {}
         """The keys whose record has no value, the oldest first, each with the `period` of its
         deletion.
         """
-        self._listed_bytes = 0
-        self.unlisted_bytes = 0
-        """The size of the tombstones that a scan has found, but that did not fit into `deletions`.
+        self._indexed_bytes = 0
+        self.unindexed_bytes = 0
+        """The size of the tombstones that a scan has found, but that did not fit into `tombstones`.
         """
-        self.deletions_bytes_max = math.inf
+        self.tombstone_bytes_max = math.inf
         """The disk quota for tombstones, which pile up while a voter is absent."""
         self._unshared: set[bytes] | None = None
         """Keys that no peer can have, as they were created in isolation; None while there is a
         peer.
         """
-        self.unshared_deletions: dict[bytes, int] = {}
-        """The part of `deletions` whose keys are in `_unshared`, so that no peer needs the
+        self.unshared_tombstones: dict[bytes, int] = {}
+        """The part of `tombstones` whose keys are in `_unshared`, so that no peer needs the
         tombstone.
         """
         self.period = 0
         """A coarse clock for the age of tombstones, which grows every `upkeep.FORGET_AFTER_S`."""
-        self.stale: dict[bytes, None] = {}
+        self.stale_keys: dict[bytes, None] = {}
         """The keys that need a read repair, as an ordered set: those changed in a minority, and
         those whose last Accept this member refused.
         """
         self.is_complete = False
         """Whether the indexes contain all keys that belong there, except for distant expiries."""
-        self.has_all_stale = False
-        """Whether `stale` is complete. In a large store `is_complete` is no guide to that, because
-        the expiries may never all fit.
+        self.has_all_stale_keys = False
+        """Whether `stale_keys` is complete. In a large store `is_complete` is no guide to that,
+        because the expiries may never all fit.
         """
 
     @property
-    def needs_walk(self) -> bool:
+    def needs_scan(self) -> bool:
         """Whether the indexes may lack a key that needs attention soon."""
-        return not self.is_complete or self.distant_ms <= self.soon_ms
+        return not self.is_complete or self.first_unindexed_expiry_ms <= self.horizon_ms
 
     @property
-    def has_room_for_deletions(self) -> bool:
+    def tombstones_fit_quota(self) -> bool:
         """Whether the tombstones on disk, as far as they were found, are within their quota."""
-        return self._listed_bytes + self.unlisted_bytes <= self.deletions_bytes_max
+        return self._indexed_bytes + self.unindexed_bytes <= self.tombstone_bytes_max
 
     def set_isolated(self, *, is_isolated: bool) -> None:
         """Set whether this member is in a minority, with no peer that could copy its records."""
         if not is_isolated:
             self._unshared = None
-            self.unshared_deletions = {}
+            self.unshared_tombstones = {}
         elif self._unshared is None:
             self._unshared = set()
 
-    def created(self, key: bytes) -> None:
+    def on_created_in_minority(self, key: bytes) -> None:
         """Note that this member creates `key` in a minority.
 
         If no peer gets the value, no peer needs its tombstone. But the key is tracked only once the
@@ -108,43 +108,39 @@ class DueKeys:
         outranks an earlier value that another minority may have given the same key.
         """
         unshared = self._unshared
-        if (
-            unshared is not None
-            and len(unshared) < UNSHARED_MAX
-            and not self.has_room_for_deletions
-        ):
+        if unshared is not None and len(unshared) < UNSHARED_MAX and not self.tombstones_fit_quota:
             unshared.add(key)
 
     def put(self, key: bytes, record: Record) -> None:
         """Update the indexes after `record` has become the record of `key`."""
         value = record.value
-        if key in self.deletions or key in self.stale:
-            self._unlist(key)
+        if key in self.tombstones or key in self.stale_keys:
+            self._unindex(key)
         if self._unshared and key in self._unshared:
-            self.unshared_deletions.pop(key, None)
+            self.unshared_tombstones.pop(key, None)
             if value is None:
-                self.unshared_deletions[key] = self.period
+                self.unshared_tombstones[key] = self.period
         if record.accepted.stamp:  # The record was changed without a majority.
             self.mark_stale(key)
-        if value is None and self._has_room(self.deletions, DELETIONS_MAX):
-            self.deletions[key] = self.period
-            self._listed_bytes += deletion_bytes(key)
+        if value is None and self._check_capacity(self.tombstones, TOMBSTONES_MAX):
+            self.tombstones[key] = self.period
+            self._indexed_bytes += tombstone_bytes(key)
         if value is not None and value.expires_at_ms:
-            self.expires(key, value.expires_at_ms)
+            self.schedule_expiry(key, value.expires_at_ms)
 
     def mark_stale(self, key: bytes) -> None:
         """Schedule a read repair of `key`, whose record may not be what a majority has."""
-        if self._has_room(self.stale, STALE_MAX):
-            self.stale[key] = None
+        if self._check_capacity(self.stale_keys, STALE_MAX):
+            self.stale_keys[key] = None
         else:
-            self.has_all_stale = False
+            self.has_all_stale_keys = False
 
-    def _has_room(self, keys: Sized, keys_max: int) -> bool:
+    def _check_capacity(self, keys: Sized, keys_max: int) -> bool:
         """Return whether the index `keys` can take another key; if not, clear `is_complete`."""
         self.is_complete = self.is_complete and len(keys) < keys_max
         return len(keys) < keys_max
 
-    def expires(self, key: bytes, at_ms: int) -> None:
+    def schedule_expiry(self, key: bytes, at_ms: int) -> None:
         """Schedule a check of whether `key` has expired; only the earliest time is kept.
 
         Most expiries are postponed many times, so storing each new time would be wasteful.
@@ -152,25 +148,25 @@ class DueKeys:
         scheduled_ms = self.expiries.get(key)
         if (
             scheduled_ms is None
-            and at_ms > self.soon_ms
+            and at_ms > self.horizon_ms
             and len(self.expiries) >= DISTANT_EXPIRIES_MAX
         ):
-            self.distant_ms = min(self.distant_ms, at_ms)
+            self.first_unindexed_expiry_ms = min(self.first_unindexed_expiry_ms, at_ms)
             return
-        if scheduled_ms is None and not self._has_room(self.expiries, EXPIRIES_MAX):
+        if scheduled_ms is None and not self._check_capacity(self.expiries, EXPIRIES_MAX):
             return
         if scheduled_ms is None or scheduled_ms > at_ms:
             self.expiries.set(key, at_ms)
 
     def drop(self, key: bytes) -> None:
         """Update the indexes after the record of `key` was removed."""
-        self._unlist(key)
+        self._unindex(key)
         self.expiries.clear(key)
         if self._unshared:
             self._unshared.discard(key)
-            self.unshared_deletions.pop(key, None)
+            self.unshared_tombstones.pop(key, None)
 
-    def _unlist(self, key: bytes) -> None:
-        if self.deletions.pop(key, None) is not None:
-            self._listed_bytes -= deletion_bytes(key)
-        self.stale.pop(key, None)
+    def _unindex(self, key: bytes) -> None:
+        if self.tombstones.pop(key, None) is not None:
+            self._indexed_bytes -= tombstone_bytes(key)
+        self.stale_keys.pop(key, None)

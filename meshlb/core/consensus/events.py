@@ -8,7 +8,7 @@ to do. `now` is the monotonic clock in seconds.
 The caller does all I/O, and has to follow these rules:
 
 * Write, flush, then send: whatever was put into `RecordStore` and `StateStore` before an effect
-  is on disk before the effect is carried out. An effect with `at_once` set depends on none of
+  is on disk before the effect is carried out. An effect with `before_commit` set depends on none of
   that, and need not wait. Effects that wait stay in order, and so do those that do not.
 * `Send` goes on the stream to `peer`, in order; without a stream the message is dropped. Each
   message fits a frame. No `Send` is addressed to this node itself.
@@ -34,7 +34,7 @@ from meshlb.wire.values import Agreed, Progress, RecordAnswer, ValuesMessage, Vo
 
 
 @dataclass(slots=True)
-class ChangeAsked:
+class ChangeRequested:
     """A client's request to apply `change` to the value of `key`.
 
     A `change` that returns the very object that it was given is a read. It is given None for an
@@ -49,13 +49,13 @@ class ChangeAsked:
     key: bytes
     """The key, which has 1 to `KEY_BYTES_MAX` bytes."""
     change: Change[Any]
-    since: Ballot | None = None
+    if_version: Ballot | None = None
     """The version that the value must have; otherwise the answer is a `ChangedError`."""
     is_versioned: bool = False
     """Whether the answer is to be a `VersionedAnswer`."""
     waits_since_ms: int = 0
     """When the client began to wait; see `meshlb.core.consensus.value.WAITS_SINCE_MS`."""
-    base: Ballot | None = None
+    offered: Ballot | None = None
     """The ballot of a record that the voters may lack, if this change offers them that record.
 
     The change applies only if they still have the attempt that the record builds on, and no later
@@ -63,16 +63,16 @@ class ChangeAsked:
     """
     deadline: float = 0.0
     """When the change fails if it has not been completed."""
-    known_until: float = 0.0
+    verifiable_until: float = 0.0
     """Until when the voters keep the tombstones that show whether the change took effect."""
     postponed_s: float = 0.0
-    """How far `known_until` was extended because this process was paused or lagged."""
+    """How far `verifiable_until` was extended because this process was paused or lagged."""
     answer: Any = None
     """The answer from the last time that the change was computed."""
-    tried: dict[Ballot, Any] = field(default_factory=dict)
+    proposals: dict[Ballot, Any] = field(default_factory=dict)
     """The ballots under which the change was proposed, each with the answer that holds if it wins.
     """
-    changes: int = -1
+    writes_seen: int = -1
     """How many writes of the same batch the answer reflects; -1 if that is unknown."""
 
     def outcome(self, stored: Value | None) -> tuple[Value | None, Any]:
@@ -81,7 +81,7 @@ class ChangeAsked:
 
 
 @dataclass(frozen=True, slots=True)
-class RangeAsked:
+class RangeRequested:
     """A request to bring this member up to date on a range of keys that a client wants listed.
 
     `ChangeDone` answers with the last key that is up to date, or with None if all further keys are.
@@ -115,9 +115,9 @@ class PeerConnected:
     """A new stream with `peer`; messages on an earlier stream may be lost."""
 
     peer: NodeName
-    knows_abstention: bool = False
+    supports_abstention: bool = False
     """Whether the stream has the feature ABSTENTION."""
-    knows_packed: bool = False
+    supports_packed_ballots: bool = False
     """Whether the stream has the feature PACKED_BALLOTS."""
 
 
@@ -144,10 +144,10 @@ class MembersChanged:
 
     live: frozenset[NodeName]
     """The members that are ALIVE or SUSPECT, whether synced or not."""
-    founders: int
+    founder_count: int
     """How many members a new cluster is to have (protocol/spec/membership.md, "Founding")."""
     may_found: bool
-    """Whether there are no voters yet, and most of the `founders` are up and in sync."""
+    """Whether there are no voters yet, and most of the `founder_count` are up and in sync."""
     has_majority: bool
     """Whether most voters have recently confirmed that they hear this node."""
     zones: Mapping[NodeName, str] = field(default_factory=dict)
@@ -203,12 +203,12 @@ class OwnVote:
     """
 
     answer: RecordAnswer | Agreed
-    at_once: ClassVar = False
+    before_commit: ClassVar = False
 
 
 Event = (
-    ChangeAsked
-    | RangeAsked
+    ChangeRequested
+    | RangeRequested
     | PeerMessages
     | OwnVote
     | PeerConnected
@@ -230,7 +230,7 @@ class Send:
 
     peer: NodeName
     message: ValuesMessage
-    at_once: bool = False
+    before_commit: bool = False
     """Whether the message may leave before the commit, as it relies on no unwritten state."""
 
 
@@ -240,7 +240,7 @@ class ChangeDone:
 
     token: int
     answer: Any
-    at_once: bool = False
+    before_commit: bool = False
     """Whether the client may get the answer without waiting for this member's disk."""
 
 
@@ -250,28 +250,28 @@ class ChangeFailed:
 
     token: int
     error: ValuesError
-    at_once: ClassVar = True
+    before_commit: ClassVar = True
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class KeysStored:
     """This member's records of `keys` have changed, so blocked clients may read them again.
 
-    Such a read has to go through `ChangeAsked` like any other, because the new value may not be
+    Such a read has to go through `ChangeRequested` like any other, because the new value may not be
     agreed on yet.
     """
 
     keys: Sequence[bytes]
-    at_once: ClassVar = False
+    before_commit: ClassVar = False
 
 
 @dataclass(frozen=True, slots=True)
-class Expired:
+class KeyExpired:
     """The value of `key` has expired and was deleted; only one member reports that, once."""
 
     key: bytes
-    at_once: bool = False
-    """See `ChangeDone.at_once`."""
+    before_commit: bool = False
+    """See `ChangeDone.before_commit`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,18 +284,18 @@ class VotersChanged:
     """Whether most voters were permanently lost, so that acknowledged values may be lost too."""
     is_left_out: bool
     """Whether this member voted in a cluster that these voters do not know or have given up."""
-    at_once: ClassVar = False
+    before_commit: ClassVar = False
 
 
 @dataclass(frozen=True, slots=True)
 class StraysOffered:
     """This member has offered the voters all values that it had stored without them."""
 
-    taken: int
+    adopted: int
     """How many of the values the voters have adopted."""
     refused: int
     """How many values were refused, because the voters had another one of the key, or the same."""
-    at_once: ClassVar = False
+    before_commit: ClassVar = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,7 +303,7 @@ class DiskBehind:
     """A flag to store for the next start: whether this disk may lack acknowledged changes."""
 
     is_behind: bool
-    at_once: bool
+    before_commit: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,11 +313,11 @@ class DiskRestored:
     peer: NodeName
     is_own: bool
     """Whether it is this member's disk, which `peer` has noticed, or the disk of `peer`."""
-    has_memory: bool = False
+    includes_memory: bool = False
     """Whether the snapshot included memory: this very process has passed the check of `peer`
     before.
     """
-    at_once: ClassVar = False
+    before_commit: ClassVar = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,7 +330,7 @@ class VotersProven:
     voters: frozenset[NodeName]
     proven: frozenset[NodeName]
     """The voters that are present with the same store (database) that the list of voters names."""
-    at_once: ClassVar = False
+    before_commit: ClassVar = False
 
 
 Effect = (
@@ -338,8 +338,8 @@ Effect = (
     | OwnVote
     | ChangeDone
     | ChangeFailed
-    | Stored
-    | Expired
+    | KeysStored
+    | KeyExpired
     | VotersChanged
     | VotersProven
     | StraysOffered

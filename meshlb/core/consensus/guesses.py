@@ -3,7 +3,7 @@
 Suppose a member restarts alone with its wall clock an hour fast. A value with ten minutes left
 seems expired, and the member cannot tell this from an hour of downtime. Until the cluster's clock
 is set (`meshlb.core.clock.cluster_clock`), the member serves by a guessed clock. The downtime that
-this guess assumes, but cannot verify, is `doubt_ms`.
+this guess assumes, but cannot verify, is `hidden_for_ms`.
 
 So a value that has expired only by the guessed clock is hidden from clients, but not deleted. And
 for each key whose change depends on the guess, an `UndoNote` in the same commit records what was
@@ -24,22 +24,22 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from meshlb.core.clock.expiries import ClockStep, StepCause, TimeFrame, moved
+from meshlb.core.clock.expiries import ClockStep, StepCause, TimeFrame, with_shifted_expiry
 from meshlb.core.consensus.acceptor import Acceptor
-from meshlb.core.consensus.ballots import ZERO, base_of
-from meshlb.core.consensus.state import NOTHING, LocalMember
+from meshlb.core.consensus.ballots import ZERO, without_stamp
+from meshlb.core.consensus.state import NO_RECORD, LocalMember
 from meshlb.core.consensus.value import OWN_KEYS, Ballot, Record, RecordStore, Value
 from meshlb.wire.values import KeyRecord, ValueKey, is_past
 
-NOTE_KEYS: Final = OWN_KEYS + b"undo note "
+UNDO_NOTE_PREFIX: Final = OWN_KEYS + b"undo note "
 """The prefix of the keys that hold undo notes. Their records have no ballot, so no member ever
 copies them.
 """
 
-KEYS_PER_STEP: Final = 256
+KEYS_PER_BATCH: Final = 256
 """How many keys are corrected at a time, so that the clients of the proxy do not wait."""
 
-STEP_S: Final = 0.001
+BATCH_PAUSE_S: Final = 0.001
 """The pause between two batches of corrections."""
 
 
@@ -68,16 +68,16 @@ class UndoNote(NamedTuple):
     """The ballot of the last change; a record with another ballot was written by another member."""
 
 
-class Guesses:
+class ClockGuesses:
     """Keeps undo notes while the clock is a guess, and corrects the records once it is known.
 
     Attributes:
         frame: how this member's clock relates to the date, and whether it is a guess.
-        count: the number of undo notes. They take up space like values, and are removed with
-            their values or when the clock is set.
-        due_at: when to call `correct`.
+        undo_note_count: the number of undo notes. They take up space like values, and are removed
+            with their values or when the clock is set.
+        due_at: when to call `correct_next_batch`.
         is_correcting: whether some stored expiry times do not refer to the present clock yet.
-        is_apart: whether the records may refer to another clock than those of the peers.
+        is_clock_unsettled: whether the records may refer to another clock than those of the peers.
         has_changed: set when one of the last two has changed; the caller clears it.
     """
 
@@ -86,56 +86,56 @@ class Guesses:
         self._records = records
         self._acceptor = acceptor
         self.frame = TimeFrame()
-        self.count = 0
+        self.undo_note_count = 0
         self.due_at = math.inf
-        self.is_correcting = self.is_apart = self.has_changed = False
+        self.is_correcting = self.is_clock_unsettled = self.has_changed = False
 
         # Count the undo notes that earlier processes have left.
-        after = NOTE_KEYS
-        while keys := self._keys_after(after, NOTE_KEYS):
-            self.count = self.count + len(keys)
+        after = UNDO_NOTE_PREFIX
+        while keys := self._keys_after(after, UNDO_NOTE_PREFIX):
+            self.undo_note_count = self.undo_note_count + len(keys)
             after = keys[-1]
             # Releases up to 0.4.0 drop the saved time, and change values without updating notes.
             if not member.state.time:
                 for key in keys:
-                    self.drop(key)
+                    self.drop_note(key)
 
-    def use(self, frame: TimeFrame, steps: Iterable[ClockStep] = ()) -> None:
+    def set_time(self, frame: TimeFrame, steps: Iterable[ClockStep] = ()) -> None:
         """Adopt the time `frame`, and queue the corrections for the `steps` of the clock."""
         self.frame = frame
         state = self._member.state
-        flags_before = self.is_correcting, self.is_apart
+        flags_before = self.is_correcting, self.is_clock_unsettled
         for step in steps:
             # Joining another cluster moves every expiry. Other steps affect only keys with notes.
             affects_all_keys = step.cause is StepCause.OTHER_CLUSTER
             state.has_former_clock &= not affects_all_keys
-            needs_correction = step.by_ms if affects_all_keys else self.count
+            needs_correction = step.by_ms if affects_all_keys else self.undo_note_count
             if needs_correction:
                 state.clock_steps += (step,)
                 state.has_guessed_wrong |= bool(step.by_ms)
         self.due_at = 0.0 if state.clock_steps else math.inf
 
         # These flags last only while there is something left to correct.
-        state.has_guessed_wrong &= bool(self.count or state.clock_steps)
-        state.has_shared_guess &= bool(self.count)
+        state.has_guessed_wrong &= bool(self.undo_note_count or state.clock_steps)
+        state.has_shared_guess &= bool(self.undo_note_count)
 
         self.is_correcting = bool(state.clock_steps) and (state.has_guessed_wrong or frame.is_guess)
-        self.is_apart = self.is_correcting or frame.is_disputed or state.has_former_clock
-        self.has_changed |= (self.is_correcting, self.is_apart) != flags_before
+        self.is_clock_unsettled = self.is_correcting or frame.is_disputed or state.has_former_clock
+        self.has_changed |= (self.is_correcting, self.is_clock_unsettled) != flags_before
 
     # While the clock is a guess ----------------------------------------------------------
 
-    def doubt_ms(self, key: bytes, value: Value | None) -> int:
+    def hidden_for_ms(self, key: bytes, value: Value | None) -> int:
         """Return how long after its expiry `value` is kept hidden, in case the guess is wrong."""
         if not (self.frame.is_guess and value and value.expires_at_ms):
             return 0
-        note = self._note(_place_of(key))
+        note = self._load_note(_note_key_of(key))
         if note and note.new_expiry_ms == value.expires_at_ms:
             # This expiry was itself computed from a guess, so only later downtime is uncertain.
             return max(0, self.frame.doubt_ms - note.new_doubt_ms)
         return max(0, self.frame.doubt_ms)
 
-    def changed(
+    def on_local_change(
         self, key: bytes, before: Record, accepted: Ballot, value: Value | None, wall_ms: float
     ) -> None:
         """Update the undo note of `key`, whose record this member replaces without asking others.
@@ -149,11 +149,11 @@ class Guesses:
         old = before.value
         doubt_ms = self.frame.doubt_ms
         old_expiry_ms = old.expires_at_ms if old else 0
-        note_key = _place_of(key)
-        note = self._note(note_key)
+        note_key = _note_key_of(key)
+        note = self._load_note(note_key)
 
         # Remember the old value's expiry if, without the guessed downtime, it would still be alive.
-        left_ms = round(old_expiry_ms - wall_ms + self.doubt_ms(key, old))
+        left_ms = round(old_expiry_ms - wall_ms + self.hidden_for_ms(key, old))
         if old and old_expiry_ms and left_ms > 0:
             hidden_data = old.data if is_past(old_expiry_ms, wall_ms) else None
             # An existing note stays, unless this is the first change to replace a hidden value.
@@ -175,26 +175,26 @@ class Guesses:
         needs_note = note.hidden is not None or (
             value and (note.old_expiry_ms or note.new_expiry_ms)
         )
-        self._save(note_key, note._replace(accepted=accepted) if needs_note else None)
+        self._save_note(note_key, note._replace(accepted=accepted) if needs_note else None)
 
     def delete_hidden(self, key: bytes, wall_ms: float) -> None:
         """Delete a hidden value permanently, because a client has deleted its key by name."""
         if self.is_correcting or not self.frame.is_guess:
             return
-        record = self._acceptor.known(key)
-        note_key = _place_of(key)
-        note = self._note(note_key)
+        record = self._acceptor.record_of(key)
+        note_key = _note_key_of(key)
+        note = self._load_note(note_key)
         if record.value is None:
-            self._save(note_key, None)
+            self._save_note(note_key, None)
         elif is_past(record.value.expires_at_ms, wall_ms):
-            self._replace(key, record, None)
-            self._save(note_key, None)
+            self._overwrite(key, record, None)
+            self._save_note(note_key, None)
         elif note:  # The key has a live value; the value before it must not come back.
-            self._save(note_key, note._replace(old_expiry_ms=0, hidden=None))
+            self._save_note(note_key, note._replace(old_expiry_ms=0, hidden=None))
 
     # Corrections -------------------------------------------------------------------------
 
-    def correct(self, now: float) -> None:
+    def correct_next_batch(self, now: float) -> None:
         """Correct the next batch of keys for the oldest step of the clock.
 
         The progress is committed with the keys, so that none is corrected twice after a crash.
@@ -202,44 +202,44 @@ class Guesses:
         state = self._member.state
         step, *later_steps = state.clock_steps
         # For another cluster's clock, go through all keys; otherwise only through the undo notes.
-        prefix = b"" if step.cause is StepCause.OTHER_CLUSTER else NOTE_KEYS
+        prefix = b"" if step.cause is StepCause.OTHER_CLUSTER else UNDO_NOTE_PREFIX
         keys = self._keys_after(state.corrected_upto or prefix, prefix)
         for key in keys:
             if not prefix:
-                self._move(key, step.by_ms)
-            elif note := self._note(key):
-                updated_note = self._corrected(note, step) if state.has_guessed_wrong else note
+                self._move_expiry(key, step.by_ms)
+            elif note := self._load_note(key):
+                updated_note = self._correct_value(note, step) if state.has_guessed_wrong else note
                 # If the new clock is a guess too, the note is needed again.
-                self._save(key, updated_note if step.cause is StepCause.NEW_GUESS else None)
+                self._save_note(key, updated_note if step.cause is StepCause.NEW_GUESS else None)
 
-        if len(keys) == KEYS_PER_STEP:
+        if len(keys) == KEYS_PER_BATCH:
             state.corrected_upto = keys[-1]
-            self.due_at = now + STEP_S
+            self.due_at = now + BATCH_PAUSE_S
         else:
             state.corrected_upto = b""
             state.clock_steps = tuple(later_steps)
-            self.use(self.frame)
+            self.set_time(self.frame)
 
-    def _move(self, key: bytes, by_ms: int) -> None:
+    def _move_expiry(self, key: bytes, by_ms: int) -> None:
         """Move the expiry of a record, but keep its ballot, since no other member reads it."""
-        record = self._acceptor.known(key)
+        record = self._acceptor.record_of(key)
         if record.value and record.value.expires_at_ms:
-            self._records.put(key, record._replace(value=moved(record.value, by_ms)))
+            self._records.put(key, record._replace(value=with_shifted_expiry(record.value, by_ms)))
 
-    def _corrected(self, note: UndoNote, step: ClockStep) -> UndoNote | None:
+    def _correct_value(self, note: UndoNote, step: ClockStep) -> UndoNote | None:
         """Correct the value that `note` is about; return the updated note, or None to drop it."""
-        record = self._acceptor.known(note.key)
-        doubt_ms = step.corrected(note.new_doubt_ms)
+        record = self._acceptor.record_of(note.key)
+        doubt_ms = step.actual_downtime_ms(note.new_doubt_ms)
         value = record.value
-        is_own_write = record is NOTHING or record.accepted == note.accepted
+        is_own_write = record is NO_RECORD or record.accepted == note.accepted
 
         # An expiry that was computed from the guess moves with the clock.
         if is_own_write and value and value.expires_at_ms == note.new_expiry_ms:
-            value = moved(value, doubt_ms - note.new_doubt_ms)
+            value = with_shifted_expiry(value, doubt_ms - note.new_doubt_ms)
             note = note._replace(new_expiry_ms=value.expires_at_ms, new_doubt_ms=doubt_ms)
 
         # So does the expiry of the old value, if that was computed from a guess too.
-        doubt_ms = step.corrected(note.old_doubt_ms)
+        doubt_ms = step.actual_downtime_ms(note.old_doubt_ms)
         if note.old_expiry_ms and note.old_accepted is None:
             note = note._replace(old_expiry_ms=note.old_expiry_ms + doubt_ms - note.old_doubt_ms)
         note = note._replace(old_doubt_ms=doubt_ms)
@@ -249,7 +249,7 @@ class Guesses:
         if note.hidden is not None and note.old_expiry_ms > step.shown_ms:
             old = Value(note.hidden, note.old_expiry_ms)
             self._set_aside(note.key, value if is_own_write else old)
-            return self._put_back(note, record, old) if is_own_write else None
+            return self._restore_old_value(note, record, old) if is_own_write else None
 
         # The guess was behind, and clients have changed an expired value: it gets its expiry back.
         is_clock_set = step.cause is StepCause.CLOCK_SET
@@ -258,12 +258,12 @@ class Guesses:
             value = Value(value.data, note.old_expiry_ms)
         if value == record.value:
             return note
-        return note._replace(accepted=self._replace(note.key, record, value))
+        return note._replace(accepted=self._overwrite(note.key, record, value))
 
-    def _put_back(self, note: UndoNote, record: Record, old: Value) -> UndoNote | None:
+    def _restore_old_value(self, note: UndoNote, record: Record, old: Value) -> UndoNote | None:
         """Undo the changes of a key; return a note if the expiry of `old` is a guess too."""
         if note.old_accepted is None:
-            accepted = self._replace(note.key, record, old)
+            accepted = self._overwrite(note.key, record, old)
             return UndoNote(
                 note.key,
                 new_expiry_ms=old.expires_at_ms,
@@ -271,22 +271,24 @@ class Guesses:
                 accepted=accepted,
             )
         accepted = Ballot(*note.old_accepted)
-        if self._member.state.has_shared_guess or base_of(accepted) != base_of(record.accepted):
+        if self._member.state.has_shared_guess or without_stamp(accepted) != without_stamp(
+            record.accepted
+        ):
             # Others may have the wrong record, so the old value has to outrank it.
-            self._replace(note.key, record, old)
+            self._overwrite(note.key, record, old)
         else:
             # Restore the old ballot too. The wrong record's timestamp is from a fast clock, and
             # would outrank a deletion by another minority.
             record = record._replace(accepted=accepted, value=old)
             self._records.put(note.key, record)
-            self._member.notes.put(note.key, record)
+            self._member.due_keys.put(note.key, record)
         return None
 
     def _set_aside(self, key: bytes, value: Value | None) -> None:
         if value is not None:
             self._acceptor.set_aside(key, Record(ZERO, ZERO, value))
 
-    def _replace(self, key: bytes, record: Record, value: Value | None) -> Ballot:
+    def _overwrite(self, key: bytes, record: Record, value: Value | None) -> Ballot:
         """Store `value` in place of `record`, and return its ballot.
 
         As for a change in a minority, the ballot only gets a greater stamp. That makes it outrank
@@ -298,22 +300,22 @@ class Guesses:
 
     # Undo notes are stored as records ----------------------------------------------------
 
-    def drop(self, note_key: bytes) -> None:
+    def drop_note(self, note_key: bytes) -> None:
         """Remove the undo note that is stored under `note_key`."""
-        self._save(note_key, None)
+        self._save_note(note_key, None)
 
     def _keys_after(self, after: bytes, prefix: bytes) -> list[bytes]:
-        found = self._records.scan_ballots(after or None, KEYS_PER_STEP)
+        found = self._records.scan_ballots(after or None, KEYS_PER_BATCH)
         return [key for key, _ in found if key.startswith(prefix)]
 
-    def _note(self, note_key: bytes) -> UndoNote | None:
-        value = self._acceptor.known(note_key).value if self.count else None
+    def _load_note(self, note_key: bytes) -> UndoNote | None:
+        value = self._acceptor.record_of(note_key).value if self.undo_note_count else None
         return value and UndoNote(*msgpack.unpackb(value.data, use_list=False))
 
-    def _save(self, note_key: bytes, note: UndoNote | None) -> None:
+    def _save_note(self, note_key: bytes, note: UndoNote | None) -> None:
         """Store `note` under `note_key`, or remove the note there if it is None."""
         exists = self._records.get(note_key) is not None
-        self.count += (note is not None) - exists
+        self.undo_note_count += (note is not None) - exists
         if note is not None:
             self._records.put(note_key, Record(ZERO, ZERO, Value(msgpack.packb(note))))
         elif exists:
@@ -327,6 +329,6 @@ def _has_revived(note: UndoNote) -> bool:
     )
 
 
-def _place_of(key: bytes) -> bytes:
+def _note_key_of(key: bytes) -> bytes:
     """Return the key under which the undo note for `key` is stored."""
-    return NOTE_KEYS + blake2b(key, digest_size=16).digest()
+    return UNDO_NOTE_PREFIX + blake2b(key, digest_size=16).digest()

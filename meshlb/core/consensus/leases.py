@@ -30,19 +30,19 @@ from meshlb.wire.values import LeaseAsk, ValueKey
 LEASE_S: Final = 0.5
 """How long a voter makes other writers wait for a lease holder that does not answer."""
 
-SURE_PART: Final = 0.9
+SAFETY_FACTOR: Final = 0.9
 """The fraction of `LEASE_S` for which the holder relies on its lease, since its clock may be
 slower."""
 
-RENEW_S: Final = 0.2
+RENEW_AFTER_S: Final = 0.2
 """The age from which a lease is renewed. Only a read renews it, so there are never more renewals
 than reads.
 """
 
-ASKS_ALL_S: Final = 5.0
+ASK_ALL_FOR_S: Final = 5.0
 """How long all voters are asked for leases, once the nearest ones have been slower than others."""
 
-HELD_MAX: Final = 65_536
+LEASED_KEYS_MAX: Final = 65_536
 """The most values that this member serves from leases; other reads go to the voters."""
 
 
@@ -51,23 +51,23 @@ class GrantedLeases:
 
     def __init__(self, member: LocalMember) -> None:
         self._member = member
-        self._until: dict[int, float] = {}
+        self._expires_at: dict[int, float] = {}
         """When each lease ends, by the store id of its holder."""
-        self._unknown_until = -math.inf
+        self._unknown_leases_until = -math.inf
         """Until when there may be leases that this member does not know of.
 
         It may have granted them before it was restarted, or other voters may have granted them.
         """
 
-    def connected(self, now: float) -> None:
+    def on_peer_connected(self, now: float) -> None:
         """On the first connection, assume that leases from before a restart are still in force."""
-        if self._unknown_until == -math.inf:
-            self._unknown_until = now + LEASE_S
+        if self._unknown_leases_until == -math.inf:
+            self._unknown_leases_until = now + LEASE_S
 
-    def voters_changed(self, now: float) -> None:
+    def on_voters_changed(self, now: float) -> None:
         """Forget the granted leases, and assume for a while that any member may hold one."""
-        self._until.clear()
-        self._unknown_until = now + LEASE_S
+        self._expires_at.clear()
+        self._unknown_leases_until = now + LEASE_S
 
     def grant(self, store: int, now: float) -> bool:
         """Grant the member with the id `store` a lease on its own writes, or return False.
@@ -80,18 +80,18 @@ class GrantedLeases:
         state = self._member.state
         if store & OUTDATED or state.following.accepted != ZERO or state.founding.accepted != ZERO:
             return False
-        self._until[store] = now + LEASE_S
+        self._expires_at[store] = now + LEASE_S
         return True
 
     def has_granted(self, store: int) -> bool:
         """Return whether the member with the id `store` has got a lease, even an expired one."""
-        return store in self._until
+        return store in self._expires_at
 
     def left_s(self, accepted: Ballot, now: float) -> float:
         """Return how long the writer of the ballot `accepted` may still read that value locally."""
         if accepted == ZERO:
             return 0.0
-        until = max(self._until.get(accepted.proposer, now), self._unknown_until)
+        until = max(self._expires_at.get(accepted.proposer, now), self._unknown_leases_until)
         return max(0.0, until - now)
 
 
@@ -99,7 +99,7 @@ class GrantedLeases:
 class _Lease:
     """A voter's lease, over all its renewals; it ends with the stream on which it was granted."""
 
-    until: float = -math.inf
+    expires_at: float = -math.inf
 
 
 class ReadLeases:
@@ -108,19 +108,19 @@ class ReadLeases:
     def __init__(self, member: LocalMember, granted_leases: GrantedLeases) -> None:
         """Start without leases; this member grants itself one through `granted_leases`."""
         self._member = member
-        self._lender = granted_leases
-        self._store = member.state.store
+        self._granted_leases = granted_leases
+        self._store_id = member.state.store
         self._leases: dict[NodeName, _Lease] = {}
         """The lease from each other voter that has granted one on its current stream."""
-        self._own_until = -math.inf
+        self._own_lease_expires_at = -math.inf
         """When the lease ends that this member has granted to itself."""
-        self._held: OrderedDict[bytes, tuple[Ballot, tuple[_Lease, ...]]] = OrderedDict()
+        self._leased_keys: OrderedDict[bytes, tuple[Ballot, tuple[_Lease, ...]]] = OrderedDict()
         """The keys that may be read locally, each with the ballot of its value and the leases that
         keep others from writing it.
         """
-        self._request = 0
+        self._last_request = 0
         """The number of the latest request for leases."""
-        self._asked_at = self._asks_all_until = -math.inf
+        self._requested_at = self._asks_all_until = -math.inf
         self._nearest: Sequence[NodeName] = ()
         """The nearest voters at the last renewal; just enough for a majority with this member."""
         self._silent: set[NodeName] = set()
@@ -130,7 +130,9 @@ class ReadLeases:
 
     # Values ------------------------------------------------------------------------------
 
-    def hold(self, key: ValueKey, record: Record, voters: Collection[NodeName], now: float) -> None:
+    def add_key(
+        self, key: ValueKey, record: Record, voters: Collection[NodeName], now: float
+    ) -> None:
         """Allow local reads of `record`, which `voters` have, without a promise to a later attempt.
 
         The `voters` are a majority. Of them, only those that have granted a lease before count: the
@@ -139,104 +141,106 @@ class ReadLeases:
         """
         accepted = record.accepted
         # A lease covers only this member's own writes, and none made in a minority (with a stamp).
-        if accepted.proposer != self._store or accepted.stamp or record.value is None:
+        if accepted.proposer != self._store_id or accepted.stamp or record.value is None:
             return
         for name in self._nearest:
             if name not in voters:  # Another voter has answered faster.
-                self._asks_all_until = now + ASKS_ALL_S
+                self._asks_all_until = now + ASK_ALL_FOR_S
         leases = tuple([self._leases[name] for name in voters if name in self._leases])
-        if len(leases) + 1 >= self._member.quorum.needed:  # Including this member.
-            self._held[key] = accepted, leases
-            if len(self._held) > HELD_MAX:
-                self._held.popitem(last=False)
+        if len(leases) + 1 >= self._member.quorum.majority:  # Including this member.
+            self._leased_keys[key] = accepted, leases
+            if len(self._leased_keys) > LEASED_KEYS_MAX:
+                self._leased_keys.popitem(last=False)
 
-    def may_hold(self, record: Record) -> bool:
+    def may_add(self, record: Record) -> bool:
         """Return whether this member has written `record`, and has ever asked for leases."""
-        return record.accepted.proposer == self._store and self._asked_at > -math.inf
+        return record.accepted.proposer == self._store_id and self._requested_at > -math.inf
 
-    def drop(self, key: ValueKey) -> None:
+    def drop_key(self, key: ValueKey) -> None:
         """Stop serving `key`, because a member is about to write it."""
-        self._held.pop(key, None)
+        self._leased_keys.pop(key, None)
 
-    def attempt_of(self, key: bytes, now: float) -> Ballot | None:
+    def leased_ballot(self, key: bytes, now: float) -> Ballot | None:
         """Return the ballot of the last write of `key`, or None if no lease guarantees that."""
-        entry = self._held.get(key)
-        if entry is None or self._own_until <= now:
+        entry = self._leased_keys.get(key)
+        if entry is None or self._own_lease_expires_at <= now:
             return None
         accepted, leases = entry
         votes = 1  # This member's own lease.
         for lease in leases:
-            votes += lease.until > now
-        if votes < self._member.quorum.needed:
+            votes += lease.expires_at > now
+        if votes < self._member.quorum.majority:
             return None
-        if now >= self._asked_at + RENEW_S:
+        if now >= self._requested_at + RENEW_AFTER_S:
             self.due_at = now
         return accepted
 
     # Leases ------------------------------------------------------------------------------
 
-    def connected(self, peer: NodeName) -> None:
+    def on_peer_connected(self, peer: NodeName) -> None:
         """Drop the lease from `peer`, which may have ended it on the previous stream."""
         if peer in self._leases:
-            self._leases.pop(peer).until = -math.inf
+            self._leases.pop(peer).expires_at = -math.inf
 
     def clear(self) -> None:
         """Drop everything that was leased to this member."""
-        self._store = self._member.state.store
-        self._held.clear()
+        self._store_id = self._member.state.store
+        self._leased_keys.clear()
         self._leases.clear()
-        self._request += 1  # Ignore leases that are still on their way.
-        self._asked_at = self._own_until = -math.inf
+        self._last_request += 1  # Ignore leases that are still on their way.
+        self._requested_at = self._own_lease_expires_at = -math.inf
         self._nearest, self._silent, self.due_at = (), set(), math.inf
 
-    def request(self, known: Record, near: list[NodeName], now: float) -> None:
+    def request_if_useful(
+        self, known: Record, reachable_voters: list[NodeName], now: float
+    ) -> None:
         """Ask for leases if they could make the next read of the record `known` a local one."""
         if (
-            known.accepted.proposer == self._store
-            and now >= self._asked_at + RENEW_S
+            known.accepted.proposer == self._store_id
+            and now >= self._requested_at + RENEW_AFTER_S
             # A member that may be slow takes no lease, since other writers would wait for it.
-            and self._member.name not in self._member.unfit
+            and self._member.name not in self._member.unfit_members
             # An outdated voter must not ask, because release 0.4.1 would grant it a lease.
-            and self._store in self._member.quorum.by_store
+            and self._store_id in self._member.quorum.names_by_store
         ):
-            self.renew(near, now)
+            self.renew(reachable_voters, now)
 
-    def renew(self, near: list[NodeName], now: float) -> None:
+    def renew(self, reachable_voters: list[NodeName], now: float) -> None:
         """Ask the nearest voters for leases, or all voters if the nearest have lately been slow.
 
-        `near` has the reachable voters, the nearest first. A more distant voter is asked until it
-        has granted a first lease, so that its votes can back local reads too.
+        `reachable_voters` has the reachable voters, the nearest first. A more distant voter is
+        asked until it has granted a first lease, so that its votes can back local reads too.
         """
         quorum = self._member.quorum
         if self._silent:
             # Move the voters that did not answer to the end of the caller's list, so that reads
             # avoid them too. A voter whose disk hangs would still answer reads, but grant no lease.
-            self._asks_all_until = now + ASKS_ALL_S
-            sick_members = self._member.unfit.union(self._member.abstainers)
-            near.sort(key=lambda name: (name in sick_members, name in self._silent))
-        self._nearest = near[: quorum.needed - 1]
+            self._asks_all_until = now + ASK_ALL_FOR_S
+            sick_members = self._member.unfit_members.union(self._member.abstainers)
+            reachable_voters.sort(key=lambda name: (name in sick_members, name in self._silent))
+        self._nearest = reachable_voters[: quorum.majority - 1]
         self._silent = set(self._nearest)
 
-        self._request += 1
-        self._asked_at = now
+        self._last_request += 1
+        self._requested_at = now
         self.due_at = math.inf
-        message = LeaseAsk(self._request, quorum.number)
-        for name in near:
+        message = LeaseAsk(self._last_request, quorum.list_number)
+        for name in reachable_voters:
             if name in self._nearest or name not in self._leases or now < self._asks_all_until:
-                self._member.send(name, message, at_once=True)
-        if self._lender.grant(self._store, now):
-            self._own_until = now + LEASE_S * SURE_PART
+                self._member.send(name, message, before_commit=True)
+        if self._granted_leases.grant(self._store_id, now):
+            self._own_lease_expires_at = now + LEASE_S * SAFETY_FACTOR
 
-    def granted(self, voter: NodeName, request: int) -> bool:
+    def on_granted(self, voter: NodeName, request: int) -> bool:
         """Store a lease from `voter`; return whether it is the first one on the current stream.
 
         The lease counts from the time at which it was requested.
         """
-        if request != self._request:
+        if request != self._last_request:
             return False
         self._silent.discard(voter)
         is_first = voter not in self._leases
         if is_first:
             self._leases[voter] = _Lease()
-        self._leases[voter].until = self._asked_at + LEASE_S * SURE_PART
+        self._leases[voter].expires_at = self._requested_at + LEASE_S * SAFETY_FACTOR
         return is_first

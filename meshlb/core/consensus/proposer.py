@@ -13,10 +13,10 @@ and the last writer of a key skips PREPARE.
       └─ a write, and this node wrote the value last ───────────▶ ACCEPT
 
 An attempt is one run through this diagram, and each key has one at a time. Changes of a key that
-are queued together are made as one batch, in order (see `changes`). `start` queues a change,
-`_begin` chooses its path, and `_ask` sends the request of a phase. `_voted` counts the answers, and
-passes a majority to `_looked`, `_prepared` or `_accepted`. `_finish` or `_give_up` then ends the
-changes.
+are queued together are made as one batch, in order (see `write_count`). `start` queues a change,
+`_begin` chooses its path, and `_send_request` sends the request of a phase. `_count_vote` counts
+the answers, and passes a majority to `_on_look_majority`, `_on_promise_majority` or
+`_on_accept_majority`. `_finish_batch` or `_fail_changes` then ends the changes.
 
 If too few voters can be reached, this member is in a minority. With `mode = "available"` it then
 changes its own records, and marks their ballots with a timestamp (`Ballot.stamp`); otherwise it
@@ -24,7 +24,7 @@ refuses.
 
 A member abstains from voting if, for example, its disk fails. It then uses no ballots, and asks
 another voter, its `delegate`, for a compare-and-swap. Without a delegate it can only read, by a
-LOOK at all voters (see `Abstentions`).
+LOOK at all voters (see `AbstentionMode`).
 
     begun ──▶ FETCH ── the changes leave the value as it is ─────────────────────────▶ done
                 ▲ ╲──▶ REPLACE ──────────────────────────────────────────────────────▶ done
@@ -32,8 +32,8 @@ LOOK at all voters (see `Abstentions`).
 
 Not all changes come from clients. `Agreement` starts internal ones to expire values, to offer the
 voters records that they may lack (see `upkeep`), and to change the list of voters. That list is
-agreed on under the two keys in `REGISTERS` (see `electorate`). They always need a vote, so leases,
-delegates and changes in a minority do not apply to them.
+agreed on under the two keys in `VOTER_LIST_KEYS` (see `electorate`). They always need a vote, so
+leases, delegates and changes in a minority do not apply to them.
 
 Spec: protocol/spec/values.md, "Proposers" and "Sick members".
 """
@@ -48,13 +48,33 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from meshlb.core.clock.timers import KeyTimers
-from meshlb.core.consensus.acceptor import FOUNDING_KEY, REGISTERS, Acceptor
-from meshlb.core.consensus.ballots import ZERO, Ballots, base_of, is_at_rest, list_of, next_of
-from meshlb.core.consensus.changes import EARLIER_MAX, apply, came_from, has_expired, later_of, rank
-from meshlb.core.consensus.events import ChangeAsked, ChangeDone, ChangeFailed, Expired, OwnVote
-from meshlb.core.consensus.guesses import Guesses
+from meshlb.core.consensus.acceptor import FOUNDING_KEY, VOTER_LIST_KEYS, Acceptor
+from meshlb.core.consensus.ballots import (
+    ZERO,
+    BallotGenerator,
+    is_settled,
+    list_number_of,
+    next_ballot,
+    without_stamp,
+)
+from meshlb.core.consensus.changes import (
+    EARLIER_MAX,
+    ancestry_of,
+    apply_changes,
+    effective_ballot,
+    has_expired,
+    later_of,
+)
+from meshlb.core.consensus.events import (
+    ChangeDone,
+    ChangeFailed,
+    ChangeRequested,
+    KeyExpired,
+    OwnVote,
+)
+from meshlb.core.consensus.guesses import ClockGuesses
 from meshlb.core.consensus.leases import ReadLeases
-from meshlb.core.consensus.state import NO_QUORUM, NOTHING, LocalMember, Quorum
+from meshlb.core.consensus.state import NO_QUORUM, NO_RECORD, LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Record, Value, VersionedAnswer
 from meshlb.errors import MissedWritesError, NoMajorityError, ValuesError
 from meshlb.model import NodeName
@@ -92,13 +112,13 @@ STRAGGLER_TIMEOUT_S: Final = 0.02
 LOOK_TIMEOUT_S: Final = 0.1
 """How long a read waits for the few voters that it has asked before it asks the others as well."""
 
-FAR_S: Final = 0.002
+SLOW_LOOK_S: Final = 0.002
 """After a read that took longer than this, another one asks all voters, to find nearer ones."""
 
-LOOKS_ALL_EVERY_S: Final = 1.0
+LOOK_AT_ALL_EVERY_S: Final = 1.0
 """The least time between two reads that ask all voters, since all may be far away or busy."""
 
-PREPARES_ALL_S: Final = 1.0
+PREPARE_AT_ALL_FOR_S: Final = 1.0
 """How long Prepares for new keys go to all voters, once the usually quickest ones were late."""
 
 LOOKS_MAX: Final = 2
@@ -117,7 +137,7 @@ The winner needs one more round trip. Where members are slow or far apart, propo
 earlier would outbid each other for ever.
 """
 
-LEAD: Final = 8
+LEAD_PER_BACKOFF: Final = 8
 LEAD_MAX: Final = 64
 """How many ballot counts a proposer skips for each back-off so far, and the most that it skips.
 
@@ -131,7 +151,7 @@ ATTEMPTS_MAX: Final = 16_384
 WAITING_PER_KEY_MAX: Final = 1_024
 """The most changes that are queued for one key; a change beyond that is refused."""
 
-OWNED_MAX: Final = 65_536
+LAST_WRITTEN_MAX: Final = 65_536
 """The most keys that this node remembers having written last; for others it prepares first."""
 
 
@@ -144,23 +164,23 @@ AGREED: Final = RecordAnswer(0, Vote.DONE, ZERO, ZERO, None, ())
 record as the reader. On the wire that is an `Agreed`.
 """
 
-NO_VERSION: Final = Ballot(0, 0, 1)
+UNKNOWN_BALLOT: Final = Ballot(0, 0, 1)
 """A placeholder for the ballot of a version or an attempt that only a delegate knows."""
 
-_ACCEPTED: Final = attrgetter("accepted")
-_TRIED: Final = attrgetter("tried")
+_accepted_ballot_of: Final = attrgetter("accepted")
+_proposals_of: Final = attrgetter("proposals")
 
 
 class WallClockEstimate:
     """The wall clock, estimated from the last reading that this node was given."""
 
     def __init__(self) -> None:
-        self.ahead_ms: float | None = None
+        self.offset_ms: float | None = None
         """How far it is ahead of the monotonic clock; None: unknown, and nothing expires."""
 
     def wall_ms(self, now: float) -> float:
         """Return the milliseconds since 1970, or 0 if the wall clock is unknown."""
-        return 0.0 if self.ahead_ms is None else now * 1000 + self.ahead_ms
+        return 0.0 if self.offset_ms is None else now * 1000 + self.offset_ms
 
     def stamp(self, now: float, rng: random.Random) -> int:
         """Return a unique stamp for a change in a minority; of two changes, the later one wins."""
@@ -192,61 +212,61 @@ class _Attempt:
     """The queued changes of one key, and the state of the Paxos round that carries them out."""
 
     key: ValueKey
-    waiting: list[ChangeAsked]
+    queue: list[ChangeRequested]
     phase: AttemptPhase = BACKOFF
     request: int = 0
     """The number of the latest request, which its answers repeat."""
     quorum: Quorum = NO_QUORUM
     message: Prepare | Accept | Look | None = None
     """The request that the voters are asked to answer now."""
-    asked: Sequence[NodeName] = ()
+    recipients: Sequence[NodeName] = ()
     """The few voters that were asked first, or the delegate; empty if all voters were asked."""
     answers: dict[NodeName, RecordAnswer] = field(default_factory=dict)
-    is_refused: bool = False
+    has_refusal: bool = False
     """Whether any voter has ever answered anything other than `DONE`."""
     leased_until: dict[Ballot, float] = field(default_factory=dict)
     """For each accepted ballot, until when its writer may still read that value under a lease.
 
     Until then, promises are valid only together with the promise of that writer.
     """
-    may_lease: bool = True
+    can_back_lease: bool = True
     """Whether the answers can back a read lease; False once a voter may have ended its lease."""
-    known: Record = NOTHING
+    local_record: Record = NO_RECORD
     """The record that this node had when it asked."""
-    computed: int = 0
-    """How many of the queued changes were applied to `known` and turned out to be reads."""
-    changes: int = 0
+    computed_reads: int = 0
+    """How many of the queued changes were applied to `local_record` and turned out to be reads."""
+    write_count: int = 0
     """How many of the queued changes modified the value, each on top of the one before."""
-    proposed: Record = NOTHING
+    proposed: Record = NO_RECORD
     """The record that results from the queued changes."""
-    made_from: Ballot = ZERO
+    source_ballot: Ballot = ZERO
     """The ballot of the record from which `proposed` was computed."""
-    covered: int = 0
+    batch_size: int = 0
     """How many of the queued changes the present phase covers, from the first one."""
-    looks: int = 0
-    backoffs: int = 0
-    asked_at: float = 0.0
+    look_count: int = 0
+    backoff_count: int = 0
+    sent_at: float = 0.0
     resend_at: float = 0.0
-    awaits_until: float = math.inf
-    """When to stop waiting for promises beyond a majority; see `_also_awaited`."""
-    is_end: bool = False
+    extra_promises_until: float = math.inf
+    """When to stop waiting for promises beyond a majority; see `_missing_promises`."""
+    replaces_expired: bool = False
     """Whether `proposed` replaces a value that has expired."""
-    ends: set[Ballot] = field(default_factory=set)
+    expiry_ballots: set[Ballot] = field(default_factory=set)
     """The ballots under which an expired value was proposed to be replaced."""
-    has_ended: bool = False
-    """Whether one of `ends` has taken effect, so that the expiry has to be reported."""
-    passed_over: tuple[NodeName, ...] = ()
+    must_report_expiry: bool = False
+    """Whether one of `expiry_ballots` has taken effect, so that the expiry has to be reported."""
+    failed_delegates: tuple[NodeName, ...] = ()
     """The delegates that have failed in this attempt."""
 
 
-class Abstentions(NamedTuple):
+class AbstentionMode(NamedTuple):
     """How this member has to make its attempts while some voters abstain."""
 
-    is_short: bool = False
+    lacks_votes: bool = False
     """Whether the voters that still vote are too few for a majority."""
     is_read_only: bool = False
     """Whether this member can change no value itself."""
-    must_look: bool = False
+    must_read_first: bool = False
     """Whether this member is in a minority, and must first ask connected voters for newer records.
     """
     delegates: tuple[NodeName, ...] = ()
@@ -254,14 +274,14 @@ class Abstentions(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Completed:
+class CompletedChange:
     """The result of an internal change, which `Agreement` has started and not a client."""
 
     token: int
     key: bytes
     answer: Any
     """The answer of the change; None if it has failed."""
-    is_alone: bool = False
+    is_in_minority: bool = False
     """Whether this member was in a minority when the change ended."""
 
 
@@ -272,9 +292,9 @@ class Proposer:
         self,
         member: LocalMember,
         acceptor: Acceptor,
-        ballots: Ballots,
+        ballots: BallotGenerator,
         clock: WallClockEstimate,
-        guesses: Guesses,
+        guesses: ClockGuesses,
         leases: ReadLeases,
         rng: random.Random,
         *,
@@ -286,53 +306,54 @@ class Proposer:
         self._leases = leases
         self._ballots = ballots
         self._clock = clock
-        self._guesses = guesses
+        self._clock_guesses = guesses
         self._rng = rng
         self._is_strict = is_strict
         self._attempts: dict[ValueKey, _Attempt] = {}
-        self._requests: dict[int, _Attempt] = {}
+        self._attempts_by_request: dict[int, _Attempt] = {}
         """The attempts by the number of their open request."""
         self._last_request = 0
-        self._outbid_after_s = 0.0
+        self._last_outbid_trip_s = 0.0
         """The round trip of the last outbid request; it takes two slow ones to raise back-offs."""
         self.timers = KeyTimers[ValueKey]()
-        self._owned: OrderedDict[ValueKey, Ballot] = OrderedDict()
+        self._last_written: OrderedDict[ValueKey, Ballot] = OrderedDict()
         """The keys that this node wrote last, with that ballot; the next write may skip PREPARE."""
-        self._unanswered: dict[ValueKey, tuple[Ballot, Ballot, float]] = {}
-        """The ballot, `made_from` and time of each key's last Accept, until a majority answers.
+        self._unanswered_accepts: dict[ValueKey, tuple[Ballot, Ballot, float]] = {}
+        """The ballot, `source_ballot` and time of each key's last Accept, until a majority answers.
 
-        A later change in a minority supersedes that Accept (see `_stamp_alone`), so an entry
+        A later change in a minority supersedes that Accept (see `_minority_stamp`), so an entry
         outlasts a change that fails. Beyond `ATTEMPTS_MAX`, the oldest is dropped.
         """
-        self.founders = NO_QUORUM
+        self.founding_quorum = NO_QUORUM
         """The members that decide on the next list of voters when the voters cannot."""
-        self.near: list[NodeName] = []
+        self.reachable_voters: list[NodeName] = []
         """The other voters that can be reached, the nearest first; a read asks the first ones."""
         self._was_look_slow = False
         self._looked_at_all_at = -math.inf
-        self._quickest: Iterable[NodeName] = ()
+        self._quickest_voters: Iterable[NodeName] = ()
         """The voters that accepted the latest value, in the order of their answers."""
-        self._accepted_after_s = 0.0
+        self._last_accept_took_s = 0.0
         """How long a majority took to accept the latest value."""
         self._prepares_all_until = -math.inf
-        """Until when even the Prepare for a new key goes to all voters; see `PREPARES_ALL_S`."""
-        self.is_alone = False
-        """Whether too few voters can be reached."""
-        self.abstentions = Abstentions()
-        self._asks_all = False
-        """Whether abstentions prevent a normal vote, so that an attempt has to use a delegate, or
-        read from all voters (`_surveyed`).
+        """Until when even the Prepare for a new key goes to all voters; see `PREPARE_AT_ALL_FOR_S`.
         """
-        self.last_delegated: DelegateAnswer | None = None
+        self.is_in_minority = False
+        """Whether too few voters can be reached."""
+        self.abstention_mode = AbstentionMode()
+        self._cannot_hold_vote = False
+        """Whether abstentions prevent a normal vote, so that an attempt has to use a delegate, or
+        read from all voters (`_on_look_at_all`).
+        """
+        self.last_delegate_answer: DelegateAnswer | None = None
         """The latest answer of a delegate while this member abstains."""
         self._postponed_until = -math.inf
         """Until when changes that a pause of this process has delayed may still be under way."""
-        self.agreed_here: list[RequestNumber] = []
+        self.own_pending_votes: list[RequestNumber] = []
         """The requests that this member's own acceptor has agreed to, but has yet to write to disk.
 
         `Agreement` empties this list, and returns the votes after the commit.
         """
-        self.completed: list[Completed] = []
+        self.completed: list[CompletedChange] = []
         """The internal changes that have ended; `Agreement` empties this list."""
 
     def __len__(self) -> int:
@@ -341,37 +362,37 @@ class Proposer:
     def is_busy(self, key: bytes) -> bool:
         return key in self._attempts
 
-    def awaits(self, answer: RecordAnswer | Agreed) -> bool:
+    def needs_answer(self, answer: RecordAnswer | Agreed) -> bool:
         """Return whether `answer` is for an open request, or a refusal with a ballot to note."""
         if isinstance(answer, Agreed):
-            return not self._requests.keys().isdisjoint(answer.requests)
-        return answer.request in self._requests or answer.vote is not DONE
+            return not self._attempts_by_request.keys().isdisjoint(answer.requests)
+        return answer.request in self._attempts_by_request or answer.vote is not DONE
 
-    def start(self, change: ChangeAsked, now: float) -> None:
+    def start(self, change: ChangeRequested, now: float) -> None:
         """Queue a change behind the other changes of its key.
 
         An internal change has a negative token, and its result goes to `completed`.
         """
         key = ValueKey(change.key)
-        change.deadline = change.known_until = now + CHANGE_TIMEOUT_S
+        change.deadline = change.verifiable_until = now + CHANGE_TIMEOUT_S
         attempt = self._attempts.get(key)
         if attempt is None and len(self._attempts) < ATTEMPTS_MAX:
             attempt = self._attempts[key] = _Attempt(key, [change])
             self._begin(attempt, now)
-        elif attempt is not None and len(attempt.waiting) < WAITING_PER_KEY_MAX:
-            attempt.waiting.append(change)
+        elif attempt is not None and len(attempt.queue) < WAITING_PER_KEY_MAX:
+            attempt.queue.append(change)
         else:
             error = ValuesError("TRYAGAIN", "too many changes are under way; nothing was changed")
             self._report_result(change, error=error)
 
-    def leased(self, key: bytes, now: float) -> Value | None:
+    def read_leased(self, key: bytes, now: float) -> Value | None:
         """Return the value of `key` if a lease guarantees that it is the latest."""
-        leased_ballot = self._leases.attempt_of(key, now)
+        leased_ballot = self._leases.leased_ballot(key, now)
         # A read must not overtake queued changes, nor use an expiry time that may be wrong.
-        if leased_ballot is None or key in self._attempts or self._guesses.is_apart:
+        if leased_ballot is None or key in self._attempts or self._clock_guesses.is_clock_unsettled:
             return None
-        record = self._acceptor.known(key)
-        if not _is_untouched(record, leased_ballot) or has_expired(
+        record = self._acceptor.record_of(key)
+        if not _is_unchanged_since(record, leased_ballot) or has_expired(
             record.value, self._clock.wall_ms(now)
         ):
             return None
@@ -382,49 +403,61 @@ class Proposer:
     @property
     def awaits_clock(self) -> bool:
         """Whether changes have to wait, because they would mix expiry times of two clocks."""
-        return self._guesses.is_correcting if self.is_alone else self._guesses.is_apart
+        return (
+            self._clock_guesses.is_correcting
+            if self.is_in_minority
+            else self._clock_guesses.is_clock_unsettled
+        )
 
     def _begin(self, attempt: _Attempt, now: float) -> None:
         """Start or restart an attempt, and choose its first phase."""
         if attempt.phase is REPLACE:
             # Only the delegate knows whether the write has taken effect, so it cannot be repeated.
             attempt.phase = BACKOFF
-            self._give_up(attempt, [change for change in attempt.waiting if change.tried], now)
+            self._fail_changes(
+                attempt, [change for change in attempt.queue if change.proposals], now
+            )
             return
-        if self._guesses.is_apart and self.awaits_clock and attempt.key not in REGISTERS:
-            # Park the attempt until the clock is settled (`begin_again`), or its deadline passes.
+        if (
+            self._clock_guesses.is_clock_unsettled
+            and self.awaits_clock
+            and attempt.key not in VOTER_LIST_KEYS
+        ):
+            # Park the attempt until the clock is settled (`restart_all`), or its deadline passes.
             self._forget_request(attempt)
             attempt.phase = BACKOFF
-            self.timers.set(attempt.key, attempt.waiting[0].deadline)
+            self.timers.set(attempt.key, attempt.queue[0].deadline)
             return
-        if self._asks_all and attempt.key not in REGISTERS:
+        if self._cannot_hold_vote and attempt.key not in VOTER_LIST_KEYS:
             self._begin_without_votes(attempt, now)
             return
-        if self.is_alone and attempt.key not in REGISTERS:
-            self._do_alone(attempt, now)
+        if self.is_in_minority and attempt.key not in VOTER_LIST_KEYS:
+            self._run_in_minority(attempt, now)
             return
 
         # Try the changes on the local record, to see whether they are likely to write.
         attempt.quorum = self._quorum_of(attempt.key)
-        record = attempt.known = self._acceptor.known(attempt.key)
-        is_write = self._compute(attempt, record, now)
+        record = attempt.local_record = self._acceptor.record_of(attempt.key)
+        is_write = self._apply_queued(attempt, record, now)
 
         # This is a plain read, unless an earlier ACCEPT of these changes may still take effect.
-        if not is_write and not any(map(_TRIED, attempt.waiting)):
-            attempt.computed = len(attempt.waiting)
-            if _is_untouched(record, self._leases.attempt_of(attempt.key, now)):
+        if not is_write and not any(map(_proposals_of, attempt.queue)):
+            attempt.computed_reads = len(attempt.queue)
+            if _is_unchanged_since(record, self._leases.leased_ballot(attempt.key, now)):
                 # A lease guarantees that the local record is the latest.
-                attempt.covered = attempt.computed
-                self._finish(attempt, record.accepted, now)
+                attempt.batch_size = attempt.computed_reads
+                self._finish_batch(attempt, record.accepted, now)
             else:
-                self._leases.request(record, self.near, now)
+                self._leases.request_if_useful(record, self.reachable_voters, now)
                 self._look(attempt, now)
-        elif self._owned.get(attempt.key) == record.accepted and self._is_recent(attempt, record):
+        elif self._last_written.get(attempt.key) == record.accepted and self._is_of_current_list(
+            attempt, record
+        ):
             # With this node's last write, the voters have promised it the next ballot.
-            self._accept(attempt, next_of(record.accepted), now)
+            self._accept(attempt, next_ballot(record.accepted), now)
         elif self._is_sole_voter(attempt, now):
             self._ballots.observe(record.promised)
-            self._accept(attempt, self._ballots.new(attempt.quorum.number), now)
+            self._accept(attempt, self._ballots.new(attempt.quorum.list_number), now)
         elif self._should_yield(attempt):
             self._look(attempt, now)
         else:
@@ -435,172 +468,178 @@ class Proposer:
 
         A Prepare would outbid the other member, however long it has waited. A Look lets it finish.
         """
-        promised, accepted, _, _ = attempt.known
+        promised, accepted, _, _ = attempt.local_record
         return (
-            attempt.key in self._owned
-            and attempt.key not in REGISTERS
-            and promised.proposer != self._ballots.store
-            and not is_at_rest(accepted, promised, accepted)
+            attempt.key in self._last_written
+            and attempt.key not in VOTER_LIST_KEYS
+            and promised.proposer != self._ballots.store_id
+            and not is_settled(accepted, promised, accepted)
         )
 
     def _is_sole_voter(self, attempt: _Attempt, now: float) -> bool:
         """Return whether this is the only voter and no lease is open, so it needs no PREPARE."""
         return (
             attempt.quorum.names == (self._name,)
-            and attempt.key not in REGISTERS
-            and not self._acceptor.leased_s(attempt.known, self._ballots.store, now)
+            and attempt.key not in VOTER_LIST_KEYS
+            and not self._acceptor.lease_left_s(attempt.local_record, self._ballots.store_id, now)
         )
 
     def _quorum_of(self, key: ValueKey) -> Quorum:
-        return self.founders if key == FOUNDING_KEY else self._member.quorum
+        return self.founding_quorum if key == FOUNDING_KEY else self._member.quorum
 
-    def _is_recent(self, attempt: _Attempt, record: Record) -> bool:
+    def _is_of_current_list(self, attempt: _Attempt, record: Record) -> bool:
         """Return whether `record` was accepted under the present list of voters."""
-        return list_of(record.accepted) == attempt.quorum.number
+        return list_number_of(record.accepted) == attempt.quorum.list_number
 
     def _look(self, attempt: _Attempt, now: float) -> None:
-        attempt.looks += 1
-        attempt.covered = len(attempt.waiting)
+        attempt.look_count += 1
+        attempt.batch_size = len(attempt.queue)
         request = self._next_request(attempt)
-        list_number = attempt.quorum.number
-        message = Look(request, list_number, attempt.key, attempt.known.accepted)
-        self._ask(attempt, LOOK, message, now)
+        list_number = attempt.quorum.list_number
+        message = Look(request, list_number, attempt.key, attempt.local_record.accepted)
+        self._send_request(attempt, LOOK, message, now)
 
     def _prepare(self, attempt: _Attempt, now: float) -> None:
-        if self._asks_all and attempt.key not in REGISTERS:  # A Prepare needs votes.
-            self._give_up(attempt, list(attempt.waiting), now)
+        if self._cannot_hold_vote and attempt.key not in VOTER_LIST_KEYS:  # A Prepare needs votes.
+            self._fail_changes(attempt, list(attempt.queue), now)
             return
-        self._owned.pop(attempt.key, None)
-        attempt.looks = LOOKS_MAX  # After a back-off, prepare again instead of reading.
-        attempt.awaits_until = math.inf
-        attempt.known = self._acceptor.known(attempt.key)
-        self._ballots.observe(attempt.known.promised)
+        self._last_written.pop(attempt.key, None)
+        attempt.look_count = LOOKS_MAX  # After a back-off, prepare again instead of reading.
+        attempt.extra_promises_until = math.inf
+        attempt.local_record = self._acceptor.record_of(attempt.key)
+        self._ballots.observe(attempt.local_record.promised)
         request = self._next_request(attempt)
-        list_number = attempt.quorum.number
-        extra_counts = min(attempt.backoffs * LEAD, LEAD_MAX)
+        list_number = attempt.quorum.list_number
+        extra_counts = min(attempt.backoff_count * LEAD_PER_BACKOFF, LEAD_MAX)
         ballot = self._ballots.new(list_number, extra_counts)
-        message = Prepare(request, list_number, attempt.key, ballot, attempt.known.accepted)
-        self._ask(attempt, PREPARE, message, now)
+        message = Prepare(request, list_number, attempt.key, ballot, attempt.local_record.accepted)
+        self._send_request(attempt, PREPARE, message, now)
 
     def _accept(self, attempt: _Attempt, ballot: Ballot, now: float) -> None:
         """Propose the value that was computed last."""
-        self._owned.pop(attempt.key, None)
+        self._last_written.pop(attempt.key, None)
         # The new value may take effect without this member hearing of it, so stop local reads.
-        self._leases.drop(attempt.key)
+        self._leases.drop_key(attempt.key)
         self._ballots.observe(ballot)
 
         # Remember the proposal, so that a retry can find out whether it has won after all.
-        attempt.covered = len(attempt.waiting)
-        for change in attempt.waiting:
-            change.tried[ballot] = change.answer
-        self._unanswered[attempt.key] = ballot, attempt.made_from, now
-        if len(self._unanswered) > ATTEMPTS_MAX:
-            del self._unanswered[next(iter(self._unanswered))]
-        if attempt.is_end:
-            attempt.ends.add(ballot)
+        attempt.batch_size = len(attempt.queue)
+        for change in attempt.queue:
+            change.proposals[ballot] = change.answer
+        self._unanswered_accepts[attempt.key] = ballot, attempt.source_ballot, now
+        if len(self._unanswered_accepts) > ATTEMPTS_MAX:
+            del self._unanswered_accepts[next(iter(self._unanswered_accepts))]
+        if attempt.replaces_expired:
+            attempt.expiry_ballots.add(ballot)
 
         _, _, value, earlier = attempt.proposed
         proposed = attempt.proposed = Record(ZERO, ballot, value, earlier)
         if attempt.quorum.names == (self._name,):
             # A sole voter may write while its clock is only a guess, and may have to undo that.
-            before = self._acceptor.known(attempt.key)
-            self._guesses.changed(attempt.key, before, ballot, value, self._clock.wall_ms(now))
+            before = self._acceptor.record_of(attempt.key)
+            self._clock_guesses.on_local_change(
+                attempt.key, before, ballot, value, self._clock.wall_ms(now)
+            )
 
         request = self._next_request(attempt)
-        list_number = attempt.quorum.number
+        list_number = attempt.quorum.list_number
         message = Accept(
             request, list_number, attempt.key, ballot, proposed.value, proposed.earlier
         )
-        self._ask(attempt, ACCEPT, message, now)
+        self._send_request(attempt, ACCEPT, message, now)
 
     def _back_off(self, attempt: _Attempt, now: float) -> None:
         """Let the proposer that has outbid this node finish; wait longer each time."""
         self._forget_request(attempt)
         attempt.phase = BACKOFF
-        longest_s = min(BACKOFF_S * (1 << min(attempt.backoffs, 16)), BACKOFF_S_MAX)
-        attempt.backoffs += 1
+        longest_s = min(BACKOFF_S * (1 << min(attempt.backoff_count, 16)), BACKOFF_S_MAX)
+        attempt.backoff_count += 1
         wait_s = self._rng.uniform(longest_s / 4, longest_s)
 
         # Wait for at least a round trip. Take the shorter of the last two, to ignore an outlier.
-        latest_trip_s = now - attempt.asked_at
-        trip_s = min(latest_trip_s, self._outbid_after_s)
-        self._outbid_after_s = latest_trip_s
+        latest_trip_s = now - attempt.sent_at
+        trip_s = min(latest_trip_s, self._last_outbid_trip_s)
+        self._last_outbid_trip_s = latest_trip_s
         wait_s = max(wait_s, trip_s * self._rng.uniform(*BACKOFF_TRIPS))
-        self.timers.set(attempt.key, min(now + wait_s, attempt.waiting[0].deadline))
+        self.timers.set(attempt.key, min(now + wait_s, attempt.queue[0].deadline))
 
-    def _ask(
+    def _send_request(
         self, attempt: _Attempt, phase: AttemptPhase, message: Prepare | Accept | Look, now: float
     ) -> None:
         """Enter `phase`, and send its request to the voters."""
         attempt.phase = phase
         attempt.message = message
-        attempt.asked_at = now
+        attempt.sent_at = now
         attempt.answers = {}
         attempt.leased_until = {}
-        attempt.may_lease = True
+        attempt.can_back_lease = True
         voters = attempt.quorum.names
         has_vote = self._name in voters and self._acceptor.votes_on(attempt.key)
 
         # A read, and the Prepare for a new key, first go to just enough voters for a majority.
-        attempt.asked = ()
+        attempt.recipients = ()
         wait_s = LOOK_TIMEOUT_S
-        if phase is LOOK and attempt.key not in REGISTERS and not self._asks_all:
+        if phase is LOOK and attempt.key not in VOTER_LIST_KEYS and not self._cannot_hold_vote:
             # This member's own answer counts towards the majority, unless its disk may be slow.
-            is_slow = self._name in self._member.unfit
-            others_needed = attempt.quorum.needed - (has_vote and not is_slow)
-            attempt.asked = self._nearest(others_needed, now)
-        elif phase is PREPARE and has_vote and attempt.known is NOTHING:
-            attempt.asked = self._promisers(attempt, now)
-            wait_s = min(wait_s, STRAGGLER_TIMEOUT_S + 2 * self._accepted_after_s)
-        attempt.resend_at = now + (wait_s if attempt.asked else RESEND_S)
-        self.timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
+            is_slow = self._name in self._member.unfit_members
+            others_needed = attempt.quorum.majority - (has_vote and not is_slow)
+            attempt.recipients = self._first_voters_for_look(others_needed, now)
+        elif phase is PREPARE and has_vote and attempt.local_record is NO_RECORD:
+            attempt.recipients = self._first_voters_for_prepare(attempt, now)
+            wait_s = min(wait_s, STRAGGLER_TIMEOUT_S + 2 * self._last_accept_took_s)
+        attempt.resend_at = now + (wait_s if attempt.recipients else RESEND_S)
+        self.timers.set(attempt.key, min(attempt.resend_at, attempt.queue[0].deadline))
 
-        for name in attempt.asked or voters:
+        for name in attempt.recipients or voters:
             if name != self._name:
-                self._member.send(name, message, at_once=True)
-        # This member accepts last (see `_vote_too`), unless it is a majority by itself.
-        if has_vote and (phase is not ACCEPT or attempt.quorum.needed == 1):
-            self._vote_too(attempt, message, now)
+                self._member.send(name, message, before_commit=True)
+        # This member accepts last (see `_vote_locally`), unless it is a majority by itself.
+        if has_vote and (phase is not ACCEPT or attempt.quorum.majority == 1):
+            self._vote_locally(attempt, message, now)
 
-    def _nearest(self, count: int, now: float) -> Sequence[NodeName]:
+    def _first_voters_for_look(self, count: int, now: float) -> Sequence[NodeName]:
         """Return the `count` voters that a read asks first; empty if it is to ask all."""
-        if self._was_look_slow and now >= self._looked_at_all_at + LOOKS_ALL_EVERY_S:
+        if self._was_look_slow and now >= self._looked_at_all_at + LOOK_AT_ALL_EVERY_S:
             self._looked_at_all_at = now
             return ()
-        return self.near[:count] if count <= len(self.near) else ()
+        return self.reachable_voters[:count] if count <= len(self.reachable_voters) else ()
 
     def _rank_voters(self, attempt: _Attempt, now: float) -> None:
         """Learn from the first majority that has answered a Look which voters are the nearest."""
-        self._was_look_slow = bool(attempt.asked) and now - attempt.asked_at > FAR_S
-        if not attempt.asked:  # All were asked, so those that have answered are the nearest.
-            sick = self._member.unfit.union(self._member.abstainers)
-            self.near.sort(key=lambda name: name in sick or name not in attempt.answers)
+        self._was_look_slow = bool(attempt.recipients) and now - attempt.sent_at > SLOW_LOOK_S
+        if not attempt.recipients:  # All were asked, so those that have answered are the nearest.
+            sick = self._member.unfit_members.union(self._member.abstainers)
+            self.reachable_voters.sort(key=lambda name: name in sick or name not in attempt.answers)
 
-    def _promisers(self, attempt: _Attempt, now: float) -> Sequence[NodeName]:
+    def _first_voters_for_prepare(self, attempt: _Attempt, now: float) -> Sequence[NodeName]:
         """Return the voters that the Prepare for a new key goes to first; empty for all."""
         member = self._member
-        others_needed = attempt.quorum.needed - 1
-        some_may_be_slow = member.unfit or member.abstainers or now < self._prepares_all_until
-        if some_may_be_slow or attempt.key in REGISTERS:
+        others_needed = attempt.quorum.majority - 1
+        some_may_be_slow = (
+            member.unfit_members or member.abstainers or now < self._prepares_all_until
+        )
+        if some_may_be_slow or attempt.key in VOTER_LIST_KEYS:
             return ()
-        quickest = [name for name in self._quickest if name in self.near]
+        quickest = [name for name in self._quickest_voters if name in self.reachable_voters]
         return quickest[:others_needed] if others_needed <= len(quickest) else ()
 
     def _prepare_at_others(self, attempt: _Attempt, now: float) -> None:
         """Send the Prepare to the remaining voters, after only a few were asked first."""
         assert attempt.message is not None
         for name in attempt.quorum.names:
-            if name != self._name and name not in attempt.asked:
-                self._member.send(name, attempt.message, at_once=True)
+            if name != self._name and name not in attempt.recipients:
+                self._member.send(name, attempt.message, before_commit=True)
         self._wait_for_all(attempt, now)
 
     def _wait_for_all(self, attempt: _Attempt, now: float) -> None:
         """Note that all voters have been asked now, and set the timer for asking again."""
-        attempt.asked = ()
+        attempt.recipients = ()
         attempt.resend_at = now + RESEND_S
-        self.timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
+        self.timers.set(attempt.key, min(attempt.resend_at, attempt.queue[0].deadline))
 
-    def _vote_too(self, attempt: _Attempt, message: Prepare | Accept | Look, now: float) -> None:
+    def _vote_locally(
+        self, attempt: _Attempt, message: Prepare | Accept | Look, now: float
+    ) -> None:
         """Ask this node's own acceptor, whose vote counts once it is on disk, like any other.
 
         An Accept comes here only once no other voter is needed. Otherwise a change that was
@@ -611,299 +650,311 @@ class Proposer:
         # A member that abstains only answers reads, and does not wait for its disk.
         counts_now = self._acceptor.is_written(message.key) or self._member.abstains
         if answer is None and counts_now:
-            self._voted(self._name, attempt, AGREED, now)
+            self._count_vote(self._name, attempt, AGREED, now)
         elif answer is None:
-            self.agreed_here.append(RequestNumber(message.request))
+            self.own_pending_votes.append(RequestNumber(message.request))
         elif counts_now:
-            self.answered(self._name, answer, now)
+            self.on_answer(self._name, answer, now)
         else:
             self._member.effects.append(OwnVote(answer))
 
     def _next_request(self, attempt: _Attempt) -> int:
         """Give `attempt` a new request number, so that answers to its last one are ignored."""
-        self._requests.pop(attempt.request, None)
+        self._attempts_by_request.pop(attempt.request, None)
         self._last_request += 1
         attempt.request = self._last_request
-        self._requests[attempt.request] = attempt
+        self._attempts_by_request[attempt.request] = attempt
         return attempt.request
 
     def _forget_request(self, attempt: _Attempt) -> None:
-        self._requests.pop(attempt.request, None)
+        self._attempts_by_request.pop(attempt.request, None)
 
     # Answers -----------------------------------------------------------------------------
 
-    def answered(self, voter: NodeName, answer: RecordAnswer, now: float) -> None:
+    def on_answer(self, voter: NodeName, answer: RecordAnswer, now: float) -> None:
         """Handle a voter's answer; if it refuses, the answer says which ballot is in the way."""
         self._ballots.observe(answer.promised)
-        attempt = self._requests.get(answer.request)
+        attempt = self._attempts_by_request.get(answer.request)
         if attempt is None or voter not in attempt.quorum.names:
             return  # The attempt has moved on.
 
         # A few promises are enough only for a key that is really new.
         is_contested = answer.vote is not DONE or answer.accepted != ZERO
-        if is_contested and attempt.asked and attempt.phase is PREPARE:
+        if is_contested and attempt.recipients and attempt.phase is PREPARE:
             self._prepare_at_others(attempt, now)
         if is_contested and answer.vote is Vote.OTHER_VOTERS:
             # The voter has another list of voters. Once both have the same list, the attempt
             # restarts, or the voter is asked again.
             return
 
-        attempt.is_refused |= answer.vote is not DONE
+        attempt.has_refusal |= answer.vote is not DONE
         if answer.leased_ms:
             lease_ends = attempt.leased_until
             until = now + answer.leased_ms / 1000
             lease_ends[answer.accepted] = max(lease_ends.get(answer.accepted, until), until)
-        self._voted(voter, attempt, answer, now)
+        self._count_vote(voter, attempt, answer, now)
 
-    def agreed(self, voter: NodeName, message: Agreed, now: float) -> None:
+    def on_agreed(self, voter: NodeName, message: Agreed, now: float) -> None:
         """Handle a voter's agreement to several requests."""
         for request in message.requests:
-            attempt = self._requests.get(request)
+            attempt = self._attempts_by_request.get(request)
             if attempt is not None and voter in attempt.quorum.names:
-                self._voted(voter, attempt, AGREED, now)
+                self._count_vote(voter, attempt, AGREED, now)
 
-    def _voted(self, voter: NodeName, attempt: _Attempt, answer: RecordAnswer, now: float) -> None:
+    def _count_vote(
+        self, voter: NodeName, attempt: _Attempt, answer: RecordAnswer, now: float
+    ) -> None:
         """Count a voter's answer, and go on if it decides the phase."""
         attempt.answers[voter] = answer
         quorum = attempt.quorum
-        yes_votes = _done(attempt) if attempt.is_refused else [*attempt.answers.values()]
-        if len(yes_votes) >= quorum.needed:
+        yes_votes = _yes_votes(attempt) if attempt.has_refusal else [*attempt.answers.values()]
+        if len(yes_votes) >= quorum.majority:
             if attempt.phase is LOOK:
-                if len(yes_votes) == quorum.needed:
+                if len(yes_votes) == quorum.majority:
                     self._rank_voters(attempt, now)
-                self._looked(attempt, yes_votes, now)
+                self._on_look_majority(attempt, yes_votes, now)
             elif attempt.phase is PREPARE:
-                self._prepared(attempt, yes_votes, now)
+                self._on_promise_majority(attempt, yes_votes, now)
             else:
-                self._accepted(attempt, now)
-        elif self._is_last_needed(attempt, len(yes_votes)):
+                self._on_accept_majority(attempt, now)
+        elif self._is_own_vote_deciding(attempt, len(yes_votes)):
             assert attempt.message is not None
-            self._vote_too(attempt, attempt.message, now)
-        elif not attempt.is_refused:
+            self._vote_locally(attempt, attempt.message, now)
+        elif not attempt.has_refusal:
             pass  # Wait for more answers.
         # Back off once so many have refused that no majority is left.
-        elif len(attempt.answers) - len(yes_votes) > len(quorum.names) - quorum.needed:
+        elif len(attempt.answers) - len(yes_votes) > len(quorum.names) - quorum.majority:
             self._back_off(attempt, now)
         elif answer.vote is Vote.OUTBID:  # The others may stay silent.
             self.timers.expedite(attempt.key, now + STRAGGLER_TIMEOUT_S)
 
-    def _is_last_needed(self, attempt: _Attempt, yes_count: int) -> bool:
+    def _is_own_vote_deciding(self, attempt: _Attempt, yes_count: int) -> bool:
         """Return whether this member's vote completes the majority that accepts a value."""
         return (
             attempt.phase is ACCEPT
-            and yes_count + 1 == attempt.quorum.needed
+            and yes_count + 1 == attempt.quorum.majority
             and self._name in attempt.quorum.names
             and self._name not in attempt.answers
             and not self._member.abstains
             and self._acceptor.votes_on(attempt.key)
         )
 
-    def _looked(self, attempt: _Attempt, answers: list[RecordAnswer], now: float) -> None:
+    def _on_look_majority(self, attempt: _Attempt, answers: list[RecordAnswer], now: float) -> None:
         """Use the newest record if a majority has it with no write pending; else keep asking."""
         quorum = attempt.quorum
-        record = attempt.known
+        record = attempt.local_record
         settled_count = sum([answer is AGREED for answer in answers])
-        needs_all_voters = self._asks_all and attempt.key not in REGISTERS
-        if settled_count >= quorum.needed and not needs_all_voters:
+        needs_all_voters = self._cannot_hold_vote and attempt.key not in VOTER_LIST_KEYS
+        if settled_count >= quorum.majority and not needs_all_voters:
             # A majority has confirmed this node's own record.
-            self._hold(attempt, record, now)
+            self._allow_local_reads(attempt, record, now)
         else:
             # `AGREED` has no ballot, so fill in the one that it confirms before comparing.
             confirmation = RecordAnswer(0, DONE, record.accepted, record.accepted, None, ())
             answers = [confirmation if answer is AGREED else answer for answer in answers]
-            newest = max(answers, key=_ACCEPTED)
-            record = _record(newest, record)
+            newest = max(answers, key=_accepted_ballot_of)
+            record = _record_from(newest, record)
             settled_count = sum(
-                [is_at_rest(it.accepted, it.promised, newest.accepted) for it in answers]
+                [is_settled(it.accepted, it.promised, newest.accepted) for it in answers]
             )
         if needs_all_voters:
-            self._surveyed(attempt, record, settled_count, now)
-        elif settled_count >= quorum.needed:
-            self._found(attempt, record, now)
+            self._on_look_at_all(attempt, record, settled_count, now)
+        elif settled_count >= quorum.majority:
+            self._on_settled_record(attempt, record, now)
         elif len(attempt.answers) == len(quorum.names):
             # No further answer can complete a majority; a write is probably under way.
             self._look_again(attempt, now)
-        elif attempt.asked:
+        elif attempt.recipients:
             # The few that were asked first disagree, but the others may complete a majority.
             self._resend(attempt, now)
             self.timers.expedite(attempt.key, now + STRAGGLER_TIMEOUT_S)
-        elif len(answers) == quorum.needed:
+        elif len(answers) == quorum.majority:
             # The first majority disagrees. The rest may be down, so wait for them only briefly.
-            self.timers.set(
-                attempt.key, min(now + STRAGGLER_TIMEOUT_S, attempt.waiting[0].deadline)
-            )
+            self.timers.set(attempt.key, min(now + STRAGGLER_TIMEOUT_S, attempt.queue[0].deadline))
 
-    def _found(self, attempt: _Attempt, record: Record, now: float) -> None:
+    def _on_settled_record(self, attempt: _Attempt, record: Record, now: float) -> None:
         """Answer with `record`, which a majority has accepted; nothing else is under way."""
-        if not _is_agreed(record.accepted, attempt.quorum.number):
+        if not _is_final(record.accepted, attempt.quorum.list_number):
             self._prepare(attempt, now)  # Have the voters agree on it first.
             return
-        if record is attempt.known and attempt.computed == attempt.covered:
+        if record is attempt.local_record and attempt.computed_reads == attempt.batch_size:
             # The answers that `_begin` has computed from the local record are right.
-            self._finish(attempt, record.accepted, now)
+            self._finish_batch(attempt, record.accepted, now)
             return
 
-        if record.accepted > attempt.known.accepted:
-            if rank(attempt.known, record.accepted) > record.accepted:
+        if record.accepted > attempt.local_record.accepted:
+            if effective_ballot(attempt.local_record, record.accepted) > record.accepted:
                 # The local record was made in a minority and supersedes the majority's record, so
                 # the voters have to accept it.
                 self._prepare(attempt, now)
                 return
-            self._unanswered.pop(attempt.key, None)
+            self._unanswered_accepts.pop(attempt.key, None)
             self._acceptor.repair(attempt.key, record)
 
-        is_write = self._compute(attempt, record, now, attempt.covered)
+        is_write = self._apply_queued(attempt, record, now, attempt.batch_size)
         if is_write:
             self._prepare(attempt, now)
         else:
-            self._finish(attempt, record.accepted, now)
+            self._finish_batch(attempt, record.accepted, now)
 
     def _look_again(self, attempt: _Attempt, now: float) -> None:
         """Back off so that another proposer's write can end; after `LOOKS_MAX`, finish it here."""
-        if attempt.looks < LOOKS_MAX:
+        if attempt.look_count < LOOKS_MAX:
             self._back_off(attempt, now)
         else:
             self._prepare(attempt, now)
 
-    def _prepared(self, attempt: _Attempt, promises: list[RecordAnswer], now: float) -> None:
+    def _on_promise_majority(
+        self, attempt: _Attempt, promises: list[RecordAnswer], now: float
+    ) -> None:
         """Handle a majority of promises: propose on top of the newest record among them."""
         assert isinstance(attempt.message, Prepare)
-        newest = max(promises, key=_ACCEPTED)
-        if awaited := self._also_awaited(attempt, newest, now):
+        newest = max(promises, key=_accepted_ballot_of)
+        if awaited := self._missing_promises(attempt, newest, now):
             if not awaited.isdisjoint(attempt.answers):  # An awaited voter has refused.
                 self._back_off(attempt, now)
             elif now >= attempt.resend_at:
                 self._resend(attempt, now)
             else:
-                self.timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
+                self.timers.set(attempt.key, min(attempt.resend_at, attempt.queue[0].deadline))
             return
         if attempt.key == FOUNDING_KEY:
-            newest = _chosen(attempt, promises) or newest
+            newest = _answer_with_majority_list(attempt, promises) or newest
 
         # The last writer may still read its value under a lease. Go on only once that lease has run
         # out, or the writer has promised too.
         leased_until = attempt.leased_until.get(newest.accepted, now)
-        writer = attempt.quorum.by_store.get(newest.accepted.proposer)
+        writer = attempt.quorum.names_by_store.get(newest.accepted.proposer)
         writer_answer = None if writer is None else attempt.answers.get(writer)
         if now >= leased_until or (writer_answer is not None and writer_answer.vote is DONE):
-            if attempt.known.accepted.stamp:  # The local record was changed in a minority.
+            if attempt.local_record.accepted.stamp:  # The local record was changed in a minority.
                 _rank_offers(attempt, newest.accepted)
-            is_write = self._compute(attempt, _latest(attempt, newest, promises), now)
-            if is_write or newest.accepted != ZERO or attempt.key in REGISTERS:
+            is_write = self._apply_queued(attempt, _winning_record(attempt, newest, promises), now)
+            if is_write or newest.accepted != ZERO or attempt.key in VOTER_LIST_KEYS:
                 self._accept(attempt, attempt.message.ballot, now)
             else:
                 # A read of an unknown key leaves no accepted record. A member from another cluster
                 # may be about to offer its value, which is adopted only if the key has none.
-                attempt.covered = len(attempt.waiting)
-                self._finish(attempt, ZERO, now)
+                attempt.batch_size = len(attempt.queue)
+                self._finish_batch(attempt, ZERO, now)
         elif writer_answer is None:
-            self.timers.set(attempt.key, min(leased_until, attempt.waiting[0].deadline))
+            self.timers.set(attempt.key, min(leased_until, attempt.queue[0].deadline))
         else:  # The writer has refused.
             self._back_off(attempt, now)
 
-    def _also_awaited(self, attempt: _Attempt, newest: RecordAnswer, now: float) -> set[NodeName]:
+    def _missing_promises(
+        self, attempt: _Attempt, newest: RecordAnswer, now: float
+    ) -> set[NodeName]:
         """Return the members whose promises are still needed in addition to those of a majority."""
-        is_from_minority = newest.accepted.stamp or attempt.known.accepted.stamp
-        if attempt.key == FOUNDING_KEY and attempt.quorum.number:
+        is_from_minority = newest.accepted.stamp or attempt.local_record.accepted.stamp
+        if attempt.key == FOUNDING_KEY and attempt.quorum.list_number:
             # The cluster is founded again, and a majority may have lost their stores: wait for all.
             names = set(attempt.quorum.names)
         elif is_from_minority:
             # A change that was made in a minority may be at one voter only. Wait for this member's
             # own promise, and for a limited time for those of the other healthy voters.
             names = {self._name} if self._acceptor.is_voter else set()
-            attempt.awaits_until = min(attempt.awaits_until, now + RESEND_S / 2)
-            if now < attempt.awaits_until:
-                names |= set(self.near) - self._member.unfit
+            attempt.extra_promises_until = min(attempt.extra_promises_until, now + RESEND_S / 2)
+            if now < attempt.extra_promises_until:
+                names |= set(self.reachable_voters) - self._member.unfit_members
         else:
             return set()
         promised = (name for name, answer in attempt.answers.items() if answer.vote is DONE)
         return names.difference(promised, self._member.abstainers)
 
-    def _accepted(self, attempt: _Attempt, now: float) -> None:
+    def _on_accept_majority(self, attempt: _Attempt, now: float) -> None:
         """End the batch of changes, now that a majority has accepted its result."""
-        self._unanswered.pop(attempt.key, None)
-        self._owned[attempt.key] = attempt.proposed.accepted
-        if len(self._owned) > OWNED_MAX:
-            self._owned.popitem(last=False)
-        self._quickest = attempt.answers
-        self._accepted_after_s = now - attempt.asked_at
-        self._hold(attempt, attempt.proposed, now)
-        self._finish(attempt, attempt.proposed.accepted, now)
+        self._unanswered_accepts.pop(attempt.key, None)
+        self._last_written[attempt.key] = attempt.proposed.accepted
+        if len(self._last_written) > LAST_WRITTEN_MAX:
+            self._last_written.popitem(last=False)
+        self._quickest_voters = attempt.answers
+        self._last_accept_took_s = now - attempt.sent_at
+        self._allow_local_reads(attempt, attempt.proposed, now)
+        self._finish_batch(attempt, attempt.proposed.accepted, now)
 
-    def _hold(self, attempt: _Attempt, record: Record, now: float) -> None:
+    def _allow_local_reads(self, attempt: _Attempt, record: Record, now: float) -> None:
         """Allow local reads of `record`, which a majority has without a later promise."""
-        if self._leases.may_hold(record) and attempt.may_lease and attempt.key not in REGISTERS:
+        if (
+            self._leases.may_add(record)
+            and attempt.can_back_lease
+            and attempt.key not in VOTER_LIST_KEYS
+        ):
             voters = [voter for voter, answer in attempt.answers.items() if answer is AGREED]
-            self._leases.hold(attempt.key, record, voters, now)
+            self._leases.add_key(attempt.key, record, voters, now)
 
     # While voters abstain ----------------------------------------------------------------
 
-    def set_abstentions(self, abstentions: Abstentions, *, is_alone: bool, now: float) -> None:
+    def set_mode(self, abstentions: AbstentionMode, *, is_in_minority: bool, now: float) -> None:
         """Set how attempts are made from now on, and whether too few voters can be reached."""
-        has_changed = abstentions != self.abstentions
-        if not has_changed and is_alone == self.is_alone:
+        has_changed = abstentions != self.abstention_mode
+        if not has_changed and is_in_minority == self.is_in_minority:
             return
-        self.abstentions = abstentions
-        self.is_alone = is_alone
-        self._asks_all = abstentions.is_read_only or abstentions.must_look
+        self.abstention_mode = abstentions
+        self.is_in_minority = is_in_minority
+        self._cannot_hold_vote = abstentions.is_read_only or abstentions.must_read_first
         if not abstentions.delegates:
-            self.last_delegated = None
-        self._owned.clear()
+            self.last_delegate_answer = None
+        self._last_written.clear()
         self._leases.clear()
 
         # The other voters can finish without this member what it has already proposed.
-        may_finish = not (is_alone or abstentions.is_short) and self._member.may_ask
+        may_finish = (
+            not (is_in_minority or abstentions.lacks_votes) and self._member.may_send_requests
+        )
         # If this member has merely regained the majority, the open attempts can go on.
-        affected = list(self._attempts.values()) if has_changed or is_alone else []
+        affected = list(self._attempts.values()) if has_changed or is_in_minority else []
         for attempt in affected:
-            if attempt.key in REGISTERS:
+            if attempt.key in VOTER_LIST_KEYS:
                 if self._member.abstains:
-                    self._give_up(attempt, list(attempt.waiting), now)
+                    self._fail_changes(attempt, list(attempt.queue), now)
             elif not (attempt.phase is REPLACE or (attempt.phase is ACCEPT and may_finish)):
                 self._begin(attempt, now)
 
     @property
-    def can_survey(self) -> bool:
+    def can_read_without_votes(self) -> bool:
         """Whether enough voters are connected to find the latest value without their votes."""
         quorum = self._member.quorum
-        reachable_count = len(self.near)
+        reachable_count = len(self.reachable_voters)
         if self._acceptor.is_voter:
             reachable_count += 1
         return reachable_count >= max(
-            quorum.needed, len(quorum.keepers) if self._takes_newest else 0
+            quorum.majority, len(quorum.valid_voters) if self._needs_all_answers else 0
         )
 
     @property
-    def _takes_newest(self) -> bool:
+    def _needs_all_answers(self) -> bool:
         """Whether a read needs the answers of all valid voters, and then takes the newest record.
 
         That is so if any voter may have changed values as a minority, and there is no delegate.
         """
-        mode = self.abstentions
+        mode = self.abstention_mode
         allows_minority = not self._is_strict and len(self._member.quorum.names) > 1
-        return allows_minority and mode.is_short and mode.is_read_only and not mode.delegates
+        return allows_minority and mode.lacks_votes and mode.is_read_only and not mode.delegates
 
     def _begin_without_votes(self, attempt: _Attempt, now: float) -> None:
         """Start with a delegate, or else with a read from all voters; fail if neither works."""
-        mode = self.abstentions
+        mode = self.abstention_mode
         # Settling an earlier ACCEPT needs a new ballot, and so does offering the voters a record.
         need_ballot = [
-            change for change in attempt.waiting if change.tried or change.base is not None
+            change for change in attempt.queue if change.proposals or change.offered is not None
         ]
         if need_ballot and mode.is_read_only:
-            self._give_up(attempt, need_ballot, now)
-        elif delegates := self._delegates(attempt):
-            attempt.asked = delegates[:1]
-            attempt.covered = len(attempt.waiting)
-            self._delegate(attempt, None, now)
-        elif self.can_survey and not mode.delegates:
+            self._fail_changes(attempt, need_ballot, now)
+        elif delegates := self._remaining_delegates(attempt):
+            attempt.recipients = delegates[:1]
+            attempt.batch_size = len(attempt.queue)
+            self._ask_delegate(attempt, None, now)
+        elif self.can_read_without_votes and not mode.delegates:
             attempt.quorum = self._member.quorum
-            attempt.known = self._acceptor.known(attempt.key)
+            attempt.local_record = self._acceptor.record_of(attempt.key)
             self._look(attempt, now)
         else:
-            self._give_up(attempt, list(attempt.waiting), now)
+            self._fail_changes(attempt, list(attempt.queue), now)
 
-    def _surveyed(self, attempt: _Attempt, newest: Record, settled_count: int, now: float) -> None:
+    def _on_look_at_all(
+        self, attempt: _Attempt, newest: Record, settled_count: int, now: float
+    ) -> None:
         """Handle the answers so far to a Look at all voters, while some voters abstain.
 
         Args:
@@ -912,18 +963,18 @@ class Proposer:
         """
         quorum = attempt.quorum
         accepted = newest.accepted
-        all_have_answered = attempt.answers.keys() >= set(self.near)
-        if self.abstentions.must_look:
+        all_have_answered = attempt.answers.keys() >= set(self.reachable_voters)
+        if self.abstention_mode.must_read_first:
             # This member acts as a minority, but on top of the newest record that it can reach.
             if all_have_answered:
                 self._acceptor.learn(KeyRecord(attempt.key, accepted, newest.value, newest.earlier))
-                self._do_alone(attempt, now)
+                self._run_in_minority(attempt, now)
             return
 
-        if self._takes_newest:
-            is_latest = attempt.answers.keys() >= set(quorum.keepers)
-        elif _is_agreed(accepted, quorum.number):
-            is_latest = settled_count >= quorum.needed
+        if self._needs_all_answers:
+            is_latest = attempt.answers.keys() >= set(quorum.valid_voters)
+        elif _is_final(accepted, quorum.list_number):
+            is_latest = settled_count >= quorum.majority
         else:  # A record from an old list of voters is final only if all voters have it.
             is_latest = settled_count == len(quorum.names) and not accepted.stamp
         if not is_latest:
@@ -933,32 +984,36 @@ class Proposer:
 
         # This member cannot write, so it answers the reads, and fails each change that would write.
         wall_ms = self._clock.wall_ms(now)
-        attempt.changes = 0
-        for change in attempt.waiting[: attempt.covered]:
-            if apply([change], newest, now, wall_ms=wall_ms, store=self._ballots.store).changes:
-                change.answer = self._failure(change)
-        self._finish(attempt, accepted, now)
+        attempt.write_count = 0
+        for change in attempt.queue[: attempt.batch_size]:
+            if apply_changes(
+                [change], newest, now, wall_ms=wall_ms, store=self._ballots.store_id
+            ).write_count:
+                change.answer = self._error_for(change)
+        self._finish_batch(attempt, accepted, now)
 
-    def _delegates(self, attempt: _Attempt) -> list[NodeName]:
+    def _remaining_delegates(self, attempt: _Attempt) -> list[NodeName]:
         """Return the delegates that have not failed in this attempt, the best first."""
-        return [name for name in self.abstentions.delegates if name not in attempt.passed_over]
+        return [
+            name for name in self.abstention_mode.delegates if name not in attempt.failed_delegates
+        ]
 
-    def _delegate(self, attempt: _Attempt, fetched: DelegateAnswer | None, now: float) -> None:
+    def _ask_delegate(self, attempt: _Attempt, fetched: DelegateAnswer | None, now: float) -> None:
         """Ask the delegate for the value; or, once that is `fetched`, to replace it."""
         # A slow delegate may answer a request of an earlier process, so the number is random. Its
         # top bit keeps it apart from the counted ones.
         self._forget_request(attempt)
         attempt.request = self._rng.getrandbits(62) | 1 << 62
         attempt.message = None
-        self._requests[attempt.request] = attempt
+        self._attempts_by_request[attempt.request] = attempt
 
         common_fields = attempt.request, attempt.key, int(self._clock.wall_ms(now))
-        self.timers.set(attempt.key, attempt.waiting[0].deadline)
+        self.timers.set(attempt.key, attempt.queue[0].deadline)
         if fetched is None:
             attempt.phase = FETCH
             message = DelegateAsk(*common_fields, since=None, has_value=False, value=None)
             # If this delegate stays silent, leave time to try the next one.
-            if len(self._delegates(attempt)) > 1:
+            if len(self._remaining_delegates(attempt)) > 1:
                 self.timers.expedite(attempt.key, now + RESEND_S)
         else:
             attempt.phase = REPLACE
@@ -967,64 +1022,68 @@ class Proposer:
                 *common_fields, fetched.version, has_value, attempt.proposed.value
             )
             # From now on, these changes may take effect.
-            for change in attempt.waiting[: attempt.covered]:
-                change.tried[NO_VERSION] = change.answer
-        self._member.send(attempt.asked[0], message, at_once=True)
+            for change in attempt.queue[: attempt.batch_size]:
+                change.proposals[UNKNOWN_BALLOT] = change.answer
+        self._member.send(attempt.recipients[0], message, before_commit=True)
 
-    def delegated(self, sender: NodeName, answer: DelegateAnswer, now: float) -> None:
+    def on_delegate_answer(self, sender: NodeName, answer: DelegateAnswer, now: float) -> None:
         """Handle the answer of a delegate."""
-        attempt = self._requests.get(answer.request)
-        if attempt is None or attempt.phase not in (FETCH, REPLACE) or sender not in attempt.asked:
+        attempt = self._attempts_by_request.get(answer.request)
+        if (
+            attempt is None
+            or attempt.phase not in (FETCH, REPLACE)
+            or sender not in attempt.recipients
+        ):
             return
         is_done = answer.result is DelegateResult.DONE
         if is_done and self._member.abstains:
-            self.last_delegated = answer
+            self.last_delegate_answer = answer
 
         if attempt.phase is REPLACE:
-            self._replaced(attempt, answer, now)
-        elif not is_done or (answer.is_alone and not self._may_follow_alone(attempt)):
+            self._on_replace_answer(attempt, answer, now)
+        elif not is_done or (answer.is_alone and not self._accepts_minority_delegate(attempt)):
             # The fetch has failed, or the delegate has no majority: try the next delegate.
-            attempt.passed_over += (sender,)
+            attempt.failed_delegates += (sender,)
             self._begin(attempt, now)
         else:
-            record = Record(ZERO, answer.version or NO_VERSION, answer.value)
-            self._compute(attempt, record, now, attempt.covered)
-            if not attempt.changes:
-                self._finish(attempt, answer.version, now)
+            record = Record(ZERO, answer.version or UNKNOWN_BALLOT, answer.value)
+            self._apply_queued(attempt, record, now, attempt.batch_size)
+            if not attempt.write_count:
+                self._finish_batch(attempt, answer.version, now)
             else:
                 # Without a version, the value has changed again already, so fetch it once more.
-                self._delegate(attempt, None if answer.version is None else answer, now)
+                self._ask_delegate(attempt, None if answer.version is None else answer, now)
 
-    def _may_follow_alone(self, attempt: _Attempt) -> bool:
+    def _accepts_minority_delegate(self, attempt: _Attempt) -> bool:
         """Return whether to accept a delegate without a majority, because no other one is left."""
-        return not self._is_strict and len(self._delegates(attempt)) == 1
+        return not self._is_strict and len(self._remaining_delegates(attempt)) == 1
 
-    def _replaced(self, attempt: _Attempt, answer: DelegateAnswer, now: float) -> None:
+    def _on_replace_answer(self, attempt: _Attempt, answer: DelegateAnswer, now: float) -> None:
         """Handle the result of a compare-and-swap at the delegate."""
         if answer.result is DelegateResult.DONE:
             attempt.phase = BACKOFF
-            self._finish(attempt, answer.version, now)
+            self._finish_batch(attempt, answer.version, now)
             return
         # If nothing was changed, the changes can be tried again. If that is unknown, the phase
         # stays REPLACE, and `_begin` fails them.
         if answer.result is not DelegateResult.UNKNOWN:
             attempt.phase = BACKOFF
-            for change in attempt.waiting:
-                change.tried.clear()
+            for change in attempt.queue:
+                change.proposals.clear()
         if answer.result is DelegateResult.REFUSED:
-            attempt.passed_over += tuple(attempt.asked)
+            attempt.failed_delegates += tuple(attempt.recipients)
         self._begin(attempt, now)
 
-    def lost(self, peer: NodeName, now: float) -> None:
+    def on_peer_lost(self, peer: NodeName, now: float) -> None:
         """Stop waiting for an answer that only `peer` can give."""
         for attempt in list(self._attempts.values()):
-            is_delegated = attempt.phase in (FETCH, REPLACE) and peer in attempt.asked
-            if is_delegated or (self._asks_all and attempt.phase is LOOK):
+            is_delegated = attempt.phase in (FETCH, REPLACE) and peer in attempt.recipients
+            if is_delegated or (self._cannot_hold_vote and attempt.phase is LOOK):
                 self._begin(attempt, now)
 
     # Changes -----------------------------------------------------------------------------
 
-    def _compute(
+    def _apply_queued(
         self, attempt: _Attempt, record: Record, now: float, count: int | None = None
     ) -> bool:
         """Apply the queued changes to `record`; return whether the result has to be written.
@@ -1032,48 +1091,56 @@ class Proposer:
         The result goes to `attempt.proposed`, and each answer to its change. With `count`, only the
         first so many changes are applied.
         """
-        attempt.computed = 0
-        attempt.made_from = record.accepted
+        attempt.computed_reads = 0
+        attempt.source_ballot = record.accepted
         # An earlier proposal to replace the expired value may have won, although it seemed to fail.
-        if attempt.ends and not attempt.ends.isdisjoint(came_from(record)):
-            attempt.has_ended = True
-        batch = attempt.waiting[:count]
+        if attempt.expiry_ballots and not attempt.expiry_ballots.isdisjoint(ancestry_of(record)):
+            attempt.must_report_expiry = True
+        batch = attempt.queue[:count]
         wall_ms = self._clock.wall_ms(now)
-        store = self._ballots.store
-        doubt_ms = self._guesses.doubt_ms(attempt.key, record.value)
-        result = apply(batch, record, now, wall_ms=wall_ms, store=store, doubt_ms=doubt_ms)
-        attempt.changes = result.changes
-        attempt.is_end = result.is_end
+        store = self._ballots.store_id
+        doubt_ms = self._clock_guesses.hidden_for_ms(attempt.key, record.value)
+        result = apply_changes(batch, record, now, wall_ms=wall_ms, store=store, doubt_ms=doubt_ms)
+        attempt.write_count = result.write_count
+        attempt.replaces_expired = result.replaces_expired
         attempt.proposed = result.record
         # Even a read has to write if it finds an expired value, in order to delete that.
-        return result.changes > 0 or result.record.value is not record.value
+        return result.write_count > 0 or result.record.value is not record.value
 
-    def _finish(self, attempt: _Attempt, version: Ballot | None, now: float) -> None:
+    def _finish_batch(self, attempt: _Attempt, version: Ballot | None, now: float) -> None:
         """Answer the current batch of changes, which resulted in `version`, and start the next."""
-        batch = attempt.waiting[: attempt.covered]
-        del attempt.waiting[: attempt.covered]
-        if attempt.has_ended or (attempt.ends and attempt.proposed.accepted in attempt.ends):
-            self._member.effects.append(Expired(attempt.key, at_once=not self.is_alone))
-        attempt.has_ended = False
-        attempt.ends.clear()
+        batch = attempt.queue[: attempt.batch_size]
+        del attempt.queue[: attempt.batch_size]
+        if attempt.must_report_expiry or (
+            attempt.expiry_ballots and attempt.proposed.accepted in attempt.expiry_ballots
+        ):
+            self._member.effects.append(
+                KeyExpired(attempt.key, before_commit=not self.is_in_minority)
+            )
+        attempt.must_report_expiry = False
+        attempt.expiry_ballots.clear()
         for change in batch:
             if change.is_versioned and not isinstance(change.answer, Exception):
                 # The version fits an answer only if no later change of the batch has written.
-                saw_last_write = change.changes == attempt.changes
+                saw_last_write = change.writes_seen == attempt.write_count
                 change.answer = VersionedAnswer(change.answer, version if saw_last_write else None)
             self._report_result(change)
-        self._continue(attempt, now)
+        self._start_next_batch(attempt, now)
 
     @property
     def awaited_voters(self) -> list[NodeName]:
         """The absent voters, if this member is behind and cannot catch up without them."""
         quorum = self._member.quorum
-        if self._is_strict or not self._member.is_behind or len(self.near) + 1 >= quorum.needed:
+        if (
+            self._is_strict
+            or not self._member.is_behind
+            or len(self.reachable_voters) + 1 >= quorum.majority
+        ):
             return []
-        return sorted(set(quorum.names) - {self._name, *self.near})
+        return sorted(set(quorum.names) - {self._name, *self.reachable_voters})
 
     @property
-    def refuses_alone(self) -> bool:
+    def refuses_in_minority(self) -> bool:
         """Whether this member refuses all reads and writes while it is in a minority.
 
         Strict mode does so. So does a non-voter that still reaches a voter: it has no records, and
@@ -1082,66 +1149,68 @@ class Proposer:
         """
         if self._member.state.has_restored_records or self.awaited_voters:
             return True
-        return self._is_strict or (bool(self.near) and not self._acceptor.is_voter)
+        return self._is_strict or (bool(self.reachable_voters) and not self._acceptor.is_voter)
 
-    def _do_alone(self, attempt: _Attempt, now: float) -> None:
+    def _run_in_minority(self, attempt: _Attempt, now: float) -> None:
         """Change this member's own records provisionally, without a majority, or refuse."""
         # Offering a record to the voters needs a majority in any case.
-        refused = [it for it in attempt.waiting if self.refuses_alone or it.base is not None]
+        refused = [it for it in attempt.queue if self.refuses_in_minority or it.offered is not None]
         if refused:
-            self._give_up(attempt, refused, now)
+            self._fail_changes(attempt, refused, now)
             return
 
-        old_record = self._acceptor.known(attempt.key)
+        old_record = self._acceptor.record_of(attempt.key)
         accepted = old_record.accepted
-        is_write = self._compute(attempt, old_record, now)
+        is_write = self._apply_queued(attempt, old_record, now)
         if is_write:
             # The new record keeps the ballot of the old one, but with a later timestamp.
-            stamp, superseded = self._stamp_alone(attempt, old_record, now)
+            stamp, superseded = self._minority_stamp(attempt, old_record, now)
             accepted = old_record.accepted._replace(stamp=stamp)
             earlier = superseded + old_record.earlier
             new_record = KeyRecord(attempt.key, accepted, attempt.proposed.value, earlier)
-            self._guesses.changed(
+            self._clock_guesses.on_local_change(
                 new_record.key, old_record, accepted, new_record.value, self._clock.wall_ms(now)
             )
-            if old_record is NOTHING and not superseded:
-                self._member.notes.created(new_record.key)
+            if old_record is NO_RECORD and not superseded:
+                self._member.due_keys.on_created_in_minority(new_record.key)
             self._acceptor.learn(new_record)
 
             # Send the record to the voters in this minority, unless its expiry time may be wrong.
-            if not self._guesses.is_apart:
-                self._member.state.has_shared_guess |= bool(self.near and self._guesses.count)
+            if not self._clock_guesses.is_clock_unsettled:
+                self._member.state.has_shared_guess |= bool(
+                    self.reachable_voters and self._clock_guesses.undo_note_count
+                )
                 for name in self._member.quorum.names:
                     # A voter that abstains may have said that it takes no records.
                     if name != self._name and self._member.abstainers.get(name, True):
                         self._member.send(
                             name, Records(request=0, upto=None, records=(new_record,))
                         )
-            attempt.has_ended = attempt.has_ended or attempt.is_end
+            attempt.must_report_expiry = attempt.must_report_expiry or attempt.replaces_expired
 
-        attempt.covered = len(attempt.waiting)
-        self._finish(attempt, accepted, now)
+        attempt.batch_size = len(attempt.queue)
+        self._finish_batch(attempt, accepted, now)
 
-    def _stamp_alone(
+    def _minority_stamp(
         self, attempt: _Attempt, record: Record, now: float
     ) -> tuple[int, tuple[Ballot, ...]]:
         """Return the `Ballot.stamp` for a change of `record` that is made in a minority.
 
         The second result has the ballot of this member's unanswered Accept, if the change
-        supersedes one (see `changes.rank`), and is empty otherwise.
+        supersedes one (see `write_count.effective_ballot`), and is empty otherwise.
         """
         stamp_min = record.accepted.stamp + 1
-        if not attempt.changes:
+        if not attempt.write_count:
             # Only an expired value is deleted. That must lose to a renewal which this member has
             # missed, so the stamp grows just a little.
             return stamp_min + self._rng.getrandbits(STAMP_RANDOM_BITS), ()
 
         superseded: tuple[Ballot, ...] = ()
         changed_at = now
-        if attempt.key in self._unanswered:
-            ballot, made_from, sent_at = self._unanswered.pop(attempt.key)
+        if attempt.key in self._unanswered_accepts:
+            ballot, made_from, sent_at = self._unanswered_accepts.pop(attempt.key)
             # An Accept that was made from a newer record may carry changes of others, and must win.
-            has_same_source = base_of(record.accepted) <= made_from <= record.accepted
+            has_same_source = without_stamp(record.accepted) <= made_from <= record.accepted
             if has_same_source and len(record.earlier) < EARLIER_MAX - 1:
                 superseded = (ballot,)
                 # A mere repetition keeps the time of the Accept, so that it loses to what others
@@ -1150,30 +1219,32 @@ class Proposer:
                     changed_at = sent_at
         return max(self._clock.stamp(changed_at, self._rng), stamp_min), superseded
 
-    def _continue(self, attempt: _Attempt, now: float) -> None:
+    def _start_next_batch(self, attempt: _Attempt, now: float) -> None:
         """Start over for the changes that are still queued, or end the attempt if none are."""
         self._forget_request(attempt)
-        if attempt.waiting:
-            attempt.looks = attempt.backoffs = 0
-            attempt.passed_over = ()
+        if attempt.queue:
+            attempt.look_count = attempt.backoff_count = 0
+            attempt.failed_delegates = ()
             self._begin(attempt, now)
         else:
             self.timers.clear(attempt.key)
             del self._attempts[attempt.key]
 
-    def _report_result(self, change: ChangeAsked, error: ValuesError | None = None) -> None:
+    def _report_result(self, change: ChangeRequested, error: ValuesError | None = None) -> None:
         if error is None and isinstance(change.answer, ValuesError):
             error = change.answer
         if change.token < 0:  # It is an internal change.
             self.completed.append(
-                Completed(change.token, change.key, None if error else change.answer, self.is_alone)
+                CompletedChange(
+                    change.token, change.key, None if error else change.answer, self.is_in_minority
+                )
             )
         elif error is not None:
             self._member.effects.append(ChangeFailed(change.token, error))
         else:
             # In a minority, the result rests on this member's own disk, so the client waits for the
             # commit. A member that abstains has written nothing itself.
-            before_commit = not self.is_alone or bool(self._member.abstains)
+            before_commit = not self.is_in_minority or bool(self._member.abstains)
             self._member.effects.append(ChangeDone(change.token, change.answer, before_commit))
 
     # Time-outs and failures --------------------------------------------------------------
@@ -1182,33 +1253,33 @@ class Proposer:
         """Ask again, continue after a back-off, or give up, whichever is due."""
         while (key := self.timers.pop_due(now)) is not None:
             attempt = self._attempts[key]
-            overdue = [change for change in attempt.waiting if change.deadline <= now]
+            overdue = [change for change in attempt.queue if change.deadline <= now]
             if overdue:
-                self._give_up(attempt, overdue, now)
-            elif attempt.phase is FETCH and len(self._delegates(attempt)) > 1:
+                self._fail_changes(attempt, overdue, now)
+            elif attempt.phase is FETCH and len(self._remaining_delegates(attempt)) > 1:
                 # The delegate is silent. A fetch changes nothing, so it is safe to ask the next.
-                attempt.passed_over += tuple(attempt.asked)
+                attempt.failed_delegates += tuple(attempt.recipients)
                 self._begin(attempt, now)
             elif attempt.phase in (FETCH, REPLACE):  # The deadline was postponed.
-                self.timers.set(key, attempt.waiting[0].deadline)
-            elif self.awaits_clock and key not in REGISTERS:
+                self.timers.set(key, attempt.queue[0].deadline)
+            elif self.awaits_clock and key not in VOTER_LIST_KEYS:
                 # `_begin` parks the attempt until the clock is settled.
                 self._begin(attempt, now)
-            elif attempt.phase is PREPARE and len(_done(attempt)) >= attempt.quorum.needed:
-                # A majority has promised, and the wait was for a lease or for `_also_awaited`.
-                self._prepared(attempt, _done(attempt), now)
+            elif attempt.phase is PREPARE and len(_yes_votes(attempt)) >= attempt.quorum.majority:
+                # A majority has promised, and the wait was for a lease or for `_missing_promises`.
+                self._on_promise_majority(attempt, _yes_votes(attempt), now)
             elif attempt.phase is BACKOFF:
-                # `_prepare` sets `looks` to its limit, so an attempt that has prepared does so
+                # `_prepare` sets `look_count` to its limit, so an attempt that has prepared does so
                 # again.
-                if attempt.looks < LOOKS_MAX and self._asks_all:
+                if attempt.look_count < LOOKS_MAX and self._cannot_hold_vote:
                     self._begin(attempt, now)
-                elif attempt.looks < LOOKS_MAX:
+                elif attempt.look_count < LOOKS_MAX:
                     self._look(attempt, now)
                 else:
                     self._prepare(attempt, now)
-            elif attempt.phase is PREPARE and attempt.asked:
+            elif attempt.phase is PREPARE and attempt.recipients:
                 # The usually quickest voters are late, so stop relying on them for a while.
-                self._prepares_all_until = now + PREPARES_ALL_S
+                self._prepares_all_until = now + PREPARE_AT_ALL_FOR_S
                 self._prepare_at_others(attempt, now)
             elif now >= attempt.resend_at:
                 self._resend(attempt, now)
@@ -1219,65 +1290,68 @@ class Proposer:
                 # Outbid at one voter, and no majority has formed within `STRAGGLER_TIMEOUT_S`.
                 self._back_off(attempt, now)
 
-    def _failure(self, change: ChangeAsked) -> ValuesError:
+    def _error_for(self, change: ChangeRequested) -> ValuesError:
         """Return the error for a change that cannot be completed, with the likeliest cause."""
-        outcome = "the change may still take effect" if change.tried else "nothing was changed"
-        if self.awaits_clock and not change.tried:
+        outcome = "the change may still take effect" if change.proposals else "nothing was changed"
+        if self.awaits_clock and not change.proposals:
             return ValuesError("TRYAGAIN", f"the clocks of the nodes disagree; {outcome}")
         if self._member.abstains:
             return ValuesError("MISCONF", f"{self._member.abstains}; {outcome}")
         if self.awaited_voters:
             return MissedWritesError(self.awaited_voters, outcome)
-        if self.abstentions.is_short:
+        if self.abstention_mode.lacks_votes:
             names = ", ".join(sorted(self._member.abstainers))
             return NoMajorityError(f"too few members can vote without {names}; {outcome}")
         return NoMajorityError(f"too few members answer; {outcome}")
 
-    def _give_up(self, attempt: _Attempt, failed: list[ChangeAsked], now: float) -> None:
+    def _fail_changes(self, attempt: _Attempt, failed: list[ChangeRequested], now: float) -> None:
         """Fail the given changes of `attempt`, and continue with its other ones."""
         for change in failed:
-            self._report_result(change, error=self._failure(change))
+            self._report_result(change, error=self._error_for(change))
         tokens = {change.token for change in failed}
-        attempt.waiting = [change for change in attempt.waiting if change.token not in tokens]
-        self._continue(attempt, now)
+        attempt.queue = [change for change in attempt.queue if change.token not in tokens]
+        self._start_next_batch(attempt, now)
 
     def _resend(self, attempt: _Attempt, now: float) -> None:
         """Ask all voters that have not answered."""
         assert attempt.message is not None
         for name in attempt.quorum.names:
             if name != self._name and name not in attempt.answers:
-                self._member.send(name, attempt.message, at_once=True)
-        silent = [name for name in attempt.asked if name not in attempt.answers]
+                self._member.send(name, attempt.message, before_commit=True)
+        silent = [name for name in attempt.recipients if name not in attempt.answers]
         if silent:  # The next reads ask others first.
-            self.near = [*(name for name in self.near if name not in silent), *silent]
+            self.reachable_voters = [
+                *(name for name in self.reachable_voters if name not in silent),
+                *silent,
+            ]
         self._wait_for_all(attempt, now)
 
     def ask_again(self, peer: NodeName) -> None:
         """Repeat open requests to `peer`: they may be lost, or it did not know the voters yet."""
         for attempt in self._attempts.values():
             # A `LeaseEnd` from that peer may have been lost as well.
-            attempt.may_lease = False
+            attempt.can_back_lease = False
             is_open = attempt.phase is not BACKOFF and peer not in attempt.answers
             if is_open and peer in attempt.quorum.names and attempt.message is not None:
-                self._member.send(peer, attempt.message, at_once=True)
+                self._member.send(peer, attempt.message, before_commit=True)
 
-    def lease_granted(self, voter: NodeName, request: int) -> None:
+    def on_lease_granted(self, voter: NodeName, request: int) -> None:
         """Store a lease that `voter` has granted.
 
         Its answers from before its first lease cannot back a local read, because it did not yet
         notify this member of other writers.
         """
-        if self._leases.granted(voter, request):
+        if self._leases.on_granted(voter, request):
             for attempt in self._attempts.values():
-                attempt.may_lease &= voter not in attempt.answers
+                attempt.can_back_lease &= voter not in attempt.answers
 
-    def lease_ended(self, key: ValueKey) -> None:
+    def on_lease_ended(self, key: ValueKey) -> None:
         """Stop reading `key` locally, because another member is about to write it."""
-        self._leases.drop(key)
+        self._leases.drop_key(key)
         if key in self._attempts:
-            self._attempts[key].may_lease = False
+            self._attempts[key].can_back_lease = False
 
-    def stood_still(self, for_s: float, now: float) -> None:
+    def on_process_paused(self, for_s: float, now: float) -> None:
         """Extend the deadlines after a pause of this process, and keep tombstones for a while."""
         self._postponed_until = now + CHANGE_TIMEOUT_S
         self.postpone(for_s)
@@ -1289,67 +1363,71 @@ class Proposer:
         because no tombstone is removed without its consent.
         """
         for attempt in self._attempts.values():
-            for change in attempt.waiting:
+            for change in attempt.queue:
                 change.deadline += for_s
                 if self._acceptor.is_voter:
-                    change.known_until += for_s
+                    change.verifiable_until += for_s
                     change.postponed_s += for_s
 
-    def needs_deletions(self, now: float) -> bool:
+    def needs_tombstones(self, now: float) -> bool:
         """Return whether a change may be under way for longer than tombstones are usually kept."""
-        oldest = (attempt.waiting[0] for attempt in self._attempts.values())
+        oldest = (attempt.queue[0] for attempt in self._attempts.values())
         return now < self._postponed_until or any(
-            change.postponed_s and now >= change.known_until - change.postponed_s
+            change.postponed_s and now >= change.verifiable_until - change.postponed_s
             for change in oldest
         )
 
-    def voters_changed(self, now: float) -> None:
+    def on_voters_changed(self, now: float) -> None:
         """Restart all attempts, because answers under the old list are no longer valid."""
-        self._owned.clear()
+        self._last_written.clear()
         for attempt in self._attempts.values():
             # Undo `postpone`: the new voters may have removed tombstones without this member.
-            for change in attempt.waiting:
-                change.known_until -= change.postponed_s
+            for change in attempt.queue:
+                change.verifiable_until -= change.postponed_s
                 change.postponed_s = 0.0
         for attempt in list(self._attempts.values()):
-            if attempt.key in REGISTERS:  # It was about the list that has now been decided.
-                self._give_up(attempt, list(attempt.waiting), now)
+            if attempt.key in VOTER_LIST_KEYS:  # It was about the list that has now been decided.
+                self._fail_changes(attempt, list(attempt.queue), now)
             elif attempt.phase is not REPLACE:
                 self._forget_request(attempt)
                 self._begin(attempt, now)
 
-    def give_up_all(self, now: float) -> None:
+    def fail_all(self, now: float) -> None:
         """Fail all changes, because this member was restored from a snapshot.
 
         A snapshot with memory brings back queued changes that were made long ago.
         """
-        self._owned.clear()
-        self._unanswered.clear()
+        self._last_written.clear()
+        self._unanswered_accepts.clear()
         for attempt in list(self._attempts.values()):
-            self._give_up(attempt, list(attempt.waiting), now)
+            self._fail_changes(attempt, list(attempt.queue), now)
 
-    def begin_again(self, now: float) -> None:
+    def restart_all(self, now: float) -> None:
         """Restart all attempts on values, because `awaits_clock` may have changed."""
         for attempt in list(self._attempts.values()):
-            if attempt.key not in REGISTERS and attempt.phase is not REPLACE:
+            if attempt.key not in VOTER_LIST_KEYS and attempt.phase is not REPLACE:
                 self._begin(attempt, now)
 
 
-def _done(attempt: _Attempt) -> list[RecordAnswer]:
+def _yes_votes(attempt: _Attempt) -> list[RecordAnswer]:
     return [answer for answer in attempt.answers.values() if answer.vote is DONE]
 
 
 def _only_repeats(attempt: _Attempt) -> bool:
     """Return whether all queued changes that modify the value have been proposed before."""
-    return any(change.tried and change.changes == attempt.changes for change in attempt.waiting)
+    return any(
+        change.proposals and change.writes_seen == attempt.write_count for change in attempt.queue
+    )
 
 
-def _latest(attempt: _Attempt, newest: RecordAnswer, promises: list[RecordAnswer]) -> Record:
+def _winning_record(
+    attempt: _Attempt, newest: RecordAnswer, promises: list[RecordAnswer]
+) -> Record:
     """Return the record of `newest`, or one that was made in a minority and supersedes it."""
-    latest = _record(newest, attempt.known)
+    latest = _record_from(newest, attempt.local_record)
     for answer in promises:
         if answer.accepted.stamp:
-            latest = later_of(latest, _record(answer, attempt.known))
+            latest = later_of(latest, _record_from(answer, attempt.local_record))
     return latest
 
 
@@ -1358,40 +1436,42 @@ def _rank_offers(attempt: _Attempt, rival: Ballot) -> None:
 
     If that record supersedes the rival's attempt, the offer has to be valid on top of that attempt.
     """
-    for change in attempt.waiting:
-        if change.base == attempt.known.accepted:
-            change.base = rank(attempt.known, rival)
+    for change in attempt.queue:
+        if change.offered == attempt.local_record.accepted:
+            change.offered = effective_ballot(attempt.local_record, rival)
 
 
-def _chosen(attempt: _Attempt, promises: list[RecordAnswer]) -> RecordAnswer | None:
+def _answer_with_majority_list(
+    attempt: _Attempt, promises: list[RecordAnswer]
+) -> RecordAnswer | None:
     """Return an answer with the list of voters that a majority has accepted, if there is one.
 
     This is for `FOUNDING_KEY`. Such a list wins whatever the ballots are, because other answers may
-    carry a later ballot from `acceptor.LIST_KEY`, whose attempt has not seen this list.
+    carry a later ballot from `acceptor.NEXT_LIST_KEY`, whose attempt has not seen this list.
     """
-    lists = [_record(answer, attempt.known).value for answer in promises]
+    lists = [_record_from(answer, attempt.local_record).value for answer in promises]
     for answer, voter_list in zip(promises, lists, strict=True):
-        if voter_list is not None and lists.count(voter_list) >= attempt.quorum.needed:
+        if voter_list is not None and lists.count(voter_list) >= attempt.quorum.majority:
             return answer
     return None
 
 
-def _is_untouched(record: Record, leased_ballot: Ballot | None) -> bool:
+def _is_unchanged_since(record: Record, leased_ballot: Ballot | None) -> bool:
     """Return whether `record` has the ballot `leased_ballot`, and no other attempt is under way."""
-    return record.accepted == leased_ballot and record.promised == next_of(leased_ballot)
+    return record.accepted == leased_ballot and record.promised == next_ballot(leased_ballot)
 
 
-def _is_agreed(accepted: Ballot, number: int) -> bool:
+def _is_final(accepted: Ballot, list_number: int) -> bool:
     """Return whether a record that a majority has is final, so that a read may return it.
 
-    `number` is that of the current list of voters. If the record was accepted under a list two or
-    more before that one, an attempt that did not see it may still be under way. And a change made
-    in a minority (with a stamp) loses to an attempt that did not see it.
+    `list_number` is that of the current list of voters. If the record was accepted under a list two
+    or more before that one, an attempt that did not see it may still be under way. And a change
+    made in a minority (with a stamp) loses to an attempt that did not see it.
     """
-    return accepted == ZERO or (accepted.stamp == 0 and list_of(accepted) >= number - 1)
+    return accepted == ZERO or (accepted.stamp == 0 and list_number_of(accepted) >= list_number - 1)
 
 
-def _record(answer: RecordAnswer, local_record: Record) -> Record:
+def _record_from(answer: RecordAnswer, local_record: Record) -> Record:
     """Return a voter's record from its answer, which omits the value if the proposer has it."""
     if answer.accepted == local_record.accepted:
         return local_record

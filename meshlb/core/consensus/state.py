@@ -28,7 +28,7 @@ from meshlb.core.consensus.value import Ballot, Record, StateStore, Value
 from meshlb.model import NodeName
 from meshlb.records import dataclass
 from meshlb.wire.limits import VALUES_PER_FIELD_MAX
-from meshlb.wire.parts import cut, is_large
+from meshlb.wire.parts import is_large, split_if_large
 from meshlb.wire.values import Progress, ValuesMessage, Voter, VotersState
 
 STORE_BITS: Final = 63
@@ -54,7 +54,7 @@ and is treated as a member of another cluster.
 FORMAT: Final = 1
 """The version of the layout in which `VoteState` is stored."""
 
-NOTHING: Final = Record(ZERO, ZERO, None)
+NO_RECORD: Final = Record(ZERO, ZERO, None)
 """The record of a key that an acceptor knows nothing of."""
 
 
@@ -64,7 +64,7 @@ class StrayState(enum.IntEnum):
     Stray records are offered to the voters if these may lack them, and then removed.
     """
 
-    NOT = 0
+    NOT_STRAY = 0
     STALE = 1
     """This member had no vote for a while, and deletions were forgotten without it."""
     FOREIGN = 2
@@ -114,15 +114,15 @@ class VoteState:
     is_whole: bool = False
     """Whether this member has caught up: it has compared its records with a majority of `voters`.
     """
-    stray: StrayState = StrayState.NOT
+    stray: StrayState = StrayState.NOT_STRAY
     """Whether this member has records that it may not vote with."""
     reserved: int = 0
-    """The greatest ballot count that this member may have used; see `Ballots`."""
+    """The greatest ballot count that this member may have used; see `BallotGenerator`."""
     floor: Ballot = ZERO
     """The greatest ballot of a removed record; for unknown keys, nothing below it is accepted."""
-    following: Record = NOTHING
+    following: Record = NO_RECORD
     """This member's Paxos record for the decision on the next list of voters."""
-    founding: Record = NOTHING
+    founding: Record = NO_RECORD
     """Its record for the decision on the first list, or on a new one after most voters were lost.
     """
     ancestors: tuple[int, ...] = ()
@@ -149,7 +149,7 @@ class VoteState:
     @property
     def has_restored_records(self) -> bool:
         """Whether this member still has records from a disk that was restored from a snapshot."""
-        return self.is_restored and self.stray is not StrayState.NOT
+        return self.is_restored and self.stray is not StrayState.NOT_STRAY
 
     def fields(self) -> tuple[Any, ...]:
         """Return all fields in the order in which they are written to disk.
@@ -182,10 +182,10 @@ class VoteState:
         )
 
 
-_contents: Final = operator.attrgetter(*(it.name for it in dataclasses.fields(VoteState)))
+_all_fields_of: Final = operator.attrgetter(*(it.name for it in dataclasses.fields(VoteState)))
 """Returns all attributes of a `VoteState`, to tell cheaply whether it has changed."""
 
-_vote: Final = operator.attrgetter("number", "origin", "store", "stray", "is_whole")
+_voter_status_of: Final = operator.attrgetter("number", "origin", "store", "stray", "is_whole")
 """Returns the attributes on which peers rely when they count this member as a voter."""
 
 
@@ -193,22 +193,22 @@ _vote: Final = operator.attrgetter("number", "origin", "store", "stray", "is_who
 class Quorum:
     """The members that vote on a value, and how many of their votes are a majority."""
 
-    number: int
+    list_number: int
     """The number of the list of voters."""
     names: tuple[NodeName, ...]
-    needed: int
-    by_store: Mapping[int, NodeName] = dataclasses.field(default_factory=dict)
+    majority: int
+    names_by_store: Mapping[int, NodeName] = dataclasses.field(default_factory=dict)
     """The voters' names by their store ids; a ballot identifies its proposer by that id."""
 
     @property
-    def keepers(self) -> list[NodeName]:
+    def valid_voters(self) -> list[NodeName]:
         """The voters whose records are valid, which are all but the `OUTDATED` ones."""
-        return [name for store, name in self.by_store.items() if not store & OUTDATED]
+        return [name for store, name in self.names_by_store.items() if not store & OUTDATED]
 
     @property
     def has_outdated(self) -> bool:
         """Whether a voter is `OUTDATED`."""
-        return any(store & OUTDATED for store in self.by_store)
+        return any(store & OUTDATED for store in self.names_by_store)
 
 
 NO_QUORUM: Final = Quorum(0, (), 1)
@@ -221,12 +221,12 @@ class LocalMember:
     Attributes:
         name, state: the member's name, and what it keeps on disk.
         quorum: the members that vote on values and on the next list of voters.
-        notes: the keys that await expiry, repair, or the removal of their tombstones.
+        due_keys: the keys that await expiry, repair, or the removal of their tombstones.
         effects: the effects that `Agreement` will return at the end of the present call.
         abstains: why this member does not vote on changes, such as a full disk; empty if it votes.
         abstainers: the connected members that abstain, each with whether it still stores the
             changes that are made in a minority.
-        unfit: the members that may be slow, so that nobody should wait for them.
+        unfit_members: the members that may be slow, so that nobody should wait for them.
         is_behind: whether this member knows that it has missed changes, and has yet to compare its
             records with a majority.
     """
@@ -239,30 +239,34 @@ class LocalMember:
         """
         self.name = name
         self.quorum = NO_QUORUM
-        self.notes = DueKeys()
+        self.due_keys = DueKeys()
         self.effects: list[Effect] = []
         self.abstains = ""
         self.is_behind = False
         self.abstainers: dict[NodeName, bool] = {}
-        self.unfit: frozenset[NodeName] = frozenset()
+        self.unfit_members: frozenset[NodeName] = frozenset()
         self._store = store
         self._rng = rng
-        self._written = (-1, 0, 0, 0)
-        """The fields that `may_ask` needs, as it last saw them on disk."""
+        self._request_basis_on_disk = (-1, 0, 0, 0)
+        """The fields that `may_send_requests` needs, as it last saw them on disk."""
 
         packed = store.load_state()
         new_store_id = rng.getrandbits(STORE_BITS) | 1  # Never 0, which stands for "no store".
         self.state = _unpack(packed) if packed else VoteState(new_store_id)
-        self._saved: tuple[Any, ...] = _contents(self.state) if packed else ()
+        self._saved_fields: tuple[Any, ...] = _all_fields_of(self.state) if packed else ()
         """The contents of `state` when it was last passed to the store."""
-        self._saved_vote = self._written_vote = _vote(self.state) if packed else ()
-        """The result of `_vote` as last passed to the store, and as last known to be on disk."""
+        self._saved_voter_status = self._voter_status_on_disk = (
+            _voter_status_of(self.state) if packed else ()
+        )
+        """The result of `_voter_status_of` as last passed to the store, and as last known to be on
+        disk.
+        """
 
-        self._name_store(new_store_id)
+        self._detect_rename(new_store_id)
         if self.state.history.name != name:  # Peers remember this member's progress by its name.
             self.state.history = StoreHistory(name, series=new_store_id)
 
-    def replace_store(self, evidence: VotersState) -> None:
+    def replace_store_id(self, evidence: VotersState) -> None:
         """Take a new store id, because the restored disk has lost promises.
 
         The id also depends on `evidence`, the peer's message that has revealed the restore, because
@@ -279,9 +283,9 @@ class LocalMember:
     @property
     def is_saved(self) -> bool:
         """Whether the state is committed."""
-        return self._store.is_state_written and self._saved == _contents(self.state)
+        return self._store.is_state_written and self._saved_fields == _all_fields_of(self.state)
 
-    def _name_store(self, new_store_id: int) -> None:
+    def _detect_rename(self, new_store_id: int) -> None:
         """Switch to another store id if the store belongs to a voter with another name."""
         state = self.state
         name = self.name
@@ -290,7 +294,7 @@ class LocalMember:
             # The member has its former name back, so it votes as before.
             state.store = state.former
             state.former = 0
-            state.stray = StrayState.NOT
+            state.stray = StrayState.NOT_STRAY
         elif names_by_store.get(state.store, name) != name:
             # The member was renamed, or its directory is a copy of another member's.
             state.former = state.store
@@ -298,7 +302,7 @@ class LocalMember:
             state.stray = StrayState.RENAMED
 
     @property
-    def may_ask(self) -> bool:
+    def may_send_requests(self) -> bool:
         """Whether everything that this member's requests to others depend on is on disk.
 
         That is the list of voters, and the reservation of ballots, which no later process may use
@@ -307,31 +311,33 @@ class LocalMember:
         state = self.state
         needed = state.number, state.origin, state.reserved, state.store
         if self._store.is_state_written:
-            self._written = needed
-        return self._written == needed
+            self._request_basis_on_disk = needed
+        return self._request_basis_on_disk == needed
 
     @property
-    def is_vote_written(self) -> bool:
+    def is_voter_status_on_disk(self) -> bool:
         """Whether the list of voters, and this member's status as a voter, are on disk."""
-        written = self._saved_vote if self._store.is_state_written else self._written_vote
-        return bool(written == _vote(self.state))
+        written = (
+            self._saved_voter_status if self._store.is_state_written else self._voter_status_on_disk
+        )
+        return bool(written == _voter_status_of(self.state))
 
     def save(self) -> None:
         """Pass the state to the store if it has changed; the next commit writes it."""
-        contents = _contents(self.state)
-        if contents != self._saved:
+        contents = _all_fields_of(self.state)
+        if contents != self._saved_fields:
             if self._store.is_state_written:
-                self._written_vote = self._saved_vote
-            self._saved = contents
-            self._saved_vote = _vote(self.state)
+                self._voter_status_on_disk = self._saved_voter_status
+            self._saved_fields = contents
+            self._saved_voter_status = _voter_status_of(self.state)
             self._store.save_state(msgpack.packb(self.state.fields()))
 
-    def send(self, peer: NodeName, message: ValuesMessage, at_once: bool = False) -> None:
+    def send(self, peer: NodeName, message: ValuesMessage, before_commit: bool = False) -> None:
         """Queue `message` for `peer`, in parts if it does not fit a frame; see `Send`."""
         if is_large(message):
-            self.effects += [Send(peer, part, at_once) for part in cut(message)]
+            self.effects += [Send(peer, part, before_commit) for part in split_if_large(message)]
         else:
-            self.effects.append(Send(peer, message, at_once))
+            self.effects.append(Send(peer, message, before_commit))
 
     def send_to_voters(self, message: ValuesMessage, before_commit: bool = False) -> None:
         """Queue `message` for all other voters."""
@@ -368,8 +374,8 @@ def _unpack(packed: bytes) -> VoteState:
         StrayState.RENAMED if is_renamed else StrayState(stray),
         reserved,
         Ballot(*floor),
-        _record(following),
-        _record(founding),
+        _unpack_record(following),
+        _unpack_record(founding),
         ancestors,
         former,
     )
@@ -395,7 +401,7 @@ def _unpack(packed: bytes) -> VoteState:
     return state
 
 
-def _record(packed: tuple[Any, ...]) -> Record:
+def _unpack_record(packed: tuple[Any, ...]) -> Record:
     promised, accepted, value, earlier = packed
     return Record(
         Ballot(*promised),

@@ -76,7 +76,7 @@ class Record(NamedTuple):
 
     * The zero ballot marks a key that was created in a minority.
     * A ballot above `accepted` is an unanswered attempt that this record supersedes; see
-      `changes.rank`.
+      `changes.effective_ballot`.
     """
 
 
@@ -180,7 +180,7 @@ Resolve = Callable[[Value], Value | None]
 """Returns the value that a stored one stands for, or raises an error if that is not known yet."""
 
 
-ASKER: Final[ContextVar[Callable[[], bool] | None]] = ContextVar("asker", default=None)
+IS_CLIENT_WAITING: Final[ContextVar[Callable[[], bool] | None]] = ContextVar("asker", default=None)
 """A function that returns whether the client of the current context still waits for its changes.
 
 If it is None, the changes are made whether or not anybody waits.
@@ -225,7 +225,7 @@ class SharedValues(Protocol):
     def is_final(self) -> bool:
         """Whether answers are final; if not, a majority may override them later."""
 
-    def known(self, key: bytes) -> Value | None:
+    def read_locally(self, key: bytes) -> Value | None:
         """Return the value of `key` if this member is certain of it without asking any other.
 
         None means that there is no value, or that the voters have to be asked. The call is treated
@@ -253,8 +253,8 @@ class SharedValues(Protocol):
         """Read and change a value in one step, with no other change of the key in between.
 
         The change sees every earlier change that any member has acknowledged. It does not start if
-        nobody is waiting for it any longer (see `ASKER`), because others may have changed the key
-        since.
+        nobody is waiting for it any longer (see `IS_CLIENT_WAITING`), because others may have
+        changed the key since.
 
         Args:
             on_done: called once, when the new value is on the disks of a majority, with the answer

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 from meshlb.core.fitness.checks import PEER_PATH_CHECKS, RULES, Check, Diagnosis, Reading
-from meshlb.core.fitness.peer_paths import typical
+from meshlb.core.fitness.peer_paths import typical_reading
 from meshlb.core.fitness.reports import Load, Report
 from meshlb.model import NodeName
 
@@ -32,7 +32,7 @@ Nodes that share a starved machine differ by less.
 ACCUSERS_MAX: Final = 3
 """The number of members that keep testing their paths to one sick member."""
 
-_OTHER_NETWORKS: Final = frozenset({Check.CLIENT_NETWORK_POOR, Check.BACKEND_NETWORK_POOR})
+_POOR_NETWORK_CHECKS: Final = frozenset({Check.CLIENT_NETWORK_POOR, Check.BACKEND_NETWORK_POOR})
 """The checks that show which end of a single bad path is at fault.
 
 Most machines have only one cable, so the path to their clients or backends is then poor as well.
@@ -54,7 +54,7 @@ class Blame:
         """Evaluate the `reports` of all live members, including this node."""
         self._reports = reports
         self._witnesses = witnesses
-        self._own: defaultdict[NodeName, set[Check]] = defaultdict(set)
+        self._self_reported: defaultdict[NodeName, set[Check]] = defaultdict(set)
         """The checks that each member reports as failing at itself."""
         self._accusers: defaultdict[NodeName, set[NodeName]] = defaultdict(set)
         """The members that report a bad path to each member."""
@@ -68,19 +68,19 @@ class Blame:
             for reading in report.readings
             if not reading.is_failing
         }
-        for author, reading in self._failing():
+        for author, reading in self._failing_readings():
             if (
                 RULES[reading.check].needs_proof
                 and (reading.check, reading.subject) not in passed_somewhere
             ):
-                if RULES[reading.check].is_shown_unproven:
-                    self._add((author,), reading, against=None)
+                if RULES[reading.check].is_shown_without_proof:
+                    self._add_diagnosis((author,), reading, against=None)
                 continue  # No member passes the check, so its subject (a pool, say) may be down.
             if reading.member == author:
-                self._own[author].add(reading.check)
+                self._self_reported[author].add(reading.check)
                 # Lag counts against a member only if the others lag much less.
                 if reading.check is not Check.CPU or self._lags_alone(author, reading.amount):
-                    self._add((author,), reading, against=author)
+                    self._add_diagnosis((author,), reading, against=author)
                 continue
 
             # The reading is about a path. `LINE_SLOW` stands for all of `PEER_PATH_CHECKS` here.
@@ -93,14 +93,14 @@ class Blame:
         for (kind, _), paths in paths_by_kind.items():
             self._blame_ends(kind, paths)
 
-    def _failing(self) -> Iterator[tuple[NodeName, Reading]]:
+    def _failing_readings(self) -> Iterator[tuple[NodeName, Reading]]:
         """Yield (author, reading) for each failing reading about a live member."""
         for author in sorted(self._reports):
             for reading in self._reports[author].readings:
                 if reading.is_failing and reading.member in self._reports:
                     yield author, reading
 
-    def _add(
+    def _add_diagnosis(
         self, members: tuple[NodeName, ...], reading: Reading, against: NodeName | None
     ) -> None:
         """Record a diagnosis about `members`; it counts `against` one of them, or nobody."""
@@ -128,16 +128,16 @@ class Blame:
                 member_readings = [
                     reading for ends in paths if member in ends for reading in paths[ends]
                 ]
-                self._add((member,), typical(member_readings), against=member)
+                self._add_diagnosis((member,), typical_reading(member_readings), against=member)
             paths = {ends: paths[ends] for ends in paths if not any(end in worst for end in ends)}
 
         # The remaining paths have no end in common, so counting cannot tell which end is at fault.
         counts = _count_ends(bad_paths)
         has_third_member = sum(report.load is not None for report in self._reports.values()) > 2
         for ends, readings in paths.items():
-            suspects = [end for end in ends if self._own[end] & _OTHER_NETWORKS]
+            suspects = [end for end in ends if self._self_reported[end] & _POOR_NETWORK_CHECKS]
             if kind is Check.LINE_SLOW and len(suspects) == 1:
-                self._add((suspects[0],), typical(readings), against=suspects[0])
+                self._add_diagnosis((suspects[0],), typical_reading(readings), against=suspects[0])
                 continue
 
             # If both ends report this path and no other, and there is a third member, one end
@@ -148,7 +148,9 @@ class Blame:
             )
             yielding_end = max(ends, key=lambda end: (end in self._witnesses, end))
             must_yield = is_single_bad_link and kind is Check.LINE_SLOW
-            self._add(ends, typical(readings), against=yielding_end if must_yield else None)
+            self._add_diagnosis(
+                ends, typical_reading(readings), against=yielding_end if must_yield else None
+            )
 
     def _is_explained(
         self, kind: Check, ends: tuple[NodeName, ...], readings: list[Reading]
@@ -156,34 +158,34 @@ class Blame:
         """Return whether a fault at one of the `ends` already explains the path's readings."""
         # An end may report the same kind of fault about itself.
         if any(
-            self._own[end] & (PEER_PATH_CHECKS if kind in PEER_PATH_CHECKS else {kind})
+            self._self_reported[end] & (PEER_PATH_CHECKS if kind in PEER_PATH_CHECKS else {kind})
             for end in ends
         ):
             return True
-        if any(self._has_yielded_for(end, PEER_PATH_CHECKS) for end in ends):
+        if any(self._has_given_up_for(end, PEER_PATH_CHECKS) for end in ends):
             return False  # The path was bad before, and lag only hides whether it has recovered.
         is_starved = any(
             diagnosis.check is Check.CPU
             for end in ends
             for diagnosis in self.failing_checks.get(end, ())
         )
-        return is_starved or any(self._is_lag(end, readings) for end in ends)
+        return is_starved or any(self._is_explained_by_lag(end, readings) for end in ends)
 
-    def _has_yielded_for(self, member: NodeName, checks: Collection[Check]) -> bool:
+    def _has_given_up_for(self, member: NodeName, checks: Collection[Check]) -> bool:
         """Return whether `member` has given up a duty because of one of `checks`."""
         return any(reason.check in checks for reason in self._reports[member].reasons)
 
-    def _is_lag(self, end: NodeName, readings: Iterable[Reading]) -> bool:
+    def _is_explained_by_lag(self, end: NodeName, readings: Iterable[Reading]) -> bool:
         """Return whether all `readings` are delays that the event loop's lag at `end` explains."""
         explained_ms = LAGS_PER_ROUND_TRIP * (self._reports[end].load or Load()).lag_ms
-        is_starved = Check.CPU in self._own[end]
+        is_starved = Check.CPU in self._self_reported[end]
         delay_checks = (Check.LINE_SLOW, Check.LINE_NARROW)
         return all(
             reading.check in delay_checks and (is_starved or reading.amount < explained_ms)
             for reading in readings
         )
 
-    def _loads_but(self, member: NodeName) -> list[Load]:
+    def _loads_of_others(self, member: NodeName) -> list[Load]:
         return [
             report.load
             for name, report in self._reports.items()
@@ -192,19 +194,19 @@ class Blame:
 
     def _lags_alone(self, member: NodeName, lag_ms: int) -> bool:
         """Return whether `member` lags far more than the median of the other members."""
-        if self._has_yielded_for(member, {Check.CPU}):
+        if self._has_given_up_for(member, {Check.CPU}):
             return True  # It has not recovered just because the others lag too.
-        lags = sorted(load.lag_ms for load in self._loads_but(member))
+        lags = sorted(load.lag_ms for load in self._loads_of_others(member))
         return bool(lags) and lag_ms >= STARVED_FACTOR * lags[len(lags) // 2]
 
-    def known_without(self, me: NodeName) -> set[NodeName]:
+    def diagnosed_without(self, me: NodeName) -> set[NodeName]:
         """Return the members whose bad paths are known without the readings of `me`.
 
         Such a member reports a cause itself, or enough members with lower names than `me` report a
         bad path to it.
         """
         causes = PEER_PATH_CHECKS | {Check.CPU}
-        return {member for member, checks in self._own.items() if checks & causes} | {
+        return {member for member, checks in self._self_reported.items() if checks & causes} | {
             member
             for member, accusers in self._accusers.items()
             if sum(accuser < me for accuser in accusers) >= ACCUSERS_MAX

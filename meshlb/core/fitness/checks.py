@@ -38,9 +38,9 @@ class Duty(enum.IntFlag):
 
 NO_DUTY: Final = Duty(0)
 MEMBER_DUTIES: Final = Duty.SLOTS | Duty.AWAITED
-ENTRY_DUTIES: Final = Duty.ADDRESS | Duty.DNS
+CLIENT_TRAFFIC_DUTIES: Final = Duty.ADDRESS | Duty.DNS
 """The duties that lead the proxy's clients to a node; `/readyz` follows `DNS`."""
-ALL_DUTIES: Final = MEMBER_DUTIES | ENTRY_DUTIES | Duty.REDIS
+ALL_DUTIES: Final = MEMBER_DUTIES | CLIENT_TRAFFIC_DUTIES | Duty.REDIS
 
 
 class Check(enum.StrEnum):
@@ -117,12 +117,12 @@ class CheckRule:
 
     costs: Duty
     """The duties that a healthier node takes over; without any, the fault is only reported."""
-    after_s: float = 3.0
+    fail_after_s: float = 3.0
     """How long another node must have been healthier before duties move.
 
     Nodes notice a common fault at different times, and this covers the difference.
     """
-    over_s: float = 30.0
+    recover_after_s: float = 30.0
     """How long the check must pass before its fault counts as over, as many faults come and go.
 
     It is 0 for checks that explain another finding of `meshlb status`, and have to end with it.
@@ -132,12 +132,13 @@ class CheckRule:
     needs_proof: bool = False
     """Whether another node counts as healthier only if it passes the check for the same subject."""
     needs_demand: bool = False
-    """Whether `ENTRY_DUTIES` move only if clients are affected, that is, if the amount is not 0.
+    """Whether `CLIENT_TRAFFIC_DUTIES` move only if clients are affected, that is, if the amount is
+    not 0.
 
     The amount is then the percentage of new clients that fail because of the fault, or 0 if they
     are few.
     """
-    is_shown_unproven: bool = False
+    is_shown_without_proof: bool = False
     """Whether a failure is reported even if the check `needs_proof` and no node passes it."""
 
 
@@ -147,7 +148,7 @@ _CUT_OFF: Final = CheckRule(MEMBER_DUTIES | Duty.REDIS | Duty.DNS)
 
 It does not cost `ADDRESS`, because leases decide whether such a node keeps its addresses.
 """
-_LOST: Final = CheckRule(ENTRY_DUTIES, needs_proof=True, needs_demand=True)
+_CANNOT_SERVE: Final = CheckRule(CLIENT_TRAFFIC_DUTIES, needs_proof=True, needs_demand=True)
 """The rule for a node that has lost its way to clients or backends."""
 
 RULES: Final[Mapping[Check, CheckRule]] = {
@@ -160,22 +161,22 @@ RULES: Final[Mapping[Check, CheckRule]] = {
     Check.LINE_NARROW: _SLOW,
     Check.CPU: _SLOW,
     # The disk.
-    Check.DISK_FAILED: CheckRule(Duty.REDIS, after_s=1.0, over_s=0.0),
-    Check.DISK_HUNG: CheckRule(Duty.REDIS | Duty.AWAITED, over_s=0.0),
+    Check.DISK_FAILED: CheckRule(Duty.REDIS, fail_after_s=1.0, recover_after_s=0.0),
+    Check.DISK_HUNG: CheckRule(Duty.REDIS | Duty.AWAITED, recover_after_s=0.0),
     Check.DISK_SLOW: CheckRule(Duty.REDIS | Duty.AWAITED, may_be_load=True, needs_proof=True),
     # The paths to clients and backends.
-    Check.POOL: replace(_LOST, over_s=0.0),
-    Check.BACKEND: replace(_LOST, over_s=0.0),
-    Check.PARENT: replace(_LOST, after_s=5.0),
-    Check.BACKEND_NETWORK: _LOST,
-    Check.BACKEND_NETWORK_POOR: CheckRule(NO_DUTY, after_s=5.0, needs_proof=True),
+    Check.POOL: replace(_CANNOT_SERVE, recover_after_s=0.0),
+    Check.BACKEND: replace(_CANNOT_SERVE, recover_after_s=0.0),
+    Check.PARENT: replace(_CANNOT_SERVE, fail_after_s=5.0),
+    Check.BACKEND_NETWORK: _CANNOT_SERVE,
+    Check.BACKEND_NETWORK_POOR: CheckRule(NO_DUTY, fail_after_s=5.0, needs_proof=True),
     Check.RESOLVER: CheckRule(NO_DUTY, needs_proof=True),
-    Check.CLIENT_LINK: CheckRule(ENTRY_DUTIES, after_s=1.0),
-    Check.CLIENT_NETWORK: replace(_LOST, is_shown_unproven=True),
-    Check.CLIENT_NETWORK_POOR: CheckRule(NO_DUTY, needs_proof=True, is_shown_unproven=True),
-    Check.CLIENT_PORT: replace(_LOST, after_s=6.0, may_be_load=True),
-    Check.UNOPENED_PORT: CheckRule(NO_DUTY, after_s=6.0, over_s=0.0),
-    Check.GATEWAY: _LOST,
+    Check.CLIENT_LINK: CheckRule(CLIENT_TRAFFIC_DUTIES, fail_after_s=1.0),
+    Check.CLIENT_NETWORK: replace(_CANNOT_SERVE, is_shown_without_proof=True),
+    Check.CLIENT_NETWORK_POOR: CheckRule(NO_DUTY, needs_proof=True, is_shown_without_proof=True),
+    Check.CLIENT_PORT: replace(_CANNOT_SERVE, fail_after_s=6.0, may_be_load=True),
+    Check.UNOPENED_PORT: CheckRule(NO_DUTY, fail_after_s=6.0, recover_after_s=0.0),
+    Check.GATEWAY: _CANNOT_SERVE,
     Check.DESCRIPTORS: CheckRule(Duty.DNS | Duty.REDIS, may_be_load=True),
 }
 
@@ -215,7 +216,8 @@ class Diagnosis(NamedTuple):
     given_up: Duty = NO_DUTY
     """The duties that were given up for this fault; none if no other node is healthier."""
     is_over: bool = False
-    """Whether the check has passed for its `over_s`, and the duties have not yet returned."""
+    """Whether the check has passed for its `recover_after_s`, and the duties have not yet returned.
+    """
 
     @property
     def costs(self) -> Duty:
@@ -223,4 +225,4 @@ class Diagnosis(NamedTuple):
         rule = RULES[self.check]
         # Clients stay if only a link between two members is bad, or if few clients are affected.
         keeps_clients = len(self.members) > 1 or (rule.needs_demand and not self.amount)
-        return rule.costs & ~ENTRY_DUTIES if keeps_clients else rule.costs
+        return rule.costs & ~CLIENT_TRAFFIC_DUTIES if keeps_clients else rule.costs

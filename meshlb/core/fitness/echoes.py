@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 ROUNDS_MAX: Final = 6
 """How many rounds are remembered."""
 
-SURE_ROUNDS: Final = 3
+CONCLUSIVE_ROUNDS: Final = 3
 """How many rounds it takes to call a path faulty, or good."""
 
-BURST: Final = 8
+BURST_PINGS: Final = 8
 """The number of pings of each size in a round on a doubtful path; otherwise there is one."""
 
 BURSTS_MAX: Final = 60
@@ -28,9 +28,11 @@ A machine that limits the rate of pings would otherwise look lossy for ever.
 LOSS_MIN: Final = 0.1
 """The share of unanswered pings from which a path is lossy."""
 
-NEAR_S: Final = 0.025
-SLOW_S: Final = 0.075
-"""A path is good if its round trip is below `NEAR_S`, and slow if it is above `SLOW_S`."""
+GOOD_ROUND_TRIP_S: Final = 0.025
+SLOW_ROUND_TRIP_S: Final = 0.075
+"""A path is good if its round trip is below `GOOD_ROUND_TRIP_S`, and slow if it is above
+`SLOW_ROUND_TRIP_S`.
+"""
 
 
 class PathState(enum.StrEnum):
@@ -77,10 +79,10 @@ class EchoRound(NamedTuple):
     @property
     def is_good(self) -> bool:
         """Whether all pings were answered promptly."""
-        return not self.lost and self.fastest_s < NEAR_S
+        return not self.lost and self.fastest_s < GOOD_ROUND_TRIP_S
 
 
-class EchoRecord:
+class EchoHistory:
     """The latest rounds of pings on one path, and the state that follows from them.
 
     Attributes:
@@ -98,7 +100,7 @@ class EchoRecord:
         """Record a round, and judge again."""
         self._rounds.append(latest)
         state = self._judge()
-        is_faulty = latest.lost or latest.fastest_s > SLOW_S
+        is_faulty = latest.lost or latest.fastest_s > SLOW_ROUND_TRIP_S
         # A bad path keeps its state through inconclusive rounds, as long as they show faults.
         stays_bad = state is PathState.UNSURE and self.state.is_bad and is_faulty
         if not stays_bad:
@@ -106,23 +108,23 @@ class EchoRecord:
         self.has_worked |= self.state is PathState.GOOD
 
         # Bursts are counted anew once the path is good, or a round of single pings is not.
-        if self.state is PathState.GOOD or (latest.sent < BURST and not latest.is_good):
+        if self.state is PathState.GOOD or (latest.sent < BURST_PINGS and not latest.is_good):
             self._bursts = 0
-        elif latest.sent == BURST:
+        elif latest.sent == BURST_PINGS:
             self._bursts += 1
 
     def _judge(self) -> PathState:
-        recent = [*self._rounds][-SURE_ROUNDS:]
+        recent = [*self._rounds][-CONCLUSIVE_ROUNDS:]
         if all(echo_round.is_good for echo_round in recent):
-            is_enough = len(recent) == SURE_ROUNDS or recent[-1].sent == BURST
+            is_enough = len(recent) == CONCLUSIVE_ROUNDS or recent[-1].sent == BURST_PINGS
             return PathState.GOOD if is_enough else PathState.UNSURE
-        if len(recent) < SURE_ROUNDS:
+        if len(recent) < CONCLUSIVE_ROUNDS:
             return PathState.UNSURE
         if not any(echo_round.large_s or echo_round.small_s for echo_round in recent):
             return PathState.SILENT
         if all(echo_round.small_s and not echo_round.large_s for echo_round in recent):
             return PathState.SMALL_ONLY
-        if all(SLOW_S < echo_round.fastest_s < math.inf for echo_round in recent):
+        if all(SLOW_ROUND_TRIP_S < echo_round.fastest_s < math.inf for echo_round in recent):
             return PathState.SLOW
 
         # A machine that stops or starts is silent for whole rounds, so those do not count as loss.
@@ -131,12 +133,12 @@ class EchoRecord:
         ]
         losses = [echo_round.lost for echo_round in answered_rounds if echo_round.lost]
         sent = sum(2 * echo_round.sent for echo_round in answered_rounds)
-        is_lossy = len(losses) >= SURE_ROUNDS and sum(losses) >= LOSS_MIN * sent
+        is_lossy = len(losses) >= CONCLUSIVE_ROUNDS and sum(losses) >= LOSS_MIN * sent
         return PathState.LOSSY if is_lossy else PathState.UNSURE
 
     @property
-    def is_in_doubt(self) -> bool:
-        """Whether the next round should be a `BURST`."""
+    def needs_burst(self) -> bool:
+        """Whether the next round should be a `BURST_PINGS`."""
         if not self._rounds:
             return True
         if self._bursts >= BURSTS_MAX:

@@ -9,8 +9,8 @@ small datagrams, on the TCP stream, and now and then in a large datagram. Their 
 loss, a blocked protocol and a wrong MTU apart. A test ends once the path has been good for a while.
 A node tests only a few paths at a time, so its traffic does not grow with the cluster.
 
-The caller reports pings to `PeerPathSensor.pinged` and `answered`, sends those that `next_round`
-returns, and collects the faults from `readings`.
+The caller reports pings to `PeerPathSensor.on_ping_sent` and `on_ack`, sends those that
+`next_round` returns, and collects the faults from `readings`.
 
 Spec: protocol/spec/fitness.md, "Sensors".
 """
@@ -32,7 +32,7 @@ from meshlb.model import MemberState, NodeName
 from meshlb.records import dataclass
 from meshlb.wire.versions import Feature
 
-FIRST_TEST_PING: Final = 1 << 40
+FIRST_TEST_SEQ: Final = 1 << 40
 """The first sequence number of this sensor's pings; those of the membership never get this far."""
 
 TESTS_MAX: Final = 4
@@ -44,16 +44,16 @@ RECENT_MAX: Final = 9
 SLOW_S_MIN: Final = 0.075
 """The shortest round trip that is slow. A busy but healthy machine causes shorter ones."""
 
-USUAL_KEPT_S: Final = 86_400.0
+BASELINE_VALID_S: Final = 86_400.0
 """How long a short round trip, or a delivered large datagram, serves as a path's baseline."""
 
 WINDOW_S: Final = 15.0
 """How long a test remembers a ping."""
 
-GOOD_S: Final = 6.0
+END_TEST_AFTER_S: Final = 6.0
 """How long a path has to be good for its test to end."""
 
-ROUNDS: Final = 7
+FAULT_ROUNDS: Final = 7
 """How many rounds of a test it takes to show a fault."""
 
 SMALL_PINGS: Final = 4
@@ -66,11 +66,11 @@ LOSS_SPAN_S: Final = 3.0
 LARGE_EVERY_S: Final = 5.0
 """How often a large ping goes to one member: the membership itself sends only small ones."""
 
-DIAL_S: Final = 2.0
+CONNECT_GRACE_S: Final = 2.0
 """How long a new member may be without a stream before its path is tested."""
 
 
-class Way(enum.IntEnum):
+class PingTransport(enum.IntEnum):
     """The transport of a ping: a small datagram, the TCP stream, or a large datagram."""
 
     DATAGRAM = 0
@@ -82,11 +82,11 @@ class PathPing(NamedTuple):
     """A ping to send."""
 
     to: Member
-    way: Way
+    transport: PingTransport
     seq: int
 
 
-class UsualPath(NamedTuple):
+class PathBaseline(NamedTuple):
     """The baseline of a path, as measured while it was healthy."""
 
     round_trip_s: float = math.inf
@@ -100,7 +100,7 @@ class UsualPath(NamedTuple):
 class _Sample:
     """One ping; its round trip is infinite while it is unanswered."""
 
-    way: Way
+    transport: PingTransport
     seq: int
     sent_at: float
     round_trip_s: float = math.inf
@@ -111,10 +111,10 @@ class _PathTest:
     """The test of one path. It counts rounds, not seconds, because this process may be paused."""
 
     looked_bad_at: float
-    """When the path last looked bad; the test ends `GOOD_S` later."""
+    """When the path last looked bad; the test ends `END_TEST_AFTER_S` later."""
     samples: dict[int, _Sample] = field(default_factory=dict)
     """The pings of the last `WINDOW_S`, by sequence number."""
-    unanswered: list[int] = field(default_factory=lambda: [0] * len(Way))
+    unanswered: list[int] = field(default_factory=lambda: [0] * len(PingTransport))
     """For each transport, the rounds since its last answer in which another one was answered."""
     silent_rounds: int = 0
     """The rounds since the last answer by any transport."""
@@ -123,17 +123,20 @@ class _PathTest:
     amount: int = 0
     """The size of `fault`: a loss in percent, a delay in milliseconds, or else 0."""
 
-    def next_round(self, now: float, *, may_pad: bool) -> list[Way]:
-        """Return the transport of each ping of this round; `may_pad` allows a large one."""
+    def next_round(self, now: float, *, may_send_large: bool) -> list[PingTransport]:
+        """Return the transport of each ping of this round; `may_send_large` allows a large one."""
         self.samples = {
             sample.seq: sample
             for sample in self.samples.values()
             if sample.sent_at > now - WINDOW_S
         }
-        transports = [*[Way.DATAGRAM] * SMALL_PINGS, Way.STREAM]
-        # A large ping goes out every `ROUNDS` rounds, and in every round until it is answered.
-        if may_pad and (self.unanswered[Way.LARGE] or not self.rounds % ROUNDS):
-            transports.append(Way.LARGE)
+        transports = [*[PingTransport.DATAGRAM] * SMALL_PINGS, PingTransport.STREAM]
+        # A large ping goes out every `FAULT_ROUNDS` rounds, and in every round until it is
+        # answered.
+        if may_send_large and (
+            self.unanswered[PingTransport.LARGE] or not self.rounds % FAULT_ROUNDS
+        ):
+            transports.append(PingTransport.LARGE)
 
         # Count this round as unanswered in advance; an answer resets the counters.
         if not self.silent_rounds:
@@ -143,11 +146,11 @@ class _PathTest:
         self.silent_rounds += 1
         return transports
 
-    def delay_ms(self, transport: Way, slow_s: float) -> int:
+    def delay_ms(self, transport: PingTransport, slow_s: float) -> int:
         """Return the median of the latest round trips if most of them are slow; otherwise 0."""
-        count = ROUNDS * (SMALL_PINGS if transport is Way.DATAGRAM else 1)
+        count = FAULT_ROUNDS * (SMALL_PINGS if transport is PingTransport.DATAGRAM else 1)
         round_trips = [
-            sample.round_trip_s for sample in self.samples.values() if sample.way is transport
+            sample.round_trip_s for sample in self.samples.values() if sample.transport is transport
         ]
         round_trips = sorted([trip_s for trip_s in round_trips if trip_s < math.inf][-count:])
         # Hysteresis: three quarters must be slow to begin a fault, and half to keep it.
@@ -161,7 +164,7 @@ class _PathTest:
         A ping counts as lost only once a ping of a later round is answered, so a member that is
         merely late loses none.
         """
-        small = [s for s in self.samples.values() if s.way is Way.DATAGRAM]
+        small = [s for s in self.samples.values() if s.transport is PingTransport.DATAGRAM]
         last_answered_at = max(
             [s.sent_at for s in small if s.round_trip_s < math.inf], default=-math.inf
         )
@@ -175,7 +178,7 @@ class PeerPathSensor:
     """Measures the network paths from this node to all other live members.
 
     Attributes:
-        usual: the baseline of the path to each member.
+        baselines: the baseline of the path to each member.
         tests: the paths that are being tested.
     """
 
@@ -184,20 +187,20 @@ class PeerPathSensor:
         self._me = me
         self._is_far = is_far
         self._slow_s = max(SLOW_S_MIN, timings.ping_timeout_s / 2)
-        self._dial_rounds = max(ROUNDS, round(2 * timings.contact_max_s))
+        self._stream_timeout_rounds = max(FAULT_ROUNDS, round(2 * timings.contact_max_s))
         """For how many rounds a stream may be silent: at least the longest wait between dials."""
         self._peers: Mapping[NodeName, Member] = {}
-        self._timed: dict[tuple[NodeName, Way], _Sample] = {}
+        self._routine_pings: dict[tuple[NodeName, PingTransport], _Sample] = {}
         """The oldest unanswered ping by member and transport, apart from those of tests."""
         self._was_late: dict[NodeName, bool] = {}
         """Whether the last routine ping was late, for a sample of recently pinged members."""
-        self._large_at: dict[NodeName, float] = {}
+        self._large_ping_sent_at: dict[NodeName, float] = {}
         """When each member was last sent a routine large ping; -inf if its first one is due."""
         self._next_large_at = -math.inf
-        self._settled: Collection[NodeName] = ()
+        self._left_to_others: Collection[NodeName] = ()
         """The members whose paths are not tested; see `leave_to_others`."""
-        self._sequence = itertools.count(FIRST_TEST_PING)
-        self.usual: dict[NodeName, UsualPath] = {}
+        self._sequence = itertools.count(FIRST_TEST_SEQ)
+        self.baselines: dict[NodeName, PathBaseline] = {}
         self.tests: dict[NodeName, _PathTest] = {}
 
     def set_peers(self, peers: Mapping[NodeName, Member]) -> None:
@@ -206,88 +209,95 @@ class PeerPathSensor:
             if name not in peers or peers[name].boot_id != known.boot_id:
                 self.tests.pop(name, None)
                 self._was_late.pop(name, None)
-                self._large_at.pop(name, None)
-                for transport in Way:
-                    self._timed.pop((name, transport), None)
+                self._large_ping_sent_at.pop(name, None)
+                for transport in PingTransport:
+                    self._routine_pings.pop((name, transport), None)
         self._peers = peers
 
     @property
     def is_busy(self) -> bool:
         """Whether any path is being tested, or its test is left to other members."""
-        return bool(self.tests or self._settled)
+        return bool(self.tests or self._left_to_others)
 
     def leave_to_others(self, members: Collection[NodeName]) -> None:
         """Do not test the paths to `members`, whose fault is known without this node."""
         # This node tests them anyway in a small cluster, or if the fault may be its own.
         must_test_anyway = len(self._peers) <= TESTS_MAX or self._are_most_late()
-        self._settled = () if must_test_anyway else members
-        for name in self._settled:
+        self._left_to_others = () if must_test_anyway else members
+        for name in self._left_to_others:
             self.tests.pop(name, None)
 
-    def pinged(self, peer: NodeName, transport: Way, seq: int, now: float) -> None:
+    def on_ping_sent(self, peer: NodeName, transport: PingTransport, seq: int, now: float) -> None:
         """Start timing a routine ping, that is, one that is not part of a test."""
-        if (peer, transport) not in self._timed and peer in self._peers:
-            self._timed[peer, transport] = _Sample(transport, seq, now)
+        if (peer, transport) not in self._routine_pings and peer in self._peers:
+            self._routine_pings[peer, transport] = _Sample(transport, seq, now)
 
-    def answered(self, peer: NodeName, transport: Way, seq: int, now: float) -> None:
+    def on_ack(self, peer: NodeName, transport: PingTransport, seq: int, now: float) -> None:
         """Record an Ack that came by `transport`; the Ack of a large ping is a small datagram."""
         test = self.tests.get(peer)
         sample = None if test is None else test.samples.get(seq)
         is_routine = sample is None
         if sample is None:
             # The only routine pings with this sensor's own sequence numbers are the large ones.
-            key = (peer, Way.LARGE if seq >= FIRST_TEST_PING else transport)
-            if key in self._timed and self._timed[key].seq == seq:
-                sample = self._timed.pop(key)
+            key = (peer, PingTransport.LARGE if seq >= FIRST_TEST_SEQ else transport)
+            if key in self._routine_pings and self._routine_pings[key].seq == seq:
+                sample = self._routine_pings.pop(key)
         if test is not None:
             test.silent_rounds = 0
-            test.unanswered[transport if sample is None else sample.way] = 0
+            test.unanswered[transport if sample is None else sample.transport] = 0
         if sample is None or sample.round_trip_s < math.inf:
             return  # The ping is not being timed, or was answered before.
 
         sample.round_trip_s = now - sample.sent_at
-        self._learn(peer, sample, now)
-        is_late = sample.round_trip_s >= self._slow_s and sample.round_trip_s >= self._limit_s(peer)
+        self._update_baseline(peer, sample, now)
+        is_late = (
+            sample.round_trip_s >= self._slow_s
+            and sample.round_trip_s >= self._slow_threshold_s(peer)
+        )
         if is_routine and len(self._peers) > TESTS_MAX:
             keep_newest(self._was_late, peer, is_late, RECENT_MAX)
         if is_late:
             self._keep_testing(peer, now)
 
-    def _learn(self, peer: NodeName, sample: _Sample, now: float) -> None:
+    def _update_baseline(self, peer: NodeName, sample: _Sample, now: float) -> None:
         """Update the path's baseline, and schedule the first large ping to a new peer."""
-        previous = baseline = self.usual.get(peer) or UsualPath()
+        previous = baseline = self.baselines.get(peer) or PathBaseline()
         trip_s = sample.round_trip_s
         age_s = now - baseline.seen_at
-        if trip_s < baseline.round_trip_s or age_s > USUAL_KEPT_S:
-            baseline = UsualPath(trip_s, now, baseline.large_at)
+        if trip_s < baseline.round_trip_s or age_s > BASELINE_VALID_S:
+            baseline = PathBaseline(trip_s, now, baseline.large_at)
         elif age_s > WINDOW_S and trip_s < baseline.round_trip_s + self._slow_s:
             # The baseline still holds, so it does not expire.
             baseline = baseline._replace(seen_at=now)
-        if sample.way is Way.LARGE:
+        if sample.transport is PingTransport.LARGE:
             baseline = baseline._replace(large_at=now)
         if baseline is not previous:
-            keep_newest(self.usual, peer, baseline, MEMBERS_MAX)
-        if sample.way is Way.DATAGRAM and peer not in self._large_at and self._knows_tests(peer):
-            self._large_at[peer] = self._next_large_at = -math.inf
+            keep_newest(self.baselines, peer, baseline, MEMBERS_MAX)
+        if (
+            sample.transport is PingTransport.DATAGRAM
+            and peer not in self._large_ping_sent_at
+            and self._supports_tests(peer)
+        ):
+            self._large_ping_sent_at[peer] = self._next_large_at = -math.inf
 
-    def _knows_tests(self, peer: NodeName) -> bool:
+    def _supports_tests(self, peer: NodeName) -> bool:
         """Return whether the release of `peer` supports test pings, including large ones."""
         return Feature.FITNESS in self._peers[peer].versions.features
 
-    def _limit_s(self, peer: NodeName) -> float:
+    def _slow_threshold_s(self, peer: NodeName) -> float:
         """Return the round-trip time from which the path to `peer` counts as slow."""
-        is_far = self._is_far(self._peers[peer]) and peer in self.usual
-        return self._slow_s + (2 * self.usual[peer].round_trip_s if is_far else 0.0)
+        is_far = self._is_far(self._peers[peer]) and peer in self.baselines
+        return self._slow_s + (2 * self.baselines[peer].round_trip_s if is_far else 0.0)
 
     def _carried_large(self, peer: NodeName, now: float) -> bool:
         """Return whether the path to `peer` has carried a large datagram within the last day."""
-        return peer in self.usual and now < self.usual[peer].large_at + USUAL_KEPT_S
+        return peer in self.baselines and now < self.baselines[peer].large_at + BASELINE_VALID_S
 
     def _keep_testing(self, peer: NodeName, now: float) -> None:
         """Prolong the test of the path to `peer`, or begin one if that is allowed."""
         if peer in self.tests:
             self.tests[peer].looked_bad_at = now
-        elif len(self.tests) < TESTS_MAX and peer not in self._settled:
+        elif len(self.tests) < TESTS_MAX and peer not in self._left_to_others:
             self.tests[peer] = _PathTest(now)
 
     def _are_most_late(self) -> bool:
@@ -296,34 +306,34 @@ class PeerPathSensor:
     def next_round(self, has_stream: Callable[[NodeName], bool], now: float) -> Sequence[PathPing]:
         """Judge the paths, and return the pings to send; call it about twice a second."""
         # An overdue routine ping starts a test.
-        for (peer, transport), sample in list(self._timed.items()):
-            if now - sample.sent_at >= self._limit_s(peer):
-                del self._timed[peer, transport]
+        for (peer, transport), sample in list(self._routine_pings.items()):
+            if now - sample.sent_at >= self._slow_threshold_s(peer):
+                del self._routine_pings[peer, transport]
                 # A lost large ping is no news on a path that does not usually carry any.
-                if transport is not Way.LARGE or self._carried_large(peer, now):
+                if transport is not PingTransport.LARGE or self._carried_large(peer, now):
                     keep_newest(self._was_late, peer, True, RECENT_MAX)
                     self._keep_testing(peer, now)
 
         # So does a missing TCP stream.
         for member in self._peers.values():
-            if not has_stream(member.name) and now >= member.since + DIAL_S:
+            if not has_stream(member.name) and now >= member.since + CONNECT_GRACE_S:
                 self._keep_testing(member.name, now)
 
         pings = self._large_ping(now) if now >= self._next_large_at else []
         for peer, test in list(self.tests.items()):
             had_fault = test.fault is not None
-            test.fault, test.amount = self._fault(peer, test, now)
+            test.fault, test.amount = self._diagnose(peer, test, now)
             if test.fault is not None:
                 test.looked_bad_at = now
                 if not had_fault:  # The other paths show whether the fault is at this end.
                     for other in itertools.islice(self._peers, TESTS_MAX):
                         self._keep_testing(other, now)
-            if now > test.looked_bad_at + GOOD_S:
+            if now > test.looked_bad_at + END_TEST_AFTER_S:
                 del self.tests[peer]
             # Releases up to 0.4.1 take these pings for signs of life, even from a node that
             # receives nothing. So they get no more pings once they stop answering.
-            elif test.silent_rounds < 2 or self._knows_tests(peer):
-                for transport in test.next_round(now, may_pad=self._knows_tests(peer)):
+            elif test.silent_rounds < 2 or self._supports_tests(peer):
+                for transport in test.next_round(now, may_send_large=self._supports_tests(peer)):
                     seq = next(self._sequence)
                     test.samples[seq] = _Sample(transport, seq, now)
                     pings.append(PathPing(self._peers[peer], transport, seq))
@@ -331,44 +341,49 @@ class PeerPathSensor:
 
     def _large_ping(self, now: float) -> list[PathPing]:
         """Return a large ping for the member whose last one is longest ago; empty without any."""
-        if not self._large_at:
+        if not self._large_ping_sent_at:
             return []
-        peer = min(self._large_at, key=self._large_at.__getitem__)
+        peer = min(self._large_ping_sent_at, key=self._large_ping_sent_at.__getitem__)
         seq = next(self._sequence)
-        self._large_at[peer] = now
+        self._large_ping_sent_at[peer] = now
         # Members that have never had a large ping get theirs without waiting, one per round.
-        if -math.inf not in self._large_at.values():
+        if -math.inf not in self._large_ping_sent_at.values():
             self._next_large_at = now + LARGE_EVERY_S
-        self.pinged(peer, Way.LARGE, seq, now)
-        return [PathPing(self._peers[peer], Way.LARGE, seq)]
+        self.on_ping_sent(peer, PingTransport.LARGE, seq, now)
+        return [PathPing(self._peers[peer], PingTransport.LARGE, seq)]
 
-    def _fault(self, peer: NodeName, test: _PathTest, now: float) -> tuple[Check | None, int]:
+    def _diagnose(self, peer: NodeName, test: _PathTest, now: float) -> tuple[Check | None, int]:
         """Return the fault that explains a test's answers best (or None), and its amount."""
-        if test.silent_rounds > ROUNDS:  # A suspect may simply have died.
+        if test.silent_rounds > FAULT_ROUNDS:  # A suspect may simply have died.
             is_alive = self._peers[peer].state is MemberState.ALIVE
             return (Check.LINE_CUT, 0) if is_alive else (test.fault, test.amount)
 
         lost_at, loss_percent = test.losses()
         test.looked_bad_at = max([test.looked_bad_at, *lost_at])
         is_lossy = len(lost_at) >= LOSSES_MIN and lost_at[-1] - lost_at[0] >= LOSS_SPAN_S
-        has_datagrams = test.unanswered[Way.DATAGRAM] <= ROUNDS
-        has_stream = test.unanswered[Way.STREAM] <= self._dial_rounds
+        has_datagrams = test.unanswered[PingTransport.DATAGRAM] <= FAULT_ROUNDS
+        has_stream = test.unanswered[PingTransport.STREAM] <= self._stream_timeout_rounds
         # Hysteresis: two runs of losses are enough to keep the fault.
         if has_datagrams and (is_lossy or (test.fault is Check.LINE_LOSS and len(lost_at) > 1)):
             return Check.LINE_LOSS, loss_percent
 
         # Some tunnels have never carried large datagrams, while TCP adapts to them. So their loss
         # is a fault only if it is new, or if the stream stalls too.
-        lacks_large = test.unanswered[Way.LARGE] - test.unanswered[Way.DATAGRAM] >= ROUNDS
+        lacks_large = (
+            test.unanswered[PingTransport.LARGE] - test.unanswered[PingTransport.DATAGRAM]
+            >= FAULT_ROUNDS
+        )
         if lacks_large and (self._carried_large(peer, now) or not has_stream):
             return Check.LARGE_PACKETS, 0
         if not has_stream:
             return Check.NO_STREAM, 0
 
-        slow_s = self._limit_s(peer)
-        if delay_ms := test.delay_ms(Way.DATAGRAM if has_datagrams else Way.STREAM, slow_s):
+        slow_s = self._slow_threshold_s(peer)
+        if delay_ms := test.delay_ms(
+            PingTransport.DATAGRAM if has_datagrams else PingTransport.STREAM, slow_s
+        ):
             return Check.LINE_SLOW, delay_ms
-        if delay_ms := test.delay_ms(Way.STREAM, 2 * slow_s):
+        if delay_ms := test.delay_ms(PingTransport.STREAM, 2 * slow_s):
             return Check.LINE_NARROW, delay_ms  # Only the stream is slow.
         if not has_datagrams:
             return Check.NO_DATAGRAMS, 0
@@ -382,17 +397,18 @@ class PeerPathSensor:
             if test.fault is not None
         ]
         if len(bad) > 1 and len(self._peers) > TESTS_MAX and self._are_most_late():
-            bad.append(typical(bad)._replace(member=self._me))
+            bad.append(typical_reading(bad)._replace(member=self._me))
         # A test has only one fault, so a slow path that also passes no datagrams gets a second
         # reading.
         return bad + [
             Reading(peer, Check.NO_DATAGRAMS)
             for peer, test in self.tests.items()
-            if test.fault is Check.LINE_SLOW and test.unanswered[Way.DATAGRAM] > ROUNDS
+            if test.fault is Check.LINE_SLOW
+            and test.unanswered[PingTransport.DATAGRAM] > FAULT_ROUNDS
         ]
 
 
-def typical(readings: Sequence[Reading]) -> Reading:
+def typical_reading(readings: Sequence[Reading]) -> Reading:
     """Return the reading with the most frequent check, and the median amount of that check."""
     counts = Counter(reading.check for reading in readings)
     check = max(Check, key=counts.__getitem__)

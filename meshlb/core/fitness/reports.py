@@ -25,8 +25,8 @@ out, and move no duty.
 DETAIL_CHARACTERS_MAX: Final = 160
 """The length to which a reading's detail is cut, to fit into a finding of `meshlb status`."""
 
-NEWS_FACTOR: Final = 1.4
-NEWS_STEP: Final = 5
+DRIFT_FACTOR: Final = 1.4
+DRIFT_STEP: Final = 5
 """A number is sent again once it has changed by this factor, and by this many of its units."""
 
 
@@ -68,11 +68,11 @@ class Report(NamedTuple):
         numbers = [(new.amount, old.amount) for new, old in pairs]
         numbers += zip(self.load or (), sent.load or (), strict=True)
         return any(new.detail != old.detail for new, old in pairs) or any(
-            max(pair) > NEWS_FACTOR * min(pair) + NEWS_STEP for pair in numbers
+            max(pair) > DRIFT_FACTOR * min(pair) + DRIFT_STEP for pair in numbers
         )
 
 
-def fitting(rows: Iterable[object], bytes_max: int) -> int:
+def count_fitting(rows: Iterable[object], bytes_max: int) -> int:
     """Return how many of the first `rows` fit into `bytes_max` on the wire."""
     count = 0
     for row in rows:
@@ -83,7 +83,7 @@ def fitting(rows: Iterable[object], bytes_max: int) -> int:
     return count
 
 
-def bounded(readings: Iterable[Reading]) -> tuple[Reading, ...]:
+def bounded_readings(readings: Iterable[Reading]) -> tuple[Reading, ...]:
     """Return the readings that fit into a report, without duplicates.
 
     Failing readings come first. Readings about a whole machine have no subject, so they sort ahead
@@ -91,18 +91,18 @@ def bounded(readings: Iterable[Reading]) -> tuple[Reading, ...]:
     """
     unique = {
         (reading.member, reading.check, reading.subject): reading._replace(
-            amount=max(0, round(reading.amount)), detail=_plain(reading.detail)
+            amount=max(0, round(reading.amount)), detail=_sanitised(reading.detail)
         )
         for reading in readings
     }
     rows = sorted(unique.values(), key=lambda reading: (reading.subject, reading))
     failing = [r for r in rows if r.is_failing]
     passing = [r for r in rows if not r.is_failing]
-    del failing[fitting(failing, FAILING_BYTES_MAX) :]
-    return (*failing, *passing[: fitting(passing, PASSING_BYTES_MAX)])
+    del failing[count_fitting(failing, FAILING_BYTES_MAX) :]
+    return (*failing, *passing[: count_fitting(passing, PASSING_BYTES_MAX)])
 
 
-def _plain(detail: str) -> str:
+def _sanitised(detail: str) -> str:
     return "".join(filter(str.isprintable, detail[:DETAIL_CHARACTERS_MAX]))
 
 
@@ -118,29 +118,31 @@ class WireReport(NamedTuple):
     reasons: tuple[tuple[tuple[NodeName, ...], str, str, int, str, int, bool], ...]
     load: Load | None
 
-    def report(self) -> Report:
+    def to_report(self) -> Report:
         """Convert to a `Report`, without the checks and duties that this release does not know."""
         known_checks = set(Check)
         readings = [
-            Reading(member, Check(check), subject, is_failing, amount, _plain(detail))
+            Reading(member, Check(check), subject, is_failing, amount, _sanitised(detail))
             for member, check, subject, is_failing, amount, detail in self.readings
             if check in known_checks
         ]
         reasons = [
-            Diagnosis(members, Check(check), subject, amount, _plain(detail), _duties(duties))
+            Diagnosis(
+                members, Check(check), subject, amount, _sanitised(detail), _known_duties(duties)
+            )
             for members, check, subject, amount, detail, duties, _ in self.reasons
             # A valid reason is about the author, or about a link between the author and one peer.
             if check in known_checks and self.author in members and len(members) <= 2
         ]
-        offered = _duties(self.offered)
-        given_up = _duties(self.given_up)
+        offered = _known_duties(self.offered)
+        given_up = _known_duties(self.given_up)
         return Report(offered, given_up, tuple(readings), tuple(reasons), self.load)
 
     def shortened(self, bytes_max: int) -> "WireReport":
         """Return a copy whose readings and reasons have at most `bytes_max` each."""
         return self._replace(
-            readings=self.readings[: fitting(self.readings, bytes_max)],
-            reasons=self.reasons[: fitting(self.reasons, bytes_max)],
+            readings=self.readings[: count_fitting(self.readings, bytes_max)],
+            reasons=self.reasons[: count_fitting(self.reasons, bytes_max)],
         )
 
     def replaces(self, known: "WireReport") -> bool:
@@ -151,7 +153,7 @@ class WireReport(NamedTuple):
         return self.boot_id != known.boot_id or new > old
 
 
-def _duties(bits: int) -> Duty:
+def _known_duties(bits: int) -> Duty:
     return Duty(bits & int(ALL_DUTIES))
 
 

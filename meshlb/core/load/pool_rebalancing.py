@@ -13,14 +13,14 @@ from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import Pin
 from meshlb.model import BackendName, KeySource, StickyBy
 
-DELIVERY_S_MAX: Final = 10.0
+TRANSIT_S_MAX: Final = 10.0
 """How long a pin (stick-table entry) may outlive its TTL.
 
 Each delivery of the pin to another node adds its transit time to the expiry.
 """
 
 
-def changes_for(
+def session_changes_for(
     sessions: Mapping[BackendName, int], weights: Mapping[BackendName, int]
 ) -> dict[BackendName, int]:
     """Return how many sessions each backend must gain (+) or lose (-) to match its weight."""
@@ -40,8 +40,8 @@ def take_move(
 ) -> BackendName | None:
     """Choose the backend to which a session at `source` moves; return None if it stays.
 
-    The move is deducted from `changes`, the result of `changes_for`. In a pool that balances by
-    hash, `by_hash` is the only backend that the session may get; otherwise it is None.
+    The move is deducted from `changes`, the result of `session_changes_for`. In a pool that
+    balances by hash, `by_hash` is the only backend that the session may get; otherwise it is None.
     """
     if changes.get(source, 0) >= 0:  # The source has no surplus.
         return None
@@ -64,14 +64,20 @@ class IssuedIds:
     apart.
     """
 
-    def __init__(self, rules_by_pool: Sequence[Sequence[KeyRule]], *, hashes: bool) -> None:
+    def __init__(
+        self, rules_by_pool: Sequence[Sequence[KeyRule]], *, balances_by_hash: bool
+    ) -> None:
         """Sort the rules into those for backend-issued ids, and all others.
 
         Args:
             rules_by_pool: the sticky rules of each of the pools that share sessions.
-            hashes: whether the pool balances by hash.
+            balances_by_hash: whether the pool balances by hash.
         """
-        issued = [rule for rules in rules_by_pool for rule in _issuing(rules, hashes=hashes)]
+        issued = [
+            rule
+            for rules in rules_by_pool
+            for rule in _backend_bound_rules(rules, balances_by_hash=balances_by_hash)
+        ]
         others = [rule for rules in rules_by_pool for rule in rules if rule not in issued]
         self._issued_ttls_s = _longest_ttls_s(issued)
         self._other_ttls_s = _longest_ttls_s(others)
@@ -85,7 +91,7 @@ class IssuedIds:
         # Both kinds of rule have this source. The pin is ordinary only if it lives too long for an
         # issued id. A pin that outlives all rules is from before a reload, and may belong to any of
         # them.
-        lifetime_s = pin.expires_at - now - DELIVERY_S_MAX
+        lifetime_s = pin.expires_at - now - TRANSIT_S_MAX
         return not self._issued_ttls_s[pin.by] < lifetime_s <= self._other_ttls_s[pin.by]
 
 
@@ -96,12 +102,12 @@ def _longest_ttls_s(rules: Sequence[KeyRule]) -> dict[KeySource, float]:
     }
 
 
-def _issuing(rules: Sequence[KeyRule], *, hashes: bool) -> Iterator[KeyRule]:
+def _backend_bound_rules(rules: Sequence[KeyRule], *, balances_by_hash: bool) -> Iterator[KeyRule]:
     """Yield the rules of a pool whose keys, or whose clients, may depend on one backend."""
     yield from rules_for_issued_ids(rules)
     issued_names = {rule.name.lower() for rule in rules if rule.kind.is_issued}
     for index, rule in enumerate(rules):
-        is_from_location = rule.kind.names_page and not hashes
+        is_from_location = rule.kind.identifies_resource and not balances_by_hash
         is_session_id = rule.name.lower() in issued_names or is_from_location
         if rule.learn or (is_session_id and not rule.is_shared):
             yield rule

@@ -17,7 +17,8 @@ Two rules keep that fair and cheap:
   every process cannot exceed the limit, and so is not reported: see `Bucket.heat`.
 
 `Limits` has one `Limit` for each configured limit, and that has one `Bucket` for each client. The
-proxy calls `Limit.admit`. `Limits.news` makes the reports, and `Limits.receive` counts them.
+proxy calls `Limit.admit`. `Limits.drain_reports` makes the reports, and `Limits.receive` counts
+them.
 
 Spec: protocol/spec/broadcast.md, B18 and B92.
 """
@@ -36,7 +37,7 @@ from meshlb.wire.topics import PayloadCodec
 REPORT_EVERY_S: Final = 0.1
 """How often processes report to each other what they have admitted."""
 
-LATE_S: Final = 0.3
+REPORT_DELAY_S: Final = 0.3
 """The time within which a process is assumed to learn what the others have admitted.
 
 The sender batches its reports, and a report to or from a worker process is delayed once more on the
@@ -53,10 +54,10 @@ again with an empty bucket. The 100,000 most recent clients are tracked in any c
 KEYS_MIN: Final = 1_024
 """How many clients each limit can track, however many limits share `KEYS_MAX`."""
 
-AGE_S_MAX: Final = 60.0
+IDLE_S_MAX: Final = 60.0
 """How long a client may be idle before it is forgotten, once its bucket is empty."""
 
-KNOWN_S_MIN: Final = 2.0
+SNAPSHOT_DRAIN_S_MIN: Final = 2.0
 """A newly started process is sent only the buckets that take at least this long to empty."""
 
 KEY_BYTES_MAX: Final = 16
@@ -91,34 +92,34 @@ class Bucket:
         credit: what the bucket could have leaked lately while it was empty. Requests that are
             reported late use up this credit before they raise the level.
         heat: a second level, which leaks at only one process's share of the rate. The client's
-            requests are reported while it is above `Limit._warm`.
-        untold: the requests admitted here that have not been reported yet. This count leaks like
-            `level`, unless the bucket is queued for a report.
-        is_news: whether the bucket is queued for the next report.
+            requests are reported while it is above `Limit._report_threshold`.
+        unreported: the requests admitted here that have not been reported yet. This count leaks
+            like `level`, unless the bucket is queued for a report.
+        is_report_due: whether the bucket is queued for the next report.
     """
 
     at: float
     level: float
     credit: float
     heat: float
-    untold: float
-    is_news: bool
+    unreported: float
+    is_report_due: bool
 
-    __slots__ = ("at", "credit", "heat", "is_news", "level", "untold")
+    __slots__ = ("at", "credit", "heat", "is_report_due", "level", "unreported")
 
     def __init__(self, at: float, credit: float) -> None:
         self.at = at
         self.credit = credit
-        self.heat = self.level = self.untold = 0.0
-        self.is_news = False
+        self.heat = self.level = self.unreported = 0.0
+        self.is_report_due = False
 
 
 @c_struct
 class Limit:
     """One configured rate limit, with a bucket for each client.
 
-    The annotated attributes are stored in a C struct, because the fast path reads them too; `share`
-    computes the numbers among them.
+    The annotated attributes are stored in a C struct, because the fast path reads them too;
+    `apply_sharing` computes the numbers among them.
 
     Attributes:
         id: the identifier, which is the same at all processes that count together.
@@ -127,17 +128,25 @@ class Limit:
     _buckets: dict[bytes, Bucket]
     """The buckets of the clients that were seen since the last `_rotate`, by client key."""
     _rate_per_s: float
-    _brim: float
+    _admit_level_max: float
     """The highest level at which another request still fits."""
     _credit_max: float
-    _calm: float
+    _cooling_factor: float
     """The fraction of the rate at which `Bucket.heat` leaks: 1 / the number of processes."""
-    _warm: float
+    _report_threshold: float
     """The heat above which a client is reported; 0 if there is no other process."""
     _heat_max: float
 
     __slots__ = (
-        *("_brim", "_buckets", "_calm", "_credit_max", "_heat_max", "_rate_per_s", "_warm"),
+        *(
+            "_admit_level_max",
+            "_buckets",
+            "_cooling_factor",
+            "_credit_max",
+            "_heat_max",
+            "_rate_per_s",
+            "_report_threshold",
+        ),
         *("__dict__", "__weakref__"),
     )
 
@@ -165,23 +174,23 @@ class Limit:
         self._burst = burst
         return before != (requests_per_s, burst)
 
-    def share(self, *, part: float, processes: int, keys_max: int) -> None:
-        """Derive the buckets' parameters from this process's situation; see `Limits.share`."""
+    def apply_sharing(self, *, part: float, processes: int, keys_max: int) -> None:
+        """Derive the buckets' parameters from this process's situation; see `Limits.set_sharing`."""
         self._rate_per_s = self._requests_per_s * part
         capacity = max(1.0, self._burst * part)
-        self._brim = capacity - 1 + _TOLERANCE
+        self._admit_level_max = capacity - 1 + _TOLERANCE
 
         # A single process neither sends nor receives reports.
-        self._calm = 1 / processes
-        self._credit_max = self._rate_per_s * LATE_S if processes > 1 else 0.0
-        self._warm = capacity / (2 * processes) if processes > 1 else 0.0
-        self._heat_max = self._warm + capacity
+        self._cooling_factor = 1 / processes
+        self._credit_max = self._rate_per_s * REPORT_DELAY_S if processes > 1 else 0.0
+        self._report_threshold = capacity / (2 * processes) if processes > 1 else 0.0
+        self._heat_max = self._report_threshold + capacity
 
-        # Rotate once the hottest bucket can have cooled down, or after `AGE_S_MAX`.
-        self._rotate_s = min(self._heat_max * processes / self._rate_per_s, AGE_S_MAX)
+        # Rotate once the hottest bucket can have cooled down, or after `IDLE_S_MAX`.
+        self._rotate_s = min(self._heat_max * processes / self._rate_per_s, IDLE_S_MAX)
         # Two generations of 7/16, and 1/8 that survives a rotation, add up to `keys_max`.
         self._recent_max = max(1, keys_max * 7 // 16)
-        self._kept_max = keys_max // 8
+        self._survivors_max = keys_max // 8
 
     def admit(self, key: bytes, now: float) -> bool:
         """Return whether a request of the client `key` is admitted; if so, count it.
@@ -189,15 +198,15 @@ class Limit:
         Args:
             key: the key of the client, of up to `KEY_BYTES_MAX` bytes.
         """
-        bucket = self._buckets.get(key) or self._find(key, now)
+        bucket = self._buckets.get(key) or self._promote_or_create(key, now)
         self._leak(bucket, now)
-        if bucket.level > self._brim:
+        if bucket.level > self._admit_level_max:
             return False
         bucket.level += 1
-        if self._warm:  # Other processes share this limit.
-            bucket.untold += 1
-            if self._add_heat(bucket, 1) and not bucket.is_news:
-                bucket.is_news = True
+        if self._report_threshold:  # Other processes share this limit.
+            bucket.unreported += 1
+            if self._add_heat(bucket, 1) and not bucket.is_report_due:
+                bucket.is_report_due = True
                 self._to_report[key] = bucket
         return True
 
@@ -206,17 +215,17 @@ class Limit:
         bucket = self._buckets.get(key) or self._older.get(key)
         if bucket is not None:
             bucket.level = max(0.0, bucket.level - 1)
-            bucket.untold = max(0.0, bucket.untold - 1)
+            bucket.unreported = max(0.0, bucket.unreported - 1)
 
     def wait_s(self, key: bytes, now: float) -> float:
         """Return in how many seconds the client's next request would be admitted."""
-        bucket = self._buckets.get(key) or self._find(key, now)
+        bucket = self._buckets.get(key) or self._promote_or_create(key, now)
         self._leak(bucket, now)
-        return max(0.0, bucket.level - self._brim) / self._rate_per_s
+        return max(0.0, bucket.level - self._admit_level_max) / self._rate_per_s
 
     def add(self, key: bytes, count: float, now: float) -> None:
         """Count the requests of the client that another process has admitted."""
-        bucket = self._buckets.get(key) or self._find(key, now)
+        bucket = self._buckets.get(key) or self._promote_or_create(key, now)
         self._leak(bucket, now)
         already_leaked = min(bucket.credit, count)
         bucket.credit -= already_leaked
@@ -225,7 +234,7 @@ class Limit:
 
     def raise_to(self, key: bytes, level: float, now: float) -> None:
         """Raise the client's bucket to another process's `level`, if that is higher."""
-        bucket = self._buckets.get(key) or self._find(key, now)
+        bucket = self._buckets.get(key) or self._promote_or_create(key, now)
         self._leak(bucket, now)
         if level > bucket.level:
             self.add(key, level - bucket.level, now)
@@ -237,34 +246,34 @@ class Limit:
         """
         count = seconds * self._rate_per_s
         for bucket in (*self._buckets.values(), *self._older.values()):
-            if 2 * bucket.level > self._brim:
+            if 2 * bucket.level > self._admit_level_max:
                 bucket.level += count
 
     @property
-    def has_news(self) -> bool:
+    def has_report(self) -> bool:
         """Whether any bucket is queued for the next report."""
         return bool(self._to_report)
 
-    def drain_news(self) -> dict[bytes, int]:
+    def drain_report(self) -> dict[bytes, int]:
         """Return each queued client's number of unreported requests, and mark them as reported."""
         report: dict[bytes, int] = {}
         for key, bucket in self._to_report.items():
-            count = min(int(bucket.untold), COUNT_MAX)
-            bucket.untold -= count
-            bucket.is_news = False
+            count = min(int(bucket.unreported), COUNT_MAX)
+            bucket.unreported -= count
+            bucket.is_report_due = False
             if count:
                 report[key] = count
         self._to_report.clear()
         return report
 
-    def known(self, now: float, *, is_exact: bool) -> dict[bytes, float]:
+    def snapshot(self, now: float, *, is_exact: bool) -> dict[bytes, float]:
         """Return the bucket levels to send to a process that has just started, by client.
 
-        For `is_exact`, see `Limits.known`.
+        For `is_exact`, see `Limits.snapshot`.
         """
-        level_min = max(0.0 if is_exact else 1.0, self._rate_per_s * KNOWN_S_MIN)
+        level_min = max(0.0 if is_exact else 1.0, self._rate_per_s * SNAPSHOT_DRAIN_S_MIN)
         levels = {
-            key: self._level(bucket, now) - (0.0 if is_exact else bucket.untold)
+            key: self._level(bucket, now) - (0.0 if is_exact else bucket.unreported)
             for buckets in (self._older, self._buckets)
             for key, bucket in buckets.items()
         }
@@ -289,12 +298,12 @@ class Limit:
             bucket.credit = credit if credit < self._credit_max else self._credit_max
             level = 0.0
         bucket.level = level
-        if self._warm:
-            heat = bucket.heat - leaked * self._calm
+        if self._report_threshold:
+            heat = bucket.heat - leaked * self._cooling_factor
             bucket.heat = heat if heat > 0 else 0.0
-            if not bucket.is_news:
-                untold = bucket.untold - leaked
-                bucket.untold = untold if untold > 0 else 0.0
+            if not bucket.is_report_due:
+                untold = bucket.unreported - leaked
+                bucket.unreported = untold if untold > 0 else 0.0
 
     def _add_heat(self, bucket: Bucket, count: float) -> bool:
         """Add `count` requests to the bucket's heat; return whether the client is to be reported.
@@ -304,9 +313,9 @@ class Limit:
         """
         heat = bucket.heat + count
         bucket.heat = heat if heat < self._heat_max else self._heat_max
-        return heat > self._warm
+        return heat > self._report_threshold
 
-    def _find(self, key: bytes, now: float) -> Bucket:
+    def _promote_or_create(self, key: bytes, now: float) -> Bucket:
         """Move a client's bucket from `_older` to `_buckets`, or create it there; return it."""
         if now >= self._rotate_at or len(self._buckets) >= self._recent_max:
             self._rotate(now)
@@ -327,7 +336,9 @@ class Limit:
             self._rotate(now)
         if len(self):
             return self._rotate_at
-        self._rotate_at = -math.inf  # The next client makes `_find` watch this limit again.
+        self._rotate_at = (
+            -math.inf
+        )  # The next client makes `_promote_or_create` watch this limit again.
         return math.inf
 
     def _rotate(self, now: float) -> None:
@@ -338,11 +349,13 @@ class Limit:
         """
         older = self._older.items()
         survivors = {key: bucket for key, bucket in older if self._level(bucket, now) > 0}
-        if len(survivors) + len(self._buckets) > self._recent_max + self._kept_max:
+        if len(survivors) + len(self._buckets) > self._recent_max + self._survivors_max:
             near_limit = [
-                key for key in survivors if self._level(survivors[key], now) > self._brim / 2
+                key
+                for key in survivors
+                if self._level(survivors[key], now) > self._admit_level_max / 2
             ]
-            survivors = {key: survivors[key] for key in near_limit[-self._kept_max :]}
+            survivors = {key: survivors[key] for key in near_limit[-self._survivors_max :]}
         self._older = survivors | self._buckets if survivors else self._buckets
         self._buckets = {}
         self._rotate_at = now + self._rotate_s
@@ -359,7 +372,7 @@ class LimitSharing(NamedTuple):
 
     processes: int = 1
     """How many processes there are, including this one."""
-    part: float = 1.0
+    fraction: float = 1.0
     """Their fraction of any cluster-wide limit, from 0 to 1."""
 
 
@@ -367,15 +380,15 @@ class Limits:
     """All rate limits of one process.
 
     Attributes:
-        contested: the ids that several limits of the present configuration would have in common;
-            each of these limits gets a more specific id instead.
-        side: the processes with which this one shares the limits.
+        ambiguous_ids: the ids that several limits of the present configuration would have in
+            common; each of these limits gets a more specific id instead.
+        sharing: the processes with which this one shares the limits.
     """
 
     def __init__(self) -> None:
-        self.contested: Collection[bytes] = ()
+        self.ambiguous_ids: Collection[bytes] = ()
         self._limits: WeakValueDictionary[bytes, Limit] = WeakValueDictionary()
-        self.side = LimitSharing()
+        self.sharing = LimitSharing()
 
     def of(self, id_: bytes, *, requests_per_s: float, burst: int) -> Limit:
         """Return the limit `id_`, creating or reconfiguring it as needed.
@@ -386,9 +399,9 @@ class Limits:
         if limit is None:
             limit = Limit(id_, requests_per_s=requests_per_s, burst=burst)
             self._limits[id_] = limit
-            self._share()
+            self._apply_sharing()
         elif limit.configure(requests_per_s=requests_per_s, burst=burst):
-            self._share()
+            self._apply_sharing()
         return limit
 
     @property
@@ -396,25 +409,25 @@ class Limits:
         """Whether any limit is in use."""
         return bool(self._limits)
 
-    def known_by(self, id_: bytes) -> Limit | None:
+    def find(self, id_: bytes) -> Limit | None:
         """Return the limit `id_` if it is in use."""
         return self._limits.get(id_)
 
-    def take(
+    def apply_plan(
         self, contested: Collection[bytes], planned: Iterable[tuple[Limit, float, int]]
     ) -> None:
         """Put the limits of a `LimitPlan` in force; `planned` has (limit, rate, burst)."""
-        self.contested = contested
+        self.ambiguous_ids = contested
         for limit, requests_per_s, burst in planned:
             limit.configure(requests_per_s=requests_per_s, burst=burst)
             self._limits[limit.id] = limit
-        self._share()
+        self._apply_sharing()
 
     def plan(self, contested: Collection[bytes]) -> "LimitPlan":
         """Begin to collect the limits of a configuration that is not in force yet."""
         return LimitPlan(self, contested)
 
-    def share(self, *, part: float, processes: int, owed_s: float = 0.0) -> None:
+    def set_sharing(self, *, part: float, processes: int, owed_s: float = 0.0) -> None:
         """Adapt all limits to the set of processes that can exchange reports now.
 
         Args:
@@ -422,47 +435,51 @@ class Limits:
             processes: how many there are.
             owed_s: an estimate of others' unreported requests, as the time they take to leak.
         """
-        if (processes, part) != self.side:
+        if (processes, part) != self.sharing:
             if owed_s:
                 for limit in list(self._limits.values()):
                     limit.add_unreported(owed_s)
-            self.side = LimitSharing(processes, part)
-            self._share()
+            self.sharing = LimitSharing(processes, part)
+            self._apply_sharing()
 
-    def _share(self) -> None:
+    def _apply_sharing(self) -> None:
         """Recompute the parameters of all limits, and divide `KEYS_MAX` among them."""
         limits = list(self._limits.values())
         keys_max = max(KEYS_MIN, KEYS_MAX // max(1, len(limits)))
         for limit in limits:
-            limit.share(part=self.side.part, processes=self.side.processes, keys_max=keys_max)
+            limit.apply_sharing(
+                part=self.sharing.fraction, processes=self.sharing.processes, keys_max=keys_max
+            )
 
-    def news(self) -> list[Payload]:
+    def drain_reports(self) -> list[Payload]:
         """Return payloads for all other processes, with what was admitted since the last call."""
         limits = (
-            [limit for limit in self._limits.values() if limit.has_news] if self._limits else ()
+            [limit for limit in self._limits.values() if limit.has_report] if self._limits else ()
         )
-        return [payload for limit in limits for payload in _packed(limit.id, limit.drain_news())]
+        return [
+            payload for limit in limits for payload in _payloads_of(limit.id, limit.drain_report())
+        ]
 
-    def known(self, now: float, *, is_exact: bool = True) -> list[Payload]:
+    def snapshot(self, now: float, *, is_exact: bool = True) -> list[Payload]:
         """Return payloads with the current bucket levels, for a process that has just started.
 
         Without them it would admit clients that the other processes will refuse for a long time.
 
         Args:
             is_exact: False rounds down to whole requests, as the protocol between nodes demands,
-                and leaves out the requests that `news` may yet report.
+                and leaves out the requests that `drain_reports` may yet report.
         """
         return [
             payload
             for limit in list(self._limits.values())
-            for payload in _packed(limit.id, limit.known(now, is_exact=is_exact))
+            for payload in _payloads_of(limit.id, limit.snapshot(now, is_exact=is_exact))
         ]
 
     def receive(self, payload: bytes, now: float, *, is_total: bool = False) -> None:
         """Count the requests that another process reports in `payload`.
 
         Args:
-            is_total: whether the payload has whole bucket levels (from `known`) instead of
+            is_total: whether the payload has whole bucket levels (from `snapshot`) instead of
                 increments, and so may include requests that are counted already.
 
         Raises:
@@ -480,7 +497,7 @@ class Limits:
                 apply(key, count, now)
 
 
-def _packed(id_: bytes, counts: Mapping[bytes, float]) -> Iterator[Payload]:
+def _payloads_of(id_: bytes, counts: Mapping[bytes, float]) -> Iterator[Payload]:
     """Yield `counts` for the limit `id_`, split into payloads that are small enough."""
     pairs = list(counts.items())
     for start in range(0, len(pairs), _KEYS_PER_PAYLOAD):
@@ -495,7 +512,7 @@ class LimitPlan:
     """
 
     def __init__(self, limits: Limits, contested: Collection[bytes]) -> None:
-        self.contested = contested
+        self.ambiguous_ids = contested
         self._limits = limits
         self._planned: dict[bytes, tuple[Limit, float, int]] = {}
         """The (limit, rate, burst) of each id."""
@@ -503,7 +520,7 @@ class LimitPlan:
     def of(self, id_: bytes, *, requests_per_s: float, burst: int) -> Limit:
         """Return the limit `id_`; see `Limits.of`."""
         planned = self._planned.get(id_)
-        limit = planned[0] if planned is not None else self._limits.known_by(id_)
+        limit = planned[0] if planned is not None else self._limits.find(id_)
         if limit is None:
             limit = Limit(id_, requests_per_s=requests_per_s, burst=burst)
         self._planned[id_] = limit, requests_per_s, burst
@@ -511,4 +528,4 @@ class LimitPlan:
 
     def apply(self) -> None:
         """Put the limits of the configuration in force."""
-        self._limits.take(self.contested, self._planned.values())
+        self._limits.apply_plan(self.ambiguous_ids, self._planned.values())

@@ -5,7 +5,7 @@ close some, but cannot tell a client where to go. Each client reconnects to a ra
 one in N reaches the empty one. A rebalance therefore works in rounds:
 
     close    the nodes above the mean close a part of their surplus, at a limited rate
-    wait     until those clients have reconnected, or at most for `RETURN_S_MAX`
+    wait     until those clients have reconnected, or at most for `RECONNECT_S_MAX`
     judge    succeed if the nodes are even; fail if the clients do not reconnect, or do not spread
              over the nodes; otherwise begin the next round
 
@@ -40,33 +40,33 @@ close `ROUND_MIN`. If clients do not reconnect, only one round's worth is lost.
 CLOSING_S_MAX: Final = 4.0
 """How long a round waits for the nodes to close the connections that they were asked to close."""
 
-RETURN_S_MAX: Final = 15.0
+RECONNECT_S_MAX: Final = 15.0
 """How long a round waits for its clients to reconnect; common libraries first try within 5 s."""
 
-RETURNED_MOST: Final = 0.9
-RETURNED_MIN: Final = 2 / 3
+RECONNECTED_ENOUGH: Final = 0.9
+RECONNECTED_MIN: Final = 2 / 3
 """The fractions of the disconnected clients that have to reconnect.
 
-The next round can begin early once `RETURNED_MOST` of them are back. With less than `RETURNED_MIN`,
-the rebalance fails.
+The next round can begin early once `RECONNECTED_ENOUGH` of them are back. With less than
+`RECONNECTED_MIN`, the rebalance fails.
 """
 
-JUDGED_MIN: Final = 5
+SAMPLE_SIZE_MIN: Final = 5
 """The fewest closes to judge by; fewer may be chance, so they count with the next round."""
 
-TRIES_PER_NODE: Final = 15
+RECONNECTS_PER_NODE: Final = 15
 GAIN_MIN: Final = 0.2
 """The test of whether reconnecting clients spread over the nodes.
 
-After `TRIES_PER_NODE` reconnects for each node, the imbalance must have shrunk by `GAIN_MIN` of
-what random choices of a node would give. Chance alone fails this test once in 25,000 times.
+After `RECONNECTS_PER_NODE` reconnects for each node, the imbalance must have shrunk by `GAIN_MIN`
+of what random choices of a node would give. Chance alone fails this test once in 25,000 times.
 """
 
 CLOSES_PER_WEBSOCKET_MAX: Final = 2
 """The most closes of a whole rebalance, for each connection that was open at its start.
 
-`TRIES_PER_NODE` more are allowed for each node. Filling an empty node takes 0.9 closes for each
-connection.
+`RECONNECTS_PER_NODE` more are allowed for each node. Filling an empty node takes 0.9 closes for
+each connection.
 """
 
 ATTEMPTS_MAX: Final = 3
@@ -128,7 +128,7 @@ def surplus_of(counts: Counts) -> dict[NodeName, int]:
     # No node is above the rounded mean, yet one lacks connections: its deficit is spread over many
     # others, as less than one connection at each. Take one from each of the fullest.
     fullest = sorted(counts, key=counts.__getitem__, reverse=True)
-    return dict.fromkeys(fullest[: math.floor(_distance(counts))], 1)
+    return dict.fromkeys(fullest[: math.floor(_imbalance(counts))], 1)
 
 
 def expected_closes(counts: Counts) -> int:
@@ -143,13 +143,13 @@ def _tolerance(mean: float) -> float:
     return max(1.0, TOLERANCE * mean)
 
 
-def _distance(counts: Counts) -> float:
+def _imbalance(counts: Counts) -> float:
     """Return how many connections would have to move for all nodes to have equally many."""
     mean = sum(counts.values()) / len(counts)
     return sum(max(0.0, mean - count) for count in counts.values())
 
 
-def _shares(wanted: Counts, total: int) -> dict[NodeName, int]:
+def _scale_down(wanted: Counts, total: int) -> dict[NodeName, int]:
     """Scale the counts of `wanted` down in proportion, so that their sum is at most `total`."""
     shares: dict[NodeName, int] = {}
     remaining_wanted = sum(wanted.values())
@@ -187,7 +187,7 @@ class Rebalance:
                 in `counts`.
         """
         total = sum(counts.values())
-        tries = TRIES_PER_NODE * (len(counts) + outsiders)
+        tries = RECONNECTS_PER_NODE * (len(counts) + outsiders)
         self.ending: Ending | None = None
         self._kind = kind
         self._noun = NOUNS[kind]
@@ -195,23 +195,23 @@ class Rebalance:
         self._allowance = 0.0
         """The fraction of a close that the rate allowed, but that the last step could not use."""
         self._stepped_at = now - STEP_S
-        self._doors = len(counts) + outsiders
+        self._reachable_nodes = len(counts) + outsiders
         """The number of nodes to which a client may reconnect."""
-        self._budget = CLOSES_PER_WEBSOCKET_MAX * total + tries
-        self._size = max(ROUND_MIN, round(FIRST_ROUND_FRACTION * total))
-        self._size_max = max(ROUND_MIN, round(ROUND_FRACTION_MAX * total))
-        self._tries = max(tries, self._size_max)
+        self._closes_max = CLOSES_PER_WEBSOCKET_MAX * total + tries
+        self._round_size = max(ROUND_MIN, round(FIRST_ROUND_FRACTION * total))
+        self._round_size_max = max(ROUND_MIN, round(ROUND_FRACTION_MAX * total))
+        self._closes_per_spread_check = max(tries, self._round_size_max)
         self._left_to_close: dict[NodeName, int] = {}
-        self._ordered_at = now
+        self._close_requested_at = now
         """When `step` last had connections left to close."""
-        self._closed_before = 0
-        self._closed_after = 0
+        self._closed_at_round_start = 0
+        self._closed_target = 0
         """The total number of closes that the current round is to reach."""
         self._latest_total = total
-        self._return_mark = 0, total
+        self._reconnect_mark = 0, total
         """(total closes, open connections) when reconnects were last judged."""
-        self._spread_mark = 0, _distance(counts)
-        """(total closes, `_distance`) when the spread was last judged."""
+        self._spread_mark = 0, _imbalance(counts)
+        """(total closes, `_imbalance`) when the spread was last judged."""
         self._begin_round(counts, closed=0)
 
     def step(self, counts: Counts, *, closed: int, now: float) -> dict[NodeName, int]:
@@ -222,9 +222,11 @@ class Rebalance:
             closed: how many the nodes have closed since the start.
         """
         if not (self.ending or self._left_to_close) and self._is_round_over(counts, closed, now):
-            self.ending = self._judge_return(counts, closed) or self._judge_spread(counts, closed)
+            self.ending = self._judge_reconnects(counts, closed) or self._judge_spread(
+                counts, closed
+            )
             if self.ending is None:
-                self._size = min(2 * self._size, self._size_max)
+                self._round_size = min(2 * self._round_size, self._round_size_max)
                 self._begin_round(counts, closed=closed)
         self._latest_total = sum(counts.values())
         elapsed_s = min(STEP_S, now - self._stepped_at)
@@ -234,59 +236,59 @@ class Rebalance:
 
         # Close as much of this round's remainder as the rate allows.
         allowed_closes, self._allowance = divmod(self._allowance + self._rate * elapsed_s, 1)
-        to_close = _shares(self._left_to_close, int(allowed_closes))
+        to_close = _scale_down(self._left_to_close, int(allowed_closes))
         remaining = {
             name: count - to_close.get(name, 0) for name, count in self._left_to_close.items()
         }
         self._left_to_close = {name: count for name, count in remaining.items() if count}
-        self._ordered_at = now
+        self._close_requested_at = now
         return to_close
 
     def _begin_round(self, counts: Counts, *, closed: int) -> None:
-        self._left_to_close = _shares(surplus_of(counts), self._size)
-        self._closed_before = closed
-        self._closed_after = closed + sum(self._left_to_close.values())
+        self._left_to_close = _scale_down(surplus_of(counts), self._round_size)
+        self._closed_at_round_start = closed
+        self._closed_target = closed + sum(self._left_to_close.values())
         if not self._left_to_close:
             self.ending = Ending("even")
 
     def _is_round_over(self, counts: Counts, closed: int, now: float) -> bool:
-        waited_s = now - self._ordered_at
-        if closed < self._closed_after and waited_s < CLOSING_S_MAX:
+        waited_s = now - self._close_requested_at
+        if closed < self._closed_target and waited_s < CLOSING_S_MAX:
             return False  # The nodes are still closing connections.
-        disconnected, reconnected, expected = self._returns(counts, closed)
+        disconnected, reconnected, expected = self._reconnect_counts(counts, closed)
         are_arriving = reconnected < disconnected and sum(counts.values()) > self._latest_total
-        return waited_s >= RETURN_S_MAX or (
-            reconnected >= RETURNED_MOST * expected and not are_arriving
+        return waited_s >= RECONNECT_S_MAX or (
+            reconnected >= RECONNECTED_ENOUGH * expected and not are_arriving
         )
 
-    def _returns(self, counts: Counts, closed: int) -> tuple[int, int, float]:
+    def _reconnect_counts(self, counts: Counts, closed: int) -> tuple[int, int, float]:
         """Return how many clients were disconnected, have reconnected, and are expected to.
 
         All three count from when reconnects were last judged. The expected number is lower than the
         first if clients can also go to nodes that are not counted.
         """
-        closed_at_mark, open_at_mark = self._return_mark
+        closed_at_mark, open_at_mark = self._reconnect_mark
         disconnected = closed - closed_at_mark
-        counted_share = len(counts) / self._doors
+        counted_share = len(counts) / self._reachable_nodes
         # Allow for two standard deviations more than usual to go to the uncounted nodes.
         by_chance = 2 * math.sqrt(disconnected * counted_share * (1 - counted_share))
         reconnected = max(0, sum(counts.values()) - open_at_mark + disconnected)
         return disconnected, reconnected, disconnected * counted_share - by_chance
 
-    def _judge_return(self, counts: Counts, closed: int) -> Ending | None:
+    def _judge_reconnects(self, counts: Counts, closed: int) -> Ending | None:
         """Return a failure if too few clients have reconnected; None to continue."""
-        disconnected, reconnected, expected = self._returns(counts, closed)
-        if disconnected < JUDGED_MIN:
+        disconnected, reconnected, expected = self._reconnect_counts(counts, closed)
+        if disconnected < SAMPLE_SIZE_MIN:
             return None
-        self._return_mark = closed, sum(counts.values())
-        if reconnected >= RETURNED_MIN * expected:
+        self._reconnect_mark = closed, sum(counts.values())
+        if reconnected >= RECONNECTED_MIN * expected:
             return None
         is_websocket = self._kind is ConnectionKind.WEBSOCKETS
         when = "after a Close with code 1012" if is_websocket else "when their connection is closed"
         return Ending(
             "failed",
             f"clients do not come back: {disconnected:,} {self._noun} were closed, and only"
-            f" {reconnected:,} were opened within {RETURN_S_MAX:g} s. Check that clients reconnect"
+            f" {reconnected:,} were opened within {RECONNECT_S_MAX:g} s. Check that clients reconnect"
             f" {when}",
         )
 
@@ -296,19 +298,21 @@ class Rebalance:
             return None
         emptiest = min(counts, key=counts.__getitem__)
         fullest = max(counts, key=counts.__getitem__)
-        if closed == self._closed_before:
+        if closed == self._closed_at_round_start:
             singular = self._noun.removesuffix("s")
             why = _WHY_THEY_STAY[self._kind]
             return Ending("failed", f"{fullest} found no {singular} to close: {why}")
 
         closed_at_mark, imbalance_at_mark = self._spread_mark
         disconnected = closed - closed_at_mark
-        imbalance = _distance(counts)
+        imbalance = _imbalance(counts)
         is_improving = True
-        if disconnected >= self._tries:
+        if disconnected >= self._closes_per_spread_check:
             self._spread_mark = closed, imbalance
-            is_improving = imbalance_at_mark - imbalance >= GAIN_MIN * disconnected / self._doors
-        if is_improving and closed < self._budget:
+            is_improving = (
+                imbalance_at_mark - imbalance >= GAIN_MIN * disconnected / self._reachable_nodes
+            )
+        if is_improving and closed < self._closes_max:
             return None
         return Ending(
             "failed",
@@ -330,7 +334,7 @@ class RebalanceSchedule:
         self._ready: dict[NodeName, BootId] = {}
         self._attempts = ATTEMPTS_MAX
         """The failed attempts so far; `ATTEMPTS_MAX` also means that no rebalance is needed."""
-        self._since = 0.0
+        self._waiting_since = 0.0
 
     def note_nodes(
         self, ready: Mapping[NodeName, BootId], *, silent: Collection[NodeName], now: float
@@ -338,17 +342,17 @@ class RebalanceSchedule:
         """Note which nodes are ready; `silent` nodes have not responded, and keep their state."""
         if ready.items() - self._ready.items():  # A node has become ready, or has restarted.
             self._attempts = 0
-            self._since = now
+            self._waiting_since = now
         self._ready = {name: boot for name, boot in self._ready.items() if name in silent}
         self._ready.update(ready)
 
     def note_ending(self, *, has_failed: bool, now: float) -> None:
         """Note that a rebalance has ended, whoever began it."""
         self._attempts = self._attempts + 1 if has_failed else ATTEMPTS_MAX
-        self._since = now
+        self._waiting_since = now
 
     def is_due(self, now: float, *, delay_s: float) -> bool:
         """Return whether to begin a rebalance; the first is due `delay_s` after a node is ready."""
         return self._attempts < ATTEMPTS_MAX and (
-            now >= self._since + delay_s * RETRY_FACTOR**self._attempts
+            now >= self._waiting_since + delay_s * RETRY_FACTOR**self._attempts
         )

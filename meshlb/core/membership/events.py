@@ -73,7 +73,7 @@ Event = DatagramReceived | StreamReceived | StreamOpened | StreamClosed | Lagged
 
 @dataclass(frozen=True, slots=True)
 class SendDatagram:
-    """Messages to encrypt for `peer` and to send to the address `to`; they may get lost."""
+    """Messages to encrypt for `peer` and to send to the address `from_members`; they may get lost."""
 
     to: Address
     peer: NodeName
@@ -133,7 +133,7 @@ class ViewChanged:
     """
 
     @classmethod
-    def to(
+    def from_members(
         cls,
         members: Collection[Member],
         *,
@@ -161,7 +161,9 @@ class ViewChanged:
         resigned = [m.name for m in synced if uses_terms and m.has_resigned]
         # Two owners have to remain, as the primary and the backup of each key.
         excusable = (
-            name for name in resigned if len(synced) > 2 and _is_spare(name, members, voters)
+            name
+            for name in resigned
+            if len(synced) > 2 and _is_majority_without(name, members, voters)
         )
         excused = next(excusable, None)
 
@@ -182,7 +184,9 @@ class ViewChanged:
         return cls(owners, view_id, quorate, excused, resigned_owner, other_side)
 
 
-def _is_spare(name: NodeName, members: Collection[Member], voters: Collection[NodeName]) -> bool:
+def _is_majority_without(
+    name: NodeName, members: Collection[Member], voters: Collection[NodeName]
+) -> bool:
     """Return whether the synced members and the witnesses are a majority even without `name`.
 
     If they are not, excusing `name` could make both sides of a partition quorate. Until there are
@@ -194,7 +198,7 @@ def _is_spare(name: NodeName, members: Collection[Member], voters: Collection[No
 
 
 @dataclass(frozen=True, slots=True)
-class Contact:
+class DialAddress:
     """A request to dial a seed or a member; it is repeated with backoff until a stream opens."""
 
     address: Address
@@ -208,4 +212,4 @@ class PeerRefused:
     reason: Refusal
 
 
-Effect = SendDatagram | SendStream | MemberChanged | ViewChanged | Contact | PeerRefused
+Effect = SendDatagram | SendStream | MemberChanged | ViewChanged | DialAddress | PeerRefused

@@ -65,46 +65,50 @@ def transmissions_for(member_count: int) -> int:
 
 
 @dataclass(slots=True)
-class _News:
+class _QueuedUpdate:
     update: MemberUpdate
     size_bytes: int
-    queued: int
+    serial: int
     """The update's position in the order of queueing; a newer update has a higher number."""
-    told: int = 0
+    transmissions: int = 0
 
 
 class BroadcastQueue:
     """The updates to gossip; it holds only the latest of each member, so the view bounds it."""
 
     def __init__(self) -> None:
-        self._news: dict[NodeName, _News] = {}
-        self._queued = 0
+        self._updates: dict[NodeName, _QueuedUpdate] = {}
+        self._last_serial = 0
 
     def __len__(self) -> int:
-        return len(self._news)
+        return len(self._updates)
 
     def push(self, update: MemberUpdate) -> None:
         """Spread `update` from now on, in place of any older update about the same member."""
-        self._queued += 1
-        self._news[update.name] = _News(update, size_bound_bytes(update), self._queued)
+        self._last_serial += 1
+        self._updates[update.name] = _QueuedUpdate(
+            update, size_bound_bytes(update), self._last_serial
+        )
 
-    def pop(self, *, budget_bytes: int, members: int) -> list[MemberUpdate]:
+    def pop(self, *, budget_bytes: int, member_count: int) -> list[MemberUpdate]:
         """Return the updates to add to one packet that has `budget_bytes` to spare.
 
-        An update stays queued until it has been sent often enough for `members` live members.
+        An update stays queued until it has been sent often enough for `member_count` live members.
         """
-        if not self._news:
+        if not self._updates:
             return []
         chosen: list[MemberUpdate] = []
-        limit = transmissions_for(members)
-        for entry in sorted(self._news.values(), key=lambda entry: (entry.told, -entry.queued)):
+        limit = transmissions_for(member_count)
+        for entry in sorted(
+            self._updates.values(), key=lambda entry: (entry.transmissions, -entry.serial)
+        ):
             if entry.size_bytes > budget_bytes:
                 continue
             budget_bytes -= entry.size_bytes
             chosen.append(entry.update)
-            entry.told += 1
-            if entry.told >= limit:
-                del self._news[entry.update.name]
+            entry.transmissions += 1
+            if entry.transmissions >= limit:
+                del self._updates[entry.update.name]
         return chosen
 
 
@@ -121,8 +125,8 @@ class Outbox:
 
     def __init__(self, view: View) -> None:
         self.view = view
-        self._news = BroadcastQueue()
-        self._pings = itertools.count(1)
+        self._gossip_queue = BroadcastQueue()
+        self._ping_seqs = itertools.count(1)
         self._effects: list[Effect] = []
         self.streams: dict[NodeName, None] = {}
         """The peers with an open TCP stream, as a set in the order of opening."""
@@ -130,7 +134,7 @@ class Outbox:
     @property
     def has_gossip(self) -> bool:
         """Whether updates are waiting for datagrams to carry them."""
-        return bool(self._news)
+        return bool(self._gossip_queue)
 
     def drain(self) -> list[Effect]:
         """Return the effects collected so far, and forget them."""
@@ -141,26 +145,28 @@ class Outbox:
     def emit(self, effect: Effect) -> None:
         self._effects.append(effect)
 
-    def datagram(self, to: Address, peer: NodeName, *messages: Message) -> None:
+    def send_datagram(self, to: Address, peer: NodeName, *messages: Message) -> None:
         """Send `messages` to `peer`, together with as much gossip as fits."""
         member = self.view.get(peer)
         # A suspect has to learn that it is suspected, so that it can refute that.
-        if member and member.state is MemberState.SUSPECT and member.update() not in messages:
-            messages += (member.update(),)
-        if self._news:
+        if member and member.state is MemberState.SUSPECT and member.to_update() not in messages:
+            messages += (member.to_update(),)
+        if self._gossip_queue:
             spare_bytes = DATAGRAM_PLAIN_BYTES_MAX - sum(map(size_bound_bytes, messages))
             messages += tuple(
-                self._news.pop(budget_bytes=spare_bytes, members=self.view.live_count())
+                self._gossip_queue.pop(
+                    budget_bytes=spare_bytes, member_count=self.view.live_count()
+                )
             )
         self._effects.append(SendDatagram(to, peer, messages))
 
     def ping(self, to: Address, peer: NodeName) -> int:
         """Ping `peer`; return the sequence number that its Ack will have."""
-        seq = next(self._pings)
-        self.datagram(to, peer, Ping(seq, peer))
+        seq = next(self._ping_seqs)
+        self.send_datagram(to, peer, Ping(seq, peer))
         return seq
 
-    def stream(self, peer: NodeName, *messages: Message) -> None:
+    def send_on_stream(self, peer: NodeName, *messages: Message) -> None:
         """Send `messages` on the stream to `peer`, if there is one."""
         if peer in self.streams:
             self._effects.append(SendStream(peer, messages))
@@ -170,15 +176,15 @@ class Outbox:
         if path.source is None:
             self._effects.append(SendStream(path.peer, messages))
         else:
-            self.datagram(path.source, path.peer, *messages)
+            self.send_datagram(path.source, path.peer, *messages)
 
     def gossip(self, update: MemberUpdate) -> None:
         """Add `update` to the next datagrams."""
-        self._news.push(update)
+        self._gossip_queue.push(update)
 
     def announce(self, update: MemberUpdate) -> None:
         """Send `update` over all streams now, and add it to the next datagrams as well."""
-        self._news.push(update)
+        self._gossip_queue.push(update)
         for peer in self.streams:
             self._effects.append(SendStream(peer, (update,)))
 
@@ -194,24 +200,24 @@ class Outbox:
                 self._effects.append(SendDatagram(member.address, name, (update,)))
 
 
-HURRIED: Final = 4
-"""The longest wait between dials after `Contacts.hurry`, as a multiple of the first wait."""
+EXPEDITED_WAIT_FACTOR: Final = 4
+"""The longest wait between dials after `DialSchedule.expedite`, as a multiple of the first wait."""
 
 
 @dataclass(slots=True)
-class _Attempt:
+class _DialBackoff:
     due_at: float
     wait_s: float
 
 
-DIAL_SECOND_S: Final = 0.5
+DIAL_DELAY_S: Final = 0.5
 """How long this node waits before it dials a live member whose name sorts before its own.
 
 That member dials at once, so two members seldom dial each other at the same time.
 """
 
 
-class Contacts:
+class DialSchedule:
     """The addresses to dial because no stream reaches them, each with its backoff.
 
     The view and the seeds (the join addresses) bound their number.
@@ -221,15 +227,15 @@ class Contacts:
         self.seeds = tuple(seeds)
         self._timings = timings
         self._rng = rng
-        self._attempts: dict[Address, _Attempt] = {}
+        self._attempts: dict[Address, _DialBackoff] = {}
 
-    def follow(self, view: View, streams: Iterable[NodeName], now: float) -> None:
+    def update(self, view: View, streams: Iterable[NodeName], now: float) -> None:
         """Schedule dials to the seeds and all members, except to live members with a stream.
 
         Members that have left are dialled as well: they may be starting again, and their own seeds
         may all be gone.
 
-        A new address is due at once, or after `DIAL_SECOND_S`. An address that is already scheduled
+        A new address is due at once, or after `DIAL_DELAY_S`. An address that is already scheduled
         keeps its time.
         """
         connected = [view.me, *filter(None, map(view.get, streams))]
@@ -239,19 +245,22 @@ class Contacts:
         for member in view.all():
             peer_dials_first = member.is_live and member.name < view.me.name
             first_dial_at.setdefault(
-                member.address, now + DIAL_SECOND_S if peer_dials_first else now
+                member.address, now + DIAL_DELAY_S if peer_dials_first else now
             )
 
         self._attempts = {
-            address: self._attempts.get(address) or _Attempt(due_at, self._timings.contact_first_s)
+            address: self._attempts.get(address)
+            or _DialBackoff(due_at, self._timings.contact_first_s)
             for address, due_at in first_dial_at.items()
             if address not in connected_addresses
         }
 
-    def hurry(self, address: Address) -> None:
+    def expedite(self, address: Address) -> None:
         """Keep retrying `address` quickly, because the member there will soon let this node in."""
         if (attempt := self._attempts.get(address)) is not None:
-            attempt.wait_s = min(attempt.wait_s, HURRIED * self._timings.contact_first_s)
+            attempt.wait_s = min(
+                attempt.wait_s, EXPEDITED_WAIT_FACTOR * self._timings.contact_first_s
+            )
 
     def next_deadline(self) -> float:
         return min(dial.due_at for dial in self._attempts.values()) if self._attempts else math.inf

@@ -22,7 +22,7 @@ from meshlb.model import Address, BootId, MemberState, NodeName
 from meshlb.records import dataclass
 from meshlb.wire.messages import MemberUpdate
 from meshlb.wire.refusal import Refusal
-from meshlb.wire.versions import OURS, TERM_SHIFT, Feature, Versions
+from meshlb.wire.versions import OUR_VERSIONS, TERM_SHIFT, Feature, Versions
 
 INCARNATION_MAX: Final = 2**48 - 1
 """The highest incarnation that is accepted; the wall clock in ms, where it starts, is far below.
@@ -30,10 +30,10 @@ INCARNATION_MAX: Final = 2**48 - 1
 A higher one is a fault of its sender, and a node that refuted it would soon run out of numbers.
 """
 
-_WITNESS: Final = int(Feature.WITNESS)
+_WITNESS_BIT: Final = int(Feature.WITNESS)
 """The flag as a plain int: it is tested for each frame with pins, and `enum` flags are slow."""
 
-_ASIDE: Final = 1 << (TERM_SHIFT - 1)
+_STANDS_ASIDE_BIT: Final = 1 << (TERM_SHIFT - 1)
 """The bit of `MemberUpdate.features` that carries `Member.stands_aside`.
 
 The bits above it carry `Member.term`.
@@ -55,7 +55,7 @@ class Member:
     """The member that first reported this state; for a suspect, that is its accuser."""
     since: float
     """When this node learned of the member's state, in monotonic seconds."""
-    versions: Versions = OURS
+    versions: Versions = OUR_VERSIONS
     """The protocol versions and features of the member, which are fixed for a whole boot."""
     term: int = 0
     """A counter that is odd while the member has resigned from its slots.
@@ -77,9 +77,9 @@ class Member:
             update.state,
         )
         # `features` also carries `stands_aside` and `term`, which are not features.
-        stands_aside = bool(update.features & _ASIDE)
+        stands_aside = bool(update.features & _STANDS_ASIDE_BIT)
         if stands_aside:
-            update = replace(update, features=update.features ^ _ASIDE)
+            update = replace(update, features=update.features ^ _STANDS_ASIDE_BIT)
         versions = Versions.from_update(update)
         term = update.features >> TERM_SHIFT
         return cls(
@@ -94,17 +94,17 @@ class Member:
     @property
     def is_witness(self) -> bool:
         """Whether the member does nothing but vote: it keeps no pins, and accepts no clients."""
-        return int(self.versions.features) & _WITNESS != 0
+        return int(self.versions.features) & _WITNESS_BIT != 0
 
     @property
     def has_resigned(self) -> bool:
         """Whether the member is sick, and asks the others to agree on pins without it."""
         return self.term % 2 == 1
 
-    def update(self) -> MemberUpdate:
+    def to_update(self) -> MemberUpdate:
         """Return the report on this member for others; it keeps the name of the first reporter."""
         common_fields = (self.name, self.address, self.boot_id, self.incarnation, self.state)
-        aside_bit = _ASIDE if self.stands_aside else 0
+        aside_bit = _STANDS_ASIDE_BIT if self.stands_aside else 0
         features = int(self.versions.features) | aside_bit | (self.term << TERM_SHIFT)
         versions = (self.versions.lowest, self.versions.highest, features)
         return MemberUpdate(*common_fields, self.synced, self.reporter, *versions)
@@ -133,7 +133,7 @@ class ReportOutcome(enum.StrEnum):
     """The report says nothing new."""
 
     @property
-    def replaces(self) -> bool:
+    def replaces_member(self) -> bool:
         """Whether the report replaces what the view knows of the member."""
         return self not in (ReportOutcome.CONFIRMED, ReportOutcome.STALE)
 
@@ -143,9 +143,9 @@ class ReportAge(enum.Enum):
 
     OLDER = enum.auto()
     SAME = enum.auto()
-    RAISED = enum.auto()
+    NEWER_INCARNATION = enum.auto()
     """A higher incarnation of the known boot."""
-    REBORN = enum.auto()
+    NEWER_BOOT = enum.auto()
     """Another boot, which started later."""
     FIRST = enum.auto()
     """The name is not known yet."""
@@ -163,14 +163,14 @@ _TRANSITIONS: Final[Mapping[tuple[ReportAge, MemberState | None], tuple[ReportOu
     (ReportAge.SAME,   MemberState.SUSPECT): _row("stale",     "confirmed", "died",    "left"),
     (ReportAge.SAME,   MemberState.DEAD):    _row("stale",     "stale",     "stale",   "left"),
     (ReportAge.SAME,   MemberState.LEFT):    _row("stale",     "stale",     "stale",   "stale"),
-    (ReportAge.RAISED, MemberState.ALIVE):   _row("updated",   "suspected", "died",    "left"),
-    (ReportAge.RAISED, MemberState.SUSPECT): _row("refuted",   "suspected", "died",    "left"),
-    (ReportAge.RAISED, MemberState.DEAD):    _row("returned",  "suspected", "updated", "left"),
-    (ReportAge.RAISED, MemberState.LEFT):    _row("returned",  "suspected", "died",    "updated"),
-    (ReportAge.REBORN, MemberState.ALIVE):   _row("restarted", "suspected", "died",    "left"),
-    (ReportAge.REBORN, MemberState.SUSPECT): _row("restarted", "suspected", "died",    "left"),
-    (ReportAge.REBORN, MemberState.DEAD):    _row("restarted", "suspected", "updated", "left"),
-    (ReportAge.REBORN, MemberState.LEFT):    _row("restarted", "suspected", "died",    "updated"),
+    (ReportAge.NEWER_INCARNATION, MemberState.ALIVE):   _row("updated",   "suspected", "died",    "left"),
+    (ReportAge.NEWER_INCARNATION, MemberState.SUSPECT): _row("refuted",   "suspected", "died",    "left"),
+    (ReportAge.NEWER_INCARNATION, MemberState.DEAD):    _row("returned",  "suspected", "updated", "left"),
+    (ReportAge.NEWER_INCARNATION, MemberState.LEFT):    _row("returned",  "suspected", "died",    "updated"),
+    (ReportAge.NEWER_BOOT, MemberState.ALIVE):   _row("restarted", "suspected", "died",    "left"),
+    (ReportAge.NEWER_BOOT, MemberState.SUSPECT): _row("restarted", "suspected", "died",    "left"),
+    (ReportAge.NEWER_BOOT, MemberState.DEAD):    _row("restarted", "suspected", "updated", "left"),
+    (ReportAge.NEWER_BOOT, MemberState.LEFT):    _row("restarted", "suspected", "died",    "updated"),
 }
 
 # fmt: on
@@ -186,7 +186,7 @@ def age_of(update: MemberUpdate, known: Member | None) -> ReportAge:
         return ReportAge.SAME
     if reported < current:
         return ReportAge.OLDER
-    return ReportAge.RAISED if update.boot_id == known.boot_id else ReportAge.REBORN
+    return ReportAge.NEWER_INCARNATION if update.boot_id == known.boot_id else ReportAge.NEWER_BOOT
 
 
 def merge(
@@ -204,11 +204,11 @@ def merge(
     # A live member whose state is unchanged keeps the time since which it has had that state.
     keeps_state = outcome is ReportOutcome.UPDATED and known is not None and known.is_live
     since = known.since if keeps_state and known is not None else now
-    member = Member.from_update(update, since) if outcome.replaces else known
+    member = Member.from_update(update, since) if outcome.replaces_member else known
     return member, outcome
 
 
-def is_contested(known: Member, boot_id: BootId, address: Address) -> bool:
+def is_name_conflict(known: Member, boot_id: BootId, address: Address) -> bool:
     """Return whether a different node, at `address`, uses the name of the live member `known`.
 
     The live member keeps the name until it is dead or has left; but a restart at the same address
@@ -250,14 +250,17 @@ class MemberChange:
 class View:
     """All known members by name, including this node."""
 
-    def __init__(self, me: Member, met: Mapping[NodeName, float] = MappingProxyType({})) -> None:
+    def __init__(
+        self, me: Member, previous_since: Mapping[NodeName, float] = MappingProxyType({})
+    ) -> None:
         """Start with this node as the only member.
 
         Args:
-            met: the `Member.since` of each member that the previous process of this node knew.
+            previous_since: the `Member.since` of each member that the previous process of this node
+                knew.
         """
         self._my_name = me.name
-        self._met = met
+        self._previous_since = previous_since
         self._members: dict[NodeName, Member] = {me.name: me}
 
     @property
@@ -288,11 +291,11 @@ class View:
         """Merge the report `update` into the view, and return what it has changed."""
         before = self._members.get(update.name)
         after, outcome = merge(before, update, now)
-        if after is None or (before is None and not self._make_room()):
+        if after is None or (before is None and not self._evict_if_full()):
             return MemberChange(outcome, before, None)
         if before is None and after.state is MemberState.ALIVE:
             # If the previous process knew the member, its time in this state goes on.
-            after = replace(after, since=min(self._met.get(after.name, now), now))
+            after = replace(after, since=min(self._previous_since.get(after.name, now), now))
         self._members[update.name] = after
         return MemberChange(outcome, before, after)
 
@@ -311,14 +314,14 @@ class View:
         if name == self._my_name:
             return Refusal.SELF if boot_id == self.me.boot_id else Refusal.NAME_TAKEN
         if (known := self.get(name)) is None:
-            return None if self.has_room() else Refusal.CLUSTER_FULL
-        return Refusal.NAME_TAKEN if is_contested(known, boot_id, address) else None
+            return None if self.has_capacity() else Refusal.CLUSTER_FULL
+        return Refusal.NAME_TAKEN if is_name_conflict(known, boot_id, address) else None
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Return whether a new member may join, if need be in place of one that is dead or left."""
         return self.live_count() < MEMBERS_LIVE_MAX
 
-    def _make_room(self) -> bool:
+    def _evict_if_full(self) -> bool:
         """Evict a member that is not live if the view is full; return whether one more fits."""
         if len(self._members) < MEMBERS_MAX:
             return True

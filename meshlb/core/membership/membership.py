@@ -19,7 +19,7 @@ is declared dead unless it refutes in time. `ViewChanged` then gives B's session
 A member is synced once it has the whole stick table. The session keys are divided, in ranges called
 slots, among the synced, live members: the owners. A sick member resigns to give up its slots. A
 boot is one run of a node's process. A report is a `MemberUpdate`; `_apply` merges it into the view,
-and `_review` then emits any `ViewChanged`.
+and `_update_ownership` then emits any `ViewChanged`.
 
 Spec: protocol/spec/membership.md.
 """
@@ -32,8 +32,8 @@ from typing import TYPE_CHECKING, Final
 
 from meshlb.core.majorities import majority_of
 from meshlb.core.membership.events import (
-    Contact,
     DatagramReceived,
+    DialAddress,
     Effect,
     Event,
     Lagged,
@@ -51,28 +51,28 @@ from meshlb.core.membership.failure_detector import (
     Suspicions,
 )
 from meshlb.core.membership.founding import Founding
-from meshlb.core.membership.gossip import Contacts, Outbox, ReturnPath
-from meshlb.core.membership.majority import RENEWALS, Majority
+from meshlb.core.membership.gossip import DialSchedule, Outbox, ReturnPath
+from meshlb.core.membership.majority import RENEWALS_PER_LEASE, Majority
 from meshlb.core.membership.members import (
     INCARNATION_MAX,
     Member,
     MemberChange,
     ReportOutcome,
     View,
-    is_contested,
+    is_name_conflict,
 )
 from meshlb.core.membership.ties import TieBreaker, TieReport
 from meshlb.core.membership.timings import Timings
 from meshlb.model import Address, BootId, MemberState, NodeName
 from meshlb.wire.messages import Ack, MemberUpdate, Message, Nack, Ping, PingRequest, PushPull
 from meshlb.wire.refusal import Refusal
-from meshlb.wire.versions import OURS, TERMS, Feature, Versions
+from meshlb.wire.versions import OUR_VERSIONS, TERM_MODULUS, Feature, Versions
 
 if TYPE_CHECKING:
     from random import Random
 
 
-SOUGHT_MORE_S: Final = 1.0
+DISCOVERY_MARGIN_S: Final = 1.0
 """How much longer than the longest wait between two dials it may take to find a member."""
 
 
@@ -93,7 +93,7 @@ class Membership:
         size: how many members bootstrap the cluster; 0 if no operator has set it.
         size_before: how many members the cluster had when this node was last in the majority,
             under 0.1.0 without voters.
-        met: the `Member.since` of each member that the previous process knew.
+        previous_since: the `Member.since` of each member that the previous process knew.
         is_strict: whether `mode = "strict"`, in which only the majority agrees on new pins.
     """
 
@@ -111,39 +111,43 @@ class Membership:
         has_unresolved: bool = False,
         size: int = 0,
         size_before: int = 0,
-        met: Mapping[NodeName, float] = MappingProxyType({}),
-        versions: Versions = OURS,
+        previous_since: Mapping[NodeName, float] = MappingProxyType({}),
+        versions: Versions = OUR_VERSIONS,
         is_strict: bool = False,
     ) -> None:
         alive = MemberState.ALIVE
         common_fields = (name, address, boot_id, incarnation, alive)
         me = Member(
-            *common_fields, synced=False, reporter=name, since=met.get(name, now), versions=versions
+            *common_fields,
+            synced=False,
+            reporter=name,
+            since=previous_since.get(name, now),
+            versions=versions,
         )
         self._name = name
         self._timings = timings
         self._rng = rng
-        self._view = View(me, met)
+        self._view = View(me, previous_since)
 
         self._founding = Founding(address, size=size, size_before=size_before)
         seeds = tuple(seeds)
-        self._founding.expect(seeds, (address,), has_unresolved=has_unresolved, size=size)
-        self._health = LocalHealth(lag_ill_s=timings.ping_timeout_s)
+        self._founding.set_seeds(seeds, (address,), has_unresolved=has_unresolved, size=size)
+        self._health = LocalHealth(unhealthy_lag_s=timings.ping_timeout_s)
         self._outbox = Outbox(self._view)
         self._majority = Majority(name, self._outbox, lease_s=timings.suspicion_s)
         quorate = self._is_quorate(now, was_quorate=False)
-        self.ownership = ViewChanged.to(self._view.all(), quorate=quorate)
+        self.ownership = ViewChanged.from_members(self._view.all(), quorate=quorate)
         """The latest `ViewChanged`: the owners of slots, and whether this node is quorate."""
 
         self._suspicions = Suspicions(timings, self._view.live_count)
         self._relay = PingRelay(self._outbox, timings)
         self._prober = MemberProber(self._outbox, self._health, timings, rng, now)
         self.ties = TieBreaker(self._outbox, timings, is_strict=is_strict)
-        self._prober.relay_to = lambda target: self.ties.relays.get(target)
-        self._contacts = Contacts(seeds, timings, rng)
+        self._prober.find_relay = lambda target: self.ties.relays.get(target)
+        self._dial_schedule = DialSchedule(seeds, timings, rng)
         self._push_pull_at = now + self._push_pull_wait_s()
         self._has_left = False
-        self._contacts.follow(self._view, self._outbox.streams, now)
+        self._dial_schedule.update(self._view, self._outbox.streams, now)
 
     # Queries by the node.
 
@@ -157,11 +161,11 @@ class Membership:
         return self._timings
 
     @property
-    def unmet(self) -> frozenset[Address]:
+    def unmet_seeds(self) -> frozenset[Address]:
         """The join addresses at which no node answered, while each counts as a missing member."""
         if self._majority.voters:
             return frozenset()
-        return self._founding.unmet(self._view.live_count())
+        return self._founding.unmet_seeds(self._view.live_count())
 
     @property
     def voters(self) -> frozenset[NodeName]:
@@ -170,15 +174,15 @@ class Membership:
     @property
     def proven_voters(self) -> frozenset[NodeName]:
         """The voters that still have the data that they vote with; see `Majority.set_voters`."""
-        return self._majority.proven
+        return self._majority.proven_voters
 
     @property
-    def may_be_sought_s(self) -> float:
+    def discovery_wait_s(self) -> float:
         """How long after this node's start the members of an existing cluster may take to dial it.
 
         They dial it if it replaces one of them. The value is 0 if this node knows its cluster.
         """
-        return 0.0 if self._majority.voters else self._timings.contact_max_s + SOUGHT_MORE_S
+        return 0.0 if self._majority.voters else self._timings.contact_max_s + DISCOVERY_MARGIN_S
 
     @property
     def has_majority(self) -> bool:
@@ -189,9 +193,9 @@ class Membership:
     def has_suspects(self) -> bool:
         return self._suspicions.next_deadline() < math.inf
 
-    def silent(self, now: float) -> set[NodeName]:
+    def silent_voters(self, now: float) -> set[NodeName]:
         """Return the voters whose Ack is overdue; this node may be cut off from them."""
-        return self._majority.silent(now)
+        return self._majority.silent_voters(now)
 
     def may_lose_tie(self, now: float) -> bool:
         """Return whether a group of unreachable voters needs only one more vote for a majority.
@@ -199,8 +203,8 @@ class Membership:
         A member that reaches both sides could supply that vote, and this node would then have to
         stand aside if that group wins the tie (spec: T8).
         """
-        unreachable = self._majority.out_of_reach(now)
-        group_size_min = max(2, self._majority.needed - 1)
+        unreachable = self._majority.unreachable_voters(now)
+        group_size_min = max(2, self._majority.quorum_size - 1)
         if len(unreachable) < group_size_min:
             return False
         live = self._view.others(MemberState.ALIVE, MemberState.SUSPECT)
@@ -214,19 +218,19 @@ class Membership:
         )
 
     @property
-    def is_whole(self) -> bool:
+    def has_all_members(self) -> bool:
         """Whether no member is dead or on the other side of a tie, and all voters are live."""
         live = {member.name for member in self._view.all() if member.is_live}
         absent = self._view.others(MemberState.DEAD) or self.ownership.other_side
-        return not (absent or self.unmet) and self._majority.voters <= live
+        return not (absent or self.unmet_seeds) and self._majority.voters <= live
 
     @property
-    def count(self) -> int:
+    def cluster_size(self) -> int:
         """The number of members of the cluster, or the expected one until there are voters."""
         known = self._view.count()
         if self._majority.voters:
             return known
-        return self._founding.count(known=known, live=self._view.live_count())
+        return self._founding.expected_size(known_count=known, live_count=self._view.live_count())
 
     def members(self) -> tuple[Member, ...]:
         """Return every known member in any state, this node first."""
@@ -256,26 +260,26 @@ class Membership:
             case StreamOpened(peer):
                 self._outbox.streams[peer] = None
                 self._send_view(peer, wants_reply=False)
-                self._contacts.follow(self._view, self._outbox.streams, now)
+                self._dial_schedule.update(self._view, self._outbox.streams, now)
             case StreamClosed(peer):
                 self._outbox.streams.pop(peer, None)
-                self._majority.stream_closed(peer, now)
-                self._prober.end_rest(now)
+                self._majority.on_stream_closed(peer, now)
+                self._prober.resume_normal_probing(now)
                 # The peer may have crashed, so probe it next.
                 if self._view.get(peer):
                     self._prober.rotation.expedite(peer)
-                self._contacts.follow(self._view, self._outbox.streams, now)
+                self._dial_schedule.update(self._view, self._outbox.streams, now)
             case Lagged(lag_s):
-                self._allow_for_lag(since=now - lag_s, now=now)
+                self._compensate_for_lag(since=now - lag_s, now=now)
         return self._outbox.drain()
 
-    def heard_on_stream(self, peer: NodeName) -> bool:
+    def on_other_frame(self, peer: NodeName) -> bool:
         """Record a frame from `peer` without membership messages; return whether `peer` is ALIVE.
 
         If it is not ALIVE in this view, the caller has to pass a `StreamReceived`, so that `peer`
         learns its state.
         """
-        self._prober.heard_from(peer)
+        self._prober.on_packet_from(peer)
         known = self._view.get(peer)
         return known is not None and known.state is MemberState.ALIVE
 
@@ -288,7 +292,7 @@ class Membership:
             self._suspicions.next_deadline(),
             self._majority.next_deadline(),
             self._relay.next_deadline(),
-            self._contacts.next_deadline(),
+            self._dial_schedule.next_deadline(),
             self._push_pull_at,
         )
 
@@ -296,27 +300,27 @@ class Membership:
         """Do all that is due; if the timer is late, first compensate for this node's own lag."""
         if (due_at := self.next_deadline()) is None:
             return []
-        self._allow_for_lag(since=due_at, now=now)
+        self._compensate_for_lag(since=due_at, now=now)
 
-        if now >= self._prober.rests_until:
+        if now >= self._prober.lease_ping_deadline:
             # The pings that renew the lease stood in for probes, and have timed out.
-            self._prober.end_rest(now, self._majority.awaited)
+            self._prober.resume_normal_probing(now, self._majority.awaited_voters)
         if (failed_target := self._prober.advance(now)) is not None:
-            self._accuse(failed_target, MemberState.SUSPECT, now)
+            self._declare_state(failed_target, MemberState.SUSPECT, now)
 
         if now >= self._majority.next_deadline():
             self._majority.handle_timer(now)
-            self._review_lease(now)
+            self._on_lease_changed(now)
 
         dead, to_probe_again = self._suspicions.pop_expired(now)
         for name in dead:
-            self._accuse(name, MemberState.DEAD, now)
+            self._declare_state(name, MemberState.DEAD, now)
         for name in to_probe_again:
             self._prober.rotation.expedite(name)
 
         self._relay.expire(now)
-        for address in self._contacts.pop_due(now):
-            self._outbox.emit(Contact(address))
+        for address in self._dial_schedule.pop_due(now):
+            self._outbox.emit(DialAddress(address))
         if now >= self._push_pull_at:
             self._push_pull(now)
         return self._outbox.drain()
@@ -328,7 +332,7 @@ class Membership:
         if self._has_left:
             return []
         peers = [m.name for m in self._view.others(MemberState.ALIVE, MemberState.SUSPECT)]
-        update = replace(self.me.update(), state=MemberState.LEFT, reporter=self._name)
+        update = replace(self.me.to_update(), state=MemberState.LEFT, reporter=self._name)
         self._apply(update, now)
         self._outbox.announce_last(update, peers)
         self._has_left = True
@@ -337,8 +341,8 @@ class Membership:
     def set_synced(self, now: float) -> list[Effect]:
         """Announce that this node has the whole stick table, and may own slots (key ranges)."""
         if not (self._has_left or self.me.synced):
-            me = replace(self.me, synced=True, stands_aside=self.ties.joins_losers())
-            self._announce_me(me.update(), now)
+            me = replace(self.me, synced=True, stands_aside=self.ties.is_on_losing_side())
+            self._announce_me(me.to_update(), now)
         return self._outbox.drain()
 
     def review_ties(self, silent_peers: Collection[NodeName], now: float) -> list[Effect]:
@@ -351,12 +355,12 @@ class Membership:
         stands_aside = self.ties.review(silent_peers, now, has_majority=self.has_majority)
         if stands_aside != self.me.stands_aside:
             # An odd term means "resigned", so adding 2 starts a new term without changing that.
-            me = replace(self.me, stands_aside=stands_aside, term=(self.me.term + 2) % TERMS)
+            me = replace(self.me, stands_aside=stands_aside, term=(self.me.term + 2) % TERM_MODULUS)
             # Only Acks for new pings may make this node quorate again. If the other side rejoins at
             # the same time, a common voter then reports that ahead of its Ack.
-            self._majority.disregard_answers()
-            self._announce_me(me.update(), now)
-            self._majority.ask(now)
+            self._majority.disregard_earlier_acks()
+            self._announce_me(me.to_update(), now)
+            self._majority.ping_voters(now)
         return self._outbox.drain()
 
     def receive_tie_report(self, sender: NodeName, report: TieReport, now: float) -> list[Effect]:
@@ -368,7 +372,7 @@ class Membership:
         """Ask the others to agree on pins without this sick node, or with it again."""
         me = self.me
         if not self._has_left and me.has_resigned != has_resigned:
-            self._announce_me(replace(me, term=(me.term + 1) % TERMS).update(), now)
+            self._announce_me(replace(me, term=(me.term + 1) % TERM_MODULUS).to_update(), now)
         return self._outbox.drain()
 
     def set_seeds(
@@ -380,14 +384,16 @@ class Membership:
         size: int | None = None,
     ) -> list[Effect]:
         """Join by the addresses `seeds` from now on, for example after resolving a name again."""
-        self._contacts.seeds = tuple(seeds)
+        self._dial_schedule.seeds = tuple(seeds)
         known = [member.address for member in self._view.all()]
-        self._founding.expect(self._contacts.seeds, known, has_unresolved=has_unresolved, size=size)
-        self._review(now)
-        self._contacts.follow(self._view, self._outbox.streams, now)
+        self._founding.set_seeds(
+            self._dial_schedule.seeds, known, has_unresolved=has_unresolved, size=size
+        )
+        self._update_ownership(now)
+        self._dial_schedule.update(self._view, self._outbox.streams, now)
         return self._outbox.drain()
 
-    def seed_met(self, address: Address, now: float) -> None:
+    def on_seed_met(self, address: Address, now: float) -> None:
         """Record that a dial to `address` found a member or this node.
 
         The address only counts as met if all connected peers are in the view: a peer that dies
@@ -395,13 +401,13 @@ class Membership:
         those of the next event.
         """
         if all(self._view.get(peer) is not None for peer in self._outbox.streams):
-            self._founding.meet(address)
-            self._review(now)
+            self._founding.on_member_found(address)
+            self._update_ownership(now)
 
-    def seed_sought(self, address: Address, now: float, *, is_vacant: bool) -> list[Effect]:
+    def on_seed_dial_failed(self, address: Address, now: float, *, is_vacant: bool) -> list[Effect]:
         """Record that a dial to `address` found no node; `is_vacant` means the port is closed."""
-        self._founding.sought(address, now, is_vacant=is_vacant)
-        self._review(now)
+        self._founding.on_dial_failed(address, now, is_vacant=is_vacant)
+        self._update_ownership(now)
         return self._outbox.drain()
 
     def set_voters(
@@ -410,19 +416,19 @@ class Membership:
         """Set the members that have a vote from now on; `Majority.set_voters` explains `proven`."""
         is_founder = not self._majority.voters and self.ownership.quorate
         self._majority.set_voters(voters, proven, now, is_founder=is_founder)
-        self._prober.end_rest(now)
-        self._review(now)
+        self._prober.resume_normal_probing(now)
+        self._update_ownership(now)
         return self._outbox.drain()
 
-    def name_is_taken(self, address: Address) -> None:
+    def on_name_taken(self, address: Address) -> None:
         """Retry `address` soon: its member still lists an earlier boot of this node as alive."""
-        self._contacts.hurry(address)
+        self._dial_schedule.expedite(address)
 
     def forget(self, name: NodeName, now: float) -> list[Effect]:
         """Treat a dead member as one that has left; an operator says that it will not come back."""
         known = self._view.get(name)
         if known is not None and known.state is MemberState.DEAD and not self._has_left:
-            self._accuse(name, MemberState.LEFT, now)
+            self._declare_state(name, MemberState.LEFT, now)
         return self._outbox.drain()
 
     # Messages from others.
@@ -443,44 +449,46 @@ class Membership:
 
         known_sender = self._view.get(path.peer)
         if known_sender is not None:
-            self._note_life(known_sender, boot_id, path)
+            self._record_sign_of_life(known_sender, boot_id, path)
         for message in messages:
             match message:
                 case MemberUpdate():
-                    self._report_received(message, path, now)
+                    self._on_report(message, path, now)
                 case Ping() if message.target == self._name:
-                    introduction = () if known_sender else (self.me.update(),)
+                    introduction = () if known_sender else (self.me.to_update(),)
                     self._outbox.answer(path, Ack(message.seq), *introduction)
                 case PingRequest() if known_sender:
-                    self._relay.requested(message, path, now)
+                    self._relay.on_ping_request(message, path, now)
                 case Ack(seq):
                     # The Ack answers a ping for the lease, a probe, or a ping for another member.
-                    if self._majority.acked(seq, path.peer, now):
-                        self._review_lease(now)
-                    elif not self._prober.acked(seq, path.peer):
-                        self._relay.acked(seq, path.peer)
-                    if not self._majority.awaited and self._may_rest():
-                        self._prober.rest(now, pinged_at=self._majority.ask_at)
+                    if self._majority.on_ack(seq, path.peer, now):
+                        self._on_lease_changed(now)
+                    elif not self._prober.on_ack(seq, path.peer):
+                        self._relay.on_ack(seq, path.peer)
+                    if not self._majority.awaited_voters and self._lease_pings_can_replace_probes():
+                        self._prober.reduce_probing(
+                            now, next_lease_ping_at=self._majority.next_ping_at
+                        )
                 case Nack(seq):
-                    self._prober.nacked(seq, path.peer)
+                    self._prober.on_nack(seq, path.peer)
                 case PushPull(members, wants_reply, is_quorate):
                     for update in members:
-                        self._report_received(update, path, now)
-                    if is_quorate and not self._founding.is_known:
-                        self._founding.is_known = True
-                        self._review(now)
+                        self._on_report(update, path, now)
+                    if is_quorate and not self._founding.has_quorate_peer:
+                        self._founding.has_quorate_peer = True
+                        self._update_ownership(now)
                     if wants_reply and path.source is None:
                         self._send_view(path.peer, wants_reply=False)
                 case _:
                     """A message that is not about membership, or is for another member."""
 
-    def _may_rest(self) -> bool:
+    def _lease_pings_can_replace_probes(self) -> bool:
         """Return whether the pings that renew the majority's lease can replace SWIM's probes.
 
         They can if they reach all live members as often as probes would, and no gossip is waiting
         for a probe's datagram to carry it.
         """
-        proven_voters = self._majority.proven
+        proven_voters = self._majority.proven_voters
         peer_count = 0
         for member in self._view.all()[1:]:  # The first member is this node.
             if member.state is MemberState.ALIVE and member.name in proven_voters:
@@ -489,26 +497,26 @@ class Membership:
                 return False  # The member is suspected, or gets no pings for the lease.
 
         probe_round_s = peer_count * self._timings.probe_interval_s
-        lease_ping_interval_s = self._timings.suspicion_s / RENEWALS
+        lease_ping_interval_s = self._timings.suspicion_s / RENEWALS_PER_LEASE
         return lease_ping_interval_s <= probe_round_s and not self._outbox.has_gossip
 
-    def _note_life(self, known: Member, boot_id: BootId | None, path: ReturnPath) -> None:
+    def _record_sign_of_life(self, known: Member, boot_id: BootId | None, path: ReturnPath) -> None:
         """Record a packet from the member `known`, or from another boot with its name."""
         same_boot = boot_id is None or boot_id == known.boot_id
         if same_boot:
-            self._suspicions.heard_from(known.name)
-            self._prober.heard_from(known.name)
+            self._suspicions.on_packet_from(known.name)
+            self._prober.on_packet_from(known.name)
         if not same_boot or known.state is not MemberState.ALIVE:
             # Show the sender what this node believes about it, so that it can refute that.
-            self._outbox.answer(path, known.update())
+            self._outbox.answer(path, known.to_update())
 
     # This node's own lag.
 
-    def _allow_for_lag(self, *, since: float, now: float) -> None:
+    def _compensate_for_lag(self, *, since: float, now: float) -> None:
         """Delay probes and suspicions after this node's own lag, so that no peer is blamed."""
-        lag_s = self._health.credit_lag(since=since, now=now)
+        lag_s = self._health.record_lag(since=since, now=now)
         if lag_s > 0:
-            self._prober.end_rest(now)
+            self._prober.resume_normal_probing(now)
         if lag_s >= self._timings.pause_s:
             # The whole process was paused, so what it believed about others is out of date.
             self._prober.start_over(now)
@@ -523,24 +531,24 @@ class Membership:
 
     # Reports on members.
 
-    def _report_received(self, update: MemberUpdate, path: ReturnPath, now: float) -> None:
+    def _on_report(self, update: MemberUpdate, path: ReturnPath, now: float) -> None:
         """Merge a peer's report, and spread it if it is new: at once if urgent, else by gossip."""
         if update.incarnation > INCARNATION_MAX:
             return
         if update.name == self._name:
-            self._receive_about_me(update, path, now)
+            self._on_report_about_me(update, path, now)
             return
 
         known = self._view.get(update.name)
         is_about_sender = update.name == path.peer
-        if known is not None and is_contested(known, update.boot_id, update.address):
+        if known is not None and is_name_conflict(known, update.boot_id, update.address):
             # Two nodes use one name, and the member that is already live keeps it.
             if is_about_sender:
                 self._outbox.emit(PeerRefused(update.name, Refusal.NAME_TAKEN))
-                self._outbox.answer(path, known.update())
+                self._outbox.answer(path, known.to_update())
             return
 
-        update = self._tempered(update, known)
+        update = self._demote_reported_death(update, known)
         change = self._apply(update, now)
         if change.after is None:
             if is_about_sender:
@@ -551,7 +559,7 @@ class Membership:
         elif change.outcome is ReportOutcome.STALE:
             # Correct a sender whose own incarnation is behind, as when its clock was set back.
             if is_about_sender and update.incarnation < change.after.incarnation:
-                self._outbox.answer(path, change.after.update())
+                self._outbox.answer(path, change.after.to_update())
         elif is_about_sender and change.outcome in (
             ReportOutcome.JOINED,
             ReportOutcome.RESTARTED,
@@ -565,7 +573,7 @@ class Membership:
         elif change.before is not None or update.state is not MemberState.LEFT:
             self._outbox.gossip(update)
 
-    def _tempered(self, update: MemberUpdate, known: Member | None) -> MemberUpdate:
+    def _demote_reported_death(self, update: MemberUpdate, known: Member | None) -> MemberUpdate:
         """Turn a report of a death into a suspicion, unless the member is suspected and silent.
 
         So a node that receives nothing cannot kill the others by its reports, and after a partition
@@ -577,7 +585,7 @@ class Membership:
             return update
         return replace(update, state=MemberState.SUSPECT)
 
-    def _receive_about_me(self, update: MemberUpdate, path: ReturnPath, now: float) -> None:
+    def _on_report_about_me(self, update: MemberUpdate, path: ReturnPath, now: float) -> None:
         """Refute a report that accuses this node, or that describes an earlier boot of it."""
         me = self.me
         is_other_boot = update.boot_id != me.boot_id
@@ -592,14 +600,14 @@ class Membership:
         reported = (update.incarnation, update.boot_id, update.state)
         if reported > (me.incarnation, me.boot_id, me.state):
             if not is_other_boot:
-                self._health.was_accused()
-            self._announce_me(replace(me.update(), incarnation=update.incarnation), now)
+                self._health.on_accused()
+            self._announce_me(replace(me.to_update(), incarnation=update.incarnation), now)
 
         # The accuser and the sender get the current report, even if theirs was outdated.
         accuser = self._view.get(update.reporter)
         if accuser is not None and accuser.name not in (path.peer, self._name):
-            self._outbox.datagram(accuser.address, accuser.name, self.me.update())
-        self._outbox.answer(path, self.me.update())
+            self._outbox.send_datagram(accuser.address, accuser.name, self.me.to_update())
+        self._outbox.answer(path, self.me.to_update())
 
     # Reports by this node.
 
@@ -609,14 +617,14 @@ class Membership:
         self._apply(raised, now)
         self._outbox.announce(raised)
 
-    def _accuse(self, name: NodeName, state: MemberState, now: float) -> None:
+    def _declare_state(self, name: NodeName, state: MemberState, now: float) -> None:
         """Declare on this node's own evidence that the member called `name` is in `state`."""
         if (known := self._view.get(name)) is None:
             return
-        update = replace(known.update(), state=state, reporter=self._name)
+        update = replace(known.to_update(), state=state, reporter=self._name)
         change = self._apply(update, now)
         # Announce a new state, or this node as a further accuser of a suspect.
-        if change.outcome.replaces or (
+        if change.outcome.replaces_member or (
             change.outcome is ReportOutcome.CONFIRMED
             and self._suspicions.accuse(name, self._name, now)
         ):
@@ -629,10 +637,10 @@ class Membership:
         change = self._view.apply(update, now)
         before = change.before
         after = change.after
-        if after is None or not change.outcome.replaces:
+        if after is None or not change.outcome.replaces_member:
             return change
 
-        self._prober.end_rest(now)
+        self._prober.resume_normal_probing(now)
         if after.state is MemberState.SUSPECT:
             self._suspicions.restart(after.name, after.reporter, now)
             self._prober.rotation.expedite(after.name)
@@ -640,15 +648,15 @@ class Membership:
             self._suspicions.clear(after.name)
         if after.is_live and not (before and before.is_live):
             self._prober.rotation.insert(after.name)
-        self._report(before, after, change.outcome.value, now)
-        self._contacts.follow(self._view, self._outbox.streams, now)
+        self._emit_member_change(before, after, change.outcome.value, now)
+        self._dial_schedule.update(self._view, self._outbox.streams, now)
         return change
 
     # Push-pull, the exchange of whole views.
 
     def _send_view(self, peer: NodeName, *, wants_reply: bool) -> None:
         """Send the view to `peer` on its stream; `wants_reply` asks for the peer's own view."""
-        members = tuple(member.update() for member in self._view.all())
+        members = tuple(member.to_update() for member in self._view.all())
         view = PushPull(members, wants_reply, is_quorate=self.ownership.quorate)
         self._outbox.answer(ReturnPath(peer, None), view)
 
@@ -680,40 +688,44 @@ class Membership:
             if member.is_live and (member.synced or member.is_witness or was_quorate)
         }
         # Without working voters there is no lease, so the members of the view are counted.
-        if not self._majority.voters or self._are_voters_of_an_earlier_release():
-            return len(present) >= majority_of(self.count)
-        has_synced_majority = len(present & self._majority.confirmed(now)) >= self._majority.needed
+        if not self._majority.voters or self._are_most_voters_downgraded():
+            return len(present) >= majority_of(self.cluster_size)
+        has_synced_majority = (
+            len(present & self._majority.confirming_voters(now)) >= self._majority.quorum_size
+        )
         return self._majority.is_held and (was_quorate or has_synced_majority)
 
-    def _are_voters_of_an_earlier_release(self) -> bool:
+    def _are_most_voters_downgraded(self) -> bool:
         """Return whether most voters were downgraded to a build of 0.1.0 without votes."""
         unable_to_vote = {
             member.name
             for member in self._view.all()
             if member.is_live and Feature.VALUES not in member.versions.features
         }
-        return len(self._majority.voters - unable_to_vote) < self._majority.needed
+        return len(self._majority.voters - unable_to_vote) < self._majority.quorum_size
 
-    def _report(self, before: Member | None, after: Member, reason: str, now: float) -> None:
+    def _emit_member_change(
+        self, before: Member | None, after: Member, reason: str, now: float
+    ) -> None:
         """Emit `MemberChanged`, and also `ViewChanged` if the owners or the quorum have changed."""
-        self._founding.meet(after.address)
+        self._founding.on_member_found(after.address)
         if after.state is MemberState.LEFT:
-            self._majority.left(after.name)
+            self._majority.on_member_left(after.name)
             # The majority may have depended on that member's vote.
             self._majority.handle_timer(now)
-        if _is_visible(before, after):
+        if _is_significant_change(before, after):
             self._outbox.emit(MemberChanged(after, before.state if before else None, reason))
-        self._review(now)
+        self._update_ownership(now)
 
-    def _review_lease(self, now: float) -> None:
+    def _on_lease_changed(self, now: float) -> None:
         """Emit any `ViewChanged` after a change of the lease, unless that was a mere renewal."""
         if not (self._majority.is_held and self.ownership.quorate):
-            self._review(now)
+            self._update_ownership(now)
 
-    def _review(self, now: float) -> None:
+    def _update_ownership(self, now: float) -> None:
         """Emit `ViewChanged` if the owners of slots or the quorum have changed."""
         quorate = self._is_quorate(now, was_quorate=self.ownership.quorate)
-        ownership = ViewChanged.to(
+        ownership = ViewChanged.from_members(
             self._view.all(), quorate=quorate, voters=self.voters, stands_aside=self.me.stands_aside
         )
         if ownership != self.ownership:
@@ -721,7 +733,7 @@ class Membership:
             self._outbox.emit(ownership)
 
 
-def _is_visible(before: Member | None, after: Member) -> bool:
+def _is_significant_change(before: Member | None, after: Member) -> bool:
     """Return whether the change of a member is worth a `MemberChanged`.
 
     It is not if only the incarnation, the reporter or the time have changed, or if a member that

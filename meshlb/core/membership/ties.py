@@ -25,7 +25,7 @@ from meshlb.core.membership.gossip import Outbox
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.timings import Timings
 from meshlb.model import MemberState, NodeName
-from meshlb.wire.messages import POSTED, Broadcast, MemberUpdate
+from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, MemberUpdate
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
@@ -88,14 +88,14 @@ class TieBreaker:
         self._outbox = outbox
         self._view = outbox.view
         self._is_strict = is_strict
-        self._dial_s = timings.contact_max_s + SETTLE_S
+        self._connect_time_s = timings.contact_max_s + SETTLE_S
         """The time within which two members that can reach each other open a stream."""
         self._reports: dict[NodeName, tuple[TieReport, float]] = {}
         """The latest report of each author, and when it arrived."""
         self._absences: dict[NodeName, _Absence] = {}
-        self._report_at = -math.inf
-        self._aside_at = -math.inf
-        self._mended_at = -math.inf
+        self._next_report_at = -math.inf
+        self._last_stood_aside_at = -math.inf
+        self._link_restored_at = -math.inf
         """When a report last showed that one side reaches a member of the other side again."""
         self._losing_since = self._majority_since = math.inf
         """Since when this node has been a loser, and in the majority; infinity while it is not."""
@@ -107,27 +107,29 @@ class TieBreaker:
 
     def receive(self, sender: NodeName, report: TieReport, now: float) -> None:
         """Store a report; if it comes from its author, forward it to the members that it names."""
-        self._keep(report, now)
+        self._store_report(report, now)
         if sender != report.author:
             self.relays[report.author] = sender
         elif author := self._view.get(sender):
             # Add the author's membership state. Gossip through a single member loses refutations,
             # so the author would otherwise be declared dead.
-            self._post(report, report.unreached, author.update())
+            self._send_report(report, report.unreached, author.to_update())
 
-    def _keep(self, report: TieReport, now: float) -> None:
+    def _store_report(self, report: TieReport, now: float) -> None:
         previous, _ = self._reports.get(report.author, (report, now))
         reached_again = {*previous.unreached} - {*report.unreached}
         if self._reports.keys() & reached_again:
-            self._mended_at = now
+            self._link_restored_at = now
         self._reports[report.author] = report, now
 
-    def _post(self, report: TieReport, peers: Collection[NodeName], *updates: MemberUpdate) -> None:
-        message = Broadcast(POSTED, UNREACHED.name, UNREACHED.pack(report))
+    def _send_report(
+        self, report: TieReport, peers: Collection[NodeName], *updates: MemberUpdate
+    ) -> None:
+        message = Broadcast(BEST_EFFORT_NUMBER, UNREACHED.name, UNREACHED.pack(report))
         for peer in peers:
-            self._outbox.stream(peer, *updates, message)
+            self._outbox.send_on_stream(peer, *updates, message)
 
-    def joins_losers(self) -> bool:
+    def is_on_losing_side(self) -> bool:
         """Return whether this node, which has just become synced, has started on the losing side.
 
         It has if it is connected to a member that stands aside, but not to one of the others.
@@ -140,11 +142,11 @@ class TieBreaker:
             not peer.stands_aside and peer.name not in connected for peer in synced_peers
         )
 
-    def review(self, cut: Collection[NodeName], now: float, *, has_majority: bool) -> bool:
+    def review(self, silent_peers: Collection[NodeName], now: float, *, has_majority: bool) -> bool:
         """Update the tie, send this node's report if due, and return whether to stand aside.
 
         Args:
-            cut: the peers that do not answer although they have a stream.
+            silent_peers: the peers that do not answer although they have a stream.
             has_majority: whether most voters acknowledge this node's pings.
         """
         me = self._view.me
@@ -152,7 +154,7 @@ class TieBreaker:
         self._majority_since = min(self._majority_since, now) if has_majority else math.inf
         # Only the members that have the whole stick table take part in a tie.
         synced_members = {member.name: member for member in (me, *live) if member.synced}
-        unreached = self._note_absences(synced_members, cut, now) if me.synced else ()
+        unreached = self._update_absences(synced_members, silent_peers, now) if me.synced else ()
 
         self._reports = {
             name: (report, received_at)
@@ -172,31 +174,31 @@ class TieBreaker:
             self._losing_since = math.inf
             return False
 
-        if unreached and now >= self._report_at:
+        if unreached and now >= self._next_report_at:
             report = TieReport(me.name, unreached, has_majority, self.count_pools())
-            self._report_at = now + REPORT_EVERY_S
-            self._keep(report, now)
-            self._post(report, self._outbox.streams)
-        self.tie = self._choose(synced_members)
+            self._next_report_at = now + REPORT_EVERY_S
+            self._store_report(report, now)
+            self._send_report(report, self._outbox.streams)
+        self.tie = self._choose_sides(synced_members)
         if not self._is_strict:
             return False  # In the default mode both sides go on serving.
 
         is_losing = me.name in self.tie.losers
         self._losing_since = min(self._losing_since, now) if is_losing else math.inf
         if me.stands_aside:
-            self._aside_at = now
+            self._last_stood_aside_at = now
             return is_losing or not self._may_return(synced_members, now)
-        if not (is_losing and self._must_yield(synced_members, now)):
+        if not (is_losing and self._should_stand_aside(synced_members, now)):
             return False
 
         # This node begins to stand aside. If the link flaps, it stays aside for longer each time.
-        is_relapse = now < self._aside_at + HOLD_DOWN_S_MAX
+        is_relapse = now < self._last_stood_aside_at + HOLD_DOWN_S_MAX
         self._hold_down_s = (
             min(2 * self._hold_down_s, HOLD_DOWN_S_MAX) if is_relapse else HOLD_DOWN_S
         )
         return True
 
-    def _note_absences(
+    def _update_absences(
         self, synced_members: Collection[NodeName], silent_peers: Collection[NodeName], now: float
     ) -> tuple[NodeName, ...]:
         """Record which members are out of reach, and return those to name in this node's report.
@@ -219,7 +221,7 @@ class TieBreaker:
                     unreached.append(name)
         return tuple(unreached)
 
-    def _choose(self, synced_members: dict[NodeName, Member]) -> Tie:
+    def _choose_sides(self, synced_members: dict[NodeName, Member]) -> Tie:
         """Divide the members that cannot reach each other into winners and losers.
 
         Members are taken in order of rank, best first. A member loses if it is cut off from an
@@ -255,13 +257,15 @@ class TieBreaker:
             return NO_TIE
         return Tie(frozenset(winners), frozenset(losers))
 
-    def _must_yield(self, synced_members: dict[NodeName, Member], now: float) -> bool:
+    def _should_stand_aside(self, synced_members: dict[NodeName, Member], now: float) -> bool:
         """Return whether this losing node has waited long enough for a stream to some winner."""
-        if now < self._mended_at + self._dial_s:
+        if now < self._link_restored_at + self._connect_time_s:
             return False  # The link may be back, and its streams return one by one.
         for name in self.tie.winners - self._outbox.streams.keys():
-            wait_s = self._dial_s if synced_members[name].stands_aside else SETTLE_S
-            if now >= max(self._absences[name].since + self._dial_s, self._losing_since + wait_s):
+            wait_s = self._connect_time_s if synced_members[name].stands_aside else SETTLE_S
+            if now >= max(
+                self._absences[name].since + self._connect_time_s, self._losing_since + wait_s
+            ):
                 return True
         return False
 
@@ -270,7 +274,7 @@ class TieBreaker:
 
         If a winner accepts clients, they must all have been reachable for the hold-down time.
         """
-        if now < self._majority_since + self._dial_s:
+        if now < self._majority_since + self._connect_time_s:
             return False  # The witness may be just back, so not all members have been met.
         winners = [name for name, member in synced_members.items() if not member.stands_aside]
         absences = [self._absences[name] for name in winners if name in self._absences]

@@ -36,7 +36,7 @@ NOISE_S: Final = 0.001
 DENIED_MARGIN: Final = 0.5
 """By how much the share of 401 and 403 may grow: moved users may have to log in again."""
 
-DETOUR_MARGIN: Final = 0.4
+REDIRECT_MARGIN: Final = 0.4
 """How far the share of redirects, or of brief connections, may grow. If every request is redirected
 to an error page, redirects make up only half of all responses."""
 
@@ -57,7 +57,7 @@ PAST_NOISE_S: Final = 0.1
 SLOW_S: Final = 0.75
 """A single response is not slow unless a person would notice the wait."""
 
-UNSERVED: Final = (
+COUNTED_AS_FAILED: Final = (
     Reason.GAVE_UP,
     Reason.BODY_STALLED,
     Reason.CLOSED_UNANSWERED,
@@ -144,11 +144,11 @@ class Comparison(NamedTuple):
             is beyond a limit, but perhaps by chance. `worse` is significantly beyond a limit, but
             may improve once the application has warmed up. `broken` has significantly too many
             failures.
-        found: the figures behind the result, as a sentence for the operator.
+        description: the figures behind the result, as a sentence for the operator.
     """
 
     result: Literal["good", "scarce", "unclear", "worse", "broken"]
-    found: str
+    description: str
 
     @property
     def is_worse(self) -> bool:
@@ -161,7 +161,7 @@ def tally_of(outcome: str, clients: int) -> Tally:
     reason = Reason.find(outcome)
     if reason is None or reason.blame is Blame.CLIENT:
         return Tally()
-    if reason.blame is Blame.SERVICE or reason in UNSERVED:
+    if reason.blame is Blame.SERVICE or reason in COUNTED_AS_FAILED:
         return Tally(failed=clients)
     if reason is Reason.STILL_WAITING:
         return Tally(waiting=clients)
@@ -184,7 +184,7 @@ def is_slow(took_s: float, usual_s: float) -> bool:
     return took_s > max(SLOW_S, SLOWDOWN_MAX * usual_s)
 
 
-def exceeds(
+def significantly_exceeds(
     new: tuple[float, float], old: tuple[float, float], margin: float, factor: int = 1
 ) -> bool:
     """Return whether the share `new` is significantly above `factor` times `old`, plus `margin`.
@@ -237,7 +237,9 @@ def compare(
     errors_text = (
         f"{new.failed:,} of {new.clients:,} failed (old: {old.failed:,} of {old.clients:,})"
     )
-    if exceeds((new.failed, new.clients), (old.failed, old.clients), limits.errors_max):
+    if significantly_exceeds(
+        (new.failed, new.clients), (old.failed, old.clients), limits.errors_max
+    ):
         return Comparison("broken", errors_text)
 
     new_s = typical_s(new_periods)
@@ -252,7 +254,7 @@ def compare(
         excesses.insert(0, Comparison("worse" if is_significant else "unclear", times_text))
 
     # A broken old release is no baseline: its errors are quick, and hide the usual refusals.
-    is_repair = old.bad_share > new.bad_share + DETOUR_MARGIN and not new.waiting
+    is_repair = old.bad_share > new.bad_share + REDIRECT_MARGIN and not new.waiting
     if excesses and not is_repair:
         return max(excesses, key=lambda excess: excess.result == "worse")
 
@@ -272,7 +274,7 @@ def _excesses(new: Tally, old: Tally, limits: Thresholds) -> Iterator[Comparison
     """Yield a result for each outcome that can be normal, but has grown beyond its margin."""
     count = new.clients + new.waiting
     old_count = old.clients + old.waiting
-    redirect_margin = max(DETOUR_MARGIN, limits.doubtful_max)
+    redirect_margin = max(REDIRECT_MARGIN, limits.doubtful_max)
     for symptom, hits, old_hits, factor, margin in (
         # A long poll is counted again when it ends, which halves the old release's share at most.
         ("had no answer for seconds", new.waiting, old.waiting, 2, limits.errors_max),
@@ -288,7 +290,9 @@ def _excesses(new: Tally, old: Tally, limits: Thresholds) -> Iterator[Comparison
         ("were closed at once by the backend", new.brief, old.brief, 1, redirect_margin),
     ):
         if _share(hits, count) > factor * _share(old_hits, old_count) + margin:
-            is_significant = exceeds((hits, count), (old_hits, old_count), margin, factor)
+            is_significant = significantly_exceeds(
+                (hits, count), (old_hits, old_count), margin, factor
+            )
             description = f"{hits:,} of {count:,} {symptom} (old: {old_hits:,} of {old_count:,})"
             yield Comparison("worse" if is_significant else "unclear", description)
 
@@ -301,7 +305,9 @@ def _excesses(new: Tally, old: Tally, limits: Thresholds) -> Iterator[Comparison
             f"the backend ended {new.dropped:,} of {new.websockets:,} WebSockets"
             f" (old: {old.dropped:,} of {old.websockets:,})"
         )
-        yield Comparison("worse" if exceeds(drops, old_drops, margin) else "unclear", description)
+        yield Comparison(
+            "worse" if significantly_exceeds(drops, old_drops, margin) else "unclear", description
+        )
 
 
 def _batches(periods: Sequence[Tally]) -> list[Tally]:

@@ -14,8 +14,8 @@ that is an outage:
 * `_RefusalDetector` watches refusals, such as a 404 or a failed handshake, which scanners get all
   day. They are an outage only if they have replaced clients that were served regularly, or if there
   is proof that they hit what was served before (see `served_before`). Unusual redirects, waits and
-  brief connections count as refusals. Where nobody was served yet, a steady run of `MISMATCHED`
-  clients is a warning.
+  brief connections count as refusals. Where nobody was served yet, a steady run of
+  `PROTOCOL_MISMATCHES` clients is a warning.
 * `_PartialRefusalDetector` watches refusals while other clients are served. They are an outage if
   their share is significantly above the usual one.
 
@@ -39,7 +39,7 @@ from dataclasses import field, fields, replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from meshlb.core.monitoring.comparison import FAILED_MARGIN, REFUSED_MARGIN, exceeds
+from meshlb.core.monitoring.comparison import FAILED_MARGIN, REFUSED_MARGIN, significantly_exceeds
 from meshlb.outcomes import Reason, Remark, labels
 from meshlb.records import dataclass
 
@@ -50,11 +50,12 @@ SPAN_MIN_S: Final = 5.0
 A backend's restart stays below that.
 """
 
-SHARE_MIN: Final = FAILED_MARGIN
-STRAYS_MAX: Final = 5
+FAILED_SHARE_MIN: Final = FAILED_MARGIN
+CHANCE_FAILURES_MAX: Final = 5
 """How many failed clients an outage needs, unless most clients fail.
 
-That is `SHARE_MIN` (5 %) of the served clients, plus `STRAYS_MAX` to rule out chance.
+That is `FAILED_SHARE_MIN` (5 %) of the served clients, plus `CHANCE_FAILURES_MAX` to rule out
+chance.
 """
 
 RECOVERY_S: Final = 8.0
@@ -70,10 +71,10 @@ that none of them does is 1 in 1,000.
 SUSPICION_S: Final = 15.0
 """How long failures that are not yet an outage are remembered while clients are served."""
 
-HOLD_S: Final = 90.0
+SLOW_RECOVERY_S: Final = 90.0
 """After this long without failures, a single served client ends a total outage."""
 
-UNVISITED_S: Final = 86_400.0
+IDLE_OUTAGE_TIMEOUT_S: Final = 86_400.0
 """How long a whole service's outage stays open without clients; a quiet night proves no repair."""
 
 OVERDUE_GAPS: Final = 2.5
@@ -94,22 +95,22 @@ UNLIKE_SCANNERS: Final = NEVER_ROUTINE | labels(
 )
 """Refusals that scanners rarely cause, so that a single served client is enough as a baseline."""
 
-BY_SETTINGS: Final = labels(
+CAUSED_BY_SETTINGS: Final = labels(
     *(Reason.NO_ROUTE, Reason.NOT_ALLOWED, Reason.UNKNOWN_NAME),
     *(Reason.BAD_REQUEST, Reason.NOT_TLS, Reason.TLS_MISMATCH),
 )
 """Refusals that the configuration causes, so they hit regular clients only after a reload."""
 
-MISSING: Final = labels(Reason.STATUS_404, Reason.FILE_MISSING)
+NOT_FOUND: Final = labels(Reason.STATUS_404, Reason.FILE_MISSING)
 """The refusals which say that a page or file does not exist."""
 
-IGNORED: Final = labels(Reason.UNANSWERED, Reason.CLOSED_UNANSWERED)
+JUNK_OUTCOMES: Final = labels(Reason.UNANSWERED, Reason.CLOSED_UNANSWERED)
 """The outcomes of junk that is sent to a healthy TCP or UDP server.
 
 Such clients are not sampled, so it is unknown whether they are the usual ones.
 """
 
-MISMATCHED: Final = labels(
+PROTOCOL_MISMATCHES: Final = labels(
     Reason.PROXY_HEADER, Reason.CLOSED_UNANSWERED, Reason.NOT_TLS, Reason.BAD_REQUEST
 )
 """All clients get one of these if a balancer in front, or a backend, expects another protocol."""
@@ -117,16 +118,16 @@ MISMATCHED: Final = labels(
 CHANCE_MISSES_MAX: Final = 16
 """The most consecutive clients of a service that may miss one backend or node by chance."""
 
-UNPROVOKED: Final = MISSING | {Remark.SLOW, Remark.IMAGE}
+NOT_PROVOKABLE: Final = NOT_FOUND | {Remark.SLOW, Remark.IMAGE}
 """Outcomes that a client cannot provoke at a page that used to work, unlike a 401 or a 429."""
 
-LINGER_S: Final = 30.0
+OLD_SETTINGS_LINGER_S: Final = 30.0
 """How long old settings may still serve clients: on open connections, or at other nodes."""
 
-RETURN_S: Final = 300.0
+CLIENTS_RETURN_S: Final = 300.0
 """How long the usual clients may take to come back after the node has started."""
 
-PROOF_S: Final = 600.0
+PROOF_VALID_S: Final = 600.0
 """How long a proof stays valid that refused clients are not at fault (`ClientCounts.proofs`)."""
 
 MASS_REFUSALS_MIN: Final = 50
@@ -158,7 +159,7 @@ FORGET_S: Final = 3_900.0
 DECAY: Final = 0.9
 """The factor by which moving averages discount the past in each step with clients."""
 
-WIDESPREAD: Final = 4
+WIDESPREAD_SERVICES_MIN: Final = 4
 """If this many services of a listener fail for one reason, one outage of the listener is reported.
 """
 
@@ -322,7 +323,9 @@ class Episode:
     @property
     def is_frequent(self) -> bool:
         """Whether enough clients have failed for an outage, even without the worst step."""
-        return self.failed - self.peak >= min(self.served, STRAYS_MAX + SHARE_MIN * self.served)
+        return self.failed - self.peak >= min(
+            self.served, CHANCE_FAILURES_MAX + FAILED_SHARE_MIN * self.served
+        )
 
     def is_over(self, now: float, idle_timeout_s: float) -> bool:
         """Return whether clients are served again, or have stopped coming.
@@ -332,13 +335,15 @@ class Episode:
         quiet_s = now - self.last
         served_needed = max(RECOVERY_CLIENTS, RECOVERY_FAILURES * self.served / self.failed)
         if not self.is_outage:
-            is_rare = self.failed < SHARE_MIN * (self.failed + self.served + self.served_since)
+            is_rare = self.failed < FAILED_SHARE_MIN * (
+                self.failed + self.served + self.served_since
+            )
             has_recovered = quiet_s >= SUSPICION_S and self.served_since >= max(
-                served_needed, STRAYS_MAX
+                served_needed, CHANCE_FAILURES_MAX
             )
             return is_rare or has_recovered or quiet_s >= FORGET_S
 
-        is_partial = self.served > SHARE_MIN * self.failed
+        is_partial = self.served > FAILED_SHARE_MIN * self.failed
         overdue_s = OVERDUE_GAPS * self.gap_s
         if self.served_since >= served_needed:
             if is_partial:  # Some were served all along, so the next failure must be overdue too.
@@ -349,18 +354,20 @@ class Episode:
         # Too few clients were served to prove a repair, so wait longer.
         if is_partial:
             return quiet_s >= FORGET_S
-        return quiet_s >= max(HOLD_S, overdue_s)
+        return quiet_s >= max(SLOW_RECOVERY_S, overdue_s)
 
 
-def _decayed(past: Mapping[Any, float], more: Mapping[Any, float]) -> dict[Any, float]:
-    """Decay the weights of `past`, add `more`, and return the largest in descending order."""
-    sums = {key: DECAY * past.get(key, 0) + more.get(key, 0) for key in {*past, *more}}
+def _decayed(past: Mapping[Any, float], new_weights: Mapping[Any, float]) -> dict[Any, float]:
+    """Decay the weights of `past`, add `new_weights`, and return the largest in descending order."""
+    sums = {
+        key: DECAY * past.get(key, 0) + new_weights.get(key, 0) for key in {*past, *new_weights}
+    }
     return dict(sorted(sums.items(), key=lambda item: (-item[1], item[0]))[:LABEL_SETS_MAX])
 
 
-def _common(weights: Mapping[Any, float]) -> tuple[Any, ...]:
+def _significant_keys(weights: Mapping[Any, float]) -> tuple[Any, ...]:
     """Return the keys whose weight is not negligible next to the largest."""
-    weight_min = SHARE_MIN * max(weights.values())
+    weight_min = FAILED_SHARE_MIN * max(weights.values())
     return tuple(key for key, weight in weights.items() if weight >= weight_min)
 
 
@@ -414,7 +421,8 @@ class _Baseline:
         """
         overdue_s = self.overdue_s
         silent_s = refusals.last - self.served_at
-        # `OutageDetector.resume` sets `served_at` to the start time in a baseline that it loads.
+        # `OutageDetector.load_baselines` sets `served_at` to the start time in a baseline that it
+        # loads.
         none_served_since_start = not self.steps or self.served_at == started_at
         is_mass_refusal = (
             none_served_since_start and proven_reasons and refusals.failed >= MASS_REFUSALS_MIN
@@ -422,7 +430,7 @@ class _Baseline:
         if not is_mass_refusal and (not refusals.is_sustained or silent_s < overdue_s):
             return []
         # First, have the refusals replaced clients that used to be served?
-        due_within_s = max(overdue_s, RETURN_S) if none_served_since_start else overdue_s
+        due_within_s = max(overdue_s, CLIENTS_RETURN_S) if none_served_since_start else overdue_s
         # The refusals began when the next client was due, and the silence is still recent.
         follows_served_clients = (
             self.steps > 0
@@ -435,7 +443,9 @@ class _Baseline:
         had_regular_clients = self.steps >= STEPS_MIN or follows_reload
         # Unless the settings have just changed, the clients that they refuse were never served, and
         # so cannot have replaced any.
-        routine_reasons = () if reloaded_at >= self.served_at - LINGER_S else BY_SETTINGS
+        routine_reasons = (
+            () if reloaded_at >= self.served_at - OLD_SETTINGS_LINGER_S else CAUSED_BY_SETTINGS
+        )
 
         counts = _by_reason(refusals)
         # This factor scales the usual counts, which cover `period_s`, to the time of silence.
@@ -446,9 +456,9 @@ class _Baseline:
         conclusive_reasons = NEVER_ROUTINE
         if none_served_since_start and is_steady:
             if self.steps:  # The scope served clients before the node started.
-                conclusive_reasons |= MISMATCHED.difference(BY_SETTINGS)
+                conclusive_reasons |= PROTOCOL_MISMATCHES.difference(CAUSED_BY_SETTINGS)
             else:
-                conclusive_reasons |= MISMATCHED
+                conclusive_reasons |= PROTOCOL_MISMATCHES
 
         def is_alarming(reason: str, count: float) -> bool:
             if round(count) < STEPS_MIN + 2 * silent_periods * self.refused.get(reason, 0):
@@ -472,7 +482,7 @@ class _Baseline:
         """
         return (
             refusals.steps == STEPS_MIN - 1
-            and refusals.reasons.keys() <= (proven & MISSING) - self.refused.keys()
+            and refusals.reasons.keys() <= (proven & NOT_FOUND) - self.refused.keys()
             and refusals.last - self.served_at >= self.overdue_s
         )
 
@@ -500,7 +510,7 @@ class _RefusalRate(NamedTuple):
     served: float = 0.0
     refused: float = 0.0
 
-    def plus(self, served: int, refused: int, now: float) -> "_RefusalRate":
+    def with_step(self, served: int, refused: int, now: float) -> "_RefusalRate":
         """Return the rate after one more step with these counts."""
         decay = 1 - 1 / PARTIAL_STEPS_MAX
         period_s = decay * self.period_s + now - self.at
@@ -535,7 +545,9 @@ class _RefusalRate(NamedTuple):
         return (
             (is_proven or (has_lost_clients and more_refused >= NEAR_RATIO * fewer_served))
             and not self.allows(episode.served, episode.failed - episode.peak, REFUSED_MARGIN)
-            and exceeds((episode.failed, clients), (self.refused, self.served + self.refused), 0)
+            and significantly_exceeds(
+                (episode.failed, clients), (self.refused, self.served + self.refused), 0
+            )
         )
 
 
@@ -592,7 +604,7 @@ class _History:
         baseline = self.baselines.get(scope)
         return baseline is not None and baseline.steps > 0 and baseline.served_at > time
 
-    def was_never_open(self, label_set: TrafficScope) -> bool:
+    def is_unused_route(self, label_set: TrafficScope) -> bool:
         """Return whether the route of `label_set` has never served, although its listener has.
 
         A recent reload makes this False, since it may have given the route the clients of another.
@@ -602,7 +614,7 @@ class _History:
             listener_baseline is not None
             and listener_baseline.steps > 0
             and label_set.whole_route not in self.baselines
-            and self.reloaded_at < listener_baseline.served_at - LINGER_S
+            and self.reloaded_at < listener_baseline.served_at - OLD_SETTINGS_LINGER_S
         )
 
     def scopes_of_refusal(self, label_set: TrafficScope) -> set[TrafficScope]:
@@ -624,10 +636,12 @@ class _History:
             times = self._proofs.get((service, reason), []) + [now] * weight
             self._proofs[service, reason] = times[-STEPS_MIN:]
 
-    def proven(self, scope: TrafficScope, episode: Episode, needed: int = STEPS_MIN) -> set[str]:
+    def proven_reasons(
+        self, scope: TrafficScope, episode: Episode, needed: int = STEPS_MIN
+    ) -> set[str]:
         """Return the reasons with `needed` proofs that the episode's clients are not at fault."""
         service = scope.service
-        since = max(episode.first, episode.last - PROOF_S)
+        since = max(episode.first, episode.last - PROOF_VALID_S)
         return {
             reason
             for reason in episode.reasons
@@ -637,7 +651,7 @@ class _History:
 
     def forget_old_proofs(self, now: float) -> None:
         self._proofs = {
-            key: times for key, times in self._proofs.items() if now - times[-1] < PROOF_S
+            key: times for key, times in self._proofs.items() if now - times[-1] < PROOF_VALID_S
         }
 
 
@@ -652,7 +666,7 @@ class _FailureDetector:
         failing = set()
         for scope, failures in failed.items():
             # Half the share keeps an outage going, so that one near the threshold does not flap.
-            if sum(failure.clients for failure in failures) < SHARE_MIN / 2 * served[scope]:
+            if sum(failure.clients for failure in failures) < FAILED_SHARE_MIN / 2 * served[scope]:
                 continue
             if scope in self.episodes or len(self.episodes) < SCOPES_MAX:
                 failing.add(scope)
@@ -711,7 +725,7 @@ class _RefusalDetector:
         baseline = history.baselines[scope]
         reasons = baseline.alarming_reasons(
             episode,
-            history.proven(scope, episode),
+            history.proven_reasons(scope, episode),
             reloaded_at=history.reloaded_at,
             started_at=history.started_at,
         )
@@ -719,17 +733,17 @@ class _RefusalDetector:
             episode.is_outage = True
             episode.reasons = {reason: episode.reasons[reason] for reason in reasons}
         elif scope.is_service:
-            proven = history.proven(scope, episode, needed=STEPS_MIN - 1)
+            proven = history.proven_reasons(scope, episode, needed=STEPS_MIN - 1)
             episode.is_outage = baseline.has_lost_pages(episode, proven)
 
 
 class _PartialRefusalDetector:
     """Finds services that still serve clients, but refuse a larger share of them than usual."""
 
-    def __init__(self, history: _History, total: _RefusalDetector) -> None:
-        """Services that refuse all their clients are left to the detector `total`."""
+    def __init__(self, history: _History, total_detector: _RefusalDetector) -> None:
+        """Services that refuse all their clients are left to the detector `total_detector`."""
         self._history = history
-        self._total = total
+        self._total_detector = total_detector
         self.episodes: dict[TrafficScope, Episode] = {}
         self.rates: dict[TrafficScope, _RefusalRate] = {}
         """The usual rate of each service, which omits outages."""
@@ -755,20 +769,22 @@ class _PartialRefusalDetector:
         rate = self.rates.get(service) or _RefusalRate(self._history.baselines[service].served_at)
         episode = self.episodes.get(service)
         usual_rate = self.rates_before[service] if episode else rate
-        if self._total.has_outage(service) and not (episode and episode.is_outage):
+        if self._total_detector.has_outage(service) and not (episode and episode.is_outage):
             # The detector for total outages has found this one first.
             self.episodes.pop(service, None)
             self.rates[service] = usual_rate._replace(at=now)
             return
 
-        self.rates[service] = rate.plus(served, refused, now)
+        self.rates[service] = rate.with_step(served, refused, now)
         # Half the margin continues an episode; an outage needs all of it (`is_exceeded_by`).
         if not usual_rate.allows(served, refused, REFUSED_MARGIN / 2):
             episode = self.episodes.setdefault(service, Episode(now, now))
             self.rates_before[service] = usual_rate
             episode.add(refusals, served, now)
             commonest_reason = next(iter(episode.reasons))
-            is_proven = commonest_reason in self._history.proven(service, episode) & UNPROVOKED
+            is_proven = (
+                commonest_reason in self._history.proven_reasons(service, episode) & NOT_PROVOKABLE
+            )
             if usual_rate.is_exceeded_by(episode, is_proven=is_proven):
                 episode.is_outage = True
         elif episode:
@@ -811,14 +827,14 @@ class OutageDetector:
         """Note a reload: refusals that begin with it are unlikely to be a scanner's."""
         self._history.reloaded_at = now
 
-    def are_settings_tried(self) -> bool:
+    def are_settings_proven(self) -> bool:
         """Return whether the present settings are known to work.
 
         They are if there is no outage, and each listener that had clients has served some well
         after the last reload.
         """
         return not self.outages() and all(
-            baseline.served_at - LINGER_S > self._history.reloaded_at
+            baseline.served_at - OLD_SETTINGS_LINGER_S > self._history.reloaded_at
             for scope, baseline in self._history.baselines.items()
             if scope.route == EVERY_ROUTE
         )
@@ -841,7 +857,7 @@ class OutageDetector:
                     failed.setdefault(scope, []).append(failure)
             if row.refused:
                 with_refusals.append(row)
-        refused = self._take_refusals(with_refusals, now)
+        refused = self._group_refusals(with_refusals, now)
 
         tables = self._episode_tables().values()
         total_outages_before = [_total_outages(episodes) for episodes in tables]
@@ -850,9 +866,9 @@ class OutageDetector:
         self._refusals.step(served, refused, now)
         self._failures.step(served, failed, now)
         for episodes, total_outages in zip(tables, total_outages_before, strict=True):
-            self._end(episodes, total_outages, now)
+            self._end_episodes(episodes, total_outages, now)
 
-    def _take_refusals(self, counts: Iterable[ClientCounts], now: float) -> _UnservedByScope:
+    def _group_refusals(self, counts: Iterable[ClientCounts], now: float) -> _UnservedByScope:
         """Group the refusals that may matter by scope, and record their proofs."""
         history = self._history
         refused: _UnservedByScope = {}
@@ -863,12 +879,12 @@ class OutageDetector:
                 self._note_unanswered(label_set.node, label_set.listener, now)
             for reason, count in row.refused.items():
                 is_conclusive = row.proofs or reason in NEVER_ROUTINE
-                if not is_conclusive and history.was_never_open(label_set):
+                if not is_conclusive and history.is_unused_route(label_set):
                     continue  # This route has never served, so no client has lost anything.
 
                 # Only scopes with a baseline are watched. These refusals matter even where nobody
                 # was served yet, so they get an empty baseline.
-                is_first_mismatch = reason in MISMATCHED and not history.scopes_of_refusal(
+                is_first_mismatch = reason in PROTOCOL_MISMATCHES and not history.scopes_of_refusal(
                     label_set
                 )
                 is_at_listener = not (label_set.route or label_set.pool or label_set.backend)
@@ -896,7 +912,7 @@ class OutageDetector:
 
     # Ending episodes
 
-    def _end(
+    def _end_episodes(
         self,
         episodes: dict[TrafficScope, Episode],
         total_outages: dict[TrafficScope, Episode],
@@ -904,7 +920,7 @@ class OutageDetector:
     ) -> None:
         """Drop the episodes that are over; `total_outages` are from before this step."""
         for scope, episode in list(episodes.items()):
-            idle_timeout_s = UNVISITED_S if scope.is_service else FORGET_S
+            idle_timeout_s = IDLE_OUTAGE_TIMEOUT_S if scope.is_service else FORGET_S
             if (
                 episode.is_over(now, idle_timeout_s)
                 or self._is_bypassed(episode, now)
@@ -934,8 +950,8 @@ class OutageDetector:
         if not episode.is_outage or episode.served_since or quiet_s < overdue_s:
             return False
 
-        label_sets = _common(episode.places)
-        if self._history.reloaded_at >= episode.last - LAG_S and quiet_s >= HOLD_S:
+        label_sets = _significant_keys(episode.places)
+        if self._history.reloaded_at >= episode.last - LAG_S and quiet_s >= SLOW_RECOVERY_S:
             # A reload may have removed the route, so that only its listener can show a repair.
             scopes = [TrafficScope(listener=label_set.listener) for label_set in label_sets]
         else:
@@ -949,7 +965,7 @@ class OutageDetector:
         return all(
             self._delivered_at.get((label_set.node, label_set.listener), -math.inf)
             > episode.last + LAG_S
-            for label_set in _common(episode.places)
+            for label_set in _significant_keys(episode.places)
         )
 
     def forget_idle(self, now: float) -> None:
@@ -971,7 +987,7 @@ class OutageDetector:
 
     # Reporting
 
-    def suspects(self) -> set[TrafficScope]:
+    def suspect_services(self) -> set[TrafficScope]:
         """Return the services that have an open episode.
 
         Their counts should be reported promptly, because served clients may rule out an outage.
@@ -981,25 +997,25 @@ class OutageDetector:
     def _is_minor(self, scope: TrafficScope, episode: Episode) -> bool:
         """Return whether the usual clients may still get what they came for, despite an outage."""
         service = scope.service
-        reasons = set(_common(episode.reasons))
-        if reasons <= MISSING:
+        reasons = set(_significant_keys(episode.reasons))
+        if reasons <= NOT_FOUND:
             # Lost pages are minor while they rest on few requests; see `has_lost_pages`.
             return episode.steps < STEPS_MIN and episode.failed < MASS_REFUSALS_MIN
 
         baseline = self._history.baselines.get(service)
         rate = self._partial.rates.get(service)
-        if baseline and reasons <= MISMATCHED:
+        if baseline and reasons <= PROTOCOL_MISMATCHES:
             began_long_after_last_client = episode.first - baseline.served_at > max(
-                RETURN_S, baseline.overdue_s
+                CLIENTS_RETURN_S, baseline.overdue_s
             )
             if (
                 not baseline.steps or began_long_after_last_client
             ):  # It may be one persistent scanner.
-                return not self._history.proven(scope, episode)
+                return not self._history.proven_reasons(scope, episode)
 
         if not (baseline and rate) or episode.last - baseline.served_at >= baseline.overdue_s:
             return False  # The service is not known to serve any clients at present.
-        if reasons <= IGNORED and scope != service:
+        if reasons <= JUNK_OUTCOMES and scope != service:
             # If one node, route or backend ignores far more clients than the whole service usually
             # has, they are probably a scanner's.
             usual_clients = rate.served * (episode.last - episode.first) / (rate.period_s or 1.0)
@@ -1033,9 +1049,10 @@ class OutageDetector:
             _locate(service, failing)._replace(is_minor=service not in serious)
             for service, failing in sorted(by_service.items())
         ]
-        return list(_joined_by_listener(outages))
+        return list(_merged_by_listener(outages))
 
-    # Saving the state: `pack` and `restore` for a hot upgrade, `habits` and `resume` for a restart
+    # Saving the state: `pack` and `restore` for a hot upgrade, `saved_baselines` and
+    # `load_baselines` for a restart
 
     def pack(self) -> dict[str, Any]:
         """Return the state as plain values, for the next process of a hot upgrade (same clock)."""
@@ -1063,7 +1080,7 @@ class OutageDetector:
                     TrafficScope(*label_set): weight for label_set, weight in label_sets
                 }
 
-    def habits(self) -> list[Any]:
+    def saved_baselines(self) -> list[Any]:
         """Return the baselines and usual refusal rates of the services, to be saved for a restart.
 
         Points in time are left out, because the next process has another monotonic clock.
@@ -1077,7 +1094,7 @@ class OutageDetector:
             rows.append([service, *baseline, rate.period_s, rate.served, rate.refused])
         return rows
 
-    def resume(
+    def load_baselines(
         self, saved_rows: Iterable[Any], now: float, *, has_same_settings: bool = False
     ) -> None:
         """Load the baselines that `saved_rows` saved before the node started.
@@ -1139,8 +1156,8 @@ def _locate(service: TrafficScope, failing: Sequence[tuple[TrafficScope, Episode
     return Outage(
         service=service,
         scopes=tuple(sorted(chosen)),
-        label_sets=_common(label_sets),
-        reasons=_common(dict(reasons.most_common())),
+        label_sets=_significant_keys(label_sets),
+        reasons=_significant_keys(dict(reasons.most_common())),
         failed=sum(episode.failed for episode in chosen.values()),
         served=sum(episode.served for episode in chosen.values()),
         since=min(episode.first for _, episode in failing),
@@ -1148,7 +1165,7 @@ def _locate(service: TrafficScope, failing: Sequence[tuple[TrafficScope, Episode
     )
 
 
-def _joined_by_listener(outages: Sequence[Outage]) -> Iterator[Outage]:
+def _merged_by_listener(outages: Sequence[Outage]) -> Iterator[Outage]:
     """Yield the outages, replacing those of several services by one of their listener.
 
     That is done if most of the listener's clients fail, and for the same reason.
@@ -1156,7 +1173,9 @@ def _joined_by_listener(outages: Sequence[Outage]) -> Iterator[Outage]:
     merged = set()
     for outage in outages:
         # Only a scope wider than one service, such as `EVERY_ROUTE`, has label sets in several.
-        is_widespread = len({label_set.service for label_set in outage.label_sets}) >= WIDESPREAD
+        is_widespread = (
+            len({label_set.service for label_set in outage.label_sets}) >= WIDESPREAD_SERVICES_MIN
+        )
         if is_widespread and outage.failed > outage.served and not outage.is_minor:
             merged.add((outage.service.listener, outage.reasons[0]))
             yield outage

@@ -18,9 +18,9 @@ count as one page. Each process samples up to 16 clients a second at each listen
   (`REDIRECTED`), takes five times as long as usual and more than 0.75 s (`SLOW`), or is
   disconnected within 0.5 s where connections used to last (`BRIEF`).
 
-`ServedBefore.remarked` is called once for each monitoring interval (step). It judges each sample,
-and then extrapolates the remarks to all clients of the step. A service is a pool or, for clients
-that reach no pool, a route or listener.
+`ServedBefore.add_remarks` is called once for each monitoring interval (step). It judges each
+sample, and then extrapolates the remarks to all clients of the step. A service is a pool or, for
+clients that reach no pool, a route or listener.
 """
 
 from collections import Counter, OrderedDict, defaultdict
@@ -31,14 +31,14 @@ from typing import Any, Final
 from zlib import crc32
 
 from meshlb.core.monitoring.comparison import is_slow
-from meshlb.core.monitoring.outages import DECAY, MISSING, TrafficScope
+from meshlb.core.monitoring.outages import DECAY, NOT_FOUND, TrafficScope
 from meshlb.outcomes import PROVOKABLE, Blame, ClientSample, Reason, Remark, labels
 from meshlb.records import dataclass
 
-REMEMBERED_MAX: Final = 4_096
+TABLE_SIZE_MAX: Final = 4_096
 """The size of each table; the least recently used entry is evicted."""
 
-DROPPED_AT_ONCE: Final = 256
+EVICTED_AT_ONCE: Final = 256
 """How many pages are evicted at once, because choosing them means sorting all."""
 
 FAMILY_MIN: Final = 8
@@ -53,7 +53,7 @@ NEW_PAGES_MIN: Final = 10
 ROUTINE_SHARE: Final = 0.15
 """A symptom is normal for a page if it has set in this often, relative to its good responses."""
 
-GOOD_MAX: Final = 200
+GOOD_RESPONSES_MAX: Final = 200
 """Above this many good responses, a page's counts are halved, so that its distant past fades."""
 
 SETTLED_S: Final = 3_600.0
@@ -74,7 +74,7 @@ For errors about certificates, `CERTIFICATE_CROWD_MIN` addresses are enough.
 LOOP_MIN: Final = 5
 """A client is in a redirect loop if a step has only redirects for it, this many from one URL."""
 
-CARRY_S: Final = 5.0
+SAMPLE_REUSE_S: Final = 5.0
 """How long a service's latest samples are reused for steps that have no samples."""
 
 SERVED: Final = Reason.SERVED.label
@@ -116,7 +116,7 @@ class _Page:
         self.worse_since = None
         # This is a plain mean over the first responses, and then an exponential one.
         self.usual_s += (took_s - self.usual_s) * max(1 / self.good, 1 - DECAY)
-        while self.good > GOOD_MAX:
+        while self.good > GOOD_RESPONSES_MAX:
             self.good //= 2
             self.symptoms = {symptom: count // 2 for symptom, count in self.symptoms.items()}
 
@@ -128,7 +128,7 @@ class _Page:
         """
         # A run of symptoms counts once, unless the page has never had a good response.
         if learns and (self.worse_since is None or not self.good):
-            self.symptoms[symptom] = min(GOOD_MAX, self.symptoms.get(symptom, 0) + times)
+            self.symptoms[symptom] = min(GOOD_RESPONSES_MAX, self.symptoms.get(symptom, 0) + times)
         if self.worse_since is None:
             self.worse_since = now
         # The first onset is not counted, so that it cannot make itself usual.
@@ -145,7 +145,7 @@ class _Streak:
     """The checksum of the known page that this address has requested; 0 if there is none."""
 
 
-def _looping(samples: Iterable[ClientSample]) -> set[tuple[str, int]]:
+def _redirect_loops(samples: Iterable[ClientSample]) -> set[tuple[str, int]]:
     """Return the (pool, address) pairs of the clients that are in a redirect loop."""
     redirects = Counter[tuple[str, int, int, int]]()
     not_redirected = set()
@@ -161,7 +161,7 @@ def _lru_entry(table: OrderedDict[Any, Any], key: object, default: Any) -> Any:
     """Return the entry for `key` in an LRU table, inserting `default` if there is none."""
     value = table.setdefault(key, default)
     table.move_to_end(key)
-    if len(table) > REMEMBERED_MAX:
+    if len(table) > TABLE_SIZE_MAX:
         table.popitem(last=False)
     return value
 
@@ -178,18 +178,20 @@ class ServedBefore:
         """The (page, query) checksums that were served."""
         self._affected = OrderedDict[tuple[str, str, int], dict[int, float]]()
         """By (listener, outcome, page): when each client address last had that outcome."""
-        self._symptoms = OrderedDict[TrafficScope, set[Remark]]()
+        self._unusual_symptoms = OrderedDict[TrafficScope, set[Remark]]()
         """The symptoms that are unusual at each service, since its last good response."""
-        self._users = OrderedDict[TrafficScope, set[int]]()
+        self._service_addresses = OrderedDict[TrafficScope, set[int]]()
         """Up to two addresses that each service has served, which shows whether it has several."""
         self._streaks = OrderedDict[tuple[TrafficScope, str], _Streak]()
         """The current run of trouble from a single address, by service and kind of trouble."""
-        self._latest: dict[tuple[TrafficScope, str], tuple[float, list[Remarks]]] = {}
-        """By (service, outcome): the time and the remarks of the latest samples; see `CARRY_S`."""
+        self._latest_remarks: dict[tuple[TrafficScope, str], tuple[float, list[Remarks]]] = {}
+        """By (service, outcome): the time and the remarks of the latest samples; see
+        `SAMPLE_REUSE_S`.
+        """
         self._in_outage: Collection[TrafficScope] = ()
         self._now = 0.0
 
-    def remarked(
+    def add_remarks(
         self,
         counts: Mapping[RowKey, int],
         samples: Collection[tuple[str, ClientSample]],
@@ -213,21 +215,21 @@ class ServedBefore:
 
         by_row = defaultdict(list)
         by_service = defaultdict(list)
-        looping = _looping(sample for _, sample in samples)
+        looping = _redirect_loops(sample for _, sample in samples)
         for listener, sample in samples:
             label_set = TrafficScope("", listener, sample.route, sample.pool, sample.backend)
             if sample.outcome == SERVED:
                 is_looping = (sample.pool, sample.address) in looping
-                remarks = self._judge_served(label_set, sample, loops=is_looping)
+                remarks = self._judge_served(label_set, sample, is_looping=is_looping)
             elif sample.outcome in REFUSALS:
                 remarks = self._judge_refused(
-                    label_set, sample, lies=sample.outcome in false_claims
+                    label_set, sample, is_false_claim=sample.outcome in false_claims
                 )
                 if Remark.STRANGER not in remarks and self._is_outlier(
                     label_set, sample, sample.outcome
                 ):
                     remarks = (Remark.STRANGER,)
-                elif sample.wants_image and sample.outcome in MISSING:
+                elif sample.wants_image and sample.outcome in NOT_FOUND:
                     remarks += (Remark.IMAGE,)
             elif sample.outcome in PROVOKABLE:
                 is_outlier = self._is_outlier(label_set, sample, sample.outcome)
@@ -237,10 +239,12 @@ class ServedBefore:
             by_row[label_set, sample.outcome].append(remarks)
             by_service[label_set.service, sample.outcome].append(remarks)
 
-        self._latest = {
-            key: latest for key, latest in self._latest.items() if now - latest[0] < CARRY_S
+        self._latest_remarks = {
+            key: latest
+            for key, latest in self._latest_remarks.items()
+            if now - latest[0] < SAMPLE_REUSE_S
         }
-        self._latest |= {key: (now, judged) for key, judged in by_service.items()}
+        self._latest_remarks |= {key: (now, judged) for key, judged in by_service.items()}
         return self._extrapolate(counts, by_row, false_claims)
 
     def _extrapolate(
@@ -260,12 +264,12 @@ class ServedBefore:
                 continue  # These clients are handled with their row of served clients.
 
             # A row without samples of its own uses the latest ones of its service.
-            _, service_remarks = self._latest.get((label_set.service, outcome), (now, []))
+            _, service_remarks = self._latest_remarks.get((label_set.service, outcome), (now, []))
             sample_remarks = by_row.get((label_set, outcome), service_remarks)
             if outcome == SERVED:
                 _lru_entry(self._addresses, (label_set.listener, _ANY), None)
                 brief = min(count, counts.get((*key[:4], Remark.BRIEF), 0))
-                if (brief or not sample_remarks) and self._are_cut_short(
+                if (brief or not sample_remarks) and self._judge_brief_connections(
                     label_set, count - brief, brief
                 ):
                     tagged[*key[:4], f"{SERVED}:{Remark.BRIEF}"] = brief
@@ -285,7 +289,7 @@ class ServedBefore:
         settled_s = SETTLED_IN_OUTAGE_S if label_set.service in self._in_outage else SETTLED_S
         if page and page.worse_since is not None and self._now - page.worse_since > settled_s:
             del self._pages[label_set.listener, checksum]
-            self._symptoms.pop(label_set.service, None)
+            self._unusual_symptoms.pop(label_set.service, None)
             return None
         return page and self._touch(label_set, checksum)
 
@@ -293,11 +297,11 @@ class ServedBefore:
         """Return a page's history, which is created if necessary, and mark it as recently used."""
         page = self._pages.setdefault((label_set.listener, checksum), _Page(pool=label_set.pool))
         self._pages.move_to_end((label_set.listener, checksum))
-        if len(self._pages) > REMEMBERED_MAX:
-            self._drop_pages()
+        if len(self._pages) > TABLE_SIZE_MAX:
+            self._evict_pages()
         return page
 
-    def _drop_pages(self) -> None:
+    def _evict_pages(self) -> None:
         """Evict the oldest pages of the largest pools, so that quiet pools keep theirs."""
         sizes = Counter[str]()
         ranks = {}
@@ -305,7 +309,7 @@ class ServedBefore:
         for key, page in reversed(self._pages.items()):
             sizes[page.pool] += 1
             ranks[key] = sizes[page.pool]
-        for key in sorted(ranks, key=ranks.__getitem__)[-DROPPED_AT_ONCE:]:
+        for key in sorted(ranks, key=ranks.__getitem__)[-EVICTED_AT_ONCE:]:
             del self._pages[key]
 
     def _family(self, label_set: TrafficScope, sample: ClientSample) -> _Page | None:
@@ -313,7 +317,9 @@ class ServedBefore:
         family = self._known_page(label_set, sample.family)
         return family if family and family.good >= FAMILY_MIN else None
 
-    def _are_cut_short(self, label_set: TrafficScope, long_lived: int, brief: int) -> bool:
+    def _judge_brief_connections(
+        self, label_set: TrafficScope, long_lived: int, brief: int
+    ) -> bool:
         """Count long-lived and brief connections; return whether the brief ones are unusual."""
         # All connections of a pool and route count as one page.
         checksum = crc32(f"{label_set.pool}/{label_set.route}".encode())
@@ -340,7 +346,7 @@ class ServedBefore:
         served_page = sample.page if page and page.good else 0
         listener_wide = self._pages.get((label_set.listener, _ANY))
         is_usual_page = served_page or (listener_wide and listener_wide.good >= NEW_PAGES_MIN)
-        if sample.is_crawler and not is_usual_page and label_set.service in self._users:
+        if sample.is_crawler and not is_usual_page and label_set.service in self._service_addresses:
             return True
 
         key = (label_set.service, problem)
@@ -352,21 +358,24 @@ class ServedBefore:
             streak = self._streaks[key] = new_streak
         return (
             streak.since < self._now
-            and any(address != sample.address for address in self._users.get(label_set.service, ()))
+            and any(
+                address != sample.address
+                for address in self._service_addresses.get(label_set.service, ())
+            )
             and not (is_usual_page and (label_set.listener, sample.address) in self._addresses)
         )
 
     def _judge_served(
-        self, label_set: TrafficScope, sample: ClientSample, *, loops: bool
+        self, label_set: TrafficScope, sample: ClientSample, *, is_looping: bool
     ) -> Remarks:
         """Learn from a served client; return remarks if its redirect or delay is unusual.
 
-        `loops` says that the client is in a redirect loop.
+        `is_looping` says that the client is in a redirect loop.
         """
         exact_page = self._known_page(label_set, sample.page)
         took_s = sample.took_ms / 1000
         page = exact_page or self._family(label_set, sample)
-        unusual_symptoms = _lru_entry(self._symptoms, label_set.service, set())
+        unusual_symptoms = _lru_entry(self._unusual_symptoms, label_set.service, set())
         symptom = Remark.REDIRECTED if sample.redirects else None
         # A new page has no past, so it is judged like the latest page that has one.
         can_judge_speed = page.good if page else Remark.SLOW in unusual_symptoms
@@ -384,7 +393,7 @@ class ServedBefore:
             if exact_page is None:  # A family counts each of its pages once.
                 self._touch(label_set, sample.family).add_good(took_s)
             _lru_entry(self._addresses, (label_set.listener, sample.address), None)
-            if len(users := _lru_entry(self._users, label_set.service, set())) <= 1:
+            if len(users := _lru_entry(self._service_addresses, label_set.service, set())) <= 1:
                 users.add(sample.address)
             if sample.query:
                 _lru_entry(self._queries, (sample.page, sample.query), None)
@@ -393,7 +402,12 @@ class ServedBefore:
         # Decide whether the symptom is unusual. A new page has no history to go by, but a redirect
         # loop there is unusual if its pool has served clients before.
         is_new_page = not page or (not page.good and page.symptoms.get(symptom, 0) < LOOP_MIN)
-        if loops and is_new_page and label_set.pool and label_set.service in self._users:
+        if (
+            is_looping
+            and is_new_page
+            and label_set.pool
+            and label_set.service in self._service_addresses
+        ):
             unusual_symptoms.add(symptom)
         if page or symptom not in unusual_symptoms:
             page = page or self._touch(label_set, sample.page)
@@ -412,14 +426,16 @@ class ServedBefore:
         if self._count_affected(label_set, sample) >= CROWD_MIN:
             return symptom, Remark.CROWD
         is_lost = (
-            loops or (page and page.good) or (label_set.listener, sample.address) in self._addresses
+            is_looping
+            or (page and page.good)
+            or (label_set.listener, sample.address) in self._addresses
         )
         return (symptom, Remark.LOST) if is_lost else (symptom,)
 
     def _judge_refused(
-        self, label_set: TrafficScope, sample: ClientSample, *, lies: bool
+        self, label_set: TrafficScope, sample: ClientSample, *, is_false_claim: bool
     ) -> Remarks:
-        """Return the remarks on a refused client; `lies` marks an outcome of `false_claims`."""
+        """Return the remarks on a refused client; `is_false_claim` marks an outcome of `false_claims`."""
         outcome = sample.outcome
         has_pages = (label_set.listener, _ANY) in self._pages
         page = self._known_page(label_set, sample.page) if sample.page else None
@@ -428,10 +444,14 @@ class ServedBefore:
             # even to an unknown page, and at some listeners all pages are new.
             is_unanswered = outcome == Reason.GAVE_UP.label
             are_all_new = (
-                self._touch(label_set, _ANY).good >= NEW_PAGES_MIN and outcome not in MISSING
+                self._touch(label_set, _ANY).good >= NEW_PAGES_MIN and outcome not in NOT_FOUND
             )
             return () if is_unanswered or are_all_new else (Remark.STRANGER,)
-        if outcome in MISSING and sample.query and (sample.page, sample.query) not in self._queries:
+        if (
+            outcome in NOT_FOUND
+            and sample.query
+            and (sample.page, sample.query) not in self._queries
+        ):
             page = None  # Like an id in the path, a value may name something that never existed.
         if page and page.worse_since is None:
             page.worse_since = self._now
@@ -449,9 +469,9 @@ class ServedBefore:
         is_lone_new_address = (
             has_pages and has_served and affected_count == 1 and not is_known_address
         )
-        if lies or (is_login_or_tls and is_lone_new_address):
+        if is_false_claim or (is_login_or_tls and is_lone_new_address):
             return (Remark.STRANGER,)
-        is_lost = page and (outcome in MISSING or (is_known_address and outcome not in LOGINS))
+        is_lost = page and (outcome in NOT_FOUND or (is_known_address and outcome not in LOGINS))
         return (Remark.LOST,) if is_lost else ()
 
     def _count_affected(self, label_set: TrafficScope, sample: ClientSample) -> int:
@@ -471,5 +491,5 @@ class ServedBefore:
 
     def restore(self, packed: Sequence[Any]) -> None:
         """Load the pages that `pack` has returned."""
-        for listener, checksum, good, usual_s, symptoms, pool in islice(packed, REMEMBERED_MAX):
+        for listener, checksum, good, usual_s, symptoms, pool in islice(packed, TABLE_SIZE_MAX):
             self._pages[listener, checksum] = _Page(int(good), float(usual_s), dict(symptoms), pool)

@@ -11,7 +11,7 @@ reaches the receiver.
 
 `Outbox.observe` compares the current findings with their latest notices, and queues a start or an
 end once the difference has lasted long enough. A finding that gets worse or better has another
-start notice. The sender takes notices from `due` and `bundle`, and reports the result to
+start notice. The sender takes notices from `next_notice` and `bundle`, and reports the result to
 `note_posted` or `note_failure`.
 """
 
@@ -20,19 +20,19 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-LISTEN_S: Final = 3.0
+STARTUP_LISTEN_S: Final = 3.0
 """How long a starting node learns what the others have posted, before it takes a ticket."""
 
-ANNOUNCE_S: Final = 1.0
+TICKET_SETTLE_S: Final = 1.0
 """How long a node waits to post after its first ticket, as others may have taken the same one."""
 
-RECOVER_S: Final = 30.0
+REDETECT_S: Final = 30.0
 """How long a starting node gets to detect open findings again, before it posts their ends."""
 
 END_AFTER_S: Final = 9.0
 """How long a finding must be absent before its end is queued, unless it flaps."""
 
-SETTLE_S: Final = 900.0
+FLAP_WINDOW_S: Final = 900.0
 """A finding that returns within this time is flapping.
 
 Also, a finding that has been better for this long is posted again, so that a later worsening can be
@@ -68,7 +68,7 @@ QUEUED_MAX: Final = 1_000
 REJECTIONS_MAX: Final = 10
 """The rejections after which a notice is given up if its finding has ended, to free the queue."""
 
-DEFERRED_S: Final = (5, 60, 300, 600, 1_200, 1_800)
+DEFERRED_RETRY_S: Final = (5, 60, 300, 600, 1_200, 1_800)
 """The pauses before the attempts to mail a deferred recipient; greylisting takes minutes."""
 
 ENDED_MAX: Final = 1_000
@@ -183,11 +183,11 @@ class Outbox:
         self._me = me
         self._started_at = now
         self._retry_at = -math.inf
-        self._announced_at = now
-        """The end of the wait after this node's first ticket; see `ANNOUNCE_S`."""
+        self._ticket_settles_at = now
+        """The end of the wait after this node's first ticket; see `TICKET_SETTLE_S`."""
         self._paused_until = -math.inf
         self.state = SenderState()
-        self.observe_at = now + LISTEN_S
+        self.observe_at = now + STARTUP_LISTEN_S
         """When to call `observe` next: a finding's delay, or the wait for a ticket, ends then."""
         self.peers: dict[str, SenderState] = {}
         self.posted: dict[str, Notice] = {}
@@ -200,7 +200,7 @@ class Outbox:
         """When each finding with a start notice was last present, to detect flapping."""
         self.deferred: dict[str, DeferredMail] = {}
         self._seen: set[str] = set()
-        """The findings that this node has detected during its first `RECOVER_S`."""
+        """The findings that this node has detected during its first `REDETECT_S`."""
         self._rejections: dict[str, int] = {}
         """How often the receiver has rejected the queued notices of each finding."""
 
@@ -216,9 +216,9 @@ class Outbox:
             is_cut_off: whether this node is in a minority. It then reports no improvement, and ends
                 only the findings that are about itself alone.
         """
-        if not self.state.ticket and now - self._started_at >= LISTEN_S:
-            self._go_last(failures=0)
-            self._announced_at = now + ANNOUNCE_S if self.peers else now
+        if not self.state.ticket and now - self._started_at >= STARTUP_LISTEN_S:
+            self._take_last_ticket(failures=0)
+            self._ticket_settles_at = now + TICKET_SETTLE_S if self.peers else now
 
         # Drop the queued notices that are no longer this node's to post.
         if not self.is_sender and not any(
@@ -234,12 +234,12 @@ class Outbox:
 
         # Collect the starts and ends that are due to be posted, each with its delay.
         latest = self.latest()
-        changes = dict(self._starts(found, latest, now, is_cut_off=is_cut_off))
+        changes = dict(self._start_notices(found, latest, now, is_cut_off=is_cut_off))
         present_ids = {*muted, *(notice.id for notice in found)}
         self._last_found_at = {
-            id_: at for id_, at in self._last_found_at.items() if now - at <= SETTLE_S
+            id_: at for id_, at in self._last_found_at.items() if now - at <= FLAP_WINDOW_S
         } | {id_: now for id_ in present_ids if id_ in latest and latest[id_].is_start}
-        is_recovering = now - self._started_at < RECOVER_S
+        is_recovering = now - self._started_at < REDETECT_S
         self._seen = self._seen | present_ids if is_recovering else set()
         for notice in latest.values():
             # A node that has just started, or is cut off, may merely be unable to see the finding.
@@ -252,7 +252,7 @@ class Outbox:
         # Queue the changes that have lasted for their delay, and keep timing the others.
         first_seen_at = self._differs_since
         self._differs_since = {}
-        self.observe_at = math.inf if self.state.ticket else self._started_at + LISTEN_S
+        self.observe_at = math.inf if self.state.ticket else self._started_at + STARTUP_LISTEN_S
         for notice, delay_s in changes.items():
             change = notice.id, notice.is_start, notice.course.trend
             since = first_seen_at.get(change, now)
@@ -269,7 +269,7 @@ class Outbox:
         """Return the last notice of each finding, whether it is posted or waits."""
         return self.posted | {notice.id: notice for notice, _ in self.queue}
 
-    def _starts(
+    def _start_notices(
         self,
         found: Mapping[Notice, float],
         latest: Mapping[str, Notice],
@@ -284,9 +284,10 @@ class Outbox:
                 trend = _trend(notice, last)
                 if trend > 0 or (trend < 0 and not is_cut_off):
                     course = Course(notice.course.extent, trend, last.course.hold_s)
-                    yield notice.with_course(course), delay_s if trend > 0 else SETTLE_S
+                    yield notice.with_course(course), delay_s if trend > 0 else FLAP_WINDOW_S
             elif (
-                last and (gone_s := now - self._last_found_at.get(notice.id, -math.inf)) <= SETTLE_S
+                last
+                and (gone_s := now - self._last_found_at.get(notice.id, -math.inf)) <= FLAP_WINDOW_S
             ):
                 # The finding is back soon after its end, so it flaps: hold it open for longer.
                 hold_s = min(max(round(HOLD_FACTOR * gone_s), HOLD_S_MIN), HOLD_S_MAX)
@@ -306,10 +307,10 @@ class Outbox:
     @property
     def may_post_at(self) -> float:
         """The time from which this node may post; infinity unless it is the sender."""
-        earliest = max(self._retry_at, self._announced_at, self._paused_until)
+        earliest = max(self._retry_at, self._ticket_settles_at, self._paused_until)
         return earliest if self.is_sender else math.inf
 
-    def due(self, now: float) -> Notice | None:
+    def next_notice(self, now: float) -> Notice | None:
         """Return the notice to post now, or None.
 
         The caller reports the result of the post to `note_posted` or `note_failure`.
@@ -320,7 +321,7 @@ class Outbox:
         # Rejected notices go last, so that they do not block the others.
         self.queue.sort(key=lambda row: self._rejections.get(row[0].id, 0))
         while self.queue and now >= self.may_post_at:
-            if notice := self._numbered(self.queue[0][0]):
+            if notice := self._with_serial(self.queue[0][0]):
                 return notice
             del self.queue[0]  # The receiver already has what this notice says.
         return None
@@ -337,9 +338,9 @@ class Outbox:
         same_kind = [
             notice for notice in first_by_finding.values() if notice.is_start == due.is_start
         ]
-        return [*filter(None, map(self._numbered, same_kind[:BUNDLE_MAX]))]
+        return [*filter(None, map(self._with_serial, same_kind[:BUNDLE_MAX]))]
 
-    def _numbered(self, notice: Notice) -> Notice | None:
+    def _with_serial(self, notice: Notice) -> Notice | None:
         """Return a queued notice with its serial; None if it adds nothing to the posted one."""
         last = self.posted.get(notice.id)
         serial = last.serial + 1 if last else 1
@@ -377,11 +378,11 @@ class Outbox:
 
         Return False if the mail is given up.
         """
-        if not to or attempts >= len(DEFERRED_S) or len(self.deferred) >= QUEUED_MAX:
+        if not to or attempts >= len(DEFERRED_RETRY_S) or len(self.deferred) >= QUEUED_MAX:
             return False
         if self.posted.get(notice.id) == notice:
             self.deferred[notice.id] = DeferredMail(
-                now + DEFERRED_S[attempts], notice, to, attempts + 1
+                now + DEFERRED_RETRY_S[attempts], notice, to, attempts + 1
             )
         return True
 
@@ -414,7 +415,7 @@ class Outbox:
 
     @property
     def is_paused(self) -> bool:
-        """Whether `due` has yet to end a pause."""
+        """Whether `next_notice` has yet to end a pause."""
         return self._paused_until > -math.inf
 
     def note_delay(self) -> None:
@@ -429,11 +430,11 @@ class Outbox:
         self._paused_until = -math.inf
 
     def pass_turn(self) -> None:
-        """Let the next node try; during a pause, `due` does that at its end."""
+        """Let the next node try; during a pause, `next_notice` does that at its end."""
         if self.state.ticket and not self.is_paused:
-            self._go_last(self.state.failures)
+            self._take_last_ticket(self.state.failures)
 
-    def is_hopeless(self, notice: Notice) -> bool:
+    def should_give_up(self, notice: Notice) -> bool:
         """Return whether the caller should give a notice up, by treating it as posted."""
         has_ended = any(queued.id == notice.id and not queued.is_start for queued, _ in self.queue)
         return has_ended and self._rejections.get(notice.id, 0) >= REJECTIONS_MAX
@@ -445,7 +446,7 @@ class Outbox:
         self._differs_since = {}
         self.deferred.clear()
 
-    def _go_last(self, failures: int) -> None:
+    def _take_last_ticket(self, failures: int) -> None:
         """Take a ticket behind those of all other nodes."""
         highest = max(state.ticket for state in (self.state, *self.peers.values()))
         self.state = SenderState(highest + 1, failures)

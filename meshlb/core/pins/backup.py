@@ -15,7 +15,7 @@ announces the pin in the primary's place, that is, puts it into its own table an
 
 * when the view of the members changes before the primary has announced the pin,
 * when a node asks the backup for the pin because the primary is silent (a hedged claim),
-* when the primary has not announced the pin within `HELD_S`.
+* when the primary has not announced the pin within `HOLD_TIMEOUT_S`.
 
 A peer that crashes may have sent the end of its log to only some members. So each member remembers
 the keys that a peer announced just before its last message, however long ago that was. When the
@@ -33,8 +33,8 @@ from dataclasses import replace
 from meshlb.bounded import keep_newest
 from meshlb.core.pins.pin import (
     Pin,
-    is_acceptable,
     is_in_grace,
+    is_storable,
     merge_order,
     pin_from_record,
     record_from_pin,
@@ -46,7 +46,7 @@ from meshlb.model import NodeName, SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import PinRecord, Rank, Replicate, ReplicateAnswer, Verdict
 
-HELD_S = 2.0
+HOLD_TIMEOUT_S = 2.0
 """How long the backup holds a pin before it announces the pin itself. This is far above the
 primary's timeout for making a pin.
 """
@@ -83,37 +83,37 @@ class Backup:
         self._replica = replica
         self._unconfirmed = unconfirmed
         self.held = PreparedPins()
-        self._recent = RecentKeys()
+        self._recent_keys = RecentKeys()
         self._objections: OrderedDict[SessionKey, int] = OrderedDict()
         """The stamps of the provisional pins with which this backup has objected, by key."""
 
-    def prepare(self, sender: NodeName, asked: Replicate, now: float) -> None:
+    def on_replicate(self, sender: NodeName, request: Replicate, now: float) -> None:
         """Answer a member that believes it is the primary and asks this node to hold a pin."""
-        key = asked.pin.key
-        pin = pin_from_record(asked.pin, now=now)
-        verdict, conflicting = self._judge(sender, key, pin, now)
+        key = request.pin.key
+        pin = pin_from_record(request.pin, now=now)
+        verdict, conflicting = self._check_proposal(sender, key, pin, now)
         if verdict is Verdict.DONE:
             evicted = self.held.add(key, pin, primary=sender, now=now)
             self._announce(evicted, now)
         record = None if conflicting is None else record_from_pin(key, conflicting, now=now)
-        self._node.send(sender, ReplicateAnswer(asked.request, verdict, record))
+        self._node.send(sender, ReplicateAnswer(request.request, verdict, record))
 
-    def _judge(
+    def _check_proposal(
         self, sender: NodeName, key: SessionKey, proposed: Pin, now: float
     ) -> tuple[Verdict, Pin | None]:
         """Decide whether to hold `proposed`; return the verdict and, for EXISTS, the rival pin."""
-        if self._node.slots.holders(key) != (sender, self._node.name):
+        if self._node.slots.primary_and_backup(key) != (sender, self._node.name):
             # In this node's view, the sender is not the primary, or this node is not the backup.
             self._node.counters.fenced += 1
             return Verdict.FENCED, None
-        if not is_acceptable(proposed):
+        if not is_storable(proposed):
             self._node.counters.refused += 1
             return Verdict.FENCED, None
 
         # Object with a pin that contradicts the proposal, whether it is in the table or held.
         held = self.held.get(key)
         for known in (self._replica.stored(key), held):
-            if known is None or (held is not None and _is_prepared(known, held, proposed)):
+            if known is None or (held is not None and _is_overruled_by_held(known, held, proposed)):
                 continue
             if self._objects_once(key, known, proposed, now) or contradicts(known, proposed, now):
                 return Verdict.EXISTS, known
@@ -144,50 +144,52 @@ class Backup:
         keep_newest(self._objections, key, known.stamp_ms, OBJECTIONS_MAX)
         return True
 
-    def log_received(self, sender: NodeName, records: Sequence[PinRecord], now: float) -> None:
+    def on_delta(self, sender: NodeName, records: Sequence[PinRecord], now: float) -> None:
         """Record that `sender` is announcing the pins in `records` to every member."""
         keys = []
         for record in records:
-            self.held.confirmed(record.key, sender, epoch=record.epoch, rank=record.rank)
+            self.held.on_announced(record.key, sender, epoch=record.epoch, rank=record.rank)
             keys.append(record.key)
-        self._recent.add(sender, keys, now)
+        self._recent_keys.add(sender, keys, now)
 
-    def answered(self, sender: NodeName, record: PinRecord, now: float) -> None:
+    def on_claim_answer(self, sender: NodeName, record: PinRecord, now: float) -> None:
         """Record that `sender` has answered a claim with a pin, which other members may lack."""
         if sender != self._node.name:
-            self._recent.add(sender, (record.key,), now)
+            self._recent_keys.add(sender, (record.key,), now)
 
-    def hedged(self, key: SessionKey, now: float) -> None:
+    def announce_held_pin(self, key: SessionKey, now: float) -> None:
         """Announce the pin held for `key`, if any, because a claim cannot wait for the primary."""
         self._announce(self.held.release(key), now)
 
-    def view_changed(self, now: float) -> None:
+    def on_view_changed(self, now: float) -> None:
         """Announce the pins that others may have missed; call it before sending the new marker."""
-        self._release(self._node.slots.owners, now)
+        self._announce_missed_pins(self._node.slots.owners, now)
 
     def leave(self, now: float) -> None:
         """Before this node leaves, announce all pins that others may have missed, from any peer."""
-        self._release(frozenset(), now)
+        self._announce_missed_pins(frozenset(), now)
 
-    def _release(self, owners: frozenset[NodeName], now: float) -> None:
+    def _announce_missed_pins(self, owners: frozenset[NodeName], now: float) -> None:
         """Announce all held pins, and the last pins of each peer that is not in `owners`."""
         self._announce(self.held.release_all(), now)
-        for key in dict.fromkeys(self._recent.release(owners)):  # Each key once, in order.
+        for key in dict.fromkeys(
+            self._recent_keys.pop_departed(owners)
+        ):  # Each key once, in order.
             pin = self._replica.stored(key)
             if pin is not None:
                 self._node.counters.announced += 1
-                self._node.replicate(key, pin)
+                self._node.announce(key, pin)
 
     def handle_timer(self, now: float) -> None:
         """Announce the pins that their primary has not announced in time."""
-        self._announce(self.held.overdue(now), now)
+        self._announce(self.held.release_overdue(now), now)
 
     def _announce(self, pins: HeldPins, now: float) -> None:
         """Merge formerly held pins into the table, and replicate those that change it."""
         for key, held in pins:
             if self._replica.merge(key, held, now) is not None:
                 self._node.counters.announced += 1
-                self._node.replicate(key, held)
+                self._node.announce(key, held)
 
 
 def contradicts(known: Pin, proposed: Pin, now: float) -> bool:
@@ -208,7 +210,7 @@ def contradicts(known: Pin, proposed: Pin, now: float) -> bool:
     )
 
 
-def _is_prepared(known: Pin, held: Pin, proposed: Pin) -> bool:
+def _is_overruled_by_held(known: Pin, held: Pin, proposed: Pin) -> bool:
     """Return whether `known` is no reason to object, because `proposed` is held already.
 
     That applies if `known` has the same epoch as `proposed`, and a lower rank.
@@ -221,7 +223,7 @@ def _is_prepared(known: Pin, held: Pin, proposed: Pin) -> bool:
 class _HeldPin:
     pin: Pin
     primary: NodeName
-    until: float
+    deadline: float
     """When this node announces the pin itself, unless the primary has done so."""
 
 
@@ -246,13 +248,13 @@ class PreparedPins:
     def add(self, key: SessionKey, pin: Pin, *, primary: NodeName, now: float) -> HeldPins:
         """Hold a pin for `primary`; return the pins to announce because too many are held."""
         self._held.pop(key, None)  # Move the key to the end, to keep the deadlines in order.
-        self._held[key] = _HeldPin(pin, primary, now + HELD_S)
+        self._held[key] = _HeldPin(pin, primary, now + HOLD_TIMEOUT_S)
         if len(self._held) <= HELD_MAX:
             return []
         oldest_key, held = self._held.popitem(last=False)
         return [(oldest_key, held.pin)]
 
-    def confirmed(self, key: SessionKey, sender: NodeName, *, epoch: int, rank: int) -> None:
+    def on_announced(self, key: SessionKey, sender: NodeName, *, epoch: int, rank: int) -> None:
         """Stop holding the pin of `key` if its primary is announcing it.
 
         `sender` is announcing a pin of `key` with this epoch and rank to every member. The held pin
@@ -268,12 +270,12 @@ class PreparedPins:
 
     def next_deadline(self) -> float:
         """Return when the oldest held pin is due to be announced; infinity if none is held."""
-        return next(iter(self._held.values())).until if self._held else math.inf
+        return next(iter(self._held.values())).deadline if self._held else math.inf
 
-    def overdue(self, now: float) -> HeldPins:
+    def release_overdue(self, now: float) -> HeldPins:
         """Release the pins that their primary has not announced in time, and return them."""
         due: HeldPins = []
-        while self._held and next(iter(self._held.values())).until <= now:
+        while self._held and next(iter(self._held.values())).deadline <= now:
             key, held = self._held.popitem(last=False)
             due.append((key, held.pin))
         return due
@@ -307,7 +309,7 @@ class RecentKeys:
         while recent_keys and recent_keys[0][0] < now - RECENT_S:
             recent_keys.popleft()
 
-    def release(self, owners: frozenset[NodeName]) -> list[SessionKey]:
+    def pop_departed(self, owners: frozenset[NodeName]) -> list[SessionKey]:
         """Forget the peers that are not in `owners`; return the last keys that they announced."""
         gone = [peer for peer in self._by_peer if peer not in owners]
         return [key for peer in gone for _, key in self._by_peer.pop(peer)]

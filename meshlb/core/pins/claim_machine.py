@@ -8,8 +8,8 @@ provisional pin, without agreement.
 
 A node has all three roles: `claimer`, `primary` and `backup`. `ClaimMachine` passes events to them
 in order, exchanges the view markers, and merges the pins that peers send. It performs no I/O:
-`receive` and `handle_timer` return effects, and `events` states the two guarantees that the caller
-has to give when it carries them out.
+`on_marker` and `handle_timer` return effects, and `events` states the two guarantees that the
+caller has to give when it carries them out.
 
 A message from this node to itself never leaves the machine, so a node sends claims to itself just
 as it does to others. `now` is in seconds of table time, the clock of pins (see `pin`).
@@ -17,7 +17,8 @@ as it does to others. `now` is in seconds of table time, the clock of pins (see 
 The owners are the members that can be a primary or backup. After a change of the view, each owner
 sends a marker message behind its earlier pins. No new pin is agreed on until all markers are here;
 that wait is the barrier (see `slots`). A sick (degraded) member can resign as an owner, and is then
-excused. If it is one of only two owners, it has to stay, as the `resigned_owner`: see `_pin_ahead`.
+excused. If it is one of only two owners, it has to stay, as the `resigned_owner`: see
+`_pin_before_agreement`.
 
 Spec: protocol/spec/pins.md, "Claims", "Barrier" and "Time and leaving".
 """
@@ -42,7 +43,7 @@ from meshlb.core.pins.events import (
     SuspectsChanged,
     TablesCompared,
 )
-from meshlb.core.pins.pin import Proposal, is_claimable, proposal_from_pin, same_pin
+from meshlb.core.pins.pin import Proposal, is_valid_claim, proposal_from_pin, same_pin
 from meshlb.core.pins.primary import Primary
 from meshlb.core.pins.replica import Fallback, PinStore, Replica
 from meshlb.core.pins.slots import LocalNode, PeerBoot, SlotMap
@@ -87,7 +88,7 @@ class ClaimMachine:
         self._backup = Backup(node, replica, unconfirmed)
         self._caught_up: set[NodeName] = set()
         """The connected peers to which the backlog of this node's replication log has been sent."""
-        self._diverged: set[NodeName] = set()
+        self._awaiting_comparison: set[NodeName] = set()
         """The peers that get no view marker until the tables have been compared, because they may
         lack pins that no replication log contains any more.
         """
@@ -95,17 +96,17 @@ class ClaimMachine:
         self._is_leaving = False
         self._departed: set[NodeName] = set()
         """The peers that left the view but whose stream is still open."""
-        self._losers: frozenset[NodeName] = frozenset()
+        self._tie_losers: frozenset[NodeName] = frozenset()
         """The members on the losing side of a partial partition (see `membership.ties`). While this
         node reaches one of them, it relays the pins of both sides.
         """
-        self._stalled_at = math.inf
+        self._sick_owner_deadline = math.inf
         """With two owners, one of them sick: when to stop waiting for pins that the sick one may
         still send. Any message from it resets this to infinity.
         """
 
     @property
-    def barrier_missing(self) -> frozenset[NodeName]:
+    def missing_markers(self) -> frozenset[NodeName]:
         """The owners whose marker of the current view is missing.
 
         Pins can be agreed on once no marker is missing.
@@ -132,10 +133,14 @@ class ClaimMachine:
             return False  # In strict mode, no session begins without agreement.
         if self.has_tie:
             return True  # Even if primary and backup are on this side, the other side pins too.
-        if not node.quorate or node.resigned_owner is not None or now < self._claimer.alone_until:
+        if (
+            not node.quorate
+            or node.resigned_owner is not None
+            or now < self._claimer.no_agreement_expected_until
+        ):
             return True
-        for holder in node.slots.holders(key):
-            if holder is not None and not node.is_linked(holder):
+        for holder in node.slots.primary_and_backup(key):
+            if holder is not None and not node.is_connected(holder):
                 return True
         return False
 
@@ -150,31 +155,31 @@ class ClaimMachine:
         """Seek agreement on a pin of `key` that was made without it before this process started."""
         self._fallback.add_provisional(key, now)
 
-    def void_marker(self, peer: NodeName) -> None:
+    def discard_marker(self, peer: NodeName) -> None:
         """Discard the view marker of `peer`: pins that it sent before it are missing here."""
-        self._node.barrier.void(peer)
+        self._node.barrier.discard_marker(peer)
 
     def receive(self, event: Event, now: float) -> list[Effect]:
         """Handle one event, and return the effects for the caller to carry out."""
         if isinstance(event, PeerMessages):
-            self._node.heard_at[event.sender] = now
-            self._end_stall(event.sender)
+            self._node.last_message_at[event.sender] = now
+            self._reset_sick_owner_deadline(event.sender)
             for message in event.messages:
-                self._receive(event.sender, message, now)
+                self._on_message(event.sender, message, now)
         elif isinstance(event, ClaimStarted):
             if self._node.resigned_owner is not None:
-                self._pin_ahead(event.proposal, now)
+                self._pin_before_agreement(event.proposal, now)
             self._claimer.start(event.token, event.proposal, now)
         elif isinstance(event, ViewChanged):
-            self._view_changed(event, now)
+            self._on_view_changed(event, now)
         elif isinstance(event, SuspectsChanged):
             self._node.suspects = event.suspects
-            self._claimer.suspect(event.suspects, now)
+            self._claimer.on_peers_suspected(event.suspects, now)
         else:
-            self._stream_changed(event, now)
-        return self._drain(now)
+            self._on_stream_changed(event, now)
+        return self._drain_effects(now)
 
-    def _pin_ahead(self, proposal: Proposal, now: float) -> None:
+    def _pin_before_agreement(self, proposal: Proposal, now: float) -> None:
         """As the healthy one of two owners, pin a new key at once, and seek agreement afterwards.
 
         So clients do not wait for the sick owner. That owner needs this node to agree on any pin,
@@ -187,25 +192,27 @@ class ClaimMachine:
             return
 
         # A pin that this node holds for the sick owner goes into the table first.
-        self._backup.hedged(key, now)
-        known = self.replica.record(key, now)
+        self._backup.announce_held_pin(key, now)
+        known = self.replica.local_or_stored(key, now)
         if proposal.moved_from or (known is not None and known.expires_at > now):
             return  # The key is not new, so the ordinary claim handles it.
 
-        is_in_sync = node.barrier.is_complete and node.resigned_owner not in self._diverged
-        if is_in_sync or now >= self._stalled_at:
-            pin = self._primary.pin_alone(proposal, node.name, now)
-            self._claimer.confirm(proposal_from_pin(key, pin, now=now), now)
+        is_in_sync = (
+            node.barrier.is_complete and node.resigned_owner not in self._awaiting_comparison
+        )
+        if is_in_sync or now >= self._sick_owner_deadline:
+            pin = self._primary.pin_without_agreement(proposal, node.name, now)
+            self._claimer.claim_in_background(proposal_from_pin(key, pin, now=now), now)
         else:
             # Pins that the sick owner has made in another view may still be under way, so this
             # claim waits. If that owner stays silent until the claim times out, later claims do
             # not wait: they too would end without agreement.
-            self._stalled_at = min(self._stalled_at, now + CLAIM_TIMEOUT_S)
+            self._sick_owner_deadline = min(self._sick_owner_deadline, now + CLAIM_TIMEOUT_S)
 
-    def _end_stall(self, peer: NodeName | None) -> None:
+    def _reset_sick_owner_deadline(self, peer: NodeName | None) -> None:
         """If `peer` is the sick one of two owners, stop counting it as silent."""
         if peer == self._node.resigned_owner:
-            self._stalled_at = math.inf
+            self._sick_owner_deadline = math.inf
 
     def next_deadline(self) -> float | None:
         """Return the table time at which `handle_timer` has work to do; None if there is none."""
@@ -215,7 +222,7 @@ class ClaimMachine:
             earliest = deadline
         if (deadline := self._primary.timers.due_at) < earliest:
             earliest = deadline
-        if (deadline := self._node.barrier.handover_ends_at) < earliest:
+        if (deadline := self._node.barrier.excused_deadline) < earliest:
             earliest = deadline
         confirm_at = self._fallback.next_deadline()
         if confirm_at is not None and confirm_at < earliest:
@@ -224,14 +231,14 @@ class ClaimMachine:
 
     def handle_timer(self, now: float) -> list[Effect]:
         """Do the work that is due, and return the effects for the caller to carry out."""
-        if now >= self._node.barrier.handover_ends_at:
-            self._advance_barrier(self._node.barrier.end_handover, now)
+        if now >= self._node.barrier.excused_deadline:
+            self._advance_barrier(self._node.barrier.stop_awaiting_excused, now)
         self._primary.handle_timer(now)
         self._backup.handle_timer(now)
         self._claimer.handle_timer(now)
-        return self._drain(now)
+        return self._drain_effects(now)
 
-    def _drain(self, now: float) -> list[Effect]:
+    def _drain_effects(self, now: float) -> list[Effect]:
         """Deliver the messages that this node has sent to itself; return all other effects."""
         if not self._node.effects:
             return []
@@ -239,54 +246,56 @@ class ClaimMachine:
         for_caller: list[Effect] = []
         for effect in self._node.effects:  # the list grows during the loop
             if type(effect) is Send and effect.peer == own_name:
-                self._receive(own_name, effect.message, now)
+                self._on_message(own_name, effect.message, now)
             else:
                 for_caller.append(effect)
         self._node.effects.clear()
         return for_caller
 
-    def _receive(self, sender: NodeName, message: PinMessage, now: float) -> None:
+    def _on_message(self, sender: NodeName, message: PinMessage, now: float) -> None:
         """Pass one message to the roles that it concerns."""
         if type(message) is Claim:  # An `isinstance` that fails takes three times as long.
-            if not is_claimable(message):
+            if not is_valid_claim(message):
                 self.counters.refused += 1
                 return
             if message.hedged:
                 # The primary is silent, so a pin that this node holds for it has to take effect.
-                self._backup.hedged(message.key, now)
+                self._backup.announce_held_pin(message.key, now)
             self._primary.on_claim(sender, message, now)
         elif type(message) is ClaimAnswer:
             if message.pin is not None:
-                self._backup.answered(sender, message.pin, now)
+                self._backup.on_claim_answer(sender, message.pin, now)
             # The answer belongs either to a query of the primary's role, or to a client's claim.
-            if not self._primary.queries.answered(sender, message):
-                self._claimer.answered(message, now)
+            if not self._primary.queries.on_answer(sender, message):
+                self._claimer.on_answer(message, now)
         elif type(message) is Replicate:
-            self._prepare(sender, message, now)
+            self._on_replicate(sender, message, now)
         elif type(message) is ReplicateAnswer:
             self._primary.on_backup_answer(sender, message, now)
         elif type(message) is Delta:
-            self._backup.log_received(sender, message.pins, now)
+            self._backup.on_delta(sender, message.pins, now)
             # Pass the pins on if this node or their sender is on its way out or has resigned, or
             # if a partial partition may keep them from some members.
             relay = self._is_leaving or sender in self._departed or sender == self._node.excused
-            relay = relay or not self._losers.isdisjoint(self._caught_up)
-            self._merge(message.pins, now, is_late=relay)
+            relay = relay or not self._tie_losers.isdisjoint(self._caught_up)
+            self._merge(message.pins, now, relay=relay)
         elif isinstance(message, PullChunk | BucketPins):
             self._merge(message.pins, now)
         elif isinstance(message, ViewMarker):
-            self._advance_barrier(partial(self._node.barrier.receive, sender, message.view_id), now)
+            self._advance_barrier(
+                partial(self._node.barrier.on_marker, sender, message.view_id), now
+            )
 
-    def _prepare(self, sender: NodeName, request: Replicate, now: float) -> None:
+    def _on_replicate(self, sender: NodeName, request: Replicate, now: float) -> None:
         """As backup, hold the primary's proposed pin, and answer waiting hedged claims with it."""
-        self._backup.prepare(sender, request, now)
+        self._backup.on_replicate(sender, request, now)
         key = request.pin.key
-        if self._primary.is_awaited(key) and self._backup.held.get(key):
-            self._backup.hedged(key, now)
-            self._primary.pin_changed(key, now)
+        if self._primary.is_pending(key) and self._backup.held.get(key):
+            self._backup.announce_held_pin(key, now)
+            self._primary.on_pin_changed(key, now)
 
-    def _merge(self, records: Iterable[PinRecord], now: float, *, is_late: bool = False) -> None:
-        """Merge a peer's pins; with `is_late`, also announce them, as others may miss them."""
+    def _merge(self, records: Iterable[PinRecord], now: float, *, relay: bool = False) -> None:
+        """Merge a peer's pins; with `relay`, also announce them, as others may miss them."""
         for record in records:
             if not record.expires_in_ms:
                 continue  # It has expired at its sender, so no claim may renew it here.
@@ -294,16 +303,16 @@ class ClaimMachine:
                 # This pin was made without agreement. Remember it, in case its maker never gets
                 # that.
                 self._fallback.add_provisional(record.key, now)
-            previous = self.replica.stored(record.key) if is_late else None
+            previous = self.replica.stored(record.key) if relay else None
             merged = self.replica.merge_record(record, now)
             if merged is None:
                 continue
             # Relay a new pin, because others may never receive it from its sender. Do not relay a
             # new lifetime: that changes with each delivery, and would circulate forever.
-            if is_late and (previous is None or not same_pin(previous, merged)):
-                self._node.replicate(record.key, merged)
-            self._claimer.pin_changed(record.key, now)
-            self._primary.pin_changed(record.key, now)
+            if relay and (previous is None or not same_pin(previous, merged)):
+                self._node.announce(record.key, merged)
+            self._claimer.on_pin_changed(record.key, now)
+            self._primary.on_pin_changed(record.key, now)
 
     # Views and streams -------------------------------------------------------------------
 
@@ -316,91 +325,91 @@ class ClaimMachine:
         """
         self._is_leaving = True
         node = self._node
-        node.slots = SlotMap(self._owning(node.slots.owners))
+        node.slots = SlotMap(self._without_self_if_leaving(node.slots.owners))
         self._backup.leave(now)
-        self._primary.view_changed(now)
-        self._claimer.view_changed(now)
-        return self._drain(now)
+        self._primary.on_view_changed(now)
+        self._claimer.on_view_changed(now)
+        return self._drain_effects(now)
 
-    def _view_changed(self, change: ViewChanged, now: float) -> None:
+    def _on_view_changed(self, change: ViewChanged, now: float) -> None:
         node = self._node
         if change.quorate and not node.quorate:
-            self.replica.end_local()  # Pins can be moved by agreement again.
+            self.replica.drop_all_local_pins()  # Pins can be moved by agreement again.
 
         # Note the former owners that are still connected, in order to relay their last pins.
         self._departed |= self._caught_up & node.slots.owners
         self._departed.difference_update(change.owners)
 
-        node.slots = SlotMap(self._owning(change.owners))
-        self._losers = change.other_side if change.quorate else frozenset()
+        node.slots = SlotMap(self._without_self_if_leaving(change.owners))
+        self._tie_losers = change.other_side if change.quorate else frozenset()
         node.view_id = change.view_id
         node.quorate = change.quorate
-        self._end_stall(node.resigned_owner)
+        self._reset_sick_owner_deadline(node.resigned_owner)
         node.excused = change.excused
         node.resigned_owner = change.resigned_owner
         excused_peer = None if change.excused == node.name else change.excused
-        node.barrier.enter(change.view_id, node.slots.owners - {node.name}, excused_peer, now)
+        node.barrier.enter_view(change.view_id, node.slots.owners - {node.name}, excused_peer, now)
 
         # The pins that the backup's role announces have to precede the markers on each stream.
-        self._backup.view_changed(now)
+        self._backup.on_view_changed(now)
         for peer in sorted(self._caught_up):
             self._send_marker(peer)
-        self._primary.view_changed(now)
-        self._claimer.view_changed(now)
+        self._primary.on_view_changed(now)
+        self._claimer.on_view_changed(now)
 
-    def _owning(self, owners: Iterable[NodeName]) -> Iterable[NodeName]:
+    def _without_self_if_leaving(self, owners: Iterable[NodeName]) -> Iterable[NodeName]:
         """Return the slot owners, without this node once it is about to leave."""
         return [owner for owner in owners if owner != self._node.name or not self._is_leaving]
 
     def _send_marker(self, peer: NodeName) -> None:
         """Tell `peer` that it has all this node's pins of older views, unless that is too early."""
-        if self._node.barrier.awaits_handover:
+        if self._node.barrier.awaits_excused:
             # A sick member may still hand over pins that no owner has. An owner that has just
             # joined does not know that it has to wait for those, so withhold the marker.
             return
-        if peer in self._caught_up and peer not in self._diverged:
+        if peer in self._caught_up and peer not in self._awaiting_comparison:
             self._node.send(peer, ViewMarker(self._node.view_id))
 
     def _advance_barrier(self, advance: Callable[[], None], now: float) -> None:
         """Call `advance`, which updates the barrier, and resume whatever that has unblocked."""
         barrier = self._node.barrier
         was_complete = barrier.is_complete
-        awaited_excused = barrier.awaits_handover
+        awaited_excused = barrier.awaits_excused
         advance()
-        if awaited_excused and not barrier.awaits_handover:
+        if awaited_excused and not barrier.awaits_excused:
             for peer in sorted(self._caught_up):
                 self._send_marker(peer)
         if barrier.is_complete and not was_complete:
-            self._primary.barrier_completed(now)
+            self._primary.on_barrier_completed(now)
 
-    def _stream_changed(
+    def _on_stream_changed(
         self, event: PeerConnected | PeerCaughtUp | TablesCompared | PeerLost, now: float
     ) -> None:
         peer = event.peer
         if isinstance(event, TablesCompared):
-            if peer in self._diverged:
-                self._diverged.discard(peer)
+            if peer in self._awaiting_comparison:
+                self._awaiting_comparison.discard(peer)
                 self._send_marker(peer)
             return
         if isinstance(event, PeerCaughtUp):
             self._caught_up.add(peer)
             self._send_marker(peer)
-            self._primary.peer_caught_up(peer, now)
-            self._claimer.peer_caught_up(peer, now)
+            self._primary.on_peer_caught_up(peer, now)
+            self._claimer.on_peer_caught_up(peer, now)
             return
 
         # The stream is new or lost. Either way, forget the state of the previous stream.
-        self._node.heard_at.pop(peer, None)
+        self._node.last_message_at.pop(peer, None)
         self._caught_up.discard(peer)
-        self._diverged.discard(peer)
+        self._awaiting_comparison.discard(peer)
         self._departed.discard(peer)
         if isinstance(event, PeerConnected):
             if event.has_diverged:
-                self._diverged.add(peer)
+                self._awaiting_comparison.add(peer)
             self._node.connected_peers[peer] = PeerBoot(peer, event.boot_id)
-            self._node.barrier.void(peer)
-            self._end_stall(peer)
+            self._node.barrier.discard_marker(peer)
+            self._reset_sick_owner_deadline(peer)
         else:
             self._node.connected_peers.pop(peer, None)
-            self._primary.peer_lost(peer, now)
-            self._claimer.suspect((peer,), now)
+            self._primary.on_peer_lost(peer, now)
+            self._claimer.on_peers_suspected((peer,), now)

@@ -44,10 +44,10 @@ from meshlb.wire.messages import Claim, ClaimAnswer, Rank, Verdict
 CLAIM_TIMEOUT_S = 1.0
 """How long a client waits before it is served without agreement."""
 
-REPEAT_S = 0.25
+RESEND_AFTER_S = 0.25
 """How long the claimer waits, after it has also asked the backup, to ask the primary again."""
 
-ALONE_S = 10.0
+EXPECT_NO_AGREEMENT_S = 10.0
 """For how long after a claim has ended without agreement further claims are expected to do so."""
 
 ATTEMPTS_MAX = 16_384
@@ -62,7 +62,7 @@ agreement at once."""
 class _Step(enum.Enum):
     """The next action of an attempt's timer."""
 
-    ASK = enum.auto()
+    SEND_TO_PRIMARY = enum.auto()
     HEDGE = enum.auto()
 
 
@@ -81,7 +81,7 @@ class _Attempt:
     """When to give up, and to serve the clients without agreement."""
     primary: NodeName | None = None
     """The member to which the claim was last sent as the key's primary."""
-    step: _Step = _Step.ASK
+    next_step: _Step = _Step.SEND_TO_PRIMARY
 
     def claim(self, *, is_hedged: bool) -> Claim:
         """Return the message to the primary, or to the backup if `is_hedged`."""
@@ -98,7 +98,7 @@ class Claimer:
         self._attempts: dict[SessionKey, _Attempt] = {}
         self._by_request: dict[int, _Attempt] = {}
         self.timers = KeyTimers[SessionKey]()
-        self.alone_until = -math.inf
+        self.no_agreement_expected_until = -math.inf
         """Until when claims are expected to end without agreement, because a recent one did."""
 
     def __len__(self) -> int:
@@ -109,42 +109,44 @@ class Claimer:
 
         The result is a `ClaimDone` effect with the caller's `token`.
         """
-        known = self._replica.record(proposal.key, now)
+        known = self._replica.local_or_stored(proposal.key, now)
         if known is not None and known.expires_at > now:
             if known.is_tombstone:
-                proposal = _past(proposal, known)
+                proposal = _after_tombstone(proposal, known)
             elif not proposal.rejects(known):  # The key has a usable pin, so no claim is needed.
-                self._done(token, known, now)
+                self._emit_result(token, known, now)
                 return
             else:
                 # The client cannot use the known pin. If only this node follows that pin, end it.
-                self._replica.drop_local(proposal.key)
+                self._replica.drop_local_pin(proposal.key)
 
         attempt = self._attempts.get(proposal.key)
         if attempt is None and len(self._attempts) < ATTEMPTS_MAX:
-            self._open(proposal, [(token, proposal)], now)
+            self._start_attempt(proposal, [(token, proposal)], now)
         elif attempt is not None and len(attempt.waiting) < WAITING_PER_KEY_MAX:
             attempt.waiting.append((token, proposal))
         else:
             self._node.counters.overflowed += 1
-            self._serve_alone(proposal, [(token, proposal)], now)
+            self._serve_without_agreement(proposal, [(token, proposal)], now)
 
-    def _open(self, proposal: Proposal, waiting: list[tuple[int, Proposal]], now: float) -> None:
+    def _start_attempt(
+        self, proposal: Proposal, waiting: list[tuple[int, Proposal]], now: float
+    ) -> None:
         attempt = _Attempt(self._node.next_request(), proposal, waiting, now + CLAIM_TIMEOUT_S)
         self._attempts[proposal.key] = self._by_request[attempt.request] = attempt
-        self._ask(attempt, now)
+        self._send_to_primary(attempt, now)
 
-    def _ask(self, attempt: _Attempt, now: float) -> None:
+    def _send_to_primary(self, attempt: _Attempt, now: float) -> None:
         """Send the claim to the key's primary, and set the timer for the next step."""
-        primary, backup = self._node.slots.holders(attempt.proposal.key)
+        primary, backup = self._node.slots.primary_and_backup(attempt.proposal.key)
         attempt.primary = primary
-        attempt.step = _Step.ASK
+        attempt.next_step = _Step.SEND_TO_PRIMARY
         wait_s = CLAIM_TIMEOUT_S  # if there are no owners, wait until the view has some
         if primary is not None:
             self._node.send(primary, attempt.claim(is_hedged=False))
-            wait_s = REPEAT_S
+            wait_s = RESEND_AFTER_S
             if backup is not None:
-                attempt.step = _Step.HEDGE
+                attempt.next_step = _Step.HEDGE
                 wait_s = self._node.silence_timeout_s(primary)
         self.timers.set(attempt.proposal.key, min(now + wait_s, attempt.deadline))
 
@@ -154,7 +156,7 @@ class Claimer:
         Each message from the primary postpones hedging, up to `BUSY_TIMEOUT_S` after the start.
         """
         assert attempt.primary is not None
-        last_message_at = self._node.heard_at.get(attempt.primary, -math.inf)
+        last_message_at = self._node.last_message_at.get(attempt.primary, -math.inf)
         started_at = attempt.deadline - CLAIM_TIMEOUT_S
         return min(
             last_message_at + self._node.silence_timeout_s(attempt.primary),
@@ -163,16 +165,16 @@ class Claimer:
 
     def _hedge(self, attempt: _Attempt, now: float) -> None:
         """Send the claim to the key's backup as well, because the primary has not answered."""
-        _, backup = self._node.slots.holders(attempt.proposal.key)
+        _, backup = self._node.slots.primary_and_backup(attempt.proposal.key)
         if backup is not None:
             self._node.counters.hedged += 1
             self._node.send(backup, attempt.claim(is_hedged=True))
-        attempt.step = _Step.ASK
-        self.timers.set(attempt.proposal.key, min(now + REPEAT_S, attempt.deadline))
+        attempt.next_step = _Step.SEND_TO_PRIMARY
+        self.timers.set(attempt.proposal.key, min(now + RESEND_AFTER_S, attempt.deadline))
 
     # Events of an attempt ----------------------------------------------------------------
 
-    def answered(self, answer: ClaimAnswer, now: float) -> None:
+    def on_answer(self, answer: ClaimAnswer, now: float) -> None:
         """Handle the answer to a claim, from the key's primary or its backup."""
         attempt = self._by_request.get(answer.request)
         if attempt is None:
@@ -180,7 +182,7 @@ class Claimer:
         key = attempt.proposal.key
         if answer.pin is None or answer.pin.key != key:
             # The claim was refused (FENCED or NOT_READY), or the answer is invalid. Retry soon.
-            attempt.step = _Step.ASK
+            attempt.next_step = _Step.SEND_TO_PRIMARY
             self.timers.expedite(key, now + RETRY_S)
             return
 
@@ -197,9 +199,9 @@ class Claimer:
 
         # A claim that was sent twice may be answered EXISTS with the move that it has made itself.
         is_own_move = bool(attempt.proposal.moved_from) and pin.claimer == self._node.name
-        self._finish(attempt, pin, now, is_made=answer.verdict is Verdict.DONE or is_own_move)
+        self._finish(attempt, pin, now, is_created=answer.verdict is Verdict.DONE or is_own_move)
 
-    def pin_changed(self, key: SessionKey, now: float) -> None:
+    def on_pin_changed(self, key: SessionKey, now: float) -> None:
         """End the attempt for `key` if the changed table now answers it."""
         attempt = self._attempts.get(key)
         if attempt is None:
@@ -208,28 +210,28 @@ class Claimer:
         if pin is None or pin.rank < self._node.rank or attempt.proposal.rejects(pin):
             return  # The table has no pin that is both agreed on and acceptable to the claim.
         # The pin that this claim has made often arrives by replication before the answer does.
-        self._finish(attempt, pin, now, is_made=pin.claimer == self._node.name)
+        self._finish(attempt, pin, now, is_created=pin.claimer == self._node.name)
 
-    def view_changed(self, now: float) -> None:
+    def on_view_changed(self, now: float) -> None:
         """Ask the new primary of each key whose primary has changed."""
         self._fallback.expedite_moves(now)
         for attempt in list(self._attempts.values()):
-            if self._node.slots.holders(attempt.proposal.key)[0] != attempt.primary:
-                self._ask(attempt, now)
+            if self._node.slots.primary_and_backup(attempt.proposal.key)[0] != attempt.primary:
+                self._send_to_primary(attempt, now)
 
-    def suspect(self, peers: Collection[NodeName], now: float) -> None:
+    def on_peers_suspected(self, peers: Collection[NodeName], now: float) -> None:
         """Hedge sooner where the primary is among `peers`, which are suspected or disconnected."""
         for key, attempt in self._attempts.items():
             primary = attempt.primary
-            if primary is not None and primary in peers and attempt.step is _Step.HEDGE:
+            if primary is not None and primary in peers and attempt.next_step is _Step.HEDGE:
                 self.timers.expedite(key, now + self._node.silence_timeout_s(primary))
 
-    def peer_caught_up(self, peer: NodeName, now: float) -> None:
+    def on_peer_caught_up(self, peer: NodeName, now: float) -> None:
         """Send the claims to `peer` again, because those on an earlier stream may be lost."""
         self._fallback.expedite_moves(now)
         for attempt in list(self._attempts.values()):
             if attempt.primary == peer:
-                self._ask(attempt, now)
+                self._send_to_primary(attempt, now)
 
     def handle_timer(self, now: float) -> None:
         """Hedge, retry or give up, whichever is due; claim again what was decided without peers."""
@@ -237,20 +239,22 @@ class Claimer:
             attempt = self._attempts[key]
             if now >= attempt.deadline:
                 self._forget(attempt)
-                self._serve_alone(attempt.proposal, attempt.waiting, now)
-            elif attempt.step is _Step.HEDGE and (busy_until := self._busy_until(attempt)) > now:
+                self._serve_without_agreement(attempt.proposal, attempt.waiting, now)
+            elif (
+                attempt.next_step is _Step.HEDGE and (busy_until := self._busy_until(attempt)) > now
+            ):
                 self.timers.set(key, busy_until)
-            elif attempt.step is _Step.HEDGE:
+            elif attempt.next_step is _Step.HEDGE:
                 self._hedge(attempt, now)
             else:
-                self._ask(attempt, now)
-        for proposal in self._fallback.due(now):
-            self.confirm(proposal, now)
+                self._send_to_primary(attempt, now)
+        for proposal in self._fallback.due_proposals(now):
+            self.claim_in_background(proposal, now)
 
-    def confirm(self, proposal: Proposal, now: float) -> None:
+    def claim_in_background(self, proposal: Proposal, now: float) -> None:
         """Claim in the background a pin or a move that this node has made without agreement."""
         if proposal.key not in self._attempts and len(self._attempts) < ATTEMPTS_MAX:
-            self._open(proposal, [], now)
+            self._start_attempt(proposal, [], now)
 
     # End of an attempt -------------------------------------------------------------------
 
@@ -259,10 +263,10 @@ class Claimer:
         del self._by_request[attempt.request]
         self.timers.clear(attempt.proposal.key)
 
-    def _finish(self, attempt: _Attempt, pin: Pin, now: float, *, is_made: bool) -> None:
+    def _finish(self, attempt: _Attempt, pin: Pin, now: float, *, is_created: bool) -> None:
         """End the attempt with `pin`, and give that pin to each waiting client that can use it.
 
-        `is_made` says whether this attempt has created the pin, rather than found it.
+        `is_created` says whether this attempt has created the pin, rather than found it.
         """
         self._forget(attempt)
         unserved: list[tuple[int, Proposal]] = []
@@ -271,39 +275,41 @@ class Claimer:
                 unserved.append((token, proposal))
                 continue
             outcome = ClaimOutcome.HIT
-            if is_made and index == 0:  # Only the first client is counted as having made the pin.
+            if (
+                is_created and index == 0
+            ):  # Only the first client is counted as having made the pin.
                 outcome = ClaimOutcome.MOVED if proposal.moved_from else ClaimOutcome.NEW
-            self._done(token, pin, now, outcome)
+            self._emit_result(token, pin, now, outcome)
         if not unserved:
             return
         if pin.is_tombstone or attempt.proposal.rejects(pin):
             # The primary has answered with the very pin that the claim wants to replace: it is in a
             # minority partition, where pins do not move.
             first_proposal = unserved[0][1]
-            self._serve_alone(first_proposal, unserved, now)
+            self._serve_without_agreement(first_proposal, unserved, now)
             return
         # The pin suits the attempt, but these clients cannot use its backend. They claim again.
         for token, proposal in unserved:
             self.start(token, proposal, now)
 
-    def _serve_alone(
+    def _serve_without_agreement(
         self, proposal: Proposal, waiting: list[tuple[int, Proposal]], now: float
     ) -> None:
         """Give all `waiting` clients a pin that this node makes from `proposal` on its own."""
         if not waiting:
             return  # This was a claim in the background, which `Fallback` schedules again.
-        pin = self._fallback.pin_alone(proposal, self._node.name, now)
+        pin = self._fallback.pin_without_agreement(proposal, self._node.name, now)
         self._fallback.add_move(proposal, pin, now)
         for token, _ in waiting:
-            self._done(token, pin, now)
+            self._emit_result(token, pin, now)
 
-    def _done(
+    def _emit_result(
         self, token: int, pin: Pin, now: float, outcome: ClaimOutcome = ClaimOutcome.HIT
     ) -> None:
         """Report `pin` as the result for the client with this `token`."""
         if pin.rank is Rank.PROVISIONAL:
             outcome = ClaimOutcome.PROVISIONAL
-            self.alone_until = now + ALONE_S
+            self.no_agreement_expected_until = now + EXPECT_NO_AGREEMENT_S
         self._node.effects.append(ClaimDone(token, pin, outcome))
 
 
@@ -312,7 +318,7 @@ def _is_move(proposal: Proposal) -> bool:
     return bool(proposal.moved_from) or proposal.moved_from_epoch > 0
 
 
-def _past(proposal: Proposal, tombstone: Pin) -> Proposal:
+def _after_tombstone(proposal: Proposal, tombstone: Pin) -> Proposal:
     """Return `proposal` as a claim for the pin that is to follow `tombstone`."""
     if proposal.moved_from_epoch > tombstone.epoch:
         return proposal

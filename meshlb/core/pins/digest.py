@@ -36,12 +36,12 @@ BUCKET_BITS = 12
 NAMES_CACHED_MAX = 4_096
 """The maximum number of (backend, claimer, pool, key source) tuples whose bytes are cached."""
 
-_from_big = cast("Callable[[bytes, str], Hash64]", int.from_bytes)
-_EMPTY = hashlib.blake2b(digest_size=HASH_BYTES, person=b"meshlb-bucket")
-_FIXED = struct.Struct(">16sQBQ")
+_hash_from_bytes = cast("Callable[[bytes, str], Hash64]", int.from_bytes)
+_BLANK_HASHER = hashlib.blake2b(digest_size=HASH_BYTES, person=b"meshlb-bucket")
+_FIXED_FIELDS = struct.Struct(">16sQBQ")
 """The hashed fields of a record that have a fixed size: key, epoch, rank and stamp."""
-_NO_RECORDS = (0,) * BUCKETS
-_SHIFT = 8 * SESSION_KEY_BYTES - BUCKET_BITS
+_EMPTY_TABLE_CHECKSUMS = (0,) * BUCKETS
+_BUCKET_SHIFT = 8 * SESSION_KEY_BYTES - BUCKET_BITS
 
 assert 1 << BUCKET_BITS == BUCKETS
 
@@ -53,33 +53,33 @@ def bucket_of(key: SessionKey) -> BucketNumber:
 
 def bucket_range(bucket: BucketNumber) -> tuple[SessionKey, SessionKey]:
     """Return the first and the last key that can be in a bucket."""
-    first = bucket << _SHIFT
-    beyond_last = (bucket + 1) << _SHIFT
-    return _key(first), _key(beyond_last - 1)
+    first = bucket << _BUCKET_SHIFT
+    beyond_last = (bucket + 1) << _BUCKET_SHIFT
+    return _key_from_int(first), _key_from_int(beyond_last - 1)
 
 
-def before(key: SessionKey) -> SessionKey | None:
+def key_before(key: SessionKey) -> SessionKey | None:
     """Return the key just before `key`, so that a scan after it includes `key`; None for zero."""
     number = int.from_bytes(key, "big")
-    return _key(number - 1) if number else None
+    return _key_from_int(number - 1) if number else None
 
 
-def _key(number: int) -> SessionKey:
+def _key_from_int(number: int) -> SessionKey:
     return SessionKey(number.to_bytes(SESSION_KEY_BYTES, "big"))
 
 
 def record_hash(key: SessionKey, pin: Pin) -> Hash64:
     """Return 64 bits that differ if two records of a key differ in more than their lifetime."""
-    hasher = _EMPTY.copy()  # Copying a hasher takes half as long as creating one.
+    hasher = _BLANK_HASHER.copy()  # Copying a hasher takes half as long as creating one.
     hasher.update(
-        _FIXED.pack(key, pin.epoch, pin.rank, pin.stamp_ms)
-        + _named(pin.backend, pin.claimer, pin.pool, pin.by)
+        _FIXED_FIELDS.pack(key, pin.epoch, pin.rank, pin.stamp_ms)
+        + _encode_names(pin.backend, pin.claimer, pin.pool, pin.by)
     )
-    return _from_big(hasher.digest(), "big")
+    return _hash_from_bytes(hasher.digest(), "big")
 
 
 @functools.lru_cache(NAMES_CACHED_MAX)
-def _named(*names: str) -> bytes:
+def _encode_names(*names: str) -> bytes:
     """Return a record's names as bytes. Millions of records share a few, hence the cache."""
     return "\0".join(names).encode()
 
@@ -97,33 +97,34 @@ class Buckets:
     """The bucket checksums of one table, and the counters that invalidate cached look-ups.
 
     Attributes:
-        changed: the buckets whose checksums have changed; the store clears it once it has saved
-            them.
+        unsaved_buckets: the buckets whose checksums have changed; the store clears it once it has
+            saved them.
         change_counters: one of them grows whenever the pin of a key is replaced by another, so that
             a cache can tell whether it is stale. The first is for all keys; see
             `core.affinity.table.StickTable`.
-        moved: the indices of the `change_counters` that have changed; a reader may clear it.
+        changed_counter_indices: the indices of the `change_counters` that have changed; a reader
+            may clear it.
         on_moved: called with the key, the old and the new pin, just before a pin is replaced.
-        on_restart: called just before the whole table is replaced.
+        on_reset: called just before the whole table is replaced.
     """
 
-    def __init__(self, checksums: Iterable[int] = _NO_RECORDS) -> None:
+    def __init__(self, checksums: Iterable[int] = _EMPTY_TABLE_CHECKSUMS) -> None:
         """Start with the `checksums` of a table that already has records."""
-        self.changed: set[int] = set()
+        self.unsaved_buckets: set[int] = set()
         self.change_counters = memoryview(array("Q", [0]) * CHANGE_COUNTERS)
-        self.moved: set[int] = set()
+        self.changed_counter_indices: set[int] = set()
         self.on_moved: Callable[[SessionKey, Pin, Pin], None] = lambda key, old, new: None
-        self.on_restart: Callable[[], None] = lambda: None
-        self.restart(checksums)
+        self.on_reset: Callable[[], None] = lambda: None
+        self.reset(checksums)
 
-    def restart(self, checksums: Iterable[int]) -> None:
+    def reset(self, checksums: Iterable[int]) -> None:
         """Switch to another table, which has these `checksums`."""
         self.change_counters[0] += 1  # This invalidates the cached look-ups of all keys.
-        self.on_restart()
+        self.on_reset()
         self._checksums = array("Q", checksums)
         assert len(self._checksums) == BUCKETS
         self._total = functools.reduce(operator.xor, self._checksums, 0)
-        self.changed.clear()
+        self.unsaved_buckets.clear()
 
     @property
     def total(self) -> Hash64:
@@ -155,13 +156,13 @@ class Buckets:
                 return  # Only the lifetime has changed, and that is not hashed.
             index = counter_index_of(self.change_counters, key)
             self.change_counters[index] += 1
-            self.moved.add(index)
+            self.changed_counter_indices.add(index)
             self.on_moved(key, old, new)
         if old is not None:
-            self.flip(key, old)
-        self.flip(key, new)
+            self.toggle(key, old)
+        self.toggle(key, new)
 
-    def flip(self, key: SessionKey, pin: Pin | None) -> None:
+    def toggle(self, key: SessionKey, pin: Pin | None) -> None:
         """Add a record to the checksums, or remove it, which is the same XOR; None does nothing."""
         if pin is None:
             return
@@ -169,4 +170,4 @@ class Buckets:
         bucket = key[0] << 4 | key[1] >> 4  # `bucket_of`, inlined
         self._checksums[bucket] ^= hashed
         self._total ^= hashed
-        self.changed.add(bucket)
+        self.unsaved_buckets.add(bucket)

@@ -5,8 +5,8 @@ its caller passes in events such as `ClaimStarted`, and performs effects such as
 has to give two guarantees:
 
 * It commits the store before any effect of a batch of events leaves the process.
-* The messages of `Send` and the log entries of `Stored` reach a peer in the order in which the
-  machine emitted them. So a `ViewMarker` arrives after every log entry of an earlier `Stored`.
+* The messages of `Send` and the log entries of `AppendToLog` reach a peer in the order in which the
+  machine emitted them. So a `ViewMarker` arrives after every log entry of an earlier `AppendToLog`.
 
 Spec: protocol/spec/pins.md, "Claims".
 """
@@ -109,7 +109,7 @@ class Send:
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class AppendToLog:
     """Append the pin to this node's replication log, which sends it to every peer.
 
     The pin is in the store already.
@@ -128,4 +128,4 @@ class ClaimDone:
     outcome: ClaimOutcome
 
 
-Effect = Send | Stored | ClaimDone
+Effect = Send | AppendToLog | ClaimDone

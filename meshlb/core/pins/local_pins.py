@@ -40,9 +40,9 @@ SWEEP_EVERY_S = 60.0
 
 class _LocalPin(NamedTuple):
     pin: Pin
-    over_epoch: int
+    overridden_epoch: int
     """The epoch of the table's record that the local pin overrides; 0 if there was no record."""
-    until: float
+    expires_at: float
 
 
 class LocalPins(dict[SessionKey, _LocalPin]):
@@ -66,7 +66,7 @@ class LocalPins(dict[SessionKey, _LocalPin]):
         local = self.get(key)
         if local is None:
             return None
-        if now < local.until and (stored is None or stored.epoch <= local.over_epoch):
+        if now < local.expires_at and (stored is None or stored.epoch <= local.overridden_epoch):
             return local.pin
         # The local pin has expired, or the cluster has moved or unpinned the key since.
         del self[key]
@@ -74,6 +74,6 @@ class LocalPins(dict[SessionKey, _LocalPin]):
 
     def _sweep(self, now: float) -> None:
         self._sweep_at = now + SWEEP_EVERY_S
-        unexpired = {key: local for key, local in self.items() if now < local.until}
+        unexpired = {key: local for key, local in self.items() if now < local.expires_at}
         self.clear()  # A dict does not shrink when keys are deleted.
         self.update(unexpired)

@@ -34,7 +34,7 @@ LOG_ENTRIES_MAX = 65_536
 joins or reconnects has to pull (copy) the whole table.
 """
 
-ENTRY_S = 300.0
+RETENTION_PERIOD_S = 300.0
 """The period by which entries age. The entry of an unexpired pin is kept for disconnected peers for
 one to two such periods.
 """
@@ -42,7 +42,7 @@ one to two such periods.
 SHORT_LOG_ENTRIES = 1_024
 """A log that has never had more entries than this is not trimmed, which spares peers a pull."""
 
-READ_ENTRIES_MAX = 4_096
+ACKED_ENTRIES_MAX = 4_096
 """How many entries are kept once all peers have acknowledged them, unless a stream has closed
 lately. Only a newly started peer could read them, and that peer can pull the table instead.
 """
@@ -82,22 +82,22 @@ class ReplicationLog:
         """The number of the latest entry."""
         self._trimmed_seq = 0
         """The entries up to this number have been dropped."""
-        self._old_seq = self._marked_seq = 0
+        self._old_seq = self._period_start_seq = 0
         """The values of `last_seq` at the start of the previous and of the current period of
-        `ENTRY_S`. So the entries up to `_old_seq` are at least one period old."""
-        self._mark_at = -math.inf
+        `RETENTION_PERIOD_S`. So the entries up to `_old_seq` are at least one period old."""
+        self._period_ends_at = -math.inf
         """When the current period ends."""
-        self._marks_to_wait = 0
+        self._periods_to_wait = 0
         """For how many more periods a disconnected peer is expected back."""
-        self._expected: dict[NodeName, int] = {}
+        self._acked_by_disconnected: dict[NodeName, int] = {}
         """The last sequence number that each recently disconnected peer had acknowledged."""
         self._wants_acks = False
         """Whether deltas ask for a prompt acknowledgement, as when this node is about to leave."""
         self._readers: dict[NodeName, _Reader] = {}
-        self._cut: Delta | None = None
+        self._cached_delta: Delta | None = None
         """The delta that was built last, for the next peer at the same position."""
-        self._cut_at = (0, 0, 0.0)
-        """The cache key of `_cut`: (its `after_seq`, the log's `last_seq`, the time)."""
+        self._cached_delta_key = (0, 0, 0.0)
+        """The cache key of `_cached_delta`: (its `after_seq`, the log's `last_seq`, the time)."""
 
     def __len__(self) -> int:
         """Return the number of entries held, which never exceeds `LOG_ENTRIES_MAX`."""
@@ -125,13 +125,13 @@ class ReplicationLog:
         Returns:
             Whether more may be left to drop: one call covers at most `DELTA_SPAN_MAX` numbers.
         """
-        if now >= self._mark_at:  # A new period begins.
-            self._old_seq = self._marked_seq
-            self._marked_seq = self.last_seq
-            self._mark_at = now + ENTRY_S
-            self._marks_to_wait = max(0, self._marks_to_wait - 1)
-            if not self._marks_to_wait:
-                self._expected.clear()
+        if now >= self._period_ends_at:  # A new period begins.
+            self._old_seq = self._period_start_seq
+            self._period_start_seq = self.last_seq
+            self._period_ends_at = now + RETENTION_PERIOD_S
+            self._periods_to_wait = max(0, self._periods_to_wait - 1)
+            if not self._periods_to_wait:
+                self._acked_by_disconnected.clear()
         if self.last_seq <= SHORT_LOG_ENTRIES:
             return False
 
@@ -141,7 +141,7 @@ class ReplicationLog:
             stop_seq, self.last_seq - 1, *(reader.acked_seq for reader in self._readers.values())
         )
         # While no disconnected peer is expected back, all but the latest entries count as old.
-        surplus_seq = 0 if self._marks_to_wait else self.last_seq - READ_ENTRIES_MAX
+        surplus_seq = 0 if self._periods_to_wait else self.last_seq - ACKED_ENTRIES_MAX
         old_seq = max(self._old_seq, surplus_seq)
         for seq in range(self._trimmed_seq + 1, upto_seq + 1):
             entry = self._entries.get(seq)
@@ -173,16 +173,16 @@ class ReplicationLog:
         """
         if boot_id != self.boot_id or seq > self.last_seq:
             seq = 0  # The position does not refer to this log.
-        if seq < self._trimmed_seq and peer in self._expected:
+        if seq < self._trimmed_seq and peer in self._acked_by_disconnected:
             # The peer has restarted, and has to pull the table anyway. Spare it the entries that
             # all peers have acknowledged.
             acked_seqs = (
-                *self._expected.values(),
+                *self._acked_by_disconnected.values(),
                 *(reader.acked_seq for reader in self._readers.values()),
             )
             for _ in range(self._trimmed_seq, min(self.last_seq - 1, *acked_seqs)):
                 self._trim_next()
-        self._expected.pop(peer, None)
+        self._acked_by_disconnected.pop(peer, None)
         self._readers[peer] = _Reader(sent_seq=seq, acked_seq=seq)
         return seq >= self._trimmed_seq
 
@@ -192,8 +192,8 @@ class ReplicationLog:
         The peer reports its position again on the next stream.
         """
         if (reader := self._readers.pop(peer, None)) is not None:
-            keep_newest(self._expected, peer, reader.acked_seq, PEERS_MAX)
-            self._marks_to_wait = 2  # The rest of this period, and one full period.
+            keep_newest(self._acked_by_disconnected, peer, reader.acked_seq, PEERS_MAX)
+            self._periods_to_wait = 2  # The rest of this period, and one full period.
 
     def ack(self, peer: NodeName, boot_id: int, seq: int) -> None:
         """Record that `peer` has merged everything up to `seq`.
@@ -207,7 +207,7 @@ class ReplicationLog:
     def ask_for_acks(self) -> dict[NodeName, Delta]:
         """Request acks from now on; return an empty delta for each peer that owes an ack."""
         self._wants_acks = True
-        self._cut_at = (0, 0, 0.0)  # The cached delta does not ask for an ack.
+        self._cached_delta_key = (0, 0, 0.0)  # The cached delta does not ask for an ack.
         return {
             peer: Delta(self.boot_id, reader.sent_seq, reader.sent_seq, ())
             for peer, reader in self._readers.items()
@@ -219,7 +219,7 @@ class ReplicationLog:
         reader = self._readers.get(peer)
         if reader is None or reader.sent_seq == self.last_seq:
             return None
-        delta = self.since(reader.sent_seq, now)
+        delta = self.delta_after(reader.sent_seq, now)
         if delta is not None:
             reader.sent_seq = delta.upto_seq
         return delta
@@ -232,14 +232,14 @@ class ReplicationLog:
         reader = self._readers.get(peer)
         return None if reader is None else reader.sent_seq
 
-    def unread(self, peer: NodeName) -> int:
+    def unacked_count(self, peer: NodeName) -> int:
         """Return how many sequence numbers `peer` has yet to acknowledge; all, without a stream."""
         reader = self._readers.get(peer)
         return self.last_seq - (reader.acked_seq if reader is not None else 0)
 
     # Reading -----------------------------------------------------------------------------
 
-    def since(self, seq: int, now: float) -> Delta | None:
+    def delta_after(self, seq: int, now: float) -> Delta | None:
         """Return the delta that follows `seq`, or None at the end of the log.
 
         The delta's `after_seq` is greater than `seq` if entries after `seq` have been trimmed. Then
@@ -248,12 +248,16 @@ class ReplicationLog:
         after_seq = max(seq, self._trimmed_seq)
         if after_seq >= self.last_seq:
             return None
-        if self._cut_at != (after_seq, self.last_seq, now):  # most peers are at the same position
-            self._cut_at = (after_seq, self.last_seq, now)
-            self._cut = self._delta(after_seq, now)
-        return self._cut
+        if self._cached_delta_key != (
+            after_seq,
+            self.last_seq,
+            now,
+        ):  # most peers are at the same position
+            self._cached_delta_key = (after_seq, self.last_seq, now)
+            self._cached_delta = self._build_delta(after_seq, now)
+        return self._cached_delta
 
-    def _delta(self, after_seq: int, now: float) -> Delta:
+    def _build_delta(self, after_seq: int, now: float) -> Delta:
         """Build the delta that follows `after_seq`; superseded entries are skipped."""
         pins: list[PinRecord] = []
         upto_seq = after_seq
@@ -291,11 +295,11 @@ class LogPositions:
     def positions(self) -> Mapping[NodeName, DeltaAck]:
         return MappingProxyType(self._positions)
 
-    def cover(self, peer: NodeName, boot_id: BootId, seq: int) -> None:
+    def mark_merged(self, peer: NodeName, boot_id: BootId, seq: int) -> None:
         """Record that the table has the log of `peer` up to `seq`, also if not through deltas."""
         known = self.position(peer)
         if known.boot_id != boot_id or known.seq < seq:
-            self._place(peer, DeltaAck(boot_id, seq))
+            self._set_position(peer, DeltaAck(boot_id, seq))
 
     def advance(self, peer: NodeName, delta: Delta) -> bool:
         """Record that `delta` is merged. Call it once the pins of `delta` are in the store.
@@ -312,10 +316,10 @@ class LogPositions:
         else:
             # The peer is new or has restarted, so this node has read nothing of this log.
             has_gap = delta.after_seq > 0
-        self._place(peer, DeltaAck(boot_id, seq))
+        self._set_position(peer, DeltaAck(boot_id, seq))
         return not has_gap
 
-    def _place(self, peer: NodeName, position: DeltaAck) -> None:
+    def _set_position(self, peer: NodeName, position: DeltaAck) -> None:
         keep_newest(self._positions, peer, position, PEERS_MAX)
 
 
@@ -338,75 +342,78 @@ class VersionVector:
     """
 
     def __init__(self) -> None:
-        self._covered: dict[NodeName, tuple[BootId, int]] = {}
+        self._merged_by_comparison: dict[NodeName, tuple[BootId, int]] = {}
         """By origin: the (boot id, sequence number) that this node has reached by comparisons."""
-        self._told: dict[NodeName, dict[NodeName, tuple[BootId, int]]] = {}
+        self._reported: dict[NodeName, dict[NodeName, tuple[BootId, int]]] = {}
         """By peer and then origin: the (boot id, sequence number) that the peer has reported."""
         self._ahead_since: dict[tuple[NodeName, NodeName], float] = {}
         """By (peer, origin): since when the peer has been ahead on that origin's log."""
 
     def update(self, peer: NodeName, positions: Iterable[Position]) -> None:
         """Record that `peer` has read the log of each origin up to its position in `positions`."""
-        known = self._told.setdefault(peer, {})
+        known = self._reported.setdefault(peer, {})
         for position in positions:
             keep_newest(known, position.origin, (position.boot_id, position.seq), ORIGINS_MAX)
 
-    def of(self, peer: NodeName) -> dict[NodeName, tuple[BootId, int]]:
+    def positions_of(self, peer: NodeName) -> dict[NodeName, tuple[BootId, int]]:
         """Return a copy of the positions that `peer` has reported, by origin."""
-        return dict(self._told.get(peer, {}))
+        return dict(self._reported.get(peer, {}))
 
     def forget(self, peer: NodeName) -> None:
         """Forget the positions of `peer`, whose stream is gone.
 
         The peer reports all of them again on the next stream.
         """
-        self._told.pop(peer, None)
+        self._reported.pop(peer, None)
         for pair in [pair for pair in self._ahead_since if pair[0] == peer]:
             del self._ahead_since[pair]
 
-    def cover(self, positions: Mapping[NodeName, tuple[BootId, int]]) -> None:
+    def mark_merged(self, positions: Mapping[NodeName, tuple[BootId, int]]) -> None:
         """Record that a comparison has brought this node's table up to `positions` in the logs."""
-        self._covered.update(positions)
-        if len(self._covered) > ORIGINS_MAX:
+        self._merged_by_comparison.update(positions)
+        if len(self._merged_by_comparison) > ORIGINS_MAX:
             # An origin that a peer still reports has to stay, or that peer is ahead for ever.
-            reported = set[NodeName]().union(*self._told.values())
-            self._covered = {
-                origin: position for origin, position in self._covered.items() if origin in reported
+            reported = set[NodeName]().union(*self._reported.values())
+            self._merged_by_comparison = {
+                origin: position
+                for origin, position in self._merged_by_comparison.items()
+                if origin in reported
             }
 
-    def ahead(
+    def find_peer_ahead(
         self,
         own_positions: Mapping[NodeName, DeltaAck],
         *,
-        linked: Collection[NodeName],
-        me: NodeName,
+        connected: Collection[NodeName],
+        own_name: NodeName,
         now: float,
     ) -> NodeName | None:
         """Return a peer that has been ahead of this node for `ORIGIN_LAG_S`, or None.
 
         Args:
             own_positions: how far this node has merged the log of each origin through deltas.
-            linked: the connected peers. Their logs are ignored, as they send the rest themselves.
-            me: this node's name.
+            connected: the connected peers. Their logs are ignored, as they send the rest
+                themselves.
+            own_name: this node's name.
         """
         peer_ahead = None
-        for peer, positions in self._told.items():
+        for peer, positions in self._reported.items():
             for origin, (boot_id, seq) in positions.items():
                 pair = (peer, origin)
                 if (
-                    origin == me
-                    or origin in linked
-                    or seq <= self._read(origin, boot_id, own_positions.get(origin))
+                    origin == own_name
+                    or origin in connected
+                    or seq <= self._merged_seq(origin, boot_id, own_positions.get(origin))
                 ):
                     self._ahead_since.pop(pair, None)
                 elif now - self._ahead_since.setdefault(pair, now) >= ORIGIN_LAG_S:
                     peer_ahead = peer
         return peer_ahead
 
-    def _read(self, origin: NodeName, boot_id: int, own_position: DeltaAck | None) -> int:
+    def _merged_seq(self, origin: NodeName, boot_id: int, own_position: DeltaAck | None) -> int:
         """Return how far this node has a log of `origin`, through deltas or comparisons."""
         direct_seq = (
             own_position.seq if own_position is not None and own_position.boot_id == boot_id else 0
         )
-        covered_boot_id, covered_seq = self._covered.get(origin, (BootId(0), 0))
+        covered_boot_id, covered_seq = self._merged_by_comparison.get(origin, (BootId(0), 0))
         return max(direct_seq, covered_seq if covered_boot_id == boot_id else 0)

@@ -48,7 +48,7 @@ that meshlb replaces. The node chooses another backend only if the key has a tom
 client cannot undo `meshlb unpin`, for example with the old proxy's cookie.
 """
 
-INQUIRED = BackendName("@inquired")
+INQUIRY_BACKEND = BackendName("@inquired")
 """The dummy backend of the short-lived pin that is claimed under an `inquiry_key`. Listings and
 counts of pins leave such a pin out.
 """
@@ -103,7 +103,7 @@ class Pin:
         """Return whether a request may follow this pin at table time `now`."""
         return bool(self.backend) and self.expires_at > now
 
-    def has_reached(self, epoch: int, now: float) -> bool:
+    def prevails_over_epoch(self, epoch: int, now: float) -> bool:
         """Return whether this pin or tombstone is unexpired, and has at least the given `epoch`."""
         return self.expires_at > now and self.epoch >= epoch
 
@@ -196,10 +196,10 @@ def inquiry_key(key: SessionKey) -> SessionKey:
 # Merge -------------------------------------------------------------------------------------
 
 
-_Order = tuple[int, int, int, str, str, str, str]
+_MergeOrder = tuple[int, int, int, str, str, str, str]
 
 
-def merge_order(pin: Pin) -> _Order:
+def merge_order(pin: Pin) -> _MergeOrder:
     """Return the sort key by which two pins of a key are compared; the greater pin wins.
 
     Two pins have equal sort keys only if they differ in nothing but their lifetime.
@@ -279,13 +279,13 @@ TOMBSTONE_GRACE_S = 3_600.0
 """The shortest time for which a tombstone is kept. A member that was away for longer pulls the
 whole table."""
 
-TOMBSTONE_FADES_S = 600.0
+TOMBSTONE_EXTEND_BELOW_S = 600.0
 """The remaining lifetime below which a tombstone is extended while an absent member may still hold
 the pin that it replaced. This is ten times as long as a sweep of a million records takes, so that
 the sweep finds the tombstone in time.
 """
 
-TOMBSTONE_HELD_S_MAX = 30 * 86_400.0
+TOMBSTONE_AGE_S_MAX = 30 * 86_400.0
 """The age above which a tombstone is no longer extended: the absent member is not expected back."""
 
 
@@ -306,9 +306,9 @@ def tombstone(pin: Pin, *, stamp_ms: int, by: NodeName, now: float) -> Pin:
     )
 
 
-def prolonged(pin: Pin, *, now: float) -> Pin | None:
+def extended_tombstone(pin: Pin, *, now: float) -> Pin | None:
     """Return the tombstone `pin` with a new grace period, or None if it is too old for that."""
-    if now - pin.stamp_ms / MS_PER_S > TOMBSTONE_HELD_S_MAX:
+    if now - pin.stamp_ms / MS_PER_S > TOMBSTONE_AGE_S_MAX:
         return None
     return with_lifetime(pin, expires_at=now + TOMBSTONE_GRACE_S, ends_at=pin.ends_at)
 
@@ -381,7 +381,7 @@ def is_in_grace(pin: Pin, ttl_s: float, now: float) -> bool:
 # Pins and proposals in messages ------------------------------------------------------------
 
 
-def is_acceptable(record: PinRecord | Pin) -> bool:
+def is_storable(record: PinRecord | Pin) -> bool:
     """Return whether the epoch and the stamp fit in the store, as those of a correct peer do."""
     return record.epoch <= EPOCH_MAX and record.stamp_ms <= STAMP_MS_MAX
 
@@ -426,7 +426,7 @@ def record_from_pin(key: SessionKey, pin: Pin, *, now: float) -> PinRecord:
     )
 
 
-def is_claimable(claim: Claim) -> bool:
+def is_valid_claim(claim: Claim) -> bool:
     """Return whether a claim is valid: it has a backend, a ttl, and an epoch that can be stored."""
     return bool(claim.backend) and claim.ttl_ms > 0 and claim.moved_from_epoch <= EPOCH_MAX
 
@@ -490,7 +490,7 @@ class StampClock:
         self.last_ms = 0
         """The latest stamp that this node has issued or observed."""
 
-    def draw(self, now: float) -> int:
+    def next_stamp(self, now: float) -> int:
         """Return a stamp greater than all earlier ones; `now` is in wall-clock seconds."""
         self.last_ms = max(self.last_ms + 1, int(now * MS_PER_S))
         return self.last_ms

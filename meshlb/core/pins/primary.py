@@ -46,8 +46,8 @@ from meshlb.core.pins.pin import (
     Proposal,
     claim_from_proposal,
     epoch_after,
-    is_acceptable,
     is_in_grace,
+    is_storable,
     new_lifetime,
     new_pin,
     pin_from_record,
@@ -73,7 +73,7 @@ from meshlb.wire.messages import (
     Verdict,
 )
 
-MAKING_TIMEOUT_S = 0.7
+AGREEMENT_TIMEOUT_S = 0.7
 """How long a claim waits here before it is answered without agreement. This ends before the
 claiming node gives up, even if it turned to the backup late, so that all nodes which claim a key
 get the same pin.
@@ -97,7 +97,7 @@ QUERIES_MAX: Final = 1_024
 
 
 @dataclass(slots=True)
-class Waiter:
+class WaitingClaim:
     """A claim that has no answer yet."""
 
     sender: NodeName
@@ -115,22 +115,22 @@ class PendingPin:
     Its state follows from the fields:
 
         parked (cannot be decided yet)    `pin` is None
-        proposed to the backup            `pin` and `backup` are set, and `is_unanswered`
-        waiting to be proposed            `pin` and `backup` are set, and not `is_unanswered`
-        answered without agreement        `silent_at` has passed, and `waiters` has been emptied
+        proposed to the backup            `pin` and `backup` are set, and `awaits_backup`
+        waiting to be proposed            `pin` and `backup` are set, and not `awaits_backup`
+        answered without agreement        `answer_claims_at` has passed, and `waiters` has been emptied
 
     A key is parked while the barrier is incomplete, or while this node, as its backup, waits for
     the pin of a slow primary.
     """
 
     key: SessionKey
-    waiters: list[Waiter]
+    waiters: list[WaitingClaim]
     """The claims that wait for the pin. There are few, because a member has one claim per key at a
     time."""
     deadline: float
     """When to drop this pending pin, and to answer any remaining claims without agreement. It is
-    `MAKING_TIMEOUT_S` after the first claim, and is extended once if the backup is silent."""
-    silent_at: float
+    `AGREEMENT_TIMEOUT_S` after the first claim, and is extended once if the backup is silent."""
+    answer_claims_at: float
     """When to answer the claims even if the backup is still silent; at most `deadline`. An answer
     that the backup gives later is still used.
     """
@@ -139,9 +139,9 @@ class PendingPin:
     backup: NodeName | None = None
     request: int = 0
     """The request number of the latest proposal; 0 until one has been sent."""
-    is_unanswered: bool = False
+    awaits_backup: bool = False
     """Whether a proposal has been sent, and the backup has not answered it yet."""
-    is_overdue: bool = False
+    is_deadline_extended: bool = False
     """Whether `deadline` has been extended by `LATE_ANSWER_S`."""
 
 
@@ -166,7 +166,7 @@ class Primary:
 
     def __len__(self) -> int:
         """Return the number of claims that wait for an answer."""
-        return self._pending.waiting
+        return self._pending.waiter_count
 
     def on_claim(self, sender: NodeName, claim: Claim, now: float) -> None:
         """Answer a claim, or let it wait for a pin; a claim that has arrived before is ignored."""
@@ -176,29 +176,33 @@ class Primary:
         ):
             return
 
-        waiter = Waiter(sender, claim.request, proposal_from_claim(claim), claim.hedged)
-        if not self._may_wait(waiter, now):
+        waiter = WaitingClaim(sender, claim.request, proposal_from_claim(claim), claim.hedged)
+        if not self._admit_or_refuse(waiter, now):
             return
 
-        if pending is not None and pending.is_overdue and not self._unconfirmed.get(claim.key, now):
+        if (
+            pending is not None
+            and pending.is_deadline_extended
+            and not self._unconfirmed.get(claim.key, now)
+        ):
             # The backup's late answer is no longer needed: the outcome is known in another way.
-            self._pending.end(pending)
+            self._pending.remove(pending)
             pending = None
         if pending is None:
-            self._decide(claim.key, [waiter], now, deadline=now + MAKING_TIMEOUT_S)
-        elif now >= pending.silent_at:  # The time to wait for an agreement is over.
+            self._decide(claim.key, [waiter], now, deadline=now + AGREEMENT_TIMEOUT_S)
+        elif now >= pending.answer_claims_at:  # The time to wait for an agreement is over.
             self._answer_without_agreement(claim.key, [waiter], now)
         else:
             pending.waiters.append(waiter)
-            self._pending.waiting += 1
+            self._pending.waiter_count += 1
 
-    def is_awaited(self, key: SessionKey) -> bool:
+    def is_pending(self, key: SessionKey) -> bool:
         """Return whether a pin of `key` is pending here."""
         return key in self._pending.by_key
 
-    def _may_wait(self, waiter: Waiter, now: float) -> bool:
+    def _admit_or_refuse(self, waiter: WaitingClaim, now: float) -> bool:
         """Return True if this node takes the claim; otherwise answer it with a refusal."""
-        primary, backup = self._node.slots.holders(waiter.proposal.key)
+        primary, backup = self._node.slots.primary_and_backup(waiter.proposal.key)
         own_name = self._node.name
         if primary != own_name and not (backup == own_name and waiter.is_hedged):
             # In this node's view, the claim belongs to another member.
@@ -206,7 +210,7 @@ class Primary:
             self._answer(waiter, Verdict.FENCED, None, now)
             self._take_over_move(waiter, now)
             return False
-        if self._pending.waiting >= WAITERS_MAX:
+        if self._pending.waiter_count >= WAITERS_MAX:
             self._node.counters.overflowed += 1
             self._answer(waiter, Verdict.NOT_READY, None, now)
             return False
@@ -215,7 +219,7 @@ class Primary:
     def _decide(
         self,
         key: SessionKey,
-        waiters: list[Waiter],
+        waiters: list[WaitingClaim],
         now: float,
         deadline: float,
         *,
@@ -231,19 +235,19 @@ class Primary:
         if not unanswered:
             return
 
-        primary, backup = self._node.slots.holders(key)
+        primary, backup = self._node.slots.primary_and_backup(key)
         is_primary = primary == self._node.name
 
         # A claim reaches the backup if the primary seems silent. If that primary is connected, it
-        # may only be slow. `pin_changed` decides again when its pin arrives.
+        # may only be slow. `on_pin_changed` decides again when its pin arrives.
         primary_may_answer = (
-            primary is not None and not is_primary and self._node.is_linked(primary)
+            primary is not None and not is_primary and self._node.is_connected(primary)
         )
         # After a change of the view, the previous primary's pin may still be on its way here.
-        # `barrier_completed` decides again once every other slot owner has sent its pins.
+        # `on_barrier_completed` decides again once every other slot owner has sent its pins.
         older_pin_may_arrive = not self._node.barrier.is_complete
         if primary_may_answer or older_pin_may_arrive:
-            self._pending.begin(key, unanswered, deadline)
+            self._pending.add(key, unanswered, deadline)
             return
 
         # Agreement is impossible if the primary is unreachable, if strict mode forbids it in this
@@ -264,34 +268,36 @@ class Primary:
             self._confirm(key, pin, unanswered, now, deadline)
             return
 
-        pending = self._pending.begin(key, unanswered, deadline)
+        pending = self._pending.add(key, unanswered, deadline)
         if refused is not None and same_pin(pin, refused):
             # Primary and backup insist on different pins. Before trying again, ask the members
             # that may hold ours; if none does, this node can give way.
-            self._prepare(pending, pin, backup, now)
+            self._set_proposal(pending, pin, backup, now)
             self.timers.set(key, min(now + RETRY_S, deadline))
             self.queries.ask(key, pin, now)
         else:
             self._propose(pending, pin, backup, now)
 
     def _answer_from_table(
-        self, key: SessionKey, waiters: list[Waiter], now: float
-    ) -> tuple[Pin | None, list[Waiter]]:
+        self, key: SessionKey, waiters: list[WaitingClaim], now: float
+    ) -> tuple[Pin | None, list[WaitingClaim]]:
         """Answer each claim that accepts the key's pin; return its record, and the other claims."""
-        known = self._replica.record(key, now)
+        known = self._replica.local_or_stored(key, now)
         unanswered = []
         for waiter in waiters:
-            pin = answering_pin(known, waiter.proposal, self._node, now)
+            pin = pin_to_answer_with(known, waiter.proposal, self._node, now)
             if pin is None:
                 unanswered.append(waiter)
                 continue
             if pin is not known:  # Renewed: it had expired here, but may be in use elsewhere.
                 known = pin
-                self._replica.store(key, pin, now)
+                self._replica.merge_and_announce(key, pin, now)
             self._answer(waiter, Verdict.EXISTS, pin, now)
         return known, unanswered
 
-    def _choose_pin(self, key: SessionKey, known: Pin | None, waiter: Waiter, now: float) -> Pin:
+    def _choose_pin(
+        self, key: SessionKey, known: Pin | None, waiter: WaitingClaim, now: float
+    ) -> Pin:
         """Return the pin to propose to the backup for this claim."""
         return pin_to_propose(
             known,
@@ -299,40 +305,42 @@ class Primary:
             waiter.proposal,
             waiter.sender,
             self._node,
-            stamp_ms=self._node.stamps.draw(now),
+            stamp_ms=self._node.stamps.next_stamp(now),
             now=now,
         )
 
     # Pending pins ------------------------------------------------------------------------
 
     def _propose(self, pending: PendingPin, pin: Pin, backup: NodeName, now: float) -> None:
-        self._prepare(pending, pin, backup, now)
-        self._replicate(pending, now)
+        self._set_proposal(pending, pin, backup, now)
+        self._send_to_backup(pending, now)
 
-    def _prepare(self, pending: PendingPin, pin: Pin, backup: NodeName, now: float) -> None:
+    def _set_proposal(self, pending: PendingPin, pin: Pin, backup: NodeName, now: float) -> None:
         """Record which pin to propose to which backup, without sending it yet."""
         pending.pin = pin
         pending.backup = backup
         # Shorten the wait only for a disconnected backup. One that is merely slow may be answering
         # claims for the same key itself, so an answer without it could give the key two backends.
-        if not self._node.is_linked(backup):
+        if not self._node.is_connected(backup):
             self._pending.expedite(pending, now + self._node.silence_timeout_s(backup))
 
-    def _replicate(self, pending: PendingPin, now: float) -> None:
+    def _send_to_backup(self, pending: PendingPin, now: float) -> None:
         """Send the pending pin to the backup, under a new request number."""
         assert pending.pin is not None
         assert pending.backup is not None
         backup_process = self._node.connected_peers.get(pending.backup)
         if backup_process is None:
-            return  # `peer_caught_up` proposes the pin on the next stream.
+            return  # `on_peer_caught_up` proposes the pin on the next stream.
 
         # Only the answer to the latest request counts.
         self._pending.by_request.pop(pending.request, None)
         pending.request = self._node.next_request()
-        pending.is_unanswered = True
+        pending.awaits_backup = True
         self._pending.by_request[pending.request] = pending
 
-        self._unconfirmed.proposed(pending.key, pending.pin, pending.request, backup_process, now)
+        self._unconfirmed.record_proposal(
+            pending.key, pending.pin, pending.request, backup_process, now
+        )
         record = record_from_pin(pending.key, pending.pin, now=now)
         self._node.send(pending.backup, Replicate(pending.request, self._node.view_id, record))
 
@@ -348,37 +356,39 @@ class Primary:
             pending = None  # Only the member that was asked can answer.
         # If the answer confirms a pending pin, `_confirm` forgets all proposals of the key instead.
         if pending is None or answer.verdict is not Verdict.DONE:
-            self._unconfirmed.answered(answer.request, answer.verdict)
+            self._unconfirmed.record_answer(answer.request, answer.verdict)
         if pending is None or pending.pin is None:
             return  # No pending pin awaits this answer any more.
 
         key = pending.key
         if answer.verdict is Verdict.DONE:
-            waiters = self._pending.end(pending)
+            waiters = self._pending.remove(pending)
             self._confirm(key, pending.pin, waiters, now, pending.deadline)
         elif answer.verdict is Verdict.EXISTS and answer.pin is not None:
-            waiters = self._pending.end(pending)
+            waiters = self._pending.remove(pending)
             self._adopt(key, answer.pin, self._node.connected_peers[sender], now)
             self._decide(key, waiters, now, pending.deadline, refused=pending.pin)
-        elif pending.is_overdue:  # Its claims have been answered, so there is no second attempt.
-            self._pending.end(pending)
+        elif (
+            pending.is_deadline_extended
+        ):  # Its claims have been answered, so there is no second attempt.
+            self._pending.remove(pending)
         else:
             # The backup has refused, but it is alive, so its view and ours should soon agree.
             # Retry, and no longer cut the wait short as for a silent backup.
-            pending.is_unanswered = False
-            if now < pending.silent_at:
-                pending.silent_at = pending.deadline
+            pending.awaits_backup = False
+            if now < pending.answer_claims_at:
+                pending.answer_claims_at = pending.deadline
             self.timers.set(key, min(now + RETRY_S, pending.deadline))
 
     def _adopt(self, key: SessionKey, record: PinRecord, backup: PeerBoot, now: float) -> None:
         """Take over the rival pin with which the backup has answered a proposal."""
-        if record.key != key or not is_acceptable(record):
+        if record.key != key or not is_storable(record):
             return
         # A primary and a backup have agreed on this pin, so it belongs in the table.
         if record.rank is not Rank.PROVISIONAL:
             merged = self._replica.merge_record(record, now)
             if merged is not None:
-                self._node.replicate(key, merged)
+                self._node.announce(key, merged)
         # The pin is less firmly agreed on than is possible now, so propose it with this node's
         # rank.
         if record.rank < self._node.rank:
@@ -386,31 +396,33 @@ class Primary:
             self._unconfirmed.adopt(key, pin, backup, now)
 
     def _confirm(
-        self, key: SessionKey, pin: Pin, waiters: list[Waiter], now: float, deadline: float
+        self, key: SessionKey, pin: Pin, waiters: list[WaitingClaim], now: float, deadline: float
     ) -> None:
         """Store and announce `pin`, on which primary and backup agree, and answer the claims."""
         self._unconfirmed.forget(key)
-        winner = self._replica.store(key, pin, now)
+        winner = self._replica.merge_and_announce(key, pin, now)
         if not same_pin(winner, pin):
             # A better pin has arrived from elsewhere, or no pin can follow the known one.
-            self._replica.drop_local(key)
+            self._replica.drop_local_pin(key)
         elif waiters:
             # The first claim gets DONE, as the one that has made the pin.
             self._answer(waiters.pop(0), Verdict.DONE, winner, now)
         if waiters:  # The table answers the other claims, unless they reject its pin.
             self._decide(key, waiters, now, deadline)
 
-    def _answer_without_agreement(self, key: SessionKey, waiters: list[Waiter], now: float) -> None:
+    def _answer_without_agreement(
+        self, key: SessionKey, waiters: list[WaitingClaim], now: float
+    ) -> None:
         """Answer the claims without the backup's agreement."""
         for waiter in waiters:
-            known = self._replica.record(key, now)
-            pin = self.pin_alone(waiter.proposal, waiter.sender, now)
+            known = self._replica.local_or_stored(key, now)
+            pin = self.pin_without_agreement(waiter.proposal, waiter.sender, now)
             already_existed = known is not None and same_pin(known, pin)
             verdict = Verdict.EXISTS if already_existed else Verdict.DONE
             self._answer(waiter, verdict, pin, now)
             self._take_over_move(waiter, now)
 
-    def _take_over_move(self, waiter: Waiter, now: float) -> None:
+    def _take_over_move(self, waiter: WaitingClaim, now: float) -> None:
         """Keep claiming a move that this node has proposed for a peer, until it is agreed on.
 
         A move repins a session to another backend. The peer may be the key's backup, serve its
@@ -420,7 +432,7 @@ class Primary:
         if unconfirmed is not None and waiter.sender != self._node.name:
             self._fallback.add_move(waiter.proposal, unconfirmed, now)
 
-    def pin_alone(self, proposal: Proposal, claimer: NodeName, now: float) -> Pin:
+    def pin_without_agreement(self, proposal: Proposal, claimer: NodeName, now: float) -> Pin:
         """Return a pin for `proposal` that this node makes without agreement.
 
         If this node has proposed a backend earlier, which a backup may hold, it keeps that backend.
@@ -428,42 +440,42 @@ class Primary:
         unconfirmed = self._unconfirmed.get(proposal.key, now)
         if unconfirmed is not None and not proposal.rejects(unconfirmed):
             proposal = replace(proposal, backend=unconfirmed.backend)
-        return self._fallback.pin_alone(proposal, claimer, now)
+        return self._fallback.pin_without_agreement(proposal, claimer, now)
 
     # Other events ------------------------------------------------------------------------
 
-    def pin_changed(self, key: SessionKey, now: float) -> None:
+    def on_pin_changed(self, key: SessionKey, now: float) -> None:
         """Decide the parked (undecided) claims for `key` again: its new record may answer them."""
         pending = self._pending.by_key.get(key)
         if pending is not None and pending.pin is None:
-            self._decide(key, self._pending.end(pending), now, pending.deadline)
+            self._decide(key, self._pending.remove(pending), now, pending.deadline)
 
-    def view_changed(self, now: float) -> None:
+    def on_view_changed(self, now: float) -> None:
         """Decide every waiting claim again, under the new view."""
         self._decide_again(list(self._pending.by_key.values()), now)
 
-    def barrier_completed(self, now: float) -> None:
+    def on_barrier_completed(self, now: float) -> None:
         """Decide the claims that have waited for the other owners' pins after a change of view."""
         parked = [pending for pending in self._pending.by_key.values() if pending.pin is None]
         self._decide_again(parked, now)
 
     def _decide_again(self, pending_pins: list[PendingPin], now: float) -> None:
         for pending in pending_pins:
-            waiters = self._pending.end(pending)
-            admitted = [waiter for waiter in waiters if self._may_wait(waiter, now)]
+            waiters = self._pending.remove(pending)
+            admitted = [waiter for waiter in waiters if self._admit_or_refuse(waiter, now)]
             if admitted:
                 self._decide(pending.key, admitted, now, pending.deadline)
 
-    def peer_lost(self, peer: NodeName, now: float) -> None:
+    def on_peer_lost(self, peer: NodeName, now: float) -> None:
         """Shorten each wait for `peer`, as backup or as primary, because its stream has closed."""
         for pending in self._pending.by_key.values():
             awaits_primary = (
-                pending.pin is None and self._node.slots.holders(pending.key)[0] == peer
+                pending.pin is None and self._node.slots.primary_and_backup(pending.key)[0] == peer
             )
             if pending.backup == peer or awaits_primary:
                 self._pending.expedite(pending, now + self._node.silence_timeout_s(peer))
 
-    def peer_caught_up(self, peer: NodeName, now: float) -> None:
+    def on_peer_caught_up(self, peer: NodeName, now: float) -> None:
         """Send the proposals to `peer` again, because those on an earlier stream may be lost."""
         for_peer = [
             pending
@@ -475,27 +487,31 @@ class Primary:
         self._decide_again(never_sent, now)
         for pending in for_peer:
             if pending.request:
-                self._replicate(pending, now)
+                self._send_to_backup(pending, now)
 
     def handle_timer(self, now: float) -> None:
         """Propose again, or answer without agreement, whichever is due."""
         while (key := self.timers.pop_due(now)) is not None:
             pending = self._pending.by_key[key]
-            if now >= pending.deadline and pending.is_unanswered and not pending.is_overdue:
+            if (
+                now >= pending.deadline
+                and pending.awaits_backup
+                and not pending.is_deadline_extended
+            ):
                 # The backup may still answer, so keep the pending pin a while longer.
                 pending.deadline = now + LATE_ANSWER_S
-                pending.is_overdue = True
+                pending.is_deadline_extended = True
             if now >= pending.deadline:
-                self._answer_without_agreement(key, self._pending.end(pending), now)
-            elif now >= pending.silent_at:
+                self._answer_without_agreement(key, self._pending.remove(pending), now)
+            elif now >= pending.answer_claims_at:
                 # The claims get their answers now, but the pending pin stays until its deadline.
                 self.timers.set(key, pending.deadline)
-                self._answer_without_agreement(key, self._pending.release(pending), now)
+                self._answer_without_agreement(key, self._pending.take_waiters(pending), now)
             else:  # The pause of `RETRY_S` after a refusal is over.
-                self.timers.set(key, pending.silent_at)
-                self._replicate(pending, now)
+                self.timers.set(key, pending.answer_claims_at)
+                self._send_to_backup(pending, now)
 
-    def _answer(self, waiter: Waiter, verdict: Verdict, pin: Pin | None, now: float) -> None:
+    def _answer(self, waiter: WaitingClaim, verdict: Verdict, pin: Pin | None, now: float) -> None:
         record = None if pin is None else record_from_pin(waiter.proposal.key, pin, now=now)
         self._node.send(waiter.sender, ClaimAnswer(waiter.request, verdict, record))
 
@@ -503,7 +519,9 @@ class Primary:
 # Choice of the pin to answer with, and of the pin to propose -------------------------------
 
 
-def answering_pin(known: Pin | None, proposal: Proposal, node: LocalNode, now: float) -> Pin | None:
+def pin_to_answer_with(
+    known: Pin | None, proposal: Proposal, node: LocalNode, now: float
+) -> Pin | None:
     """Return the pin that answers a claim, or None if one has to be made, moved or agreed on.
 
     `known` is this node's record of the key.
@@ -616,40 +634,40 @@ class PendingPins:
         by_key: all pending pins.
         by_request: the pending pins that were proposed to a backup, by the latest request number.
         timers: when each pending pin is due for a retry or a timeout.
-        waiting: the number of claims that wait.
+        waiter_count: the number of claims that wait.
     """
 
     def __init__(self) -> None:
         self.by_key: dict[SessionKey, PendingPin] = {}
         self.by_request: dict[int, PendingPin] = {}
         self.timers = KeyTimers[SessionKey]()
-        self.waiting = 0
+        self.waiter_count = 0
 
-    def begin(self, key: SessionKey, waiters: list[Waiter], deadline: float) -> PendingPin:
+    def add(self, key: SessionKey, waiters: list[WaitingClaim], deadline: float) -> PendingPin:
         """Add a pending pin for `key`. It is parked: it has no pin to propose yet."""
         pending = self.by_key[key] = PendingPin(key, waiters, deadline, deadline)
-        self.waiting += len(waiters)
+        self.waiter_count += len(waiters)
         self.timers.set(key, deadline)
         return pending
 
-    def release(self, pending: PendingPin) -> list[Waiter]:
+    def take_waiters(self, pending: PendingPin) -> list[WaitingClaim]:
         """Remove the waiting claims from `pending` and return them; `pending` itself stays."""
         waiters = pending.waiters
         pending.waiters = []
-        self.waiting -= len(waiters)
+        self.waiter_count -= len(waiters)
         return waiters
 
-    def end(self, pending: PendingPin) -> list[Waiter]:
+    def remove(self, pending: PendingPin) -> list[WaitingClaim]:
         """Forget the pending pin, and return the claims that waited for it."""
         del self.by_key[pending.key]
         self.by_request.pop(pending.request, None)
         self.timers.clear(pending.key)
-        return self.release(pending)
+        return self.take_waiters(pending)
 
     def expedite(self, pending: PendingPin, at: float) -> None:
         """Answer the claims without agreement at `at` at the latest, if no answer has come."""
-        pending.silent_at = min(pending.silent_at, at)
-        self.timers.expedite(pending.key, pending.silent_at)
+        pending.answer_claims_at = min(pending.answer_claims_at, at)
+        self.timers.expedite(pending.key, pending.answer_claims_at)
 
 
 class HolderQueries:
@@ -677,7 +695,7 @@ class HolderQueries:
             if self._node.connected_peers.get(holder.name) != holder:
                 # That process is not connected, so it cannot be asked.
                 if self._is_gone(holder):
-                    self._unconfirmed.give_up(key, holder)
+                    self._unconfirmed.record_gone(key, holder)
                 continue
 
             # The default lets the first query go out at once.
@@ -711,13 +729,13 @@ class HolderQueries:
         has_left = not is_in_view and not has_restarted
         return node.barrier.is_complete and (is_replaced or has_left)
 
-    def answered(self, sender: NodeName, answer: ClaimAnswer) -> bool:
+    def on_answer(self, sender: NodeName, answer: ClaimAnswer) -> bool:
         """Return whether `answer` belongs to a query; if so, `sender` no longer holds the pin."""
         query = self._by_request.get(answer.request)
         if query is None or query[1].name != sender:
             return False
         self._forget(answer.request)
-        self._unconfirmed.released(*query, upto=answer.request)
+        self._unconfirmed.record_not_held(*query, upto=answer.request)
         return True
 
     def _forget(self, request: int) -> None:

@@ -37,7 +37,7 @@ RECORDS_MIN: Final = 1_024
 TRIAL_S: Final = 120.0
 """The idle lifetime of a trial pin, which a possibly made-up key gets when disk space is short."""
 
-LAG_S: Final = 10.0
+NOW_LAG_S: Final = 10.0
 """How far `PinQuota.now` may lag behind the real time, which makes a trial pin seem to have more
 time left.
 """
@@ -50,7 +50,7 @@ WAITING_PINS_MAX = 262_144
 longest ago is forgotten.
 """
 
-REVIEW_PINS: Final = 1_000
+SWEEP_BATCH_PINS: Final = 1_000
 """How many pins in memory one step of the sweep examines; that takes a few milliseconds."""
 
 
@@ -59,9 +59,9 @@ def records_max(available_bytes: int) -> int:
     return max(RECORDS_MIN, available_bytes // 2 // PIN_BYTES)
 
 
-def is_on_trial(expires_at: float, now: float) -> bool:
+def is_trial_pin(expires_at: float, now: float) -> bool:
     """Return whether a pin counts as a trial pin. No flag says so, only the early expiry."""
-    return expires_at <= now + TRIAL_S + LAG_S
+    return expires_at <= now + TRIAL_S + NOW_LAG_S
 
 
 class PinQuota:
@@ -85,13 +85,13 @@ class PinQuota:
         self.waiting: OrderedDict[SessionKey, Pin] = OrderedDict()
         self.counts: Counter[BackendId] = Counter()
         self.checksums: dict[int, int] = {}
-        self._keys: dict[int, list[SessionKey]] = {}
+        self._keys_by_bucket: dict[int, list[SessionKey]] = {}
         """The keys of each bucket, in order."""
-        self._reviewed: SessionKey | None = None
-        """The last key that `review` has returned; None to begin with the first."""
+        self._sweep_cursor: SessionKey | None = None
+        """The last key that `next_sweep_batch` has returned; None to begin with the first."""
 
     @property
-    def is_crowded(self) -> bool:
+    def is_half_full(self) -> bool:
         """Whether half of the quota is used.
 
         The other half is reserved for keys that a backend has issued, or that were used again.
@@ -100,13 +100,13 @@ class PinQuota:
 
     def fits_on_disk(self, pin: Pin) -> bool:
         """Return whether `pin` may get a new record on disk."""
-        if not self.is_crowded:
+        if not self.is_half_full:
             return True
-        return self.records < self.records_max and not is_on_trial(pin.expires_at, self.now)
+        return self.records < self.records_max and not is_trial_pin(pin.expires_at, self.now)
 
-    def would_displace(self, expires_at: float) -> bool:
+    def would_evict(self, expires_at: float) -> bool:
         """Return whether a new pin with this expiry would make the node forget another one."""
-        if is_on_trial(expires_at, self.now):
+        if is_trial_pin(expires_at, self.now):
             return len(self.trial) >= TRIAL_PINS_MAX
         return len(self.waiting) >= WAITING_PINS_MAX
 
@@ -116,10 +116,10 @@ class PinQuota:
 
     def add(self, key: SessionKey, pin: Pin) -> SessionKey | None:
         """Add the pin of a key that has none in memory; return a key for the caller to evict."""
-        pins = self.trial if is_on_trial(pin.expires_at, self.now) else self.waiting
-        evicted_key = next(iter(pins)) if self.would_displace(pin.expires_at) else None
+        pins = self.trial if is_trial_pin(pin.expires_at, self.now) else self.waiting
+        evicted_key = next(iter(pins)) if self.would_evict(pin.expires_at) else None
         pins[key], bucket = pin, bucket_of(key)
-        insort(self._keys.setdefault(bucket, []), key)
+        insort(self._keys_by_bucket.setdefault(bucket, []), key)
         self.checksums[bucket] = self.checksums.get(bucket, 0) ^ record_hash(key, pin)
         self.counts[pin.pool, pin.backend] += 1
         return evicted_key
@@ -132,10 +132,10 @@ class PinQuota:
         if not pins:
             pins.clear()  # This frees its hash table.
 
-        self._keys[bucket].remove(key)
+        self._keys_by_bucket[bucket].remove(key)
         self.checksums[bucket] ^= record_hash(key, pin)
-        if not self._keys[bucket]:
-            del self._keys[bucket], self.checksums[bucket]
+        if not self._keys_by_bucket[bucket]:
+            del self._keys_by_bucket[bucket], self.checksums[bucket]
 
         self.counts[pin.pool, pin.backend] -= 1
         if not self.counts[pin.pool, pin.backend]:
@@ -146,22 +146,22 @@ class PinQuota:
         self, after: SessionKey | None, upto: SessionKey | None
     ) -> Iterator[tuple[SessionKey, Pin]]:
         """Yield the pins in memory with `after` < key <= `upto`, in order; None is no limit."""
-        if not self._keys:
+        if not self._keys_by_bucket:
             return
         first_bucket = bucket_of(after) if after else 0
         end_bucket = bucket_of(upto) + 1 if upto else BUCKETS
         for bucket in range(first_bucket, end_bucket):
-            for key in self._keys.get(bucket, ()):
+            for key in self._keys_by_bucket.get(bucket, ()):
                 if (not after or key > after) and (not upto or key <= upto):
                     yield key, self.trial.get(key) or self.waiting[key]
 
-    def review(self) -> list[tuple[SessionKey, Pin]]:
+    def next_sweep_batch(self) -> list[tuple[SessionKey, Pin]]:
         """Return the next few pins in memory for the sweep; after the last one, begin again."""
-        page = list(islice(self.between(self._reviewed, None), REVIEW_PINS))
-        self._reviewed = page[-1][0] if len(page) == REVIEW_PINS else None
+        page = list(islice(self.between(self._sweep_cursor, None), SWEEP_BATCH_PINS))
+        self._sweep_cursor = page[-1][0] if len(page) == SWEEP_BATCH_PINS else None
         return page
 
-    def has_ended(self, key: SessionKey, pin: Pin) -> bool:
+    def is_past_grace(self, key: SessionKey, pin: Pin) -> bool:
         """Return whether a pin in memory expired so long ago that no node can still be using it."""
-        grace_s = touch_interval_s(TRIAL_S + LAG_S) if key in self.trial else GRACE_S_MAX
+        grace_s = touch_interval_s(TRIAL_S + NOW_LAG_S) if key in self.trial else GRACE_S_MAX
         return pin.expires_at + grace_s <= self.now

@@ -31,9 +31,9 @@ from meshlb.core.pins.pin import (
     Pin,
     Proposal,
     epoch_after,
-    is_acceptable,
     is_conflict,
     is_in_grace,
+    is_storable,
     merge,
     new_pin,
     pin_from_record,
@@ -68,7 +68,7 @@ class Replica:
     def __init__(self, store: PinStore, node: LocalNode) -> None:
         self._store = store
         self._node = node
-        self._local = LocalPins()
+        self._local_pins = LocalPins()
         """The pins that override the table on this node, and are not replicated."""
         self.stored = store.get
         """The function that returns the record of a key in the table, regardless of local pins."""
@@ -76,16 +76,16 @@ class Replica:
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the live pin to route by, if any; a local pin takes precedence over the table."""
         pin = self._store.get(key)
-        if self._local and (local := self._local.find(key, pin, now)) is not None:
+        if self._local_pins and (local := self._local_pins.find(key, pin, now)) is not None:
             return local
         if pin is None or not pin.is_live(now):
             return None
         return pin
 
-    def record(self, key: SessionKey, now: float) -> Pin | None:
+    def local_or_stored(self, key: SessionKey, now: float) -> Pin | None:
         """Return the local pin of `key`, or else its record, even if expired or a tombstone."""
         stored = self._store.get(key)
-        if self._local and (local := self._local.find(key, stored, now)) is not None:
+        if self._local_pins and (local := self._local_pins.find(key, stored, now)) is not None:
             return local
         return stored
 
@@ -112,11 +112,11 @@ class Replica:
         self._store.put(key, winner)
         return winner
 
-    def store(self, key: SessionKey, pin: Pin, now: float) -> Pin:
+    def merge_and_announce(self, key: SessionKey, pin: Pin, now: float) -> Pin:
         """Merge `pin`, announce any change to the peers, and return the record that has won."""
         merged = self.merge(key, pin, now)
         if merged is not None:
-            self._node.replicate(key, merged)
+            self._node.announce(key, merged)
         return merged or self._store.get(key) or pin
 
     def merge_record(self, record: PinRecord, now: float) -> Pin | None:
@@ -125,7 +125,7 @@ class Replica:
 
     def merge_received(self, key: SessionKey, incoming: Pin, now: float) -> Pin | None:
         """Check and merge a peer's pin; return the new record, or None if nothing changed."""
-        if not is_acceptable(incoming):
+        if not is_storable(incoming):
             self._node.counters.refused += 1
             return None
         self._node.stamps.observe(incoming.stamp_ms, now)
@@ -141,13 +141,13 @@ class Replica:
             and has to be replicated.
         """
         known = self._store.get(proposal.key)
-        if known is not None and known.has_reached(epoch, now):
+        if known is not None and known.prevails_over_epoch(epoch, now):
             return known, False
         pin = new_pin(
             proposal,
             epoch=epoch,
             rank=self._node.rank,
-            stamp_ms=self._node.stamps.draw(now),
+            stamp_ms=self._node.stamps.next_stamp(now),
             claimer=self._node.name,
             now=now,
         )
@@ -165,11 +165,11 @@ class Replica:
 
     def unpin(self, key: SessionKey, now: float) -> Pin | None:
         """Replace the key's live pin by a tombstone, and return that; None if there is none."""
-        self._local.pop(key, None)
+        self._local_pins.pop(key, None)
         known = self._store.get(key)
         if known is None or not known.is_live(now):
             return None
-        stamp_ms = self._node.stamps.draw(now)
+        stamp_ms = self._node.stamps.next_stamp(now)
         unpinned = tombstone(known, stamp_ms=stamp_ms, by=self._node.name, now=now)
         self._store.put(key, unpinned)
         return unpinned
@@ -180,19 +180,19 @@ class Replica:
         """Route `key` by `pin` on this node for a while; return `pin` with that lifetime."""
         lasts_s = LOCAL_PIN_S if self._node.quorate else LOCAL_PIN_MINORITY_S
         pin = with_lifetime(pin, expires_at=min(pin.expires_at, now + lasts_s), ends_at=pin.ends_at)
-        self._local.add(key, pin, self._store.get(key), until=pin.expires_at)
+        self._local_pins.add(key, pin, self._store.get(key), until=pin.expires_at)
         return pin
 
-    def drop_local(self, key: SessionKey) -> None:
+    def drop_local_pin(self, key: SessionKey) -> None:
         """End the local pin of `key`, if it has one."""
-        self._local.pop(key, None)
+        self._local_pins.pop(key, None)
 
-    def end_local(self) -> None:
+    def drop_all_local_pins(self) -> None:
         """End all local pins, because this node has a quorum again.
 
         From now on each session follows its replicated pin, or is moved by agreement.
         """
-        self._local.clear()
+        self._local_pins.clear()
 
 
 def _differs_by_jitter(stored: Pin, winner: Pin) -> bool:
@@ -214,7 +214,7 @@ CONFIRM_BATCH_MAX = 256
 CONFIRM_CHECKS_MAX = 2_048
 """The most provisional pins that one round examines, including those that other nodes claim."""
 
-CONFIRM_FOR_OTHERS_CHECKS = 5
+CONFIRM_FOR_OTHERS_AFTER_ROUNDS = 5
 """The number of rounds after which any node claims a pin that is still provisional, because its
 maker and the key's primary may have forgotten it in a restart.
 """
@@ -223,7 +223,7 @@ PROVISIONAL_MAX = 65_536
 """The maximum number of provisional pins remembered. Beyond that, the oldest stays provisional
 until it expires or another node claims its key."""
 
-MOVE_S_MAX = 60.0
+MOVE_RETRY_S_MAX = 60.0
 """How long a node seeks agreement on a move that it has served by a local pin. Even a slow cluster
 has replaced a dead primary by then."""
 
@@ -246,39 +246,43 @@ class Fallback:
         self._confirm_at: float | None = None
         """When the next round of claims is due; None if there is nothing to claim."""
 
-    def pin_alone(self, proposal: Proposal, claimer: NodeName, now: float) -> Pin:
+    def pin_without_agreement(self, proposal: Proposal, claimer: NodeName, now: float) -> Pin:
         """Return a pin to route by: a known one, or else a new provisional or local one."""
         key = proposal.key
-        known = self._replica.record(key, now)
+        known = self._replica.local_or_stored(key, now)
         if known is not None and not proposal.rejects(known):
             if known.is_live(now):
                 return known
             if is_in_grace(known, proposal.ttl_s, now):
                 # The pin has expired here, but another node may have used it since.
                 known = renewed(known, proposal.ttl_s, now)
-                self._replica.store(key, known, now)
+                self._replica.merge_and_announce(key, known, now)
                 return known
 
         stored = self._replica.stored(key)
         if stored is None or stored.expires_at <= now:
             # No unexpired record is in the way, so the new pin may go into the table.
             epoch = stored.epoch if stored is not None else proposal.moved_from_epoch
-            pin = self._make(proposal, claimer, epoch, now)
-            self._replica.store(key, pin, now)
+            pin = self._new_provisional_pin(proposal, claimer, epoch, now)
+            self._replica.merge_and_announce(key, pin, now)
             self.add_provisional(key, now)
             return pin
 
         # Replacing the record takes agreement, so override it only on this node. In a minority
         # partition the local pin keeps the epoch, so that it does not look like a moved pin.
         epoch = epoch_after(stored.epoch) if self._node.quorate else stored.epoch
-        return self._replica.pin_locally(key, self._make(proposal, claimer, epoch, now), now)
+        return self._replica.pin_locally(
+            key, self._new_provisional_pin(proposal, claimer, epoch, now), now
+        )
 
-    def _make(self, proposal: Proposal, claimer: NodeName, epoch: int, now: float) -> Pin:
+    def _new_provisional_pin(
+        self, proposal: Proposal, claimer: NodeName, epoch: int, now: float
+    ) -> Pin:
         return new_pin(
             proposal,
             epoch=epoch,
             rank=Rank.PROVISIONAL,
-            stamp_ms=self._node.stamps.draw(now),
+            stamp_ms=self._node.stamps.next_stamp(now),
             claimer=claimer,
             now=now,
         )
@@ -311,7 +315,7 @@ class Fallback:
                 moved_from=stored.backend,
                 moved_from_epoch=stored.epoch,
             )
-            keep_newest(self._moves, proposal.key, (move, now + MOVE_S_MAX), PROVISIONAL_MAX)
+            keep_newest(self._moves, proposal.key, (move, now + MOVE_RETRY_S_MAX), PROVISIONAL_MAX)
             if self._confirm_at is None:
                 self._confirm_at = now + CONFIRM_EVERY_S
 
@@ -323,7 +327,7 @@ class Fallback:
     def next_deadline(self) -> float | None:
         return self._confirm_at
 
-    def due(self, now: float) -> list[Proposal]:
+    def due_proposals(self, now: float) -> list[Proposal]:
         """Return the proposals for the provisional pins and the moves to claim now.
 
         Each is returned again in a later round until it is agreed on or gone.
@@ -340,7 +344,7 @@ class Fallback:
             pin = self._replica.stored(key)
             if pin is not None and pin.is_live(now) and pin.rank is Rank.PROVISIONAL:
                 self._provisional[key] = rounds + 1
-                if rounds >= CONFIRM_FOR_OTHERS_CHECKS or self._is_mine(key, pin):
+                if rounds >= CONFIRM_FOR_OTHERS_AFTER_ROUNDS or self._is_responsible_for(key, pin):
                     proposals.append(proposal_from_pin(key, pin, now=now))
         proposals += self._due_moves(now)
         self._confirm_at = now + CONFIRM_EVERY_S if self._provisional or self._moves else None
@@ -356,7 +360,7 @@ class Fallback:
                 self._moves[key] = move, deadline
                 yield move
 
-    def _is_mine(self, key: SessionKey, pin: Pin) -> bool:
+    def _is_responsible_for(self, key: SessionKey, pin: Pin) -> bool:
         """Return whether this node has to claim `pin` again, as its maker or the key's primary."""
         name = self._node.name
-        return name in (pin.claimer, self._node.slots.holders(key)[0])
+        return name in (pin.claimer, self._node.slots.primary_and_backup(key)[0])

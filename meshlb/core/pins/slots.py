@@ -37,7 +37,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import field
 from typing import NamedTuple
 
-from meshlb.core.pins.events import Effect, PinMessage, Send, Stored
+from meshlb.core.pins.events import AppendToLog, Effect, PinMessage, Send
 from meshlb.core.pins.pin import Pin, StampClock
 from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.records import dataclass
@@ -47,14 +47,14 @@ SLOT_BITS = 10
 
 SLOTS = 1 << SLOT_BITS
 
-Holders = tuple[NodeName | None, NodeName | None]
+PrimaryAndBackup = tuple[NodeName | None, NodeName | None]
 """The primary and the backup of a slot. The backup is None if there is only one slot owner, and
 both are None if there is no owner.
 """
 
 _SLOT_SHIFT = 16 - SLOT_BITS
 
-_EMPTY = hashlib.blake2b(digest_size=8, person=b"meshlb-slot")
+_BLANK_HASHER = hashlib.blake2b(digest_size=8, person=b"meshlb-slot")
 
 
 def slot_of(key: SessionKey) -> int:
@@ -64,7 +64,7 @@ def slot_of(key: SessionKey) -> int:
 
 def weight(slot: int, owner: NodeName) -> bytes:
     """Return the rendezvous hash of `owner` for `slot`; the owner with the highest is primary."""
-    hasher = _EMPTY.copy()  # Copying a hasher takes half as long as creating one.
+    hasher = _BLANK_HASHER.copy()  # Copying a hasher takes half as long as creating one.
     hasher.update(slot.to_bytes(2) + owner.encode())
     return hasher.digest()
 
@@ -74,21 +74,21 @@ class SlotMap:
 
     def __init__(self, owners: Iterable[NodeName]) -> None:
         self.owners = frozenset(owners)
-        self._by_slot: list[Holders | None] = [None] * SLOTS
+        self._by_slot: list[PrimaryAndBackup | None] = [None] * SLOTS
 
-    def holders(self, key: SessionKey) -> Holders:
+    def primary_and_backup(self, key: SessionKey) -> PrimaryAndBackup:
         """Return the primary and the backup of `key`."""
         holders = self._by_slot[(key[0] << 8 | key[1]) >> _SLOT_SHIFT]  # `slot_of`, inlined
-        return holders or self.slot_holders(slot_of(key))
+        return holders or self.primary_and_backup_of_slot(slot_of(key))
 
-    def slot_holders(self, slot: int) -> Holders:
+    def primary_and_backup_of_slot(self, slot: int) -> PrimaryAndBackup:
         """Return the primary and the backup of `slot`."""
         holders = self._by_slot[slot]
         if holders is None:
-            holders = self._by_slot[slot] = self._rank(slot)
+            holders = self._by_slot[slot] = self._compute_primary_and_backup(slot)
         return holders
 
-    def _rank(self, slot: int) -> Holders:
+    def _compute_primary_and_backup(self, slot: int) -> PrimaryAndBackup:
         # Break ties by name, so that all nodes agree even if two weights are equal.
         ranked = sorted([(weight(slot, owner), owner) for owner in self.owners])
         primary = ranked[-1][1] if ranked else None
@@ -100,7 +100,7 @@ MARKERS_MAX = 1_024
 """The maximum number of peers whose marker is remembered. Beyond that, the markers of peers that
 own no slots are forgotten first."""
 
-HANDOVER_S_MAX = 10.0
+EXCUSED_WAIT_S_MAX = 10.0
 """How long the marker of an excused member is awaited. A stream that is silent for this long is
 closed.
 """
@@ -122,17 +122,17 @@ class Barrier:
         self._missing: set[NodeName] = set()
         self._excused: NodeName | None = None
         """The sick peer that has given up its slots, if any. Normally its marker is not awaited."""
-        self._former: frozenset[NodeName] = frozenset()
+        self._recent_owners: frozenset[NodeName] = frozenset()
         """The members that have been owners since the barrier was last complete."""
-        self._exposed: frozenset[NodeName] = frozenset()
-        """The members of `_former` that may have agreed on pins with an owner that has gone since,
-        and so may have the only copy of these pins.
+        self._may_have_only_copy: frozenset[NodeName] = frozenset()
+        """The members of `_recent_owners` that may have agreed on pins with an owner that has gone
+        since, and so may have the only copy of these pins.
         """
-        self.handover_ends_at = math.inf
+        self.excused_deadline = math.inf
         """When to stop waiting for the excused member; infinity if it is not awaited."""
 
     @property
-    def awaits_handover(self) -> bool:
+    def awaits_excused(self) -> bool:
         """Whether the excused member's marker is awaited, as it may have pins that no owner has."""
         return self._excused in self._missing
 
@@ -146,7 +146,7 @@ class Barrier:
         """The owners that have not sent a marker of the current view."""
         return frozenset(self._missing)
 
-    def enter(
+    def enter_view(
         self,
         view_id: int,
         owners: frozenset[NodeName],
@@ -160,11 +160,11 @@ class Barrier:
             excused: the sick member that has given up its slots, unless it is this node.
         """
         remaining_members = owners if excused is None else owners | {excused}
-        if self._former - remaining_members:
+        if self._recent_owners - remaining_members:
             # A recent owner has gone. Any of the others may have agreed on pins with it.
-            self._exposed |= self._former
-        self._former = (self._former & remaining_members) | owners
-        self._exposed = self._exposed & remaining_members
+            self._may_have_only_copy |= self._recent_owners
+        self._recent_owners = (self._recent_owners & remaining_members) | owners
+        self._may_have_only_copy = self._may_have_only_copy & remaining_members
 
         self._view_id = view_id
         self._excused = excused
@@ -174,19 +174,19 @@ class Barrier:
         # The excused member is awaited only if it may have the only copy of a pin.
         if (
             excused is not None
-            and excused in self._exposed
+            and excused in self._may_have_only_copy
             and self._markers.get(excused) != view_id
         ):
             self._missing.add(excused)
-            self.handover_ends_at = min(self.handover_ends_at, now + HANDOVER_S_MAX)
+            self.excused_deadline = min(self.excused_deadline, now + EXCUSED_WAIT_S_MAX)
         else:
-            self.end_handover()
+            self.stop_awaiting_excused()
         if len(self._markers) > MARKERS_MAX:
             self._markers = {
                 name: marker for name, marker in self._markers.items() if name in owners
             }
 
-    def receive(self, peer: NodeName, view_id: int) -> None:
+    def on_marker(self, peer: NodeName, view_id: int) -> None:
         """Record that `peer` has sent its marker of the view `view_id`."""
         is_unknown_peer = peer not in self._markers and peer not in self._owners
         if is_unknown_peer and len(self._markers) >= MARKERS_MAX:
@@ -197,23 +197,23 @@ class Barrier:
             if peer in self._owners:
                 self._missing.add(peer)
         elif peer == self._excused:
-            self.end_handover()
+            self.stop_awaiting_excused()
         else:
             self._stop_awaiting(peer)
 
-    def end_handover(self) -> None:
+    def stop_awaiting_excused(self) -> None:
         """Stop waiting for the excused member."""
-        self.handover_ends_at = math.inf
+        self.excused_deadline = math.inf
         self._stop_awaiting(self._excused)
 
     def _stop_awaiting(self, peer: NodeName | None) -> None:
         self._missing -= {peer}
         if not self._missing:
             # The barrier is complete, so no member has the only copy of a pin any more.
-            self._former = self._owners
-            self._exposed = frozenset()
+            self._recent_owners = self._owners
+            self._may_have_only_copy = frozenset()
 
-    def void(self, peer: NodeName) -> None:
+    def discard_marker(self, peer: NodeName) -> None:
         """Discard the marker of `peer`, and wait for another one if `peer` is an owner."""
         self._markers.pop(peer, None)
         if peer in self._owners:
@@ -291,7 +291,7 @@ class LocalNode:
     """The sick one of exactly two owners, if any. It keeps its slots, as agreement needs both."""
     connected_peers: dict[NodeName, PeerBoot] = field(default_factory=dict)
     """The peers to which this node has a stream."""
-    heard_at: dict[NodeName, float] = field(default_factory=dict)
+    last_message_at: dict[NodeName, float] = field(default_factory=dict)
     """When each connected peer last sent a message about pins."""
     suspects: frozenset[NodeName] = frozenset()
     """Members that may be dead."""
@@ -312,10 +312,10 @@ class LocalNode:
 
     def silence_timeout_s(self, peer: NodeName) -> float:
         """Return how long a claim waits for `peer` while that sends nothing."""
-        is_suspected = peer in self.suspects or not self.is_linked(peer)
+        is_suspected = peer in self.suspects or not self.is_connected(peer)
         return SUSPECTED_TIMEOUT_S if is_suspected else SILENT_TIMEOUT_S
 
-    def is_linked(self, peer: NodeName) -> bool:
+    def is_connected(self, peer: NodeName) -> bool:
         """Return whether this node has a stream to `peer`, or is `peer` itself."""
         return peer in self.connected_peers or peer == self.name
 
@@ -328,6 +328,6 @@ class LocalNode:
         """Queue `message` for `peer`, which may be this node."""
         self.effects.append(Send(peer, message))
 
-    def replicate(self, key: SessionKey, pin: Pin) -> None:
+    def announce(self, key: SessionKey, pin: Pin) -> None:
         """Announce `pin`, which is already in the store, to every peer."""
-        self.effects.append(Stored(key, pin))
+        self.effects.append(AppendToLog(key, pin))

@@ -27,7 +27,7 @@ from meshlb.model import SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import Verdict
 
-UNCONFIRMED_S = 600.0
+UNCONFIRMED_TTL_S = 600.0
 """How long a pin is remembered. Only a backup that was paused for that long can still hold it."""
 
 UNCONFIRMED_MAX = 65_536
@@ -43,13 +43,13 @@ class _ProposedPin:
     """An unconfirmed pin, and the peer processes that may hold it."""
 
     pin: Pin
-    until: float
+    forget_at: float
     """When to forget the pin, even if its outcome is still unknown."""
     unanswered: dict[int, PeerBoot] = field(default_factory=dict)
     """The backups that were asked and have not answered, by request number."""
     holders: frozenset[PeerBoot] = frozenset()
     """The backups that have agreed to hold the pin, or are assumed to (`UNANSWERED_MAX`)."""
-    named_by: PeerBoot | None = None
+    adopted_from: PeerBoot | None = None
     """The backup from which this node has adopted the pin, if any. That backup may have proposed
     the pin as primary earlier, and another member may have agreed to hold it.
     """
@@ -63,13 +63,13 @@ class UnconfirmedPins:
         # An OrderedDict, because finding the first key of a dict that is emptied from the front is
         # not O(1).
         self._pins: OrderedDict[SessionKey, _ProposedPin] = OrderedDict()
-        self._keys: dict[int, SessionKey] = {}
+        self._key_by_request: dict[int, SessionKey] = {}
         """The key of each unanswered request, by request number."""
 
     def __len__(self) -> int:
         return len(self._pins)
 
-    def proposed(
+    def record_proposal(
         self, key: SessionKey, pin: Pin, request: int, backup: PeerBoot, now: float
     ) -> None:
         """Record that the request with the number `request` asks `backup` to hold `pin`."""
@@ -78,9 +78,9 @@ class UnconfirmedPins:
             # Its answer can no longer be matched, so assume that this backup holds the pin.
             oldest_request = next(iter(proposed.unanswered))
             proposed.holders |= {proposed.unanswered.pop(oldest_request)}
-            del self._keys[oldest_request]
+            del self._key_by_request[oldest_request]
         proposed.unanswered[request] = backup
-        self._keys[request] = key
+        self._key_by_request[request] = key
 
     def adopt(self, key: SessionKey, pin: Pin, backup: PeerBoot, now: float) -> None:
         """Take over `pin`, with which `backup` has answered and which an earlier backup may hold.
@@ -92,15 +92,15 @@ class UnconfirmedPins:
         own_pin = self.get(key, now)
         if own_pin is None or own_pin.epoch < pin.epoch or own_pin.backend == pin.backend:
             # No pin of this node competes with the backup's.
-            self._remember(key, pin, now).named_by = backup
+            self._remember(key, pin, now).adopted_from = backup
             return
 
         proposed = self._pins[key]
         may_be_held = bool(proposed.unanswered or proposed.holders)
-        if own_pin.epoch == pin.epoch and proposed.named_by == backup and not may_be_held:
+        if own_pin.epoch == pin.epoch and proposed.adopted_from == backup and not may_be_held:
             # Our pin came from the same backup, and no other member may hold it. So the backup
             # may change its mind.
-            self._remember(key, _stamped_before(pin, own_pin), now).named_by = backup
+            self._remember(key, _stamped_before(pin, own_pin), now).adopted_from = backup
         else:
             proposed.pin = _stamped_before(own_pin, pin)
 
@@ -115,36 +115,36 @@ class UnconfirmedPins:
             self.forget(key)
         # Drop the oldest entries while the table is full, or while they have timed out.
         while self._pins and (
-            len(self._pins) >= UNCONFIRMED_MAX or next(iter(self._pins.values())).until <= now
+            len(self._pins) >= UNCONFIRMED_MAX or next(iter(self._pins.values())).forget_at <= now
         ):
             self.forget(next(iter(self._pins)))
-        proposed = self._pins[key] = _ProposedPin(pin, now + UNCONFIRMED_S)
+        proposed = self._pins[key] = _ProposedPin(pin, now + UNCONFIRMED_TTL_S)
         return proposed
 
-    def answered(self, request: int, verdict: Verdict) -> None:
+    def record_answer(self, request: int, verdict: Verdict) -> None:
         """Record a backup's answer: it holds the pin (DONE), has another (EXISTS), or refuses."""
-        key = self._keys.get(request)
+        key = self._key_by_request.get(request)
         if key is None:
             return
         proposed = self._pins[key]
         backup = proposed.unanswered[request]
         if verdict is Verdict.EXISTS:
             # The backup thereby refuses all earlier requests too.
-            self.released(key, backup, upto=request)
+            self.record_not_held(key, backup, upto=request)
             return
         if verdict is Verdict.DONE:
             proposed.holders |= {backup}
-        self._settle(key, proposed, [request])
+        self._close_requests(key, proposed, [request])
 
     def possible_holders(self, key: SessionKey) -> frozenset[PeerBoot]:
         """Return the peer processes that may hold the key's pin, or from which it was adopted."""
         proposed = self._pins.get(key)
         if proposed is None:
             return frozenset()
-        adopted_from = () if proposed.named_by is None else (proposed.named_by,)
+        adopted_from = () if proposed.adopted_from is None else (proposed.adopted_from,)
         return proposed.holders.union(proposed.unanswered.values(), adopted_from)
 
-    def released(self, key: SessionKey, backup: PeerBoot, *, upto: int) -> None:
+    def record_not_held(self, key: SessionKey, backup: PeerBoot, *, upto: int) -> None:
         """Record that `backup` holds no pin from any request with a number up to `upto`."""
         proposed = self._pins.get(key)
         if proposed is None:
@@ -155,21 +155,21 @@ class UnconfirmedPins:
             if recipient == backup and request <= upto
         ]
         proposed.holders -= {backup}
-        self._settle(key, proposed, refused_requests)
+        self._close_requests(key, proposed, refused_requests)
 
-    def give_up(self, key: SessionKey, backup: PeerBoot) -> None:
+    def record_gone(self, key: SessionKey, backup: PeerBoot) -> None:
         """Record that `backup` is gone: it holds no pin, and no longer counts as a pin's source."""
         proposed = self._pins.get(key)
         if proposed is not None:
-            if proposed.named_by == backup:
-                proposed.named_by = None
-            self.released(key, backup, upto=max(proposed.unanswered, default=0))
+            if proposed.adopted_from == backup:
+                proposed.adopted_from = None
+            self.record_not_held(key, backup, upto=max(proposed.unanswered, default=0))
 
-    def _settle(self, key: SessionKey, proposed: _ProposedPin, requests: list[int]) -> None:
+    def _close_requests(self, key: SessionKey, proposed: _ProposedPin, requests: list[int]) -> None:
         """Mark `requests` as answered, and forget the pin if no member may hold it any more."""
         for request in requests:
-            del proposed.unanswered[request], self._keys[request]
-        if not proposed.unanswered and not proposed.holders and proposed.named_by is None:
+            del proposed.unanswered[request], self._key_by_request[request]
+        if not proposed.unanswered and not proposed.holders and proposed.adopted_from is None:
             del self._pins[key]
 
     def forget(self, key: SessionKey) -> None:
@@ -177,7 +177,7 @@ class UnconfirmedPins:
         proposed = self._pins.pop(key, None)
         if proposed is not None:
             for request in proposed.unanswered:
-                del self._keys[request]
+                del self._key_by_request[request]
 
     def get(self, key: SessionKey, now: float) -> Pin | None:
         """Return the pin that a backup may hold for this node, or None if the outcome is known."""
@@ -190,7 +190,7 @@ class UnconfirmedPins:
             pin.epoch,
             pin.rank,
         )
-        if is_outcome_known or proposed.until <= now or pin.expires_at <= now:
+        if is_outcome_known or proposed.forget_at <= now or pin.expires_at <= now:
             self.forget(key)
             return None
         return pin

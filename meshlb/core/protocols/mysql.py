@@ -17,10 +17,10 @@ from typing import Final
 
 PORT: Final = 3306
 
-GREETING_S_MAX: Final = 1.0
+MYSQL_PORT_WAIT_S_MAX: Final = 1.0
 """How long a probe waits at `PORT` for a server that has never greeted: it may not be MySQL."""
 
-GREETING_WAIT_S_MAX: Final = 0.2
+OTHER_PORT_WAIT_S_MAX: Final = 0.2
 """How long a probe waits for a greeting at other ports, where most servers never send one."""
 
 WAIT_EVERY: Final = 32
@@ -32,8 +32,8 @@ _PROTOCOL_41: Final = 0x200
 _SECURE_CONNECTION: Final = 0x8000
 _PLUGIN_AUTH: Final = 0x80000
 _PACKET_BYTES_MAX: Final = 1 << 24
-_UTF8: Final = 33
-_QUIT: Final = b"\x01"
+_UTF8_CHARSET: Final = 33
+_COM_QUIT: Final = b"\x01"
 _GREETING: Final = r"(?s)^.\x00\x00\x00\x0a\d"
 """Matches the start of a greeting: a length below 256, sequence number 0, protocol version 10, and
 the first digit of the server's version.
@@ -58,10 +58,10 @@ class Detector:
         if self.has_greeted:
             return math.inf
         if port == PORT:
-            return GREETING_S_MAX
+            return MYSQL_PORT_WAIT_S_MAX
         # The first probe does not wait for a greeting, because the node's start waits for it.
         should_wait = self._connections % WAIT_EVERY == 2
-        return min(GREETING_WAIT_S_MAX, interval_s) if should_wait else 0.0
+        return min(OTHER_PORT_WAIT_S_MAX, interval_s) if should_wait else 0.0
 
 
 def login_steps(user: str = "") -> list[dict[str, str]]:
@@ -71,7 +71,7 @@ def login_steps(user: str = "") -> list[dict[str, str]]:
     return [{"expect_regex": _GREETING}, *([login] if user else [])]
 
 
-def is_whole(packet: bytes) -> bool:
+def is_complete_packet(packet: bytes) -> bool:
     """Return whether all of a packet has arrived."""
     # The header has 4 bytes: the length of the payload in three, and the sequence number.
     return len(packet) >= 4 + int.from_bytes(packet[:3], "little")
@@ -89,16 +89,16 @@ def reply_to(packet: bytes) -> tuple[bytes, bool]:
             # too. Send an empty password, or for ed25519 a dummy signature.
             return _packet(3, b"\xff" * 64 if b"client_ed25519" in packet else b""), True
         case 2 | 4, b"\x00":  # OK: the login has succeeded.
-            return _packet(0, _QUIT), False
+            return _packet(0, _COM_QUIT), False
     return b"", False
 
 
 def _login(user: str) -> bytes:
     """Return the HandshakeResponse41 packet for `user`, with an empty password."""
     flags = _PROTOCOL_41 | _SECURE_CONNECTION | _PLUGIN_AUTH
-    head = struct.pack("<IIB23x", flags, _PACKET_BYTES_MAX, _UTF8)
+    head = struct.pack("<IIB23x", flags, _PACKET_BYTES_MAX, _UTF8_CHARSET)
     return _packet(1, head + user.encode(errors="replace") + b"\0\0mysql_native_password\0")
 
 
-def _packet(number: int, payload: bytes) -> bytes:
-    return len(payload).to_bytes(3, "little") + bytes([number]) + payload
+def _packet(sequence_number: int, payload: bytes) -> bytes:
+    return len(payload).to_bytes(3, "little") + bytes([sequence_number]) + payload

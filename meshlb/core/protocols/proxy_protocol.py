@@ -21,11 +21,11 @@ LINE_BYTES_MAX = 107
 """The longest header of version 1, with its CRLF."""
 
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
-_FIXED = struct.Struct("!12sBBH")
+_V2_HEAD = struct.Struct("!12sBBH")
 """The fixed start of a version 2 header: the signature, version and command, address family and
 transport, and the length of the rest.
 """
-_PREFIX = b"PROXY "
+_V1_PREFIX = b"PROXY "
 
 _LOCAL, _PROXY = 0x20, 0x21  # The commands, with the version 2 in the upper four bits.
 _UNSPECIFIED, _STREAM, _DATAGRAM = range(3)
@@ -45,7 +45,7 @@ _SSL = struct.Struct("!BI")
 _CLIENT_SSL = 0x01
 """The flag of a client that connected by TLS; the extension may be present without it."""
 
-_line = re.compile(
+_match_v1_line = re.compile(
     rb"PROXY TCP([46]) ([0-9A-Fa-f:.]{2,45}) ([0-9A-Fa-f:.]{2,45})"
     rb" (0|[1-9][0-9]{0,4}) (0|[1-9][0-9]{0,4})\r\n"
 ).fullmatch
@@ -100,10 +100,10 @@ def read_header(received: bytes) -> ProxyHeader | None:
         ProxyHeaderError: there is no header, or a malformed one.
     """
     if received.startswith(SIGNATURE):
-        return _read_binary(received)
-    if received.startswith(_PREFIX):
-        return _read_line(received)
-    if SIGNATURE.startswith(received) or _PREFIX.startswith(received):
+        return _read_v2(received)
+    if received.startswith(_V1_PREFIX):
+        return _read_v1(received)
+    if SIGNATURE.startswith(received) or _V1_PREFIX.startswith(received):
         return None
     raise ProxyHeaderError("the connection does not begin with a PROXY header")
 
@@ -114,10 +114,10 @@ def missing_bytes(received: bytes | bytearray) -> int:
     Only version 2 declares its length. That can be up to 64 KiB, because the header may carry a
     client's whole certificate.
     """
-    if len(received) < _FIXED.size or not received.startswith(SIGNATURE):
+    if len(received) < _V2_HEAD.size or not received.startswith(SIGNATURE):
         return 0
-    length: int = _FIXED.unpack_from(received)[3]
-    return max(0, _FIXED.size + length - len(received))
+    length: int = _V2_HEAD.unpack_from(received)[3]
+    return max(0, _V2_HEAD.size + length - len(received))
 
 
 def write_header(version: ProxyVersion, address_pair: AddressPair) -> bytes:
@@ -141,7 +141,7 @@ def write_header(version: ProxyVersion, address_pair: AddressPair) -> bytes:
         )
     family = _INET if source.version == 4 else _INET6
     addresses = source.packed + destination.packed + _PORTS.pack(*ports)
-    return _binary(_PROXY, family << 4 | _STREAM, addresses)
+    return _pack_v2(_PROXY, family << 4 | _STREAM, addresses)
 
 
 def write_own_header(version: ProxyVersion, address_pair: AddressPair | None = None) -> bytes:
@@ -155,7 +155,7 @@ def write_own_header(version: ProxyVersion, address_pair: AddressPair | None = N
     """
     if version is ProxyVersion.V1:
         return b"PROXY UNKNOWN\r\n" if address_pair is None else write_header(version, address_pair)
-    return _binary(_LOCAL, 0, b"")
+    return _pack_v2(_LOCAL, 0, b"")
 
 
 def crc32c(content: bytes) -> int:
@@ -178,7 +178,7 @@ def _crc32c_table() -> tuple[int, ...]:
 _CRC32C = _crc32c_table()
 
 
-def _read_line(received: bytes) -> ProxyHeader | None:
+def _read_v1(received: bytes) -> ProxyHeader | None:
     end = received.find(b"\n", 0, LINE_BYTES_MAX)
     if end < 0:
         if len(received) >= LINE_BYTES_MAX:
@@ -188,7 +188,7 @@ def _read_line(received: bytes) -> ProxyHeader | None:
     # The rest of a line with `UNKNOWN` is ignored.
     if line.startswith(b"PROXY UNKNOWN") and line[13:14] in b" \r" and line.endswith(b"\r\n"):
         return ProxyHeader(len(line), None)
-    match = _line(line)
+    match = _match_v1_line(line)
     if match is None:
         raise ProxyHeaderError("the PROXY line is malformed")
     family, *hosts = match.groups()[:3]
@@ -203,13 +203,13 @@ def _read_line(received: bytes) -> ProxyHeader | None:
     return ProxyHeader(len(line), _address_pair(source, destination, ports[0], ports[1]))
 
 
-def _read_binary(received: bytes) -> ProxyHeader | None:
-    if len(received) < _FIXED.size:
+def _read_v2(received: bytes) -> ProxyHeader | None:
+    if len(received) < _V2_HEAD.size:
         return None
-    _, command, protocol, length = _FIXED.unpack_from(received)
+    _, command, protocol, length = _V2_HEAD.unpack_from(received)
     if command not in (_LOCAL, _PROXY):
         raise ProxyHeaderError("the PROXY header has an unknown version or command")
-    size = _FIXED.size + length
+    size = _V2_HEAD.size + length
     if len(received) < size:
         return None
 
@@ -227,11 +227,11 @@ def _read_binary(received: bytes) -> ProxyHeader | None:
     addresses_bytes = _UNIX_BYTES if family == _UNIX else 2 * _IP_BYTES[family] + _PORTS.size
     if length < addresses_bytes:
         raise ProxyHeaderError("the PROXY header is too short for its addresses")
-    secure = _read_tlvs(header, _FIXED.size + addresses_bytes)
-    return ProxyHeader(size, _binary_address_pair(family, header[_FIXED.size :], secure=secure))
+    secure = _read_tlvs(header, _V2_HEAD.size + addresses_bytes)
+    return ProxyHeader(size, _v2_address_pair(family, header[_V2_HEAD.size :], secure=secure))
 
 
-def _binary_address_pair(family: int, block: bytes, *, secure: bool) -> AddressPair | None:
+def _v2_address_pair(family: int, block: bytes, *, secure: bool) -> AddressPair | None:
     if family == _UNIX:
         return None
     ip_bytes = _IP_BYTES[family]
@@ -246,7 +246,7 @@ def _read_tlvs(header: bytes, position: int) -> bool:
     secure = has_checksum = False
     for tlv_type, start, end in _tlvs(header, position):
         if tlv_type == _SSL_TLV:
-            secure = _says_tls(header[start:end]) or secure
+            secure = _client_used_tls(header[start:end]) or secure
         elif tlv_type == _CRC32C_TLV:
             # Only one is allowed, because each costs a pass over every byte.
             if has_checksum or end - start != 4:
@@ -259,7 +259,7 @@ def _read_tlvs(header: bytes, position: int) -> bool:
     return secure
 
 
-def _says_tls(value: bytes) -> bool:
+def _client_used_tls(value: bytes) -> bool:
     if len(value) < _SSL.size:
         raise ProxyHeaderError("the TLS extension of the PROXY header is too short")
     for _ in _tlvs(value, _SSL.size):
@@ -280,8 +280,8 @@ def _tlvs(block: bytes, position: int) -> Iterator[tuple[int, int, int]]:
         yield tlv_type, start, position
 
 
-def _binary(command: int, protocol: int, addresses: bytes) -> bytes:
-    return _FIXED.pack(SIGNATURE, command, protocol, len(addresses)) + addresses
+def _pack_v2(command: int, protocol: int, addresses: bytes) -> bytes:
+    return _V2_HEAD.pack(SIGNATURE, command, protocol, len(addresses)) + addresses
 
 
 def _address_pair(

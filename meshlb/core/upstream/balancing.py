@@ -140,7 +140,7 @@ class Policy(Protocol):
         """
 
 
-GRAIN: Final = 1 << 16
+WEIGHT_SCALE: Final = 1 << 16
 """The share that a weight of 1 gives. Weights are scaled up by it, so that a slow start can lower
 them and they are still integers, which compare exactly.
 
@@ -149,18 +149,18 @@ It is a power of two, which leaves the rendezvous scores in the same order as pl
 
 
 def shares_of(candidates: Sequence[Candidate]) -> list[int]:
-    """Return the effective weights of `candidates`: scaled by `GRAIN`, and lowered in slow start.
+    """Return the effective weights of `candidates`: scaled by `WEIGHT_SCALE`, and lowered in slow start.
 
     A backend that is colder than the warmest gets a `fraction` of its normal traffic. Multiplying
     its weight by that is not enough, because the sum shrinks too: with a tenth of its weight, one
     of three backends would get 14 %. So a weight `w` in a sum `t` is replaced by the one that gets
     exactly `fraction * w / t` of the traffic, if the other weights stay unchanged.
     """
-    shares = [GRAIN * candidate.weight for candidate in candidates if candidate.warmth == 1]
+    shares = [WEIGHT_SCALE * candidate.weight for candidate in candidates if candidate.warmth == 1]
     if len(shares) == len(candidates):
         return shares  # No backend is in its slow start.
 
-    shares = [GRAIN * candidate.weight for candidate in candidates]
+    shares = [WEIGHT_SCALE * candidate.weight for candidate in candidates]
     total = sum(shares)
     warmest = max((candidate.warmth for candidate in candidates if candidate.weight > 0), default=0)
     for index, candidate in enumerate(candidates):
@@ -179,7 +179,7 @@ are forgotten.
 """
 
 
-class _Equals:
+class _WeightGroup:
     """The round-robin candidates that have the same weight.
 
     At each pick they all gain the same credit, so one counter serves for all. The one that has paid
@@ -199,7 +199,7 @@ class _Equals:
         self.heap: list[tuple[int, int, Any]] = []
 
 
-SKIPPED_MAX: Final = 4_096
+SKIPPED_PICKS_MAX: Final = 4_096
 """The most picks that a process skips to reach its offset in the round; that many take some
 milliseconds.
 """
@@ -235,48 +235,52 @@ class RoundRobin:
         """The function for the starting offset; None once the offset has been applied."""
         self._credit: dict[BackendName, tuple[int, int]] = {}
         """By backend: (its credit, nginx's `current_weight`; the sum of all shares at the time)."""
-        self._seen: Sequence[Any] = ()
-        """The latest list of candidates, to which `_shares`, `_equals` and `_total` belong."""
+        self._candidates: Sequence[Any] = ()
+        """The latest list of candidates, to which `_shares`, `_groups` and `_total` belong."""
         self._shares: Sequence[int] = ()
-        self._equals: list[_Equals] = []
+        self._groups: list[_WeightGroup] = []
         """The candidates grouped by weight, which then have the current credits; empty until the
         same list is passed a second time.
         """
         self._total = 0
         """The sum of `_shares`."""
-        self._unused: list[Any] = []
+        self._unused_picks: list[Any] = []
         """The picks that were put back; they are returned again before new ones are made."""
-        self._used = 0
+        self._used_pick_count = 0
         """The number of picks from the present candidates that were not put back."""
-        self._rescaled: dict[BackendName, tuple[int, int]] = {}
+        self._credit_before_rescaling: dict[BackendName, tuple[int, int]] = {}
         """The credits as they were before they were scaled to the present sum of shares."""
-        self._entered_by: FindOffset | None = None
-        """The `find_offset` that `_skip_turns` has applied to the present candidates, if any. It
-        and `_rescaled` are restored if all picks are put back.
+        self._applied_find_offset: FindOffset | None = None
+        """The `find_offset` that `_skip_to_offset` has applied to the present candidates, if any.
+        It and `_credit_before_rescaling` are restored if all picks are put back.
         """
 
     def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
         """Return the next backend in turn; among equals, the first in order. `key` is ignored."""
-        if candidates is not self._seen:
+        if candidates is not self._candidates:
             # Settle the credits of the previous list.
-            self._take_apart()
-            if self._unused:
+            self._ungroup()
+            if self._unused_picks:
                 self._refund_unused()
-            self._used = 0
-            self._rescaled = {}
-            self._entered_by = None
+            self._used_pick_count = 0
+            self._credit_before_rescaling = {}
+            self._applied_find_offset = None
         if self._find_offset is not None:
-            self._skip_turns(candidates)
-        self._used += 1
+            self._skip_to_offset(candidates)
+        self._used_pick_count += 1
 
-        if candidates is self._seen:  # The same list again: pick from the groups of equal weight.
-            if not self._equals:
-                self._put_together(candidates)
-            chosen: C | None = self._unused.pop() if self._unused else self._next()
+        if (
+            candidates is self._candidates
+        ):  # The same list again: pick from the groups of equal weight.
+            if not self._groups:
+                self._group_by_weight(candidates)
+            chosen: C | None = (
+                self._unused_picks.pop() if self._unused_picks else self._choose_from_groups()
+            )
             return chosen
 
         # The list is new, so walk all of it, as nginx does.
-        self._seen = candidates
+        self._candidates = candidates
         shares = self._shares = shares_of(candidates)
         total = self._total = sum(shares)
         credit_by_name = self._credit
@@ -289,7 +293,7 @@ class RoundRobin:
             old_credit, old_total = credit_by_name.get(candidate.name) or (0, total)
             if old_total != total:
                 # The sum of shares has changed, so scale the credit with it.
-                self._rescaled[candidate.name] = old_credit, old_total
+                self._credit_before_rescaling[candidate.name] = old_credit, old_total
                 old_credit = old_credit * total // old_total
             new_credit = share + old_credit
             credit_by_name[candidate.name] = new_credit, total
@@ -302,15 +306,15 @@ class RoundRobin:
 
     def put_back(self, chosen: Candidate) -> None:
         """Make `chosen` the next pick again, or refund its credit if the candidates change."""
-        self._unused.append(chosen)
-        self._used -= 1
+        self._unused_picks.append(chosen)
+        self._used_pick_count -= 1
 
     def keep_only(self, names: Container[BackendName]) -> None:
         """Forget the credit of all backends except `names`.
 
         The latest candidates keep theirs too, because `_refund_unused` may still need it.
         """
-        latest_names = {candidate.name for candidate in self._seen}
+        latest_names = {candidate.name for candidate in self._candidates}
         self._credit = {
             name: credit
             for name, credit in self._credit.items()
@@ -319,38 +323,38 @@ class RoundRobin:
 
     def _refund_unused(self) -> None:
         """Undo the effect on the credits of the picks that were put back."""
-        unused_by_name = Counter(candidate.name for candidate in self._unused)
-        unused_count = len(self._unused)
+        unused_by_name = Counter(candidate.name for candidate in self._unused_picks)
+        unused_count = len(self._unused_picks)
         total = self._total
-        for candidate, share in zip(self._seen, self._shares, strict=True):
+        for candidate, share in zip(self._candidates, self._shares, strict=True):
             if share > 0:
                 # It paid `total` for each of its own picks, and gained `share` with every pick.
                 refund = unused_by_name[candidate.name] * total - unused_count * share
                 self._credit[candidate.name] = self._credit[candidate.name][0] + refund, total
-        self._unused.clear()
-        if not self._used:
+        self._unused_picks.clear()
+        if not self._used_pick_count:
             # No pick from this list was used, so also undo the rescaling and the starting offset.
-            self._credit |= self._rescaled
-            if self._entered_by is not None:
+            self._credit |= self._credit_before_rescaling
+            if self._applied_find_offset is not None:
                 self._credit = {}
-                self._find_offset = self._entered_by
+                self._find_offset = self._applied_find_offset
 
-    def _skip_turns(self, candidates: Sequence[C]) -> None:
+    def _skip_to_offset(self, candidates: Sequence[C]) -> None:
         """Advance the round to this process's offset, so that processes start apart."""
-        round_length = min(sum(candidate.weight for candidate in candidates), SKIPPED_MAX)
+        round_length = min(sum(candidate.weight for candidate in candidates), SKIPPED_PICKS_MAX)
         if round_length > 0 and self._find_offset is not None:
             find_offset = self._find_offset
             self._find_offset = None  # Otherwise `choose` would call this method again.
             for _ in range(find_offset() % round_length):
                 self.choose(candidates)
-            self._used = 0
-            self._entered_by = find_offset
+            self._used_pick_count = 0
+            self._applied_find_offset = find_offset
 
-    def _next(self) -> Any:
+    def _choose_from_groups(self) -> Any:
         """Pick from the grouped candidates, by comparing only the best of each weight."""
-        best: _Equals | None = None
+        best: _WeightGroup | None = None
         best_credit = best_index = 0
-        for group in self._equals:
+        for group in self._groups:
             group.gained += group.weight
             paid, index, _ = group.heap[0]
             credit = group.gained - paid
@@ -368,29 +372,29 @@ class RoundRobin:
         heapq.heapreplace(best.heap, (paid + self._total, index, chosen))
         return chosen
 
-    def _put_together(self, candidates: Sequence[C]) -> None:
-        """Group the candidates by weight, and copy their credits into the heaps for `_next`."""
-        by_weight: dict[int, _Equals] = {}
+    def _group_by_weight(self, candidates: Sequence[C]) -> None:
+        """Group the candidates by weight, and copy their credits into the heaps for `_choose_from_groups`."""
+        by_weight: dict[int, _WeightGroup] = {}
         for index, (candidate, weight) in enumerate(zip(candidates, self._shares, strict=True)):
             if weight <= 0:
                 continue
             group = by_weight.get(weight)
             if group is None:
-                group = by_weight[weight] = _Equals(weight)
+                group = by_weight[weight] = _WeightGroup(weight)
             group.heap.append((-self._credit[candidate.name][0], index, candidate))
-        self._equals = list(by_weight.values())
-        for group in self._equals:
+        self._groups = list(by_weight.values())
+        for group in self._groups:
             heapq.heapify(group.heap)
 
-    def _take_apart(self) -> None:
+    def _ungroup(self) -> None:
         """Move each candidate's credit from the heaps back into `_credit`."""
-        for group in self._equals:
+        for group in self._groups:
             for paid, _, candidate in group.heap:
                 self._credit[candidate.name] = group.gained - paid, self._total
-        self._equals = []
+        self._groups = []
 
 
-LOOKED_AT_MAX = 64
+SHORTLIST_MAX = 64
 """The most candidates that are compared for one pick.
 
 A larger pool first makes a shortlist of this many with the least load. It makes this many picks
@@ -411,35 +415,39 @@ class LeastConnections:
 
     def __init__(self, find_offset: FindOffset = no_offset) -> None:
         """Break ties by round robin, which starts at the offset that `find_offset` returns."""
-        self._among_equals = RoundRobin(find_offset)
-        self._seen: Sequence[Any] | None = None
+        self._tie_breaker = RoundRobin(find_offset)
+        self._shortlist_source: Sequence[Any] | None = None
         """The list of candidates from which the shortlist was made."""
-        self._idlest: list[Any] = []
-        """The shortlist of a large pool, good for `_left` more picks; see `LOOKED_AT_MAX`."""
-        self._left = 0
-        self._looks = 0
+        self._shortlist: list[Any] = []
+        """The shortlist of a large pool, good for `_shortlist_uses_left` more picks; see
+        `SHORTLIST_MAX`.
+        """
+        self._shortlist_uses_left = 0
+        self._shortlist_count = 0
         """The number of shortlists made so far."""
-        self._was_idlest: dict[BackendName, int] = {}
+        self._last_shortlisted: dict[BackendName, int] = {}
         """By backend: the number of the last shortlist that it was on."""
-        self._turns = RoundRobin(find_offset)
+        self._slow_start_rotation = RoundRobin(find_offset)
         """The round robin over all candidates, which decides when a cold backend is picked."""
-        self._turn: Candidate | None = None
-        """The latest pick of `_turns`, for `put_back`; None if all candidates were equally warm."""
-        self._all: Sequence[Any] = ()
+        self._rotation_pick: Candidate | None = None
+        """The latest pick of `_slow_start_rotation`, for `put_back`; None if all candidates were
+        equally warm.
+        """
+        self._candidates: Sequence[Any] = ()
         self._warm: Sequence[Any] = ()
         """The candidates that are furthest through their slow start; usually all of them."""
-        self._equals: list[Any] = []
+        self._tied: list[Any] = []
         """The candidates that were tied for the least load at the latest pick."""
 
     def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
         """Return the backend with the fewest connections for its weight; `key` is ignored."""
-        if candidates is not self._all:
-            self._all, self._warm, self._equals = candidates, _warmest_of(candidates), []
+        if candidates is not self._candidates:
+            self._candidates, self._warm, self._tied = candidates, _warmest_of(candidates), []
         warm = self._warm
 
         # During a slow start, a round robin decides whether it is a cold backend's turn.
-        round_robin_pick = self._turn = (
-            None if warm is candidates else self._turns.choose(candidates)
+        round_robin_pick = self._rotation_pick = (
+            None if warm is candidates else self._slow_start_rotation.choose(candidates)
         )
         if round_robin_pick is None or round_robin_pick.warmth == warm[0].warmth:
             return self._least_busy(warm)
@@ -450,8 +458,8 @@ class LeastConnections:
         return self._least_busy(warm) if is_busier else round_robin_pick
 
     def _least_busy(self, candidates: Sequence[C]) -> C | None:
-        if len(candidates) > LOOKED_AT_MAX:
-            candidates = self._idlest_of(candidates)
+        if len(candidates) > SHORTLIST_MAX:
+            candidates = self._shortlist_of(candidates)
         tied: list[C] = []
         for candidate in candidates:
             if candidate.weight <= 0:
@@ -465,49 +473,49 @@ class LeastConnections:
                 if load < least:
                     tied.clear()
             tied.append(candidate)
-        if tied != self._equals:  # Keep an equal list: round robin is faster with the same one.
-            self._equals = tied
-        chosen: C | None = self._among_equals.choose(self._equals)
+        if tied != self._tied:  # Keep an equal list: round robin is faster with the same one.
+            self._tied = tied
+        chosen: C | None = self._tie_breaker.choose(self._tied)
         return chosen
 
     def put_back(self, chosen: Candidate) -> None:
-        round_robin_pick = self._turn
-        self._turn = None
+        round_robin_pick = self._rotation_pick
+        self._rotation_pick = None
         if round_robin_pick is not None:
-            self._turns.put_back(round_robin_pick)
+            self._slow_start_rotation.put_back(round_robin_pick)
         if round_robin_pick is None or chosen.warmth == self._warm[0].warmth:
             # The pick was a warm backend, so it came from `_least_busy`.
-            self._among_equals.put_back(chosen)
+            self._tie_breaker.put_back(chosen)
 
     def keep_only(self, names: Container[BackendName]) -> None:
-        self._among_equals.keep_only(names)
-        self._turns.keep_only(names)
-        self._was_idlest = {
-            name: number for name, number in self._was_idlest.items() if name in names
+        self._tie_breaker.keep_only(names)
+        self._slow_start_rotation.keep_only(names)
+        self._last_shortlisted = {
+            name: number for name, number in self._last_shortlisted.items() if name in names
         }
 
-    def _idlest_of(self, candidates: Sequence[C]) -> list[C]:
+    def _shortlist_of(self, candidates: Sequence[C]) -> list[C]:
         """Return the shortlist of the least loaded candidates, and renew it when it is used up.
 
         Among equally loaded candidates, those that were shortlisted longest ago come first.
         """
-        if candidates is not self._seen or not self._left:
-            self._seen = candidates
-            self._left = LOOKED_AT_MAX
-            self._looks += 1
-            last_shortlisted = self._was_idlest
+        if candidates is not self._shortlist_source or not self._shortlist_uses_left:
+            self._shortlist_source = candidates
+            self._shortlist_uses_left = SHORTLIST_MAX
+            self._shortlist_count += 1
+            last_shortlisted = self._last_shortlisted
             ranked = [
                 (candidate.load / candidate.weight, last_shortlisted.get(candidate.name, 0), index)
                 for index, candidate in enumerate(candidates)
                 if candidate.weight > 0
             ]
-            indices = [index for _, _, index in heapq.nsmallest(LOOKED_AT_MAX, ranked)]
-            self._idlest = [candidates[index] for index in indices]
+            indices = [index for _, _, index in heapq.nsmallest(SHORTLIST_MAX, ranked)]
+            self._shortlist = [candidates[index] for index in indices]
             empty_if_over(last_shortlisted, BACKENDS_MAX)
-            for candidate in self._idlest:
-                last_shortlisted[candidate.name] = self._looks
-        self._left -= 1
-        return self._idlest
+            for candidate in self._shortlist:
+                last_shortlisted[candidate.name] = self._shortlist_count
+        self._shortlist_uses_left -= 1
+        return self._shortlist
 
 
 def least_loaded(
@@ -589,11 +597,11 @@ PROBES: Final = 21
 """The number of points on the ring that a key is hashed to, as in the paper on multi-probe hashing.
 """
 
-RING: Final = 1 << 32
+RING_SIZE: Final = 1 << 32
 
-_PROBES: Final = struct.Struct(f"<{PROBES}I")
+_PROBES_FORMAT: Final = struct.Struct(f"<{PROBES}I")
 
-PLACE_BYTES: Final = 4
+POINT_BYTES: Final = 4
 
 
 class MultiProbe:
@@ -605,9 +613,9 @@ class MultiProbe:
     def __init__(self, find_offset: FindOffset = no_offset) -> None:
         """Use round robin for requests without a key; for `find_offset`, see `RoundRobin`."""
         self._without_key = RoundRobin(find_offset)
-        self._seen: Sequence[Any] | None = None
+        self._candidates: Sequence[Any] | None = None
         """The list of candidates for which the ring was built."""
-        self._places: list[int] = []
+        self._points: list[int] = []
         """The backends' points on the ring, in ascending order."""
         self._owners: list[tuple[Any, float]] = []
         """For each of these points: its backend, and its part of that backend's share."""
@@ -616,21 +624,21 @@ class MultiProbe:
         """Return the backend that is closest to `key`, or the next in turn without a key."""
         if not key:
             return self._without_key.choose(candidates)
-        if candidates is not self._seen:
-            self._lay_out(candidates)
-            self._seen = candidates
-        points = self._places
+        if candidates is not self._candidates:
+            self._build_ring(candidates)
+            self._candidates = candidates
+        points = self._points
         owners = self._owners
         if not points:
             return None
         best: C | None = None
         least_distance = 0.0
-        for probe in _PROBES.unpack(hashlib.shake_128(key).digest(_PROBES.size)):
+        for probe in _PROBES_FORMAT.unpack(hashlib.shake_128(key).digest(_PROBES_FORMAT.size)):
             index = bisect_left(points, probe)
             if index == len(points):
                 index = 0  # The ring wraps around.
             owner, weight = owners[index]
-            distance = (points[index] - probe) % RING / weight
+            distance = (points[index] - probe) % RING_SIZE / weight
             if best is None or distance < least_distance:
                 best = owner
                 least_distance = distance
@@ -642,7 +650,7 @@ class MultiProbe:
     def keep_only(self, names: Container[BackendName]) -> None:
         self._without_key.keep_only(names)
 
-    def _lay_out(self, candidates: Sequence[C]) -> None:
+    def _build_ring(self, candidates: Sequence[C]) -> None:
         """Give each candidate its points on the ring, and divide its share among these points.
 
         A point can only win the probes that fall between it and the previous point, whatever its
@@ -661,12 +669,12 @@ class MultiProbe:
                 continue
             point_count = -(-weight // weight_per_point)  # Division that rounds up.
             name = candidate.name.encode()
-            digest = hashlib.shake_128(name).digest(point_count * PLACE_BYTES)
+            digest = hashlib.shake_128(name).digest(point_count * POINT_BYTES)
             for point in struct.unpack(f"<{point_count}I", digest):
                 ring.append((point, candidate.name, shares[index] / point_count, index))
 
         ring.sort()
-        self._places = [point for point, _, _, _ in ring]
+        self._points = [point for point, _, _, _ in ring]
         self._owners = [(candidates[index], weight) for _, _, weight, index in ring]
 
 
@@ -679,7 +687,7 @@ _POLICIES: Final[Mapping[str, Callable[[FindOffset], Policy]]] = MappingProxyTyp
     }
 )
 
-HASHED_MAX: Final = 64
+RENDEZVOUS_BACKENDS_MAX: Final = 64
 """The largest pool for which `rendezvous` hashes each new key with the name of every backend.
 Larger pools use `MultiProbe`.
 """
@@ -717,6 +725,6 @@ def policy_named(name: str, *, backends: int = 1, find_offset: FindOffset = no_o
             the same kind of hashing.
         find_offset: see `RoundRobin`.
     """
-    if name == "rendezvous" and backends > HASHED_MAX:
+    if name == "rendezvous" and backends > RENDEZVOUS_BACKENDS_MAX:
         return MultiProbe(find_offset)
     return _POLICIES[name](find_offset)

@@ -13,8 +13,8 @@ class Health:
     """The health of one backend, according to its probes.
 
     Attributes:
-        against: how many of the latest results in a row contradict the present state: failures
-            while the backend is up, or successes while it is down.
+        contrary_results: how many of the latest results in a row contradict the present state:
+            failures while the backend is up, or successes while it is down.
     """
 
     def __init__(self, *, rise: int, fall: int, up: bool | None = None) -> None:
@@ -30,16 +30,16 @@ class Health:
         self._rise = rise
         self._fall = fall
         self._up = up
-        self.against = 0
+        self.contrary_results = 0
 
     def record(self, *, good: bool) -> bool:
         """Add a result; return whether the backend is up now."""
         if self._up is None or good is self._up:  # The first result, or one that changes nothing.
             self._up = good
-            self.against = 0
+            self.contrary_results = 0
             return good
-        self.against += 1
-        if self.against >= (self._rise if good else self._fall):
+        self.contrary_results += 1
+        if self.contrary_results >= (self._rise if good else self._fall):
             self._up = good
-            self.against = 0
+            self.contrary_results = 0
         return self._up

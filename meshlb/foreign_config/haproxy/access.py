@@ -11,12 +11,12 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from meshlb.foreign_config.haproxy.answers import own_status
-from meshlb.foreign_config.haproxy.keywords import ACTIONS, OPTIONS, PROXY
-from meshlb.foreign_config.haproxy.syntax import Line, unset_in
+from meshlb.foreign_config.haproxy.answers import direct_response_status
+from meshlb.foreign_config.haproxy.keywords import ACTIONS, OPTIONS, PROXY_KEYWORDS
+from meshlb.foreign_config.haproxy.syntax import Line, unset_variables_in
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.routing.criteria import ALWAYS, Case, Condition, Criterion
-from meshlb.foreign_config.routing.expressions import paths_of
+from meshlb.foreign_config.routing.expressions import path_regex_condition
 from meshlb.foreign_config.source import SourceKind
 
 _RULE_SET: Final = re.compile(
@@ -26,23 +26,27 @@ _RULE_SET: Final = re.compile(
 )
 """Has a group for each set of rules, in the order in which HAProxy evaluates them."""
 
-_REFUSING: Final = re.compile(
+_MAY_REFUSE: Final = re.compile(
     r"option (?:checkcache|http-restrict-req-hdr-names reject)|stats auth|ssl-f-use .* verify |"
     r"filter (?!bwlim|cache|comp|fcgi-app|opent|trace)|http-request use-service|"
     r"http-\S*response (?:return|redirect|set-status [45])"
 )
 """Matches the lines that may refuse requests, although their keywords usually do not."""
 
-_OF_CLIENTS: Final = ("from", "cookie", "header", "query", "certificate", "login")
+_CLIENT_CRITERIA: Final = ("from", "cookie", "header", "query", "certificate", "login")
 """The prefixes of the criteria that can tell one client from another."""
-_TURNS_AWAY: Final = re.compile(r"admin|auth|block|denied|forbid|log[io]n|sign.?in|\bsso\b")
+_ACCESS_CONTROL_WORDS: Final = re.compile(
+    r"admin|auth|block|denied|forbid|log[io]n|sign.?in|\bsso\b"
+)
 """Matches words which suggest that a redirect leads to a login or to a refusal."""
-_CLAIM_OF_TLS: Final = re.compile(r"(?i) `\S*hdr\w*\([\w-]*(?:forwarded|proto|scheme|visitor)")
+_FORWARDED_PROTO_TEST: Final = re.compile(
+    r"(?i) `\S*hdr\w*\([\w-]*(?:forwarded|proto|scheme|visitor)"
+)
 """Matches a test of a header such as X-Forwarded-Proto, as quoted in the advice of a note."""
 _PUBLIC_PAGE: Final = re.compile(r"well-known|robots|favicon|sitemap|^/(?:healthz?|ping|up)?$")
 """Matches the paths that are usually public, such as `/robots.txt` and health checks."""
 
-APPROXIMATED: Final = re.compile(
+APPROXIMATED_TEST: Final = re.compile(
     r"(?i)\S*(?:_sni|,-?1\)|\(host\).*:\d|cook.* found|fhdr|urlp|url_param)"
 )
 """Matches the tests that routes only approximate, such as those of the SNI name or of a port in
@@ -52,7 +56,7 @@ To convert one safely, it must be known whether a match admits or refuses the re
 """
 
 
-def rule_set_of(line: Line) -> int:
+def rule_phase_of(line: Line) -> int:
     """Return the phase in which HAProxy evaluates a rule, from 1; 0 if the line is not a rule.
 
     The phase is the number of the rule's group in `_RULE_SET`.
@@ -60,9 +64,9 @@ def rule_set_of(line: Line) -> int:
     return (match.lastindex or 0) if (match := _RULE_SET.match(line.text)) else 0
 
 
-def in_turn(lines: Iterable[Line]) -> list[Line]:
+def rules_in_evaluation_order(lines: Iterable[Line]) -> list[Line]:
     """Return the rules among `lines`, in the order in which HAProxy evaluates them."""
-    return sorted(filter(rule_set_of, lines), key=rule_set_of)
+    return sorted(filter(rule_phase_of, lines), key=rule_phase_of)
 
 
 def action_of(line: Line) -> str:
@@ -84,37 +88,38 @@ def advice_on(line: Line) -> str | None:
         return ""
     if action := action_of(line):
         return ACTIONS.get(action)
-    option_advice = OPTIONS.get(line.value) if line.words[0] == "option" else None
-    return option_advice or PROXY.get(line.words[0])
+    option_advice = OPTIONS.get(line.first_argument) if line.words[0] == "option" else None
+    return option_advice or PROXY_KEYWORDS.get(line.words[0])
 
 
 def may_refuse(line: Line) -> bool:
     """Return whether a line may refuse requests; to be safe, any unknown keyword may."""
-    if own_status(line) is not None or _REFUSING.match(line.text):
+    if direct_response_status(line) is not None or _MAY_REFUSE.match(line.text):
         return True
     return advice_on(line) is None and line.words[0][:1].isalpha()
 
 
-def turns_away(text: str, case: Case) -> bool:
+def looks_like_access_control(text: str, case: Case) -> bool:
     """Guess whether a redirect or a rewrite controls access, rather than serving a moved page.
 
     It does if its `text` has a word such as `login`, or if its condition, `case`, depends on who
     the client is.
     """
-    return _TURNS_AWAY.search(text) is not None or any(
+    return _ACCESS_CONTROL_WORDS.search(text) is not None or any(
         # The name of an `unknown` criterion begins with its kind; `who` tests an identity.
-        criterion.option.startswith(_OF_CLIENTS) or criterion.name.startswith(("who", "address"))
+        criterion.option.startswith(_CLIENT_CRITERIA)
+        or criterion.name.startswith(("who", "address"))
         for criterion in case
         if criterion.name.lower() not in ("host", "user-agent", "accept-language")
     )
 
 
-def is_claim_of_tls(unknown_criterion: Criterion) -> bool:
+def tests_forwarded_proto(unknown_criterion: Criterion) -> bool:
     """Return whether a test reads a header that any client can forge, like X-Forwarded-Proto."""
-    return _CLAIM_OF_TLS.search(str(unknown_criterion.value)) is not None
+    return _FORWARDED_PROTO_TEST.search(str(unknown_criterion.value)) is not None
 
 
-def is_page(line: Line, case: Case) -> bool:
+def only_serves_page(line: Line, case: Case) -> bool:
     """Return whether a line only serves a single page, a CORS preflight, or an error page.
 
     Such a line is not taken for access control. `case` is one alternative of its condition.
@@ -124,13 +129,13 @@ def is_page(line: Line, case: Case) -> bool:
         and "-response redirect" not in line.text
     ):
         return False
-    return (own_status(line) or 200) < 300 and any(
+    return (direct_response_status(line) or 200) < 300 and any(
         criterion.is_exact
         or criterion.value == ("OPTIONS",)
         or "well-known" in str(criterion.value)
         or (criterion.option == "status" and 200 not in criterion.value)
         for criterion in case
-        if criterion.holds
+        if criterion.is_positive
     )
 
 
@@ -149,7 +154,7 @@ def hides_path(line: Line, tests: Iterable[Sequence[str]], case: Case) -> bool:
     return tests_only_paths and is_private and "response" not in line.words[0]
 
 
-def changed_by(line: Line) -> str:
+def tests_affected_by(line: Line) -> str:
     """Return a regular expression for the ACL tests whose result a rule may change; empty if none.
 
     For example, the expression for `http-request set-header X-Role a` matches `hdr(x-role) admin`.
@@ -157,28 +162,32 @@ def changed_by(line: Line) -> str:
     action = action_of(line) if "-request" in line.words[0] else ""
 
     # The old `req…` keywords work on raw lines. Their argument begins with `Name:` for one header.
-    header = re.match(r"\^?([\w-]+):", line.value)
+    header = re.match(r"\^?([\w-]+):", line.first_argument)
     if re.fullmatch("reqadd|reqi?del|reqi?rep" if header else "reqi?del", line.words[0]):
-        return _tests_of_header(header[1]) if header else _tests_of_headers(line.value)
+        return (
+            _header_tests_regex(header[1])
+            if header
+            else _header_pattern_tests_regex(line.first_argument)
+        )
     if line.words[0] in ("reqrep", "reqirep") or action.endswith(("-uri", "-pathq")):
-        may_change_host = "://" in line.text or "host" in line.value.lower()
+        may_change_host = "://" in line.text or "host" in line.first_argument.lower()
         return "^(path|url)" + (r"|\(host\b" if may_change_host else "")
 
     if action.endswith(("-header", "-value", "-headers-bin")):
         name = "".join(line.words[2:3])
-        if action.endswith("-bin") or unset_in([name]):  # The header's name is not known.
-            return _tests_of_headers("")
+        if action.endswith("-bin") or unset_variables_in([name]):  # The header's name is not known.
+            return _header_pattern_tests_regex("")
         is_pattern = line.words[3:4] == ("-m",)
-        return _tests_of_headers(name) if is_pattern else _tests_of_header(name)
+        return _header_pattern_tests_regex(name) if is_pattern else _header_tests_regex(name)
     if action.endswith(("-acl", "-map")):  # `add-acl(FILE)` changes the tests with `-f FILE`.
-        return "-f " + re.escape(line.value.partition("(")[2].rstrip(")"))
+        return "-f " + re.escape(line.first_argument.partition("(")[2].rstrip(")"))
 
     # For actions such as `set-path`, the key is the part after the first hyphen.
     regexes = {"path": "^(path|url(?!p|_param))", "query": "^url", "method": "^method"}
     return (regexes | {"dst-port": "^dst_port"}).get(action.partition("-")[2], "")
 
 
-def _tests_of_header(name: str) -> str:
+def _header_tests_regex(name: str) -> str:
     """Return a regular expression for the tests of a header; "" means any header but Host."""
     header = rf"hdr\w*\({re.escape(name)}[,)]" if name else r"hdr\w*\((?!host\))"
     # These two headers also have sample fetches of their own.
@@ -186,7 +195,7 @@ def _tests_of_header(name: str) -> str:
     return header + special_fetches.get(name.lower(), "")
 
 
-def _tests_of_headers(pattern: str) -> str:
+def _header_pattern_tests_regex(pattern: str) -> str:
     """Return a regular expression for the tests of all headers that a pattern may match."""
     # Keep only the literal pieces of the pattern. Any ordinary header is assumed to match. Cookie
     # and Authorization match if they contain a piece, or there is none; Host only if it is named.
@@ -198,7 +207,7 @@ def _tests_of_headers(pattern: str) -> str:
         for name in ("cookie", "authorization")
         if any(literal in name for literal in literals or [""])
     ]
-    return "|".join(map(_tests_of_header, ["", *names, *{"host"}.intersection(literals)]))
+    return "|".join(map(_header_tests_regex, ["", *names, *{"host"}.intersection(literals)]))
 
 
 def paths_changed_by(line: Line) -> Condition:
@@ -207,10 +216,10 @@ def paths_changed_by(line: Line) -> Condition:
     It is narrower than `ALWAYS` only for a rewrite whose pattern says which paths it applies to.
     """
     pattern = "".join(line.words[2:3])
-    if unset_in([pattern]):
+    if unset_variables_in([pattern]):
         return ALWAYS
-    if line.value == "set-path" and (
+    if line.first_argument == "set-path" and (
         regsub := re.fullmatch(r"%\[path,regsub\(([^,\"']+),[^,]*\)\]", pattern)
     ):
-        return paths_of(regsub[1]) or ALWAYS
-    return (line.value == "replace-path" and paths_of(pattern)) or ALWAYS
+        return path_regex_condition(regsub[1]) or ALWAYS
+    return (line.first_argument == "replace-path" and path_regex_condition(pattern)) or ALWAYS

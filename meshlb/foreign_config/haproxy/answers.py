@@ -10,47 +10,47 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
-from meshlb.config.schema.route import METRICS
+from meshlb.config.schema.route import METRICS_PAGE
 from meshlb.core.protocols.http.placeholders import HOST, QUERY
 from meshlb.foreign_config.draft import (
-    NO_ANSWER,
+    NGINX_NO_RESPONSE,
     Options,
-    fits,
     fixed_answer,
-    is_error_page,
+    is_valid_error_page,
+    is_valid_option,
     parse_number,
-    refusal,
+    refusal_option,
 )
-from meshlb.foreign_config.haproxy.conditions import ClientContext
-from meshlb.foreign_config.haproxy.fields import EXPRESSIONS
-from meshlb.foreign_config.haproxy.rules import EVERYBODY, RuleLogin, Target
+from meshlb.foreign_config.haproxy.conditions import ConditionContext
+from meshlb.foreign_config.haproxy.fields import PLACEHOLDER_EXPRESSIONS
+from meshlb.foreign_config.haproxy.rules import NO_LOGIN_REQUIRED, RuleLogin, Target
 from meshlb.foreign_config.haproxy.syntax import Line
 from meshlb.foreign_config.haproxy.users import User
-from meshlb.foreign_config.notes import ROUTE_LOST, Notes, Usage
+from meshlb.foreign_config.notes import ROUTE_LOST, Notes, UsedLines
 
-_CODES: Final = ("status", "deny_status")
+_STATUS_KEYWORDS: Final = ("status", "deny_status")
 """The keywords that are followed by a status code."""
-_REFUSALS: Final = {
+_DEFAULT_STATUSES: Final = {
     "deny": 403,
-    "reject": NO_ANSWER,
+    "reject": NGINX_NO_RESPONSE,
     "return": 200,
-    "silent-drop": NO_ANSWER,
+    "silent-drop": NGINX_NO_RESPONSE,
     "tarpit": 500,
 }
-"""The default status of each action that responds. `NO_ANSWER` stands for closing the connection
-without a response.
+"""The default status of each action that responds. `NGINX_NO_RESPONSE` stands for closing the
+connection without a response.
 """
 
 _REQUEST_PATH: Final = re.compile(r"%\[(?:capture\.req\.uri|path|pathq|url)\]$")
 """Matches an expression for the request's path at the end of a redirect's location."""
-_BY_TLS: Final = re.compile(r"https(?:$|://(?:www\.)?%\[[^]]*host)", re.IGNORECASE)
+_HTTPS_REDIRECT: Final = re.compile(r"https(?:$|://(?:www\.)?%\[[^]]*host)", re.IGNORECASE)
 """Matches a redirect to the same site over TLS."""
 
-_SITE: Final = re.compile(r"\w+://[^/]+/?")
+_URL_WITHOUT_PATH: Final = re.compile(r"\w+://[^/]+/?")
 """Matches a URL without a path, such as `https://example.com`."""
 
 
-def own_status(line: Line) -> int | None:
+def direct_response_status(line: Line) -> int | None:
     """Return the status with which HAProxy itself answers by this rule; None if it does not."""
     match line.words:
         case ("block", *_) | ("stats", "http-request", "deny", *_):
@@ -60,29 +60,29 @@ def own_status(line: Line) -> int | None:
         case ("http-request", "use-service", "prometheus-exporter", *_):
             return 200
         case ("tcp-request", "connection" | "content" | "session", "reject" | "silent-drop", *_):
-            return NO_ANSWER
-        case ("http-request", action, *arguments) if action in _REFUSALS:
-            code = next((code for key, code in pairwise(arguments) if key in _CODES), "")
-            return parse_number(code) or _REFUSALS[action]
+            return NGINX_NO_RESPONSE
+        case ("http-request", action, *arguments) if action in _DEFAULT_STATUSES:
+            code = next((code for key, code in pairwise(arguments) if key in _STATUS_KEYWORDS), "")
+            return parse_number(code) or _DEFAULT_STATUSES[action]
     return None
 
 
-def answer_options(line: Line, notes: Notes) -> Options:
+def direct_response_options(line: Line, notes: Notes) -> Options:
     """Return the options of a route for a rule that responds, such as `deny` or `return`.
 
     The result is empty if a route cannot send that response, for example because its text is in a
     file.
     """
-    status = own_status(line) or 0
-    if status >= 400 or line.value in ("deny", "tarpit"):
+    status = direct_response_status(line) or 0
+    if status >= 400 or line.first_argument in ("deny", "tarpit"):
         # A route can refuse only with certain statuses, and always sends meshlb's own page.
-        status_differs = status != refusal(status)["refuse"] and str(status) in line.words
+        status_differs = status != refusal_option(status)["refuse"] and str(status) in line.words
         if status_differs or re.search(r" (?:errorfiles?|(?:lf-)?(?:file|string)|hdr) ", line.text):
             advice = "clients get meshlb's own page with status {refuse}: see `answer` of a route"
-            notes.about(line, advice.format(**refusal(status)))
-        return refusal(status)
+            notes.add_for_line(line, advice.format(**refusal_option(status)))
+        return refusal_option(status)
     if line.words[1:2] == ("use-service",):
-        return {"status_page": METRICS}
+        return {"status_page": METRICS_PAGE}
 
     # The arguments of `return`, up to its condition, are pairs of a name and a value.
     words = line.words[2:]
@@ -96,12 +96,12 @@ def answer_options(line: Line, notes: Notes) -> Options:
     return {} if answer is None else {"answer": answer}
 
 
-def is_for_tls(line: Line, client: ClientContext) -> bool:
+def is_https_redirect(line: Line, context: ConditionContext) -> bool:
     """Return whether a line redirects clients without TLS to the same site over TLS."""
-    return not client.has_tls and any(map(_BY_TLS.match, line.words))
+    return not context.has_tls and any(map(_HTTPS_REDIRECT.match, line.words))
 
 
-def redirection_by(line: Line, notes: Notes) -> Options:
+def redirect_options(line: Line, notes: Notes) -> Options:
     """Return the options of a route for a line such as `redirect scheme https code 301`.
 
     If a route cannot do that, the result is empty.
@@ -109,22 +109,22 @@ def redirection_by(line: Line, notes: Notes) -> Options:
     words = line.words[line.words.index("redirect") + 1 :]
     next_word = dict(pairwise(words))
     kind = next((word for word in ("scheme", "prefix", "location") if word in next_word), "")
-    location = EXPRESSIONS[HOST].sub(HOST, next_word.get(kind, ""))
+    location = PLACEHOLDER_EXPRESSIONS[HOST].sub(HOST, next_word.get(kind, ""))
 
     # A route's `redirect` keeps the request's path if it has no path itself, and is a fixed address
     # otherwise. An empty `location` is invalid, and so means that a route cannot do it.
-    has_no_path = _SITE.fullmatch(location) is not None
+    has_no_path = _URL_WITHOUT_PATH.fullmatch(location) is not None
     if kind == "scheme":
         location = f"{location}://{HOST}"
     elif kind == "prefix":
         location = location.rstrip("/") if has_no_path else ""
     elif _REQUEST_PATH.search(location):  # As in `https://example.com%[path]`.
         location = _REQUEST_PATH.sub("", location)
-        location = location if _SITE.fullmatch(location) else ""
+        location = location if _URL_WITHOUT_PATH.fullmatch(location) else ""
     elif has_no_path:
         location = f"{location.rstrip('/')}/"  # HAProxy does not keep the path here.
     location = re.sub(r"\?%\[query\]$", QUERY, location)
-    if not fits("listener.*.routes.*.redirect", location):
+    if not is_valid_option("listener.*.routes.*.redirect", location):
         return {}
     for word in (
         "append-slash",
@@ -141,31 +141,33 @@ def redirection_by(line: Line, notes: Notes) -> Options:
 
     status = next_word.get("code", "")
     if status == "303":
-        notes.about(line, "a route cannot send 303, so clients get 302")
+        notes.add_for_line(line, "a route cannot send 303, so clients get 302")
     return {
         "redirect": location,
         "redirect_status": int(status) if status in ("301", "307", "308") else 302,
     }
 
 
-DEFAULT_URI: Final = "/haproxy"
+DEFAULT_STATS_URI: Final = "/haproxy"
 """The default path of the statistics page, without `stats uri`."""
 
-_NOT_ABOUT_PAGE: Final = frozenset(("socket", "timeout", "maxconn", "bind-process"))
+_OTHER_STATS_KEYWORDS: Final = frozenset(("socket", "timeout", "maxconn", "bind-process"))
 """The words after `stats` that do not enable the statistics page."""
 
 
-def page_of(lines: Sequence[Line], notes: Notes, used_lines: Usage) -> tuple[str, Target] | None:
+def stats_page_of(
+    lines: Sequence[Line], notes: Notes, used_lines: UsedLines
+) -> tuple[str, Target] | None:
     """Return the path of a section's statistics page, and the target of the route for it.
 
     None means that the section has no such page, or that its path is invalid. `notes` get what is
     left out.
     """
     stats = [line for line in lines if line.words[0] == "stats" and line.words[1:]]
-    stats = [line for line in stats if line.words[1] not in _NOT_ABOUT_PAGE]
+    stats = [line for line in stats if line.words[1] not in _OTHER_STATS_KEYWORDS]
     if not stats:
         return None
-    path = DEFAULT_URI
+    path = DEFAULT_STATS_URI
     realm = "HAProxy Statistics"
     users = set[User]()
     for line in stats:
@@ -178,15 +180,15 @@ def page_of(lines: Sequence[Line], notes: Notes, used_lines: Usage) -> tuple[str
                 name, _, password = credentials.partition(":")
                 users.add(User(name, password, is_plain=True, place=line.place))
             case ("admin", *_):
-                notes.about(line, "the page is read-only here: use `meshlb drain` instead")
+                notes.add_for_line(line, "the page is read-only here: use `meshlb drain` instead")
             case other if other != ("enable",):
                 continue  # Any other line stays unused, and so gets its note elsewhere.
         used_lines.mark(line, at=lines)
     source_line = stats[0].place
-    if not fits("listener.*.routes.*.path", path):
+    if not is_valid_option("listener.*.routes.*.path", path):
         notes.add(source_line, "stats uri", ROUTE_LOST + "is not a valid path of a route; left out")
         return None
-    login = RuleLogin(frozenset(users), realm=realm) if users else EVERYBODY
+    login = RuleLogin(frozenset(users), realm=realm) if users else NO_LOGIN_REQUIRED
     return path, Target(
         options={"status_page": True}, login=login, title="stats", place=source_line
     )
@@ -199,6 +201,6 @@ def error_pages_of(lines: Iterable[Line]) -> Options:
         match line.words:
             case ("errorfile", status, name, *_):
                 path = str(Path(line.place.file).parent.absolute() / name)
-                if is_error_page(status, path):
+                if is_valid_error_page(status, path):
                     pages[status] = path
     return pages

@@ -1,7 +1,7 @@
 """Converts the `bind` lines of `haproxy.cfg`: addresses, protocols, certificates and CAs.
 
-It also has `Globals`, the settings and state that all sections share. `keywords` lists the options
-of `bind` that are not converted.
+It also has `GlobalState`, the settings and state that all sections share. `keywords` lists the
+options of `bind` that are not converted.
 """
 
 import os
@@ -12,69 +12,78 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.foreign_config.addresses import listener_addresses
-from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule, Requests, fits, parse_number
+from meshlb.foreign_config.draft import (
+    Draft,
+    ListenerDraft,
+    LostRule,
+    Requests,
+    is_valid_option,
+    parse_number,
+)
 from meshlb.foreign_config.haproxy.keywords import (
-    BIND,
-    BIND_OPENING,
+    BIND_ACCESS_OPTIONS,
+    BIND_OPTIONS,
     BIND_WITH_VALUE,
-    NO_TLS,
+    NO_TLS_ADVICE,
     advice_for,
 )
 from meshlb.foreign_config.haproxy.limits import StickTables
 from meshlb.foreign_config.haproxy.strict_sni import BindCertificate, hosts_without_certificate
-from meshlb.foreign_config.haproxy.syntax import Line, Section, words_of
+from meshlb.foreign_config.haproxy.syntax import Line, Section, split_words
 from meshlb.foreign_config.haproxy.users import UserLists
-from meshlb.foreign_config.notes import NO_HTTP3, ROUTE_LOST, Usage
+from meshlb.foreign_config.notes import NO_HTTP3_ADVICE, ROUTE_LOST, UsedLines
 from meshlb.foreign_config.source import UnreadableError, read_text
 from meshlb.model import Address
 
-_FAMILY: Final = re.compile(r"(?:stream\+)?(?:ipv[46]|tcp[46]?)@")
+_FAMILY_PREFIX: Final = re.compile(r"(?:stream\+)?(?:ipv[46]|tcp[46]?)@")
 """Matches a prefix such as `ipv4@` or `tcp6@`, which only names the address family."""
-_HTTP3: Final = re.compile(r"quic[46]?@")
+_QUIC_PREFIX: Final = re.compile(r"quic[46]?@")
 _ONLY_TLS_1_3: Final = frozenset({"force-tlsv13", "no-tlsv12"})
 _ALSO_WITHOUT_TLS: Final = ("accept-netscaler-cip", "transparent")
-"""The options in `BIND` that have an effect without `ssl`."""
-_ONLY_OTHER_HOSTS: Final = (
+"""The options in `BIND_OPTIONS` that have an effect without `ssl`."""
+_STRICT_SNI_ADVICE: Final = (
     "a route now refuses each `Host` without a certificate: keep it, and add the names of new "
     "certificates. A handshake for another name, or for none, now gets the first certificate"
 )
 
 
-class Globals:
+class GlobalState:
     """The settings that all sections of a configuration share, and the state of their import.
 
     Attributes:
-        root: the folder of `chroot`, to which Unix sockets of servers are relative; empty if there
-            is none.
-        certificates: the folder of certificates.
-        authorities: the folder of certificate authorities.
-        verifies: whether certificates of servers are verified unless their line says otherwise.
-        bind_options: the options that apply to each `bind` with `ssl`.
-        head_bytes: the size limit of a request's head, from `tune.bufsize`; 0 for the default.
-        connections: the connection limit for listeners without their own; 0 if there is none.
+        chroot: the folder of `chroot`, to which Unix sockets of servers are relative; empty if
+            there is none.
+        crt_base: the folder of certificates.
+        ca_base: the folder of certificate authorities.
+        verifies_servers: whether certificates of servers are verified unless their line says
+            otherwise.
+        default_bind_options: the options that apply to each `bind` with `ssl`.
+        max_head_bytes: the size limit of a request's head, from `tune.bufsize`; 0 for the default.
+        maxconn: the connection limit for listeners without their own; 0 if there is none.
         has_tls: whether any `bind` terminates TLS.
-        counters: the stick tables of all sections.
-        users: the `userlist` sections.
-        stored: the certificate and key files of `crt-store` sections, by the name that `crt` uses.
+        stick_tables: the stick tables of all sections.
+        user_lists: the `userlist` sections.
+        crt_store: the certificate and key files of `crt-store` sections, by the name that `crt`
+            uses.
         resolvers: the name servers of each `resolvers` section.
-        lines: the lines of all `global` sections.
-        used: the lines that have been converted. Several sections can inherit one rule, so a rule
-            is marked for one section, which is identified by its list of lines.
+        global_lines: the lines of all `global` sections.
+        used_lines: the lines that have been converted. Several sections can inherit one rule, so a
+            rule is marked for one section, which is identified by its list of lines.
     """
 
     def __init__(self, directory: Path, sections: Sequence[Section] = ()) -> None:
         """Read what `sections` have in common; relative file names refer to `directory`."""
-        self.used = Usage()
-        self.root = ""
-        self.certificates = self.authorities = directory
-        self.verifies = True
-        self.bind_options: list[str] = []
-        self.head_bytes = self.connections = 0
-        self.counters = StickTables((section.name, section.lines) for section in sections)
-        self.users = UserLists(sections)
-        self.stored: dict[str, tuple[str, str]] = {}
+        self.used_lines = UsedLines()
+        self.chroot = ""
+        self.crt_base = self.ca_base = directory
+        self.verifies_servers = True
+        self.default_bind_options: list[str] = []
+        self.max_head_bytes = self.maxconn = 0
+        self.stick_tables = StickTables((section.name, section.lines) for section in sections)
+        self.user_lists = UserLists(sections)
+        self.crt_store: dict[str, tuple[str, str]] = {}
         self.resolvers: dict[str, list[str]] = {}
-        self.lines = [
+        self.global_lines = [
             line for section in sections if section.kind == "global" for line in section.lines
         ]
         all_lines = [line.words for section in sections for line in section.lines]
@@ -82,39 +91,39 @@ class Globals:
         for section in sections:
             if section.kind == "global":
                 for line in section.lines:
-                    self._read(line)
+                    self._read_global_line(line)
             elif section.kind == "crt-store":
-                self._read_store(section)
+                self._read_crt_store(section)
             elif section.kind == "resolvers":
                 nameservers = (
                     line.words for line in section.lines if line.words[0] == "nameserver"
                 )
                 self.resolvers[section.name] = [words[2] for words in nameservers if len(words) > 2]
 
-    def _read(self, line: Line) -> None:
+    def _read_global_line(self, line: Line) -> None:
         match line.words:
             case ("ssl-server-verify", verify, *_):
-                self.verifies = verify != "none"
+                self.verifies_servers = verify != "none"
             case ("chroot", folder, *_):
-                self.root = folder.rstrip("/")
+                self.chroot = folder.rstrip("/")
             case ("crt-base", folder, *_):
-                self.certificates /= folder
+                self.crt_base /= folder
             case ("ca-base", folder, *_):
-                self.authorities /= folder
+                self.ca_base /= folder
             case ("ssl-default-bind-options", *options):
-                self.bind_options += options
+                self.default_bind_options += options
             case ("maxconn", limit, *_):
-                self.connections = parse_number(limit) or 0
+                self.maxconn = parse_number(limit) or 0
             case ("tune.bufsize", size, *_):
-                self.head_bytes = parse_number(size) or 0
+                self.max_head_bytes = parse_number(size) or 0
             case _:
                 return
-        self.used.mark(line)
+        self.used_lines.mark(line)
 
-    def _read_store(self, store: Section) -> None:
+    def _read_crt_store(self, store: Section) -> None:
         """Record the certificate and key files that the `load` lines of a `crt-store` name."""
-        crt_base = self.certificates
-        key_base = self.certificates
+        crt_base = self.crt_base
+        key_base = self.crt_base
         for line in store.lines:
             match line.words:
                 case ("crt-base", folder, *_):
@@ -131,7 +140,7 @@ class Globals:
                     reference = (
                         f"@{store.name}/{name}" if store.name or "alias" in arguments else name
                     )
-                    self.stored[reference] = str(crt_base / cert), str(key)
+                    self.crt_store[reference] = str(crt_base / cert), str(key)
 
 
 def addresses_of(lines: Sequence[Line], draft: Draft) -> Iterator[tuple[Line, Address]]:
@@ -141,20 +150,20 @@ def addresses_of(lines: Sequence[Line], draft: Draft) -> Iterator[tuple[Line, Ad
     """
     bound: list[tuple[Line, Address]] = []
     for line in lines:
-        for text in line.value.split(","):
-            addresses = listener_addresses(_FAMILY.sub("", text, count=1))
+        for text in line.first_argument.split(","):
+            addresses = listener_addresses(_FAMILY_PREFIX.sub("", text, count=1))
             bound += [(line, address) for address in addresses]
-            if _HTTP3.match(text):
-                draft.notes.about(line, NO_HTTP3)
+            if _QUIC_PREFIX.match(text):
+                draft.notes.add_for_line(line, NO_HTTP3_ADVICE)
             elif not addresses:
-                draft.notes.loses_route(line, "expected an IP address and a port")
+                draft.notes.add_route_lost(line, "expected an IP address and a port")
 
     ipv4_ports = {address.port for _, address in bound if ":" not in address.host}
     for line, address in bound:
         if address.host == "::" and "v6only" not in line.words and address.port not in ipv4_ports:
             # In meshlb, dual stack takes two listeners.
             ipv4_address = Address("0.0.0.0", address.port)
-            draft.mapped.add(ipv4_address)
+            draft.mapped_ipv4_binds.add(ipv4_address)
             yield line, ipv4_address
         yield line, address
 
@@ -162,24 +171,26 @@ def addresses_of(lines: Sequence[Line], draft: Draft) -> Iterator[tuple[Line, Ad
 class BindReader:
     """Reads the options after the address of a `bind` into its listener."""
 
-    def __init__(self, draft: Draft, known: Globals, *, is_http: bool) -> None:
+    def __init__(self, draft: Draft, global_state: GlobalState, *, is_http: bool) -> None:
         self._notes = draft.notes
-        self._lost = draft.lost
-        self._known = known
+        self._lost_rules = draft.lost
+        self._global_state = global_state
         self._is_http = is_http
 
     def read(self, line: Line, listener: ListenerDraft) -> None:
         """Apply the options of `line` to `listener`, and with TLS also the defaults in `global`."""
         options: dict[str, str] = {}
         has_tls = "ssl" in line.words
-        words = iter([*(self._known.bind_options if has_tls else ()), *line.words[2:]])
+        words = iter(
+            [*(self._global_state.default_bind_options if has_tls else ()), *line.words[2:]]
+        )
         certificates: list[BindCertificate] = []
         for word in words:
             value = next(words, "") if word in BIND_WITH_VALUE else ""
             if word in ("crt", "default-crt"):
                 certificates += map(BindCertificate, self._add_certificates(line, listener, value))
             elif word == "crt-list":
-                certificates += self._read_list(line, listener, value)
+                certificates += self._read_crt_list(line, listener, value)
             elif word == "no-strict-sni":
                 options.pop("strict-sni", None)
             elif word not in ("ssl", "v4v6", "v6only"):
@@ -207,19 +218,19 @@ class BindReader:
                 Requests(listener, conditions)
                 for conditions in hosts_without_certificate(certificates)
             ]
-            quoted = f"bind {line.value} strict-sni"
+            quoted = f"bind {line.first_argument} strict-sni"
             title = "strict-sni: refuse hosts without a certificate"
             # The first entry has no conditions, and so refuses everybody, if no names were found.
             if refused[0].conditions:
-                rule = LostRule(line.place, quoted, _ONLY_OTHER_HOSTS, refused.copy, title=title)
+                rule = LostRule(line.place, quoted, _STRICT_SNI_ADVICE, refused.copy, title=title)
             else:
                 advice = (
                     "no certificate's names could be read: put the files there, and import again"
                 )
                 rule = LostRule(line.place, quoted, advice, refused.copy)
-            self._lost.append(rule)
+            self._lost_rules.append(rule)
         for word, value in options.items():
-            self._note(line, word, value, listener)
+            self._note_unconverted(line, word, value, listener)
 
     def _read_tls(self, line: Line, listener: ListenerDraft, options: dict[str, str]) -> None:
         """Move the options for TLS versions and client certificates to the listener."""
@@ -233,29 +244,31 @@ class BindReader:
         if verify == "none" or not has_tls:
             return
         if not ca_files:
-            self._note(line, "verify", verify, listener)
+            self._note_unconverted(line, "verify", verify, listener)
             return
-        authority = self._known.authorities / ca_files[0]
+        authority = self._global_state.ca_base / ca_files[0]
         tls = listener.options.setdefault("tls", {})
         tls["client_ca"] = str(authority)
         if verify == "optional":
             tls["client_verify"] = "optional"
         if crl_file:
-            tls["client_crl"] = str(self._known.authorities / crl_file)
+            tls["client_crl"] = str(self._global_state.ca_base / crl_file)
         if ca_files[1:]:  # `client_ca` is a single file.
             advice = f"add its certificates to {authority}"
             self._notes.add(line.place, f"ca-verify-file {ca_files[1]}", advice)
 
-    def _note(self, line: Line, word: str, value: str, listener: ListenerDraft) -> None:
+    def _note_unconverted(self, line: Line, word: str, value: str, listener: ListenerDraft) -> None:
         """Add the note on an option that is not converted, unless it has no effect."""
         quoted = f"bind {line.words[1]} {word} {value}".rstrip()
-        advice = BIND_OPENING.get(word) or advice_for(BIND, word, f"bind: {word} {value}")
-        if advice and word not in BIND:
+        advice = BIND_ACCESS_OPTIONS.get(word) or advice_for(
+            BIND_OPTIONS, word, f"bind: {word} {value}"
+        )
+        if advice and word not in BIND_OPTIONS:
             # The option is unknown, or has kept clients out, so the whole listener fails closed.
-            self._lost.append(LostRule(line.place, quoted, advice, lambda: [listener]))
+            self._lost_rules.append(LostRule(line.place, quoted, advice, lambda: [listener]))
         elif advice:
             if "ssl" not in line.words and word not in _ALSO_WITHOUT_TLS:
-                advice = NO_TLS
+                advice = NO_TLS_ADVICE
             self._notes.add(line.place, quoted, advice)
 
     def _add_certificates(self, line: Line, listener: ListenerDraft, crt: str) -> list[str]:
@@ -263,10 +276,10 @@ class BindReader:
 
         The key of a certificate is in the same file or in FILE.key.
         """
-        if crt in self._known.stored:
-            listener.add_certificate(line.place, *self._known.stored[crt])
-            return [self._known.stored[crt][0]]
-        path = self._known.certificates / crt
+        if crt in self._global_state.crt_store:
+            listener.add_certificate(line.place, *self._global_state.crt_store[crt])
+            return [self._global_state.crt_store[crt][0]]
+        path = self._global_state.crt_base / crt
         files = [path]
         try:
             if path.is_dir():
@@ -275,22 +288,26 @@ class BindReader:
             pass  # `Draft.finish` adds a note on each certificate that cannot be read.
         for file in files or [path]:
             key = f"{file}.key"
-            has_key = fits("listener.*.tls.key", key) and os.path.isfile(key)
+            has_key = is_valid_option("listener.*.tls.key", key) and os.path.isfile(key)
             listener.add_certificate(line.place, str(file), key if has_key else str(file))
         return [str(file) for file in files]
 
-    def _read_list(self, line: Line, listener: ListenerDraft, name: str) -> list[BindCertificate]:
+    def _read_crt_list(
+        self, line: Line, listener: ListenerDraft, name: str
+    ) -> list[BindCertificate]:
         """Read the certificates of a `crt-list`, whose lines are `FILE [OPTIONS] NAMES`."""
         try:
-            text = read_text(self._known.certificates / name)
+            text = read_text(self._global_state.crt_base / name)
         except UnreadableError as error:
             # The list may have required client certificates, so the listener fails closed.
             advice = f"{error}; put the file there"
-            self._lost.append(LostRule(line.place, f"crt-list {name}", advice, lambda: [listener]))
+            self._lost_rules.append(
+                LostRule(line.place, f"crt-list {name}", advice, lambda: [listener])
+            )
             return []
         certificates: list[BindCertificate] = []
         for entry in text.split("\n"):
-            words = words_of(entry)
+            words = split_words(entry)
             if not words:
                 continue
             files = self._add_certificates(line, listener, words[0])
@@ -302,5 +319,5 @@ class BindReader:
             ):
                 advice = "list these names with their `client_ca` in `hosts` of `tls`"
                 quoted = f"crt-list {name}: {entry}"
-                self._lost.append(LostRule(line.place, quoted, advice, lambda: [listener]))
+                self._lost_rules.append(LostRule(line.place, quoted, advice, lambda: [listener]))
         return certificates

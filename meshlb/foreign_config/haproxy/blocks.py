@@ -4,9 +4,9 @@ For example, lines between `.if defined(TLS)` and `.endif` are kept only if `TLS
 "Environment variables" and "Conditional blocks" in HAProxy's configuration manual.
 
 If a condition depends on an unset variable or on how HAProxy was built, we can only guess which
-branch HAProxy took. A wrong guess must not silently admit clients. So a `DOUBTFUL` line, which
-makes the import fail closed, is emitted for each `allow` in a guessed branch, and for each rule
-that may refuse clients in a branch that a guess has left out.
+branch HAProxy took. A wrong guess must not silently admit clients. So a `UNREADABLE_RULE` line,
+which makes the import fail closed, is emitted for each `allow` in a guessed branch, and for each
+rule that may refuse clients in a branch that a guess has left out.
 """
 
 import re
@@ -15,25 +15,31 @@ from typing import Final
 
 from meshlb.foreign_config.haproxy.access import action_of, advice_on, may_refuse
 from meshlb.foreign_config.haproxy.syntax import (
-    DOUBTFUL,
-    SECTIONS,
+    SECTION_KINDS,
+    UNREADABLE_RULE,
     VARIABLE,
     Line,
-    filled_in,
-    words_of,
+    expand_variables,
+    split_words,
 )
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
 from meshlb.records import dataclass
 
-_ADDRESSES: Final = {"bind": 1, "nameserver": 2, "server": 2, "server-template": 3, "source": 1}
+_ADDRESS_INDEXES: Final = {
+    "bind": 1,
+    "nameserver": 2,
+    "server": 2,
+    "server-template": 3,
+    "source": 1,
+}
 """The position of the address in each kind of line, where variables need no quotes."""
 
-_BRACED: Final = re.compile(rf"(?=\$\{{){VARIABLE.pattern}", re.ASCII)
+_BRACED_VARIABLE: Final = re.compile(rf"(?=\$\{{){VARIABLE.pattern}", re.ASCII)
 """Matches only the variables that are written with braces, such as `${NAME}`."""
 _PREDICATE: Final = re.compile(r"\w+(?:\([^)]*\))?")
 """Matches one predicate of a condition, such as `defined(TLS)`, or a number."""
-_REDUCED: Final = (
+_REDUCTIONS: Final = (
     *((r"\(([01])\)", r"\1"), ("!0", "1"), ("!1", "0")),
     *(("1&&1", "1"), ("[01]&&[01]", "0"), (r"(?<!&)0\|\|0(?!&)", "0")),
     (r"(?<!&)[01]\|\|[01](?!&)", "1"),
@@ -41,7 +47,7 @@ _REDUCED: Final = (
 """Rewrites that evaluate a condition such as `1&&!0`; earlier ones bind tighter."""
 
 _LOOKS_AT_VARIABLES: Final = re.compile(r"\$|defined\(|streq\(|strneq\(|strstr\(")
-_GUESSED: Final = (
+_GUESSED_BRANCH_ADVICE: Final = (
     "HAProxy may have taken another branch: remove the `.if`, or this line, and import again"
 )
 
@@ -65,19 +71,19 @@ class _Block:
     Attributes:
         is_active: whether the lines of the current branch are in force.
         was_active: whether any branch so far has been in force.
-        left_out: the `.if` or `.elif` line of the current branch, if its condition depends on the
-            environment and did not hold; None otherwise, and once it has got its note.
+        failed_condition: the `.if` or `.elif` line of the current branch, if its condition depends
+            on the environment and did not hold; None otherwise, and once it has got its note.
         is_guess: whether HAProxy may have taken another branch. It is reset when a section begins
             in a branch that is left out.
     """
 
     is_active: bool
     was_active: bool
-    left_out: Line | None = None
+    failed_condition: Line | None = None
     is_guess: bool = False
 
 
-def lines_of(
+def active_lines_of(
     text: str, start: SourceLine, variables: dict[str, str], notes: Notes
 ) -> Iterator[Line]:
     """Yield the lines of a file that are in force; `start` is the position of its first line.
@@ -88,7 +94,7 @@ def lines_of(
     blocks: list[_Block] = []
     comments_above: list[str] = []
     for number, raw_line in enumerate(text.split("\n"), start.line):
-        words = words_of(raw_line, variables)
+        words = split_words(raw_line, variables)
         if not words:
             # A blank line, or a ruler such as `#----`, detaches the comments above it from the next
             # line.
@@ -100,29 +106,39 @@ def lines_of(
 
         line = Line(SourceLine(start.file, number), tuple(words))
         if words[0] in (".if", ".elif", ".else", ".endif"):
-            _enter(blocks, line, raw_line, variables)
+            _apply_directive(blocks, line, raw_line, variables)
         elif words[0].startswith("."):
             continue  # The other directives, such as `.warning`, only print a message.
         elif all(block.is_active for block in blocks):
             _set_variables(words, variables)
-            if (address_index := _ADDRESSES.get(words[0], len(words))) < len(words):
-                words[address_index] = filled_in(words[address_index], variables)
+            if (address_index := _ADDRESS_INDEXES.get(words[0], len(words))) < len(words):
+                words[address_index] = expand_variables(words[address_index], variables)
             # Elsewhere, `${NAME}` is usually a placeholder that another tool fills in first.
-            expanded_words = tuple([filled_in(word, variables, _BRACED) for word in words])
+            expanded_words = tuple(
+                [expand_variables(word, variables, _BRACED_VARIABLE) for word in words]
+            )
             # An `accept` that has no effect has no advice, and needs no marker.
             admits = action_of(line) in ("allow", "accept") and advice_on(line)
             if admits and any(block.is_guess for block in blocks):
-                yield Line(line.place, (DOUBTFUL, " ".join(words[:2]), _GUESSED))
+                yield Line(
+                    line.place, (UNREADABLE_RULE, " ".join(words[:2]), _GUESSED_BRANCH_ADVICE)
+                )
             yield Line(line.place, expanded_words, comment)
         else:
             _note_left_out(blocks, notes)
-            if words[0] in SECTIONS:  # The rules that follow belong to a section that is left out.
+            if (
+                words[0] in SECTION_KINDS
+            ):  # The rules that follow belong to a section that is left out.
                 blocks[-1].is_guess = False
             if all(block.is_active or block.is_guess for block in blocks) and may_refuse(line):
-                yield Line(line.place, (DOUBTFUL, " ".join(words[:2]), _GUESSED))
+                yield Line(
+                    line.place, (UNREADABLE_RULE, " ".join(words[:2]), _GUESSED_BRANCH_ADVICE)
+                )
 
 
-def _enter(blocks: list[_Block], line: Line, raw_line: str, variables: Mapping[str, str]) -> None:
+def _apply_directive(
+    blocks: list[_Block], line: Line, raw_line: str, variables: Mapping[str, str]
+) -> None:
     """Apply an `.if`, `.elif`, `.else` or `.endif` line to the stack of open `blocks`."""
     kind = line.words[0]
     if kind == ".if":
@@ -136,7 +152,9 @@ def _enter(blocks: list[_Block], line: Line, raw_line: str, variables: Mapping[s
     block = blocks[-1]
     # The variables that are still in the words are unset, so they stand for their default, or "".
     condition = VARIABLE.sub(lambda match: match["default"] or "", " ".join(line.words[1:]))
-    block.is_active = not block.was_active and (kind == ".else" or holds(condition, variables))
+    block.is_active = not block.was_active and (
+        kind == ".else" or evaluate_condition(condition, variables)
+    )
     block.was_active |= block.is_active
 
     # The result is a guess if a variable is unset here, or if it depends on HAProxy's build.
@@ -147,19 +165,19 @@ def _enter(blocks: list[_Block], line: Line, raw_line: str, variables: Mapping[s
     is_left_out_by_environment = (
         not block.was_active and _LOOKS_AT_VARIABLES.search(raw_line) is not None
     )
-    block.left_out = line if is_left_out_by_environment else None
+    block.failed_condition = line if is_left_out_by_environment else None
 
 
 def _note_left_out(blocks: Sequence[_Block], notes: Notes) -> None:
     """Add one note for the outermost inactive branch, if the environment has disabled it."""
     block = next(block for block in blocks if not block.is_active)
-    if (line := block.left_out) is not None:
+    if (line := block.failed_condition) is not None:
         advice = (
             "does not hold in the environment of this command, so the lines below it are left "
             "out: set the variables as for HAProxy, and import again"
         )
-        notes.about(line, advice)
-        block.left_out = None
+        notes.add_for_line(line, advice)
+        block.failed_condition = None
 
 
 def _set_variables(words: Sequence[str], variables: dict[str, str]) -> None:
@@ -176,7 +194,7 @@ def _set_variables(words: Sequence[str], variables: dict[str, str]) -> None:
                 del variables[name]
 
 
-def holds(condition: str, variables: Mapping[str, str]) -> bool:
+def evaluate_condition(condition: str, variables: Mapping[str, str]) -> bool:
     """Return whether the condition of a block holds for the newest HAProxy with all features."""
     # Replace each predicate by 0 or 1, then apply the tightest rewrite until none matches.
     expression = _PREDICATE.sub(
@@ -186,7 +204,7 @@ def holds(condition: str, variables: Mapping[str, str]) -> bool:
     previous = ""
     while expression != previous:
         previous = expression
-        for pattern, result in _REDUCED:
+        for pattern, result in _REDUCTIONS:
             expression, count = re.subn(pattern, result, expression)
             if count:
                 break

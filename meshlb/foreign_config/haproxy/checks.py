@@ -10,18 +10,20 @@ from typing import Final
 
 from meshlb.core.expressions import ExpressionError
 from meshlb.core.protocols import mysql
-from meshlb.foreign_config.body_patterns import with_ends_of_pcre
-from meshlb.foreign_config.draft import Options, PoolDraft, fits, parse_number
-from meshlb.foreign_config.haproxy.syntax import Line, after, last_line
+from meshlb.foreign_config.body_patterns import with_pcre_end_anchors
+from meshlb.foreign_config.draft import Options, PoolDraft, is_valid_option, parse_number
+from meshlb.foreign_config.haproxy.syntax import Line, last_line, word_after
 from meshlb.foreign_config.notes import Notes
-from meshlb.foreign_config.routing.expressions import is_found
+from meshlb.foreign_config.routing.expressions import regex_matches_value
 from meshlb.records import dataclass
 
-_NOT_EXAMINED: Final = "probes do not examine this, so a backend that fails it still gets clients"
-_CONNECTS: Final = (
+_IGNORED_EXPECT_ADVICE: Final = (
+    "probes do not examine this, so a backend that fails it still gets clients"
+)
+_ONLY_CONNECTS_ADVICE: Final = (
     "meshlb cannot make this check, so the probe only connects: set `health.path` or `health.step`"
 )
-_ELSEWHERE: Final = (
+_OTHER_ADDRESS_ADVICE: Final = (
     "meshlb probes the address of the backend itself, so a backend that fails the old check "
     "still gets clients"
 )
@@ -52,51 +54,53 @@ class ServerCheck:
     """A `server` line that has `check`.
 
     Attributes:
-        given: its parameters by name.
+        params: its parameters by name.
         port: the port of its address.
         options: the options of its meshlb backend, or of the pool if the line stands for several
             backends.
     """
 
-    given: Mapping[str, str]
+    params: Mapping[str, str]
     port: int
     options: Options
 
-    def health_options(self, port: int | None, *, by_tls: bool) -> Options:
+    def health_options(self, port: int | None, *, uses_tls: bool) -> Options:
         """Return the `health` options by which a check's port or scheme differ from a request's.
 
-        `port` and `by_tls` are the settings of the section for all its checks.
+        `port` and `uses_tls` are the settings of the section for all its checks.
         """
-        port = port or parse_number(self.given.get("port", "")) or self.port
+        port = port or parse_number(self.params.get("port", "")) or self.port
         # A check inherits the server's `ssl` only if it goes to the same address and port.
-        inherits_tls = self.given.keys().isdisjoint(("addr", "no-check-ssl", "port"))
-        by_tls |= "check-ssl" in self.given or ("ssl" in self.given and inherits_tls)
+        inherits_tls = self.params.keys().isdisjoint(("addr", "no-check-ssl", "port"))
+        uses_tls |= "check-ssl" in self.params or ("ssl" in self.params and inherits_tls)
         differences: Options = {} if port == self.port else {"port": port}
-        if by_tls != ("ssl" in self.given):
-            differences["scheme"] = "https" if by_tls else "http"
+        if uses_tls != ("ssl" in self.params):
+            differences["scheme"] = "https" if uses_tls else "http"
         return differences
 
 
-def without_replaced_rules(inherited: Sequence[Line], own_lines: Sequence[Line]) -> Sequence[Line]:
+def without_replaced_check_rules(
+    inherited: Sequence[Line], own_lines: Sequence[Line]
+) -> Sequence[Line]:
     """Return the lines `inherited` from `defaults`, without check rules that are replaced.
 
     A section that has a check rule or `option httpchk` in its `own_lines` inherits no check rules.
     """
-    if any(_is_rule(line) or line.words[:2] == ("option", "httpchk") for line in own_lines):
-        return [line for line in inherited if not _is_rule(line)]
+    if any(_is_check_rule(line) or line.words[:2] == ("option", "httpchk") for line in own_lines):
+        return [line for line in inherited if not _is_check_rule(line)]
     return inherited
 
 
-def _is_rule(line: Line) -> bool:
+def _is_check_rule(line: Line) -> bool:
     return line.words[0] == "tcp-check" or (
-        line.words[0] == "http-check" and line.value in ("connect", "expect", "send")
+        line.words[0] == "http-check" and line.first_argument in ("connect", "expect", "send")
     )
 
 
-def is_of_checks(line: Line) -> bool:
+def is_read_by_checks(line: Line) -> bool:
     """Return whether `read_checks` converts a line, or notes it, if any server is checked."""
     kinds = ("httpchk", "mysql-check", "redis-check", "smtpchk", "ssl-hello-chk")
-    return _is_rule(line) or (_is_check(line) and line.value in kinds)
+    return _is_check_rule(line) or (_is_check_type(line) and line.first_argument in kinds)
 
 
 def read_checks(
@@ -107,20 +111,20 @@ def read_checks(
     `lines` are those of the section. What cannot be converted goes to `notes`.
     """
     health = pool.options.setdefault("health", {})
-    type_lines = [line for line in lines if _is_check(line)]
+    type_lines = [line for line in lines if _is_check_type(line)]
     # Without an `option` for the type of check, notes point to some other line of the section.
     check_line = type_lines[-1] if type_lines else last_line(lines, "server") or lines[0]
     connect = last_line(lines, "http-check", "connect") or last_line(lines, "tcp-check", "connect")
     connect_words = () if connect is None else connect.words
-    if any("addr" in server.given for server in servers):
-        notes.add(check_line.place, f"{check_line.text} at another address", _ELSEWHERE)
+    if any("addr" in server.params for server in servers):
+        notes.add(check_line.place, f"{check_line.text} at another address", _OTHER_ADDRESS_ADVICE)
         return
 
     # The port and the scheme go to the pool if all servers agree, and else to each backend.
     kind = "" if not type_lines else type_lines[-1].words[1]
     uses_tls = "ssl" in connect_words or kind == "ssl-hello-chk"
-    port = parse_number(after(connect_words, "port"))
-    by_server = [(server, server.health_options(port, by_tls=uses_tls)) for server in servers]
+    port = parse_number(word_after(connect_words, "port"))
+    by_server = [(server, server.health_options(port, uses_tls=uses_tls)) for server in servers]
     first_options = by_server[0][1]
     if all(options == first_options for _, options in by_server):
         health |= first_options
@@ -128,48 +132,52 @@ def read_checks(
         for server, options in by_server:
             server.options.update({"health": options} if options else {})
     if any(
-        options.get("scheme") == "https" and server.given.get("verify", "none") != "none"
+        options.get("scheme") == "https" and server.params.get("verify", "none") != "none"
         for server, options in by_server
     ):
-        notes.about(check_line, "probes accept any certificate")
+        notes.add_for_line(check_line, "probes accept any certificate")
 
     if kind == "httpchk":
-        _read_page(type_lines[-1], lines, health, notes)
+        _read_http_check(type_lines[-1], lines, health, notes)
     elif kind == "redis-check":
         health["step"] = [{"send": "*1\r\n$4\r\nPING\r\n", "expect": "+PONG"}]
     elif kind == "mysql-check":
-        health["step"] = mysql.login_steps(after(check_line.words, "user"))
+        health["step"] = mysql.login_steps(word_after(check_line.words, "user"))
     elif kind == "smtpchk":
         hello = " ".join(check_line.words[2:4]) if check_line.words[3:] else "HELO localhost"
         expect_2xx = {"expect_regex": r"(?m)^2\d\d( [^\n]*|\r)\n"}
         health["step"] = [expect_2xx, {"send": f"{hello}\r\n", **expect_2xx}, {"send": "QUIT\r\n"}]
     elif kind == "tcp-check":
-        _read_steps(lines, health, notes)
+        _read_tcp_check(lines, health, notes)
 
 
-def _read_steps(lines: Sequence[Line], health: Options, notes: Notes) -> None:
+def _read_tcp_check(lines: Sequence[Line], health: Options, notes: Notes) -> None:
     """Read the `tcp-check` lines, up to the first one that cannot be carried over."""
-    rules = [line for line in lines if line.words[0] == "tcp-check" and line.value != "comment"]
+    rules = [
+        line for line in lines if line.words[0] == "tcp-check" and line.first_argument != "comment"
+    ]
     # A probe makes only one connection, at its start.
-    if later_connects := [line for line in rules[1:] if line.value == "connect"]:
-        notes.about(later_connects[0], _CONNECTS)
+    if later_connects := [line for line in rules[1:] if line.first_argument == "connect"]:
+        notes.add_for_line(later_connects[0], _ONLY_CONNECTS_ADVICE)
         return
     for line in rules:
-        kind = line.value
+        kind = line.first_argument
         value = "".join(line.words[2:3])
         if kind == "connect":
             continue
         if kind == "expect":
-            expect_kind, value = _expectation(line)
+            expect_kind, value = _parse_expect(line)
             kind = f"expect {expect_kind}"
         option = _STEP_OPTIONS.get(kind)
-        if not (option and value.isascii() and fits(f"pool.*.health.step.*.{option}", value)):
-            notes.about(line, "the probe ends before this line: complete `health.step`")
+        if not (
+            option and value.isascii() and is_valid_option(f"pool.*.health.step.*.{option}", value)
+        ):
+            notes.add_for_line(line, "the probe ends before this line: complete `health.step`")
             return
         health.setdefault("step", []).append({option: value})
 
 
-def _read_page(check: Line, lines: Sequence[Line], health: Options, notes: Notes) -> None:
+def _read_http_check(check: Line, lines: Sequence[Line], health: Options, notes: Notes) -> None:
     """Read the request of `option httpchk`, and what is expected of the response."""
     # The forms are `option httpchk [PATH]` and `option httpchk METHOD PATH [VERSION]`.
     arguments = check.words[2:]
@@ -180,8 +188,8 @@ def _read_page(check: Line, lines: Sequence[Line], health: Options, notes: Notes
     send_lines = [line for line in lines if line.words[:2] == ("http-check", "send")]
     for line in send_lines:
         words = line.words[2:]
-        method = after(words, "meth") or method
-        path = after(words, "uri") or path
+        method = word_after(words, "meth") or method
+        path = word_after(words, "uri") or path
         hdr_indexes = (at for at, word in enumerate(words) if word == "hdr")
         fields |= {
             "".join(words[at + 1 : at + 2]).lower(): words[at + 2 :][:1] for at in hdr_indexes
@@ -195,7 +203,7 @@ def _read_page(check: Line, lines: Sequence[Line], health: Options, notes: Notes
         "headers": {
             name: "".join(value) for name, value in fields.items() if name not in set_by_probe
         },
-        "body": after(send_lines[0].words, "body") if send_lines else "",
+        "body": word_after(send_lines[0].words, "body") if send_lines else "",
     }
     request = {option: value for option, value in request.items() if value}
     if (
@@ -204,12 +212,14 @@ def _read_page(check: Line, lines: Sequence[Line], health: Options, notes: Notes
         # The request is computed by a log-format expression.
         or any(word.endswith("-lf") or "%[" in word for line in send_lines for word in line.words)
         or re.search(r"\n\r?\n.", "".join(version))  # A body follows the version and the headers.
-        or not all(fits(f"pool.*.health.{option}", value) for option, value in request.items())
+        or not all(
+            is_valid_option(f"pool.*.health.{option}", value) for option, value in request.items()
+        )
     ):
-        notes.about(check, _CONNECTS)
+        notes.add_for_line(check, _ONLY_CONNECTS_ADVICE)
         return
     health |= request
-    if fits("pool.*.health.host", host):
+    if is_valid_option("pool.*.health.host", host):
         health["host"] = host
     elif host:
         advice = "set `health.host` to a valid host name"
@@ -223,17 +233,19 @@ def _read_expects(expects: Sequence[Line], health: Options, notes: Notes) -> Non
     statuses = {*range(200, 600)}
     any_converted = False
     for line in expects:
-        kind, pattern = _expectation(line)
+        kind, pattern = _parse_expect(line)
         # The response to HEAD has no body to test.
         option = None if health.get("method") == "HEAD" else _BODY_OPTIONS.get(kind)
-        if remaining := statuses & (_expected(kind, pattern) or set()):
+        if remaining := statuses & (_expected_statuses(kind, pattern) or set()):
             statuses = remaining
             any_converted = True
-        elif option and option not in health and fits(f"pool.*.health.{option}", pattern):
+        elif (
+            option and option not in health and is_valid_option(f"pool.*.health.{option}", pattern)
+        ):
             health[option] = pattern
             any_converted = True
         else:
-            notes.about(line, _NOT_EXAMINED)
+            notes.add_for_line(line, _IGNORED_EXPECT_ADVICE)
 
     # Unless the statuses are the default, write them as ranges, such as `200-299,301`.
     if any_converted and statuses != {*range(200, 400)}:
@@ -256,7 +268,7 @@ def _fields_in(version: str) -> dict[str, Sequence[str]]:
     }
 
 
-def _expectation(line: Line) -> tuple[str, str]:
+def _parse_expect(line: Line) -> tuple[str, str]:
     """Return the kind of an `expect` line, such as `string` or `! string`, and its pattern."""
     arguments = list(line.words[2:])
     while arguments and arguments[0] in _EXPECT_OPTIONS:
@@ -265,19 +277,21 @@ def _expectation(line: Line) -> tuple[str, str]:
     test = arguments[1:] if is_negated else arguments
     kind, pattern, *_ = (*test, "", "")
     if kind == "rstring":
-        pattern = with_ends_of_pcre(pattern)
+        pattern = with_pcre_end_anchors(pattern)
     return ("! " if is_negated else "") + kind, pattern
 
 
-def _expected(kind: str, pattern: str) -> set[int] | None:
+def _expected_statuses(kind: str, pattern: str) -> set[int] | None:
     """Return the statuses that `http-check expect` accepts; None if it examines something else."""
     is_negated = kind.startswith("! ")
     kind = kind.removeprefix("! ")
     if kind == "status":
-        statuses = _listed(pattern.split(","))
+        statuses = _statuses_in_ranges(pattern.split(","))
     elif kind == "rstatus":
         try:
-            statuses = {status for status in range(100, 600) if is_found(pattern, str(status))}
+            statuses = {
+                status for status in range(100, 600) if regex_matches_value(pattern, str(status))
+            }
         except ExpressionError:
             return None
     else:
@@ -285,7 +299,7 @@ def _expected(kind: str, pattern: str) -> set[int] | None:
     return {*range(100, 600)} - statuses if is_negated else statuses
 
 
-def _listed(ranges: Iterable[str]) -> set[int]:
+def _statuses_in_ranges(ranges: Iterable[str]) -> set[int]:
     """Return the statuses in `ranges` such as `200` and `200-299`."""
     statuses: set[int] = set()
     for status_range in ranges:
@@ -294,6 +308,6 @@ def _listed(ranges: Iterable[str]) -> set[int]:
     return statuses
 
 
-def _is_check(line: Line) -> bool:
+def _is_check_type(line: Line) -> bool:
     """Return whether a line chooses the kind of check; the last such line is in force."""
-    return line.words[0] == "option" and line.value.endswith(("check", "chk"))
+    return line.words[0] == "option" and line.first_argument.endswith(("check", "chk"))

@@ -1,15 +1,16 @@
 """Converts the conditions of HAProxy's rules, `acl`, `if` and `unless`, into criteria of routes.
 
 `condition_of` is the entry point. It splits a condition into single tests, such as `path_beg /a`,
-and `_known` converts each; `routing.criteria` defines the result. Tests that have the same result
-for all clients of a listener, such as its port and whether it uses TLS, are evaluated here. A test
-that no route can express becomes an `unknown` criterion, whose value is the advice for a note to
-the user.
+and `_try_convert_test` converts each; `routing.criteria` defines the result. Tests that have the
+same result for all clients of a listener, such as its port and whether it uses TLS, are evaluated
+here. A test that no route can express becomes an `unknown` criterion, whose value is the advice for
+a note to the user.
 
 Where a test only chooses a backend, it becomes a pattern that is easy to read, but may differ from
 HAProxy in upper and lower case. Where access depends on a test, it becomes a regular expression
 instead, or `unknown`. Even then a conversion may err on the safe side: the test of a `deny` may
-match more requests than in HAProxy, and that of an `allow` fewer (see `ClientContext.bias`).
+match more requests than in HAProxy, and that of an `allow` fewer (see
+`ConditionContext.match_effect`).
 """
 
 import re
@@ -22,15 +23,15 @@ from typing import Final
 
 from meshlb.core.expressions import ExpressionError
 from meshlb.core.protocols.http.path_patterns import is_pattern
-from meshlb.foreign_config.draft import fits, parse_number
-from meshlb.foreign_config.haproxy.syntax import Line, patterns_in, unset_in
+from meshlb.foreign_config.draft import is_valid_option, parse_number
+from meshlb.foreign_config.haproxy.syntax import Line, read_patterns, unset_variables_in
 from meshlb.foreign_config.haproxy.users import UserLists
-from meshlb.foreign_config.notes import unset
+from meshlb.foreign_config.notes import unset_variables_advice
 from meshlb.foreign_config.routing.client_certificates import (
+    FIELD_BY_HAPROXY_SAMPLE,
     HAS_CERTIFICATE,
-    OF_HAPROXY,
-    equal_to,
-    matching,
+    certificate_field_equals,
+    certificate_field_matches,
 )
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
@@ -39,12 +40,16 @@ from meshlb.foreign_config.routing.criteria import (
     Criterion,
     all_of,
     any_of,
-    common,
+    common_networks,
     negated,
-    network,
     one_of,
+    parse_network,
 )
-from meshlb.foreign_config.routing.expressions import hosts_of, paths_of, values_of
+from meshlb.foreign_config.routing.expressions import (
+    host_regex_condition,
+    path_regex_condition,
+    value_regex_condition,
+)
 from meshlb.foreign_config.routing.path_globs import sample_of
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.records import dataclass
@@ -60,14 +65,14 @@ The group "what" is the part of the request, and "method" is the match method, u
 another. "index" selects the first (1) or the last (-1) value with that "name".
 """
 
-_OPTION_OF_SAMPLE: Final = {
+_ROUTE_OPTION_BY_FETCH: Final = {
     **dict.fromkeys(("hdr", "fhdr"), "header"),
     "cook": "cookie",
     **dict.fromkeys(("url_param", "urlp"), "query"),
 }
 """The option of a route that corresponds to each of HAProxy's fetches of a named value."""
 
-_AS_PATTERN: Final = {
+_WILDCARD_TEMPLATES: Final = {
     "str": "%s",
     "beg": "%s*",
     "end": "*%s",
@@ -78,24 +83,24 @@ _AS_PATTERN: Final = {
 
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9_*-]+(?:\.[A-Za-z0-9_*-]+)*", re.ASCII)
 
-SAME_HOST: Final = frozenset({"lower", "host_only", "field(1,:)", "word(1,:)"})
+HARMLESS_HOST_CONVERTERS: Final = frozenset({"lower", "host_only", "field(1,:)", "word(1,:)"})
 """Converters of a host that make no difference, because routes ignore its case and port."""
 
-SAME_PATH: Final = frozenset({"lower", "url_dec", "url_dec(0)"})
+HARMLESS_PATH_CONVERTERS: Final = frozenset({"lower", "url_dec", "url_dec(0)"})
 """Converters of a path that make no difference, because a route with `refuse` also matches other
 spellings of its path.
 """
 
-_ROOT: Final = ("/", "/*", "/**")
+_MATCH_ALL_PATHS: Final = ("/", "/*", "/**")
 """Paths of routes that match every path."""
 
-_ALWAYS_WORDS: Final = frozenset({"TRUE", "HTTP", "WAIT_END"})
+_ALWAYS_TRUE_ACLS: Final = frozenset({"TRUE", "HTTP", "WAIT_END"})
 """The predefined ACLs that are treated as always true."""
-_METHODS: Final = ("CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "POST", "PUT", "TRACE")
-_is_method = re.compile(r"[A-Z][A-Z_-]{0,31}", re.ASCII).fullmatch
-_PREDEFINED: Final = {
+_HTTP_METHODS: Final = ("CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "POST", "PUT", "TRACE")
+_is_http_method = re.compile(r"[A-Z][A-Z_-]{0,31}", re.ASCII).fullmatch
+_PREDEFINED_ACLS: Final = {
     "LOCALHOST": ("src", "127.0.0.1/8", "::1"),
-    **{f"METH_{name}": ("method", name) for name in _METHODS},
+    **{f"METH_{name}": ("method", name) for name in _HTTP_METHODS},
     "METH_GET": ("method", "GET", "HEAD"),
 }
 """The tests of the ACL names that HAProxy predefines."""
@@ -107,17 +112,17 @@ _IDENTIFIES_CLIENT: Final = re.compile(
 )
 """Matches tests that identify a client, by its address, a login, a cookie or a token."""
 
-_OF_ADDRESS: Final = re.compile(r"src\b|\S*hdr_ip|\S*(?:-for|-ip|country)\b", re.IGNORECASE)
+_ADDRESS_TEST: Final = re.compile(r"src\b|\S*hdr_ip|\S*(?:-for|-ip|country)\b", re.IGNORECASE)
 """Matches tests of the client's address, also as reported by a header, or of its country."""
 
-_OF_PLACE: Final = re.compile(
+_RESOURCE_TEST: Final = re.compile(
     r"url(?!p|_param)|base|query|method|dst|rand|http(?:_[\d.]+)?$|ssl_fc(?!_has_crt)|"
     r"req.(?:ssl|len)|\S*(?:host|path|uri|payload|agent|accept|upgrade|proto|scheme|visitor)",
     re.IGNORECASE,
 )
 """Matches tests of the requested resource or the protocol. Any other may identify the client."""
 
-_OF_LOAD: Final = re.compile(
+_LOAD_TEST: Final = re.compile(
     r"(?:(?P<spare>nbsrv|srv_is_up|connslots)|"
     r"(?:src,table_|sc\d?_|src_|[bf]e_|srv_|dst_|avg_|(?=queue))\w*?(?:rate|cur|cnt|conn|queue))"
     r"\S*(?: -m int)?(?P<below> l[te] | (?:eq )?0$)?"
@@ -128,15 +133,15 @@ The group `spare` matches a measure of spare capacity, such as `nbsrv`. The grou
 the test asks for a low value.
 """
 
-_OF_REQUESTS: Final = re.compile(r"(?:req\.)?(?:cook|f?hdr|method|path|ur[il])")
+_HTTP_TEST: Final = re.compile(r"(?:req\.)?(?:cook|f?hdr|method|path|ur[il])")
 """Matches tests of HTTP requests, which a TCP listener cannot make."""
 
-_SEMICOLONS: Final = (
+_SEMICOLON_ADVICE: Final = (
     "HAProxy also finds a parameter after `;`, and routes do not: that is safe unless the "
     "application does so too"
 )
 
-_WIDE: Final = "::ffff:0:0/96"
+_IPV4_MAPPED_RANGE: Final = "::ffff:0:0/96"
 """The IPv4-mapped range. In HAProxy, unlike meshlb, a network that covers it matches IPv4 too."""
 
 
@@ -150,7 +155,7 @@ NEUTRAL: Final = 0
 
 
 @dataclass(frozen=True, slots=True)
-class ClientContext:
+class ConditionContext:
     """Everything besides its own words that decides how a condition is converted.
 
     That is what all clients of the listener have in common, and what kind of rule the condition
@@ -160,41 +165,43 @@ class ClientContext:
     has_tls: bool
     port: int
     directory: Path = Path("/")
-    users: UserLists | None = None
+    user_lists: UserLists | None = None
     """The `userlist` sections; None if the rule cannot be converted into a login."""
-    rates: frozenset[str] = frozenset()
+    rate_limit_tests: frozenset[str] = frozenset()
     """The rate tests that can become limits, such as `sc_http_req_rate(0) gt 100`."""
-    knows_address: bool = True
+    src_is_client: bool = True
     """Whether HAProxy's `src` is the address that routes see; a rule may have replaced it."""
     is_http: bool = True
     """Whether there are HTTP requests, rather than only TCP connections."""
-    is_exact: bool = False
+    must_be_exact: bool = False
     """Whether access may depend on the tests, so that they must not be approximated."""
-    bias: int = NEUTRAL
+    match_effect: int = NEUTRAL
     """The effect of a match on access, which says in which direction a conversion may err.
 
     With `DENIES` a converted test may match more requests than in HAProxy, and with `ALLOWS` fewer.
     """
-    changed: str = ""
+    edited_tests_regex: str = ""
     """A regular expression for the tests whose results earlier rules may have changed."""
-    counts_rates: bool = False
+    uses_rates: bool = False
     """Whether the frontend uses rates. A general-purpose counter (`gpc`) is then taken to flag the
     clients above a rate.
     """
 
     @property
-    def opposite(self) -> "ClientContext":
+    def for_negation(self) -> "ConditionContext":
         """The context for a negated test, in which `DENIES` and `ALLOWS` are swapped."""
-        return replace(self, bias=-self.bias)
+        return replace(self, match_effect=-self.match_effect)
 
 
-def condition_of(words: Sequence[str], acls: Acls, client: ClientContext) -> Condition:
+def condition_of(words: Sequence[str], acls: Acls, context: ConditionContext) -> Condition:
     """Convert the `words` of a condition: `if A B or !C`, `unless A`, or none (always true)."""
     if not words:
         return ALWAYS
     if words[0] == "unless":
-        client = client.opposite
-    condition = any_of(all_of(_terms(terms, acls, client)) for terms in _alternatives(words[1:]))
+        context = context.for_negation
+    condition = any_of(
+        all_of(_term_conditions(terms, acls, context)) for terms in _split_at_or(words[1:])
+    )
     return negated(condition) if words[0] == "unless" else condition
 
 
@@ -207,7 +214,7 @@ def acls_of(lines: Sequence[Line]) -> Acls:
     for line in lines:
         if line.words[0] == "acl" and len(line.words) > 2:
             acls.setdefault(line.words[1], []).append(line)
-    for name, test in _PREDEFINED.items():
+    for name, test in _PREDEFINED_ACLS.items():
         acls.setdefault(name, [Line(SourceLine("", 0), ("acl", name, *test))])
     return acls
 
@@ -226,7 +233,7 @@ def tests_in(lines: Iterable[Line], acls: Acls) -> Iterator[Sequence[str]]:
                 yield from (acl.words[2:] for acl in acls[name])
 
 
-def _alternatives(words: Sequence[str]) -> list[list[str]]:
+def _split_at_or(words: Sequence[str]) -> list[list[str]]:
     """Split the words of a condition at each `or` and `||` outside braces."""
     alternatives: list[list[str]] = [[]]
     in_braces = False
@@ -240,7 +247,9 @@ def _alternatives(words: Sequence[str]) -> list[list[str]]:
     return alternatives
 
 
-def _terms(words: list[str], acls: Acls, client: ClientContext) -> Iterator[Condition]:
+def _term_conditions(
+    words: list[str], acls: Acls, context: ConditionContext
+) -> Iterator[Condition]:
     """Yield the condition of each term: an ACL's name or `{ test }`, perhaps after a `!`."""
     remaining_words = iter(words)
     is_negated = False
@@ -250,15 +259,15 @@ def _terms(words: list[str], acls: Acls, client: ClientContext) -> Iterator[Cond
             word = word[1:]
         if not word:
             continue  # A `!` on its own negates the next word.
-        term_context = client.opposite if is_negated else client
+        term_context = context.for_negation if is_negated else context
         if word == "{":
-            term = _test([*takewhile("}".__ne__, remaining_words)], term_context)
+            term = _test_condition([*takewhile("}".__ne__, remaining_words)], term_context)
         elif word in acls:
-            term = any_of(_test(line.words[2:], term_context) for line in acls[word])
-        elif word == "HTTP" and client.bias != NEUTRAL and not client.is_http:
+            term = any_of(_test_condition(line.words[2:], term_context) for line in acls[word])
+        elif word == "HTTP" and context.match_effect != NEUTRAL and not context.is_http:
             # A TCP listener cannot tell whether a client speaks HTTP.
             term = unknown(word, term_context)
-        elif word in _ALWAYS_WORDS or word == "FALSE":
+        elif word in _ALWAYS_TRUE_ACLS or word == "FALSE":
             term = NEVER if word == "FALSE" else ALWAYS
         else:
             term = unknown(word, term_context)
@@ -266,30 +275,32 @@ def _terms(words: list[str], acls: Acls, client: ClientContext) -> Iterator[Cond
         is_negated = False
 
 
-def _test(words: Sequence[str], client: ClientContext) -> Condition:
+def _test_condition(words: Sequence[str], context: ConditionContext) -> Condition:
     """Return the condition of one test, such as `hdr(host) -i shop.example` or `ssl_fc`."""
     test_text = " ".join(words)
-    if unset_names := unset_in(words):
-        return unknown(test_text, client, unset("HAProxy", *unset_names))
-    if client.changed and re.search(client.changed, test_text, re.IGNORECASE):
+    if unset_names := unset_variables_in(words):
+        return unknown(test_text, context, unset_variables_advice("HAProxy", *unset_names))
+    if context.edited_tests_regex and re.search(
+        context.edited_tests_regex, test_text, re.IGNORECASE
+    ):
         advice = (
             f"`{test_text}` tests the request after a change, but routes match what clients send"
         )
-        return unknown(test_text, client, advice)
+        return unknown(test_text, context, advice)
     try:
-        condition = _known(words, client)
+        condition = _try_convert_test(words, context)
     except UnreadableError as error:
-        return unknown(test_text, client, f"{error}; put the file there, and import again")
-    return unknown(test_text, client) if condition is None else condition
+        return unknown(test_text, context, f"{error}; put the file there, and import again")
+    return unknown(test_text, context) if condition is None else condition
 
 
-def unknown(test: str, client: ClientContext, advice: str = "") -> Condition:
+def unknown(test: str, context: ConditionContext, advice: str = "") -> Condition:
     """Return a condition with one `unknown` criterion, for a test that routes cannot express.
 
     The criterion's value is the advice for a note: `advice`, or else a default text. Its name is
-    the kind of test and the `bias`, as in `who 1`. The kind is `address`, `who` (the client's
-    identity), `load` (true only in overload or failure), or empty. The number keeps a test from
-    cancelling out its negation in another rule.
+    the kind of test and the `match_effect`, as in `who 1`. The kind is `address`, `who` (the
+    client's identity), `load` (true only in overload or failure), or empty. The number keeps a test
+    from cancelling out its negation in another rule.
     """
     default_advice = f"routes cannot test `{test}`; left out"
     if re.search(r"\bx-forwarded-|\bforwarded\)", test, re.IGNORECASE):
@@ -297,16 +308,16 @@ def unknown(test: str, client: ClientContext, advice: str = "") -> Condition:
             f"list the proxies in front in `trusted_proxies` instead of testing `{test}`; left out"
         )
 
-    if _OF_ADDRESS.match(test):
+    if _ADDRESS_TEST.match(test):
         kind = "address"
-    elif _OF_PLACE.match(test):
+    elif _RESOURCE_TEST.match(test):
         kind = ""
     else:
         kind = "who"
 
     holds = True
     # A general-purpose counter, as in `sc0_get_gpc0`, may flag the clients above a rate.
-    load_match = _OF_LOAD.match(test.replace("get_gp", "rate") if client.counts_rates else test)
+    load_match = _LOAD_TEST.match(test.replace("get_gp", "rate") if context.uses_rates else test)
     # A test for at least one request or connection always holds, so it is no sign of overload.
     if load_match and not re.search(r"(?:req|conn)_\S+ (?:gt 0|ge [01])$", test):
         # Overload is spare capacity below a bound, or a counter above a bound. A test for the
@@ -314,11 +325,18 @@ def unknown(test: str, client: ClientContext, advice: str = "") -> Condition:
         kind = "load"
         holds = bool(load_match["spare"]) == bool(load_match["below"])
     return one_of(
-        [Criterion("unknown", advice or default_advice, f"{kind} {client.bias}", holds=holds)]
+        [
+            Criterion(
+                "unknown",
+                advice or default_advice,
+                f"{kind} {context.match_effect}",
+                is_positive=holds,
+            )
+        ]
     )
 
 
-def _known(words: Sequence[str], client: ClientContext) -> Condition | None:
+def _try_convert_test(words: Sequence[str], context: ConditionContext) -> Condition | None:
     """Return the condition of a test; None if routes cannot express it.
 
     Raises:
@@ -326,50 +344,60 @@ def _known(words: Sequence[str], client: ClientContext) -> Condition | None:
     """
     if not words:
         return None
-    if (text := " ".join(words)) in client.rates:
+    if (text := " ".join(words)) in context.rate_limit_tests:
         return one_of([Criterion("over", text)])  # The client is over a rate limit.
 
     # The first word is a sample fetch and its converters, separated by commas outside parentheses.
     sample, *converters = re.findall(r"(?:[^,(]|\([^)]*\))+", words[0]) or [""]
-    if not client.is_http and _OF_REQUESTS.match(sample):
-        return None if client.is_exact else NEVER
-    arguments = arguments_of(words[1:])
+    if not context.is_http and _HTTP_TEST.match(sample):
+        return None if context.must_be_exact else NEVER
+    arguments = parse_acl_arguments(words[1:])
     # In HAProxy, `-i` and `-m` do not apply to the pattern files before them. Here they would, so
     # an `allow` could match too much.
-    if arguments is None or (client.bias == ALLOWS and re.search(" -f .* -[im]( |$)", text)):
+    if arguments is None or (
+        context.match_effect == ALLOWS and re.search(" -f .* -[im]( |$)", text)
+    ):
         return None
 
     if text in ("ssl_fc", "ssl_fc,not"):  # The converter `not` inverts the result.
-        return ALWAYS if client.has_tls != bool(converters) else NEVER
+        return ALWAYS if context.has_tls != bool(converters) else NEVER
     values = arguments.values
-    if client.users is not None and (admitted_users := client.users.taken_by(words)) is not None:
+    if (
+        context.user_lists is not None
+        and (admitted_users := context.user_lists.accepted_by(words)) is not None
+    ):
         return one_of([Criterion("login", admitted_users)])
     if text in ("always_true", "always_false"):
         return ALWAYS if sample == "always_true" else NEVER
 
     # This extends `arguments.values` in place, so the functions below see the files' patterns too.
-    values += [value for file in arguments.files for value in patterns_in(file, client.directory)]
+    values += [
+        value for file in arguments.files for value in read_patterns(file, context.directory)
+    ]
     if arguments.files and not values:
         return NEVER  # An empty list of patterns matches nothing.
     if words[0] == "dst_port" and values and all(value.isdigit() for value in values):
-        return ALWAYS if str(client.port) in values else NEVER
+        return ALWAYS if str(context.port) in values else NEVER
     needs_tls = sample.startswith(("ssl_c_verify", "ssl_fc_sni"))
-    if needs_tls and client.bias != NEUTRAL and not client.has_tls:
+    if needs_tls and context.match_effect != NEUTRAL and not context.has_tls:
         return NEVER
-    if sample.startswith(("ssl_c_", "ssl_fc_has_crt")) and client.is_http:
-        return _of_certificate(words[0].lower(), arguments)
+    if sample.startswith(("ssl_c_", "ssl_fc_has_crt")) and context.is_http:
+        return _certificate_condition(words[0].lower(), arguments)
     if sample == "src":
-        return _networks(arguments) if client.knows_address and not converters else None
-    if sample == "status" and (statuses := statuses_of(values)):
+        return _src_condition(arguments) if context.src_is_client and not converters else None
+    if sample == "status" and (statuses := parse_statuses(values)):
         return one_of([Criterion("status", statuses)])
     if sample == "method":
-        return None if converters else _methods(arguments)
+        return None if converters else _http_method_condition(arguments)
     match = _SAMPLE.fullmatch(sample)
-    return None if match is None else _of_text(match, converters, arguments, client)
+    return None if match is None else _text_condition(match, converters, arguments, context)
 
 
-def _of_text(
-    match: re.Match[str], converters: list[str], arguments: "AclArguments", client: ClientContext
+def _text_condition(
+    match: re.Match[str],
+    converters: list[str],
+    arguments: "AclArguments",
+    context: ConditionContext,
 ) -> Condition | None:
     """Convert a test of the host, the path, a header, a cookie or a query parameter.
 
@@ -378,11 +406,11 @@ def _of_text(
     fetch = match["what"]
     name = (match["name"] or "").lower()
     values = arguments.values
-    method = arguments.method or match["method"] or "str"
+    method = arguments.match_method or match["method"] or "str"
     ignores_case = arguments.ignores_case or "lower" in converters
-    is_exact = client.is_exact and client.is_http
-    is_access_rule = client.bias != NEUTRAL
-    if client.bias == ALLOWS and ignores_case and not arguments.ignores_case:
+    is_exact = context.must_be_exact and context.is_http
+    is_access_rule = context.match_effect != NEUTRAL
+    if context.match_effect == ALLOWS and ignores_case and not arguments.ignores_case:
         # After `lower` without `-i`, a value with capitals never matches in HAProxy. It must not
         # admit anybody here either.
         values = [value for value in values if not re.search(r"(?<!\\)[A-Z]", value)]
@@ -391,40 +419,43 @@ def _of_text(
     if "sni" in fetch and is_access_rule:
         return None
     if "sni" in fetch or (fetch == "hdr" and name == "host"):
-        converters_are_harmless = SAME_HOST.issuperset(converters)
-        condition = _hosts(method, values, is_exact=is_exact) if converters_are_harmless else None
+        converters_are_harmless = HARMLESS_HOST_CONVERTERS.issuperset(converters)
+        condition = (
+            _host_condition(method, values, is_exact=is_exact) if converters_are_harmless else None
+        )
         sample_has_port = {*converters} <= {"lower"}
         # HAProxy sees the port in Host, and a route's `host` does not. So an access rule may have
         # to fall through, and test Host like any other header.
         needs_header_test = sample_has_port and (
-            client.bias == ALLOWS or (is_access_rule and condition is None)
+            context.match_effect == ALLOWS or (is_access_rule and condition is None)
         )
         if not needs_header_test:
             return condition
 
     url_test_begins_with_path = method == "beg" or (method == "str" and is_access_rule)
     if fetch == "path" or (fetch == "url" and url_test_begins_with_path):
-        if not SAME_PATH.issuperset(converters):
+        if not HARMLESS_PATH_CONVERTERS.issuperset(converters):
             return None
         if not is_exact:
-            return _paths(method, values, ignores_case=ignores_case)
+            return _path_condition(method, values, ignores_case=ignores_case)
         if {*converters} - {"lower"} and re.search(r"(?a)[^\w/.~-]", "".join(values)):
             # The test uses `url_dec`, and only a route's regular expression sees `%3A` as `:`.
-            values = [_expression(method, value) for value in values]
+            values = [_regex_for(method, value) for value in values]
             method = "reg"
         return any_of(
-            _exact_path(fetch, method, value, client, ignores_case=ignores_case) for value in values
+            _exact_path_condition(fetch, method, value, context, ignores_case=ignores_case)
+            for value in values
         )
 
     # What remains is a header, a cookie or a query parameter.
-    option = _OPTION_OF_SAMPLE.get(fetch, "")
+    option = _ROUTE_OPTION_BY_FETCH.get(fetch, "")
     if (
         {*converters} - {"lower"}
         or not (option and name)
         or name.startswith(("x-forwarded", "forwarded"))  # `trusted_proxies` handles these.
     ):
         return None
-    if (option, method) == ("cookie", "found") and client.bias == ALLOWS:
+    if (option, method) == ("cookie", "found") and context.match_effect == ALLOWS:
         # HAProxy may miss an empty cookie, so require at least one character.
         method = "reg"
         values = ["."]
@@ -432,19 +463,19 @@ def _of_text(
     is_secret = _IDENTIFIES_CLIENT.match(match[0]) is not None and not ignores_case
     needs_regex = is_exact or is_secret or method == "reg"
     if method == "found" or not needs_regex:
-        condition = _named_values(option, match["name"], method, values)
+        condition = _wildcard_value_condition(option, match["name"], method, values)
     else:
-        condition = _any(
-            _exact_value(match, method, value, client, ignores_case=ignores_case)
+        condition = _any_of_or_none(
+            _exact_value_condition(match, method, value, context, ignores_case=ignores_case)
             for value in values
         )
-    if condition and option == "query" and client.bias == DENIES:
+    if condition and option == "query" and context.match_effect == DENIES:
         # HAProxy also finds a parameter after `;`, and routes do not.
-        return any_of([condition, unknown("", client, _SEMICOLONS)])
+        return any_of([condition, unknown("", context, _SEMICOLON_ADVICE)])
     return condition
 
 
-def _expression(method: str, value: str, start: str = "^", end: str = "$") -> str:
+def _regex_for(method: str, value: str, start: str = "^", end: str = "$") -> str:
     """Return a regular expression that matches `value` as HAProxy's match `method` does.
 
     `start` and `end` are used in place of the anchors `^` and `$`. The result is empty if the
@@ -468,92 +499,102 @@ def _expression(method: str, value: str, start: str = "^", end: str = "$") -> st
     return regexes.get(method, "")
 
 
-def _exact_path(
-    fetch: str, method: str, value: str, client: ClientContext, *, ignores_case: bool
+def _exact_path_condition(
+    fetch: str, method: str, value: str, context: ConditionContext, *, ignores_case: bool
 ) -> Condition:
     """Return the exact condition that the `path` or `url` matches one value, or else `unknown`."""
-    unconvertible = unknown(f"{fetch} -m {method} {value}", client)
+    unconvertible = unknown(f"{fetch} -m {method} {value}", context)
     if fetch == "url" and ("?" in value or method == "str"):
         # The test also depends on the query. Only its path can be converted.
-        path_condition = _exact_path(
-            "path", "str", value.partition("?")[0], client, ignores_case=ignores_case
+        path_condition = _exact_path_condition(
+            "path", "str", value.partition("?")[0], context, ignores_case=ignores_case
         )
         return all_of([path_condition, unconvertible])
 
-    regex = _expression(method, value)
+    regex = _regex_for(method, value)
     # Routes see the normalised path, so they cannot test for dot segments (`..`, `./`).
     tests_dot_segment = re.search(r"\\\.(?:\\\.|\{2|\+|/)", regex.replace("[.]", r"\."))
     if not regex or tests_dot_segment or (fetch == "url" and not value.startswith("/")):
         return unconvertible
 
     # Prefer a plain `path` to a regular expression where that is exact too.
-    is_plain = method in ("str", "beg") and fits("listener.*.routes.*.path", value)
+    is_plain = method in ("str", "beg") and is_valid_option("listener.*.routes.*.path", value)
     must_ignore_case = ignores_case and value != "/"
     if is_plain and not must_ignore_case and not re.search(r"\*|//", value):
-        return _paths(method, [value], ignores_case=False) or unconvertible
-    if "%" in value and (client.bias != NEUTRAL or method in ("dir", "end", "sub")):
+        return _path_condition(method, [value], ignores_case=False) or unconvertible
+    if "%" in value and (context.match_effect != NEUTRAL or method in ("dir", "end", "sub")):
         return unconvertible  # Routes match the decoded path, so they cannot test for an escape.
-    return paths_of(regex, ignores_case=ignores_case) or unconvertible
+    return path_regex_condition(regex, ignores_case=ignores_case) or unconvertible
 
 
-def _exact_value(
-    match: re.Match[str], method: str, value: str, client: ClientContext, *, ignores_case: bool
+def _exact_value_condition(
+    match: re.Match[str], method: str, value: str, context: ConditionContext, *, ignores_case: bool
 ) -> Condition | None:
     """Return the exact condition that a header, a cookie or a parameter matches one value.
 
     `match` is the result of `_SAMPLE`. Returns None if routes cannot express the test.
     """
-    option = _OPTION_OF_SAMPLE[match["what"]]
+    option = _ROUTE_OPTION_BY_FETCH[match["what"]]
     name = match["name"]
     index = match["index"]
-    regex = _expression(method, value)
+    regex = _regex_for(method, value)
     # HAProxy's `hdr` tests each element of a comma-separated list, and `fhdr` each occurrence of
     # the header. Routes see a repeated header as one list, so the anchors must accept commas. An
     # `allow` with `fhdr` keeps the strict anchors, because it must not match too much.
-    tests_each_element = client.is_exact and (client.bias != ALLOWS or match["what"] == "hdr")
+    tests_each_element = context.must_be_exact and (
+        context.match_effect != ALLOWS or match["what"] == "hdr"
+    )
     if option == "header" and tests_each_element and name.lower() != "host":
         start = "^" if index == "1" else r"(?:^|,\s*)"
         end = "$" if index == "-1" else r"(?:\s*,|$)"
-        regex = _expression(method, value, start, end)
+        regex = _regex_for(method, value, start, end)
         may_match_other_element = index and method != "str"
         spans_elements = method != "reg" and "," in value
-        if client.bias == ALLOWS and (may_match_other_element or spans_elements):
+        if context.match_effect == ALLOWS and (may_match_other_element or spans_elements):
             return None
-    elif option == "cookie" and client.bias == DENIES and regex:
+    elif option == "cookie" and context.match_effect == DENIES and regex:
         # For HAProxy a comma also ends a cookie, so search the whole Cookie header.
         start = rf"(?:^|[;,])\s*{re.escape(name)}\s*=\s*"
-        regex = _expression(method, value, start, r"\s*(?:[;,]|$)")
+        regex = _regex_for(method, value, start, r"\s*(?:[;,]|$)")
         if (
             start not in regex
         ):  # An expression without a start anchor still lacks the cookie's name.
             regex = f"{start}[^;,]*(?:{regex})"
         option = "header"
         name = "Cookie"
-    return values_of(option, name, regex, ignores_case=ignores_case) if regex else None
+    return value_regex_condition(option, name, regex, ignores_case=ignores_case) if regex else None
 
 
-def _any(conditions: Iterable[Condition | None]) -> Condition | None:
+def _any_of_or_none(conditions: Iterable[Condition | None]) -> Condition | None:
     """Return the OR of `conditions`; None if any is None, which means inexpressible."""
     parts = list(conditions)
     return None if None in parts else any_of(part for part in parts if part is not None)
 
 
-def _of_certificate(sample: str, arguments: "AclArguments") -> Condition | None:
+def _certificate_condition(sample: str, arguments: "AclArguments") -> Condition | None:
     """Convert a test of the client's certificate; return None if routes cannot express it."""
     values = arguments.values
     if sample in ("ssl_c_used", "ssl_fc_has_crt"):
         return (
-            HAS_CERTIFICATE if values in ([], ["1"]) and arguments.method in ("", "bool") else None
+            HAS_CERTIFICATE
+            if values in ([], ["1"]) and arguments.match_method in ("", "bool")
+            else None
         )
     if sample == "ssl_c_verify":  # Clients with an invalid certificate cannot connect.
         return ALWAYS if values == ["0"] else None
-    compare = {"": equal_to, "str": equal_to, "reg": matching}.get(arguments.method)
-    if compare is None or sample not in OF_HAPROXY or not values:
+    compare = {
+        "": certificate_field_equals,
+        "str": certificate_field_equals,
+        "reg": certificate_field_matches,
+    }.get(arguments.match_method)
+    if compare is None or sample not in FIELD_BY_HAPROXY_SAMPLE or not values:
         return None
     try:
-        field_name = OF_HAPROXY[sample]
+        field_name = FIELD_BY_HAPROXY_SAMPLE[sample]
         ignores_case = arguments.ignores_case
-        condition = _any(compare(field_name, value, ignores_case=ignores_case) for value in values)
+        condition = _any_of_or_none(
+            compare(field_name, value, ignores_case=ignores_case) for value in values
+        )
     except ExpressionError:
         return None
     # Give up on a pattern that matches "", which shows as an extra case for clients without the
@@ -561,34 +602,36 @@ def _of_certificate(sample: str, arguments: "AclArguments") -> Condition | None:
     return condition if condition is not None and len(condition) <= len(values) else None
 
 
-def _networks(arguments: "AclArguments") -> Condition | None:
+def _src_condition(arguments: "AclArguments") -> Condition | None:
     """Convert a test of `src`; return None unless all of its values are addresses or networks."""
-    parsed = [network(value) for value in arguments.values]
+    parsed = [parse_network(value) for value in arguments.values]
     networks = tuple(sorted({candidate for candidate in parsed if candidate is not None}))
-    if arguments.method not in ("", "ip") or None in parsed or not networks:
+    if arguments.match_method not in ("", "ip") or None in parsed or not networks:
         return None
-    if common(networks, [_WIDE]):
+    if common_networks(networks, [_IPV4_MAPPED_RANGE]):
         networks = tuple(sorted({*networks, "0.0.0.0/0"}))
     return one_of([Criterion("from", networks)])
 
 
-def _methods(arguments: "AclArguments") -> Condition | None:
+def _http_method_condition(arguments: "AclArguments") -> Condition | None:
     """Convert a test of the HTTP method; return None unless it compares whole strings."""
-    if arguments.method not in ("", "str"):
+    if arguments.match_method not in ("", "str"):
         return None
     names = arguments.values
     if arguments.ignores_case:  # HAProxy ignores case only for methods that it does not know.
-        names = [name if name.upper() in _METHODS else name.upper() for name in names]
-    valid_names = tuple(dict.fromkeys(filter(_is_method, names)))
+        names = [name if name.upper() in _HTTP_METHODS else name.upper() for name in names]
+    valid_names = tuple(dict.fromkeys(filter(_is_http_method, names)))
     return one_of([Criterion("method", valid_names)]) if valid_names else NEVER
 
 
-def _named_values(option: str, name: str, method: str, values: Sequence[str]) -> Condition | None:
+def _wildcard_value_condition(
+    option: str, name: str, method: str, values: Sequence[str]
+) -> Condition | None:
     """Convert a test of a header field, a cookie or a query parameter into wildcard patterns.
 
     Returns None if such a pattern cannot express the match method or one of the values.
     """
-    template = _AS_PATTERN.get(method)
+    template = _WILDCARD_TEMPLATES.get(method)
     if template and name.lower() == "connection":
         template = "*%s*"  # The value of this field is a list.
     values = [""] if method == "found" else values
@@ -609,17 +652,17 @@ class AclArguments:
     Attributes:
         values: the patterns to compare the sample with.
         files: the files with further patterns, from `-f`.
-        method: the match method from `-m`, such as `beg`; empty if there is none.
+        match_method: the match method from `-m`, such as `beg`; empty if there is none.
         ignores_case: whether the test has `-i`.
     """
 
     values: list[str]
     files: list[str]
-    method: str = ""
+    match_method: str = ""
     ignores_case: bool = False
 
 
-def arguments_of(words: Sequence[str]) -> AclArguments | None:
+def parse_acl_arguments(words: Sequence[str]) -> AclArguments | None:
     """Return the flags and values of a test; None if it has an unsupported flag."""
     arguments = AclArguments(list(words), [])
     # The flags are popped from this list, which leaves the patterns.
@@ -627,7 +670,7 @@ def arguments_of(words: Sequence[str]) -> AclArguments | None:
     while remaining_words and re.fullmatch(r"-[a-zA-Z-]", remaining_words[0]):
         flag = remaining_words.pop(0)
         if flag == "-m" and remaining_words:
-            arguments.method = remaining_words.pop(0)
+            arguments.match_method = remaining_words.pop(0)
         elif flag == "-f" and remaining_words:
             arguments.files.append(remaining_words.pop(0))
         elif flag == "-i":
@@ -639,13 +682,13 @@ def arguments_of(words: Sequence[str]) -> AclArguments | None:
     return arguments
 
 
-def _hosts(method: str, values: Sequence[str], *, is_exact: bool) -> Condition | None:
+def _host_condition(method: str, values: Sequence[str], *, is_exact: bool) -> Condition | None:
     """Convert a test of the host into host patterns; return None if they cannot express it.
 
     In these patterns, `**.example.com` matches the subdomains at any depth.
     """
     if method == "reg":
-        return _any(map(hosts_of, values))
+        return _any_of_or_none(map(host_regex_condition, values))
     patterns: dict[str, None] = {}
     for value in values:
         host = re.sub(r":\d+\Z", "", value.lower())  # Routes match a host on all ports.
@@ -658,7 +701,7 @@ def _hosts(method: str, values: Sequence[str], *, is_exact: bool) -> Condition |
         elif method == "dom":
             host_patterns = [host, f"{host}.*", f"**.{host}", f"*.{host}.*"]
         elif method in ("str", "beg", "sub"):
-            host_patterns = [_AS_PATTERN[method] % host]
+            host_patterns = [_WILDCARD_TEMPLATES[method] % host]
         else:
             return None
         if "*" in host or not host:
@@ -669,33 +712,35 @@ def _hosts(method: str, values: Sequence[str], *, is_exact: bool) -> Condition |
     return one_of(Criterion("host", pattern) for pattern in patterns)
 
 
-def _paths(method: str, values: Sequence[str], *, ignores_case: bool) -> Condition | None:
+def _path_condition(method: str, values: Sequence[str], *, ignores_case: bool) -> Condition | None:
     """Convert a test of the path into paths of routes; return None if they cannot express it."""
     if method == "reg":
-        return _any(paths_of(value, ignores_case=ignores_case) for value in values)
+        return _any_of_or_none(
+            path_regex_condition(value, ignores_case=ignores_case) for value in values
+        )
     conditions: list[Condition] = []
     for value in values:
-        route_paths = _patterns(method, value, ignores_case=ignores_case)
+        route_paths = _route_paths_for(method, value, ignores_case=ignores_case)
         if not route_paths:
             return None
-        if any(text in _ROOT and not is_exact for text, is_exact in route_paths):
+        if any(text in _MATCH_ALL_PATHS and not is_exact for text, is_exact in route_paths):
             return ALWAYS
         conditions.append(
             one_of(
-                _path_of(text, is_exact=is_exact, asked=value, ignores_case=ignores_case)
+                _path_criterion(text, is_exact=is_exact, acl_value=value, ignores_case=ignores_case)
                 for text, is_exact in route_paths
             )
         )
     return any_of(conditions)
 
 
-def _path_of(text: str, *, is_exact: bool, asked: str, ignores_case: bool) -> Criterion:
-    """Return the criterion for the route's path `text`, which was made from HAProxy's `asked`.
+def _path_criterion(text: str, *, is_exact: bool, acl_value: str, ignores_case: bool) -> Criterion:
+    """Return the criterion for the route's path `text`, which was made from HAProxy's `acl_value`.
 
     A route ignores case only if its path is a glob. If HAProxy's test differs in that, the
     criterion gets a `counterexample`: a spelling for which the two disagree.
     """
-    has_letters = re.search("[A-Za-z]", asked) is not None
+    has_letters = re.search("[A-Za-z]", acl_value) is not None
     treats_case_alike = not has_letters or ignores_case == (is_pattern(text) and not is_exact)
     example_path = sample_of(text) if "*" in text else text
     if treats_case_alike:
@@ -707,7 +752,7 @@ def _path_of(text: str, *, is_exact: bool, asked: str, ignores_case: bool) -> Cr
     return Criterion("path", text, is_exact=is_exact, counterexample=counterexample)
 
 
-def _patterns(method: str, value: str, *, ignores_case: bool) -> list[tuple[str, bool]]:
+def _route_paths_for(method: str, value: str, *, ignores_case: bool) -> list[tuple[str, bool]]:
     """Return the paths of routes for one value of a test, each with whether it is an exact path.
 
     The result is empty if routes cannot express the test. A path whose only `*` is at its end is a
@@ -736,23 +781,23 @@ def _patterns(method: str, value: str, *, ignores_case: bool) -> list[tuple[str,
     return []
 
 
-ALL: Final = range(200, 600)
+FINAL_STATUSES: Final = range(200, 600)
 """The status codes of final responses."""
 
-NAMED_MAX: Final = 20
+SINGLE_STATUSES_MAX: Final = 20
 """The most statuses that are listed singly. A header edit that needs more becomes a note."""
 
-_COMPARED: Final[dict[str, Callable[[int, int], bool]]] = {
+_COMPARISONS: Final[dict[str, Callable[[int, int], bool]]] = {
     "eq": eq, "ge": ge, "gt": gt, "le": le, "lt": lt
 }  # fmt: skip
 
 
-def statuses_of(values: Sequence[str]) -> tuple[int, ...]:
+def parse_statuses(values: Sequence[str]) -> tuple[int, ...]:
     """Return the status codes that a `status` test matches; empty if a value is not a status.
 
     `values` are codes and ranges, such as `404` and `500:599`, or a comparison such as `ge 500`.
     """
-    compare = _COMPARED.get("".join(values[:1]))
+    compare = _COMPARISONS.get("".join(values[:1]))
     statuses: set[int] = set()
     for value in values if compare is None else values[1:]:
         first, colon, last = value.partition(":")
@@ -761,9 +806,9 @@ def statuses_of(values: Sequence[str]) -> tuple[int, ...]:
         if lowest is None or highest is None:
             return ()
         if compare is None:
-            statuses.update(status for status in ALL if lowest <= status <= highest)
+            statuses.update(status for status in FINAL_STATUSES if lowest <= status <= highest)
         else:
-            statuses.update(status for status in ALL if compare(status, lowest))
+            statuses.update(status for status in FINAL_STATUSES if compare(status, lowest))
     return tuple(sorted(statuses))
 
 
@@ -777,20 +822,20 @@ def statuses_in(condition: Condition) -> str:
         status_lists = [
             criterion.value
             for criterion in case
-            if criterion.option == "status" and criterion.holds
+            if criterion.option == "status" and criterion.is_positive
         ]
         if len(status_lists) != len(case) or len(status_lists) != 1:
             return ""
         statuses.update(status_lists[0])
-    return _written(statuses)
+    return _format_statuses(statuses)
 
 
-def _written(statuses: set[int]) -> str:
+def _format_statuses(statuses: set[int]) -> str:
     """Format `statuses` as in `5xx 404`; return "" if too many are outside a complete class."""
     complete_classes = [
         n for n in range(2, 6) if statuses.issuperset(range(100 * n, 100 * n + 100))
     ]
     single_codes = [status for status in sorted(statuses) if status // 100 not in complete_classes]
-    if len(single_codes) > NAMED_MAX:
+    if len(single_codes) > SINGLE_STATUSES_MAX:
         return ""
     return " ".join([*(f"{n}xx" for n in complete_classes), *map(str, single_codes)])

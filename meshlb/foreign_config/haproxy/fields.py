@@ -8,11 +8,11 @@ import re
 from typing import Final
 
 from meshlb.core.protocols.http.placeholders import CLIENT, HOST, REQUEST_ID, USER
-from meshlb.foreign_config.haproxy.conditions import ClientContext
-from meshlb.foreign_config.haproxy.syntax import Line, unset_in_action
-from meshlb.foreign_config.routing.client_certificates import OF_HAPROXY
+from meshlb.foreign_config.haproxy.conditions import ConditionContext
+from meshlb.foreign_config.haproxy.syntax import Line, unset_variables_in_action
+from meshlb.foreign_config.routing.client_certificates import FIELD_BY_HAPROXY_SAMPLE
 
-EXPRESSIONS: Final = {
+PLACEHOLDER_EXPRESSIONS: Final = {
     CLIENT: re.compile(r"%\[src\]|%ci\b"),
     HOST: re.compile(r"%\[(?:req\.)?f?hdr\(host\)(?:,lower)?\]", re.IGNORECASE),
     USER: re.compile(r"%\[http_auth_user\]"),
@@ -20,9 +20,9 @@ EXPRESSIONS: Final = {
 }
 """HAProxy's expressions that correspond to each of meshlb's placeholders, such as `{client}`."""
 
-_EDITS: Final = {"set-header": "set", "add-header": "add", "del-header": "remove"}
+_HEADER_ACTIONS: Final = {"set-header": "set", "add-header": "add", "del-header": "remove"}
 """The first half of the name of meshlb's action, such as `set_request`, for each of HAProxy's."""
-_OLD_EDITS: Final = {
+_OLD_HEADER_ACTIONS: Final = {
     "reqadd": "add_request",
     "rspadd": "add_response",
     "reqidel": "remove_request",
@@ -31,25 +31,27 @@ _OLD_EDITS: Final = {
     "rspdel": "remove_response",
 }
 
-_PATTERNS: Final = {"str": "_", "beg": "_*", "end": "*_", "sub": "*_*"}
+_NAME_PATTERNS: Final = {"str": "_", "beg": "_*", "end": "*_", "sub": "*_*"}
 """The pattern that `-m` makes of the name in `del-header`; `_` stands for the name."""
 
 _HOST_LINE: Final = re.compile(r"\^host:(?: ?\.\*)?\$?", re.IGNORECASE)
 """Matches the pattern by which the old syntax finds the field Host."""
 
 
-_SAMPLE: Final = re.compile(r"%(?P<quoted>\{\+Q\})?\[(?P<sample>ssl_c_[^\]]*)\]")
+_CERTIFICATE_SAMPLE: Final = re.compile(r"%(?P<quoted>\{\+Q\})?\[(?P<sample>ssl_c_[^\]]*)\]")
 """Matches an expression for a field of the client's certificate; `%{+Q}` puts it in quotes."""
 
 
-def _of_certificate(match: re.Match[str]) -> str:
+def _certificate_placeholder(match: re.Match[str]) -> str:
     """Return the placeholder for a field of the client's certificate, or else the same text."""
-    if (name := OF_HAPROXY.get(match["sample"].lower())) is None:
+    if (name := FIELD_BY_HAPROXY_SAMPLE.get(match["sample"].lower())) is None:
         return match[0]
     return f'"{{cert_{name}}}"' if match["quoted"] else f"{{cert_{name}}}"
 
 
-def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | tuple[()] | None:
+def header_edit_of(
+    line: Line, context: ConditionContext
+) -> tuple[str, str, str] | tuple[()] | None:
     """Return the header edit that a line makes, as (action, name, value).
 
     An example is ("set_request", "X-Real-IP", "{client}"). The result is None if the line does not
@@ -57,15 +59,15 @@ def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | tuple[(
     """
     match line.words:
         case ("http-request" | "http-response" | "http-after-response", verb, name, *arguments) if (
-            verb in _EDITS
+            verb in _HEADER_ACTIONS
         ):
             side = line.words[0].rpartition("-")[2]
-            action = f"{_EDITS[verb]}_{side}"
+            action = f"{_HEADER_ACTIONS[verb]}_{side}"
             value = "" if verb == "del-header" else "".join(arguments[:1])
             if verb == "del-header" and arguments[:1] == ["-m"]:
-                name = _PATTERNS.get("".join(arguments[1:2]), "*").replace("_", name)
-        case (word, text, *_) if word in _OLD_EDITS:
-            action = _OLD_EDITS[word]
+                name = _NAME_PATTERNS.get("".join(arguments[1:2]), "*").replace("_", name)
+        case (word, text, *_) if word in _OLD_HEADER_ACTIONS:
+            action = _OLD_HEADER_ACTIONS[word]
             name, colon, value = text.removeprefix("^").partition(":")
             name += "" if colon else "*"  # Without a colon, the text is only the start of a name.
             value = value.strip()
@@ -83,16 +85,16 @@ def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | tuple[(
         case _:
             return None
 
-    if unset_in_action(line):
+    if unset_variables_in_action(line):
         # The line already has a note. It was kept only because later rules see its result.
         return ()
 
-    value = re.sub(r"%\[dst_port\]|%fp\b", str(client.port), value)
-    for placeholder, pattern in EXPRESSIONS.items():
+    value = re.sub(r"%\[dst_port\]|%fp\b", str(context.port), value)
+    for placeholder, pattern in PLACEHOLDER_EXPRESSIONS.items():
         value = pattern.sub(placeholder, value)
-    value = _SAMPLE.sub(_of_certificate, value)
+    value = _CERTIFICATE_SAMPLE.sub(_certificate_placeholder, value)
 
-    scheme = "https" if client.has_tls else "http"
+    scheme = "https" if context.has_tls else "http"
     sent_by_default = {
         "x-forwarded-for": CLIENT,
         "x-forwarded-host": HOST,
@@ -110,19 +112,19 @@ def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | tuple[(
     return action, name, value.replace("%%", "%")
 
 
-_TAKEN_OFF: Final = re.compile(
+_REPLACES_PREFIX: Final = re.compile(
     r"%\[pathq?,regsub\(\"?(?P<path>[^,\"]+?)(?P<slash>/\??)?\"?,\"?(?P<new>[^,)\"]*)\"?\)\]"
 )
 """Matches the usual way to remove or replace a prefix of a path: `%[path,regsub(^/api/,/)]`."""
 
-_PUT_BEFORE: Final = re.compile(r"(?P<before>/[^%]*)%\[pathq?\]")
+_ADDS_PREFIX: Final = re.compile(r"(?P<before>/[^%]*)%\[pathq?\]")
 """Matches the usual way to add a prefix to a path: `/api%[path]`."""
 
 _REQUEST_LINE: Final = re.compile(r"\^\(\[\^ :?\]\* ?(?:\) |(?P<slash>/)\))")
 """Matches the start of a `reqrep` pattern, which changes a path by matching the request line."""
 
 
-def rewrite_of(line: Line) -> tuple[str, str] | None:
+def path_rewrite_of(line: Line) -> tuple[str, str] | None:
     """Return the path rewrite that a line makes, as (regular expression, replacement).
 
     The result is None if the line does not rewrite the path, and ("", "") if it does so in a way
@@ -138,9 +140,9 @@ def rewrite_of(line: Line) -> tuple[str, str] | None:
         ):
             return pattern, replacement
         case ("http-request", "set-path" | "set-pathq" | "set-uri", replacement, *_):
-            if (added := _PUT_BEFORE.fullmatch(replacement)) is not None:
+            if (added := _ADDS_PREFIX.fullmatch(replacement)) is not None:
                 return "^/(.*)", rf"{added['before']}/\1"
-            regsub = _TAKEN_OFF.fullmatch(replacement)
+            regsub = _REPLACES_PREFIX.fullmatch(replacement)
             if regsub is None:
                 return "", ""
             new_prefix = regsub["new"].rstrip("/")

@@ -8,26 +8,28 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.foreign_config.draft import (
-    IDLE_S,
+    DEFAULT_IDLE_S,
+    DEFAULT_TUNNEL_IDLE_S,
     IDLE_S_MAX,
-    TUNNEL_IDLE_S,
     Draft,
     ListenerDraft,
-    fits,
+    is_valid_option,
     parse_number,
 )
 from meshlb.foreign_config.haproxy.answers import error_pages_of
-from meshlb.foreign_config.haproxy.binds import BindReader, Globals, addresses_of
-from meshlb.foreign_config.haproxy.conditions import ClientContext
+from meshlb.foreign_config.haproxy.binds import BindReader, GlobalState, addresses_of
+from meshlb.foreign_config.haproxy.conditions import ConditionContext
 from meshlb.foreign_config.haproxy.logs import log_options
-from meshlb.foreign_config.haproxy.routes import NO_ROUTES, ListenerRoutes, ProxySection
+from meshlb.foreign_config.haproxy.routes import NO_ROUTES_ADVICE, ListenerRoutes, ProxySection
 from meshlb.foreign_config.haproxy.rules import Target
 from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line, timeout_of
-from meshlb.foreign_config.notes import ROUTE_LOST, Usage
-from meshlb.foreign_config.routing.criteria import Case, TooManyCasesError, options_of
+from meshlb.foreign_config.notes import ROUTE_LOST, UsedLines
+from meshlb.foreign_config.routing.criteria import Case, TooManyCasesError, to_route_options
 from meshlb.foreign_config.source import UnreadableError
 
-_BY_NAME: Final = "a TCP listener can choose the pool only by the server name of TLS; left out"
+_ONLY_BY_SNI_ADVICE: Final = (
+    "a TCP listener can choose the pool only by the server name of TLS; left out"
+)
 
 
 def add_listeners(
@@ -35,7 +37,7 @@ def add_listeners(
     section: Section,
     frontend: ProxySection,
     backends: Mapping[str, ProxySection],
-    global_state: Globals,
+    global_state: GlobalState,
 ) -> None:
     """Add a listener for each address that a `frontend` or `listen` section binds.
 
@@ -47,7 +49,7 @@ def add_listeners(
     """
     is_http = frontend.is_http
     binds = [line for line in section.lines if line.words[0] == "bind"]
-    global_state.used.mark(*binds)
+    global_state.used_lines.mark(*binds)
     addresses = list(addresses_of(binds, draft))
     reader = BindReader(draft, global_state, is_http=is_http)
     for line, address in addresses:
@@ -58,15 +60,15 @@ def add_listeners(
         listener = draft.add_listener(line.place, name, address, title)
         if not is_http:
             listener.options["protocol"] = "tcp"
-        elif global_state.head_bytes:
-            listener.options["max_head"] = global_state.head_bytes
-        if global_state.connections:
-            listener.options["max_connections"] = global_state.connections
-        _read_settings(frontend, listener, global_state.used, is_http=is_http)
-        listener.options |= log_options(frontend.lines, global_state.lines, draft.notes)
+        elif global_state.max_head_bytes:
+            listener.options["max_head"] = global_state.max_head_bytes
+        if global_state.maxconn:
+            listener.options["max_connections"] = global_state.maxconn
+        _read_settings(frontend, listener, global_state.used_lines, is_http=is_http)
+        listener.options |= log_options(frontend.lines, global_state.global_lines, draft.notes)
         reader.read(line, listener)
 
-        context = _client_of(section, frontend, line, listener)
+        context = _condition_context_of(section, frontend, line, listener)
         routes = ListenerRoutes(draft, listener, context, frontend, backends, global_state)
         try:
             routes.read()
@@ -75,16 +77,20 @@ def add_listeners(
                 f"{section.place}: the rules of this section would need too many routes, one for "
                 "each combination of their hosts and paths; simplify them, and import again"
             ) from None
-        backend_names = {target.section for _, target in routes.rules.routes if target.section}
-        _allow_pauses(draft, listener, frontend, [backends[backend] for backend in backend_names])
+        backend_names = {
+            target.backend_name for _, target in routes.rules.routes if target.backend_name
+        }
+        _set_idle_timeouts(
+            draft, listener, frontend, [backends[backend] for backend in backend_names]
+        )
         if is_http:
             listener.routes = routes.rows()
             listener.options["first_route_wins"] = True
         else:
-            _route_connections(routes, routes.rules.routes)
+            _convert_tcp_rules(routes, routes.rules.routes)
 
 
-def _allow_pauses(
+def _set_idle_timeouts(
     draft: Draft, listener: ListenerDraft, frontend: ProxySection, backends: Sequence[ProxySection]
 ) -> None:
     """Set the listener's idle time-outs from those of its frontend and of the backends it uses."""
@@ -101,18 +107,18 @@ def _allow_pauses(
 
     # meshlb's one `idle` time-out also covers pauses in responses and between requests, so it gets
     # the longest of HAProxy's three.
-    idle_s = timeouts.get("idle", IDLE_S)
+    idle_s = timeouts.get("idle", DEFAULT_IDLE_S)
     server_s = max((timeout_of(backend.lines, "server") or 0 for backend in backends), default=0)
     keep_alive_s = timeout_of(frontend.lines, "http-keep-alive") or 0
     if (longest_s := min(max(server_s, keep_alive_s), IDLE_S_MAX)) > idle_s:
         timeouts["idle"] = longest_s
         if line := last_line(frontend.lines, "timeout", "client"):
             advice = "`timeouts.idle` also limits pauses in responses, so it has the longer time"
-            draft.notes.about(line, advice)
+            draft.notes.add_for_line(line, advice)
 
     # Without `timeout tunnel`, HAProxy ends a silent tunnel at the client's or the server's
     # time-out, whichever is shorter.
-    if not has_tunnel_timeout and min(idle_s, server_s) > TUNNEL_IDLE_S:
+    if not has_tunnel_timeout and min(idle_s, server_s) > DEFAULT_TUNNEL_IDLE_S:
         timeouts["tunnel_idle"] = min(idle_s, server_s)
 
 
@@ -121,11 +127,11 @@ def _tunnel_idle_s(backend: ProxySection, client_s: float | None) -> float:
     if (seconds := timeout_of(backend.lines, "tunnel")) is not None:
         return seconds
     server_s = timeout_of(backend.lines, "server")
-    return min(filter(None, (client_s, server_s)), default=TUNNEL_IDLE_S)
+    return min(filter(None, (client_s, server_s)), default=DEFAULT_TUNNEL_IDLE_S)
 
 
 def _read_settings(
-    frontend: ProxySection, listener: ListenerDraft, used_lines: Usage, *, is_http: bool
+    frontend: ProxySection, listener: ListenerDraft, used_lines: UsedLines, *, is_http: bool
 ) -> None:
     """Copy the frontend's error pages, time-outs and other simple settings to the listener."""
     if is_http and (pages := error_pages_of(frontend.lines)):
@@ -151,21 +157,21 @@ def _read_settings(
         used_lines.mark(line)
 
 
-def _client_of(
+def _condition_context_of(
     section: Section, frontend: ProxySection, bind: Line, listener: ListenerDraft
-) -> ClientContext:
+) -> ConditionContext:
     """Return what all clients of a listener have in common, for converting conditions."""
-    return ClientContext(
+    return ConditionContext(
         has_tls="tls" in listener.options or bool(listener.certificates),
         port=listener.bind.port,
         directory=Path(section.place.file).parent.absolute(),
         is_http=listener.protocol == "http",
-        knows_address="accept-netscaler-cip" not in bind.words,
-        counts_rates=any("_rate" in line.text for line in frontend.lines),
+        src_is_client="accept-netscaler-cip" not in bind.words,
+        uses_rates=any("_rate" in line.text for line in frontend.lines),
     )
 
 
-def _route_connections(
+def _convert_tcp_rules(
     routes: ListenerRoutes, converted_rules: Iterable[tuple[Case, Target]]
 ) -> None:
     """Convert rules for a TCP listener, which can only refuse networks and choose pools by SNI."""
@@ -173,12 +179,12 @@ def _route_connections(
     names_by_pool = dict[str, list[str]]()
     has_tls = "tls" in options or bool(routes.listener.certificates)
     for case, target in converted_rules:
-        conditions = options_of(case)
-        pool = routes.served[target.section].pool if target.section else ""
+        conditions = to_route_options(case)
+        pool = routes.backends[target.backend_name].pool if target.backend_name else ""
         is_by_sni = (
             conditions.keys() == {"host"}
             and not has_tls
-            and fits("listener.*.sni.*.names", conditions["host"])
+            and is_valid_option("listener.*.sni.*.names", conditions["host"])
         )
         # Refusing the clients `from` a network becomes the listener's `not_from`, and vice versa.
         # `address_option` is empty unless the address is the rule's only condition.
@@ -197,12 +203,14 @@ def _route_connections(
             # A refusal of all remaining clients needs nothing, because no pool follows it. After a
             # rule by SNI it does, because a listener with `sni` always has a default pool.
             if conditions or names_by_pool:
-                routes.close(target, NO_ROUTES)
+                routes.fail_closed(target, NO_ROUTES_ADVICE)
         else:
-            routes.draft.notes.add(target.place, target.title, ROUTE_LOST + _BY_NAME)
+            routes.draft.notes.add(target.place, target.title, ROUTE_LOST + _ONLY_BY_SNI_ADVICE)
 
     if names_by_pool and "pool" not in options:
         no_default = Target(title="no `default_backend`", place=routes.listener.place)
-        routes.close(no_default, "HAProxy refused other server names, and a TCP listener cannot")
+        routes.fail_closed(
+            no_default, "HAProxy refused other server names, and a TCP listener cannot"
+        )
     if names_by_pool:
         options["sni"] = [{"names": hosts, "pool": pool} for pool, hosts in names_by_pool.items()]

@@ -14,48 +14,50 @@ from typing import Final
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.notes import (
+    CIPHERS_ADVICE,
     HARMLESS,
-    KNOWN_BY,
+    NO_CACHE_ADVICE,
     NO_COUNTERPART,
-    NO_PAGE,
-    NO_RATE,
-    NOT_CACHED,
-    OWN_ADDRESS,
-    OWN_TLS,
-    PREFIXED_REDIRECTS,
-    RESOLVER,
+    NO_ERROR_PAGE_ADVICE,
+    NO_RATE_LIMIT_ADVICE,
+    REDIRECT_PREFIX_ADVICE,
+    RESOLVER_ADVICE,
     ROUTE_LOST,
-    TICKETS,
-    table,
+    SESSION_TICKETS_ADVICE,
+    SOURCE_ADDRESS_ADVICE,
+    SUPPORTED_KEYS_ADVICE,
+    advice_table,
 )
 from meshlb.foreign_config.source import SourceKind
 
-_MEMBERS: Final = "use `/readyz` of the admin API instead"
-_PROBES: Final = (
+_MONITOR_ADVICE: Final = "use `/readyz` of the admin API instead"
+_CONNECT_ONLY_ADVICE: Final = (
     "probes only open a connection, so a backend that fails the old check still gets clients"
 )
-_OWN_LOG: Final = (
+_LOG_ADVICE: Final = (
     "only requests and connections go to an `access_log`; all else goes to stderr" + HARMLESS
 )
-NO_TLS: Final = "has no effect without `ssl`" + HARMLESS
-_ENCODING: Final = "meshlb always answers malformed requests with 400"
-_NAMES: Final = "meshlb passes the names of headers on unchanged"
-_MARKS: Final = "meshlb does not mark packets"
-_BACKENDS: Final = "meshlb sends all requests to the backends of the pool"
-_BY_RELOAD: Final = (
+NO_TLS_ADVICE: Final = "has no effect without `ssl`" + HARMLESS
+_MALFORMED_HTTP_ADVICE: Final = "meshlb always answers malformed requests with 400"
+_HEADER_NAMES_ADVICE: Final = "meshlb passes the names of headers on unchanged"
+_PACKET_MARKS_ADVICE: Final = "meshlb does not mark packets"
+_DESTINATION_ADVICE: Final = "meshlb sends all requests to the backends of the pool"
+_RELOAD_ADVICE: Final = (
     "routes do not change at run time: edit them in the configuration, and run `meshlb reload`"
 )
-_REQUESTS: Final = "a route can change the path of a request, but not its method or query"
-_WHOLE_FIELDS: Final = "a route can only set or remove whole headers: see its `headers`"
-_NOT_HERE: Final = "is not converted in this place, or with these arguments; left out"
+_METHOD_QUERY_ADVICE: Final = (
+    "a route can change the path of a request, but not its method or query"
+)
+_WHOLE_HEADERS_ADVICE: Final = "a route can only set or remove whole headers: see its `headers`"
+_NOT_CONVERTED_HERE: Final = "is not converted in this place, or with these arguments; left out"
 
 
-def _with_values(advice_by_keywords: Mapping[str, str]) -> tuple[dict[str, str], frozenset[str]]:
+def _option_tables(advice_by_keywords: Mapping[str, str]) -> tuple[dict[str, str], frozenset[str]]:
     """Return ({keyword: advice}, the keywords that take a value) for `bind` or `server`.
 
     In the keys of `advice_by_keywords`, a final `=` marks a keyword that takes a value.
     """
-    marked = table(advice_by_keywords)
+    marked = advice_table(advice_by_keywords)
     with_value = frozenset(word[:-1] for word in marked if word.endswith("="))
     advice = {word.rstrip("="): text for word, text in marked.items()}
     return advice, with_value.union(_OTHERS_WITH_VALUE.split())
@@ -73,61 +75,61 @@ _OTHERS_WITH_VALUE: Final = """
 """
 """The other options of `bind` and `server` that take a value."""
 
-PROXY: Final = table(
+PROXY_KEYWORDS: Final = advice_table(
     {
         "appsession balance bind compression cookie default-server dynamic-cookie-key http-check "
         "http-reuse maxconn mode no retries server server-template stats stick stick-table "
-        "tcp-check timeout unique-id-header default_backend": _NOT_HERE,
+        "tcp-check timeout unique-id-header default_backend": _NOT_CONVERTED_HERE,
         "grace option redisp redispatch reqallow reqiallow reqipass reqpass": NO_COUNTERPART,
         "reqadd reqdel reqidel transparent": NO_COUNTERPART,
         "rspadd rspdel rspidel rspirep rsprep use-server": NO_COUNTERPART,
         "reqirep reqrep": "use `strip_prefix` and `headers` of a route instead",
-        "log": _OWN_LOG,
+        "log": _LOG_ADVICE,
         "unique-id-format": "the id of a request is 32 random hexadecimal digits",
         "be-unpublished": "meshlb still sends requests to this backend: remove the route to it",
         "capture": "the access log has the same fields for every request" + HARMLESS,
         "crt ssl-f-use": "set the certificate in `tls` of the listener",
         "dispatch": "list the addresses as backends of the pool",
         "email-alert": "set up alerts on the metrics instead (`/metrics` of the admin API)",
-        "errorfile errorfiles errorloc errorloc302 errorloc303 http-error": NO_PAGE,
-        "external-check": _PROBES,
+        "errorfile errorfiles errorloc errorloc302 errorloc303 http-error": NO_ERROR_PAGE_ADVICE,
+        "external-check": _CONNECT_ONLY_ADVICE,
         "filter": "meshlb has no filters",
         "force-be-switch": "use `meshlb drain` to close a backend to new sessions",
         "force-persist": "use `meshlb drain`, which keeps the sessions of a backend",
         "http-send-name-header": "meshlb does not tell backends their names",
         "ignore-persist": "stickiness applies to every request of a pool",
-        "log-format": defaults.LOG_FORMAT + HARMLESS,
-        "monitor monitor-net monitor-uri": _MEMBERS,
-        "persist": KNOWN_BY,
-        "rate-limit": NO_RATE,
+        "log-format": defaults.LOG_FORMAT_ADVICE + HARMLESS,
+        "monitor monitor-net monitor-uri": _MONITOR_ADVICE,
+        "persist": SUPPORTED_KEYS_ADVICE,
+        "rate-limit": NO_RATE_LIMIT_ADVICE,
         "retry-on": "meshlb repeats a request only if no backend can have started to process it",
-        "source": OWN_ADDRESS,
+        "source": SOURCE_ADDRESS_ADVICE,
         "use-fcgi-app": ROUTE_LOST
         + "backends must speak HTTP: put a web server in front of the application",
     },
 )
 """The advice for the keywords of `defaults`, `frontend`, `listen` and `backend`."""
 
-GLOBAL: Final = table(
+GLOBAL_KEYWORDS: Final = advice_table(
     {
-        "log": _OWN_LOG,
-        "ssl-default-bind-ciphers ssl-default-bind-ciphersuites ssl-default-bind-curves": OWN_TLS,
-        "ssl-default-server-ciphers ssl-default-server-ciphersuites": OWN_TLS,
+        "log": _LOG_ADVICE,
+        "ssl-default-bind-ciphers ssl-default-bind-ciphersuites ssl-default-bind-curves": CIPHERS_ADVICE,
+        "ssl-default-server-ciphers ssl-default-server-ciphersuites": CIPHERS_ADVICE,
         "ssl-default-server-options": "set `tls` of the pools instead",
     },
 )
 """The advice for the keywords of `global`."""
 
-_ARGUMENTS: Final = {
+_UNCONVERTED_ARGUMENTS: Final = {
     r"compression (?:algo-req|direction (?:request|both))": "meshlb compresses only responses",
     r"filter opent(?:elemetry|racing)": "the filter's file is not read: see `tracing`",
     r"http-check send-state": "probes do not tell backends their state",
     r"mode (?!http|tcp)": "listeners serve HTTP, or pass TCP on",
-    r"no option abortonclose": defaults.HALF_CLOSE,
+    r"no option abortonclose": defaults.HALF_CLOSE_ADVICE,
     r"no option redispatch|retries 0": "meshlb tries another backend if one does not accept",
     r"http-reuse never": "clients share idle connections to backends, except after NTLM",
     r"option forwardfor .*(?:except|if-none)": "list the proxies in front in `trusted_proxies`",
-    r"(?i)(?:http-response replace-\w+|rspi?rep) \^?location\b": PREFIXED_REDIRECTS,
+    r"(?i)(?:http-response replace-\w+|rspi?rep) \^?location\b": REDIRECT_PREFIX_ADVICE,
     r"stats (?:admin|scope)": "the page shows all pools, and changes nothing",
     r"stick (?:on|match) .* (?:if|unless) ": "stickiness applies to every request of a pool",
     r"timeout (?!(?:check|client|connect|http-request|server|tunnel) )": NO_COUNTERPART,
@@ -136,33 +138,33 @@ _ARGUMENTS: Final = {
 regular expression for the start of such a line.
 """
 
-OPTIONS: Final = table(
+OPTIONS: Final = advice_table(
     {
-        "accept-invalid-http-request accept-invalid-http-response": _ENCODING,
-        "accept-unsafe-violations-in-http-request": _ENCODING,
-        "accept-unsafe-violations-in-http-response": _ENCODING,
-        "external-check ldap-check pgsql-check spop-check": _PROBES,
-        "h1-case-adjust-bogus-client h1-case-adjust-bogus-server": _NAMES,
-        "http-restrict-req-hdr-names": _NAMES,
+        "accept-invalid-http-request accept-invalid-http-response": _MALFORMED_HTTP_ADVICE,
+        "accept-unsafe-violations-in-http-request": _MALFORMED_HTTP_ADVICE,
+        "accept-unsafe-violations-in-http-response": _MALFORMED_HTTP_ADVICE,
+        "external-check ldap-check pgsql-check spop-check": _CONNECT_ONLY_ADVICE,
+        "h1-case-adjust-bogus-client h1-case-adjust-bogus-server": _HEADER_NAMES_ADVICE,
+        "http-restrict-req-hdr-names": _HEADER_NAMES_ADVICE,
         "forwarded": "applications get X-Forwarded-For and X-Forwarded-Proto instead",
         "persist": "a session moves when its backend is down",
-        "httplog httpslog tcplog": defaults.LOG_FORMAT + HARMLESS,
+        "httplog httpslog tcplog": defaults.LOG_FORMAT_ADVICE + HARMLESS,
         "originalto": "meshlb does not tell applications to which address a client connected",
     },
 )
 """The advice for the arguments of `option`."""
 
-ACTIONS: Final = table(
+ACTIONS: Final = advice_table(
     {
         "accept add-header allow del-header replace-path replace-pathq replace-uri set-header "
-        "set-path set-pathq set-uri expect-proxy": _NOT_HERE,
+        "set-path set-pathq set-uri expect-proxy": _NOT_CONVERTED_HERE,
         "expect-netscaler-cip lua.cors send-retry set-priority-class set-priority-offset "
         "set-src-port switch-mode": NO_COUNTERPART,
-        "add-acl del-acl del-map set-map": _BY_RELOAD,
-        "add-headers-bin del-headers-bin set-headers-bin": _WHOLE_FIELDS,
-        "replace-header replace-value": _WHOLE_FIELDS,
-        "attach-srv set-dst set-dst-port": _BACKENDS,
-        "cache-store cache-use": NOT_CACHED,
+        "add-acl del-acl del-map set-map": _RELOAD_ADVICE,
+        "add-headers-bin del-headers-bin set-headers-bin": _WHOLE_HEADERS_ADVICE,
+        "replace-header replace-value": _WHOLE_HEADERS_ADVICE,
+        "attach-srv set-dst set-dst-port": _DESTINATION_ADVICE,
+        "cache-store cache-use": NO_CACHE_ADVICE,
         "capture": "the access log has the same fields for every request" + HARMLESS,
         "do-resolve": "use `discover` of the pool instead",
         "early-hint": "have the applications send early hints",
@@ -170,9 +172,9 @@ ACTIONS: Final = table(
         "pause": "meshlb does not delay requests",
         "return set-status": "meshlb passes the responses of backends on unchanged",
         "send-spoe-group": "meshlb has no filters",
-        "set-bandwidth-limit": NO_RATE,
-        "set-bc-mark set-bc-tos set-fc-mark set-fc-tos set-mark set-tos": _MARKS,
-        "set-method set-query": _REQUESTS,
+        "set-bandwidth-limit": NO_RATE_LIMIT_ADVICE,
+        "set-bc-mark set-bc-tos set-fc-mark set-fc-tos set-mark set-tos": _PACKET_MARKS_ADVICE,
+        "set-method set-query": _METHOD_QUERY_ADVICE,
         "set-src": (
             "list the proxies in front in `trusted_proxies`: meshlb then uses the client address "
             "that they report"
@@ -186,7 +188,7 @@ ACTIONS: Final = table(
 requests.
 """
 
-BIND, BIND_WITH_VALUE = _with_values(
+BIND_OPTIONS, BIND_WITH_VALUE = _option_tables(
     {
         "accept-netscaler-cip=": (
             "have the proxy in front send a PROXY header, and set `proxy_protocol`"
@@ -194,9 +196,9 @@ BIND, BIND_WITH_VALUE = _with_values(
         "ca-ignore-err= crt-ignore-err=": "meshlb accepts only valid client certificates",
         "ca-sign-file= generate-certificates": "list all certificates in `tls`: meshlb makes none",
         "ca-sign-pass=": "",
-        "ciphers= ciphersuites= client-sigalgs= curves= ecdhe= sigalgs= ssl-max-ver=": OWN_TLS,
+        "ciphers= ciphersuites= client-sigalgs= curves= ecdhe= sigalgs= ssl-max-ver=": CIPHERS_ADVICE,
         "ech=": NO_COUNTERPART,
-        "no-tls-tickets": TICKETS,
+        "no-tls-tickets": SESSION_TICKETS_ADVICE,
         "force-sslv3 force-tlsv10 force-tlsv11": "clients need at least TLS 1.2",
         "no-tlsv13": "clients can also use TLS 1.3",
         "quic-cc-algo= quic-force-retry quic-socket=": "HTTP/3 is not supported",
@@ -206,7 +208,7 @@ BIND, BIND_WITH_VALUE = _with_values(
 )
 """The advice for the options after the address of a `bind`, and the options that take a value."""
 
-BIND_OPENING: Final = {
+BIND_ACCESS_OPTIONS: Final = {
     "interface": "listeners accept clients from all interfaces: bind to the address of this one",
     "namespace": "listeners are in the network namespace of the node: start the node in this one",
     "tcp-md5sig": "clients need no TCP signature: restrict the port with a packet filter",
@@ -216,27 +218,27 @@ BIND_OPENING: Final = {
 listener refuses everybody.
 """
 
-_PROXY_HEADER: Final = "the PROXY header has only the addresses of the connection"
-_FAILURES: Final = (
+_PROXY_HEADER_ADVICE: Final = "the PROXY header has only the addresses of the connection"
+_PASSIVE_CHECK_ADVICE: Final = (
     "only probes decide whether a backend is up, unless its pool has `health.failures`"
 )
 
-SERVER, SERVER_WITH_VALUE = _with_values(
+SERVER_OPTIONS, SERVER_WITH_VALUE = _option_tables(
     {
         "agent-check": "run `meshlb drain` when the agent would report `drain`",
         "check-via-socks4 socks4=": "meshlb connects to backends directly, without a proxy",
         "force-sslv3 force-tlsv10 force-tlsv11": "backends need at least TLS 1.2",
         "check-alpn= check-proto= check-sni=": "probes use the same protocol and name as requests",
-        "ciphers= ciphersuites= client-sigalgs= curves= no-tlsv13 sigalgs= ssl-max-ver=": OWN_TLS,
-        "healthcheck=": _PROBES,
+        "ciphers= ciphersuites= client-sigalgs= curves= no-tlsv13 sigalgs= ssl-max-ver=": CIPHERS_ADVICE,
+        "healthcheck=": _CONNECT_ONLY_ADVICE,
         "maxqueue= minconn=": "see `max_connections` and `queue_timeout` of the pool",
-        "resolvers=": RESOLVER,
-        "send-proxy-v2-ssl send-proxy-v2-ssl-cn": _PROXY_HEADER,
+        "resolvers=": RESOLVER_ADVICE,
+        "send-proxy-v2-ssl send-proxy-v2-ssl-cn": _PROXY_HEADER_ADVICE,
         "ws=": "WebSockets use HTTP/1.1 to backends",
-        "interface= source=": OWN_ADDRESS,
+        "interface= source=": SOURCE_ADDRESS_ADVICE,
         "namespace=": "meshlb connects from the network namespace in which the node runs",
-        "observe= on-error=": _FAILURES,
-        "proxy-v2-options= set-proxy-v2-tlv-fmt=": _PROXY_HEADER,
+        "observe= on-error=": _PASSIVE_CHECK_ADVICE,
+        "proxy-v2-options= set-proxy-v2-tlv-fmt=": _PROXY_HEADER_ADVICE,
         "redir=": "meshlb does not redirect clients to servers",
         "tcp-md5sig=": "connections to backends have no TCP signature",
         "track=": "each pool probes its own backends",
@@ -244,7 +246,7 @@ SERVER, SERVER_WITH_VALUE = _with_values(
 )
 """The advice for the options after the address of a `server`, and the options that take a value."""
 
-SECTIONS: Final = {
+UNCONVERTED_SECTIONS: Final = {
     "acme": (
         "set `tls.acme` of the listener, or put the certificates in place with another ACME "
         "client and run `meshlb reload`"
@@ -268,14 +270,15 @@ def advice_on_global(text: str, *, has_tls: bool) -> str:
     keyword = text.partition(" ")[0]
     if text.startswith("stats socket "):
         return "use `meshlb status`, `meshlb drain` and the admin API instead" + HARMLESS
-    if keyword in GLOBAL and keyword.startswith("ssl-") and not has_tls:
-        return NO_TLS
-    return advice_for(GLOBAL, keyword, text)
+    if keyword in GLOBAL_KEYWORDS and keyword.startswith("ssl-") and not has_tls:
+        return NO_TLS_ADVICE
+    return advice_for(GLOBAL_KEYWORDS, keyword, text)
 
 
 def advice_on_arguments(text: str) -> str:
     """Return the advice for a line whose arguments are not converted; empty for any other line."""
     advice = next(
-        (candidate for regex, candidate in _ARGUMENTS.items() if re.match(regex, text)), ""
+        (candidate for regex, candidate in _UNCONVERTED_ARGUMENTS.items() if re.match(regex, text)),
+        "",
     )
     return "" if has_no_effect(SourceKind.HAPROXY, text) else advice

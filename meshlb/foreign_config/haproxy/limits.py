@@ -11,10 +11,10 @@ from typing import Final
 
 from meshlb.foreign_config.draft import Options, parse_number
 from meshlb.foreign_config.haproxy.conditions import Acls, tests_in
-from meshlb.foreign_config.haproxy.syntax import Line, after, last_line, seconds_of
+from meshlb.foreign_config.haproxy.syntax import Line, last_line, seconds_of, word_after
 from meshlb.records import dataclass
 
-_TEST: Final = re.compile(
+_RATE_TEST: Final = re.compile(
     r"(?:(?P<own>src),table_|src_|sc(?P<number>\d)?_)(?P<what>http_req|conn)_rate"
     r"(?:\((?P<given>[\w.,-]*)\))? (?:-m int )?(?P<above>gt|ge) (?P<most>\d{1,9})",
     re.ASCII,
@@ -23,10 +23,10 @@ _TEST: Final = re.compile(
 
 The group `number` is the sticky counter, `given` the arguments, and `most` the threshold.
 """
-_TRACKS: Final = re.compile(r"track-sc(\d?)(?:\((\d)\))?")
+_TRACK_SC: Final = re.compile(r"track-sc(\d?)(?:\((\d)\))?")
 """Matches `track-sc0` and `track-sc(0)`, and captures the number of the counter."""
-_HEADER: Final = re.compile(r"(?:req\.)?f?hdr(?:_ip)?\(([\w-]+)(?:,-?\d+)?\)")
-_FORWARDED: Final = ("x-forwarded-for", "x-real-ip")
+_HEADER_FETCH: Final = re.compile(r"(?:req\.)?f?hdr(?:_ip)?\(([\w-]+)(?:,-?\d+)?\)")
+_CLIENT_ADDRESS_HEADERS: Final = ("x-forwarded-for", "x-real-ip")
 """The headers that are taken to hold the client's address."""
 
 
@@ -34,15 +34,16 @@ _FORWARDED: Final = ("x-forwarded-for", "x-real-ip")
 class RateLimitDraft:
     """A rate limit, as the `limit` options of a route or a listener.
 
-    `tracking` is the `track-sc` line that counts the clients; `acls` are the ACLs of its section.
+    `tracking_line` is the `track-sc` line that counts the clients; `acls` are the ACLs of its
+    section.
     """
 
     options: Options
-    tracking: Line
+    tracking_line: Line
     acls: Acls
 
     @property
-    def is_of_connections(self) -> bool:
+    def limits_connections(self) -> bool:
         """Whether it limits connections rather than requests."""
         return "connections" in self.options
 
@@ -53,7 +54,7 @@ class StickTables:
     def __init__(self, sections: Iterable[tuple[str, Sequence[Line]]]) -> None:
         """Read the stick tables of `sections`, each of which has a name and lines."""
         self._tables: dict[str, Line] = {}
-        self._matches: dict[str, list[str]] = {}
+        self._matched_samples: dict[str, list[str]] = {}
         """For each table, the samples that `stick on` and `stick match` lines look up in it."""
         for name, lines in sections:
             for line in lines:
@@ -63,7 +64,9 @@ class StickTables:
                     case ("table", table, *_):  # This is in a `peers` section.
                         self._tables[f"{name}/{table}"] = line
                     case ("stick", "on" | "match", key, *rest):
-                        self._matches.setdefault(after(rest, "table") or name, []).append(key)
+                        self._matched_samples.setdefault(
+                            word_after(rest, "table") or name, []
+                        ).append(key)
 
     def line_of(self, table: str) -> Line | None:
         """Return the line that declares a table."""
@@ -72,18 +75,20 @@ class StickTables:
     def expiry_s(self, table: str) -> float | None:
         """Return how long a table keeps an unused entry; None if there is no limit."""
         line = self._tables.get(table)
-        return seconds_of(after(line.words, "expire")) if line else None
+        return seconds_of(word_after(line.words, "expire")) if line else None
 
     def key_length(self, table: str) -> int | None:
         """Return how many bytes of a string key a table keeps; None if its keys are not strings."""
         line = self._tables.get(table)
-        if line is None or after(line.words, "type") != "string":
+        if line is None or word_after(line.words, "type") != "string":
             return None
-        return parse_number(after(line.words, "len") or "31")  # That is the limit without `len`.
+        return parse_number(
+            word_after(line.words, "len") or "31"
+        )  # That is the limit without `len`.
 
-    def keys_matched_in(self, table: str) -> Sequence[str]:
+    def samples_matched_in(self, table: str) -> Sequence[str]:
         """Return the samples by which any section looks up a server in a table."""
-        return self._matches.get(table, ())
+        return self._matched_samples.get(table, ())
 
     def rates_in(
         self, rules: Iterable[Line], acls: Acls, sections: Sequence[tuple[Sequence[Line], Acls]]
@@ -96,15 +101,15 @@ class StickTables:
         limits = {}
         for words in tests_in(rules, acls):
             text = " ".join(words)
-            match = _TEST.fullmatch(text)
-            if match is not None and (rate := self._rate(match, sections)) is not None:
+            match = _RATE_TEST.fullmatch(text)
+            if match is not None and (rate := self._limit_for(match, sections)) is not None:
                 limits[text] = rate
         return limits
 
-    def _rate(
+    def _limit_for(
         self, test: re.Match[str], sections: Sequence[tuple[Sequence[Line], Acls]]
     ) -> RateLimitDraft | None:
-        """Return the limit for a match of `_TEST`; None if meshlb cannot express it."""
+        """Return the limit for a match of `_RATE_TEST`; None if meshlb cannot express it."""
         arguments = [argument for argument in (test["given"] or "").split(",") if argument]
         counter = test["number"]
         if test[0].startswith("sc_") and arguments:  # As in `sc_http_req_rate(0,my_table)`.
@@ -114,11 +119,11 @@ class StickTables:
         # Find the `track-sc` line that counts what the test reads.
         for lines, acls in sections:
             for line in lines:
-                tracked = _counted_by(line)
+                tracked = _tracked_by(line)
                 if tracked is None or counter not in (None, tracked[0]):
                     continue
-                key_options = _client_options(tracked[1])
-                tracked_table = after(line.words, "table")
+                key_options = _limit_key_options(tracked[1])
+                tracked_table = word_after(line.words, "table")
                 if tested_table and tracked_table and tested_table != tracked_table:
                     continue
                 if counter is None and key_options != {}:
@@ -146,21 +151,21 @@ class StickTables:
         return None
 
 
-def _counted_by(line: Line) -> tuple[str, str] | None:
+def _tracked_by(line: Line) -> tuple[str, str] | None:
     """Return (counter, key) of a tracking line: ("0", "src") for `track-sc0 src`; else None."""
     for index, word in enumerate(line.words[1:3], 1):
-        if match := _TRACKS.fullmatch(word):
+        if match := _TRACK_SC.fullmatch(word):
             return match[1] or match[2] or "", "".join(line.words[index + 1 :][:1])
     return None
 
 
-def _client_options(key: str) -> Options | None:
+def _limit_key_options(key: str) -> Options | None:
     """Return the options of a `limit` that counts clients by the sample `key`.
 
     They are empty for the client's address, which is the default. None means that a limit cannot
     use this sample.
     """
-    header = _HEADER.fullmatch(key)
-    if key == "src" or (header and header[1].lower() in _FORWARDED):
+    header = _HEADER_FETCH.fullmatch(key)
+    if key == "src" or (header and header[1].lower() in _CLIENT_ADDRESS_HEADERS):
         return {}
     return {"by": "header", "name": header[1]} if header else None

@@ -12,8 +12,8 @@ from typing import Final
 
 from meshlb.foreign_config.draft import HASHED_TTL_S, Options, PoolDraft
 from meshlb.foreign_config.haproxy.syntax import Line, last_line
-from meshlb.foreign_config.notes import KNOWN_BY, Notes
-from meshlb.foreign_config.old_proxy import NOT_KEPT, follow_cookie, list_servers
+from meshlb.foreign_config.notes import SUPPORTED_KEYS_ADVICE, Notes
+from meshlb.foreign_config.old_proxy import SESSIONS_MOVE_ADVICE, adopt_old_cookie, set_old_servers
 
 Servers = Sequence[tuple[Mapping[str, str], Options]]
 """A pair for each server: HAProxy's parameters, and the options of meshlb's backend.
@@ -33,12 +33,12 @@ The cookie's name is the group `short` in `cook_end(NAME) .node1`, and the group
 """
 
 
-def follow_haproxy(
+def set_old_proxy(
     pool: PoolDraft, lines: Sequence[Line], servers: Servers, rules: list[Options], notes: Notes
 ) -> None:
     """Write the pool's `old_proxy`, and adapt its sticky `rules` to that, in place."""
     cookie_values = _read_cookie(pool, lines, servers, rules, notes)
-    cookie_values = _read_routes(pool, lines, rules, notes) or cookie_values
+    cookie_values = _read_jvm_routes(pool, lines, rules, notes) or cookie_values
     balance = last_line(lines, "balance")
     # HAProxy's hashing was imported as `rendezvous`, which picks other servers. meshlb can repeat
     # the old choice only for `balance source` with a plain map-based hash over listed servers.
@@ -46,17 +46,23 @@ def follow_haproxy(
     if balance is not None and pool.options.get("balance") == "rendezvous":
         hash_type = last_line(lines, "hash-type")
         is_map_based = hash_type is None or {"consistent", "avalanche"}.isdisjoint(hash_type.words)
-        if balance.value == "source" and is_map_based and not last_line(lines, "server-template"):
+        if (
+            balance.first_argument == "source"
+            and is_map_based
+            and not last_line(lines, "server-template")
+        ):
             pool.options.setdefault("old_proxy", {})["hash"] = "haproxy"
         elif rules and "old_proxy" not in pool.options:
-            notes.about(balance if is_map_based or hash_type is None else hash_type, NOT_KEPT)
+            notes.add_for_line(
+                balance if is_map_based or hash_type is None else hash_type, SESSIONS_MOVE_ADVICE
+            )
 
     # Omit servers without a cookie, unless a hash needs them, so that no client can select one.
     has_hash = "hash" in pool.options.get("old_proxy", {})
     old_servers = [
         {**options, "cookie": cookie_values.get(params[""])} for params, options in servers
     ]
-    list_servers(pool, [server for server in old_servers if has_hash or server["cookie"]])
+    set_old_servers(pool, [server for server in old_servers if has_hash or server["cookie"]])
 
 
 def _read_cookie(
@@ -68,7 +74,7 @@ def _read_cookie(
     """
     line = last_line(lines, "cookie")
     dynamic_key = last_line(lines, "dynamic-cookie-key")
-    if line is None or not rules or rules[0].get("name") != line.value:
+    if line is None or not rules or rules[0].get("name") != line.first_argument:
         return {}
     arguments = line.words[2:]
     values = {params[""]: params["cookie"] for params, _ in servers if params.get("cookie")}
@@ -76,7 +82,11 @@ def _read_cookie(
         return {}
     if "dynamic" in arguments:  # HAProxy computes the value for each server that has none.
         for params, options in servers:
-            value = _dynamic_value(dynamic_key.value, options["address"]) if dynamic_key else ""
+            value = (
+                _dynamic_cookie_value(dynamic_key.first_argument, options["address"])
+                if dynamic_key
+                else ""
+            )
             values.setdefault(params[""], value)
     attributes = [
         "Path=/",
@@ -87,16 +97,20 @@ def _read_cookie(
     # With `prefix` the cookie is the application's, and only its start names the server.
     part = "prefix" if "prefix" in arguments else "whole"
     attribute_text = "Path=/" if "prefix" in arguments else "; ".join(attributes)
-    if not follow_cookie(pool, rules[0], [*values.values()], part=part, attributes=attribute_text):
-        notes.about(line, NOT_KEPT)
+    if not adopt_old_cookie(
+        pool, rules[0], [*values.values()], part=part, attributes=attribute_text
+    ):
+        notes.add_for_line(line, SESSIONS_MOVE_ADVICE)
     return values
 
 
-def _read_routes(
+def _read_jvm_routes(
     pool: PoolDraft, lines: Sequence[Line], rules: list[Options], notes: Notes
 ) -> dict[str, str]:
     """Convert `use-server` rules that test a cookie's suffix; return {server: its `jvmRoute`}."""
-    acls = {line.value: " ".join(line.words[2:]) for line in lines if line.words[0] == "acl"}
+    acls = {
+        line.first_argument: " ".join(line.words[2:]) for line in lines if line.words[0] == "acl"
+    }
     jvm_routes: dict[str, str] = {}
     cookie_name = ""
     for line in (candidate for candidate in lines if candidate.words[0] == "use-server"):
@@ -110,22 +124,23 @@ def _read_routes(
             rule = {"by": "app-cookie", "name": cookie_name, "ttl": HASHED_TTL_S}
             # Every line must test the same cookie as the first, and name another server.
             is_consistent = (
-                cookie_name in (match["short"], match["long"]) and line.value not in jvm_routes
+                cookie_name in (match["short"], match["long"])
+                and line.first_argument not in jvm_routes
             )
-            if is_consistent and follow_cookie(pool, rule, [match["route"]], part="suffix"):
-                jvm_routes[line.value] = match["route"]
+            if is_consistent and adopt_old_cookie(pool, rule, [match["route"]], part="suffix"):
+                jvm_routes[line.first_argument] = match["route"]
                 rules.insert(0, rule)
                 continue
         # This line is not converted. If it seems to route by session (a cookie, URL parameter or
         # variable) and the pool is not sticky, advise a sticky rule; otherwise advise a route.
         if re.search(r"cook|urlp|url_param|var\(", line.text + condition) and not rules:
-            notes.about(line, f"{KNOWN_BY}: give the pool a `sticky` rule")
+            notes.add_for_line(line, f"{SUPPORTED_KEYS_ADVICE}: give the pool a `sticky` rule")
         else:
-            notes.about(line, "give this server a pool of its own, and a route to it")
+            notes.add_for_line(line, "give this server a pool of its own, and a route to it")
     return jvm_routes
 
 
-def _dynamic_value(key: str, address: str) -> str:
+def _dynamic_cookie_value(key: str, address: str) -> str:
     """Return the value of a server's dynamic cookie; empty if its IP address is not known.
 
     As in HAProxy, it is the hash of the secret `key`, the IP address and the port.

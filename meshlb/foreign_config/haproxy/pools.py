@@ -1,9 +1,9 @@
 """Converts the servers of a `backend` or `listen` section into a pool.
 
-`add_pool` is the entry point. It reads `server`, `cookie`, `stick`, `balance`, health checks and
-server time-outs. Lines and server parameters are marked when they are converted; the others may get
-a note for the user. The pool's `old_proxy` describes HAProxy's cookie or hash, so that existing
-clients keep their backends after the migration.
+`add_pool` is the entry point. It reads `server`, `cookie`, `set_sticky_rules`, `balance`, health
+checks and server time-outs. Lines and server parameters are marked when they are converted; the
+others may get a note for the user. The pool's `old_proxy` describes HAProxy's cookie or hash, so
+that existing clients keep their backends after the migration.
 
 HAProxy's server is meshlb's backend. A server's `params` are the options after its address, by
 name, including those that it inherits from `default-server`.
@@ -19,40 +19,44 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshlb.config.certificates.loading import are_a_pair, read_certificates, read_key
-from meshlb.foreign_config.addresses import address_fault, backend_address, note_hidden_socket
+from meshlb.foreign_config.addresses import (
+    backend_address,
+    invalid_address_advice,
+    note_hidden_socket,
+)
 from meshlb.foreign_config.draft import (
     HASHED_TTL_S,
     Draft,
     Options,
     PoolDraft,
     cookie_domain,
-    fits,
+    is_valid_option,
     parse_number,
 )
-from meshlb.foreign_config.haproxy.binds import Globals
-from meshlb.foreign_config.haproxy.checks import ServerCheck, is_of_checks, read_checks
-from meshlb.foreign_config.haproxy.keywords import SERVER, SERVER_WITH_VALUE, advice_for
-from meshlb.foreign_config.haproxy.old_proxy import follow_haproxy
-from meshlb.foreign_config.haproxy.samples import Stored, keys_of, stored_by
+from meshlb.foreign_config.haproxy.binds import GlobalState
+from meshlb.foreign_config.haproxy.checks import ServerCheck, is_read_by_checks, read_checks
+from meshlb.foreign_config.haproxy.keywords import SERVER_OPTIONS, SERVER_WITH_VALUE, advice_for
+from meshlb.foreign_config.haproxy.old_proxy import set_old_proxy
+from meshlb.foreign_config.haproxy.samples import AssignedValues, keys_of, values_assigned_by
 from meshlb.foreign_config.haproxy.syntax import (
     Line,
     Section,
-    after,
     last_line,
     seconds_of,
-    take,
     timeout_of,
+    use_last_line,
+    word_after,
 )
-from meshlb.foreign_config.notes import SAME_NAME, Notes
-from meshlb.foreign_config.routing.limits import limit_connections, start_slowly
+from meshlb.foreign_config.notes import SAME_KEY_NAME_ADVICE, Notes
+from meshlb.foreign_config.routing.limits import limit_connections, set_slow_start
 from meshlb.foreign_config.session_keys import (
-    AS_FOR_CACHES,
     PATH,
     TARGET,
+    URL_HASH_ADVICE,
     Keys,
-    either,
-    hash_url,
-    rules_for,
+    convert_url_hash,
+    distinct_keys,
+    sticky_rules_for,
 )
 from meshlb.model import UnixAddress
 from meshlb.records import dataclass
@@ -62,13 +66,13 @@ _REQUESTED_HOST: Final = re.compile(
 )
 """Matches the values of a server's `sni` that pass on the name which the client asked for."""
 
-_CLOSING: Final = {
+_SHUTDOWN_PARAMS: Final = {
     "on-marked-down": ("shutdown-sessions", "close_when_down"),
     "on-marked-up": ("shutdown-backup-sessions", "close_backups"),
 }
 """For each server parameter that closes connections: its action, and the pool's option for it."""
 
-_COOKIES: Final = {
+_UNSUPPORTED_COOKIE_OPTIONS: Final = {
     "postonly": "meshlb sets the cookie in its first response to a client",
     "preserve": (
         "applications cannot end a session through this cookie, only through one of their own"
@@ -81,8 +85,8 @@ def add_pool(
     draft: Draft,
     section: Section,
     lines: Sequence[Line],
-    global_state: Globals,
-    frontend_values: Sequence[Stored],
+    global_state: GlobalState,
+    frontend_values: Sequence[AssignedValues],
 ) -> PoolDraft:
     """Add the pool of a `backend` or `listen` section to `draft`, and return it.
 
@@ -90,7 +94,7 @@ def add_pool(
     that each of its frontends sets.
     """
     pool = draft.add_pool(section.place, section.name, f"{section.kind} {section.name}")
-    reader = _Reader(draft.notes, pool, lines, global_state, frontend_values)
+    reader = _PoolReader(draft.notes, pool, lines, global_state, frontend_values)
     reader.read_servers()
     reader.read_stickiness(section.name)
     reader.read_health()
@@ -98,7 +102,7 @@ def add_pool(
     return pool
 
 
-def parameters(words: Sequence[str]) -> dict[str, str]:
+def parse_server_params(words: Sequence[str]) -> dict[str, str]:
     """Return the options after a server's address by name; flags have an empty value."""
     params = {}
     remaining_words = iter(words)
@@ -118,41 +122,41 @@ def _with_defaults(inherited: Mapping[str, str], own_params: Mapping[str, str]) 
 
 
 @dataclass(slots=True)
-class _Reader:
+class _PoolReader:
     """Fills one pool from the `lines` of a section.
 
     Attributes:
-        known: the settings and state of the whole configuration.
-        fronts: the variables and headers that each of the section's frontends sets.
+        global_state: the settings and state of the whole configuration.
+        frontend_values: the variables and headers that each of the section's frontends sets.
         has_cookies: whether any server has a `cookie` value.
-        checked: the servers that have `check`.
+        checked_servers: the servers that have `check`.
     """
 
     notes: Notes
     pool: PoolDraft
     lines: Sequence[Line]
-    known: Globals
-    fronts: Sequence[Stored]
+    global_state: GlobalState
+    frontend_values: Sequence[AssignedValues]
     has_cookies: bool = False
-    checked: list[ServerCheck] = field(default_factory=list)
-    added: list[tuple[dict[str, str], Options]] = field(default_factory=list)
+    checked_servers: list[ServerCheck] = field(default_factory=list)
+    added_servers: list[tuple[dict[str, str], Options]] = field(default_factory=list)
     """A pair for each backend: HAProxy's parameters, with the server's name under the key "", and
     the backend's options in meshlb.
     """
-    unused: list[tuple[str, Line, str]] = field(default_factory=list)
+    pending_notes: list[tuple[str, Line, str]] = field(default_factory=list)
     """The (parameter, line, advice) of each note that is due unless the parameter is converted."""
-    used: set[str] = field(default_factory=set)
+    converted_params: set[str] = field(default_factory=set)
     """The names of the server parameters that have been converted."""
 
     def note_unused(self) -> None:
         """Add the notes on server parameters that nothing has converted."""
-        for param, line, advice in self.unused:
-            if param not in self.used:
+        for param, line, advice in self.pending_notes:
+            if param not in self.converted_params:
                 self.notes.add(line.place, f"{param} of a server", advice)
 
-    def _take(self, *words: str) -> Line | None:
+    def _use_last_line(self, *words: str) -> Line | None:
         """Return the last line that begins with `words`, if any, and mark it as used."""
-        return take(self.known.used, self.lines, *words)
+        return use_last_line(self.global_state.used_lines, self.lines, *words)
 
     # Servers -------------------------------------------------------------------------------
 
@@ -162,31 +166,33 @@ class _Reader:
         servers: list[tuple[Line, dict[str, str]]] = []
         for line in self.lines:
             if line.words[0] == "default-server":
-                default_params = _with_defaults(default_params, parameters(line.words[1:]))
+                default_params = _with_defaults(default_params, parse_server_params(line.words[1:]))
             elif line.words[0] == "server" and len(line.words) > 2:
-                servers.append((line, _with_defaults(default_params, parameters(line.words[3:]))))
+                servers.append(
+                    (line, _with_defaults(default_params, parse_server_params(line.words[3:])))
+                )
             elif line.words[0] == "server-template" and len(line.words) > 3:
                 # HAProxy makes a server of each address of the name; meshlb makes one backend.
                 words = ("server", line.words[1], *line.words[3:])
                 servers.append(
                     (
                         Line(line.place, words),
-                        _with_defaults(default_params, parameters(line.words[4:])),
+                        _with_defaults(default_params, parse_server_params(line.words[4:])),
                     )
                 )
             else:
                 continue
-            self.known.used.mark(line)
+            self.global_state.used_lines.mark(line)
 
-        self.used.update(_CLOSING)
-        self._read_closing(servers)
+        self.converted_params.update(_SHUTDOWN_PARAMS)
+        self._read_shutdown_params(servers)
         verified_lines = [line for line, params in servers if self._verifies(params)]
         if 0 < len(verified_lines) < sum("ssl" in params for _, params in servers):
             advice = (
                 "a pool verifies the certificates of all its backends or of none: now all of "
                 "them need a valid one"
             )
-            self.notes.about(verified_lines[0], advice)
+            self.notes.add_for_line(verified_lines[0], advice)
 
         # A pool has one transport, so keep the servers that use the most common one.
         transport_counts = Counter(_transport_of(params) for _, params in servers)
@@ -199,8 +205,8 @@ class _Reader:
                     "all backends of a pool must use the same protocol, and all or none TLS: "
                     "give this one its own pool"
                 )
-                self.notes.about(line, f"{advice}; left out")
-        self._share_transport()
+                self.notes.add_for_line(line, f"{advice}; left out")
+        self._move_proxy_protocol_to_pool()
         if (seconds := timeout_of(self.lines, "connect")) is not None:
             self.pool.options["connect_timeout"] = seconds
         if (seconds := timeout_of(self.lines, "server")) is not None:
@@ -211,7 +217,7 @@ class _Reader:
                     self.pool.options["queue_timeout"] = seconds
                     break
 
-    def _share_transport(self) -> None:
+    def _move_proxy_protocol_to_pool(self) -> None:
         """Move the PROXY header to the pool if all of its backends get the same version."""
         backends = [row.options for row in self.pool.backends]
         versions = {options.get("proxy_protocol") for options in backends}
@@ -225,14 +231,14 @@ class _Reader:
         _, name, address_text = line.words[:3]
         address = backend_address(re.sub(r"^ipv[46]@", "", address_text))
         if isinstance(address, UnixAddress):  # HAProxy looks for the socket inside its `chroot`.
-            address = backend_address(f"unix:{self.known.root}{address.path}")
-        is_srv_name = address_text.startswith("_") and fits(
+            address = backend_address(f"unix:{self.global_state.chroot}{address.path}")
+        is_srv_name = address_text.startswith("_") and is_valid_option(
             "pool.*.discover", f"srv:{address_text}"
         )
-        self.used |= {"enabled", "weight", "backup", "send-proxy", "send-proxy-v2"}
+        self.converted_params |= {"enabled", "weight", "backup", "send-proxy", "send-proxy-v2"}
         why_left_out = ""
         if address is None and not is_srv_name:
-            why_left_out = address_fault(address_text)
+            why_left_out = invalid_address_advice(address_text)
         elif "disabled" in params:
             why_left_out = "is disabled in the old file; left out"
         elif params.get("weight") == "0":
@@ -246,9 +252,9 @@ class _Reader:
             return
         if address is not None:
             note_hidden_socket(self.notes, line.place, address)
-            self.pool.add_backend(line.place, address, name=name, **self._own_options(params))
+            self.pool.add_backend(line.place, address, name=name, **self._backend_options(params))
             options = self.pool.backends[-1].options
-            self.added.append((params | {"": name}, options))
+            self.added_servers.append((params | {"": name}, options))
         else:
             self._discover(address_text, params)
             options = self.pool.options
@@ -260,15 +266,15 @@ class _Reader:
             check_params = {
                 key: value for key, value in params.items() if value != host or key != "addr"
             }
-            self.checked.append(ServerCheck(check_params, port, options))
+            self.checked_servers.append(ServerCheck(check_params, port, options))
         self._read_parameters(line, params)
 
-    def _own_options(self, params: Mapping[str, str]) -> Options:
+    def _backend_options(self, params: Mapping[str, str]) -> Options:
         """Return the options of a single backend: its weight, and its tier if it is a backup."""
         options: Options = {}
         if (weight := parse_number(params.get("weight", ""))) is not None:
             options["weight"] = weight
-        uses_all_backups = self._take("option", "allbackups") is not None
+        uses_all_backups = self._use_last_line("option", "allbackups") is not None
         if "backup" in params:
             # Without `allbackups` HAProxy uses one backup at a time, in the order of the file. So
             # each gets a tier of its own; `True` is the first tier.
@@ -278,9 +284,9 @@ class _Reader:
             )
         return options
 
-    def _read_closing(self, servers: Sequence[tuple[Line, dict[str, str]]]) -> None:
+    def _read_shutdown_params(self, servers: Sequence[tuple[Line, dict[str, str]]]) -> None:
         """Read `on-marked-down` and `on-marked-up`, which meshlb sets for a whole pool."""
-        for param, (action, option) in _CLOSING.items():
+        for param, (action, option) in _SHUTDOWN_PARAMS.items():
             if any(params.get(param) == action for _, params in servers):
                 self.pool.options[option] = True
             for line, params in servers:
@@ -297,26 +303,26 @@ class _Reader:
         self.pool.options["discover"] = f"srv:{name}"
         servers = [
             server
-            for server in self.known.resolvers.get(params.get("resolvers", ""), ())
-            if fits("pool.*.resolvers", server)
+            for server in self.global_state.resolvers.get(params.get("resolvers", ""), ())
+            if is_valid_option("pool.*.resolvers", server)
         ]
         if servers:
             self.pool.options["resolvers"] = servers
-            self.used.add("resolvers")
+            self.converted_params.add("resolvers")
 
     def _read_parameters(self, line: Line, params: dict[str, str]) -> None:
         """Read the options of a server that apply to its whole pool."""
         self.has_cookies |= bool(params.get("cookie"))
         for word, value in params.items():
-            advice = advice_for(SERVER, word, f"server: {word} {value}")
+            advice = advice_for(SERVER_OPTIONS, word, f"server: {word} {value}")
             if (word, value) == ("proto", "fcgi"):
                 advice = "backends must speak HTTP: put a web server in front of the application"
                 self.notes.add(line.place, "proto of a server", advice)
             elif advice:
-                self.unused.append((word, line, advice))
-        self.used |= {"cookie", "maxconn", "slowstart", "inter", "rise", "fall"}
+                self.pending_notes.append((word, line, advice))
+        self.converted_params |= {"cookie", "maxconn", "slowstart", "inter", "rise", "fall"}
         limit_connections(self.notes, self.pool, line.place, params.get("maxconn", ""))
-        start_slowly(self.notes, self.pool, line.place, seconds_of(params.get("slowstart", "0")))
+        set_slow_start(self.notes, self.pool, line.place, seconds_of(params.get("slowstart", "0")))
         self._read_transport(line, params)
         # The pool has one value for each of these, so the last server's wins.
         health = self.pool.options.setdefault("health", {})
@@ -329,8 +335,17 @@ class _Reader:
     def _read_transport(self, line: Line, params: dict[str, str]) -> None:
         """Read a server's parameters for HTTP/2 and TLS into the options of the pool."""
         options = self.pool.options
-        self.used |= {"proto", "alpn", "npn", "ssl", "force-tlsv13", "ssl-min-ver", "sni", "crt"}
-        self.used |= {"verify", "verifyhost", "ca-file", "crl-file"}
+        self.converted_params |= {
+            "proto",
+            "alpn",
+            "npn",
+            "ssl",
+            "force-tlsv13",
+            "ssl-min-ver",
+            "sni",
+            "crt",
+        }
+        self.converted_params |= {"verify", "verifyhost", "ca-file", "crl-file"}
         if "h2" in (params.get("proto"), params.get("alpn")):
             options["protocol"] = "h2"
         if "ssl" not in params:
@@ -342,7 +357,7 @@ class _Reader:
 
         constant_sni = re.fullmatch(r"str\(([^)]*)\)", params.get("sni", ""))
         server_name = params.get("verifyhost") or (constant_sni[1] if constant_sni else "")
-        if server_name and fits("pool.*.tls.server_name", server_name):
+        if server_name and is_valid_option("pool.*.tls.server_name", server_name):
             if tls.setdefault("server_name", server_name) != server_name:
                 advice = (
                     "meshlb expects the same name in the certificates of all backends of a pool, "
@@ -359,18 +374,18 @@ class _Reader:
             )
 
         if self._verifies(params):
-            self._read_authority(line, params, tls)
+            self._read_ca_file(line, params, tls)
         else:
             tls.setdefault("verify", False)  # An earlier server that is verified takes precedence.
         if "crt" in params:
-            self._read_own_certificate(line, params["crt"], tls)
+            self._read_client_certificate(line, params["crt"], tls)
 
     def _verifies(self, params: Mapping[str, str]) -> bool:
         """Return whether HAProxy verifies the certificate of a server."""
-        default = "required" if self.known.verifies else "none"
+        default = "required" if self.global_state.verifies_servers else "none"
         return "ssl" in params and params.get("verify", default) != "none"
 
-    def _read_authority(self, line: Line, params: Mapping[str, str], tls: dict[str, Any]) -> None:
+    def _read_ca_file(self, line: Line, params: Mapping[str, str], tls: dict[str, Any]) -> None:
         """Read a server's `ca-file`. If one server is verified, its whole pool is."""
         tls["verify"] = True
         if "crl-file" in params:
@@ -378,7 +393,7 @@ class _Reader:
             self.notes.add(line.place, f"crl-file {params['crl-file']}", advice, exposes=True)
         ca_file = params.get("ca-file", "@system-ca")
         if not ca_file.startswith("@"):  # `@system-ca` is the system's store, and not a file.
-            path = self.known.authorities / ca_file
+            path = self.global_state.ca_base / ca_file
             try:
                 read_certificates(path)
                 tls["ca"] = str(path)
@@ -393,9 +408,9 @@ class _Reader:
             )
             self.notes.add(line.place, f"the name in the certificate of {address}", advice)
 
-    def _read_own_certificate(self, line: Line, name: str, tls: dict[str, Any]) -> None:
+    def _read_client_certificate(self, line: Line, name: str, tls: dict[str, Any]) -> None:
         """Read a server's `crt`, the client certificate whose key is in it or in `FILE.key`."""
-        path = self.known.certificates / name
+        path = self.global_state.crt_base / name
         key = Path(f"{path}.key")
         try:
             key = key if os.path.isfile(key) else path
@@ -414,101 +429,112 @@ class _Reader:
     # Stickiness ----------------------------------------------------------------------------
 
     def read_stickiness(self, section_name: str) -> None:
-        """Convert the `cookie`, `stick` and `balance` lines into the pool's sticky rules.
+        """Convert the `cookie`, `set_sticky_rules` and `balance` lines into the pool's sticky rules.
 
         HAProxy follows its cookie first, then the stick table. `balance` chooses only for clients
         that neither of them knows. `section_name` is also the name of the section's own table.
         """
         rules: list[Options] = []
-        cookie = self._take("cookie")
+        cookie = self._use_last_line("cookie")
         if cookie is not None and cookie.words[1:]:
             _, name, *arguments = cookie.words
             if self.has_cookies or "dynamic" in arguments:
-                rules.append(_cookie(name, arguments))
+                rules.append(_cookie_rule(name, arguments))
                 self._note_cookie(cookie, arguments)
         for line in self.lines:
             match line.words:
                 case ("appsession", name, *arguments):
-                    rules.append({"by": "app-cookie", "name": name, **_ttl(arguments, "timeout")})
+                    rules.append(
+                        {"by": "app-cookie", "name": name, **_ttl_option(arguments, "timeout")}
+                    )
                 case ("stick", _, _, *arguments):
-                    self._read_stick(rules, line, after(arguments, "table") or section_name)
+                    self._read_stick(rules, line, word_after(arguments, "table") or section_name)
                 case _:
                     continue
-            self.known.used.mark(line)
+            self.global_state.used_lines.mark(line)
         self._read_balance(rules)
 
-        # `follow_haproxy` converts these two, or adds notes on them.
-        self._take("dynamic-cookie-key")
-        self._take("use-server")
-        follow_haproxy(self.pool, self.lines, self.added, rules, self.notes)
+        # `set_old_proxy` converts these two, or adds notes on them.
+        self._use_last_line("dynamic-cookie-key")
+        self._use_last_line("use-server")
+        set_old_proxy(self.pool, self.lines, self.added_servers, rules, self.notes)
         if rules:
-            self._follow_tables()
-        self.pool.stick(rules)
+            self._prepare_table_import()
+        self.pool.set_sticky_rules(rules)
 
         # HAProxy moves clients off a backup unless a stick table or its cookie binds them to it.
         sticks_to_every_server = any(
             line.words[0] == "stick" or (line.words[0] == "cookie" and "dynamic" in line.words)
             for line in self.lines
         )
-        self.used.add("non-stick")
+        self.converted_params.add("non-stick")
         if rules:
-            for params, options in self.added:
+            for params, options in self.added_servers:
                 is_bound = sticks_to_every_server or "cookie" in params
                 if "non-stick" in params or ("backup" in params and not is_bound):
                     options["sticky"] = False
 
-    def _follow_tables(self) -> None:
+    def _prepare_table_import(self) -> None:
         """Prepare the pool for the entries of its stick tables, and say how to load them."""
-        for line in filter(None, map(self.known.counters.line_of, sorted(self.pool.tables))):
+        for line in filter(
+            None, map(self.global_state.stick_tables.line_of, sorted(self.pool.tables))
+        ):
             advice = (
                 "to keep users logged in, load the table with `meshlb restore --haproxy-table`: "
                 "see docs/moving.md"
             )
             self.notes.add(line.place, "the entries of this table", advice)
         # HAProxy truncates string keys, so meshlb needs their length to find the loaded entries.
-        lengths = filter(None, map(self.known.counters.key_length, self.pool.tables))
-        if fits("pool.*.old_proxy.key_length", length := min(lengths, default=0)):
+        lengths = filter(None, map(self.global_state.stick_tables.key_length, self.pool.tables))
+        if is_valid_option("pool.*.old_proxy.key_length", length := min(lengths, default=0)):
             self.pool.options.setdefault("old_proxy", {})["key_length"] = length
 
     def _read_stick(self, rules: list[Options], line: Line, table: str) -> None:
-        """Add the sticky rules for a `stick` line that uses `table`.
+        """Add the sticky rules for a `set_sticky_rules` line that uses `table`.
 
         HAProxy has separate lines to store a key (`store-request`, `store-response`) and to look it
         up (`match`), but a rule of meshlb does both.
         """
         _, verb, line_sample, *_ = line.words
         self.pool.tables.add(table)
-        ttl = self.known.counters.expiry_s(table) or HASHED_TTL_S
+        ttl = self.global_state.stick_tables.expiry_s(table) or HASHED_TTL_S
         if verb in ("on", "match"):
-            self._add_key(rules, line, line_sample, ttl)
+            self._add_rules_for_sample(rules, line, line_sample, ttl)
             return
 
         # This line only stores a key. Find the samples by which that key is looked up.
-        matched_samples = self.known.counters.keys_matched_in(table)
+        matched_samples = self.global_state.stick_tables.samples_matched_in(table)
         lookups = [
             sample
             for sample in matched_samples
-            if _is_learned(sample, line_sample) or self._keys(sample) == self._keys(line_sample)
+            if _have_same_name(sample, line_sample)
+            or self._keys_of_sample(sample) == self._keys_of_sample(line_sample)
         ]
         if matched_samples and not lookups:
-            self.notes.unsticks(line, SAME_NAME)
+            self.notes.add_not_sticky(line, SAME_KEY_NAME_ADVICE)
         elif not (last_line(self.lines, "stick", "on") or last_line(self.lines, "stick", "match")):
             # Only another section looks up the sessions that begin here, so add its rules here too.
             for sample in lookups:
-                self._add_key(rules, line, sample, ttl)
+                self._add_rules_for_sample(rules, line, sample, ttl)
 
-    def _add_key(self, rules: list[Options], line: Line, sample: str, ttl: float) -> None:
-        rules += rules_for(self._keys(sample), ttl, line, self.notes, rules)
+    def _add_rules_for_sample(
+        self, rules: list[Options], line: Line, sample: str, ttl: float
+    ) -> None:
+        rules += sticky_rules_for(self._keys_of_sample(sample), ttl, line, self.notes, rules)
 
-    def _keys(self, sample: str) -> Keys:
+    def _keys_of_sample(self, sample: str) -> Keys:
         """Return the parts of a request that a sample such as `req.cook(SID)` comes from."""
         # The sample may read a variable or a header that a frontend or this section has set.
-        values_by_frontend = (stored_by(self.lines, values) for values in self.fronts or [{}])
-        return either(key for values in values_by_frontend for key in keys_of(sample, values))
+        values_by_frontend = (
+            values_assigned_by(self.lines, values) for values in self.frontend_values or [{}]
+        )
+        return distinct_keys(
+            key for values in values_by_frontend for key in keys_of(sample, values)
+        )
 
     def _read_balance(self, rules: list[Options]) -> None:
         """Convert `balance`. A hash of something that identifies a client adds a sticky rule."""
-        line = self._take("balance")
+        line = self._use_last_line("balance")
         if line is None or len(line.words) < 2:
             return
         algorithm = line.words[1]
@@ -523,51 +549,59 @@ class _Reader:
         elif algorithm in ("hash", "url_param") or "(" in algorithm:  # Or `hdr(NAME)`, for example.
             self._read_hash(rules, line)
         elif algorithm not in ("roundrobin", "static-rr", "random"):
-            self.notes.about(line, "meshlb sends new sessions to the backends in turn")
+            self.notes.add_for_line(line, "meshlb sends new sessions to the backends in turn")
 
     def _read_hash(self, rules: list[Options], line: Line) -> None:
         """Convert `balance hash SAMPLE`, `balance url_param NAME` or `balance hdr(NAME)`."""
         argument = "".join(line.words[2:3])
-        sample = {"hash": argument, "url_param": f"urlp({argument})"}.get(line.value, line.value)
+        sample = {"hash": argument, "url_param": f"urlp({argument})"}.get(
+            line.first_argument, line.first_argument
+        )
         if argument == "use_domain_only":  # Hash only the `example` of `www.example.com`.
             sample += ",field(-2,.)"
-        keys = self._keys(sample)
-        if hash_url(self.pool, keys, line, self.notes, rules):
+        keys = self._keys_of_sample(sample)
+        if convert_url_hash(self.pool, keys, line, self.notes, rules):
             return
         self.pool.options["balance"] = "rendezvous"
         if any(rule["by"] == "source-ip" for rule in rules):
             # Every client has an address, so a rule after that one would never be used.
-            self.notes.about(line, "meshlb chooses the backend of a new client by its address")
+            self.notes.add_for_line(
+                line, "meshlb chooses the backend of a new client by its address"
+            )
             return
-        rules += rules_for(keys, HASHED_TTL_S, line, self.notes, rules)
+        rules += sticky_rules_for(keys, HASHED_TTL_S, line, self.notes, rules)
         if "check_post" in line.words:
-            self.notes.unsticks(line, "meshlb looks for the parameter only in the URL")
+            self.notes.add_not_sticky(line, "meshlb looks for the parameter only in the URL")
 
     def _read_uri_hash(self, rules: list[Options], line: Line) -> None:
         """Convert `balance uri`. With `depth` or `len` it needs a sticky rule, not `hash_by`."""
         key = TARGET if "whole" in line.words else PATH
-        depth, length = (parse_number(after(line.words, word)) for word in ("depth", "len"))
+        depth, length = (parse_number(word_after(line.words, word)) for word in ("depth", "len"))
         if depth or length:
             # Keep only the first `depth` segments, or else the first `length` characters.
-            key = key.narrowed(f"^((?:/[^/]*){{1,{depth}}})" if depth else f"^(.{{1,{length}}})")
+            key = key.narrowed_by_regex(
+                f"^((?:/[^/]*){{1,{depth}}})" if depth else f"^(.{{1,{length}}})"
+            )
         if depth and length:
-            self.notes.unsticks(line, "only `depth` limits the key: see `regex` of the rule")
-        if not hash_url(self.pool, [key], line, self.notes, rules):
+            self.notes.add_not_sticky(line, "only `depth` limits the key: see `regex` of the rule")
+        if not convert_url_hash(self.pool, [key], line, self.notes, rules):
             self.pool.options["balance"] = "rendezvous"
             rules.append(key.rule(HASHED_TTL_S))
-            self.notes.about(line, AS_FOR_CACHES)
+            self.notes.add_for_line(line, URL_HASH_ADVICE)
 
     def _note_cookie(self, line: Line, arguments: Sequence[str]) -> None:
         """Add notes on attributes of HAProxy's cookie that meshlb's lacks."""
-        for word in _COOKIES:
+        for word in _UNSUPPORTED_COOKIE_OPTIONS:
             if word in arguments:
-                self.notes.add(line.place, f"{line.text}: {word}", _COOKIES[word])
-        if "secure" in arguments and not self.known.has_tls:
+                self.notes.add(
+                    line.place, f"{line.text}: {word}", _UNSUPPORTED_COOKIE_OPTIONS[word]
+                )
+        if "secure" in arguments and not self.global_state.has_tls:
             advice = (
                 "the cookie becomes `Secure` once `trusted_proxies` lists the proxy that "
                 "terminates TLS"
             )
-            self.notes.about(line, advice)
+            self.notes.add_for_line(line, advice)
         for word, value in pairwise(arguments):
             is_supported = value.lower().startswith("samesite=") or _is_partitioned(
                 value, arguments
@@ -583,21 +617,21 @@ class _Reader:
         health = self.pool.options.setdefault("health", {})
         if (seconds := timeout_of(self.lines, "check")) is not None:
             health["timeout"] = seconds
-        elif self.checked:  # HAProxy then gives a check its whole interval.
+        elif self.checked_servers:  # HAProxy then gives a check its whole interval.
             intervals = (
-                seconds_of(server.given.get("inter", "2s")) or 0 for server in self.checked
+                seconds_of(server.params.get("inter", "2s")) or 0 for server in self.checked_servers
             )
             health["timeout"] = max(intervals)
-        self.used |= {"check", "check-ssl", "addr", "port"}
-        self.known.used.mark(*filter(is_of_checks, self.lines))
-        if self.checked:
-            read_checks(self.lines, self.checked, self.pool, self.notes)
-        drains_on_404 = self._take("http-check", "disable-on-404")
+        self.converted_params |= {"check", "check-ssl", "addr", "port"}
+        self.global_state.used_lines.mark(*filter(is_read_by_checks, self.lines))
+        if self.checked_servers:
+            read_checks(self.lines, self.checked_servers, self.pool, self.notes)
+        drains_on_404 = self._use_last_line("http-check", "disable-on-404")
         if drains_on_404 and "path" in health and health.get("status") != "404":
             health["drain_status"] = "404"
 
 
-def _is_learned(matched: str, stored: str) -> bool:
+def _have_same_name(matched: str, stored: str) -> bool:
     """Return whether two samples name the same thing, like `req.cook(SID)` and `res.cook(SID)`."""
     # Reduce each to (whether it is a header, its first argument).
     matched_name, stored_name = (
@@ -623,9 +657,9 @@ def _is_ip(host: str) -> bool:
     return ":" in host or host.replace(".", "").isdigit()
 
 
-def _ttl(words: Sequence[str], name: str) -> Options:
+def _ttl_option(words: Sequence[str], name: str) -> Options:
     """Return the `ttl` option for the time that follows `name` in `words`; empty without one."""
-    seconds = seconds_of(after(words, name))
+    seconds = seconds_of(word_after(words, name))
     return {} if seconds is None else {"ttl": seconds}
 
 
@@ -634,13 +668,13 @@ def _is_partitioned(attribute: str, arguments: Sequence[str]) -> bool:
     return attribute.lower() == "partitioned" and "samesite=none" in " ".join(arguments).lower()
 
 
-def _cookie(name: str, arguments: Sequence[str]) -> Options:
+def _cookie_rule(name: str, arguments: Sequence[str]) -> Options:
     """Return the rule for `cookie NAME insert …`; with `prefix` the cookie is the application's."""
     if "prefix" in arguments:
         return {"by": "app-cookie", "name": name, "ttl": HASHED_TTL_S}
     rule: Options = {"by": "cookie", "name": name}
     idle_s, life_s = (
-        seconds_of(after(arguments, word), unit="s") for word in ("maxidle", "maxlife")
+        seconds_of(word_after(arguments, word), default_unit="s") for word in ("maxidle", "maxlife")
     )
     if life_s is not None:
         rule["max_age"] = life_s
@@ -653,4 +687,4 @@ def _cookie(name: str, arguments: Sequence[str]) -> Options:
         rule["same_site"] = same_site[1].lower()
     if any(_is_partitioned(word, arguments) for word in arguments):
         rule["partitioned"] = True
-    return {**rule, **cookie_domain(after(arguments, "domain"))}
+    return {**rule, **cookie_domain(word_after(arguments, "domain"))}

@@ -20,50 +20,56 @@ from dataclasses import field, replace
 from itertools import groupby, takewhile
 from typing import Final
 
-from meshlb.foreign_config.defaults import DOT_SEGMENT, NO_DOT_SEGMENTS
+from meshlb.foreign_config.defaults import DOT_SEGMENT, DOT_SEGMENT_DEFAULT
 from meshlb.foreign_config.draft import (
-    MISSES_CAPITALS,
-    REFUSED,
-    TAKES_CAPITALS,
+    CASE_SENSITIVE_ADVICE,
+    HOW_TO_REFUSE_ADVICE,
+    IGNORES_CASE_ADVICE,
     Draft,
     ListenerDraft,
     LostRule,
     Options,
     Requests,
     Row,
-    fits,
+    is_valid_option,
 )
 from meshlb.foreign_config.haproxy import access
 from meshlb.foreign_config.haproxy.answers import (
-    answer_options,
+    direct_response_options,
+    direct_response_status,
     error_pages_of,
-    is_for_tls,
-    own_status,
-    page_of,
-    redirection_by,
+    is_https_redirect,
+    redirect_options,
+    stats_page_of,
 )
-from meshlb.foreign_config.haproxy.binds import Globals
+from meshlb.foreign_config.haproxy.binds import GlobalState
 from meshlb.foreign_config.haproxy.conditions import (
     ALLOWS,
     DENIES,
     NEUTRAL,
     Acls,
-    ClientContext,
+    ConditionContext,
     condition_of,
     statuses_in,
     tests_in,
 )
-from meshlb.foreign_config.haproxy.fields import edit_of, rewrite_of
-from meshlb.foreign_config.haproxy.rules import RuleLimit, Target, TargetEdit, adding, narrowed
+from meshlb.foreign_config.haproxy.fields import header_edit_of, path_rewrite_of
+from meshlb.foreign_config.haproxy.rules import (
+    RuleLimit,
+    Target,
+    TargetEdit,
+    append_edit,
+    login_edit,
+)
 from meshlb.foreign_config.haproxy.syntax import (
-    DOUBTFUL,
+    UNREADABLE_RULE,
     Line,
-    after,
     last_line,
-    map_lookup,
-    take,
-    unset_in_action,
-    values_in,
+    match_map_lookup,
+    read_map,
+    unset_variables_in_action,
+    use_last_line,
+    word_after,
 )
 from meshlb.foreign_config.notes import NO_COUNTERPART, ROUTE_LOST
 from meshlb.foreign_config.routing import header_fields
@@ -75,49 +81,49 @@ from meshlb.foreign_config.routing.criteria import (
     Criterion,
     all_of,
     any_of,
-    in_order,
     negated,
     one_of,
-    options_of,
+    sorted_criteria,
+    to_route_options,
 )
-from meshlb.foreign_config.routing.expressions import path_expression, paths_of
+from meshlb.foreign_config.routing.expressions import path_expression, path_regex_condition
 from meshlb.foreign_config.routing.limits import add_limit
 from meshlb.foreign_config.routing.ordered_rules import OrderedRules
-from meshlb.foreign_config.routing.path_prefixes import prefixes, stripping
+from meshlb.foreign_config.routing.path_prefixes import prefixes_of, prefixes_to_strip
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.records import dataclass
 
-_NO_REDIRECT: Final = (
+_REDIRECT_ADVICE: Final = (
     "a route keeps the path of the request, or redirects to one fixed address; left out"
 )
-_NO_BACKEND: Final = "refers to a backend that does not exist; left out"
-_NORMALISED: Final = (
+_NO_BACKEND_ADVICE: Final = "refers to a backend that does not exist; left out"
+_NORMALISED_ADVICE: Final = (
     "routes read `//%62` as `/b`, and normalise hosts and queries too: so must the application"
 )
-_APPROXIMATED: Final = (
+_APPROXIMATED_ADVICE: Final = (
     "routes only approximate this test, such as the name in TLS by Host, and a later backend denies"
 )
-_AFTER_EDIT: Final = "tests the request after a change, but routes match what clients send"
+_AFTER_EDIT_ADVICE: Final = "tests the request after a change, but routes match what clients send"
 
-TOLD_CASES_MAX: Final = 10
+HEADER_EDIT_CASES_MAX: Final = 10
 """The most cases in the condition of a header edit, as each can multiply the later routes."""
 
-NO_ROUTES: Final = "a TCP listener has no routes: restrict the port with a packet filter"
+NO_ROUTES_ADVICE: Final = "a TCP listener has no routes: restrict the port with a packet filter"
 
-PRIVATE: Final = (
+PRIVATE_NETWORKS: Final = (
     *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "127.0.0.0/8"),
     *("fc00::/7", "fe80::/10", "::1"),
 )
 """The only networks that see a stats page without a password; few are meant to be public."""
 
-_KEPT_PATH: Final = (
+_NO_REWRITE_ADVICE: Final = (
     "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
 )
 
-_CHOICES: Final = ("use_backend", "default_backend")
+_SWITCHING_RULES: Final = ("use_backend", "default_backend")
 """The keywords of the backend switching rules, which choose the backend for a request."""
 
-_NOT_IN_ROUTES: Final = ("unknown", "login", "over", "status")
+_UNROUTABLE: Final = ("unknown", "login", "over", "status")
 """The kinds of criteria that no route can test; `over` means that a client exceeds a rate."""
 
 
@@ -130,33 +136,35 @@ class ProxySection:
         lines: the lines of its `defaults`, followed by its own.
         acls: the ACLs among those lines.
         pool: the name of the pool that was made of its servers; empty for a frontend.
-        has_answers: whether it has anything to pass requests to; an empty backend only answers 503.
+        can_serve: whether it has anything to pass requests to; an empty backend only answers 503.
         rules: its rules, in the order of evaluation.
-        edits: the rules that change the request or the client's address for later rules.
+        request_edits: the rules that change the request or the client's address for later rules.
     """
 
     name: str
     lines: Sequence[Line]
     acls: Acls
     pool: str = ""
-    has_answers: bool = False
+    can_serve: bool = False
     rules: list[Line] = field(init=False)
-    edits: list[Line] = field(init=False)
+    request_edits: list[Line] = field(init=False)
 
     def __post_init__(self) -> None:
-        self.rules = access.in_turn(self.lines)
-        self.edits = [rule for rule in self.rules if access.changed_by(rule) or _sets_address(rule)]
+        self.rules = access.rules_in_evaluation_order(self.lines)
+        self.request_edits = [
+            rule for rule in self.rules if access.tests_affected_by(rule) or _sets_address(rule)
+        ]
 
     @property
     def is_http(self) -> bool:
         """Whether it is in `mode http`."""
-        return (mode := last_line(self.lines, "mode")) is not None and mode.value == "http"
+        return (mode := last_line(self.lines, "mode")) is not None and mode.first_argument == "http"
 
     @property
-    def is_guarded(self) -> bool:
+    def may_refuse(self) -> bool:
         """Whether the section may refuse requests, by a rule or because it has no servers."""
-        rules = (rule for rule in self.rules if rule.words[0] not in _CHOICES)
-        return not self.has_answers or any(map(access.may_refuse, rules))
+        rules = (rule for rule in self.rules if rule.words[0] not in _SWITCHING_RULES)
+        return not self.can_serve or any(map(access.may_refuse, rules))
 
 
 @dataclass(slots=True)
@@ -166,46 +174,52 @@ class ListenerRoutes:
     Attributes:
         draft: the new configuration, which receives the notes for the user.
         listener: receives the settings that apply to all of its requests.
-        client: what all clients of the listener have in common, for converting conditions.
-        own: the `frontend` or `listen` section.
-        served: all `backend` and `listen` sections, by name.
-        known: the settings in `global`, and the record of which lines have been converted.
+        context: what all clients of the listener have in common, for converting conditions.
+        frontend: the `frontend` or `listen` section.
+        backends: all `backend` and `listen` sections, by name.
+        global_state: the settings in `global`, and the record of which lines have been converted.
         rules: the rules that have been converted so far, and their routes.
     """
 
     draft: Draft
     listener: ListenerDraft
-    client: ClientContext
-    own: ProxySection
-    served: Mapping[str, ProxySection]
-    known: Globals
+    context: ConditionContext
+    frontend: ProxySection
+    backends: Mapping[str, ProxySection]
+    global_state: GlobalState
     rules: OrderedRules[Target] = field(default_factory=OrderedRules[Target])
-    rewrites: Sequence[Line] = ()
+    frontend_rewrites: Sequence[Line] = ()
     """The frontend's path rewrites, which are converted as if each backend had them."""
-    _own_places: set[SourceLine] = field(init=False)
+    _frontend_positions: set[SourceLine] = field(init=False)
     """The positions of the frontend's lines. A backend has the same position for a line that both
     inherit from one `defaults`.
     """
-    _buffers_all: bool = field(init=False)
+    _frontend_buffers: bool = field(init=False)
     """Whether the frontend has `option http-buffer-request`, which applies to all its routes."""
-    _has_guards: bool = field(init=False)
+    _backend_may_refuse: bool = field(init=False)
     """Whether a backend may refuse requests, so that access depends on which one is chosen."""
-    _denied: dict[str, Condition] = field(init=False)
+    _denied_by_backend: dict[str, Condition] = field(init=False)
     """For each backend that the frontend can choose, the requests that it may refuse."""
 
     def __post_init__(self) -> None:
-        self._own_places = {line.place for line in self.own.lines}
-        self._buffers_all = self._buffers_requests(self.own)
-        self._has_guards = any(self.served[name].is_guarded for name in self._backends())
-        has_default = self.own.has_answers or last_line(self.own.lines, "default_backend")
+        self._frontend_positions = {line.place for line in self.frontend.lines}
+        self._frontend_buffers = self._buffers_requests(self.frontend)
+        self._backend_may_refuse = any(
+            self.backends[name].may_refuse for name in self._reachable_backends()
+        )
+        has_default = self.frontend.can_serve or last_line(self.frontend.lines, "default_backend")
         # Without a default backend, a request that matches no rule is refused. So then, too, the
         # choice of a backend is access control.
-        self.client = replace(self.client, is_exact=self._has_guards or not has_default)
+        self.context = replace(
+            self.context, must_be_exact=self._backend_may_refuse or not has_default
+        )
 
-    def _backends(self) -> list[str]:
+    def _reachable_backends(self) -> list[str]:
         """Return the backends that the frontend can choose; all, if it computes a name."""
-        names = {line.value for line in self.own.rules if line.words[0] in _CHOICES}
-        return sorted(self.served if "%" in "".join(names) else names & self.served.keys())
+        names = {
+            line.first_argument for line in self.frontend.rules if line.words[0] in _SWITCHING_RULES
+        }
+        return sorted(self.backends if "%" in "".join(names) else names & self.backends.keys())
 
     @property
     def is_http(self) -> bool:
@@ -218,43 +232,47 @@ class ListenerRoutes:
         Raises:
             TooManyCasesError: they need too many routes.
         """
-        self.rewrites = self._early_rewrites()
-        backend_names = self._backends() if self.is_http else ()
-        self._denied = {name: self._denied_by(self.served[name]) for name in backend_names}
+        self.frontend_rewrites = self._postponable_rewrites()
+        backend_names = self._reachable_backends() if self.is_http else ()
+        self._denied_by_backend = {
+            name: self._requests_denied_by(self.backends[name]) for name in backend_names
+        }
 
         # First come the frontend's edits of headers, which the routes below inherit.
-        for line in self.own.lines:
-            if line.words[0] in _CHOICES or line in self.rewrites:
-                self.known.used.mark(line)  # These are converted below, with their backends.
+        for line in self.frontend.lines:
+            if line.words[0] in _SWITCHING_RULES or line in self.frontend_rewrites:
+                self.global_state.used_lines.mark(
+                    line
+                )  # These are converted below, with their backends.
                 continue
-            if not self.own.pool and rewrite_of(line) is not None:
+            if not self.frontend.pool and path_rewrite_of(line) is not None:
                 advice = "routes match the path that the client sent: see `strip_prefix`"
-                self._lose_rewrite(line, self.own, ALWAYS, advice)
+                self._leave_out_rewrite(line, self.frontend, ALWAYS, advice)
             else:
-                self._edit_headers(line, self.listener.options, self.own)
+                self._edit_headers(line, self.listener.options, self.frontend)
 
-        self._add_answers(self.own, ALWAYS)
-        for line in self.own.lines:
+        self._add_direct_responses(self.frontend, ALWAYS)
+        for line in self.frontend.lines:
             match line.words:
                 case ("use_backend", name, *_) if "%[" in name:
                     self._use_map(line)
                 case ("use_backend", name, *_):
                     self._use_backend(line, name, ALWAYS)
 
-        default = last_line(self.own.lines, "default_backend")
+        default = last_line(self.frontend.lines, "default_backend")
         if default is not None:
             # Routes ignore the port in Host. So a request that HAProxy left to the default backend,
             # and denied there, may now match a route for its host.
             tests_host = (
                 criterion.option == "host" for case, _ in self.rules.routes for criterion in case
             )
-            if self._denied.get(default.value) and any(tests_host):
+            if self._denied_by_backend.get(default.first_argument) and any(tests_host):
                 self.draft.defaults["a host is tested with its port"] = "routes ignore the port"
-            self._use_backend(default, default.value, ALWAYS)
-        elif self.own.has_answers:  # A `listen` section is its own default backend.
-            line = Line(self.listener.place, ("listen", self.own.name))
-            self._use_backend(line, self.own.name, ALWAYS)
-        elif any(_has_path(case) for case, target in self.rules.routes if target.section):
+            self._use_backend(default, default.first_argument, ALWAYS)
+        elif self.frontend.can_serve:  # A `listen` section is its own default backend.
+            line = Line(self.listener.place, ("listen", self.frontend.name))
+            self._use_backend(line, self.frontend.name, ALWAYS)
+        elif any(_has_path(case) for case, target in self.rules.routes if target.backend_name):
             # Only certain paths have a backend, and `..` must not lead into them.
             self._refuse_dot_segments(self.listener.place)
 
@@ -264,26 +282,29 @@ class ListenerRoutes:
         Routes match the normalised path, so `/admin/../x` would otherwise bypass a rule for
         `/admin`.
         """
-        self.draft.defaults.update(NO_DOT_SEGMENTS)
-        self._add(Target("", {"refuse": 403}, place=source_line), paths_of(DOT_SEGMENT) or ALWAYS)
+        self.draft.defaults.update(DOT_SEGMENT_DEFAULT)
+        self._add_routes(
+            Target("", {"refuse": 403}, place=source_line),
+            path_regex_condition(DOT_SEGMENT) or ALWAYS,
+        )
 
     def rows(self) -> list[Row]:
         """Return the routes, with the comments above their rules."""
         rule_positions = {target.place for _, target in self.rules.routes}
         comments = {
             line.place: _comment_of(line, section.acls)
-            for section in (self.own, *self.served.values())
+            for section in (self.frontend, *self.backends.values())
             for line in section.lines
             if line.place in rule_positions
         }
         # A route without a login cannot tell users apart. If some users were denied by name, it
         # fails closed for all requests that have credentials.
         for route_index, (case, target) in enumerate(self.rules.routes):
-            if target.login.barred and target.login.users is None:
+            if target.login.denied_users and target.login.users is None:
                 with_credentials = all_of(
                     [(case,), one_of([Criterion("header", "*", "Authorization")])]
                 )
-                self.close(
+                self.fail_closed(
                     target,
                     "only a route with a login can refuse certain users",
                     with_credentials,
@@ -291,7 +312,7 @@ class ListenerRoutes:
                 )
         return [self._row(case, target, comments) for case, target in self.rules.routes]
 
-    def close(
+    def fail_closed(
         self,
         target: Target,
         advice: str,
@@ -308,66 +329,72 @@ class ListenerRoutes:
                 routes so far.
         """
         # Dropping the criteria that routes cannot test only widens the refusal.
-        cases = any_of((frozenset(filter(_is_in_routes, case)),) for case in condition)
+        cases = any_of((frozenset(filter(_is_routable, case)),) for case in condition)
         if route_index is None:
             route_index = len(self.rules.routes)
-            cases = self.rules.untaken(cases) if self.is_http else cases
-        affected = [Requests(self.listener, options_of(case), route_index) for case in cases]
+            cases = self.rules.reachable_cases(cases) if self.is_http else cases
+        affected = [Requests(self.listener, to_route_options(case), route_index) for case in cases]
         self.draft.lost.append(LostRule(target.place, target.title, advice, lambda: affected))
 
     def _row(self, case: Case, target: Target, comments: Mapping[SourceLine, str]) -> Row:
         """Return the route that sends the requests of `case` to `target`."""
-        for criterion in in_order(case):
+        for criterion in sorted_criteria(case):
             if criterion.counterexample:
-                self._note_capitals(criterion, target)
+                self._note_case_sensitivity(criterion, target)
         action = target.options or self._pool_options(target)
         if target.login.users is not None:
-            action = self.known.users.guarded(
+            action = self.global_state.user_lists.with_login(
                 action, target.login.users, target.login.realm, target.place, self.draft
             )
-        elif "status_page" in action and "from" not in options_of(case):
-            action = {**action, "from": [*PRIVATE]}
+        elif "status_page" in action and "from" not in to_route_options(case):
+            action = {**action, "from": [*PRIVATE_NETWORKS]}
             advice = "has no password, so the page is now visible only from private networks"
             self.draft.notes.add(target.place, target.title, advice)
-        return Row(target.place, options_of(case, action), comments.get(target.place, ""))
+        return Row(target.place, to_route_options(case, action), comments.get(target.place, ""))
 
     # Conditions ------------------------------------------------------------------------------
 
     def _condition(
-        self, line: Line, section: ProxySection, client: ClientContext | None = None
+        self, line: Line, section: ProxySection, context: ConditionContext | None = None
     ) -> Condition:
         """Return the converted `if` or `unless` condition of a line in `section`.
 
-        `client` replaces the listener's context for this one line.
+        `context` replaces the listener's context for this one line.
         """
         if_index = next((n for n, word in enumerate(line.words) if word in ("if", "unless")), None)
         words = () if if_index is None else line.words[if_index:]
-        client = client or self.client
+        context = context or self.context
         has_proxy_header = "proxy_protocol" in self.listener.options
         # `tcp-request connection` rules run before the PROXY header is read, so their `src` is the
         # proxy in front, and not the client that routes see.
-        sees_front_proxy = has_proxy_header and line.value == "connection"
+        sees_front_proxy = has_proxy_header and line.first_argument == "connection"
         if sees_front_proxy or any(map(_sets_address, self._edits_before(line, section))):
-            client = replace(client, knows_address=False)
-        if has_proxy_header and client.bias != NEUTRAL:
+            context = replace(context, src_is_client=False)
+        if has_proxy_header and context.match_effect != NEUTRAL:
             # The PROXY header replaces `dst_port` too, so access must not depend on our own port.
-            client = replace(client, changed=f"^dst_port|{client.changed}".rstrip("|"))
-        return condition_of(words, section.acls, client)
+            context = replace(
+                context, edited_tests_regex=f"^dst_port|{context.edited_tests_regex}".rstrip("|")
+            )
+        return condition_of(words, section.acls, context)
 
     def _edits_before(self, line: Line, section: ProxySection) -> dict[Line, ProxySection]:
         """Return the edits that a request has passed when it reaches `line`, and their sections."""
         # A request that reaches a backend has passed all edits of the frontend.
-        edits = {} if section is self.own else dict.fromkeys(self.own.edits, self.own)
-        phase = access.rule_set_of(line)
-        for edit in section.edits:
+        edits = (
+            {}
+            if section is self.frontend
+            else dict.fromkeys(self.frontend.request_edits, self.frontend)
+        )
+        phase = access.rule_phase_of(line)
+        for edit in section.request_edits:
             is_later = edit.place.file == line.place.file and edit.place >= line.place
             # The edit runs first if it is in an earlier phase, or in the same one and not below
             # `line`.
-            if (access.rule_set_of(edit), is_later) < (phase, True):
+            if (access.rule_phase_of(edit), is_later) < (phase, True):
                 edits[edit] = section
         return edits
 
-    def _changes(self, line: Line, section: ProxySection) -> tuple[str, Condition]:
+    def _effect_of_edits(self, line: Line, section: ProxySection) -> tuple[str, Condition]:
         """Find out which tests in the condition of `line` see a request that was edited before.
 
         Returns:
@@ -379,13 +406,16 @@ class ListenerRoutes:
         relevant_regexes = list[str]()
         edited_requests = NEVER
         for edit, owner in self._edits_before(line, section).items():
-            if not (regex := access.changed_by(edit)):
+            if not (regex := access.tests_affected_by(edit)):
                 continue
             if re.search(f"(?im){regex}", tests):
                 # The edit's own condition may see earlier edits. Like that of a `deny`, it may be
                 # converted to match too much, but not too little.
                 context = replace(
-                    self.client, is_exact=True, bias=DENIES, changed="|".join(unrelated_regexes)
+                    self.context,
+                    must_be_exact=True,
+                    match_effect=DENIES,
+                    edited_tests_regex="|".join(unrelated_regexes),
                 )
                 parts = [self._condition(edit, owner, context), access.paths_changed_by(edit)]
                 edited_requests = any_of([edited_requests, all_of(parts)])
@@ -394,27 +424,29 @@ class ListenerRoutes:
                 unrelated_regexes.append(regex)
         return "|".join(relevant_regexes), edited_requests
 
-    def _may_hold(self, line: Line, section: ProxySection, client: ClientContext) -> Condition:
+    def _may_match(self, line: Line, section: ProxySection, context: ConditionContext) -> Condition:
         """Return the requests that may match `line`, taking earlier edits into account.
 
         If the rule `ALLOWS`, return the requests that may fail to match it instead.
         """
-        edited_tests, edited_requests = self._changes(line, section)
-        if_unedited = self._condition(line, section, client)
+        edited_tests, edited_requests = self._effect_of_edits(line, section)
+        if_unedited = self._condition(line, section, context)
         if not edited_tests:
-            return negated(if_unedited) if client.bias == ALLOWS else if_unedited
+            return negated(if_unedited) if context.match_effect == ALLOWS else if_unedited
 
         # For an edited request, the results of the affected tests are unknown.
-        if_edited = self._condition(line, section, replace(client, changed=edited_tests))
-        if client.bias == ALLOWS:
+        if_edited = self._condition(
+            line, section, replace(context, edited_tests_regex=edited_tests)
+        )
+        if context.match_effect == ALLOWS:
             if_unedited = negated(if_unedited)
             if_edited = negated(if_edited)
         return any_of([if_unedited, all_of([edited_requests, if_edited])])
 
-    def _looks_at_path(self, line: Line, section: ProxySection) -> bool:
+    def _tests_path(self, line: Line, section: ProxySection) -> bool:
         return any(map(_has_path, self._condition(line, section)))
 
-    def _add(
+    def _add_routes(
         self,
         target: Target,
         condition: Condition,
@@ -432,120 +464,143 @@ class ListenerRoutes:
 
     def _note_if_inexpressible(self, case: Case, target: Target) -> bool:
         """Return whether routes cannot express a case; if so, add a note."""
-        unknown = [criterion for criterion in in_order(case) if criterion.option in _NOT_IN_ROUTES]
+        unknown = [
+            criterion for criterion in sorted_criteria(case) if criterion.option in _UNROUTABLE
+        ]
         if not unknown:
             return False
         # The value of an `unknown` criterion is its advice; the others get a general one.
         advice = [criterion.value for criterion in unknown if criterion.option == "unknown"]
-        self._lose(target, [*advice, REFUSED][0], case)
+        self._leave_out(target, [*advice, HOW_TO_REFUSE_ADVICE][0], case)
         return True
 
-    def _lose(self, target: Target, advice: str, case: Case) -> None:
+    def _leave_out(self, target: Target, advice: str, case: Case) -> None:
         """Add a note on a case of a rule that is left out; fail closed if it kept clients out."""
-        unknown = [criterion for criterion in case if criterion.option in _NOT_IN_ROUTES]
+        unknown = [criterion for criterion in case if criterion.option in _UNROUTABLE]
         # The name of an `unknown` criterion begins with its kind: `load`, `address`, or `who` for a
         # test of the client's identity.
         if any(
-            criterion.holds and (criterion.option == "over" or criterion.name[:4] == "load")
+            criterion.is_positive and (criterion.option == "over" or criterion.name[:4] == "load")
             for criterion in unknown
         ):
             controls_access = False  # A rate limit or an overload rule is not access control.
-        elif target.section:
+        elif target.backend_name:
             # Choosing a backend by an address, or for a lack of credentials, is access control.
             controls_access = any(
                 criterion.name.startswith("address")
                 or (
-                    not criterion.holds
+                    not criterion.is_positive
                     and (criterion.option == "from" or criterion.name[:3] == "who")
                 )
                 for criterion in case
             )
         else:
-            controls_access = target.is_closed or access.turns_away(target.title, case)
+            controls_access = target.restricts_access or access.looks_like_access_control(
+                target.title, case
+            )
 
         # A redirect to HTTPS also protects something, unless any client could avoid it by a header.
-        if controls_access or (target.is_for_tls and not any(map(access.is_claim_of_tls, unknown))):
-            self.close(target, advice, (case,))
-        elif _is_route(target):
+        if controls_access or (
+            target.redirects_to_https and not any(map(access.tests_forwarded_proto, unknown))
+        ):
+            self.fail_closed(target, advice, (case,))
+        elif _is_routing_rule(target):
             self.draft.notes.add(target.place, target.title, ROUTE_LOST + advice)
         else:
-            self.draft.notes.add(target.place, target.title, advice, exposes=target.is_for_tls)
+            self.draft.notes.add(
+                target.place, target.title, advice, exposes=target.redirects_to_https
+            )
 
-    def _note_capitals(self, criterion: Criterion, target: Target) -> None:
+    def _note_case_sensitivity(self, criterion: Criterion, target: Target) -> None:
         """Add a note if the route and HAProxy's rule differ in a path's case sensitivity."""
         # A `*` before the end makes the path a glob, which ignores case.
         is_case_sensitive = "*" not in criterion.value[:-1]
         also_matches_lower_case = (
             not is_case_sensitive and criterion.counterexample == criterion.counterexample.lower()
         )
-        misses_other_spellings = is_case_sensitive and criterion.holds
+        misses_other_spellings = is_case_sensitive and criterion.is_positive
         if misses_other_spellings or also_matches_lower_case:
             advice = (
-                MISSES_CAPITALS if is_case_sensitive else TAKES_CAPITALS % criterion.counterexample
+                CASE_SENSITIVE_ADVICE
+                if is_case_sensitive
+                else IGNORES_CASE_ADVICE % criterion.counterexample
             )
             self.draft.notes.add(target.place, target.title, advice)
 
     # Denials, redirects and fixed responses ----------------------------------------------------
 
-    def _add_answers(self, section: ProxySection, precondition: Condition) -> None:
+    def _add_direct_responses(self, section: ProxySection, precondition: Condition) -> None:
         """Add the routes for a section's denials, redirects, fixed responses and statistics page.
 
         They apply only to the requests that match `precondition`. `http-request allow` exempts
         requests from the later rules of its phase; for `tcp-request`, `accept` does.
         """
         allow_rules_by_phase: dict[int, list[Line]] = {}
-        used_lines = self.known.used
+        used_lines = self.global_state.used_lines
         switches_mode = any(access.action_of(rule) == "switch-mode" for rule in section.rules)
         parses_http = self.is_http or section.is_http or switches_mode
-        stats = page_of(section.lines, self.draft.notes, used_lines)  # (path, target), or None.
+        stats = stats_page_of(
+            section.lines, self.draft.notes, used_lines
+        )  # (path, target), or None.
         at_stats = all_of([precondition, one_of([Criterion("path", stats[0])])]) if stats else NEVER
 
-        for line in sorted(section.lines, key=access.rule_set_of):
-            phase = access.rule_set_of(line)  # It is 0 for a line that is not a rule.
+        for line in sorted(section.lines, key=access.rule_phase_of):
+            phase = access.rule_phase_of(line)  # It is 0 for a line that is not a rule.
             # In TCP mode, HAProxy ignores the rules for HTTP.
             is_ignored = phase and not parses_http and not line.words[0].startswith("tcp-")
             # HAProxy evaluates the rules of a `defaults` once, even if both sections inherit them.
-            is_repeated = phase and section is not self.own and line.place in self._own_places
+            is_repeated = (
+                phase and section is not self.frontend and line.place in self._frontend_positions
+            )
             allow_rules = allow_rules_by_phase.setdefault(phase, [])
-            if is_ignored or is_repeated or line.words[0] in _CHOICES:
+            if is_ignored or is_repeated or line.words[0] in _SWITCHING_RULES:
                 pass
             elif access.action_of(line) in ("allow", "accept"):
                 allow_rules.append(line)
-            elif (phase or not used_lines.has(line, section.lines)) and (
-                line.words[0] == DOUBTFUL or access.may_refuse(line)
+            elif (phase or not used_lines.is_marked(line, section.lines)) and (
+                line.words[0] == UNREADABLE_RULE or access.may_refuse(line)
             ):
                 # A rule, or another line that nothing has converted, may refuse requests.
-                is_for_stats = stats and line.text.startswith(("stats", f"{DOUBTFUL} stats"))
-                self._add_answer(
+                is_for_stats = stats and line.text.startswith(("stats", f"{UNREADABLE_RULE} stats"))
+                self._add_direct_response(
                     line, section, allow_rules, at_stats if is_for_stats else precondition
                 )
             else:
-                if allow_rules and access.changed_by(line):
-                    self.draft.notes.about(line, "an earlier `allow` no longer skips this line")
+                if allow_rules and access.tests_affected_by(line):
+                    self.draft.notes.add_for_line(
+                        line, "an earlier `allow` no longer skips this line"
+                    )
                 continue
             used_lines.mark(line, at=section.lines)
 
         if stats and self.is_http:
             stats_path, stats_target = stats
-            self._add(stats_target, at_stats)
+            self._add_routes(stats_target, at_stats)
             # A made-up rule finds the requests that a rewrite may lead to the stats page.
             probe = Line(stats_target.place, ("redirect", "if", "{", "path", stats_path, "}"))
-            if stats_target.is_closed and (edited := self._changes(probe, section)[1]):
-                self.close(stats_target, _AFTER_EDIT, all_of([precondition, edited]))
+            if stats_target.restricts_access and (
+                edited := self._effect_of_edits(probe, section)[1]
+            ):
+                self.fail_closed(stats_target, _AFTER_EDIT_ADVICE, all_of([precondition, edited]))
 
             # HAProxy's page took every path that begins with `stats uri`, so none of them reached a
             # backend. The route for the page matches fewer, so refuse the others.
             uri = last_line(section.lines, "stats", "uri")
-            serves = section.has_answers or any(rule.words[0] in _CHOICES for rule in section.rules)
+            serves = section.can_serve or any(
+                rule.words[0] in _SWITCHING_RULES for rule in section.rules
+            )
             if serves and uri and uri.words[-1] == stats_path != "/":
                 refusal = Target("", {"refuse": 404}, title=uri.text, place=uri.place)
-                self._add(
-                    refusal, all_of([precondition, paths_of(f"^{re.escape(stats_path)}") or NEVER])
+                self._add_routes(
+                    refusal,
+                    all_of(
+                        [precondition, path_regex_condition(f"^{re.escape(stats_path)}") or NEVER]
+                    ),
                 )
         elif stats and parses_http:
-            self._lose(stats[1], NO_ROUTES, frozenset())
+            self._leave_out(stats[1], NO_ROUTES_ADVICE, frozenset())
 
-    def _add_answer(
+    def _add_direct_response(
         self,
         line: Line,
         section: ProxySection,
@@ -556,56 +611,62 @@ class ListenerRoutes:
 
         `allow_rules` are the earlier `allow` rules, whose requests skip this line.
         """
-        title = line.text if section is self.own else f"{line.text} of backend {section.name}"
+        title = line.text if section is self.frontend else f"{line.text} of backend {section.name}"
         target = Target("", {"refuse": 403}, title=title, place=line.place)
-        context = replace(self.client, is_exact=True, bias=DENIES)
-        if line.words[0] == DOUBTFUL:  # The rule's text and the advice follow this keyword.
-            self.close(replace(target, title=line.value), line.words[2], precondition)
+        context = replace(self.context, must_be_exact=True, match_effect=DENIES)
+        if line.words[0] == UNREADABLE_RULE:  # The rule's text and the advice follow this keyword.
+            self.fail_closed(
+                replace(target, title=line.first_argument), line.words[2], precondition
+            )
             return
 
         # Find out what a route has to do. `options` stay empty if no route can do it.
         options: Options = {}
         advice = f"{NO_COUNTERPART}, and may refuse requests: see `refuse` of a route"
         if line.text.startswith(("redirect", "http-request redirect")):
-            options = redirection_by(line, self.draft.notes)
-            advice = _NO_REDIRECT
-            target = replace(target, options=options, is_for_tls=is_for_tls(line, context))
-            cases = self._where(line, section, allow_rules, self.client)
-            if not any(access.turns_away(title, case) for case in cases):
-                context = replace(context, bias=NEUTRAL)  # This is only a moved page.
-        elif own_status(line) is not None:
-            options = answer_options(line, self.draft.notes)
+            options = redirect_options(line, self.draft.notes)
+            advice = _REDIRECT_ADVICE
+            target = replace(
+                target, options=options, redirects_to_https=is_https_redirect(line, context)
+            )
+            cases = self._match_unless_allowed(line, section, allow_rules, self.context)
+            if not any(access.looks_like_access_control(title, case) for case in cases):
+                context = replace(context, match_effect=NEUTRAL)  # This is only a moved page.
+        elif direct_response_status(line) is not None:
+            options = direct_response_options(line, self.draft.notes)
             advice = "set the `answer` of a route to its text"
             target = replace(target, options=options or target.options)
             if "refuse" in options:
-                self._refuse(target, line, section, allow_rules, precondition)
+                self._add_deny_rule(target, line, section, allow_rules, precondition)
                 return
         elif "response" in line.words[0]:
             # The request is gone by then, so treat all tests but `src` and `status` as unknown.
-            context = replace(context, changed="^(?!src |status )")
+            context = replace(context, edited_tests_regex="^(?!src |status )")
 
-        for case in all_of([precondition, self._where(line, section, allow_rules, context)]):
-            is_lost = not options or any(test.option in _NOT_IN_ROUTES for test in case)
+        for case in all_of(
+            [precondition, self._match_unless_allowed(line, section, allow_rules, context)]
+        ):
+            is_lost = not options or any(test.option in _UNROUTABLE for test in case)
             if is_lost and access.hides_path(line, tests_in([line], section.acls), case):
                 # The value of an `unknown` criterion is a more specific advice.
-                hints = (test.value for test in in_order(case) if test.option == "unknown")
-                self.close(target, next(hints, advice), (case,))
+                hints = (test.value for test in sorted_criteria(case) if test.option == "unknown")
+                self.fail_closed(target, next(hints, advice), (case,))
             elif options and self.is_http:
                 if (
                     _has_path(case)
-                    and access.turns_away(title, case)
+                    and access.looks_like_access_control(title, case)
                     and "status_page" not in options
                 ):
                     self._refuse_dot_segments(line.place)
-                self._add(target, (case,))
-            elif access.is_page(line, case):
-                self._lose(
+                self._add_routes(target, (case,))
+            elif access.only_serves_page(line, case):
+                self._leave_out(
                     replace(target, options={}), "see `answer` and `error_pages` of a route", case
                 )
             else:
-                self._lose(target, advice if self.is_http else NO_ROUTES, case)
+                self._leave_out(target, advice if self.is_http else NO_ROUTES_ADVICE, case)
 
-    def _refuse(
+    def _add_deny_rule(
         self,
         target: Target,
         line: Line,
@@ -619,57 +680,71 @@ class ListenerRoutes:
         routes of later rules. `allow_rules` are the earlier `allow` rules, whose requests skip this
         line.
         """
-        sections = [(proxy.lines, proxy.acls) for proxy in (section, self.own)]
-        rates = self.known.counters.rates_in([line, *allow_rules], section.acls, sections)
-        users = self.known.users if self.is_http else None
-        context = replace(
-            self.client, users=users, rates=frozenset(rates), is_exact=True, bias=DENIES
+        sections = [(proxy.lines, proxy.acls) for proxy in (section, self.frontend)]
+        rates = self.global_state.stick_tables.rates_in(
+            [line, *allow_rules], section.acls, sections
         )
-        for case in all_of([precondition, self._where(line, section, allow_rules, context)]):
+        users = self.global_state.user_lists if self.is_http else None
+        context = replace(
+            self.context,
+            user_lists=users,
+            rate_limit_tests=frozenset(rates),
+            must_be_exact=True,
+            match_effect=DENIES,
+        )
+        for case in all_of(
+            [precondition, self._match_unless_allowed(line, section, allow_rules, context)]
+        ):
             login_tests = [criterion for criterion in case if criterion.option == "login"]
             rate_tests = [criterion for criterion in case if criterion.option == "over"]
             # The other criteria say to which requests the login or the limit applies.
             scope: Condition = (case.difference(login_tests, rate_tests),)
-            has_one_rate = len(rate_tests) == 1 and rate_tests[0].holds
+            has_one_rate = len(rate_tests) == 1 and rate_tests[0].is_positive
             rate = rates[rate_tests[0].value] if has_one_rate else None
             if _has_path(case):
-                self.draft.defaults["access rules test the raw path"] = _NORMALISED
+                self.draft.defaults["access rules test the raw path"] = _NORMALISED_ADVICE
 
             if login_tests and not rate_tests:
-                edit = narrowed(target, login_tests, after(line.words, "realm") or self.own.name)
-            elif rate is None or login_tests or not (self.is_http or rate.is_of_connections):
+                edit = login_edit(
+                    target, login_tests, word_after(line.words, "realm") or self.frontend.name
+                )
+            elif rate is None or login_tests or not (self.is_http or rate.limits_connections):
                 # This is a plain refusal, or else a combination that ends in a note.
-                self._add(target, (case,))
+                self._add_routes(target, (case,))
                 continue
-            elif not rate.is_of_connections:
+            elif not rate.limits_connections:
                 # The limit applies only to the requests that the `track-sc` line counts.
                 tracking_section = ProxySection("", (), rate.acls)
-                scope = all_of([scope, self._condition(rate.tracking, tracking_section)])
-                edit = adding("limits", RuleLimit(line.place, target.title, rate.options))
-            elif scope == ALWAYS and section is self.own and "limit" not in self.listener.options:
+                scope = all_of([scope, self._condition(rate.tracking_line, tracking_section)])
+                edit = append_edit("limits", RuleLimit(line.place, target.title, rate.options))
+            elif (
+                scope == ALWAYS
+                and section is self.frontend
+                and "limit" not in self.listener.options
+            ):
                 self.listener.options["limit"] = rate.options
                 continue
             else:
-                self._lose(target, "a listener can have only one limit of connections", case)
+                self._leave_out(target, "a listener can have only one limit of connections", case)
                 continue
 
             for scope_case in scope:
-                if all(criterion.option not in _NOT_IN_ROUTES for criterion in scope_case):
+                if all(criterion.option not in _UNROUTABLE for criterion in scope_case):
                     self.rules.modify((scope_case,), edit)
                 else:
                     self._note_if_inexpressible(scope_case.union(rate_tests), target)
 
-    def _where(
+    def _match_unless_allowed(
         self,
         line: Line,
         section: ProxySection,
         allow_rules: Sequence[Line],
-        client: ClientContext,
+        context: ConditionContext,
     ) -> Condition:
         """Return the requests that may match `line`, and that no earlier `allow` exempts."""
-        allow_context = replace(client, is_exact=True, bias=ALLOWS)
-        not_allowed = (self._may_hold(rule, section, allow_context) for rule in allow_rules)
-        return all_of([self._may_hold(line, section, client), *not_allowed])
+        allow_context = replace(context, must_be_exact=True, match_effect=ALLOWS)
+        not_allowed = (self._may_match(rule, section, allow_context) for rule in allow_rules)
+        return all_of([self._may_match(line, section, context), *not_allowed])
 
     # Backends --------------------------------------------------------------------------------
 
@@ -679,57 +754,61 @@ class ListenerRoutes:
         The backend's own denials and redirects come before them. All apply only to the requests
         that match `precondition`.
         """
-        backend = self.served.get(name)
-        refusal: Options = {} if backend and backend.has_answers else {"refuse": 503}
+        backend = self.backends.get(name)
+        refusal: Options = {} if backend and backend.can_serve else {"refuse": 503}
         target = Target("" if refusal else name, refusal, title=line.text, place=line.place)
-        context = replace(self.client, bias=DENIES if target.refuses else NEUTRAL)
-        condition = all_of([precondition, self._condition(line, self.own, context)])
+        context = replace(self.context, match_effect=DENIES if target.refuses else NEUTRAL)
+        condition = all_of([precondition, self._condition(line, self.frontend, context)])
         if backend is None:
-            self.close(target, _NO_BACKEND, condition)
+            self.fail_closed(target, _NO_BACKEND_ADVICE, condition)
             return
 
         # `condition` selects the requests that get the pool. `may_arrive` are those that may have
         # reached the backend in HAProxy, to which its denials have to apply.
         may_arrive = condition
-        edited_tests, edited_requests = self._changes(line, self.own)
+        edited_tests, edited_requests = self._effect_of_edits(line, self.frontend)
         if edited_tests:
-            may_arrive = all_of([precondition, self._may_hold(line, self.own, context)])
+            may_arrive = all_of([precondition, self._may_match(line, self.frontend, context)])
             # Clients could choose the backend by a header that HAProxy has set or removed.
-            if self._has_guards or any(access.turns_away("", case) for case in condition):
-                self.close(target, _AFTER_EDIT, all_of([condition, edited_requests]))
+            if self._backend_may_refuse or any(
+                access.looks_like_access_control("", case) for case in condition
+            ):
+                self.fail_closed(target, _AFTER_EDIT_ADVICE, all_of([condition, edited_requests]))
             elif "path" not in edited_tests:  # A path rewrite gets a note of its own.
-                self.draft.notes.about(line, _AFTER_EDIT)
+                self.draft.notes.add_for_line(line, _AFTER_EDIT_ADVICE)
 
         # If routes only approximate a test, widen it for this backend's denials, and narrow it for
         # its pool, so that no request escapes the denials of a later backend.
-        tests = [" ".join(words) for words in tests_in([line], self.own.acls)]
-        if self.is_http and not refusal and any(map(access.APPROXIMATED.match, tests)):
-            if "_sni" not in "".join(tests) and self._denied.get(name):
-                deny_context = replace(context, bias=DENIES)
-                may_arrive = all_of([precondition, self._may_hold(line, self.own, deny_context)])
-            condition = self._admitted(line, target, precondition, condition)
+        tests = [" ".join(words) for words in tests_in([line], self.frontend.acls)]
+        if self.is_http and not refusal and any(map(access.APPROXIMATED_TEST.match, tests)):
+            if "_sni" not in "".join(tests) and self._denied_by_backend.get(name):
+                deny_context = replace(context, match_effect=DENIES)
+                may_arrive = all_of(
+                    [precondition, self._may_match(line, self.frontend, deny_context)]
+                )
+            condition = self._narrow_for_later_denials(line, target, precondition, condition)
 
-        if backend is not self.own:  # The rules of a `listen` section have been added already.
-            self._add_answers(backend, may_arrive)
-        path_edits = [*self._other_paths(backend, condition)] if self.is_http else []
-        self._add(target, may_arrive if refusal else condition, path_edits)
+        if backend is not self.frontend:  # The rules of a `listen` section have been added already.
+            self._add_direct_responses(backend, may_arrive)
+        path_edits = [*self._path_edits(backend, condition)] if self.is_http else []
+        self._add_routes(target, may_arrive if refusal else condition, path_edits)
 
-    def _denied_by(self, section: ProxySection) -> Condition:
+    def _requests_denied_by(self, section: ProxySection) -> Condition:
         """Return the requests that a backend may refuse, other than for their rate."""
         # Rules that the frontend inherits from the same `defaults` have already run there.
-        rules = (rule for rule in section.rules if rule.place not in self._own_places)
+        rules = (rule for rule in section.rules if rule.place not in self._frontend_positions)
         return tuple(
             case
             for line in rules
-            if line.words[0] not in _CHOICES and access.may_refuse(line)
+            if line.words[0] not in _SWITCHING_RULES and access.may_refuse(line)
             for case in self._condition(line, section)
             # Overload rules, single pages and plain redirects are not access control.
-            if not any(criterion.holds and criterion.name[:4] == "load" for criterion in case)
-            and not access.is_page(line, case)
-            and ("redirect" not in line.words or access.turns_away(line.text, case))
+            if not any(criterion.is_positive and criterion.name[:4] == "load" for criterion in case)
+            and not access.only_serves_page(line, case)
+            and ("redirect" not in line.words or access.looks_like_access_control(line.text, case))
         )
 
-    def _admitted(
+    def _narrow_for_later_denials(
         self, line: Line, target: Target, precondition: Condition, approximate: Condition
     ) -> Condition:
         """Return a safe condition for a `use_backend` line whose test routes only approximate.
@@ -738,26 +817,31 @@ class ListenerRoutes:
         denied there. If so, return a strict condition instead; if routes cannot express one, fail
         closed for those requests.
         """
-        switching_rules = [rule for rule in self.own.rules if rule.words[0] in _CHOICES]
+        switching_rules = [
+            rule for rule in self.frontend.rules if rule.words[0] in _SWITCHING_RULES
+        ]
         # `default_backend` applies last, wherever it is written.
         switching_rules.sort(key=lambda rule: rule.words[0] == "default_backend")
-        routable = tuple(case for case in approximate if all(map(_is_in_routes, case)))
+        routable = tuple(case for case in approximate if all(map(_is_routable, case)))
         denied_later = any_of(
-            all_of([routable, self._condition(later, self.own), denied])
+            all_of([routable, self._condition(later, self.frontend), denied])
             for later in takewhile(lambda rule: rule.place != line.place, reversed(switching_rules))
             # A computed name may be that of any backend.
-            for name in (self.served if "%" in later.value else [later.value])
-            if name != target.section and (denied := self._denied.get(name))
+            for name in (self.backends if "%" in later.first_argument else [later.first_argument])
+            if name != target.backend_name and (denied := self._denied_by_backend.get(name))
         )
         if not denied_later:
             return approximate
 
         strict = all_of(
-            [precondition, self._condition(line, self.own, replace(self.client, bias=ALLOWS))]
+            [
+                precondition,
+                self._condition(line, self.frontend, replace(self.context, match_effect=ALLOWS)),
+            ]
         )
-        if all(_is_in_routes(criterion) for case in strict for criterion in case):
+        if all(_is_routable(criterion) for case in strict for criterion in case):
             return strict
-        self.close(target, _APPROXIMATED, denied_later)
+        self.fail_closed(target, _APPROXIMATED_ADVICE, denied_later)
         return approximate
 
     def _use_map(self, line: Line) -> None:
@@ -767,55 +851,55 @@ class ListenerRoutes:
         value for a request, or the value is not a backend, the request goes to the
         `default_backend`, and never to later rules.
         """
-        lookup = map_lookup(line.words[1])
+        lookup = match_map_lookup(line.words[1])
         advice = (
             "meshlb cannot compute the name of a pool: write a route for each host and path; "
             "left out"
         )
         try:
-            entries = values_in(lookup, self.client.directory) if lookup else []
+            entries = read_map(lookup, self.context.directory) if lookup else []
         except UnreadableError as error:
             lookup = None
             advice = f"{error}; put the file there, and import again"
 
-        precondition = self._condition(line, self.own)
+        precondition = self._condition(line, self.frontend)
         target = Target("", {"refuse": 503}, title=line.text, place=line.place)
-        default_line = last_line(self.own.lines, "default_backend")
+        default_line = last_line(self.frontend.lines, "default_backend")
         if lookup is None:
             # The choice may be access control if a backend can refuse, or if it is by address.
-            if self._has_guards or "%[src" in line.value:
-                self.close(target, advice, precondition)
+            if self._backend_may_refuse or "%[src" in line.first_argument:
+                self.fail_closed(target, advice, precondition)
             else:
-                self.draft.notes.loses_route(line, advice)
+                self.draft.notes.add_route_lost(line, advice)
             return
 
         method = lookup["method"] or "str"
         if method == "str":  # Exact keys cannot overlap, so they may be grouped by backend.
             entries.sort(key=lambda entry: entry[1])
-        own_backend = self.own.name if self.own.has_answers else ""
-        default = default_line.value if default_line else own_backend
+        own_backend = self.frontend.name if self.frontend.can_serve else ""
+        default = default_line.first_argument if default_line else own_backend
         # A look-up uses the last value of a header, but an ACL tests all, so add the index -1.
         sample = re.sub(r"(?i)(hdr\((?!host\))[\w-]+)\)", r"\1,-1)", lookup["sample"])
         for name, group in groupby(entries, lambda entry: entry[1]):
             keys = [key for key, _ in group]
             test = ("{", sample, "-m", method, "--", *keys, "}")
             rule = Line(line.place, ("use_backend", name, "if", *test))
-            if name not in self.served:
-                self.draft.notes.loses_route(rule, _NO_BACKEND)
-            if name in self.served or self._has_guards:
-                self._use_backend(rule, name if name in self.served else default, precondition)
+            if name not in self.backends:
+                self.draft.notes.add_route_lost(rule, _NO_BACKEND_ADVICE)
+            if name in self.backends or self._backend_may_refuse:
+                self._use_backend(rule, name if name in self.backends else default, precondition)
 
         # The remaining requests go to the map's default, or else to the frontend's.
-        name = lookup["default"] if lookup["default"] in self.served else default
+        name = lookup["default"] if lookup["default"] in self.backends else default
         if name:
             self._use_backend(line, name, ALWAYS)
-        elif line is not last_line(self.own.lines, "use_backend"):
+        elif line is not last_line(self.frontend.lines, "use_backend"):
             # Without a default they get 503, and must skip the later rules.
-            self._add(target, precondition)
+            self._add_routes(target, precondition)
 
     def _pool_options(self, target: Target) -> Options:
         """Return the options of a route to servers, including the changes to its requests."""
-        backend = self.served[target.section]
+        backend = self.backends[target.backend_name]
         options: Options = {"pool": backend.pool}
         for rewrite_options in target.path:
             options |= rewrite_options
@@ -824,16 +908,16 @@ class ListenerRoutes:
                 self.draft.notes.add(limit.place, limit.title, advice)
         # Skip the lines that the frontend inherits from the same `defaults`; they have been
         # converted for the listener.
-        lines = [line for line in backend.lines if line.place not in self._own_places]
+        lines = [line for line in backend.lines if line.place not in self._frontend_positions]
         backend_options: Options = {}
         for line in lines:
             self._edit_headers(line, backend_options, backend)
         header_fields.merge(options, backend_options.get("headers", {}))
         for edit in target.fields:
             header_fields.edit(options, *edit)
-        if take(self.known.used, lines, "compression", "algo"):
+        if use_last_line(self.global_state.used_lines, lines, "compression", "algo"):
             options["compress"] = True
-        if self._buffers_requests(backend) or self._buffers_all:
+        if self._buffers_requests(backend) or self._frontend_buffers:
             options["buffer_requests"] = True
         if pages := error_pages_of(lines):
             options["error_pages"] = pages
@@ -843,28 +927,28 @@ class ListenerRoutes:
         """Return whether `option http-buffer-request` is in force; `no option` undoes a default."""
         option = ("option", "http-buffer-request")
         matching = [line for line in section.lines if line.words in (option, ("no", *option))]
-        self.known.used.mark(*matching)
+        self.global_state.used_lines.mark(*matching)
         return bool(matching) and matching[-1].words == option
 
     # Paths -----------------------------------------------------------------------------------
 
-    def _early_rewrites(self) -> Sequence[Line]:
+    def _postponable_rewrites(self) -> Sequence[Line]:
         """Return the frontend's path rewrites, if they can be postponed until a backend is chosen.
 
         They cannot if another line tests the path or redirects, because that line could see the
         rewritten path. The result is empty then, and also for a `listen`, whose rewrites are
         converted as those of a backend.
         """
-        rewrites = [line for line in self.own.lines if rewrite_of(line) is not None]
-        other_lines = [line for line in self.own.lines if line not in rewrites]
+        rewrites = [line for line in self.frontend.lines if path_rewrite_of(line) is not None]
+        other_lines = [line for line in self.frontend.lines if line not in rewrites]
         is_path_read = any(
-            self._looks_at_path(line, self.own)
-            or ("redirect" in line.words[:2] and self._condition(line, self.own))
+            self._tests_path(line, self.frontend)
+            or ("redirect" in line.words[:2] and self._condition(line, self.frontend))
             for line in other_lines
         )
-        return () if is_path_read or self.own.pool else rewrites
+        return () if is_path_read or self.frontend.pool else rewrites
 
-    def _lose_rewrite(
+    def _leave_out_rewrite(
         self, line: Line, section: ProxySection, precondition: Condition, advice: str
     ) -> None:
         """Add a note on a rewrite that is left out.
@@ -872,18 +956,18 @@ class ListenerRoutes:
         Where it depends on who the client is, fail closed: it may have led those clients to an
         error page.
         """
-        self.known.used.mark(line, at=section.lines)
+        self.global_state.used_lines.mark(line, at=section.lines)
         for case in self._condition(line, section):
-            if access.turns_away("", case):
-                self.close(
+            if access.looks_like_access_control("", case):
+                self.fail_closed(
                     Target(title=line.text, place=line.place),
                     advice,
                     all_of([precondition, (case,)]),
                 )
             else:
-                self.draft.notes.about(line, advice)
+                self.draft.notes.add_for_line(line, advice)
 
-    def _other_paths(
+    def _path_edits(
         self, backend: ProxySection, precondition: Condition
     ) -> Iterator[tuple[Case, TargetEdit]]:
         """Yield (case, edit of the target) for each path rewrite on the way to `backend`.
@@ -891,23 +975,28 @@ class ListenerRoutes:
         These are the frontend's postponed rewrites, followed by the backend's own.
         """
         backend_rewrites = [
-            (line, backend) for line in backend.lines if rewrite_of(line) is not None
+            (line, backend) for line in backend.lines if path_rewrite_of(line) is not None
         ]
         follows_rewrite = False
-        for line, section in (*((line, self.own) for line in self.rewrites), *backend_rewrites):
+        for line, section in (
+            *((line, self.frontend) for line in self.frontend_rewrites),
+            *backend_rewrites,
+        ):
             target = Target(backend.name, title=line.text, place=line.place)
-            self.known.used.mark(line, at=section.lines)
-            conversions = _path_changes(line)
+            self.global_state.used_lines.mark(line, at=section.lines)
+            conversions = _rewrite_options(line)
             if conversions and follows_rewrite:
-                self.draft.notes.about(line, "does not apply to paths that an earlier line changed")
+                self.draft.notes.add_for_line(
+                    line, "does not apply to paths that an earlier line changed"
+                )
             follows_rewrite = True
             for rewritten_paths, options in conversions:
                 if options.get("strip_prefix") != "":  # An empty prefix would change nothing.
                     condition = all_of([rewritten_paths, self._condition(line, section)])
                     cases = self._expressible(condition, target)
-                    yield from ((case, adding("path", options)) for case in cases)
+                    yield from ((case, append_edit("path", options)) for case in cases)
             if not conversions:
-                self._lose_rewrite(line, section, precondition, _KEPT_PATH)
+                self._leave_out_rewrite(line, section, precondition, _NO_REWRITE_ADVICE)
 
     # Header fields ---------------------------------------------------------------------------
 
@@ -917,16 +1006,19 @@ class ListenerRoutes:
         The edit goes into the `headers` of `options`, which belong to the listener or to a route.
         If a line of the frontend has a condition, the routes that match it get the edit instead.
         """
-        edit = edit_of(line, self.client)
+        edit = header_edit_of(line, self.context)
         if edit is None:
             return
         # A rule is marked for this section alone, any other line for all sections that inherit it.
-        self.known.used.mark(line, at=section.lines if access.rule_set_of(line) else None)
+        self.global_state.used_lines.mark(
+            line, at=section.lines if access.rule_phase_of(line) else None
+        )
         if not edit or not (condition := self._condition(line, section)):
             return  # meshlb needs no such edit, or the condition never holds.
 
         action, name, value = edit
-        # `edit_of` leaves in the expressions, such as `%[…]`, for which meshlb has no placeholder.
+        # `header_edit_of` leaves in the expressions, such as `%[…]`, for which meshlb has no
+        # placeholder.
         is_plain_text = re.search(r"%[\[{\w]", value) is None
         statuses = statuses_in(condition) if is_plain_text else ""
         if statuses and header_fields.edit_on_status(options, statuses, action, name, value):
@@ -935,50 +1027,52 @@ class ListenerRoutes:
         unknown = [
             criterion
             for case in condition
-            for criterion in in_order(case)
-            if criterion.option in _NOT_IN_ROUTES
+            for criterion in sorted_criteria(case)
+            if criterion.option in _UNROUTABLE
         ]
         if condition == ALWAYS:
             if is_plain_text and header_fields.edit(options, action, name, value):
                 return
-            advice = header_fields.LEFT_OUT
+            advice = header_fields.UNSUPPORTED_VALUE_ADVICE
             if action in ("add_request", "set_request"):
                 # HAProxy overwrote the client's value, so applications may trust this header.
-                advice = header_fields.withhold(options, name, value)
+                advice = header_fields.handle_unsupported_value(options, name, value)
             elif not value:
-                advice = header_fields.why_not(action, name)
+                advice = header_fields.removal_advice(action, name)
         elif (
             is_plain_text
-            and section is self.own
+            and section is self.frontend
             and line.words[0] == "http-request"
             and not unknown
-            and len(condition) <= TOLD_CASES_MAX
+            and len(condition) <= HEADER_EDIT_CASES_MAX
             and header_fields.edit({}, action, name, value)  # A dry run: is the edit valid?
         ):
-            self.rules.modify(condition, adding("fields", edit))
+            self.rules.modify(condition, append_edit("fields", edit))
             return
         else:
             hints = [criterion.value for criterion in unknown if criterion.option == "unknown"]
             advice = [*hints, "set the header in `headers` of the routes that need it"][0]
-        self.draft.notes.about(line, advice, exposes=advice == header_fields.FORGED)
+        self.draft.notes.add_for_line(
+            line, advice, exposes=advice == header_fields.FORGEABLE_HEADERS_ADVICE
+        )
 
 
-def _path_changes(line: Line) -> list[tuple[Condition, Options]]:
+def _rewrite_options(line: Line) -> list[tuple[Condition, Options]]:
     """Return the route options that rewrite paths as `line` does; empty if routes cannot.
 
     Each item is a pair: the condition for the paths that are rewritten, and the options.
     """
-    if unset_in_action(line):
+    if unset_variables_in_action(line):
         return []
-    pattern, replacement = rewrite_of(line) or ("", "")
-    if stripped := stripping(pattern, replacement):
+    pattern, replacement = path_rewrite_of(line) or ("", "")
+    if stripped := prefixes_to_strip(pattern, replacement):
         return [
             (paths, {"strip_prefix": prefix, "map_locations": False}) for paths, prefix in stripped
         ]
 
     # Actions other than `replace-path` match the query too. That makes no difference if the pattern
     # only tests a prefix.
-    depends_only_on_path = line.words[1:2] == ("replace-path",) or prefixes(pattern)
+    depends_only_on_path = line.words[1:2] == ("replace-path",) or prefixes_of(pattern)
     expression = path_expression(pattern, ignores_case=line.words[0] == "reqirep")
     # The replacement may contain only plain text without `$` and `?`, and the groups `\1` to `\9`.
     if (
@@ -988,7 +1082,7 @@ def _path_changes(line: Line) -> list[tuple[Condition, Options]]:
     ):
         return []
     options = expression.rewrite_to(re.sub(r"\\([1-9])", r"$\1", replacement))
-    return [] if options is None else [(expression.where, options)]
+    return [] if options is None else [(expression.condition, options)]
 
 
 def _comment_of(line: Line, acls: Acls) -> str:
@@ -1007,25 +1101,25 @@ def _sets_address(line: Line) -> bool:
     )
 
 
-def _is_route(target: Target) -> bool:
+def _is_routing_rule(target: Target) -> bool:
     """Return whether a rule chooses a backend or responds, rather than restricts or edits.
 
     The note on such a rule, if it is left out, gets the label `ROUTE LOST`.
     """
-    if target.title.startswith(_CHOICES):
+    if target.title.startswith(_SWITCHING_RULES):
         return True
-    is_direct_response = not target.section and target.title.startswith(
+    is_direct_response = not target.backend_name and target.title.startswith(
         ("http-request", "redirect")
     )
-    return is_direct_response and not (target.is_closed or target.is_for_tls)
+    return is_direct_response and not (target.restricts_access or target.redirects_to_https)
 
 
 def _has_path(case: Case) -> bool:
     return any(criterion.option in ("path", "path_regex") for criterion in case)
 
 
-def _is_in_routes(criterion: Criterion) -> bool:
+def _is_routable(criterion: Criterion) -> bool:
     """Return whether a route can test this criterion."""
     if criterion.option == "path":
-        return fits("listener.*.routes.*.path", criterion.value)
-    return criterion.option not in _NOT_IN_ROUTES
+        return is_valid_option("listener.*.routes.*.path", criterion.value)
+    return criterion.option not in _UNROUTABLE

@@ -16,7 +16,7 @@ from ipaddress import ip_network
 from typing import Final
 
 from meshlb.foreign_config.haproxy.conditions import acls_of
-from meshlb.foreign_config.haproxy.syntax import Line, after
+from meshlb.foreign_config.haproxy.syntax import Line, word_after
 from meshlb.foreign_config.notes import NOT_STICKY
 from meshlb.foreign_config.session_keys import (
     HOST,
@@ -24,15 +24,15 @@ from meshlb.foreign_config.session_keys import (
     QUERY,
     TARGET,
     UNKNOWN,
-    WHOLE_VALUE,
+    WHOLE_VALUE_ADVICE,
     ForeignKey,
     Keys,
-    either,
-    joined,
-    overridden,
+    distinct_keys,
+    keys_after_assignment,
+    keys_of_concatenation,
 )
 
-Stored = Mapping[str, Keys]
+AssignedValues = Mapping[str, Keys]
 """For each value that earlier rules have set, the parts of the request that it comes from.
 
 The mapping's keys are `path`, `query`, `hdr NAME` and `var NAME`. The key `script` only marks that
@@ -43,13 +43,13 @@ _QUOTED: Final = r"""\"[^"]*"|'[^']*'"""
 _CALL: Final = re.compile(rf"([^,(]+)(?:\(((?:{_QUOTED}|(?!{_QUOTED})[^)])*)\))?")
 """Matches one fetch or converter, such as `field(2,/)`, and captures its name and arguments."""
 _ARGUMENT: Final = re.compile(rf"({_QUOTED}|(?:\\.|(?!\\.)[^,])*),")
-_IN_FORMAT: Final = re.compile(
+_FORMAT_EXPRESSION: Final = re.compile(
     rf"%(?:\{{[^}}]*\}})?(?:\[((?:{_QUOTED}|(?!{_QUOTED})[^\]])*)\]|(\w+))"
 )
 """Matches `%[SAMPLE]` or an alias such as `%ci` in a log-format string."""
-_ALIASES: Final = {"ci": "src", "HP": "path", "HPO": "path", "HQ": "query", "HU": "url"}
+_FORMAT_ALIASES: Final = {"ci": "src", "HP": "path", "HPO": "path", "HQ": "query", "HU": "url"}
 """The sample fetch for each alias of a log format."""
-_KEEPS_KEYS_APART: Final = re.compile(
+_HASH_OR_ENCODING: Final = re.compile(
     r"base64|crc32|digest|djb2|hex$|hmac|sdbm|sha\d|ub64enc|url_enc|wt6|xxh"
 )
 """Matches the hashes and encodings. They change a key's text, but not which clients share it."""
@@ -57,18 +57,20 @@ _LAST_GROUP: Final = re.compile(r"(.*)\((?:\.\*|\[\^((?:\\.|[^]\\])+)\]\+)\)")
 """Splits a key's regular expression that ends with `(.*)` or `([^…]+)` into what precedes that
 group, and the characters that the group excludes.
 """
-_may_fail = re.compile(r"(?:req[._])?(?:cook|f?hdr|urlp|url_param)").match
+_may_find_nothing = re.compile(r"(?:req[._])?(?:cook|f?hdr|urlp|url_param)").match
 """Matches the fetches that find nothing in some requests."""
-_ADDRESS: Final = ForeignKey("source-ip")
-_FORWARDED: Final = (
+_CLIENT_ADDRESS: Final = ForeignKey("source-ip")
+_FORWARDED_ADVICE: Final = (
     "list the proxies in front in `trusted_proxies`: meshlb then uses the addresses of their "
     "clients"
 )
-_SCRIPT: Final = NOT_STICKY + "if a Lua script sets this header, write a rule for its source"
-_CHANGED: Final = NOT_STICKY + "rules read the request as the client sent it, before any change"
+_SCRIPT_ADVICE: Final = NOT_STICKY + "if a Lua script sets this header, write a rule for its source"
+_EDITED_REQUEST_ADVICE: Final = (
+    NOT_STICKY + "rules read the request as the client sent it, before any change"
+)
 
 
-def stored_by(lines: Sequence[Line], before: Stored) -> Stored:
+def values_assigned_by(lines: Sequence[Line], before: AssignedValues) -> AssignedValues:
     """Return the variables, headers and path as the rules in `lines` leave them.
 
     `before` has what was set before the request reached these rules.
@@ -84,7 +86,7 @@ def stored_by(lines: Sequence[Line], before: Stored) -> Stored:
         acl_texts = [acl.text for word in words[end:] for acl in acls.get(word.lstrip("!"), ())]
         condition = " ".join((*words[end:], *acl_texts))
 
-        for location, new_keys in _assigned(words[:end], assigned).items():
+        for location, new_keys in _assignments_of(words[:end], assigned).items():
             # `set-var(txn.a,ifnotset)` has a condition of its own.
             if not condition and "ifnot" not in words[0]:
                 assigned[location] = new_keys
@@ -93,19 +95,21 @@ def stored_by(lines: Sequence[Line], before: Stored) -> Stored:
             # that tests whether a value is present, or if no rule has set the old one.
             sets_if_found = bool(condition) and ("!" in condition) == condition.startswith("unless")
             is_order_known = not condition or "-m found" in condition or location not in assigned
-            assigned[location] = overridden(
-                _at(location, assigned),
+            assigned[location] = keys_after_assignment(
+                _current_keys(location, assigned),
                 new_keys,
                 if_found=sets_if_found if is_order_known else None,
             )
     for line in lines:
         if line.words[:2] == ("option", "forwardfor"):
-            location = f"hdr {after(line.words, 'header').lower() or 'x-forwarded-for'}"
-            assigned[location] = either([*_at(location, assigned), _ADDRESS])
+            location = f"hdr {word_after(line.words, 'header').lower() or 'x-forwarded-for'}"
+            assigned[location] = distinct_keys(
+                [*_current_keys(location, assigned), _CLIENT_ADDRESS]
+            )
     return assigned
 
 
-def _at(location: str, assigned: Stored) -> Keys:
+def _current_keys(location: str, assigned: AssignedValues) -> Keys:
     """Return the current keys of a `location`, such as `hdr NAME` or `var NAME`.
 
     If no rule has set it, a header and the path are as the client sent them, and a variable is
@@ -117,98 +121,111 @@ def _at(location: str, assigned: Stored) -> Keys:
     return assigned.get(location if kind == "var" else location.lower(), from_client)
 
 
-def _assigned(words: Sequence[str], assigned: Stored) -> Stored:
+def _assignments_of(words: Sequence[str], assigned: AssignedValues) -> AssignedValues:
     """Return what the action in `words` sets, with the keys of each new value."""
     match words:
         case ("set-header" | "add-header", name, text):
-            return {f"hdr {name.lower()}": _of_format(text, assigned)}
+            return {f"hdr {name.lower()}": _keys_of_format(text, assigned)}
         case ("replace-header" | "replace-value", name, pattern, replacement):
             return {
-                f"hdr {name.lower()}": _replaced(_at(f"hdr {name}", assigned), pattern, replacement)
+                f"hdr {name.lower()}": _keys_after_replace(
+                    _current_keys(f"hdr {name}", assigned), pattern, replacement
+                )
             }
         case ("set-path", text):
-            return {"path": _of_format(text, assigned)}
+            return {"path": _keys_of_format(text, assigned)}
         case ("replace-path", pattern, replacement):
-            return {"path": _replaced(_at("path", assigned), pattern, replacement)}
+            return {
+                "path": _keys_after_replace(_current_keys("path", assigned), pattern, replacement)
+            }
         case (action, *_) if action.startswith("lua."):
             return {"script": [UNKNOWN]}  # A script may set any header.
         case ("set-query", *_):
             return {"query": [UNKNOWN]}
         case ("set-uri" | "set-pathq" | "replace-uri" | "replace-pathq", *_):
-            return {"path": [PATH.noting(_CHANGED)], "query": [UNKNOWN]}
+            return {"path": [PATH.with_note(_EDITED_REQUEST_ADVICE)], "query": [UNKNOWN]}
         case (action, text) if set_var := re.match(r"set-var(-fmt)?\(([^,)]+)", action):
             location = f"var {set_var[2]}"
-            keys = _of_format(text, assigned) if set_var[1] else keys_of(text, assigned)
+            keys = _keys_of_format(text, assigned) if set_var[1] else keys_of(text, assigned)
             # A fetch that finds nothing leaves the variable as it is.
             return {
-                location: either([*keys, *_at(location, assigned)]) if _may_fail(text) else keys
+                location: distinct_keys([*keys, *_current_keys(location, assigned)])
+                if _may_find_nothing(text)
+                else keys
             }
     return {}
 
 
-def _of_format(text: str, assigned: Stored) -> Keys:
+def _keys_of_format(text: str, assigned: AssignedValues) -> Keys:
     """Return the keys for a log-format string, such as `room-%[urlp(room)]`."""
-    samples = (sample or _ALIASES.get(alias, "") for sample, alias in _IN_FORMAT.findall(text))
+    samples = (
+        sample or _FORMAT_ALIASES.get(alias, "")
+        for sample, alias in _FORMAT_EXPRESSION.findall(text)
+    )
     parts = [keys_of(expression, assigned) for expression in samples]
-    return joined(parts, has_text=bool(_IN_FORMAT.sub("", text)))
+    return keys_of_concatenation(parts, has_text=bool(_FORMAT_EXPRESSION.sub("", text)))
 
 
-def _replaced(keys: Keys, pattern: str, new: str) -> Keys:
-    r"""Return the keys after a value that matches `pattern` is replaced by `new`.
+def _keys_after_replace(keys: Keys, pattern: str, replacement: str) -> Keys:
+    r"""Return the keys after a value that matches `pattern` is replaced by `replacement`.
 
-    That can be traced only if `new` uses one group, such as `\1`, and no expression. A value that
-    does not match stays as it is, so the old keys follow the new ones.
+    That can be traced only if `replacement` uses one group, such as `\1`, and no expression. A
+    value that does not match stays as it is, so the old keys follow the new ones.
     """
-    groups = re.findall(r"\\(\d)", new)
-    if len(groups) != 1 or "%" in new:
-        return [key.noting(WHOLE_VALUE) for key in keys]
-    has_text = len(new) > 2  # It has more than the two characters of the group's reference.
-    captured = joined([[key.captured(pattern, groups[0]) for key in keys]], has_text=has_text)
-    return either([*captured, *keys])
+    groups = re.findall(r"\\(\d)", replacement)
+    if len(groups) != 1 or "%" in replacement:
+        return [key.with_note(WHOLE_VALUE_ADVICE) for key in keys]
+    has_text = len(replacement) > 2  # It has more than the two characters of the group's reference.
+    captured = keys_of_concatenation(
+        [[key.narrowed_to_group(pattern, groups[0]) for key in keys]], has_text=has_text
+    )
+    return distinct_keys([*captured, *keys])
 
 
-def keys_of(sample: str, assigned: Stored) -> Keys:
+def keys_of(sample: str, assigned: AssignedValues) -> Keys:
     """Return the parts of a request that a sample, a fetch with its converters, comes from."""
     # Each call is a tuple: `field(2,/)` becomes ("field", "2", "/").
     fetch, *converters = [
         (name, *(word.strip("\"'") for word in _ARGUMENT.findall(f"{arguments},") if arguments))
         for name, arguments in _CALL.findall(sample)
     ] or [("",)]
-    keys = _fetched((re.sub(r"^req[._]", "", fetch[0]), *fetch[1:]), assigned)
+    keys = _keys_of_fetch((re.sub(r"^req[._]", "", fetch[0]), *fetch[1:]), assigned)
     for converter in converters:
-        keys = either(converted for key in keys for converted in _converted(key, converter))
+        keys = distinct_keys(
+            converted for key in keys for converted in _apply_converter(key, converter)
+        )
     return keys
 
 
-def _fetched(call: Sequence[str], assigned: Stored) -> Keys:
+def _keys_of_fetch(call: Sequence[str], assigned: AssignedValues) -> Keys:
     """Return the keys for a fetch; `call` is its name, followed by its arguments."""
     match call:
         case ("src",):
-            return [_ADDRESS]
+            return [_CLIENT_ADDRESS]
         case ("hdr_ip", name, *_) if name.lower() == "x-forwarded-for":
-            return [_ADDRESS.noting(_FORWARDED)]
+            return [_CLIENT_ADDRESS.with_note(_FORWARDED_ADVICE)]
         case ("ssl_c_sha1" | "ssl_c_der",):
             return [ForeignKey("certificate")]
         case ("cook" | "cookie", name, *_):
             return [ForeignKey("app-cookie", name)]
         case ("hdr" | "fhdr", name, *_):
             may_come_from_script = "script" in assigned and name.lower() != "host"
-            keys = _at(f"hdr {name}", assigned)
-            return [key.noting(_SCRIPT) if may_come_from_script else key for key in keys]
+            keys = _current_keys(f"hdr {name}", assigned)
+            return [key.with_note(_SCRIPT_ADVICE) if may_come_from_script else key for key in keys]
         case ("urlp" | "url_param" | "urlp_val", name, *rest):
             # With the delimiter `;`, this is a path parameter, as in `/a;jsessionid=1`.
             key = ForeignKey("path" if rest[:1] == [";"] else "query", name)
-            return [key.noting(_CHANGED) if "query" in assigned else key]
+            return [key.with_note(_EDITED_REQUEST_ADVICE) if "query" in assigned else key]
         case ("var", name, *_):
             return assigned.get(f"var {name}", [UNKNOWN])
         case ("path",):
-            return _at("path", assigned)
+            return _current_keys("path", assigned)
         case ("base" | "base32",):
-            return joined([[HOST], _at("path", assigned)])
+            return keys_of_concatenation([[HOST], _current_keys("path", assigned)])
         case ("url" | "pathq" | "capture.req.uri",):
             return [TARGET]
         case ("baseq" | "url32",):
-            return joined([[HOST], [TARGET]])
+            return keys_of_concatenation([[HOST], [TARGET]])
         case ("query",):
             return [QUERY]
         case ("str" | "int", *_):
@@ -216,7 +233,7 @@ def _fetched(call: Sequence[str], assigned: Stored) -> Keys:
     return [UNKNOWN]
 
 
-def _prefixes(masks: Sequence[str]) -> tuple[int, ...]:
+def _prefix_lengths(masks: Sequence[str]) -> tuple[int, ...]:
     """Return the prefix lengths of the IPv4 and IPv6 masks of `ipmask`; empty if invalid or 0."""
     try:
         pairs = zip(("0.0.0.0", "::"), masks, strict=False)
@@ -226,70 +243,76 @@ def _prefixes(masks: Sequence[str]) -> tuple[int, ...]:
     return lengths if all(lengths) else ()
 
 
-def _converted(key: ForeignKey, call: Sequence[str]) -> Keys:
+def _apply_converter(key: ForeignKey, call: Sequence[str]) -> Keys:
     """Return what becomes of `key` after a converter; `call` is its name and its arguments.
 
     After a converter that no sticky rule can imitate, the key stays whole, and gets a note.
     """
     match call:
-        case (name, *_) if _KEEPS_KEYS_APART.match(name):
+        case (name, *_) if _HASH_OR_ENCODING.match(name):
             return [replace(key, is_altered=True)]
-        case ("ipmask", *masks) if key == _ADDRESS and (prefixes := _prefixes(masks)):
-            return [replace(key, prefixes=prefixes)]
+        case ("ipmask", *masks) if key == _CLIENT_ADDRESS and (prefixes := _prefix_lengths(masks)):
+            return [replace(key, prefix_lengths=prefixes)]
         case _ if key.by == "source-ip":
-            return [key.noting(f"{NOT_STICKY}meshlb treats each address as one client")]
+            return [key.with_note(f"{NOT_STICKY}meshlb treats each address as one client")]
         case ("lower" | "upper",):
-            return [key.caseless()]
+            return [key.ignoring_case()]
         case ("url_dec", *_) if key.by != "target":
             return [replace(key, is_decoded=True)]
         case ("host_only",):
-            return [_field(key, "field", 1, ":", 1)]  # This is the same as `field(1,:)`.
-        case ("field" | "word" as kind, index, characters, *count) if _are_small(index, *count):
-            return [_field(key, kind, int(index), characters, int(count[0]) if count else 1)]
-        case ("bytes", offset, *length) if _are_small(offset, *length):
+            return [_apply_field(key, "field", 1, ":", 1)]  # This is the same as `field(1,:)`.
+        case ("field" | "word" as kind, index, characters, *count) if _are_small_integers(
+            index, *count
+        ):
+            return [_apply_field(key, kind, int(index), characters, int(count[0]) if count else 1)]
+        case ("bytes", offset, *length) if _are_small_integers(offset, *length):
             quantifier = f"{{1,{length[0]}}}" if length else "*"
-            return [_within(key, f".{{{offset}}}(.{quantifier})")]
+            return [_narrow_further(key, f".{{{offset}}}(.{quantifier})")]
         case ("ltrim" | "rtrim" as kind, characters):
             trimmed = f"[{re.escape(characters)}]*"
-            return [_within(key, f"{trimmed}(.*)" if kind == "ltrim" else f"(.*?){trimmed}$")]
+            return [
+                _narrow_further(key, f"{trimmed}(.*)" if kind == "ltrim" else f"(.*?){trimmed}$")
+            ]
         case ("regsub", pattern, new, *flags):
-            return _substituted(key, pattern, new, "".join(flags))
-    return [key.noting(WHOLE_VALUE)]
+            return _apply_regsub(key, pattern, new, "".join(flags))
+    return [key.with_note(WHOLE_VALUE_ADVICE)]
 
 
-def _are_small(*numbers: str) -> bool:
+def _are_small_integers(*numbers: str) -> bool:
     return all(re.fullmatch(r"-?[0-9]{1,3}", each) for each in numbers)
 
 
-def _within(key: ForeignKey, regex: str) -> ForeignKey:
+def _narrow_further(key: ForeignKey, regex: str) -> ForeignKey:
     """Narrow `key` by a `regex` that matches from the beginning of its present value.
 
     If the key has a regular expression already, that works only if it ends with `(.*)`.
     """
     if key.regex and not key.regex.endswith("(.*)"):
-        return key.noting(WHOLE_VALUE)
-    return key.narrowed((key.regex.removesuffix("(.*)") or "^") + regex)
+        return key.with_note(WHOLE_VALUE_ADVICE)
+    return key.narrowed_by_regex((key.regex.removesuffix("(.*)") or "^") + regex)
 
 
-def _field(key: ForeignKey, kind: str, index: int, marks: str, count: int) -> ForeignKey:
+def _apply_field(key: ForeignKey, kind: str, index: int, delimiters: str, count: int) -> ForeignKey:
     """Narrow `key` as the converter `field` does, or `word`, which skips empty fields.
 
-    `kind` is the converter's name. Any character of `marks` separates fields. `index` counts from
-    1, or from the end if it is negative. `count` fields are kept; 0 means all the rest. For
+    `kind` is the converter's name. Any character of `delimiters` separates fields. `index` counts
+    from 1, or from the end if it is negative. `count` fields are kept; 0 means all the rest. For
     example, `field(2,/)` gives `^[^/]*/([^/]+)`.
     """
     earlier_regex = _LAST_GROUP.fullmatch(key.regex or "^(.*)")
     # The key `target` is the path with its query, so other delimiters may be found in either.
-    may_be_in_query = key.by == "target" and (marks, index) != ("?", 1) and {*marks} - {*"/?"}
-    if earlier_regex is None or not (index and marks) or may_be_in_query:
-        return key.noting(WHOLE_VALUE)
-    if key.by == "target" and marks == "?" and index != 1:
+    may_be_in_query = (
+        key.by == "target" and (delimiters, index) != ("?", 1) and {*delimiters} - {*"/?"}
+    )
+    if earlier_regex is None or not (index and delimiters) or may_be_in_query:
+        return key.with_note(WHOLE_VALUE_ADVICE)
+    if key.by == "target" and delimiters == "?" and index != 1:
         return QUERY
 
     # Build the pieces of the regular expression. A field cannot contain a delimiter, nor a
     # character at which the key's earlier group ended.
-    delimiter = re.escape(marks) if len(marks) == 1 else f"[{re.escape(marks)}]"
-    field_char = f"[^{earlier_regex[2] or ''}{re.escape(marks)}]"
+    delimiter = re.escape(delimiters) if len(delimiters) == 1 else f"[{re.escape(delimiters)}]"
+    field_char = f"[^{earlier_regex[2] or ''}{re.escape(delimiters)}]"
     padding = f"{delimiter}*"
     separator = f"{delimiter}+"
     one_field = f"{field_char}+"
@@ -303,22 +326,22 @@ def _field(key: ForeignKey, kind: str, index: int, marks: str, count: int) -> Fo
     )
 
     if index > 0:
-        return key.narrowed(
+        return key.narrowed_by_regex(
             earlier_regex[1] + padding + (one_field + separator) * (index - 1) + group
         )
     if key.regex:  # Counting from the end is supported only for the whole value.
-        return key.noting(WHOLE_VALUE)
-    return key.narrowed(group + (separator + one_field) * (-index - 1) + padding + "$")
+        return key.with_note(WHOLE_VALUE_ADVICE)
+    return key.narrowed_by_regex(group + (separator + one_field) * (-index - 1) + padding + "$")
 
 
-def _substituted(key: ForeignKey, pattern: str, new: str, flags: str) -> Keys:
+def _apply_regsub(key: ForeignKey, pattern: str, replacement: str, flags: str) -> Keys:
     """Return the keys for a `regsub` that keeps one group, or cuts off the beginning or the end."""
     matches_start = pattern.startswith(("^", ".*"))
     matches_end = pattern.endswith(("$", ".*", ".*)", ".+)"))
     has_alternatives = "|" in re.sub(r"\([^()]*\)", "", pattern)
     case_flag = "i" if "i" in flags else ""
     if matches_start and matches_end and not has_alternatives:  # The whole value is replaced.
-        return _replaced([key], ("(?i)" if case_flag else "") + pattern, new)
+        return _keys_after_replace([key], ("(?i)" if case_flag else "") + pattern, replacement)
 
     # Otherwise the pattern has to match at exactly one end, and must not use groups.
     keeps_query = key.by == "target" and not matches_end
@@ -326,9 +349,9 @@ def _substituted(key: ForeignKey, pattern: str, new: str, flags: str) -> Keys:
         matches_start == matches_end
         or has_alternatives
         or keeps_query
-        or re.search(r"\\\d|\((?!\?)", new + pattern)
+        or re.search(r"\\\d|\((?!\?)", replacement + pattern)
     ):
-        return [key.noting(WHOLE_VALUE)]
+        return [key.with_note(WHOLE_VALUE_ADVICE)]
     removed = f"(?{case_flag}:{pattern.removeprefix('^')})"
-    remainder = _within(key, f"{removed}?(.*)" if matches_start else f"(.*?){removed}?$")
-    return joined([[remainder]], has_text=bool(new))
+    remainder = _narrow_further(key, f"{removed}?(.*)" if matches_start else f"(.*?){removed}?$")
+    return keys_of_concatenation([[remainder]], has_text=bool(replacement))

@@ -13,36 +13,47 @@ from typing import Final
 
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.draft import Draft
-from meshlb.foreign_config.haproxy.access import advice_on, changed_by, may_refuse, rule_set_of
+from meshlb.foreign_config.haproxy.access import (
+    advice_on,
+    may_refuse,
+    rule_phase_of,
+    tests_affected_by,
+)
 from meshlb.foreign_config.haproxy.answers import error_pages_of
-from meshlb.foreign_config.haproxy.binds import Globals
-from meshlb.foreign_config.haproxy.blocks import lines_of
-from meshlb.foreign_config.haproxy.checks import without_replaced_rules
+from meshlb.foreign_config.haproxy.binds import GlobalState
+from meshlb.foreign_config.haproxy.blocks import active_lines_of
+from meshlb.foreign_config.haproxy.checks import without_replaced_check_rules
 from meshlb.foreign_config.haproxy.conditions import acls_of
 from meshlb.foreign_config.haproxy.frontends import add_listeners
 from meshlb.foreign_config.haproxy.keywords import (
-    SECTIONS,
+    UNCONVERTED_SECTIONS,
     advice_on_arguments,
     advice_on_global,
 )
 from meshlb.foreign_config.haproxy.pools import add_pool
 from meshlb.foreign_config.haproxy.routes import ProxySection
-from meshlb.foreign_config.haproxy.samples import Stored, stored_by
+from meshlb.foreign_config.haproxy.samples import AssignedValues, values_assigned_by
 from meshlb.foreign_config.haproxy.syntax import (
-    DOUBTFUL,
+    UNREADABLE_RULE,
     Line,
     Section,
     last_line,
     seconds_of,
     sections_of,
-    take,
-    unset_in_action,
+    unset_variables_in_action,
+    use_last_line,
 )
-from meshlb.foreign_config.haproxy.variables import with_direct_tests
-from meshlb.foreign_config.notes import NO_COUNTERPART, NOT_STICKY, ROUTE_LOST, Usage, unset
+from meshlb.foreign_config.haproxy.variables import with_variables_inlined
+from meshlb.foreign_config.notes import (
+    NO_COUNTERPART,
+    NOT_STICKY,
+    ROUTE_LOST,
+    UsedLines,
+    unset_variables_advice,
+)
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 
-PROXIES: Final = ("frontend", "backend", "listen")
+PROXY_KINDS: Final = ("frontend", "backend", "listen")
 """The kinds of section that serve clients; HAProxy calls them proxies."""
 
 
@@ -59,9 +70,9 @@ def read(files: Sequence[tuple[str, SourceLine]], draft: Draft) -> None:
     sections = [
         section
         for text, start in files
-        for section in sections_of(lines_of(text, start, variables, draft.notes))
+        for section in sections_of(active_lines_of(text, start, variables, draft.notes))
     ]
-    if not any(section.kind in PROXIES for section in sections):
+    if not any(section.kind in PROXY_KINDS for section in sections):
         raise UnreadableError(
             f"{files[0][1].file}: expected a section `frontend`, `backend` or `listen`, and found "
             "none"
@@ -75,12 +86,12 @@ class _Reader:
     def __init__(self, draft: Draft, sections: Sequence[Section]) -> None:
         self.draft = draft
         self.sections = sections
-        self.served: dict[str, ProxySection] = {}
+        self.backends: dict[str, ProxySection] = {}
         """The `backend` and `listen` sections by name. A disabled section has an empty entry."""
 
     def read(self, directory: Path) -> None:
         """Read all sections; relative file names refer to `directory`."""
-        global_state = Globals(directory, self.sections)
+        global_state = GlobalState(directory, self.sections)
         all_words = {
             word for section in self.sections for line in section.lines for word in line.words
         }
@@ -88,46 +99,52 @@ class _Reader:
 
         # Add notes on the sections and the `global` lines that are not converted.
         for section in self.sections:
-            if section.kind in SECTIONS:
+            if section.kind in UNCONVERTED_SECTIONS:
                 title = f"{section.kind} {section.name}".strip()
-                self.draft.notes.add(section.place, title, SECTIONS[section.kind])
+                self.draft.notes.add(section.place, title, UNCONVERTED_SECTIONS[section.kind])
             if section.kind == "global":
                 for line in section.lines:
                     advice = advice_on_global(line.text, has_tls=has_tls)
-                    if advice and not global_state.used.has(line) and line.words[0] != DOUBTFUL:
-                        self.draft.notes.about(line, advice)
+                    if (
+                        advice
+                        and not global_state.used_lines.is_marked(line)
+                        and line.words[0] != UNREADABLE_RULE
+                    ):
+                        self.draft.notes.add_for_line(line, advice)
 
         # Make the pools first, because the routes of the listeners refer to them.
         enabled_proxies: list[tuple[Section, list[Line]]] = []
-        all_proxies = self._proxies()
-        values_by_backend = _stored_by_frontends(all_proxies)
+        all_proxies = self._proxies_with_defaults()
+        values_by_backend = _values_set_by_frontends(all_proxies)
         for section, lines in all_proxies:
             for keyword in ("acl", "mode", "enabled", "disabled"):
-                take(global_state.used, lines, keyword)  # These lines need no note of their own.
+                use_last_line(
+                    global_state.used_lines, lines, keyword
+                )  # These lines need no note of their own.
             if _is_enabled(lines):
                 enabled_proxies.append((section, lines))
                 if section.kind != "frontend":
                     # A backend that no frontend names may still be reached by a computed name ("").
                     values = values_by_backend.get(section.name) or values_by_backend.get("", [])
                     pool = add_pool(self.draft, section, lines, global_state, values)
-                    self.served[section.name] = ProxySection(
-                        section.name, lines, acls_of(lines), pool.name, _has_answers(lines)
+                    self.backends[section.name] = ProxySection(
+                        section.name, lines, acls_of(lines), pool.name, _can_serve(lines)
                     )
             else:
                 # A rule that leads to this empty stand-in becomes a route that answers 503.
-                self.served.setdefault(section.name, ProxySection(section.name, [], {}))
+                self.backends.setdefault(section.name, ProxySection(section.name, [], {}))
                 if section.kind != "backend":
                     self.draft.notes.add(
                         section.place, section.name, "is disabled in the old file; left out"
                     )
 
         for section, lines in enabled_proxies:
-            self._note_defaults(section, lines)
+            self._note_differing_defaults(section, lines)
             if section.kind != "backend":
                 frontend = ProxySection(section.name, lines, acls_of(lines))
                 if section.kind == "listen":  # It is a frontend and a backend in one.
-                    frontend = self.served[section.name]
-                add_listeners(self.draft, section, frontend, self.served, global_state)
+                    frontend = self.backends[section.name]
+                add_listeners(self.draft, section, frontend, self.backends, global_state)
 
         # Only now is it known which lines nothing has converted.
         for section, lines in enabled_proxies:
@@ -135,10 +152,10 @@ class _Reader:
                 (section.name, "")
             ):
                 # No frontend leads to this backend, so its rules need no note.
-                global_state.used.mark(*filter(rule_set_of, lines), at=lines)
-            self._note_unused(lines, global_state.used)
+                global_state.used_lines.mark(*filter(rule_phase_of, lines), at=lines)
+            self._note_unused(lines, global_state.used_lines)
 
-    def _proxies(self) -> list[tuple[Section, list[Line]]]:
+    def _proxies_with_defaults(self) -> list[tuple[Section, list[Line]]]:
         """Return the sections that serve clients, each with the lines of its `defaults` first.
 
         A section `defaults` does not inherit from the one before it, only from the one that it
@@ -148,118 +165,132 @@ class _Reader:
         defaults_by_name: dict[str, list[Line]] = {}
         proxies = []
         for section in self.sections:
-            if section.kind not in ("defaults", *PROXIES):
+            if section.kind not in ("defaults", *PROXY_KINDS):
                 continue
             is_defaults = section.kind == "defaults"
-            lines = self._filled_in(section)
+            lines = self._drop_lines_with_unset_variables(section)
             inherited = defaults_by_name.get(section.parent, [] if is_defaults else latest_defaults)
             if section.parent and section.parent not in defaults_by_name:
                 # The missing section may have had access rules, so fail closed.
                 advice = "is missing: import the file that has it too"
                 inherited = [
                     *inherited,
-                    Line(section.place, (DOUBTFUL, f"defaults {section.parent}", advice)),
+                    Line(section.place, (UNREADABLE_RULE, f"defaults {section.parent}", advice)),
                 ]
             if last_line(lines, "stats", "auth"):  # These users replace the inherited ones.
                 inherited = [line for line in inherited if line.words[:2] != ("stats", "auth")]
-            lines = [*without_replaced_rules(inherited, lines), *lines]
+            lines = [*without_replaced_check_rules(inherited, lines), *lines]
             if is_defaults:
                 latest_defaults = lines
                 if section.name:
                     defaults_by_name[section.name] = lines
             else:
-                proxies.append((section, with_direct_tests(section, lines)))
+                proxies.append((section, with_variables_inlined(section, lines)))
         return proxies
 
-    def _filled_in(self, section: Section) -> list[Line]:
+    def _drop_lines_with_unset_variables(self, section: Section) -> list[Line]:
         """Remove the lines of a section that use unset environment variables; return the others.
 
-        A line that may refuse requests becomes a `DOUBTFUL` line instead. Redirects, `use_backend`,
-        and rules that change a request or set a variable stay, with a note, because later rules
-        depend on them.
+        A line that may refuse requests becomes a `UNREADABLE_RULE` line instead. Redirects,
+        `use_backend`, and rules that change a request or set a variable stay, with a note, because
+        later rules depend on them.
         """
         kept_lines = []
         for line in section.lines:
-            unset_names = unset_in_action(line)
+            unset_names = unset_variables_in_action(line)
             if not unset_names or line.words[0].startswith(("log", "acl")):
                 kept_lines.append(line)  # `conditions` handles the variables in tests.
             elif (
                 may_refuse(line) and "redirect" not in line.words and line.words[0] != "use_backend"
             ):
                 kept_lines.append(
-                    Line(line.place, (DOUBTFUL, line.text, unset("HAProxy", *unset_names)))
+                    Line(
+                        line.place,
+                        (
+                            UNREADABLE_RULE,
+                            line.text,
+                            unset_variables_advice("HAProxy", *unset_names),
+                        ),
+                    )
                 )
             else:
-                self.draft.notes.about(line, _label_of(line) + unset("HAProxy", *unset_names))
-                if may_refuse(line) or changed_by(line) or "set-var" in line.text:
+                self.draft.notes.add_for_line(
+                    line, _note_label_for(line) + unset_variables_advice("HAProxy", *unset_names)
+                )
+                if may_refuse(line) or tests_affected_by(line) or "set-var" in line.text:
                     kept_lines.append(line)
         section.lines = kept_lines
         return kept_lines
 
-    def _note_defaults(self, section: Section, lines: Sequence[Line]) -> None:
+    def _note_differing_defaults(self, section: Section, lines: Sequence[Line]) -> None:
         """Record the defaults of HAProxy that are in force for a section, and differ in meshlb."""
-        is_http = (mode := last_line(lines, "mode")) is not None and mode.value == "http"
+        is_http = (mode := last_line(lines, "mode")) is not None and mode.first_argument == "http"
         is_http_frontend = is_http and section.kind != "backend"
         has_servers = last_line(lines, "server") is not None
         advice_if_missing = {
-            **(defaults.OF_HAPROXY_FRONTENDS if is_http_frontend else {}),
-            **(defaults.OF_HAPROXY_BACKENDS if has_servers else {}),
+            **(defaults.HAPROXY_FRONTEND_DEFAULTS if is_http_frontend else {}),
+            **(defaults.HAPROXY_BACKEND_DEFAULTS if has_servers else {}),
         }
         for directive, advice in advice_if_missing.items():
             if last_line(lines, *directive.split()) is None:
                 self.draft.defaults[f"no `{directive}`"] = advice
         if has_servers and not any("check" in line.words[1:] for line in lines):
-            self.draft.defaults["servers without `check`"] = defaults.NOT_CHECKED
+            self.draft.defaults["servers without `check`"] = defaults.NO_CHECK_ADVICE
         tls_binds = (
             line.words for line in lines if line.words[0] == "bind" and "ssl" in line.words
         )
         if is_http_frontend and any({"alpn", "no-alpn"}.isdisjoint(words) for words in tls_binds):
-            self.draft.defaults["`ssl` without `alpn`"] = defaults.NO_ALPN
+            self.draft.defaults["`ssl` without `alpn`"] = defaults.NO_ALPN_ADVICE
         if error_pages_of(lines):
-            self.draft.defaults["`errorfile` is a whole response"] = defaults.ONLY_THE_PAGE
+            self.draft.defaults["`errorfile` is a whole response"] = defaults.ERRORFILE_ADVICE
 
-    def _note_unused(self, lines: Sequence[Line], used_lines: Usage) -> None:
+    def _note_unused(self, lines: Sequence[Line], used_lines: UsedLines) -> None:
         """Add a note for each line of a section that nothing has converted there."""
         for line in lines:
             words = line.words
             # Time-outs and error pages are read without being marked as used.
             is_timeout = words[0] == "timeout" and seconds_of("".join(words[2:3])) is not None
             if arguments_advice := advice_on_arguments(line.text):
-                self.draft.notes.about(line, arguments_advice)
-            elif used_lines.has(line, lines) or is_timeout or error_pages_of([line]):
+                self.draft.notes.add_for_line(line, arguments_advice)
+            elif used_lines.is_marked(line, lines) or is_timeout or error_pages_of([line]):
                 continue
-            elif words[0] == DOUBTFUL:  # The rule's text and the advice follow this keyword.
+            elif words[0] == UNREADABLE_RULE:  # The rule's text and the advice follow this keyword.
                 self.draft.notes.add(line.place, words[1], words[2])
             elif (advice := advice_on(line)) != "":
                 # `advice` is None for an unknown line. The note quotes that in full, like a rule.
                 keyword = words[: 2 if words[0] in ("option", "stats", "compression") else 1]
-                is_rule = rule_set_of(line) > 0
+                is_rule = rule_phase_of(line) > 0
                 fallback = "no route leads to this rule; left out" if is_rule else NO_COUNTERPART
                 quoted = line.text if is_rule or advice is None else " ".join(keyword)
                 self.draft.notes.add(line.place, quoted, advice or fallback)
 
 
-def _label_of(line: Line) -> str:
+def _note_label_for(line: Line) -> str:
     """Return the label for the note on a line that is left out; empty if it needs none."""
     if line.words[0] in ("appsession", "balance", "cookie", "stick"):
         return NOT_STICKY
     return ROUTE_LOST if line.words[0] in ("bind", "default_backend", "use_backend") else ""
 
 
-def _stored_by_frontends(proxies: Sequence[tuple[Section, list[Line]]]) -> dict[str, list[Stored]]:
+def _values_set_by_frontends(
+    proxies: Sequence[tuple[Section, list[Line]]],
+) -> dict[str, list[AssignedValues]]:
     """Return for each backend's name the variables and headers that each of its frontends sets.
 
     A backend's stickiness may depend on them. The key "" collects the frontends that compute the
     name of a backend, as in `use_backend %[req.hdr(host)]`.
     """
-    values_by_backend: dict[str, list[Stored]] = {}
+    values_by_backend: dict[str, list[AssignedValues]] = {}
     for section, lines in proxies:
         if section.kind != "backend" and _is_enabled(lines):
-            values = stored_by(lines, {})
+            values = values_assigned_by(lines, {})
             switching_rules = (
                 line for line in lines if line.words[0] in ("use_backend", "default_backend")
             )
-            for name in {"" if "%" in line.value else line.value for line in switching_rules}:
+            for name in {
+                "" if "%" in line.first_argument else line.first_argument
+                for line in switching_rules
+            }:
                 values_by_backend.setdefault(name, []).append(values)
     return values_by_backend
 
@@ -270,7 +301,7 @@ def _is_enabled(lines: Sequence[Line]) -> bool:
     return states[-1:] != ["disabled"]
 
 
-def _has_answers(lines: Sequence[Line]) -> bool:
+def _can_serve(lines: Sequence[Line]) -> bool:
     """Return whether a backend has anything to pass requests to, rather than only answering 503.
 
     This matters for access control: people send requests to an empty backend in order to block

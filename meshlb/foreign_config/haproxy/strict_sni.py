@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshlb.config.certificates.loading import common_names, read_certificates, server_names
-from meshlb.foreign_config.draft import Options, fits
+from meshlb.foreign_config.draft import Options, is_valid_option
 
 _is_server_name = re.compile(r"(?![\d.]+\Z)(?:\*\.)?[\w.-]+", re.ASCII).fullmatch
 """Matches the names that can match an SNI name. Clients send no IP address there, and a `*` can
@@ -31,7 +31,7 @@ def hosts_without_certificate(certificates: Sequence[BindCertificate]) -> Iterat
     The first matches all hosts that no certificate names; it is empty, and so matches everything,
     if there are no names. The others match the hosts that a `!` filter excludes from a wildcard.
     """
-    names_and_exclusions = [(_names_of(cert), _exceptions_of(cert)) for cert in certificates]
+    names_and_exclusions = [(_names_of(cert), _excluded_names_of(cert)) for cert in certificates]
     hosts = dict.fromkeys(name for names, _ in names_and_exclusions for name in names)
     yield {"unless": [{"host": host} for host in hosts]} if hosts else {}
 
@@ -55,10 +55,10 @@ def _names_of(certificate: BindCertificate) -> list[str]:
     return _valid_hosts([*server_names(leaf), *common_names(leaf)])
 
 
-def _exceptions_of(certificate: BindCertificate) -> list[str]:
+def _excluded_names_of(certificate: BindCertificate) -> list[str]:
     return _valid_hosts(name[1:] for name in certificate.filters if name.startswith("!"))
 
 
 def _valid_hosts(names: Iterable[str]) -> list[str]:
     hosts = (name.lower() for name in names if _is_server_name(name))
-    return [host for host in hosts if fits("listener.*.routes.*.host", host)]
+    return [host for host in hosts if is_valid_option("listener.*.routes.*.host", host)]

@@ -14,17 +14,17 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
-from meshlb.foreign_config.notes import Usage
+from meshlb.foreign_config.notes import UsedLines
 from meshlb.foreign_config.source import SourceLine, copies_of, read_text
 from meshlb.records import dataclass
 
-SECTIONS_WORDS: Final = """
+SECTION_KINDS_TEXT: Final = """
     acme backend cache crt-store defaults fcgi-app frontend global http-errors listen log-forward
     log-profile mailers peers program resolvers ring traces userlist
 """
-SECTIONS: Final = frozenset(SECTIONS_WORDS.split())
+SECTION_KINDS: Final = frozenset(SECTION_KINDS_TEXT.split())
 
-DOUBTFUL: Final = ".doubtful"
+UNREADABLE_RULE: Final = ".doubtful"
 """The keyword of a made-up line that stands in for a possible access rule which cannot be read.
 
 The two words after it are the rule's text and the advice for the user. The requests that such a
@@ -40,22 +40,29 @@ VARIABLE: Final = re.compile(
 )
 """Matches an environment variable: `$NAME`, `${NAME}`, `${NAME[*]}` or `${NAME-DEFAULT}`."""
 _ESCAPE: Final = r"\\(?P<escape>x[0-9A-Fa-f]{2}|.?)"
-_PLAIN: Final = re.compile(rf"{_ESCAPE}|'(?P<strong>[^']*)'?|.", re.DOTALL)
+_UNQUOTED_PIECE: Final = re.compile(rf"{_ESCAPE}|'(?P<strong>[^']*)'?|.", re.DOTALL)
 """Matches the next piece of a word outside double quotes: an escape, a text in single quotes
 (HAProxy's "strong quoting"), or one character.
 """
-_QUOTED: Final = re.compile(rf"{_ESCAPE}|{VARIABLE.pattern}|.", re.DOTALL | re.ASCII)
+_QUOTED_PIECE: Final = re.compile(rf"{_ESCAPE}|{VARIABLE.pattern}|.", re.DOTALL | re.ASCII)
 """Matches the next piece of a word between double quotes: an escape, a variable, or one character.
 """
 
-_OLD_TIMES: Final = {
+_OLD_TIMEOUT_KEYWORDS: Final = {
     "clitimeout": ["timeout", "client"],
     "contimeout": ["timeout", "connect"],
     "srvtimeout": ["timeout", "server"],
 }
 """The modern spelling of each obsolete keyword for a time-out."""
 _TIME: Final = re.compile(r"(\d{1,12})(us|ms|s|m|h|d)?", re.ASCII)
-_SECONDS: Final = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
+_SECONDS_PER_UNIT: Final = {
+    "us": 1e-6,
+    "ms": 1e-3,
+    "s": 1.0,
+    "m": 60.0,
+    "h": 3_600.0,
+    "d": 86_400.0,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +79,7 @@ class Line:
         return " ".join(self.words)
 
     @property
-    def value(self) -> str:
+    def first_argument(self) -> str:
         """The first argument; empty if there is none."""
         return "".join(self.words[1:2])
 
@@ -94,7 +101,7 @@ def sections_of(lines: Iterable[Line]) -> list[Section]:
     sections: list[Section] = []
     for line in lines:
         words = line.words
-        if words[0] in SECTIONS:
+        if words[0] in SECTION_KINDS:
             parent = words[words.index("from") + 1 :][:1] if "from" in words[1:] else ()
             name = words[1] if len(words) > 1 and words[1] != "from" else ""
             sections.append(Section(line.place, words[0], name, parent="".join(parent)))
@@ -102,12 +109,12 @@ def sections_of(lines: Iterable[Line]) -> list[Section]:
                 # Before HAProxy 1.5, the address to bind could follow the section's name.
                 sections[-1].lines.append(Line(line.place, ("bind", *words[2:])))
         elif sections:
-            keyword = _OLD_TIMES.get(words[0], words[:1])
+            keyword = _OLD_TIMEOUT_KEYWORDS.get(words[0], words[:1])
             sections[-1].lines.append(Line(line.place, (*keyword, *words[1:]), line.comment))
     return sections
 
 
-def words_of(raw_line: str, variables: Mapping[str, str] | None = None) -> list[str]:
+def split_words(raw_line: str, variables: Mapping[str, str] | None = None) -> list[str]:
     """Return the words of a line, without quotes, escapes and the comment.
 
     Between double quotes `$NAME` and `${NAME}` are replaced by their values in `variables`. A name
@@ -118,7 +125,7 @@ def words_of(raw_line: str, variables: Mapping[str, str] | None = None) -> list[
     offset = 0
     is_quoted = False
     while offset < len(raw_line):
-        piece = (_QUOTED if is_quoted else _PLAIN).match(raw_line, offset)
+        piece = (_QUOTED_PIECE if is_quoted else _UNQUOTED_PIECE).match(raw_line, offset)
         assert piece is not None
         offset = piece.end()
         text = piece[0]
@@ -133,7 +140,7 @@ def words_of(raw_line: str, variables: Mapping[str, str] | None = None) -> list[
             text = ""
         elif is_quoted:
             if text[1:] and variables is not None:  # A longer piece is a variable.
-                text = value_of(piece, variables)
+                text = variable_value(piece, variables)
                 if piece["each"]:
                     # `${NAME[*]}` expands to several words. The first of them continues the current
                     # word, and the text after the variable continues the last.
@@ -154,38 +161,40 @@ def words_of(raw_line: str, variables: Mapping[str, str] | None = None) -> list[
     return words if word is None else [*words, word]
 
 
-def filled_in(text: str, variables: Mapping[str, str], syntax: re.Pattern[str] = VARIABLE) -> str:
+def expand_variables(
+    text: str, variables: Mapping[str, str], syntax: re.Pattern[str] = VARIABLE
+) -> str:
     """Expand the variables in `text`, such as an address, in which they need no quotes."""
-    return syntax.sub(lambda match: value_of(match, variables), text)
+    return syntax.sub(lambda match: variable_value(match, variables), text)
 
 
-def value_of(match: re.Match[str], variables: Mapping[str, str]) -> str:
+def variable_value(match: re.Match[str], variables: Mapping[str, str]) -> str:
     """Return the value of a matched variable; if it is unset, its default, or else its own text."""
     name = match["braced"] or match["bare"]
     return variables.get(name, match[0] if match["default"] is None else match["default"])
 
 
-def unset_in(words: Sequence[str]) -> list[str]:
+def unset_variables_in(words: Sequence[str]) -> list[str]:
     """Return the names of the environment variables that are left unexpanded in `words`."""
     matches_by_word = (VARIABLE.finditer(word) for word in words)
     return [match["braced"] or match["bare"] for matches in matches_by_word for match in matches]
 
 
-def unset_in_action(line: Line) -> list[str]:
+def unset_variables_in_action(line: Line) -> list[str]:
     """Return the names of a line's unexpanded variables, except those after `if` or `unless`."""
-    return unset_in([*takewhile(lambda word: word not in ("if", "unless"), line.words)])
+    return unset_variables_in([*takewhile(lambda word: word not in ("if", "unless"), line.words)])
 
 
-def seconds_of(text: str, unit: str = "ms") -> float | None:
+def seconds_of(text: str, default_unit: str = "ms") -> float | None:
     """Convert a time such as `5s` to seconds; return None if `text` is not a time.
 
-    A bare number, such as `5000`, is taken to be in `unit`.
+    A bare number, such as `5000`, is taken to be in `default_unit`.
     """
     match = _TIME.fullmatch(text)
-    return None if match is None else int(match[1]) * _SECONDS[match[2] or unit]
+    return None if match is None else int(match[1]) * _SECONDS_PER_UNIT[match[2] or default_unit]
 
 
-def after(words: Sequence[str], name: str) -> str:
+def word_after(words: Sequence[str], name: str) -> str:
     """Return the word after `name`; empty if there is none."""
     return "".join(words[words.index(name) + 1 :][:1]) if name in words else ""
 
@@ -195,7 +204,7 @@ def last_line(lines: Sequence[Line], *words: str) -> Line | None:
     return next((line for line in reversed(lines) if line.words[: len(words)] == words), None)
 
 
-def take(used_lines: Usage, lines: Sequence[Line], *words: str) -> Line | None:
+def use_last_line(used_lines: UsedLines, lines: Sequence[Line], *words: str) -> Line | None:
     """Return the last line that begins with `words`, or None, and mark all such lines as used.
 
     The earlier ones are overridden, so they need no note that they were left out.
@@ -216,41 +225,41 @@ def timeout_of(lines: Sequence[Line], name: str) -> float | None:
     return seconds
 
 
-INSTALLED: Final = "/etc/haproxy/"
+USUAL_CONFIG_DIRECTORY: Final = "/etc/haproxy/"
 """HAProxy's usual configuration folder. When a copy of that folder is imported, paths below it are
 looked up in the copy.
 """
 
-map_lookup: Final = re.compile(
+match_map_lookup: Final = re.compile(
     r"%\[(?P<sample>.+),map(?:_(?P<method>str|beg|dom|end|reg|sub|ip))?"
     r"\((?P<file>[^(),]+)(?:, *(?P<default>[^(),]*?) *)?\)\]"
 ).fullmatch
 """Matches a text that is one map look-up: `%[SAMPLE,map_METHOD(FILE,DEFAULT)]`."""
 
 
-def patterns_in(name: str, directory: Path) -> list[str]:
+def read_patterns(name: str, directory: Path) -> list[str]:
     """Return the patterns in the file of an option `-f`, which has one on each line.
 
     Raises:
         UnreadableError: there is no such file, neither at `name` nor in `directory`.
     """
     # The configuration may be a copy from another machine, so look next to it too.
-    candidates = (directory / name.removeprefix(INSTALLED), directory / name)
+    candidates = (directory / name.removeprefix(USUAL_CONFIG_DIRECTORY), directory / name)
     existing = (path for path in (*candidates, *copies_of(name, directory)) if os.path.isfile(path))
     text = read_text(next(existing, directory / name))
     lines = (line.strip() for line in text.split("\n"))
     return [line for line in lines if line and not line.startswith("#")]
 
 
-def values_in(lookup: re.Match[str], directory: Path) -> list[tuple[str, str]]:
+def read_map(lookup: re.Match[str], directory: Path) -> list[tuple[str, str]]:
     """Return the (pattern, value) pairs of a map file, in the order in which HAProxy tries them.
 
-    `lookup` is a result of `map_lookup`, and names the file.
+    `lookup` is a result of `match_map_lookup`, and names the file.
 
     Raises:
-        UnreadableError: there is no such file; see `patterns_in`.
+        UnreadableError: there is no such file; see `read_patterns`.
     """
-    lines = (line.split(maxsplit=1) for line in patterns_in(lookup["file"], directory))
+    lines = (line.split(maxsplit=1) for line in read_patterns(lookup["file"], directory))
     # A pattern that is listed twice keeps its first value.
     first_values: dict[str, str] = {}
     entries = [

@@ -14,7 +14,7 @@ KEY_BYTES_MAX: Final = 16_384
 malformed.
 """
 
-_HEAD: Final = re.compile(r"# table: ([!-~]+), type: (\w+), size: ?\d+, used: ?(\d{1,10})")
+_TABLE_HEADER: Final = re.compile(r"# table: ([!-~]+), type: (\w+), size: ?\d+, used: ?(\d{1,10})")
 """Matches the first line of a table, and captures its name, key type and number of entries."""
 _ENTRY: Final = re.compile(
     r"0x[0-9a-f]+: key=((?:[!-\[\]-~]|\\x[0-9A-Fa-f]{2}|\\[ \\=tnre])*)"
@@ -24,12 +24,12 @@ _ENTRY: Final = re.compile(
 
 The parts of the expression cannot overlap, so a bad line is refused in linear time.
 """
-_SERVER: Final = re.compile(r"\d+ \S+ (\d+) ([!-~]+) (\S+)(?: \d+){12}(?: \S+ (\d+))?")
+_SERVER_STATE: Final = re.compile(r"\d+ \S+ (\d+) ([!-~]+) (\S+)(?: \d+){12}(?: \S+ (\d+))?")
 """Matches a line of `show servers state`, and captures the server's id, name, host and port."""
 _ESCAPE: Final = re.compile(rb"\\(?:x(..)|(.))")
-_CONTROLS: Final = {b"t": b"\t", b"n": b"\n", b"r": b"\r", b"e": b"\x1b"}
+_CONTROL_ESCAPES: Final = {b"t": b"\t", b"n": b"\n", b"r": b"\r", b"e": b"\x1b"}
 
-_HOW: Final = "save the output of `show servers state BACKEND; show table TABLE`"
+_HOW_TO_SAVE: Final = "save the output of `show servers state BACKEND; show table TABLE`"
 
 
 class TableDumpError(Exception):
@@ -52,13 +52,13 @@ class TableDump:
     """One stick table, without the entries that have no server, such as those that count requests.
 
     Attributes:
-        missing: how many more entries the table's first line announces than the text has.
+        missing_entries: how many more entries the table's first line announces than the text has.
         server_names: the name for each server id; empty if several backends disagree.
         addresses: `HOST:PORT` for each server name; also empty if backends disagree.
     """
 
     name: str = ""
-    missing: int = 0
+    missing_entries: int = 0
     entries: list[TableEntry] = field(default_factory=list)
     server_names: dict[str, str] = field(default_factory=dict)
     addresses: dict[str, str] = field(default_factory=dict)
@@ -76,29 +76,31 @@ def parse_table(text: str) -> TableDump:
         line = raw_line.strip().lstrip("> ")  # `> ` is the prompt of HAProxy's runtime API.
         if (entry := _ENTRY.fullmatch(line)) and table.name:
             _add_entry(table, entry, line_number)
-        elif header := _HEAD.fullmatch(line):
+        elif header := _TABLE_HEADER.fullmatch(line):
             if table.name:
-                raise TableDumpError(f"line {line_number}: expected only one table; {_HOW}")
+                raise TableDumpError(f"line {line_number}: expected only one table; {_HOW_TO_SAVE}")
             if header[2] == "binary":
                 raise TableDumpError("expected addresses or texts as keys, but they are binary")
             table.name = header[1]
-            table.missing = int(header[3])  # `_add_entry` counts this down.
-        elif server := _SERVER.match(line):
+            table.missing_entries = int(header[3])  # `_add_entry` counts this down.
+        elif server := _SERVER_STATE.match(line):
             _add_server(table, *server.groups(""))
         elif "insufficient privileges" in line:
             raise TableDumpError("HAProxy hid the entries; use a socket with `level operator`")
         elif table.name and (line.startswith("0x") or (line and follows_entry)):
-            raise TableDumpError(f"line {line_number}: expected a whole entry on one line; {_HOW}")
+            raise TableDumpError(
+                f"line {line_number}: expected a whole entry on one line; {_HOW_TO_SAVE}"
+            )
         follows_entry = entry is not None
 
     if not table.name:
-        raise TableDumpError(f"expected a line that begins with `# table:`; {_HOW}")
+        raise TableDumpError(f"expected a line that begins with `# table:`; {_HOW_TO_SAVE}")
     # The last entry has no line end, so it may be cut off, and half of a server's name may be the
     # name of another.
-    if table.missing > 0 and follows_entry:
+    if table.missing_entries > 0 and follows_entry:
         raise TableDumpError("the file ends in the middle of the table; save it again")
-    if table.missing > 0 and not table.entries:
-        raise TableDumpError(f"expected the table's entries after its header; {_HOW}")
+    if table.missing_entries > 0 and not table.entries:
+        raise TableDumpError(f"expected the table's entries after its header; {_HOW_TO_SAVE}")
     return table
 
 
@@ -110,14 +112,16 @@ def _add_server(table: TableDump, server_id: str, name: str, host: str, port: st
         table.addresses[name] = ""
 
 
-def _add_entry(table: TableDump, entry: re.Match[str], number: int) -> None:
+def _add_entry(table: TableDump, entry: re.Match[str], line_number: int) -> None:
     key = _ESCAPE.sub(_unescape, entry[1].encode())
     fields = dict(pair.split("=", 1) for pair in entry[3].split())
     if len(key) > KEY_BYTES_MAX:
-        raise TableDumpError(f"line {number}: expected a key of at most {KEY_BYTES_MAX} bytes")
+        raise TableDumpError(f"line {line_number}: expected a key of at most {KEY_BYTES_MAX} bytes")
     if "server_id" not in fields:
-        raise TableDumpError(f"line {number}: expected `server_id`; save the table of `stick on`")
-    table.missing -= 1
+        raise TableDumpError(
+            f"line {line_number}: expected `server_id`; save the table of `stick on`"
+        )
+    table.missing_entries -= 1
     # HAProxy 2.4 renamed `server_name` to `server_key`. It shows `-`, and the id 0, for no server.
     server = fields.get("server_key") or fields.get("server_name", "-")
     server = "" if server == "-" else server
@@ -126,4 +130,4 @@ def _add_entry(table: TableDump, entry: re.Match[str], number: int) -> None:
 
 
 def _unescape(escape: re.Match[bytes]) -> bytes:
-    return bytes([int(escape[1], 16)]) if escape[1] else _CONTROLS.get(escape[2], escape[2])
+    return bytes([int(escape[1], 16)]) if escape[1] else _CONTROL_ESCAPES.get(escape[2], escape[2])

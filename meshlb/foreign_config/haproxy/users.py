@@ -12,16 +12,23 @@ from typing import Final
 import bcrypt
 
 from meshlb.core.access.password_hashes import BCRYPT_BYTES_MAX, fault_of
-from meshlb.foreign_config.draft import Draft, Options, fits, label, refusal, unique
+from meshlb.foreign_config.draft import (
+    Draft,
+    Options,
+    is_valid_option,
+    refusal_option,
+    to_label,
+    unique_label,
+)
 from meshlb.foreign_config.haproxy.syntax import VARIABLE, Line, Section
-from meshlb.foreign_config.notes import unset
+from meshlb.foreign_config.notes import unset_variables_advice
 from meshlb.foreign_config.source import SourceLine
 from meshlb.records import dataclass
 
 BCRYPT_COST: Final = 10
 """The cost of new hashes; each takes about a twentieth of a second."""
 
-_TEST: Final = re.compile(r"http_auth(?P<by_group>_group)?\((?P<list>[^()]+)\)")
+_AUTH_TEST: Final = re.compile(r"http_auth(?P<by_group>_group)?\((?P<list>[^()]+)\)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,15 +57,15 @@ class UserLists:
         self._hashes: dict[User, str] = {}
         for section in sections:
             if section.kind == "userlist":
-                users, groups = _read(section.lines)
+                users, groups = _parse_userlist(section.lines)
                 self._lists[section.name] = frozenset(users.values())
                 for group, names in groups.items():
                     members = frozenset(users[name] for name in names if name in users)
                     self._groups[section.name, group] = members
 
-    def taken_by(self, words: Sequence[str]) -> Users | None:
+    def accepted_by(self, words: Sequence[str]) -> Users | None:
         """Return the users whom a test such as `http_auth(staff)` accepts; None for other tests."""
-        match = _TEST.fullmatch(words[0]) if words else None
+        match = _AUTH_TEST.fullmatch(words[0]) if words else None
         # A word that begins with `-` is a flag such as `-f`, which is not supported here.
         if (
             match is None
@@ -71,7 +78,7 @@ class UserLists:
         groups = [self._groups.get((match["list"], group), frozenset()) for group in words[1:]]
         return frozenset[User]().union(*groups)
 
-    def _name_of(self, users: Users) -> str:
+    def _file_name_for(self, users: Users) -> str:
         """Return a name for the file of `users`.
 
         It is the name of the list or group with exactly these users, or else that of a list which
@@ -83,9 +90,9 @@ class UserLists:
         }
         exact_names = [name for name, members in members_by_name.items() if members == users]
         containing_lists = [name for name, members in self._lists.items() if users <= members]
-        return label([*containing_lists, "users"][0] if not exact_names else exact_names[-1])
+        return to_label([*containing_lists, "users"][0] if not exact_names else exact_names[-1])
 
-    def guarded(
+    def with_login(
         self, options: Options, users: Users, realm: str, source_line: SourceLine, draft: Draft
     ) -> Options:
         """Return a route's `options` with a login for `users` added.
@@ -93,21 +100,21 @@ class UserLists:
         If no file of users can be written, return the options of a route that answers 403 instead.
         `draft` gets the file, and notes on users who cannot log in.
         """
-        if not draft.has_files:
+        if not draft.can_write_files:
             advice = (
                 "refuses everybody now: import with --output, which also writes the file of users"
             )
             draft.notes.add(source_line, "userlist", advice)
-            return refusal(403)
+            return refusal_option(403)
         if users not in self._files:
-            self._files[users] = self._write(users, draft)
+            self._files[users] = self._add_file(users, draft)
         if not (file_name := self._files[users]):
             draft.notes.add(
                 source_line,
                 "userlist",
                 "none of these users can log in, so the route refuses everybody",
             )
-            return refusal(403)
+            return refusal_option(403)
 
         login_options: Options = {**options, "users_file": file_name}
         removed_headers = options.get("headers", {}).get("remove_request", ())
@@ -115,16 +122,16 @@ class UserLists:
             login_options["pass_password"] = (
                 True  # HAProxy passes the password on to the application.
             )
-        if fits("listener.*.routes.*.realm", realm):
+        if is_valid_option("listener.*.routes.*.realm", realm):
             login_options["realm"] = realm
         return login_options
 
-    def _write(self, users: Users, draft: Draft) -> str:
+    def _add_file(self, users: Users, draft: Draft) -> str:
         """Add a file with these users, and return its name; empty if none of them can log in."""
         lines_by_name = {}
         for user in sorted(users, key=lambda user: user.place):
             hashed = self._hash_of(user)
-            problem = _fault_of(user, hashed)
+            problem = _login_problem(user, hashed)
             if problem:
                 draft.notes.add(user.place, f"user {user.name}", f"cannot log in: {problem}")
             elif user.name in lines_by_name:
@@ -138,16 +145,17 @@ class UserLists:
         if not lines_by_name:
             return ""
         taken_names = [file_name.removesuffix(".users") for file_name in draft.files]
-        name = unique(self._name_of(users), taken_names)
+        name = unique_label(self._file_name_for(users), taken_names)
         draft.files[f"{name}.users"] = "".join(lines_by_name.values())
         return f"{name}.users"
 
     def _hash_of(self, user: User) -> str:
         """Return the hash of a user's password, which is computed once if it is in plain text.
 
-        A password with a NUL or an unset variable is returned as it is, for `_fault_of` to reject.
+        A password with a NUL or an unset variable is returned as it is, for `_login_problem` to
+        reject.
         """
-        if not user.is_plain or "\0" in user.secret or _unset_in(user.secret):
+        if not user.is_plain or "\0" in user.secret or _unset_variable_in(user.secret):
             return user.secret
         if user not in self._hashes:
             password = user.secret.encode()[:BCRYPT_BYTES_MAX]
@@ -155,7 +163,7 @@ class UserLists:
         return self._hashes[user]
 
 
-def _read(lines: Iterable[Line]) -> tuple[dict[str, User], dict[str, set[str]]]:
+def _parse_userlist(lines: Iterable[Line]) -> tuple[dict[str, User], dict[str, set[str]]]:
     """Return the users of a list by name, and the names in each group."""
     users: dict[str, User] = {}
     groups: dict[str, set[str]] = {}
@@ -173,16 +181,16 @@ def _read(lines: Iterable[Line]) -> tuple[dict[str, User], dict[str, set[str]]]:
     return users, groups
 
 
-def _fault_of(user: User, hashed: str) -> str:
+def _login_problem(user: User, hashed: str) -> str:
     """Return why a user cannot log in with the hash `hashed`; empty if nothing is wrong."""
-    if variable := _unset_in(user.secret):
-        return unset("HAProxy", variable)
+    if variable := _unset_variable_in(user.secret):
+        return unset_variables_advice("HAProxy", variable)
     if not user.name.isprintable() or ":" in user.name or user.name.startswith("#"):
         return "no client can send this name"
     return fault_of(hashed.encode())
 
 
-def _unset_in(secret: str) -> str:
+def _unset_variable_in(secret: str) -> str:
     """Return the name of an unexpanded `${VARIABLE}` in a password; empty if there is none.
 
     Only variables with braces are considered, because hashes contain `$` too.

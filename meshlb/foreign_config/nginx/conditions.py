@@ -4,10 +4,10 @@
 listener, such as `$scheme`, are evaluated during the import. A `Condition` is an OR of cases, and a
 case is an AND of criteria (see `routing.criteria`).
 
-A test that routes cannot express becomes an `unknown` criterion, which may or may not hold. Each
-condition is worked out in two forms. The approximate form is the closest that routes can test. The
-strict form is unknown for all requests for which that approximation may be wrong. Access rules
-follow the strict form.
+A test that routes cannot express becomes an `unknown_condition` criterion, which may or may not
+hold. Each condition is worked out in two forms. The approximate form is the closest that routes can
+test. The strict form is unknown for all requests for which that approximation may be wrong. Access
+rules follow the strict form.
 
 `Variables` evaluates a server symbolically: `assign` follows each `set`, and `condition_of`
 converts an `if`. After `set $a 0; if ($request_method = POST) { set $a 1;
@@ -29,9 +29,13 @@ from urllib.parse import quote
 
 from meshlb.core.expressions import ExpressionError
 from meshlb.foreign_config.nginx.syntax import Directive
-from meshlb.foreign_config.routing.client_certificates import OF_NGINX, equal_to, matching
+from meshlb.foreign_config.routing.client_certificates import (
+    FIELD_BY_NGINX_VARIABLE,
+    certificate_field_equals,
+    certificate_field_matches,
+)
 from meshlb.foreign_config.routing.criteria import (
-    ALL,
+    ALL_ADDRESSES,
     ALWAYS,
     NEVER,
     Condition,
@@ -40,10 +44,15 @@ from meshlb.foreign_config.routing.criteria import (
     all_of,
     any_of,
     negated,
-    network,
     one_of,
+    parse_network,
 )
-from meshlb.foreign_config.routing.expressions import hosts_of, is_found, paths_of, values_of
+from meshlb.foreign_config.routing.expressions import (
+    host_regex_condition,
+    path_regex_condition,
+    regex_matches_value,
+    value_regex_condition,
+)
 
 CASES_MAX: Final = 1_000
 """The most routes for one `if`, which may list hundreds of bots. With more it becomes a note."""
@@ -54,7 +63,7 @@ SNIPPET_WORK_MAX: Final = 20_000
 node reads while it serves. Once this budget is spent, all conditions are unknown.
 """
 
-STEPS_MAX: Final = 10
+MAP_DEPTH_MAX: Final = 10
 TEXT_CHARACTERS_MAX: Final = 4_096
 """The longest chain of maps, and the longest value of a variable. A variable that exceeds either
 limit is unknown.
@@ -66,13 +75,13 @@ METHODS: Final = (
 )
 """The methods that nginx knows. A regex may match some of them without naming them."""
 
-_ANY_CASE: Final = "=*"
-_HOST_PATTERN: Final = "hostnames"
+_EQUALS_IGNORING_CASE: Final = "=*"
+_MATCHES_WILDCARD_HOST: Final = "hostnames"
 """Made-up operators for how a `map` compares its keys, in addition to the operators of `if`:
 equality that ignores case, and a match of a wildcard host name.
 """
 
-_OTHER: Final = "\0"
+_UNLISTED_METHOD: Final = "\0"
 """A stand-in for any method that is neither in `METHODS` nor named in a test."""
 
 _METHOD: Final = re.compile(r"\b[A-Z][A-Z_-]*\b", re.ASCII)
@@ -80,9 +89,9 @@ _VARIABLE: Final = re.compile(r"\$(?:\{(\w+)\}|(\d|\w+))")
 _OPTION_OF_VARIABLE: Final = {"http": "header", "cookie": "cookie", "arg": "query"}
 """The option of a route that tests the same as a variable, by the variable's prefix."""
 
-_HOSTS: Final = ("host", "http_host", "server_name", "ssl_server_name")
-_PATHS: Final = ("request_uri", "uri")
-ADDRESSES: Final = ("binary_remote_addr", "realip_remote_addr", "remote_addr")
+_HOST_VARIABLES: Final = ("host", "http_host", "server_name", "ssl_server_name")
+_PATH_VARIABLES: Final = ("request_uri", "uri")
+CLIENT_ADDRESS_VARIABLES: Final = ("binary_remote_addr", "realip_remote_addr", "remote_addr")
 """The variables that have the client's address. The first is binary, the others are text."""
 
 _describes_request = re.compile(
@@ -91,26 +100,28 @@ _describes_request = re.compile(
 ).fullmatch
 """Matches a built-in variable about the request, a regex group, or a file test such as `-f`."""
 
-_is_of_module = re.compile(r"geoip|invalid_referer|jwt_|secure_link").match
-_names_client = re.compile(r"cookie|geo|invalid_referer|jwt|remote_|secure_link|ssl_client").search
+_is_module_variable = re.compile(r"geoip|invalid_referer|jwt_|secure_link").match
+_identifies_client = re.compile(
+    r"cookie|geo|invalid_referer|jwt|remote_|secure_link|ssl_client"
+).search
 """Finds a word that shows that a variable depends on who the client is."""
 
-names_login: Final = re.compile(
+suggests_access_control: Final = re.compile(
     r"(?i)auth(?!or\b)|block|denied|forbid|key\b|log-?in|passw|role|secret|sess|sign.?in|sso\b|token"
     r"|user(?!_agent)|\b40[13]\b"
 ).search
 """Finds a word that suggests that a variable or a URL is about access control."""
 
 # The following four are applied to the text of a regex in the nginx file.
-_ANY_REST: Final = re.compile(r"(?:\.\*|\(\.\*\))\$?\Z")
+_TRAILING_WILDCARD: Final = re.compile(r"(?:\.\*|\(\.\*\))\$?\Z")
 _may_match_query = re.compile(r"^(?!\^)|(?<!\\)\.[*+{]|\[\^|\\[DSW]|\[[^]]*\?").search
 """Finds what lets a regex reach into the query: a missing `^`, or a part that can match `?`."""
-_is_about_spelling = re.compile(r"\\\?|%|//|\\\.\\\.").search
+_needs_raw_target = re.compile(r"\\\?|%|//|\\\.\\\.").search
 """Finds a test for `?`, `%`, `//` or `..`, which needs the request target as it was sent."""
-_lists_words = re.compile(r"\^?(?:\((?:\?:)?)?\w{3,}(?:\|\w{3,})*\)?\$?").fullmatch
+_is_word_list = re.compile(r"\^?(?:\((?:\?:)?)?\w{3,}(?:\|\w{3,})*\)?\$?").fullmatch
 """Matches a regex that only lists words, such as `^(GET|POST)$`."""
 
-Values = Sequence[tuple[Condition, str]]
+ConditionalValues = Sequence[tuple[Condition, str]]
 """A variable's (condition, text) pairs. The first match applies; the last pair always matches."""
 
 
@@ -118,31 +129,31 @@ class IfCondition(NamedTuple):
     """The condition of an `if`, in its two forms.
 
     Attributes:
-        routed: the closest that routes can test.
+        approximate: the closest that routes can test.
         strict: the same, but unknown for the requests for which nginx may decide differently.
     """
 
-    routed: Condition
+    approximate: Condition
     strict: Condition
 
-    def within(self, other: Condition) -> "IfCondition":
+    def narrowed_to(self, other: Condition) -> "IfCondition":
         """Return this condition, narrowed to the requests that also meet `other`."""
-        return IfCondition(all_of([other, self.routed]), all_of([other, self.strict]))
+        return IfCondition(all_of([other, self.approximate]), all_of([other, self.strict]))
 
 
-def unknown(variable: str, test: str = "") -> Condition:
+def unknown_condition(variable: str, test: str = "") -> Condition:
     """Return the condition for a `test` of a variable that routes cannot express."""
     return one_of([Criterion("unknown", test, variable)])
 
 
-def certain(condition: Condition) -> Condition:
+def certain_cases(condition: Condition) -> Condition:
     """Return the cases of a condition that depend on nothing unknown."""
     return tuple(
         case for case in condition if all(criterion.option != "unknown" for criterion in case)
     )
 
 
-def possible(condition: Condition) -> Condition:
+def possible_cases(condition: Condition) -> Condition:
     """Return the requests for which a condition may hold, by dropping its unknown criteria."""
     return any_of(
         (frozenset(criterion for criterion in case if criterion.option != "unknown"),)
@@ -150,32 +161,36 @@ def possible(condition: Condition) -> Condition:
     )
 
 
-def is_per_client(condition: Condition, *, surely: bool = False) -> bool:
+def depends_on_client(condition: Condition, *, definitely: bool = False) -> bool:
     """Return whether a condition may depend on who the client is.
 
     This is a guess from the names of the tested variables, headers and cookies. An unknown variable
-    counts too, unless it merely describes the request. With `surely`, it counts only if its name
-    points to the client, and every test of a cookie counts.
+    counts too, unless it merely describes the request. With `definitely`, it counts only if its
+    name points to the client, and every test of a cookie counts.
     """
     return any(
         criterion.option.startswith(("from", "certificate"))
-        or names_login(criterion.name.replace("-", "_"))
-        or (criterion.option == "unknown" and not (surely or _describes_request(criterion.name)))
+        or suggests_access_control(criterion.name.replace("-", "_"))
         or (
-            surely
-            and _names_client(criterion.name if criterion.option == "unknown" else criterion.option)
+            criterion.option == "unknown" and not (definitely or _describes_request(criterion.name))
+        )
+        or (
+            definitely
+            and _identifies_client(
+                criterion.name if criterion.option == "unknown" else criterion.option
+            )
         )
         for case in condition
         for criterion in case
     )
 
 
-def escaped(path: str) -> str:
+def escape_path(path: str) -> str:
     """Percent-encode a path as routes need it; nginx's files have the decoded path."""
     return re.sub(r"[^!-~]|[*?#%]", lambda letter: quote(letter[0]), path)
 
 
-def known_at(port: int, *, has_tls: bool) -> dict[str, str]:
+def listener_constants(port: int, *, has_tls: bool) -> dict[str, str]:
     """Return the variables that have the same value for all requests of a listener."""
     return {
         "https": "on" if has_tls else "",
@@ -192,7 +207,7 @@ def host_patterns(name: str) -> list[str]:
     is `**.` in a route.
     """
     if name.startswith("~"):
-        return [name] if hosts_of(name.lstrip("~*")) else []
+        return [name] if host_regex_condition(name.lstrip("~*")) else []
     name = name.lower()
     if re.fullmatch(r"\[[0-9a-f:.]+\]", name):  # An IPv6 address.
         return [name]
@@ -223,7 +238,7 @@ def lookup_order(host: str) -> tuple[int, int]:
     return 2, -len(host)
 
 
-def written_in(block: Directive) -> Iterator[str]:
+def module_variables_in(block: Directive) -> Iterator[str]:
     """Yield the variables that modules and named regex groups set in a block.
 
     Nested blocks are searched too, except `server` blocks.
@@ -238,7 +253,7 @@ def written_in(block: Directive) -> Iterator[str]:
             names.append(directive.name)
         yield from (name.lstrip("$").lower() for name in names)
         if directive.name != "server":
-            yield from written_in(directive)
+            yield from module_variables_in(directive)
 
 
 class Variables:
@@ -252,70 +267,74 @@ class Variables:
         self,
         http: Directive,
         known: Mapping[str, str],
-        hidden: Container[str] = (),
+        differing: Container[str] = (),
         work: int = WORK_MAX,
-        written: Container[str] = (),
+        overwritten: Container[str] = (),
     ) -> None:
         """Collect the `map` and `geo` blocks of `http`, and start with no `set` executed.
 
         Args:
             known: the variables that have the same value for all requests.
-            hidden: the variables for which meshlb sees another value than nginx did.
+            differing: the variables for which meshlb sees another value than nginx did.
             work: how much evaluation is allowed; see `WORK_MAX`.
-            written: the variables that modules or regex groups may overwrite, so that their
+            overwritten: the variables that modules or regex groups may overwrite, so that their
                 strict value is unknown.
         """
         self._maps = {
             block.words[-1].lstrip("$").lower(): block
-            for block in http.all("geo", "map")
+            for block in http.find_all("geo", "map")
             if block.words
         }
-        self._hidden = hidden
-        self._written = written
-        self._cached: dict[str, Values] = {}
+        self._differing = differing
+        self._overwritten = overwritten
+        self._first_map_values: dict[str, ConditionalValues] = {}
         """The values of each `map` at its first use, which nginx keeps if its source changes."""
-        self._texts: dict[str, frozenset[str]] = {}
+        self._conditional_texts: dict[str, frozenset[str]] = {}
         """The possible texts of each variable that only conditional `set`s define, including ""."""
         self._work_left = [work]  # It is in a list, so that the copies from `branch` share it.
         # The key is (the variable's name, whether these are its strict values).
-        self._assigned: dict[tuple[str, bool], Values] = {
+        self._assigned: dict[tuple[str, bool], ConditionalValues] = {
             (name, strictly): [(ALWAYS, known[name])]
             for name in known
             for strictly in (False, True)
         }
         if version := known.get("ssl_protocol"):
             # The approximation assumes TLS 1.3, but a client may also use TLS 1.2.
-            tls12_value = unknown("ssl_protocol"), "TLSv1.2"
+            tls12_value = unknown_condition("ssl_protocol"), "TLSv1.2"
             self._assigned["ssl_protocol", True] = [tls12_value, (ALWAYS, version)]
 
     def branch(self, differing: Container[str]) -> "Variables":
         """Return a copy for the requests of one location; see `__init__` for `differing`."""
         duplicate = copy.copy(self)
         duplicate._assigned = dict(self._assigned)
-        duplicate._texts = dict(self._texts)
-        duplicate._hidden = differing
-        duplicate._cached = dict(self._cached)
+        duplicate._conditional_texts = dict(self._conditional_texts)
+        duplicate._differing = differing
+        duplicate._first_map_values = dict(self._first_map_values)
         return duplicate
 
     def assign(self, name: str, text: str, where: IfCondition) -> None:
         """Do what `set` does, for the requests that meet `where`."""
         name = name.strip("${}").lower()
-        is_predefined = name in self._maps or _describes_request(name) or _is_of_module(name)
+        is_predefined = name in self._maps or _describes_request(name) or _is_module_variable(name)
         # Keep track of the variables that get their values only from conditional `set`s.
         if where.strict == ALWAYS:
-            self._texts.pop(name, None)
-        elif name in self._texts or not (is_predefined or (name, True) in self._assigned):
-            self._texts[name] = self._texts.get(name, frozenset([""])) | {text}
+            self._conditional_texts.pop(name, None)
+        elif name in self._conditional_texts or not (
+            is_predefined or (name, True) in self._assigned
+        ):
+            self._conditional_texts[name] = self._conditional_texts.get(name, frozenset([""])) | {
+                text
+            }
 
-        for strictly, condition in ((False, where.routed), (True, where.strict)):
+        for strictly, condition in ((False, where.approximate), (True, where.strict)):
             try:
                 new_values = [
                     (all_of([condition, value_condition]), value)
-                    for value_condition, value in self._values(text, strictly)
+                    for value_condition, value in self._expand(text, strictly)
                 ]
                 # For all other requests, the variable keeps its previous value, or is empty.
                 if condition != ALWAYS and (is_predefined or (name, strictly) in self._assigned):
-                    new_values += self._values(f"${name}", strictly)
+                    new_values += self._expand(f"${name}", strictly)
                 elif condition != ALWAYS:
                     new_values.append((ALWAYS, ""))
             except TooManyCasesError:
@@ -343,14 +362,14 @@ class Variables:
         operand, operator, value = (*words, "", "", "")[:3]
 
         # These are [approximate, strict]. Each stays unknown unless it is converted below.
-        forms = [unknown(operand.lstrip("!$"), if_block.text)] * 2
-        for name in filter(_names_client, re.findall(r"\$\{?(\w+)", operator + value)):
-            forms = [unknown(name, if_block.text)] * 2  # As in `-f /banned/$remote_addr`.
+        forms = [unknown_condition(operand.lstrip("!$"), if_block.text)] * 2
+        for name in filter(_identifies_client, re.findall(r"\$\{?(\w+)", operator + value)):
+            forms = [unknown_condition(name, if_block.text)] * 2  # As in `-f /banned/$remote_addr`.
         if _VARIABLE.fullmatch(operand) and re.fullmatch(r"(?:!?(?:=|~\*?))?", operator):
             for strictly in (False, True):
                 with contextlib.suppress(TooManyCasesError, ExpressionError):
                     if not self._is_set_elsewhere(operand, operator, value):
-                        forms[strictly] = self._test(operand, operator, value, strictly)
+                        forms[strictly] = self._test_condition(operand, operator, value, strictly)
         return IfCondition(*forms)
 
     def may_read_raw_path(self, directives: Iterable[Directive]) -> bool:
@@ -366,42 +385,42 @@ class Variables:
         That is so if only conditional `set`s define the variable, and none of its values passes the
         test. The test then makes sense only if a module or an unseen `map` sets it too.
         """
-        texts = self._texts.get(variable.strip("${}").lower(), frozenset())
-        self._spend(len(texts))
+        texts = self._conditional_texts.get(variable.strip("${}").lower(), frozenset())
+        self._spend_work(len(texts))
         return bool(texts) and not any(
-            "$" in text or _holds(operator.lstrip("!"), value, text) != ("!" in operator)
+            "$" in text or _evaluate(operator.lstrip("!"), value, text) != ("!" in operator)
             for text in texts
         )
 
-    def values_of(self, text: str, *, strictly: bool = False) -> Values:
+    def values_of(self, text: str, *, strictly: bool = False) -> ConditionalValues:
         """Return the values that a text with variables can have, each with its condition.
 
         Variables whose values only the running nginx knows, such as `$uri`, stay in the text.
         """
         try:
-            values = self._values(text, strictly)
+            values = self._expand(text, strictly)
         except TooManyCasesError:
             return [(ALWAYS, text)]
         return [(where, re.sub(r"\$\{(\w+)\}(?!\w)", r"$\1", value)) for where, value in values]
 
-    def _spend(self, work: int) -> None:
+    def _spend_work(self, work: int) -> None:
         """Deduct `work` from the budget; raise `TooManyCasesError` if that is used up."""
         self._work_left[0] -= work
         if self._work_left[0] < 0:
             raise TooManyCasesError
 
-    def _values(self, text: str, strictly: bool, map_depth: int = 0) -> Values:
+    def _expand(self, text: str, strictly: bool, map_depth: int = 0) -> ConditionalValues:
         """Expand the variables in `text`, in all combinations; `map_depth` is the depth of maps."""
-        expanded: Values = [(ALWAYS, "")]
+        expanded: ConditionalValues = [(ALWAYS, "")]
         for piece in filter(None, re.split(r"(\$\{\w+\}|\$\d|\$\w+)", text)):
-            piece_values: Values = [(ALWAYS, piece)]
+            piece_values: ConditionalValues = [(ALWAYS, piece)]
             if _VARIABLE.fullmatch(piece):
                 name = piece.strip("${}").replace("document_uri", "uri")
                 # A variable that cannot be resolved stays in the text, as `${name}`.
                 piece_values = self._resolve(name.lower(), strictly, map_depth) or [
                     (ALWAYS, f"${{{name}}}")
                 ]
-            self._spend(len(expanded) * len(piece_values))
+            self._spend_work(len(expanded) * len(piece_values))
             if len(expanded) * len(piece_values) > CASES_MAX + 1:
                 raise TooManyCasesError
 
@@ -416,9 +435,9 @@ class Variables:
                 raise TooManyCasesError
         return expanded
 
-    def _resolve(self, name: str, strictly: bool, map_depth: int) -> Values | None:
+    def _resolve(self, name: str, strictly: bool, map_depth: int) -> ConditionalValues | None:
         """Return the values of a variable; None if only the running nginx knows them."""
-        if strictly and name in self._written:
+        if strictly and name in self._overwritten:
             return None
         if name not in self._maps or (name, strictly) in self._assigned:
             return self._assigned.get((name, strictly))
@@ -428,7 +447,7 @@ class Variables:
         values = values[: [where for where, _ in values].index(ALWAYS) + 1]
         # nginx caches a map at its first use. If the source has changed since, either value may
         # be in force.
-        if strictly and self._cached.setdefault(name, values) != values:
+        if strictly and self._first_map_values.setdefault(name, values) != values:
             return None
         return values
 
@@ -436,34 +455,45 @@ class Variables:
         self, block: Directive, strictly: bool, map_depth: int
     ) -> Iterator[tuple[Condition, str]]:
         """Yield the values of a `geo` or a `map`."""
-        if map_depth > STEPS_MAX:
+        if map_depth > MAP_DEPTH_MAX:
             raise TooManyCasesError
         # A `geo` may leave out its source, and then looks up the client's address.
         source = block.value if block.words[1:] else "$remote_addr"
         if block.name == "geo":
-            has_only_networks = all(network(name) or name == "default" for name in block.names)
-            address_differs = strictly and source[1:] in self._hidden
-            if address_differs or not has_only_networks or source[1:] not in ADDRESSES[1:]:
+            has_only_networks = all(
+                parse_network(name) or name == "default" for name in block.child_names
+            )
+            address_differs = strictly and source[1:] in self._differing
+            if (
+                address_differs
+                or not has_only_networks
+                or source[1:] not in CLIENT_ADDRESS_VARIABLES[1:]
+            ):
                 yield ALWAYS, "${geo}"  # An undefined variable makes tests of the value unknown.
-            for value, entries in _networks(block):
-                yield addresses(name for name, _ in entries) or NEVER, value
+            for value, entries in _geo_entries(block):
+                yield clients_in_networks(name for name, _ in entries) or NEVER, value
             return
 
-        if block.last("include"):  # The file is missing, so its entries are unknown.
-            yield unknown(source[1:], block.text), "${0}"
-        for operator, key, text in _entries(block):
+        if block.find_last("include"):  # The file is missing, so its entries are unknown.
+            yield unknown_condition(source[1:], block.text), "${0}"
+        for operator, key, text in _map_entries(block):
             key_matches = (
-                self._test(source, operator, key, strictly, map_depth) if operator else ALWAYS
+                self._test_condition(source, operator, key, strictly, map_depth)
+                if operator
+                else ALWAYS
             )
-            if operator.startswith("~") and self._test("", operator, key, strictly) == ALWAYS:
+            if (
+                operator.startswith("~")
+                and self._test_condition("", operator, key, strictly) == ALWAYS
+            ):
                 # This regex matches an empty value, but nginx tries no regex on one.
                 key_matches = all_of(
-                    [key_matches, self._test(source, "!=", "", strictly, map_depth)]
+                    [key_matches, self._test_condition(source, "!=", "", strictly, map_depth)]
                 )
-            for condition, value in self._values(text, strictly, map_depth):
+            for condition, value in self._expand(text, strictly, map_depth):
                 yield all_of([key_matches, condition]), value
 
-    def _test(
+    def _test_condition(
         self, text: str, operator: str, value: str, strictly: bool, map_depth: int = 0
     ) -> Condition:
         """Return the condition under which `text operator value` is true.
@@ -472,44 +502,48 @@ class Variables:
         """
         if operator in ("=", "!=") and "$" in value:
             # Routes can compare only with a constant, so `value` has to expand to a single one.
-            (_, value), *further_values = self._values(value, strictly, map_depth)
+            (_, value), *further_values = self._expand(value, strictly, map_depth)
             if further_values or "$" in value:
                 return all_of(
-                    unknown(operand.strip("${}"), text + operator + value)
+                    unknown_condition(operand.strip("${}"), text + operator + value)
                     for operand in (text, value)
                 )
 
         # The first value whose condition holds is in force, so build the result from the last.
         result = NEVER
-        for where, actual in reversed(self._values(text, strictly, map_depth)):
-            passes = self._passes(actual, operator.removeprefix("!"), value, strictly)
+        for where, actual in reversed(self._expand(text, strictly, map_depth)):
+            passes = self._value_condition(actual, operator.removeprefix("!"), value, strictly)
             passes = negated(passes) if operator.startswith("!") else passes
             if passes != ALWAYS and result != NEVER:
                 # This value may fail the test, and its requests must not pass by a later value.
-                self._spend(sum(map(len, where)) * sum(map(len, result)))
+                self._spend_work(sum(map(len, where)) * sum(map(len, result)))
                 result = all_of([negated(where), result])
             result = any_of([all_of([where, passes]), result])
             if len(result) > CASES_MAX:
                 raise TooManyCasesError
         return result
 
-    def _passes(self, actual: str, operator: str, value: str, strictly: bool) -> Condition:
+    def _value_condition(self, actual: str, operator: str, value: str, strictly: bool) -> Condition:
         """Return the condition that `actual`, one expanded text, passes a test against `value`."""
         names = [braced or bare for braced, bare in _VARIABLE.findall(actual)] or ["0"]
-        unknown_test = all_of(unknown(name, f"{actual} {operator} {value}") for name in names)
+        unknown_test = all_of(
+            unknown_condition(name, f"{actual} {operator} {value}") for name in names
+        )
         # The names of query parameters and cookies keep their case.
         prefix, _, field_name = names[0].partition("_")
         name = f"{prefix}_{field_name}" if prefix in ("arg", "cookie") else names[0].lower()
         try:
             if "$" not in actual:
-                return ALWAYS if _holds(operator, value, actual) else NEVER
-            comparison = _comparison(name, operator, value) if _VARIABLE.fullmatch(actual) else None
-            if strictly and actual == "${http_host}" and operator != _HOST_PATTERN:
+                return ALWAYS if _evaluate(operator, value, actual) else NEVER
+            comparison = (
+                _built_in_condition(name, operator, value) if _VARIABLE.fullmatch(actual) else None
+            )
+            if strictly and actual == "${http_host}" and operator != _MATCHES_WILDCARD_HOST:
                 # `$http_host` is the header as it was sent, with its port and its case.
-                comparison = _field("header", "Host", operator, value)
+                comparison = _field_condition("header", "Host", operator, value)
         except ExpressionError:
             return unknown_test
-        if comparison is None or (strictly and name in self._hidden):
+        if comparison is None or (strictly and name in self._differing):
             return unknown_test
         return (
             _strict_comparison(comparison, unknown_test, name, operator, value)
@@ -534,9 +568,9 @@ def _strict_comparison(
         return unknown_test
     if name == "request_uri":
         # `$request_uri` includes the query, but routes test only the path.
-        pattern = _ANY_REST.sub("", value)
+        pattern = _TRAILING_WILDCARD.sub("", value)
         if not is_regex or "$" in pattern:  # nginx's test fails if the path has a query.
-            comparison = all_of([comparison, unknown(name)])
+            comparison = all_of([comparison, unknown_condition(name)])
         alternatives = re.sub(r"\([^()]*\)", "", pattern).split("|")
         if is_regex and any(map(_may_match_query, (pattern, *alternatives))):
             return any_of([comparison, unknown_test])
@@ -553,10 +587,10 @@ def _strict_comparison(
         unusual = one_of(
             [Criterion("header_regex", f"(?:^|[;,] *)(?:{'|'.join(odd_spellings)})", "Cookie")]
         )
-    elif name == "request_method" and is_regex and not _lists_words(value):
+    elif name == "request_method" and is_regex and not _is_word_list(value):
         # Routes list methods, so the regex was tried only on the known ones.
-        unusual = negated(_methods(lambda method: method != _OTHER, value))
-    elif name == "http_host" and operator == _HOST_PATTERN:
+        unusual = negated(_method_condition(lambda method: method != _UNLISTED_METHOD, value))
+    elif name == "http_host" and operator == _MATCHES_WILDCARD_HOST:
         unusual = one_of([Criterion("header_regex", ":", "Host")])  # The header has a port.
     elif name == "host" and operator == "~" and re.search(r"(?<![\\?])[A-Z]", value):
         # `$host` is in lower case, so a capital in the regex may keep it from matching in nginx.
@@ -564,32 +598,32 @@ def _strict_comparison(
     return any_of([all_of([comparison, negated(unusual)]), all_of([unusual, unknown_test])])
 
 
-def _holds(operator: str, value: str, actual: str) -> bool:
+def _evaluate(operator: str, value: str, actual: str) -> bool:
     """Return whether `actual operator value` is true; no operator means `if ($variable)`."""
     if not operator:
         return actual not in ("", "0")
     if operator.startswith("~"):
-        return is_found(value, actual, ignores_case="*" in operator)
-    if operator == _HOST_PATTERN:
+        return regex_matches_value(value, actual, ignores_case="*" in operator)
+    if operator == _MATCHES_WILDCARD_HOST:
         return fnmatchcase(actual.lower(), value)
     return actual == value if operator == "=" else actual.lower() == value.lower()
 
 
-def _methods(accepts: Callable[[str], bool], text: str) -> Condition:
+def _method_condition(accepts: Callable[[str], bool], text: str) -> Condition:
     """Return the condition for the HTTP methods that `accepts` accepts.
 
     The candidates are the `METHODS`, and any others that `text` names.
     """
     methods = sorted({*METHODS, *_METHOD.findall(text.upper())})
     accepted = tuple(filter(accepts, methods))
-    if not accepts(_OTHER):
+    if not accepts(_UNLISTED_METHOD):
         return one_of([Criterion("method", accepted)]) if accepted else NEVER
     # The test also accepts methods that nobody has named, so list the exceptions.
     rejected = tuple(method for method in methods if method not in accepted)
     return negated(one_of([Criterion("method", rejected)])) if rejected else ALWAYS
 
 
-def _comparison(name: str, operator: str, value: str) -> Condition | None:
+def _built_in_condition(name: str, operator: str, value: str) -> Condition | None:
     """Return the condition that the built-in variable `name` passes a test against `value`.
 
     Without an `operator`, the test is that of `if ($name)`. None means that routes cannot express
@@ -597,51 +631,57 @@ def _comparison(name: str, operator: str, value: str) -> Condition | None:
     """
     is_regex = operator.startswith("~")
     ignores_case = "*" in operator
-    if name in _HOSTS:
+    if name in _HOST_VARIABLES:
         if is_regex or not operator:
-            return hosts_of(value or ".")
+            return host_regex_condition(value or ".")
         host = value.lower() if ignores_case else value
-        is_valid_host = operator == _HOST_PATTERN or (
+        is_valid_host = operator == _MATCHES_WILDCARD_HOST or (
             host_patterns(host) == [host] and "*" not in host
         )
         return one_of([Criterion("host", host)]) if is_valid_host else None
-    if operator == _HOST_PATTERN:  # Routes match wildcard names only against the host.
+    if operator == _MATCHES_WILDCARD_HOST:  # Routes match wildcard names only against the host.
         return None
     if name == "request_method":
-        return _methods(partial(_holds, operator, value), value)
+        return _method_condition(partial(_evaluate, operator, value), value)
 
-    if name in _PATHS:
-        pattern = value if is_regex else _anchored(value)
-        if not operator or (name == "request_uri" and _is_about_spelling(pattern)):
+    if name in _PATH_VARIABLES:
+        pattern = value if is_regex else _exact_regex(value)
+        if not operator or (name == "request_uri" and _needs_raw_target(pattern)):
             return None
         if not is_regex and value[:1] != "/":
             return NEVER
         if operator == "=":
-            return one_of([Criterion("path", escaped(value), is_exact=True)])
-        return paths_of(pattern, ignores_case=ignores_case)
+            return one_of([Criterion("path", escape_path(value), is_exact=True)])
+        return path_regex_condition(pattern, ignores_case=ignores_case)
 
-    if name in ADDRESSES[1:] and operator.startswith("="):  # nginx compares texts, not networks.
-        is_address = network(value) and "/" not in value
-        return addresses([value]) if is_address else NEVER
-    if name in OF_NGINX:  # The variable is a part of the client's certificate.
+    if name in CLIENT_ADDRESS_VARIABLES[1:] and operator.startswith(
+        "="
+    ):  # nginx compares texts, not networks.
+        is_address = parse_network(value) and "/" not in value
+        return clients_in_networks([value]) if is_address else NEVER
+    if name in FIELD_BY_NGINX_VARIABLE:  # The variable is a part of the client's certificate.
         if operator.startswith("="):
-            return equal_to(OF_NGINX[name], value, ignores_case=ignores_case)
-        return matching(OF_NGINX[name], value or ".", ignores_case=ignores_case)
+            return certificate_field_equals(
+                FIELD_BY_NGINX_VARIABLE[name], value, ignores_case=ignores_case
+            )
+        return certificate_field_matches(
+            FIELD_BY_NGINX_VARIABLE[name], value or ".", ignores_case=ignores_case
+        )
 
     # That leaves headers, cookies and query parameters, such as `$http_x_tenant`.
     prefix, _, field_name = name.partition("_")
     if prefix not in _OPTION_OF_VARIABLE or not field_name:
         return None
     field_name = field_name.replace("_", "-").title() if prefix == "http" else field_name
-    return _field(_OPTION_OF_VARIABLE[prefix], field_name, operator, value)
+    return _field_condition(_OPTION_OF_VARIABLE[prefix], field_name, operator, value)
 
 
-def _field(option: str, name: str, operator: str, value: str) -> Condition | None:
+def _field_condition(option: str, name: str, operator: str, value: str) -> Condition | None:
     """Return the condition for a test of a header, a cookie or a query parameter.
 
     `option` is the route's option for such a field. None means that routes cannot express the test.
     """
-    if operator == _ANY_CASE and value and "*" not in value and value.isprintable():
+    if operator == _EQUALS_IGNORING_CASE and value and "*" not in value and value.isprintable():
         return one_of([Criterion(option, value, name)])
     if operator.startswith("=") and not value:  # The field is empty or missing.
         return negated(one_of([Criterion(f"{option}_regex", ".", name)]))
@@ -649,21 +689,21 @@ def _field(option: str, name: str, operator: str, value: str) -> Condition | Non
     if operator.startswith("~"):
         pattern = value
     elif operator:
-        pattern = _anchored(value)
+        pattern = _exact_regex(value)
     else:
         pattern = "[^0]|.."  # `if ($variable)` holds for any value except "" and "0".
-    matches = values_of(option, name, pattern, ignores_case="*" in operator)
-    if matches and is_found(pattern, ""):  # For nginx, a missing value is empty.
+    matches = value_regex_condition(option, name, pattern, ignores_case="*" in operator)
+    if matches and regex_matches_value(pattern, ""):  # For nginx, a missing value is empty.
         return any_of([matches, negated(one_of([Criterion(option, "*", name)]))])
     return matches
 
 
-def _anchored(text: str) -> str:
+def _exact_regex(text: str) -> str:
     """Return a regex that matches exactly `text`."""
     return "^" + re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text) + "$"
 
 
-def _entries(block: Directive) -> Iterator[tuple[str, str, str]]:
+def _map_entries(block: Directive) -> Iterator[tuple[str, str, str]]:
     """Yield (operator, key, result) for each line of a `map`, in nginx's order of look-up.
 
     That order is: plain keys, wildcard host names, regexes, and last the default. The line
@@ -674,10 +714,12 @@ def _entries(block: Directive) -> Iterator[tuple[str, str, str]]:
     for name, value in lines:
         if name in ("default", "include") or name.startswith("~"):
             continue
-        if block.last("hostnames") and (name.startswith(".") or "*" in name):
-            wildcard_entries += [(_HOST_PATTERN, host, value) for host in host_patterns(name)]
+        if block.find_last("hostnames") and (name.startswith(".") or "*" in name):
+            wildcard_entries += [
+                (_MATCHES_WILDCARD_HOST, host, value) for host in host_patterns(name)
+            ]
         else:
-            yield _ANY_CASE, name.removeprefix("\\"), value
+            yield _EQUALS_IGNORING_CASE, name.removeprefix("\\"), value
     yield from sorted(wildcard_entries, key=lambda entry: lookup_order(entry[1]))
     for name, value in lines:
         if name.startswith("~"):
@@ -685,7 +727,7 @@ def _entries(block: Directive) -> Iterator[tuple[str, str, str]]:
     yield from (("", "", value) for name, value in lines if name == "default")
 
 
-def _networks(block: Directive) -> Iterator[tuple[str, Iterable[tuple[str, str]]]]:
+def _geo_entries(block: Directive) -> Iterator[tuple[str, Iterable[tuple[str, str]]]]:
     """Return a `geo`'s lines, longest prefix first, grouped into runs with the same value.
 
     Each run is (value, its lines), and a line is (network, value). If two lines name the same
@@ -693,19 +735,21 @@ def _networks(block: Directive) -> Iterator[tuple[str, Iterable[tuple[str, str]]
     """
 
     def prefix_length(line: tuple[str, str]) -> int:
-        cidr = network(line[0])
+        cidr = parse_network(line[0])
         return 0 if cidr is None else ipaddress.ip_network(cidr).prefixlen
 
     lines = [(entry.name, entry.value) for entry in block.block or ()]
-    lines = [(name if name != "default" else ALL, value) for name, value in reversed(lines)]
+    lines = [
+        (name if name != "default" else ALL_ADDRESSES, value) for name, value in reversed(lines)
+    ]
     return groupby(sorted(lines, key=prefix_length, reverse=True), itemgetter(1))
 
 
-def addresses(networks: Iterable[str]) -> Condition | None:
+def clients_in_networks(networks: Iterable[str]) -> Condition | None:
     """Return the condition for clients with these addresses; None if one is not a network."""
     names = [*networks]
-    if ALL in names:
+    if ALL_ADDRESSES in names:
         return ALWAYS
-    parsed = [network(name) for name in names]
+    parsed = [parse_network(name) for name in names]
     valid = tuple(sorted({cidr for cidr in parsed if cidr is not None}))
     return one_of([Criterion("from", valid)]) if None not in parsed and valid else None

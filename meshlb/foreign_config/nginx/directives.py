@@ -14,76 +14,78 @@ from pathlib import PurePath
 from typing import Final, NamedTuple
 
 from meshlb.foreign_config import defaults
-from meshlb.foreign_config.draft import REFUSED
-from meshlb.foreign_config.nginx.syntax import NO_SUCH_FILE, Directive, Scope
+from meshlb.foreign_config.draft import HOW_TO_REFUSE_ADVICE
+from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Directive, Scope
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.notes import (
+    CIPHERS_ADVICE,
     HARMLESS,
+    NO_CACHE_ADVICE,
     NO_COUNTERPART,
-    NO_PAGE,
-    NO_RATE,
-    NOT_CACHED,
-    ONE_BACKEND,
-    OWN_ADDRESS,
-    OWN_TLS,
-    PREFIXED_REDIRECTS,
-    RESOLVER,
-    TICKETS,
+    NO_ERROR_PAGE_ADVICE,
+    NO_RATE_LIMIT_ADVICE,
+    ONE_BACKEND_ADVICE,
+    REDIRECT_PREFIX_ADVICE,
+    RESOLVER_ADVICE,
+    SESSION_TICKETS_ADVICE,
+    SOURCE_ADDRESS_ADVICE,
     Notes,
-    table,
+    advice_table,
 )
 from meshlb.foreign_config.routing.criteria import ALWAYS, Condition
 from meshlb.foreign_config.source import SourceKind
 
-_BODIES: Final = "meshlb passes bodies on unchanged"
-_COOKIES: Final = "meshlb passes the cookies of applications on unchanged"
-_REQUESTS: Final = "meshlb passes the method and the body of a request on unchanged"
+_BODIES_UNCHANGED_ADVICE: Final = "meshlb passes bodies on unchanged"
+_COOKIES_UNCHANGED_ADVICE: Final = "meshlb passes the cookies of applications on unchanged"
+_REQUESTS_UNCHANGED_ADVICE: Final = (
+    "meshlb passes the method and the body of a request on unchanged"
+)
 
-_TLS: Final = {
-    "ssl_ciphers ssl_conf_command ssl_ecdh_curve": OWN_TLS,
-    "grpc_ssl_ciphers grpc_ssl_protocols proxy_ssl_ciphers proxy_ssl_protocols": OWN_TLS,
-    "ssl_session_tickets": TICKETS,
+_TLS_ADVICE: Final = {
+    "ssl_ciphers ssl_conf_command ssl_ecdh_curve": CIPHERS_ADVICE,
+    "grpc_ssl_ciphers grpc_ssl_protocols proxy_ssl_ciphers proxy_ssl_protocols": CIPHERS_ADVICE,
+    "ssl_session_tickets": SESSION_TICKETS_ADVICE,
     "ssl_stapling": "meshlb does not staple OCSP responses",
 }
 
-_NOTED: Final = {
-    **_TLS,
+_HTTP_ADVICE: Final = {
+    **_TLS_ADVICE,
     "otel_span_attr otel_span_name": "spans have meshlb's own names and attributes",
     "otel_resource_attr": "set `OTEL_RESOURCE_ATTRIBUTES` in the node's environment",
     "opentelemetry_config": "set `endpoint` and `sample` in `tracing` of the listener",
-    "grpc_next_upstream proxy_next_upstream": defaults.NOT_REPEATED,
+    "grpc_next_upstream proxy_next_upstream": defaults.RETRIES_ADVICE,
     "grpc_intercept_errors proxy_intercept_errors": "meshlb passes the errors of backends on",
     "limit_req_status": "clients over a limit get 429",
     "merge_slashes": "routes treat several slashes in a row as one",
-    "resolver": RESOLVER,
+    "resolver": RESOLVER_ADVICE,
     "real_ip_header set_real_ip_from": "see `trusted_proxies` and `proxy_protocol` of the listener",
     "types": "meshlb has its own list of media types for files",
-    "underscores_in_headers": defaults.UNDERSCORES,
+    "underscores_in_headers": defaults.UNDERSCORES_ADVICE,
     "proxy_pass_request_body": "meshlb always forwards the body of a request",
     "proxy_pass_request_headers": "backends get neither cookies nor `Authorization`, but all "
     "other headers: name these in `remove_request`",
-    "add_after_body add_before_body ssi sub_filter": _BODIES,
-    "image_filter js_body_filter xslt_stylesheet": _BODIES,
+    "add_after_body add_before_body ssi sub_filter": _BODIES_UNCHANGED_ADVICE,
+    "image_filter js_body_filter xslt_stylesheet": _BODIES_UNCHANGED_ADVICE,
     "add_trailer": "only applications can send trailers",
     "auth_jwt_header_set": "applications do not get this header",
     "charset": "have the applications set it in `Content-Type`",
     "early_hints": "have the applications send early hints",
-    "error_page": NO_PAGE,
+    "error_page": NO_ERROR_PAGE_ADVICE,
     "expires": "have the applications set `Cache-Control`",
-    "grpc_bind proxy_bind": OWN_ADDRESS,
+    "grpc_bind proxy_bind": SOURCE_ADDRESS_ADVICE,
     "internal_redirect": "routes cannot redirect internally",
     "js_header_filter": "set `headers` of routes instead",
     "limit_conn": "meshlb can limit how often a client connects, but not how many connections it "
     "has open: see `limit` of listeners",
-    "limit_rate proxy_limit_rate": NO_RATE,
-    "mirror": ONE_BACKEND,
-    "proxy_cache slice": NOT_CACHED,
+    "limit_rate proxy_limit_rate": NO_RATE_LIMIT_ADVICE,
+    "mirror": ONE_BACKEND_ADVICE,
+    "proxy_cache slice": NO_CACHE_ADVICE,
     "proxy_cookie_domain": "`map_locations` of a route replaces only a `Domain` that names the "
     "backend: have the applications set any other",
-    "proxy_cookie_flags": f"{_COOKIES}, so the applications have to set `Secure`, `HttpOnly` and "
+    "proxy_cookie_flags": f"{_COOKIES_UNCHANGED_ADVICE}, so the applications have to set `Secure`, `HttpOnly` and "
     "`SameSite`",
-    "proxy_method proxy_set_body": _REQUESTS,
-    "proxy_redirect": PREFIXED_REDIRECTS,
+    "proxy_method proxy_set_body": _REQUESTS_UNCHANGED_ADVICE,
+    "proxy_redirect": REDIRECT_PREFIX_ADVICE,
     "proxy_store": "meshlb does not store responses",
     "split_clients": "use the `weight` of backends",
     "tunnel_pass": 'use a listener with `protocol = "forward"` instead',
@@ -91,24 +93,24 @@ _NOTED: Final = {
 }
 """The advice for unconverted directives of `http`. A key lists names, separated by spaces."""
 
-_REFUSING_WORDS: Final = """
+_ACCESS_DIRECTIVE_NAMES: Final = """
     access_by_lua access_by_lua_block access_by_lua_file app_protect_enable auth_basic auth_digest
     auth_gss auth_jwt auth_jwt_require auth_ldap auth_oidc auth_pam auth_request auth_require deny
     js_access modsecurity rewrite_by_lua rewrite_by_lua_block rewrite_by_lua_file secrulesenabled
     server_rewrite_by_lua_block server_rewrite_by_lua_file ssl_crl ssl_ocsp ssl_reject_handshake
     testcookie
 """
-REFUSING: Final = frozenset(_REFUSING_WORDS.split())
+ACCESS_DIRECTIVES: Final = frozenset(_ACCESS_DIRECTIVE_NAMES.split())
 """Directives that refuse some requests. Others, such as `valid_referers`, leave that to an `if`."""
 
-_INSTEAD_OF_REFUSING: Final = {
-    "include": NO_SUCH_FILE,
+_ACCESS_RULE_ADVICE: Final = {
+    "include": MISSING_FILE_ADVICE,
     "ssl_ocsp": "meshlb does not ask whether certificates of clients are revoked: name the "
     "authority's revocation list in `client_crl` of `tls`",
     "ssl_reject_handshake": "clients that ask for this host get the default certificate",
 }
 """Special advice for lost access rules. An `include` is left only if its file is missing."""
-_UNKNOWN: Final = f"{NO_COUNTERPART}, and may have refused clients"
+_UNKNOWN_DIRECTIVE_ADVICE: Final = f"{NO_COUNTERPART}, and may have refused clients"
 
 _refuses_nobody = re.compile(
     r"""(?:acme|add|ancient|brotli|cache|chunked|client|datadog|dav|debug|echo|fancyindex|fastcgi
@@ -123,7 +125,7 @@ _refuses_nobody = re.compile(
 ).fullmatch
 """Matches the names of further directives that refuse nobody, and so need only a note."""
 
-_ONLY_WITH: Final = {
+_DIRECTIVES_BY_FEATURE: Final = {
     "proxy_tls": re.compile(r"proxy_ssl_\w+"),
     "grpc_tls": re.compile(r"grpc_ssl_\w+"),
     "proxy_": re.compile(r"proxy_\w+"),
@@ -146,15 +148,15 @@ The first pattern that matches a name decides. `proxy_` and `grpc_` stand for `p
 phase and are then served.
 """
 
-_NOTED_IN_STREAM: Final = {
-    **_TLS,
-    "resolver": RESOLVER,
+_STREAM_ADVICE: Final = {
+    **_TLS_ADVICE,
+    "resolver": RESOLVER_ADVICE,
     "js_filter mqtt_set_connect": "meshlb passes all bytes on unchanged",
     "limit_conn": "meshlb can limit how often a client connects, but not how many "
     "connections it has open: see `limit` of listeners",
     "pass": "set `pool` of the listener instead",
-    "proxy_bind": OWN_ADDRESS,
-    "proxy_download_rate proxy_upload_rate": NO_RATE,
+    "proxy_bind": SOURCE_ADDRESS_ADVICE,
+    "proxy_download_rate proxy_upload_rate": NO_RATE_LIMIT_ADVICE,
     "proxy_requests": "all datagrams of a client go to one backend until the client is silent",
     "proxy_responses": "all datagrams of a client go to one backend until the client is silent",
     "proxy_session_drop": "open connections stay until the backend closes them",
@@ -162,72 +164,78 @@ _NOTED_IN_STREAM: Final = {
     "server_name": "meshlb can choose a pool by server name only for TLS that it passes "
     "through: see `sni`",
 }
-"""Like `_NOTED`, for the directives of `stream`."""
+"""Like `_HTTP_ADVICE`, for the directives of `stream`."""
 
-_HTTP: Final = table(_NOTED)
-_STREAM: Final = table(_NOTED_IN_STREAM)
+_HTTP_ADVICE_BY_NAME: Final = advice_table(_HTTP_ADVICE)
+_STREAM_ADVICE_BY_NAME: Final = advice_table(_STREAM_ADVICE)
 
 
-class Loss(NamedTuple):
+class LostAccessRule(NamedTuple):
     """A directive that may have refused clients, and that cannot be converted exactly.
 
     The import refuses the requests to which it applied, and records it as a `LostRule`.
 
     Attributes:
-        instead: the advice for the user.
-        is_doubt: whether the directive is merely unknown, or is converted except for unusual
+        advice: the advice for the user.
+        is_uncertain: whether the directive is merely unknown, or is converted except for unusual
             requests. A running Ingress controller refuses nobody for such a directive.
         where: narrows the refusal to some of the requests of the directive's block.
     """
 
-    line: Directive
-    instead: str
-    is_doubt: bool = False
+    directive: Directive
+    advice: str
+    is_uncertain: bool = False
     where: Condition = ALWAYS
 
 
-def loss_of(directive: Directive, *, in_stream: bool = False) -> Loss | None:
+def as_lost_rule(directive: Directive, *, in_stream: bool = False) -> LostAccessRule | None:
     """Return an unconverted directive as a lost access rule; None if it refuses nobody."""
     name = directive.name
     if has_no_effect(SourceKind.NGINX, directive.text):
         return None
-    if name.lower() in REFUSING or name in _INSTEAD_OF_REFUSING:
+    if name.lower() in ACCESS_DIRECTIVES or name in _ACCESS_RULE_ADVICE:
         is_uncertain = name == "ssl_reject_handshake"
-        return Loss(directive, _INSTEAD_OF_REFUSING.get(name, REFUSED), is_uncertain)
-    if name in (_STREAM if in_stream else _HTTP) or _refuses_nobody(name):
+        return LostAccessRule(
+            directive, _ACCESS_RULE_ADVICE.get(name, HOW_TO_REFUSE_ADVICE), is_uncertain
+        )
+    if name in (_STREAM_ADVICE_BY_NAME if in_stream else _HTTP_ADVICE_BY_NAME) or _refuses_nobody(
+        name
+    ):
         return None
-    return Loss(directive, _UNKNOWN, is_doubt=True)
+    return LostAccessRule(directive, _UNKNOWN_DIRECTIVE_ADVICE, is_uncertain=True)
 
 
-def left_over(scope: Scope, features: Container[str], notes: Notes) -> Iterator[Loss]:
+def report_unused(scope: Scope, features: Container[str], notes: Notes) -> Iterator[LostAccessRule]:
     """Yield the lost access rules among the unused directives of `scope`; note the others.
 
-    `features` has the features that the block uses, which are keys of `_ONLY_WITH`.
+    `features` has the features that the block uses, which are keys of `_DIRECTIVES_BY_FEATURE`.
     """
     in_stream = scope.blocks[-1].name == "stream"
     for directive in scope.unused():
         required_feature = next(
             (
                 feature
-                for feature, pattern in _ONLY_WITH.items()
+                for feature, pattern in _DIRECTIVES_BY_FEATURE.items()
                 if pattern.fullmatch(directive.name)
             ),
             "",
         )
         if required_feature and required_feature not in features:
             continue  # It had no effect in nginx either.
-        if lost_rule := loss_of(directive, in_stream=in_stream):
+        if lost_rule := as_lost_rule(directive, in_stream=in_stream):
             yield lost_rule
-        elif advice := instead_of(directive, in_stream=in_stream):
+        elif advice := advice_for(directive, in_stream=in_stream):
             notes.add(directive.place, directive.text if in_stream else directive.name, advice)
 
 
-def instead_of(directive: Directive, *, in_stream: bool = False) -> str:
+def advice_for(directive: Directive, *, in_stream: bool = False) -> str:
     """Return the advice for an unconverted directive; empty if it has no effect."""
     if directive.name == "include":
-        return NO_SUCH_FILE
+        return MISSING_FILE_ADVICE
     if has_no_effect(SourceKind.NGINX, directive.text):
         return ""
     if directive.name == "types" and PurePath(directive.place.file).name == "mime.types":
-        return _HTTP["types"] + HARMLESS
-    return (_STREAM if in_stream else _HTTP).get(directive.name, NO_COUNTERPART)
+        return _HTTP_ADVICE_BY_NAME["types"] + HARMLESS
+    return (_STREAM_ADVICE_BY_NAME if in_stream else _HTTP_ADVICE_BY_NAME).get(
+        directive.name, NO_COUNTERPART
+    )

@@ -6,13 +6,13 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.core.protocols.http.file_response import MEDIA_TYPES
-from meshlb.foreign_config.draft import Options, is_error_page
-from meshlb.foreign_config.nginx.locations import expression_in, locations_of
+from meshlb.foreign_config.draft import Options, is_valid_error_page
+from meshlb.foreign_config.nginx.locations import location_regex, locations_of
 from meshlb.foreign_config.nginx.pools import seconds_of
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
-from meshlb.foreign_config.routing.header_fields import GOOD, edit_on_status
+from meshlb.foreign_config.routing.header_fields import NGINX_SUCCESS_STATUSES, edit_on_status
 
-RUN: Final = (
+NON_HTTP_HANDLERS: Final = (
     *("content_by_lua", "content_by_lua_block", "content_by_lua_file", "fastcgi_pass"),
     *("js_content", "memcached_pass", "perl", "scgi_pass", "uwsgi_pass"),
 )
@@ -20,78 +20,80 @@ RUN: Final = (
 
 _OTHER_HANDLERS: Final = (
     *("api", "empty_gif", "grpc_pass", "proxy_pass", "return", "rewrite", "status"),
-    *("stub_status", "upstream_conf", *RUN),
+    *("stub_status", "upstream_conf", *NON_HTTP_HANDLERS),
 )
 """Directives that make a location do something other than send files."""
 
-_TRIED: Final = frozenset(("$uri", "$uri/", "$uri/index.html", "$uri.html"))
+_SUPPORTED_CANDIDATES: Final = frozenset(("$uri", "$uri/", "$uri/index.html", "$uri.html"))
 """The arguments of `try_files`, before the last one, that a route with `files` can try too."""
 _QUERY: Final = re.compile(r"(?:\?|\$is_args).*\Z")
 
 
-def files_for(scope: Scope) -> Options | None:
+def static_file_options(scope: Scope) -> Options | None:
     """Return the options of a route that serves the static files of a location.
 
     None means that the location has no files, does more than send them, or looks them up in a way
     that a route cannot.
     """
     location = scope.blocks[0]
-    if any(location.all(*_OTHER_HANDLERS)) or _inherits_alias(scope):
+    if any(location.find_all(*_OTHER_HANDLERS)) or _inherits_alias(scope):
         return None
-    try_files = location.last("try_files")
+    try_files = location.find_last("try_files")
     index_files = index_names(scope)
     is_exact = location.words[:1] == ("=",)
     if "index.html" not in index_files and not is_exact:
         return None  # For a folder, meshlb always sends `index.html`.
 
-    scope.group("alias")  # This only marks the directive as used.
-    alias = location.last("alias")
-    folder = scope.value("root").rstrip("/")
+    scope.use_all("alias")  # This only marks the directive as used.
+    alias = location.find_last("alias")
+    folder = scope.use_value("root").rstrip("/")
     options: Options | None = {"files": folder} if _is_folder(folder) else None
     if alias is not None:
-        options = _aliased(alias.value, location) if location.words else None
+        options = _alias_options(alias.value, location) if location.words else None
     if options is None:
         return None
-    if scope.value("autoindex") == "on" and (try_files is None or "$uri/" in try_files.words):
+    if scope.use_value("autoindex") == "on" and (try_files is None or "$uri/" in try_files.words):
         options["listing"] = True
 
     # `try_files A B C` sends the first of A and B that exists, and otherwise falls back to C.
     *candidates, fallback = (try_files and try_files.words) or ("=404",)
     folder = options["files"]
-    if candidates and (page := _page(candidates[0], scope, folder)):
+    if candidates and (page := _relative_file(candidates[0], scope, folder)):
         # The first candidate is a fixed file that exists, so every request gets it.
         return {"files": folder, "rewrite": f"/{page}"}
     if fallback == "=404" and candidates and candidates[-1].startswith("/"):
         fallback = candidates.pop()  # A fixed page before `=404` is the real fallback.
-    if not _TRIED.issuperset(candidates) or (candidates and "$uri" not in candidates):
+    if not _SUPPORTED_CANDIDATES.issuperset(candidates) or (
+        candidates and "$uri" not in candidates
+    ):
         return None
     if "$uri.html" in candidates:
         options["ending"] = ".html"
     if fallback == "=404":
         return options
-    page = _page(fallback, scope, folder) if "$uri" in candidates else ""
+    page = _relative_file(fallback, scope, folder) if "$uri" in candidates else ""
     return {**options, "fallback": page} if page else None
 
 
 def index_names(scope: Scope) -> list[str]:
     """Return the files that nginx tries for a folder."""
-    names = [word for directive in scope.group("index") for word in directive.words]
+    names = [word for directive in scope.use_all("index") for word in directive.words]
     return names or ["index.html"]
 
 
 def _inherits_alias(scope: Scope) -> bool:
     nearest = scope.peek("alias", "root")
     alias_in_force = any(directive.name == "alias" for directive in nearest)
-    return alias_in_force and not scope.blocks[0].last("alias")
+    return alias_in_force and not scope.blocks[0].find_last("alias")
 
 
-def files_before(scope: Scope) -> Options:
+def files_before_backend(scope: Scope) -> Options:
     """Return the options for the files that a location tries before it passes a request on.
 
     The result is empty if there are no such files, or if a route cannot try the same ones.
     """
-    try_files = scope.blocks[0].last("try_files")
-    folder = scope.value("root").rstrip("/")
+    try_files = scope.blocks[0].find_last("try_files")
+    folder = scope.use_value("root").rstrip("/")
     if try_files is None or scope.peek("alias") or not _is_folder(folder):
         return {}
 
@@ -100,12 +102,12 @@ def files_before(scope: Scope) -> Options:
     treats_index_alike = candidates > {"$uri"} or not os.path.exists(
         os.path.join(folder, "index.html")
     )
-    if not ("$uri" in candidates and candidates <= _TRIED and treats_index_alike):
+    if not ("$uri" in candidates and candidates <= _SUPPORTED_CANDIDATES and treats_index_alike):
         return {}
     return {"files": folder, **({"ending": ".html"} if "$uri.html" in candidates else {})}
 
 
-def _page(target: str, scope: Scope, folder: str) -> str:
+def _relative_file(target: str, scope: Scope, folder: str) -> str:
     """Return the file in `folder` that a server sends for the path `target`; empty if none."""
     page = _file_at(_QUERY.sub("", target), scope)
     if page is None or not os.path.isfile(page) or not page.is_relative_to(folder):
@@ -113,10 +115,10 @@ def _page(target: str, scope: Scope, folder: str) -> str:
     return str(page.relative_to(folder))
 
 
-def _aliased(target: str, location: Directive) -> Options | None:
+def _alias_options(target: str, location: Directive) -> Options | None:
     """Return the options for `alias target` in a location; None if a route cannot have them."""
     *modifiers, path = location.words
-    if (expression := expression_in(location)) is not None:
+    if (expression := location_regex(location)) is not None:
         # `alias /srv/img/$1` is split into the fixed folder `/srv/img` and the rewrite `/$1`.
         folder = target.partition("$")[0].rpartition("/")[0]
         rewrite = expression.rewrite_to(target.removeprefix(folder))
@@ -143,7 +145,7 @@ def media_type_of(scope: Scope) -> str:
     """Return the media type of a `return`'s text: by the location's suffix, or the default."""
     name = "".join(scope.blocks[0].words[-1:]).rpartition("/")[2]
     by_suffix = MEDIA_TYPES.get(name.rpartition(".")[2].lower(), "") if "." in name else ""
-    return by_suffix.partition(";")[0] or scope.value("default_type") or "text/plain"
+    return by_suffix.partition(";")[0] or scope.use_value("default_type") or "text/plain"
 
 
 def _is_folder(path: str) -> bool:
@@ -154,20 +156,22 @@ def _is_folder(path: str) -> bool:
     return path.startswith("/") and "$" not in path and os.path.isdir(path)
 
 
-def pages_for(scope: Scope) -> Options:
+def error_pages_for(scope: Scope) -> Options:
     """Return the files that the `error_page`s in force name, by status, if meshlb can send them."""
     pages: Options = {}
     for directive in scope.peek("error_page"):
-        if (path := page_of(directive, scope)) is not None:
+        if (path := error_page_file(directive, scope)) is not None:
             pages |= dict.fromkeys(directive.words[:-1], str(path))
     return pages
 
 
-def page_of(directive: Directive, scope: Scope) -> Path | None:
+def error_page_file(directive: Directive, scope: Scope) -> Path | None:
     """Return the file that an `error_page` in force in `scope` sends; None if it sends none."""
     *statuses, target = directive.words or ("",)
     path = _file_at(target, scope) if statuses else None
-    is_valid = path is not None and all(is_error_page(status, str(path)) for status in statuses)
+    is_valid = path is not None and all(
+        is_valid_error_page(status, str(path)) for status in statuses
+    )
     return path if is_valid else None
 
 
@@ -186,10 +190,10 @@ def _file_at(target: str, scope: Scope) -> Path | None:
     )
     target_scope = locations_of(server).find(target) or server
     block = target_scope.blocks[0]
-    if any(block.all(*_OTHER_HANDLERS)):
+    if any(block.find_all(*_OTHER_HANDLERS)):
         return None
-    if (alias := block.last("alias")) is None:
-        file_path = target_scope.value("root") + target
+    if (alias := block.find_last("alias")) is None:
+        file_path = target_scope.use_value("root") + target
     elif block.words:
         file_path = alias.value + target.removeprefix(block.words[-1])
     else:
@@ -197,7 +201,7 @@ def _file_at(target: str, scope: Scope) -> Path | None:
     return Path(file_path) if file_path.startswith("/") and "$" not in file_path else None
 
 
-def lifetime_of(directive: Directive) -> str:
+def cache_control_of(directive: Directive) -> str:
     """Return the `Cache-Control` that an `expires` sets; empty if it has no fixed value."""
     match [word.lower() for word in directive.words]:
         case ["epoch"]:
@@ -211,9 +215,9 @@ def lifetime_of(directive: Directive) -> str:
     return ""
 
 
-def edit_lifetime(options: Options, scope: Scope) -> None:
+def set_cache_control(options: Options, scope: Scope) -> None:
     """Set how long clients may cache successful responses, as the `expires` in force does."""
     for directive in scope.peek("expires"):
-        if value := lifetime_of(directive):
-            edit_on_status(options, GOOD, "set_response", "Cache-Control", value)
-            scope.usage.mark(directive, at=scope.place)
+        if value := cache_control_of(directive):
+            edit_on_status(options, NGINX_SUCCESS_STATUSES, "set_response", "Cache-Control", value)
+            scope.usage.mark(directive, at=scope.handling_block)

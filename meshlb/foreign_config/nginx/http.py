@@ -3,10 +3,10 @@
 Each `listen` address becomes one listener, with the routes and certificates of all its servers.
 `routes` converts what a server does to a request, `pools` the upstreams, and `stream` TCP and UDP.
 
-`_Http.read` first groups the servers by address (`ListenSocket`), and then converts each group.
-What cannot be converted becomes a note for the user. If that is an access rule (`Loss`), the import
-also fails closed: all requests that the rule might have matched are refused until the user has
-reviewed it (see `closing`).
+`_HttpReader.read` first groups the servers by address (`ListenSocket`), and then converts each
+group. What cannot be converted becomes a note for the user. If that is an access rule
+(`LostAccessRule`), the import also fails closed: all requests that the rule might have matched are
+refused until the user has reviewed it (see `close_flags`).
 """
 
 import os
@@ -21,7 +21,7 @@ from typing import Final
 from meshlb.config.schema.listener import ListenerSettings, TimeoutSettings
 from meshlb.foreign_config.addresses import listener_addresses
 from meshlb.foreign_config.draft import (
-    IDLE_S,
+    DEFAULT_IDLE_S,
     IDLE_S_MAX,
     NOT_FOUND,
     Draft,
@@ -30,39 +30,39 @@ from meshlb.foreign_config.draft import (
     Options,
     Requests,
     Row,
-    fits,
+    is_valid_option,
     parse_number,
-    refusal,
+    refusal_option,
 )
 from meshlb.foreign_config.nginx import stream as nginx_stream
-from meshlb.foreign_config.nginx.access import closing_status, refuses
+from meshlb.foreign_config.nginx.access import may_refuse, status_for_everybody
 from meshlb.foreign_config.nginx.conditions import host_criterion, host_patterns, lookup_order
-from meshlb.foreign_config.nginx.directives import Loss, instead_of, loss_of
-from meshlb.foreign_config.nginx.locations import all_within
+from meshlb.foreign_config.nginx.directives import LostAccessRule, advice_for, as_lost_rule
+from meshlb.foreign_config.nginx.locations import all_locations_in
 from meshlb.foreign_config.nginx.logs import read_log, read_tracing
 from meshlb.foreign_config.nginx.pools import (
     HttpBlock,
-    demands_on_clients,
+    client_verification_options,
     seconds_of,
-    tls_versions,
+    tls_version_options,
 )
-from meshlb.foreign_config.nginx.redirects import is_error
+from meshlb.foreign_config.nginx.redirects import is_error_return
 from meshlb.foreign_config.nginx.routes import read_routes
 from meshlb.foreign_config.nginx.server_draft import RouteDraft, ServerDraft
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts, shared_limit
-from meshlb.foreign_config.nginx.syntax import NO_SUCH_FILE, Directive, Files, Scope
-from meshlb.foreign_config.notes import NO_HTTP3, ROUTE_LOST, unset
+from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Directive, Files, Scope
+from meshlb.foreign_config.notes import NO_HTTP3_ADVICE, ROUTE_LOST, unset_variables_advice
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
     Case,
     Condition,
     TooManyCasesError,
     all_of,
-    joined,
+    intersect_cases,
     one_of,
-    options_of,
+    to_route_options,
 )
-from meshlb.foreign_config.routing.limits import bytes_of
+from meshlb.foreign_config.routing.limits import parse_size
 from meshlb.foreign_config.routing.ordered_rules import OrderedRules
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.model import Address
@@ -74,20 +74,26 @@ ROUTES_MAX: Final = 200_000
 Thousands of sites need some tens of thousands of routes; an import beyond the limit fails.
 """
 
-_CLIENT_FIELDS: Final = ("forwarded", "proxy_protocol", "x-forwarded-for")
+_SUPPORTED_REAL_IP_HEADERS: Final = ("forwarded", "proxy_protocol", "x-forwarded-for")
 """The values of `real_ip_header` for which meshlb has a counterpart."""
-_IN_ENVIRONMENT: Final = re.compile(r"\$(?:([A-Z][A-Z0-9_]*)\b|\{([A-Z][A-Z0-9_]*)\})", re.ASCII)
+_ENVIRONMENT_VARIABLE: Final = re.compile(
+    r"\$(?:([A-Z][A-Z0-9_]*)\b|\{([A-Z][A-Z0-9_]*)\})", re.ASCII
+)
 """Matches `$NAME` or `${NAME}` in upper case, as in a template for `envsubst`."""
-_DEFINED: Final = re.compile(r"\b(?:geo|map|set)\s[^;{}]*?\$\{?([A-Z][A-Z0-9_]*)", re.ASCII)
+_DEFINED_VARIABLE: Final = re.compile(
+    r"\b(?:geo|map|set)\s[^;{}]*?\$\{?([A-Z][A-Z0-9_]*)", re.ASCII
+)
 """Matches an upper-case variable that the file itself defines."""
-_RESTRICTING: Final = {"auth", "client_ca", "from", "not_from", "refuse", "users_file"}
+_ACCESS_OPTIONS: Final = {"auth", "client_ca", "from", "not_from", "refuse", "users_file"}
 """The options of a listener, its `tls` or a route that restrict access."""
-_NO_NAME: Final = "expected a host name, or `*.` and a name: write a route for each host"
-_ONE_SITE: Final = (
+_BAD_SERVER_NAME_ADVICE: Final = (
+    "expected a host name, or `*.` and a name: write a route for each host"
+)
+_TLS_HOSTS_ADVICE: Final = (
     "`hosts` in `tls` cannot have this server's patterns of names: list each name there, or give "
     "this site a listener of its own"
 )
-_ONE_IDLE_TIME: Final = "a listener has one time for all silent clients: see `timeouts.idle`"
+_IDLE_TIMEOUT_ADVICE: Final = "a listener has one time for all silent clients: see `timeouts.idle`"
 
 _HostRoutes = tuple[tuple[int, int], Condition, Sequence[RouteDraft]]
 """The `lookup_order` of some hosts, the condition for them, and their routes."""
@@ -98,19 +104,19 @@ class ServerBlock:
     """A `server` block, and the hosts for which it answers.
 
     Attributes:
-        hosts_of_names: for each name in `server_name`, the host patterns of routes.
+        hosts_by_name: for each name in `server_name`, the host patterns of routes.
         lost_names: a `server_name` directive for each name that routes cannot match, such as an
             unsupported regex. They are kept only if the server may refuse some clients.
     """
 
     scope: Scope
-    hosts_of_names: tuple[tuple[str, ...], ...]
+    hosts_by_name: tuple[tuple[str, ...], ...]
     lost_names: tuple[Directive, ...]
 
     @property
-    def names(self) -> tuple[str, ...]:
+    def hosts(self) -> tuple[str, ...]:
         """The host patterns of all its names; `.a.test` gives the domain and its subdomains."""
-        return tuple(dict.fromkeys(host for hosts in self.hosts_of_names for host in hosts))
+        return tuple(dict.fromkeys(host for hosts in self.hosts_by_name for host in hosts))
 
     @property
     def block(self) -> Directive:
@@ -123,22 +129,23 @@ class ListenSocket:
     """A `listen` address, and the servers that listen on it.
 
     Attributes:
-        place: the line of the first `listen` with this address.
+        source_line: the line of the first `listen` with this address.
         servers: the default server comes first.
-        owners: the server that answers for each host. If several name the same host, that is the
-            first one in the file.
+        server_by_host: the server that answers for each host. If several name the same host, that
+            is the first one in the file.
     """
 
-    place: SourceLine
+    source_line: SourceLine
     has_tls: bool = False
     has_http2: bool = False
     has_proxy_protocol: bool = False
     servers: list[ServerBlock] = field(default_factory=list)
-    owners: dict[str, ServerBlock] = field(default_factory=dict)
-    losses: dict[int, list[Loss]] = field(default_factory=dict)
+    server_by_host: dict[str, ServerBlock] = field(default_factory=dict)
+    lost_tls_rules: dict[int, list[LostAccessRule]] = field(default_factory=dict)
     """The access rules of TLS handshakes that cannot be converted, by the `id` of their server."""
-    taken: dict[str, ServerBlock] = field(default_factory=dict)
-    """Like `owners`, but also with the hosts of names that nginx ignores; see `add_name`."""
+    taken_hosts: dict[str, ServerBlock] = field(default_factory=dict)
+    """Like `server_by_host`, but also with the hosts of names that nginx ignores; see `add_name`.
+    """
 
     def add_name(self, hosts: tuple[str, ...], server: ServerBlock) -> str | None:
         """Give `server` the hosts of one `server_name`; return None if that succeeds.
@@ -147,10 +154,10 @@ class ListenSocket:
         before the conflicting one stay taken.
         """
         for host in hosts:
-            if host in self.taken:
+            if host in self.taken_hosts:
                 return host
-            self.taken[host] = server
-        self.owners |= dict.fromkeys(hosts, server)
+            self.taken_hosts[host] = server
+        self.server_by_host |= dict.fromkeys(hosts, server)
         return None
 
 
@@ -160,32 +167,32 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
     Raises:
         UnreadableError: the text is not an nginx configuration, or has no `server`.
     """
-    text = _filled_in(text, start, draft)
+    text = _substitute_environment(text, start, draft)
     top = Directive(start, "", (), Files(draft.notes, Path(start.file).parent).read(text, start))
-    http_blocks = [*top.all("http")]
-    if any(top.all("server", "upstream")):
+    http_blocks = [*top.find_all("http")]
+    if any(top.find_all("server", "upstream")):
         # A file of `conf.d` or `sites-enabled` is the inside of an `http` block.
         http_blocks.append(top)
-    stream_blocks = list(top.all("stream"))
+    stream_blocks = list(top.find_all("stream"))
     directory = Path(start.file).parent.absolute()
 
     for http in http_blocks:
-        _Http(draft, http, directory).read()
+        _HttpReader(draft, http, directory).read()
     for stream in stream_blocks:
         nginx_stream.read(stream, draft, directory)
 
     if not any(http is top for http in http_blocks):
         # Note the directives of nginx's main context.
         for directive in top.block or ():
-            if directive.name not in ("http", "stream") and (advice := instead_of(directive)):
+            if directive.name not in ("http", "stream") and (advice := advice_for(directive)):
                 shown = directive.text if directive.name == "include" else directive.name
                 draft.notes.add(directive.place, shown, advice)
-    _close_wider_listeners(draft)
-    if not any(any(block.all("server")) for block in (*http_blocks, *stream_blocks)):
+    _protect_specific_listeners(draft)
+    if not any(any(block.find_all("server")) for block in (*http_blocks, *stream_blocks)):
         raise UnreadableError(f"{start.file}: expected a `server` block, and found none")
 
 
-def _close_wider_listeners(draft: Draft) -> None:
+def _protect_specific_listeners(draft: Draft) -> None:
     """Fail closed where a wildcard listener would get the clients of a restricted listener.
 
     nginx can listen on both `*:80` and `10.0.0.1:80`, with different access rules. In meshlb only
@@ -216,7 +223,7 @@ def _close_wider_listeners(draft: Draft) -> None:
                 specific.options.get("tls", {}),
                 *(route.options for route in specific.routes),
             )
-            is_restricted = any(_RESTRICTING.intersection(table) for table in tables)
+            is_restricted = any(_ACCESS_OPTIONS.intersection(table) for table in tables)
             # A listener that serves nobody at all is restricted too.
             is_restricted |= not (specific.routes or specific.has_target)
             if id(specific) in ids_with_lost_rules or (
@@ -231,7 +238,7 @@ def _close_wider_listeners(draft: Draft) -> None:
                 draft.lost.append(LostRule(specific.place, specific.title, advice, refused.copy))
 
 
-def _filled_in(text: str, start: SourceLine, draft: Draft) -> str:
+def _substitute_environment(text: str, start: SourceLine, draft: Draft) -> str:
     """Return a template with its environment variables replaced, as nginx's Docker image does.
 
     nginx has no built-in upper-case variables. So an upper-case variable is taken for an
@@ -244,18 +251,18 @@ def _filled_in(text: str, start: SourceLine, draft: Draft) -> str:
             return match[0]
         # A variable in a comment needs no note.
         if name not in os.environ and "#" not in match.string[: match.start()]:
-            draft.notes.add(source_line, match[0], unset("nginx", name))
+            draft.notes.add(source_line, match[0], unset_variables_advice("nginx", name))
         return os.environ.get(name, match[0])
 
-    defined_in_file = set(_DEFINED.findall(text))
+    defined_in_file = set(_DEFINED_VARIABLE.findall(text))
     lines = []
     for number, line in enumerate(text.split("\n"), start.line):
         source_line = SourceLine(start.file, number)
-        lines.append(_IN_ENVIRONMENT.sub(substitute, line))
+        lines.append(_ENVIRONMENT_VARIABLE.sub(substitute, line))
     return "\n".join(lines)
 
 
-class _Http:
+class _HttpReader:
     """Converts one `http` block into listeners, routes and pools."""
 
     def __init__(self, draft: Draft, http: Directive, directory: Path) -> None:
@@ -263,50 +270,52 @@ class _Http:
         self.notes = draft.notes
         self.http = http
         self.directory = directory
-        self.common = HttpBlock(draft, http, directory)
+        self.http_block = HttpBlock(draft, http, directory)
         self.timeouts = PoolTimeouts(draft)
-        self.closed: dict[tuple[SourceLine, str, str], list[Requests]] = {}
+        self.refused_requests: dict[tuple[SourceLine, str, str], list[Requests]] = {}
         """For each lost access rule, by (line, text, advice): the requests to refuse for it."""
 
     def read(self) -> None:
         scope = Scope((self.http,))
         sockets: dict[Address, ListenSocket] = {}
-        for split in self.http.all("split_clients"):
+        for split in self.http.find_all("split_clients"):
             if split.value == "$otel_trace_id":  # It samples traces, which `read_tracing` converts.
                 scope.usage.mark(split)
         # The parser leaves an `include` in the tree if its file is missing.
-        for table in self.http.all("geo", "map"):
-            for include in table.all("include"):
-                self.notes.about(include, NO_SUCH_FILE)
-        for block in self.http.all("server"):
-            self._listen(self._server(scope.within(block)), sockets)
+        for table in self.http.find_all("geo", "map"):
+            for include in table.find_all("include"):
+                self.notes.add_for_line(include, MISSING_FILE_ADVICE)
+        for block in self.http.find_all("server"):
+            self._add_to_sockets(self._read_server_names(scope.within(block)), sockets)
         for address, socket in sockets.items():
             self._read_socket(address, socket)
 
-    def _server(self, scope: Scope) -> ServerBlock:
+    def _read_server_names(self, scope: Scope) -> ServerBlock:
         """Read the hosts of a server, except names such as `_`, which no request has."""
         hosts_by_name = list[tuple[str, ...]]()
         lost_names = list[Directive]()
-        for directive in scope.own("server_name"):
+        for directive in scope.use_own("server_name"):
             for name in directive.words:
                 # The empty name stands for requests without a host.
                 hosts = tuple(host_patterns(name or "~^$"))
                 hosts_by_name.append(hosts)
                 single_name = replace(directive, words=(name,))
                 # A name that begins with `~` is a regex, and one with `$` is a variable.
-                if not hosts and name[:1] in "~$" and refuses(scope.blocks[0]):
+                if not hosts and name[:1] in "~$" and may_refuse(scope.blocks[0]):
                     lost_names.append(single_name)
                 elif not hosts and name[:1] in "~$":
-                    self.notes.loses_route(single_name, _NO_NAME)
+                    self.notes.add_route_lost(single_name, _BAD_SERVER_NAME_ADVICE)
                 elif not hosts and name != "_":
-                    self.notes.about(single_name, _NO_NAME)
+                    self.notes.add_for_line(single_name, _BAD_SERVER_NAME_ADVICE)
         return ServerBlock(scope, tuple(hosts_by_name), tuple(lost_names))
 
-    def _listen(self, server: ServerBlock, sockets: dict[Address, ListenSocket]) -> None:
+    def _add_to_sockets(self, server: ServerBlock, sockets: dict[Address, ListenSocket]) -> None:
         """Add `server` to the socket of each address on which it listens."""
-        http2 = server.scope.last("http2")
-        has_ssl_on = server.scope.value("ssl") == "on"  # The deprecated form of `listen ... ssl`.
-        listens = list(server.scope.own("listen")) or [
+        http2 = server.scope.use_last("http2")
+        has_ssl_on = (
+            server.scope.use_value("ssl") == "on"
+        )  # The deprecated form of `listen ... ssl`.
+        listens = list(server.scope.use_own("listen")) or [
             Directive(server.block.place, "listen", ("80",))
         ]
         for listen in listens:
@@ -318,13 +327,13 @@ class _Http:
             addresses = addresses or listener_addresses(f"{text}:80")
             if not addresses or "quic" in flags:
                 advice = ROUTE_LOST + "expected an IP address and a port; left out"
-                self.notes.about(listen, NO_HTTP3 if "quic" in flags else advice)
+                self.notes.add_for_line(listen, NO_HTTP3_ADVICE if "quic" in flags else advice)
                 continue
             if "ipv6only=off" in flags and addresses[0].host == "::":
                 # nginx accepts IPv4 clients on this IPv6 socket, for which meshlb needs a second
                 # listener.
                 addresses.append(Address("0.0.0.0", addresses[0].port))
-                self.draft.mapped.add(addresses[-1])
+                self.draft.mapped_ipv4_binds.add(addresses[-1])
 
             for address in addresses:
                 socket = sockets.setdefault(address, ListenSocket(listen.place))
@@ -336,12 +345,14 @@ class _Http:
                 is_default = "default_server" in flags or "default" in flags
                 socket.servers.insert(0 if is_default else len(socket.servers), server)
 
-                for hosts in server.hosts_of_names:
+                for hosts in server.hosts_by_name:
                     conflict = socket.add_name(hosts, server)
-                    if conflict and socket.taken[conflict] is not server:
-                        line_number = socket.taken[conflict].block.place.line
+                    if conflict and socket.taken_hosts[conflict] is not server:
+                        line_number = socket.taken_hosts[conflict].block.place.line
                         advice = f"line {line_number} already has this name at {address}"
-                        advice += ", and answers for it" if conflict in socket.owners else ""
+                        advice += (
+                            ", and answers for it" if conflict in socket.server_by_host else ""
+                        )
                         self.notes.add(server.block.place, f"server_name {conflict}", advice)
 
     def _read_socket(self, address: Address, socket: ListenSocket) -> None:
@@ -350,24 +361,26 @@ class _Http:
         if address.port != (443 if socket.has_tls else 80):
             name += f"-{address.port}"
         name += "-ipv6" if ":" in address.host else ""
-        listener = self.draft.add_listener(socket.place, name, address, f"listen {address}")
+        listener = self.draft.add_listener(socket.source_line, name, address, f"listen {address}")
 
         if socket.has_http2:
             listener.options["http2"] = True
         if socket.has_proxy_protocol:
             listener.options["proxy_protocol"] = True
-            real_ip_rules = [server.scope.group("set_real_ip_from") for server in socket.servers]
+            real_ip_rules = [server.scope.use_all("set_real_ip_from") for server in socket.servers]
             if () in real_ip_rules:
                 advice = "meshlb takes the address in the PROXY header for that of the client"
-                self.notes.add(socket.place, "proxy_protocol without set_real_ip_from", advice)
-        elif trusted := self._trusted(socket):
+                self.notes.add(
+                    socket.source_line, "proxy_protocol without set_real_ip_from", advice
+                )
+        elif trusted := self._trusted_proxies(socket):
             listener.options["trusted_proxies"] = trusted
 
         # nginx has the following settings for each server, but meshlb for the whole listener.
         scopes = [server.scope for server in socket.servers]
-        if len({scope.value("http2") == "on" for scope in scopes}) > 1:
-            self.notes.add(socket.place, "http2", "applies to all servers at this address")
-        if "on" in {scope.value(name) for scope in scopes for name in ("gzip", "brotli")}:
+        if len({scope.use_value("http2") == "on" for scope in scopes}) > 1:
+            self.notes.add(socket.source_line, "http2", "applies to all servers at this address")
+        if "on" in {scope.use_value(name) for scope in scopes for name in ("gzip", "brotli")}:
             listener.options["compress"] = True
         _read_header_limits(socket, listener)
         for scope in scopes:
@@ -384,61 +397,68 @@ class _Http:
                 "the servers at this address need too many routes, one for each combination of "
                 "hosts, paths and conditions"
             )
-            raise UnreadableError(f"{socket.place}: {advice}") from None
+            raise UnreadableError(f"{socket.source_line}: {advice}") from None
 
     def _read_client_limits(self, server: Scope, listener: ListenerDraft) -> None:
         """Wait for idle clients at least as long as `server` and its locations did.
 
         Also finish the requests of clients that disconnect, if one of these blocks did so.
         """
-        for scope in (server, *all_within(server)):
-            if scope.value("proxy_ignore_client_abort") == "on":
+        for scope in (server, *all_locations_in(server)):
+            if scope.use_value("proxy_ignore_client_abort") == "on":
                 listener.options["abort_on_close"] = False
             for name in ("client_body_timeout", "keepalive_timeout", "send_timeout"):
-                if (directive := scope.last(name)) is None:
+                if (directive := scope.use_last(name)) is None:
                     continue
                 seconds = seconds_of(directive.value) or 0
-                if seconds > IDLE_S:
-                    listener.wait_for_client(min(seconds, IDLE_S_MAX))
+                if seconds > DEFAULT_IDLE_S:
+                    listener.raise_idle_timeouts(min(seconds, IDLE_S_MAX))
                 # A listener's idle time-out lies between the default and `IDLE_S_MAX`.
-                if seconds > IDLE_S_MAX or (seconds < IDLE_S and name != "keepalive_timeout"):
-                    self.notes.about(directive, _ONE_IDLE_TIME)
+                if seconds > IDLE_S_MAX or (
+                    seconds < DEFAULT_IDLE_S and name != "keepalive_timeout"
+                ):
+                    self.notes.add_for_line(directive, _IDLE_TIMEOUT_ADVICE)
 
     def _read_routes(self, socket: ListenSocket, listener: ListenerDraft) -> None:
         """Add the routes of all servers, in the order in which nginx looks for hosts."""
         host_routes: list[_HostRoutes] = []
-        patterns = [host for host in socket.owners if "*" in host or host.startswith("~")]
+        patterns = [host for host in socket.server_by_host if "*" in host or host.startswith("~")]
 
         # Routes cannot tell which hosts belong to a restricted server with an unconvertible name.
         # So all hosts that get as far as the regexes are refused, unless that server is the
         # default one, which gets unmatched hosts anyway.
         lost_names = [name for server in socket.servers[1:] for name in server.lost_names]
         for name in socket.servers[0].lost_names:
-            self.notes.about(name, _NO_NAME)
+            self.notes.add_for_line(name, _BAD_SERVER_NAME_ADVICE)
         refusals = [
-            RouteDraft(ALWAYS, {}, name.place, loss=Loss(name, _NO_NAME)) for name in lost_names
+            RouteDraft(
+                ALWAYS, {}, name.place, lost_rule=LostAccessRule(name, _BAD_SERVER_NAME_ADVICE)
+            )
+            for name in lost_names
         ]
-        host_routes.append((_BEFORE_EXPRESSIONS, ALWAYS, refusals))
+        host_routes.append((_BEFORE_REGEXES, ALWAYS, refusals))
 
         for server in {id(block): block for block in socket.servers}.values():  # Each server once.
-            self.common.losses += socket.losses.get(id(server), ())
-            routes = read_routes(ServerDraft(self.common, server.scope, listener, self.timeouts))
+            self.http_block.lost_rules += socket.lost_tls_rules.get(id(server), ())
+            routes = read_routes(
+                ServerDraft(self.http_block, server.scope, listener, self.timeouts)
+            )
             is_default = server is socket.servers[0]
-            names = [host for host in server.names if socket.owners.get(host) is server]
+            names = [host for host in server.hosts if socket.server_by_host.get(host) is server]
             for rank, group in groupby(sorted(names, key=lookup_order), lookup_order):
                 # The default server gets all unmatched hosts. So it needs routes by name only if
                 # a refusal or a pattern would otherwise take the request first.
                 hosts = [
                     host
                     for host in group
-                    if not is_default or lost_names or _is_among(host, patterns)
+                    if not is_default or lost_names or _overlaps_pattern(host, patterns)
                 ]
                 # nginx tries regexes in the order of the file.
                 is_regex = bool(hosts) and hosts[0].startswith("~")
                 sort_key = (rank[0], patterns.index(hosts[0])) if is_regex else rank
                 host_routes.append((sort_key, one_of(map(host_criterion, hosts)), routes))
             if is_default:
-                host_routes.append((_LAST, ALWAYS, routes))
+                host_routes.append((_AFTER_ALL_HOSTS, ALWAYS, routes))
         self._add_routes(listener, sorted(host_routes, key=itemgetter(0)))
 
     def _add_routes(self, listener: ListenerDraft, servers: Iterable[_HostRoutes]) -> None:
@@ -447,57 +467,64 @@ class _Http:
         for sort_key, hosts, routes in servers:
             for route in routes:
                 where = all_of([hosts, route.where])
-                if route.loss is None:
+                if route.lost_rule is None:
                     rules.add(where, route)
                 else:
                     # This refusal stands in for a lost access rule. The user will remove it, so it
                     # bypasses `add`, which would drop the routes that it shadows.
-                    rules.routes += [(case, route) for case in rules.untaken(where)]
-                    self._places_of(route.loss)  # The rule gets its note even without a route.
-            if sort_key not in (_BEFORE_EXPRESSIONS, _LAST):
+                    rules.routes += [(case, route) for case in rules.reachable_cases(where)]
+                    self._register_lost_rule(
+                        route.lost_rule
+                    )  # The rule gets its note even without a route.
+            if sort_key not in (_BEFORE_REGEXES, _AFTER_ALL_HOSTS):
                 # A request for these hosts must not fall through to another server's routes.
-                rules.add(hosts, RouteDraft(hosts, refusal(NOT_FOUND), self.http.place))
+                rules.add(hosts, RouteDraft(hosts, refusal_option(NOT_FOUND), self.http.place))
 
-        for case, route in _needed(rules.routes):
-            options = options_of(case, route.options)
-            if route.loss is None:
-                listener.routes.append(Row(route.place, options, route.comment))
+        for case, route in _without_needless_404s(rules.routes):
+            options = to_route_options(case, route.options)
+            if route.lost_rule is None:
+                listener.routes.append(Row(route.source_line, options, route.comment))
             else:
-                # The `closing` module inserts the refusal at this index later.
+                # The `close_flags` module inserts the refusal at this index later.
                 requests = Requests(listener, options, len(listener.routes))
-                self._places_of(route.loss).append(requests)
+                self._register_lost_rule(route.lost_rule).append(requests)
         listener.options["first_route_wins"] = True
 
-    def _places_of(self, lost_rule: Loss) -> list[Requests]:
+    def _register_lost_rule(self, lost_rule: LostAccessRule) -> list[Requests]:
         """Register a lost access rule once, and return the list of requests to refuse for it.
 
         The caller appends to that list. The draft reads it later, through its `copy` method.
         """
-        key = lost_rule.line.place, lost_rule.line.text, lost_rule.instead
-        if key not in self.closed:
-            self.closed[key] = []
-            is_uncertain = lost_rule.is_doubt and not _refuses_by_query(lost_rule.line)
-            self.draft.lost.append(LostRule(*key, self.closed[key].copy, is_uncertain))
-        return self.closed[key]
+        key = lost_rule.directive.place, lost_rule.directive.text, lost_rule.advice
+        if key not in self.refused_requests:
+            self.refused_requests[key] = []
+            is_uncertain = lost_rule.is_uncertain and not _refuses_by_query(lost_rule.directive)
+            self.draft.lost.append(LostRule(*key, self.refused_requests[key].copy, is_uncertain))
+        return self.refused_requests[key]
 
-    def _trusted(self, socket: ListenSocket) -> list[str]:
+    def _trusted_proxies(self, socket: ListenSocket) -> list[str]:
         """Return the addresses of the proxies in front that any server at this address trusts."""
         proxies: dict[str, None] = {}
         for server in socket.servers:
-            for directive in server.scope.group("set_real_ip_from"):
-                if directive.words and fits("listener.*.trusted_proxies", directive.words[0]):
+            for directive in server.scope.use_all("set_real_ip_from"):
+                if directive.words and is_valid_option(
+                    "listener.*.trusted_proxies", directive.words[0]
+                ):
                     proxies.setdefault(directive.words[0])
                 elif directive.value != "unix:":
-                    self.notes.about(directive, "expected an address or a network; left out")
-            header = server.scope.last("real_ip_header")
+                    self.notes.add_for_line(directive, "expected an address or a network; left out")
+            header = server.scope.use_last("real_ip_header")
             # Without `real_ip_header`, nginx reads X-Real-IP, which needs the note too.
             header = header or next(iter(server.scope.peek("set_real_ip_from")), None)
-            if header is not None and header.text.lower().split()[-1] not in _CLIENT_FIELDS:
+            if (
+                header is not None
+                and header.text.lower().split()[-1] not in _SUPPORTED_REAL_IP_HEADERS
+            ):
                 advice = (
                     "meshlb reads the client's address from X-Forwarded-For or Forwarded: have "
                     "the proxy in front send one of these"
                 )
-                self.notes.about(header, advice)
+                self.notes.add_for_line(header, advice)
         return list(proxies)
 
     # TLS -------------------------------------------------------------------------------------
@@ -508,8 +535,8 @@ class _Http:
         added_ids: set[int] = set()
         for server in socket.servers:
             scope = server.scope
-            certificates = scope.group("ssl_certificate")
-            keys = scope.group("ssl_certificate_key")
+            certificates = scope.use_all("ssl_certificate")
+            keys = scope.use_all("ssl_certificate_key")
             # Servers may inherit the same certificates; add them only once.
             if certificates and id(certificates[0]) not in added_ids:
                 added_ids.add(id(certificates[0]))
@@ -517,31 +544,33 @@ class _Http:
                     if cert.words and key.words and "$" not in cert.text:
                         files = [str(self.directory / part.words[0]) for part in (cert, key)]
                         listener.add_certificate(cert.place, files[0], files[1])
-            tls |= tls_versions(scope, self.notes)
+            tls |= tls_version_options(scope, self.notes)
 
             # These refuse clients in the handshake, which comes before everything else, even
             # before a `return`. So they are lost access rules for the whole server.
-            handshake_rules = [*scope.group("ssl_reject_handshake")]
+            handshake_rules = [*scope.use_all("ssl_reject_handshake")]
             if any(directive.value != "off" for directive in scope.peek("ssl_verify_client")):
-                handshake_rules += scope.group("ssl_ocsp")
-            socket.losses[id(server)] = [*filter(None, map(loss_of, handshake_rules))]
+                handshake_rules += scope.use_all("ssl_ocsp")
+            socket.lost_tls_rules[id(server)] = [*filter(None, map(as_lost_rule, handshake_rules))]
 
-        self._read_clients(socket, tls)
+        self._read_client_verification(socket, tls)
         if not listener.certificates:
             # The listener is written as a comment, with example paths for the user to replace.
             listener.waits_for = "a certificate"
             tls |= {"cert": "tls/cert.pem", "key": "tls/key.pem"}
             advice = ROUTE_LOST + "set `cert` and `key` of the listener"
-            self.notes.add(socket.place, f"listen {address} without a certificate", advice)
+            self.notes.add(socket.source_line, f"listen {address} without a certificate", advice)
 
-    def _read_clients(self, socket: ListenSocket, tls: Options) -> None:
+    def _read_client_verification(self, socket: ListenSocket, tls: Options) -> None:
         """Convert how each server verifies client certificates (mutual TLS).
 
         The default server's settings apply to the whole listener. A server that differs gets an
         entry in `hosts` of `tls`.
         """
-        serving = [server for server in socket.servers if not _is_closed(server)]
-        server_options = [demands_on_clients(server.scope, self.directory) for server in serving]
+        serving = [server for server in socket.servers if not _refuses_everybody(server)]
+        server_options = [
+            client_verification_options(server.scope, self.directory) for server in serving
+        ]
         default_is_serving = bool(serving) and serving[0] is socket.servers[0]
         are_alike = bool(server_options) and all(
             options == server_options[0] for options in server_options
@@ -551,24 +580,26 @@ class _Http:
 
         hosts: dict[str, Options] = {}
         for server, own_options in zip(serving, server_options, strict=True):
-            names = [name for name in server.names if socket.owners.get(name) is server]
-            listable_names = [name for name in names if fits("listener.*.tls.hosts.*.names", name)]
+            names = [name for name in server.hosts if socket.server_by_host.get(name) is server]
+            listable_names = [
+                name for name in names if is_valid_option("listener.*.tls.hosts.*.names", name)
+            ]
             if own_options != listener_options and listable_names:
                 hosts[listable_names[0]] = {"names": listable_names, **own_options}
             # `hosts` cannot list every name. Under the other names, clients would skip this
             # server's verification, or face one that it did not have.
             if own_options and own_options != listener_options and listable_names != names:
-                verify = server.scope.last("ssl_verify_client")
+                verify = server.scope.use_last("ssl_verify_client")
                 assert verify is not None
-                socket.losses[id(server)].append(Loss(verify, _ONE_SITE))
+                socket.lost_tls_rules[id(server)].append(LostAccessRule(verify, _TLS_HOSTS_ADVICE))
             elif own_options != listener_options and listable_names != names:
-                self.notes.add(server.block.place, "ssl_verify_client off", _ONE_SITE)
+                self.notes.add(server.block.place, "ssl_verify_client off", _TLS_HOSTS_ADVICE)
         if hosts:
             tls["hosts"] = [*hosts.values()]
 
 
-_BEFORE_EXPRESSIONS: Final = (3, -1)
-_LAST: Final = (4, 0)
+_BEFORE_REGEXES: Final = (3, -1)
+_AFTER_ALL_HOSTS: Final = (4, 0)
 """Sort keys that fit between those of `lookup_order`: one for the refusals for `lost_names`, just
 before the regexes, and one for the default server, after everything else.
 """
@@ -580,28 +611,32 @@ def _refuses_by_query(directive: Directive) -> bool:
     Routes test only the path there, so such a rule is certainly lost.
     """
     names_parameter = re.match(r"if \( ?\$request_uri ~\*? .*[\w)]=", directive.text)
-    return bool(names_parameter) and any(map(is_error, directive.block or ()))
+    return bool(names_parameter) and any(map(is_error_return, directive.block or ()))
 
 
-def _is_among(host: str, patterns: Iterable[str]) -> bool:
+def _overlaps_pattern(host: str, patterns: Iterable[str]) -> bool:
     """Return whether another one of `patterns` may match a host that `host` matches."""
     host_case = frozenset([host_criterion(host)])
     return any(
-        joined(host_case, frozenset([host_criterion(other)])) for other in patterns if other != host
+        intersect_cases(host_case, frozenset([host_criterion(other)]))
+        for other in patterns
+        if other != host
     )
 
 
-def _needed(routes: Sequence[tuple[Case, RouteDraft]]) -> Sequence[tuple[Case, RouteDraft]]:
+def _without_needless_404s(
+    routes: Sequence[tuple[Case, RouteDraft]],
+) -> Sequence[tuple[Case, RouteDraft]]:
     """Drop each 404 route that shadows no later route, as unmatched requests get 404 anyway."""
     kept: list[tuple[Case, RouteDraft]] = []
     # The cases of the later routes that are not a 404, by host; "" is for any host or a wildcard.
     later_cases: dict[str, list[Case]] = {}
     for case, route in reversed(routes):
-        host = next((test.value for test in case if test.option == "host" and test.holds), "")
+        host = next((test.value for test in case if test.option == "host" and test.is_positive), "")
         if route.options.get("refuse") != NOT_FOUND:
             later_cases.setdefault(host if "*" not in host else "", []).append(case)
         elif not any(
-            joined(case, later_case)
+            intersect_cases(case, later_case)
             for later_host in ({host, ""} if host and "*" not in host else later_cases)
             for later_case in later_cases.get(later_host, ())
         ):
@@ -610,10 +645,10 @@ def _needed(routes: Sequence[tuple[Case, RouteDraft]]) -> Sequence[tuple[Case, R
     return kept[::-1]
 
 
-def _is_closed(server: ServerBlock) -> bool:
+def _refuses_everybody(server: ServerBlock) -> bool:
     """Return whether a server refuses everybody, as many default servers do for unknown hosts."""
-    has_exceptions = server.block.names & {"break", "if", "location", "rewrite"}
-    if closing_status(server.scope) is not None and not has_exceptions:
+    has_exceptions = server.block.child_names & {"break", "if", "location", "rewrite"}
+    if status_for_everybody(server.scope) is not None and not has_exceptions:
         return True
     return any(directive.value == "on" for directive in server.scope.peek("ssl_reject_handshake"))
 
@@ -621,12 +656,14 @@ def _is_closed(server: ServerBlock) -> bool:
 def _read_header_limits(socket: ListenSocket, listener: ListenerDraft) -> None:
     """Give request headers the most time and space that one of the listener's servers gave them."""
     default_server = socket.servers[0].scope
-    servers = [server.scope for server in socket.servers if not _is_closed(server)]
+    servers = [server.scope for server in socket.servers if not _refuses_everybody(server)]
     # Until it has read `Host`, nginx uses the limits of the default server, even if that server
     # refuses everybody.
     name = "client_header_timeout"
-    timeouts = [seconds_of(scope.value(name) or default_server.value(name)) for scope in servers]
-    timeouts += filter(None, [seconds_of(default_server.value(name))])
+    timeouts = [
+        seconds_of(scope.use_value(name) or default_server.use_value(name)) for scope in servers
+    ]
+    timeouts += filter(None, [seconds_of(default_server.use_value(name))])
     sizes = [*map(_header_bytes, servers), *filter(None, [_header_bytes(default_server)])]
 
     if seconds := shared_limit(timeouts, TimeoutSettings.model_fields["head_s"].default):
@@ -638,7 +675,7 @@ def _read_header_limits(socket: ListenSocket, listener: ListenerDraft) -> None:
 
 def _header_bytes(server: Scope) -> int | None:
     """Return the total size of a server's `large_client_header_buffers`; None if not set."""
-    buffers = server.last("large_client_header_buffers")
+    buffers = server.use_last("large_client_header_buffers")
     if buffers is None or not buffers.words[1:]:
         return None
-    return (parse_number(buffers.value) or 1) * bytes_of(buffers.words[1])
+    return (parse_number(buffers.value) or 1) * parse_size(buffers.words[1])

@@ -13,19 +13,23 @@ from itertools import takewhile
 from typing import Final
 
 from meshlb.core.expressions import path_expression_of
-from meshlb.foreign_config.draft import NOT_FOUND, Options, refusal
+from meshlb.foreign_config.draft import NOT_FOUND, Options, refusal_option
 from meshlb.foreign_config.nginx import files as nginx_files
-from meshlb.foreign_config.nginx.access import hidden_addresses, refuses, restrictions
-from meshlb.foreign_config.nginx.conditions import certain, escaped
-from meshlb.foreign_config.nginx.directives import Loss
+from meshlb.foreign_config.nginx.access import (
+    access_rules_of,
+    differing_address_variables,
+    may_refuse,
+)
+from meshlb.foreign_config.nginx.conditions import certain_cases, escape_path
+from meshlb.foreign_config.nginx.directives import LostAccessRule
 from meshlb.foreign_config.nginx.locations import (
     LocationRule,
-    all_within,
-    expression_in,
+    all_locations_in,
+    location_regex,
     paths_matching,
 )
-from meshlb.foreign_config.nginx.redirects import redirects
-from meshlb.foreign_config.nginx.server_draft import EVERYBODY, ServerDraft
+from meshlb.foreign_config.nginx.redirects import is_redirecting_rewrite
+from meshlb.foreign_config.nginx.server_draft import UNCONDITIONAL, ServerDraft
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.routing.criteria import (
     NEVER,
@@ -39,11 +43,11 @@ from meshlb.foreign_config.routing.criteria import (
 INTERNAL_REDIRECTS_MAX: Final = 10
 """The most internal redirects in a row, as in nginx. A longer chain is noted and left out."""
 
-_SEARCHES_AGAIN: Final = (
+_INTERNAL_REDIRECT_ADVICE: Final = (
     "nginx looked for a location again, and applied its rules, but a request takes only one route: "
     "add them to this one"
 )
-_FOLDERS: Final = one_of([Criterion("path_regex", "/$")])
+_IS_FOLDER: Final = one_of([Criterion("path_regex", "/$")])
 """The condition that a request is for a folder, that is, its path ends with `/`."""
 
 
@@ -54,11 +58,11 @@ def _locations_for(
 
     With `after`, only the later rules count, and only those that routes can express.
     """
-    start = server.rules.index(after) + 1 if after else 0
-    for rule in server.rules[start:]:
+    start = server.location_rules.index(after) + 1 if after else 0
+    for rule in server.location_rules[start:]:
         server.count_steps(1)
         overlap = all_of([where, rule.where])
-        if overlap and not rule.folder and (after is None or certain(overlap)):
+        if overlap and not rule.slashless_path and (after is None or certain_cases(overlap)):
             yield rule.scope
             if overlap == where:
                 return  # This location takes all of the requests.
@@ -74,9 +78,10 @@ def has_stricter_rules(
 
     With `after`, only the locations that come after that rule are compared.
     """
-    required_rules = set().union(*map(restrictions, scopes))
+    required_rules = set().union(*map(access_rules_of, scopes))
     return bool(required_rules) and any(
-        required_rules - restrictions(location) for location in _locations_for(server, where, after)
+        required_rules - access_rules_of(location)
+        for location in _locations_for(server, where, after)
     )
 
 
@@ -86,21 +91,21 @@ def _locations_for_target(server: ServerDraft, target: str) -> Iterator[Scope]:
     for text in targets:  # The loop appends further targets, and so visits them too.
         if re.match(r"@.*\$|\$(?!\d|(?:request_)?uri)", text):
             # The variable in this target may spell the name of any named location.
-            targets += [name for name in server.named if name not in targets]
+            targets += [name for name in server.named_locations if name not in targets]
 
         # From the first variable on, the path may be anything.
         path, dollar_sign, _ = re.split(r"\?|\$is_args", text)[0].partition("$")
         wildcard = "*" if dollar_sign else ""
         path_criterion = Criterion(
-            "path", escaped(path or "/") + wildcard, is_exact=not dollar_sign
+            "path", escape_path(path or "/") + wildcard, is_exact=not dollar_sign
         )
         for scope in (
-            [server.named[text]]
-            if text in server.named
+            [server.named_locations[text]]
+            if text in server.named_locations
             else _locations_for(server, one_of([path_criterion]))
         ):
             yield scope
-            for directive in scope.blocks[0].all("rewrite", "try_files"):
+            for directive in scope.blocks[0].find_all("rewrite", "try_files"):
                 server.count_steps(1)
                 next_target = "".join(
                     directive.words[1:2] if directive.name == "rewrite" else directive.words[-1:]
@@ -108,28 +113,34 @@ def _locations_for_target(server: ServerDraft, target: str) -> Iterator[Scope]:
                 if (
                     next_target[:1] in "/@$"
                     and next_target not in targets
-                    and _passes_on(directive, path_criterion)
+                    and _may_redirect_internally(directive, path_criterion)
                 ):
                     targets.append(next_target)
 
 
-def close_if_server_refuses(
+def refuse_if_server_refuses(
     server: ServerDraft, directive: Directive, path: str, where: Condition
 ) -> None:
     """Refuse the requests of `where` that an `if` of the server refuses after a redirect.
 
     `directive` redirects them internally to `path`, whereupon nginx runs the server's `if`s again.
     """
-    variables = server.variables.branch(hidden_addresses(server.scope, server.listener.options))
-    variables.assign("uri", re.split(r"\?|\$is_args", path)[0], EVERYBODY)
-    for if_block in server.scope.blocks[0].all("if"):
+    variables = server.variables.branch(
+        differing_address_variables(server.scope, server.listener.options)
+    )
+    variables.assign("uri", re.split(r"\?|\$is_args", path)[0], UNCONDITIONAL)
+    for if_block in server.scope.blocks[0].find_all("if"):
         server.count_steps(1)
-        refuses_by_path = re.search(r"\$(?:document_)?uri\b", if_block.text) and refuses(if_block)
-        if refuses_by_path and (refused := certain(variables.condition_of(if_block).strict)):
-            server.close(all_of([where, refused]), Loss(directive, _SEARCHES_AGAIN))
+        refuses_by_path = re.search(r"\$(?:document_)?uri\b", if_block.text) and may_refuse(
+            if_block
+        )
+        if refuses_by_path and (refused := certain_cases(variables.condition_of(if_block).strict)):
+            server.fail_closed(
+                all_of([where, refused]), LostAccessRule(directive, _INTERNAL_REDIRECT_ADVICE)
+            )
 
 
-def close_if_target_restricted(
+def refuse_if_target_restricted(
     server: ServerDraft, directive: Directive, target: str, scope: Scope, where: Condition
 ) -> bool:
     """Refuse the requests of `where` if their internal redirect leads to further access rules.
@@ -138,7 +149,7 @@ def close_if_target_restricted(
     refused.
     """
     target_scopes = [*_locations_for_target(server, target)]
-    target_rules = set().union(*map(restrictions, target_scopes))
+    target_rules = set().union(*map(access_rules_of, target_scopes))
     if scope is server.scope:
         # The server rewrites before a location is chosen. A route sees only the old path, so
         # compare with the locations for that one.
@@ -146,11 +157,15 @@ def close_if_target_restricted(
     else:
         # A rule that tests `$uri` does not count as applied: it may refuse the new path.
         skips_rules = bool(
-            target_rules - {rule for rule in restrictions(scope) if "$uri" not in rule[0]}
+            target_rules - {rule for rule in access_rules_of(scope) if "$uri" not in rule[0]}
         )
     if skips_rules:
-        is_certain = any(restrictions(target_scope, surely=True) for target_scope in target_scopes)
-        server.close(where, Loss(directive, _SEARCHES_AGAIN, is_doubt=not is_certain))
+        is_certain = any(
+            access_rules_of(target_scope, definitely=True) for target_scope in target_scopes
+        )
+        server.fail_closed(
+            where, LostAccessRule(directive, _INTERNAL_REDIRECT_ADVICE, is_uncertain=not is_certain)
+        )
     return skips_rules
 
 
@@ -162,22 +177,22 @@ def follow_fallback_and_index(
     nginx looks for a location again for both, whereas the route with `options` just sends the file.
     Requests that would skip an access rule in this way are refused. Other differences become notes.
     """
-    try_files = scope.blocks[0].last("try_files")
+    try_files = scope.blocks[0].find_last("try_files")
     if try_files and "fallback" in options and (page := try_files.words[-1]).startswith("/"):
         target_scope = server.locations.find(page.partition("?")[0]) or server.scope
-        close_if_server_refuses(server, try_files, page, in_location)
-        is_refused = close_if_target_restricted(server, try_files, page, scope, in_location)
-        if not is_refused and _edits(target_scope) != _edits(scope):
-            server.http.notes.about(try_files, _SEARCHES_AGAIN)
+        refuse_if_server_refuses(server, try_files, page, in_location)
+        is_refused = refuse_if_target_restricted(server, try_files, page, scope, in_location)
+        if not is_refused and _response_directives(target_scope) != _response_directives(scope):
+            server.http.notes.add_for_line(try_files, _INTERNAL_REDIRECT_ADVICE)
 
     if try_files and "$uri/" not in try_files.words:
         # Without `$uri/`, nginx does not look for an index page, but meshlb does.
         if try_files.words[:1] == ("$uri",) and {*try_files.words} <= {"$uri", "$uri.html", "=404"}:
-            server.add(all_of([in_location, _FOLDERS]), refusal(NOT_FOUND), scope)
+            server.add_route(all_of([in_location, _IS_FOLDER]), refusal_option(NOT_FOUND), scope)
             return
         has_other_fallback = options.get("fallback", "index.html") != "index.html"
         if has_other_fallback and os.path.exists(f"{options['files']}/index.html"):
-            server.http.notes.about(try_files, "a folder gets its `index.html`")
+            server.http.notes.add_for_line(try_files, "a folder gets its `index.html`")
         if "$uri" not in try_files.words or "$uri/index.html" in try_files.words:
             return
 
@@ -189,12 +204,14 @@ def follow_fallback_and_index(
     ]
     if preferred_indexes:
         for directive in scope.peek("index"):
-            server.http.notes.about(directive, "a folder gets its `index.html`")
+            server.http.notes.add_for_line(directive, "a folder gets its `index.html`")
 
     block = scope.blocks[0]
     modifier = block.value  # Or the path, if the location has no modifier.
     folder = "".join(block.words[-1:]).rstrip("/") if "~" not in modifier else ""
-    close_if_server_refuses(server, block, f"{folder}/index.html", all_of([in_location, _FOLDERS]))
+    refuse_if_server_refuses(
+        server, block, f"{folder}/index.html", all_of([in_location, _IS_FOLDER])
+    )
     if modifier in ("=", "~", "~*"):
         text = block.words[-1]
         ends_with_slash = re.search(r"/[?)]*\$" if "~" in modifier else "/$", text)
@@ -203,24 +220,25 @@ def follow_fallback_and_index(
             # page may have any path.
             page = f"{text}index.html" if modifier == "=" else "/$1"
             directive = replace(block, name="the index page of location")  # This is for the note.
-            close_if_target_restricted(
-                server, directive, page, scope, all_of([in_location, _FOLDERS])
+            refuse_if_target_restricted(
+                server, directive, page, scope, all_of([in_location, _IS_FOLDER])
             )
 
     # Another location, such as `~ \.html$`, may get the index pages of this one's folders.
-    for target_scope in all_within(server.scope):
+    for target_scope in all_locations_in(server.scope):
         folders = any_of(
-            _folders_led_to(target_scope, name) for name in (*preferred_indexes, "index.html")
+            _folders_with_index_in(target_scope, name)
+            for name in (*preferred_indexes, "index.html")
         )
         if not (where := all_of([in_location, folders])):
             continue
         directive = replace(target_scope.blocks[0], name="the index page in location")
-        if restrictions(target_scope) - restrictions(scope):
-            server.close(where, Loss(directive, _SEARCHES_AGAIN))
-        elif _edits(target_scope) != _edits(scope) and (
+        if access_rules_of(target_scope) - access_rules_of(scope):
+            server.fail_closed(where, LostAccessRule(directive, _INTERNAL_REDIRECT_ADVICE))
+        elif _response_directives(target_scope) != _response_directives(scope) and (
             not try_files or "$uri/" in try_files.words
         ):
-            server.http.notes.about(directive, _SEARCHES_AGAIN)
+            server.http.notes.add_for_line(directive, _INTERNAL_REDIRECT_ADVICE)
 
 
 def fallback_of(server: ServerDraft, scope: Scope) -> tuple[Directive, Scope] | None:
@@ -230,20 +248,23 @@ def fallback_of(server: ServerDraft, scope: Scope) -> tuple[Directive, Scope] | 
     unless the target is a named location, or another location with `proxy_pass`.
     """
     location = scope.blocks[0]
-    for directive in (*reversed(list(location.all("try_files"))), *location.all("error_page")):
+    for directive in (
+        *reversed(list(location.find_all("try_files"))),
+        *location.find_all("error_page"),
+    ):
         target = "".join(directive.words[-1:])
         if directive.name == "error_page" and "404" not in directive.words:
             continue
         if target.startswith("=") and target != "=404":
             return None
-        if (target_scope := server.named.get(target)) is not None:
+        if (target_scope := server.named_locations.get(target)) is not None:
             return directive, target_scope
         if directive.name == "try_files" and target.startswith("/"):
             target_scope = server.locations.find(re.split(r"[?$]", target)[0])
             if (
                 target_scope
                 and target_scope is not scope
-                and any(target_scope.blocks[0].all("proxy_pass"))
+                and any(target_scope.blocks[0].find_all("proxy_pass"))
             ):
                 return directive, target_scope
         if target != "=404":  # Only after `=404` does nginx go on to an `error_page 404`.
@@ -251,34 +272,34 @@ def fallback_of(server: ServerDraft, scope: Scope) -> tuple[Directive, Scope] | 
     return None
 
 
-def _passes_on(directive: Directive, path: Criterion) -> bool:
+def _may_redirect_internally(directive: Directive, path: Criterion) -> bool:
     """Return whether a `try_files` or `rewrite` may redirect requests for `path` internally."""
     if directive.name == "try_files":
         return True
-    skips_location_search = redirects(directive) or directive.words[2:] == ("break",)
+    skips_location_search = is_redirecting_rewrite(directive) or directive.words[2:] == ("break",)
     return not skips_location_search and bool(
         all_of([one_of([path]), paths_matching(directive.value)])
     )
 
 
-def _edits(scope: Scope) -> list[str]:
+def _response_directives(scope: Scope) -> list[str]:
     """Return the texts of the directives, other than access rules, that shape a response."""
     names = ("add_header", "expires", "limit_req", "proxy_pass", "return")
     return [directive.text for name in names for directive in scope.peek(name)]
 
 
-def _folders_led_to(location: Scope, index: str) -> Condition:
+def _folders_with_index_in(location: Scope, index: str) -> Condition:
     """Return the folders that `location` may match once the file name `index` is appended."""
     block = location.blocks[0]
     text = "".join(block.words[-1:])
-    if (expression := expression_in(block)) is None:
+    if (expression := location_regex(block)) is None:
         # A prefix or an exact path has to end with the file's name, or with its beginning.
         folder, _, last_segment = text.rpartition("/")
         matches_index = last_segment == index or (
             last_segment and index.startswith(last_segment) and block.value != "="
         )
         return one_of(
-            [Criterion("path", f"{escaped(folder)}/", is_exact=True)] if matches_index else ()
+            [Criterion("path", f"{escape_path(folder)}/", is_exact=True)] if matches_index else ()
         )
 
     # For a regex, this is a guess: try some folders, and look for the file's extension in it.

@@ -14,37 +14,37 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Final
 
-from meshlb.foreign_config.nginx.conditions import ADDRESSES
+from meshlb.foreign_config.nginx.conditions import CLIENT_ADDRESS_VARIABLES
 from meshlb.foreign_config.nginx.syntax import Directive
 from meshlb.foreign_config.session_keys import (
     HOST,
-    IN_ORDER,
     PATH,
     QUERY,
+    RULE_ORDER_ADVICE,
     TARGET,
     UNKNOWN,
-    WHOLE_VALUE,
+    WHOLE_VALUE_ADVICE,
     ForeignKey,
     Keys,
-    either,
-    joined,
-    overridden,
+    distinct_keys,
+    keys_after_assignment,
+    keys_of_concatenation,
 )
 
 _VARIABLE: Final = re.compile(r"\$\{?(\d|\w+)\}?", re.ASCII)
 _WITH_QUERY: Final = re.compile(r"\$uri(?:\$is_args|\?)?\$(?:args|query_string)\b")
 """Matches the path followed by the query, which is treated like `$request_uri`."""
-_CUT_NAME: Final = re.compile(r"\$(?:cookie|http)_\w+[.-]\w")
+_TRUNCATED_VARIABLE: Final = re.compile(r"\$(?:cookie|http)_\w+[.-]\w")
 """Matches `$cookie_connect.sid`, which nginx reads as `$cookie_connect` plus the text `.sid`."""
 
 _NAMED_GROUP: Final = re.compile(r"\(\?P?<(\w+)>")
-_TEST: Final = re.compile(r"\( ?(\$\w+) ?(?:(!?=|!?~\*?) (.*?) ?)?\)")
+_IF_CONDITION: Final = re.compile(r"\( ?(\$\w+) ?(?:(!?=|!?~\*?) (.*?) ?)?\)")
 """Matches the condition of an `if`; the groups are the variable, the operator and the value."""
 
-_SOURCES: Final = {"cookie": "app-cookie", "http": "header", "arg": "query"}
+_SOURCE_BY_PREFIX: Final = {"cookie": "app-cookie", "http": "header", "arg": "query"}
 """The `by` of a sticky rule for each prefix of a variable, such as `cookie` in `$cookie_id`."""
-_BUILT_IN: Final[Mapping[str, Keys]] = {
-    **{name: [ForeignKey("source-ip")] for name in ADDRESSES},
+_BUILT_IN_KEYS: Final[Mapping[str, Keys]] = {
+    **{name: [ForeignKey("source-ip")] for name in CLIENT_ADDRESS_VARIABLES},
     **{
         f"ssl_client_{name}": [ForeignKey("certificate")]
         for name in ("fingerprint", "escaped_cert", "raw_cert")
@@ -58,13 +58,13 @@ _BUILT_IN: Final[Mapping[str, Keys]] = {
     # These are left out of keys: doing so separates no clients that nginx kept together.
     **dict.fromkeys(("proxy_host", "request_id", "scheme", "server_port"), ()),
 }
-_IN_CAPITALS: Final = ("jsessionid", "phpsessid")
+_UPPER_CASE_COOKIES: Final = ("jsessionid", "phpsessid")
 """Cookies whose names are always in upper case."""
-_IN_SMALL_LETTERS: Final = ("csrftoken", "laravel_session", "route", "sessionid", "srv_id")
+_LOWER_CASE_COOKIES: Final = ("csrftoken", "laravel_session", "route", "sessionid", "srv_id")
 """Cookies of applications and proxies whose names are always in lower case."""
 
 
-def _built_in(variable: str) -> Keys:
+def _built_in_keys(variable: str) -> Keys:
     """Return the keys for a built-in variable of nginx.
 
     nginx ignores the case of a cookie's name, and people write variables in lower case:
@@ -72,12 +72,12 @@ def _built_in(variable: str) -> Keys:
     for each case.
     """
     prefix, _, name = variable.partition("_")
-    if prefix not in _SOURCES or not name:
-        return _BUILT_IN.get(variable, [UNKNOWN])
+    if prefix not in _SOURCE_BY_PREFIX or not name:
+        return _BUILT_IN_KEYS.get(variable, [UNKNOWN])
     names = [name.replace("_", "-") if prefix == "http" else name]
-    if prefix == "cookie" and name == name.lower() and name not in _IN_SMALL_LETTERS:
-        names = [name.upper()] if name in _IN_CAPITALS else [name, name.upper()]
-    return [ForeignKey(_SOURCES[prefix], spelling) for spelling in names]
+    if prefix == "cookie" and name == name.lower() and name not in _LOWER_CASE_COOKIES:
+        names = [name.upper()] if name in _UPPER_CASE_COOKIES else [name, name.upper()]
+    return [ForeignKey(_SOURCE_BY_PREFIX[prefix], spelling) for spelling in names]
 
 
 class RequestVariables:
@@ -86,61 +86,65 @@ class RequestVariables:
     def __init__(self, maps: Mapping[str, Directive]) -> None:
         """Begin with the built-in variables; `maps` has the `map` block for each variable name."""
         self._maps = maps
-        self._values: dict[str, Keys] = {}
+        self._keys_by_variable: dict[str, Keys] = {}
 
     def keys_of(self, text: str) -> Keys:
         """Return the parts of a request from which a text with variables gets its value."""
-        if _CUT_NAME.search(text):
+        if _TRUNCATED_VARIABLE.search(text):
             return [UNKNOWN]
         text = _WITH_QUERY.sub("$request_uri", text)
-        parts = [self._value(name) for name in dict.fromkeys(_VARIABLE.findall(text))]
-        return joined(parts, has_text=bool(_VARIABLE.sub("", text)))
+        parts = [self._keys_of_variable(name) for name in dict.fromkeys(_VARIABLE.findall(text))]
+        return keys_of_concatenation(parts, has_text=bool(_VARIABLE.sub("", text)))
 
     def enter(self, block: Directive) -> None:
         """Follow the directives of a `server`, `location` or `if` block that set variables."""
         if block.name == "location":
-            self._match(self._value("uri"), "".join(block.words))
+            self._capture_groups(self._keys_of_variable("uri"), "".join(block.words))
         for directive in block.block or ():
             if directive.name == "server_name":
                 for name in directive.words:
-                    self._match([HOST], name)
+                    self._capture_groups([HOST], name)
             elif directive.name == "set":
-                self._values[directive.value[1:]] = self.keys_of("".join(directive.words[1:]))
+                self._keys_by_variable[directive.value[1:]] = self.keys_of(
+                    "".join(directive.words[1:])
+                )
             elif directive.name == "if":
                 self._enter_if(directive)
             elif directive.name.startswith("set_") and directive.value.startswith("$"):
                 # A module computes the value, as with `set_by_lua`.
-                self._values[directive.value[1:]] = [UNKNOWN]
+                self._keys_by_variable[directive.value[1:]] = [UNKNOWN]
             elif directive.name == "rewrite" and {"permanent", "redirect"}.isdisjoint(
                 directive.words
             ):
-                self._rewrite(directive.value, "".join(directive.words[1:2]))
+                self._follow_rewrite(directive.value, "".join(directive.words[1:2]))
 
-    def _rewrite(self, pattern: str, target: str) -> None:
+    def _follow_rewrite(self, pattern: str, target: str) -> None:
         """Follow an internal `rewrite`, which sets regex groups, query parameters and the path."""
-        path = self._value("uri")
-        self._match(path, f"~{pattern}")
+        path = self._keys_of_variable("uri")
+        self._capture_groups(path, f"~{pattern}")
         for name, text in re.findall(r"[?&](\w+)=([^&]*)", target):
-            self._values[f"arg_{name}"] = either([*self.keys_of(text), *self._value(f"arg_{name}")])
-        self._values["uri"] = [replace(key, is_altered=True) for key in path]
+            self._keys_by_variable[f"arg_{name}"] = distinct_keys(
+                [*self.keys_of(text), *self._keys_of_variable(f"arg_{name}")]
+            )
+        self._keys_by_variable["uri"] = [replace(key, is_altered=True) for key in path]
 
     def _enter_if(self, block: Directive) -> None:
         """Follow the `set`s in an `if`; each variable then has its new keys or its old ones."""
         # True if the `if` tests that a value is present, False if that it is missing, else None.
         tests_presence = None
-        if test := _TEST.fullmatch(" ".join(block.words)):
+        if test := _IF_CONDITION.fullmatch(" ".join(block.words)):
             variable, operator, value = test.groups("")
-            self._match(self.keys_of(variable), operator + value)
+            self._capture_groups(self.keys_of(variable), operator + value)
             if not value or (operator.startswith("~") and "(" in value):
                 tests_presence = operator != "="
-        for assignment in block.all("set"):
+        for assignment in block.find_all("set"):
             name = assignment.value[1:]
             new_keys = self.keys_of("".join(assignment.words[1:]))
-            self._values[name] = overridden(
-                self._values.get(name, ()), new_keys, if_found=tests_presence
+            self._keys_by_variable[name] = keys_after_assignment(
+                self._keys_by_variable.get(name, ()), new_keys, if_found=tests_presence
             )
 
-    def _match(self, subject: Keys, test: str) -> None:
+    def _capture_groups(self, subject: Keys, test: str) -> None:
         """Set `$1` to `$9` and the named groups, if `test` is a regex such as `~^/(.*)`.
 
         `subject` has the keys of the text to which the regex is applied.
@@ -149,15 +153,19 @@ class RequestVariables:
             flags = "(?i)" if test.startswith("~*") else ""
             pattern = flags + test.lstrip("~*")
             for group in (*"123456789"[: test.count("(")], *_NAMED_GROUP.findall(pattern)):
-                self._values[group] = [key.captured(pattern, group) for key in subject]
+                self._keys_by_variable[group] = [
+                    key.narrowed_to_group(pattern, group) for key in subject
+                ]
 
-    def _value(self, name: str) -> Keys:
-        if name not in self._values and name in self._maps:
-            self._values[name] = [UNKNOWN]  # A map may refer to itself.
-            self._values[name] = either(self._mapped(self._maps[name]))
-        return self._values[name] if name in self._values else _built_in(name)
+    def _keys_of_variable(self, name: str) -> Keys:
+        if name not in self._keys_by_variable and name in self._maps:
+            self._keys_by_variable[name] = [UNKNOWN]  # A map may refer to itself.
+            self._keys_by_variable[name] = distinct_keys(self._keys_of_map(self._maps[name]))
+        return (
+            self._keys_by_variable[name] if name in self._keys_by_variable else _built_in_keys(name)
+        )
 
-    def _mapped(self, block: Directive) -> Iterator[ForeignKey]:
+    def _keys_of_map(self, block: Directive) -> Iterator[ForeignKey]:
         """Yield the keys from which the result of a `map` may come.
 
         The line for an empty source (`""`) comes last, and `default` just before it.
@@ -166,15 +174,17 @@ class RequestVariables:
         lines = [entry for entry in block.block or () if entry.words]
         for line in sorted(lines, key=lambda entry: (not entry.name, entry.name == "default")):
             if "$" in line.value:
-                self._match(source, line.name)
+                self._capture_groups(source, line.name)
                 keys = self.keys_of(line.value)
                 # A sticky rule cannot test this line's condition. That needs a note, unless the
                 # line is a fallback, extracts a group, or only passes its source on.
                 needs_no_note = line.name in ("", "default") or "(" in line.name or keys == source
-                yield from (key if needs_no_note else key.noting(IN_ORDER) for key in keys)
+                yield from (
+                    key if needs_no_note else key.with_note(RULE_ORDER_ADVICE) for key in keys
+                )
             elif line.value and line.name not in ("", "default"):
                 # A constant result may unite several values of the source, which a rule cannot.
-                yield from (key.noting(WHOLE_VALUE) for key in source)
+                yield from (key.with_note(WHOLE_VALUE_ADVICE) for key in source)
 
 
 class UpstreamKeys:
@@ -184,7 +194,7 @@ class UpstreamKeys:
         """Keep the block, which is only searched if an upstream has a key."""
         self._block = block
         self._maps = {
-            "".join(map_block.words[1:2])[1:]: map_block for map_block in block.all("map")
+            "".join(map_block.words[1:2])[1:]: map_block for map_block in block.find_all("map")
         }
 
     def keys_of(self, upstream: str, text: str) -> Keys:
@@ -192,25 +202,27 @@ class UpstreamKeys:
         keys: list[ForeignKey] = []
         # Without a block that names the upstream, try those that name theirs by a variable, and
         # else use only maps and built-in variables.
-        for blocks in self._ways.get(upstream) or self._ways.get("$") or [()]:
+        for blocks in (
+            self._chains_by_upstream.get(upstream) or self._chains_by_upstream.get("$") or [()]
+        ):
             variables = RequestVariables(self._maps)
             for block in blocks:
                 variables.enter(block)
             keys += (replace(key, is_altered=False) for key in variables.keys_of(text))
-        return either(keys)
+        return distinct_keys(keys)
 
     @cached_property
-    def _ways(self) -> Mapping[str, list[tuple[Directive, ...]]]:
+    def _chains_by_upstream(self) -> Mapping[str, list[tuple[Directive, ...]]]:
         """For each upstream, the chains of blocks (server, location, …) that pass requests to it.
 
         The chains in which a variable names the upstream are under `$`.
         """
         by_upstream: dict[str, list[tuple[Directive, ...]]] = {}
-        chains: list[tuple[Directive, ...]] = [(block,) for block in self._block.all("server")]
+        chains: list[tuple[Directive, ...]] = [(block,) for block in self._block.find_all("server")]
         # The loop appends the chains to nested blocks, and so visits them too.
         for chain in chains:
-            chains.extend((*chain, block) for block in chain[-1].all("location", "if"))
-            for pass_directive in chain[-1].all("proxy_pass", "grpc_pass"):
+            chains.extend((*chain, block) for block in chain[-1].find_all("location", "if"))
+            for pass_directive in chain[-1].find_all("proxy_pass", "grpc_pass"):
                 name = re.split(r"[/$]", pass_directive.value.rpartition("://")[2])[0]
                 by_upstream.setdefault(name or "$", []).append(chain)
         return by_upstream

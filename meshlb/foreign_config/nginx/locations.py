@@ -10,14 +10,18 @@ from collections.abc import Container, Iterator, Sequence
 from dataclasses import field
 from typing import Final
 
-from meshlb.foreign_config.nginx.conditions import certain, escaped, unknown
+from meshlb.foreign_config.nginx.conditions import certain_cases, escape_path, unknown_condition
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.routing.criteria import ALWAYS, Condition, Criterion, all_of, one_of
-from meshlb.foreign_config.routing.expressions import PathExpression, path_expression, paths_of
+from meshlb.foreign_config.routing.expressions import (
+    PathExpression,
+    path_expression,
+    path_regex_condition,
+)
 from meshlb.records import dataclass
 
 _LOOKAROUND: Final = re.compile(r"(?<!\\)\(\?<?[=!](?:\\.|[^\\()]|\([^()]*\))*\)")
-_HANDLERS: Final = ("proxy_pass", "grpc_pass", "fastcgi_pass", "uwsgi_pass", "scgi_pass")
+_PASS_DIRECTIVES: Final = ("proxy_pass", "grpc_pass", "fastcgi_pass", "uwsgi_pass", "scgi_pass")
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,13 +29,13 @@ class LocationRule:
     """The requests that a location answers, unless an earlier rule takes them.
 
     Attributes:
-        folder: usually empty. nginx redirects `/app` to `/app/` if `location /app/` has a backend.
-            The rule for that redirect has `/app` here.
+        slashless_path: usually empty. nginx redirects `/app` to `/app/` if `location /app/` has a
+            backend. The rule for that redirect has `/app` here.
     """
 
     where: Condition
     scope: Scope
-    folder: str = ""
+    slashless_path: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +48,8 @@ class _Location:
     text: str
     scope: Scope
     where: Condition
-    inner: "Locations"
-    is_last: bool = False
+    nested: "Locations"
+    skips_regexes: bool = False
     """Whether it has `^~`, so that nginx tries no regular expressions after it."""
 
 
@@ -53,13 +57,13 @@ class _Location:
 class Locations:
     """The locations of a server, or those inside a location.
 
-    `exact` and `prefixes` are indexed by path. `patterns` has the regex locations in the order of
-    the file. A regex that RE2 cannot express has an `unknown` condition.
+    `exact` and `prefixes` are indexed by path. `regexes` has the regex locations in the order of
+    the file. A regex that RE2 cannot express has an `unknown_condition` condition.
     """
 
     exact: dict[str, Scope] = field(default_factory=dict)
     prefixes: dict[str, _Location] = field(default_factory=dict)
-    patterns: list[_Location] = field(default_factory=list)
+    regexes: list[_Location] = field(default_factory=list)
 
     def rules(
         self, enclosing: Condition = ALWAYS, outer_regexes: Sequence[_Location] = ()
@@ -70,30 +74,38 @@ class Locations:
         locations of outer blocks, which are tried last.
         """
         for path, scope in self.exact.items():
-            yield LocationRule(all_of([enclosing, _at(path)]), scope)
+            yield LocationRule(all_of([enclosing, _exact_path(path)]), scope)
 
         # nginx redirects `/app` to `/app/` if that location has a backend, and none is for `/app`.
         for path, location in self.prefixes.items():
             without_slash = path.rstrip("/")
             has_own_location = without_slash in self.exact or without_slash in self.prefixes
-            if without_slash not in ("", path) and _passes(location.scope) and not has_own_location:
+            if (
+                without_slash not in ("", path)
+                and _has_backend(location.scope)
+                and not has_own_location
+            ):
                 yield LocationRule(
-                    all_of([enclosing, _at(without_slash)]), location.scope, folder=without_slash
+                    all_of([enclosing, _exact_path(without_slash)]),
+                    location.scope,
+                    slashless_path=without_slash,
                 )
 
         # A prefix with `^~` or with nested locations needs its rules before those of the regexes.
-        regexes = [*self.patterns, *outer_regexes]
+        regexes = [*self.regexes, *outer_regexes]
         early_prefixes = [
-            path for path, location in self.prefixes.items() if location.is_last or location.inner
+            path
+            for path, location in self.prefixes.items()
+            if location.skips_regexes or location.nested
         ]
         longest_first = sorted(self.prefixes.values(), key=lambda location: -len(location.text))
         late_prefixes = []
         for location in longest_first:
             # So does any longer prefix below it, whose requests must not reach the shorter one.
-            if _longest(early_prefixes, location.text):
+            if _longest_prefix(early_prefixes, location.text):
                 in_location = all_of([enclosing, location.where])
-                yield from location.inner.rules(
-                    in_location, outer_regexes if location.is_last else regexes
+                yield from location.nested.rules(
+                    in_location, outer_regexes if location.skips_regexes else regexes
                 )
                 yield LocationRule(in_location, location.scope)
             else:
@@ -101,7 +113,7 @@ class Locations:
 
         for location in regexes:
             in_location = all_of([enclosing, location.where])
-            yield from location.inner.rules(in_location)
+            yield from location.nested.rules(in_location)
             yield LocationRule(in_location, location.scope)
         yield from (
             LocationRule(all_of([enclosing, location.where]), location.scope)
@@ -109,11 +121,11 @@ class Locations:
         )
 
     def __bool__(self) -> bool:
-        return bool(self.exact or self.prefixes or self.patterns)
+        return bool(self.exact or self.prefixes or self.regexes)
 
     def find(self, path: str) -> Scope | None:
         """Return the location that answers for a path; None if none of these does."""
-        return self._find(escaped(path))[0]
+        return self._find(escape_path(path))[0]
 
     def _find(self, path: str) -> tuple[Scope | None, bool]:
         """Return (the location for `path` or None, whether that choice is final).
@@ -122,16 +134,16 @@ class Locations:
         """
         if path in self.exact:
             return self.exact[path], True
-        longest = self.prefixes.get(_longest(self.prefixes, path))
+        longest = self.prefixes.get(_longest_prefix(self.prefixes, path))
         scope = None
         if longest is not None:
-            nested, is_final = longest.inner._find(path)
+            nested, is_final = longest.nested._find(path)
             scope = nested or longest.scope
-            if is_final or longest.is_last:
+            if is_final or longest.skips_regexes:
                 return scope, is_final
-        for location in self.patterns:
-            if all_of([_at(path), certain(location.where)]):
-                return location.inner.find(path) or location.scope, True
+        for location in self.regexes:
+            if all_of([_exact_path(path), certain_cases(location.where)]):
+                return location.nested.find(path) or location.scope, True
         return scope, False
 
 
@@ -140,24 +152,24 @@ def locations_of(scope: Scope) -> Locations:
     locations = Locations()
     allows_empty_prefix = scope.blocks[0].name != "location" or _has_empty_prefix(scope.blocks[0])
     # An empty prefix is like `/`, which wins if there are both.
-    for location in sorted(scope.blocks[0].all("location"), key=_has_empty_prefix):
+    for location in sorted(scope.blocks[0].find_all("location"), key=_has_empty_prefix):
         *modifiers, path = location.words or ("",)
         modifier = "".join(modifiers)
         location_scope = scope.within(location)
         if modifier in ("~", "~*"):
             where = paths_matching(path, ignores_case=modifier == "~*")
             # Inside a regex location, nginx tries only other regex locations.
-            inner = Locations(patterns=locations_of(location_scope).patterns)
-            locations.patterns.append(_Location(path, location_scope, where, inner))
+            inner = Locations(regexes=locations_of(location_scope).regexes)
+            locations.regexes.append(_Location(path, location_scope, where, inner))
         elif path.startswith("/") or (allows_empty_prefix and _has_empty_prefix(location)):
-            path = escaped(path or "/")
+            path = escape_path(path or "/")
             if modifier == "=":
                 locations.exact.setdefault(path, location_scope)
             else:
                 where = ALWAYS if path == "/" else one_of([Criterion("path", f"{path}*")])
                 inner = locations_of(location_scope)
                 prefix_location = _Location(
-                    path, location_scope, where, inner, is_last=modifier == "^~"
+                    path, location_scope, where, inner, skips_regexes=modifier == "^~"
                 )
                 locations.prefixes.setdefault(path, prefix_location)
     return locations
@@ -165,14 +177,14 @@ def locations_of(scope: Scope) -> Locations:
 
 def paths_matching(pattern: str, *, ignores_case: bool = False) -> Condition:
     """Return the condition that a path matches a regex; partly unknown if RE2 cannot express it."""
-    if (exact := paths_of(pattern, ignores_case=ignores_case)) is not None:
+    if (exact := path_regex_condition(pattern, ignores_case=ignores_case)) is not None:
         return exact
     # Without its lookarounds, the regex matches more paths, and so bounds the unknown part.
-    wider = paths_of(_LOOKAROUND.sub("(?:)", pattern), ignores_case=ignores_case)
-    return all_of([wider or ALWAYS, unknown("uri", pattern)])
+    wider = path_regex_condition(_LOOKAROUND.sub("(?:)", pattern), ignores_case=ignores_case)
+    return all_of([wider or ALWAYS, unknown_condition("uri", pattern)])
 
 
-def expression_in(location: Directive) -> PathExpression | None:
+def location_regex(location: Directive) -> PathExpression | None:
     """Return the regular expression of a location; None if it has none that RE2 can express."""
     *modifiers, path = location.words or ("",)
     if location.name != "location" or modifiers not in (["~"], ["~*"]):
@@ -180,37 +192,37 @@ def expression_in(location: Directive) -> PathExpression | None:
     return path_expression(path, ignores_case=modifiers == ["~*"])
 
 
-def named(server: Scope) -> dict[str, Scope]:
+def named_locations(server: Scope) -> dict[str, Scope]:
     """Return the locations with a name such as `@app`, to which others pass requests on."""
     return {
         "".join(location.words): server.within(location)
-        for location in reversed([*server.blocks[0].all("location")])
+        for location in reversed([*server.blocks[0].find_all("location")])
         if "".join(location.words).startswith("@")
     }
 
 
-def all_within(scope: Scope) -> Iterator[Scope]:
+def all_locations_in(scope: Scope) -> Iterator[Scope]:
     """Yield every location, including those inside others."""
-    for location in scope.blocks[0].all("location"):
+    for location in scope.blocks[0].find_all("location"):
         location_scope = scope.within(location)
         yield location_scope
-        yield from all_within(location_scope)
+        yield from all_locations_in(location_scope)
 
 
 def _has_empty_prefix(location: Directive) -> bool:
     return location.words in (("",), ("^~", ""))
 
 
-def _at(path: str) -> Condition:
+def _exact_path(path: str) -> Condition:
     return one_of([Criterion("path", path, is_exact=True)])
 
 
-def _passes(scope: Scope) -> bool:
+def _has_backend(scope: Scope) -> bool:
     """Return whether a location passes its requests to a backend."""
-    return any(scope.blocks[0].all(*_HANDLERS))
+    return any(scope.blocks[0].find_all(*_PASS_DIRECTIVES))
 
 
-def _longest(prefixes: Container[str], path: str) -> str:
+def _longest_prefix(prefixes: Container[str], path: str) -> str:
     """Return the longest of `prefixes` with which `path` begins; empty if there is none."""
     lengths = range(len(path), 0, -1)
     return next((path[:length] for length in lengths if path[:length] in prefixes), "")

@@ -1,10 +1,11 @@
 """Converts the logins of nginx: `auth_basic` with a file, and `auth_request` with a service.
 
-They become a route's `users_file` and `auth`. If a login cannot be converted, `HttpBlock.lose`
-records it as a lost access rule, and all clients are refused at its location (see `closing`).
+They become a route's `users_file` and `auth`. If a login cannot be converted,
+`HttpBlock.add_lost_rule` records it as a lost access rule, and all clients are refused at its
+location (see `close_flags`).
 
-`ServerAccess.gates` is the entry point. It combines logins with `allow`, `deny`, `satisfy` and
-`limit_except` into access branches, which are pairs of a condition and route options.
+`ServerAccess.access_branches` is the entry point. It combines logins with `allow`, `deny`,
+`satisfy` and `limit_except` into access branches, which are pairs of a condition and route options.
 `deny 10.0.0.1;` next to `auth_basic` gives `[(from 10.0.0.1, refuse with 403), (ALWAYS,
 users_file)]`.
 """
@@ -16,42 +17,47 @@ from typing import Final
 
 from meshlb.config.loader import read_users
 from meshlb.core.expressions import ExpressionError, expression_of
-from meshlb.foreign_config.draft import REFUSED, Options, fits, refusal
+from meshlb.foreign_config.draft import (
+    HOW_TO_REFUSE_ADVICE,
+    Options,
+    is_valid_option,
+    refusal_option,
+)
 from meshlb.foreign_config.nginx.access import (
-    OTHER_ADDRESS,
-    allowed,
-    counts_alike,
-    free_methods,
-    is_either,
-    refused,
-    refuses,
+    DIFFERENT_ADDRESS_ADVICE,
+    allowed_clients,
+    denied_clients,
+    exempt_methods,
+    has_satisfy_any,
+    may_refuse,
+    sees_same_address,
 )
 from meshlb.foreign_config.nginx.conditions import IfCondition, Variables
-from meshlb.foreign_config.nginx.directives import loss_of
+from meshlb.foreign_config.nginx.directives import as_lost_rule
 from meshlb.foreign_config.nginx.pools import HttpBlock
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.notes import CLOSED, Notes
 from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER, Condition, all_of, negated
-from meshlb.foreign_config.routing.header_fields import edit_by_nginx, merge
+from meshlb.foreign_config.routing.header_fields import apply_nginx_directive, merge
 from meshlb.records import dataclass
 
-LOGINS: Final = ("auth_basic", "auth_request")
+LOGIN_DIRECTIVES: Final = ("auth_basic", "auth_request")
 """The directives that this module converts, or notes if it cannot."""
 
-Gates = Sequence[tuple[Condition, Options]]
+AccessBranches = Sequence[tuple[Condition, Options]]
 """Pairs of a condition and route options, of which the first match applies. The options are a
 refusal, a login, or `{}` for free access.
 """
 
-_ALL_LOG_IN: Final = (
+_ALL_LOG_IN_ADVICE: Final = (
     "everybody has to log in now: write a route with `from` for clients that did not have to"
 )
-_SUBREQUEST_DIFFERS: Final = (
+_SUBREQUEST_DIFFERS_ADVICE: Final = (
     "the login service would get another request, and may let others in: set this in the service, "
     "in the query of `auth.path`, or in the listener's `set_request`, which all backends get too"
 )
 _SUBREQUEST_DIRECTIVES: Final = ("proxy_method", "proxy_pass_request_headers", "proxy_set_body")
-_SHAREABLE: Final = ("$host", "$http_host", "$remote_addr")
+_SHAREABLE_VALUES: Final = ("$host", "$http_host", "$remote_addr")
 """Header values that are harmless if backends get them as well. meshlb can give a login service
 extra headers only by setting them for the whole listener.
 """
@@ -64,27 +70,31 @@ _is_sent_by_default = re.compile(
     r"|x-(?:forwarded-for|real-ip) \$(?:remote_addr|proxy_add_x_forwarded_for)"
 ).fullmatch
 """Matches `name value` of a subrequest's header for which meshlb needs no option."""
-_decides_nothing = re.compile(
+_is_informational_header = re.compile(
     r"accept-encoding|early-data|proxy|x-(?:auth-request-redirect|nginx-proxy|request-id|scheme)"
     r"|x-forwarded-(?:port|proto|protocol|scheme|server|ssl)"
 ).fullmatch
 """Matches the headers by which a login service only builds its links, or writes its log."""
 
-_NO_FILE: Final = (
+_NO_USER_FILE_ADVICE: Final = (
     "expected `auth_basic_user_file` with a fixed name, without which nginx asks nobody for a "
     "password: set `users_file` of the route"
 )
-_NO_SERVICE: Final = "expected a location with one `proxy_pass`: set `auth` of the route instead"
-_REWRITTEN: Final = (
+_NO_SERVICE_ADVICE: Final = (
+    "expected a location with one `proxy_pass`: set `auth` of the route instead"
+)
+_REWRITTEN_ADVICE: Final = (
     "the `rewrite` or `return` in its location is left out: check `auth.path`, and that the "
     "service itself refuses those clients"
 )
-_ONE_LOGIN: Final = "a route can ask for only one login: have the application ask for the other one"
-_SIGN_IN: Final = (
+_ONE_LOGIN_ADVICE: Final = (
+    "a route can ask for only one login: have the application ask for the other one"
+)
+_SIGN_IN_ADVICE: Final = (
     "clients without a login get the 401 of the service: set `sign_in` in `auth` to redirect them"
 )
 
-_TARGET: Final = re.compile(r"(https?)://([^/$]+)(/[^$]*)?")
+_SERVICE_URL: Final = re.compile(r"(https?)://([^/$]+)(/[^$]*)?")
 """Matches the URL of a `proxy_pass`; the groups are the scheme, the host and the path, if any."""
 _IN_BRACES: Final = re.compile(r"\$\{(\w+)\}(?!\w)")
 _SCHEME: Final = r"\$(?:pass_access_)?scheme\b"
@@ -111,22 +121,22 @@ class ServerAccess:
     """Converts nginx's access phase for the locations of one server at one listener.
 
     Attributes:
-        listener: the options of that listener.
-        find: returns the server's location for a path.
-        named: the locations with a name such as `@login`.
+        listener_options: the options of that listener.
+        find_location: returns the server's location for a path.
+        named_locations: the locations with a name such as `@login`.
     """
 
     http: HttpBlock
-    listener: Options
-    find: Callable[[str], Scope | None]
-    named: Mapping[str, Scope]
+    listener_options: Options
+    find_location: Callable[[str], Scope | None]
+    named_locations: Mapping[str, Scope]
     variables: Variables
 
-    def gates(self, scopes: Sequence[Scope]) -> Gates:
+    def access_branches(self, scopes: Sequence[Scope]) -> AccessBranches:
         """Return the access branches for clients that have to pass all of `scopes` in turn."""
-        branches: Gates = [(ALWAYS, {})]
+        branches: AccessBranches = [(ALWAYS, {})]
         for scope in scopes:
-            scope_branches = self._by_method(scope)
+            scope_branches = self._branches_by_method(scope)
             combined = []
             if scope_branches != branches:  # Passing the same rules twice changes nothing.
                 for where, earlier in branches:
@@ -134,28 +144,30 @@ class ServerAccess:
                     next_branches = [(ALWAYS, earlier)] if "refuse" in earlier else scope_branches
                     for later_where, later in next_branches:
                         if earlier and later and earlier != later and "refuse" not in later:
-                            self.http.lose(scope.blocks[0], _ONE_LOGIN)
+                            self.http.add_lost_rule(scope.blocks[0], _ONE_LOGIN_ADVICE)
                         combined.append((all_of([where, later_where]), later or earlier))
             branches = combined or branches
         # Drop the branches that no request can match.
         return [branch for branch in branches if branch[0]]
 
-    def _by_method(self, scope: Scope) -> Gates:
+    def _branches_by_method(self, scope: Scope) -> AccessBranches:
         """Return the access branches of one scope, with those of its `limit_except`s in front."""
-        branches = self._by_address(scope)
-        for limit_except in scope.own("limit_except"):
-            first_new = len(self.http.losses)
-            limit_branches = self._by_address(scope.within(limit_except))
-            restricted_methods = negated(free_methods(limit_except))
-            for directive in limit_except.all(*limit_except.names - {"allow", "deny", *LOGINS}):
-                if lost_rule := loss_of(directive):
-                    self.http.losses.append(lost_rule)
+        branches = self._branches_by_address(scope)
+        for limit_except in scope.use_own("limit_except"):
+            first_new = len(self.http.lost_rules)
+            limit_branches = self._branches_by_address(scope.within(limit_except))
+            restricted_methods = negated(exempt_methods(limit_except))
+            for directive in limit_except.find_all(
+                *limit_except.child_names - {"allow", "deny", *LOGIN_DIRECTIVES}
+            ):
+                if lost_rule := as_lost_rule(directive):
+                    self.http.lost_rules.append(lost_rule)
                 elif directive.name != "auth_basic_user_file":
-                    self.http.lose(directive, REFUSED)
+                    self.http.add_lost_rule(directive, HOW_TO_REFUSE_ADVICE)
 
             # The rules lost within this block concern only the methods that it restricts.
-            self.http.losses[first_new:] = [
-                rule._replace(where=restricted_methods) for rule in self.http.losses[first_new:]
+            self.http.lost_rules[first_new:] = [
+                rule._replace(where=restricted_methods) for rule in self.http.lost_rules[first_new:]
             ]
             # The block's last branch may only repeat the outer one.
             if limit_branches[-1:] == branches:
@@ -169,56 +181,58 @@ class ServerAccess:
             ]
         return branches
 
-    def _by_address(self, scope: Scope) -> Gates:
+    def _branches_by_address(self, scope: Scope) -> AccessBranches:
         """Return the access branches for `allow`, `deny` and the login of one scope."""
-        rules = scope.group("allow", "deny")
-        login = self._login(scope)
-        skips_login = is_either(scope) and bool(login)
+        rules = scope.use_all("allow", "deny")
+        login = self._login_options(scope)
+        skips_login = has_satisfy_any(scope) and bool(login)
         # With `satisfy any`, allowed addresses skip the login, and all others may still log in.
-        clients = allowed(rules) if skips_login else refused(rules)
+        clients = allowed_clients(rules) if skips_login else denied_clients(rules)
         if clients == ALWAYS:
-            return [(ALWAYS, {} if skips_login else refusal(403))]
-        if clients and counts_alike(scope, self.listener):
-            return [(clients, {} if skips_login else refusal(403)), (ALWAYS, login)]
+            return [(ALWAYS, {} if skips_login else refusal_option(403))]
+        if clients and sees_same_address(scope, self.listener_options):
+            return [(clients, {} if skips_login else refusal_option(403)), (ALWAYS, login)]
 
         # Unless the rules match nobody, routes cannot express them, or would test another address.
         if clients != NEVER and skips_login:
-            self.http.notes.about(scope.peek("satisfy")[-1], _ALL_LOG_IN)
+            self.http.notes.add_for_line(scope.peek("satisfy")[-1], _ALL_LOG_IN_ADVICE)
         elif clients != NEVER:
             deny_rules = [rule for rule in rules if rule.name == "deny"]
             for last_deny in deny_rules[-1:]:
-                self.http.lose(last_deny, OTHER_ADDRESS if clients else REFUSED)
+                self.http.add_lost_rule(
+                    last_deny, DIFFERENT_ADDRESS_ADVICE if clients else HOW_TO_REFUSE_ADVICE
+                )
         return [(ALWAYS, login)]
 
-    def _login(self, scope: Scope) -> Options:
+    def _login_options(self, scope: Scope) -> Options:
         """Return the route options for the login in force in `scope`; empty if there is none."""
         options: Options = {}
-        for directive in filter(None, map(scope.last, LOGINS)):
+        for directive in filter(None, map(scope.use_last, LOGIN_DIRECTIVES)):
             if directive.words in ((), ("off",)):
                 continue
             # A route has only one login. Leaving out a second one is safe if either was enough.
-            if options and is_either(scope):
-                self.http.notes.about(directive, _ONE_LOGIN)
+            if options and has_satisfy_any(scope):
+                self.http.notes.add_for_line(directive, _ONE_LOGIN_ADVICE)
             elif options:
-                self.http.lose(directive, _ONE_LOGIN)
+                self.http.add_lost_rule(directive, _ONE_LOGIN_ADVICE)
             elif directive.name == "auth_basic":
-                options = _read_users(scope, directive, self.http)
-            elif options := _read_service(scope, directive, self):
-                _read_sign_in(scope, options["auth"], self.http.notes, self.named)
+                options = _read_auth_basic(scope, directive, self.http)
+            elif options := _read_auth_request(scope, directive, self):
+                _read_sign_in(scope, options["auth"], self.http.notes, self.named_locations)
         return options
 
 
-def _read_users(scope: Scope, directive: Directive, http: HttpBlock) -> Options:
+def _read_auth_basic(scope: Scope, directive: Directive, http: HttpBlock) -> Options:
     """Return the options for a file of users; if it cannot be read, the route refuses everybody."""
     realm = directive.value
-    file = scope.value("auth_basic_user_file")
+    file = scope.use_value("auth_basic_user_file")
     if not file or "$" in realm + file:
-        http.lose(directive, _NO_FILE)
+        http.add_lost_rule(directive, _NO_USER_FILE_ADVICE)
         return {}
     if http.is_snippet:  # The author of an Ingress must not make the node open a file.
         advice = "refuses everybody, because a snippet cannot name a file; use `auth-secret`"
-        http.notes.about(directive, advice)
-        return refusal(403)
+        http.notes.add_for_line(directive, advice)
+        return refusal_option(403)
     path = http.directory / file
     try:
         read_users(path)
@@ -227,28 +241,28 @@ def _read_users(scope: Scope, directive: Directive, http: HttpBlock) -> Options:
             f"refuses everybody, because its file cannot be read: {error}. Put it there, and "
             "import again"
         )
-        http.notes.about(directive, CLOSED + advice)
-        return refusal(403)
+        http.notes.add_for_line(directive, CLOSED + advice)
+        return refusal_option(403)
     # nginx passes the password on to the application.
     options: Options = {"users_file": str(path), "pass_password": True}
-    if fits("listener.*.routes.*.realm", realm):
+    if is_valid_option("listener.*.routes.*.realm", realm):
         options["realm"] = realm
     return options
 
 
-def _read_service(scope: Scope, directive: Directive, server: ServerAccess) -> Options:
+def _read_auth_request(scope: Scope, directive: Directive, server: ServerAccess) -> Options:
     """Return the `auth` option for the service to which an `auth_request` leads.
 
     If it cannot be converted, the result is empty, and a lost access rule is recorded.
     """
     http = server.http
-    location = server.find(directive.value)
-    proxy_pass = None if location is None else location.blocks[0].last("proxy_pass")
-    url = _TARGET.fullmatch(
-        _expand(proxy_pass.value, location, server) if location and proxy_pass else ""
+    location = server.find_location(directive.value)
+    proxy_pass = None if location is None else location.blocks[0].find_last("proxy_pass")
+    url = _SERVICE_URL.fullmatch(
+        _expand_in_subrequest(proxy_pass.value, location, server) if location and proxy_pass else ""
     )
     if location is None or proxy_pass is None or url is None or "$" in directive.text:
-        http.lose(directive, _NO_SERVICE)
+        http.add_lost_rule(directive, _NO_SERVICE_ADVICE)
         return {}
 
     tls = http.tls_for(location, "proxy_", url[2]) if url[1] == "https" else None
@@ -259,16 +273,16 @@ def _read_service(scope: Scope, directive: Directive, server: ServerAccess) -> O
         path = url[3] or path
     elif url[3] is not None:  # Without one, it replaces only the location's prefix.
         path = url[3] + path.removeprefix("".join(location.blocks[0].words[-1:]))
-    if pool is None or not fits("listener.*.routes.*.auth.path", path):
-        http.lose(directive, _NO_SERVICE)
+    if pool is None or not is_valid_option("listener.*.routes.*.auth.path", path):
+        http.add_lost_rule(directive, _NO_SERVICE_ADVICE)
         return {}
 
     block = location.blocks[0]
     if _is_diverted(block, directive.words[0], path):
-        http.lose(directive, _REWRITTEN)
-    for if_block in block.all("if"):
-        if if_block.last("return"):
-            http.notes.about(if_block, "the login service is asked about these requests too")
+        http.add_lost_rule(directive, _REWRITTEN_ADVICE)
+    for if_block in block.find_all("if"):
+        if if_block.find_last("return"):
+            http.notes.add_for_line(if_block, "the login service is asked about these requests too")
 
     auth: Options = {"pool": pool.name, "path": path}
     # Unless a directive sets another `Host`, nginx sends the host from `proxy_pass`.
@@ -276,16 +290,16 @@ def _read_service(scope: Scope, directive: Directive, server: ServerAccess) -> O
         header for header in location.peek("proxy_set_header") if "$proxy_host" not in header.words
     )
     has_host = any(header.value.lower() == "host" for header in headers)
-    if not has_host and fits("listener.*.routes.*.auth.host", url[2]):
+    if not has_host and is_valid_option("listener.*.routes.*.auth.host", url[2]):
         auth["host"] = url[2]
-    _read_subrequest(location, auth, http, server.listener)
-    fields = [field for _, field in granted(scope)]
+    _read_subrequest(location, auth, http, server.listener_options)
+    fields = [field for _, field in copied_auth_headers(scope)]
     if fields:
         auth["fields"] = fields
     return {"auth": auth}
 
 
-def _expand(text: str, location: Scope, server: ServerAccess) -> str:
+def _expand_in_subrequest(text: str, location: Scope, server: ServerAccess) -> str:
     """Return the value of a text in a subrequest to `location`; empty if it has several."""
     if "$" not in text:
         return text
@@ -294,8 +308,8 @@ def _expand(text: str, location: Scope, server: ServerAccess) -> str:
         variables.assign(name, "$unknown", IfCondition(ALWAYS, ALWAYS))
     # Follow the `set`s of the server and of the location. One in an `if` gives an unknown value.
     for block in (location.blocks[-2], location.blocks[0]):
-        for directive in block.all("if", "set"):
-            assignments = directive.all("set") if directive.name == "if" else [directive]
+        for directive in block.find_all("if", "set"):
+            assignments = directive.find_all("set") if directive.name == "if" else [directive]
             for assignment in assignments:
                 value = "".join(assignment.words[1:]) if assignment is directive else "$unknown"
                 variables.assign(assignment.value, value, IfCondition(ALWAYS, ALWAYS))
@@ -310,10 +324,11 @@ def _set_for_listener(header: Directive, listener: Options) -> bool:
     does not begin with `X-`, or the listener already sets it differently.
     """
     converted: Options = {}
-    # `edit_by_nginx` fills `converted`, and returns advice if it cannot convert the header exactly.
+    # `apply_nginx_directive` fills `converted`, and returns advice if it cannot convert the header
+    # exactly.
     if (
         not header.value.lower().startswith("x-")
-        or edit_by_nginx(converted, header)
+        or apply_nginx_directive(converted, header)
         or not converted
     ):
         return False
@@ -327,68 +342,82 @@ def _set_for_listener(header: Directive, listener: Options) -> bool:
     return True
 
 
-def _read_subrequest(location: Scope, auth: Options, http: HttpBlock, listener: Options) -> None:
+def _read_subrequest(
+    location: Scope, auth: Options, http: HttpBlock, listener_options: Options
+) -> None:
     """Convert what `location` changes in the request to the login service, into `auth`.
 
     A change that cannot be converted, and that may affect the service's decision, is recorded as a
     lost access rule.
     """
-    for directive in location.group("proxy_set_header"):
+    for directive in location.use_all("proxy_set_header"):
         name = directive.value.lower()
         value = "".join(directive.words[1:])
         repeats_client_header = value.lower() == f"$http_{name}".replace("-", "_")
-        if name == "host" and fits("listener.*.routes.*.auth.host", value):
+        if name == "host" and is_valid_option("listener.*.routes.*.auth.host", value):
             auth["host"] = value
         elif repeats_client_header or _is_sent_by_default(f"{name} {with_placeholders(value)}"):
             continue
-        elif _decides_nothing(name):
-            http.notes.about(directive, "the login service does not get this header")
-        elif value in _SHAREABLE and not http.is_snippet and _set_for_listener(directive, listener):
-            http.notes.about(directive, "all backends of the listener get this header too")
+        elif _is_informational_header(name):
+            http.notes.add_for_line(directive, "the login service does not get this header")
+        elif (
+            value in _SHAREABLE_VALUES
+            and not http.is_snippet
+            and _set_for_listener(directive, listener_options)
+        ):
+            http.notes.add_for_line(directive, "all backends of the listener get this header too")
         else:  # The value may be a password, which no note should show.
-            http.lose(replace(directive, words=directive.words[:1]), _SUBREQUEST_DIFFERS)
+            http.add_lost_rule(
+                replace(directive, words=directive.words[:1]), _SUBREQUEST_DIFFERS_ADVICE
+            )
 
-    for directive in filter(None, map(location.last, _SUBREQUEST_DIRECTIVES)):
-        if directive.name == "proxy_method" and fits(
+    for directive in filter(None, map(location.use_last, _SUBREQUEST_DIRECTIVES)):
+        if directive.name == "proxy_method" and is_valid_option(
             "listener.*.routes.*.auth.method", directive.value
         ):
             auth["method"] = directive.value
         elif directive.value not in ("on", ""):
-            http.lose(directive, _SUBREQUEST_DIFFERS)
+            http.add_lost_rule(directive, _SUBREQUEST_DIFFERS_ADVICE)
 
     # nginx skips the access phase of a subrequest, and `_is_diverted` has checked its script.
-    skipped = {"allow", "deny", "break", "if", "internal", "return", "rewrite", *LOGINS}
-    http.losses += filter(
-        None, map(loss_of, location.blocks[0].all(*location.blocks[0].names - skipped))
+    skipped = {"allow", "deny", "break", "if", "internal", "return", "rewrite", *LOGIN_DIRECTIVES}
+    http.lost_rules += filter(
+        None,
+        map(as_lost_rule, location.blocks[0].find_all(*location.blocks[0].child_names - skipped)),
     )
     # These change the headers or the query. The note shows only the name, not the value.
-    for block in (location.blocks[0], *location.blocks[0].all("if")):
-        for directive in block.all("more_clear_input_headers", "more_set_input_headers", "set"):
+    for block in (location.blocks[0], *location.blocks[0].find_all("if")):
+        for directive in block.find_all(
+            "more_clear_input_headers", "more_set_input_headers", "set"
+        ):
             if directive.name != "set" or directive.value == "$args":
-                http.lose(
+                http.add_lost_rule(
                     replace(directive, words=(directive.value.partition(":")[0],)),
-                    _SUBREQUEST_DIFFERS,
+                    _SUBREQUEST_DIFFERS_ADVICE,
                 )
 
 
-def _is_diverted(location: Directive, asked: str, sent_path: str) -> bool:
-    """Return whether `location` may do anything but pass the path `asked` on as `sent_path`.
+def _is_diverted(location: Directive, requested_path: str, sent_path: str) -> bool:
+    """Return whether `location` may do anything but pass the path `requested_path` on as `sent_path`.
 
     A `return` with a 2xx status inside an `if` does not count, because leaving it out lets no more
     clients in.
     """
-    for if_block in location.all("if"):
+    for if_block in location.find_all("if"):
         if (
-            refuses(if_block)
-            or if_block.last("proxy_pass")
-            or any(response.value[:1] != "2" for response in if_block.all("return"))
-            or (any(if_block.all("rewrite")) and _is_diverted(if_block, asked, sent_path))
+            may_refuse(if_block)
+            or if_block.find_last("proxy_pass")
+            or any(response.value[:1] != "2" for response in if_block.find_all("return"))
+            or (
+                any(if_block.find_all("rewrite"))
+                and _is_diverted(if_block, requested_path, sent_path)
+            )
         ):
             return True
 
     # nginx neither decodes the path of an `auth_request` nor splits off its query.
-    path = asked.replace("%", "%25")
-    for directive in location.all("rewrite", "return"):
+    path = requested_path.replace("%", "%25")
+    for directive in location.find_all("rewrite", "return"):
         if directive.name == "return" or len(directive.words) < 2:
             return True
         try:
@@ -404,7 +433,7 @@ def _is_diverted(location: Directive, asked: str, sent_path: str) -> bool:
     return False
 
 
-def granted(scope: Scope) -> Iterator[tuple[Directive, str]]:
+def copied_auth_headers(scope: Scope) -> Iterator[tuple[Directive, str]]:
     """Yield (directive, `auth.fields` entry) for each header copied from the login service.
 
     nginx does that in two steps: `auth_request_set $user $upstream_http_x_user;` saves a header of
@@ -412,7 +441,7 @@ def granted(scope: Scope) -> Iterator[tuple[Directive, str]]:
     """
     header_by_variable = {
         directive.words[0]: match[1].replace("_", "-").title()
-        for directive in scope.group("auth_request_set")
+        for directive in scope.use_all("auth_request_set")
         if len(directive.words) == 2
         and (match := re.fullmatch(r"\$upstream_http_(\w+)", directive.words[1])) is not None
     }
@@ -423,16 +452,16 @@ def granted(scope: Scope) -> Iterator[tuple[Directive, str]]:
         ):
             name = directive.words[0]
             field = name if name.lower() == service_header.lower() else f"{name}={service_header}"
-            if fits("listener.*.routes.*.auth.fields", field):
+            if is_valid_option("listener.*.routes.*.auth.fields", field):
                 yield directive, field
 
 
-def passes_cookie(scope: Scope, directive: Directive) -> bool:
+def passes_login_cookie(scope: Scope, directive: Directive) -> bool:
     """Return whether `directive` is an `add_header` that passes on the login service's cookie.
 
     meshlb does that anyway.
     """
-    assignments = [assignment.words for assignment in scope.group("auth_request_set")]
+    assignments = [assignment.words for assignment in scope.use_all("auth_request_set")]
     return (
         directive.name == "add_header"
         and directive.words[0].lower() == "set-cookie"
@@ -461,14 +490,14 @@ def _read_sign_in(
         return
     target = page.words[-1]
     if (location := named_locations.get(target)) is not None:
-        return_directive = location.blocks[0].last("return")
+        return_directive = location.blocks[0].find_last("return")
         target = "" if return_directive is None else return_directive.words[-1]
     elif target.startswith("/") and "$" not in target:
         target += ("&" if "?" in target else "?") + "rd={path}"
     if sign_in := sign_in_of(target):
         auth["sign_in"] = sign_in
     else:
-        notes.about(page, _SIGN_IN)
+        notes.add_for_line(page, _SIGN_IN_ADVICE)
 
 
 def with_placeholders(url: str) -> str:
@@ -486,5 +515,5 @@ def sign_in_of(url: str) -> str:
     if has_no_path:
         url = url.replace("?", "/?", 1) if "?" in url else f"{url}/"
     url = _OWN_ORIGIN.sub("", url)  # A URL on the same site becomes a path.
-    is_valid = fits("listener.*.routes.*.auth.sign_in", url)
+    is_valid = is_valid_option("listener.*.routes.*.auth.sign_in", url)
     return url if is_valid and "$" not in url else ""

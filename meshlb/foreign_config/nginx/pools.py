@@ -17,36 +17,50 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.config.schema.tls import VERIFY_DEPTH_MAX
-from meshlb.foreign_config.addresses import address_fault, backend_address, note_hidden_socket
+from meshlb.foreign_config.addresses import (
+    backend_address,
+    invalid_address_advice,
+    note_hidden_socket,
+)
 from meshlb.foreign_config.draft import (
     HASHED_TTL_S,
     Draft,
     Options,
     PoolDraft,
     cookie_domain,
-    fits,
+    is_valid_option,
     parse_number,
 )
 from meshlb.foreign_config.nginx.checks import HealthChecks
-from meshlb.foreign_config.nginx.conditions import written_in
-from meshlb.foreign_config.nginx.directives import Loss, instead_of
+from meshlb.foreign_config.nginx.conditions import module_variables_in
+from meshlb.foreign_config.nginx.directives import LostAccessRule, advice_for
 from meshlb.foreign_config.nginx.key_variables import RequestVariables, UpstreamKeys
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.no_effect import has_no_effect
-from meshlb.foreign_config.notes import KNOWN_BY, NO_COUNTERPART, SAME_NAME, Notes
-from meshlb.foreign_config.old_proxy import NOT_KEPT, SEVERAL_ADDRESSES, follow_cookie, list_servers
-from meshlb.foreign_config.routing.limits import limit_connections, start_slowly, zones_of
-from meshlb.foreign_config.session_keys import Keys, hash_url, rules_for
+from meshlb.foreign_config.notes import (
+    NO_COUNTERPART,
+    SAME_KEY_NAME_ADVICE,
+    SUPPORTED_KEYS_ADVICE,
+    Notes,
+)
+from meshlb.foreign_config.old_proxy import (
+    SESSIONS_MOVE_ADVICE,
+    SEVERAL_ADDRESSES_ADVICE,
+    adopt_old_cookie,
+    set_old_servers,
+)
+from meshlb.foreign_config.routing.limits import limit_connections, limits_by_zone, set_slow_start
+from meshlb.foreign_config.session_keys import Keys, convert_url_hash, sticky_rules_for
 from meshlb.foreign_config.source import SourceKind, SourceLine
 from meshlb.model import Address, UnixAddress
 
 _SERVER_FLAGS: Final = frozenset(("backup", "max_conns", "route", "slow_start", "weight"))
 """The flags of a `server` that are carried over."""
 
-_FLAGS: Final = frozenset(("cookie", "httponly", "no_fallback", "secure"))
+_STICKY_FLAGS: Final = frozenset(("cookie", "httponly", "no_fallback", "secure"))
 """The words in `sticky` that have no `=`, and yet are not the cookie's name."""
 _TIME: Final = re.compile(r"(\d{1,10})(ms|[smhdwMy]?)", re.ASCII)
-_SECONDS: Final = {
+_SECONDS_PER_UNIT: Final = {
     "ms": 1e-3,
     "": 1.0,
     "s": 1.0,
@@ -57,9 +71,9 @@ _SECONDS: Final = {
     "M": 2_592_000.0,
     "y": 31_536_000.0,
 }
-_is_sent_key = re.compile(r"\$(arg|cookie|http)_\w+").fullmatch
+_is_request_field = re.compile(r"\$(arg|cookie|http)_\w+").fullmatch
 """Matches a variable that is a query parameter, a cookie or a header of the request."""
-_is_literal = re.compile(r"[\d.]+:\d+|\[.*|unix:.*").fullmatch
+_is_literal_address = re.compile(r"[\d.]+:\d+|\[.*|unix:.*").fullmatch
 """Matches a backend's address that is an IP address or a Unix socket, and not a host name."""
 
 
@@ -67,18 +81,18 @@ def seconds_of(text: str) -> float | None:
     """Return the seconds in a time such as `60`, `1h30m` or `500ms`; None if it is not a time."""
     if not text or re.sub(_TIME, "", text).strip():
         return None
-    return sum(int(number) * _SECONDS[unit] for number, unit in _TIME.findall(text))
+    return sum(int(number) * _SECONDS_PER_UNIT[unit] for number, unit in _TIME.findall(text))
 
 
 def add_upstream(draft: Draft, upstream: Directive, keys: UpstreamKeys) -> PoolDraft:
     """Add the pool for an `upstream` block; `keys` finds where its hash key comes from."""
     name = upstream.words[0] if upstream.words else "upstream"
     pool = draft.add_pool(upstream.place, name, f"upstream {name}")
-    servers = [_add_server(draft, pool, server) for server in upstream.all("server")]
+    servers = [_add_server(draft, pool, server) for server in upstream.find_all("server")]
     if "max_connections" in pool.options:
-        for server in upstream.all("server"):
+        for server in upstream.find_all("server"):
             if "backup" in server.words:
-                draft.notes.about(
+                draft.notes.add_for_line(
                     server,
                     "meshlb uses a backup only if all other backends are down, and not if they "
                     "are full",
@@ -87,13 +101,13 @@ def add_upstream(draft: Draft, upstream: Directive, keys: UpstreamKeys) -> PoolD
     sticky_rules: list[Options] = []
     # `sticky` finds the backend of a known client; the other methods choose one for a new client.
     for directive in sorted(upstream.block or (), key=lambda child: child.name != "sticky"):
-        _read_method(draft, pool, directive, sticky_rules, partial(keys.keys_of, name))
-    _follow_nginx(draft.notes, pool, upstream, [*filter(None, servers)], sticky_rules)
+        _read_upstream_directive(draft, pool, directive, sticky_rules, partial(keys.keys_of, name))
+    _set_old_proxy(draft.notes, pool, upstream, [*filter(None, servers)], sticky_rules)
 
     # A cookie without `expires` is valid until the browser is closed, so a rule without a `ttl`
     # gets a long one.
-    pool.stick([{"ttl": HASHED_TTL_S, **rule} for rule in sticky_rules])
-    if sticky_rules and not any(upstream.all("sticky")):
+    pool.set_sticky_rules([{"ttl": HASHED_TTL_S, **rule} for rule in sticky_rules])
+    if sticky_rules and not any(upstream.find_all("sticky")):
         for backend in pool.backends:
             # With a hash, nginx's clients leave a backup as soon as their backend is up again.
             if "backup" in backend.options:
@@ -101,7 +115,7 @@ def add_upstream(draft: Draft, upstream: Directive, keys: UpstreamKeys) -> PoolD
     return pool
 
 
-def _follow_nginx(
+def _set_old_proxy(
     notes: Notes, pool: PoolDraft, upstream: Directive, servers: list[Options], rules: list[Options]
 ) -> None:
     """Describe nginx's hash or cookie in the pool's `old_proxy`, so that clients stay put.
@@ -111,12 +125,14 @@ def _follow_nginx(
     """
     directives = (upstream.block or ()) if rules else ()
     for directive in directives:
-        if old_hash := _old_hash(directive, rules):
+        if old_hash := _old_hash_options(directive, rules):
             pool.options.setdefault("old_proxy", {}).update(old_hash)
             for backend in pool.backends:
-                if not _is_literal(backend.options["address"]):
+                if not _is_literal_address(backend.options["address"]):
                     notes.add(
-                        backend.place, f"server {backend.options['address']}", SEVERAL_ADDRESSES
+                        backend.place,
+                        f"server {backend.options['address']}",
+                        SEVERAL_ADDRESSES_ADVICE,
                     )
         elif directive.name == "sticky" and rules[0]["by"] == "cookie" and "name" in rules[0]:
             # The third-party `sticky` module (no `cookie` argument) computes other values.
@@ -126,42 +142,44 @@ def _follow_nginx(
             flags = [flag for flag in directive.words[2:] if not flag.startswith("expires=")]
             flags += [f"Max-Age={rules[0]['ttl']:.0f}"] if "ttl" in rules[0] else []
             attributes = "; ".join(flag for flag in flags if "$" not in flag) or "Path=/"
-            if not follow_cookie(
+            if not adopt_old_cookie(
                 pool, rules[0], cookie_values, part="whole", attributes=attributes
             ):
-                notes.about(directive, NOT_KEPT)
+                notes.add_for_line(directive, SESSIONS_MOVE_ADVICE)
         elif directive.name in ("hash", "sticky") and servers[1:]:
-            notes.about(directive, NOT_KEPT)
-    list_servers(pool, servers)
+            notes.add_for_line(directive, SESSIONS_MOVE_ADVICE)
+    set_old_servers(pool, servers)
 
 
-def _old_hash(method: Directive, sticky_rules: list[Options]) -> Options:
+def _old_hash_options(directive: Directive, sticky_rules: list[Options]) -> Options:
     """Return the options of `old_proxy` that reproduce nginx's hash; empty if none can."""
-    match (method.name, *method.words):
+    match (directive.name, *directive.words):
         case ("ip_hash",):
             return {"hash": "nginx"}
         case ("hash", "$remote_addr", "consistent"):
             return {"hash": "nginx-consistent"}
         case ("hash", "$binary_remote_addr", "consistent"):
             return {"hash": "nginx-consistent", "hash_of": "binary-address"}
-        case ("hash", key, "consistent") if _is_sent_key(key):
+        case ("hash", key, "consistent") if _is_request_field(key):
             # The sticky rules must all read the same name, whatever its case.
             name, *other_names = {rule.get("name", "").lower() for rule in sticky_rules}
-            if not other_names and fits("pool.*.sticky.*.name", name):
+            if not other_names and is_valid_option("pool.*.sticky.*.name", name):
                 return {"hash": "nginx-consistent", "hash_of": "key"}
     return {}
 
 
-def add_address(draft: Draft, source_line: SourceLine, text: str, port: int) -> PoolDraft | None:
+def add_single_backend_pool(
+    draft: Draft, source_line: SourceLine, text: str, default_port: int
+) -> PoolDraft | None:
     """Add a pool whose one backend is at the address `text`; return None if that is invalid.
 
-    `port` is used if the address has none.
+    `default_port` is used if the address has none.
     """
-    address = backend_address(text, port)
+    address = backend_address(text, default_port)
     if address is None:
         return None
     note_hidden_socket(draft.notes, source_line, address)
-    name = _name_of(address)
+    name = _unix_socket_name(address)
     pool = draft.add_pool(
         source_line, name or f"{address.host}-{address.port}", f"proxy_pass to {text}"
     )
@@ -169,13 +187,13 @@ def add_address(draft: Draft, source_line: SourceLine, text: str, port: int) -> 
     return pool
 
 
-def _name_of(address: Address) -> str:
+def _unix_socket_name(address: Address) -> str:
     """Return the name of a backend on a Unix socket, from its file; empty for other backends."""
     return Path(address.path).stem if isinstance(address, UnixAddress) else ""
 
 
 def _add_server(draft: Draft, pool: PoolDraft, server: Directive) -> Options | None:
-    """Add the backend for a `server` of an upstream, and return its entry for `list_servers`.
+    """Add the backend for a `server` of an upstream, and return its entry for `set_old_servers`.
 
     A server that is invalid or marked `down` is left out with a note. Its entry is then a
     placeholder, or None if it is a backup.
@@ -186,11 +204,11 @@ def _add_server(draft: Draft, pool: PoolDraft, server: Directive) -> Options | N
     omission_reason = ""
     weight = parse_number(parameters.get("weight", ""))
     if address is None:
-        omission_reason = address_fault(text)
+        omission_reason = invalid_address_advice(text)
     elif "down" in parameters:
         omission_reason = "is marked as down in the old file; left out"
     if omission_reason or address is None:
-        draft.notes.about(server, omission_reason)
+        draft.notes.add_for_line(server, omission_reason)
         # A placeholder keeps the positions of the other servers in nginx's hash.
         placeholder = {"name": "left-out", "cookie": "left-out", "weight": weight or 1}
         return None if "backup" in parameters else placeholder
@@ -202,19 +220,19 @@ def _add_server(draft: Draft, pool: PoolDraft, server: Directive) -> Options | N
     options: Options = {"backup": True} if "backup" in parameters else {}
     if weight is not None:
         options["weight"] = weight
-    pool.add_backend(server.place, address, name=_name_of(address), **options)
+    pool.add_backend(server.place, address, name=_unix_socket_name(address), **options)
     limit_connections(draft.notes, pool, server.place, parameters.get("max_conns", ""))
-    start_slowly(draft.notes, pool, server.place, seconds_of(parameters.get("slow_start", "0")))
+    set_slow_start(draft.notes, pool, server.place, seconds_of(parameters.get("slow_start", "0")))
     if "max_connections" in pool.options:
         pool.options.setdefault("queue_timeout", 0.0)  # nginx queues nothing without `queue`.
 
     # In nginx's sticky cookie, a server is its `route`, or else the MD5 of its IP address and port.
     digest = hashlib.md5(str(address).encode(), usedforsecurity=False).hexdigest()
-    cookie = parameters.get("route", digest if _is_literal(str(address)) else "")
+    cookie = parameters.get("route", digest if _is_literal_address(str(address)) else "")
     return {**pool.backends[-1].options, "cookie": cookie, "spelled": text}
 
 
-def _read_method(
+def _read_upstream_directive(
     draft: Draft,
     pool: PoolDraft,
     directive: Directive,
@@ -236,26 +254,26 @@ def _read_method(
             # `ip_hash` uses the first three bytes of an IPv4 address.
             new_rules = [{"by": "source-ip", "ipv4_prefix": 24}]
         case ("hash", key, *_):
-            if hash_url(pool, keys := keys_of(key), directive, draft.notes, sticky_rules):
+            if convert_url_hash(pool, keys := keys_of(key), directive, draft.notes, sticky_rules):
                 return
-            new_rules = rules_for(keys, HASHED_TTL_S, directive, draft.notes, sticky_rules)
+            new_rules = sticky_rules_for(keys, HASHED_TTL_S, directive, draft.notes, sticky_rules)
         case ("sticky", "route", *variables):
-            new_rules = next(filter(None, map(_of_one_client, variables)), [])
+            new_rules = next(filter(None, map(_session_id_rules, variables)), [])
         case ("sticky", "learn", *flags):
             parameters = dict(flag.partition("=")[::2] for flag in flags)
             timeout = seconds_of(parameters.get("timeout", "")) or 600.0  # nginx's default.
-            new_rules = _of_one_client(parameters.get("lookup", ""), timeout)
+            new_rules = _session_id_rules(parameters.get("lookup", ""), timeout)
             # `create=$upstream_cookie_id` has to name the same thing as `lookup=$cookie_id`.
             created = parameters.get("create", "").lower().replace("$upstream_", "$")
             if new_rules and created != parameters["lookup"].lower().replace("$arg_", "$cookie_"):
-                draft.notes.unsticks(directive, SAME_NAME)
+                draft.notes.add_not_sticky(directive, SAME_KEY_NAME_ADVICE)
         case ("sticky", *flags):
-            new_rules = [_cookie(flags)]
+            new_rules = [_cookie_rule(flags)]
             if any(flag.startswith("path=") and flag != "path=/" for flag in flags):
-                draft.notes.about(directive, "the cookie is valid for all paths of its host")
+                draft.notes.add_for_line(directive, "the cookie is valid for all paths of its host")
             if "$" in directive.text or "expires=max" in flags:
                 advice = "variables and `expires=max` are left out: see the options of `sticky`"
-                draft.notes.about(directive, advice)
+                draft.notes.add_for_line(directive, advice)
         case ("queue", _, *flags):
             parameters = dict(flag.partition("=")[::2] for flag in flags)
             # nginx's default is a minute.
@@ -264,18 +282,18 @@ def _read_method(
         case (name, *_) if name == "server" or has_no_effect(SourceKind.NGINX, directive.text):
             return
         case _:
-            draft.notes.about(directive, instead_of(directive))
+            draft.notes.add_for_line(directive, advice_for(directive))
             return
 
     if not new_rules:
-        draft.notes.about(directive, KNOWN_BY)
+        draft.notes.add_for_line(directive, SUPPORTED_KEYS_ADVICE)
         return
     sticky_rules += new_rules
     if directive.name != "sticky":
         pool.options["balance"] = "rendezvous"
 
 
-def _of_one_client(variable: str, ttl: float = HASHED_TTL_S) -> list[Options]:
+def _session_id_rules(variable: str, ttl: float = HASHED_TTL_S) -> list[Options]:
     """Return the sticky rules that read a session's id from a built-in variable.
 
     The result is empty if no rule can read that variable exactly.
@@ -284,11 +302,11 @@ def _of_one_client(variable: str, ttl: float = HASHED_TTL_S) -> list[Options]:
     return [key.rule(ttl) for key in keys if not (key.note or key.hash_by)]
 
 
-def _cookie(flags: list[str]) -> Options:
+def _cookie_rule(flags: list[str]) -> Options:
     """Return the rule for `sticky cookie NAME expires=1h`, or the module's `sticky name=NAME`."""
     parameters = dict(flag.partition("=")[::2] for flag in flags)
     rule: Options = {"by": "cookie"}
-    bare_words = [flag for flag in flags if "=" not in flag and flag not in _FLAGS]
+    bare_words = [flag for flag in flags if "=" not in flag and flag not in _STICKY_FLAGS]
     if name := parameters.get("name") or "".join(bare_words[:1]):
         rule["name"] = name
     if (expires := seconds_of(parameters.get("expires", ""))) is not None:
@@ -316,59 +334,67 @@ def tls_to_backends(
         is_snippet: whether this is from an Ingress, whose author must not make the node look at
             files.
     """
-    verifies = scope.value(f"{module}ssl_verify") == "on"
+    verifies = scope.use_value(f"{module}ssl_verify") == "on"
     tls: Options = {"verify": verifies}
-    authority = scope.last(f"{module}ssl_trusted_certificate")
+    authority = scope.use_last(f"{module}ssl_trusted_certificate")
     if verifies and authority is not None:
         tls["ca"] = str(directory / authority.value)
         if not is_snippet and not os.path.isfile(tls["ca"]):
-            notes.about(authority, "found no such file; put it there, and import again")
-    if (crl := scope.last(f"{module}ssl_crl")) is not None and verifies:
-        notes.about(crl, "meshlb also accepts revoked certificates from backends", exposes=True)
+            notes.add_for_line(authority, "found no such file; put it there, and import again")
+    if (crl := scope.use_last(f"{module}ssl_crl")) is not None and verifies:
+        notes.add_for_line(
+            crl, "meshlb also accepts revoked certificates from backends", exposes=True
+        )
 
     # nginx uses this name to verify the certificate, and for SNI.
-    name = scope.value(f"{module}ssl_name") or upstream
-    uses_name = verifies or scope.value(f"{module}ssl_server_name") == "on"
+    name = scope.use_value(f"{module}ssl_name") or upstream
+    uses_name = verifies or scope.use_value(f"{module}ssl_server_name") == "on"
     if name in ("$host", "$http_host", "$ssl_server_name") and module == "proxy_":
         tls["use_request_host"] = True
-    elif uses_name and fits("pool.*.tls.server_name", host := re.sub(r":\d+\Z", "", name)):
+    elif uses_name and is_valid_option(
+        "pool.*.tls.server_name", host := re.sub(r":\d+\Z", "", name)
+    ):
         tls["server_name"] = host
     elif uses_name and name != "$proxy_host":
         for directive in scope.peek(f"{module}ssl_name"):
-            notes.about(directive, "expected a fixed name: set `server_name` in `tls` of the pool")
+            notes.add_for_line(
+                directive, "expected a fixed name: set `server_name` in `tls` of the pool"
+            )
 
-    cert, key = (scope.value(f"{module}ssl_certificate{suffix}") for suffix in ("", "_key"))
+    cert, key = (scope.use_value(f"{module}ssl_certificate{suffix}") for suffix in ("", "_key"))
     if cert and key:
         tls |= {"cert": str(directory / cert), "key": str(directory / key)}
     return tls
 
 
-def demands_on_clients(scope: Scope, directory: Path) -> Options:
+def client_verification_options(scope: Scope, directory: Path) -> Options:
     """Return the options of `tls` by which a server asks its clients for certificates."""
-    mode = scope.value("ssl_verify_client")
+    mode = scope.use_value("ssl_verify_client")
     if mode not in ("on", "optional"):
         return {}
-    authority = scope.value("ssl_client_certificate") or scope.value("ssl_trusted_certificate")
+    authority = scope.use_value("ssl_client_certificate") or scope.use_value(
+        "ssl_trusted_certificate"
+    )
     options: Options = {"client_ca": str(directory / authority)}
     if mode == "optional":
         options["client_verify"] = mode
-    if (depth := parse_number(scope.value("ssl_verify_depth") or "1")) is not None:
+    if (depth := parse_number(scope.use_value("ssl_verify_depth") or "1")) is not None:
         options["client_verify_depth"] = min(depth, VERIFY_DEPTH_MAX)
-    if crl_file := scope.value("ssl_crl"):
+    if crl_file := scope.use_value("ssl_crl"):
         options["client_crl"] = str(directory / crl_file)
     return options
 
 
-def tls_versions(scope: Scope, notes: Notes) -> Options:
+def tls_version_options(scope: Scope, notes: Notes) -> Options:
     """Return the `min_version` option for a server, if it allows only TLS 1.3.
 
     Also note `optional_no_ca` and the versions before 1.2, which meshlb does not have.
     """
-    for directive in scope.group("ssl_verify_client"):
+    for directive in scope.use_all("ssl_verify_client"):
         if directive.value == "optional_no_ca":
             advice = "meshlb asks only for certificates that it verifies: see `client_ca` in `tls`"
             notes.add(directive.place, directive.name, advice)
-    protocol_directives = scope.group("ssl_protocols")
+    protocol_directives = scope.use_all("ssl_protocols")
     versions = {word for directive in protocol_directives for word in directive.words}
     if versions & {"SSLv3", "TLSv1", "TLSv1.1"}:
         notes.add(protocol_directives[0].place, "ssl_protocols", "clients need at least TLS 1.2")
@@ -384,9 +410,9 @@ class HttpBlock:
         defaults: receives the defaults of nginx that differ in meshlb.
         directory: the folder to which file names are relative.
         upstreams: the `upstream` blocks by name.
-        losses: the access rules of the current block that could not be converted, until routes
+        lost_rules: the access rules of the current block that could not be converted, until routes
             are added that refuse their requests.
-        written: the variables that modules and named regex groups set outside of servers.
+        module_variables: the variables that modules and named regex groups set outside of servers.
         zones: the rate limits of `limit_req_zone` by name, to which `limit_req` refers.
         is_snippet: whether the block is only the frame around a snippet of nginx configuration
             from an Ingress. Its author must not make the node look at any path.
@@ -398,10 +424,10 @@ class HttpBlock:
         self.defaults = draft.defaults
         self.directory = directory
         self.is_snippet = draft.is_part
-        self.upstreams = {upstream.value: upstream for upstream in http.all("upstream")}
-        self.losses: list[Loss] = []
-        self.written = frozenset(written_in(http))
-        self.zones = zones_of(http)
+        self.upstreams = {upstream.value: upstream for upstream in http.find_all("upstream")}
+        self.lost_rules: list[LostAccessRule] = []
+        self.module_variables = frozenset(module_variables_in(http))
+        self.zones = limits_by_zone(http)
         self._draft = draft
         self._keys = UpstreamKeys(http)
         self._checks = HealthChecks(http, draft.notes)
@@ -424,15 +450,17 @@ class HttpBlock:
             if host in self.upstreams:
                 pool: PoolDraft | None = add_upstream(self._draft, self.upstreams[host], self._keys)
             else:
-                pool = add_address(self._draft, source_line, host, 80 if tls is None else 443)
+                pool = add_single_backend_pool(
+                    self._draft, source_line, host, 80 if tls is None else 443
+                )
             if pool is not None and tls is not None:
                 pool.options["tls"] = tls
             if pool is not None and http2:
                 pool.options["protocol"] = "h2"
-            self._checks.carry_over(host, pool)
+            self._checks.apply_to_pool(host, pool)
             self._pools[key] = pool
         return self._pools[key]
 
-    def lose(self, directive: Directive, advice: str) -> None:
+    def add_lost_rule(self, directive: Directive, advice: str) -> None:
         """Record an unconverted access rule, so that the requests it covers are refused."""
-        self.losses.append(Loss(directive, advice))
+        self.lost_rules.append(LostAccessRule(directive, advice))

@@ -6,18 +6,18 @@ from itertools import count
 from typing import Final
 
 from meshlb.config.schema.route import OWN_PLACES
-from meshlb.foreign_config.addresses import address_fault
-from meshlb.foreign_config.draft import NOT_FOUND, Options, fits, refusal
-from meshlb.foreign_config.nginx.conditions import certain, is_per_client
-from meshlb.foreign_config.nginx.directives import Loss, loss_of
+from meshlb.foreign_config.addresses import invalid_address_advice
+from meshlb.foreign_config.draft import NOT_FOUND, Options, is_valid_option, refusal_option
+from meshlb.foreign_config.nginx.conditions import certain_cases, depends_on_client
+from meshlb.foreign_config.nginx.directives import LostAccessRule, as_lost_rule
 from meshlb.foreign_config.nginx.internal_redirects import (
-    close_if_target_restricted,
     follow_fallback_and_index,
+    refuse_if_target_restricted,
 )
-from meshlb.foreign_config.nginx.locations import expression_in
-from meshlb.foreign_config.nginx.logins import Gates
-from meshlb.foreign_config.nginx.redirects import redirects
-from meshlb.foreign_config.nginx.rewrite_script import APPROXIMATE, PATH_STAYS
+from meshlb.foreign_config.nginx.locations import location_regex
+from meshlb.foreign_config.nginx.logins import AccessBranches
+from meshlb.foreign_config.nginx.redirects import is_redirecting_rewrite
+from meshlb.foreign_config.nginx.rewrite_script import APPROXIMATE_ADVICE, PATH_UNCHANGED_ADVICE
 from meshlb.foreign_config.nginx.route_options import proxy_options
 from meshlb.foreign_config.nginx.server_draft import ServerDraft
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
@@ -30,13 +30,15 @@ from meshlb.foreign_config.routing.criteria import (
     one_of,
 )
 from meshlb.foreign_config.routing.expressions import path_expression
-from meshlb.foreign_config.routing.path_prefixes import strip_for, stripping
+from meshlb.foreign_config.routing.path_prefixes import prefix_to_strip, prefixes_to_strip
 
-_OWN_REDIRECTS: Final = "the backend's redirects keep its own path: have it use the public one"
+_BACKEND_REDIRECTS_ADVICE: Final = (
+    "the backend's redirects keep its own path: have it use the public one"
+)
 _QUERY: Final = re.compile(r"(?:\$is_args|\?)\$(?:args|query_string)\Z")
 """Matches the query at the end of a URL, which backends get anyway."""
 
-_BACKEND: Final = re.compile(
+_BACKEND_URL: Final = re.compile(
     r"(https?|grpcs?)://(unix:/[^:$]+|[^/$]+):?(/(?:[^$]|\$\d)*|\$\d)?(\$(?:request_)?uri)?"
 )
 """Matches the URL of a backend. The groups are (1) the scheme, (2) the host, (3) the new path, if
@@ -66,30 +68,34 @@ def read_proxy_pass(
 
     # Next to `proxy_pass`, `try_files` keeps requests for missing files from the backend, which a
     # route cannot do.
-    for try_files in scope.blocks[0].all("try_files"):
+    for try_files in scope.blocks[0].find_all("try_files"):
         advice = "the backend also gets the requests for which there is no file"
         fallback = "".join(try_files.words[-1:])
         if fallback.startswith("="):
-            server.close(in_location, Loss(try_files, advice, is_doubt=True))
-        elif not close_if_target_restricted(server, try_files, fallback, scope, in_location):
-            server.http.notes.about(try_files, advice)
-    if location_chain[1:] and (file_options := server.files_before(location_chain[0])):
+            server.fail_closed(in_location, LostAccessRule(try_files, advice, is_uncertain=True))
+        elif not refuse_if_target_restricted(server, try_files, fallback, scope, in_location):
+            server.http.notes.add_for_line(try_files, advice)
+    if location_chain[1:] and (file_options := server.files_before_backend(location_chain[0])):
         follow_fallback_and_index(server, location_chain[0], in_location, file_options)
-        server.http.losses += filter(None, map(loss_of, location_chain[0].peek("disable_symlinks")))
+        server.http.lost_rules += filter(
+            None, map(as_lost_rule, location_chain[0].peek("disable_symlinks"))
+        )
 
     # Variables may choose the URL. The strict values differ where routes only approximate nginx.
     targets = server.variables.values_of(pass_directive.value)
     strict_targets = server.variables.values_of(pass_directive.value, strictly=True)
     choice_condition = tuple(case for where, _ in targets for case in where)
-    server.close_if_address_forgeable(scope, choice_condition, in_location)
-    if certain(choice_condition) != choice_condition:
+    server.refuse_forgeable_addresses(scope, choice_condition, in_location)
+    if certain_cases(choice_condition) != choice_condition:
         # Routes cannot make the choice, so the variable stays unexpanded.
         targets = [(ALWAYS, pass_directive.value)]
-    elif strict_targets != targets and is_per_client(choice_condition):
+    elif strict_targets != targets and depends_on_client(choice_condition):
         # A choice by client may serve as access control, so an approximation is not enough.
-        server.close(in_location, Loss(pass_directive, APPROXIMATE, is_doubt=True))
+        server.fail_closed(
+            in_location, LostAccessRule(pass_directive, APPROXIMATE_ADVICE, is_uncertain=True)
+        )
     elif strict_targets != targets:
-        server.http.notes.about(pass_directive, APPROXIMATE)
+        server.http.notes.add_for_line(pass_directive, APPROXIMATE_ADVICE)
 
     for where, target in targets:
         if (
@@ -97,9 +103,9 @@ def read_proxy_pass(
             and "$" in pass_directive.value
         ):
             # The variable is empty for these requests, so their URL has no host.
-            server.add(all_of([in_location, where]), refusal(502), *location_chain)
+            server.add_route(all_of([in_location, where]), refusal_option(502), *location_chain)
         else:
-            _proxy_to(
+            _add_backend_routes(
                 server,
                 all_of([in_location, where]),
                 pass_directive,
@@ -110,25 +116,25 @@ def read_proxy_pass(
             )
 
 
-def _proxy_to(
+def _add_backend_routes(
     server: ServerDraft,
     in_location: Condition,
     pass_directive: Directive,
     target: str,
-    gates: Gates,
+    branches: AccessBranches,
     location_chain: Sequence[Scope],
     path_changed_by: Directive | None,
 ) -> None:
     """Add the routes to the one backend URL `target`; see `read_proxy_pass` for the rest.
 
-    `gates` are the refusals and logins that apply to these requests.
+    `branches` are the refusals and logins that apply to these requests.
     """
     scope = location_chain[-1]
     # This is the prefix of the module's directives: `proxy_` or `grpc_`.
     module = pass_directive.name.removesuffix("pass")
     if module == "grpc_" and "://" not in target:
         target = f"grpc://{target}"
-    url = _BACKEND.fullmatch(_QUERY.sub("", target))
+    url = _BACKEND_URL.fullmatch(_QUERY.sub("", target))
     pool = None
     if url is not None:
         has_tls = url[1] in ("https", "grpcs")
@@ -137,24 +143,26 @@ def _proxy_to(
     if url is None or pool is None:
         advice = "write a route for each value of the variable: each has one pool; left out"
         if "$" not in target:
-            advice = address_fault(target)
-        server.http.notes.loses_route(pass_directive, advice)
-        server.add(in_location, refusal(NOT_FOUND), *location_chain)
+            advice = invalid_address_advice(target)
+        server.http.notes.add_route_lost(pass_directive, advice)
+        server.add_route(in_location, refusal_option(NOT_FOUND), *location_chain)
         return
 
     server.features |= {"admission", "pool", module, f"{module}tls" if has_tls else module}
     options, sends_upstream_host = proxy_options(
-        server, pool, location_chain, gates, url[2], module
+        server, pool, location_chain, branches, url[2], module
     )
     keeps_redirects = _keeps_redirects(scope)
     path_changes = [*_path_changes(server, scope, pass_directive, url[3])]
     # The backend gets the path from `try_files`, unless the URL ends with the original one.
     if path_changed_by is not None and url[4] != "$request_uri":
-        change = _rewrite_for(path_changed_by.words[-1])
+        change = _rewrite_to_fallback(path_changed_by.words[-1])
         if change and path_changes == [(ALWAYS, {})] and "files" not in options:
             path_changes = [(ALWAYS, change)]
         else:
-            server.http.notes.about(path_changed_by, "the backend gets the client's path instead")
+            server.http.notes.add_for_line(
+                path_changed_by, "the backend gets the client's path instead"
+            )
     cookie_option = _cookie_path_option(
         server, scope, {change.get("strip_prefix") for _, change in path_changes}
     )
@@ -175,10 +183,10 @@ def _proxy_to(
                 # `{1}` stands for the path after the location's prefix; spell it out for this case.
                 rest = _path_after(case, "".join(scope.blocks[0].words[-1:]))
                 route["rewrite"] = change["rewrite"].replace("{1}", rest or "{}")
-                if not fits("listener.*.routes.*.rewrite", route["rewrite"]):
-                    server.http.notes.about(pass_directive, PATH_STAYS)
+                if not is_valid_option("listener.*.routes.*.rewrite", route["rewrite"]):
+                    server.http.notes.add_for_line(pass_directive, PATH_UNCHANGED_ADVICE)
                     del route["rewrite"]
-            server.add_admitted((case,), route, gates, *location_chain)
+            server.add_with_access_rules((case,), route, branches, *location_chain)
 
 
 def _path_changes(
@@ -192,25 +200,25 @@ def _path_changes(
     """
     location = scope.blocks[0]
     location_path = "".join(location.words[-1:])
-    regex = expression_in(location)
-    for rewrite in location.all("rewrite"):
-        if redirects(rewrite):
+    regex = location_regex(location)
+    for rewrite in location.find_all("rewrite"):
+        if is_redirecting_rewrite(rewrite):
             continue
         replacement = "".join(rewrite.words[1:2])
         # Prefer `strip_prefix` to a regex, if the `rewrite` only removes a prefix.
         if (
             regex is None
             and not _leaves_location(server, scope, rewrite)
-            and (stripped := stripping(rewrite.value, replacement))
+            and (stripped := prefixes_to_strip(rewrite.value, replacement))
         ):
-            yield from ((where, _strips(strip)) for where, strip in stripped)
+            yield from ((where, _strip_option(strip)) for where, strip in stripped)
             continue
         expression = path_expression(rewrite.value)
         options = None if expression is None else expression.rewrite_to(replacement)
         if expression is None or options is None or _leaves_location(server, scope, rewrite):
-            server.http.notes.about(rewrite, PATH_STAYS)
+            server.http.notes.add_for_line(rewrite, PATH_UNCHANGED_ADVICE)
         else:
-            yield expression.where, options
+            yield expression.condition, options
 
     if uri is not None and "$" in uri:  # It refers to groups in the regex of the location.
         options = None if regex is None else regex.rewrite_to(uri)
@@ -218,24 +226,24 @@ def _path_changes(
         if options is not None:
             yield ALWAYS, options
             return
-        server.http.notes.about(pass_directive, PATH_STAYS)
+        server.http.notes.add_for_line(pass_directive, PATH_UNCHANGED_ADVICE)
 
     if uri is None:
         yield ALWAYS, {}
     elif location.words[:1] == ("=",):
         if uri != location_path and not _keeps_redirects(scope):
-            server.http.notes.about(pass_directive, _OWN_REDIRECTS)
+            server.http.notes.add_for_line(pass_directive, _BACKEND_REDIRECTS_ADVICE)
         yield ALWAYS, {"rewrite": uri} if uri != location_path else {}
     else:
         # nginx replaces the location's prefix with `uri`. Stripping a prefix often does the same.
-        strip = strip_for(location_path, uri)
+        strip = prefix_to_strip(location_path, uri)
         # If `/a` becomes `http://app/a/`, a backend gets `/a/b` for `/ab`.
         inserts_slash = uri.endswith("/") and not location_path.endswith("/") and uri != "/"
         if strip is not None:
             where = one_of([Criterion("path", location_path)]) if inserts_slash else ALWAYS
-            yield where, _strips(strip)
+            yield where, _strip_option(strip)
         elif not _keeps_redirects(scope):
-            server.http.notes.about(pass_directive, _OWN_REDIRECTS)
+            server.http.notes.add_for_line(pass_directive, _BACKEND_REDIRECTS_ADVICE)
         if strip is None or inserts_slash:
             yield one_of([Criterion("path", f"{location_path}*")]), {"rewrite": f"{uri}{{1}}"}
 
@@ -244,7 +252,7 @@ def _leaves_location(server: ServerDraft, scope: Scope, rewrite: Directive) -> b
     """Return whether nginx lets another location answer after a `rewrite`."""
     # Any text will do for the groups, to get a sample of the new path.
     path = re.sub(r"\$\{?\d\}?", "x", "".join(rewrite.words[1:2]).partition("?")[0])
-    stays = rewrite.words[2:] == ("break",) or (scope.own("break") and not rewrite.words[2:])
+    stays = rewrite.words[2:] == ("break",) or (scope.use_own("break") and not rewrite.words[2:])
     return not stays and server.locations.find(path) is not scope
 
 
@@ -252,13 +260,13 @@ def _cookie_path_option(
     server: ServerDraft, scope: Scope, stripped_prefixes: Container[object]
 ) -> Options:
     """Return the option that puts cookie paths below the stripped prefix, if nginx does so."""
-    directive = scope.last("proxy_cookie_path")
+    directive = scope.use_last("proxy_cookie_path")
     if directive is None or directive.words == ("off",):
         return {}
     backend_path, public_path = (*directive.words, "", "")[:2]
     if backend_path == "/" and public_path.rstrip("/") in stripped_prefixes:
         return {"map_cookies": True}
-    server.http.notes.about(directive, "set `map_cookies` of the route instead")
+    server.http.notes.add_for_line(directive, "set `map_cookies` of the route instead")
     return {}
 
 
@@ -267,7 +275,7 @@ def _keeps_redirects(scope: Scope) -> bool:
     return any(directive.value == "off" for directive in scope.peek("proxy_redirect"))
 
 
-def _rewrite_for(target: str) -> Options | None:
+def _rewrite_to_fallback(target: str) -> Options | None:
     """Return the options by which a backend gets `target`, the fallback of a `try_files`.
 
     None means that a route cannot express it.
@@ -280,13 +288,15 @@ def _rewrite_for(target: str) -> Options | None:
     return expression.rewrite_to(re.sub(r"\$uri\b", "$1", path) + ending)
 
 
-def _strips(prefix: str) -> Options:
+def _strip_option(prefix: str) -> Options:
     return {"strip_prefix": prefix} if prefix else {}
 
 
 def _path_of(case: Case) -> str:
     paths = (
-        str(criterion.value) for criterion in case if criterion.option == "path" and criterion.holds
+        str(criterion.value)
+        for criterion in case
+        if criterion.option == "path" and criterion.is_positive
     )
     return next(paths, "/*")
 

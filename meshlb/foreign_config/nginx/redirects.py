@@ -4,12 +4,12 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from meshlb.foreign_config.draft import Options, fits, fixed_answer, refusal
+from meshlb.foreign_config.draft import Options, fixed_answer, is_valid_option, refusal_option
 from meshlb.foreign_config.nginx.syntax import Directive
-from meshlb.foreign_config.routing.criteria import ALWAYS, Condition, Criterion, joined
+from meshlb.foreign_config.routing.criteria import ALWAYS, Condition, Criterion, intersect_cases
 from meshlb.foreign_config.routing.expressions import PathExpression, path_expression
 
-_CODES: Final = {
+_REDIRECT_STATUSES: Final = {
     "permanent": 301,
     "redirect": 302,
     "301": 301,
@@ -24,35 +24,35 @@ _ANY_PATH: Final = re.compile(
 )
 """Matches the regex of a `rewrite` that accepts every path; `name` is that of its named group."""
 
-_ELSEWHERE: Final = re.compile(r"https?://|\$scheme")
+_ABSOLUTE_URL: Final = re.compile(r"https?://|\$scheme")
 """Matches the beginning of a replacement that makes a `rewrite` redirect even without a flag."""
-_SITE: Final = re.compile(r"(https?://[^/?]+)?(.*)", re.DOTALL)
+_ORIGIN_AND_REST: Final = re.compile(r"(https?://[^/?]+)?(.*)", re.DOTALL)
 """Splits a URL into its origin, if it has one, and the rest."""
-_BY_TLS: Final = re.compile(r"https://(?:www\.)?\$(?:\{?http_)?(?:host|server_name)")
+_SAME_HOST_OVER_HTTPS: Final = re.compile(r"https://(?:www\.)?\$(?:\{?http_)?(?:host|server_name)")
 _SAME_PATH: Final = re.compile(r"/?\$(?:request_uri|uri(?:\$is_args\$args|\?\$args)?)\??")
 """Matches the variables that repeat the request's own path, with or without its query."""
 _QUERY: Final = re.compile(r"(?:\$is_args|[?&])\$(?:args|query_string)\Z")
 _HOST_NAME: Final = re.compile(r"[\w-]+(?:\.[\w-]+)*", re.ASCII)
 
 
-def is_error(directive: Directive) -> bool:
+def is_error_return(directive: Directive) -> bool:
     """Return whether a directive is a `return` with a 4xx or 5xx status."""
     code = directive.value
     return directive.name == "return" and re.fullmatch(r"[45]\d\d", code, re.ASCII) is not None
 
 
-def redirects(rewrite: Directive) -> bool:
+def is_redirecting_rewrite(rewrite: Directive) -> bool:
     """Return whether a `rewrite` redirects clients."""
     has_redirect_flag = rewrite.words[-1:] in (("permanent",), ("redirect",))
-    return has_redirect_flag or _ELSEWHERE.match("".join(rewrite.words[1:2])) is not None
+    return has_redirect_flag or _ABSOLUTE_URL.match("".join(rewrite.words[1:2])) is not None
 
 
-def is_for_tls(directive: Directive) -> bool:
+def redirects_to_https(directive: Directive) -> bool:
     """Return whether a directive redirects clients to the same site over TLS."""
-    return any(_BY_TLS.match(word) for word in directive.words)
+    return any(_SAME_HOST_OVER_HTTPS.match(word) for word in directive.words)
 
 
-def may_lead_back(target: str, where: Condition, scheme: str) -> bool:
+def may_be_at_target(target: str, where: Condition, scheme: str) -> bool:
     """Return whether a request that meets `where` may already be at the redirect's `target`.
 
     `scheme` is that of the listener.
@@ -64,16 +64,16 @@ def may_lead_back(target: str, where: Condition, scheme: str) -> bool:
     target_criteria = [Criterion("path", match[2], is_exact=True)] if match[2] else []
     if match[1] and "{" not in match[1]:
         target_criteria.append(Criterion("host", match[1].lower()))
-    return any(joined(case, frozenset(target_criteria)) is not None for case in where)
+    return any(intersect_cases(case, frozenset(target_criteria)) is not None for case in where)
 
 
-def answers_of(
+def responses_of(
     directive: Directive,
     scheme: str,
     server_names: Sequence[str] = (),
     *,
     kind: str = "",
-    groups: PathExpression | None = None,
+    path_regex: PathExpression | None = None,
 ) -> Sequence[tuple[Condition, Options]]:
     """Convert a `return` or a redirecting `rewrite` into (condition, route options) pairs.
 
@@ -83,38 +83,42 @@ def answers_of(
         scheme: the scheme of the listener.
         server_names: the names of the server.
         kind: the media type for the text of a `return`.
-        groups: the regex to whose groups `$1` refers.
+        path_regex: the regex to whose groups `$1` refers.
     """
     if directive.name == "rewrite":
-        return _rewritten(directive, scheme, server_names)
+        return _rewrite_responses(directive, scheme, server_names)
     code, url = (*directive.words, "", "")[:2]
     if len(directive.words) == 1 and ":" in code:  # `return URL;` means a 302.
         code, url = "302", code
-    if code in _CODES:
-        return _redirected(ALWAYS, url, code, scheme, server_names, groups)
+    if code in _REDIRECT_STATUSES:
+        return _redirect_responses(ALWAYS, url, code, scheme, server_names, path_regex)
 
     # With any other status, the second argument is the body. An error without one is a refusal.
-    has_fixed_body = "$" not in url and bool(url or not is_error(directive))
+    has_fixed_body = "$" not in url and bool(url or not is_error_return(directive))
     if has_fixed_body and (answer := fixed_answer(code, url, kind)) is not None:
         return [(ALWAYS, {"answer": answer})]
-    return [(ALWAYS, refusal(int(code)))] if is_error(directive) else []
+    return [(ALWAYS, refusal_option(int(code)))] if is_error_return(directive) else []
 
 
-def _rewritten(
+def _rewrite_responses(
     directive: Directive, scheme: str, server_names: Sequence[str]
 ) -> Sequence[tuple[Condition, Options]]:
-    """Convert a `rewrite` that redirects; see `answers_of`."""
+    """Convert a `rewrite` that redirects; see `responses_of`."""
     pattern, url, code = (*directive.words, "", "", "")[:3]
-    code = code if code in _CODES else "redirect"
+    code = code if code in _REDIRECT_STATUSES else "redirect"
     if (match := _ANY_PATH.fullmatch(pattern)) is not None:
         # The regex captures the whole path, so try to redirect without a regex.
         url_with_path = re.sub(rf"/?\$\{{?(?:1|{match['name']})\b\}}?", "$request_uri", url)
-        if responses := _redirected(ALWAYS, _with_query(url_with_path), code, scheme, server_names):
+        if responses := _redirect_responses(
+            ALWAYS, _with_query(url_with_path), code, scheme, server_names
+        ):
             return responses
     expression = path_expression(pattern)
     if expression is None:
         return []
-    return _redirected(expression.where, _with_query(url), code, scheme, server_names, expression)
+    return _redirect_responses(
+        expression.condition, _with_query(url), code, scheme, server_names, expression
+    )
 
 
 def _with_query(url: str) -> str:
@@ -126,7 +130,7 @@ def _with_query(url: str) -> str:
     )
 
 
-def _redirected(
+def _redirect_responses(
     where: Condition,
     url: str,
     code: str,
@@ -135,14 +139,16 @@ def _redirected(
     path_regex: PathExpression | None = None,
 ) -> Sequence[tuple[Condition, Options]]:
     """Return the one (condition, options) pair for a redirect; none if a route cannot have it."""
-    target = target_of(url if path_regex is None else path_regex.filled(url), scheme, server_names)
+    target = redirect_target(
+        url if path_regex is None else path_regex.convert_template(url), scheme, server_names
+    )
     if target is None:
         return []
-    options: Options = {"redirect": target, "redirect_status": _CODES[code]}
-    return [(where, options if path_regex is None else path_regex.with_groups(options))]
+    options: Options = {"redirect": target, "redirect_status": _REDIRECT_STATUSES[code]}
+    return [(where, options if path_regex is None else path_regex.with_regex_if_needed(options))]
 
 
-def target_of(url: str, scheme: str, server_names: Sequence[str] = ()) -> str | None:
+def redirect_target(url: str, scheme: str, server_names: Sequence[str] = ()) -> str | None:
     """Return the `redirect` of a route for a URL of nginx; None if a route cannot have it.
 
     `server_names` are the names of the server; the first one is the value of `$server_name`.
@@ -152,7 +158,7 @@ def target_of(url: str, scheme: str, server_names: Sequence[str] = ()) -> str | 
         url = url.replace("$server_name", server_names[0])
     url = re.sub(r"\$(?:http_)?host(?::\$server_port)?\b|\$server_name\b", "{host}", url)
 
-    match = _SITE.fullmatch(url)
+    match = _ORIGIN_AND_REST.fullmatch(url)
     assert match is not None
     origin = match[1] or ""
     rest = match[2]
@@ -164,5 +170,5 @@ def target_of(url: str, scheme: str, server_names: Sequence[str] = ()) -> str | 
     else:
         query = "{query}" if _QUERY.search(rest) else ""
         target = origin + (_QUERY.sub("", rest) or "/") + query
-    is_valid = "$" not in target and fits("listener.*.routes.*.redirect", target)
+    is_valid = "$" not in target and is_valid_option("listener.*.routes.*.redirect", target)
     return target if is_valid else None

@@ -15,31 +15,37 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from meshlb.foreign_config.draft import NO_ANSWER, NOT_FOUND, REFUSED, Options, refusal
+from meshlb.foreign_config.draft import (
+    HOW_TO_REFUSE_ADVICE,
+    NGINX_NO_RESPONSE,
+    NOT_FOUND,
+    Options,
+    refusal_option,
+)
 from meshlb.foreign_config.nginx import files as nginx_files
-from meshlb.foreign_config.nginx.access import free_methods, refuses
+from meshlb.foreign_config.nginx.access import exempt_methods, may_refuse
 from meshlb.foreign_config.nginx.conditions import (
     IfCondition,
-    certain,
+    certain_cases,
+    depends_on_client,
     host_criterion,
     host_patterns,
-    is_per_client,
-    possible,
-    unknown,
+    possible_cases,
+    unknown_condition,
 )
-from meshlb.foreign_config.nginx.directives import Loss, loss_of
-from meshlb.foreign_config.nginx.internal_redirects import close_if_target_restricted
-from meshlb.foreign_config.nginx.locations import expression_in, paths_matching
+from meshlb.foreign_config.nginx.directives import LostAccessRule, as_lost_rule
+from meshlb.foreign_config.nginx.internal_redirects import refuse_if_target_restricted
+from meshlb.foreign_config.nginx.locations import location_regex, paths_matching
 from meshlb.foreign_config.nginx.redirects import (
-    answers_of,
-    is_error,
-    is_for_tls,
-    may_lead_back,
-    redirects,
+    is_error_return,
+    is_redirecting_rewrite,
+    may_be_at_target,
+    redirects_to_https,
+    responses_of,
 )
-from meshlb.foreign_config.nginx.route_options import ADD_HEADERS, set_response_fields
-from meshlb.foreign_config.nginx.server_draft import EVERYBODY, ServerDraft
-from meshlb.foreign_config.nginx.syntax import NO_SUCH_FILE, Directive, Scope
+from meshlb.foreign_config.nginx.route_options import ADD_HEADER_DIRECTIVES, set_response_headers
+from meshlb.foreign_config.nginx.server_draft import UNCONDITIONAL, ServerDraft
+from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Directive, Scope
 from meshlb.foreign_config.notes import NO_COUNTERPART
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
@@ -58,22 +64,22 @@ BREAKS_MAX: Final = 16
 limit, the rest of the block applies to the requests of further `break`s too, with a note.
 """
 
-APPROXIMATE: Final = (
+APPROXIMATE_ADVICE: Final = (
     "routes test this differently: they know no query in `$request_uri`, port in a host or pattern "
     "of methods, and try each cookie or decoded parameter of exactly that name. Check these routes"
 )
-_STEERING: Final = ("grpc_pass", "proxy_pass", "return", "rewrite", "root")
+_HANDLER_CHOICES: Final = ("grpc_pass", "proxy_pass", "return", "rewrite", "root")
 """The directives that decide what responds to a request."""
-_UNKNOWN: Final = "routes cannot test this; left out"
-_NO_ANSWER: Final = (
+_UNTESTABLE_ADVICE: Final = "routes cannot test this; left out"
+_UNSUPPORTED_RESPONSE_ADVICE: Final = (
     "a route can redirect to one address, or to another site with the same path, or have an "
     "`answer` with a fixed text; left out"
 )
-PATH_STAYS: Final = (
+PATH_UNCHANGED_ADVICE: Final = (
     "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
 )
 SCRIPT_DIRECTIVES: Final = ("break", "if", "return", "rewrite", "set")
-_IS_FOR_FILES: Final = re.compile(r"\(\s*!?-[defx]\b")
+_FILE_TEST: Final = re.compile(r"\(\s*!?-[defx]\b")
 """Matches the condition of an `if` that tests a file, such as `(!-f $request_filename)`."""
 
 
@@ -86,14 +92,14 @@ def read_script(server: ServerDraft, scope: Scope, in_block: Condition) -> bool:
     # Those outside any location are handled once, with the script of the server.
     for block in scope.blocks:
         if scope is server.scope or block.name == "location":
-            for include in block.all("include"):
+            for include in block.find_all("include"):
                 scope.usage.mark(include)
-                server.close(in_block, Loss(include, NO_SUCH_FILE))
+                server.fail_closed(in_block, LostAccessRule(include, MISSING_FILE_ADVICE))
 
     still_running = ALWAYS  # The requests that no `break` has stopped so far.
     for directive in scope.blocks[0].block or ():
         line_scope = scope
-        test = EVERYBODY
+        test = UNCONDITIONAL
         if directive.name == "if":
             line_scope = scope.within(directive)
             test = server.variables.condition_of(directive)
@@ -103,9 +109,11 @@ def read_script(server: ServerDraft, scope: Scope, in_block: Condition) -> bool:
             is_reachable = still_running and any(test)  # `NEVER` is false.
             if not is_reachable and line.name != "set":
                 continue
-            answers_all = _read_line(server, line, line_scope, test.within(still_running), in_block)
+            answers_all = _read_line(
+                server, line, line_scope, test.narrowed_to(still_running), in_block
+            )
             if answers_all:
-                if test == EVERYBODY and still_running == ALWAYS:
+                if test == UNCONDITIONAL and still_running == ALWAYS:
                     return True
                 break  # No request gets to the rest of this `if`.
 
@@ -113,7 +121,9 @@ def read_script(server: ServerDraft, scope: Scope, in_block: Condition) -> bool:
             if stopped and sum(map(len, (*still_running, *stopped))) <= BREAKS_MAX:
                 still_running = all_of([still_running, negated(stopped)])
             elif stopped:
-                server.http.notes.about(line, "later lines of its block apply to its requests too")
+                server.http.notes.add_for_line(
+                    line, "later lines of its block apply to its requests too"
+                )
     return False
 
 
@@ -126,24 +136,24 @@ def _test_to_use(server: ServerDraft, if_block: Directive, test: IfCondition) ->
     # `if (-f /srv/maintenance) { set ...; }` is a switch for maintenance. If its file does not
     # exist now, the switch is taken to be off.
     file_test = re.fullmatch(r"if \( ?-[ef] (/[^$ ]+?) ?\)", if_block.text)
-    is_switch = file_test and if_block.names == {"set"} and not server.http.is_snippet
+    is_switch = file_test and if_block.child_names == {"set"} and not server.http.is_snippet
     if file_test and is_switch and not os.path.exists(file_test[1]):
-        server.http.notes.about(if_block, _UNKNOWN)
+        server.http.notes.add_for_line(if_block, _UNTESTABLE_ADVICE)
         return IfCondition(NEVER, NEVER)
 
-    is_exact = certain(test.strict) == test.strict
-    decides_access = refuses(if_block) or _succeeds(if_block)
+    is_exact = certain_cases(test.strict) == test.strict
+    decides_access = may_refuse(if_block) or _returns_success(if_block)
     return IfCondition(test.strict, test.strict) if is_exact and decides_access else test
 
 
-def _has_new_path(server: ServerDraft) -> bool:
+def _may_have_new_path(server: ServerDraft) -> bool:
     """Return whether nginx may have changed the path, so that routes would test another one."""
     return server.variables.values_of("$uri") != [(ALWAYS, "$uri")]
 
 
-def _paths_of(server: ServerDraft, rewrite: Directive) -> Condition:
+def _paths_matching_rewrite(server: ServerDraft, rewrite: Directive) -> Condition:
     """Return the requests whose path, after earlier changes, matches that of a `rewrite`."""
-    if not _has_new_path(server):
+    if not _may_have_new_path(server):
         return paths_matching(rewrite.value)
     # Evaluate it like `if ($uri ~ regex)`, which knows the earlier changes.
     test = replace(rewrite, words=("($uri", "~", rewrite.value, ")"))
@@ -153,11 +163,15 @@ def _paths_of(server: ServerDraft, rewrite: Directive) -> Condition:
 def _stopped_by(server: ServerDraft, line: Directive, scope: Scope, test: IfCondition) -> Condition:
     """Return the requests for which nginx certainly skips the rest of the block."""
     if line.name == "break":
-        return certain(test.strict)
-    if line.name == "rewrite" and line.words[2:] == ("break",) and scope.place is scope.blocks[0]:
+        return certain_cases(test.strict)
+    if (
+        line.name == "rewrite"
+        and line.words[2:] == ("break",)
+        and scope.handling_block is scope.blocks[0]
+    ):
         expression = path_expression(line.value)
-        if expression and expression.rewrite_to(line.words[1]) and not _has_new_path(server):
-            return expression.where
+        if expression and expression.rewrite_to(line.words[1]) and not _may_have_new_path(server):
+            return expression.condition
     return NEVER
 
 
@@ -174,48 +188,53 @@ def _read_line(
         text = "".join(line.words[1:]) if line.name == "set" else f"${line.name}"
         server.variables.assign(line.value, text, test)
         if line.value in ("$args", "$limit_rate"):  # Setting these changes what nginx does.
-            server.http.notes.about(line, NO_COUNTERPART)
+            server.http.notes.add_for_line(line, NO_COUNTERPART)
         return False
     if line.name not in SCRIPT_DIRECTIVES and block.name != "if":
         return False  # It is an ordinary setting, which other modules convert.
 
-    is_access_rule = _is_guard(server, line, scope, test)
+    is_access_rule = _is_access_rule(server, line, scope, test)
     if is_access_rule:
-        server.close_if_address_forgeable(scope, test.strict, in_block)
-    if line.name in ("return", "rewrite") and _answers(line):
-        return _respond(server, line, scope, test.within(in_block), is_guard=is_access_rule)
+        server.refuse_forgeable_addresses(scope, test.strict, in_block)
+    if line.name in ("return", "rewrite") and _responds(line):
+        return _read_response(
+            server, line, scope, test.narrowed_to(in_block), is_access_rule=is_access_rule
+        )
 
-    where = possible(all_of([in_block, test.strict]))
+    where = possible_cases(all_of([in_block, test.strict]))
     if line.name == "rewrite":  # It changes the path internally.
-        paths = _paths_of(server, line)
+        paths = _paths_matching_rewrite(server, line)
         target = "".join(line.words[1:2])
-        where = possible(all_of([where, paths]))
+        where = possible_cases(all_of([where, paths]))
         # A new path such as `/home/$remote_user/$1` confines each client to its own part.
         variable_names = re.findall(r"\$\{?(\w+)", target.partition("?")[0])
-        if is_per_client(
-            any_of(unknown(name) for name in variable_names if "_" in name), surely=True
+        if depends_on_client(
+            any_of(unknown_condition(name) for name in variable_names if "_" in name),
+            definitely=True,
         ):
-            server.close(where, Loss(line, PATH_STAYS, is_doubt=True))
+            server.fail_closed(
+                where, LostAccessRule(line, PATH_UNCHANGED_ADVICE, is_uncertain=True)
+            )
         # nginx now looks for a location, except after `rewrite ... break` inside a location.
-        if line.words[2:] != ("break",) or scope.place is None:
-            close_if_target_restricted(
-                server, line, target, scope if scope.place else server.scope, where
+        if line.words[2:] != ("break",) or scope.handling_block is None:
+            refuse_if_target_restricted(
+                server, line, target, scope if scope.handling_block else server.scope, where
             )
         # Later directives see the new path, unless a flag ends the script of a location.
-        if not line.words[2:] or scope.place is None:
-            server.variables.assign("uri", target.partition("?")[0], test.within(paths))
+        if not line.words[2:] or scope.handling_block is None:
+            server.variables.assign("uri", target.partition("?")[0], test.narrowed_to(paths))
         if scope is server.scope:
-            server.http.notes.loses_route(line, PATH_STAYS)
-    if block.name != "if" or (line.name == "break" and certain(test.strict) == test.strict):
+            server.http.notes.add_route_lost(line, PATH_UNCHANGED_ADVICE)
+    if block.name != "if" or (line.name == "break" and certain_cases(test.strict) == test.strict):
         return False  # `read_script` converts a `break` whose condition routes can test.
 
     # The directive is inside an `if`, and is not converted.
-    if line.name not in SCRIPT_DIRECTIVES and (lost_rule := loss_of(line)):
-        server.close(where, lost_rule)
+    if line.name not in SCRIPT_DIRECTIVES and (lost_rule := as_lost_rule(line)):
+        server.fail_closed(where, lost_rule)
     elif is_access_rule:
-        is_uncertain = not is_per_client(test.strict, surely=True)
-        server.close(where, Loss(block, REFUSED, is_uncertain))
-    elif not (line.name in ADD_HEADERS and _succeeds(block)):
+        is_uncertain = not depends_on_client(test.strict, definitely=True)
+        server.fail_closed(where, LostAccessRule(block, HOW_TO_REFUSE_ADVICE, is_uncertain))
+    elif not (line.name in ADD_HEADER_DIRECTIVES and _returns_success(block)):
         # Headers next to a `return 2xx` need no note, because its fixed response has them.
         _note_lost_if(server, block, line)
     return False
@@ -223,112 +242,129 @@ def _read_line(
 
 def _note_lost_if(server: ServerDraft, block: Directive, line: Directive) -> None:
     """Note an `if` whose `line` is left out; as a lost route if that chose what responds."""
-    if line.name in _STEERING and not is_error(line):
-        server.http.notes.loses_route(block, _UNKNOWN)
+    if line.name in _HANDLER_CHOICES and not is_error_return(line):
+        server.http.notes.add_route_lost(block, _UNTESTABLE_ADVICE)
     else:
-        server.http.notes.about(block, _UNKNOWN)
+        server.http.notes.add_for_line(block, _UNTESTABLE_ADVICE)
 
 
-def _is_guard(server: ServerDraft, line: Directive, scope: Scope, test: IfCondition) -> bool:
+def _is_access_rule(server: ServerDraft, line: Directive, scope: Scope, test: IfCondition) -> bool:
     """Return whether a directive may keep clients out, rather than merely route them."""
     condition_text = " ".join(scope.blocks[0].words)
-    tests_client = is_per_client(test.strict, surely=True)
-    if scope.blocks[0].name == "if" and _IS_FOR_FILES.match(condition_text) and not tests_client:
+    tests_client = depends_on_client(test.strict, definitely=True)
+    if scope.blocks[0].name == "if" and _FILE_TEST.match(condition_text) and not tests_client:
         # A test of a file is no access rule if it is a 404 for missing static files, or a 503 for
         # maintenance that is now off.
         file_path = (
             condition_text.strip("() ")
             .partition(" ")[2]
-            .replace("$document_root", scope.value("root"))
+            .replace("$document_root", scope.use_value("root"))
         )
-        if not (_answers(line) and refuses(line)) or server.http.is_snippet:
+        if not (_responds(line) and may_refuse(line)) or server.http.is_snippet:
             return False
         if "!" in condition_text:
             return line.value != "404" or bool(scope.peek("proxy_pass"))
         return line.value != "503" or os.path.exists(file_path)
 
-    chooses_handler = line.name in _STEERING
-    is_converted = _answers(line) and certain(test.routed) == test.routed
+    chooses_handler = line.name in _HANDLER_CHOICES
+    is_converted = _responds(line) and certain_cases(test.approximate) == test.approximate
     return chooses_handler and (
-        refuses(line) or is_per_client(test.strict) or (tests_client and not is_converted)
+        may_refuse(line) or depends_on_client(test.strict) or (tests_client and not is_converted)
     )
 
 
-def _respond(
-    server: ServerDraft, line: Directive, scope: Scope, test: IfCondition, *, is_guard: bool
+def _read_response(
+    server: ServerDraft, line: Directive, scope: Scope, test: IfCondition, *, is_access_rule: bool
 ) -> bool:
     """Convert a `return`, or a `rewrite` that redirects, for the requests that meet `test`.
 
-    `is_guard` says whether it may keep clients out. Returns whether it answers all these requests.
+    `is_access_rule` says whether it may keep clients out. Returns whether it answers all these
+    requests.
     """
     names = [word for directive in scope.peek("server_name") for word in directive.words]
     block = scope.blocks[0]
-    where = certain(test.routed)
+    where = certain_cases(test.approximate)
     # This is the scope without the `if`, if the directive is in one.
     outer_scope = replace(scope, blocks=scope.blocks[1:] if block.name == "if" else scope.blocks)
     media_type = nginx_files.media_type_of(outer_scope)
     # Inside an `if`, `$1` is not converted: the `if`'s regex would replace the location's groups.
-    responses = answers_of(
-        line, server.known["scheme"], names, kind=media_type, groups=expression_in(block)
+    responses = responses_of(
+        line,
+        server.constant_variables["scheme"],
+        names,
+        kind=media_type,
+        path_regex=location_regex(block),
     )
-    paths = _paths_of(server, line) if line.name == "rewrite" else ALWAYS
-    if line.name == "rewrite" and is_guard and _has_new_path(server):
+    paths = _paths_matching_rewrite(server, line) if line.name == "rewrite" else ALWAYS
+    if line.name == "rewrite" and is_access_rule and _may_have_new_path(server):
         responses = []  # Its routes would test the original path instead of the changed one.
 
     # If the response cannot be converted, fail closed, or at least keep later routes from
     # getting the requests of a `return`.
-    is_certain_rule = is_error(line) or is_per_client(test.strict, surely=True)
-    may_restrict = is_certain_rule or is_per_client(test.strict)
-    if not responses and line.name == "rewrite" and (is_guard or is_for_tls(line)):
-        lost_rule = Loss(line, _NO_ANSWER, is_doubt=not (is_certain_rule or is_for_tls(line)))
-        server.close(possible(all_of([test.routed, paths])), lost_rule)
+    is_certain_rule = is_error_return(line) or depends_on_client(test.strict, definitely=True)
+    may_restrict = is_certain_rule or depends_on_client(test.strict)
+    if not responses and line.name == "rewrite" and (is_access_rule or redirects_to_https(line)):
+        lost_rule = LostAccessRule(
+            line,
+            _UNSUPPORTED_RESPONSE_ADVICE,
+            is_uncertain=not (is_certain_rule or redirects_to_https(line)),
+        )
+        server.fail_closed(possible_cases(all_of([test.approximate, paths])), lost_rule)
     elif not responses:
-        server.http.notes.loses_route(line, _NO_ANSWER)
-        responses = [(ALWAYS, refusal(NOT_FOUND))] if line.name == "return" else []
+        server.http.notes.add_route_lost(line, _UNSUPPORTED_RESPONSE_ADVICE)
+        responses = [(ALWAYS, refusal_option(NOT_FOUND))] if line.name == "return" else []
 
     first_index = len(server.routes)
     is_success = line.name == "return" and line.value[:1] == "2"
     # nginx skips the script for the methods that `limit_except` restricts. A directive that keeps
     # clients out is applied to all methods nevertheless.
-    limits = () if is_guard and not is_success else outer_scope.blocks[0].all("limit_except")
-    methods = all_of(map(free_methods, limits))
+    limits = (
+        () if is_access_rule and not is_success else outer_scope.blocks[0].find_all("limit_except")
+    )
+    methods = all_of(map(exempt_methods, limits))
     for response_where, options in responses:
         if "answer" in options:
-            set_response_fields(server, options, scope)
+            set_response_headers(server, options, scope)
         elif "redirect" in options and may_restrict and not server.http.is_snippet:
             options["redirect_always"] = True  # Otherwise its target would be served.
-        elif is_error(line) and int(line.value) not in (options["refuse"], NO_ANSWER) and where:
-            server.http.notes.about(line, f"clients get {options['refuse']} instead")
+        elif (
+            is_error_return(line)
+            and int(line.value) not in (options["refuse"], NGINX_NO_RESPONSE)
+            and where
+        ):
+            server.http.notes.add_for_line(line, f"clients get {options['refuse']} instead")
         for case in all_of([where, response_where, methods]):
-            server.add((case,), options | _loop_option(server, options, case, names), scope)
+            server.add_route(
+                (case,), options | _redirect_always_option(server, options, case, names), scope
+            )
 
     if set(test.strict) != set(where):  # The routes may not match the same requests as nginx did.
-        is_approximated = where == test.routed
+        is_approximated = where == test.approximate
         # These are the cases that nginx may have matched, and that no route above covers.
         uncovered = [
             case
-            for case in possible(test.strict)
+            for case in possible_cases(test.strict)
             if (case,) not in (all_of([(case,), (routed,)]) for routed in where)
         ]
-        if is_guard and uncovered:
-            lost_rule = Loss(
+        if is_access_rule and uncovered:
+            lost_rule = LostAccessRule(
                 block,
-                APPROXIMATE if is_approximated else REFUSED,
+                APPROXIMATE_ADVICE if is_approximated else HOW_TO_REFUSE_ADVICE,
                 is_approximated or not is_certain_rule,
             )
-            server.close(possible(all_of([tuple(uncovered), paths])), lost_rule)
+            server.fail_closed(possible_cases(all_of([tuple(uncovered), paths])), lost_rule)
             if is_success:
                 # The approximate routes may give a 2xx to clients whom a later rule refused, so
                 # move the refusal in front of them.
                 server.routes.insert(first_index, server.routes.pop())
         elif is_approximated:
-            server.http.notes.about(block, APPROXIMATE)
+            server.http.notes.add_for_line(block, APPROXIMATE_ADVICE)
         else:
             _note_lost_if(server, block, line)
     return bool(responses) and responses[0][0] == ALWAYS == methods
 
 
-def _loop_option(
+def _redirect_always_option(
     server: ServerDraft, options: Options, case: Case, names: Sequence[str]
 ) -> Options:
     """Return `redirect_always` if the requests of `case` may already be at the redirect's target.
@@ -340,16 +376,18 @@ def _loop_option(
         return {}
     # An empty case stands for the whole server, so test the target against the server's hosts.
     hosts = one_of(host_criterion(host) for name in names for host in host_patterns(name))
-    if may_lead_back(options["redirect"], (case,) if case else hosts, server.known["scheme"]):
+    if may_be_at_target(
+        options["redirect"], (case,) if case else hosts, server.constant_variables["scheme"]
+    ):
         return {"redirect_always": True}
     return {}
 
 
-def _answers(directive: Directive) -> bool:
+def _responds(directive: Directive) -> bool:
     """Return whether a `return` or `rewrite` responds to clients, rather than change the path."""
-    return directive.name == "return" or redirects(directive)
+    return directive.name == "return" or is_redirecting_rewrite(directive)
 
 
-def _succeeds(block: Directive) -> bool:
+def _returns_success(block: Directive) -> bool:
     """Return whether a block has a `return` with a 2xx status."""
-    return any(directive.value.startswith("2") for directive in block.all("return"))
+    return any(directive.value.startswith("2") for directive in block.find_all("return"))

@@ -7,54 +7,65 @@ from typing import Final
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.draft import Options, PoolDraft
 from meshlb.foreign_config.nginx import files as nginx_files
-from meshlb.foreign_config.nginx.logins import Gates, granted, passes_cookie
-from meshlb.foreign_config.nginx.logs import trace_of
+from meshlb.foreign_config.nginx.logins import (
+    AccessBranches,
+    copied_auth_headers,
+    passes_login_cookie,
+)
+from meshlb.foreign_config.nginx.logs import trace_option
 from meshlb.foreign_config.nginx.pools import seconds_of
 from meshlb.foreign_config.nginx.server_draft import ServerDraft
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.routing import header_fields
-from meshlb.foreign_config.routing.limits import ONE_LIMIT, add_limit, by_zone, bytes_of
+from meshlb.foreign_config.routing.limits import (
+    ONE_LIMIT_ADVICE,
+    add_limit,
+    limit_for_directive,
+    parse_size,
+)
 
-_NOT_THE_PROXY: Final = "has the address of the client, not of the proxy"
-_ANY_SIZE_BYTES: Final = 1 << 40
+_REALIP_ADDRESS_ADVICE: Final = "has the address of the client, not of the proxy"
+_UNLIMITED_BODY_BYTES: Final = 1 << 40
 """The largest `max_body`, which stands in for nginx's "no limit". Without a `max_body`, a buffered
 body may be only as large as `node.buffers.body_disk`.
 """
 
-_BUFFERING: Final = {
+_BUFFERING_OPTIONS: Final = {
     "proxy_request_buffering": "buffer_requests",
     "proxy_buffering": "buffer_responses",
 }
 
-ADD_HEADERS: Final = ("add_header", "more_set_headers")
+ADD_HEADER_DIRECTIVES: Final = ("add_header", "more_set_headers")
 
 
 def listener_overrides(server: ServerDraft, scope: Scope) -> Options:
     """Return the route options for tracing and compression that differ from the listener's."""
-    options = trace_of(scope, server.listener)
-    if "on" in (scope.value("gzip"), scope.value("brotli")) and not server.http.is_snippet:
+    options = trace_option(scope, server.listener)
+    if "on" in (scope.use_value("gzip"), scope.use_value("brotli")) and not server.http.is_snippet:
         options |= {} if "compress" in server.listener.options else {"compress": True}
     return options
 
 
-def set_response_fields(server: ServerDraft, options: Options, scope: Scope) -> None:
+def set_response_headers(server: ServerDraft, options: Options, scope: Scope) -> None:
     """Add `expires` and `add_header` to the `options` of a route that has no backend."""
-    nginx_files.edit_lifetime(options, scope)
-    for name in ADD_HEADERS:
+    nginx_files.set_cache_control(options, scope)
+    for name in ADD_HEADER_DIRECTIVES:
         for directive in _header_directives(scope, name):
-            if advice := header_fields.edit_by_nginx(options, directive):
-                server.http.notes.about(directive, advice)
+            if advice := header_fields.apply_nginx_directive(options, directive):
+                server.http.notes.add_for_line(directive, advice)
             elif scope.peek("set_real_ip_from") and "$realip_remote_addr" in directive.text:
-                server.http.notes.about(directive, _NOT_THE_PROXY)
+                server.http.notes.add_for_line(directive, _REALIP_ADDRESS_ADVICE)
             elif "files" in options and directive.value.lower() in ("etag", "last-modified"):
-                server.http.notes.about(directive, "a file keeps its own value of this header")
+                server.http.notes.add_for_line(
+                    directive, "a file keeps its own value of this header"
+                )
 
 
 def proxy_options(
     server: ServerDraft,
     pool: PoolDraft,
     location_chain: Sequence[Scope],
-    gates: Gates,
+    branches: AccessBranches,
     upstream: str,
     module: str,
 ) -> tuple[Options, bool]:
@@ -62,7 +73,7 @@ def proxy_options(
 
     Args:
         location_chain: the locations that the requests go through; the last has the `proxy_pass`.
-        gates: the refusals and logins that apply to these requests.
+        branches: the refusals and logins that apply to these requests.
         upstream: the host in the URL of the `proxy_pass`.
         module: the prefix of the directives, `proxy_` or `grpc_`.
     """
@@ -70,7 +81,7 @@ def proxy_options(
     options = {"pool": pool.name, **listener_overrides(server, scope)}
     if location_chain[1:]:
         # The first location may try static files before it passes a request on.
-        options |= server.files_before(location_chain[0])
+        options |= server.files_before_backend(location_chain[0])
     sends_upstream_host = _set_upstream_host(server, scope, options, upstream, module)
     _read_timeouts(server, scope, pool, module)
     set_limits(server, options, *location_chain)
@@ -78,20 +89,20 @@ def proxy_options(
         _note_defaults(server, scope, pool)
         _set_buffering(server, scope, options)
 
-    access_options = {option: access[option] for _, access in gates for option in access}
+    access_options = {option: access[option] for _, access in branches for option in access}
     _edit_headers(server, scope, options, upstream, module, access_options)
-    if any(scope.blocks[0].all("error_page")) and (pages := server.pages_for(scope)):
+    if any(scope.blocks[0].find_all("error_page")) and (pages := server.error_pages_for(scope)):
         options["error_pages"] = pages
     return options, sends_upstream_host
 
 
 def _note_defaults(server: ServerDraft, scope: Scope, pool: PoolDraft) -> None:
     """Record the defaults of nginx that are in force for a location, and differ in meshlb."""
-    for default, advice in defaults.OF_NGINX.items():
+    for default, advice in defaults.NGINX_DEFAULTS.items():
         name = default.partition(" ")[0]
         if name == "proxy_hide_header":  # It is `proxy_pass_header` that overrides this default.
             is_set = any(
-                directive.value == "Server" for directive in scope.group("proxy_pass_header")
+                directive.value == "Server" for directive in scope.use_all("proxy_pass_header")
             )
         else:
             is_set = bool(scope.peek(name))
@@ -105,19 +116,19 @@ def _set_buffering(server: ServerDraft, scope: Scope, options: Options) -> None:
 
     An Ingress snippet gets only the options that it sets itself.
     """
-    for name, option in _BUFFERING.items():
-        directive = scope.last(name)
+    for name, option in _BUFFERING_OPTIONS.items():
+        directive = scope.use_last(name)
         if directive is not None or not server.http.is_snippet:
             options[option] = directive is None or directive.value != "off"
-    if scope.value("proxy_max_temp_file_size") == "0":
+    if scope.use_value("proxy_max_temp_file_size") == "0":
         options["buffer_responses"] = False
-    if options.get("buffer_requests") and scope.value("client_max_body_size") == "0":
-        options["max_body"] = _ANY_SIZE_BYTES
+    if options.get("buffer_requests") and scope.use_value("client_max_body_size") == "0":
+        options["max_body"] = _UNLIMITED_BODY_BYTES
 
 
 def set_limits(server: ServerDraft, options: Options, *location_chain: Scope) -> None:
     """Convert `client_max_body_size` and `limit_req` of the locations in `location_chain`."""
-    sizes = [bytes_of(location.value("client_max_body_size")) for location in location_chain]
+    sizes = [parse_size(location.use_value("client_max_body_size")) for location in location_chain]
     if any(sizes):
         options["max_body"] = min(filter(None, sizes))
 
@@ -126,14 +137,14 @@ def set_limits(server: ServerDraft, options: Options, *location_chain: Scope) ->
         (location for location in location_chain if location.peek("limit_req")), location_chain[0]
     )
     for location in location_chain:  # Mark them as used in all locations.
-        location.group("limit_req")
-        location.last("limit_req_dry_run")
-    rate_limits = () if scope.value("limit_req_dry_run") == "on" else scope.group("limit_req")
+        location.use_all("limit_req")
+        location.use_last("limit_req_dry_run")
+    rate_limits = () if scope.use_value("limit_req_dry_run") == "on" else scope.use_all("limit_req")
     for directive in rate_limits:
-        limit = by_zone(directive, server.http.zones)
-        advice = ONE_LIMIT if limit is None else add_limit(options, limit)
+        limit = limit_for_directive(directive, server.http.zones)
+        advice = ONE_LIMIT_ADVICE if limit is None else add_limit(options, limit)
         if advice:
-            server.http.notes.about(directive, advice)
+            server.http.notes.add_for_line(directive, advice)
         elif not scope.peek("limit_req_status"):
             server.http.defaults["limit_req_status 503"] = "clients over a `limit_req` get 429"
 
@@ -141,11 +152,11 @@ def set_limits(server: ServerDraft, options: Options, *location_chain: Scope) ->
 def _read_timeouts(server: ServerDraft, scope: Scope, pool: PoolDraft, module: str) -> None:
     """Raise the timeouts of `pool`, and the listener's idle timeouts, to those of a location."""
     server.timeouts.read(scope, pool.name, module)
-    header_names = {directive.value.lower() for directive in scope.group(f"{module}set_header")}
+    header_names = {directive.value.lower() for directive in scope.use_all(f"{module}set_header")}
     for name in ("read_timeout", "send_timeout"):
-        if (seconds := seconds_of(scope.value(f"{module}{name}"))) is not None:
+        if (seconds := seconds_of(scope.use_value(f"{module}{name}"))) is not None:
             # A location that passes `Upgrade` on has long timeouts for the sake of its WebSockets.
-            server.listener.wait_for_client(seconds, only_tunnels="upgrade" in header_names)
+            server.listener.raise_idle_timeouts(seconds, only_tunnels="upgrade" in header_names)
 
 
 def _edit_headers(
@@ -170,24 +181,28 @@ def _edit_headers(
             header_fields.edit(options, "remove_request", name)
 
     auth_fields = access_options.get("auth", {}).get("fields", ())
-    auth_directives = [directive for directive, name in granted(scope) if name in auth_fields]
+    auth_directives = [
+        directive for directive, name in copied_auth_headers(scope) if name in auth_fields
+    ]
     trusts_proxy = server.listener.options.keys() & {"trusted_proxies", "proxy_protocol"}
-    nginx_files.edit_lifetime(options, scope)
+    nginx_files.set_cache_control(options, scope)
     other_module = "proxy_" if module == "grpc_" else "grpc_"
-    for name in header_fields.BY_NGINX:
+    for name in header_fields.ACTION_BY_NGINX_DIRECTIVE:
         if name.startswith(other_module):
             continue
         for directive in _header_directives(scope, name):
             if directive in auth_directives or (
-                "auth" in access_options and passes_cookie(scope, directive)
+                "auth" in access_options and passes_login_cookie(scope, directive)
             ):
                 continue  # The route's `auth` already passes this header on.
-            advice = header_fields.edit_by_nginx(options, directive, known_variables)
+            advice = header_fields.apply_nginx_directive(options, directive, known_variables)
             # The advice to trust the proxy in front is needless if the listener already does.
-            if advice and not (trusts_proxy and advice == header_fields.TRUST):
-                server.http.notes.about(directive, advice, exposes=advice == header_fields.FORGED)
+            if advice and not (trusts_proxy and advice == header_fields.TRUSTED_PROXIES_ADVICE):
+                server.http.notes.add_for_line(
+                    directive, advice, exposes=advice == header_fields.FORGEABLE_HEADERS_ADVICE
+                )
             elif trusts_proxy and "$realip_remote_addr" in directive.text:
-                server.http.notes.about(directive, _NOT_THE_PROXY)
+                server.http.notes.add_for_line(directive, _REALIP_ADDRESS_ADVICE)
 
 
 def _set_upstream_host(
@@ -197,7 +212,7 @@ def _set_upstream_host(
 
     It is not set if a directive sets it, nor for a gRPC backend that has no domain name.
     """
-    header_names = [directive.value.lower() for directive in scope.group(f"{module}set_header")]
+    header_names = [directive.value.lower() for directive in scope.use_all(f"{module}set_header")]
     is_domain_name = upstream not in server.http.upstreams and re.search(r"\.[A-Za-z]", upstream)
     if "host" in header_names or (module == "grpc_" and not is_domain_name):
         return False
@@ -211,8 +226,8 @@ def _header_directives(scope: Scope, name: str) -> Sequence[Directive]:
     Usually a block inherits them only if it has none itself. But the `more_*` directives, and
     `add_header` with `add_header_inherit merge`, add up over all enclosing blocks.
     """
-    inherit_mode = scope.value("add_header_inherit") if name == "add_header" else ""
-    scope.group(name)  # This only marks them as used.
+    inherit_mode = scope.use_value("add_header_inherit") if name == "add_header" else ""
+    scope.use_all(name)  # This only marks them as used.
     if inherit_mode == "merge" or name.startswith("more_"):
-        return [directive for block in reversed(scope.blocks) for directive in block.all(name)]
-    return tuple(scope.blocks[0].all(name)) if inherit_mode == "off" else scope.group(name)
+        return [directive for block in reversed(scope.blocks) for directive in block.find_all(name)]
+    return tuple(scope.blocks[0].find_all(name)) if inherit_mode == "off" else scope.use_all(name)

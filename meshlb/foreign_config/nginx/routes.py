@@ -15,89 +15,107 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from meshlb.foreign_config.defaults import DOT_SEGMENT, NO_DOT_SEGMENTS
-from meshlb.foreign_config.draft import NOT_FOUND, PATTERN_REFUSED, refusal
+from meshlb.foreign_config.defaults import DOT_SEGMENT, DOT_SEGMENT_DEFAULT
+from meshlb.foreign_config.draft import HOW_TO_REFUSE_PATTERN_ADVICE, NOT_FOUND, refusal_option
 from meshlb.foreign_config.nginx import files as nginx_files
-from meshlb.foreign_config.nginx.access import hidden_addresses, refused, restrictions
-from meshlb.foreign_config.nginx.conditions import certain, names_login, possible
-from meshlb.foreign_config.nginx.directives import Loss
+from meshlb.foreign_config.nginx.access import (
+    access_rules_of,
+    denied_clients,
+    differing_address_variables,
+)
+from meshlb.foreign_config.nginx.conditions import (
+    certain_cases,
+    possible_cases,
+    suggests_access_control,
+)
+from meshlb.foreign_config.nginx.directives import LostAccessRule
 from meshlb.foreign_config.nginx.internal_redirects import (
     INTERNAL_REDIRECTS_MAX,
-    close_if_server_refuses,
-    close_if_target_restricted,
     fallback_of,
     follow_fallback_and_index,
     has_stricter_rules,
+    refuse_if_server_refuses,
+    refuse_if_target_restricted,
 )
-from meshlb.foreign_config.nginx.locations import LocationRule, all_within
+from meshlb.foreign_config.nginx.locations import LocationRule, all_locations_in
 from meshlb.foreign_config.nginx.proxy_pass import read_proxy_pass
 from meshlb.foreign_config.nginx.rewrite_script import SCRIPT_DIRECTIVES, read_script
 from meshlb.foreign_config.nginx.route_options import (
     listener_overrides,
     set_limits,
-    set_response_fields,
+    set_response_headers,
 )
-from meshlb.foreign_config.nginx.server_draft import EVERYBODY, RouteDraft, ServerDraft
+from meshlb.foreign_config.nginx.server_draft import UNCONDITIONAL, RouteDraft, ServerDraft
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
-from meshlb.foreign_config.notes import DASHBOARD, ROUTE_LOST
+from meshlb.foreign_config.notes import DASHBOARD_ADVICE, ROUTE_LOST
 from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER, Condition, Criterion, one_of
 
-_STATIC: Final = (
+_STATIC_FILES_ADVICE: Final = (
     "set `files` of a route if the files are on this machine; if not, have a web server send "
     "them, and add it as a backend with a route"
 )
-_OF_THE_CONTROLLER: Final = "its files belong to the old controller: let a pod serve them"
+_CONTROLLER_FILES_ADVICE: Final = "its files belong to the old controller: let a pod serve them"
 _STATUS_PAGES: Final = ("api", "status", "stub_status", "upstream_conf")
-_ONLY_PATTERNS: Final = (
+_UNSUPPORTED_REGEX_ADVICE: Final = (
     "`path_regex` has the syntax of RE2, without lookahead and backreferences, so other locations "
     "answer these requests"
 )
-_ACCEL: Final = "meshlb ignores X-Accel-Redirect: have the application send the files itself"
-_ALL_METHODS: Final = (
+_X_ACCEL_ADVICE: Final = (
+    "meshlb ignores X-Accel-Redirect: have the application send the files itself"
+)
+_LIMIT_EXCEPT_ADVICE: Final = (
     "nginx skipped `if`, `return`, `rewrite` and `try_files` for other methods, and routes may not"
 )
-_RECURSIVE: Final = "meshlb skips all proxies of `set_real_ip_from` in X-Forwarded-For"
+_REAL_IP_RECURSIVE_ADVICE: Final = (
+    "meshlb skips all proxies of `set_real_ip_from` in X-Forwarded-For"
+)
 _DOT_SEGMENTS: Final = one_of([Criterion("path_regex", DOT_SEGMENT)])
 
 
 def read_routes(server: ServerDraft) -> Sequence[RouteDraft]:
     """Return the routes of a server, of which the first match is in force, and add notes."""
-    for scope in (server.scope, *all_within(server.scope)):
+    for scope in (server.scope, *all_locations_in(server.scope)):
         # Mark these as used. Inner locations do not inherit them, and `_read_handler` or
         # `read_script` converts or notes each one.
-        scope.own(*SCRIPT_DIRECTIVES, *_STATUS_PAGES, *nginx_files.RUN, "proxy_pass", "grpc_pass")
-        scope.own("health_check", "limit_except", "try_files")
-        if scope.own("if", "return", "rewrite", "try_files"):
-            for directive in scope.own("limit_except"):
-                server.http.notes.about(directive, _ALL_METHODS)
+        scope.use_own(
+            *SCRIPT_DIRECTIVES,
+            *_STATUS_PAGES,
+            *nginx_files.NON_HTTP_HANDLERS,
+            "proxy_pass",
+            "grpc_pass",
+        )
+        scope.use_own("health_check", "limit_except", "try_files")
+        if scope.use_own("if", "return", "rewrite", "try_files"):
+            for directive in scope.use_own("limit_except"):
+                server.http.notes.add_for_line(directive, _LIMIT_EXCEPT_ADVICE)
         trusts_proxies = "trusted_proxies" in server.listener.options and scope.peek(
             "set_real_ip_from"
         )
-        if trusts_proxies and scope.value("real_ip_recursive") != "on":
-            server.http.defaults["real_ip_recursive off"] = _RECURSIVE
-        if scope.blocks[0].last("internal"):
+        if trusts_proxies and scope.use_value("real_ip_recursive") != "on":
+            server.http.defaults["real_ip_recursive off"] = _REAL_IP_RECURSIVE_ADVICE
+        if scope.blocks[0].find_last("internal"):
             _note_internal(server, scope.blocks[0])
-    for directive in server.scope.group("alias"):
-        server.http.notes.about(directive, "move it into a location, as nginx demands")
+    for directive in server.scope.use_all("alias"):
+        server.http.notes.add_for_line(directive, "move it into a location, as nginx demands")
 
     # Access rules that were lost in the TLS handshake concern all requests of the server.
-    server.close_losses(ALWAYS, 0)
+    server.refuse_for_lost_rules(ALWAYS, 0)
     _refuse_dot_segments(server)
 
     answers_all = read_script(server, server.scope, ALWAYS)
     if answers_all:
         # No request reaches the access phase, so lost rules get a note, but refuse nobody.
         server.note_unused(server.scope)
-        server.close_losses(NEVER, 0)
+        server.refuse_for_lost_rules(NEVER, 0)
     else:
         # Each location starts with the variables as the server's script has left them.
         server_variables = server.variables
-        for rule in server.rules:
-            differing = hidden_addresses(rule.scope, server.listener.options)
+        for rule in server.location_rules:
+            differing = differing_address_variables(rule.scope, server.listener.options)
             server.variables = server_variables.branch(differing)
             server.features = set()
             _read_location(server, rule)
-    server.drop_needless_closings(0)
+    server.drop_needless_refusals(0)
     return server.routes
 
 
@@ -106,16 +124,18 @@ def _refuse_dot_segments(server: ServerDraft) -> None:
 
     nginx has both the raw and the normalised path, but a route tests only one reading of it.
     """
-    scopes = () if server.http.is_snippet else (server.scope, *all_within(server.scope))
-    script = [parent for scope in scopes for parent in scope.blocks[0].all("if", "set")]
+    scopes = () if server.http.is_snippet else (server.scope, *all_locations_in(server.scope))
+    script = [parent for scope in scopes for parent in scope.blocks[0].find_all("if", "set")]
     decides_access = any(
-        action.name == "break" or action.value.startswith(("4", "5")) or names_login(action.text)
+        action.name == "break"
+        or action.value.startswith(("4", "5"))
+        or suggests_access_control(action.text)
         for parent in script
-        for action in parent.all("break", "return", "rewrite")
+        for action in parent.find_all("break", "return", "rewrite")
     )
     if decides_access and server.variables.may_read_raw_path(script):
-        server.http.defaults.update(NO_DOT_SEGMENTS)
-        server.add(_DOT_SEGMENTS, refusal(403), server.scope)
+        server.http.defaults.update(DOT_SEGMENT_DEFAULT)
+        server.add_route(_DOT_SEGMENTS, refusal_option(403), server.scope)
 
 
 def _read_location(server: ServerDraft, rule: LocationRule) -> None:
@@ -123,28 +143,32 @@ def _read_location(server: ServerDraft, rule: LocationRule) -> None:
     scope = rule.scope
     in_location = rule.where
     first_index = len(server.routes)
-    if not certain(in_location):
+    if not certain_cases(in_location):
         # Routes cannot express the location's regex, so later locations get its requests. That
         # is acceptable only if it lets nobody bypass an access rule.
         if scope.peek("internal") or has_stricter_rules(
-            server, [scope], possible(in_location), after=rule
+            server, [scope], possible_cases(in_location), after=rule
         ):
-            is_certain = scope.peek("internal") or restrictions(scope, surely=True)
-            lost_rule = Loss(scope.blocks[0], PATTERN_REFUSED, is_doubt=not is_certain)
-            server.close(possible(in_location), lost_rule)
+            is_certain = scope.peek("internal") or access_rules_of(scope, definitely=True)
+            lost_rule = LostAccessRule(
+                scope.blocks[0], HOW_TO_REFUSE_PATTERN_ADVICE, is_uncertain=not is_certain
+            )
+            server.fail_closed(possible_cases(in_location), lost_rule)
         else:
-            server.http.notes.loses_route(scope.blocks[0], _ONLY_PATTERNS)
+            server.http.notes.add_route_lost(scope.blocks[0], _UNSUPPORTED_REGEX_ADVICE)
         return
 
     location_chain = [scope]
     refusal_index = first_index  # Where the refusals for lost access rules will be inserted.
     # The server gets the requests that match no location, and its script has been read already.
-    is_server_itself = scope.place is server.scope.blocks[0]
-    if scope.last("internal"):
-        server.add(in_location, refusal(NOT_FOUND), scope)
-    elif rule.folder:
-        server.add(
-            in_location, {"redirect": f"{rule.folder}/{{query}}", "redirect_status": 301}, scope
+    is_server_itself = scope.handling_block is server.scope.blocks[0]
+    if scope.use_last("internal"):
+        server.add_route(in_location, refusal_option(NOT_FOUND), scope)
+    elif rule.slashless_path:
+        server.add_route(
+            in_location,
+            {"redirect": f"{rule.slashless_path}/{{query}}", "redirect_status": 301},
+            scope,
         )
         return
     elif is_server_itself or not read_script(server, scope, in_location):
@@ -158,12 +182,12 @@ def _read_location(server: ServerDraft, rule: LocationRule) -> None:
     server.features.clear()
     for earlier_scope in location_chain[:-1]:
         server.note_unused(earlier_scope)
-    server.close_losses(in_location, refusal_index)
-    server.drop_needless_closings(first_index)
+    server.refuse_for_lost_rules(in_location, refusal_index)
+    server.drop_needless_refusals(first_index)
 
 
 def _advice_on_files(server: ServerDraft) -> str:
-    return _OF_THE_CONTROLLER if server.http.is_snippet else _STATIC
+    return _CONTROLLER_FILES_ADVICE if server.http.is_snippet else _STATIC_FILES_ADVICE
 
 
 def _serve_files(server: ServerDraft, scope: Scope, in_location: Condition) -> bool:
@@ -172,15 +196,15 @@ def _serve_files(server: ServerDraft, scope: Scope, in_location: Condition) -> b
     # some of the files.
     if server.http.is_snippet or server.has_unknown_paths:
         return False
-    options = nginx_files.files_for(scope)
+    options = nginx_files.static_file_options(scope)
     if options is None:
         return False
     if branches := server.restrict_access(in_location, scope):
         server.features |= {"admission", "files"}
         follow_fallback_and_index(server, scope, in_location, options)
-        set_response_fields(server, options, scope)
+        set_response_headers(server, options, scope)
         set_limits(server, options, scope)
-        server.add_admitted(
+        server.add_with_access_rules(
             in_location, options | listener_overrides(server, scope), branches, scope
         )
     return True
@@ -194,7 +218,7 @@ def _read_handler(server: ServerDraft, in_location: Condition, location_chain: l
     """
     scope = location_chain[0]
     path_changed_by = None
-    if refused(scope.peek("allow", "deny")) == ALWAYS and not server.restrict_access(
+    if denied_clients(scope.peek("allow", "deny")) == ALWAYS and not server.restrict_access(
         in_location, scope
     ):
         return  # Everybody is refused, so the handler does not matter.
@@ -203,7 +227,9 @@ def _read_handler(server: ServerDraft, in_location: Condition, location_chain: l
 
     # Follow `try_files` and `error_page 404` from location to location, until one has a backend.
     for _ in range(INTERNAL_REDIRECTS_MAX):
-        pass_directive = scope.blocks[0].last("proxy_pass") or scope.blocks[0].last("grpc_pass")
+        pass_directive = scope.blocks[0].find_last("proxy_pass") or scope.blocks[0].find_last(
+            "grpc_pass"
+        )
         if pass_directive is not None:
             read_proxy_pass(server, in_location, pass_directive, location_chain, path_changed_by)
             return
@@ -216,28 +242,28 @@ def _read_handler(server: ServerDraft, in_location: Condition, location_chain: l
         target = fallback_directive.words[-1]
         if target.startswith("/"):  # Unlike a named location, this changes the request's path.
             path_changed_by = fallback_directive
-            close_if_server_refuses(server, fallback_directive, target, in_location)
+            refuse_if_server_refuses(server, fallback_directive, target, in_location)
             path = re.split(r"\?|\$is_args", target)[0]
             if "$" in path or server.has_unknown_paths:
                 # Another location than `scope` may get the request.
-                close_if_target_restricted(server, fallback_directive, target, scope, in_location)
-            server.variables.assign("uri", path, EVERYBODY)
+                refuse_if_target_restricted(server, fallback_directive, target, scope, in_location)
+            server.variables.assign("uri", path, UNCONDITIONAL)
 
-        answers_all = _read_script_behind(server, location_chain, scope, in_location)
-        if answers_all or not server.files_before(location_chain[0]):
+        answers_all = _read_fallback_script(server, location_chain, scope, in_location)
+        if answers_all or not server.files_before_backend(location_chain[0]):
             advice = f"{_advice_on_files(server)}. For now, all requests go to {target}"
-            server.http.notes.loses_route(fallback_directive, advice)
-        elif restrictions(scope) - restrictions(location_chain[0]):
-            server.http.notes.about(
+            server.http.notes.add_route_lost(fallback_directive, advice)
+        elif access_rules_of(scope) - access_rules_of(location_chain[0]):
+            server.http.notes.add_for_line(
                 fallback_directive, f"the access rules of {target} apply to the files too"
             )
         location_chain.append(scope)
         if answers_all:
             return
-    server.add(in_location, refusal(NOT_FOUND), location_chain[0])
+    server.add_route(in_location, refusal_option(NOT_FOUND), location_chain[0])
 
 
-def _read_script_behind(
+def _read_fallback_script(
     server: ServerDraft, location_chain: Sequence[Scope], scope: Scope, in_location: Condition
 ) -> bool:
     """Convert the script of the fallback location `scope`; return whether it answers everything.
@@ -252,36 +278,36 @@ def _read_script_behind(
     server.routes[first_index:] = []
     branches = server.restrict_access(in_location, *location_chain) if script_routes else ()
     for route in script_routes:
-        if route.loss or "refuse" in route.options:
+        if route.lost_rule or "refuse" in route.options:
             server.routes.append(route)
         else:
-            server.add_admitted(route.where, route.options, branches, scope)
+            server.add_with_access_rules(route.where, route.options, branches, scope)
     return answers_all
 
 
 def _note_unserved(server: ServerDraft, scope: Scope) -> None:
     """Add a note on a location that meshlb cannot serve, such as one with `fastcgi_pass`."""
     location = scope.blocks[0]
-    for handler in location.all(*nginx_files.RUN):
+    for handler in location.find_all(*nginx_files.NON_HTTP_HANDLERS):
         advice = (
             "backends must speak HTTP: keep a web server in front of this application, and "
             "add it as the backend"
         )
-        server.http.notes.loses_route(handler, advice)
+        server.http.notes.add_route_lost(handler, advice)
         return  # One note is enough.
 
     error_page_paths = {page.words[-1] for page in server.scope.peek("error_page") if page.words}
-    if (status_page := next(location.all(*_STATUS_PAGES), None)) is not None:
-        server.http.notes.add(location.place, status_page.name, DASHBOARD)
+    if (status_page := next(location.find_all(*_STATUS_PAGES), None)) is not None:
+        server.http.notes.add(location.place, status_page.name, DASHBOARD_ADVICE)
     elif location is server.scope.blocks[0]:
-        if location.last("root") and not server.routes:
+        if location.find_last("root") and not server.routes:
             server.http.notes.add(
                 location.place, "a server with files", ROUTE_LOST + _advice_on_files(server)
             )
     elif server.http.is_snippet and not any(map(scope.peek, ("root", "alias", "try_files"))):
         return  # ingress-nginx has no files of its own, so it responds with 404 too.
     elif "".join(location.words[-1:]) not in error_page_paths:
-        server.http.notes.loses_route(location, _advice_on_files(server))
+        server.http.notes.add_route_lost(location, _advice_on_files(server))
 
 
 def _note_internal(server: ServerDraft, location: Directive) -> None:
@@ -293,10 +319,12 @@ def _note_internal(server: ServerDraft, location: Directive) -> None:
     }
     subrequest_paths = {
         directive.value
-        for scope in (server.scope, *all_within(server.scope))
-        for directive in scope.blocks[0].all("auth_request", "mirror")
+        for scope in (server.scope, *all_locations_in(server.scope))
+        for directive in scope.blocks[0].find_all("auth_request", "mirror")
     }
     if path not in error_page_paths | subrequest_paths and any(
-        location.all("alias", "root", "proxy_pass")
+        location.find_all("alias", "root", "proxy_pass")
     ):
-        server.http.notes.add(location.place, f"{location.text}, internal", ROUTE_LOST + _ACCEL)
+        server.http.notes.add(
+            location.place, f"{location.text}, internal", ROUTE_LOST + _X_ACCEL_ADVICE
+        )

@@ -23,19 +23,27 @@ from typing import Final
 
 from meshlb.foreign_config.draft import ListenerDraft, Options
 from meshlb.foreign_config.nginx import files as nginx_files
-from meshlb.foreign_config.nginx.access import chosen_addresses, hidden_addresses
+from meshlb.foreign_config.nginx.access import (
+    differing_address_variables,
+    forgeable_address_criteria,
+)
 from meshlb.foreign_config.nginx.conditions import (
     SNIPPET_WORK_MAX,
     WORK_MAX,
     IfCondition,
     Variables,
-    certain,
-    known_at,
-    written_in,
+    certain_cases,
+    listener_constants,
+    module_variables_in,
 )
-from meshlb.foreign_config.nginx.directives import Loss, left_over
-from meshlb.foreign_config.nginx.locations import LocationRule, Locations, locations_of, named
-from meshlb.foreign_config.nginx.logins import Gates, ServerAccess, leads_to_sign_in
+from meshlb.foreign_config.nginx.directives import LostAccessRule, report_unused
+from meshlb.foreign_config.nginx.locations import (
+    LocationRule,
+    Locations,
+    locations_of,
+    named_locations,
+)
+from meshlb.foreign_config.nginx.logins import AccessBranches, ServerAccess, leads_to_sign_in
 from meshlb.foreign_config.nginx.pools import HttpBlock
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts
 from meshlb.foreign_config.nginx.syntax import Scope
@@ -56,12 +64,12 @@ SNIPPET_STEPS_MAX: Final = 30_000
 snippet. A snippet that needs more is too large.
 """
 
-_FORGEABLE_ADDRESS: Final = (
+_FORGEABLE_ADDRESS_ADVICE: Final = (
     "meshlb also reads `Forwarded`, and skips all `trusted_proxies` in X-Forwarded-For, so "
     "requests in which a client could name its address are refused: have the proxy in front "
     "replace both"
 )
-EVERYBODY: Final = IfCondition(ALWAYS, ALWAYS)
+UNCONDITIONAL: Final = IfCondition(ALWAYS, ALWAYS)
 """The condition of a directive that is not inside an `if`."""
 
 
@@ -70,16 +78,17 @@ class RouteDraft:
     """One route of a server: `options` apply if `where` matches and no earlier route does.
 
     Attributes:
-        place: the line of the nginx file from which the route comes.
+        source_line: the line of the nginx file from which the route comes.
         comment: the comment above that line, or above a location around it.
-        loss: a lost access rule, if the route only refuses the requests that this rule covered.
+        lost_rule: a lost access rule, if the route only refuses the requests that this rule
+            covered.
     """
 
     where: Condition
     options: Options
-    place: SourceLine
+    source_line: SourceLine
     comment: str = ""
-    loss: Loss | None = None
+    lost_rule: LostAccessRule | None = None
 
 
 @dataclass(slots=True)
@@ -91,12 +100,12 @@ class ServerDraft:
     listener: ListenerDraft
     timeouts: PoolTimeouts
     routes: list[RouteDraft] = field(default_factory=list)
-    named: Mapping[str, Scope] = field(init=False)
+    named_locations: Mapping[str, Scope] = field(init=False)
     """The locations with a name such as `@app`, by that name."""
     locations: Locations = field(init=False)
-    pages: Options = field(init=False)
+    error_pages: Options = field(init=False)
     """The server's error pages, by status."""
-    rules: Sequence[LocationRule] = field(init=False)
+    location_rules: Sequence[LocationRule] = field(init=False)
     """The requests that each location gets, in the order in which nginx tries the locations."""
     steps: int = 0
     """The work done so far; see `SNIPPET_STEPS_MAX`."""
@@ -105,31 +114,33 @@ class ServerDraft:
     variables: Variables = field(init=False)
     """The values of nginx's variables at the directive that is being converted."""
     features: set[str] = field(default_factory=set)
-    """The features that the current location uses, such as `files`; see `left_over`."""
+    """The features that the current location uses, such as `files`; see `report_unused`."""
 
     def __post_init__(self) -> None:
-        self.named = named(self.scope)
+        self.named_locations = named_locations(self.scope)
         self.locations = locations_of(self.scope)
-        self.pages = self.pages_for(self.scope)
+        self.error_pages = self.error_pages_for(self.scope)
 
-        self.rules = [rule for rule in self.locations.rules() if rule.where]
+        self.location_rules = [rule for rule in self.locations.rules() if rule.where]
         if "/" not in self.locations.prefixes:
             # The `server` block itself handles the requests that match no location.
-            default_scope = replace(self.scope, place=self.scope.blocks[0])
-            self.rules = [*self.rules, LocationRule(ALWAYS, default_scope)]
-        self.has_unknown_paths = not all(certain(rule.where) for rule in self.rules)
+            default_scope = replace(self.scope, handling_block=self.scope.blocks[0])
+            self.location_rules = [*self.location_rules, LocationRule(ALWAYS, default_scope)]
+        self.has_unknown_paths = not all(certain_cases(rule.where) for rule in self.location_rules)
 
-        differing = hidden_addresses(self.scope, self.listener.options)
+        differing = differing_address_variables(self.scope, self.listener.options)
         work_budget = SNIPPET_WORK_MAX if self.http.is_snippet else WORK_MAX
-        overwritten = self.http.written.union(written_in(self.scope.blocks[0]))
+        overwritten = self.http.module_variables.union(module_variables_in(self.scope.blocks[0]))
         self.variables = Variables(
-            self.scope.blocks[-1], self.known, differing, work_budget, overwritten
+            self.scope.blocks[-1], self.constant_variables, differing, work_budget, overwritten
         )
 
     @property
-    def known(self) -> Mapping[str, str]:
+    def constant_variables(self) -> Mapping[str, str]:
         """Variables that have the same value for all requests of the server at the listener."""
-        constants = known_at(self.listener.bind.port, has_tls="tls" in self.listener.options)
+        constants = listener_constants(
+            self.listener.bind.port, has_tls="tls" in self.listener.options
+        )
         name = next((directive.value for directive in self.scope.peek("server_name")), "")
         if not self.http.is_snippet:
             constants["server_name"] = name.lower().removeprefix(".")
@@ -146,7 +157,7 @@ class ServerDraft:
         self.count_steps(sum(1 for _ in scope.unused()))
         # These two kinds of `error_page` are converted elsewhere, but not marked there.
         for error_page in scope.peek("error_page"):
-            sends_file = not self.http.is_snippet and nginx_files.page_of(error_page, scope)
+            sends_file = not self.http.is_snippet and nginx_files.error_page_file(error_page, scope)
             if sends_file or leads_to_sign_in(scope, error_page):
                 scope.usage.mark(error_page)
 
@@ -156,16 +167,16 @@ class ServerDraft:
         elif (
             "tls" in features
             and self.features
-            and scope.value("ssl_verify_client") in ("on", "optional")
+            and scope.use_value("ssl_verify_client") in ("on", "optional")
         ):
             features.add("client_ca")
-        self.http.losses += left_over(scope, features, self.http.notes)
+        self.http.lost_rules += report_unused(scope, features, self.http.notes)
 
-    def close(self, where: Condition, lost_rule: Loss) -> None:
+    def fail_closed(self, where: Condition, lost_rule: LostAccessRule) -> None:
         """Refuse the requests that meet `where` and match no earlier route, for a lost rule."""
-        self.routes.append(RouteDraft(where, {}, lost_rule.line.place, loss=lost_rule))
+        self.routes.append(RouteDraft(where, {}, lost_rule.directive.place, lost_rule=lost_rule))
 
-    def close_losses(self, in_location: Condition, index: int) -> None:
+    def refuse_for_lost_rules(self, in_location: Condition, index: int) -> None:
         """Insert a refusing route at `index` for each pending lost access rule.
 
         The rules are those that `http.losses` has collected for the block that was just converted.
@@ -173,13 +184,16 @@ class ServerDraft:
         """
         self.routes[index:index] = [
             RouteDraft(
-                all_of([in_location, lost_rule.where]), {}, lost_rule.line.place, loss=lost_rule
+                all_of([in_location, lost_rule.where]),
+                {},
+                lost_rule.directive.place,
+                lost_rule=lost_rule,
             )
-            for lost_rule in self.http.losses
+            for lost_rule in self.http.lost_rules
         ]
-        self.http.losses.clear()
+        self.http.lost_rules.clear()
 
-    def drop_needless_closings(self, first_index: int) -> None:
+    def drop_needless_refusals(self, first_index: int) -> None:
         """Disable each refusal for a lost rule if no later route lets clients in anyway.
 
         Only the routes from `first_index` on are considered. A disabled refusal matches no request,
@@ -187,12 +201,12 @@ class ServerDraft:
         """
         for index in reversed(range(first_index, len(self.routes))):
             route = self.routes[index]
-            if route.loss is not None:
+            if route.lost_rule is not None:
                 self.routes[index] = replace(route, where=NEVER)
             elif route.options.keys().isdisjoint(("refuse", "redirect")):
                 return
 
-    def close_if_address_forgeable(
+    def refuse_forgeable_addresses(
         self, scope: Scope, rule_condition: Condition, in_location: Condition
     ) -> None:
         """Refuse requests that could forge the client's address, if an access rule tests it.
@@ -200,61 +214,67 @@ class ServerDraft:
         Only requests that meet `in_location` are refused.
         """
         if any(criterion.option == "from" for case in rule_condition for criterion in case):
-            forgeable = one_of(chosen_addresses(scope, self.listener.options))
+            forgeable = one_of(forgeable_address_criteria(scope, self.listener.options))
             if forgeable:
                 # The note points to `set_real_ip_from`, or without one to the block.
                 for directive in (scope.peek("set_real_ip_from") or self.scope.blocks)[:1]:
-                    lost_rule = Loss(directive, _FORGEABLE_ADDRESS, is_doubt=True)
-                    self.close(all_of([in_location, forgeable]), lost_rule)
+                    lost_rule = LostAccessRule(
+                        directive, _FORGEABLE_ADDRESS_ADVICE, is_uncertain=True
+                    )
+                    self.fail_closed(all_of([in_location, forgeable]), lost_rule)
 
-    def pages_for(self, scope: Scope) -> Options:
+    def error_pages_for(self, scope: Scope) -> Options:
         """Return the error pages of `scope`, by status; an Ingress snippet may name no files."""
-        return {} if self.http.is_snippet else nginx_files.pages_for(scope)
+        return {} if self.http.is_snippet else nginx_files.error_pages_for(scope)
 
-    def files_before(self, scope: Scope) -> Options:
+    def files_before_backend(self, scope: Scope) -> Options:
         """Return the options for files that are tried before a backend; none for a snippet."""
-        return {} if self.http.is_snippet else nginx_files.files_before(scope)
+        return {} if self.http.is_snippet else nginx_files.files_before_backend(scope)
 
-    def restrict_access(self, in_location: Condition, *scopes: Scope) -> Gates:
+    def restrict_access(self, in_location: Condition, *scopes: Scope) -> AccessBranches:
         """Convert the access rules of `scopes`; add routes for the refusals that come first.
 
         Returns:
-            The remaining access branches, for `add_admitted`. Each is a condition with a refusal,
-            a login or no options. There are none if everybody is refused.
+            The remaining access branches, for `add_with_access_rules`. Each is a condition with a
+            refusal, a login or no options. There are none if everybody is refused.
         """
         access = ServerAccess(
-            self.http, self.listener.options, self.locations.find, self.named, self.variables
+            self.http,
+            self.listener.options,
+            self.locations.find,
+            self.named_locations,
+            self.variables,
         )
-        branches = [*access.gates(scopes)]
+        branches = [*access.access_branches(scopes)]
         for where, access_options in branches:
-            self.close_if_address_forgeable(scopes[0], where, in_location)
+            self.refuse_forgeable_addresses(scopes[0], where, in_location)
             # A login service gets the timeouts of the location that `auth_request` names.
             for path in (
-                scope.value("auth_request") for scope in scopes if "auth" in access_options
+                scope.use_value("auth_request") for scope in scopes if "auth" in access_options
             ):
                 if path.startswith("/") and (location := self.locations.find(path)):
                     self.timeouts.read_login(location, access_options["auth"])
 
         while branches and "refuse" in branches[0][1]:
             where, refusal_options = branches.pop(0)
-            self.add(all_of([in_location, where]), refusal_options, *scopes)
+            self.add_route(all_of([in_location, where]), refusal_options, *scopes)
         return branches
 
-    def add_admitted(
-        self, in_location: Condition, options: Options, gates: Gates, *scopes: Scope
+    def add_with_access_rules(
+        self, in_location: Condition, options: Options, branches: AccessBranches, *scopes: Scope
     ) -> None:
         """Add a route for each access branch: its refusal, or `options` with its login, if any."""
-        for where, access in gates:
-            self.add(
+        for where, access in branches:
+            self.add_route(
                 all_of([in_location, where]),
-                access if "refuse" in access else _behind_login(access, options, gates),
+                access if "refuse" in access else _with_login(access, options, branches),
                 *scopes,
             )
 
-    def add(self, where: Condition, options: Options, *scopes: Scope) -> None:
+    def add_route(self, where: Condition, options: Options, *scopes: Scope) -> None:
         """Add a route that comes from the innermost block of the first of `scopes`."""
-        if "redirect" not in options and self.pages:
-            options = {"error_pages": self.pages, **options}
+        if "redirect" not in options and self.error_pages:
+            options = {"error_pages": self.error_pages, **options}
         blocks = [block for scope in scopes for block in scope.blocks]
         # A nested block without a comment takes that of a location around it.
         outer_locations = takewhile(lambda block: block.name != "server", blocks[1:])
@@ -264,12 +284,12 @@ class ServerDraft:
         self.routes.append(RouteDraft(where, options, blocks[0].place, comment))
 
 
-def _behind_login(login: Options, options: Options, gates: Gates) -> Options:
+def _with_login(login: Options, options: Options, branches: AccessBranches) -> Options:
     """Return a route's `options` combined with those of a `login`, which may be empty.
 
     Backends trust the headers that name the logged-in user. Where a client skips the login, these
-    headers are removed, so that it cannot send them itself. `gates` are all access branches of the
-    location.
+    headers are removed, so that it cannot send them itself. `branches` are all access branches of
+    the location.
     """
     options = copy.deepcopy(options) | login
     headers = options.get("headers", {}).get("set_request", {})
@@ -277,7 +297,7 @@ def _behind_login(login: Options, options: Options, gates: Gates) -> Options:
         name for name in headers if "{user}" in headers[name] and "users_file" not in login
     ]
     if "auth" not in login:
-        for _, other_login in gates:
+        for _, other_login in branches:
             user_headers += [
                 auth_field.partition("=")[0]
                 for auth_field in other_login.get("auth", {}).get("fields", ())

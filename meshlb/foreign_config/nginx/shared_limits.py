@@ -27,7 +27,7 @@ class PoolTimeouts:
 
     def __init__(self, draft: Draft) -> None:
         self._draft = draft
-        self._asked: dict[tuple[str, str], set[float | None]] = {}
+        self._requested_s: dict[tuple[str, str], set[float | None]] = {}
         """The seconds that the blocks have set, by (pool, option); None stands for the default."""
 
     def read(self, scope: Scope, pool: str, module: str = "proxy_") -> None:
@@ -35,12 +35,12 @@ class PoolTimeouts:
 
         `module` is the prefix of the directives, `proxy_` or `grpc_`.
         """
-        self.allow(pool, "connect_timeout", scope.value(f"{module}connect_timeout"))
-        self.allow(pool, "response_timeout", scope.value(f"{module}read_timeout"))
+        self.raise_to(pool, "connect_timeout", scope.use_value(f"{module}connect_timeout"))
+        self.raise_to(pool, "response_timeout", scope.use_value(f"{module}read_timeout"))
 
-    def allow(self, pool: str, option: str, time: str) -> None:
+    def raise_to(self, pool: str, option: str, time: str) -> None:
         """Make the timeout `option` of `pool` at least `time`, or the default if that is empty."""
-        requested_s = self._asked.setdefault((pool, option), set())
+        requested_s = self._requested_s.setdefault((pool, option), set())
         requested_s.add(seconds_of(time) or None)
         if longest_s := shared_limit(requested_s, PoolSettings.model_fields[f"{option}_s"].default):
             self._draft.pools[pool].options[option] = longest_s
@@ -53,6 +53,6 @@ class PoolTimeouts:
         """
         self.read(location, auth["pool"])
         names = ("proxy_connect_timeout", "proxy_read_timeout")
-        total_s = sum(seconds_of(location.value(name)) or 0 for name in names)
+        total_s = sum(seconds_of(location.use_value(name)) or 0 for name in names)
         if total_s > AuthSettings.model_fields["timeout_s"].default:
             auth["timeout"] = total_s

@@ -15,7 +15,7 @@ from dataclasses import field
 from pathlib import Path
 from typing import Final
 
-from meshlb.foreign_config.notes import ROUTE_LOST, Notes, Usage
+from meshlb.foreign_config.notes import ROUTE_LOST, Notes, UsedLines
 from meshlb.foreign_config.source import (
     FILE_BYTES_MAX,
     SourceLine,
@@ -32,7 +32,7 @@ sites; an import with more files fails."""
 DEPTH_MAX: Final = 50
 """The deepest nesting of blocks and includes, or the import fails; real files have about five."""
 
-INSTALLED: Final = "/etc/nginx/"
+DEFAULT_CONFIG_FOLDER: Final = "/etc/nginx/"
 """The folder where nginx is usually installed. When a copy of a configuration is imported, paths
 below this folder are looked up next to that copy.
 """
@@ -50,10 +50,10 @@ _NOTHING_TO_IMPORT: Final = (
 """Standard files of nginx that have nothing to import, so it does not matter if they are missing.
 """
 
-MODULES: Final = "modules-enabled"
+MODULES_FOLDER: Final = "modules-enabled"
 """The folder where packages put files that only load modules."""
 
-NO_SUCH_FILE: Final = "found no such file; put it there, and import again"
+MISSING_FILE_ADVICE: Final = "found no such file; put it there, and import again"
 
 _is_well_known = re.compile(
     r"(?:^|/)(?:(?:options-ssl-nginx|fastcgi-php|self-signed|snakeoil|ssl-params)\.conf"
@@ -61,14 +61,14 @@ _is_well_known = re.compile(
 ).search
 """Finds the names of well-known files that have no access rules for the including block."""
 
-_is_site = re.compile(r"(?:^|/)sites-(?:available|enabled)/[^/]+$").search
-_names_rules = re.compile(
+_is_site_file = re.compile(r"(?:^|/)sites-(?:available|enabled)/[^/]+$").search
+_suggests_access_rules = re.compile(
     r"acl(?!e)|access|allow|auth(?!ors?\b)|deny|(?:black|block|white)list"
 ).search
 """Finds a word in a file name that suggests that the file has access rules."""
-_ONE_LIST: Final = {"allow", "deny"}
+_INHERITED_TOGETHER: Final = {"allow", "deny"}
 """The directives that are inherited together: a block that has either one inherits neither."""
-_KEYWORDS: Final = ("any", "off", "on", "optional")
+_CASE_INSENSITIVE_VALUES: Final = ("any", "off", "on", "optional")
 """Values that nginx accepts in both upper and lower case."""
 
 _NEEDLESS_BRACES: Final = re.compile(r"\$\{(\w+)\}(?![\w.-])")
@@ -83,7 +83,7 @@ _TOKEN: Final = re.compile(
 )
 _EXTRA_BRACE: Final = "found a `}` without its `{`"
 _ESCAPE: Final = re.compile(r"\\([\"' \\tnr])")
-_ESCAPED: Final = {"t": "\t", "n": "\n", "r": "\r"}
+_ESCAPED_CHARACTERS: Final = {"t": "\t", "n": "\n", "r": "\r"}
 _LUA_BRACE: Final = re.compile(r"""--[^\n]*|"(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'|[{}]""")
 """Matches a brace in Lua code, or a comment or a string, in which braces do not count."""
 
@@ -104,7 +104,7 @@ class Directive:
     words: tuple[str, ...]
     block: "tuple[Directive, ...] | None" = None
     comment: str = field(default="", compare=False)
-    _places: dict[str, list[int]] = field(default_factory=dict, compare=False, repr=False)
+    _indexes_by_name: dict[str, list[int]] = field(default_factory=dict, compare=False, repr=False)
     """The indexes in `block` for each directive name, collected at the first look-up."""
 
     @property
@@ -118,85 +118,89 @@ class Directive:
         return "".join(self.words[:1])
 
     @property
-    def names(self) -> set[str]:
+    def child_names(self) -> set[str]:
         """The names of the directives in the block."""
-        return set(self._places) or {child.name for child in self.block or ()}
+        return set(self._indexes_by_name) or {child.name for child in self.block or ()}
 
-    def all(self, *names: str) -> "Iterator[Directive]":
+    def find_all(self, *names: str) -> "Iterator[Directive]":
         """Return the directives of these names in the block, in order."""
         block = self.block or ()
-        if block and not self._places:
+        if block and not self._indexes_by_name:
             for index, child in enumerate(block):
-                self._places.setdefault(child.name, []).append(index)
-        indexes = [index for name in set(names) for index in self._places.get(name, ())]
+                self._indexes_by_name.setdefault(child.name, []).append(index)
+        indexes = [index for name in set(names) for index in self._indexes_by_name.get(name, ())]
         return (block[index] for index in sorted(indexes))
 
-    def last(self, name: str) -> "Directive | None":
+    def find_last(self, name: str) -> "Directive | None":
         """Return the last directive of this name in the block."""
-        return next(reversed(list(self.all(name))), None)
+        return next(reversed(list(self.find_all(name))), None)
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
     """A block and those around it, for looking up directives as nginx inherits them.
 
-    The methods `group`, `own`, `last` and `value` mark the directives that they return as used. The
-    caller then has to convert them, or to tell the user in a note that it cannot. Code that only
-    needs to know about a directive calls `peek`. In the end, `unused` yields what nobody has dealt
-    with.
+    The methods `use_all`, `use_own`, `find_last` and `use_value` mark the directives that they
+    return as used. The caller then has to convert them, or to tell the user in a note that it
+    cannot. Code that only needs to know about a directive calls `peek`. In the end, `unused` yields
+    what nobody has dealt with.
 
     Attributes:
         blocks: the innermost block first, and the outermost one, such as `http`, last.
         usage: the record of used directives, which nested scopes share.
-        place: the block that handles the requests, usually a `location`; None for the settings
-            of a whole server. Use is recorded for each such block separately, because one
+        handling_block: the block that handles the requests, usually a `location`; None for the
+            settings of a whole server. Use is recorded for each such block separately, because one
             location may convert an inherited directive that another one cannot.
     """
 
     blocks: tuple[Directive, ...]
-    usage: Usage = field(default_factory=Usage, compare=False)
-    place: Directive | None = field(default=None, compare=False)
+    usage: UsedLines = field(default_factory=UsedLines, compare=False)
+    handling_block: Directive | None = field(default=None, compare=False)
 
     def within(self, block: Directive) -> "Scope":
         """Return the scope of a block inside this one."""
-        handling_block = block if block.name == "location" else self.place
+        handling_block = block if block.name == "location" else self.handling_block
         return Scope((block, *self.blocks), self.usage, handling_block)
 
     def peek(self, *names: str) -> Sequence[Directive]:
         """Return these directives from the innermost block that has any, without marking them."""
-        return next((found for block in self.blocks if (found := tuple(block.all(*names)))), ())
+        return next(
+            (found for block in self.blocks if (found := tuple(block.find_all(*names)))), ()
+        )
 
-    def group(self, *names: str) -> Sequence[Directive]:
+    def use_all(self, *names: str) -> Sequence[Directive]:
         """Return the directives of these names that are in force, and mark them as used."""
         found = self.peek(*names)
-        self.usage.mark(*found, at=self.place)
+        self.usage.mark(*found, at=self.handling_block)
         return found
 
-    def own(self, *names: str) -> Sequence[Directive]:
+    def use_own(self, *names: str) -> Sequence[Directive]:
         """Return the innermost block's own directives of these names, and mark them as used.
 
         The mark is valid for all locations, so this suits directives that are not inherited.
         """
-        found = tuple(self.blocks[0].all(*names))
+        found = tuple(self.blocks[0].find_all(*names))
         self.usage.mark(*found)
         return found
 
-    def last(self, name: str) -> Directive | None:
+    def use_last(self, name: str) -> Directive | None:
         """Return the last directive of this name that is in force, and mark it as used."""
         found = self.peek(name)[-1:]
-        self.usage.mark(*found, at=self.place)
+        self.usage.mark(*found, at=self.handling_block)
         return found[0] if found else None
 
-    def value(self, name: str) -> str:
+    def use_value(self, name: str) -> str:
         """Return the first argument of the directive in force; empty if there is none.
 
         The directive is marked as used, unless it has further arguments, which the caller ignores.
         """
         for directive in self.peek(name)[-1:]:
             if not directive.words[1:]:
-                self.usage.mark(directive, at=self.place)
+                self.usage.mark(directive, at=self.handling_block)
             return (
-                directive.value.lower() if directive.value.lower() in _KEYWORDS else directive.value
+                directive.value.lower()
+                if directive.value.lower() in _CASE_INSENSITIVE_VALUES
+                else directive.value
             )
         return ""
 
@@ -205,13 +209,15 @@ class Scope:
         overridden: set[str] = set()
         for block in self.blocks:
             # A directive in an inner block overrides those of the same name further out.
-            names = block.names - overridden - {"geo", "location", "map", "server", "upstream"}
+            names = (
+                block.child_names - overridden - {"geo", "location", "map", "server", "upstream"}
+            )
             yield from (
                 directive
-                for directive in block.all(*names)
-                if not self.usage.has(directive, self.place)
+                for directive in block.find_all(*names)
+                if not self.usage.is_marked(directive, self.handling_block)
             )
-            overridden |= names | (_ONE_LIST if names & _ONE_LIST else set())
+            overridden |= names | (_INHERITED_TOGETHER if names & _INHERITED_TOGETHER else set())
 
 
 class Files:
@@ -221,8 +227,8 @@ class Files:
         """Resolve relative includes from `directory`, the folder of the main file."""
         self._notes = notes
         self._directory = directory
-        self._files = 0
-        self._characters = 0
+        self._file_count = 0
+        self._character_count = 0
 
     def read(self, text: str, start: SourceLine, depth: int = 0) -> tuple[Directive, ...]:
         """Return the directives of a text, whose first line is `start`.
@@ -232,8 +238,8 @@ class Files:
         Raises:
             UnreadableError: quotes, braces or semicolons do not match, or the files exceed a limit.
         """
-        self._characters += len(text)
-        if self._characters > FILE_BYTES_MAX:
+        self._character_count += len(text)
+        if self._character_count > FILE_BYTES_MAX:
             raise UnreadableError(
                 f"{start.file}: all files together are larger than {FILE_BYTES_MAX >> 20} MiB; "
                 "import them in parts"
@@ -244,7 +250,7 @@ class Files:
         # For each open block: where it begins, and the words in front of its `{`.
         open_blocks: list[tuple[SourceLine, tuple[str, ...]]] = []
         words: list[str] = []  # The name and the arguments of the current directive.
-        comments = dict(_comments(text, start.line))
+        comments = dict(_comments_by_line(text, start.line))
         offset = 0
         line = start.line
         origin = start  # Where the current directive begins.
@@ -255,10 +261,10 @@ class Files:
             mark = match["mark"]  # One of `;`, `{` and `}`, if the token is such punctuation.
             if match["space"] is None and mark is None:
                 origin = origin if words else SourceLine(start.file, line)
-                words.append(_word(match))
+                words.append(_unquote(match))
             elif mark == ";" and words:
                 in_server = any(head[:1] in (("location",), ("server",)) for _, head in open_blocks)
-                stack[-1] += self._directive(
+                stack[-1] += self._expand_directive(
                     origin, words, depth + len(open_blocks), in_server=in_server
                 )
                 words = []
@@ -296,7 +302,7 @@ class Files:
             raise UnreadableError(f"{origin}: a `;` is missing after `{words[-1]}`")
         return tuple(stack[0])
 
-    def _directive(
+    def _expand_directive(
         self, source_line: SourceLine, words: list[str], depth: int, *, in_server: bool
     ) -> Iterator[Directive]:
         """Yield a directive without a block, or for an `include`, the directives of its files.
@@ -309,27 +315,31 @@ class Files:
             yield Directive(source_line, words[0], tuple(words[1:]))
             return
 
-        paths = self._included(words[1])
+        paths = self._included_files(words[1])
         include_path = Path(words[1])
         if (
             not paths
             and include_path.name not in _NOTHING_TO_IMPORT
-            and MODULES not in include_path.parts
+            and MODULES_FOLDER not in include_path.parts
         ):
             is_glob = glob.has_magic(words[1])
-            is_missing = not (is_glob and self._is_empty(words[1]))
+            is_missing = not (is_glob and self._folder_exists(words[1]))
             # Only the name can tell what a missing file had. A single file may have had access
             # rules unless it is well known, and a glob pattern only if its name suggests so.
-            may_have_rules = _names_rules(words[1]) if is_glob else not _is_well_known(words[1])
+            may_have_rules = (
+                _suggests_access_rules(words[1]) if is_glob else not _is_well_known(words[1])
+            )
             has_sites = not in_server and (
-                _is_site(words[1]) or include_path.parent.name in _SITE_FOLDERS
+                _is_site_file(words[1]) or include_path.parent.name in _SITE_FOLDERS
             )
             note_prefix = ROUTE_LOST if has_sites else ""
             # The rules in a missing site are no reason to refuse the clients of other sites.
-            if is_missing and may_have_rules and (in_server or not _is_site(words[1])):
+            if is_missing and may_have_rules and (in_server or not _is_site_file(words[1])):
                 yield Directive(source_line, "include", (words[1],))
             elif not is_glob:
-                self._notes.add(source_line, f"include {words[1]}", note_prefix + NO_SUCH_FILE)
+                self._notes.add(
+                    source_line, f"include {words[1]}", note_prefix + MISSING_FILE_ADVICE
+                )
             elif is_missing:
                 advice = (
                     "found no such files; if the folder has sites, copy it here, and import again"
@@ -339,14 +349,14 @@ class Files:
         if depth >= DEPTH_MAX:
             raise UnreadableError(f"{source_line}: files include each other too deeply")
         for path in paths:
-            self._files += 1
-            if self._files > FILES_MAX:
+            self._file_count += 1
+            if self._file_count > FILES_MAX:
                 raise UnreadableError(f"{source_line}: more than {FILES_MAX} files are included")
             yield from self.read(read_text(path), SourceLine(str(path), 1), depth + 1)
 
-    def _included(self, pattern: str) -> list[Path]:
+    def _included_files(self, pattern: str) -> list[Path]:
         """Return the files of an `include`, sorted by name as nginx reads them."""
-        for candidate in self._candidates(pattern):
+        for candidate in self._candidate_paths(pattern):
             try:
                 paths = [
                     path
@@ -359,27 +369,27 @@ class Files:
                 return paths
         return []
 
-    def _candidates(self, pattern: str) -> list[Path]:
+    def _candidate_paths(self, pattern: str) -> list[Path]:
         """Return the paths at which the files of an `include` may be, the likeliest first."""
         # Files in `sites-enabled` refer to others relative to the folder above them.
         candidates = [self._directory / pattern, self._directory.parent / pattern]
-        if pattern.startswith(INSTALLED):
-            candidates.insert(0, self._directory / pattern.removeprefix(INSTALLED))
+        if pattern.startswith(DEFAULT_CONFIG_FOLDER):
+            candidates.insert(0, self._directory / pattern.removeprefix(DEFAULT_CONFIG_FOLDER))
         # A glob pattern is not tried in other folders, where it might match the imported file.
         if not glob.has_magic(pattern):
             for directory in (self._directory, self._directory.parent):
                 candidates += copies_of(pattern, directory)
         return candidates
 
-    def _is_empty(self, pattern: str) -> bool:
+    def _folder_exists(self, pattern: str) -> bool:
         """Return whether the folder of an unmatched pattern exists, so that no file is missing."""
         try:
-            return os.path.isdir(self._candidates(pattern)[0].parent)
+            return os.path.isdir(self._candidate_paths(pattern)[0].parent)
         except (OSError, ValueError):
             return False
 
 
-def _comments(text: str, first_line_number: int) -> Iterator[tuple[int, str]]:
+def _comments_by_line(text: str, first_line_number: int) -> Iterator[tuple[int, str]]:
     """Yield (line number, the comment above that line) for each line that has a comment.
 
     Commented-out directives and separators such as `#-----` are not counted as comments.
@@ -402,17 +412,17 @@ def _arguments(name: str, *words: str) -> tuple[str, ...]:
     return words
 
 
-def _word(match: re.Match[str]) -> str:
+def _unquote(match: re.Match[str]) -> str:
     """Return the text of a token, without its quotes, and with its escapes resolved."""
     word = match["double"] or match["single"] or match["word"] or ""
     word = _NEEDLESS_BRACES.sub(r"$\1", word)
-    return _ESCAPE.sub(lambda escape: _ESCAPED.get(escape[1], escape[1]), word)
+    return _ESCAPE.sub(lambda escape: _ESCAPED_CHARACTERS.get(escape[1], escape[1]), word)
 
 
-def _end_of_lua(text: str, at: int) -> int:
-    """Return the offset after the brace that closes a block of Lua, which begins at `at`."""
+def _end_of_lua(text: str, offset: int) -> int:
+    """Return the offset after the brace that closes a block of Lua, which begins at `offset`."""
     depth = 1
-    for match in _LUA_BRACE.finditer(text, at):
+    for match in _LUA_BRACE.finditer(text, offset):
         depth += {"{": 1, "}": -1}.get(match[0], 0)
         if depth == 0:
             return match.end()

@@ -11,7 +11,7 @@ from meshlb.core.expressions import expression_of
 from meshlb.core.protocols.tls.client_identity import MATCHED
 from meshlb.foreign_config.routing.criteria import Condition, Criterion, any_of, negated, one_of
 
-OF_NGINX: Final = {
+FIELD_BY_NGINX_VARIABLE: Final = {
     "ssl_client_verify": "verify",
     "ssl_client_s_dn": "subject",
     "ssl_client_i_dn": "issuer",
@@ -21,7 +21,7 @@ OF_NGINX: Final = {
 }
 """The field of meshlb's `ClientIdentity` for each variable of nginx."""
 
-OF_HAPROXY: Final = {
+FIELD_BY_HAPROXY_SAMPLE: Final = {
     "ssl_c_s_dn(cn)": "common_name",
     "ssl_c_s_dn(,0,rfc2253)": "subject",
     "ssl_c_i_dn(,0,rfc2253)": "issuer",
@@ -35,7 +35,9 @@ OF_HAPROXY: Final = {
 HAS_CERTIFICATE: Final = one_of([Criterion("certificate", "SUCCESS", "verify")])
 
 
-def equal_to(name: str, text: str, *, ignores_case: bool = False) -> Condition | None:
+def certificate_field_equals(
+    name: str, text: str, *, ignores_case: bool = False
+) -> Condition | None:
     """Return the condition that the certificate's field `name` equals `text`.
 
     Returns None if a route cannot test that.
@@ -43,10 +45,12 @@ def equal_to(name: str, text: str, *, ignores_case: bool = False) -> Condition |
     if name == "verify" and text == "SUCCESS":
         return HAS_CERTIFICATE
     escaped = re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text)
-    return matching(name, f"^{escaped}$", ignores_case=ignores_case)
+    return certificate_field_matches(name, f"^{escaped}$", ignores_case=ignores_case)
 
 
-def matching(name: str, pattern: str, *, ignores_case: bool = False) -> Condition | None:
+def certificate_field_matches(
+    name: str, pattern: str, *, ignores_case: bool = False
+) -> Condition | None:
     """Return the condition that the field `name` matches `pattern`; None if a route cannot test it.
 
     Raises:

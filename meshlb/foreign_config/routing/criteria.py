@@ -26,7 +26,7 @@ from meshlb.records import dataclass
 CASES_MAX: Final = 20_000
 """The most cases in the conditions of one listener; real files need some hundreds."""
 
-NAMED_VALUES: Final = (
+NAMED_PART_OPTIONS: Final = (
     *("header", "cookie", "query"),
     *("header_regex", "cookie_regex", "query_regex"),
     *("certificate", "certificate_regex"),
@@ -34,7 +34,15 @@ NAMED_VALUES: Final = (
 """The options of a route that match a named part of a request, such as a header, by its value."""
 
 
-_ORDER: Final = ("host", "host_regex", "path", "path_regex", "from", "method", *NAMED_VALUES)
+_OPTION_ORDER: Final = (
+    "host",
+    "host_regex",
+    "path",
+    "path_regex",
+    "from",
+    "method",
+    *NAMED_PART_OPTIONS,
+)
 """The order of the criteria within a case, by their option; other options go last."""
 
 
@@ -52,7 +60,7 @@ class Criterion:
         value: the value of that option; several networks or methods are a tuple.
         name: the name of the header, cookie or query parameter.
         is_exact: whether `value` is the whole path rather than a prefix.
-        holds: False if the request must not have the property.
+        is_positive: False if the request must not have the property.
         counterexample: if only one of the route and the old proxy's test ignores capitals, a path
             on which they disagree, such as `/ADMIN` for `/admin`; otherwise empty.
     """
@@ -61,7 +69,7 @@ class Criterion:
     value: Any
     name: str = ""
     is_exact: bool = False
-    holds: bool = True
+    is_positive: bool = True
     counterexample: str = ""
 
 
@@ -94,7 +102,10 @@ def all_of(conditions: Iterable[Condition]) -> Condition:
     result = ALWAYS
     for condition in conditions:
         cases = (
-            combined for case in result for other in condition for combined in joined(case, other)
+            combined
+            for case in result
+            for other in condition
+            for combined in intersect_cases(case, other)
         )
         result = tuple(dict.fromkeys(cases))
         if len(result) > CASES_MAX:
@@ -107,65 +118,69 @@ def negated(condition: Condition) -> Condition:
     # By De Morgan's laws: in each case, at least one criterion has to fail.
     return all_of(
         tuple(
-            frozenset([replace(criterion, holds=not criterion.holds)])
-            for criterion in in_order(case)
+            frozenset([replace(criterion, is_positive=not criterion.is_positive)])
+            for criterion in sorted_criteria(case)
         )
         for case in condition
     )
 
 
-def joined(case: Case, other: Case) -> list[Case]:
+def intersect_cases(case: Case, other: Case) -> list[Case]:
     """Return the cases for requests that match both `case` and `other`; empty if none can."""
     cases = [case]
-    for criterion in in_order(other):
-        cases = [narrowed for partial in cases for narrowed in _intersection(partial, criterion)]
+    for criterion in sorted_criteria(other):
+        cases = [narrowed for partial in cases for narrowed in _add_criterion(partial, criterion)]
     return cases
 
 
-def _intersection(case: Case, new: Criterion) -> Iterator[Case]:
+def _add_criterion(case: Case, new: Criterion) -> Iterator[Case]:
     """Yield the cases for requests that match `case` and `new`.
 
     `new` is merged with a criterion on the same subject where possible: the prefixes `/a` and
     `/a/b` give `/a/b`. A contradiction yields nothing, and two globs may yield several cases.
     """
-    for existing in in_order(case):
+    for existing in sorted_criteria(case):
         # A plain host or path may settle a regular expression for it, whichever of them is new.
         for plain, regex in ((existing, new), (new, existing)):
-            regex_matches = _is_matched(plain, regex)
+            regex_matches = _regex_outcome(plain, regex)
             if regex_matches is None:
                 continue
-            if regex_matches == regex.holds:  # The expression adds nothing; else it contradicts.
-                yield from [case] if plain is existing else _intersection(case - {existing}, new)
+            if (
+                regex_matches == regex.is_positive
+            ):  # The expression adds nothing; else it contradicts.
+                yield from [case] if plain is existing else _add_criterion(case - {existing}, new)
             return
 
         if (existing.option, existing.name) != (new.option, new.name):
             continue  # They test different things.
-        if replace(existing, holds=new.holds) == new:  # It is the same test, or its negation.
-            if existing.holds == new.holds:
+        if (
+            replace(existing, is_positive=new.is_positive) == new
+        ):  # It is the same test, or its negation.
+            if existing.is_positive == new.is_positive:
                 yield case
             return
 
-        intersect = _RELATED.get(new.option)
-        if intersect is None or not (existing.holds or new.holds):
+        intersect = _INTERSECTORS.get(new.option)
+        if intersect is None or not (existing.is_positive or new.is_positive):
             continue  # Other options, and two negations, are not merged.
-        if existing.holds and new.holds:
+        if existing.is_positive and new.is_positive:
             merged: Sequence[Criterion] | None = intersect(existing, new)
         else:
-            merged = _remainder(*((existing, new) if existing.holds else (new, existing)))
+            merged = _difference(*((existing, new) if existing.is_positive else (new, existing)))
         if merged is not None:
             for criterion in merged:
-                yield from _intersection(case - {existing}, criterion)
+                yield from _add_criterion(case - {existing}, criterion)
             return
     yield case | {new}
 
 
-def _is_matched(plain: Criterion, regex: Criterion) -> bool | None:
+def _regex_outcome(plain: Criterion, regex: Criterion) -> bool | None:
     """Return whether the `regex` criterion matches the requests for a `plain` host or path.
 
     True means that it matches all of them, and False that it matches none. None means that this is
     not known, or that the two are not a plain criterion and an expression for the same option.
     """
-    if not plain.holds or regex.option != f"{plain.option}_regex":
+    if not plain.is_positive or regex.option != f"{plain.option}_regex":
         return None
     if plain.option == "host" and "*" not in plain.value:
         return host_expression_of(regex.value).matches(plain.value.encode())
@@ -183,29 +198,31 @@ def _is_matched(plain: Criterion, regex: Criterion) -> bool | None:
     return False if are_disjoint else None
 
 
-def _remainder(asked: Criterion, excluded: Criterion) -> Sequence[Criterion] | None:
-    """Return the criteria for the requests that `asked` matches and `excluded` does not.
+def _difference(included: Criterion, excluded: Criterion) -> Sequence[Criterion] | None:
+    """Return the criteria for the requests that `included` matches and `excluded` does not.
 
     An empty list means that there are no such requests. None means that one criterion cannot
     express it: the route needs both.
     """
-    if asked.option == "method":
-        methods = tuple(method for method in asked.value if method not in excluded.value)
-        return _with_values(asked, methods)
-    if asked.option == "from":
-        networks = outside(asked.value, excluded.value)
-        if common(networks, excluded.value):  # An excluded network is part of a remaining one.
+    if included.option == "method":
+        methods = tuple(method for method in included.value if method not in excluded.value)
+        return _with_values(included, methods)
+    if included.option == "from":
+        networks = networks_outside(included.value, excluded.value)
+        if common_networks(
+            networks, excluded.value
+        ):  # An excluded network is part of a remaining one.
             return None
-        return _with_values(asked, networks)
+        return _with_values(included, networks)
 
     # The option is a host or a path.
-    if covers(excluded, asked):
+    if covers(excluded, included):
         # The path with other capitals may still match the one, and not be excluded by the other.
-        if asked.is_exact and asked.counterexample and excluded.counterexample:
-            return [replace(asked, value=asked.counterexample, counterexample=asked.value)]
+        if included.is_exact and included.counterexample and excluded.counterexample:
+            return [replace(included, value=included.counterexample, counterexample=included.value)]
         return []
-    overlap = _RELATED[asked.option](asked, excluded)
-    return None if overlap else [asked]
+    overlap = _INTERSECTORS[included.option](included, excluded)
+    return None if overlap else [included]
 
 
 def _with_values(criterion: Criterion, values: Sequence[str]) -> list[Criterion]:
@@ -216,7 +233,7 @@ def _with_values(criterion: Criterion, values: Sequence[str]) -> list[Criterion]
 def covers(one: Criterion, other: Criterion) -> bool:
     """Return whether `one` matches all that `other` does; both are hosts, or both are paths."""
     if one.option == "host":
-        return _has_host(one.value, re.sub(r"\*+", path_globs.STANDS_FOR_ANY, other.value))
+        return _matches_host(one.value, re.sub(r"\*+", path_globs.WILDCARD_SAMPLE, other.value))
     if (
         _ignores_case(other)
         and not _ignores_case(one)
@@ -225,10 +242,12 @@ def covers(one: Criterion, other: Criterion) -> bool:
         return False  # `other` has letters, and also matches them in the other case.
     # A prefix such as `/a` matches the path `/a` in addition to those like its sample `/a/…`.
     sample_suffices = other.is_exact or "*" in other.value
-    return _has_path(one, _sample_path(other)) and (sample_suffices or _has_path(one, other.value))
+    return _matches_path(one, _sample_path(other)) and (
+        sample_suffices or _matches_path(one, other.value)
+    )
 
 
-def _has_host(pattern: str, host: str) -> bool:
+def _matches_host(pattern: str, host: str) -> bool:
     if pattern.startswith("**."):  # It matches subdomains at any depth.
         return host.endswith(pattern[2:])
     if "*" in pattern:
@@ -240,12 +259,12 @@ def _ignores_case(path: Criterion) -> bool:
     return is_pattern(path.value) and not path.is_exact
 
 
-def _has_path(criterion: Criterion, path: str) -> bool:
+def _matches_path(criterion: Criterion, path: str) -> bool:
     route_path = criterion.value
     if criterion.is_exact:
         return bool(path == route_path)
     if is_pattern(route_path):
-        return path_globs.takes(route_path, path)
+        return path_globs.matches(route_path, path)
     if route_path.endswith("*"):
         return path.startswith(route_path[:-1])
     return f"{path}/".startswith(f"{route_path.rstrip('/')}/")
@@ -271,7 +290,7 @@ def _common_hosts(one: Criterion, other: Criterion) -> list[Criterion]:
     if "*" not in one.value or "*" not in other.value:
         return []
     globs = [host.value.replace("**.", "*.") for host in (one, other)]
-    return [replace(one, value=re.sub(r"\*+", "*", glob)) for glob in path_globs.common(*globs)]
+    return [replace(one, value=re.sub(r"\*+", "*", glob)) for glob in path_globs.intersect(*globs)]
 
 
 def _common_paths(one: Criterion, other: Criterion) -> list[Criterion]:
@@ -287,7 +306,7 @@ def _common_paths(one: Criterion, other: Criterion) -> list[Criterion]:
         glob
         for first in _globs(one)
         for second in _globs(other)
-        for glob in path_globs.common(first, second)
+        for glob in path_globs.intersect(first, second)
     }
 
     # A prefix with capitals becomes part of a pattern, which also matches it in lower case.
@@ -299,12 +318,12 @@ def _common_paths(one: Criterion, other: Criterion) -> list[Criterion]:
     return [
         replace(one, value=glob, counterexample=counterexample)
         if "*" in glob
-        else replace(one, value=glob, is_exact=True, counterexample=_in_capitals(glob))
+        else replace(one, value=glob, is_exact=True, counterexample=_upper_case_variant(glob))
         for glob in sorted(common_globs)
     ]
 
 
-def _in_capitals(path: str) -> str:
+def _upper_case_variant(path: str) -> str:
     """Return `path` in upper case; empty if that makes no difference."""
     return path.upper() if path != path.upper() else ""
 
@@ -315,16 +334,16 @@ def _globs(path: Criterion) -> list[str]:
     return [text] if "*" in text else [text, f"{text.rstrip('/')}/*"]
 
 
-_RELATED: Final[dict[str, Callable[[Criterion, Criterion], list[Criterion]]]] = {
+_INTERSECTORS: Final[dict[str, Callable[[Criterion, Criterion], list[Criterion]]]] = {
     "host": _common_hosts,
     "path": _common_paths,
-    "from": lambda one, other: _with_values(one, common(one.value, other.value)),
+    "from": lambda one, other: _with_values(one, common_networks(one.value, other.value)),
     "method": lambda one, other: _with_values(one, [*filter(other.value.__contains__, one.value)]),
 }
 """For each option, the function that intersects two of its criteria."""
 
 
-def options_of(case: Case, action: Options | None = None) -> Options:
+def to_route_options(case: Case, action: Options | None = None) -> Options:
     """Return a route's options: the conditions of `case`, plus the options in `action`.
 
     A route can test each part of a request once. Further tests of that part go to `also`, and
@@ -337,34 +356,38 @@ def options_of(case: Case, action: Options | None = None) -> Options:
         [Criterion("path_regex", action["path_regex"])] if "path_regex" in action else []
     )
     tested_parts: set[tuple[str, str]] = set()
-    for criterion in dict.fromkeys((*action_criteria, *in_order(case))):
+    for criterion in dict.fromkeys((*action_criteria, *sorted_criteria(case))):
         part = criterion.option.removesuffix("_regex"), criterion.name
-        if criterion.option == "from" and not criterion.holds:
+        if criterion.option == "from" and not criterion.is_positive:
             options["not_from"] = sorted({*options.get("not_from", ()), *criterion.value})
-        elif criterion.holds and part not in tested_parts:
+        elif criterion.is_positive and part not in tested_parts:
             tested_parts.add(part)
             _set_option(options, criterion)
         else:
             extra_test: Options = {}
             _set_option(extra_test, criterion)
-            options.setdefault("also" if criterion.holds else "unless", []).append(extra_test)
+            options.setdefault("also" if criterion.is_positive else "unless", []).append(extra_test)
     return options | action
 
 
-def in_order(case: Case) -> Sequence[Criterion]:
+def sorted_criteria(case: Case) -> Sequence[Criterion]:
     """Return the criteria of a case in a fixed order, so that the new file is reproducible."""
     return sorted(case, key=_sort_key) if len(case) > 1 else [*case]
 
 
 def _sort_key(criterion: Criterion) -> tuple[int, str, str, bool, bool]:
-    rank = _ORDER.index(criterion.option) if criterion.option in _ORDER else len(_ORDER)
-    return rank, criterion.name, str(criterion.value), criterion.holds, criterion.is_exact
+    rank = (
+        _OPTION_ORDER.index(criterion.option)
+        if criterion.option in _OPTION_ORDER
+        else len(_OPTION_ORDER)
+    )
+    return rank, criterion.name, str(criterion.value), criterion.is_positive, criterion.is_exact
 
 
 def _set_option(options: Options, criterion: Criterion) -> None:
     """Write `criterion` into `options` as a route's option, ignoring whether it is negated."""
     value = criterion.value
-    if criterion.option in NAMED_VALUES:
+    if criterion.option in NAMED_PART_OPTIONS:
         options.setdefault(criterion.option, {})[criterion.name] = value
     else:
         options[criterion.option] = list(value) if isinstance(value, tuple) else value
@@ -372,11 +395,11 @@ def _set_option(options: Options, criterion: Criterion) -> None:
         options["exact"] = True
 
 
-ALL: Final = "all"
+ALL_ADDRESSES: Final = "all"
 """A word that stands for every address in a list of networks."""
 
 
-def network(text: str) -> str | None:
+def parse_network(text: str) -> str | None:
     """Return `text` as a network without host bits, as routes have it; None if it is not one."""
     if re.fullmatch(r"[0-9A-Fa-f:.]+(?:/\d{1,3})?", text, re.ASCII) is None:
         return None
@@ -389,19 +412,19 @@ def network(text: str) -> str | None:
     return str(parsed) if "/" in text else text
 
 
-def common(networks: Iterable[str], others: Iterable[str]) -> tuple[str, ...]:
+def common_networks(networks: Iterable[str], others: Iterable[str]) -> tuple[str, ...]:
     """Return the networks whose addresses are in both lists of networks."""
-    both = [*_within(networks, others), *_within(others, networks)]
+    both = [*_networks_within(networks, others), *_networks_within(others, networks)]
     return tuple(dict.fromkeys(both))
 
 
-def outside(networks: Sequence[str], others: Iterable[str]) -> tuple[str, ...]:
+def networks_outside(networks: Sequence[str], others: Iterable[str]) -> tuple[str, ...]:
     """Return those of `networks` that do not lie within one of `others`."""
-    covered = set(_within(networks, others))
+    covered = set(_networks_within(networks, others))
     return tuple(text for text in networks if text not in covered)
 
 
-def _within(networks: Iterable[str], others: Iterable[str]) -> list[str]:
+def _networks_within(networks: Iterable[str], others: Iterable[str]) -> list[str]:
     """Return those of `networks` that lie within one of `others`."""
     other_networks = {ipaddress.ip_network(other) for other in others}
     prefix_lengths = {other.prefixlen for other in other_networks}

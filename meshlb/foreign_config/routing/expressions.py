@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 from meshlb.core.expressions import ExpressionError, expression_of, path_expression_of
-from meshlb.foreign_config.draft import Options, fits
+from meshlb.foreign_config.draft import Options, is_valid_option
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
     Condition,
@@ -24,15 +24,17 @@ WORDS_BYTES_MAX: Final = 200
 
 _EVERY_PATH: Final = re.compile(r"\^?/?|\^?/?(?:\.\*|\(\.\*\))\$?")
 """Matches the expressions that match every path, such as `^/` and `^/(.*)$`."""
-_LETTER: Final = r"(?:[\w/~-]|\\[./_-])"
+_LITERAL_CHARACTER: Final = r"(?:[\w/~-]|\\[./_-])"
 """One literal character of a path in an expression, with its escape if it has one."""
 _LOOKAHEAD: Final = re.compile(
     r"(?P<before>(?:\\.|[^\\(|])*)\(\?!(?P<excluded>(?:\\.|[^\\()]|\([^()]*\))*)\)(?P<after>.*)"
 )
 """Splits an expression around a negative lookahead: `before(?!excluded)after`."""
-_is_fixed_beginning = re.compile(rf"\^{_LETTER}*", re.ASCII).fullmatch
-_are_words = re.compile(rf"{_LETTER}+(?:\|{_LETTER}+)*", re.ASCII).fullmatch
-_GROUP: Final = re.compile(r"\$(?:([1-9])|\{([1-9])\})")
+_is_anchored_literal = re.compile(rf"\^{_LITERAL_CHARACTER}*", re.ASCII).fullmatch
+_is_list_of_literals = re.compile(
+    rf"{_LITERAL_CHARACTER}+(?:\|{_LITERAL_CHARACTER}+)*", re.ASCII
+).fullmatch
+_GROUP_REFERENCE: Final = re.compile(r"\$(?:([1-9])|\{([1-9])\})")
 """Matches a reference to a group in a template: `$1` or `${1}`."""
 _OPTIONAL_PORT: Final = re.compile(r"\((?:\?:)?:(?:[^()]|\(\[0-9\]\))*\)\?|\(\?:|\[[^]]*\]")
 r"""Matches the parts of a host expression in which a `:` does not demand a port: an optional group
@@ -46,14 +48,14 @@ class PathExpression:
 
     Attributes:
         text: the `path_regex` for a route, with the same groups as the original.
-        where: the condition under which the original matches. It also has the exceptions that a
+        condition: the condition under which the original matches. It also has the exceptions that a
             lookahead made, which `text` may lack.
     """
 
     text: str
-    where: Condition
+    condition: Condition
 
-    def filled(self, template: str) -> str:
+    def convert_template(self, template: str) -> str:
         """Return `template` with each `$1` written as `{1}`, as routes expect it.
 
         A reference to a group that does not exist is removed.
@@ -64,18 +66,18 @@ class PathExpression:
             number = int(reference[1] or reference[2])
             return f"{{{number}}}" if number <= group_count else ""
 
-        return _GROUP.sub(placeholder, template)
+        return _GROUP_REFERENCE.sub(placeholder, template)
 
-    def with_groups(self, options: Options) -> Options:
+    def with_regex_if_needed(self, options: Options) -> Options:
         """Return `options`, plus `path_regex` if their rewrite or redirect uses its groups."""
         template = options.get("rewrite") or options.get("redirect") or ""
         return {**options, "path_regex": self.text} if re.search(r"\{\d\}", template) else options
 
     def rewrite_to(self, template: str) -> Options | None:
         """Return the options that rewrite paths to `template`; None if a route cannot."""
-        path = self.filled(template)
-        is_valid = "$" not in path and fits("listener.*.routes.*.rewrite", path)
-        return self.with_groups({"rewrite": path}) if is_valid else None
+        path = self.convert_template(template)
+        is_valid = "$" not in path and is_valid_option("listener.*.routes.*.rewrite", path)
+        return self.with_regex_if_needed({"rewrite": path}) if is_valid else None
 
 
 def path_expression(text: str, *, ignores_case: bool = False) -> PathExpression | None:
@@ -86,53 +88,57 @@ def path_expression(text: str, *, ignores_case: bool = False) -> PathExpression 
     if _EVERY_PATH.fullmatch(text):
         return PathExpression(text or "^", ALWAYS)
     text, excluded = _without_lookahead(text)
-    regexes = [_flagged(regex, ignores_case=ignores_case) for regex in (text, *excluded)]
-    if not all(fits("listener.*.routes.*.path_regex", regex) for regex in regexes):
+    regexes = [_with_case_flag(regex, ignores_case=ignores_case) for regex in (text, *excluded)]
+    if not all(is_valid_option("listener.*.routes.*.path_regex", regex) for regex in regexes):
         return None
     required, *exceptions = (one_of([Criterion("path_regex", regex)]) for regex in regexes)
     return PathExpression(regexes[0], all_of([required, *map(negated, exceptions)]))
 
 
-def paths_of(text: str, *, ignores_case: bool = False) -> Condition | None:
+def path_regex_condition(text: str, *, ignores_case: bool = False) -> Condition | None:
     """Return the condition that an expression matches a path; None if RE2 cannot express it."""
     converted = path_expression(text, ignores_case=ignores_case)
-    return None if converted is None else converted.where
+    return None if converted is None else converted.condition
 
 
-def hosts_of(text: str) -> Condition | None:
+def host_regex_condition(text: str) -> Condition | None:
     """Return the condition that an expression matches the host.
 
     Returns None if RE2 cannot express it, or if it demands a port, which routes do not match.
     """
-    if not fits("listener.*.routes.*.host_regex", text) or ":" in _OPTIONAL_PORT.sub("", text):
+    if not is_valid_option("listener.*.routes.*.host_regex", text) or ":" in _OPTIONAL_PORT.sub(
+        "", text
+    ):
         return None
     return one_of([Criterion("host_regex", text)])
 
 
-def values_of(option: str, name: str, text: str, *, ignores_case: bool) -> Condition | None:
+def value_regex_condition(
+    option: str, name: str, text: str, *, ignores_case: bool
+) -> Condition | None:
     """Return the condition that an expression matches the value of the request part `name`.
 
     `option` is `header`, `cookie` or `query`. Returns None if a route cannot test that.
     """
-    text = _flagged(text, ignores_case=ignores_case)
+    text = _with_case_flag(text, ignores_case=ignores_case)
     if option == "query" and "%" in text:
         return None  # The expression expects percent-encoding, but routes match the decoded value.
-    if not fits(f"listener.*.routes.*.{option}_regex", {name: text}):
+    if not is_valid_option(f"listener.*.routes.*.{option}_regex", {name: text}):
         return None
     return one_of([Criterion(f"{option}_regex", text, name)])
 
 
-def is_found(text: str, value: str, *, ignores_case: bool = False) -> bool:
+def regex_matches_value(text: str, value: str, *, ignores_case: bool = False) -> bool:
     """Return whether an expression matches a known `value`.
 
     Raises:
         ExpressionError: RE2 cannot express it.
     """
-    expression = expression_of(_flagged(text, ignores_case=ignores_case))
+    expression = expression_of(_with_case_flag(text, ignores_case=ignores_case))
     return expression.matches(value.encode(errors="replace"))
 
 
-def _flagged(text: str, *, ignores_case: bool) -> str:
+def _with_case_flag(text: str, *, ignores_case: bool) -> str:
     return f"(?i){text}" if ignores_case else text
 
 
@@ -151,7 +157,7 @@ def _without_lookahead(text: str) -> tuple[str, list[str]]:
         return text, []
 
     # After an anchored literal the lookahead has a fixed position, so it can become an exception.
-    if _is_fixed_beginning(before):
+    if _is_anchored_literal(before):
         try:
             # Empty groups replace those of the lookahead, so that later groups keep their numbers.
             empty_groups = "()" * expression_of(excluded).groups
@@ -163,7 +169,11 @@ def _without_lookahead(text: str) -> tuple[str, list[str]]:
 
     # Elsewhere an exception would exclude too much: `/\.(?!well-known)` has to match
     # `/.well-known/.git`. So spell out what may follow, if the lookahead is only a list of words.
-    if after in ("", ".*", ".*$") and len(excluded) <= WORDS_BYTES_MAX and _are_words(excluded):
+    if (
+        after in ("", ".*", ".*$")
+        and len(excluded) <= WORDS_BYTES_MAX
+        and _is_list_of_literals(excluded)
+    ):
         return before + _none_of(excluded.replace("\\", "").split("|")), []
     return text, []
 

@@ -9,22 +9,26 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from meshlb.core.protocols.http.placeholders import CLIENT, HOST, IN_FIELDS, REQUEST_ID
-from meshlb.foreign_config.draft import Options, fits
+from meshlb.foreign_config.draft import Options, is_valid_option
 from meshlb.foreign_config.nginx.syntax import Directive
-from meshlb.foreign_config.routing.client_certificates import OF_NGINX
+from meshlb.foreign_config.routing.client_certificates import FIELD_BY_NGINX_VARIABLE
 
-TRUST: Final = (
+TRUSTED_PROXIES_ADVICE: Final = (
     "list the proxy in front in `trusted_proxies`, so that meshlb believes what it says about "
     "clients"
 )
-_VALUES: Final = f"a value can only have text, `{CLIENT}`, `{HOST}` and `{REQUEST_ID}`; "
-LEFT_OUT: Final = f"{_VALUES}left out"
-FORGED: Final = "name each header in `remove_request`, or applications get what clients send there"
-_SOME_STAY: Final = "name each header in `remove_response`, or clients get them"
-GOOD: Final = "200 201 204 206 301 302 303 304 307 308"
+_ALLOWED_VALUES_ADVICE: Final = (
+    f"a value can only have text, `{CLIENT}`, `{HOST}` and `{REQUEST_ID}`; "
+)
+UNSUPPORTED_VALUE_ADVICE: Final = f"{_ALLOWED_VALUES_ADVICE}left out"
+FORGEABLE_HEADERS_ADVICE: Final = (
+    "name each header in `remove_request`, or applications get what clients send there"
+)
+_RESPONSE_HEADERS_STAY_ADVICE: Final = "name each header in `remove_response`, or clients get them"
+NGINX_SUCCESS_STATUSES: Final = "200 201 204 206 301 302 303 304 307 308"
 """Statuses for which nginx applies `expires`, and `add_header` without `always`."""
 
-OWN: Final = frozenset(
+SET_BY_MESHLB: Final = frozenset(
     (
         "connection",
         "forwarded",
@@ -36,10 +40,10 @@ OWN: Final = frozenset(
 )
 """Request fields that meshlb sets itself."""
 
-_NAME: Final = re.compile(r"\w+(?:[.-]\w+)*", re.ASCII)
+_SINGLE_HEADER_NAME: Final = re.compile(r"\w+(?:[.-]\w+)*", re.ASCII)
 """Matches a single header name; other characters, or a final `-`, are taken for a pattern."""
 
-_OF_HTTP: Final = re.compile(
+_STANDARD_CLIENT_HEADER: Final = re.compile(
     r"(?:accept|content|if|sec)-.+|accept|authorization|cache-control|cookie|date|expect|from|host|"
     r"max-forwards|origin|pragma|range|referer|te|trailer|transfer-encoding|user-agent|via"
 )
@@ -57,20 +61,20 @@ _SENT_ANYWAY: Final = {
 }
 """The fields that meshlb sends anyway, with patterns for the nginx values that need no edit."""
 
-_BY_FRONT: Final = re.compile(
+_VALUE_FROM_FRONT_PROXY: Final = re.compile(
     r"(?:\$\{?http_|hdr(?:_ip)?\()(?:x_scheme|cf_|x_real_ip|true_client|\w*forwarded)|forwarded",
     re.ASCII | re.IGNORECASE,
 )
 """Finds nginx and HAProxy values that are read from a header of another proxy in front."""
 
-_CLIENT_BY_FRONT: Final = re.compile(
+_CLIENT_ADDRESS_FROM_FRONT_PROXY: Final = re.compile(
     r"(?:\$\{?http_|%\[(?:req\.)?f?hdr(?:_ip)?\()"
     r"(?:cf_connecting_ip|true_client_ip|x_(?:client_ip|forwarded_for|real_ip))(?:,_?\d+)?\W*",
     re.ASCII | re.IGNORECASE,
 )
 """Matches an nginx or HAProxy value that is the client's address from a proxy in front."""
 
-BY_NGINX: Final = {
+ACTION_BY_NGINX_DIRECTIVE: Final = {
     "proxy_set_header": "set_request",
     "grpc_set_header": "set_request",
     "more_set_input_headers": "set_request",
@@ -81,20 +85,23 @@ BY_NGINX: Final = {
     "proxy_hide_header": "remove_response",
     "grpc_hide_header": "remove_response",
 }
-_VARIABLES: Final = {
+_PLACEHOLDER_BY_VARIABLE: Final = {
     "remote_addr": CLIENT,
     "realip_remote_addr": CLIENT,
     "host": HOST,
     "http_host": HOST,
     "request_id": REQUEST_ID,
     "req_id": REQUEST_ID,
-    **{variable: f"{{cert_{name}}}" for variable, name in OF_NGINX.items()},
+    **{variable: f"{{cert_{name}}}" for variable, name in FIELD_BY_NGINX_VARIABLE.items()},
 }
 """The placeholder of meshlb, such as `{client}`, for each variable of nginx that has one."""
 
 _forbids_cache: Final = re.compile(r"no-store|no-cache|private|max-age=0\b", re.IGNORECASE).search
-_is_placeholder: Final = re.compile(IN_FIELDS.pattern).search
-_SETTERS: Final = {"set_request": "remove_request", "set_response": "remove_response"}
+_has_placeholder: Final = re.compile(IN_FIELDS.pattern).search
+_REMOVE_ACTION_BY_SET_ACTION: Final = {
+    "set_request": "remove_request",
+    "set_response": "remove_response",
+}
 
 
 def edit(options: Options, action: str, name: str, value: str = "") -> bool:
@@ -103,23 +110,23 @@ def edit(options: Options, action: str, name: str, value: str = "") -> bool:
     `action` is a key of `headers`. Returns False if meshlb cannot do it, for example because `name`
     is a pattern for several fields. An edit that is skipped on purpose returns True.
     """
-    if not _NAME.fullmatch(name):
+    if not _SINGLE_HEADER_NAME.fullmatch(name):
         return False
     if action.endswith("_response") and name.lower() == "alt-svc" and "h3" in value:
         return True  # It would announce HTTP/3, which meshlb does not serve.
     is_add_action = action in ("add_request", "add_response")
     if is_add_action and not value:
         return True  # There is nothing to add.
-    if action == "add_request" and not _OF_HTTP.fullmatch(name.lower()):
+    if action == "add_request" and not _STANDARD_CLIENT_HEADER.fullmatch(name.lower()):
         action = "set_request"  # Clients must not add values of their own to what the proxy says.
-    is_set_action = action in _SETTERS
+    is_set_action = action in _REMOVE_ACTION_BY_SET_ACTION
     if is_set_action and not value:
         # nginx removes a field by setting it to an empty value.
-        return edit(options, _SETTERS[action], name)
+        return edit(options, _REMOVE_ACTION_BY_SET_ACTION[action], name)
     if (action, name.lower()) == ("remove_request", "host"):
         return False  # HTTP/1.1 requires the header.
     option_value: Any = {name: value} if is_set_action or is_add_action else name
-    if not fits(f"listener.*.headers.{action}", option_value):
+    if not is_valid_option(f"listener.*.headers.{action}", option_value):
         return False
     fields = options.setdefault("headers", {}).setdefault(action, {})
     # Several fields with one name are equivalent to one comma-separated list (RFC 9110 5.3).
@@ -128,7 +135,7 @@ def edit(options: Options, action: str, name: str, value: str = "") -> bool:
     return True
 
 
-def withhold(options: Options, name: str, value: str) -> str:
+def handle_unsupported_value(options: Options, name: str, value: str) -> str:
     """Handle a request field that the old proxy set to a `value` that meshlb cannot produce.
 
     The old proxy overwrote what the client sent, so the field is removed, or set to the client's
@@ -138,29 +145,39 @@ def withhold(options: Options, name: str, value: str) -> str:
     Returns:
         The advice for a note.
     """
-    if name.lower() in OWN:
-        return TRUST
-    if _OF_HTTP.fullmatch(name.lower()):
-        return f"{_VALUES}applications get the header as clients send it"
+    if name.lower() in SET_BY_MESHLB:
+        return TRUSTED_PROXIES_ADVICE
+    if _STANDARD_CLIENT_HEADER.fullmatch(name.lower()):
+        return f"{_ALLOWED_VALUES_ADVICE}applications get the header as clients send it"
     value = value.replace("-", "_")  # The patterns spell header names as nginx's variables do.
-    if _CLIENT_BY_FRONT.fullmatch(value):
+    if _CLIENT_ADDRESS_FROM_FRONT_PROXY.fullmatch(value):
         edit(options, "set_request", name, CLIENT)
-        return TRUST
+        return TRUSTED_PROXIES_ADVICE
     edit(options, "remove_request", name)
-    return TRUST if _BY_FRONT.search(value) else f"{_VALUES}applications do not get this header"
+    return (
+        TRUSTED_PROXIES_ADVICE
+        if _VALUE_FROM_FRONT_PROXY.search(value)
+        else f"{_ALLOWED_VALUES_ADVICE}applications do not get this header"
+    )
 
 
-def why_not(action: str, name: str) -> str:
+def removal_advice(action: str, name: str) -> str:
     """Return the advice if `edit` cannot remove a field, usually because the name is a pattern."""
     if name.lower() == "host":
         return "HTTP/1.1 requires the header, so applications get it as clients send it"
-    return FORGED if action.endswith("_request") else _SOME_STAY
+    return (
+        FORGEABLE_HEADERS_ADVICE if action.endswith("_request") else _RESPONSE_HEADERS_STAY_ADVICE
+    )
 
 
 def edit_on_status(options: Options, statuses: str, action: str, name: str, value: str) -> bool:
     """Set or add a field in responses with certain statuses; return False if meshlb cannot."""
     action = {"set_response": "set_on_status", "add_response": "add_on_status"}.get(action, "")
-    if not (action and value and fits(f"listener.*.headers.{action}", {statuses: {name: value}})):
+    if not (
+        action
+        and value
+        and is_valid_option(f"listener.*.headers.{action}", {statuses: {name: value}})
+    ):
         return False
     headers = options.setdefault("headers", {})
     fields = headers.setdefault(action, {}).setdefault(statuses, {})
@@ -169,15 +186,15 @@ def edit_on_status(options: Options, statuses: str, action: str, name: str, valu
     return True
 
 
-def edit_by_nginx(
+def apply_nginx_directive(
     options: Options, directive: Directive, variables: Mapping[str, str] | None = None
 ) -> str:
-    """Apply an nginx directive that edits header fields (one of `BY_NGINX`) to `options`.
+    """Apply an nginx directive that edits header fields (one of `ACTION_BY_NGINX_DIRECTIVE`) to `options`.
 
     `variables` has the values of further nginx variables by their names, without `$`. Returns the
     advice for a note if meshlb cannot do the same, otherwise an empty text.
     """
-    action = BY_NGINX[directive.name]
+    action = ACTION_BY_NGINX_DIRECTIVE[directive.name]
     # Most directives have the form `add_header NAME VALUE`. Those of the headers-more module take
     # any number of "Name: value" words.
     fields = [(word, "".join(directive.words[1:2])) for word in directive.words[:1]]
@@ -192,9 +209,13 @@ def edit_by_nginx(
         name, value = fields[0]
         allows_caching = "$" not in value and _forbids_cache(value) is None
         if name.lower() in ("cache-control", "expires") and allows_caching:
-            return "" if edit_on_status(options, GOOD, action, name, value) else LEFT_OUT
+            return (
+                ""
+                if edit_on_status(options, NGINX_SUCCESS_STATUSES, action, name, value)
+                else UNSUPPORTED_VALUE_ADVICE
+            )
 
-    variables = {**_VARIABLES, **(variables or {})}
+    variables = {**_PLACEHOLDER_BY_VARIABLE, **(variables or {})}
     advice_by_field = [_edit_field(options, action, *field, variables) for field in fields]
     return next(filter(None, advice_by_field), "")
 
@@ -204,8 +225,9 @@ def _edit_field(
 ) -> str:
     """Apply nginx's edit of one field; return the advice for a note, or "" if none is needed."""
     lower_name = name.lower()
-    if _is_placeholder(value):
-        return LEFT_OUT  # nginx sends a text such as `{client}` as it is; meshlb would replace it.
+    if _has_placeholder(value):
+        # nginx sends a text such as `{client}` as it is; meshlb would replace it.
+        return UNSUPPORTED_VALUE_ADVICE
     if action == "set_request":
         # The default, `(?!)`, matches nothing.
         if re.fullmatch(_SENT_ANYWAY.get(lower_name, r"(?!)"), value):
@@ -216,7 +238,7 @@ def _edit_field(
             f"http_{lower_name}".replace("-", "_"),
             lower_name.replace("-", "_"),
         ):
-            return TRUST if lower_name.startswith("x-forwarded-") else ""
+            return TRUSTED_PROXIES_ADVICE if lower_name.startswith("x-forwarded-") else ""
 
     # Unknown variables keep their `$`.
     substituted = re.sub(
@@ -225,8 +247,8 @@ def _edit_field(
     if "$" not in substituted and edit(options, action, name, substituted):
         return ""
     if "$" in value and action == "set_request":
-        return withhold(options, name, value)
-    return LEFT_OUT if value else why_not(action, name)
+        return handle_unsupported_value(options, name, value)
+    return UNSUPPORTED_VALUE_ADVICE if value else removal_advice(action, name)
 
 
 def merge(options: Options, headers: Options) -> None:

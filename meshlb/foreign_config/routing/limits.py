@@ -9,27 +9,27 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from meshlb.foreign_config.draft import Options, PoolDraft, parse_number
-from meshlb.foreign_config.nginx.conditions import ADDRESSES
+from meshlb.foreign_config.nginx.conditions import CLIENT_ADDRESS_VARIABLES
 from meshlb.foreign_config.nginx.syntax import Directive
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
 
-ONE_LIMIT: Final = "a route can have only one `limit`: by client, by session or by a header"
+ONE_LIMIT_ADVICE: Final = "a route can have only one `limit`: by client, by session or by a header"
 
-JOINED: Final = (
+MERGED_LIMITS_ADVICE: Final = (
     "a route can have only one `limit`: this one has the lower rate of the two, and the smaller "
     "burst"
 )
 
-_BYTES: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
+_BYTES_BY_UNIT: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _SIZE: Final = re.compile(r"(\d{1,12})([kmg]?)", re.IGNORECASE | re.ASCII)
 _RATE: Final = re.compile(r"rate=(\d{1,7})r/([sm])", re.ASCII)
 
 
-def bytes_of(text: str) -> int:
+def parse_size(text: str) -> int:
     """Return the bytes in an nginx size such as `10m`; 0 if it is unlimited or invalid."""
     match = _SIZE.fullmatch(text.strip())
-    return 0 if match is None else int(match[1]) * _BYTES[match[2].lower()]
+    return 0 if match is None else int(match[1]) * _BYTES_BY_UNIT[match[2].lower()]
 
 
 def limit_connections(notes: Notes, pool: PoolDraft, source_line: SourceLine, text: str) -> None:
@@ -50,7 +50,7 @@ def limit_connections(notes: Notes, pool: PoolDraft, source_line: SourceLine, te
         notes.add(source_line, f"{server_limit or 'unlimited'} connections of a server", advice)
 
 
-def start_slowly(
+def set_slow_start(
     notes: Notes, pool: PoolDraft, source_line: SourceLine, seconds: float | None
 ) -> None:
     """Merge one server's slow start into that of its `pool`, which uses the longest.
@@ -67,18 +67,18 @@ def start_slowly(
             notes.add(source_line, "the slow start of a server", advice)
 
 
-def zones_of(http: Directive) -> dict[str, Options]:
+def limits_by_zone(http: Directive) -> dict[str, Options]:
     """Return the `limit` options for each `limit_req_zone` in nginx's `http` block, by zone name.
 
     A zone is left out if meshlb does not support its key or its rate.
     """
     limits: dict[str, Options] = {}
     # For example: `limit_req_zone $binary_remote_addr zone=api:10m rate=5r/s`.
-    for directive in http.all("limit_req_zone"):
+    for directive in http.find_all("limit_req_zone"):
         key, *words = directive.words or ("",)
         zone = next((word[5:].partition(":")[0] for word in words if word.startswith("zone=")), "")
         rate = next(filter(None, map(_RATE.fullmatch, words)), None)
-        key_options = _by_variable(key)
+        key_options = _limit_key_options(key)
         if rate is not None and key_options is not None and int(rate[1]):
             limits[zone] = {
                 "requests": int(rate[1]),
@@ -88,16 +88,16 @@ def zones_of(http: Directive) -> dict[str, Options]:
     return limits
 
 
-def _by_variable(key: str) -> Options | None:
+def _limit_key_options(key: str) -> Options | None:
     """Return the options that say who counts as one client; None if a limit cannot use `key`."""
-    if key[:1] == "$" and key[1:] in ADDRESSES:
+    if key[:1] == "$" and key[1:] in CLIENT_ADDRESS_VARIABLES:
         return {}  # A limit counts by the client's address by default.
     if key.startswith("$http_"):
         return {"by": "header", "name": key[6:].replace("_", "-").title()}
     return None
 
 
-def by_zone(directive: Directive, zones: Mapping[str, Options]) -> Options | None:
+def limit_for_directive(directive: Directive, zones: Mapping[str, Options]) -> Options | None:
     """Return the `limit` option for a `limit_req` directive; None if `zones` lacks its zone.
 
     nginx lets through one request and `burst` more. Without `nodelay` it delays these; meshlb
@@ -121,7 +121,7 @@ def add_limit(options: Options, limit: Options) -> str:
         options["limit"] = limit
         return ""
     if any(existing.get(key) != limit.get(key) for key in ("by", "name")):
-        return ONE_LIMIT  # They count by different keys, so the first one stays.
+        return ONE_LIMIT_ADVICE  # They count by different keys, so the first one stays.
 
     slower, faster = sorted(
         (existing, limit), key=lambda candidate: candidate["requests"] / candidate["per"]
@@ -133,4 +133,4 @@ def add_limit(options: Options, limit: Options) -> str:
         options["limit"] = slower
         return ""
     options["limit"] = {**slower, "burst": bursts[1]}
-    return JOINED
+    return MERGED_LIMITS_ADVICE

@@ -20,16 +20,16 @@ from meshlb.foreign_config.routing.criteria import (
     Condition,
     Criterion,
     TooManyCasesError,
-    joined,
+    intersect_cases,
 )
 
 Target = TypeVar("Target")
 TargetChange = Callable[[Target], Target]
 
-_Place = tuple[str, str, bool]
+_HostPath = tuple[str, str, bool]
 """A host, a path, and whether the path is exact. An empty host or path stands for any."""
 
-_PLACED: Final = frozenset(("host", "path"))
+_HOST_PATH_OPTIONS: Final = frozenset(("host", "path"))
 
 
 class OrderedRules(Generic[Target]):
@@ -45,8 +45,8 @@ class OrderedRules(Generic[Target]):
         self.routes: list[tuple[Case, Target]] = []
         self._changes: list[tuple[Case, TargetChange[Target]]] = []
         """The changes that `modify` has recorded, each with a case in which it applies."""
-        self._known: set[Case] = set()
-        self._whole: set[_Place] = set()
+        self._routed_cases: set[Case] = set()
+        self._fully_routed: set[_HostPath] = set()
         """The hosts and paths that have a route without further conditions, which shadows later
         ones.
         """
@@ -69,48 +69,53 @@ class OrderedRules(Generic[Target]):
             TooManyCasesError: the rules need too many routes.
         """
         for case in condition:
-            for route_case, route_target in _varied(case, target, [*self._changes, *changes]):
-                if self._is_taken(route_case):
+            for route_case, route_target in _split_by_changes(
+                case, target, [*self._changes, *changes]
+            ):
+                if self._is_shadowed(route_case):
                     # If the old rule ignored capitals, another spelling of the path may still get
                     # here.
-                    route_case = _in_capitals(route_case)
-                if route_case in self._known or self._is_taken(route_case):
+                    route_case = _with_other_spelling(route_case)
+                if route_case in self._routed_cases or self._is_shadowed(route_case):
                     continue
-                self._known.add(route_case)
+                self._routed_cases.add(route_case)
                 self.routes.append((route_case, route_target))
-                if all(criterion.holds and criterion.option in _PLACED for criterion in route_case):
-                    self._whole.add(_place_of(route_case))
+                if all(
+                    criterion.is_positive and criterion.option in _HOST_PATH_OPTIONS
+                    for criterion in route_case
+                ):
+                    self._fully_routed.add(_host_path_of(route_case))
                 if len(self.routes) > self._cases_max:
                     raise TooManyCasesError
 
-    def untaken(self, condition: Condition) -> Condition:
+    def reachable_cases(self, condition: Condition) -> Condition:
         """Return the cases of `condition` whose requests may get past the routes so far."""
-        return tuple(case for case in condition if not self._is_taken(case))
+        return tuple(case for case in condition if not self._is_shadowed(case))
 
-    def _is_taken(self, case: Case) -> bool:
+    def _is_shadowed(self, case: Case) -> bool:
         """Return whether an earlier route, by host and path alone, gets all requests of `case`."""
-        host, path, is_exact = _place_of(case)
+        host, path, is_exact = _host_path_of(case)
         return any(
-            (covering_host, *covering_path) in self._whole
-            for covering_host in dict.fromkeys((host, *_hosts_around(host), ""))
-            for covering_path in _paths_around(path, is_exact=is_exact)
+            (covering_host, *covering_path) in self._fully_routed
+            for covering_host in dict.fromkeys((host, *_covering_hosts(host), ""))
+            for covering_path in _covering_paths(path, is_exact=is_exact)
         )
 
 
-def _in_capitals(case: Case) -> Case:
+def _with_other_spelling(case: Case) -> Case:
     """Swap the exact paths in `case` for their other spelling, such as `/ADMIN` for `/admin`."""
     return frozenset(
         replace(criterion, value=criterion.counterexample, counterexample=criterion.value)
-        if criterion.holds and criterion.is_exact and criterion.counterexample
+        if criterion.is_positive and criterion.is_exact and criterion.counterexample
         else criterion
         for criterion in case
     )
 
 
-def _place_of(case: Case) -> _Place:
+def _host_path_of(case: Case) -> _HostPath:
     """Return the host and the path of a case, empty for any, and whether the path is exact."""
     by_option: dict[str, Criterion] = {
-        criterion.option: criterion for criterion in case if criterion.holds
+        criterion.option: criterion for criterion in case if criterion.is_positive
     }
     host = by_option.get("host")
     path = by_option.get("path")
@@ -121,7 +126,7 @@ def _place_of(case: Case) -> _Place:
     )
 
 
-def _paths_around(path: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
+def _covering_paths(path: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
     """Yield (path, is_exact) for the routes that would match everything that `path` does."""
     yield path, is_exact
     yield "", False
@@ -135,7 +140,7 @@ def _paths_around(path: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
             yield f"{literal_start[:end]}*", False
 
 
-def _varied(
+def _split_by_changes(
     case: Case, target: Target, changes: Sequence[tuple[Case, TargetChange[Target]]]
 ) -> list[tuple[Case, Target]]:
     """Split `case` by the conditions of `changes`; return each part with its changed target.
@@ -147,7 +152,7 @@ def _varied(
         next_parts = []
         for part, part_target in parts:
             changed_target = change(part_target)
-            overlaps = joined(part, change_case) if changed_target != part_target else []
+            overlaps = intersect_cases(part, change_case) if changed_target != part_target else []
             next_parts += [(overlap, changed_target) for overlap in overlaps]
             if part not in overlaps:  # Some of its requests keep the unchanged target.
                 next_parts.append((part, part_target))
@@ -157,7 +162,7 @@ def _varied(
     return parts
 
 
-def _hosts_around(host: str) -> Iterator[str]:
+def _covering_hosts(host: str) -> Iterator[str]:
     """Yield the wildcards that cover `host`, the most specific first, and last "" for any host.
 
     `*.` stands for one label, and `**.` for one or more. For `a.b.c` the wildcards are `*.b.c`,

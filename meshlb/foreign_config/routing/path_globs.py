@@ -5,13 +5,13 @@ from typing import Final
 
 from meshlb.core.protocols.http import path_patterns
 
-STANDS_FOR_ANY: Final = "…"
+WILDCARD_SAMPLE: Final = "…"
 """The character that replaces a `*` in a sample path. No path has it, so only a `*` matches it."""
 
 
 def sample_of(glob: str) -> str:
     """Return a path that `glob` matches but no narrower glob does: `/app/…` for `/app/*`."""
-    sample = re.sub(r"\*+", STANDS_FOR_ANY, glob)
+    sample = re.sub(r"\*+", WILDCARD_SAMPLE, glob)
     return sample if sample.startswith("/") else f"/{sample}"  # Every path begins with a slash.
 
 
@@ -20,14 +20,14 @@ def as_glob(text: str) -> str:
     return f"{text}*" if text.endswith("*") and not path_patterns.is_pattern(text) else text
 
 
-def takes(glob: str, path: str) -> bool:
+def matches(glob: str, path: str) -> bool:
     """Return whether `glob` matches `path`, which may be a sample from `sample_of`."""
     if "*" not in glob:
         return glob == path
     return path_patterns.matches(path_patterns.pieces_of(glob.encode()), path.encode())
 
 
-def common(one: str, other: str) -> list[str]:
+def intersect(one: str, other: str) -> list[str]:
     """Return the globs for the paths that two globs both match, in alphabetical order."""
     # Dynamic programming from the ends of the globs: `table[i, j]` has the globs for the
     # intersection of `one[i:]` and `other[j:]`.

@@ -10,18 +10,34 @@ from typing import Final
 
 from meshlb.core.access.destinations import ANY, AllowedDestination
 from meshlb.foreign_config.draft import Options, Row
-from meshlb.foreign_config.squid.acls import IS_ADDRESS, STRICTER, Acls, allows, by_default
-from meshlb.foreign_config.squid.request_sets import EVERYTHING, AclTest, RequestSet, matching
+from meshlb.foreign_config.squid.acls import (
+    IP_ADDRESS_REGEX,
+    UNKNOWN_ACL_ADVICE,
+    Acls,
+    allowed_by_default,
+    allows,
+)
+from meshlb.foreign_config.squid.request_sets import (
+    EVERYTHING,
+    AclTest,
+    RequestSet,
+    requests_matching,
+)
 from meshlb.foreign_config.squid.syntax import SquidFile, SquidLine
 from meshlb.foreign_config.squid.users import SquidUsers
 
-FURTHER_LISTS: Final = ("adapted_http_access", "http_access2", "miss_access", "http_reply_access")
+OTHER_ACCESS_LISTS: Final = (
+    "adapted_http_access",
+    "http_access2",
+    "miss_access",
+    "http_reply_access",
+)
 """The lists that a request has to pass after `http_access`."""
 
-_ANYWHERE: Final = ("*:*",)
-_NAMES_ADDRESS: Final = AclTest("host_regex", (IS_ADDRESS,))
+_ANY_DESTINATION: Final = ("*:*",)
+_REQUESTS_IP_ADDRESS: Final = AclTest("host_regex", (IP_ADDRESS_REGEX,))
 """The test that a request asks for an IP address rather than a host name."""
-_BY_ADDRESS: Final = (
+_IP_ADDRESS_ADVICE: Final = (
     "Squid looked up the name of a requested address, and meshlb does not: this line now also "
     "denies requests for addresses. To allow them, remove its rule with `host_regex`"
 )
@@ -34,7 +50,7 @@ class AccessRows:
         self._source = source
         self._acls = acls
         self._users = users
-        self._needs_login = False
+        self._login_is_required = False
         """Whether an earlier line has asked all clients to log in, so that no later rule may allow
         anonymous ones.
         """
@@ -43,25 +59,27 @@ class AccessRows:
     def read(self) -> None:
         """Add the rules for all of Squid's access lists."""
         # A request has to pass these lists too, so their denials go before any rule that allows.
-        self._read_further_lists()
-        lines = self._source.named("http_access")
+        self._read_other_lists()
+        lines = self._source.lines_named("http_access")
         for line in lines:
             self._read_line(line)
         # A last line for `all` leaves no request to Squid's default.
         if lines and lines[-1].words[1:] != ("all",):
-            self._allow(lines[-1], by_default(lines), "the opposite of the last line, as in Squid")
+            self._allow(
+                lines[-1], allowed_by_default(lines), "the opposite of the last line, as in Squid"
+            )
 
     def deny(self, line: SquidLine, requests: RequestSet) -> None:
         """Add rules that deny every request that is possibly in `requests`."""
         for tests in requests.possible:
-            if _NAMES_ADDRESS in tests:
-                self._source.notes.about(line, _BY_ADDRESS)
-            self.rows.append(Row(line.place, _rule("deny", tests), line.text))
+            if _REQUESTS_IP_ADDRESS in tests:
+                self._source.notes.add_for_line(line, _IP_ADDRESS_ADVICE)
+            self.rows.append(Row(line.place, _access_rule("deny", tests), line.text))
 
-    def _read_further_lists(self) -> None:
-        """Add rules that deny what the `FURTHER_LISTS` do not allow."""
-        for name in FURTHER_LISTS:
-            lines = self._source.named(name)
+    def _read_other_lists(self) -> None:
+        """Add rules that deny what the `OTHER_ACCESS_LISTS` do not allow."""
+        for name in OTHER_ACCESS_LISTS:
+            lines = self._source.lines_named(name)
             if not lines:
                 continue
             denied = ~self._acls.allowed_by(lines)
@@ -69,19 +87,21 @@ class AccessRows:
                 # The list is not fully converted, and may test the response. It counts as a lost
                 # access rule, and only what it certainly denied gets a rule here.
                 advice = "meshlb does not filter responses; its rules apply only to requests"
-                self._source.close(lines[0].place, lines[0].text, advice)
+                self._source.fail_closed(lines[0].place, lines[0].text, advice)
                 denied = RequestSet(denied.certain, denied.certain)
             self.deny(lines[0], denied)
             for line in lines:
-                self._read_login(line)
+                self._require_login_if_asked(line)
 
     def _read_line(self, line: SquidLine) -> None:
         """Add the rules for one `http_access` line, such as `http_access allow office !ads`."""
         acl_names = line.words[1:]
         if not acl_names or line.words[0] not in ("allow", "deny"):
-            self._source.notes.about(line, f"expected `allow` or `deny`, and ACLs: {STRICTER}")
+            self._source.notes.add_for_line(
+                line, f"expected `allow` or `deny`, and ACLs: {UNKNOWN_ACL_ADVICE}"
+            )
         matched = self._acls.all_of(line, acl_names)
-        self._read_login(line)
+        self._require_login_if_asked(line)
         if allows(line):
             self._allow(line, matched, line.text)
         else:
@@ -89,49 +109,49 @@ class AccessRows:
         # The ACL `manager` stands for Squid's own status pages, which meshlb does not have.
         if matched.possible and not matched.certain and "manager" not in acl_names:
             result = "allows nothing" if allows(line) else "denies more than it did"
-            self._source.notes.about(line, f"is not fully converted, so it {result}")
+            self._source.notes.add_for_line(line, f"is not fully converted, so it {result}")
 
-    def _read_login(self, line: SquidLine) -> None:
+    def _require_login_if_asked(self, line: SquidLine) -> None:
         """Require a login if one of the line's ACLs makes Squid ask for one."""
         acl_names = line.words[1:]
         for index, name in enumerate(acl_names):
             if self._acls.asks_for_login(name):
                 # Squid tests ACLs from left to right, so it asks only if the earlier ones match.
-                self._ask_for_login(line, self._acls.all_of(line, acl_names[:index]))
+                self._require_login(line, self._acls.all_of(line, acl_names[:index]))
                 return
 
-    def _ask_for_login(self, line: SquidLine, asked: RequestSet) -> None:
-        """Deny those of the `asked` that have no valid login.
+    def _require_login(self, line: SquidLine, requests: RequestSet) -> None:
+        """Deny those of the `requests` that have no valid login.
 
         Squid answers them with 407, and tries no later line.
         """
-        if self._needs_login:
+        if self._login_is_required:
             return
-        self.deny(line, asked & matching("users", *self._users.locked_out))
+        self.deny(line, requests & requests_matching("users", *self._users.locked_out))
         if not self._users.file:  # Nobody can log in.
-            self.deny(line, asked)
-        elif asked == EVERYTHING:  # No rule is needed: later ones just lack `anonymous`.
-            self._needs_login = True
+            self.deny(line, requests)
+        elif requests == EVERYTHING:  # No rule is needed: later ones just lack `anonymous`.
+            self._login_is_required = True
         else:
-            self.deny(line, asked & ~matching("users", ANY))
+            self.deny(line, requests & ~requests_matching("users", ANY))
 
     def _allow(self, line: SquidLine, requests: RequestSet, title: str) -> None:
         """Add rules, with the comment `title`, that allow what is certainly in `requests`."""
         for tests in requests.certain:
             # Squid allowed destinations in private networks.
-            rule = _rule("allow", tests) | {"private": True}
-            if self._users.file and not (self._needs_login or "users" in rule):
+            rule = _access_rule("allow", tests) | {"private": True}
+            if self._users.file and not (self._login_is_required or "users" in rule):
                 rule["anonymous"] = True
             self.rows.append(Row(line.place, rule, title))
 
 
-def _rule(action: str, tests: Sequence[AclTest]) -> Options:
+def _access_rule(action: str, tests: Sequence[AclTest]) -> Options:
     """Return the rule that allows or denies the requests that pass all `tests`.
 
     `action` is `allow` or `deny`. That option lists the rule's destinations, so it can hold one of
     the `to` tests. The other tests become further options, or go to `also` and `unless`.
     """
-    to_tests = [test for test in tests if test.option == "to" and test.is_wanted]
+    to_tests = [test for test in tests if test.option == "to" and test.is_positive]
     local_networks = [entry for test in to_tests for entry in _local_networks(test)]
     if action == "allow":
         # In `allow`, unlike in `also`, a network would not match the names that resolve to it. But
@@ -141,15 +161,17 @@ def _rule(action: str, tests: Sequence[AclTest]) -> Options:
         local_networks = []
     # Prefer a test of hosts to one that has only ports (`*:443`).
     main_test = min(to_tests, key=lambda test: test.values[0].startswith(ANY), default=None)
-    rule: Options = {action: [*(main_test.values if main_test else _ANYWHERE), *local_networks]}
+    rule: Options = {
+        action: [*(main_test.values if main_test else _ANY_DESTINATION), *local_networks]
+    }
 
     for test in tests:
         if test is main_test:
             continue
         # Only `from` has a negated form.
-        option = test.option if test.is_wanted else {"from": "not_from"}.get(test.option)
+        option = test.option if test.is_positive else {"from": "not_from"}.get(test.option)
         if option is None or option == "to" or option in rule:
-            key = "also" if test.is_wanted else "unless"
+            key = "also" if test.is_positive else "unless"
             rule.setdefault(key, []).append({test.option: test.values})
         else:
             rule[option] = test.values

@@ -15,48 +15,48 @@ from typing import Final
 from meshlb.core.access.destinations import ANY, AllowedDestination, read_ports
 from meshlb.core.access.networks import Networks
 from meshlb.core.protocols.http.forwarded import as_ip
-from meshlb.foreign_config.draft import fits
+from meshlb.foreign_config.draft import is_valid_option
 from meshlb.foreign_config.source import UnreadableError
 from meshlb.foreign_config.squid.request_sets import (
     EVERYTHING,
     NOTHING,
     UNKNOWN,
     RequestSet,
-    matching,
+    requests_matching,
 )
 from meshlb.foreign_config.squid.syntax import SquidFile, SquidLine
 from meshlb.foreign_config.squid.users import SquidUsers
 from meshlb.model import Address
 
-IS_ADDRESS: Final = "^[0-9.]+$|:"
+IP_ADDRESS_REGEX: Final = "^[0-9.]+$|:"
 """A regular expression that matches a host if it is an IPv4 or IPv6 address."""
 
-STRICTER: Final = "meshlb denies all that it might deny, and allows nothing because of it"
+UNKNOWN_ACL_ADVICE: Final = "meshlb denies all that it might deny, and allows nothing because of it"
 """The advice in a note on an ACL that cannot be converted."""
 
-_CONNECT: Final = matching("method", "CONNECT")
+_CONNECT: Final = requests_matching("method", "CONNECT")
 _BUILT_IN: Final = {
     "all": EVERYTHING,
     "connect": _CONNECT,
-    "localhost": matching("from", "127.0.0.1/32", "::1/128"),
-    "to_localhost": matching("to", "127.0.0.0/8:*", "0.0.0.0:*", "[::1]:*", "[::]:*"),
-    "to_linklocal": matching("to", "169.254.0.0/16:*", "[fe80::/10]:*"),
-    "manager": UNKNOWN & matching("path_regex", "^/squid-internal-mgr/"),
+    "localhost": requests_matching("from", "127.0.0.1/32", "::1/128"),
+    "to_localhost": requests_matching("to", "127.0.0.0/8:*", "0.0.0.0:*", "[::1]:*", "[::]:*"),
+    "to_linklocal": requests_matching("to", "169.254.0.0/16:*", "[fe80::/10]:*"),
+    "manager": UNKNOWN & requests_matching("path_regex", "^/squid-internal-mgr/"),
 }
 """The ACLs that Squid predefines. `manager` matches some of the requests for its status pages."""
-_EXPRESSIONS: Final = {
+_OPTION_BY_REGEX_TYPE: Final = {
     "dstdom_regex": "host_regex",
     "url_regex": "url_regex",
     "urlpath_regex": "path_regex",
 }
 """The option of an `access` rule for each ACL type whose values are regular expressions."""
-_FAMILIES: Final = {"ipv4": ["0.0.0.0/0"], "ipv6": ["2000::/3", "fc00::/6"]} | {
+_NETWORKS_BY_KEYWORD: Final = {"ipv4": ["0.0.0.0/0"], "ipv6": ["2000::/3", "fc00::/6"]} | {
     each: ["0.0.0.0/0", "::/0"] for each in ("all", "0/0", "0.0.0.0/0", "0.0.0.0/0.0.0.0")
 }
 """The networks for each of Squid's words for a whole address family, or for all addresses."""
-_OF_PORT: Final = ("myport", "localport", "myportname", "myip", "localip")
+_LOCAL_PORT_TYPES: Final = ("myport", "localport", "myportname", "myip", "localip")
 """The ACL types that test the port or address at which the client has connected."""
-_ASK_FOR_LOGIN: Final = ("proxy_auth", "proxy_auth_regex", "max_user_ip")
+_LOGIN_TYPES: Final = ("proxy_auth", "proxy_auth_regex", "max_user_ip")
 _FLAGS: Final = ("-i", "+i", "-n", "--")
 """The flags among an ACL's values: `-i` ignores case, `+i` ends that, and `-n` forbids DNS
 look-ups.
@@ -78,28 +78,28 @@ class Acls:
         self._users = users
         self._bind = bind
         self._port_name = port_name
-        self._lines: dict[str, list[SquidLine]] = {}
-        self._sets: dict[str, RequestSet] = {}
-        self._with_login: set[str] = set()
+        self._lines_by_name: dict[str, list[SquidLine]] = {}
+        self._converted: dict[str, RequestSet] = {}
+        self._login_acls: set[str] = set()
         """The names of the converted ACLs that make Squid ask for a login."""
-        for line in source.named("acl"):
+        for line in source.lines_named("acl"):
             if len(line.words) < 2:
-                source.notes.about(line, "expected a name and a type; left out")
+                source.notes.add_for_line(line, "expected a name and a type; left out")
             else:
-                self._lines.setdefault(line.words[0].lower(), []).append(line)
+                self._lines_by_name.setdefault(line.words[0].lower(), []).append(line)
 
     def all_of(self, line: SquidLine, names: Iterable[str]) -> RequestSet:
         """Return the requests that match all ACLs in `names`; a leading `!` negates an ACL."""
         # A line within `if` may or may not have been in force.
         initial = UNKNOWN if line.is_conditional else EVERYTHING
-        return reduce(and_, (self._named(line, name) for name in names), initial)
+        return reduce(and_, (self._requests_for(line, name) for name in names), initial)
 
     def allowed_by(self, lines: Sequence[SquidLine], *, skip: int = 0) -> RequestSet:
         """Return the requests that the access list with these `lines` allows.
 
         `skip` is the number of words before `allow` or `deny` in each line.
         """
-        allowed = by_default(lines, skip=skip)
+        allowed = allowed_by_default(lines, skip=skip)
         # The first line that matches decides, so each line overrides the result of the later ones.
         for line in reversed(lines):
             matched = self.all_of(line, line.words[skip + 1 :])
@@ -111,105 +111,119 @@ class Acls:
 
         That is known only after the ACL has been converted, so call `all_of` for it first.
         """
-        return name.removeprefix("!").lower() in self._with_login
+        return name.removeprefix("!").lower() in self._login_acls
 
-    def _named(self, line: SquidLine, word: str) -> RequestSet:
+    def _requests_for(self, line: SquidLine, word: str) -> RequestSet:
         """Return the requests that match `word`: the name of an ACL, perhaps after a `!`."""
         name = word.removeprefix("!").lower()
-        if name not in self._sets:
-            self._sets[name] = UNKNOWN  # Setting this first ends the recursion if ACLs form a loop.
-            if name in self._lines:
-                self._sets[name] = _BUILT_IN.get(name, NOTHING) | self._read(name)
+        if name not in self._converted:
+            self._converted[name] = (
+                UNKNOWN  # Setting this first ends the recursion if ACLs form a loop.
+            )
+            if name in self._lines_by_name:
+                self._converted[name] = _BUILT_IN.get(name, NOTHING) | self._convert_acl(name)
             elif name in _BUILT_IN:
-                self._sets[name] = _BUILT_IN[name]
+                self._converted[name] = _BUILT_IN[name]
             else:
-                self._source.notes.add(line.place, f"acl {name}", f"is not defined: {STRICTER}")
-        return ~self._sets[name] if word.startswith("!") else self._sets[name]
+                self._source.notes.add(
+                    line.place, f"acl {name}", f"is not defined: {UNKNOWN_ACL_ADVICE}"
+                )
+        return ~self._converted[name] if word.startswith("!") else self._converted[name]
 
-    def _read(self, name: str) -> RequestSet:
+    def _convert_acl(self, name: str) -> RequestSet:
         """Return the requests that match any `acl NAME TYPE VALUE...` line with this name."""
-        lines = self._lines[name]
+        lines = self._lines_by_name[name]
         acl_type = lines[0].words[1]
-        if acl_type in _ASK_FOR_LOGIN or (
-            acl_type == "external" and self._source.named("auth_param")
+        if acl_type in _LOGIN_TYPES or (
+            acl_type == "external" and self._source.lines_named("auth_param")
         ):
-            self._with_login.add(name)
+            self._login_acls.add(name)
         if acl_type in ("all-of", "any-of"):
-            return self._group(name, acl_type, lines)
+            return self._convert_group(name, acl_type, lines)
 
         extra_requests = NOTHING
         values_by_option: dict[str, list[str]] = {}
         for line in lines:
             try:
-                words = list(self._words_of(line))
+                words = list(self._values_of(line))
                 if line.is_conditional or line.words[1] != acl_type:
                     raise ValueError("it is within `if`, or has two types")
                 if acl_type == "proxy_auth":
                     _check_case_flags(words, lines[0])
-                extra_requests |= self._whole(acl_type, words)
+                extra_requests |= self._extra_requests(acl_type, words)
                 for option, value in self._conditions(line, words):
-                    values_by_option.setdefault(option, []).append(_checked(option, value))
+                    values_by_option.setdefault(option, []).append(_validated(option, value))
             except (ValueError, TypeError, UnreadableError) as error:
                 description = f"acl {line.words[0]} {acl_type}"
-                self._source.notes.add(line.place, description, f"{error}: {STRICTER}")
+                self._source.notes.add(line.place, description, f"{error}: {UNKNOWN_ACL_ADVICE}")
                 extra_requests |= UNKNOWN
         return (
             reduce(
                 or_,
-                (matching(option, *values) for option, values in values_by_option.items()),
+                (requests_matching(option, *values) for option, values in values_by_option.items()),
                 NOTHING,
             )
             | extra_requests
         )
 
-    def _group(self, name: str, kind: str, lines: Sequence[SquidLine]) -> RequestSet:
+    def _convert_group(self, name: str, acl_type: str, lines: Sequence[SquidLine]) -> RequestSet:
         """Return the requests that match an `all-of` or `any-of` ACL, which lists other ACLs."""
         requests = NOTHING
         for line in lines:
             members = line.words[2:]
             # The lines are alternatives. Those of `any-of` have one alternative for each member.
-            for names in [members] if kind == "all-of" else [(member,) for member in members]:
+            for names in [members] if acl_type == "all-of" else [(member,) for member in members]:
                 requests |= self.all_of(line, names)
             if any(map(self.asks_for_login, members)):
-                self._with_login.add(name)
+                self._login_acls.add(name)
         return requests
 
-    def _words_of(self, line: SquidLine) -> Iterator[str]:
+    def _values_of(self, line: SquidLine) -> Iterator[str]:
         """Yield the values and flags of an `acl` line. A word in quotes names a file of values."""
         for word in line.words[2:]:
             if word.startswith(('"', "'")):
-                yield from self._source.values_in(word.strip("\"'"))
+                yield from self._source.read_values(word.strip("\"'"))
             elif word.startswith("parameters(") or "${" in word:
                 raise ValueError("macros and `parameters()` are not converted")
             else:
                 yield word
 
-    def _whole(self, kind: str, words: Sequence[str]) -> RequestSet:
+    def _extra_requests(self, acl_type: str, words: Sequence[str]) -> RequestSet:
         """Return the requests that a line matches in addition to its `_conditions`.
 
         Raises:
             ValueError: the line cannot be converted.
         """
-        if kind in _OF_PORT:
+        if acl_type in _LOCAL_PORT_TYPES:
             # The listening port is known, so the ACL matches either all its requests or none.
-            return EVERYTHING if any(self._is_this_port(kind, word) for word in words) else NOTHING
-        if kind == "proto":
+            return (
+                EVERYTHING if any(self._is_this_port(acl_type, word) for word in words) else NOTHING
+            )
+        if acl_type == "proto":
             # Apart from CONNECT, meshlb forwards only `http://` requests.
             return ~_CONNECT if "http" in map(str.lower, words) else NOTHING
-        if kind in ("dstdomain", "dstdom_regex") and words and "-n" not in words:
+        if acl_type in ("dstdomain", "dstdom_regex") and words and "-n" not in words:
             # For a requested address, Squid looks up the name, which may or may not match.
-            return UNKNOWN & matching("host_regex", IS_ADDRESS)
-        if kind == "dst" and "-n" in words:
+            return UNKNOWN & requests_matching("host_regex", IP_ADDRESS_REGEX)
+        if acl_type == "dst" and "-n" in words:
             raise ValueError("`-n` is not converted")
-        if kind not in (*_EXPRESSIONS, "src", "dst", "dstdomain", "port", "method", "proxy_auth"):
+        if acl_type not in (
+            *_OPTION_BY_REGEX_TYPE,
+            "src",
+            "dst",
+            "dstdomain",
+            "port",
+            "method",
+            "proxy_auth",
+        ):
             raise ValueError("this type has no counterpart")
         return NOTHING
 
-    def _is_this_port(self, kind: str, word: str) -> bool:
+    def _is_this_port(self, acl_type: str, word: str) -> bool:
         """Return whether `word`, a value of an ACL such as `localport`, matches this listener."""
-        if kind == "myportname":
+        if acl_type == "myportname":
             return word == self._port_name
-        if kind.endswith("port"):
+        if acl_type.endswith("port"):
             return self._bind.port in read_ports(word)
         bind_ip = ip_address(self._bind.host)
         if bind_ip.is_unspecified:
@@ -223,9 +237,9 @@ class Acls:
         for word in words:
             if word in _FLAGS:
                 ignores_case = {"-i": True, "+i": False}.get(word, ignores_case)
-            elif acl_type in _EXPRESSIONS:
+            elif acl_type in _OPTION_BY_REGEX_TYPE:
                 flag = "(?i)" if ignores_case else ""
-                yield _EXPRESSIONS[acl_type], flag + _for_re2(word)
+                yield _OPTION_BY_REGEX_TYPE[acl_type], flag + _posix_to_re2(word)
             elif acl_type == "src":
                 yield from (("from", network) for network in _networks(word))
             elif acl_type == "dst":
@@ -234,7 +248,7 @@ class Acls:
                     for network in _networks(word)
                 )
             elif acl_type == "dstdomain":
-                yield from self._domain(line, word.lower())
+                yield from self._domain_conditions(line, word.lower())
             elif acl_type == "port" and word != "0":  # meshlb's ports begin at 1.
                 yield "to", "*:" + re.sub(r"\A0-", "1-", word)
             elif acl_type == "method":
@@ -251,7 +265,7 @@ class Acls:
             return [word]
         return [word.lower(), *(name for name in self._users.names if name.lower() == word.lower())]
 
-    def _domain(self, line: SquidLine, word: str) -> Iterator[tuple[str, str]]:
+    def _domain_conditions(self, line: SquidLine, word: str) -> Iterator[tuple[str, str]]:
         """Yield the (option, value) for a value of a `dstdomain` ACL; nothing if it is invalid."""
         if as_ip(word) is not None:
             yield "host_regex", f"^{re.escape(word)}$"
@@ -272,7 +286,7 @@ def allows(line: SquidLine, *, skip: int = 0) -> bool:
     return line.words[skip : skip + 1] == ("allow",) and bool(line.words[skip + 1 :])
 
 
-def by_default(lines: Sequence[SquidLine], *, skip: int = 0) -> RequestSet:
+def allowed_by_default(lines: Sequence[SquidLine], *, skip: int = 0) -> RequestSet:
     """Return what a list allows if no line matches: Squid does the opposite of the last one."""
     if lines and lines[-1].is_conditional:
         return UNKNOWN
@@ -298,16 +312,16 @@ def _check_case_flags(words: Sequence[str], first_line: SquidLine) -> None:
         raise ValueError("expected `-i` at the start of all its lines, or of none")
 
 
-def _checked(option: str, value: str) -> str:
-    if not fits(f"listener.*.access.*.unless.*.{option}.*", value):
+def _validated(option: str, value: str) -> str:
+    if not is_valid_option(f"listener.*.access.*.unless.*.{option}.*", value):
         raise ValueError(f"{value} is not valid in `{option}`")
     return value
 
 
 def _networks(word: str) -> list[str]:
     """Return the networks of an address, a network, or a range with or without a mask."""
-    if word in _FAMILIES:
-        return _FAMILIES[word]
+    if word in _NETWORKS_BY_KEYWORD:
+        return _NETWORKS_BY_KEYWORD[word]
     addresses, slash, mask = word.partition("/")
     # From the first address of the first network to the last address of the last one.
     bounds = [
@@ -316,7 +330,7 @@ def _networks(word: str) -> list[str]:
     return [*map(str, summarize_address_range(bounds[0][0], bounds[-1][-1]))]
 
 
-def _for_re2(posix: str) -> str:
+def _posix_to_re2(posix: str) -> str:
     """Convert a POSIX regular expression for RE2; raise `ValueError` if it would differ there.
 
     Within brackets a backslash is a plain character in POSIX, so it is doubled.

@@ -7,8 +7,8 @@ The lists that choose a parent (`cache_peer_access`, `cache_peer_domain`, `alway
 from typing import Final
 from urllib.parse import unquote
 
-from meshlb.foreign_config.draft import Draft, Options, Row, fits, label
-from meshlb.foreign_config.notes import NO_COUNTERPART, NOT_CACHED
+from meshlb.foreign_config.draft import Draft, Options, Row, is_valid_option, to_label
+from meshlb.foreign_config.notes import NO_CACHE_ADVICE, NO_COUNTERPART
 from meshlb.foreign_config.squid.access import AccessRows, has_networks
 from meshlb.foreign_config.squid.acls import Acls, is_domain
 from meshlb.foreign_config.squid.request_sets import (
@@ -17,11 +17,11 @@ from meshlb.foreign_config.squid.request_sets import (
     UNKNOWN,
     Alternatives,
     RequestSet,
-    matching,
+    requests_matching,
 )
 from meshlb.foreign_config.squid.syntax import SquidFile, SquidLine
 
-_WITHOUT_NOTE: Final = frozenset(
+_OPTIONS_WITHOUT_NOTE: Final = frozenset(
     {
         "no-query",
         "no-digest",
@@ -34,7 +34,7 @@ _WITHOUT_NOTE: Final = frozenset(
     }
 )
 """The options of `cache_peer` that are converted, or that make no difference in meshlb."""
-_BALANCING: Final = (
+_BALANCING_OPTIONS: Final = (
     "round-robin",
     "weighted-round-robin",
     "weight",
@@ -42,8 +42,10 @@ _BALANCING: Final = (
     "sourcehash",
     "userhash",
 )
-_IN_ORDER: Final = "meshlb uses the first parent that works: to share the load, name a `pool`"
-_BY_DESTINATION: Final = "meshlb chooses a parent only by lists of names and ports"
+_NO_BALANCING_ADVICE: Final = (
+    "meshlb uses the first parent that works: to share the load, name a `pool`"
+)
+_BY_DESTINATION_ADVICE: Final = "meshlb chooses a parent only by lists of names and ports"
 
 
 def read_parents(source: SquidFile, acls: Acls, access: AccessRows, draft: Draft) -> Options:
@@ -54,35 +56,39 @@ def read_parents(source: SquidFile, acls: Acls, access: AccessRows, draft: Draft
     """
     rows = []
     with_parent = NOTHING
-    for line in source.named("cache_peer"):
+    for line in source.lines_named("cache_peer"):
         # The line is `cache_peer HOST TYPE HTTP_PORT ICP_PORT OPTION[=VALUE]...`.
         peer_options = dict(word.partition("=")[::2] for word in line.words[4:])
         parent = _parent_of(line, peer_options, draft)
         if parent is None:
             continue
         name = peer_options.get("name", line.words[0])
-        accepted = _taken_by(name.lower(), source, acls)
+        accepted = _requests_for_parent(name.lower(), source, acls)
         if accepted == NOTHING:
             continue
         with_parent |= accepted
-        destinations, is_complete = _destinations(accepted.certain, networks=False)
+        destinations, is_complete = _destinations(accepted.certain, with_networks=False)
         # The alternative `()` has no tests: with it, the parent may have accepted any request.
         if destinations and is_complete and () not in accepted.possible:
             parent["to"] = destinations
         elif accepted != EVERYTHING:
-            advice = f"{_BY_DESTINATION}: this one now gets all requests; see `to` and `direct`"
+            advice = (
+                f"{_BY_DESTINATION_ADVICE}: this one now gets all requests; see `to` and `direct`"
+            )
             draft.notes.add(line.place, f"the rules for cache_peer {name}", advice)
         rows.append(Row(line.place, parent))
 
-    always_lines = source.named("always_direct")
-    never_lines = source.named("never_direct")
+    always_lines = source.lines_named("always_direct")
+    never_lines = source.lines_named("never_direct")
     always_direct = acls.allowed_by(always_lines)
     never_direct = acls.allowed_by(never_lines)
     if never_lines:
         unforwardable = never_direct & ~always_direct & ~with_parent
         access.deny(never_lines[0], unforwardable)
         if unforwardable.possible:
-            draft.notes.about(never_lines[0], "requests for which there is no parent get 403")
+            draft.notes.add_for_line(
+                never_lines[0], "requests for which there is no parent get 403"
+            )
     if not rows:
         return {}
 
@@ -93,10 +99,14 @@ def read_parents(source: SquidFile, acls: Acls, access: AccessRows, draft: Draft
         )
     # `always_direct` gets a note if it is unknown, or more than a list of names and ports.
     is_unknown = () in always_direct.possible and always_direct != EVERYTHING
-    if is_unknown or not _destinations(always_direct.certain, networks=False)[1]:
-        draft.notes.about(always_lines[0], f"{_BY_DESTINATION}, or by a requested address")
+    if is_unknown or not _destinations(always_direct.certain, with_networks=False)[1]:
+        draft.notes.add_for_line(
+            always_lines[0], f"{_BY_DESTINATION_ADVICE}, or by a requested address"
+        )
     # A request also goes direct if it may, and no parent accepts it.
-    direct, _ = _destinations((always_direct | ~never_direct & ~with_parent).certain, networks=True)
+    direct, _ = _destinations(
+        (always_direct | ~never_direct & ~with_parent).certain, with_networks=True
+    )
     return {"parents": rows} | ({"direct": direct} if direct else {})
 
 
@@ -108,15 +118,15 @@ def _parent_of(line: SquidLine, peer_options: dict[str, str], draft: Draft) -> O
     host, peer_type, port, *_ = (*line.words, "", "", "")
     url = f"http://[{host.strip('[]')}]:{port}" if ":" in host else f"http://{host}:{port}"
     if peer_type in ("sibling", "multicast"):
-        draft.notes.add(line.place, description, NOT_CACHED)
+        draft.notes.add(line.place, description, NO_CACHE_ADVICE)
         return None
     is_plain_proxy = not any(key.startswith(("ssl", "tls", "originserver")) for key in peer_options)
-    if not (peer_type == "parent" and is_plain_proxy and fits("listener.*.parent", url)):
+    if not (peer_type == "parent" and is_plain_proxy and is_valid_option("listener.*.parent", url)):
         advice = "expected the host and port of a parent proxy without TLS; left out"
         draft.notes.add(line.place, description, advice)
         return None
-    for key in sorted(peer_options.keys() - _WITHOUT_NOTE):
-        advice = _IN_ORDER if key in _BALANCING else NO_COUNTERPART
+    for key in sorted(peer_options.keys() - _OPTIONS_WITHOUT_NOTE):
+        advice = _NO_BALANCING_ADVICE if key in _BALANCING_OPTIONS else NO_COUNTERPART
         draft.notes.add(line.place, f"{key} of cache_peer", advice)
     if "login" not in peer_options:
         return {"url": url}
@@ -124,20 +134,24 @@ def _parent_of(line: SquidLine, peer_options: dict[str, str], draft: Draft) -> O
     # depend on the client's login or on Kerberos.
     login = unquote(peer_options["login"])
     is_fixed_login = ":" in login.strip(":") and not login.startswith(("*", "NEGOTIATE"))
-    if not (is_fixed_login and login.isprintable() and draft.has_files):
+    if not (is_fixed_login and login.isprintable() and draft.can_write_files):
         advice = "set `credentials_file` of the parent; --output writes it for a NAME:PASSWORD"
         draft.notes.add(line.place, f"the login of {description}", advice)
         return {"url": url}
-    file = f"{label(peer_options.get('name', host))}-{port}.login"
+    file = f"{to_label(peer_options.get('name', host))}-{port}.login"
     draft.files[file] = f"{login}\n"
     return {"url": url, "credentials_file": file}
 
 
-def _taken_by(name: str, source: SquidFile, acls: Acls) -> RequestSet:
+def _requests_for_parent(name: str, source: SquidFile, acls: Acls) -> RequestSet:
     """Return the requests that may use the parent with this name."""
 
     def lines_of(directive: str) -> list[SquidLine]:
-        return [line for line in source.named(directive) if "".join(line.words[:1]).lower() == name]
+        return [
+            line
+            for line in source.lines_named(directive)
+            if "".join(line.words[:1]).lower() == name
+        ]
 
     access_lines = lines_of("cache_peer_access")
     domains = [word for line in lines_of("cache_peer_domain") for word in line.words[1:]]
@@ -146,17 +160,17 @@ def _taken_by(name: str, source: SquidFile, acls: Acls) -> RequestSet:
     accepted = EVERYTHING if not domains or domains[-1].startswith("!") else NOTHING
     for word in reversed(domains):
         domain = word.removeprefix("!")
-        matched = matching("to", f"{domain}:*") if is_domain(domain) else UNKNOWN
+        matched = requests_matching("to", f"{domain}:*") if is_domain(domain) else UNKNOWN
         accepted = matched | accepted if word == domain else ~matched & accepted
     # The first word of each line is the parent's name.
     return accepted & acls.allowed_by(access_lines, skip=1) if access_lines else accepted
 
 
-def _destinations(requests: Alternatives, *, networks: bool) -> tuple[list[str], bool]:
+def _destinations(requests: Alternatives, *, with_networks: bool) -> tuple[list[str], bool]:
     """Return the destinations in `requests`, and whether they describe these requests completely.
 
-    An alternative counts only if it is a single test of the destination. With `networks`, that may
-    list IP networks; otherwise only names and ports.
+    An alternative counts only if it is a single test of the destination. With `with_networks`, that
+    may list IP networks; otherwise only names and ports.
     """
     destinations = list[str]()
     is_complete = True
@@ -164,7 +178,7 @@ def _destinations(requests: Alternatives, *, networks: bool) -> tuple[list[str],
         match tests:
             case []:  # Without any test, every request matches.
                 return ["*:*"], True
-            case [("to", values, True) as test] if networks or not has_networks(test):
+            case [("to", values, True) as test] if with_networks or not has_networks(test):
                 destinations += values
             case _:
                 is_complete = False

@@ -8,18 +8,18 @@ from meshlb.foreign_config.notes import NO_COUNTERPART
 from meshlb.foreign_config.source import SourceLine
 from meshlb.foreign_config.squid.access import AccessRows
 from meshlb.foreign_config.squid.acls import Acls
-from meshlb.foreign_config.squid.directives import note_others
+from meshlb.foreign_config.squid.directives import note_unconverted_directives
 from meshlb.foreign_config.squid.parents import read_parents
 from meshlb.foreign_config.squid.request_sets import EVERYTHING
 from meshlb.foreign_config.squid.syntax import SquidFile, SquidLine
 from meshlb.foreign_config.squid.users import SquidUsers
 
-_OTHER_MODES: Final = frozenset(
+_NON_FORWARD_MODES: Final = frozenset(
     {"intercept", "transparent", "tproxy", "accel", "vhost", "vport", "defaultsite"}
 )
 """The options that make a port an intercepting or a reverse proxy, which is not converted."""
 
-_DEFAULTS: Final = {
+_SQUID_DEFAULTS: Final = {
     "any address as a destination": (
         "loopback and link-local addresses are refused unless `allow` lists them, because the "
         "node's admin API is there. Remove `private = true` to refuse private networks too"
@@ -36,13 +36,13 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
     """Add the listeners of a `squid.conf` to `draft`; `start` is the position of its first line."""
     source = SquidFile(text, start, draft)
     users = SquidUsers(source, draft)
-    draft.defaults.update(_DEFAULTS)
-    ports = source.named("http_port", "https_port")
+    draft.defaults.update(_SQUID_DEFAULTS)
+    ports = source.lines_named("http_port", "https_port")
     if not ports:
         draft.notes.add(start, "http_port", "is missing: import the file that includes this one")
     for line in ports:
         _read_port(line, source, users, draft)
-    note_others(source)
+    note_unconverted_directives(source)
 
 
 def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Draft) -> None:
@@ -52,10 +52,10 @@ def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Dra
     port_options = dict(word.removeprefix("tls-").partition("=")[::2] for word in line.words[1:])
     binds = listener_addresses(address_text if ":" in address_text else f":{address_text}")
     if len(binds) != 1:
-        draft.notes.loses_route(line, "expected a port, or an address and a port; left out")
+        draft.notes.add_route_lost(line, "expected a port, or an address and a port; left out")
         return
-    if port_options.keys() & _OTHER_MODES:
-        draft.notes.loses_route(line, "only ports that clients use as their proxy are converted")
+    if port_options.keys() & _NON_FORWARD_MODES:
+        draft.notes.add_route_lost(line, "only ports that clients use as their proxy are converted")
         return
     if ":" not in address_text:
         draft.defaults["a port without an address"] = "for IPv6, copy the listener with `[::]`"
@@ -65,7 +65,7 @@ def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Dra
     options = read_parents(source, acls, access, draft)
     access.read()
     if not any("allow" in row.options for row in access.rows):
-        draft.notes.loses_route(line, "no rule is left that allows anything; left out")
+        draft.notes.add_route_lost(line, "no rule is left that allows anything; left out")
         return
 
     options |= {"protocol": "forward", "access": access.rows}
@@ -75,27 +75,29 @@ def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Dra
     listener = draft.add_listener(line.place, f"proxy-{bind.port}", bind, title, **options)
     if port_options.pop("require-proxy-header", None) is not None:
         listener.options["proxy_protocol"] = True
-        if acls.allowed_by(source.named("proxy_protocol_access")) != EVERYTHING:
+        if acls.allowed_by(source.lines_named("proxy_protocol_access")) != EVERYTHING:
             # Squid accepted the PROXY header only from some clients, and that rule is lost.
             advice = "anybody who can connect could claim any address: use a firewall"
             draft.lost.append(
                 LostRule(line.place, "require-proxy-header", advice, lambda: [listener])
             )
     if line.name == "https_port":
-        _take_tls(listener, port_options, source)
+        _read_tls_options(listener, port_options, source)
     for key in port_options:
         draft.notes.add(line.place, f"{key} of {line.name}", NO_COUNTERPART)
 
 
-def _take_tls(listener: ListenerDraft, options: dict[str, str], source: SquidFile) -> None:
+def _read_tls_options(listener: ListenerDraft, options: dict[str, str], source: SquidFile) -> None:
     """Move the TLS options of an `https_port` from `options` to the listener."""
     cert = options.pop("cert", "cert.pem")
     key = options.pop("key", cert)
-    listener.add_certificate(listener.place, str(source.find(cert)), str(source.find(key)))
+    listener.add_certificate(
+        listener.place, str(source.resolve_path(cert)), str(source.resolve_path(key))
+    )
     if options.pop("min-version", "") == "1.3" or "NO_TLSv1_2" in options.get("options", ""):
         listener.options["tls"] = {"min_version": "1.3"}
     for squid_name, meshlb_name in (("clientca", "client_ca"), ("crlfile", "client_crl")):
         if squid_name in options:
             listener.options.setdefault("tls", {})[meshlb_name] = str(
-                source.find(options.pop(squid_name))
+                source.resolve_path(options.pop(squid_name))
             )

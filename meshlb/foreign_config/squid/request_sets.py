@@ -16,17 +16,17 @@ ALTERNATIVES_MAX: Final = 256
 class AclTest(NamedTuple):
     """One condition of an `access` rule, such as the option `method` with the values GET and HEAD.
 
-    A request has to match one of the values, or, if `is_wanted` is False, none of them.
+    A request has to match one of the values, or, if `is_positive` is False, none of them.
     """
 
     option: str
     values: tuple[str, ...]
-    is_wanted: bool = True
+    is_positive: bool = True
 
     @property
     def opposite(self) -> "AclTest":
         """The test that all other requests pass."""
-        return self._replace(is_wanted=not self.is_wanted)
+        return self._replace(is_positive=not self.is_positive)
 
 
 Alternatives = tuple[tuple[AclTest, ...], ...]
@@ -45,17 +45,18 @@ class RequestSet:
 
     def __and__(self, other: "RequestSet") -> "RequestSet":
         return RequestSet(
-            _both(self.certain, other.certain, _NONE), _both(self.possible, other.possible, _ALL)
+            _intersection(self.certain, other.certain, _NONE),
+            _intersection(self.possible, other.possible, _ALL),
         )
 
     def __or__(self, other: "RequestSet") -> "RequestSet":
         return RequestSet(
-            _either(self.certain + other.certain), _either(self.possible + other.possible)
+            _union(self.certain + other.certain), _union(self.possible + other.possible)
         )
 
     def __invert__(self) -> "RequestSet":
         # The bounds swap: a request that cannot be in the set is certainly in its complement.
-        return RequestSet(_neither(self.possible, _NONE), _neither(self.certain, _ALL))
+        return RequestSet(_complement(self.possible, _NONE), _complement(self.certain, _ALL))
 
 
 EVERYTHING: Final = RequestSet(_ALL, _ALL)
@@ -64,31 +65,31 @@ UNKNOWN: Final = RequestSet(_NONE, _ALL)
 """The set of an ACL that cannot be converted: any request may match, but none certainly does."""
 
 
-def matching(option: str, *values: str) -> RequestSet:
+def requests_matching(option: str, *values: str) -> RequestSet:
     """Return the requests for which the `access` condition `option` matches one of `values`."""
     alternatives = ((AclTest(option, tuple(dict.fromkeys(values))),),)
     return RequestSet(alternatives, alternatives) if values else NOTHING
 
 
-def _either(alternatives: Alternatives) -> Alternatives:
+def _union(alternatives: Alternatives) -> Alternatives:
     """Return the OR of `alternatives`, without duplicates; one without tests matches everything."""
     return _ALL if () in alternatives else tuple(dict.fromkeys(alternatives))
 
 
-def _both(one: Alternatives, other: Alternatives, fallback: Alternatives) -> Alternatives:
+def _intersection(one: Alternatives, other: Alternatives, fallback: Alternatives) -> Alternatives:
     """Return the AND of `one` and `other`, or `fallback` if it could exceed `ALTERNATIVES_MAX`."""
     if len(one) * len(other) > ALTERNATIVES_MAX:
         return fallback
     combined = (tuple(dict.fromkeys(first + second)) for first in one for second in other)
     # Drop the alternatives that contradict themselves.
-    return _either(
+    return _union(
         tuple(tests for tests in combined if all(test.opposite not in tests for test in tests))
     )
 
 
-def _neither(alternatives: Alternatives, fallback: Alternatives) -> Alternatives:
+def _complement(alternatives: Alternatives, fallback: Alternatives) -> Alternatives:
     """Return the negation of `alternatives`: a request has to fail one test of each."""
     result = _ALL
     for tests in alternatives:
-        result = _both(result, tuple((test.opposite,) for test in tests), fallback)
+        result = _intersection(result, tuple((test.opposite,) for test in tests), fallback)
     return result

@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.foreign_config.draft import Draft, LostRule
-from meshlb.foreign_config.notes import Usage
+from meshlb.foreign_config.notes import UsedLines
 from meshlb.foreign_config.source import SourceLine, UnreadableError, copies_of, read_text
 from meshlb.records import dataclass
 
 INCLUDES_MAX: Final = 200
 """The most files that may be included; more are taken to mean that the includes form a loop."""
 
-_PACKAGED: Final = Path("/etc/squid/conf.d")
+_DEBIAN_INCLUDE_FOLDER: Final = Path("/etc/squid/conf.d")
 """The folder that Debian's `squid.conf` includes; the package puts no access rule there."""
 
 
@@ -43,31 +43,31 @@ class SquidFile:
     """The directives of a `squid.conf`, with those of the files that it includes.
 
     Attributes:
-        used: the lines that a module has asked for with `named`; the others will get a note.
+        used: the lines that a module has asked for with `lines_named`; the others will get a note.
     """
 
     def __init__(self, text: str, start: SourceLine, draft: Draft) -> None:
         self._draft = draft
         self.notes = draft.notes
-        self.used = Usage()
+        self.used = UsedLines()
         self._folder = Path(start.file).absolute().parent
-        self._included = 0
-        self._depth = 0
-        self.lines = list(self._read(text, start.file))
+        self._included_count = 0
+        self._if_depth = 0
+        self.lines = list(self._parse(text, start.file))
 
-    def named(self, *names: str) -> list[SquidLine]:
+    def lines_named(self, *names: str) -> list[SquidLine]:
         """Return the directives with one of these names, in order, and mark them as used."""
         found = [line for line in self.lines if line.name in names]
         self.used.mark(*found)
         return found
 
-    def close(self, source_line: SourceLine, option: str, advice: str) -> None:
+    def fail_closed(self, source_line: SourceLine, option: str, advice: str) -> None:
         """Record `option` as a lost access rule, so that all listeners will refuse everybody."""
         self._draft.lost.append(
             LostRule(source_line, option, advice, lambda: self._draft.listeners)
         )
 
-    def find(self, name: str) -> Path:
+    def resolve_path(self, name: str) -> Path:
         """Return the path of a file that the configuration names.
 
         If `squid.conf` was copied out of `/etc`, its absolute paths still point there. A copy of
@@ -78,19 +78,21 @@ class SquidFile:
         copies = copies_of(name, self._folder) if is_copy else ()
         return next(filter(os.path.exists, copies), path)
 
-    def values_in(self, name: str) -> list[str]:
+    def read_values(self, name: str) -> list[str]:
         """Return the values in a file, one for each line; raise `UnreadableError` if that fails."""
-        lines = read_text(self.find(name)).split("\n")
+        lines = read_text(self.resolve_path(name)).split("\n")
         return [" ".join(words) for line in lines if (words := _words(line))]
 
-    def _read(self, text: str, file: str) -> Iterator[SquidLine]:
-        for number, (name, *words) in _joined(text):
-            line = SquidLine(SourceLine(file, number), name, tuple(words), self._depth > 0)
+    def _parse(self, text: str, file: str) -> Iterator[SquidLine]:
+        for number, (name, *words) in _logical_lines(text):
+            line = SquidLine(SourceLine(file, number), name, tuple(words), self._if_depth > 0)
             if name == "if":
-                self._depth += 1
-                self.notes.about(line, "is not evaluated: access rules within it can only deny")
+                self._if_depth += 1
+                self.notes.add_for_line(
+                    line, "is not evaluated: access rules within it can only deny"
+                )
             elif name == "endif":
-                self._depth = max(0, self._depth - 1)
+                self._if_depth = max(0, self._if_depth - 1)
             elif name == "include":
                 for pattern in words:
                     yield from self._include(line, Path(pattern.strip('"')))
@@ -101,30 +103,32 @@ class SquidFile:
         """Yield the directives of the files that match `pattern`, one argument of an `include`."""
         try:
             if re.search(r"[*?[]", str(pattern)):
-                names = sorted(glob.glob(str(self.find(str(pattern.parent)) / pattern.name)))
+                names = sorted(
+                    glob.glob(str(self.resolve_path(str(pattern.parent)) / pattern.name))
+                )
             else:
-                names = [str(self.find(str(pattern)))]
+                names = [str(self.resolve_path(str(pattern)))]
             texts = [read_text(Path(name)) for name in names]
         except (UnreadableError, ValueError) as error:
             advice = "it may have access rules, so put it there or next to this file"
-            self.close(line.place, line.text, f"{error}; {advice}, and import again")
+            self.fail_closed(line.place, line.text, f"{error}; {advice}, and import again")
             return
 
         if not names:
             advice = "matches no file here: if it did for Squid, import it there"
             # A folder that is missing or unreadable here may have had access rules for Squid.
-            is_folder_readable = os.access(self.find(str(pattern.parent)), os.R_OK)
-            if is_folder_readable or pattern.parent == _PACKAGED:
-                self.notes.about(line, advice, exposes=not is_folder_readable)
+            is_folder_readable = os.access(self.resolve_path(str(pattern.parent)), os.R_OK)
+            if is_folder_readable or pattern.parent == _DEBIAN_INCLUDE_FOLDER:
+                self.notes.add_for_line(line, advice, exposes=not is_folder_readable)
             else:
-                self.close(line.place, line.text, advice)
-        self._included += len(names)
-        if self._included > INCLUDES_MAX:
+                self.fail_closed(line.place, line.text, advice)
+        self._included_count += len(names)
+        if self._included_count > INCLUDES_MAX:
             raise UnreadableError(
                 f"{line.place}: expected at most {INCLUDES_MAX} included files; is there a loop?"
             )
         for name, text in zip(names, texts, strict=True):
-            yield from self._read(text, name)
+            yield from self._parse(text, name)
 
 
 def _words(line: str) -> list[str]:
@@ -132,7 +136,7 @@ def _words(line: str) -> list[str]:
     return list(takewhile(lambda word: not word.startswith("#"), line.split()))
 
 
-def _joined(text: str) -> Iterator[tuple[int, list[str]]]:
+def _logical_lines(text: str) -> Iterator[tuple[int, list[str]]]:
     """Yield the line number and the words of each directive; a final backslash continues a line."""
     pending = ""
     first_number = 0

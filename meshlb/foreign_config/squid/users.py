@@ -8,10 +8,10 @@ from meshlb.foreign_config.draft import Draft
 from meshlb.foreign_config.source import UnreadableError, read_text
 from meshlb.foreign_config.squid.syntax import SquidFile, SquidLine
 
-EMPTY_FILE: Final = "squid.users"
+PLACEHOLDER_FILE: Final = "squid.users"
 """The name of the file without real users that is written if Squid's users cannot be converted."""
 
-_OF_HELPERS: Final = ("children", "credentialsttl", "keep_alive", "casesensitive")
+_SETTINGS_WITHOUT_NOTE: Final = ("children", "credentialsttl", "keep_alive", "casesensitive")
 """The settings of `auth_param` that get no note of their own."""
 
 
@@ -28,21 +28,25 @@ class SquidUsers:
     def __init__(self, source: SquidFile, draft: Draft) -> None:
         self.file = ""
         self.names: list[str] = []
-        lines = source.named("auth_param")
+        lines = source.lines_named("auth_param")
         errors = {}
         for line in lines:
             # For example: `auth_param basic program .../basic_ncsa_auth /etc/squid/users`.
             if line.words[1:2] == ("program",):
-                errors[line] = self._read(line, source)
-            elif not line.words[1:] or line.words[1] not in _OF_HELPERS:
-                draft.notes.about(line, "meshlb asks for Basic logins with a realm of its own")
+                errors[line] = self._read_password_file(line, source)
+            elif not line.words[1:] or line.words[1] not in _SETTINGS_WITHOUT_NOTE:
+                draft.notes.add_for_line(
+                    line, "meshlb asks for Basic logins with a realm of its own"
+                )
 
         advice = "write the users with `htpasswd -B`"
-        if errors and not self.file and draft.has_files:
+        if errors and not self.file and draft.can_write_files:
             # With a file, the rules for users can be kept. No password matches the hash `!`.
-            self.file = EMPTY_FILE
-            draft.files[EMPTY_FILE] = "nobody:!\n"
-            advice = f"nobody can log in until you add users to {EMPTY_FILE} with `htpasswd -B`"
+            self.file = PLACEHOLDER_FILE
+            draft.files[PLACEHOLDER_FILE] = "nobody:!\n"
+            advice = (
+                f"nobody can log in until you add users to {PLACEHOLDER_FILE} with `htpasswd -B`"
+            )
         elif not self.file:
             advice = "rules for users are left out: use --output to get them, with an empty file"
         for line, error in errors.items():
@@ -58,11 +62,11 @@ class SquidUsers:
                 "clients must send their name as it is in `users_file`, in lower case"
             )
 
-    def _read(self, line: SquidLine, source: SquidFile) -> str:
+    def _read_password_file(self, line: SquidLine, source: SquidFile) -> str:
         """Use the password file of a `program` line; return why that fails, or an empty text."""
         match line.words:
             case ["basic", _, program, name] if Path(program).name.endswith("ncsa_auth"):
-                path = source.find(name.strip('"'))
+                path = source.resolve_path(name.strip('"'))
             case _:
                 return "meshlb runs no helpers, and has only Basic logins from a file"
         try:

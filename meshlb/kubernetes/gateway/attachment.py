@@ -39,16 +39,16 @@ class Attachment:
         manifest: the route's Kubernetes object, trimmed to the fields that meshlb reads.
         sites: maps the key of each site to the ports of its listeners, keyed by whether they have
             TLS. An example is `{"a.example": {False: 80, True: 443}}`.
-        matches_count: how much it counts towards the limit on matches at each host; see
+        matches_cost: how much it counts towards the limit on matches at each host; see
             `_cost_of_match`.
-        paths_count: how much it counts towards the limit on paths in its namespace.
+        paths_cost: how much it counts towards the limit on paths in its namespace.
     """
 
     manifest: Object
     parents: tuple[RouteParent, ...]
     sites: Mapping[str, Mapping[bool, int]]
-    matches_count: int
-    paths_count: int
+    matches_cost: int
+    paths_cost: int
 
 
 CHARACTERS_PER_MATCH: Final = 64
@@ -109,8 +109,8 @@ class Scope(NamedTuple):
         it may allow routes from namespaces which `listener` excludes.
         """
         wildcard_listener = self.listener_of(host_of(listener.hostname), has_tls=listener.has_tls)
-        if wildcard_listener and listener.namespaces not in (
-            wildcard_listener.namespaces,
+        if wildcard_listener and listener.allowed_namespaces not in (
+            wildcard_listener.allowed_namespaces,
             {"from": "All"},
         ):
             self.add(listener)
@@ -118,14 +118,16 @@ class Scope(NamedTuple):
     def listener_of(self, host: str, *, has_tls: bool) -> GatewayListener | None:
         """Return the most specific listener for a host; no other one gets its requests."""
         candidates = (
-            self.listeners.get((has_tls, pattern)) for pattern in (host, *wider_hosts(host))
+            self.listeners.get((has_tls, pattern)) for pattern in (host, *covering_wildcards(host))
         )
         return next(filter(None, candidates), None)
 
     @property
-    def is_restricted(self) -> bool:
+    def restricts_namespaces(self) -> bool:
         """Whether any listener may exclude a namespace."""
-        return any(listener.namespaces.get("from") != "All" for listener in self.listeners.values())
+        return any(
+            listener.allowed_namespaces.get("from") != "All" for listener in self.listeners.values()
+        )
 
 
 def scopes_of(gateways: Mapping[Name, Gateway]) -> dict[str, Scope]:
@@ -161,7 +163,7 @@ def hostname_of(host: str) -> str:
     return host.removeprefix("*") if host.startswith("**.") else host
 
 
-def wider_hosts(host: str) -> Iterator[str]:
+def covering_wildcards(host: str) -> Iterator[str]:
     """Yield the wildcards that cover `host`, the most specific one first.
 
     For `a.example.com` these are `**.example.com`, `**.com` and `**`.
@@ -203,22 +205,26 @@ def attach(
             reference.get("namespace") or route.name.namespace, reference.get("name", "")
         )
         # Record the dependency even on an unknown Gateway, as it may appear later.
-        lookup.asked.add(ObjectId("Gateway", gateway))
+        lookup.dependencies.add(ObjectId("Gateway", gateway))
         if gateway not in gateways:
             continue
 
         # Narrow down the listeners: by `sectionName` and `port`, by `allowedRoutes`, and by host.
         selected = [
-            listener for listener in gateways[gateway].listeners if _is_named(listener, reference)
+            listener
+            for listener in gateways[gateway].listeners
+            if _is_selected_by(listener, reference)
         ]
-        allowing = [listener for listener in selected if _allows(listener, gateway, route, lookup)]
-        matching = [listener for listener in allowing if any(shared_hosts(listener, hosts))]
+        allowing = [
+            listener for listener in selected if _allows_route(listener, gateway, route, lookup)
+        ]
+        matching = [listener for listener in allowing if any(intersect_hosts(listener, hosts))]
         refusal = None if matching else _refusal(route, gateway, selected, allowing)
         parents.append(
             RouteParent(reference, gateway, tuple(listener.name for listener in matching), refusal)
         )
         for listener in matching:
-            for key in _sites_at(listener, hosts, scopes):
+            for key in _site_keys_at(listener, hosts, scopes):
                 sites.setdefault(key, {})[listener.has_tls] = listener.port
 
     # A route without one of our Gateways as a parent is not translated, so it costs nothing.
@@ -230,27 +236,35 @@ def attach(
     return Attachment(manifest, tuple(parents), sites, matches_count, paths_count)
 
 
-def _is_named(listener: GatewayListener, reference: Object) -> bool:
+def _is_selected_by(listener: GatewayListener, reference: Object) -> bool:
     """Return whether a listener fits the `sectionName` and `port` of a `parentRefs` entry."""
     name_matches = reference.get("sectionName") in (None, listener.name)
     return name_matches and reference.get("port") in (None, listener.port)
 
 
-def _allows(listener: GatewayListener, gateway: Name, route: ObjectId, lookup: Lookup) -> bool:
-    return route.kind in listener.kinds and admits(listener, gateway, route.name.namespace, lookup)
+def _allows_route(
+    listener: GatewayListener, gateway: Name, route: ObjectId, lookup: Lookup
+) -> bool:
+    return route.kind in listener.route_kinds and allows_namespace(
+        listener, gateway, route.name.namespace, lookup
+    )
 
 
-def admits(listener: GatewayListener, gateway: Name, namespace: str, lookup: Lookup) -> bool:
+def allows_namespace(
+    listener: GatewayListener, gateway: Name, namespace: str, lookup: Lookup
+) -> bool:
     """Return whether the `allowedRoutes` of a listener include a namespace."""
-    allowed_from = listener.namespaces.get("from", "Same")
-    selector = listener.namespaces.get("selector")
+    allowed_from = listener.allowed_namespaces.get("from", "Same")
+    selector = listener.allowed_namespaces.get("selector")
     if allowed_from == "Selector" and selector is not None:
         namespace_object = lookup.get("Namespace", Name("", namespace))
-        return namespace_object is not None and _selects(selector, namespace_object["labels"])
+        return namespace_object is not None and _selector_matches(
+            selector, namespace_object["labels"]
+        )
     return allowed_from == "All" or (allowed_from == "Same" and namespace == gateway.namespace)
 
 
-def _selects(selector: Object, labels: Mapping[str, str]) -> bool:
+def _selector_matches(selector: Object, labels: Mapping[str, str]) -> bool:
     """Return whether a label selector matches; an invalid one matches nothing."""
     for expression in selector.get("matchExpressions") or ():
         value = labels.get(expression.get("key"))
@@ -268,7 +282,7 @@ def _selects(selector: Object, labels: Mapping[str, str]) -> bool:
     )
 
 
-def shared_hosts(listener: GatewayListener, hosts: Iterable[str]) -> Iterator[str]:
+def intersect_hosts(listener: GatewayListener, hosts: Iterable[str]) -> Iterator[str]:
     """Yield the hosts that match both a listener and a route with `hosts`."""
     listener_host = host_of(listener.hostname)
     for host in hosts:
@@ -278,7 +292,7 @@ def shared_hosts(listener: GatewayListener, hosts: Iterable[str]) -> Iterator[st
             yield listener_host
 
 
-def _sites_at(
+def _site_keys_at(
     listener: GatewayListener, hosts: Iterable[str], scopes: Mapping[str, Scope]
 ) -> Iterator[str]:
     """Yield the keys of the sites at which `listener` serves a route with `hosts`.
@@ -286,7 +300,7 @@ def _sites_at(
     A host for which the scope has a more specific listener is left out.
     """
     if listener.scope is not None:
-        for host in shared_hosts(listener, hosts):
+        for host in intersect_hosts(listener, hosts):
             if scopes[listener.scope].listener_of(host, has_tls=listener.has_tls) is listener:
                 yield site_key(listener.scope, host)
 

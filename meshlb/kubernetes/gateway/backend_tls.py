@@ -12,14 +12,19 @@ from pydantic import ValidationError
 from meshlb.config.schema import PoolTlsSettings
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.gateway.objects import Fault, Lookup, ObjectId, PolicyFindings
-from meshlb.kubernetes.gateway.policies import conflicted, policies_for
+from meshlb.kubernetes.gateway.policies import conflict_findings, policies_for
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.objects import Options
 from meshlb.records import dataclass
 
 _KIND: Final = "BackendTLSPolicy"
-_FIELDS: Final = {"hostname", "subjectAltNames", "caCertificateRefs", "wellKnownCACertificates"}
+_VALIDATION_FIELDS: Final = {
+    "hostname",
+    "subjectAltNames",
+    "caCertificateRefs",
+    "wellKnownCACertificates",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +42,7 @@ class BackendTls:
     policies: tuple[PolicyFindings, ...] = ()
 
 
-def unlisted_in(namespace: str) -> ObjectId:
+def unlisted_marker_id(namespace: str) -> ObjectId:
     """Return the id of a pseudo-object that marks a namespace's policies as unknown.
 
     The controller stores this marker while it cannot list the BackendTLSPolicies of `namespace`.
@@ -56,7 +61,8 @@ def backend_tls(service: Name, port: int, lookup: Lookup, files: SecretFiles) ->
         OSError: the file for the CA certificates cannot be written.
     """
     if any(
-        lookup.get(*unlisted_in(namespace)) is not None for namespace in ("", service.namespace)
+        lookup.get(*unlisted_marker_id(namespace)) is not None
+        for namespace in ("", service.namespace)
     ):
         return BackendTls(
             fault=f"cannot tell whether the Service {service} needs TLS; check that the role of"
@@ -74,27 +80,27 @@ def backend_tls(service: Name, port: int, lookup: Lookup, files: SecretFiles) ->
             findings.append(PolicyFindings(policy, manifest, fault))
         elif section in by_section:
             winner = by_section[section].policies[0].id
-            findings.append(conflicted(policy, manifest, winner))
+            findings.append(conflict_findings(policy, manifest, winner))
         elif section in ("", port_name):
-            by_section[section] = _translate(policy, manifest, lookup, files)
+            by_section[section] = _translate_policy(policy, manifest, lookup, files)
             findings += by_section[section].policies
 
     effective = by_section.get(port_name) or by_section.get("") or BackendTls()
     return BackendTls(effective.options, effective.fault, tuple(findings))
 
 
-def _translate(
+def _translate_policy(
     policy: ObjectId, manifest: Object, lookup: Lookup, files: SecretFiles
 ) -> BackendTls:
     """Translate one policy. It is accepted as long as one of its CA references is usable."""
     ca_file = refusal = reference_fault = None
     try:
-        options = _names(manifest["spec"])
+        options = _name_options(manifest["spec"])
     except ValueError as error:
         refusal = Fault("Invalid", str(error))
     else:
         if references := manifest["spec"]["validation"].get("caCertificateRefs"):
-            ca_file, reference_fault = _authorities(policy.name, references, lookup, files)
+            ca_file, reference_fault = _write_ca_file(policy.name, references, lookup, files)
             options["ca"] = str(ca_file)
             if reference_fault and ca_file is None:
                 refusal = Fault("NoValidCACertificate", reference_fault.message)
@@ -104,7 +110,7 @@ def _translate(
     return BackendTls(options, "", findings)
 
 
-def _names(spec: Object) -> Options:
+def _name_options(spec: Object) -> Options:
     """Return the options `server_name` and `alt_names` for a policy's `spec`.
 
     Raises:
@@ -113,7 +119,7 @@ def _names(spec: Object) -> Options:
     validation = spec.get("validation") or {}
     unknown_fields = [
         *(spec.keys() - {"targetRefs", "validation", "options"}),
-        *(validation.keys() - _FIELDS),
+        *(validation.keys() - _VALIDATION_FIELDS),
     ]
     # The keys in `options` are specific to each implementation, and meshlb has none.
     unsupported = [*unknown_fields, *(spec.get("options") or ())]
@@ -143,7 +149,7 @@ def _names(spec: Object) -> Options:
     return options
 
 
-def _authorities(
+def _write_ca_file(
     policy: Name, references: list[Object], lookup: Lookup, files: SecretFiles
 ) -> tuple[Path | None, Fault | None]:
     """Write the CA certificates that a policy's `caCertificateRefs` name to one file.
@@ -166,7 +172,7 @@ def _authorities(
             )
 
     try:
-        path = files.backend_authorities(policy, tuple(pem_texts)) if pem_texts else None
+        path = files.backend_ca_file(policy, tuple(pem_texts)) if pem_texts else None
     except ValueError as error:
         return None, Fault("InvalidCACertificateRef", str(error))
     return path, next(iter(faults), None)

@@ -19,7 +19,7 @@ from meshlb.config.schema.pool import (
     RemotePoolSettings,
     UnresolvedPoolSettings,
 )
-from meshlb.config.schema.table import shortened
+from meshlb.config.schema.table import shorten_to_label
 from meshlb.config.values.pool_weights import FixedShares
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.gateway.backend_tls import BackendTls, backend_tls
@@ -32,8 +32,8 @@ from meshlb.kubernetes.gateway.persistence import (
     rules_of_policies,
     sticky_rules,
 )
-from meshlb.kubernetes.gateway.rules import backend_headers
-from meshlb.kubernetes.gateway.values import UnsupportedError, unexpected
+from meshlb.kubernetes.gateway.rules import backend_header_edits
+from meshlb.kubernetes.gateway.values import UnsupportedError, unexpected_value
 from meshlb.kubernetes.hosts import HostTranslator
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.objects import Options, RejectedError
@@ -57,17 +57,17 @@ Helm charts use many other values, such as `tcp`. These are ignored, unless they
 """
 
 
-class _Port(NamedTuple):
+class _ServicePort(NamedTuple):
     """A port of a Service that a rule may use, with the Service's name and trimmed object."""
 
     service: Name
-    known: Object
+    service_object: Object
     number: int
     tls: BackendTls
 
 
 def backends_of(
-    route: ObjectId, manifest: Object, rule_index: int, lookup: Lookup, hosts: HostTranslator
+    route: ObjectId, manifest: Object, rule_index: int, lookup: Lookup, translator: HostTranslator
 ) -> RuleBackends:
     """Return where a rule sends its requests.
 
@@ -79,9 +79,11 @@ def backends_of(
     rule = rules[rule_index] if isinstance(rules, list) and rule_index < len(rules) else {}
     annotations = manifest["annotations"]
     try:
-        references = _references(rule, rule_path)
-        resolved = [_resolve(route, reference, lookup, hosts) for reference, _ in references]
-        valid_ports = [port for port in resolved if isinstance(port, _Port)]
+        references = _backend_references(rule, rule_path)
+        resolved = [
+            _resolve_reference(route, reference, lookup, translator) for reference, _ in references
+        ]
+        valid_ports = [port for port in resolved if isinstance(port, _ServicePort)]
         # Session persistence comes from the rule, or else the annotation, or else a policy.
         sticky, policies = rules_of_policies(sorted({port.service for port in valid_ports}), lookup)
         if "sessionPersistence" in rule:
@@ -89,7 +91,7 @@ def backends_of(
         elif ANNOTATION in annotations and references:
             sticky = rules_of_annotation(annotations[ANNOTATION])
     except UnsupportedError as error:
-        return RuleBackends({"refuse": 500}, refused=error.fault)
+        return RuleBackends({"refuse": 500}, refusal=error.fault)
 
     pools: dict[PoolName, PoolSettings] = {}
     weights = Counter[PoolName]()
@@ -97,7 +99,9 @@ def backends_of(
     first_fault = None
     edits_by_pool: dict[PoolName, Options] = {}
     for (reference, header_edits), port in zip(references, resolved, strict=True):
-        pool_or_fault = port if isinstance(port, Fault) else _pool_of(route, port, sticky, hosts)
+        pool_or_fault = (
+            port if isinstance(port, Fault) else _pool_of(route, port, sticky, translator)
+        )
         weight = reference.get("weight", 1)
         if isinstance(pool_or_fault, Fault):
             invalid_weight = invalid_weight + weight
@@ -109,14 +113,14 @@ def backends_of(
             # References to the same port share a pool, which can have only one set of edits.
             if edits_by_pool.setdefault(name, header_edits) != header_edits:
                 advice = f"{rule_path}.backendRefs: expected the same filters for the same Service"
-                return RuleBackends({"refuse": 500}, refused=Fault("IncompatibleFilters", advice))
+                return RuleBackends({"refuse": 500}, refusal=Fault("IncompatibleFilters", advice))
 
     # A pool without backends takes the share of the invalid references, or all new sessions if
     # every weight is 0. It answers 500, but 503 for gRPC, which its clients see as UNAVAILABLE.
     is_grpc = route.kind == "GRPCRoute"
     if pools and (invalid_weight or not weights.total()):
         suffix = "-grpc" if is_grpc else ""
-        name = PoolName(shortened(f"{route.name.namespace}_unresolved{suffix}"))
+        name = PoolName(shorten_to_label(f"{route.name.namespace}_unresolved{suffix}"))
         pools[name] = RemotePoolSettings() if is_grpc else UnresolvedPoolSettings()
         weights[name] = invalid_weight or 1
         edits_by_pool[name] = {}
@@ -137,27 +141,27 @@ def backends_of(
     )
 
 
-def _references(rule: object, rule_path: str) -> list[tuple[Object, Options]]:
+def _backend_references(rule: object, rule_path: str) -> list[tuple[Object, Options]]:
     """Validate the `backendRefs` of a rule, and return each with its header edits."""
     entries = rule.get("backendRefs", []) if isinstance(rule, dict) else None
     if not isinstance(entries, list) or len(entries) > REFERENCES_MAX:
-        raise unexpected(
+        raise unexpected_value(
             f"{rule_path}.backendRefs", f"at most {REFERENCES_MAX} references", entries
         )
     references = []
     for index, reference in enumerate(entries):
         reference_path = f"{rule_path}.backendRefs[{index}]"
-        references.append((reference, backend_headers(reference, reference_path)))
+        references.append((reference, backend_header_edits(reference, reference_path)))
         if not 0 <= reference.get("weight", 1) <= REFERENCE_WEIGHT_MAX:
-            raise unexpected(
+            raise unexpected_value(
                 f"{reference_path}.weight", f"0 to {REFERENCE_WEIGHT_MAX}", reference["weight"]
             )
     return references
 
 
-def _resolve(
-    route: ObjectId, reference: Object, lookup: Lookup, hosts: HostTranslator
-) -> _Port | Fault:
+def _resolve_reference(
+    route: ObjectId, reference: Object, lookup: Lookup, translator: HostTranslator
+) -> _ServicePort | Fault:
     """Return the Service's port that an entry in `backendRefs` names, or why it is invalid."""
     group = reference.get("group", "")
     kind = reference.get("kind") or "Service"
@@ -167,7 +171,7 @@ def _resolve(
 
     name = Name(reference.get("namespace") or route.name.namespace, reference.get("name", ""))
     # Check the grant first, so that a route without one learns nothing about the Service.
-    if not lookup.permits(route, ObjectId("Service", name)):
+    if not lookup.permits_reference(route, ObjectId("Service", name)):
         advice = f"allow it with a ReferenceGrant in {name.namespace}"
         return Fault("RefNotPermitted", f"the Service {name} is in another namespace; {advice}")
     if (service := lookup.get("Service", name)) is None:
@@ -185,14 +189,16 @@ def _resolve(
             f" but found {port_number or 'none'}"
         )
         return Fault("BackendNotFound", message)
-    return _Port(name, service, port_number, backend_tls(name, port_number, lookup, hosts.files))
+    return _ServicePort(
+        name, service, port_number, backend_tls(name, port_number, lookup, translator.files)
+    )
 
 
 def _pool_of(
-    route: ObjectId, port: _Port, sticky: StickyRules, hosts: HostTranslator
+    route: ObjectId, port: _ServicePort, sticky: StickyRules, translator: HostTranslator
 ) -> tuple[PoolName, PoolSettings] | Fault:
     """Return the name and settings of the pool for a Service's port, or why it is unusable."""
-    protocol = (port.known.get("app_protocols", {}).get(str(port.number)) or "").lower()
+    protocol = (port.service_object.get("app_protocols", {}).get(str(port.number)) or "").lower()
     if protocol.startswith("kubernetes.io/") and protocol not in _APP_PROTOCOLS:
         message = f"meshlb does not speak {protocol}, the appProtocol of the Service {port.service}"
         return Fault("UnsupportedProtocol", message)
@@ -209,7 +215,9 @@ def _pool_of(
     if route.kind == "GRPCRoute":
         options["protocol"] = "h2"
     try:
-        name, pool = hosts.service_pool(port.service, port.known, str(port.number), options)
+        name, pool = translator.service_pool(
+            port.service, port.service_object, str(port.number), options
+        )
     except RejectedError as error:
         return Fault("BackendNotFound", f"the Service {port.service} cannot be used: {error}")
 
@@ -221,4 +229,6 @@ def _pool_of(
     # usual name (`seals_as`), so sessions survive a change of these options.
     options_json = json.dumps([sticky, bool(port.tls.options)], sort_keys=True)
     digest = hashlib.blake2b(options_json.encode(), digest_size=6).hexdigest()
-    return PoolName(shortened(f"{name}_{digest}")), pool.model_copy(update={"seals_as": name})
+    return PoolName(shorten_to_label(f"{name}_{digest}")), pool.model_copy(
+        update={"seals_as": name}
+    )

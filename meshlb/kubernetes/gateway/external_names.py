@@ -23,15 +23,17 @@ def fault_of_external_name(route: ObjectId, service: Name, lookup: Lookup) -> Fa
     """Return why `route` may not follow the ExternalName of a Service; None if it may."""
     for _ in range(ALIASES_MAX):
         dns_name = (lookup.get("Service", service) or {}).get("external")
-        target = _service_at(dns_name, lookup) if dns_name else None
+        target = _service_of_dns_name(dns_name, lookup) if dns_name else None
         subject = f"the ExternalName of the Service {service}"
         # With the search list, one name can lead to two Services. Both have to be permitted.
-        for candidate in filter(None, (target, _service_beside_nodes(dns_name or "", lookup))):
+        for candidate in filter(None, (target, _service_in_node_namespace(dns_name or "", lookup))):
             if not candidate.namespace:
                 advice = f"{subject} may lead into any namespace; write NAME.NAMESPACE.svc"
                 return Fault("RefNotPermitted", advice)
             is_cross_namespace = candidate.namespace != service.namespace
-            if is_cross_namespace and not lookup.permits(route, ObjectId("Service", candidate)):
+            if is_cross_namespace and not lookup.permits_reference(
+                route, ObjectId("Service", candidate)
+            ):
                 advice = f"allow it with a ReferenceGrant in {candidate.namespace}"
                 return Fault("RefNotPermitted", f"{subject} leads to {candidate}; {advice}")
         if target is None:  # The chain ends at an ordinary Service, or leaves the cluster.
@@ -40,26 +42,26 @@ def fault_of_external_name(route: ObjectId, service: Name, lookup: Lookup) -> Fa
     return Fault("BackendNotFound", f"expected fewer than {ALIASES_MAX} ExternalNames in a row")
 
 
-def _service_beside_nodes(name: str, lookup: Lookup) -> Name | None:
+def _service_in_node_namespace(dns_name: str, lookup: Lookup) -> Name | None:
     """Read a DNS name as `POD.SERVICE` in the namespace of meshlb's nodes.
 
     Return that Service if it exists, or else None.
     """
-    pod, _, last_label = name.lower().rstrip(".").rpartition(".")
-    service = Name(lookup.home, last_label)
+    pod, _, last_label = dns_name.lower().rstrip(".").rpartition(".")
+    service = Name(lookup.node_namespace, last_label)
     return service if pod and lookup.get("Service", service) else None
 
 
-def _service_at(name: str, lookup: Lookup) -> Name | None:
+def _service_of_dns_name(dns_name: str, lookup: Lookup) -> Name | None:
     """Return the Service that a DNS name leads to.
 
     None means that the name is not that of a Service in the cluster. An empty `Name` means that it
     may lead into any namespace.
     """
-    labels = name.lower().rstrip(".").split(".")
+    labels = dns_name.lower().rstrip(".").split(".")
     if len(labels) == 1:
         # `localhost` and IPv6 addresses are not Services; pools refuse the loopback themselves.
-        return None if labels == ["localhost"] or ":" in name else Name("", "")
+        return None if labels == ["localhost"] or ":" in dns_name else Name("", "")
 
     # Look for `NAME.NAMESPACE.svc` or `ADDRESS.NAMESPACE.pod`. The cluster's domain may follow,
     # and need not be `cluster.local`: another suffix counts if the namespace or Service exists.

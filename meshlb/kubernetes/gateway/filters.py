@@ -16,15 +16,15 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from meshlb.config.schema.route import HeaderSettings, SplitHeaderSettings
-from meshlb.config.values.kinds import OWN_HEADERS, HeaderFields
+from meshlb.config.values.kinds import PROXY_MANAGED_HEADERS, HeaderFields
 from meshlb.kubernetes.api import Object
-from meshlb.kubernetes.gateway.matches import Match, below
+from meshlb.kubernetes.gateway.matches import Match, match_below
 from meshlb.kubernetes.gateway.values import (
     UnsupportedError,
-    accepted,
-    fields_of,
-    named_values,
-    unexpected,
+    name_value_entries,
+    unexpected_value,
+    validate_fields,
+    validate_option,
 )
 from meshlb.kubernetes.translation.objects import Options
 from meshlb.model import PoolName
@@ -36,14 +36,15 @@ CORS_AGE_S_MAX: Final = 365 * 86_400
 _ADDED_SET_COOKIE: Final = "cookie"
 """The key in the `headers` option that holds the value of a `Set-Cookie` to add to responses.
 
-The schema refuses that field in `add_response`, so `_combined` puts it there after validation.
+The schema refuses that field in `add_response`, so `_merge_header_edits` puts it there after
+validation.
 """
 
-_PORTS: Final = {"http": 80, "https": 443}
-_NEVER_REMOVED: Final = OWN_HEADERS - {"cookie", "set-cookie"} | {"host"}
+_DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+_NEVER_REMOVED: Final = PROXY_MANAGED_HEADERS - {"cookie", "set-cookie"} | {"host"}
 
 _is_host = re.compile(r"[a-z0-9.-]{1,253}").fullmatch
-_placeholder = re.compile(r"\{[a-z_][a-z0-9_]*\}|\{\}").search
+_find_placeholder = re.compile(r"\{[a-z_][a-z0-9_]*\}|\{\}").search
 
 
 @dataclass(slots=True)
@@ -71,23 +72,23 @@ class Filters:
         `/old` to `/new`.
         """
         # Each variant is (the options that match the path, the new path).
-        variants = [(match.place, self.path)]
+        variants = [(match.path_options, self.path)]
         if self.replaces_prefix and match.prefix is not None:
-            variants = [(below(match.prefix), f"{self.path}/{{1}}")]
+            variants = [(match_below(match.prefix), f"{self.path}/{{1}}")]
             if match.prefix:  # The prefix `/` is "" here, and `/*` covers all of its paths.
                 variants.append(({"path": match.prefix, "exact": True}, self.path or "/"))
 
         for path_options, new_path in variants:
             options = path_options | match.conditions | self.options
             if self.redirect is not None:
-                origin = _site_of(self.redirect, scheme, port)
+                origin = _redirect_origin(self.redirect, scheme, port)
                 options["redirect"] = f"{origin}{new_path}{{query}}" if new_path else origin
             elif new_path:
                 options["rewrite"] = new_path
             yield options
 
 
-def filters_of(entries: list[Any], field_path: str, *, only_headers: bool) -> Filters:
+def translate_filters(entries: list[Any], field_path: str, *, only_headers: bool) -> Filters:
     """Translate the `entries` of a `filters` list, or raise `UnsupportedError`.
 
     With `only_headers`, only the filters that modify headers are allowed.
@@ -96,14 +97,14 @@ def filters_of(entries: list[Any], field_path: str, *, only_headers: bool) -> Fi
     seen_types = set[str]()
     supported = [
         filter_type
-        for filter_type in _READERS
+        for filter_type in _FILTER_TYPES
         if not only_headers or filter_type.endswith("HeaderModifier")
     ]
     for index, entry in enumerate(entries):
         entry_path = f"{field_path}[{index}]"
         filter_type = entry.get("type") if isinstance(entry, dict) else None
         if filter_type is None or filter_type not in supported:
-            raise unexpected(
+            raise unexpected_value(
                 entry_path, f"a filter that meshlb has ({', '.join(supported)})", filter_type
             )
         incompatible_types = {"RequestRedirect", "URLRewrite"}
@@ -112,19 +113,25 @@ def filters_of(entries: list[Any], field_path: str, *, only_headers: bool) -> Fi
             raise UnsupportedError(entry_path, advice, "IncompatibleFilters")
         seen_types.add(filter_type)
 
-        settings_key, add_filter = _READERS[filter_type]
-        settings = fields_of(entry, entry_path, type=str, **{settings_key: dict}).get(settings_key)
+        settings_key, add_filter = _FILTER_TYPES[filter_type]
+        settings = validate_fields(entry, entry_path, type=str, **{settings_key: dict}).get(
+            settings_key
+        )
         add_filter(filters, settings, f"{entry_path}.{settings_key}")
     return filters
 
 
-def headers_of(rule_edits: Options, edits_by_pool: Mapping[PoolName, Options]) -> HeaderSettings:
+def combine_header_edits(
+    rule_edits: Options, edits_by_pool: Mapping[PoolName, Options]
+) -> HeaderSettings:
     """Combine a rule's header edits with those of each of its backends."""
-    combined = {pool: _combined(rule_edits, edits) for pool, edits in edits_by_pool.items()}
+    combined = {
+        pool: _merge_header_edits(rule_edits, edits) for pool, edits in edits_by_pool.items()
+    }
     if len(set(combined.values())) < 2:  # The edits do not depend on the chosen backend.
-        return next(iter(combined.values()), None) or _combined(rule_edits)
+        return next(iter(combined.values()), None) or _merge_header_edits(rule_edits)
 
-    common = _combined(rule_edits)
+    common = _merge_header_edits(rule_edits)
     return SplitHeaderSettings.model_construct(
         by_pool=tuple(combined.items()),
         request_by_pool=any(
@@ -134,7 +141,7 @@ def headers_of(rule_edits: Options, edits_by_pool: Mapping[PoolName, Options]) -
     )
 
 
-def _combined(*levels: Options) -> HeaderSettings:
+def _merge_header_edits(*levels: Options) -> HeaderSettings:
     """Merge header edits into one set that has the effect of applying `levels` in order.
 
     Each level is a `headers` option: that of a rule, or that of one of its backends.
@@ -144,11 +151,11 @@ def _combined(*levels: Options) -> HeaderSettings:
         in_schema = {key: value for key, value in level.items() if key != _ADDED_SET_COOKIE}
         validated = HeaderSettings.model_validate(in_schema)
         for direction in ("request", "response"):
-            merged |= _merged_side(direction, merged, level, validated)
+            merged |= _merge_direction(direction, merged, level, validated)
     return HeaderSettings.model_construct(**{key: value for key, value in merged.items() if value})
 
 
-def _merged_side(
+def _merge_direction(
     direction: str, earlier: Options, level: Options, validated: HeaderSettings
 ) -> Options:
     """Merge the header edits of `level` into the `earlier` ones, for one direction.
@@ -174,28 +181,28 @@ def _merged_side(
 
 def _add_headers(direction: str, filters: Filters, raw: object, field_path: str) -> None:
     """Add a header modifier to `filters`; `direction` is "request" or "response"."""
-    modifier = fields_of(raw, field_path, set=list, add=list, remove=list)
+    modifier = validate_fields(raw, field_path, set=list, add=list, remove=list)
     headers = filters.options.setdefault("headers", {})
     for action in ("set", "add"):
         action_path = f"{field_path}.{action}"
         option = f"{action}_{direction}"
-        for entry in named_values(modifier.get(action, []), action_path):
+        for entry in name_value_entries(modifier.get(action, []), action_path):
             name, value = entry["name"], entry["value"]
             # meshlb would expand a text such as `{host}`, which the Gateway API means literally.
-            if placeholder := _placeholder(value):
-                raise unexpected(action_path, "a value without placeholders", placeholder[0])
+            if placeholder := _find_placeholder(value):
+                raise unexpected_value(action_path, "a value without placeholders", placeholder[0])
             if option == "add_request" and name.lower() == "host":
                 raise UnsupportedError(action_path, "a request has only one `Host`; use URLRewrite")
             if (option, name.lower()) == ("add_response", "set-cookie"):
                 # The schema refuses this header's name, so check the value under a dummy name.
-                accepted(f"headers.{option}", {"value": value}, action_path)
+                validate_option(f"headers.{option}", {"value": value}, action_path)
                 headers[_ADDED_SET_COOKIE] = value
             else:
-                checked = accepted(f"headers.{option}", {name: value}, action_path)
+                checked = validate_option(f"headers.{option}", {name: value}, action_path)
                 headers.setdefault(option, {}).update(checked)
 
     for name in modifier.get("remove", ()):
-        checked_name = accepted(f"headers.remove_{direction}", name, f"{field_path}.remove")
+        checked_name = validate_option(f"headers.remove_{direction}", name, f"{field_path}.remove")
         if checked_name.lower() in _NEVER_REMOVED:
             raise UnsupportedError(
                 field_path, f"`{name}` is managed by the proxy and cannot be removed"
@@ -204,15 +211,15 @@ def _add_headers(direction: str, filters: Filters, raw: object, field_path: str)
 
 
 def _add_redirect(filters: Filters, raw: object, field_path: str) -> None:
-    redirect = fields_of(
+    redirect = validate_fields(
         raw, field_path, scheme=str, hostname=str, path=dict, port=int, statusCode=int
     )
-    if redirect.get("scheme", "http") not in _PORTS:
-        raise unexpected(f"{field_path}.scheme", "http or https", redirect["scheme"])
+    if redirect.get("scheme", "http") not in _DEFAULT_PORTS:
+        raise unexpected_value(f"{field_path}.scheme", "http or https", redirect["scheme"])
     if not 0 < redirect.get("port", 80) < 1 << 16:
-        raise unexpected(f"{field_path}.port", "a port from 1 to 65535", redirect["port"])
-    _add_url(filters, redirect, field_path)
-    status = accepted(
+        raise unexpected_value(f"{field_path}.port", "a port from 1 to 65535", redirect["port"])
+    _add_host_and_path(filters, redirect, field_path)
+    status = validate_option(
         "redirect_status", redirect.get("statusCode", 302), f"{field_path}.statusCode"
     )
     # The Gateway API redirects even a request that is already at the target.
@@ -220,45 +227,49 @@ def _add_redirect(filters: Filters, raw: object, field_path: str) -> None:
     filters.redirect = redirect
 
 
-def _site_of(redirect: Object, scheme: str, port: int) -> str:
+def _redirect_origin(redirect: Object, scheme: str, port: int) -> str:
     """Return the scheme, host and port of a redirect's `Location`, given those of the listener."""
     # Without a port of its own, a redirect that names a scheme uses that scheme's default port.
-    port = redirect.get("port") or _PORTS.get(redirect.get("scheme", ""), port)
+    port = redirect.get("port") or _DEFAULT_PORTS.get(redirect.get("scheme", ""), port)
     scheme = redirect.get("scheme", scheme)
     origin = f"{scheme}://{redirect.get('hostname', '{host}')}"
-    return origin if port == _PORTS[scheme] else f"{origin}:{port:d}"
+    return origin if port == _DEFAULT_PORTS[scheme] else f"{origin}:{port:d}"
 
 
 def _add_rewrite(filters: Filters, raw: object, field_path: str) -> None:
-    rewrite = fields_of(raw, field_path, hostname=str, path=dict)
-    _add_url(filters, rewrite, field_path)
+    rewrite = validate_fields(raw, field_path, hostname=str, path=dict)
+    _add_host_and_path(filters, rewrite, field_path)
     if "hostname" in rewrite:
         headers = filters.options.setdefault("headers", {})
         headers.setdefault("set_request", {})["Host"] = rewrite["hostname"]
 
 
-def _add_url(filters: Filters, asked: Object, field_path: str) -> None:
+def _add_host_and_path(filters: Filters, settings: Object, field_path: str) -> None:
     """Validate the `hostname` of a redirect or a rewrite, and store its new path in `filters`."""
-    if "hostname" in asked and not _is_host(asked["hostname"]):
-        raise unexpected(f"{field_path}.hostname", "a host name in lower case", asked["hostname"])
-    if "path" not in asked:
+    if "hostname" in settings and not _is_host(settings["hostname"]):
+        raise unexpected_value(
+            f"{field_path}.hostname", "a host name in lower case", settings["hostname"]
+        )
+    if "path" not in settings:
         return
 
     field_path = f"{field_path}.path"
-    modifier_type = asked["path"].get("type")
+    modifier_type = settings["path"].get("type")
     if modifier_type not in ("ReplaceFullPath", "ReplacePrefixMatch"):
-        raise unexpected(field_path, "ReplaceFullPath or ReplacePrefixMatch", modifier_type)
+        raise unexpected_value(field_path, "ReplaceFullPath or ReplacePrefixMatch", modifier_type)
     key = f"r{modifier_type[1:]}"  # The value is in `replaceFullPath` or `replacePrefixMatch`.
-    text = fields_of(asked["path"], field_path, type=str, **{key: str}).get(key)
+    text = validate_fields(settings["path"], field_path, type=str, **{key: str}).get(key)
     if text is None or not re.fullmatch(r"(?:/(?!/)[^?#]*)?", text):
-        raise unexpected(f"{field_path}.{key}", "one `/` at the beginning, and no `?` or `#`", text)
+        raise unexpected_value(
+            f"{field_path}.{key}", "one `/` at the beginning, and no `?` or `#`", text
+        )
 
     path = quote(text, safe="/%!$&'()*+,;=:@", errors="replace")
     filters.replaces_prefix = modifier_type == "ReplacePrefixMatch"
     filters.path = path.rstrip("/") if filters.replaces_prefix else path or "/"
     # Validate the path in the form that `Filters.routes` will give it.
     suffix = "/{1}" if filters.replaces_prefix else ""
-    accepted("rewrite", filters.path + suffix, field_path)
+    validate_option("rewrite", filters.path + suffix, field_path)
 
 
 def _add_cors(filters: Filters, raw: object, field_path: str) -> None:
@@ -268,7 +279,7 @@ def _add_cors(filters: Filters, raw: object, field_path: str) -> None:
         "allowHeaders": "headers",
         "exposeHeaders": "expose",
     }
-    settings = fields_of(
+    settings = validate_fields(
         raw, field_path, allowCredentials=bool, maxAge=int, **dict.fromkeys(list_options, list)
     )
     allows_credentials = settings.get("allowCredentials", False)
@@ -287,15 +298,15 @@ def _add_cors(filters: Filters, raw: object, field_path: str) -> None:
 
     for key, option in list_options.items():
         for entry in cors[option]:
-            accepted(f"cors.{option}", entry, f"{field_path}.{key}")
-    cors["max_age"] = accepted(
+            validate_option(f"cors.{option}", entry, f"{field_path}.{key}")
+    cors["max_age"] = validate_option(
         "cors.max_age", f"{min(max_age_s, CORS_AGE_S_MAX)}s", f"{field_path}.maxAge"
     )
     # With `exclusive`, the pods cannot allow more than this filter does.
     filters.options["cors"] = cors | {"credentials": allows_credentials, "exclusive": True}
 
 
-_READERS: Final[Mapping[str, tuple[str, Callable[[Filters, object, str], None]]]] = {
+_FILTER_TYPES: Final[Mapping[str, tuple[str, Callable[[Filters, object, str], None]]]] = {
     "RequestHeaderModifier": ("requestHeaderModifier", partial(_add_headers, "request")),
     "ResponseHeaderModifier": ("responseHeaderModifier", partial(_add_headers, "response")),
     "RequestRedirect": ("requestRedirect", _add_redirect),

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.config.schema import KubernetesSettings
-from meshlb.config.schema.table import shortened
+from meshlb.config.schema.table import shorten_to_label
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.certificates import CANDIDATES_MAX, CertificateChecks
@@ -39,7 +39,7 @@ GATEWAY_PORTS_MAX: Final = 8
 Each port costs sockets in all of a node's processes.
 """
 
-_CHECKS_KEPT: Final = 4_096
+_CERTIFICATE_CACHE_SIZE: Final = 4_096
 _HOSTNAME: Final = re.compile(r"(?:\*\.)?[a-z0-9-]{1,63}(?:\.[a-z0-9-]{1,63}){0,126}")
 _LISTENER_KEYS: Final = ("name", "port", "protocol", "hostname", "tls", "allowedRoutes")
 
@@ -78,7 +78,7 @@ def gateways_of(
         address_fault = None
         if not reader.is_shared:
             quota_left -= 1
-            address_fault = _lack_of_address(settings, has_room=quota_left >= 0)
+            address_fault = _own_address_fault(settings, is_within_quota=quota_left >= 0)
         gateways[reader.name] = reader.read(fault or address_fault)
     return gateways
 
@@ -111,17 +111,21 @@ class _GatewayReader:
         # Find the Service through which clients reach the Gateway. The shared Gateway uses a
         # configured Service itself; each other Gateway has a copy of `gateway_service`.
         configured = (self.is_shared and settings.status_service) or settings.gateway_service
-        self._front = Name(*(configured or "/").split("/"))  # The name is empty if there is none.
+        self._service_name = Name(
+            *(configured or "/").split("/")
+        )  # The name is empty if there is none.
         if configured and not self.is_shared:
-            self._front = service_name(self._front, name, manifest["uid"])
-        self._service = lookup.get("Service", self._front) if configured else None
+            self._service_name = service_name(self._service_name, name, manifest["uid"])
+        self._service = lookup.get("Service", self._service_name) if configured else None
         self.rank = self._service is None, manifest["created"], name
 
     def read(self, refusal: Fault | None) -> Gateway:
         """Return the Gateway, which serves nothing if there is a `refusal`."""
         raw_listeners = self._manifest["spec"].get("listeners") or ()
-        listeners = [self._listener(raw, reads_secrets=refusal is None) for raw in raw_listeners]
-        listeners = self._within_ports(_without_conflicts(listeners))
+        listeners = [
+            self._read_listener(raw, reads_secrets=refusal is None) for raw in raw_listeners
+        ]
+        listeners = self._enforce_port_limit(_refuse_conflicts(listeners))
         # `faults` has the conditions that are not met, so these are the accepted listeners.
         accepted = [listener for listener in listeners if "Accepted" not in listener.faults]
         if refusal is None and not accepted:
@@ -135,8 +139,8 @@ class _GatewayReader:
                 self._manifest, unserved, {"Accepted": refusal, "Programmed": not_programmed}
             )
 
-        ports = {} if self.is_shared else self._ports(accepted)
-        scoped = tuple(self._placed(listener, ports) for listener in listeners)
+        ports = {} if self.is_shared else self._target_ports(accepted)
+        scoped = tuple(self._with_scope(listener, ports) for listener in listeners)
         addresses = self._addresses()
         fault = self._why_unreachable(ports, addresses)
         if all(listener.scope is None for listener in scoped):
@@ -145,7 +149,7 @@ class _GatewayReader:
             self._manifest, scoped, {"Programmed": fault} if fault else {}, addresses, ports
         )
 
-    def _listener(self, raw: Object, *, reads_secrets: bool) -> GatewayListener:
+    def _read_listener(self, raw: Object, *, reads_secrets: bool) -> GatewayListener:
         """Read one entry of `listeners`; with `reads_secrets`, also its certificates."""
         allowed_routes = raw.get("allowedRoutes") or {}
         protocol = raw.get("protocol")
@@ -159,15 +163,17 @@ class _GatewayReader:
             port=raw.get("port", 0),
             has_tls=protocol == "HTTPS",
             hostname=raw.get("hostname") or "",
-            kinds=tuple(
+            route_kinds=tuple(
                 kind
                 for kind in supported_kinds
                 if not requested_kinds or (GROUP, kind) in requested_kinds
             ),
-            namespaces=allowed_routes.get("namespaces") or {},
+            allowed_namespaces=allowed_routes.get("namespaces") or {},
         )
 
-        if len(listener.kinds) < len(set(requested_kinds)):  # Some requested kind is not supported.
+        if len(listener.route_kinds) < len(
+            set(requested_kinds)
+        ):  # Some requested kind is not supported.
             expected = "expected only HTTPRoute and GRPCRoute in `allowedRoutes.kinds`"
             listener = _with_faults(listener, ResolvedRefs=Fault("InvalidRouteKinds", expected))
         if fault := _listener_fault(raw, self._manifest["spec"]):
@@ -193,7 +199,7 @@ class _GatewayReader:
             secret = Name(
                 reference.get("namespace") or self.name.namespace, reference.get("name", "")
             )
-            file_or_fault = self._certificate(reference, secret)
+            file_or_fault = self._certificate_file(reference, secret)
             if isinstance(file_or_fault, Fault):
                 faults.append(file_or_fault)
             else:
@@ -204,22 +210,24 @@ class _GatewayReader:
             listener = _with_faults(listener, ResolvedRefs=Fault(faults[0].reason, message))
         return replace(listener, certificates=secret_by_file)
 
-    def _certificate(self, reference: Object, secret: Name) -> Path | Fault:
+    def _certificate_file(self, reference: Object, secret: Name) -> Path | Fault:
         """Return the file with a Secret's certificate and key, or why it cannot be used."""
         if reference.get("group") or reference.get("kind", "Secret") != "Secret":
             message = f"expected a Secret, but {secret} has another `kind` or `group`"
             return Fault("InvalidCertificateRef", message)
-        if not self._lookup.permits(ObjectId("Gateway", self.name), ObjectId("Secret", secret)):
+        if not self._lookup.permits_reference(
+            ObjectId("Gateway", self.name), ObjectId("Secret", secret)
+        ):
             message = f"the Secret {secret} needs a ReferenceGrant in its namespace"
             return Fault("RefNotPermitted", message)
         try:
-            path = self._files.certificate(secret, self._lookup.get("Secret", secret))
+            path = self._files.certificate_file(secret, self._lookup.get("Secret", secret))
         except ValueError as error:
             return Fault("InvalidCertificateRef", str(error))
         fault = _certificate_fault(path, secret)
         return Fault("InvalidCertificateRef", fault) if fault else path
 
-    def _within_ports(self, listeners: Sequence[GatewayListener]) -> list[GatewayListener]:
+    def _enforce_port_limit(self, listeners: Sequence[GatewayListener]) -> list[GatewayListener]:
         """Return `listeners`, with those beyond the limit on ports marked as refused."""
         accepted = [listener for listener in listeners if "Accepted" not in listener.faults]
         if self.is_shared:
@@ -236,12 +244,12 @@ class _GatewayReader:
             for listener in listeners
         ]
 
-    def _ports(self, accepted: Sequence[GatewayListener]) -> dict[int, int | None]:
+    def _target_ports(self, accepted: Sequence[GatewayListener]) -> dict[int, int | None]:
         """Map each listener's port to its `targetPort` in the Gateway's Service, or to None.
 
         A target port to which the Services of two Gateways lead is used for neither of them.
         """
-        services = self._lookup.all("Service", self._front.namespace).values()
+        services = self._lookup.all("Service", self._service_name.namespace).values()
         # A trimmed Service has the key "gateway" if it was made for a Gateway. Its "targets" map
         # each of its ports, as a string, to the `targetPort`.
         use_counts = Counter(
@@ -258,7 +266,7 @@ class _GatewayReader:
         }
         return {listener.port: exclusive_targets.get(str(listener.port)) for listener in accepted}
 
-    def _placed(
+    def _with_scope(
         self, listener: GatewayListener, ports: Mapping[int, int | None]
     ) -> GatewayListener:
         """Return a listener with its scope, or with the fault that keeps it from being served.
@@ -271,16 +279,19 @@ class _GatewayReader:
         if self.is_shared:
             return replace(listener, scope="")  # This is the scope of the configured listeners.
         listener = replace(
-            listener, scope=shortened(f"{self.name.namespace}_{self.name.name}_{listener.port}")
+            listener,
+            scope=shorten_to_label(f"{self.name.namespace}_{self.name.name}_{listener.port}"),
         )
         return (
-            listener if ports[listener.port] else _with_faults(listener, Programmed=self._pending)
+            listener
+            if ports[listener.port]
+            else _with_faults(listener, Programmed=self._pending_fault)
         )
 
     @property
-    def _pending(self) -> Fault:
+    def _pending_fault(self) -> Fault:
         advice = "if this lasts, see `meshlb status`"
-        return Fault("Pending", f"waiting for a port in the Service {self._front}; {advice}")
+        return Fault("Pending", f"waiting for a port in the Service {self._service_name}; {advice}")
 
     def _addresses(self) -> tuple[str, ...]:
         """Return the addresses at which clients reach the Gateway, for its status."""
@@ -295,20 +306,22 @@ class _GatewayReader:
         self, ports: Mapping[int, int | None], addresses: Sequence[str]
     ) -> Fault | None:
         if None in ports.values():
-            return self._pending
-        if self._front.name and not addresses:
-            return Fault("AddressNotAssigned", f"the Service {self._front} has no address yet")
+            return self._pending_fault
+        if self._service_name.name and not addresses:
+            return Fault(
+                "AddressNotAssigned", f"the Service {self._service_name} has no address yet"
+            )
         return None
 
 
-def _lack_of_address(settings: KubernetesSettings, *, has_room: bool) -> Fault | None:
+def _own_address_fault(settings: KubernetesSettings, *, is_within_quota: bool) -> Fault | None:
     """Return why a Gateway cannot get a Service, and so an address, of its own; None if it can."""
     if settings.gateway_service is None:
         return Fault("Invalid", "a Gateway with its own address needs `kubernetes.gateway_service`")
     if not settings.gateways_per_namespace:
         advice = "raise `kubernetes.gateways_per_namespace`, or the chart's `gateway.perNamespace`"
         return Fault("Invalid", f"Gateways with their own addresses are switched off; {advice}")
-    if has_room:
+    if is_within_quota:
         return None
     return Fault(
         "Invalid",
@@ -374,7 +387,7 @@ def _unsupported(reason: str, key: str) -> Fault:
     return Fault(reason, f"meshlb does not support `{key}`; remove it")
 
 
-def _without_conflicts(listeners: Sequence[GatewayListener]) -> list[GatewayListener]:
+def _refuse_conflicts(listeners: Sequence[GatewayListener]) -> list[GatewayListener]:
     """Refuse all listeners that clients could not tell apart, as the API allows no winner."""
     accepted = [listener for listener in listeners if "Accepted" not in listener.faults]
     port_protocols = {(listener.port, listener.has_tls) for listener in accepted}
@@ -403,7 +416,7 @@ def _with_faults(listener: GatewayListener, **faults: Fault) -> GatewayListener:
     return replace(listener, faults={**faults, **listener.faults})
 
 
-@lru_cache(_CHECKS_KEPT)
+@lru_cache(_CERTIFICATE_CACHE_SIZE)
 def _certificate_fault(path: Path, secret: Name) -> str:
     """Return why a certificate file is unusable; empty if it is usable.
 

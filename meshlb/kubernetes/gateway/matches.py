@@ -21,10 +21,10 @@ from meshlb.core.protocols.http.paths import compared_path
 from meshlb.kubernetes.gateway.objects import Fault
 from meshlb.kubernetes.gateway.values import (
     UnsupportedError,
-    accepted,
-    fields_of,
-    named_values,
-    unexpected,
+    name_value_entries,
+    unexpected_value,
+    validate_fields,
+    validate_option,
 )
 from meshlb.kubernetes.translation.objects import Options
 from meshlb.records import dataclass
@@ -33,15 +33,15 @@ Precedence = tuple[int, ...]
 """The sort key of a match; the lowest is tried first."""
 
 # The types of path matches, in their order of precedence.
-_EXACT, _EXPRESSION, _PREFIX = range(3)
+_EXACT, _REGEX, _PREFIX = range(3)
 
-_REGULAR: Final = "RegularExpression"
+_REGEX_TYPE: Final = "RegularExpression"
 
 # Captures the literal start of a path or an expression, up to a character that may be optional.
-_plain_beginning = re.compile(r"\^?(/(?:[\w/~-](?![*?{])){0,1000})", re.ASCII).match
+_match_literal_prefix = re.compile(r"\^?(/(?:[\w/~-](?![*?{])){0,1000})", re.ASCII).match
 # A name of only dots is refused: as a path segment, `..` would lead to another path.
 _is_grpc_name = re.compile(r"(?!\.+$)[\w.]*", re.ASCII).fullmatch
-_special = re.compile(r"[\\.+*?()|\[\]{}^$]")
+_regex_metacharacter = re.compile(r"[\\.+*?()|\[\]{}^$]")
 
 
 @dataclass(slots=True)
@@ -49,18 +49,19 @@ class Match:
     """The translation of a match: the route options that select its requests.
 
     Attributes:
-        place: the options that match the path, such as `{"path": "/a", "exact": True}`.
+        path_options: the options that match the path, such as `{"path": "/a", "exact": True}`.
         conditions: the options that match the method, the headers and the query.
         prefix: its `PathPrefix` without a trailing slash; None if the path has another type.
-        rank: the part of the precedence that depends on the path. It is (type of the path match,
-            negated length), or for gRPC the negated lengths of the service and of the method.
+        path_rank: the part of the precedence that depends on the path. It is (type of the path
+            match, negated length), or for gRPC the negated lengths of the service and of the
+            method.
         fault: why the match had to be widened; None if it was translated exactly.
     """
 
-    place: Options = field(default_factory=lambda: {"path": "/"})
+    path_options: Options = field(default_factory=lambda: {"path": "/"})
     conditions: Options = field(default_factory=dict)
     prefix: str | None = None
-    rank: tuple[int, int] = (_PREFIX, 0)
+    path_rank: tuple[int, int] = (_PREFIX, 0)
     fault: Fault | None = None
 
     @property
@@ -70,50 +71,52 @@ class Match:
         The numbers of conditions are negated, so that a match with more of them comes first.
         """
         options = "method", "header_regex", "query_regex"
-        return (*self.rank, *[-len(self.conditions.get(option, ())) for option in options])
+        return (*self.path_rank, *[-len(self.conditions.get(option, ())) for option in options])
 
 
-def match_of(raw: Any, field_path: str, *, is_grpc: bool) -> Match:
+def translate_match(raw: Any, field_path: str, *, is_grpc: bool) -> Match:
     """Translate a match. An invalid part sets `Match.fault` and does not raise."""
     match = Match()
-    with _widening(match):
+    with _widen_on_error(match):
         route_kind_fields: dict[str, type] = {"method": dict}
         if not is_grpc:
             route_kind_fields = {"path": dict, "method": str, "queryParams": list}
-        fields_of(raw, field_path, headers=list, **route_kind_fields)
+        validate_fields(raw, field_path, headers=list, **route_kind_fields)
     if not isinstance(raw, dict):
         return match
 
     # Each part is translated separately, so that an invalid one leaves the others in force.
-    with _widening(match):
+    with _widen_on_error(match):
         if is_grpc:
-            _add_call(match, raw.get("method", {}), f"{field_path}.method")
+            _add_grpc_method(match, raw.get("method", {}), f"{field_path}.method")
         else:
             _add_path(match, raw.get("path", {}), f"{field_path}.path")
     if "method" in raw and not is_grpc:
-        with _widening(match):
-            match.conditions["method"] = [accepted("method", raw["method"], f"{field_path}.method")]
+        with _widen_on_error(match):
+            match.conditions["method"] = [
+                validate_option("method", raw["method"], f"{field_path}.method")
+            ]
     for key, option in (("headers", "header_regex"), ("queryParams", "query_regex")):
         if isinstance(raw.get(key), list):
-            with _widening(match):
-                _add_values(match, option, raw[key], f"{field_path}.{key}")
+            with _widen_on_error(match):
+                _add_value_conditions(match, option, raw[key], f"{field_path}.{key}")
     return match
 
 
-def outranks_patterns(precedence: Precedence) -> bool:
+def is_exact_or_grpc_match(precedence: Precedence) -> bool:
     """Return whether a match is for an exact path, or names a gRPC service or method."""
     return precedence[0] <= _EXACT
 
 
-def below(prefix: str) -> Options:
+def match_below(prefix: str) -> Options:
     """Return options that match the paths below `prefix`, and capture the rest as `{1}`."""
     if "*" in prefix:
-        return {"path_regex": f"^{_literal(prefix)}/(.*)"}
+        return {"path_regex": f"^{_escape_regex(prefix)}/(.*)"}
     return {"path": f"{prefix}/*"}
 
 
 @contextmanager
-def _widening(match: Match) -> Iterator[None]:
+def _widen_on_error(match: Match) -> Iterator[None]:
     """Record an `UnsupportedError` as the fault of `match`, which keeps its conditions so far."""
     try:
         yield
@@ -125,37 +128,41 @@ def _add_path(match: Match, path: Any, field_path: str) -> None:
     """Translate the `path` of an HTTPRoute's match into `match`."""
     text = path.get("value", "/") if isinstance(path, dict) else ""
     # Begin with the path's literal start as a prefix. That stays in force if a check below fails.
-    if literal := _plain_beginning(str(text)):
-        match.place = {"path": f"{literal[1]}*"}
-        match.rank = (_PREFIX, -len(literal[1].rstrip("/")))
+    if literal := _match_literal_prefix(str(text)):
+        match.path_options = {"path": f"{literal[1]}*"}
+        match.path_rank = (_PREFIX, -len(literal[1].rstrip("/")))
 
-    match_type = fields_of(path, field_path, type=str, value=str).get("type", "PathPrefix")
-    if match_type == _REGULAR:
-        anchored = _anchored(accepted("path_regex", text, field_path))
-        match.place = {"path_regex": accepted("path_regex", anchored, field_path)}
-        match.rank = _EXPRESSION, -len(text)
+    match_type = validate_fields(path, field_path, type=str, value=str).get("type", "PathPrefix")
+    if match_type == _REGEX_TYPE:
+        anchored = _anchored(validate_option("path_regex", text, field_path))
+        match.path_options = {"path_regex": validate_option("path_regex", anchored, field_path)}
+        match.path_rank = _REGEX, -len(text)
         return
     if match_type not in ("Exact", "PathPrefix"):
-        raise unexpected(field_path, f"Exact, PathPrefix or {_REGULAR}", match_type)
+        raise unexpected_value(field_path, f"Exact, PathPrefix or {_REGEX_TYPE}", match_type)
     if not text.startswith("/"):
-        raise unexpected(field_path, "a path that begins with `/`", text)
+        raise unexpected_value(field_path, "a path that begins with `/`", text)
 
     # Normalise the path in the same way as the paths of requests.
-    text = accepted("path", compared_path(text.encode(errors="replace")).decode(), field_path)
+    text = validate_option(
+        "path", compared_path(text.encode(errors="replace")).decode(), field_path
+    )
     if match_type == "Exact":
-        match.place = {"path": text, "exact": True}
-        match.rank = (_EXACT, 0)
+        match.path_options = {"path": text, "exact": True}
+        match.path_rank = (_EXACT, 0)
         return
 
     prefix = match.prefix = text.rstrip("/")
     # In the option `path` a `*` is a wildcard, so a literal one needs a regular expression.
-    match.place = {"path_regex": f"^{_literal(prefix)}(?:/|$)"} if "*" in text else {"path": text}
-    match.rank = _PREFIX, -len(prefix)
+    match.path_options = (
+        {"path_regex": f"^{_escape_regex(prefix)}(?:/|$)"} if "*" in text else {"path": text}
+    )
+    match.path_rank = _PREFIX, -len(prefix)
 
 
-def _add_call(match: Match, raw: object, field_path: str) -> None:
+def _add_grpc_method(match: Match, raw: object, field_path: str) -> None:
     """Translate the `method` of a GRPCRoute's match into a match for the path `/SERVICE/METHOD`."""
-    method_match = fields_of(raw, field_path, type=str, service=str, method=str)
+    method_match = validate_fields(raw, field_path, type=str, service=str, method=str)
     match_type = method_match.get("type", "Exact")
     service = method_match.get("service", "")
     method = method_match.get("method", "")
@@ -163,57 +170,66 @@ def _add_call(match: Match, raw: object, field_path: str) -> None:
         service = service.removeprefix(".")  # Protocol Buffers start a qualified name with a dot.
     # Begin with all methods of the service. That stays in force if a check below fails.
     if service and _is_grpc_name(service):
-        match.place = {"path": accepted("path", f"/{service}", field_path)}
-        match.rank = -len(service), 0
+        match.path_options = {"path": validate_option("path", f"/{service}", field_path)}
+        match.path_rank = -len(service), 0
 
     # A method without a service needs an expression too, in which any service matches.
-    if match_type == _REGULAR or (match_type == "Exact" and method and not service):
+    if match_type == _REGEX_TYPE or (match_type == "Exact" and method and not service):
         segments = (
-            f"(?:{accepted('path_regex', pattern, field_path).removeprefix('^').removesuffix('$')})"
+            f"(?:{validate_option('path_regex', pattern, field_path).removeprefix('^').removesuffix('$')})"
             for pattern in (
                 service or "[^/]+",
-                _expression(match_type, method, field_path) or "[^/]+",
+                _as_regex(match_type, method, field_path) or "[^/]+",
             )
         )
-        match.place = {"path_regex": accepted("path_regex", f"^/{'/'.join(segments)}$", field_path)}
+        match.path_options = {
+            "path_regex": validate_option("path_regex", f"^/{'/'.join(segments)}$", field_path)
+        }
     elif match_type != "Exact":
-        raise unexpected(field_path, f"Exact or {_REGULAR}", match_type)
+        raise unexpected_value(field_path, f"Exact or {_REGEX_TYPE}", match_type)
     elif not (_is_grpc_name(service) and _is_grpc_name(method)):
-        raise unexpected(field_path, "names of letters, digits, `_` and `.`", f"{service}/{method}")
+        raise unexpected_value(
+            field_path, "names of letters, digits, `_` and `.`", f"{service}/{method}"
+        )
     elif method:
-        match.place = {"path": accepted("path", f"/{service}/{method}", field_path), "exact": True}
+        match.path_options = {
+            "path": validate_option("path", f"/{service}/{method}", field_path),
+            "exact": True,
+        }
 
     if service or method:  # A match for all calls must not outrank the paths of HTTPRoutes.
-        match.rank = -len(service), -len(method)
+        match.path_rank = -len(service), -len(method)
 
 
-def _add_values(match: Match, option: str, entries: list[Any], field_path: str) -> None:
+def _add_value_conditions(match: Match, option: str, entries: list[Any], field_path: str) -> None:
     """Add the `headers` or `queryParams` of a match to its condition `option`.
 
     Even exact values become regular expressions, because meshlb's simple patterns ignore case and
     treat `*` as a wildcard.
     """
-    for entry in named_values(entries, field_path, heeds_case=option == "query_regex", type=str):
-        with _widening(match):
+    for entry in name_value_entries(
+        entries, field_path, is_case_sensitive=option == "query_regex", type=str
+    ):
+        with _widen_on_error(match):
             name = entry["name"]
             # Begin with a condition that any value meets. It stays if the value is invalid.
-            any_value = accepted(option, {name: ""}, field_path)
+            any_value = validate_option(option, {name: ""}, field_path)
             regexes = match.conditions[option] = match.conditions.get(option, {}) | any_value
-            regex = _expression(entry.get("type", "Exact"), entry["value"], field_path)
-            if entry.get("type") == _REGULAR:
+            regex = _as_regex(entry.get("type", "Exact"), entry["value"], field_path)
+            if entry.get("type") == _REGEX_TYPE:
                 # Validate it as it is, too: the group of `_anchored` would make `a)|(b` valid.
-                accepted(option, {name: regex}, field_path)
-            regexes.update(accepted(option, {name: _anchored(regex)}, field_path))
+                validate_option(option, {name: regex}, field_path)
+            regexes.update(validate_option(option, {name: _anchored(regex)}, field_path))
 
 
-def _expression(kind: str, text: str, field_path: str) -> str:
-    if kind not in ("Exact", _REGULAR):
-        raise unexpected(field_path, f"Exact or {_REGULAR}", kind)
-    return _literal(text) if kind == "Exact" else text
+def _as_regex(match_type: str, text: str, field_path: str) -> str:
+    if match_type not in ("Exact", _REGEX_TYPE):
+        raise unexpected_value(field_path, f"Exact or {_REGEX_TYPE}", match_type)
+    return _escape_regex(text) if match_type == "Exact" else text
 
 
-def _literal(text: str) -> str:
-    return _special.sub(r"\\\g<0>", text)
+def _escape_regex(text: str) -> str:
+    return _regex_metacharacter.sub(r"\\\g<0>", text)
 
 
 def _anchored(text: str) -> str:

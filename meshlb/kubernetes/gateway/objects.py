@@ -51,26 +51,26 @@ class Lookup:
         objects: all objects, keyed by (kind, namespace) and then by name. A policy is also listed
             with `NAMESPACE/SERVICE` in place of the namespace, so that a change to it affects only
             the routes to its Services.
-        asked: the ids that have been looked up, whether or not the objects exist. An empty name
-            stands for all objects of a kind in a namespace.
-        home: the namespace in which meshlb's nodes run; empty if it is not known.
+        dependencies: the ids that have been looked up, whether or not the objects exist. An empty
+            name stands for all objects of a kind in a namespace.
+        node_namespace: the namespace in which meshlb's nodes run; empty if it is not known.
     """
 
     objects: Mapping[tuple[str, str], Mapping[str, Object]]
-    asked: set[ObjectId] = field(default_factory=set)
-    home: str = ""
+    dependencies: set[ObjectId] = field(default_factory=set)
+    node_namespace: str = ""
 
     def get(self, kind: str, name: Name) -> Object | None:
         """Return an object, or None if it does not exist."""
-        self.asked.add(ObjectId(kind, name))
+        self.dependencies.add(ObjectId(kind, name))
         return self.objects.get((kind, name.namespace), {}).get(name.name)
 
     def all(self, kind: str, namespace: str) -> Mapping[str, Object]:
         """Return the objects of a kind in a namespace, by their names."""
-        self.asked.add(ObjectId(kind, Name(namespace, "")))
+        self.dependencies.add(ObjectId(kind, Name(namespace, "")))
         return self.objects.get((kind, namespace), {})
 
-    def permits(self, source: ObjectId, target: ObjectId) -> bool:
+    def permits_reference(self, source: ObjectId, target: ObjectId) -> bool:
         """Return whether `source` may refer to `target`: a Service, a Secret or a ConfigMap.
 
         A reference into another namespace needs a ReferenceGrant there, with `source` among its
@@ -105,8 +105,8 @@ class GatewayListener:
         scope: the name of the set of hosts that are served at its port, `NAMESPACE_GATEWAY_PORT`.
             It is "" if the Gateway stands for the listeners in the node's configuration file.
             None means that the listener serves nothing, although routes still attach to it.
-        kinds: the kinds of routes that it accepts.
-        namespaces: its `allowedRoutes.namespaces`.
+        route_kinds: the kinds of routes that it accepts.
+        allowed_namespaces: its `allowedRoutes.namespaces`.
         certificates: maps each certificate file to the name of the Secret that it was made from.
         faults: the status conditions that are not met, keyed by type, such as `ResolvedRefs`.
     """
@@ -116,8 +116,8 @@ class GatewayListener:
     has_tls: bool = False
     hostname: str = ""
     scope: str | None = None
-    kinds: tuple[str, ...] = ROUTE_KINDS
-    namespaces: Object = field(default_factory=dict)
+    route_kinds: tuple[str, ...] = ROUTE_KINDS
+    allowed_namespaces: Object = field(default_factory=dict)
     certificates: Mapping[Path, Name] = field(default_factory=dict)
     faults: Mapping[str, Fault] = field(default_factory=dict)
 
@@ -130,15 +130,16 @@ class Gateway:
         manifest: the version of the object that was read.
         faults: the status conditions that are not met, keyed by type, such as `Programmed`.
         addresses: the IP addresses or host names at which clients reach it.
-        ports: maps each port that the Gateway's own Service needs to the port on meshlb's nodes
-            that it forwards to, such as `{443: 20001}`. A value is None until the Service has one.
+        target_ports: maps each port that the Gateway's own Service needs to the port on meshlb's
+            nodes that it forwards to, such as `{443: 20001}`. A value is None until the Service has
+            one.
     """
 
     manifest: Object
     listeners: tuple[GatewayListener, ...] = ()
     faults: Mapping[str, Fault] = field(default_factory=dict)
     addresses: tuple[str, ...] = ()
-    ports: Mapping[int, int | None] = field(default_factory=dict)
+    target_ports: Mapping[int, int | None] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,16 +147,16 @@ class PolicyFindings:
     """The outcome of translating a policy for a Service that a route uses.
 
     Attributes:
-        refused: why its condition `Accepted` is false; None if it is true.
-        unresolved: why its condition `ResolvedRefs` is false; None if it is true.
-        file: the file with its CA certificates, which has to stay while the policy is in use.
+        refusal: why its condition `Accepted` is false; None if it is true.
+        reference_fault: why its condition `ResolvedRefs` is false; None if it is true.
+        ca_file: the file with its CA certificates, which has to stay while the policy is in use.
     """
 
     id: ObjectId
     manifest: Object
-    refused: Fault | None = None
-    unresolved: Fault | None = None
-    file: Path | None = None
+    refusal: Fault | None = None
+    reference_fault: Fault | None = None
+    ca_file: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,8 +166,8 @@ class RuleBackends:
     Attributes:
         target: the route option that says where requests go: `pool`, `split` or `refuse`.
         pools: the settings of all pools that `target` names.
-        unresolved: the fault of the first invalid reference, if there is one.
-        refused: why the rule cannot be served, in which case it answers 500; None if it can.
+        reference_fault: the fault of the first invalid reference, if there is one.
+        refusal: why the rule cannot be served, in which case it answers 500; None if it can.
         notes: warnings for the route's status.
         policies: the outcome for each policy that is attached to one of the rule's Services.
         headers: the header edits for each of `pools`.
@@ -174,8 +175,8 @@ class RuleBackends:
 
     target: Options
     pools: Mapping[PoolName, PoolSettings] = field(default_factory=dict)
-    unresolved: Fault | None = None
-    refused: Fault | None = None
+    reference_fault: Fault | None = None
+    refusal: Fault | None = None
     notes: tuple[str, ...] = ()
     policies: tuple[PolicyFindings, ...] = ()
     headers: Mapping[PoolName, Options] = field(default_factory=dict)
@@ -188,13 +189,13 @@ class RouteParent:
     Attributes:
         reference: the entry itself.
         listeners: the names of the Gateway's listeners to which the route is attached.
-        refused: why the route is not `Accepted` by this parent; None if it is.
+        refusal: why the route is not `Accepted` by this parent; None if it is.
     """
 
     reference: Object
     gateway: Name
     listeners: tuple[str, ...] = ()
-    refused: Fault | None = None
+    refusal: Fault | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,16 +205,16 @@ class RouteFindings:
     Attributes:
         manifest: the version of the object that was translated.
         parents: its parents among our Gateways; empty if it is only for other controllers.
-        unresolved: why its condition `ResolvedRefs` is false; None if it is true.
-        partly_invalid: why some of its rules answer 500, for the condition `PartiallyInvalid`.
+        reference_fault: why its condition `ResolvedRefs` is false; None if it is true.
+        rules_fault: why some of its rules answer 500, for the condition `PartiallyInvalid`.
         notes: further warnings, such as about parts of the route that have no effect.
         policies: the outcome for each policy that is attached to one of its Services.
     """
 
     manifest: Object
     parents: tuple[RouteParent, ...] = ()
-    unresolved: Fault | None = None
-    partly_invalid: Fault | None = None
+    reference_fault: Fault | None = None
+    rules_fault: Fault | None = None
     notes: tuple[str, ...] = ()
     policies: tuple[PolicyFindings, ...] = ()
 
@@ -227,9 +228,9 @@ class GatewayFindings:
 
     Attributes:
         routes: all routes that have been translated, including those of other controllers.
-        attached: the number of accepted routes, keyed by (Gateway, name of its listener).
+        attached_counts: the number of accepted routes, keyed by (Gateway, name of its listener).
     """
 
     gateways: Mapping[Name, Gateway] = field(default_factory=dict)
     routes: Mapping[ObjectId, RouteFindings] = field(default_factory=dict)
-    attached: Mapping[tuple[Name, str], int] = field(default_factory=dict)
+    attached_counts: Mapping[tuple[Name, str], int] = field(default_factory=dict)

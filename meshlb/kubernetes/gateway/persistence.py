@@ -20,15 +20,15 @@ from typing import Final
 from meshlb.config.schema import PoolSettings
 from meshlb.config.schema.pool import StickySettings
 from meshlb.config.values.kinds import show_duration
-from meshlb.core.affinity.issued_session_ids import PLACES
+from meshlb.core.affinity.issued_session_ids import ID_SOURCES
 from meshlb.core.affinity.key_kinds import KINDS
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.gateway.objects import Fault, Lookup, PolicyFindings
-from meshlb.kubernetes.gateway.policies import conflicted, policies_for
+from meshlb.kubernetes.gateway.policies import conflict_findings, policies_for
 from meshlb.kubernetes.gateway.rules import duration_ms
-from meshlb.kubernetes.gateway.values import UnsupportedError, fields_of, unexpected
+from meshlb.kubernetes.gateway.values import UnsupportedError, unexpected_value, validate_fields
 from meshlb.kubernetes.kinds import Name
-from meshlb.kubernetes.translation.objects import Options, fault_of, kind_of
+from meshlb.kubernetes.translation.objects import Options, option_kind, schema_error
 from meshlb.model import StickyBy
 
 FEATURES: Final = (
@@ -52,7 +52,7 @@ _RESERVED_HEADERS: Final = frozenset(
 _RESERVED_PREFIXES: Final = ("content-", "grpc-", "proxy-", "sec-websocket-")
 """Headers that cannot carry a session, because overwriting them would break the message."""
 
-_PARTS: Final = {
+_NESTED_FIELDS: Final = {
     "cookieConfig": ("lifetimeType",),
     "cookie": ("name", "path", "lifetimeType"),
     "header": ("name",),
@@ -75,9 +75,9 @@ def rules_of_policies(
     for service in services:
         winner = None  # The oldest policy of this Service that has sticky rules.
         for policy, manifest, _ in policies_for("XBackendTrafficPolicy", service, lookup):
-            rules, fault = _of_policy(manifest["spec"])
+            rules, fault = _translate_policy(manifest["spec"])
             if rules and winner:
-                findings.append(conflicted(policy, manifest, winner))
+                findings.append(conflict_findings(policy, manifest, winner))
                 continue
             findings.append(PolicyFindings(policy, manifest, fault))
             if rules:
@@ -88,7 +88,7 @@ def rules_of_policies(
     return oldest_rules, findings
 
 
-def _of_policy(spec: Object) -> tuple[StickyRules, Fault | None]:
+def _translate_policy(spec: Object) -> tuple[StickyRules, Fault | None]:
     """Return a policy's sticky rules, and its fault if it has one.
 
     The rules are read first, and are returned even if the policy also has an unsupported field.
@@ -98,7 +98,7 @@ def _of_policy(spec: Object) -> tuple[StickyRules, Fault | None]:
     try:
         if "sessionPersistence" in spec:
             rules = sticky_rules(spec["sessionPersistence"], "spec.sessionPersistence")
-        fields_of(spec, "spec", targetRefs=list, sessionPersistence=dict)
+        validate_fields(spec, "spec", targetRefs=list, sessionPersistence=dict)
     except UnsupportedError as error:
         return rules, Fault("Invalid", str(error))
     return rules, None
@@ -113,7 +113,7 @@ def rules_of_annotation(text: str) -> StickyRules:
     except ValueError:
         persistence = None
     if not isinstance(persistence, dict):
-        raise unexpected(ANNOTATION, "cookie, header, or sessionPersistence as JSON", text)
+        raise unexpected_value(ANNOTATION, "cookie, header, or sessionPersistence as JSON", text)
     return sticky_rules(persistence, ANNOTATION)
 
 
@@ -124,12 +124,12 @@ def sticky_rules(raw: object, field_path: str) -> StickyRules:
         UnsupportedError: the value is invalid, or asks for something that meshlb does not support.
     """
     text_fields = dict.fromkeys(("type", "sessionName", "absoluteTimeout", "idleTimeout"), str)
-    persistence = fields_of(
+    persistence = validate_fields(
         raw, field_path, cookieConfig=dict, cookie=dict, header=dict, **text_fields
     )
     session_type = persistence.get("type") or ("Header" if "header" in persistence else "Cookie")
     if session_type not in ("Cookie", "Header"):
-        raise unexpected(f"{field_path}.type", "Cookie or Header", session_type)
+        raise unexpected_value(f"{field_path}.type", "Cookie or Header", session_type)
     wrong_field = "header" if session_type == "Cookie" else "cookie"
     if wrong_field in persistence:
         raise UnsupportedError(
@@ -138,35 +138,42 @@ def sticky_rules(raw: object, field_path: str) -> StickyRules:
 
     # Flatten the nested objects, so that the old and the new form of the API are read alike.
     nested: Options = {}
-    for key, fields in _PARTS.items():
-        nested |= fields_of(
+    for key, fields in _NESTED_FIELDS.items():
+        nested |= validate_fields(
             persistence.get(key, {}), f"{field_path}.{key}", **dict.fromkeys(fields, str)
         )
     name = nested.get("name") or persistence.get("sessionName", "")
-    timeouts = _times(persistence, field_path)
-    name_syntax = KINDS[StickyBy.COOKIE].names
+    timeouts = _timeout_options(persistence, field_path)
+    name_syntax = KINDS[StickyBy.COOKIE].name_syntax
     assert name_syntax is not None
-    if name and (fault_of(PoolSettings, "sticky.*.name", name) or not name_syntax.allow(name)):
-        raise unexpected(field_path, f"as the name {name_syntax.expected}", name)
+    if name and (
+        schema_error(PoolSettings, "sticky.*.name", name) or not name_syntax.is_valid(name)
+    ):
+        raise unexpected_value(field_path, f"as the name {name_syntax.expected}", name)
 
     # meshlb issues the cookie. Without an idle timeout, that cookie restores its session even
     # after the session's entry in the stick table (its pin) has expired.
     cookie_rule = {"by": "cookie", **timeouts, "outlives_pin": "idleTimeout" not in persistence}
     if session_type == "Cookie":
-        return (cookie_rule | _cookie(name, nested, timeouts, field_path),)
+        return (cookie_rule | _cookie_options(name, nested, timeouts, field_path),)
 
     name = (name or DEFAULT_HEADER).lower()
     if name in _RESERVED_HEADERS or name.startswith(_RESERVED_PREFIXES):
-        raise unexpected(field_path, "a header without another meaning, such as X-Session", name)
+        raise unexpected_value(
+            field_path, "a header without another meaning, such as X-Session", name
+        )
     header_rule = {"by": "header", "name": name, **timeouts}
-    if (StickyBy.HEADER, name) in PLACES:  # This is MCP's session id, which only the pod may issue.
+    if (
+        StickyBy.HEADER,
+        name,
+    ) in ID_SOURCES:  # This is MCP's session id, which only the pod may issue.
         return (header_rule,)
     # The first rule sends the cookie's value in the header. The second one is for clients that
     # choose their own values.
     return cookie_rule | {"name": name, "is_in_header": True}, header_rule
 
 
-def _times(asked: Object, field_path: str) -> Options:
+def _timeout_options(persistence: Object, field_path: str) -> Options:
     """Return the options `max_age` and `ttl` for `absoluteTimeout` and `idleTimeout`.
 
     A timeout of 0 means none, as elsewhere in the Gateway API. Other values are clamped to the
@@ -174,8 +181,10 @@ def _times(asked: Object, field_path: str) -> Options:
     """
     timeouts_s: dict[str, float] = {}
     for name, option in (("absoluteTimeout", "max_age"), ("idleTimeout", "ttl")):
-        if name in asked and (total_ms := duration_ms(asked[name], f"{field_path}.{name}")):
-            min_s, max_s = kind_of(PoolSettings, f"sticky.*.{option}").between
+        if name in persistence and (
+            total_ms := duration_ms(persistence[name], f"{field_path}.{name}")
+        ):
+            min_s, max_s = option_kind(PoolSettings, f"sticky.*.{option}").value_range
             timeouts_s[option] = min(max(total_ms // 1_000, min_s), max_s)
     if "max_age" in timeouts_s:
         ttl_s = timeouts_s.get("ttl", StickySettings.model_fields["ttl_s"].default)
@@ -183,18 +192,20 @@ def _times(asked: Object, field_path: str) -> Options:
     return {option: show_duration(seconds) for option, seconds in timeouts_s.items()}
 
 
-def _cookie(name: str, asked: Object, timeouts: Options, field_path: str) -> Options:
+def _cookie_options(
+    name: str, cookie_config: Object, timeouts: Options, field_path: str
+) -> Options:
     """Return the name, path and lifetime of the session cookie, as options of a sticky rule."""
-    lifetime = asked.get("lifetimeType") or "Session"
-    path = asked.get("path") or "/"
+    lifetime = cookie_config.get("lifetimeType") or "Session"
+    path = cookie_config.get("path") or "/"
     if lifetime not in ("Session", "Permanent"):
-        raise unexpected(field_path, "the lifetimeType Session or Permanent", lifetime)
+        raise unexpected_value(field_path, "the lifetimeType Session or Permanent", lifetime)
     if lifetime == "Permanent" and "max_age" not in timeouts:
         raise UnsupportedError(field_path, "a Permanent cookie needs an absoluteTimeout; add one")
-    if fault := fault_of(PoolSettings, "sticky.*.path", path):
+    if fault := schema_error(PoolSettings, "sticky.*.path", path):
         raise UnsupportedError(f"{field_path}.cookie.path", fault)
     if path != "/" and name.lower().startswith("__host-"):
-        raise unexpected(
+        raise unexpected_value(
             f"{field_path}.cookie.path", "/, as browsers do for a __Host- cookie", path
         )
     return {"path": path, "persistent": lifetime == "Permanent", **({"name": name} if name else {})}

@@ -12,7 +12,7 @@ from meshlb.kubernetes.kinds import Name
 POLICY_KINDS: Final = ("BackendTLSPolicy", "XBackendTrafficPolicy")
 
 
-def services_of(policy: Name, manifest: Object | None) -> set[str]:
+def target_services(policy: Name, manifest: Object | None) -> set[str]:
     """Return `NAMESPACE/SERVICE` for each target of a policy; `Lookup` lists it under these."""
     targets = _targets(manifest) if manifest else []
     return {f"{policy.namespace}/{target.get('name')}" for target in targets}
@@ -48,7 +48,7 @@ def policies_for(kind: str, service: Name, lookup: Lookup) -> list[tuple[ObjectI
     ]
 
 
-def conflicted(policy: ObjectId, manifest: Object, winner: ObjectId) -> PolicyFindings:
+def conflict_findings(policy: ObjectId, manifest: Object, winner: ObjectId) -> PolicyFindings:
     """Return the findings for a policy that has the same target as an older one."""
     fault = Fault("Conflicted", f"the {winner} has the same target, and takes precedence")
     return PolicyFindings(policy, manifest, fault)

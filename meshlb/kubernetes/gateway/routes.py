@@ -18,12 +18,12 @@ from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.challenges import is_challenge
 from meshlb.kubernetes.gateway.attachment import Attachment
 from meshlb.kubernetes.gateway.backends import backends_of
-from meshlb.kubernetes.gateway.filters import headers_of
+from meshlb.kubernetes.gateway.filters import combine_header_edits
 from meshlb.kubernetes.gateway.matches import Precedence
 from meshlb.kubernetes.gateway.objects import Fault, Lookup, ObjectId, RouteFindings, RuleBackends
-from meshlb.kubernetes.gateway.rules import Rule, rules_of
+from meshlb.kubernetes.gateway.rules import Rule, translate_rules
 from meshlb.kubernetes.hosts import HostTranslator
-from meshlb.kubernetes.translation.objects import kind_of
+from meshlb.kubernetes.translation.objects import option_kind
 from meshlb.model import PoolName
 from meshlb.records import dataclass
 
@@ -46,26 +46,26 @@ class GatewayRoute:
         routes: its meshlb routes, keyed by the listener's (has TLS, port), such as `(True, 443)`.
         pools: the pools that its rules use, with the settings that they ask for. A name occurs
             more than once if the rules ask for different settings.
-        matches_count: how much it counts towards the limit on matches at each host.
-        is_solver: whether it only answers ACME challenges, and its hosts have no wildcards.
+        matches_cost: how much it counts towards the limit on matches at each host.
+        is_acme_solver: whether it only answers ACME challenges, and its hosts have no wildcards.
     """
 
     findings: RouteFindings
     sites: Mapping[str, Mapping[bool, int]] = field(default_factory=dict)
     routes: Mapping[tuple[bool, int], Sequence[RankedRoute]] = field(default_factory=dict)
     pools: Sequence[tuple[PoolName, PoolSettings]] = ()
-    matches_count: int = 0
-    is_solver: bool = False
+    matches_cost: int = 0
+    is_acme_solver: bool = False
 
 
-def refused(findings: RouteFindings, fault: Fault) -> RouteFindings:
+def with_refusal(findings: RouteFindings, fault: Fault) -> RouteFindings:
     """Return `findings` with `fault` as the refusal of each parent that had accepted the route."""
-    parents = tuple(replace(parent, refused=parent.refused or fault) for parent in findings.parents)
-    return replace(findings, parents=parents, partly_invalid=None)
+    parents = tuple(replace(parent, refusal=parent.refusal or fault) for parent in findings.parents)
+    return replace(findings, parents=parents, rules_fault=None)
 
 
 def translate_route(
-    name: ObjectId, attachment: Attachment, lookup: Lookup, hosts: HostTranslator
+    name: ObjectId, attachment: Attachment, lookup: Lookup, translator: HostTranslator
 ) -> GatewayRoute:
     """Translate an HTTPRoute or a GRPCRoute for the listeners to which it is attached.
 
@@ -73,7 +73,7 @@ def translate_route(
         OSError: a file with CA certificates cannot be written.
     """
     manifest = attachment.manifest
-    rules = rules_of(manifest["spec"], is_grpc=name.kind == "GRPCRoute")
+    rules = translate_rules(manifest["spec"], is_grpc=name.kind == "GRPCRoute")
     routes: dict[tuple[bool, int], list[RankedRoute]] = {
         tls_and_port: [] for ports in attachment.sites.values() for tls_and_port in ports.items()
     }
@@ -81,18 +81,20 @@ def translate_route(
     pools = list[tuple[PoolName, PoolSettings]]()
     faults_by_rule = {}
     for index, rule in enumerate(rules):
-        backends = backends_of(name, manifest, index, lookup, hosts)
+        backends = backends_of(name, manifest, index, lookup, translator)
         all_backends.append(backends)
         if fault := _add_rule(rule, backends, routes):
             faults_by_rule[index] = fault
         elif rule.needs_backends:
             rule_pools = (
-                (pool_name, _with_pause(pool, rule.pause_s))
+                (pool_name, _with_stream_timeout(pool, rule.stream_timeout_s))
                 for pool_name, pool in backends.pools.items()
             )
             pools += (named_pool for named_pool in rule_pools if named_pool not in pools)
 
-    reference_fault = next(filter(None, (backends.unresolved for backends in all_backends)), None)
+    reference_fault = next(
+        filter(None, (backends.reference_fault for backends in all_backends)), None
+    )
     # Several rules may have the same notes and policies, so remove the duplicates.
     notes = tuple(dict.fromkeys(note for backends in all_backends for note in backends.notes))
     policies = {policy.id: policy for backends in all_backends for policy in backends.policies}
@@ -110,19 +112,19 @@ def translate_route(
             for index, fault in faults_by_rule.items()
         )
         if len(faults_by_rule) == len(rules):
-            findings = refused(findings, Fault(reason, message))
+            findings = with_refusal(findings, Fault(reason, message))
         else:  # The Gateway API prescribes that this message begins with "Dropped Rule".
-            findings = replace(findings, partly_invalid=Fault(reason, f"Dropped Rule: {message}"))
+            findings = replace(findings, rules_fault=Fault(reason, f"Dropped Rule: {message}"))
 
     # An ACME solver has at least one route, and all of its routes are for challenges.
     challenge_flags = {is_challenge(route.settings) for table in routes.values() for route in table}
     is_solver = challenge_flags == {True} and not any("*" in key for key in attachment.sites)
     return GatewayRoute(
-        findings, attachment.sites, routes, pools, attachment.matches_count, is_solver
+        findings, attachment.sites, routes, pools, attachment.matches_cost, is_solver
     )
 
 
-def closed_route(name: ObjectId, attachment: Attachment, fault: Fault) -> GatewayRoute:
+def fail_closed_route(name: ObjectId, attachment: Attachment, fault: Fault) -> GatewayRoute:
     """Return a translation that answers 503 to all requests which a route matches.
 
     It is the fallback if a bug interrupts the normal translation, so it reads only the `matches`.
@@ -133,22 +135,22 @@ def closed_route(name: ObjectId, attachment: Attachment, fault: Fault) -> Gatewa
     ]
     routes = [
         RankedRoute(precedence, RouteSettings.model_validate(options | {"refuse": 503}))
-        for rule in rules_of({"rules": match_only_rules}, is_grpc=name.kind == "GRPCRoute")
+        for rule in translate_rules({"rules": match_only_rules}, is_grpc=name.kind == "GRPCRoute")
         for precedence, options in replace(rule, fault=fault).routes({}, scheme="http", port=80)
     ]
     return GatewayRoute(
-        refused(RouteFindings(attachment.manifest, attachment.parents), fault),
+        with_refusal(RouteFindings(attachment.manifest, attachment.parents), fault),
         attachment.sites,
         {
             tls_and_port: routes
             for ports in attachment.sites.values()
             for tls_and_port in ports.items()
         },
-        matches_count=attachment.matches_count,
+        matches_cost=attachment.matches_cost,
     )
 
 
-def may_restrict(manifest: Object) -> bool:
+def may_restrict_access(manifest: Object) -> bool:
     """Return whether a route may keep clients out, as it does more than send paths to backends.
 
     That is so if a rule has no backends, has filters, or matches on more than the path.
@@ -164,11 +166,11 @@ def may_restrict(manifest: Object) -> bool:
         return True
 
 
-def _with_pause(pool: PoolSettings, timeout_s: float | None) -> PoolSettings:
+def _with_stream_timeout(pool: PoolSettings, timeout_s: float | None) -> PoolSettings:
     """Return `pool` with this `stream_timeout`, clamped to its range; None keeps the default."""
     if timeout_s is None:
         return pool
-    min_s, max_s = kind_of(PoolSettings, "stream_timeout").between
+    min_s, max_s = option_kind(PoolSettings, "stream_timeout").value_range
     return pool.model_copy(update={"stream_timeout_s": max(min_s, min(timeout_s, max_s))})
 
 
@@ -179,7 +181,7 @@ def _add_rule(
 
     Return the fault for which they answer 500, or None if the rule is served.
     """
-    fault = rule.fault or backends.refused
+    fault = rule.fault or backends.refusal
     try:
         new_routes = _routes_of(replace(rule, fault=fault), backends, routes)
     except ValidationError as error:
@@ -203,7 +205,7 @@ def _routes_of(
     edits_by_pool = backends.headers
     header_options = {}
     if rule.fault is None and (rule_edits or any(edits_by_pool.values())):
-        header_options["headers"] = headers_of(
+        header_options["headers"] = combine_header_edits(
             rule_edits, edits_by_pool if rule.needs_backends else {}
         )
 

@@ -25,7 +25,7 @@ from meshlb.config.schema import Settings
 from meshlb.kubernetes.api import ApiError, Object
 from meshlb.kubernetes.gateway.objects import GROUP, Gateway
 from meshlb.kubernetes.kinds import GATEWAY_ANNOTATION, GATEWAYS, SERVICES, Kind, Name
-from meshlb.kubernetes.mirror import Mirror, summarize
+from meshlb.kubernetes.mirror import Mirror, summarize_faults
 from meshlb.model import Address
 
 PORT_COOLDOWN_S: Final = 3_600.0
@@ -41,10 +41,10 @@ COOLING_PORTS_MAX: Final = 128
 From then on it reuses its own released ports, so that it cannot exhaust the range.
 """
 
-ROUND_EVERY_S: Final = 1.0
+RECONCILE_INTERVAL_S_MIN: Final = 1.0
 """The shortest time between two reconciliations."""
 
-ROUND_AFTER_S_MAX: Final = 30.0
+RECONCILE_INTERVAL_S_MAX: Final = 30.0
 """The longest time between two reconciliations while there are Gateways.
 
 Watching is not enough, because the node's cache of the cluster's objects does not have all fields
@@ -70,7 +70,7 @@ _NOT_COPIED: Final = re.compile(
 They name one particular address or load balancer, or the tool that owns a Service.
 """
 
-_RESTRICTING: Final = re.compile(
+_ACCESS_ANNOTATIONS: Final = re.compile(
     r"[-./](?:acl|firewall|security-groups?|allowed|source|subnet|network|vpc|vswitch)-[a-z]+$"
 )
 """Annotations that are copied despite `_NOT_COPIED`, as they restrict access to a load balancer."""
@@ -150,58 +150,65 @@ class GatewayServices:
         self._mirror = mirror
         self._settings = settings.kubernetes
         assert self._settings.gateway_service is not None
-        self._model = Name(*self._settings.gateway_service.split("/"))
-        self._path = SERVICES.path(self._model.namespace)
+        self._template = Name(*self._settings.gateway_service.split("/"))
+        self._services_path = SERVICES.path(self._template.namespace)
 
         first_port, last_port = map(int, self._settings.gateway_ports.split("-"))
         self._chooser = PortChooser(range(first_port, last_port + 1))
-        servers = (settings.admin, settings.redis_clients, settings.cluster, *settings.listeners)
+        servers = (settings.admin, settings.redis_or_pubsub, settings.cluster, *settings.listeners)
         binds = chain(
             (server.bind for server in servers if server), settings.dns.bind if settings.dns else ()
         )
         self._own_ports = {bind.port for bind in binds if isinstance(bind, Address)}
         """The ports that the node's own configuration binds, which no Gateway may get."""
 
-        self._next_round_at = 0.0
+        self._next_reconcile_at = 0.0
         """When to reconcile even if no Gateway changes; 0 for as soon as possible."""
-        self._backoff_s = ROUND_EVERY_S
+        self._backoff_s = RECONCILE_INTERVAL_S_MIN
         """The delay after a failed reconciliation; it doubles while they keep failing."""
-        self._round_errors: list[str] = []
+        self._reconcile_errors: list[str] = []
         """The errors that the reconciliation in progress has met so far."""
         self.fault = ""
-        mirror.permanent.add((SERVICES, self._model.namespace))
-        mirror.follow([(SERVICES, self._model.namespace)])
+        mirror.permanent.add((SERVICES, self._template.namespace))
+        mirror.follow([(SERVICES, self._template.namespace)])
 
-    async def run(self, gateways: Callable[[], Mapping[Name, Gateway] | None]) -> None:
+    async def run(self, get_gateways: Callable[[], Mapping[Name, Gateway] | None]) -> None:
         """Keep the Services up to date until cancelled.
 
-        `gateways` returns the current Gateways, or None while another node writes the Services.
+        `get_gateways` returns the current Gateways, or None while another node writes the Services.
         """
         previous_ports = None
-        self._mirror.listeners.append(self._note_change)
+        self._mirror.listeners.append(self._on_object_changed)
         try:
             while True:
-                current_gateways = gateways()
+                current_gateways = get_gateways()
                 required_ports = {
-                    name: (gateway.manifest["uid"], gateway.ports)
+                    name: (gateway.manifest["uid"], gateway.target_ports)
                     for name, gateway in (current_gateways or {}).items()
                 }
                 retry_after_s = 0.0
                 if current_gateways is None:
                     self.fault = ""
-                    self._next_round_at = 0.0  # Reconcile as soon as this node becomes the writer.
-                elif required_ports != previous_ports or trio.current_time() >= self._next_round_at:
-                    retry_after_s = await self._try_round(current_gateways)
+                    self._next_reconcile_at = (
+                        0.0  # Reconcile as soon as this node becomes the writer.
+                    )
+                elif (
+                    required_ports != previous_ports
+                    or trio.current_time() >= self._next_reconcile_at
+                ):
+                    retry_after_s = await self._try_reconcile(current_gateways)
                 previous_ports = required_ports
-                await trio.sleep(max(retry_after_s, ROUND_EVERY_S))
+                await trio.sleep(max(retry_after_s, RECONCILE_INTERVAL_S_MIN))
         finally:
-            self._mirror.listeners.remove(self._note_change)
+            self._mirror.listeners.remove(self._on_object_changed)
 
-    def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
+    def _on_object_changed(
+        self, kind: Kind, name: Name, old: Object | None, new: Object | None
+    ) -> None:
         """Reconcile soon when a Service changes, and release the target ports that it has lost."""
-        if kind is not SERVICES or name.namespace != self._model.namespace:
+        if kind is not SERVICES or name.namespace != self._template.namespace:
             return
-        self._next_round_at = 0.0
+        self._next_reconcile_at = 0.0
         # In the cache, a Service that was made for a Gateway has its name under "gateway".
         if old is not None and "gateway" in old:
             new_targets = (new or {}).get("targets", {})
@@ -212,48 +219,52 @@ class GatewayServices:
         """Start the cooldown of a target port; `gateway` is its last user, as `NAMESPACE/NAME`."""
         self._chooser.release(port, gateway.partition("/")[0], trio.current_time())
 
-    async def _try_round(self, gateways: Mapping[Name, Gateway]) -> float:
+    async def _try_reconcile(self, gateways: Mapping[Name, Gateway]) -> float:
         """Reconcile if that is needed; return the API server's `Retry-After` in seconds, or 0."""
-        self._next_round_at = math.inf
-        self._round_errors = []
+        self._next_reconcile_at = math.inf
+        self._reconcile_errors = []
         was_failing = bool(self.fault)
         retry_after_s = 0.0
-        if self._needs_round(gateways):
+        if self._needs_reconcile(gateways):
             try:
-                await self._round(gateways)
+                await self._reconcile(gateways)
             except ApiError as error:
-                self._round_errors.append(f"cannot write the Services of Gateways: {error}")
+                self._reconcile_errors.append(f"cannot write the Services of Gateways: {error}")
                 retry_after_s = error.retry_after_s
-            self._schedule_next_round(was_failing=was_failing)
-        self.fault = summarize(self._round_errors)
+            self._schedule_reconcile(was_failing=was_failing)
+        self.fault = summarize_faults(self._reconcile_errors)
         if self.fault and not was_failing:
             log.warning("cannot write the Services of Gateways", reason=self.fault)
         return retry_after_s
 
-    def _needs_round(self, gateways: Mapping[Name, Gateway]) -> bool:
+    def _needs_reconcile(self, gateways: Mapping[Name, Gateway]) -> bool:
         """Return whether any Gateway needs a Service, or a Gateway's Service exists."""
-        if any(gateway.ports for gateway in gateways.values()):
+        if any(gateway.target_ports for gateway in gateways.values()):
             return True
         return any(
-            name.namespace == self._model.namespace and "gateway" in service
+            name.namespace == self._template.namespace and "gateway" in service
             for name, service in self._mirror.all(SERVICES)
         )
 
-    def _schedule_next_round(self, *, was_failing: bool) -> None:
+    def _schedule_reconcile(self, *, was_failing: bool) -> None:
         if was_failing:
-            self._backoff_s = min(2 * self._backoff_s, ROUND_AFTER_S_MAX)
+            self._backoff_s = min(2 * self._backoff_s, RECONCILE_INTERVAL_S_MAX)
         else:
-            self._backoff_s = ROUND_EVERY_S
-        delay_s = self._backoff_s if self._round_errors else ROUND_AFTER_S_MAX
+            self._backoff_s = RECONCILE_INTERVAL_S_MIN
+        delay_s = self._backoff_s if self._reconcile_errors else RECONCILE_INTERVAL_S_MAX
         # A change or a conflict during this reconciliation may have asked for the next one already.
-        self._next_round_at = min(self._next_round_at, trio.current_time() + delay_s)
+        self._next_reconcile_at = min(self._next_reconcile_at, trio.current_time() + delay_s)
 
-    async def _round(self, gateways: Mapping[Name, Gateway]) -> None:
+    async def _reconcile(self, gateways: Mapping[Name, Gateway]) -> None:
         """Write a Service for each of `gateways`, and delete those that are no longer used."""
-        all_services, _ = await self._mirror.api.list(self._path, {}, lambda untrimmed: untrimmed)
+        all_services, _ = await self._mirror.api.list(
+            self._services_path, {}, lambda untrimmed: untrimmed
+        )
         services = {Name.of(service): service for service in all_services}
-        if (template := services.get(self._model)) is None:
-            raise ApiError(f"there is no Service {self._model}; see `kubernetes.gateway_service`")
+        if (template := services.get(self._template)) is None:
+            raise ApiError(
+                f"there is no Service {self._template}; see `kubernetes.gateway_service`"
+            )
 
         # Count the users of each target port: the template, its copies, and the node itself.
         copies = (
@@ -262,7 +273,7 @@ class GatewayServices:
             if _UID_LABEL in service["metadata"].get("labels", {})
         )
         port_uses = Counter(
-            port for service in (template, *copies) for port in _targets(service).values()
+            port for service in (template, *copies) for port in _target_ports(service).values()
         )
         port_uses.update(self._own_ports)
 
@@ -271,28 +282,30 @@ class GatewayServices:
             name: owner for name, service in services.items() if (owner := self._owner_of(service))
         }
         wanted = {
-            service_name(self._model, owner, gateway.manifest["uid"]): owner
+            service_name(self._template, owner, gateway.manifest["uid"]): owner
             for owner, gateway in gateways.items()
         }
 
         per_namespace = Counter(owner.namespace for owner in existing.values())
         for name, owner in wanted.items():
-            with self._writing(owner):
-                if not gateways[owner].ports:
+            with self._isolate_errors(owner):
+                if not gateways[owner].target_ports:
                     continue  # A refused Gateway keeps its Service, and so its address.
                 if name not in existing:
                     # Services that are still to be deleted count towards the quota too.
                     per_namespace[owner.namespace] += 1
                     if per_namespace[owner.namespace] > self._settings.gateways_per_namespace:
                         raise ApiError("those of its namespace's earlier Gateways still exist", 403)
-                await self._write(owner, gateways[owner], template, services.get(name), port_uses)
+                await self._write_service(
+                    owner, gateways[owner], template, services.get(name), port_uses
+                )
 
         for name in existing.keys() - wanted.keys():
-            with self._writing(existing[name]):
+            with self._isolate_errors(existing[name]):
                 await self._delete_if_unused(existing[name], services[name])
 
     @contextmanager
-    def _writing(self, gateway: Name) -> Iterator[None]:
+    def _isolate_errors(self, gateway: Name) -> Iterator[None]:
         """Record and swallow an error that concerns only `gateway`, so that the others go on."""
         try:
             yield
@@ -300,9 +313,9 @@ class GatewayServices:
             if error.retry_after_s or not error.status:
                 raise  # The API server is overloaded or unusable, which concerns all Gateways.
             if error.status == HTTPStatus.CONFLICT:
-                self._next_round_at = 0.0  # The Service has changed since it was listed.
+                self._next_reconcile_at = 0.0  # The Service has changed since it was listed.
             else:
-                self._round_errors.append(
+                self._reconcile_errors.append(
                     f"cannot write the Service of the Gateway {gateway}: {error}"
                 )
 
@@ -314,9 +327,9 @@ class GatewayServices:
         owner = Name(namespace, name)
         uid = metadata.get("labels", {}).get(_UID_LABEL, "")
         # The annotation is trusted only if the Service also has the name that we would give it.
-        return owner if Name.of(service) == service_name(self._model, owner, uid) else None
+        return owner if Name.of(service) == service_name(self._template, owner, uid) else None
 
-    async def _write(
+    async def _write_service(
         self,
         owner: Name,
         gateway: Gateway,
@@ -331,19 +344,19 @@ class GatewayServices:
             old: its existing Service, if it has one.
             port_uses: the number of users of each target port.
         """
-        old_targets = _targets(old) if old else {}
+        old_targets = _target_ports(old) if old else {}
         new_targets = {
             port: self._port_for(owner, gateway, old_targets.get(port), port_uses)
-            for port in gateway.ports
+            for port in gateway.target_ports
         }
-        new = _copy_of(template, owner, gateway, new_targets)
+        new = _service_from_template(template, owner, gateway, new_targets)
         if old is None:
-            await self._mirror.api.create(self._path, new)
+            await self._mirror.api.create(self._services_path, new)
             log.info("Service of a Gateway created", gateway=str(owner), service=str(Name.of(new)))
-        elif patch := _changes(old, new):
+        elif patch := _merge_patch(old, new):
             for port in {*old_targets.values()} - {*new_targets.values()}:
                 self._release(port, str(owner))
-            await self._mirror.api.patch(f"{self._path}/{Name.of(old).name}", patch)
+            await self._mirror.api.patch(f"{self._services_path}/{Name.of(old).name}", patch)
 
     def _port_for(
         self, owner: Name, gateway: Gateway, old_port: int | None, port_uses: Counter[int]
@@ -369,9 +382,9 @@ class GatewayServices:
         # Ask the API server itself, as the cache may lag behind. `collection.group` has the
         # version of the API in which this cluster serves Gateways.
         query = {"fieldSelector": f"metadata.name={owner.name}"}
-        collection = self._mirror.covering(GATEWAYS, owner.namespace)
+        collection = self._mirror.collection_for(GATEWAYS, owner.namespace)
         path = GATEWAYS.path(owner.namespace, collection.group if collection else "")
-        gateways, _ = await api.list(path, query, GATEWAYS.reduce)
+        gateways, _ = await api.list(path, query, GATEWAYS.trim)
         uid_and_class = (
             metadata["labels"][_UID_LABEL],
             metadata["annotations"].get(_CLASS_ANNOTATION),
@@ -381,19 +394,21 @@ class GatewayServices:
             for gateway in gateways
         )
         if is_unused:
-            for port in _targets(service).values():
+            for port in _target_ports(service).values():
                 self._release(port, str(owner))
-            await api.delete(f"{self._path}/{metadata['name']}", uid=metadata["uid"])
+            await api.delete(f"{self._services_path}/{metadata['name']}", uid=metadata["uid"])
             name = str(Name.of(service))
             log.info("Service of a Gateway deleted", gateway=str(owner), service=name)
 
 
-def _targets(service: Object) -> dict[int, int]:
+def _target_ports(service: Object) -> dict[int, int]:
     """Map each port of a Service to its `targetPort`."""
     return {entry["port"]: entry.get("targetPort") for entry in service["spec"].get("ports") or ()}
 
 
-def _copy_of(template: Object, owner: Name, gateway: Gateway, ports: Mapping[int, int]) -> Object:
+def _service_from_template(
+    template: Object, owner: Name, gateway: Gateway, ports: Mapping[int, int]
+) -> Object:
     """Return the manifest of a Gateway's Service; `ports` maps its ports to their target ports.
 
     Most of the template's annotations are copied: they may be what keeps a load balancer internal.
@@ -403,7 +418,7 @@ def _copy_of(template: Object, owner: Name, gateway: Gateway, ports: Mapping[int
     copied_annotations = {
         key: value
         for key, value in template_metadata.get("annotations", {}).items()
-        if _RESTRICTING.search(key) or not _NOT_COPIED.search(key)
+        if _ACCESS_ANNOTATIONS.search(key) or not _NOT_COPIED.search(key)
     }
     return {
         "metadata": {
@@ -434,7 +449,7 @@ def _copy_of(template: Object, owner: Name, gateway: Gateway, ports: Mapping[int
     }
 
 
-def _changes(old: Object, new: Object) -> Object:
+def _merge_patch(old: Object, new: Object) -> Object:
     """Return the merge patch that turns the Service `old` into `new`; empty if none is needed.
 
     Labels and annotations that others have added stay. In a merge patch, None removes a key, so
@@ -449,7 +464,7 @@ def _changes(old: Object, new: Object) -> Object:
         spec_patch["selector"] = (
             dict.fromkeys(old["spec"].get("selector", ())) | spec_patch["selector"]
         )
-    if _targets(old) != _targets(new):
+    if _target_ports(old) != _target_ports(new):
         # This replaces the whole list, but the API server keeps the `nodePort` of each named port.
         spec_patch["ports"] = new["spec"]["ports"]
 

@@ -15,7 +15,7 @@ only to wildcards of that namespace and of the Gateway's namespace. The names th
 `hostname` covers are taken away from Ingress objects that have a wider host, or none.
 
 An Ingress without a host gets no requests for hosts that routes name. Its paths with access rules
-still precede routes without `hostnames`; see `table.access_rules_among`.
+still precede routes without `hostnames`; see `table.restricted_ingress_paths`.
 """
 
 from collections import Counter
@@ -31,19 +31,24 @@ from meshlb.kubernetes.challenges import is_challenge
 from meshlb.kubernetes.gateway.attachment import (
     ANY_HOST,
     Scope,
+    covering_wildcards,
     covers,
     host_of,
     hostname_of,
-    wider_hosts,
 )
-from meshlb.kubernetes.gateway.matches import Precedence, outranks_patterns
+from meshlb.kubernetes.gateway.matches import Precedence, is_exact_or_grpc_match
 from meshlb.kubernetes.gateway.objects import Fault, ObjectId
 from meshlb.kubernetes.gateway.routes import GatewayRoute
-from meshlb.kubernetes.gateway.table import Notes, RouteEntry, access_rules_among, merged
+from meshlb.kubernetes.gateway.table import (
+    Notes,
+    RouteEntry,
+    merge_tables,
+    restricted_ingress_paths,
+)
 from meshlb.kubernetes.hosts import IngressEntry
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.drafts import HostObject
+from meshlb.kubernetes.translation.drafts import IngressState
 from meshlb.kubernetes.translation.host import PATHS_MAX
 from meshlb.kubernetes.translation.objects import HostIngress
 from meshlb.kubernetes.translation.routes import TO_HTTPS
@@ -57,7 +62,7 @@ _GLOBAL_ACCESS_RULES: Final = (
 """The keys in the controller's ConfigMap that restrict access to all Ingress objects."""
 _HOST_ACCESS_RULES: Final = ("auth-tls-secret", "server-snippet")
 """The annotations of an Ingress that may restrict access to its whole host."""
-_IS_CALL: Final = ("content-type", "^application/grpc(?:[+;].*)?$")
+_GRPC_CONTENT_TYPE: Final = ("content-type", "^application/grpc(?:[+;].*)?$")
 """The header condition that recognises a gRPC call, as (name, regular expression)."""
 
 
@@ -67,20 +72,20 @@ class HostTables(NamedTuple):
     Attributes:
         site: the site to use if no Ingress has the host. None if neither a listener nor a route
             has the host, other than for ACME challenges.
-        shared: the site to use if Ingress objects have the host too. Its routes differ from those
-            of `site` only at a wildcard, which Ingress objects and Gateway API routes spell and
-            apply differently.
+        shared_site: the site to use if Ingress objects have the host too. Its routes differ from
+            those of `site` only at a wildcard, which Ingress objects and Gateway API routes spell
+            and apply differently.
         challenges: the routes for ACME challenges, which are tried before all others.
         notes: the warnings for the status of the objects at this host.
     """
 
     site: Site | None
-    shared: Site
+    shared_site: Site
     challenges: Site
     notes: Notes
 
 
-def conflicts(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> dict[ObjectId, Fault]:
+def conflicting_routes(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> dict[ObjectId, Fault]:
     """Return the routes that a site refuses because of older ones; `routes` is oldest first."""
     host = split_key(key)[1]
     refusals = {}
@@ -91,7 +96,7 @@ def conflicts(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> dict[ObjectI
     for route_id, route in routes.items():
         # An HTTPRoute and a GRPCRoute of different namespaces may not both name a host. A route
         # without `hostnames` is exempt, or it would shut out the other kind for all namespaces.
-        names_host = route.findings.manifest["spec"].get("hostnames") and not route.is_solver
+        names_host = route.findings.manifest["spec"].get("hostnames") and not route.is_acme_solver
         port_by_tls = route.sites[key] if names_host else {}
         owners = (oldest.get(has_tls, route_id) for has_tls in port_by_tls)
         foreign_owners = (
@@ -104,14 +109,14 @@ def conflicts(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> dict[ObjectI
                 f"{rival} is older, and has {host_text}; use another host, or its kind or namespace"
             )
             refusals[route_id] = Fault("HostnameConflict", advice)
-        elif cost_by_namespace[route_id.name.namespace] + route.matches_count > PATHS_MAX:
+        elif cost_by_namespace[route_id.name.namespace] + route.matches_cost > PATHS_MAX:
             refusals[route_id] = Fault(
                 "LimitExceeded",
                 f"expected at most {PATHS_MAX:,} matches of one namespace at {host_text}, but it"
                 " has more with this route; move some to another host",
             )
         else:
-            cost_by_namespace[route_id.name.namespace] += route.matches_count
+            cost_by_namespace[route_id.name.namespace] += route.matches_cost
             oldest = dict.fromkeys(port_by_tls, route_id) | oldest  # Older entries stay.
     return refusals
 
@@ -139,7 +144,7 @@ def tables_of(
     challenge_tables = []
     fallback_hosts = []
     for has_tls, ingress_entries, route_entries in zip(
-        (False, True), ingress_tables, _in_order(key, routes), strict=True
+        (False, True), ingress_tables, _sorted_route_entries(key, routes), strict=True
     ):
         # ACME challenges get a table of their own, unless an Ingress already has their path.
         ingress_paths = {entry.path.text for entry in ingress_entries if entry.path}
@@ -152,16 +157,18 @@ def tables_of(
                 challenges.append(route_entry.settings)
         challenge_tables.append(tuple(challenges))
 
-        table = merged(ingress_entries, ordinary, notes)
+        table = merge_tables(ingress_entries, ordinary, notes)
         shared_tables.append(table)
         if host == ANY_HOST:
             # From Ingress objects without a host, merge in only the paths that restrict access.
-            table = merged([*access_rules_among(ingress_entries, ordinary)], ordinary, {})
+            table = merge_tables(
+                [*restricted_ingress_paths(ingress_entries, ordinary)], ordinary, {}
+            )
         gateway_tables.append(table if routes else ())
 
         # After a catch-all route, nothing falls through to wildcards. Leave them out then: even
         # routes that no request reaches cost time, and they may be another namespace's.
-        has_catch_all = any(_takes_all(entry.settings) for entry in ordinary)
+        has_catch_all = any(_is_catch_all(entry.settings) for entry in ordinary)
         wildcards = () if has_catch_all else _wildcards_for(host, scope, has_tls=has_tls)
         fallback_hosts.append(tuple(filter(may_fall_through, wildcards)))
 
@@ -181,7 +188,7 @@ def tables_of(
         then_secure=fallback_hosts[1],
     )
     has_listener = not scope.listeners.keys().isdisjoint([(False, host), (True, host)])
-    needs_site = has_listener or not all(route.is_solver for route in routes.values())
+    needs_site = has_listener or not all(route.is_acme_solver for route in routes.values())
     return HostTables(
         site if needs_site else None,
         replace(site, plain=shared_tables[0], secure=shared_tables[1]),
@@ -197,12 +204,12 @@ def https_notes(
 
     These tell a user who migrates a host to the Gateway API what deleting the Ingress would break.
     """
-    from meshlb.config.certificates.loading import names_in
+    from meshlb.config.certificates.loading import leaf_names_in
 
     host = hostname_of(key)
     depends = f"depends on the Ingress {ingress.name}; before you delete it"
     certified_names = (
-        name.lower() for file in shared.certificates for name in names_in(file.read_bytes())
+        name.lower() for file in shared.certificates for name in leaf_names_in(file.read_bytes())
     )
     # The Gateway needs a certificate either for the host itself, or for the wildcard above it.
     lacks_certificate = host and {host, f"*.{host.partition('.')[2]}"}.isdisjoint(certified_names)
@@ -212,7 +219,7 @@ def https_notes(
     )
 
     for name, route in routes.items():
-        if route.is_solver or not route.pools:
+        if route.is_acme_solver or not route.pools:
             continue
         port_by_tls = route.sites[key]
         if True not in port_by_tls:  # It is attached to no HTTPS listener.
@@ -223,12 +230,14 @@ def https_notes(
             yield name, f"the redirect to HTTPS {depends}, leave HTTP to a route that redirects"
 
 
-def _takes_all(route: RouteSettings) -> bool:
+def _is_catch_all(route: RouteSettings) -> bool:
     has_conditions = route.exact or route.method or route.header_regex or route.query_regex
     return route.path == "/" and not has_conditions
 
 
-def _in_order(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> Iterator[list[RouteEntry]]:
+def _sorted_route_entries(
+    key: str, routes: Mapping[ObjectId, GatewayRoute]
+) -> Iterator[list[RouteEntry]]:
     """Yield two lists of a site's routes, for plain HTTP and then for HTTPS.
 
     Each is sorted by precedence. Routes with the same precedence keep the order of `routes`.
@@ -242,7 +251,7 @@ def _in_order(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> Iterator[lis
         http_namespaces = {
             route_id.name.namespace
             for route_id, route in attached.items()
-            if route_id.kind == "HTTPRoute" and not route.is_solver
+            if route_id.kind == "HTTPRoute" and not route.is_acme_solver
         }
 
         ranked = []
@@ -255,26 +264,30 @@ def _in_order(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> Iterator[lis
             for precedence, settings in route.routes[has_tls, port]:
                 if id(settings) not in copies:
                     copies[id(settings)] = settings.model_copy(update=host_option)
-                is_exact = settings.exact and outranks_patterns(precedence)
+                is_exact = settings.exact and is_exact_or_grpc_match(precedence)
                 entry = RouteEntry(route_id, copies[id(settings)], is_exact)
                 ranked.append(
-                    _only_for_calls(precedence, entry)
+                    _require_grpc_content_type(precedence, entry)
                     if needs_content_type
                     else (precedence, entry)
                 )
         yield [entry for _, entry in sorted(ranked, key=lambda ranked_entry: ranked_entry[0])]
 
 
-def _only_for_calls(precedence: Precedence, entry: RouteEntry) -> tuple[Precedence, RouteEntry]:
+def _require_grpc_content_type(
+    precedence: Precedence, entry: RouteEntry
+) -> tuple[Precedence, RouteEntry]:
     """Limit a gRPC match that names no service to requests with gRPC's Content-Type.
 
     Return its new precedence and entry. A match that already tests the Content-Type is unchanged.
     """
     header_conditions = entry.settings.header_regex
-    if entry.beginning != "/" or any(name.lower() == _IS_CALL[0] for name, _ in header_conditions):
+    if entry.literal_prefix != "/" or any(
+        name.lower() == _GRPC_CONTENT_TYPE[0] for name, _ in header_conditions
+    ):
         return precedence, entry
     settings = entry.settings.model_copy(
-        update={"header_regex": HeaderFields((*header_conditions, _IS_CALL))}
+        update={"header_regex": HeaderFields((*header_conditions, _GRPC_CONTENT_TYPE))}
     )
     # Lower the last part of the sort key, so that the match wins a tie with an HTTPRoute.
     return (*precedence[:-1], precedence[-1] - 1), entry._replace(settings=settings)
@@ -284,7 +297,9 @@ def _wildcards_for(host: str, scope: Scope, *, has_tls: bool) -> Iterator[str]:
     """Yield the wildcards that cover a host and belong to the same listener."""
     if listener := scope.listener_of(host, has_tls=has_tls):
         listener_host = host_of(listener.hostname)
-        yield from (wildcard for wildcard in wider_hosts(host) if covers(listener_host, wildcard))
+        yield from (
+            wildcard for wildcard in covering_wildcards(host) if covers(listener_host, wildcard)
+        )
 
 
 def global_access_rule(config: ControllerConfig) -> str:
@@ -327,7 +342,7 @@ def unserved_access_rules(rejected: Iterable[HostIngress]) -> dict[str, str]:
 
 def has_access_rule(ingress: HostIngress) -> bool:
     """Return whether the annotations of an Ingress refuse some clients."""
-    parsed = HostObject(ingress, Annotations(ingress.annotations, {}), None)
+    parsed = IngressState(ingress, Annotations(ingress.annotations, {}), None)
     return parsed.restricts_access or parsed.restricts_host
 
 

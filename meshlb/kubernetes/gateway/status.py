@@ -45,13 +45,13 @@ _OWN_TYPES: Final = ("Accepted", "Programmed", "ResolvedRefs", *_BAD_IF_TRUE)
 """The types of conditions that this controller manages; it leaves all others alone."""
 
 
-def of_class(fault: Fault | None) -> Object:
+def class_status(fault: Fault | None) -> Object:
     """Return the status of one of the controller's GatewayClasses."""
     features = [{"name": feature} for feature in sorted(set(FEATURES))]
     return {"conditions": [_condition("Accepted", fault)], "supportedFeatures": features}
 
 
-def of_gateway(
+def gateway_status(
     name: Name, gateway: Gateway, attached_counts: Mapping[tuple[Name, str], int]
 ) -> Object:
     """Return the status of a Gateway.
@@ -76,46 +76,48 @@ def of_gateway(
             for address in gateway.addresses[: ENTRIES_MAX["addresses"]]
         ],
         "listeners": [
-            _of_listener(listener, attached_counts.get((name, listener.name), 0))
+            _listener_status(listener, attached_counts.get((name, listener.name), 0))
             for listener in gateway.listeners
         ],
     }
 
 
-def _of_listener(listener: GatewayListener, attached_count: int) -> Object:
+def _listener_status(listener: GatewayListener, attached_count: int) -> Object:
     # These three conditions are reported even if they have no fault.
     faults = {"Accepted": None, "Programmed": None, "ResolvedRefs": None, **listener.faults}
     return {
         "name": listener.name,
-        "supportedKinds": [{"group": GROUP, "kind": kind} for kind in listener.kinds],
+        "supportedKinds": [{"group": GROUP, "kind": kind} for kind in listener.route_kinds],
         "attachedRoutes": attached_count,
         "conditions": [_condition(*type_and_fault) for type_and_fault in faults.items()],
     }
 
 
-def of_route(route: RouteFindings) -> Object:
+def route_status(route: RouteFindings) -> Object:
     """Return the controller's part of the status of a route."""
     parents = []
     for parent in route.parents:
         conditions = [
-            _condition("Accepted", parent.refused, "; ".join(route.notes)),
-            _condition("ResolvedRefs", route.unresolved),
+            _condition("Accepted", parent.refusal, "; ".join(route.notes)),
+            _condition("ResolvedRefs", route.reference_fault),
         ]
-        if route.partly_invalid and not parent.refused:
-            conditions.append(_condition("PartiallyInvalid", route.partly_invalid))
-        parents.append({"parentRef": _reference(parent.reference), "conditions": conditions})
+        if route.rules_fault and not parent.refusal:
+            conditions.append(_condition("PartiallyInvalid", route.rules_fault))
+        parents.append(
+            {"parentRef": _gateway_reference(parent.reference), "conditions": conditions}
+        )
     return {"parents": parents}
 
 
-def of_policy(by_gateway: Mapping[Name, PolicyFindings]) -> Object:
+def policy_status(by_gateway: Mapping[Name, PolicyFindings]) -> Object:
     """Return the controller's part of a policy's status: one entry per Gateway using it."""
     return {
         "ancestors": [
             {
-                "ancestorRef": _reference(gateway._asdict()),
+                "ancestorRef": _gateway_reference(gateway._asdict()),
                 "conditions": [
-                    _condition("Accepted", by_gateway[gateway].refused),
-                    _condition("ResolvedRefs", by_gateway[gateway].unresolved),
+                    _condition("Accepted", by_gateway[gateway].refusal),
+                    _condition("ResolvedRefs", by_gateway[gateway].reference_fault),
                 ],
             }
             for gateway in sorted(by_gateway)
@@ -123,7 +125,7 @@ def of_policy(by_gateway: Mapping[Name, PolicyFindings]) -> Object:
     }
 
 
-def _reference(reference: Object) -> Object:
+def _gateway_reference(reference: Object) -> Object:
     """Return a reference to a Gateway, with the defaults for `group` and `kind` filled in."""
     return {"group": GROUP, "kind": "Gateway", **reference}
 
@@ -155,28 +157,32 @@ class StatusMerge:
     manifest: Object
     now: str
 
-    def changes(self, wanted: Object) -> Object:
+    def changed_fields(self, wanted: Object) -> Object:
         """Return the fields of the status that have to be replaced; each is a list."""
         changed = {}
         for key, wanted_entries in wanted.items():
             old = self.manifest["status"].get(key) or []
             new = wanted_entries
             if key == "conditions":
-                new = self._conditions(old, wanted_entries)
+                new = self._merge_conditions(old, wanted_entries)
             elif key == "listeners":
                 by_name = {listener.get("name"): listener for listener in old}
                 new = [
-                    self._entry(by_name.get(listener["name"], {}), listener)
+                    self._merge_entry(by_name.get(listener["name"], {}), listener)
                     for listener in wanted_entries
                 ]
             elif key in ("parents", "ancestors"):
                 reference_key = f"{key[:-1]}Ref"  # `parentRef` or `ancestorRef`
-                new = self._shared(old, wanted_entries, reference_key)[: ENTRIES_MAX[key]]
+                new = self._merge_shared_list(old, wanted_entries, reference_key)[
+                    : ENTRIES_MAX[key]
+                ]
             if new != old:
                 changed[key] = new
         return changed
 
-    def _shared(self, old: Iterable[Object], wanted: Iterable[Object], key: str) -> list[Object]:
+    def _merge_shared_list(
+        self, old: Iterable[Object], wanted: Iterable[Object], key: str
+    ) -> list[Object]:
         """Replace our entries in a list that controllers share, and keep those of the others.
 
         The field `key` identifies an entry. Our entries that are not in `wanted` are removed.
@@ -192,14 +198,14 @@ class StatusMerge:
             if old_entry.get("controllerName") != self.controller:
                 merged.append(old_entry)
             elif (new_entry := ours.pop(identity(old_entry), None)) is not None:
-                merged.append(self._entry(old_entry, new_entry))
-        return [*merged, *(self._entry({}, entry) for entry in ours.values())]
+                merged.append(self._merge_entry(old_entry, new_entry))
+        return [*merged, *(self._merge_entry({}, entry) for entry in ours.values())]
 
-    def _entry(self, old: Object, wanted: Object) -> Object:
-        conditions = self._conditions(old.get("conditions") or (), wanted["conditions"])
+    def _merge_entry(self, old: Object, wanted: Object) -> Object:
+        conditions = self._merge_conditions(old.get("conditions") or (), wanted["conditions"])
         return {**wanted, "conditions": conditions}
 
-    def _conditions(self, old: Iterable[Object], wanted: Iterable[Object]) -> list[Object]:
+    def _merge_conditions(self, old: Iterable[Object], wanted: Iterable[Object]) -> list[Object]:
         """Replace our conditions in `old` with those in `wanted`, and keep those of other types."""
         common_fields = {
             "observedGeneration": self.manifest["generation"],

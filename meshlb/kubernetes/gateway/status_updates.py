@@ -12,17 +12,17 @@ from typing import Final, NamedTuple
 import trio
 
 from meshlb.config.schema import KubernetesSettings
-from meshlb.config.schema.sites import differing
+from meshlb.config.schema.sites import diff_by_identity
 from meshlb.kubernetes.api import ApiError, Object, timestamp
 from meshlb.kubernetes.gateway import status
 from meshlb.kubernetes.gateway.listeners import class_fault
 from meshlb.kubernetes.gateway.objects import ROUTE_KINDS, GatewayFindings, ObjectId
 from meshlb.kubernetes.gateway.policies import POLICY_KINDS
-from meshlb.kubernetes.gateway.summary import PolicyUses, policies_in
+from meshlb.kubernetes.gateway.summary import PolicyUses, policies_in_use
 from meshlb.kubernetes.kinds import GATEWAY_CLASSES, GATEWAY_KINDS, Kind, Name
 from meshlb.kubernetes.mirror import Mirror
 
-_WITH_STATUS: Final = ("GatewayClass", "Gateway", *ROUTE_KINDS, *POLICY_KINDS)
+_KINDS_WITH_STATUS: Final = ("GatewayClass", "Gateway", *ROUTE_KINDS, *POLICY_KINDS)
 
 
 class _Update(NamedTuple):
@@ -55,45 +55,50 @@ class StatusUpdates:
         self._controller = settings.gateway_controller or ""
         self._findings = GatewayFindings()
         self._policies: PolicyUses = {}
-        self._changed: set[ObjectId] = set()
+        self._to_compare: set[ObjectId] = set()
         """The objects that have changed, or whose findings have, since they were last compared."""
-        self._written: dict[ObjectId, tuple[int, tuple[str, str]]] = {}
+        self._last_writes: dict[ObjectId, tuple[int, tuple[str, str]]] = {}
         """For each object's latest write: its digest, and the object's versions before and after.
         """
         self.outdated: dict[ObjectId, int] = {}
-        mirror.listeners.append(self._note_change)
+        mirror.listeners.append(self._on_object_changed)
 
-    def _note_change(self, kind: Kind, name: Name, _: Object | None, new: Object | None) -> None:
-        if kind.name not in _WITH_STATUS:
+    def _on_object_changed(
+        self, kind: Kind, name: Name, _: Object | None, new: Object | None
+    ) -> None:
+        if kind.name not in _KINDS_WITH_STATUS:
             return
         object_id = ObjectId(kind.name, name)
         if new is None:
-            self._changed.discard(object_id)
-            self._written.pop(object_id, None)
+            self._to_compare.discard(object_id)
+            self._last_writes.pop(object_id, None)
             self.outdated.pop(object_id, None)
         else:
-            self._changed.add(object_id)
+            self._to_compare.add(object_id)
 
     async def compare(self, findings: GatewayFindings) -> None:
         """Bring `outdated` up to date with `findings`, the outcome of the latest translation."""
         if findings is not self._findings:
             old_findings = self._findings
-            policies = policies_in(findings)
-            changed_gateways = set(differing(old_findings.gateways, findings.gateways))
+            policies = policies_in_use(findings)
+            changed_gateways = set(diff_by_identity(old_findings.gateways, findings.gateways))
             # The status of a Gateway includes the number of routes at each of its listeners.
             changed_gateways.update(
-                name for name, _ in differing(old_findings.attached, findings.attached)
+                name
+                for name, _ in diff_by_identity(
+                    old_findings.attached_counts, findings.attached_counts
+                )
             )
-            self._changed.update(
+            self._to_compare.update(
                 (ObjectId("Gateway", name) for name in changed_gateways),
-                differing(old_findings.routes, findings.routes),
-                differing(self._policies, policies),
+                diff_by_identity(old_findings.routes, findings.routes),
+                diff_by_identity(self._policies, policies),
             )
             self._findings = findings
             self._policies = policies
 
-        for object_id in list(self._changed):
-            self._changed.discard(object_id)
+        for object_id in list(self._to_compare):
+            self._to_compare.discard(object_id)
             if (update := self._update_for(object_id)) is None:
                 self.outdated.pop(object_id, None)
             else:
@@ -125,35 +130,37 @@ class StatusUpdates:
 
         if self._mirror.get(kind, about.name) is not None:  # It may have been deleted meanwhile.
             new_version = result.get("metadata", {}).get("resourceVersion", "")
-            self._written[about] = update.digest, (update.version, new_version)
-            self._changed.add(about)
+            self._last_writes[about] = update.digest, (update.version, new_version)
+            self._to_compare.add(about)
 
     def _update_for(self, object_id: ObjectId) -> _Update | None:
         """Return the patch that an object's status needs, or None if nothing is to be written."""
         manifest = self._mirror.get(GATEWAY_KINDS[object_id.kind], object_id.name)
-        if manifest is None or (wanted := self._wanted(object_id, manifest)) is None:
+        if manifest is None or (wanted := self._wanted_status(object_id, manifest)) is None:
             return None
         try:
-            changes = status.StatusMerge(self._controller, manifest, timestamp()).changes(wanted)
+            changes = status.StatusMerge(self._controller, manifest, timestamp()).changed_fields(
+                wanted
+            )
         except (TypeError, AttributeError):
             # A CRD without a schema allows a status of any structure. Replace such a status.
             without_status = {**manifest, "status": {}}
-            changes = status.StatusMerge(self._controller, without_status, timestamp()).changes(
-                wanted
-            )
+            changes = status.StatusMerge(
+                self._controller, without_status, timestamp()
+            ).changed_fields(wanted)
         if not changes:
-            self._written.pop(object_id, None)
+            self._last_writes.pop(object_id, None)
             return None
 
         digest = hash((manifest["uid"], manifest["generation"], repr(wanted)))
-        written_digest, versions = self._written.get(object_id, (None, ()))
+        written_digest, versions = self._last_writes.get(object_id, (None, ()))
         # This status was written already. Either the cache has not seen that write yet, or the API
         # server has dropped some fields; writing it again would not help.
         if written_digest == digest and manifest["version"] in versions:
             return None
         return _Update(manifest["version"], digest, changes)
 
-    def _wanted(self, object_id: ObjectId, manifest: Object) -> Object | None:
+    def _wanted_status(self, object_id: ObjectId, manifest: Object) -> Object | None:
         """Return the status that an object should have.
 
         Return None if it belongs to another controller, or its latest generation is not translated
@@ -165,15 +172,15 @@ class StatusUpdates:
 
         if object_id.kind == "GatewayClass":
             is_own = manifest["spec"].get("controllerName") == self._controller
-            return status.of_class(class_fault(manifest)) if is_own else None
+            return status.class_status(class_fault(manifest)) if is_own else None
         if object_id.kind == "Gateway":
             gateway = self._findings.gateways.get(object_id.name)
             if gateway is None or not is_latest(gateway.manifest):
                 return None
-            return status.of_gateway(object_id.name, gateway, self._findings.attached)
+            return status.gateway_status(object_id.name, gateway, self._findings.attached_counts)
         if object_id.kind in POLICY_KINDS:
             by_gateway = self._policies.get(object_id, {})
             is_translated = all(is_latest(findings.manifest) for findings in by_gateway.values())
-            return status.of_policy(by_gateway) if is_translated else None
+            return status.policy_status(by_gateway) if is_translated else None
         route = self._findings.routes.get(object_id)
-        return status.of_route(route) if route and is_latest(route.manifest) else None
+        return status.route_status(route) if route and is_latest(route.manifest) else None

@@ -27,16 +27,16 @@ PolicyUses = Mapping[ObjectId, Mapping[Name, PolicyFindings]]
 log = structlog.get_logger()
 
 
-def policies_in(findings: GatewayFindings) -> PolicyUses:
+def policies_in_use(findings: GatewayFindings) -> PolicyUses:
     """Return the policies in use. One that is refused at any of its Services counts as refused."""
     uses: dict[ObjectId, dict[Name, PolicyFindings]] = {}
     for route in findings.routes.values():
         for policy in route.policies:
-            for gateway in (parent.gateway for parent in route.parents if not parent.refused):
+            for gateway in (parent.gateway for parent in route.parents if not parent.refusal):
                 by_gateway = uses.setdefault(policy.id, {})
                 # Any fault sorts after `()`, so a refusal is kept in preference to a success.
                 by_gateway[gateway] = max(
-                    by_gateway.get(gateway, policy), policy, key=lambda use: use.refused or ()
+                    by_gateway.get(gateway, policy), policy, key=lambda use: use.refusal or ()
                 )
     return uses
 
@@ -67,10 +67,10 @@ class GatewaySummary:
         for object_id, route in findings.routes.items():
             if route.parents:  # Otherwise the route is only for other controllers.
                 summary._add_route(object_id, route)
-        for object_id, uses in policies_in(findings).items():
-            worst = max(uses.values(), key=lambda use: use.refused or ())
-            messages = _messages([worst.refused, worst.unresolved])
-            summary._add(object_id, worst.manifest, messages, is_served=not worst.refused)
+        for object_id, uses in policies_in_use(findings).items():
+            worst = max(uses.values(), key=lambda use: use.refusal or ())
+            messages = _persistent_messages([worst.refusal, worst.reference_fault])
+            summary._add_messages(object_id, worst.manifest, messages, is_served=not worst.refusal)
         return summary
 
     def log_changes(self, old: "GatewaySummary") -> None:
@@ -87,9 +87,9 @@ class GatewaySummary:
             log.info("serving Gateway API objects", gateways=self.gateways, routes=self.routes)
 
     def _add_gateway(self, object_id: ObjectId, gateway: Gateway) -> None:
-        messages = _messages(gateway.faults.values())
+        messages = _persistent_messages(gateway.faults.values())
         for listener in gateway.listeners:
-            listener_messages = _messages(listener.faults.values())
+            listener_messages = _persistent_messages(listener.faults.values())
             # Leave out the messages that only repeat a fault of the Gateway itself.
             messages += [
                 f"listener {listener.name}: {message}"
@@ -99,23 +99,26 @@ class GatewaySummary:
         is_served = any(listener.scope is not None for listener in gateway.listeners)
         if is_served:
             self.gateways += 1
-        self._add(object_id, gateway.manifest, messages, is_served=is_served)
+        self._add_messages(object_id, gateway.manifest, messages, is_served=is_served)
 
     def _add_route(self, object_id: ObjectId, route: RouteFindings) -> None:
         messages = [
-            f"Gateway {parent.gateway}: {parent.refused.message}"
+            f"Gateway {parent.gateway}: {parent.refusal.message}"
             for parent in route.parents
-            if parent.refused
+            if parent.refusal
         ]
         is_served = len(messages) < len(route.parents)  # At least one parent accepts the route.
         if is_served:
             self.routes += 1
-        if messages or route.unresolved or route.partly_invalid or route.notes:
+        if messages or route.reference_fault or route.rules_fault or route.notes:
             if is_served:
-                messages += [*_messages([route.unresolved, route.partly_invalid]), *route.notes]
-            self._add(object_id, route.manifest, messages, is_served=is_served)
+                messages += [
+                    *_persistent_messages([route.reference_fault, route.rules_fault]),
+                    *route.notes,
+                ]
+            self._add_messages(object_id, route.manifest, messages, is_served=is_served)
 
-    def _add(
+    def _add_messages(
         self, object_id: ObjectId, manifest: Object, messages: list[str], *, is_served: bool
     ) -> None:
         """Record an object's messages, if any: as notes if it is served, or else as a rejection."""
@@ -127,7 +130,7 @@ class GatewaySummary:
                 self.rejected[object_id] = "; ".join(unique_messages)
 
 
-def _messages(faults: Iterable[Fault | None]) -> list[str]:
+def _persistent_messages(faults: Iterable[Fault | None]) -> list[str]:
     """Return the messages of `faults`, except those that every new Gateway has for a moment."""
     transient_reasons = ("Pending", "AddressNotAssigned")
     return [fault.message for fault in faults if fault and fault.reason not in transient_reasons]

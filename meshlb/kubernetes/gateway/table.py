@@ -2,8 +2,8 @@
 
 Suppose an Ingress has `/` and an HTTPRoute `/api`. The route goes directly before the first Ingress
 path that covers it, here `/`, so it takes requests from that path only. It goes last if that path
-is in another namespace, restricts access, redirects, or is the same path. See `_why_kept`, and
-docs/adr/0080-each-host-has-one-table-of-routes.md.
+is in another namespace, restricts access, redirects, or is the same path. See `_why_ingress_wins`,
+and docs/adr/0080-each-host-has-one-table-of-routes.md.
 """
 
 import re
@@ -24,7 +24,7 @@ shown first.
 """
 
 # Recognises an Ingress's path expression that is just a case-insensitive literal prefix.
-_plain_expression = re.compile(r"\(\?i\)\^([\w/.-]*)", re.ASCII).fullmatch
+_match_literal_regex = re.compile(r"\(\?i\)\^([\w/.-]*)", re.ASCII).fullmatch
 
 
 class RouteEntry(NamedTuple):
@@ -41,16 +41,16 @@ class RouteEntry(NamedTuple):
     is_exact: bool
 
     @property
-    def beginning(self) -> str:
+    def literal_prefix(self) -> str:
         """The literal prefix of every path that it matches, such as `/api`."""
         if (path := self.settings.path) is None:
-            return locations.plain_beginning((self.settings.path_regex or "").removeprefix("^"))
+            return locations.literal_prefix((self.settings.path_regex or "").removeprefix("^"))
         if self.is_exact:
             return path
         return path.partition("*")[0] if "*" in path else path.rstrip("/") or "/"
 
 
-def merged(
+def merge_tables(
     paths: Sequence[IngressEntry], routes: Sequence[RouteEntry], notes: Notes
 ) -> tuple[RouteSettings, ...]:
     """Merge the `paths` of Ingress objects and `routes` into one table, for HTTP or for HTTPS.
@@ -65,7 +65,7 @@ def merged(
     regex_path = next((entry for entry in paths if "path_regex" in entry.match), None)
 
     for route in routes:
-        prefix = route.beginning
+        prefix = route.literal_prefix
         namespace = route.owner.name.namespace
         position = next(
             (index for index, entry in enumerate(paths) if _covers(entry.match, route, prefix)),
@@ -74,7 +74,7 @@ def merged(
         route_notes = notes.setdefault(route.owner, {})
         if position < len(paths):
             ingress = ObjectId("Ingress", paths[position].owner)
-            reason = _why_kept(paths[position], route)
+            reason = _why_ingress_wins(paths[position], route)
             # A route must not overtake a refusing one of higher precedence that it may overlap.
             if any(
                 other_position > position
@@ -115,7 +115,7 @@ def _covers(ingress_match: Options, route: RouteEntry, route_prefix: str) -> boo
     if route.is_exact:
         return locations.matches(ingress_match, route_prefix)
     if "path_regex" in ingress_match:
-        literal = _plain_expression(ingress_match["path_regex"])
+        literal = _match_literal_regex(ingress_match["path_regex"])
         return literal is not None and route_prefix.lower().startswith(literal[1].lower())
 
     # Compare whole segments. The prefix `/api` of a plain path ends at a segment's end, but with a
@@ -125,7 +125,7 @@ def _covers(ingress_match: Options, route: RouteEntry, route_prefix: str) -> boo
     return (route_prefix + separator).startswith(f"{ingress_path}/")
 
 
-def _why_kept(entry: IngressEntry, route: RouteEntry) -> str:
+def _why_ingress_wins(entry: IngressEntry, route: RouteEntry) -> str:
     """Return why an Ingress path keeps the requests that `route` matches; empty if it does not."""
     if entry.owner.namespace != route.owner.name.namespace:
         return "it is in another namespace"
@@ -133,12 +133,12 @@ def _why_kept(entry: IngressEntry, route: RouteEntry) -> str:
         return "it restricts access there"
     if (path := entry.path) is None:
         return "it redirects these requests"
-    is_longer = len(route.beginning.rstrip("/")) > len(path.text.rstrip("/*"))
+    is_longer = len(route.literal_prefix.rstrip("/")) > len(path.text.rstrip("/*"))
     is_narrower = is_longer or (route.is_exact and path.kind != locations.EXACT)
     return "" if is_narrower else "it has the same path"
 
 
-def access_rules_among(
+def restricted_ingress_paths(
     paths: Sequence[IngressEntry], routes: Sequence[RouteEntry]
 ) -> Iterator[IngressEntry]:
     """Yield the access-restricted `paths` of hostless Ingresses, which `routes` must not bypass.

@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from meshlb.kubernetes.translation import other_controllers
-from meshlb.kubernetes.translation.objects import Finding, may_refuse
+from meshlb.kubernetes.translation.objects import Finding, may_refuse_clients
 
 PREFIXES: Final = ("nginx.ingress.kubernetes.io/", "ingress.kubernetes.io/")
 """The current prefix of ingress-nginx's annotations, and its legacy prefix."""
@@ -27,9 +27,9 @@ FINDINGS_MAX: Final = 32
 Further ones are dropped, except that an unenforceable access rule is still recorded.
 """
 
-_FLAGS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
-_OFF: Final = ("false", "off", "0")
-_SENT_ANYWAY: Final = frozenset(
+_BOOLEANS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
+_OFF_VALUES: Final = ("false", "off", "0")
+_REDUNDANT_AUTH_DIRECTIVES: Final = frozenset(
     (
         "",
         "proxy_set_header x-forwarded-host $http_host",
@@ -55,39 +55,39 @@ class Treatment(StrEnum):
     REJECTED = "rejected"
 
 
-class Rule(NamedTuple):
+class AnnotationRule(NamedTuple):
     """How meshlb treats one annotation; a row of `TABLE`.
 
     Attributes:
         advice: for a noted or rejected annotation, the warning that says what happens instead.
-        harmless: the values, in lower case, that ask for what meshlb does anyway.
+        harmless_values: the values, in lower case, that ask for what meshlb does anyway.
         needs: another annotation, without which ingress-nginx ignores this one too.
         effect: for an annotation without `advice`, its description in the manual.
     """
 
     treatment: Treatment
     advice: str = ""
-    harmless: tuple[str, ...] = _OFF
+    harmless_values: tuple[str, ...] = _OFF_VALUES
     needs: str = ""
     effect: str = ""
 
 
-def _served(effect: str) -> Rule:
-    return Rule(Treatment.SERVED, effect=effect)
+def _served(effect: str) -> AnnotationRule:
+    return AnnotationRule(Treatment.SERVED, effect=effect)
 
 
-def _noted(advice: str, *harmless: str, needs: str = "") -> Rule:
-    return Rule(Treatment.NOTED, advice, harmless or _OFF, needs)
+def _noted(advice: str, *harmless: str, needs: str = "") -> AnnotationRule:
+    return AnnotationRule(Treatment.NOTED, advice, harmless or _OFF_VALUES, needs)
 
 
-def _rejected(advice: str, *harmless: str, needs: str = "") -> Rule:
-    return Rule(Treatment.REJECTED, advice, harmless or _OFF, needs)
+def _rejected(advice: str, *harmless: str, needs: str = "") -> AnnotationRule:
+    return AnnotationRule(Treatment.REJECTED, advice, harmless or _OFF_VALUES, needs)
 
 
-_ANOTHER_REQUEST: Final = "the login service would get another request, and may let others in"
-_FIREWALL: Final = "meshlb has no web application firewall: put one in front of the nodes"
-_UNCHANGED: Final = "meshlb passes the responses of pods on unchanged"
-_NOT_REPEATED: Final = "meshlb tries another pod only if the first cannot have begun the request"
+_LOGIN_REQUEST_DIFFERS: Final = "the login service would get another request, and may let others in"
+_NO_FIREWALL: Final = "meshlb has no web application firewall: put one in front of the nodes"
+_RESPONSES_UNCHANGED: Final = "meshlb passes the responses of pods on unchanged"
+_RETRIES_LIMITED: Final = "meshlb tries another pod only if the first cannot have begun the request"
 
 _ROWS: Final = {
     """affinity session-cookie-name session-cookie-max-age session-cookie-expires
@@ -171,7 +171,7 @@ _ROWS: Final = {
     proxy-max-temp-file-size proxy-next-upstream-timeout proxy-next-upstream-tries
     proxy-ssl-verify-depth http2-push-preload ssl-prefer-server-ciphers enable-rewrite-log
     auth-cache-duration auth-keepalive auth-keepalive-requests auth-keepalive-share-vars
-    auth-keepalive-timeout disable-proxy-intercept-errors""": Rule(
+    auth-keepalive-timeout disable-proxy-intercept-errors""": AnnotationRule(
         Treatment.NOT_NEEDED, effect="none: they tune nginx, or ask for what meshlb does anyway"
     ),
     "auth-cache-key": _noted("the login service is asked for every request"),
@@ -181,10 +181,12 @@ _ROWS: Final = {
     "session-cookie-conditional-samesite-none": _noted("old browsers get `SameSite=None` too"),
     "upstream-hash-by-subset upstream-hash-by-subset-size": _noted("each key is routed to one pod"),
     "default-backend": _noted("clients get 503 if the Service has no pod"),
-    "custom-http-errors custom-headers proxy-cookie-domain proxy-cookie-path": _noted(_UNCHANGED),
-    "proxy-redirect-from proxy-redirect-to": _noted(_UNCHANGED),
+    "custom-http-errors custom-headers proxy-cookie-domain proxy-cookie-path": _noted(
+        _RESPONSES_UNCHANGED
+    ),
+    "proxy-redirect-from proxy-redirect-to": _noted(_RESPONSES_UNCHANGED),
     "proxy-http-version": _noted("pods get HTTP/1.1", "1.1"),
-    "proxy-next-upstream": _noted(_NOT_REPEATED, "off", "error"),
+    "proxy-next-upstream": _noted(_RETRIES_LIMITED, "off", "error"),
     "proxy-ssl-ciphers proxy-ssl-protocols ssl-ciphers": _noted(
         "meshlb chooses the ciphers itself, for TLS 1.2 and 1.3"
     ),
@@ -199,21 +201,21 @@ _ROWS: Final = {
     "auth-request-redirect": _noted("the login service gets the address that was requested"),
     "fastcgi-index fastcgi-params-configmap": _noted("meshlb does not speak FastCGI"),
     "stream-snippet": _noted('add a listener with `protocol = "tcp"`'),
-    "auth-proxy-set-headers auth-snippet": _rejected(_ANOTHER_REQUEST, needs="auth-url"),
+    "auth-proxy-set-headers auth-snippet": _rejected(_LOGIN_REQUEST_DIFFERS, needs="auth-url"),
     "proxy-ssl-secret": _rejected(
         "meshlb neither shows pods a certificate nor verifies them by a Secret: define the pool "
         "in the file, with `tls`",
         needs="proxy-ssl-verify",
     ),
-    "enable-modsecurity enable-owasp-core-rules modsecurity-snippet": _rejected(_FIREWALL),
-    "modsecurity-transaction-id": _rejected(_FIREWALL, needs="enable-modsecurity"),
+    "enable-modsecurity enable-owasp-core-rules modsecurity-snippet": _rejected(_NO_FIREWALL),
+    "modsecurity-transaction-id": _rejected(_NO_FIREWALL, needs="enable-modsecurity"),
 }
 """The source of `TABLE`. Each key is a list of annotation names, separated by white space."""
 
 TABLE: Final = {name: rule for names, rule in _ROWS.items() for name in names.split()}
 """All annotations that ingress-nginx knows, without their prefix, and `SHARED_KEY`."""
 
-_DETAILS: Final = {
+_FEATURE_SETTINGS: Final = {
     "affinity": """affinity-mode session-cookie-name session-cookie-max-age session-cookie-expires
     session-cookie-samesite session-cookie-domain session-cookie-path session-cookie-secure
     session-cookie-change-on-failure""",
@@ -235,7 +237,9 @@ _DETAILS: Final = {
     "temporal-redirect": "temporal-redirect-code",
 }
 """Maps annotations that enable a feature to those that configure it; both are lists of names."""
-_SWITCHES: Final = {name: key.split() for key, names in _DETAILS.items() for name in names.split()}
+_ENABLED_BY: Final = {
+    name: key.split() for key, names in _FEATURE_SETTINGS.items() for name in names.split()
+}
 """Maps an annotation that configures a feature to the annotations that enable it (any one will)."""
 
 _OUTRANKED_BY: Final = {
@@ -263,103 +267,108 @@ class Annotations:
     """The annotations of one Ingress, and the problems that were found while reading them.
 
     Methods take an annotation's name without its prefix. Reading a value marks the annotation as
-    used, so that `note_unused` can warn about the others.
+    used, so that `warn_about_unused` can warn about the others.
 
     Attributes:
         findings: the problems, in the order in which they were found.
     """
 
-    def __init__(self, given: Mapping[str, str], defaults: Mapping[str, str]) -> None:
+    def __init__(self, raw_annotations: Mapping[str, str], defaults: Mapping[str, str]) -> None:
         """Parse an Ingress's annotations, and add findings for those that have no effect.
 
         Args:
-            given: the annotations, with their prefixes.
+            raw_annotations: the annotations, with their prefixes.
             defaults: the default values from the controller's ConfigMap.
         """
-        self.confined: Finding | None = None
+        self.path_scoped_rule: Finding | None = None
         """An unenforceable access rule in a snippet that applies only to certain paths, if any.
 
         Requests for those paths are refused, so the rest of the Ingress can usually be served.
         """
         self.findings: list[Finding] = []
         self._defaults = defaults
-        self._own = dict[str, str]()
-        self._used: set[str] = set()
+        self._values = dict[str, str]()
+        self._used_names: set[str] = set()
 
-        for key, value in given.items():
+        for key, value in raw_annotations.items():
             domain, slash, name = key.partition("/")
             if key == SHARED_KEY:
-                self._own[key] = value.strip()
+                self._values[key] = value.strip()
             elif domain + slash not in PREFIXES:
-                self.add(other_controllers.finding_of(key, value))
-            elif value.strip() and (name not in self._own or domain + slash == PREFIXES[0]):
+                self.add_finding(other_controllers.finding_of(key, value))
+            elif value.strip() and (name not in self._values or domain + slash == PREFIXES[0]):
                 # If an annotation occurs with both prefixes, the current prefix wins.
-                self._own[name] = value if name.endswith("-snippet") else value.strip()
+                self._values[name] = value if name.endswith("-snippet") else value.strip()
 
-        for name, value in self._own.items():
-            self._look_up(name, value)
-        for name, value in self._own.items():
+        for name, value in self._values.items():
+            self._report_if_unsupported(name, value)
+        for name, value in self._values.items():
             # An annotation that is switched off needs no warning.
-            if value.lower() not in _OFF and (reason := self._why_unused(name, value)):
-                self.add(Finding(name, f"{reason}, {AS_IN_NGINX}"))
+            if value.lower() not in _OFF_VALUES and (reason := self._why_ignored(name, value)):
+                self.add_finding(Finding(name, f"{reason}, {AS_IN_NGINX}"))
 
-    def _why_unused(self, name: str, value: str) -> str:
+    def _why_ignored(self, name: str, value: str) -> str:
         """Return why ingress-nginx would ignore an annotation too; empty if it would not."""
-        if (enablers := _SWITCHES.get(name)) and not any(map(self.has, enablers)):
+        if (enablers := _ENABLED_BY.get(name)) and not any(map(self.has, enablers)):
             return f"has no effect without `{'` or `'.join(enablers)}`"
-        if (preferred := _OUTRANKED_BY.get(name)) and self._own.get(preferred, value) != value:
+        if (preferred := _OUTRANKED_BY.get(name)) and self._values.get(preferred, value) != value:
             return f"has no effect next to `{preferred}`"
         if (choices := _CHOICES.get(name)) and value not in choices:
             return f"expected {' or '.join(choices)}; `{choices[0]}` applies"
         return ""
 
-    def _look_up(self, name: str, value: str) -> None:
+    def _report_if_unsupported(self, name: str, value: str) -> None:
         """Add a finding if an annotation is unknown, or asks for something that meshlb lacks."""
         rule = TABLE.get(name)
         if rule is None:
             # It may be misspelt, or for another controller that uses the same prefix.
-            is_harmless_snippet = name.endswith("-snippets") and not may_refuse(value)
-            if not is_harmless_snippet and (advice := other_controllers.why_open(name, value)):
-                self.add(Finding(name, advice, is_access_rule=True))
-            elif value.lower() not in _OFF:
-                self.add(Finding(name, "is not an annotation of ingress-nginx; ignored"))
-        elif (
-            rule.advice and self._asks_for_something(name) and self._asks_for_something(rule.needs)
-        ):
-            self.add(
+            is_harmless_snippet = name.endswith("-snippets") and not may_refuse_clients(value)
+            if not is_harmless_snippet and (
+                advice := other_controllers.exposure_advice(name, value)
+            ):
+                self.add_finding(Finding(name, advice, is_access_rule=True))
+            elif value.lower() not in _OFF_VALUES:
+                self.add_finding(Finding(name, "is not an annotation of ingress-nginx; ignored"))
+        elif rule.advice and self._is_requested(name) and self._is_requested(rule.needs):
+            self.add_finding(
                 Finding(name, rule.advice, is_access_rule=rule.treatment is Treatment.REJECTED)
             )
 
-    def _asks_for_something(self, name: str) -> bool:
+    def _is_requested(self, name: str) -> bool:
         """Return whether an annotation is set to a value other than its harmless ones.
 
         An empty name gives True: it is the `needs` of a rule that depends on no other annotation.
         """
-        value = self._own.get(name, "").lower()
+        value = self._values.get(name, "").lower()
         if name == "auth-snippet":
             directives = {" ".join(directive.split()) for directive in value.split(";")}
-            return not directives <= _SENT_ANYWAY
-        return not name or value not in ("", *TABLE[name].harmless)
+            return not directives <= _REDUNDANT_AUTH_DIRECTIVES
+        return not name or value not in ("", *TABLE[name].harmless_values)
 
-    def note_unused(self) -> None:
+    def warn_about_unused(self) -> None:
         """Warn about each annotation that meshlb supports, but the translation has not read."""
-        handled = self._used | {finding.subject for finding in self.findings}
-        for name, value in self._own.items():
+        handled = self._used_names | {finding.subject for finding in self.findings}
+        for name, value in self._values.items():
             is_served = name in TABLE and TABLE[name].treatment is Treatment.SERVED
             # An annotation that enables or outranks this one was read, and has made it irrelevant.
-            is_moot = not handled.isdisjoint((*_SWITCHES.get(name, ()), _OUTRANKED_BY.get(name)))
-            if is_served and name not in handled and not is_moot and value.lower() not in _OFF:
-                self.add(Finding(name, "has no effect on the paths of this host"))
+            is_moot = not handled.isdisjoint((*_ENABLED_BY.get(name, ()), _OUTRANKED_BY.get(name)))
+            if (
+                is_served
+                and name not in handled
+                and not is_moot
+                and value.lower() not in _OFF_VALUES
+            ):
+                self.add_finding(Finding(name, "has no effect on the paths of this host"))
 
     def has(self, name: str) -> bool:
         """Return whether the Ingress has an annotation; a default does not count."""
-        return name in self._own
+        return name in self._values
 
-    def differing(self, other: "Annotations") -> list[str]:
+    def names_differing_from(self, other: "Annotations") -> list[str]:
         """Return the names of this Ingress's supported annotations that differ in `other`."""
         served = (
             name
-            for name in self._own
+            for name in self._values
             if name in TABLE and TABLE[name].treatment is Treatment.SERVED
         )
         return [name for name in served if self.text(name) != other.text(name)]
@@ -367,41 +376,45 @@ class Annotations:
     def text(self, name: str) -> str:
         """Return the value of an annotation, or its default; empty if there is neither."""
         assert name in TABLE, name
-        self._used.add(name)
-        return self._own.get(name) or self._defaults.get(name, "")
+        self._used_names.add(name)
+        return self._values.get(name) or self._defaults.get(name, "")
 
     def flag(self, name: str, *, default: bool = False) -> bool:
         """Return the value of a boolean annotation; an invalid value is reported and ignored."""
         text = self.text(name).lower()
-        if text and text not in _FLAGS:
-            self.note(name, "expected true or false; ignored")
+        if text and text not in _BOOLEANS:
+            self.warn(name, "expected true or false; ignored")
             text = self._defaults.get(name, "").lower()
-        return _FLAGS.get(text, default)
+        return _BOOLEANS.get(text, default)
 
     def number(self, name: str) -> int | None:
         """Return the value of an integer annotation, or its default; None if neither is valid."""
         text = self.text(name)
         if text and not _is_number(text):
-            self.note(name, "expected a whole number without a unit; ignored")
+            self.warn(name, "expected a whole number without a unit; ignored")
             text = self._defaults.get(name, "")
         return int(text) if _is_number(text) else None
 
-    def note(self, name: str, advice: str, *, is_access_rule: bool = False) -> None:
+    def warn(self, name: str, advice: str, *, is_access_rule: bool = False) -> None:
         """Add a finding about an annotation, which quotes its value."""
-        self.add(Finding(name, advice, self.text(name), is_access_rule))
+        self.add_finding(Finding(name, advice, self.text(name), is_access_rule))
 
-    def add(self, finding: Finding | None) -> None:
+    def add_finding(self, finding: Finding | None) -> None:
         """Add a finding, unless it is None or a duplicate, or `FINDINGS_MAX` is reached."""
         if finding is None or finding in self.findings:
             return
         # The first unenforceable access rule is recorded even beyond the limit.
-        if len(self.findings) < FINDINGS_MAX or (finding.is_access_rule and not self.unenforced):
+        if len(self.findings) < FINDINGS_MAX or (
+            finding.is_access_rule and not self.unenforceable_rule
+        ):
             self.findings.append(finding)
-        elif finding.is_access_rule and (first_rule := self.unenforced):
+        elif finding.is_access_rule and (first_rule := self.unenforceable_rule):
             # This access rule is dropped, so widen the first one to cover all requests.
-            self.findings[self.findings.index(first_rule)] = first_rule._replace(where="[{}]")
+            self.findings[self.findings.index(first_rule)] = first_rule._replace(
+                conditions_json="[{}]"
+            )
 
     @property
-    def unenforced(self) -> Finding | None:
+    def unenforceable_rule(self) -> Finding | None:
         """The first finding about an access rule that meshlb cannot enforce, if any."""
         return next((finding for finding in self.findings if finding.is_access_rule), None)

@@ -11,8 +11,8 @@ stays with its pod until neither Service selects that pod.
 from collections.abc import Mapping, Sequence
 
 from meshlb.kubernetes.kinds import Name
-from meshlb.kubernetes.translation.canaries import Canary, canary_of
-from meshlb.kubernetes.translation.drafts import Host, HostObject, Location, service_of
+from meshlb.kubernetes.translation.canaries import CanaryRules, parse_canary
+from meshlb.kubernetes.translation.drafts import HostState, IngressState, Location, service_port_of
 from meshlb.kubernetes.translation.locations import EXACT, PREFIX, IngressPath
 from meshlb.kubernetes.translation.objects import (
     Finding,
@@ -20,12 +20,12 @@ from meshlb.kubernetes.translation.objects import (
 )
 
 
-def add_canaries(host: Host) -> None:
+def add_canaries(host: HostState) -> None:
     """Attach each canary to its primary's paths; reject a canary that has no usable path."""
     served = [
         location
         for location in host.locations
-        if "pool" in location.target and location.owner.rejected is None
+        if "pool" in location.target and location.owner.rejection is None
     ]
     # Reversed, so that of two locations with the same key, the one that is tried first wins.
     location_by_path = {
@@ -34,38 +34,40 @@ def add_canaries(host: Host) -> None:
     locations_by_service: dict[object, list[Location]] = {}
     if host.canaries:
         for location in served:
-            locations_by_service.setdefault(location.service, []).append(location)
+            locations_by_service.setdefault(location.service_key, []).append(location)
 
     canary_by_service: dict[object, Name] = {}
     for canary in host.canaries:
-        rules = canary_of(canary.annotations)
+        rules = parse_canary(canary.annotations)
         paths = canary.paths
         path_findings = []
-        if not paths and (default_backend := canary.ingress.spec.get("defaultBackend")):
+        if not paths and (default_backend := canary.manifest.spec.get("defaultBackend")):
             paths = [IngressPath("/", PREFIX, default_backend)]
 
         for path in paths:
             primary = location_by_path.get((path.text, path.kind == EXACT))
-            fault = _fault_of_canary(host, canary, path, primary, canary_by_service)
+            fault = _why_not_attachable(host, canary, path, primary, canary_by_service)
             # Argo Rollouts and Flagger also copy the primary's paths to other Services into the
             # canary. Such a path has the same Service in both, so there is nothing to split.
-            is_copy = primary is None or service_of(path) == service_of(primary.path)
-            if primary and not (fault or is_copy or primary.service in canary_by_service):
-                canary_by_service[primary.service] = canary.name
-                fault = _merge(host, canary, rules, path, locations_by_service[primary.service])
+            is_copy = primary is None or service_port_of(path) == service_port_of(primary.path)
+            if primary and not (fault or is_copy or primary.service_key in canary_by_service):
+                canary_by_service[primary.service_key] = canary.name
+                fault = _attach_canary(
+                    host, canary, rules, path, locations_by_service[primary.service_key]
+                )
             if fault:
                 finding = Finding(f"path {path.text}", f"{fault}; the canary is left out")
                 path_findings.append(finding)
-                canary.annotations.add(finding)
+                canary.annotations.add_finding(finding)
 
         if path_findings and len(path_findings) == len(paths):
             host.draft.rejected[canary.name] = path_findings[0]
         host.draft.findings[canary.name] = canary.annotations.findings
 
 
-def _fault_of_canary(
-    host: Host,
-    canary: HostObject,
+def _why_not_attachable(
+    host: HostState,
+    canary: IngressState,
     path: IngressPath,
     primary: Location | None,
     canary_by_service: Mapping[object, Name],
@@ -75,24 +77,24 @@ def _fault_of_canary(
         return "expected another object that serves this path, with the same pathType"
     if primary.owner.name.namespace != canary.name.namespace:
         return f"belongs to {primary.owner.name}, in another namespace"
-    if service_of(path) == service_of(primary.path):
+    if service_port_of(path) == service_port_of(primary.path):
         return ""  # A mere copy of the primary's path is no fault; the caller skips it.
-    if (older_canary := canary_by_service.get(primary.service, canary.name)) != canary.name:
+    if (older_canary := canary_by_service.get(primary.service_key, canary.name)) != canary.name:
         return f"already has the canary {older_canary}"
-    if host.draft.passthrough:
+    if host.draft.passthrough_pool:
         return "has `ssl-passthrough`"
-    return "" if service_of(path) else "expected a Service"
+    return "" if service_port_of(path) else "expected a Service"
 
 
-def _merge(
-    host: Host,
-    canary: HostObject,
-    rules: Canary,
+def _attach_canary(
+    host: HostState,
+    canary: IngressState,
+    rules: CanaryRules,
     path: IngressPath,
     primaries: Sequence[Location],
 ) -> str:
     """Make the Service at `path` the canary of `primaries`; return an error message, or ""."""
-    service_port = service_of(path)
+    service_port = service_port_of(path)
     canary_pool_by_owner = dict[Name, str]()
     assert service_port is not None
     for location in primaries:
@@ -100,16 +102,16 @@ def _merge(
         if owner.name not in canary_pool_by_owner:
             try:
                 # The canary's pool has the options of the primary's pool, and only other pods.
-                options = owner.pool_at(location.path)
-                canary_pool_by_owner[owner.name] = host.surroundings.service_pool(
-                    canary.ingress, *service_port, options
+                options = owner.pool_options_at(location.path)
+                canary_pool_by_owner[owner.name] = host.context.add_service_pool(
+                    canary.manifest, *service_port, options
                 )
             except RejectedError as error:
                 return str(error)
         if canary_pool_by_owner[owner.name] != location.target["pool"]:
             location.canary = rules, canary_pool_by_owner[owner.name]
 
-    for name in canary.annotations.differing(primaries[0].owner.annotations):
+    for name in canary.annotations.names_differing_from(primaries[0].owner.annotations):
         if "canary" not in name:
-            canary.annotations.note(name, f"a canary has the settings of {primaries[0].owner.name}")
+            canary.annotations.warn(name, f"a canary has the settings of {primaries[0].owner.name}")
     return ""

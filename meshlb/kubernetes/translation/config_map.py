@@ -9,10 +9,10 @@ from dataclasses import field
 from typing import Final
 
 from meshlb.kubernetes.translation.annotations import TABLE, Treatment
-from meshlb.kubernetes.translation.objects import Finding, may_refuse
+from meshlb.kubernetes.translation.objects import Finding, may_refuse_clients
 from meshlb.records import dataclass
 
-CHALLENGES: Final = "/.well-known/acme-challenge"
+ACME_CHALLENGE_PATH: Final = "/.well-known/acme-challenge"
 """The path prefix that is exempt from logins and redirects to HTTPS by default."""
 
 _EFFECTS: Final = {
@@ -31,11 +31,11 @@ _EFFECTS: Final = {
     """hsts hsts-max-age hsts-include-subdomains hsts-preload hide-headers
     generate-request-id""": "headers",
 }
-"""The source of `APPLIED`. Each key is a list of ConfigMap keys, separated by white space."""
-APPLIED: Final = {key: effect for keys, effect in _EFFECTS.items() for key in keys.split()}
+"""The source of `APPLIED_KEYS`. Each key is a list of ConfigMap keys, separated by white space."""
+APPLIED_KEYS: Final = {key: effect for keys, effect in _EFFECTS.items() for key in keys.split()}
 """The keys that are applied, with their effects for docs/annotations.md."""
 
-GUARDS: Final = frozenset(
+UNENFORCEABLE_KEYS: Final = frozenset(
     (
         *("global-auth-snippet", "block-user-agents", "block-referers"),
         *("enable-modsecurity", "enable-owasp-modsecurity-crs", "plugins"),
@@ -43,7 +43,7 @@ GUARDS: Final = frozenset(
 )
 """The keys that refuse clients in a way that meshlb cannot enforce."""
 
-OPTIONS: Final = {
+REPLACEMENT_OPTIONS: Final = {
     "use-proxy-protocol": "`proxy_protocol` of the listeners",
     "use-forwarded-headers": "`trusted_proxies` of the listeners",
     "enable-real-ip": "`trusted_proxies` of the listeners",
@@ -75,7 +75,7 @@ _ON_IN_MESHLB: Final = (
 )
 """The keys for features that are on in meshlb, so that turning one off deserves a warning too."""
 
-_OFF: Final = ("false", "off", "0")
+_OFF_VALUES: Final = ("false", "off", "0")
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,44 +87,48 @@ class ControllerConfig:
             sets that annotation's default.
         notes: the warnings about keys that have no effect.
         fault: why all Ingresses are rejected; empty if they are not.
-        is_read: whether these settings come from a ConfigMap.
+        has_config_map: whether these settings come from a ConfigMap.
     """
 
     values: Mapping[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     fault: str = ""
-    is_read: bool = False
+    has_config_map: bool = False
 
     @classmethod
-    def of(cls, entries: Mapping[str, str] | None) -> "ControllerConfig":
+    def from_data(cls, entries: Mapping[str, str] | None) -> "ControllerConfig":
         """Parse the `data` of a ConfigMap; None means that the configured ConfigMap is missing."""
         if entries is None:
             return cls(fault="it does not exist, and may restrict access; create it, even if empty")
-        values = {key: entries[key].strip() for key in APPLIED if key in entries}
+        values = {key: entries[key].strip() for key in APPLIED_KEYS if key in entries}
         findings = [finding for entry in entries.items() if (finding := _finding_of(*entry))]
         fault = next((str(finding) for finding in findings if finding.is_access_rule), "")
-        return cls(values, tuple(map(str, findings)), fault, is_read=True)
+        return cls(values, tuple(map(str, findings)), fault, has_config_map=True)
 
-    def listed(self, key: str, default: str = "") -> tuple[str, ...]:
+    def get_list(self, key: str, default: str = "") -> tuple[str, ...]:
         """Return the items of a key whose value is a comma-separated list."""
         return tuple(filter(None, map(str.strip, self.values.get(key, default).split(","))))
 
     def flag(self, key: str, *, default: bool) -> bool:
         """Return the value of a boolean key, or `default` if it is missing or empty."""
-        return self.values[key].lower() not in _OFF if self.values.get(key) else default
+        return self.values[key].lower() not in _OFF_VALUES if self.values.get(key) else default
 
 
 def _finding_of(key: str, value: str) -> Finding | None:
     """Return the warning for a key of the ConfigMap; None if it is applied or harmless."""
     text = value.strip().lower()
-    if key in APPLIED or not text or (text in _OFF and key not in _ON_IN_MESHLB):
+    if key in APPLIED_KEYS or not text or (text in _OFF_VALUES and key not in _ON_IN_MESHLB):
         return None
-    if (key in GUARDS and text != "get") or (key.endswith("-snippet") and may_refuse(value)):
+    if (key in UNENFORCEABLE_KEYS and text != "get") or (
+        key.endswith("-snippet") and may_refuse_clients(value)
+    ):
         return Finding(key, "meshlb cannot enforce it; remove it", is_access_rule=True)
-    if key in OPTIONS:
-        return Finding(key, f"has no effect here; use {OPTIONS[key]}")
+    if key in REPLACEMENT_OPTIONS:
+        return Finding(key, f"has no effect here; use {REPLACEMENT_OPTIONS[key]}")
     # Many keys are named like an annotation, and are harmless in the same cases.
     rule = TABLE.get(key.removeprefix("global-"))
-    if rule is not None and (rule.treatment is Treatment.NOT_NEEDED or text in rule.harmless):
+    if rule is not None and (
+        rule.treatment is Treatment.NOT_NEEDED or text in rule.harmless_values
+    ):
         return None
     return Finding(key, "has no effect on meshlb")

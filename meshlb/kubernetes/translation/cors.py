@@ -6,15 +6,15 @@ from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.cors import ANY_ORIGIN
 from meshlb.config.values.kinds import show_duration
 from meshlb.kubernetes.translation.annotations import Annotations
-from meshlb.kubernetes.translation.objects import Finding, Options, fault_of, kind_of
+from meshlb.kubernetes.translation.objects import Finding, Options, option_kind, schema_error
 
-WORDS_MAX: Final = 256
+LIST_ITEMS_MAX: Final = 256
 """The most origins, methods or header names in one annotation. Further ones are left out."""
 
-MAX_AGE_S: Final = 1_728_000
+DEFAULT_MAX_AGE_S: Final = 1_728_000
 """The default of `cors-max-age` in ingress-nginx."""
 
-_LISTS: Final = (
+_LIST_OPTIONS: Final = (
     ("origins", "cors-allow-origin", ANY_ORIGIN),
     ("methods", "cors-allow-methods", "GET, PUT, POST, DELETE, PATCH, OPTIONS"),
     (
@@ -28,36 +28,44 @@ _LISTS: Final = (
 """The CORS options that are lists, as (meshlb's option, annotation, default of ingress-nginx)."""
 
 
-def cors_of(asked: Annotations) -> Options:
+def cors_options(annotations: Annotations) -> Options:
     """Return the route options for CORS; empty if it is off, or if no valid origin is allowed.
 
     An invalid origin is left out. ingress-nginx would allow all origins in its place.
     """
-    if not asked.flag("enable-cors"):
+    if not annotations.flag("enable-cors"):
         return {}
     cors: Options = {
         option: values
-        for option, annotation, default in _LISTS
-        if (values := _words(asked, annotation, option, default))
+        for option, annotation, default in _LIST_OPTIONS
+        if (values := _valid_items(annotations, annotation, option, default))
     }
-    max_age_s = asked.number("cors-max-age")
-    limit_s = kind_of(RouteSettings, "cors.max_age").between[1]
-    cors["max_age"] = show_duration(min(MAX_AGE_S if max_age_s is None else max_age_s, limit_s))
-    cors["credentials"] = asked.flag("cors-allow-credentials", default=True)
+    max_age_s = annotations.number("cors-max-age")
+    limit_s = option_kind(RouteSettings, "cors.max_age").value_range[1]
+    cors["max_age"] = show_duration(
+        min(DEFAULT_MAX_AGE_S if max_age_s is None else max_age_s, limit_s)
+    )
+    cors["credentials"] = annotations.flag("cors-allow-credentials", default=True)
     return {"cors": cors} if "origins" in cors else {}
 
 
-def _words(asked: Annotations, name: str, option: str, default: str) -> list[str]:
+def _valid_items(annotations: Annotations, annotation: str, option: str, default: str) -> list[str]:
     """Return the items of a list annotation that are valid for `cors.<option>`; warn of others."""
-    values = (asked.text(name) or default).replace(",", " ").split()
-    if len(values) > WORDS_MAX:
-        asked.add(Finding(name, f"expected at most {WORDS_MAX} values; the others are left out"))
+    values = (annotations.text(annotation) or default).replace(",", " ").split()
+    if len(values) > LIST_ITEMS_MAX:
+        annotations.add_finding(
+            Finding(
+                annotation, f"expected at most {LIST_ITEMS_MAX} values; the others are left out"
+            )
+        )
     valid = []
-    for value in values[:WORDS_MAX]:
+    for value in values[:LIST_ITEMS_MAX]:
         if "**" in value:  # It would allow more origins than in ingress-nginx.
-            asked.add(Finding(name, "expected at most one `*`; left out", value))
-        elif fault := fault_of(RouteSettings, f"cors.{option}", value):
-            asked.add(Finding(name, f"{fault}; left out", value))
+            annotations.add_finding(
+                Finding(annotation, "expected at most one `*`; left out", value)
+            )
+        elif fault := schema_error(RouteSettings, f"cors.{option}", value):
+            annotations.add_finding(Finding(annotation, f"{fault}; left out", value))
         else:
             valid.append(value)
     return valid

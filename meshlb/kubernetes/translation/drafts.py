@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import locations
 from meshlb.kubernetes.translation.annotations import Annotations
-from meshlb.kubernetes.translation.canaries import Canary
+from meshlb.kubernetes.translation.canaries import CanaryRules
 from meshlb.kubernetes.translation.client_certificates import ClientCertificates
-from meshlb.kubernetes.translation.config_map import CHALLENGES, ControllerConfig
+from meshlb.kubernetes.translation.config_map import ACME_CHALLENGE_PATH, ControllerConfig
 from meshlb.kubernetes.translation.locations import EXACT, IngressPath
 from meshlb.kubernetes.translation.logins import LoginService
 from meshlb.kubernetes.translation.objects import (
@@ -22,16 +22,16 @@ from meshlb.kubernetes.translation.objects import (
     HostIngress,
     Options,
     RejectedError,
-    Surroundings,
-    may_refuse,
+    TranslationContext,
+    may_refuse_clients,
 )
 from meshlb.kubernetes.translation.policy import Policy
-from meshlb.kubernetes.translation.pools import pool_of
+from meshlb.kubernetes.translation.pools import pool_options_of
 from meshlb.records import dataclass
 
-CLOSED: Final = {"refuse": 503}
+REFUSE_WITH_503: Final = {"refuse": 503}
 """The action of a route for a path that cannot be served."""
-_ACCESS_RULES: Final = (
+_ACCESS_RULE_ANNOTATIONS: Final = (
     *("auth-type", "auth-url"),
     *("allowlist-source-range", "whitelist-source-range", "denylist-source-range"),
 )
@@ -55,93 +55,93 @@ class HostDraft:
     """The result of translating one host, before it is validated against the schema.
 
     Attributes:
-        plain: the routes for clients without TLS, in order; they include those of aliases.
-        secure: the routes for clients with TLS.
+        http_routes: the routes for clients without TLS, in order; they include those of aliases.
+        https_routes: the routes for clients with TLS.
         has_tls: whether an Ingress lists the host in its `tls`, or has a certificate for it there.
-        passthrough: the pool to which TLS is passed through; empty if the nodes terminate TLS.
+        passthrough_pool: the pool to which TLS is passed through; empty if the nodes terminate TLS.
         client_check: the TLS options for verifying client certificates; None if no Ingress has
             any in force.
         rejected: the reason for each Ingress that is rejected.
         findings: for each Ingress, the warnings about its parts that are not applied.
     """
 
-    plain: list[RouteDraft] = field(default_factory=list)
-    secure: list[RouteDraft] = field(default_factory=list)
+    http_routes: list[RouteDraft] = field(default_factory=list)
+    https_routes: list[RouteDraft] = field(default_factory=list)
     has_tls: bool = False
-    passthrough: str = ""
+    passthrough_pool: str = ""
     client_check: Options | None = None
     rejected: dict[Name, Finding] = field(default_factory=dict)
     findings: dict[Name, list[Finding]] = field(default_factory=dict)
 
 
-class HostObject:
+class IngressState:
     """The state of one Ingress while one of its hosts is translated.
 
     Attributes:
-        ingress: the input, which is the part of the Ingress for this host.
-        rejected: why the Ingress is rejected, so that its paths answer 503; None if it is not.
-        service: the external service that authenticates its clients (`auth-url`), if any.
+        manifest: the input, which is the part of the Ingress for this host.
+        rejection: why the Ingress is rejected, so that its paths answer 503; None if it is not.
+        login_service: the external service that authenticates its clients (`auth-url`), if any.
         snippets: the routes that its raw nginx snippets translate to, by annotation name.
-        inherited: the options for sticky sessions that it inherits from other Ingresses, by
-            Service and port.
-        is_unplaced: whether it is rejected and some of its paths could not be given a route. The
-            host then answers 503 to requests that match no route.
+        inherited_affinity: the options for sticky sessions that it inherits from other Ingresses,
+            by Service and port.
+        has_unrouted_paths: whether it is rejected and some of its paths could not be given a route.
+            The host then answers 503 to requests that match no route.
     """
 
     def __init__(
         self,
         ingress: HostIngress,
-        asked: Annotations,
+        annotations: Annotations,
         rejected: Finding | None,
         *,
-        is_reviewed: bool = False,
+        is_import: bool = False,
     ) -> None:
         """Wrap `ingress`; `rejected` is the reason if it is already known to be faulty."""
-        self.ingress = ingress
+        self.manifest = ingress
         self.name = ingress.name
-        self.annotations = asked
-        self.rejected = rejected
+        self.annotations = annotations
+        self.rejection = rejected
         self.paths = list(locations.paths_in(ingress.spec))
         self.policy = Policy()
-        self.service: LoginService | None = None
+        self.login_service: LoginService | None = None
         self.snippets: dict[str, list[Options]] = {}
-        self.inherited: dict[tuple[str, str] | None, Options] = {}
-        self.is_unplaced = False
-        self._is_reviewed = is_reviewed
-        self._uses_regex = asked.flag("use-regex")
+        self.inherited_affinity: dict[tuple[str, str] | None, Options] = {}
+        self.has_unrouted_paths = False
+        self._is_import = is_import
+        self._uses_regex = annotations.flag("use-regex")
 
-    def rewrites(self, path_text: str) -> bool:
+    def rewrites_path(self, path_text: str) -> bool:
         """Return whether the Ingress has a `rewrite-target` that differs from the given path."""
         return self.annotations.text("rewrite-target") not in ("", path_text)
 
-    def wants_expression(self, path_text: str) -> bool:
+    def wants_regex(self, path_text: str) -> bool:
         """Return whether the Ingress asks for the given path to be a regular expression."""
-        return self._uses_regex or self.rewrites(path_text)
+        return self._uses_regex or self.rewrites_path(path_text)
 
     @cached_property
-    def pool(self) -> Options:
+    def pool_options(self) -> Options:
         """The options for the pools of this Ingress; reading them may raise `RejectedError`."""
-        return pool_of(self.annotations, is_reviewed=self._is_reviewed)
+        return pool_options_of(self.annotations, is_import=self._is_import)
 
-    def pool_at(self, path: IngressPath) -> Options:
+    def pool_options_at(self, path: IngressPath) -> Options:
         """Return the options for the pool at one of its paths, with any inherited affinity."""
-        return self.pool | self.inherited.get(service_of(path), {})
+        return self.pool_options | self.inherited_affinity.get(service_port_of(path), {})
 
     @cached_property
     def restricts_access(self) -> bool:
         """Whether ingress-nginx would refuse some clients at the paths of this Ingress."""
         return bool(
-            any(map(self.annotations.text, _ACCESS_RULES))
-            or may_refuse(self.annotations.text("configuration-snippet"))
-            or self.annotations.unenforced
-            or self.service
+            any(map(self.annotations.text, _ACCESS_RULE_ANNOTATIONS))
+            or may_refuse_clients(self.annotations.text("configuration-snippet"))
+            or self.annotations.unenforceable_rule
+            or self.login_service
         )
 
     @cached_property
     def restricts_host(self) -> bool:
         """Whether this Ingress has an access rule that ingress-nginx applies to the whole host."""
         value_of = self.annotations.text
-        return bool(value_of("auth-tls-secret") or may_refuse(value_of("server-snippet")))
+        return bool(value_of("auth-tls-secret") or may_refuse_clients(value_of("server-snippet")))
 
 
 @dataclass(slots=True)
@@ -155,69 +155,70 @@ class Location:
         canary: if its Service has a canary, the canary's rules and the name of its pool.
     """
 
-    owner: HostObject
+    owner: IngressState
     path: IngressPath
     match: Options
     target: Options = field(default_factory=dict)
-    canary: tuple[Canary, str] | None = None
+    canary: tuple[CanaryRules, str] | None = None
 
     @property
-    def service(self) -> object:
+    def service_key(self) -> object:
         """A key that identifies the location's backend: (namespace, (Service, port)).
 
         For a sticky pool, a named port is replaced by its number.
         """
         owner = self.owner
-        service_port = service_of(self.path)
+        service_port = service_port_of(self.path)
         with suppress(RejectedError):  # An Ingress that only redirects needs no valid pool.
-            if service_port is not None and "sticky" in owner.pool_at(self.path):
+            if service_port is not None and "sticky" in owner.pool_options_at(self.path):
                 name, port = service_port
-                port_number = spellings_of(owner.ingress.services.get(name, {}), port)[0]
+                port_number = port_spellings(owner.manifest.services.get(name, {}), port)[0]
                 service_port = name, port_number
         return owner.name.namespace, service_port
 
 
 @dataclass(slots=True)
-class Host:
+class HostState:
     """The state of one host's translation.
 
     Attributes:
         name: the host name; empty for the catch-all host.
         draft: the result so far.
-        objects: the host's Ingresses other than canaries, the oldest one first.
-        passed_to: the Ingress whose Service gets the host's TLS connections (`ssl-passthrough`).
-        has_expressions: whether all paths are regular expressions, because one Ingress asks for it.
-        aliases: the host's further names, from the `server-alias` of the Ingress `aliased_by`.
+        ingresses: the host's Ingresses other than canaries, the oldest one first.
+        passthrough_owner: the Ingress whose Service gets the host's TLS connections
+            (`ssl-passthrough`).
+        has_regex_paths: whether all paths are regular expressions, because one Ingress asks for it.
+        aliases: the host's further names, from the `server-alias` of the Ingress `alias_owner`.
         locations: the paths of all Ingresses, in the order in which nginx tries them.
-        certificates: the requirements for client certificates; None if there are none.
+        client_certificates: the requirements for client certificates; None if there are none.
     """
 
     name: str
-    surroundings: Surroundings
+    context: TranslationContext
     config: ControllerConfig
     draft: HostDraft = field(default_factory=HostDraft)
-    objects: list[HostObject] = field(default_factory=list)
-    canaries: list[HostObject] = field(default_factory=list)
-    passed_to: HostObject | None = None
-    has_expressions: bool = False
+    ingresses: list[IngressState] = field(default_factory=list)
+    canaries: list[IngressState] = field(default_factory=list)
+    passthrough_owner: IngressState | None = None
+    has_regex_paths: bool = False
     aliases: list[str] = field(default_factory=list)
-    aliased_by: HostObject | None = None
+    alias_owner: IngressState | None = None
     locations: list[Location] = field(default_factory=list)
-    certificates: ClientCertificates | None = None
+    client_certificates: ClientCertificates | None = None
 
-    def first_with(self, name: str) -> HostObject | None:
+    def oldest_with_annotation(self, name: str) -> IngressState | None:
         """Return the oldest Ingress that has the host-wide annotation `name`, if any.
 
         Newer Ingresses with a different value get a warning.
         """
-        annotated = [ingress for ingress in self.objects if ingress.annotations.has(name)]
+        annotated = [ingress for ingress in self.ingresses if ingress.annotations.has(name)]
         for newer in annotated[1:]:
             if newer.annotations.text(name) != annotated[0].annotations.text(name):
                 advice = f"that of {annotated[0].name} applies to the host"
-                newer.annotations.add(Finding(name, advice))
+                newer.annotations.add_finding(Finding(name, advice))
         return annotated[0] if annotated else None
 
-    def wants_https(self, owner: HostObject) -> bool:
+    def wants_https(self, owner: IngressState) -> bool:
         """Return whether an Ingress asks for a redirect from HTTP to HTTPS at this host."""
         return owner.policy.forces_https or (owner.policy.wants_https and self.draft.has_tls)
 
@@ -228,10 +229,10 @@ class Host:
         """
         path_text = location.path.text
         prefix = f"{path_text}/" if location.path.kind != EXACT else path_text
-        return prefix.startswith(self.config.listed(key, CHALLENGES))
+        return prefix.startswith(self.config.get_list(key, ACME_CHALLENGE_PATH))
 
 
-def service_of(path: IngressPath) -> tuple[str, str] | None:
+def service_port_of(path: IngressPath) -> tuple[str, str] | None:
     """Return the name and the port of the Service at `path`; None if it has another backend."""
     service: Mapping[str, Any] = path.backend.get("service", {})
     port = service.get("port", {})
@@ -239,7 +240,7 @@ def service_of(path: IngressPath) -> tuple[str, str] | None:
     return (name, str(port.get("number") or port.get("name", ""))) if name else None
 
 
-def spellings_of(service: Mapping[str, Any], port: str) -> list[str]:
+def port_spellings(service: Mapping[str, Any], port: str) -> list[str]:
     """Return all ways to refer to a Service's port: its number, its name and its `targetPort`.
 
     An example is ["80", "http", "8080"]. If the Service has no such port, return just `port`.
@@ -265,4 +266,4 @@ def spellings_of(service: Mapping[str, Any], port: str) -> list[str]:
 def services_in(spec: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield (Service name, port) for each path of an Ingress, and for its `defaultBackend`."""
     default = IngressPath("/", locations.PREFIX, spec.get("defaultBackend", {}))
-    return filter(None, map(service_of, (*locations.paths_in(spec), default)))
+    return filter(None, map(service_port_of, (*locations.paths_in(spec), default)))

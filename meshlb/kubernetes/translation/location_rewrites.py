@@ -16,9 +16,9 @@ from typing import Final
 from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS, RouteSettings
 from meshlb.foreign_config.nginx.syntax import Directive
 from meshlb.kubernetes.translation import snippets
-from meshlb.kubernetes.translation.drafts import Host, HostObject, RouteDraft
+from meshlb.kubernetes.translation.drafts import HostState, IngressState, RouteDraft
 from meshlb.kubernetes.translation.locations import matches
-from meshlb.kubernetes.translation.objects import Finding, Options, fault_of
+from meshlb.kubernetes.translation.objects import Finding, Options, schema_error
 
 COMPARISONS_MAX: Final = 1_024
 """The most pairs of a rewriting route and any route of its host that are compared. If there are
@@ -30,52 +30,56 @@ EXCEPTIONS_MAX: Final = 8
 rule is not copied, and the rewrite gets a warning.
 """
 
-_PREFIXES: Final = re.compile(r"\^(/(?:[\w-]+/)*)\(\.\*\)\$? (/(?:[\w-]+/)*)\$1", re.ASCII)
+_PREFIX_REWRITE: Final = re.compile(r"\^(/(?:[\w-]+/)*)\(\.\*\)\$? (/(?:[\w-]+/)*)\$1", re.ASCII)
 """Matches a rewrite that only replaces a prefix, such as `^/old/(.*) /new/$1`, and captures both.
 """
-_LOGINS: Final = ("auth", "users_file")
-_BYPASSES: Final = (
+_LOGIN_OPTIONS: Final = ("auth", "users_file")
+_BYPASS_WARNING: Final = (
     "clients may bypass the access rules of this host's other paths, which meshlb does not apply "
     "to the new path: redirect instead, or restrict the old path too"
 )
 
 
-def reject_unconfined(host: Host) -> None:
+def reject_if_bypassable(host: HostState) -> None:
     """Reject Ingresses with an unenforceable access rule, if a rewrite might get around it.
 
     If such a rule applies only to certain paths, it is normally enough to refuse those paths. That
     is not relied on if an Ingress has a rewrite that may lead to rules outside its own snippet.
     """
-    if not any(ingress.annotations.confined for ingress in host.objects):
+    if not any(ingress.annotations.path_scoped_rule for ingress in host.ingresses):
         return
     # Only the first `server-snippet` of a host is applied, so a later one refuses no path.
-    for later in [ingress for ingress in host.objects if snippets.SERVER in ingress.snippets][1:]:
-        later.rejected = later.rejected or later.annotations.confined
+    for later in [
+        ingress for ingress in host.ingresses if snippets.SERVER_SNIPPET in ingress.snippets
+    ][1:]:
+        later.rejection = later.rejection or later.annotations.path_scoped_rule
 
     restricted = [
         ingress
-        for ingress in host.objects
-        if ingress.restricts_access or ingress.rejected or ingress.annotations.confined
+        for ingress in host.ingresses
+        if ingress.restricts_access or ingress.rejection or ingress.annotations.path_scoped_rule
     ]
     server_routes = [
-        route for ingress in host.objects for route in ingress.snippets.get(snippets.SERVER, ())
+        route
+        for ingress in host.ingresses
+        for route in ingress.snippets.get(snippets.SERVER_SNIPPET, ())
     ]
-    has_server_rules = any(route.keys() & {"refuse", *_LOGINS} for route in server_routes)
+    has_server_rules = any(route.keys() & {"refuse", *_LOGIN_OPTIONS} for route in server_routes)
     may_reach_other_rules = any(
-        _rewrites(ingress) and (has_server_rules or {*restricted} - {ingress})
-        for ingress in host.objects
+        _searching_rewrites(ingress) and (has_server_rules or {*restricted} - {ingress})
+        for ingress in host.ingresses
     )
     if may_reach_other_rules:
         for ingress in restricted:
-            ingress.rejected = ingress.rejected or ingress.annotations.confined
+            ingress.rejection = ingress.rejection or ingress.annotations.path_scoped_rule
 
 
-def add_refusals(host: Host, route_groups: Sequence[list[RouteDraft]]) -> None:
+def copy_bypassed_rules(host: HostState, route_groups: Sequence[list[RouteDraft]]) -> None:
     """Insert, before each route that rewrites paths, copies of the access rules that it bypasses.
 
     `route_groups` has all routes of the host, in order. Its lists are changed in place.
     """
-    rewrites_by_owner = {ingress: _rewrites(ingress) for ingress in host.objects}
+    rewrites_by_owner = {ingress: _searching_rewrites(ingress) for ingress in host.ingresses}
     all_routes = [route for group in route_groups for route in group]
     rewriting_routes = [
         (group, route, route.location.owner)
@@ -89,18 +93,22 @@ def add_refusals(host: Host, route_groups: Sequence[list[RouteDraft]]) -> None:
     for group, route, owner in rewriting_routes:
         copies: list[Options | None] = [None]  # None stands for a rule that cannot be copied.
         if len(rewriting_routes) * len(all_routes) <= COMPARISONS_MAX:
-            copies = [*_refusals(host, route.options, owner, rewrites_by_owner[owner], all_routes)]
+            copies = [
+                *_copied_rules(host, route.options, owner, rewrites_by_owner[owner], all_routes)
+            ]
         if None in copies:
-            owner.annotations.add(Finding(snippets.LOCATION, f"rewrite: {_BYPASSES}"))
+            owner.annotations.add_finding(
+                Finding(snippets.LOCATION_SNIPPET, f"rewrite: {_BYPASS_WARNING}")
+            )
         for options in filter(None, copies):
             group.insert(group.index(route), route._replace(options=options))
 
 
-def _rewrites(owner: HostObject) -> list[Directive]:
+def _searching_rewrites(owner: IngressState) -> list[Directive]:
     """Return the rewrites of an Ingress after which nginx searches the locations again."""
-    if snippets.LOCATION not in owner.snippets:
+    if snippets.LOCATION_SNIPPET not in owner.snippets:
         return []
-    directives = [*snippets.directives_in(owner.annotations.text(snippets.LOCATION))]
+    directives = [*snippets.directives_in(owner.annotations.text(snippets.LOCATION_SNIPPET))]
     # A rewrite without a flag starts a new search too, unless a `break` directive prevents that.
     has_break = any(directive.name == "break" for directive in directives)
     searching_flags = [("last",)] if has_break else [("last",), ()]
@@ -115,10 +123,10 @@ def _rewrites(owner: HostObject) -> list[Directive]:
     ]
 
 
-def _prefixes(rewriting_route: Options, rewrites: Sequence[Directive]) -> tuple[str, str]:
+def _rewrite_prefixes(rewriting_route: Options, rewrites: Sequence[Directive]) -> tuple[str, str]:
     """Return the old and the new prefix of a route's rewrite; the old one is empty if unknown."""
     for rewrite in rewrites:
-        match = _PREFIXES.fullmatch(" ".join(rewrite.words[:2]))
+        match = _PREFIX_REWRITE.fullmatch(" ".join(rewrite.words[:2]))
         # The route that was made from this directive matches its regex, or its old prefix.
         if match and _path_of(rewriting_route) in (rewrite.value, f"{match[1]}*"):
             return match[1], match[2]
@@ -126,10 +134,10 @@ def _prefixes(rewriting_route: Options, rewrites: Sequence[Directive]) -> tuple[
     return "", re.split(r"[{?]", rewriting_route.get("rewrite", "/"))[0]
 
 
-def _refusals(
-    host: Host,
+def _copied_rules(
+    host: HostState,
     rewriting_route: Options,
-    owner: HostObject,
+    owner: IngressState,
     rewrites: Sequence[Directive],
     all_routes: Sequence[RouteDraft],
 ) -> Iterator[Options | None]:
@@ -137,8 +145,8 @@ def _refusals(
 
     Yield None for a rule that cannot be copied exactly. `owner` is the Ingress of that route.
     """
-    old_prefix, new_prefix = _prefixes(rewriting_route, rewrites)
-    snippet_paths = {*map(_path_of, owner.snippets[snippets.LOCATION])}
+    old_prefix, new_prefix = _rewrite_prefixes(rewriting_route, rewrites)
+    snippet_paths = {*map(_path_of, owner.snippets[snippets.LOCATION_SNIPPET])}
     # The routes so far that serve clients, and so are exceptions to later rules. Each is a pair of
     # its path prefix, and the condition for its old path (None if that cannot be expressed).
     serving_routes: list[tuple[str, Options | None]] = []
@@ -164,13 +172,13 @@ def _refusals(
         elif prefix.startswith(new_prefix):
             old_path = old_prefix + path.removeprefix(new_prefix)
             old_match = {"path": old_path, "exact": route.get("exact", False)}
-            if fault_of(RouteSettings, "path", old_match["path"]):
+            if schema_error(RouteSettings, "path", old_match["path"]):
                 old_match = None
         conditions = {key: route[key] for key in ("host", *FURTHER_CONDITIONS) if route.get(key)}
 
         # A login is bypassed only if the rewriting route does not have the same one.
         is_bypassed = "refuse" in route or any(
-            route[option] != rewriting_route.get(option) for option in {*_LOGINS} & {*route}
+            route[option] != rewriting_route.get(option) for option in {*_LOGIN_OPTIONS} & {*route}
         )
         if location and location.owner is owner:
             # The rewriting route already has the rules of its own snippet and annotations.
@@ -184,29 +192,29 @@ def _refusals(
                 if served_prefix.startswith(prefix) or prefix.startswith(served_prefix)
             ]
             can_list_exceptions = None not in exceptions and len(exceptions) <= EXCEPTIONS_MAX
-            if old_match is not None and can_list_exceptions and _may_repeat(host, draft, owner):
+            if old_match is not None and can_list_exceptions and _may_copy(host, draft, owner):
                 rule_conditions = {**conditions, "unless": exceptions}
-                copy = _repeated(route, rewriting_route, rule_conditions, old_match)
+                copy = _copy_rule(route, rewriting_route, rule_conditions, old_match)
             yield copy
         if copy is None and route.keys() & {"pool", "split"} and route is not rewriting_route:
             serving_routes.append((prefix, None if conditions else old_match))
 
 
-def _may_repeat(host: Host, rule: RouteDraft, owner: HostObject) -> bool:
+def _may_copy(host: HostState, rule: RouteDraft, owner: IngressState) -> bool:
     """Return whether the access rule in the route `rule` may be copied to paths of `owner`."""
     if rule.owner.namespace != owner.name.namespace:
         return False  # One namespace must not block the paths of another.
     if rule.location is None:
         return True  # The rule is for the whole host.
     rule_owner = rule.location.owner
-    if rule_owner.rejected is not None:
+    if rule_owner.rejection is not None:
         # Its 503 is worth copying only if it stands in for an access rule.
         return rule_owner.restricts_access
     # A login that needs HTTPS must not be asked for in plain text.
     return "refuse" in rule.options or host.wants_https(owner) or not host.wants_https(rule_owner)
 
 
-def _repeated(
+def _copy_rule(
     rule: Options, rewriting_route: Options, conditions: Options, old_match: Options
 ) -> Options | None:
     """Return a route that applies the refusal or login of `rule` to requests of `rewriting_route`.
@@ -219,10 +227,12 @@ def _repeated(
     if "refuse" in rule:
         route = {key: rewriting_route[key] for key in CONDITIONS if key in rewriting_route}
         route["refuse"] = rule["refuse"]
-    elif rewriting_route.keys() & _LOGINS:
+    elif rewriting_route.keys() & _LOGIN_OPTIONS:
         return None  # A route has only one login.
     else:
-        route = rewriting_route | {key: rule[key] for key in (*_LOGINS, "realm") if key in rule}
+        route = rewriting_route | {
+            key: rule[key] for key in (*_LOGIN_OPTIONS, "realm") if key in rule
+        }
     return snippets.with_condition(route | conditions, old_match)
 
 

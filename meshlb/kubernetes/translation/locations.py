@@ -12,22 +12,22 @@ from urllib.parse import quote
 
 from meshlb.config.schema import RouteSettings
 from meshlb.core.expressions import ExpressionError, path_expression_of
-from meshlb.kubernetes.translation.objects import Options, RejectedError, fault_of
+from meshlb.kubernetes.translation.objects import Options, RejectedError, schema_error
 from meshlb.kubernetes.translation.policy import redirect_to
 
 EXACT: Final = "Exact"
 PREFIX: Final = "Prefix"
-UNSPECIFIED: Final = "ImplementationSpecific"
+IMPLEMENTATION_SPECIFIC: Final = "ImplementationSpecific"
 WILDCARDS: Final = "Wildcards"
 """The type that `meshlb import` gives a path of a cloud's load balancer, such as `/api/*`."""
 
 PATH_CHARACTERS_MAX: Final = 1_024
 """The longest path that a route accepts. An Ingress with a longer one is rejected."""
 
-_UNESCAPED: Final = "!\"$%&'()*+,/:;<=@[\\]^`{|}"
-_PLAIN_BEGINNING: Final = re.compile(r"/(?:[\w/-](?![*?{]))*", re.ASCII)
+_UNESCAPED_CHARACTERS: Final = "!\"$%&'()*+,/:;<=@[\\]^`{|}"
+_LITERAL_PREFIX: Final = re.compile(r"/(?:[\w/-](?![*?{]))*", re.ASCII)
 """Matches the literal start of a regex, without a character that `*`, `?` or `{` makes optional."""
-_GROUP: Final = re.compile(r"\$([1-9])")
+_GROUP_REFERENCE: Final = re.compile(r"\$([1-9])")
 
 
 class IngressPath(NamedTuple):
@@ -48,7 +48,9 @@ def paths_in(spec: Mapping[str, Any]) -> Iterator[IngressPath]:
     for rule in spec["rules"]:
         for entry in rule.get("http", {}).get("paths", ()):
             yield IngressPath(
-                entry.get("path") or "/", entry.get("pathType", UNSPECIFIED), entry["backend"]
+                entry.get("path") or "/",
+                entry.get("pathType", IMPLEMENTATION_SPECIFIC),
+                entry["backend"],
             )
 
 
@@ -57,7 +59,7 @@ def plain_match(path: IngressPath) -> Options:
 
     They are empty for the root prefix, which matches all requests.
     """
-    text = quote(path.text, safe=_UNESCAPED)
+    text = quote(path.text, safe=_UNESCAPED_CHARACTERS)
     if path.kind == EXACT:
         match: Options = {"path": text, "exact": True}
     elif not text.rstrip("/") or (text, path.kind) == ("/*", WILDCARDS):
@@ -66,17 +68,17 @@ def plain_match(path: IngressPath) -> Options:
         return {"path": "/*"}
     else:
         match = {"path": text if "*" in text else text.rstrip("/")}
-    if fault := fault_of(RouteSettings, "path", match["path"]):
+    if fault := schema_error(RouteSettings, "path", match["path"]):
         raise RejectedError(f"path {path.text}", fault)
     return match
 
 
-def regex_match(path: IngressPath, *, is_meant: bool) -> Options:
+def regex_match(path: IngressPath, *, wants_regex: bool) -> Options:
     """Return the route options that match a path on a host with regular expressions.
 
     Args:
-        is_meant: whether the path's own Ingress asks for regular expressions. If not, a path that
-            is an invalid expression is taken literally, so that another Ingress cannot get it
+        wants_regex: whether the path's own Ingress asks for regular expressions. If not, a path
+            that is an invalid expression is taken literally, so that another Ingress cannot get it
             rejected by turning them on.
     """
     if path.text == "/":
@@ -87,13 +89,13 @@ def regex_match(path: IngressPath, *, is_meant: bool) -> Options:
     try:
         path_expression_of(expression)
     except ExpressionError as error:
-        if is_meant:
+        if wants_regex:
             raise RejectedError(f"path {path.text}", str(error)) from None
         expression = f"(?i)^{re.escape(path.text)}"
     return {"path_regex": expression}
 
 
-def plain_beginning(text: str) -> str:
+def literal_prefix(text: str) -> str:
     """Return the literal prefix of a path expression, valid or not: `/api/` for `/api/(.*)`."""
     # An alternative outside of all parentheses, as in `/a|/b`, may match paths with any prefix.
     depth = 0
@@ -108,19 +110,19 @@ def plain_beginning(text: str) -> str:
             depth += 1 if character == "(" else -1
         elif character == "|" and depth <= 0:
             return "/"
-    prefix = _PLAIN_BEGINNING.match(text)
+    prefix = _LITERAL_PREFIX.match(text)
     # The prefix is cut so that it stays short enough for the `path` of a route.
     return prefix[0][: PATH_CHARACTERS_MAX // 2] if prefix else "/"
 
 
-def rewriting(target: str, match: Options) -> Options:
+def rewrite_options(target: str, match: Options) -> Options:
     """Return the route options for `rewrite-target`: a `rewrite`, or a redirect if it is a URL.
 
     `match` has the options that match the path, whose regex groups `$1` to `$9` refer to.
     """
     group_count = path_expression_of(match["path_regex"]).groups if "path_regex" in match else 0
     # nginx's `$1` becomes meshlb's `{1}`, or nothing if there is no such group.
-    template = _GROUP.sub(
+    template = _GROUP_REFERENCE.sub(
         lambda group: f"{{{group[1]}}}" if int(group[1]) <= group_count else "", target
     )
 
@@ -133,17 +135,19 @@ def rewriting(target: str, match: Options) -> Options:
         return {**redirect_to("rewrite-target", template + query), "redirect_status": 302}
 
     template = template if template.startswith(("/", "{")) else f"/{template}"
-    if "{" in target or "$" in template or fault_of(RouteSettings, "rewrite", template):
+    if "{" in target or "$" in template or schema_error(RouteSettings, "rewrite", template):
         # Without the rewrite, clients would reach paths of the pods that it has hidden.
         advice = "expected a path with no other variables than $1 to $9"
         raise RejectedError("rewrite-target", advice, target)
     return {"rewrite": template}
 
 
-def order_of(path_text: str, match: Options, *, has_expressions: bool) -> tuple[bool, int, str]:
+def path_sort_key(
+    path_text: str, match: Options, *, has_regex_paths: bool
+) -> tuple[bool, int, str]:
     """Return a path's sort key. The greatest is tried first: exact paths, then long ones."""
     is_exact = bool(match.get("exact"))
-    if has_expressions:
+    if has_regex_paths:
         return is_exact, len(path_text), path_text
     return is_exact, len(match.get("path", "")), ""
 

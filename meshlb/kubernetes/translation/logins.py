@@ -18,20 +18,20 @@ from meshlb.kubernetes.translation.objects import (
     HostIngress,
     Options,
     RejectedError,
-    Surroundings,
-    fault_of,
+    TranslationContext,
+    schema_error,
 )
 from meshlb.records import dataclass
 
 URL_CHARACTERS_MAX: Final = 2_048
 """The longest `auth-url` or `auth-signin`, which is the longest that a route accepts."""
 
-FIELDS_MAX: Final = 64
+RESPONSE_HEADERS_MAX: Final = 64
 """The most names in `auth-response-headers`. An Ingress with more is rejected."""
 
 _URL: Final = re.compile(r"(https?)://((?:[^/?$@{]|\{host\})+)([^$@][^$]*|)")
 """Splits a URL into its scheme, its host and port, and the rest; no nginx variable may be left."""
-_SERVICE_PARTS: Final = ("url", "method", "signin", "signin-redirect-param", "response-headers")
+_SERVICE_SUFFIXES: Final = ("url", "method", "signin", "signin-redirect-param", "response-headers")
 """The endings that the annotations `auth-*` and the ConfigMap's keys `global-auth-*` share."""
 
 
@@ -40,37 +40,45 @@ class LoginService:
     """The external service that authenticates clients, from `auth-url`.
 
     Attributes:
-        site: its host, with the port if the URL has one.
+        authority: its host, with the port if the URL has one.
         options: the `auth` option of a route, except for `pool` and `host`.
     """
 
-    site: str
+    authority: str
     has_tls: bool
     options: Options
 
-    def elsewhere(self, ingress: HostIngress, context: Surroundings) -> Options:
+    def auth_with_own_pool(self, ingress: HostIngress, context: TranslationContext) -> Options:
         """Add a pool for the service's own address, and return the complete `auth` of a route."""
-        address = backend_address(self.site, 443 if self.has_tls else 80)
-        if address is None or fault_of(RouteSettings, "auth.host", self.site):
-            raise RejectedError("auth-url", "expected a host, with or without a port", self.site)
+        address = backend_address(self.authority, 443 if self.has_tls else 80)
+        if address is None or schema_error(RouteSettings, "auth.host", self.authority):
+            raise RejectedError(
+                "auth-url", "expected a host, with or without a port", self.authority
+            )
 
         backend_name = re.sub(r"[^A-Za-z0-9._-]+", "-", address.host).strip("-.")[:63] or "unnamed"
         pool: Options = {"backend": [{"name": backend_name, "address": str(address)}]}
         if self.has_tls:
             is_ip_address = address.host.replace(".", "").isdecimal() or ":" in address.host
             pool["tls"] = {} if is_ip_address else {"server_name": address.host}
-        return {**self.options, "pool": context.listed_pool(ingress, pool), "host": self.site}
+        return {
+            **self.options,
+            "pool": context.add_static_pool(ingress, pool),
+            "host": self.authority,
+        }
 
 
-def password_login(ingress: HostIngress, asked: Annotations, context: Surroundings) -> Options:
+def password_login(
+    ingress: HostIngress, annotations: Annotations, context: TranslationContext
+) -> Options:
     """Return the route options for basic authentication; empty if the Ingress has none."""
-    auth_type = asked.text("auth-type")
+    auth_type = annotations.text("auth-type")
     if auth_type != "basic":
         if auth_type:
-            asked.note("auth-type", "expected basic", is_access_rule=True)
+            annotations.warn("auth-type", "expected basic", is_access_rule=True)
         return {}
-    secret_type = asked.text("auth-secret-type")
-    secret = asked.text("auth-secret")
+    secret_type = annotations.text("auth-secret-type")
+    secret = annotations.text("auth-secret")
     if secret_type not in ("", "auth-file", "auth-map"):
         raise RejectedError("auth-secret-type", "expected auth-file or auth-map", secret_type)
     try:
@@ -78,34 +86,36 @@ def password_login(ingress: HostIngress, asked: Annotations, context: Surroundin
     except ValueError as error:
         raise RejectedError("auth-secret", str(error)) from None
     login = {"users_file": str(path)}
-    if realm := asked.text("auth-realm"):
-        if fault := fault_of(RouteSettings, "realm", realm):
-            asked.note("auth-realm", f"{fault}; ignored")
+    if realm := annotations.text("auth-realm"):
+        if fault := schema_error(RouteSettings, "realm", realm):
+            annotations.warn("auth-realm", f"{fault}; ignored")
         else:
             login["realm"] = realm
     return login
 
 
-def login_service(host: str, asked: Annotations, config: ControllerConfig) -> LoginService | None:
+def login_service(
+    host: str, annotations: Annotations, config: ControllerConfig
+) -> LoginService | None:
     """Return the Ingress's login service, or else the global one of the ConfigMap.
 
     Return None if there is none, or if it cannot be translated; a finding then records that.
     """
-    if asked.has("auth-url"):
+    if annotations.has("auth-url"):
         url, method, sign_in_page, redirect_parameter, response_headers = (
-            asked.text(f"auth-{suffix}") for suffix in _SERVICE_PARTS
+            annotations.text(f"auth-{suffix}") for suffix in _SERVICE_SUFFIXES
         )
     elif config.values.get("global-auth-url"):
-        if not asked.flag("enable-global-auth", default=True):
+        if not annotations.flag("enable-global-auth", default=True):
             return None
         url, method, sign_in_page, redirect_parameter, response_headers = (
-            config.values.get(f"global-auth-{suffix}", "") for suffix in _SERVICE_PARTS
+            config.values.get(f"global-auth-{suffix}", "") for suffix in _SERVICE_SUFFIXES
         )
     else:
         # The Ingress relies on a global login, which may be in a ConfigMap that meshlb lacks.
-        if asked.flag("enable-global-auth") and not config.is_read:
+        if annotations.flag("enable-global-auth") and not config.has_config_map:
             advice = "set `kubernetes.config_map` to the ConfigMap with `global-auth-url`"
-            asked.add(Finding("enable-global-auth", advice, is_access_rule=True))
+            annotations.add_finding(Finding("enable-global-auth", advice, is_access_rule=True))
         return None
 
     # nginx variables such as `$host` become meshlb's placeholders, such as `{host}`.
@@ -117,55 +127,63 @@ def login_service(host: str, asked: Annotations, config: ControllerConfig) -> Lo
     else:
         path = f"/{match[3]}"
     # A brace that is not part of an nginx variable would be mistaken for a placeholder.
-    if match is None or "{" in url.replace("${", "") or fault_of(RouteSettings, "auth.path", path):
+    if (
+        match is None
+        or "{" in url.replace("${", "")
+        or schema_error(RouteSettings, "auth.path", path)
+    ):
         advice = "expected a URL with no other variables than scheme, host, method and request_uri"
-        asked.add(Finding("auth-url", advice, url, is_access_rule=True))
+        annotations.add_finding(Finding("auth-url", advice, url, is_access_rule=True))
         return None
 
     options: Options = {"path": path}
-    if asked.has("auth-url"):
-        always_sets_cookie = asked.flag("auth-always-set-cookie")
+    if annotations.has("auth-url"):
+        always_sets_cookie = annotations.flag("auth-always-set-cookie")
     else:
         always_sets_cookie = config.flag("global-auth-always-set-cookie", default=False)
     if not always_sets_cookie:
         options["cookies_on_errors"] = False
     if method.upper() not in ("", "GET"):
-        if fault := fault_of(RouteSettings, "auth.method", method):
-            asked.add(Finding("auth-method", fault, method, is_access_rule=True))
+        if fault := schema_error(RouteSettings, "auth.method", method):
+            annotations.add_finding(Finding("auth-method", fault, method, is_access_rule=True))
         else:
             options["method"] = method
-    if header_names := _granted(response_headers):
+    if header_names := _parse_response_headers(response_headers):
         options["fields"] = header_names
-    if sign_in_page and (sign_in := _sign_in(sign_in_page, redirect_parameter or "rd")):
+    if sign_in_page and (sign_in := _sign_in_url(sign_in_page, redirect_parameter or "rd")):
         options["sign_in"] = sign_in
     elif sign_in_page:
-        asked.add(Finding("auth-signin", "cannot be translated; clients get the 401", sign_in_page))
+        annotations.add_finding(
+            Finding("auth-signin", "cannot be translated; clients get the 401", sign_in_page)
+        )
 
     authority = match[2].replace("{host}", host).lower()
     has_tls = match[1] == "https"
     return LoginService(authority, has_tls, options)
 
 
-def _granted(text: str) -> list[str]:
+def _parse_response_headers(text: str) -> list[str]:
     """Parse `auth-response-headers`, which pods get from the login service, never from a client."""
     names = list(dict.fromkeys(filter(None, map(str.strip, text.split(",")))))
-    if len(names) > FIELDS_MAX:
-        raise RejectedError("auth-response-headers", f"expected at most {FIELDS_MAX} names")
+    if len(names) > RESPONSE_HEADERS_MAX:
+        raise RejectedError(
+            "auth-response-headers", f"expected at most {RESPONSE_HEADERS_MAX} names"
+        )
     # Clients get the service's cookies anyway, and `Set-Cookie` is not a request header.
     names = [name for name in names if name.lower() != "set-cookie"]
     for name in names:
-        if "=" in name or fault_of(RouteSettings, "auth.fields", name):
+        if "=" in name or schema_error(RouteSettings, "auth.fields", name):
             raise RejectedError("auth-response-headers", "meshlb cannot set this header", name)
     return names
 
 
-def _sign_in(page: str, parameter: str) -> str:
+def _sign_in_url(page_url: str, parameter: str) -> str:
     """Return the `sign_in` option for the URL of a login page; empty if it cannot be translated.
 
     The query parameter named `parameter` tells that page where to send the client afterwards.
     """
-    if len(page) + len(parameter) > URL_CHARACTERS_MAX:
+    if len(page_url) + len(parameter) > URL_CHARACTERS_MAX:
         return ""
-    if f"?{parameter}=" not in page and f"&{parameter}=" not in page:
-        page += f"{'&' if '?' in page else '?'}{parameter}=$scheme://$host$request_uri"
-    return sign_in_of(page)
+    if f"?{parameter}=" not in page_url and f"&{parameter}=" not in page_url:
+        page_url += f"{'&' if '?' in page_url else '?'}{parameter}=$scheme://$host$request_uri"
+    return sign_in_of(page_url)

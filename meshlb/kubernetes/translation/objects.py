@@ -2,8 +2,8 @@
 
 Each host is translated separately, so an Ingress with two hosts becomes two `HostIngress` values.
 Anything that meshlb cannot reproduce, such as `limit-rate`, becomes a `Finding` for the user. The
-translation leaves it to its caller, through `Surroundings`, to create pools and files, because a
-running node and `meshlb import` do that differently.
+translation leaves it to its caller, through `TranslationContext`, to create pools and files,
+because a running node and `meshlb import` do that differently.
 """
 
 import functools
@@ -21,7 +21,7 @@ from meshlb.records import dataclass
 Options = dict[str, Any]
 """Options of a route or pool as in the configuration file: `{"path": "/api", "pool": "shop"}`."""
 
-OTHER_TLS: Final = "otherTls"
+HAS_OTHER_TLS: Final = "otherTls"
 """An extra key in `HostIngress.spec`: true if the Ingress has `tls`, but not for this host."""
 
 SERVICE_UPSTREAM: Final = "service_upstream"
@@ -30,7 +30,7 @@ SERVICE_UPSTREAM: Final = "service_upstream"
 SHOWN_CHARACTERS_MAX: Final = 120
 """The most characters of an annotation's name and value that a finding quotes."""
 
-may_refuse: Final = re.compile(
+may_refuse_clients: Final = re.compile(
     r"\b(?:deny|auth_\w+|ssl_verify_client|return\s+[45]\d\d|internal|include|modsecurity|"
     r"(?:access|rewrite)_by_lua\w*)\b"
 ).search
@@ -71,9 +71,9 @@ class Finding(NamedTuple):
         is_access_rule: whether the part is an access rule, so that ignoring it would let in
             clients that nginx refused.
         line: the line number within a snippet; 0 for anything else.
-        where: the requests to which an access rule applies, as a JSON list of conditions such as
-            `[{"path": "/a"}]`. Each is written like an entry of a route's `also`, and a request
-            has to meet one of them. The default matches all requests.
+        conditions_json: the requests to which an access rule applies, as a JSON list of conditions
+            such as `[{"path": "/a"}]`. Each is written like an entry of a route's `also`, and a
+            request has to meet one of them. The default matches all requests.
     """
 
     subject: str
@@ -81,7 +81,7 @@ class Finding(NamedTuple):
     value: str = ""
     is_access_rule: bool = False
     line: int = 0
-    where: str = "[{}]"
+    conditions_json: str = "[{}]"
 
     @property
     def quoted(self) -> str:
@@ -102,11 +102,11 @@ class RejectedError(Exception):
         super().__init__(str(self.finding))
 
 
-class Surroundings(Protocol):
+class TranslationContext(Protocol):
     """The interface to the translation's caller: a node that watches Kubernetes, or an import."""
 
     @property
-    def is_reviewed(self) -> bool:
+    def is_import(self) -> bool:
         """Whether this is `meshlb import`, where an operator reads the findings before use.
 
         A node uses the routes without review, so it rejects an Ingress if one of its access rules
@@ -128,20 +128,22 @@ class Surroundings(Protocol):
             is_map: each key of the Secret is a user; otherwise all users are in the key `auth`.
         """
 
-    def authority_files(self, ingress: HostIngress, secret: str) -> Options:
+    def client_ca_options(self, ingress: HostIngress, secret: str) -> Options:
         """Return the option `client_ca` for a Secret, and `client_crl` if the Secret has a CRL.
 
         Raises:
             ValueError: the Secret is unusable; the message says why.
         """
 
-    def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
+    def add_service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
         """Add a pool for a port of a Service, and return its name; may raise `RejectedError`."""
 
-    def is_replaced(self, ingress: HostIngress, service: str, port: str, pool: Options) -> bool:
+    def is_pool_overridden(
+        self, ingress: HostIngress, service: str, port: str, pool: Options
+    ) -> bool:
         """Return whether the configuration file overrides the pool for this port of a Service."""
 
-    def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
+    def add_static_pool(self, ingress: HostIngress, pool: Options) -> str:
         """Add a pool with a fixed list of backends; return its name, or raise `RejectedError`."""
 
 
@@ -157,7 +159,7 @@ def external_backends(external_name: str, port: object) -> list[Options]:
 
 
 @functools.cache
-def kind_of(table: type[Table], option: str) -> Any:
+def option_kind(table: type[Table], option: str) -> Any:
     """Return the schema's `ValueKind` (parser and limits) for an option such as `auth.path`.
 
     For a numeric option, its `between` is the pair (minimum, maximum).
@@ -165,9 +167,9 @@ def kind_of(table: type[Table], option: str) -> Any:
     return paths.at(table, tuple(option.split(".")))
 
 
-def fault_of(table: type[Table], option: str, value: object) -> str:
+def schema_error(table: type[Table], option: str, value: object) -> str:
     """Validate `value` for an option of the schema; return an error message, or "" if valid."""
-    kind = kind_of(table, option)
+    kind = option_kind(table, option)
     try:
         kind.read(value, Path())
     except ValueError:

@@ -9,25 +9,29 @@ from typing import Final
 
 from meshlb.kubernetes.translation.objects import Finding
 
-REFUSED: Final = (
+LOGIN_ADVICE: Final = (
     "refuse these requests with a route that has `refuse` and `from` or `method`, or "
     "`users_file`; or in the application"
 )
-BY_ADDRESS: Final = "refuse these requests with a route that has `refuse`, and `from` or `not_from`"
-_OFF: Final = ("", "false", "off", "0", "none", "disabled", "no", "internet-facing")
+ADDRESS_LIST_ADVICE: Final = (
+    "refuse these requests with a route that has `refuse`, and `from` or `not_from`"
+)
+_OFF_VALUES: Final = ("", "false", "off", "0", "none", "disabled", "no", "internet-facing")
 """The values that turn a restriction off. `internet-facing` is the public `scheme` of an AWS ALB.
 """
 
-INTERNAL: Final = (
+INTERNAL_ADVICE: Final = (
     "only clients inside the network could reach it: make the Service of the nodes internal too"
 )
-_PERHAPS: Final = (
+_MIDDLEWARE_ADVICE: Final = (
     "may have asked for a login or refused requests: do so in the application or in front of the "
     "nodes"
 )
-_PLAIN_HTTP: Final = "plain HTTP was refused: remove the listener `http`, or have it redirect"
+_PLAIN_HTTP_ADVICE: Final = (
+    "plain HTTP was refused: remove the listener `http`, or have it redirect"
+)
 
-_CONTROLLERS: Final = re.compile(
+_CONTROLLER_DOMAINS: Final = re.compile(
     r"(?:^|\.)(?:nginx\.(?:org|com)|traefik\.\w+|traefik\.ingress\.kubernetes\.io|konghq\.com|"
     r"haproxy\.(?:org|com)|haproxy-ingress\.github\.io|haproxy\.router\.openshift\.io|"
     r"(?:alb|appgw|mse|kong)\.ingress\.kubernetes\.io|projectcontour\.io|contour\.heptio\.com|"
@@ -35,35 +39,35 @@ _CONTROLLERS: Final = re.compile(
     r"appscode\.com)|networking\.gke\.io|cloud\.google\.com|appprotect\.f5\.com)$"
 )
 """Matches the annotation domains (the part before the slash) of known Ingress controllers."""
-_TOOLS: Final = re.compile(
+_TOOL_DOMAINS: Final = re.compile(
     r"(?:^|\.)(?:kubectl\.kubernetes\.io|helm\.sh|argoproj\.io|cert-manager\.io|"
     r"external-dns\.\S+|service(?:\.beta)?\.kubernetes\.io|cattle\.io|toolkit\.fluxcd\.io|stakater\.com)$"
 )
 """Matches the annotation domains of tools such as Helm, which do not configure a controller."""
 
-_BY_NAME: Final = (
-    (r"^scheme$|private-ip|^internal", INTERNAL),
-    (r"allow-http$", _PLAIN_HTTP),
+_ADVICE_BY_NAME: Final = (
+    (r"^scheme$|private-ip|^internal", INTERNAL_ADVICE),
+    (r"allow-http$", _PLAIN_HTTP_ADVICE),
     (
         r"(?:allow|white|deny|black)-?list|source-?range|cidrs?\b|security-group|ip_whitelist|"
         r"(?:allow|deny|block)-ip",
-        BY_ADDRESS,
+        ADDRESS_LIST_ADVICE,
     ),
     (
         r"\bo?auth|oidc|jwt|login|basic-?auth|client-(?:ca|cert|crt)|mtls|mutual|verify-client|"
         r"\bwaf|firewall|modsecurity|app-protect|\biap\b|^deny|blacklist",
-        REFUSED,
+        LOGIN_ADVICE,
     ),
     (
         r"middlewares?$|plugins?$|plugin-config|policies$|policy$|backend-config$|frontendconfig|"
         r"conditions\.|skipper-(?:filter|predicate)|tls\.options|snippets?$|override$|getambassador",
-        _PERHAPS,
+        _MIDDLEWARE_ADVICE,
     ),
 )
 """Pairs of a regular expression for the names of access rules, and the advice; the first match
 wins.
 """
-_MORE: Final = re.compile(
+_HARMLESS_NAMES: Final = re.compile(
     r"auth-(?:realm|scope|session|on-un|header|cache|response)|realm$|snippet-version|cors|"
     r"(?:ssl|tls)-policy$"
 )
@@ -71,34 +75,34 @@ _MORE: Final = re.compile(
 """
 
 
-def why_open(name: str, value: str) -> str:
+def exposure_advice(name: str, value: str) -> str:
     """Return advice if ignoring an annotation may expose the application; otherwise ""."""
     text = value.strip().lower()
     # Unlike the other annotations, `allow-http` restricts access when it is false.
     is_unrestricted = text == "true" if name == "allow-http" else _is_off(text)
     if re.search("deny|black|block", name.lower()):
-        is_unrestricted = text in _OFF  # In a deny list, `0.0.0.0/0` is a restriction.
-    if is_unrestricted or _MORE.search(name.lower()):
+        is_unrestricted = text in _OFF_VALUES  # In a deny list, `0.0.0.0/0` is a restriction.
+    if is_unrestricted or _HARMLESS_NAMES.search(name.lower()):
         return ""
-    return next((advice for regex, advice in _BY_NAME if re.search(regex, name.lower())), "")
+    return next((advice for regex, advice in _ADVICE_BY_NAME if re.search(regex, name.lower())), "")
 
 
 def _is_off(text: str) -> bool:
     """Return whether a value turns a restriction off, or is an allow list with `0.0.0.0/0`."""
     # `::/0` alone is not everybody: it keeps all IPv4 clients out.
-    return text in _OFF or "0.0.0.0/0" in re.split(r"[,\s]+", text)
+    return text in _OFF_VALUES or "0.0.0.0/0" in re.split(r"[,\s]+", text)
 
 
 def finding_of(key: str, value: str) -> Finding | None:
     """Return the warning for an annotation of an Ingress or Service; None if it needs none."""
     domain, _, name = key.rpartition("/")
-    if not domain or _TOOLS.search(domain):
+    if not domain or _TOOL_DOMAINS.search(domain):
         return None
     name = name.removeprefix("ingress.")
-    if advice := why_open(name, value):
+    if advice := exposure_advice(name, value):
         return Finding(key, advice, value, is_access_rule=True)
     if name.endswith("static-ip-name"):
         return Finding(key, "give this address to the Service of the nodes")
-    if _CONTROLLERS.search(domain) and not _is_off(value.strip().lower()):
+    if _CONTROLLER_DOMAINS.search(domain) and not _is_off(value.strip().lower()):
         return Finding(key, "meshlb reads only the annotations of ingress-nginx")
     return None

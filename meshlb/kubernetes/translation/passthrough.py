@@ -12,7 +12,13 @@ without a host do not apply to clients that are passed through.
 """
 
 from meshlb.kubernetes.challenges import is_solver
-from meshlb.kubernetes.translation.drafts import Host, HostObject, Location, RouteDraft, service_of
+from meshlb.kubernetes.translation.drafts import (
+    HostState,
+    IngressState,
+    Location,
+    RouteDraft,
+    service_port_of,
+)
 from meshlb.kubernetes.translation.objects import (
     Finding,
 )
@@ -20,7 +26,7 @@ from meshlb.kubernetes.translation.placement import target_of
 from meshlb.kubernetes.translation.policy import blocked_networks
 
 
-def add_passthrough(host: Host) -> None:
+def add_passthrough(host: HostState) -> None:
     """Pass TLS to the Service of the path `/`, if an Ingress of its namespace asks for that."""
     # The location for `/` is the one with an empty `match`.
     root = next(
@@ -33,29 +39,29 @@ def add_passthrough(host: Host) -> None:
     )
     root_namespace = root.owner.name.namespace if root and host.name else None
     requesters = []
-    for ingress in host.objects:
+    for ingress in host.ingresses:
         if ingress.annotations.flag("ssl-passthrough") and ingress.name.namespace != root_namespace:
             advice = "needs a host, and a Service of this namespace at its path /; ignored"
-            ingress.annotations.add(Finding("ssl-passthrough", advice))
-        elif ingress.annotations.flag("ssl-passthrough") and ingress.rejected is None:
+            ingress.annotations.add_finding(Finding("ssl-passthrough", advice))
+        elif ingress.annotations.flag("ssl-passthrough") and ingress.rejection is None:
             requesters.append(ingress)
     if not (requesters and root):
         return
 
-    if blocker := _obstacle_to_passthrough(host, root.owner.name.namespace):
+    if blocker := _passthrough_blocker(host, root.owner.name.namespace):
         advice = f"{blocker}, so the nodes terminate TLS and encrypt again"
         for ingress in requesters:
-            ingress.annotations.add(Finding("ssl-passthrough", advice))
-        _encrypt_again(host, root.owner)
-    elif service_port := service_of(root.path):
-        host.passed_to = root.owner
-        host.draft.passthrough = host.surroundings.service_pool(
-            root.owner.ingress, *service_port, {}
+            ingress.annotations.add_finding(Finding("ssl-passthrough", advice))
+        _reencrypt(host, root.owner)
+    elif service_port := service_port_of(root.path):
+        host.passthrough_owner = root.owner
+        host.draft.passthrough_pool = host.context.add_service_pool(
+            root.owner.manifest, *service_port, {}
         )
-        _note_passthrough(host, root)
+        _warn_about_passthrough(host, root)
 
 
-def _note_passthrough(host: Host, root: Location) -> None:
+def _warn_about_passthrough(host: HostState, root: Location) -> None:
     """Warn about the paths and annotations that no longer apply to TLS clients."""
     advice = f"{root.owner.name} gets all TLS for the host, so only plain HTTP gets here"
     for location in host.locations:
@@ -63,34 +69,34 @@ def _note_passthrough(host: Host, root: Location) -> None:
         if location.target != root.target and not host.is_exempt(
             location, "no-tls-redirect-locations"
         ):
-            location.owner.annotations.add(Finding(f"path {location.path.text}", advice))
-    if root.owner.policy.options or root.owner.policy.cors or "sticky" in root.owner.pool:
+            location.owner.annotations.add_finding(Finding(f"path {location.path.text}", advice))
+    if root.owner.policy.options or root.owner.policy.cors or "sticky" in root.owner.pool_options:
         advice = "limits, headers and sticky sessions apply only to plain HTTP"
-        root.owner.annotations.add(Finding("ssl-passthrough", advice))
+        root.owner.annotations.add_finding(Finding("ssl-passthrough", advice))
 
 
-def _obstacle_to_passthrough(host: Host, namespace: str) -> str:
+def _passthrough_blocker(host: HostState, namespace: str) -> str:
     """Return why TLS cannot be passed through to a Service of `namespace`; empty if it can."""
-    oldest = host.objects[0].name
+    oldest = host.ingresses[0].name
     if oldest.namespace != namespace:
         return f"{oldest} is older"  # Passthrough would take its HTTPS requests away.
     if blocked_networks(host.config):
         return "clients could bypass `block-cidrs` of the ConfigMap"
 
-    in_namespace = (ingress for ingress in host.objects if ingress.name.namespace == namespace)
+    in_namespace = (ingress for ingress in host.ingresses if ingress.name.namespace == namespace)
     restricting = (
         ingress for ingress in in_namespace if ingress.restricts_access or ingress.restricts_host
     )
     # An Ingress that only answers ACME challenges does not count.
     owner = next(
-        (ingress for ingress in restricting if not is_solver(host.name, ingress.ingress)), None
+        (ingress for ingress in restricting if not is_solver(host.name, ingress.manifest)), None
     )
     return "" if owner is None else f"clients could bypass the access rule of {owner.name}"
 
 
-def _encrypt_again(host: Host, owner: HostObject) -> None:
+def _reencrypt(host: HostState, owner: IngressState) -> None:
     """Make the paths of `owner` use TLS both from clients to the node and from there to pods."""
-    owner.pool = {"tls": {"verify": False}, **owner.pool}
+    owner.pool_options = {"tls": {"verify": False}, **owner.pool_options}
     owner.policy.forces_https = True
 
     # The pool options have changed, so choose the pools again.
@@ -100,14 +106,14 @@ def _encrypt_again(host: Host, owner: HostObject) -> None:
             location.target = target_of(host, owner, location.path, location.match, pool_names)
 
 
-def misdirected(host: Host, https_routes: list[RouteDraft]) -> list[RouteDraft]:
+def with_421_if_passthrough(host: HostState, https_routes: list[RouteDraft]) -> list[RouteDraft]:
     """Return `https_routes`, with a 421 (Misdirected Request) for a host that is passed through.
 
     A browser may send a request for this host on its connection to another host with the same
     certificate. After a 421, it opens a new connection with the right server name (SNI).
     """
-    if not host.draft.passthrough:
+    if not host.draft.passthrough_pool:
         return https_routes
-    refusal = RouteDraft(host.objects[0].name, "/", {"host": host.name, "refuse": 421})
+    refusal = RouteDraft(host.ingresses[0].name, "/", {"host": host.name, "refuse": 421})
     # The routes of aliases stay.
     return [refusal, *(route for route in https_routes if route.options["host"] != host.name)]

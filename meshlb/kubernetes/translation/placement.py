@@ -11,13 +11,18 @@ from typing import Final
 
 from meshlb.kubernetes.translation import locations
 from meshlb.kubernetes.translation.drafts import (
-    CLOSED,
-    Host,
-    HostObject,
+    REFUSE_WITH_503,
+    HostState,
+    IngressState,
     Location,
-    service_of,
+    service_port_of,
 )
-from meshlb.kubernetes.translation.locations import EXACT, PREFIX, UNSPECIFIED, IngressPath
+from meshlb.kubernetes.translation.locations import (
+    EXACT,
+    IMPLEMENTATION_SPECIFIC,
+    PREFIX,
+    IngressPath,
+)
 from meshlb.kubernetes.translation.logins import LoginService
 from meshlb.kubernetes.translation.objects import (
     Finding,
@@ -28,57 +33,59 @@ from meshlb.kubernetes.translation.objects import (
 _NOT_A_SERVICE: Final = "expected a Service; its paths get 503"
 
 
-def add_locations(host: Host) -> None:
+def add_locations(host: HostState) -> None:
     """Fill in `host.locations` from all Ingresses, in the order in which they are tried."""
     location_by_match: dict[tuple[object, ...], Location] = {}
-    for ingress in host.objects:
+    for ingress in host.ingresses:
         for location in _locations_of(host, ingress):
             first = location_by_match.setdefault(tuple(location.match.items()), location)
             is_harmless_duplicate = first.owner is ingress and first.target == location.target
             if first is not location and not is_harmless_duplicate:
                 advice = f"{first.owner.name} already has this path; left out"
-                ingress.annotations.add(Finding(f"path {location.path.text}", advice))
+                ingress.annotations.add_finding(Finding(f"path {location.path.text}", advice))
 
     # The empty key is that of the path `/`, which matches all requests.
     if () not in location_by_match and (default := _default_location(host)):
         location_by_match[()] = default
-    host.locations = sorted(location_by_match.values(), key=partial(_order_of, host), reverse=True)
-    if not host.has_expressions:
-        _settle_wildcards(host)
-        _widen_guards(host)
+    host.locations = sorted(
+        location_by_match.values(), key=partial(_location_sort_key, host), reverse=True
+    )
+    if not host.has_regex_paths:
+        _check_wildcard_paths(host)
+        _widen_access_rules(host)
 
 
-def _order_of(host: Host, location: Location) -> tuple[bool, int, str]:
+def _location_sort_key(host: HostState, location: Location) -> tuple[bool, int, str]:
     text = location.path.text
-    return locations.order_of(text, location.match, has_expressions=host.has_expressions)
+    return locations.path_sort_key(text, location.match, has_regex_paths=host.has_regex_paths)
 
 
-def _locations_of(host: Host, ingress: HostObject) -> Iterator[Location]:
+def _locations_of(host: HostState, ingress: IngressState) -> Iterator[Location]:
     """Yield the locations for the paths of an Ingress; an invalid path rejects the Ingress."""
     exact_paths = {path.text for path in ingress.paths if path.kind == EXACT}
     pool_names: dict[tuple[str, str], str] = {}
     for path in ingress.paths:
         try:
-            if host.has_expressions and path.kind != locations.WILDCARDS:
-                wants_regex = ingress.wants_expression(path.text)
+            if host.has_regex_paths and path.kind != locations.WILDCARDS:
+                wants_regex = ingress.wants_regex(path.text)
                 if not wants_regex and path.kind != EXACT and path.text in exact_paths:
                     # The prefix would get the same regex as the exact path with the same text.
                     path = path._replace(text=f"{path.text.rstrip('/')}/")
-                match = locations.regex_match(path, is_meant=wants_regex)
+                match = locations.regex_match(path, wants_regex=wants_regex)
             else:
                 match = locations.plain_match(path)
         except RejectedError as error:
-            ingress.rejected = ingress.rejected or error.finding
+            ingress.rejection = ingress.rejection or error.finding
             # No route can match this path, so answer 503 below its literal prefix, if it has one.
-            prefix = locations.plain_beginning(path.text)
-            ingress.is_unplaced |= prefix == "/"
+            prefix = locations.literal_prefix(path.text)
+            ingress.has_unrouted_paths |= prefix == "/"
             if prefix != "/":
                 yield Location(ingress, path, {"path": f"{prefix}**"})  # `**` ignores case.
         else:
             target = target_of(host, ingress, path, match, pool_names)
             yield Location(ingress, path, match, target)
 
-            is_prefix = path.kind != EXACT and not ingress.wants_expression(path.text)
+            is_prefix = path.kind != EXACT and not ingress.wants_regex(path.text)
             if (
                 "path_regex" in match
                 and is_prefix
@@ -92,40 +99,42 @@ def _locations_of(host: Host, ingress: HostObject) -> Iterator[Location]:
                 yield Location(ingress, slash_path, slash_match, target)
 
 
-def _default_location(host: Host) -> Location | None:
+def _default_location(host: HostState) -> Location | None:
     """Return the location for requests that match no path; None if the host has none.
 
     The host's oldest Ingress defines it, by its `defaultBackend` or its redirect. For the catch-all
     host, it is the oldest Ingress with a `defaultBackend`, preferably one without rules.
     """
-    with_default = [ingress for ingress in host.objects if "defaultBackend" in ingress.ingress.spec]
-    owner = host.objects[0]
+    with_default = [
+        ingress for ingress in host.ingresses if "defaultBackend" in ingress.manifest.spec
+    ]
+    owner = host.ingresses[0]
     if not host.name and with_default:
-        owner = min(with_default, key=lambda ingress: bool(ingress.ingress.spec["rules"]))
+        owner = min(with_default, key=lambda ingress: bool(ingress.manifest.spec["rules"]))
     for ingress in with_default:
         if ingress is not owner:
             advice = f"{owner.name} is older, and gets the other paths of the host; left out"
-            ingress.annotations.add(Finding("defaultBackend", advice))
+            ingress.annotations.add_finding(Finding("defaultBackend", advice))
 
-    has_rules = bool(owner.ingress.spec["rules"])
+    has_rules = bool(owner.manifest.spec["rules"])
     if owner not in with_default and not (host.name and owner.policy.redirect):
         return None
-    path = IngressPath("/", PREFIX, owner.ingress.spec.get("defaultBackend", {}))
+    path = IngressPath("/", PREFIX, owner.manifest.spec.get("defaultBackend", {}))
     # Redirects and rewrites do not apply to an Ingress that has only a `defaultBackend`.
     if not has_rules:
         owner.policy.redirect = {}
-    target = target_of(host, owner, path, {}, {}, rewrites=has_rules)
+    target = target_of(host, owner, path, {}, {}, applies_rewrite=has_rules)
     return Location(owner, path, {}, target)
 
 
 def target_of(
-    host: Host,
-    ingress: HostObject,
+    host: HostState,
+    ingress: IngressState,
     path: IngressPath,
     match: Options,
     pool_names: dict[tuple[str, str], str],
     *,
-    rewrites: bool = True,
+    applies_rewrite: bool = True,
 ) -> Options:
     """Return the route options that say what answers at a path: a pool, a redirect or a 503.
 
@@ -134,32 +143,32 @@ def target_of(
     Args:
         match: the route options that match the path.
         pool_names: a cache of the names of the Ingress's pools, by Service and port.
-        rewrites: whether to apply `rewrite-target`.
+        applies_rewrite: whether to apply `rewrite-target`.
     """
-    if ingress.rejected is not None or ingress.policy.redirect:
+    if ingress.rejection is not None or ingress.policy.redirect:
         return {}
-    if "options" in path.backend and host.surroundings.is_reviewed:
+    if "options" in path.backend and host.context.is_import:
         # `meshlb import` puts finished options here, as for an action of a cloud's load balancer.
         return dict(path.backend["options"])
-    if (service_port := service_of(path)) is None:
-        ingress.annotations.add(Finding(f"path {path.text}", _NOT_A_SERVICE))
-        return CLOSED
+    if (service_port := service_port_of(path)) is None:
+        ingress.annotations.add_finding(Finding(f"path {path.text}", _NOT_A_SERVICE))
+        return REFUSE_WITH_503
 
     try:
         target = {}
-        if rewrites and ingress.rewrites(path.text):
-            target = locations.rewriting(ingress.annotations.text("rewrite-target"), match)
+        if applies_rewrite and ingress.rewrites_path(path.text):
+            target = locations.rewrite_options(ingress.annotations.text("rewrite-target"), match)
         if "redirect" not in target and service_port not in pool_names:
-            pool_names[service_port] = host.surroundings.service_pool(
-                ingress.ingress, *service_port, ingress.pool_at(path)
+            pool_names[service_port] = host.context.add_service_pool(
+                ingress.manifest, *service_port, ingress.pool_options_at(path)
             )
     except RejectedError as error:
-        ingress.rejected = error.finding
+        ingress.rejection = error.finding
         return {}
     return target if "redirect" in target else {**target, "pool": pool_names[service_port]}
 
 
-def _settle_wildcards(host: Host) -> None:
+def _check_wildcard_paths(host: HostState) -> None:
     """Check the paths that contain `*`, which is literal in ingress-nginx but a wildcard here.
 
     Such a path takes requests that ingress-nginx gives to a shorter path. It is dropped if that
@@ -177,24 +186,26 @@ def _settle_wildcards(host: Host) -> None:
             for other in host.locations
             if other.owner is not owner and path.text.startswith(other.path.text)
         ]
-        is_unrestricted = not (owner.rejected or owner.restricts_access)
+        is_unrestricted = not (owner.rejection or owner.restricts_access)
         crosses_namespaces = any(
             ingress.name.namespace != owner.name.namespace for ingress in shorter_path_owners
         )
         if crosses_namespaces or (
             is_unrestricted
-            and any(ingress.rejected or ingress.restricts_access for ingress in shorter_path_owners)
+            and any(
+                ingress.rejection or ingress.restricts_access for ingress in shorter_path_owners
+            )
         ):
             advice = "needs `use-regex`, or a shorter path of another object applies; left out"
             host.locations.remove(location)
-        elif host.surroundings.is_reviewed:
+        elif host.context.is_import:
             continue
         else:
             advice = "has no `use-regex`, so each `*` stands for any characters"
-        owner.annotations.add(Finding(f"path {path.text}", advice))
+        owner.annotations.add_finding(Finding(f"path {path.text}", advice))
 
 
-def _widen_guards(host: Host) -> None:
+def _widen_access_rules(host: HostState) -> None:
     """Apply the access rule of an `ImplementationSpecific` `/admin` to `/admin.php` too.
 
     ingress-nginx reads such a path as a `Prefix`, which matches whole segments. But many people
@@ -206,39 +217,45 @@ def _widen_guards(host: Host) -> None:
         owner = location.owner
         text = location.match.get("path", "")
         # Skip other path types, wildcards, and paths that end in a slash or needed escaping.
-        if location.path.kind != UNSPECIFIED or location.path.text != text or "*" in text:
+        if (
+            location.path.kind != IMPLEMENTATION_SPECIFIC
+            or location.path.text != text
+            or "*" in text
+        ):
             continue
         if not owner.restricts_access:
             continue
 
         # Find the location that would otherwise get `/admin.php`.
         later = host.locations[index + 1 :]
-        parent = next((other for other in later if text.startswith(_below(other.match))), None)
-        if parent is None or parent.owner.restricts_access or parent.owner.rejected:
+        parent = next(
+            (other for other in later if text.startswith(_path_with_slash(other.match))), None
+        )
+        if parent is None or parent.owner.restricts_access or parent.owner.rejection:
             continue
         if "pool" in parent.target and parent.owner.name.namespace == owner.name.namespace:
             widened = Location(owner, location.path, {"path": f"{text}*"}, parent.target)
             host.locations.insert(index + 1, widened)
             advice = f"its access rule also covers {text}…; `pathType: Prefix` ends it at a slash"
-            owner.annotations.add(Finding(f"path {text}", advice))
+            owner.annotations.add_finding(Finding(f"path {text}", advice))
 
 
-def find_login_services(host: Host) -> None:
+def resolve_login_services(host: HostState) -> None:
     """Set the login of each Ingress that has a login service; reject it if that is impossible."""
-    for ingress in host.objects:
-        if ingress.service is not None and ingress.rejected is None:
+    for ingress in host.ingresses:
+        if ingress.login_service is not None and ingress.rejection is None:
             try:
-                ingress.policy.login = {"auth": _auth_of(host, ingress, ingress.service)}
+                ingress.policy.login = {"auth": _auth_option(host, ingress, ingress.login_service)}
             except RejectedError as error:
-                ingress.rejected = error.finding
+                ingress.rejection = error.finding
 
 
-def _auth_of(host: Host, ingress: HostObject, service: LoginService) -> Options:
+def _auth_option(host: HostState, ingress: IngressState, service: LoginService) -> Options:
     """Return the `auth` option of a route for a login service, or raise `RejectedError`.
 
     If the service is at an unrestricted path of this same host, its pool is asked directly.
     """
-    if service.site == host.name:
+    if service.authority == host.name:
         # `{target}` is the placeholder for the client's path and query.
         path = service.options["path"].replace("{target}", "/").partition("?")[0]
         location = next(
@@ -247,16 +264,16 @@ def _auth_of(host: Host, ingress: HostObject, service: LoginService) -> Options:
         is_exempt = location is not None and host.is_exempt(location, "no-auth-locations")
         if (
             location is None
-            or location.owner.rejected
-            or (location.owner.service and not is_exempt)
+            or location.owner.rejection
+            or (location.owner.login_service and not is_exempt)
         ):
             # The application itself might answer, and so let everybody in.
             advice = f"expected an object without a login that serves {path} of this host"
             raise RejectedError("auth-url", advice)
         if location.target.keys() == {"pool"} and not location.owner.restricts_access:
             return {**service.options, **location.target}
-    return service.elsewhere(ingress.ingress, host.surroundings)
+    return service.auth_with_own_pool(ingress.manifest, host.context)
 
 
-def _below(match: Options) -> str:
+def _path_with_slash(match: Options) -> str:
     return f"{match.get('path', '')}/"

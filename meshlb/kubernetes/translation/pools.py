@@ -14,12 +14,12 @@ from meshlb.kubernetes.translation.objects import (
     SERVICE_UPSTREAM,
     Options,
     RejectedError,
-    fault_of,
-    kind_of,
+    option_kind,
+    schema_error,
 )
-from meshlb.kubernetes.translation.shared_key import shared_pool
+from meshlb.kubernetes.translation.shared_key import shared_key_pool_options
 
-PAUSE_S: Final = 60.0
+DEFAULT_STREAM_TIMEOUT_S: Final = 60.0
 """How long the transfer of a body may stall by default, both in ingress-nginx and in meshlb."""
 
 _PROTOCOLS: Final[dict[str, Options]] = {
@@ -37,130 +37,141 @@ _TIMEOUTS: Final = {
 """Maps annotations for time-outs to the options of a pool."""
 
 
-def pool_of(asked: Annotations, *, is_reviewed: bool = False) -> Options:
+def pool_options_of(annotations: Annotations, *, is_import: bool = False) -> Options:
     """Return the options for the pools of an Ingress, without their backends.
 
     Args:
-        is_reviewed: whether this is for `meshlb import`, and not for a running node.
+        is_import: whether this is for `meshlb import`, and not for a running node.
 
     Raises:
         RejectedError: the pods cannot be reached in the way that the Ingress asks for.
     """
-    pool = {**_protocol(asked), **_balance(asked, is_reviewed=is_reviewed)}
+    pool = {
+        **_protocol_options(annotations),
+        **_balancing_options(annotations, is_import=is_import),
+    }
     for name, option in _TIMEOUTS.items():
-        if seconds := asked.number(name):
-            pool[option] = _duration(asked, name, option, seconds)
-    pool |= _stream_timeout(asked)
-    if asked.flag("service-upstream") and "sticky" in pool:
-        asked.note("service-upstream", "sticky sessions need the addresses of the pods; ignored")
-    elif asked.flag("service-upstream"):
+        if seconds := annotations.number(name):
+            pool[option] = _capped_duration(annotations, name, option, seconds)
+    pool |= _stream_timeout(annotations)
+    if annotations.flag("service-upstream") and "sticky" in pool:
+        annotations.warn(
+            "service-upstream", "sticky sessions need the addresses of the pods; ignored"
+        )
+    elif annotations.flag("service-upstream"):
         pool[SERVICE_UPSTREAM] = True
     return pool
 
 
-def _stream_timeout(asked: Annotations) -> Options:
+def _stream_timeout(annotations: Annotations) -> Options:
     """Return the option `stream_timeout`, the longest that the transfer of a body may stall.
 
     nginx has a time-out for each direction, and meshlb has one for both. The send time-out is used
     only if it exceeds both the read time-out and the default.
     """
-    read_s = asked.number("proxy-read-timeout")
-    send_s = asked.number("proxy-send-timeout")
-    if send_s and send_s > max(read_s or 0, PAUSE_S):
-        return {"stream_timeout": _duration(asked, "proxy-send-timeout", "stream_timeout", send_s)}
+    read_s = annotations.number("proxy-read-timeout")
+    send_s = annotations.number("proxy-send-timeout")
+    if send_s and send_s > max(read_s or 0, DEFAULT_STREAM_TIMEOUT_S):
+        return {
+            "stream_timeout": _capped_duration(
+                annotations, "proxy-send-timeout", "stream_timeout", send_s
+            )
+        }
     if read_s:
-        limit_s = kind_of(PoolSettings, "stream_timeout").between[1]
+        limit_s = option_kind(PoolSettings, "stream_timeout").value_range[1]
         return {"stream_timeout": show_duration(min(read_s, limit_s))}
     return {}
 
 
-def _duration(asked: Annotations, name: str, option: str, seconds: int) -> str:
+def _capped_duration(annotations: Annotations, name: str, option: str, seconds: int) -> str:
     """Format `seconds`, from the annotation `name`, as a duration within the limit of `option`."""
-    limit_s = kind_of(PoolSettings, option).between[1]
+    limit_s = option_kind(PoolSettings, option).value_range[1]
     # A shortened connect time-out needs no warning: the kernel gives up at about that time anyway.
     if seconds > limit_s and option != "connect_timeout":
-        asked.note(name, f"is shortened to {show_duration(limit_s)}")
+        annotations.warn(name, f"is shortened to {show_duration(limit_s)}")
     return show_duration(min(seconds, limit_s))
 
 
-def _protocol(asked: Annotations) -> Options:
+def _protocol_options(annotations: Annotations) -> Options:
     """Return the pool options for `backend-protocol` and `proxy-ssl-*`."""
-    protocol = asked.text("backend-protocol").upper() or "HTTP"
+    protocol = annotations.text("backend-protocol").upper() or "HTTP"
     if protocol == "FCGI":
         raise RejectedError("backend-protocol", "meshlb does not speak FastCGI", protocol)
     if protocol not in _PROTOCOLS:
-        asked.note("backend-protocol", f"expected one of {', '.join(_PROTOCOLS)}; pods get HTTP")
+        annotations.warn(
+            "backend-protocol", f"expected one of {', '.join(_PROTOCOLS)}; pods get HTTP"
+        )
     pool = _PROTOCOLS.get(protocol, {})
 
     # If pods are to be verified by this Secret, `Annotations` has already reported it.
-    if "tls" in pool and asked.has("proxy-ssl-secret") and not asked.unenforced:
-        asked.note("proxy-ssl-secret", "meshlb shows pods no certificate")
-    verifies_pods = asked.text("proxy-ssl-verify") == "on"
+    if "tls" in pool and annotations.has("proxy-ssl-secret") and not annotations.unenforceable_rule:
+        annotations.warn("proxy-ssl-secret", "meshlb shows pods no certificate")
+    verifies_pods = annotations.text("proxy-ssl-verify") == "on"
     if "tls" not in pool:
         return pool
     if not verifies_pods:
-        return {**pool, "tls": {"verify": False, **_unverified_name(asked)}}
+        return {**pool, "tls": {"verify": False, **_sni_option(annotations)}}
     tls = {}
-    if server_name := asked.text("proxy-ssl-name"):
-        if fault := fault_of(PoolSettings, "tls.server_name", server_name):
+    if server_name := annotations.text("proxy-ssl-name"):
+        if fault := schema_error(PoolSettings, "tls.server_name", server_name):
             raise RejectedError("proxy-ssl-name", fault, server_name)
         tls["server_name"] = server_name
     return {**pool, "tls": tls}
 
 
-def _unverified_name(asked: Annotations) -> Options:
+def _sni_option(annotations: Annotations) -> Options:
     """Return the TLS option `server_name` (SNI) for pods whose certificates are not verified."""
-    if not (name := asked.text("proxy-ssl-name")):
+    if not (name := annotations.text("proxy-ssl-name")):
         return {}
-    if asked.text("proxy-ssl-server-name") != "on":
+    if annotations.text("proxy-ssl-server-name") != "on":
         advice = f"has no effect without `proxy-ssl-server-name: on`, {AS_IN_NGINX}"
-    elif fault := fault_of(PoolSettings, "tls.server_name", name):
+    elif fault := schema_error(PoolSettings, "tls.server_name", name):
         advice = f"{fault}; ignored"
     else:
         return {"server_name": name}
-    asked.note("proxy-ssl-name", advice)
+    annotations.warn("proxy-ssl-name", advice)
     return {}
 
 
-def _balance(asked: Annotations, *, is_reviewed: bool) -> Options:
+def _balancing_options(annotations: Annotations, *, is_import: bool) -> Options:
     """Return the pool options that choose a pod for a request.
 
     In order of precedence, they come from `meshlb.io/shared-key`, cookie affinity,
     `upstream-hash-by` and `load-balance`. With cookie affinity, `load-balance` still places new
     sessions.
     """
-    if shared_key_options := shared_pool(asked):
-        for name in filter(asked.has, ("affinity", "upstream-hash-by", "load-balance")):
-            asked.note(name, f"has no effect next to `{SHARED_KEY}`")
+    if shared_key_options := shared_key_pool_options(annotations):
+        for name in filter(annotations.has, ("affinity", "upstream-hash-by", "load-balance")):
+            annotations.warn(name, f"has no effect next to `{SHARED_KEY}`")
         return shared_key_options
     pool: Options = {}
-    if asked.text("affinity") == "cookie":
-        pool["sticky"] = [_cookie(asked)]
-        _note_moves(asked)
-    elif asked.text("affinity").lower() not in ("", "none", "false"):
-        asked.note("affinity", "expected cookie; ignored")
-    if pool and asked.has("upstream-hash-by"):
-        asked.note("upstream-hash-by", f"has no effect next to `affinity`, {AS_IN_NGINX}")
-    if not pool and (hash_options := _hash(asked, is_reviewed=is_reviewed)):
+    if annotations.text("affinity") == "cookie":
+        pool["sticky"] = [_cookie_rule(annotations)]
+        _warn_about_session_moves(annotations)
+    elif annotations.text("affinity").lower() not in ("", "none", "false"):
+        annotations.warn("affinity", "expected cookie; ignored")
+    if pool and annotations.has("upstream-hash-by"):
+        annotations.warn("upstream-hash-by", f"has no effect next to `affinity`, {AS_IN_NGINX}")
+    if not pool and (hash_options := _hash_options(annotations, is_import=is_import)):
         return {"balance": "rendezvous", **hash_options}
-    if (method := asked.text("load-balance")) in ("ewma", "least_conn"):
+    if (method := annotations.text("load-balance")) in ("ewma", "least_conn"):
         pool["balance"] = "least-connections"
     elif method not in ("", "round_robin"):
-        asked.note("load-balance", "expected round_robin or ewma; ignored")
+        annotations.warn("load-balance", "expected round_robin or ewma; ignored")
     return pool
 
 
-def _hash(asked: Annotations, *, is_reviewed: bool) -> Options:
+def _hash_options(annotations: Annotations, *, is_import: bool) -> Options:
     """Return the pool options for `upstream-hash-by`; empty if a pool cannot hash that key.
 
     Only an import accepts the host, the path, or a combination of variables as the key. A running
     node serves such Ingresses without that hash, so starting to apply it would move their clients.
     """
-    if not (text := asked.text("upstream-hash-by")):
+    if not (text := annotations.text("upstream-hash-by")):
         return {}
     variable = text.strip("${}")
     is_one_variable = re.fullmatch(r"\w+", variable, re.ASCII)
-    is_supported = is_reviewed or (
+    is_supported = is_import or (
         is_one_variable and variable not in ("document_uri", "host", "uri")
     )
     expression = f"${variable}" if is_one_variable else text
@@ -172,74 +183,84 @@ def _hash(asked: Annotations, *, is_reviewed: bool) -> Options:
         for key in keys
     ):
         advice = "expected one variable for the address, the URI, a header, a cookie or an argument"
-        asked.note("upstream-hash-by", f"{advice}; ignored")
+        annotations.warn("upstream-hash-by", f"{advice}; ignored")
         return {}
     if keys[0].note:
-        asked.note("upstream-hash-by", keys[0].note)
+        annotations.warn("upstream-hash-by", keys[0].note)
     if keys[0].hash_by:
         return {"hash_by": keys[0].hash_by}
     # Unlike a plain hash, a sticky rule moves no client when the Service is scaled.
     return {"sticky": [key.rule(show_duration(HASHED_TTL_S)) for key in keys]}
 
 
-def _note_moves(asked: Annotations) -> None:
+def _warn_about_session_moves(annotations: Annotations) -> None:
     """Warn about annotations that ask to move or keep sessions differently from meshlb."""
-    if (mode := asked.text("affinity-mode")) == "balanced":
-        asked.note("affinity-mode", "new pods get only new sessions, so that nobody loses one")
+    if (mode := annotations.text("affinity-mode")) == "balanced":
+        annotations.warn(
+            "affinity-mode", "new pods get only new sessions, so that nobody loses one"
+        )
     elif mode not in ("", "persistent"):
-        asked.note("affinity-mode", "expected persistent or balanced; ignored")
-    if not asked.flag("session-cookie-change-on-failure", default=True):
-        asked.note(
+        annotations.warn("affinity-mode", "expected persistent or balanced; ignored")
+    if not annotations.flag("session-cookie-change-on-failure", default=True):
+        annotations.warn(
             "session-cookie-change-on-failure", "a session moves if its pod cannot be reached"
         )
 
 
 def _is_valid_name(by: str, name: str | None) -> bool:
     """Return whether `name` is valid in a sticky rule of the kind `by`, such as `cookie`."""
-    name_syntax = KINDS[by].names
+    name_syntax = KINDS[by].name_syntax
     if name is None or name_syntax is None:
         return True
-    return not fault_of(PoolSettings, "sticky.*.name", name) and bool(name_syntax.allow(name))
+    return not schema_error(PoolSettings, "sticky.*.name", name) and bool(
+        name_syntax.is_valid(name)
+    )
 
 
-def _cookie(asked: Annotations) -> Options:
+def _cookie_rule(annotations: Annotations) -> Options:
     """Return the sticky rule for `affinity: cookie`, from the annotations `session-cookie-*`."""
     rule: Options = {"by": "cookie"}
-    name = asked.text("session-cookie-name")
+    name = annotations.text("session-cookie-name")
     if name and _is_valid_name("cookie", name):
         rule["name"] = name
     elif name:
-        asked.note("session-cookie-name", "is not a valid name of a cookie; ignored")
+        annotations.warn("session-cookie-name", "is not a valid name of a cookie; ignored")
 
     # Browsers follow Max-Age if a cookie has both, so that annotation comes first.
     for annotation in ("session-cookie-max-age", "session-cookie-expires"):
-        if seconds := asked.number(annotation):
+        if seconds := annotations.number(annotation):
             rule |= {
-                "ttl": _duration(asked, annotation, "sticky.*.ttl", seconds),
+                "ttl": _capped_duration(annotations, annotation, "sticky.*.ttl", seconds),
                 "persistent": True,
             }
             break
         if seconds == 0:
-            asked.note(annotation, "browsers would delete the cookie at once; ignored")
+            annotations.warn(annotation, "browsers would delete the cookie at once; ignored")
 
-    if asked.flag("session-cookie-secure"):
+    if annotations.flag("session-cookie-secure"):
         rule["secure"] = True
-    if (same_site := asked.text("session-cookie-samesite").lower()) in ("lax", "strict", "none"):
+    if (same_site := annotations.text("session-cookie-samesite").lower()) in (
+        "lax",
+        "strict",
+        "none",
+    ):
         rule["same_site"] = same_site
     elif same_site:
-        asked.note("session-cookie-samesite", "expected Lax, Strict or None; ignored")
+        annotations.warn("session-cookie-samesite", "expected Lax, Strict or None; ignored")
 
     # Browsers accept a `__Host-` cookie only without a domain, and with the path `/`.
-    if domain := asked.text("session-cookie-domain").removeprefix("."):
-        if name.lower().startswith("__host-") or fault_of(PoolSettings, "sticky.*.domain", domain):
-            asked.note("session-cookie-domain", "browsers would reject the cookie; ignored")
+    if domain := annotations.text("session-cookie-domain").removeprefix("."):
+        if name.lower().startswith("__host-") or schema_error(
+            PoolSettings, "sticky.*.domain", domain
+        ):
+            annotations.warn("session-cookie-domain", "browsers would reject the cookie; ignored")
         else:
             rule["domain"] = domain
-    if (path := asked.text("session-cookie-path")) not in ("", "/"):
-        if fault := fault_of(PoolSettings, "sticky.*.path", path):
-            asked.note("session-cookie-path", f"{fault}; ignored")
+    if (path := annotations.text("session-cookie-path")) not in ("", "/"):
+        if fault := schema_error(PoolSettings, "sticky.*.path", path):
+            annotations.warn("session-cookie-path", f"{fault}; ignored")
         elif name.lower().startswith("__host-"):
-            asked.note("session-cookie-path", "browsers would reject the cookie; ignored")
+            annotations.warn("session-cookie-path", "browsers would reject the cookie; ignored")
         else:
             rule["path"] = path
     return rule

@@ -15,43 +15,49 @@ from typing import Final
 from meshlb.config.schema import RouteSettings
 from meshlb.kubernetes.challenges import is_solver
 from meshlb.kubernetes.translation import location_rewrites, snippets
-from meshlb.kubernetes.translation.drafts import CLOSED, Host, HostObject, Location, RouteDraft
+from meshlb.kubernetes.translation.drafts import (
+    REFUSE_WITH_503,
+    HostState,
+    IngressState,
+    Location,
+    RouteDraft,
+)
 from meshlb.kubernetes.translation.objects import (
     Finding,
     Options,
     RejectedError,
-    fault_of,
+    schema_error,
 )
-from meshlb.kubernetes.translation.passthrough import misdirected
+from meshlb.kubernetes.translation.passthrough import with_421_if_passthrough
 from meshlb.kubernetes.translation.policy import blocked_networks, redirect_to
 from meshlb.kubernetes.translation.server_rewrites import rewritten_locations
 
-HIDING_ROUTES_MAX: Final = 32
+SHADOWING_ROUTES_MAX: Final = 32
 """The most routes of a `server-snippet` that are checked for shadowing a path. The check is slow,
 and only leads to a warning.
 """
 
 TO_HTTPS: Final = "https://{host}"
-_TWIN: Final = "from-to-www-redirect"
+_WWW_ANNOTATION: Final = "from-to-www-redirect"
 
 
-def add_routes(host: Host) -> bool:
+def add_routes(host: HostState) -> bool:
     """Fill in the HTTP and HTTPS routes of `host.draft`.
 
     Return False if an Ingress was rejected in the process; the caller then has to call this again.
     """
-    _close_neighbours(host)
-    if host.passed_to is not None and host.passed_to.rejected is not None:
-        host.draft.passthrough = ""
-    served = [ingress for ingress in host.objects if ingress.rejected is None]
+    _reject_bypassing_ingresses(host)
+    if host.passthrough_owner is not None and host.passthrough_owner.rejection is not None:
+        host.draft.passthrough_pool = ""
+    served = [ingress for ingress in host.ingresses if ingress.rejection is None]
 
     https_routes = [*_host_routes(host, served)]
     http_routes = [*https_routes]
-    to_https = _to_https(host)
+    to_https = _https_redirect(host)
     redirected_count = 0
     location_count = 0
-    route_groups = [*_steps(host, served)]
-    location_rewrites.add_refusals(host, [routes for _, routes in route_groups])
+    route_groups = [*_route_groups(host, served)]
+    location_rewrites.copy_bypassed_rules(host, [routes for _, routes in route_groups])
     for location, routes in route_groups:
         https_routes += routes
         if location is not None:
@@ -69,27 +75,30 @@ def add_routes(host: Host) -> bool:
     if host.draft.has_tls and 0 < redirected_count == location_count:
         http_routes = [RouteDraft(host.locations[-1].owner.name, "/", to_https)]
 
-    https_routes_with_host = [*_at_all_names(host, https_routes)]
-    requirements = host.certificates
+    https_routes_with_host = [*_for_each_host_name(host, https_routes)]
+    requirements = host.client_certificates
     certificate_routes = []
     if requirements:
         certificate_routes = [
-            RouteDraft(requirements.owner, "/", route) for route in requirements.for_tls
+            RouteDraft(requirements.owner, "/", route)
+            for route in requirements.no_certificate_routes
         ]
-    host.draft.secure = [
-        *misdirected(host, [*_at_all_names(host, certificate_routes), *https_routes_with_host]),
-        *_twin(host, "https"),
+    host.draft.https_routes = [
+        *with_421_if_passthrough(
+            host, [*_for_each_host_name(host, certificate_routes), *https_routes_with_host]
+        ),
+        *_www_redirect(host, "https"),
     ]
     # If nothing is redirected, HTTP shares the route objects of HTTPS, which are validated once.
-    host.draft.plain = [
-        *(_at_all_names(host, http_routes) if redirected_count else https_routes_with_host),
-        *_twin(host, "http"),
+    host.draft.http_routes = [
+        *(_for_each_host_name(host, http_routes) if redirected_count else https_routes_with_host),
+        *_www_redirect(host, "http"),
     ]
-    return all(ingress.rejected is None for ingress in served)
+    return all(ingress.rejection is None for ingress in served)
 
 
-def _steps(
-    host: Host, served: Sequence[HostObject]
+def _route_groups(
+    host: HostState, served: Sequence[IngressState]
 ) -> Iterator[tuple[Location | None, list[RouteDraft]]]:
     """Yield the host's routes in order, in groups of (location, its routes).
 
@@ -102,65 +111,69 @@ def _steps(
     wrapping_routes = None  # Its other routes, which are merged into those of each location.
     rewritten = []  # The locations for the snippet's rewrites, which are tried first.
     yielded: list[RouteDraft] = []
-    host.first_with(snippets.SERVER)  # Called only to warn the Ingresses with a later snippet.
+    host.oldest_with_annotation(
+        snippets.SERVER_SNIPPET
+    )  # Called only to warn the Ingresses with a later snippet.
     snippet_owner = next(
-        (ingress for ingress in served if snippets.SERVER in ingress.snippets), None
+        (ingress for ingress in served if snippets.SERVER_SNIPPET in ingress.snippets), None
     )
     if snippet_owner:
         leading_routes, wrapping_routes = snippets.split_at_pods(
-            snippet_owner.snippets[snippets.SERVER]
+            snippet_owner.snippets[snippets.SERVER_SNIPPET]
         )
         pending = [RouteDraft(snippet_owner.name, "/", route) for route in leading_routes]
         rewritten = [*rewritten_locations(host, snippet_owner)]
-    regex_paths_win = snippet_owner is not None and _opens_by_patterns(host, snippet_owner)
+    regex_paths_win = snippet_owner is not None and _regex_paths_win(host, snippet_owner)
 
     for index, location in enumerate((*rewritten, *host.locations)):
         owner = location.owner
         path_text = location.path.text
         if snippet_owner is not None and index >= len(rewritten):
             # First yield those routes of the snippet that take precedence over this location.
-            positions = snippets.preceding([route.options for route in pending], location)
+            positions = snippets.indexes_preceding([route.options for route in pending], location)
             ahead = [pending[position] for position in sorted(positions)]
             pending = [route for position, route in enumerate(pending) if position not in positions]
-            yielded += ahead[: HIDING_ROUTES_MAX - len(yielded)]
+            yielded += ahead[: SHADOWING_ROUTES_MAX - len(yielded)]
             refusals = [
-                *_kept_refusals(snippet_owner, pending, location, by_patterns=regex_paths_win)
+                *_inherited_refusals(
+                    snippet_owner, pending, location, regex_paths_win=regex_paths_win
+                )
             ]
             is_shadowed = refusals or (
                 location.match
-                and any(snippets.hides(route.options, path_text) for route in yielded)
+                and any(snippets.shadows(route.options, path_text) for route in yielded)
             )
             if is_shadowed:
                 advice = (
                     f"the `server-snippet` of {snippet_owner.name} matches it too, and comes first"
                 )
-                owner.annotations.add(Finding(f"path {path_text}", advice))
+                owner.annotations.add_finding(Finding(f"path {path_text}", advice))
             yield None, ahead + refusals
 
         try:
             routes = _routes_at(host, location, wrapping_routes)
         except RejectedError as error:
-            owner.rejected = error.finding
+            owner.rejection = error.finding
         else:
             yield location, [RouteDraft(owner.name, path_text, route, location) for route in routes]
     yield None, pending
 
     # If a rejected Ingress has paths without a route, all unmatched requests get 503. One that only
     # answers ACME challenges does not count.
-    unrouted = (ingress for ingress in host.objects if ingress.is_unplaced)
+    unrouted = (ingress for ingress in host.ingresses if ingress.has_unrouted_paths)
     cause = next(
-        (ingress for ingress in unrouted if not is_solver(host.name, ingress.ingress)), None
+        (ingress for ingress in unrouted if not is_solver(host.name, ingress.manifest)), None
     )
     if cause:
-        yield None, [RouteDraft(cause.name, "/", CLOSED)]
+        yield None, [RouteDraft(cause.name, "/", REFUSE_WITH_503)]
 
 
-def _kept_refusals(
-    snippet_owner: HostObject,
+def _inherited_refusals(
+    snippet_owner: IngressState,
     pending: Sequence[RouteDraft],
     location: Location,
     *,
-    by_patterns: bool,
+    regex_paths_win: bool,
 ) -> Iterator[RouteDraft]:
     """Yield the refusals of a `server-snippet` that apply to `location` despite its longer path.
 
@@ -169,17 +182,17 @@ def _kept_refusals(
 
     Args:
         pending: the snippet's routes that come after `location`.
-        by_patterns: whether a path that is a regular expression can be an exception too.
+        regex_paths_win: whether a path that is a regular expression can be an exception too.
     """
     is_same_namespace = location.owner.name.namespace == snippet_owner.name.namespace
-    if is_same_namespace and (by_patterns or "path_regex" not in location.match):
+    if is_same_namespace and (regex_paths_win or "path_regex" not in location.match):
         return
     for route in pending:
         if "refuse" in route.options and snippets.overlaps(route.options, location):
             yield route._replace(options=snippets.with_condition(route.options, location.match))
 
 
-def _opens_by_patterns(host: Host, snippet_owner: HostObject) -> bool:
+def _regex_paths_win(host: HostState, snippet_owner: IngressState) -> bool:
     """Return whether regex paths can take precedence over the prefixes of a `server-snippet`.
 
     They match more than plain paths, so the snippet's own namespace has to ask for them, not just
@@ -187,22 +200,22 @@ def _opens_by_patterns(host: Host, snippet_owner: HostObject) -> bool:
     """
     in_namespace = (
         ingress
-        for ingress in host.objects
+        for ingress in host.ingresses
         if ingress.name.namespace == snippet_owner.name.namespace
     )
-    return "^~" not in snippet_owner.annotations.text(snippets.SERVER) and any(
-        ingress.wants_expression(path.text) for ingress in in_namespace for path in ingress.paths
+    return "^~" not in snippet_owner.annotations.text(snippets.SERVER_SNIPPET) and any(
+        ingress.wants_regex(path.text) for ingress in in_namespace for path in ingress.paths
     )
 
 
-def _to_https(host: Host) -> Options:
+def _https_redirect(host: HostState) -> Options:
     """Return the route options that redirect to HTTPS, with status 308 by default."""
     status = host.config.values.get("http-redirect-code", "")
     status_option = {"redirect_status": int(status)} if status in ("301", "302", "307") else {}
     return {"redirect": TO_HTTPS, **status_option}
 
 
-def _needs_https(host: Host, location: Location) -> bool:
+def _needs_https(host: HostState, location: Location) -> bool:
     """Return whether plain HTTP requests for a location are redirected to HTTPS."""
     return (
         host.wants_https(location.owner)
@@ -211,12 +224,14 @@ def _needs_https(host: Host, location: Location) -> bool:
     )
 
 
-def _host_routes(host: Host, served: Sequence[HostObject]) -> Iterator[RouteDraft]:
+def _host_routes(host: HostState, served: Sequence[IngressState]) -> Iterator[RouteDraft]:
     """Yield the routes before all locations: `block-cidrs`, `auth-tls-match-cn` and `app-root`."""
     if served and (blocked := blocked_networks(host.config)):
         yield RouteDraft(served[0].name, "/", {"from": blocked, "refuse": 403})
-    if (requirements := host.certificates) is not None:
-        yield from (RouteDraft(requirements.owner, "/", route) for route in requirements.for_all)
+    if (requirements := host.client_certificates) is not None:
+        yield from (
+            RouteDraft(requirements.owner, "/", route) for route in requirements.subject_routes
+        )
 
     # The oldest valid `app-root` applies. It redirects requests for exactly `/`.
     for ingress in served:
@@ -227,20 +242,20 @@ def _host_routes(host: Host, served: Sequence[HostObject]) -> Iterator[RouteDraf
             # Anything but a path is replaced by `$`, which `redirect_to` rejects.
             options = redirect_to("app-root", app_root if app_root.startswith("/") else "$")
         except RejectedError:
-            ingress.annotations.note("app-root", "expected a path without variables; ignored")
+            ingress.annotations.warn("app-root", "expected a path without variables; ignored")
         else:
             options |= {"path": "/", "exact": True, "redirect_status": 302}
             yield RouteDraft(ingress.name, "/", options)
             for other in served[served.index(ingress) :]:
                 if other.annotations.text("app-root") not in ("", app_root):
-                    other.annotations.note(
+                    other.annotations.warn(
                         "app-root", f"that of {ingress.name} applies to the host"
                     )
             break
 
 
 def _routes_at(
-    host: Host, location: Location, wrapping_routes: list[Options] | None
+    host: HostState, location: Location, wrapping_routes: list[Options] | None
 ) -> list[Options]:
     """Return the routes of a location; raise `RejectedError` if a snippet conflicts with them.
 
@@ -249,27 +264,35 @@ def _routes_at(
     owner = location.owner
     match = location.match
     policy = owner.policy
-    if owner.rejected is not None:
-        return [{**match, **CLOSED}]
+    if owner.rejection is not None:
+        return [{**match, **REFUSE_WITH_503}]
     if policy.redirect:
-        return [_redirecting(match, policy.redirect)]
+        return [_redirect_route(match, policy.redirect)]
     if "redirect" in location.target:  # Its `rewrite-target` is a URL.
-        return [_redirecting(match, location.target)]
+        return [_redirect_route(match, location.target)]
 
     needs_login = not host.is_exempt(location, "no-auth-locations")
     routes = list(policy.routes(location.target, needs_login=needs_login))
-    if (snippet_routes := owner.snippets.get(snippets.LOCATION)) is not None:
-        routes = snippets.combined(snippets.LOCATION, snippet_routes, routes, policy.login)
+    if (snippet_routes := owner.snippets.get(snippets.LOCATION_SNIPPET)) is not None:
+        routes = snippets.combine_routes(
+            snippets.LOCATION_SNIPPET, snippet_routes, routes, policy.login
+        )
     if wrapping_routes is not None:
-        routes = snippets.combined(snippets.SERVER, wrapping_routes, routes, policy.login)
+        routes = snippets.combine_routes(
+            snippets.SERVER_SNIPPET, wrapping_routes, routes, policy.login
+        )
 
     routes = [{**route, **policy.cors} for route in _with_canary(location, routes)]
-    if host.certificates is not None:
-        routes = list(map(host.certificates.telling, routes))
-    return [limited for route in routes if (limited := snippets.within(match, route)) is not None]
+    if host.client_certificates is not None:
+        routes = list(map(host.client_certificates.with_client_headers, routes))
+    return [
+        limited
+        for route in routes
+        if (limited := snippets.limit_to_paths(match, route)) is not None
+    ]
 
 
-def _at_all_names(host: Host, routes: Sequence[RouteDraft]) -> Iterator[RouteDraft]:
+def _for_each_host_name(host: HostState, routes: Sequence[RouteDraft]) -> Iterator[RouteDraft]:
     """Yield `routes` once for the host's name and once for each alias, with the option `host`."""
     for name in (host.name, *host.aliases):
         for route in routes:
@@ -279,7 +302,7 @@ def _at_all_names(host: Host, routes: Sequence[RouteDraft]) -> Iterator[RouteDra
                 yield route._replace(options={"host": name, **route.options})
 
 
-def _twin(host: Host, scheme: str) -> Iterator[RouteDraft]:
+def _www_redirect(host: HostState, scheme: str) -> Iterator[RouteDraft]:
     """Yield the route for `from-to-www-redirect`, if an Ingress asks for it.
 
     It redirects `www.example.com` to the host `example.com`, or the other way round.
@@ -288,43 +311,43 @@ def _twin(host: Host, scheme: str) -> Iterator[RouteDraft]:
     owner = next(
         (
             ingress
-            for ingress in host.objects
-            if not ingress.rejected and ingress.annotations.flag(_TWIN)
+            for ingress in host.ingresses
+            if not ingress.rejection and ingress.annotations.flag(_WWW_ANNOTATION)
         ),
         None,
     )
     other_name = name.removeprefix("www.") if name.startswith("www.") else f"www.{name}"
-    if owner and name and "*" not in name and not fault_of(RouteSettings, "host", other_name):
+    if owner and name and "*" not in name and not schema_error(RouteSettings, "host", other_name):
         # The redirect has the same status as that to HTTPS.
-        options = {**_to_https(host), "host": other_name, "redirect": f"{scheme}://{name}"}
+        options = {**_https_redirect(host), "host": other_name, "redirect": f"{scheme}://{name}"}
         yield RouteDraft(owner.name, "/", options)
     elif owner:
-        owner.annotations.note(_TWIN, "needs a host without a wildcard; ignored")
+        owner.annotations.warn(_WWW_ANNOTATION, "needs a host without a wildcard; ignored")
 
 
-def _close_neighbours(host: Host) -> None:
+def _reject_bypassing_ingresses(host: HostState) -> None:
     """Reject the Ingresses through which clients could bypass a rejected Ingress's access rule.
 
     These are all Ingresses of its namespace and, if the rule is for the whole host, all newer ones.
     Older Ingresses of other namespaces stay: they do not lead to that namespace's Services.
     """
-    cause_by_namespace: dict[str, HostObject] = {}
-    for ingress in host.objects:
+    cause_by_namespace: dict[str, IngressState] = {}
+    for ingress in host.ingresses:
         # A rule for certain paths is a danger only if some of these paths have no 503 route.
-        if ingress.rejected and (
-            ingress.restricts_host or (ingress.is_unplaced and ingress.restricts_access)
+        if ingress.rejection and (
+            ingress.restricts_host or (ingress.has_unrouted_paths and ingress.restricts_access)
         ):
             cause_by_namespace.setdefault(ingress.name.namespace, ingress)
     if not cause_by_namespace:
         return
 
     host_wide_cause = None
-    for ingress in host.objects:
-        if ingress.rejected is not None:
+    for ingress in host.ingresses:
+        if ingress.rejection is not None:
             host_wide_cause = host_wide_cause or (ingress if ingress.restricts_host else None)
         elif cause := host_wide_cause or cause_by_namespace.get(ingress.name.namespace):
             subject = f"{cause.name} restricts access to all of {host.name or 'any host'}"
-            ingress.rejected = Finding(subject, "it is rejected, so this object is closed too")
+            ingress.rejection = Finding(subject, "it is rejected, so this object is closed too")
 
 
 def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]:
@@ -334,12 +357,14 @@ def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]
             yield route
         else:
             canary, canary_pool = location.canary
-            sticky_rules = location.owner.pool_at(location.path).get("sticky", ())
+            sticky_rules = location.owner.pool_options_at(location.path).get("sticky", ())
             has_non_cookie_affinity = any(rule["by"] != "cookie" for rule in sticky_rules)
-            yield from canary.routes(route, canary_pool, has_keys=has_non_cookie_affinity)
+            yield from canary.routes(
+                route, canary_pool, has_non_cookie_affinity=has_non_cookie_affinity
+            )
 
 
-def _redirecting(match: Options, redirect: Options) -> Options:
+def _redirect_route(match: Options, redirect: Options) -> Options:
     """Return the route that applies the options `redirect` to the paths of `match`.
 
     A redirect that appends the request's path has its own `path_regex`, which captures that path.

@@ -13,16 +13,16 @@ from meshlb.config.schema import RouteSettings
 from meshlb.foreign_config.nginx.syntax import Directive
 from meshlb.foreign_config.routing.expressions import path_expression
 from meshlb.kubernetes.translation import locations, snippets
-from meshlb.kubernetes.translation.drafts import Host, HostObject, Location
-from meshlb.kubernetes.translation.objects import Finding, Options, fault_of
+from meshlb.kubernetes.translation.drafts import HostState, IngressState, Location
+from meshlb.kubernetes.translation.objects import Finding, Options, schema_error
 
 _PATH_OPTIONS: Final = ("path", "path_regex", "also", "unless", "rewrite")
 _LEFT_OUT: Final = "meshlb cannot tell in advance which location gets the new path; left out"
 
 
-def rewritten_locations(host: Host, snippet_owner: HostObject) -> Iterator[Location]:
+def rewritten_locations(host: HostState, snippet_owner: IngressState) -> Iterator[Location]:
     """Yield a location for each rewrite in a `server-snippet`, in order, or else add a warning."""
-    rewrites = snippets.rewrites_in(snippet_owner.annotations.text(snippets.SERVER))
+    rewrites = snippets.rewrites_in(snippet_owner.annotations.text(snippets.SERVER_SNIPPET))
     for index, rewrite in enumerate(rewrites):
         has_flag = len(rewrite.words) > 2  # A flag such as `last` skips the later rewrites.
         later_rewrites = () if has_flag else rewrites[index + 1 :]
@@ -30,18 +30,23 @@ def rewritten_locations(host: Host, snippet_owner: HostObject) -> Iterator[Locat
             yield location
         else:
             advice = f"{rewrite.text}: {_LEFT_OUT}"
-            snippet_owner.annotations.add(Finding(snippets.SERVER, advice, line=rewrite.place.line))
+            snippet_owner.annotations.add_finding(
+                Finding(snippets.SERVER_SNIPPET, advice, line=rewrite.place.line)
+            )
 
 
 def _location_for(
-    host: Host, snippet_owner: HostObject, rewrite: Directive, later_rewrites: Sequence[Directive]
+    host: HostState,
+    snippet_owner: IngressState,
+    rewrite: Directive,
+    later_rewrites: Sequence[Directive],
 ) -> Location | None:
     """Return the location for a rewrite; None unless its destination is certain in advance.
 
     `later_rewrites` are those that nginx goes on to apply to the new path.
     """
     regexes = [directive.value for directive in (rewrite, *later_rewrites)]
-    if any(fault_of(RouteSettings, "path_regex", regex) for regex in regexes):
+    if any(schema_error(RouteSettings, "path_regex", regex) for regex in regexes):
         return None
     match, *later_matches = ({"path_regex": regex} for regex in regexes)
     expression = path_expression(rewrite.value)
@@ -52,7 +57,7 @@ def _location_for(
     # Give up if a later rewrite or one of the snippet's own routes may catch the new path.
     new_path = options["rewrite"].partition("?")[0]
     leading_routes, wrapping_routes = snippets.split_at_pods(
-        snippet_owner.snippets[snippets.SERVER]
+        snippet_owner.snippets[snippets.SERVER_SNIPPET]
     )
     has_captures = "{" in new_path
     if has_captures:
@@ -63,7 +68,7 @@ def _location_for(
         return None
 
     # `app-root` redirects requests for `/`, so neither the old nor the new path may be `/`.
-    has_app_root = any(ingress.annotations.has("app-root") for ingress in host.objects)
+    has_app_root = any(ingress.annotations.has("app-root") for ingress in host.ingresses)
     if has_app_root and (new_path == "/" or has_captures or locations.matches(match, "/")):
         return None
 
@@ -73,7 +78,9 @@ def _location_for(
     # The location has to lead to a pool, without a rewrite of its own.
     if location is None or location.target.keys() != {"pool"}:
         return None
-    if _depend_on_path([*wrapping_routes, *location.owner.snippets.get(snippets.LOCATION, ())]):
+    if _depend_on_path(
+        [*wrapping_routes, *location.owner.snippets.get(snippets.LOCATION_SNIPPET, ())]
+    ):
         return None
     return replace(location, match=match, target={**location.target, "rewrite": options["rewrite"]})
 

@@ -1,11 +1,11 @@
 """Translates `configuration-snippet` and `server-snippet`, with the importer's reader for nginx.
 
 These annotations of an Ingress hold raw nginx directives. `routes_of` wraps them in a `server`
-block whose one location proxies to `_PODS`, a placeholder for the Ingress's pods, and converts that
-block to meshlb routes. `combined` then puts the Ingress's own routes in place of the placeholder.
-For example, `location /admin { deny all; }` becomes a route that refuses requests, in front of the
-route to the pods. A directive that cannot be translated becomes a `Finding` (a warning) in the
-Ingress's `Annotations`.
+block whose one location proxies to `_PODS_PLACEHOLDER`, a placeholder for the Ingress's pods, and
+converts that block to meshlb routes. `combine_routes` then puts the Ingress's own routes in place
+of the placeholder. For example, `location /admin { deny all; }` becomes a route that refuses
+requests, in front of the route to the pods. A directive that cannot be translated becomes a
+`Finding` (a warning) in the Ingress's `Annotations`.
 
 An exact or longer path of an Ingress wins over a prefix `location` of a `server-snippet`. If that
 location refuses requests, only paths from the snippet's own namespace can win, and regular
@@ -24,22 +24,22 @@ from urllib.parse import unquote
 
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.foreign_config import toml_text
-from meshlb.foreign_config.closing import close_places
+from meshlb.foreign_config.closing import add_refusals_for_lost_rules
 from meshlb.foreign_config.draft import Draft, Requests
 from meshlb.foreign_config.nginx.syntax import Directive, Files
 from meshlb.foreign_config.source import SourceLine, UnreadableError, printable
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.drafts import Location, services_in
-from meshlb.kubernetes.translation.locations import matches, plain_beginning
+from meshlb.kubernetes.translation.locations import literal_prefix, matches
 from meshlb.kubernetes.translation.objects import (
     Finding,
     HostIngress,
     Options,
     RejectedError,
-    Surroundings,
-    may_refuse,
+    TranslationContext,
+    may_refuse_clients,
 )
-from meshlb.kubernetes.translation.policy import BUFFERS
+from meshlb.kubernetes.translation.policy import BUFFER_OPTIONS
 
 SNIPPET_CHARACTERS_MAX: Final = 65_536
 SNIPPET_ROUTES_MAX: Final = 512
@@ -48,30 +48,30 @@ SNIPPET_ROUTES_MAX: Final = 512
 SERVER_REWRITES_MAX: Final = 32
 """The most path rewrites in a `server-snippet`. With more, each gets a warning and is left out."""
 
-LOCATION: Final = "configuration-snippet"
-SERVER: Final = "server-snippet"
-ANNOTATIONS: Final = (LOCATION, SERVER)
+LOCATION_SNIPPET: Final = "configuration-snippet"
+SERVER_SNIPPET: Final = "server-snippet"
+ANNOTATIONS: Final = (LOCATION_SNIPPET, SERVER_SNIPPET)
 
 _RARE_QUOTING: Final = ("[]", "[^]", "[:", "\\Q")
 """Rare ways to quote characters in a regex.
 
-After these, `plain_beginning` may miscount parentheses, and so overlook an alternative.
+After these, `literal_prefix` may miscount parentheses, and so overlook an alternative.
 """
 
 _PATH_OPTIONS: Final = ("path", "path_regex", "exact")
 _NOT_IN_ALSO: Final = ("also", "from", "not_from", "unless")
 """The conditions of a route that cannot be nested in its option `also`."""
-_PODS: Final = "pods-of-the-ingress"
+_PODS_PLACEHOLDER: Final = "pods-of-the-ingress"
 """The name of the placeholder upstream, and so of the pool, that stands for the Ingress's pods."""
-_TO_PODS: Final = f"proxy_pass http://{_PODS};"
-_SERVER: Final = (
-    f"upstream {_PODS} {{ server 192.0.2.1; }} proxy_redirect off;"
+_TO_PODS: Final = f"proxy_pass http://{_PODS_PLACEHOLDER};"
+_CONFIG_START: Final = (
+    f"upstream {_PODS_PLACEHOLDER} {{ server 192.0.2.1; }} proxy_redirect off;"
     " server { proxy_set_header Host $host; "
 )
 """The start of the nginx configuration around a snippet. The upstream's address is a dummy."""
-_FRAMES: Final = {
-    LOCATION: ("location / { proxy_set_header Host $host; ", f"{_TO_PODS} }} }}"),
-    SERVER: ("", f"location / {{ {_TO_PODS} }} }}"),
+_WRAPPERS: Final = {
+    LOCATION_SNIPPET: ("location / { proxy_set_header Host $host; ", f"{_TO_PODS} }} }}"),
+    SERVER_SNIPPET: ("", f"location / {{ {_TO_PODS} }} }}"),
 }
 """For each kind of snippet, the text before and after it that completes the `server` block."""
 
@@ -81,28 +81,29 @@ _LISTEN: Final = {
 }
 _depends_on_scheme = re.compile(r"\$\{?(?:scheme|https|server_port|ssl_protocol)\b").search
 
-_OF_THE_NODE: Final = frozenset(
+_FORBIDDEN_OPTIONS: Final = frozenset(
     ("users_file", "files", "error_pages", "status_page", "ca", "cert", "key", "client_ca")
 )
 """Options that would give an Ingress access to the node's files or status page."""
 
 _is_word = re.compile(r"[\w.-]+", re.ASCII).fullmatch
 _has_include = re.compile(r"\binclude\b").search
-_in_capitals = re.compile(r"\$\{?([A-Z][A-Z0-9_]*)", re.ASCII).findall
+_find_uppercase_variables = re.compile(r"\$\{?([A-Z][A-Z0-9_]*)", re.ASCII).findall
 
 
 def routes_of(
-    name: str, ingress: HostIngress, asked: Annotations, context: Surroundings
+    name: str, ingress: HostIngress, annotations: Annotations, context: TranslationContext
 ) -> list[Options]:
     """Return the routes for the snippet in the annotation `name`, or raise `RejectedError`.
 
-    Routes to the Ingress's pods have the placeholder pool `_PODS`, which `combined` replaces.
+    Routes to the Ingress's pods have the placeholder pool `_PODS_PLACEHOLDER`, which
+    `combine_routes` replaces.
     """
-    http_routes = _routes_for("http", name, ingress, asked, context)
-    if not _depends_on_scheme(asked.text(name)):
+    http_routes = _routes_for_scheme("http", name, ingress, annotations, context)
+    if not _depends_on_scheme(annotations.text(name)):
         return http_routes
     # The nginx reader treats `$scheme` and the like as constants, so read once per scheme.
-    https_routes = _routes_for("https", name, ingress, asked, context)
+    https_routes = _routes_for_scheme("https", name, ingress, annotations, context)
     if https_routes == http_routes:
         return http_routes
 
@@ -117,31 +118,39 @@ def routes_of(
     ]
 
 
-def _routes_for(
-    scheme: str, name: str, ingress: HostIngress, asked: Annotations, context: Surroundings
+def _routes_for_scheme(
+    scheme: str,
+    name: str,
+    ingress: HostIngress,
+    annotations: Annotations,
+    context: TranslationContext,
 ) -> list[Options]:
     """Return the routes for the snippet in the annotation `name`, for clients with `scheme`."""
-    text = asked.text(name)
+    text = annotations.text(name)
     if len(text) > SNIPPET_CHARACTERS_MAX:
         raise RejectedError(name, f"expected at most {SNIPPET_CHARACTERS_MAX:,} characters")
     try:
         draft = _read(name, text, scheme, _variables(name, ingress))
     except (UnreadableError, RecursionError) as error:
-        asked.add(Finding(name, f"left out: {error}", is_access_rule=bool(may_refuse(text))))
-        return [{"pool": _PODS}]
+        annotations.add_finding(
+            Finding(name, f"left out: {error}", is_access_rule=bool(may_refuse_clients(text)))
+        )
+        return [{"pool": _PODS_PLACEHOLDER}]
 
     # `server_rewrites` translates these directives, so drop the reader's warnings about them. Each
     # warning begins with the text of its directive.
     dropped_prefixes = (
-        tuple(f"{rewrite.text}: " for rewrite in rewrites_in(text)) if name == SERVER else ()
+        tuple(f"{rewrite.text}: " for rewrite in rewrites_in(text))
+        if name == SERVER_SNIPPET
+        else ()
     )
     draft.lost = [rule for rule in draft.lost if not f"{rule.what}: ".startswith(dropped_prefixes)]
-    for finding in _findings(name, draft, asked, is_reviewed=context.is_reviewed):
+    for finding in _findings(name, draft, annotations, is_import=context.is_import):
         if not finding.advice.startswith(dropped_prefixes):
-            asked.add(finding)
+            annotations.add_finding(finding)
 
     # Write the draft as a configuration file and parse that, to get its options as plain dicts.
-    document = tomllib.loads(toml_text.written(draft, source=name))
+    document = tomllib.loads(toml_text.render(draft, source=name))
     listener, *extra_listeners = document.get("listener", [{}])
     routes = listener.get("routes", [])
     pools = document.get("pool", {})
@@ -152,28 +161,30 @@ def _routes_for(
         *routes,
         *(pool.get("tls", {}) for pool in pools.values()),
     ):
-        if forbidden := sorted(_OF_THE_NODE.intersection(options)):
+        if forbidden := sorted(_FORBIDDEN_OPTIONS.intersection(options)):
             advice = f"would need `{forbidden[0]}`, but an Ingress may use nothing of the node's"
             raise RejectedError(name, advice)
 
     # Warn about options that the snippet has set on the listener or on the placeholder pool.
     ignored_options = listener.keys() - {"name", "bind", "routes", "first_route_wins"}
-    ignored_options |= pools.get(_PODS, {}).keys() - {"backend"}
+    ignored_options |= pools.get(_PODS_PLACEHOLDER, {}).keys() - {"backend"}
     for option in sorted(ignored_options) + ["listen"] * len(extra_listeners):
-        asked.add(Finding(name, f"a snippet cannot change `{option}` of a listener or a pool"))
+        annotations.add_finding(
+            Finding(name, f"a snippet cannot change `{option}` of a listener or a pool")
+        )
 
     for route in routes:
         # An `auth_request` for a path without its own `location` ends up at the placeholder.
         if _leads_to_pods(route.get("auth", {})):
             advice = (
                 "expected the `location` of its `auth_request` in the same snippet; put both into"
-                f" `{SERVER}`, or use `auth-url`"
+                f" `{SERVER_SNIPPET}`, or use `auth-url`"
             )
             raise RejectedError(name, advice)
         # Add a real pool for each other backend that the snippet names.
         for options in (route, route.get("auth", {})):
-            if options.get("pool", _PODS) != _PODS:
-                options["pool"] = context.listed_pool(ingress, pools[options["pool"]])
+            if options.get("pool", _PODS_PLACEHOLDER) != _PODS_PLACEHOLDER:
+                options["pool"] = context.add_static_pool(ingress, pools[options["pool"]])
         if "host_regex" in route:  # The route gets `host` later, so move this condition to `also`.
             route |= with_condition(route, {"host_regex": route["host_regex"]})
             del route["host_regex"]
@@ -181,7 +192,7 @@ def _routes_for(
 
 
 def _findings(
-    name: str, draft: Draft, asked: Annotations, *, is_reviewed: bool
+    name: str, draft: Draft, annotations: Annotations, *, is_import: bool
 ) -> Iterator[Finding]:
     """Yield the warnings for a snippet, including the access rules that could not be translated.
 
@@ -189,7 +200,7 @@ def _findings(
     refuse the requests to which they applied.
 
     Args:
-        is_reviewed: True in an import, whose result an operator reads; False in a running node.
+        is_import: True in an import, whose result an operator reads; False in a running node.
     """
     lost_rules = draft.lost
     draft.lost = []
@@ -199,19 +210,21 @@ def _findings(
             affected.conditions for affected in rule.places() if isinstance(affected, Requests)
         ]
         advice = f"{printable(rule.what)}: {rule.instead}"
-        if not scopes or (rule.is_doubt and not is_reviewed):
+        if not scopes or (rule.is_uncertain and not is_import):
             # Just warn if no requests are affected or, on a node, if the directive might not be an
             # access rule at all.
             draft.notes.add(rule.place, rule.what, rule.instead)
-        elif not is_reviewed and all("path" in scope or "path_regex" in scope for scope in scopes):
+        elif not is_import and all("path" in scope or "path_regex" in scope for scope in scopes):
             # The rule applied only to certain paths, as a `rewrite` does. Refuse these paths,
             # rather than reject the Ingress and with it the whole host.
             draft.lost.append(rule)
             # `location_rewrites` can copy a `server-snippet`'s refusal of plain paths to rewritten
             # paths. For other rules, it has to check whether a rewrite might get around them.
-            if name != SERVER or not all("path" in scope for scope in scopes):
+            if name != SERVER_SNIPPET or not all("path" in scope for scope in scopes):
                 subject = f"meshlb cannot enforce {name}"
-                asked.confined = Finding(subject, advice, is_access_rule=True, line=rule.place.line)
+                annotations.path_scoped_rule = Finding(
+                    subject, advice, is_access_rule=True, line=rule.place.line
+                )
         else:
             conditions = [
                 {key: scope[key] for key in scope if key not in _NOT_IN_ALSO} for scope in scopes
@@ -221,10 +234,12 @@ def _findings(
                 advice,
                 is_access_rule=True,
                 line=rule.place.line,
-                where=json.dumps(conditions),
+                conditions_json=json.dumps(conditions),
             )
 
-    close_places(draft)  # Adds the refusing routes for the rules that are in `draft.lost` again.
+    add_refusals_for_lost_rules(
+        draft
+    )  # Adds the refusing routes for the rules that are in `draft.lost` again.
     for position, advice, is_access_rule in draft.notes.each():
         yield Finding(name, advice, is_access_rule=is_access_rule, line=position.line)
 
@@ -234,7 +249,7 @@ def directives_in(text: str) -> Sequence[Directive]:
     if _has_include(text):  # The reader must not open files of the node.
         return ()
     try:
-        return Files(Draft(is_part=True).notes).read(text, SourceLine(SERVER, 1))
+        return Files(Draft(is_part=True).notes).read(text, SourceLine(SERVER_SNIPPET, 1))
     except (UnreadableError, RecursionError):
         return ()
 
@@ -265,7 +280,7 @@ def rewrites_in(text: str) -> Sequence[Directive]:
 
 def _variables(name: str, ingress: HostIngress) -> Mapping[str, str]:
     """Return the variables that ingress-nginx sets in a location, if all paths agree on them."""
-    if name != LOCATION:
+    if name != LOCATION_SNIPPET:
         return {}
     variables = {"namespace": ingress.name.namespace, "ingress_name": ingress.name.name}
     services = {*services_in(ingress.spec)}
@@ -305,14 +320,18 @@ def _read(name: str, text: str, scheme: str, variables: Mapping[str, str]) -> Dr
     ):
         raise UnreadableError("a snippet cannot ask for client certificates; use `auth-tls-secret`")
 
-    before, after = _FRAMES[name]
+    before, after = _WRAPPERS[name]
     before += "".join(
         f"set ${variable} {variables[variable]}; " for variable in variables if variable in text
     )
     # The reader fills undefined variables in capitals from the node's environment. To prevent that,
     # a final comment line makes them look defined.
-    definitions = "".join(f" set ${variable};" for variable in sorted(set(_in_capitals(text))))
-    nginx.read(f"{_SERVER}{_LISTEN[scheme]}{before}{text}\n{after}\n#{definitions}", start, draft)
+    definitions = "".join(
+        f" set ${variable};" for variable in sorted(set(_find_uppercase_variables(text)))
+    )
+    nginx.read(
+        f"{_CONFIG_START}{_LISTEN[scheme]}{before}{text}\n{after}\n#{definitions}", start, draft
+    )
 
     for listener in draft.listeners:  # Otherwise `finish` would open the files of the certificates.
         listener.options.pop("tls", None)
@@ -322,7 +341,7 @@ def _read(name: str, text: str, scheme: str, variables: Mapping[str, str]) -> Dr
 
 
 def _leads_to_pods(route: Options) -> bool:
-    return route.get("pool") == _PODS
+    return route.get("pool") == _PODS_PLACEHOLDER
 
 
 def split_at_pods(routes: list[Options]) -> tuple[list[Options], list[Options]]:
@@ -336,7 +355,7 @@ def split_at_pods(routes: list[Options]) -> tuple[list[Options], list[Options]]:
     return routes[:first], routes[first:]
 
 
-def preceding(routes: Sequence[Options], location: Location) -> set[int]:
+def indexes_preceding(routes: Sequence[Options], location: Location) -> set[int]:
     """Return the indexes of those routes of a `server-snippet` that come before a location."""
     indexes: set[int] = set()
     for index, route in reversed(list(enumerate(routes))):
@@ -365,7 +384,7 @@ def _precedes(route: Options, location: Location) -> bool:
     # A long pattern may still match many paths, so only its literal prefix counts when it would
     # make an exception to a refusal.
     location_prefix = (
-        match["path"].partition("*")[0] if "path" in match else plain_beginning(path_text)
+        match["path"].partition("*")[0] if "path" in match else literal_prefix(path_text)
     )
     return bool("*" in route_prefix or route_prefix.lower().startswith(location_prefix.lower()))
 
@@ -381,7 +400,7 @@ def overlaps(route: Options, location: Location) -> bool:
         may_hide_alternative = "|" in path_text and any(
             quoting in path_text for quoting in _RARE_QUOTING
         )
-        location_prefix = "/" if may_hide_alternative else plain_beginning(path_text).lower()
+        location_prefix = "/" if may_hide_alternative else literal_prefix(path_text).lower()
     else:
         location_prefix = unquote(compared_path(location.match.get("path", "/").encode())).lower()
     return location_prefix.startswith(route_prefix.partition("*")[0]) or (
@@ -389,7 +408,7 @@ def overlaps(route: Options, location: Location) -> bool:
     )
 
 
-def hides(route: Options, path: str) -> bool:
+def shadows(route: Options, path: str) -> bool:
     """Return whether a `server-snippet` route matches by path, and would capture `path`."""
     # A wildcard pattern (a `*` before the end) does not count. The default `**/` is such a pattern,
     # so a route without a path does not count either.
@@ -397,7 +416,7 @@ def hides(route: Options, path: str) -> bool:
     return is_by_path and route.keys().isdisjoint(("also", "unless")) and matches(route, path)
 
 
-def combined(
+def combine_routes(
     name: str, snippet_routes: Iterable[Options], ingress_routes: Sequence[Options], login: Options
 ) -> list[Options]:
     """Return a snippet's routes, with `ingress_routes` in place of each route to the pods.
@@ -418,15 +437,15 @@ def combined(
         if _leads_to_pods(route):
             snippet_options = {option: value for option, value in route.items() if option != "pool"}
             routes += [
-                _merged(name, snippet_options, original) if "pool" in original else original
+                _merge_options(name, snippet_options, original) if "pool" in original else original
                 for original in remaining
             ]
         else:
-            routes.append(_merged(name, route, login) if "pool" in route else route)
+            routes.append(_merge_options(name, route, login) if "pool" in route else route)
     return routes
 
 
-def within(match: Options, route: Options) -> Options | None:
+def limit_to_paths(match: Options, route: Options) -> Options | None:
     """Return `route`, limited to the paths of `match`; None if it is only for other paths.
 
     The route may have a path condition of its own, from a snippet. If the two conditions cannot be
@@ -446,7 +465,9 @@ def within(match: Options, route: Options) -> Options | None:
             return route  # Its path is already within the location.
         if not f"{location_path}/".startswith(route_path.partition("*")[0]):
             return None  # The two paths do not overlap.
-    raise RejectedError(LOCATION, "has a condition on the path, which only works for the path /")
+    raise RejectedError(
+        LOCATION_SNIPPET, "has a condition on the path, which only works for the path /"
+    )
 
 
 def with_condition(route: Options, condition: Options) -> Options:
@@ -454,7 +475,7 @@ def with_condition(route: Options, condition: Options) -> Options:
     return {**route, "also": [*route.get("also", ()), condition]}
 
 
-def _merged(name: str, snippet_options: Options, ingress_options: Options) -> Options:
+def _merge_options(name: str, snippet_options: Options, ingress_options: Options) -> Options:
     """Return a route with the options of both the snippet `name` and the Ingress.
 
     Their headers are combined, and the snippet's buffering options win. Any other conflict raises
@@ -469,7 +490,10 @@ def _merged(name: str, snippet_options: Options, ingress_options: Options) -> Op
                 old = ingress_options[option][action]
                 new = snippet_options[option][action]
                 merged[option][action] = old | new if isinstance(old, dict) else old + new
-        elif snippet_options[option] != ingress_options[option] and option not in BUFFERS.values():
+        elif (
+            snippet_options[option] != ingress_options[option]
+            and option not in BUFFER_OPTIONS.values()
+        ):
             raise RejectedError(name, f"needs `{option}` of a route, as another annotation does")
     if "auth" in merged and "users_file" in merged:
         raise RejectedError(name, "a route can ask for only one login")

@@ -4,14 +4,14 @@ import json
 import re
 from typing import Any, Final
 
-from meshlb.foreign_config.draft import Options, fits, fixed_answer, refusal
+from meshlb.foreign_config.draft import Options, fixed_answer, is_valid_option, refusal_option
 from meshlb.foreign_config.notes import ROUTE_LOST, Notes
 from meshlb.migration.ingress.yaml_nodes import YamlNode
 
-ACTIONS: Final = "alb.ingress.kubernetes.io/actions."
+ALB_ACTION_PREFIX: Final = "alb.ingress.kubernetes.io/actions."
 """The prefix of the annotations that define the actions of an AWS ALB, in JSON."""
 
-_CLOUDS: Final = {
+_CLOUD_PATTERNS: Final = {
     "AWS": re.compile(r"alb\b|alb\.ingress\.kubernetes\.io/"),
     "Azure": re.compile(r"azure[/-]application-gateway|appgw\.ingress\.kubernetes\.io/"),
     "Google": re.compile(
@@ -27,10 +27,12 @@ def cloud_of(class_name: str, annotations: YamlNode) -> str:
     names = [class_name, *(key for key, _ in annotations.items())]
     if any("nginx" in name for name in names):
         return ""
-    return next((cloud for cloud, pattern in _CLOUDS.items() if any(map(pattern.match, names))), "")
+    return next(
+        (cloud for cloud, pattern in _CLOUD_PATTERNS.items() if any(map(pattern.match, names))), ""
+    )
 
 
-def is_exact(path: YamlNode, cloud: str) -> bool:
+def defaults_to_exact(path: YamlNode, cloud: str) -> bool:
     """Return whether the cloud's load balancer matches this path exactly; it has no `*`."""
     text = path["path"].text
     has_explicit_type = path["pathType"].text in ("Exact", "Prefix")
@@ -38,14 +40,14 @@ def is_exact(path: YamlNode, cloud: str) -> bool:
     return bool(cloud and text) and not has_explicit_type and (text, cloud) != ("/", "Azure")
 
 
-def action_of(annotations: YamlNode, name: str, notes: Notes) -> Options | None:
+def alb_action_options(annotations: YamlNode, name: str, notes: Notes) -> Options | None:
     """Return the route options for an AWS ALB action, which a rule names in place of a Service.
 
     If the action cannot be converted, add a note for the operator and return None.
     """
-    action = annotations[ACTIONS + name]
+    action = annotations[ALB_ACTION_PREFIX + name]
     try:
-        options = _options_of(_with_lower_case_keys(json.loads(action.text)))
+        options = _convert_action(_with_lower_case_keys(json.loads(action.text)))
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         options = None
     if options is None:
@@ -54,7 +56,7 @@ def action_of(annotations: YamlNode, name: str, notes: Notes) -> Options | None:
     return options
 
 
-def _options_of(action: Any) -> Options | None:
+def _convert_action(action: Any) -> Options | None:
     """Return the route options for a fixed response or a redirect; None if it has no equivalent."""
     if action["type"] == "fixed-response":
         fixed_response = action["fixedresponseconfig"]
@@ -63,7 +65,7 @@ def _options_of(action: Any) -> Options | None:
         response = fixed_answer(status, text, fixed_response.get("contenttype", ""))
         # An error status without a usable body becomes a plain refusal.
         if int(status) >= 400 and not (text and response):
-            return refusal(int(status))
+            return refusal_option(int(status))
         return None if response is None else {"answer": response}
 
     # Any other type of action lacks this key, and the caller handles the `KeyError`.
@@ -71,7 +73,7 @@ def _options_of(action: Any) -> Options | None:
     protocol = redirect.get("protocol", "HTTPS").lower().replace("#{protocol}", "https")
     host = redirect.get("host", "#{host}").replace("#{host}", "{host}")
     url = f"{protocol}://{host}{redirect.get('path', '').replace('/#{path}', '')}"
-    if url == "https://{host}" or not fits("listener.*.routes.*.redirect", url):
+    if url == "https://{host}" or not is_valid_option("listener.*.routes.*.redirect", url):
         return None
     return {
         "redirect": url,

@@ -29,37 +29,37 @@ from meshlb.foreign_config.draft import (
     Options,
     Requests,
     Row,
-    fits,
-    label,
+    is_valid_option,
     parse_number,
+    to_label,
 )
 from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST, Notes
-from meshlb.foreign_config.session_keys import AS_FOR_CACHES, SHARED, ForeignKey
+from meshlb.foreign_config.session_keys import SHARED_KEY_ADVICE, URL_HASH_ADVICE, ForeignKey
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import other_controllers
 from meshlb.kubernetes.translation.annotations import PREFIXES
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft
-from meshlb.kubernetes.translation.fields import usual_fields
 from meshlb.kubernetes.translation.host import translate_host
-from meshlb.kubernetes.translation.locations import EXACT, UNSPECIFIED, WILDCARDS
+from meshlb.kubernetes.translation.listener_headers import ingress_nginx_headers
+from meshlb.kubernetes.translation.locations import EXACT, IMPLEMENTATION_SPECIFIC, WILDCARDS
 from meshlb.kubernetes.translation.objects import (
-    OTHER_TLS,
+    HAS_OTHER_TLS,
     SERVICE_UPSTREAM,
     Finding,
     HostIngress,
     RejectedError,
     external_backends,
-    may_refuse,
+    may_refuse_clients,
 )
 from meshlb.kubernetes.translation.snippets import with_condition
 from meshlb.migration.ingress import clouds
 from meshlb.migration.ingress.yaml_nodes import YamlNode, documents
 from meshlb.model import Address
 
-HTTP: Final = 8080
-HTTPS: Final = 8443
+HTTP_PORT: Final = 8080
+HTTPS_PORT: Final = 8443
 """The listeners' ports, which a container may bind to; its Service has 80 and 443."""
 
 _LOSES_AFFINITY: Final = re.compile(
@@ -72,16 +72,16 @@ _LOSES_AFFINITY: Final = re.compile(
 _LOSES_PATH: Final = re.compile(r"get 503$|^needs `use-regex`")
 """Matches the advice for a path that the old controller served, and the new file does not."""
 
-SECRETS: Final = PurePath("/etc/meshlb/tls")
+SECRETS_DIRECTORY: Final = PurePath("/etc/meshlb/tls")
 """The folder where Secrets are mounted, each in a subfolder of its name."""
 
 ROUTES_MAX: Final = 100_000
 """The most paths in all Ingress objects together. An import with more of them fails."""
 
-_OF_LISTENERS: Final = ("ssl-passthrough",)
+_LISTENER_ANNOTATIONS: Final = ("ssl-passthrough",)
 """The beginnings of the annotations that become options of a listener."""
 
-_is_near = re.compile(r"localhost:|127\.|\[::1\]|unix:|/").match
+_is_local_address = re.compile(r"localhost:|127\.|\[::1\]|unix:|/").match
 """Matches loopback addresses and Unix sockets."""
 
 
@@ -93,33 +93,33 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
     """
     objects_by_kind: dict[str, list[YamlNode]] = {}
     for document in documents(text, start):
-        for manifest in _objects(document):
+        for manifest in _objects_in(document):
             objects_by_kind.setdefault(manifest["kind"].text.lower(), []).append(manifest)
     if "ingress" not in objects_by_kind:
         raise UnreadableError(
             f"{start.file}: expected an object of the kind Ingress, and found none"
         )
 
-    services = {_name(manifest): manifest for manifest in objects_by_kind.get("service", ())}
+    services = {_name_of(manifest): manifest for manifest in objects_by_kind.get("service", ())}
     _Reader(draft, services, secrets).read(objects_by_kind["ingress"])
-    _note_classes(objects_by_kind["ingress"], draft.notes)
-    draft.defaults |= defaults.OF_INGRESS_NGINX
+    _note_mixed_classes(objects_by_kind["ingress"], draft.notes)
+    draft.defaults |= defaults.INGRESS_NGINX_DEFAULTS
     for kind, objects in objects_by_kind.items():
         for manifest in objects:
-            _note_other(kind, manifest, draft)
+            _note_other_object(kind, manifest, draft)
 
 
-def _note_other(kind: str, manifest: YamlNode, draft: Draft) -> None:
+def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
     """Add notes if `manifest` is a controller's ConfigMap, or another kind of routing object."""
-    name = _name(manifest).name
+    name = _name_of(manifest).name
     notes = draft.notes
     if kind == "configmap" and "nginx" in name:
         for key, value in manifest["data"].items():
-            exposure_advice = other_controllers.why_open(key, value.text)
+            exposure_advice = other_controllers.exposure_advice(key, value.text)
             # A setting that restricts access fails closed, on all listeners. A snippet counts as
             # one only if it has a directive that may refuse clients.
             if exposure_advice and (
-                may_refuse(value.text) or not key.endswith(("snippet", "snippets"))
+                may_refuse_clients(value.text) or not key.endswith(("snippet", "snippets"))
             ):
                 draft.lost.append(
                     LostRule(value.place, key, exposure_advice, lambda: draft.listeners)
@@ -133,7 +133,7 @@ def _note_other(kind: str, manifest: YamlNode, draft: Draft) -> None:
         notes.add(manifest.place, f"{manifest['kind'].text} {name}", advice)
 
 
-def _label_of(finding: Finding, value: YamlNode) -> str:
+def _advice_prefix(finding: Finding, value: YamlNode) -> str:
     """Return the prefix that marks a finding's advice as a lost route or lost stickiness, or "".
 
     `value` is the YAML value that the finding is about.
@@ -144,7 +144,7 @@ def _label_of(finding: Finding, value: YamlNode) -> str:
     return NOT_STICKY if loses_affinity else ""
 
 
-def _note_classes(ingresses: Sequence[YamlNode], notes: Notes) -> None:
+def _note_mixed_classes(ingresses: Sequence[YamlNode], notes: Notes) -> None:
     """Add a note if the Ingresses have several classes, since these now share listeners."""
     classes: dict[str, SourceLine] = {}
     for class_name in filter(None, map(_class_of, ingresses)):
@@ -156,17 +156,17 @@ def _note_classes(ingresses: Sequence[YamlNode], notes: Notes) -> None:
         notes.add(first_line, f"the classes {names}", advice, exposes=True)
 
 
-def _objects(document: YamlNode) -> Iterator[YamlNode]:
+def _objects_in(document: YamlNode) -> Iterator[YamlNode]:
     """Yield the objects in a document: the document itself, or the items of a `List`."""
     if document["kind"].text.lower().endswith("list"):
-        yield from document["items"].each()
+        yield from document["items"].elements()
     elif document["kind"]:
         yield document
     else:  # The document may be a plain list of objects.
-        yield from document.each()
+        yield from document.elements()
 
 
-def _name(manifest: YamlNode) -> Name:
+def _name_of(manifest: YamlNode) -> Name:
     metadata = manifest["metadata"]
     return Name(metadata["namespace"].text or "default", metadata["name"].text)
 
@@ -201,32 +201,32 @@ class _Reader:
     """
 
     is_in_cluster = True
-    is_reviewed = allows_snippets = True
+    is_import = allows_snippets = True
 
     def __init__(self, draft: Draft, services: dict[Name, YamlNode], secrets: PurePath) -> None:
         self.draft = draft
         self.notes = draft.notes
         self.services = services
         self.secrets = secrets
-        self.objects: dict[Name, YamlNode] = {}
-        self.places: dict[tuple[Name, str], YamlNode] = {}
+        self.ingresses: dict[Name, YamlNode] = {}
+        self.subject_nodes: dict[tuple[Name, str], YamlNode] = {}
         """The YAML node whose line a note should name, by Ingress and `Finding.subject`."""
         self.hosts: dict[str, list[HostIngress]] = {}
         """For each host, the parts of the Ingresses that concern it; "" is the default host."""
-        self.mounted: dict[str, str] = {}
+        self.secret_namespaces: dict[str, str] = {}
         """For each name of a Secret, the namespace in which it was first seen."""
-        self.pools: dict[str, str] = {}
+        self.pool_names: dict[str, str] = {}
         """The name of each pool that has been added, by the `repr` of its options."""
         self.certificates: dict[PurePath, SourceLine] = {}
         """The folder of each TLS Secret, and the line that first names it."""
-        self.passed: dict[str, str] = {}
+        self.passthrough_pools: dict[str, str] = {}
         """The pool of each host with `ssl-passthrough`, whose backends terminate TLS."""
-        self.count = 0
+        self.path_count = 0
 
     def read(self, ingresses: Sequence[YamlNode]) -> None:
         """Translate the Ingresses, and add listeners for HTTP, HTTPS and TLS passthrough."""
         for ingress in ingresses:
-            self._read_object(ingress)
+            self._read_ingress(ingress)
 
         config = ControllerConfig({"proxy-request-buffering": "on"})
         source_line = ingresses[0].place
@@ -236,21 +236,23 @@ class _Reader:
             for host in sorted(self.hosts, key=lambda host: (not host, "*" in host))
         }
         for host, host_draft in drafts.items():
-            self._note(host, host_draft)
+            self._add_host_notes(host, host_draft)
 
         options: Options = {"first_route_wins": True}
         http_listener = self.draft.add_listener(
-            source_line, "http", Address("0.0.0.0", HTTP), "port 80 of the Ingress", **options
+            source_line, "http", Address("0.0.0.0", HTTP_PORT), "port 80 of the Ingress", **options
         )
-        http_listener.options["headers"] = usual_fields(config, has_tls=False)
-        http_listener.routes = self._rows(
-            {host: host_draft.plain for host, host_draft in drafts.items()}
+        http_listener.options["headers"] = ingress_nginx_headers(config, has_tls=False)
+        http_listener.routes = self._route_rows(
+            {host: host_draft.http_routes for host, host_draft in drafts.items()}
         )
         tls_routes = {
-            host: host_draft.secure for host, host_draft in drafts.items() if host_draft.has_tls
+            host: host_draft.https_routes
+            for host, host_draft in drafts.items()
+            if host_draft.has_tls
         }
         if tls_routes:
-            self._add_https(source_line, tls_routes, usual_fields(config, has_tls=True))
+            self._add_https(source_line, tls_routes, ingress_nginx_headers(config, has_tls=True))
             self._add_client_checks([drafts[host] for host in tls_routes])
 
         # A listener traces only the routes that ask for it.
@@ -259,37 +261,37 @@ class _Reader:
                 listener.options["tracing"] = {"by_default": False}
 
         # If the HTTPS listener has taken its port, passthrough gets the next one.
-        passthrough_port = HTTPS + 1 if tls_routes else HTTPS
+        passthrough_port = HTTPS_PORT + 1 if tls_routes else HTTPS_PORT
         self._add_passthrough(source_line, passthrough_port)
 
     # Objects ---------------------------------------------------------------------------------
 
-    def _read_object(self, ingress: YamlNode) -> None:
+    def _read_ingress(self, ingress: YamlNode) -> None:
         """Split an Ingress by host, and add the parts to `hosts`."""
-        name = _name(ingress)
+        name = _name_of(ingress)
         spec = ingress["spec"]
-        while name in self.objects:  # Keep objects of the same name apart.
+        while name in self.ingresses:  # Keep objects of the same name apart.
             name = Name(name.namespace, f"{name.name}+")
-        self.objects[name] = ingress
+        self.ingresses[name] = ingress
         # Such a class was probably reachable only from a private network.
         ingress_class = _class_of(ingress)
         if re.search(r"internal|private", ingress_class.text):
-            self._close(
+            self._fail_closed(
                 name,
                 ingress_class.place,
                 f"the class {ingress_class.text}",
-                other_controllers.INTERNAL,
+                other_controllers.INTERNAL_ADVICE,
             )
 
-        annotations = self._annotations(name, ingress)
+        annotations = self._read_annotations(name, ingress)
         default_backend = spec["defaultBackend"] or spec["backend"]
         common_spec: Options = (
-            {"defaultBackend": self._backend(name, default_backend)} if default_backend else {}
+            {"defaultBackend": self._read_backend(name, default_backend)} if default_backend else {}
         )
-        self.places[name, "defaultBackend"] = default_backend
+        self.subject_nodes[name, "defaultBackend"] = default_backend
         rules_by_host: dict[str, list[Options]] = {"": []} if default_backend else {}
-        for rule in spec["rules"].each():
-            paths = [self._path(name, path) for path in rule.at("http", "paths").each()]
+        for rule in spec["rules"].elements():
+            paths = [self._read_path(name, path) for path in rule.at("http", "paths").elements()]
             host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])
             host_rules.append({"http": {"paths": list(filter(None, paths))}})
 
@@ -299,74 +301,74 @@ class _Reader:
             # A `tls` entry covers the host if it names no host, this one, or its wildcard.
             has_tls = not tls_hosts.isdisjoint(("", host, f"*.{host.partition('.')[2]}"))
             host_spec = {**common_spec, "rules": host_rules, "tls": [{}] if has_tls else []}
-            host_spec[OTHER_TLS] = bool(tls_hosts) and not has_tls
+            host_spec[HAS_OTHER_TLS] = bool(tls_hosts) and not has_tls
             part = HostIngress(name, annotations, host_spec, {}, {})
             self.hosts.setdefault(host, []).append(
-                self._passing(host, part) if is_passthrough else part
+                self._register_passthrough(host, part) if is_passthrough else part
             )
 
-    def _annotations(self, name: Name, ingress: YamlNode) -> dict[str, str]:
+    def _read_annotations(self, name: Name, ingress: YamlNode) -> dict[str, str]:
         """Return the annotations for `translate_host`, without those that this module handles."""
         annotations = {}
         for key, value in ingress.at("metadata", "annotations").items():
             subject = key.partition("/")[2] if key.startswith(PREFIXES) else key
-            self.places[name, subject] = value
+            self.subject_nodes[name, subject] = value
             if "cert-manager.io/" in key and "issuer" in key:
                 advice = (
                     "HTTP-01 needs an Ingress controller: use DNS-01, and run `meshlb reload` "
                     "after each renewal"
                 )
                 self.notes.add(value.place, key, advice)
-            elif not subject.startswith((*_OF_LISTENERS, clouds.ACTIONS)):
+            elif not subject.startswith((*_LISTENER_ANNOTATIONS, clouds.ALB_ACTION_PREFIX)):
                 annotations[key] = value.text
         return annotations
 
-    def _path(self, name: Name, path: YamlNode) -> Options | None:
+    def _read_path(self, name: Name, path: YamlNode) -> Options | None:
         """Return a path of an Ingress as the API server would send it; None if it is left out."""
-        self.count += 1
-        if self.count > ROUTES_MAX:
+        self.path_count += 1
+        if self.path_count > ROUTES_MAX:
             raise UnreadableError(
                 f"{path.place}: expected at most {ROUTES_MAX:,} paths in all Ingress objects; "
                 "import them in parts"
             )
 
-        ingress = self.objects[name]
+        ingress = self.ingresses[name]
         text = path["path"].text or "/"
-        self.places[name, f"path {text}"] = path["path"]
+        self.subject_nodes[name, f"path {text}"] = path["path"]
         # The load balancers of the clouds have their own rules for matching paths.
         cloud = clouds.cloud_of(_class_of(ingress).text, ingress.at("metadata", "annotations"))
-        path_type = path["pathType"].text or UNSPECIFIED
+        path_type = path["pathType"].text or IMPLEMENTATION_SPECIFIC
         if cloud and "*" in text and path_type != EXACT:
             path_type = WILDCARDS
-        elif clouds.is_exact(path, cloud):
+        elif clouds.defaults_to_exact(path, cloud):
             path_type = EXACT
-        backend = self._backend(name, path["backend"])
+        backend = self._read_backend(name, path["backend"])
         return (
             None if backend is None else {"path": text, "pathType": path_type, "backend": backend}
         )
 
-    def _backend(self, name: Name, backend: YamlNode) -> Options | None:
+    def _read_backend(self, name: Name, backend: YamlNode) -> Options | None:
         """Return the Service or the route options of a backend; None if it cannot be converted."""
         service, port = _service_of(backend)
-        self.places.setdefault((name, f"service {service}"), backend)
+        self.subject_nodes.setdefault((name, f"service {service}"), backend)
         if port != "use-annotation":
             return {"service": {"name": service, "port": {"name": port}}}
         # With this port, an AWS ALB takes the Service's name as that of an action in an annotation.
-        annotations = self.objects[name].at("metadata", "annotations")
-        options = clouds.action_of(annotations, service, self.notes)
+        annotations = self.ingresses[name].at("metadata", "annotations")
+        options = clouds.alb_action_options(annotations, service, self.notes)
         return None if options is None else {"options": options}
 
     def _read_tls(self, name: Name, spec: YamlNode) -> set[str]:
         """Collect the Secrets with certificates, and return the hosts with TLS; "" is any host."""
         hosts: set[str] = set()
-        for tls_entry in spec["tls"].each():
-            hosts.update([host.text.lower() for host in tls_entry["hosts"].each()] or [""])
+        for tls_entry in spec["tls"].elements():
+            hosts.update([host.text.lower() for host in tls_entry["hosts"].elements()] or [""])
             if secret := tls_entry["secretName"]:
-                folder = self._mounted(name.namespace, secret.text)
+                folder = self._secret_folder(name.namespace, secret.text)
                 self.certificates.setdefault(folder, secret.place)
         return hosts
 
-    def _passing(self, host: str, part: HostIngress) -> HostIngress:
+    def _register_passthrough(self, host: str, part: HostIngress) -> HostIngress:
         """Record `host` for TLS passthrough, and return an Ingress that redirects HTTP to HTTPS."""
         backends = (
             path["backend"] for rule in part.spec["rules"] for path in rule["http"]["paths"]
@@ -374,8 +376,8 @@ class _Reader:
         # The proxy cannot see paths within TLS, so the first path's Service gets all clients.
         if service := next((backend.get("service") for backend in backends), None):
             try:
-                pool = self.service_pool(part, service["name"], service["port"]["name"], {})
-                self.passed.setdefault(host, pool)
+                pool = self.add_service_pool(part, service["name"], service["port"]["name"], {})
+                self.passthrough_pools.setdefault(host, pool)
             except RejectedError as error:
                 self._add_note(part.name, error.finding, is_rejected=True)
 
@@ -385,43 +387,43 @@ class _Reader:
 
     # The `Surroundings` protocol -------------------------------------------------------------
 
-    def _mounted(self, namespace: str, secret: str) -> PurePath:
+    def _secret_folder(self, namespace: str, secret: str) -> PurePath:
         """Return the folder for a Secret that is named as `NAME` or `NAMESPACE/NAME`."""
         named_namespace, _, name = secret.rpartition("/")
         namespace = named_namespace or namespace
         # If Secrets of several namespaces have one name, the later ones get a suffix.
-        is_first = self.mounted.setdefault(name, namespace) == namespace
-        return self.secrets / label(name if is_first else f"{name}-{namespace}")
+        is_first = self.secret_namespaces.setdefault(name, namespace) == namespace
+        return self.secrets / to_label(name if is_first else f"{name}-{namespace}")
 
     def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
         """Return the mounted htpasswd file of a Secret; raise `ValueError` if it is unusable."""
         if is_map:
             raise ValueError("expected the users in the key `auth`, as htpasswd writes them")
-        path = Path(self._mounted(ingress.name.namespace, secret) / "auth")
+        path = Path(self._secret_folder(ingress.name.namespace, secret) / "auth")
         try:
             read_users(path)
         except ValueError as error:
             raise ValueError(f"{error}. Mount the Secret there, and import again") from None
         return path
 
-    def authority_files(self, ingress: HostIngress, secret: str) -> Options:
+    def client_ca_options(self, ingress: HostIngress, secret: str) -> Options:
         """Return the TLS options for the CA in a Secret, and for its CRL if that is mounted."""
-        folder = Path(self._mounted(ingress.name.namespace, secret))
+        folder = Path(self._secret_folder(ingress.name.namespace, secret))
         crl_option = {"client_crl": str(folder / "ca.crl")} if (folder / "ca.crl").exists() else {}
         return {"client_ca": str(folder / "ca.crt"), **crl_option}
 
-    def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
+    def add_service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
         """Add a pool that finds a Service through DNS, and return the pool's name.
 
         `port` is a number or a name, and `pool` has the options that annotations ask for.
         """
         name = Name(ingress.name.namespace, service)
-        source_line = self._place(ingress.name, service)
+        source_line = self._service_line(ingress.name, service)
         manifest = self.services.get(name, YamlNode(source_line))  # Empty unless it was imported.
         is_headless = manifest.at("spec", "clusterIP").text == "None"
         is_external = manifest.at("spec", "type").text == "ExternalName"
         port_number = parse_number(port)
-        for service_port in manifest.at("spec", "ports").each():
+        for service_port in manifest.at("spec", "ports").elements():
             if port in (service_port["name"].text, service_port["port"].text):
                 # A headless or external Service has no cluster IP that forwards to `targetPort`.
                 target = service_port["targetPort"].text if is_headless or is_external else ""
@@ -439,17 +441,19 @@ class _Reader:
             and port_number < 1 << 16
             and (backends := external_backends(host, port_number))
         ):
-            return self.listed_pool(ingress, {**options, "backend": backends})
+            return self.add_static_pool(ingress, {**options, "backend": backends})
         # A port whose number is unknown is looked up by its name, in an SRV record.
         source = f"dns:{host}:{port_number}" if port_number else f"srv:_{port}._tcp.{host}"
-        if not fits("pool.*.discover", source):
+        if not is_valid_option("pool.*.discover", source):
             raise RejectedError(f"service {service}", "expected a valid name and port")
 
         for key, value in manifest.at("metadata", "annotations").items():
             if finding := other_controllers.finding_of(key, value.text):
-                advice = _label_of(finding, value) + finding.advice
+                advice = _advice_prefix(finding, value) + finding.advice
                 report = (
-                    partial(self._close, ingress.name) if finding.is_access_rule else self.notes.add
+                    partial(self._fail_closed, ingress.name)
+                    if finding.is_access_rule
+                    else self.notes.add
                 )
                 report(value.place, finding.quoted, advice)
 
@@ -460,56 +464,64 @@ class _Reader:
             )
             self.notes.add(source_line, f"service {service}", NOT_STICKY + advice)
         if "hash_by" in pool:
-            self.notes.add(source_line, f"service {service}", AS_FOR_CACHES)
+            self.notes.add(source_line, f"service {service}", URL_HASH_ADVICE)
         for rule in pool.get("sticky", ())[:1]:
             # The key may look like one that many clients share, such as the id of a chat room.
             if "shared" not in rule and ForeignKey(rule["by"], rule.get("name", "")).is_shared:
                 options["sticky"] = [{**rule, "shared": True}]
-                self.notes.add(source_line, f"the key of service {service}", SHARED)
+                self.notes.add(source_line, f"the key of service {service}", SHARED_KEY_ADVICE)
 
         # The pool is named after the Service, with the namespace if another one has that name.
         title = f"service {name}"
         is_name_free = service not in self.draft.pools or self.draft.pools[service].title == title
         pool_name = service if is_name_free else f"{service}-{name.namespace}"
-        return self._pool(source_line, pool_name, title, {**options, "discover": source})
+        return self._find_or_add_pool(
+            source_line, pool_name, title, {**options, "discover": source}
+        )
 
-    def is_replaced(self, ingress: HostIngress, service: str, port: str, pool: Options) -> bool:
+    def is_pool_overridden(
+        self, ingress: HostIngress, service: str, port: str, pool: Options
+    ) -> bool:
         """Return False: an import has no existing file whose pools could replace a Service's."""
         return False
 
-    def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
+    def add_static_pool(self, ingress: HostIngress, pool: Options) -> str:
         """Add a pool whose options list its backends, and return its name."""
         addresses = [backend["address"] for backend in pool["backend"]]
-        if any(map(_is_near, addresses)):
+        if any(map(_is_local_address, addresses)):
             raise RejectedError(addresses[0], "is on the machine of the old controller")
         address = backend_address(addresses[0])
-        source_line = self.objects[ingress.name].place
+        source_line = self.ingresses[ingress.name].place
         assert address is not None
-        return self._pool(source_line, f"{address.host}-{address.port}", addresses[0], pool)
+        return self._find_or_add_pool(
+            source_line, f"{address.host}-{address.port}", addresses[0], pool
+        )
 
-    def _pool(self, source_line: SourceLine, name: str, title: str, options: Options) -> str:
+    def _find_or_add_pool(
+        self, source_line: SourceLine, name: str, title: str, options: Options
+    ) -> str:
         """Return the name of the pool with these options, which is added if it is new."""
-        if (key := repr(options)) not in self.pools:
+        if (key := repr(options)) not in self.pool_names:
             pool = self.draft.add_pool(source_line, name, title)
             pool.options = dict(options)
             pool.backends = [
                 Row(source_line, backend) for backend in pool.options.pop("backend", ())
             ]
-            self.pools[key] = pool.name
-        return self.pools[key]
+            self.pool_names[key] = pool.name
+        return self.pool_names[key]
 
     # Notes -----------------------------------------------------------------------------------
 
-    def _place(self, name: Name, service: str) -> SourceLine:
+    def _service_line(self, name: Name, service: str) -> SourceLine:
         """Return the line at which the Ingress `name` first refers to `service`."""
-        return self.places[name, f"service {service}"].place
+        return self.subject_nodes[name, f"service {service}"].place
 
-    def _note(self, host: str, host_draft: HostDraft) -> None:
+    def _add_host_notes(self, host: str, host_draft: HostDraft) -> None:
         """Turn the findings and the rejected Ingresses of one host into notes for the operator."""
         for name, findings in host_draft.findings.items():
             for finding in findings:
                 self._add_note(name, finding)
-            force_redirect = _annotation(self.objects[name], "force-ssl-redirect")
+            force_redirect = _annotation(self.ingresses[name], "force-ssl-redirect")
             if force_redirect.text.lower() == "true" and not host_draft.has_tls:
                 advice = "set `trusted_proxies` to the TLS-terminating proxy, or redirects loop"
                 self.notes.add(force_redirect.place, f"force-ssl-redirect of {host}", advice)
@@ -526,7 +538,7 @@ class _Reader:
 
     def _add_note(self, name: Name, finding: Finding, *, is_rejected: bool = False) -> None:
         """Add a note for a finding of the Ingress `name`; fail closed if it is an access rule."""
-        node = self.places.get((name, finding.subject), self.objects[name])
+        node = self.subject_nodes.get((name, finding.subject), self.ingresses[name])
         source_line = node.place
         setting = finding.quoted
         advice = finding.advice
@@ -536,13 +548,13 @@ class _Reader:
             source_line = snippet_lines[min(finding.line, len(snippet_lines)) - 1]
             setting, _, advice = advice.partition(": ")
         if finding.is_access_rule:
-            self._close(name, source_line, setting, advice, finding)
+            self._fail_closed(name, source_line, setting, advice, finding)
         elif is_rejected:
             self.notes.add(source_line, setting, ROUTE_LOST + advice)
         else:
-            self.notes.add(source_line, setting, _label_of(finding, node) + advice)
+            self.notes.add(source_line, setting, _advice_prefix(finding, node) + advice)
 
-    def _close(
+    def _fail_closed(
         self,
         name: Name,
         source_line: SourceLine,
@@ -558,15 +570,15 @@ class _Reader:
 
         def affected_requests() -> Iterator[Requests]:
             """Yield the requests to refuse; this is called once the draft is finished."""
-            if _annotation(self.objects[name], "ssl-passthrough").text.lower() == "true":
+            if _annotation(self.ingresses[name], "ssl-passthrough").text.lower() == "true":
                 yield from (
                     Requests(listener, {})
                     for listener in self.draft.listeners
                     if listener.protocol == "tcp"
                 )
 
-            rows = self._open_rows.get(str(name), [])
-            is_canary = _annotation(self.objects[name], "canary").text.lower() == "true"
+            rows = self._admitting_routes.get(str(name), [])
+            is_canary = _annotation(self.ingresses[name], "canary").text.lower() == "true"
             # A server snippet applies to the whole host. A canary has no routes of its own, and
             # ingress-nginx ignores the access rules in its annotations.
             covers_whole_hosts = (
@@ -582,7 +594,7 @@ class _Reader:
                 rows = [
                     route
                     for other in sorted(ingress_names)
-                    for route in self._open_rows.get(other, ())
+                    for route in self._admitting_routes.get(other, ())
                 ]
 
             for listener, row in rows:
@@ -590,7 +602,9 @@ class _Reader:
                     key: row.options[key] for key in CONDITIONS if key in row.options
                 }
                 # The rule may concern only requests that meet one of several further conditions.
-                for extra_condition in json.loads(access_rule.where) if access_rule else [{}]:
+                for extra_condition in (
+                    json.loads(access_rule.conditions_json) if access_rule else [{}]
+                ):
                     conditions = (
                         with_condition(route_conditions, extra_condition)
                         if extra_condition
@@ -601,7 +615,7 @@ class _Reader:
         self.draft.lost.append(LostRule(source_line, setting, advice, affected_requests))
 
     @cached_property
-    def _open_rows(self) -> dict[str, list[tuple[ListenerDraft, Row]]]:
+    def _admitting_routes(self) -> dict[str, list[tuple[ListenerDraft, Row]]]:
         """The routes of the finished draft that let clients in, by the name of their Ingress."""
         routes: dict[str, list[tuple[ListenerDraft, Row]]] = {}
         for listener in self.draft.listeners:
@@ -612,7 +626,7 @@ class _Reader:
 
     # Listeners -------------------------------------------------------------------------------
 
-    def _rows(self, hosts: dict[str, list[RouteDraft]]) -> list[Row]:
+    def _route_rows(self, hosts: dict[str, list[RouteDraft]]) -> list[Row]:
         """Return all hosts' routes, with a 404 wherever one would fall through to a wider host."""
         routes_by_host: dict[str, list[RouteDraft]] = {}
         alias_owners: dict[str, str] = {}
@@ -631,15 +645,15 @@ class _Reader:
         # Exact hosts come first, then wildcards, then the default host "".
         for route_host in sorted(routes_by_host, key=lambda name: (not name, "*" in name)):
             for ingress_name, path, options, _ in routes_by_host[route_host]:
-                source_line = self.places.get(
-                    (ingress_name, f"path {path}"), self.objects[ingress_name]
+                source_line = self.subject_nodes.get(
+                    (ingress_name, f"path {path}"), self.ingresses[ingress_name]
                 ).place
-                rows.append(Row(source_line, _as_text(options), str(ingress_name)))
+                rows.append(Row(source_line, _draft_options(options), str(ingress_name)))
             wider_hosts = {"", f"*.{route_host.partition('.')[2]}"} - {route_host}
             if (
                 route_host
                 and routes_by_host.keys() & wider_hosts
-                and not any(map(_takes_all, routes_by_host[route_host]))
+                and not any(map(_is_catch_all, routes_by_host[route_host]))
             ):
                 rows.append(
                     Row(rows[-1].place, {"host": route_host, "refuse": NOT_FOUND}, rows[-1].title)
@@ -650,11 +664,11 @@ class _Reader:
         self, source_line: SourceLine, hosts: dict[str, list[RouteDraft]], headers: Options
     ) -> None:
         """Add the HTTPS listener, with the routes of `hosts` and the Secrets' certificates."""
-        bind = Address("0.0.0.0", HTTPS)
+        bind = Address("0.0.0.0", HTTPS_PORT)
         title = "port 443 of the Ingress"
         listener = self.draft.add_listener(source_line, "https", bind, title, headers=headers)
         listener.options |= {"first_route_wins": True, "http2": True}
-        listener.routes = self._rows(hosts)
+        listener.routes = self._route_rows(hosts)
         for folder, secret_line in self.certificates.items():
             files = str(folder / "tls.crt"), str(folder / "tls.key")
             listener.add_certificate(secret_line, *files, "mount the Secret in this folder")
@@ -673,7 +687,9 @@ class _Reader:
         tls: Options = {}
         seen_names: set[str] = set()
         for host_draft in drafts:
-            names = {route.options.get("host", "") for route in host_draft.secure} - seen_names
+            names = {
+                route.options.get("host", "") for route in host_draft.https_routes
+            } - seen_names
             seen_names |= names
             if "" in names:  # The options of the default host become those of the listener.
                 tls |= host_draft.client_check or {}
@@ -688,27 +704,27 @@ class _Reader:
 
     def _add_passthrough(self, source_line: SourceLine, port: int) -> None:
         """Add a TCP listener that routes by SNI, for the hosts whose backends terminate TLS."""
-        if not self.passed:
+        if not self.passthrough_pools:
             return
-        if port != HTTPS:
+        if port != HTTPS_PORT:
             advice = f"get their own listener at port {port}, which needs a Service of its own"
             self.notes.add(source_line, "hosts with ssl-passthrough", advice)
         bind = Address("0.0.0.0", port)
         title = "ssl-passthrough of the Ingress"
         listener = self.draft.add_listener(source_line, "tls", bind, title, protocol="tcp")
         listener.options["sni"] = [
-            {"names": [host], "pool": pool} for host, pool in self.passed.items() if host
+            {"names": [host], "pool": pool} for host, pool in self.passthrough_pools.items() if host
         ]
-        if "" in self.passed:
-            listener.options["pool"] = self.passed[""]
+        if "" in self.passthrough_pools:
+            listener.options["pool"] = self.passthrough_pools[""]
 
 
-def _takes_all(route: RouteDraft) -> bool:
+def _is_catch_all(route: RouteDraft) -> bool:
     """Return whether a route handles every request for its host."""
     return route.options.keys().isdisjoint((*FURTHER_CONDITIONS, "path", "redirect"))
 
 
-def _as_text(options: Options) -> Options:
+def _draft_options(options: Options) -> Options:
     """Return a copy of a route's options in the form that a draft uses, and may change."""
     copy = dict(options)
     for option in copy.keys() & {"from", "not_from"}:

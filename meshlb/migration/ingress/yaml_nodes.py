@@ -62,13 +62,13 @@ class YamlNode:
                 yield from YamlNode(self.place, value).items(depth + 1)
         for key, value in self.value.value:
             if key.id == "scalar" and not key.tag.endswith(":merge"):
-                yield str(key.value), YamlNode(self._line(key), value)
+                yield str(key.value), YamlNode(self._line_of(key), value)
 
-    def each(self) -> Iterator["YamlNode"]:
+    def elements(self) -> Iterator["YamlNode"]:
         """Yield the values of a list."""
         if self and self.value.id == "sequence":
             for value in self.value.value:
-                yield YamlNode(self._line(value), value)
+                yield YamlNode(self._line_of(value), value)
 
     def lines(self) -> Iterator[tuple[SourceLine, str]]:
         """Yield (source line, text) for each line of a scalar.
@@ -79,7 +79,7 @@ class YamlNode:
         for number, line in enumerate(self.text.splitlines(), self.place.line + 1):
             yield SourceLine(self.place.file, number if is_block else self.place.line), line
 
-    def _line(self, node: Any) -> SourceLine:
+    def _line_of(self, node: Any) -> SourceLine:
         return SourceLine(self.place.file, node.start_mark.line + 1)
 
 

@@ -39,5 +39,5 @@ def read(text: str, start: SourceLine, draft: Any) -> None:
         draft.notes.add(source_line, directive, advice, exposes=exposes)
     for rule in new_draft.lost:
         # A rule that is merely unknown, or that applies nowhere, exposes nothing.
-        exposes = any(rule.places()) and not rule.is_doubt
+        exposes = any(rule.places()) and not rule.is_uncertain
         draft.notes.add(rule.place, rule.what, rule.instead, exposes=exposes)

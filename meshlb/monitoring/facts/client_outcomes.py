@@ -24,13 +24,13 @@ PortOutcomes = Mapping[str, Mapping[str, int]]
 
 _NO_OUTCOMES: Final[PortOutcomes] = MappingProxyType({})
 
-_WRITES: Final = "//writes"
+_WRITE_LABELS: Final = "//writes"
 """The labels (`pool/backend/route`) under which Redis writes are counted, as a route of their own.
 
 That way, many successful reads do not hide failing writes.
 """
 
-_BY_DNS_OUTCOME: Final = {
+_REASON_BY_DNS_OUTCOME: Final = {
     "answered": Reason.SERVED,
     "refused": Reason.UNKNOWN_NAME,
     "no-name": Reason.UNKNOWN_NAME,
@@ -43,20 +43,20 @@ _BY_DNS_OUTCOME: Final = {
 
 
 @dataclass(slots=True)
-class OwnPorts:
+class BuiltinServices:
     """The built-in services, which answer clients themselves instead of proxying them."""
 
     redis: RedisService
     values: "NodeValues | None"
     """The replicated data of Redis clients; None if they cannot store any."""
-    names: DelegatedNames
+    name_server: DelegatedNames
     """The name server."""
     earlier_outcomes: PortOutcomes
     """The counts from before an upgrade that are missing from these parts' own counters."""
 
 
 def client_outcomes(
-    services: OwnPorts, proxy: ProxyCounters, extra_counts: PortOutcomes = _NO_OUTCOMES
+    services: BuiltinServices, proxy: ProxyCounters, extra_counts: PortOutcomes = _NO_OUTCOMES
 ) -> Iterator[tuple[str, OutcomeRow]]:
     """Yield the count of each outcome since the start, together with the name of its listener.
 
@@ -64,36 +64,43 @@ def client_outcomes(
         proxy: the counters of the proxy's listeners, summed over all processes.
         extra_counts: further counts to add to those of the Redis port and the name server.
     """
-    for name, counters in (proxy.listeners | _of_own_ports(services, extra_counts)).items():
+    for name, counters in (
+        proxy.listeners | _builtin_service_counters(services, extra_counts)
+    ).items():
         yield from ((name, row) for row in counters.outcome_rows() if row.clients)
 
 
-def pack_port_outcomes(services: OwnPorts) -> PortOutcomes:
+def pack_port_outcomes(services: BuiltinServices) -> PortOutcomes:
     """Return the Redis and DNS outcomes since the node's start, to hand over in an upgrade."""
-    ports = _of_own_ports(services, services.earlier_outcomes)
+    ports = _builtin_service_counters(services, services.earlier_outcomes)
     return {name: dict(counters.outcomes) for name, counters in ports.items()}
 
 
-def missing_port_outcomes(services: OwnPorts, packed: PortOutcomes) -> PortOutcomes:
+def missing_port_outcomes(services: BuiltinServices, packed: PortOutcomes) -> PortOutcomes:
     """Return the handed-over counts in `packed`, minus those that the ports' counters have.
 
     The result is what has to be added to these counters from now on; see
-    `OwnPorts.earlier_outcomes`.
+    `BuiltinServices.earlier_outcomes`.
     """
-    ports = _of_own_ports(services, _NO_OUTCOMES)
+    ports = _builtin_service_counters(services, _NO_OUTCOMES)
     return {
         name: Counter(packed.get(name, {})) - counters.outcomes for name, counters in ports.items()
     }
 
 
-def _of_own_ports(services: OwnPorts, extra_counts: PortOutcomes) -> dict[str, ListenerCounters]:
-    ports = {REDIS_PORT: _of_redis_port(services), NAME_SERVER: _of_name_server(services)}
+def _builtin_service_counters(
+    services: BuiltinServices, extra_counts: PortOutcomes
+) -> dict[str, ListenerCounters]:
+    ports = {
+        REDIS_PORT: _redis_port_counters(services),
+        NAME_SERVER: _name_server_counters(services),
+    }
     for name, counters in ports.items():
         counters.outcomes.update(extra_counts.get(name, {}))
     return ports
 
 
-def _of_redis_port(services: OwnPorts) -> ListenerCounters:
+def _redis_port_counters(services: BuiltinServices) -> ListenerCounters:
     outcomes = ListenerCounters()
     redis = services.redis
     outcomes.count(Reason.SERVED, times=redis.counters.published)
@@ -107,17 +114,17 @@ def _of_redis_port(services: OwnPorts) -> ListenerCounters:
         refused = counters.refused  # The refused commands, by Redis error code.
         # The last bucket of a cumulative histogram is the total count.
         outcomes.count(Reason.SERVED, times=counters.reads.sum_up().counts[-1])
-        outcomes.count(Reason.SERVED, _WRITES, counters.writes.sum_up().counts[-1])
-        outcomes.count(Reason.VALUES_FULL, _WRITES, refused["OOM"])
-        outcomes.count(Reason.DISK_FAILED, _WRITES, refused["MISCONF"])
-        outcomes.count(Reason.BODY_LIMIT, _WRITES, refused["ERR"])
+        outcomes.count(Reason.SERVED, _WRITE_LABELS, counters.writes.sum_up().counts[-1])
+        outcomes.count(Reason.VALUES_FULL, _WRITE_LABELS, refused["OOM"])
+        outcomes.count(Reason.DISK_FAILED, _WRITE_LABELS, refused["MISCONF"])
+        outcomes.count(Reason.BODY_LIMIT, _WRITE_LABELS, refused["ERR"])
         outcomes.count(Reason.NO_QUORUM, times=refused["NOREPLICAS"])
         outcomes.count(Reason.VALUES_UNAVAILABLE, times=refused["TRYAGAIN"] + refused["LOADING"])
     return outcomes
 
 
-def _of_name_server(services: OwnPorts) -> ListenerCounters:
+def _name_server_counters(services: BuiltinServices) -> ListenerCounters:
     outcomes = ListenerCounters()
-    for outcome, reason in _BY_DNS_OUTCOME.items():
-        outcomes.count(reason, times=services.names.outcomes.get(outcome, 0))
+    for outcome, reason in _REASON_BY_DNS_OUTCOME.items():
+        outcomes.count(reason, times=services.name_server.outcomes.get(outcome, 0))
     return outcomes

@@ -36,10 +36,10 @@ from meshlb.views import ClusterTrafficView, CountedNodesView, MemberView, iso_t
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
-KEPT_S: Final = STEP_S / 2
+TRAFFIC_CACHE_S: Final = STEP_S / 2
 """How long the cluster's summed traffic is cached."""
 
-DETAILS_KEPT_S: Final = 0.25
+DETAILS_CACHE_S: Final = 0.25
 """How long the members' details are cached, so that many readers cause few queries."""
 
 HOSTS_MAX: Final = 64
@@ -58,13 +58,13 @@ class ClusterTraffic:
             "traffic",
             int,  # The query is the number of periods wanted.
             tuple[Period, ...],  # The answer lists them, newest first.
-            self._answer,
+            self._on_query,
             feature=Feature.TRAFFIC,
             in_lockdown=True,  # This works even while the cluster's secrets count as stolen.
         )
-        self._asking = trio.Lock()
-        self._latest: ClusterTrafficView | None = None
-        self._asked_at = -math.inf
+        self._query_lock = trio.Lock()
+        self._cached_view: ClusterTrafficView | None = None
+        self._cached_at = -math.inf
 
     async def run(self) -> None:
         """Answer the other nodes until cancelled."""
@@ -72,20 +72,23 @@ class ClusterTraffic:
 
     async def view(self) -> ClusterTrafficView:
         """Return the summed traffic of the nodes that answer, and the names of the others."""
-        async with self._asking:
-            if self._latest is None or trio.current_time() >= self._asked_at + KEPT_S:
-                self._latest = await self._ask()
-                self._asked_at = trio.current_time()
-            return self._latest
+        async with self._query_lock:
+            if (
+                self._cached_view is None
+                or trio.current_time() >= self._cached_at + TRAFFIC_CACHE_S
+            ):
+                self._cached_view = await self._query_nodes()
+                self._cached_at = trio.current_time()
+            return self._cached_view
 
-    async def _answer(self, count: int) -> tuple[Period, ...]:
+    async def _on_query(self, count: int) -> tuple[Period, ...]:
         return self._periods(trio.current_time())[:count]
 
-    async def _ask(self) -> ClusterTrafficView:
+    async def _query_nodes(self) -> ClusterTrafficView:
         now = time.time()
         answers, missing, too_old = await self._inquiry.ask(POINTS_MAX, timeout_s=ANSWER_S_MAX)
         for name, periods in answers.items():
-            if len(periods) > POINTS_MAX or not all(period.is_sound for period in periods):
+            if len(periods) > POINTS_MAX or not all(period.is_valid for period in periods):
                 missing[name] = "its answer is malformed"
 
         # Count only valid answers, and only from members that serve clients.
@@ -142,49 +145,54 @@ class MemberDetails:
     """Asks the other members for their load and condition, and answers their queries."""
 
     def __init__(
-        self, mesh: Mesh, here: Callable[[], MemberReport], findings: Callable[[], list[Finding]]
+        self,
+        mesh: Mesh,
+        local_report: Callable[[], MemberReport],
+        findings: Callable[[], list[Finding]],
     ) -> None:
         """Register the handlers for queries and answers.
 
         Args:
-            here: returns this node's own report.
+            local_report: returns this node's own report.
             findings: returns the current problems of the cluster.
         """
         self._mesh = mesh
-        self._here = here
+        self._local_report = local_report
         self._findings = findings
         self._survey = Survey[MemberReport]()
-        self._asking = trio.Lock()
-        self._latest = dict[NodeName, MemberReport]()
-        self._asked_at = -math.inf
-        mesh.broadcasts.handle(QUERY, self._answer)
-        mesh.broadcasts.handle(REPORT, self._receive)
+        self._query_lock = trio.Lock()
+        self._cached_reports = dict[NodeName, MemberReport]()
+        self._cached_at = -math.inf
+        mesh.broadcasts.handle(QUERY, self._on_query)
+        mesh.broadcasts.handle(REPORT, self._on_report)
 
-    async def added_to(self, members: Iterable[MemberView]) -> list[MemberView]:
+    async def with_details(self, members: Iterable[MemberView]) -> list[MemberView]:
         """Return copies of `members` in which the details of those that answer are filled in."""
-        async with self._asking:
-            if trio.current_time() >= self._asked_at + DETAILS_KEPT_S:
-                self._latest = await self._survey.ask(self._mesh, QUERY, lambda query_id: query_id)
-                self._asked_at = trio.current_time()
-        reports = {**self._latest, self._mesh.name: self._here()}
+        async with self._query_lock:
+            if trio.current_time() >= self._cached_at + DETAILS_CACHE_S:
+                self._cached_reports = await self._survey.ask(
+                    self._mesh, QUERY, lambda query_id: query_id
+                )
+                self._cached_at = trio.current_time()
+        reports = {**self._cached_reports, self._mesh.name: self._local_report()}
         findings = self._findings()
         return [
-            _detailed(member, reports.get(NodeName(member.name)), findings) for member in members
+            _with_report(member, reports.get(NodeName(member.name)), findings) for member in members
         ]
 
-    def _answer(self, sender: NodeName, number: int) -> None:
-        self._mesh.best_effort.post(REPORT, (number, self._here()), to=sender)
+    def _on_query(self, sender: NodeName, query_id: int) -> None:
+        self._mesh.best_effort.post(REPORT, (query_id, self._local_report()), to=sender)
 
-    def _receive(self, sender: NodeName, answer: tuple[int, MemberReport]) -> None:
+    def _on_report(self, sender: NodeName, answer: tuple[int, MemberReport]) -> None:
         query_id, report = answer
         if not all(map(is_ip, report.client_hosts)) or (
-            report.latest and not report.latest.is_sound
+            report.latest and not report.latest.is_valid
         ):
             raise ValueError("the details of a member are malformed")
         self._survey.answers_to(query_id)[sender] = report
 
 
-def _detailed(
+def _with_report(
     member: MemberView, report: MemberReport | None, findings: Sequence[Finding]
 ) -> MemberView:
     condition = report.condition if report else ""
@@ -212,7 +220,7 @@ def _detailed(
     )
 
 
-def own_report(sources: StatusSources, traffic: Traffic) -> MemberReport:
+def local_member_report(sources: StatusSources, traffic: Traffic) -> MemberReport:
     """Return this node's answer to a query for its details."""
     settings = sources.config.reloader.settings
     machine_ips = []
@@ -221,7 +229,7 @@ def own_report(sources: StatusSources, traffic: Traffic) -> MemberReport:
         machine_ips = [str(ip) for ip in ips if not (ip.is_loopback or ip.is_link_local)]
     # Floating addresses are left out, because they do not belong to one node.
     hosts = [
-        ip for ip in settings.client_hosts(machine_ips) if ip not in sources.addresses.addresses
+        ip for ip in settings.listener_ips(machine_ips) if ip not in sources.addresses.addresses
     ]
 
     # Give a URL for the admin API unless only this machine can reach it. A wildcard address is

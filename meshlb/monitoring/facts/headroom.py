@@ -19,11 +19,11 @@ from meshlb.views import StatusView
 if TYPE_CHECKING:
     from meshlb.node.values import NodeValues
 
-RESTART_S: Final = 120.0
+RESTART_GRACE_S: Final = 120.0
 """How long a redundancy warning is delayed if a voter was stopped on purpose, as for a reboot."""
 
 
-class Outlook:
+class EarlyWarnings:
     """Finds a node's early warnings about voters, floating addresses and limits."""
 
     def __init__(
@@ -38,7 +38,7 @@ class Outlook:
         """This node's part in the consensus on replicated values; None if it has none."""
         self._addresses = addresses
         self._limits = limits
-        self._once_able: dict[str, set[str]] = {}
+        self._ever_able_to_hold: dict[str, set[str]] = {}
         """For each floating address, the live or dead members that were ever able to hold it."""
 
     def findings(self, evidence: Evidence) -> Iterator[Finding]:
@@ -51,21 +51,21 @@ class Outlook:
         voters = frozenset(status.voters)
         proven = self._mesh.membership.proven_voters  # They still have the data to vote with.
         stopped_voters = voters - live - dead  # They do not run, but have not crashed either.
-        delay_s = RESTART_S if stopped_voters else outlook.LOST_S
+        delay_s = RESTART_GRACE_S if stopped_voters else outlook.REDUNDANCY_DELAY_S
         voting = self._voting
-        abstainers = voting.shared.machine.abstainers if voting else ()
-        connected = voting.shared.machine.related_peers() if voting else live
+        abstainers = voting.shared.consensus.abstainers if voting else ()
+        connected = voting.shared.consensus.related_peers() if voting else live
         unconnected = live.difference(connected, [self._mesh.name])
-        yield from outlook.of_voters(voters, live, proven, delay_s, abstainers, unconnected)
+        yield from outlook.voter_findings(voters, live, proven, delay_s, abstainers, unconnected)
 
-        yield from self._of_addresses(status, live, dead)
+        yield from self._address_findings(status, live, dead)
 
-        yield from map(outlook.of_near_limit, self._limits.near())
+        yield from map(outlook.near_limit_finding, self._limits.near())
         # A reached limit is reported as such. It only keeps an earlier warning from ending.
         for usage in self._limits.near(is_reached=True):
-            yield outlook.of_near_limit(usage, ONLY_IF_OPEN)
+            yield outlook.near_limit_finding(usage, ONLY_IF_OPEN)
 
-    def _of_addresses(
+    def _address_findings(
         self, status: StatusView, live: set[str], dead: set[str]
     ) -> Iterator[Finding]:
         """Yield a finding for each floating address that failures have left without a spare node.
@@ -79,16 +79,16 @@ class Outlook:
             if view.permanent_at:
                 continue  # A machine has it as a permanent address, which is a finding of its own.
 
-            able = {*floating.able(address), *([] if view.why_not else [this_node])}
-            ever_able = (self._once_able.get(address, set()) | able) & (live | dead)
-            self._once_able[address] = ever_able
+            able = {*floating.peers_able_to_hold(address), *([] if view.why_not else [this_node])}
+            ever_able = (self._ever_able_to_hold.get(address, set()) | able) & (live | dead)
+            self._ever_able_to_hold[address] = ever_able
 
             failures = [f"{name} is dead" for name in sorted(ever_able & dead)]
             # This node counts as a failure if it could hold the address before, or if its process
-            # may not hold any address (`lacks` says why). A witness is not meant to hold one.
+            # may not hold any address (`blocker` says why). A witness is not meant to hold one.
             should_be_able = (
-                this_node in ever_able or floating.lacks
+                this_node in ever_able or floating.blocker
             ) and this_node not in status.witnesses
-            if should_be_able and (reason := floating.why_not(address)):
+            if should_be_able and (reason := floating.why_cannot_hold(address)):
                 failures.append(f"{this_node}: {reason}")
-            yield from outlook.of_address(address, able, failures)
+            yield from outlook.floating_address_findings(address, able, failures)

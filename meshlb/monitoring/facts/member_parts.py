@@ -38,7 +38,7 @@ class MemberParts:
     def has_disk_fault(self) -> bool:
         """Return whether votes cannot be saved, a store is damaged, or the disk hangs."""
         return bool(
-            (self.voting and self.voting.shared.degraded) or self.directory.unusable
+            (self.voting and self.voting.shared.degraded) or self.directory.unusable_stores
         ) or any(
             diagnosis.check is Check.DISK_HUNG and self.mesh.name in diagnosis.members
             for diagnosis in self.mesh.fitness.diagnoses()
@@ -49,15 +49,17 @@ class MemberParts:
         failure = self.reloader.last_failure or self.upgrader.failed_at
         # After a theft of the cluster's secret, the secrets file may still lack the new one.
         lacks_secret = self.mesh.keys and self.mesh.keys.lacks_new_secret
-        return bool(failure or lacks_secret or self.reloader.credentials.refused)
+        return bool(failure or lacks_secret or self.reloader.credentials.revoked_files)
 
     def has_certificate_warning(self) -> bool:
         """Return whether a certificate, a CA or a revocation list needs attention."""
-        dates = self.reloader.dates
+        dates = self.reloader.certificate_dates
         now = utc_now()
         has_validity_warning = any(lifetime.warning(now) for lifetime in dates.lifetimes)
-        # `of_trust` returns the warnings about CAs and revocation lists.
-        return bool(has_validity_warning or dates.of_trust(now) or self.certificate_watch.warnings)
+        # `trust_warnings_at` returns the warnings about CAs and revocation lists.
+        return bool(
+            has_validity_warning or dates.trust_warnings_at(now) or self.certificate_watch.warnings
+        )
 
     def is_near_limit(self) -> bool:
         """Return whether the disk or the connection-tracking table is nearly full."""

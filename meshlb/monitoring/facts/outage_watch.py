@@ -23,10 +23,10 @@ from meshlb.files.disk_threads import in_own_thread
 from meshlb.logs.recent_events import EVENTS_MAX, recent
 from meshlb.model import PoolName
 from meshlb.monitoring.events import event_views
-from meshlb.monitoring.facts.client_outcomes import OwnPorts, client_outcomes
+from meshlb.monitoring.facts.client_outcomes import BuiltinServices, client_outcomes
 from meshlb.monitoring.facts.recent_clients import RecentClients
 from meshlb.monitoring.history_files import HistoryFile
-from meshlb.monitoring.rules.blame import WITHOUT_BACKEND
+from meshlb.monitoring.rules.blame import NO_BACKEND_LABELS
 from meshlb.monitoring.rules.evidence import RecentChange
 from meshlb.net import alarms
 from meshlb.net.containment import Contained, keep_running
@@ -37,7 +37,7 @@ from meshlb.outcomes import NAME_SERVER, REDIS_PORT, ClientSample, Reason, Remar
 STEP_S: Final = 2.0
 """How often the counters are read and fed to the detector."""
 
-PAST_FILE: Final = "served"
+HISTORY_FILE: Final = "served"
 """The file in the data directory with the served pages and the detector's baselines."""
 
 SAVE_S_MAX: Final = 3_600.0
@@ -49,7 +49,7 @@ ROUTES_COMPARED_MAX: Final = 100
 Settings without a checksum count as changed at each start.
 """
 
-CHANGES: Final = (
+CHANGE_EVENT_PREFIXES: Final = (
     "configuration reloaded",
     "replaced certificate files applied",
     "upgrade: the new program is there",
@@ -72,7 +72,7 @@ class OutageWatch:
         serving: Serving,
         reloader: Reloader,
         *,
-        ports: OwnPorts,
+        ports: BuiltinServices,
         detector: OutageDetector,
         folder: Path,
         may_jump: Callable[[], bool],
@@ -90,49 +90,55 @@ class OutageWatch:
         self._ports = ports
         self._detector = detector
         self._folder = folder
-        self._may_jump = may_jump
+        self._may_counts_jump = may_jump
         self.clients = RecentClients(mesh, detector)
-        self._past = ServedBefore()
-        self._sampled: set[tuple[str, str]] = set()
+        self._served_before = ServedBefore()
+        self._seen_samples: set[tuple[str, str]] = set()
         """The (listener, packed sample) pairs of the last step, so that none is judged twice."""
-        self._settings: object = None
+        self._last_settings: object = None
         """The settings at the previous step; a reload replaces that object."""
         self._busy_s = self._saved_busy_s = 0.0
         """The total length of the steps that had traffic: now, and at the last save."""
 
     async def run(self) -> None:
         """Read the counters every `STEP_S` until cancelled, and save the history for a restart."""
-        file = HistoryFile(self._folder / PAST_FILE)
+        file = HistoryFile(self._folder / HISTORY_FILE)
         # The file may be missing, or have another form.
         with Contained("outage detection"), suppress(TypeError, ValueError):
             pages, baselines, saved_checksum = await in_own_thread(file.load)
-            self._past.restore(pages)
-            has_same_settings = saved_checksum != 0 and saved_checksum == self._checksum()
-            self._detector.resume(baselines, time.monotonic(), has_same_settings=has_same_settings)
+            self._served_before.restore(pages)
+            has_same_settings = saved_checksum != 0 and saved_checksum == self._settings_checksum()
+            self._detector.load_baselines(
+                baselines, time.monotonic(), has_same_settings=has_same_settings
+            )
         try:
-            await keep_running("outage detection", self._take_steps, file)
+            await keep_running("outage detection", self._step_and_save_forever, file)
         finally:
             if self._busy_s > self._saved_busy_s:
-                file.write(self._packed())
+                file.write(self._pack_history())
 
-    async def _take_steps(self, file: HistoryFile) -> None:
+    async def _step_and_save_forever(self, file: HistoryFile) -> None:
         self._step()
         while True:
             # This keeps calling `_step`, and returns only when a save is due.
             await alarms.until(self._step, STEP_S)
             self._saved_busy_s = self._busy_s
-            await file.save(self._packed())
+            await file.save(self._pack_history())
 
-    def _packed(self) -> list[object]:
+    def _pack_history(self) -> list[object]:
         """Return the content of the history file: pages, baselines, and the settings' checksum."""
         detector = self._detector
         # Settings that are not known to work get no checksum, so a restart treats them as changed.
         are_proven = (
-            self._serving.plane.settings is self._settings and detector.are_settings_tried()
+            self._serving.plane.settings is self._last_settings and detector.are_settings_proven()
         )
-        return [self._past.pack(), detector.habits(), self._checksum() if are_proven else 0]
+        return [
+            self._served_before.pack(),
+            detector.saved_baselines(),
+            self._settings_checksum() if are_proven else 0,
+        ]
 
-    def _checksum(self) -> int:
+    def _settings_checksum(self) -> int:
         """Return a checksum of the settings that decide which clients get in; 0 if unknown."""
         listeners = self._serving.plane.settings.listeners
         if sum(1 + len(listener.routes) for listener in listeners) > ROUTES_COMPARED_MAX:
@@ -142,19 +148,19 @@ class OutageWatch:
     def _step(self) -> bool:
         """Check new outcomes for outages; return whether the history is due to be saved."""
         now = time.monotonic()
-        previous_settings = self._settings
-        self._settings = self._serving.plane.settings
-        if previous_settings is not None and previous_settings is not self._settings:
+        previous_settings = self._last_settings
+        self._last_settings = self._serving.plane.settings
+        if previous_settings is not None and previous_settings is not self._last_settings:
             self._detector.note_reload(now)
 
         proxy = self._serving.counters().proxy
-        totals = None if self._may_jump() else self._totals(proxy)
-        self.clients.step(totals, now, partial(self._reclassified, proxy, now))
+        totals = None if self._may_counts_jump() else self._totals(proxy)
+        self.clients.step(totals, now, partial(self._add_remarks, proxy, now))
 
         unsaved_s = self._busy_s - self._saved_busy_s
         return unsaved_s > min(self._saved_busy_s / 3, SAVE_S_MAX)
 
-    def _reclassified(
+    def _add_remarks(
         self, proxy: ProxyCounters, now: float, new_counts: Mapping[RowKey, int]
     ) -> Mapping[RowKey, int]:
         """Return the new counts, with remarks such as "slow" added from the history of each page.
@@ -169,9 +175,9 @@ class OutageWatch:
         new_samples = [
             (listener, ClientSample.unpack(packed))
             for listener, packed in samples
-            if (listener, packed) not in self._sampled
+            if (listener, packed) not in self._seen_samples
         ]
-        self._sampled = set(samples)
+        self._seen_samples = set(samples)
         if not (new_counts or new_samples):
             return new_counts
         self._busy_s += STEP_S
@@ -188,16 +194,16 @@ class OutageWatch:
             for label_set in outage.label_sets
         }
         false_claims = [cert_expired] if is_false_claim else []
-        return self._past.remarked(
+        return self._served_before.add_remarks(
             new_counts, new_samples, now, in_outage=in_outage, false_claims=false_claims
         )
 
     def _are_certificates_valid(self) -> bool:
         """Return whether there are certificates, and neither they nor their issuers are invalid."""
         now = utc_now()
-        lifetimes = self._reloader.dates.lifetimes
+        lifetimes = self._reloader.certificate_dates.lifetimes
         return bool(lifetimes) and all(
-            not lifetime.fault(now) and now <= (lifetime.chain_ends or now)
+            not lifetime.fault(now) and now <= (lifetime.chain_not_after or now)
             for lifetime in lifetimes
         )
 
@@ -238,7 +244,7 @@ class OutageWatch:
         if (pool := self._serving.plane.pools.get(PoolName(label_set.pool))) is None:
             # Either the clients never reached a pool, or their pool has been removed.
             return not label_set.pool
-        if outage.reasons[0] in WITHOUT_BACKEND:
+        if outage.reasons[0] in NO_BACKEND_LABELS:
             # The pool had no reachable backend. It is repaired if one has come up since the last
             # failure.
             return not any(
@@ -270,7 +276,7 @@ def _files_in(value: object) -> Iterator[Path]:
 
 def recent_changes() -> list[RecentChange]:
     """Return the recent reloads, upgrades and overrides, oldest first."""
-    changes = (event for event in recent.all() if event.event.startswith(CHANGES))
+    changes = (event for event in recent.all() if event.event.startswith(CHANGE_EVENT_PREFIXES))
     return [
         RecentChange(event.at, event.text, *map(event.fields.get, ("changes", "pool", "split")))
         for event in event_views(changes, "", EVENTS_MAX)

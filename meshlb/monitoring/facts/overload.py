@@ -43,13 +43,13 @@ class _Totals(NamedTuple):
         return cls(waits[-1] - waits[BUCKETS_S.index(LATE_S)], counters.shed.total())
 
 
-class Overload:
+class OverloadDetector:
     """Detects overload from the growth of listeners' counters since the second-to-last sample."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, dict[str, _Totals]]] = deque(maxlen=2)
         """The last two samples, oldest first: the time of each, and its totals by listener."""
-        self._logged: set[str] = set()
+        self._logged_as_overloaded: set[str] = set()
         """The listeners that were last logged as overloaded."""
 
     def sample(self, listeners: Mapping[str, ListenerCounters], now: float) -> None:
@@ -58,7 +58,7 @@ class Overload:
             (now, {name: _Totals.of(counters) for name, counters in listeners.items()})
         )
         overloaded = self._overloaded(listeners)
-        for name in sorted(overloaded.keys() - self._logged):
+        for name in sorted(overloaded.keys() - self._logged_as_overloaded):
             log.warning(
                 "listener overloaded",
                 listener=name,
@@ -66,9 +66,9 @@ class Overload:
                 late=overloaded[name].late,
                 shed=overloaded[name].shed,
             )
-        for name in sorted(self._logged - overloaded.keys()):
+        for name in sorted(self._logged_as_overloaded - overloaded.keys()):
             log.info("listener no longer overloaded", listener=name)
-        self._logged = set(overloaded)
+        self._logged_as_overloaded = set(overloaded)
 
     def findings(self, listeners: Mapping[str, ListenerCounters], now: float) -> list[Finding]:
         """Return a finding (a problem to report) for each listener that was recently overloaded."""

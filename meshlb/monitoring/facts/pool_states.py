@@ -27,11 +27,12 @@ class PoolStates:
     degraded_pools: list[str] = field(default_factory=list)
     unserved: dict[str, Finding] = field(default_factory=dict)
 
-    def add(self, pools: Iterable[Pool], covered: Collection[PoolName]) -> None:
+    def add(self, pools: Iterable[Pool], pools_with_fallback: Collection[PoolName]) -> None:
         """Add the backends of `pools` to the summary.
 
         Args:
-            covered: the unavailable pools whose clients can use another pool of their split.
+            pools_with_fallback: the unavailable pools whose clients can use another pool of their
+                split.
         """
         all_states: list[BackendState] = []
         for pool in pools:
@@ -42,7 +43,7 @@ class PoolStates:
             self.degraded_pools.append(pool.name)
 
             # A pool that cannot serve at all is reported in `unserved` instead.
-            is_still_served = BackendState.UP in states or pool.name in covered
+            is_still_served = BackendState.UP in states or pool.name in pools_with_fallback
             if is_still_served:
                 down_backends = (
                     item for item in pool.backends.items() if item[1].state is BackendState.DOWN

@@ -6,9 +6,10 @@ docs/architecture.md lists the limits.
 
 There are two polls:
 
-* `uses` yields a `LimitUsage` for each limit, from which `check` finds those that are reached.
-* `fills` and `_measure_files` yield a `Fill` (amount used and capacity) for each resource that
-  fills up gradually, such as a disk. From these, `look_ahead` finds those that are nearly full.
+* `limit_usages` yields a `LimitUsage` for each limit, from which `update_reached` finds those that
+are reached. * `gradual_usages` and `_measure_files` yield a `ResourceUsage` (amount used and
+capacity) for each resource that
+  fills up gradually, such as a disk. From these, `update_near` finds those that are nearly full.
 """
 
 import os
@@ -28,23 +29,23 @@ from meshlb.core.protocols.http.fields import RESPONSE_HEAD_BYTES_MAX
 from meshlb.counters import ProxyCounters
 from meshlb.logs import log_output
 from meshlb.model import UnixAddress
-from meshlb.monitoring.facts.client_outcomes import OwnPorts
-from meshlb.monitoring.facts.machine_limits import local_ports, measure
-from meshlb.monitoring.rules.outlook import Fill
-from meshlb.monitoring.rules.symptoms import OF_FLOWS, PINS_AT_BOUND, PINS_CROWDED
+from meshlb.monitoring.facts.client_outcomes import BuiltinServices
+from meshlb.monitoring.facts.machine_limits import ephemeral_port_count, measure
+from meshlb.monitoring.rules.outlook import ResourceUsage
+from meshlb.monitoring.rules.symptoms import PIN_HARD_LIMIT, PIN_SOFT_LIMIT, UDP_FLOW_LABELS
 from meshlb.net import alarms
 from meshlb.net.containment import Contained, keep_running
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.serving import Serving
 from meshlb.proxy.buffers.memory_and_disk_limits import NODE_LIMIT, default_directory
-from meshlb.proxy.listeners.udp_ports import FlowBound, FlowLimit
+from meshlb.proxy.listeners.udp_ports import FlowLimit, FlowLimitCause
 from meshlb.proxy.logs.access_log import LINES_MAX as ACCESS_LINES_MAX
 from meshlb.records import dataclass
 from meshlb.store import LmdbPins
 from meshlb.store.environment import MAP_BYTES_MAX
-from meshlb.store.pins.lmdb_pins import UNWRITTEN_PINS_MAX
+from meshlb.store.pins.lmdb_pins import UNCOMMITTED_PINS_MAX
 from meshlb.upstream.discovery.host_names import ENDPOINTS_MAX
-from meshlb.upstream.discovery.service_discovery import FOUND_MAX
+from meshlb.upstream.discovery.service_discovery import DISCOVERED_MAX
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.queueing import WAITING_MAX
 from meshlb.views import LimitView
@@ -53,7 +54,7 @@ from meshlb.workers.scoreboard import BACKENDS_MAX
 CHECK_EVERY_S: Final = 5.0
 """How often to look for limits that are reached."""
 
-SHOWN_S: Final = 900.0
+LISTED_FOR_S: Final = 900.0
 """How long a limit stays listed as reached after it last refused or dropped something."""
 
 RECENT_S: Final = 30.0
@@ -62,14 +63,14 @@ RECENT_S: Final = 30.0
 MEASURE_EVERY_S: Final = 10.0
 """How often to look for limits that are near; two checks in a row must agree, to ignore bursts."""
 
-RELIEF: Final = 1.25
+HYSTERESIS_FACTOR: Final = 1.25
 """A near limit stays listed until the free amount exceeds this multiple of its warning margin."""
 
 FLOW_REMEDIES: Final = {
-    FlowBound.MAX_CONNECTIONS: "raise `max_connections`",
-    FlowBound.OPEN_FILES: "raise the limit on open files (`ulimit -Hn`, LimitNOFILE= of systemd)",
-    FlowBound.PORT_RANGE: "widen net.ipv4.ip_local_port_range and reload",
-    FlowBound.FREE_PORTS: "widen net.ipv4.ip_local_port_range",
+    FlowLimitCause.MAX_CONNECTIONS: "raise `max_connections`",
+    FlowLimitCause.OPEN_FILES: "raise the limit on open files (`ulimit -Hn`, LimitNOFILE= of systemd)",
+    FlowLimitCause.PORT_RANGE: "widen net.ipv4.ip_local_port_range and reload",
+    FlowLimitCause.FREE_PORTS: "widen net.ipv4.ip_local_port_range",
 }
 """The advice for each kind of limit on the UDP flows of a listener."""
 
@@ -103,7 +104,7 @@ class LimitedParts:
     mesh: Mesh
     store: LmdbPins
     serving: Serving
-    ports: OwnPorts
+    ports: BuiltinServices
     """The Redis port and the name server."""
     reloader: Reloader
     folder: Path
@@ -116,28 +117,30 @@ class ReachedLimits:
     def __init__(self, parts: LimitedParts) -> None:
         self._parts = parts
         self._checked_at = 0.0
-        self._times: dict[tuple[str, str], int] = {}
+        self._exceeded_counts: dict[tuple[str, str], int] = {}
         """How often each limit had been exceeded at the previous check, by (limit, where)."""
         self._reached: dict[tuple[str, str], tuple[float, LimitUsage]] = {}
         """The reached limits by (limit, where): when each was last reached, and its usage then."""
-        self._near: dict[tuple[str, str], tuple[bool, Fill]] = {}
+        self._near: dict[tuple[str, str], tuple[bool, ResourceUsage]] = {}
         """The near limits by (limit, where): whether two checks in a row agree, and the usage."""
 
     async def run(self) -> None:
         """Check the limits every few seconds until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(keep_running, "checks of limits", self._measure)
-            await keep_running("checks of limits", alarms.repeat, self._tick)
+            nursery.start_soon(keep_running, "checks of limits", self._watch_near_limits)
+            await keep_running("checks of limits", alarms.repeat, self._check_reached)
 
-    def _tick(self) -> float:
-        self.check(trio.current_time(), uses(self._parts))
+    def _check_reached(self) -> float:
+        self.update_reached(trio.current_time(), limit_usages(self._parts))
         return CHECK_EVERY_S  # The delay until `alarms.repeat` calls this again.
 
-    async def _measure(self) -> None:
+    async def _watch_near_limits(self) -> None:
         """Look for limits that are near, every `MEASURE_EVERY_S`."""
         parts = self._parts
 
-        def measure_or_report(has_buffered_to_disk: bool, pids: list[int]) -> Iterable[Fill] | None:
+        def measure_or_report(
+            has_buffered_to_disk: bool, pids: list[int]
+        ) -> Iterable[ResourceUsage] | None:
             with Contained("checks of limits"):
                 return _measure_files(parts, has_buffered_to_disk, pids)
             return None  # `Contained` has logged and swallowed an exception.
@@ -152,20 +155,20 @@ class ReachedLimits:
                     measure_or_report, has_buffered_to_disk, pids, abandon_on_cancel=True
                 )
             if machine_usages is not None:
-                self.look_ahead([*machine_usages, *fills(parts)])
+                self.update_near([*machine_usages, *gradual_usages(parts)])
             await trio.sleep(MEASURE_EVERY_S)
 
-    def look_ahead(self, usages: Iterable[Fill]) -> None:
+    def update_near(self, usages: Iterable[ResourceUsage]) -> None:
         """Record which of the measured resources are nearly used up."""
         previous = self._near
         self._near = {}
         for usage in usages:
             key = usage.limit, usage.where
             was_near = key in previous
-            if usage.is_near(RELIEF if was_near else 1.0):
+            if usage.is_near(HYSTERESIS_FACTOR if was_near else 1.0):
                 self._near[key] = was_near, usage
 
-    def near(self, *, is_reached: bool = False) -> list[Fill]:
+    def near(self, *, is_reached: bool = False) -> list[ResourceUsage]:
         """Return the limits that were near in two checks in a row, and are not reached yet.
 
         With `is_reached`, return instead those of them that are also reported as reached.
@@ -177,15 +180,15 @@ class ReachedLimits:
             if is_confirmed and is_reached == (key in self._reached)
         ]
 
-    def check(self, now: float, usages: Iterator[LimitUsage]) -> None:
+    def update_reached(self, now: float, usages: Iterator[LimitUsage]) -> None:
         """Record which limits are reached, and log each change."""
         self._checked_at = now
-        previous_counts = self._times
-        self._times = {}
+        previous_counts = self._exceeded_counts
+        self._exceeded_counts = {}
         for usage in usages:
             key = usage.limit, usage.where
             was_exceeded_again = usage.times > previous_counts.get(key, 0)
-            self._times[key] = usage.times
+            self._exceeded_counts[key] = usage.times
             if usage.is_reached or was_exceeded_again:
                 if key not in self._reached:
                     log.warning(
@@ -201,7 +204,7 @@ class ReachedLimits:
         # A limit that has refused or dropped something stays listed for a while. Any other limit
         # is removed as soon as it is no longer reached.
         for key, (reached_at, usage) in list(self._reached.items()):
-            if reached_at < now - (SHOWN_S if usage.times else 0.0):
+            if reached_at < now - (LISTED_FOR_S if usage.times else 0.0):
                 del self._reached[key]
                 log.info("limit no longer reached", limit=usage.limit, where=usage.where)
 
@@ -223,7 +226,7 @@ class ReachedLimits:
 def _written_paths(parts: LimitedParts, has_buffered_to_disk: bool) -> list[Path]:
     """Return the paths to which the node writes its data, its logs and its buffered bodies."""
     settings = parts.reloader.settings
-    logs = [table.access_log for table in settings.logging_tables.values()]
+    logs = [table.access_log for table in settings.access_log_tables.values()]
     buffers = settings.node.buffers.directory
     # The default directory matters only once a body has been buffered on the disk.
     if buffers is None and has_buffered_to_disk:
@@ -232,30 +235,32 @@ def _written_paths(parts: LimitedParts, has_buffered_to_disk: bool) -> list[Path
     return [path for path in candidates if isinstance(path, Path)]
 
 
-def fills(parts: LimitedParts) -> Iterator[Fill]:
+def gradual_usages(parts: LimitedParts) -> Iterator[ResourceUsage]:
     """Yield the usage of those of the node's own limits that fill up gradually."""
     settings = parts.reloader.settings
     proxy = parts.serving.counters().proxy
-    flow_limits = {udp.name: udp.flow_limit for udp in parts.serving.plane.listeners.for_udp}
+    flow_limits = {udp.name: udp.flow_limit for udp in parts.serving.plane.listeners.udp_listeners}
     for listener in settings.listeners:
         if (counters := proxy.listeners.get(listener.name)) is None:
             continue
         where = f"listener {listener.name}"
         if (limit := flow_limits.get(listener.name)) is not None:
             remedy = f"{_flow_remedy(limit)}, or new flows will end older ones"
-            yield Fill(_flow_limit_name(limit), where, counters.connections, limit.most, remedy)
+            yield ResourceUsage(
+                _flow_limit_name(limit), where, counters.connections, limit.flows_max, remedy
+            )
         else:
             remedy = "raise it, or new clients will wait"
-            yield Fill(
+            yield ResourceUsage(
                 "max_connections", where, counters.connections, listener.max_connections, remedy
             )
 
     if any(counted.connections for counted in proxy.listeners.values()):
-        yield from port_fills(parts.serving.plane.pools.values(), local_ports())
+        yield from ephemeral_port_usages(parts.serving.plane.pools.values(), ephemeral_port_count())
 
     used = proxy.buffers.disk_bytes
     capacity = settings.node.buffers.disk_bytes
-    yield Fill(
+    yield ResourceUsage(
         "bytes of buffered bodies on the disk", "", used, capacity, "raise `node.buffers.disk`"
     )
 
@@ -263,25 +268,27 @@ def fills(parts: LimitedParts) -> Iterator[Fill]:
         redis_data = parts.ports.values.shared
         remedy = "delete keys, or writes will be refused"
         used = redis_data.size_bytes
-        capacity = redis_data.room.total_bytes
-        yield Fill("bytes of values of Redis clients", "", used, capacity, remedy)
+        capacity = redis_data.size_limits.total_bytes
+        yield ResourceUsage("bytes of values of Redis clients", "", used, capacity, remedy)
 
 
 def _measure_files(
     parts: LimitedParts, has_buffered_to_disk: bool, pids: Iterable[int]
-) -> list[Fill]:
+) -> list[ResourceUsage]:
     """Return the usage of the machine's resources and of the LMDB files; call it in a thread."""
     used = parts.store.environment.used_bytes
     remedy = "shorten `ttl` of the sticky rules"
-    store_usages = [Fill("bytes of the stick table", "", used, MAP_BYTES_MAX, remedy)]
+    store_usages = [ResourceUsage("bytes of the stick table", "", used, MAP_BYTES_MAX, remedy)]
     if parts.ports.values is not None:
         used = parts.ports.values.file_bytes
         remedy = "delete keys, or writes will be refused"
-        store_usages.append(Fill("bytes of the file of values", "", used, MAP_BYTES_MAX, remedy))
+        store_usages.append(
+            ResourceUsage("bytes of the file of values", "", used, MAP_BYTES_MAX, remedy)
+        )
     return [*measure(_written_paths(parts, has_buffered_to_disk), pids), *store_usages]
 
 
-def port_fills(pools: Iterable[Pool], port_count: int) -> Iterator[Fill]:
+def ephemeral_port_usages(pools: Iterable[Pool], port_count: int) -> Iterator[ResourceUsage]:
     """Yield the usage of ephemeral ports towards each backend address, summed over all pools.
 
     Pools that speak HTTP/2 are left out, because they need few connections.
@@ -293,21 +300,23 @@ def port_fills(pools: Iterable[Pool], port_count: int) -> Iterator[Fill]:
     used: Counter[tuple[str, int]] = Counter()
     for pool in pools:
         for backend in pool.backends.values() if pool.settings.protocol != "h2" else ():
-            if (in_use := backend.in_use) and not isinstance(backend.address, UnixAddress):
+            if (in_use := backend.node_connections) and not isinstance(
+                backend.address, UnixAddress
+            ):
                 used[str(backend.address), len(backend.endpoints) or 1] += in_use
     remedy = "widen net.ipv4.ip_local_port_range, or add backends"
     for (address, endpoint_count), count in used.items():
-        yield Fill(
+        yield ResourceUsage(
             "local ports", f"connections to {address}", count, port_count * endpoint_count, remedy
         )
 
 
-def uses(parts: LimitedParts) -> Iterator[LimitUsage]:
+def limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
     """Yield the current usage of each limit, to find out which are reached."""
-    yield from _of_names(parts)
+    yield from _dns_limit_usages(parts)
     proxy = parts.serving.counters().proxy
-    yield from _of_clients(parts, proxy)
-    yield from _of_flows(parts)
+    yield from _client_limit_usages(parts, proxy)
+    yield from _udp_flow_limit_usages(parts)
 
     def gauge_limit(limit: str, most: int, used: int, beyond: str) -> LimitUsage:
         """Describe a limit of the whole node by how much of it is in use now."""
@@ -337,19 +346,19 @@ def uses(parts: LimitedParts) -> Iterator[LimitUsage]:
         " client that makes up session ids, shorten `ttl`, or free space in `data_dir`"
     )
     yield LimitUsage(
-        limit=PINS_CROWDED,
+        limit=PIN_SOFT_LIMIT,
         where="",
         most=quota.records_max // 2,
-        is_reached=quota.is_crowded or bool(quota.trial),
+        is_reached=quota.is_half_full or bool(quota.trial),
         times=0,
         beyond=beyond,
     )
     beyond = "new pins are kept only in memory; shorten `ttl`, or free space in `data_dir`"
-    yield LimitUsage(PINS_AT_BOUND, "", quota.records_max, bool(quota.waiting), 0, beyond)
+    yield LimitUsage(PIN_HARD_LIMIT, "", quota.records_max, bool(quota.waiting), 0, beyond)
     yield counter_limit(
         "pins that the disk has not taken",
-        UNWRITTEN_PINS_MAX,
-        parts.store.forgotten,
+        UNCOMMITTED_PINS_MAX,
+        parts.store.dropped_pins,
         "the oldest are forgotten",
     )
     yield counter_limit(
@@ -362,26 +371,26 @@ def uses(parts: LimitedParts) -> Iterator[LimitUsage]:
         redis_data = parts.ports.values.shared
         yield counter_limit(
             "bytes of values of Redis clients",
-            redis_data.room.total_bytes,
+            redis_data.size_limits.total_bytes,
             redis_data.counters.refused["OOM"],
             "writes are refused",
         )
 
 
-def _of_names(parts: LimitedParts) -> Iterator[LimitUsage]:
+def _dns_limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
     """Yield the usage of the limits on the number of addresses that DNS may return."""
     plane = parts.serving.plane
-    for name, left_out in plane.backend_watch.discoverer.left_out().items():
+    for name, left_out in plane.backend_watch.discoverer.ignored_counts().items():
         yield LimitUsage(
             limit="backends found by a name",
             where=f"pool {name}",
-            most=FOUND_MAX,
+            most=DISCOVERED_MAX,
             is_reached=True,
             times=0,
             beyond=f"{left_out:,} more get no requests; the same ones on all nodes",
             about={"pool": name},
         )
-    for (pool, backend), left_out in plane.backend_watch.resolver.left_out().items():
+    for (pool, backend), left_out in plane.backend_watch.resolver.ignored_counts().items():
         yield LimitUsage(
             limit="addresses of a backend's name",
             where=f"backend {backend} of pool {pool}",
@@ -393,10 +402,10 @@ def _of_names(parts: LimitedParts) -> Iterator[LimitUsage]:
         )
 
 
-def _of_flows(parts: LimitedParts) -> Iterator[LimitUsage]:
+def _udp_flow_limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
     """Yield the usage of the limits that have caused UDP flows to be evicted."""
     usages: dict[tuple[str, str], LimitUsage] = {}
-    for listener in parts.serving.plane.listeners.for_udp:
+    for listener in parts.serving.plane.listeners.udp_listeners:
         for limit, evicted in listener.evictions.items():
             # A limit that all listeners share is reported once, with the sum of their evictions.
             where = "" if limit.is_shared else f"listener {listener.name}"
@@ -406,24 +415,24 @@ def _of_flows(parts: LimitedParts) -> Iterator[LimitUsage]:
                 "each new UDP flow ends the one that was silent longest, which costs CPU time;"
                 f" {_flow_remedy(limit)}"
             )
-            about = {"listener": listener.name, **OF_FLOWS}
-            usages[key] = LimitUsage(*key, limit.most, False, times, beyond, about)
+            about = {"listener": listener.name, **UDP_FLOW_LABELS}
+            usages[key] = LimitUsage(*key, limit.flows_max, False, times, beyond, about)
     yield from usages.values()
 
 
 def _flow_limit_name(limit: FlowLimit) -> str:
-    if limit.bound is FlowBound.MAX_CONNECTIONS:
+    if limit.cause is FlowLimitCause.MAX_CONNECTIONS:
         return "max_connections"
-    if limit.bound is FlowBound.FREE_PORTS:
+    if limit.cause is FlowLimitCause.FREE_PORTS:
         return "local ports"
     return "UDP flows of all listeners" if limit.is_shared else "UDP flows"
 
 
 def _flow_remedy(limit: FlowLimit) -> str:
-    return f"{FLOW_REMEDIES[limit.bound]} or shorten `timeouts.idle`"
+    return f"{FLOW_REMEDIES[limit.cause]} or shorten `timeouts.idle`"
 
 
-def _of_clients(parts: LimitedParts, proxy: ProxyCounters) -> Iterator[LimitUsage]:
+def _client_limit_usages(parts: LimitedParts, proxy: ProxyCounters) -> Iterator[LimitUsage]:
     """Yield the usage of the limits that affect clients and their requests."""
     processes = parts.serving.accepting_processes
     settings = {listener.name: listener for listener in parts.reloader.settings.listeners}

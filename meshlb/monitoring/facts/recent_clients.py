@@ -17,7 +17,7 @@ from meshlb.core.monitoring.outages import OutageDetector, TrafficScope
 from meshlb.core.monitoring.served_before import RowKey
 from meshlb.model import NodeName
 from meshlb.monitoring.facts.response_statistics import WINDOW_S
-from meshlb.monitoring.rules.blame import SERVED, counts_of, is_failure
+from meshlb.monitoring.rules.blame import SERVED, classify_clients, is_failure
 from meshlb.views import ClientsView
 from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
@@ -62,69 +62,71 @@ class RecentClients:
     def __init__(self, mesh: Mesh, detector: OutageDetector) -> None:
         self._mesh = mesh
         self._detector = detector
-        self._before: Mapping[RowKey, int] | None = None
+        self._previous_totals: Mapping[RowKey, int] | None = None
         self._unreported = Counter[RowKey]()
         """The growth of this node's counters that has not been broadcast yet."""
-        self._arrived: list[tuple[str, OutcomeRow]] = []
+        self._new_rows: list[tuple[str, OutcomeRow]] = []
         """The rows for the detector's next step, each with the name of its node."""
-        self._periods: deque[Counter[RowKey]] = deque(maxlen=2)
+        self._windows: deque[Counter[RowKey]] = deque(maxlen=2)
         """The cluster's sums in the previous window of `WINDOW_S`, and in the current one."""
         self._rotated_at = -math.inf
-        mesh.broadcasts.handle(OUTCOMES, self._receive)
+        mesh.broadcasts.handle(OUTCOMES, self._on_report)
 
     def step(
         self,
         totals: Mapping[RowKey, int] | None,
         now: float,
-        remark: Callable[[dict[RowKey, int]], Mapping[RowKey, int]] = dict,
+        add_remarks: Callable[[dict[RowKey, int]], Mapping[RowKey, int]] = dict,
     ) -> None:
         """Broadcast the growth of this node's counters, and feed all new rows to the detector.
 
         Args:
             totals: this node's counts since its start; None during an upgrade, while the old
                 process's counts may make them jump.
-            remark: may add remarks to the new outcomes, for example that they are slower than
+            add_remarks: may add remarks to the new outcomes, for example that they are slower than
                 before.
         """
-        previous_totals = self._before
-        self._before = totals
+        previous_totals = self._previous_totals
+        self._previous_totals = totals
         new_counts = {}
         if previous_totals is not None and totals is not None and totals != previous_totals:
             for key, total in totals.items():
                 if (growth := total - previous_totals.get(key, 0)) > 0:
                     new_counts[key] = growth
-        self._unreported.update(remark(new_counts))
+        self._unreported.update(add_remarks(new_counts))
 
         if self._unreported:
-            rows = list(self._take_due())
+            rows = list(self._take_rows_to_send())
             self._mesh.best_effort.post(OUTCOMES, *paginate(rows))
-            self._arrived += [(self._mesh.name, row) for row in rows]
+            self._new_rows += [(self._mesh.name, row) for row in rows]
 
         if now - self._rotated_at >= WINDOW_S:
             self._rotated_at = now
-            self._periods.append(Counter())
+            self._windows.append(Counter())
             self._detector.forget_idle(now)
 
-        arrived = self._arrived
-        self._arrived = []
-        window = self._periods[-1]
+        arrived = self._new_rows
+        self._new_rows = []
+        window = self._windows[-1]
         for _, row in arrived:
             key = row[:5]
             if len(window) < ROWS_MAX or key in window:
                 window[key] += row.clients
         # The first four fields of a row are its labels; the others are its outcome and its count.
         self._detector.step(
-            (counts_of(TrafficScope(node, *row[:4]), *row[4:]) for node, row in arrived), now
+            (classify_clients(TrafficScope(node, *row[:4]), *row[4:]) for node, row in arrived), now
         )
 
-    def _take_due(self) -> Iterator[OutcomeRow]:
+    def _take_rows_to_send(self) -> Iterator[OutcomeRow]:
         """Remove and yield the longest-waiting rows, up to this node's share of `ROWS_PER_STEP`."""
-        budget = max(ROWS_PER_NODE_MIN, ROWS_PER_STEP // (1 + len(self._mesh.others())))
+        budget = max(ROWS_PER_NODE_MIN, ROWS_PER_STEP // (1 + len(self._mesh.live_peers())))
         by_service: dict[TrafficScope, list[RowKey]] = {}
         for key in self._unreported:
             by_service.setdefault(TrafficScope("", *key[:4]).service, []).append(key)
 
-        suspects = self._detector.suspects()  # The services at which clients have recently failed.
+        suspects = (
+            self._detector.suspect_services()
+        )  # The services at which clients have recently failed.
         rows_taken = Counter[bool]()  # Urgent rows and other rows each have their own budget.
         # A service's rows stay together: failures without the successes would look like an outage.
         for service, keys in by_service.items():
@@ -136,20 +138,20 @@ class RecentClients:
                     route = key[1][:NAME_CHARACTERS_MAX]
                     yield OutcomeRow(key[0], route, *key[2:], self._unreported.pop(key))
 
-    def _receive(self, sender: NodeName, rows: tuple[OutcomeRow, ...]) -> None:
+    def _on_report(self, sender: NodeName, rows: tuple[OutcomeRow, ...]) -> None:
         for row in rows:
             if not 0 < row.clients <= _CLIENTS_MAX or max(map(len, row[:5])) > NAME_CHARACTERS_MAX:
                 raise ValueError("the report of outcomes is malformed")
-        self._arrived += [(sender, row) for row in rows[: ROWS_MAX - len(self._arrived)]]
+        self._new_rows += [(sender, row) for row in rows[: ROWS_MAX - len(self._new_rows)]]
 
-    def by(self, *fields: str) -> dict[tuple[str, ...], ClientsView]:
+    def grouped_by(self, *fields: str) -> dict[tuple[str, ...], ClientsView]:
         """Return the counts of recent clients, grouped by these fields of `OutcomeRow`.
 
-        For example, the keys of `by("pool", "backend")` are (pool, backend) pairs.
+        For example, the keys of `grouped_by("pool", "backend")` are (pool, backend) pairs.
         """
         indexes = [OutcomeRow._fields.index(name) for name in fields]
         sums: dict[tuple[str, ...], dict[str, int]] = {}
-        for window in self._periods:
+        for window in self._windows:
             for key, count in window.items():
                 outcomes = sums.setdefault(tuple(key[index] for index in indexes), {})
                 label = key[4].partition(":")[0]  # The outcome without its remarks.

@@ -22,7 +22,7 @@ from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
 
 
-class AnswersReport(NamedTuple):
+class StatisticsReport(NamedTuple):
     """One page of the response statistics that a member broadcasts."""
 
     is_first: bool
@@ -31,12 +31,12 @@ class AnswersReport(NamedTuple):
     """One row for each backend: pool, backend, requests, errors, and the histogram's buckets."""
 
 
-ANSWERS: Final = Topic("answers", AnswersReport, in_lockdown=True)
+STATISTICS_TOPIC: Final = Topic("answers", StatisticsReport, in_lockdown=True)
 
 WINDOW_S: Final = 300.0
 """The minimum period that the totals cover, in seconds; they cover at most twice as much."""
 
-_NUMBERS: Final = 2 + len(BUCKETS_S)
+_NUMBERS_PER_ROW: Final = 2 + len(BUCKETS_S)
 """How many numbers a row has: requests, errors, and one for each bucket."""
 _NUMBER_MAX: Final = 2**53
 
@@ -48,7 +48,7 @@ class ResponseStatistics:
     requests: int = 0
     errors: int = 0
     """The number of requests answered with 5xx."""
-    times: Sequence[int] = (0,) * len(BUCKETS_S)
+    first_byte_histogram: Sequence[int] = (0,) * len(BUCKETS_S)
     """The cumulative histogram of times to the first byte, with the bounds `BUCKETS_S`."""
 
     def since(self, before: "ResponseStatistics | None") -> "ResponseStatistics":
@@ -58,14 +58,14 @@ class ResponseStatistics:
         """
         if before is None or before.requests > self.requests:
             return self
-        times = tuple(map(sub, self.times, before.times))
+        times = tuple(map(sub, self.first_byte_histogram, before.first_byte_histogram))
         return ResponseStatistics(
             self.requests - before.requests, self.errors - before.errors, times
         )
 
     def plus(self, other: "ResponseStatistics") -> "ResponseStatistics":
         """Return the sum of these statistics and `other`."""
-        times = tuple(map(add, self.times, other.times))
+        times = tuple(map(add, self.first_byte_histogram, other.first_byte_histogram))
         return ResponseStatistics(self.requests + other.requests, self.errors + other.errors, times)
 
 
@@ -84,26 +84,28 @@ class ClusterResponseStatistics:
         """The times and totals of the last two snapshots; "recent" means since the older one."""
         self._last_report_had_rows = False
         # A member's report is kept until that member is dead or has left.
-        self._reports = BackendReports[ResponseStatistics](mesh, ANSWERS, self._receive, Until.GONE)
+        self._reports = BackendReports[ResponseStatistics](
+            mesh, STATISTICS_TOPIC, self._on_report, Until.GONE
+        )
 
-    def here(self) -> ByBackend:
+    def local(self) -> ByBackend:
         """Return the recent statistics of this node's clients, without unused backends."""
         _, baseline = self._snapshots[0]
-        totals = _by_backend(self._counters())
+        totals = _totals_by_backend(self._counters())
         recent = {
             backend_id: stats.since(baseline.get(backend_id))
             for backend_id, stats in totals.items()
         }
         return {backend_id: stats for backend_id, stats in recent.items() if stats.requests}
 
-    def everywhere(self) -> ByBackend:
+    def cluster_wide(self) -> ByBackend:
         """Return the recent statistics of all live members' clients, as far as they are known."""
-        return reduce(_sum, self._reports.latest().values(), self.here())
+        return reduce(_sum, self._reports.latest().values(), self.local())
 
     def rotate(self, now: float) -> None:
         """Take a snapshot if the last one is `WINDOW_S` old; `now` is in seconds, by any clock."""
         if now - self._snapshots[-1][0] >= WINDOW_S:
-            self._snapshots.append((now, _by_backend(self._counters())))
+            self._snapshots.append((now, _totals_by_backend(self._counters())))
 
     async def broadcast(self) -> None:
         """Broadcast this node's recent statistics.
@@ -111,16 +113,16 @@ class ClusterResponseStatistics:
         An empty report is sent only once, to clear what the other members have.
         """
         rows = tuple(
-            (*backend_id, stats.requests, stats.errors, *stats.times)
-            for backend_id, stats in self.here().items()
+            (*backend_id, stats.requests, stats.errors, *stats.first_byte_histogram)
+            for backend_id, stats in self.local().items()
         )
         if rows or self._last_report_had_rows:
             for page_number, page in enumerate(paginate(rows)):
-                report = AnswersReport(page_number == 0, page)
-                await self._mesh.broadcasts.broadcast(ANSWERS, report, timeout_s=0.0)
+                report = StatisticsReport(page_number == 0, page)
+                await self._mesh.broadcasts.broadcast(STATISTICS_TOPIC, report, timeout_s=0.0)
         self._last_report_had_rows = bool(rows)
 
-    def _receive(self, sender: NodeName, report: AnswersReport) -> None:
+    def _on_report(self, sender: NodeName, report: StatisticsReport) -> None:
         self._reports.patch(sender, _parse_rows(report.rows), is_first=report.is_first)
 
 
@@ -131,7 +133,7 @@ def _sum(total: ByBackend, more: dict[BackendId, ResponseStatistics]) -> ByBacke
     }
 
 
-def _by_backend(counters: WorkerCounters) -> ByBackend:
+def _totals_by_backend(counters: WorkerCounters) -> ByBackend:
     """Return the statistics since the start by pool and backend, summed over all listeners."""
     by_backend: ByBackend = {}
     for listener in counters.proxy.listeners.values():
@@ -152,7 +154,11 @@ def _parse_rows(rows: Iterable[Sequence[Any]]) -> dict[BackendId, ResponseStatis
     """Return the statistics in a member's report; raise `ValueError` if it is malformed."""
     by_backend = {}
     for pool, backend, *numbers in rows:
-        is_well_typed = [*map(type, (pool, backend, *numbers))] == [str, str, *[int] * _NUMBERS]
+        is_well_typed = [*map(type, (pool, backend, *numbers))] == [
+            str,
+            str,
+            *[int] * _NUMBERS_PER_ROW,
+        ]
         if not is_well_typed or not all(0 <= number <= _NUMBER_MAX for number in numbers):
             raise ValueError("the report of backend responses is malformed")
         requests, errors, *times = numbers

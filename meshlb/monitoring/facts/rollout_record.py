@@ -62,7 +62,7 @@ class RolloutProgress:
         return b85encode(zlib.compress(json.dumps(asdict(self)).encode())).decode()
 
 
-def progress_in(record: Any) -> RolloutProgress:
+def unpack_progress(record: Any) -> RolloutProgress:
     """Return the progress in `record`, which is a `RolloutRecord` as a JSON object."""
     try:
         progress = RolloutProgress(**json.loads(zlib.decompress(b85decode(record["progress"]))))

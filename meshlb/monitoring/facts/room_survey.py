@@ -17,19 +17,21 @@ from meshlb.wire.versions import Feature
 class RoomSurvey:
     """Asks all nodes about their connections in a room, and answers their queries."""
 
-    def __init__(self, mesh: Mesh, here: Callable[[SessionKey], Mapping[BackendName, int]]) -> None:
+    def __init__(
+        self, mesh: Mesh, count_local: Callable[[SessionKey], Mapping[BackendName, int]]
+    ) -> None:
         """Prepare to answer queries.
 
         Args:
-            here: returns the number of this node's connections in a room, by backend.
+            count_local: returns the number of this node's connections in a room, by backend.
         """
-        self._here = here
+        self._count_local = count_local
         self._inquiry = Inquiry(
             mesh,
             "room",
             SessionKey,  # The query is the room's key.
             dict[str, int],  # The answer has the number of connections by backend.
-            self._answer,
+            self._on_query,
             feature=Feature.ROOMS,
             in_lockdown=True,  # This works even while the cluster's secrets count as stolen.
         )
@@ -47,5 +49,5 @@ class RoomSurvey:
             missing={str(node): reason for node, reason in missing.items()},
         )
 
-    async def _answer(self, key: SessionKey) -> dict[str, int]:
-        return {str(backend): count for backend, count in self._here(key).items()}
+    async def _on_query(self, key: SessionKey) -> dict[str, int]:
+        return {str(backend): count for backend, count in self._count_local(key).items()}

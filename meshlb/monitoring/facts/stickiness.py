@@ -1,6 +1,6 @@
 """Measures how well the sessions of each sticky pool stay at their backends.
 
-`SessionFigures` shares recent counts of known, new and moved sessions among the members.
+`SessionStatistics` shares recent counts of known, new and moved sessions among the members.
 `RuleChecks` samples this node's requests to find faulty sticky rules, such as a wrong cookie name.
 
 A TCP connection, a WebSocket or a UDP flow counts as one request. It does not count as a move if a
@@ -17,12 +17,12 @@ from typing import Final, NamedTuple
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.reports import BackendReports, Until
 from meshlb.core.affinity.json_ids import IdOutcome
-from meshlb.core.affinity.rule_check import SILENT_S, RuleCheck, RuleFault
+from meshlb.core.affinity.rule_check import NO_EVIDENCE_S, RuleCheck, RuleFault
 from meshlb.core.affinity.samples import RuleFlaw, SessionSample
 from meshlb.model import BackendName, NodeName, PoolName
 from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.upstream.pool import Pool
-from meshlb.upstream.session_meter import ARRIVALS, MoveReason
+from meshlb.upstream.session_meter import SESSION_KINDS, MoveReason
 from meshlb.views import SessionsView
 from meshlb.wire.limits import NAME_BYTES_MAX
 from meshlb.wire.paging import paginate
@@ -35,7 +35,7 @@ Beyond that, the least recently sampled check without a fault is evicted.
 """
 
 _COUNT_MAX: Final = 2**53
-_COUNTED: Final = frozenset((*ARRIVALS, *MoveReason))
+_KNOWN_COUNTERS: Final = frozenset((*SESSION_KINDS, *MoveReason))
 """The counters that this release knows; others in a member's report are ignored."""
 
 
@@ -54,7 +54,7 @@ class SessionsReport(NamedTuple):
 SESSIONS: Final = Topic("sessions", SessionsReport, in_lockdown=True)
 
 
-class SessionFigures:
+class SessionStatistics:
     """Shares and sums the recent counts of known, new and moved sessions of all nodes."""
 
     def __init__(self, mesh: Mesh, totals: Callable[[], Counter[str]]) -> None:
@@ -66,14 +66,14 @@ class SessionFigures:
         self._last_sent: Counter[str] | None = Counter()
         """The counts that were last broadcast; None forces another broadcast."""
         self._reports = BackendReports[int](
-            mesh, SESSIONS, self._receive, Until.GONE, greet=self._greet
+            mesh, SESSIONS, self._on_report, Until.GONE, on_reconnected=self._on_member_connected
         )
 
     def step(self, now: float) -> None:
         """Take a snapshot if one is due, and broadcast this node's counts if they have changed."""
         if now - self._snapshots[-1][0] >= WINDOW_S:
             self._snapshots.append((now, self._totals().copy()))
-        if self._mesh.others() and (local_counts := self._here()) != self._last_sent:
+        if self._mesh.live_peers() and (local_counts := self._local_counts()) != self._last_sent:
             self._last_sent = local_counts
             # `[::2]` drops the slash, which leaves the pool and the counter.
             rows = ((*key.partition("/")[::2], count) for key, count in local_counts.items())
@@ -84,12 +84,12 @@ class SessionFigures:
         """Return the cluster-wide counts of each of the `pools` that has sticky rules."""
         if not (sticky_pools := [pool.name for pool in pools if pool.rules]):
             return {}
-        counts = self._here()
+        counts = self._local_counts()
         for rows in self._reports.latest().values():
             counts.update({"/".join(names): count for names, count in rows.items()})
         return {
             pool: SessionsView(
-                **{name: counts[f"{pool}/{name}"] for name in ARRIVALS},
+                **{name: counts[f"{pool}/{name}"] for name in SESSION_KINDS},
                 moved={
                     reason.value: moves
                     for reason in MoveReason
@@ -104,18 +104,18 @@ class SessionFigures:
         suffix = f"/{IdOutcome.DUPLICATE}"
         return {
             key.removesuffix(suffix): count
-            for key, count in self._here().items()
+            for key, count in self._local_counts().items()
             if key.endswith(suffix)
         }
 
-    def _here(self) -> Counter[str]:
+    def _local_counts(self) -> Counter[str]:
         return self._totals() - self._snapshots[0][1]
 
-    def _greet(self, member: NodeName) -> None:
+    def _on_member_connected(self, member: NodeName) -> None:
         """Broadcast again at the next step, because `member` may have missed the last report."""
         self._last_sent = None
 
-    def _receive(self, sender: NodeName, page: SessionsReport) -> None:
+    def _on_report(self, sender: NodeName, page: SessionsReport) -> None:
         if not all(
             len(pool) <= NAME_BYTES_MAX and 0 <= count <= _COUNT_MAX for pool, _, count in page.rows
         ):
@@ -125,7 +125,7 @@ class SessionFigures:
         rows = {
             (PoolName(pool), BackendName(counter)): count
             for pool, counter, count in page.rows
-            if counter in _COUNTED
+            if counter in _KNOWN_COUNTERS
         }
         self._reports.patch(sender, rows, is_first=page.is_first)
 
@@ -166,10 +166,10 @@ class RuleChecks:
         for name, check in list(self._checks.items()):
             pool = pools.get(PoolName(name))
             has_same_rules = pool is not None and pool.rules and pool.rules == check.rules
-            if not has_same_rules or now > check.sampled_at + SILENT_S:
+            if not has_same_rules or now > check.sampled_at + NO_EVIDENCE_S:
                 del self._checks[name]
             elif check.fault is not None or name in sampled_pools:
-                check.judge(now)
+                check.update_fault(now)
 
     def _check_of(self, pool: Pool, now: float) -> RuleCheck:
         """Return the pool's check, creating it if necessary, and mark it as recently used."""

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import trio
 
 from meshlb.counters import BUCKETS_S, Histogram, WorkerCounters
-from meshlb.monitoring.facts.overload import Overload
+from meshlb.monitoring.facts.overload import OverloadDetector
 from meshlb.monitoring.facts.response_statistics import ClusterResponseStatistics
 from meshlb.views import TrafficView
 
@@ -88,7 +88,7 @@ class Period(NamedTuple):
     cpu_ms: int = 0
 
     @property
-    def is_sound(self) -> bool:
+    def is_valid(self) -> bool:
         """Whether the figures are valid; periods that other nodes send are checked with this."""
         return (
             self.length_ms > 0
@@ -120,28 +120,30 @@ class Traffic:
     """The recent traffic of one node, all its processes together.
 
     Attributes:
-        answers: the response statistics of each backend, at all nodes.
+        backend_stats: the response statistics of each backend, at all nodes.
         overload: knows which listeners are overloaded.
     """
 
     def __init__(
         self,
         counters: Callable[[], WorkerCounters],
-        answers: ClusterResponseStatistics,
+        backend_stats: ClusterResponseStatistics,
         pids: Callable[[], Iterable[int]] = tuple,
     ) -> None:
         """Prepare to sample `counters`, which returns the totals of the processes `pids`."""
-        self.answers = answers
-        self.overload = Overload()
+        self.backend_stats = backend_stats
+        self.overload = OverloadDetector()
         self._counters = counters
         self._pids = pids
         self._cpu_s: dict[int, float] = {}
         """The CPU time of each process at the last sample, by pid."""
         self._periods: deque[tuple[float, float, Period]] = deque(maxlen=POINTS_MAX)
         """Each period's end by the clock of `sample`, its end in Unix time, and its counts."""
-        self._before: tuple[float, _Totals] | None = None
+        self._previous_sample: tuple[float, _Totals] | None = None
         """The time and the totals of the last sample."""
-        self._routed: deque[tuple[float, dict[str, tuple[int, int]]]] = deque(maxlen=POINTS_MAX)
+        self._routing_samples: deque[tuple[float, dict[str, tuple[int, int]]]] = deque(
+            maxlen=POINTS_MAX
+        )
         """The Unix time of each sample, and its (unrouted, all) requests by listener."""
 
     def points(self) -> tuple[TrafficView, ...]:
@@ -165,9 +167,9 @@ class Traffic:
 
         Only requests of the last 15 minutes are included, and none before `since`, in Unix seconds.
         """
-        baseline = next((counts for at, counts in self._routed if at >= since), {})
+        baseline = next((counts for at, counts in self._routing_samples if at >= since), {})
         by_listener = {}
-        for name, (unrouted, answered) in _routed(self._counters()).items():
+        for name, (unrouted, answered) in _routing_counts(self._counters()).items():
             unrouted_before, answered_before = baseline.get(name, (0, 0))
             if unrouted - unrouted_before == answered - answered_before > 0:
                 by_listener[name] = unrouted - unrouted_before
@@ -178,19 +180,19 @@ class Traffic:
         while True:
             now = trio.current_time()
             self.sample(now)
-            self.answers.rotate(now)
-            await self.answers.broadcast()
+            self.backend_stats.rotate(now)
+            await self.backend_stats.broadcast()
             await trio.sleep(STEP_S)
 
     def sample(self, now: float) -> None:
         """Record a point for the time since the last call; `now` is in seconds, by any clock."""
         counters = self._counters()
-        self._routed.append((time.time(), _routed(counters)))
+        self._routing_samples.append((time.time(), _routing_counts(counters)))
         self.overload.sample(counters.proxy.listeners, now)
 
-        previous = self._before
+        previous = self._previous_sample
         totals = _Totals.of(counters)
-        self._before = now, totals
+        self._previous_sample = now, totals
 
         previous_cpu_s = self._cpu_s
         self._cpu_s = _cpu_times(self._pids())
@@ -224,7 +226,7 @@ def _cpu_times(pids: Iterable[int]) -> dict[int, float]:
     return cpu_s
 
 
-def _routed(counters: WorkerCounters) -> dict[str, tuple[int, int]]:
+def _routing_counts(counters: WorkerCounters) -> dict[str, tuple[int, int]]:
     """Return the number of unrouted requests and of all requests, by listener."""
     return {
         name: (listener.unrouted, sum(listener.answered))

@@ -11,31 +11,31 @@ from typing import Final
 from meshlb.cluster.mesh import Mesh
 from meshlb.logs.bugs import bugs
 from meshlb.model import Address, MemberState
-from meshlb.monitoring.findings.earlier_releases import as_muted
+from meshlb.monitoring.findings.earlier_releases import with_muted_legacy_ids
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 from meshlb.monitoring.findings.finding_reports import FindingReports, age_s
-from meshlb.monitoring.findings.merging import OF_A_KIND_MAX, limited, merged
+from meshlb.monitoring.findings.merging import PER_KIND_MAX, limited_per_kind, merged
 from meshlb.monitoring.findings.mutes import mutes_in_force, with_mutes
-from meshlb.monitoring.rules.internal_errors import of_bugs
+from meshlb.monitoring.rules.internal_errors import bug_findings
 from meshlb.net.containment import Contained
 from meshlb.views import iso_time
 
 EVALUATE_EVERY_S: Final = 5.0
 """How often a node looks for findings in the background."""
 
-KEPT_OF_A_KIND_MAX: Final = 500
+LISTED_PER_KIND_MAX: Final = 500
 """The most findings of one kind that a node lists individually; each is a Prometheus series."""
 
-SHARED_OF_A_KIND_MAX: Final = 2_500
+SHARED_PER_KIND_MAX: Final = 2_500
 """The most findings of one kind that all members together report; it bounds the cost of merging."""
 
-PASSING_KINDS: Final = frozenset(("not_ready", "majority", "members_missing", "other_files"))
+TRANSIENT_KINDS: Final = frozenset(("not_ready", "majority", "members_missing", "other_files"))
 """The kinds of findings that starts, upgrades and configuration pushes cause for a moment."""
 
-PASSING_S: Final = 9.0
+TRANSIENT_S: Final = 9.0
 """A finding of one of those kinds is shared with the other members only once it is this old."""
 
-OF_THE_MACHINE: Final = frozenset(
+MACHINE_KINDS: Final = frozenset(
     ("certificates", "disk", "limits_near", "reload_failed", "revoked_credential", "upgrade_failed")
 )
 """The kinds that only the reporting node can judge, so they stay open while that node is away."""
@@ -51,41 +51,46 @@ class ClusterFindings:
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
         self._reports = FindingReports(mesh)
-        self._own: list[Finding] = []
-        self._reported: dict[str, list[Finding]] = {}
-        """The other members' findings, by member, as of the last call of `_elsewhere`."""
-        self._left_behind: dict[str, list[Finding]] = {}
-        """The last findings in `OF_THE_MACHINE` of each absent member that is expected back."""
-        self._sick_at: dict[tuple[str, str], Address | None] = {}
+        self._local_findings: list[Finding] = []
+        self._peer_findings: dict[str, list[Finding]] = {}
+        """The other members' findings, by member, as of the last call of `_collect_peer_findings`.
+        """
+        self._absent_member_findings: dict[str, list[Finding]] = {}
+        """The last findings in `MACHINE_KINDS` of each absent member that is expected back."""
+        self._sick_addresses: dict[tuple[str, str], Address | None] = {}
         """The member's address for each "sick" finding, by (reporter, id); None once outdated."""
         self._subscribers: list[Callable[[list[Finding]], None]] = []
 
-    def report(self, own: Iterable[Finding]) -> None:
+    def report(self, findings: Iterable[Finding]) -> None:
         """Replace this node's findings, and send them to the other members if they have changed.
 
         The findings must already have their start times.
         """
         # `reworded` renders the texts, which a rule's finding has only as templates.
-        self._own = [
+        self._local_findings = [
             finding.reworded(finding.text, finding.detail)
-            for finding in limited(own, KEPT_OF_A_KIND_MAX)
+            for finding in limited_per_kind(findings, LISTED_PER_KIND_MAX)
         ]
 
-        per_kind_max = SHARED_OF_A_KIND_MAX // (1 + len(self._reports.elsewhere()))
-        if shared := list(filter(_is_shared, self._own)):
+        per_kind_max = SHARED_PER_KIND_MAX // (1 + len(self._reports.by_member()))
+        if shared := list(filter(_should_share, self._local_findings)):
             # Releases up to 0.4.1 need a muted finding to carry the id by which they know it.
             mutes = mutes_in_force(self._mesh.overrides, time.time()).values()
-            shared = as_muted(shared, {mute.target for mute in mutes})
-        self._reports.send(limited(shared, max(OF_A_KIND_MAX, per_kind_max)))
+            shared = with_muted_legacy_ids(shared, {mute.target for mute in mutes})
+        self._reports.send(limited_per_kind(shared, max(PER_KIND_MAX, per_kind_max)))
 
     def report_failure(self) -> None:
         """Keep this node's findings, and add one that says that a bug prevents their update."""
-        known_ids = {finding.id for finding in self._own}
+        known_ids = {finding.id for finding in self._local_findings}
         now = iso_time(time.time())
         added = (
-            finding for finding in (OUTDATED(), *of_bugs(bugs.all())) if finding.id not in known_ids
+            finding
+            for finding in (OUTDATED(), *bug_findings(bugs.all()))
+            if finding.id not in known_ids
         )
-        self.report([*self._own, *(finding.with_incident(since=now) for finding in added)])
+        self.report(
+            [*self._local_findings, *(finding.with_incident(since=now) for finding in added)]
+        )
 
     def current(self, *, names_this_node: bool = False) -> list[Finding]:
         """Return the findings of all nodes, errors first; muted ones have `muted_until`.
@@ -94,21 +99,26 @@ class ClusterFindings:
         """
         this_node = self._mesh.name
         findings = merged(
-            {**self._elsewhere(), this_node: self._own}, "" if names_this_node else this_node
+            {**self._collect_peer_findings(), this_node: self._local_findings},
+            "" if names_this_node else this_node,
         )
         if not findings:
             return findings
         return with_mutes(findings, mutes_in_force(self._mesh.overrides, time.time()).values())
 
-    def _elsewhere(self) -> dict[str, list[Finding]]:
-        """Return the other members' findings; of an absent member, those in `OF_THE_MACHINE`."""
-        previous = self._reported
-        self._reported = self._without_ended(self._reports.elsewhere())
+    def _collect_peer_findings(self) -> dict[str, list[Finding]]:
+        """Return the other members' findings; of an absent member, those in `MACHINE_KINDS`."""
+        previous = self._peer_findings
+        self._peer_findings = self._without_outdated_sickness(self._reports.by_member())
 
-        for name in previous.keys() - self._reported.keys():  # Their reports have just expired.
+        for name in (
+            previous.keys() - self._peer_findings.keys()
+        ):  # Their reports have just expired.
             # A certificate that other nodes report too may be shared; rely on their reports.
             still_reported = (
-                finding for report in (self._own, *self._reported.values()) for finding in report
+                finding
+                for report in (self._local_findings, *self._peer_findings.values())
+                for finding in report
             )
             certificate_ids = {
                 finding.id for finding in still_reported if finding.kind == "certificates"
@@ -116,15 +126,19 @@ class ClusterFindings:
             if retained := [
                 finding
                 for finding in previous[name]
-                if finding.kind in OF_THE_MACHINE and finding.id not in certificate_ids
+                if finding.kind in MACHINE_KINDS and finding.id not in certificate_ids
             ]:
-                self._left_behind[name] = retained
+                self._absent_member_findings[name] = retained
 
-        for name in [member for member in self._left_behind if not self._is_expected_back(member)]:
-            del self._left_behind[name]
-        return self._left_behind | self._reported
+        for name in [
+            member for member in self._absent_member_findings if not self._is_expected_back(member)
+        ]:
+            del self._absent_member_findings[name]
+        return self._absent_member_findings | self._peer_findings
 
-    def _without_ended(self, reported: dict[str, list[Finding]]) -> dict[str, list[Finding]]:
+    def _without_outdated_sickness(
+        self, reported: dict[str, list[Finding]]
+    ) -> dict[str, list[Finding]]:
         """Return the reports without "sick" findings about members that have left or moved.
 
         A member is sick if it is alive but degraded. The last report about it may outlive its
@@ -142,11 +156,11 @@ class ClusterFindings:
             if finding.kind == "sick" and finding.about.get("member", reporter) in addresses
         }
         # Once the address differs from the remembered one, the entry becomes None, and stays so.
-        self._sick_at = {
-            key: address if self._sick_at.get(key, address) == address else None
+        self._sick_addresses = {
+            key: address if self._sick_addresses.get(key, address) == address else None
             for key, address in current_addresses.items()
         }
-        outdated = {key for key, address in self._sick_at.items() if address is None}
+        outdated = {key for key, address in self._sick_addresses.items() if address is None}
         return {
             reporter: [finding for finding in findings if (reporter, finding.id) not in outdated]
             for reporter, findings in reported.items()
@@ -164,7 +178,7 @@ class ClusterFindings:
 
     def unreported(self) -> tuple[str, ...]:
         """Return the live members, except witnesses, from which no report has arrived."""
-        reporters = {self._mesh.name, *self._reports.elsewhere()}
+        reporters = {self._mesh.name, *self._reports.by_member()}
         return tuple(
             sorted({member.name for member in self._mesh.proxies() if member.is_live} - reporters)
         )
@@ -180,8 +194,8 @@ class ClusterFindings:
                 subscriber(self.current(names_this_node=True))
 
 
-def _is_shared(finding: Finding) -> bool:
+def _should_share(finding: Finding) -> bool:
     is_about_missing_member = finding.kind == "members_missing" and finding.about
     if finding.kind == "clocks" or is_about_missing_member:
         return False  # Each node knows the states and clocks of all members itself, and sooner.
-    return finding.kind not in PASSING_KINDS or age_s(finding) >= PASSING_S
+    return finding.kind not in TRANSIENT_KINDS or age_s(finding) >= TRANSIENT_S

@@ -10,39 +10,41 @@ import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from meshlb.core.monitoring.webhook_outbox import Notice
-from meshlb.monitoring.findings.dead_backends import is_of_one_backend
+from meshlb.monitoring.findings.dead_backends import is_single_backend_down
 from meshlb.monitoring.findings.finding import ERROR, Fields, Finding, Wording, id_of
-from meshlb.text.name_lists import some
+from meshlb.text.name_lists import shortened_list
 from meshlb.views import BackendView
 
-_UNMET = "No node answers at "
+_NO_ANSWER_PREFIX = "No node answers at "
 """The start of the finding about an address in `cluster.join` that does not answer."""
 
-_FORMER_TEXTS = {"One more failure loses the majority": "One more failure stops writes"}
+_LEGACY_TEXTS = {"One more failure loses the majority": "One more failure stops writes"}
 """The legacy text of each finding that has been reworded since, by its present text."""
 
 
-def of_sentences(status: Fields) -> Iterator[Finding]:
+def findings_from_legacy_status(status: Fields) -> Iterator[Finding]:
     """Yield findings from the status of a release up to 0.2.0, which has only sentences."""
     for sentence in (*status.get("unserved", ()), *status.get("unserved_pools", {}).values()):
         if "no route matches their requests" not in sentence:  # Scanners cause that.
             text, _, detail = sentence.partition(": ")
             yield Finding(ERROR, "not_served", Wording(text, detail), subject=text)
     for pool, names in status.get("backends_down", {}).items():
-        text = _backends_down(pool, names)
+        text = _backends_down_text(pool, names)
         yield Finding(ERROR, "backends_down", Wording(text), about={"pool": pool}, subject=text)
 
 
-def former_ids(findings: Sequence[Finding]) -> dict[str, str]:
+def legacy_ids(findings: Sequence[Finding]) -> dict[str, str]:
     """Map each finding's id to the id that releases up to 0.4.1 would give it now.
 
     Those releases have one finding for all dead backends of a pool, or all silent `join` addresses.
     """
-    texts = _former_texts(findings)
+    texts = _legacy_texts(findings)
     return {finding.id: id_of(finding.kind, texts[finding.id]) for finding in findings}
 
 
-def as_muted(findings: Sequence[Finding], mute_targets: Collection[str]) -> list[Finding]:
+def with_muted_legacy_ids(
+    findings: Sequence[Finding], mute_targets: Collection[str]
+) -> list[Finding]:
     """Return the findings to send to peers; those muted by a legacy id get that id and its text.
 
     Otherwise a member up to 0.4.1 would not match them with the mute, and would post them.
@@ -53,7 +55,7 @@ def as_muted(findings: Sequence[Finding], mute_targets: Collection[str]) -> list
     if not mute_targets:
         return list(findings)
 
-    texts = _former_texts(findings)
+    texts = _legacy_texts(findings)
     by_id = dict[str, Finding]()
     for finding in findings:
         text = texts[finding.id]
@@ -69,9 +71,11 @@ def as_muted(findings: Sequence[Finding], mute_targets: Collection[str]) -> list
     return list(by_id.values())
 
 
-def unless_posted(findings: Sequence[Finding], open_alerts: Mapping[str, Notice]) -> list[Finding]:
+def without_legacy_posted(
+    findings: Sequence[Finding], open_alerts: Mapping[str, Notice]
+) -> list[Finding]:
     """Drop the findings already posted under a legacy id; `open_alerts` is keyed by id."""
-    legacy_by_id = former_ids(findings)
+    legacy_by_id = legacy_ids(findings)
 
     def is_posted(finding: Finding) -> bool:
         alert = open_alerts.get(legacy_by_id[finding.id])
@@ -81,10 +85,12 @@ def unless_posted(findings: Sequence[Finding], open_alerts: Mapping[str, Notice]
     return [finding for finding in findings if finding.id in open_alerts or not is_posted(finding)]
 
 
-def still_open(findings: Sequence[Finding], open_alerts: Mapping[str, Notice]) -> set[str]:
+def open_legacy_ids(findings: Sequence[Finding], open_alerts: Mapping[str, Notice]) -> set[str]:
     """Return the legacy ids whose alerts must stay open, because the problem persists."""
-    ids = set(former_ids(findings).values())
-    affected_pools = {finding.about["pool"] for finding in findings if is_of_one_backend(finding)}
+    ids = set(legacy_ids(findings).values())
+    affected_pools = {
+        finding.about["pool"] for finding in findings if is_single_backend_down(finding)
+    }
     # The text of a legacy alert lists the dead backends of a pool, so its id no longer matches once
     # that list changes. Such an alert stays open while any backend of its pool is down.
     for alert in open_alerts.values() if affected_pools else ():
@@ -95,27 +101,27 @@ def still_open(findings: Sequence[Finding], open_alerts: Mapping[str, Notice]) -
     return ids
 
 
-def _former_texts(findings: Sequence[Finding]) -> dict[str, str]:
+def _legacy_texts(findings: Sequence[Finding]) -> dict[str, str]:
     """Return the text that releases up to 0.4.1 would give each finding, by its present id."""
     silent_addresses = list[str]()
     down_by_pool = dict[str, list[str]]()
     for finding in findings:
-        if is_of_one_backend(finding):
+        if is_single_backend_down(finding):
             down_by_pool.setdefault(finding.about["pool"], []).append(finding.about["backend"])
-        elif _is_of_one_address(finding):
-            silent_addresses.append(finding.text.removeprefix(_UNMET))
+        elif _is_single_silent_address(finding):
+            silent_addresses.append(finding.text.removeprefix(_NO_ANSWER_PREFIX))
 
     def text_of(finding: Finding) -> str:
-        if is_of_one_backend(finding):
-            return _backends_down(finding.about["pool"], down_by_pool[finding.about["pool"]])
-        if _is_of_one_address(finding):
-            return _UNMET + ", ".join(silent_addresses)
-        return _FORMER_TEXTS.get(finding.text, finding.text)
+        if is_single_backend_down(finding):
+            return _backends_down_text(finding.about["pool"], down_by_pool[finding.about["pool"]])
+        if _is_single_silent_address(finding):
+            return _NO_ANSWER_PREFIX + ", ".join(silent_addresses)
+        return _LEGACY_TEXTS.get(finding.text, finding.text)
 
     return {finding.id: text_of(finding) for finding in findings}
 
 
-def with_facts(backend: BackendView) -> BackendView:
+def with_legacy_flags(backend: BackendView) -> BackendView:
     """Fill in `in_panic` and `is_idle_backup`, which releases up to 0.4.1 report only as text."""
     from meshlb.monitoring.decoded_views import decode  # Only commands need it.
 
@@ -127,12 +133,12 @@ def with_facts(backend: BackendView) -> BackendView:
     return decode(BackendView, {**from_text, **backend.json})
 
 
-def _is_of_one_address(finding: Finding) -> bool:
+def _is_single_silent_address(finding: Finding) -> bool:
     """Return whether `finding` says that no node answers at one single address of `join`."""
-    return finding.text.startswith(_UNMET) and ", " not in finding.text
+    return finding.text.startswith(_NO_ANSWER_PREFIX) and ", " not in finding.text
 
 
-def _backends_down(pool: str, names: Sequence[str]) -> str:
+def _backends_down_text(pool: str, names: Sequence[str]) -> str:
     if len(names) == 1:
         return f"Backend {names[0]} of pool {pool} is down"
-    return f"Backends {some(names)} of pool {pool} are down"
+    return f"Backends {shortened_list(names)} of pool {pool} are down"

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from meshlb.text.name_lists import some
+from meshlb.text.name_lists import shortened_list
 from meshlb.views import FindingView
 
 Fields: TypeAlias = Mapping[str, Any]
@@ -220,5 +220,8 @@ def id_of(kind: str, subject: str) -> str:
 def _render(template: str, figures: Fields) -> str:
     """Fill the placeholders of `template`; a list is shortened to its first few names."""
     return template.format_map(
-        {name: some(value) if isinstance(value, list) else value for name, value in figures.items()}
+        {
+            name: shortened_list(value) if isinstance(value, list) else value
+            for name, value in figures.items()
+        }
     )

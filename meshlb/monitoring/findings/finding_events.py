@@ -3,13 +3,13 @@
 import structlog
 
 from meshlb.logs.recent_events import recent
-from meshlb.monitoring.findings.earlier_releases import former_ids
+from meshlb.monitoring.findings.earlier_releases import legacy_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding
 
 log = structlog.get_logger()
 
 
-def open_in_events() -> dict[str, tuple[str, bool]]:
+def open_findings_from_events() -> dict[str, tuple[str, bool]]:
     """Return the findings that the recent events show as started, but not as ended.
 
     The result maps the id of each to its text, and whether it is an error.
@@ -30,9 +30,9 @@ class FindingEvents:
     """Logs the start or end of a finding once two evaluations in a row have shown it."""
 
     def __init__(self) -> None:
-        self._open = open_in_events()
+        self._open = open_findings_from_events()
         """The findings whose start was logged, by id: their text, and whether they are errors."""
-        self._previous = set(self._open)
+        self._previous_ids = set(self._open)
         """The ids of the findings in the previous evaluation."""
 
     def observe(self, findings: list[Finding]) -> None:
@@ -42,7 +42,7 @@ class FindingEvents:
             is_new = finding.id not in self._open or (
                 finding.severity == ERROR and not self._open[finding.id][1]
             )
-            if is_new and finding.id in self._previous:
+            if is_new and finding.id in self._previous_ids:
                 self._open[finding.id] = finding.text, finding.severity == ERROR
                 log.info(
                     "finding started",
@@ -53,10 +53,10 @@ class FindingEvents:
                 )
 
         current_ids = {finding.id for finding in findings}
-        gone_ids = self._open.keys() - current_ids - self._previous
+        gone_ids = self._open.keys() - current_ids - self._previous_ids
         # A release up to 0.4.1 may have logged the start of a current finding under another id.
         for ended_id in (
-            sorted(gone_ids.difference(former_ids(findings).values())) if gone_ids else ()
+            sorted(gone_ids.difference(legacy_ids(findings).values())) if gone_ids else ()
         ):
             log.info("finding ended", id=ended_id, text=self._open.pop(ended_id)[0])
-        self._previous = current_ids
+        self._previous_ids = current_ids

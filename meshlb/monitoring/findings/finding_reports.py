@@ -74,7 +74,7 @@ class FindingReports:
 
     def __init__(self, mesh: Mesh) -> None:
         self._best_effort = mesh.best_effort
-        self._incomplete: dict[str, list[FindingsPage]] = {}
+        self._partial_reports: dict[str, list[FindingsPage]] = {}
         """The pages received so far of each member's unfinished report."""
         self._sent: Sequence[Finding] | None = None
         """The findings that were last broadcast; None before the first report."""
@@ -82,14 +82,14 @@ class FindingReports:
         self._reports = Reports[list[Finding]](
             mesh,
             FINDINGS,
-            self._receive,
+            self._on_page,
             Until.GONE | Until.DISCONNECTED,
             grace_s=STALE_S,
-            greet=self._send_to,  # A member that connects may have missed the last report.
-            on_end=lambda member, _: self._incomplete.pop(member, None),
+            on_reconnected=self._send_to,  # A member that connects may have missed the last report.
+            on_expired=lambda member, _: self._partial_reports.pop(member, None),
         )
 
-    def elsewhere(self) -> dict[str, list[Finding]]:
+    def by_member(self) -> dict[str, list[Finding]]:
         """Return the findings of each member whose report is not stale."""
         return dict(self._reports.latest().items())
 
@@ -107,7 +107,7 @@ class FindingReports:
         )
         if (
             last_sent is None
-            or _outline(found) != _outline(last_sent)
+            or _essentials(found) != _essentials(last_sent)
             or (are_details_due and found != last_sent)
         ):
             self._sent = found
@@ -119,13 +119,13 @@ class FindingReports:
         if self._sent is not None:
             self._best_effort.post(FINDINGS, *_pages(self._sent), to=member)
 
-    def _receive(self, sender: NodeName, page: FindingsPage) -> None:
-        earlier_pages = self._incomplete.pop(sender, [])
+    def _on_page(self, sender: NodeName, page: FindingsPage) -> None:
+        earlier_pages = self._partial_reports.pop(sender, [])
         pages = [*earlier_pages, page] if page.number else [page]  # Page 0 begins a new report.
         if page.number != len(pages) - 1 or len(pages) > PAGES_MAX:
             return  # A page is missing, or there are too many, so the whole report is ignored.
         if not page.is_last:
-            self._incomplete[sender] = pages
+            self._partial_reports[sender] = pages
             return
 
         # A finding that is already known keeps its start time; only a new one is dated by its age.
@@ -133,7 +133,7 @@ class FindingReports:
             finding.id: finding.since for finding in self._reports.latest().get(sender, ())
         }
         rows = (row for part in pages for row in part.findings)
-        self._reports.keep(sender, [_finding(row, start_times.get(row.id)) for row in rows])
+        self._reports.store(sender, [_from_wire(row, start_times.get(row.id)) for row in rows])
 
 
 def age_s(finding: Finding) -> float:
@@ -143,7 +143,7 @@ def age_s(finding: Finding) -> float:
     return max(0.0, time.time() - datetime.fromisoformat(finding.since).timestamp())
 
 
-def _outline(findings: Iterable[Finding]) -> set[tuple[str, str, int, int]]:
+def _essentials(findings: Iterable[Finding]) -> set[tuple[str, str, int, int]]:
     """Return the properties of the findings whose change is reported without delay."""
     return {
         (finding.id, finding.severity, finding.grade, len(finding.causes)) for finding in findings
@@ -151,36 +151,36 @@ def _outline(findings: Iterable[Finding]) -> set[tuple[str, str, int, int]]:
 
 
 def _pages(findings: Iterable[Finding]) -> list[FindingsPage]:
-    pages = list(islice(paginate(map(_reported, findings)), PAGES_MAX))
+    pages = list(islice(paginate(map(_to_wire, findings)), PAGES_MAX))
     return [
         FindingsPage(number, number == len(pages) - 1, rows) for number, rows in enumerate(pages)
     ]
 
 
-def _reported(finding: Finding) -> ReportedFinding:
+def _to_wire(finding: Finding) -> ReportedFinding:
     return ReportedFinding(
         id=finding.id,
         kind=finding.kind,
         is_error=finding.severity == ERROR,
-        text=_clipped(finding.text),
-        detail=_clipped(finding.detail),
+        text=_truncated(finding.text),
+        detail=_truncated(finding.detail),
         age_ms=round(1_000 * age_s(finding)),
         stands_for=finding.stands_for,
-        about={key: _clipped(name) for key, name in finding.about.items()},
-        causes=tuple(map(_clipped, finding.causes[:CAUSES_MAX])),
+        about={key: _truncated(name) for key, name in finding.about.items()},
+        causes=tuple(map(_truncated, finding.causes[:CAUSES_MAX])),
         nodes=finding.incident.nodes[:NODES_MAX],
         backends=finding.backends[:BACKENDS_MAX],
         grade=finding.grade,
     )
 
 
-def _clipped(text: str) -> str:
+def _truncated(text: str) -> str:
     encoded = text.encode(errors="replace")
     ellipsis = "…" if len(encoded) > TEXT_BYTES_MAX else ""
     return encoded[:TEXT_BYTES_MAX].decode(errors="ignore") + ellipsis
 
 
-def _finding(row: ReportedFinding, since: str | None) -> Finding:
+def _from_wire(row: ReportedFinding, since: str | None) -> Finding:
     since = since or iso_time(max(0.0, time.time() - row.age_ms / 1_000))
     return Finding(
         ERROR if row.is_error else WARNING,

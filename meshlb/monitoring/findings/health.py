@@ -12,12 +12,12 @@ from meshlb.core.fitness.checks import MEMBER_DUTIES, Diagnosis, Duty
 from meshlb.model import BackendState, PoolName
 from meshlb.monitoring.facts.outage_watch import OutageWatch, recent_changes
 from meshlb.monitoring.findings.finding import Finding
-from meshlb.monitoring.findings.finding_events import open_in_events
+from meshlb.monitoring.findings.finding_events import open_findings_from_events
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.findings.merging import by_severity
-from meshlb.monitoring.rules.all_rules import LiveSources, RuleResults, findings_of
-from meshlb.monitoring.rules.backends import with_grace
-from meshlb.monitoring.rules.evidence import BackendFacts, Evidence
+from meshlb.monitoring.rules.all_rules import LiveSources, RuleResults, evaluate_rules
+from meshlb.monitoring.rules.backends import with_grace_period
+from meshlb.monitoring.rules.evidence import BackendSnapshot, Evidence
 from meshlb.upstream.health.panic import panic_reason
 from meshlb.views import MemberView, StatusView
 
@@ -25,18 +25,21 @@ from meshlb.views import MemberView, StatusView
 class Health:
     """Finds out what is wrong with one node."""
 
-    def __init__(self, sources: LiveSources, watch: OutageWatch, since: dict[str, str]) -> None:
+    def __init__(
+        self, sources: LiveSources, outage_watch: OutageWatch, start_times: dict[str, str]
+    ) -> None:
         """Prepare to judge one node.
 
         Args:
-            since: the start times of the open incidents, by id; this dict is updated in place.
+            start_times: the start times of the open incidents, by id; this dict is updated in
+                place.
         """
         self._sources = sources
         self._member = sources.member
         self._serving = sources.serving
-        self._watch = watch
-        self._incidents = Incidents(since, open_in_events())
-        self._results = RuleResults()
+        self._outage_watch = outage_watch
+        self._incidents = Incidents(start_times, open_findings_from_events())
+        self._rule_results = RuleResults()
 
     def findings(
         self,
@@ -56,7 +59,7 @@ class Health:
         if not self._incidents.has_open("backends_down", "redundancy"):
             degraded_pools = status.backends_down
         evidence = self._collect_evidence(status, members, unserved, degraded_pools)
-        findings = findings_of(evidence, self._sources, self._results)
+        findings = evaluate_rules(evidence, self._sources, self._rule_results)
 
         silent_members = {
             member.name for member in evidence.members if member.state in ("suspect", "dead")
@@ -64,8 +67,8 @@ class Health:
         incidents = self._incidents.update(
             findings, now=evidence.now, uptime_s=status.uptime_s, silent=silent_members
         )
-        # `with_grace` shows some errors as warnings at first, because they may soon pass.
-        return by_severity(with_grace(incidents, evidence))
+        # `with_grace_period` shows some errors as warnings at first, because they may soon pass.
+        return by_severity(with_grace_period(incidents, evidence))
 
     def _collect_evidence(
         self,
@@ -80,7 +83,7 @@ class Health:
         reloader = member.reloader
         prober = plane.backend_watch.prober
         consensus = member.voting.shared if member.voting else None
-        outages = self._watch.outages()
+        outages = self._outage_watch.outages()
         return Evidence(
             status=status,
             members=list(members),
@@ -88,7 +91,7 @@ class Health:
             unserved=unserved,
             has_stolen_secrets=bool(mesh.keys and mesh.keys.theft),
             lacks_new_secret=bool(mesh.keys and mesh.keys.lacks_new_secret),
-            refused_credentials=reloader.credentials.refused,
+            refused_credentials=reloader.credentials.revoked_files,
             pools={pool: self._backends_of(pool) for pool in degraded_pools},
             # A pool in panic mode ignores its health checks, because too many of them fail.
             panics=[
@@ -96,15 +99,20 @@ class Health:
                 for name, pool in plane.pools.items()
                 if (reason := panic_reason(pool))
             ],
-            unstable=[(target.pool, target.backend, fault) for target, fault in prober.unstable()],
-            certificates=reloader.dates.lifetimes,
-            trust=[*reloader.dates.of_trust(utc_now()), *member.certificate_watch.warnings],
+            flapping_backends=[
+                (target.pool, target.backend, fault) for target, fault in prober.unstable_targets()
+            ],
+            certificates=reloader.certificate_dates.lifetimes,
+            trust_warnings=[
+                *reloader.certificate_dates.trust_warnings_at(utc_now()),
+                *member.certificate_watch.warnings,
+            ],
             outages=outages,
-            tls_files=self._watch.tls_files,
+            tls_files=self._outage_watch.tls_files,
             changes=recent_changes() if outages else (),  # They may explain an outage.
-            votes_unsaved=None if consensus is None else consensus.degraded,
-            awaited_voters=() if consensus is None else consensus.machine.awaited_voters,
-            unusable_stores=[str(store) for store in member.directory.unusable],
+            vote_storage_error=None if consensus is None else consensus.degraded,
+            awaited_voters=() if consensus is None else consensus.consensus.awaited_voters,
+            unusable_stores=[str(store) for store in member.directory.unusable_stores],
             diagnoses=[
                 self._with_effective_duties(diagnosis) for diagnosis in mesh.fitness.diagnoses()
             ],
@@ -126,7 +134,7 @@ class Health:
             return diagnosis._replace(given_up=diagnosis.given_up & ~MEMBER_DUTIES)
         return diagnosis
 
-    def _backends_of(self, name: str) -> list[BackendFacts]:
+    def _backends_of(self, name: str) -> list[BackendSnapshot]:
         """Return the state of each backend of the pool `name`, as the rules need it."""
         pool = self._serving.plane.pools[PoolName(name)]
         now = time.monotonic()
@@ -134,16 +142,16 @@ class Health:
         # The health checks need this long to tell a standby from a failed backend.
         role_known_s = health_check.interval_s * health_check.fall + 2 * health_check.timeout_s
         return [
-            BackendFacts(
+            BackendSnapshot(
                 name=backend.name,
                 is_healthy=backend.healthy,
                 reason=backend.reason,
-                for_s=now - backend.state_since,
-                is_wanted=backend.admin_state is BackendState.UP,
-                is_starting=now < backend.starts_until,
+                in_state_for_s=now - backend.state_since,
+                is_in_service=backend.admin_state is BackendState.UP,
+                is_starting=now < backend.startup_grace_until,
                 is_standby=backend.is_standby,
-                backup=backend.precedence[0],  # Its backup tier; 0 for a regular backend.
-                role_known_s=role_known_s if health_check.has_standbys else 0.0,
+                backup_tier=backend.precedence[0],  # Its backup tier; 0 for a regular backend.
+                standby_detection_s=role_known_s if health_check.has_standbys else 0.0,
             )
             for backend in pool.backends.values()
         ]

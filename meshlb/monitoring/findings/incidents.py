@@ -17,16 +17,17 @@ RESUME_S: Final = 30.0
 class Incidents:
     """Opens an incident for each finding that has lasted long enough, and dates it."""
 
-    def __init__(self, since: dict[str, str], earlier: Collection[str] = ()) -> None:
+    def __init__(self, start_times: dict[str, str], previous_run_ids: Collection[str] = ()) -> None:
         """Continue with the incidents from before an upgrade or a restart.
 
         Args:
-            since: the start times of the open incidents, by id; this dict is updated in place.
-            earlier: the ids of the incidents that were open when the node last ran.
+            start_times: the start times of the open incidents, by id; this dict is updated in
+                place.
+            previous_run_ids: the ids of the incidents that were open when the node last ran.
         """
-        self._since = since
-        self._earlier = earlier
-        self._seen_at: dict[str, float] = {}
+        self._start_times = start_times
+        self._previous_run_ids = previous_run_ids
+        self._first_seen_at: dict[str, float] = {}
         """The node's uptime when each current finding was first seen, by id."""
         self._open: list[Finding] = []
 
@@ -34,7 +35,8 @@ class Incidents:
         """Return whether an incident of one of these kinds is open."""
         # An id is the kind, a hyphen and a hash.
         return any(
-            finding_id.partition("-")[0] in kinds for finding_id in (*self._since, *self._earlier)
+            finding_id.partition("-")[0] in kinds
+            for finding_id in (*self._start_times, *self._previous_run_ids)
         )
 
     def update(
@@ -51,7 +53,7 @@ class Incidents:
         so it is unknown whether their problems persist.
         """
         if uptime_s > RESUME_S:
-            self._earlier = ()
+            self._previous_run_ids = ()
 
         current: dict[str, Finding] = {}
         about_silent = (
@@ -59,17 +61,19 @@ class Incidents:
         )
         for finding in (*findings, *about_silent):
             current.setdefault(finding.id, finding)
-        self._seen_at = {
-            finding_id: self._seen_at.get(finding_id, uptime_s) for finding_id in current
+        self._first_seen_at = {
+            finding_id: self._first_seen_at.get(finding_id, uptime_s) for finding_id in current
         }
 
         start_times = {}
         self._open = []
         for finding_id, finding in current.items():
             # In an upgrade from a release up to 0.4.1, most times are keyed by subject.
-            known_start = self._since.get(finding_id) or self._since.get(finding.subject)
-            was_open = known_start or finding_id in self._earlier
-            if was_open or uptime_s - self._seen_at[finding_id] >= finding.after_s:
+            known_start = self._start_times.get(finding_id) or self._start_times.get(
+                finding.subject
+            )
+            was_open = known_start or finding_id in self._previous_run_ids
+            if was_open or uptime_s - self._first_seen_at[finding_id] >= finding.after_s:
                 # Keep the earlier time: after an upgrade, a dead member seems newly dead.
                 start_times[finding_id] = min(
                     filter(None, (finding.since, known_start)), default=iso_time(now)
@@ -78,6 +82,6 @@ class Incidents:
                     finding.with_incident(id=finding_id, since=start_times[finding_id])
                 )
 
-        self._since.clear()
-        self._since.update(start_times)
+        self._start_times.clear()
+        self._start_times.update(start_times)
         return list(self._open)

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Incident, Wording
-from meshlb.text.name_lists import some
+from meshlb.text.name_lists import shortened_list
 
-OF_A_KIND_MAX: Final = 10
+PER_KIND_MAX: Final = 10
 """The most findings of one kind in the status; a further one says how many are left out."""
 
 CAUSES_MAX: Final = 5
@@ -28,10 +28,10 @@ def merged(by_node: Mapping[str, Iterable[Finding]], reader_node: str) -> list[F
     for node in sorted(by_node, key=lambda node: (node != reader_node, node)):
         for finding in by_node[node]:
             by_id.setdefault(finding.id, {}).setdefault(node, finding)
-    return by_severity(_as_one(reports, reader_node) for reports in by_id.values())
+    return by_severity(_merge_reports(reports, reader_node) for reports in by_id.values())
 
 
-def _as_one(by_node: Mapping[str, Finding], reader_node: str) -> Finding:
+def _merge_reports(by_node: Mapping[str, Finding], reader_node: str) -> Finding:
     """Merge the reports of one problem by several nodes into one finding.
 
     It has the texts of the worst report, the earliest start, and the nodes, backends and causes of
@@ -51,13 +51,13 @@ def _as_one(by_node: Mapping[str, Finding], reader_node: str) -> Finding:
     since = min((finding.since for finding in by_node.values() if finding.since), default=None)
 
     # The text applies to all these nodes, but the detail has the figures of just one.
-    text = _naming(worst.text, nodes, reader_node)
-    detail = _naming(worst.detail, [reporter], reader_node)
+    text = _with_node_names(worst.text, nodes, reader_node)
+    detail = _with_node_names(worst.detail, [reporter], reader_node)
     return worst.reworded(text, detail)._replace(
         incident=Incident(worst.id, since, tuple(nodes)),
         backends=tuple({backend for finding in by_node.values() for backend in finding.backends}),
         causes=tuple(
-            _naming(cause, reporters, reader_node)
+            _with_node_names(cause, reporters, reader_node)
             for cause, reporters in list(nodes_by_cause.items())[:CAUSES_MAX]
         ),
     )
@@ -73,14 +73,16 @@ def joint_incident(findings: Sequence[Finding]) -> Incident:
     )
 
 
-def _naming(text: str, nodes: Sequence[str], reader_node: str) -> str:
+def _with_node_names(text: str, nodes: Sequence[str], reader_node: str) -> str:
     """Return `text` with the names of `nodes` in place of "this node".
 
     The text is unchanged if it is only about `reader_node`, where "this node" is correct.
     """
     if list(nodes) == [reader_node]:
         return text
-    replacement = f"node {nodes[0]}" if len(nodes) == 1 else f"each of the nodes {some(nodes)}"
+    replacement = (
+        f"node {nodes[0]}" if len(nodes) == 1 else f"each of the nodes {shortened_list(nodes)}"
+    )
     # Keep the capital letter of "This node".
     return _THIS_NODE.sub(
         lambda match: replacement if match[1] == "t" else replacement[0].upper() + replacement[1:],
@@ -93,7 +95,9 @@ def by_severity(findings: Iterable[Finding]) -> list[Finding]:
     return sorted(findings, key=lambda finding: finding.severity != ERROR)
 
 
-def limited(findings: Iterable[Finding], per_kind_max: int = OF_A_KIND_MAX) -> list[Finding]:
+def limited_per_kind(
+    findings: Iterable[Finding], per_kind_max: int = PER_KIND_MAX
+) -> list[Finding]:
     """Keep the worst findings of each kind, up to `per_kind_max`.
 
     The others are summed up in one more finding, such as "And 12 more".

@@ -17,15 +17,15 @@ from typing import Final
 
 from meshlb.cluster.backends.mute_overrides import MUTE, Mute
 from meshlb.cluster.backends.overrides import Overrides
-from meshlb.monitoring.findings.dead_backends import summaries
-from meshlb.monitoring.findings.earlier_releases import former_ids
+from meshlb.monitoring.findings.dead_backends import pool_summaries
+from meshlb.monitoring.findings.earlier_releases import legacy_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding
 from meshlb.views import iso_time
 
 MUTES_MAX: Final = 256
 """The number of slots. An operator who needs more can mute a whole kind."""
 
-CLOCKS_APART_S: Final = 300
+CLOCK_SKEW_TOLERANCE_S: Final = 300
 """A mute that starts further in the future than this comes from a wrong clock, and is ignored."""
 
 
@@ -34,7 +34,8 @@ def mutes_in_force(overrides: Overrides, now: float) -> dict[str, Mute]:
     return {
         override.scope: mute
         for override in overrides.settings(MUTE)
-        if (mute := MUTE.value_of(override)) and mute.from_s - CLOCKS_APART_S <= now < mute.until_s
+        if (mute := MUTE.value_of(override))
+        and mute.from_s - CLOCK_SKEW_TOLERANCE_S <= now < mute.until_s
     }
 
 
@@ -54,11 +55,11 @@ def with_mutes(findings: Sequence[Finding], mutes: Iterable[Mute]) -> list[Findi
     if not by_target:
         return list(findings)
 
-    legacy_by_id = former_ids(findings)  # A mute may name the id that a release up to 0.4.1 gave.
+    legacy_by_id = legacy_ids(findings)  # A mute may name the id that a release up to 0.4.1 gave.
     # A mute of a pool's summary of dead backends also covers each finding in that summary.
     summary_mutes = {
         finding.id: mute
-        for summary, covered in summaries(findings)
+        for summary, covered in pool_summaries(findings)
         if (mute := by_target.get(summary.id)) and _covers(mute, summary)
         for finding in covered
     }

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from meshlb.monitoring.findings.finding import ERROR
-from meshlb.monitoring.messages.webhook_messages import Message, joined
+from meshlb.monitoring.messages.webhook_messages import Message, join_messages
 from meshlb.views import iso_time
 
 DISCORD_BYTES_MAX: Final = 2_000
@@ -28,23 +28,23 @@ Slack splits a message that has more than 4,000 characters.
 _SUPPRESS_EMBEDS: Final = 4
 """Discord's message flag that turns off previews of links."""
 
-_CODE: Final = r"`[^`\n]+`"
+_CODE_SPAN: Final = r"`[^`\n]+`"
 _MARKUP: Final = r"[*~`\\]|\b_|_\b|\]\(|^#"
 
 
-def fitting(format_name: str, messages: Sequence[Message]) -> int:
+def count_fitting(format_name: str, messages: Sequence[Message]) -> int:
     """Return how many of `messages`, from the first, fit into one post.
 
     The first always does. Only chat formats take more than one.
     """
     for count in range(1, len(messages)):
-        text = _escaped(joined(messages[: count + 1]).text)
+        text = _escape_markdown(join_messages(messages[: count + 1]).text)
         if len(text.encode()) > BUNDLE_BYTES_MAX.get(format_name, 0):
             return count
     return len(messages)
 
 
-def body_of(format_name: str, message: Message, replaced: Message | None = None) -> object:
+def build_body(format_name: str, message: Message, replaced: Message | None = None) -> object:
     """Return the JSON body of a post.
 
     `replaced` is the previous start message of the same finding, if any. Only Alertmanager needs
@@ -52,7 +52,7 @@ def body_of(format_name: str, message: Message, replaced: Message | None = None)
     """
     if format_name == "alertmanager":
         return _changed_alerts(message, replaced)
-    return _BODIES[format_name](message)
+    return _BODY_BUILDERS[format_name](message)
 
 
 def firing_alerts(messages: Sequence[Message]) -> list[dict[str, Any]]:
@@ -90,30 +90,32 @@ def _alert(message: Message) -> dict[str, Any]:
     }
 
 
-def _meshlb(message: Message) -> dict[str, Any]:
+def _meshlb_body(message: Message) -> dict[str, Any]:
     """Return meshlb's own format: the `text` that Slack gets, with fields for programs."""
     body = {"event": message.event, "id": message.id, "message_id": message.message_id}
     finding = {"finding": message.finding} if message.finding else {}
-    return {**body, **_slack(message), **finding, **message.source._asdict()}
+    return {**body, **_slack_body(message), **finding, **message.source._asdict()}
 
 
-def _slack(message: Message) -> dict[str, Any]:
-    return {"text": _without_mentions(html.escape(_quoted(message.text), quote=False))}
+def _slack_body(message: Message) -> dict[str, Any]:
+    return {"text": _without_mentions(html.escape(_markup_as_code(message.text), quote=False))}
 
 
-def _google_chat(message: Message) -> dict[str, Any]:
-    return {"text": _without_mentions(_quoted(message.text))}
+def _google_chat_body(message: Message) -> dict[str, Any]:
+    return {"text": _without_mentions(_markup_as_code(message.text))}
 
 
-def _discord(message: Message) -> dict[str, Any]:
+def _discord_body(message: Message) -> dict[str, Any]:
     return {
-        "content": _escaped(message.text).encode()[:DISCORD_BYTES_MAX].decode(errors="ignore"),
+        "content": _escape_markdown(message.text)
+        .encode()[:DISCORD_BYTES_MAX]
+        .decode(errors="ignore"),
         "allowed_mentions": {"parse": []},
         "flags": _SUPPRESS_EMBEDS,
     }
 
 
-def _teams(message: Message) -> dict[str, Any]:
+def _teams_body(message: Message) -> dict[str, Any]:
     """Return an Adaptive Card. Unlike a `TextBlock`, a `TextRun` is not read as Markdown."""
     card = {
         "$schema": "http://adaptivecards.io/schemas/adaptive-card.json",
@@ -129,18 +131,18 @@ def _teams(message: Message) -> dict[str, Any]:
     return {"type": "message", "attachments": [{**attachment, "content": card}]}
 
 
-def _escaped(text: str) -> str:
+def _escape_markdown(text: str) -> str:
     return re.sub(r"[\\*_~`|\[\]#]", r"\\\g<0>", _without_mentions(text))
 
 
-def _quoted(text: str) -> str:
+def _markup_as_code(text: str) -> str:
     """Put words with markup into backticks, as Slack and Google Chat have no escape character."""
 
     def quote(word: re.Match[str]) -> str:
-        has_markup = "``" in word[0] or re.search(_MARKUP, re.sub(_CODE, " ", word[0]))
+        has_markup = "``" in word[0] or re.search(_MARKUP, re.sub(_CODE_SPAN, " ", word[0]))
         return "`" + word[0].replace("`", "'") + "`" if has_markup else word[0]
 
-    return re.sub(rf"(?:{_CODE}|\S)+", quote, text)
+    return re.sub(rf"(?:{_CODE_SPAN}|\S)+", quote, text)
 
 
 def _without_mentions(text: str) -> str:
@@ -148,10 +150,10 @@ def _without_mentions(text: str) -> str:
     return text.replace("@", "@\u200b").replace("<", "‹").replace(">", "›")
 
 
-_BODIES: Final[dict[str, Callable[[Message], object]]] = {
-    "meshlb": _meshlb,
-    "discord": _discord,
-    "google_chat": _google_chat,
-    "slack": _slack,
-    "teams": _teams,
+_BODY_BUILDERS: Final[dict[str, Callable[[Message], object]]] = {
+    "meshlb": _meshlb_body,
+    "discord": _discord_body,
+    "google_chat": _google_chat_body,
+    "slack": _slack_body,
+    "teams": _teams_body,
 }

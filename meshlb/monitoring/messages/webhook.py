@@ -4,10 +4,10 @@ A finding is a problem that the cluster has detected, such as a pool without bac
 announces its start or its end. All nodes know the same findings, but an operator wants each notice
 only once. So nodes tell each other what they have posted, and keep that in a file across restarts.
 
-`_observe` queues notices in the `Outbox` of `core.monitoring.webhook_outbox`, which also elects the
-one node that posts. `_post_when_due` sends them by HTTP or mail, and `_announce` informs the peers.
-The same loop sends the heartbeat, repeats the open alerts to Alertmanager, and retries deferred
-mail, which a relay has refused temporarily for some recipients.
+`_on_findings` queues notices in the `Outbox` of `core.monitoring.webhook_outbox`, which also elects
+the one node that posts. `_post_when_due` sends them by HTTP or mail, and `_announce` informs the
+peers. The same loop sends the heartbeat, repeats the open alerts to Alertmanager, and retries
+deferred mail, which a relay has refused temporarily for some recipients.
 
 Spec: protocol/spec/broadcast.md, B72.
 """
@@ -32,18 +32,27 @@ from meshlb.core.monitoring.webhook_outbox import Notice, Outbox, PostFailure, S
 from meshlb.errors import AdminError
 from meshlb.logs.bugs import report_bug
 from meshlb.model import NodeName
-from meshlb.monitoring.findings.cluster_findings import PASSING_KINDS, PASSING_S, ClusterFindings
-from meshlb.monitoring.findings.dead_backends import summed_up
-from meshlb.monitoring.findings.earlier_releases import still_open, unless_posted
+from meshlb.monitoring.findings.cluster_findings import (
+    TRANSIENT_KINDS,
+    TRANSIENT_S,
+    ClusterFindings,
+)
+from meshlb.monitoring.findings.dead_backends import with_summaries
+from meshlb.monitoring.findings.earlier_releases import open_legacy_ids, without_legacy_posted
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
 from meshlb.monitoring.history_files import HistoryFile
-from meshlb.monitoring.messages.formats import BUNDLE_BYTES_MAX, body_of, firing_alerts, fitting
+from meshlb.monitoring.messages.formats import (
+    BUNDLE_BYTES_MAX,
+    build_body,
+    count_fitting,
+    firing_alerts,
+)
 from meshlb.monitoring.messages.webhook_messages import (
-    Source,
-    joined,
+    MessageSource,
+    join_messages,
+    liveness_message,
     message_of,
-    sign_of_life,
-    start_of,
+    start_notice,
 )
 from meshlb.net import alarms
 from meshlb.node.config.reloading import Reloader
@@ -56,7 +65,7 @@ MAIL_S_MAX: Final = 900.0
 TEST_MAIL_S_MAX: Final = 120.0
 """The time-outs of a mail, which a relay may scan before it confirms it, and of a test mail."""
 
-SLOW_S: Final = 45.0
+SLOW_MAIL_S: Final = 45.0
 """How long a mail may take before this node reports to its peers that it is failing.
 
 The peers then keep their queued copies of the notices, which they would otherwise soon drop.
@@ -65,16 +74,16 @@ The peers then keep their queued copies of the notices, which they would otherwi
 THREADS_MAX: Final = 4
 """The most threads for posts, including those that still hang after their time-out."""
 
-FAILING_S: Final = 9.0
+FAILURE_GRACE_S: Final = 9.0
 """How long posts must keep failing, with no node succeeding, before that is a finding."""
 
-NEWS_EVERY_S: Final = 1.0
+FINDINGS_POLL_S: Final = 1.0
 """How often a node with a webhook checks the members' latest reports for new findings."""
 
-POLL_S: Final = 0.5
+QUEUE_POLL_S: Final = 0.5
 """How often a node with queued notices checks whether it may post."""
 
-RENEW_EVERY_S: Final = 15.0
+RESEND_ALERTS_EVERY_S: Final = 15.0
 """How often Alertmanager gets the open alerts again; they expire, and its restart loses them."""
 
 PING_EVERY_S: Final = 60.0
@@ -88,7 +97,7 @@ class DeliveredTest(TypedDict):
     delivered: bool
 
 
-class WebhookNews(NamedTuple):
+class WebhookUpdate(NamedTuple):
     """What a node sends to its peers, so that they do not post the same notices.
 
     Attributes:
@@ -102,7 +111,7 @@ class WebhookNews(NamedTuple):
     posted: tuple[Notice, ...]
 
 
-WEBHOOK: Final = Topic("webhook", WebhookNews, in_lockdown=True)
+WEBHOOK: Final = Topic("webhook", WebhookUpdate, in_lockdown=True)
 
 UNDELIVERED: Final = FindingType(
     "webhook", WARNING, "Findings cannot be posted to the webhook", detail="{reason}"
@@ -128,7 +137,7 @@ class Webhook:
         self._cluster_findings = cluster_findings
         self._file = file
         cluster = reloader.settings.cluster.name if reloader.settings.cluster else None
-        self._source = Source(cluster, self._mesh.name)
+        self._source = MessageSource(cluster, self._mesh.name)
         self._outbox = Outbox(mesh.name, trio.current_time())
         self._restore(saved)
         self._wake = trio.Event()
@@ -136,27 +145,28 @@ class Webhook:
         self._ping_threads = trio.CapacityLimiter(THREADS_MAX)
         self._test_threads = trio.CapacityLimiter(THREADS_MAX)
         self._is_mail = False
-        """Whether the receiver is a mail relay. `_send` finds that out when settings are checked.
+        """Whether the receiver is a mail relay. `_send_blocking` finds that out when settings are
+        checked.
         """
-        self._posting = trio.CancelScope()
-        self._posting_since = math.inf
+        self._mail_scope = trio.CancelScope()
+        self._mail_started_at = math.inf
         """When the mail in progress was started; infinity if there is none."""
         self._heartbeat = Schedule()
-        self._renewal = Schedule()
+        self._alert_resend = Schedule()
         """The timer for sending the open alerts to Alertmanager again."""
-        self._muted: set[str] = set()
-        self._announced = SenderState()
-        self._observed: set[str] = set()
-        self._checked: WebhookSettings | None = None
+        self._muted_ids: set[str] = set()
+        self._announced_state = SenderState()
+        self._observed_ids: set[str] = set()
+        self._checked_settings: WebhookSettings | None = None
         """The settings that were last validated; None before that, and while there is no webhook.
         """
-        self._unusable = ""
+        self._settings_error = ""
         """What is wrong with these settings; empty if they can be used."""
-        self._failure = ""
+        self._last_failure = ""
         self._failing_since = math.inf
-        self._mesh.broadcasts.handle(WEBHOOK, self._receive, gone=self._lose)
-        self._mesh.best_effort.watch(opened=self._send_all, closed=self._lose)
-        cluster_findings.subscribe(self._observe)
+        self._mesh.broadcasts.handle(WEBHOOK, self._on_peer_update, on_gone=self._on_peer_lost)
+        self._mesh.best_effort.watch(opened=self._share_posted_notices, closed=self._on_peer_lost)
+        cluster_findings.subscribe(self._on_findings)
 
     @property
     def _settings(self) -> WebhookSettings | None:
@@ -175,34 +185,36 @@ class Webhook:
         """Return why notices cannot be delivered; empty if there is no lasting failure."""
         now = trio.current_time()
         is_stuck = self._outbox.state.failures and self._outbox.queue
-        is_failing = is_stuck and now - self._failing_since >= FAILING_S
-        return self._unusable or (self._failure if is_failing else self._renewal.failure(now))
+        is_failing = is_stuck and now - self._failing_since >= FAILURE_GRACE_S
+        return self._settings_error or (
+            self._last_failure if is_failing else self._alert_resend.failure(now)
+        )
 
     async def test(self) -> DeliveredTest:
         """Post a test message from this node; raise an `AdminError` unless it is accepted."""
         name = self._mesh.name
         if self._settings is None:
             raise AdminError(409, "no_webhook", f"node {name} has no webhook; set `webhook.url`")
-        message = sign_of_life("test", self._source)
-        body = body_of(self._settings.format, message)
-        send = partial(self._send, self._settings, body, message.text, ())
+        message = liveness_message("test", self._source)
+        body = build_body(self._settings.format, message)
+        send = partial(self._send_blocking, self._settings, body, message.text, ())
         timeout = trio.move_on_after(TEST_MAIL_S_MAX if self._is_mail else POST_S_MAX)
-        if failure := await _in_thread(send, self._test_threads, timeout):
+        if failure := await _send_in_thread(send, self._test_threads, timeout):
             raise AdminError(409, "webhook_failed", f"the test message failed: {failure.reason}")
         # The receiver works, so queued notices need not wait for a back-off or a pause to end.
         self._outbox.note_success()
         self._outbox.end_pause()
         return {"node": name, "delivered": True}
 
-    async def wait_for_news(self) -> None:
+    async def wait_for_new_findings(self) -> None:
         """Return when a new finding appears or a delayed one is due, so that it is posted soon."""
         if self._settings is None:
             await trio.sleep_forever()
-        await alarms.until(self._has_news, NEWS_EVERY_S)
+        await alarms.until(self._has_new_findings, FINDINGS_POLL_S)
 
-    def _has_news(self) -> bool:
+    def _has_new_findings(self) -> bool:
         return trio.current_time() >= self._outbox.observe_at or any(
-            finding.id not in self._observed for finding in self._cluster_findings.current()
+            finding.id not in self._observed_ids for finding in self._cluster_findings.current()
         )
 
     async def run(self) -> None:
@@ -216,8 +228,10 @@ class Webhook:
 
     async def _post_when_due(self) -> None:
         while True:
-            poll_at = trio.current_time() + POLL_S if self._outbox.queue else math.inf
-            repeat_at = min(self._heartbeat_at(), self._renewal_at(), self._deferred_at())
+            poll_at = trio.current_time() + QUEUE_POLL_S if self._outbox.queue else math.inf
+            repeat_at = min(
+                self._heartbeat_due_at(), self._resend_due_at(), self._deferred_mail_due_at()
+            )
             with trio.move_on_at(min(poll_at, repeat_at)):
                 await self._wake.wait()
             is_woken = self._wake.is_set()
@@ -225,38 +239,42 @@ class Webhook:
 
             # Validate new settings. Retry unusable ones, since a file that they name may change.
             settings = self._settings
-            if settings and is_woken and (settings is not self._checked or self._unusable):
-                if self._checked is None:  # Ask all peers what they have posted so far.
-                    self._send_all(None, wants_all=True)
-                if settings != self._checked:
+            if (
+                settings
+                and is_woken
+                and (settings is not self._checked_settings or self._settings_error)
+            ):
+                if self._checked_settings is None:  # Ask all peers what they have posted so far.
+                    self._share_posted_notices(None, wants_all=True)
+                if settings != self._checked_settings:
                     self._heartbeat = Schedule()
-                    self._renewal = Schedule()
+                    self._alert_resend = Schedule()
                     self._outbox.deferred.clear()
                     self._outbox.end_pause()
                 failure = await self._post(settings, None)  # Without a body, nothing is sent.
-                self._checked = settings
-                self._unusable = failure.reason if failure else ""
+                self._checked_settings = settings
+                self._settings_error = failure.reason if failure else ""
 
-            if settings and (notice := self._outbox.due(trio.current_time())):
+            if settings and (notice := self._outbox.next_notice(trio.current_time())):
                 await self._deliver(settings, notice)
                 self._wake.set()  # Further notices may be due.
-            elif self._checked and trio.current_time() >= self._deferred_at():
-                await self._mail_deferred(self._checked)
-            if self._checked and trio.current_time() >= self._renewal_at():
-                await self._renew(self._checked)
-            if self._checked and trio.current_time() >= self._heartbeat_at():
-                await self._beat(self._checked)
+            elif self._checked_settings and trio.current_time() >= self._deferred_mail_due_at():
+                await self._retry_deferred_mail(self._checked_settings)
+            if self._checked_settings and trio.current_time() >= self._resend_due_at():
+                await self._resend_alerts(self._checked_settings)
+            if self._checked_settings and trio.current_time() >= self._heartbeat_due_at():
+                await self._send_heartbeat(self._checked_settings)
 
             self._announce()
             queued = [queued_notice for queued_notice, _ in self._outbox.queue]
             # Queued notices are saved without their last field, `serial`; see `_restore`.
             await self._file.save([*self._outbox.posted.values(), *(row[:-1] for row in queued)])
 
-    def _deferred_at(self) -> float:
-        deferred_mails = self._outbox.deferred.values() if self._checked else ()
+    def _deferred_mail_due_at(self) -> float:
+        deferred_mails = self._outbox.deferred.values() if self._checked_settings else ()
         return min((mail.due_at for mail in deferred_mails), default=math.inf)
 
-    async def _mail_deferred(self, settings: WebhookSettings) -> None:
+    async def _retry_deferred_mail(self, settings: WebhookSettings) -> None:
         """Retry the deferred notices that are due first, in one mail to the missing recipients."""
         deferred = self._outbox.deferred
         due_at, _, recipients, attempts = min(deferred.values())
@@ -267,7 +285,7 @@ class Webhook:
         ]
         for notice in notices:
             del deferred[notice.id]
-        message = joined([message_of(notice, self._source) for notice in notices])
+        message = join_messages([message_of(notice, self._source) for notice in notices])
         # A mail uses only the text, but the body None would merely validate the settings.
         if failure := await self._post(settings, {}, message.text, recipients):
             remaining_recipients = failure.deferred if failure.is_partial else recipients
@@ -282,30 +300,34 @@ class Webhook:
     def _open_notices(self) -> list[Notice]:
         """Return the posted start notices of the findings that have not ended and are not muted."""
         posted = self._outbox.posted.values()
-        return [notice for notice in posted if notice.is_start and notice.id not in self._muted]
+        return [notice for notice in posted if notice.is_start and notice.id not in self._muted_ids]
 
-    def _renewal_at(self) -> float:
-        if self._checked and self._checked.format == "alertmanager" and self._open_notices():
-            return max(self._renewal.due_at(RENEW_EVERY_S), self._outbox.may_post_at)
+    def _resend_due_at(self) -> float:
+        if (
+            self._checked_settings
+            and self._checked_settings.format == "alertmanager"
+            and self._open_notices()
+        ):
+            return max(self._alert_resend.due_at(RESEND_ALERTS_EVERY_S), self._outbox.may_post_at)
         return math.inf
 
-    async def _renew(self, settings: WebhookSettings) -> None:
+    async def _resend_alerts(self, settings: WebhookSettings) -> None:
         alerts = firing_alerts(
             [message_of(notice, self._source) for notice in self._open_notices()]
         )
-        self._note_repeated(self._renewal, await self._post(settings, alerts))
+        self._record_periodic_result(self._alert_resend, await self._post(settings, alerts))
 
-    def _heartbeat_at(self) -> float:
-        settings = self._checked
+    def _heartbeat_due_at(self) -> float:
+        settings = self._checked_settings
         if settings is None or not (settings.heartbeat_s or settings.heartbeat_url):
             return math.inf
         every_s = settings.heartbeat_s or PING_EVERY_S
         if settings.format == "alertmanager" and not settings.heartbeat_url:
             # This heartbeat is an alert, which expires unless it is sent again.
-            every_s = min(every_s, RENEW_EVERY_S)
+            every_s = min(every_s, RESEND_ALERTS_EVERY_S)
         return max(self._heartbeat.due_at(every_s), self._outbox.may_post_at)
 
-    async def _beat(self, settings: WebhookSettings) -> None:
+    async def _send_heartbeat(self, settings: WebhookSettings) -> None:
         """Send the heartbeat, unless findings cannot be delivered.
 
         Its arrival tells the operator that alerts would arrive too.
@@ -316,11 +338,11 @@ class Webhook:
         elif settings.heartbeat_url:
             failure = await self._ping(settings)
         else:
-            message = sign_of_life("heartbeat", self._source)
-            failure = await self._post(settings, body_of(settings.format, message), message.text)
-        self._note_repeated(self._heartbeat, failure)
+            message = liveness_message("heartbeat", self._source)
+            failure = await self._post(settings, build_body(settings.format, message), message.text)
+        self._record_periodic_result(self._heartbeat, failure)
 
-    def _note_repeated(self, schedule: Schedule, failure: PostFailure | None) -> None:
+    def _record_periodic_result(self, schedule: Schedule, failure: PostFailure | None) -> None:
         """Record the result of a heartbeat or of resent alerts; `failure` is None on success."""
         if failure and failure.is_partial:
             # Some recipients have got the mail, which counts as a success.
@@ -341,20 +363,22 @@ class Webhook:
                 else:
                     self._outbox.queue.append((notice, trio.current_time()))
 
-    def _observe(self, findings: list[Finding]) -> None:
+    def _on_findings(self, findings: list[Finding]) -> None:
         """Queue notices for the cluster's findings that have started, changed or ended."""
-        if self._is_mail and self._settings != self._checked:
-            self._posting.cancel()  # A relay that hangs must not delay its replacement.
+        if self._is_mail and self._settings != self._checked_settings:
+            self._mail_scope.cancel()  # A relay that hangs must not delay its replacement.
         if (settings := self._settings) is None:
             self._outbox.withdraw()
-            self._checked = None
+            self._checked_settings = None
             self._announce()
             return
         self._wake.set()
-        if self._checked is None:  # The loop has yet to ask the peers what they have posted.
+        if (
+            self._checked_settings is None
+        ):  # The loop has yet to ask the peers what they have posted.
             return
 
-        self._observed = {finding.id for finding in findings}
+        self._observed_ids = {finding.id for finding in findings}
         open_alerts = {
             finding_id: notice
             for finding_id, notice in self._outbox.latest().items()
@@ -362,8 +386,8 @@ class Webhook:
         }
         # Drop findings that releases up to 0.4.1 have posted under other ids, and replace many
         # newly dead backends with a summary.
-        condensed = summed_up(unless_posted(findings, open_alerts), open_alerts)
-        self._muted = {finding.id for finding in (*findings, *condensed) if finding.is_muted}
+        condensed = with_summaries(without_legacy_posted(findings, open_alerts), open_alerts)
+        self._muted_ids = {finding.id for finding in (*findings, *condensed) if finding.is_muted}
         # The finding that the webhook fails is not itself posted to the webhook.
         to_post = (
             finding for finding in condensed if not finding.is_muted and finding.kind != "webhook"
@@ -371,13 +395,13 @@ class Webhook:
         minority_findings = (finding for finding in findings if finding.kind == "majority")
         self._outbox.observe(
             {
-                start_of(finding): max(settings.delay_s, _least_delay_s(finding))
+                start_notice(finding): max(settings.delay_s, _minimum_delay_s(finding))
                 for finding in to_post
             },
             # Neither a start nor an end is posted for these ids: the muted findings, and the
             # alerts of releases up to 0.4.1 whose problems persist.
-            self._muted
-            | (still_open(findings, open_alerts) - {finding.id for finding in condensed}),
+            self._muted_ids
+            | (open_legacy_ids(findings, open_alerts) - {finding.id for finding in condensed}),
             trio.current_time(),
             is_cut_off=any(
                 self._mesh.name in finding.incident.nodes for finding in minority_findings
@@ -387,15 +411,17 @@ class Webhook:
 
     def _report_delay(self) -> None:
         """Report a failure to the peers if notices wait for a slow mail or a `Retry-After`."""
-        is_slow = trio.current_time() - self._posting_since >= SLOW_S
+        is_slow = trio.current_time() - self._mail_started_at >= SLOW_MAIL_S
         if self._outbox.queue and (is_slow or self._outbox.is_paused):
             if not self._outbox.state.failures:
-                self._note_reason("the relay is slow" if is_slow else "the receiver wants a pause")
+                self._record_failure_reason(
+                    "the relay is slow" if is_slow else "the receiver wants a pause"
+                )
             self._outbox.note_delay()
             self._announce()
 
-    def _note_reason(self, reason: str) -> None:
-        self._failure = reason
+    def _record_failure_reason(self, reason: str) -> None:
+        self._last_failure = reason
         if not self._outbox.state.failures:  # This is the first failure in a row.
             self._failing_since = trio.current_time()
             log.warning("cannot post to the webhook; retrying", reason=reason)
@@ -406,13 +432,13 @@ class Webhook:
         notices = self._outbox.bundle(notice) if can_bundle else [notice]
         messages = [message_of(bundled, self._source) for bundled in notices]
         if not self._is_mail:
-            notices = notices[: fitting(settings.format, messages)]
-        message = joined(messages[: len(notices)])
+            notices = notices[: count_fitting(settings.format, messages)]
+        message = join_messages(messages[: len(notices)])
         last_posted = self._outbox.posted.get(notice.id)
         replaced = (
             message_of(last_posted, self._source) if last_posted and last_posted.is_start else None
         )
-        body = body_of(settings.format, message, replaced)
+        body = build_body(settings.format, message, replaced)
 
         failure = await self._post(settings, body, message.text)
         # A mail that has reached some recipients counts as posted, or they would get it twice.
@@ -426,11 +452,11 @@ class Webhook:
                 _log_dropped(failure)
             return
 
-        self._note_reason(failure.reason)
+        self._record_failure_reason(failure.reason)
         self._outbox.note_failure(
             notice, trio.current_time(), *notices[1:], is_rejected=failure.is_rejected
         )
-        if self._outbox.is_hopeless(notice):
+        if self._outbox.should_give_up(notice):
             # The receiver keeps rejecting the notice, and its finding has ended. Marking it as
             # posted removes it from the queues of all nodes.
             _log_dropped(failure)
@@ -451,16 +477,16 @@ class Webhook:
         """
         timeout = trio.move_on_after(POST_S_MAX)
         if self._is_mail and body is not None:
-            timeout = self._posting = trio.move_on_after(MAIL_S_MAX)
-            self._posting_since = trio.current_time()
-        send = partial(self._send, settings, body, text, recipients)
-        failure = await _in_thread(send, self._threads, timeout)
-        self._posting_since = math.inf
+            timeout = self._mail_scope = trio.move_on_after(MAIL_S_MAX)
+            self._mail_started_at = trio.current_time()
+        send = partial(self._send_blocking, settings, body, text, recipients)
+        failure = await _send_in_thread(send, self._threads, timeout)
+        self._mail_started_at = math.inf
         if failure and failure.pause_s:
             self._outbox.pause(failure.pause_s, trio.current_time())
         return failure
 
-    def _send(
+    def _send_blocking(
         self, settings: WebhookSettings, body: object, text: str, recipients: tuple[str, ...]
     ) -> PostFailure | None:
         """Post or mail in a worker thread, and set `_is_mail`.
@@ -480,15 +506,17 @@ class Webhook:
 
             return webhook_client.ping(settings)
 
-        return await _in_thread(ping, self._ping_threads, trio.move_on_after(POST_S_MAX))
+        return await _send_in_thread(ping, self._ping_threads, trio.move_on_after(POST_S_MAX))
 
     def _announce(self, *posted: Notice) -> None:
         """Tell the peers which notices this node has just posted, or that its state has changed."""
-        if posted or self._outbox.state != self._announced:
-            self._announced = self._outbox.state
-            self._mesh.best_effort.post(WEBHOOK, WebhookNews(self._announced, False, posted))
+        if posted or self._outbox.state != self._announced_state:
+            self._announced_state = self._outbox.state
+            self._mesh.best_effort.post(
+                WEBHOOK, WebhookUpdate(self._announced_state, False, posted)
+            )
 
-    def _send_all(self, member: NodeName | None, *, wants_all: bool = False) -> None:
+    def _share_posted_notices(self, member: NodeName | None, *, wants_all: bool = False) -> None:
         """Send all posted notices to `member`, or to all peers if it is None."""
         if self._settings is not None:
             state = self._outbox.state
@@ -497,25 +525,25 @@ class Webhook:
             notices = (
                 notice if notice.is_start else notice._replace(finding="") for notice in posted
             )
-            updates = [WebhookNews(state, False, (notice,)) for notice in notices]
+            updates = [WebhookUpdate(state, False, (notice,)) for notice in notices]
             self._mesh.best_effort.post(
-                WEBHOOK, *updates, WebhookNews(state, wants_all, ()), to=member
+                WEBHOOK, *updates, WebhookUpdate(state, wants_all, ()), to=member
             )
 
-    def _receive(self, sender: NodeName, update: WebhookNews) -> None:
+    def _on_peer_update(self, sender: NodeName, update: WebhookUpdate) -> None:
         self._outbox.peers[sender] = update.state
         for notice in update.posted:
             self._outbox.note_posted(notice)
         if update.wants_all:
-            self._send_all(sender)
+            self._share_posted_notices(sender)
         self._wake.set()
 
-    def _lose(self, member: NodeName) -> None:
+    def _on_peer_lost(self, member: NodeName) -> None:
         self._outbox.peers.pop(member, None)
 
 
-async def _in_thread(
-    send: Callable[[], PostFailure | None], threads: trio.CapacityLimiter, limit: trio.CancelScope
+async def _send_in_thread(
+    send: Callable[[], PostFailure | None], threads: trio.CapacityLimiter, timeout: trio.CancelScope
 ) -> PostFailure | None:
     """Run the blocking `send` in a thread; return the failure, or None on success.
 
@@ -531,7 +559,7 @@ async def _in_thread(
                 report_bug("notifications")
             raise
 
-    with limit:
+    with timeout:
         try:
             return await trio.to_thread.run_sync(
                 send_or_report, abandon_on_cancel=True, limiter=threads
@@ -545,11 +573,11 @@ def _log_dropped(failure: PostFailure) -> None:
     log.warning("dropping a message that the webhook rejects", reason=failure.reason)
 
 
-def _least_delay_s(finding: Finding) -> float:
+def _minimum_delay_s(finding: Finding) -> float:
     """Return how long a finding must last to be posted, whatever the configured delay is.
 
     Starts, upgrades and pushes cause some kinds of findings for a moment, so these have to wait. A
     dead member is posted without that wait.
     """
     is_death = (finding.kind, finding.severity) == ("members_missing", ERROR)
-    return PASSING_S if finding.kind in PASSING_KINDS and not is_death else 0.0
+    return TRANSIENT_S if finding.kind in TRANSIENT_KINDS and not is_death else 0.0

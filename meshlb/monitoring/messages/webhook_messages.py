@@ -11,18 +11,18 @@ from typing import Any, Final, NamedTuple
 
 from meshlb.core.monitoring.webhook_outbox import Course, Notice
 from meshlb.monitoring.findings.finding import ERROR, Finding
-from meshlb.text.name_lists import some
+from meshlb.text.name_lists import shortened_list
 from meshlb.text.terminal import legible
 
 TEXT_BYTES_MAX: Final = 600
 NODES_MAX: Final = 16
 """The limits on a notice's texts and node names, so that it fits one message between nodes."""
 
-_TRENDS: Final = {1: "This has got worse", -1: "This has got better, but has not ended"}
+_TREND_SENTENCES: Final = {1: "This has got worse", -1: "This has got better, but has not ended"}
 """The sentences for a finding that has changed since its last notice, by `Course.trend`."""
 
 
-class Source(NamedTuple):
+class MessageSource(NamedTuple):
     """The node that sends a message, and its cluster; that is None for a standalone node."""
 
     cluster: str | None
@@ -44,11 +44,11 @@ class Message(NamedTuple):
     message_id: str
     text: str
     """Lines of plain text, of which the first can stand alone as a headline."""
-    source: Source
+    source: MessageSource
     finding: dict[str, Any] | None = None
 
 
-def start_of(finding: Finding) -> Notice:
+def start_notice(finding: Finding) -> Notice:
     """Return the notice that a finding has started."""
     nodes = finding.incident.nodes[:NODES_MAX]
     fields = {
@@ -68,7 +68,7 @@ def start_of(finding: Finding) -> Notice:
     return Notice(finding.id, is_start, is_error, nodes, content)
 
 
-def message_of(notice: Notice, source: Source) -> Message:
+def message_of(notice: Notice, source: MessageSource) -> Message:
     """Return the message for a notice."""
     finding = json.loads(notice.finding) | {"nodes": notice.nodes}
     # The course says how the finding has developed. It goes into the text, not into the fields.
@@ -79,10 +79,10 @@ def message_of(notice: Notice, source: Source) -> Message:
     if notice.is_start:
         lines = [
             f"[{source.name}] {finding['severity'].capitalize()}: {finding['text']}",
-            _TRENDS.get(course.trend, ""),
+            _TREND_SENTENCES.get(course.trend, ""),
             finding["detail"],
             *(f"Cause: {cause}" for cause in finding["causes"]),
-            f"Seen at {some(notice.nodes)}",
+            f"Seen at {shortened_list(notice.nodes)}",
         ]
         if minutes := round(course.hold_s / 60):  # A flapping finding has a hold-down time.
             lines.append(f"It has come back, so it ends only after {minutes} quiet minutes")
@@ -92,7 +92,7 @@ def message_of(notice: Notice, source: Source) -> Message:
     return Message(event, notice.id, f"{notice.id}-{notice.serial}", text, source, finding)
 
 
-def joined(messages: Sequence[Message]) -> Message:
+def join_messages(messages: Sequence[Message]) -> Message:
     """Combine `messages` into one for a chat or a mail, with the errors first."""
     first, *others = sorted(
         messages, key=lambda message: (message.finding or {}).get("severity") != ERROR
@@ -104,7 +104,7 @@ def joined(messages: Sequence[Message]) -> Message:
     return first._replace(text="\n\n".join([text, *(other.text for other in others)]))
 
 
-def sign_of_life(event: str, source: Source) -> Message:
+def liveness_message(event: str, source: MessageSource) -> Message:
     """Return a message without a finding; `event` is `test` or `heartbeat`."""
     text = f"[{source.name}] This is a {event} message from meshlb node {source.node}"
     return Message(event, event, f"{event}-{secrets.token_hex(4)}", text, source)

@@ -29,13 +29,13 @@ from prometheus_client.utils import floatToGoString
 from meshlb.counters import BUCKETS_S, Histogram
 from meshlb.records import dataclass
 
-SERIES_PER_TURN: Final = 500
+SERIES_PER_BATCH: Final = 500
 """How many series are formatted before other tasks may run; that takes a few milliseconds."""
 
 Series = Iterable[tuple[tuple[str, ...], float | Histogram]]
 """Pairs of label values and a number or histogram, such as `(("app", "web1"), 3)`."""
 
-Numbers = float | Mapping[str, float] | Series
+MetricValues = float | Mapping[str, float] | Series
 """A metric's values: one number, a mapping from the values of its only label, or `Series`."""
 
 
@@ -49,23 +49,23 @@ class MetricFamily:
     help: str
     labels: tuple[str, ...] = ()
 
-    def metrics(self, series: Series) -> Iterator[Metric]:
-        """Yield `Metric`s that each have at most `SERIES_PER_TURN` of these series.
+    def batches(self, series: Series) -> Iterator[Metric]:
+        """Yield `Metric`s that each have at most `SERIES_PER_BATCH` of these series.
 
         Without any series, one empty `Metric` is yielded, so that HELP and TYPE are still shown.
         """
-        batch_size = SERIES_PER_TURN
+        batch_size = SERIES_PER_BATCH
         if self.kind == "histogram":
             # A histogram is exported as one series for each bucket, and two more.
             batch_size //= len(BUCKETS_S) + len(("sum", "count"))
         remaining = iter(series)
         batch = list(islice(remaining, batch_size))
         while True:
-            yield self._metric(batch)
+            yield self._build_metric(batch)
             if not (batch := list(islice(remaining, batch_size))):
                 return
 
-    def _metric(self, series: Series) -> Metric:
+    def _build_metric(self, series: Series) -> Metric:
         if self.kind == "histogram":
             histogram = HistogramMetricFamily(self.name, self.help, labels=self.labels)
             for label_values, durations in series:
@@ -81,7 +81,7 @@ class MetricFamily:
         return metric
 
 
-def _series(values: Numbers) -> Series:
+def _as_series(values: MetricValues) -> Series:
     if isinstance(values, int | float):
         return [((), values)]
     if isinstance(values, Mapping):
@@ -89,14 +89,16 @@ def _series(values: Numbers) -> Series:
     return values
 
 
-def collect(families: Iterable[MetricFamily], values: Mapping[str, Numbers]) -> Iterator[Metric]:
+def collect(
+    families: Iterable[MetricFamily], values: Mapping[str, MetricValues]
+) -> Iterator[Metric]:
     """Yield the metrics of all `families` in batches; `values` has their values by name."""
     # The list converts the values of all families first, as they may change between batches.
-    for family, series in [(family, _series(values[family.name])) for family in families]:
-        yield from family.metrics(series)
+    for family, series in [(family, _as_series(values[family.name])) for family in families]:
+        yield from family.batches(series)
 
 
-class _Metrics(Collector):
+class _CallbackCollector(Collector):
     """A collector that calls a function for its metrics at each scrape."""
 
     def __init__(self, make: Callable[[], Iterable[Metric]]) -> None:
@@ -106,13 +108,13 @@ class _Metrics(Collector):
         return self._make()
 
 
-async def exposition(registry: CollectorRegistry) -> bytes:
+async def render_metrics(registry: CollectorRegistry) -> bytes:
     """Return the text for Prometheus, and let other tasks run after each batch of series."""
     parts: list[bytes] = []
     previous_name = ""
     for batch in registry.collect():
         # `generate_latest` formats a whole collector, so give it one that has only this batch.
-        part = generate_latest(_Metrics(partial(iter, (batch,))))
+        part = generate_latest(_CallbackCollector(partial(iter, (batch,))))
         if batch.name == previous_name:
             _, _, part = part.split(b"\n", 2)  # The family's first batch had HELP and TYPE.
         parts.append(part)
@@ -124,7 +126,7 @@ async def exposition(registry: CollectorRegistry) -> bytes:
 def make_registry(metrics: Callable[[], Iterable[Metric]]) -> CollectorRegistry:
     """Return a separate registry with the node's metrics and those of its process."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Metrics(metrics))
+    registry.register(_CallbackCollector(metrics))
     ProcessCollector(registry=registry)
     PlatformCollector(registry=registry)
     GCCollector(registry=registry)

@@ -1,6 +1,6 @@
 """Every metric of a node: its name, its labels, its help text, and the source of its value.
 
-`LIST` defines the metrics, and `make reference` lists them for operators in
+`DEFINITIONS` defines the metrics, and `make reference` lists them for operators in
 docs/monitoring/metrics.md. The functions below return their current values by name. Each is a plain
 number, a mapping from the values of the metric's only label, or pairs of a tuple of label values
 and a number.
@@ -26,7 +26,12 @@ from meshlb.logs.bugs import bugs
 from meshlb.model import BackendState
 from meshlb.monitoring.facts.client_outcomes import client_outcomes
 from meshlb.monitoring.findings.cluster_findings import ClusterFindings
-from meshlb.monitoring.prometheus.exposition import MetricFamily, Numbers, collect, process_usage
+from meshlb.monitoring.prometheus.exposition import (
+    MetricFamily,
+    MetricValues,
+    collect,
+    process_usage,
+)
 from meshlb.monitoring.status import StatusSources, members_by_state, sync_views
 from meshlb.node.config.parts import ConfigParts
 from meshlb.node.serving import Serving
@@ -35,13 +40,13 @@ from meshlb.proxy.admission.overload_queue import SHED_REASONS
 from meshlb.proxy.listeners.handshakes import FAILURES
 from meshlb.text.terminal import legible
 from meshlb.upstream.backend import is_endpoint
-from meshlb.upstream.session_meter import ARRIVALS, MoveReason
+from meshlb.upstream.session_meter import SESSION_KINDS, MoveReason
 from meshlb.views import SyncView
 
 if TYPE_CHECKING:
     from meshlb.cluster.values.replicated_values import ReplicatedValues
 
-LIST: Final = """
+DEFINITIONS: Final = """
 gauge meshlb_build_info{version}: Always 1; the label is the version of meshlb.
 gauge meshlb_finding{kind, severity, id, text, muted}: 1 for each finding of `meshlb status`. Every
   node has those of the whole cluster. `muted` is `true` or `false`.
@@ -260,13 +265,13 @@ counter meshlb_refused_by_peers{reason}: Handshakes in which another member refu
 """
 """Each metric as `TYPE NAME{LABELS}: HELP`; indented lines continue the help text."""
 
-_ROW: Final = re.compile(
+_DEFINITION: Final = re.compile(
     r"^(counter|gauge|histogram) (\w+)(?:\{(.+)\})?: (.+(?:\n  .+)*)", re.MULTILINE
 )
 
 FAMILIES: Final = tuple(
     MetricFamily(kind, name, text.replace("\n ", ""), tuple(labels.split(", ")) if labels else ())
-    for kind, name, labels, text in _ROW.findall(LIST)
+    for kind, name, labels, text in _DEFINITION.findall(DEFINITIONS)
 )
 
 STATUS_CLASSES: Final = range(1, 6)
@@ -282,13 +287,15 @@ def current_metrics(
     """Return all metrics with their current values."""
     return collect(
         FAMILIES,
-        _numbers(sources, cluster_findings)
-        | _of_program(sources, rebalancer)
-        | _of_addresses(sources, lost_clients),
+        _main_metrics(sources, cluster_findings)
+        | _process_metrics(sources, rebalancer)
+        | _address_dns_and_pubsub_metrics(sources, lost_clients),
     )
 
 
-def _numbers(sources: StatusSources, cluster_findings: ClusterFindings) -> dict[str, Numbers]:
+def _main_metrics(
+    sources: StatusSources, cluster_findings: ClusterFindings
+) -> dict[str, MetricValues]:
     """Return the metrics of findings, traffic, backends, stored data and the cluster."""
     counters = sources.serving.counters()
     return {
@@ -305,7 +312,7 @@ def _numbers(sources: StatusSources, cluster_findings: ClusterFindings) -> dict[
             )
             for finding in cluster_findings.current(names_this_node=True)
         ],
-        **_of_workers(sources.serving),
+        **_worker_metrics(sources.serving),
         "meshlb_limit_reached": [
             ((limit.limit, limit.where), 1) for limit in sources.limits.view()
         ],
@@ -329,14 +336,16 @@ def _numbers(sources: StatusSources, cluster_findings: ClusterFindings) -> dict[
             for key, count in listener.tunnel_bytes.items()
             for direction, pool, backend in [key.split("/")]
         ],
-        **_of_requests(counters.proxy),
-        **_of_listeners(counters.proxy),
-        **_of_overload_queue(counters.proxy),
-        **_of_certificates(sources.config),
-        **_of_backends(sources.serving, counters),
-        **_of_values(None if sources.ports.values is None else sources.ports.values.shared),
-        **_of_pins(sources, counters.proxy),
-        **_of_members(sources.mesh, sync_views(sources.mesh)),
+        **_http_metrics(counters.proxy),
+        **_listener_metrics(counters.proxy),
+        **_overload_queue_metrics(counters.proxy),
+        **_certificate_metrics(sources.config),
+        **_backend_metrics(sources.serving, counters),
+        **_redis_value_metrics(
+            None if sources.ports.values is None else sources.ports.values.shared
+        ),
+        **_stick_table_metrics(sources, counters.proxy),
+        **_cluster_metrics(sources.mesh, sync_views(sources.mesh)),
         "meshlb_connections_rebalanced": {
             **{kind: counters.proxy.tunnels_rebalanced[kind] for kind in ("tcp", "forward")},
             "redis": sources.ports.redis.rebalanced,
@@ -344,7 +353,9 @@ def _numbers(sources: StatusSources, cluster_findings: ClusterFindings) -> dict[
     }
 
 
-def _of_program(sources: StatusSources, rebalancer: rebalancing.Rebalancer) -> dict[str, Numbers]:
+def _process_metrics(
+    sources: StatusSources, rebalancer: rebalancing.Rebalancer
+) -> dict[str, MetricValues]:
     """Return the metrics of reloads, upgrades, rebalances, the event loop and workers."""
     rebalance = rebalancer.progress
     config = sources.config
@@ -352,7 +363,7 @@ def _of_program(sources: StatusSources, rebalancer: rebalancing.Rebalancer) -> d
         "meshlb_build_info": {__version__: 1},
         "meshlb_reloads": {"done": config.reloader.succeeded, "failed": config.reloader.failed},
         "meshlb_config_reload_successful": config.reloader.last_failure is None,
-        "meshlb_config_pushed_in_force": config.pushing is None or config.pushing.is_in_force,
+        "meshlb_config_pushed_in_force": config.pusher is None or config.pusher.runs_shared_file,
         "meshlb_kubernetes_current": not config.kubernetes.fault,
         "meshlb_gateway_objects_rejected": config.kubernetes.gateway_rejected_count,
         "meshlb_ingresses_rejected": config.kubernetes.rejected_count,
@@ -368,7 +379,7 @@ def _of_program(sources: StatusSources, rebalancer: rebalancing.Rebalancer) -> d
     }
 
 
-def _of_workers(serving: Serving) -> dict[str, Numbers]:
+def _worker_metrics(serving: Serving) -> dict[str, MetricValues]:
     usage_by_worker = {
         str(worker.number): process_usage(worker.pid) for worker in serving.workers if worker.pid
     }
@@ -380,7 +391,7 @@ def _of_workers(serving: Serving) -> dict[str, Numbers]:
     }
 
 
-def _of_requests(proxy: ProxyCounters) -> dict[str, Numbers]:
+def _http_metrics(proxy: ProxyCounters) -> dict[str, MetricValues]:
     """Return the HTTP metrics, by listener, pool and backend.
 
     For responses that the node has made itself, the backend is empty, and perhaps the pool too.
@@ -415,7 +426,7 @@ def _of_requests(proxy: ProxyCounters) -> dict[str, Numbers]:
     }
 
 
-def _of_listeners(proxy: ProxyCounters) -> dict[str, Numbers]:
+def _listener_metrics(proxy: ProxyCounters) -> dict[str, MetricValues]:
     listeners = proxy.listeners
     return {
         "meshlb_requests": [
@@ -476,7 +487,7 @@ def _of_listeners(proxy: ProxyCounters) -> dict[str, Numbers]:
     }
 
 
-def _of_overload_queue(proxy: ProxyCounters) -> dict[str, Numbers]:
+def _overload_queue_metrics(proxy: ProxyCounters) -> dict[str, MetricValues]:
     listeners = proxy.listeners
     return {
         "meshlb_clients_waiting": {name: listener.waiting for name, listener in listeners.items()},
@@ -491,13 +502,13 @@ def _of_overload_queue(proxy: ProxyCounters) -> dict[str, Numbers]:
     }
 
 
-def _of_certificates(config: ConfigParts) -> dict[str, Numbers]:
+def _certificate_metrics(config: ConfigParts) -> dict[str, MetricValues]:
     # If two ACME certificates contain a name, the one with more failures comes last, and so is
     # reported.
-    acme_certificates = sorted(config.certificates.known(), key=lambda entry: entry[1].failures)
+    acme_certificates = sorted(config.certificates.issuances(), key=lambda entry: entry[1].failures)
     by_name = {name: issuance for names, issuance in acme_certificates for name in names}
     return {
-        "meshlb_certificate_expiry_timestamp_seconds": config.reloader.dates.ends,
+        "meshlb_certificate_expiry_timestamp_seconds": config.reloader.certificate_dates.expiry_times,
         "meshlb_acme_certificate_expiry_timestamp_seconds": {
             name: issuance.ends_ms / SECOND_MS for name, issuance in by_name.items()
         },
@@ -508,7 +519,7 @@ def _of_certificates(config: ConfigParts) -> dict[str, Numbers]:
     }
 
 
-def _of_backends(serving: Serving, counters: WorkerCounters) -> dict[str, Numbers]:
+def _backend_metrics(serving: Serving, counters: WorkerCounters) -> dict[str, MetricValues]:
     proxy = counters.proxy
     connections = serving.backend_counts.connections()
     idle_connections = counters.idle_upstreams + serving.idle_upstreams()
@@ -569,14 +580,14 @@ def _of_backends(serving: Serving, counters: WorkerCounters) -> dict[str, Number
     }
 
 
-def _of_values(values: "ReplicatedValues | None") -> dict[str, Numbers]:
+def _redis_value_metrics(values: "ReplicatedValues | None") -> dict[str, MetricValues]:
     """Return the metrics of Redis data; they have no series if the node serves no Redis clients."""
     if values is None:
         return {family.name: () for family in FAMILIES if family.name.startswith("meshlb_values")}
     return {
         "meshlb_values": values.count,
         "meshlb_values_bytes": values.size_bytes,
-        "meshlb_values_room_bytes": values.room.total_bytes,
+        "meshlb_values_room_bytes": values.size_limits.total_bytes,
         "meshlb_values_seconds": [
             (("read",), values.counters.reads.sum_up()),
             (("write",), values.counters.writes.sum_up()),
@@ -586,8 +597,10 @@ def _of_values(values: "ReplicatedValues | None") -> dict[str, Numbers]:
     }
 
 
-def _of_addresses(sources: StatusSources, lost_clients: LostClients) -> dict[str, Numbers]:
-    conflicting = sources.address_watch.others  # The addresses that another machine uses too.
+def _address_dns_and_pubsub_metrics(
+    sources: StatusSources, lost_clients: LostClients
+) -> dict[str, MetricValues]:
+    conflicting = sources.address_watch.conflicts  # The addresses that another machine uses too.
     holders = sources.addresses.holders()
     redis = sources.ports.redis
     return {
@@ -596,10 +609,10 @@ def _of_addresses(sources: StatusSources, lost_clients: LostClients) -> dict[str
         },
         "meshlb_floating_address_for_seconds": sources.addresses.held_for_s(),
         "meshlb_floating_address_doubled": {address: address in conflicting for address in holders},
-        "meshlb_floating_addresses_taken": sources.addresses.taken,
-        "meshlb_lost_clients_known": lost_clients.known,
-        "meshlb_lost_clients_told": lost_clients.told,
-        "meshlb_dns_questions": sources.ports.names.outcomes,
+        "meshlb_floating_addresses_taken": sources.addresses.takeover_count,
+        "meshlb_lost_clients_known": lost_clients.known_client_count,
+        "meshlb_lost_clients_told": lost_clients.notified_count,
+        "meshlb_dns_questions": sources.ports.name_server.outcomes,
         "meshlb_pubsub_clients": redis.clients,
         "meshlb_pubsub_subscriptions": redis.subscriptions,
         "meshlb_pubsub_messages": {
@@ -612,7 +625,7 @@ def _of_addresses(sources: StatusSources, lost_clients: LostClients) -> dict[str
     }
 
 
-def _of_pins(sources: StatusSources, proxy: ProxyCounters) -> dict[str, Numbers]:
+def _stick_table_metrics(sources: StatusSources, proxy: ProxyCounters) -> dict[str, MetricValues]:
     """Return the metrics of the stick table.
 
     A pin is one of its entries, and a claim is a request that the cluster agree on a pin.
@@ -624,7 +637,7 @@ def _of_pins(sources: StatusSources, proxy: ProxyCounters) -> dict[str, Numbers]
 
     # The number of connections, by pool, that are at another backend than their pin.
     misplaced: dict[str, int] = {}
-    for pool, _, count in sources.serving.rooms.apart():
+    for pool, _, count in sources.serving.rooms.misplaced_counts():
         misplaced[pool] = misplaced.get(pool, 0) + count
 
     return {
@@ -636,7 +649,7 @@ def _of_pins(sources: StatusSources, proxy: ProxyCounters) -> dict[str, Numbers]
             # Keys that two nodes had confirmed for two different backends: this should stay 0.
             "conflict": claims.conflicts,
         },
-        **_of_sessions(proxy),
+        **_session_metrics(proxy),
         "meshlb_connections_apart": misplaced,
         "meshlb_pins_live": [
             # Leave out endpoint pins, which only add an IP address to a session's main pin.
@@ -650,14 +663,14 @@ def _of_pins(sources: StatusSources, proxy: ProxyCounters) -> dict[str, Numbers]
         "meshlb_pins_announced": claims.announced,
         "meshlb_records_refused": claims.refused,
         "meshlb_heals": healed.count,
-        "meshlb_heal_pins_moved": healed.moved,
-        "meshlb_store_written": store.degraded is None,
-        "meshlb_store_waiting_pins": store.unwritten,
-        "meshlb_store_forgotten_pins": store.forgotten,
+        "meshlb_heal_pins_moved": healed.moved_count,
+        "meshlb_store_written": store.degraded_reason is None,
+        "meshlb_store_waiting_pins": store.uncommitted_count,
+        "meshlb_store_forgotten_pins": store.dropped_pins,
     }
 
 
-def _of_sessions(proxy: ProxyCounters) -> dict[str, Numbers]:
+def _session_metrics(proxy: ProxyCounters) -> dict[str, MetricValues]:
     """Return the metrics of sticky pools.
 
     Each pool that has been used gets zeros too, so that Prometheus sees a first move as an
@@ -668,7 +681,7 @@ def _of_sessions(proxy: ProxyCounters) -> dict[str, Numbers]:
         pool for pool in pools if any(proxy.sessions[f"{pool}/{outcome}"] for outcome in IdOutcome)
     ]
     labels_by_metric = {
-        "meshlb_sticky_requests": product(pools, ARRIVALS),
+        "meshlb_sticky_requests": product(pools, SESSION_KINDS),
         "meshlb_sessions_moved": product(pools, map(str, MoveReason)),
         "meshlb_learned_ids": product(learning_pools, map(str, IdOutcome)),
     }
@@ -678,7 +691,7 @@ def _of_sessions(proxy: ProxyCounters) -> dict[str, Numbers]:
     }
 
 
-def _of_members(mesh: Mesh, sync_by_peer: Mapping[str, SyncView]) -> dict[str, Numbers]:
+def _cluster_metrics(mesh: Mesh, sync_by_peer: Mapping[str, SyncView]) -> dict[str, MetricValues]:
     counters = mesh.counters
     return {
         "meshlb_members": members_by_state(mesh.members()),
@@ -686,7 +699,7 @@ def _of_members(mesh: Mesh, sync_by_peer: Mapping[str, SyncView]) -> dict[str, N
             str(duty.name).lower(): duty in mesh.fitness.given_up(mesh.name) for duty in Duty
         },
         "meshlb_duty_moves": {
-            str(duty.name).lower(): count for duty, count in mesh.fitness.moves.items()
+            str(duty.name).lower(): count for duty, count in mesh.fitness.duty_changes.items()
         },
         "meshlb_quorate": mesh.is_quorate,
         "meshlb_mesh_datagrams": {

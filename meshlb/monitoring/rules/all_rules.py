@@ -28,20 +28,24 @@ from meshlb.monitoring.rules import (
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.fallbacks import fallback_findings
 from meshlb.monitoring.rules.fitness import with_sick_members
-from meshlb.monitoring.rules.internal_errors import of_bugs
-from meshlb.monitoring.rules.outages import of_outages
-from meshlb.monitoring.rules.stickiness import of_duplicate_ids, of_split_rooms, of_stickiness
-from meshlb.monitoring.rules.tracing import of_tracing
-from meshlb.monitoring.rules.transparency import of_transparency
-from meshlb.monitoring.rules.unserved import of_absent_addresses
+from meshlb.monitoring.rules.internal_errors import bug_findings
+from meshlb.monitoring.rules.outages import outage_findings
+from meshlb.monitoring.rules.stickiness import (
+    duplicate_id_findings,
+    split_room_findings,
+    stickiness_findings,
+)
+from meshlb.monitoring.rules.tracing import tracing_findings
+from meshlb.monitoring.rules.transparency import transparency_findings
+from meshlb.monitoring.rules.unserved import absent_address_findings
 from meshlb.net.containment import Contained
 
 if TYPE_CHECKING:
-    from meshlb.monitoring.facts.headroom import Outlook
+    from meshlb.monitoring.facts.headroom import EarlyWarnings
     from meshlb.monitoring.facts.member_parts import MemberParts
-    from meshlb.monitoring.facts.stickiness import RuleChecks, SessionFigures
+    from meshlb.monitoring.facts.stickiness import RuleChecks, SessionStatistics
     from meshlb.monitoring.messages.webhook import Webhook
-    from meshlb.monitoring.rules.left_behind import LeftBehind
+    from meshlb.monitoring.rules.left_behind import LeftoverOverrides
     from meshlb.node.serving import Serving
 
 
@@ -50,72 +54,82 @@ class LiveSources(NamedTuple):
 
     member: "MemberParts"
     serving: "Serving"
-    outlook: "Outlook"
-    left_behind: "LeftBehind"
+    outlook: "EarlyWarnings"
+    left_behind: "LeftoverOverrides"
     rule_checks: "RuleChecks"
-    sessions: "SessionFigures"
+    sessions: "SessionStatistics"
     webhook: "Webhook"
 
 
 class Rule(NamedTuple):
-    """One source of findings. Each rule sets either `judge` or `live`.
+    """One source of findings. Each rule sets either `from_evidence` or `from_live_node`.
 
     Attributes:
-        judge: returns findings from the snapshot alone, so a command can run it too.
-        live: returns findings for which it has to read a running node.
+        from_evidence: returns findings from the snapshot alone, so a command can run it too.
+        from_live_node: returns findings for which it has to read a running node.
         wakes_witness: returns a true value if a witness should load its monitoring for this rule.
     """
 
-    judge: Callable[[Evidence], Iterable[Finding]] = lambda evidence: ()
-    live: Callable[[LiveSources, Evidence], Iterable[Finding]] = lambda sources, evidence: ()
+    from_evidence: Callable[[Evidence], Iterable[Finding]] = lambda evidence: ()
+    from_live_node: Callable[[LiveSources, Evidence], Iterable[Finding]] = (
+        lambda sources, evidence: ()
+    )
     wakes_witness: "Callable[[MemberParts], object]" = lambda member: False
 
 
 RULES: Final = (
-    Rule(symptoms.of_clients),
+    Rule(symptoms.client_findings),
     Rule(
-        members.of_members,
+        members.member_findings,
         wakes_witness=lambda member: (
             member.reloader.settings.webhook and not member.mesh.is_quorate
         ),
     ),
-    Rule(members.of_clocks),
-    Rule(backends.of_backends),
-    Rule(backends.of_splits),
-    Rule(storage.of_storage, wakes_witness=lambda member: member.has_disk_fault()),
-    Rule(reloads.of_changes, wakes_witness=lambda member: member.has_failed_change()),
+    Rule(members.clock_findings),
+    Rule(backends.backend_findings),
+    Rule(backends.split_findings),
+    Rule(storage.storage_findings, wakes_witness=lambda member: member.has_disk_fault()),
+    Rule(reloads.config_change_findings, wakes_witness=lambda member: member.has_failed_change()),
     Rule(
-        certificates.of_certificates, wakes_witness=lambda member: member.has_certificate_warning()
+        certificates.certificate_findings,
+        wakes_witness=lambda member: member.has_certificate_warning(),
     ),
-    Rule(outlook.of_pools),
-    Rule(backends.of_discovery),
+    Rule(outlook.pool_redundancy_findings),
+    Rule(backends.discovery_findings),
     Rule(
-        live=lambda sources, evidence: sources.outlook.findings(evidence),
+        from_live_node=lambda sources, evidence: sources.outlook.findings(evidence),
         wakes_witness=lambda member: member.is_near_limit(),
     ),
     Rule(
-        live=lambda sources, _: of_tracing(
+        from_live_node=lambda sources, _: tracing_findings(
             sources.member.reloader.settings.listeners, sources.serving.plane.tracers.failure
         )
     ),
-    Rule(live=lambda sources, evidence: sources.left_behind.findings(evidence)),
-    Rule(live=lambda sources, _: fallback_findings()),
+    Rule(from_live_node=lambda sources, evidence: sources.left_behind.findings(evidence)),
+    Rule(from_live_node=lambda sources, _: fallback_findings()),
     Rule(
-        live=lambda sources, _: of_transparency(
+        from_live_node=lambda sources, _: transparency_findings(
             sources.serving.plane.listeners.transparency_faults()
         )
     ),
     Rule(
-        live=lambda sources, _: of_absent_addresses(
+        from_live_node=lambda sources, _: absent_address_findings(
             sources.member.absent.hosts(), sources.member.reloader.settings
         ),
         wakes_witness=lambda member: member.absent.hosts(),
     ),
-    Rule(live=lambda sources, _: of_stickiness(sources.rule_checks.failing())),
-    Rule(live=lambda sources, _: of_duplicate_ids(sources.sessions.duplicate_ids())),
-    Rule(live=lambda sources, _: of_split_rooms(sources.serving.rooms.apart())),
-    Rule(live=lambda sources, _: sources.webhook.findings()),
-    Rule(live=lambda sources, _: of_bugs(bugs.all()), wakes_witness=lambda member: bugs.all()),
+    Rule(from_live_node=lambda sources, _: stickiness_findings(sources.rule_checks.failing())),
+    Rule(from_live_node=lambda sources, _: duplicate_id_findings(sources.sessions.duplicate_ids())),
+    Rule(
+        from_live_node=lambda sources, _: split_room_findings(
+            sources.serving.rooms.misplaced_counts()
+        )
+    ),
+    Rule(from_live_node=lambda sources, _: sources.webhook.findings()),
+    Rule(
+        from_live_node=lambda sources, _: bug_findings(bugs.all()),
+        wakes_witness=lambda member: bugs.all(),
+    ),
 )
 
 
@@ -128,7 +142,7 @@ class RuleResults:
     def __init__(self) -> None:
         self._latest: dict[object, list[Finding]] = {}
 
-    def of(self, rule: Callable[..., Iterable[Finding]], *arguments: object) -> list[Finding]:
+    def run(self, rule: Callable[..., Iterable[Finding]], *arguments: object) -> list[Finding]:
         """Call `rule` and return its findings, or its previous ones if it raises."""
         try:
             self._latest[rule] = list(rule(*arguments))
@@ -139,7 +153,7 @@ class RuleResults:
     def with_sick_members(self, evidence: Evidence, other_findings: list[Finding]) -> list[Finding]:
         """Return `other_findings` with the findings about sick members added; see `fitness`.
 
-        That rule also rewrites the findings of other rules, so `of` cannot run it.
+        That rule also rewrites the findings of other rules, so `run` cannot run it.
         """
         with Contained("monitoring rules"):
             all_findings = with_sick_members(evidence, other_findings)
@@ -151,7 +165,7 @@ class RuleResults:
         return [*other_findings, *self._latest.get(with_sick_members, [])]
 
 
-def findings_of(
+def evaluate_rules(
     evidence: Evidence, sources: LiveSources | None = None, results: RuleResults | None = None
 ) -> list[Finding]:
     """Run the rules and return their findings, the most severe first.
@@ -161,11 +175,13 @@ def findings_of(
         sources: the running node; if None, the rules that need it are skipped.
         results: contains the exceptions of rules; if None, they reach the caller.
     """
-    run_rule: Callable[..., Iterable[Finding]] = results.of if results else operator.call
-    findings = [finding for rule in RULES for finding in run_rule(rule.judge, evidence)]
+    run_rule: Callable[..., Iterable[Finding]] = results.run if results else operator.call
+    findings = [finding for rule in RULES for finding in run_rule(rule.from_evidence, evidence)]
     if sources is not None:
         findings += [
-            finding for rule in RULES for finding in run_rule(rule.live, sources, evidence)
+            finding
+            for rule in RULES
+            for finding in run_rule(rule.from_live_node, sources, evidence)
         ]
 
     # Sick members and outages come last, because they are linked to the other findings.
@@ -173,4 +189,4 @@ def findings_of(
     findings = add_sick_members(evidence, findings)
     # Only findings that are reported without a delay are offered as the causes of an outage.
     possible_causes = [finding for finding in findings if not finding.after_s]
-    return by_severity([*run_rule(of_outages, evidence, possible_causes), *findings])
+    return by_severity([*run_rule(outage_findings, evidence, possible_causes), *findings])

@@ -14,17 +14,25 @@ from meshlb.monitoring.findings.finding import (
     FindingType,
 )
 from meshlb.monitoring.rules.evidence import Evidence
-from meshlb.monitoring.rules.unserved import ALL_DRAINING, EMPTY, NONE_UP, POOL_FULL, WEIGHTLESS
+from meshlb.monitoring.rules.unserved import (
+    ALL_DRAINING,
+    ALL_WEIGHTS_ZERO,
+    NO_BACKEND_UP,
+    POOL_EMPTY,
+    POOL_FULL,
+)
 from meshlb.views import iso_time
 
-DOWN: Final = FindingType(
+BACKEND_DOWN: Final = FindingType(
     "backends_down", ERROR, "Backend {backend} of pool {pool} is down", detail="{reason}"
 )
-STARTING: Final = DOWN.stage(WARNING, "Backend {backend} of pool {pool} is not up yet")
-TAKEN_OUT: Final = DOWN.stage(
+BACKEND_STARTING: Final = BACKEND_DOWN.stage(
+    WARNING, "Backend {backend} of pool {pool} is not up yet"
+)
+DOWN_AND_OUT_OF_SERVICE: Final = BACKEND_DOWN.stage(
     WARNING, "Backend {backend} of pool {pool} is out of service, and still down"
 )
-UNSTABLE: Final = DOWN.stage(
+BACKEND_FLAPPING: Final = BACKEND_DOWN.stage(
     WARNING,
     "Backend {backend} of pool {pool} keeps failing and coming back",
     detail="{reason}; look for crashes in its log",
@@ -47,13 +55,21 @@ OUTDATED_POOL: Final = FindingType(
 OUTDATED_OBJECTS: Final = FindingType(
     "outdated", WARNING, "The objects of Kubernetes may be outdated", detail="{reason}"
 )
-REJECTED: Final = FindingType("rejected", WARNING, "{name} is rejected", detail="{reason}")
+OBJECT_REJECTED: Final = FindingType("rejected", WARNING, "{name} is rejected", detail="{reason}")
 
-PASSING: Final = (DOWN, PANIC, NONE_UP, ALL_DRAINING, EMPTY, WEIGHTLESS, POOL_FULL)
+TRANSIENT_ERRORS: Final = (
+    BACKEND_DOWN,
+    PANIC,
+    NO_BACKEND_UP,
+    ALL_DRAINING,
+    POOL_EMPTY,
+    ALL_WEIGHTS_ZERO,
+    POOL_FULL,
+)
 """The errors that a backend's restart or a burst of requests can cause for a moment."""
 
 GRACE_S: Final = 40.0
-"""The grace period, during which one of the `PASSING` is reported only as a warning.
+"""The grace period, during which one of the `TRANSIENT_ERRORS` is reported only as a warning.
 
 It is shorter than the minute after which the Prometheus alert `MeshlbFinding` fires.
 """
@@ -62,8 +78,8 @@ FIRST_CHECKS_S: Final = 5.0
 """A problem found this soon after the node's start may be old, so it gets no grace period."""
 
 
-def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Finding]:
-    """Yield the incidents, with recent `PASSING` as warnings unless the pool's clients fail."""
+def with_grace_period(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Finding]:
+    """Yield the incidents, with recent `TRANSIENT_ERRORS` as warnings unless the pool's clients fail."""
     grace_s = min(GRACE_S, evidence.status.uptime_s - FIRST_CHECKS_S)
     pools_with_outage = {
         labels.pool
@@ -73,48 +89,55 @@ def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Fin
     }
     for incident in incidents:
         is_in_grace_period = (
-            incident.wording.finding_type in PASSING
+            incident.wording.finding_type in TRANSIENT_ERRORS
             and incident.about.get("pool") not in pools_with_outage
             and iso_time(evidence.now - grace_s) < (incident.since or "") <= iso_time(evidence.now)
         )
         yield incident._replace(severity=WARNING) if is_in_grace_period else incident
 
 
-def after_grace(finding: Finding) -> Finding:
+def after_grace_period(finding: Finding) -> Finding:
     """Return a finding of this node with the severity that it has after the grace period."""
-    return finding._replace(severity=ERROR) if finding.wording.finding_type in PASSING else finding
+    return (
+        finding._replace(severity=ERROR)
+        if finding.wording.finding_type in TRANSIENT_ERRORS
+        else finding
+    )
 
 
-def of_backends(evidence: Evidence) -> Iterator[Finding]:
+def backend_findings(evidence: Evidence) -> Iterator[Finding]:
     """Yield findings for backends that are down or flap, and pools that ignore health checks."""
     for pool, backends in evidence.pools.items():
         # If no backend of the pool serves, a single finding about the pool names them all.
         pool_still_serves = pool in evidence.status.backends_down
         for backend in (backend for backend in backends if backend.has_failed):
-            if not backend.is_wanted:
-                finding_type = TAKEN_OUT
+            if not backend.is_in_service:
+                finding_type = DOWN_AND_OUT_OF_SERVICE
             elif backend.is_starting:
-                finding_type = STARTING
+                finding_type = BACKEND_STARTING
             else:
-                finding_type = DOWN
+                finding_type = BACKEND_DOWN
             yield finding_type(
                 pool=pool,
                 backend=backend.name,
                 reason=backend.reason,
-                # A standby also counts as down while healthy, so `for_s` does not date its failure.
-                since=None if backend.role_known_s else iso_time(evidence.now - backend.for_s),
-                after_s=backend.role_known_s
-                if pool_still_serves and backend.is_wanted
+                # A standby also counts as down while healthy, so `in_state_for_s` does not date its
+                # failure.
+                since=None
+                if backend.standby_detection_s
+                else iso_time(evidence.now - backend.in_state_for_s),
+                after_s=backend.standby_detection_s
+                if pool_still_serves and backend.is_in_service
                 else ONLY_IF_OPEN,
             )
 
-    for pool, backend_name, reason in evidence.unstable:
-        yield UNSTABLE(pool=pool, backend=backend_name, reason=reason)
+    for pool, backend_name, reason in evidence.flapping_backends:
+        yield BACKEND_FLAPPING(pool=pool, backend=backend_name, reason=reason)
     for pool, reason in evidence.panics:
         yield PANIC(pool=pool, reason=reason)
 
 
-def of_splits(evidence: Evidence) -> Iterator[Finding]:
+def split_findings(evidence: Evidence) -> Iterator[Finding]:
     """Yield a finding for each pool that cannot take its share of a weighted split.
 
     It raises no new alert if another finding already says what is wrong with the pool.
@@ -122,7 +145,7 @@ def of_splits(evidence: Evidence) -> Iterator[Finding]:
     status = evidence.status
     pools_with_finding = set(status.backends_down)
     for name, backends in evidence.pools.items():
-        if not any(backend.has_failed and backend.is_wanted for backend in backends):
+        if not any(backend.has_failed and backend.is_in_service for backend in backends):
             pools_with_finding.discard(
                 name
             )  # A backend that was drained and then stopped is no finding.
@@ -135,7 +158,7 @@ def of_splits(evidence: Evidence) -> Iterator[Finding]:
                 yield SHARE_MISSED(pool=pool.name, split=split.name, after_s=after_s)
 
 
-def of_discovery(evidence: Evidence) -> Iterator[Finding]:
+def discovery_findings(evidence: Evidence) -> Iterator[Finding]:
     """Yield findings for failing service discovery, and for rejected Kubernetes objects."""
     for pool, discovery in evidence.status.discovery.items():
         if discovery.reason:
@@ -144,8 +167,8 @@ def of_discovery(evidence: Evidence) -> Iterator[Finding]:
         if kubernetes.reason:
             yield OUTDATED_OBJECTS(reason=kubernetes.reason)
         for name, reason in kubernetes.rejected.items():
-            yield REJECTED(name=f"Ingress {name}", reason=reason)
+            yield OBJECT_REJECTED(name=f"Ingress {name}", reason=reason)
         for name, reason in (
             kubernetes.gateway_api.rejected.items() if kubernetes.gateway_api else ()
         ):
-            yield REJECTED(name=name, reason=reason)
+            yield OBJECT_REJECTED(name=name, reason=reason)

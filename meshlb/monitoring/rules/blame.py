@@ -23,7 +23,7 @@ SYMPTOMS: Final[dict[str, str]] = {
 }
 """The descriptions of the remarks which say that clients are served worse than before."""
 
-WITHOUT_BACKEND: Final = frozenset(
+NO_BACKEND_LABELS: Final = frozenset(
     reason.label
     for reason in (
         Reason.NO_BACKEND,
@@ -41,7 +41,7 @@ def is_failure(outcome: str) -> bool:
     return (reason := Reason.find(outcome)) is not None and reason.blame is Blame.SERVICE
 
 
-def counts_of(label_set: TrafficScope, outcome: str, clients: int) -> ClientCounts:
+def classify_clients(label_set: TrafficScope, outcome: str, clients: int) -> ClientCounts:
     """Count a number of `clients` with the same outcome as served, failed or refused."""
     label, *remarks = outcome.split(":")
     if Remark.STRANGER in remarks:  # The client itself is at fault, so it is not counted.
@@ -67,4 +67,6 @@ def counts_of(label_set: TrafficScope, outcome: str, clients: int) -> ClientCoun
 
 def describe(outcome: str) -> str:
     """Return the label of a `Reason`, or one of the `SYMPTOMS`, in plain words."""
-    return reason.words if (reason := Reason.find(outcome)) else SYMPTOMS.get(outcome, outcome)
+    return (
+        reason.description if (reason := Reason.find(outcome)) else SYMPTOMS.get(outcome, outcome)
+    )

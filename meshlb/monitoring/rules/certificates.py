@@ -14,12 +14,12 @@ EXPIRING: Final = FindingType(
     detail="at {ends:%Y-%m-%d %H:%M} UTC",
 )
 INVALID: Final = EXPIRING.stage(ERROR, "The certificate {file} is not valid", detail="{condition}")
-EARLY: Final = EXPIRING.stage(
+NOT_YET_VALID: Final = EXPIRING.stage(
     ERROR, INVALID.text, detail="it begins at {begins:%Y-%m-%d %H:%M} UTC"
 )
-TRUST: Final = FindingType("certificates", WARNING, "The {what}", detail="{file}: {remedy}")
+TRUST_PROBLEM: Final = FindingType("certificates", WARNING, "The {what}", detail="{file}: {remedy}")
 """The finding for a `TrustWarning` without an expiry date; the warning supplies the text."""
-EXPIRY: Final = FindingType(
+TRUST_EXPIRY: Final = FindingType(
     "certificates",
     WARNING,
     "The {thing} expires soon, at {ends:%Y-%m-%d %H:%M} UTC",
@@ -32,26 +32,26 @@ ORDER_FAILED: Final = FindingType(
 )
 
 
-def of_certificates(evidence: Evidence) -> Iterator[Finding]:
+def certificate_findings(evidence: Evidence) -> Iterator[Finding]:
     """Yield findings for certificates that are invalid, expire soon or cannot be ordered."""
     now = datetime.fromtimestamp(evidence.now, UTC)
     for lifetime in evidence.certificates:
-        if condition := lifetime.condition(now):  # This is empty if all is well.
-            not_before = lifetime.begins
-            not_after = lifetime.ends
+        if condition := lifetime.validity_problem(now):  # This is empty if all is well.
+            not_before = lifetime.not_before
+            not_after = lifetime.not_after
             if now > not_after:
                 finding_type = INVALID
             elif now < not_before:
-                finding_type = EARLY
+                finding_type = NOT_YET_VALID
             else:
                 finding_type = EXPIRING
             yield finding_type(
                 file=lifetime.path, condition=condition, begins=not_before, ends=not_after
             )
 
-    for warning in evidence.trust:
+    for warning in evidence.trust_warnings:
         severity = ERROR if warning.is_error else WARNING
-        finding_type = EXPIRY if warning.ends else TRUST
+        finding_type = TRUST_EXPIRY if warning.ends else TRUST_PROBLEM
         yield finding_type(severity=severity, file=warning.path, **warning._asdict())
 
     for acme_certificate in evidence.status.certificates:

@@ -20,23 +20,23 @@ JOINING_S: Final = 30.0
 """For this long after its start, a node may normally be out of sync and lack a majority."""
 
 
-class BackendFacts(NamedTuple):
+class BackendSnapshot(NamedTuple):
     """The state of one backend, in a pool where some backends fail their health checks."""
 
     name: str
     is_healthy: bool
     reason: str = ""
     """Why the backend is in its current state."""
-    for_s: float = 0.0
-    is_wanted: bool = True
+    in_state_for_s: float = 0.0
+    is_in_service: bool = True
     """False if it is drained, in maintenance, or no longer discovered."""
     is_starting: bool = False
     """Whether it is new or back in service, and still has time to come up without an alarm."""
     is_standby: bool = False
     """Whether it counts as down only because it is a healthy standby."""
-    backup: int = 0
+    backup_tier: int = 0
     """Its tier as a backup backend; 0 if it is not a backup. Lower tiers are used first."""
-    role_known_s: float = 0.0
+    standby_detection_s: float = 0.0
     """How long health checks need to tell a standby from a failed backend; 0 without standbys."""
 
     @property
@@ -45,9 +45,9 @@ class BackendFacts(NamedTuple):
         return not (self.is_healthy or self.is_standby)
 
     @property
-    def is_excused(self) -> bool:
+    def is_failure_expected(self) -> bool:
         """Whether routine work, such as a deployment, would explain a failure."""
-        return self.is_starting or not self.is_wanted
+        return self.is_starting or not self.is_in_service
 
 
 class RecentChange(NamedTuple):
@@ -80,10 +80,10 @@ class Evidence(NamedTuple):
     """The time of the snapshot, in Unix seconds."""
     unserved: Sequence[Finding] = ()
     """The findings about unserved clients that `rules.unserved` has already made for `status`."""
-    pools: Mapping[str, Sequence[BackendFacts]] = MappingProxyType({})
+    pools: Mapping[str, Sequence[BackendSnapshot]] = MappingProxyType({})
     """By pool, all backends of those pools in which some fail their health checks."""
     certificates: Sequence["Lifetime"] = ()
-    trust: Sequence["TrustWarning"] = ()
+    trust_warnings: Sequence["TrustWarning"] = ()
     """The warnings about CAs, revocation lists, tokens and backends' certificates."""
     outages: Sequence[Outage] = ()
     tls_files: Callable[[TrafficScope], Iterable[object]] = lambda label_set: ()
@@ -92,9 +92,9 @@ class Evidence(NamedTuple):
     """The recent reloads, upgrades and overrides, oldest first."""
     panics: Sequence[tuple[str, str]] = ()
     """The name of each pool that ignores its health checks, and why a backend fails them."""
-    unstable: Sequence[tuple[str, str, str]] = ()
+    flapping_backends: Sequence[tuple[str, str, str]] = ()
     """The pool, name and latest fault of each backend that often fails for a moment."""
-    votes_unsaved: str | None = None
+    vote_storage_error: str | None = None
     """Why the node cannot write its consensus votes to the disk; None if it can."""
     unusable_stores: Sequence[str] = ()
     """The files of damaged on-disk stores that the node has set aside."""

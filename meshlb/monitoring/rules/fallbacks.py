@@ -21,7 +21,11 @@ def fallback_findings() -> list[Finding]:
     Call this in trio's thread.
     """
     probes = (
-        ("Python's ssl", ssl_internals.missing_names(), "TLS is slower and lacks some features"),
+        (
+            "Python's ssl",
+            ssl_internals.missing_private_names(),
+            "TLS is slower and lacks some features",
+        ),
         ("google-re2", expressions.missing_names(), "Regular expressions are slower"),
         ("trio", direct_poll.missing_names(), "The event loop is slower"),
     )

@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 from meshlb.core.fitness.checks import NO_DUTY, RULES, Check, Diagnosis, Duty
 from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
-from meshlb.monitoring.rules.symptoms import OF_FLOWS
-from meshlb.text.name_lists import some
+from meshlb.monitoring.rules.symptoms import UDP_FLOW_LABELS
+from meshlb.text.name_lists import shortened_list
 from meshlb.views import LimitView
 
-CONFIRMED_S: Final = 4.0
+REPORT_DELAY_S: Final = 4.0
 """How long a fault must last to be reported, if the member has given up no duty for it.
 
 This is about one interval of the periodic evaluation of the rules.
@@ -31,7 +31,7 @@ SICK: Final = FindingType(
 class Symptom(NamedTuple):
     """The wording of the finding for a failing check."""
 
-    part: str
+    component: str
     """What is faulty, such as "disk", or "line" for the network path between members.
 
     A member's failing checks of one component share a finding.
@@ -44,13 +44,15 @@ class Symptom(NamedTuple):
     was checked, such as pools or addresses.
     """
     remedy: str
-    measure: str = ""
+    measurement: str = ""
     """A format string for the amount that the check has measured, if any."""
 
 
-_CABLES: Final = "check cables, switch ports and the load on the network"
-_ROUTES: Final = "check its routes, and the firewalls on the way"
-_TO_BACKENDS: Final = "The network between {member} and the backends at {subjects} is faulty"
+_CABLES_REMEDY: Final = "check cables, switch ports and the load on the network"
+_ROUTES_REMEDY: Final = "check its routes, and the firewalls on the way"
+_BACKEND_NETWORK_TEXT: Final = (
+    "The network between {member} and the backends at {subjects} is faulty"
+)
 
 SYMPTOMS: Final = {
     Check.LINE_CUT: Symptom(
@@ -63,7 +65,11 @@ SYMPTOMS: Final = {
         "line", ERROR, "TCP does not pass between {ends}", "allow it on the cluster's port"
     ),
     Check.LINE_SLOW: Symptom(
-        "line", WARNING, "Answers are slow between {ends}", _CABLES, "a round trip takes {:,} ms"
+        "line",
+        WARNING,
+        "Answers are slow between {ends}",
+        _CABLES_REMEDY,
+        "a round trip takes {:,} ms",
     ),
     Check.NO_DATAGRAMS: Symptom(
         "line",
@@ -72,7 +78,11 @@ SYMPTOMS: Final = {
         "allow it on the cluster's port, and check `cluster.advertise`",
     ),
     Check.LINE_LOSS: Symptom(
-        "line", WARNING, "Packets get lost between {ends}", _CABLES, "{} % of pings get no answer"
+        "line",
+        WARNING,
+        "Packets get lost between {ends}",
+        _CABLES_REMEDY,
+        "{} % of pings get no answer",
     ),
     Check.LINE_NARROW: Symptom(
         "line",
@@ -106,14 +116,17 @@ SYMPTOMS: Final = {
         "check its cable, routes and firewall towards the backends",
     ),
     Check.BACKEND_NETWORK: Symptom(
-        "backends", WARNING, _TO_BACKENDS, "check the MTU along the path"
+        "backends", WARNING, _BACKEND_NETWORK_TEXT, "check the MTU along the path"
     ),
-    Check.BACKEND_NETWORK_POOR: Symptom("backends", WARNING, _TO_BACKENDS, _CABLES),
+    Check.BACKEND_NETWORK_POOR: Symptom("backends", WARNING, _BACKEND_NETWORK_TEXT, _CABLES_REMEDY),
     Check.BACKEND: Symptom(
-        "backends", WARNING, "Member {member} does not reach backend {subjects}", _ROUTES
+        "backends", WARNING, "Member {member} does not reach backend {subjects}", _ROUTES_REMEDY
     ),
     Check.PARENT: Symptom(
-        "backends", WARNING, "Member {member} does not reach parent proxy {subjects}", _ROUTES
+        "backends",
+        WARNING,
+        "Member {member} does not reach parent proxy {subjects}",
+        _ROUTES_REMEDY,
     ),
     Check.RESOLVER: Symptom(
         "resolver",
@@ -134,7 +147,10 @@ SYMPTOMS: Final = {
         "check cables, switch ports, VLANs and firewalls",
     ),
     Check.CLIENT_NETWORK_POOR: Symptom(
-        "clients", WARNING, "Member {member} is badly connected to the clients' network", _CABLES
+        "clients",
+        WARNING,
+        "Member {member} is badly connected to the clients' network",
+        _CABLES_REMEDY,
     ),
     Check.CLIENT_PORT: Symptom(
         "clients", WARNING, "Member {member} no longer answers at {subjects}", "check its firewall"
@@ -160,7 +176,7 @@ SYMPTOMS: Final = {
 }
 """The wording of each check. If several of one component fail, the first listed is shown."""
 
-CAUSE_OF: Final = {
+RELATED_FINDING_KINDS: Final = {
     Check.DISK_FAILED: "disk",
     Check.DISK_HUNG: "disk",
     Check.POOL: "not_served",
@@ -172,7 +188,7 @@ CAUSE_OF: Final = {
 The diagnosis is then attached to that finding as its cause, and is not reported separately.
 """
 
-TAKEN_OVER: Final = {
+TAKEOVER_PHRASES: Final = {
     Duty.SLOTS: "agree on new sessions without it",
     Duty.AWAITED: "do not wait for it",
     Duty.ADDRESS: "hold the floating addresses",
@@ -187,22 +203,28 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
 
     A diagnosis becomes the cause of a related finding, or else a finding of its own.
     """
-    findings = [*others, _of_tie(evidence)] if evidence.tie.losers else list(others)
-    for group in _by_part(_paired(evidence.diagnoses)):
+    findings = (
+        [*others, _partial_partition_finding(evidence)] if evidence.tie.losers else list(others)
+    )
+    for group in _group_by_component(_merge_mutual_failures(evidence.diagnoses)):
         worst = group[0]
-        finding = _finding(group)
+        finding = _make_finding(group)
         is_this_node = worst.members == (evidence.status.node,)
-        if is_this_node and worst.check is Check.CPU and (limit := _flow_limit(evidence)):
+        if (
+            is_this_node
+            and worst.check is Check.CPU
+            and (limit := _recent_udp_flow_limit(evidence))
+        ):
             # The other members do not know of the limit. The higher grade makes this wording win
             # when the findings of all members are merged.
-            finding = _finding(group, _evicting(limit))._replace(grade=1)
+            finding = _make_finding(group, _flow_eviction_symptom(limit))._replace(grade=1)
 
-        may_alert = not worst.is_over and _stands_out(worst, evidence)
-        after_s = 0.0 if worst.given_up else CONFIRMED_S
-        if related_kind := CAUSE_OF.get(worst.check):
+        may_alert = not worst.is_over and _is_worth_reporting(worst, evidence)
+        after_s = 0.0 if worst.given_up else REPORT_DELAY_S
+        if related_kind := RELATED_FINDING_KINDS.get(worst.check):
             # The related finding is among the sick node's own, so leave the report to that node.
             may_alert = may_alert and is_this_node
-            after_s = CONFIRMED_S
+            after_s = REPORT_DELAY_S
             related_indexes = [
                 index
                 for index, other in enumerate(findings if may_alert else ())
@@ -214,7 +236,7 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
                     if diagnosis.check is worst.check
                 )
             ]
-            cause = _finding([worst._replace(detail=""), *group[1:]]).sentence
+            cause = _make_finding([worst._replace(detail=""), *group[1:]]).sentence
             for index in related_indexes:
                 findings[index] = findings[index]._replace(causes=(cause,))
             may_alert = may_alert and not related_indexes
@@ -224,13 +246,15 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
     return findings
 
 
-def _flow_limit(evidence: Evidence) -> LimitView | None:
+def _recent_udp_flow_limit(evidence: Evidence) -> LimitView | None:
     """Return a limit on UDP flows that this node has reached recently, or None."""
     recent_limits = (limit for limit in evidence.status.limits if limit.is_recent)
-    return next((limit for limit in recent_limits if OF_FLOWS.items() <= limit.about.items()), None)
+    return next(
+        (limit for limit in recent_limits if UDP_FLOW_LABELS.items() <= limit.about.items()), None
+    )
 
 
-def _evicting(limit: LimitView) -> Symptom:
+def _flow_eviction_symptom(limit: LimitView) -> Symptom:
     """Return the wording for a node whose event loop lags while it keeps evicting UDP flows."""
     name = " of ".join(filter(None, (limit.limit, limit.where)))
     usual = SYMPTOMS[Check.CPU]
@@ -240,7 +264,7 @@ def _evicting(limit: LimitView) -> Symptom:
     )
 
 
-def _of_tie(evidence: Evidence) -> Finding:
+def _partial_partition_finding(evidence: Evidence) -> Finding:
     """Return the finding for a failed link between two sides that both reach a third member.
 
     The sides are named by their members, and also by their zones if each has one of its own.
@@ -248,7 +272,7 @@ def _of_tie(evidence: Evidence) -> Finding:
     tie = evidence.tie
     symptom = SYMPTOMS[Check.LINE_CUT]
     # Both lists have the winning side first, and the losing side second.
-    side_names = [some(sorted(side)) for side in tie]
+    side_names = [shortened_list(sorted(side)) for side in tie]
     zones = [{member.zone for member in evidence.members if member.name in side} for side in tie]
     if zones[0] != zones[1] and all(
         len(side_zones) == 1 and all(side_zones) for side_zones in zones
@@ -262,11 +286,11 @@ def _of_tie(evidence: Evidence) -> Finding:
     finding = SICK(
         severity=symptom.severity,
         members=" ".join(sorted(tie.winners | tie.losers)),
-        part=symptom.part,
+        part=symptom.component,
         symptom=symptom.text.format(ends=" and ".join(sorted(side_names))),
         explanation=f"{effect}; {symptom.remedy}",
     )
-    return finding if evidence.is_tie_broken else finding._replace(after_s=CONFIRMED_S)
+    return finding if evidence.is_tie_broken else finding._replace(after_s=REPORT_DELAY_S)
 
 
 def _is_about(finding: Finding, diagnosis: Diagnosis) -> bool:
@@ -279,7 +303,7 @@ def _is_about(finding: Finding, diagnosis: Diagnosis) -> bool:
     return diagnosis.subject == pool or finding.kind == "disk"
 
 
-def _paired(diagnoses: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
+def _merge_mutual_failures(diagnoses: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
     """Yield the diagnoses, merging those of two members that merely cannot reach each other.
 
     Some checks are reported even if no member passes them. If exactly two members fail such a
@@ -287,7 +311,7 @@ def _paired(diagnoses: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
     """
     mergeable: dict[tuple[Check, str], list[Diagnosis]] = {}
     for diagnosis in diagnoses:
-        if RULES[diagnosis.check].is_shown_unproven and not diagnosis.given_up:
+        if RULES[diagnosis.check].is_shown_without_proof and not diagnosis.given_up:
             mergeable.setdefault((diagnosis.check, diagnosis.subject), []).append(diagnosis)
         else:
             yield diagnosis
@@ -299,7 +323,7 @@ def _paired(diagnoses: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
                 yield from group
 
 
-def _by_part(diagnoses: Iterable[Diagnosis]) -> Iterator[list[Diagnosis]]:
+def _group_by_component(diagnoses: Iterable[Diagnosis]) -> Iterator[list[Diagnosis]]:
     """Yield the diagnoses in groups, one for each component of each member or network path.
 
     Within a group, current faults come before those that are over, in the order of `SYMPTOMS`.
@@ -309,13 +333,13 @@ def _by_part(diagnoses: Iterable[Diagnosis]) -> Iterator[list[Diagnosis]]:
     for diagnosis in sorted(
         diagnoses, key=lambda d: (d.is_over, ranked_checks.index(d.check), d.subject)
     ):
-        groups.setdefault((*diagnosis.members, SYMPTOMS[diagnosis.check].part), []).append(
+        groups.setdefault((*diagnosis.members, SYMPTOMS[diagnosis.check].component), []).append(
             diagnosis
         )
     yield from groups.values()
 
 
-def _stands_out(diagnosis: Diagnosis, evidence: Evidence) -> bool:
+def _is_worth_reporting(diagnosis: Diagnosis, evidence: Evidence) -> bool:
     """Return whether a diagnosis deserves an alert.
 
     It does if its members are alive, and the fault is either serious or not common to all members.
@@ -340,7 +364,7 @@ def _stands_out(diagnosis: Diagnosis, evidence: Evidence) -> bool:
     return any(not member.witness for member in alive.values())
 
 
-def _finding(group: Sequence[Diagnosis], symptom: Symptom | None = None) -> Finding:
+def _make_finding(group: Sequence[Diagnosis], symptom: Symptom | None = None) -> Finding:
     """Return one finding for a `group` of diagnoses, of which the first is the worst.
 
     It has the wording of that diagnosis, unless `symptom` gives another.
@@ -357,27 +381,32 @@ def _finding(group: Sequence[Diagnosis], symptom: Symptom | None = None) -> Find
     text = symptom.text.format(
         member=member,
         ends=path_ends,
-        subjects=some([diagnosis.subject for diagnosis in same_check]),
+        subjects=shortened_list([diagnosis.subject for diagnosis in same_check]),
     )
 
     if worst.is_over:
-        clauses = [f'the trouble was "{text}"', _effect(given_up, is_path=is_path)]
+        clauses = [f'the trouble was "{text}"', _describe_duties(given_up, is_path=is_path)]
         subject = f"The network between {path_ends}" if is_path else f"Member {member}"
         text = f"{subject} has recovered; duties return after a waiting time"
     else:
-        measurement = symptom.measure.format(worst.amount) if worst.amount else ""
-        clauses = [measurement, worst.detail, _effect(given_up, is_path=is_path), symptom.remedy]
+        measurement = symptom.measurement.format(worst.amount) if worst.amount else ""
+        clauses = [
+            measurement,
+            worst.detail,
+            _describe_duties(given_up, is_path=is_path),
+            symptom.remedy,
+        ]
     return SICK(
         severity=WARNING if worst.is_over else symptom.severity,
         member="" if is_path else member,
         members=" ".join(worst.members),
-        part=symptom.part,
+        part=symptom.component,
         symptom=text,
         explanation="; ".join(filter(None, clauses)),
     )
 
 
-def _effect(given_up: Duty, *, is_path: bool) -> str:
+def _describe_duties(given_up: Duty, *, is_path: bool) -> str:
     """Return the clause that says which duties have moved to other members.
 
     `is_path` is true if the fault lies on the network path between two members.
@@ -389,5 +418,5 @@ def _effect(given_up: Duty, *, is_path: bool) -> str:
         return "it keeps its duties"
     if Duty.SLOTS in given_up:
         given_up &= ~Duty.AWAITED  # Its phrase says nearly the same as that of `SLOTS`.
-    *first, last = (phrase for duty, phrase in TAKEN_OVER.items() if duty in given_up)
+    *first, last = (phrase for duty, phrase in TAKEOVER_PHRASES.items() if duty in given_up)
     return "the others " + " and ".join(filter(None, (", ".join(first), last)))

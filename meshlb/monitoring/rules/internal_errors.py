@@ -7,7 +7,7 @@ from typing import Final
 from meshlb.logs.bugs import Bug
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 
-SHOWN_S: Final = 24 * 3_600.0
+RETENTION_S: Final = 24 * 3_600.0
 """How long a finding outlasts its latest error, so that an error at night is seen next morning."""
 
 INTERNAL_ERROR: Final = FindingType(
@@ -20,14 +20,14 @@ INTERNAL_ERROR: Final = FindingType(
 )
 
 
-def of_bugs(bugs: Iterable[Bug]) -> Iterator[Finding]:
+def bug_findings(bugs: Iterable[Bug]) -> Iterator[Finding]:
     """Yield a finding for each part of the program that has hit a bug recently.
 
     `bugs` must be in order of time, with the latest last.
     """
     by_part: dict[str, list[Bug]] = {}
     for bug in bugs:
-        if time.monotonic() - bug.last_at < SHOWN_S:
+        if time.monotonic() - bug.last_at < RETENTION_S:
             by_part.setdefault(bug.part, []).append(bug)
     for part, part_bugs in by_part.items():
         yield INTERNAL_ERROR(

@@ -14,7 +14,7 @@ from typing import Final
 
 from meshlb.cluster.backends.overrides import Overrides, Setting, target_of
 from meshlb.model import BackendName, BackendState, PoolName
-from meshlb.monitoring.facts.rollout_record import DRILL, LEASE_S, RolloutRecord, progress_in
+from meshlb.monitoring.facts.rollout_record import DRILL, LEASE_S, RolloutRecord, unpack_progress
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.upstream.pool import Pool
@@ -24,14 +24,14 @@ from meshlb.wire.messages import BackendOverride
 ROLLOUT: Final = Setting("rollout", RolloutRecord)
 """The cluster-wide record, one for each pool, in which a rollout or drill notes its changes."""
 
-LEFT_OUT: Final = FindingType(
+LEFT_OUT_OF_SERVICE: Final = FindingType(
     "left_behind",
     WARNING,
     "{pool}/{backend}",
     text="A {tool} has left backend {backend} of pool {pool} out of service",
     detail="check it, and run `meshlb ready {pool}/{backend}`",
 )
-INHERITED: Final = FindingType(
+INHERITED_OVERRIDE: Final = FindingType(
     "left_behind",
     WARNING,
     "{pool}/{backend} {order}",
@@ -39,7 +39,7 @@ INHERITED: Final = FindingType(
     " operator set earlier",
     detail="repeat that override, or run `meshlb {undo} {pool}/{backend}`",
 )
-UNWATCHED: Final = FindingType(
+UNWATCHED_CANARY: Final = FindingType(
     "left_behind",
     WARNING,
     "{pool}",
@@ -48,13 +48,13 @@ UNWATCHED: Final = FindingType(
 )
 
 
-class LeftBehind:
+class LeftoverOverrides:
     """Compares the records of rollouts and drills with the overrides that are in force."""
 
     def __init__(self, overrides: Overrides, pools: Callable[[], Mapping[PoolName, Pool]]) -> None:
         self._overrides = overrides
         self._pools = pools
-        self._seen_at: dict[tuple[str, int], float] = {}
+        self._first_seen_at: dict[tuple[str, int], float] = {}
         """The uptime at which each revision of a record was first seen, by (pool, timestamp).
 
         A running command keeps rewriting its record, so an old revision means that it has died.
@@ -63,17 +63,17 @@ class LeftBehind:
     def findings(self, evidence: Evidence) -> Iterator[Finding]:
         """Yield findings for inherited overrides, and for those of ended rollouts and drills."""
         now: float = evidence.status.uptime_s
-        previously_seen_at = self._seen_at
-        self._seen_at = {}
+        previously_seen_at = self._first_seen_at
+        self._first_seen_at = {}
         # The (pool, backend) pairs whose overrides are known to come from a rollout or a drill.
         accounted_for: set[tuple[str, str]] = set()
         for stored_record in self._overrides.settings(ROLLOUT):
             pool = PoolName(stored_record.scope)
             record = ROLLOUT.value_of(stored_record) or RolloutRecord()
             revision = (pool, stored_record.stamp_ms)
-            progress = progress_in(record._asdict())
-            self._seen_at[revision] = previously_seen_at.get(revision, now)
-            is_running = progress.process and now - self._seen_at[revision] < LEASE_S
+            progress = unpack_progress(record._asdict())
+            self._first_seen_at[revision] = previously_seen_at.get(revision, now)
+            is_running = progress.process and now - self._first_seen_at[revision] < LEASE_S
             if is_running:
                 accounted_for.update((pool, name) for name in progress.held)
             if is_running or (current_pool := self._pools().get(pool)) is None:
@@ -92,29 +92,31 @@ class LeftBehind:
                 if {latest.state, iso_time(latest.stamp_ms / 1000)} & {*recorded_marks}:
                     accounted_for.add((pool, name))
                     tool = "drill" if DRILL in recorded_marks else "rollout"
-                    yield LEFT_OUT(tool=tool, pool=pool, backend=name)
+                    yield LEFT_OUT_OF_SERVICE(tool=tool, pool=pool, backend=name)
 
             # A command that was killed may have set the weights just after its last record.
             until = iso_time(stored_record.stamp_ms / 1000 + LEASE_S * bool(progress.process))
             is_unfinished_canary = progress.plan and progress.weights
-            if is_unfinished_canary and _has_share(evidence, pool, set_before=until):
-                yield UNWATCHED(pool=pool)
+            if is_unfinished_canary and _has_split_weight(evidence, pool, set_before=until):
+                yield UNWATCHED_CANARY(pool=pool)
 
-        yield from self._inherited(but=accounted_for)
+        yield from self._inherited_findings(excluded=accounted_for)
 
-    def _inherited(self, *, but: set[tuple[str, str]]) -> Iterator[Finding]:
+    def _inherited_findings(self, *, excluded: set[tuple[str, str]]) -> Iterator[Finding]:
         """Yield findings for overrides of backends that may be other machines by now."""
-        for override in self._overrides.inherited():
+        for override in self._overrides.possibly_misapplied():
             pool, backend = target_of(override)[-2:]
-            if (pool, backend) not in but:
+            if (pool, backend) not in excluded:
                 is_state = isinstance(override, BackendOverride)
                 override_kind, undo_command = (
                     ("state", "ready") if is_state else ("weight", "weight --reset")
                 )
-                yield INHERITED(pool=pool, backend=backend, order=override_kind, undo=undo_command)
+                yield INHERITED_OVERRIDE(
+                    pool=pool, backend=backend, order=override_kind, undo=undo_command
+                )
 
 
-def _has_share(evidence: Evidence, pool: str, *, set_before: str) -> bool:
+def _has_split_weight(evidence: Evidence, pool: str, *, set_before: str) -> bool:
     """Return whether an override from `set_before` or earlier gives `pool` weight in a split."""
     return any(
         split_pool.name == pool and split_pool.weight

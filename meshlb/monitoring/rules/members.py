@@ -11,10 +11,10 @@ from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Fin
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.views import iso_time
 
-REFUTED_WITHIN_S: Final = 3.0
+SUSPECT_GRACE_S: Final = 3.0
 """How long a member must be suspect to be reported; during an upgrade it may miss a probe."""
 
-CLOCK_WRONG_S: Final = 10.0
+CLOCK_SKEW_WARNING_S: Final = 10.0
 """The clock skew above which a warning is given. Less may be just a busy node's late report."""
 
 CLOCKS_TO_COMPARE: Final = 2
@@ -25,7 +25,7 @@ CLOCK_REMEDY: Final = (
 )
 
 MINORITY: Final = FindingType("majority", ERROR, "This node is in a minority", detail="{reason}")
-UNMET: Final = FindingType(
+JOIN_ADDRESS_SILENT: Final = FindingType(
     "members_missing",
     WARNING,
     "No node answers at {address}",
@@ -59,7 +59,7 @@ CLOCKS_DIFFER: Final = FindingType(
 )
 
 
-def of_members(evidence: Evidence) -> Iterator[Finding]:
+def member_findings(evidence: Evidence) -> Iterator[Finding]:
     """Yield findings for missing members, a lost majority and conflicts of floating addresses."""
     status = evidence.status
     silent_addresses = ", ".join(status.unmet)  # The addresses in `cluster.join` without a node.
@@ -69,7 +69,7 @@ def of_members(evidence: Evidence) -> Iterator[Finding]:
         )
         yield MINORITY(reason=reason, severity=WARNING if evidence.is_joining else ERROR)
     for address in status.unmet:
-        yield UNMET(address=address, after_s=0.0 if status.quorate else ONLY_IF_OPEN)
+        yield JOIN_ADDRESS_SILENT(address=address, after_s=0.0 if status.quorate else ONLY_IF_OPEN)
 
     # A voter that has dropped out of the member list has not recovered, so keep its alert open.
     for name in sorted({*status.voters} - {member.name for member in evidence.members}):
@@ -79,7 +79,7 @@ def of_members(evidence: Evidence) -> Iterator[Finding]:
         since = iso_time(evidence.now - member.for_s)
         if member.state == "dead":
             yield DEAD(member=name, since=since)
-        elif member.state == "suspect" and member.for_s >= REFUTED_WITHIN_S:
+        elif member.state == "suspect" and member.for_s >= SUSPECT_GRACE_S:
             yield SUSPECT(member=name, since=since)
 
     for address, floating in status.addresses.items():
@@ -89,7 +89,9 @@ def of_members(evidence: Evidence) -> Iterator[Finding]:
             yield PERMANENT_ADDRESS(address=address, member=floating.permanent_at)
 
 
-def of_clocks(evidence: Evidence, tolerance_s: float = CLOCK_WRONG_S) -> Iterator[Finding]:
+def clock_findings(
+    evidence: Evidence, tolerance_s: float = CLOCK_SKEW_WARNING_S
+) -> Iterator[Finding]:
     """Yield findings for the clocks that are more than `tolerance_s` from the members' median."""
     offsets_s = {
         member.name: member.clock_ahead_s

@@ -14,20 +14,20 @@ from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingT
 from meshlb.monitoring.rules.blame import describe
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.outcomes import NAME_SERVER, REDIS_PORT, Reason
-from meshlb.text.name_lists import NAMES_SHOWN, some
+from meshlb.text.name_lists import NAMES_SHOWN, shortened_list
 from meshlb.views import iso_time
 
 OUTAGES_MAX: Final = 500
 """The most outages that become findings, because each is compared with all other findings."""
 
-CHANGE_BEFORE_S: Final = 120.0
+RECENT_CHANGE_S: Final = 120.0
 """A reload, push, upgrade or override is named if an outage began within this time after it."""
 
-OWN_PORTS: Final = {REDIS_PORT: "the Redis port", NAME_SERVER: "the name server"}
+BUILT_IN_LISTENERS: Final = {REDIS_PORT: "the Redis port", NAME_SERVER: "the name server"}
 """The descriptions of meshlb's own services, by the listener names that their clients count under.
 """
 
-EXPLAINS: Final = {
+EXPLAINED_REASONS: Final = {
     "certificates": {
         *(Reason.NOT_TLS, Reason.TLS_BROKEN_OFF, Reason.TLS_MISMATCH, Reason.TLS_FAILED),
         *(Reason.OWN_CERT_EXPIRED, Reason.OWN_CERT_REJECTED, Reason.CLIENT_CERT_MISSING),
@@ -52,7 +52,7 @@ CLIENTS_FAIL: Final = FindingType(
 )
 
 
-def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Finding]:
+def outage_findings(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Finding]:
     """Yield a finding for each outage; its causes are those of `others` that may explain it."""
     for outage in evidence.outages[:OUTAGES_MAX]:
         reasons = "; ".join(map(describe, outage.reasons[:NAMES_SHOWN]))
@@ -73,7 +73,7 @@ def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Findin
         yield CLIENTS_FAIL(
             severity=WARNING if outage.is_minor else ERROR,
             service="\n".join(outage.service),
-            scope=_subject(outage.scopes),
+            scope=_describe_scopes(outage.scopes),
             reasons=reasons,
             failed=outage.failed,
             clients=outage.failed + outage.served,
@@ -90,19 +90,19 @@ def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Findin
                     }
                 )
             ),
-            causes=(*causes[:NAMES_SHOWN], *_latest_change(evidence, outage)),
+            causes=(*causes[:NAMES_SHOWN], *_describe_preceding_change(evidence, outage)),
         )
 
 
-def _subject(scopes: Sequence[TrafficScope]) -> str:
+def _describe_scopes(scopes: Sequence[TrafficScope]) -> str:
     """Return where an outage is, in words such as "backends s1, s2 of pool app"."""
 
     def describe_label(label: str, values: Sequence[str]) -> str:
         """Return words such as "backends s1, s2"; empty if no scope names a value."""
         names = sorted({*values} - {"", EVERY_ROUTE})
-        if label == "listener" and names and names[0] in OWN_PORTS:
-            return OWN_PORTS[names[0]]
-        return f"{label}{'s' * (len(names) > 1)} {some(names)}" if names else ""
+        if label == "listener" and names and names[0] in BUILT_IN_LISTENERS:
+            return BUILT_IN_LISTENERS[names[0]]
+        return f"{label}{'s' * (len(names) > 1)} {shortened_list(names)}" if names else ""
 
     # `zip` turns the scopes into one tuple of values for each label.
     node, listener, route, pool, backend = map(
@@ -132,14 +132,14 @@ def _explains(finding: Finding, outage: Outage, evidence: Evidence) -> bool:
 
     # A finding about the whole node has to be an error that fits the reasons why clients fail.
     reasons = map(Reason.find, outage.reasons[:NAMES_SHOWN])
-    if finding.severity != ERROR or EXPLAINS.get(finding.kind, set()).isdisjoint(reasons):
+    if finding.severity != ERROR or EXPLAINED_REASONS.get(finding.kind, set()).isdisjoint(reasons):
         return False
     # A certificate also has to be one that the failing listener or pool uses.
     files = (str(file) for label_set in outage.label_sets for file in evidence.tls_files(label_set))
     return finding.kind != "certificates" or finding.about.get("file", "") in files
 
 
-def _touches(difference: str, outage: Outage) -> bool:
+def _concerns_outage(difference: str, outage: Outage) -> bool:
     """Return whether a change of the configuration concerns a listener or pool that fails.
 
     `difference` is a line of a reload's `changes`. It begins with the option's path in the TOML
@@ -156,16 +156,18 @@ def _touches(difference: str, outage: Outage) -> bool:
     return f"[{table}]" == outage.service.listener
 
 
-def _latest_change(evidence: Evidence, outage: Outage) -> Iterator[str]:
+def _describe_preceding_change(evidence: Evidence, outage: Outage) -> Iterator[str]:
     """Yield a sentence about the latest related change shortly before the outage, if any."""
-    earliest = iso_time(outage.since - CHANGE_BEFORE_S)
+    earliest = iso_time(outage.since - RECENT_CHANGE_S)
     latest = iso_time(outage.since)
     pools = {label_set.pool for label_set in outage.label_sets}
     for change in reversed(evidence.changes):
         text = change.text
         if isinstance(change.differences, list | tuple):
             related_differences = [
-                difference for difference in change.differences if _touches(difference, outage)
+                difference
+                for difference in change.differences
+                if _concerns_outage(difference, outage)
             ]
             is_related = bool(related_differences)
             text = f"A reload changed {', '.join(related_differences)}"

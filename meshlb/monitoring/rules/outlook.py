@@ -15,22 +15,22 @@ from meshlb.core.majorities import majority_of
 from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
 
-LOST_S: Final = 10.0
+REDUNDANCY_DELAY_S: Final = 10.0
 """How long redundancy must be lost to be a finding; an upgrade or a join takes less."""
 
-NEAR_SHARE: Final = 0.2
+DEFAULT_MARGIN_SHARE: Final = 0.2
 """By default, a limit is near once no more than this share of it is left."""
 
-SPACE: Final = "bytes"
-"""The value of `Fill.limit` for disk space."""
+DISK_SPACE: Final = "bytes"
+"""The value of `ResourceUsage.limit` for disk space."""
 
-DISK_SHARE: Final = 0.1
-DISK_BYTES: Final = 2 << 30
-DISK_INODES: Final = 100_000
+DISK_MARGIN_SHARE: Final = 0.1
+DISK_MARGIN_BYTES: Final = 2 << 30
+DISK_MARGIN_INODES: Final = 100_000
 """The margins of a disk: it is nearly full once neither the share nor the amount is left."""
 
-DOCTOR_SHARE: Final = 0.05
-DOCTOR_BYTES: Final = 1 << 30
+DOCTOR_MARGIN_SHARE: Final = 0.05
+DOCTOR_MARGIN_BYTES: Final = 1 << 30
 """The free share and amount of disk space that `meshlb doctor` wants; nodes may warn later."""
 
 NEAR_LIMIT: Final = FindingType(
@@ -71,7 +71,7 @@ LAST_BACKEND: Final = FindingType(
 ON_BACKUPS: Final = LAST_BACKEND.stage(
     WARNING, "Pool {pool} runs on its backups", detail="repair {failed}", grade=2
 )
-NONE_LEFT: Final = ON_BACKUPS.stage(WARNING, "Pool {pool} has no backend left")
+NO_BACKEND_LEFT: Final = ON_BACKUPS.stage(WARNING, "Pool {pool} has no backend left")
 LAST_HOLDER: Final = FindingType(
     "redundancy",
     WARNING,
@@ -79,10 +79,12 @@ LAST_HOLDER: Final = FindingType(
     text="Only {able} can hold the floating address {address}",
     detail="{why}",
 )
-NO_HOLDER: Final = LAST_HOLDER.stage(WARNING, "No node can hold the floating address {address}")
+NO_POSSIBLE_HOLDER: Final = LAST_HOLDER.stage(
+    WARNING, "No node can hold the floating address {address}"
+)
 
 
-class Fill(NamedTuple):
+class ResourceUsage(NamedTuple):
     """How much of a limited resource is in use, such as 900 of 1,024 file descriptors."""
 
     limit: str
@@ -90,49 +92,55 @@ class Fill(NamedTuple):
     where: str
     """Whose limit it is, such as "the disk with /var"; may be empty."""
     used: int
-    most: int
+    maximum: int
     remedy: str
     margin: float | None = None
-    """The remainder at which the limit counts as near; None means `NEAR_SHARE` of the limit."""
+    """The remainder at which the limit counts as near; None means `DEFAULT_MARGIN_SHARE` of the
+    limit.
+    """
 
     def is_near(self, factor: float = 1.0) -> bool:
         """Return whether at most `factor` times the margin is left."""
-        margin = NEAR_SHARE * self.most if self.margin is None else self.margin
-        return self.most > 0 and self.most - self.used <= factor * margin
+        margin = DEFAULT_MARGIN_SHARE * self.maximum if self.margin is None else self.margin
+        return self.maximum > 0 and self.maximum - self.used <= factor * margin
 
 
-def of_disk(path: Path, stats: os.statvfs_result) -> Iterator[Fill]:
+def disk_usages(path: Path, stats: os.statvfs_result) -> Iterator[ResourceUsage]:
     """Yield the usage of a disk's space and inodes; what is reserved for root counts as used."""
     total = stats.f_blocks * stats.f_frsize
     free = stats.f_bavail * stats.f_frsize
-    margin = min(DISK_BYTES, DISK_SHARE * total)
-    yield Fill(SPACE, f"the disk with {path}", total - free, total, "free some space", margin)
+    margin = min(DISK_MARGIN_BYTES, DISK_MARGIN_SHARE * total)
+    yield ResourceUsage(
+        DISK_SPACE, f"the disk with {path}", total - free, total, "free some space", margin
+    )
 
     total = stats.f_files
     free = stats.f_favail
-    margin = min(DISK_INODES, DISK_SHARE * total)
-    yield Fill("inodes", f"the disk with {path}", total - free, total, "delete some files", margin)
-
-
-def as_for_doctor(usage: Fill) -> Fill:
-    """Return `usage` with the margin of `meshlb doctor`, if it is about disk space."""
-    margin = max(DOCTOR_BYTES, DOCTOR_SHARE * usage.most)
-    return usage._replace(margin=margin) if usage.limit == SPACE else usage
-
-
-def of_near_limit(usage: Fill, after_s: float = 0.0) -> Finding:
-    """Return the finding for a resource that is nearly used up, to be reported `after_s`."""
-    limit = " of ".join(filter(None, (usage.limit, usage.where)))
-    return NEAR_LIMIT(
-        limit=limit, used=usage.used, most=usage.most, remedy=usage.remedy, after_s=after_s
+    margin = min(DISK_MARGIN_INODES, DISK_MARGIN_SHARE * total)
+    yield ResourceUsage(
+        "inodes", f"the disk with {path}", total - free, total, "delete some files", margin
     )
 
 
-def of_voters(
+def with_doctor_margin(usage: ResourceUsage) -> ResourceUsage:
+    """Return `usage` with the margin of `meshlb doctor`, if it is about disk space."""
+    margin = max(DOCTOR_MARGIN_BYTES, DOCTOR_MARGIN_SHARE * usage.maximum)
+    return usage._replace(margin=margin) if usage.limit == DISK_SPACE else usage
+
+
+def near_limit_finding(usage: ResourceUsage, after_s: float = 0.0) -> Finding:
+    """Return the finding for a resource that is nearly used up, to be reported `after_s`."""
+    limit = " of ".join(filter(None, (usage.limit, usage.where)))
+    return NEAR_LIMIT(
+        limit=limit, used=usage.used, most=usage.maximum, remedy=usage.remedy, after_s=after_s
+    )
+
+
+def voter_findings(
     voters: frozenset[str],
     live: set[str],
     proven: Collection[str],
-    after_s: float = LOST_S,
+    after_s: float = REDUNDANCY_DELAY_S,
     abstainers: Collection[str] = (),
     unconnected: Collection[str] = (),
 ) -> Iterator[Finding]:
@@ -163,7 +171,7 @@ def of_voters(
         yield finding_type(voting=len(voting), voters=len(voters), missing=missing, after_s=after_s)
 
 
-def of_pools(evidence: Evidence) -> Iterator[Finding]:
+def pool_redundancy_findings(evidence: Evidence) -> Iterator[Finding]:
     """Yield findings for pools that are down to their last backend, or to their backups.
 
     A healthy standby counts as a spare backend.
@@ -172,28 +180,30 @@ def of_pools(evidence: Evidence) -> Iterator[Finding]:
         if not (failed := [backend for backend in backends if backend.has_failed]):
             continue
         remaining = [
-            backend for backend in backends if backend.is_wanted and not backend.has_failed
+            backend for backend in backends if backend.is_in_service and not backend.has_failed
         ]
         failed_names = sorted(backend.name for backend in failed)
         if not any(backend.is_healthy for backend in remaining):
             # A pool that serves nobody has its own finding; see `rules.unserved`.
-            yield NONE_LEFT(pool=pool, failed=failed_names, after_s=ONLY_IF_OPEN)
+            yield NO_BACKEND_LEFT(pool=pool, failed=failed_names, after_s=ONLY_IF_OPEN)
             continue
 
         # The pool runs on its backups if a backend of a lower tier than the active one has failed.
-        active_tier = min(backend.backup for backend in remaining)
-        failed_preferred = [backend for backend in failed if backend.backup < active_tier]
+        active_tier = min(backend.backup_tier for backend in remaining)
+        failed_preferred = [backend for backend in failed if backend.backup_tier < active_tier]
         lost = failed if len(remaining) == 1 else failed_preferred
         if lost:
-            is_routine = all(backend.is_excused for backend in lost)
-            after_s = ONLY_IF_OPEN if is_routine else max(LOST_S, lost[0].role_known_s)
+            is_routine = all(backend.is_failure_expected for backend in lost)
+            after_s = (
+                ONLY_IF_OPEN if is_routine else max(REDUNDANCY_DELAY_S, lost[0].standby_detection_s)
+            )
             finding_type = ON_BACKUPS if failed_preferred else LAST_BACKEND
             yield finding_type(
                 pool=pool, left=remaining[0].name, failed=failed_names, after_s=after_s
             )
 
 
-def of_address(
+def floating_address_findings(
     address: str, candidates: Collection[str], failures: Sequence[str]
 ) -> Iterator[Finding]:
     """Yield a finding if failures leave at most one node that can hold a floating address.
@@ -202,7 +212,10 @@ def of_address(
     """
     if len(candidates) == 1 and failures:
         yield LAST_HOLDER(
-            address=address, able=min(candidates), why="; ".join(failures), after_s=LOST_S
+            address=address,
+            able=min(candidates),
+            why="; ".join(failures),
+            after_s=REDUNDANCY_DELAY_S,
         )
     elif not candidates:
-        yield NO_HOLDER(address=address, why="; ".join(failures), after_s=ONLY_IF_OPEN)
+        yield NO_POSSIBLE_HOLDER(address=address, why="; ".join(failures), after_s=ONLY_IF_OPEN)

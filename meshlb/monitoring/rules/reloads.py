@@ -10,7 +10,7 @@ from typing import Final
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
 
-HALF_WAY_S: Final = 5.0
+NEW_SECRET_GRACE_S: Final = 5.0
 """How long `keys rotate --stolen` may take between writing `# Stolen` and the new secret."""
 
 RELOAD_FAILED: Final = FindingType(
@@ -25,7 +25,7 @@ STOLEN_SECRETS: Final = FindingType(
     "Stolen secrets still work",
     detail="run `meshlb keys rotate --stolen` on the remaining machines",
 )
-LEFTOVER_NOTE: Final = FindingType(
+NEW_SECRET_MISSING: Final = FindingType(
     "stolen_secrets",
     WARNING,
     "Stolen secrets may still work: the `secrets_file` has a `# Stolen` line, but no new secret",
@@ -38,7 +38,7 @@ REVOKED_CREDENTIAL: Final = FindingType(
     "The credential `{credential}` is revoked, so its clients are refused",
     detail="put the current one or a new one into {path}, and send the node a SIGHUP",
 )
-OTHER_FILE: Final = FindingType(
+CONFIG_DIFFERS: Final = FindingType(
     "other_files",
     WARNING,
     "Member {member} uses another configuration",
@@ -55,17 +55,17 @@ ROTATION_FAILED: Final = FindingType(
 )
 
 
-def of_changes(evidence: Evidence) -> Iterator[Finding]:
+def config_change_findings(evidence: Evidence) -> Iterator[Finding]:
     """Yield findings for failed reloads, rotations and upgrades, and differing configurations."""
     config = evidence.status.config
     upgrade = evidence.status.upgrade
     if config.faults:
         yield RELOAD_FAILED(why="; ".join(config.faults), since=config.failed_at)
     for member, reason in config.differing.items():
-        yield OTHER_FILE(member=member, why=reason)
+        yield CONFIG_DIFFERS(member=member, why=reason)
 
     if evidence.lacks_new_secret:
-        yield LEFTOVER_NOTE(after_s=HALF_WAY_S)
+        yield NEW_SECRET_MISSING(after_s=NEW_SECRET_GRACE_S)
     elif evidence.has_stolen_secrets:
         yield STOLEN_SECRETS()
     for file in evidence.refused_credentials:

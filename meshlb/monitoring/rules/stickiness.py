@@ -12,7 +12,7 @@ from meshlb.core.affinity.samples import RuleFlaw
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 
-_DETAILS: Final = {
+_FLAW_DETAILS: Final = {
     RuleFlaw.WRONG_NAME: "backends set the cookie {cookie}, but the rule looks for {keys}",
     RuleFlaw.KEY_MISSING: "the rule looks for {keys}, but requests of a session come without it",
     RuleFlaw.KEY_CHANGES: "the rule looks for {keys}, which changes between a client's requests",
@@ -37,7 +37,7 @@ NOT_STICKY: Final = {
         WARNING,
         "{pool}",
         text="The sticky rule of pool {pool} does not work",
-        detail=_DETAILS[flaw],
+        detail=_FLAW_DETAILS[flaw],
     )
     for flaw in RuleFlaw
 }
@@ -50,7 +50,7 @@ DUPLICATE_IDS: Final = FindingType(
     detail="{count} at this node in the last minutes; their requests go to the first issuer",
 )
 
-SPLIT: Final = FindingType(
+SPLIT_ROOM: Final = FindingType(
     "split_rooms",
     WARNING,
     "{pool}",
@@ -58,21 +58,23 @@ SPLIT: Final = FindingType(
     detail="{count} at this node; if clients share the key {key}, as in a room or a document,"
     " set shared = true in its sticky rule",
 )
-NOT_CLOSED: Final = SPLIT.stage(
-    WARNING, SPLIT.text, detail="{count} at this node could not be closed; look for a stuck process"
+SPLIT_ROOM_NOT_CLOSED: Final = SPLIT_ROOM.stage(
+    WARNING,
+    SPLIT_ROOM.text,
+    detail="{count} at this node could not be closed; look for a stuck process",
 )
 
-SPLIT_S: Final = 10.0
+SPLIT_ROOM_DELAY_S: Final = 10.0
 """How long connections may be at another backend than their pin, as during `drain --move`."""
 
-NOT_CLOSED_S: Final = 90.0
+NOT_CLOSED_DELAY_S: Final = 90.0
 """The same limit for a sticky rule with `shared = true`.
 
 Such a rule closes the misplaced connections itself, but lets a slow gRPC call finish.
 """
 
 
-def of_split_rooms(misplaced: Iterable[tuple[str, KeyRule, int]]) -> Iterator[Finding]:
+def split_room_findings(misplaced: Iterable[tuple[str, KeyRule, int]]) -> Iterator[Finding]:
     """Yield a finding for each pool where clients that share a key may be on different backends.
 
     Each item of `misplaced` has a pool, a sticky rule, and the number of its connections that are
@@ -81,28 +83,30 @@ def of_split_rooms(misplaced: Iterable[tuple[str, KeyRule, int]]) -> Iterator[Fi
     findings_by_pool: dict[str, Finding] = {}
     for pool, rule, count in misplaced:
         if rule.is_shared:
-            findings_by_pool[pool] = NOT_CLOSED(pool=pool, count=count, after_s=NOT_CLOSED_S)
+            findings_by_pool[pool] = SPLIT_ROOM_NOT_CLOSED(
+                pool=pool, count=count, after_s=NOT_CLOSED_DELAY_S
+            )
         elif not rule.kind.is_personal:  # A key that belongs to one user cannot name a room.
-            findings_by_pool[pool] = SPLIT(
-                pool=pool, count=count, key=_key_of(rule), after_s=SPLIT_S
+            findings_by_pool[pool] = SPLIT_ROOM(
+                pool=pool, count=count, key=_describe_key(rule), after_s=SPLIT_ROOM_DELAY_S
             )
     yield from findings_by_pool.values()
 
 
-def of_stickiness(checks: Mapping[str, RuleCheck]) -> Iterator[Finding]:
+def stickiness_findings(checks: Mapping[str, RuleCheck]) -> Iterator[Finding]:
     """Yield a finding for each pool whose traffic shows that its sticky rule does not work."""
     for pool, check in checks.items():
         if check.fault is not None:
-            keys = [_key_of(rule) for rule in check.rules]
+            keys = [_describe_key(rule) for rule in check.rules]
             yield NOT_STICKY[check.fault.flaw](pool=pool, cookie=check.fault.cookie, keys=keys)
 
 
-def of_duplicate_ids(counts: Mapping[str, int]) -> Iterator[Finding]:
+def duplicate_id_findings(counts: Mapping[str, int]) -> Iterator[Finding]:
     """Yield a finding for each pool where a `learn` rule got one session id from two backends."""
     for pool, count in counts.items():
         yield DUPLICATE_IDS(pool=pool, count=count)
 
 
-def _key_of(rule: KeyRule) -> str:
+def _describe_key(rule: KeyRule) -> str:
     """Return what a sticky rule uses as the session key, such as the name of a cookie."""
     return rule.kind.described_as or rule.name

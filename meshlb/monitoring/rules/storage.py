@@ -9,13 +9,13 @@ from typing import Final
 from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
 
-PINS: Final = FindingType(
+PINS_UNSAVED: Final = FindingType(
     "disk",
     ERROR,
     "The stick table cannot be saved",
     detail="{reason}; {waiting:,} records are only in memory",
 )
-VALUES: Final = FindingType(
+VALUES_UNSAVED: Final = FindingType(
     "disk",
     ERROR,
     "Values cannot be saved, so Redis clients are refused",
@@ -28,8 +28,10 @@ MISSED_WRITES: Final = FindingType(
     "This node has missed writes, so Redis clients are refused",
     detail="bring back {voters}, or give these writes up with `meshlb forget`",
 )
-VOTES: Final = FindingType("disk", ERROR, "This node cannot save its votes", detail="{reason}")
-SET_ASIDE: Final = FindingType(
+VOTES_UNSAVED: Final = FindingType(
+    "disk", ERROR, "This node cannot save its votes", detail="{reason}"
+)
+STORE_SET_ASIDE: Final = FindingType(
     "disk",
     WARNING,
     "A damaged store was set aside",
@@ -37,21 +39,21 @@ SET_ASIDE: Final = FindingType(
 )
 
 
-def of_storage(evidence: Evidence) -> Iterator[Finding]:
+def storage_findings(evidence: Evidence) -> Iterator[Finding]:
     """Yield findings for data that cannot be saved, missed writes, and damaged stores."""
     pin_store = evidence.status.store
     values = evidence.status.values
     if not pin_store.written:
-        yield PINS(reason=pin_store.reason, waiting=pin_store.waiting)
+        yield PINS_UNSAVED(reason=pin_store.reason, waiting=pin_store.waiting)
 
     votes_after_s = 0.0
     if values is not None and not values.written:
-        yield VALUES(reason=values.reason)
+        yield VALUES_UNSAVED(reason=values.reason)
         # That finding says that the node does not vote, so unsaved votes need no new alert.
         votes_after_s = ONLY_IF_OPEN
     if values is not None and evidence.awaited_voters:
         yield MISSED_WRITES(voters=", ".join(evidence.awaited_voters))
-    if evidence.votes_unsaved:
-        yield VOTES(reason=evidence.votes_unsaved, after_s=votes_after_s)
+    if evidence.vote_storage_error:
+        yield VOTES_UNSAVED(reason=evidence.vote_storage_error, after_s=votes_after_s)
     if evidence.unusable_stores:
-        yield SET_ASIDE(files=list(evidence.unusable_stores))
+        yield STORE_SET_ASIDE(files=list(evidence.unusable_stores))

@@ -16,7 +16,7 @@ NOT_TRANSPARENT: Final = FindingType(
 )
 
 
-def of_transparency(faults: Iterable[tuple[str, str]]) -> Iterator[Finding]:
+def transparency_findings(faults: Iterable[tuple[str, str]]) -> Iterator[Finding]:
     """Yield one finding for each pool among `faults`, which are pairs of a pool and a reason."""
     for pool, reason in dict(faults).items():
         yield NOT_TRANSPARENT(pool=pool, reason=reason)

@@ -23,18 +23,18 @@ _HTTP_EFFECT = "get 503"
 _EFFECTS = {"http": _HTTP_EFFECT, "tcp": "are disconnected", "udp": "get no answer"}
 """What clients notice if no backend accepts them, by the protocol of their listener."""
 
-NONE_UP: Final = FindingType(
+NO_BACKEND_UP: Final = FindingType(
     "not_served",
     ERROR,
     "No backend of pool {pool} is up, so clients {effect}",
     detail="{why}",
     grade=2,
 )
-ALL_DRAINING: Final = NONE_UP.stage(
+ALL_DRAINING: Final = NO_BACKEND_UP.stage(
     ERROR, "No backend of pool {pool} is up, so new clients {effect}", grade=1
 )
-EMPTY: Final = NONE_UP.stage(ERROR, "Pool {pool} has no backend, so clients {effect}")
-WEIGHTLESS: Final = NONE_UP.stage(
+POOL_EMPTY: Final = NO_BACKEND_UP.stage(ERROR, "Pool {pool} has no backend, so clients {effect}")
+ALL_WEIGHTS_ZERO: Final = NO_BACKEND_UP.stage(
     ERROR,
     "All backends of pool {pool} that are up have the weight 0, so new clients {effect};"
     " `meshlb weight` changes that",
@@ -47,16 +47,16 @@ POOL_FULL: Final = FindingType(
     detail="its backends have {taken:,} requests, all that `max_connections` allows, and"
     " {waiting:,} more are waiting",
 )
-NO_ROOM: Final = POOL_FULL.stage(
+POOL_WITHOUT_CAPACITY: Final = POOL_FULL.stage(
     ERROR, "Pool {pool} has no room", detail="no backend takes clients"
 )
-STRICT: Final = FindingType(
+STRICT_MODE_REFUSES: Final = FindingType(
     "not_served",
     ERROR,
     'New sessions are refused without a majority (`mode = "strict"`)',
     detail="{why}",
 )
-NO_HOLDER: Final = FindingType(
+ADDRESS_NOT_HELD: Final = FindingType(
     "not_served", ERROR, "No client is served at {address}", detail="no node holds the address{why}"
 )
 LISTENER_FULL: Final = FindingType(
@@ -83,7 +83,7 @@ ADDRESS_ABSENT: Final = FindingType(
 )
 
 
-def why_pool(
+def unserved_pool_finding(
     name: str,
     settings: "PoolSettings",
     backends: tuple[BackendView, ...],
@@ -102,7 +102,7 @@ def why_pool(
     effect = _effect_on_clients(protocols)
     up_backends = [backend for backend in backends if backend.state is BackendState.UP]
     if up_backends and not any(backend.weight for backend in up_backends):
-        return WEIGHTLESS(pool=name, effect=effect, why="")
+        return ALL_WEIGHTS_ZERO(pool=name, effect=effect, why="")
 
     up_backends = [backend for backend in up_backends if backend.weight]
     if up_backends:
@@ -126,15 +126,15 @@ def why_pool(
         if discovery is not None and discovery.source.startswith("k8s:"):
             source = f"{discovery.source} has no pod that is ready"
         fault = f" ({discovery.reason})" if discovery is not None and discovery.reason else ""
-        return EMPTY(pool=name, effect=effect, why=source + fault)
+        return POOL_EMPTY(pool=name, effect=effect, why=source + fault)
 
     # The pool has backends, but none is up.
-    states = [_describe(backend) for backend in backends[:BACKENDS_NAMED_MAX]]
+    states = [_describe_state(backend) for backend in backends[:BACKENDS_NAMED_MAX]]
     if len(backends) > len(states):
         states.append(f"and {len(backends) - len(states):,} more are not up either")
     is_draining = any(backend.state is BackendState.DRAINING for backend in backends)
     since = iso_time(time.time() - min(backend.for_s for backend in backends))
-    finding_type = ALL_DRAINING if is_draining else NONE_UP
+    finding_type = ALL_DRAINING if is_draining else NO_BACKEND_UP
     return finding_type(pool=name, effect=effect, why=", ".join(states), since=since)
 
 
@@ -153,7 +153,7 @@ def _effect_on_clients(protocols: Collection[str]) -> str:
     return " or ".join(effects) or _HTTP_EFFECT
 
 
-def _describe(backend: BackendView) -> str:
+def _describe_state(backend: BackendView) -> str:
     state = {BackendState.MAINTENANCE: "in maintenance"}.get(backend.state, backend.state.value)
     return f"{backend.name} is {state}" + (f" ({backend.reason})" if backend.reason else "")
 
@@ -182,7 +182,7 @@ def full_listeners(
     return reasons
 
 
-def why_node(
+def unserved_node_findings(
     *,
     is_strict: bool,
     minority: str,
@@ -200,19 +200,19 @@ def why_node(
         full: the listeners that accept no new clients, each with the reason; see `full_listeners`.
     """
     if is_strict:
-        yield STRICT(why=minority)
+        yield STRICT_MODE_REFUSES(why=minority)
     for address, floating in addresses.items():
         # An address that is permanently configured on a member's machine has its own finding.
         if floating.holder is None and not floating.permanent_at:
             reason = f"; this node cannot take it: {floating.why_not}" if floating.why_not else ""
-            yield NO_HOLDER(address=address, why=reason)
+            yield ADDRESS_NOT_HELD(address=address, why=reason)
     for listener, reason in full.items():
         yield LISTENER_FULL(listener=listener, why=reason)
     for listener, count in unrouted.items():
         yield UNROUTED(listener=listener, count=count, requests="request" + "s" * (count != 1))
 
 
-def of_absent_addresses(hosts: Iterable[str], settings: Settings) -> Iterator[Finding]:
+def absent_address_findings(hosts: Iterable[str], settings: Settings) -> Iterator[Finding]:
     """Yield a finding for each of `hosts`, the configured IP addresses that the machine lacks.
 
     It is only a warning if nothing but the admin API binds to that address.

@@ -12,7 +12,7 @@ from meshlb.net.addresses.interfaces import Interfaces, interfaces_for
 from meshlb.net.addresses.neighbours import Neighbours
 
 PROBES: Final = 3
-PROBE_S: Final = 0.4
+PROBE_INTERVAL_S: Final = 0.4
 """The number of probes for each address, as one may get lost, and the time between them."""
 
 
@@ -34,8 +34,8 @@ async def machines_using(addresses: Sequence[IpInterface]) -> dict[str, str]:
     async def probe(host: str, interface_index: int) -> None:
         for _ in range(PROBES):
             with suppress(OSError):
-                other = await neighbours.other_with(ip_address(host), interface_index, PROBE_S)
-                if other is not None and other.has_it:
+                other = await neighbours.probe(ip_address(host), interface_index, PROBE_INTERVAL_S)
+                if other is not None and other.has_address:
                     mac_by_ip[host] = other.hardware_address
                     return
 

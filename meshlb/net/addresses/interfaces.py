@@ -59,22 +59,22 @@ _SKIP_STATISTICS: Final = 0x8
 _ROUTE: Final = struct.Struct("=BBxxxxxxI")
 """`struct rtmsg`: the family, the prefix length of the destination, and the flags of a route."""
 _RTA_DESTINATION, _RTA_SOURCE, _RTA_INTERFACE, _RTA_GATEWAY = 1, 2, 4, 5
-_FAR_AWAY: Final = (ip_address("203.0.113.254"), ip_address("2001:db8:ffff:ffff::1"))
+_DEFAULT_ROUTE_TARGETS: Final = (ip_address("203.0.113.254"), ip_address("2001:db8:ffff:ffff::1"))
 """An IPv4 and an IPv6 documentation address, which only a default route is expected to cover. Their
 routes are looked up to find the default routes; nothing is sent there.
 """
-_NO_ROUTE: Final = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EACCES, errno.EINVAL)
+_NO_ROUTE_ERRNOS: Final = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EACCES, errno.EINVAL)
 """The errors for a missing route, and for `unreachable`, `prohibit` and `blackhole` routes."""
 
 _NEIGHBOUR: Final = struct.Struct("=BxxxIHBB")
 """`struct ndmsg`: the family, interface, state, flags and type of a neighbour."""
 _NDA_DESTINATION, _NDA_HARDWARE_ADDRESS, _NDA_VLAN, _NDA_INTERFACE, _NDA_MASTER = 1, 2, 5, 8, 9
-_ANSWERED: Final = 0x02 | 0x04 | 0x08 | 0x10 | 0x80
+_RESOLVED_STATES: Final = 0x02 | 0x04 | 0x08 | 0x10 | 0x80
 """States of neighbours whose hardware address is known (`NUD_REACHABLE` to `NUD_PERMANENT`)."""
 
-_ON_TOP: Final = {"vlan", "macvlan", "ipvlan"}
+_STACKED_KINDS: Final = {"vlan", "macvlan", "ipvlan"}
 """Kinds of interfaces that send through another interface of the same machine."""
-_VIRTUAL: Final = {"tun", "veth"}
+_VIRTUAL_KINDS: Final = {"tun", "veth"}
 """Kinds of interfaces that lead to virtual machines and containers."""
 
 _IFA_ADDRESS: Final = 1
@@ -194,13 +194,14 @@ def permanent_among(
         for entry in unleased
         if entry.address.ip in floating_ips
         and not any(
-            _replaces(other, entry, unleased) and stays_without(other, entry) for other in primaries
+            _can_replace(other, entry, unleased) and stays_without(other, entry)
+            for other in primaries
         )
     )
     return list(dict.fromkeys(permanent))
 
 
-def _replaces(
+def _can_replace(
     other: InterfaceAddress, candidate: InterfaceAddress, unleased: Sequence[InterfaceAddress]
 ) -> bool:
     """Return whether `other` keeps the machine in the network of `candidate`, if that goes.
@@ -239,7 +240,7 @@ def _replaces(
     )
 
 
-def _movable(
+def _without_permanent(
     floating: Sequence[IpInterface], present: Sequence[InterfaceAddress]
 ) -> list[IpInterface]:
     """Return the `floating` addresses that are not permanent; see `permanent_among`."""
@@ -256,7 +257,7 @@ def interfaces_for(
     its link, as nobody would reach them here. Also leave out the machine's own addresses (see
     `permanent_among`). `present` are all addresses that the machine has now.
     """
-    floating = _movable(floating, present)
+    floating = _without_permanent(floating, present)
     floating_ips = {address.ip for address in floating}
     own_addresses = [
         entry
@@ -283,7 +284,7 @@ def networks_of(
     floating: Sequence[IpInterface], present: Sequence[InterfaceAddress]
 ) -> dict[str, InterfaceAddress]:
     """Map each subnet with a floating address to this machine's own address there, even if down."""
-    floating_ips = {address.ip for address in _movable(floating, present)}
+    floating_ips = {address.ip for address in _without_permanent(floating, present)}
     # Later entries overwrite earlier ones, so an interface with a link wins, and then the lowest
     # index.
     return {
@@ -309,7 +310,7 @@ class Interfaces:
     def __init__(self) -> None:
         """Open the netlink socket only when it is needed, since a sandbox may forbid it."""
         self._socket: socket.socket | None = None
-        self._number = 0
+        self._sequence = 0
         """The netlink sequence number of the latest request."""
 
     def close(self) -> None:
@@ -320,10 +321,10 @@ class Interfaces:
 
     def addresses(self) -> list[InterfaceAddress]:
         """Return all addresses of all interfaces."""
-        connected_interfaces = self._connected()
-        default_interfaces = self._with_default_route()
+        connected_interfaces = self._connected_interfaces()
+        default_interfaces = self._default_route_interfaces()
         body = _ADDRESS.pack(socket.AF_UNSPEC, 0, 0, 0, 0)
-        found = [_read(answer) for answer in self._ask(_RTM_GETADDR, _DUMP, body)]
+        found = [_parse_address(answer) for answer in self._request(_RTM_GETADDR, _DUMP, body)]
         return [
             entry._replace(
                 is_connected=entry.interface in connected_interfaces,
@@ -332,38 +333,38 @@ class Interfaces:
             for entry in found
         ]
 
-    def _with_default_route(self) -> dict[int, int]:
+    def _default_route_interfaces(self) -> dict[int, int]:
         """Return the interface of the default route, for each IP version that has such a route."""
         found: dict[int, int] = {}
-        for destination in _FAR_AWAY:
+        for destination in _DEFAULT_ROUTE_TARGETS:
             with contextlib.suppress(OSError):  # There is no route.
                 found[destination.version] = self._route(destination, b"").interface
         return found
 
-    def _connected(self) -> set[int]:
+    def _connected_interfaces(self) -> set[int]:
         """Return the interfaces that are up and have a link."""
         body = _LINK.pack(socket.AF_UNSPEC, 0, 0, 0, 0)
-        body += _attribute(_IFLA_EXT_MASK, struct.pack("=I", _SKIP_STATISTICS))
-        links = [_LINK.unpack_from(answer) for answer in self._ask(_RTM_GETLINK, _DUMP, body)]
+        body += _pack_attribute(_IFLA_EXT_MASK, struct.pack("=I", _SKIP_STATISTICS))
+        links = [_LINK.unpack_from(answer) for answer in self._request(_RTM_GETLINK, _DUMP, body)]
         return {index for _, _, index, flags, _ in links if flags & _RUNNING}
 
     def gateways(self, index: int) -> list[str]:
         """Return the default gateways of an interface: at most one for IPv4 and one for IPv6."""
         found = []
-        for destination in _FAR_AWAY:
+        for destination in _DEFAULT_ROUTE_TARGETS:
             with contextlib.suppress(OSError):  # There is no route.
-                interface_filter = _attribute(_RTA_INTERFACE, struct.pack("=I", index))
+                interface_filter = _pack_attribute(_RTA_INTERFACE, struct.pack("=I", index))
                 found.append(self._route(destination, interface_filter).gateway)
         return [*filter(None, found)]
 
     def default_route(self, source: IPv4Address | IPv6Address) -> DefaultRoute | None:
         """Return the default route for packets from `source`, in any table; None without one."""
         try:
-            destination = _FAR_AWAY[1 if source.version == 6 else 0]
-            return self._route(destination, _attribute(_RTA_SOURCE, source.packed))
+            destination = _DEFAULT_ROUTE_TARGETS[1 if source.version == 6 else 0]
+            return self._route(destination, _pack_attribute(_RTA_SOURCE, source.packed))
         except OSError as error:
             # Without a socket, the error is from opening it, and says nothing about routes.
-            if self._socket is None or error.errno not in _NO_ROUTE:
+            if self._socket is None or error.errno not in _NO_ROUTE_ERRNOS:
                 raise
             return None
 
@@ -373,23 +374,23 @@ class Interfaces:
         `restriction` is a packed netlink attribute that restricts the look-up, or empty.
         """
         family = socket.AF_INET if destination.version == 4 else socket.AF_INET6
-        body = _ROUTE.pack(family, destination.max_prefixlen, 0) + _attribute(
+        body = _ROUTE.pack(family, destination.max_prefixlen, 0) + _pack_attribute(
             _RTA_DESTINATION, destination.packed
         )
-        (answer,) = self._ask(_RTM_GETROUTE, 0, body + restriction, answers=1)
-        route = _attributes(answer, _ROUTE.size)
+        (answer,) = self._request(_RTM_GETROUTE, 0, body + restriction, answers=1)
+        route = _parse_attributes(answer, _ROUTE.size)
         gateway = str(ip_address(route[_RTA_GATEWAY])) if _RTA_GATEWAY in route else ""
         return DefaultRoute(int.from_bytes(route.get(_RTA_INTERFACE, b""), sys.byteorder), gateway)
 
     def neighbours(self, index: int) -> list[str]:
         """Return the IP addresses in an interface's neighbour table whose MAC address is known."""
         body = _NEIGHBOUR.pack(socket.AF_UNSPEC, index, 0, 0, 0)
-        body += _attribute(_NDA_INTERFACE, struct.pack("=I", index))
+        body += _pack_attribute(_NDA_INTERFACE, struct.pack("=I", index))
         found = []
-        for answer in self._ask(_RTM_GETNEIGH, _DUMP, body):
+        for answer in self._request(_RTM_GETNEIGH, _DUMP, body):
             _, interface, state, _, _ = _NEIGHBOUR.unpack_from(answer)
-            address = _attributes(answer, _NEIGHBOUR.size).get(_NDA_DESTINATION)
-            if interface == index and state & _ANSWERED and address is not None:
+            address = _parse_attributes(answer, _NEIGHBOUR.size).get(_NDA_DESTINATION)
+            if interface == index and state & _RESOLVED_STATES and address is not None:
                 found.append(ip_address(address))
         return [str(ip) for ip in found if not ip.is_multicast]
 
@@ -402,33 +403,37 @@ class Interfaces:
         vlans = [0, 1]  # 0 stands for no VLAN. Ports without a configured VLAN are in VLAN 1.
         # Descend from a VLAN or similar interface to the one that carries its traffic.
         link = self._link(index)
-        while link.kind in _ON_TOP and link.below:
+        while link.kind in _STACKED_KINDS and link.parent_index:
             vlans = [link.vlan, *vlans] if link.vlan else vlans
-            index = link.below
-            link = self._link(link.below)
+            index = link.parent_index
+            link = self._link(link.parent_index)
         if link.kind != "bridge":
             return None
 
         # Look the address up in the bridge's forwarding database.
         body = _NEIGHBOUR.pack(socket.AF_BRIDGE, 0, 0, 0, 0)
-        body += _attribute(_NDA_HARDWARE_ADDRESS, bytes.fromhex(hardware_address.replace(":", "")))
-        body += _attribute(_NDA_MASTER, struct.pack("=I", index))
+        body += _pack_attribute(
+            _NDA_HARDWARE_ADDRESS, bytes.fromhex(hardware_address.replace(":", ""))
+        )
+        body += _pack_attribute(_NDA_MASTER, struct.pack("=I", index))
         for vlan in vlans:
-            tag = _attribute(_NDA_VLAN, struct.pack("=H", vlan)) if vlan else b""
+            tag = _pack_attribute(_NDA_VLAN, struct.pack("=H", vlan)) if vlan else b""
             with contextlib.suppress(OSError):  # The machine was not seen in this VLAN.
-                for answer in self._ask(_RTM_GETNEIGH, 0, body + tag, answers=1):
+                for answer in self._request(_RTM_GETNEIGH, 0, body + tag, answers=1):
                     port = _NEIGHBOUR.unpack_from(answer)[1]
-                    return BridgePort(port, self._link(port).kind in _VIRTUAL)
+                    return BridgePort(port, self._link(port).kind in _VIRTUAL_KINDS)
         return None
 
     def _link(self, index: int) -> "_Link":
         """Return the kind, the parent interface and the VLAN id of an interface."""
         body = _LINK.pack(socket.AF_UNSPEC, 0, index, 0, 0)
-        body += _attribute(_IFLA_EXT_MASK, struct.pack("=I", _SKIP_STATISTICS))
-        (answer,) = self._ask(_RTM_GETLINK, 0, body, answers=1)
-        attributes = _attributes(answer, _LINK.size)
-        link_info = _attributes(attributes.get(_IFLA_LINKINFO, b""), 0)
-        vlan = _attributes(link_info.get(_IFLA_INFO_DATA, b""), 0).get(_IFLA_VLAN_ID, bytes(2))
+        body += _pack_attribute(_IFLA_EXT_MASK, struct.pack("=I", _SKIP_STATISTICS))
+        (answer,) = self._request(_RTM_GETLINK, 0, body, answers=1)
+        attributes = _parse_attributes(answer, _LINK.size)
+        link_info = _parse_attributes(attributes.get(_IFLA_LINKINFO, b""), 0)
+        vlan = _parse_attributes(link_info.get(_IFLA_INFO_DATA, b""), 0).get(
+            _IFLA_VLAN_ID, bytes(2)
+        )
         return _Link(
             link_info.get(_IFLA_INFO_KIND, b"").rstrip(b"\0").decode(),
             int.from_bytes(attributes.get(_IFLA_LINK, b""), sys.byteorder),
@@ -443,9 +448,9 @@ class Interfaces:
         """
         flags = _NODAD | _NOPREFIXROUTE if address.version == 6 else 0
         # A preferred lifetime of 0 makes the address deprecated.
-        attributes = _attribute(_IFA_CACHEINFO, _LIFETIMES.pack(0, valid_s, 0, 0))
-        attributes += _attribute(_IFA_FLAGS, struct.pack("=I", flags))
-        self._change(_RTM_NEWADDR, _REPLACE | _CREATE, _about(address, index) + attributes)
+        attributes = _pack_attribute(_IFA_CACHEINFO, _LIFETIMES.pack(0, valid_s, 0, 0))
+        attributes += _pack_attribute(_IFA_FLAGS, struct.pack("=I", flags))
+        self._change(_RTM_NEWADDR, _REPLACE | _CREATE, _pack_address(address, index) + attributes)
 
     def remove(self, address: IpInterface, index: int) -> None:
         """Remove an address; do nothing if it is gone."""
@@ -453,7 +458,7 @@ class Interfaces:
         # process's copy. So remove each copy as the kernel lists it.
         for entry in self.addresses():
             if entry.interface == index and entry.address.ip == address.ip:
-                self._change(_RTM_DELADDR, 0, _about(entry.address, index))
+                self._change(_RTM_DELADDR, 0, _pack_address(entry.address, index))
 
     def remove_copies(self, address: IpInterface, index: int) -> None:
         """Remove the copies of an IPv4 address that have a network prefix; keep `add`'s /32."""
@@ -463,23 +468,25 @@ class Interfaces:
             if entry.interface == index and entry.address.ip == address.ip and entry.has_network:
                 # The kernel compares the prefix length only if IFA_ADDRESS is given.
                 body = _ADDRESS.pack(socket.AF_INET, entry.address.network.prefixlen, 0, 0, index)
-                body += _attribute(_IFA_LOCAL, address.packed)
-                self._change(_RTM_DELADDR, 0, body + _attribute(_IFA_ADDRESS, address.packed))
+                body += _pack_attribute(_IFA_LOCAL, address.packed)
+                self._change(_RTM_DELADDR, 0, body + _pack_attribute(_IFA_ADDRESS, address.packed))
 
-    def _change(self, kind: int, flags: int, body: bytes) -> None:
+    def _change(self, request_type: int, flags: int, body: bytes) -> None:
         """Send a request that changes an address; raise `InterfaceError` if it is refused."""
         try:
-            for _ in self._ask(kind, _ACK | flags, body):
+            for _ in self._request(request_type, _ACK | flags, body):
                 pass
         except OSError as error:
-            if kind == _RTM_DELADDR and error.errno == errno.EADDRNOTAVAIL:
+            if request_type == _RTM_DELADDR and error.errno == errno.EADDRNOTAVAIL:
                 return  # The address is gone already.
             reason = describe(error)
             if error.errno == errno.EPERM:
                 reason += "; this needs CAP_NET_ADMIN"
             raise InterfaceError(reason) from error
 
-    def _ask(self, kind: int, flags: int, body: bytes, *, answers: int = 0) -> Iterator[bytes]:
+    def _request(
+        self, request_type: int, flags: int, body: bytes, *, answers: int = 0
+    ) -> Iterator[bytes]:
         """Send one netlink request, and yield the body of each message of the kernel's reply.
 
         Args:
@@ -490,9 +497,11 @@ class Interfaces:
         """
         if self._socket is None:
             self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
-        self._number += 1
+        self._sequence += 1
         size = _HEADER.size + len(body)
-        self._socket.send(_HEADER.pack(size, kind, _REQUEST | flags, self._number, 0) + body)
+        self._socket.send(
+            _HEADER.pack(size, request_type, _REQUEST | flags, self._sequence, 0) + body
+        )
 
         while True:
             datagram = self._socket.recv(ANSWER_BYTES_MAX)
@@ -501,7 +510,7 @@ class Interfaces:
                 size, reply_type, _, sequence, _ = _HEADER.unpack_from(datagram)
                 content = datagram[_HEADER.size : size]
                 datagram = datagram[(size + 3) & ~3 :]
-                if sequence != self._number:
+                if sequence != self._sequence:
                     continue  # It belongs to an earlier request that was aborted.
                 # An "error" has a negative errno, or 0 as an acknowledgement.
                 if reply_type == _NLMSG_ERROR and (code := struct.unpack_from("=i", content)[0]):
@@ -517,7 +526,7 @@ class Interfaces:
 class _Link(NamedTuple):
     kind: str
     """The kind of a virtual interface; empty for hardware."""
-    below: int
+    parent_index: int
     """The index of the interface that this one sends through; 0 if there is none."""
     vlan: int
     """The VLAN id, if this is a VLAN interface."""
@@ -532,34 +541,34 @@ def local_ips() -> set[IPv4Address | IPv6Address]:
         return set()
 
 
-def removal(address: IpInterface, index: int) -> bytes:
+def removal_request(address: IpInterface, index: int) -> bytes:
     """Return a netlink message with which another process can remove an address."""
-    body = _about(address, index)
+    body = _pack_address(address, index)
     return _HEADER.pack(_HEADER.size + len(body), _RTM_DELADDR, _REQUEST | _ACK, 0, 0) + body
 
 
-def _about(address: IpInterface, index: int) -> bytes:
+def _pack_address(address: IpInterface, index: int) -> bytes:
     """Return the body of a netlink request about an address on an interface.
 
     An IPv4 address is given as a /32. To remove it, the kernel does not need its real prefix.
     """
-    local = _attribute(_IFA_LOCAL, address.packed)
+    local = _pack_attribute(_IFA_LOCAL, address.packed)
     if address.version == 4:
         return _ADDRESS.pack(socket.AF_INET, address.max_prefixlen, 0, 0, index) + local
     head = _ADDRESS.pack(socket.AF_INET6, address.network.prefixlen, 0, 0, index)
-    return head + local + _attribute(_IFA_ADDRESS, address.packed)
+    return head + local + _pack_attribute(_IFA_ADDRESS, address.packed)
 
 
-def _attribute(kind: int, value: bytes) -> bytes:
+def _pack_attribute(kind: int, value: bytes) -> bytes:
     """Pack a netlink attribute, padded to a multiple of 4 bytes."""
     size = _ATTRIBUTE.size + len(value)
     return _ATTRIBUTE.pack(size, kind) + value + bytes(-size % 4)
 
 
-def _read(answer: bytes) -> InterfaceAddress:
+def _parse_address(answer: bytes) -> InterfaceAddress:
     """Parse the kernel's message about one address; `Interfaces.addresses` adds the rest."""
     _, prefix_length, flags, _, index = _ADDRESS.unpack_from(answer)
-    values = _attributes(answer, _ADDRESS.size)
+    values = _parse_attributes(answer, _ADDRESS.size)
     # On a point-to-point link, IFA_ADDRESS is the address of the other end.
     packed = values.get(_IFA_LOCAL, values.get(_IFA_ADDRESS, b""))
     lifetimes = values.get(_IFA_CACHEINFO)
@@ -572,13 +581,13 @@ def _read(answer: bytes) -> InterfaceAddress:
     )
 
 
-def _attributes(message: bytes, at: int) -> dict[int, bytes]:
-    """Return the netlink attributes that begin at the offset `at`, by their type."""
+def _parse_attributes(message: bytes, offset: int) -> dict[int, bytes]:
+    """Return the netlink attributes that begin at the offset `offset`, by their type."""
     values: dict[int, bytes] = {}
-    while at + _ATTRIBUTE.size <= len(message):
-        size, kind = _ATTRIBUTE.unpack_from(message, at)
-        values[kind] = message[at + _ATTRIBUTE.size : at + size]
-        at += (size + 3) & ~3  # Attributes are padded to a multiple of 4 bytes.
+    while offset + _ATTRIBUTE.size <= len(message):
+        size, kind = _ATTRIBUTE.unpack_from(message, offset)
+        values[kind] = message[offset + _ATTRIBUTE.size : offset + size]
+        offset += (size + 3) & ~3  # Attributes are padded to a multiple of 4 bytes.
     return values
 
 

@@ -51,10 +51,10 @@ class NetworkNamespace:
             OSError: as for `isolate`.
         """
         # `unshare` also moves this thread into the new namespace, so return afterwards.
-        original = _current()
+        original = _open_current()
         try:
             _unshare(_CLONE_NEWNET)
-            self.descriptor = _current()
+            self.descriptor = _open_current()
             enter(original)
         finally:
             os.close(original)
@@ -67,7 +67,7 @@ class NetworkNamespace:
     @contextmanager
     def entered(self) -> Iterator[None]:
         """Enter the namespace for a block; sockets and child processes made there stay inside."""
-        original = _current()
+        original = _open_current()
         try:
             enter(self.descriptor)
             yield
@@ -115,6 +115,6 @@ def _unshare(flags: int) -> None:
         raise OSError(error_number, os.strerror(error_number))
 
 
-def _current() -> int:
+def _open_current() -> int:
     """Open a descriptor for the network namespace of this thread."""
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)

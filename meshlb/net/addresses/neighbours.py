@@ -26,16 +26,16 @@ import trio
 
 from meshlb.bounded import keep_newest
 
-ANSWER_S: Final = 1.0
+ANSWER_TIMEOUT_S: Final = 1.0
 """The default time that neighbours have to answer, for checks that are not urgent."""
 
-HEARD_MAX: Final = 16
+RECENT_SENDERS_MAX: Final = 16
 """How many senders of recent requests are remembered for each interface, to be probed later.
 
 A few of them are enough to see whether anybody is there.
 """
 
-_UNREAD_MAX: Final = 1_000
+_QUEUED_MESSAGES_MAX: Final = 1_000
 """The most queued messages that are read from a socket at once; its buffer holds fewer."""
 
 _ETHERNET: Final = 1  # The hardware type.
@@ -49,14 +49,14 @@ _REQUEST, _REPLY = 1, 2
 _SOLICITATION, _ADVERTISEMENT = 135, 136  # ICMPv6 types.
 _OVERRIDE: Final = 0x2000_0000  # The flag that makes neighbours replace a cached MAC address.
 _SOURCE_LINK_LAYER_ADDRESS, _TARGET_LINK_LAYER_ADDRESS, _NONCE = 1, 2, 14
-_HOPS: Final = 255
+_HOP_LIMIT: Final = 255
 """Neighbours ignore messages that have passed a router, which lowers the hop limit from 255."""
 _ALL_NODES: Final = "ff02::1"
 _ICMP6_FILTER: Final = 1
 _MESSAGE_BYTES_MAX: Final = 2_048
 
 _SIOCGIFFLAGS, _SIOCGIFHWADDR = 0x8913, 0x8927
-_INTERFACE: Final = struct.Struct("16sH14s")
+_IFREQ: Final = struct.Struct("16sH14s")
 """`struct ifreq`: the name of an interface; then its flags, or the type of its hardware address and
 that address.
 """
@@ -70,15 +70,15 @@ class NeighbourMachine(NamedTuple):
     """Another machine that has an address, or is about to take it."""
 
     hardware_address: str
-    has_it: bool
+    has_address: bool
     """Whether it has the address. If not, it probes for the address, as a machine does before
     taking it.
     """
-    is_first: bool
+    has_lower_mac: bool
     """Whether its MAC address is lower than that of the interface here, which breaks ties."""
 
 
-_Read = Callable[[bytes, bytes], tuple[bytes, bool] | None]
+_Parser = Callable[[bytes, bytes], tuple[bytes, bool] | None]
 """A parser that is called with a message and a packed IP address. It returns the MAC address of a
 machine that has or wants that IP address, and whether the machine has it; or None if the message is
 about something else.
@@ -94,22 +94,22 @@ class Neighbours:
 
     def __init__(self) -> None:
         """Open nothing yet."""
-        self._sender: socket.socket | None = None
+        self._announce_socket: socket.socket | None = None
         """The packet socket for ARP announcements."""
-        self._listening: defaultdict[tuple[Ip, int], list[socket.socket]] = defaultdict(list)
+        self._idle_sockets: defaultdict[tuple[Ip, int], list[socket.socket]] = defaultdict(list)
         """Idle sockets for reuse, by the probed IP address and the interface index."""
-        self._heard: defaultdict[int, dict[str, None]] = defaultdict(dict)
+        self._recent_senders: defaultdict[int, dict[str, None]] = defaultdict(dict)
         """The IP addresses that have sent requests, by interface index; the latest one is last."""
 
     def close(self) -> None:
         """Close all sockets."""
-        for sockets in self._listening.values():
+        for sockets in self._idle_sockets.values():
             for sock in sockets:
                 sock.close()
-        self._listening.clear()
-        if self._sender is not None:
-            self._sender.close()
-            self._sender = None
+        self._idle_sockets.clear()
+        if self._announce_socket is not None:
+            self._announce_socket.close()
+            self._announce_socket = None
 
     def announce(self, address: Ip, index: int) -> None:
         """Announce once that an address is here. The caller repeats this, as messages may get lost.
@@ -123,21 +123,21 @@ class Neighbours:
             return  # Not Ethernet; for instance a tunnel, whose single neighbour never asks.
 
         if isinstance(address, IPv4Address):
-            if self._sender is None:
-                self._sender = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
+            if self._announce_socket is None:
+                self._announce_socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
             for operation in (_REQUEST, _REPLY):  # Some machines heed one, some the other.
-                frame = _arp(own_mac, address.packed, address.packed, operation)
-                self._sender.sendto(frame, (name, _ARP))
+                frame = _arp_frame(own_mac, address.packed, address.packed, operation)
+                self._announce_socket.sendto(frame, (name, _ARP))
             return
 
-        with _raw(index) as raw:
+        with _open_icmp_socket(index) as raw:
             raw.bind((str(address), 0, 0, index))
             message = struct.pack("!BBHI", _ADVERTISEMENT, 0, 0, _OVERRIDE) + address.packed
             message += struct.pack("!BB", _TARGET_LINK_LAYER_ADDRESS, 1) + own_mac
             raw.sendto(message, (_ALL_NODES, 0, 0, index))  # The kernel adds the checksum.
 
-    async def other_with(
-        self, address: Ip, index: int, timeout_s: float = ANSWER_S
+    async def probe(
+        self, address: Ip, index: int, timeout_s: float = ANSWER_TIMEOUT_S
     ) -> NeighbourMachine | None:
         """Probe for `address` on the interface `index`, and wait for another machine's reaction.
 
@@ -148,22 +148,23 @@ class Neighbours:
         """
         name = socket.if_indextoname(index)
         own_mac = _hardware_address(name)
-        if own_mac is None or _speaks_no_arp(name):
+        if own_mac is None or _is_arp_disabled(name):
             raise OSError(f"{name} does not support ARP")
 
-        idle_sockets = self._listening[address, index]
-        sock = idle_sockets.pop() if idle_sockets else _listening(address, index, name)
+        idle_sockets = self._idle_sockets[address, index]
+        sock = idle_sockets.pop() if idle_sockets else _open_listening_socket(address, index, name)
         try:
-            self._read_unread(sock, index)
+            self._drain(sock, index)
             if isinstance(address, IPv4Address):
                 # A probe has 0.0.0.0 as its sender, so that it changes no neighbour's cache.
-                sock.send(_arp(own_mac, bytes(4), address.packed, _REQUEST))
-                return await _first(sock, own_mac, timeout_s, address, _read_arp)
+                sock.send(_arp_frame(own_mac, bytes(4), address.packed, _REQUEST))
+                return await _await_probe_result(sock, own_mac, timeout_s, address, _parse_arp)
             nonce = struct.pack("!BB", _NONCE, 1) + os.urandom(6)
             sock.sendto(
-                _solicitation(own_mac, address) + nonce, (str(_group(address)), 0, 0, index)
+                _solicitation(own_mac, address) + nonce,
+                (str(_solicited_node_group(address)), 0, 0, index),
             )
-            return await _first(sock, own_mac, timeout_s, address, _read_icmp)
+            return await _await_probe_result(sock, own_mac, timeout_s, address, _parse_icmp)
         except OSError:
             sock.close()  # The interface may be replaced soon.
             raise
@@ -177,10 +178,10 @@ class Neighbours:
         This sends nothing. It only reads the sockets of earlier probes, so it finds nothing before
         the first probe for that address.
         """
-        parse = _read_arp if isinstance(address, IPv4Address) else _read_icmp
-        for sock in self._listening[address, index]:
+        parse = _parse_arp if isinstance(address, IPv4Address) else _parse_icmp
+        for sock in self._idle_sockets[address, index]:
             with suppress(OSError):  # Everything has been read, or the interface is down.
-                for _ in range(_UNREAD_MAX):
+                for _ in range(_QUEUED_MESSAGES_MAX):
                     message, _ = _receive(sock)
                     if message and (found := parse(message, address.packed)):
                         mac, has_address = found
@@ -196,19 +197,19 @@ class Neighbours:
         Raises:
             OSError: the interface is down, or this process lacks the privilege.
         """
-        idle_sockets = self._listening[address, index]
+        idle_sockets = self._idle_sockets[address, index]
         if not idle_sockets:
-            idle_sockets.append(_listening_to_icmp(address, index))
-        self._read_unread(idle_sockets[0], index)
+            idle_sockets.append(_open_discovery_socket(address, index))
+        self._drain(idle_sockets[0], index)
 
-    def heard(self, index: int) -> list[str]:
+    def recent_senders(self, index: int) -> list[str]:
         """Return the IP addresses that have sent requests on an interface, the latest one first.
 
         Recording begins with the first probe on that interface.
         """
-        return [*self._heard[index]][::-1]
+        return [*self._recent_senders[index]][::-1]
 
-    async def answering(
+    async def resolve(
         self, hosts: Collection[str], index: int, own: IPv4Address | None, timeout_s: float
     ) -> dict[str, str]:
         """Resolve the neighbours `hosts`; return the MAC address of each one that answers.
@@ -226,13 +227,13 @@ class Neighbours:
         """
         name = socket.if_indextoname(index)
         hardware_address = _hardware_address(name)
-        if hardware_address is None or _speaks_no_arp(name):
+        if hardware_address is None or _is_arp_disabled(name):
             return {}
 
         targets = [ip_address(host) for host in hosts]
         deadline = trio.current_time() + timeout_s
         mac_by_ip = dict[str, str]()
-        waiting: list[tuple[_Listener, dict[bytes, str]]] = []
+        waiting: list[tuple[_BorrowedSocket, dict[bytes, str]]] = []
         try:
             # These sockets serve many addresses, so they are kept under the all-zero address.
             for unspecified in (IPv4Address(0), IPv6Address(0)):
@@ -241,21 +242,25 @@ class Neighbours:
                 }
                 if not target_ips or (own is None and unspecified.version == 4):
                     continue
-                idle_sockets = self._listening[unspecified, index]
-                sock = idle_sockets.pop() if idle_sockets else _listening(unspecified, index, name)
-                waiting.append((_Listener(sock, idle_sockets), target_ips))
-                self._read_unread(sock, index)
+                idle_sockets = self._idle_sockets[unspecified, index]
+                sock = (
+                    idle_sockets.pop()
+                    if idle_sockets
+                    else _open_listening_socket(unspecified, index, name)
+                )
+                waiting.append((_BorrowedSocket(sock, idle_sockets), target_ips))
+                self._drain(sock, index)
                 for packed in target_ips:
                     if own is not None and unspecified.version == 4:
-                        sock.send(_arp(hardware_address, own.packed, packed, _REQUEST))
+                        sock.send(_arp_frame(hardware_address, own.packed, packed, _REQUEST))
                     else:
                         ip = IPv6Address(packed)
                         solicitation = _solicitation(hardware_address, ip)
-                        sock.sendto(solicitation, (str(_group(ip)), 0, 0, index))
+                        sock.sendto(solicitation, (str(_solicited_node_group(ip)), 0, 0, index))
 
             # All requests are out, so the two IP versions share the time-out.
             for borrowed, target_ips in waiting:
-                mac_by_ip |= await _answers(borrowed.sock, target_ips, deadline)
+                mac_by_ip |= await _collect_answers(borrowed.sock, target_ips, deadline)
         except OSError:
             for borrowed, _ in waiting:
                 borrowed.sock.close()  # The interface may be replaced soon.
@@ -263,29 +268,29 @@ class Neighbours:
         finally:
             for borrowed, _ in waiting:
                 if borrowed.sock.fileno() >= 0:
-                    borrowed.free.append(borrowed.sock)
+                    borrowed.idle_sockets.append(borrowed.sock)
         return mac_by_ip
 
-    def _read_unread(self, sock: socket.socket, index: int) -> None:
+    def _drain(self, sock: socket.socket, index: int) -> None:
         """Discard the messages that are queued in `sock`, but record who has sent requests.
 
         Old messages must not be taken for answers to the next request.
         """
-        recent_senders = self._heard[index]
-        for _ in range(_UNREAD_MAX):
+        recent_senders = self._recent_senders[index]
+        for _ in range(_QUEUED_MESSAGES_MAX):
             try:
                 _, sender = _receive(sock)
             except BlockingIOError:
                 break
             if sender:
-                keep_newest(recent_senders, sender, None, HEARD_MAX)
+                keep_newest(recent_senders, sender, None, RECENT_SENDERS_MAX)
 
 
-class _Listener(NamedTuple):
+class _BorrowedSocket(NamedTuple):
     """A socket that is in use, and the list to give it back to."""
 
     sock: socket.socket
-    free: list[socket.socket]
+    idle_sockets: list[socket.socket]
     """The list of idle sockets to which `sock` returns after use."""
 
 
@@ -317,13 +322,13 @@ def _receive(sock: socket.socket) -> tuple[bytes, str]:
     return message, str(IPv4Address(message[28:32])) if has_sender_ip else ""
 
 
-def _listening(address: Ip, index: int, name: str) -> socket.socket:
+def _open_listening_socket(address: Ip, index: int, name: str) -> socket.socket:
     if isinstance(address, IPv4Address):
-        return _listening_to_arp(name)
-    return _listening_to_icmp(address, index)
+        return _open_arp_socket(name)
+    return _open_discovery_socket(address, index)
 
 
-def _listening_to_arp(name: str) -> socket.socket:
+def _open_arp_socket(name: str) -> socket.socket:
     sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     sock.setblocking(False)
     try:
@@ -334,19 +339,19 @@ def _listening_to_arp(name: str) -> socket.socket:
     return sock
 
 
-def _listening_to_icmp(address: IPv6Address, index: int) -> socket.socket:
+def _open_discovery_socket(address: IPv6Address, index: int) -> socket.socket:
     """Open a socket that receives neighbour advertisements, and solicitations for `address`."""
     # The ICMPv6 filter has a bit for each of the 256 types of message, which blocks that type.
     blocked_types = (1 << 256) - 1 - (1 << _ADVERTISEMENT) - (1 << _SOLICITATION)
     filter_words = [blocked_types >> shift & 0xFFFF_FFFF for shift in range(0, 256, 32)]
-    raw = _raw(index)
+    raw = _open_icmp_socket(index)
     raw.setblocking(False)
     try:
         # Otherwise it also receives from the neighbours on other interfaces, such as VLANs.
         name = os.fsencode(socket.if_indextoname(index))
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, name)
         raw.setsockopt(socket.IPPROTO_ICMPV6, _ICMP6_FILTER, struct.pack("=8I", *filter_words))
-        membership = _group(address).packed + struct.pack("=I", index)
+        membership = _solicited_node_group(address).packed + struct.pack("=I", index)
         raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, membership)
         raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_LOOP, 0)
     except OSError:
@@ -355,20 +360,20 @@ def _listening_to_icmp(address: IPv6Address, index: int) -> socket.socket:
     return raw
 
 
-def _raw(index: int) -> socket.socket:
+def _open_icmp_socket(index: int) -> socket.socket:
     """Open a raw ICMPv6 socket that multicasts on the interface `index`."""
     raw = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
-    raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, _HOPS)
+    raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, _HOP_LIMIT)
     raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF, index)
     return raw
 
 
-def _group(address: IPv6Address) -> IPv6Address:
+def _solicited_node_group(address: IPv6Address) -> IPv6Address:
     """Return the multicast group that every machine with this address joins (RFC 4291, 2.7.1)."""
     return IPv6Address(int(IPv6Address("ff02::1:ff00:0")) | int(address) & 0xFF_FFFF)
 
 
-async def _answers(
+async def _collect_answers(
     sock: socket.socket, target_ips: dict[bytes, str], deadline: float
 ) -> dict[str, str]:
     """Collect answers until the deadline; return the MAC address of each IP that has answered.
@@ -391,7 +396,7 @@ async def _answers(
             # Only a reply counts; the ARP operation is at offset 20.
             if not message or (is_arp and message[20:22] != struct.pack("!H", _REPLY)):
                 continue
-            parse = _read_arp if is_arp else _read_icmp
+            parse = _parse_arp if is_arp else _parse_icmp
             answer = parse(message, packed)
             if answer is None:
                 continue
@@ -401,8 +406,8 @@ async def _answers(
     return mac_by_ip
 
 
-async def _first(
-    sock: socket.socket, own_mac: bytes, timeout_s: float, address: Ip, parse: _Read
+async def _await_probe_result(
+    sock: socket.socket, own_mac: bytes, timeout_s: float, address: Ip, parse: _Parser
 ) -> NeighbourMachine | None:
     """Return the first machine that has `address`; if there is none, the last one that wants it."""
     deadline = trio.current_time() + timeout_s
@@ -425,7 +430,7 @@ async def _first(
         mac, has_address = found
         if mac not in own_hardware_addresses():
             other = NeighbourMachine(mac.hex(":"), has_address, mac < own_mac)
-            if other.has_it:
+            if other.has_address:
                 return other
             last_prober = other
 
@@ -435,7 +440,7 @@ def _solicitation(own_mac: bytes, address: IPv6Address) -> bytes:
     return message + struct.pack("!BB", _SOURCE_LINK_LAYER_ADDRESS, 1) + own_mac
 
 
-def _arp(own_mac: bytes, sender_ip: bytes, target_ip: bytes, operation: int) -> bytes:
+def _arp_frame(own_mac: bytes, sender_ip: bytes, target_ip: bytes, operation: int) -> bytes:
     """Return a broadcast Ethernet frame with an ARP packet; the IP addresses are packed."""
     ethernet_header = _BROADCAST + own_mac + struct.pack("!H", _ARP)
     arp_header = _ARP_HEAD + struct.pack("!H", operation)
@@ -443,7 +448,7 @@ def _arp(own_mac: bytes, sender_ip: bytes, target_ip: bytes, operation: int) -> 
     return ethernet_header + arp_header + own_mac + sender_ip + target_mac + target_ip
 
 
-def _read_arp(frame: bytes, address: bytes) -> tuple[bytes, bool] | None:
+def _parse_arp(frame: bytes, address: bytes) -> tuple[bytes, bool] | None:
     """Return the sender's MAC address, and whether it has `address` or only probes for it.
 
     A machine that sends from the address has it, even if the frame is a request. Return None if the
@@ -459,7 +464,7 @@ def _read_arp(frame: bytes, address: bytes) -> tuple[bytes, bool] | None:
     return frame[22:28], sender_ip == address
 
 
-def _read_icmp(message: bytes, address: bytes) -> tuple[bytes, bool] | None:
+def _parse_icmp(message: bytes, address: bytes) -> tuple[bytes, bool] | None:
     """Return the sender's MAC address, and whether it has `address` or only probes for it.
 
     Return None unless the ICMPv6 message is an advertisement or a probe for that address.
@@ -487,17 +492,17 @@ def own_hardware_addresses() -> list[bytes]:
 
 def _hardware_address(name: str) -> bytes | None:
     """Return the hardware address of an interface; None if it is not Ethernet."""
-    kind, address = _ask_kernel(_SIOCGIFHWADDR, name)
+    kind, address = _interface_ioctl(_SIOCGIFHWADDR, name)
     return address[:6] if kind == _ETHERNET else None
 
 
-def _speaks_no_arp(name: str) -> bool:
-    return bool(_ask_kernel(_SIOCGIFFLAGS, name)[0] & _NOARP)
+def _is_arp_disabled(name: str) -> bool:
+    return bool(_interface_ioctl(_SIOCGIFFLAGS, name)[0] & _NOARP)
 
 
-def _ask_kernel(command: int, name: str) -> tuple[int, bytes]:
+def _interface_ioctl(command: int, name: str) -> tuple[int, bytes]:
     """Run an ioctl on the interface `name`; return the number and the bytes of the result."""
-    request = _INTERFACE.pack(os.fsencode(name), 0, b"")
+    request = _IFREQ.pack(os.fsencode(name), 0, b"")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
-        _, number, payload = _INTERFACE.unpack(fcntl.ioctl(any_socket, command, request))
+        _, number, payload = _IFREQ.unpack(fcntl.ioctl(any_socket, command, request))
     return number, payload

@@ -18,7 +18,7 @@ _IPV6: Final = struct.Struct("!IHBB")
 _TCP: Final = struct.Struct("!2s2sIIBBHHH")
 """Ports, sequence, acknowledgement, header length, flags, window, checksum, urgent pointer."""
 
-_HOPS: Final = 64
+_HOP_LIMIT: Final = 64
 _ACK: Final = 0x10
 
 
@@ -31,9 +31,9 @@ class Tickler:
         Raises:
             OSError: this machine does not have the address, or this process lacks the privilege.
         """
-        self._is_old = address.version == 4
+        self._is_ipv4 = address.version == 4
         self._address = address.packed
-        family = socket.AF_INET if self._is_old else socket.AF_INET6
+        family = socket.AF_INET if self._is_ipv4 else socket.AF_INET6
         self._socket = socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW)
         try:
             self._socket.setblocking(False)
@@ -58,7 +58,7 @@ class Tickler:
                 finds it plausible and does not answer, so the next call should use a very different
                 one.
         """
-        family = socket.AF_INET if self._is_old else socket.AF_INET6
+        family = socket.AF_INET if self._is_ipv4 else socket.AF_INET6
         for connection in connections:
             client_ip = connection[2:-2]
             packet = self.packet(connection, sequence)
@@ -90,11 +90,11 @@ class Tickler:
             0,
         )
 
-        if self._is_old:
+        if self._is_ipv4:
             # 0x45 is version 4, and a header of five words.
-            header = _IPV4.pack(0x45, 0, 0, 0, 0, _HOPS, socket.IPPROTO_TCP, 0)
+            header = _IPV4.pack(0x45, 0, 0, 0, 0, _HOP_LIMIT, socket.IPPROTO_TCP, 0)
         else:
-            header = _IPV6.pack(6 << 28, _TCP.size, socket.IPPROTO_TCP, _HOPS)
+            header = _IPV6.pack(6 << 28, _TCP.size, socket.IPPROTO_TCP, _HOP_LIMIT)
         return header + address_pair + segment
 
 

@@ -61,13 +61,15 @@ class AdminSocket:
                     self.place.path.unlink()
 
 
-def open_own(bind: Address | UnixPath) -> AdminSocket | None:
+def open_local_socket(bind: Address | UnixPath) -> AdminSocket | None:
     """Open the additional Unix socket for local commands; see the module `own_socket`.
 
     Return None if the admin API's address `bind` is not the default one, or if none of the socket's
     paths can be used.
     """
-    locations = own_socket.places() if str(bind) == own_socket.USUAL else ()
+    locations = (
+        own_socket.candidate_paths() if str(bind) == own_socket.DEFAULT_ADMIN_ADDRESS else ()
+    )
     for location in locations:
         path = Path(location)
         with contextlib.suppress(OSError, ListenError):

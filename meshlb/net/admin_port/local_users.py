@@ -14,19 +14,19 @@ from trio.socket import SocketType
 
 from meshlb.net.sockets.tcp_connections import HELD, owner_of
 
-TABLES: Final = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
+PROC_TCP_TABLES: Final = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 """The kernel's lists of the sockets in this network namespace (proc(5)), for machines without
 sock_diag."""
 
-UNNAMED: Final = 65_534
+OVERFLOW_UID: Final = 65_534
 """The user id that stands for all unmapped users in a container with a user namespace
 (user_namespaces(7))."""
 
-Ends = tuple[str, int]
+HostPort = tuple[str, int]
 """The IP address and the port of one end of a connection."""
 
 
-def is_owners(connection: socket | SocketType) -> bool:
+def is_root_or_own_user(connection: socket | SocketType) -> bool:
     """Return whether root or this process's own user is at the other end; False if unknown."""
     if connection.family == AF_UNIX:
         return True
@@ -39,11 +39,12 @@ def is_owners(connection: socket | SocketType) -> bool:
         connection.getpeername()
     except OSError:
         return False
-    # In a user namespace, the id `UNNAMED` may stand for any unmapped user, so it proves nothing.
-    return uid == 0 or (uid == os.geteuid() and (uid != UNNAMED or _maps_all_users()))
+    # In a user namespace, the id `OVERFLOW_UID` may stand for any unmapped user, so it proves
+    # nothing.
+    return uid == 0 or (uid == os.geteuid() and (uid != OVERFLOW_UID or _maps_all_users()))
 
 
-def user_of(client: Ends, server: Ends) -> int | None:
+def user_of(client: HostPort, server: HostPort) -> int | None:
     """Return the user id of the client connected from `client`; None if it is not local."""
     with suppress(OSError):
         return owner_of(client, server)
@@ -53,7 +54,7 @@ def user_of(client: Ends, server: Ends) -> int | None:
         (_kernel_format(client, is_mapped), _kernel_format(server, is_mapped))
         for is_mapped in (False, True)
     }
-    for table in TABLES:
+    for table in PROC_TCP_TABLES:
         with suppress(FileNotFoundError), table.open() as lines:
             next(lines)  # Skip the heading.
             for line in lines:
@@ -65,7 +66,7 @@ def user_of(client: Ends, server: Ends) -> int | None:
     return None
 
 
-def _kernel_format(address: Ends, is_mapped: bool) -> str:
+def _kernel_format(address: HostPort, is_mapped: bool) -> str:
     """Format an address as /proc/net/tcp does: 32-bit words in the byte order of x86 and ARM.
 
     With `is_mapped`, an IPv4 address is written as an IPv4-mapped IPv6 address.

@@ -8,19 +8,19 @@ each command looks for the socket.
 import os
 from typing import Final
 
-USUAL: Final = "127.0.0.1:7900"
+DEFAULT_ADMIN_ADDRESS: Final = "127.0.0.1:7900"
 """The default address of the admin API."""
 
-_OF_SYSTEM: Final = "/run/meshlb"
+_SYSTEM_RUNTIME_DIR: Final = "/run/meshlb"
 
 
-def places() -> list[str]:
+def candidate_paths() -> list[str]:
     """Return the possible paths of the socket, the likeliest first.
 
     Each network namespace has its own, as it has its own default address. The list is empty if the
     namespace cannot be identified.
     """
-    folders = [_OF_SYSTEM]
+    folders = [_SYSTEM_RUNTIME_DIR]
     runtime_dir = os.environ.get("XDG_RUNTIME_DIR")
     if runtime_dir and os.geteuid():  # Not for root, who may have inherited it from another user.
         folders.append(f"{runtime_dir}/meshlb")

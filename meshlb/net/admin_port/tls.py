@@ -14,10 +14,10 @@ import trio
 from meshlb.config import Settings
 from meshlb.config.schema.tls import PortTlsSettings
 from meshlb.logs.throttle import LogThrottle
-from meshlb.net.admin_port.local_users import is_owners
-from meshlb.net.tls.channel import handshake_fault, was_broken_off
+from meshlb.net.admin_port.local_users import is_root_or_own_user
+from meshlb.net.tls.channel import describe_handshake_error, is_connection_loss
 from meshlb.net.tls.own_ports import port_tls
-from meshlb.net.tls.port_stream import PortStream, begins_tls, wait_for_end
+from meshlb.net.tls.port_stream import PortStream, begins_tls, discard_until_closed
 from meshlb.net.tls.to_clients import ServerTls
 
 PLAIN_PATHS: Final = frozenset({"/healthz", "/readyz", "/v1/invitation"})
@@ -51,8 +51,8 @@ class TlsStream(PortStream):
 class AdminTls:
     """The settings in `admin.tls`, with the certificates as they were when it was read."""
 
-    def __init__(self, table: PortTlsSettings, server: ServerTls) -> None:
-        self._allows_plain = table.allow_plain
+    def __init__(self, port_settings: PortTlsSettings, server: ServerTls) -> None:
+        self._allows_plain = port_settings.allow_plain
         self._server = server
         self._throttle = LogThrottle(LOG_EVERY_S)
 
@@ -76,10 +76,10 @@ class AdminTls:
         try:
             await stream.shake_hands()
         except OSError as error:
-            if not was_broken_off(error) and self._throttle.due(trio.current_time(), "admin"):
-                reason = handshake_fault(error)
+            if not is_connection_loss(error) and self._throttle.due(trio.current_time(), "admin"):
+                reason = describe_handshake_error(error)
                 log.info("TLS handshake at the admin API failed", client=client, reason=reason)
-            await wait_for_end(sock)
+            await discard_until_closed(sock)
             raise
         finally:
             if stream.proof is None:  # The handshake has failed, or was cancelled.
@@ -113,7 +113,7 @@ class AdminTls:
             # Root and the node's own user may still read, which is all that status pages and the
             # container image's health check need. Writing is not safe, because a listener or
             # another proxy connects as its own user, whoever its client is.
-            if method in ("GET", "HEAD") and is_owners(sock):
+            if method in ("GET", "HEAD") and is_root_or_own_user(sock):
                 return None
             return "tls_required", (
                 "this admin API requires a client certificate: use https://, and pass it to"

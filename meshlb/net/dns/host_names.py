@@ -64,11 +64,11 @@ class ResolvedAddress(Address):
 
 
 @dataclass(slots=True)
-class _Question:
+class _PendingLookup:
     """A look-up in progress, shared by all tasks that ask with the same arguments."""
 
-    answered: trio.Event = field(default_factory=trio.Event)
-    answer: Any = None
+    done: trio.Event = field(default_factory=trio.Event)
+    result: Any = None
     error: Exception | None = None
 
 
@@ -76,8 +76,8 @@ class _Resolver(trio.abc.HostnameResolver):
     """Calls the system's resolver as trio does, but in threads of its own."""
 
     def __init__(self) -> None:
-        self._threads = trio.CapacityLimiter(THREADS_MAX)
-        self._questions: dict[Any, _Question] = {}
+        self._thread_limiter = trio.CapacityLimiter(THREADS_MAX)
+        self._pending: dict[Any, _PendingLookup] = {}
         """The look-ups in progress, by their function and arguments."""
 
     async def getaddrinfo(
@@ -90,41 +90,41 @@ class _Resolver(trio.abc.HostnameResolver):
         flags: int = 0,
     ) -> Any:
         """See `socket.getaddrinfo`."""
-        return await self._ask(socket.getaddrinfo, host, port, family, type, proto, flags)
+        return await self._shared_call(socket.getaddrinfo, host, port, family, type, proto, flags)
 
     async def getnameinfo(
         self, sockaddr: tuple[str, int] | tuple[str, int, int, int], flags: int
     ) -> tuple[str, str]:
         """See `socket.getnameinfo`."""
-        name, service = await self._ask(socket.getnameinfo, sockaddr, flags)
+        name, service = await self._shared_call(socket.getnameinfo, sockaddr, flags)
         return name, service
 
-    async def _ask(self, *call: Any) -> Any:
+    async def _shared_call(self, *call: Any) -> Any:
         """Return the result of `call`, a function and its arguments; join a call in progress."""
-        pending = self._questions.get(call)
+        pending = self._pending.get(call)
         if pending is None:
-            pending = self._questions[call] = _Question()
+            pending = self._pending[call] = _PendingLookup()
             # A system task, so that the look-up goes on for the others if this task is cancelled.
             trio.lowlevel.spawn_system_task(
-                keep_running, "name look-ups", self._wait_for, call, pending
+                keep_running, "name look-ups", self._run_lookup, call, pending
             )
-        await pending.answered.wait()
+        await pending.done.wait()
         if pending.error is not None:
             raise pending.error.with_traceback(None)
-        return pending.answer
+        return pending.result
 
-    async def _wait_for(self, asked: Any, pending: _Question) -> None:
+    async def _run_lookup(self, call: Any, pending: _PendingLookup) -> None:
         """Run the look-up in a thread, store its outcome, and wake the tasks that wait for it."""
-        function, *arguments = asked
+        function, *arguments = call
         try:
-            pending.answer = await trio.to_thread.run_sync(
-                partial(function, *arguments), limiter=self._threads, abandon_on_cancel=True
+            pending.result = await trio.to_thread.run_sync(
+                partial(function, *arguments), limiter=self._thread_limiter, abandon_on_cancel=True
             )
         except Exception as error:  # It is raised in the tasks that wait for the look-up.
             pending.error = error
         finally:
-            del self._questions[asked]
-            pending.answered.set()
+            del self._pending[call]
+            pending.done.set()
 
 
 async def look_up(address: Address) -> list[SocketAddress]:

@@ -35,7 +35,7 @@ from meshlb.records import dataclass
 ANSWER_S: Final = 10.0
 """The time limit for one query, including its attempts at all name servers."""
 
-TRY_S_MAX: Final = 2.0
+SERVER_TIMEOUT_S_MAX: Final = 2.0
 """The time limit for one name server, whatever `timeout` in /etc/resolv.conf says; after it the
 next one is tried."""
 
@@ -53,11 +53,11 @@ PAYLOAD_BYTES: Final = 1_232
 Datagrams of this size pass every network unfragmented.
 """
 
-TARGETS_ASKED_MAX: Final = 16
+CONCURRENT_TARGETS_MAX: Final = 16
 """How many targets of SRV records are resolved at a time; most addresses come with the answer."""
 
 Name = dns.name.Name
-_Ask = Callable[[dns.asyncresolver.Resolver, Name], Awaitable[dns.resolver.Answer]]
+_Query = Callable[[dns.asyncresolver.Resolver, Name], Awaitable[dns.resolver.Answer]]
 """A function that sends the query for one full name."""
 
 
@@ -115,25 +115,25 @@ async def look_up(source: BackendSource, servers: Sequence[Address]) -> DnsAnswe
         services = tuple(ServiceAddress(host, source.port, ip) for ip in hosts_file_ips)
         return DnsAnswer(host.lower(), services, HOSTS_TTL_S)
 
-    resolver = _resolver(servers)
-    names = _names(resolver, source.name, searches=not servers)
+    resolver = _make_resolver(servers)
+    names = _candidate_names(resolver, source.name, searches=not servers)
     if source.port is not None:
-        answer = await _first_of(resolver, names, _addresses)
+        answer = await _first_answer(resolver, names, _query_addresses)
         return DnsAnswer(
             _text(answer.qname),
             tuple(ServiceAddress(host, source.port, r.address) for r in answer.rrset or ()),
             _ttl_s(answer),
         )
 
-    answer = await _first_of(resolver, names, partial(_ask, kind=dns.rdatatype.SRV))
+    answer = await _first_answer(resolver, names, partial(_query, kind=dns.rdatatype.SRV))
     # The target "." means that the service is not available (RFC 2782).
     records = [record for record in answer.rrset or () if record.target != dns.name.root]
-    additional_ips = _enclosed(answer)
+    additional_ips = _additional_addresses(answer)
     # A target's IP address is empty while it is unknown, and None if the target has none.
     ip_by_target: dict[Name, str | None] = {
         r.target: additional_ips.get(r.target, "") for r in records
     }
-    await _find_others(resolver, ip_by_target)
+    await _resolve_missing_targets(resolver, ip_by_target)
 
     # The domain is the name without its `_service._protocol` labels.
     labels = [label for label in answer.qname.labels if not label.startswith(b"_")]
@@ -158,9 +158,9 @@ async def find_host(host: str, servers: Sequence[Address]) -> str:
     """
     try:
         name = dns.name.from_text(host)
-    except _BAD_NAME:
+    except _BAD_NAME_ERRORS:
         return ""  # No host can have such a name.
-    return await _address_of(_resolver(servers), name) or ""
+    return await _address_of(_make_resolver(servers), name) or ""
 
 
 async def find_name_servers(host: str, servers: Sequence[Address]) -> list[Address]:
@@ -169,12 +169,12 @@ async def find_name_servers(host: str, servers: Sequence[Address]) -> list[Addre
     Raises:
         NameServerError: there are none, or `servers` do not answer.
     """
-    resolver = _resolver(servers)
+    resolver = _make_resolver(servers)
     name = dns.name.from_text(host)
     # Go up through the parent names, until one of them has NS records of its own.
     while name != dns.name.root:
         try:
-            records = (await _ask(resolver, name, dns.rdatatype.NS)).rrset
+            records = (await _query(resolver, name, dns.rdatatype.NS)).rrset
         except _UnknownNameError:
             records = None
         # Records with another name were reached through a CNAME, and belong to another zone.
@@ -196,36 +196,36 @@ class _NameServer(dns.nameserver.Do53Nameserver):
 
     def __init__(self, address: str, port: int = 53) -> None:
         super().__init__(address, port)
-        self._is_plain = False
+        self._lacks_edns = False
 
     async def async_query(
         self, request: dns.message.QueryMessage, *args: Any, **options: Any
     ) -> dns.message.Message:
         request_without_edns = copy.copy(request)
         request_without_edns.use_edns(False)
-        if not self._is_plain:
+        if not self._lacks_edns:
             try:
                 answer = await super().async_query(request, *args, **options)
             except dns.exception.Timeout:
-                self._is_plain = True
+                self._lacks_edns = True
                 raise
-            if answer.rcode() not in _UNKNOWN_EDNS:
+            if answer.rcode() not in _NO_EDNS_RCODES:
                 return answer
         return await super().async_query(request_without_edns, *args, **options)
 
 
-_UNKNOWN_EDNS: Final = (dns.rcode.FORMERR, dns.rcode.NOTIMP, dns.rcode.BADVERS)
+_NO_EDNS_RCODES: Final = (dns.rcode.FORMERR, dns.rcode.NOTIMP, dns.rcode.BADVERS)
 """The response codes of a name server that does not support EDNS."""
 
-_BAD_NAME: Final = (dns.exception.DNSException, ValueError, struct.error)
+_BAD_NAME_ERRORS: Final = (dns.exception.DNSException, ValueError, struct.error)
 """The errors of dnspython for a text that is not a DNS name."""
 
 
-def _resolver(servers: Sequence[Address]) -> dns.asyncresolver.Resolver:
+def _make_resolver(servers: Sequence[Address]) -> dns.asyncresolver.Resolver:
     """Return a resolver that uses `servers`; if that is empty, those of /etc/resolv.conf."""
     try:
         resolver = dns.asyncresolver.Resolver(configure=False)
-    except _BAD_NAME as error:
+    except _BAD_NAME_ERRORS as error:
         raise NameServerError(f"this machine's host name is not a DNS name: {error}") from error
     if servers:
         resolver.nameservers = [_NameServer(server.host, server.port) for server in servers]
@@ -234,7 +234,7 @@ def _resolver(servers: Sequence[Address]) -> dns.asyncresolver.Resolver:
         server_ips = _read_resolv_conf(resolver)
         # If there is no name server in the file, the one of this machine is used.
         resolver.nameservers = [_NameServer(ip) for ip in server_ips[:SERVERS_MAX] or ["127.0.0.1"]]
-    resolver.timeout = min(max(resolver.timeout, 1), TRY_S_MAX)
+    resolver.timeout = min(max(resolver.timeout, 1), SERVER_TIMEOUT_S_MAX)
     resolver.use_edns(0, 0, PAYLOAD_BYTES)
     return resolver
 
@@ -271,11 +271,13 @@ def _search_domain(text: str) -> str:
     """Return a domain without a leading dot, as glibc reads it; the root if it is not a name."""
     try:
         return dns.name.from_text(text.removeprefix(".")).to_text()
-    except _BAD_NAME:
+    except _BAD_NAME_ERRORS:
         return "."
 
 
-def _names(resolver: dns.asyncresolver.Resolver, text: str, *, searches: bool) -> list[Name]:
+def _candidate_names(
+    resolver: dns.asyncresolver.Resolver, text: str, *, searches: bool
+) -> list[Name]:
     """Return the full names that `text` may stand for, in the order in which to query them.
 
     `searches` says whether the resolver's search list applies.
@@ -283,7 +285,7 @@ def _names(resolver: dns.asyncresolver.Resolver, text: str, *, searches: bool) -
     try:
         name = dns.name.from_text(text, None)  # It stays relative unless it ends with a dot.
         absolute = dns.name.from_text(text)
-    except _BAD_NAME as error:
+    except _BAD_NAME_ERRORS as error:
         raise NameServerError(f"not a DNS name: {error}") from error
     if name.is_absolute() or not searches:
         return [absolute]
@@ -298,8 +300,8 @@ def _names(resolver: dns.asyncresolver.Resolver, text: str, *, searches: bool) -
     return [absolute, *with_domains] if len(name) > ndots else [*with_domains, absolute]
 
 
-async def _first_of(
-    resolver: dns.asyncresolver.Resolver, names: Sequence[Name], query: _Ask
+async def _first_answer(
+    resolver: dns.asyncresolver.Resolver, names: Sequence[Name], query: _Query
 ) -> dns.resolver.Answer:
     """Return the answer for the first of `names` that has the wanted records, else an empty answer.
 
@@ -329,7 +331,7 @@ async def _first_of(
     raise failure
 
 
-async def _ask(
+async def _query(
     resolver: dns.asyncresolver.Resolver, name: Name, kind: dns.rdatatype.RdataType
 ) -> dns.resolver.Answer:
     """Query the records of one type for a full name; the answer may be empty.
@@ -362,7 +364,7 @@ class _UnknownNameError(NameServerError):
     """A name server has answered that the name does not exist."""
 
 
-async def _addresses(resolver: dns.asyncresolver.Resolver, name: Name) -> dns.resolver.Answer:
+async def _query_addresses(resolver: dns.asyncresolver.Resolver, name: Name) -> dns.resolver.Answer:
     """Return the IPv4 addresses of a name; if it has none, the IPv6 ones.
 
     A machine with both is one backend, and all nodes have to use the same name for it. The IPv6
@@ -371,18 +373,18 @@ async def _addresses(resolver: dns.asyncresolver.Resolver, name: Name) -> dns.re
     """
     nxdomain: _UnknownNameError | None = None
     try:
-        answer = await _ask(resolver, name, dns.rdatatype.A)
+        answer = await _query(resolver, name, dns.rdatatype.A)
         if answer.rrset is not None:
             return answer
     except _UnknownNameError as error:
         nxdomain = error
-    ipv6_answer = await _ask(resolver, name, dns.rdatatype.AAAA)
+    ipv6_answer = await _query(resolver, name, dns.rdatatype.AAAA)
     if nxdomain is not None and ipv6_answer.rrset is None:
         raise nxdomain
     return ipv6_answer
 
 
-def _enclosed(answer: dns.resolver.Answer) -> Mapping[Name, str]:
+def _additional_addresses(answer: dns.resolver.Answer) -> Mapping[Name, str]:
     """Return the lowest IPv4 address of each host in the answer's additional section."""
     return {
         rrset.name: min(record.address for record in rrset)
@@ -391,14 +393,14 @@ def _enclosed(answer: dns.resolver.Answer) -> Mapping[Name, str]:
     }
 
 
-async def _find_others(
+async def _resolve_missing_targets(
     resolver: dns.asyncresolver.Resolver, ip_by_target: dict[Name, str | None]
 ) -> None:
     """Look up each SRV target whose IP address in `ip_by_target` is empty, and fill it in.
 
     A target that has no address gets None. If its look-up fails, it stays empty.
     """
-    limiter = trio.CapacityLimiter(TARGETS_ASKED_MAX)
+    limiter = trio.CapacityLimiter(CONCURRENT_TARGETS_MAX)
 
     async def find(target: Name) -> None:
         async with limiter:
@@ -416,7 +418,7 @@ async def _find_others(
 async def _address_of(resolver: dns.asyncresolver.Resolver, host: Name) -> str | None:
     """Return the lowest address of `host`, IPv4 before IPv6; None if it has none."""
     try:
-        answer = await _addresses(resolver, host)
+        answer = await _query_addresses(resolver, host)
     except _UnknownNameError:
         return None
     return min((record.address for record in answer.rrset or ()), default=None)

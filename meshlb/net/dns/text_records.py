@@ -21,7 +21,7 @@ from dns.rdatatype import RdataType
 from meshlb.config.certificates.dns_challenge import TsigKey
 from meshlb.errors import NameServerError
 from meshlb.model import Address
-from meshlb.net.dns.service_records import ANSWER_S, TRY_S_MAX
+from meshlb.net.dns.service_records import ANSWER_S, SERVER_TIMEOUT_S_MAX
 
 TTL_S: Final = 5
 """The TTL of an added record. The CA must have dropped it from its cache by the next attempt."""
@@ -72,14 +72,14 @@ async def _zone_of(name: dns.name.Name, server: Address, signer: dns.tsig.Key) -
 
     The queries are signed, since a key may select which view of its zones the server presents.
     """
-    for zone in _upwards(name):
+    for zone in _name_and_parents(name):
         answer = await _send_signed(dns.message.make_query(zone, "SOA", flags=0), server, signer)
         if any(rrset.name == zone and rrset.rdtype == RdataType.SOA for rrset in answer.answer):
             return zone
     raise NameServerError(f"{server} has no zone for it; set `server` to the zone's primary")
 
 
-def _upwards(name: dns.name.Name) -> Iterator[dns.name.Name]:
+def _name_and_parents(name: dns.name.Name) -> Iterator[dns.name.Name]:
     """Yield `name`, and then each of its parents except the root."""
     while name != dns.name.root:
         yield name
@@ -96,9 +96,9 @@ async def _send_signed(
         )
 
 
-async def texts_at(server: Address, name: str) -> Sequence[str]:
+async def query_txt_records(server: Address, name: str) -> Sequence[str]:
     """Return the TXT records that a server has for `name`; none if it does not answer."""
-    with suppress(*_FAILURES), trio.move_on_after(TRY_S_MAX):
+    with suppress(*_FAILURES), trio.move_on_after(SERVER_TIMEOUT_S_MAX):
         answer, _ = await dns.asyncquery.udp_with_fallback(
             dns.message.make_query(name, "TXT"),
             server.host,

@@ -26,20 +26,22 @@ from meshlb.net.sockets.tcp import (
 )
 from meshlb.outcomes import Reason
 
-First = bytes | Callable[[Address, Address], bytes]
+Preamble = bytes | Callable[[Address, Address], bytes]
 """The bytes to send first on a new connection, or a function that makes them from the local and the
 peer's address.
 """
 
 
-async def connect_tcp(address: Address, *, timeout_s: float, first: First = b"") -> socket.socket:
+async def connect_tcp(
+    address: Address, *, timeout_s: float, preamble: Preamble = b""
+) -> socket.socket:
     """Return a connected, non-blocking stream socket to a backend; the caller owns it.
 
     A host name is looked up each time; of several addresses the first one that answers is used.
 
     Args:
         timeout_s: the limit for the look-up and the connection together; see `own_time`.
-        first: sent before anything else, such as a PROXY header.
+        preamble: sent before anything else, such as a PROXY header.
 
     Raises:
         UpstreamError: status 504 after `timeout_s`, 503 if this machine has run out of a resource
@@ -48,9 +50,9 @@ async def connect_tcp(address: Address, *, timeout_s: float, first: First = b"")
     began_at = own_time.current_time()
     try:
         if timeout_s == math.inf:
-            return await _connect(address, first)
+            return await _connect(address, preamble)
         with own_time.fail_after(timeout_s):
-            return await _connect(address, first)
+            return await _connect(address, preamble)
     except trio.TooSlowError:
         raise UpstreamError(
             504,
@@ -68,7 +70,7 @@ def status_of(error: OSError) -> int:
     return 503 if error.errno in OUT_OF_RESOURCES else 502
 
 
-_NOBODY_LISTENS: Final = frozenset(
+_RESTART_ERRNOS: Final = frozenset(
     (
         errno.ECONNREFUSED,
         errno.ECONNRESET,
@@ -85,7 +87,7 @@ def connect_failure(address: Address, error: OSError) -> UpstreamError:
     """Return the error for a connection to `address` that has failed with `error`."""
     outcome = Reason.CONNECT_REFUSED if error.errno == errno.ECONNREFUSED else Reason.CONNECT_FAILED
     # The codes of a failed DNS look-up (`gaierror`) are not errno values.
-    may_be_restart = error.errno in _NOBODY_LISTENS and not isinstance(error, socket.gaierror)
+    may_be_restart = error.errno in _RESTART_ERRNOS and not isinstance(error, socket.gaierror)
     return UpstreamError(
         status_of(error),
         f"{describe_address(address)}: {describe(error)}",
@@ -125,7 +127,7 @@ def pack_sockaddr(sockaddr: SocketAddress | UnixSocketAddress) -> bytes:
 
 
 def begin_connecting(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
-    """Return a non-blocking stream socket that is being connected; see `local_ports`.
+    """Return a non-blocking stream socket that is being connected; see `ephemeral_port_count`.
 
     The first write shows the outcome: it raises `BlockingIOError` while the connection is pending.
 
@@ -134,17 +136,17 @@ def begin_connecting(sockaddr: SocketAddress | UnixSocketAddress) -> socket.sock
         OSError: the connection cannot even be attempted.
     """
     family, target = sockaddr
-    return connect_from_free_port(family, _numeric(target, family))
+    return connect_from_free_port(family, _with_numeric_zone(target, family))
 
 
-async def _connect(address: Address, preamble: First) -> socket.socket:
+async def _connect(address: Address, preamble: Preamble) -> socket.socket:
     sockaddr = known_sockaddr(address)
-    sock = await (_reach_name(address) if sockaddr is None else _reach(sockaddr))
+    sock = await (_connect_to_name(address) if sockaddr is None else _connect_to_sockaddr(sockaddr))
     try:
         if not isinstance(preamble, bytes):
             address_pair = sock.getsockname(), sock.getpeername()
             if isinstance(address, UnixAddress):
-                address_pair = _HERE, _HERE
+                address_pair = _UNIX_SOCKET_PLACEHOLDER, _UNIX_SOCKET_PLACEHOLDER
             preamble = preamble(*(Address(host, port) for host, port, *_ in address_pair))
         if preamble:
             await send_all(sock, preamble)
@@ -156,14 +158,14 @@ async def _connect(address: Address, preamble: First) -> socket.socket:
     return sock
 
 
-_HERE: Final = ("127.0.0.1", 0)
+_UNIX_SOCKET_PLACEHOLDER: Final = ("127.0.0.1", 0)
 """The address that a PROXY header gives for both ends of a Unix socket."""
 
 BACKLOG_PAUSE_S: Final = 0.01
 """The pause before the next attempt while the accept queue of a Unix socket is full."""
 
 
-async def _reach(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
+async def _connect_to_sockaddr(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
     """Connect to a resolved address. Trio's own sockets would take a third more time."""
     while True:
         try:
@@ -182,7 +184,7 @@ async def _reach(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
     return sock
 
 
-async def _reach_name(address: Address) -> socket.socket:
+async def _connect_to_name(address: Address) -> socket.socket:
     """Connect to the first address of a host name that answers (RFC 8305, section 5)."""
     try:
         stream = await trio.open_tcp_stream(address.host, address.port)
@@ -197,7 +199,7 @@ async def _reach_name(address: Address) -> socket.socket:
     return sock
 
 
-def _numeric(
+def _with_numeric_zone(
     target: tuple[str, int] | str, family: socket.AddressFamily
 ) -> tuple[object, ...] | str:
     """Return `target` as the kernel expects it: an IPv6 zone, such as `%eth0`, becomes a number."""

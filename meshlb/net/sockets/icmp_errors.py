@@ -27,13 +27,13 @@ class UnreachableError(OSError):
 
 
 def report_all_errors(sock: socket.socket) -> None:
-    """Make the kernel queue each ICMP error for `raise_reported`."""
+    """Make the kernel queue each ICMP error for `raise_queued_error`."""
     sock.setsockopt(socket.IPPROTO_IP, _IP_RECVERR, 1)  # An IPv6 address may map an IPv4 one.
     if sock.family is socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVERR, 1)
 
 
-def raise_reported(sock: socket.socket) -> None:
+def raise_queued_error(sock: socket.socket) -> None:
     """Raise the oldest queued error, if any, as an `UnreachableError` or another `OSError`."""
     try:
         _, ancillary, _, _ = sock.recvmsg(1, _ANCILLARY_BYTES, socket.MSG_ERRQUEUE)

@@ -42,11 +42,11 @@ asked again, because its search scans all ports.
 TARGETS_MAX: Final = 256
 """For how many destinations drawn ports are kept. Beyond that, the kernel is asked again sooner."""
 
-_SETTINGS: Final = Path("/proc/sys/net/ipv4")
+_SYSCTL_DIR: Final = Path("/proc/sys/net/ipv4")
 _NO_WAIT: Final = struct.pack("i", -1)
 """The value for TCP_LINGER2 that makes the kernel reset instead of waiting in FIN_WAIT2."""
 
-_drawn: Final[dict[Target, list[int]]] = {}
+_drawn_ports: Final[dict[Target, list[int]]] = {}
 """The random ports that have not been tried yet, for each destination for which the kernel has
 found no port.
 """
@@ -66,7 +66,7 @@ def connect_from_free_port(family: socket.AddressFamily, target: Target) -> sock
     Raises:
         OSError: the connection cannot be attempted; EADDRNOTAVAIL if all ports are in use.
     """
-    if _drawn and (sock := _connect_from_drawn_port(family, target)) is not None:
+    if _drawn_ports and (sock := _connect_from_drawn_port(family, target)) is not None:
         return sock
     try:
         return _connect(family, target, 0)
@@ -74,7 +74,7 @@ def connect_from_free_port(family: socket.AddressFamily, target: Target) -> sock
         if error.errno != errno.EADDRNOTAVAIL:
             raise
         # The kernel has found no free port, so choose one here.
-        cache(_drawn, target, _draw_ports(), TARGETS_MAX)
+        cache(_drawn_ports, target, _draw_ports(), TARGETS_MAX)
         if (sock := _connect_from_drawn_port(family, target)) is None:
             raise
         return sock
@@ -82,22 +82,22 @@ def connect_from_free_port(family: socket.AddressFamily, target: Target) -> sock
 
 def _connect_from_drawn_port(family: socket.AddressFamily, target: Target) -> socket.socket | None:
     """Begin to connect from one of the ports drawn for `target`; return None if none works."""
-    ports = _drawn.get(target, [])
+    ports = _drawn_ports.get(target, [])
     for _ in range(min(TRIES_MAX, len(ports))):
         try:
             return _connect(family, target, ports.pop())
         except OSError as error:
             if error.errno not in (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES):
                 raise
-    _drawn.pop(target, None)
+    _drawn_ports.pop(target, None)
     return None
 
 
 def _draw_ports() -> list[int]:
     """Return random ports among those that the machine allows for outgoing connections."""
     try:
-        first, last = map(int, (_SETTINGS / "ip_local_port_range").read_text().split())
-        reserved = (_SETTINGS / "ip_local_reserved_ports").read_text().replace(",", " ").split()
+        first, last = map(int, (_SYSCTL_DIR / "ip_local_port_range").read_text().split())
+        reserved = (_SYSCTL_DIR / "ip_local_reserved_ports").read_text().replace(",", " ").split()
     except OSError:
         return []
     allowed = range(first + int((last - first) * KERNEL_SHARE), last + 1)

@@ -5,8 +5,8 @@ unless both have SO_REUSEPORT and belong to one user (socket(7)). So both get th
 while the new one is bound (`port_shared`). From then on, the socket with the more specific address
 gets new clients.
 
-`hold_back` keeps clients away from the new socket until `let_in` is called.
-`leave_newcomers` keeps new clients away from an old socket that still listens.
+`block_clients` keeps clients away from the new socket until `unblock_clients` is called.
+`divert_new_clients` keeps new clients away from an old socket that still listens.
 """
 
 import socket
@@ -67,8 +67,8 @@ def _end_sharing(sock: socket.socket) -> None:
         temporary.bind((host, address_of(sock).port))
 
 
-def hold_back(sock: socket.socket) -> None:
-    """Make a bound socket that does not listen yet receive nothing before `let_in`.
+def block_clients(sock: socket.socket) -> None:
+    """Make a bound socket that does not listen yet receive nothing before `unblock_clients`.
 
     A datagram socket would receive datagrams at once. Connected to itself, it receives none from
     others.
@@ -78,8 +78,8 @@ def hold_back(sock: socket.socket) -> None:
             sock.connect(sock.getsockname())
 
 
-def let_in(sock: socket.socket, *, beside: Sequence[socket.socket]) -> None:
-    """Undo `hold_back`: new clients come to `sock`, and no longer to the sockets in `beside`.
+def unblock_clients(sock: socket.socket, *, beside: Sequence[socket.socket]) -> None:
+    """Undo `block_clients`: new clients come to `sock`, and no longer to the sockets in `beside`.
 
     Args:
         beside: the sockets that listen at overlapping addresses.
@@ -96,7 +96,7 @@ def let_in(sock: socket.socket, *, beside: Sequence[socket.socket]) -> None:
         sock.listen(BACKLOG_CONNECTIONS)
 
 
-def leave_newcomers(sock: socket.socket) -> None:
+def divert_new_clients(sock: socket.socket) -> None:
     """Make a listening socket accept only the clients that have already begun to connect.
 
     The socket is bound to an interface that does not exist, so all other clients reach any other

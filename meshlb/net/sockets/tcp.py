@@ -51,7 +51,7 @@ OUT_OF_RESOURCES = frozenset(
 _poll = select.poll()
 
 
-def _events(fd: int, interest: int) -> int:
+def _poll_events(fd: int, interest: int) -> int:
     """Return the events of `interest` that a descriptor has now, and any error or hang-up."""
     _poll.register(fd, interest)
     try:
@@ -66,17 +66,17 @@ def is_silent(fd: int) -> bool:
 
     `recv` would report that by an exception, which costs several times as much.
     """
-    return not _events(fd, select.POLLIN)
+    return not _poll_events(fd, select.POLLIN)
 
 
 def has_hung_up(fd: int) -> bool:
     """Return whether the peer has finished sending, even if some of its bytes are still unread."""
-    return bool(_events(fd, select.POLLRDHUP))
+    return bool(_poll_events(fd, select.POLLRDHUP))
 
 
 def is_writable(fd: int) -> bool:
     """Return whether `send` would take some bytes, or the connection is broken."""
-    return bool(_events(fd, select.POLLOUT))
+    return bool(_poll_events(fd, select.POLLOUT))
 
 
 def write_some(descriptor: int, content: bytes) -> int:
@@ -286,8 +286,8 @@ async def send_all(sock: socket.socket, content: bytes) -> None:
 
 # The parts of `struct tcp_info` that are read below.
 _INFO_BYTES: Final = 128
-_CLOSE: Final = 7  # TCP_CLOSE, a value of `tcpi_state`
-_QUEUED: Final = struct.Struct("=24xI")  # `tcpi_unacked`: a listening socket's accept queue
+_TCP_CLOSE: Final = 7  # TCP_CLOSE, a value of `tcpi_state`
+_ACCEPT_QUEUE: Final = struct.Struct("=24xI")  # `tcpi_unacked`: a listening socket's accept queue
 _MILLISECONDS: Final = struct.Struct("=I")
 _LAST_SENT_OFFSET: Final = 44  # `tcpi_last_data_sent`
 _LAST_RECEIVED_OFFSET: Final = 52  # `tcpi_last_data_recv`
@@ -334,14 +334,14 @@ def acked_bytes(sock: socket.socket) -> tuple[int, bool]:
     except OSError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise
-        return -unacked_bytes(sock), bool(_events(sock.fileno(), 0) & select.POLLHUP)
-    return _ACKED.unpack_from(info, _ACKED_OFFSET)[0], info[0] == _CLOSE
+        return -unacked_bytes(sock), bool(_poll_events(sock.fileno(), 0) & select.POLLHUP)
+    return _ACKED.unpack_from(info, _ACKED_OFFSET)[0], info[0] == _TCP_CLOSE
 
 
 def queued_clients(sock: socket.socket) -> int:
     """Return how many clients wait to be accepted at a listening socket."""
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
-    clients: int = _QUEUED.unpack_from(info)[0]
+    clients: int = _ACCEPT_QUEUE.unpack_from(info)[0]
     return clients
 
 
@@ -365,7 +365,7 @@ def unacked_bytes(sock: HasFileno) -> int:
     return unacked
 
 
-def taken_bytes(sock: socket.socket) -> int:
+def total_written_bytes(sock: socket.socket) -> int:
     """Return how many bytes TCP has taken in total; nothing may be sent during the call.
 
     The total is acknowledged plus unacknowledged bytes. An ACK between the two reads would make the
@@ -382,10 +382,10 @@ def taken_bytes(sock: socket.socket) -> int:
 
 def has_sent_bytes(sock: socket.socket) -> bool:
     """Return whether any process has written to a TCP connection; False for a Unix socket."""
-    return taken_bytes(sock) > 1  # Some kernels count the SYN.
+    return total_written_bytes(sock) > 1  # Some kernels count the SYN.
 
 
-def send_room_bytes(sock: socket.socket) -> int:
+def send_buffer_free_bytes(sock: socket.socket) -> int:
     """Return how much of the send buffer is free; 0 if the kernel does not say.
 
     Not all of that is available for data: the kernel's overhead for each packet counts too.

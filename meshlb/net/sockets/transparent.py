@@ -31,7 +31,7 @@ _HEADER: Final = struct.Struct("!4H")
 """The UDP header: source port, destination port, length and checksum."""
 
 
-class Envelope(NamedTuple):
+class TransparentHeaders(NamedTuple):
     """The parts of the headers that are the same for all datagrams of a flow."""
 
     backend: Source
@@ -44,7 +44,7 @@ class Envelope(NamedTuple):
     """The part of the checksum that covers addresses, ports and protocol (RFC 768)."""
 
 
-def envelope_for(client: Source, backend: Source) -> Envelope | None:
+def transparent_headers_for(client: Source, backend: Source) -> TransparentHeaders | None:
     """Return the headers for the datagrams from `client` to `backend`.
 
     The result is None if no packet with the client's address can reach the backend.
@@ -68,14 +68,14 @@ def envelope_for(client: Source, backend: Source) -> Envelope | None:
     # Modulo 0xFFFF, a number equals the sum of its 16-bit words.
     partial_sum = (addresses + client[1] + backend[1] + socket.IPPROTO_UDP) % 0xFFFF
     target: Source = (backend[0], 0) if len(backend) == 2 else (backend[0], 0, 0, backend[3])
-    return Envelope(target, sending_from(source), client[1], backend[1], partial_sum)
+    return TransparentHeaders(target, sending_from(source), client[1], backend[1], partial_sum)
 
 
 def _is_loopback(host: str) -> bool:
     return host == "::1" or host.startswith("127.")
 
 
-def leads_back(listener: Address, backend: Source) -> bool:
+def is_listener_itself(listener: Address, backend: Source) -> bool:
     """Return whether a datagram to `backend` would arrive at the socket bound to `listener`."""
     host, port = backend[:2]
     if port != listener.port:
@@ -101,7 +101,7 @@ def _is_local(backend: Source) -> bool:
 
 
 def open_raw(family: socket.AddressFamily) -> socket.socket:
-    """Return a non-blocking socket for `send_in_envelope`, or raise `OSError`."""
+    """Return a non-blocking socket for `send_transparently`, or raise `OSError`."""
     sock = socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP)
     try:
         sock.bind((_UNUSED_GROUPS[family], 0))
@@ -121,7 +121,9 @@ def open_raw(family: socket.AddressFamily) -> socket.socket:
     return sock
 
 
-def send_in_envelope(sock: socket.socket, headers: Envelope, datagram: bytearray) -> None:
+def send_transparently(
+    sock: socket.socket, headers: TransparentHeaders, datagram: bytearray
+) -> None:
     """Send `datagram` through a socket of `open_raw`, or raise `OSError`."""
     length = _HEADER.size + len(datagram)
     # Modulo 0xFFFF, a number equals the sum of its 16-bit words.

@@ -33,11 +33,11 @@ _SO_MEMINFO = 55
 _MEMINFO = struct.Struct("=9I")
 """The kernel's counters for a socket; the last one counts dropped datagrams."""
 
-_IPV4_INFO = struct.Struct("=i4s4s")
+_IN_PKTINFO = struct.Struct("=i4s4s")
 """A `struct in_pktinfo`: the interface index, the local address, and the header's destination."""
 _SOCKADDR_IN = struct.Struct("=HH4s8x")
 _SOCKADDR_IN6 = struct.Struct("=HH4x16sI")
-_INFO_BYTES = socket.CMSG_SPACE(20)
+_ANCILLARY_BYTES = socket.CMSG_SPACE(20)
 
 Ancillary = list[tuple[int, int, bytes]]
 """Ancillary data, as `recvmsg` returns and `sendmsg` takes it."""
@@ -95,26 +95,26 @@ def receive(sock: socket.socket, buffer: bytearray) -> tuple[int, Source, Ancill
         BlockingIOError: there is no datagram.
         OSError: the kernel reports another error.
     """
-    size, ancillary, _, source = sock.recvmsg_into([buffer], _INFO_BYTES)
-    return size, source, [_answering(*message) for message in ancillary]
+    size, ancillary, _, source = sock.recvmsg_into([buffer], _ANCILLARY_BYTES)
+    return size, source, [_pktinfo_for_reply(*message) for message in ancillary]
 
 
-def _answering(level: int, kind: int, value: bytes) -> tuple[int, int, bytes]:
+def _pktinfo_for_reply(level: int, kind: int, value: bytes) -> tuple[int, int, bytes]:
     """Turn the ancillary data of a received datagram into the one that sets the reply's source."""
     if level == socket.IPPROTO_IP:
-        _, local, _ = _IPV4_INFO.unpack(value)
-        value = _IPV4_INFO.pack(0, local, bytes(4))
+        _, local, _ = _IN_PKTINFO.unpack(value)
+        value = _IN_PKTINFO.pack(0, local, bytes(4))
     return level, kind, value
 
 
 def sending_from(packed_host: bytes) -> Ancillary:
     """Return the ancillary data that gives a datagram this source address."""
     if len(packed_host) == 4:
-        return [(socket.IPPROTO_IP, _IP_PKTINFO, _IPV4_INFO.pack(0, packed_host, bytes(4)))]
+        return [(socket.IPPROTO_IP, _IP_PKTINFO, _IN_PKTINFO.pack(0, packed_host, bytes(4)))]
     return [(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, packed_host + bytes(4))]
 
 
-def answering_host(reply_ancillary: Ancillary) -> str:
+def reply_source_host(reply_ancillary: Ancillary) -> str:
     """Return the IP address from which replies leave, given the ancillary data from `receive`.
 
     The result is empty if there is no such data, because the socket is bound to one address.
@@ -123,7 +123,7 @@ def answering_host(reply_ancillary: Ancillary) -> str:
         return ""
     level, _, value = reply_ancillary[0]
     if level == socket.IPPROTO_IP:
-        return socket.inet_ntoa(_IPV4_INFO.unpack(value)[1])
+        return socket.inet_ntoa(_IN_PKTINFO.unpack(value)[1])
     return socket.inet_ntop(socket.AF_INET6, value[:16])
 
 

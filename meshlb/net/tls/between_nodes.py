@@ -13,7 +13,7 @@ from typing import Final, Literal, NoReturn, Self
 import trio
 
 from meshlb.errors import ConfigError
-from meshlb.net.tls.channel import anchor_of
+from meshlb.net.tls.channel import ca_digest_of
 from meshlb.net.tls.client_chains import chain_of, verify_again
 from meshlb.records import dataclass
 
@@ -63,11 +63,13 @@ class MutualTls:
         The handshake may have been made with other settings. Validity dates are ignored, so that
         neither an expiry nor a wrong clock costs a cluster its quorum.
         """
-        if not isinstance(stream, TlsStream) or (self.verify_names and name not in stream.names()):
+        if not isinstance(stream, TlsStream) or (
+            self.verify_names and name not in stream.peer_names()
+        ):
             return False
-        if stream.anchor is None and stream.context in (self.client, self.server):
+        if stream.ca_digest is None and stream.context in (self.client, self.server):
             return True  # This Python cannot name the CA, but these settings have verified it.
-        if stream.anchor in self.authorities:
+        if stream.ca_digest in self.authorities:
             return True
 
         # The handshake's CA is unknown or not among ours, but another CA may verify the chain.
@@ -110,7 +112,7 @@ READ_BYTES: Final = 64 * 1024
 RECORD_BYTES_MAX: Final = 16 * 1024
 """The most plaintext that one TLS record holds."""
 
-ALERT_S: Final = 1.0
+ALERT_TIMEOUT_S: Final = 1.0
 """How long a peer may take to receive the alert that says why it is refused."""
 
 
@@ -132,8 +134,8 @@ class TlsStream(trio.abc.Stream):
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
-        self._sending = trio.Lock()
-        self.end: Literal["hung-up", "broken"] | None = None
+        self._send_lock = trio.Lock()
+        self.close_reason: Literal["hung-up", "broken"] | None = None
         """Why TLS has ended: "hung-up" if `decrypt` has found a close_notify alert, "broken" if
         `encrypt` or `decrypt` has failed. None until then.
         """
@@ -149,10 +151,10 @@ class TlsStream(trio.abc.Stream):
                 self._tls.do_handshake()
             except ssl.SSLWantReadError:
                 await self._flush()
-                if not await self._fill():
+                if not await self._receive_ciphertext():
                     raise trio.BrokenResourceError from None
             except ssl.SSLError as error:
-                await self._break(error)
+                await self._send_alert_and_raise(error)
             else:
                 await self._flush()
                 return
@@ -163,16 +165,16 @@ class TlsStream(trio.abc.Stream):
         return self._tls.context
 
     @property
-    def anchor(self) -> bytes | None:
+    def ca_digest(self) -> bytes | None:
         """The digest of the CA certificate that the peer was verified with; None if unknown."""
-        return anchor_of(self._tls)
+        return ca_digest_of(self._tls)
 
     @property
     def chain(self) -> bytes:
         """The certificates that the peer has sent, as concatenated DER; see `client_chains`."""
         return chain_of(self._tls)
 
-    def names(self) -> tuple[str, ...]:
+    def peer_names(self) -> tuple[str, ...]:
         """Return the DNS names in the peer's certificate, which was verified."""
         certificate = self._tls.getpeercert() or {}
         entries = certificate.get("subjectAltName", ())
@@ -186,13 +188,13 @@ class TlsStream(trio.abc.Stream):
         try:
             self._tls.write(plaintext)
         except ssl.SSLError:
-            self.end = self.end or "broken"
+            self.close_reason = self.close_reason or "broken"
         return self._outgoing.read()
 
     def decrypt(self, chunk: bytes) -> bytes:
         """Add `chunk` to the received bytes, and return all plaintext that is now available.
 
-        If TLS ends or fails, set `end`, and return the plaintext up to that point.
+        If TLS ends or fails, set `close_reason`, and return the plaintext up to that point.
         """
         self._incoming.write(chunk)
         plaintext = b""
@@ -203,11 +205,11 @@ class TlsStream(trio.abc.Stream):
                 plaintext += piece
                 if not self._incoming.pending:
                     return plaintext
-            self.end = "hung-up"  # An empty read means close_notify.
+            self.close_reason = "hung-up"  # An empty read means close_notify.
         except ssl.SSLWantReadError:  # The last record is incomplete.
             pass
         except ssl.SSLError:
-            self.end = "broken"
+            self.close_reason = "broken"
         return plaintext
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
@@ -233,18 +235,18 @@ class TlsStream(trio.abc.Stream):
                 # TLS's own replies are sent with the next `send_all`. Sending them here could
                 # deadlock: this reader would wait for the peer to read, and the peer would wait for
                 # us.
-                if not await self._fill():
+                if not await self._receive_ciphertext():
                     return b""
             except ssl.SSLZeroReturnError:
                 return b""
             except ssl.SSLError as error:
-                await self._break(error)
+                await self._send_alert_and_raise(error)
 
     async def aclose(self) -> None:
         """Close the TCP stream."""
         await self.raw.aclose()
 
-    async def _fill(self) -> bool:
+    async def _receive_ciphertext(self) -> bool:
         """Pass the next bytes of the TCP stream to TLS; return False at its end."""
         chunk = await self.raw.receive_some(READ_BYTES)
         self._incoming.write(chunk)
@@ -252,13 +254,13 @@ class TlsStream(trio.abc.Stream):
 
     async def _flush(self) -> None:
         """Send the bytes that TLS has produced, if any."""
-        async with self._sending:
+        async with self._send_lock:
             if pending := self._outgoing.read():
                 await self.raw.send_all(pending)
 
-    async def _break(self, error: ssl.SSLError) -> NoReturn:
+    async def _send_alert_and_raise(self, error: ssl.SSLError) -> NoReturn:
         """Send the TLS alert to the peer, if it still reads; raise `trio.BrokenResourceError`."""
-        with trio.move_on_after(ALERT_S):
+        with trio.move_on_after(ALERT_TIMEOUT_S):
             # If the peer is gone, `error` still has the reason.
             with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                 await self._flush()

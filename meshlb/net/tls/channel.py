@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 
 import structlog
 
-from meshlb.net.sockets.tcp import ends_with_reset, is_writable, send_room_bytes
+from meshlb.net.sockets.tcp import ends_with_reset, is_writable, send_buffer_free_bytes
 from meshlb.net.tls import openssl, ssl_internals
 
 log = structlog.get_logger()
@@ -32,7 +32,7 @@ _RECORD_OVERHEAD_BYTES: Final = 512
 
 _NON_BLOCKING: Final = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 
-_TELLS_ENDS: Final = ssl.OPENSSL_VERSION_INFO >= (3,)
+_REPORTS_UNEXPECTED_EOF: Final = ssl.OPENSSL_VERSION_INFO >= (3,)
 """Whether OpenSSL reports it as such when TCP ends without close_notify.
 
 Version 3 does so once, with an `ssl.SSLError` that has a `reason`. Some versions of Python raise
@@ -40,20 +40,20 @@ the same exception for a TCP reset, but without a `reason` (such as 3.11.7; pyth
 115627).
 """
 
-_CUT: Final = "UNEXPECTED_EOF_WHILE_READING"
+_UNEXPECTED_EOF_REASON: Final = "UNEXPECTED_EOF_WHILE_READING"
 """The `reason` of an `ssl.SSLError` if TCP has ended without close_notify.
 
 The exception's class is not enough: Python 3.11.2, as in Debian 12, does not raise
 `ssl.SSLEOFError` for it.
 """
 
-_ENDED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
+_CONNECTION_ENDED_ERRORS: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
 """The exceptions of a handshake whose connection has ended; which one depends on the versions of
 Python and OpenSSL."""
 
 
 @functools.cache
-def openssl_of_python() -> openssl.OpenSsl | None:
+def direct_openssl() -> openssl.OpenSsl | None:
     """Return direct access to the OpenSSL library that Python's `ssl` module uses.
 
     It has the functions that `ssl` lacks. Return None if they cannot be called, which is logged
@@ -111,26 +111,26 @@ class TlsChannel(socket.socket):
     Attributes:
         records: the C code that reads and writes in place of `ssl`; None if `ssl` does. If this
             end is the TLS client, it is set only after the handshake.
-        host: on a client's connection, its SNI name and the digests of the CA certificates that
-            apply to that name; None if the listener has the same CAs for all names.
+        sni_and_cas: on a client's connection, its SNI name and the digests of the CA certificates
+            that apply to that name; None if the listener has the same CAs for all names.
         requested_name: on a backend connection, the request's host if that was sent as the SNI
             name; otherwise empty.
-        resumes_until: on a backend connection, the Unix time after which its TLS session is no
+        resumable_until: on a backend connection, the Unix time after which its TLS session is no
             longer resumed, so that the backend is verified again.
     """
 
     __slots__ = (
         "_has_sent_close_notify",
-        "_room_bytes",
+        "_send_budget_bytes",
         "_tls",
         "_was_cut",
-        "host",
         "records",
         "requested_name",
-        "resumes_until",
+        "resumable_until",
+        "sni_and_cas",
     )
 
-    resumes_until: float
+    resumable_until: float
     records: RecordLayer | None
 
     def __init__(
@@ -155,11 +155,11 @@ class TlsChannel(socket.socket):
         # The family -1 makes Python read it from the descriptor.
         super().__init__(-1, _NON_BLOCKING, 0, sock if isinstance(sock, int) else sock.detach())
         self.records = None
-        self.host: tuple[bytes, frozenset[bytes]] | None = None
+        self.sni_and_cas: tuple[bytes, frozenset[bytes]] | None = None
         self.requested_name = ""
         self._was_cut = False
         self._has_sent_close_notify = False
-        self._room_bytes = RECORD_BYTES
+        self._send_budget_bytes = RECORD_BYTES
         """An estimate of how much more can be written before the send buffer has to be checked
         again.
         """
@@ -198,7 +198,7 @@ class TlsChannel(socket.socket):
         """Advance the handshake, and return the epoll event to wait for; 0 once it is done.
 
         Raises:
-            OSError: the handshake has failed; see `handshake_fault`.
+            OSError: the handshake has failed; see `describe_handshake_error`.
         """
         if self.records is not None and (event := self.records.shake_hands()) != select.EPOLLERR:
             return event
@@ -236,10 +236,10 @@ class TlsChannel(socket.socket):
             # The peer has asked for new keys so often that the replies have filled the buffer.
             raise ConnectionAbortedError(str(error)) from None
         except ssl.SSLError as error:
-            if not isinstance(error, ssl.SSLEOFError) and error.reason != _CUT:
+            if not isinstance(error, ssl.SSLEOFError) and error.reason != _UNEXPECTED_EOF_REASON:
                 raise
             # This exception without a reason is a TCP reset, unless the end was already reported.
-            if _TELLS_ENDS and not (error.reason or self._was_cut):
+            if _REPORTS_UNEXPECTED_EOF and not (error.reason or self._was_cut):
                 raise ConnectionResetError("the peer has reset the connection") from None
             self._was_cut = True
             return b""
@@ -275,12 +275,12 @@ class TlsChannel(socket.socket):
         OpenSSL may have to write a KeyUpdate while it reads, and fails if a record is only half
         written then.
         """
-        self._room_bytes -= len(data) + _RECORD_OVERHEAD_BYTES
-        if self._room_bytes < 0:
+        self._send_budget_bytes -= len(data) + _RECORD_OVERHEAD_BYTES
+        if self._send_budget_bytes < 0:
             # The estimate is used up, so ask the kernel. Count on only half of the free space,
             # since the kernel's own data about each packet also takes some.
-            self._room_bytes = send_room_bytes(self) // 2 - RECORD_BYTES
-            if self._room_bytes < 0 and not is_writable(self.fileno()):
+            self._send_budget_bytes = send_buffer_free_bytes(self) // 2 - RECORD_BYTES
+            if self._send_budget_bytes < 0 and not is_writable(self.fileno()):
                 raise BlockingIOError
         try:
             return self.tls.write(data)
@@ -316,7 +316,7 @@ class TlsChannel(socket.socket):
         if self._has_sent_close_notify:
             return True
         tls = self.tls
-        library = openssl_of_python()
+        library = direct_openssl()
         if self.records is not None:
             if not self.records.send_close_notify():
                 return False
@@ -340,7 +340,7 @@ def was_cut(channel: object) -> bool:
     return isinstance(channel, TlsChannel) and channel.was_cut
 
 
-def anchor_of(tls: Any) -> bytes | None:
+def ca_digest_of(tls: Any) -> bytes | None:
     """Return the digest of the CA certificate at the end of the peer's verified chain.
 
     Args:
@@ -363,21 +363,21 @@ def verified_until(tls: Any) -> float:
 
     Return 0 if it is unknown, and infinity if no chain was verified.
     """
-    return min(ssl_internals.verified_ends(tls), default=math.inf)
+    return min(ssl_internals.verified_expiries(tls), default=math.inf)
 
 
-def was_broken_off(error: OSError) -> bool:
+def is_connection_loss(error: OSError) -> bool:
     """Return whether a handshake has failed because the connection ended, not by a refusal."""
     if not isinstance(error, ssl.SSLError):
         # An error of the socket, such as a reset.
         return True
-    return isinstance(error, _ENDED) or error.reason == _CUT
+    return isinstance(error, _CONNECTION_ENDED_ERRORS) or error.reason == _UNEXPECTED_EOF_REASON
 
 
-def handshake_fault(error: OSError) -> str:
+def describe_handshake_error(error: OSError) -> str:
     """Return why a handshake has failed, in a few words."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the peer's certificate: {error.verify_message}"
-    if was_broken_off(error) or not isinstance(error, ssl.SSLError):
+    if is_connection_loss(error) or not isinstance(error, ssl.SSLError):
         return "the peer closed the connection"
     return (error.reason or "no TLS").lower().replace("_", " ")

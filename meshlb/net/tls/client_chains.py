@@ -19,8 +19,8 @@ import time
 from ctypes import POINTER, byref, c_char_p, c_int, c_size_t, c_void_p
 from typing import Any, Final
 
-from meshlb.net.tls.channel import openssl_of_python
-from meshlb.net.tls.openssl import OpenSsl, refusing
+from meshlb.net.tls.channel import direct_openssl
+from meshlb.net.tls.openssl import OpenSsl, fail_closed
 from meshlb.net.tls.ssl_internals import inner_object
 from meshlb.net.tls.verification import Verification, Verifier
 
@@ -30,7 +30,7 @@ INTERMEDIATES_BYTES_MAX: Final = 8 << 10
 A client sends its ticket in its ClientHello, and half a dozen usual certificates fit.
 """
 
-RESUMED_S_MAX: Final = 86_400
+RESUMPTION_S_MAX: Final = 86_400
 """How long after its full handshake, in which a peer has proved its key, a session may be resumed.
 
 Each resumption gives a new ticket, so a stolen one would otherwise last as long as the certificate
@@ -44,7 +44,7 @@ It goes into the ticket keys, so releases with different layouts do not resume e
 sessions.
 """
 
-_TIMES: Final = struct.Struct("!dd")
+_VERIFICATION_TIMES: Final = struct.Struct("!dd")
 """The start of a session's application data: when the chain was verified, and until when the result
 holds, both as Unix time. The intermediates follow.
 """
@@ -98,16 +98,16 @@ def verify_again(
     return library.verifier.verify_again(chain, context, ignores_dates=ignores_dates)
 
 
-def admitted_until(tls: Any) -> float:
+def client_verified_until(tls: Any) -> float:
     """Return the Unix time until which the verification of a client's certificate holds.
 
     Return infinity if the client has no certificate, or the time is unknown.
     """
     library = _library()
-    return (library and library.until(OpenSsl.connection_of(tls))) or math.inf
+    return (library and library.valid_until(OpenSsl.connection_of(tls))) or math.inf
 
 
-def take_refused(tls: Any) -> bytes:
+def pop_refused_certificate(tls: Any) -> bytes:
     """Return and forget the certificate that has just failed the handshake; empty if none."""
     library = _library()
     return b"" if library is None else library.refused.pop(OpenSsl.connection_of(tls), b"")
@@ -121,7 +121,7 @@ def verify_in_handshakes(context: ssl.SSLContext) -> None:
 
 @functools.cache
 def _library() -> "_ChainLibrary | None":
-    openssl = openssl_of_python()
+    openssl = direct_openssl()
     return None if openssl is None else _ChainLibrary(openssl)
 
 
@@ -142,27 +142,29 @@ class _ChainLibrary:
         """
         self._chain_of = function("SSL_get_peer_cert_chain", pointer, pointer)
         self._session_of = function("SSL_get_session", pointer, pointer)
-        self._peer_of = function("SSL_SESSION_get0_peer", pointer, pointer)
+        self._peer_certificate_of = function("SSL_SESSION_get0_peer", pointer, pointer)
         self._set_verify_callback = function(
             "SSL_CTX_set_cert_verify_callback", None, pointer, _VerifyCallback, pointer
         )
         self._set_ticket_callbacks = function(
             "SSL_CTX_set_session_ticket_cb", c_int, pointer, pointer, _TicketCallback, pointer
         )
-        self._set_ticket_bytes = function(
+        self._set_app_data = function(
             "SSL_SESSION_set1_ticket_appdata", c_int, pointer, c_char_p, c_size_t
         )
-        self._get_ticket_bytes = function(
+        self._get_app_data = function(
             "SSL_SESSION_get0_ticket_appdata", c_int, pointer, POINTER(pointer), POINTER(c_size_t)
         )
-        self._sent_to = function("X509_STORE_CTX_get0_untrusted", pointer, pointer)
-        self._attached_to = function("X509_STORE_CTX_get_ex_data", pointer, pointer, c_int)
+        self._presented_certificates_of = function(
+            "X509_STORE_CTX_get0_untrusted", pointer, pointer
+        )
+        self._get_ex_data = function("X509_STORE_CTX_get_ex_data", pointer, pointer, c_int)
         self._connection_index = function("SSL_get_ex_data_X509_STORE_CTX_idx", c_int)()
         # OpenSSL holds only the addresses of the callbacks, so these attributes keep them alive.
         self._on_chain = _VerifyCallback(
-            refusing(self._verify, 0, "internal error while verifying a client's certificate")
+            fail_closed(self._verify, 0, "internal error while verifying a client's certificate")
         )
-        self._on_ticket = _TicketCallback(refusing(self._judge_ticket, _FULL_HANDSHAKE))
+        self._on_ticket = _TicketCallback(fail_closed(self._check_ticket, _FULL_HANDSHAKE))
 
     def set_callbacks(self, context: ssl.SSLContext) -> None:
         """Install the callbacks that verify a client's chain and check its session ticket."""
@@ -172,22 +174,22 @@ class _ChainLibrary:
     def certificate(self, connection: int) -> bytes:
         """Return the peer's certificate from its session; empty if it has none."""
         session = self._session_of(connection)
-        peer = session and self._peer_of(session)
+        peer = session and self._peer_certificate_of(session)
         return self.verifier.der_of(peer) if peer else b""
 
     def intermediates(self, connection: int) -> bytes:
         """Return the intermediates that a peer has sent when its session began."""
-        if app_data := self._kept_in(self._session_of(connection)):
-            return app_data[_TIMES.size :]
+        if app_data := self._app_data_of(self._session_of(connection)):
+            return app_data[_VERIFICATION_TIMES.size :]
         # A session without application data, such as that of another node, has only OpenSSL's own
         # copy of the chain.
-        return self._joined(self.verifier.items(self._chain_of(connection)))
+        return self._concatenate_der(self.verifier.stack_items(self._chain_of(connection)))
 
-    def until(self, connection: int) -> float:
+    def valid_until(self, connection: int) -> float:
         """Return until when the client's verification holds; 0 if it has no certificate."""
-        return self._times_in(self._session_of(connection))[1]
+        return self._verification_times_of(self._session_of(connection))[1]
 
-    def _joined(self, certificates: list[int]) -> bytes:
+    def _concatenate_der(self, certificates: list[int]) -> bytes:
         """Return the certificates as concatenated DER, without those beyond the size limit."""
         joined = b""
         for der in map(self.verifier.der_of, certificates):
@@ -195,12 +197,12 @@ class _ChainLibrary:
                 joined += der
         return joined
 
-    def _kept_in(self, session: int) -> bytes:
+    def _app_data_of(self, session: int) -> bytes:
         """Return the application data of `session`; empty if it has none."""
         start = c_void_p()
         size_bytes = c_size_t()
         if session:
-            self._get_ticket_bytes(session, byref(start), byref(size_bytes))
+            self._get_app_data(session, byref(start), byref(size_bytes))
         return ctypes.string_at(start.value, size_bytes.value) if start.value else b""
 
     def _verify(self, store_ctx: int, _: int) -> int:
@@ -208,8 +210,8 @@ class _ChainLibrary:
 
         See SSL_CTX_set_cert_verify_callback(3).
         """
-        connection = self._attached_to(store_ctx, self._connection_index)
-        presented = self.verifier.items(self._sent_to(store_ctx))
+        connection = self._get_ex_data(store_ctx, self._connection_index)
+        presented = self.verifier.stack_items(self._presented_certificates_of(store_ctx))
         verification = self.verifier.verify(store_ctx)
         if verification.error:
             self.refused = {connection: self.verifier.der_of(presented[0])}
@@ -218,10 +220,12 @@ class _ChainLibrary:
         # Sort the certificates on the verified path first, so that the size limit drops others.
         path = self.verifier.path_of(store_ctx)
         intermediates = sorted(presented[1:], key=lambda certificate: certificate not in path)
-        app_data = _TIMES.pack(time.time(), verification.until) + self._joined(intermediates)
-        return int(self._set_ticket_bytes(self._session_of(connection), app_data, len(app_data)))
+        app_data = _VERIFICATION_TIMES.pack(
+            time.time(), verification.valid_until
+        ) + self._concatenate_der(intermediates)
+        return int(self._set_app_data(self._session_of(connection), app_data, len(app_data)))
 
-    def _judge_ticket(
+    def _check_ticket(
         self, connection: int, session: int, key: int, key_bytes: int, status: int, _: int
     ) -> int:
         """Decide whether a ticket resumes its session, or the client makes a full handshake.
@@ -230,12 +234,14 @@ class _ChainLibrary:
         """
         if status not in _RESUME_BY_STATUS:
             return _FULL_HANDSHAKE
-        if self._peer_of(session):  # The client has presented a certificate.
-            verified_at, until = self._times_in(session)
-            if time.time() >= min(until, verified_at + RESUMED_S_MAX):
+        if self._peer_certificate_of(session):  # The client has presented a certificate.
+            verified_at, until = self._verification_times_of(session)
+            if time.time() >= min(until, verified_at + RESUMPTION_S_MAX):
                 return _FULL_HANDSHAKE
         return _RESUME_BY_STATUS[status]
 
-    def _times_in(self, session: int) -> tuple[float, ...]:
+    def _verification_times_of(self, session: int) -> tuple[float, ...]:
         """Return when a session's chain was verified, and until when that holds; or zeros."""
-        return _TIMES.unpack_from(self._kept_in(session).ljust(_TIMES.size, b"\0"))
+        return _VERIFICATION_TIMES.unpack_from(
+            self._app_data_of(session).ljust(_VERIFICATION_TIMES.size, b"\0")
+        )

@@ -1,7 +1,8 @@
 """Applies a listener's policy for client certificates (mutual TLS): CAs, CRLs and depth.
 
 The policy may differ by server name: admin.example may require a certificate while www.example does
-not. So it can be set on a whole context (`load`) or on one connection (`impose`).
+not. So it can be set on a whole context (`apply_to_context`) or on one connection
+(`apply_to_connection`).
 """
 
 import functools
@@ -17,7 +18,7 @@ from typing import Final
 from meshlb.bounded import keep_newest
 from meshlb.config.schema.tls import VERIFY_DEPTH_MAX, ClientCheckSettings
 from meshlb.net.tls import ssl_internals
-from meshlb.net.tls.channel import openssl_of_python
+from meshlb.net.tls.channel import direct_openssl
 from meshlb.net.tls.client_chains import SESSION_FORMAT, verify_again
 from meshlb.net.tls.openssl import OpenSsl
 from meshlb.net.tls.verification import Verification
@@ -28,7 +29,7 @@ AUTHORITY_NAMES_BYTES_MAX: Final = 30_000
 Java refuses a handshake message of more than 32 KiB. The names of all public CAs take half of that.
 """
 
-VERIFIED_MAX: Final = 65_536
+CACHED_VERIFICATIONS_MAX: Final = 65_536
 """The most cached verification results for the chains of connected clients.
 
 Beyond that the oldest one is forgotten, and verified again at the next check.
@@ -55,7 +56,7 @@ def _digest_of(settings: ClientCheckSettings) -> bytes:
     return hashlib.sha256(contents + options).digest()
 
 
-def _require_simple_lists(path: Path, *, has_root: bool) -> None:
+def _require_simple_crls(path: Path, *, has_root: bool) -> None:
     """Raise `ValueError` if OpenSSL's own check of the CRLs in `path` could miss a revocation.
 
     This is for a Python that cannot use the module `verification`, which closes these gaps.
@@ -65,11 +66,11 @@ def _require_simple_lists(path: Path, *, has_root: bool) -> None:
     """
     from cryptography.x509.oid import ExtensionOID
 
-    from meshlb.config.certificates.loading import revocation_lists_in
+    from meshlb.config.certificates.loading import read_crls
 
     if not has_root:
         raise ValueError("this Python needs the root in `client_ca` to use `client_crl`")
-    crls = revocation_lists_in(path)
+    crls = read_crls(path)
     extensions = {extension.oid for crl in crls for extension in crl.extensions}
     issuers = {crl.issuer for crl in crls}
     # OpenSSL reads only one CRL for each certificate, even if that is a delta CRL.
@@ -79,18 +80,20 @@ def _require_simple_lists(path: Path, *, has_root: bool) -> None:
         )
 
 
-_in_use: "weakref.WeakValueDictionary[bytes, ClientCheck]" = weakref.WeakValueDictionary()
+_policies_in_use: "weakref.WeakValueDictionary[bytes, ClientCertPolicy]" = (
+    weakref.WeakValueDictionary()
+)
 """The policies that some listener still uses, by their digest."""
 
 
-def client_check_of(settings: ClientCheckSettings) -> "ClientCheck":
+def client_cert_policy_for(settings: ClientCheckSettings) -> "ClientCertPolicy":
     """Return the policy for `settings`, reusing an equal one that is still in use."""
-    policy = _in_use.get(_digest_of(settings)) or ClientCheck(settings)
-    _in_use[policy.digest] = policy
+    policy = _policies_in_use.get(_digest_of(settings)) or ClientCertPolicy(settings)
+    _policies_in_use[policy.digest] = policy
     return policy
 
 
-class ClientCheck:
+class ClientCertPolicy:
     """One policy for client certificates: which CAs, CRLs and chain depth are accepted.
 
     Attributes:
@@ -105,36 +108,36 @@ class ClientCheck:
 
         self.digest = _digest_of(settings)
         self._is_optional = settings.client_verify == "optional"
-        self._has_lists = settings.client_crl is not None
+        self._has_crls = settings.client_crl is not None
         self._depth = settings.client_verify_depth
         self._limits_depth = self._depth < VERIFY_DEPTH_MAX
-        if self._limits_depth and openssl_of_python() is None:
+        if self._limits_depth and direct_openssl() is None:
             raise ValueError("`client_verify_depth` needs CPython with OpenSSL 3; remove it")
 
-        self._trusted = None
+        self._trusted_cas = None
         self._verified: dict[bytes, Verification] = {}
         """Cached results of verifications, by the digest of the client's chain."""
         self.authorities: frozenset[bytes] = frozenset()
         if settings.client_ca is not None:
-            self._trusted = Authorities(settings.client_ca, revoked=settings.client_crl)
-            self.authorities = self._trusted.digests
-            if settings.client_crl is not None and ssl_internals.missing_names():
-                _require_simple_lists(settings.client_crl, has_root=self._trusted.has_root)
+            self._trusted_cas = Authorities(settings.client_ca, revoked=settings.client_crl)
+            self.authorities = self._trusted_cas.digests
+            if settings.client_crl is not None and ssl_internals.missing_private_names():
+                _require_simple_crls(settings.client_crl, has_root=self._trusted_cas.has_root)
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         """A template that holds the CAs and CRLs for other contexts, and for rechecks."""
-        if self._trusted is not None:
-            self._trusted.load(self._context)
-            self._ask_for_certificates(self._context, self._trusted.names)
+        if self._trusted_cas is not None:
+            self._trusted_cas.load(self._context)
+            self._ask_for_certificates(self._context, self._trusted_cas.names)
 
-    def load(self, context: ssl.SSLContext) -> None:
+    def apply_to_context(self, context: ssl.SSLContext) -> None:
         """Apply this policy to all clients of `context`."""
-        if self._trusted is None:
+        if self._trusted_cas is None:
             return
-        if openssl_of_python() is None:
-            self._trusted.load(context)
+        if direct_openssl() is None:
+            self._trusted_cas.load(context)
         else:  # A large revocation list takes tens of megabytes, so all contexts share it.
             _library().share_store(context, self._context)
-        self._ask_for_certificates(context, self._trusted.names)
+        self._ask_for_certificates(context, self._trusted_cas.names)
 
     def _ask_for_certificates(self, context: ssl.SSLContext, names: list[bytes]) -> None:
         """Make `context` request client certificates; `names` are the CAs' subjects in DER."""
@@ -143,12 +146,12 @@ class ClientCheck:
             _library().set_context_depth(OpenSsl.context_of(context), self._depth)
         # Clients with several certificates choose one by these names (RFC 8446 4.2.4). Each name is
         # sent with a length of 2 bytes.
-        openssl = openssl_of_python()
+        openssl = direct_openssl()
         if (
             openssl is not None
             and sum(len(name) + 2 for name in names) <= AUTHORITY_NAMES_BYTES_MAX
         ):
-            openssl.name_authorities(context, names)
+            openssl.set_client_ca_names(context, names)
 
     def accepts(
         self,
@@ -168,7 +171,7 @@ class ClientCheck:
             # The client has no certificate, or this policy asks for none.
             return self._is_optional or not self.authorities
 
-        needs_chain = self._has_lists or self._limits_depth
+        needs_chain = self._has_crls or self._limits_depth
         is_trusted_without_chain = authorities <= self.authorities and not needs_chain
         verification = self._verify(chain)
         if verification is None:  # The chain is unknown, so only the CAs can be compared.
@@ -180,35 +183,35 @@ class ClientCheck:
         """Verify `chain`, or reuse a result that still holds; None if the chain is unknown."""
         digest = hashlib.sha256(chain).digest()
         verification = self._verified.get(digest)
-        if verification is None or verification.until <= time.time():
+        if verification is None or verification.valid_until <= time.time():
             verification = verify_again(chain, self._context)
             if verification is not None:
-                keep_newest(self._verified, digest, verification, VERIFIED_MAX)
+                keep_newest(self._verified, digest, verification, CACHED_VERIFICATIONS_MAX)
         return verification
 
     def limit_resumption(self, connection: int) -> None:
         """Let `connection`, an `SSL` pointer, resume only sessions begun under this policy."""
-        _library().set_session_scope(connection, self.digest, len(self.digest))
+        _library().set_session_id_context(connection, self.digest, len(self.digest))
 
-    def impose(self, connection: int) -> None:
+    def apply_to_connection(self, connection: int) -> None:
         """Apply this policy to one `SSL` pointer, whose context must not change afterwards."""
-        _library().copy_demands(connection, self._context)
+        _library().copy_verify_settings(connection, self._context)
 
 
 @functools.cache
-def _library() -> "_CheckLibrary":
-    openssl = openssl_of_python()
+def _library() -> "_PolicyLibrary":
+    openssl = direct_openssl()
     assert openssl is not None
-    return _CheckLibrary(openssl)
+    return _PolicyLibrary(openssl)
 
 
-class _CheckLibrary:
+class _PolicyLibrary:
     """The ctypes bindings for the parts of a policy that Python's `ssl` cannot set."""
 
     def __init__(self, openssl: OpenSsl) -> None:
         function = openssl.function
         pointer = c_void_p
-        self.set_session_scope = function(
+        self.set_session_id_context = function(
             "SSL_set_session_id_context", c_int, pointer, c_char_p, c_uint
         )
         self.set_context_depth = function("SSL_CTX_set_verify_depth", None, pointer, c_int)
@@ -230,7 +233,7 @@ class _CheckLibrary:
         self._set_store(OpenSsl.context_of(context), self._store_of(OpenSsl.context_of(source)))
         context.verify_flags = source.verify_flags
 
-    def copy_demands(self, connection: int, context: ssl.SSLContext) -> None:
+    def copy_verify_settings(self, connection: int, context: ssl.SSLContext) -> None:
         """Make `connection` verify its client as `context` would."""
         source = OpenSsl.context_of(context)
         parameters = self._parameters_of(connection)

@@ -8,7 +8,7 @@ import ssl
 import sys
 from typing import Any, Final
 
-from meshlb.net.tls.channel import openssl_of_python
+from meshlb.net.tls.channel import direct_openssl
 from meshlb.net.tls.ssl_internals import inner_object
 
 ClientSession = bytes | ssl.SSLSession
@@ -19,7 +19,7 @@ _PYTHON_LEAKS: Final = sys.version_info < (3, 12, 8) or sys.version_info[:3] == 
 
 def save_session(tls: Any) -> ClientSession | None:
     """Return the session of a connection; None if it has no ticket, or reading it would leak."""
-    if (openssl := openssl_of_python()) is not None:
+    if (openssl := direct_openssl()) is not None:
         return openssl.export_session(inner_object(tls))
     session: ssl.SSLSession | None = None if _PYTHON_LEAKS else tls.session
     return session if session is not None and session.has_ticket else None
@@ -29,5 +29,5 @@ def offer_session(tls: Any, session: ClientSession | None) -> None:
     """Make a new connection try to resume `session`, which is from the same context."""
     if isinstance(session, ssl.SSLSession):
         tls.session = session
-    elif session is not None and (openssl := openssl_of_python()) is not None:
+    elif session is not None and (openssl := direct_openssl()) is not None:
         openssl.import_session(inner_object(tls), session)

@@ -8,7 +8,7 @@ from typing import Final
 
 from meshlb.outcomes import Reason
 
-_EXPIRED: Final = 10  # X509_V_ERR_CERT_HAS_EXPIRED
+_CERT_HAS_EXPIRED: Final = 10  # X509_V_ERR_CERT_HAS_EXPIRED
 
 _BY_VERIFY_CODE: Final = {
     # OpenSSL looks for a CRL before it checks signatures, so a chain from an unknown CA can cause
@@ -17,7 +17,7 @@ _BY_VERIFY_CODE: Final = {
     5: Reason.REVOCATION_LIST,  # UNABLE_TO_DECRYPT_CRL_SIGNATURE
     8: Reason.REVOCATION_LIST,  # CRL_SIGNATURE_FAILURE
     9: Reason.CLIENT_CERT_EXPIRED,  # CERT_NOT_YET_VALID
-    _EXPIRED: Reason.CLIENT_CERT_EXPIRED,
+    _CERT_HAS_EXPIRED: Reason.CLIENT_CERT_EXPIRED,
     11: Reason.REVOCATION_LIST,  # CRL_NOT_YET_VALID
     12: Reason.REVOCATION_LIST,  # CRL_HAS_EXPIRED
     23: Reason.CLIENT_CERT_REVOKED,
@@ -50,7 +50,7 @@ _MISMATCHES: Final = (
 )
 """The errors for a peer that has no version, cipher or other parameter in common with this node."""
 
-_BY_CODE: Final = {
+_BY_ERROR_NAME: Final = {
     _ALERT_EXPIRED: Reason.OWN_CERT_EXPIRED,
     **dict.fromkeys(_ALERTS_REJECTED, Reason.OWN_CERT_REJECTED),
     **dict.fromkeys(_MISMATCHES, Reason.TLS_MISMATCH),
@@ -65,7 +65,7 @@ def reason_with_client(error: OSError) -> Reason:
     """Return why a handshake with a client was refused, by either side."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return _BY_VERIFY_CODE.get(error.verify_code, Reason.CLIENT_CERT_UNTRUSTED)
-    return _BY_CODE.get(getattr(error, "reason", ""), Reason.TLS_FAILED)
+    return _BY_ERROR_NAME.get(getattr(error, "reason", ""), Reason.TLS_FAILED)
 
 
 def reason_with_backend(error: OSError, otherwise: Reason) -> Reason:
@@ -75,7 +75,11 @@ def reason_with_backend(error: OSError, otherwise: Reason) -> Reason:
     backend has rejected its certificate.
     """
     if isinstance(error, ssl.SSLCertVerificationError):
-        return Reason.BACKEND_CERT_EXPIRED if error.verify_code == _EXPIRED else Reason.BACKEND_CERT
+        return (
+            Reason.BACKEND_CERT_EXPIRED
+            if error.verify_code == _CERT_HAS_EXPIRED
+            else Reason.BACKEND_CERT
+        )
     if (code := getattr(error, "reason", None)) is None:
         return otherwise
     if code == _ALERT_EXPIRED:

@@ -22,7 +22,7 @@ from meshlb.core.configuration.acme_schedule import CertificatePair
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.files.memory_files import file_with
 
-LIFE: Final = timedelta(days=90)
+LIFETIME: Final = timedelta(days=90)
 """The lifetime of a self-signed certificate: longer than any CA should take to issue one."""
 
 _SUBJECT: Final = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "meshlb")])
@@ -32,10 +32,10 @@ _OCTET_STRING: Final = 4  # The tag in DER.
 
 def new_key() -> bytes:
     """Return a new private key for a certificate, in PEM."""
-    return _packed(ec.generate_private_key(ec.SECP256R1()))
+    return _to_pem(ec.generate_private_key(ec.SECP256R1()))
 
 
-def _packed(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _to_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
@@ -84,14 +84,14 @@ def _make_self_signed(
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - timedelta(days=1))
-        .not_valid_after(now + LIFE)
+        .not_valid_after(now + LIFETIME)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(alternative_names(names), critical=False)
     )
     if acme_extension is not None:
         builder = builder.add_extension(acme_extension, critical=True)
     certificate = builder.sign(key, hashes.SHA256())
-    return CertificatePair(certificate.public_bytes(Encoding.PEM), _packed(key))
+    return CertificatePair(certificate.public_bytes(Encoding.PEM), _to_pem(key))
 
 
 def as_file(pair: CertificatePair) -> AbstractContextManager[Path]:

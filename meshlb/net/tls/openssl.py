@@ -47,15 +47,19 @@ _POINTER_BYTES: Final = ctypes.sizeof(c_void_p)
 
 _SET_MODE, _SET_SESSION_CACHE_MODE = 33, 44  # Commands of SSL_CTX_ctrl(3).
 _NO_AUTO_CHAIN: Final = 8  # SSL_MODE_NO_AUTO_CHAIN
-_NO_ANSWER, _OPENED, _OPENED_RENEW = 0, 1, 2  # Results of the ticket callback when it decrypts.
-_SEALED: Final = 1  # Its result when it encrypts.
+_TICKET_NO_KEY, _TICKET_ACCEPT, _TICKET_ACCEPT_AND_RENEW = (
+    0,
+    1,
+    2,
+)  # Results of the ticket callback when it decrypts.
+_TICKET_KEY_SET: Final = 1  # Its result when it encrypts.
 _UTF8, _OCTETS = 4, 5  # Types of an OSSL_PARAM.
-_CHOSEN, _ALERT = 0, 2  # Results of the ALPN callback.
-_REFUSE, _GO_ON = 0, 1  # Results of the ClientHello callback.
-_SERVER_NAME, _CURVES, _SCHEMES, _ALPN, _VERSIONS = 0, 10, 13, 16, 43
+_ALPN_OK, _ALPN_FATAL_ALERT = 0, 2  # Results of the ALPN callback.
+_HELLO_ERROR, _HELLO_SUCCESS = 0, 1  # Results of the ClientHello callback.
+_SERVER_NAME, _CURVES, _SIGNATURE_SCHEMES, _ALPN, _VERSIONS = 0, 10, 13, 16, 43
 """The numbers of extensions in a ClientHello."""
 
-_BEFORE_NAME_BYTES: Final = 5
+_SERVER_NAME_OFFSET: Final = 5
 """The offset of the name in the server_name extension, after two lengths and a type.
 
 There is only one name, since OpenSSL refuses a list of several.
@@ -66,18 +70,18 @@ class UnavailableError(Exception):
     """This Python or its OpenSSL is not as expected; the message says what differs."""
 
 
-class Callbacks(NamedTuple):
+class NativeTlsCallbacks(NamedTuple):
     """The addresses of the C fast path's versions of this module's callbacks."""
 
     tickets: int
-    """The ticket callback. It gets its keys from `_Tickets.find`, whose address is stored in the
-    context's application data.
+    """The ticket callback. It gets its keys from `_TicketKeyCallback.find`, whose address is stored
+    in the context's application data.
     """
     alpn: int
     """The ALPN callback, whose argument is the tuple of protocols."""
 
 
-class Hello(NamedTuple):
+class ClientHelloFields(NamedTuple):
     """The parts of a ClientHello that decide on certificates; empty bytes for missing ones."""
 
     connection: int
@@ -111,7 +115,7 @@ _AlpnCallback = ctypes.CFUNCTYPE(
 _HelloCallback = ctypes.CFUNCTYPE(c_int, c_void_p, POINTER(c_int), c_void_p)
 
 
-def refusing(
+def fail_closed(
     callback: Callable[..., T], refusal: T, event: str = "internal error in a TLS handshake"
 ) -> Callable[..., T]:
     """Wrap a callback of OpenSSL, so that it reports an exception as a bug and returns `refusal`.
@@ -180,9 +184,9 @@ class OpenSsl:
             "d2i_SSL_SESSION", c_void_p, c_void_p, POINTER(c_char_p), c_long
         )
         init_argument_types = (c_void_p, c_void_p, c_void_p, c_char_p, c_void_p)
-        self._encrypt = function("EVP_EncryptInit_ex", c_int, *init_argument_types)
-        self._decrypt = function("EVP_DecryptInit_ex", c_int, *init_argument_types)
-        self._authenticate = function(
+        self._encrypt_init = function("EVP_EncryptInit_ex", c_int, *init_argument_types)
+        self._decrypt_init = function("EVP_DecryptInit_ex", c_int, *init_argument_types)
+        self._set_mac_params = function(
             "EVP_MAC_CTX_set_params", c_int, c_void_p, POINTER(_Parameter)
         )
         fetch_cipher = function("EVP_CIPHER_fetch", c_void_p, c_void_p, c_char_p, c_char_p)
@@ -202,7 +206,7 @@ class OpenSsl:
         context: ssl.SSLContext,
         keys: TicketKeys,
         now: Callable[[], float],
-        c_callbacks: Callbacks | None = None,
+        c_callbacks: NativeTlsCallbacks | None = None,
     ) -> object:
         """Make `context` encrypt and decrypt session tickets with `keys`.
 
@@ -213,11 +217,11 @@ class OpenSsl:
         Returns:
             An object that the caller has to keep alive.
         """
-        ssl_ctx = _word(context, 0)
-        tickets = _Tickets(self, keys, now)
+        ssl_ctx = _pointer_at(context, 0)
+        tickets = _TicketKeyCallback(self, keys, now)
         # After a bug, the client makes a full handshake instead.
-        find_key = refusing(tickets.find, None, _TICKET_BUG)
-        python_callback = refusing(tickets.answer, _NO_ANSWER, _TICKET_BUG)
+        find_key = fail_closed(tickets.find, None, _TICKET_BUG)
+        python_callback = fail_closed(tickets.set_up_keys, _TICKET_NO_KEY, _TICKET_BUG)
         # The C callback reads this address, to call `find_key`.
         self._set_data(ssl_ctx, 0, id(find_key))
         callback = _TicketCallback(c_callbacks.tickets if c_callbacks else python_callback)
@@ -225,19 +229,19 @@ class OpenSsl:
         self._set_timeout(ssl_ctx, TICKET_LIFETIME_S)
         return callback, find_key
 
-    def store_no_sessions(self, context: ssl.SSLContext) -> None:
+    def disable_session_cache(self, context: ssl.SSLContext) -> None:
         """Keep `context` from resuming sessions by their IDs, as TLS 1.2 does without tickets."""
-        self._control(_word(context, 0), _SET_SESSION_CACHE_MODE, 0, None)
+        self._control(_pointer_at(context, 0), _SET_SESSION_CACHE_MODE, 0, None)
 
     def send_chain_as_loaded(self, context: ssl.SSLContext) -> None:
         """Keep `context` from searching its CAs for a certificate's issuers in each handshake."""
-        self._control(_word(context, 0), _SET_MODE, _NO_AUTO_CHAIN, None)
+        self._control(_pointer_at(context, 0), _SET_MODE, _NO_AUTO_CHAIN, None)
 
     def require_alpn(
         self,
         context: ssl.SSLContext,
         protocols: tuple[bytes, ...],
-        c_callbacks: Callbacks | None = None,
+        c_callbacks: NativeTlsCallbacks | None = None,
     ) -> object:
         """Make `context` refuse clients whose ALPN offers none of `protocols` (RFC 7301 3.2).
 
@@ -266,23 +270,27 @@ class OpenSsl:
                 if protocol in name_offsets:
                     chosen[0] = offer + name_offsets[protocol]
                     chosen_bytes[0] = len(protocol)
-                    return _CHOSEN
-            return _ALERT
+                    return _ALPN_OK
+            return _ALPN_FATAL_ALERT
 
-        callback = _AlpnCallback(c_callbacks.alpn if c_callbacks else refusing(choose, _ALERT))
-        self._set_alpn_callback(_word(context, 0), callback, id(protocols))
+        callback = _AlpnCallback(
+            c_callbacks.alpn if c_callbacks else fail_closed(choose, _ALPN_FATAL_ALERT)
+        )
+        self._set_alpn_callback(_pointer_at(context, 0), callback, id(protocols))
         return callback, protocols
 
-    def name_authorities(self, context: ssl.SSLContext, names: Sequence[bytes]) -> None:
+    def set_client_ca_names(self, context: ssl.SSLContext, names: Sequence[bytes]) -> None:
         """Make `context` list these CAs, in DER, when it asks a client for its certificate."""
         stack = self._new_stack()
         for name in names:
             if decoded := self._decode_name(None, ctypes.byref(c_char_p(name)), len(name)):
                 self._push(stack, decoded)
         self._clear_errors()
-        self._set_client_cas(_word(context, 0), stack)  # The context owns them now.
+        self._set_client_cas(_pointer_at(context, 0), stack)  # The context owns them now.
 
-    def watch_offers(self, context: ssl.SSLContext, on_hello: Callable[[Hello], None]) -> object:
+    def watch_client_hellos(
+        self, context: ssl.SSLContext, on_hello: Callable[[ClientHelloFields], None]
+    ) -> object:
         """Call `on_hello` with each ClientHello, before its server name and ticket are handled.
 
         Return an object that the caller has to keep alive.
@@ -301,15 +309,15 @@ class OpenSsl:
             offer = ClientOffer(
                 ciphers=ctypes.string_at(start.value or 0, ciphers_bytes),
                 versions=extension(connection, _VERSIONS),
-                schemes=extension(connection, _SCHEMES),
+                schemes=extension(connection, _SIGNATURE_SCHEMES),
                 curves=extension(connection, _CURVES),
             )
-            name = extension(connection, _SERVER_NAME)[_BEFORE_NAME_BYTES:]
-            on_hello(Hello(connection, name, extension(connection, _ALPN), offer))
-            return _GO_ON
+            name = extension(connection, _SERVER_NAME)[_SERVER_NAME_OFFSET:]
+            on_hello(ClientHelloFields(connection, name, extension(connection, _ALPN), offer))
+            return _HELLO_SUCCESS
 
-        callback = _HelloCallback(refusing(handle_hello, _REFUSE))
-        self._set_hello_callback(_word(context, 0), callback, None)
+        callback = _HelloCallback(fail_closed(handle_hello, _HELLO_ERROR))
+        self._set_hello_callback(_pointer_at(context, 0), callback, None)
         return callback
 
     def address_of(self, name: str) -> int:
@@ -319,12 +327,12 @@ class OpenSsl:
     @staticmethod
     def context_of(context: ssl.SSLContext) -> int:
         """Return the address of OpenSSL's `SSL_CTX` in `context`."""
-        return _word(context, 0)
+        return _pointer_at(context, 0)
 
     @staticmethod
     def connection_of(tls: object) -> int:
         """Return the address of OpenSSL's `SSL` in `tls`, the `_ssl` object of a connection."""
-        return _word(tls, 1)
+        return _pointer_at(tls, 1)
 
     def export_session(self, tls: object) -> bytes | None:
         """Return the session of a client's `_ssl` object in DER; None if it has no ticket."""
@@ -364,7 +372,7 @@ class OpenSsl:
         return False
 
 
-class _Tickets:
+class _TicketKeyCallback:
     """The session ticket callback of one context, which gives OpenSSL the key for each ticket.
 
     Arguments of type `int` are OpenSSL's pointers, except for the flag that says whether to
@@ -375,65 +383,79 @@ class _Tickets:
         self._openssl = openssl
         self._keys = keys
         self._now = now
-        self._parameters: dict[bytes, Any] = {}
+        self._mac_parameters: dict[bytes, Any] = {}
         """The `OSSL_PARAM` array that sets up the HMAC, cached by the name of each ticket key."""
 
     def find(self, name: bytes) -> KeyParts | None:
         """Return the ticket key `name`, or None; an empty name gives the key that now encrypts."""
-        key = self._keys.opening(name, self._now()) if name else self._keys.sealing(self._now())
+        key = (
+            self._keys.decryption_key(name, self._now())
+            if name
+            else self._keys.encryption_key(self._now())
+        )
         return None if key is None else (key.name, key.cipher, key.mac)
 
-    def answer(
-        self, connection: int, name: int, iv: int, cipher: int, mac: int, sealing: int
+    def set_up_keys(
+        self,
+        connection: int,
+        key_name: int,
+        iv: int,
+        cipher_ctx: int,
+        mac_ctx: int,
+        is_encrypting: int,
     ) -> int:
         """Set the keys of one ticket; see SSL_CTX_set_tlsext_ticket_key_evp_cb(3)."""
-        if sealing:
-            return self._seal(name, iv, cipher, mac)
-        return self._open(connection, name, iv, cipher, mac)
+        if is_encrypting:
+            return self._prepare_encryption(key_name, iv, cipher_ctx, mac_ctx)
+        return self._prepare_decryption(connection, key_name, iv, cipher_ctx, mac_ctx)
 
-    def _seal(self, name: int, iv: int, cipher_ctx: int, mac_ctx: int) -> int:
+    def _prepare_encryption(self, key_name: int, iv: int, cipher_ctx: int, mac_ctx: int) -> int:
         """Write the key's name and a new IV for a ticket, and set up its cipher and HMAC."""
-        key = self._keys.sealing(self._now())
-        ctypes.memmove(name, key.name, TICKET_NAME_BYTES)
+        key = self._keys.encryption_key(self._now())
+        ctypes.memmove(key_name, key.name, TICKET_NAME_BYTES)
         ctypes.memmove(iv, os.urandom(_IV_BYTES), _IV_BYTES)
         openssl = self._openssl
-        status = openssl._encrypt(cipher_ctx, openssl._cipher, None, key.cipher, iv)
-        return _SEALED if status == 1 and self._authenticated(mac_ctx, key) else _NO_ANSWER
+        status = openssl._encrypt_init(cipher_ctx, openssl._cipher, None, key.cipher, iv)
+        return (
+            _TICKET_KEY_SET if status == 1 and self._set_mac_key(mac_ctx, key) else _TICKET_NO_KEY
+        )
 
-    def _open(self, connection: int, name: int, iv: int, cipher_ctx: int, mac_ctx: int) -> int:
+    def _prepare_decryption(
+        self, connection: int, key_name: int, iv: int, cipher_ctx: int, mac_ctx: int
+    ) -> int:
         """Set up the cipher and the HMAC for a client's ticket, if its key is known."""
         now = self._now()
-        key = self._keys.opening(ctypes.string_at(name, TICKET_NAME_BYTES), now)
+        key = self._keys.decryption_key(ctypes.string_at(key_name, TICKET_NAME_BYTES), now)
         if key is None:
-            return _NO_ANSWER
+            return _TICKET_NO_KEY
         openssl = self._openssl
-        status = openssl._decrypt(cipher_ctx, openssl._cipher, None, key.cipher, iv)
-        if status != 1 or not self._authenticated(mac_ctx, key):
-            return _NO_ANSWER
+        status = openssl._decrypt_init(cipher_ctx, openssl._cipher, None, key.cipher, iv)
+        if status != 1 or not self._set_mac_key(mac_ctx, key):
+            return _TICKET_NO_KEY
 
         if openssl._version_of(connection) < ssl.TLSVersion.TLSv1_3 and (
-            key.name == self._keys.sealing(now).name
+            key.name == self._keys.encryption_key(now).name
         ):
-            return _OPENED
+            return _TICKET_ACCEPT
         # Issue a new ticket. Either this one has an old key, or it is for TLS 1.3, where a ticket
         # is valid for one connection only.
-        return _OPENED_RENEW
+        return _TICKET_ACCEPT_AND_RENEW
 
-    def _authenticated(self, mac_ctx: int, key: TicketKey) -> bool:
+    def _set_mac_key(self, mac_ctx: int, key: TicketKey) -> bool:
         """Set the key of the HMAC; return False if OpenSSL refuses it."""
-        parameters = self._parameters.get(key.name)
+        parameters = self._mac_parameters.get(key.name)
         if parameters is None:
             # This key is new here, so first drop the entries of keys that are no longer valid.
-            self._parameters = {
+            self._mac_parameters = {
                 name: cached
-                for name, cached in self._parameters.items()
-                if self._keys.opening(name, self._now()) is not None
+                for name, cached in self._mac_parameters.items()
+                if self._keys.decryption_key(name, self._now()) is not None
             }
             # The third element stays zero, which ends the array.
-            parameters = self._parameters[key.name] = (_Parameter * 3)(
+            parameters = self._mac_parameters[key.name] = (_Parameter * 3)(
                 _parameter(b"key", _OCTETS, key.mac), _parameter(b"digest", _UTF8, b"SHA256")
             )
-        return bool(self._openssl._authenticate(mac_ctx, parameters) == 1)
+        return bool(self._openssl._set_mac_params(mac_ctx, parameters) == 1)
 
 
 def _parameter(name: bytes, kind: int, content: bytes) -> _Parameter:
@@ -444,7 +466,7 @@ def _parameter(name: bytes, kind: int, content: bytes) -> _Parameter:
     return parameter
 
 
-def _word(holder: object, index: int) -> int:
+def _pointer_at(holder: object, index: int) -> int:
     """Return the pointer at position `index` after the header of a CPython object.
 
     In an `SSLContext`, position 0 is OpenSSL's `SSL_CTX`. In the `_ssl` object of a connection, 1
@@ -462,7 +484,7 @@ def find() -> OpenSsl:
     """
     if sys.implementation.name != "cpython" or ssl.OPENSSL_VERSION_INFO < (3, 0):
         raise UnavailableError(f"expected CPython with OpenSSL 3, found {ssl.OPENSSL_VERSION}")
-    if missing := ssl_internals.missing_names():
+    if missing := ssl_internals.missing_private_names():
         raise UnavailableError(f"this Python lacks {', '.join(missing)}")
     try:
         # Symbols are found in the libraries that the module is linked with.
@@ -490,16 +512,16 @@ def _check_layout(openssl: OpenSsl) -> None:
     Known values are checked in a context and in a connection, before the pointers are relied on.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    alpn_before = _word(context, 1)
+    alpn_before = _pointer_at(context, 1)
     context.set_alpn_protocols(["layout"])
-    alpn_after = _word(context, 1)
+    alpn_after = _pointer_at(context, 1)
     # The pointer to the ALPN protocols comes after that to the `SSL_CTX`, and was null at first.
     if alpn_before or not alpn_after or ctypes.string_at(alpn_after, 7) != b"\x06layout":
         raise UnavailableError("an SSLContext is not laid out as expected")
 
     tls = context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_hostname="layout")
     inner = ssl_internals.inner_object(tls)
-    if _word(inner, 2) != id(context) or (
-        openssl._context_of(_word(inner, 1)) != _word(context, 0)
+    if _pointer_at(inner, 2) != id(context) or (
+        openssl._context_of(_pointer_at(inner, 1)) != _pointer_at(context, 0)
     ):
         raise UnavailableError("an SSLSocket is not laid out as expected")

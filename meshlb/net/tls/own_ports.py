@@ -56,7 +56,7 @@ def port_tls(
 def _own_names(settings: Settings, bind: Address | UnixPath) -> list[str]:
     """Return the names and addresses of this node, as far as its configuration has them."""
     hosts = [settings.node.name, socket.gethostname(), "localhost", "127.0.0.1", "::1"]
-    hosts += settings.client_addresses
+    hosts += settings.dns_answer_addresses
     if isinstance(bind, Address):
         hosts.append(bind.host)
     if (cluster := settings.cluster) is not None:

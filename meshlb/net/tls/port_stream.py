@@ -7,8 +7,8 @@ from contextlib import suppress
 import trio
 
 from meshlb.net.scheduler import Scheduler, Stage
-from meshlb.net.tls.channel import RECORD_BYTES, openssl_of_python
-from meshlb.net.tls.to_clients import ServerTls, TlsProof, late_refusal, proof_of
+from meshlb.net.tls.channel import RECORD_BYTES, direct_openssl
+from meshlb.net.tls.to_clients import ServerTls, TlsProof, refusal_after_handshake, tls_proof_of
 
 
 def begins_tls(first_byte: bytes | None) -> bool:
@@ -39,16 +39,16 @@ class PortStream:
         stage = Stage.NEW
         # Each step returns the epoll event to wait for, or 0 once the handshake is done.
         while event := (step() if scheduler is None else await scheduler.run(step, stage)):
-            stage = Stage.BEGUN  # A handshake in progress has priority over new ones.
+            stage = Stage.IN_PROGRESS  # A handshake in progress has priority over new ones.
             if event == select.EPOLLIN:
                 await trio.lowlevel.wait_readable(self.channel)
             else:
                 await trio.lowlevel.wait_writable(self.channel)
 
         # Without direct access to OpenSSL, some checks are possible only after the handshake.
-        if openssl_of_python() is None and (refusal := late_refusal(self.channel.tls)):
+        if direct_openssl() is None and (refusal := refusal_after_handshake(self.channel.tls)):
             raise ConnectionAbortedError(refusal[1])
-        self.proof = proof_of(self.channel)
+        self.proof = tls_proof_of(self.channel)
 
     async def receive_some(self, size_bytes: int) -> bytes:
         """Return the next bytes from the client; empty at the end of the stream."""
@@ -87,7 +87,7 @@ class PortStream:
             self.channel.close()
 
 
-async def wait_for_end(sock: trio.socket.SocketType) -> None:
+async def discard_until_closed(sock: trio.socket.SocketType) -> None:
     """Half-close a refused client's connection, and discard its bytes until it closes too.
 
     Closing with unread bytes would send a reset, and the client might not read why it was refused.

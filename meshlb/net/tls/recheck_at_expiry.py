@@ -15,7 +15,7 @@ from meshlb.net.reactor import Reactor
 CHECK_EVERY_S: Final = 1.0
 """How often the wall clock is polled, since it may jump at any time."""
 
-REVIEWS_PER_S_MAX: Final = 500
+RECHECKS_PER_S_MAX: Final = 500
 """How many clients are checked in a second, on average.
 
 In a large fleet some certificate expires every second. The next check then waits, so that checks
@@ -27,38 +27,38 @@ class RecheckAtExpiry:
     """A timer for the next expiry among the clients of one listener.
 
     Attributes:
-        review: the callback that rechecks all connected clients; the owner sets it.
+        on_recheck_due: the callback that rechecks all connected clients; the owner sets it.
     """
 
     def __init__(self, reactor: Reactor) -> None:
-        self.review: Callable[[], None] = lambda: None
+        self.on_recheck_due: Callable[[], None] = lambda: None
         self._reactor = reactor
-        self._earliest = math.inf
+        self._earliest_expiry = math.inf
         """The earliest reported expiry as Unix time; infinity while no timer is running."""
         self._cooldown_until = -math.inf
         """The monotonic time before which no further recheck starts, to limit their rate."""
 
-    def note(self, expires_at: float) -> None:
-        """Have `review` called when the wall clock reaches `expires_at`, or earlier."""
-        if expires_at < self._earliest:
-            if self._earliest == math.inf:
+    def add_expiry(self, expires_at: float) -> None:
+        """Have `on_recheck_due` called when the wall clock reaches `expires_at`, or earlier."""
+        if expires_at < self._earliest_expiry:
+            if self._earliest_expiry == math.inf:
                 self._reactor.schedule(self, self._reactor.now + CHECK_EVERY_S)
-            self._earliest = expires_at
+            self._earliest_expiry = expires_at
 
-    def note_review(self, until: float) -> None:
+    def add_expiry_after_recheck(self, expires_at: float) -> None:
         """Record the expiry of a client that was just rechecked, and extend the cooldown."""
-        self._cooldown_until = max(self._cooldown_until, self._reactor.now) + 1 / REVIEWS_PER_S_MAX
-        self.note(until)
+        self._cooldown_until = max(self._cooldown_until, self._reactor.now) + 1 / RECHECKS_PER_S_MAX
+        self.add_expiry(expires_at)
 
     def check_deadline(self, now: float) -> float | None:
-        """Call `review` if it is due; the reactor calls this when the timer fires.
+        """Call `on_recheck_due` if it is due; the reactor calls this when the timer fires.
 
-        Return when to check again, or None to stop the timer until `note` restarts it.
+        Return when to check again, or None to stop the timer until `add_expiry` restarts it.
         """
-        if time.time() < self._earliest or now < self._cooldown_until:
+        if time.time() < self._earliest_expiry or now < self._cooldown_until:
             return now + CHECK_EVERY_S
-        self._earliest = math.inf
-        self.review()
+        self._earliest_expiry = math.inf
+        self.on_recheck_due()
         return None
 
     def abort(self) -> None:
@@ -66,5 +66,5 @@ class RecheckAtExpiry:
 
         Otherwise clients with expired certificates would stay connected.
         """
-        self._earliest = math.inf
-        self.note(0.0)  # A time in the past is due at the next poll.
+        self._earliest_expiry = math.inf
+        self.add_expiry(0.0)  # A time in the past is due at the next poll.

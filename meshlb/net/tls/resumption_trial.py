@@ -14,7 +14,7 @@ _ROUNDS_MAX: Final = 10
 """The most round trips that a handshake in memory is given."""
 
 
-def resumes_at(first_server: ssl.SSLContext, second_server: ssl.SSLContext) -> bool:
+def can_resume_across(first_server: ssl.SSLContext, second_server: ssl.SSLContext) -> bool:
     """Return whether a session from `first_server` can be resumed with `second_server`."""
     from meshlb.config.certificates.tls_policy import restricted
 

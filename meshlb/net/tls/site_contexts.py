@@ -30,7 +30,7 @@ class SiteContexts(Generic[T]):
         content, so an entry does not become stale.
         """
 
-    def use(self, sites: Sites, changed: Iterable[str]) -> None:
+    def update_sites(self, sites: Sites, changed: Iterable[str]) -> None:
         """Switch to `sites`, and forget the certificates that their hosts no longer have.
 
         `changed` are the hosts in which they differ from the current sites.
@@ -59,7 +59,11 @@ class SiteContexts(Generic[T]):
         `host` is the site's key, which may be a wildcard such as `*.example.com`.
         """
         site = self._sites.hosts.get(host)
-        if site is None or not site.certificates or not self._sites.lends_certificates(host, name):
+        if (
+            site is None
+            or not site.certificates
+            or not self._sites.may_offer_certificates(host, name)
+        ):
             return None
 
         matching_names = {name, f"*.{name.partition('.')[2]}"}

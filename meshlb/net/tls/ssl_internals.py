@@ -16,7 +16,7 @@ _DER: Final = 2
 
 
 @functools.cache
-def missing_names() -> tuple[str, ...]:
+def missing_private_names() -> tuple[str, ...]:
     """Return the private names that this Python lacks."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     # Each key is a dotted path. Its first part is only a label for the object in the value.
@@ -43,7 +43,7 @@ def wrap(
     server_name: str | None,
 ) -> Any:
     """Return an object that speaks TLS on the descriptor of `owner`, like an `ssl.SSLObject`."""
-    if not missing_names():
+    if not missing_private_names():
         return context._wrap_socket(  # type: ignore[attr-defined]  # as `SSLSocket` does
             owner, server_side, server_name, owner=owner
         )
@@ -68,14 +68,14 @@ def wrap(
 
 def with_owner(callback: Callable[..., int | None]) -> Callable[..., int | None]:
     """Return an `sni_callback` that calls `callback` with the `owner` that `wrap` was given."""
-    if not missing_names():
+    if not missing_private_names():
         return callback
     return lambda tls, name, context: callback(tls.wrapped_for(), name, context)
 
 
 def shut_down(tls: Any) -> None:
     """Send close_notify like `ssl.SSLObject.unwrap`; `tls` is a result of `wrap`."""
-    if missing_names():
+    if missing_private_names():
         tls.unwrap()
     else:
         tls.shutdown()
@@ -83,19 +83,19 @@ def shut_down(tls: Any) -> None:
 
 def inner_object(tls: Any) -> Any:
     """Return the private `_ssl` object inside `tls`; or `tls` itself if that cannot be used."""
-    return tls if missing_names() else getattr(tls, "_sslobj", tls)
+    return tls if missing_private_names() else getattr(tls, "_sslobj", tls)
 
 
 def verified_chain(tls: Any) -> list[bytes]:
     """Return the verified certificates in DER, from the peer's to its CA; empty if unknown."""
-    if not missing_names():
+    if not missing_private_names():
         return [cert.public_bytes(_DER) for cert in inner_object(tls).get_verified_chain() or ()]
     return list(tls.get_verified_chain()) if hasattr(tls, "get_verified_chain") else []
 
 
-def verified_ends(tls: Any) -> list[float]:
+def verified_expiries(tls: Any) -> list[float]:
     """Return the Unix time at which each verified certificate expires; `[0.0]` if unknown."""
-    if missing_names():
+    if missing_private_names():
         return [0.0]
     chain = inner_object(tls).get_verified_chain() or ()
     try:

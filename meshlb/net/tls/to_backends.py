@@ -20,20 +20,20 @@ from typing import Any, Final, TypeVar
 import trio
 
 from meshlb.bounded import cache
-from meshlb.config.certificates.dates import SOON, notice
+from meshlb.config.certificates.dates import EXPIRY_WARNING_PERIOD, warning_period
 from meshlb.config.schema import PoolTlsSettings
 from meshlb.errors import ConfigError, UpstreamError
 from meshlb.model import Address
 from meshlb.net import own_time
 from meshlb.net.scheduler import Scheduler, Stage
-from meshlb.net.sockets.connecting import First, connect_tcp, describe_address
+from meshlb.net.sockets.connecting import Preamble, connect_tcp, describe_address
 from meshlb.net.tls.channel import (
     TlsChannel,
-    handshake_fault,
+    describe_handshake_error,
+    is_connection_loss,
     verified_until,
-    was_broken_off,
 )
-from meshlb.net.tls.client_chains import RESUMED_S_MAX
+from meshlb.net.tls.client_chains import RESUMPTION_S_MAX
 from meshlb.net.tls.client_sessions import ClientSession, offer_session, save_session
 from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
@@ -55,7 +55,7 @@ class _BackendContext(ssl.SSLContext):
     authorities: frozenset[bytes] = frozenset()
 
 
-_contexts = weakref.WeakValueDictionary[object, _BackendContext]()
+_shared_contexts = weakref.WeakValueDictionary[object, _BackendContext]()
 """The contexts that pools share, by their CAs and options; see `_shared_context`."""
 
 
@@ -66,12 +66,12 @@ class ServerNameError(Exception):
     """
 
 
-class ClientTls:
+class UpstreamTls:
     """The TLS settings of one pool, ready to use, with the latest session of each address.
 
     Attributes:
-        ageing: the validity period (not before, not after) of each backend's chain whose renewal
-            was overdue at the last full handshake, as Unix time. It is used for warnings.
+        expiring_chains: the validity period (not before, not after) of each backend's chain whose
+            renewal was overdue at the last full handshake, as Unix time. It is used for warnings.
         authorities: digests of the CA certificates that backends are verified with; empty if these
             are the system's, or if backends are not verified.
         context: the CAs to verify backends with, and the certificate to present to them.
@@ -97,25 +97,25 @@ class ClientTls:
             raise ConfigError([f"pool {pool}: tls: {error}"]) from error
 
         self.authorities = self.context.authorities
-        self.ageing: dict[Address, tuple[float, float]] = {}
+        self.expiring_chains: dict[Address, tuple[float, float]] = {}
         self._sessions: dict[tuple[Address, str], tuple[ClientSession, float]] = {}
         """The session to resume, and until when, by backend address and SNI name."""
-        self._latest: weakref.WeakValueDictionary[tuple[Address, str], TlsChannel] = (
+        self._latest_channels: weakref.WeakValueDictionary[tuple[Address, str], TlsChannel] = (
             weakref.WeakValueDictionary()
         )
         """The latest connection for each address and SNI name, until its session has been saved."""
 
-    def for_http1(self) -> "ClientTls":
+    def for_http1(self) -> "UpstreamTls":
         """Return a copy for HTTP/1, with TLS sessions of its own, without reading the files."""
         other = copy.copy(self)
         other.context = self._http1_context
         other._needs_http2 = False
-        other.ageing = {}
+        other.expiring_chains = {}
         other._sessions = {}
-        other._latest = weakref.WeakValueDictionary()
+        other._latest_channels = weakref.WeakValueDictionary()
         return other
 
-    def name_of(self, address: Address) -> str:
+    def server_name_for(self, address: Address) -> str:
         """Return the name for SNI, which the certificate of the backend at `address` must have."""
         return self._settings.server_name or address.host
 
@@ -124,7 +124,7 @@ class ClientTls:
         address: Address,
         *,
         timeout_s: float,
-        first: First,
+        first: Preamble,
         scheduler: Scheduler | None = None,
         host: str = "",
     ) -> TlsChannel:
@@ -136,13 +136,13 @@ class ClientTls:
             UpstreamError: the connection or the handshake has failed, or has timed out.
             ServerNameError: the backend has no certificate for `host`.
         """
-        address_and_name = address, host or self.name_of(address)
+        address_and_name = address, host or self.server_name_for(address)
         deadline = own_time.current_time() + timeout_s
-        sock = await connect_tcp(address, timeout_s=timeout_s, first=first)
+        sock = await connect_tcp(address, timeout_s=timeout_s, preamble=first)
         remaining_s = deadline - own_time.current_time()
 
         try:
-            channel = await _in_turn(scheduler, partial(self._wrap, sock, address_and_name))
+            channel = await _run_scheduled(scheduler, partial(self._wrap, sock, address_and_name))
         except (OSError, ValueError) as error:
             sock.close()
             raise UpstreamError(
@@ -164,13 +164,13 @@ class ClientTls:
         except OSError as error:
             channel.close()
             self._sessions.pop(address_and_name, None)
-            if host and _is_about_name(error):
+            if host and _may_be_unknown_name(error):
                 message = f"{describe_address(address)}: no certificate for {host}"
-                raise ServerNameError(f"{message}: {handshake_fault(error)}") from error
+                raise ServerNameError(f"{message}: {describe_handshake_error(error)}") from error
             raise UpstreamError(
                 502,
-                f"{describe_address(address)}: TLS handshake failed: {handshake_fault(error)}",
-                may_be_restart=was_broken_off(error),
+                f"{describe_address(address)}: TLS handshake failed: {describe_handshake_error(error)}",
+                may_be_restart=is_connection_loss(error),
                 outcome=reason_with_backend(error, Reason.BACKEND_TLS),
             ) from error
         except BaseException:
@@ -186,64 +186,72 @@ class ClientTls:
             raise UpstreamError(502, message, outcome=Reason.NO_HTTP2)
 
         if not channel.tls.session_reused:
-            self._note_dates(address, channel, host)
+            self._record_expiry(address, channel, host)
         channel.requested_name = host
-        self._latest[address_and_name] = channel
+        self._latest_channels[address_and_name] = channel
         return channel
 
-    def _note_dates(self, address: Address, channel: TlsChannel, host: str) -> None:
+    def _record_expiry(self, address: Address, channel: TlsChannel, host: str) -> None:
         """Record the expiry of a backend's certificates after a full handshake.
 
-        It limits how long the session may be resumed, and may cause a warning (see `ageing`).
+        It limits how long the session may be resumed, and may cause a warning (see
+        `expiring_chains`).
         """
         not_after = verified_until(channel.tls) if self._settings.verify else math.inf
-        channel.resumes_until = min(time.time() + RESUMED_S_MAX, not_after)
+        channel.resumable_until = min(time.time() + RESUMPTION_S_MAX, not_after)
         if host:  # Warn only about the certificate for the pool's own server name.
             return
 
-        self.ageing.pop(address, None)
-        if 0 < (remaining_s := not_after - time.time()) < SOON.total_seconds():
+        self.expiring_chains.pop(address, None)
+        if 0 < (remaining_s := not_after - time.time()) < EXPIRY_WARNING_PERIOD.total_seconds():
             leaf = channel.tls.getpeercert() or {}
             not_before = ssl.cert_time_to_seconds(str(leaf["notBefore"]))
             lifetime = timedelta(seconds=not_after - not_before)
-            is_renewal_overdue = remaining_s < notice(lifetime, is_renewed=True).total_seconds()
+            is_renewal_overdue = (
+                remaining_s < warning_period(lifetime, is_renewed=True).total_seconds()
+            )
             if is_renewal_overdue:
-                cache(self.ageing, address, (not_before, not_after), SESSIONS_MAX)
+                cache(self.expiring_chains, address, (not_before, not_after), SESSIONS_MAX)
 
     def _wrap(self, sock: socket.socket, address_and_name: tuple[Address, str]) -> TlsChannel:
         """Return a TLS channel over `sock`, set up to resume the latest session if allowed."""
-        session, resumable_until = self._session(address_and_name)
+        session, resumable_until = self._latest_session(address_and_name)
         channel = TlsChannel(self.context, sock, server_name=address_and_name[1])
         # Nothing is verified at a resumption, so a session is offered only for a limited time.
         if time.time() < resumable_until:
             offer_session(channel.tls, session)
-        channel.resumes_until = resumable_until
+        channel.resumable_until = resumable_until
         return channel
 
-    def _session(self, address_and_name: tuple[Address, str]) -> tuple[ClientSession | None, float]:
+    def _latest_session(
+        self, address_and_name: tuple[Address, str]
+    ) -> tuple[ClientSession | None, float]:
         """Return the latest session for an address and SNI name, and until when it may resume.
 
         Return (None, 0.0) if there is none. Tickets arrive only after the handshake, so the session
         is taken from the latest connection when the next one needs it.
         """
-        latest = self._latest.get(address_and_name)
+        latest = self._latest_channels.get(address_and_name)
         if latest is not None and latest.fileno() >= 0:
             session = save_session(latest.tls)
             if session is not None:
                 cache(
-                    self._sessions, address_and_name, (session, latest.resumes_until), SESSIONS_MAX
+                    self._sessions,
+                    address_and_name,
+                    (session, latest.resumable_until),
+                    SESSIONS_MAX,
                 )
                 # Save it only once: copying a session costs a tenth of a handshake.
-                del self._latest[address_and_name]
+                del self._latest_channels[address_and_name]
         return self._sessions.get(address_and_name, (None, 0.0))
 
 
 async def connect(
     address: Address,
-    tls: ClientTls | None,
+    tls: UpstreamTls | None,
     *,
     timeout_s: float,
-    first: First = b"",
+    first: Preamble = b"",
     scheduler: Scheduler | None = None,
     host: str = "",
 ) -> socket.socket:
@@ -260,7 +268,7 @@ async def connect(
     if scheduler is not None:
         await scheduler.wait_turn(Stage.ADMITTED)
     if tls is None:
-        return await connect_tcp(address, timeout_s=timeout_s, first=first)
+        return await connect_tcp(address, timeout_s=timeout_s, preamble=first)
     return await tls.connect(
         address, timeout_s=timeout_s, first=first, scheduler=scheduler, host=host
     )
@@ -286,7 +294,7 @@ def _check_alt_names(channel: TlsChannel, wanted: Collection[str]) -> None:
         raise error
 
 
-def _is_about_name(error: OSError) -> bool:
+def _may_be_unknown_name(error: OSError) -> bool:
     """Return whether a handshake may have failed because the backend lacks the SNI name."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return True  # An unknown name gets the default certificate, which may have any fault.
@@ -300,12 +308,12 @@ def _shared_context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendCon
     """
     # A context with a client certificate is not shared, nor one whose CAs cannot be compared.
     if settings.cert is not None or (ca_version := _version_of_cas(settings)) is None:
-        return _context(settings, is_http2=is_http2)
+        return _new_context(settings, is_http2=is_http2)
     key = ca_version, settings.verify, bool(settings.alt_names), settings.min_version, is_http2
-    if (context := _contexts.get(key)) is None:
-        context = _context(settings, is_http2=is_http2)
+    if (context := _shared_contexts.get(key)) is None:
+        context = _new_context(settings, is_http2=is_http2)
         if _version_of_cas(settings) == ca_version:  # A file may have been replaced meanwhile.
-            _contexts[key] = context
+            _shared_contexts[key] = context
     return context
 
 
@@ -338,7 +346,7 @@ def _files_of_system_cas() -> Iterator[os.stat_result]:
             )
 
 
-def _context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
+def _new_context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
     """Build a new context for backends from the files and options in `settings`."""
     from meshlb.config.certificates.loading import Authorities, load_certificate
     from meshlb.config.certificates.tls_policy import restricted
@@ -364,9 +372,9 @@ def _context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
     return context
 
 
-async def _in_turn(scheduler: Scheduler | None, step: Callable[[], T]) -> T:
+async def _run_scheduled(scheduler: Scheduler | None, step: Callable[[], T]) -> T:
     """Return the result of `step`, which runs when the scheduler allows; at once without one."""
-    return step() if scheduler is None else await scheduler.run(step, Stage.BEGUN)
+    return step() if scheduler is None else await scheduler.run(step, Stage.IN_PROGRESS)
 
 
 async def _shake_hands(
@@ -374,7 +382,7 @@ async def _shake_hands(
 ) -> None:
     while True:
         try:
-            await _in_turn(scheduler, channel.do_handshake)
+            await _run_scheduled(scheduler, channel.do_handshake)
         except ssl.SSLWantReadError:
             await trio.lowlevel.wait_readable(channel)
         except ssl.SSLWantWriteError:

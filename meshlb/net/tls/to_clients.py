@@ -7,9 +7,10 @@ The defaults: TLS 1.3, and 1.2 with forward secrecy and authenticated encryption
 no compression, no early data. The machine's policy may allow less, see `tls_policy`.
 
 `ServerTls` has one SSL context for each certificate. A handshake begins in the default context. If
-there is a choice, OpenSSL calls back: `_note` stores what the ClientHello offers, and then the SNI
-callback `_choose` switches contexts. If hosts have their own policies for client certificates (a
-`ClientCheck` each), the SNI callback is `_choose_for_host`, which applies these too.
+there is a choice, OpenSSL calls back: `_on_client_hello` stores what the ClientHello offers, and
+then the SNI callback `_choose_certificate` switches contexts. If hosts have their own policies for
+client certificates (a `ClientCertPolicy` each), the SNI callback is `_on_sni_with_host_policies`,
+which applies these too.
 
 A `TlsProof` records what a client has proved in its handshake, so that `accepts` can recheck it
 after a reload.
@@ -30,7 +31,11 @@ import structlog
 
 from meshlb.bounded import keep_newest
 from meshlb.config.schema import CertificateSettings, TlsSettings
-from meshlb.config.schema.client_checks import CheckParams, ChecksByHost, params_of
+from meshlb.config.schema.client_checks import (
+    ClientCheckParams,
+    ClientChecksByHost,
+    client_check_params,
+)
 from meshlb.config.schema.sites import NO_SITES, Sites, deep_wildcards
 from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.core.configuration.acme_schedule import NOTHING_ISSUED, IssuedCertificates
@@ -51,11 +56,15 @@ from meshlb.core.protocols.tls.names_and_tickets import TicketKeys
 from meshlb.errors import ConfigError
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.stream import SocketChannel
-from meshlb.net.tls.channel import TlsChannel, openssl_of_python, verified_digests
+from meshlb.net.tls.channel import TlsChannel, direct_openssl, verified_digests
 from meshlb.net.tls.client_chains import certificate_of, chain_of, verify_in_handshakes
-from meshlb.net.tls.client_checks import VERIFIED_MAX, ClientCheck, client_check_of
-from meshlb.net.tls.openssl import Callbacks, Hello, OpenSsl, refusing
-from meshlb.net.tls.resumption_trial import resumes_at
+from meshlb.net.tls.client_checks import (
+    CACHED_VERIFICATIONS_MAX,
+    ClientCertPolicy,
+    client_cert_policy_for,
+)
+from meshlb.net.tls.openssl import ClientHelloFields, NativeTlsCallbacks, OpenSsl, fail_closed
+from meshlb.net.tls.resumption_trial import can_resume_across
 from meshlb.net.tls.site_contexts import SiteContexts
 from meshlb.net.tls.ssl_internals import with_owner
 from meshlb.net.tls.verification import Verification
@@ -64,36 +73,36 @@ from meshlb.outcomes import Reason
 if TYPE_CHECKING:
     from meshlb.config.certificates.loading import Certificates
 
-TICKETS: Final = 1
+TICKETS_PER_HANDSHAKE: Final = 1
 """How many tickets a client gets after a full handshake.
 
 In TLS 1.3 a ticket is valid for one connection, which gets the next ticket; and encrypting a ticket
 costs as much as answering a request.
 """
 
-PROOF_PROTOCOL: Final = "acme-tls/1"
-PROOF_OFFER: Final = bytes([len(PROOF_PROTOCOL)]) + PROOF_PROTOCOL.encode()
+ACME_ALPN_PROTOCOL: Final = "acme-tls/1"
+ACME_ALPN_ENCODED: Final = bytes([len(ACME_ALPN_PROTOCOL)]) + ACME_ALPN_PROTOCOL.encode()
 """The ALPN protocol that an ACME CA offers for a challenge, and its encoding (RFC 8737)."""
 
 log = structlog.get_logger()
 
 
-class TicketContext(ssl.SSLContext):
+class ListenerContext(ssl.SSLContext):
     """A server context for one certificate, which keeps its OpenSSL callbacks alive.
 
     Attributes:
-        kept: the callback objects, of which OpenSSL holds only the addresses.
+        callback_refs: the callback objects, of which OpenSSL holds only the addresses.
         authorities: digests of the CA certificates that clients are verified with; empty if clients
             need no certificate.
         chain: the certificates that it presents.
     """
 
-    kept: tuple[object, ...] = ()
+    callback_refs: tuple[object, ...] = ()
     authorities: frozenset[bytes] = frozenset()
     chain: "Certificates" = ()
 
 
-_Candidates = Sequence[Candidate[TicketContext]]
+_Candidates = Sequence[Candidate[ListenerContext]]
 """Certificates to choose from, each with its context, names, key type and validity period."""
 
 
@@ -127,12 +136,12 @@ def _without_certificate(version: str | None) -> TlsProof:
     return TlsProof(version or "", frozenset())
 
 
-def proof_of(channel: SocketChannel | None) -> TlsProof | None:
+def tls_proof_of(channel: SocketChannel | None) -> TlsProof | None:
     """Return what the client of an open connection has proved; None if it does not use TLS here."""
     if not isinstance(channel, TlsChannel):
         return None
     tls = channel.tls
-    server_name, trusted_cas = _host_of(channel)
+    server_name, trusted_cas = _sni_and_cas_of(channel)
     chain = chain_of(tls) if trusted_cas else b""
     if not chain and not (trusted_cas and certificate_of(tls)):
         proof = _without_certificate(tls.version())
@@ -151,14 +160,14 @@ def identify_client(channel: SocketChannel, address: str) -> bytes:
     """
     if type(channel) is not TlsChannel:
         return address.encode()
-    server_name, trusted_cas = _host_of(channel)
+    server_name, trusted_cas = _sni_and_cas_of(channel)
     certificate = certificate_of(channel.tls) if trusted_cas else b""
     if not (certificate or server_name):
         return address.encode()
     return TlsClient.of(address.encode(), certificate, server_name)
 
 
-def late_refusal(tls: ssl.SSLObject) -> tuple[Reason, str] | None:
+def refusal_after_handshake(tls: ssl.SSLObject) -> tuple[Reason, str] | None:
     """Check a client's certificate after its handshake; return None if it is admitted.
 
     Otherwise return the reason for refusing it, and a message. This stands in for the module
@@ -190,22 +199,22 @@ def _has_trusted_issuer(tls: ssl.SSLObject, certificate: bytes) -> bool:
     """Return whether a full handshake has shown that a trusted CA itself issued `certificate`.
 
     The answer is remembered, because a resumed session has no chain to look at. Nor can resumption
-    be taken as approval: OpenSSL also resumes a session that `late_refusal` has refused.
+    be taken as approval: OpenSSL also resumes a session that `refusal_after_handshake` has refused.
     """
     known = _with_trusted_issuer.setdefault(tls.context, {})
     digest = hashlib.sha256(certificate).digest()
     # A chain of one or two certificates has no intermediate CA.
     if len(verified_digests(tls)) in (1, 2):
-        keep_newest(known, digest, None, VERIFIED_MAX)
+        keep_newest(known, digest, None, CACHED_VERIFICATIONS_MAX)
     return digest in known
 
 
-def _host_of(channel: TlsChannel) -> tuple[bytes, frozenset[bytes]]:
+def _sni_and_cas_of(channel: TlsChannel) -> tuple[bytes, frozenset[bytes]]:
     """Return a client's SNI name, and the digests of the CAs that apply to it.
 
     The name is empty if the listener has the same CAs for all names.
     """
-    return channel.host or (b"", getattr(channel.tls.context, "authorities", frozenset()))
+    return channel.sni_and_cas or (b"", getattr(channel.tls.context, "authorities", frozenset()))
 
 
 class ServerTls:
@@ -216,17 +225,17 @@ class ServerTls:
     second.
     """
 
-    _is_asked_for_proof = False
+    _is_acme_hello = False
     """Whether the latest ClientHello is for an ACME challenge."""
     _offer: ClientOffer | None = None
     """The versions, ciphers, signature schemes and curves of the latest ClientHello."""
-    _check: ClientCheck
+    _default_policy: ClientCertPolicy
     """The listener's policy for client certificates, for hosts without their own."""
-    _by_host: ChecksByHost
+    _settings_by_host: ClientChecksByHost
     """Finds the client certificate settings of a host; it is false if all hosts have the same."""
-    _checks_by_host = False
+    _has_host_policies = False
     """Whether the callbacks that choose a policy by the SNI name have been installed."""
-    _named = 0, b""
+    _latest_hello = 0, b""
     """The `SSL` pointer of the connection with the latest ClientHello, and its SNI name."""
 
     def __init__(
@@ -238,9 +247,9 @@ class ServerTls:
         secrets: Sequence[bytes],
         now: Callable[[], float],
         issued: IssuedCertificates = NOTHING_ISSUED,
-        before: "ServerTls | None" = None,
+        previous: "ServerTls | None" = None,
         wall_clock: Callable[[], float] = time.time,
-        compiled: Callbacks | None = None,
+        c_callbacks: NativeTlsCallbacks | None = None,
         sites: Sites | None = None,
     ) -> None:
         """Read the certificates and other files, and build the contexts.
@@ -253,9 +262,10 @@ class ServerTls:
             secrets: the cluster's secrets; the first one encrypts tickets, all of them decrypt.
             now: returns the time by which the ticket keys rotate.
             issued: the certificates that the cluster has obtained from an ACME CA.
-            before: what the listener has used so far; its contexts are reused for unchanged files.
+            previous: what the listener has used so far; its contexts are reused for unchanged
+                files.
             wall_clock: returns the time with which the dates of certificates are compared.
-            compiled: the C callbacks that handshakes use in place of those in Python.
+            c_callbacks: the C callbacks that handshakes use in place of those in Python.
             sites: the hosts from Kubernetes and their certificates; None if the listener has none.
 
         Raises:
@@ -265,18 +275,18 @@ class ServerTls:
         self._protocols = protocols
         self._now = now
         self._wall_clock = wall_clock
-        self._compiled = compiled
+        self._c_callbacks = c_callbacks
         try:
-            self._read_checks(sites)
+            self._load_policies(sites)
             # The ticket keys depend on the policy for client certificates, because a session that
             # began without a certificate must not be resumed where one is required.
-            key_purpose = b"%b %b" % (listener.encode(), self._check.digest)
-            self._keys: TicketKeys | None = (
+            key_purpose = b"%b %b" % (listener.encode(), self._default_policy.digest)
+            self._ticket_keys: TicketKeys | None = (
                 TicketKeys(secrets, purpose=key_purpose) if settings.resumption else None
             )
-            reusable = self._reusable(before, key_purpose)
+            reusable = self._inherit_from(previous, key_purpose)
             with ExitStack() as files:
-                managed_pairs = _issued_pairs(settings, issued, files)
+                managed_pairs = _acme_pairs(settings, issued, files)
                 # A configured certificate with `names` is never the default.
                 self._lacks_default = not managed_pairs and all(
                     pair.names for pair in settings.pairs
@@ -284,70 +294,74 @@ class ServerTls:
                 if self._lacks_default:
                     managed_pairs = [_self_signed_pair(files)]
                 self._shares_tickets = settings.resumption and _can_share_tickets(
-                    next(iter([*settings.pairs, *managed_pairs])), compiled
+                    next(iter([*settings.pairs, *managed_pairs])), c_callbacks
                 )
-                self._for_other_names, candidates = self._read(
+                self._default_candidates, candidates = self._load_certificates(
                     settings.pairs, managed_pairs, reusable
                 )
         except (OSError, ValueError) as error:
             raise ConfigError([f"listener {listener}: tls: {error}"]) from error
 
-        self._default = self._for_other_names[0].context
+        self._default_context = self._default_candidates[0].context
         """The context in which each handshake begins."""
-        self._by_name = by_name(candidates)
-        self._proofs: dict[str, ssl.SSLContext] = {}
+        self._candidates_by_name = by_name(candidates)
+        self._challenge_contexts: dict[str, ssl.SSLContext] = {}
         """The contexts that answer ACME challenges, by SNI name; they are built on demand."""
-        self._asked = _asked(issued) if settings.acme is not None else {}
+        self._challenges = _pending_challenges(issued) if settings.acme is not None else {}
         """The host and the digest of each pending ACME TLS-ALPN challenge, by SNI name."""
-        self._sites = None if sites is None else SiteContexts(sites, self._of_site)
-        if self._asked or self._by_host or len(candidates) > 1 or sites is not None:
-            self._choose_in_handshakes(candidates)
+        self._sites = None if sites is None else SiteContexts(sites, self._load_site_certificate)
+        if self._challenges or self._settings_by_host or len(candidates) > 1 or sites is not None:
+            self._install_callbacks(candidates)
 
-    def _reusable(
-        self, before: "ServerTls | None", key_purpose: bytes
-    ) -> Mapping[tuple[bytes, ...], TicketContext]:
-        """If the settings match `before`, adopt its ticket keys and return its contexts."""
+    def _inherit_from(
+        self, previous: "ServerTls | None", key_purpose: bytes
+    ) -> Mapping[tuple[bytes, ...], ListenerContext]:
+        """If the settings match `previous`, adopt its ticket keys and return its contexts."""
         settings = self._settings
-        self._params: object = (
+        self._context_params: object = (
             key_purpose,
             settings.min_version,
             settings.resumption,
             self._protocols,
         )
-        self._contexts: dict[tuple[bytes, ...], TicketContext] = {}
+        self._contexts: dict[tuple[bytes, ...], ListenerContext] = {}
         """The contexts other than the default one, by the content of their files."""
-        if before is None or before._params != self._params:
+        if previous is None or previous._context_params != self._context_params:
             return {}
-        self._keys = before._keys
-        return before._contexts
+        self._ticket_keys = previous._ticket_keys
+        return previous._contexts
 
     def use_sites(self, sites: Sites, changed: Iterable[str]) -> None:
         """Switch to `sites`, which differ from the current ones only in the `changed` hosts."""
         if self._sites is not None:
-            self._sites.use(sites, changed)
-            self._by_host = ChecksByHost(self._settings, sites)
+            self._sites.update_sites(sites, changed)
+            self._settings_by_host = ClientChecksByHost(self._settings, sites)
             # Forget the policies for client certificates that nothing uses any more.
-            used = (self._settings, *self._settings.hosts, *self._by_host.of_sites.values())
-            for params in self._checks.keys() - map(params_of, used):
-                del self._checks[params]
-            if self._by_host:
-                self._check_by_host()
+            used = (
+                self._settings,
+                *self._settings.hosts,
+                *self._settings_by_host.from_sites.values(),
+            )
+            for params in self._policies.keys() - map(client_check_params, used):
+                del self._policies[params]
+            if self._settings_by_host:
+                self._enable_host_policies()
 
     def use_secrets(self, secrets: Sequence[bytes]) -> None:
         """Encrypt and decrypt tickets with other secrets from now on; see `__init__`."""
-        if self._keys is not None:
-            self._keys.replace_secrets(secrets)
+        if self._ticket_keys is not None:
+            self._ticket_keys.replace_secrets(secrets)
 
     @property
     def asks_for_certificates(self) -> bool:
         """Whether clients of some host may be asked for a certificate."""
-        return self._checks_by_host or bool(self._check.authorities)
+        return self._has_host_policies or bool(self._default_policy.authorities)
 
     @property
-    def guard(self) -> tuple[object, ...]:
+    def client_requirements(self) -> tuple[object, ...]:
         """The requirements for clients, as a value that a reload compares to detect changes."""
-        host_digests = [self._check_of(host).digest for host in self._settings.hosts]
-        return self._settings.min_version, self._check.digest, host_digests
+        host_digests = [self._policy_of(host).digest for host in self._settings.hosts]
+        return self._settings.min_version, self._default_policy.digest, host_digests
 
     def accepts(
         self,
@@ -361,10 +375,10 @@ class ServerTls:
             on_verified: called with the `Verification` of its chain, if that decides the result.
         """
         if proof is None:
-            return self._check.accepts(frozenset(), b"")
+            return self._default_policy.accepts(frozenset(), b"")
         if self._settings.min_version == "1.3" and proof.version != "TLSv1.3":
             return False
-        policy = self._check_for(proof.server_name)
+        policy = self._policy_for_name(proof.server_name)
         if policy is None:
             return False
         if proof.server_name and proof.authorities and not policy.authorities:
@@ -373,39 +387,39 @@ class ServerTls:
             return False
         return policy.accepts(proof.authorities, proof.chain, on_verified)
 
-    def _check_for(self, server_name: bytes) -> ClientCheck | None:
+    def _policy_for_name(self, server_name: bytes) -> ClientCertPolicy | None:
         """Return the client certificate policy for an SNI name; None if its files are broken."""
         try:
-            return self._check_of(self._by_host.find(server_name))
+            return self._policy_of(self._settings_by_host.find(server_name))
         except (OSError, ValueError):
             return None
 
-    def _check_of(self, settings: ClientCheckSettings) -> ClientCheck:
+    def _policy_of(self, settings: ClientCheckSettings) -> ClientCertPolicy:
         """Return the client certificate policy for `settings`, loading it on first use."""
-        params = params_of(settings)
-        if params not in self._checks:
-            self._checks[params] = client_check_of(settings)
-        return self._checks[params]
+        params = client_check_params(settings)
+        if params not in self._policies:
+            self._policies[params] = client_cert_policy_for(settings)
+        return self._policies[params]
 
-    def _read_checks(self, sites: Sites | None) -> None:
+    def _load_policies(self, sites: Sites | None) -> None:
         """Load the configured policies for client certificates; those of sites load on demand."""
-        self._by_host = ChecksByHost(self._settings, sites or NO_SITES)
-        self._checks: dict[CheckParams, ClientCheck] = {}
-        self._check = self._check_of(self._settings)
-        if self._settings.hosts and openssl_of_python() is None:
+        self._settings_by_host = ClientChecksByHost(self._settings, sites or NO_SITES)
+        self._policies: dict[ClientCheckParams, ClientCertPolicy] = {}
+        self._default_policy = self._policy_of(self._settings)
+        if self._settings.hosts and direct_openssl() is None:
             raise ValueError("`hosts` needs CPython with OpenSSL 3; give each host a listener")
         for host in self._settings.hosts:
-            self._check_of(host)
+            self._policy_of(host)
 
     def wrap(self, sock: socket.socket | int) -> TlsChannel:
         """Return a TLS channel over `sock`; call its `shake_hands` next."""
-        return TlsChannel(self._default, sock, server_side=True)
+        return TlsChannel(self._default_context, sock, server_side=True)
 
-    def _read(
+    def _load_certificates(
         self,
         configured: Sequence[CertificateSettings],
         managed: Sequence[CertificateSettings],
-        reusable: Mapping[tuple[bytes, ...], TicketContext],
+        reusable: Mapping[tuple[bytes, ...], ListenerContext],
     ) -> tuple[_Candidates, _Candidates]:
         """Build a context for each certificate; return (the default ones, all of them).
 
@@ -423,7 +437,9 @@ class ServerTls:
         # Handshakes begin in the default context. It is never reused, because its callbacks lead to
         # `self`.
         contexts = [
-            self._context(pair) if index == default_index else self._reused(pair, reusable)
+            self._build_context(pair)
+            if index == default_index
+            else self._reuse_or_build_context(pair, reusable)
             for index, pair in enumerate(pairs)
         ]
         candidates = list(map(_candidate, contexts, pairs))
@@ -434,62 +450,66 @@ class ServerTls:
             if not pair.names and candidate.names == candidates[default_index].names
         ]
         managed_by_expiry = sorted(
-            candidates[len(configured) :], key=lambda candidate: -candidate.ends
+            candidates[len(configured) :], key=lambda candidate: -candidate.not_after
         )
         return defaults, [*candidates[: len(configured)], *managed_by_expiry]
 
-    def _reused(
-        self, pair: CertificateSettings, reusable: Mapping[tuple[bytes, ...], TicketContext]
-    ) -> TicketContext:
+    def _reuse_or_build_context(
+        self, pair: CertificateSettings, reusable: Mapping[tuple[bytes, ...], ListenerContext]
+    ) -> ListenerContext:
         """Return a context for `pair`, from `reusable` if its files are unchanged.
 
         Building thousands of contexts again at each reload would take seconds.
         """
         files = dict.fromkeys((pair.cert, pair.key))
         file_digests = tuple(hashlib.sha256(path.read_bytes()).digest() for path in files)
-        context = self._contexts[file_digests] = reusable.get(file_digests) or self._context(pair)
+        context = self._contexts[file_digests] = reusable.get(file_digests) or self._build_context(
+            pair
+        )
         return context
 
-    def _choose_in_handshakes(self, candidates: _Candidates) -> None:
+    def _install_callbacks(self, candidates: _Candidates) -> None:
         """Install the SNI callback, and inspect ClientHellos if the choice depends on them."""
-        self._set_sni_callback(self._choose)
-        if self._asked or has_choice_of_keys(candidates):
+        self._set_sni_callback(self._choose_certificate)
+        if self._challenges or has_choice_of_keys(candidates):
             self._watch_hellos()
-        if self._by_host:
-            self._check_by_host()
+        if self._settings_by_host:
+            self._enable_host_policies()
 
     def _set_sni_callback(self, callback: Callable[..., int | None]) -> None:
         alert = ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
-        self._default.sni_callback = refusing(with_owner(callback), alert)
+        self._default_context.sni_callback = fail_closed(with_owner(callback), alert)
 
-    def _check_by_host(self) -> None:
+    def _enable_host_policies(self) -> None:
         """From now on, choose each handshake's client certificate rules by its SNI name."""
-        if not self._checks_by_host and openssl_of_python() is not None:
-            self._checks_by_host = True
-            self._set_sni_callback(self._choose_for_host)
-            verify_in_handshakes(self._default)
+        if not self._has_host_policies and direct_openssl() is not None:
+            self._has_host_policies = True
+            self._set_sni_callback(self._on_sni_with_host_policies)
+            verify_in_handshakes(self._default_context)
             self._watch_hellos()
 
     def _watch_hellos(self) -> None:
-        """Have OpenSSL call `_note` with each ClientHello, if it can be called directly."""
+        """Have OpenSSL call `_on_client_hello` with each ClientHello, if it can be called directly."""
         # The low 16 bits of OpenSSL's id are the cipher suite's number on the wire.
         self._cipher_ids = frozenset(
-            cipher["id"] & 0xFFFF for cipher in self._default.get_ciphers()
+            cipher["id"] & 0xFFFF for cipher in self._default_context.get_ciphers()
         )
-        if (openssl := openssl_of_python()) is not None:
-            self._default.kept += (openssl.watch_offers(self._default, self._note),)
+        if (openssl := direct_openssl()) is not None:
+            self._default_context.callback_refs += (
+                openssl.watch_client_hellos(self._default_context, self._on_client_hello),
+            )
 
-    def _note(self, hello: Hello) -> None:
+    def _on_client_hello(self, hello: ClientHelloFields) -> None:
         """Store the parts of a ClientHello that the SNI callback needs next."""
-        self._is_asked_for_proof = bool(self._asked) and PROOF_OFFER in hello.protocols
-        self._offer = hello.offer._replace(allowed=self._cipher_ids)
-        if self._checks_by_host:
-            self._named = hello.connection, hello.server_name.lower().rstrip(b".")
+        self._is_acme_hello = bool(self._challenges) and ACME_ALPN_ENCODED in hello.protocols
+        self._offer = hello.offer._replace(allowed_ciphers=self._cipher_ids)
+        if self._has_host_policies:
+            self._latest_hello = hello.connection, hello.server_name.lower().rstrip(b".")
             # This cannot wait for the SNI callback, which runs after the ticket is handled.
-            if (policy := self._check_for(self._named[1])) is not None:
+            if (policy := self._policy_for_name(self._latest_hello[1])) is not None:
                 policy.limit_resumption(hello.connection)
 
-    def _choose_for_host(
+    def _on_sni_with_host_policies(
         self, channel: TlsChannel, name: str | None, context: ssl.SSLContext
     ) -> int | None:
         """Choose the certificate, and apply the client certificate policy of the SNI name.
@@ -497,49 +517,58 @@ class ServerTls:
         This is the SNI callback if hosts have their own policies. Return None to continue the
         handshake, or an alert to refuse it.
         """
-        connection, server_name = self._named
-        self._named = 0, b""
+        connection, server_name = self._latest_hello
+        self._latest_hello = 0, b""
         if connection != OpenSsl.connection_of(channel.tls):
-            # This is a second ClientHello, after a HelloRetryRequest. `_note` has not seen it,
-            # since the connection has already left the default context.
+            # This is a second ClientHello, after a HelloRetryRequest. `_on_client_hello` has not
+            # seen it, since the connection has already left the default context.
             return None
-        if channel.host is not None:
+        if channel.sni_and_cas is not None:
             # This is a second ClientHello in the default context. With a different name, it could
             # resume a session of that other host.
-            has_same_name = server_name == channel.host[0]
+            has_same_name = server_name == channel.sni_and_cas[0]
             return None if has_same_name else ssl.ALERT_DESCRIPTION_ILLEGAL_PARAMETER
 
-        if (policy := self._check_for(server_name)) is None:
+        if (policy := self._policy_for_name(server_name)) is None:
             return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
-        self._choose(channel, name, context)
-        channel.host = server_name, policy.authorities
+        self._choose_certificate(channel, name, context)
+        channel.sni_and_cas = server_name, policy.authorities
         if not self.is_acme_challenge(channel):
-            policy.impose(connection)
+            policy.apply_to_connection(connection)
             if policy.authorities:
                 verify_in_handshakes(channel.tls.context)
         return None
 
     def is_acme_challenge(self, channel: TlsChannel) -> bool:
         """Return whether `channel` was opened only for an ACME TLS-ALPN challenge."""
-        return bool(self._proofs) and channel.tls.context in self._proofs.values()
+        return (
+            bool(self._challenge_contexts)
+            and channel.tls.context in self._challenge_contexts.values()
+        )
 
-    def _choose(self, channel: TlsChannel, name: str | None, context: ssl.SSLContext) -> None:
+    def _choose_certificate(
+        self, channel: TlsChannel, name: str | None, context: ssl.SSLContext
+    ) -> None:
         """Switch to the context of the certificate for `name`, which the client has sent by SNI."""
-        if channel.tls.context is not self._default:
+        if channel.tls.context is not self._default_context:
             return  # This is the client's second ClientHello, and its certificate stays.
-        if self._is_asked_for_proof:
-            challenge_context = self._proof((name or "").lower())
+        if self._is_acme_hello:
+            challenge_context = self._challenge_context((name or "").lower())
             if challenge_context is not None:
                 channel.tls.context = challenge_context
             return
 
-        candidates = self._by_name.find(name) if name else self._for_nameless(channel)
-        candidates = self._with_sites((name or "").lower().removesuffix("."), candidates)
-        chosen = choose(candidates or self._for_other_names, self._offer, self._wall_clock())
+        candidates = (
+            self._candidates_by_name.find(name) if name else self._candidates_without_sni(channel)
+        )
+        candidates = self._best_including_sites((name or "").lower().removesuffix("."), candidates)
+        chosen = choose(candidates or self._default_candidates, self._offer, self._wall_clock())
         if chosen.context is not context:
             channel.tls.context = chosen.context
 
-    def _with_sites(self, name: str, listener_matches: _Candidates | None) -> _Candidates | None:
+    def _best_including_sites(
+        self, name: str, listener_matches: _Candidates | None
+    ) -> _Candidates | None:
         """Return the best certificates for the SNI name `name`, also considering those of sites.
 
         `listener_matches` are the listener's own certificates that match the name, if any. An exact
@@ -568,16 +597,16 @@ class ServerTls:
             return [candidate]
         return listener_matches
 
-    def _of_site(self, path: Path) -> Candidate[TicketContext]:
+    def _load_site_certificate(self, path: Path) -> Candidate[ListenerContext]:
         """Load a site's certificate and key from the file at `path`, and build its context."""
         from meshlb.config.certificates.loading import read_site_certificate
 
         context = _empty_context()
         context.chain = read_site_certificate(path, context)
         pair = CertificateSettings.model_construct(cert=path, key=path)
-        return _candidate(self._completed(context), pair)
+        return _candidate(self._apply_settings(context), pair)
 
-    def _for_nameless(self, channel: TlsChannel) -> _Candidates | None:
+    def _candidates_without_sni(self, channel: TlsChannel) -> _Candidates | None:
         """Return the certificates for a client that connects by IP address, and so sends no SNI.
 
         The socket's local address is tried first. Behind NAT that is not the address in the
@@ -586,54 +615,56 @@ class ServerTls:
         acme = self._settings.acme
         acme_ips = [] if acme is None else [host for host in acme.hosts if as_ip(host) is not None]
         addresses = [address_of(channel).host, *acme_ips]
-        return next(filter(None, map(self._by_name.find, addresses)), None)
+        return next(filter(None, map(self._candidates_by_name.find, addresses)), None)
 
-    def _proof(self, name: str) -> ssl.SSLContext | None:
+    def _challenge_context(self, name: str) -> ssl.SSLContext | None:
         """Return the context that answers the pending ACME challenge for `name`, or None."""
-        if name not in self._proofs and name in self._asked:
+        if name not in self._challenge_contexts and name in self._challenges:
             from meshlb.net.tls.made_certificates import as_file, proof
 
-            with as_file(proof(*self._asked[name])) as path:
-                context = _bare_context(CertificateSettings.model_construct(cert=path, key=path))
-            context.set_alpn_protocols([PROOF_PROTOCOL])
-            self._proofs[name] = context
-        return self._proofs.get(name)
+            with as_file(proof(*self._challenges[name])) as path:
+                context = _context_with_certificate(
+                    CertificateSettings.model_construct(cert=path, key=path)
+                )
+            context.set_alpn_protocols([ACME_ALPN_PROTOCOL])
+            self._challenge_contexts[name] = context
+        return self._challenge_contexts.get(name)
 
-    def _context(self, pair: CertificateSettings) -> TicketContext:
+    def _build_context(self, pair: CertificateSettings) -> ListenerContext:
         """Return a new context with the certificate `pair` and the listener's settings."""
-        return self._completed(_bare_context(pair))
+        return self._apply_settings(_context_with_certificate(pair))
 
-    def _completed(self, context: TicketContext) -> TicketContext:
+    def _apply_settings(self, context: ListenerContext) -> ListenerContext:
         """Apply the listener's settings to a context that has its certificate."""
         from meshlb.config.certificates.tls_policy import allowed_params
 
         params = allowed_params(self._settings.min_version, is_server=True)
         context.minimum_version = params.versions[0]
         if self._protocols:
-            _speak(context, self._protocols, self._compiled)
+            _set_alpn(context, self._protocols, self._c_callbacks)
 
-        self._check.load(context)
-        context.authorities = self._check.authorities
-        if (openssl := openssl_of_python()) is not None:
+        self._default_policy.apply_to_context(context)
+        context.authorities = self._default_policy.authorities
+        if (openssl := direct_openssl()) is not None:
             # Sessions are resumed only by tickets, which `resumption` can switch off.
-            openssl.store_no_sessions(context)
+            openssl.disable_session_cache(context)
             if context.authorities:
                 verify_in_handshakes(context)
             else:
                 openssl.send_chain_as_loaded(context)  # It has no CAs to complete the chain from.
 
-        context.num_tickets = TICKETS
+        context.num_tickets = TICKETS_PER_HANDSHAKE
         # Issue no tickets if resumption is off. Nor with client certificates if OpenSSL cannot be
         # called directly: a resumed session could then outlive its chain.
-        if self._keys is None or (context.authorities and openssl is None):
+        if self._ticket_keys is None or (context.authorities and openssl is None):
             context.num_tickets = 0
             context.options |= ssl.OP_NO_TICKET
         elif self._shares_tickets:
-            _share_tickets(context, self._keys, self._now, self._compiled)
+            _share_tickets(context, self._ticket_keys, self._now, self._c_callbacks)
         return context
 
 
-def _candidate(context: TicketContext, pair: CertificateSettings) -> Candidate[TicketContext]:
+def _candidate(context: ListenerContext, pair: CertificateSettings) -> Candidate[ListenerContext]:
     """Return `context` with the properties of its certificate by which it is chosen."""
     from meshlb.config.certificates import loading
     from meshlb.net.tls.made_certificates import is_made_here
@@ -644,13 +675,13 @@ def _candidate(context: TicketContext, pair: CertificateSettings) -> Candidate[T
         context,
         names=frozenset(map(str.lower, pair.names or served_names or loading.common_names(leaf))),
         key_type=loading.key_type_of(leaf),
-        begins=leaf.not_valid_before_utc.timestamp(),
-        ends=loading.usable_until(context.chain).timestamp(),
+        not_before=leaf.not_valid_before_utc.timestamp(),
+        not_after=loading.usable_until(context.chain).timestamp(),
         is_last_resort=not served_names or not loading.is_for_servers(leaf) or is_made_here(leaf),
     )
 
 
-def _issued_pairs(
+def _acme_pairs(
     settings: TlsSettings, issued: IssuedCertificates, files: ExitStack
 ) -> list[CertificateSettings]:
     """Return the cluster's ACME certificates, and a self-signed one for the hosts that lack one.
@@ -681,7 +712,7 @@ def _self_signed_pair(files: ExitStack) -> CertificateSettings:
     return CertificateSettings.model_construct(cert=path, key=path)
 
 
-def _asked(issued: IssuedCertificates) -> dict[str, tuple[str, bytes]]:
+def _pending_challenges(issued: IssuedCertificates) -> dict[str, tuple[str, bytes]]:
     """Map the SNI name of each TLS-ALPN challenge to (host, digest); see RFC 8737 and RFC 8738.
 
     The challenges of all listeners are included, because a CA connects to port 443 even for the
@@ -697,7 +728,7 @@ def _asked(issued: IssuedCertificates) -> dict[str, tuple[str, bytes]]:
     return challenges
 
 
-def _bare_context(pair: CertificateSettings) -> TicketContext:
+def _context_with_certificate(pair: CertificateSettings) -> ListenerContext:
     """Return a context with the certificate `pair`, but without the listener's settings."""
     from meshlb.config.certificates.loading import load_certificate
 
@@ -706,11 +737,11 @@ def _bare_context(pair: CertificateSettings) -> TicketContext:
     return context
 
 
-def _empty_context() -> TicketContext:
+def _empty_context() -> ListenerContext:
     """Return a context with the options that all listeners share, and no certificate yet."""
     from meshlb.config.certificates.tls_policy import restricted
 
-    context = restricted(TicketContext(ssl.PROTOCOL_TLS_SERVER))
+    context = restricted(ListenerContext(ssl.PROTOCOL_TLS_SERVER))
     # All allowed ciphers are secure, so let the client choose: it knows which one is fast on its
     # processor.
     context.options &= ~ssl.OP_CIPHER_SERVER_PREFERENCE
@@ -721,40 +752,42 @@ def _empty_context() -> TicketContext:
     return context
 
 
-def _speak(context: TicketContext, protocols: Sequence[str], c_callbacks: Callbacks | None) -> None:
+def _set_alpn(
+    context: ListenerContext, protocols: Sequence[str], c_callbacks: NativeTlsCallbacks | None
+) -> None:
     """Make `context` negotiate `protocols`; if possible, refuse clients that offer only others."""
     context.set_alpn_protocols(protocols)
-    openssl = openssl_of_python()
+    openssl = direct_openssl()
     if openssl is not None:
-        context.kept += (
+        context.callback_refs += (
             openssl.require_alpn(context, tuple(map(str.encode, protocols)), c_callbacks),
         )
 
 
 def _share_tickets(
-    context: TicketContext,
+    context: ListenerContext,
     keys: TicketKeys,
     now: Callable[[], float],
-    c_callbacks: Callbacks | None,
+    c_callbacks: NativeTlsCallbacks | None,
 ) -> None:
-    openssl = openssl_of_python()
+    openssl = direct_openssl()
     assert openssl is not None
-    context.kept += (openssl.share_tickets(context, keys, now, c_callbacks),)
+    context.callback_refs += (openssl.share_tickets(context, keys, now, c_callbacks),)
 
 
 @functools.cache
-def _can_share_tickets(pair: CertificateSettings, c_callbacks: Callbacks | None) -> bool:
+def _can_share_tickets(pair: CertificateSettings, c_callbacks: NativeTlsCallbacks | None) -> bool:
     """Return whether a session can be resumed in another context with the same ticket keys.
 
     This is a self-test with handshakes in memory, for which any certificate `pair` will do.
     """
-    if openssl_of_python() is None:
+    if direct_openssl() is None:
         return False
     contexts = []
     for _ in range(2):
-        contexts.append(context := _bare_context(pair))
+        contexts.append(context := _context_with_certificate(pair))
         _share_tickets(context, TicketKeys((b"trial",), purpose=b"trial"), lambda: 0.0, c_callbacks)
-    works = resumes_at(*contexts)
+    works = can_resume_across(*contexts)
     if not works:
         log.warning(
             "self-test of shared TLS session tickets failed: sessions resume only where they began"

@@ -22,23 +22,23 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from meshlb.core.protocols.tls.client_identity import has_readable_names
-from meshlb.net.tls.openssl import OpenSsl, refusing
+from meshlb.net.tls.openssl import OpenSsl, fail_closed
 
 # Error codes (`X509_V_ERR_*`) and flags (`X509_V_FLAG_*`) from <openssl/x509_vfy.h>.
-_UNSPECIFIED, _NO_LIST, _LIST_EXPIRED, _REVOKED = 1, 3, 12, 23
+_UNSPECIFIED, _NO_CRL, _CRL_EXPIRED, _REVOKED = 1, 3, 12, 23
 _UNREADABLE_NAME: Final = 53
-_ABOUT_LISTS: Final = frozenset((_NO_LIST, 5, 8, 11, _LIST_EXPIRED, 15, 16, 33, 35, 36, 44, 54))
+_CRL_ERRORS: Final = frozenset((_NO_CRL, 5, 8, 11, _CRL_EXPIRED, 15, 16, 33, 35, 36, 44, 54))
 """The errors for a CRL that is missing, out of date, or cannot be verified."""
 _NOT_YET_VALID: Final = frozenset((9, 11))  # CERT_NOT_YET_VALID and CRL_NOT_YET_VALID
-_CHECK_ALL_LISTS: Final = int(ssl.VERIFY_CRL_CHECK_CHAIN)
-_CHECK_LISTS: Final = int(ssl.VERIFY_CRL_CHECK_LEAF)
+_CRL_CHECK_CHAIN: Final = int(ssl.VERIFY_CRL_CHECK_CHAIN)
+_CRL_CHECK: Final = int(ssl.VERIFY_CRL_CHECK_LEAF)
 _IGNORE_DATES: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME
 
 _DELTA_EXTENSION, _REASON_EXTENSION, _SCOPE_EXTENSION = 140, 141, 770
 """`NID_delta_crl`, `NID_crl_reason` and `NID_issuing_distribution_point`."""
 _ON_HOLD: Final = b"\x0a\x01\x06"
 """The reason `certificateHold` in DER."""
-_LISTED, _REMOVED = 1, 2
+_CRL_ENTRY_REVOKED, _CRL_ENTRY_REMOVED = 1, 2
 """The results of X509_CRL_get0_by_cert(3): revoked, or listed with the reason `removeFromCRL`."""
 
 _ErrorCallback = ctypes.CFUNCTYPE(c_int, c_int, c_void_p)
@@ -51,7 +51,7 @@ class Verification(NamedTuple):
 
     error: int
     """OpenSSL's number for the reason of a refusal; 0 if the chain is trusted."""
-    until: float = 0.0
+    valid_until: float = 0.0
     """The Unix time at which the first certificate or CRL expires, which may change the result; 0
     for a refusal.
     """
@@ -76,11 +76,11 @@ class Verifier:
         self._new_stack = function("OPENSSL_sk_new_null", pointer)
         self._free_stack = function("OPENSSL_sk_free", None, pointer)
         self._push = function("OPENSSL_sk_push", c_int, pointer, pointer)
-        self._length = function("OPENSSL_sk_num", c_int, pointer)
-        self._item = function("OPENSSL_sk_value", pointer, pointer, c_int)
-        self._new_check = function("X509_STORE_CTX_new", pointer)
-        self._free_check = function("X509_STORE_CTX_free", None, pointer)
-        self._begin_check = function("X509_STORE_CTX_init", c_int, *[pointer] * 4)
+        self._stack_length = function("OPENSSL_sk_num", c_int, pointer)
+        self._stack_item = function("OPENSSL_sk_value", pointer, pointer, c_int)
+        self._new_store_ctx = function("X509_STORE_CTX_new", pointer)
+        self._free_store_ctx = function("X509_STORE_CTX_free", None, pointer)
+        self._init_store_ctx = function("X509_STORE_CTX_init", c_int, *[pointer] * 4)
         self._set_purpose = function("X509_STORE_CTX_set_default", c_int, pointer, c_char_p)
         self._set_flags = function("X509_STORE_CTX_set_flags", None, pointer, c_ulong)
         self._set_depth = function("X509_STORE_CTX_set_depth", None, pointer, c_int)
@@ -89,36 +89,40 @@ class Verifier:
         self._chain_of = function("X509_STORE_CTX_get0_chain", pointer, pointer)
         self._error_of = function("X509_STORE_CTX_get_error", c_int, pointer)
         self._set_error = function("X509_STORE_CTX_set_error", None, pointer, c_int)
-        self._find_lists = function("X509_STORE_CTX_get1_crls", pointer, pointer, pointer)
-        self._free_list = function("X509_CRL_free", None, pointer)
+        self._find_crls = function("X509_STORE_CTX_get1_crls", pointer, pointer, pointer)
+        self._free_crl = function("X509_CRL_free", None, pointer)
         self._next_update = function("X509_CRL_get0_nextUpdate", pointer, pointer)
         self._find_entry = function("X509_CRL_get0_by_cert", c_int, pointer, pointer, pointer)
         self._find_extension = function("X509_CRL_get_ext_by_NID", c_int, pointer, c_int, c_int)
         self._extension = function("X509_CRL_get_ext", pointer, pointer, c_int)
         self._last_update = function("X509_CRL_get0_lastUpdate", pointer, pointer)
-        self._find_in_entry = function("X509_REVOKED_get_ext_by_NID", c_int, pointer, c_int, c_int)
+        self._find_entry_extension = function(
+            "X509_REVOKED_get_ext_by_NID", c_int, pointer, c_int, c_int
+        )
         self._entry_extension = function("X509_REVOKED_get_ext", pointer, pointer, c_int)
         self._value_of = function("X509_EXTENSION_get_data", pointer, pointer)
         self._start_of = function("ASN1_STRING_get0_data", pointer, pointer)
         self._size_of = function("ASN1_STRING_length", c_int, pointer)
-        self._verify_list = function("X509_CRL_verify", c_int, pointer, pointer)
+        self._verify_crl = function("X509_CRL_verify", c_int, pointer, pointer)
         self._key_of = function("X509_get0_pubkey", pointer, pointer)
         self._find_issuer = function("X509_STORE_CTX_get1_issuer", c_int, *[pointer] * 3)
         self._error_depth = function("X509_STORE_CTX_get_error_depth", c_int, pointer)
-        self._on_errors = function("X509_STORE_CTX_set_verify_cb", None, pointer, _ErrorCallback)
-        self._on_error = _ErrorCallback(refusing(self._goes_on, 0))
-        self._on_later_error = _ErrorCallback(refusing(self._stays, 0))
+        self._set_verify_callback = function(
+            "X509_STORE_CTX_set_verify_cb", None, pointer, _ErrorCallback
+        )
+        self._on_handshake_error = _ErrorCallback(fail_closed(self._tolerate_in_handshake, 0))
+        self._on_recheck_error = _ErrorCallback(fail_closed(self._tolerate_in_recheck, 0))
         self._error_text = function("X509_verify_cert_error_string", c_char_p, c_long)
         self._verify = function("X509_verify_cert", c_int, pointer)
         self._clear_errors = function("ERR_clear_error", None)
 
-    def items(self, stack: int) -> list[int]:
+    def stack_items(self, stack: int) -> list[int]:
         """Return the pointers in an OpenSSL stack (its list type), which may be null."""
-        return [self._item(stack, index) for index in range(self._length(stack))]
+        return [self._stack_item(stack, index) for index in range(self._stack_length(stack))]
 
     def path_of(self, store_ctx: int) -> list[int]:
         """Return the certificates from the peer's own to a trusted one, after `verify`."""
-        return self.items(self._chain_of(store_ctx))
+        return self.stack_items(self._chain_of(store_ctx))
 
     def der_of(self, certificate: int) -> bytes:
         """Return a certificate in DER."""
@@ -136,9 +140,9 @@ class Verifier:
         with ExitStack() as cleanup:
             cleanup.callback(self._clear_errors)
             presented = self._new_stack()
-            store_ctx = self._new_check()
+            store_ctx = self._new_store_ctx()
             cleanup.callback(self._free_stack, presented)
-            cleanup.callback(self._free_check, store_ctx)
+            cleanup.callback(self._free_store_ctx, store_ctx)
 
             # Decode the certificates one by one. The decoder advances `cursor` past each of them.
             encoded = ctypes.create_string_buffer(chain, len(chain))
@@ -155,7 +159,9 @@ class Verifier:
             if not (
                 chain
                 and store_ctx
-                and self._begin_check(store_ctx, store, self._item(presented, 0), presented)
+                and self._init_store_ctx(
+                    store_ctx, store, self._stack_item(presented, 0), presented
+                )
             ):
                 return Verification(_UNSPECIFIED)
             self._set_purpose(store_ctx, b"ssl_client")
@@ -173,23 +179,23 @@ class Verifier:
             is_connected: whether this rechecks a peer after its handshake. A certificate or CRL
                 that is not yet valid is then tolerated.
         """
-        verification = self._judge(store_ctx, is_connected)
+        verification = self._run_checks(store_ctx, is_connected)
         self._set_error(store_ctx, verification.error)
         self._clear_errors()
         if verification.error:
             return verification._replace(reason=self._error_text(verification.error).decode())
         return verification
 
-    def _judge(self, store_ctx: int, is_connected: bool) -> Verification:
+    def _run_checks(self, store_ctx: int, is_connected: bool) -> Verification:
         """Run OpenSSL's verification, and then the checks of names and CRLs that it lacks."""
         now = time.time()
         flags = self._flags_of(self._parameters_of(store_ctx))
-        if flags & _CHECK_LISTS:
+        if flags & _CRL_CHECK:
             # Have the CAs in the chain checked against the CRLs too.
-            self._set_flags(store_ctx, _CHECK_ALL_LISTS)
-            self._on_errors(store_ctx, self._on_error)
+            self._set_flags(store_ctx, _CRL_CHECK_CHAIN)
+            self._set_verify_callback(store_ctx, self._on_handshake_error)
         if is_connected:
-            self._on_errors(store_ctx, self._on_later_error)
+            self._set_verify_callback(store_ctx, self._on_recheck_error)
         if self._verify(store_ctx) != 1:
             return Verification(self._error_of(store_ctx) or _UNSPECIFIED)
 
@@ -197,24 +203,24 @@ class Verifier:
         if not has_readable_names(self.der_of(chain[0])):
             return Verification(_UNREADABLE_NAME)
 
-        expiries = [self._seconds(self._not_after(cert)) for cert in chain]
-        if flags & _CHECK_LISTS:
+        expiries = [self._unix_time(self._not_after(cert)) for cert in chain]
+        if flags & _CRL_CHECK:
             path = self._with_trusted_issuers(store_ctx, chain)
             for depth, (certificate, issuer) in enumerate(pairwise(path)):
-                crls = self._lists_for(store_ctx, certificate)
+                crls = self._crls_for(store_ctx, certificate)
                 if self._is_revoked(certificate, issuer, crls):
                     return Verification(_REVOKED)
                 complete_crls = [crl for crl in crls if not self._is_delta(crl)]
-                crl_expiries = [*self._changes(complete_crls, now)]
+                crl_expiries = [*self._crl_expiries(complete_crls, now)]
                 # OpenSSL is content with a delta CRL, which is not enough without a current
                 # complete one. Only the trust anchor and the CAs above it need no CRL.
                 has_delta_crl = complete_crls != crls
                 if has_delta_crl and not crl_expiries and depth < len(chain) - 1:
-                    return Verification(_LIST_EXPIRED if complete_crls else _NO_LIST)
+                    return Verification(_CRL_EXPIRED if complete_crls else _NO_CRL)
                 expiries += crl_expiries
         return Verification(0, min(expiries))
 
-    def _goes_on(self, preverify_ok: int, store_ctx: int) -> int:
+    def _tolerate_in_handshake(self, preverify_ok: int, store_ctx: int) -> int:
         """Ignore CRL errors for the trust anchor, which is not part of the path (RFC 5280 6.1).
 
         This is OpenSSL's verify callback: a true result lets the verification continue.
@@ -222,16 +228,19 @@ class Verifier:
         if preverify_ok:
             return 1
         is_trust_anchor = (
-            0 < self._error_depth(store_ctx) == self._length(self._chain_of(store_ctx)) - 1
+            0 < self._error_depth(store_ctx) == self._stack_length(self._chain_of(store_ctx)) - 1
         )
-        return bool(is_trust_anchor and self._error_of(store_ctx) in _ABOUT_LISTS)
+        return bool(is_trust_anchor and self._error_of(store_ctx) in _CRL_ERRORS)
 
-    def _stays(self, preverify_ok: int, store_ctx: int) -> int:
-        """Ignore the same errors as `_goes_on`, and also "not yet valid".
+    def _tolerate_in_recheck(self, preverify_ok: int, store_ctx: int) -> int:
+        """Ignore the same errors as `_tolerate_in_handshake`, and also "not yet valid".
 
         This is the callback for rechecks: a clock that is behind must not disconnect peers.
         """
-        return self._goes_on(preverify_ok, store_ctx) or self._error_of(store_ctx) in _NOT_YET_VALID
+        return (
+            self._tolerate_in_handshake(preverify_ok, store_ctx)
+            or self._error_of(store_ctx) in _NOT_YET_VALID
+        )
 
     def _with_trusted_issuers(self, store_ctx: int, chain: list[int]) -> list[int]:
         """Return `chain`, continued with the trusted CAs above its last certificate.
@@ -252,13 +261,15 @@ class Verifier:
         """Return whether one of the issuer's CRLs lists `certificate`, unless as a lifted hold."""
         entry = c_void_p()
         for crl in crls:
-            is_listed = self._find_entry(crl, byref(entry), certificate) == _LISTED
-            if is_listed and self._is_signed(crl, issuer):
-                reason_index = self._find_in_entry(entry, _REASON_EXTENSION, -1)
+            is_listed = self._find_entry(crl, byref(entry), certificate) == _CRL_ENTRY_REVOKED
+            if is_listed and self._is_signed_by(crl, issuer):
+                reason_index = self._find_entry_extension(entry, _REASON_EXTENSION, -1)
                 # Any revocation is final, except for `certificateHold`, which a later CRL may lift.
-                is_final = self._content(self._entry_extension(entry, reason_index)) != _ON_HOLD
+                is_final = (
+                    self._extension_value(self._entry_extension(entry, reason_index)) != _ON_HOLD
+                )
                 if is_final or not any(
-                    self._lifts_hold(other, crl, certificate) and self._is_signed(other, issuer)
+                    self._lifts_hold(other, crl, certificate) and self._is_signed_by(other, issuer)
                     for other in crls
                 ):
                     return True
@@ -270,53 +281,57 @@ class Verifier:
         See RFC 5280 6.3.3, steps i to k.
         """
         held_at, lifted_at = (
-            self._seconds(self._last_update(crl)) for crl in (holding_crl, later_crl)
+            self._unix_time(self._last_update(crl)) for crl in (holding_crl, later_crl)
         )
-        if not held_at < lifted_at <= time.time() or self._scope(later_crl) != self._scope(
+        if not held_at < lifted_at <= time.time() or self._crl_scope(later_crl) != self._crl_scope(
             holding_crl
         ):
             return False
         status = self._find_entry(later_crl, None, certificate)
         # A delta CRL lifts a hold explicitly; a complete one does so by not listing it as revoked.
-        return bool(status == _REMOVED if self._is_delta(later_crl) else status != _LISTED)
+        return bool(
+            status == _CRL_ENTRY_REMOVED
+            if self._is_delta(later_crl)
+            else status != _CRL_ENTRY_REVOKED
+        )
 
-    def _scope(self, crl: int) -> bytes:
+    def _crl_scope(self, crl: int) -> bytes:
         """Return a CRL's issuing distribution point, which says which certificates it covers."""
         index = self._find_extension(crl, _SCOPE_EXTENSION, -1)
-        return self._content(self._extension(crl, index))
+        return self._extension_value(self._extension(crl, index))
 
-    def _content(self, extension: int | None) -> bytes:
+    def _extension_value(self, extension: int | None) -> bytes:
         """Return the DER value of an X.509 extension; empty if `extension` is null."""
         if not extension:
             return b""
         value = self._value_of(extension)
         return ctypes.string_at(self._start_of(value), self._size_of(value))
 
-    def _is_signed(self, crl: int, issuer: int) -> bool:
+    def _is_signed_by(self, crl: int, issuer: int) -> bool:
         """Return whether `issuer` has signed a CRL; True if the issuer is not known (0)."""
-        return not issuer or self._verify_list(crl, self._key_of(issuer)) == 1
+        return not issuer or self._verify_crl(crl, self._key_of(issuer)) == 1
 
     def _is_delta(self, crl: int) -> bool:
         return bool(self._find_extension(crl, _DELTA_EXTENSION, -1) >= 0)
 
-    def _lists_for(self, store_ctx: int, certificate: int) -> list[int]:
+    def _crls_for(self, store_ctx: int, certificate: int) -> list[int]:
         """Return the store's CRLs that have the name of the issuer of `certificate`."""
-        stack = self._find_lists(store_ctx, self._issuer_name(certificate))
-        crls = self.items(stack)
+        stack = self._find_crls(store_ctx, self._issuer_name(certificate))
+        crls = self.stack_items(stack)
         # Drop our references. The pointers stay valid, because the store holds its own.
         for crl in crls:
-            self._free_list(crl)
+            self._free_crl(crl)
         self._free_stack(stack)
         return crls
 
-    def _changes(self, crls: Iterable[int], now: float) -> Iterator[float]:
+    def _crl_expiries(self, crls: Iterable[int], now: float) -> Iterator[float]:
         """Yield the expiry of each CRL, except for those that had already expired at `now`."""
         for crl in crls:
-            next_update = self._seconds(self._next_update(crl))
+            next_update = self._unix_time(self._next_update(crl))
             if next_update > now - 2:  # OpenSSL counts whole seconds, on a coarser clock.
                 yield next_update
 
-    def _seconds(self, asn1_time: int | None) -> float:
+    def _unix_time(self, asn1_time: int | None) -> float:
         """Convert an `ASN1_TIME` to Unix time; infinity if it is missing, 0 if unreadable."""
         if not asn1_time:
             return math.inf

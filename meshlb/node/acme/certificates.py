@@ -24,7 +24,7 @@ class NodeCertificates:
     """The ACME certificates of a node, during one membership in its cluster.
 
     Attributes:
-        issuing: obtains the certificates; None until a listener asks for one.
+        issuer: obtains the certificates; None until a listener asks for one.
     """
 
     def __init__(
@@ -34,37 +34,37 @@ class NodeCertificates:
         values: "ReplicatedValues | None",
         *,
         keyring: Callable[[], Keyring],
-        show: Callable[[IssuedCertificates], None],
+        give_to_listeners: Callable[[IssuedCertificates], None],
     ) -> None:
-        """Store the dependencies; nothing happens before `use`.
+        """Store the dependencies; nothing happens before `use_settings`.
 
         Args:
             directory: the data directory of the node.
             mesh: the connection to the other members.
             values: the values that all members share; None for a node without a cluster.
             keyring: returns the keys that encrypt the certificates on this node's disk.
-            show: makes all listeners use certificates and answer challenges.
+            give_to_listeners: makes all listeners use certificates and answer challenges.
         """
         self._directory = directory
         self._mesh = mesh
         self._values = values
         self._keyring = keyring
-        self._show = show
+        self._give_to_listeners = give_to_listeners
         self._is_wanted = trio.Event()
-        self.issuing: CertificateIssuer | None = None
+        self.issuer: CertificateIssuer | None = None
 
-    def use(self, settings: Settings) -> None:
+    def use_settings(self, settings: Settings) -> None:
         """Obtain the certificates that these settings ask for."""
-        if self.issuing is not None:
-            self.issuing.use(settings)
+        if self.issuer is not None:
+            self.issuer.use(settings)
         elif any(
             listener.tls is not None and listener.tls.acme is not None
             for listener in settings.listeners
         ):
-            self.issuing = self._new_issuing(settings)
+            self.issuer = self._new_issuer(settings)
             self._is_wanted.set()
 
-    def _new_issuing(self, settings: Settings) -> "CertificateIssuer":
+    def _new_issuer(self, settings: Settings) -> "CertificateIssuer":
         from meshlb.node.acme.orders import CERTIFICATES, FILE, TELL_S, CertificateIssuer
         from meshlb.store.values.encrypted_values import KeptValues
 
@@ -74,7 +74,7 @@ class NodeCertificates:
             settings,
             values=local_copies if self._values is None else self._values,
             kept=local_copies,
-            show=self._show,
+            show=self._give_to_listeners,
             tell=lambda challenge: mesh.broadcasts.broadcast(
                 CERTIFICATES, challenge, timeout_s=TELL_S
             ),
@@ -82,22 +82,22 @@ class NodeCertificates:
         mesh.broadcasts.handle(CERTIFICATES, issuer.receive)
         return issuer
 
-    def known(self) -> Sequence[tuple[tuple[str, ...], Issuance]]:
+    def issuances(self) -> Sequence[tuple[tuple[str, ...], Issuance]]:
         """Return, for each wanted certificate, its host names and its last known state."""
-        return () if self.issuing is None else self.issuing.known()
+        return () if self.issuer is None else self.issuer.known()
 
     def text_records(self) -> Mapping[str, Sequence[str]]:
         """Return the TXT records with which this node's name server answers challenges."""
-        return {} if self.issuing is None else self.issuing.text_records
+        return {} if self.issuer is None else self.issuer.text_records
 
-    def use_secrets(self) -> None:
+    def on_secrets_changed(self) -> None:
         """Re-encrypt the certificates on this node's disk after its secrets have changed."""
-        if self.issuing is not None:
-            self.issuing.seal_with(self._keyring())
+        if self.issuer is not None:
+            self.issuer.seal_with(self._keyring())
 
-    async def run(self, serves: trio.Event) -> None:
-        """Obtain and renew certificates until cancelled, starting once `serves` is set."""
+    async def run(self, is_serving: trio.Event) -> None:
+        """Obtain and renew certificates until cancelled, starting once `is_serving` is set."""
         await self._is_wanted.wait()
-        await serves.wait()
-        assert self.issuing is not None
-        await self.issuing.run()
+        await is_serving.wait()
+        assert self.issuer is not None
+        await self.issuer.run()

@@ -21,7 +21,7 @@ from meshlb.errors import AuthorityError, NameServerError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import Address
 from meshlb.net.dns.service_records import find_name_servers
-from meshlb.net.dns.text_records import texts_at, update
+from meshlb.net.dns.text_records import query_txt_records, update
 
 COMMAND_S_MAX: Final = 300.0
 """How long the `dns_command` may run before it is killed; it may wait for its DNS provider."""
@@ -35,7 +35,7 @@ OUTPUT_S_MAX: Final = 1.0
 POLL_S: Final = 2.0
 """The pause between two queries to a name server that lacks a record."""
 
-_NODES_OWN: Final = ("MESHLB_", "NOTIFY_SOCKET", "LISTEN_", "WATCHDOG_")
+_HIDDEN_ENV_PREFIXES: Final = ("MESHLB_", "NOTIFY_SOCKET", "LISTEN_", "WATCHDOG_")
 """The prefixes of the node's own environment variables, which the command does not get."""
 
 _log = structlog.get_logger("meshlb.certificates")
@@ -66,7 +66,7 @@ class DnsRecords:
                 ends_order=True,
                 blamed=[*faults],
             )
-        await self._wait_for(digests)
+        await self._wait_for_propagation(digests)
 
     async def remove(self, digests: Mapping[str, bytes]) -> None:
         """Remove the records; one that remains does no harm, and is only logged."""
@@ -83,7 +83,7 @@ class DnsRecords:
         for host, digest in digests.items():
             name = record_name(host, self._settings.alias)
             try:
-                await self._change(name, record_text(digest), adds=adds)
+                await self._change_record(name, record_text(digest), adds=adds)
             except (NameServerError, ValueError, OSError) as error:
                 faults[host] = f"cannot update {name}: {error}"
             except trio.TooSlowError:  # The remaining names would take as long.
@@ -91,7 +91,7 @@ class DnsRecords:
                 return dict.fromkeys(digests, f"cannot update {name}: {slow_party} timed out")
         return faults
 
-    async def _change(self, name: str, text: str, *, adds: bool) -> None:
+    async def _change_record(self, name: str, text: str, *, adds: bool) -> None:
         """Add or remove one record, by a dynamic DNS update or by the command."""
         server = self._settings.server
         key_file = self._settings.key_file
@@ -99,11 +99,13 @@ class DnsRecords:
             key = await in_own_thread(read_tsig_key, key_file, abandon_on_cancel=True)
             await update(server, key, name, text, adds=adds)
         elif self._program is not None:
-            await _run([str(self._program), "present" if adds else "cleanup", f"{name}.", text])
+            await _run_command(
+                [str(self._program), "present" if adds else "cleanup", f"{name}.", text]
+            )
         else:
             raise NameServerError("set `node.dns_command` in the `own_file` of a running node")
 
-    async def _wait_for(self, digests: Mapping[str, bytes]) -> None:
+    async def _wait_for_propagation(self, digests: Mapping[str, bytes]) -> None:
         """Wait until all name servers have the records, or until the propagation timeout.
 
         If this node cannot reach the name servers, it waits for that whole time.
@@ -115,7 +117,7 @@ class DnsRecords:
                 waiting_for = "NS records"
                 for server in await self._servers_of(name):
                     waiting_for = str(server)
-                    while record_text(digest) not in await texts_at(server, name):  # noqa: ASYNC110 - DNS can only be polled
+                    while record_text(digest) not in await query_txt_records(server, name):  # noqa: ASYNC110 - DNS can only be polled
                         await trio.sleep(POLL_S)
             return
         _log.warning(
@@ -132,7 +134,7 @@ class DnsRecords:
             await trio.sleep(POLL_S)
 
 
-async def _run(argv: Sequence[str]) -> None:
+async def _run_command(argv: Sequence[str]) -> None:
     """Run the user's program; if it is interrupted, kill it together with its children.
 
     Raises:
@@ -144,7 +146,11 @@ async def _run(argv: Sequence[str]) -> None:
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
         cwd="/",
-        env={name: value for name, value in os.environ.items() if not name.startswith(_NODES_OWN)},
+        env={
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith(_HIDDEN_ENV_PREFIXES)
+        },
         start_new_session=True,
     )
     output = bytearray()

@@ -13,10 +13,10 @@ table names a.example and b.example, and b.example fails, the table's own certif
 a.example alone. `acme_schedule.shares` divides the names; its first group is those that a
 certificate keeps.
 
-Each certificate has a `_maintain` task that repeats `_do_next`. When work is due, `_begin_task`
-takes the lease, and `_order` places the order, answers its challenges, and stores the certificate.
-Every read or write of an `Issuance` goes through `_change`, which also updates this node's copy and
-its listeners.
+Each certificate has a `_maintain` task that repeats `_run_due_step`. When work is due,
+`_run_with_lease` takes the lease, and `_order` places the order, answers its challenges, and stores
+the certificate. Every read or write of an `Issuance` goes through `_update_state`, which also
+updates this node's copy and its listeners.
 
 If a node stops in the middle, its order remains in the record, and the next node continues it.
 
@@ -85,7 +85,7 @@ class ExpectedChallenge(NamedTuple):
 
 CERTIFICATES: Final = Topic("certificates", ExpectedChallenge)
 # A running release up to 0.3.1 may load this module, and its `Topic` lacks the argument.
-vars(CERTIFICATES).update(in_lockdown=True)
+vars(CERTIFICATES).update(is_allowed_in_lockdown=True)
 
 CERTIFICATE_KEYS: Final = OWN_KEYS + b"certificate "
 """The prefix of the keys of the replicated values; a certificate's `ident` follows."""
@@ -93,25 +93,25 @@ CERTIFICATE_KEYS: Final = OWN_KEYS + b"certificate "
 FILE: Final = "certificates"
 """The name of the file in the data directory that has this node's copies of those values."""
 
-START_S: Final = 2.0
+STARTUP_DELAY_S: Final = 2.0
 """How long after its start a node does not contact the CA: other nodes of its cluster may be
 starting too, and the CA may send its challenge to any of them.
 """
 
-ARRANGE_EVERY_S: Final = 10.0
+REREAD_EVERY_S: Final = 10.0
 """How often a node re-reads a certificate's replicated value, in case it has missed a change."""
 
-DEFER_S: Final = 2 * ARRANGE_EVERY_S
+DEFER_S: Final = 2 * REREAD_EVERY_S
 """How long a node without a `dns_command` leaves an order to nodes that have one. Then it tries
 anyway, so that the failure is reported."""
 
-AGAIN_S: Final = 2.0
+RETRY_S: Final = 2.0
 """The pause if the replicated value is unavailable, or an order has to wait for another one."""
 
 TELL_S: Final = 5.0
 """How long to wait for the other members to acknowledge the response to a challenge."""
 
-SETTLE_S: Final = 0.5
+WORKER_DELAY_S: Final = 0.5
 """Extra time for the worker processes of all nodes to learn the response too."""
 
 ORDER_S_MAX: Final = 600.0
@@ -123,18 +123,18 @@ POLL_S_MIN, POLL_S_MAX = 0.25, 15.0
 RETRY_AFTER_S_MAX: Final = 60.0
 """The longest pause between polls that a CA can request with Retry-After."""
 
-PROOF_S_MAX: Final = 30.0
+VALIDATION_S_MAX: Final = 30.0
 """How long to wait for the CA to validate all names. Those that it has not validated by then are
 split off, so that they do not hold up the others.
 """
 
-VERDICT_S_MAX: Final = 15.0
+FAILURE_DETAILS_S_MAX: Final = 15.0
 """How long to wait for the CA to decide on the remaining names after an order has failed."""
 
-NAMES_AT_A_TIME: Final = 32
+NAMES_PER_BROADCAST: Final = 32
 """The number of host names in one broadcast, so that they fit its payload."""
 
-PART: Final = "automatic certificates"
+COMPONENT: Final = "automatic certificates"
 """The name of this component in bug reports."""
 
 T = TypeVar("T")
@@ -185,7 +185,7 @@ class WantedCertificate:
         return OWN_KEYS + b"account " + hashlib.blake2b(account, digest_size=16).digest()
 
 
-def wanted_by(settings: Settings) -> dict[bytes, WantedCertificate]:
+def wanted_certificates(settings: Settings) -> dict[bytes, WantedCertificate]:
     """Return the certificates that listeners ask for, by the `ident` of their settings."""
     serves_port_80 = any(
         listener.protocol == "http" and listener.tls is None and listener.bind.port == 80
@@ -238,12 +238,12 @@ class CertificateIssuer:
         """
         self._name = settings.node.name
         self._values = values
-        self._kept = kept
+        self._local_copies = kept
         self._give_to_listeners = show
         self._broadcast = tell
         self._open_client = open_client or _open_client
         self._random = random.Random(secrets.randbits(64))
-        self._known: dict[bytes, Issuance] = {}
+        self._issuances: dict[bytes, Issuance] = {}
         """This node's latest copy of each certificate's replicated state, by `ident`."""
         self._responses: dict[str, ChallengeResponse] = {}
         """The latest challenge response for each host name, from a broadcast or from that state."""
@@ -256,9 +256,9 @@ class CertificateIssuer:
         """Certificates to retry sooner than planned, each mapped to whether to retry at once."""
         self._contact_unchecked: set[bytes] = set()
         """Certificates whose CA may not know the current contact address yet."""
-        self._under_way: set[str] = set()
+        self._names_in_progress: set[str] = set()
         """The host names for which this node is talking to a CA now."""
-        self._asked: dict[bytes, tuple[str, ...]] = {}
+        self._challenged_names: dict[bytes, tuple[str, ...]] = {}
         """The host names whose challenges this node has broadcast, by certificate."""
         self._deferred_at: dict[bytes, float] = {}
         """When this node began to leave a certificate to others; see `DEFER_S`."""
@@ -267,7 +267,7 @@ class CertificateIssuer:
         does not contact the CA). The bug may keep that pause out of the replicated value.
         """
         self.text_records: dict[str, list[str]] = {}
-        self._at_listeners = acme_schedule.NOTHING_ISSUED
+        self._given_to_listeners = acme_schedule.NOTHING_ISSUED
         """The certificates and challenge responses that the listeners were given last."""
         self._wanted_changed = trio.Event()
         self._new_keyring: Keyring | None = None
@@ -277,7 +277,7 @@ class CertificateIssuer:
         self.wanted: dict[bytes, WantedCertificate] = {}
         for key, value in kept.items():
             if key.startswith(CERTIFICATE_KEYS):
-                self._known[key.removeprefix(CERTIFICATE_KEYS)] = _unpacked(value)
+                self._issuances[key.removeprefix(CERTIFICATE_KEYS)] = _unpack_issuance(value)
         self.use(settings)
 
     def use(self, settings: Settings) -> None:
@@ -286,8 +286,8 @@ class CertificateIssuer:
         Failed orders are retried soon: the cause may have been fixed.
         """
         before = self.wanted
-        self.tables = wanted_by(settings)
-        self._node = settings.node
+        self.tables = wanted_certificates(settings)
+        self._node_settings = settings.node
         self._update_wanted()
         self._contact_unchecked = {*self.wanted}
         for ident in before.keys() & self.wanted.keys():
@@ -297,15 +297,15 @@ class CertificateIssuer:
 
     def known(self) -> list[tuple[tuple[str, ...], Issuance]]:
         """Return, for each wanted certificate, its host names and its last known state."""
-        states = ((wanted.hosts, self._known[ident]) for ident, wanted in self.wanted.items())
+        states = ((wanted.hosts, self._issuances[ident]) for ident, wanted in self.wanted.items())
         return [(acme_schedule.shares(hosts, issuance)[0], issuance) for hosts, issuance in states]
 
     async def run(self) -> None:
         """Obtain and renew all certificates until cancelled; clients must be served by then."""
-        self._first_contact_at = trio.current_time() + START_S
+        self._first_contact_at = trio.current_time() + STARTUP_DELAY_S
         tasks: dict[bytes, trio.CancelScope] = {}
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(keep_running, PART, self._reencrypt)
+            nursery.start_soon(keep_running, COMPONENT, self._reencrypt)
             while True:
                 self._wanted_changed = trio.Event()
                 # Run one `_maintain` task for each wanted certificate.
@@ -327,7 +327,7 @@ class CertificateIssuer:
         while True:
             if (keyring := self._new_keyring) is not None:
                 try:
-                    await self._kept.set_keyring(keyring)
+                    await self._local_copies.set_keyring(keyring)
                 except StoreError as error:
                     _log.error(
                         "cannot re-encrypt stored certificates: they still need the earlier"
@@ -337,7 +337,7 @@ class CertificateIssuer:
                 else:
                     if self._new_keyring is keyring:  # No newer one has arrived meanwhile.
                         self._new_keyring = None
-            await trio.sleep(ARRANGE_EVERY_S)
+            await trio.sleep(REREAD_EVERY_S)
 
     # Messages between members --------------------------------------------------------------
 
@@ -352,32 +352,33 @@ class CertificateIssuer:
         for name in digests.keys() & {*table.hosts}:
             self._responses[name] = ChallengeResponse(thumbprint, digests[name])
         self._update_listeners()
-        for certificate in self._tree(table):
+        for certificate in self._certificates_of(table):
             self._wake(certificate.ident)
 
     def _wake(self, ident: bytes) -> None:
         self._wakeups.setdefault(ident, trio.Event()).set()
 
-    def _tree(self, table: WantedCertificate) -> Iterator[WantedCertificate]:
+    def _certificates_of(self, table: WantedCertificate) -> Iterator[WantedCertificate]:
         """Yield a table's own certificate, and then all that were split off from it."""
         queue = [table]
         for wanted in queue:  # The list grows during the loop.
             yield wanted
-            issuance = self._known.setdefault(wanted.ident, Issuance())
+            issuance = self._issuances.setdefault(wanted.ident, Issuance())
             _, *split_off = acme_schedule.shares(wanted.hosts, issuance)
             queue += [replace(wanted, hosts=hosts) for hosts in split_off]
 
     def _table_of(self, wanted: WantedCertificate) -> WantedCertificate:
         """Return the certificate of the `acme` table from which `wanted` stems, or else itself."""
         return next(
-            (table for table in self.tables.values() if wanted in self._tree(table)), wanted
+            (table for table in self.tables.values() if wanted in self._certificates_of(table)),
+            wanted,
         )
 
     def _update_wanted(self) -> None:
         """Recompute `wanted` from the tables and the names that were split off."""
         wanted: dict[bytes, WantedCertificate] = {}
         for table in self.tables.values():
-            for certificate in self._tree(table):
+            for certificate in self._certificates_of(table):
                 wanted.setdefault(certificate.ident, certificate)
         if wanted.keys() != self.wanted.keys():
             self._wanted_changed.set()
@@ -387,16 +388,18 @@ class CertificateIssuer:
 
     def _forget_unwanted(self) -> None:
         """Forget certificates that are no longer wanted, served or stored on this node's disk."""
-        served = {pair.chain for table in self.tables.values() for pair in self._pairs(table)}
-        for ident in self._known.keys() - self.wanted.keys():
-            is_on_disk = self._kept.get(CERTIFICATE_KEYS + ident) is not None
-            if not (is_on_disk or ident in self._wakeups or self._known[ident].chain in served):
-                del self._known[ident]
+        served = {
+            pair.chain for table in self.tables.values() for pair in self._pairs_to_serve(table)
+        }
+        for ident in self._issuances.keys() - self.wanted.keys():
+            is_on_disk = self._local_copies.get(CERTIFICATE_KEYS + ident) is not None
+            if not (is_on_disk or ident in self._wakeups or self._issuances[ident].chain in served):
+                del self._issuances[ident]
 
     def _update_listeners(self) -> None:
         """Give the listeners the certificates and challenge responses, if these have changed."""
-        pairs = {ident: self._pairs(table) for ident, table in self.tables.items()}
-        responses = self._answers()
+        pairs = {ident: self._pairs_to_serve(table) for ident, table in self.tables.items()}
+        responses = self._challenge_responses()
         self.text_records = self._text_records(responses)
         # DNS-01 challenges are not answered by the listeners.
         listener_hosts = {
@@ -406,9 +409,9 @@ class CertificateIssuer:
             {ident: table_pairs for ident, table_pairs in pairs.items() if table_pairs},
             {name: response for name, response in responses.items() if name in listener_hosts},
         )
-        if issued != self._at_listeners:
+        if issued != self._given_to_listeners:
             self._give_to_listeners(issued)
-            self._at_listeners = issued
+            self._given_to_listeners = issued
 
     def _text_records(
         self, responses: Mapping[str, tuple[ChallengeResponse, ...]]
@@ -426,18 +429,20 @@ class CertificateIssuer:
                     ]
         return records
 
-    def _pairs(self, table: WantedCertificate) -> tuple[CertificatePair, ...]:
+    def _pairs_to_serve(self, table: WantedCertificate) -> tuple[CertificatePair, ...]:
         """Return the chains and keys that listeners serve for the host names of a table."""
-        states = [self._known[certificate.ident] for certificate in self._tree(table)]
+        states = [
+            self._issuances[certificate.ident] for certificate in self._certificates_of(table)
+        ]
         issued = [issuance for issuance in states if issuance.chain]
         covered = {name for issuance in issued for name in issuance.names.split()}
         # For names without a certificate yet, use other certificates that cover them.
-        issued += acme_schedule.stand_ins({*table.hosts} - covered, self._known.values())
+        issued += acme_schedule.stand_ins({*table.hosts} - covered, self._issuances.values())
         return tuple(
             dict.fromkeys(CertificatePair(issuance.chain, issuance.key) for issuance in issued)
         )
 
-    def _answers(self) -> dict[str, tuple[ChallengeResponse, ...]]:
+    def _challenge_responses(self) -> dict[str, tuple[ChallengeResponse, ...]]:
         """Return the responses to all current challenges by host name, the latest last."""
         # An empty digest makes the listeners answer any challenge with the thumbprint.
         found = [
@@ -468,14 +473,14 @@ class CertificateIssuer:
             )
         return by_name
 
-    async def _wake_others(
+    async def _broadcast_challenges(
         self, wanted: WantedCertificate, thumbprint: str, digests: Mapping[str, bytes]
     ) -> None:
         """Broadcast challenge responses, which also makes the members re-read the state."""
         ident = self._table_of(wanted).ident
         pairs = [*digests.items()]
-        for start in range(0, len(pairs), NAMES_AT_A_TIME):
-            batch = dict(pairs[start : start + NAMES_AT_A_TIME])
+        for start in range(0, len(pairs), NAMES_PER_BROADCAST):
+            batch = dict(pairs[start : start + NAMES_PER_BROADCAST])
             receipt = await self._broadcast(ExpectedChallenge(ident, thumbprint, batch))
             if receipt.waiting_for:
                 _log.warning(
@@ -485,7 +490,7 @@ class CertificateIssuer:
 
     # The replicated state ------------------------------------------------------------------
 
-    async def _change(
+    async def _update_state(
         self, wanted: WantedCertificate, step: Callable[[Issuance, int], Issuance | None]
     ) -> Issuance | None:
         """Apply `step` to a certificate's replicated state, and update this node's copies.
@@ -499,7 +504,7 @@ class CertificateIssuer:
 
         def apply_step(stored: Value | None) -> tuple[Value | None, tuple[Issuance, bool]]:
             """Return (the value to store, (the resulting state, whether `step` gave one))."""
-            before = Issuance() if stored is None else _unpacked(stored)
+            before = Issuance() if stored is None else _unpack_issuance(stored)
             after = step(before, self._values.clock_ms())
             if after is None or after == before:
                 return stored, (before, after is not None)
@@ -507,17 +512,19 @@ class CertificateIssuer:
 
         state, is_accepted = await self._values.change(wanted.key, apply_step)
         ident = wanted.ident
-        if ident in self.wanted and (state != self._known[ident] or ident in self._legacy_orders):
-            self._learn(ident, state)
-            if self._kept is not self._values:  # A lone node has just written its file.
+        if ident in self.wanted and (
+            state != self._issuances[ident] or ident in self._legacy_orders
+        ):
+            self._adopt_state(ident, state)
+            if self._local_copies is not self._values:  # A lone node has just written its file.
                 value = Value(acme_schedule.pack(state), state.kept_until_ms)
-                await self._kept.change(wanted.key, lambda _: (value, None))
+                await self._local_copies.change(wanted.key, lambda _: (value, None))
         return state if is_accepted else None
 
-    def _learn(self, ident: bytes, state: Issuance) -> None:
+    def _adopt_state(self, ident: bytes, state: Issuance) -> None:
         """Take over a certificate's replicated state, and update the listeners."""
-        before = self._known[ident]
-        self._known[ident] = state
+        before = self._issuances[ident]
+        self._issuances[ident] = state
         self._legacy_orders.pop(ident, None)
         if state.digests != before.digests:
             for name in before.digests:
@@ -529,7 +536,7 @@ class CertificateIssuer:
             _log.info(
                 "now serving a new certificate, whose validity ends on this date",
                 names=state.names.split(),
-                ends=_day(state.ends_ms),
+                ends=_format_time(state.ends_ms),
             )
 
     async def _maintain(self, ident: bytes, scope: trio.CancelScope) -> None:
@@ -544,17 +551,17 @@ class CertificateIssuer:
             has_run = True
             while (wanted := self.wanted.get(ident)) is not None:
                 wakeup = self._wakeups[ident] = trio.Event()
-                wait_s = await self._do_next(wanted)
-                with trio.move_on_after(min(max(wait_s, 0.0), ARRANGE_EVERY_S)):
+                wait_s = await self._run_due_step(wanted)
+                with trio.move_on_after(min(max(wait_s, 0.0), REREAD_EVERY_S)):
                     await wakeup.wait()
 
         with scope:
-            names = acme_schedule.shares(self.wanted[ident].hosts, self._known[ident])[0]
-            if not acme_schedule.stand_ins(names, self._known.values()):
+            names = acme_schedule.shares(self.wanted[ident].hosts, self._issuances[ident])[0]
+            if not acme_schedule.stand_ins(names, self._issuances.values()):
                 _log.warning("serving a self-signed certificate until one is issued", names=names)
-            await keep_running(PART, repeat_steps)
+            await keep_running(COMPONENT, repeat_steps)
 
-    async def _do_next(self, wanted: WantedCertificate) -> float:
+    async def _run_due_step(self, wanted: WantedCertificate) -> float:
         """Perform the next step if it is due; return the seconds until the next check."""
         retry_at_once = self._early_retries.pop(wanted.ident, None)
         checks_contact = wanted.ident in self._contact_unchecked
@@ -565,10 +572,10 @@ class CertificateIssuer:
                 state = replace(state, ask_ms=at_ms)
             if retry_at_once is None:
                 return state
-            return acme_schedule.expedited(state, at_ms, at_once=retry_at_once)
+            return acme_schedule.shorten_backoff(state, at_ms, at_once=retry_at_once)
 
         try:
-            issuance = await self._change(wanted, reschedule)
+            issuance = await self._update_state(wanted, reschedule)
             assert issuance is not None
             self._contact_unchecked.discard(wanted.ident)
             now_ms = self._values.clock_ms()
@@ -582,30 +589,30 @@ class CertificateIssuer:
             if delay_s > 0:
                 return delay_s
             if self._leaves_to_others(wanted):
-                return AGAIN_S
+                return RETRY_S
             names = {*acme_schedule.shares(wanted.hosts, issuance)[0]}
             # Two orders for one name at a time would give that name two valid responses.
-            if self._under_way & names:
-                return AGAIN_S
+            if self._names_in_progress & names:
+                return RETRY_S
 
-            self._under_way |= names
+            self._names_in_progress |= names
             try:
-                has_run = await self._begin_task(wanted, step.task)
+                has_run = await self._run_with_lease(wanted, step.task)
             except (ValuesError, StoreError):
                 raise
             except Exception:
-                self._back_off(wanted.ident)
+                self._back_off_after_bug(wanted.ident)
                 raise
             finally:
-                self._under_way -= names
-            return 0.0 if has_run else AGAIN_S
+                self._names_in_progress -= names
+            return 0.0 if has_run else RETRY_S
         except (ValuesError, StoreError) as error:
             _log.info(
                 "cannot read or update the cluster's ACME certificates; retrying", reason=str(error)
             )
-            return AGAIN_S
+            return RETRY_S
 
-    def _back_off(self, ident: bytes) -> None:
+    def _back_off_after_bug(self, ident: bytes) -> None:
         """Pause this certificate's orders after a bug, as if the CA had refused one.
 
         CAs allow only a few orders for the same names.
@@ -616,14 +623,18 @@ class CertificateIssuer:
 
     def _leaves_to_others(self, wanted: WantedCertificate) -> bool:
         """Return whether this node lacks a `dns_command`, and still waits for a node with one."""
-        if wanted.dns is None or wanted.dns.by != "command" or self._node.dns_command is not None:
+        if (
+            wanted.dns is None
+            or wanted.dns.by != "command"
+            or self._node_settings.dns_command is not None
+        ):
             return False
         now = trio.current_time()
         return now < self._deferred_at.setdefault(wanted.ident, now) + DEFER_S
 
-    async def _begin_task(self, wanted: WantedCertificate, task: IssuanceTask) -> bool:
+    async def _run_with_lease(self, wanted: WantedCertificate, task: IssuanceTask) -> bool:
         """Take the lease, and perform `task`; return False if another node holds the lease."""
-        issuance = await self._change(
+        issuance = await self._update_state(
             wanted, lambda state, at_ms: acme_schedule.held(state, self._name, at_ms)
         )
         if issuance is None:
@@ -633,7 +644,7 @@ class CertificateIssuer:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._renew_lease, wanted, nursery.cancel_scope)
             try:
-                await self._try(wanted, issuance, task)
+                await self._attempt(wanted, issuance, task)
             except (ValuesError, StoreError) as error:  # Keep it out of an `ExceptionGroup`.
                 store_error = error
             nursery.cancel_scope.cancel()
@@ -641,30 +652,32 @@ class CertificateIssuer:
             raise store_error
 
         # Members that receive an empty digest forget the challenge response, and re-read the state.
-        challenged_names = self._asked.pop(wanted.ident, wanted.hosts[:1])
-        thumbprint = self._known.get(wanted.ident, issuance).thumbprint
-        await self._wake_others(wanted, thumbprint, dict.fromkeys(challenged_names, b""))
+        challenged_names = self._challenged_names.pop(wanted.ident, wanted.hosts[:1])
+        thumbprint = self._issuances.get(wanted.ident, issuance).thumbprint
+        await self._broadcast_challenges(wanted, thumbprint, dict.fromkeys(challenged_names, b""))
         return True
 
-    async def _try(self, wanted: WantedCertificate, issuance: Issuance, task: IssuanceTask) -> None:
+    async def _attempt(
+        self, wanted: WantedCertificate, issuance: Issuance, task: IssuanceTask
+    ) -> None:
         """Perform `task`. An error of the CA, or a bug, is recorded as a failed attempt."""
         try:
             if task is IssuanceTask.ORDER:
                 await self._order(wanted, issuance)
             else:
-                await self._ask_for_renewal(wanted, issuance)
+                await self._poll_renewal_time(wanted, issuance)
             self._bug_backoffs.pop(wanted.ident, None)
         except AuthorityError as error:
             if error.ends_order or issuance.failures + 1 >= acme_schedule.PERSISTENT_FAILURES:
                 # Recording this failure drops the order, and with it the list of its DNS records.
                 await self._remove_records(wanted)
-            await self._note_failure(wanted, error)
+            await self._record_failure(wanted, error)
         except (ValuesError, StoreError):
             raise
         except Exception as error:
-            report_bug(PART, "internal error while ordering a certificate")
-            self._back_off(wanted.ident)
-            await self._note_failure(wanted, AuthorityError(repr(error), ends_order=True))
+            report_bug(COMPONENT, "internal error while ordering a certificate")
+            self._back_off_after_bug(wanted.ident)
+            await self._record_failure(wanted, AuthorityError(repr(error), ends_order=True))
             self._update_wanted()  # The certificate may have been issued all the same.
 
     async def _renew_lease(self, wanted: WantedCertificate, ordering: trio.CancelScope) -> None:
@@ -672,14 +685,16 @@ class CertificateIssuer:
         while True:
             await trio.sleep(acme_schedule.LEASE_MS / SECOND_MS / 3)
             try:
-                renewed = await self._change(wanted, self._while_held(lambda state, _: state))
+                renewed = await self._update_state(
+                    wanted, self._only_as_holder(lambda state, _: state)
+                )
             except (ValuesError, StoreError):
                 renewed = None
             if renewed is None:
                 ordering.cancel()
                 return
 
-    def _while_held(
+    def _only_as_holder(
         self, step: Callable[[Issuance, int], Issuance]
     ) -> Callable[[Issuance, int], Issuance | None]:
         """Wrap `step` so that it runs only while this node holds the lease, and renews that."""
@@ -694,7 +709,7 @@ class CertificateIssuer:
 
     # Communication with the CA -------------------------------------------------------------
 
-    async def _client(self, wanted: WantedCertificate) -> "AuthorityClient":
+    async def _connect_to_ca(self, wanted: WantedCertificate) -> "AuthorityClient":
         """Return a client for the cluster's account, which is created on first use."""
         from meshlb.net.tls.made_certificates import new_key
 
@@ -708,7 +723,7 @@ class CertificateIssuer:
 
     async def _order(self, wanted: WantedCertificate, issuance: Issuance) -> None:
         """Obtain a certificate, continuing the pending order if there is one."""
-        client = await self._client(wanted)
+        client = await self._connect_to_ca(wanted)
         try:
             order, issuance = await self._resume_or_place_order(client, wanted, issuance)
             deadline = trio.current_time() + ORDER_S_MAX
@@ -722,7 +737,7 @@ class CertificateIssuer:
                     await _in_thread(partial(client.finalize, order, issuance.order_key))
                 order = await self._poll_order(client, order, deadline)
             if order.status == "invalid":
-                raise await self._refusal(client, order)
+                raise await self._why_order_failed(client, order)
             chain = await _in_thread(partial(client.download, order))
             await self._remove_records(wanted)
             await self._store_certificate(wanted, order, CertificatePair(chain, issuance.order_key))
@@ -771,7 +786,7 @@ class CertificateIssuer:
             AuthorityError: `deadline` has passed, or the CA has validated only some names in time.
         """
         pause_s = POLL_S_MIN
-        validation_deadline = trio.current_time() + PROOF_S_MAX
+        validation_deadline = trio.current_time() + VALIDATION_S_MAX
         while True:
             await trio.sleep(max(pause_s, min(client.retry_after_s or 0.0, RETRY_AFTER_S_MAX)))
             polled = await _in_thread(partial(client.look, order.url))
@@ -789,10 +804,10 @@ class CertificateIssuer:
                     raise AuthorityError(reason, ends_order=True, blamed=pending_names)
             pause_s = min(2 * pause_s, POLL_S_MAX)
 
-    async def _refusal(self, client: "AuthorityClient", order: "Order") -> AuthorityError:
+    async def _why_order_failed(self, client: "AuthorityClient", order: "Order") -> AuthorityError:
         """Return why an order has failed, once the CA has decided on all of its names."""
         pause_s = POLL_S_MIN
-        deadline = trio.current_time() + VERDICT_S_MAX
+        deadline = trio.current_time() + FAILURE_DETAILS_S_MAX
         while True:
             refusal, pending_names = await _in_thread(partial(client.refusal, order))
             if not pending_names or trio.current_time() > deadline:
@@ -815,40 +830,40 @@ class CertificateIssuer:
                 reason = "the authority asks for proof of a name that was not ordered"
                 raise AuthorityError(reason, ends_order=True)
             # The CA may still be checking records of the node that began the order.
-            digests = self._published(wanted) | digests
+            digests = self._published_digests(wanted) | digests
         await self._update_as_holder(
             wanted, lambda state, _: replace(state, thumbprint=thumbprint, digests=digests)
         )
         # A release up to 0.2.0.dev0 reads only the state of the table's own certificate.
         if wanted.dns is None and (table := self._table_of(wanted)) != wanted:
-            await self._change(
+            await self._update_state(
                 table, lambda state, _: replace(state, digests={**state.digests, **digests})
             )
-        self._asked[wanted.ident] = tuple(digests)
-        await self._wake_others(wanted, thumbprint, digests)
-        if (records := self._records(wanted)) is not None:
+        self._challenged_names[wanted.ident] = tuple(digests)
+        await self._broadcast_challenges(wanted, thumbprint, digests)
+        if (records := self._external_dns(wanted)) is not None:
             await records.publish(digests)
-        await trio.sleep(SETTLE_S)
+        await trio.sleep(WORKER_DELAY_S)
         for challenge in challenges:
             await _in_thread(partial(client.answer, challenge))
 
-    def _records(self, wanted: WantedCertificate) -> "DnsRecords | None":
+    def _external_dns(self, wanted: WantedCertificate) -> "DnsRecords | None":
         """Return the updater of other name servers; None if the nodes answer the challenge."""
         if wanted.dns is None or wanted.dns.by == "nodes":
             return None
         from meshlb.node.acme.dns_records import DnsRecords
 
-        return DnsRecords(wanted.dns, self._node.dns_command)
+        return DnsRecords(wanted.dns, self._node_settings.dns_command)
 
-    def _published(self, wanted: WantedCertificate) -> dict[str, bytes]:
+    def _published_digests(self, wanted: WantedCertificate) -> dict[str, bytes]:
         """Return the digests that any node has published for the pending order, by host name."""
-        digests = self._known[wanted.ident].digests
+        digests = self._issuances[wanted.ident].digests
         return {name: digests[name] for name in wanted.hosts if digests.get(name)}
 
     async def _remove_records(self, wanted: WantedCertificate) -> None:
         """Remove the order's DNS records, before the replicated state forgets which they are."""
-        if (records := self._records(wanted)) is not None:
-            await records.remove(self._published(wanted))
+        if (records := self._external_dns(wanted)) is not None:
+            await records.remove(self._published_digests(wanted))
 
     async def _store_certificate(
         self, wanted: WantedCertificate, order: "Order", pair: CertificatePair
@@ -866,24 +881,24 @@ class CertificateIssuer:
         _log.info(
             "certificate issued; it will be renewed on this date",
             names=names,
-            renewed=_day(issuance.renew_ms),
+            renewed=_format_time(issuance.renew_ms),
         )
 
     async def _update_as_holder(
         self, wanted: WantedCertificate, step: Callable[[Issuance, int], Issuance]
     ) -> Issuance:
         """Apply `step` as the holder of the lease; raise `ValuesError` if the lease is lost."""
-        issuance = await self._change(wanted, self._while_held(step))
+        issuance = await self._update_state(wanted, self._only_as_holder(step))
         if issuance is None:
             raise ValuesError("TRYAGAIN", "another node has taken over the certificate order")
         return issuance
 
-    async def _ask_for_renewal(self, wanted: WantedCertificate, issuance: Issuance) -> None:
+    async def _poll_renewal_time(self, wanted: WantedCertificate, issuance: Issuance) -> None:
         """Poll the CA for its suggested renewal time (ARI); update a changed contact address."""
         renew_ms, ask_after_s = None, None
         contact = issuance.contact
         try:
-            client = await self._client(wanted)
+            client = await self._connect_to_ca(wanted)
             try:
                 if (wanted.acme.contact or "") != contact:
                     # Only this needs the account; the poll itself does not.
@@ -916,9 +931,9 @@ class CertificateIssuer:
 
     # Failures ------------------------------------------------------------------------------
 
-    async def _note_failure(self, wanted: WantedCertificate, error: AuthorityError) -> None:
+    async def _record_failure(self, wanted: WantedCertificate, error: AuthorityError) -> None:
         """Record a failure, so that all nodes back off, and split off the names that caused it."""
-        issuance = self._known.get(wanted.ident, Issuance())
+        issuance = self._issuances.get(wanted.ident, Issuance())
         names, *_ = acme_schedule.shares(wanted.hosts, issuance)
         split_off: tuple[str, ...] = ()
         # An error of the CA's own counts as a refusal of names only if it persists.
@@ -945,13 +960,13 @@ class CertificateIssuer:
         if split_off:
             # The split-off names get a state of their own, and the failure is recorded there.
             split_certificate = replace(wanted, hosts=split_off)
-            after = await self._change(
+            after = await self._update_state(
                 split_certificate,
                 lambda state, at: fail(acme_schedule.inherited(state, issuance, split_off), at),
             )
-            await self._change(wanted, self._while_held(leave_out))
+            await self._update_state(wanted, self._only_as_holder(leave_out))
         else:
-            after = await self._change(wanted, self._while_held(fail))
+            after = await self._update_state(wanted, self._only_as_holder(fail))
         retry_in_s = (
             0.0 if after is None else (after.retry_ms - self._values.clock_ms()) / SECOND_MS
         )
@@ -963,7 +978,7 @@ class CertificateIssuer:
         )
 
 
-def _unpacked(value: Value) -> Issuance:
+def _unpack_issuance(value: Value) -> Issuance:
     try:
         return acme_schedule.unpack(value.data)
     except (ValueError, TypeError, msgpack.UnpackException):
@@ -1021,5 +1036,5 @@ def _lifetime(chain: bytes) -> tuple[int, int]:
     return begins_ms, ends_ms
 
 
-def _day(at_ms: int) -> str:
+def _format_time(at_ms: int) -> str:
     return f"{utc_time(at_ms / SECOND_MS):%Y-%m-%d %H:%M} UTC"

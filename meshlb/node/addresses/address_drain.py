@@ -13,7 +13,7 @@ import trio
 
 from meshlb.node.data_planes import DataPlanes
 from meshlb.node.upgrade.earlier_processes import EarlierProcesses
-from meshlb.proxy.data_plane.address_draining import LONG_S, wait_for_long_requests
+from meshlb.proxy.data_plane.address_draining import LONG_REQUEST_S, wait_for_long_requests
 from meshlb.workers.messages import (
     CloseAfterResponse,
     CutAddresses,
@@ -36,9 +36,9 @@ class AddressDrain:
     a hot upgrade. `hosts` are the IP addresses that move.
     """
 
-    def __init__(self, planes: DataPlanes, earlier: EarlierProcesses) -> None:
+    def __init__(self, planes: DataPlanes, earlier_processes: EarlierProcesses) -> None:
         self._planes = planes
-        self._earlier = earlier
+        self._earlier_processes = earlier_processes
 
     async def wait_for_long_requests(self, hosts: Collection[str], *, timeout_s: float) -> None:
         """Wait until no long download or upload is in progress at `hosts`, or for `timeout_s`."""
@@ -48,7 +48,9 @@ class AddressDrain:
             # A process reports a long request as the command's error.
             if await self._planes.carry_out(command, timeout_s=FIND_S_MAX):
                 return True
-            return await self._earlier.ask("long", timeout_s=0, hosts=[*hosts], for_s=age_s)
+            return await self._earlier_processes.ask(
+                "long", timeout_s=0, hosts=[*hosts], for_s=age_s
+            )
 
         await wait_for_long_requests(has_long_request, timeout_s=timeout_s)
 
@@ -63,7 +65,7 @@ class AddressDrain:
     async def drain_addresses(self, hosts: Collection[str], *, timeout_s: float) -> None:
         """Wait until no client is left at these IP addresses, or for `timeout_s`."""
         query_earlier_processes = partial(
-            self._earlier.ask, timeout_s=timeout_s, hosts=[*hosts], within_s=timeout_s
+            self._earlier_processes.ask, timeout_s=timeout_s, hosts=[*hosts], within_s=timeout_s
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(query_earlier_processes, "leave")
@@ -77,7 +79,7 @@ class AddressDrain:
         """
         command = CutAddresses((*hosts,), delivery_s)
         query_earlier_processes = partial(
-            self._earlier.ask, timeout_s=delivery_s, hosts=[*hosts], within_s=delivery_s
+            self._earlier_processes.ask, timeout_s=delivery_s, hosts=[*hosts], within_s=delivery_s
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(query_earlier_processes, "leave", cuts=True))
@@ -85,11 +87,13 @@ class AddressDrain:
 
     async def count_long_lived(self) -> Counter[str]:
         """Return the number of tunnels and long requests at each IP address of this machine."""
-        counts = await self._planes.own.clients.count_long_lived(LONG_S)
+        counts = await self._planes.own.clients.count_long_lived(LONG_REQUEST_S)
         for worker_counts in await self._planes.workers.count_long_lived(timeout_s=FIND_S_MAX):
             counts.update(worker_counts)
         # This query makes the earlier processes update their `long_lived_clients`.
-        await self._earlier.ask("long", timeout_s=0, hosts=[], for_s=LONG_S, counts=True)
-        for process in self._earlier.all:
+        await self._earlier_processes.ask(
+            "long", timeout_s=0, hosts=[], for_s=LONG_REQUEST_S, counts=True
+        )
+        for process in self._earlier_processes.all:
             counts.update(process.long_lived_clients)
         return counts

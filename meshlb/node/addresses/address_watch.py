@@ -26,21 +26,21 @@ from meshlb.views import FloatingAddressView
 
 CHECK_EVERY_S: Final = 2.0
 
-ASK_EVERY_S: Final = 60.0
+PROBE_EVERY_S: Final = 60.0
 """How often to probe, by ARP or neighbour discovery, whether another machine uses an address that
 this node holds. The first probe is right after the node has taken the address. Another follows
 whenever another machine announces it.
 """
 
-SURE_AFTER_S: Final = 10.0
+REPORT_CONFLICT_AFTER_S: Final = 10.0
 """How long another machine must answer before it is reported: switches that answer for others learn
 late, and a machine that was suspended keeps its addresses for another moment.
 """
 
-SILENCES: Final = 3
+UNANSWERED_TO_RESOLVE: Final = 3
 """How many probes in a row must go unanswered before a conflict is reported as resolved."""
 
-UNHELD_S: Final = 10.0
+WARN_UNHELD_AFTER_S: Final = 10.0
 """How long an address may lack a holder before that is logged; a normal move is quicker."""
 
 log = structlog.get_logger("meshlb.addresses")
@@ -55,7 +55,7 @@ class AddressWatch:
         *,
         name: str,
         interfaces: Interfaces,
-        why_away: Callable[[], str],
+        why_ineligible: Callable[[], str],
         neighbours: Neighbours,
     ) -> None:
         """Store the dependencies; `run` starts the watch.
@@ -64,37 +64,37 @@ class AddressWatch:
             floating: the floating addresses of the cluster.
             name: the name of this node.
             interfaces: the network interfaces of this machine; `run` closes them when it ends.
-            why_away: returns why this node may not hold addresses now; empty if it may.
+            why_ineligible: returns why this node may not hold addresses now; empty if it may.
             neighbours: probes the machines on these interfaces; `run` closes it too.
         """
         self._floating = floating
         self._name = name
         self._interfaces = interfaces
-        self._why_away = why_away
+        self._why_ineligible = why_ineligible
         self._neighbours = neighbours
         self._obstacles: dict[str, str] = {}
         """The reason that keeps each address off this machine until an operator fixes it."""
         self._unheld_since: dict[str, float] = {}
         self._warned_of: set[str] = set()
         """The addresses whose lack of a holder has been logged."""
-        self._asked_at: dict[str, float] = {}
+        self._probed_at: dict[str, float] = {}
         """When each address that this node holds was last probed."""
-        self._asking: set[str] = set()
+        self._probing: set[str] = set()
         """The addresses that a task is probing now."""
-        self.others: dict[str, str] = {}
+        self.conflicts: dict[str, str] = {}
         """For each address of this node that another machine also uses, that machine's MAC."""
 
     def view(self) -> dict[str, FloatingAddressView]:
         """Return the state of each address, for operators."""
         now = datetime.now(UTC)
         held_for_s = self._floating.held_for_s()
-        permanent_owners = self._floating.permanent_at()
+        permanent_owners = self._floating.permanent_owners()
 
         def view_of(address: str, holding: Holding | None) -> FloatingAddressView:
             if holding is None:
                 return FloatingAddressView(
                     holder=None,
-                    why_not=self._why_not(address),
+                    why_not=self._why_not_held(address),
                     permanent_at=permanent_owners.get(address),
                 )
             is_here = holding.name == self._name
@@ -102,20 +102,20 @@ class AddressWatch:
                 holder=holding.name,
                 since=(now - timedelta(seconds=held_for_s[address])).isoformat(timespec="seconds"),
                 why=holding.why,
-                why_not="" if is_here else self._why_not(address),
-                also_at=self.others.get(address) if is_here else None,
+                why_not="" if is_here else self._why_not_held(address),
+                also_at=self.conflicts.get(address) if is_here else None,
             )
 
         holdings = self._floating.holdings()
         return {address: view_of(address, holding) for address, holding in holdings.items()}
 
-    def _why_not(self, address: str) -> str:
+    def _why_not_held(self, address: str) -> str:
         """Return why this node does not hold `address`; empty if nothing prevents it."""
         return (
-            self._floating.lacks
+            self._floating.blocker
             or self._obstacles.get(address, "")
-            or self._floating.why_not(address)
-            or self._why_away()
+            or self._floating.why_cannot_hold(address)
+            or self._why_ineligible()
         )
 
     async def run(self) -> None:
@@ -136,24 +136,24 @@ class AddressWatch:
     def _start_probes(self, nursery: trio.Nursery, interface_indexes: dict[str, int]) -> None:
         """Start a probe for a conflict on each address of this node for which one is due."""
         held = {host for host, holder in self._floating.holders().items() if holder == self._name}
-        self.others = {host: mac for host, mac in self.others.items() if host in held}
-        self._asked_at = {host: at for host, at in self._asked_at.items() if host in held}
+        self.conflicts = {host: mac for host, mac in self.conflicts.items() if host in held}
+        self._probed_at = {host: at for host, at in self._probed_at.items() if host in held}
 
         now = trio.current_time()
-        for address in held.intersection(interface_indexes) - self._asking:
+        for address in held.intersection(interface_indexes) - self._probing:
             ip = self._floating.addresses[address].ip
-            is_new = address not in self._asked_at
+            is_new = address not in self._probed_at
             # Announcements from before this node took the address came from its previous holder.
             is_announced_by_other = not is_new and self._neighbours.was_claimed(
                 ip, interface_indexes[address]
             )
-            if is_new or is_announced_by_other or now >= self._asked_at[address] + ASK_EVERY_S:
-                self._asked_at[address] = now
+            if is_new or is_announced_by_other or now >= self._probed_at[address] + PROBE_EVERY_S:
+                self._probed_at[address] = now
                 probe = partial(
-                    self._ask_neighbours,
+                    self._check_for_conflict,
                     address,
                     interface_indexes[address],
-                    is_claimed=is_announced_by_other,
+                    is_announced_by_other=is_announced_by_other,
                 )
                 nursery.start_soon(run_once, "floating addresses", probe)
 
@@ -166,14 +166,16 @@ class AddressWatch:
         try:
             machine_addresses = self._interfaces.addresses()
         except OSError:
-            return {}  # `FloatingAddresses.why_not` reports it.
+            return {}  # `FloatingAddresses.why_cannot_hold` reports it.
         interface_indexes = interfaces_for([*addresses.values()], machine_addresses)
         obstacles = {
-            host: self._floating.lacks or why_no_interface(address, machine_addresses)
+            host: self._floating.blocker or why_no_interface(address, machine_addresses)
             for host, address in addresses.items()
-            if self._floating.lacks or host not in interface_indexes
+            if self._floating.blocker or host not in interface_indexes
         }
-        obstacles |= {host: self._floating.why_not(host) for host in self._floating.permanent_at()}
+        obstacles |= {
+            host: self._floating.why_cannot_hold(host) for host in self._floating.permanent_owners()
+        }
 
         for reason in {*obstacles.values()}:
             newly_blocked = [
@@ -192,49 +194,51 @@ class AddressWatch:
         return interface_indexes
 
     def _warn_of_unheld(self) -> None:
-        """Log each address that has had no holder for `UNHELD_S`, once."""
+        """Log each address that has had no holder for `WARN_UNHELD_AFTER_S`, once."""
         now = trio.current_time()
         unheld = [host for host, holder in self._floating.holders().items() if holder is None]
         # Leave out addresses that seem to be held by a member from which this node hears nothing.
-        unheld = [host for host in unheld if not self._floating.is_held_unheard(host)]
+        unheld = [host for host in unheld if not self._floating.is_held_by_silent_member(host)]
         self._unheld_since = {host: self._unheld_since.get(host, now) for host in unheld}
         self._warned_of.intersection_update(unheld)
         for address, since in self._unheld_since.items():
-            if now >= since + UNHELD_S and address not in self._warned_of:
+            if now >= since + WARN_UNHELD_AFTER_S and address not in self._warned_of:
                 self._warned_of.add(address)
-                reason = self._why_not(address)
+                reason = self._why_not_held(address)
                 log.warning(
                     "no node holds a floating address; `not_here` says why this node does not",
                     address=address,
                     not_here=reason,
                 )
 
-    async def _ask(self, address: str, interface_index: int) -> str | None:
+    async def _probe(self, address: str, interface_index: int) -> str | None:
         """Return the hardware address of another machine that uses `address`, or None."""
-        other = await self._neighbours.other_with(
-            self._floating.addresses[address].ip, interface_index
-        )
-        return other.hardware_address if other is not None and other.has_it else None
+        other = await self._neighbours.probe(self._floating.addresses[address].ip, interface_index)
+        return other.hardware_address if other is not None and other.has_address else None
 
-    async def _ask_neighbours(
-        self, address: str, interface_index: int, *, is_claimed: bool
+    async def _check_for_conflict(
+        self, address: str, interface_index: int, *, is_announced_by_other: bool
     ) -> None:
         """Check an address for a conflict, and follow the conflict until it ends."""
-        self._asking.add(address)
+        self._probing.add(address)
         try:
-            if is_claimed or address in self.others or await self._ask(address, interface_index):
+            if (
+                is_announced_by_other
+                or address in self.conflicts
+                or await self._probe(address, interface_index)
+            ):
                 await self._follow_conflict(address, interface_index)
         except OSError:
             return  # The interface is being removed.
         finally:
-            self._asking.discard(address)
+            self._probing.discard(address)
 
     async def _follow_conflict(self, address: str, interface_index: int) -> None:
         """Probe until the other machine is gone, and announce the address again."""
-        report_at = trio.current_time() + SURE_AFTER_S
+        report_at = trio.current_time() + REPORT_CONFLICT_AFTER_S
         unanswered = 0
-        while unanswered < SILENCES:
-            other_mac = await self._ask(address, interface_index)
+        while unanswered < UNANSWERED_TO_RESOLVE:
+            other_mac = await self._probe(address, interface_index)
             if self._floating.holders().get(address) != self._name:
                 return  # The address has moved meanwhile, and its new holder answers.
             if other_mac is None:
@@ -243,14 +247,14 @@ class AddressWatch:
                 continue
             unanswered = 0
             if trio.current_time() >= report_at:
-                self._report(address, other_mac)
-                report_at += ASK_EVERY_S  # Two machines that take turns must not flood the log.
+                self._record_conflict(address, other_mac)
+                report_at += PROBE_EVERY_S  # Two machines that take turns must not flood the log.
             await trio.sleep(CHECK_EVERY_S)
-        self._report(address, None)
+        self._record_conflict(address, None)
 
-    def _report(self, address: str, other_mac: str | None) -> None:
+    def _record_conflict(self, address: str, other_mac: str | None) -> None:
         """Record and log the machine that also uses `address`; None if there is none now."""
-        previous_mac = self.others.get(address)
+        previous_mac = self.conflicts.get(address)
         if other_mac is not None and other_mac != previous_mac:
             log.error(
                 "address conflict: another machine, at this MAC address, answers for a floating"
@@ -263,11 +267,11 @@ class AddressWatch:
                 "address conflict resolved: no other machine has the floating address",
                 address=address,
             )
-        remaining = {host: mac for host, mac in self.others.items() if host != address}
-        self.others = remaining if other_mac is None else {**remaining, address: other_mac}
+        remaining = {host: mac for host, mac in self.conflicts.items() if host != address}
+        self.conflicts = remaining if other_mac is None else {**remaining, address: other_mac}
 
 
-def watch(floating: FloatingAddresses, mesh: Mesh, serving: Serving) -> AddressWatch:
+def new_address_watch(floating: FloatingAddresses, mesh: Mesh, serving: Serving) -> AddressWatch:
     """Return the watch over the floating addresses of this node's cluster."""
 
     def why_ineligible() -> str:
@@ -275,7 +279,7 @@ def watch(floating: FloatingAddresses, mesh: Mesh, serving: Serving) -> AddressW
             return reason
         if floating.is_away:
             return "an operator has drained the node"
-        if not (mesh.is_quorate or floating.holds_in_minority()):
+        if not (mesh.is_quorate or floating.may_hold_in_minority()):
             return "this node is in a minority"
         return why_unfit(mesh, Duty.ADDRESS)
 
@@ -283,6 +287,6 @@ def watch(floating: FloatingAddresses, mesh: Mesh, serving: Serving) -> AddressW
         floating,
         name=mesh.name,
         interfaces=Interfaces(),
-        why_away=why_ineligible,
+        why_ineligible=why_ineligible,
         neighbours=Neighbours(),
     )

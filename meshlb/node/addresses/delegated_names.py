@@ -15,7 +15,7 @@ from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.mesh import Mesh
 from meshlb.config import Settings
 from meshlb.config.schema import DnsSettings
-from meshlb.core.addresses.dns_answers import NodeStanding, best, of_version
+from meshlb.core.addresses.dns_answers import NodeStanding, best_addresses, of_version
 from meshlb.net.containment import Contained, keep_running
 from meshlb.views import DnsView
 
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
     from meshlb.nameserver.messages import Zones
     from meshlb.nameserver.server import NameServer
 
-VERSIONS: Final = (4, 6)
+IP_VERSIONS: Final = (4, 6)
 
-KNOWN_S_MAX: Final = 2.0
+STARTUP_WAIT_S_MAX: Final = 2.0
 """How long queries wait after the start, until some node is known to serve clients. After that they
 are told that none does, and the resolver asks another server.
 """
 
-KNOWN_POLL_S: Final = 0.02
+STARTUP_POLL_S: Final = 0.02
 
 
 class DelegatedNames:
@@ -53,9 +53,9 @@ class DelegatedNames:
         *,
         floating: FloatingAddresses,
         why_closed: Callable[[], str],
-        lacks: Callable[[], str],
-        texts: Callable[[], Mapping[str, Sequence[str]]] = dict,
-        absent: Callable[[], Sequence[str]] = tuple,
+        why_degraded: Callable[[], str],
+        text_records: Callable[[], Mapping[str, Sequence[str]]] = dict,
+        absent_addresses: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         """Store the dependencies, and create the name server if the settings have one.
 
@@ -65,9 +65,10 @@ class DelegatedNames:
             sockets: the sockets that receive queries; the caller keeps ownership.
             floating: the floating addresses.
             why_closed: returns why this node accepts no clients; empty if it does.
-            lacks: returns why clients should prefer other nodes; empty if there is no reason.
-            texts: returns the TXT records by name, in a new mapping after each change.
-            absent: returns the addresses that this node binds, but its machine lacks.
+            why_degraded: returns why clients should prefer other nodes; empty if there is no
+                reason.
+            text_records: returns the TXT records by name, in a new mapping after each change.
+            absent_addresses: returns the addresses that this node binds, but its machine lacks.
         """
         self.outcomes: Mapping[str, int] = {}
         if settings().dns is None:
@@ -81,23 +82,23 @@ class DelegatedNames:
         self._sockets = sockets
         self._floating = floating
         self._why_closed = why_closed
-        self._lacks = lacks
-        self._absent = absent
+        self._why_degraded = why_degraded
+        self._absent_addresses = absent_addresses
         self._is_leaving = False
-        self._new_zones = Zones
+        self._zones_class = Zones
         """The `Zones` class, which is imported only here."""
-        self._texts = texts
-        self._known_texts = texts()
-        self._made_of: DnsSettings | None = None
-        """The settings from which `_known_zones` was built."""
+        self._text_records = text_records
+        self._cached_text_records = text_records()
+        self._cached_settings: DnsSettings | None = None
+        """The settings from which `_cached_zones` was built."""
         self._server = NameServer(
             lambda wire, by_tcp, is_too_much: answer(
-                wire, self._zones(), self.addresses, by_tcp=by_tcp, is_too_much=is_too_much
+                wire, self._zones(), self.addresses, by_tcp=by_tcp, is_rate_limited=is_too_much
             )
         )
         self.outcomes = self._server.outcomes
-        self._scope = trio.CancelScope()
-        self._clients = ClientAddresses(mesh, self._here)
+        self._answering_scope = trio.CancelScope()
+        self._client_addresses = ClientAddresses(mesh, self._own_report)
         """Exchanges with the other members at which addresses clients reach each node."""
 
     @property
@@ -108,31 +109,34 @@ class DelegatedNames:
 
     def _zones(self) -> "Zones":
         """Return the zones to answer from, rebuilt if the settings or TXT records have changed."""
-        if self._made_of is not self._dns or self._known_texts != self._texts():
+        if (
+            self._cached_settings is not self._dns
+            or self._cached_text_records != self._text_records()
+        ):
             dns = self._dns
-            texts = self._texts()
-            self._known_zones = self._new_zones(
+            texts = self._text_records()
+            self._cached_zones = self._zones_class(
                 dns.names, dns.nameservers, ttl_s=int(dns.ttl_s), texts=texts
             )
-            self._made_of = dns
-            self._known_texts = texts
-        return self._known_zones
+            self._cached_settings = dns
+            self._cached_text_records = texts
+        return self._cached_zones
 
     # Answers to queries ------------------------------------------------------------------
 
-    def _here(self) -> MemberAddresses:
+    def _own_report(self) -> MemberAddresses:
         """Return how well this node can serve clients, and at which addresses."""
         if self._is_leaving or self._why_closed():
             return MemberAddresses(NodeStanding.CLOSED, ())
-        is_ready = self._mesh.is_quorate and not self._floating.is_away and not self._lacks()
-        standing = NodeStanding.READY if is_ready else NodeStanding.SERVES
-        configured = self._settings().client_addresses
-        absent = self._absent()
+        is_ready = self._mesh.is_quorate and not self._floating.is_away and not self._why_degraded()
+        standing = NodeStanding.READY if is_ready else NodeStanding.DEGRADED
+        configured = self._settings().dns_answer_addresses
+        absent = self._absent_addresses()
         return MemberAddresses(
             standing, tuple(address for address in configured if address not in absent)
         )
 
-    def _best(self, version: int) -> Sequence[str]:
+    def _best_addresses(self, version: int) -> Sequence[str]:
         """Return the addresses to put into an answer, for IP `version` 4 or 6."""
         cluster = self._settings().cluster
         # In strict mode a minority starts no sessions, but a majority that it cannot see may do so.
@@ -146,7 +150,12 @@ class DelegatedNames:
         )
         if floating and not lists_lost_nodes:
             return floating
-        return [*floating, *best(self._clients.places(), version, names_lost=lists_lost_nodes)]
+        return [
+            *floating,
+            *best_addresses(
+                self._client_addresses.all_nodes(), version, include_unreachable=lists_lost_nodes
+            ),
+        ]
 
     def addresses(self, version: int) -> Sequence[str] | None:
         """Return the addresses for an answer, in random order.
@@ -154,10 +163,10 @@ class DelegatedNames:
         The result is empty if nodes serve only by the other IP version, and None if no node serves
         at all.
         """
-        found = self._best(version)
+        found = self._best_addresses(version)
         if found:
             return random.sample(found, len(found))
-        return None if not any(map(self._best, VERSIONS)) else ()
+        return None if not any(map(self._best_addresses, IP_VERSIONS)) else ()
 
     # The life of a node ------------------------------------------------------------------
 
@@ -166,27 +175,27 @@ class DelegatedNames:
         if self._server is None:
             return
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(keep_running, "name server", self._clients.run)
-            with self._scope:
-                with Contained("name server"), trio.move_on_after(KNOWN_S_MAX):
-                    while not any(map(self._best, VERSIONS)):  # noqa: ASYNC110 - until peers report
-                        await trio.sleep(KNOWN_POLL_S)
+            nursery.start_soon(keep_running, "name server", self._client_addresses.run)
+            with self._answering_scope:
+                with Contained("name server"), trio.move_on_after(STARTUP_WAIT_S_MAX):
+                    while not any(map(self._best_addresses, IP_VERSIONS)):  # noqa: ASYNC110 - until peers report
+                        await trio.sleep(STARTUP_POLL_S)
                 await keep_running("name server", self._server.run, self._sockets)
 
     def leave(self) -> None:
         """Make all nodes direct clients elsewhere from now on."""
         self._is_leaving = True
         if self._server is not None:
-            self._clients.announce()
+            self._client_addresses.announce()
 
-    def rest(self) -> None:
+    def stop_answering(self) -> None:
         """Stop answering during a hot upgrade, which leaves further queries to the next process."""
         if self._server is not None:
-            self._scope.cancel()
+            self._answering_scope.cancel()
 
     def view(self) -> DnsView | None:
         """Return the state for the admin API; None if the node has no delegated names."""
         if self._server is None:
             return None
-        answers = [address for version in VERSIONS for address in self._best(version)]
+        answers = [address for version in IP_VERSIONS for address in self._best_addresses(version)]
         return DnsView(names=self._dns.names, answers=tuple(sorted(answers)))

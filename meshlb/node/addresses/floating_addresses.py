@@ -31,24 +31,24 @@ from meshlb.net.addresses.interfaces import (
     namespace_id,
 )
 from meshlb.net.addresses.neighbours import Neighbours
-from meshlb.net.sockets.newcomers import newcomers_waiting
+from meshlb.net.sockets.syn_filter import new_clients_delayed
 from meshlb.net.sockets.tcp import address_of
-from meshlb.net.sockets.tcp_connections import is_ending_at
+from meshlb.net.sockets.tcp_connections import has_unacked_fin
 from meshlb.node.redis_service import RedisService
 from meshlb.node.serving import Serving
 from meshlb.proxy.data_plane.address_draining import count_flows, end_flows
 from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
-LAST_REQUESTS_S: Final = 0.5
+CLOSE_AFTER_RESPONSE_S: Final = 0.5
 """For how long before an address moves each response closes its connection, so that most clients
 disconnect without an error.
 """
 
-UNDER_WAY_S: Final = 2.5
-"""The longest that requests in flight may take to finish after `LAST_REQUESTS_S`. Meanwhile new
-connections wait for the next holder of the address; a client repeats its attempt to connect after
-one second, and after three.
+IN_FLIGHT_S: Final = 2.5
+"""The longest that requests in flight may take to finish after `CLOSE_AFTER_RESPONSE_S`. Meanwhile
+new connections wait for the next holder of the address; a client repeats its attempt to connect
+after one second, and after three.
 """
 
 DELIVERY_S: Final = 0.5
@@ -60,7 +60,7 @@ BEFORE_CUT_S: Final = 0.3
 
 DELIVERY_POLL_S: Final = 0.02
 
-NOTICED_S: Final = 5.0
+BACKEND_HEAD_START_S: Final = 5.0
 """How much earlier a node may notice a partition through its backends than through the voters."""
 
 
@@ -88,7 +88,9 @@ def floating_addresses(
 
     def refuses_clients(cut_off_at: float) -> bool:
         """Return whether this node cannot serve, if it has lost the majority at `cut_off_at`."""
-        return is_strict or has_lost_pool(serving.plane.pools.values(), cut_off_at - NOTICED_S)
+        return is_strict or has_lost_pool(
+            serving.plane.pools.values(), cut_off_at - BACKEND_HEAD_START_S
+        )
 
     def may_serve() -> bool:
         # After a partial partition, a node may stand aside, that is, leave the majority to others.
@@ -103,11 +105,11 @@ def floating_addresses(
         netns=namespace_id(),
         interfaces=interfaces,
         neighbours=Neighbours(),
-        lacks=_lacks(),
+        blocker=_missing_capabilities(),
         voters=voters,
         may_serve=may_serve,
         clients=_NodeClients(serving, redis, leave_timeout_s, is_taking_over),
-        will=AddressCleanup(mesh, folder),
+        cleanup=AddressCleanup(mesh, folder),
         sites=SiteReports(mesh, folder, refuses_clients, time.monotonic()),
         permanent=PermanentAddresses(mesh, addresses, interfaces, folder),
     )
@@ -154,14 +156,16 @@ class _NodeClients:
     async def least_used(self, hosts: Sequence[str]) -> str:
         """Return the address whose move would disconnect the fewest long-lived clients."""
         long_lived = await self.serving.address_drain.count_long_lived()
-        long_lived.update(client.host for client in self.redis.clients_at(hosts))
+        long_lived.update(client.local_ip for client in self.redis.clients_at(hosts))
         flows = await count_flows(self.serving.plane)
         # UDP flows only break a tie, because they continue at the next holder.
         return min(hosts, key=lambda host: (long_lived[host], flows[host]))
 
     async def wait_for_long_requests(self, hosts: Collection[str]) -> None:
         # Leave enough of the timeout for the later steps of the drain.
-        wait_s = max(0.0, self.leave_timeout_s() - LAST_REQUESTS_S - UNDER_WAY_S - DELIVERY_S)
+        wait_s = max(
+            0.0, self.leave_timeout_s() - CLOSE_AFTER_RESPONSE_S - IN_FLIGHT_S - DELIVERY_S
+        )
         await self.serving.address_drain.wait_for_long_requests(hosts, timeout_s=wait_s)
 
     @asynccontextmanager
@@ -170,14 +174,14 @@ class _NodeClients:
         serving = self.serving
         serving.address_drain.close_after_response()
         try:
-            await trio.sleep(LAST_REQUESTS_S)
-            with self.newcomers_waiting(hosts):
+            await trio.sleep(CLOSE_AFTER_RESPONSE_S)
+            with self.delaying_new_connections(hosts):
                 async with trio.open_nursery() as nursery:
                     for drain in (
                         self.redis.leave_addresses,
                         serving.address_drain.drain_addresses,
                     ):
-                        nursery.start_soon(partial(drain, hosts, timeout_s=UNDER_WAY_S))
+                        nursery.start_soon(partial(drain, hosts, timeout_s=IN_FLIGHT_S))
                 yield
         finally:
             serving.address_drain.keep_connections()
@@ -187,9 +191,9 @@ class _NodeClients:
         await self._cut(hosts, delivery_s=0.0)
         await end_flows(self.serving.plane, hosts)
 
-    def newcomers_waiting(self, hosts: Collection[str]) -> AbstractContextManager[None]:
+    def delaying_new_connections(self, hosts: Collection[str]) -> AbstractContextManager[None]:
         """Return a context in which new connections to `hosts` wait for the next holder."""
-        return newcomers_waiting([*self.serving.plane.sockets.values(), *self.redis.ports], hosts)
+        return new_clients_delayed([*self.serving.plane.sockets.values(), *self.redis.ports], hosts)
 
     async def _cut(self, hosts: Collection[str], *, delivery_s: float) -> None:
         async with trio.open_nursery() as nursery:
@@ -200,23 +204,23 @@ class _NodeClients:
         """Disconnect the Redis clients at `hosts`, after up to `delivery_s` for pending bytes."""
         clients = self.redis.clients_at(hosts)
         with trio.move_on_after(delivery_s):
-            while any(client.owes_bytes for client in clients):  # noqa: ASYNC110 - no event for ACKs
+            while any(client.has_unacked_bytes for client in clients):  # noqa: ASYNC110 - no event for ACKs
                 await trio.sleep(DELIVERY_POLL_S)
         for client in clients:
             client.cut_for_move()
 
-    async def cut(self, hosts: Collection[str]) -> None:
+    async def disconnect(self, hosts: Collection[str]) -> None:
         """Disconnect the clients at `hosts`, and wait until they have acknowledged any FIN."""
         deadline = trio.current_time() + DELIVERY_S
         await self._cut(hosts, delivery_s=BEFORE_CUT_S)
         ips = [ip_address(host) for host in hosts]
         ports = client_ports(self.serving, self.redis)
         with trio.move_on_at(deadline), contextlib.suppress(OSError):
-            while self.redis.clients_at(hosts) or is_ending_at(ips, ports):  # noqa: ASYNC110 - no event for ACKs
+            while self.redis.clients_at(hosts) or has_unacked_fin(ips, ports):  # noqa: ASYNC110 - no event for ACKs
                 await trio.sleep(DELIVERY_POLL_S)
 
 
-def _lacks() -> str:
+def _missing_capabilities() -> str:
     """Return a message about the capabilities that this process lacks; empty if it has them."""
     needed = {"CAP_NET_ADMIN": NET_ADMIN, "CAP_NET_RAW": NET_RAW}
     missing = [name for name, number in needed.items() if not has_capability(number)]

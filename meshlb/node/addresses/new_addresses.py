@@ -67,7 +67,7 @@ class NewAddressCheck:
     def __init__(self, mesh: Mesh, in_force: Collection[str]) -> None:
         """Listen for queries; `in_force` are the floating addresses that this process runs with."""
         self._mesh = mesh
-        self._in_force = in_force
+        self._configured = in_force
         self._inquiry = Inquiry(
             mesh,
             "address-use",
@@ -85,7 +85,7 @@ class NewAddressCheck:
     async def conflicts(self, addresses: Sequence[IpInterface]) -> list[AddressConflict]:
         """Return the new addresses that a machine uses, and may not be able to give up."""
         new = tuple(
-            str(address.ip) for address in addresses if str(address.ip) not in self._in_force
+            str(address.ip) for address in addresses if str(address.ip) not in self._configured
         )
         if not new:
             return []
@@ -108,16 +108,16 @@ class NewAddressCheck:
 
     async def _probe(self, hosts: tuple[str, ...]) -> AddressUse:
         """Answer a query: find out who uses the IP addresses `hosts`, as seen from this node."""
-        new = [ip_interface(host) for host in hosts if host not in self._in_force]
+        new = [ip_interface(host) for host in hosts if host not in self._configured]
         users = await machines_using(new)
         permanent: tuple[str, ...] = ()
         with suppress(OSError), closing(Interfaces()) as interfaces:  # A sandbox may hide them.
-            listed = [*new, *map(ip_interface, self._in_force)]
+            listed = [*new, *map(ip_interface, self._configured)]
             found = permanent_among(listed, interfaces.addresses())
             permanent = tuple(host for host in found if host in hosts)
         macs: list[str] = []
         if not permanent:
             with suppress(OSError):
                 macs += [mac.hex(":") for mac in own_hardware_addresses()[:INTERFACES_MAX]]
-        in_force = tuple(host for host in hosts if host in self._in_force)
+        in_force = tuple(host for host in hosts if host in self._configured)
         return AddressUse(in_force, tuple(users.items()), tuple(macs), permanent)

@@ -8,8 +8,8 @@ that use.
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from meshlb.config.certificates.dates import notice
-from meshlb.config.certificates.register import ExpiringFile, Fact, files_in
+from meshlb.config.certificates.dates import warning_period
+from meshlb.config.certificates.register import ExpiringFile, ExpiryFact, expiring_files_in
 from meshlb.config.certificates.trust import Expiry
 from meshlb.core.configuration.acme_schedule import SECOND_MS
 from meshlb.node.acme.certificates import NodeCertificates
@@ -19,46 +19,49 @@ from meshlb.upstream.pool import Pool
 from meshlb.views import utc_time
 
 
-class AcquiredDates:
+class DynamicCertificateDates:
     """Collects one node's expiry dates that do not come from its configuration file."""
 
     def __init__(
-        self, plane: DataPlane, acme: NodeCertificates, site_dates: Callable[[], Iterable[Fact]]
+        self,
+        plane: DataPlane,
+        acme: NodeCertificates,
+        site_dates: Callable[[], Iterable[ExpiryFact]],
     ) -> None:
         """Store the sources; `site_dates` returns the dates for the hosts from Kubernetes."""
         self._plane = plane
         self._acme = acme
-        self._of_sites = site_dates
-        self._of_secrets: dict[ExpiringFile, list[Fact]] = {}
+        self._site_dates = site_dates
+        self._secret_dates: dict[ExpiringFile, list[ExpiryFact]] = {}
         """The dates in the TLS files of pools from Kubernetes, cached so that each is read once."""
 
-    def facts(self) -> list[Fact]:
+    def facts(self) -> list[ExpiryFact]:
         """Return the expiry dates of the certificates, CAs and revocation lists now in use."""
         plane = self._plane
-        cached = self._of_secrets
-        dates = [*self._of_sites(), *self._of_acme()]
-        self._of_secrets = {}  # Rebuilt each time, so that files no longer in use drop out.
+        cached = self._secret_dates
+        dates = [*self._site_dates(), *self._acme_dates()]
+        self._secret_dates = {}  # Rebuilt each time, so that files no longer in use drop out.
         for pool in plane.pools.values():
             if (tls := pool.settings.tls) is not None:
-                dates += _of_backends(pool)
+                dates += _backend_dates(pool)
                 if pool.name in plane.settings.sites.pools:  # The pool comes from Kubernetes.
-                    for file in files_in(tls):
-                        self._of_secrets[file] = cached[file] if file in cached else file.read()
-        return dates + [fact for facts in self._of_secrets.values() for fact in facts]
+                    for file in expiring_files_in(tls):
+                        self._secret_dates[file] = cached[file] if file in cached else file.read()
+        return dates + [fact for facts in self._secret_dates.values() for fact in facts]
 
-    def _of_acme(self) -> Iterator[Expiry]:
-        for names, certificate in self._acme.known():
+    def _acme_dates(self) -> Iterator[Expiry]:
+        for names, certificate in self._acme.issuances():
             if certificate.chain:
                 period = certificate.begins_ms / SECOND_MS, certificate.ends_ms / SECOND_MS
                 remedy = "its renewal is overdue; `meshlb status` shows the last order"
                 yield _expiry("ACME", f"certificate for {names[0]}", *period, remedy)
 
 
-def _of_backends(pool: Pool) -> Iterator[Expiry]:
+def _backend_dates(pool: Pool) -> Iterator[Expiry]:
     """Yield the backends' chains that were about to expire at the last successful handshake."""
     tls = pool.probe_tls(pool.settings.health.scheme) or pool.tls
     # The validity periods of such chains, by the address of the backend.
-    expiring = {} if tls is None else tls.ageing
+    expiring = {} if tls is None else tls.expiring_chains
     for target in probe_targets(pool.backends.values()) if expiring else ():
         if period := expiring.get(target.address):
             description = (
@@ -77,6 +80,6 @@ def _expiry(
         Path(source),
         description,
         not_after,
-        notice(not_after - not_before, is_renewed=True),
+        warning_period(not_after - not_before, is_renewed=True),
         remedy,
     )

@@ -18,7 +18,7 @@ import trio
 from meshlb.config import Settings
 from meshlb.config.certificates.dates import utc_now
 from meshlb.config.certificates.trust import TrustWarning
-from meshlb.config.kept_files import OF_TLS, KeptPath, tables_of
+from meshlb.config.kept_files import TLS_FILE_OPTIONS, KeptPath, tables_of
 from meshlb.core.clock.ticks import next_tick
 from meshlb.errors import ConfigError
 from meshlb.files.disk_threads import in_own_thread
@@ -40,9 +40,9 @@ class _FileVersion(NamedTuple):
 
     inode: tuple[int, ...] = ()
     """The (device, inode number), which changes when another file is renamed to this path."""
-    written: tuple[int, ...] = ()
+    size_and_mtime: tuple[int, ...] = ()
     """The (size, mtime in nanoseconds), which changes when the file is written."""
-    changed_ns: int = 0
+    ctime_ns: int = 0
     fault: str = ""
     """Why the file is unusable; empty if `stat` has found a regular file."""
 
@@ -54,8 +54,8 @@ class CertificateWatch:
         self._reloader = reloader
         self._reloaded = trio.Event()
         self._settings: Settings | None = None
-        """The settings from which `_in_use` was made."""
-        self._in_use: dict[Path, bytes | None] = {}
+        """The settings from which `_contents_in_use` was made."""
+        self._contents_in_use: dict[Path, bytes | None] = {}
         """The content that the node uses for each watched file; None if that is unknown."""
         self._versions: dict[Path, _FileVersion] = {}
         """The version of each file at the last poll."""
@@ -80,7 +80,7 @@ class CertificateWatch:
             for path, reason in sorted(self._reported.items())
         ]
 
-    def follow_reload(self) -> None:
+    def on_reload(self) -> None:
         """Compare all files again: one may have been replaced since the reload has read it."""
         self._refused = {}
         self._reported = {}
@@ -93,31 +93,30 @@ class CertificateWatch:
                 # Make each file count as changed. The other fields stay, so that a rename can still
                 # be told from a write.
                 self._versions = {
-                    path: version._replace(changed_ns=-1)
-                    for path, version in self._versions.items()
+                    path: version._replace(ctime_ns=-1) for path, version in self._versions.items()
                 }
             self._reloaded = trio.Event()
-            has_files = self._reloader.settings.node.watch_certificates and await self._check()
+            has_files = self._reloader.settings.node.watch_certificates and await self._poll()
             # Poll at multiples of the interval, but not before half an interval has passed.
             check_at = next_tick(trio.current_time() + CHECK_EVERY_S / 2, CHECK_EVERY_S)
             with trio.move_on_at(check_at if has_files else math.inf):
                 await self._reloaded.wait()
 
-    async def _check(self) -> bool:
+    async def _poll(self) -> bool:
         """Apply files that changed but are stable again; return whether any file is watched."""
         if (settings := self._reloader.settings) is not self._settings:
-            self._in_use = await _in_thread(_watched, settings)
+            self._contents_in_use = await _in_thread(_watched_files, settings)
             self._settings = settings
-            self._unread.intersection_update(self._in_use)
+            self._unread.intersection_update(self._contents_in_use)
 
-        changing = self._note(await _in_thread(_versions_of, self._in_use))
+        changing = self._record_versions(await _in_thread(_versions_of, self._contents_in_use))
         self._unread |= changing
         has_files_to_try = self._unread - changing or trio.current_time() >= self._retry_at
         if has_files_to_try and not self._reloaded.is_set():
-            await self._try(settings, self._unread.union(self._refused) - changing)
-        return bool(self._in_use)
+            await self._apply_files(settings, self._unread.union(self._refused) - changing)
+        return bool(self._contents_in_use)
 
-    def _note(self, versions: dict[Path, _FileVersion]) -> set[Path]:
+    def _record_versions(self, versions: dict[Path, _FileVersion]) -> set[Path]:
         """Store a poll's result, note which files were renamed, and return those that changed."""
         changing = {
             path for path, current in versions.items() if current != self._versions.get(path)
@@ -127,18 +126,18 @@ class CertificateWatch:
             current = versions[path]
             if previous.inode and previous.inode != current.inode:
                 self._renamed.add(path)
-            elif previous.written != current.written:
+            elif previous.size_and_mtime != current.size_and_mtime:
                 self._renamed.discard(path)
         self._versions = versions
         return changing
 
-    async def _try(self, settings: Settings, files: set[Path]) -> None:
+    async def _apply_files(self, settings: Settings, files: set[Path]) -> None:
         """Read `files`, apply the new contents that are acceptable, and report the others."""
         versions = {path: self._versions[path] for path in files}
-        accepted, refused = await _in_thread(self._judge, settings, versions)
+        accepted, refused = await _in_thread(self._read_and_validate, settings, versions)
         if accepted:
             try:
-                if not await self._reloader.use_files(settings, accepted):
+                if not await self._reloader.apply_file_contents(settings, accepted):
                     # A reload came first, or the node is leaving. The files stay unread.
                     return
                 log.info("replaced certificate files applied", files=sorted(map(str, accepted)))
@@ -148,23 +147,23 @@ class CertificateWatch:
             self._unread -= files
             self._report(files, refused)
 
-    def _judge(
+    def _read_and_validate(
         self, settings: Settings, versions: Mapping[Path, _FileVersion]
     ) -> tuple[dict[Path, bytes], dict[Path, str]]:
         """Return the new contents that can be used, and why the others cannot. Runs in a thread."""
-        from meshlb.config.certificates.loading import LISTS_BYTES_MAX
+        from meshlb.config.certificates.loading import CRL_FILE_BYTES_MAX
 
         contents: dict[Path, bytes] = {}
         unreadable = {path: version.fault for path, version in versions.items() if version.fault}
         for path in versions.keys() - unreadable.keys():
             try:
                 with open(path, "rb") as file:  # A `KeptPath` would open its old content.
-                    content = file.read(LISTS_BYTES_MAX + 1)
+                    content = file.read(CRL_FILE_BYTES_MAX + 1)
             except OSError as error:
                 unreadable[path] = error.strerror or str(error)
                 continue
             # Skip a file that has changed while it was read; the next poll notices it.
-            if content != self._in_use[path] and _version_of(path) == versions[path]:
+            if content != self._contents_in_use[path] and _version_of(path) == versions[path]:
                 contents[path] = content
         if not contents:
             return {}, unreadable
@@ -201,13 +200,13 @@ class CertificateWatch:
         self._retry_at = trio.current_time() + RETRY_EVERY_S if self._refused else math.inf
 
 
-def _watched(settings: Settings) -> dict[Path, bytes | None]:
+def _watched_files(settings: Settings) -> dict[Path, bytes | None]:
     """Map the path of each TLS file to its content in use; None if that is unknown."""
     return {
         Path(str(path)): path.content if isinstance(path, KeptPath) else None
         for table in tables_of(settings)
         for option, path in vars(table).items()
-        if option in OF_TLS and isinstance(path, Path)
+        if option in TLS_FILE_OPTIONS and isinstance(path, Path)
     }
 
 

@@ -10,8 +10,8 @@ the members have reloaded other files since. A file that it cannot apply changes
 reported.
 
 After `keys rotate --stolen`, the node is in lockdown while it replaces the stolen cluster secrets,
-and refuses pushes. The last push may be the thief's, so it is unverified until `CommonFile.change`
-has withdrawn or verified it after the lockdown.
+and refuses pushes. The last push may be the thief's, so it is unverified until
+`PushParticipant.update_agreed` has withdrawn or verified it after the lockdown.
 
 Spec: protocol/spec/broadcast.md, B19 to B21, and B121.
 """
@@ -29,9 +29,9 @@ import structlog
 import trio
 
 from meshlb.bounded import cache_key, keep_newest
-from meshlb.cluster.asking import shortened
+from meshlb.cluster.asking import truncate_errors
 from meshlb.cluster.mesh import Mesh
-from meshlb.cluster.secrets import LOCKED_DOWN
+from meshlb.cluster.secrets import LOCKED_DOWN_MESSAGE
 from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
 from meshlb.config import Settings
 from meshlb.config.dns_command import check_push
@@ -48,9 +48,9 @@ from meshlb.model import NodeName
 from meshlb.net.containment import keep_running, run_once
 from meshlb.node.config.comparison import REDIS_PASSWORD, Digests, TableComparison
 from meshlb.node.config.push_effects import EFFECTS, PushEffects, effects_of
-from meshlb.node.config.pushed_files import brought, missed
-from meshlb.node.config.pushed_includes import changes_for, edited_since, is_edited_after
-from meshlb.node.config.reloading import PART, PartlyAppliedError, Reloader, errors_as_faults
+from meshlb.node.config.pushed_files import attachment_writes, missed_attachment_writes
+from meshlb.node.config.pushed_includes import edited_since, include_changes_for, is_edited_after
+from meshlb.node.config.reloading import COMPONENT, PartlyAppliedError, Reloader, as_config_errors
 from meshlb.store.files import ClusterFile
 from meshlb.wire.seal import ClusterLabel
 from meshlb.wire.topics import PayloadCodec, Topic
@@ -61,7 +61,7 @@ KEY: Final = OWN_KEYS + b"configuration"
 CHECK_EVERY_S: Final = 60.0
 """How often a node re-reads the replicated value, in case it has missed a change."""
 
-DECISION_EVERY_S: Final = 1.0
+DECISION_POLL_S: Final = 1.0
 """How often a node that has prepared a proposed file polls for the decision."""
 
 HOLD_S_MAX: Final = 30.0
@@ -69,7 +69,7 @@ HOLD_S_MAX: Final = 30.0
 decision. Whatever was decided, the node catches up later.
 """
 
-UNSEEN_S: Final = 1.0
+READ_RETRY_S: Final = 1.0
 """The pause after the replicated value could not be read, as happens while a node starts."""
 
 CATCH_UP_S_MAX: Final = 30.0
@@ -81,25 +81,27 @@ that it decides by the reports that it has."""
 
 REPORTS_POLL_S: Final = 0.1
 
-AGAIN_S: Final = 60.0
+APPLY_RETRY_S: Final = 60.0
 """When to retry a file that this node has refused: by then a port may be free, or a certificate
 present."""
 
-ANSWERS_MAX: Final = 16
+REPLIES_MAX: Final = 16
 """The number of proposals whose outcome at this node is remembered."""
 
-RUNNING_MAX: Final = 1_024
-"""The most members in `CommonFile.heard`. Beyond it all are forgotten, and a member that does not
-report from then on is assumed to run a release up to 0.1.0.
+REPORTERS_MAX: Final = 1_024
+"""The most members in `PushParticipant.ever_reported`. Beyond it all are forgotten, and a member
+that does not report from then on is assumed to run a release up to 0.1.0.
 """
 
-TO_UPGRADE: Final = "the file is saved, and takes effect after `meshlb upgrade` on that node"
+NEEDS_UPGRADE_MESSAGE: Final = (
+    "the file is saved, and takes effect after `meshlb upgrade` on that node"
+)
 """The message of a node about a file that only an upgrade can apply.
 
 Nodes of all releases send this text to each other and compare it, so it must not change.
 """
 
-NOT_RUN: Final = "too few live members still run it, so this node keeps its own file"
+SKIPPED_MESSAGE: Final = "too few live members still run it, so this node keeps its own file"
 """The message of a node that skips a push which it has missed."""
 
 THREADS_MAX: Final = 4
@@ -148,35 +150,37 @@ class RunningConfig(NamedTuple):
     digest: bytes = b""
     """The digest of the file in force."""
     faults: tuple[str, ...] = ()
-    """Why the node does not use the pushed file: error messages, `TO_UPGRADE` or `NOT_RUN`."""
+    """Why the node does not use the pushed file: error messages, `NEEDS_UPGRADE_MESSAGE` or
+    `SKIPPED_MESSAGE`.
+    """
 
 
-RUNNING: Final = Topic("configuration", RunningConfig, in_lockdown=True)
-TOKEN: Final = Topic("admin-token", bytes, in_lockdown=True)
-PROPOSED: Final = Topic("configuration-proposed", FileProposal)
-TRIED: Final = Topic("configuration-tried", ProposalReply, in_lockdown=True)
+RUNNING_CONFIG: Final = Topic("configuration", RunningConfig, in_lockdown=True)
+TOKEN_FINGERPRINT: Final = Topic("admin-token", bytes, in_lockdown=True)
+PROPOSAL: Final = Topic("configuration-proposed", FileProposal)
+PROPOSAL_REPLY: Final = Topic("configuration-tried", ProposalReply, in_lockdown=True)
 
-_TAKEN: Final = PayloadCodec(tuple[int, bytes])
+_PUSH_RECORD_CODEC: Final = PayloadCodec(tuple[int, bytes])
 
-_UNVERIFIED: Final = b"doubted "
+_UNVERIFIED_PREFIX: Final = b"doubted "
 """The prefix of the saved digest while the last push is unverified: secrets were stolen, and the
 push has not been withdrawn yet.
 """
 
 
-def taken_file(folder: Path, label: ClusterLabel) -> "ClusterFile[tuple[int, bytes]]":
+def push_record_file(folder: Path, label: ClusterLabel) -> "ClusterFile[tuple[int, bytes]]":
     """Return the file that holds the number and digest of the last applied or skipped push."""
     return ClusterFile(
         folder,
         "pushed",
         label,
-        pack=_TAKEN.pack,
-        unpack=_TAKEN.unpack,
+        pack=_PUSH_RECORD_CODEC.pack,
+        unpack=_PUSH_RECORD_CODEC.unpack,
         remedy="remove it: the node then fetches the most recently pushed configuration",
     )
 
 
-def _loaded(push_record: "ClusterFile[tuple[int, bytes]]") -> tuple[int, bytes] | None:
+def _load_push_record(push_record: "ClusterFile[tuple[int, bytes]]") -> tuple[int, bytes] | None:
     """Return the saved (number, digest) of the last push; None if there is no usable record.
 
     A damaged record is no error, as the node then just fetches the pushed configuration again.
@@ -191,7 +195,7 @@ def _loaded(push_record: "ClusterFile[tuple[int, bytes]]") -> tuple[int, bytes] 
         return None
 
 
-class CommonFile:
+class PushParticipant:
     """Votes on proposed files at one node, and keeps that node up to date with the last push.
 
     An instance lasts for one membership of the node in its cluster.
@@ -200,16 +204,17 @@ class CommonFile:
         name: the name of this node.
         file: the configuration file of this node.
         agreed: the last committed push and any pending proposal, as this node last read them.
-        others: the configurations that other live members have reported.
-        tokens: the fingerprints of their admin tokens; releases up to 0.4.0 report none.
+        peer_configs: the configurations that other live members have reported.
+        peer_token_fingerprints: the fingerprints of their admin tokens; releases up to 0.4.0 report
+            none.
         tables: compares the TOML tables of all members' configurations.
-        heard: the members that have ever reported their configuration.
-        on_answer: called with a node and its reply to a proposal.
-        on_effects: called before `on_answer`, with what the proposal would change at that node.
-        on_running: called when a node, this one included, switches to another file.
+        ever_reported: the members that have ever reported their configuration.
+        on_reply: called with a node and its reply to a proposal.
+        on_effects: called before `on_reply`, with what the proposal would change at that node.
+        on_running_config: called when a node, this one included, switches to another file.
         follow_rotations: applies credential rotations. It is awaited after each check for
             pushes, since a push may bring old credentials.
-        may_have_missed_rotation: whether `catch_up` has to wait for `follow_rotations`.
+        may_have_missed_rotation: whether `wait_until_caught_up` has to wait for `follow_rotations`.
     """
 
     def __init__(
@@ -219,8 +224,8 @@ class CommonFile:
         *,
         values: ReplicatedValues,
         reloader: Reloader,
-        kept: "ClusterFile[tuple[int, bytes]]",
-        folder: Path,
+        push_record: "ClusterFile[tuple[int, bytes]]",
+        backup_folder: Path,
     ) -> None:
         """Listen to the other members in `mesh`; `run` starts to apply the pushes.
 
@@ -229,109 +234,114 @@ class CommonFile:
             file: the configuration file of this node.
             values: the cluster's replicated values, one of which holds the pushed file.
             reloader: applies new settings to this node.
-            kept: the record on disk of the push that this node applied or skipped last.
-            folder: the directory for backup copies that cannot be saved next to `file`.
+            push_record: the record on disk of the push that this node applied or skipped last.
+            backup_folder: the directory for backup copies that cannot be saved next to `file`.
         """
         self.name = mesh.name
         self.file = file
         self._values = values
         self._reloader = reloader
-        self._kept = kept
-        self._folder = folder
+        self._push_record = push_record
+        self._backup_folder = backup_folder
         self._mesh = mesh
         # Without a record, a note that secrets were stolen makes the last push unverified.
-        number, digest = _loaded(kept) or (0, _UNVERIFIED if mesh.keys and mesh.keys.note else b"")
-        self._taken = number, digest.removeprefix(_UNVERIFIED)
+        number, digest = _load_push_record(push_record) or (
+            0,
+            _UNVERIFIED_PREFIX if mesh.keys and mesh.keys.theft_note else b"",
+        )
+        self._handled_push = number, digest.removeprefix(_UNVERIFIED_PREFIX)
         """The (number, digest) of the last push that this node has written to disk, or has skipped
         for good.
         """
-        self._is_unverified = digest.startswith(_UNVERIFIED)
+        self._is_unverified = digest.startswith(_UNVERIFIED_PREFIX)
         """Whether the last push may have been made with a stolen cluster secret."""
-        self._saving = threading.Lock()
+        self._save_lock = threading.Lock()
         self._update_unverified()
         self._faults: tuple[str, ...] = ()
         """Why this node does not use the pushed file; see `RunningConfig.faults`."""
-        self._undone = 0
+        self._reverted_push_number = 0
         """The number of the last push that all reporting members reverted to this node's file."""
-        self._answers: dict[bytes, ProposalReply] = {}
+        self._replies: dict[bytes, ProposalReply] = {}
         """This node's latest reply to each recent proposal, by the id of the push."""
         self._effects = PushEffects()
         """What the proposal that was loaded last would change at this node."""
-        self._drafting = trio.Lock()
-        self._on_trial: set[bytes] = set()
+        self._drafts_lock = trio.Lock()
+        self._pushes_on_trial: set[bytes] = set()
         """The ids of the pushes that this node is trying out."""
-        self._news = trio.Event()
+        self._wakeup = trio.Event()
         """The event that `wake` sets, and then replaces."""
-        self._tried = trio.Event()
-        """Set once `_follow` has completed a round, even if it refused the agreed file."""
+        self._first_round_done = trio.Event()
+        """Set once `_follow_pushes` has completed a round, even if it refused the agreed file."""
         self._nursery: trio.Nursery | None = None
         self.agreed = AgreedFile()
-        self.others: dict[NodeName, RunningConfig] = {}
-        self.tokens: dict[NodeName, bytes] = {}
-        self.tables = TableComparison(mesh, self._own_tables())
-        self.heard: set[NodeName] = set()
-        self.on_answer: Callable[[NodeName, ProposalReply], None] = lambda *reply: None
+        self.peer_configs: dict[NodeName, RunningConfig] = {}
+        self.peer_token_fingerprints: dict[NodeName, bytes] = {}
+        self.tables = TableComparison(mesh, self._own_table_digests())
+        self.ever_reported: set[NodeName] = set()
+        self.on_reply: Callable[[NodeName, ProposalReply], None] = lambda *reply: None
         self.on_effects: Callable[[NodeName, PushEffects], None] = lambda *effects: None
-        self.on_running: Callable[[], None] = lambda: None
+        self.on_running_config: Callable[[], None] = lambda: None
         self.follow_rotations: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self.may_have_missed_rotation = False
-        mesh.broadcasts.handle(RUNNING, self._receive_running)
-        mesh.broadcasts.handle(TOKEN, self.tokens.__setitem__)
-        mesh.broadcasts.handle(PROPOSED, self._receive_proposal, refuse=self._refuse_proposal)
-        mesh.broadcasts.handle(TRIED, lambda sender, reply: self.on_answer(sender, reply))
+        mesh.broadcasts.handle(RUNNING_CONFIG, self._receive_running)
+        mesh.broadcasts.handle(TOKEN_FINGERPRINT, self.peer_token_fingerprints.__setitem__)
+        mesh.broadcasts.handle(PROPOSAL, self._receive_proposal, on_refused=self._refuse_proposal)
+        mesh.broadcasts.handle(PROPOSAL_REPLY, lambda sender, reply: self.on_reply(sender, reply))
         mesh.broadcasts.handle(EFFECTS, lambda sender, effects: self.on_effects(sender, effects))
-        mesh.best_effort.watch(opened=self._broadcast_running, closed=self._forget)
+        mesh.best_effort.watch(opened=self._broadcast_running, closed=self._forget_peer)
 
     @property
-    def running(self) -> RunningConfig:
+    def running_config(self) -> RunningConfig:
         """The configuration that this node runs with."""
-        return RunningConfig(self._taken[0], self.file.digest, self._faults)
+        return RunningConfig(self._handled_push[0], self.file.digest, self._faults)
 
     @property
-    def token(self) -> bytes:
+    def token_fingerprint(self) -> bytes:
         """The fingerprint of this node's admin token; empty if it has none."""
         token = self._reloader.credentials.admin_token
         return hmac.digest(token.encode(), b"meshlb admin token", "sha256")[:4] if token else b""
 
     def compare_tables(self) -> None:
         """Give `tables` the digests of the tables and the Redis password now in force."""
-        self.tables.use(self._own_tables())
+        self.tables.set_own_digests(self._own_table_digests())
 
-    def _own_tables(self) -> Digests:
+    def _own_table_digests(self) -> Digests:
         """Return a digest for each TOML table, and for the Redis password if Redis is in use."""
-        if not self.file.tables.keys() & {"redis", "pubsub"}:
-            return self.file.tables
+        if not self.file.table_digests.keys() & {"redis", "pubsub"}:
+            return self.file.table_digests
         password = (self._reloader.credentials.redis_password or "").encode()
         fingerprint = hmac.digest(password, b"meshlb redis password", "sha256")[:4]
-        return {**self.file.tables, REDIS_PASSWORD: fingerprint}
+        return {**self.file.table_digests, REDIS_PASSWORD: fingerprint}
 
     async def run(self) -> None:
         """Apply pushes and vote on proposals until cancelled."""
         try:
             async with trio.open_nursery() as self._nursery:
-                # If a bug ends `_follow`, it is restarted, and running trials go on.
-                await keep_running(PART, self._follow)
+                # If a bug ends `_follow_pushes`, it is restarted, and running trials go on.
+                await keep_running(COMPONENT, self._follow_pushes)
         finally:
             self._nursery = None
 
-    async def _follow(self) -> None:
+    async def _follow_pushes(self) -> None:
         """Apply each push that this node has missed; check after `wake`, and at intervals."""
         while True:
             # Take the event first, so that a `wake` during this round is not lost.
-            wakeup = self._news
+            wakeup = self._wakeup
             try:
                 agreed = await self.read_agreed()
                 if self._is_behind(agreed) and self._lacks_reports:
                     # What the other members run decides whether the missed push still applies.
                     await self._wait_for_reports()
                     agreed = await self.read_agreed()
-                wait_s = UNSEEN_S if self._is_unverified else CHECK_EVERY_S
-                if self._is_behind(agreed) and not await self._catch_up(agreed):
-                    wait_s = AGAIN_S
+                wait_s = READ_RETRY_S if self._is_unverified else CHECK_EVERY_S
+                if self._is_behind(agreed) and not await self._handle_missed_push(agreed):
+                    wait_s = APPLY_RETRY_S
                 await self.follow_rotations()
-                self._tried.set()
+                self._first_round_done.set()
             except (ValuesError, StoreError):
-                wait_s = UNSEEN_S  # The node is starting or cut off, which is reported elsewhere.
+                wait_s = (
+                    READ_RETRY_S  # The node is starting or cut off, which is reported elsewhere.
+                )
             with trio.move_on_after(wait_s):
                 await wakeup.wait()
 
@@ -348,7 +358,7 @@ class CommonFile:
 
         def save() -> None:
             try:
-                self._save_taken()
+                self._save_handled_push()
             except StoreError as error:
                 _log.error("cannot record whether the last push is trusted", reason=str(error))
 
@@ -357,27 +367,33 @@ class CommonFile:
             self._is_unverified = is_unverified
             self._mesh.disk.submit("pushed", save)
 
-    def _save_taken(self) -> None:
-        with self._saving:  # A push saves in another thread.
-            number, digest = self._taken
-            self._kept.save((number, _UNVERIFIED + digest if self._is_unverified else digest))
+    def _save_handled_push(self) -> None:
+        with self._save_lock:  # A push saves in another thread.
+            number, digest = self._handled_push
+            self._push_record.save(
+                (number, _UNVERIFIED_PREFIX + digest if self._is_unverified else digest)
+            )
 
     def _refuse_in_lockdown(self) -> None:
         if self._is_locked_down:
-            raise ConfigError([LOCKED_DOWN])
+            raise ConfigError([LOCKED_DOWN_MESSAGE])
 
-    async def catch_up(self) -> None:
+    async def wait_until_caught_up(self) -> None:
         """Delay a node's start, for a limited time, if it may have missed a push or a rotation."""
-        is_behind = any(other.number > self._taken[0] for other in self.others.values())
+        is_behind = any(
+            other.number > self._handled_push[0] for other in self.peer_configs.values()
+        )
         if is_behind or self.may_have_missed_rotation:
             with trio.move_on_after(CATCH_UP_S_MAX):
-                await self._tried.wait()
+                await self._first_round_done.wait()
 
     def now_ms(self) -> int:
         """Return the time of the clock that all members share."""
         return self._values.clock_ms()
 
-    async def change(self, step: Callable[[AgreedFile], AgreedFile | None]) -> AgreedFile | None:
+    async def update_agreed(
+        self, step: Callable[[AgreedFile], AgreedFile | None]
+    ) -> AgreedFile | None:
         """Apply `step` to the replicated record, and return its result.
 
         `step` returns the new record, or None to make no change. A node in a minority can neither
@@ -398,7 +414,7 @@ class CommonFile:
             before = AgreedFile() if stored is None else common_file.unpack(stored.data)
             trusted = before
             if keys is not None and self._is_unverified:
-                trusted = common_file.withdrawn(before, keys.unstolen_secret)
+                trusted = common_file.forget_untrusted_pushes(before, keys.replacement_secret)
             after = step(trusted)
             to_store = after or trusted  # A withdrawal is stored even if `step` changes nothing.
             return stored if to_store == before else Value(common_file.pack(to_store), 0), after
@@ -407,7 +423,7 @@ class CommonFile:
         self._update_unverified(is_withdrawn=will_verify)
         if keys is not None and not self._is_unverified:
             # The note of the theft is no longer needed once the last push is trusted.
-            keys.drop_note()
+            keys.drop_theft_note()
         return agreed
 
     async def read_agreed(self) -> AgreedFile:
@@ -416,17 +432,17 @@ class CommonFile:
         Raises:
             ValuesError, StoreError: the record cannot be read now.
         """
-        agreed = await self.change(lambda agreed: agreed)
+        agreed = await self.update_agreed(lambda agreed: agreed)
         assert agreed is not None
         self.agreed = agreed
         return agreed
 
     def wake(self) -> None:
         """Have the replicated record read again soon, as it may have changed."""
-        self._news.set()
-        self._news = trio.Event()
+        self._wakeup.set()
+        self._wakeup = trio.Event()
 
-    def file_changed(self) -> None:
+    def on_file_changed(self) -> None:
         """Tell the members that this node has applied another file, or has reloaded its file."""
         self._update_unverified()
         self.file.mark_applied()
@@ -437,24 +453,24 @@ class CommonFile:
 
     # Messages between members --------------------------------------------------------------
 
-    def _forget(self, peer: NodeName) -> None:
-        self.others.pop(peer, None)
-        self.tokens.pop(peer, None)
+    def _forget_peer(self, peer: NodeName) -> None:
+        self.peer_configs.pop(peer, None)
+        self.peer_token_fingerprints.pop(peer, None)
 
     def broadcast_token(self, to: NodeName | None = None) -> None:
         """Send the fingerprint of this node's admin token to the member `to`; None: to all."""
-        self._mesh.best_effort.post(TOKEN, self.token, to=to)
+        self._mesh.best_effort.post(TOKEN_FINGERPRINT, self.token_fingerprint, to=to)
 
     def _broadcast_running(self, to: NodeName | None = None) -> None:
         self.broadcast_token(to)
-        self._mesh.best_effort.post(RUNNING, self.running, to=to)
-        self.on_running()
+        self._mesh.best_effort.post(RUNNING_CONFIG, self.running_config, to=to)
+        self.on_running_config()
 
     def _receive_running(self, sender: NodeName, running: RunningConfig) -> None:
-        self.others[sender] = running
-        cache_key(self.heard, sender, RUNNING_MAX)  # Add to a bounded set.
-        self.on_running()
-        if running.number > self._taken[0]:
+        self.peer_configs[sender] = running
+        cache_key(self.ever_reported, sender, REPORTERS_MAX)  # Add to a bounded set.
+        self.on_running_config()
+        if running.number > self._handled_push[0]:
             self.wake()  # This node has missed a push.
 
     def propose(self, ident: bytes, *, is_forced: bool, is_for_upgrade: bool) -> None:
@@ -463,53 +479,55 @@ class CommonFile:
         A member that has got the request before repeats its reply, and looks up the decision.
         """
         proposal = FileProposal(ident, is_forced, is_for_upgrade)
-        self._mesh.best_effort.post(PROPOSED, proposal)
+        self._mesh.best_effort.post(PROPOSAL, proposal)
         self._receive_proposal(self.name, proposal)
 
     def _receive_proposal(self, sender: NodeName, proposal: FileProposal) -> None:
         """Reply to a proposed file; if it was tried out before, look up what was decided."""
         if self._nursery is None:
             return  # `run` is not running. The coordinator repeats its request.
-        if proposal.ident in self._answers:
+        if proposal.ident in self._replies:
             self.wake()
-            self._send_answer(sender, self._answers[proposal.ident])
+            self._send_reply(sender, self._replies[proposal.ident])
             return
-        self._answer(sender, ProposalReply(proposal.ident, FileVote.TRYING))
-        self._nursery.start_soon(run_once, PART, self._try_out, sender, proposal)
+        self._reply(sender, ProposalReply(proposal.ident, FileVote.TRYING))
+        self._nursery.start_soon(run_once, COMPONENT, self._try_out, sender, proposal)
 
     def _refuse_proposal(self, sender: NodeName, proposal: FileProposal) -> None:
         """Vote against a proposal that arrives during a lockdown."""
-        self._send_answer(sender, ProposalReply(proposal.ident, FileVote.REFUSED, (LOCKED_DOWN,)))
+        self._send_reply(
+            sender, ProposalReply(proposal.ident, FileVote.REFUSED, (LOCKED_DOWN_MESSAGE,))
+        )
 
-    def _answer(self, coordinator: NodeName, reply: ProposalReply) -> None:
+    def _reply(self, coordinator: NodeName, reply: ProposalReply) -> None:
         """Send a reply to the coordinator, and remember it in case the request is repeated."""
-        keep_newest(self._answers, reply.ident, reply, ANSWERS_MAX)
-        self._send_answer(coordinator, reply)
+        keep_newest(self._replies, reply.ident, reply, REPLIES_MAX)
+        self._send_reply(coordinator, reply)
 
-    def _send_answer(self, coordinator: NodeName, reply: ProposalReply) -> None:
+    def _send_reply(self, coordinator: NodeName, reply: ProposalReply) -> None:
         if coordinator == self.name:
             self.on_effects(coordinator, self._effects)
-            self.on_answer(coordinator, reply)
+            self.on_reply(coordinator, reply)
         else:
             if self._effects.ident == reply.ident:
                 self._mesh.best_effort.post(EFFECTS, self._effects, to=coordinator)
-            self._mesh.best_effort.post(TRIED, reply, to=coordinator)
+            self._mesh.best_effort.post(PROPOSAL_REPLY, reply, to=coordinator)
 
     # A proposed file -----------------------------------------------------------------------
 
     async def _try_out(self, coordinator: NodeName, proposal: FileProposal) -> None:
         """Take part in a push; any error is a vote against it."""
         ident = proposal.ident
-        self._on_trial.add(ident)
+        self._pushes_on_trial.add(ident)
         try:
-            with errors_as_faults():
+            with as_config_errors():
                 await self._vote_and_apply(coordinator, proposal)
         except ConfigError as error:
-            self._answer(
-                coordinator, ProposalReply(ident, FileVote.REFUSED, shortened(error.faults))
+            self._reply(
+                coordinator, ProposalReply(ident, FileVote.REFUSED, truncate_errors(error.faults))
             )
         finally:
-            self._on_trial.discard(ident)
+            self._pushes_on_trial.discard(ident)
         self.wake()
 
     async def _vote_and_apply(self, coordinator: NodeName, proposal: FileProposal) -> None:
@@ -523,18 +541,20 @@ class CommonFile:
         await _in_thread(
             partial(self._refuse_to_overwrite_edits, agreed, file, is_forced=is_forced)
         )
-        file_changes = await self._brought(agreed, file, is_forced=is_forced)
+        file_changes = await self._file_changes(agreed, file, is_forced=is_forced)
 
         async def vote_and_wait() -> AgreedFile | None:
-            self._answer(coordinator, ProposalReply(ident, FileVote.GOOD))
+            self._reply(coordinator, ProposalReply(ident, FileVote.GOOD))
             return await self._wait_for_decision(file)
 
-        await self._put_in_force(file, file_changes, vote_and_wait, is_for_upgrade=is_for_upgrade)
+        await self._prepare_and_apply(
+            file, file_changes, vote_and_wait, is_for_upgrade=is_for_upgrade
+        )
 
-    async def _put_in_force(
+    async def _prepare_and_apply(
         self,
         file: PushedFile,
-        new: Mapping[Path, FileChange],
+        file_changes: Mapping[Path, FileChange],
         await_decision: Callable[[], Awaitable[AgreedFile | None]],
         *,
         is_for_upgrade: bool,
@@ -542,7 +562,7 @@ class CommonFile:
         """Prepare a reload with the pushed `file`, and apply it if the push is committed.
 
         Args:
-            new: the changes on disk for the files that come with the push.
+            file_changes: the changes on disk for the files that come with the push.
             await_decision: is awaited once all is prepared. It returns the replicated record if the
                 push is committed, and None if it is not.
 
@@ -550,44 +570,46 @@ class CommonFile:
             ConfigError: this node cannot apply the file; nothing has changed.
         """
         # A spare copy of the main file lets the next start finish the push after a crash.
-        spare_copy = await _in_thread(self.file.pending, file.content) if new else {}
-        async with self._drafted({**spare_copy, **new}) as drafts:
+        spare_copy = (
+            await _in_thread(self.file.recovery_copy_for, file.content) if file_changes else {}
+        )
+        async with self._write_drafts({**spare_copy, **file_changes}) as drafts:
 
             async def write_if_committed() -> bool:
                 agreed = await await_decision()
                 if agreed is not None:
-                    await self._write(agreed, drafts)
+                    await self._write_or_log(agreed, drafts)
                 return agreed is not None
 
             def load_pushed_settings() -> Settings:
                 self._refuse_in_lockdown()  # A reload that ran first may have begun a lockdown.
-                settings = self.file.load(file.content, has_drafts=bool(new))
-                check_push(self._reloader.settings, settings, self.file.path, new)
-                self._effects = effects_of(file, self.file, self._reloader, settings, new)
+                settings = self.file.load(file.content, has_drafts=bool(file_changes))
+                check_push(self._reloader.settings, settings, self.file.path, file_changes)
+                self._effects = effects_of(file, self.file, self._reloader, settings, file_changes)
                 return settings
 
-            handled_before = self._taken
+            handled_before = self._handled_push
             try:
-                await self._reloader.try_out(
+                await self._reloader.try_pushed_settings(
                     load_pushed_settings, write_if_committed, is_for_upgrade=is_for_upgrade
                 )
             except ConfigError:
-                if self._taken[1] == file.digest:
-                    # The file is written, but not in force. Make `_follow` try it again.
-                    self._taken = handled_before
+                if self._handled_push[1] == file.digest:
+                    # The file is written, but not in force. Make `_follow_pushes` try it again.
+                    self._handled_push = handled_before
                 raise
-        self._warn_if_waiting(file)
+        self._report_if_upgrade_needed(file)
 
     @asynccontextmanager
-    async def _drafted(self, new: Mapping[Path, FileChange]) -> AsyncIterator[Drafts]:
+    async def _write_drafts(self, file_changes: Mapping[Path, FileChange]) -> AsyncIterator[Drafts]:
         """Write the new contents as drafts, hidden next to their files, while the context lasts.
 
         Raises:
             ConfigError: a draft cannot be written; the text says what to do.
         """
-        drafts = Drafts(self.file.path, new)
+        drafts = Drafts(self.file.path, file_changes)
         # The drafts of a dry run, which may just be ending, have the same names.
-        async with self._drafting if new else nullcontext():
+        async with self._drafts_lock if file_changes else nullcontext():
             try:
                 try:
                     await _in_thread(drafts.write)
@@ -607,32 +629,37 @@ class CommonFile:
         """
         path = self.file.path
         try:
-            file_changes = await self._brought(self.agreed, file, is_forced=is_forced)
+            file_changes = await self._file_changes(self.agreed, file, is_forced=is_forced)
         except ConfigError:
             return  # These errors concern this node's disk. Each node reports those in its vote.
-        async with self._drafted(file_changes):
+        async with self._write_drafts(file_changes):
             # Through a `DraftPath`, the loader reads the drafts in place of the files.
             await _in_thread(load, DraftPath(path) if file_changes else path, file.content)
 
-    async def _brought(
+    async def _file_changes(
         self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool
     ) -> Mapping[Path, FileChange]:
         """Return the changes on disk for the files that `file` refers to or includes."""
-        previous_attachments = {} if agreed.file is None else agreed.file.beside
+        previous_attachments = {} if agreed.file is None else agreed.file.attachments
         number = agreed.number + 1
         attachment_changes = await _in_thread(
             partial(
-                brought,
+                attachment_writes,
                 self.file.path,
                 file,
                 number,
-                former=previous_attachments,
+                previous_attachments=previous_attachments,
                 is_forced=is_forced,
             )
         )
         include_changes = await _in_thread(
             partial(
-                changes_for, self.file.path, file, number, former=agreed.file, is_forced=is_forced
+                include_changes_for,
+                self.file.path,
+                file,
+                number,
+                previous_push=agreed.file,
+                is_forced=is_forced,
             )
         )
         return {**attachment_changes, **include_changes}
@@ -643,7 +670,7 @@ class CommonFile:
         """Raise `ConfigError` if the file is unwritable, or has manual edits and is not forced."""
         if why_unwritable := self.file.why_unwritable:
             raise ConfigError([why_unwritable])
-        is_from_push = self._is_known(agreed, self.file.digest_now(), file)
+        is_from_push = self._is_from_push(agreed, self.file.digest_on_disk(), file)
         # The first push replaces any file without `--force`.
         if agreed.file is not None and not is_from_push and not is_forced:
             raise ConfigError(
@@ -654,10 +681,10 @@ class CommonFile:
                 ]
             )
 
-    def _is_known(self, agreed: AgreedFile, digest: bytes, file: PushedFile | None) -> bool:
+    def _is_from_push(self, agreed: AgreedFile, digest: bytes, file: PushedFile | None) -> bool:
         """Return whether `digest` is that of `file`, or of the last or an earlier push."""
         digests = [push.digest for push in (agreed.file, file) if push is not None]
-        return digest in (*digests, self._taken[1], *agreed.earlier)
+        return digest in (*digests, self._handled_push[1], *agreed.earlier)
 
     async def _wait_for_decision(self, file: PushedFile) -> AgreedFile | None:
         """Wait for the decision on `file`, and return the replicated record if it is committed.
@@ -666,15 +693,17 @@ class CommonFile:
         """
         give_up_at = trio.current_time() + HOLD_S_MAX
         while True:
-            wakeup = self._news
+            wakeup = self._wakeup
             try:
                 agreed = await self.read_agreed()
                 if agreed.proposed is not None and agreed.proposed.ident == file.ident:
                     remaining_s = (agreed.until_ms - self.now_ms()) / 1_000
                     give_up_at = trio.current_time() + max(remaining_s, 0) + HOLD_S_MAX
                     # Drop a proposal that has expired, or whose coordinator is gone.
-                    if remaining_s <= 0 or file.asked not in (*self._mesh.others(), self.name):
-                        await self.change(lambda current: common_file.dropped(current, file.ident))
+                    if remaining_s <= 0 or file.asked not in (*self._mesh.live_peers(), self.name):
+                        await self.update_agreed(
+                            lambda current: common_file.abort_push(current, file.ident)
+                        )
                         continue
                 elif agreed.file is not None and agreed.file.ident == file.ident:
                     return agreed
@@ -683,7 +712,7 @@ class CommonFile:
             except (ValuesError, StoreError):
                 if trio.current_time() >= give_up_at:
                     return None
-            with trio.move_on_after(DECISION_EVERY_S):
+            with trio.move_on_after(DECISION_POLL_S):
                 await wakeup.wait()
 
     # Catching up with a missed push --------------------------------------------------------
@@ -692,14 +721,16 @@ class CommonFile:
         """Return whether there is a newer push that no running trial is about to apply."""
         file = None if self._is_locked_down else agreed.file
         return (
-            file is not None and agreed.number > self._taken[0] and file.ident not in self._on_trial
+            file is not None
+            and agreed.number > self._handled_push[0]
+            and file.ident not in self._pushes_on_trial
         )
 
     @property
     def _lacks_reports(self) -> bool:
         """Whether a live member, other than a witness, has not reported its configuration."""
         live = {member.name for member in self._mesh.proxies() if member.is_live}
-        return not live <= {self.name, *self.others}
+        return not live <= {self.name, *self.peer_configs}
 
     async def _wait_for_reports(self) -> None:
         with trio.move_on_after(REPORTS_S_MAX):
@@ -722,21 +753,23 @@ class CommonFile:
 
         # A member that only waits for an upgrade is counted as running the pushed file.
         their_digests = [
-            file.digest if report.faults == (TO_UPGRADE,) else report.digest
-            for report in self.others.values()
+            file.digest if report.faults == (NEEDS_UPGRADE_MESSAGE,) else report.digest
+            for report in self.peer_configs.values()
             if report.number >= agreed.number
         ]
         own_digest = self.file.digest
         if {*their_digests} == {own_digest}:
-            self._undone = agreed.number
+            self._reverted_push_number = agreed.number
         runs_own_file_alone = (
-            their_digests and own_digest not in their_digests and self._undone != agreed.number
+            their_digests
+            and own_digest not in their_digests
+            and self._reverted_push_number != agreed.number
         )
         if runs_own_file_alone and (
-            not is_edited_since_push or self._is_known(agreed, own_digest, None)
+            not is_edited_since_push or self._is_from_push(agreed, own_digest, None)
         ):
             return False  # This node runs an even older file, to which no member has gone back.
-        members_favour_push = common_file.is_still_run(
+        members_favour_push = common_file.should_adopt_push(
             file.digest, own=own_digest, others=their_digests
         )
         is_push_current = members_favour_push if their_digests else not is_edited_since_push
@@ -745,8 +778,8 @@ class CommonFile:
 
         # Skip the push. Unless enough members run this node's file, the decision is provisional,
         # and is made again in the next round.
-        previous_report = self.running
-        self._faults = (NOT_RUN,)
+        previous_report = self.running_config
+        self._faults = (SKIPPED_MESSAGE,)
         proxies = self._mesh.proxies()
         most_run_own_file = their_digests.count(own_digest) >= majority_of(
             sum(member.name != self.name for member in proxies)
@@ -757,15 +790,15 @@ class CommonFile:
         ):
             # Record the push as handled: the members that know it is outdated may all be gone
             # later.
-            self._taken = (agreed.number, file.digest)
+            self._handled_push = (agreed.number, file.digest)
             self._faults = ()
-        if self.running != previous_report:
+        if self.running_config != previous_report:
             _log.info("pushed configuration skipped: too few members run it", number=agreed.number)
             self._broadcast_running()
-            await _in_thread(self._save_taken)
+            await _in_thread(self._save_handled_push)
         return True
 
-    async def _catch_up(self, agreed: AgreedFile) -> bool:
+    async def _handle_missed_push(self, agreed: AgreedFile) -> bool:
         """Apply or skip a push that this node has missed; return False if it cannot apply it."""
         file = agreed.file
         assert file is not None
@@ -776,27 +809,29 @@ class CommonFile:
             return agreed
 
         try:
-            with errors_as_faults():
+            with as_config_errors():
                 path = self.file.path
                 number = agreed.number
                 find_include_changes = partial(
-                    changes_for, path, file, number, former=None, is_forced=True
+                    include_changes_for, path, file, number, previous_push=None, is_forced=True
                 )
                 file_changes = {
-                    **await _in_thread(missed, path, file, number),
+                    **await _in_thread(missed_attachment_writes, path, file, number),
                     **await _in_thread(find_include_changes),
                 }
                 if self.file.digest == file.digest and not file_changes:
                     # The node already runs all that was pushed, so no reload is needed.
-                    await self._write(agreed, Drafts(path, file_changes))
+                    await self._write_or_log(agreed, Drafts(path, file_changes))
                     self._faults = ()
                     self._broadcast_running()
                     return True
                 if why_unwritable := await _in_thread(lambda: self.file.why_unwritable):
                     raise ConfigError([why_unwritable])
-                await self._put_in_force(file, file_changes, already_committed, is_for_upgrade=True)
+                await self._prepare_and_apply(
+                    file, file_changes, already_committed, is_for_upgrade=True
+                )
         except ConfigError as error:
-            faults = shortened(("this node refuses it", *error.faults))
+            faults = truncate_errors(("this node refuses it", *error.faults))
             if faults != self._faults:
                 _log.error(
                     "keeping the previous configuration: this node cannot apply the pushed one",
@@ -806,15 +841,16 @@ class CommonFile:
                 self._faults = faults
                 self._broadcast_running()
             if isinstance(error, PartlyAppliedError):
-                # The applied part has called `wake`, so `_follow` would retry without a pause.
-                await trio.sleep(AGAIN_S)
+                # The applied part has called `wake`, so `_follow_pushes` would retry without a
+                # pause.
+                await trio.sleep(APPLY_RETRY_S)
             return False
         return True
 
-    async def _write(self, agreed: AgreedFile, drafts: Drafts) -> None:
+    async def _write_or_log(self, agreed: AgreedFile, drafts: Drafts) -> None:
         """Write the file and its attachments to disk; the node uses them even if that fails."""
         try:
-            await _in_thread(self._replace, agreed, drafts)
+            await _in_thread(self._write_files, agreed, drafts)
         except (OSError, StoreError) as error:
             _log.error(
                 "cannot write the pushed configuration; fix the cause and run `meshlb push` again",
@@ -822,20 +858,20 @@ class CommonFile:
                 reason=str(error),
             )
 
-    def _warn_if_waiting(self, file: PushedFile) -> None:
+    def _report_if_upgrade_needed(self, file: PushedFile) -> None:
         """Tell the members if this node has saved `file`, but needs an upgrade to apply it."""
-        if self._taken[1] == file.digest != self.file.digest:
-            self._faults = (TO_UPGRADE,)
+        if self._handled_push[1] == file.digest != self.file.digest:
+            self._faults = (NEEDS_UPGRADE_MESSAGE,)
             self._broadcast_running()
 
-    def _replace(self, agreed: AgreedFile, drafts: Drafts) -> None:
+    def _write_files(self, agreed: AgreedFile, drafts: Drafts) -> None:
         """Write the pushed file, commit its drafts, and record the push as handled. This blocks."""
         file = agreed.file
         assert file is not None
-        digest_on_disk = self.file.digest_now()
-        has_same_content = self.file.has(file.content)  # Included files may still differ.
-        if not has_same_content and not self._is_known(agreed, digest_on_disk, None):
-            backup_path = self.file.back_up(agreed.number, self._folder)
+        digest_on_disk = self.file.digest_on_disk()
+        has_same_content = self.file.has_content(file.content)  # Included files may still differ.
+        if not has_same_content and not self._is_from_push(agreed, digest_on_disk, None):
+            backup_path = self.file.back_up(agreed.number, self._backup_folder)
             _log.warning(
                 "the configuration file did not come from a push; saved a copy before"
                 " overwriting it",
@@ -852,5 +888,5 @@ class CommonFile:
                 number=agreed.number,
                 by=file.by,
             )
-        self._taken = agreed.number, file.digest
-        self._save_taken()
+        self._handled_push = agreed.number, file.digest
+        self._save_handled_push()

@@ -56,39 +56,41 @@ class _MemberTables(NamedTuple):
 class TableComparison:
     """Exchanges the digests of tables with the other members, and finds who differs."""
 
-    def __init__(self, mesh: Mesh, own: Digests) -> None:
-        """Send `own` to each member that connects."""
+    def __init__(self, mesh: Mesh, own_digests: Digests) -> None:
+        """Send `own_digests` to each member that connects."""
         self._mesh = mesh
-        self._own = _bounded(own)
+        self._own_digests = _bounded(own_digests)
         self._settles_at: dict[str, float] = {}
         """For each recently changed table, the time from which a difference is reported."""
         self._reported: set[str] = set()
-        """The tables that `lasting` found to differ last time."""
+        """The tables that `settled_differences` found to differ last time."""
         self._reports = Reports[_MemberTables](
-            mesh, TABLES, self._receive, Until.GONE, greet=self._send
+            mesh, TABLES, self._receive, Until.GONE, on_reconnected=self._send
         )
 
-    def use(self, own_digests: Digests) -> None:
+    def set_own_digests(self, own_digests: Digests) -> None:
         """Replace this node's digests, and tell the members if they have changed."""
-        if (own_digests := _bounded(own_digests)) != self._own:
-            self._note_changes(self._own, own_digests)
-            self._own = own_digests
+        if (own_digests := _bounded(own_digests)) != self._own_digests:
+            self._note_changes(self._own_digests, own_digests)
+            self._own_digests = own_digests
             self._send()
 
-    def between(self, member: NodeName, other_member: NodeName) -> list[str]:
+    def differences_between(self, member: NodeName, other_member: NodeName) -> list[str]:
         """Return the tables in which two members differ now, as far as that is known."""
-        ours = self._of(member)
-        theirs = self._of(other_member)
-        return sorted(_unequal(ours, theirs)) if ours and theirs else []
+        ours = self._digests_of(member)
+        theirs = self._digests_of(other_member)
+        return sorted(_differing_tables(ours, theirs)) if ours and theirs else []
 
-    def lasting(self, members: Iterable[NodeName]) -> dict[NodeName, tuple[NodeName, list[str]]]:
+    def settled_differences(
+        self, members: Iterable[NodeName]
+    ) -> dict[NodeName, tuple[NodeName, list[str]]]:
         """Map each member that differs from most to (a typical member, the differing tables).
 
         Tables that have changed within `SETTLE_S` are left out, unless they are reported already.
         Among equally large groups the first name decides, so that all nodes name the same members.
         """
         digests_by_member = {
-            name: digests for name in sorted(members) if (digests := self._of(name))
+            name: digests for name in sorted(members) if (digests := self._digests_of(name))
         }
         first_digests = next(iter(digests_by_member.values()), {})
         now = trio.current_time()
@@ -97,7 +99,7 @@ class TableComparison:
         }
         differing = set[str]().union(
             *(
-                _unequal(first_digests, other_digests)
+                _differing_tables(first_digests, other_digests)
                 for other_digests in digests_by_member.values()
             )
         )
@@ -114,24 +116,28 @@ class TableComparison:
         return {
             name: (
                 largest_group[0],
-                sorted(_unequal(digests_by_member[largest_group[0]], digests) & self._reported),
+                sorted(
+                    _differing_tables(digests_by_member[largest_group[0]], digests) & self._reported
+                ),
             )
             for name, digests in digests_by_member.items()
             if name not in largest_group
         }
 
-    def _of(self, member: NodeName) -> Digests:
+    def _digests_of(self, member: NodeName) -> Digests:
         """Return a member's digests; empty if they are unknown."""
         if member == self._mesh.name:
-            return self._own
+            return self._own_digests
         report = self._reports.latest().get(member)
         return {} if report is None else report.complete
 
     def _note_changes(self, old: Digests, new: Digests) -> None:
-        self._settles_at |= dict.fromkeys(_unequal(old, new), trio.current_time() + SETTLE_S)
+        self._settles_at |= dict.fromkeys(
+            _differing_tables(old, new), trio.current_time() + SETTLE_S
+        )
 
     def _send(self, to: NodeName | None = None) -> None:
-        pages = list(paginate(self._own.items()))
+        pages = list(paginate(self._own_digests.items()))
         for number, rows in enumerate(pages, 1):
             page = TablesPage(number == 1, number == len(pages), rows)
             self._mesh.best_effort.post(TABLES, page, to=to)
@@ -140,7 +146,7 @@ class TableComparison:
         """Add a page to the sender's next report, which replaces its last one when complete."""
         complete, arriving = self._reports.latest().get(sender) or _MemberTables({})
         # Forget the partial report for now, so that an invalid page discards it.
-        self._reports.keep(sender, _MemberTables(complete))
+        self._reports.store(sender, _MemberTables(complete))
         if page.is_first:
             arriving = {}
         if arriving is None:
@@ -152,14 +158,17 @@ class TableComparison:
         if has_oversized_row or len(arriving) > TABLES_MAX:
             raise ValueError("the digests of a configuration are too long or too many")
         if not page.is_last:
-            self._reports.keep(sender, _MemberTables(complete, arriving))
+            self._reports.store(sender, _MemberTables(complete, arriving))
             return
 
-        self._note_changes(complete or self._own, arriving)
+        self._note_changes(complete or self._own_digests, arriving)
         # To save memory, members with equal digests share one dictionary.
-        existing = self._own, *(report.complete for report in self._reports.latest().values())
+        existing = (
+            self._own_digests,
+            *(report.complete for report in self._reports.latest().values()),
+        )
         shared = next((digests for digests in existing if digests == arriving), arriving)
-        self._reports.keep(sender, _MemberTables(shared))
+        self._reports.store(sender, _MemberTables(shared))
 
 
 def _bounded(digests: Digests) -> Digests:
@@ -167,6 +176,6 @@ def _bounded(digests: Digests) -> Digests:
     return digests if len(digests) <= TABLES_MAX else {}
 
 
-def _unequal(one: Digests, other: Digests) -> set[str]:
+def _differing_tables(one: Digests, other: Digests) -> set[str]:
     """Return the tables whose digests differ, or that only one side has."""
     return set() if one is other else {name for name, _ in one.items() ^ other.items()}

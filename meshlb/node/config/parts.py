@@ -24,5 +24,5 @@ class ConfigParts:
     reloader: Reloader
     kubernetes: NodeKubernetes
     certificates: NodeCertificates
-    pushing: "ConfigPusher | None"
+    pusher: "ConfigPusher | None"
     rotator: "CredentialRotator | None"

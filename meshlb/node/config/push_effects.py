@@ -8,16 +8,16 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from meshlb.cluster.asking import shortened
+from meshlb.cluster.asking import truncate_errors
 from meshlb.config import Settings
 from meshlb.config.drafts import FileChange, SetAside
-from meshlb.config.file import COPY, ConfigFile
+from meshlb.config.file import BACKUP_INFIX, ConfigFile
 from meshlb.core.configuration.common_file import PushedFile
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.upgrade.obstacles import obstacles
 from meshlb.wire.topics import Topic
 
-MORE: Final = "… and more"
+TRUNCATION_MARK: Final = "… and more"
 """The last line of a list of changes that was too long to send in full."""
 
 
@@ -33,14 +33,17 @@ class PushEffects(NamedTuple):
     obstacles: tuple[str, ...] = ()
     """Why an upgrade would fail, although the node can save the file."""
 
-    def lines(self, *prefixes: str) -> list[str]:
+    def changes_starting_with(self, *prefixes: str) -> list[str]:
         """Return the lines of `changes` that begin with one of `prefixes`."""
         return [line for line in self.changes if line.startswith(prefixes)]
 
     def may_write(self, name: str) -> bool:
         """Return False if the node is known to leave the file `name` in its folder unchanged."""
         lines = (*self.obstacles, *self.changes)
-        prefixes = (f"file {name}: ", MORE)  # A truncated list may have left the file out.
+        prefixes = (
+            f"file {name}: ",
+            TRUNCATION_MARK,
+        )  # A truncated list may have left the file out.
         return not self.ident or any(line.startswith(prefixes) for line in lines)
 
 
@@ -51,20 +54,23 @@ def effects_of(
     pushed: PushedFile,
     config_file: ConfigFile,
     reloader: Reloader,
-    new: Settings,
+    new_settings: Settings,
     file_changes: Mapping[Path, FileChange],
 ) -> PushEffects:
     """Compare a push with the configuration in force. This reads the disk.
 
     Args:
         config_file: this node's configuration file.
-        new: the settings that the push results in.
+        new_settings: the settings that the push results in.
         file_changes: the changes on disk for the files that come with the push.
     """
     old_settings = reloader.settings
-    differences = reloader.changes_to(new)
-    changes = [*map(str, differences), *_of_files(file_changes, config_file.path.absolute().parent)]
-    if not config_file.has(pushed.content):
+    differences = reloader.changes_to(new_settings)
+    changes = [
+        *map(str, differences),
+        *_describe_file_changes(file_changes, config_file.path.absolute().parent),
+    ]
+    if not config_file.has_content(pushed.content):
         changes.append(f"file {config_file.path.name}: replaced")
 
     needs = "reload" if changes else "nothing"
@@ -79,22 +85,22 @@ def effects_of(
         upgrade_obstacles = [
             *obstacles(
                 old_settings,
-                new,
-                (difference for difference in not_reloadable if not difference.needs_another_node),
+                new_settings,
+                (difference for difference in not_reloadable if not difference.changes_identity),
             )
         ]
 
     # Obstacles and changes share one message, so they are shortened together.
-    lines = shortened([*upgrade_obstacles, *changes], MORE)
+    lines = truncate_errors([*upgrade_obstacles, *changes], TRUNCATION_MARK)
     return PushEffects(
         pushed.ident, needs, lines[len(upgrade_obstacles) :], lines[: len(upgrade_obstacles)]
     )
 
 
-def _of_files(files: Mapping[Path, FileChange], folder: Path) -> Iterator[str]:
+def _describe_file_changes(files: Mapping[Path, FileChange], folder: Path) -> Iterator[str]:
     """Yield a line for each file that the push adds, replaces or removes."""
     for path, change in files.items():
-        if COPY not in path.name:  # Backup copies are not listed.
+        if BACKUP_INFIX not in path.name:  # Backup copies are not listed.
             name = path.relative_to(folder) if path.is_relative_to(folder) else path
             action = "replaced" if os.path.exists(path) else "added"
             yield f"file {name}: {'removed' if isinstance(change, SetAside) else action}"

@@ -13,18 +13,18 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from meshlb.config import includes
-from meshlb.config.attached_files import place_of
+from meshlb.config.attached_files import path_inside
 from meshlb.config.credential_files import digest_of, read_history, was_replaced
 from meshlb.config.drafts import NewFile
-from meshlb.config.file import COPY, copy_of
+from meshlb.config.file import BACKUP_INFIX, unused_backup_path
 from meshlb.config.loader import read_content
 from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.errors import ConfigError
 
-MODE: Final = 0o640
+NEW_FILE_MODE: Final = 0o640
 """The mode of a new file: as it may contain a secret, only the node and its group can read it."""
 
-FORCE: Final = "--force replaces it and keeps a copy"
+FORCE_HINT: Final = "--force replaces it and keeps a copy"
 
 
 class _DifferingFile(NamedTuple):
@@ -33,22 +33,24 @@ class _DifferingFile(NamedTuple):
     name: str
     """The name by which the configuration refers to the file."""
     path: Path
-    content: bytes
+    pushed_content: bytes
     """The content in the push."""
     since_ms: int
     """Since when the pushes have had that content, in milliseconds since 1970."""
-    here: bytes | None
+    local_content: bytes | None
     """The content on this node; None if the file does not exist."""
 
 
-def with_present_credentials(config_path: Path, beside: Mapping[str, bytes]) -> dict[str, bytes]:
+def with_current_credentials(
+    config_path: Path, attachments: Mapping[str, bytes]
+) -> dict[str, bytes]:
     """Return the attachments, with the current credential in place of each rotated-out one.
 
     If the current credential has been edited on this node, the file is left out.
     """
-    files = dict(beside)
-    for name, content in beside.items():
-        path = place_of(name, config_path.absolute().parent)
+    files = dict(attachments)
+    for name, content in attachments.items():
+        path = path_inside(name, config_path.absolute().parent)
         if path is not None and was_replaced(path, content):
             del files[name]
             with suppress(ValueError):
@@ -57,12 +59,12 @@ def with_present_credentials(config_path: Path, beside: Mapping[str, bytes]) -> 
     return files
 
 
-def brought(
+def attachment_writes(
     config_path: Path,
     file: PushedFile,
     number: int,
     *,
-    former: Mapping[str, AttachedFile],
+    previous_attachments: Mapping[str, AttachedFile],
     is_forced: bool,
 ) -> dict[Path, NewFile]:
     """Return the files to write for the push `file`, plus backups of content that would be lost.
@@ -71,7 +73,7 @@ def brought(
         config_path: the configuration file of this node.
         file: the pushed configuration.
         number: the number of this push, for the names of backups.
-        former: the attachments of the previous push.
+        previous_attachments: the attachments of the previous push.
         is_forced: whether to replace files that were changed by hand since then.
 
     Raises:
@@ -79,36 +81,46 @@ def brought(
     """
     to_write: dict[Path, NewFile] = {}
     faults = []
-    for item in _differing(config_path, file):
+    for item in _differing_attachments(config_path, file):
         # Three contents are compared: the pushed one, the local one, and that of the previous push.
-        previous = former.get(item.name)
+        previous = previous_attachments.get(item.name)
         previous_content = None if previous is None else previous.content
-        if item.content != previous_content != item.here and _is_from_rotation(
-            item.path, item.here
+        if item.pushed_content != previous_content != item.local_content and _is_from_rotation(
+            item.path, item.local_content
         ):
             previous_content = None  # A rotation wrote the file, so it is not a manual edit.
-        if not is_forced and item.content != previous_content and (backup := _replaced_copy(item)):
+        if (
+            not is_forced
+            and item.pushed_content != previous_content
+            and (backup := _backup_with_pushed_content(item))
+        ):
             faults.append(
                 f"{item.name} is outdated: a push has replaced this content, see {backup}. Update"
                 " your copy, or use --force to go back to it"
             )
-        elif item.here is None or is_forced or item.here == previous_content:
-            to_write |= _written(item, number, is_known=item.here == previous_content)
+        elif item.local_content is None or is_forced or item.local_content == previous_content:
+            to_write |= _writes_for(
+                item, number, skips_backup=item.local_content == previous_content
+            )
         elif previous_content is None:
             # No push wrote the local file. It is backed up and replaced, unless it is a certificate
             # for names that the pushed one lacks.
-            from meshlb.config.certificates.loading import names_in  # Large, and rarely needed.
+            from meshlb.config.certificates.loading import (
+                leaf_names_in,  # Large, and rarely needed.
+            )
 
-            lost = names_in(item.here) - names_in(item.content)
+            lost = leaf_names_in(item.local_content) - leaf_names_in(item.pushed_content)
             if lost:
                 faults.append(
                     f"{item.path} is a certificate for {', '.join(sorted(lost))}, but the pushed"
                     " one is not. If each node has its own certificate, name it in the"
-                    f" `own_file`; otherwise {FORCE}"
+                    f" `own_file`; otherwise {FORCE_HINT}"
                 )
-            to_write |= _written(item, number, is_known=False)
-        elif item.content != previous_content:
-            faults.append(f"{item.path} was edited on that node after push {number - 1}; {FORCE}")
+            to_write |= _writes_for(item, number, skips_backup=False)
+        elif item.pushed_content != previous_content:
+            faults.append(
+                f"{item.path} was edited on that node after push {number - 1}; {FORCE_HINT}"
+            )
         # Otherwise the push does not change this file, and the local edit stays.
     if faults:
         raise ConfigError(faults)
@@ -122,35 +134,42 @@ def _is_from_rotation(path: Path, content: bytes | None) -> bool:
     )
 
 
-def _replaced_copy(differing: _DifferingFile) -> Path | None:
+def _backup_with_pushed_content(differing: _DifferingFile) -> Path | None:
     """Return a backup that has the pushed content, which proves that content outdated."""
-    for backup in differing.path.parent.glob(f"{glob.escape(differing.path.name)}{COPY}*"):
+    for backup in differing.path.parent.glob(f"{glob.escape(differing.path.name)}{BACKUP_INFIX}*"):
         with suppress(ValueError):
-            if read_content(backup) == differing.content:
+            if read_content(backup) == differing.pushed_content:
                 return backup
     return None
 
 
-def missed(config_path: Path, file: PushedFile, number: int) -> dict[Path, NewFile]:
+def missed_attachment_writes(
+    config_path: Path, file: PushedFile, number: int
+) -> dict[Path, NewFile]:
     """Return the files to write on a node that missed the push; later manual changes are kept."""
     to_write: dict[Path, NewFile] = {}
-    for differing in _differing(config_path, file):
+    for differing in _differing_attachments(config_path, file):
         # A file that was modified after the push that brought this content is kept.
-        if differing.here is None or differing.path.stat().st_mtime <= differing.since_ms / 1_000:
-            to_write |= _written(differing, number, is_known=differing.here is None)
+        if (
+            differing.local_content is None
+            or differing.path.stat().st_mtime <= differing.since_ms / 1_000
+        ):
+            to_write |= _writes_for(differing, number, skips_backup=differing.local_content is None)
     return to_write
 
 
-def _differing(config_path: Path, file: PushedFile) -> Iterator[_DifferingFile]:
+def _differing_attachments(config_path: Path, file: PushedFile) -> Iterator[_DifferingFile]:
     """Yield the attachments whose content differs from that on this node's disk.
 
     Raises:
         ConfigError: a file is outside the configuration's folder, or cannot be read.
     """
     folder = config_path.absolute().parent
-    included = set(includes.among(file.beside, includes.shared_patterns(file.content)))
-    for name, (content, since_ms) in file.beside.items():
-        path = place_of(name, folder)
+    included = set(
+        includes.matching_names(file.attachments, includes.pushed_patterns(file.content))
+    )
+    for name, (content, since_ms) in file.attachments.items():
+        path = path_inside(name, folder)
         if path is None:
             raise ConfigError(
                 [f"{name} is not in {folder}: a push writes files only to that folder or below it"]
@@ -168,10 +187,16 @@ def _differing(config_path: Path, file: PushedFile) -> Iterator[_DifferingFile]:
             yield _DifferingFile(name, path, content, since_ms, local_content)
 
 
-def _written(differing: _DifferingFile, number: int, *, is_known: bool) -> dict[Path, NewFile]:
-    """Return the writes for one file: its pushed content, and a backup unless `is_known`."""
-    if differing.here is None:
-        return {differing.path: NewFile(differing.content, MODE)}
+def _writes_for(
+    differing: _DifferingFile, number: int, *, skips_backup: bool
+) -> dict[Path, NewFile]:
+    """Return the writes for one file: its pushed content, and a backup unless `skips_backup`."""
+    if differing.local_content is None:
+        return {differing.path: NewFile(differing.pushed_content, NEW_FILE_MODE)}
     mode = differing.path.stat().st_mode & 0o777
-    backup = {} if is_known else {copy_of(differing.path, number): NewFile(differing.here, mode)}
-    return {differing.path: NewFile(differing.content, mode), **backup}
+    backup = (
+        {}
+        if skips_backup
+        else {unused_backup_path(differing.path, number): NewFile(differing.local_content, mode)}
+    )
+    return {differing.path: NewFile(differing.pushed_content, mode), **backup}

@@ -4,7 +4,7 @@ The node that receives the command runs a two-phase commit. It proposes the file
 tries it out, and keeps what it has prepared; and then the file is put in force by changing a
 replicated value, on which a majority agrees. The members' side is `meshlb.node.config.common_file`.
 
-`push` runs these steps: `_checked` validates the file at this node, `_propose` stores it in the
+`push` runs these steps: `_validate` validates the file at this node, `_propose` stores it in the
 replicated value, `_await_prepared` waits for the votes, `_commit` or `_abort` decides, and
 `_await_applied` waits for the members to switch. `preview`, the dry run, always aborts.
 
@@ -33,9 +33,9 @@ from meshlb.cluster.membership.member_changes import why_minority
 from meshlb.cluster.membership.tags import Tag
 from meshlb.cluster.mesh import Mesh
 from meshlb.config import includes, paths
-from meshlb.config.attached_files import named_in
-from meshlb.config.changes import WITNESS_KEEPS
-from meshlb.config.listed_addresses import floating_in
+from meshlb.config.attached_files import attachments_named_in
+from meshlb.config.changes import OPTIONS_COPIED_TO_WITNESS
+from meshlb.config.listed_addresses import floating_addresses_in
 from meshlb.core.configuration import common_file
 from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, PushedFile
 from meshlb.core.membership.members import Member
@@ -43,12 +43,18 @@ from meshlb.errors import AdminError, ConfigError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import BootId, MemberState, NodeName, StickyBy
 from meshlb.node.addresses.new_addresses import AddressConflict, NewAddressCheck
-from meshlb.node.config.common_file import NOT_RUN, TO_UPGRADE, CommonFile, FileVote, ProposalReply
+from meshlb.node.config.common_file import (
+    NEEDS_UPGRADE_MESSAGE,
+    SKIPPED_MESSAGE,
+    FileVote,
+    ProposalReply,
+    PushParticipant,
+)
 from meshlb.node.config.comparison import REDIS_PASSWORD
 from meshlb.node.config.push_effects import PushEffects
-from meshlb.node.config.pushed_files import with_present_credentials
+from meshlb.node.config.pushed_files import with_current_credentials
 from meshlb.node.config.pushed_includes import included_in
-from meshlb.text.name_lists import some
+from meshlb.text.name_lists import shortened_list
 from meshlb.text.saved_files import text_of
 from meshlb.views import NodeChangesView, PushPreviewView, PushView
 from meshlb.wire.versions import Feature
@@ -61,23 +67,23 @@ REPORT_TIMEOUT_S: Final = 5.0
 """How long to wait for members that have not reported their configuration. Every member does so as
 soon as there is a stream to it; one that has not by then does not support pushes."""
 
-ASK_EVERY_S: Final = 1.0
+RESEND_EVERY_S: Final = 1.0
 """How often to repeat the proposal to members that have not voted yet: a stream may have broken."""
 
-DECIDE_S_MAX: Final = 15.0
+COMMIT_S_MAX: Final = 15.0
 """How long to try to find out whether the file is in force if the majority is lost meanwhile."""
 
-DROP_S_MAX: Final = 3.0
+ABORT_S_MAX: Final = 3.0
 """How long to try to withdraw a file that was not accepted."""
 
-REFUSED_S: Final = 3.0
+REFUSAL_GRACE_S: Final = 3.0
 """How long to wait for the other members once one has refused the file, to report their faults
 too."""
 
-FOLLOW_S_MAX: Final = 15.0
+APPLY_S_MAX: Final = 15.0
 """How long to wait for members to apply the file; then the response lists those that have not."""
 
-IDENT_BYTES: Final = 16
+PUSH_ID_BYTES: Final = 16
 
 log = structlog.get_logger("meshlb.configuration")
 
@@ -89,35 +95,39 @@ class ConfigPusher:
     membership of the node in its cluster.
 
     Attributes:
-        common: this node's own part in pushes, which also receives the members' reports.
+        participant: this node's own part in pushes, which also receives the members' reports.
         new_addresses: finds the machines that already use a floating address which a push adds.
         waiting_for: the members for which the current push is waiting; None if there is no push.
     """
 
     def __init__(
-        self, participant: CommonFile, mesh: Mesh, programs: Tag, new_addresses: NewAddressCheck
+        self,
+        participant: PushParticipant,
+        mesh: Mesh,
+        releases: Tag,
+        new_addresses: NewAddressCheck,
     ) -> None:
-        """Push to the other members in `mesh`; `programs` holds the release that each one runs."""
-        self.common = participant
+        """Push to the other members in `mesh`; `releases` holds the release that each one runs."""
+        self.participant = participant
         self._mesh = mesh
-        self._programs = programs
+        self._releases = releases
         self.new_addresses = new_addresses
-        self._answers: dict[tuple[NodeName, BootId], ProposalReply] = {}
+        self._replies: dict[tuple[NodeName, BootId], ProposalReply] = {}
         """The latest reply of each member. The key has the boot id, so a restarted member votes
         again.
         """
         self._effects: dict[NodeName, PushEffects] = {}
         """What the current push would change at each member."""
-        self._ident = b""
+        self._push_id = b""
         """The id of the current push; empty if there is none."""
-        self._options = {"is_forced": False, "is_for_upgrade": False}
+        self._proposal_options = {"is_forced": False, "is_for_upgrade": False}
         self._waiter = Waiter()
         self.waiting_for: tuple[NodeName, ...] | None = None
-        participant.on_answer = self._take_answer
-        participant.on_running = self._waiter.wake
-        participant.on_effects = self._take_effects
+        participant.on_reply = self._on_reply
+        participant.on_running_config = self._waiter.wake
+        participant.on_effects = self._on_effects
 
-    def _live(self) -> Mapping[NodeName, BootId]:
+    def _live_members(self) -> Mapping[NodeName, BootId]:
         """Return the live members with their boot ids, including this node."""
         return {member.name: member.boot_id for member in self._mesh.proxies() if member.is_live}
 
@@ -125,7 +135,7 @@ class ConfigPusher:
         self,
         content: bytes,
         *,
-        beside: Mapping[str, bytes] = MappingProxyType({}),
+        attachments: Mapping[str, bytes] = MappingProxyType({}),
         by: str,
         is_forced: bool,
         is_for_upgrade: bool,
@@ -135,7 +145,7 @@ class ConfigPusher:
 
         Args:
             content: the content of the configuration file.
-            beside: the contents of the attached files, by their names in the configuration.
+            attachments: the contents of the attached files, by their names in the configuration.
             by: the name of the person who pushes.
             is_forced: push even if that undoes a manual change or a later push.
             is_for_upgrade: accept settings that need an upgrade; each node that needs one keeps its
@@ -147,11 +157,13 @@ class ConfigPusher:
             AdminError: nothing has changed; or the outcome is unknown, if the error says so.
         """
         with self._exclusive_push(is_forced=is_forced, is_for_upgrade=is_for_upgrade):
-            file, included, documents = await self._checked(
-                content, beside, by=by, is_forced=is_forced
+            file, included, documents = await self._validate(
+                content, attachments, by=by, is_forced=is_forced
             )
-            if conflicts := await self._address_conflicts(documents, is_taken=takes_addresses):
-                raise _refused(conflicts)
+            if conflicts := await self._address_conflicts(
+                documents, takes_addresses=takes_addresses
+            ):
+                raise _refusal_error(conflicts)
 
             previous_push = await self._propose(file, is_forced=is_forced)
             try:
@@ -177,30 +189,36 @@ class ConfigPusher:
                 if fingerprint in agreed.replaced or not self._is_unchanged_everywhere(name)
             )
             view = await self._await_applied(agreed, tuple(sorted(removed_includes)), changed_names)
-            return replace(view, for_witnesses=self._for_witnesses(documents[0], changed_names))
+            return replace(
+                view, for_witnesses=self._changes_for_witnesses(documents[0], changed_names)
+            )
 
     async def _address_conflicts(
-        self, documents: Iterable[Mapping[str, Any]], *, is_taken: bool
+        self, documents: Iterable[Mapping[str, Any]], *, takes_addresses: bool
     ) -> list[str]:
         """Return an error message for each new floating address that a machine already uses.
 
         Args:
             documents: the parsed TOML files of the push.
-            is_taken: the operator wants the addresses anyway, so only a member's permanent
+            takes_addresses: the operator wants the addresses anyway, so only a member's permanent
                 address is an error.
         """
-        addresses = [address for document in documents for address in floating_in(document)]
-        if addresses and (last_push := self.common.agreed.file) is not None:
+        addresses = [
+            address for document in documents for address in floating_addresses_in(document)
+        ]
+        if addresses and (last_push := self.participant.agreed.file) is not None:
             # An address of the last push is not new, although it may still wait for an upgrade.
-            _, last_documents = await in_own_thread(_parts_of, last_push.content, {})
-            addresses = [host for host in addresses if host not in floating_in(last_documents[0])]
+            _, last_documents = await in_own_thread(_parse_push, last_push.content, {})
+            addresses = [
+                host for host in addresses if host not in floating_addresses_in(last_documents[0])
+            ]
         return [
-            f"cluster.addresses: expected an unused address, but {self._described(conflict)}"
+            f"cluster.addresses: expected an unused address, but {self._describe_conflict(conflict)}"
             for conflict in await self.new_addresses.conflicts(addresses)
-            if conflict.is_permanent or not is_taken
+            if conflict.is_permanent or not takes_addresses
         ]
 
-    def _described(self, conflict: AddressConflict) -> str:
+    def _describe_conflict(self, conflict: AddressConflict) -> str:
         """Return a message that says who uses an address, and what the operator can do."""
         host = conflict.host
         member = conflict.member
@@ -220,7 +238,7 @@ class ConfigPusher:
             " anyway with --take-addresses, as under proxy ARP"
         )
 
-    def _for_witnesses(
+    def _changes_for_witnesses(
         self, document: Mapping[str, Any], changed_files: Iterable[str]
     ) -> dict[str, tuple[str, ...]]:
         """Return, for each witness, the changes that it needs too, as witnesses get no pushes.
@@ -229,9 +247,11 @@ class ConfigPusher:
             document: the parsed main file of the push.
             changed_files: the names of the files that the push changes.
         """
-        witness_options = [f"cluster.{key}" for key in WITNESS_KEEPS]
+        witness_options = [f"cluster.{key}" for key in OPTIONS_COPIED_TO_WITNESS]
         lines = {
-            line for effects in self._effects.values() for line in effects.lines(*witness_options)
+            line
+            for effects in self._effects.values()
+            for line in effects.changes_starting_with(*witness_options)
         }
         ca_files = {name for _, name in paths.find(document, "cluster.tls.ca")}
         lines |= {f"file {name}: replaced" for name in changed_files if name in ca_files}
@@ -246,11 +266,11 @@ class ConfigPusher:
 
     def _is_unchanged_everywhere(self, name: str) -> bool:
         """Return whether no live member has to write the file `name` for this push."""
-        all_effects = [self._effects.get(member, PushEffects()) for member in self._live()]
+        all_effects = [self._effects.get(member, PushEffects()) for member in self._live_members()]
         # A lone node may be where the file was edited, and would then have nothing to write.
-        if name == common_file.MAIN or len(all_effects) == 1:
+        if name == common_file.MAIN_FILE_LABEL or len(all_effects) == 1:
             return False
-        folder = self.common.file.path.absolute().parent
+        folder = self.participant.file.path.absolute().parent
         return not any(
             member_effects.may_write(os.path.relpath(folder / name, folder))
             for member_effects in all_effects
@@ -260,15 +280,17 @@ class ConfigPusher:
         self,
         content: bytes,
         *,
-        beside: Mapping[str, bytes],
+        attachments: Mapping[str, bytes],
         by: str,
         is_forced: bool,
         takes_addresses: bool = False,
     ) -> PushPreviewView:
         """Have all live members try out a file as `push` does, and then withdraw it."""
         with self._exclusive_push(is_forced=is_forced, is_for_upgrade=True):
-            file, _, documents = await self._checked(content, beside, by=by, is_forced=is_forced)
-            faults = await self._address_conflicts(documents, is_taken=takes_addresses)
+            file, _, documents = await self._validate(
+                content, attachments, by=by, is_forced=is_forced
+            )
+            faults = await self._address_conflicts(documents, takes_addresses=takes_addresses)
             previous_push = await self._propose(file, is_forced=is_forced)
             try:
                 await self._await_prepared()
@@ -282,7 +304,7 @@ class ConfigPusher:
             name for name in changed.values() if not self._is_unchanged_everywhere(name)
         ]
         # Members without this feature report no effects, and are listed as unknown.
-        unknown_effects = dict.fromkeys(self._mesh.lacking(Feature.UPGRADES), PushEffects())
+        unknown_effects = dict.fromkeys(self._mesh.members_lacking(Feature.UPGRADES), PushEffects())
         effects_by_member = sorted((unknown_effects | self._effects).items())
         faults += [
             f"{name}: {fault}"
@@ -295,39 +317,39 @@ class ConfigPusher:
         }
         return PushPreviewView(
             nodes=nodes,
-            away=self._away(),
+            away=self._dead_members(),
             faults=tuple(faults),
-            for_witnesses=self._for_witnesses(documents[0], written_files),
+            for_witnesses=self._changes_for_witnesses(documents[0], written_files),
         )
 
     async def wait_until_idle(self) -> None:
         """Wait for this node's push or dry run to end; raise `AdminError` after a timeout."""
         if not await self._waiter.until(
-            lambda: self.waiting_for is None, timeout_s=TRIAL_S_MAX, poll_s=ASK_EVERY_S
+            lambda: self.waiting_for is None, timeout_s=TRIAL_S_MAX, poll_s=RESEND_EVERY_S
         ):
-            raise _busy(self.common.name)
+            raise _busy_error(self.participant.name)
 
     @contextlib.contextmanager
     def _exclusive_push(self, **options: bool) -> Iterator[None]:
         """Refuse other pushes at this node meanwhile; `options` go into the proposal."""
         if self.waiting_for is not None:
-            raise _busy(self.common.name)
+            raise _busy_error(self.participant.name)
         self.waiting_for = ()
-        self._options = options
+        self._proposal_options = options
         try:
             yield
         finally:
             self.waiting_for = None
-            self._ident = b""
+            self._push_id = b""
 
-    def _away(self) -> tuple[NodeName, ...]:
+    def _dead_members(self) -> tuple[NodeName, ...]:
         return tuple(
             sorted(
                 member.name for member in self._mesh.proxies() if member.state is MemberState.DEAD
             )
         )
 
-    async def _checked(
+    async def _validate(
         self, content: bytes, attached: Mapping[str, bytes], *, by: str, is_forced: bool
     ) -> tuple[PushedFile, list[str], list[dict[str, Any]]]:
         """Validate a push at this node, and make it the current one.
@@ -344,27 +366,32 @@ class ConfigPusher:
             # Read the secret now: a lockdown may begin and end before the push is signed.
             secret = self._mesh.keys.keyring.secrets[0]
         if minority_reason := why_minority(self._mesh.membership):
-            raise _no_majority(minority_reason)
+            raise _no_majority_error(minority_reason)
         await self._await_reports()
         self._refuse_unsupported_files(attached)
 
-        own_name = self.common.name
+        own_name = self.participant.name
         try:
             text_of(Path("the file"), content)  # Refuses a wrong encoding.
-            config_path = self.common.file.path
-            attached = await in_own_thread(with_present_credentials, config_path, attached)
-            included, documents = await in_own_thread(_parts_of, content, attached)
-            referenced = named_in(*documents)
-            ident = secrets.token_bytes(IDENT_BYTES)
-            all_attachments = await self._with_kept(referenced, attached)
+            config_path = self.participant.file.path
+            attached = await in_own_thread(with_current_credentials, config_path, attached)
+            included, documents = await in_own_thread(_parse_push, content, attached)
+            referenced = attachments_named_in(*documents)
+            ident = secrets.token_bytes(PUSH_ID_BYTES)
+            all_attachments = await self._with_previous_attachments(referenced, attached)
             file = await in_own_thread(
                 lambda: PushedFile.of(
-                    ident, content, by=by, asked=own_name, beside=all_attachments, included=included
+                    ident,
+                    content,
+                    by=by,
+                    asked=own_name,
+                    attachments=all_attachments,
+                    included=included,
                 )
             )
             if secret is not None:
                 file = file.signed(secret)
-            await self.common.check(file, is_forced=is_forced)
+            await self.participant.check(file, is_forced=is_forced)
             for document in documents:
                 self._refuse_unknown_rules(document)
             if unreferenced := attached.keys() - {*referenced, *included}:
@@ -372,30 +399,30 @@ class ConfigPusher:
                     f"the configuration does not refer to {', '.join(sorted(unreferenced))}"
                 )
         except ConfigError as error:
-            raise _refused(f"{own_name}: {fault}" for fault in error.faults) from None
+            raise _refusal_error(f"{own_name}: {fault}" for fault in error.faults) from None
         except ValueError as error:
             hint = (
                 "; copy files to each node yourself, and push --without-files" if attached else ""
             )
-            raise _refused([f"{error}{hint}"]) from None
+            raise _refusal_error([f"{error}{hint}"]) from None
         except (ValuesError, StoreError) as error:
-            raise _no_majority(str(error)) from None
+            raise _no_majority_error(str(error)) from None
 
-        self._answers.clear()
+        self._replies.clear()
         self._effects.clear()
-        self._ident = file.ident
+        self._push_id = file.ident
         return file, included, documents
 
-    async def _with_kept(
+    async def _with_previous_attachments(
         self, referenced: list[str], attached: Mapping[str, bytes]
     ) -> dict[str, AttachedFile]:
         """Return the `attached` files, plus those of the last push that are still `referenced`.
 
         Members that have missed the last push need its attachments too.
         """
-        agreed = await self.common.read_agreed()
-        now_ms = self.common.now_ms()
-        previous = {} if agreed.file is None else agreed.file.beside
+        agreed = await self.participant.read_agreed()
+        now_ms = self.participant.now_ms()
+        previous = {} if agreed.file is None else agreed.file.attachments
         files = {name: AttachedFile(content, now_ms) for name, content in attached.items()}
         if not self._without_file_support():
             files |= {
@@ -412,7 +439,7 @@ class ConfigPusher:
         return sorted(
             member.name
             for member in self._mesh.proxies()
-            if member.is_live and not _takes_files(member)
+            if member.is_live and not _supports_attachments(member)
         )
 
     async def _await_reports(self) -> None:
@@ -423,11 +450,13 @@ class ConfigPusher:
         """
 
         def all_known() -> bool:
-            self.waiting_for = self._silent()
+            self.waiting_for = self._unreported_members()
             return not self.waiting_for
 
-        if not await self._waiter.until(all_known, timeout_s=REPORT_TIMEOUT_S, poll_s=ASK_EVERY_S):
-            raise _refused(map(self._why_silent, self._silent()))
+        if not await self._waiter.until(
+            all_known, timeout_s=REPORT_TIMEOUT_S, poll_s=RESEND_EVERY_S
+        ):
+            raise _refusal_error(map(self._why_unreported, self._unreported_members()))
 
     def _refuse_unsupported_files(self, attached: Mapping[str, bytes]) -> None:
         """Refuse a push with files that only some members could receive.
@@ -436,7 +465,7 @@ class ConfigPusher:
             AdminError: a member's release does not support files in a push.
         """
         if attached and (unsupported := self._without_file_support()):
-            raise _refused(
+            raise _refusal_error(
                 f"{name}: runs {self._release_of(name)}, which cannot receive files with a push:"
                 f" upgrade it first, or copy {', '.join(attached)} to each node and push"
                 " --without-files"
@@ -447,35 +476,35 @@ class ConfigPusher:
         """Raise `AdminError` if a member's release cannot apply a sticky rule of `document`."""
         key_sources = (source for _, source in paths.find(document, "pool.*.sticky.*.by"))
         if StickyBy.CERTIFICATE in key_sources and (
-            unsupported := self._mesh.lacking(Feature.CERTIFICATES)
+            unsupported := self._mesh.members_lacking(Feature.CERTIFICATES)
         ):
-            raise _refused(
+            raise _refusal_error(
                 f"{name}: runs {self._release_of(name)}, which has no sticky rule"
                 ' `by = "certificate"`: upgrade it first'
                 for name in unsupported
             )
 
-    def _silent(self) -> tuple[NodeName, ...]:
+    def _unreported_members(self) -> tuple[NodeName, ...]:
         """Return the live members that have not reported their configuration."""
-        reported = {*self.common.others, self.common.name}
-        return tuple(sorted(self._live().keys() - reported))
+        reported = {*self.participant.peer_configs, self.participant.name}
+        return tuple(sorted(self._live_members().keys() - reported))
 
-    def _why_silent(self, name: NodeName) -> str:
-        if name in self.common.heard:
+    def _why_unreported(self, name: NodeName) -> str:
+        if name in self.participant.ever_reported:
             return f"{name}: does not answer; see `meshlb members`"
         return (
             f"{name}: runs {self._release_of(name)}, which does not support `meshlb push`; upgrade"
             " it first"
         )
 
-    def _explained(self, name: NodeName, fault: str) -> str:
+    def _explain_fault(self, name: NodeName, fault: str) -> str:
         """Return a member's error message, reworded if its cause is a release up to 0.3.2."""
         if ": include: unknown key" in fault:
             return f"runs {self._release_of(name)}, which has no `include`: upgrade it first"
         return fault
 
     def _release_of(self, name: NodeName) -> str:
-        version = self._programs.of(name)  # A member that has just joined has not reported it yet.
+        version = self._releases.of(name)  # A member that has just joined has not reported it yet.
         return f"meshlb {version}" if version else "an earlier release of meshlb"
 
     async def _propose(self, file: PushedFile, *, is_forced: bool) -> PushedFile | None:
@@ -484,8 +513,8 @@ class ConfigPusher:
         Raises:
             AdminError: another push is under way, the file is outdated, or there is no majority.
         """
-        now_ms = self.common.now_ms()
-        until_ms = now_ms + round(1_000 * (TRIAL_S_MAX + DECIDE_S_MAX))
+        now_ms = self.participant.now_ms()
+        until_ms = now_ms + round(1_000 * (TRIAL_S_MAX + COMMIT_S_MAX))
         last_read = AgreedFile()
 
         def add_proposal(agreed: AgreedFile) -> AgreedFile | None:
@@ -494,23 +523,27 @@ class ConfigPusher:
             if not is_forced and agreed.is_outdated(file):
                 # Leave the record unchanged; this is reported below as "outdated".
                 return agreed
-            return common_file.proposed(
-                agreed, file, now_ms=now_ms, until_ms=until_ms, is_live=self._live().__contains__
+            return common_file.propose_push(
+                agreed,
+                file,
+                now_ms=now_ms,
+                until_ms=until_ms,
+                is_live=self._live_members().__contains__,
             )
 
         try:
-            agreed = await self.common.change(add_proposal)
+            agreed = await self.participant.update_agreed(add_proposal)
         except (ValuesError, StoreError) as error:
             await self._abort(file)  # The proposal may have been stored all the same.
-            raise _no_majority(str(error)) from None
+            raise _no_majority_error(str(error)) from None
         if agreed is None:
             # Another proposal is pending.
             assert last_read.proposed is not None
-            raise _busy(last_read.proposed.asked, last_read.proposed.by)
+            raise _busy_error(last_read.proposed.asked, last_read.proposed.by)
         if agreed.proposed is None or agreed.proposed.ident != file.ident:
             assert agreed.file is not None
             names = agreed.outdated_in(file)
-            if set(names) - {common_file.MAIN}:  # An attachment is outdated.
+            if set(names) - {common_file.MAIN_FILE_LABEL}:  # An attachment is outdated.
                 raise AdminError(
                     409,
                     "outdated",
@@ -527,28 +560,30 @@ class ConfigPusher:
 
     async def _abort(self, file: PushedFile) -> None:
         """Withdraw the proposal; if that fails, members discard the file after a timeout."""
-        with trio.CancelScope(shield=True), trio.move_on_after(DROP_S_MAX):
+        with trio.CancelScope(shield=True), trio.move_on_after(ABORT_S_MAX):
             with contextlib.suppress(ValuesError, StoreError):
-                await self.common.change(lambda agreed: common_file.dropped(agreed, file.ident))
+                await self.participant.update_agreed(
+                    lambda agreed: common_file.abort_push(agreed, file.ident)
+                )
             self._send_proposal()  # The members look up the decision, and release their ports.
 
     # Replies from members ------------------------------------------------------------------
 
-    def _take_answer(self, sender: NodeName, reply: ProposalReply) -> None:
-        boot_id = self._live().get(sender)
-        if reply.ident != self._ident or boot_id is None:
+    def _on_reply(self, sender: NodeName, reply: ProposalReply) -> None:
+        boot_id = self._live_members().get(sender)
+        if reply.ident != self._push_id or boot_id is None:
             # The reply is about another push, or its sender is no longer live.
             return
-        if self._answers.get((sender, boot_id)) != reply:
-            self._answers[sender, boot_id] = reply
+        if self._replies.get((sender, boot_id)) != reply:
+            self._replies[sender, boot_id] = reply
             self._waiter.wake()
 
-    def _take_effects(self, sender: NodeName, effects: PushEffects) -> None:
-        if effects.ident == self._ident:
+    def _on_effects(self, sender: NodeName, effects: PushEffects) -> None:
+        if effects.ident == self._push_id:
             self._effects[sender] = effects
 
     def _send_proposal(self) -> None:
-        self.common.propose(self._ident, **self._options)
+        self.participant.propose(self._push_id, **self._proposal_options)
 
     async def _await_prepared(self) -> None:
         """Wait until every live member has prepared the file.
@@ -563,11 +598,11 @@ class ConfigPusher:
 
         def check_votes_or_resend() -> bool:
             nonlocal first_refusal_at
-            live = self._live()
-            replies = {name: self._answers.get((name, boot_id)) for name, boot_id in live.items()}
-            self.waiting_for = _not_done(replies)
+            live = self._live_members()
+            replies = {name: self._replies.get((name, boot_id)) for name, boot_id in live.items()}
+            self.waiting_for = _not_voted(replies)
             faults = [
-                f"{name}: {self._explained(name, fault)}"
+                f"{name}: {self._explain_fault(name, fault)}"
                 for name, reply in sorted(replies.items())
                 for fault in (() if reply is None else reply.faults)
             ]
@@ -575,17 +610,17 @@ class ConfigPusher:
             now = trio.current_time()
             first_refusal_at = min(first_refusal_at, now) if faults else math.inf
             # After a refusal, wait briefly for the other votes, to report their errors too.
-            if faults and (not self.waiting_for or now >= first_refusal_at + REFUSED_S):
-                raise _refused(faults)
+            if faults and (not self.waiting_for or now >= first_refusal_at + REFUSAL_GRACE_S):
+                raise _refusal_error(faults)
             if not self.waiting_for:
                 return True
             if now >= started_at + TRIAL_S_MAX:
                 message = f"did not finish checking the file within {TRIAL_S_MAX:g} s"
-                raise _refused(f"{name}: {message}" for name in self.waiting_for)
+                raise _refusal_error(f"{name}: {message}" for name in self.waiting_for)
             self._send_proposal()
             return False
 
-        await self._waiter.until(check_votes_or_resend, poll_s=ASK_EVERY_S)
+        await self._waiter.until(check_votes_or_resend, poll_s=RESEND_EVERY_S)
 
     # The decision --------------------------------------------------------------------------
 
@@ -595,21 +630,21 @@ class ConfigPusher:
         Raises:
             AdminError: the file was not accepted, or the outcome is unknown.
         """
-        deadline = trio.current_time() + DECIDE_S_MAX
-        now_ms = self.common.now_ms()
+        deadline = trio.current_time() + COMMIT_S_MAX
+        now_ms = self.participant.now_ms()
 
         def commit_proposal(agreed: AgreedFile) -> AgreedFile | None:
             # An attempt that raised an error may have been stored all the same.
             if _is_committed(file, agreed):
                 return agreed
-            return common_file.accepted(agreed, file.ident, now_ms)
+            return common_file.commit_push(agreed, file.ident, now_ms)
 
         while True:
             try:
-                agreed = await self.common.change(commit_proposal)
+                agreed = await self.participant.update_agreed(commit_proposal)
             except (ValuesError, StoreError) as error:
                 if trio.current_time() < deadline:
-                    await trio.sleep(ASK_EVERY_S)
+                    await trio.sleep(RESEND_EVERY_S)
                     continue
                 raise AdminError(
                     504,
@@ -619,7 +654,7 @@ class ConfigPusher:
                 ) from None
             if agreed is None:
                 # The proposal was withdrawn before it could be committed.
-                raise _refused(["a member timed out waiting for this push; push again"])
+                raise _refusal_error(["a member timed out waiting for this push; push again"])
             return agreed
 
     async def _await_applied(
@@ -633,80 +668,85 @@ class ConfigPusher:
         """
 
         def have_applied() -> bool:
-            not_applied = self._with_other_file(agreed)
-            to_upgrade = self._to_upgrade(agreed)
+            not_applied = self._members_with_other_file(agreed)
+            to_upgrade = self._members_to_upgrade(agreed)
             self.waiting_for = tuple(name for name in not_applied if name not in to_upgrade)
             return not self.waiting_for
 
-        await self._waiter.until(have_applied, timeout_s=FOLLOW_S_MAX)
-        not_applied = self._with_other_file(agreed)
-        to_upgrade = self._to_upgrade(agreed)
+        await self._waiter.until(have_applied, timeout_s=APPLY_S_MAX)
+        not_applied = self._members_with_other_file(agreed)
+        to_upgrade = self._members_to_upgrade(agreed)
         return PushView(
             number=agreed.number,
-            taken_by=tuple(sorted(self._live().keys() - {*not_applied})),
+            taken_by=tuple(sorted(self._live_members().keys() - {*not_applied})),
             waiting_for=tuple(name for name in not_applied if name not in to_upgrade),
             to_upgrade=to_upgrade,
             removed=removed,
             changed=changed,
-            other_admin_token=self._with_other_token(),
-            away=self._away(),
+            other_admin_token=self._members_with_other_token(),
+            away=self._dead_members(),
         )
 
     @property
-    def is_in_force(self) -> bool:
+    def runs_shared_file(self) -> bool:
         """Whether this node's file is the one that the cluster shares.
 
         That is so if there was no push, if the node runs the last push, or if all members have
         since reloaded the file that this node runs.
         """
-        last_push = self.common.agreed.file
-        own_digest = self.common.file.digest
+        last_push = self.participant.agreed.file
+        own_digest = self.participant.file.digest
         if last_push is None or last_push.digest == own_digest:
             return True
         return self._is_replaced(last_push) and all(
-            report.digest == own_digest for report in self.common.others.values()
+            report.digest == own_digest for report in self.participant.peer_configs.values()
         )
 
     def _is_replaced(self, pushed: PushedFile) -> bool:
         """Return whether all members have replaced the last push by a reload, or skipped it."""
-        number = self.common.agreed.number
+        number = self.participant.agreed.number
         return all(
-            report.faults == (NOT_RUN,)
+            report.faults == (SKIPPED_MESSAGE,)
             or (report.number >= number and report.digest != pushed.digest and not report.faults)
-            for report in (self.common.running, *self.common.others.values())
+            for report in (self.participant.running_config, *self.participant.peer_configs.values())
         )
 
-    def differing(self) -> dict[NodeName, str]:
+    def differing_members(self) -> dict[NodeName, str]:
         """Return, for each live member that does not use the last push, the reason as a text.
 
         If no push is in force, return the members whose TOML tables differ from those of most
         members.
         """
-        agreed = self.common.agreed
-        tables = self.common.tables
-        release_of = self._programs.of
+        agreed = self.participant.agreed
+        tables = self.participant.tables
+        release_of = self._releases.of
         # The digests of tables can be compared only between members of the same release.
         comparable = {
-            member for member in self._live() if release_of(member) == release_of(self.common.name)
+            member
+            for member in self._live_members()
+            if release_of(member) == release_of(self.participant.name)
         }
-        differences = tables.lasting(comparable)
+        differences = tables.settled_differences(comparable)
         if agreed.file is None or self._is_replaced(agreed.file):
             return {
-                name: f"it differs from {typical_member} in {some(differing_tables)}"
+                name: f"it differs from {typical_member} in {shortened_list(differing_tables)}"
                 for name, (typical_member, differing_tables) in differences.items()
             }
 
         reasons = {}
-        not_applied = self._with_other_file(agreed)
+        not_applied = self._members_with_other_file(agreed)
         # A member that runs the push, with which the tables of an edited file can be compared.
         reference_member = min(comparable.difference(not_applied), default=None)
         for name in not_applied:
-            running = self.common.running if name == self.common.name else None
-            running = running or self.common.others.get(name)
+            running = self.participant.running_config if name == self.participant.name else None
+            running = running or self.participant.peer_configs.get(name)
             if running is None:
                 # A report ends with its stream, seconds before a killed member is declared dead.
                 # So a missing one shows another file only if the member's release never reports.
-                if name not in self.common.heard and name in self._mesh.lacking(Feature.FILES):
+                if (
+                    name not in self.participant.ever_reported
+                    and name in self._mesh.members_lacking(Feature.FILES)
+                ):
                     reasons[name] = "has not reported which configuration it runs"
             elif running.faults:
                 reasons[name] = f"push {agreed.number}: {'; '.join(running.faults)}"
@@ -717,9 +757,9 @@ class ConfigPusher:
                 if (
                     reference_member
                     and name in comparable
-                    and (differing_tables := tables.between(name, reference_member))
+                    and (differing_tables := tables.differences_between(name, reference_member))
                 ):
-                    reasons[name] += f", in {some(differing_tables)}"
+                    reasons[name] += f", in {shortened_list(differing_tables)}"
 
         # The password is not part of the push's digest, so it can differ on any member.
         for name, (typical_member, differing_tables) in differences.items():
@@ -727,49 +767,58 @@ class ConfigPusher:
                 reasons.setdefault(name, f"it differs from {typical_member} in {REDIS_PASSWORD}")
         return reasons
 
-    def _with_other_token(self) -> tuple[NodeName, ...]:
+    def _members_with_other_token(self) -> tuple[NodeName, ...]:
         """Return the members that report an admin token other than this node's."""
-        matching = (b"", self.common.token)  # An empty fingerprint: the member has no token.
-        fingerprints = self.common.tokens
+        matching = (
+            b"",
+            self.participant.token_fingerprint,
+        )  # An empty fingerprint: the member has no token.
+        fingerprints = self.participant.peer_token_fingerprints
         return tuple(sorted(name for name in fingerprints if fingerprints[name] not in matching))
 
-    def _to_upgrade(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
+    def _members_to_upgrade(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
         """Return the live members that have stored the file, and will apply it after an upgrade."""
-        reports = {**self.common.others, self.common.name: self.common.running}
+        reports = {
+            **self.participant.peer_configs,
+            self.participant.name: self.participant.running_config,
+        }
         return tuple(
             sorted(
                 name
                 for name, running in reports.items()
-                if running.number == agreed.number and running.faults == (TO_UPGRADE,)
+                if running.number == agreed.number and running.faults == (NEEDS_UPGRADE_MESSAGE,)
             )
         )
 
-    def _with_other_file(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
+    def _members_with_other_file(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
         """Return the live members that have not reported running the agreed file."""
         assert agreed.file is not None
-        reports = {**self.common.others, self.common.name: self.common.running}
+        reports = {
+            **self.participant.peer_configs,
+            self.participant.name: self.participant.running_config,
+        }
         matching = {
             name
             for name, report in reports.items()
             if report.digest == agreed.file.digest and report.number >= agreed.number
         }
-        return tuple(sorted(self._live().keys() - matching))
+        return tuple(sorted(self._live_members().keys() - matching))
 
 
-def _parts_of(
+def _parse_push(
     content: bytes, attached: Mapping[str, bytes]
 ) -> tuple[list[str], list[dict[str, Any]]]:
     """Return the names of a push's included files, and all its parsed TOML, main file first."""
-    included = includes.among(attached, includes.shared_patterns(content))
+    included = includes.matching_names(attached, includes.pushed_patterns(content))
     contents = content, *(attached[name] for name in included)
-    return included, [includes.document_of(text) for text in contents]
+    return included, [includes.parse_or_empty(text) for text in contents]
 
 
 def _is_committed(file: PushedFile, agreed: AgreedFile) -> bool:
     return agreed.file is not None and agreed.file.ident == file.ident
 
 
-def _not_done(replies: Mapping[NodeName, ProposalReply | None]) -> tuple[NodeName, ...]:
+def _not_voted(replies: Mapping[NodeName, ProposalReply | None]) -> tuple[NodeName, ...]:
     """Return the members that have not voted yet."""
     return tuple(
         sorted(
@@ -780,21 +829,21 @@ def _not_done(replies: Mapping[NodeName, ProposalReply | None]) -> tuple[NodeNam
     )
 
 
-def _refused(faults: Iterable[str]) -> AdminError:
+def _refusal_error(faults: Iterable[str]) -> AdminError:
     message = "not pushed, and nothing was changed"
     return AdminError(422, "faulty_configuration", message, faults=tuple(faults))
 
 
-def _busy(node: NodeName, by: str = "") -> AdminError:
+def _busy_error(node: NodeName, by: str = "") -> AdminError:
     author = f"by {by} " if by else ""
     return AdminError(409, "busy", f"another push {author}at {node} is under way; try again soon")
 
 
-def _no_majority(reason: str) -> AdminError:
+def _no_majority_error(reason: str) -> AdminError:
     return AdminError(
         409, "no_majority", f"this node is not in the majority, so nothing was changed: {reason}"
     )
 
 
-def _takes_files(member: Member) -> bool:
+def _supports_attachments(member: Member) -> bool:
     return Feature.FILES in member.versions.features

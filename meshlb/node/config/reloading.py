@@ -8,10 +8,11 @@ whole, so that a node never applies half of a file.
 A bug makes a reload fail as an error in the file does. If the bug interrupts the commit, the
 previous settings are applied again; where that is impossible, `PartlyAppliedError` says so.
 
-Five methods apply settings, one at a time: `reload` reads the node's file, `try_out` takes a pushed
-file, `refresh` follows Kubernetes, `use_files` follows new certificates or credentials, and
-`settle` moves listeners after an upgrade. Each runs `DataPlane.prepare` and `_commit_or_undo`. If
-files were read, `_adopt` then passes the settings to the rest of the node.
+Five methods apply settings, one at a time: `reload` reads the node's file, `try_pushed_settings`
+takes a pushed file, `refresh_sites` follows Kubernetes, `apply_file_contents` follows new
+certificates or credentials, and `rebind_listeners` moves listeners after an upgrade. Each runs
+`DataPlane.prepare` and `_commit_or_undo`. If files were read, `_publish_settings` then passes the
+settings to the rest of the node.
 """
 
 import time
@@ -30,12 +31,12 @@ from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.changes import Difference, differences
 from meshlb.config.credential_files import REVOKED_FILE, pack_revoked, saved_revoked, why_refused
-from meshlb.config.kept_files import kept_if_needed, with_contents
+from meshlb.config.kept_files import with_contents, with_snapshots_if_needed
 from meshlb.errors import ConfigError, ListenError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.logs.bugs import report_bug
 from meshlb.net.containment import Contained
-from meshlb.node.config.warnings import CertificateDates, advise
+from meshlb.node.config.warnings import CertificateDates, log_setting_warnings
 from meshlb.node.credentials import NodeSecrets
 from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.serving import Serving
@@ -47,13 +48,13 @@ from meshlb.store.files import write_private
 WAITING_MAX = 8
 """The number of reloads that may wait for the one under way; further ones are refused."""
 
-SETTLE_TRIES_MAX = 60
+REBIND_TRIES_MAX = 60
 """How often to try to move the listeners to their new addresses after an upgrade."""
-SETTLE_EVERY_S = 0.5
+REBIND_EVERY_S = 0.5
 """The pause between attempts to bind a listener whose address the previous process may still
 use."""
 
-PART = "configuration changes"
+COMPONENT = "configuration changes"
 """The name of this component in bug reports."""
 
 log = structlog.get_logger()
@@ -68,7 +69,7 @@ class PartlyAppliedError(ConfigError):
 
 
 @contextmanager
-def errors_as_faults() -> Iterator[None]:
+def as_config_errors() -> Iterator[None]:
     """Turn every exception into a `ConfigError`, and report an unexpected one as a bug."""
     try:
         yield
@@ -77,7 +78,7 @@ def errors_as_faults() -> Iterator[None]:
     except (OSError, StoreError, ValuesError) as error:
         raise ConfigError([str(error)]) from error
     except Exception as error:
-        report_bug(PART)
+        report_bug(COMPONENT)
         fault = f"internal error ({type(error).__name__}); the node's log has the traceback"
         raise ConfigError([fault]) from error
 
@@ -90,10 +91,11 @@ class ReloadFailure:
     """The time of the failure, in seconds of the wall clock."""
     faults: tuple[str, ...]
     """The error messages."""
-    is_of_files: bool = False
-    """Whether only `use_files` has failed, so that its next success clears this failure."""
-    earlier: "ReloadFailure | None" = None
-    """The failure before this one, which is reported again once `use_files` succeeds."""
+    is_from_file_update: bool = False
+    """Whether only `apply_file_contents` has failed, so that its next success clears this failure.
+    """
+    previous: "ReloadFailure | None" = None
+    """The failure before this one, which is reported again once `apply_file_contents` succeeds."""
 
 
 class Reloader:
@@ -102,7 +104,7 @@ class Reloader:
     Attributes:
         credentials: the secrets for the admin API and for Redis clients that are in force.
         settings: the settings in force.
-        dates: when the certificates in use expire.
+        certificate_dates: when the certificates in use expire.
         loaded_at: when the settings were applied, in seconds of the wall clock.
         last_failure: the latest failure; None once a reload has succeeded.
         warnings: results of the last reload that the operator may not expect, such as a weight
@@ -122,7 +124,7 @@ class Reloader:
         mesh: Mesh,
         serving: Serving,
         overrides: AppliedOverrides,
-        complete: Callable[[Settings], Settings] = lambda settings: settings,
+        add_sites: Callable[[Settings], Settings] = lambda settings: settings,
         site_lifetimes: Callable[[], Iterable[Lifetime | TrustFact]] = tuple,
         revoked: frozenset[tuple[str, bytes]] = frozenset(),
     ) -> None:
@@ -134,7 +136,7 @@ class Reloader:
             mesh: the mesh of this node.
             serving: the part of this node that serves clients.
             overrides: applies the states, weights and splits that operators have set by commands.
-            complete: adds the routes and pools that come from Kubernetes instead of the file.
+            add_sites: adds the routes and pools that come from Kubernetes instead of the file.
             site_lifetimes: returns the expiry dates of certificates that are not from the file.
             revoked: the credentials that the node knew to be revoked before an upgrade.
 
@@ -146,22 +148,22 @@ class Reloader:
             self.credentials = NodeSecrets.read(settings, revoked | self._saved_revoked)
         except ValueError as error:
             raise ListenError(str(error)) from error
-        for file in self.credentials.refused:
+        for file in self.credentials.revoked_files:
             log.error("revoked credential refused", credential=file.label, reason=why_refused(file))
         self._load = load
         self._mesh = mesh
         self._serving = serving
         self._overrides = overrides
-        self._complete = complete
-        self._turn = trio.Lock()
+        self._add_sites = add_sites
+        self._lock = trio.Lock()
         """Lets only one change of the settings run at a time."""
-        self._waiting = 0
+        self._waiting_count = 0
         self._is_partly_applied = False
         """Whether a failed commit has left the data plane with a mix of old and new settings."""
-        self._may_begin = trio.Event()
+        self._node_started = trio.Event()
         self.settings = settings
         self._site_lifetimes = site_lifetimes
-        self.dates = CertificateDates(settings, site_lifetimes)
+        self.certificate_dates = CertificateDates(settings, site_lifetimes)
         self.loaded_at = time.time()
         self.last_failure: ReloadFailure | None = None
         self.warnings: tuple[str, ...] = ()
@@ -173,11 +175,11 @@ class Reloader:
     @property
     def is_waiting(self) -> bool:
         """Whether a reload is queued, and has not read the file yet."""
-        return self._waiting > 0
+        return self._waiting_count > 0
 
-    def begin(self) -> None:
+    def allow_reloads(self) -> None:
         """Let waiting reloads proceed, as the node has started."""
-        self._may_begin.set()
+        self._node_started.set()
 
     async def reload(self) -> tuple[Difference, ...]:
         """Read the file and apply it; one reload at a time.
@@ -189,18 +191,18 @@ class Reloader:
             ConfigError: lists every error in the file, and every other obstacle; nothing has
                 changed.
         """
-        if self._waiting >= WAITING_MAX:
+        if self._waiting_count >= WAITING_MAX:
             raise ConfigError([f"{WAITING_MAX} reloads are already waiting; try again"])
-        self._waiting += 1
+        self._waiting_count += 1
         try:
-            await self._may_begin.wait()
-            await self._turn.acquire()
+            await self._node_started.wait()
+            await self._lock.acquire()
         finally:
-            self._waiting -= 1
+            self._waiting_count -= 1
 
         try:
-            with errors_as_faults():
-                return await self._reload(self._load, _at_once)
+            with as_config_errors():
+                return await self._reload(self._load, _always_apply)
         except ConfigError as error:
             self.last_failure = ReloadFailure(time.time(), tuple(error.faults))
             self.failed += 1
@@ -210,50 +212,50 @@ class Reloader:
                 log.error("reload failed; nothing was changed", faults=error.faults)
             raise
         finally:
-            self._turn.release()
+            self._lock.release()
 
     @asynccontextmanager
-    async def _changing(self) -> AsyncIterator[None]:
+    async def _exclusive_change(self) -> AsyncIterator[None]:
         """Hold the reload lock, after waiting for the node's start.
 
         Any exception in the block becomes a `ConfigError`.
         """
-        await self._may_begin.wait()
-        async with self._turn:
-            with errors_as_faults():
+        await self._node_started.wait()
+        async with self._lock:
+            with as_config_errors():
                 yield
 
-    async def try_out(
+    async def try_pushed_settings(
         self,
         load: Callable[[], Settings],
-        may_begin: Callable[[], Awaitable[bool]],
+        should_apply: Callable[[], Awaitable[bool]],
         *,
         is_for_upgrade: bool,
     ) -> None:
-        """Prepare a reload with the settings of a push, and apply them if `may_begin` agrees.
+        """Prepare a reload with the settings of a push, and apply them if `should_apply` agrees.
 
         No other reload runs in between.
 
         Args:
             load: reads and checks the settings, like `load` of `__init__`.
-            may_begin: returns whether to apply the settings; it may take a while.
-            is_for_upgrade: call `may_begin` even if only an upgrade can apply the settings. The
+            should_apply: returns whether to apply the settings; it may take a while.
+            is_for_upgrade: call `should_apply` even if only an upgrade can apply the settings. The
                 running settings then stay as they are.
 
         Raises:
             ConfigError: as for `reload`, but this is not recorded as a failed reload.
         """
-        async with self._changing():
-            await self._reload(load, may_begin, is_for_upgrade=is_for_upgrade)
+        async with self._exclusive_change():
+            await self._reload(load, should_apply, is_for_upgrade=is_for_upgrade)
 
-    async def refresh(self) -> None:
+    async def refresh_sites(self) -> None:
         """Apply the settings again, because the routes and pools from Kubernetes have changed.
 
         Raises:
             ConfigError: they cannot be applied; nothing has changed.
         """
-        async with self._changing():
-            settings = self._complete(self.settings)
+        async with self._exclusive_change():
+            settings = self._add_sites(self.settings)
             if self._is_partly_applied:
                 settings = _for_full_reload(settings)
             change = await self._serving.plane.prepare(settings)
@@ -263,9 +265,11 @@ class Reloader:
                 change.close()
                 return
             await self._commit_or_undo(change)
-            await self._serving.caught_up(change.among)
+            await self._serving.wait_for_workers(change.changed_pool_names)
 
-    async def use_files(self, base_settings: Settings, contents: Mapping[Path, bytes]) -> bool:
+    async def apply_file_contents(
+        self, base_settings: Settings, contents: Mapping[Path, bytes]
+    ) -> bool:
         """Apply `base_settings` again, with new `contents` of certificates or credentials.
 
         Returns:
@@ -279,20 +283,20 @@ class Reloader:
         def load() -> Settings:
             return with_contents(_for_full_reload(base_settings), contents)
 
-        async with self._changing():
+        async with self._exclusive_change():
             plane = self._serving.plane
             if self.settings is not base_settings or plane.draining:
                 return False
             settings, cluster, credentials, _ = await in_own_thread(self._read, load)
-            change = await plane.prepare(self._complete(settings), tries_writing=False)
+            change = await plane.prepare(self._add_sites(settings), check_writable=False)
             if self._serving.handover.is_paused:  # A hot upgrade is under way.
                 change.close()
                 return False
             await self._commit_or_undo(change)
-            self._adopt(settings, cluster, credentials)
-            with Contained(PART):
-                await self._serving.caught_up()
-                await self._read_dates()
+            self._publish_settings(settings, cluster, credentials)
+            with Contained(COMPONENT):
+                await self._serving.wait_for_workers()
+                await self._read_certificate_dates()
             return True
 
     async def _commit_or_undo(self, change: PreparedChange) -> tuple[str, ...]:
@@ -306,19 +310,19 @@ class Reloader:
         plane = self._serving.plane
         previous_settings = plane.settings
         try:
-            with errors_as_faults():
+            with as_config_errors():
                 return self._commit(change)
         except ConfigError as error:
             self._is_partly_applied = True  # The `_commit` below clears this if it succeeds.
-            with suppress(ConfigError), errors_as_faults():
+            with suppress(ConfigError), as_config_errors():
                 # Close the sockets of the failed change that no listener has taken.
                 new_sockets = {*change.sockets.by_name.values()}
                 for sock in new_sockets - {held.sock for held in plane.listeners.held_sockets}:
                     sock.close()
                 self._commit(
-                    await plane.prepare(_for_full_reload(previous_settings), tries_writing=False)
+                    await plane.prepare(_for_full_reload(previous_settings), check_writable=False)
                 )
-                await self._serving.caught_up()
+                await self._serving.wait_for_workers()
             if self._is_partly_applied:
                 self._serving.finish_commit()
                 raise PartlyAppliedError from error
@@ -326,33 +330,37 @@ class Reloader:
 
     def _commit(self, change: PreparedChange) -> tuple[str, ...]:
         """Apply a change; return a warning for each override that takes precedence over it."""
-        backends = self._serving.backends(change.among)
+        backends = self._serving.backends(change.changed_pool_names)
         old_weights = {backend: backend.configured_weight for _, backend in backends}
         old_splits = self._serving.plane.settings.splits
         overrides = self._overrides
         self._serving.commit(change)
         override_warnings = (
-            *overrides.apply_after_reload(old_weights, change.among),
+            *overrides.apply_after_reload(old_weights, change.changed_pool_names),
             *overrides.splits_after_reload(old_splits),
         )
         self._is_partly_applied = False
         return override_warnings
 
-    async def settle(self) -> None:
+    async def rebind_listeners(self) -> None:
         """Move listeners to their configured addresses, after an upgrade that has changed these.
 
         The previous process had clients at the old addresses, and may need a moment to exit.
         """
-        for tries_left in reversed(range(SETTLE_TRIES_MAX)):
-            async with self._turn:
+        for tries_left in reversed(range(REBIND_TRIES_MAX)):
+            async with self._lock:
                 plane = self._serving.plane
-                if plane.is_settled or plane.draining or self._serving.handover.is_paused:
+                if (
+                    plane.listeners_match_settings
+                    or plane.draining
+                    or self._serving.handover.is_paused
+                ):
                     return
                 try:
-                    with errors_as_faults():
-                        change = await plane.prepare(self._complete(self.settings))
+                    with as_config_errors():
+                        change = await plane.prepare(self._add_sites(self.settings))
                         await self._commit_or_undo(change)
-                        await self._serving.caught_up()
+                        await self._serving.wait_for_workers()
                 except ConfigError as error:
                     if not tries_left:
                         self.last_failure = ReloadFailure(time.time(), tuple(error.faults))
@@ -360,7 +368,7 @@ class Reloader:
                             "cannot move listeners to their new addresses; keeping the old ones",
                             faults=error.faults,
                         )
-            await trio.sleep(SETTLE_EVERY_S)
+            await trio.sleep(REBIND_EVERY_S)
 
     async def _reload(
         self,
@@ -382,21 +390,19 @@ class Reloader:
             refused = [
                 difference
                 for difference in not_reloadable
-                if difference.needs_another_node or difference.is_own
+                if difference.changes_identity or difference.is_per_node
             ]
         is_push = load is not self._load
-        faults = [
-            f"{difference}; {_remedy(difference, is_common=is_push)}" for difference in refused
-        ]
+        faults = [f"{difference}; {_remedy(difference, is_push=is_push)}" for difference in refused]
         if cluster_options is not None and self._mesh.keys is not None:
-            refusal = self._mesh.keys.refusal_of(cluster_options.secrets)
+            refusal = self._mesh.keys.why_unusable(cluster_options.secrets)
             if refusal is not None:
                 faults += [f"cluster.secrets: {refusal}"]
         if faults:
             raise ConfigError(faults)
         self._refuse_if_leaving()
 
-        change = await self._serving.plane.prepare(self._complete(settings))
+        change = await self._serving.plane.prepare(self._add_sites(settings))
         try:
             is_confirmed = await should_apply()
             self._refuse_if_leaving()  # A drain or an upgrade may have begun meanwhile.
@@ -410,28 +416,30 @@ class Reloader:
         # No other task runs until all changes are made.
         override_warnings = await self._commit_or_undo(change)
         self.warnings = (*override_warnings, *dropped_cookie_prefixes(self.settings, settings))
-        self._adopt(settings, cluster_options, credentials, self.on_change)
+        self._publish_settings(settings, cluster_options, credentials, self.on_change)
         self.loaded_at = time.time()
         self.last_failure = None
         self.succeeded += 1
-        with Contained(PART):  # The settings are in force, whatever happens now.
+        with Contained(COMPONENT):  # The settings are in force, whatever happens now.
             await self._finish(settings, changes)
         return changes
 
     async def _finish(self, settings: Settings, applied: Iterable[Difference]) -> None:
         """Wait for the workers and the disk, and log the reload with its warnings."""
-        await self._serving.caught_up()
+        await self._serving.wait_for_workers()
         # Let the disk writes finish: the next start may find only the new secrets in the file.
         await self._mesh.disk.wait()
         changes = [*map(str, applied), *self.warnings]
         log.info("configuration reloaded", changes=changes)
         # Create new access logs now, as their readers expect the file before its first line.
         with suppress(ConfigError):
-            await in_own_thread(access_log.try_out, settings.listeners, settings.redis_clients)
-        await in_own_thread(advise, settings)
-        await self._read_dates()
+            await in_own_thread(
+                access_log.check_log_files, settings.listeners, settings.redis_or_pubsub
+            )
+        await in_own_thread(log_setting_warnings, settings)
+        await self._read_certificate_dates()
 
-    def _adopt(
+    def _publish_settings(
         self,
         settings: Settings,
         cluster_options: ClusterOptions | None,
@@ -449,7 +457,7 @@ class Reloader:
             PartlyAppliedError: a bug has kept one part from taking them.
         """
         # This context reports an exception in its block as a bug, and carries on.
-        contain_bugs = Contained(PART)
+        contain_bugs = Contained(COMPONENT)
         if cluster_options is not None:
             with contain_bugs:
                 self._mesh.reconfigure(cluster_options)
@@ -461,8 +469,8 @@ class Reloader:
             with contain_bugs:
                 callback(settings)
 
-        if self.last_failure is not None and self.last_failure.is_of_files:
-            self.last_failure = self.last_failure.earlier
+        if self.last_failure is not None and self.last_failure.is_from_file_update:
+            self.last_failure = self.last_failure.previous
         if contain_bugs.has_failed:
             # Record the failure also after a push or a rotation, whose next attempt may find
             # nothing left to do.
@@ -470,9 +478,9 @@ class Reloader:
             self.last_failure = ReloadFailure(
                 time.time(),
                 tuple(error.faults),
-                # Only `use_files` passes no callbacks.
-                is_of_files=not callbacks,
-                earlier=None if callbacks else self.last_failure,
+                # Only `apply_file_contents` passes no callbacks.
+                is_from_file_update=not callbacks,
+                previous=None if callbacks else self.last_failure,
             )
             raise error
 
@@ -492,11 +500,11 @@ class Reloader:
 
         self._mesh.disk.submit(REVOKED_FILE, save)
 
-    async def _read_dates(self) -> None:
-        self.dates = await in_own_thread(
-            CertificateDates, self.settings, self._site_lifetimes, self.dates
+    async def _read_certificate_dates(self) -> None:
+        self.certificate_dates = await in_own_thread(
+            CertificateDates, self.settings, self._site_lifetimes, self.certificate_dates
         )
-        self.dates.warn(utc_now())
+        self.certificate_dates.warn(utc_now())
 
     def _refuse_if_leaving(self) -> None:
         if self._serving.plane.draining:
@@ -517,7 +525,7 @@ class Reloader:
         """
         # Keep the contents of named files in memory if one of them may be replaced without a
         # reload.
-        settings = kept_if_needed(load())
+        settings = with_snapshots_if_needed(load())
         cluster = settings.cluster
         options = None if cluster is None else ClusterOptions.of(cluster)
         try:
@@ -528,7 +536,7 @@ class Reloader:
         already_loaded = {(file.label, file.digest) for file in self.credentials.files}
         newly_refused = [
             revoked_file
-            for revoked_file in credentials.refused
+            for revoked_file in credentials.revoked_files
             if (revoked_file.label, revoked_file.digest) not in already_loaded
         ]
         if newly_refused:
@@ -557,16 +565,16 @@ def _for_full_reload(settings: Settings) -> Settings:
     return settings.model_copy(update={"listeners": listeners})
 
 
-async def _at_once() -> bool:
+async def _always_apply() -> bool:
     return True
 
 
-def _remedy(refused: Difference, *, is_common: bool) -> str:
+def _remedy(refused: Difference, *, is_push: bool) -> str:
     """Return the advice for the operator about a change that a reload cannot apply."""
-    if is_common and refused.is_own:
+    if is_push and refused.is_per_node:
         return "a setting that differs between nodes belongs in each node's `own_file`"
     if refused.restart_steps:
         return refused.restart_steps
-    if is_common:
+    if is_push:
         return "use `meshlb push --upgrade`, or --for-upgrade to upgrade the nodes later"
     return "this needs `meshlb upgrade`, or a restart"

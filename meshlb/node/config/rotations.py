@@ -7,13 +7,14 @@ and pushes through releases up to 0.4.1 cannot drop it.
 
 Each new credential is encrypted with the one that it replaces. So a node with a token of its own
 keeps it, and neither that node nor a witness learns the token of the others. A member that has
-stolen the old credential could read the new one. After `credential_changes.after_theft`, no node
-applies the thief's rotations, even if it gets the stolen credential back.
+stolen the old credential could read the new one. After
+`credential_changes.replacements_after_theft`, no node applies the thief's rotations, even if it
+gets the stolen credential back.
 
 The operator begins a rotation with `meshlb keys rotate`, updates the clients, and runs the command
 again with `--finish`, which revokes the old credential. For each of the two steps, `rotate` asks
 all members for a dry run, stores the step in the replicated value, and asks them to apply it. Each
-member then runs `_follow`, which writes its files and reloads them.
+member then runs `_apply_stored_rotations`, which writes its files and reloads them.
 
 Spec: protocol/spec/broadcast.md, B110 to B112.
 """
@@ -33,9 +34,9 @@ import trio
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from meshlb.cluster.asking import FAULT_CHARACTERS_MAX, Inquiry
+from meshlb.cluster.asking import ERROR_CHARACTERS_MAX, Inquiry
 from meshlb.cluster.mesh import Mesh
-from meshlb.cluster.secrets import LOCKED_DOWN
+from meshlb.cluster.secrets import LOCKED_DOWN_MESSAGE
 from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
 from meshlb.config import Settings
 from meshlb.config.credential_changes import (
@@ -64,8 +65,8 @@ from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
-from meshlb.node.config.common_file import AGAIN_S, CommonFile
-from meshlb.node.config.reloading import PartlyAppliedError, Reloader, errors_as_faults
+from meshlb.node.config.common_file import APPLY_RETRY_S, PushParticipant
+from meshlb.node.config.reloading import PartlyAppliedError, Reloader, as_config_errors
 from meshlb.node.credentials import NodeSecrets
 from meshlb.views import RotationView
 from meshlb.wire.topics import PayloadCodec, Topic
@@ -104,14 +105,14 @@ class Rotation(NamedTuple):
     """When the rotation began, in milliseconds since 1970; 0 if that is unknown."""
 
     @classmethod
-    def of(cls, file: CredentialFile, now_ms: int) -> Self:
+    def generate(cls, file: CredentialFile, now_ms: int) -> Self:
         """Generate a successor for the credential in `file`, and return the unfinished rotation."""
         content = new_credential(file.label, os.urandom(SEED_BYTES))
         nonce = os.urandom(NONCE_BYTES)
         sealed = nonce + _cipher(file).encrypt(nonce, content, None)
         return cls(file.label, file.digest, digest_of(content), False, sealed, now_ms)
 
-    def content_after(self, file: CredentialFile) -> bytes:
+    def decrypt_new_content(self, file: CredentialFile) -> bytes:
         """Decrypt the new content with the old credential in `file`, or raise `ValueError`."""
         try:
             return _cipher(file).decrypt(self.sealed[:NONCE_BYTES], self.sealed[NONCE_BYTES:], None)
@@ -131,8 +132,8 @@ def _cipher(file: CredentialFile) -> AESGCM:
 
 Rotations = tuple[Rotation, ...]
 
-_VALUE: Final = PayloadCodec(Rotations)
-_ROWS: Final = PayloadCodec(tuple[Any, ...])
+_ROTATIONS_CODEC: Final = PayloadCodec(Rotations)
+_RAW_ROWS_CODEC: Final = PayloadCodec(tuple[Any, ...])
 """The codec for rotations as plain tuples, which keeps the fields that later releases add."""
 ROTATED: Final = Topic("rotated", tuple[bytes, ...])
 """The digests of all replaced credentials, from which a peer sees that it has missed a rotation."""
@@ -165,9 +166,9 @@ def rotated(file: CredentialFile, rotations: Rotations) -> tuple[CredentialFile,
     for rotation in rotations:
         if rotation.label == file.label and rotation.old == file.digest:
             if file.label == CA and not rotation.is_finished:
-                next_ca = rotation.content_after(file)
+                next_ca = rotation.decrypt_new_content(file)
             else:
-                file = replace(file, content=rotation.content_after(file))
+                file = replace(file, content=rotation.decrypt_new_content(file))
 
     # Walk back from the resulting credential, to list the replacements that have led to it.
     history = list[Replacement]()
@@ -204,12 +205,12 @@ def with_rotation(new: Rotation, rotations: Rotations) -> Rotations:
     )
 
 
-def repacked(rotations: Rotations, before: bytes) -> bytes:
+def pack_rotations(rotations: Rotations, before: bytes) -> bytes:
     """Pack `rotations`, keeping any fields of later releases from the packed value `before`."""
-    rows = _ROWS.unpack(before) if before else ()
+    rows = _RAW_ROWS_CODEC.unpack(before) if before else ()
     # The fields after those that this release knows, by the (old, new) digests of each row.
     unknown_fields = {row[1:3]: row[len(Rotation._fields) :] for row in rows}
-    return _ROWS.pack(
+    return _RAW_ROWS_CODEC.pack(
         tuple(
             (*rotation, *unknown_fields.get((rotation.old, rotation.new), ()))
             for rotation in rotations
@@ -229,22 +230,24 @@ class CredentialRotator:
     def __init__(
         self,
         mesh: Mesh,
-        push_participant: CommonFile,
+        push_participant: PushParticipant,
         *,
         values: ReplicatedValues,
         reloader: Reloader,
     ) -> None:
         """Apply the rotations each time that `push_participant` has checked for pushes."""
         self._mesh = mesh
-        self._common = push_participant
+        self._push_participant = push_participant
         self._values = values
         self._reloader = reloader
         self._rotations: Rotations = ()
-        self._followed: object = None
-        """The inputs of the last `_follow`, so that the same work is not done again."""
+        self._last_inputs: object = None
+        """The inputs of the last `_apply_stored_rotations`, so that the same work is not done
+        again.
+        """
         self._retry_at = -math.inf
         """The earliest time at which a failed rotation is retried without a request."""
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
         self.faults: dict[str, str] = {}
         self._inquiry = Inquiry(
             mesh,
@@ -253,10 +256,12 @@ class CredentialRotator:
             RotationReport,
             self._report,
             feature=Feature.ROTATION,
-            refusal=lambda: RotationReport(False, LOCKED_DOWN),
+            refusal=lambda: RotationReport(False, LOCKED_DOWN_MESSAGE),
         )
         """Sends a `RotationQuery` to all nodes, and answers theirs with `_report`."""
-        push_participant.follow_rotations = partial(self._follow, is_asked=False)
+        push_participant.follow_rotations = partial(
+            self._apply_stored_rotations, is_requested=False
+        )
         mesh.broadcasts.handle(ROTATED, self._receive_rotated)
         mesh.best_effort.watch(opened=self._send_rotations)
 
@@ -271,7 +276,7 @@ class CredentialRotator:
 
     def unfinished(self) -> dict[str, Rotation]:
         """Return the rotations that wait for `--finish`, by the labels of their credentials."""
-        latest = filter(None, map(self._latest, self._files.values()))
+        latest = filter(None, map(self._latest_rotation, self._files.values()))
         return {rotation.label: rotation for rotation in latest if not rotation.is_finished}
 
     def overdue(self) -> tuple[str, ...]:
@@ -282,7 +287,7 @@ class CredentialRotator:
             if 0 < rotation.begun_ms < self._values.clock_ms() - OVERDUE_MS
         )
 
-    def _latest(self, file: CredentialFile) -> Rotation | None:
+    def _latest_rotation(self, file: CredentialFile) -> Rotation | None:
         """Return the last rotation of a credential; None if there was none.
 
         If the replicated value has been lost, the history next to the file still has the rotation.
@@ -308,23 +313,25 @@ class CredentialRotator:
         Raises:
             AdminError: nothing has changed, unless the error says so.
         """
-        if unsupported := self._mesh.lacking(Feature.ROTATION):
-            raise _refused(
+        if unsupported := self._mesh.members_lacking(Feature.ROTATION):
+            raise _refusal_error(
                 f"{name}: its release cannot do this; upgrade it first" for name in unsupported
             )
         try:
-            await self._follow()
+            await self._apply_stored_rotations()
             file, rotation = await self._next_step(label, finish=finish)
-            is_new = rotation != self._latest(file)
+            is_new = rotation != self._latest_rotation(file)
             if is_new:
-                await self._try_out(rotation)
-                await self._change(partial(with_rotation, rotation))
+                await self._dry_run(rotation)
+                await self._update_rotations(partial(with_rotation, rotation))
         except (ValuesError, StoreError) as error:
             message = f"the nodes cannot agree now ({error}); run this again once they can"
             raise AdminError(409, "no_majority", message) from None
 
         # The stored rotation wins, in case another node has begun one at the same time.
-        reports, faults, absent = await self._ask(self._latest(file) or rotation, is_trial=False)
+        reports, faults, absent = await self._query_nodes(
+            self._latest_rotation(file) or rotation, is_trial=False
+        )
         return RotationView(
             file=str(file_for_clients(file)),
             is_repeated=not is_new,
@@ -341,23 +348,23 @@ class CredentialRotator:
             known = ", ".join(self._files) or "none"
             message = f"this node's configuration has no {label}; its credentials are: {known}"
             raise AdminError(404, "unknown_credential", message)
-        latest = self._latest(file)
+        latest = self._latest_rotation(file)
         if finish and latest is None:
             message = f"there is nothing to finish; begin with `meshlb keys rotate {label}`"
             raise AdminError(409, "not_begun", message)
         if fault := self.faults.get(label):
-            raise _refused([f"{self._mesh.name}: {fault}"])
+            raise _refusal_error([f"{self._mesh.name}: {fault}"])
         if latest is None or (latest.is_finished and not finish):
-            return file, await in_own_thread(Rotation.of, file, self._values.clock_ms())
+            return file, await in_own_thread(Rotation.generate, file, self._values.clock_ms())
         return file, latest._replace(is_finished=finish)
 
-    async def _try_out(self, rotation: Rotation) -> None:
+    async def _dry_run(self, rotation: Rotation) -> None:
         """Have all members do a dry run of `rotation`; raise `AdminError` if one of them fails."""
-        _, faults, _ = await self._ask(rotation, is_trial=True)
+        _, faults, _ = await self._query_nodes(rotation, is_trial=True)
         if faults:
-            raise _refused(f"{name}: {fault}" for name, fault in faults.items())
+            raise _refusal_error(f"{name}: {fault}" for name, fault in faults.items())
 
-    async def _ask(
+    async def _query_nodes(
         self, rotation: Rotation, *, is_trial: bool
     ) -> tuple[dict[NodeName, RotationReport], dict[str, str], tuple[NodeName, ...]]:
         """Send a query about `rotation` to all nodes.
@@ -376,7 +383,7 @@ class CredentialRotator:
         faults |= {name: why for name, why in missing.items() if name in live}
         return reports, faults, tuple(name for name in missing if name not in live)
 
-    async def _change(self, step: Callable[[Rotations], Rotations]) -> None:
+    async def _update_rotations(self, step: Callable[[Rotations], Rotations]) -> None:
         """Apply `step` to the replicated list of rotations, and keep the result in `_rotations`."""
 
         def apply_step(stored: Value | None) -> tuple[Value | None, Rotations]:
@@ -384,13 +391,13 @@ class CredentialRotator:
             if self._values.is_alone:
                 raise NoMajorityError("this node is cut off from the majority")
             try:
-                before = () if stored is None else _VALUE.unpack(stored.data)
+                before = () if stored is None else _ROTATIONS_CODEC.unpack(stored.data)
             except ValueError:
                 before = ()
             after = step(before)
             if after == before:
                 return stored, after
-            return Value(repacked(after, stored.data if stored and before else b""), 0), after
+            return Value(pack_rotations(after, stored.data if stored and before else b""), 0), after
 
         self._rotations = await self._values.change(KEY, apply_step)
 
@@ -404,15 +411,18 @@ class CredentialRotator:
 
     def _receive_rotated(self, sender: NodeName, replaced: tuple[bytes, ...]) -> None:
         """Catch up if this node still accepts a credential that a peer knows to be replaced."""
-        if any({file.digest, file.earlier}.intersection(replaced) for file in self._files.values()):
-            self._common.may_have_missed_rotation = True
-            self._common.wake()
+        if any(
+            {file.digest, file.overlapping_digest}.intersection(replaced)
+            for file in self._files.values()
+        ):
+            self._push_participant.may_have_missed_rotation = True
+            self._push_participant.wake()
 
     async def _report(self, query: RotationQuery) -> RotationReport:
         """Answer a query, after applying the rotations that are already stored."""
         try:
-            with errors_as_faults():
-                await self._follow()
+            with as_config_errors():
+                await self._apply_stored_rotations()
                 return await self._report_on(*query)
         except ConfigError as error:
             return RotationReport(False, str(error))
@@ -424,27 +434,27 @@ class CredentialRotator:
             return RotationReport(False, fault)
         # Finishing a rotation may cure an earlier error, so it is tried despite that error.
         if is_trial and (not fault or file.digest == rotation.new):
-            async with self._turn:
+            async with self._lock:
                 planned = with_rotation(rotation, self._rotations)
                 fault = await self._apply(rotation.label, planned, is_trial=True)
         return RotationReport(True, fault)
 
-    async def _follow(self, *, is_asked: bool = True) -> None:
+    async def _apply_stored_rotations(self, *, is_requested: bool = True) -> None:
         """Read the stored rotations, and bring the files and the credentials in force up to date.
 
         Args:
-            is_asked: an operator's command has caused the call, so failed rotations are retried
+            is_requested: an operator's command has caused the call, so failed rotations are retried
                 without waiting for `_retry_at`.
 
         Raises:
             ValuesError, StoreError: the replicated value cannot be read now.
         """
-        async with self._turn:
+        async with self._lock:
             if self._files:
-                await self._change(lambda rotations: rotations)  # This only reads them.
+                await self._update_rotations(lambda rotations: rotations)  # This only reads them.
             inputs = self._rotations, self._reloader.credentials.files, self._reloader.loaded_at
-            may_retry = is_asked or trio.current_time() >= self._retry_at
-            if inputs == self._followed and not (self.faults and may_retry):
+            may_retry = is_requested or trio.current_time() >= self._retry_at
+            if inputs == self._last_inputs and not (self.faults and may_retry):
                 return
 
             faults = {label: await self._apply(label, inputs[0]) for label in self._files}
@@ -453,7 +463,7 @@ class CredentialRotator:
                     log.error("cannot apply a rotated credential", credential=label, reason=fault)
             self.faults = {label: fault for label, fault in faults.items() if fault}
             # Nothing is applied during a lockdown, so the work has to be done again afterwards.
-            self._followed = None if self._is_locked_down else inputs
+            self._last_inputs = None if self._is_locked_down else inputs
 
     @property
     def _is_locked_down(self) -> bool:
@@ -470,25 +480,34 @@ class CredentialRotator:
         # The CA is checked even without rotations, as a push may have brought another one.
         if file is None or self._is_locked_down or not (rotations or label == CA):
             return ""
-        if file in self._reloader.credentials.refused and not can_restore(file, rotations):
+        if file in self._reloader.credentials.revoked_files and not can_restore(file, rotations):
             # Outside a dry run, `meshlb status` already reports the revoked credential.
             return why_refused(file) if is_trial else ""
-        write = partial(write_rotated, self._common.file.path, settings, is_trial=is_trial)
+        write = partial(
+            write_rotated, self._push_participant.file.path, settings, is_trial=is_trial
+        )
         try:
-            with errors_as_faults():
+            with as_config_errors():
                 rotated_file = await in_own_thread(write, file, rotations)
             # Reload after an earlier error too: that attempt may have changed `file` without
             # reaching the Redis port.
             if (rotated_file != file or label in self.faults) and not is_trial:
-                if not await self._reloader.use_files(settings, {file.path: rotated_file.content}):
+                if not await self._reloader.apply_file_contents(
+                    settings, {file.path: rotated_file.content}
+                ):
                     return "the node is being reloaded, upgraded or stopped; try again"
-                log.info("credential rotated", credential=label, overlap=bool(rotated_file.earlier))
-                self._common.broadcast_token()
+                log.info(
+                    "credential rotated",
+                    credential=label,
+                    overlap=bool(rotated_file.overlapping_digest),
+                )
+                self._push_participant.broadcast_token()
         except ConfigError as error:
-            # The applied part wakes `_follow` immediately, which must not retry without a pause.
+            # The applied part wakes `_apply_stored_rotations` immediately, which must not retry
+            # without a pause.
             if isinstance(error, PartlyAppliedError):
-                self._retry_at = trio.current_time() + AGAIN_S
-            return "; ".join(error.faults)[:FAULT_CHARACTERS_MAX]
+                self._retry_at = trio.current_time() + APPLY_RETRY_S
+            return "; ".join(error.faults)[:ERROR_CHARACTERS_MAX]
         return ""
 
 
@@ -514,9 +533,9 @@ def write_rotated(
         rotated_file, next_ca = rotated(file, rotations)
         if rotated_file == file and file.label != CA:
             return file
-        credentials_must_change = (rotated_file.content, rotated_file.earlier) != (
+        credentials_must_change = (rotated_file.content, rotated_file.overlapping_digest) != (
             file.content,
-            file.earlier,
+            file.overlapping_digest,
         ) or bool(next_ca)
         if obstacle := why_irreplaceable(config_path, settings, file):
             raise ValueError(obstacle)
@@ -543,6 +562,6 @@ def write_rotated(
     return file
 
 
-def _refused(faults: Iterable[str]) -> AdminError:
+def _refusal_error(faults: Iterable[str]) -> AdminError:
     message = "not replaced, and nothing was changed"
     return AdminError(409, "rotation_refused", message, faults=tuple(faults))

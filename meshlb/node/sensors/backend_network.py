@@ -30,7 +30,7 @@ CANDIDATES_MAX: Final = 64
 
 CHOOSE_EVERY_S: Final = 60.0
 
-_CHECKS: Final = {
+_CHECK_BY_STATE: Final = {
     PathState.SMALL_ONLY: Check.BACKEND_NETWORK,
     PathState.LOSSY: Check.BACKEND_NETWORK_POOR,
     PathState.SLOW: Check.BACKEND_NETWORK_POOR,
@@ -38,7 +38,7 @@ _CHECKS: Final = {
 """The check that fails for each bad state of a path. Silence is left to the health checks."""
 
 
-class BackendNetwork:
+class BackendNetworkSensor:
     """Pings a few backends, and reports bad network paths to them."""
 
     def __init__(self, mesh: Mesh, serving: Serving, pings: Pings) -> None:
@@ -52,13 +52,15 @@ class BackendNetwork:
         """Return the IP addresses to ping, choosing them again every `CHOOSE_EVERY_S`."""
         if trio.current_time() >= self._choose_at and self._serving.accepting:
             self._choose_at = trio.current_time() + CHOOSE_EVERY_S
-            self._hosts = self._choose()
+            self._hosts = self._choose_hosts()
         pings = self._pings
         # Drop a machine whose path is bad and has never been good.
-        self._hosts = [ip for ip in self._hosts if ip in pings.worked or not pings.state(ip).is_bad]
+        self._hosts = [
+            ip for ip in self._hosts if ip in pings.ever_worked or not pings.state(ip).is_bad
+        ]
         return self._hosts
 
-    def _choose(self) -> list[str]:
+    def _choose_hosts(self) -> list[str]:
         """Return the IP address of one backend in each of a few networks."""
         by_network: dict[object, str] = {}
         targets = probe_targets(backend for _, backend in self._serving.backends())
@@ -72,14 +74,16 @@ class BackendNetwork:
             ):
                 continue
             ip = target.sockaddr[1][0]
-            if not is_loopback(ip) and (target.healthy or self._pings.state(ip) in _CHECKS):
+            if not is_loopback(ip) and (target.healthy or self._pings.state(ip) in _CHECK_BY_STATE):
                 by_network.setdefault(network_of(ip), ip)
         return [*by_network.values()][:HOSTS_MAX]
 
     def failing_elsewhere(self) -> list[str]:
         """Return the IP addresses of the backend machines that other members reach badly."""
         ips = {
-            ip for check in _CHECKS.values() for ip in self._mesh.fitness.failing_elsewhere(check)
+            ip
+            for check in _CHECK_BY_STATE.values()
+            for ip in self._mesh.fitness.failing_elsewhere(check)
         }
         return sorted(filter(is_ip, ips))[:HOSTS_MAX]
 
@@ -87,10 +91,10 @@ class BackendNetwork:
         """Yield failing readings for bad paths, and passing ones for paths that fail elsewhere."""
         for ip in {*self._hosts, *self.failing_elsewhere()}:
             state = self._pings.state(ip)
-            if state in _CHECKS and ip in self._hosts and ip in self._pings.worked:
-                yield Reading(self._mesh.name, _CHECKS[state], ip, detail=state.value)
+            if state in _CHECK_BY_STATE and ip in self._hosts and ip in self._pings.ever_worked:
+                yield Reading(self._mesh.name, _CHECK_BY_STATE[state], ip, detail=state.value)
             if state is PathState.GOOD:
-                for check in {*_CHECKS.values()}:
+                for check in {*_CHECK_BY_STATE.values()}:
                     if ip in self._mesh.fitness.failing_elsewhere(check):
                         yield Reading(self._mesh.name, check, ip, is_failing=False)
 

@@ -48,7 +48,7 @@ PORTS_MAX: Final = 8
 PORTS_EVERY_S: Final = 2.0
 
 
-class NetworkEnd(NamedTuple):
+class NetworkReport(NamedTuple):
     """What one member reports about one network of clients."""
 
     ip: str
@@ -63,10 +63,10 @@ class NetworkEnd(NamedTuple):
     """(member, port) for each port of a peer that was probed, and has never answered."""
 
 
-NETWORKS: Final = Topic("address-networks", dict[str, NetworkEnd], in_lockdown=True)
+NETWORKS: Final = Topic("address-networks", dict[str, NetworkReport], in_lockdown=True)
 
 
-class ClientNetwork:
+class ClientNetworkSensor:
     """Checks the paths and ports on the clients' networks, together with the other members."""
 
     def __init__(
@@ -77,35 +77,39 @@ class ClientNetwork:
         listeners: Callable[[], Iterable[Address]],
     ) -> None:
         """Listen to the other members; `listeners` returns where this node accepts TCP clients."""
-        self._listeners = listeners
+        self._listener_addresses = listeners
         self._is_open: dict[Address, bool] = {}
         """The result of the last probe of each port of a partner."""
-        self._cleared: set[tuple[str, int]] = set()
+        self._exonerated_ports: set[tuple[str, int]] = set()
         """The (network, port) at which no partner answers but the gateway does, so that the fault
         is not at this end.
         """
         self._mesh = mesh
         self._floating = floating
         self._pings = pings
-        self._told: dict[str, NetworkEnd] = {}
+        self._own_reports: dict[str, NetworkReport] = {}
         """This node's latest report, by network."""
         self._neighbours: dict[str, Sequence[str]] = {}
         """The gateways or other neighbours that are pinged, on networks whose paths are all bad."""
-        self.without_pings: dict[str, list[bool]] = {}
+        self.tcp_results_without_pings: dict[str, list[bool]] = {}
         """For each network on which no pings pass: whether each TCP probe there, from or to this
         node, has succeeded.
         """
-        self._reports = Reports[Mapping[str, NetworkEnd]](
-            mesh, NETWORKS, self._receive, Until.GONE | Until.DISCONNECTED, greet=self._post
+        self._reports = Reports[Mapping[str, NetworkReport]](
+            mesh,
+            NETWORKS,
+            self._receive,
+            Until.GONE | Until.DISCONNECTED,
+            on_reconnected=self._send_reports,
         )
 
-    def _receive(self, sender: NodeName, reports: Mapping[str, NetworkEnd]) -> None:
+    def _receive(self, sender: NodeName, reports: Mapping[str, NetworkReport]) -> None:
         if len(reports) > NETWORKS_MAX:
             raise ValueError("the report lists too many networks")
         if not all(0 < port < 1 << 16 for report in reports.values() for port in report.ports):
             raise ValueError("a port is out of range")
         # Normalise the addresses; an invalid one raises `ValueError`.
-        self._reports.keep(
+        self._reports.store(
             sender,
             {
                 network: received._replace(ip=str(ip_address(received.ip)))
@@ -113,15 +117,17 @@ class ClientNetwork:
             },
         )
 
-    def _post(self, peer: NodeName | None = None) -> None:
+    def _send_reports(self, peer: NodeName | None = None) -> None:
         if self._floating.addresses:
-            self._mesh.best_effort.post(NETWORKS, self._told, to=peer)
+            self._mesh.best_effort.post(NETWORKS, self._own_reports, to=peer)
 
-    def _own(self) -> dict[str, InterfaceAddress]:
+    def _own_addresses(self) -> dict[str, InterfaceAddress]:
         """Return this machine's own address in each network that is measured."""
         return dict(sorted(self._floating.networks.items())[:NETWORKS_MAX])
 
-    def _partners(self, network: str, own_address: InterfaceAddress) -> dict[NodeName, NetworkEnd]:
+    def _partners(
+        self, network: str, own_address: InterfaceAddress
+    ) -> dict[NodeName, NetworkReport]:
         """Return the reports of the members that this node probes in `network`."""
         reports = {
             name: by_network[network]
@@ -144,19 +150,21 @@ class ClientNetwork:
             results = dict[Address, bool]()
             exonerated = set[tuple[str, int]]()
             async with trio.open_nursery() as nursery:
-                for network, own_address in self._own().items():
+                for network, own_address in self._own_addresses().items():
                     for report in self._partners(network, own_address).values():
                         for port in report.ports[:PORTS_MAX]:
                             nursery.start_soon(self._probe, Address(report.ip, port), results)
-                    own_ports = self._told[network].ports if network in self._told else ()
+                    own_ports = (
+                        self._own_reports[network].ports if network in self._own_reports else ()
+                    )
                     for port in own_ports:
                         nursery.start_soon(
-                            self._ask_gateway, network, own_address, port, exonerated
+                            self._probe_gateway, network, own_address, port, exonerated
                         )
             self._is_open = results
-            self._cleared = exonerated
+            self._exonerated_ports = exonerated
 
-    async def _ask_gateway(
+    async def _probe_gateway(
         self,
         network: str,
         own_address: InterfaceAddress,
@@ -175,7 +183,7 @@ class ClientNetwork:
         ):
             return
         responds = partial(is_port_open, port=port, timeout_s=PORTS_EVERY_S / 2, if_refused=True)
-        for gateway in self._floating.others_at(own_address, only_gateway=True)[:1]:
+        for gateway in self._floating.gateways_or_neighbours(own_address, only_gateway=True)[:1]:
             # The gateway must accept or refuse, and the partner stay silent. If both refuse, that
             # may come from this machine's own firewall.
             if await responds(gateway) and await responds(reports[0].ip) is False:
@@ -192,12 +200,12 @@ class ClientNetwork:
         if is_open is not None and not is_path_poor:
             results[address] = is_open
 
-    def _has_answered(self, report: NetworkEnd, port: int) -> bool:
+    def _has_answered(self, report: NetworkReport, port: int) -> bool:
         """Return whether a member's port has ever answered this node."""
-        return str(Address(report.ip, port)) in self._pings.worked
+        return str(Address(report.ip, port)) in self._pings.ever_worked
 
     def _probe_results(
-        self, reports: Mapping[NodeName, NetworkEnd]
+        self, reports: Mapping[NodeName, NetworkReport]
     ) -> tuple[list[tuple[NodeName, int, bool]], list[tuple[NodeName, int]]]:
         """Return the last results for these members, as `probed` and `unopened` of a report."""
         probed = []
@@ -216,8 +224,8 @@ class ClientNetwork:
     def unopened_ports(self) -> Iterator[tuple[str, int]]:
         """Yield each (network, port) that answers at another member, and never has at this node."""
         me = self._mesh.name
-        for network, own_address in self._own().items():
-            if (own_report := self._told.get(network)) is None:
+        for network, own_address in self._own_addresses().items():
+            if (own_report := self._own_reports.get(network)) is None:
                 continue
             reports = [own_report, *self._partners(network, own_address).values()]
             probed = [result for report in reports for result in report.probed]
@@ -229,7 +237,7 @@ class ClientNetwork:
                 ):
                     yield network, port
 
-    def _port_readings(self, network: str, reports: Iterable[NetworkEnd]) -> Iterator[Reading]:
+    def _port_readings(self, network: str, reports: Iterable[NetworkReport]) -> Iterator[Reading]:
         """Yield the readings for this node's ports, from what its partners have found."""
         me = self._mesh.name
         results = {
@@ -238,10 +246,10 @@ class ClientNetwork:
             for name, port, is_open in report.probed
             if name == me
         }
-        own_ports = self._told[network].ports if network in self._told else ()
+        own_ports = self._own_reports[network].ports if network in self._own_reports else ()
         for port in own_ports:
             subject = f"port {port} in {network}"
-            if (port, True) in results or (network, port) in self._cleared:
+            if (port, True) in results or (network, port) in self._exonerated_ports:
                 if subject in self._mesh.fitness.failing_elsewhere(Check.CLIENT_PORT):
                     yield Reading(me, Check.CLIENT_PORT, subject, is_failing=False)
             elif (port, False) in results:
@@ -255,25 +263,31 @@ class ClientNetwork:
         self._neighbours = {}
         me = self._mesh.name
         pings = self._pings
-        self.without_pings = {}
-        for network, own in self._own().items():
+        self.tcp_results_without_pings = {}
+        for network, own in self._own_addresses().items():
             if not own.is_connected:
                 continue
             partners = self._partners(network, own)
             # The partners with a bad path, each with whether that path has ever been good.
             bad_paths = {
-                partner: report.ip in pings.worked
+                partner: report.ip in pings.ever_worked
                 for partner, report in partners.items()
                 if pings.state(report.ip).is_bad
             }
             probed, unopened = self._probe_results(partners)
             # A listener serves this network if it binds the machine's address there, or a wildcard.
             hosts = str(own.address.ip), "0.0.0.0" if own.address.version == 4 else "::", "::"
-            ports = [*dict.fromkeys(bind.port for bind in self._listeners() if bind.host in hosts)]
+            ports = [
+                *dict.fromkeys(
+                    bind.port for bind in self._listener_addresses() if bind.host in hosts
+                )
+            ]
             peer_ips = [report.ip for report in partners.values()]
 
             # A node that reaches no other machine either cannot tell that a port is closed.
-            gateways = self._floating.others_at(own, only_gateway=True) if bad_paths else ()
+            gateways = (
+                self._floating.gateways_or_neighbours(own, only_gateway=True) if bad_paths else ()
+            )
             reaches_some_machine = PathState.GOOD in map(
                 pings.state, (*gateways, *peer_ips, *previous_neighbours.get(network, ()))
             )
@@ -282,7 +296,7 @@ class ClientNetwork:
                 for partner, port, is_open in probed
                 if is_open or reaches_some_machine or partner not in bad_paths
             )
-            own_reports[network] = NetworkEnd(
+            own_reports[network] = NetworkReport(
                 hosts[0], bad_paths, tuple(ports[:PORTS_MAX]), reliable_results, tuple(unopened)
             )
 
@@ -295,7 +309,9 @@ class ClientNetwork:
                 for name, report in partners.items()
             )
             if is_cut_off:
-                candidates = [ip for ip in self._floating.others_at(own) if ip not in peer_ips]
+                candidates = [
+                    ip for ip in self._floating.gateways_or_neighbours(own) if ip not in peer_ips
+                ]
                 neighbours = dict.fromkeys((*previous_neighbours.get(network, ()), *candidates))
                 self._neighbours[network] = [*neighbours][:NEIGHBOURS_MAX]
 
@@ -304,18 +320,20 @@ class ClientNetwork:
                 inbound = (
                     row for report in partners.values() for row in report.probed if row[0] == me
                 )
-                self.without_pings[network] = [is_open for _, _, is_open in (*probed, *inbound)]
+                self.tcp_results_without_pings[network] = [
+                    is_open for _, _, is_open in (*probed, *inbound)
+                ]
             to_ping += [*peer_ips, *self._neighbours.get(network, ())]
-        if own_reports != self._told:
-            self._told = own_reports
-            self._post()
+        if own_reports != self._own_reports:
+            self._own_reports = own_reports
+            self._send_reports()
         return to_ping
 
     def readings(self) -> Iterator[Reading]:
         """Yield the readings for each network: this node's link, its ports, and its paths."""
         me = self._mesh.name
         state_of = self._pings.state
-        for network, own_address in self._own().items():
+        for network, own_address in self._own_addresses().items():
             if not own_address.is_connected:
                 with suppress(OSError):  # The interface has been removed since.
                     name = socket.if_indextoname(own_address.interface)

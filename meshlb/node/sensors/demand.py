@@ -22,17 +22,17 @@ from meshlb.core.fitness.checks import RULES, Check, Diagnosis, Reading
 from meshlb.model import BackendName, PoolName
 from meshlb.node.sensors.arrivals import (
     BURST_ROUNDS,
+    FAILOVER_PERCENT,
     INBOUND_CHECKS,
-    MANY_PERCENT,
-    MONITORS_MAX,
-    OPEN_MAX,
+    MONITOR_CONNECTIONS_MAX,
+    OPEN_WEIGHT_MAX,
     ROUNDS_MAX,
     ClientArrivals,
 )
 from meshlb.node.sensors.backend_network import network_of
 from meshlb.node.sensors.gateways import GatewaySensor
-from meshlb.node.sensors.parents import SUSPICIOUS
-from meshlb.node.sensors.pools import is_shared
+from meshlb.node.sensors.parents import PARENT_FAILURE_OUTCOMES
+from meshlb.node.sensors.pools import is_shared_backend
 from meshlb.node.serving import Serving
 from meshlb.outcomes import Blame, Reason, labels
 from meshlb.upstream.backend import probe_targets
@@ -52,7 +52,7 @@ _FailingCheck = tuple[Check, str]
 
 _NO_POOL: Final = ""
 """The service name for clients that need neither a pool nor a parent proxy."""
-_PARENTS_OF: Final = "/"
+_PARENTS_PREFIX: Final = "/"
 """The prefix that turns the name of a forward proxy's listener into a service name."""
 
 
@@ -63,7 +63,7 @@ class _Counts(NamedTuple):
     proxy (`/egress`), or nothing (`_NO_POOL`).
     """
 
-    asked: Counter[str]
+    total: Counter[str]
     """All clients that needed the service."""
     failed: Counter[str]
     """Those with an outcome in `_FAILED`, or that got a sorry server."""
@@ -83,18 +83,18 @@ class Demand:
         self._serving = serving
         self._gateways = gateways
         self._arrivals = arrivals
-        self._connected = Counter[str]()
+        self._open_connections = Counter[str]()
         """The open connections by service, as last counted."""
         self._rounds = deque[_Counts](maxlen=ROUNDS_MAX + 1)
         """The totals at the end of each recent round, the latest last."""
         self._percent: dict[_FailingCheck, int] = {}
         """The percentage of new clients that each failing check affects; 0 if they are few."""
-        self._kept: dict[_FailingCheck, int] = {}
+        self._percent_at_failover: dict[_FailingCheck, int] = {}
         """The failing checks for which this node has handed over clients, with their percentages at
         that time.
         """
 
-    def weighed(self, reading: Reading) -> Reading:
+    def with_amount(self, reading: Reading) -> Reading:
         """Return `reading`, with the percentage of affected clients as `amount` if it is high."""
         percent = self._percent.get((reading.check, reading.subject))
         return reading._replace(amount=percent) if percent and reading.is_failing else reading
@@ -115,34 +115,38 @@ class Demand:
 
         # Keep the old percentages: clients that have failed over would be affected if they
         # returned.
-        self._kept = {
-            failing_check: self._kept[failing_check]
+        self._percent_at_failover = {
+            failing_check: self._percent_at_failover[failing_check]
             for failing_check in failing
-            if failing_check in self._kept
+            if failing_check in self._percent_at_failover
         }
         for cause in self._fitness.own_reasons():
-            if RULES[cause.check].needs_demand and cause.amount and not self._never_had(cause[1:3]):
-                self._kept[cause.check, cause.subject] = cause.amount
-        self._percent |= self._kept
+            if (
+                RULES[cause.check].needs_demand
+                and cause.amount
+                and not self._may_lack_on_purpose(cause[1:3])
+            ):
+                self._percent_at_failover[cause.check, cause.subject] = cause.amount
+        self._percent |= self._percent_at_failover
 
     def _count(self) -> _Counts:
-        """Return the current totals of all listeners, and update `_connected`."""
+        """Return the current totals of all listeners, and update `_open_connections`."""
         counts = _Counts(Counter(), Counter(), Counter(), Counter())
         plane = self._serving.plane
-        self._connected = Counter()
+        self._open_connections = Counter()
         for (pool, _), connections in self._serving.backend_counts.connections().items():
-            self._connected[pool] += connections
+            self._open_connections[pool] += connections
 
         parents = {listener.name: parents_of(listener) for listener in plane.settings.listeners}
         for name, counters in self._serving.counters().proxy.listeners.items():
             # If each parent is only for certain destinations, most connections need no parent.
             if parents.get(name) and all(parent.to for parent in parents[name]):
-                self._connected[_NO_POOL] += counters.connections
+                self._open_connections[_NO_POOL] += counters.connections
             for row in counters.outcome_rows():
-                is_parent_failure = parents.get(name) and row.reason in SUSPICIOUS
-                service = _PARENTS_OF + name if is_parent_failure else row.pool
+                is_parent_failure = parents.get(name) and row.reason in PARENT_FAILURE_OUTCOMES
+                service = _PARENTS_PREFIX + name if is_parent_failure else row.pool
                 if service or row.reason == Reason.SERVED.label:
-                    counts.asked[service] += row.clients
+                    counts.total[service] += row.clients
                 if row.reason in _FAILED or self._is_sorry_server(row.pool, row.backend):
                     counts.failed[service] += row.clients
                 elif row.reason == Reason.SERVED.label:
@@ -168,12 +172,12 @@ class Demand:
         for failing_check, diagnosis in failing.items():
             if diagnosis.check in INBOUND_CHECKS:
                 yield failing_check, self._arrivals.percent_missing(diagnosis)
-            elif services := {*self._services_behind(failing_check)}:
+            elif services := {*self._affected_services(failing_check)}:
                 services_by_check[failing_check] = services
         if services_by_check and len(self._rounds) > BURST_ROUNDS:
-            yield self._most_needed(services_by_check)
+            yield self._worst_check(services_by_check)
 
-    def _never_had(self, failing_check: _FailingCheck) -> bool:
+    def _may_lack_on_purpose(self, failing_check: _FailingCheck) -> bool:
         """Return whether this machine may lack the failing thing on purpose.
 
         That applies to a gateway that has never worked. It also applies to a pool of local
@@ -189,14 +193,14 @@ class Demand:
         )
         is_default_pool = any(listener.pool == subject for listener in plane.settings.listeners)
         return _is_local(pool) and not (
-            has_ever_passed or is_default_pool or self._fitness.is_rare(*failing_check)
+            has_ever_passed or is_default_pool or self._fitness.fails_at_minority(*failing_check)
         )
 
-    def _clients(self) -> Counter[str]:
+    def _recent_clients(self) -> Counter[str]:
         """Return, by service, the clients of the recent rounds plus the open connections."""
-        return self._rounds[-1].asked - self._rounds[0].asked + self._connected
+        return self._rounds[-1].total - self._rounds[0].total + self._open_connections
 
-    def _services_behind(self, failing_check: _FailingCheck) -> Iterator[str]:
+    def _affected_services(self, failing_check: _FailingCheck) -> Iterator[str]:
         """Yield the services that a failing check affects."""
         check, subject = failing_check
         plane = self._serving.plane
@@ -207,77 +211,97 @@ class Demand:
         if check is Check.BACKEND:
             yield subject.partition("/")[0]  # The subject is `POOL/NAME at ADDRESS`.
         if check is Check.POOL:
-            clients = self._clients()
+            clients = self._recent_clients()
             pools_in_use = (pool for name, pool in plane.pools.items() if name in clients)
             # The node lacks a local tool on purpose, and serves other clients. If that counted,
             # anybody could drive those clients away by requesting the tool.
-            if self._never_had(failing_check) and (
+            if self._may_lack_on_purpose(failing_check) and (
                 _NO_POOL in clients or any(map(_is_up, pools_in_use))
             ):
                 return
             yield subject
         for listener in plane.settings.listeners:
             if any(subject == str(parent.url or parent.pool) for parent in parents_of(listener)):
-                yield _PARENTS_OF + listener.name
+                yield _PARENTS_PREFIX + listener.name
 
-    def _most_needed(self, behind: dict[_FailingCheck, set[str]]) -> tuple[_FailingCheck, int]:
+    def _worst_check(
+        self, services_by_check: dict[_FailingCheck, set[str]]
+    ) -> tuple[_FailingCheck, int]:
         """Return the check that fails most clients, and the percentage that all checks fail.
 
-        The percentage is 0 if it is below `MANY_PERCENT`, or the failures were only a burst.
+        The percentage is 0 if it is below `FAILOVER_PERCENT`, or the failures were only a burst.
         """
         first = self._rounds[0]
         last = self._rounds[-1]
         plane = self._serving.plane
-        failed_clients = {key: _victims({key: behind[key]}, first, last) for key in behind}
+        failed_clients = {
+            key: _count_failed_clients({key: services_by_check[key]}, first, last)
+            for key in services_by_check
+        }
         # In a tie, a single backend comes last.
-        worst = max(behind, key=lambda key: (failed_clients[key], key[0] is not Check.BACKEND))
+        worst = max(
+            services_by_check, key=lambda key: (failed_clients[key], key[0] is not Check.BACKEND)
+        )
         affected_listeners = {
-            listener.name for listener in plane.settings.listeners if listener.pool in behind[worst]
+            listener.name
+            for listener in plane.settings.listeners
+            if listener.pool in services_by_check[worst]
         }
         local_pools = {name for name, pool in plane.pools.items() if _is_local(pool)}
         down_pools = {name for name, pool in plane.pools.items() if not _is_up(pool)}
 
         # The fault concerns more than a single backend, and more than local pools.
-        if worst[0] is not Check.BACKEND and behind[worst] - local_pools:
+        if worst[0] is not Check.BACKEND and services_by_check[worst] - local_pools:
             lost_services = down_pools.union(
-                *(behind[key] for key in behind if key[0] is not Check.BACKEND)
+                *(
+                    services_by_check[key]
+                    for key in services_by_check
+                    if key[0] is not Check.BACKEND
+                )
             )
-            serves_some = _victims(behind, first, last) < (last.asked - first.asked).total()
-            if lost_services >= {*plane.pools, *self._clients()} and not (
-                serves_some or self._has_parent_but(behind)
+            serves_some = (
+                _count_failed_clients(services_by_check, first, last)
+                < (last.total - first.total).total()
+            )
+            if lost_services >= {*plane.pools, *self._recent_clients()} and not (
+                serves_some or self._has_working_parent(services_by_check)
             ):
                 return worst, 100  # This node could serve nobody, so it need not wait for clients.
             # A report lists only a few of the pools that one network fault has cut off. So add the
             # other pools that are down only here.
-            behind[worst] |= (
+            services_by_check[worst] |= (
                 down_pools - local_pools - {*self._fitness.failing_elsewhere(Check.POOL)}
             )
 
         # The failing clients may be a mere monitor, so they are weighed against the open
         # connections that a failover would cut.
-        if self._serves_others(set[str]().union(*behind.values()), affected_listeners):
-            open_weight = OPEN_MAX
-        elif not affected_listeners or failed_clients[worst] <= MONITORS_MAX:
-            open_weight = min(self._connected.total(), OPEN_MAX)
+        if self._serves_other_services(
+            set[str]().union(*services_by_check.values()), affected_listeners
+        ):
+            open_weight = OPEN_WEIGHT_MAX
+        elif not affected_listeners or failed_clients[worst] <= MONITOR_CONNECTIONS_MAX:
+            open_weight = min(self._open_connections.total(), OPEN_WEIGHT_MAX)
         else:
             open_weight = 0
 
         def percent_failed(since: _Counts, until: _Counts, rounds: int = 1) -> int:
-            clients = (until.asked - since.asked).total() + open_weight * rounds / ROUNDS_MAX
-            return int(100 * _victims(behind, since, until) / max(1, clients))
+            clients = (until.total - since.total).total() + open_weight * rounds / ROUNDS_MAX
+            return int(
+                100 * _count_failed_clients(services_by_check, since, until) / max(1, clients)
+            )
 
         bad_rounds = [
             index
             for index, pair in enumerate(pairwise(self._rounds))
-            if percent_failed(*pair) >= MANY_PERCENT
+            if percent_failed(*pair) >= FAILOVER_PERCENT
         ]
         outlasts_burst = bad_rounds and bad_rounds[-1] - bad_rounds[0] >= BURST_ROUNDS
         overall = percent_failed(first, last, len(self._rounds) - 1)
-        if outlasts_burst and overall >= MANY_PERCENT:
+        if outlasts_burst and overall >= FAILOVER_PERCENT:
             return worst, overall
         return worst, 0
 
-    def _serves_others(self, lost_services: set[str], affected_listeners: set[str]) -> bool:
+    def _serves_other_services(self, lost_services: set[str], affected_listeners: set[str]) -> bool:
         """Return whether other services get new requests, and have connections that a move cuts.
 
         Args:
@@ -299,11 +323,13 @@ class Demand:
         ):
             return False
         other_connections = sum(
-            count for service, count in self._connected.items() if service not in lost_services
+            count
+            for service, count in self._open_connections.items()
+            if service not in lost_services
         )
-        return other_connections > MONITORS_MAX and self._arrivals.would_cut_many()
+        return other_connections > MONITOR_CONNECTIONS_MAX and self._arrivals.would_cut_many()
 
-    def _has_parent_but(self, failing: Collection[_FailingCheck]) -> bool:
+    def _has_working_parent(self, failing: Collection[_FailingCheck]) -> bool:
         """Return whether some parent proxy is not among the failing checks."""
         listeners = self._serving.plane.settings.listeners
         urls = (
@@ -312,16 +338,18 @@ class Demand:
         return any((Check.PARENT, str(url)) not in failing for url in urls)
 
 
-def _victims(behind: Mapping[_FailingCheck, set[str]], since: _Counts, until: _Counts) -> int:
+def _count_failed_clients(
+    services_by_check: Mapping[_FailingCheck, set[str]], since: _Counts, until: _Counts
+) -> int:
     """Return how many clients have failed because of these checks, between two counts."""
     by_service = Counter[str]()
-    for (check, _), services in behind.items():
+    for (check, _), services in services_by_check.items():
         if check is Check.BACKEND:
             old = since.refused
             new = until.refused
         elif check is Check.BACKEND_NETWORK:  # Small answers do not show that large ones pass.
-            old = since.asked
-            new = until.asked
+            old = since.total
+            new = until.total
         else:
             old = since.failed
             new = until.failed
@@ -337,7 +365,7 @@ def _is_up(pool: Pool) -> bool:
 
 def _is_local(pool: Pool) -> bool:
     """Return whether a pool has only backends that the nodes do not share, such as local ones."""
-    return bool(pool.backends) and not any(map(is_shared, pool.backends.values()))
+    return bool(pool.backends) and not any(map(is_shared_backend, pool.backends.values()))
 
 
 def _networks(pool: Pool) -> Iterator[object]:

@@ -24,13 +24,13 @@ class GatewaySensor:
     The subject of each check, that is, the name under which it is reported, is `IPv4` or `IPv6`.
     """
 
-    def __init__(self, me: NodeName, interfaces: Interfaces, pings: Pings) -> None:
-        self._me = me
+    def __init__(self, node_name: NodeName, interfaces: Interfaces, pings: Pings) -> None:
+        self._node_name = node_name
         self._interfaces = interfaces
         self._pings = pings
         self._faults: dict[str, str] = {}
         """What is wrong with the default route of each IP version; empty if nothing is."""
-        self.silent: set[str] = set()
+        self.silent_routers: set[str] = set()
         """The IP versions whose router has stopped answering pings, but is still a known neighbour.
         """
 
@@ -38,7 +38,7 @@ class GatewaySensor:
         """Look up the default routes for replies from `hosts`; return the routers to ping."""
         routes: dict[str, DefaultRoute | None] = {}
         self._faults = {}
-        self.silent = set()
+        self.silent_routers = set()
         with suppress(OSError):  # The kernel cannot be asked, so nothing is known.
             for ip in map(ip_address, hosts):
                 if ip.is_loopback:
@@ -46,30 +46,35 @@ class GatewaySensor:
                 subject = f"IPv{ip.version}"
                 if routes.get(subject) is None:  # One route for each IP version is enough.
                     routes[subject] = self._interfaces.default_route(ip)
-            self._faults = {subject: self._fault(subject, routes[subject]) for subject in routes}
+            self._faults = {
+                subject: self._route_fault(subject, routes[subject]) for subject in routes
+            }
         for subject, fault in self._faults.items():
             if not fault:
                 self._pings.note_working(subject)
         return [route.scoped_gateway for route in routes.values() if route and route.gateway]
 
-    def _fault(self, subject: str, route: DefaultRoute | None) -> str:
-        """Return what is wrong with a default route; empty if nothing is. This updates `silent`."""
+    def _route_fault(self, subject: str, route: DefaultRoute | None) -> str:
+        """Return what is wrong with a default route; empty if nothing is.
+
+        This updates `silent_routers`.
+        """
         if route is None:
             return "it has no default route"
         state = self._pings.state(route.scoped_gateway)
         is_silent = state is PathState.SILENT
         if is_silent and route.gateway not in self._interfaces.neighbours(route.interface):
             return f"no router answers at {route.gateway}"
-        if not (state.is_broken and route.scoped_gateway in self._pings.worked):
+        if not (state.is_broken and route.scoped_gateway in self._pings.ever_worked):
             # A router that has never answered pings well may just ignore them.
             return ""
         if is_silent:
-            self.silent.add(subject)
+            self.silent_routers.add(subject)
         return f"{state} at {route.gateway}"
 
     def has_worked(self, subject: str) -> bool:
         """Return whether this node has ever had a working gateway for that IP version."""
-        return subject in self._pings.worked
+        return subject in self._pings.ever_worked
 
     def count_clients(self, subject: str, ports: Collection[int]) -> tuple[int, int]:
         """Sample the connections to `ports`; return (local clients, clients behind a router)."""
@@ -100,4 +105,4 @@ class GatewaySensor:
     def readings(self) -> Iterator[Reading]:
         """Yield the result for each version of IP with which this node serves clients."""
         for subject, fault in self._faults.items():
-            yield Reading(self._me, Check.GATEWAY, subject, bool(fault), detail=fault)
+            yield Reading(self._node_name, Check.GATEWAY, subject, bool(fault), detail=fault)

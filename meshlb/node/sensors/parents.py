@@ -20,7 +20,7 @@ from meshlb.node.serving import Serving
 from meshlb.outcomes import Reason, labels
 from meshlb.upstream.parent_proxies import PROBE_S, parents_of
 
-SUSPICIOUS: Final = labels(Reason.PARENT_FAILED, Reason.GAVE_UP, Reason.STILL_WAITING)
+PARENT_FAILURE_OUTCOMES: Final = labels(Reason.PARENT_FAILED, Reason.GAVE_UP, Reason.STILL_WAITING)
 """The outcomes of requests that suggest an unreachable parent."""
 
 
@@ -34,7 +34,7 @@ class ParentSensor:
         """The error of the latest probe of each parent that is being probed; empty if it passed."""
         self._due: set[Address] = set()
         self._failures = 0
-        """The total of requests with a `SUSPICIOUS` outcome, as last counted."""
+        """The total of requests with a `PARENT_FAILURE_OUTCOMES` outcome, as last counted."""
 
     async def run(self) -> None:
         """Probe the parents that may be unreachable, until cancelled."""
@@ -56,7 +56,7 @@ class ParentSensor:
                     row.clients
                     for counters in self._serving.listener_counters(listener.name)
                     for row in counters.outcome_rows()
-                    if row.reason in SUSPICIOUS
+                    if row.reason in PARENT_FAILURE_OUTCOMES
                 )
 
         failing_elsewhere = self._mesh.fitness.failing_elsewhere(Check.PARENT)

@@ -7,7 +7,7 @@ from typing import Final
 import trio
 
 from meshlb.bounded import keep_newest
-from meshlb.core.fitness.echoes import BURST, EchoRecord, PathState
+from meshlb.core.fitness.echoes import BURST_PINGS, EchoHistory, PathState
 from meshlb.net.sockets.echo import EchoSocket
 
 ANSWER_S_MIN: Final = 0.5
@@ -21,13 +21,13 @@ class Pings:
     """Pings machines, and keeps the state of the path to each of them.
 
     Attributes:
-        worked: an ordered set of all that has ever worked, also in earlier processes of this
+        ever_worked: an ordered set of all that has ever worked, also in earlier processes of this
             node: IP addresses, ports, and the subjects of checks, such as `IPv4`.
     """
 
     def __init__(self, worked: Iterable[str] = ()) -> None:
-        self.worked = dict.fromkeys(worked)
-        self._paths: dict[str, tuple[EchoSocket, EchoRecord]] = {}
+        self.ever_worked = dict.fromkeys(worked)
+        self._paths: dict[str, tuple[EchoSocket, EchoHistory]] = {}
         self._sent_at = trio.current_time()
 
     def state(self, ip: str) -> PathState:
@@ -49,14 +49,14 @@ class Pings:
                 self.note_working(ip)
         for ip in {*wanted} - self._paths.keys():
             with suppress(OSError):  # Without a socket, the path's state stays `UNSURE`.
-                self._paths[ip] = EchoSocket(ip), EchoRecord(has_worked=ip in self.worked)
+                self._paths[ip] = EchoSocket(ip), EchoHistory(has_worked=ip in self.ever_worked)
         for ip, (sock, record) in self._paths.items():
-            sock.send(BURST if record.is_in_doubt or ip in failing_elsewhere else 1)
+            sock.send(BURST_PINGS if record.needs_burst or ip in failing_elsewhere else 1)
         self._sent_at = trio.current_time()
 
     def note_working(self, target: str) -> None:
         """Remember that a machine, or a port of it, has answered well."""
-        keep_newest(self.worked, target, None, WORKED_MAX)
+        keep_newest(self.ever_worked, target, None, WORKED_MAX)
 
     def keep_only(self, wanted: Collection[str]) -> None:
         """Close the sockets to all machines that are not `wanted`."""

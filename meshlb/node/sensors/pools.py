@@ -32,18 +32,18 @@ STEADY_PROBES: Final = {Check.POOL: 3, Check.BACKEND: 10}
 """How many probes in a row a backend must pass, after a failure here, to be reported as passing. It
 may be failing at random, or the other node may not have noticed yet that it is back."""
 
-PORTION_MAX: Final = 500
+BATCH_MAX: Final = 500
 """About how many pools and backends are scanned at a time, so as not to hold up clients."""
 
 
-def portions(pools: Iterable[Pool]) -> Iterator[list[Pool]]:
-    """Yield `pools` in batches of about `PORTION_MAX`; the collection may change meanwhile."""
+def pool_batches(pools: Iterable[Pool]) -> Iterator[list[Pool]]:
+    """Yield `pools` in batches of about `BATCH_MAX`; the collection may change meanwhile."""
     batch = list[Pool]()
     size = 0
     for pool in list(pools):
         batch.append(pool)
         size += 1 + len(pool.backends)
-        if size >= PORTION_MAX:
+        if size >= BATCH_MAX:
             yield batch
             batch = []
             size = 0
@@ -59,38 +59,40 @@ class PoolSensor:
         self._mesh = mesh
         self._pools = pools
         self._watch = watch
-        self._portions: Iterator[list[Pool]] = iter(())
-        self._ailing: dict[PoolName, None] = {}
+        self._batches: Iterator[list[Pool]] = iter(())
+        self._failing_pools: dict[PoolName, None] = {}
         """An ordered set of the pools in which the scan has found a fault, the latest last."""
         self._reported: list[PoolName] = []
         """The pools whose faults are reported now."""
         self._replace_at = trio.current_time()
-        self._failing_elsewhere_at: dict[tuple[Check, str], float] = {}
+        self._failing_elsewhere_since: dict[tuple[Check, str], float] = {}
         """Since when each (check, subject) has been failing at another member."""
 
     def scan(self) -> None:
         """Look for faults in the next batch of pools."""
         pools = self._pools()
-        batch = next(self._portions, None)
+        batch = next(self._batches, None)
         if not batch:  # Start the next pass.
-            self._ailing = {name: None for name in self._ailing if name in pools}
-            self._portions = portions(pools.values())
-            batch = next(self._portions)
+            self._failing_pools = {name: None for name in self._failing_pools if name in pools}
+            self._batches = pool_batches(pools.values())
+            batch = next(self._batches)
         for pool in batch:
             # A quick test: a pool without backend errors, host names or discovery has no fault.
             is_plain = not any(
-                backend.reason or backend.is_named for backend in pool.backends.values()
+                backend.reason or backend.has_host_name for backend in pool.backends.values()
             )
-            if (is_plain and pool.settings.discover is None) or not any(self._faults(pool)):
-                self._ailing.pop(pool.name, None)
+            if (is_plain and pool.settings.discover is None) or not any(
+                self._failing_readings(pool)
+            ):
+                self._failing_pools.pop(pool.name, None)
             else:
-                self._ailing.setdefault(pool.name)
+                self._failing_pools.setdefault(pool.name)
         self._choose_reported()
 
     def _choose_reported(self) -> None:
         """Rotate newly failing pools into the report, slowly, as peers need seconds to reply."""
-        still_failing = [name for name in self._reported if name in self._ailing]
-        latest_failing = islice(reversed(self._ailing), SUBJECTS_MAX)
+        still_failing = [name for name in self._reported if name in self._failing_pools]
+        latest_failing = islice(reversed(self._failing_pools), SUBJECTS_MAX)
         now = trio.current_time()
         if now >= self._replace_at:
             newest = next(latest_failing, None)
@@ -104,37 +106,42 @@ class PoolSensor:
         pools = self._pools()
         now = trio.current_time()
         faults = [
-            fault for name in self._reported if name in pools for fault in self._faults(pools[name])
+            fault
+            for name in self._reported
+            if name in pools
+            for fault in self._failing_readings(pools[name])
         ]
-        previous = self._failing_elsewhere_at
-        self._failing_elsewhere_at = {}
+        previous = self._failing_elsewhere_since
+        self._failing_elsewhere_since = {}
         for check in (Check.POOL, Check.BACKEND, Check.RESOLVER):
             yield from islice((fault for fault in faults if fault.check is check), SUBJECTS_MAX)
             for subject in self._mesh.fitness.failing_elsewhere(check):
                 since = previous.get((check, subject), now)
-                self._failing_elsewhere_at[check, subject] = since
+                self._failing_elsewhere_since[check, subject] = since
                 # Each of these subjects begins with the name of its pool.
                 pool = pools.get(PoolName(subject.partition("/")[0]))
                 if pool is not None and self._passes(check, subject, pool, since):
                     yield Reading(self._mesh.name, check, subject, is_failing=False)
 
-    def _faults(self, pool: Pool) -> Iterator[Reading]:
+    def _failing_readings(self, pool: Pool) -> Iterator[Reading]:
         """Yield the failing readings of a pool: for its names, for all of it, and for backends."""
         me = self._mesh.name
-        serving = _wanted(pool)
-        failing = [backend for backend in serving if self._watch.prober.fails(backend)]
+        serving = _serving_backends(pool)
+        failing = [backend for backend in serving if self._watch.prober.fails_probes(backend)]
         if resolver_error := self._why_unresolved(pool):
             yield Reading(me, Check.RESOLVER, pool.name, detail=resolver_error)
         # All backends fail, or discovery has failed before it found any.
         if len(failing) == len(serving) and (failing or (resolver_error and not pool.backends)):
             yield Reading(me, Check.POOL, pool.name, detail=resolver_error or failing[0].reason)
         failing.sort(key=lambda backend: -backend.state_since)  # The latest failures first.
-        for backend in islice(filter(is_shared, failing), SUBJECTS_MAX):
+        for backend in islice(filter(is_shared_backend, failing), SUBJECTS_MAX):
             yield Reading(me, Check.BACKEND, _subject(pool, backend), detail=backend.reason)
 
     def _why_unresolved(self, pool: Pool) -> str:
         """Return why discovery or a backend's host name fails for a pool; empty if neither does."""
-        if (discovery := self._watch.discoverer.of(pool.name)) is not None and discovery.fault:
+        if (
+            discovery := self._watch.discoverer.state_of(pool.name)
+        ) is not None and discovery.fault:
             return discovery.fault
         return max(map(self._watch.resolver.fault, pool.backends.values()), default="")
 
@@ -142,11 +149,11 @@ class PoolSensor:
         """Return whether a check passes here that has been failing at another member `since`."""
         if check is Check.RESOLVER:
             has_names = pool.settings.discover or any(
-                backend.is_named for backend in pool.backends.values()
+                backend.has_host_name for backend in pool.backends.values()
             )
             return bool(has_names) and not self._why_unresolved(pool)
         if check is Check.POOL:
-            backends = [candidate for candidate in _wanted(pool) if candidate.healthy]
+            backends = [candidate for candidate in _serving_backends(pool) if candidate.healthy]
         else:
             # The subject is `POOL/NAME at ADDRESS`.
             named_backend = pool.backends.get(
@@ -157,21 +164,21 @@ class PoolSensor:
                 if named_backend and _subject(pool, named_backend) == subject
                 else []
             )
-        passes = self._watch.prober.passes
+        passes = self._watch.prober.passes_steadily
         steady_probes = STEADY_PROBES[check]
         return any(
-            passes(candidate, since=since, steady=steady_probes)
+            passes(candidate, since=since, steady_intervals=steady_probes)
             for candidate in backends[:SUBJECTS_MAX]
         )
 
 
-def _wanted(pool: Pool) -> list[Backend]:
+def _serving_backends(pool: Pool) -> list[Backend]:
     """Return the backends that should serve sessions: neither sorry servers nor in maintenance."""
     backends = (backend for backend in pool.backends.values() if backend.is_sticky)
     return [backend for backend in backends if backend.admin_state is not BackendState.MAINTENANCE]
 
 
-def is_shared(backend: Backend) -> bool:
+def is_shared_backend(backend: Backend) -> bool:
     """Return whether this node should reach a backend if other nodes do.
 
     That excludes backends on this machine, those in another zone, and standbys such as a database's

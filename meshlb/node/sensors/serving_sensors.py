@@ -7,7 +7,7 @@ failing can make this node hand work, such as its floating addresses, to a healt
 `core.fitness.checks` has the rules.
 
 A failover cuts connections, so some faults cause one only if they affect enough clients. `Demand`
-measures that share, and `Demand.weighed` adds it to the reading.
+measures that share, and `Demand.with_amount` adds it to the reading.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -28,8 +28,8 @@ from meshlb.net.sockets.tcp import is_ip
 from meshlb.net.sockets.tcp_connections import TcpActivity, activity_at
 from meshlb.node.redis_service import RedisService
 from meshlb.node.sensors.arrivals import ClientArrivals
-from meshlb.node.sensors.backend_network import BackendNetwork
-from meshlb.node.sensors.client_network import ClientNetwork
+from meshlb.node.sensors.backend_network import BackendNetworkSensor
+from meshlb.node.sensors.client_network import ClientNetworkSensor
 from meshlb.node.sensors.demand import Demand
 from meshlb.node.sensors.gateways import GatewaySensor
 from meshlb.node.sensors.parents import ParentSensor
@@ -53,34 +53,36 @@ class ServingSensors:
         serving: Serving,
         redis: RedisService,
         floating: FloatingAddresses,
-        pinged: Iterable[str],
+        ever_worked: Iterable[str],
     ) -> None:
-        """Create the sensors; `pinged` is the `Pings.worked` of the process before an upgrade."""
+        """Create the sensors; `ever_worked` is the `Pings.ever_worked` of the process before an upgrade."""
         self._mesh = mesh
         self._serving = serving
         self._redis = redis
         self._floating = floating
-        self.pings = Pings(pinged)
+        self.pings = Pings(ever_worked)
         self._pools = PoolSensor(mesh, lambda: serving.plane.pools, serving.plane.backend_watch)
         self._parents = ParentSensor(mesh, serving)
-        self._clients = ClientNetwork(mesh, floating, self.pings, self._listeners)
-        self._backends = BackendNetwork(mesh, serving, self.pings)
+        self._client_network = ClientNetworkSensor(
+            mesh, floating, self.pings, self._listener_addresses
+        )
+        self._backend_network = BackendNetworkSensor(mesh, serving, self.pings)
         self._interfaces = Interfaces()
         self._gateways = GatewaySensor(mesh.name, self._interfaces, self.pings)
         self._arrivals = ClientArrivals(
-            serving, redis, self._gateways, self._clients, self._sample_connections
+            serving, redis, self._gateways, self._client_network, self._sample_connections
         )
         self._demand = Demand(mesh.fitness, serving, self._gateways, self._arrivals)
-        self._unopened: list[Reading] = []
+        self._unopened_port_readings: list[Reading] = []
         """Warnings about listener ports that a firewall seems to block; they cause no failover."""
 
     async def run(self) -> None:
         """Measure until cancelled."""
-        self._mesh.fitness.add_sensor(lambda: map(self._demand.weighed, self._readings()))
+        self._mesh.fitness.add_sensor(lambda: map(self._demand.with_amount, self._readings()))
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(keep_running, "fitness checks", self._parents.run)
-                nursery.start_soon(keep_running, "fitness checks", self._clients.probe_ports)
+                nursery.start_soon(keep_running, "fitness checks", self._client_network.probe_ports)
                 await keep_running("fitness checks", alarms.repeat, self._tick)
         finally:
             self.pings.keep_only(())
@@ -94,7 +96,7 @@ class ServingSensors:
         except OSError:
             return []
 
-    def _listeners(self) -> list[Address]:
+    def _listener_addresses(self) -> list[Address]:
         """Return the TCP addresses at which other members should find this node accepting."""
         plane = self._serving.plane
         if not self._serving.accepting or plane.draining:
@@ -105,12 +107,12 @@ class ServingSensors:
         addresses = [
             address
             for name, address in plane.addresses.items()
-            if name in names and self._has_room(name)
+            if name in names and self._has_capacity(name)
         ]
         redis = [self._redis.address] if self._redis.address and self._redis.is_serving else []
         return redis + sorted(addresses, key=lambda address: address.port)
 
-    def _has_room(self, listener: str) -> bool:
+    def _has_capacity(self, listener: str) -> bool:
         """Return whether a listener is below its limits; a full one would fail the probes."""
         counters = self._serving.listener_counters(listener)
         return not any(
@@ -123,18 +125,18 @@ class ServingSensors:
         self._pools.scan()
         if self._sends_pings:
             # Other members reach these backend machines badly; ping them in bursts, to compare.
-            failing_elsewhere = self._backends.failing_elsewhere()
+            failing_elsewhere = self._backend_network.failing_elsewhere()
             routers = self._gateways.update(self._client_hosts())
             to_ping = {
-                *self._clients.update(),
-                *self._backends.update(),
+                *self._client_network.update(),
+                *self._backend_network.update(),
                 *routers,
                 *failing_elsewhere,
             }
             self.pings.tick(to_ping, failing_elsewhere)
             self._arrivals.update(self._mesh.fitness.own_failing_checks())
-            self._unopened = unopened_port_readings(
-                self._mesh.name, self._serving, self._clients, self._arrivals, self.pings
+            self._unopened_port_readings = unopened_port_readings(
+                self._mesh.name, self._serving, self._client_network, self._arrivals, self.pings
             )
         self._demand.update()
         return ROUND_S
@@ -164,14 +166,14 @@ class ServingSensors:
         A listener that only stops accepting to protect the reserve is busy, which is not a fault.
         """
         serving = self._serving
-        if descriptors.next_free() is None:
+        if descriptors.next_free_fd() is None:
             return True
         # All processes have stopped accepting at some listener, and one has used up its reserve.
         return any(
             sum(counters.full_by_descriptors for counters in serving.listener_counters(name))
             >= serving.accepting_processes
             for name in serving.plane.addresses
-        ) and any(map(descriptors.uses_last, serving.pids))
+        ) and any(map(descriptors.has_reached_fd_limit, serving.pids))
 
     def _readings(self) -> Iterator[Reading]:
         if not self._serving.accepting:
@@ -181,7 +183,7 @@ class ServingSensors:
         yield from self._pools.readings()
         yield from self._parents.readings()
         if self._sends_pings:
-            yield from self._clients.readings()
-            yield from self._unopened
-            yield from self._backends.readings()
+            yield from self._client_network.readings()
+            yield from self._unopened_port_readings
+            yield from self._backend_network.readings()
             yield from self._gateways.readings()

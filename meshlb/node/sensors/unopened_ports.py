@@ -15,18 +15,18 @@ from meshlb.model import NodeName
 from meshlb.net.addresses.interfaces import local_ips
 from meshlb.net.sockets.tcp_connections import recent_clients
 from meshlb.node.sensors.arrivals import ClientArrivals
-from meshlb.node.sensors.client_network import ClientNetwork
+from meshlb.node.sensors.client_network import ClientNetworkSensor
 from meshlb.node.sensors.pings import Pings
 from meshlb.node.serving import Serving
 
-_OWN_NAME: Final = ip_address("127.0.1.1")
+_DEBIAN_HOSTNAME_IP: Final = ip_address("127.0.1.1")
 """The address of the machine's name in Debian's /etc/hosts, which no interface lists."""
 
 
 def unopened_port_readings(
     node_name: NodeName,
     serving: Serving,
-    client_network: ClientNetwork,
+    client_network: ClientNetworkSensor,
     arrivals: ClientArrivals,
     pings: Pings,
 ) -> list[Reading]:
@@ -44,7 +44,7 @@ def unopened_port_readings(
             if listener.protocol != "udp" and listener.bind.port == port
             if ip_address(listener.bind.host).version == version
         ]
-        if not listeners or subject in pings.worked:
+        if not listeners or subject in pings.ever_worked:
             continue
         has_accepted = any(map(arrivals.has_new_client, listeners))
         if has_remote_client(network, port, has_accepted=has_accepted):
@@ -62,7 +62,7 @@ def has_remote_client(network: str, port: int, *, has_accepted: bool) -> bool:
     the port has just accepted a connection.
     """
     subnet = ip_network(network)
-    own_ips = {ip for ip in (*local_ips(), _OWN_NAME) if ip.version == subnet.version}
+    own_ips = {ip for ip in (*local_ips(), _DEBIAN_HOSTNAME_IP) if ip.version == subnet.version}
     try:
         if not recent_clients(own_ips, port):
             return has_accepted

@@ -22,62 +22,62 @@ from meshlb.net.start_progress import (
     has_supervisor,
 )
 
-WATCHDOG: Final = "WATCHDOG_USEC"
+WATCHDOG_VARIABLE: Final = "WATCHDOG_USEC"
 """The environment variable with the supervisor's watchdog interval, in microseconds."""
 
-WAITING_MAX: Final = 64
+QUEUED_MAX: Final = 64
 """The most queued messages; beyond that, the oldest is lost. A node sends a few in a minute."""
 
 _PART: Final = "messages to systemd"
 """The name under which a bug in this module is reported."""
 
-_queue: deque[bytes] = deque(maxlen=WAITING_MAX)
+_queue: deque[bytes] = deque(maxlen=QUEUED_MAX)
 
 
-def tell_ready() -> None:
+def notify_ready() -> None:
     """Report that the node serves clients, or has reloaded its configuration."""
     was_starting = not has_start_ended()
     end_extending()  # Stop asking for more time to start.
     _send("READY=1")
     if was_starting and watchdog_timeout_s():
         # Turn the watchdog on again, in case an earlier downgrade has turned it off.
-        _send(f"{WATCHDOG}={os.environ[WATCHDOG]}")
+        _send(f"{WATCHDOG_VARIABLE}={os.environ[WATCHDOG_VARIABLE]}")
 
 
-def tell_waiting(reason: str, *, again_s: float) -> None:
+def notify_waiting(reason: str, *, extend_s: float) -> None:
     """Report that the node is still starting, and waits for `reason`.
 
-    The supervisor extends the start timeout by `again_s`, whatever the unit says
+    The supervisor extends the start timeout by `extend_s`, whatever the unit says
     (`TimeoutStartSec`). To wait for longer, repeat the call within that time.
     """
-    _send(f"STATUS={reason}\nEXTEND_TIMEOUT_USEC={again_s * 1_000_000:.0f}")
+    _send(f"STATUS={reason}\nEXTEND_TIMEOUT_USEC={extend_s * 1_000_000:.0f}")
 
 
-def tell_waited() -> None:
+def notify_wait_ended() -> None:
     """Report that the node no longer waits."""
     _send("STATUS=")
 
 
-def tell_status(text: str) -> None:
+def notify_status(text: str) -> None:
     """Set the line that `systemctl status` shows."""
     _send(f"STATUS={text}")
 
 
-def tell_reloading() -> None:
-    """Report that the node is reloading its configuration, until `tell_ready`."""
+def notify_reloading() -> None:
+    """Report that the node is reloading its configuration, until `notify_ready`."""
     _send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1_000}")
 
 
-def tell_stopping() -> None:
+def notify_stopping() -> None:
     """Report that the node is stopping."""
     end_extending()
     _send("STOPPING=1")
     if watchdog_timeout_s():
         # Turn the watchdog off: a stop has its own time limit, which may be longer.
-        _send(f"{WATCHDOG}=0")
+        _send(f"{WATCHDOG_VARIABLE}=0")
 
 
-async def tell_main_process(pid: int) -> None:
+async def notify_main_pid(pid: int) -> None:
     """Report that `pid` is the main process now; return once the message is in systemd's queue.
 
     The caller has to wait for that: if the supervisor first noticed the end of this process, it
@@ -88,15 +88,15 @@ async def tell_main_process(pid: int) -> None:
 
 
 async def turn_watchdog_off() -> None:
-    """Turn the watchdog off until a restart, or until a new process calls `tell_ready`."""
+    """Turn the watchdog off until a restart, or until a new process calls `notify_ready`."""
     if watchdog_timeout_s():
         with contextlib.suppress(OSError), connect_to_supervisor() as sock:
-            await send_when_possible(sock, f"{WATCHDOG}=0".encode())
+            await send_when_possible(sock, f"{WATCHDOG_VARIABLE}=0".encode())
 
 
 def watchdog_timeout_s() -> float:
     """Return how long the supervisor waits for a sign of life; 0 if it expects none."""
-    timeout = os.environ.get(WATCHDOG, "")
+    timeout = os.environ.get(WATCHDOG_VARIABLE, "")
     return int(timeout) / 1_000_000 if timeout.isdecimal() and has_supervisor() else 0.0
 
 

@@ -11,10 +11,11 @@ then reach the successor in one of three ways:
 1. systemd is told that the successor is its main process, and the old process ends.
 2. Other supervisors cannot be told. So the old process stays, and stands in for the node: it
    forwards signals through a Unix socket (`channel`). Once its own work is done, it executes the
-   small program `stand_in`, which ends when the node does. Further upgrades pass the channel on.
+   small program `exec_stand_in`, which ends when the node does. Further upgrades pass the channel
+   on.
 3. systemd waits only for its own children. A node that a script or a release up to 0.2.0.dev0 has
    started becomes systemd's child only when its parent ends. In the interim, an extra process that
-   runs `stand_in` is systemd's main process.
+   runs `exec_stand_in` is systemd's main process.
 
 A supervisor may signal both a stand-in and the node, so one request to stop may arrive twice. Only
 a second signal from the same source means "stop at once".
@@ -40,7 +41,7 @@ from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.fd_passing import FdMessage
 from meshlb.net.start_progress import has_supervisor
 from meshlb.node.supervision import sd_notify, stand_in
-from meshlb.node.upgrade.new_program import PROGRAM, NewProgram, small_program
+from meshlb.node.upgrade.new_program import SOURCE_VARIABLE, NewProgram, helper_command
 from meshlb.records import dataclass
 
 QUEUED_MAX: Final = 16
@@ -60,10 +61,10 @@ REAP_EVERY_S: Final = 1.0
 
 _PART: Final = "signals"
 """The name under which a bug in this module is reported."""
-_PEEK: Final = os.WEXITED | os.WNOHANG | os.WNOWAIT
+_PEEK_AT_EXITED: Final = os.WEXITED | os.WNOHANG | os.WNOWAIT
 """The flags with which `waitid` names a child that has ended, without reaping it or blocking."""
 _MESSAGE_BYTES: Final = 16
-_PEER: Final = struct.Struct("iII")
+_UCRED: Final = struct.Struct("iII")
 """A `struct ucred`: the ids of a process, its user and its group."""
 _STAND_IN_SOURCE: Final = package_file(__package__, "stand_in.py").decode()
 """The source of `stand_in.py`, read at the start because an upgrade may replace the file."""
@@ -95,23 +96,25 @@ class SuccessorProcess:
             self.channel.send(bytes([number]))
 
     def _reap(self) -> None:
-        """Reap the children that have ended, except the node: `stand_in` needs its exit status."""
+        """Reap the children that have ended, except the node: `exec_stand_in` needs its exit status."""
         with contextlib.suppress(ChildProcessError):
             # An unread message is a new PID of the node, so it is not clear which child to spare.
-            while not _has_message(self.channel) and (ended := os.waitid(os.P_ALL, 0, _PEEK)):
+            while not _has_message(self.channel) and (
+                ended := os.waitid(os.P_ALL, 0, _PEEK_AT_EXITED)
+            ):
                 if ended.si_pid == self.pid:
                     return
                 os.waitpid(ended.si_pid, 0)
 
-    def stand_in(self) -> NoReturn:
+    def exec_stand_in(self) -> NoReturn:
         """Replace this process with a small program that ends when the node does."""
         log_output.drain()
         # The signals stay blocked until that program has installed its handlers.
-        signal.pthread_sigmask(signal.SIG_BLOCK, stand_in.FORWARDED)
+        signal.pthread_sigmask(signal.SIG_BLOCK, stand_in.FORWARDED_SIGNALS)
         os.set_inheritable(self.channel.fileno(), True)
         arguments = [str(self.channel.fileno()), str(self.pid)]
         try:
-            os.execve(sys.executable, small_program("stand-in", *arguments), _stand_in_env())
+            os.execve(sys.executable, helper_command("stand-in", *arguments), _stand_in_env())
         except OSError:  # The Python interpreter is gone from the disk, so run the code here.
             sys.exit(stand_in.main(*arguments))
 
@@ -127,20 +130,20 @@ class Supervision:
         """Store `signals`, the ones sent to this process; `run` starts to handle them."""
         self._signals = signals
         self._queue_sender, self.queue = trio.open_memory_channel[int](QUEUED_MAX)
-        self._stops_by: Counter[str] = Counter()
+        self._stops_by_source: Counter[str] = Counter()
         """How many stop signals each source has delivered."""
-        self._owes_stop = False
+        self._has_requeued_stop = False
         """Whether `requeue_stop` has put back a stop, which the successor has to get."""
-        self._distinct_stops = 0
+        self._stop_requests = 0
         """How many requests to stop there have been: the highest count of any one source."""
-        self._to_stand_in: socket.socket | None = None
+        self._stand_in_channel: socket.socket | None = None
         """The channel to the stand-in that the supervisor watches, if there is one."""
-        self._listening = trio.CancelScope()
-        """The scope of the task that reads `_to_stand_in`; a handover cancels it."""
+        self._stand_in_scope = trio.CancelScope()
+        """The scope of the task that reads `_stand_in_channel`; a handover cancels it."""
         self._nursery: trio.Nursery | None = None
         self._successor: SuccessorProcess | None = None
         """The new process, to which signals are forwarded until this one becomes its stand-in."""
-        self._to_interim: socket.socket | None = None
+        self._interim_channel: socket.socket | None = None
         """The channel to the interim stand-in, which is systemd's main process for now."""
 
     async def run(
@@ -163,7 +166,7 @@ class Supervision:
 
     def requeue_stop(self) -> None:
         """Put back a stop that the node received while paused, so that the successor gets it."""
-        self._owes_stop = True
+        self._has_requeued_stop = True
         with contextlib.suppress(trio.WouldBlock):
             self._queue_sender.send_nowait(signal.SIGTERM)
 
@@ -172,11 +175,11 @@ class Supervision:
 
         `source` is a label for the path by which the signal has come, used to recognise duplicates.
         """
-        if number in stand_in.STOPS:
-            self._stops_by[source] += 1
-            if self._stops_by[source] <= self._distinct_stops:
+        if number in stand_in.STOP_SIGNALS:
+            self._stops_by_source[source] += 1
+            if self._stops_by_source[source] <= self._stop_requests:
                 return  # Another source has reported the same signal.
-            self._distinct_stops += 1
+            self._stop_requests += 1
         if self._successor is not None:
             self._successor.forward(number)
             return
@@ -194,7 +197,7 @@ class Supervision:
 
     async def _listen_to_stand_in(self, channel: socket.socket) -> None:
         """Handle the signals that the stand-in forwards; if it dies, stop the node at once."""
-        with self._listening:
+        with self._stand_in_scope:
             await keep_running(_PART, self._dispatch_from, channel, "its stand-in")
             # The channel has closed. Whoever killed the stand-in wanted the node to stop, and may
             # start it again at once.
@@ -211,18 +214,18 @@ class Supervision:
         channel to it, and the second result is None. The key `stays` tells the new process whether
         the process at the other end of the channel remains as its stand-in.
         """
-        self._tell_interim(stand_in.UPGRADE_BEGUN)
-        if self._to_stand_in is not None:
-            self._listening.cancel()
-            return FdMessage("watched", {"stays": True}, [self._to_stand_in]), None
+        self._send_to_interim(stand_in.UPGRADE_BEGUN)
+        if self._stand_in_channel is not None:
+            self._stand_in_scope.cancel()
+            return FdMessage("watched", {"stays": True}, [self._stand_in_channel]), None
         own_end, other_end = _socket_pair()
         return FdMessage("watched", {"stays": not has_supervisor()}, [other_end]), own_end
 
     def abort_handover(self) -> None:
         """Resume after a failed handover to a new process."""
-        self._tell_interim(stand_in.UPGRADE_FAILED)
-        if self._to_stand_in is not None:
-            self._attach_stand_in(self._to_stand_in)
+        self._send_to_interim(stand_in.UPGRADE_FAILED)
+        if self._stand_in_channel is not None:
+            self._attach_stand_in(self._stand_in_channel)
 
     async def finish_handover(
         self, program: NewProgram, channel: socket.socket | None
@@ -242,10 +245,10 @@ class Supervision:
             # Way 1 of the diagram. The successor's parent is a small launcher, whose end makes the
             # successor a child of systemd.
             await program.orphan()
-            await sd_notify.tell_main_process(pid)
+            await sd_notify.notify_main_pid(pid)
             is_main_pid_set = True
         await program.adopt()  # This does nothing if the launcher is gone.
-        self._tell_interim(stand_in.UPGRADE_DONE)
+        self._send_to_interim(stand_in.UPGRADE_DONE)
 
         queued = self._take_queued_signals()
         if channel is None:
@@ -253,7 +256,7 @@ class Supervision:
             if signal.SIGHUP in queued:  # It came during the handover, and not via the stand-in.
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGHUP)
-            if self._owes_stop:
+            if self._has_requeued_stop:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGTERM)
             return None
@@ -284,13 +287,13 @@ class Supervision:
             async for number in self.queue:
                 if successor is not None:
                     successor.forward(number)
-                elif number in stand_in.STOPS:
+                elif number in stand_in.STOP_SIGNALS:
                     stop()
 
     async def leave_signals_to(self, successor: SuccessorProcess) -> None:
         """Forward all signals to `successor` without a task, because the tasks are about to end."""
         self._successor = successor
-        for number in stand_in.FORWARDED:
+        for number in stand_in.FORWARDED_SIGNALS:
             signal.signal(number, lambda received, _: successor.forward(received))
         # trio delivers the signals that it has already caught through the same queue as this
         # callback. So once the callback has run, they have been delivered.
@@ -307,11 +310,11 @@ class Supervision:
                 queued.append(self.queue.receive_nowait())
         return queued
 
-    def _tell_interim(self, message: bytes) -> None:
-        if self._to_interim is not None:
+    def _send_to_interim(self, message: bytes) -> None:
+        if self._interim_channel is not None:
             # The interim stand-in ends once this process is the main one.
             with contextlib.suppress(OSError):
-                self._to_interim.send(message)
+                self._interim_channel.send(message)
 
     # Taking over from the previous process ------------------------------------------------
 
@@ -330,18 +333,18 @@ class Supervision:
     @property
     def watched_pid(self) -> int:
         """The PID of the stand-in that the supervisor watches; 0 if it watches this process."""
-        if self._to_stand_in is None:
+        if self._stand_in_channel is None:
             return 0
-        credentials = self._to_stand_in.getsockopt(
-            socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size
+        credentials = self._stand_in_channel.getsockopt(
+            socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size
         )
-        pid, _uid, _gid = _PEER.unpack(credentials)
+        pid, _uid, _gid = _UCRED.unpack(credentials)
         return int(pid)
 
     def _attach_stand_in(self, channel: socket.socket) -> None:
         assert self._nursery is not None
-        self._to_stand_in = channel
-        self._listening = trio.CancelScope()
+        self._stand_in_channel = channel
+        self._stand_in_scope = trio.CancelScope()
         self._nursery.start_soon(run_once, _PART, self._listen_to_stand_in, channel)
 
     async def become_main(self, fallback_pid: int) -> None:
@@ -352,25 +355,25 @@ class Supervision:
         """
         assert self._nursery is not None
         if has_supervisor():
-            self._to_interim = await _start_interim(os.getpid(), fallback_pid=fallback_pid)
+            self._interim_channel = await _start_interim(os.getpid(), fallback_pid=fallback_pid)
             self._nursery.start_soon(
-                run_once, _PART, self._listen, self._to_interim, "the main process"
+                run_once, _PART, self._listen, self._interim_channel, "the main process"
             )
 
     def note_stopping(self) -> None:
         """Note that the node stops on purpose, so that systemd does not restart it."""
-        self._tell_interim(stand_in.STOPPING)
+        self._send_to_interim(stand_in.STOPPING)
 
     def note_takeover_final(self) -> None:
         """Note that the previous process can no longer continue as the node."""
-        self._tell_interim(stand_in.SETTLED)
+        self._send_to_interim(stand_in.SETTLED)
 
 
 async def _start_interim(node_pid: int, *, fallback_pid: int) -> socket.socket:
     """Start a stand-in as systemd's main process until the node can be it; return its channel."""
     own_end, other_end = _socket_pair()
     with other_end:
-        arguments = small_program(
+        arguments = helper_command(
             "stand-in", str(other_end.fileno()), str(node_pid), str(fallback_pid)
         )
         try:
@@ -390,7 +393,7 @@ async def _start_interim(node_pid: int, *, fallback_pid: int) -> socket.socket:
 
 
 def _stand_in_env() -> dict[str, str]:
-    return {**os.environ, PROGRAM: _STAND_IN_SOURCE}
+    return {**os.environ, SOURCE_VARIABLE: _STAND_IN_SOURCE}
 
 
 def _socket_pair() -> tuple[socket.socket, socket.socket]:

@@ -24,13 +24,13 @@ import sys
 import time
 from types import FrameType
 
-FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
-STOPS = (signal.SIGTERM, signal.SIGINT)
+FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 POLL_S = 0.05
 """How often to check the node's parent process."""
 
-LATE_S = 1.0
+LATE_SIGNAL_S = 1.0
 """How long systemd may go on signalling the old main process after a new one was named."""
 
 ORPHANED_S_MAX = 5.0
@@ -60,27 +60,27 @@ def adopt_orphans(*, wanted: bool = True) -> None:
 class StandIn:
     """Forwards signals to the node, and waits for it. A process has only one instance."""
 
-    def __init__(self, channel: socket.socket, node: int) -> None:
+    def __init__(self, channel: socket.socket, node_pid: int) -> None:
         """Begin to forward signals to the node.
 
         `channel` leads to the node's process, unless that runs a release up to 0.2.0.dev0.
         """
         channel.setblocking(True)
         self._channel = channel
-        self._node = node
-        self._is_to_stop = False
+        self._node_pid = node_pid
+        self._is_stop_requested = False
         """Whether the node was asked to stop, so that its end is not a failure."""
-        for number in FORWARDED:
+        for number in FORWARDED_SIGNALS:
             signal.signal(number, self._forward)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
 
     def _forward(self, number: int, frame: FrameType | None) -> None:
-        self._is_to_stop = self._is_to_stop or number in STOPS
+        self._is_stop_requested = self._is_stop_requested or number in STOP_SIGNALS
         try:
             self._channel.send(bytes([number]))
         except OSError:  # The channel is closed, so send the signal itself.
             with contextlib.suppress(ProcessLookupError):
-                os.kill(self._node, number)
+                os.kill(self._node_pid, number)
 
     def wait(self) -> int:
         """Return the exit status of the node once it has ended.
@@ -100,16 +100,18 @@ class StandIn:
         reap(signal.SIGCHLD, None)
         # This loop ends when the node closes the channel.
         while message := self._next_message():
-            self._node = int.from_bytes(message, "big")
+            self._node_pid = int.from_bytes(message, "big")
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
         wait_status = (
-            reaped_statuses[self._node]
-            if self._node in reaped_statuses
-            else _wait_status(self._node)
+            reaped_statuses[self._node_pid]
+            if self._node_pid in reaped_statuses
+            else _wait_status(self._node_pid)
         )
         if wait_status is None:
-            return 0 if self._is_to_stop else 1  # A failure makes the supervisor restart the node.
+            return (
+                0 if self._is_stop_requested else 1
+            )  # A failure makes the supervisor restart the node.
         exit_code = os.waitstatus_to_exitcode(wait_status)
         # Death by signal N gives the code -N. Report it as 128 + N, as a shell does.
         return exit_code if exit_code >= 0 else 128 - exit_code
@@ -131,34 +133,36 @@ class StandIn:
 
         is_upgrading = False
         while True:
-            node_parent_pid = _parent(self._node)
+            node_parent_pid = _parent(self._node_pid)
             while message := self._next_message(socket.MSG_DONTWAIT):
                 if message == UPGRADE_DONE:
                     return 0
                 if message == SETTLED:
                     fallback_pid = 0
                 elif message == STOPPING:
-                    self._is_to_stop = True
+                    self._is_stop_requested = True
                 elif message == UPGRADE_FAILED:
                     # The stand-in of the failed process makes the node the main process, as its
                     # fallback. Wait for that, and then take the role back.
-                    time.sleep(LATE_S)
+                    time.sleep(LATE_SIGNAL_S)
                     _set_main_pid(os.getpid())
                 is_upgrading = message == UPGRADE_BEGUN
 
             if not node_parent_pid:  # The node has ended.
                 break
-            if node_parent_pid == supervisor_pid and not (self._is_to_stop or is_upgrading):
+            if node_parent_pid == supervisor_pid and not (self._is_stop_requested or is_upgrading):
                 # The node is a child of systemd now. Stay a little, to forward late signals.
-                _set_main_pid(self._node)
-                time.sleep(LATE_S)
-                if not self._is_to_stop:
+                _set_main_pid(self._node_pid)
+                time.sleep(LATE_SIGNAL_S)
+                if not self._is_stop_requested:
                     return 0
             time.sleep(POLL_S)
 
         if fallback_pid:
             _set_main_pid(fallback_pid)
-        return 0 if self._is_to_stop else 1  # A failure makes systemd restart a node that has died.
+        return (
+            0 if self._is_stop_requested else 1
+        )  # A failure makes systemd restart a node that has died.
 
     def _next_message(self, flags: int = 0) -> bytes:
         """Return the next message of the node; empty if there is none.

@@ -87,8 +87,8 @@ class _Feeder:
         """The CPU time that the event loop's thread had used by then."""
         self._busy_s = 0.0
         """The total time for which that thread had run or waited for a CPU, at the last check."""
-        self._schedstat: int | None = None
-        self._loop_clock = time.pthread_getcpuclockid(threading.get_ident())
+        self._schedstat_fd: int | None = None
+        self._loop_cpu_clock = time.pthread_getcpuclockid(threading.get_ident())
         self._has_ended = threading.Event()
 
     async def run(self) -> None:
@@ -120,11 +120,11 @@ class _Feeder:
             with Contained("watchdog"), suppress(OSError):
                 # The cheaper check comes first: after each system call, this thread has to wait for
                 # the GIL.
-                if self._has_computed(pause_s) or self._may_block():
+                if self._was_busy(pause_s) or self._may_block():
                     self._sock.send(_ALIVE)
             self._has_ended.wait(pause_s)
-        if self._schedstat is not None:
-            os.close(self._schedstat)
+        if self._schedstat_fd is not None:
+            os.close(self._schedstat_fd)
 
     def _may_block(self) -> bool:
         """Return whether the loop has a good reason to block: a handover or a stalled disk."""
@@ -133,25 +133,26 @@ class _Feeder:
         if self._is_handing_over():
             return True
         # The loop may wait for another thread, which holds a store's lock while it writes.
-        return waits_for_disk(os.getpid()) and not self._is_endless()
+        return waits_for_disk(os.getpid()) and not self._is_step_endless()
 
-    def _is_endless(self) -> bool:
-        step_s = time.clock_gettime(self._loop_clock) - self._fed_at_cpu_s
+    def _is_step_endless(self) -> bool:
+        step_s = time.clock_gettime(self._loop_cpu_clock) - self._fed_at_cpu_s
         return step_s > STEP_FRACTION_MAX * self._timeout_s
 
-    def _has_computed(self, pause_s: float) -> bool:
+    def _was_busy(self, pause_s: float) -> bool:
         """Return whether the loop was busy since the last call, unless it seems endless."""
-        if self._schedstat is None:  # It stays open, as no descriptor may be free later.
-            self._schedstat = os.open("/proc/self/schedstat", os.O_RDONLY)
+        if self._schedstat_fd is None:  # It stays open, as no descriptor may be free later.
+            self._schedstat_fd = os.open("/proc/self/schedstat", os.O_RDONLY)
         try:
             # The first two fields are the main thread's time on a CPU, and its time waiting for
             # one.
-            times_ns = os.pread(self._schedstat, _SCHEDSTAT_BYTES, 0).split()[:2]
+            times_ns = os.pread(self._schedstat_fd, _SCHEDSTAT_BYTES, 0).split()[:2]
         except OSError:
             return False
         cpu_s, queued_s = (int(time_ns) / 1e9 for time_ns in times_ns)
         previous_busy_s = self._busy_s
         self._busy_s = cpu_s + queued_s
         return (
-            self._busy_s - previous_busy_s >= BUSY_FRACTION_MIN * pause_s and not self._is_endless()
+            self._busy_s - previous_busy_s >= BUSY_FRACTION_MIN * pause_s
+            and not self._is_step_endless()
         )

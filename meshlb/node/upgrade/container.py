@@ -15,9 +15,9 @@ import os
 from pathlib import Path
 from typing import Final
 
-FIRST: Final = 1
+INIT_PID: Final = 1
 
-WAITING: Final = frozenset(
+WRAPPERS: Final = frozenset(
     {
         *("tini", "docker-init", "dumb-init", "catatonit", "tini-static", "podman-init"),
         *("su", "sudo", "doas", "runuser", "timeout", "strace"),
@@ -27,7 +27,7 @@ WAITING: Final = frozenset(
 
 SHELLS: Final = frozenset({"sh", "ash", "bash", "busybox", "dash", "ksh", "mksh", "zsh"})
 
-PAUSE: Final = "pause"
+PAUSE_PROGRAM: Final = "pause"
 """PID 1 of a pod whose containers share a PID namespace; each of them still stops on its own."""
 
 PROC: Final = Path("/proc")
@@ -36,16 +36,16 @@ PROC: Final = Path("/proc")
 def ends_its_container(proc: Path = PROC) -> bool:
     """Return whether everything else in this container stops with this process."""
     pid = os.getpid()
-    if pid == FIRST:
+    if pid == INIT_PID:
         return True
     try:
         # The container stops if each ancestor, up to PID 1, exits with its child.
-        while (pid := _parent(proc, pid)) != FIRST:
+        while (pid := _parent(proc, pid)) != INIT_PID:
             if not pid:  # The chain was started from outside the namespace.
-                return _command(proc, FIRST)[0] == PAUSE
-            if not _only_waits(*_command(proc, pid)):
+                return _command(proc, INIT_PID)[0] == PAUSE_PROGRAM
+            if not _exits_with_child(*_command(proc, pid)):
                 return False
-        return _only_waits(*_command(proc, FIRST))
+        return _exits_with_child(*_command(proc, INIT_PID))
     except (OSError, ValueError, IndexError):
         return False  # The processes of other users are hidden here.
 
@@ -63,8 +63,8 @@ def _command(proc: Path, pid: int) -> tuple[str, list[str]]:
     return os.path.basename(words[0]), words[1:]
 
 
-def _only_waits(program: str, arguments: list[str]) -> bool:
-    return program in WAITING or (program in SHELLS and any(map(_is_script, arguments)))
+def _exits_with_child(program: str, arguments: list[str]) -> bool:
+    return program in WRAPPERS or (program in SHELLS and any(map(_is_script, arguments)))
 
 
 def _is_script(argument: str) -> bool:

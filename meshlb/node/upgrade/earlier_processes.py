@@ -36,8 +36,13 @@ from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.context.pins_during_upgrade import PinQuery
 from meshlb.proxy.data_plane.cutting_off import CutOffServer
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
-from meshlb.proxy.logs.request_counts import still_there
-from meshlb.proxy.upgrade.staying_connections import BackendRef, Fingerprints, LoginTerms, judge
+from meshlb.proxy.logs.request_counts import without_removed_backends
+from meshlb.proxy.upgrade.staying_connections import (
+    BackendRef,
+    Fingerprints,
+    LoginTerms,
+    decide_access,
+)
 from meshlb.tunnel.room_register import RoomBackend, RoomReport
 from meshlb.upstream.backend import ALL_ADDRESSES, Backend
 from meshlb.wire.topics import PayloadCodec, pack
@@ -70,10 +75,10 @@ EXIT_S_MAX: Final = 5.0
 After that it is assumed to hang, and is killed.
 """
 
-KEYS_PER_TURN_MAX: Final = 256
+PINS_PER_BATCH_MAX: Final = 256
 """The most pins that are renewed before other tasks may run."""
 
-_ROOMS: Final = PayloadCodec(RoomReport)
+_ROOM_REPORT_CODEC: Final = PayloadCodec(RoomReport)
 
 _PART: Final = "earlier processes"
 """The name under which a bug in this module is reported."""
@@ -87,7 +92,7 @@ class EarlierProcessRecord:
     Attributes:
         pid: its process id; 0 before its first message.
         version: the release of its program.
-        since: when it was replaced, in seconds of the monotonic clock.
+        replaced_at: when it was replaced, in seconds of the monotonic clock.
         listeners: for each listener, the number of its clients and the number of its tunnels.
         websockets: the number of its WebSockets; 0 if its release does not report it.
         tunnels_of: the same for its other tunnels, by `ConnectionKind`.
@@ -100,14 +105,15 @@ class EarlierProcessRecord:
         long_lived_clients: its tunnels and long requests by local address, as of its last answer.
         needs_review: whether its clients have to be checked again, because a slow password check
             has failed since the last access decisions were sent to it.
-        gone_by: when it must have exited, on the monotonic clock; infinite until it is told to end.
+        exit_deadline: when it must have exited, on the monotonic clock; infinite until it is told
+            to end.
     """
 
     def __init__(self, channel: ControlChannel) -> None:
         self.channel = channel
         self.pid = 0
         self.version = ""
-        self.since = time.monotonic()
+        self.replaced_at = time.monotonic()
         self.listeners: dict[str, tuple[int, int]] = {}
         self.websockets = 0
         self.tunnels_of = Counter[str]()
@@ -117,7 +123,7 @@ class EarlierProcessRecord:
         self.logins: list[LoginTerms] = []
         self.answers: dict[int, bool] = {}
         self.long_lived_clients: dict[str, int] = {}
-        self.gone_by = math.inf
+        self.exit_deadline = math.inf
         self.needs_review = False
 
     @property
@@ -128,9 +134,9 @@ class EarlierProcessRecord:
     @property
     def is_stopping(self) -> bool:
         """Whether it was told to end."""
-        return self.gone_by < math.inf
+        return self.exit_deadline < math.inf
 
-    def note_holding(self, payload: Mapping[str, Any]) -> None:
+    def update_connections(self, payload: Mapping[str, Any]) -> None:
         """Store the payload of the message `holding`, which lists the process's connections."""
         self.listeners = {
             str(name): (int(clients), int(tunnels))
@@ -160,17 +166,21 @@ class EarlierProcessRecord:
 
     def close_rooms(self, room_backends: Sequence[RoomBackend]) -> None:
         """Tell the process to close its connections of these rooms (shared sessions)."""
-        if self.channel.has_room:  # The queue of a process that hangs fills up.
+        if self.channel.has_capacity:  # The queue of a process that hangs fills up.
             self.channel.put("close_rooms", places=room_backends)
 
     def stop(self, within_s: float) -> None:
         """Tell the process to end its connections."""
-        self.gone_by = min(self.gone_by, time.monotonic() + within_s + EXIT_S_MAX)
+        self.exit_deadline = min(self.exit_deadline, time.monotonic() + within_s + EXIT_S_MAX)
         self.channel.put("stop", within_s=within_s)
 
-    async def introduce(self, sock: socket.socket) -> None:
+    async def send_hello_for(self, sock: socket.socket) -> None:
         """Write a `hello` on the process's behalf into `sock`, as a hung one would send none."""
-        payload = {"pid": self.pid, "version": self.version, "age_s": time.monotonic() - self.since}
+        payload = {
+            "pid": self.pid,
+            "version": self.version,
+            "age_s": time.monotonic() - self.replaced_at,
+        }
         channel = FdChannel(sock.dup())
         with contextlib.closing(channel), contextlib.suppress(HandOverError):
             await channel.send(FdMessage("hello", payload))
@@ -202,26 +212,28 @@ class EarlierProcesses:
         self.watched_pid = 0
         self._connections: dict[str, int] = {}
         """The connections at each listener, as last passed to `on_connections`."""
-        self._entered: Counter[Backend] = Counter()
-        """How many connections `_count` has added to each backend for the earlier processes."""
-        self._counted = WorkerCounters()
+        self._added_to_backends: Counter[Backend] = Counter()
+        """How many connections `_update_connection_counts` has added to each backend for the
+        earlier processes.
+        """
+        self._reported_counters = WorkerCounters()
         """The sum of the counters that earlier processes have reported, including ended ones."""
         self._fingerprints = Fingerprints()
-        self._numbers = itertools.count()
+        self._query_numbers = itertools.count()
         self._nursery: trio.Nursery | None = None
-        self._has_some = trio.Event()
+        self._has_processes = trio.Event()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve the earlier processes until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             while True:
-                await self._has_some.wait()
+                await self._has_processes.wait()
                 await trio.sleep(CHECK_EVERY_S)
                 with Contained(_PART):
-                    self._check()
+                    self._check_processes()
                 if not self.all:
-                    self._has_some = trio.Event()
+                    self._has_processes = trio.Event()
 
     def adopt(self, sock: socket.socket) -> None:
         """Take ownership of `sock`, the control channel to an earlier process, and serve it."""
@@ -229,9 +241,9 @@ class EarlierProcesses:
         process = EarlierProcessRecord(ControlChannel(sock))
         self.all.append(process)
         self.has_had_any = True
-        self._plane.access_review.on_expiry = self._review
+        self._plane.access_review.on_certificate_expiry = self._recheck_access
         self._plane.cut_offs.on_cut_off = self._cut_off
-        self._has_some.set()
+        self._has_processes.set()
         # The first message also promises that this process answers queries about pins.
         process.channel.put("review", answers_questions=True)
         self._nursery.start_soon(run_once, _PART, self._serve, process)
@@ -242,7 +254,7 @@ class EarlierProcesses:
         self.all.remove(process)
         # An empty first report withdraws all that the process has reported.
         self.on_rooms(process, RoomReport(is_first=True, rows=()))
-        self._count()
+        self._update_connection_counts()
 
     async def _handle(self, process: EarlierProcessRecord, message: FdMessage) -> None:
         message.close()  # None of these messages needs its sockets.
@@ -251,29 +263,31 @@ class EarlierProcesses:
             case "hello":
                 process.pid = int(payload["pid"])
                 process.version = str(payload["version"])
-                process.since = time.monotonic() - float(payload["age_s"])
+                process.replaced_at = time.monotonic() - float(payload["age_s"])
             case "holding":  # The connections that it has now.
-                process.note_holding(payload)
-                self._count()
+                process.update_connections(payload)
+                self._update_connection_counts()
             case "counted":  # By how much its counters have grown.
-                self._counted.retire(WorkerCounters.unpack_known(payload["counts"]))
+                self._reported_counters.retire(WorkerCounters.unpack_known(payload["counts"]))
             case "sessions":  # The pins that its connections still use.
                 for number, (key, ttl_s) in enumerate(payload["keys"], 1):
                     ttl_s = min(float(ttl_s), LIFETIME_S_MAX)
                     self._plane.tunnels.renew_pins(SessionKey(key), ttl_s)
-                    if number % KEYS_PER_TURN_MAX == 0:
+                    if number % PINS_PER_BATCH_MAX == 0:
                         await trio.lowlevel.checkpoint()
             case "rooms":
                 report = payload["is_first"], payload["rows"], payload.get("writing", ())
                 # Packing and unpacking the report makes the codec check its types.
-                self.on_rooms(process, _ROOMS.unpack(pack(report)))
+                self.on_rooms(process, _ROOM_REPORT_CODEC.unpack(pack(report)))
             case "questions":  # Its claims and look-ups of pins.
                 assert self._nursery is not None
                 queries = unpack_queries(payload["questions"])
-                self._nursery.start_soon(run_once, _PART, self._answer, process, queries)
+                self._nursery.start_soon(
+                    run_once, _PART, self._answer_pin_queries, process, queries
+                )
             case "judge":  # It asks whether the current access rules admit its clients.
                 access_decisions = [
-                    judge(
+                    decide_access(
                         self._plane,
                         listener,
                         ClientCredentials.unpack(packed_credentials),
@@ -287,15 +301,17 @@ class EarlierProcesses:
                 keep_newest(process.answers, number, bool(payload["is_busy"]), ANSWERS_MAX)
                 process.long_lived_clients = payload.get("lasting", process.long_lived_clients)
 
-    async def _answer(self, process: EarlierProcessRecord, queries: dict[int, PinQuery]) -> None:
+    async def _answer_pin_queries(
+        self, process: EarlierProcessRecord, queries: dict[int, PinQuery]
+    ) -> None:
         await self._plane.accepting.wait()  # Before that, the table may not be in sync.
-        process.channel.put("pins", answers=await answer_queries(self._plane.table, queries))
+        process.channel.put("pins", answers=await answer_queries(self._plane.stick_table, queries))
 
-    def _check(self) -> None:
+    def _check_processes(self) -> None:
         """Enforce the time limits of the earlier processes, and the validity of their logins."""
         node_settings = self._plane.settings.node
         for process in self.all:
-            if time.monotonic() >= process.gone_by:
+            if time.monotonic() >= process.exit_deadline:
                 self._kill(process)
             elif process.needs_review:
                 process.needs_review = False
@@ -304,10 +320,10 @@ class EarlierProcesses:
         # The newest come first, so that the oldest are the ones beyond `PROCESSES_MAX`.
         lingering = sorted(
             (process for process in self.all if not process.is_stopping),
-            key=lambda process: -process.since,
+            key=lambda process: -process.replaced_at,
         )
         for rank, process in enumerate(lingering):
-            age_s = time.monotonic() - process.since
+            age_s = time.monotonic() - process.replaced_at
             has_timed_out = age_s >= node_settings.linger_timeout_s
             # Wait for its `hello`, which has its PID and age, but not forever: it may never come.
             may_be_stopped = process.pid or age_s >= EXIT_S_MAX
@@ -322,13 +338,13 @@ class EarlierProcesses:
             invalid_logins = [
                 login
                 for login in process.logins
-                if not login.hold_in(self._plane, self._fingerprints)
+                if not login.still_hold_in(self._plane, self._fingerprints)
             ]
             if invalid_logins and process.channel.is_flushed:
                 process.channel.put("dismiss", logins=invalid_logins)
 
-        self._count()  # Backends may have been discovered.
-        for backend in self._entered:
+        self._update_connection_counts()  # Backends may have been discovered.
+        for backend in self._added_to_backends:
             # Repeat the command to reset connections: a process may have missed it, or may still
             # have been connecting.
             if backend.is_cut_off:
@@ -351,7 +367,7 @@ class EarlierProcesses:
 
     # Counting
 
-    def _count(self) -> None:
+    def _update_connection_counts(self) -> None:
         """Add the connections of earlier processes to the counts of backends and listeners."""
         at_backends: Counter[Backend] = Counter()
         at_listeners: Counter[str] = Counter()
@@ -367,31 +383,33 @@ class EarlierProcesses:
                     at_backends[backend] += count
 
         # Apply only the difference from the last call, one connection at a time.
-        for backend in (at_backends - self._entered).elements():
+        for backend in (at_backends - self._added_to_backends).elements():
             backend.enter()
-        for backend in (self._entered - at_backends).elements():
+        for backend in (self._added_to_backends - at_backends).elements():
             backend.leave()
-        self._entered = at_backends
+        self._added_to_backends = at_backends
 
         if at_listeners != self._connections:
             self._connections = dict(at_listeners)
             self.on_connections(self._connections)
 
-    def counted(self) -> WorkerCounters:
+    def reported_counters(self) -> WorkerCounters:
         """Return the earlier processes' counters for listeners and backends that still exist."""
-        self._plane.stats.forget_removed(self._counted.proxy)
-        return total([self._counted])  # A copy, which the caller may change.
+        self._plane.stats.forget_removed(self._reported_counters.proxy)
+        return total([self._reported_counters])  # A copy, which the caller may change.
 
     def counters(self) -> WorkerCounters:
-        """Return `counted`, plus the connections that earlier processes have open."""
-        counters = self.counted()
+        """Return `reported_counters`, plus the connections that earlier processes have open."""
+        counters = self.reported_counters()
         for process in self.all:
             counters.websockets += process.websockets
             counters.tunnels_of += process.tunnels_of
             for name, (clients, tunnels) in process.listeners.items():
                 counters.proxy.listeners.setdefault(name, ListenerCounters()).connections += clients
                 counters.tunnels += tunnels
-            for backend_label, count in still_there(process.waiting, self._plane.pools).items():
+            for backend_label, count in without_removed_backends(
+                process.waiting, self._plane.pools
+            ).items():
                 counters.proxy.queues.setdefault(backend_label, QueueCounters()).waiting += count
         return counters
 
@@ -399,12 +417,12 @@ class EarlierProcesses:
 
     def follow_settings(self) -> None:
         """Apply new settings of the data plane to the connections of earlier processes."""
-        self._count()
+        self._update_connection_counts()
         if self._connections:
             self.on_connections(self._connections)  # There may be new listeners.
-        self._review()
+        self._recheck_access()
 
-    def _review(self) -> None:
+    def _recheck_access(self) -> None:
         """Make all earlier processes ask again whether the access rules admit their clients."""
         for process in self.all:
             process.channel.put("review")
@@ -446,11 +464,11 @@ class EarlierProcesses:
 
     async def ask(self, what: str, *, timeout_s: float, **payload: Any) -> bool:
         """Send the query `what` to all earlier processes; return whether any answers "busy"."""
-        number = next(self._numbers)
+        number = next(self._query_numbers)
         recipients = list(self.all)
         for process in recipients:
             process.channel.put(what, number=number, **payload)
-        await _until(
+        await _poll_until(
             lambda: all(
                 number in recipient.answers or recipient not in self.all for recipient in recipients
             ),
@@ -462,7 +480,7 @@ class EarlierProcesses:
         """Make earlier processes close their connections, and kill those left on time-out."""
         for process in self.all:
             process.stop(timeout_s * (1 - EXIT_FRACTION))
-        await _until(lambda: not self.all, timeout_s=timeout_s + ANSWER_S_MAX)
+        await _poll_until(lambda: not self.all, timeout_s=timeout_s + ANSWER_S_MAX)
         for process in self.all:
             self._kill(process)
 
@@ -474,10 +492,12 @@ class EarlierProcesses:
         sockets = []
         for process in list(self.all):
             ours, theirs = socket.socketpair()
-            await process.introduce(theirs)
+            await process.send_hello_for(theirs)
             process.channel.put("next", theirs)
             sockets.append(ours)
-        await _until(lambda: all(p.channel.is_flushed for p in self.all), timeout_s=ANSWER_S_MAX)
+        await _poll_until(
+            lambda: all(p.channel.is_flushed for p in self.all), timeout_s=ANSWER_S_MAX
+        )
         return sockets
 
     async def release(self) -> None:
@@ -485,10 +505,10 @@ class EarlierProcesses:
         self.on_connections = lambda connections: None
         for process in self.all:
             process.channel.close()
-        await _until(lambda: not self.all, timeout_s=ANSWER_S_MAX)
+        await _poll_until(lambda: not self.all, timeout_s=ANSWER_S_MAX)
 
 
-async def _until(condition: Callable[[], bool], *, timeout_s: float) -> None:
+async def _poll_until(condition: Callable[[], bool], *, timeout_s: float) -> None:
     with trio.move_on_after(timeout_s):
         while not condition():  # noqa: ASYNC110 - it depends on many processes
             await trio.sleep(POLL_S)

@@ -35,7 +35,7 @@ class NodeState(NamedTuple):
     backends: Mapping[str, Any] | None = None
     """The addresses and the health of backends, see `upstream.upgrade`; None if unknown."""
     admitted: Sequence[bytes] = ()
-    """How much of their rate limits clients have used up; see `Limits.known`."""
+    """How much of their rate limits clients have used up; see `Limits.snapshot`."""
     redis: dict[str, Any] | None = None
     """What Redis clients share, such as scripts; None if there was no such service."""
     reloads: Sequence[int] = (0, 0)
@@ -65,7 +65,7 @@ class NodeState(NamedTuple):
     used_addresses: Sequence[str] = ()
     """The floating addresses at which this node may have connections, even after a lapsed lease."""
 
-    def members_by(self, now: float) -> dict[NodeName, float]:
+    def members_on_clock(self, now: float) -> dict[NodeName, float]:
         """Return `members` with their times converted to another clock, which now shows `now`."""
         offset_s = time.monotonic() - now
         return {name: since - offset_s for name, since in self.members.items()}

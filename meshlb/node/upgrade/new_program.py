@@ -23,10 +23,10 @@ from meshlb.node.supervision import stand_in
 EXIT_S_MAX: Final = 0.5
 """How long a program that has failed may take to exit on its own, before it is killed."""
 
-PROGRAM: Final = "MESHLB_PROGRAM"
-"""The environment variable that holds the source code which `small_program` runs."""
+SOURCE_VARIABLE: Final = "MESHLB_PROGRAM"
+"""The environment variable that holds the source code which `helper_command` runs."""
 
-_LAUNCHER: Final = """
+_LAUNCHER_SOURCE: Final = """
 import os, sys
 line, passed, *argv = sys.argv[1:]
 os.set_inheritable(int(line), False)
@@ -61,12 +61,12 @@ def upgrade_command() -> list[str]:
         return [sys.executable, *sys.orig_argv[1:]]
 
 
-def small_program(role: str, *arguments: str) -> list[str]:
-    """Return a command that runs the Python source in the environment variable `PROGRAM`.
+def helper_command(role: str, *arguments: str) -> list[str]:
+    """Return a command that runs the Python source in the environment variable `SOURCE_VARIABLE`.
 
     Process lists such as `ps` show `role` and the arguments, and not the whole source.
     """
-    bootstrap = f"import os; exec(os.environ.pop('{PROGRAM}'))  # meshlb {role}"
+    bootstrap = f"import os; exec(os.environ.pop('{SOURCE_VARIABLE}'))  # meshlb {role}"
     return [sys.executable, "-I", "-S", "-c", bootstrap, *arguments]
 
 
@@ -86,24 +86,29 @@ class NewProgram:
 
     @classmethod
     async def start(
-        cls, argv: Sequence[str], environment: Mapping[str, str], *, passed: int, by_launcher: bool
+        cls,
+        argv: Sequence[str],
+        environment: Mapping[str, str],
+        *,
+        inherited_fd: int,
+        use_launcher: bool,
     ) -> Self:
-        """Start the program, which inherits the descriptor `passed`.
+        """Start the program, which inherits the descriptor `inherited_fd`.
 
         Raises:
             OSError: it cannot be started.
         """
-        if not by_launcher:
-            child = await trio.lowlevel.open_process(argv, pass_fds=[passed], env=environment)
+        if not use_launcher:
+            child = await trio.lowlevel.open_process(argv, pass_fds=[inherited_fd], env=environment)
             return cls(child, child.pid)
 
         our_end, launcher_end = trio.socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with our_end:
             with launcher_end:
-                fds = [launcher_end.fileno(), passed]
-                launcher = small_program("launcher", *map(str, fds), *argv)
+                fds = [launcher_end.fileno(), inherited_fd]
+                launcher = helper_command("launcher", *map(str, fds), *argv)
                 child = await trio.lowlevel.open_process(
-                    launcher, pass_fds=fds, env={**environment, PROGRAM: _LAUNCHER}
+                    launcher, pass_fds=fds, env={**environment, SOURCE_VARIABLE: _LAUNCHER_SOURCE}
                 )
             pid = int(await our_end.recv(16) or 0)
         if pid <= 0:  # This is a negated errno, or 0 if the launcher has reported nothing.

@@ -63,11 +63,11 @@ async def check_installed(path: Path, settings: Settings) -> UpgradeCheck:
     installed = ""
     try:
         with trio.fail_after(PROGRAM_S_MAX):
-            version_output = await _output("--version")
+            version_output = await _run_installed("--version")
             installed = version_output.partition("version ")[2].split(",")[0].strip()
             # If it is this very release, `compare` checks the file in this process.
             if installed != __version__:
-                await _output("check", str(path))
+                await _run_installed("check", str(path))
     except ConfigError as error:
         prefix = f"meshlb {installed} refuses" if installed else "the installed program fails:"
         return UpgradeCheck(installed, faults=[f"{prefix} {fault}" for fault in error.faults])
@@ -80,7 +80,7 @@ async def check_installed(path: Path, settings: Settings) -> UpgradeCheck:
     except ConfigError as error:
         # If another release is installed, it has accepted the file above, and may know more
         # options than this one.
-        faults = _in_file(path, error) if installed == __version__ else ()
+        faults = _faults_with_path(path, error) if installed == __version__ else ()
         return UpgradeCheck(installed, faults=faults)
 
 
@@ -90,9 +90,9 @@ async def check_release(path: Path, release: str) -> UpgradeCheck:
     if release not in UNKNOWN_TO:
         return UpgradeCheck(faults=[f"meshlb {__version__} does not know the options of {release}"])
     try:
-        await in_own_thread(partial(load, path, also=partial(unknown_options, release)))
+        await in_own_thread(partial(load, path, extra_check=partial(unknown_options, release)))
     except ConfigError as error:
-        return UpgradeCheck(faults=_in_file(path, error))
+        return UpgradeCheck(faults=_faults_with_path(path, error))
     return UpgradeCheck()
 
 
@@ -151,12 +151,12 @@ def _cookie_advice(rules: Iterable[KeyRule], retired_at_s: float, now_s: float) 
     )
 
 
-def _in_file(path: Path, error: ConfigError) -> list[str]:
+def _faults_with_path(path: Path, error: ConfigError) -> list[str]:
     """Return the faults of `error`, each beginning with a file: `path`, unless it has its own."""
     return [fault if fault.startswith("/") else f"{path}, {fault}" for fault in error.faults]
 
 
-async def _output(*arguments: str) -> str:
+async def _run_installed(*arguments: str) -> str:
     """Run the installed program, and return its output; on failure, raise `ConfigError`."""
     command = upgrade_command()
     # Drop this process's own arguments from the end of the command.

@@ -14,9 +14,9 @@ from typing import Final
 
 import trio
 
-from meshlb.cluster.asking import Inquiry, shortened
+from meshlb.cluster.asking import Inquiry, truncate_errors
 from meshlb.cluster.mesh import Mesh
-from meshlb.cluster.secrets import LOCKED_DOWN
+from meshlb.cluster.secrets import LOCKED_DOWN_MESSAGE
 from meshlb.errors import UpgradeError
 from meshlb.model import NodeName
 from meshlb.net.containment import Contained
@@ -48,14 +48,15 @@ class RequestedUpgrades:
         *,
         upgrade: Callable[[], Awaitable[object]],
         why_not_ready: Callable[[], str],
-        losses: Callable[[str], Iterable[str]],
+        downgrade_warnings: Callable[[str], Iterable[str]],
     ) -> None:
         """Store the dependencies; `run` starts to answer.
 
         Args:
             path: this node's configuration file.
             upgrade: begins the upgrade of this node.
-            losses: returns warnings about what a downgrade to the given release would break.
+            downgrade_warnings: returns warnings about what a downgrade to the given release would
+                break.
         """
         self._mesh = mesh
         self._upgrader = upgrader
@@ -63,9 +64,9 @@ class RequestedUpgrades:
         self._path = path
         self._upgrade = upgrade
         self._why_not_ready = why_not_ready
-        self._losses = losses
-        self._ordered = trio.Event()
-        self._one_check = trio.Lock()
+        self._downgrade_warnings = downgrade_warnings
+        self._upgrade_requested = trio.Event()
+        self._check_lock = trio.Lock()
         self._refusals: Sequence[str] = ()
         """Why this node has refused the upgrade that was last requested; empty if it has not."""
         self._inquiry = Inquiry(
@@ -76,7 +77,7 @@ class RequestedUpgrades:
             self._answer,
             feature=Feature.UPGRADES,
             with_witnesses=True,
-            refusal=lambda: UpgradeReport(*self._state(), faults=(LOCKED_DOWN,)),
+            refusal=lambda: UpgradeReport(*self._state(), faults=(LOCKED_DOWN_MESSAGE,)),
         )
 
     async def run(self) -> None:
@@ -84,7 +85,7 @@ class RequestedUpgrades:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inquiry.run)
             while True:
-                await self._ordered.wait()
+                await self._upgrade_requested.wait()
                 with Contained("upgrades") as containment:
                     # This node already reports `UPGRADING`. So if two nodes are told to upgrade at
                     # the same time, at least one of them notices the other.
@@ -98,7 +99,7 @@ class RequestedUpgrades:
                             await self._upgrade()
                 if containment.has_failed:
                     self._refusals = (INTERNAL_ERROR,)
-                self._ordered = trio.Event()
+                self._upgrade_requested = trio.Event()
 
     async def ask(self, query: UpgradeQuery) -> dict[NodeName, UpgradeReport]:
         """Return the reports of the members that answer in time."""
@@ -110,24 +111,26 @@ class RequestedUpgrades:
         upgrader = self._upgrader
         # The query names the PID too, so that a repetition does not upgrade the new process again.
         if (query.member, query.pid) == (self._mesh.name, os.getpid()):
-            self._ordered.set()
+            self._upgrade_requested.set()
         state = self._state()
         check = obstacles.UpgradeCheck(faults=self._refusals or upgrader.faults)
         if query.checks:
-            async with self._one_check:
+            async with self._check_lock:
                 if query.release:
                     check = await obstacles.check_release(self._path, query.release)
                 else:
                     check = await obstacles.check_installed(self._path, self._reloader.settings)
 
-        faults = shortened(check.faults)
-        warnings = () if faults else shortened(self._losses(query.release), "… and more")
+        faults = truncate_errors(check.faults)
+        warnings = (
+            () if faults else truncate_errors(self._downgrade_warnings(query.release), "… and more")
+        )
         return UpgradeReport(*state, check.installed, check.has_changes, faults, warnings)
 
     def _state(self) -> tuple[int, str, bool]:
         """Return the PID, why the node is not ready, and whether its container ends with it."""
         upgrader = self._upgrader
-        is_busy = self._ordered.is_set() or upgrader.is_under_way
+        is_busy = self._upgrade_requested.is_set() or upgrader.is_under_way
         return os.getpid(), UPGRADING if is_busy else self._why_not_ready(), upgrader.is_container
 
     def _is_locked_down(self) -> bool:

@@ -24,7 +24,7 @@ from meshlb.node.rooms import Rooms
 from meshlb.node.upgrade.earlier_processes import EarlierProcesses
 from meshlb.proxy.upgrade import handover
 from meshlb.store import LmdbPins
-from meshlb.workers.control import carry_out
+from meshlb.workers.control import run_command
 from meshlb.workers.messages import SendConnections
 from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
 
@@ -46,14 +46,14 @@ class ServingHandover:
         on_linger: Callable[[], None],
     ) -> None:
         """Store the dependencies; `on_linger` is called if this process stays for its clients."""
-        self._plane = planes.own
+        self._own_plane = planes.own
         self._workers = planes.workers
-        self._earlier = earlier
+        self._earlier_processes = earlier
         self._rooms = rooms
         self._on_linger = on_linger
         self.is_paused = False
         self.nursery: trio.Nursery | None = None
-        self._as_earlier: EarlierProcess | None = None
+        self._as_earlier_process: EarlierProcess | None = None
         """This process in the role of an earlier process, from `pause` until `resume`."""
         self._next_table: tuple[StickTable, Callable[[], float]] | None = None
         """The stick table and its clock, from `attach_table` until `resume`."""
@@ -73,14 +73,14 @@ class ServingHandover:
             """Return the counters that this process passes on; running workers report their own."""
             return total(
                 [
-                    WorkerCounters(self._plane.stats.counters),
+                    WorkerCounters(self._own_plane.stats.counters),
                     ended_worker_counters,
-                    self._earlier.counted(),
+                    self._earlier_processes.reported_counters(),
                 ]
             )
 
         own_socket = sockets[0] if sockets else None
-        self._as_earlier = pause(self._plane, own_socket, counters, self.nursery)
+        self._as_earlier_process = pause(self._own_plane, own_socket, counters, self.nursery)
         await self._workers.pause(sockets[1:])
 
     def detach_table(self) -> None:
@@ -97,13 +97,13 @@ class ServingHandover:
     def resume(self) -> None:
         """Continue after `pause` with the remaining clients; do nothing without a `pause`."""
         if self._next_table is not None:
-            if self._as_earlier is not None:
-                self._as_earlier.give_up()
-            self._plane.use_table(*self._next_table)
+            if self._as_earlier_process is not None:
+                self._as_earlier_process.cancel()
+            self._own_plane.use_table(*self._next_table)
             self.is_paused = False
-            self._as_earlier = None
+            self._as_earlier_process = None
             self._next_table = None
-            handover.resume(self._plane)
+            handover.resume(self._own_plane)
             self._workers.resume()
             self._rooms.review_all()
 
@@ -118,13 +118,13 @@ class ServingHandover:
             timeout_s: how long requests in progress may take to end.
             lingers: whether `linger` follows, for the connections that cannot move.
         """
-        if self._workers.size:
+        if self._workers.worker_count:
             return await self._workers.send_connections(
                 sockets, timeout_s=timeout_s, lingers=lingers
             )
         channels = [FdChannel(sock) for sock in sockets]
-        error = await carry_out(
-            self._plane, SendConnections(len(sockets), timeout_s, lingers), channels
+        error = await run_command(
+            self._own_plane, SendConnections(len(sockets), timeout_s, lingers), channels
         )
         return [error] if error else []
 
@@ -135,24 +135,24 @@ class ServingHandover:
             This process as an `EarlierProcess`, whose `linger` the caller has to await; None if
             workers have the clients.
         """
-        assert self._as_earlier is not None
-        await self._earlier.release()
-        if self._workers.size:
+        assert self._as_earlier_process is not None
+        await self._earlier_processes.release()
+        if self._workers.worker_count:
             await self._workers.release()
-            await self._as_earlier.linger()
+            await self._as_earlier_process.linger()
             return None
 
         self._on_linger()
         self._workers.forget_table()
-        self._rooms.follow(None)
+        self._rooms.watch_store(None)
         # Let the garbage collector free the parts that are no longer needed. Workers do not do
         # this, because there a collection would copy the memory pages that they share.
         gc.unfreeze()
-        return self._as_earlier
+        return self._as_earlier_process
 
     async def receive_connections(self, number: int, sock: socket) -> None:
         """Take over the connections that arrive on `sock`; its `number` selects the worker."""
-        if self._workers.size:
+        if self._workers.worker_count:
             self._workers.receive_connections(number, sock)
         else:
-            await handover.receive_connections(self._plane, FdChannel(sock))
+            await handover.receive_connections(self._own_plane, FdChannel(sock))

@@ -26,8 +26,8 @@ everything that it has. If the new process ends later, the old one can still do 
 connections that have moved by then.
 
 In the old process, `Upgrader.start` runs up to `hello`, and `Successor.take_over` from `sockets`
-on. The new process uses `NodeHandoff`: `claim` sends `hello`, and `take` runs from `ready` on. Each
-message is an `FdMessage`, with a name (`what`), a `payload` and sockets.
+on. The new process uses `NodeHandoff`: `request_sockets` sends `hello`, and `take_connections` runs
+from `ready` on. Each message is an `FdMessage`, with a name (`what`), a `payload` and sockets.
 
 Decisions: docs/adr/0022-a-new-program-takes-a-node-over.md,
 docs/adr/0053-connections-that-cannot-move-stay.md.
@@ -65,10 +65,10 @@ from meshlb.workers.upgrade import control_channel
 if TYPE_CHECKING:
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
-ENVIRONMENT: Final = "MESHLB_HANDOVER_FD"
+HANDOVER_FD_VARIABLE: Final = "MESHLB_HANDOVER_FD"
 """The environment variable with the descriptor of the new process's socket to the old one."""
 
-CONVERSATION: Final = 3
+PROTOCOL_VERSION: Final = 3
 """The version of the protocol; raise it if an old process would not understand a new one."""
 
 START_S_MAX: Final = 180.0
@@ -93,7 +93,7 @@ If more new processes serve clients, some of them get only new clients.
 REDIS_S_MAX: Final = 3.0
 """How long Redis commands that are in progress may take before the node pauses."""
 
-ANSWER_S: Final = 0.1
+RESPONSE_DELAY_S: Final = 0.1
 """The delay between accepting a command to upgrade and acting on it.
 
 It lets the response reach the client of the admin API.
@@ -128,7 +128,7 @@ class Upgrader:
         """Store the command for the new program; the default is that of this process."""
         self._argv = list(argv or upgrade_command())
         self.is_container = ends_its_container()
-        self._starting = False
+        self._is_starting = False
         self.successor: Successor | None = None
         self.failed_at: float | None = None
         self.faults: tuple[str, ...] = ()
@@ -141,7 +141,7 @@ class Upgrader:
     @property
     def is_under_way(self) -> bool:
         """Whether a new process is starting, or waits to take over."""
-        return self._starting or self.successor is not None
+        return self._is_starting or self.successor is not None
 
     async def start(self, settings: Settings) -> "Successor":
         """Start the new program, and wait until it reports that it can take over.
@@ -157,39 +157,39 @@ class Upgrader:
                 " main process: start a container of the new image instead, and stop this one once"
                 " that is ready"
             )
-            self.failed(str(error))
+            self.record_failure(str(error))
             raise error
-        self._starting = True
+        self._is_starting = True
         try:
-            self.successor = await _start(self._argv, identity(settings))
+            self.successor = await _start_successor(self._argv, identity(settings))
         except UpgradeError as error:
-            self.failed(str(error), error.faults)
+            self.record_failure(str(error), error.faults)
             raise
         except Exception as error:
             report_bug("upgrades")
-            self.failed(INTERNAL_ERROR)
+            self.record_failure(INTERNAL_ERROR)
             raise UpgradeError(INTERNAL_ERROR) from error
         finally:
-            self._starting = False
+            self._is_starting = False
         return self.successor
 
-    def failed(self, reason: str, faults: Sequence[str] = ()) -> None:
+    def record_failure(self, reason: str, faults: Sequence[str] = ()) -> None:
         """Record that the new process does not take over."""
         self.successor = None
         self.failed_at, self.faults = time.time(), (reason, *faults)
         log.error("upgrade failed; this process keeps serving", reason=reason, faults=list(faults))
 
 
-async def _start(argv: Sequence[str], own_identity: Mapping[str, Any]) -> "Successor":
+async def _start_successor(argv: Sequence[str], own_identity: Mapping[str, Any]) -> "Successor":
     """Start the new program, and check its `hello`; on any failure, kill it and raise."""
     channel, their_end = FdChannel.pair()
     try:
         with their_end:
             program = await NewProgram.start(
                 argv,
-                {**os.environ, ENVIRONMENT: str(their_end.fileno())},
-                passed=their_end.fileno(),
-                by_launcher=has_supervisor(),
+                {**os.environ, HANDOVER_FD_VARIABLE: str(their_end.fileno())},
+                inherited_fd=their_end.fileno(),
+                use_launcher=has_supervisor(),
             )
     except OSError as error:
         channel.close()
@@ -200,18 +200,21 @@ async def _start(argv: Sequence[str], own_identity: Mapping[str, Any]) -> "Succe
         with trio.fail_after(START_S_MAX):
             hello = await channel.receive()
         if hello.what == "hello":
-            # The keys of the payload say what the new release can do; see `NodeHandoff.claim`.
+            # The keys of the payload say what the new release can do; see
+            # `NodeHandoff.request_sockets`.
             successor.admin = hello.payload.get("admin")
             successor.redis_abilities = {
                 ability for ability in ABILITIES if hello.payload.get(ability)
             }
-            successor.knows_earlier = control_channel.VERSION in hello.payload.get("earlier", ())
-            successor.takes_flows = successor.knows_earlier and "flows" in hello.payload
-            successor.keeps_watchdog = "watchdog" in hello.payload
+            successor.supports_lingering = control_channel.VERSION in hello.payload.get(
+                "earlier", ()
+            )
+            successor.accepts_flows = successor.supports_lingering and "flows" in hello.payload
+            successor.feeds_watchdog = "watchdog" in hello.payload
 
         if hello.what == "faults":
             raise UpgradeError("the new program rejects the configuration", hello.payload)
-        if hello.what != "hello" or hello.payload["conversation"] != CONVERSATION:
+        if hello.what != "hello" or hello.payload["conversation"] != PROTOCOL_VERSION:
             raise UpgradeError("the new program does not know how to take over from this one")
         if hello.payload["identity"] != own_identity:
             raise UpgradeError(
@@ -247,9 +250,10 @@ class Successor:
         program: its process.
         admin: the address of the admin API in its configuration; None if it does not send one.
         redis_abilities: what it can take over of Redis clients; see `redis_service.ABILITIES`.
-        knows_earlier: whether it can look after old processes that linger for their connections.
-        takes_flows: whether it can continue UDP flows; releases up to 0.3.2 cannot.
-        keeps_watchdog: whether it feeds systemd's watchdog under load; releases up to 0.6.0 may
+        supports_lingering: whether it can look after old processes that linger for their
+            connections.
+        accepts_flows: whether it can continue UDP flows; releases up to 0.3.2 cannot.
+        feeds_watchdog: whether it feeds systemd's watchdog under load; releases up to 0.6.0 may
             not.
     """
 
@@ -258,8 +262,8 @@ class Successor:
         self._channel = channel
         self.admin: str | None = None
         self.redis_abilities: set[str] = set()
-        self.knows_earlier = self.takes_flows = self.keeps_watchdog = False
-        self._its_control_sockets: list[socket.socket] = []
+        self.supports_lingering = self.accepts_flows = self.feeds_watchdog = False
+        self._their_control_sockets: list[socket.socket] = []
         """The new process's ends of the pairs from `open_control_sockets`, to be sent to it."""
 
     @property
@@ -268,9 +272,9 @@ class Successor:
         return self.program.pid
 
     def open_control_sockets(self, count: int) -> list[socket.socket]:
-        """Open `count` control channels, and return our ends; none unless `knows_earlier`."""
-        pairs = [socket.socketpair() for _ in range(count if self.knows_earlier else 0)]
-        self._its_control_sockets = [theirs for _, theirs in pairs]
+        """Open `count` control channels, and return our ends; none unless `supports_lingering`."""
+        pairs = [socket.socketpair() for _ in range(count if self.supports_lingering else 0)]
+        self._their_control_sockets = [theirs for _, theirs in pairs]
         return [ours for ours, _ in pairs]
 
     async def take_over(
@@ -299,14 +303,16 @@ class Successor:
                 have not moved are still here.
         """
         try:
-            sockets_message = _sockets(serving, listening, directory, state)
-            ready = await self._make_ready(serving, sockets_message, other_messages)
+            sockets_message = _sockets_message(serving, listening, directory, state)
+            ready = await self._send_state(serving, sockets_message, other_messages)
             log.info("upgrade: the new process is serving", pid=self.pid)
 
             deadline = trio.current_time() + timeout_s
             new_process_count = ready.payload["hands"]
-            handover_sockets = await self._connect(serving.accepting_processes, new_process_count)
-            may_linger = self.knows_earlier
+            handover_sockets = await self._open_handover_sockets(
+                serving.accepting_processes, new_process_count
+            )
+            may_linger = self.supports_lingering
             errors = await serving.handover.send_connections(
                 handover_sockets, timeout_s=timeout_s, lingers=may_linger
             )
@@ -314,7 +320,7 @@ class Successor:
                 await self._send_control_sockets(await serving.earlier.next_control_sockets())
             await self._channel.send(FdMessage("done"))
             with trio.fail_after(GOODBYE_S_MAX):
-                await self._hear("goodbye")
+                await self._expect("goodbye")
         except trio.TooSlowError:
             await self.give_up()
             raise UpgradeError("the new process did not take over in time") from None
@@ -334,25 +340,25 @@ class Successor:
         if not may_linger and (errors or serving.earlier.all):
             await serving.drain(timeout_s=max(0.0, deadline - trio.current_time()))
 
-    async def _make_ready(
+    async def _send_state(
         self, serving: Serving, sockets_message: FdMessage, other_messages: Sequence[FdMessage]
     ) -> FdMessage:
         """Send all that the new process needs before it serves, and return its `ready`."""
-        flows = release_flows(serving.plane) if self.takes_flows else []
-        # These keys tell the new process what to expect; see `NodeHandoff.claim`. "names" says that
-        # this process will name the new one to systemd as the main process.
+        flows = release_flows(serving.plane) if self.accepts_flows else []
+        # These keys tell the new process what to expect; see `NodeHandoff.request_sockets`. "names"
+        # says that this process will name the new one to systemd as the main process.
         sockets_message.payload["names"] = self.program.has_launcher
-        sockets_message.payload["earlier"] = self.knows_earlier
+        sockets_message.payload["earlier"] = self.supports_lingering
         sockets_message.payload["flows"] = len(flows)
         sockets_message.payload["room_names"] = True  # This release can merge the names of rooms.
         try:
             with trio.fail_after(READY_S_MAX):
                 await self._channel.send(sockets_message)
-                if self.knows_earlier:
-                    await self._send_control_sockets(self._its_control_sockets)
+                if self.supports_lingering:
+                    await self._send_control_sockets(self._their_control_sockets)
                 for message in (*other_messages, *flows):
                     await self._channel.send(message)
-                ready = await self._hear("ready")
+                ready = await self._expect("ready")
         except BaseException:
             adopt_flows(serving.plane, flows)  # This process continues the UDP flows itself.
             raise
@@ -368,7 +374,7 @@ class Successor:
         finally:
             message.close()
 
-    async def _hear(self, what: str) -> FdMessage:
+    async def _expect(self, what: str) -> FdMessage:
         """Receive the message named `what`; raise `HandOverError` if any other arrives."""
         message = await self._channel.receive()
         if message.what == "faults":
@@ -378,7 +384,9 @@ class Successor:
             raise HandOverError(f"expected the message {what}, got {message.what}")
         return message
 
-    async def _connect(self, old_process_count: int, new_process_count: int) -> list[socket.socket]:
+    async def _open_handover_sockets(
+        self, old_process_count: int, new_process_count: int
+    ) -> list[socket.socket]:
         """Create socket pairs for moving connections; send one end of each, and return ours."""
         sockets: list[socket.socket] = []
         try:
@@ -399,14 +407,14 @@ class Successor:
     async def give_up(self) -> int:
         """Kill the new process unless it has ended, and return its exit status."""
         self._channel.close()
-        while self._its_control_sockets:
-            self._its_control_sockets.pop().close()
+        while self._their_control_sockets:
+            self._their_control_sockets.pop().close()
         with trio.CancelScope(shield=True):
             status = await self.program.end()
         return status
 
 
-def _sockets(
+def _sockets_message(
     serving: Serving, listening: ListeningSockets, directory: StoreDirectory, state: NodeState
 ) -> FdMessage:
     """Return the message `sockets`: all listening sockets, and the state of the node."""
@@ -434,10 +442,10 @@ class NodeHandoff:
     """The handover, from the point of view of the new process.
 
     Attributes:
-        control_sockets: after `claim`, the control channels to the previous process and its
-            workers; releases up to 0.2.0.dev0 send them later.
-        redis_clients: after `claim`, the Redis clients that move here; those of releases up to
-            0.2.0.dev0 are read later.
+        control_sockets: after `request_sockets`, the control channels to the previous process and
+            its workers; releases up to 0.2.0.dev0 send them later.
+        redis_clients: after `request_sockets`, the Redis clients that move here; those of releases
+            up to 0.2.0.dev0 are read later.
     """
 
     def __init__(self, channel: FdChannel) -> None:
@@ -445,17 +453,17 @@ class NodeHandoff:
         self.control_sockets: Sequence[socket.socket] = ()
         self.redis_clients: Sequence[ParkedClient] = ()
         self._flows: list[FdMessage] = []
-        self._watched: FdMessage | None = None
+        self._watched_message: FdMessage | None = None
         """The message that says which process the supervisor watches; None until it has arrived."""
-        self._will_be_named = False
+        self._will_be_made_main = False
         """Whether the previous process will name this one to systemd as the main process."""
         self._could_merge_names = True
         """Whether the previous release could merge the names of rooms; those up to 0.6.1 cannot."""
 
     @classmethod
-    def expected(cls) -> "NodeHandoff | None":
+    def from_environment(cls) -> "NodeHandoff | None":
         """Return the handover if an upgrade started this process, else None; call this once."""
-        fd = os.environ.pop(ENVIRONMENT, None)
+        fd = os.environ.pop(HANDOVER_FD_VARIABLE, None)
         if fd is None:
             return None
         os.set_inheritable(int(fd), False)
@@ -467,18 +475,18 @@ class NodeHandoff:
             await self._channel.send(FdMessage("faults", list(faults)))
         self._channel.close()
 
-    async def claim(self, settings: Settings) -> FdMessage:
+    async def request_sockets(self, settings: Settings) -> FdMessage:
         """Send `hello`, and return the message `sockets`; the caller owns the sockets in it.
 
         Raises:
             HandOverError: the old process has cancelled the upgrade.
         """
         hello = {
-            "conversation": CONVERSATION,
+            "conversation": PROTOCOL_VERSION,
             "version": __version__,
             "identity": identity(settings),
             "admin": str(settings.admin.bind),
-            # The other keys say what this release can do; `_start` reads them.
+            # The other keys say what this release can do; `_start_successor` reads them.
             **dict.fromkeys(ABILITIES, True),
             "named": True,  # The old process may name this one to systemd as the main process.
             "flows": True,
@@ -488,18 +496,18 @@ class NodeHandoff:
         await self._channel.send(FdMessage("hello", hello))
 
         sockets_message = await self._channel.expect("sockets")
-        self._will_be_named = sockets_message.payload.get("names", False)
+        self._will_be_made_main = sockets_message.payload.get("names", False)
         self._could_merge_names = sockets_message.payload.get("room_names", False)
         if sockets_message.payload.get("earlier"):
             self.control_sockets = (await self._channel.expect("earlier")).sockets
-            self._watched = await self._channel.expect("watched")
+            self._watched_message = await self._channel.expect("watched")
             # Redis subscribers have to be here before any client can publish.
-            self.redis_clients = _clients_in(await self._channel.expect("redis"))
+            self.redis_clients = _redis_clients_in(await self._channel.expect("redis"))
             for _ in range(sockets_message.payload.get("flows", 0)):
                 self._flows.append(await self._channel.expect("flows"))
         return sockets_message
 
-    def equip(self, serving: Serving) -> None:
+    def pass_to_serving(self, serving: Serving) -> None:
         """Give `serving`, which accepts no clients yet, the old processes and their UDP flows."""
         for sock in self.control_sockets:
             serving.earlier.adopt(sock)
@@ -507,9 +515,9 @@ class NodeHandoff:
         self._flows = []
         adopt_flows(serving.plane, flows)
         if not self._could_merge_names:
-            serving.begin_unmerged()
+            serving.postpone_merging_room_names()
 
-    async def take(
+    async def take_connections(
         self,
         serving: Serving,
         redis: RedisService,
@@ -520,7 +528,7 @@ class NodeHandoff:
         main_pid_settled = trio.Event()  # Set once `become_main` has ended.
 
         async def become_main() -> None:
-            if not self._will_be_named:
+            if not self._will_be_made_main:
                 await supervision.become_main(os.getppid())
             main_pid_settled.set()
 
@@ -528,8 +536,8 @@ class NodeHandoff:
             supervision.inherit(watched)
             serving.earlier.watched_pid = supervision.watched_pid
 
-        if self._watched is not None:
-            inherit_supervision(self._watched)
+        if self._watched_message is not None:
+            inherit_supervision(self._watched_message)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(become_main)
             try:
@@ -547,7 +555,7 @@ class NodeHandoff:
                     elif message.what == "watched":
                         inherit_supervision(message)
                     elif message.what == "redis":
-                        redis.adopt(_clients_in(message))
+                        redis.adopt(_redis_clients_in(message))
                     elif message.what == "earlier":
                         for sock in message.sockets:
                             serving.earlier.adopt(sock)
@@ -560,7 +568,7 @@ class NodeHandoff:
                 )
             finally:
                 self._channel.close()
-            directory.own()
+            directory.take_ownership()
             supervision.note_takeover_final()
 
 
@@ -569,7 +577,7 @@ def redis_message(clients: "Sequence[ParkedClient]") -> FdMessage:
     return FdMessage("redis", [state for _, state in clients], [sock for sock, _ in clients])
 
 
-def _clients_in(message: FdMessage) -> "Sequence[ParkedClient]":
+def _redis_clients_in(message: FdMessage) -> "Sequence[ParkedClient]":
     """Unpack the Redis clients from a `redis_message`."""
     if not message.sockets:
         return ()
@@ -590,5 +598,5 @@ def directory_in(inherited: FdMessage | None) -> Path | None:
 
 def report_failed_start(faults: Sequence[str]) -> None:
     """Report why the start fails, if an upgrade has started this process; call it before `run`."""
-    if (handoff := NodeHandoff.expected()) is not None:
+    if (handoff := NodeHandoff.from_environment()) is not None:
         trio.run(handoff.refuse, faults)

@@ -13,7 +13,7 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.actions.action import Action
 from meshlb.proxy.plans.facts import Fact, Piece
 from meshlb.proxy.plans.steps import Count
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
+from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.records import dataclass
 
 CHALLENGES_PATH: Final = b"/.well-known/acme-challenge"
@@ -27,16 +27,16 @@ class AcmeChallenge(Action):
 
     responses: tuple[ChallengeResponse, ...]
 
-    takes_all = False
-    left_to_python = Count.OWN_ANSWER
+    never_skips = False
+    fallback_reason = Count.OWN_ANSWER
 
-    def proof(self, request: RequestHead) -> bytes:
+    def key_authorisation(self, request: RequestHead) -> bytes:
         """Return the key authorisation that answers an ACME challenge; empty: it is not ours.
 
         A key authorisation is `token.thumbprint`; its digest shows whether the token is ours. Other
         challenges are left to applications, which may also obtain certificates for the host.
         """
-        token = token_of(request)
+        token = acme_token_of(request)
         if token:
             for thumbprint, digest in self.responses:
                 proof = b"%b.%b" % (token, thumbprint.encode())
@@ -47,20 +47,20 @@ class AcmeChallenge(Action):
 
     def skip_reason(self, request: RequestHead, *, secure: bool) -> str:
         # The reason is shown to operators: this route has no answers for that challenge.
-        return "" if self.proof(request) else "answers"
+        return "" if self.key_authorisation(request) else "answers"
 
     def skip_facts(self) -> list[Piece]:
         return [Piece(Fact.TARGET)]
 
-    def answer(self, request: RequestHead) -> OwnAnswer:
-        proof = self.proof(request)
-        return OwnAnswer(200, page=(TEXT, proof)) if proof else OwnAnswer(self.status)
+    def answer(self, request: RequestHead) -> LocalResponse:
+        proof = self.key_authorisation(request)
+        return LocalResponse(200, page=(TEXT, proof)) if proof else LocalResponse(self.status)
 
     def explain(self) -> str:
         return "answers the challenge of a certificate authority"
 
 
-def token_of(request: RequestHead) -> bytes:
+def acme_token_of(request: RequestHead) -> bytes:
     """Return the token of an ACME challenge, or nothing if `request` is for something else."""
     token = request.target.removeprefix(CHALLENGES_PATH + b"/")
     return b"" if _is_token(token) is None else token

@@ -10,7 +10,7 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.plans.facts import Piece
 from meshlb.proxy.plans.steps import Count
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
+from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.upstream.pool import Pool
 
@@ -23,8 +23,8 @@ class Action(ABC):
         split: chooses one of several pools for each request, by their weights.
         status: the status of this node's response if there are no pools.
         refuses: the requests are refused, and `status` is an error.
-        takes_all: the action never passes a request on to the next route; see `skip_reason`.
-        left_to_python: why the C fast path cannot serve these requests; None: it can.
+        never_skips: the action never passes a request on to the next route; see `skip_reason`.
+        fallback_reason: why the C fast path cannot serve these requests; None: it can.
     """
 
     __slots__ = ()
@@ -33,8 +33,8 @@ class Action(ABC):
     split: Split[Pool] | None = None
     status: int = 404
     refuses: bool = False
-    takes_all: ClassVar[bool] = True
-    left_to_python: ClassVar[Count | None] = None
+    never_skips: ClassVar[bool] = True
+    fallback_reason: ClassVar[Count | None] = None
 
     def plan(self, draft: PlanDraft) -> None:
         """Add the action's steps for the C fast path; those that forward a request are common."""
@@ -56,9 +56,9 @@ class Action(ABC):
         """Return the request properties that `skip_reason` reads, as a cache key for its result."""
         return []
 
-    def answer(self, request: RequestHead) -> OwnAnswer:
+    def answer(self, request: RequestHead) -> LocalResponse:
         """Return the response of an action without pools."""
-        return OwnAnswer(self.status)
+        return LocalResponse(self.status)
 
     def with_pool(self, pool: Pool) -> "Action":
         """Return the action for the requests for which `split` has chosen `pool`."""

@@ -12,7 +12,7 @@ from meshlb.proxy.actions.split import ToSplit
 from meshlb.proxy.actions.status_page import StatusPage
 from meshlb.proxy.route_parts.route_source import RouteSource
 
-_MAKERS: Final = (
+_ACTION_FACTORIES: Final = (
     Files.of,  # First, because a route with files may have a pool or a split as well.
     ToPool.of,
     ToSplit.of,
@@ -25,7 +25,7 @@ _MAKERS: Final = (
 
 def action_of(settings: RouteSettings, source: RouteSource) -> Action:
     """Return the action of a route; one that answers with 404 if its settings select none."""
-    for make in _MAKERS:
+    for make in _ACTION_FACTORIES:
         if (action := make(settings, source)) is not None:
             return action
     return NOT_FOUND

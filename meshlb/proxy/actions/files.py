@@ -25,12 +25,12 @@ class Files(Action):
 
     pool: Pool
 
-    left_to_python = Count.FILE
+    fallback_reason = Count.FILE
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Action | None:
         """Return `Files`, or `FilesFirst` if the route has a pool too; None without `files`."""
-        if not settings.files or (folder := source.own_pool_of(settings)) is None:
+        if not settings.files or (folder := source.internal_pool_of(settings)) is None:
             return None
         fallback = ToSplit.of(settings, source) or ToPool.of(settings, source)
         return cls(folder) if fallback is None else FilesFirst(folder, fallback)
@@ -45,11 +45,11 @@ class FilesFirst(Action):
     `folder` is the internal pool that stands for the folder of files.
     """
 
-    __slots__ = ("_otherwise", "folder", "pool", "split")
+    __slots__ = ("_fallback", "folder", "pool", "split")
 
     def __init__(self, folder: Pool, fallback: Action) -> None:
         self.folder = folder
-        self._otherwise = fallback
+        self._fallback = fallback
         self.pool = fallback.pool
         self.split = fallback.split
 
@@ -57,11 +57,11 @@ class FilesFirst(Action):
     def _server(self) -> "FileServer":
         return cast("FileConnector", self.folder.connector).server
 
-    def lacks(self, method: bytes, target: bytes) -> bool:
+    def lacks_file(self, method: bytes, target: bytes) -> bool:
         """Return whether it is certain, without waiting for a disk, that there is no such file."""
         return method not in (b"GET", b"HEAD") or self._server.folder.lacks(target)
 
-    async def has(self, target: bytes) -> bool:
+    async def has_file(self, target: bytes) -> bool:
         """Return whether the folder has a file for `target`."""
         return await self._server.has(target)
 
@@ -69,7 +69,7 @@ class FilesFirst(Action):
         return FilesFirst(self.folder, ToPool(pool))
 
     def plan(self, draft: PlanDraft) -> None:
-        draft.admit.append(Step(Do.LOOK_FOR_FILE))
+        draft.admission_steps.append(Step(Do.LOOK_FOR_FILE))
 
     def explain(self) -> str:
-        return f"serves a file if there is one, and otherwise {self._otherwise.explain()}"
+        return f"serves a file if there is one, and otherwise {self._fallback.explain()}"

@@ -5,7 +5,7 @@ from typing import Final, Self
 from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.actions.action import Action
-from meshlb.proxy.route_parts.own_answer import OwnAnswer, Page
+from meshlb.proxy.route_parts.local_response import LocalResponse, Page
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.records import dataclass
@@ -26,11 +26,11 @@ class FixedAnswer(Action):
         page = None if answer.text is None else (answer.type_.encode(), answer.text.encode())
         return cls(answer.status, page, refuses=answer.status >= 400)
 
-    def answer(self, request: RequestHead) -> OwnAnswer:
-        return OwnAnswer(self.status, page=self.page)
+    def answer(self, request: RequestHead) -> LocalResponse:
+        return LocalResponse(self.status, page=self.page)
 
     def plan(self, draft: PlanDraft) -> None:
-        draft.answer_with(OwnAnswer(self.status, page=self.page))
+        draft.respond_with(LocalResponse(self.status, page=self.page))
 
     def explain(self) -> str:
         return f"{'refuses' if self.refuses else 'answers'} with {self.status}"

@@ -12,21 +12,21 @@ import re
 from typing import Final
 
 from meshlb.config.schema import RouteSettings
-from meshlb.core.protocols.http.placeholders import HOST, QUERY, UrlSlot, redirect_parts
+from meshlb.core.protocols.http.placeholders import HOST, QUERY, UrlPlaceholder, redirect_parts
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.actions.acme_challenge import CHALLENGES_PATH
 from meshlb.proxy.actions.action import Action
 from meshlb.proxy.plans.facts import Escape, Fact, Piece, Template, template
 from meshlb.proxy.plans.steps import Count, Do, Step
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
-from meshlb.proxy.route_parts.place import (
-    ANYWHERE,
-    WHOLE_SITE,
-    RoutePlace,
+from meshlb.proxy.route_parts.host_path import (
+    ANY_HOST_PATH,
+    ASTERISK_TARGET,
+    HostPath,
     host_of,
-    place_in,
+    host_path_of,
     without_double_dots,
 )
+from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.proxy.route_parts.route_source import RouteSource
 
@@ -35,7 +35,7 @@ DOUBLE_DOTS: Final = (b"..", b"%2e", b"%2E")
 
 _has_path = re.compile(rb"/(?!/)|https?://[^/]+/").match
 
-_leads_away = re.compile(rb"\A/[/\\]+")
+_extra_leading_slashes = re.compile(rb"\A/[/\\]+")
 """Matches the slashes by which a client's path could turn `/{1}` into another site's URL."""
 
 _split_at_query = re.compile(rb"(?=[?#])").split
@@ -44,68 +44,76 @@ _split_at_query = re.compile(rb"(?=[?#])").split
 class Redirect(Action):
     """Redirects to `url`. If `url` has no path, the request's path and query are appended."""
 
-    __slots__ = ("_parts", "_place", "status", "url")
+    __slots__ = ("_host_path", "_url_parts", "status", "url")
 
-    takes_all = False  # A request that would loop skips this route.
+    never_skips = False  # A request that would loop skips this route.
 
-    def __init__(self, url: bytes, status: int, place: RoutePlace = ANYWHERE) -> None:
-        """In `url`, `{1}`, `{2}`, … stand for what the path pattern of `place` has captured."""
+    def __init__(self, url: bytes, status: int, host_path: HostPath = ANY_HOST_PATH) -> None:
+        """In `url`, `{1}`, `{2}`, … stand for what the path pattern of `host_path` has captured."""
         self.url = url
         self.status = status
-        self._place = place
-        self._parts = redirect_parts(url.decode()) if b"{" in url else ()
+        self._host_path = host_path
+        self._url_parts = redirect_parts(url.decode()) if b"{" in url else ()
         """`url` split into literal text and placeholders; empty if it has no placeholders."""
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> "Redirect | None":
         if settings.redirect is None:
             return None
-        host_path = place_in(settings) if settings.path or settings.path_regex else ANYWHERE
+        host_path = (
+            host_path_of(settings) if settings.path or settings.path_regex else ANY_HOST_PATH
+        )
         redirect_class = UnconditionalRedirect if settings.redirect_always else cls
         return redirect_class(settings.redirect.encode(), settings.redirect_status, host_path)
 
-    def answer(self, request: RequestHead) -> OwnAnswer:
-        return OwnAnswer(self.status, self.location(request))
+    def answer(self, request: RequestHead) -> LocalResponse:
+        return LocalResponse(self.status, self.location(request))
 
     def location(self, request: RequestHead) -> bytes:
         """Return the URL to which `request` is redirected."""
         location = self.url  # So far it has a scheme and an authority, a path, or both.
-        if parts := self._parts:
-            request_url = self._place.parts_of(request.target, request.host)
+        if parts := self._url_parts:
+            request_url = self._host_path.url_parts_of(request.target, request.host)
             location = b"".join(
                 [part if isinstance(part, bytes) else part.value(request_url) for part in parts]
             )
             # Prevent path traversal by the captures of the route's path pattern.
-            captures = request_url.starred
-            if captures and any(b".." in capture for capture in captures) and self._may_lead_up:
+            captures = request_url.captures
+            if (
+                captures
+                and any(b".." in capture for capture in captures)
+                and self._may_traverse_path
+            ):
                 path, *query_and_fragment = _split_at_query(location, 1)
                 location = b"".join((without_double_dots(path), *query_and_fragment))
 
-        if not self._keeps_target:
-            return _leads_away.sub(b"/", location)  # Prevent an open redirect.
-        return location if request.target == WHOLE_SITE else location + request.target
+        if not self._appends_target:
+            return _extra_leading_slashes.sub(b"/", location)  # Prevent an open redirect.
+        return location if request.target == ASTERISK_TARGET else location + request.target
 
     @property
-    def _keeps_target(self) -> bool:
+    def _appends_target(self) -> bool:
         """Whether `url` has no path, so that the client's path and query are appended to it."""
         return _has_path(self.url) is None
 
     @property
-    def _may_lead_up(self) -> bool:
+    def _may_traverse_path(self) -> bool:
         """Whether `url` includes a capture from the client's path, which could contain `..`."""
         # A capture is a placeholder with a digit after its brace, such as `{1}`.
-        return any(isinstance(part, UrlSlot) and part.name[1].isdigit() for part in self._parts)
+        return any(
+            isinstance(part, UrlPlaceholder) and part.name[1].isdigit() for part in self._url_parts
+        )
 
     def skip_reason(self, request: RequestHead, *, secure: bool) -> str:
         """Return why `request` has to skip this route: "redirect" for a loop, else empty."""
-        return "redirect" if self.leads_back(request, secure=secure) else ""
+        return "redirect" if self.would_loop(request, secure=secure) else ""
 
     def skip_facts(self) -> list[Piece]:
         """Return the parts of a request that `skip_reason` reads, as a cache key for its result."""
         facts = [Piece(Fact.SCHEME), Piece(Fact.FIELD, b"host")]
-        return facts if self._names_site else [*facts, Piece(Fact.TARGET)]
+        return facts if self._is_origin_only else [*facts, Piece(Fact.TARGET)]
 
-    def leads_back(self, request: RequestHead, *, secure: bool) -> bool:
+    def would_loop(self, request: RequestHead, *, secure: bool) -> bool:
         """Return whether `request` would be redirected to its own URL.
 
         Args:
@@ -119,17 +127,17 @@ class Redirect(Action):
         return (
             scheme == (b"https" if secure else b"http")
             and _host_and_port(authority, scheme) == _host_and_port(request.host, scheme)
-            and request.target in (slash + path, WHOLE_SITE)
+            and request.target in (slash + path, ASTERISK_TARGET)
         )
 
     @property
-    def _names_site(self) -> bool:
+    def _is_origin_only(self) -> bool:
         """Whether `url` is only a scheme and a host, so that the loop check ignores the target."""
         after_scheme = self.url.partition(b"://")[2].replace(HOST.encode(), b"host")
         return bool(after_scheme) and b"/" not in after_scheme and b"{" not in after_scheme
 
     @property
-    def _may_lead_away(self) -> bool:
+    def _may_be_open_redirect(self) -> bool:
         """Whether the filled-in `url` could start with `//`, which would name another site."""
         return self.url.startswith((b"/{", b"/\\"))
 
@@ -139,25 +147,29 @@ class Redirect(Action):
         A `LEAVE` step hands the request to Python instead. That is needed for ACME challenges,
         for a possible path traversal or open redirect, and for URLs that C cannot build.
         """
-        suspicious_texts = CHALLENGES_PATH, *(DOUBLE_DOTS if self._may_lead_up else ())
-        draft.admit.append(Step(Do.LEAVE_IF_LINE_HAS, suspicious_texts, Count.OWN_ANSWER))
-        if self._may_lead_away or (location := self._template()) is None:
-            draft.admit.append(Step(Do.LEAVE, Count.OWN_ANSWER))
+        suspicious_texts = CHALLENGES_PATH, *(DOUBLE_DOTS if self._may_traverse_path else ())
+        draft.admission_steps.append(Step(Do.LEAVE_IF_LINE_HAS, suspicious_texts, Count.OWN_ANSWER))
+        if self._may_be_open_redirect or (location := self._template()) is None:
+            draft.admission_steps.append(Step(Do.LEAVE, Count.OWN_ANSWER))
         else:
-            draft.answer_with(OwnAnswer(self.status), location)
+            draft.respond_with(LocalResponse(self.status), location)
 
     def _template(self) -> Template | None:
         """Return the fast path's template for `location`; None if only Python can build it."""
-        facts = {HOST: Piece(Fact.HOST), QUERY: Piece(Fact.QUERY), **self._place.star_facts()}
+        facts = {
+            HOST: Piece(Fact.HOST),
+            QUERY: Piece(Fact.QUERY),
+            **self._host_path.capture_facts(),
+        }
         pieces: list[Piece | bytes] = []
-        for part in self._parts or (self.url,):
+        for part in self._url_parts or (self.url,):
             if isinstance(part, bytes):
                 pieces.append(part)
             elif part.name in facts:
                 pieces.append(facts[part.name]._replace(escape=part.escape or Escape.NONE))
             else:
                 return None
-        return template(*pieces, Piece(Fact.TARGET) if self._keeps_target else b"")
+        return template(*pieces, Piece(Fact.TARGET) if self._appends_target else b"")
 
     def explain(self) -> str:
         return f"redirects to {self.url.decode()} with {self.status}"
@@ -168,9 +180,9 @@ class UnconditionalRedirect(Redirect):
 
     __slots__ = ()
 
-    takes_all = True
+    never_skips = True
 
-    def leads_back(self, request: RequestHead, *, secure: bool) -> bool:
+    def would_loop(self, request: RequestHead, *, secure: bool) -> bool:
         return False
 
     def skip_facts(self) -> list[Piece]:

@@ -11,22 +11,22 @@ from typing import Final, Self
 
 from meshlb.config.loader import read_token
 from meshlb.config.schema import AdminSettings, RouteSettings
-from meshlb.config.schema.route import METRICS
+from meshlb.config.schema.route import METRICS_PAGE
 from meshlb.config.values.kinds import HeaderFields
 from meshlb.proxy.actions.action import Action
 from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
-READER: Final = "Meshlb-Reader"
+READ_ONLY_FIELD: Final = "Meshlb-Reader"
 """The header field that tells the dashboard that its browser has read-only access."""
 
-_SHOWN: Final = (
+_EXPOSED_PATHS: Final = (
     *("/", "/v1/status", "/v1/members", "/v1/pools", "/v1/pins", "/v1/traffic", "/v1/explain"),
     *("/v1/events", "/v1/listeners"),
 )
 """The paths of the admin API that a status page exposes."""
-_OF_BROWSERS: Final = ("Cookie", "Origin", "Sec-Fetch-Site")
+_CROSS_SITE_FIELDS: Final = ("Cookie", "Origin", "Sec-Fetch-Site")
 """The fields by which the admin API recognises requests from other sites, which it refuses.
 
 Read-only requests are harmless, so the fields are removed.
@@ -41,7 +41,7 @@ class StatusPage(Action):
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
-        pool = source.own_pool_of(settings) if settings.status_page else None
+        pool = source.internal_pool_of(settings) if settings.status_page else None
         return None if pool is None else cls(pool)
 
     def explain(self) -> str:
@@ -58,7 +58,7 @@ def with_status_pages(
             continue
 
         prefix = (route.path or "").rstrip("/")
-        if prefix and route.status_page != METRICS:
+        if prefix and route.status_page != METRICS_PAGE:
             # Redirect `/status` to `/status/`, where the dashboard is.
             redirect_options = {
                 "redirect": f"{prefix}/",
@@ -67,20 +67,20 @@ def with_status_pages(
             }
             yield route.model_copy(update={"path": prefix, "exact": True, **redirect_options})
 
-        added_fields = [("Host", "127.0.0.1"), (READER, "1")]
+        added_fields = [("Host", "127.0.0.1"), (READ_ONLY_FIELD, "1")]
         if admin.token_file is not None:
             # If the token cannot be read, the page itself says that it is missing.
             with contextlib.suppress(ValueError):
                 added_fields.append(("Authorization", f"Bearer {read_token(admin.token_file)}"))
         headers = route.headers.model_copy(
-            update={"set_request": HeaderFields(added_fields), "remove_request": _OF_BROWSERS}
+            update={"set_request": HeaderFields(added_fields), "remove_request": _CROSS_SITE_FIELDS}
         )
         common_options = {"headers": headers, "method": ("GET", "HEAD"), "map_locations": False}
 
-        if route.status_page == METRICS:
+        if route.status_page == METRICS_PAGE:
             yield route.model_copy(update={"rewrite": "/metrics", **common_options})
             continue
-        for path in _SHOWN:
+        for path in _EXPOSED_PATHS:
             path_options = {
                 "path": f"{prefix}{path}",
                 "exact": True,

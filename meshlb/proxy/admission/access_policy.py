@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import trio
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.core.access.destinations import destination_of
+from meshlb.core.access.destinations import parse_authority
 from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.forwarded import ClientFacts, Forwarding
@@ -33,10 +33,10 @@ from meshlb.net.containment import Contained, keep_running
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
-from meshlb.net.tls.to_clients import ServerTls, TlsProof, proof_of
+from meshlb.net.tls.to_clients import ServerTls, TlsProof, tls_proof_of
 from meshlb.net.tls.verification import Verification
 from meshlb.proxy.logins.password_check import PasswordCheck
-from meshlb.proxy.logins.route_login import Proof
+from meshlb.proxy.logins.route_login import LoginProof
 from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.routing.conditions import RouteConditions
 from meshlb.proxy.routing.route_matching import RouteTable
@@ -50,16 +50,16 @@ GRACE_S: Final = 5.0
 Most responses are complete by then; an endless one, such as an event stream, is cut off.
 """
 
-BUSY_S: Final = 1.0
+PASSWORD_RETRY_S: Final = 1.0
 """The delay before rechecking a connected client's password if too many checks are queued."""
 
-_WEBSOCKET_LINES: Final = (
+_WEBSOCKET_FIELDS: Final = (
     b"Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
 )
 """The fields of a WebSocket's head that releases up to 0.2.0.dev0 leave out of credentials."""
 
 
-class PolicyListener(Protocol):
+class PolicyContext(Protocol):
     """The part of a `ListenerContext` that `AccessPolicy` uses."""
 
     settings: ListenerSettings
@@ -67,15 +67,15 @@ class PolicyListener(Protocol):
     nursery: trio.Nursery
     forwarding: Forwarding
     routes: RouteTable
-    expiries: RecheckAtExpiry
+    certificate_expiries: RecheckAtExpiry
     failure_log: FailureLog
 
 
-class RequestInHand(Protocol):
+class RequestInProgress(Protocol):
     """The part of a `RequestState` that `AccessPolicy` uses."""
 
     request: RequestHead | None
-    asked_at: float
+    started_at: float
 
     @property
     def is_over(self) -> bool:
@@ -86,7 +86,7 @@ class RequestInHand(Protocol):
         """The name of the pool that has the request; empty if none has it."""
 
     @property
-    def login_proof(self) -> Proof:
+    def login_proof(self) -> LoginProof:
         """The proof of the client's login."""
 
 
@@ -111,7 +111,7 @@ class ClientCredentials(NamedTuple):
     With a `head`, this is the pool that has the request, or for a forward proxy the IP address of
     the destination. Without one, it is the SNI name of a TLS passthrough, if any.
     """
-    login: Proof = ()
+    login: LoginProof = ()
     """The proof of the client's login, see `RouteLogin.proof_of`; empty if no login was needed."""
 
     def pack(self) -> list[Any]:
@@ -128,17 +128,17 @@ class ClientCredentials(NamedTuple):
         proof = None if tls is None else TlsProof(tls[0], frozenset(tls[1]), *tls[2:4])
         if field_value(head, b"sec-websocket-version") and not field_value(head, b"upgrade"):
             # Releases up to 0.2.0.dev0 left these fields out. Insert them before the blank line.
-            head = b"%b%b\r\n" % (head[:-2], _WEBSOCKET_LINES)
+            head = b"%b%b\r\n" % (head[:-2], _WEBSOCKET_FIELDS)
         return cls(client, expects_proxy_header, secure, proof, head, target, tuple(login))
 
 
 def credentials_of(
-    context: PolicyListener,
+    context: PolicyContext,
     client: bytes,
     channel: SocketChannel | None,
     *,
     secure: bool,
-    state: RequestInHand | None = None,
+    state: RequestInProgress | None = None,
 ) -> ClientCredentials:
     """Return what a client of a listener has presented.
 
@@ -149,7 +149,7 @@ def credentials_of(
         secure: see `ClientCredentials`.
         state: the state of the current request; None if there is none.
     """
-    proof = None if channel is None else proof_of(channel)
+    proof = None if channel is None else tls_proof_of(channel)
     expects_proxy_header = context.settings.proxy_protocol
     if state is None or state.request is None:
         return ClientCredentials(client, expects_proxy_header, secure, proof)
@@ -159,17 +159,17 @@ def credentials_of(
         expects_proxy_header,
         secure,
         proof,
-        _head_of(state.request, is_forwarded=is_forward_proxy),
+        _head_to_record(state.request, is_forward_proxy=is_forward_proxy),
         "" if is_forward_proxy else state.pool_name,
         state.login_proof,
     )
 
 
-def _head_of(request: RequestHead, *, is_forwarded: bool) -> bytes:
+def _head_to_record(request: RequestHead, *, is_forward_proxy: bool) -> bytes:
     """Return the head of `request`; for a forward proxy, only its method, URL and login."""
-    if not is_forwarded:
+    if not is_forward_proxy:
         return request.as_sent()
-    destination = str(destination_of(request.host, default_port=80) or "").encode()
+    destination = str(parse_authority(request.host, default_port=80) or "").encode()
     authorization = request.field(b"proxy-authorization") or b""
     target = destination
     if request.method != b"CONNECT":
@@ -183,7 +183,7 @@ class AccessPolicy:
 
     def __init__(
         self,
-        context: PolicyListener,
+        context: PolicyContext,
         tls: ServerTls | None,
         passthrough_target: Callable[[str], Pool | Split[Pool] | None] = lambda name: None,
     ) -> None:
@@ -195,25 +195,25 @@ class AccessPolicy:
         settings = context.settings
         self._context = context
         self._tls = tls
-        self._passes_through = passthrough_target
-        self._conditions = (
-            RouteConditions(among=settings.from_, not_among=settings.not_from)
+        self._passthrough_target = passthrough_target
+        self._address_rules = (
+            RouteConditions(allowed_networks=settings.from_, excluded_networks=settings.not_from)
             if settings.from_ or settings.not_from
             else None
         )
         parser_class = ForwardRequestParser if settings.protocol == "forward" else RequestParser
         self._parser = parser_class(head_bytes_max=sys.maxsize)  # `max_head` is not an access rule.
-        self._undecided: dict[tuple[ClientCredentials, Callable[[], None]], None] = {}
+        self._pending_password_checks: dict[tuple[ClientCredentials, Callable[[], None]], None] = {}
         """An ordered set of the credentials that await a password check, with refusal callbacks."""
 
     @property
     def has_address_rules(self) -> bool:
         """Whether the listener restricts client addresses, by `from` or `not_from`."""
-        return self._conditions is not None
+        return self._address_rules is not None
 
-    def has_place_for(self, client: bytes) -> bool:
+    def allows_address(self, client: bytes) -> bool:
         """Return whether clients with this address may connect."""
-        return self._conditions is None or self._conditions.is_within(client)
+        return self._address_rules is None or self._address_rules.allows_client(client)
 
     def review_tunnel(self, tunnel: Tunnel) -> None:
         """Close `tunnel` if the current rules refuse its client.
@@ -226,7 +226,9 @@ class AccessPolicy:
             self.admit_connection(credentials) and self.admit_request(credentials, tunnel.cut)
         ):
             tunnel.cut()
-        elif isinstance(credentials, ClientCredentials) and is_shared_label(tunnel.params.rule):
+        elif isinstance(credentials, ClientCredentials) and is_shared_label(
+            tunnel.params.rule_label
+        ):
             # Its sticky rule is `shared`, so the tunnel is in a room.
             pools = self.pools_for(credentials)
             # `target` is the tunnel's pool only if there is a `head`.
@@ -241,31 +243,34 @@ class AccessPolicy:
         if credentials.head:
             if settings.protocol != "http":
                 return ()
-            parsed = self._request_of(credentials)
+            parsed = self._parse_request(credentials)
             if parsed is None:
                 return ()
             request, client = parsed
             routes = self._context.routes
-            route = routes.answering(request, client=client.address, secure=client.secure)
+            route = routes.select_route(request, client=client.address, secure=client.secure)
             return [pool.name for pool in route.pools]
 
         # Without a request, `target` is the SNI name of a TLS passthrough.
-        if credentials.target and (destination := self._passes_through(credentials.target)):
+        if credentials.target and (destination := self._passthrough_target(credentials.target)):
             if isinstance(destination, Split):
-                return list(destination.configured)
+                return list(destination.configured_weights)
             return [destination.name]
         if settings.split is not None:
             return list(settings.split.pools)
         return [settings.pool] if settings.pool else ()
 
     def review_request(
-        self, credentials: ClientCredentials, state: RequestInHand, end_request: Callable[[], None]
+        self,
+        credentials: ClientCredentials,
+        state: RequestInProgress,
+        end_request: Callable[[], None],
     ) -> None:
         """Call `end_request` if the rules now refuse the request, and it outlasts `GRACE_S`."""
-        started_at = state.asked_at
+        started_at = state.started_at
 
         def refuse() -> None:
-            if state.asked_at == started_at:  # `state` is reused for the client's next request.
+            if state.started_at == started_at:  # `state` is reused for the client's next request.
                 Farewell(self._context.reactor, end_request, state)
 
         if not self.admit_request(credentials, refuse):
@@ -276,27 +281,29 @@ class AccessPolicy:
         settings = self._context.settings
         if credentials.expects_proxy_header != settings.proxy_protocol:
             return False  # `proxy_protocol` has changed, so the recorded address may be wrong.
-        if not self.has_place_for(credentials.client):
+        if not self.allows_address(credentials.client):
             return False
         if self._tls is not None and credentials.target and not credentials.head:
             # A TLS passthrough client stays only if its server name is still passed through.
-            return bool(self._passes_through(credentials.target))
+            return bool(self._passthrough_target(credentials.target))
         return self._tls is None or self._tls.accepts(
-            credentials.tls, partial(self._note, credentials)
+            credentials.tls, partial(self._on_certificate_verified, credentials)
         )
 
-    def _note(self, credentials: ClientCredentials, verification: Verification) -> None:
+    def _on_certificate_verified(
+        self, credentials: ClientCredentials, verification: Verification
+    ) -> None:
         """Plan the next check of a client's certificate, or log why it is refused."""
         assert credentials.tls is not None
         context = self._context
         if verification.error:
             client = credentials.client.decode()
             certificate = first_certificate(credentials.tls.chain)
-            context.failure_log.about_certificate(
+            context.failure_log.log_invalid_certificate(
                 verification.reason, client, certificate, now=context.reactor.now
             )
         else:
-            context.expiries.note_review(verification.until)
+            context.certificate_expiries.add_expiry_after_recheck(verification.valid_until)
 
     def admit_request(
         self, credentials: ClientCredentials, refuse_later: Callable[[], None]
@@ -306,29 +313,29 @@ class AccessPolicy:
         A password whose hash has changed takes a while to check. Its request is admitted meanwhile,
         and `refuse_later` is called if the password is wrong.
         """
-        decision = self._judge_request(credentials)
+        decision = self._check_request(credentials)
         if isinstance(decision, bool):
             return decision
         # The task ends when no checks are left, so the first check has to start it.
-        if not self._undecided:
+        if not self._pending_password_checks:
             self._context.nursery.start_soon(keep_running, "access rules", self._check_passwords)
-        self._undecided[credentials, refuse_later] = None
+        self._pending_password_checks[credentials, refuse_later] = None
         return True
 
     async def _check_passwords(self) -> None:
         """Check one password at a time, so that new clients can log in meanwhile."""
-        while self._undecided:
-            credentials, refuse = next(iter(self._undecided))
+        while self._pending_password_checks:
+            credentials, refuse = next(iter(self._pending_password_checks))
             await trio.lowlevel.checkpoint()
             with Contained("access rules") as check:  # Reports a bug, and sets `has_failed`.
                 # Once the password has been checked, the same call returns a bool.
-                while isinstance(decision := self._judge_request(credentials), PasswordCheck):
+                while isinstance(decision := self._check_request(credentials), PasswordCheck):
                     try:
                         await decision.users.check(
                             decision.credentials, self._context.reactor.scheduler
                         )
                     except UpstreamError:  # For example, too many checks are queued.
-                        await trio.sleep(BUSY_S)
+                        await trio.sleep(PASSWORD_RETRY_S)
 
             self._context.reactor.update_time()
             if check.has_failed or not decision:
@@ -337,12 +344,14 @@ class AccessPolicy:
                 if refusal.has_failed:
                     # Move this client to the end of the queue, and try the others first.
                     entry = credentials, refuse
-                    self._undecided[entry] = self._undecided.pop(entry)
-                    await trio.sleep(BUSY_S)
+                    self._pending_password_checks[entry] = self._pending_password_checks.pop(entry)
+                    await trio.sleep(PASSWORD_RETRY_S)
                     continue
-            del self._undecided[credentials, refuse]
+            del self._pending_password_checks[credentials, refuse]
 
-    def _request_of(self, credentials: ClientCredentials) -> tuple[RequestHead, ClientFacts] | None:
+    def _parse_request(
+        self, credentials: ClientCredentials
+    ) -> tuple[RequestHead, ClientFacts] | None:
         """Return the recorded request with its client's address and scheme; None if invalid."""
         try:
             request = self._parser.parse(credentials.head)
@@ -355,15 +364,15 @@ class AccessPolicy:
         )
         return request, self._context.forwarding.facts(peer, request, secure=credentials.secure)
 
-    def _judge_request(self, credentials: ClientCredentials) -> bool | PasswordCheck:
+    def _check_request(self, credentials: ClientCredentials) -> bool | PasswordCheck:
         """Return whether the request is admitted, or the password check that has to come first."""
         context = self._context
         if not (context.settings.speaks_http and credentials.head):
             return True
-        if (parsed := self._request_of(credentials)) is None:
+        if (parsed := self._parse_request(credentials)) is None:
             return False
         request, client = parsed
-        return context.routes.admits(
+        return context.routes.still_admits(
             request,
             client=client.address,
             secure=client.secure,
@@ -372,7 +381,7 @@ class AccessPolicy:
         )
 
 
-class ClosedPolicy(AccessPolicy):
+class DenyAllPolicy(AccessPolicy):
     """A policy that refuses every connection."""
 
     def admit_connection(self, credentials: ClientCredentials) -> bool:
@@ -383,29 +392,32 @@ class Farewell:
     """Gives a refused client `GRACE_S` to finish its request, and then disconnects it."""
 
     def __init__(
-        self, reactor: Reactor, end: Callable[[], None], state: RequestInHand | None = None
+        self,
+        reactor: Reactor,
+        disconnect: Callable[[], None],
+        state: RequestInProgress | None = None,
     ) -> None:
-        """Start the grace period, after which `end` is called.
+        """Start the grace period, after which `disconnect` is called.
 
-        If the `state` of a request is given, `end` is called only if that request is still in
-        progress. The reactor keeps this object alive until then.
+        If the `state` of a request is given, `disconnect` is called only if that request is still
+        in progress. The reactor keeps this object alive until then.
         """
         self._state = state
-        self._asked_at = 0.0 if state is None else state.asked_at
-        self._due_at = reactor.now + GRACE_S
-        self._end = end
-        reactor.schedule(self, self._due_at)
+        self._request_started_at = 0.0 if state is None else state.started_at
+        self._deadline = reactor.now + GRACE_S
+        self._disconnect = disconnect
+        reactor.schedule(self, self._deadline)
 
     def check_deadline(self, now: float) -> float | None:
         """End the client if the grace period has passed; otherwise return when to check again."""
-        if now < self._due_at:
-            return self._due_at
+        if now < self._deadline:
+            return self._deadline
         state = self._state
         # `state` is reused for the client's next request, which has another start time.
-        if state is None or (state.asked_at == self._asked_at and not state.is_over):
-            self._end()
+        if state is None or (state.started_at == self._request_started_at and not state.is_over):
+            self._disconnect()
         return None
 
     def abort(self) -> None:
         """End the client at once, so that an internal error lets no refused client stay."""
-        self._end()
+        self._disconnect()

@@ -17,28 +17,30 @@ from typing import Final, Protocol, TypeVar
 
 import trio
 
-from meshlb.core.affinity.address_pins import FORWARD
+from meshlb.core.affinity.address_pins import FORWARD_POOL
 from meshlb.counters import ListenerCounters
 from meshlb.native import c_struct
 from meshlb.net.containment import Abortable, abort_after_bug
 from meshlb.net.native_clients import NativeClient, take_from_c
-from meshlb.net.reactor import ENDS_MAX, Reactor
+from meshlb.net.reactor import HANG_UPS_PER_BATCH_MAX, Reactor
 from meshlb.net.scheduler import Stage
 from meshlb.net.sockets.tcp import local_host
 from meshlb.net.stream import ReactorStream
 from meshlb.outcomes import Reason
-from meshlb.tunnel.registry import Tunnels, tunnel_of
+from meshlb.tunnel.registry import Tunnels, as_python_tunnel
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.upstream.backend import Backend
 
-_Subject = TypeVar("_Subject", bound=Abortable)
+_AbortableT = TypeVar("_AbortableT", bound=Abortable)
 _Item = TypeVar("_Item")
 
-SCANNED_MAX: Final = 128
+FILTER_BATCH_MAX: Final = 128
 """How many clients are examined before other tasks may run: a few milliseconds at most."""
 
 
-async def scan(items: Iterable[_Item], predicate: Callable[[_Item], object]) -> list[_Item]:
+async def filter_in_batches(
+    items: Iterable[_Item], predicate: Callable[[_Item], object]
+) -> list[_Item]:
     """Return the items for which `predicate` is true.
 
     Other tasks run between the batches, so clients may come and go meanwhile.
@@ -47,13 +49,13 @@ async def scan(items: Iterable[_Item], predicate: Callable[[_Item], object]) -> 
     for number, item in enumerate(list(items), 1):
         if predicate(item):
             found.append(item)
-        if number % SCANNED_MAX == 0:
+        if number % FILTER_BATCH_MAX == 0:
             await trio.lowlevel.checkpoint()
     return found
 
 
 class Client(Abortable, Protocol):
-    """A connection or a UDP flow. It has to call `ListenerClients.forget` when it ends."""
+    """A connection or a UDP flow. It has to call `ListenerClients.unregister` when it ends."""
 
     def drain(self) -> None:
         """End as soon as nothing is in progress."""
@@ -82,7 +84,7 @@ class ListenerClients:
         allows_first_request: while draining, a client that has sent no request yet may send one.
         parking: during an upgrade, connections that can move to the new process read no further
             request.
-        keeps_logins: `draining` is due to an upgrade. Then neither it nor `parking` applies to a
+        exempts_logins: `draining` is due to an upgrade. Then neither it nor `parking` applies to a
             client that has authenticated its backend connection (NTLM, Negotiate).
     """
 
@@ -97,17 +99,17 @@ class ListenerClients:
 
     __slots__ = (
         "_counters",
-        "_dismisses_at",
         "_emptied",
+        "_grace_ends_at",
+        "_has_counted_native",
         "_open",
         "_reactor",
-        "_shows_native",
         "accept_credit",
         "accepted",
         "allows_first_request",
         "are_flows",
         "draining",
-        "keeps_logins",
+        "exempts_logins",
         "last_fd",
         "name",
         "native",
@@ -125,14 +127,14 @@ class ListenerClients:
         self._counters = counters
         self.tunnels = tunnels
         self.tunnels_open = 0
-        self.draining = self.allows_first_request = self.parking = self.keeps_logins = False
+        self.draining = self.allows_first_request = self.parking = self.exempts_logins = False
         self.native = reactor.native_clients()
         self.opening_plan = None
-        self._shows_native = False
+        self._has_counted_native = False
         """Whether the last `sum_up` has included clients in C in the counters."""
         self.accept_credit = self.last_fd = self.accepted = 0
         self.are_flows = False
-        self._dismisses_at = math.inf
+        self._grace_ends_at = math.inf
         self._open: set[Client] = set()
         self._emptied = trio.Event()
         self._emptied.set()
@@ -146,7 +148,7 @@ class ListenerClients:
         take_from_c(self.native)
         return iter(list(self._open))
 
-    def without_idle_in_c(self) -> list[Client]:
+    def busy_clients(self) -> list[Client]:
         """Return the clients that may be using a backend, as Python objects.
 
         That is all of them, except idle HTTP connections in C, which get no Python object.
@@ -164,21 +166,23 @@ class ListenerClients:
         """The clients that have a socket of their own, without tunnels."""
         return [client for client in self if isinstance(client, ReactorStream)]
 
-    async def connections_at(self, hosts: Collection[str]) -> list[ReactorStream]:
+    async def connections_at(self, local_ips: Collection[str]) -> list[ReactorStream]:
         """Return the connections to these local IP addresses; the others stay in the C code."""
 
         def convert_if_matching(client: NativeClient) -> None:
             fd = getattr(client, "fd", None)  # A tunnel that is still connecting has no `fd`.
-            if fd is None or local_host(fd) in hosts:
+            if fd is None or local_host(fd) in local_ips:
                 client.to_python()
 
         if self.are_flows:
             return []
-        await scan(self.native, convert_if_matching)  # Called only for its side effect.
+        await filter_in_batches(
+            self.native, convert_if_matching
+        )  # Called only for its side effect.
         streams = [client for client in self._open if isinstance(client, ReactorStream)]
         # A connection may close between two batches, so check that it is still open.
-        return await scan(
-            streams, lambda stream: stream in self._open and local_host(stream.fd) in hosts
+        return await filter_in_batches(
+            streams, lambda stream: stream in self._open and local_host(stream.fd) in local_ips
         )
 
     @property
@@ -186,14 +190,14 @@ class ListenerClients:
         """The sockets' descriptors, read without creating Python objects for clients in C."""
         return [each.fd for each in (*self._open, *self.native) if hasattr(each, "fd")]
 
-    def enter(self, client: Client) -> None:
+    def register(self, client: Client) -> None:
         """Add a new client."""
         if not self._open:
             self._emptied = trio.Event()
         self._open.add(client)
         self._counters.connections = len(self._open)
 
-    def forget(self, client: Client) -> None:
+    def unregister(self, client: Client) -> None:
         """Remove a client that has ended or has become a tunnel."""
         self._open.discard(client)
         self._counters.connections = len(self._open)
@@ -205,25 +209,27 @@ class ListenerClients:
         self._counters.accepted += self.accepted
         self.accepted = 0
         # Also correct the number once more after the last client in C has left.
-        if self.native or self._shows_native:
+        if self.native or self._has_counted_native:
             self._counters.connections = len(self)
-            self._shows_native = bool(self.native)
+            self._has_counted_native = bool(self.native)
 
     async def wait_empty(self) -> None:
         """Return when no client is left, apart from tunnels."""
         # Only Python clients set `_emptied`, so convert the others, a batch at a time.
         while self.native:
-            take_from_c(list(islice(self.native, ENDS_MAX)))
+            take_from_c(list(islice(self.native, HANG_UPS_PER_BATCH_MAX)))
             await trio.lowlevel.checkpoint()
         await self._emptied.wait()
 
-    # Tunnels; see `TunnelHost`
+    # Tunnels; see `TunnelListener`
 
     def tunnel_began(self) -> None:
         """Note that a tunnel of this listener has begun, or has come from another process."""
         self.tunnels_open += 1
 
-    def tunnel_judged(self, reason: Reason, labels: str, times: int = 1, *, is_brief: bool) -> None:
+    def count_tunnel_outcome(
+        self, reason: Reason, labels: str, times: int = 1, *, is_brief: bool
+    ) -> None:
         """Count the outcome of `times` tunnels; `is_brief`: the backend closed them at once."""
         self._counters.count(reason, labels, times=times)
         if is_brief and (key := f"{reason.label}/{labels}") in self._counters.outcomes:
@@ -233,14 +239,14 @@ class ListenerClients:
         """Count further bytes of a tunnel or a UDP flow."""
         # Destinations of forward proxies and removed backends get no metric series of their own,
         # because their number is unlimited.
-        has_own_series = backend.pool != FORWARD and not backend.is_retired
+        has_own_series = backend.pool != FORWARD_POOL and not backend.is_retired
         name = f"{backend.pool}/{backend.name}" if has_own_series else "/"
         self._counters.tunnel_bytes[f"upstream/{name}"] += up_bytes
         self._counters.tunnel_bytes[f"downstream/{name}"] += down_bytes
 
     def count_use(self, backend: Backend, figure: str, count: int) -> None:
         """Add to a backend's `active_s`, `websockets` or `dropped`, which rollouts watch."""
-        if count and backend.pool != FORWARD and not backend.is_retired:
+        if count and backend.pool != FORWARD_POOL and not backend.is_retired:
             self._counters.tunnel_use[f"{figure}/{backend.pool}/{backend.name}"] += count
 
     def tunnel_ended(self) -> None:
@@ -249,18 +255,18 @@ class ListenerClients:
 
     # Upgrades
 
-    def announce_upgrade(self) -> None:
+    def begin_upgrade(self) -> None:
         """Close each connection after its next response, because an upgrade has begun.
 
         A client that has authenticated its backend connection (NTLM, Negotiate) is exempt.
         """
         if not self.draining:
             self.close_after_response()
-            self.keeps_logins = True
+            self.exempts_logins = True
 
-    def call_off_upgrade(self) -> None:
-        """Undo `announce_upgrade`, unless a drain has begun."""
-        if self.keeps_logins:
+    def cancel_upgrade(self) -> None:
+        """Undo `begin_upgrade`, unless a drain has begun."""
+        if self.exempts_logins:
             self.keep_connections()
 
     def park(self) -> None:
@@ -281,45 +287,47 @@ class ListenerClients:
     def close_after_response(self) -> None:
         """Close each connection after its next response; new connections are still served."""
         self.draining = self.allows_first_request = True
-        self.keeps_logins = False
+        self.exempts_logins = False
 
     def keep_connections(self) -> None:
         """Undo `close_after_response`."""
-        self.draining = self.allows_first_request = self.keeps_logins = False
+        self.draining = self.allows_first_request = self.exempts_logins = False
 
-    def drain(self, *, ask_s: float = 0.0) -> None:
+    def drain(self, *, grace_s: float = 0.0) -> None:
         """End each client as soon as it has nothing in progress.
 
-        For `ask_s`, idle clients may send one more request, whose response tells them that the
+        For `grace_s`, idle clients may send one more request, whose response tells them that the
         connection ends: a client that is disconnected while it sends a request cannot know whether
         it was carried out.
         """
         self.close_after_response()
         self.sum_up()
-        if ask_s > 0 and len(self):
-            self._dismisses_at = self._reactor.now + ask_s
-            self._reactor.schedule(self, self._dismisses_at)
+        if grace_s > 0 and len(self):
+            self._grace_ends_at = self._reactor.now + grace_s
+            self._reactor.schedule(self, self._grace_ends_at)
         else:
-            self._dismiss()
+            self._drain_each_client()
 
     def check_deadline(self, now: float) -> float | None:
         """End the grace period of `drain` if it is over; otherwise return when to check again."""
-        if now < self._dismisses_at:
-            return self._dismisses_at
-        self._dismiss()
+        if now < self._grace_ends_at:
+            return self._grace_ends_at
+        self._drain_each_client()
         return None
 
     def abort(self) -> None:
         """Do nothing if `check_deadline` fails: the clients are cut when the drain times out."""
 
-    def _dismiss(self) -> None:
+    def _drain_each_client(self) -> None:
         """End the grace period, and tell each client to close once it has nothing in progress."""
         self.allows_first_request = False
-        take_from_c(list(islice(self.native, ENDS_MAX)))  # Thousands at once would stall the node.
+        take_from_c(
+            list(islice(self.native, HANG_UPS_PER_BATCH_MAX))
+        )  # Thousands at once would stall the node.
         if self.native:
-            self._reactor.scheduler.enqueue(self._dismiss, Stage.BEGUN)
+            self._reactor.scheduler.enqueue(self._drain_each_client, Stage.IN_PROGRESS)
         else:
-            self._reactor.in_turns(list(self._open), lambda client: client.drain())
+            self._reactor.for_each_in_batches(list(self._open), lambda client: client.drain())
 
     def cut(self) -> None:
         """End every connection or flow, whatever it is doing."""
@@ -335,61 +343,82 @@ class ClientRegister:
     """
 
     def __init__(
-        self, reactor: Reactor, tunnels: Tunnels, listeners: Callable[[], Iterable[ListenerClients]]
+        self,
+        reactor: Reactor,
+        tunnels: Tunnels,
+        clients_by_listener: Callable[[], Iterable[ListenerClients]],
     ) -> None:
-        """Store the dependencies. `listeners` also returns the clients of removed listeners."""
+        """Store the dependencies.
+
+        `clients_by_listener` also returns the clients of removed listeners.
+        """
         self._reactor = reactor
         self.tunnels = tunnels
-        self._listeners = listeners
+        self._clients_by_listener = clients_by_listener
 
     @property
     def connections(self) -> list[ReactorStream]:
         """The connections that are open now, without tunnels."""
-        return [client for listener in self._listeners() for client in listener.connections]
+        return [
+            client for listener in self._clients_by_listener() for client in listener.connections
+        ]
 
-    def without_idle_in_c(self) -> list[Client]:
+    def busy_clients(self) -> list[Client]:
         """Return the connections and flows that may be using a backend."""
-        return [client for listener in self._listeners() for client in listener.without_idle_in_c()]
+        return [
+            client for listener in self._clients_by_listener() for client in listener.busy_clients()
+        ]
 
     def busy_connections(self) -> list[Client]:
-        """Like `without_idle_in_c`, but leave out UDP flows, which stay in the C code."""
-        listeners = [listener for listener in self._listeners() if not listener.are_flows]
-        return [client for listener in listeners for client in listener.without_idle_in_c()]
+        """Like `busy_clients`, but leave out UDP flows, which stay in the C code."""
+        listeners = [listener for listener in self._clients_by_listener() if not listener.are_flows]
+        return [client for listener in listeners for client in listener.busy_clients()]
 
     def of_listener(
         self, name: str
     ) -> tuple[list[Client | NativeClient], list[Tunnel | NativeClient]]:
         """Return the clients and the tunnels of a listener, and of removed listeners of that name.
 
-        Those that the C code owns may be returned as `NativeClient` handles; see `Tunnels.find`.
+        Those that the C code owns may be returned as `NativeClient` handles; see
+        `Tunnels.matching_unconverted`.
         """
         clients: list[Client | NativeClient] = []
-        for listener in self._listeners():
+        for listener in self._clients_by_listener():
             if listener.name == name:
                 if listener.draining:
                     # A drain creates Python objects for all clients in C anyway.
                     clients += listener
                 else:
-                    clients += [*listener.without_idle_in_c(), *listener.native]
-        return clients, self.tunnels.find(lambda params: params.host.name == name)
+                    clients += [*listener.busy_clients(), *listener.native]
+        return clients, self.tunnels.matching_unconverted(
+            lambda params: params.listener.name == name
+        )
 
     # The clients at some IP addresses of this machine
 
-    async def connections_at(self, hosts: Collection[str]) -> list[ReactorStream]:
+    async def connections_at(self, local_ips: Collection[str]) -> list[ReactorStream]:
         """Return the connections to these addresses; some may have closed meanwhile."""
         found = []
-        for listener in list(self._listeners()):
-            found += await listener.connections_at(hosts)
+        for listener in list(self._clients_by_listener()):
+            found += await listener.connections_at(local_ips)
         return found
 
-    async def tunnels_at(self, hosts: Collection[str], *, since: float = -math.inf) -> list[Tunnel]:
+    async def tunnels_at(
+        self, local_ips: Collection[str], *, since: float = -math.inf
+    ) -> list[Tunnel]:
         """Return the tunnels at these local addresses that began at `since` or later."""
-        # `find(bool)` returns all tunnels, and leaves those in C unconverted.
-        recent = [tunnel for tunnel in self.tunnels.find(bool) if tunnel.began_at >= since]
-        matching = await scan(recent, lambda tunnel: self.tunnels.local_host_of(tunnel) in hosts)
+        # `matching_unconverted(bool)` returns all tunnels, and leaves those in C unconverted.
+        recent = [
+            tunnel for tunnel in self.tunnels.matching_unconverted(bool) if tunnel.began_at >= since
+        ]
+        matching = await filter_in_batches(
+            recent, lambda tunnel: self.tunnels.local_host_of(tunnel) in local_ips
+        )
         # Convert only the matching tunnels to Python objects.
         tunnels: list[Tunnel | None] = []
-        await self.in_turns(matching, lambda tunnel: tunnels.append(tunnel_of(tunnel)))
+        await self.for_each_in_batches(
+            matching, lambda tunnel: tunnels.append(as_python_tunnel(tunnel))
+        )
         return [tunnel for tunnel in tunnels if tunnel is not None]
 
     async def count_long_lived(self, age_s: float) -> Counter[str]:
@@ -405,16 +434,18 @@ class ClientRegister:
             if (
                 isinstance(client, ReactorStream)
                 and not client.closed
-                and client.asked_before(cutoff)
+                and client.has_request_begun_by(cutoff)
             ):
                 counts[local_host(client.fd)] += 1
 
-        await scan(self.tunnels.find(bool), count_tunnel)  # `bool` selects all tunnels.
-        await scan(self.busy_connections(), count_request)
+        await filter_in_batches(
+            self.tunnels.matching_unconverted(bool), count_tunnel
+        )  # `bool` selects all tunnels.
+        await filter_in_batches(self.busy_connections(), count_request)
         return counts
 
-    async def in_turns(
-        self, clients: Iterable[_Subject], action: Callable[[_Subject], None]
+    async def for_each_in_batches(
+        self, clients: Iterable[_AbortableT], action: Callable[[_AbortableT], None]
     ) -> None:
         """Call `action` with each client, in batches; abort a client for which it raises."""
         self._reactor.update_time()
@@ -423,42 +454,44 @@ class ClientRegister:
                 action(client)
             except Exception:
                 abort_after_bug(client)
-            if number % ENDS_MAX == 0:
+            if number % HANG_UPS_PER_BATCH_MAX == 0:
                 await trio.lowlevel.checkpoint()
 
-    async def has_requests_for(self, age_s: float, hosts: Collection[str]) -> bool:
+    async def has_request_older_than(self, age_s: float, local_ips: Collection[str]) -> bool:
         """Return whether a request to these addresses has been in progress for `age_s`."""
         self._reactor.update_time()
         cutoff = self._reactor.now - age_s
-        clients = await self.connections_at(hosts)
+        clients = await self.connections_at(local_ips)
         return bool(
-            await scan(clients, lambda client: not client.closed and client.asked_before(cutoff))
+            await filter_in_batches(
+                clients, lambda client: not client.closed and client.has_request_begun_by(cutoff)
+            )
         )
 
-    async def drain_at(self, hosts: Collection[str]) -> bool:
+    async def drain_at(self, local_ips: Collection[str]) -> bool:
         """Drain the connections to these addresses, and return whether there were any."""
-        clients = await self.connections_at(hosts)
-        await self.in_turns(clients, lambda client: client.drain_for_move())
+        clients = await self.connections_at(local_ips)
+        await self.for_each_in_batches(clients, lambda client: client.drain_for_address_move())
         return bool(clients)
 
     # The end of the process
 
     async def wait_empty(self) -> None:
         """Wait until the clients of each listener have left, and then until no tunnel is left."""
-        for listener in self._listeners():
+        for listener in self._clients_by_listener():
             await listener.wait_empty()
         await self.tunnels.wait_empty()
 
-    async def cut_in_turns(self) -> None:
+    async def cut_in_batches(self) -> None:
         """Like `cut`, but in batches, so that the node still answers peers and the admin API."""
         clients: list[Client | Tunnel] = [
-            client for listener in self._listeners() for client in listener
+            client for listener in self._clients_by_listener() for client in listener
         ]
         clients += self.tunnels
-        await self.in_turns(clients, lambda client: client.cut())
+        await self.for_each_in_batches(clients, lambda client: client.cut())
 
     def cut(self) -> None:
         """End every connection, flow and tunnel."""
-        for listener in self._listeners():
+        for listener in self._clients_by_listener():
             listener.cut()
         self.tunnels.cut_all()

@@ -27,11 +27,12 @@ class NewClientGate:
 
     Attributes:
         access_policy: the current access rules, which decide which clients may connect and stay.
-        judged_at: when the connected clients were last checked against changed access rules.
-            It is infinite until all are checked, because a client may become a tunnel meanwhile.
+        rules_rechecked_at: when the connected clients were last checked against changed access
+            rules. It is infinite until all are checked, because a client may become a tunnel
+            meanwhile.
         checks_address: whether `admit` may refuse a client.
-        connections_earlier: how many connections to this listener are still served by processes
-            from before an upgrade. They count towards `max_connections`.
+        earlier_process_connections: how many connections to this listener are still served by
+            processes from before an upgrade. They count towards `max_connections`.
     """
 
     def __init__(
@@ -39,71 +40,74 @@ class NewClientGate:
         reactor: Reactor,
         clients: ListenerClients,
         counters: ListenerCounters,
-        part_of: Callable[[int], int],
+        share_of: Callable[[int], int],
         log_refusal: Callable[[str, Reason], None],
     ) -> None:
-        """Call `apply` next. `part_of` returns this process's share of a number of clients."""
+        """Call `apply` next. `share_of` returns this process's share of a number of clients."""
         self._reactor = reactor
         self._clients = clients
         self._counters = counters
-        self._part_of = part_of
+        self._share_of = share_of
         self._log_refusal = log_refusal
-        self.judged_at = -math.inf
-        self._unchecked = 0
-        self.connections_earlier = 0
+        self.rules_rechecked_at = -math.inf
+        self._unchecked_clients = 0
+        self.earlier_process_connections = 0
 
     def apply(
         self, access_policy: AccessPolicy, rate_limit: Limit | None, *, max_connections: int
     ) -> None:
         """Use other rules from now on; `max_connections` is for the whole node."""
         self.access_policy = access_policy
-        self._rate = rate_limit
-        self._clients_max = self._part_of(max_connections)
+        self._rate_limit = rate_limit
+        self._clients_max = self._share_of(max_connections)
         self.checks_address = access_policy.has_address_rules or rate_limit is not None
 
-    def count_unchecked(self, change: int) -> None:
+    def add_unchecked(self, change: int) -> None:
         """Add `change` to the number of clients that await a recheck of their access."""
-        self._unchecked += change
-        self.judged_at = math.inf if self._unchecked else self._reactor.now
+        self._unchecked_clients += change
+        self.rules_rechecked_at = math.inf if self._unchecked_clients else self._reactor.now
 
-    def follow(self, access_policy: AccessPolicy) -> None:
+    def use_successor_policy(self, access_policy: AccessPolicy) -> None:
         """Use the access rules of the listener that has replaced this one, for late tunnels."""
         self.access_policy = access_policy
-        # Leaving one client unchecked keeps `judged_at` infinite, so each new tunnel is checked.
-        self.count_unchecked(1)
+        # Leaving one client unchecked keeps `rules_rechecked_at` infinite, so each new tunnel is
+        # checked.
+        self.add_unchecked(1)
 
     @property
     def has_unchecked(self) -> bool:
         """Whether any connected client has yet to be checked against changed access rules."""
-        return self._unchecked > 0
+        return self._unchecked_clients > 0
 
     @property
-    def room(self) -> int:
+    def free_capacity(self) -> int:
         """How many more clients this process may take; negative if it has too many."""
         # Those connections are counted for the whole node, so only a share is charged here.
-        earlier_share = self.connections_earlier and self._part_of(self.connections_earlier)
+        earlier_share = self.earlier_process_connections and self._share_of(
+            self.earlier_process_connections
+        )
         return self._clients_max - self._clients.total - earlier_share
 
     @property
     def is_full(self) -> bool:
         """Whether the limit of clients is reached."""
-        return self.room <= 0
+        return self.free_capacity <= 0
 
     def admit(self, client: str) -> bool:
         """Return whether this IP address may open another connection or flow; count a refusal."""
         if not self.checks_address:
             return True
-        if (reason := self.refusal_of(client)) is not None:
+        if (reason := self.refusal_reason(client)) is not None:
             self.count_refused(client, reason)
         return reason is None
 
-    def refusal_of(self, client: str) -> Reason | None:
+    def refusal_reason(self, client: str) -> Reason | None:
         """Like `admit`, but return the reason for a refusal, or None. The caller counts it."""
         if not self.checks_address:
             return None
         address = client.encode()
-        rate_limit = self._rate
-        if not self.access_policy.has_place_for(address):
+        rate_limit = self._rate_limit
+        if not self.access_policy.allows_address(address):
             return Reason.ADDRESS_DENIED
         if rate_limit is not None and not rate_limit.admit(
             key_of_address(address), self._reactor.now

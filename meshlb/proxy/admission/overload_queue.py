@@ -13,14 +13,18 @@ as giving up: it may have left long ago, while this process was stalled.
 import select
 from typing import Protocol
 
-from meshlb.core.load.adaptive_queue import LONG_S, AdaptiveQueue
+from meshlb.core.load.adaptive_queue import LONG_WAIT_S, AdaptiveQueue
 from meshlb.counters import ListenerCounters
 from meshlb.net.containment import Abortable, abort_after_bug
 from meshlb.net.reactor import Reactor
 from meshlb.net.scheduler import Stage
-from meshlb.outcomes import WAITED_S, Reason
+from meshlb.outcomes import GAVE_UP_AFTER_S, Reason
 
-LEFT, NO_ROOM, TOO_LONG = SHED_REASONS = ("left", "no-room", "waited-too-long")
+SHED_CLIENT_LEFT, SHED_NO_CAPACITY, SHED_WAITED_TOO_LONG = SHED_REASONS = (
+    "left",
+    "no-room",
+    "waited-too-long",
+)
 """The reasons why a client is shed. Only processes of 0.3.1 or earlier count the last one."""
 
 
@@ -53,27 +57,28 @@ class OverloadQueue:
         self._scheduler = reactor.scheduler
         self._counters = counters
         self._queue: AdaptiveQueue[QueuedClient] = AdaptiveQueue()
-        self._gone_on_arrival: set[int] = set()
+        self._hung_up_on_arrival: set[int] = set()
         """The descriptors of the clients that had already hung up when they were queued."""
-        self._is_enqueued = False
+        self._is_scheduled = False
         """Whether `_serve_next` is in the scheduler's queue."""
 
     def __len__(self) -> int:
         return self._queue.size
 
-    def join(self, client: QueuedClient, resumes: bool) -> None:
+    def join(self, client: QueuedClient, is_returning: bool) -> None:
         """Add a client, whose descriptor is not registered with the reactor.
 
         Args:
-            resumes: the client has a TLS ticket or the cookie of a session, and so is preferred.
+            is_returning: the client has a TLS ticket or the cookie of a session, and so is
+                preferred.
         """
         if _has_hung_up(client.fd):
-            self._gone_on_arrival.add(client.fd)
+            self._hung_up_on_arrival.add(client.fd)
         self._scheduler.watch_hang_up(client.fd, client.on_left)
-        self._queue.join(client, self._reactor.now, is_preferred=resumes)
+        self._queue.join(client, self._reactor.now, is_preferred=is_returning)
         self._counters.waiting += 1
-        if not self._is_enqueued:
-            self._ask_for_turn()
+        if not self._is_scheduled:
+            self._schedule_next()
 
     def leave(self, client: QueuedClient) -> float:
         """Remove a client from the queue; return how long it has waited (0 if not queued)."""
@@ -81,53 +86,53 @@ class OverloadQueue:
         if joined_at is None:
             return 0.0
         self._scheduler.forget_hang_up(client.fd)
-        self._gone_on_arrival.discard(client.fd)
+        self._hung_up_on_arrival.discard(client.fd)
         self._counters.waiting -= 1
         waited_s = max(0.0, self._reactor.now - joined_at)
         self._counters.waits.add_one(waited_s)
         return waited_s
 
-    def note_loss(self, queued_client: QueuedClient | None = None) -> None:
+    def note_gave_up(self, queued_client: QueuedClient | None = None) -> None:
         """Record that a client has given up, which affects the order of the queue.
 
         `queued_client` is that client if it is still queued. None stands for a client that has just
         been dequeued.
         """
-        if queued_client is None or queued_client.fd not in self._gone_on_arrival:
+        if queued_client is None or queued_client.fd not in self._hung_up_on_arrival:
             self._queue.note_loss()
 
     def shed(self, client: QueuedClient, reason: str) -> None:
         """Disconnect a client that waits; `reason` is one of `SHED_REASONS`."""
         self._counters.shed[reason] += 1
-        if reason == LEFT:
-            self.note_loss(client)
+        if reason == SHED_CLIENT_LEFT:
+            self.note_gave_up(client)
         waited_s = self.leave(client)
         # A port scanner leaves at once, and has not given up.
-        hang_up_outcome = Reason.GAVE_UP if waited_s >= WAITED_S else Reason.CLIENT_LEFT
-        self._counters.count(hang_up_outcome if reason == LEFT else Reason.OVERLOADED)
+        hang_up_outcome = Reason.GAVE_UP if waited_s >= GAVE_UP_AFTER_S else Reason.CLIENT_LEFT
+        self._counters.count(hang_up_outcome if reason == SHED_CLIENT_LEFT else Reason.OVERLOADED)
         client.shed()
 
-    def make_room(self) -> bool:
+    def try_shed_oldest(self) -> bool:
         """Shed the oldest client if it is unlikely to be served; return whether one was shed."""
-        client = self._queue.next_to_shed(LONG_S, self._reactor.now)
+        client = self._queue.next_to_shed(LONG_WAIT_S, self._reactor.now)
         if client is not None:
-            self.shed(client, NO_ROOM)
+            self.shed(client, SHED_NO_CAPACITY)
         return client is not None
 
-    def _ask_for_turn(self) -> None:
+    def _schedule_next(self) -> None:
         """Ask the scheduler to serve just one more client, so that listeners alternate."""
         self._scheduler.enqueue(self._serve_next, Stage.NEW)
-        self._is_enqueued = True
+        self._is_scheduled = True
 
     def abort(self) -> None:
         """Pause the queue until the reactor's next tick, after an internal error in serving it."""
-        self._is_enqueued = False
+        self._is_scheduled = False
         self._reactor.schedule(self, self._reactor.now)
 
     def check_deadline(self, now: float) -> None:
         """End the pause that `abort` has begun."""
-        if not self._is_enqueued:
-            self._ask_for_turn()
+        if not self._is_scheduled:
+            self._schedule_next()
 
     def _serve_next(self) -> None:
         if self._queue.size:
@@ -137,6 +142,6 @@ class OverloadQueue:
                 client.take_turn()
             except Exception:
                 abort_after_bug(client)
-        self._is_enqueued = False
+        self._is_scheduled = False
         if self._queue.size:
-            self._ask_for_turn()
+            self._schedule_next()

@@ -35,7 +35,7 @@ log = structlog.get_logger()
 class Overflow(NamedTuple):
     """The reason why no more of a body can be buffered."""
 
-    why: str
+    label: str
     """The label for the metrics: `BODY_LIMIT`, `NODE_LIMIT` or `DISK_ERROR`."""
     reason: str
     """A sentence for the log."""
@@ -49,11 +49,11 @@ class BufferUsage(NamedTuple):
 
     memory: memoryview
     disk: memoryview
-    own: int
+    own_index: int
     """This process's index in `memory` and `disk`."""
 
     @classmethod
-    def alone(cls) -> "BufferUsage":
+    def for_single_process(cls) -> "BufferUsage":
         """Return empty arrays for a node without workers."""
         return cls(memoryview(array("Q", [0])), memoryview(array("Q", [0])), 0)
 
@@ -63,7 +63,7 @@ class BufferLimits:
 
     Attributes:
         settings: the limits in force; a reload replaces them.
-        threads: limits the number of threads that wait for the disk.
+        disk_threads: limits the number of threads that wait for the disk.
     """
 
     def __init__(
@@ -72,8 +72,8 @@ class BufferLimits:
         """Begin empty. `usage` is shared with the other workers; None: there are none."""
         self.settings = settings
         self.counters = counters
-        self.threads = trio.CapacityLimiter(DISK_THREADS_MAX)
-        self._usage = usage or BufferUsage.alone()
+        self.disk_threads = trio.CapacityLimiter(DISK_THREADS_MAX)
+        self._usage = usage or BufferUsage.for_single_process()
         self._logged_at = -math.inf
 
     @property
@@ -89,14 +89,14 @@ class BufferLimits:
     def use_memory(self, size_bytes: int) -> None:
         """Count more bytes in memory, or fewer if `size_bytes` is negative."""
         self.counters.memory_bytes += size_bytes
-        self._usage.memory[self._usage.own] = self.counters.memory_bytes
+        self._usage.memory[self._usage.own_index] = self.counters.memory_bytes
 
     def use_disk(self, size_bytes: int) -> None:
         """Count more bytes in files, or fewer if `size_bytes` is negative."""
         self.counters.disk_bytes += size_bytes
-        self._usage.disk[self._usage.own] = self.counters.disk_bytes
+        self._usage.disk[self._usage.own_index] = self.counters.disk_bytes
 
-    def log_streaming(self, reason: str, *, now: float) -> None:
+    def log_unbuffered_response(self, reason: str, *, now: float) -> None:
         """Log that a response is streamed instead of buffered, at most once in `LOG_EVERY_S`."""
         if now >= self._logged_at + LOG_EVERY_S:
             self._logged_at = now
@@ -121,7 +121,7 @@ def default_directory() -> Path | None:
     return next((Path(path) for path in candidates if os.access(path, os.W_OK)), None)
 
 
-def try_directory(settings: BufferSettings) -> None:
+def check_directory(settings: BufferSettings) -> None:
     """Check that files can be created in the `directory` of `settings`, if they name one.
 
     Raises:

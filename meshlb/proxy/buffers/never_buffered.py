@@ -5,7 +5,7 @@ from typing import Final
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 
-_CALL_TYPES: Final = (b"application/grpc", b"application/connect+")
+_STREAMING_RPC_TYPES: Final = (b"application/grpc", b"application/connect+")
 """The media type prefixes of RPC protocols that may stream in both directions at once."""
 
 STREAM_TYPES: Final = (b"text/event-stream", b"multipart/x-mixed-replace")
@@ -15,19 +15,19 @@ BUFFERING_FIELD: Final = b"x-accel-buffering"
 """The field by which applications tell nginx not to buffer a response."""
 
 
-def is_conversation(request: RequestHead) -> bool:
+def is_full_duplex(request: RequestHead) -> bool:
     """Return whether the client may wait for the response before it ends `request`.
 
     That is so for a protocol upgrade, and for a gRPC or Connect call.
     """
     content_type = request.field(b"content-type") or b""
-    return bool(request.upgrade) or content_type.lower().startswith(_CALL_TYPES)
+    return bool(request.upgrade) or content_type.lower().startswith(_STREAMING_RPC_TYPES)
 
 
 def expects_stream(request: RequestHead) -> bool:
     """Return whether the client asks for a response in which pauses are usual."""
     accepted = request.field(b"accept") or b""
-    return is_conversation(request) or accepted.lower().startswith(STREAM_TYPES)
+    return is_full_duplex(request) or accepted.lower().startswith(STREAM_TYPES)
 
 
 def is_stream(response: ResponseHead) -> bool:

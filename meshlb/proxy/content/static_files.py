@@ -51,12 +51,12 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import Connector
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 
-SERVER: Final = BackendSettings.model_construct(
+PLACEHOLDER_BACKEND: Final = BackendSettings.model_construct(
     name=BackendName("files"), address=Address("127.0.0.1", 0), weight=1
 )
 """A placeholder backend. Nothing connects to its address, and no program can listen there."""
 
-SETTINGS: Final = PoolSettings().model_copy(update={"backends": (SERVER,)})
+SETTINGS: Final = PoolSettings().model_copy(update={"backends": (PLACEHOLDER_BACKEND,)})
 """The settings of the pool that stands for a folder."""
 
 INDEX: Final = b"index.html"
@@ -67,7 +67,7 @@ THREADS_MAX: Final = 16
 A client that reads slowly does not occupy a thread.
 """
 
-WHOLE_BYTES_MAX: Final = 64 << 10
+SMALL_FILE_BYTES_MAX: Final = 64 << 10
 """A file up to this size is read at once, together with its metadata."""
 
 LISTED_MAX: Final = 10_000
@@ -85,7 +85,7 @@ _OPEN_FLAGS: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 _thread_pools: Final = WeakValueDictionary[int, JobThreadPool]()
 """The thread pool that all folders of a data plane share, by the `id` of the plane's nursery."""
 
-_NOT_THERE: Final = frozenset(
+_NOT_FOUND_ERRNOS: Final = frozenset(
     (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP, errno.ENXIO)
 )
 """The errors from opening a file that count as "not found"."""
@@ -99,21 +99,21 @@ class FileReply:
 
     Attributes:
         fd: the open file; -1 if nothing follows `ready`.
-        start: the offset in the file of the next piece.
-        left_bytes: how much of the file remains to be read.
+        offset: the offset in the file of the next piece.
+        remaining_bytes: how much of the file remains to be read.
     """
 
     ready: bytes
     fd: int = -1
-    start: int = 0
-    left_bytes: int = 0
+    offset: int = 0
+    remaining_bytes: int = 0
 
     def read_piece(self) -> Self:
         """Read the next piece into `ready`, and close the file after the last one."""
-        self.ready = os.pread(self.fd, min(self.left_bytes, READ_BYTES), self.start)
-        self.start += len(self.ready)
-        self.left_bytes -= len(self.ready)
-        if not self.left_bytes:
+        self.ready = os.pread(self.fd, min(self.remaining_bytes, READ_BYTES), self.offset)
+        self.offset += len(self.ready)
+        self.remaining_bytes -= len(self.ready)
+        if not self.remaining_bytes:
             self.close()
         return self
 
@@ -144,7 +144,7 @@ class FileFolder:
         """The path segments of the file that replaces a missing one; `[b""]` if there is none."""
         self._ending = (route.ending or "").encode()
         """The extension, such as `.html`, that is appended if a path names no file."""
-        self._is_listed = route.listing
+        self._lists_folders = route.listing
         self._pages = pages
         self._throttle = LogThrottle(LOG_EVERY_S)
 
@@ -156,25 +156,25 @@ class FileFolder:
         # `field_value` expects a line feed before each field.
         request_fields = b"\n" + request_fields
         if method not in (b"GET", b"HEAD"):
-            return self._refuse(405, method, request_fields, b"Allow: GET, HEAD\r\n")
+            return self._reply_without_file(405, method, request_fields, b"Allow: GET, HEAD\r\n")
 
         path = plain_path(path)
         segments = segments_of(path)
         is_folder = path.endswith(b"/")
         if segments is None:  # The path names nothing that may be served.
-            return self._show_fallback(method, request_fields)
+            return self._serve_fallback(method, request_fields)
         if is_folder:
             segments.append(INDEX)
 
         try:
             fd = self._find(segments, is_folder=is_folder)
         except OSError as error:
-            if error.errno not in _NOT_THERE:
-                return self._fail(segments, error, method, request_fields)
+            if error.errno not in _NOT_FOUND_ERRNOS:
+                return self._reply_to_open_error(segments, error, method, request_fields)
             # A folder without an index gets a listing, if the route allows that.
-            names = self._names_in(segments[:-1]) if self._is_listed and is_folder else None
+            names = self._names_in(segments[:-1]) if self._lists_folders and is_folder else None
             if names is None:
-                return self._show_fallback(method, request_fields)
+                return self._serve_fallback(method, request_fields)
             return _listing(names, path, method)
 
         # If `/docs` turns out to be a folder, the client is redirected to `./docs/`. That URL is
@@ -182,8 +182,8 @@ class FileFolder:
         folder_url = (
             b"" if is_folder else b"./%b/%b%b" % (path.rpartition(b"/")[2], question_mark, query)
         )
-        reply = self._show(fd, segments[-1], method, request_fields, folder_url)
-        return reply or self._show_fallback(method, request_fields)
+        reply = self._serve_file(fd, segments[-1], method, request_fields, folder_url)
+        return reply or self._serve_fallback(method, request_fields)
 
     def has(self, target: bytes) -> bool:
         """Return whether there is a file for `target`, or an index of the folder that it names."""
@@ -218,31 +218,33 @@ class FileFolder:
             return False
         return not self._ending or path.endswith(b"/") or is_known_missing(name + self._ending)
 
-    def _show_fallback(self, method: bytes, request_fields: bytes) -> FileReply:
+    def _serve_fallback(self, method: bytes, request_fields: bytes) -> FileReply:
         """Return the reply if there is no file: the fallback, or a 404."""
         if self._fallback != [b""]:
             try:
                 fd = self._open(self._fallback)
             except OSError as error:
-                return self._fail(self._fallback, error, method, request_fields)
-            if (reply := self._show(fd, self._fallback[-1], method, request_fields)) is not None:
+                return self._reply_to_open_error(self._fallback, error, method, request_fields)
+            if (
+                reply := self._serve_file(fd, self._fallback[-1], method, request_fields)
+            ) is not None:
                 return reply
-        return self._refuse(404, method, request_fields)
+        return self._reply_without_file(404, method, request_fields)
 
-    def _fail(
+    def _reply_to_open_error(
         self, segments: list[bytes], error: OSError, method: bytes, request_fields: bytes
     ) -> FileReply:
         """Return the reply for a file that cannot be opened; raise a 503 if descriptors run out."""
         if error.errno in (errno.EMFILE, errno.ENFILE):
             raise UpstreamError(503, "the node is out of descriptors")
         self._log_failure(segments, error)
-        if error.errno in _NOT_THERE:
-            return self._refuse(404, method, request_fields)
-        return self._refuse(
+        if error.errno in _NOT_FOUND_ERRNOS:
+            return self._reply_without_file(404, method, request_fields)
+        return self._reply_without_file(
             403 if isinstance(error, PermissionError) else 500, method, request_fields
         )
 
-    def _show(
+    def _serve_file(
         self, fd: int, name: bytes, method: bytes, request_fields: bytes, folder_url: bytes = b""
     ) -> FileReply | None:
         """Return the reply with the file `fd`, or None if it is not a regular file.
@@ -252,7 +254,9 @@ class FileFolder:
         try:
             file_stat = os.fstat(fd)
             if folder_url and stat.S_ISDIR(file_stat.st_mode):
-                return self._refuse(301, method, request_fields, b"Location: %b\r\n" % folder_url)
+                return self._reply_without_file(
+                    301, method, request_fields, b"Location: %b\r\n" % folder_url
+                )
             if not stat.S_ISREG(file_stat.st_mode):
                 return None
             response = respond(
@@ -260,7 +264,9 @@ class FileFolder:
             )
             # These are Precondition Failed and Range Not Satisfiable.
             if response.status in (412, 416):
-                return self._refuse(response.status, method, request_fields, response.lines)
+                return self._reply_without_file(
+                    response.status, method, request_fields, response.lines
+                )
             reply = _reply(response, fd, has_body=method == b"GET")
             if reply.fd >= 0:
                 fd = -1  # The reply owns the descriptor now.
@@ -335,7 +341,7 @@ class FileFolder:
             fd = os.open(name, _OPEN_FLAGS, dir_fd=root)
             is_within = False
             try:
-                is_within = f"{_place(fd)}/".startswith(_place(root).rstrip("/") + "/")
+                is_within = f"{_real_path(fd)}/".startswith(_real_path(root).rstrip("/") + "/")
             finally:
                 if not is_within:
                     os.close(fd)
@@ -354,7 +360,7 @@ class FileFolder:
                 "cannot read a static file", folder=folder, file=name, reason=error.strerror
             )
 
-    def _refuse(
+    def _reply_without_file(
         self, status: int, method: bytes, request_fields: bytes, response_lines: bytes = b""
     ) -> FileReply:
         """Return an error or a redirect, with the operator's page or else one line as its body."""
@@ -394,7 +400,7 @@ def _listing(names: list[bytes], path: bytes, method: bytes) -> FileReply:
     return FileReply(_head(200, lines, len(body)) + (b"" if method == b"HEAD" else body))
 
 
-def _place(fd: int) -> str:
+def _real_path(fd: int) -> str:
     """Return the path of an open file, with all symbolic links resolved."""
     return os.readlink(f"/proc/self/fd/{fd}")
 
@@ -412,7 +418,7 @@ def _reply(response: FileResponse, fd: int, *, has_body: bool) -> FileReply:
     head = _head(response.status, response.lines, size_bytes if has_length else None)
     if not has_body or not size_bytes:
         return FileReply(head)
-    if size_bytes > WHOLE_BYTES_MAX:
+    if size_bytes > SMALL_FILE_BYTES_MAX:
         # The kernel uses the lowest free number, so a high `fd` means that many are open. A large
         # file would stay open for as long as its client takes.
         if fd >= left_to_requests():
@@ -499,9 +505,9 @@ class FileUpstream(Upstream):
 
     def _read_in_thread(self, job: Callable[[], FileReply]) -> None:
         self._is_reading = True
-        self.server.threads.submit(job, self._take_result)
+        self.server.threads.submit(job, self._on_thread_result)
 
-    def _take_result(self, result: FileReply | Exception) -> None:
+    def _on_thread_result(self, result: FileReply | Exception) -> None:
         """Pass a thread's result to the response parser, for which b"" means end of file."""
         self._is_reading = False
         if isinstance(result, FileReply):
@@ -520,14 +526,14 @@ class FileUpstream(Upstream):
             raise result
         elif self.client is not None:
             self.client.upstream_failed(self, result)
-        self._read_on()
+        self._read_more_or_close()
 
     def _watch(self, interest: int) -> None:
         """Record whether the client wants more (`READ`), where a socket would tell the poller."""
         self._interest = interest
-        self._read_on()
+        self._read_more_or_close()
 
-    def _read_on(self) -> None:
+    def _read_more_or_close(self) -> None:
         """Read the next piece if the client wants it, or close the file if the client has gone."""
         reply = self._reply
         if self._is_reading or reply is None or reply.fd < 0:
@@ -543,9 +549,9 @@ class FileUpstream(Upstream):
         """End the response. The file is closed once no thread reads it."""
         self.spend()  # This marks the connection as closed; there is no socket to close.
         # Cancel a read that no thread has started yet.
-        if self.server.threads.withdraw(self._take_result):
+        if self.server.threads.withdraw(self._on_thread_result):
             self._is_reading = False
-        self._read_on()
+        self._read_more_or_close()
 
 
 class FileConnector(Connector):

@@ -18,7 +18,7 @@ from meshlb.core.protocols.http2.hpack import encode
 from meshlb.core.protocols.http2.translation import field_list
 from meshlb.model import Address
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
-from meshlb.upstream.pool import PoolNeeds
+from meshlb.upstream.pool import PoolSummary
 
 _COOKIE_NAME: Final = re.compile(rb"[:;] ?([^\s:;=]+)=")
 
@@ -53,7 +53,7 @@ class HeadParsers:
         self,
         settings: ListenerSettings,
         pools: ListenerPools,
-        needs: Collection[PoolNeeds],
+        needs: Collection[PoolSummary],
         address: Address,
     ) -> None:
         """Rebuild the request parsers for new settings.
@@ -69,7 +69,7 @@ class HeadParsers:
             head_bytes_max=self.bytes_max,
             drop_cookies=pools.cookie_names,
             # The pools of Kubernetes sites have further cookies, which depend on the host.
-            drop_cookies_at=pools.cookie_names_at if pools.has_sites else None,
+            drop_cookies_for_host=pools.cookie_names_at if pools.has_sites else None,
             default_host=str(address).encode(),
         )
         self.parser = make_parser()
@@ -94,8 +94,10 @@ class HeadParsers:
     def http2_block_of(self, response: ResponseHead) -> bytes:
         """Return the HPACK header block for `response`. It is cached, because responses repeat."""
         # The cache key is the head as it would be sent to an HTTP/1.1 client.
-        block = self._http2_blocks.get(response.kept)
+        block = self._http2_blocks.get(response.keep_alive_head)
         if block is None:
-            block = encode([(b":status", b"%d" % response.status), *field_list(response.forward)])
-            self._http2_blocks.keep(response.kept, block)
+            block = encode(
+                [(b":status", b"%d" % response.status), *field_list(response.lines_to_forward)]
+            )
+            self._http2_blocks.keep(response.keep_alive_head, block)
         return block

@@ -33,25 +33,25 @@ from meshlb.proxy.context.request_recorder import RequestRecorder
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.decision_cache.invalidation import DecisionCache
 from meshlb.proxy.logs.access_log import AccessLogs
-from meshlb.proxy.logs.connection_log import opening_request, protocol_after
+from meshlb.proxy.logs.connection_log import opening_request, tunnel_protocol
 from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.logs.request_counts import labels_of
-from meshlb.proxy.route_parts.place import host_of
+from meshlb.proxy.route_parts.host_path import host_of
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.backend_closing import leads_to
-from meshlb.tunnel.opening import BACKEND_SENT, CLIENT_SENT
+from meshlb.tunnel.outcome_flags import BACKEND_SENT, CLIENT_SENT
 from meshlb.tunnel.registry import RENEWALS_PER_TTL, Carrier, Tunnels
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import TunnelParams, TunnelState
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.pool import Pool, PoolNeeds
+from meshlb.upstream.pool import Pool, PoolSummary
 
 RECHECK_S_MAX: Final = 5.0
 """The longest interval at which connections are checked for time-outs."""
 
 
-def recheck_s_of(needs: PoolNeeds) -> float:
+def pool_check_interval_s(needs: PoolSummary) -> float:
     """Return how often to check a connection while it has a request at a pool with `needs`.
 
     A check enforces the pool's time-outs, and renews the session's stick-table entry.
@@ -71,12 +71,13 @@ class ListenerContext:
         forwarding: finds a request's real client in the headers of `trusted_proxies`.
         cache: the cached routing decisions, which further requests may reuse.
         recorder: counts and logs finished requests.
-        expiries: rechecks the connected clients when a client certificate expires.
+        certificate_expiries: rechecks the connected clients when a client certificate expires.
         nursery: runs the tasks of clients that have to wait for a routing decision.
-        table: the stick table, which is paused during an upgrade.
+        stick_table: the stick table, which is paused during an upgrade.
         table_ahead_s: how far the stick table's clock is ahead of trio's clock.
         recheck_s: how often a connection is checked for the listener's time-outs.
-        has_hurried_pools: whether a pool's time-outs or `ttl` need checks sooner than `recheck_s`.
+        has_short_pool_timeouts: whether a pool's time-outs or `ttl` need checks sooner than
+            `recheck_s`.
     """
 
     clients: ListenerClients
@@ -86,13 +87,13 @@ class ListenerContext:
     __slots__ = (
         "buffers",
         "cache",
+        "certificate_expiries",
         "clients",
         "counters",
-        "expiries",
         "failure_log",
         "forwarding",
         "gate",
-        "has_hurried_pools",
+        "has_short_pool_timeouts",
         "has_tls",
         "heads",
         "listener_counters",
@@ -103,7 +104,7 @@ class ListenerContext:
         "recorder",
         "routes",
         "settings",
-        "table",
+        "stick_table",
         "table_ahead_s",
     )
 
@@ -120,20 +121,20 @@ class ListenerContext:
         table_ahead_s: float,
         counters: ProxyCounters,
         buffers: BufferLimits,
-        part_of: Callable[[int], int],
+        share_of: Callable[[int], int],
     ) -> None:
         """Start without clients. Call `apply` next.
 
         Args:
             tunnels: takes over the connections that become tunnels, such as WebSockets.
             access_logs, tracers: those of the whole process; the settings choose among them.
-            part_of: returns this process's share of a node-wide number of connections.
+            share_of: returns this process's share of a node-wide number of connections.
         """
         self.reactor = reactor
         self.nursery = nursery
         self.counters = counters
         self.buffers = buffers
-        self.table = table
+        self.stick_table = table
         self.table_ahead_s = table_ahead_s
         self.listener_counters = listener_counters = counters.listeners.setdefault(
             name, ListenerCounters()
@@ -141,7 +142,7 @@ class ListenerContext:
         self.failure_log = FailureLog(name)
         self.clients = ListenerClients(name, reactor, listener_counters, tunnels)
         self.overload_queue = OverloadQueue(reactor, listener_counters)
-        self.expiries = RecheckAtExpiry(reactor)
+        self.certificate_expiries = RecheckAtExpiry(reactor)
         self.heads = HeadParsers()
         self.recorder = RequestRecorder(
             reactor,
@@ -152,10 +153,12 @@ class ListenerContext:
             tracers=tracers,
         )
         self.gate = NewClientGate(
-            reactor, self.clients, listener_counters, part_of, self.recorder.log_refusal
+            reactor, self.clients, listener_counters, share_of, self.recorder.log_refusal
         )
         self.cache = DecisionCache(
-            table, table_ahead_s=lambda: self.table_ahead_s, on_dropped=self.recorder.close_counts
+            table,
+            table_ahead_s=lambda: self.table_ahead_s,
+            on_dropped=self.recorder.collect_final_counts,
         )
 
     def apply(
@@ -167,9 +170,9 @@ class ListenerContext:
         has_tls: bool,
     ) -> None:
         """Use other settings from now on; exchanges in progress keep the old ones."""
-        needs = {pool.needs for pool in pools.every.values()}
+        needs = {pool.summary for pool in pools.by_name.values()}
         # The cached decisions can survive a reload that changes only Kubernetes sites.
-        cache_stays_valid = self.cache.holds_with(pools)
+        cache_stays_valid = self.cache.stays_valid_with(pools)
         if not (cache_stays_valid and self.heads.drops_cookies_of(pools)):
             self._leave_fast_path()
         if not cache_stays_valid:
@@ -179,16 +182,16 @@ class ListenerContext:
         self.routes = pools.routes
         self.has_tls = has_tls
         self.recheck_s = min(RECHECK_S_MAX, settings.timeouts.head_s, settings.timeouts.idle_s)
-        self.has_hurried_pools = any(
-            recheck_s_of(pool_needs) < self.recheck_s for pool_needs in needs
+        self.has_short_pool_timeouts = any(
+            pool_check_interval_s(pool_needs) < self.recheck_s for pool_needs in needs
         )
         self.heads.apply(settings, pools, needs, address)
 
         # Tunnels that have already ended in the C code belong in the old log.
         self.clients.tunnels.native.sum_up()
-        had_log = self.recorder.connections.is_on
-        self.recorder.apply(settings, pools.every)
-        if self.recorder.connections.is_on and not had_log:
+        had_log = self.recorder.connection_log.is_on
+        self.recorder.apply(settings, pools.by_name)
+        if self.recorder.connection_log.is_on and not had_log:
             self._log_open_tunnels()
         self.cache.apply(settings, pools)
 
@@ -203,12 +206,12 @@ class ListenerContext:
         """The current time by the stick table's clock."""
         return self.reactor.now + self.table_ahead_s
 
-    def use_clock(self, *, table_ahead_s: float) -> None:
+    def use_table_clock(self, *, table_ahead_s: float) -> None:
         """Use another clock for the stick table from now on."""
         self.table_ahead_s = table_ahead_s
         self.cache.clear()
 
-    def remember(
+    def cache_decision(
         self,
         key: bytes,
         pool: Pool,
@@ -219,9 +222,9 @@ class ListenerContext:
     ) -> KnownSession | None:
         """Cache `decision`, so that further requests of the session can reuse it.
 
-        For the arguments and the result, see `Decisions.remember`.
+        For the arguments and the result, see `Decisions.cache_session`.
         """
-        return self.cache.decisions.remember(
+        return self.cache.decisions.cache_session(
             key,
             pool,
             decision,
@@ -241,7 +244,7 @@ class ListenerContext:
         It may not during a drain or an upgrade, or if the access rules have changed since the
         client's request began, at `started_at`.
         """
-        return started_at > self.gate.judged_at and not (
+        return started_at > self.gate.rules_rechecked_at and not (
             self.clients.draining or self.clients.parking
         )
 
@@ -252,7 +255,7 @@ class ListenerContext:
         pool_timeout_s = None if pool is None else pool.settings.stream_timeout_s
         return max(self.settings.timeouts.tunnel_idle_s, pool_timeout_s or 0.0)
 
-    def tunnel(
+    def start_tunnel(
         self,
         client: ReactorStream,
         upstream: ReactorStream,
@@ -260,25 +263,25 @@ class ListenerContext:
         decision: Decision[Backend],
         credentials: ClientCredentials,
         *,
-        asked_at: float,
+        started_at: float,
         pool: Pool | None,
         route: str = "",
-        has_sent: bool = False,
-        has_answered: bool = False,
+        client_has_sent: bool = False,
+        backend_has_sent: bool = False,
         is_websocket: bool = False,
         carrier: Carrier | None = None,
-        line: ConnectionLine | None = None,
+        log_line: ConnectionLine | None = None,
     ) -> None:
         """Hand `client` and `upstream` over to a new tunnel.
 
         Args:
             credentials: what the client has presented, for rechecking the access rules.
-            asked_at: when the request or connection began that becomes the tunnel.
+            started_at: when the request or connection began that becomes the tunnel.
             pool, route: the labels under which the tunnel's outcome is counted.
-            has_sent: the backend has already received bytes from the client.
-            has_answered: the client has already received bytes from the backend, after the 101.
+            client_has_sent: the backend has already received bytes from the client.
+            backend_has_sent: the client has already received bytes from the backend, after the 101.
             carrier: the client's connection, if the tunnel is in an HTTP/2 stream.
-            line: the tunnel's line in the access log so far; None if there is no log.
+            log_line: the tunnel's line in the access log so far; None if there is no log.
         """
         is_forward_proxy = self.settings.protocol == "forward"
         if is_forward_proxy and isinstance(backend.address, ResolvedAddress):
@@ -291,24 +294,26 @@ class ListenerContext:
             decision,
             idle_s=self.tunnel_idle_s(pool if is_websocket else None),
             is_websocket=is_websocket,
-            host=self.clients,
+            listener=self.clients,
             # These bit flags say which sides have sent bytes.
-            seen=CLIENT_SENT * has_sent | BACKEND_SENT * has_answered,
+            event_flags=CLIENT_SENT * client_has_sent | BACKEND_SENT * backend_has_sent,
             labels="" if is_forward_proxy and not is_websocket else labels_of(pool, backend, route),
             credentials=credentials,
-            tally=None if line is None else TunnelTally(line, self.recorder.connections.write),
-            needs_object=carrier is not None or not self.may_leave_to_c(asked_at),
+            tally=None
+            if log_line is None
+            else TunnelTally(log_line, self.recorder.connection_log.write),
+            needs_object=carrier is not None or not self.may_leave_to_c(started_at),
         )
         if tunnel is None:  # The C fast path owns the tunnel.
-            self.clients.forget(client)
+            self.clients.unregister(client)
             return
 
         if carrier is not None and not tunnel.closed:
             self.clients.tunnels.carriers[tunnel] = carrier
         self.clients.tunnel_began()
-        self.clients.forget(client)
+        self.clients.unregister(client)
         # The access rules may have changed since the request was admitted.
-        if asked_at <= self.gate.judged_at:
+        if started_at <= self.gate.rules_rechecked_at:
             self.gate.access_policy.review_tunnel(tunnel)
 
     def adopt_tunnel(
@@ -333,15 +338,15 @@ class ListenerContext:
         # The tunnel counts towards `max_connections`, so C has to ask before it accepts more.
         self.clients.accept_credit = 0
 
-        connection_log = self.recorder.connections
+        connection_log = self.recorder.connection_log
         tally = None
         if packed_tally is not None:
             tally = TunnelTally.unpack(packed_tally, connection_log.write)
         elif connection_log.is_on and credentials is not None:
-            tally = self._late_tally(params, key, credentials)
+            tally = self._tally_for_open_tunnel(params, key, credentials)
 
         tunnel = self.clients.tunnels.adopt(params, key, downstream, upstream, credentials, tally)
-        if leads_to(tunnel, params.backend.cut_off_at):  # A failover has cut this backend off.
+        if leads_to(tunnel, params.backend.cut_off_ips):  # A failover has cut this backend off.
             tunnel.abort()
             return
         self.gate.access_policy.review_tunnel(tunnel)
@@ -350,13 +355,13 @@ class ListenerContext:
         """Arrange a log line for each tunnel that opened before the access log was turned on."""
         if not self.clients.tunnels_open:
             return
-        for tunnel in self.clients.tunnels.where(lambda params: params.host is self.clients):
+        for tunnel in self.clients.tunnels.matching(lambda params: params.listener is self.clients):
             if isinstance(tunnel.credentials, ClientCredentials):
-                tunnel.tally = tunnel.tally or self._late_tally(
+                tunnel.tally = tunnel.tally or self._tally_for_open_tunnel(
                     tunnel.params, tunnel.key, tunnel.credentials
                 )
 
-    def _late_tally(
+    def _tally_for_open_tunnel(
         self, params: TunnelParams, key: SessionKey | None, credentials: ClientCredentials
     ) -> TunnelTally:
         """Return a log record for an open tunnel, which counts its traffic only from now on."""
@@ -365,7 +370,7 @@ class ListenerContext:
         line = ConnectionLine("TCP", client, backend=backend, key=key, is_partial=True)
         if credentials.head:  # The tunnel began with an HTTP request.
             method, target, _ = credentials.head.split(b" ", 2)
-            protocol = protocol_after(method, is_websocket=params.is_websocket)
+            protocol = tunnel_protocol(method, is_websocket=params.is_websocket)
             line = line._replace(protocol=protocol, request=opening_request(b"", method, target))
             if self.settings.protocol != "forward":  # Then `target` is the name of the pool.
                 line = line._replace(pool=credentials.target or None)
@@ -380,4 +385,4 @@ class ListenerContext:
                 )
         else:  # With TLS passthrough, `target` is the SNI name.
             line = line._replace(host=credentials.target)
-        return TunnelTally(line, self.recorder.connections.write)
+        return TunnelTally(line, self.recorder.connection_log.write)

@@ -32,7 +32,7 @@ from meshlb.wire.messages import Rank
 QUERIES_MAX: Final = 65_536
 """The most queries that wait in a paused table; a further claim is refused, and gets 503."""
 
-_NEVER_SAME: Final = memoryview(array("Q", [0]))
+_UNCACHEABLE: Final = memoryview(array("Q", [0]))
 """A value for `StickTable.change_counters` that keeps routing decisions from being cached."""
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ class PinQuery(NamedTuple):
 
 
 class _UnknownKeyError(Exception):
-    """Raised within `decide` at a look-up whose answer has yet to be fetched."""
+    """Raised within `call_with_lookups` at a look-up whose answer has yet to be fetched."""
 
     def __init__(self, key: SessionKey) -> None:
         self.key = key
@@ -77,15 +77,17 @@ class PinsDuringUpgrade:
         self._table: StickTable | None = table
         """The real table; None while paused."""
         self._now = now
-        self._was_strict = self.is_paused = self._is_unheard = False
-        self._numbers = itertools.count()
-        self._waiting: dict[int, tuple[PinQuery, Callable[[Any], None]]] = {}
+        self._was_strict = self.is_paused = self._nobody_answers = False
+        self._query_ids = itertools.count()
+        self._pending: dict[int, tuple[PinQuery, Callable[[Any], None]]] = {}
         """The unanswered queries with their callbacks, by query id."""
         self._unsent: list[int] = []
         """The ids of the queries that `take_queries` has yet to return."""
         self._has_unsent = trio.Event()
         self._fetched: dict[SessionKey, Pin | None] | None = None
-        """The results of look-ups for the current call of `decide`; None outside that call."""
+        """The results of look-ups for the current call of `call_with_lookups`; None outside that
+        call.
+        """
 
     def now(self) -> float:
         """Return the time by the stick table's clock, in seconds."""
@@ -99,16 +101,19 @@ class PinsDuringUpgrade:
 
     @property
     def change_counters(self) -> memoryview:
-        return _NEVER_SAME if self._table is None else self._table.change_counters
+        return _UNCACHEABLE if self._table is None else self._table.change_counters
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
-        """Return the live pin of `key`. While paused, pins are found only within `decide`."""
+        """Return the live pin of `key`.
+
+        While paused, pins are found only within `call_with_lookups`.
+        """
         if self._table is not None:
             return self._table.look_up(key, now)
         if self._fetched is None:
             return None
         if key not in self._fetched:
-            # `decide` catches this, fetches the pin, and starts over.
+            # `call_with_lookups` catches this, fetches the pin, and starts over.
             raise _UnknownKeyError(key)
         pin = self._fetched[key]
         # The pin may have expired while the decision waited for another key.
@@ -117,7 +122,7 @@ class PinsDuringUpgrade:
     def claim_soon(
         self, proposal: Proposal, on_done: Callable[[Pin | NoQuorumError], None]
     ) -> None:
-        self.ask(PinQuery(PinVerb.CLAIM, proposal.key, proposal), on_done)
+        self.submit(PinQuery(PinVerb.CLAIM, proposal.key, proposal), on_done)
 
     async def claim(self, proposal: Proposal) -> Pin:
         return await answer_of(partial(self.claim_soon, proposal))
@@ -125,7 +130,7 @@ class PinsDuringUpgrade:
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
         if self._table is not None:
             return self._table.create_unclaimed(proposal, epoch=epoch)
-        self.ask(PinQuery(PinVerb.CREATE, proposal.key, proposal, epoch), lambda answer: None)
+        self.submit(PinQuery(PinVerb.CREATE, proposal.key, proposal, epoch), lambda answer: None)
         # The real table will set the pin's rank (who has agreed on it), stamp and claimer. This
         # stand-in is only used for routing.
         return new_pin(
@@ -145,7 +150,7 @@ class PinsDuringUpgrade:
         if self._table is not None:
             self._table.touch_unseen(key, ttl_s)
 
-    async def decide(self, make_decision: Callable[[float], T]) -> T:
+    async def call_with_lookups(self, make_decision: Callable[[float], T]) -> T:
         """Return the result of `make_decision`, fetching the pins that it looks up while paused.
 
         `make_decision` is interrupted at each key that has to be fetched, and is called again. So
@@ -162,46 +167,46 @@ class PinsDuringUpgrade:
             finally:
                 self._fetched = None
             query = PinQuery(PinVerb.LOOK_UP, key)
-            fetched[key] = await answer_of(partial(self.ask, query))
+            fetched[key] = await answer_of(partial(self.submit, query))
 
     # Queries
 
-    def ask(self, query: PinQuery, on_answer: Callable[[Any], None]) -> None:
+    def submit(self, query: PinQuery, on_answer: Callable[[Any], None]) -> None:
         """Call `on_answer` once with a `PinAnswer`, perhaps before this method returns."""
-        query_id = next(self._numbers)
-        self._waiting[query_id] = query, on_answer
-        self._pass_on(query_id, query)
+        query_id = next(self._query_ids)
+        self._pending[query_id] = query, on_answer
+        self._execute_or_queue(query_id, query)
 
-    def _pass_on(self, number: int, query: PinQuery) -> None:
+    def _execute_or_queue(self, query_id: int, query: PinQuery) -> None:
         table = self._table
         verb, key, proposal, epoch = query
         if table is None:
-            self._hold(number, verb)
+            self._queue_or_refuse(query_id, verb)
         elif proposal is None:  # Only a look-up has no proposal.
-            self.note_answer(number, table.look_up(key, self._now()))
+            self.deliver_answer(query_id, table.look_up(key, self._now()))
         elif verb is PinVerb.CLAIM:
-            table.claim_soon(proposal, partial(self.note_answer, number))
+            table.claim_soon(proposal, partial(self.deliver_answer, query_id))
         elif epoch is None and table.is_strict:
             # A table in strict mode pins no newly generated key without a claim. The previous
             # process asks for that because it had another mode.
-            self.note_answer(number, None)
+            self.deliver_answer(query_id, None)
         else:
-            self.note_answer(number, table.create_unclaimed(proposal, epoch=epoch))
+            self.deliver_answer(query_id, table.create_unclaimed(proposal, epoch=epoch))
 
-    def _hold(self, number: int, verb: PinVerb) -> None:
+    def _queue_or_refuse(self, query_id: int, verb: PinVerb) -> None:
         """Queue a query for the new process; refuse it if nobody answers or too many wait."""
-        if not self._is_unheard and len(self._waiting) <= QUERIES_MAX:
-            self._unsent.append(number)
+        if not self._nobody_answers and len(self._pending) <= QUERIES_MAX:
+            self._unsent.append(query_id)
             self._has_unsent.set()
         elif verb is PinVerb.CLAIM:
             reason = "another process of this node has taken over its sessions"
-            self.note_answer(number, NoQuorumError(reason))
+            self.deliver_answer(query_id, NoQuorumError(reason))
         else:
-            self.note_answer(number, None)
+            self.deliver_answer(query_id, None)
 
-    def note_answer(self, number: int, answer: PinAnswer) -> None:
+    def deliver_answer(self, query_id: int, answer: PinAnswer) -> None:
         """Pass `answer` to the callback of a query, unless the query has been answered already."""
-        pending = self._waiting.pop(number, None)
+        pending = self._pending.pop(query_id, None)
         if pending is not None:
             _, on_answer = pending
             on_answer(answer)
@@ -213,18 +218,18 @@ class PinsDuringUpgrade:
         self._unsent = []
         self._has_unsent = trio.Event()
         return {
-            query_id: self._waiting[query_id][0] for query_id in unsent if query_id in self._waiting
+            query_id: self._pending[query_id][0] for query_id in unsent if query_id in self._pending
         }
 
-    def ask_again(self, *, is_unheard: bool = False) -> None:
+    def resubmit_pending(self, *, nobody_answers: bool = False) -> None:
         """Submit all unanswered queries again, because a new process or table answers from now on.
 
-        With `is_unheard`, claims are refused instead, and look-ups find nothing.
+        With `nobody_answers`, claims are refused instead, and look-ups find nothing.
         """
-        self._is_unheard = is_unheard
+        self._nobody_answers = nobody_answers
         self._unsent = []
-        for query_id, (query, _) in list(self._waiting.items()):
-            self._pass_on(query_id, query)
+        for query_id, (query, _) in list(self._pending.items()):
+            self._execute_or_queue(query_id, query)
 
     # Switching the real table
 
@@ -233,11 +238,11 @@ class PinsDuringUpgrade:
         self._was_strict = self.is_strict
         self._table = None
         self.is_paused = True
-        self.ask_again()
+        self.resubmit_pending()
 
     def use(self, table: StickTable, now: Callable[[], float]) -> None:
         """Pass everything on to `table` from now on, beginning with the open queries."""
         self._table = table
         self._now = now
         self.is_paused = False
-        self.ask_again()
+        self.resubmit_pending()

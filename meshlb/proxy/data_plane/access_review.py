@@ -18,7 +18,7 @@ class AccessReview:
     """Applies the current access rules of a data plane to its connected clients.
 
     Attributes:
-        on_expiry: called when the certificate of a connected client may have expired.
+        on_certificate_expiry: called when the certificate of a connected client may have expired.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class AccessReview:
         self._clients = clients
         self._resources = resources
         self._settings = settings
-        self.on_expiry: Callable[[], None] = lambda: None
+        self.on_certificate_expiry: Callable[[], None] = lambda: None
 
     def rules_in_force(self) -> dict[str, tuple[object, ...]]:
         """Return the access rules of each listener by its name, as a tuple that is only compared.
@@ -41,12 +41,12 @@ class AccessReview:
         forward proxy, and the users of each route with a `users_file`.
         """
         tls = self._resources.tls
-        forward = self._resources.forward
+        forward = self._resources.forward_routes
         users = self._resources.users
         return {
             listener.name: (
                 listener,
-                tls[listener.name].guard if listener.name in tls else None,
+                tls[listener.name].client_requirements if listener.name in tls else None,
                 forward[listener.name].users if listener.name in forward else None,
                 *(users.get(route.users_file) for route in listener.routes if route.users_file),
             )
@@ -59,13 +59,15 @@ class AccessReview:
         # A listener that is missing from `old_rules` is new.
         changed = {name for name in new_rules if old_rules.get(name) not in (None, new_rules[name])}
         # A changed Kubernetes site may have new access rules too; the tuples do not cover sites.
-        changed |= {name for name, pools in change.answering.items() if pools.has_new_access_rules}
+        changed |= {
+            name for name, pools in change.listener_pools.items() if pools.has_new_access_rules
+        }
         self.review_clients(changed)
 
     def review_expired(self, listener: str) -> None:
         """Recheck the clients of a listener, as the certificate of one may have expired."""
         self.review_clients([listener])
-        self.on_expiry()
+        self.on_certificate_expiry()
 
     def review_clients(self, listener_names: Collection[str]) -> None:
         """Check the connected clients of these listeners against the current access rules."""
@@ -82,7 +84,7 @@ class AccessReview:
         for each in stream_listeners:
             successor = to_review.get((each.name, type(each)), each)
             if successor is not each:
-                each.context.gate.follow(successor.context.gate.access_policy)
+                each.context.gate.use_successor_policy(successor.context.gate.access_policy)
 
         for listener in to_review.values():
-            listener.review(*self._clients.of_listener(listener.name))
+            listener.recheck_access(*self._clients.of_listener(listener.name))

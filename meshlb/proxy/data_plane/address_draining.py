@@ -19,20 +19,20 @@ from typing import Final
 import trio
 
 from meshlb.net.containment import run_once
-from meshlb.net.stream import IDLE_IN_MOVE_S, ReactorStream
-from meshlb.proxy.admission.client_register import scan
+from meshlb.net.stream import ADDRESS_MOVE_IDLE_S, ReactorStream
+from meshlb.proxy.admission.client_register import filter_in_batches
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import close_websockets
 
-ASK_S: Final = 0.3
+LAST_REQUEST_GRACE_S: Final = 0.3
 """Grace period for a request from a client that has just connected or received a response."""
 
 POLL_S: Final = 0.05
 """How often a drain checks whether clients are left."""
 
-LONG_S: Final = 1.0
+LONG_REQUEST_S: Final = 1.0
 """A request that has been in progress for less time is expected to end soon."""
 
 NEW_TUNNEL_S: Final = 2.5
@@ -56,7 +56,7 @@ async def wait_for_long_requests(
     began_at = trio.current_time()
     with trio.move_on_after(timeout_s):
         while True:
-            age_s = min(LONG_S, trio.current_time() - began_at)
+            age_s = min(LONG_REQUEST_S, trio.current_time() - began_at)
             if not await has_request_older_than(age_s):
                 return
             await trio.sleep(LONG_REQUESTS_POLL_S)
@@ -75,7 +75,9 @@ def keep_connections(plane: DataPlane) -> None:
             listener.clients.keep_connections()
 
 
-async def drain_addresses(plane: DataPlane, hosts: Collection[str], *, timeout_s: float) -> None:
+async def drain_addresses(
+    plane: DataPlane, local_ips: Collection[str], *, timeout_s: float
+) -> None:
     """Wait until these IP addresses have no clients left, except in older or idle TCP tunnels.
 
     Call `close_after_response` first, and let no new clients connect there in the meantime.
@@ -83,19 +85,19 @@ async def drain_addresses(plane: DataPlane, hosts: Collection[str], *, timeout_s
     new_since = trio.current_time() - NEW_TUNNEL_S
     with trio.move_on_after(timeout_s):
         async with trio.open_nursery() as nursery:
-            tunnels = await plane.clients.tunnels_at(hosts)
+            tunnels = await plane.clients.tunnels_at(local_ips)
             websockets = [tunnel for tunnel in tunnels if tunnel.params.is_websocket]
             nursery.start_soon(
                 run_once, "draining", close_websockets, plane.tunnels, timeout_s, websockets
             )
-            if await plane.clients.connections_at(hosts):
-                await trio.sleep(ASK_S)
+            if await plane.clients.connections_at(local_ips):
+                await trio.sleep(LAST_REQUEST_GRACE_S)
 
             while True:
-                has_connections = await plane.clients.drain_at(hosts)
+                has_connections = await plane.clients.drain_at(local_ips)
                 if not has_connections and all(tunnel.closed for tunnel in websockets):
-                    new_tunnels = await plane.clients.tunnels_at(hosts, since=new_since)
-                    if not await scan(new_tunnels, _is_in_use):
+                    new_tunnels = await plane.clients.tunnels_at(local_ips, since=new_since)
+                    if not await filter_in_batches(new_tunnels, _is_in_use):
                         break
                     # These WebSockets were still opening when the list was made. `close_websockets`
                     # reads the list again at each sweep.
@@ -108,43 +110,47 @@ def _is_in_use(tunnel: Tunnel) -> bool:
     """Return whether a new tunnel may be amid a request, or has yet to get its Close frame."""
     if tunnel.closed:
         return False
-    if tunnel.params.is_websocket or tunnel.awaits_answer():
+    if tunnel.params.is_websocket or tunnel.client_awaits_response():
         return True
     if tunnel.carries_tls:  # A TLS session ticket can follow a request, and look like its answer.
         return True
     # Otherwise it is in use if either side has sent something a moment ago.
     return not all(
-        end.is_silent_for(IDLE_IN_MOVE_S) for end in (tunnel.downstream, tunnel.upstream)
+        end.is_silent_for(ADDRESS_MOVE_IDLE_S) for end in (tunnel.downstream, tunnel.upstream)
     )
 
 
-async def cut_addresses(plane: DataPlane, hosts: Collection[str], *, delivery_s: float) -> None:
+async def cut_addresses(
+    plane: DataPlane, local_ips: Collection[str], *, delivery_timeout_s: float
+) -> None:
     """End all connections to these IP addresses, and their connections to backends.
 
-    A reset discards unsent bytes, so clients get up to `delivery_s` to take those first.
+    A reset discards unsent bytes, so clients get up to `delivery_timeout_s` to take those first.
     """
     clients = plane.clients
-    with trio.move_on_after(delivery_s):
-        tunnels = await clients.tunnels_at(hosts)
-        undelivered = await clients.connections_at(hosts)
+    with trio.move_on_after(delivery_timeout_s):
+        tunnels = await clients.tunnels_at(local_ips)
+        undelivered = await clients.connections_at(local_ips)
         undelivered += [each.downstream for each in tunnels if not each.closed]
         while True:
             # Keep the connections with bytes that the client has not acknowledged.
-            undelivered = await scan(undelivered, lambda each: not each.closed and each.owed_bytes)
+            undelivered = await filter_in_batches(
+                undelivered, lambda each: not each.closed and each.undelivered_bytes
+            )
             if not undelivered:
                 break
             await trio.sleep(POLL_S)
     # Tunnels come first, or one in an HTTP/2 stream would pass on an orderly close.
-    await clients.in_turns(await clients.tunnels_at(hosts), Tunnel.cut_client_first)
-    await clients.in_turns(await clients.connections_at(hosts), _cut)
+    await clients.for_each_in_batches(await clients.tunnels_at(local_ips), Tunnel.cut_client_first)
+    await clients.for_each_in_batches(await clients.connections_at(local_ips), _cut_connection)
     # Some connections may have become tunnels meanwhile.
-    await clients.in_turns(await clients.tunnels_at(hosts), Tunnel.cut_client_first)
+    await clients.for_each_in_batches(await clients.tunnels_at(local_ips), Tunnel.cut_client_first)
 
 
-def _cut(client: ReactorStream) -> None:
+def _cut_connection(client: ReactorStream) -> None:
     if not client.closed:
         # A FIN would queue behind the undelivered bytes until the address has left.
-        if client.owed_bytes:
+        if client.undelivered_bytes:
             client.reset_on_close()
         client.cut()
 
@@ -158,8 +164,8 @@ async def count_flows(plane: DataPlane) -> Counter[str]:
     return counts
 
 
-async def end_flows(plane: DataPlane, hosts: Collection[str]) -> None:
+async def end_flows(plane: DataPlane, local_ips: Collection[str]) -> None:
     """End the UDP flows to these IP addresses, which another node has now."""
     for listener in list(plane.listeners):
         if not isinstance(listener, StreamListener):
-            await listener.leave_addresses(hosts)
+            await listener.leave_addresses(local_ips)

@@ -40,7 +40,7 @@ class CutOffServer:
     @classmethod
     def of(cls, backend: Backend) -> "CutOffServer":
         """Describe the server of `backend`, limited to the addresses that are cut off."""
-        return cls(backend.pool, backend.name, str(backend.address), backend.cut_off_at)
+        return cls(backend.pool, backend.name, str(backend.address), backend.cut_off_ips)
 
     def __contains__(self, backend: object) -> bool:
         """Return whether `backend` leads to this server.
@@ -71,11 +71,13 @@ class CutOffs:
         on_cut_off: called when the connections to a server have to be reset.
     """
 
-    def __init__(self, reactor: Reactor, clients: ClientRegister, *, decides: bool) -> None:
+    def __init__(
+        self, reactor: Reactor, clients: ClientRegister, *, decides_failovers: bool
+    ) -> None:
         """Store the dependencies. Only the process that decides on failovers logs them."""
         self._reactor = reactor
         self._clients = clients
-        self._decides = decides
+        self._decides_failovers = decides_failovers
         self.on_cut_off: Callable[[CutOffServer], None] = lambda server: None
 
     def cut_off(self, backend: Backend, ips: tuple[str, ...]) -> None:
@@ -83,17 +85,18 @@ class CutOffs:
 
         `ALL_ADDRESSES` stands for the whole backend, and an empty tuple ends the cut-off.
         """
-        if ips == backend.cut_off_at:
+        if ips == backend.cut_off_ips:
             return
         backend.set_cut_off(ips)
         if not ips:  # The backend may be used again.
             return
 
         server = CutOffServer.of(backend)
-        was_in_use = backend.in_use  # Read this before the resets change it.
+        was_in_use = backend.node_connections  # Read this before the resets change it.
         self.on_cut_off(server)
         failed_by_requests = any(
-            target.is_exhausting and not target.healthy for target in probe_targets([backend])
+            target.is_at_failure_threshold and not target.healthy
+            for target in probe_targets([backend])
         )
         if failed_by_requests:
             # Consecutive failures have just reached `failure_threshold`. So this call comes from a
@@ -102,7 +105,7 @@ class CutOffs:
         else:
             self.reset_connections(server)
 
-        if was_in_use and self._decides:
+        if was_in_use and self._decides_failovers:
             # A healthy backend that is cut off is a backup which is no longer needed.
             is_backup = backend.healthy and backend.is_cut_off and not backend.is_falling
             log.info(
@@ -116,8 +119,8 @@ class CutOffs:
         """Reset this process's tunnels, requests and UDP flows that lead to `server`."""
         self._reactor.update_time()
         tunnels = self._clients.tunnels
-        clients = self._clients.without_idle_in_c()  # Idle clients have no backend to reset.
-        for tunnel in tunnels.where(lambda params: params.backend in server):
+        clients = self._clients.busy_clients()  # Idle clients have no backend to reset.
+        for tunnel in tunnels.matching(lambda params: params.backend in server):
             try:
                 if leads_to(tunnel, server.ips):
                     tunnel.abort()

@@ -29,15 +29,19 @@ class ListenerResources:
 
     Attributes:
         tls: the certificates and keys of each listener that speaks TLS, by its name.
-        forward: the routes of each forward proxy, by the name of its listener.
+        forward_routes: the routes of each forward proxy, by the name of its listener.
         users: the users whom routes admit, by the file that lists them.
     """
 
     def __init__(self, factory: DataPlaneFactory, settings: Settings) -> None:
         """Load everything for the start of the process; raise `ConfigError` for a bad file."""
         self._factory = factory
-        self.tls: Mapping[str, ServerTls] = factory.tls(settings.listeners, {}, settings.sites)
-        self.forward: Mapping[str, ForwardRoutes] = factory.forward(settings, before={})
+        self.tls: Mapping[str, ServerTls] = factory.make_server_tls(
+            settings.listeners, {}, settings.sites
+        )
+        self.forward_routes: Mapping[str, ForwardRoutes] = factory.make_forward_routes(
+            settings, before={}
+        )
         self.users: Mapping[Path, Users] = users_of(settings.listeners, {}, settings.sites)
 
     async def load_tls_and_forward(
@@ -48,15 +52,17 @@ class ListenerResources:
         This also prepares the listeners' tracers.
         """
         tls = self.tls
-        forward = self.forward
+        forward = self.forward_routes
         if sites_change is None:
             # A thousand certificates take a second or two. A thread loads them, so that clients are
             # still served.
-            make_tls = partial(self._factory.tls, settings.listeners, tls, settings.sites)
+            make_tls = partial(
+                self._factory.make_server_tls, settings.listeners, tls, settings.sites
+            )
             tls = await in_own_thread(make_tls)
             if any(each.tracing for each in settings.listeners):
                 await in_own_thread(self._factory.tracers.prepare, settings.listeners)
-            make_forward = partial(self._factory.forward, settings, before=forward)
+            make_forward = partial(self._factory.make_forward_routes, settings, before=forward)
             forward = await in_own_thread(make_forward)
         elif (
             sites_change.listeners
@@ -65,7 +71,7 @@ class ListenerResources:
                 None, sites_change.listeners.values()
             )  # None stands for a removed listener.
             tls = {name: each for name, each in tls.items() if name not in sites_change.listeners}
-            tls |= await in_own_thread(self._factory.tls, added, {}, settings.sites)
+            tls |= await in_own_thread(self._factory.make_server_tls, added, {}, settings.sites)
         return tls, forward
 
     def load_users(
@@ -80,7 +86,7 @@ class ListenerResources:
         unchanged = {file: self.users[file] for file in listener_files if file is not None}
         return unchanged | users_of((), self.users, settings.sites)
 
-    def use_sites_in_tls(self, change: PreparedChange, sites_change: SitesChange) -> None:
+    def apply_site_certificates(self, change: PreparedChange, sites_change: SitesChange) -> None:
         """Apply a partial reload: give each listener the certificates of its changed sites."""
         by_listener = {}
         tls_listeners = (each for each in change.settings.listeners if each.tls is not None)
@@ -96,14 +102,14 @@ class ListenerResources:
                 tls.use_secrets(self._factory.cookie_secrets)
         self.tls = by_listener
 
-    def load_issued(self, settings: Settings) -> None:
+    def load_issued_certificates(self, settings: Settings) -> None:
         """Rebuild `tls` for the listeners whose certificates the cluster obtains by ACME."""
         for listener in settings.listeners:
             if listener.tls is not None and listener.tls.acme is not None:
                 try:
                     self.tls = {
                         **self.tls,
-                        **self._factory.tls([listener], self.tls, settings.sites),
+                        **self._factory.make_server_tls([listener], self.tls, settings.sites),
                     }
                 except ConfigError as error:
                     log.error(
@@ -113,5 +119,5 @@ class ListenerResources:
 
     def forget_destinations(self) -> None:
         """Clear the forward proxies' caches of destinations, which may be outdated."""
-        for routes in self.forward.values():
+        for routes in self.forward_routes.values():
             routes.hops.forget()

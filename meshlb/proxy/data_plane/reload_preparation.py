@@ -29,13 +29,13 @@ from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import PoolName
 from meshlb.net.sockets.tcp import bind_tcp, bind_udp
-from meshlb.net.tls.to_backends import ClientTls
+from meshlb.net.tls.to_backends import UpstreamTls
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferLimits, BufferUsage
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade
 from meshlb.proxy.fast_path.loading import tls_callbacks
-from meshlb.proxy.listeners.acceptor import ACCEPTS_PER_EVENT_MAX, AcceptTurn
+from meshlb.proxy.listeners.acceptor import ACCEPTS_PER_EVENT_MAX, AcceptBalancer
 from meshlb.proxy.listeners.forward_proxy import ForwardRoutes, forward_routes
 from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.proxy.listeners.listener_set import Listener
@@ -52,7 +52,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.prober import HealthSource
-from meshlb.upstream.pool import DASHBOARD, FILES, Among, MakeBackend, Pool, tls_of
+from meshlb.upstream.pool import DASHBOARD_POOL, FILES_POOL, ChangedPools, MakeBackend, Pool, tls_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,34 +63,34 @@ class PreparedChange:
     pools: Mapping[PoolName, Pool]
     tls: Mapping[str, ServerTls]
     """The certificates and keys of each listener that speaks TLS, by its name."""
-    forward: Mapping[str, ForwardRoutes]
+    forward_routes: Mapping[str, ForwardRoutes]
     """The routes of each forward proxy, by the name of its listener."""
     users: Mapping[Path, Users]
     """The users whom routes admit, by the path of their `users_file`."""
     sockets: ListenerSockets
-    issued: IssuedCertificates
+    issued_certificates: IssuedCertificates
     """The certificates that the cluster had obtained by ACME when this change was prepared."""
-    limits: LimitPlan
+    limit_plan: LimitPlan
     """The rate limits that routes and listeners set for clients."""
-    answering: Mapping[str, ListenerPools]
+    listener_pools: Mapping[str, ListenerPools]
     """The pools and routes of each listener that the change affects, by the listener's name."""
-    only: SitesChange | None
+    sites_change: SitesChange | None
     """The changed Kubernetes sites (hosts), if nothing else has changed; None: a full reload."""
 
     @property
-    def among(self) -> Among:
+    def changed_pool_names(self) -> ChangedPools:
         """The names of the pools that may have changed; None: all of them."""
-        return None if self.only is None else self.only.pools
+        return None if self.sites_change is None else self.sites_change.pools
 
     def close(self) -> None:
         """Drop the change: close the sockets that were opened for it."""
         self.sockets.close()
 
 
-HTTP1: Final = ("http/1.1", "http/1.0")
+HTTP1_ALPN: Final = ("http/1.1", "http/1.0")
 
 
-def _probe(pools: Iterable[Pool]) -> HealthSource:
+def _make_prober(pools: Iterable[Pool]) -> HealthSource:
     # A process that does not probe does not need to load an HTTP client.
     from meshlb.upstream.health.prober import Prober
 
@@ -102,11 +102,11 @@ def _bind(listener: ListenerSettings, may_be_absent: bool, shares_port: bool) ->
     return bind(listener.bind, may_be_absent=may_be_absent, shares_port=shares_port)
 
 
-def _plain(pool: PoolName, settings: BackendSettings) -> Backend:
+def _make_backend(pool: PoolName, settings: BackendSettings) -> Backend:
     return Backend(settings)
 
 
-def _all(connections: int) -> int:
+def _full_share(connections: int) -> int:
     return connections
 
 
@@ -119,15 +119,15 @@ class ProcessRole:
 
     accepts_max: int = ACCEPTS_PER_EVENT_MAX
     """How many clients a listener accepts at a time; 0: this process accepts none."""
-    turn: AcceptTurn | None = None
+    accept_turn: AcceptBalancer | None = None
     """Decides when to leave new clients to other processes; None: never."""
-    part_of: Callable[[int], int] = _all
+    share_of: Callable[[int], int] = _full_share
     """The function from a node-wide number of connections to this process's share of it."""
     buffer_usage: BufferUsage | None = None
     """The bytes that each process has buffered; None: there is only this one."""
-    probing: Callable[[Iterable[Pool]], HealthSource] = _probe
+    make_health_source: Callable[[Iterable[Pool]], HealthSource] = _make_prober
     """The function that creates the source of the backends' health; by default, a prober."""
-    make_backend: MakeBackend = _plain
+    make_backend: MakeBackend = _make_backend
     """Creates a backend of a pool."""
     bind: Callable[[ListenerSettings, bool, bool], socket.socket] = _bind
     """Returns a listener's socket, bound and non-blocking, or raises `ListenError`.
@@ -139,11 +139,11 @@ class ProcessRole:
     number: int = 0
     """The index of this process among those of its node that serve clients."""
 
-    is_first: bool = True
+    validates_settings: bool = True
     """Whether this process validates new settings; if not, another one already uses them."""
-    resolves: bool = True
+    resolves_names: bool = True
     """Whether this process resolves backend names; if not, another one sends it the addresses."""
-    identify: Callable[[Pool, UnknownBackend], None] | None = None
+    identify_backend: Callable[[Pool, UnknownBackend], None] | None = None
     """Asks another process about a backend that a stick-table entry names, and that is unknown
     here. If None, this process looks the backend up itself.
     """
@@ -155,10 +155,10 @@ class ProcessRole:
         Only one process does: datagrams that arrived at another one would count as another flow.
         """
         # With workers, that is the main process, which accepts no connections.
-        return self is ALONE or not self.accepts_max
+        return self is SINGLE_PROCESS or not self.accepts_max
 
 
-ALONE: Final = ProcessRole()
+SINGLE_PROCESS: Final = ProcessRole()
 """The role of a process that does everything."""
 
 
@@ -168,9 +168,11 @@ class DataPlaneFactory(PoolContext):
 
     Attributes:
         on_failure: called with a backend that could not be connected to.
-        identify: called with a backend that a stick-table entry names and this node does not know.
-        side: returns how many processes share the backends' limits, and their fraction of these.
-        issued: the certificates that the cluster has obtained automatically, by ACME.
+        identify_backend: called with a backend that a stick-table entry names and this node does
+            not know.
+        limit_sharing: returns how many processes share the backends' limits, and their fraction of
+            these.
+        issued_certificates: the certificates that the cluster has obtained automatically, by ACME.
     """
 
     table: PinsDuringUpgrade
@@ -180,53 +182,53 @@ class DataPlaneFactory(PoolContext):
     buffers: BufferLimits
     role: ProcessRole
     on_failure: Callable[[Backend], None]
-    identify: Callable[[Pool, UnknownBackend], None]
-    side: Callable[[], LimitSharing]
-    issued: IssuedCertificates = NOTHING_ISSUED
+    identify_backend: Callable[[Pool, UnknownBackend], None]
+    limit_sharing: Callable[[], LimitSharing]
+    issued_certificates: IssuedCertificates = NOTHING_ISSUED
     flow_ports: FlowPorts = field(default_factory=FlowPorts)
 
     def table_ahead_s(self) -> float:
         """Return how many seconds the stick table's clock is ahead of trio's."""
         return self.table_now() - trio.current_time()
 
-    async def pools(
-        self, settings: Settings, *, before: Mapping[PoolName, Pool], among: Among
+    async def make_pools(
+        self, settings: Settings, *, old_pools: Mapping[PoolName, Pool], changed_names: ChangedPools
     ) -> dict[PoolName, Pool]:
         """Return all pools for `settings`; they share the backends that stay with the old pools.
 
         Args:
-            before: the pools in force.
-            among: the names of the pools to rebuild or remove; None: all.
+            old_pools: the pools in force.
+            changed_names: the names of the pools to rebuild or remove; None: all.
         """
-        pools = {} if among is None else dict(before)
-        for name in among or ():
+        pools = {} if changed_names is None else dict(old_pools)
+        for name in changed_names or ():
             if name not in settings.pools:
                 pools.pop(name, None)
 
         # Certificate files are read in a thread, so that clients are still served.
-        names = settings.pools if among is None else among
+        names = settings.pools if changed_names is None else changed_names
         with_tls = [
             (name, pool_settings)
             for name in names
             if (pool_settings := settings.pools.get(name)) and pool_settings.tls
         ]
-        tls: dict[PoolName, ClientTls | None] = {}
+        tls: dict[PoolName, UpstreamTls | None] = {}
         if with_tls:
             tls = await in_own_thread(
                 lambda: {name: tls_of(name, pool_settings) for name, pool_settings in with_tls}
             )
 
-        for pool in self._each_pool(settings, before, among, tls):
+        for pool in self._build_or_reuse_pools(settings, old_pools, changed_names, tls):
             pools[pool.name] = pool
             await trio.lowlevel.checkpoint()
         return pools
 
-    def _each_pool(
+    def _build_or_reuse_pools(
         self,
         settings: Settings,
-        before: Mapping[PoolName, Pool],
-        changed_names: Among,
-        tls: Mapping[PoolName, ClientTls | None],
+        old_pools: Mapping[PoolName, Pool],
+        changed_names: ChangedPools,
+        tls: Mapping[PoolName, UpstreamTls | None],
     ) -> Iterator[Pool]:
         """Yield each pool that may have changed: the old one if it can stay, or else a new one."""
         # Whether any client may use TLS. That affects the cookies which a pool sets.
@@ -236,24 +238,24 @@ class DataPlaneFactory(PoolContext):
             name for each in settings.listeners if each.protocol != "http" for name in each.pools
         }
         layer4_pools |= {
-            site.passthrough for site in settings.sites.special.values() if site.passthrough
+            site.passthrough for site in settings.sites.non_simple.values() if site.passthrough
         }
         groups = settings.session_groups
 
         for name in settings.pools if changed_names is None else changed_names:
             if (pool_settings := settings.pools.get(name)) is None:
                 continue  # The pool has been removed.
-            pool = before.get(name)
+            pool = old_pools.get(name)
             group = groups.get(name, ())  # The pools that share their sessions with this one.
             usage = {"meets_tls": may_see_tls, "takes_connections": name in layer4_pools}
-            if pool is None or pool.group != group or not pool.is_like(pool_settings, **usage):
+            if pool is None or pool.group != group or not pool.can_be_kept(pool_settings, **usage):
                 pool = Pool(
                     name,
                     pool_settings,
                     self,
                     on_failure=self.on_failure,
                     make_backend=self.role.make_backend,
-                    identify=self.identify,
+                    identify=self.identify_backend,
                     group=group,
                     before=pool,
                     tls=tls.get(name),
@@ -262,13 +264,15 @@ class DataPlaneFactory(PoolContext):
                 if pool.has_rooms:
                     # A room is a session that several clients share. Its name has to give the same
                     # session key under all sticky rules of the group.
-                    pool.name_rooms([settings.pools[each] for each in group], before.get(name))
-                    pool.merge_names(merges=self.merges_names)
-            pool.side = self.side
+                    pool.init_room_names(
+                        [settings.pools[each] for each in group], old_pools.get(name)
+                    )
+                    pool.merge_room_names(merges=self.merges_room_names)
+            pool.limit_sharing = self.limit_sharing
             pool.zone = settings.node.zone
             yield pool
 
-    def forward(
+    def make_forward_routes(
         self, settings: Settings, *, before: Mapping[str, ForwardRoutes]
     ) -> dict[str, ForwardRoutes]:
         """Return the routes of the forward proxies, by name.
@@ -282,7 +286,7 @@ class DataPlaneFactory(PoolContext):
             if listener.protocol == "forward"
         }
 
-    def files(
+    def make_files_pool(
         self, route: RouteSettings, pages: tuple[ErrorPages, ...], nursery: trio.Nursery
     ) -> Pool:
         """Return an internal pool that serves the static files of `route`; `pages` show errors."""
@@ -293,20 +297,20 @@ class DataPlaneFactory(PoolContext):
             FileServer,
         )
 
-        pool = self._unprobed_pool(FILES, SETTINGS)
+        pool = self._unprobed_pool(FILES_POOL, SETTINGS)
         pool.replace(None)  # Activate it; there is no old pool to replace.
-        connector = FileConnector(FILES, SETTINGS, self, chooser=pool.chooser, tls=None)
+        connector = FileConnector(FILES_POOL, SETTINGS, self, chooser=pool.chooser, tls=None)
         connector.server = FileServer(FileFolder(route, pages), nursery)
         pool.connector = connector
         return pool
 
-    def dashboard(self, admin: AdminSettings) -> Pool:
+    def make_dashboard_pool(self, admin: AdminSettings) -> Pool:
         """Return an internal pool whose only backend is the node's admin API."""
         admin_backend = BackendSettings.model_construct(
             name="dashboard", address=admin.bind, weight=1
         )
         settings = PoolSettings().model_copy(update={"backends": (admin_backend,)})
-        pool = self._unprobed_pool(DASHBOARD, settings)
+        pool = self._unprobed_pool(DASHBOARD_POOL, settings)
         pool.replace(None)  # Activate it; there is no old pool to replace.
         return pool
 
@@ -314,18 +318,20 @@ class DataPlaneFactory(PoolContext):
         """Return a pool that is not in the configuration, and whose backends are not probed."""
         return Pool(name, settings, self, on_failure=lambda backend: None)
 
-    def first_pools(self, settings: Settings) -> dict[PoolName, Pool]:
+    def make_initial_pools(self, settings: Settings) -> dict[PoolName, Pool]:
         """Create and activate all pools when the process starts."""
         pools = {
             pool.name: pool
-            for pool in self._each_pool(settings, {}, None, {})  # There are no old pools.
+            for pool in self._build_or_reuse_pools(
+                settings, {}, None, {}
+            )  # There are no old pools.
         }
-        note_uses(settings, pools)
+        link_pools(settings, pools)
         for pool in pools.values():
             pool.replace(None)
         return pools
 
-    def tls(
+    def make_server_tls(
         self, listeners: Iterable[ListenerSettings], before: Mapping[str, ServerTls], sites: Sites
     ) -> dict[str, ServerTls]:
         """Return the TLS contexts of those `listeners` that terminate TLS, by listener name.
@@ -339,19 +345,19 @@ class DataPlaneFactory(PoolContext):
             listener.name: ServerTls(
                 listener.tls,
                 listener=listener.name,
-                protocols=_protocols(listener),
+                protocols=_alpn_protocols(listener),
                 secrets=self.cookie_secrets,
                 now=self.table_now,
-                issued=self.issued,
-                before=before.get(listener.name),
-                compiled=tls_callbacks(),
+                issued=self.issued_certificates,
+                previous=before.get(listener.name),
+                c_callbacks=tls_callbacks(),
                 sites=sites.in_scope(listener.scope) if listener.ingress else None,
             )
             for listener in listeners
             if listener.tls is not None
         }
 
-    def listener(
+    def make_listener(
         self,
         settings: ListenerSettings,
         sock: socket.socket,
@@ -374,7 +380,7 @@ class DataPlaneFactory(PoolContext):
             table_ahead_s=self.table_ahead_s(),
             counters=self.counters,
             # One process has all flows of a UDP listener, so it also gets the whole limit.
-            part_of=(ALONE if is_udp else self.role).part_of,
+            share_of=(SINGLE_PROCESS if is_udp else self.role).share_of,
         )
         if is_udp:
             serves_datagrams = self.role.serves_datagrams
@@ -388,12 +394,12 @@ class DataPlaneFactory(PoolContext):
             context,
             tls=tls,
             accepts_max=self.role.accepts_max,
-            turn=self.role.turn,
-            part_of=self.role.part_of,
+            accept_balancer=self.role.accept_turn,
+            process_share_of=self.role.share_of,
         )
 
 
-def note_uses(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
+def link_pools(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
     """Tell each pool how `settings` use it, and how it relates to the others.
 
     A reload keeps some running pools, so this must wait until the reload can no longer fail.
@@ -406,11 +412,11 @@ def note_uses(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
     }
     for name, pool in pools.items():
         pool.has_tcp_clients = name in tcp_pools
-    _note_splits(settings, pools)
-    _note_old_cookies(pools)
+    _link_splits(settings, pools)
+    _link_old_proxy_cookies(pools)
 
 
-def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
+def _link_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
     """Link each pool to the pools that share its sessions, and to the splits that it is in.
 
     A split divides a route's new sessions between pools, such as stable and canary. These pools are
@@ -437,34 +443,34 @@ def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
         pool.versions = versions_by_pool.get(name, ())
 
         issued_keys = pool.chooser.issued_keys  # Learns the session ids that backends issue.
-        issued_keys.versions = [each.chooser.issued_keys for each in pool.versions] or ()
+        issued_keys.split_pools = [each.chooser.issued_keys for each in pool.versions] or ()
         issued_keys.splits = splits_by_pool.get(name, ())
         pool.chooser.is_in_split = name in splits_by_pool
         pool.chooser.has_other_routes = name in directly_used or len(issued_keys.splits) > 1
 
 
-def _note_old_cookies(pools: Mapping[PoolName, Pool]) -> None:
+def _link_old_proxy_cookies(pools: Mapping[PoolName, Pool]) -> None:
     """Tell each pool which values of its `old_proxy` cookie belong to unrelated pools.
 
     That is the sticky cookie of the proxy that meshlb replaces. Several pools may use its name.
     """
     cookies = {pool: cookie for pool in pools.values() if (cookie := pool.chooser.old_proxy.cookie)}
     for pool, own_cookie in cookies.items():
-        own_cookie.of_other_pools = frozenset(
+        own_cookie.values_of_other_pools = frozenset(
             value
             for other_pool, cookie in cookies.items()
             if cookie.name == own_cookie.name
             and other_pool is not pool
             and other_pool not in pool.partners
-            for value in cookie.inserted
+            for value in cookie.inserted_values
         )
 
 
-def _protocols(listener: ListenerSettings) -> tuple[str, ...]:
+def _alpn_protocols(listener: ListenerSettings) -> tuple[str, ...]:
     """Return the protocols to offer to TLS clients by ALPN."""
     if not listener.speaks_http:
         return ()
-    return ("h2", *HTTP1) if listener.http2 and listener.protocol == "http" else HTTP1
+    return ("h2", *HTTP1_ALPN) if listener.http2 and listener.protocol == "http" else HTTP1_ALPN
 
 
 def _may_see_tls(settings: ListenerSettings) -> bool:

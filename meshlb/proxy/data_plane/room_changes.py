@@ -15,30 +15,30 @@ from meshlb.config.schema import ListenerSettings, RouteSettings, Settings
 from meshlb.config.schema.tls import SniSettings
 from meshlb.model import PoolName
 from meshlb.proxy.data_plane.reload_preparation import PreparedChange
-from meshlb.upstream.pool import Pool, pools_among
+from meshlb.upstream.pool import Pool, select_changed_pools
 
-_Ways: TypeAlias = Sequence[ListenerSettings | SniSettings | RouteSettings]
+_RoutingRules: TypeAlias = Sequence[ListenerSettings | SniSettings | RouteSettings]
 """The routing rules of one listener or Kubernetes site: all that may name a `pool` or `split`."""
 
 
-def close_gates(
-    old_settings: Settings, before: Mapping[PoolName, Pool], change: PreparedChange, now: float
+def close_room_gates(
+    old_settings: Settings, old_pools: Mapping[PoolName, Pool], change: PreparedChange, now: float
 ) -> bool:
     """Close the gates of the pools whose rooms `change` may move.
 
     Return whether a routing rule that leads to rooms has changed. The first two arguments are the
     settings and the pools that `change` replaces.
     """
-    for pool in pools_among(change.pools, change.among):
+    for pool in select_changed_pools(change.pools, change.changed_pool_names):
         if pool.has_rooms:
-            old_pool = before.get(pool.name, pool)
+            old_pool = old_pools.get(pool.name, pool)
             if old_pool is not pool:
-                _compare_pools(old_pool, pool, now)
+                _close_gate_if_changed(old_pool, pool, now)
 
     is_rerouted = False
-    for old_rules, new_rules in _changed_ways(old_settings, change):
-        old_room_routes = _to_rooms(old_rules, before)
-        new_room_routes = _to_rooms(new_rules, change.pools)
+    for old_rules, new_rules in _changed_routing_rules(old_settings, change):
+        old_room_routes = _rules_to_room_pools(old_rules, old_pools)
+        new_room_routes = _rules_to_room_pools(new_rules, change.pools)
         if old_room_routes and old_room_routes != new_room_routes:
             is_rerouted = True
             old_pool_names = {name for _, pool_names in old_room_routes for name in pool_names}
@@ -47,23 +47,25 @@ def close_gates(
             for _, pool_names in added or new_room_routes:
                 for name in pool_names:
                     if old_pool_names != {name}:  # Otherwise the rooms stay in the same pool.
-                        change.pools[name].chooser.gate.close(now)
+                        change.pools[name].chooser.room_gate.close(now)
     return is_rerouted
 
 
-def _compare_pools(former: Pool, pool: Pool, now: float) -> None:
-    gate = pool.chooser.gate
-    gate.inherit(former.chooser.gate, now)
-    removed_rules = {rule.label for rule in former.rules} - {rule.label for rule in pool.rules}
+def _close_gate_if_changed(old_pool: Pool, pool: Pool, now: float) -> None:
+    gate = pool.chooser.room_gate
+    gate.inherit(old_pool.chooser.room_gate, now)
+    removed_rules = {rule.label for rule in old_pool.rules} - {rule.label for rule in pool.rules}
     if removed_rules:  # The rooms of such a sticky rule get other session keys.
         gate.close(now)
-    for name, old_backend in former.backends.items():
+    for name, old_backend in old_pool.backends.items():
         if pool.backends.get(name, old_backend).address != old_backend.address:
             # Only the rooms at this backend have to wait.
             gate.close(now, name, old_backend.address)
 
 
-def _changed_ways(old_settings: Settings, change: PreparedChange) -> Iterator[tuple[_Ways, _Ways]]:
+def _changed_routing_rules(
+    old_settings: Settings, change: PreparedChange
+) -> Iterator[tuple[_RoutingRules, _RoutingRules]]:
     """Yield the old and the new routing rules of each listener and site that may have changed."""
     new_settings = change.settings
     old_listeners = {listener.name: listener for listener in old_settings.listeners}
@@ -74,14 +76,18 @@ def _changed_ways(old_settings: Settings, change: PreparedChange) -> Iterator[tu
             old_rules = (*old_listener.sni, *old_listener.routes, old_listener)
             yield old_rules, (*listener.sni, *listener.routes, listener)
 
-    for host in new_settings.sites.hosts if change.only is None else change.only.hosts:
+    for host in (
+        new_settings.sites.hosts if change.sites_change is None else change.sites_change.hosts
+    ):
         old_site = old_settings.sites.hosts.get(host)
         site = new_settings.sites.hosts.get(host)
         if old_site is not None and site is not None and old_site is not site:
             yield (*old_site.plain, *old_site.secure), (*site.plain, *site.secure)
 
 
-def _to_rooms(rules: _Ways, pools: Mapping[PoolName, Pool]) -> list[tuple[object, set[PoolName]]]:
+def _rules_to_room_pools(
+    rules: _RoutingRules, pools: Mapping[PoolName, Pool]
+) -> list[tuple[object, set[PoolName]]]:
     """Return (options, pool names) for each routing rule that leads to pools with rooms.
 
     The options are only compared. They leave out the weights of a split, and are None for a

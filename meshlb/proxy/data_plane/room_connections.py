@@ -11,9 +11,9 @@ from meshlb.net.reactor import Reactor
 from meshlb.proxy.admission.client_register import ClientRegister
 from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade
 from meshlb.proxy.exchange.exchange import Exchange
-from meshlb.proxy.exchange.room_streams import end_stream, join_earlier_streams
+from meshlb.proxy.exchange.room_streams import end_after_room_move, register_existing_streams
 from meshlb.tunnel.backend_closing import BackendClosing
-from meshlb.tunnel.registry import tunnel_of
+from meshlb.tunnel.registry import as_python_tunnel
 from meshlb.tunnel.room_census import RoomCensus
 from meshlb.tunnel.room_register import RoomBackend
 
@@ -38,11 +38,11 @@ class RoomConnections:
         self._backend_closing = backend_closing
         self.census = RoomCensus(clients.tunnels, table, table.now)
 
-    def register_open(self) -> None:
+    def register_open_connections(self) -> None:
         """Register open connections with their rooms, after a sticky rule has become `shared`."""
         # The census registers the tunnels; the event streams are registered here, in batches.
         self.census.expedite()
-        self._reactor.in_turns(self._clients.without_idle_in_c(), join_earlier_streams)
+        self._reactor.for_each_in_batches(self._clients.busy_clients(), register_existing_streams)
 
     def close_rooms(self, room_backends: Iterable[RoomBackend]) -> None:
         """End the tunnels and streams of these rooms and backends, so that clients reconnect."""
@@ -53,8 +53,8 @@ class RoomConnections:
                 # Check again, since the exchange may have been reused for the client's next
                 # request.
                 if rooms.backend_of.get(connection) in to_close:
-                    end_stream(connection)
-            elif (tunnel := tunnel_of(connection)) is not None:
+                    end_after_room_move(connection)
+            elif (tunnel := as_python_tunnel(connection)) is not None:
                 self._backend_closing.close_quickly(tunnel)
 
         to_close = set(room_backends)
@@ -64,4 +64,4 @@ class RoomConnections:
             for connection_of_room in rooms.connections_at(room_backend)
         ]
         self._reactor.update_time()
-        self._reactor.in_turns(connections, close_connection)
+        self._reactor.for_each_in_batches(connections, close_connection)

@@ -13,7 +13,7 @@ import trio
 
 from meshlb.config.schema import ListenerSettings, RouteSettings, Settings
 from meshlb.config.schema.sites import split_key
-from meshlb.core.affinity.split import Splits
+from meshlb.core.affinity.split import SplitRegistry
 from meshlb.core.load.rate_limits import LimitPlan, Limits
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.model import PoolName
@@ -41,7 +41,7 @@ class RouteBuilder:
         listeners: ListenerSet,
         *,
         limits: Limits,
-        splits: Splits,
+        splits: SplitRegistry,
         settings: Callable[[], Settings],
     ) -> None:
         """Store the dependencies; `settings` returns those in force."""
@@ -67,9 +67,9 @@ class RouteBuilder:
         listener_pools = ListenerPools(
             listener,
             pools,
-            own=self._resources.forward.get(listener.name),
-            challenges=self._factory.issued.answers,
-            make_own=self._make_internal_pool,
+            forward_proxy_routes=self._resources.forward_routes.get(listener.name),
+            challenges=self._factory.issued_certificates.answers,
+            make_internal_pool=self._make_internal_pool,
             limits=limits or self._limits,
             users=self._resources.users,
             admin=settings.admin,
@@ -78,7 +78,7 @@ class RouteBuilder:
             identity_fields=identity_fields_of(settings),
         )
         # Redirects to HTTPS use this to find the listeners to which they may lead.
-        listener_pools.routes.secure = partial(self._routes_by_tls, listener.scope)
+        listener_pools.routes.tls_route_tables = partial(self._https_route_tables, listener.scope)
         return listener_pools
 
     def for_change(
@@ -97,7 +97,7 @@ class RouteBuilder:
                 return self._make_internal_pool(route, pages)
             return trio.from_thread.run_sync(self._make_internal_pool, route, pages)
 
-        sites_change = change.only
+        sites_change = change.sites_change
         identity_fields = identity_fields_of(change.settings)
         listeners = change.settings.listeners
         # The identity fields are the headers that tell backends about client certificates. If they
@@ -111,7 +111,7 @@ class RouteBuilder:
                 for each in listeners
                 if each.scope in changed_scopes
                 or each.name in sites_change.listeners
-                or before[each.name].every.keys()
+                or before[each.name].by_name.keys()
                 & sites_change.pools.keys()  # It uses a changed pool.
             )
         by_listener = {}
@@ -123,10 +123,10 @@ class RouteBuilder:
             by_listener[listener.name] = ListenerPools(
                 listener,
                 change.pools,
-                own=change.forward.get(listener.name),
-                challenges=change.issued.answers,
-                make_own=make_internal_pool,
-                limits=change.limits,
+                forward_proxy_routes=change.forward_routes.get(listener.name),
+                challenges=change.issued_certificates.answers,
+                make_internal_pool=make_internal_pool,
+                limits=change.limit_plan,
                 users=change.users,
                 admin=change.settings.admin,
                 splits=self._splits,
@@ -136,10 +136,12 @@ class RouteBuilder:
             )
         for listener in listeners:
             # Redirects to HTTPS use this to find the listeners to which they may lead.
-            by_listener[listener.name].routes.secure = partial(self._routes_by_tls, listener.scope)
+            by_listener[listener.name].routes.tls_route_tables = partial(
+                self._https_route_tables, listener.scope
+            )
         return by_listener
 
-    def _routes_by_tls(self, scope: str) -> list[RouteTable]:
+    def _https_route_tables(self, scope: str) -> list[RouteTable]:
         """Return the routes to which redirects to HTTPS may lead, those at port 443 first."""
         found = [
             # The first item is the sort key, and False sorts first.
@@ -156,5 +158,5 @@ class RouteBuilder:
         """Return the internal pool of a route that serves static files or the dashboard."""
         assert self.nursery is not None
         if route.files is None:
-            return self._factory.dashboard(self._settings().admin)
-        return self._factory.files(route, pages, self.nursery)
+            return self._factory.make_dashboard_pool(self._settings().admin)
+        return self._factory.make_files_pool(route, pages, self.nursery)

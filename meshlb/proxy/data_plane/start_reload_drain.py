@@ -31,7 +31,7 @@ import trio
 from meshlb.config.changes import SitesChange, may_be_absent
 from meshlb.config.schema import BackendSettings, ListenerSettings, Settings
 from meshlb.config.values.pool_weights import PoolWeights
-from meshlb.core.affinity.split import Split, SplitOverride, Splits
+from meshlb.core.affinity.split import Split, SplitOverride, SplitRegistry
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.load.rate_limits import Limits
@@ -43,29 +43,29 @@ from meshlb.net.containment import Contained, call_until_done, keep_running, run
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
 from meshlb.proxy.admission.client_register import ClientRegister, ListenerClients
-from meshlb.proxy.buffers.memory_and_disk_limits import BufferLimits, try_directory
+from meshlb.proxy.buffers.memory_and_disk_limits import BufferLimits, check_directory
 from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade
 from meshlb.proxy.data_plane.access_review import AccessReview
 from meshlb.proxy.data_plane.cutting_off import CutOffs
 from meshlb.proxy.data_plane.listener_resources import ListenerResources
 from meshlb.proxy.data_plane.reload_preparation import (
-    ALONE,
+    SINGLE_PROCESS,
     DataPlaneFactory,
     PreparedChange,
     ProcessRole,
-    note_uses,
+    link_pools,
 )
-from meshlb.proxy.data_plane.room_changes import close_gates
+from meshlb.proxy.data_plane.room_changes import close_room_gates
 from meshlb.proxy.data_plane.room_connections import RoomConnections
 from meshlb.proxy.data_plane.route_building import RouteBuilder
 from meshlb.proxy.data_plane.stats import PlaneStats
 from meshlb.proxy.exchange.event_stream_draining import end_event_streams
-from meshlb.proxy.fast_path.loading import speed_up, speed_up_tls
-from meshlb.proxy.filters.rate_limit import contested
-from meshlb.proxy.listeners.listener import ASK_S, StreamListener
+from meshlb.proxy.fast_path.loading import enable_fast_path, enable_fast_path_for_tls
+from meshlb.proxy.filters.rate_limit import conflicting_limit_ids
+from meshlb.proxy.listeners.listener import DRAIN_GRACE_S, StreamListener
 from meshlb.proxy.listeners.listener_set import Listener, ListenerSet
 from meshlb.proxy.listeners.sockets_in_reload import find_sockets, is_bound
-from meshlb.proxy.logs.access_log import AccessLogs, try_out
+from meshlb.proxy.logs.access_log import AccessLogs, check_log_files
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.backend_closing import BackendClosing, IsLeaving
@@ -77,13 +77,13 @@ from meshlb.upstream.backend_watch import BackendWatch
 from meshlb.upstream.connections.reuse import IdleReaper
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.failover import watch_failover
-from meshlb.upstream.pool import Among, Pool, pools_among
+from meshlb.upstream.pool import ChangedPools, Pool, select_changed_pools
 from meshlb.upstream.session_meter import SampleQueue
 
-ASK_FRACTION_MAX = 0.3
+LAST_REQUEST_FRACTION_MAX = 0.3
 """The largest fraction of a drain's time-out in which idle clients may send one more request."""
 
-THREAD_TURN_S = 0.0005
+THREAD_SWITCH_INTERVAL_S = 0.0005
 """Python's thread switch interval: how long a thread may keep the event loop waiting for the GIL.
 
 While a thread prepares a reload, the loop waits for it after each system call. Python's default of
@@ -98,20 +98,20 @@ class DataPlane:
 
     Attributes:
         accepting: the event that is set once clients are accepted.
-        table: the stick table, which all parts share.
+        stick_table: the stick table, which all parts share.
         clients: all connections, UDP flows and tunnels.
         access_review: rechecks connected clients when access rules change.
         cut_offs: resets the connections to a backend after a failover.
         room_connections: finds and closes the connections of rooms.
         stats: the counters for the metrics.
-        surplus: closes tunnels for a rebalance.
+        surplus_closing: closes tunnels for a rebalance.
         backend_closing: closes the tunnels to a drained backend.
         backend_watch: resolves the names of backends, and follows their health.
-        limits: the rate limits of routes and listeners, which count clients' requests.
+        rate_limits: the rate limits of routes and listeners, which count clients' requests.
         splits: the state of the routes that divide new sessions between pools by weight: the
             overrides of their weights, and the counts of their picks.
-        round_offset: the index of this node's first process among all processes of the cluster; see
-            `core.upstream.balancing.RoundRobin`.
+        round_robin_offset: the index of this node's first process among all processes of the
+            cluster; see `core.upstream.balancing.RoundRobin`.
     """
 
     def __init__(
@@ -124,7 +124,7 @@ class DataPlane:
         cookie_secrets: tuple[bytes, ...],
         key_secret: bytes,
         sockets: Mapping[str, socket.socket] = MappingProxyType({}),
-        role: ProcessRole = ALONE,
+        role: ProcessRole = SINGLE_PROCESS,
         known_backends: Mapping[str, Any] | None = None,
     ) -> None:
         """Build the data plane for a process with this `role`; `run` opens its sockets.
@@ -147,10 +147,10 @@ class DataPlane:
         self._reactor = reactor
         self._inherited_sockets = dict(sockets)
         self._counters = ProxyCounters()
-        self.limits = Limits()
-        self.round_offset = 0
-        self.table = PinsDuringUpgrade(table, table_now)
-        tunnels = Tunnels(reactor, self._counters, self.table, self.table.now)
+        self.rate_limits = Limits()
+        self.round_robin_offset = 0
+        self.stick_table = PinsDuringUpgrade(table, table_now)
+        tunnels = Tunnels(reactor, self._counters, self.stick_table, self.stick_table.now)
         self.clients = ClientRegister(reactor, tunnels, self._clients_by_listener)
         self._access_logs = AccessLogs(self._counters, tunnels.native.write_lines)
         self._factory = DataPlaneFactory(
@@ -161,22 +161,22 @@ class DataPlane:
             tracers=Tracers(self._counters),
             buffers=BufferLimits(settings.node.buffers, self._counters.buffers, role.buffer_usage),
             role=role,
-            table=self.table,
-            table_now=self.table.now,
+            table=self.stick_table,
+            table_now=self.stick_table.now,
             cookie_secrets=cookie_secrets,
             key_secret=key_secret,
-            speed_up_tls=speed_up_tls,
+            speed_up_tls=enable_fast_path_for_tls,
             on_failure=lambda backend: self.backend_watch.health.report_failure(backend),
-            identify=self._identify,
-            side=lambda: self.limits.side,
-            find_offset=lambda: self.round_offset + role.number,
+            identify_backend=self._identify_backend,
+            limit_sharing=lambda: self.rate_limits.sharing,
+            find_offset=lambda: self.round_robin_offset + role.number,
         )
-        self.splits = Splits(self.table, self._factory.find_offset)
-        self.pools: Mapping[PoolName, Pool] = self._factory.first_pools(settings)
+        self.splits = SplitRegistry(self.stick_table, self._factory.find_offset)
+        self.pools: Mapping[PoolName, Pool] = self._factory.make_initial_pools(settings)
         self._resources = ListenerResources(self._factory, settings)
-        self._try_files(settings)
+        self._check_writable(settings)
         self._factory.tracers.prepare(settings.listeners)
-        self._prepare_run(known_backends)
+        self._create_runtime_parts(known_backends)
 
     def _clients_by_listener(self) -> list[ListenerClients]:
         return [listener.clients for listener in self.listeners]
@@ -196,28 +196,32 @@ class DataPlane:
         """The access logs of this process."""
         return self._access_logs
 
-    def _try_files(self, settings: Settings, *, creates: bool = True) -> None:
+    def _check_writable(self, settings: Settings, *, create_logs: bool = True) -> None:
         """Raise `ConfigError` if an access log or the directory for buffers is not writable.
 
         Only one process of the node checks this.
         """
-        if self._role.is_first:
-            try_out(settings.listeners, settings.redis_clients, creates=creates)
-            try_directory(settings.node.buffers)
+        if self._role.validates_settings:
+            check_log_files(settings.listeners, settings.redis_or_pubsub, creates=create_logs)
+            check_directory(settings.node.buffers)
 
-    def _prepare_run(self, known_backends: Mapping[str, Any] | None) -> None:
+    def _create_runtime_parts(self, known_backends: Mapping[str, Any] | None) -> None:
         """Create the parts that `run` starts, and the state that it maintains."""
         self.backend_watch: BackendWatch = BackendWatch(
             lambda: self.pools,
-            self._role.probing(self.pools.values()),
-            self.table.now,
-            resolves=self._role.resolves,
+            self._role.make_health_source(self.pools.values()),
+            self.stick_table.now,
+            resolves_names=self._role.resolves_names,
             inherited=known_backends,
         )
-        self.surplus = SurplusClosing(self._reactor, self.tunnels, lambda: self.settings.listeners)
-        self.backend_closing = BackendClosing(self._reactor, self.tunnels, self._end_streams)
+        self.surplus_closing = SurplusClosing(
+            self._reactor, self.tunnels, lambda: self.settings.listeners
+        )
+        self.backend_closing = BackendClosing(
+            self._reactor, self.tunnels, self._end_streams_and_flows
+        )
         self.room_connections = RoomConnections(
-            self._reactor, self.clients, self.table, self.backend_closing
+            self._reactor, self.clients, self.stick_table, self.backend_closing
         )
         self.tunnels.rooms.find_pool = lambda name: self.pools.get(name)
         self._idle_reaper = IdleReaper(self._reactor, self._backends)
@@ -229,19 +233,21 @@ class DataPlane:
         self.access_review = AccessReview(
             self.listeners, self.clients, self._resources, lambda: self._settings
         )
-        self.cut_offs = CutOffs(self._reactor, self.clients, decides=self._role.resolves)
+        self.cut_offs = CutOffs(
+            self._reactor, self.clients, decides_failovers=self._role.resolves_names
+        )
         self.stats = PlaneStats(
             self._counters, self.tunnels, self.listeners, lambda: self.pools, self.accepting
         )
-        self._routes = RouteBuilder(
+        self._route_builder = RouteBuilder(
             self._factory,
             self._resources,
             self.listeners,
-            limits=self.limits,
+            limits=self.rate_limits,
             splits=self.splits,
             settings=lambda: self._settings,
         )
-        self._is_half_changed = False
+        self._is_commit_incomplete = False
         """Whether a bug has interrupted `commit`, so that the next change must renew all parts."""
 
     @property
@@ -255,7 +261,7 @@ class DataPlane:
         return {listener.name: listener.acceptor.address for listener in self.listeners.current}
 
     @property
-    def is_settled(self) -> bool:
+    def listeners_match_settings(self) -> bool:
         """Whether all listeners are bound to the addresses in the settings.
 
         This is False while a listener cannot move, because a process from before an upgrade still
@@ -286,25 +292,25 @@ class DataPlane:
         Raises:
             ListenError: an address cannot be bound; nothing is left open.
         """
-        speed_up(self._reactor)  # Use the C fast path, if it is compiled.
+        enable_fast_path(self._reactor)  # Use the C fast path, if it is compiled.
         try:
-            self._idle_reaper.watch()
+            self._idle_reaper.start()
             async with trio.open_nursery() as self._nursery:
-                self._routes.nursery = self._nursery
-                limit_plan = self.limits.plan(contested(self._settings.listeners))
+                self._route_builder.nursery = self._nursery
+                limit_plan = self.rate_limits.plan(conflicting_limit_ids(self._settings.listeners))
                 for settings in self._settings.listeners:
                     sock = self._inherited_sockets.pop(settings.name, None)
                     if not sock:
                         may_lack_ip = True  # The machine need not have the IP address yet.
                         shares_port = False  # At the start, no old socket holds the port.
                         sock = self._role.bind(settings, may_lack_ip, shares_port)
-                    pools = self._routes.for_listener(settings, self.pools, limit_plan)
+                    pools = self._route_builder.for_listener(settings, self.pools, limit_plan)
                     self.listeners.current.append(self._make_listener(settings, sock, pools))
                 limit_plan.apply()
 
                 # The strings name the part in the report of a bug. `keep_running` restarts its task
                 # after one, `Contained` skips the rest of its block, and `call_until_done` retries.
-                self._nursery.start_soon(keep_running, "rebalancing", self.surplus.run)
+                self._nursery.start_soon(keep_running, "rebalancing", self.surplus_closing.run)
                 self._nursery.start_soon(keep_running, "draining", self.backend_closing.run)
                 self._nursery.start_soon(keep_running, "rooms", self.room_connections.census.run)
                 resolved_pools: Collection[PoolName] = ()
@@ -333,12 +339,12 @@ class DataPlane:
         """Use other settings from now on, and keep every connection; see `prepare`."""
         self.commit(await self.prepare(settings))
 
-    async def prepare(self, settings: Settings, *, tries_writing: bool = True) -> PreparedChange:
+    async def prepare(self, settings: Settings, *, check_writable: bool = True) -> PreparedChange:
         """Do everything for a change of settings that can fail or takes time. Nothing changes yet.
 
         New backends are probed once, so that they can serve immediately. The caller passes the
         result to `commit`, or closes it. If only Kubernetes sites have changed, all other parts
-        stay. Unless `tries_writing` is true, access logs and the directory for buffers are not
+        stay. Unless `check_writable` is true, access logs and the directory for buffers are not
         checked.
 
         Raises:
@@ -346,25 +352,27 @@ class DataPlane:
                 access log cannot be used; nothing has changed.
         """
         assert self._nursery is not None, "`run` comes first"
-        sys.setswitchinterval(THREAD_TURN_S)
-        issued_certificates = self._factory.issued
+        sys.setswitchinterval(THREAD_SWITCH_INTERVAL_S)
+        issued_certificates = self._factory.issued_certificates
         sites_change = SitesChange.between(self._settings, settings)
-        if self._is_half_changed:
+        if self._is_commit_incomplete:
             sites_change = None  # Any part may be out of date, so all are renewed.
         changed_pool_names = None if sites_change is None else sites_change.pools
 
         tls, forward_routes = await self._resources.load_tls_and_forward(settings, sites_change)
-        if sites_change is None and tries_writing:
-            await in_own_thread(partial(self._try_files, settings, creates=False))
+        if sites_change is None and check_writable:
+            await in_own_thread(partial(self._check_writable, settings, create_logs=False))
         users = await in_own_thread(self._resources.load_users, settings, sites_change)
-        pools = await self._factory.pools(settings, before=self.pools, among=changed_pool_names)
+        pools = await self._factory.make_pools(
+            settings, old_pools=self.pools, changed_names=changed_pool_names
+        )
         sockets = find_sockets(
             settings.listeners,
             self.listeners.held_sockets,
             bind=partial(self._bind, settings),
             listening=self.accepting.is_set(),
-            is_first=self._role.is_first,
-            ending=self.listeners.ending_sockets,
+            is_first=self._role.validates_settings,
+            already_replaced=self.listeners.replaced_sockets,
         )
         if sockets.unbound:
             # A Kubernetes Gateway whose port cannot be bound must not fail the whole reload. So the
@@ -378,7 +386,7 @@ class DataPlane:
                 sites_change, listeners={**sites_change.listeners, **dict.fromkeys(sockets.unbound)}
             )
 
-        limit_plan = self.limits.plan(contested(settings.listeners))
+        limit_plan = self.rate_limits.plan(conflicting_limit_ids(settings.listeners))
         listener_pools: dict[
             str, ListenerPools
         ] = {}  # It is built from `change`, and filled below.
@@ -399,10 +407,10 @@ class DataPlane:
             # served.
             current_routes = {listener.name: listener.pools for listener in self.listeners.current}
             listener_pools |= await in_own_thread(
-                self._routes.for_change, change, current_routes, threading.get_ident()
+                self._route_builder.for_change, change, current_routes, threading.get_ident()
             )
-            await self.backend_watch.look_at_new(
-                pools_among(pools, changed_pool_names), changed_pool_names
+            await self.backend_watch.prepare_new_backends(
+                select_changed_pools(pools, changed_pool_names), changed_pool_names
             )
         except BaseException:
             change.close()
@@ -443,7 +451,7 @@ class DataPlane:
             change.close()
             return
 
-        if self._is_half_changed:
+        if self._is_commit_incomplete:
             # `()` differs from any real rules, so the clients of every listener are rechecked.
             old_access_rules: Mapping[str, object] = dict.fromkeys(self.addresses, ())
         else:
@@ -451,44 +459,44 @@ class DataPlane:
         self._reactor.update_time()
 
         # Switch the sockets.
-        self._is_half_changed = True
-        change.sockets.begin()
+        self._is_commit_incomplete = True
+        change.sockets.commit()
         # This precedes the switch of the pools, so that requests which have arrived at removed
         # listeners still find their backends.
-        self.listeners.release(change.settings.listeners, change.sockets)
+        self.listeners.begin_reload(change.settings.listeners, change.sockets)
 
         # Count the tunnels' bytes before the metrics of any backend are removed. Partial reloads
         # are too frequent for this.
-        if change.only is None:
+        if change.sites_change is None:
             with Contained("reloads"):
                 self.tunnels.count_bytes()
         self.tunnels.forget_params()  # Their caches would keep replaced backends in memory.
         with Contained("reloads"):
-            self.samples.unmade.run()  # Take the samples of sessions that were deferred.
+            self.samples.deferred.run()  # Take the samples of sessions that were deferred.
 
         # Switch the pools.
-        note_uses(change.settings, change.pools)
+        link_pools(change.settings, change.pools)
         old_pools = self.pools
         self.pools = change.pools
-        changed_pools = pools_among(self.pools, change.among)
+        changed_pools = select_changed_pools(self.pools, change.changed_pool_names)
         try:
             for pool in changed_pools:
                 pool.replace(old_pools.get(pool.name))
-            for pool in pools_among(old_pools, change.among):
+            for pool in select_changed_pools(old_pools, change.changed_pool_names):
                 if pool.name not in self.pools:
                     pool.retire()
         finally:  # Discovery must forget a removed pool, or it stays empty when it returns.
-            follow_pools = partial(self.backend_watch.follow_pools, change.among)
+            follow_pools = partial(self.backend_watch.follow_pools, change.changed_pool_names)
             call_until_done(self._nursery, "health checks", follow_pools)
 
         old_settings = self._settings
         self._settings = change.settings
-        change.limits.apply()
+        change.limit_plan.apply()
         self._factory.buffers.settings = change.settings.node.buffers
         for pool in changed_pools:
-            pool.merge_names(merges=self._factory.merges_names)
+            pool.merge_room_names(merges=self._factory.merges_room_names)
         with Contained("rooms"):
-            if close_gates(old_settings, old_pools, change, self.table.now()):
+            if close_room_gates(old_settings, old_pools, change, self.stick_table.now()):
                 # A route of rooms has changed. Have the clients of every listener rechecked, which
                 # finds the connections to move.
                 old_access_rules = dict.fromkeys(old_access_rules, ())
@@ -496,58 +504,61 @@ class DataPlane:
         # Switch the listeners.
         self._use_resources(change, changed_pools)
         self.listeners.unbound = change.sockets.unbound
-        self.listeners.place(change.settings.listeners, partial(self._set_up_listener, change))
-        self._is_half_changed = False
+        self.listeners.finish_reload(
+            change.settings.listeners, partial(self._set_up_listener, change)
+        )
+        self._is_commit_incomplete = False
 
         review = partial(self.access_review.review_changed, old_access_rules, change)
         call_until_done(self._nursery, "access rules", review)
-        call_until_done(self._nursery, "reloads", partial(self._follow_commit, change, old_pools))
+        call_until_done(self._nursery, "reloads", partial(self._after_commit, change, old_pools))
 
     def _use_resources(self, change: PreparedChange, changed_pools: Iterable[Pool]) -> None:
         """Switch to the certificates, forward proxies and users that `change` has loaded."""
         # The secrets may have changed since the preparation, so the new parts get them again.
         factory = self._factory
-        if change.only is None:
+        if change.sites_change is None:
             self._resources.forget_destinations()
             self._resources.tls = change.tls
-            self._resources.forward = change.forward
+            self._resources.forward_routes = change.forward_routes
             self.use_secrets(cookie_secrets=factory.cookie_secrets, key_secret=factory.key_secret)
         else:
             for pool in changed_pools:
                 pool.use_secrets(
                     cookie_secrets=factory.cookie_secrets, key_secret=factory.key_secret
                 )
-            self._resources.use_sites_in_tls(change, change.only)
+            self._resources.apply_site_certificates(change, change.sites_change)
         self._resources.users = change.users
 
-    def _follow_commit(self, change: PreparedChange, before: Mapping[PoolName, Pool]) -> None:
+    def _after_commit(self, change: PreparedChange, old_pools: Mapping[PoolName, Pool]) -> None:
         """Do the follow-up work of a change that is in force. It is safe to repeat after a bug."""
         # The cluster may have obtained certificates since the change was prepared.
-        if change.issued is not self._factory.issued:
-            self.use_issued(self._factory.issued)
+        if change.issued_certificates is not self._factory.issued_certificates:
+            self.use_issued_certificates(self._factory.issued_certificates)
         self.splits.keep_only(self._settings.splits)
         self.tracers.keep_only(self._settings.listeners)
 
-        changed_pools = pools_among(self.pools, change.among)
+        changed_pools = select_changed_pools(self.pools, change.changed_pool_names)
         # If the sticky rules of a pool have changed, open connections may now belong to rooms.
         if any(
-            pool.has_rooms and pool.rules != before.get(pool.name, pool).rules
+            pool.has_rooms and pool.rules != old_pools.get(pool.name, pool).rules
             for pool in changed_pools
         ):
-            self.room_connections.register_open()
+            self.room_connections.register_open_connections()
         if self.accepting.is_set():
-            self._watch_failover(change.among)
+            self._watch_failover(change.changed_pool_names)
 
-    def _watch_failover(self, pool_names: Among = None) -> None:
+    def _watch_failover(self, pool_names: ChangedPools = None) -> None:
         """Have connections reset when a backend fails over, in the named pools (None: all)."""
-        if self._role.resolves:  # This process decides, and tells the others what to reset.
-            for pool in pools_among(self.pools, pool_names):
+        if self._role.resolves_names:  # This process decides, and tells the others what to reset.
+            for pool in select_changed_pools(self.pools, pool_names):
                 watch_failover(pool, self.cut_offs.cut_off, self._reactor.call_after_batch)
 
-    def _end_streams(self, backend: Backend, is_leaving: IsLeaving) -> None:
+    def _end_streams_and_flows(self, backend: Backend, is_leaving: IsLeaving) -> None:
         """End the event streams and UDP flows to `backend` that `is_leaving` selects."""
-        # In a worker from before an upgrade, `in_use` is out of date, and `connections` is not.
-        if backend.connections or backend.in_use:
+        # In a worker from before an upgrade, `node_connections` is out of date, and `connections`
+        # is not.
+        if backend.connections or backend.node_connections:
             end_event_streams(self.clients.busy_connections(), backend, is_leaving)
             for listener in self.listeners:
                 if not isinstance(listener, StreamListener):
@@ -557,10 +568,10 @@ class DataPlane:
         self, change: PreparedChange, settings: ListenerSettings, listener: Listener | None
     ) -> Listener:
         """Return the listener for `settings` after `change`: `listener`, or else a new one."""
-        if listener is not None and settings.name not in change.answering:
+        if listener is not None and settings.name not in change.listener_pools:
             return listener  # A partial reload has not affected it.
         sock = change.sockets.by_name[settings.name]
-        pools = change.answering[settings.name]
+        pools = change.listener_pools[settings.name]
         if listener is None:
             listener = self._make_listener(settings, sock, pools)
         else:
@@ -575,7 +586,7 @@ class DataPlane:
         self, settings: ListenerSettings, sock: socket.socket, pools: ListenerPools
     ) -> Listener:
         assert self._nursery is not None
-        listener = self._factory.listener(
+        listener = self._factory.make_listener(
             settings,
             sock,
             pools=pools,
@@ -585,7 +596,7 @@ class DataPlane:
         if isinstance(listener, StreamListener):
             # When a client certificate expires, the listener's connected clients are rechecked.
             review = partial(self.access_review.review_expired, settings.name)
-            listener.context.expiries.review = partial(
+            listener.context.certificate_expiries.on_recheck_due = partial(
                 call_until_done, self._nursery, "access rules", review
             )
         return listener
@@ -594,22 +605,22 @@ class DataPlane:
         """Replace the backends of a pool by those that another process has found."""
         pool = self.pools[name]
         pool.set_backends(backends)
-        pools = {**self._settings.pools, name: pool.settings_now}
+        pools = {**self._settings.pools, name: pool.current_settings}
         self._settings = self._settings.model_copy(update={"pools": pools})
         self.backend_watch.follow_backends({name})
 
-    def _identify(self, pool: Pool, unknown: UnknownBackend) -> None:
+    def _identify_backend(self, pool: Pool, unknown: UnknownBackend) -> None:
         """Find out whether a backend exists that a pin names, but that this process does not know.
 
         During an upgrade, the question is left undecided.
         """
-        if self.table.is_paused:
-            pool.unknown.decide(unknown.name, gone_before=None)
+        if self.stick_table.is_paused:
+            pool.unknown.end_search(unknown.name, gone_before=None)
         else:
-            identify = self._role.identify or self.backend_watch.discoverer.identify
+            identify = self._role.identify_backend or self.backend_watch.discoverer.identify
             identify(pool, unknown)
 
-    def date_cookies(self, ahead_s: float) -> None:
+    def set_cookie_clock(self, ahead_s: float) -> None:
         """Timestamp cookies by a clock that is `ahead_s` ahead of the stick table's clock."""
         if ahead_s != self._factory.cookie_clock.ahead_s:
             self._factory.cookie_clock.ahead_s = ahead_s
@@ -626,7 +637,7 @@ class DataPlane:
         for pool in self.pools.values():
             if keys_change:
                 # Rooms get other session keys, and so may move.
-                pool.chooser.gate.close(self.table.now())
+                pool.chooser.room_gate.close(self.stick_table.now())
             pool.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         for listener in self.stream_listeners:
             listener.context.cache.clear()
@@ -639,13 +650,13 @@ class DataPlane:
 
         For example, `/ws?pad=a` and `/p/a/txt` may share one pin; see `core.affinity.room_names`.
         """
-        self._factory.merges_names = merges
+        self._factory.merges_room_names = merges
         for pool in self.pools.values():
             old_rules = pool.rules
-            pool.merge_names(merges=merges)
+            pool.merge_room_names(merges=merges)
             if pool.rules != old_rules and (merges or self.accepting.is_set()):
                 # The session keys of the pool's rooms have changed, so the rooms may move.
-                pool.chooser.gate.close(self.table.now())
+                pool.chooser.room_gate.close(self.stick_table.now())
         for listener in self.stream_listeners:
             listener.context.cache.clear()
 
@@ -664,27 +675,27 @@ class DataPlane:
         for listener in self.stream_listeners:
             for split in listener.pools.splits.values():
                 # Undo the picks that were made in advance, by the old weights.
-                split.take_back_picks()
+                split.undo_advance_picks()
             if any(override.moves_sessions for override in overrides.values()):
                 listener.context.cache.clear()
         self.splits.overrides = overrides
 
-    def use_issued(self, issued: IssuedCertificates) -> None:
+    def use_issued_certificates(self, issued: IssuedCertificates) -> None:
         """Use these certificates, which the cluster has obtained automatically, from now on.
 
         If another certificate of a listener cannot be read at the moment, the listener keeps all of
         its old certificates, and the log says so.
         """
         # These are the responses to ACME challenges, which the listeners' routes serve.
-        challenges_changed = issued.answers != self._factory.issued.answers
-        self._factory.issued = issued
-        self._resources.load_issued(self._settings)
+        challenges_changed = issued.answers != self._factory.issued_certificates.answers
+        self._factory.issued_certificates = issued
+        self._resources.load_issued_certificates(self._settings)
         for listener in self.listeners.current:
             tls = self._resources.tls.get(listener.name)
             if isinstance(listener, StreamListener) and (
                 challenges_changed or tls is not listener.tls
             ):
-                pools = self._routes.for_listener(listener.settings, self.pools)
+                pools = self._route_builder.for_listener(listener.settings, self.pools)
                 listener.apply(listener.settings, pools, tls=tls)
 
     @property
@@ -710,29 +721,29 @@ class DataPlane:
 
     def use_table(self, table: StickTable, table_now: Callable[[], float]) -> None:
         """Use another stick table from now on, also for the claims of pins that are waiting."""
-        self.table.use(table, table_now)
+        self.stick_table.use(table, table_now)
         self.tunnels.rooms.start_over()
-        self._clear_decisions_and_pass_clock()
+        self._on_table_changed()
 
     def pause_table(self) -> None:
         """Stop using the stick table until `use_table`, because an upgrade closes it.
 
         Meanwhile the new process answers claims and look-ups of pins; see `PinsDuringUpgrade`.
         """
-        self.table.pause()
+        self.stick_table.pause()
         self.tunnels.rooms.start_over()
-        self._clear_decisions_and_pass_clock()
+        self._on_table_changed()
 
-    def _clear_decisions_and_pass_clock(self) -> None:
+    def _on_table_changed(self) -> None:
         """Give each listener the stick table's clock, which also clears its cached decisions."""
         for listener in self.listeners:
-            listener.context.use_clock(table_ahead_s=self._factory.table_ahead_s())
+            listener.context.use_table_clock(table_ahead_s=self._factory.table_ahead_s())
 
     def stand_down(self) -> None:
         """Stop all work except serving open TCP connections: a new process has taken over."""
         self.backend_watch.stop()
         self.room_connections.census.expedite()
-        self.listeners.end_latecomers()  # Close the sockets that a reload has replaced.
+        self.listeners.close_replaced_sockets()  # Close the sockets that a reload has replaced.
         for listener in self.listeners:
             listener.acceptor.stop_accepting()
             if not isinstance(listener, StreamListener):
@@ -747,10 +758,10 @@ class DataPlane:
         Idle clients are disconnected after a moment in which they may send one more request.
         """
         self.draining = True
-        self.listeners.end_latecomers()  # Close the sockets that a reload has replaced.
+        self.listeners.close_replaced_sockets()  # Close the sockets that a reload has replaced.
         for listener in self.listeners.current:
             if isinstance(listener, StreamListener):
-                listener.drain(ask_s=min(ASK_S, timeout_s * ASK_FRACTION_MAX))
+                listener.drain(grace_s=min(DRAIN_GRACE_S, timeout_s * LAST_REQUEST_FRACTION_MAX))
             else:
                 listener.drain()
 
@@ -768,14 +779,14 @@ class DataPlane:
                 tunnels=len(self.tunnels),
             )
             self._stop_accepting()
-            await self.clients.cut_in_turns()
-        self._disconnect()
+            await self.clients.cut_in_batches()
+        self._disconnect_all()
 
     def _stop_accepting(self) -> None:
         for listener in self.listeners:
             listener.acceptor.stop_accepting()
 
-    def _disconnect(self) -> None:
+    def _disconnect_all(self) -> None:
         self._stop_accepting()
         self.clients.cut()
 
@@ -783,13 +794,13 @@ class DataPlane:
         """Yield the backends of all pools, and the next hops of the forward proxies."""
         for pool in self.pools.values():
             yield from pool.backends.values()
-        for routes in self._resources.forward.values():
+        for routes in self._resources.forward_routes.values():
             yield from routes.hops.backends()
 
     def _close(self) -> None:
         self._idle_reaper.stop()
-        self.listeners.end_latecomers()
-        self._disconnect()
+        self.listeners.close_replaced_sockets()
+        self._disconnect_all()
         self._close_inherited_sockets()
         for backend in self._backends():
             backend.close_idle()

@@ -9,7 +9,7 @@ from meshlb.counters import ProxyCounters
 from meshlb.model import PoolName
 from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.proxy.listeners.listener_set import ListenerSet
-from meshlb.proxy.logs.request_counts import forget_outcomes, still_there
+from meshlb.proxy.logs.request_counts import forget_outcomes, without_removed_backends
 from meshlb.tunnel.registry import Tunnels
 from meshlb.upstream.pool import Pool
 
@@ -76,13 +76,13 @@ class PlaneStats:
             for name, listener_counters in counters.listeners.items()
             if name in listener_names
         }
-        counters.queues = still_there(counters.queues, pools)
+        counters.queues = without_removed_backends(counters.queues, pools)
         # A key begins with `pool/`.
         removed_keys = [key for key in counters.sessions if key.split("/")[0] not in pools]
         for key in removed_keys:
             del counters.sessions[key]
         for listener in counters.listeners.values():
-            listener.requests = still_there(listener.requests, pools)
+            listener.requests = without_removed_backends(listener.requests, pools)
             forget_outcomes(listener, pools)
         self._forget_removed_routes(counters)
 

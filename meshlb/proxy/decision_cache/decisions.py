@@ -6,8 +6,8 @@ Open vSwitch, the cache key consists of all facts (request properties; here the 
 decision depended on. A decision on a session expires when its pin or cookie is due for renewal, or
 when the pin moves to another backend.
 
-`SessionFacts` builds the key, `Decisions.recall` looks it up, and `Decisions.remember` stores the
-decision after a miss. The C fast path reads the same tables.
+`SessionFacts` builds the key, `Decisions.look_up_session` looks it up, and
+`Decisions.cache_session` stores the decision after a miss. The C fast path reads the same tables.
 
 A moved pin is noticed without a look-up in the stick table. A cached session keeps the value of its
 pin's counter in `StickTable.change_counters`, and is stale once that value differs.
@@ -26,13 +26,13 @@ from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.table import counter_index_of
-from meshlb.core.protocols.http.request import RequestHead, plain_name
+from meshlb.core.protocols.http.request import RequestHead, without_secure_prefix
 from meshlb.native import c_struct
 from meshlb.net.memory_order import ordered
-from meshlb.proxy.plans.facts import READERS, Fact, Piece, fact_of_rule, key_template
+from meshlb.proxy.plans.facts import FACT_READERS, Fact, Piece, cache_key_template, fact_of_rule
 from meshlb.proxy.plans.steps import Count
 from meshlb.proxy.routing.route import Route
-from meshlb.proxy.routing.route_matching import Paths
+from meshlb.proxy.routing.route_matching import PathTable
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import Connector
@@ -51,22 +51,22 @@ one, which is made again when it is needed.
 KNOWN_SESSION_BYTES: Final = 1_000
 """The approximate size of a cached session, with its pin and cookie but without its key."""
 
-ANSWER_S_MAX: Final = 300.0
+CALLBACK_RESULT_S_MAX: Final = 300.0
 """The longest time for which a callback's result is cached, since its client may have left.
 
 A decision on a session needs no such limit, because it expires when its pin is due for renewal.
 """
 
-SAMPLED: Final = 32
+EXPIRY_SAMPLE_SIZE: Final = 32
 """How many random decisions one sample checks for expiry."""
 
-SAMPLES_MAX: Final = 64
+EXPIRY_SAMPLES_MAX: Final = 64
 """The most samples that are drawn before clients are served again: some milliseconds of work."""
 
-SESSION_BYTES_MAX: Final = 2_048
+SESSION_CACHE_KEY_BYTES_MAX: Final = 2_048
 """The longest cache key of a session; most of it is cookies."""
 
-ANSWER_BYTES_MAX: Final = 512
+CALLBACK_KEY_BYTES_MAX: Final = 512
 """The longest cache key of a callback's result. It is shorter, as any client can invent them."""
 
 
@@ -85,7 +85,7 @@ class KnownSession(NamedTuple):
     """The decision, which several exchanges share. Copy it before changing it."""
     key: bytes
     """The hash of the session key; empty if there is none."""
-    counted: Count
+    counter: Count
     """The counter to which a request with this decision adds, such as `PINS_HIT`."""
     cookie_lines: bytes = b""
     """The header lines that set the load-balancer cookie; empty in a cached decision."""
@@ -93,13 +93,13 @@ class KnownSession(NamedTuple):
     """From this time on, a response that may begin a login has to renew the cookie."""
     until: float = -math.inf
     """When a new decision is needed, on the reactor's clock."""
-    place: int = 0
+    counter_index: int = 0
     """The index of the pin's counter in `StickTable.change_counters`."""
     change_count: int = 0
     """The result of `change_count_of` when this was cached; it changes when the pin moves."""
     has_many_endpoints: bool = False
     """The value of `Backend.has_many_endpoints` when this was cached."""
-    other_place: int = 0
+    other_counter_index: int = 0
     """The counter index of a second pin that the decision depends on; 0 if there is none.
 
     `change_count` includes that counter.
@@ -112,7 +112,7 @@ class KnownSession(NamedTuple):
     """
 
 
-class Remembered(dict[bytes, T]):
+class RandomEvictionCache(dict[bytes, T]):
     """A cache of at most `DECISIONS_MAX` values, with random eviction. Implements `Budgeted`.
 
     If more clients than that send requests in rotation, random eviction still gives some hits.
@@ -122,22 +122,22 @@ class Remembered(dict[bytes, T]):
     __slots__ = (
         "__weakref__",
         "_entry_bytes",
+        "_expiry_of",
         "_keys",
-        "_most",
-        "_until",
-        "room_bytes",
+        "_peak_size",
+        "quota_bytes",
         "size_bytes",
     )
 
-    def __init__(self, until: Callable[[T], float], entry_bytes: int) -> None:
-        """`until(value)` is a value's expiry time, and `entry_bytes` its size without the key."""
+    def __init__(self, expiry_of: Callable[[T], float], entry_bytes: int) -> None:
+        """`expiry_of(value)` is a value's expiry time, and `entry_bytes` its size without the key."""
         super().__init__()
-        self._until = until
+        self._expiry_of = expiry_of
         self._entry_bytes = entry_bytes
         self._keys: list[bytes] = []
         """The keys, for random picks. A key that left the dict stays here until it is picked."""
-        self._most = self.size_bytes = 0
-        self.room_bytes = GRANT_BYTES
+        self._peak_size = self.size_bytes = 0
+        self.quota_bytes = GRANT_BYTES
         """This cache's quota of the memory budget that all caches of the process share."""
 
     def keep(self, key: bytes, value: T) -> None:
@@ -145,8 +145,8 @@ class Remembered(dict[bytes, T]):
         if key not in self:
             size = self.size_bytes = self.size_bytes + self._entry_bytes + len(key)
             # Ask for a larger quota first, and evict only if that is refused.
-            if size > self.room_bytes and not budget.grant(self, size):
-                self.shrink(size - self.room_bytes)
+            if size > self.quota_bytes and not budget.grant(self, size):
+                self.shrink(size - self.quota_bytes)
             elif len(self._keys) >= DECISIONS_MAX:
                 self.shrink(1)
             self._keys.append(key)
@@ -160,27 +160,30 @@ class Remembered(dict[bytes, T]):
 
     def age(self, now: float) -> float:
         """Drop expired values by sampling, as Redis does; return when to call this again."""
-        self._most = max(self._most, len(self))
+        self._peak_size = max(self._peak_size, len(self))
         # Sampling goes on while more than an eighth of each sample has expired. If that holds for
         # all samples, more work is waiting, so the next call is due at once.
-        if all(self._drop_ended(now) > SAMPLED // 8 for _ in range(SAMPLES_MAX)):
+        if all(
+            self._drop_expired_sample(now) > EXPIRY_SAMPLE_SIZE // 8
+            for _ in range(EXPIRY_SAMPLES_MAX)
+        ):
             return now
 
         # A dict does not free memory when keys are deleted, so refill one that is mostly empty.
-        if len(self) <= self._most // 8:
+        if len(self) <= self._peak_size // 8:
             remaining = dict(self)
-            self._most = len(self)
+            self._peak_size = len(self)
             self.clear()
             self.update(remaining)
         return now + 1 if self._keys else math.inf
 
-    def _drop_ended(self, now: float) -> int:
+    def _drop_expired_sample(self, now: float) -> int:
         """Check a random sample of keys; drop the expired ones, and return their number."""
         keys = self._keys
         count_before = len(self._keys)
-        for _ in range(min(SAMPLED, count_before)):
+        for _ in range(min(EXPIRY_SAMPLE_SIZE, count_before)):
             index = int(random() * len(keys))
-            if (value := self.get(keys[index])) is None or self._until(value) <= now:
+            if (value := self.get(keys[index])) is None or self._expiry_of(value) <= now:
                 self._drop(index)
         return count_before - len(keys)
 
@@ -201,7 +204,14 @@ class SessionFacts:
         template_with_ids: the same for a request with a session id that a backend has issued.
     """
 
-    __slots__ = ("_is_by_cookie", "_name", "_readers", "pieces", "template", "template_with_ids")
+    __slots__ = (
+        "_key_prefix",
+        "_readers",
+        "_reads_only_lb_cookies",
+        "pieces",
+        "template",
+        "template_with_ids",
+    )
 
     def __init__(self, target: Pool | Split[Pool]) -> None:
         pools = pools_of(target)
@@ -213,7 +223,7 @@ class SessionFacts:
 
         # A split's pools have the same rules, but a pool that also serves TCP or UDP skips the last
         # rule for HTTP requests. So take the longest list.
-        rules = max((pool.chooser.rules_asked for pool in pools), key=len)
+        rules = max((pool.chooser.routing_rules for pool in pools), key=len)
         self.pieces = list(filter(None, map(fact_of_rule, rules)))
         # The sticky cookie of the proxy that meshlb has replaced can decide on the backend too.
         for old_cookie in filter(None, (pool.chooser.old_proxy.cookie for pool in pools)):
@@ -223,21 +233,23 @@ class SessionFacts:
             self.pieces.append(Piece(Fact.SOAP_ELEMENTS, soap_names))
         issued_id_facts = filter(None, map(fact_of_rule, pools[0].chooser.sessions.id_rules))
 
-        self._name = name + b"\n"
-        self._readers = [(READERS[piece.fact], piece.argument) for piece in self.pieces]
-        self._is_by_cookie = self.pieces == [Piece(Fact.LB_COOKIES)]
-        self.template = key_template(name, self.pieces)
-        self.template_with_ids = key_template(name + b"?", [*issued_id_facts, *self.pieces])
+        self._key_prefix = name + b"\n"
+        self._readers = [(FACT_READERS[piece.fact], piece.argument) for piece in self.pieces]
+        self._reads_only_lb_cookies = self.pieces == [Piece(Fact.LB_COOKIES)]
+        self.template = cache_key_template(name, self.pieces)
+        self.template_with_ids = cache_key_template(name + b"?", [*issued_id_facts, *self.pieces])
 
     def key_of(self, request: RequestHead, address: bytes) -> bytes:
         """Return the cache key of a request; empty if no sticky rule can find a session key in it.
 
         The result is the same as when the C code fills in `template`; see `Escape.KEY`.
         """
-        if self._is_by_cookie:  # This shortcut halves the time for the most common kind of pool.
+        if (
+            self._reads_only_lb_cookies
+        ):  # This shortcut halves the time for the most common kind of pool.
             cookies = b";".join(request.lb_cookies)
-            return cookies and b"%b%b\r\n" % (self._name, cookies)
-        key = self._name
+            return cookies and b"%b%b\r\n" % (self._key_prefix, cookies)
+        key = self._key_prefix
         has_value = False
         for read, argument in self._readers:
             value = read(argument, request, address)
@@ -259,14 +271,14 @@ class _FactsByPool(dict[Pool | Split[Pool], SessionFacts]):
 
 
 class _CookieNamesByHost(HostMemo[bytes]):
-    """The `packed_names` of the load-balancer cookies for each Host field, cached on demand."""
+    """The `pack_cookie_names` of the load-balancer cookies for each Host field, cached on demand."""
 
     def __init__(self, pools: ListenerPools) -> None:
         super().__init__()
         self._pools = pools
 
     def __missing__(self, authority: bytes) -> bytes:
-        names = packed_names(self._pools.cookie_names_at(authority))
+        names = pack_cookie_names(self._pools.cookie_names_at(authority))
         self.keep(authority, names)
         return names
 
@@ -278,45 +290,45 @@ class Decisions:
     Attributes:
         sessions: the decisions on sessions, under keys from `SessionFacts`.
         facts: the builders of these keys, by pool or split.
-        answers: the results of the C code's other callbacks, as (expiry time, decision) pairs
-            under the keys from `Question.key`.
+        callback_results: the results of the C code's other callbacks, as (expiry time, decision)
+            pairs under the keys from `Question.cache_key`.
         change_counters: the counters that show when pins move; see `StickTable.change_counters`.
         counts: the C code's counters since the last `take_counts`, indexed by `Count`.
-        only: the route that takes all requests, if there is such a route.
-        nowhere: the route that answers with 404 when no other route matches.
+        sole_route: the route that takes all requests, if there is such a route.
+        not_found_route: the route that answers with 404 when no other route matches.
         hosts: the routes to search for each Host field; see `RouteTable`.
-        closes: some routes refuse requests, or require a login or a client certificate.
-        cookie_names: the names of the load-balancer cookies; see `packed_names`. At a listener with
-            Kubernetes sites, it maps each Host field to these names.
-        has_proxies: the listener has `trusted_proxies`.
+        restricts_access: some routes refuse requests, or require a login or a client certificate.
+        cookie_names: the names of the load-balancer cookies; see `pack_cookie_names`. At a listener
+            with Kubernetes sites, it maps each Host field to these names.
+        has_trusted_proxies: the listener has `trusted_proxies`.
     """
 
-    sessions: Remembered[KnownSession]
-    answers: Remembered[tuple[float, Any]]
+    sessions: RandomEvictionCache[KnownSession]
+    callback_results: RandomEvictionCache[tuple[float, Any]]
     change_counters: memoryview
     counts: memoryview
-    only: Route | None
-    nowhere: Route
-    hosts: dict[bytes, tuple[Paths, ...]]
-    closes: bool
+    sole_route: Route | None
+    not_found_route: Route
+    hosts: dict[bytes, tuple[PathTable, ...]]
+    restricts_access: bool
     cookie_names: bytes | _CookieNamesByHost
-    has_proxies: bool
+    has_trusted_proxies: bool
     head_bytes_max: int
 
     __slots__ = (
         "_ordered_counters",
-        "answers",
+        "callback_results",
         "change_counters",
-        "closes",
         "cookie_names",
         "counts",
         "facts",
-        "has_proxies",
+        "has_trusted_proxies",
         "head_bytes_max",
         "hosts",
-        "nowhere",
-        "only",
+        "not_found_route",
+        "restricts_access",
         "sessions",
+        "sole_route",
     )
 
     def __init__(
@@ -329,31 +341,31 @@ class Decisions:
     ) -> None:
         """Start without any decision."""
         self.use_routes(pools)
-        self.has_proxies = has_proxies
+        self.has_trusted_proxies = has_proxies
         self.head_bytes_max = head_bytes_max
         self.change_counters = change_counters
         self._ordered_counters = ordered(change_counters)
-        self.sessions = Remembered(attrgetter("until"), KNOWN_SESSION_BYTES)
-        self.answers = Remembered(itemgetter(0), ENTRY_BYTES)
+        self.sessions = RandomEvictionCache(attrgetter("until"), KNOWN_SESSION_BYTES)
+        self.callback_results = RandomEvictionCache(itemgetter(0), ENTRY_BYTES)
         self.counts = memoryview(array("Q", [0] * len(Count)))
         self.facts = _FactsByPool()
 
     def use_routes(self, pools: ListenerPools) -> None:
         """Switch to the routes of `pools`; the cached decisions of unchanged routes stay valid."""
         routes = pools.routes
-        self.only = routes.only
+        self.sole_route = routes.sole_route
         self.hosts = routes.hosts
-        self.closes = routes.closes
-        self.nowhere = routes.nowhere
+        self.restricts_access = routes.restricts_access
+        self.not_found_route = routes.not_found_route
         self.cookie_names = (
-            _CookieNamesByHost(pools) if pools.has_sites else packed_names(pools.cookie_names)
+            _CookieNamesByHost(pools) if pools.has_sites else pack_cookie_names(pools.cookie_names)
         )
 
-    def recall(self, key: bytes, now: float) -> KnownSession | None:
+    def look_up_session(self, key: bytes, now: float) -> KnownSession | None:
         """Return the cached session for `key`; None if there is none, or if it is stale.
 
-        The C code makes the same checks in `session_holds`. `other_place` is ignored here: only
-        keys with backend-issued ids have one, and only C uses those.
+        The C code makes the same checks in `is_session_valid`. `other_counter_index` is ignored
+        here: only keys with backend-issued ids have one, and only C uses those.
         """
         session = self.sessions.get(key)
         counters = self._ordered_counters
@@ -361,7 +373,8 @@ class Decisions:
             session is None
             or now >= session.until
             # This is `change_count_of`, inlined; `counters[0]` counts changes that affect all pins.
-            or session.change_count != (counters[0] and counters[0] + counters[session.place])
+            or session.change_count
+            != (counters[0] and counters[0] + counters[session.counter_index])
             or not session.backend.accepts_pinned
             or session.backend.configured_backend.has_many_endpoints
             is not session.has_many_endpoints
@@ -369,7 +382,7 @@ class Decisions:
             return None
         return session
 
-    def remember(
+    def cache_session(
         self,
         key: bytes,
         pool: Pool,
@@ -390,13 +403,13 @@ class Decisions:
         validity = pool.chooser.cache_policy.validity(
             decision, now + table_ahead_s, with_id=with_id
         )
-        if validity is None or decision.key is None or len(key) > SESSION_BYTES_MAX:
+        if validity is None or decision.key is None or len(key) > SESSION_CACHE_KEY_BYTES_MAX:
             self.sessions.pop(key, None)
             return None
         until, check_logins_from, change_count = validity
         # With several addresses, the session also has a pin to one of them, which may be due first.
         if has_many_endpoints := backend.configured_backend.has_many_endpoints:
-            until = min(until, pool.connector.endpoints.stays_until(decision, backend))
+            until = min(until, pool.connector.endpoints.cacheable_until(decision, backend))
 
         # The request may have a second key, such as a session id next to a cookie. If backends tend
         # to repeat that key in their responses, its rule is the one for `pinned_name`.
@@ -440,9 +453,9 @@ def _pinned_name(rule: KeyRule) -> bytes:
     return rule.token if rule.kind.is_echoed else b""
 
 
-def packed_names(cookies: Sequence[bytes]) -> bytes:
+def pack_cookie_names(cookies: Sequence[bytes]) -> bytes:
     """Return cookie names for the C code, as a sequence of NUL-terminated strings.
 
     Each name is there twice: as it is, and without a prefix such as `__Host-`.
     """
-    return b"".join([b"%b\0%b\0" % (name, plain_name(name)) for name in cookies])
+    return b"".join([b"%b\0%b\0" % (name, without_secure_prefix(name)) for name in cookies])

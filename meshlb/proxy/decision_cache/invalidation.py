@@ -29,23 +29,23 @@ class DecisionCache:
 
     Attributes:
         decisions: the decisions that further requests may follow; `clear` replaces the object.
-        takes_plans: the C fast path may serve this listener's requests. It does not serve a
+        allows_fast_path: the C fast path may serve this listener's requests. It does not serve a
             forward proxy, whose requests have another syntax.
     """
 
     decisions: Decisions
-    takes_plans: bool
+    allows_fast_path: bool
 
     __slots__ = (
         "_on_dropped",
-        "_outdated",
+        "_outdated_route_count",
         "_picks",
         "_pools",
         "_settings",
         "_table",
         "_table_ahead_s",
+        "allows_fast_path",
         "decisions",
-        "takes_plans",
     )
 
     def __init__(
@@ -66,28 +66,28 @@ class DecisionCache:
         self._on_dropped = on_dropped
         self._pools: ListenerPools | None = None
         self._picks: dict[Pool | Split[Pool], PreparedPicks] = {}
-        self._outdated = 0
+        self._outdated_route_count = 0
         """The number of routes that have been replaced since `apply` last flushed the cache."""
 
-    def holds_with(self, pools: ListenerPools) -> bool:
+    def stays_valid_with(self, pools: ListenerPools) -> bool:
         """Return whether `apply` would keep the cached decisions: only a few sites have changed."""
         return (
             self._pools is not None
             and self._pools.lineage is pools.lineage
-            and self._outdated + pools.outdated <= OUTDATED_ROUTES_MAX
+            and self._outdated_route_count + pools.outdated_route_count <= OUTDATED_ROUTES_MAX
         )
 
     def apply(self, settings: ListenerSettings, pools: ListenerPools) -> None:
         """Use new settings and routes from now on, and flush the cache if that is necessary."""
-        keeps_decisions = self.holds_with(pools)
+        keeps_decisions = self.stays_valid_with(pools)
         self._settings = settings
         self._pools = pools
-        self.takes_plans = settings.protocol == "http"
+        self.allows_fast_path = settings.protocol == "http"
         if keeps_decisions:
-            self._outdated += pools.outdated
+            self._outdated_route_count += pools.outdated_route_count
             self.decisions.use_routes(pools)
         else:
-            self._outdated = 0
+            self._outdated_route_count = 0
             self._picks = {}
             self.clear()
 

@@ -16,10 +16,10 @@ from meshlb.proxy.decision_cache.decisions import KnownSession, pools_of
 from meshlb.proxy.plans.steps import Count
 from meshlb.upstream.pool import Pool
 
-PREPARED_MAX: Final = 32
+BATCH_SIZE_MAX: Final = 32
 """The most picks in one batch; more would not make them cheaper."""
 
-PREPARED_S: Final = 0.01
+PICK_LIFETIME_S: Final = 0.01
 """How long a pick may wait for its request. It is short, as its cookie has a creation time."""
 
 _NEW: Final = Count.PINS_NEW
@@ -42,8 +42,8 @@ class PreparedPicks:
 
     __slots__ = (
         "_balancers",
-        "_count",
-        "_count_max",
+        "_batch_size",
+        "_batch_size_max",
         "_table_ahead_s",
         "_target",
         "prepared",
@@ -60,14 +60,15 @@ class PreparedPicks:
         pools = pools_of(target)
         self._balancers = {pool.connector: pool.chooser.balancer for pool in pools}
         self._table_ahead_s = table_ahead_s
-        self._count = 1
+        self._batch_size = 1
         # A pick cannot be made in advance if it depends on the current load, on `max_connections`
-        # (`may_wait`), or on the request's URL.
+        # (`has_connection_limit`), or on the request's URL.
         depends_on_load = any(
-            balancer.may_wait or balancer.follows_load for balancer in self._balancers.values()
+            balancer.has_connection_limit or balancer.follows_load
+            for balancer in self._balancers.values()
         )
         hashes_url = any(pool.settings.hash_by for pool in pools)
-        self._count_max = 1 if depends_on_load or hashes_url else PREPARED_MAX
+        self._batch_size_max = 1 if depends_on_load or hashes_url else BATCH_SIZE_MAX
 
     def prepare(self, now: float, secure: bool, url: bytes = b"") -> None:
         """Prepare a new batch of picks. It is empty if Python has to serve the current request.
@@ -76,25 +77,25 @@ class PreparedPicks:
         """
         # The batches double in size for as long as each is used up before it expires.
         was_used_up = not self.prepared and now < self.until
-        self._count = min(2 * self._count, self._count_max) if was_used_up else 1
+        self._batch_size = min(2 * self._batch_size, self._batch_size_max) if was_used_up else 1
 
-        # `draw` and `take_back_picks` first undo the rest of the last batch, through `put_back`.
+        # `draw` and `undo_advance_picks` first undo the rest of the last batch, through `put_back`.
         target = self._target
         table_now = now + self._table_ahead_s()
         if isinstance(target, Split):
-            self._choose(target.draw(self._count), now, table_now, secure, url)
-            target.put_back(self._count - len(self.prepared))  # The draws that got no backend.
+            self._pick_backends(target.draw(self._batch_size), now, table_now, secure, url)
+            target.put_back(self._batch_size - len(self.prepared))  # The draws that got no backend.
         else:
-            target.chooser.balancer.take_back_picks()
-            self._choose([target] * self._count, now, table_now, secure, url)
+            target.chooser.balancer.undo_advance_picks()
+            self._pick_backends([target] * self._batch_size, now, table_now, secure, url)
 
-        self.until = now + PREPARED_S
+        self.until = now + PICK_LIFETIME_S
         self.secure = secure
         # Each balancer can now have the unused picks undone, so that its policy keeps its order.
         for balancer in self._balancers.values():
             balancer.undo_picks = self.put_back
 
-    def _choose(
+    def _pick_backends(
         self, pools: list[Pool], now: float, table_now: float, secure: bool, url: bytes
     ) -> None:
         """Pick a backend in each of `pools`, and stop at the first pick that needs Python."""
@@ -103,7 +104,7 @@ class PreparedPicks:
             chooser = pool.chooser
             connector = pool.connector
             meter = pool.connector.meter
-            decision = chooser.begin_unrecorded(table_now, url)
+            decision = chooser.route_keyless(table_now, url)
             if decision is None or (configured_backend := decision.backend) is None:
                 break
             backend = (
@@ -145,7 +146,7 @@ class PreparedPicks:
             self._balancers[session.connector].put_back(configured_backend)
             # Without a session key, the rotation among the backend's addresses has advanced too.
             if not session.key:
-                session.connector.endpoints.put_back(configured_backend)
+                session.connector.endpoints.undo_pick(configured_backend)
         if self.prepared:
             if isinstance(self._target, Split):
                 self._target.put_back(len(self.prepared))

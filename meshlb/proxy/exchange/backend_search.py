@@ -44,15 +44,17 @@ class BackendSearch:
     This is phase 5 in the table of the module `exchange`.
     """
 
-    __slots__ = ("_client", "_context", "_exchange", "_request", "_state")
+    __slots__ = ("_client_ip", "_context", "_exchange", "_request", "_state")
 
-    def __init__(self, exchange: ConnectingExchange, request: RequestHead, client: bytes) -> None:
-        """Search for `request`, which comes from the address `client`."""
+    def __init__(
+        self, exchange: ConnectingExchange, request: RequestHead, client_ip: bytes
+    ) -> None:
+        """Search for `request`, which comes from the address `client_ip`."""
         self._exchange = exchange
         self._context = exchange.context
         self._state = exchange.state
         self._request = request
-        self._client = client
+        self._client_ip = client_ip
 
     # The pool, if the route has a split
 
@@ -61,32 +63,37 @@ class BackendSearch:
         context = self._context
         choice = None
         # During a hot upgrade the stick table is paused, and only a task can fetch pins.
-        if not context.table.is_paused and split.inquiry(self._request, context.table_now) is None:
-            choice = pool, proposal = self._choose_version(split, context.table_now)
+        if (
+            not context.stick_table.is_paused
+            and split.inquiry(self._request, context.table_now) is None
+        ):
+            choice = pool, proposal = self._pick_pool(split, context.table_now)
             if proposal is None:  # No claim is needed.
-                self._use_version(pool)
+                self._use_pool(pool)
                 return
-        self._exchange.wait_in_task(AWAITING_PIN, partial(self._ask_version, split, choice))
+        self._exchange.wait_in_task(AWAITING_PIN, partial(self._agree_on_pool, split, choice))
 
-    def _choose_version(self, split: Split[Pool], now: float) -> tuple[Pool, Proposal | None]:
+    def _pick_pool(self, split: Split[Pool], now: float) -> tuple[Pool, Proposal | None]:
         """Return the pool that `split` picks, and the pin to claim for it, if any."""
         # Prefer the pool in which the client has an authenticated backend connection.
         preferred_pool = (
-            None if self._exchange.kept is None else self._exchange.kept.pool_among(split.pools)
+            None
+            if self._exchange.private_connection is None
+            else self._exchange.private_connection.pool_among(split.pools)
         )
         failed_pools = () if self._state.dispatch is None else self._state.dispatch.failed_pools
         return split.choose(
-            self._request, self._client, now, near=preferred_pool, failed=failed_pools
+            self._request, self._client_ip, now, favoured=preferred_pool, failed=failed_pools
         )
 
-    async def _ask_version(
+    async def _agree_on_pool(
         self,
         split: Split[Pool],
         choice: tuple[Pool, Proposal | None] | None,
     ) -> None:
         """Agree with the cluster on the pool; if `choice` is None, first look up the session."""
         dispatch = self._state.ensure_dispatch()
-        choice = choice or await self._choose_after_inquiry(split, dispatch)
+        choice = choice or await self._pick_pool_after_inquiry(split, dispatch)
         pool = (
             None if choice is None else await confirm_pool(self._context, split, choice, dispatch)
         )
@@ -96,9 +103,9 @@ class BackendSearch:
         elif pool is None:
             self._exchange.leave_pool(dispatch, self._request)
         else:
-            self._use_version(pool)
+            self._use_pool(pool)
 
-    async def _choose_after_inquiry(
+    async def _pick_pool_after_inquiry(
         self, split: Split[Pool], dispatch: Dispatch[Pool, Backend]
     ) -> tuple[Pool, Proposal | None] | None:
         """Ask the cluster about unknown session ids, and then pick a pool.
@@ -106,14 +113,14 @@ class BackendSearch:
         Return None if a reload has changed the route meanwhile; `dispatch.step` then says what
         follows.
         """
-        await self._inquire(split, split.pools[0])
+        await self._look_up_unknown_ids(split, split.pools[0])
         if not dispatch.recheck():
             return None
-        return await self._context.table.decide(partial(self._choose_version, split))
+        return await self._context.stick_table.call_with_lookups(partial(self._pick_pool, split))
 
-    def _use_version(self, pool: Pool) -> None:
+    def _use_pool(self, pool: Pool) -> None:
         """Continue on the route to `pool`, which the split has chosen."""
-        self._state.route = self._state.route.versions[pool.connector]
+        self._state.route = self._state.route.split_routes[pool.connector]
         self.choose_backend(pool, has_inquired=False)
 
     # The backend
@@ -127,29 +134,38 @@ class BackendSearch:
         """
         context = self._context
         self._state.connector = pool.connector
-        if not context.table.is_paused:
+        if not context.stick_table.is_paused:
             if has_inquired or pool.chooser.inquiry(self._request, context.table_now) is None:
-                self._follow(self._route(pool, context.table_now))
+                self._follow_decision(self._decide_backend(pool, context.table_now))
             else:
-                self._exchange.wait_in_task(AWAITING_PIN, partial(self._route_after_inquiry, pool))
+                self._exchange.wait_in_task(
+                    AWAITING_PIN, partial(self._choose_backend_after_inquiry, pool)
+                )
         # The stick table is paused for a hot upgrade. A client with an authenticated backend
         # connection can stay at that backend without a look-up.
         elif (
-            self._exchange.kept is not None
-            and (decision := self._exchange.kept.decide_as_before(pool)) is not None
+            self._exchange.private_connection is not None
+            and (decision := self._exchange.private_connection.decide_same_backend(pool))
+            is not None
         ):
-            self._follow(decision)
+            self._follow_decision(decision)
         else:
-            self._exchange.wait_in_task(AWAITING_PIN, partial(self._route_in_upgrade, pool))
+            self._exchange.wait_in_task(
+                AWAITING_PIN, partial(self._choose_backend_during_upgrade, pool)
+            )
 
-    async def _inquire(self, chooser: Split[Pool] | BackendChooser[Backend], pool: Pool) -> bool:
+    async def _look_up_unknown_ids(
+        self, chooser: Split[Pool] | BackendChooser[Backend], pool: Pool
+    ) -> bool:
         """Ask the cluster about each unknown session id in the request.
 
         Return False if the request has been refused, or its client has left.
         """
         inquired_keys: list[SessionKey] = []
-        next_inquiry = partial(chooser.inquiry, self._request, asked=inquired_keys)
-        while (inquiry := await self._context.table.decide(next_inquiry)) is not None:
+        next_inquiry = partial(chooser.inquiry, self._request, already_asked=inquired_keys)
+        while (
+            inquiry := await self._context.stick_table.call_with_lookups(next_inquiry)
+        ) is not None:
             inquired_keys.append(inquiry.key)
             error = await pool.connector.learner.inquire(inquiry)
             if error is not None and not self._exchange.closed:
@@ -160,36 +176,38 @@ class BackendSearch:
         self._context.reactor.update_time()  # The cached clock is stale after an await.
         return not self._exchange.closed
 
-    async def _route_after_inquiry(self, pool: Pool) -> None:
-        if await self._inquire(pool.chooser, pool):
+    async def _choose_backend_after_inquiry(self, pool: Pool) -> None:
+        if await self._look_up_unknown_ids(pool.chooser, pool):
             self._exchange.await_pin(self._request, has_inquired=True)
 
-    def _route(self, pool: Pool, now: float) -> Decision[Backend]:
+    def _decide_backend(self, pool: Pool, now: float) -> Decision[Backend]:
         """Ask the pool's chooser; prefer the backend at which the client is logged in, if any."""
-        private_connection = self._exchange.kept
+        private_connection = self._exchange.private_connection
         if (
             private_connection is not None
             and (endpoint := private_connection.login_endpoint) is not None
         ):
             return pool.chooser.route_favouring(
-                endpoint.configured_backend, self._request, self._client, now
+                endpoint.configured_backend, self._request, self._client_ip, now
             )
-        return pool.chooser.route(self._request, self._client, now)
+        return pool.chooser.route(self._request, self._client_ip, now)
 
-    async def _route_in_upgrade(self, pool: Pool) -> None:
+    async def _choose_backend_during_upgrade(self, pool: Pool) -> None:
         """Choose a backend during a hot upgrade, when pins come from the node's new process.
 
         See `PinsDuringUpgrade`.
         """
-        if not await self._inquire(pool.chooser, pool):
+        if not await self._look_up_unknown_ids(pool.chooser, pool):
             return
-        decision = await self._context.table.decide(partial(self._route, pool))
+        decision = await self._context.stick_table.call_with_lookups(
+            partial(self._decide_backend, pool)
+        )
         self._context.reactor.update_time()
         if not self._exchange.closed:
-            self._follow(decision)
+            self._follow_decision(decision)
 
-    def _follow(self, decision: Decision[Backend]) -> None:
-        """Connect to the backend of `decision`, or first claim its pin, which calls `claimed`."""
+    def _follow_decision(self, decision: Decision[Backend]) -> None:
+        """Connect to the backend of `decision`, or first claim its pin, which calls `on_claimed`."""
         self._state.note_decision(decision)
         if decision.proposal is None:
             find_connection(self._exchange, decision, self._request)
@@ -203,10 +221,10 @@ class BackendSearch:
             self._exchange.connection.watch_reading(False)
         self._state.enter(AWAITING_PIN)
         # Time the wait from when the fast path began it.
-        self._state.wait_for(None).change_to(Wait.PIN, claim.began_at)
-        claim.successor = self  # The claim now calls `claimed` here, instead of the C code.
+        self._state.switch_wait(None).change_to(Wait.PIN, claim.began_at)
+        claim.successor = self  # The claim now calls `on_claimed` here, instead of the C code.
 
-    def claimed(self) -> None:
+    def on_claimed(self) -> None:
         """Continue with the backend on which the cluster has agreed."""
         decision = self._state.decision
         if self._exchange.closed or decision is None:
@@ -245,7 +263,7 @@ async def _claim_pool(
     context: ListenerContext,
     split: Split[Pool],
     choice: tuple[Pool, Proposal | None],
-    failed: Collection[Pool],
+    failed_pools: Collection[Pool],
 ) -> Pool:
     """Claim the `choice` of `split`, and return the pool that results.
 
@@ -256,7 +274,7 @@ async def _claim_pool(
     try:
         if proposal is None:
             return pool
-        pin = await context.table.claim(proposal)
+        pin = await context.stick_table.claim(proposal)
         if proposal.moved_from and not proposal.is_shared and pool.has_rooms:
             # An operator's override has moved a room (a session that many clients share). Its old
             # backend still has to save the room's state, so claim again as a shared key, which
@@ -264,12 +282,12 @@ async def _claim_pool(
             shared_proposal = replace(
                 proposal, moved_from=NO_BACKEND, by_hash=NO_BACKEND, is_shared=True
             )
-            pin = await context.table.claim(shared_proposal)
+            pin = await context.stick_table.claim(shared_proposal)
     except NoQuorumError as error:
         raise UpstreamError(503, str(error), outcome=Reason.NO_QUORUM) from error
     finally:
         context.reactor.update_time()
-    pool = split.agreed(pin, pool, failed)
+    pool = split.pool_after_claim(pin, pool, failed_pools)
     # All clients of a shared key must meet in the pool of its pin, so no other pool will do.
     if proposal.is_shared and pool.name != (pool_named_by(pin.backend) or pin.pool):
         raise SharedKeyError("the pool of this shared key cannot be used")

@@ -17,25 +17,25 @@ from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.upstream.connections.http1 import Upstream
 
-_GO_ON: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+_CONTINUE_RESPONSE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
-_OF_CHUNKS: Final = (b"expect", b"trailer", b"transfer-encoding")
+_CHUNKED_BODY_FIELDS: Final = (b"expect", b"trailer", b"transfer-encoding")
 """The fields that no longer apply once a chunked body is complete."""
 
 
 class RequestOwner(Protocol):
     """The part of an `Exchange` that its buffered request uses."""
 
-    def body_is_buffered(self, request: RequestHead) -> None:
+    def on_body_buffered(self, request: RequestHead) -> None:
         """Find a backend for `request`, whose head now states the length of the buffered body."""
 
-    def buffer_failed(self, error: DownstreamError) -> None:
+    def on_buffer_failed(self, error: DownstreamError) -> None:
         """End the exchange, whose body cannot be buffered."""
 
     def resume_upload(self) -> None:
         """Continue, because the backend has been given the whole body."""
 
-    def takes_trailer(self, name: bytes) -> bool:
+    def allows_trailer(self, name: bytes) -> bool:
         """Return whether the backend may get a trailer with the lower-case `name`."""
 
     def abort(self) -> None:
@@ -67,7 +67,7 @@ class BufferedRequest:
         self._owner = owner
         settings = context.buffers.settings
         # Take the lower of two limits, with the name of its option for the error message.
-        self._bytes_max, self._limit = min(
+        self._bytes_max, self._limit_option = min(
             (max_body_bytes, "max_body")
             if max_body_bytes
             else (settings.body_disk_bytes, "node.buffers.body_disk"),
@@ -76,9 +76,11 @@ class BufferedRequest:
         self._spool = Spool(
             context.buffers, context.reactor, context.nursery, self, file_bytes_max=self._bytes_max
         )
-        self._chunks: ChunkedReader | None = None
+        self._chunked_reader: ChunkedReader | None = None
         if request.body.kind is CHUNKED:
-            self._chunks = ChunkedReader(decode=True, allows=owner.takes_trailer)
+            self._chunked_reader = ChunkedReader(
+                decode=True, is_trailer_allowed=owner.allows_trailer
+            )
         self._is_receiving = True
         self._upstream: Upstream | None = None
         """The backend connection to which the body is being sent, if any."""
@@ -88,56 +90,56 @@ class BufferedRequest:
     def begin(self) -> None:
         """Begin to read the body from the client, unless its Content-Length is too large."""
         if self._request.body.length > self._bytes_max:
-            self._refuse_size()
+            self._refuse_too_large()
             return
         # No backend has the request yet, so this node answers the expectation itself.
         if self._request.expect_continue:
             continue_response = self._context.heads.response_parser.parse(
-                _GO_ON, method=self._request.method
+                _CONTINUE_RESPONSE, method=self._request.method
             )
             self._connection.write_interim(continue_response)
-        self._read_on()
+        self._read_more()
 
-    def take(self, piece: bytes) -> bool:
+    def store(self, piece: bytes) -> bool:
         """Store a piece of the body. Return False to pause the client.
 
         The connection has already checked the piece's chunked framing, which is removed here.
         """
-        if self._chunks is not None:
-            self._chunks.feed(piece)
-            piece = self._chunks.payload()
+        if self._chunked_reader is not None:
+            self._chunked_reader.feed(piece)
+            piece = self._chunked_reader.payload()
         if self._spool.size_bytes + len(piece) > self._bytes_max:
-            self._refuse_size()
+            self._refuse_too_large()
             return False
         self._spool.append(piece, is_last=not self._connection.uploading)
-        self.look_for_end()
-        return self._spool.has_room or not self._is_receiving
+        self.finish_if_complete()
+        return self._spool.has_capacity or not self._is_receiving
 
-    def look_for_end(self) -> None:
+    def finish_if_complete(self) -> None:
         """Pass the request on to its owner if the body is complete, but only once."""
         if not self._is_receiving or self._connection.uploading:
             return
         self._is_receiving = False
-        if self._chunks is None:
+        if self._chunked_reader is None:
             self.trailers = self._connection.trailers_after_length() or b""
         else:
-            self.trailers = self._chunks.trailers
-        self._owner.body_is_buffered(_with_length(self._request, self._spool.size_bytes))
+            self.trailers = self._chunked_reader.trailers
+        self._owner.on_body_buffered(_with_length(self._request, self._spool.size_bytes))
 
-    def _read_on(self) -> None:
+    def _read_more(self) -> None:
         if self._is_receiving:
             self._connection.read_body()
-            self.look_for_end()
+            self.finish_if_complete()
 
-    def _refuse_size(self) -> None:
+    def _refuse_too_large(self) -> None:
         limit_text = show_size(self._bytes_max)
-        reason = f"expected a body of at most {limit_text}, found a larger one: see `{self._limit}`"
+        reason = f"expected a body of at most {limit_text}, found a larger one: see `{self._limit_option}`"
         self._refuse(BODY_LIMIT, DownstreamError(413, reason))
 
     def _refuse(self, label: str, error: DownstreamError) -> None:
         """Count a refusal under the label `label`, and end the exchange with `error`."""
         self._context.buffers.counters.refused[label] += 1
-        self._owner.buffer_failed(error)
+        self._owner.on_buffer_failed(error)
 
     # To a backend
 
@@ -151,12 +153,12 @@ class BufferedRequest:
         self._upstream = upstream
         self.is_sent = False
         self._spool.rewind()
-        self.send_on()
+        self.send_more()
 
-    def send_on(self) -> None:
+    def send_more(self) -> None:
         """Send more of the body, until the backend's socket is full or the disk has to be read."""
         while (upstream := self._upstream) is not None:
-            if self._spool.is_read:  # Everything has been sent.
+            if self._spool.is_fully_read:  # Everything has been sent.
                 self._upstream = None
                 self.is_sent = True
                 self._owner.resume_upload()
@@ -176,15 +178,15 @@ class BufferedRequest:
     def on_spool_ready(self) -> None:
         """Continue after disk I/O: send the body if it is complete, or else receive more."""
         if not self._is_receiving:
-            self.send_on()
+            self.send_more()
         elif (overflow := self._spool.overflow) is not None:
-            self._refuse(overflow.why, DownstreamError(503, overflow.reason))
-        elif self._spool.has_room:
-            self._read_on()
+            self._refuse(overflow.label, DownstreamError(503, overflow.reason))
+        elif self._spool.has_capacity:
+            self._read_more()
 
-    def on_spool_lost(self, reason: str) -> None:
+    def on_spool_failed(self, reason: str) -> None:
         """End the exchange, because a part of the body is gone."""
-        self._owner.buffer_failed(DownstreamError(503, reason))
+        self._owner.on_buffer_failed(DownstreamError(503, reason))
 
     def abort(self) -> None:
         """Abort the client's connection."""
@@ -204,7 +206,9 @@ def _with_length(request: RequestHead, size_bytes: int) -> RequestHead:
     with_length.expect_continue = False
     if request.body.kind is CHUNKED:
         length_line = b"Content-Length: %d\r\n" % size_bytes
-        with_length.forward = without_fields(request.forward, _OF_CHUNKS) + length_line
+        with_length.lines_to_forward = (
+            without_fields(request.lines_to_forward, _CHUNKED_BODY_FIELDS) + length_line
+        )
     elif request.expect_continue:
-        with_length.forward = without_fields(request.forward, (b"expect",))
+        with_length.lines_to_forward = without_fields(request.lines_to_forward, (b"expect",))
     return with_length

@@ -45,12 +45,12 @@ class BufferedResponse:
         state: RequestState,
         upstream: Upstream,
         *,
-        is_flowing: bool,
+        client_accepts_more: bool,
     ) -> None:
         """Continue the response from `upstream`, whose head has already gone to `connection`.
 
         Args:
-            is_flowing: whether the client can take more bytes right now.
+            client_accepts_more: whether the client can take more bytes right now.
         """
         self.backend = upstream.backend
         self._context = context
@@ -60,24 +60,24 @@ class BufferedResponse:
         """The backend connection; None once it has sent everything that it will."""
         self._spool: Spool | None = None
         """The bytes that wait for the client; None while there are none."""
-        self._is_client_full = not is_flowing
-        self._streams = False
+        self._is_client_full = not client_accepts_more
+        self._has_overflowed = False
         """Whether a spool has overflowed, so that no new one is made."""
-        self._will_read = False
+        self._is_read_scheduled = False
         self._on_end: Callable[[], None] | None = None
 
     @property
-    def is_behind(self) -> bool:
+    def has_stored_bytes(self) -> bool:
         """Whether some of the body is stored here."""
         return self._spool is not None
 
     def send(self, piece: bytes) -> bool:
         """Forward `piece`, or store it. Return False to pause the backend."""
         if self._spool is None:
-            if self._streams or not self._is_client_full:
+            if self._has_overflowed or not self._is_client_full:
                 # A full client pauses the backend only if buffering has been given up. Otherwise
                 # the next piece is stored.
-                return self._deliver(piece) or not self._streams
+                return self._deliver(piece) or not self._has_overflowed
             context = self._context
             file_bytes_max = context.buffers.settings.body_disk_bytes
             self._spool = Spool(
@@ -89,44 +89,45 @@ class BufferedResponse:
             )
 
         self._spool.append(piece)
-        if not self._will_read:
-            self._will_read = True
-            self._context.reactor.call_after_batch(self._read_on)
-        return self._spool.has_room
+        if not self._is_read_scheduled:
+            self._is_read_scheduled = True
+            self._context.reactor.call_after_batch(self._read_more)
+        return self._spool.has_capacity
 
-    def _read_on(self) -> None:
+    def _read_more(self) -> None:
         """Read what else the backend has sent, as far as the spool has space for it."""
         budget_bytes = EXTRA_BYTES_MAX
         for _ in range(EXTRA_READS_MAX):
             spool = self._spool
             upstream = self._upstream
-            if spool is None or upstream is None or not spool.has_room:
+            if spool is None or upstream is None or not spool.has_capacity:
                 break
             # This passes the bytes to `send`, by way of the exchange.
-            read_bytes = upstream.read(max(READ_BYTES, min(spool.room_bytes, LARGE_READ_BYTES)))
+            read_bytes = upstream.read(max(READ_BYTES, min(spool.free_bytes, LARGE_READ_BYTES)))
             budget_bytes -= read_bytes
             if not read_bytes or budget_bytes <= 0:
                 break
-        self._will_read = False
+        self._is_read_scheduled = False
 
-    def end_with(self, on_end: Callable[[], None]) -> None:
+    def detach_backend(self, on_end: Callable[[], None]) -> None:
         """Detach from the backend, and call `on_end` once all stored bytes have been sent."""
         self._upstream = None
         self._on_end = on_end
 
-    def drained(self) -> None:
+    def on_client_drained(self) -> None:
         """Send more, because the client has taken everything."""
         self._is_client_full = False
         # Defer that: an HTTP/2 stream calls this while it is writing, and cannot accept more.
-        self._context.reactor.call_after_batch(self._send_on)
+        self._context.reactor.call_after_batch(self._send_more)
 
-    def _send_on(self) -> None:
+    def _send_more(self) -> None:
         """Send as much as the client takes, and resume the backend if there is space again.
 
-        If the backend has finished and everything has been sent, call the callback of `end_with`.
+        If the backend has finished and everything has been sent, call the callback of
+        `detach_backend`.
         """
         while (spool := self._spool) is not None:
-            if spool.is_read:  # The client has caught up.
+            if spool.is_fully_read:  # The client has caught up.
                 self._spool = None
                 spool.close()
             elif self._is_client_full or not (piece := spool.read()):
@@ -135,9 +136,9 @@ class BufferedResponse:
                 self._deliver(piece)
 
         if spool is None:
-            can_take_more = not (self._streams and self._is_client_full)
+            can_take_more = not (self._has_overflowed and self._is_client_full)
         else:
-            can_take_more = spool.has_room
+            can_take_more = spool.has_capacity
         if self._upstream is not None and can_take_more:
             self._upstream.watch_reading(True)
         elif spool is None and (on_end := self._on_end) is not None:
@@ -153,20 +154,20 @@ class BufferedResponse:
     def on_spool_ready(self) -> None:
         """Continue after disk I/O, which may have freed space, read bytes, or hit a limit."""
         assert self._spool is not None
-        if self._spool.overflow is not None and not self._streams:
-            self._stream_after(self._spool.overflow)
-        self._send_on()
+        if self._spool.overflow is not None and not self._has_overflowed:
+            self._stop_buffering(self._spool.overflow)
+        self._send_more()
 
-    def _stream_after(self, overflow: Overflow) -> None:
+    def _stop_buffering(self, overflow: Overflow) -> None:
         """Give up buffering for the rest of the response, and count why."""
-        self._streams = True
+        self._has_overflowed = True
         buffers = self._context.buffers
-        buffers.counters.streamed[overflow.why] += 1
+        buffers.counters.streamed[overflow.label] += 1
         # A body that is merely too large is not logged, unlike a full or failing disk.
-        if overflow.why != BODY_LIMIT:
-            buffers.log_streaming(overflow.reason, now=self._context.reactor.now)
+        if overflow.label != BODY_LIMIT:
+            buffers.log_unbuffered_response(overflow.reason, now=self._context.reactor.now)
 
-    def on_spool_lost(self, reason: str) -> None:
+    def on_spool_failed(self, reason: str) -> None:
         """Break the response off, because a part of it is gone."""
         reporting.log_failure(self._state, UpstreamError(503, reason, outcome=Reason.BUFFER_FULL))
         self.abort()

@@ -17,7 +17,7 @@ ClaimResult = KnownSession | bytes | None
 waiting response. None means that Python has to take the exchange over.
 """
 
-AfterClaim = Callable[[int, "AwaitedClaim", ClaimResult], None]
+ResumeInC = Callable[[int, "AwaitedClaim", ClaimResult], None]
 """A callback that resumes an exchange in C, given the client's descriptor, claim and result."""
 
 
@@ -32,39 +32,51 @@ class AwaitedClaim:
             exchange over.
     """
 
-    __slots__ = ("_after", "_fd", "_reactor", "_result", "began_at", "response", "successor")
+    __slots__ = (
+        "_fd",
+        "_get_result",
+        "_reactor",
+        "_resume_in_c",
+        "began_at",
+        "response",
+        "successor",
+    )
 
     def __init__(
-        self, reactor: Reactor, fd: int, after: AfterClaim, result: Callable[[], ClaimResult]
+        self,
+        reactor: Reactor,
+        fd: int,
+        resume_in_c: ResumeInC,
+        get_result: Callable[[], ClaimResult],
     ) -> None:
         """Prepare to resume the exchange of the client at `fd`, once the cluster has agreed.
 
         Args:
-            after: resumes the exchange in C.
-            result: computes the value that `after` gets.
+            resume_in_c: resumes the exchange in C.
+            get_result: computes the value that `resume_in_c` gets.
         """
         self._reactor = reactor
         self._fd = fd
-        self._after = after
-        self._result = result
+        self._resume_in_c = resume_in_c
+        self._get_result = get_result
         self.began_at = reactor.now
         self.response: Callable[[], tuple[ResponseHead, bytes]] | None = None
         self.successor: Claimant | None = None
 
-    def claimed(self) -> None:
+    def on_claimed(self) -> None:
         """Continue after the current batch of events, as the C code may be using its buffers."""
         self._reactor.call_after_batch(self._continue)
 
     def _continue(self) -> None:
         if self.successor is None:
-            self._after(self._fd, self, self._result())
+            self._resume_in_c(self._fd, self, self._get_result())
         if self.successor is not None:  # The C code may have just left the exchange to Python.
-            self.successor.claimed()
+            self.successor.on_claimed()
 
     def abort(self) -> None:
         """End the exchange after an internal error."""
         # None has the C code hand the exchange to Python, which sets `successor`.
         if self.successor is None:
-            self._after(self._fd, self, None)
+            self._resume_in_c(self._fd, self, None)
         if self.successor is not None:
             self.successor.abort()

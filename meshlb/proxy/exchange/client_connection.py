@@ -13,7 +13,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
 
 
-class RenderAnswer(Protocol):
+class RenderResponse(Protocol):
     """A function that renders one of this node's own responses."""
 
     def __call__(self, *, close: bool) -> bytes:
@@ -45,9 +45,9 @@ class ClientConnection(Protocol):
     uploading: bool
 
     def check_by(self, at: float) -> None:
-        """Schedule a check of the time-outs, with a call of `timeouts.keep_up`, by time `at`."""
+        """Schedule a check of the time-outs, with a call of `timeouts.do_periodic_work`, by time `at`."""
 
-    def owes_body(self) -> bool:
+    def is_body_due(self) -> bool:
         """Return whether more of the body is due from the client.
 
         Nothing is due while the client may be waiting for a 100 Continue.
@@ -66,7 +66,7 @@ class ClientConnection(Protocol):
     def watch_reading(self, wanted: bool) -> None:
         """Resume or pause reading; a disconnect is noticed either way."""
 
-    def give_up_body(self) -> None:
+    def discard_body(self) -> None:
         """Discard the rest of the request's body."""
 
     def write_interim(self, response: ResponseHead) -> None:
@@ -87,12 +87,12 @@ class ClientConnection(Protocol):
     def end_response(self) -> None:
         """Finish the response, which is complete."""
 
-    def write_answer(self, status: int, render: RenderAnswer, *, goes_on: bool) -> None:
+    def write_own_response(self, status: int, render: RenderResponse, *, keep_alive: bool) -> None:
         """Send a complete response that this node has made itself, such as an error page.
 
         Args:
             render: renders the response as HTTP/1.1.
-            goes_on: further requests may follow on this connection; otherwise it ends.
+            keep_alive: further requests may follow on this connection; otherwise it ends.
         """
 
     def on_auth_challenge(self, request: RequestHead) -> None:

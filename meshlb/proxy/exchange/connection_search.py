@@ -33,19 +33,19 @@ from meshlb.upstream.connections.reuse import (
     ClientKey,
     release,
     server_name_of,
-    take_kept,
-    take_named,
+    take_by_server_name,
+    take_if_usable,
 )
 from meshlb.upstream.outcome import UNUSED
 from meshlb.upstream.pool import Pool
-from meshlb.upstream.queueing import ELSEWHERE, ROOM, QueuedRequest
+from meshlb.upstream.queueing import REDISPATCH, SLOT_FREE, QueuedRequest
 from meshlb.upstream.waits import Wait
 
 
 class ConnectingExchange(RunningExchange, Protocol):
     """The part of an `Exchange` that the searches for a backend and a connection use."""
 
-    kept: PrivateBackendConnection | None
+    private_connection: PrivateBackendConnection | None
 
     def await_pin(self, request: RequestHead, *, has_inquired: bool = False) -> None: ...
 
@@ -70,24 +70,28 @@ def find_connection(
         or (backend.configured_backend.capacity is not None and backend.is_full)
         or backend.endpoints  # One of several IP addresses has to be chosen.
         or request.upgrade  # It gets a new connection.
-        or exchange.kept is not None  # The client has an authenticated backend connection.
-        or exchange.state.connector.names_hosts  # The TLS server name depends on the request.
+        or exchange.private_connection
+        is not None  # The client has an authenticated backend connection.
+        # The TLS server name depends on the request.
+        or exchange.state.connector.uses_request_host_as_sni
     ):
         ConnectionSearch(exchange).begin(decision, request)
-    elif (upstream := _take(exchange, backend, request)) is None:
+    elif (upstream := _take_connection(exchange, backend, request)) is None:
         ConnectionSearch(exchange).connect_in_task(fresh=False)
     else:
         exchange.await_response(upstream, request)
 
 
-def _take(exchange: RunningExchange, backend: Backend, request: RequestHead) -> Upstream | None:
+def _take_connection(
+    exchange: RunningExchange, backend: Backend, request: RequestHead
+) -> Upstream | None:
     """Return an idle or newly opened connection to `backend`; None: a task has to connect."""
     state = exchange.state
     return state.connector.take(
         backend,
         exchange.connection,
         _client_key(exchange, request) if request.minor > 1 else None,  # 2 stands for HTTP/2.
-        is_repeatable=request.is_repeatable,
+        is_retryable=request.is_repeatable,
         is_in_pieces=request.body.kind is not NONE,
         has_waited=state.phase is not IDLE,
     )
@@ -122,14 +126,16 @@ class ConnectionSearch:
         if backend is None and decision.proposal is None:
             # The pool has no backend for the request, and no claim of a pin is due to yield one.
             self._exchange.leave_pool(self._state.dispatch_for(decision), request)
-        elif backend is None or self._exchange.kept is not None or not backend.is_full:
+        elif (
+            backend is None or self._exchange.private_connection is not None or not backend.is_full
+        ):
             self._connect(decision, request, None)
         elif queue_entry := self._state.connector.join_queue(
-            backend, decision, self._after_queue, self._exchange
+            backend, decision, self._on_left_queue, self._exchange
         ):
             self._state.queue_entry = queue_entry
             self._state.enter(AWAITING_CONNECTION)
-            self._state.wait_for(Wait.QUEUE)
+            self._state.switch_wait(Wait.QUEUE)
         else:  # The backend is full, and its queue is full too, or turned off.
             assert backend.capacity is not None
             dispatch = self._state.dispatch_for(decision)
@@ -147,15 +153,15 @@ class ConnectionSearch:
             self._exchange.await_response(upstream, request)
             return
         assert queue_entry is not None
-        queue_entry.on_end = self._after_queue
+        queue_entry.on_end = self._on_left_queue
         queue_entry.owner = self._exchange
         self._state.queue_entry = queue_entry
         self._state.enter(AWAITING_CONNECTION)
-        self._state.wait_for(Wait.QUEUE)
+        self._state.switch_wait(Wait.QUEUE)
         if queue_entry.result is not None:  # The wait has ended just before the handoff.
-            self._after_queue(queue_entry)
+            self._on_left_queue(queue_entry)
 
-    def _after_queue(self, queue_entry: QueuedRequest) -> None:
+    def _on_left_queue(self, queue_entry: QueuedRequest) -> None:
         """Continue with a request that has left the queue of its backend.
 
         `queue_entry.result` says why: the backend has a free slot, the request should go elsewhere,
@@ -171,24 +177,24 @@ class ConnectionSearch:
 
         if self._context.reactor.now >= self._state.timeout_at():
             queue_entry.capacity.wake_next()
-            self._refuse_as_late(Reason.QUEUE_TIMEOUT)
+            self._refuse_after_timeout(Reason.QUEUE_TIMEOUT)
             return
 
-        if queue_entry.result is ELSEWHERE:
+        if queue_entry.result is REDISPATCH:
             # The dispatch changes the decision in place, but the decision cache may share it.
             state.decision = decision = copy(decision)
         dispatch = state.dispatch_for(decision)
         # The route, the backend or the session's pin may have changed during the wait.
         if dispatch.has_pool and dispatch.recheck(decision.backend, self._context.table_now):
-            if queue_entry.result is ELSEWHERE:
-                dispatch.turned_away()  # This chooses another backend.
-            elif queue_entry.result is not ROOM:  # The wait has timed out.
+            if queue_entry.result is REDISPATCH:
+                dispatch.on_turned_away()  # This chooses another backend.
+            elif queue_entry.result is not SLOT_FREE:  # The wait has timed out.
                 dispatch.fail(queue_entry.capacity.refusal(has_waited=True))
 
         if not dispatch.has_pool:
             queue_entry.capacity.wake_next()
             self._exchange.leave_pool(dispatch, request)
-        elif queue_entry.result is ROOM:
+        elif queue_entry.result is SLOT_FREE:
             self._connect(decision, request, queue_entry)
         elif decision.backend is None or decision.backend.is_full:
             # The request has to wait again. The task limits how often it changes queues.
@@ -208,19 +214,19 @@ class ConnectionSearch:
         upstream = None
         needs_task = False
         if backend is not None and backend.endpoints:
-            backend = self._endpoint(decision, backend)
+            backend = self._choose_endpoint(decision, backend)
 
-        if self._state.connector.names_hosts and backend is not None:
+        if self._state.connector.uses_request_host_as_sni and backend is not None:
             # The TLS server name is the request's host, so not every idle connection will do.
-            upstream = self._take_named(backend, request)
+            upstream = self._take_by_server_name(backend, request)
         elif backend is not None:  # Otherwise the cluster has yet to agree on one.
-            if self._exchange.kept is not None:
+            if self._exchange.private_connection is not None:
                 # Try the connection on which this client is logged in (NTLM, Negotiate).
-                private_upstream = self._exchange.kept.upstream
-                self._exchange.kept = None
+                private_upstream = self._exchange.private_connection.upstream
+                self._exchange.private_connection = None
                 now = self._context.reactor.now
-                upstream = take_kept(
-                    private_upstream, backend, now, is_repeatable=request.is_repeatable
+                upstream = take_if_usable(
+                    private_upstream, backend, now, is_retryable=request.is_repeatable
                 )
                 # This client has bypassed the queue, but has to queue for another connection.
                 needs_task = backend.is_full
@@ -229,45 +235,45 @@ class ConnectionSearch:
                     backend, self._exchange.connection
                 )
             elif upstream is None and not needs_task:
-                upstream = _take(self._exchange, backend, request)
+                upstream = _take_connection(self._exchange, backend, request)
 
         if upstream is None:
             self.connect_in_task(fresh=bool(request.upgrade), queue_entry=queue_entry)
         else:
             self._exchange.await_response(upstream, request)
 
-    def _take_named(self, backend: Backend, request: RequestHead) -> Upstream | None:
+    def _take_by_server_name(self, backend: Backend, request: RequestHead) -> Upstream | None:
         """Return an idle connection whose TLS server name is the request's host, if there is one.
 
         The client's own authenticated connection is tried first, and closed if it has another name.
         """
         server_name = self._state.backend_host(request)
         now = self._context.reactor.now
-        private_connection = self._exchange.kept
-        self._exchange.kept = None
+        private_connection = self._exchange.private_connection
+        self._exchange.private_connection = None
         upstream = None
         if (
             private_connection is not None
             and server_name_of(private_connection.upstream) == server_name
         ):
-            upstream = take_kept(
-                private_connection.upstream, backend, now, is_repeatable=request.is_repeatable
+            upstream = take_if_usable(
+                private_connection.upstream, backend, now, is_retryable=request.is_repeatable
             )
         elif private_connection is not None:
             private_connection.upstream.close()
         # An upgrade needs a new connection, and a full backend a wait in its queue.
         if upstream is not None or request.upgrade or backend.is_full:
             return upstream
-        return take_named(backend, server_name, now, is_repeatable=request.is_repeatable)
+        return take_by_server_name(backend, server_name, now, is_retryable=request.is_repeatable)
 
-    def _endpoint(self, decision: Decision[Backend], backend: Backend) -> Backend | None:
+    def _choose_endpoint(self, decision: Decision[Backend], backend: Backend) -> Backend | None:
         """Return the endpoint (IP address) of `backend` to use; None: the cluster has to agree.
 
         A client that is logged in at one of the endpoints stays there.
         """
         if (
-            self._exchange.kept is not None
-            and (endpoint := self._exchange.kept.login_endpoint) in backend.endpoints
+            self._exchange.private_connection is not None
+            and (endpoint := self._exchange.private_connection.login_endpoint) in backend.endpoints
         ):
             return endpoint
         return self._state.connector.endpoints.find_now(decision)
@@ -292,8 +298,8 @@ class ConnectionSearch:
         deadline = self._state.timeout_at()
         # The task changes the decision in place, but the decision cache may share it.
         decision = state.decision = copy(state.decision)
-        if queue_entry is not None and queue_entry.result is ROOM:
-            queue_entry.hold_place()  # Reserve the free slot, because the task runs later.
+        if queue_entry is not None and queue_entry.result is SLOT_FREE:
+            queue_entry.hold_slot()  # Reserve the free slot, because the task runs later.
 
         async def obtain() -> None:
             if queue_entry is not None:
@@ -302,22 +308,24 @@ class ConnectionSearch:
                 with trio.move_on_at(deadline) as scope:
                     if delay_s:
                         await trio.sleep(delay_s)
-                    await self._obtain(fresh=fresh, waited_s=waited_s, queue_entry=queue_entry)
+                    await self._obtain_connection(
+                        fresh=fresh, waited_s=waited_s, queue_entry=queue_entry
+                    )
             finally:
                 if queue_entry is not None:
                     queue_entry.leave()
             # Another decision means that the request has gone on without this task.
             if scope.cancelled_caught and state.decision is decision and not self._exchange.closed:
-                self._refuse_as_late(Reason.CONNECT_TIMEOUT)
+                self._refuse_after_timeout(Reason.CONNECT_TIMEOUT)
 
         self._exchange.wait_in_task(AWAITING_CONNECTION, obtain)
 
-    def _refuse_as_late(self, outcome: Reason) -> None:
+    def _refuse_after_timeout(self, outcome: Reason) -> None:
         reason = "the route's `timeout` passed before a backend was connected"
         reporting.log_failure(self._state, UpstreamError(504, reason, outcome=outcome))
         self._exchange.refuse(504)
 
-    async def _obtain(
+    async def _obtain_connection(
         self, *, fresh: bool, waited_s: float, queue_entry: QueuedRequest | None
     ) -> None:
         """Connect, with failover within the pool, and pass the result to the exchange."""
@@ -335,13 +343,13 @@ class ConnectionSearch:
             dispatch,
             fresh=fresh,
             client=_client_key(self._exchange, request),
-            upgrades=bool(request.upgrade),
+            is_upgrade=bool(request.upgrade),
             address_pair=state.connector.address_pair_of(connection.fd, connection.address_pair),
             waited_s=waited_s,
             queue_entry=queue_entry,
             on_failed=partial(reporting.count_unreachable, state),
             waits=state.waits,
-            host=state.backend_host(request) if state.connector.names_hosts else "",
+            host=state.backend_host(request) if state.connector.uses_request_host_as_sni else "",
         )
 
         if state.decision is not decision or self._exchange.closed:

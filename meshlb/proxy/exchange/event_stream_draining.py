@@ -20,12 +20,12 @@ def end_event_streams(
     for client in clients:
         try:
             for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
-                _end(exchange, backend, is_leaving)
+                _end_if_leaving(exchange, backend, is_leaving)
         except Exception:
             abort_after_bug(client)
 
 
-def _end(exchange: Exchange, backend: Backend, is_leaving: IsLeaving) -> None:
+def _end_if_leaving(exchange: Exchange, backend: Backend, is_leaving: IsLeaving) -> None:
     """End the exchange's response if it is an event stream that has to leave `backend`."""
     upstream = exchange.upstream
     decision = exchange.state.decision
@@ -47,4 +47,4 @@ def _end(exchange: Exchange, backend: Backend, is_leaving: IsLeaving) -> None:
             key,
         )
     if (stream_backend is backend or is_replaced) and is_leaving(key, exchange):
-        upstream.end_events()
+        upstream.end_event_stream()

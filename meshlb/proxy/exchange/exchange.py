@@ -32,16 +32,17 @@ Three attributes can hold a backend connection. This table shows who has to rele
     when                                owner           attributes that hold it
     idle, for any client                its `Backend`
     phase 6: it is being opened         the task or `PendingConnection` that opens it
-    just taken over from the fast path  the exchange    `unreleased`
-    phases 7 and 8                      the exchange    `unreleased`, `upstream`
-    the response has ended or failed    the exchange    `unreleased`
-    idle, and its client is logged in   the exchange    `kept`
+    just taken over from the fast path  the exchange    `unreleased_upstream`
+    phases 7 and 8                      the exchange    `unreleased_upstream`, `upstream`
+    the response has ended or failed    the exchange    `unreleased_upstream`
+    idle, and its client is logged in   the exchange    `private_connection`
     idle, after its PROXY header        the client's `proxy_header_upstreams`
     after an upgrade                    the tunnel
 
-So `upstream` says where the request is, and `unreleased` says what `close` must release, even if a
-bug has interrupted a step. `_release` clears the latter, and calls `reuse.release`. That closes the
-connection, gives it to its backend, or returns it through `on_private_upstream_idle`. A client is
+So `upstream` says where the request is, and `unreleased_upstream` says what `close` must release,
+even if a bug has interrupted a step. `_release` clears the latter, and calls `reuse.release`. That
+closes the connection, gives it to its backend, or returns it through `on_private_upstream_idle`. A
+client is
 "logged in" on a backend connection if it has authenticated that connection by NTLM or Negotiate,
 which reserves the connection for this client.
 
@@ -60,14 +61,14 @@ from typing import Final
 
 import trio
 
-from meshlb.core.affinity.cookie import without_replacing
+from meshlb.core.affinity.cookie import drop_conflicting_line
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import (
     CHOOSE,
     START_OVER,
     Dispatch,
 )
-from meshlb.core.affinity.issued_session_ids import has_id_place, rule_out_id
+from meshlb.core.affinity.issued_session_ids import may_carry_id, rule_out_id
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead
@@ -85,7 +86,7 @@ from meshlb.proxy.exchange.buffered_response import BufferedResponse
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.connection_search import ConnectionSearch, find_connection
 from meshlb.proxy.exchange.expect_continue import ExpectContinue
-from meshlb.proxy.exchange.own_answers import answer, answer_by_route
+from meshlb.proxy.exchange.own_answers import send_own_response, send_route_response
 from meshlb.proxy.exchange.private_backend_connection import PrivateBackendConnection
 from meshlb.proxy.exchange.request_admission import RequestAdmission
 from meshlb.proxy.exchange.request_state import (
@@ -98,10 +99,10 @@ from meshlb.proxy.exchange.request_state import (
     RequestState,
 )
 from meshlb.proxy.exchange.retries import Retries
-from meshlb.proxy.exchange.room_streams import join_if_stream, leave_room
+from meshlb.proxy.exchange.room_streams import register_if_in_room, unregister_from_room
 from meshlb.proxy.filters.prefix import Prefix
-from meshlb.proxy.rewriting.body_changes import ChangedBody
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
+from meshlb.proxy.rewriting.body_changes import BodyEditor
+from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
@@ -124,33 +125,35 @@ class Exchange(ResponseReceiver):
     Attributes:
         accepts_chunked: whether the client speaks HTTP/1.1, and so can read a chunked body.
         upstream: the backend connection that has the request; None outside phases 7 and 8.
-        unreleased: the backend connection that this exchange still has to release.
-        kept: the idle backend connection on which the client is logged in (NTLM, Negotiate).
+        unreleased_upstream: the backend connection that this exchange still has to release.
+        private_connection: the idle backend connection on which the client is logged in (NTLM,
+            Negotiate).
         decision_cache: the cache that gets the request's routing decision; None: it is not cached.
-        changed_body: transforms the response's body, as by compressing it; None: it is unchanged.
-        download: the buffer of a response that is read faster than the client takes it, if any.
+        body_transform: transforms the response's body, as by compressing it; None: it is unchanged.
+        buffered_response: the buffer of a response that is read faster than the client takes it, if
+            any.
         is_in_room: whether the request is in the `RoomRegister`, which lets the node end it when
             its shared session moves to another backend; see `room_streams`.
     """
 
-    kept: PrivateBackendConnection | None
+    private_connection: PrivateBackendConnection | None
 
     __slots__ = (
-        "_expectation",
-        "_scope",
-        "_sent_head",
-        "_sent_request",
-        "_session_key",
+        "_cache_key",
+        "_cancel_scope",
+        "_expect_continue",
+        "_rendered_head",
+        "_rendered_request",
         "accepts_chunked",
-        "changed_body",
+        "body_transform",
+        "buffered_response",
         "connection",
         "context",
         "decision_cache",
-        "download",
         "is_in_room",
-        "kept",
+        "private_connection",
         "state",
-        "unreleased",
+        "unreleased_upstream",
         "upstream",
     )
 
@@ -170,23 +173,24 @@ class Exchange(ResponseReceiver):
         self.accepts_chunked = True
         # Set in phase 5.
         self.decision_cache: Decisions | None = None
-        self._session_key = b""
+        self._cache_key = b""
         """The key for this request in `decision_cache`."""
         # Set while the request waits in a task, or for a connection; cancelling it ends the wait.
-        self._scope: trio.CancelScope | PendingConnection | None = None
+        self._cancel_scope: trio.CancelScope | PendingConnection | None = None
         # Used in the phases 7 and 8.
         self.upstream: Upstream | None = None
-        self.unreleased: Upstream | None = None
-        self.learns = self.wants_plain_body = self.is_in_room = False
-        self._expectation: ExpectContinue | None = None
-        self.changed_body: ChangedBody | None = None
-        self.download: BufferedResponse | None = None
+        self.unreleased_upstream: Upstream | None = None
+        self.learns_sessions = self.wants_plain_body = self.is_in_room = False
+        self._expect_continue: ExpectContinue | None = None
+        self.body_transform: BodyEditor | None = None
+        self.buffered_response: BufferedResponse | None = None
         # Kept for the next request.
-        self.kept = None
-        self._sent_head = b""
+        self.private_connection = None
+        self._rendered_head = b""
         """The request head as it was last rendered for a backend."""
-        self._sent_request: RequestHead | None = None
-        """The request for which `_sent_head` may be sent again, without being rendered again."""
+        self._rendered_request: RequestHead | None = None
+        """The request for which `_rendered_head` may be sent again, without being rendered again.
+        """
 
     # 1 to 4. A request arrives, and is admitted
 
@@ -195,11 +199,11 @@ class Exchange(ResponseReceiver):
         context = self.context
         state = self.state
         state.reset(request, context.reactor.now)
-        context.recorder.served += 1
+        context.recorder.started_in_python += 1
         self.method = request.method
         self.accepts_chunked = request.minor == 1
         if request.is_final_recipient:  # `Max-Forwards: 0`, so this proxy has to answer.
-            state.route = context.routes.nowhere  # The route for unmatched requests.
+            state.route = context.routes.not_found_route  # The route for unmatched requests.
             self.refuse(200)
             return
 
@@ -215,12 +219,12 @@ class Exchange(ResponseReceiver):
 
     def adopt_upstream(self, upstream: Upstream, pool: Pool) -> None:
         """Forward the response of `upstream`, such as a login service that a filter has called."""
-        self.unreleased = upstream
+        self.unreleased_upstream = upstream
         self.state.enter(AWAITING_RESPONSE)
         self.upstream = upstream
         # The route's changes to responses are meant for its own backends.
-        self.changed_body = None
-        self.state.route = self.state.route.answered_by(pool)
+        self.body_transform = None
+        self.state.route = self.state.route.for_login_service(pool)
         self.stop_upload()
 
     # 5. Awaiting the pin
@@ -237,23 +241,25 @@ class Exchange(ResponseReceiver):
         state = self.state
         route = state.route
         if not route.pools:  # The route has a fixed response, such as a redirect.
-            answer_by_route(context, self.connection, state, request)
+            send_route_response(context, self.connection, state, request)
             return
 
         client_ip = (
-            state.client_of(request).address if request.forwarded else self.connection.client
+            state.client_of(request).address
+            if request.forwarding_headers
+            else self.connection.client
         )
         self.decision_cache = None
         # The cache is consulted only if the pool has sticky rules.
         if (
             route.pools[0].rules
-            and (session := self._recall(route, request, client_ip)) is not None
+            and (session := self._find_cached_session(route, request, client_ip)) is not None
         ):
             context.counters.pins_hit += 1
             session.meter.known += 1
             if route.split is not None:
                 # Continue on the variant of the route that leads to the session's pool.
-                state.route = route.versions[session.connector]
+                state.route = route.split_routes[session.connector]
             state.connector = session.connector
             state.decision = session.decision
             state.pinned_to = session.backend.configured_backend.name
@@ -272,23 +278,27 @@ class Exchange(ResponseReceiver):
         self.state.dispatch = None
         RequestAdmission(self, receiver=self).change_route(self.state.find_route(request), request)
 
-    def _recall(self, route: Route, request: RequestHead, client: bytes) -> KnownSession | None:
+    def _find_cached_session(
+        self, route: Route, request: RequestHead, client_ip: bytes
+    ) -> KnownSession | None:
         """Return the request's cached session. On a miss, note the key for caching it later."""
         cache = self.context.cache.decisions
-        cache_key = cache.facts[route.split or route.pools[0]].key_of(request, client)
+        cache_key = cache.facts[route.split or route.pools[0]].key_of(request, client_ip)
         # An upgrade request, and a client with a reserved backend connection, bypass the cache.
-        if not cache_key or request.upgrade or self.kept:
+        if not cache_key or request.upgrade or self.private_connection:
             return None
         if self.state.dispatch is not None and self.state.dispatch.failed_pools:
             return None  # The cached session may be in a pool that has just failed this request.
         # A request with a session id that a backend has issued bypasses the cache. The first two
         # tests are shortcuts: a remembered result for this head, and a quick search.
-        if not (request.is_without_id or rule_out_id(request)) and _has_issued_id(route, request):
+        if not (request.has_no_session_id or rule_out_id(request)) and _has_issued_id(
+            route, request
+        ):
             return None
-        if session := cache.recall(cache_key, self.context.reactor.now):
+        if session := cache.look_up_session(cache_key, self.context.reactor.now):
             return session
         self.decision_cache = cache
-        self._session_key = cache_key
+        self._cache_key = cache_key
         return None
 
     # 6. Awaiting a connection
@@ -311,7 +321,7 @@ class Exchange(ResponseReceiver):
         elif dispatch.step is CHOOSE:
             self._choose_other_pool(request)
         else:
-            self.fail_unserved(dispatch.error, request)
+            self.refuse_without_backend(dispatch.error, request)
 
     def _choose_other_pool(self, request: RequestHead) -> None:
         """Let the route's split choose another pool, because the first has failed the request."""
@@ -327,24 +337,24 @@ class Exchange(ResponseReceiver):
             # login, so the request has to be admitted again.
             RequestAdmission(self, receiver=self).change_route(route, request)
 
-    def fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
+    def refuse_without_backend(self, error: UpstreamError, request: RequestHead) -> None:
         """Log that no backend is available, and refuse the request."""
         pool = self.state.route.pool
         reporting.log_failure(self.state, error)
         self.refuse((pool.settings.refusal_status if pool else None) or error.status)
 
-    def give_back(self) -> bool:
+    def release_for_handover(self) -> bool:
         """Stop handling a request that only waits for a backend connection, during a hot upgrade.
 
         Return whether that was possible. If so, the caller passes the request's bytes to the new
         process, which starts over with them.
         """
         state = self.state
-        is_waiting = self._scope is not None or state.queue_entry is not None
+        is_waiting = self._cancel_scope is not None or state.queue_entry is not None
         decision = state.decision
         if decision is None or decision.proposal or not is_waiting or state.received_bytes:
             return False  # The cluster is deciding, or a part of the body has been read.
-        if state.buffered is not None:
+        if state.buffered_body is not None:
             return False  # The body is in this process's buffer.
         if not all(route_filter.may_admit_again for route_filter in state.route.filters.admit):
             return False  # The new process would run the filters a second time.
@@ -357,38 +367,41 @@ class Exchange(ResponseReceiver):
 
     def await_response(self, upstream: Upstream, request: RequestHead) -> None:
         """Send the head, and the body received so far, to a connected upstream."""
-        self.unreleased = upstream
+        self.unreleased_upstream = upstream
         context = self.context
         state = self.state
         state.enter(AWAITING_RESPONSE)
         self.upstream = upstream
         # A client that repeats a request reuses the rendered head, unless the route edits requests.
         # That is checked here too, since a reload may have changed the route.
-        if request is not self._sent_request or state.route.filters.edits_requests:
-            self._write_head(request)
+        if request is not self._rendered_request or state.route.filters.edits_requests:
+            self._render_head(request)
             if request.is_login_or_dropped_upgrade:
                 self._note_login_or_dropped_upgrade(request, upstream)
         if request.expect_continue:
-            self._expectation = ExpectContinue(self, request, upstream)
+            self._expect_continue = ExpectContinue(self, request, upstream)
         decision = state.decision
-        # Have `upstream` call `learn` if the response may issue a session id, or cause a retry.
-        self.learns = state.connector.learner.is_active or bool(state.route.filters.wants_retry)
+        # Have `upstream` call `learn_from_head` if the response may issue a session id, or cause a
+        # retry.
+        self.learns_sessions = state.connector.learner.is_active or bool(
+            state.route.filters.wants_retry
+        )
         state.forwarded_at = context.reactor.now
         # A short time-out or `ttl` may be due before the listener's next regular check.
-        if context.has_hurried_pools or state.route.time_limit:
-            timeouts.plan_check(self, state.forwarded_at)
+        if context.has_short_pool_timeouts or state.route.time_limit:
+            timeouts.schedule_early_check(self, state.forwarded_at)
         # A reload replaces the cache; a decision made under the old settings must not enter it.
         if self.decision_cache is context.cache.decisions and decision and state.route.pool:
-            context.remember(self._session_key, state.route.pool, decision, upstream.backend)
-        join_if_stream(self)
+            context.cache_decision(self._cache_key, state.route.pool, decision, upstream.backend)
+        register_if_in_room(self)
 
-        self.changed_body = None
+        self.body_transform = None
         self.wants_plain_body = not self.accepts_chunked  # `upstream` then removes the chunking.
         if state.route.filters.change_body:
             self.prepare_body_changes(request, upstream)
 
         # If the head was neither sent nor queued in the backlog, the write has failed.
-        if not (upstream.send_request(self, self._sent_head) or upstream.backlog):
+        if not (upstream.send_request(self, self._rendered_head) or upstream.backlog):
             if upstream.connect_s:  # Still connecting: this time-out becomes 0 once connected.
                 self.on_connect_failed(upstream, 0.0)
                 return
@@ -401,38 +414,40 @@ class Exchange(ResponseReceiver):
                 return
 
         if upstream.connect_s:  # Still connecting.
-            state.wait_for(Wait.CONNECTION)  # Measure this wait, until `resume_upload` ends it.
-        if state.buffered is not None:
-            state.buffered.send_to(upstream)
+            state.switch_wait(Wait.CONNECTION)  # Measure this wait, until `resume_upload` ends it.
+        if state.buffered_body is not None:
+            state.buffered_body.send_to(upstream)
         elif state.retries is not None and state.retries.body:
             # This is a retry: first send what an earlier attempt has read from the client.
-            (self._expectation or upstream).send(b"".join(state.retries.body))
+            (self._expect_continue or upstream).send(b"".join(state.retries.body))
         self.connection.read_body()
 
-    def _write_head(self, request: RequestHead) -> None:
+    def _render_head(self, request: RequestHead) -> None:
         """Render the head for the backend, and note whether it can be reused for a repeat."""
         state = self.state
-        self._sent_head = state.route.filters.backend_head(state, request)
+        self._rendered_head = state.route.filters.backend_head(state, request)
         # If the route has changed the head, the next request needs a new one.
-        self._sent_request = None if state.route.filters.edits_requests else request
+        self._rendered_request = None if state.route.filters.edits_requests else request
 
     def _note_login_or_dropped_upgrade(self, request: RequestHead, upstream: Upstream) -> None:
         """Reserve `upstream` for a client that logs in on it, by NTLM or Negotiate.
 
         Also log the reason if the request's `Upgrade` field is not forwarded.
         """
-        if request.logs_in:
-            upstream.log_in()
-            self._sent_request = None  # The next request may use another connection.
+        if request.authenticates_connection:
+            upstream.mark_connection_auth()
+            self._rendered_request = None  # The next request may use another connection.
         if request.upgrade_fault:
-            self.context.failure_log.about_upgrade(
+            self.context.failure_log.log_ignored_upgrade(
                 self.connection.client.decode(), request.upgrade_fault, now=self.context.reactor.now
             )
 
     def prepare_body_changes(self, request: RequestHead, upstream: Upstream) -> None:
         """Prepare the route's changes to the body of the response that `upstream` will send."""
-        self.changed_body = self.state.route.filters.changed_body(request, upstream.backend.address)
-        self.wants_plain_body |= self.changed_body is not None
+        self.body_transform = self.state.route.filters.body_transformer(
+            request, upstream.backend.address
+        )
+        self.wants_plain_body |= self.body_transform is not None
 
     def on_connect_failed(self, upstream: Upstream, waited_s: float) -> None:
         """Release `upstream`, and let a task try its backend again, and then other backends.
@@ -451,7 +466,7 @@ class Exchange(ResponseReceiver):
         state = self.state
         for route_filter in state.route.filters.admit_body:
             if (refusal := route_filter.admit_body(state.received_bytes + size_bytes)) is not None:
-                RequestAdmission(self, receiver=self).answer(refusal)
+                RequestAdmission(self, receiver=self).send_filter_response(refusal)
                 return False
         return True
 
@@ -461,21 +476,21 @@ class Exchange(ResponseReceiver):
         state = self.state
         state.received_bytes += len(chunk)
         state.received_at = self.context.reactor.now
-        if state.buffered is not None:
-            return state.buffered.take(chunk)
+        if state.buffered_body is not None:
+            return state.buffered_body.store(chunk)
         assert upstream is not None
         # While the backend may still refuse the request unprocessed, keep the body for a retry.
-        if upstream.may_refuse and not upstream.answering:
+        if upstream.may_refuse and not upstream.response_started:
             state.retries = state.retries or Retries()
             # A size of 0 bypasses the limit on the kept body. That is safe while connecting,
             # because the client is paused until the connection is open.
-            state.retries.keep(chunk, 0 if upstream.connect_s else state.received_bytes)
-        return (self._expectation or upstream).send(chunk)
+            state.retries.save_chunk(chunk, 0 if upstream.connect_s else state.received_bytes)
+        return (self._expect_continue or upstream).send(chunk)
 
     def on_request_end(self) -> None:
         """Pass on the end of the request, which in HTTP/2 may come after its last byte."""
-        if self.state.buffered is not None:
-            self.state.buffered.look_for_end()
+        if self.state.buffered_body is not None:
+            self.state.buffered_body.finish_if_complete()
         elif self.upstream is not None:
             self.upstream.end_request()
 
@@ -484,31 +499,31 @@ class Exchange(ResponseReceiver):
 
         HTTP/2 allows such trailers. None means that the request has not ended yet.
         """
-        buffered = self.state.buffered
+        buffered = self.state.buffered_body
         return self.connection.trailers_after_length() if buffered is None else buffered.trailers
 
     def resume_upload(self) -> None:
         """Continue with the body, because the backend accepts more of it."""
         if self.upstream is not None and self.upstream.connect_s:  # It has just connected.
-            self.state.wait_for(None)
-        if (buffered := self.state.buffered) is not None and buffered.is_sending:
-            buffered.send_on()
+            self.state.switch_wait(None)
+        if (buffered := self.state.buffered_body) is not None and buffered.is_sending:
+            buffered.send_more()
         elif self.connection.uploading:
             self.connection.read_body()
         elif self.state.phase is AWAITING_UPLOAD:
-            self.end_after_body()
+            self.finish_after_upload()
 
     def stop_upload(self) -> None:
         """Stop sending the body, which the backend no longer takes; it may respond early."""
-        if self.state.buffered is not None:
-            self.state.buffered.stop_sending()
+        if self.state.buffered_body is not None:
+            self.state.buffered_body.stop_sending()
         elif self.connection.uploading:
-            self.connection.give_up_body()
+            self.connection.discard_body()
         # If the response is complete, the exchange was only waiting for this upload.
         if self.state.phase is AWAITING_UPLOAD and self.upstream is not None:
             self.on_response_end(self.upstream, reusable=False)
 
-    def end_after_body(self) -> None:
+    def finish_after_upload(self) -> None:
         """Finish an exchange whose upload outlasted the response, once the body has been sent."""
         upstream = self.upstream
         if upstream is not None and not upstream.backlog:
@@ -521,15 +536,15 @@ class Exchange(ResponseReceiver):
         if self.state.connector.learner.is_active and self.upstream is not None:
             self.state.connector.learner.learn_from_interim(response, self.upstream.backend)
         self.connection.write_interim(response)
-        if self._expectation is not None:
-            self._expectation.note_interim(response)
+        if self._expect_continue is not None:
+            self._expect_continue.note_interim(response)
 
-    def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
+    def learn_from_head(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Inspect a response's head before it is forwarded; return True to withhold it.
 
-        `upstream` calls this if `learns` is set. There are two reasons to withhold a response: a
-        filter has the request retried, so the response is discarded; or it begins a session, and
-        waits until the cluster has agreed on the pin.
+        `upstream` calls this if `learns_sessions` is set. There are two reasons to withhold a
+        response: a filter has the request retried, so the response is discarded; or it begins a
+        session, and waits until the cluster has agreed on the pin.
         """
         state = self.state
         if state.route.filters.wants_retry and self._retry_by_filter(response, upstream):
@@ -542,7 +557,7 @@ class Exchange(ResponseReceiver):
             response, state.request, upstream, location_keys
         )
         if awaits_pin:
-            state.wait_for(Wait.PIN)
+            state.switch_wait(Wait.PIN)
         return awaits_pin
 
     def _keys_in_location(self, response: ResponseHead, upstream: Upstream) -> Mapping[str, bytes]:
@@ -556,9 +571,9 @@ class Exchange(ResponseReceiver):
             return NO_IDS
         # Read the `Location` as the client will get it, with the route's path prefix.
         if (prefix := state.route.filters.find(Prefix)) is not None:
-            response = prefix.edit_switch(request, response, upstream.backend.address)
+            response = prefix.edit_upgrade_response(request, response, upstream.backend.address)
         return state.route.pool.chooser.issued_keys.location_in(
-            response.status, response.forward, request.target
+            response.status, response.lines_to_forward, request.target
         )
 
     def _retry_by_filter(self, response: ResponseHead, upstream: Upstream) -> bool:
@@ -571,10 +586,14 @@ class Exchange(ResponseReceiver):
         assert state.decision is not None
         # A login by NTLM or Negotiate would end with its connection. A response with
         # `is_login_or_upgrade` is part of such a login, or begins a tunnel.
-        if not state.request.is_repeatable or upstream.logs_in or response.is_login_or_upgrade:
+        if (
+            not state.request.is_repeatable
+            or upstream.has_connection_auth
+            or response.is_login_or_upgrade
+        ):
             return False
 
-        tried_backends = () if state.retries is None else state.retries.discarded
+        tried_backends = () if state.retries is None else state.retries.discarded_from
         if not any(
             f.wants_retry(response, len(tried_backends)) for f in state.route.filters.wants_retry
         ):
@@ -585,7 +604,7 @@ class Exchange(ResponseReceiver):
             return False
 
         state.retries = state.retries or Retries()
-        state.retries.discarded = tried_backends
+        state.retries.discarded_from = tried_backends
         state.decision = decision
         self.decision_cache = None
         reporting.count_discarded(state, upstream.backend, response.status)
@@ -602,15 +621,17 @@ class Exchange(ResponseReceiver):
         ConnectionSearch(self).connect_in_task(fresh=False, delay_s=delay_s)
         return True
 
-    def learn_from(self, response: ResponseHead, scanner: BodyScanner, upstream: Upstream) -> bool:
+    def learn_from_body(
+        self, response: ResponseHead, scanner: BodyScanner, upstream: Upstream
+    ) -> bool:
         """Pin the session ids that `scanner` has found at the start of the response's body.
 
-        Return True if the response has to wait for those pins, as `learn` does.
+        Return True if the response has to wait for those pins, as `learn_from_head` does.
         """
-        self.state.note_issued(scanner.found)
+        self.state.note_issued_ids(scanner.found)
         new_ids = {**scanner.found, **self._keys_in_location(response, upstream)}
         return self.state.connector.learner.learn(
-            response.forward, upstream.backend, upstream, new_ids
+            response.lines_to_forward, upstream.backend, upstream, new_ids
         )
 
     def on_auth_challenge(self) -> None:
@@ -626,23 +647,32 @@ class Exchange(ResponseReceiver):
         if state.request is not None and state.request.websocket and response.status < 500:
             state.outcome = Reason.UPGRADE_REFUSED  # A 101 would have gone to `on_upgrade`.
         elif upstream is not None and upstream.is_full_duplex:  # HTTP/2, so maybe gRPC.
-            state.judge_head(response)
+            state.note_grpc_status_in_head(response)
 
-        if self.changed_body is not None:
-            response, body = self.changed_body.begin(response, body)
+        if self.body_transform is not None:
+            response, body = self.body_transform.begin(response, body)
         response, added_lines = response_editing.head_for_client(state, response, body, upstream)
-        state.answer_begins(response.status, len(body))
+        state.note_response_started(response.status, len(body))
         # Now and then an exchange is sampled, to check that the pool's sticky rules work.
-        if state.decision is not None and state.answered_at >= state.connector.meter.sample_at:
-            session_samples.take_sample(state, response.status, response.forward + added_lines)
+        if (
+            state.decision is not None
+            and state.response_started_at >= state.connector.meter.sample_at
+        ):
+            session_samples.take_sample(
+                state, response.status, response.lines_to_forward + added_lines
+            )
 
         client_accepts_more = self.connection.write_head(response, added_lines, body)
         if len(body) == response.body.length:  # The whole body has come with the head.
             return client_accepts_more
-        join_if_stream(self)
-        return self.read_ahead(unedited_response, is_flowing=client_accepts_more)
+        register_if_in_room(self)
+        return self.maybe_buffer_response(
+            unedited_response, client_accepts_more=client_accepts_more
+        )
 
-    def read_ahead(self, response: ResponseHead | None, *, is_flowing: bool) -> bool:
+    def maybe_buffer_response(
+        self, response: ResponseHead | None, *, client_accepts_more: bool
+    ) -> bool:
         """Begin to buffer the response for a slow client, if a filter asks for that.
 
         Return False to pause the backend.
@@ -650,71 +680,79 @@ class Exchange(ResponseReceiver):
         Args:
             response: the backend's head. It is None if the fast path has sent the head, and has
                 found that the response is not a stream.
-            is_flowing: whether the client can take more bytes right now.
+            client_accepts_more: whether the client can take more bytes right now.
         """
         state = self.state
         upstream = self.upstream
         if upstream is None or state.request is None:
-            return is_flowing
+            return client_accepts_more
         for route_filter in state.route.filters.reads_ahead:
             if route_filter.reads_ahead(state, state.request, response):
-                self.download = BufferedResponse(
-                    self.context, self.connection, state, upstream, is_flowing=is_flowing
+                self.buffered_response = BufferedResponse(
+                    self.context,
+                    self.connection,
+                    state,
+                    upstream,
+                    client_accepts_more=client_accepts_more,
                 )
                 return True
-        return is_flowing
+        return client_accepts_more
 
     def on_response_body(self, chunk: bytes) -> bool:
         """Forward a piece of the response's body. Return False to pause the backend."""
-        if self.changed_body is not None and not (chunk := self.changed_body.feed(chunk)):
+        if self.body_transform is not None and not (chunk := self.body_transform.feed(chunk)):
             return True  # The change has produced no output yet.
-        if self.download is not None:
-            return self.download.send(chunk)
+        if self.buffered_response is not None:
+            return self.buffered_response.send(chunk)
         self.state.sent_bytes += len(chunk)
         return self.connection.send(chunk)
 
     def on_client_drained(self) -> None:
         """Resume the response, because the client has taken everything."""
-        if self.download is not None:
-            self.download.drained()
+        if self.buffered_response is not None:
+            self.buffered_response.on_client_drained()
         elif self.upstream is not None:
             self.upstream.watch_reading(True)
 
     def on_response_end(self, upstream: Upstream, *, reusable: bool) -> None:
         """Finish the response; continue with the next request if both connections allow it."""
         # First flush what the body's transformation, such as a compressor, still holds.
-        if self.changed_body is not None:
-            transform = self.changed_body
-            self.changed_body = None
-            if not self.closed and (last_piece := transform.rest(upstream.trailers)):
+        if self.body_transform is not None:
+            transform = self.body_transform
+            self.body_transform = None
+            if not self.closed and (last_piece := transform.finish(upstream.trailers)):
                 self.on_response_body(last_piece)
         if self.closed:  # The last write closed the exchange, which released the upstream.
             return
 
         connection = self.connection
-        buffered = self.state.buffered
+        buffered = self.state.buffered_body
         if connection.uploading or (buffered is not None and not buffered.is_sent):
             # The response has ended before the request. Finish the upload only if the client is
             # logged in on this backend connection, since closing it would end the login.
-            if reusable and upstream.logs_in and (buffered is None or buffered.is_sending):
+            if (
+                reusable
+                and upstream.has_connection_auth
+                and (buffered is None or buffered.is_sending)
+            ):
                 self.state.enter(AWAITING_UPLOAD)
                 upstream.watch_reading(False)
                 return
             reusable = False
-        if (expectation := self._expectation) is not None:
+        if (expectation := self._expect_continue) is not None:
             reusable = reusable and not expectation.forbids_reuse
             expectation.close()
 
         self.state.enter(IDLE)
-        self.upstream = self._expectation = None
+        self.upstream = self._expect_continue = None
         if self.is_in_room:
-            leave_room(self)
+            unregister_from_room(self)
         if upstream.is_full_duplex and upstream.trailers:  # They may carry a gRPC status.
-            self.state.judge_trailers(upstream.trailers)
+            self.state.note_grpc_status_in_trailers(upstream.trailers)
 
         # If a slow client still has buffered bytes to read, free the backend now, and finish the
         # request later. An HTTP/1.1 client gets the trailers as part of the chunked body.
-        if self.download is not None and self._await_download(
+        if self.buffered_response is not None and self._await_download(
             partial(_end_response, connection, b"" if self.accepts_chunked else upstream.trailers)
         ):
             self._release(upstream, self.state.backend_outcome(), reusable=reusable)
@@ -728,17 +766,17 @@ class Exchange(ResponseReceiver):
 
     def on_private_upstream_idle(self, upstream: Upstream) -> None:
         """Keep an upstream that is reserved for this client until its next request."""
-        if self.kept is not None:
-            self.kept.upstream.close()
-            self.kept = None
+        if self.private_connection is not None:
+            self.private_connection.upstream.close()
+            self.private_connection = None
         proxy_header_upstreams = self.connection.proxy_header_upstreams
         request = self.state.request
         if self.closed or len(proxy_header_upstreams) >= PROXY_HEADER_UPSTREAMS_MAX:
             upstream.close()
-        elif upstream.logs_in and request is not None and request.minor == 2:
+        elif upstream.has_connection_auth and request is not None and request.minor == 2:
             upstream.close()  # The next HTTP/2 stream may be another user's.
-        elif upstream.logs_in:
-            self.kept = PrivateBackendConnection(upstream, self.state.decision)
+        elif upstream.has_connection_auth:
+            self.private_connection = PrivateBackendConnection(upstream, self.state.decision)
         else:
             # Its PROXY header has named this client, so no other client may use it.
             proxy_header_upstreams.append(upstream)
@@ -759,15 +797,19 @@ class Exchange(ResponseReceiver):
             raise UpstreamError(502, "the backend switched to a protocol that was not requested")
         assert decision is not None
 
-        reporting.finish_at_once(state, 101, switched=upstream.backend)
+        reporting.finish_without_body(state, 101, upgraded_backend=upstream.backend)
         # Count the kinds of upgrade that the fast path cannot handle: all but HTTP/1.1 WebSockets.
-        self.context.recorder.switched += not request.websocket or request.minor != 1
+        self.context.recorder.tunnels_unknown_to_c += not request.websocket or request.minor != 1
         self._detach_upstream()
 
         # Like any response, the 101 gets the route's edits, and the sticky and login cookies.
-        response = response_editing.with_old_cookie(state, response, upstream.backend)
-        response = state.route.filters.switching_head(request, response, upstream.backend.address)
-        added_lines = without_replacing(response_editing.cookie_lines(state), response.forward)
+        response = response_editing.with_old_proxy_cookie(state, response, upstream.backend)
+        response = state.route.filters.upgrade_response_head(
+            request, response, upstream.backend.address
+        )
+        added_lines = drop_conflicting_line(
+            response_editing.sticky_cookie_lines(state), response.lines_to_forward
+        )
         added_lines += state.known_variables.response_lines
 
         client_bytes = self.connection.switch_protocols(
@@ -794,12 +836,12 @@ class Exchange(ResponseReceiver):
         if client_bytes:
             upstream.send(client_bytes)
         self.state.received_bytes = len(client_bytes)
-        self.unreleased = None  # The tunnel is about to own it.
+        self.unreleased_upstream = None  # The tunnel is about to own it.
         try:
             self.connection.become_tunnel(upstream, decision, is_websocket=is_websocket)
         except Exception:
             if not upstream.closed:  # No tunnel has taken it over.
-                self.unreleased = upstream
+                self.unreleased_upstream = upstream
             raise
         self.close()
 
@@ -814,7 +856,7 @@ class Exchange(ResponseReceiver):
         Args:
             unanswered: the backend closed the connection without responding to this request.
         """
-        if upstream.answering:
+        if upstream.response_started:
             self._truncate_response(upstream, error)
         else:
             self._retry_or_send_error(upstream, error, unanswered=unanswered)
@@ -823,7 +865,7 @@ class Exchange(ResponseReceiver):
         """End a response that has begun, so that the client can tell that it is incomplete."""
         # If the backend's response has a length or is chunked, an HTTP/1.1 client notices the
         # truncation by itself. Otherwise the client gets a reset.
-        client_sees_truncation = upstream.states_end and self.accepts_chunked
+        client_sees_truncation = upstream.has_delimited_body and self.accepts_chunked
         disconnect_client = partial(
             _disconnect_truncated, self.connection, error, client_sees_truncation
         )
@@ -846,7 +888,7 @@ class Exchange(ResponseReceiver):
         """Handle a failure of which the client has seen nothing yet."""
         state = self.state
         # Detaching resets the progress of the upload, so read that first.
-        buffered_body = state.buffered
+        buffered_body = state.buffered_body
         upload_complete = (
             buffered_body is not None and buffered_body.is_sent and not upstream.backlog
         )
@@ -856,17 +898,17 @@ class Exchange(ResponseReceiver):
         if not self.closed and state.request is not None:
             state.retries = state.retries or Retries()
             if not error.is_unprocessed:
-                state.note_seen()
+                state.note_maybe_processed()
             if buffered_body is not None:
                 # A backend without the whole body is taken not to have acted on the request.
                 closed_during_upload = unanswered and not upload_complete
-                will_retry = state.retries.may_follow_buffered(
-                    error, is_cut_short=closed_during_upload
+                will_retry = state.retries.should_retry_buffered(
+                    error, closed_during_upload=closed_during_upload
                 )
             else:
                 # The keep-alive race: the backend closed an idle connection just as we reused it.
                 lost_keep_alive_race = unanswered and upstream.reused
-                will_retry = state.retries.may_follow(
+                will_retry = state.retries.should_retry(
                     error, state.request, state.received_bytes, unanswered=lost_keep_alive_race
                 )
 
@@ -885,7 +927,7 @@ class Exchange(ResponseReceiver):
             return
         # If an HTTP/2 backend has reset the stream, an HTTP/2 client gets the same error code.
         if error.code and self.connection.reset(error.code):
-            reporting.finish_at_once(state, error.status, failed=upstream.backend)
+            reporting.finish_without_body(state, error.status, failed=upstream.backend)
         else:
             self.refuse(error.status, failed=upstream.backend)
 
@@ -896,29 +938,29 @@ class Exchange(ResponseReceiver):
 
         If so, finish the request and call `on_end` once those bytes have been sent.
         """
-        download = self.download
+        download = self.buffered_response
         state = self.state
-        if download is None or not download.is_behind:
-            self._drop_download()
+        if download is None or not download.has_stored_bytes:
+            self._drop_buffered_response()
             return False
 
         def end() -> None:
-            self._drop_download()
+            self._drop_buffered_response()
             on_end()
 
         state.enter(AWAITING_DOWNLOAD)
         state.free_body()
         # The client's idle time-out counts from this time.
         state.forwarded_at = self.context.reactor.now
-        download.end_with(end)
+        download.detach_backend(end)
         if self.connection.uploading:
-            self.connection.give_up_body()
+            self.connection.discard_body()
         return True
 
-    def _drop_download(self) -> None:
+    def _drop_buffered_response(self) -> None:
         """Free the buffered response, and finish the request if it has waited only for that."""
-        download = self.download
-        self.download = None
+        download = self.buffered_response
+        self.buffered_response = None
         if download is not None:
             download.close()
             if self.state.phase is AWAITING_DOWNLOAD:
@@ -931,19 +973,19 @@ class Exchange(ResponseReceiver):
         """Enter `phase`, and run `work` in a trio task. Pause reading from the client meanwhile."""
         self.state.enter_waiting(phase)
         self.connection.watch_reading(False)
-        self.context.nursery.start_soon(run_or_abort, self, self._run, work)
+        self.context.nursery.start_soon(run_or_abort, self, self._run_cancellable, work)
 
-    async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
-        scope = self._scope = trio.CancelScope()
+    async def _run_cancellable(self, work: Callable[[], Awaitable[None]]) -> None:
+        scope = self._cancel_scope = trio.CancelScope()
         with scope:
             await work()
-        if self._scope is scope:  # The next request may have its own scope by now.
-            self._scope = None
+        if self._cancel_scope is scope:  # The next request may have its own scope by now.
+            self._cancel_scope = None
 
     def _stop_waiting(self) -> None:
         """Cancel the request's task or connection attempt, and leave the queue of its backend."""
-        if self._scope is not None:
-            self._scope.cancel()
+        if self._cancel_scope is not None:
+            self._cancel_scope.cancel()
         if self.state.queue_entry is not None:
             self.state.queue_entry.leave()
             self.state.queue_entry = None
@@ -960,11 +1002,13 @@ class Exchange(ResponseReceiver):
             location: the URL to which the client is redirected.
         """
         is_idempotent = self.method in REPEATABLE_METHODS
-        if status == 503 and self.state.may_have_been_seen and not is_idempotent:
+        if status == 503 and self.state.may_have_been_processed and not is_idempotent:
             status = 502  # A 503 tells the client that it can safely send the request again.
         retry_after_s = RETRY_AFTER_S if status == 503 else None
-        own_response = OwnAnswer(status, location, retry_after_s=retry_after_s, goes_on=False)
-        answer(self.context, self.connection, self.state, own_response, failed=failed)
+        own_response = LocalResponse(
+            status, location, retry_after_s=retry_after_s, keep_alive=False
+        )
+        send_own_response(self.context, self.connection, self.state, own_response, failed=failed)
 
     def reject(self, error: DownstreamError) -> None:
         """Answer a malformed request, and treat nothing that follows it as another request."""
@@ -975,12 +1019,12 @@ class Exchange(ResponseReceiver):
     def reject_head(self, error: DownstreamError) -> None:
         """Answer a request whose head could not be parsed; see `reject`."""
         self.method = b""
-        self.state.reset_unread()
+        self.state.reset_for_invalid_head()
         self.reject(error)
 
     def refuse_or_abort(self, status: int, location: bytes = b"") -> None:
         """Drop the backend, and answer with `status`; if a response has begun, abort the client."""
-        response_started = self.is_answering()
+        response_started = self.is_response_in_progress()
         self.drop_upstream()
         if response_started:
             self.connection.abort()
@@ -989,21 +1033,23 @@ class Exchange(ResponseReceiver):
                 self.state.enter(IDLE)
             self.refuse(status, location=location)
 
-    def withdraw(self) -> None:
+    def abandon_request(self) -> None:
         """Drop the backend of a request that has no response yet, because the node ends it.
 
         The caller then answers or resets the client, and finishes the request.
         """
         self.drop_upstream()
         self.state.outcome = Reason.NODE_STOPPED
-        if self.state.may_have_been_seen:
-            self.state.note_end(Cause.ABORTED)
+        if self.state.may_have_been_processed:
+            self.state.note_early_end(Cause.ABORTED)
             self.state.message = "the node cut the request, which a backend may have carried out"
 
-    def is_answering(self) -> bool:
+    def is_response_in_progress(self) -> bool:
         """Return whether a backend's response has begun and is not complete."""
         upstream = self.upstream
-        return self.state.phase is AWAITING_DOWNLOAD if upstream is None else upstream.answering
+        return (
+            self.state.phase is AWAITING_DOWNLOAD if upstream is None else upstream.response_started
+        )
 
     def drop_upstream(self, outcome: BackendOutcome | None = None) -> None:
         """Close the backend connection of the current request, and free its buffered response.
@@ -1012,36 +1058,40 @@ class Exchange(ResponseReceiver):
         from the response so far, or is `UNUSED` if no response has begun.
         """
         upstream = self.upstream
-        if self.download is not None:
-            self.state.note_end(Cause.ABORTED)
-            self._drop_download()
+        if self.buffered_response is not None:
+            self.state.note_early_end(Cause.ABORTED)
+            self._drop_buffered_response()
         if upstream is not None:
             self._detach_upstream()
-            if upstream.answering:
-                self.state.note_end(Cause.ABORTED)
+            if upstream.response_started:
+                self.state.note_early_end(Cause.ABORTED)
             elif not upstream.connect_s:  # Until it is connected, the backend has got nothing.
-                self.state.note_seen()
+                self.state.note_maybe_processed()
             default_outcome = (
-                reporting.finish(self.state, upstream.backend) if upstream.answering else UNUSED
+                reporting.finish(self.state, upstream.backend)
+                if upstream.response_started
+                else UNUSED
             )
             self._release(upstream, outcome or default_outcome, reusable=False)
 
     def _release(self, upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> None:
         """Report `outcome` to the backend and give `upstream` away, unless that has been done."""
-        if self.unreleased is upstream:  # A failed write to the client may have called `close`.
-            self.unreleased = None
+        if (
+            self.unreleased_upstream is upstream
+        ):  # A failed write to the client may have called `close`.
+            self.unreleased_upstream = None
             release(upstream, outcome, reusable=reusable)
 
     def _detach_upstream(self) -> None:
         """Take the request off its backend connection, which the caller still has to release."""
         self.state.enter(IDLE)
-        if self._expectation is not None:
-            self._expectation.close()
-        self.upstream = self._expectation = None
+        if self._expect_continue is not None:
+            self._expect_continue.close()
+        self.upstream = self._expect_continue = None
         if self.is_in_room:
-            leave_room(self)
-        if self.state.buffered is not None:
-            self.state.buffered.stop_sending()
+            unregister_from_room(self)
+        if self.state.buffered_body is not None:
+            self.state.buffered_body.stop_sending()
 
     def abort(self) -> None:
         """Abort the client's connection, and the exchange with it. This is the last resort."""
@@ -1055,18 +1105,18 @@ class Exchange(ResponseReceiver):
             self.drop_upstream()
         except Exception:  # The client's connection is closed, so `abort` would not clean up.
             report_bug("connections")
-        if self.unreleased is not None:
-            self._release(self.unreleased, UNUSED, reusable=False)
+        if self.unreleased_upstream is not None:
+            self._release(self.unreleased_upstream, UNUSED, reusable=False)
         self.state.free_body()
-        if self.kept is not None:
-            self.kept.upstream.close()
-            self.kept = None
+        if self.private_connection is not None:
+            self.private_connection.upstream.close()
+            self.private_connection = None
         self._stop_waiting()
 
 
 def _has_issued_id(route: Route, request: RequestHead) -> bool:
     """Return whether `request` has a session id that a backend of `route` has issued."""
-    if not has_id_place(request):  # Few requests have a parameter or a field for such an id.
+    if not may_carry_id(request):  # Few requests have a parameter or a field for such an id.
         return False
     return any(pool.connector.learner.has_issued_id(request) for pool in route.pools)
 

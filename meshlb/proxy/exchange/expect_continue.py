@@ -23,7 +23,14 @@ class ExpectingExchange(ConnectingExchange, Protocol):
 class ExpectContinue:
     """The upload of a request with `Expect`, for as long as `upstream` has that request."""
 
-    __slots__ = ("_exchange", "_is_met", "_length", "_state", "_unasked", "_upstream")
+    __slots__ = (
+        "_body_holder",
+        "_content_length",
+        "_exchange",
+        "_got_continue",
+        "_state",
+        "_upstream",
+    )
 
     def __init__(
         self, exchange: ExpectingExchange, request: RequestHead, upstream: Upstream
@@ -31,29 +38,29 @@ class ExpectContinue:
         self._exchange = exchange
         self._state = exchange.state
         self._upstream = upstream
-        self._length = request.body.length
-        self._is_met = False
-        self._unasked: UnaskedBody | None = None
+        self._content_length = request.body.length
+        self._got_continue = False
+        self._body_holder: UnaskedBody | None = None
         # Only an HTTP/1 backend could mistake an unexpected body for the next request.
         if not upstream.is_full_duplex:
             resend = self._resend_without_expect if request.method in REPEATABLE_METHODS else None
-            self._unasked = UnaskedBody(exchange.context.reactor, upstream, resend)
+            self._body_holder = UnaskedBody(exchange.context.reactor, upstream, resend)
 
     def send(self, chunk: bytes) -> bool:
         """Send or hold a piece of the body. Return False to pause the client."""
-        if self._unasked is None:
+        if self._body_holder is None:
             return self._upstream.send(chunk)
         # In HTTP/2 the end of a request may come after its last byte.
-        has_reached_length = self._state.received_bytes == self._length
+        has_reached_length = self._state.received_bytes == self._content_length
         is_last = has_reached_length or not self._exchange.connection.uploading
-        return self._unasked.send(chunk, is_last=is_last)
+        return self._body_holder.send(chunk, is_last=is_last)
 
     def note_interim(self, response: ResponseHead) -> None:
         """Let the backend have the body, if the 1xx `response` is a 100 Continue."""
         if response.status == CONTINUE:
-            self._is_met = True
-            if self._unasked is not None:
-                self._unasked.release()
+            self._got_continue = True
+            if self._body_holder is not None:
+                self._body_holder.release()
 
     @property
     def forbids_reuse(self) -> bool:
@@ -63,12 +70,12 @@ class ExpectContinue:
         it for the next request, which is another client's. A connection on which the client is
         logged in serves no other client, so it stays open unless a part of the body is still held.
         """
-        is_held = self._unasked is not None and bool(self._unasked.held)
-        return not self._is_met and (is_held or not self._upstream.logs_in)
+        is_held = self._body_holder is not None and bool(self._body_holder.held)
+        return not self._got_continue and (is_held or not self._upstream.has_connection_auth)
 
     def close(self) -> None:
         """Discard the held body, because the request has left this backend connection."""
-        self._unasked = None
+        self._body_holder = None
 
     def _resend_without_expect(self, body: bytes) -> None:
         """Retry on a new connection; `body` is the held part, which the backend never got."""

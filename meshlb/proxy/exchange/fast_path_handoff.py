@@ -21,8 +21,8 @@ from meshlb.proxy.exchange.connection_search import ConnectionSearch
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.request_state import AWAITING_RESPONSE
 from meshlb.proxy.exchange.retries import Retries
-from meshlb.proxy.exchange.room_streams import join_if_stream
-from meshlb.proxy.rewriting.body_changes import ChangedBody
+from meshlb.proxy.exchange.room_streams import register_if_in_room
+from meshlb.proxy.rewriting.body_changes import BodyEditor
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.connections.http1 import FastPathResponse, Upstream
 from meshlb.upstream.queueing import QueuedRequest
@@ -40,7 +40,7 @@ class FastPathExchange(NamedTuple):
     """Whether more of the body is due."""
     is_chunked: bool
     """Whether the request's body is chunked."""
-    left_bytes: int
+    remaining_bytes: int
     """What is still due of the body, or of the current chunk; see `ChunkedReader.resume`."""
     unsent: bytes
     """The bytes still to be sent to the backend or, once the response has begun, to the client."""
@@ -48,14 +48,14 @@ class FastPathExchange(NamedTuple):
     """None if the request waits for a `queue_entry` or a `claim`."""
     session: KnownSession
     """The cached routing decision that the request has followed."""
-    asked_at: float
+    started_at: float
     """When the request arrived."""
     batch: int
     """The number of the reactor's batch of events in which the request was sent."""
     response: FastPathResponse | None
     """None if the backend has not responded yet."""
-    kept_body: bytearray | None
-    """The body so far, if the request is unsent or may need a retry; see `Retries.keep`."""
+    saved_body: bytearray | None
+    """The body so far, if the request is unsent or may need a retry; see `Retries.save_chunk`."""
     is_sent: bool
     """Whether a backend has taken a part of the request."""
     queue_entry: QueuedRequest | None
@@ -83,7 +83,7 @@ class FastPathExchange(NamedTuple):
     """Whether the request has already been counted as keeping its client waiting."""
     is_stalled: bool
     """Whether `unsent` has been waiting for the socket to become writable."""
-    compressor: ChangedBody | None
+    compressor: BodyEditor | None
     """The compressor for the rest of a response that has begun."""
 
 
@@ -94,22 +94,22 @@ def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) 
     connection is released even if that raises.
     """
     state = exchange.state
-    state.reset(request, handoff.asked_at)
+    state.reset(request, handoff.started_at)
     state.received_bytes = handoff.body_bytes
     state.is_overdue = handoff.is_overdue
     state.take_over(request, handoff.route, request_id=handoff.request_id, user=handoff.user)
     waits = Waits(pin_s=handoff.pin_s, queue_s=handoff.queue_s, connect_s=handoff.connect_s)
-    state.take_over_record(handoff.session, handoff.traceparent, waits)
+    state.take_over_log_details(handoff.session, handoff.traceparent, waits)
 
-    exchange.context.recorder.resumed += 1
+    exchange.context.recorder.taken_over_from_c += 1
     exchange.method = request.method
     exchange.accepts_chunked = request.minor == 1
-    state.forwarded_at = handoff.asked_at + handoff.pin_s + handoff.queue_s
+    state.forwarded_at = handoff.started_at + handoff.pin_s + handoff.queue_s
     state.connector = handoff.session.connector
     exchange.decision_cache = None
-    if handoff.response is None and handoff.kept_body:  # The request may have to be sent again.
+    if handoff.response is None and handoff.saved_body:  # The request may have to be sent again.
         state.retries = Retries()
-        state.retries.body.append(bytes(handoff.kept_body))
+        state.retries.body.append(bytes(handoff.saved_body))
 
     upstream = handoff.upstream
     if upstream is None and handoff.claim is not None:  # The request waits for its pin.
@@ -123,9 +123,11 @@ def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) 
 
     # A backend has the request. Set up the exchange as `Exchange.await_response` does.
     state.enter(AWAITING_RESPONSE)
-    exchange.learns = state.connector.learner.is_active or bool(state.route.filters.wants_retry)
+    exchange.learns_sessions = state.connector.learner.is_active or bool(
+        state.route.filters.wants_retry
+    )
     exchange.upstream = upstream
-    exchange.changed_body = None
+    exchange.body_transform = None
     exchange.wants_plain_body = not exchange.accepts_chunked
     if handoff.response is None and state.route.filters.change_body:
         exchange.prepare_body_changes(request, upstream)
@@ -135,7 +137,7 @@ def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) 
         _resume_response(exchange, handoff, handoff.response, upstream)
     elif handoff.unsent and not upstream.send(handoff.unsent):
         exchange.connection.watch_reading(False)  # Pause the client until the backend catches up.
-    join_if_stream(exchange)
+    register_if_in_room(exchange)
 
 
 def _resume_learning(exchange: Exchange, handoff: FastPathExchange, upstream: Upstream) -> None:
@@ -146,20 +148,20 @@ def _resume_learning(exchange: Exchange, handoff: FastPathExchange, upstream: Up
     """
     if (claim := handoff.claim) is not None:
         assert claim.response is not None
-        exchange.state.wait_for(None).change_to(Wait.PIN, claim.began_at)
+        exchange.state.switch_wait(None).change_to(Wait.PIN, claim.began_at)
         upstream.hold_until_claimed(*claim.response())
         claim.successor = upstream
     elif handoff.awaits_first_event and handoff.response is not None:
-        upstream.watch_for(*rest_of_event_stream())
+        upstream.scan_while_forwarding(*rest_of_event_stream())
 
 
 def _resume_response(
     exchange: Exchange, handoff: FastPathExchange, response: FastPathResponse, upstream: Upstream
 ) -> None:
     """Continue with a response that the fast path has begun, and perhaps read to its end."""
-    exchange.changed_body = None if response.is_over else handoff.compressor
-    exchange.wants_plain_body |= exchange.changed_body is not None
-    exchange.state.answer_has_begun(response)
+    exchange.body_transform = None if response.is_complete else handoff.compressor
+    exchange.wants_plain_body |= exchange.body_transform is not None
+    exchange.state.take_over_response(response)
     upstream.resume_response(response, wants_plain_body=exchange.wants_plain_body)
 
     if handoff.unsent:
@@ -167,10 +169,12 @@ def _resume_response(
     else:
         client_accepts_more = not handoff.is_stalled
 
-    if response.is_over:  # The backend has sent everything.
+    if response.is_complete:  # The backend has sent everything.
         exchange.on_response_end(upstream, reusable=response.keep_alive)
         return
-    if not response.is_events:  # Server-Sent Events are not buffered.
-        client_accepts_more = exchange.read_ahead(None, is_flowing=client_accepts_more)
+    if not response.is_event_stream:  # Server-Sent Events are not buffered.
+        client_accepts_more = exchange.maybe_buffer_response(
+            None, client_accepts_more=client_accepts_more
+        )
     if not (client_accepts_more or exchange.closed):
         upstream.pause()

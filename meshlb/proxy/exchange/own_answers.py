@@ -9,33 +9,35 @@ from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.request_state import IDLE, RequestState
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
+from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.upstream.backend import Backend
 
 
-def answer(
+def send_own_response(
     context: ListenerContext,
     connection: ClientConnection,
     state: RequestState,
-    own: OwnAnswer,
+    own_response: LocalResponse,
     *,
     failed: Backend | None = None,
 ) -> None:
-    """Send the response `own`, with the error page and the header fields of the request's route.
+    """Send the response `own_response`, with the error page and the header fields of the request's route.
 
     Args:
         failed: the backend in whose place this node responds.
     """
-    status = own.status
-    added_fields = state.known_variables.lines_for(own.status)
-    render = state.route.render(own, state.request, state.variables, added_fields)
+    status = own_response.status
+    added_fields = state.known_variables.lines_for(own_response.status)
+    render = state.route.render(own_response, state.request, state.variables, added_fields)
     # Render it in advance only if the size of its body is to be recorded.
-    rendered = render(close=False) if context.recorder.measures_answers else b""
-    reporting.finish_at_once(state, status, failed=failed, rendered=rendered)
-    connection.write_answer(status, render, goes_on=own.goes_on and state.phase is IDLE)
+    rendered = render(close=False) if context.recorder.needs_own_response_size else b""
+    reporting.finish_without_body(state, status, failed=failed, rendered=rendered)
+    connection.write_own_response(
+        status, render, keep_alive=own_response.keep_alive and state.phase is IDLE
+    )
 
 
-def answer_by_route(
+def send_route_response(
     context: ListenerContext,
     connection: ClientConnection,
     state: RequestState,
@@ -43,6 +45,6 @@ def answer_by_route(
 ) -> None:
     """Send the fixed response of a route without a pool, such as a redirect or a 404."""
     route = state.route
-    if route is context.routes.nowhere:  # No route has matched.
+    if route is context.routes.not_found_route:  # No route has matched.
         context.listener_counters.unrouted += 1
-    answer(context, connection, state, route.action.answer(request))
+    send_own_response(context, connection, state, route.action.answer(request))

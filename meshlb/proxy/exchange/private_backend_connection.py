@@ -31,7 +31,7 @@ class PrivateBackendConnection(NamedTuple):
         backend = self.upstream.backend.configured_backend
         return next((pool for pool in pools if pool.backends.get(backend.name) is backend), None)
 
-    def decide_as_before(self, pool: Pool) -> Decision[Backend] | None:
+    def decide_same_backend(self, pool: Pool) -> Decision[Backend] | None:
         """Return a decision for the same backend, without consulting the stick table.
 
         Return None if `pool` lacks that backend.

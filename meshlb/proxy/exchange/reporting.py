@@ -3,7 +3,7 @@
 A request ends with one of three functions, which count it and write its line in the access log:
 
     finish              the response has ended, or has broken off
-    finish_at_once      no body is forwarded: this node answers or resets, or a tunnel begins
+    finish_without_body      no body is forwarded: this node answers or resets, or a tunnel begins
     finish_unanswered   the client has left before the response began
 
 Call `log_failure` first, if there is an error to log. The C code counts and logs the requests that
@@ -17,16 +17,16 @@ from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.errors import DownstreamError, LongResponseHeadError, UpstreamError
 from meshlb.model import BackendName
 from meshlb.outcomes import PROVOKABLE, Blame, Reason
-from meshlb.proxy.context.request_recorder import reason_of_answer
+from meshlb.proxy.context.request_recorder import outcome_of_own_response
 from meshlb.proxy.exchange.request_state import RequestState
-from meshlb.proxy.filters.tracing import caller_of
+from meshlb.proxy.filters.tracing import client_traceparent
 from meshlb.proxy.logs import reasons
 from meshlb.proxy.logs.access_line import CLIENT_CLOSED_REQUEST, PROTOCOLS, AccessLine, PinResult
 from meshlb.proxy.logs.connection_log import line_after
-from meshlb.proxy.logs.request_counts import CANDIDATES_MAX, Latest, labels_of
+from meshlb.proxy.logs.request_counts import CANDIDATES_MAX, PendingCounts, labels_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import BackendOutcome
-from meshlb.upstream.pool import FILES
+from meshlb.upstream.pool import FILES_POOL
 
 _SUCCESSES: Final = frozenset(range(200, 400))
 _NO_WAITS: Final = (0.0, 0.0, 0.0)
@@ -51,7 +51,7 @@ def finish(
     """
     context = state.context
     backend_outcome = state.backend_outcome()
-    if state.buffered is not None:
+    if state.buffered_body is not None:
         state.free_body()
 
     route = state.route
@@ -60,8 +60,8 @@ def finish(
         recent_requests = context.recorder.requests.add(
             route.pool, backend or failed, backend_outcome, route.name
         )
-        if len(recent_requests.some_served) < CANDIDATES_MAX:
-            _offer_example(state, recent_requests, Reason.SERVED)
+        if len(recent_requests.served_candidates) < CANDIDATES_MAX:
+            _offer_as_sample(state, recent_requests, Reason.SERVED)
     else:
         recent_requests = context.recorder.requests.add(
             route.pool, backend or failed, backend_outcome
@@ -69,30 +69,30 @@ def finish(
         if state.status != 101:  # After an upgrade, the tunnel counts the outcome.
             outcome = state.outcome or _outcome_by_status(state, backend)
             _count(state, outcome, backend or failed)
-            _offer_example(state, recent_requests, outcome)
+            _offer_as_sample(state, recent_requests, outcome)
 
     if context.recorder.access_log is not None or state.trace is not None:
-        record(state, backend)
+        log_and_trace(state, backend)
     return backend_outcome
 
 
-def finish_at_once(
+def finish_without_body(
     state: RequestState,
     status: int,
     *,
     failed: Backend | None = None,
-    switched: Backend | None = None,
+    upgraded_backend: Backend | None = None,
     rendered: bytes = b"",
 ) -> None:
     """Count and log a request whose response has no body to forward.
 
     Args:
         failed: the backend in whose place this node responds.
-        switched: the backend that has accepted an upgrade, if the status is 101.
+        upgraded_backend: the backend that has accepted an upgrade, if the status is 101.
         rendered: this node's own response with its head, from which the body's size is taken.
     """
-    state.answer_begins(status, len(rendered.partition(b"\r\n\r\n")[2]))
-    finish(state, switched, failed=failed)
+    state.note_response_started(status, len(rendered.partition(b"\r\n\r\n")[2]))
+    finish(state, upgraded_backend, failed=failed)
 
 
 def finish_unanswered(state: RequestState, backend: Backend | None, outcome: Reason) -> None:
@@ -100,9 +100,9 @@ def finish_unanswered(state: RequestState, backend: Backend | None, outcome: Rea
     state.context.listener_counters.aborted += 1
     _count(state, outcome, backend)
     state.status = CLIENT_CLOSED_REQUEST
-    state.answered_at = state.context.reactor.now
+    state.response_started_at = state.context.reactor.now
     state.sent_bytes = 0
-    record(state, backend)
+    log_and_trace(state, backend)
 
 
 # Counters
@@ -112,8 +112,8 @@ def _outcome_by_status(state: RequestState, backend: Backend | None) -> Reason:
     """Return the outcome that follows from the status. `backend` is None for an own response."""
     pool = state.route.pool
     if backend is None:
-        return reason_of_answer(state.route, state.status)
-    if pool is not None and pool.name == FILES:  # Static files are served by this node.
+        return outcome_of_own_response(state.route, state.status)
+    if pool is not None and pool.name == FILES_POOL:  # Static files are served by this node.
         return reasons.of_own_status(state.status)
     return reasons.of_status(state.status)
 
@@ -127,14 +127,16 @@ def _count(state: RequestState, outcome: Reason, backend: Backend | None) -> Non
     state.context.listener_counters.count(state.counted_as(outcome), labels)
 
 
-def _offer_example(state: RequestState, recent_requests: Latest, outcome: Reason) -> None:
+def _offer_as_sample(state: RequestState, recent_requests: PendingCounts, outcome: Reason) -> None:
     """Keep the request as a candidate for the node's samples of served and failed requests.
 
     Only the first few since the last sampling are kept, and only if their outcome may depend on the
     requested page.
     """
     examples = (
-        recent_requests.some_served if outcome is Reason.SERVED else recent_requests.some_refused
+        recent_requests.served_candidates
+        if outcome is Reason.SERVED
+        else recent_requests.refused_candidates
     )
     request = state.request
     if len(examples) >= CANDIDATES_MAX or request is None or outcome is Reason.BODY_STALLED:
@@ -142,8 +144,8 @@ def _offer_example(state: RequestState, recent_requests: Latest, outcome: Reason
     # A failure of the service depends on the page only if an odd request can provoke it.
     may_depend_on_page = outcome.blame is not Blame.SERVICE or outcome.label in PROVOKABLE
     if may_depend_on_page and not request.upgrade and request.method != b"CONNECT":
-        took_s = max(0.0, state.answered_at - max(state.asked_at, state.received_at))
-        head = request.line + request.forward
+        took_s = max(0.0, state.response_started_at - max(state.started_at, state.received_at))
+        head = request.line + request.lines_to_forward
         examples.append(
             (
                 state.route.name,
@@ -198,19 +200,19 @@ def log_failure(
     state.note_error(error, backend)
     if isinstance(error, LongResponseHeadError):
         context.counters.response_heads_refused += 1
-    context.failure_log.about_request(error, state.peer, backend, now=context.reactor.now)
+    context.failure_log.log_failed_request(error, state.peer, backend, now=context.reactor.now)
 
 
-def record(state: RequestState, backend: Backend | None) -> None:
+def log_and_trace(state: RequestState, backend: Backend | None) -> None:
     """Write the access-log line and export the trace span, as far as the settings ask."""
     context = state.context
     recorder = context.recorder
     line = None
     # The log may be limited to errors and slow requests.
     if recorder.access_log is not None and (
-        _shown_status(state) >= recorder.logs_from_status
+        _status_seen_by_client(state) >= recorder.logs_from_status
         or state.cause is not None
-        or context.reactor.now - state.asked_at > recorder.logs_beyond_s
+        or context.reactor.now - state.started_at > recorder.logs_slower_than_s
     ):
         line = access_line(state, backend)
         recorder.access_log.note_later(recorder.access_line, line)
@@ -220,7 +222,7 @@ def record(state: RequestState, backend: Backend | None) -> None:
     export = None if recorder.tracer is None else recorder.tracer.export
     if trace is not None and trace.is_sampled and export is not None and request is not None:
         line = line or access_line(state, backend)
-        export.add(line, trace, caller_of(request), request.field(b"tracestate"))
+        export.add(line, trace, client_traceparent(request), request.field(b"tracestate"))
 
 
 def access_line(state: RequestState, backend: Backend | None) -> AccessLine:
@@ -233,15 +235,17 @@ def access_line(state: RequestState, backend: Backend | None) -> AccessLine:
     variables = state.variables()
     client = None if request is None else state.client_of(request)
     # The call ends a wait that is still being timed.
-    pin_s, queue_s, connect_s = _NO_WAITS if state.waits is None else state.wait_for(None).took_s
+    pin_s, queue_s, connect_s = (
+        _NO_WAITS if state.waits is None else state.switch_wait(None).durations_s
+    )
     pin_result = _pin_result(state)
-    tried_backends = state.tried
+    tried_backends = state.tried_backends
     # The log lists attempts only if one has failed, and then ends with the last backend.
     if tried_backends and backend is not None and tried_backends[-1] != backend.name:
         tried_backends += (backend.name,)
 
     line = AccessLine(
-        at=time.time() - (now - state.answered_at),
+        at=time.time() - (now - state.response_started_at),
         listener=context.clients.name,
         client=variables.client.decode(),
         host=variables.host,
@@ -250,9 +254,9 @@ def access_line(state: RequestState, backend: Backend | None) -> AccessLine:
         target=b"" if request is None else request.target,
         protocol="" if request is None else PROTOCOLS[request.minor],
         route=state.route.name,
-        status=_shown_status(state),
-        first_byte_s=state.answered_at - state.asked_at,
-        duration_s=now - state.asked_at,
+        status=_status_seen_by_client(state),
+        first_byte_s=state.response_started_at - state.started_at,
+        duration_s=now - state.started_at,
         sent_bytes=state.sent_bytes,
         pool=state.pool_name or None,
         backend=None if backend is None else backend.name,
@@ -274,7 +278,7 @@ def access_line(state: RequestState, backend: Backend | None) -> AccessLine:
         peer=state.peer,
         client_lines=b"" if client is None else client.lines,
     )
-    state.amend_line(line, backend)
+    state.amend_log_line(line, backend)
     return line
 
 
@@ -284,7 +288,7 @@ def tunnel_line(
     """Return the log line of the tunnel that this request begins; None without a log."""
     if state.context.recorder.access_log is None:
         return None
-    saved_line = state.reusable_line
+    saved_line = state.reusable_log_line
     request_line = access_line(state, backend) if saved_line is None else saved_line
     line = line_after(request_line, is_websocket=is_websocket, received_bytes=state.received_bytes)
     if (
@@ -294,12 +298,12 @@ def tunnel_line(
     return line
 
 
-def _shown_status(state: RequestState) -> int:
+def _status_seen_by_client(state: RequestState) -> int:
     """Return the status that the client has got, which may differ from the backend's.
 
     An HTTP/2 client would take a 2xx for an open WebSocket, so it gets 502 if the backend answers
-    its upgrade that way; see `Http2Stream._would_look_open`. `state.status` stays the backend's
-    own, or any client could make a backend look unhealthy.
+    its upgrade that way; see `Http2Stream._would_open_websocket`. `state.status` stays the
+    backend's own, or any client could make a backend look unhealthy.
     """
     request = state.request
     if request is not None and request.upgrade and 200 <= state.status < 300:

@@ -16,7 +16,7 @@ from meshlb.outcomes import Reason
 from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.buffered_request import BufferedRequest
 from meshlb.proxy.exchange.interface import RunningExchange
-from meshlb.proxy.exchange.own_answers import answer
+from meshlb.proxy.exchange.own_answers import send_own_response
 from meshlb.proxy.exchange.request_state import (
     AWAITING_BODY,
     AWAITING_FILE,
@@ -24,9 +24,9 @@ from meshlb.proxy.exchange.request_state import (
     IDLE,
 )
 from meshlb.proxy.filters.chain import FilterChain
-from meshlb.proxy.filters.filter import Deferred, Filter, WaitingClient
-from meshlb.proxy.filters.order import in_order
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
+from meshlb.proxy.filters.filter import DeferredAdmission, Filter, WaitingClient
+from meshlb.proxy.filters.order import ordered_chain
+from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 from meshlb.upstream.pool import Pool
@@ -82,8 +82,8 @@ class RequestAdmission:
                 )
             if objection is None:
                 continue
-            if isinstance(objection, OwnAnswer):
-                self.answer(objection)
+            if isinstance(objection, LocalResponse):
+                self.send_filter_response(objection)
             else:  # The filter needs a task. Afterwards the iterator resumes at the next filter.
                 run_remaining = partial(self.admit, filters, request, previous_filters)
                 self._exchange.wait_in_task(
@@ -104,10 +104,10 @@ class RequestAdmission:
         # Some kinds of filter still apply to the request although its new route lacks them.
         if route.pools and (
             carried_over := [
-                route_filter for route_filter in missing_filters if route_filter.follows_request
+                route_filter for route_filter in missing_filters if route_filter.survives_rerouting
             ]
         ):
-            route = replace(route, filters=in_order(*route.filters.all, *carried_over))
+            route = replace(route, filters=ordered_chain(*route.filters.all, *carried_over))
 
         state.route = route
         state.decision = None
@@ -116,7 +116,9 @@ class RequestAdmission:
             route_filter.revoke(state)
         self.admit(iter(route.filters.admit), request, previous_filters)
 
-    async def _await_filter(self, decide: Deferred, run_remaining: Callable[[], None]) -> None:
+    async def _await_filter(
+        self, decide: DeferredAdmission, run_remaining: Callable[[], None]
+    ) -> None:
         """Wait for a filter's decision; then answer the request, or run the remaining filters."""
         reactor = self._context.reactor
         fd = self._exchange.connection.fd
@@ -124,21 +126,21 @@ class RequestAdmission:
         result = await decide(
             WaitingClient(reactor, fd, address_pair, self._receiver, self._exchange.adopt_upstream)
         )
-        if isinstance(result, OwnAnswer):
-            self.answer(result)
+        if isinstance(result, LocalResponse):
+            self.send_filter_response(result)
         elif result:  # False means that the client already has a response, or has left.
             run_remaining()
 
-    def answer(self, own: OwnAnswer) -> None:
+    def send_filter_response(self, own_response: LocalResponse) -> None:
         """Send the response with which a filter ends the request."""
-        if own.limit:  # A limit, such as a rate limit, has refused the request.
-            self._context.recorder.note_refusal(
-                own, self._state.route, self._exchange.connection.client
+        if own_response.limit:  # A limit, such as a rate limit, has refused the request.
+            self._context.recorder.record_limited_request(
+                own_response, self._state.route, self._exchange.connection.client
             )
-        if own.goes_on:  # The client's connection stays open.
-            answer(self._context, self._exchange.connection, self._state, own)
+        if own_response.keep_alive:  # The client's connection stays open.
+            send_own_response(self._context, self._exchange.connection, self._state, own_response)
         else:
-            self._exchange.refuse_or_abort(own.status, own.location)
+            self._exchange.refuse_or_abort(own_response.status, own_response.location)
 
     # 3. Awaiting a file
 
@@ -151,7 +153,7 @@ class RequestAdmission:
 
     async def _look_for_file(self, request: RequestHead) -> None:
         # If the file exists, this is a copy of the route that serves it.
-        self._state.route = await self._state.route.chosen(request)
+        self._state.route = await self._state.route.try_files(request)
         self._context.reactor.update_time()
         if not self._exchange.closed:
             self._await_body(request)
@@ -162,18 +164,20 @@ class RequestAdmission:
         """Take the whole body from the client first, if a filter asks for that."""
         state = self._state
         context = self._context
-        if request.body.kind is not NONE and state.buffered is None:
+        if request.body.kind is not NONE and state.buffered_body is None:
             for route_filter in state.route.filters.collect_body:
                 if (bytes_max := route_filter.collect_body(state, request)) is not None:
                     state.enter(AWAITING_BODY)
                     state.forwarded_at = context.reactor.now
                     connection = self._exchange.connection
-                    state.buffered = BufferedRequest(context, connection, self, request, bytes_max)
-                    state.buffered.begin()
+                    state.buffered_body = BufferedRequest(
+                        context, connection, self, request, bytes_max
+                    )
+                    state.buffered_body.begin()
                     return
         self._exchange.await_pin(request)
 
-    def body_is_buffered(self, request: RequestHead) -> None:
+    def on_body_buffered(self, request: RequestHead) -> None:
         """Find a backend for `request`, whose head now states the length of the buffered body."""
         state = self._state
         state.enter(IDLE)
@@ -185,9 +189,9 @@ class RequestAdmission:
         else:
             self.change_route(route, request)
 
-    def buffer_failed(self, error: DownstreamError) -> None:
+    def on_buffer_failed(self, error: DownstreamError) -> None:
         """End a request whose body does not fit into the buffer, or cannot be read back."""
-        self._state.note_end(Cause.OVERLOADED if error.status == 503 else Cause.DENIED)
+        self._state.note_early_end(Cause.OVERLOADED if error.status == 503 else Cause.DENIED)
         self._state.outcome = Reason.BUFFER_FULL if error.status >= 500 else Reason.BODY_LIMIT
         reporting.log_failure(self._state, error)
         self._exchange.refuse_or_abort(error.status)
@@ -196,9 +200,9 @@ class RequestAdmission:
         """Continue, because the backend has been given the whole body."""
         self._receiver.resume_upload()
 
-    def takes_trailer(self, name: bytes) -> bool:
+    def allows_trailer(self, name: bytes) -> bool:
         """Return whether the backend may get a trailer with the lower-case `name`."""
-        return self._state.takes_trailer(name)
+        return self._state.allows_trailer(name)
 
     def abort(self) -> None:
         """End the exchange after an internal error."""

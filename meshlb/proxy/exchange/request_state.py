@@ -1,8 +1,8 @@
 """Holds the state of a client's current request: its phase, route, backend and timings.
 
-The `Exchange` moves the request from phase to phase, as the table `NEXT` allows, and reuses this
-object for each request. `reset` begins a request, and `answer_begins` notes its status. The
-functions in `reporting` read the state to count and log the finished request.
+The `Exchange` moves the request from phase to phase, as the table `NEXT_PHASES` allows, and reuses
+this object for each request. `reset` begins a request, and `note_response_started` notes its
+status. The functions in `reporting` read the state to count and log the finished request.
 
 A failure is described in three forms. For a backend that closes its connection too early:
 
@@ -37,19 +37,19 @@ from meshlb.core.protocols.http.trace_context import TraceParent
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME, DNS_NAME_BYTES_MAX
 from meshlb.errors import Cause, DownstreamError, UpstreamError
 from meshlb.outcomes import Reason
-from meshlb.proxy.buffers.never_buffered import is_conversation
+from meshlb.proxy.buffers.never_buffered import is_full_duplex
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.exchange.buffered_request import BufferedRequest
 from meshlb.proxy.exchange.retries import Retries
-from meshlb.proxy.logins.route_login import Proof
+from meshlb.proxy.logins.route_login import LoginProof
 from meshlb.proxy.logs import reasons
 from meshlb.proxy.logs.access_line import AccessLine
 from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.plans.steps import Count
 from meshlb.proxy.rewriting.headers import new_request_id
-from meshlb.proxy.route_parts.place import host_of
-from meshlb.proxy.routing.route import NOWHERE, Route
+from meshlb.proxy.route_parts.host_path import host_of
+from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
 from meshlb.proxy.traces.tracers import Tracer
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import Connector
@@ -100,18 +100,22 @@ AWAITING_RESPONSE: Final = RequestPhase.AWAITING_RESPONSE
 AWAITING_UPLOAD: Final = RequestPhase.AWAITING_UPLOAD
 AWAITING_DOWNLOAD: Final = RequestPhase.AWAITING_DOWNLOAD
 
-DECIDING: Final = frozenset({AWAITING_LOGIN, AWAITING_FILE, AWAITING_PIN, AWAITING_CONNECTION})
+DECIDING_PHASES: Final = frozenset(
+    {AWAITING_LOGIN, AWAITING_FILE, AWAITING_PIN, AWAITING_CONNECTION}
+)
 """The phases in which a request waits for this node, and no backend has it."""
 
-_WAITS: Final = {AWAITING_PIN: Wait.PIN, AWAITING_CONNECTION: Wait.CONNECTION}
+_TIMED_PHASES: Final = {AWAITING_PIN: Wait.PIN, AWAITING_CONNECTION: Wait.CONNECTION}
 """The phases whose duration the access log shows, each with its kind of wait."""
 
-NEXT: Final[Mapping[RequestPhase, Collection[RequestPhase]]] = MappingProxyType(
+NEXT_PHASES: Final[Mapping[RequestPhase, Collection[RequestPhase]]] = MappingProxyType(
     {
-        IDLE: (AWAITING_RESPONSE, AWAITING_BODY, AWAITING_DOWNLOAD, *DECIDING),
+        IDLE: (AWAITING_RESPONSE, AWAITING_BODY, AWAITING_DOWNLOAD, *DECIDING_PHASES),
         # A request goes back to an earlier phase if a reload has changed its route, and to `IDLE`
         # if another process takes it over.
-        **dict.fromkeys(DECIDING, (AWAITING_RESPONSE, IDLE, AWAITING_BODY, *DECIDING)),
+        **dict.fromkeys(
+            DECIDING_PHASES, (AWAITING_RESPONSE, IDLE, AWAITING_BODY, *DECIDING_PHASES)
+        ),
         AWAITING_BODY: (IDLE,),
         AWAITING_RESPONSE: (IDLE, AWAITING_UPLOAD),
         AWAITING_UPLOAD: (IDLE,),
@@ -171,9 +175,7 @@ class RequestState:
         "_client_facts",
         "_facts_request",
         "_secure",
-        "answered_at",
-        "asked_at",
-        "buffered",
+        "buffered_body",
         "cause",
         "connector",
         "context",
@@ -192,18 +194,20 @@ class RequestState:
         "received_at",
         "received_bytes",
         "request",
+        "response_started_at",
         "retries",
         "route",
         "sent_bytes",
+        "started_at",
         "status",
         "trace",
-        "tried",
+        "tried_backends",
         "waits",
     )
 
     connector: Connector
 
-    reusable_line: AccessLine | None = None
+    reusable_log_line: AccessLine | None = None
     """The access-log line that a tunnel continues; None: it gets a new one. A subclass sets it."""
 
     def __init__(self, context: ListenerContext, client: bytes, *, secure: bool) -> None:
@@ -211,22 +215,22 @@ class RequestState:
         self.peer = client
         self.context = context
         self._secure = secure
-        self.answered_at = self.forwarded_at = context.reactor.now
+        self.response_started_at = self.forwarded_at = context.reactor.now
         self.queue_entry: QueuedRequest | None = None
         self.phase = IDLE
         self.retries: Retries | None = None
-        self.buffered: BufferedRequest | None = None
+        self.buffered_body: BufferedRequest | None = None
         self.sent_bytes = self.status = 0
         self.reset(None, context.reactor.now)
 
     def reset(self, request: RequestHead | None, started_at: float) -> None:
         """Clear the state for a new `request`, which is None if its head could not be parsed."""
         self.request = request
-        self.asked_at = started_at
+        self.started_at = started_at
         self.decision: Decision[Backend] | None = None
         self.received_bytes = 0
         self.received_at = 0.0
-        self.route = NOWHERE
+        self.route = NOT_FOUND_ROUTE
         self.known_variables = NO_VARIABLES
         self.failed_backend = self.message = self.pinned_to = ""
         self.cause: Cause | None = None
@@ -234,7 +238,7 @@ class RequestState:
         self.is_overdue = False
         self.waits: Waits | None = None
         self.trace: TraceParent | None = None
-        self.tried: tuple[str, ...] = ()
+        self.tried_backends: tuple[str, ...] = ()
         self.dispatch: Dispatch[Pool, Backend] | None = None
         self._facts_request: RequestHead | None = None
         """The request for which `_client_facts` caches the result of `client_of`."""
@@ -251,9 +255,9 @@ class RequestState:
         self.route = route
         self.client_of(request)  # Cache this now: a reload may change which proxies are trusted.
         if request_id or user:
-            self.known_variables = self._variables(request, request_id, user)
+            self.known_variables = self._compute_variables(request, request_id, user)
 
-    def take_over_record(
+    def take_over_log_details(
         self, session: KnownSession | None, traceparent: bytes, waits: Waits
     ) -> None:
         """Take over what the fast path has noted for the access log and the trace span."""
@@ -261,29 +265,29 @@ class RequestState:
         self.trace = TraceParent.parse(traceparent)
         if session is not None:
             self.decision = session.decision
-            had_pin = session.counted is Count.PINS_HIT
+            had_pin = session.counter is Count.PINS_HIT
             self.pinned_to = session.backend.configured_backend.name if had_pin else ""
 
-    def reset_unread(self) -> None:
+    def reset_for_invalid_head(self) -> None:
         """Clear the state for a request whose head could not be parsed, and give it an id."""
         self.reset(None, self.context.reactor.now)
-        self.route = self.context.routes.nowhere
+        self.route = self.context.routes.not_found_route
         self.known_variables = RequestVariables(self.peer, b"", new_request_id())
 
     def enter(self, phase: RequestPhase) -> None:
         """Change to `phase`, which ends the wait that is being measured."""
-        assert phase in NEXT[self.phase], f"{phase.name} after {self.phase.name}"
+        assert phase in NEXT_PHASES[self.phase], f"{phase.name} after {self.phase.name}"
         self.phase = phase
         if self.waits is not None:
-            self.wait_for(None)
+            self.switch_wait(None)
 
     def enter_waiting(self, phase: RequestPhase) -> None:
         """Change to `phase`, and measure it if it is a wait for the pin or for a connection."""
         self.enter(phase)
-        if phase in _WAITS:
-            self.wait_for(_WAITS[phase])
+        if phase in _TIMED_PHASES:
+            self.switch_wait(_TIMED_PHASES[phase])
 
-    def wait_for(self, wait: Wait | None) -> Waits:
+    def switch_wait(self, wait: Wait | None) -> Waits:
         """Stop timing the current wait, and begin to time `wait` unless it is None.
 
         This does not block. Return the request's record of waits, which the access log shows.
@@ -293,31 +297,31 @@ class RequestState:
         self.waits.change_to(wait, self.context.reactor.now)
         return self.waits
 
-    def answer_begins(self, status: int, sent_bytes: int) -> None:
+    def note_response_started(self, status: int, sent_bytes: int) -> None:
         """Record that the response has begun, so that the request is not sent again."""
         self.status = status
-        self.answered_at = self.context.reactor.now
+        self.response_started_at = self.context.reactor.now
         self.sent_bytes = sent_bytes
         self.retries = self.dispatch = None
         if self.waits is not None:
-            self.wait_for(None)
+            self.switch_wait(None)
 
-    def answer_has_begun(self, handoff: FastPathResponse) -> None:
+    def take_over_response(self, handoff: FastPathResponse) -> None:
         """Record the status, time and size of a response that the fast path has begun to send."""
         self.status = handoff.status
-        self.answered_at = handoff.answered_at
+        self.response_started_at = handoff.response_at
         self.sent_bytes = handoff.sent_bytes
 
     def free_body(self) -> None:
         """Free the buffered body of the request, if there is one."""
-        buffered = self.buffered
-        self.buffered = None
+        buffered = self.buffered_body
+        self.buffered_body = None
         if buffered is not None:
             buffered.close()
 
     def asked_before(self, at: float) -> bool:
         """Return whether the request arrived no later than `at`, and is still in progress."""
-        return self.phase is not IDLE and self.asked_at <= at
+        return self.phase is not IDLE and self.started_at <= at
 
     # Routes and sessions, under the settings that are in force now
 
@@ -340,14 +344,18 @@ class RequestState:
     def find_route(self, request: RequestHead) -> Route:
         """Return the route of `request`, which need not be the current request yet."""
         routes = self.context.routes
-        if routes.tls_hosts is not None and routes.is_misdirected(request, self.peer):
-            return routes.refusing(421)  # Misdirected Request
-        route = routes.only or routes.find(request)  # A listener's sole route needs no search.
-        if route.is_final:  # It takes every request for its host and path, whoever the client is.
+        if routes.certificate_checks is not None and routes.is_misdirected(request, self.peer):
+            return routes.refusal_route(421)  # Misdirected Request
+        route = routes.sole_route or routes.find(
+            request
+        )  # A listener's sole route needs no search.
+        if (
+            route.is_unconditional
+        ):  # It takes every request for its host and path, whoever the client is.
             return route
         # The result also depends on the client's address and scheme.
         client = self.client_of(request)
-        return routes.answering(request, client=client.address, secure=client.secure)
+        return routes.select_route(request, client=client.address, secure=client.secure)
 
     def current_route(self, request: RequestHead) -> CurrentRoute[Pool]:
         """Return where the settings now send `request`, and whether that differs from `route`."""
@@ -375,7 +383,7 @@ class RequestState:
         """Return the request's `dispatch`, after starting its attempts with `decision`."""
         assert self.route.pool is not None
         dispatch = self.ensure_dispatch()
-        dispatch.follow(self.route.pool, decision)
+        dispatch.start_in_pool(self.route.pool, decision)
         return dispatch
 
     def backend_host(self, request: RequestHead) -> str:
@@ -383,14 +391,14 @@ class RequestState:
         host = host_of(self.route.backend_host or request.host).decode("latin-1")
         return host if _is_dns_name(host) and as_ip(host) is None else ""
 
-    def takes_trailer(self, name: bytes) -> bool:
+    def allows_trailer(self, name: bytes) -> bool:
         """Return whether the backend may get a trailer with the lower-case `name`.
 
         Some servers merge trailers into the header fields, and so into those that the route sets.
         """
         return may_be_request_trailer(name) and not self.route.filters.withholds(name)
 
-    def find_pool(self) -> Pool:
+    def current_pool(self) -> Pool:
         """Return the request's pool, or the pool that has taken its place after a reload."""
         assert self.request is not None
         route = self.find_route(self.request)
@@ -407,36 +415,36 @@ class RequestState:
         elif decision.pin is not None:
             self.context.counters.pins_hit += 1
         self.decision = decision
-        self.pinned_to = decision.earlier_backend
+        self.pinned_to = decision.previous_backend
         self.connector.meter.count(decision)
 
-    def note_issued(self, ids: Mapping[str, bytes]) -> None:
+    def note_issued_ids(self, ids: Mapping[str, bytes]) -> None:
         """Attach the session `ids` that the response issues, so that their pins are renewed too."""
         if self.decision is not None and (pool := self.route.pool) is not None:
-            self.decision = pool.chooser.issued_keys.with_issued(self.decision, ids)
+            self.decision = pool.chooser.issued_keys.with_issued_ids(self.decision, ids)
 
     def renew_session(self, now: float) -> None:
         """Renew the session's pins, because a long response may outlast their idle lifetime."""
         if self.decision is not None and self.request is not None:
-            self.find_pool().chooser.pins.renew(self.decision, now + self.context.table_ahead_s)
+            self.current_pool().chooser.pins.renew(self.decision, now + self.context.table_ahead_s)
 
     def variables(self) -> RequestVariables:
         """Return the request's values for variables in header fields, computed only once."""
         if self.known_variables is NO_VARIABLES and self.request is not None:
-            self.known_variables = self._variables(self.request, b"", b"")
+            self.known_variables = self._compute_variables(self.request, b"", b"")
         return self.known_variables
 
-    def _variables(
+    def _compute_variables(
         self, request: RequestHead, generated_id: bytes, user: bytes
     ) -> RequestVariables:
         """Compute the variables. A trusted proxy's `X-Request-Id` wins over an id of our own."""
         client = self.client_of(request)
-        id_from_proxy = client.is_relayed and request.field(b"x-request-id")
+        id_from_proxy = client.is_via_trusted_proxy and request.field(b"x-request-id")
         request_id = id_from_proxy or generated_id or new_request_id()
         return RequestVariables(client.address, host_of(request.host), request_id, user)
 
     @property
-    def login_proof(self) -> Proof:
+    def login_proof(self) -> LoginProof:
         """The proof of the client's login, for rechecks of access rules; empty without a login."""
         login = self.route.login
         return () if login is None else login.proof_of(self.known_variables.user.decode())
@@ -483,16 +491,16 @@ class RequestState:
 
     def backend_outcome(self) -> BackendOutcome:
         """Return how the request has been served so far, for the statistics of its backend."""
-        started_at = self.asked_at
+        started_at = self.started_at
         if self.waits is not None and self.decision is not None and self.decision.is_shared:
             # The request belongs to a room, which may have moved. Leave out the time that it has
             # waited for the old backend, or a rollout would take the new backend for slow.
-            waited_s = self.waits.took_s[Wait.PIN] + self.waits.at_old_backends_s
-            started_at = min(started_at + waited_s, self.answered_at)
+            waited_s = self.waits.durations_s[Wait.PIN] + self.waits.at_old_backends_s
+            started_at = min(started_at + waited_s, self.response_started_at)
         fields = (
             self.status,
             started_at,
-            self.answered_at,
+            self.response_started_at,
             self.context.reactor.now,
             self.received_bytes,
             self.sent_bytes,
@@ -500,15 +508,15 @@ class RequestState:
         )
         return tuple.__new__(BackendOutcome, fields)  # Faster than the NamedTuple's constructor.
 
-    def note_seen(self) -> None:
+    def note_maybe_processed(self) -> None:
         """Note that a backend may have begun to process the request, but has not responded."""
         self.retries = self.retries or Retries()
-        self.retries.may_have_been_seen = True
+        self.retries.may_have_been_processed = True
 
     @property
-    def may_have_been_seen(self) -> bool:
+    def may_have_been_processed(self) -> bool:
         """Whether any backend may have begun to process the request, without responding."""
-        return self.retries is not None and self.retries.may_have_been_seen
+        return self.retries is not None and self.retries.may_have_been_processed
 
     def timeout_at(self) -> float:
         """Return when the route's `timeout` passes; infinity if the route has none.
@@ -518,23 +526,23 @@ class RequestState:
         if self.route.time_limit is None:
             return math.inf
         excluded_s = 0.0 if self.waits is None else self.waits.at_old_backends_s
-        return self.asked_at + excluded_s + self.route.time_limit.total_s
+        return self.started_at + excluded_s + self.route.time_limit.total_s
 
     def note_room_move(self, backend: Backend) -> None:
         """Note that the request follows its room away from `backend`, which is not a failure."""
         self.retries = self.retries or Retries()
-        self.retries.moves += 1
+        self.retries.room_moves += 1
         self.note_tried(backend.name)
-        self.wait_for(None).at_old_backends_s += self.now - self.forwarded_at
+        self.switch_wait(None).at_old_backends_s += self.now - self.forwarded_at
 
     def note_tried(self, name: str) -> None:
-        """Add a backend to `tried`, unless the previous attempt was there too."""
-        if self.tried[-1:] != (name,):
-            self.tried += (name,)
+        """Add a backend to `tried_backends`, unless the previous attempt was there too."""
+        if self.tried_backends[-1:] != (name,):
+            self.tried_backends += (name,)
 
     # The outcome, its cause and its message
 
-    def note_end(self, cause: Cause) -> None:
+    def note_early_end(self, cause: Cause) -> None:
         """Note for the log why the exchange ends early, unless a cause is known already.
 
         That alone is not a failure: a client that leaves in the middle of a response has been
@@ -549,7 +557,7 @@ class RequestState:
         """
         if self.cause is None or self.outcome is None:
             self.outcome = outcome
-        self.note_end(reasons.cause_of(outcome, has_backend=has_backend))
+        self.note_early_end(reasons.cause_of(outcome, has_backend=has_backend))
 
     def note_error(self, error: DownstreamError | UpstreamError, backend: str = "") -> None:
         """Take the outcome, cause and message from `error`; `backend` is the one at fault."""
@@ -559,17 +567,17 @@ class RequestState:
         # A backend that resets a request is usually taken to have rejected an odd one, such as a
         # scanner's. That does not hold for a real gRPC call or an upgrade.
         is_reset = outcome is Reason.REQUEST_REJECTED and error.status == 502
-        if is_reset and self.request is not None and is_conversation(self.request):
+        if is_reset and self.request is not None and is_full_duplex(self.request):
             outcome = Reason.BACKEND_CLOSED
         self.note_failure(outcome, has_backend=bool(backend))
         if backend:
             self.note_tried(backend)
 
-    def judge_head(self, response: ResponseHead) -> None:
+    def note_grpc_status_in_head(self, response: ResponseHead) -> None:
         """Note a gRPC error in the head of a response, which its HTTP status does not show."""
         self._note_grpc_status(response.field(b"grpc-status"))
 
-    def judge_trailers(self, lines: bytes) -> None:
+    def note_grpc_status_in_trailers(self, lines: bytes) -> None:
         """Note a gRPC error in the trailer `lines` of a response."""
         self._note_grpc_status(reasons.grpc_status_in(lines))
 
@@ -577,7 +585,7 @@ class RequestState:
         """Note the `grpc-status` of the response, if it is an error."""
         if status in reasons.GRPC_ERRORS and self.request is not None:
             # Healthy gRPC servers answer a scanner's GET with INTERNAL or UNKNOWN.
-            is_grpc_call = is_conversation(self.request)
+            is_grpc_call = is_full_duplex(self.request)
             self.outcome = reasons.GRPC_ERRORS[status] if is_grpc_call else Reason.REQUEST_REJECTED
 
     # Hooks by which a subclass changes what `reporting` counts and logs
@@ -586,5 +594,5 @@ class RequestState:
         """Return the label under which an `outcome` other than plain success is counted."""
         return outcome
 
-    def amend_line(self, line: AccessLine, backend: Backend | None) -> None:
+    def amend_log_line(self, line: AccessLine, backend: Backend | None) -> None:
         """Change the request's `line` for the access log, before it is used."""

@@ -6,7 +6,7 @@ migration, it can also maintain the sticky cookie of the proxy that meshlb has r
 
 import time
 
-from meshlb.core.affinity.cookie import without_replacing
+from meshlb.core.affinity.cookie import drop_conflicting_line
 from meshlb.core.protocols.http.response import ResponseHead, date_line
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.exchange.request_state import RequestState
@@ -31,7 +31,7 @@ def head_for_client(
     cookies = cookies and state.known_variables.lines_for(response.status)
     # `may_begin_login` means that the response is a redirect, or sets a cookie of its own.
     if response.may_begin_login and sender is not None:
-        response = with_old_cookie(state, response, sender.backend)
+        response = with_old_proxy_cookie(state, response, sender.backend)
 
     editing_filters = state.route.filters.edit_response
     if editing_filters and state.request is not None and sender is not None:
@@ -39,36 +39,43 @@ def head_for_client(
         for route_filter in editing_filters:
             route_filter.edit_response(state, state.request, edited)
         response = edited.head
-        added_lines = edited.added
+        added_lines = edited.added_lines
 
     if decision is not None:
         if response.may_begin_login:
             # Set the sticky cookie again if it is old. After a login at another site, Chromium
             # sends a cookie without SameSite along with the form only if it is recent.
-            chooser = state.find_pool().chooser
-            state.decision = decision = chooser.cookies.refreshed(decision, state.context.table_now)
+            chooser = state.current_pool().chooser
+            state.decision = decision = chooser.cookies.refresh_for_login(
+                decision, state.context.table_now
+            )
         if decision.cookie is not None:
-            cookies = without_replacing(cookie_lines(state), response.forward) + cookies
+            cookies = (
+                drop_conflicting_line(sticky_cookie_lines(state), response.lines_to_forward)
+                + cookies
+            )
     if cookies:
         # Add Cache-Control if a shared cache might otherwise give these cookies to other clients.
-        added_lines += cookies + response.guard(added_lines)
+        added_lines += cookies + response.cache_control_for_cookie(added_lines)
 
-    if not response.is_dated:
+    if not response.has_date:
         added_lines += date_line(int(time.time()))
     return response, added_lines
 
 
-def cookie_lines(state: RequestState) -> bytes:
+def sticky_cookie_lines(state: RequestState) -> bytes:
     """Return the Set-Cookie lines that keep the client at its backend, if it needs new ones."""
     request = state.request
     decision = state.decision
     if request is None or decision is None or decision.cookie is None:
         return b""
     secure = state.client_of(request).secure
-    return state.find_pool().chooser.cookies.lines(decision, request, secure=secure)
+    return state.current_pool().chooser.cookies.lines(decision, request, secure=secure)
 
 
-def with_old_cookie(state: RequestState, response: ResponseHead, sender: Backend) -> ResponseHead:
+def with_old_proxy_cookie(
+    state: RequestState, response: ResponseHead, sender: Backend
+) -> ResponseHead:
     """Return `response` with the name of `sender` in the replaced proxy's sticky cookie.
 
     The response is unchanged if the pool maintains no such cookie.
@@ -76,4 +83,4 @@ def with_old_cookie(state: RequestState, response: ResponseHead, sender: Backend
     pool = state.route.pool
     if pool is None or (old_proxy_cookie := pool.chooser.old_proxy.cookie) is None:
         return response
-    return response.carrying(old_proxy_cookie.edit_lines(response.forward, sender.name))
+    return response.with_fields(old_proxy_cookie.edit_lines(response.lines_to_forward, sender.name))

@@ -9,17 +9,19 @@ from meshlb.core.affinity.samples import SampledExchange
 from meshlb.core.affinity.session_key import issued_cookies
 from meshlb.model import KeySource
 from meshlb.proxy.exchange.request_state import RequestState
-from meshlb.proxy.route_parts.place import host_of
+from meshlb.proxy.route_parts.host_path import host_of
 
 
 def take_sample(state: RequestState, status: int, lines: bytes) -> None:
     """Sample the exchange of `state`, whose client gets `status` and these field `lines`."""
-    state.connector.samples.charge(state.connector.meter, state.now)  # Schedules the next sample.
+    state.connector.samples.count_sample(
+        state.connector.meter, state.now
+    )  # Schedules the next sample.
     add_sample(state, status, lines, time.monotonic())
 
 
-def add_sample(state: RequestState, status: int, lines: bytes, at: float) -> None:
-    """Queue a sample of the exchange, for which `samples.charge` was called at time `at`."""
+def add_sample(state: RequestState, status: int, lines: bytes, sampled_at: float) -> None:
+    """Queue a sample of the exchange, for which `samples.charge` was called at time `sampled_at`."""
     request = state.request
     decision = state.decision
     pool = state.route.pool
@@ -40,7 +42,7 @@ def add_sample(state: RequestState, status: int, lines: bytes, at: float) -> Non
     is_new_cookie = key_source is KeySource.COOKIE and not (state.pinned_to or request.lb_cookies)
     key = b"" if decision.minted or is_new_cookie else (decision.key or b"")
     sample = sampled_exchange.sample(
-        at,
+        sampled_at,
         pool.name,
         decision.backend.name,
         is_known=bool(state.pinned_to),

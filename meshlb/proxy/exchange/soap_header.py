@@ -9,7 +9,7 @@ from meshlb.core.protocols.http.soap import soap_scanner, with_soap_header
 from meshlb.proxy.exchange.request_state import RequestState
 
 
-def needed_scanner(state: RequestState, request: RequestHead) -> BodyScanner | None:
+def soap_scanner_if_needed(state: RequestState, request: RequestHead) -> BodyScanner | None:
     """Return a scanner for the body's SOAP Header if that may have the session key, or None."""
     for pool in state.find_route(request).pools:
         if pool.chooser.sessions.needs_body(request, state.peer, state.context.table_now):
@@ -29,7 +29,7 @@ class HeldSoapRequest:
     __slots__ = ("_request", "_scanner", "head_bytes")
 
     def __init__(self, request: RequestHead, scanner: BodyScanner, *, head_bytes: int) -> None:
-        """Hold `request` until `scanner`, from `needed_scanner`, has read its Header."""
+        """Hold `request` until `scanner`, from `soap_scanner_if_needed`, has read its Header."""
         self._request = request
         self._scanner = scanner
         self.head_bytes = head_bytes

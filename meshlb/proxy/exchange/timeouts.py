@@ -2,7 +2,7 @@
 
 The client's connection has the timer, and calls these functions. They keep no state, so a request
 that is answered in time pays nothing for them. The C fast path computes the same deadline as
-`due_at`, from its compiled form of the route, and keeps an exchange until then; see
+`deadline_of`, from its compiled form of the route, and keeps an exchange until then; see
 `native/timeouts.h`.
 """
 
@@ -10,9 +10,9 @@ import math
 from typing import Protocol
 
 from meshlb.errors import Cause, DownstreamError, UpstreamError
-from meshlb.outcomes import SILENT_S, WAITED_S, Reason
+from meshlb.outcomes import GAVE_UP_AFTER_S, STILL_WAITING_AFTER_S, Reason
 from meshlb.proxy.buffers.never_buffered import expects_stream
-from meshlb.proxy.context.listener_context import ListenerContext, recheck_s_of
+from meshlb.proxy.context.listener_context import ListenerContext, pool_check_interval_s
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.buffered_response import BufferedResponse
@@ -24,7 +24,7 @@ from meshlb.proxy.exchange.request_state import (
     AWAITING_LOGIN,
     AWAITING_PIN,
     AWAITING_UPLOAD,
-    DECIDING,
+    DECIDING_PHASES,
 )
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.proxy.routing.route import Route
@@ -37,9 +37,9 @@ class TimedExchange(RunningExchange, Protocol):
     """The part of an `Exchange` that its time-outs use."""
 
     upstream: Upstream | None
-    download: BufferedResponse | None
+    buffered_response: BufferedResponse | None
 
-    def is_answering(self) -> bool: ...
+    def is_response_in_progress(self) -> bool: ...
 
     def reject(self, error: DownstreamError) -> None: ...
 
@@ -48,7 +48,7 @@ class TimedExchange(RunningExchange, Protocol):
     def upstream_failed(self, upstream: Upstream, error: UpstreamError) -> None: ...
 
 
-def due_at(exchange: TimedExchange) -> float:
+def deadline_of(exchange: TimedExchange) -> float:
     """Return when the exchange times out, unless it makes progress before then."""
     upstream = exchange.upstream
     connection = exchange.connection
@@ -65,15 +65,15 @@ def due_at(exchange: TimedExchange) -> float:
 
     progress_at = max(connection.progress_at, upstream.progress_at, exchange.state.forwarded_at)
     # A body is in transit, in either direction.
-    if connection.owes_body() or upstream.answering or connection.backlog:
-        return min(progress_at + _longest_pause_s(exchange, upstream), _limit_at(exchange))
+    if connection.is_body_due() or upstream.response_started or connection.backlog:
+        return min(progress_at + _longest_pause_s(exchange, upstream), _route_deadline(exchange))
     # The response's head is due. A route's own time limit replaces the pool's `response_timeout`.
     if exchange.state.route.time_limit is not None:
-        return _limit_at(exchange)
-    return progress_at + exchange.state.find_pool().settings.response_timeout_s
+        return _route_deadline(exchange)
+    return progress_at + exchange.state.current_pool().settings.response_timeout_s
 
 
-def _limit_at(exchange: TimedExchange) -> float:
+def _route_deadline(exchange: TimedExchange) -> float:
     """Return when the route's `timeout` or `try_timeout` ends a request that is at a backend."""
     state = exchange.state
     limit = exchange.state.route.time_limit
@@ -82,17 +82,17 @@ def _limit_at(exchange: TimedExchange) -> float:
     return min(state.timeout_at(), state.forwarded_at + limit.try_s)
 
 
-def _end_at_limit(exchange: TimedExchange, upstream: Upstream) -> None:
+def _end_at_route_deadline(exchange: TimedExchange, upstream: Upstream) -> None:
     """End a request that has exceeded its route's `timeout` or `try_timeout`.
 
     This does not count against the backend's health, because routes with longer time-outs may share
     the backend.
     """
-    response_started = upstream.answering
+    response_started = upstream.response_started
     reason = "the request took longer than the route's `timeout` or `try_timeout`"
     outcome = Reason.BODY_STALLED if response_started else Reason.BACKEND_TIMEOUT
     # The client is to blame if its body is incomplete, and the backend has taken all of it so far.
-    if exchange.connection.owes_body() and not upstream.backlog:
+    if exchange.connection.is_body_due() and not upstream.backlog:
         outcome = Reason.CLIENT_SLOW
     reporting.log_failure(
         exchange.state, UpstreamError(504, reason, outcome=outcome), upstream.backend.name
@@ -115,7 +115,7 @@ def _longest_pause_s(exchange: TimedExchange, upstream: Upstream) -> float:
     if exchange.connection.backlog or state.phase is AWAITING_UPLOAD:
         return idle_s
     stream_s = _stream_timeout_s(exchange) or idle_s
-    if upstream.answering:
+    if upstream.response_started:
         return stream_s
     # The request's body has paused. The backend may be the cause if it has not taken all of it, or
     # if both sides stream at once, as in gRPC.
@@ -142,9 +142,9 @@ def time_out(exchange: TimedExchange) -> None:
         # The client does not read its response, or does not finish its upload.
         exchange.state.note_failure(Reason.CLIENT_SLOW)
         connection.abort()
-    elif exchange.context.reactor.now >= _limit_at(exchange):
-        _end_at_limit(exchange, upstream)
-    elif upstream.answering:
+    elif exchange.context.reactor.now >= _route_deadline(exchange):
+        _end_at_route_deadline(exchange, upstream)
+    elif upstream.response_started:
         has_stream_timeout = _stream_timeout_s(exchange)
         option = "stream_timeout" if has_stream_timeout else "timeouts.idle"
         reason = f"the backend sent nothing for `{option}` in the middle of its response"
@@ -152,7 +152,7 @@ def time_out(exchange: TimedExchange) -> None:
         reporting.log_failure(exchange.state, error, upstream.backend.name)
         exchange.drop_upstream(FAILED)
         connection.abort()
-    elif connection.owes_body() and not (upstream.backlog or upstream.is_full_duplex):
+    elif connection.is_body_due() and not (upstream.backlog or upstream.is_full_duplex):
         # The backend has taken all that the client has sent, so the client is the slow one.
         exchange.reject(DownstreamError(408, "the request body made no progress"))
     else:
@@ -161,23 +161,24 @@ def time_out(exchange: TimedExchange) -> None:
         exchange.upstream_failed(upstream, error)
 
 
-def keep_up(exchange: TimedExchange, now: float) -> None:
+def do_periodic_work(exchange: TimedExchange, now: float) -> None:
     """Do the periodic work for an exchange that is in progress.
 
     Renew its session, note what the backend has acknowledged, and count the request if its client
-    has got nothing for `SILENT_S`.
+    has got nothing for `STILL_WAITING_AFTER_S`.
     """
     upstream = exchange.upstream
-    if upstream is not None or exchange.download is not None:
+    if upstream is not None or exchange.buffered_response is not None:
         exchange.state.renew_session(now)
-        plan_check(exchange, now)
+        schedule_early_check(exchange, now)
     if upstream is not None and not upstream.closed:
         if upstream.backlog:
-            upstream.look_at_delivery()  # Bytes that the backend has acknowledged are progress.
-        if not (upstream.reused or upstream.is_prepared):
+            # Bytes that the backend has acknowledged are progress.
+            upstream.count_acks_as_progress()
+        if not (upstream.reused or upstream.has_socket_options):
             upstream.prepare()  # Turn on TCP keepalive, or a firewall may forget a quiet response.
-    if _kept_waiting_s(exchange, now) >= SILENT_S:
-        reason = Reason.BODY_STALLED if exchange.is_answering() else Reason.STILL_WAITING
+    if _client_wait_s(exchange, now) >= STILL_WAITING_AFTER_S:
+        reason = Reason.BODY_STALLED if exchange.is_response_in_progress() else Reason.STILL_WAITING
         reporting.count_overdue(
             exchange.state, reason, None if upstream is None else upstream.backend
         )
@@ -192,58 +193,58 @@ def renew_in_flight(
     pool.chooser.pins.renew(decision, now + context.table_ahead_s)
     if decision.minted and decision.pin is None:
         return now  # The key of a new cookie has no pin yet, and gets it from a later call.
-    return now + pool.needs.shortest_ttl_s / RENEWALS_PER_TTL
+    return now + pool.summary.shortest_ttl_s / RENEWALS_PER_TTL
 
 
-def count_silence(
+def count_silent_backend(
     context: ListenerContext,
     route: Route,
     session: KnownSession,
     head: bytes,
     response_started: bool,
 ) -> None:
-    """Count an exchange in the C code whose backend has sent nothing for `SILENT_S`."""
+    """Count an exchange in the C code whose backend has sent nothing for `STILL_WAITING_AFTER_S`."""
     # Pauses are normal in a stream that the client has asked for.
     if not (response_started and expects_stream(context.heads.parser.parse(head))):
         reason = Reason.BODY_STALLED if response_started else Reason.STILL_WAITING
         context.listener_counters.count(reason, labels_of(route.pool, session.backend, route.name))
 
 
-def plan_check(exchange: TimedExchange, now: float) -> None:
+def schedule_early_check(exchange: TimedExchange, now: float) -> None:
     """Bring the connection's next check forward, if its regular one would come too late.
 
     That is the case for a short `timeout` of the route, or `response_timeout` or `ttl` of the pool.
     """
-    if (route_deadline := _limit_at(exchange)) < now + exchange.context.recheck_s:
+    if (route_deadline := _route_deadline(exchange)) < now + exchange.context.recheck_s:
         exchange.connection.check_by(max(now, route_deadline))
     pool = exchange.state.route.pool
     if (
         pool is not None
-        and (pool_recheck_s := recheck_s_of(pool.needs)) < exchange.context.recheck_s
+        and (pool_recheck_s := pool_check_interval_s(pool.summary)) < exchange.context.recheck_s
     ):
         exchange.connection.check_by(now + pool_recheck_s)
 
 
-def client_left(exchange: TimedExchange) -> None:
+def on_client_left(exchange: TimedExchange) -> None:
     """Record that the client has left, or can never complete its request."""
-    exchange.state.note_end(Cause.CLIENT_CLOSED)
+    exchange.state.note_early_end(Cause.CLIENT_CLOSED)
     upstream = exchange.upstream
     phase = exchange.state.phase
-    waited_s = _kept_waiting_s(exchange, exchange.context.reactor.now)
-    has_no_backend_yet = phase in DECIDING or phase is AWAITING_BODY
+    waited_s = _client_wait_s(exchange, exchange.context.reactor.now)
+    has_no_backend_yet = phase in DECIDING_PHASES or phase is AWAITING_BODY
     if has_no_backend_yet or (
-        upstream is not None and not upstream.answering
+        upstream is not None and not upstream.response_started
     ):  # No response has begun.
         # A client that leaves very soon did not want an answer; one that has waited has given up.
-        reason = _reason_to_give_up(exchange) if waited_s >= WAITED_S else Reason.CLIENT_LEFT
+        reason = _reason_to_give_up(exchange) if waited_s >= GAVE_UP_AFTER_S else Reason.CLIENT_LEFT
         reporting.finish_unanswered(
             exchange.state, None if upstream is None else upstream.backend, reason
         )
-    elif waited_s >= WAITED_S and exchange.state.outcome is None:
+    elif waited_s >= GAVE_UP_AFTER_S and exchange.state.outcome is None:
         exchange.state.outcome = Reason.BODY_STALLED
 
 
-def _kept_waiting_s(exchange: TimedExchange, now: float) -> float:
+def _client_wait_s(exchange: TimedExchange, now: float) -> float:
     """Return how long the client has been waiting for this node or the backend, without progress.
 
     Return 0 if the client is the slow side, or if it expects pauses.
@@ -255,15 +256,17 @@ def _kept_waiting_s(exchange: TimedExchange, now: float) -> float:
         if state.phase is AWAITING_PIN and any(pool.has_rooms for pool in state.route.pools):
             # When a room (a shared session) moves, its requests are held back on purpose.
             return 0.0
-        return now - state.asked_at if state.phase in DECIDING else 0.0
+        return now - state.started_at if state.phase in DECIDING_PHASES else 0.0
 
-    if connection.backlog or (connection.owes_body() and not upstream.backlog):
+    if connection.backlog or (connection.is_body_due() and not upstream.backlog):
         return 0.0  # The client is slow to read, or to send.
-    has_buffered_response = exchange.download is not None and exchange.download.is_behind
+    has_buffered_response = (
+        exchange.buffered_response is not None and exchange.buffered_response.has_stored_bytes
+    )
     if (
         has_buffered_response
-        or upstream.sends_events
-        or (upstream.answering and expects_stream(state.request))
+        or upstream.is_streaming_events
+        or (upstream.response_started and expects_stream(state.request))
     ):
         return 0.0
 

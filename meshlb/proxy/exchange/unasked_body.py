@@ -4,8 +4,8 @@ This prevents request smuggling. A backend may refuse `Expect: 100-continue`, ex
 keep its connection. It would take the body for the next request, which no route has checked.
 
 Other backends ignore Expect and wait for the body. Silence does not tell the two kinds apart, so a
-silent backend gets the body after `SILENCE_S`. If the body begins like a request, however, the
-request is sent again on another connection, without Expect. That needs an idempotent method,
+silent backend gets the body after `CONTINUE_TIMEOUT_S`. If the body begins like a request, however,
+the request is sent again on another connection, without Expect. That needs an idempotent method,
 because a silent backend may already be acting on the first head.
 """
 
@@ -17,7 +17,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.net.stream import READ_BYTES
 from meshlb.upstream.connections.http1 import Upstream
 
-SILENCE_S: Final = 1.0
+CONTINUE_TIMEOUT_S: Final = 1.0
 """How long a backend has to answer the expectation; curl waits as long."""
 
 HELD_BYTES_MAX: Final = READ_BYTES
@@ -31,7 +31,15 @@ class UnaskedBody:
         held: the part that has arrived and has not been sent.
     """
 
-    __slots__ = ("_due_at", "_is_holding", "_is_whole", "_reactor", "_resend", "_upstream", "held")
+    __slots__ = (
+        "_deadline",
+        "_is_complete",
+        "_is_holding",
+        "_reactor",
+        "_resend",
+        "_upstream",
+        "held",
+    )
 
     def __init__(
         self, reactor: Reactor, upstream: Upstream, resend: Callable[[bytes], None] | None
@@ -45,23 +53,23 @@ class UnaskedBody:
         self._upstream = upstream
         self._resend = resend
         # A server that authenticates the connection (NTLM) answers early, but still reads the body.
-        self._due_at = reactor.now + (0 if upstream.logs_in else SILENCE_S)
+        self._deadline = reactor.now + (0 if upstream.has_connection_auth else CONTINUE_TIMEOUT_S)
         self._is_holding = True
-        self._is_whole = False
+        self._is_complete = False
         self.held = bytearray()
 
     def send(self, chunk: bytes, *, is_last: bool) -> bool:
         """Send or hold a piece of the body. Return False to pause the client."""
         if not self._is_holding:
             return self._upstream.send(chunk)
-        self._is_whole = is_last
+        self._is_complete = is_last
         self.held += chunk
         now = self._reactor.now
         # A complete body that does not mention `HTTP/` need not wait for the backend's answer.
-        may_send = now >= self._due_at or (is_last and b"HTTP/" not in self.held.upper())
-        if may_send and not may_begin_request(self.held, is_whole=is_last):
+        may_send = now >= self._deadline or (is_last and b"HTTP/" not in self.held.upper())
+        if may_send and not may_begin_request(self.held, is_complete=is_last):
             return self._send_held()
-        self._reactor.schedule_exactly(self, max(now, self._due_at))  # Calls `check_deadline`.
+        self._reactor.schedule_exactly(self, max(now, self._deadline))  # Calls `check_deadline`.
         return len(self.held) < HELD_BYTES_MAX and not self._upstream.backlog
 
     def release(self) -> None:
@@ -82,14 +90,14 @@ class UnaskedBody:
         Send the body, unless it might be taken for a request. In that case retry without Expect if
         that is safe, or else go on holding the body.
         """
-        if not may_begin_request(self.held, is_whole=self._is_whole):
+        if not may_begin_request(self.held, is_complete=self._is_complete):
             self.release()
         elif (
             self.held
             and self._resend is not None
-            and not self._upstream.logs_in  # The login would end with its connection.
-            and may_begin_request(self.held, is_whole=True)  # Otherwise further bytes decide.
-            and self._upstream.reset_if_silent()
+            and not self._upstream.has_connection_auth  # The login would end with its connection.
+            and may_begin_request(self.held, is_complete=True)  # Otherwise further bytes decide.
+            and self._upstream.reset_if_unanswered()
         ):
             self._resend(bytes(self.held))
 

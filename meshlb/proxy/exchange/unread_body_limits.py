@@ -12,35 +12,35 @@ LINGER_S: Final = 30.0
 LINGER_BYTES_MAX: Final = 4 << 30
 """The most bytes that are read; a 1 Gbit/s link delivers no more in `LINGER_S`."""
 
-SILENCE_S: Final = 5.0
+LINGER_PAUSE_S: Final = 5.0
 """How long a client may pause within `LINGER_S`, for example because packets were lost."""
 
-PARTING_S: Final = 2.0
+DISCONNECT_WAIT_S: Final = 2.0
 """How long a client may take to send more, or to disconnect, if its request was complete."""
 
 
 class UnreadBodyLimits:
     """The limits on reading and discarding one client's bytes, as in nginx's lingering close."""
 
-    __slots__ = ("_is_missing", "_since", "_taken_bytes")
+    __slots__ = ("_discarded_bytes", "_expects_more", "_started_at")
 
-    def __init__(self, now: float, *, is_missing: bool) -> None:
+    def __init__(self, now: float, *, expects_more: bool) -> None:
         """Begin to count at `now`, on the reactor's clock.
 
         Args:
-            is_missing: a part of the request is still to come.
+            expects_more: a part of the request is still to come.
         """
-        self._since = now
-        self._is_missing = is_missing
-        self._taken_bytes = 0
+        self._started_at = now
+        self._expects_more = expects_more
+        self._discarded_bytes = 0
 
-    def receive(self, size_bytes: int, now: float) -> bool:
+    def count_discarded(self, size_bytes: int, now: float) -> bool:
         """Count bytes that have arrived and are discarded; return False beyond a limit."""
-        self._is_missing = True  # A client that sends anything may send more.
-        self._taken_bytes += size_bytes
-        return self._taken_bytes <= LINGER_BYTES_MAX and now < self._since + LINGER_S
+        self._expects_more = True  # A client that sends anything may send more.
+        self._discarded_bytes += size_bytes
+        return self._discarded_bytes <= LINGER_BYTES_MAX and now < self._started_at + LINGER_S
 
     def due_at(self, progress_at: float) -> float:
         """Return when to stop waiting, if the last bytes arrived at `progress_at`."""
-        silence_s = SILENCE_S if self._is_missing else PARTING_S
-        return min(self._since + LINGER_S, max(self._since, progress_at) + silence_s)
+        silence_s = LINGER_PAUSE_S if self._expects_more else DISCONNECT_WAIT_S
+        return min(self._started_at + LINGER_S, max(self._started_at, progress_at) + silence_s)

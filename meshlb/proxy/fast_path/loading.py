@@ -27,11 +27,11 @@ from types import ModuleType
 
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
-from meshlb.net.tls.channel import TlsChannel, openssl_of_python
-from meshlb.net.tls.openssl import Callbacks
+from meshlb.net.tls.channel import TlsChannel, direct_openssl
+from meshlb.net.tls.openssl import NativeTlsCallbacks
 
 
-def speed_up(reactor: Reactor) -> None:
+def enable_fast_path(reactor: Reactor) -> None:
     """Let ordinary exchanges use the fast path, if it has been compiled."""
     if is_compiled():
         from meshlb.proxy._fast_path import FastPath
@@ -39,23 +39,23 @@ def speed_up(reactor: Reactor) -> None:
         reactor.install_fast_path(FastPath)
 
 
-def speed_up_tls(channel: TlsChannel) -> None:
+def enable_fast_path_for_tls(channel: TlsChannel) -> None:
     """Let the fast path read and write the records of `channel`; see `TlsChannel.records`."""
-    c_module = _with_openssl()
+    c_module = _c_module_with_openssl()
     if c_module is not None:
         channel.records = c_module.TlsRecords(channel.tls, channel.fileno())
 
 
-def tls_callbacks() -> Callbacks | None:
+def tls_callbacks() -> NativeTlsCallbacks | None:
     """Return the C code's OpenSSL callbacks for handshakes; None if it cannot use OpenSSL."""
-    c_module = _with_openssl()
-    return None if c_module is None else Callbacks(*c_module.tls_callbacks())
+    c_module = _c_module_with_openssl()
+    return None if c_module is None else NativeTlsCallbacks(*c_module.tls_callbacks())
 
 
 @cache
-def _with_openssl() -> ModuleType | None:
+def _c_module_with_openssl() -> ModuleType | None:
     """Return the C module, bound to OpenSSL; None if that module or OpenSSL 3 is missing."""
-    openssl = openssl_of_python() if is_compiled() else None
+    openssl = direct_openssl() if is_compiled() else None
     if openssl is None:
         return None
     from meshlb.proxy import _fast_path

@@ -12,10 +12,10 @@ For example, take this route, whose pool is sticky by the application's cookie `
 Its plan has these steps, which `Do` explains:
 
     request     LIMIT_BODY 1048576            from the filter for `max_body`
-                SEND (key template, picks)    from `_send`
+                SEND (key template, picks)    from `_send_steps`
     response    REMOVE (b"server",)           from the filter for `headers`
-    learning    LEARN_IF_COOKIE_SET b"sid"    from `_look_for_session`
-    switching   ASK_IF_COOKIE_SET b"sid"      from `_look_at_switch`
+    learning    LEARN_IF_COOKIE_SET b"sid"    from `_learning_steps`
+    switching   ASK_IF_COOKIE_SET b"sid"      from `_upgrade_steps`
 
 A route that the C code cannot serve has a plan too. Its only step is `LEAVE`, which hands the
 request over to Python.
@@ -26,21 +26,25 @@ from collections.abc import Callable, Iterator, Sequence
 
 from meshlb.config.schema.declarations import options_in_python
 from meshlb.config.schema.route import CONDITIONS
-from meshlb.core.affinity.issued_session_ids import PROTOCOLS, SESSION_STATUS
+from meshlb.core.affinity.issued_session_ids import ISSUING_STATUS, PROTOCOLS
 from meshlb.model import StickyBy
-from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext, recheck_s_of
-from meshlb.proxy.exchange.room_streams import IN_C_S_MAX
-from meshlb.proxy.fast_path import questions
+from meshlb.proxy.context.listener_context import (
+    RECHECK_S_MAX,
+    ListenerContext,
+    pool_check_interval_s,
+)
+from meshlb.proxy.exchange.room_streams import FAST_PATH_AGE_S_MAX
+from meshlb.proxy.fast_path import callbacks
 from meshlb.proxy.filters.cors import PREFLIGHT_FIELDS
 from meshlb.proxy.logs.access_line import TEMPLATES
 from meshlb.proxy.plans.facts import (
-    FINGERPRINT,
+    CERTIFICATE_FINGERPRINT,
     Fact,
     Piece,
     Template,
 )
-from meshlb.proxy.plans.steps import Count, Do, IdPlaces, Plan, Step
-from meshlb.proxy.route_parts.plan_draft import PlanDraft, question
+from meshlb.proxy.plans.steps import Count, Do, IssuedIdLocations, Plan, Step
+from meshlb.proxy.route_parts.plan_draft import PlanDraft, plan_callback
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.pool import Pool
@@ -56,7 +60,11 @@ def plan_of(context: ListenerContext, route: Route) -> Plan:
 
 def _compile(context: ListenerContext, route: Route) -> Plan:
     # Every plan has the conditions, so that the C code can pass a request on to the next route.
-    conditions = None if route.is_final else question(_facts_of_skipping(route), questions.takes)
+    conditions = (
+        None
+        if route.is_unconditional
+        else plan_callback(_skip_decision_facts(route), callbacks.route_accepts)
+    )
     pool = route.pool
     log_template = _log_template(context, route)
 
@@ -67,22 +75,27 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     # Only Python implements one of the options. The plan names it, for operators to see.
     if option := _python_only_option(context, route):
         leave = Step(Do.LEAVE, Count.OPTION)
-        return Plan(conditions=conditions, request=(leave,), obstacle=option)
+        return Plan(conditions=conditions, request=(leave,), python_only_option=option)
 
     # This node responds itself, as with a redirect, so no step is needed for a backend.
-    draft = _draft(context, route)
+    draft = _draft_plan(context, route)
     if not route.pools:
-        return Plan(conditions=conditions, request=tuple(draft.admit), log=log_template)
+        return Plan(conditions=conditions, request=tuple(draft.admission_steps), log=log_template)
 
     # A sticky rule reads the SOAP Header, which is in the body. (A split's pools share their
     # rules.)
     if soap_names := _soap_names(route.pools[0]):
         waits_for_body = route.pools[0].rules[0].by is StickyBy.SOAP
-        draft.admit.insert(0, Step(Do.READ_SOAP, soap_names, waits_for_body))
-    request_steps = (*draft.admit, *draft.request, *draft.count, *_send(context, route))
+        draft.admission_steps.insert(0, Step(Do.READ_SOAP, soap_names, waits_for_body))
+    request_steps = (
+        *draft.admission_steps,
+        *draft.request_steps,
+        *draft.counting_steps,
+        *_send_steps(context, route),
+    )
 
     # The route splits its traffic among several pools. For the response, the C code uses the plan
-    # of the route's copy for the chosen pool; see `Route.versions`.
+    # of the route's copy for the chosen pool; see `Route.split_routes`.
     if pool is None:
         return Plan(conditions=conditions, request=request_steps, log=log_template)
 
@@ -91,15 +104,19 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     return Plan(
         conditions=conditions,
         request=request_steps,
-        response=(*_look_at_response(pool), *draft.inspect, *draft.response),
-        learning=tuple(_look_for_session(pool)),
-        switching=(*_look_at_switch(pool), *draft.switch),
+        response=(
+            *_response_inspection_steps(pool),
+            *draft.inspection_steps,
+            *draft.response_steps,
+        ),
+        learning=tuple(_learning_steps(pool)),
+        switching=(*_upgrade_steps(pool), *draft.upgrade_steps),
         # A route's own time limit replaces the pool's `response_timeout`.
-        response_s=math.inf if route.time_limit else pool.settings.response_timeout_s,
-        limit_s=_limit_s(route),
+        response_timeout_s=math.inf if route.time_limit else pool.settings.response_timeout_s,
+        handoff_after_s=_handoff_after_s(route),
         # After the shorter time-out Python takes over, and may find that the longer one applies.
-        idle_s=min(idle_s, pool.settings.stream_timeout_s or idle_s),
-        recheck_s=min(context.recheck_s, recheck_s_of(pool.needs)),
+        idle_timeout_s=min(idle_s, pool.settings.stream_timeout_s or idle_s),
+        recheck_s=min(context.recheck_s, pool_check_interval_s(pool.summary)),
         log=log_template,
     )
 
@@ -114,21 +131,21 @@ def _log_template(context: ListenerContext, route: Route) -> Template | None:
     return make_template(settings.name, route.name, pool_name, has_user=route.login is not None)
 
 
-def _limit_s(route: Route) -> float:
+def _handoff_after_s(route: Route) -> float:
     """Return the age at which Python takes an exchange of `route` over from the C code."""
     limit_s = route.time_limit.shortest_s if route.time_limit else math.inf
     # A room is a session that many clients share. Only Python can register a long-running exchange
     # as one of the connections of its room.
     has_rooms = any(pool.has_rooms for pool in route.pools)
-    return min(limit_s, IN_C_S_MAX) if has_rooms else limit_s
+    return min(limit_s, FAST_PATH_AGE_S_MAX) if has_rooms else limit_s
 
 
-def _draft(context: ListenerContext, route: Route) -> PlanDraft:
+def _draft_plan(context: ListenerContext, route: Route) -> PlanDraft:
     """Return the steps of the route's filters and of its action."""
     destination = route.split or route.pool
     tracer = context.recorder.tracer
     response_depends_on = [
-        name for route_filter in route.filters.all for name in route_filter.answer_fields
+        name for route_filter in route.filters.all for name in route_filter.own_response_inputs
     ]
     draft = PlanDraft(
         destination=destination,
@@ -136,15 +153,17 @@ def _draft(context: ListenerContext, route: Route) -> PlanDraft:
         session_facts=None
         if destination is None
         else context.cache.decisions.facts[destination].pieces,
-        answer_facts=[
+        local_response_facts=[
             Piece(Fact.METHOD),
             *(Piece(Fact.FIELD, name) for name in response_depends_on),
         ],
     )
     # Hosts differ in the client certificates that they require, so a request must not be for a host
     # with other requirements than the SNI name of its connection.
-    if context.routes.tls_hosts is not None:
-        draft.admit.append(Step(Do.LEAVE_UNLESS, questions.IS_FOR_CONNECTION, Count.OWN_ANSWER))
+    if context.routes.certificate_checks is not None:
+        draft.admission_steps.append(
+            Step(Do.LEAVE_UNLESS, callbacks.IS_HOST_ALLOWED_ON_CONNECTION, Count.OWN_ANSWER)
+        )
     for route_filter in route.filters.all:
         route_filter.plan(draft)
     route.action.plan(draft)
@@ -155,8 +174,8 @@ def _python_only_action(context: ListenerContext, route: Route) -> Count | None:
     """Return the reason for falling back if the route's action needs Python; else None."""
     # A route without settings is built in. Of these, C serves only the 404 for "no route matches".
     if route.settings is None:
-        return None if route is context.routes.nowhere else Count.OWN_ANSWER
-    return route.action.left_to_python
+        return None if route is context.routes.not_found_route else Count.OWN_ANSWER
+    return route.action.fallback_reason
 
 
 def _python_only_option(context: ListenerContext, route: Route) -> str:
@@ -175,7 +194,7 @@ def _python_only_option(context: ListenerContext, route: Route) -> str:
 # The cache key for whether a route accepts a request
 
 
-def _facts_of_skipping(route: Route) -> list[Piece] | None:
+def _skip_decision_facts(route: Route) -> list[Piece] | None:
     """Return the facts that decide whether a request skips `route`; see `skip_reason`.
 
     Return None if they are unknown, so that the result is not cached.
@@ -190,7 +209,7 @@ def _facts_of_skipping(route: Route) -> list[Piece] | None:
 
 
 def _facts_of_conditions(conditions: RouteConditions) -> Iterator[Piece]:
-    if conditions.among or conditions.not_among:
+    if conditions.allowed_networks or conditions.excluded_networks:
         yield Piece(Fact.ADDRESS)
     if conditions.scheme is not None:
         yield Piece(Fact.SCHEME)
@@ -199,10 +218,10 @@ def _facts_of_conditions(conditions: RouteConditions) -> Iterator[Piece]:
     # A CORS preflight also matches by the method that it announces.
     if conditions.cors is not None:
         yield from (Piece(Fact.FIELD, name) for name in PREFLIGHT_FIELDS)
-    yield from _facts_of_fields(conditions.on_fields)
+    yield from _facts_of_fields(conditions.field_conditions)
     for exclusion in conditions.unless:
-        yield from (Piece(Fact.HOST), Piece(Fact.PLACE, exclusion.place.paths))
-        yield from _facts_of_fields(exclusion.on_fields)
+        yield from (Piece(Fact.HOST), Piece(Fact.PLACE, exclusion.host_path.paths))
+        yield from _facts_of_fields(exclusion.field_conditions)
 
 
 def _facts_of_fields(field_conditions: FieldConditions) -> Iterator[Piece]:
@@ -210,7 +229,7 @@ def _facts_of_fields(field_conditions: FieldConditions) -> Iterator[Piece]:
     yield from (Piece(Fact.COOKIE, name) for name, _ in field_conditions.cookies)
     yield from (Piece(Fact.PARAMETER, name.encode()) for name, _ in field_conditions.query)
     if field_conditions.certificate:
-        yield FINGERPRINT
+        yield CERTIFICATE_FINGERPRINT
     # A parameter may also be sent with percent-escapes in its name.
     if field_conditions.query:
         yield Piece(Fact.ESCAPED_PARAMETERS)
@@ -219,29 +238,31 @@ def _facts_of_fields(field_conditions: FieldConditions) -> Iterator[Piece]:
 # The steps that find the backend
 
 
-def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
+def _send_steps(context: ListenerContext, route: Route) -> Iterator[Step]:
     """Yield the last steps for a request, which find its backend and send it there."""
     destination = route.split or route.pools[0]
     session_facts = context.cache.decisions.facts[destination]
     # A session id that a backend has issued, such as Socket.IO's, may outrank the request's
     # cookies.
     if id_rules := route.pools[0].chooser.sessions.id_rules:
-        id_locations = IdPlaces(
+        id_locations = IssuedIdLocations(
             tuple(rule.token for rule in id_rules if rule.by is StickyBy.HEADER),
             tuple(rule.token + b"=" for rule in id_rules if rule.by is StickyBy.QUERY),
-            _has_issued_id_in(route.pools),
+            _issued_id_checker(route.pools),
         )
         yield Step(Do.LOOK_FOR_ID, session_facts.template_with_ids, id_locations)
-    recheck_s = min(_limit_s(route), *(recheck_s_of(pool.needs) for pool in route.pools))
+    recheck_s = min(
+        _handoff_after_s(route), *(pool_check_interval_s(pool.summary) for pool in route.pools)
+    )
     # A short time-out or `ttl` may be due before the connection's next regular check.
     if recheck_s < RECHECK_S_MAX:
         yield Step(Do.CHECK_WITHIN, recheck_s)
     if route.split is not None:
-        yield Step(Do.SPLIT, route.versions)
+        yield Step(Do.SPLIT, route.split_routes)
     yield Step(Do.SEND, session_facts.template, context.cache.picks_of(destination))
 
 
-def _has_issued_id_in(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
+def _issued_id_checker(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
     """Return a function that checks a request line for an id that one of `pools` has issued."""
     if len(pools) == 1:
         return pools[0].connector.learner.has_issued_id_in
@@ -251,16 +272,16 @@ def _has_issued_id_in(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
 # The steps for a response
 
 
-def _look_at_response(pool: Pool) -> Iterator[Step]:
+def _response_inspection_steps(pool: Pool) -> Iterator[Step]:
     """Yield the steps that involve Python in the responses which may affect their session."""
     if pool.chooser.issued_keys.has_protocol_ids:
-        yield Step(Do.WATCH_EVENTS, SESSION_STATUS)
+        yield Step(Do.WATCH_EVENTS, ISSUING_STATUS)
     if any(rule.by is StickyBy.COOKIE for rule in pool.rules):
         yield Step(Do.ASK_IF_LOGIN)
-    yield from _look_for_old_cookie(pool)
+    yield from _old_proxy_cookie_steps(pool)
 
 
-def _look_for_old_cookie(pool: Pool) -> Iterator[Step]:
+def _old_proxy_cookie_steps(pool: Pool) -> Iterator[Step]:
     """Yield a step for the sticky cookie of the proxy that meshlb has replaced, if one is needed.
 
     When a backend sets that cookie, Python may have to write the backend's name into it.
@@ -269,7 +290,7 @@ def _look_for_old_cookie(pool: Pool) -> Iterator[Step]:
         yield Step(Do.ASK_IF_COOKIE_SET, old_cookie.name.lower())
 
 
-def _look_for_session(pool: Pool) -> Iterator[Step]:
+def _learning_steps(pool: Pool) -> Iterator[Step]:
     """Yield the steps that find the responses in which a backend may issue a new session key."""
     issued_keys = pool.chooser.issued_keys
     yield from (Step(Do.LEARN_IF_FIELD, name) for name in issued_keys.key_fields)
@@ -277,7 +298,7 @@ def _look_for_session(pool: Pool) -> Iterator[Step]:
     if issued_keys.has_protocol_ids:
         # `dict.fromkeys` drops duplicate steps, and keeps the order.
         yield from dict.fromkeys(
-            Step(Do.LEARN_IF_TARGET_HAS, protocol.hint, protocol.continues)
+            Step(Do.LEARN_IF_TARGET_HAS, protocol.target_hint, protocol.continuation_parameter)
             for protocol in PROTOCOLS
         )
     if issued_keys.creation_rules:
@@ -291,10 +312,10 @@ def _soap_names(pool: Pool) -> tuple[bytes, ...]:
     return tuple(name.encode() for name in pool.chooser.issued_keys.soap_names)
 
 
-def _look_at_switch(pool: Pool) -> Iterator[Step]:
+def _upgrade_steps(pool: Pool) -> Iterator[Step]:
     """Yield the steps that find a new session key in the fields of a 101 (protocol upgrade)."""
     issued_keys = pool.chooser.issued_keys
     if issued_keys.key_fields:
         yield Step(Do.ASK_IF_FIELD, tuple(issued_keys.key_fields))
     yield from (Step(Do.ASK_IF_COOKIE_SET, name) for name in issued_keys.key_cookies)
-    yield from _look_for_old_cookie(pool)
+    yield from _old_proxy_cookie_steps(pool)

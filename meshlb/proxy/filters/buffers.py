@@ -13,7 +13,7 @@ from meshlb.model import PoolName
 from meshlb.proxy.buffers.never_buffered import (
     BUFFERING_FIELD,
     STREAM_TYPES,
-    is_conversation,
+    is_full_duplex,
     is_stream,
 )
 from meshlb.proxy.filters.filter import Filter, FilteredRequest, Responder
@@ -29,18 +29,18 @@ class Buffers(Filter):
     """Buffers bodies according to the route's options, or else those of its pools.
 
     Attributes:
-        has_requests: whether requests are buffered. On a route with several pools (a split), one
-            pool that buffers is enough, because the body is read before a pool is chosen.
+        buffers_requests: whether requests are buffered. On a route with several pools (a split),
+            one pool that buffers is enough, because the body is read before a pool is chosen.
         response_pools: the pools whose responses are buffered.
         max_body_bytes: the route's limit for request bodies; 0 if it has none.
     """
 
-    has_requests: bool
+    buffers_requests: bool
     response_pools: frozenset[PoolName]
     max_body_bytes: int
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         pool_settings = {name: source.pools[name].settings for name in settings.pools}
         buffers_requests = settings.buffer_requests
         buffers_responses = settings.buffer_responses
@@ -56,7 +56,7 @@ class Buffers(Filter):
             return None
         limit_bytes = settings.max_body_bytes or 0
         return cls(
-            has_requests=buffers_requests,
+            buffers_requests=buffers_requests,
             response_pools=frozenset(response_pools),
             max_body_bytes=limit_bytes,
         )
@@ -67,27 +67,31 @@ class Buffers(Filter):
     def collect_body(self, state: FilteredRequest, request: RequestHead) -> int | None:
         # In an upgrade or an RPC stream, the client may wait for the response before it ends its
         # request, so neither direction is buffered.
-        return self.max_body_bytes if self.has_requests and not is_conversation(request) else None
+        return (
+            self.max_body_bytes if self.buffers_requests and not is_full_duplex(request) else None
+        )
 
     def reads_ahead(
         self, state: FilteredRequest, request: RequestHead, response: ResponseHead | None
     ) -> bool:
-        if not self._has_responses_of(state.destination) or is_conversation(request):
+        if not self._buffers_responses_of(state.destination) or is_full_duplex(request):
             return False
         # The backend of a live stream has to notice that its client reads slowly.
         return response is None or not is_stream(response)
 
-    def _has_responses_of(self, destination: Pool | Split[Pool] | None) -> bool:
+    def _buffers_responses_of(self, destination: Pool | Split[Pool] | None) -> bool:
         return isinstance(destination, Pool) and destination.name in self.response_pools
 
     def plan(self, draft: PlanDraft) -> None:
         """Have the C code, which does not buffer, hand incomplete bodies over to Python."""
-        if self.has_requests:
-            draft.admit.append(Step(Do.LEAVE_UNLESS_WHOLE))
-        if self._has_responses_of(draft.destination):
-            draft.inspect.append(Step(Do.LEAVE_IF_STREAM, STREAM_TYPES, (BUFFERING_FIELD,)))
+        if self.buffers_requests:
+            draft.admission_steps.append(Step(Do.LEAVE_UNLESS_WHOLE))
+        if self._buffers_responses_of(draft.destination):
+            draft.inspection_steps.append(
+                Step(Do.LEAVE_IF_STREAM, STREAM_TYPES, (BUFFERING_FIELD,))
+            )
 
     def explain(self) -> str:
-        if self.has_requests and self.response_pools:
+        if self.buffers_requests and self.response_pools:
             return "buffers requests and responses"
-        return "buffers requests" if self.has_requests else "buffers responses"
+        return "buffers requests" if self.buffers_requests else "buffers responses"

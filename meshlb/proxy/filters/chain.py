@@ -7,7 +7,7 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.model import Address
 from meshlb.proxy.filters.filter import Filter, FilteredRequest, Responder
-from meshlb.proxy.rewriting.body_changes import ChangedBody
+from meshlb.proxy.rewriting.body_changes import BodyEditor
 
 F = TypeVar("F", bound=Filter)
 
@@ -57,7 +57,7 @@ class FilterChain:
 
     def __init__(self, *filters: Filter) -> None:
         self.all = filters
-        for positions, phases in _layout(*map(type, filters)).items():
+        for positions, phases in _phases_by_filter_positions(*map(type, filters)).items():
             # Phases with the same filters share one tuple.
             includes_all = len(positions) == len(filters)
             phase_filters = (
@@ -99,10 +99,10 @@ class FilterChain:
     def backend_head(self, state: FilteredRequest, request: RequestHead) -> bytes:
         """Return the request's head for the backend, with the edits of all filters."""
         request_line = request.line
-        lines = request.forward
+        lines = request.lines_to_forward
         client_lines = state.client_of(request).lines  # `X-Forwarded-For` and the like.
         if not self.edits_requests:
-            return b"%b%b%b%b\r\n" % (request_line, lines, client_lines, request.upgrade_forward)
+            return b"%b%b%b%b\r\n" % (request_line, lines, client_lines, request.upgrade_lines)
 
         if (target := self.backend_target(request.target)) is not request.target:
             request_line = b"%b %b HTTP/1.1\r\n" % (request.method, target)
@@ -111,7 +111,7 @@ class FilterChain:
         lines += client_lines
         for route_filter in self.edit_request:
             lines = route_filter.edit_request(state, request, lines)
-        head = b"%b%b%b\r\n" % (request_line, lines, request.upgrade_forward)
+        head = b"%b%b%b\r\n" % (request_line, lines, request.upgrade_lines)
         for route_filter in self.finish_request:
             head = route_filter.finish_request(state, request, head)
         return head
@@ -120,7 +120,7 @@ class FilterChain:
         """Return whether a client's field with the lower-case `name` is kept from the backend."""
         return any(route_filter.withholds(name) for route_filter in self.all)
 
-    def changed_body(self, request: RequestHead, origin: Address) -> ChangedBody | None:
+    def body_transformer(self, request: RequestHead, origin: Address) -> BodyEditor | None:
         """Return the transformer for the body from the backend at `origin`, or None if none."""
         transformer = None
         # Each transformer feeds that of the next filter, so they are built from last to first.
@@ -128,17 +128,17 @@ class FilterChain:
             transformer = route_filter.change_body(request, origin, transformer)
         return transformer
 
-    def switching_head(
+    def upgrade_response_head(
         self, request: RequestHead, response: ResponseHead, origin: Address
     ) -> ResponseHead:
         """Return the 101 `response` of the backend at `origin` as the client gets it."""
         for route_filter in self.all:
-            response = route_filter.edit_switch(request, response, origin)
+            response = route_filter.edit_upgrade_response(request, response, origin)
         return response
 
 
 @cache
-def _layout(*kinds: type[Filter]) -> dict[tuple[int, ...], list[str]]:
+def _phases_by_filter_positions(*kinds: type[Filter]) -> dict[tuple[int, ...], list[str]]:
     """Return which of the filter classes override which phases.
 
     A key holds indexes into `kinds`. For example, `{(0, 2): ["admit"]}` means that the first and

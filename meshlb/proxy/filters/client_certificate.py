@@ -10,9 +10,15 @@ from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.tls.client_identity import has_certificate
 from meshlb.proxy.actions.fixed_answer import FixedAnswer
 from meshlb.proxy.filters.filter import Filter, Responder
-from meshlb.proxy.plans.facts import VERIFIED
+from meshlb.proxy.plans.facts import CERTIFICATE_VERIFIED
 from meshlb.proxy.plans.steps import Count, Do, Step
-from meshlb.proxy.route_parts.plan_draft import ALWAYS, Decided, PlanDraft, PlanRequest, question
+from meshlb.proxy.route_parts.plan_draft import (
+    ALWAYS_VALID,
+    CallbackResult,
+    PlanDraft,
+    PlanRequest,
+    plan_callback,
+)
 from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.records import dataclass
 
@@ -22,7 +28,7 @@ class ClientCertificate(Filter):
     """Requires that the listener has verified a certificate of the client."""
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         # The filter has no settings, so all routes of the listener share one instance.
         return source.shared(cls, cls) if settings.require_certificate else None
 
@@ -36,16 +42,16 @@ class ClientCertificate(Filter):
 
     def plan(self, draft: PlanDraft) -> None:
         """Have the C code hand clients without a certificate over to Python."""
-        draft.admit.append(Step(Do.LEAVE_UNLESS, _IS_CERTIFIED, Count.LOGIN))
+        draft.admission_steps.append(Step(Do.LEAVE_UNLESS, _HAS_CERTIFICATE, Count.LOGIN))
 
     def explain(self) -> str:
         return "requires a client certificate"
 
 
-def _is_certified(asked: PlanRequest) -> Decided:
-    """Tell the C code whether the client has a certificate; it may cache that for `ALWAYS`."""
-    return ALWAYS, has_certificate(asked.client.address)
+def _decide_has_certificate(plan_request: PlanRequest) -> CallbackResult:
+    """Tell the C code whether the client has a certificate; it may cache that for `ALWAYS_VALID`."""
+    return ALWAYS_VALID, has_certificate(plan_request.client.address)
 
 
-_IS_CERTIFIED: Final = question([VERIFIED], _is_certified)
+_HAS_CERTIFICATE: Final = plan_callback([CERTIFICATE_VERIFIED], _decide_has_certificate)
 """The callback for the C code, whose result is cached by the certificate's verification status."""

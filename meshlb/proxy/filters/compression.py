@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from meshlb.bounded import Memo
 from meshlb.config.schema import RouteSettings
-from meshlb.core.protocols.http.fields import Found, list_items, weights_of
+from meshlb.core.protocols.http.fields import FieldsByName, list_items, weights_of
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.model import Address
@@ -23,27 +23,27 @@ from meshlb.proxy.plans.steps import Do, Step
 from meshlb.proxy.rewriting.body_changes import (
     BODY_FIELDS,
     DECIDING_FIELDS,
-    BodyChange,
-    ChangedBody,
+    BodyEditor,
+    BodyTransform,
 )
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.proxy.route_parts.route_source import RouteSource, has_backends
 from meshlb.records import dataclass
 
-LEAST_BYTES: Final = 1_000
+COMPRESS_BYTES_MIN: Final = 1_000
 """The smallest body that is compressed; a smaller one fits into one packet anyway."""
 
 LEVEL: Final = 1
 """The compression level, as in nginx: higher ones take several times as long to save a few percent.
 """
 
-STATUSES: Final = frozenset((200, 201, 203, 400, 401, 403, 404, 410, 422, 500, 502, 503))
+COMPRESSED_STATUSES: Final = frozenset((200, 201, 203, 400, 401, 403, 404, 410, 422, 500, 502, 503))
 """The statuses that are compressed. 206 is not: its range refers to the uncompressed body."""
 
 GZIP_LIBRARY: Final = "isal.isal_zlib" if importlib.util.find_spec("isal") else "zlib"
 """The module for gzip. ISA-L, from the package `isal`, takes a third of zlib's time."""
 
-_gains = re.compile(
+_is_compressible = re.compile(
     rb"(?i)(?:text/(?!event-stream)|application/(?:[\w.+-]*(?:json|xml|javascript|ecmascript|wasm)\b"
     rb"|x-ndjson|manifest|rtf|vnd\.ms-fontobject)|image/(?:svg\+xml|bmp|x-icon|vnd\.microsoft)"
     rb"|font/(?:ttf|otf|sfnt))"
@@ -56,24 +56,24 @@ class Compression(Filter):
     """Compresses responses for the clients that accept it: the option `compress`."""
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         compresses = source.listener.compress if settings.compress is None else settings.compress
         # The filter has no settings, so all routes of the listener share one instance.
         return source.shared(cls, cls) if compresses and has_backends(settings) else None
 
     def change_body(
-        self, request: RequestHead, origin: Address, then: ChangedBody | None
-    ) -> ChangedBody | None:
+        self, request: RequestHead, origin: Address, then: BodyEditor | None
+    ) -> BodyEditor | None:
         assert then is None, "compression is the last change to a body"
         if request.upgrade:
             return None
-        coding = chosen(request.field(b"accept-encoding"))
+        coding = choose_coding(request.field(b"accept-encoding"))
         # Of the protocol versions, only HTTP/1.1 (`minor` 1) has chunked encoding.
         return CompressedResponse(coding, accepts_chunked=request.minor == 1)
 
     def plan(self, draft: PlanDraft) -> None:
         """Have the C code look up in `_codings` how to compress each response."""
-        draft.inspect.append(Step(Do.COMPRESS, _codings, (DECIDING_FIELDS, BODY_FIELDS)))
+        draft.inspection_steps.append(Step(Do.COMPRESS, _codings, (DECIDING_FIELDS, BODY_FIELDS)))
 
     def explain(self) -> str:
         return "compresses responses"
@@ -85,83 +85,86 @@ def _library(name: str) -> Any:
     return importlib.import_module(name)
 
 
-class CompressorOutput:
+class BodyCompressor:
     """Compresses one body piece by piece, with an object like zlib's `compressobj`."""
 
-    def __init__(self, compressor: Any, flush_mode: int, *, is_held: bool) -> None:
+    def __init__(self, compressor: Any, flush_mode: int, *, may_buffer: bool) -> None:
         """Wrap `compressor`.
 
         Args:
             flush_mode: the mode of `compressor.flush` that emits pending output, but keeps the
                 compressed stream open.
-            is_held: whether output may be held back until more of the body arrives. If not, it is
-                flushed after each piece.
+            may_buffer: whether output may be held back until more of the body arrives. If not, it
+                is flushed after each piece.
         """
         self._compressor = compressor
-        self._flush_block = flush_mode
-        self._is_held = is_held
+        self._flush_mode = flush_mode
+        self._may_buffer = may_buffer
 
     def feed(self, piece: bytes) -> bytes:
         """Compress `piece`, and return the output that can be sent now."""
         if not piece:
             return b""
         compressed: bytes = self._compressor.compress(piece)
-        if self._is_held:
+        if self._may_buffer:
             return compressed
-        flushed: bytes = self._compressor.flush(self._flush_block)
+        flushed: bytes = self._compressor.flush(self._flush_mode)
         return compressed + flushed
 
-    def rest(self) -> bytes:
+    def finish(self) -> bytes:
         """Return the remaining output, once the body has ended."""
         remaining: bytes = self._compressor.flush()
         return remaining
 
 
-def to_gzip(*, is_held: bool, library: str = GZIP_LIBRARY) -> CompressorOutput:
-    """Return a gzip compressor from zlib or a compatible module; see `CompressorOutput`."""
+def gzip_compressor(*, may_buffer: bool, library: str = GZIP_LIBRARY) -> BodyCompressor:
+    """Return a gzip compressor from zlib or a compatible module; see `BodyCompressor`."""
     # Adding 16 to the window size selects the gzip format.
     compressor = _library(library).compressobj(LEVEL, zlib.DEFLATED, 16 + zlib.MAX_WBITS)
-    return CompressorOutput(compressor, zlib.Z_SYNC_FLUSH, is_held=is_held)
+    return BodyCompressor(compressor, zlib.Z_SYNC_FLUSH, may_buffer=may_buffer)
 
 
-def to_zstd(*, is_held: bool) -> CompressorOutput:
-    """Return a Zstandard compressor; see `CompressorOutput`."""
+def zstd_compressor(*, may_buffer: bool) -> BodyCompressor:
+    """Return a Zstandard compressor; see `BodyCompressor`."""
     zstandard = _library("zstandard")
     compressor = zstandard.ZstdCompressor(level=LEVEL).compressobj()
-    return CompressorOutput(compressor, zstandard.COMPRESSOBJ_FLUSH_BLOCK, is_held=is_held)
+    return BodyCompressor(compressor, zstandard.COMPRESSOBJ_FLUSH_BLOCK, may_buffer=may_buffer)
 
 
-def _pack(coding: bytes, body: bytes) -> bytes:
+def _compress(coding: bytes, body: bytes) -> bytes:
     """Compress a complete `body`. For gzip, a single call saves a quarter of the time."""
     if coding == b"gzip":
         compressed: bytes = _library(GZIP_LIBRARY).compress(body, LEVEL, 16 + zlib.MAX_WBITS)
         return compressed
-    compressor = CODINGS[coding](is_held=True)
-    return compressor.feed(body) + compressor.rest()
+    compressor = CODINGS[coding](may_buffer=True)
+    return compressor.feed(body) + compressor.finish()
 
 
-CODINGS: Final[Mapping[bytes, Callable[..., BodyChange]]] = MappingProxyType(
-    {**({b"zstd": to_zstd} if importlib.util.find_spec("zstandard") else {}), b"gzip": to_gzip}
+CODINGS: Final[Mapping[bytes, Callable[..., BodyTransform]]] = MappingProxyType(
+    {
+        **({b"zstd": zstd_compressor} if importlib.util.find_spec("zstandard") else {}),
+        b"gzip": gzip_compressor,
+    }
 )
 """The compressor of each coding by its name, best first."""
 
 
-_chosen: Final[Memo[bytes]] = Memo()
-"""The cache of `chosen`, by the value of `Accept-Encoding`."""
+_chosen_codings: Final[Memo[bytes]] = Memo()
+"""The cache of `choose_coding`, by the value of `Accept-Encoding`."""
 
 
-def chosen(accept_encoding: bytes | None) -> bytes:
+def choose_coding(accept_encoding: bytes | None) -> bytes:
     """Return the coding for a client with this `Accept-Encoding`, or b"" for no compression."""
     if accept_encoding is None:
         return b""
-    best = _chosen.get(accept_encoding)
+    best = _chosen_codings.get(accept_encoding)
     if best is None:
-        best = _choose(accept_encoding)
-        _chosen.keep(accept_encoding, best)
+        best = _best_coding(accept_encoding)
+        _chosen_codings.keep(accept_encoding, best)
     return best
 
 
-def _choose(accept_encoding: bytes) -> bytes:
+def _best_coding(accept_encoding: bytes) -> bytes:
     """Return the coding with the highest q-value; among equals, the first of `CODINGS`."""
     weights = weights_of(accept_encoding)
     wildcard_weight = weights.get(b"*", 0.0)
@@ -169,7 +172,7 @@ def _choose(accept_encoding: bytes) -> bytes:
     return best if weights.get(best, wildcard_weight) > 0 else b""
 
 
-class CompressedResponse(ChangedBody):
+class CompressedResponse(BodyEditor):
     """A response that is compressed if the client accepts that."""
 
     __slots__ = ("_coding",)
@@ -180,24 +183,26 @@ class CompressedResponse(ChangedBody):
         self._coding = coding
 
     @classmethod
-    def behind_head(cls, coding: bytes, has_length: bool, accepts_chunked: bool) -> Self:
+    def for_body(cls, coding: bytes, has_length: bool, accepts_chunked: bool) -> Self:
         """Return the compressor for a body whose head the C code has already written.
 
         `has_length` says whether the backend has sent a `Content-Length`.
         """
         response = cls(coding, accepts_chunked=accepts_chunked)
-        response._change = CODINGS[coding](is_held=has_length)
-        response._is_framed = accepts_chunked
+        response._change = CODINGS[coding](may_buffer=has_length)
+        response._writes_chunks = accepts_chunked
         return response
 
     def pass_on(self, piece: bytes, is_last: bool) -> bytes:
         """Compress `piece`, and return the bytes for the client. The C code calls this."""
-        return self._changed(piece) + self.rest() if is_last else self._changed(piece)
+        return self._transform(piece) + self.finish() if is_last else self._transform(piece)
 
-    def _look_at(self, response: ResponseHead, found: Found) -> tuple[bytes, BodyChange | None]:
+    def _choose_change(
+        self, response: ResponseHead, found: FieldsByName
+    ) -> tuple[bytes, BodyTransform | None]:
         """Return the header lines to add, and a compressor or None if the body is not changed."""
         size_bytes = response.body.length  # Negative if there is no `Content-Length`.
-        if 0 <= size_bytes < LEAST_BYTES:
+        if 0 <= size_bytes < COMPRESS_BYTES_MIN:
             return b"", None
         added_lines = _added_lines(response.status, found, self._coding)
         if not (added_lines and self._coding):
@@ -207,21 +212,21 @@ class CompressedResponse(ChangedBody):
             weak_prefix = b"" if etags[0].startswith(b"W/") else b"W/"
             added_lines += b"ETag: %b%b\r\n" % (weak_prefix, etags[0])
         # A body of unknown length may be a live stream, whose pieces should not wait.
-        return added_lines, CODINGS[self._coding](is_held=size_bytes >= 0)
+        return added_lines, CODINGS[self._coding](may_buffer=size_bytes >= 0)
 
 
 class ResponseCoding(NamedTuple):
-    """Tells the C code how to compress a response of `LEAST_BYTES` or more.
+    """Tells the C code how to compress a response of `COMPRESS_BYTES_MIN` or more.
 
     The C code reads the fields in this order.
     """
 
     lines: bytes
     """The `Content-Encoding` and `Vary` lines, which go in front of the other fields."""
-    pack: Callable[[bytes], bytes] | None
+    compress: Callable[[bytes], bytes] | None
     """Compresses a complete body; None if this client gets the body uncompressed."""
-    begin: Callable[[bool, bool], CompressedResponse]
-    """Creates the compressor for a streamed body; see `CompressedResponse.behind_head`."""
+    start_stream: Callable[[bool, bool], CompressedResponse]
+    """Creates the compressor for a streamed body; see `CompressedResponse.for_body`."""
 
 
 class ResponseCodings(Memo[ResponseCoding | None]):
@@ -241,12 +246,12 @@ class ResponseCodings(Memo[ResponseCoding | None]):
             name, _, value = line.partition(b":")
             fields.setdefault(name.lower(), []).append(value.strip(b" "))
 
-        coding = chosen(accept_encoding)
+        coding = choose_coding(accept_encoding)
         response_coding = None
         if added_lines := _added_lines(int(key[:3]), fields, coding):
-            compress = partial(_pack, coding) if coding else None
+            compress = partial(_compress, coding) if coding else None
             response_coding = ResponseCoding(
-                added_lines, compress, partial(CompressedResponse.behind_head, coding)
+                added_lines, compress, partial(CompressedResponse.for_body, coding)
             )
         self.keep(key, response_coding)
         return response_coding
@@ -255,15 +260,15 @@ class ResponseCodings(Memo[ResponseCoding | None]):
 _codings: Final = ResponseCodings()
 
 
-def _added_lines(status: int, fields: Found, coding: bytes) -> bytes:
+def _added_lines(status: int, fields: FieldsByName, coding: bytes) -> bytes:
     """Return the `Content-Encoding` and `Vary` lines for a response that is large enough.
 
     `fields` has the response's fields by name. If `coding` is empty, only `Vary` is added. The
     result is empty if the response is not suitable for compression.
     """
     if (
-        status not in STATUSES
-        or not _gains(fields.get(b"content-type", [b""])[0])
+        status not in COMPRESSED_STATUSES
+        or not _is_compressible(fields.get(b"content-type", [b""])[0])
         or b"content-encoding" in fields
         or b"no-transform" in _items_of(fields, b"cache-control")
     ):
@@ -273,5 +278,5 @@ def _added_lines(status: int, fields: Found, coding: bytes) -> bytes:
     return b"Content-Encoding: %b\r\n%b" % (coding, vary_line) if coding else vary_line
 
 
-def _items_of(fields: Found, name: bytes) -> list[bytes]:
+def _items_of(fields: FieldsByName, name: bytes) -> list[bytes]:
     return list_items(fields[name]) if name in fields else []

@@ -23,7 +23,7 @@ class CookiePrefix(Filter):
     names: tuple[bytes, ...]
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         old_proxies = (source.pools[name].settings.old_proxy for name in settings.pools)
         names = {
             old_proxy.cookie.encode()
@@ -38,7 +38,7 @@ class CookiePrefix(Filter):
         return lines
 
     def plan(self, draft: PlanDraft) -> None:
-        draft.request.extend(Step(Do.CUT_COOKIE_PREFIX, name) for name in self.names)
+        draft.request_steps.extend(Step(Do.CUT_COOKIE_PREFIX, name) for name in self.names)
 
     def explain(self) -> str:
         return f"removes the server's name from the cookie {b', '.join(self.names).decode()}"

@@ -14,17 +14,23 @@ from meshlb.config.schema.cors import ANY_ORIGIN, CorsSettings
 from meshlb.core.protocols.http.fields import without_fields
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.filters.filter import (
+    AdmissionResult,
     Filter,
     FilteredRequest,
     FilteredResponse,
-    Objection,
+    GetVariables,
     Responder,
-    Variables,
 )
 from meshlb.proxy.plans.facts import Fact, Piece, template
 from meshlb.proxy.plans.steps import Do, Step
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
-from meshlb.proxy.route_parts.plan_draft import ALWAYS, Decided, PlanDraft, PlanRequest, question
+from meshlb.proxy.route_parts.local_response import LocalResponse
+from meshlb.proxy.route_parts.plan_draft import (
+    ALWAYS_VALID,
+    CallbackResult,
+    PlanDraft,
+    PlanRequest,
+    plan_callback,
+)
 from meshlb.proxy.route_parts.route_source import RouteSource
 
 _REQUEST_METHOD: Final = b"access-control-request-method"
@@ -38,39 +44,40 @@ _ALLOW_HEADERS: Final = b"Access-Control-Allow-Headers"
 _VARY: Final = b"Vary: Origin\r\n"
 
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
-_SAFELISTED: Final = ("GET", "HEAD", "POST")
+_SAFELISTED_METHODS: Final = ("GET", "HEAD", "POST")
 """The methods that browsers allow even if the response to a preflight does not list them."""
-_NORMALIZED: Final = frozenset(("DELETE", "GET", "HEAD", "OPTIONS", "POST", "PUT"))
+_NORMALIZED_METHODS: Final = frozenset(("DELETE", "GET", "HEAD", "OPTIONS", "POST", "PUT"))
 """The methods that browsers send in upper case, however a page writes them."""
 
 _first_label = re.compile(rb"(?<=://)[a-z0-9_-]+(?=\.)")
 _split_origin = re.compile(r"(.+)://(.+?)(?::([0-9]+))?").fullmatch
-_is_labels = re.compile(rb"[a-z0-9_.-]+").fullmatch
-_is_site = re.compile(rb"[a-z][a-z0-9+.-]*://[a-z0-9_.:\[\]-]+").fullmatch
-_is_names = re.compile(rb"[\w!#$%&'*+.^`|~, -]+").fullmatch
+_is_host_labels = re.compile(rb"[a-z0-9_.-]+").fullmatch
+_is_valid_origin = re.compile(rb"[a-z][a-z0-9+.-]*://[a-z0-9_.:\[\]-]+").fullmatch
+_is_token_list = re.compile(rb"[\w!#$%&'*+.^`|~, -]+").fullmatch
 
 
 class Cors(Filter):
     """The CORS policy of one route.
 
     Attributes:
-        names: the lower-case names of the response fields that the policy sets or removes.
+        replaced_fields: the lower-case names of the response fields that the policy sets or
+            removes.
         allows_all: whether the origin `*` is allowed, so that every client gets the same fields.
     """
 
     __slots__ = (
-        "_endings",
+        "_common_lines",
+        "_echoed_fields",
         "_headers",
         "_is_exclusive",
-        "_lines",
         "_methods",
         "_origins",
-        "_wildcards",
+        "_subdomain_patterns",
         "allows_all",
-        "names",
+        "replaced_fields",
     )
 
-    answer_fields = (b"origin",)
+    own_response_inputs = (b"origin",)
 
     def __init__(self, settings: CorsSettings) -> None:
         max_age_s = settings.max_age_s
@@ -82,77 +89,86 @@ class Cors(Filter):
             b"Access-Control-Max-Age": "" if max_age_s is None else str(int(max_age_s)),
         }
         nonempty_fields = {name: value.encode() for name, value in all_fields.items() if value}
-        self._lines = b"".join([b"%b: %b\r\n" % field for field in nonempty_fields.items()])
+        self._common_lines = b"".join([b"%b: %b\r\n" % field for field in nonempty_fields.items()])
         """The CORS header lines that are the same for all allowed origins."""
 
         origins = [origin.lower() for origin in settings.origins]
         self._origins = frozenset(each.encode() for each in (*origins, *map(_serialized, origins)))
         self.allows_all = ANY_ORIGIN in settings.origins
-        self._endings = [each.split(b"**") for each in self._origins if b"//**" in each]
+        self._subdomain_patterns = [each.split(b"**") for each in self._origins if b"//**" in each]
         """The text before and after the stars of each origin like `https://**.example.com`."""
 
         self._is_exclusive = settings.exclusive
         """Whether backends may allow nothing beyond this policy, not even to other origins."""
         replaced = all_fields if settings.exclusive else nonempty_fields
-        self.names = tuple(name.lower() for name in (_ALLOW_ORIGIN, *replaced))
+        self.replaced_fields = tuple(name.lower() for name in (_ALLOW_ORIGIN, *replaced))
 
-        self._methods = {each.encode() for each in _spellings((*_SAFELISTED, *settings.methods))}
+        self._methods = {
+            each.encode() for each in _spellings((*_SAFELISTED_METHODS, *settings.methods))
+        }
         self._headers = {each.lower().encode() for each in settings.headers}
-        self._wildcards: dict[bytes, bytes] = {}
+        self._echoed_fields: dict[bytes, bytes] = {}
         """Maps each response field with a `*` to the preflight's field that replaces the `*`."""
         if "*" in settings.methods and settings.credentials:
-            self._wildcards[_ALLOW_METHODS] = b"Access-Control-Request-Method"
+            self._echoed_fields[_ALLOW_METHODS] = b"Access-Control-Request-Method"
         if "*" in settings.headers:
-            self._wildcards[_ALLOW_HEADERS] = b"Access-Control-Request-Headers"
+            self._echoed_fields[_ALLOW_HEADERS] = b"Access-Control-Request-Headers"
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         return None if settings.cors is None else cls(settings.cors)
 
     def for_responder(self, responder: Responder) -> Filter | None:
         """Return this filter, since responses from any source get the CORS fields."""
         return self
 
-    def admit(self, state: FilteredRequest, request: RequestHead) -> Objection:
-        # `edit_answer` adds the CORS fields to this response.
-        return OwnAnswer(204) if self.is_preflight(request) else None
+    def admit(self, state: FilteredRequest, request: RequestHead) -> AdmissionResult:
+        # `edit_own_response` adds the CORS fields to this response.
+        return LocalResponse(204) if self.is_preflight(request) else None
 
     def readmit(
         self, state: FilteredRequest, request: RequestHead, previous: Filter | None
-    ) -> Objection:
-        return OwnAnswer(204, goes_on=False) if self.is_preflight(request) else None
+    ) -> AdmissionResult:
+        return LocalResponse(204, keep_alive=False) if self.is_preflight(request) else None
 
     def edit_response(
         self, state: FilteredRequest, request: RequestHead, response: FilteredResponse
     ) -> None:
         if (head := response.head).status >= 200:
-            response.head = head.carrying(self.without_replaced(head.forward, request))
-            response.added = self.added_to(response.added, request)
+            response.head = head.with_fields(self.without_replaced(head.lines_to_forward, request))
+            response.added_lines = self.with_cors_fields(response.added_lines, request)
 
-    def edit_answer(
-        self, status: int, request: RequestHead | None, variables: Variables, lines: bytes
+    def edit_own_response(
+        self, status: int, request: RequestHead | None, variables: GetVariables, lines: bytes
     ) -> bytes:
-        return lines if request is None else self.added_to(lines, request)
+        return lines if request is None else self.with_cors_fields(lines, request)
 
     def plan(self, draft: PlanDraft) -> None:
         # The C code caches the response to a preflight by these properties of the request.
-        facts = [*draft.answer_facts, *(Piece(Fact.FIELD, name) for name in PREFLIGHT_FIELDS)]
-        draft.admit.append(Step(Do.ANSWER, question(facts, self._which_answer), b"OPTIONS"))
+        facts = [
+            *draft.local_response_facts,
+            *(Piece(Fact.FIELD, name) for name in PREFLIGHT_FIELDS),
+        ]
+        draft.admission_steps.append(
+            Step(Do.ANSWER, plan_callback(facts, self._decide_preflight), b"OPTIONS")
+        )
 
         # To other responses it adds `lines_for` the request's `Origin`. If the backend has sent
         # CORS fields of its own, Python edits the head instead.
         lines_by_origin = Piece(Fact.FIELD, b"origin", self.lines_for, default=self.lines_for(b""))
         lines = template(lines_by_origin.default if self.allows_all else lines_by_origin)
-        draft.response.extend((Step(Do.ASK_IF_FIELD, self.names), Step(Do.ADD, lines)))
+        draft.response_steps.extend(
+            (Step(Do.ASK_IF_FIELD, self.replaced_fields), Step(Do.ADD, lines))
+        )
 
-    def _which_answer(self, asked: PlanRequest) -> Decided:
+    def _decide_preflight(self, plan_request: PlanRequest) -> CallbackResult:
         """Tell the C code how to answer an OPTIONS request; return (cache expiry, response).
 
         The response is None if the request is not a preflight. Python then serves it.
         """
-        if not self.is_preflight(asked.request):
-            return ALWAYS, None
-        return asked.repeated(OwnAnswer(204))
+        if not self.is_preflight(plan_request.request):
+            return ALWAYS_VALID, None
+        return plan_request.prerender(LocalResponse(204))
 
     def explain(self) -> str:
         return f"lets {'all' if self.allows_all else 'some'} other sites read responses (CORS)"
@@ -170,13 +186,13 @@ class Cors(Filter):
                 # `https://*.example.com` matches one label.
                 or _first_label.sub(b"*", origin, count=1) in allowed
                 # `**` alone matches any well-formed origin.
-                or (b"**" in allowed and _is_site(origin) is not None)
+                or (b"**" in allowed and _is_valid_origin(origin) is not None)
                 # `https://**.example.com` matches one or more labels.
                 or any(
                     origin.startswith(scheme)
                     and origin.endswith(suffix)
-                    and _is_labels(origin[len(scheme) :].removesuffix(suffix))
-                    for scheme, suffix in self._endings
+                    and _is_host_labels(origin[len(scheme) :].removesuffix(suffix))
+                    for scheme, suffix in self._subdomain_patterns
                 )
             )
         )
@@ -211,30 +227,30 @@ class Cors(Filter):
         allowed origins.
         """
         if self.allows_all:
-            return b"%b: *\r\n%b" % (_ALLOW_ORIGIN, self._lines)
+            return b"%b: *\r\n%b" % (_ALLOW_ORIGIN, self._common_lines)
         if self._allows(origin):
-            return b"%b: %b\r\n%b%b" % (_ALLOW_ORIGIN, origin, self._lines, _VARY)
+            return b"%b: %b\r\n%b%b" % (_ALLOW_ORIGIN, origin, self._common_lines, _VARY)
         return _VARY
 
     def without_replaced(self, lines: bytes, request: RequestHead) -> bytes:
         """Return the header `lines` of a response without the fields that this policy replaces."""
         replaces = self._is_exclusive or self._allows(_origin_of(request))
-        return without_fields(lines, self.names) if replaces else lines
+        return without_fields(lines, self.replaced_fields) if replaces else lines
 
-    def added_to(self, lines: bytes, request: RequestHead) -> bytes:
+    def with_cors_fields(self, lines: bytes, request: RequestHead) -> bytes:
         """Return the header `lines` of a response with the CORS fields for `request`."""
         cors_lines = self.lines_for(_origin_of(request))
-        if self._wildcards and self.is_preflight(request) and self._allows(_origin_of(request)):
-            cors_lines = self._spelled_out(cors_lines, request)
+        if self._echoed_fields and self.is_preflight(request) and self._allows(_origin_of(request)):
+            cors_lines = self._expand_wildcards(cors_lines, request)
         return self.without_replaced(lines, request) + cors_lines
 
-    def _spelled_out(self, lines: bytes, preflight: RequestHead) -> bytes:
+    def _expand_wildcards(self, lines: bytes, preflight: RequestHead) -> bytes:
         """Return `lines` with the names that `preflight` asks for in place of `*`.
 
         Browsers take `*` literally in requests with credentials, and for `Authorization`.
         """
-        for response_field, request_field in self._wildcards.items():
-            if _is_names(requested_names := preflight.field(request_field.lower()) or b""):
+        for response_field, request_field in self._echoed_fields.items():
+            if _is_token_list(requested_names := preflight.field(request_field.lower()) or b""):
                 lines = without_fields(lines, (response_field.lower(),))
                 lines += b"%b: %b\r\n" % (response_field, requested_names)
             lines += b"Vary: %b\r\n" % request_field
@@ -245,7 +261,7 @@ def _spellings(methods: Iterable[str]) -> Iterator[str]:
     """Yield each spelling in which browsers may send the methods, since case matters to them."""
     for method in methods:
         yield method.upper()
-        if method.upper() not in _NORMALIZED:
+        if method.upper() not in _NORMALIZED_METHODS:
             yield method
 
 

@@ -5,8 +5,8 @@ from typing import Self
 from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.http.error_pages import ErrorPages, find_page
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.proxy.filters.filter import Filter, Responder, Variables
-from meshlb.proxy.route_parts.own_answer import Page
+from meshlb.proxy.filters.filter import Filter, GetVariables, Responder
+from meshlb.proxy.route_parts.local_response import Page
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.records import dataclass
@@ -19,10 +19,10 @@ class ErrorPage(Filter):
 
     levels: tuple[ErrorPages, ...]
 
-    answer_fields = (b"accept",)
+    own_response_inputs = (b"accept",)
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if not (levels := source.error_pages_of(settings)):
             return None
         # Routes without pages of their own share one instance.
@@ -33,7 +33,7 @@ class ErrorPage(Filter):
         return self
 
     def error_page(
-        self, status: int, request: RequestHead | None, variables: Variables, pool: Pool | None
+        self, status: int, request: RequestHead | None, variables: GetVariables, pool: Pool | None
     ) -> Page | None:
         page = find_page(
             self.levels,

@@ -30,8 +30,8 @@ from meshlb.model import Address
 from meshlb.net.reactor import Reactor
 from meshlb.outcomes import Reason
 from meshlb.proxy.logs.failure_log import FailureLog
-from meshlb.proxy.rewriting.body_changes import ChangedBody
-from meshlb.proxy.route_parts.own_answer import OwnAnswer, Page
+from meshlb.proxy.rewriting.body_changes import BodyEditor
+from meshlb.proxy.route_parts.local_response import LocalResponse, Page
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.proxy.traces.tracers import Tracer
@@ -39,7 +39,7 @@ from meshlb.records import dataclass
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 from meshlb.upstream.pool import Pool
 
-Variables = Callable[[], RequestVariables]
+GetVariables = Callable[[], RequestVariables]
 """Returns the request's values for placeholders, which are computed only if they are needed."""
 
 
@@ -109,14 +109,14 @@ class WaitingClient(NamedTuple):
     hand_over: Callable[[Upstream, Pool], None]
 
 
-Deferred = Callable[[WaitingClient], Awaitable[OwnAnswer | bool]]
+DeferredAdmission = Callable[[WaitingClient], Awaitable[LocalResponse | bool]]
 """A coroutine function that decides whether a request is admitted.
 
 It returns a response for this node to send, True if the request may continue, or False if the
 client already has a response or has disconnected.
 """
 
-Objection = OwnAnswer | Deferred | None
+AdmissionResult = LocalResponse | DeferredAdmission | None
 """The result of `Filter.admit`: a response to send, a decision to await, or None to admit."""
 
 
@@ -135,20 +135,20 @@ class Filter(ABC):
     """One thing that a route does to its requests or responses.
 
     Attributes:
-        answer_fields: the lower-case names of the request's fields that `error_page` and
-            `edit_answer` read. The C code caches this node's own responses by their values.
-        follows_request: whether the filter still applies to a request that a reload moves to a
+        own_response_inputs: the lower-case names of the request's fields that `error_page` and
+            `edit_own_response` read. The C code caches this node's own responses by their values.
+        survives_rerouting: whether the filter still applies to a request that a reload moves to a
             route without such a filter.
     """
 
     __slots__ = ()
 
-    answer_fields: ClassVar[tuple[bytes, ...]] = ()
-    follows_request: ClassVar[bool] = False
+    own_response_inputs: ClassVar[tuple[bytes, ...]] = ()
+    survives_rerouting: ClassVar[bool] = False
 
     @classmethod
     @abstractmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         """Return the filter for a route, or None if the route does not need it.
 
         `source` has what the listener's routes have in common, such as its settings and the pools.
@@ -174,13 +174,13 @@ class Filter(ABC):
 
     # 1. The request arrives
 
-    def admit(self, state: FilteredRequest, request: RequestHead) -> Objection:
+    def admit(self, state: FilteredRequest, request: RequestHead) -> AdmissionResult:
         """Decide whether `request` continues to the next filter, and finally to the action."""
         return None
 
     def readmit(
         self, state: FilteredRequest, request: RequestHead, previous: "Filter | None"
-    ) -> Objection:
+    ) -> AdmissionResult:
         """Decide again on an admitted request that a reload has moved to this filter's route.
 
         `previous` is the filter of the same class on the request's previous route, if it had one.
@@ -196,7 +196,7 @@ class Filter(ABC):
         """Whether `admit` may run again after a hot upgrade hands the request to a new process."""
         return True
 
-    def admit_body(self, size_bytes: int) -> OwnAnswer | None:
+    def admit_body(self, size_bytes: int) -> LocalResponse | None:
         """Return the refusal of a request whose body has grown to this size, or None."""
         return None
 
@@ -244,8 +244,8 @@ class Filter(ABC):
         return 0.0
 
     def change_body(
-        self, request: RequestHead, origin: Address, then: ChangedBody | None
-    ) -> ChangedBody | None:
+        self, request: RequestHead, origin: Address, then: BodyEditor | None
+    ) -> BodyEditor | None:
         """Return a transformer for the response's body, which passes its output on to `then`.
 
         `then` is the transformer of the later filters, if they have one. A filter that leaves the
@@ -269,7 +269,7 @@ class Filter(ABC):
         """
         return False
 
-    def edit_switch(
+    def edit_upgrade_response(
         self, request: RequestHead, response: ResponseHead, origin: Address
     ) -> ResponseHead:
         """Edit a 101 (Switching Protocols) `response`, and return the result."""
@@ -278,13 +278,13 @@ class Filter(ABC):
     # 4. Or this node responds itself; `request` is None if its head could not be parsed.
 
     def error_page(
-        self, status: int, request: RequestHead | None, variables: Variables, pool: Pool | None
+        self, status: int, request: RequestHead | None, variables: GetVariables, pool: Pool | None
     ) -> Page | None:
         """Return the body for this node's own response, or None to leave it to the next filter."""
         return None
 
-    def edit_answer(
-        self, status: int, request: RequestHead | None, variables: Variables, lines: bytes
+    def edit_own_response(
+        self, status: int, request: RequestHead | None, variables: GetVariables, lines: bytes
     ) -> bytes:
         """Edit the header `lines` of this node's own response."""
         return lines
@@ -298,10 +298,10 @@ class FilteredResponse:
         head: may be shared with other requests, so a filter replaces it instead of changing it.
         body: the first part of the body.
         origin: the address of the backend.
-        added: header lines that are added to `head` for this client only.
+        added_lines: header lines that are added to `head` for this client only.
     """
 
     head: ResponseHead
     body: bytes
     origin: Address
-    added: bytes = b""
+    added_lines: bytes = b""

@@ -12,8 +12,8 @@ from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.http.forwarded import ClientFacts
 from meshlb.core.protocols.http.public_host import (
     HostPatterns,
-    judged_host,
-    stated_host,
+    host_for_login,
+    trusted_forwarded_host,
     with_forwarded_host,
 )
 from meshlb.core.protocols.http.request import RequestHead
@@ -30,20 +30,20 @@ class ForwardedHost(Filter):
     choose_host: Callable[[ClientFacts, bytes, HostPatterns], bytes]
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if not source.listener.trusted_proxies:
             # Only trusted proxies can state a host.
             return None
         if settings.auth is not None:
-            return cls(judged_host)  # The host that is reported to the login service.
+            return cls(host_for_login)  # The host that is reported to the login service.
         if not source.login_pools.isdisjoint(settings.pools):
             # The route leads to a login service. Keep the host that the outermost trusted proxy has
             # stated: that proxy may be asking the service about a host of its own.
-            return cls(stated_host)
+            return cls(trusted_forwarded_host)
         return None
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
-        if not request.forwarded:
+        if not request.forwarding_headers:
             return lines
         host = self.choose_host(state.client_of(request), request.host, state.host_patterns_of)
         return with_forwarded_host(lines, host)

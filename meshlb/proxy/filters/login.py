@@ -9,26 +9,30 @@ from typing import Self
 
 from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.http.fields import filter_fields
-from meshlb.core.protocols.http.public_host import judged_host, with_forwarded_host, with_same_host
+from meshlb.core.protocols.http.public_host import (
+    host_for_login,
+    with_consistent_forwarded_host,
+    with_forwarded_host,
+)
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import UpstreamError
 from meshlb.outcomes import Reason
-from meshlb.proxy.filters.filter import Filter, FilteredRequest, Objection, WaitingClient
-from meshlb.proxy.filters.prefix import target_below
+from meshlb.proxy.filters.filter import AdmissionResult, Filter, FilteredRequest, WaitingClient
+from meshlb.proxy.filters.prefix import target_without_prefix
 from meshlb.proxy.filters.tracing import with_trace
 from meshlb.proxy.logins.login_settings import login_of
 from meshlb.proxy.logins.route_login import LoginDecision, LoginRequest, PasswordLogin, RouteLogin
 from meshlb.proxy.plans.facts import Fact, Piece
 from meshlb.proxy.plans.steps import Do, Step
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
-from meshlb.proxy.route_parts.place import WHOLE_SITE
+from meshlb.proxy.route_parts.host_path import ASTERISK_TARGET
+from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.proxy.route_parts.plan_draft import (
-    ALWAYS,
-    ONCE,
-    Decided,
+    ALWAYS_VALID,
+    NOT_CACHED,
+    CallbackResult,
     PlanDraft,
     PlanRequest,
-    question,
+    plan_callback,
 )
 from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.records import dataclass
@@ -41,7 +45,7 @@ class Login(Filter):
     login: RouteLogin
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if settings.users_file is None and settings.auth is None:
             return None
         listener_headers = source.listener.headers
@@ -49,47 +53,51 @@ class Login(Filter):
             login_of(settings, listener_headers, source.pools, source.users, source.identity_fields)
         )
 
-    def admit(self, state: FilteredRequest, request: RequestHead) -> Objection:
+    def admit(self, state: FilteredRequest, request: RequestHead) -> AdmissionResult:
         # If the login has no cached decision, the request waits for one in a task.
-        decision = self.login.recall(request)
-        return partial(self._ask, state, request) if decision is None else _apply(decision, state)
+        decision = self.login.cached_decision(request)
+        return (
+            partial(self._await_decision, state, request)
+            if decision is None
+            else _apply_decision(decision, state)
+        )
 
-    async def _ask(
+    async def _await_decision(
         self, state: FilteredRequest, request: RequestHead, waiting: WaitingClient
-    ) -> OwnAnswer | bool:
+    ) -> LocalResponse | bool:
         """Wait for the login's decision on `request`.
 
         Return the refusal to send, True if the request is admitted, or False if the client already
         has a response or has disconnected.
         """
         client = state.client_of(request)
-        host = judged_host(client, request.host, state.host_patterns_of)
+        host = host_for_login(client, request.host, state.host_patterns_of)
         decision = await self.login.decide(
             LoginRequest(
                 request=request,
                 client=client.address,
                 host=host,
-                lines=with_forwarded_host(client.lines, host),
+                forwarding_lines=with_forwarded_host(client.lines, host),
                 secure=client.secure,
                 variables=state.variables(),
                 fd=waiting.fd,
                 address_pair=waiting.address_pair,
                 table_now=lambda: state.table_now,
                 scheduler=waiting.reactor.scheduler,
-                asker=waiting.receiver,
+                client_exchange=waiting.receiver,
                 hand_over=waiting.hand_over,
-                traced=partial(with_trace, state, request),
+                add_traceparent=partial(with_trace, state, request),
             )
         )
         waiting.reactor.update_time()  # Time has passed during the wait.
         # None means that the login service's own response is being forwarded to the client.
         if decision is None or waiting.receiver.closed:
             return False
-        return _apply(decision, state) or True
+        return _apply_decision(decision, state) or True
 
     def readmit(
         self, state: FilteredRequest, request: RequestHead, previous: Filter | None
-    ) -> Objection:
+    ) -> AdmissionResult:
         is_still_admitted = self.login.adopt(
             previous.login if isinstance(previous, Login) else None
         )
@@ -97,7 +105,7 @@ class Login(Filter):
 
     def revoke(self, state: FilteredRequest) -> None:
         """Forget the login's user and header fields, by applying an empty decision."""
-        _apply(LoginDecision(), state)
+        _apply_decision(LoginDecision(), state)
 
     @property
     def may_admit_again(self) -> bool:
@@ -106,18 +114,18 @@ class Login(Filter):
 
     def edit_target(self, target: bytes) -> bytes | None:
         """Give the backend the normalised path, which is the one that the login has checked."""
-        # `WHOLE_SITE` is the target of `OPTIONS *`, which has no path.
-        is_path_checked = self.login.judges_paths and target != WHOLE_SITE
-        return target_below(b"", target) if is_path_checked else None
+        # `ASTERISK_TARGET` is the target of `OPTIONS *`, which has no path.
+        is_path_checked = self.login.checks_paths and target != ASTERISK_TARGET
+        return target_without_prefix(b"", target) if is_path_checked else None
 
     def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:
         return filter_fields(lines, self.login.withholds)
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
-        if self.login.judges_paths and request.forwarded:
+        if self.login.checks_paths and request.forwarding_headers:
             # The backend must serve the host that the service has checked, so `Forwarded` may not
             # name another one than `X-Forwarded-Host`.
-            lines = with_same_host(lines)
+            lines = with_consistent_forwarded_host(lines)
         return lines + state.known_variables.request_lines
 
     def withholds(self, name: bytes) -> bool:
@@ -125,26 +133,26 @@ class Login(Filter):
 
     def plan(self, draft: PlanDraft) -> None:
         """Have the C code cache the user's name by the value of `Authorization`."""
-        ask_for_user = question([Piece(Fact.FIELD, b"authorization")], self._which_user)
-        draft.admit.append(Step(Do.LOG_IN, ask_for_user))
+        ask_for_user = plan_callback([Piece(Fact.FIELD, b"authorization")], self._decide_user)
+        draft.admission_steps.append(Step(Do.LOG_IN, ask_for_user))
 
-    def _which_user(self, asked: PlanRequest) -> Decided:
+    def _decide_user(self, plan_request: PlanRequest) -> CallbackResult:
         """Tell the C code who has logged in; return (cache expiry, user name).
 
         The name is None if the password is wrong or the login has yet to decide. That result is not
-        cached (`ONCE`), and Python serves the request.
+        cached (`NOT_CACHED`), and Python serves the request.
         """
-        decision = self.login.recall(asked.request)
+        decision = self.login.cached_decision(plan_request.request)
         if decision is None or decision.status:
-            return ONCE, None
-        return ALWAYS, decision.user.encode()
+            return NOT_CACHED, None
+        return ALWAYS_VALID, decision.user.encode()
 
     def explain(self) -> str:
         checks_password = isinstance(self.login, PasswordLogin)
         return "requires a user name and password" if checks_password else "asks a login service"
 
 
-def _apply(decision: LoginDecision, state: FilteredRequest) -> OwnAnswer | None:
+def _apply_decision(decision: LoginDecision, state: FilteredRequest) -> LocalResponse | None:
     """Store the fields that `decision` adds, log its error, and return its refusal, if any."""
     state.known_variables = replace(
         state.variables(),
@@ -157,7 +165,7 @@ def _apply(decision: LoginDecision, state: FilteredRequest) -> OwnAnswer | None:
         state.note_failure(Reason.LOGIN_UNAVAILABLE)
     if decision.error is not None:
         state.note_error(decision.error)
-        state.failure_log.about_request(decision.error, state.peer, "", now=state.now)
+        state.failure_log.log_failed_request(decision.error, state.peer, "", now=state.now)
     if not decision.status:
         return None
-    return OwnAnswer(decision.status, location=decision.location, goes_on=False)
+    return LocalResponse(decision.status, location=decision.location, keep_alive=False)

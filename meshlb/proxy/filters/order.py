@@ -62,7 +62,7 @@ FILTERS: Final[tuple[type[Filter], ...]] = (
     Compression,
 )
 
-_MAKERS: Final = tuple(kind.of for kind in FILTERS)
+_FACTORIES: Final = tuple(kind.for_route for kind in FILTERS)
 
 
 def filters_of(settings: RouteSettings, source: RouteSource) -> FilterChain:
@@ -70,13 +70,13 @@ def filters_of(settings: RouteSettings, source: RouteSource) -> FilterChain:
     filters = tuple(
         [
             route_filter
-            for factory in _MAKERS
+            for factory in _FACTORIES
             if (route_filter := factory(settings, source)) is not None
         ]
     )
     return source.shared(filters, FilterChain, *filters) if filters else NO_FILTERS
 
 
-def in_order(*filters: Filter | None) -> FilterChain:
+def ordered_chain(*filters: Filter | None) -> FilterChain:
     """Return a chain of `filters`, sorted by `FILTERS`. Any that are None are left out."""
     return FilterChain(*sorted(filter(None, filters), key=lambda each: FILTERS.index(type(each))))

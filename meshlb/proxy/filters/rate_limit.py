@@ -6,9 +6,9 @@ its rate and burst.
 
 Requests that Python serves pass `admit`. The C fast path counts its requests itself, and `plan`
 gives it two callbacks: one for a request's key, and one for the 429 response. A callback returns a
-`Decided`, the pair (expiry, result). The C code caches the result by the properties of the request
-that it depends on, which are called facts. The expiry is a time, `ALWAYS` (the result never
-expires) or `ONCE` (it is not cached).
+`CallbackResult`, the pair (expiry, result). The C code caches the result by the properties of the
+request that it depends on, which are called facts. The expiry is a time, `ALWAYS_VALID` (the result
+never expires) or `NOT_CACHED` (it is not cached).
 
 For example, a limit by the header `X-Key` has two facts: that header and the client's address.
 Python hashes the header once, and C counts further requests with the same facts on its own.
@@ -27,18 +27,18 @@ from meshlb.core.load.rate_limits import Limit, LimitPlan, Limits
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.model import StickyBy
 from meshlb.net.connection_rate import key_of_address, limit_id_of
-from meshlb.proxy.filters.filter import Filter, FilteredRequest, Objection
+from meshlb.proxy.filters.filter import AdmissionResult, Filter, FilteredRequest
 from meshlb.proxy.plans.facts import Fact, Piece, fact_of_rule
 from meshlb.proxy.plans.steps import Do, Step
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
-from meshlb.proxy.route_parts.place import name_of
+from meshlb.proxy.route_parts.host_path import route_name_of
+from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.proxy.route_parts.plan_draft import (
-    ALWAYS,
-    ONCE,
-    Decided,
+    ALWAYS_VALID,
+    NOT_CACHED,
+    CallbackResult,
     PlanDraft,
     PlanRequest,
-    question,
+    plan_callback,
 )
 from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.upstream.pool import Pool
@@ -50,7 +50,7 @@ RETRY_AFTER_S_MAX: Final = 86_400
 class RateLimit(Filter):
     """Counts the requests that are on their way to a pool, and refuses those beyond `limit`."""
 
-    __slots__ = ("_header", "_params", "_route", "limit")
+    __slots__ = ("_header_rule", "_params", "_route", "limit")
 
     def __init__(self, limit: Limit, settings: RouteSettings) -> None:
         """Count with `limit`, for the route with these `settings`."""
@@ -58,25 +58,25 @@ class RateLimit(Filter):
         self.limit = limit
         self._route = settings
         self._params = settings.limit
-        self._header: KeyRule | None = None
+        self._header_rule: KeyRule | None = None
         """The rule by which the header's value is hashed; None unless the limit is by a header."""
         if self._params.by == "header":
-            self._header = KeyRule(StickyBy.HEADER, self._params.name or "", 0.0)
+            self._header_rule = KeyRule(StickyBy.HEADER, self._params.name or "", 0.0)
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if settings.limit is None:
             return None
         return cls(counter_of(settings, source.limits), settings)
 
-    def admit(self, state: FilteredRequest, request: RequestHead) -> Objection:
+    def admit(self, state: FilteredRequest, request: RequestHead) -> AdmissionResult:
         if (destination := state.destination) is None:
             # A request that this node answers itself is not limited.
             return None
         key = self._key_of(destination, request, state.client_of(request).address, state.table_now)
         if self.limit.admit(key, state.now):
             return None
-        return too_many(name_of(self._route), self.limit.wait_s(key, state.now))
+        return too_many_requests(route_name_of(self._route), self.limit.wait_s(key, state.now))
 
     def _key_of(
         self, destination: Pool | Split[Pool], request: RequestHead, client: bytes, table_now: float
@@ -86,10 +86,12 @@ class RateLimit(Filter):
         That is the hash of a header's value or of the session id, or else the client's address.
         """
         key: bytes | None = None
-        if self._header is not None:
-            value = request.field(self._header.token)
+        if self._header_rule is not None:
+            value = request.field(self._header_rule.token)
             key = (
-                _first_pool(destination).chooser.hasher.hash(self._header, value) if value else None
+                _first_pool(destination).chooser.hasher.hash(self._header_rule, value)
+                if value
+                else None
             )
         elif self._params.by == "session":
             key = _session_key(destination, request, client, table_now)
@@ -102,10 +104,10 @@ class RateLimit(Filter):
         key_facts = self._facts_of_key(destination, draft.session_facts)
         refusal_facts = None
         if key_facts is not None:
-            refusal_facts = [*key_facts, *draft.answer_facts]
-        ask_for_refusal = question(refusal_facts, partial(self._decide_refusal, destination))
-        ask_for_key = question(key_facts, partial(self._decide_key, destination))
-        draft.count.append(Step(Do.LIMIT_RATE, ask_for_key, (self.limit, ask_for_refusal)))
+            refusal_facts = [*key_facts, *draft.local_response_facts]
+        ask_for_refusal = plan_callback(refusal_facts, partial(self._decide_refusal, destination))
+        ask_for_key = plan_callback(key_facts, partial(self._decide_key, destination))
+        draft.counting_steps.append(Step(Do.LIMIT_RATE, ask_for_key, (self.limit, ask_for_refusal)))
 
     def _facts_of_key(
         self, destination: Pool | Split[Pool], session_facts: Sequence[Piece] | None
@@ -118,8 +120,8 @@ class RateLimit(Filter):
         address = Piece(Fact.ADDRESS)  # Every kind of key falls back to the address.
         if self._params.by == "client":
             return [address]
-        if self._header is not None:
-            return [Piece(Fact.FIELD, self._header.token), address]
+        if self._header_rule is not None:
+            return [Piece(Fact.FIELD, self._header_rule.token), address]
         if self._params.by != "session" or session_facts is None:
             return None
         if not session_facts:  # No part of a request can name a session.
@@ -129,36 +131,42 @@ class RateLimit(Filter):
         id_facts = filter(None, map(fact_of_rule, id_rules))
         return [*session_facts, *id_facts, address]
 
-    def _decide_key(self, destination: Pool | Split[Pool], asked: PlanRequest) -> Decided:
+    def _decide_key(
+        self, destination: Pool | Split[Pool], plan_request: PlanRequest
+    ) -> CallbackResult:
         """Return (expiry in the cache, the key under which a request is counted)."""
-        client = asked.client.address
-        key = self._key_of(destination, asked.request, client, asked.table_now)
+        client = plan_request.client.address
+        key = self._key_of(destination, plan_request.request, client, plan_request.table_now)
         if self._params.by != "session":
-            return ALWAYS, key
+            return ALWAYS_VALID, key
 
         pool = _first_pool(destination)
-        if pool.chooser.sessions.ids_in(asked.request):
+        if pool.chooser.sessions.ids_in(plan_request.request):
             # Whether a backend's session id takes precedence over a cookie depends on the id's
             # entry in the stick table, which can change.
-            return ONCE, key
+            return NOT_CACHED, key
         if key != key_of_address(client):
             # The key is that of a session. The session may end, so the result has to expire.
-            return asked.now + min(rule.reseal_s for rule in pool.rules), key
-        if asked.has_session_key:
+            return plan_request.now + min(rule.reseal_s for rule in pool.rules), key
+        if plan_request.has_session_key:
             # The request is counted by its address only until its session is in the stick table.
-            return ONCE, key
-        return ALWAYS, key
+            return NOT_CACHED, key
+        return ALWAYS_VALID, key
 
-    def _decide_refusal(self, destination: Pool | Split[Pool], asked: PlanRequest) -> Decided:
+    def _decide_refusal(
+        self, destination: Pool | Split[Pool], plan_request: PlanRequest
+    ) -> CallbackResult:
         """Return (expiry in the cache, the 429 response or None if Python has to send it)."""
         if self._route.users_file is not None:
             # The C code has checked the password by now, and would log the user's name. In Python
             # the limit comes before the login, so a refused request is logged without a user.
-            return ALWAYS, None
-        key_expiry, key = self._decide_key(destination, asked)
-        wait_s = self.limit.wait_s(key, asked.now)
-        response_expiry, response = asked.repeated(too_many(name_of(self._route), wait_s))
-        retry_after_expiry = asked.now + repeated_s(wait_s)
+            return ALWAYS_VALID, None
+        key_expiry, key = self._decide_key(destination, plan_request)
+        wait_s = self.limit.wait_s(key, plan_request.now)
+        response_expiry, response = plan_request.prerender(
+            too_many_requests(route_name_of(self._route), wait_s)
+        )
+        retry_after_expiry = plan_request.now + retry_after_valid_s(wait_s)
         return min(response_expiry, key_expiry, retry_after_expiry), response
 
     def explain(self) -> str:
@@ -181,26 +189,28 @@ def _session_key(
     """
     pools: Sequence[Pool]
     if isinstance(destination, Split):
-        followed = destination.follow(request, client, now)
+        followed = destination.pool_if_pinned(request, client, now)
         # Without a pool to follow, the session may be about to move, so look in all pools.
         pools = destination.pools if followed is None else (followed,)
     else:
         pools = (destination,)
     for pool in pools:
         sessions = pool.chooser.sessions
-        if (session := sessions.find(request, client, now)) and sessions.has_begun(session, now):
+        if (session := sessions.find(request, client, now)) and sessions.is_established(
+            session, now
+        ):
             return session.key if session.rule.identifies_client else None
     return None
 
 
-def too_many(route: str, wait_s: float) -> OwnAnswer:
+def too_many_requests(route: str, wait_s: float) -> LocalResponse:
     """Return the 429 response for a client that may try again after `wait_s`."""
     retry_after_s = min(max(1, math.ceil(wait_s)), RETRY_AFTER_S_MAX)
     reason = f"a client exceeded the request `limit` of the route {route or 'for all'}"
-    return OwnAnswer(429, retry_after_s=retry_after_s, limit="rate", reason=reason)
+    return LocalResponse(429, retry_after_s=retry_after_s, limit="rate", reason=reason)
 
 
-def repeated_s(wait_s: float) -> float:
+def retry_after_valid_s(wait_s: float) -> float:
     """Return the time until the `Retry-After` for `wait_s`, which is rounded up, changes."""
     return wait_s - max(0, math.ceil(wait_s) - 1)
 
@@ -213,12 +223,12 @@ def counter_of(settings: RouteSettings, limits: Limits | LimitPlan) -> Limit:
     params = _params_of(limit)
     # Equal routes at other nodes, or at other listeners of the same site, share one count. They
     # still do while a reload has changed the parameters at some nodes and not yet at others.
-    id_ = limit_id_of(coverage, params) if coverage in limits.contested else coverage
+    id_ = limit_id_of(coverage, params) if coverage in limits.ambiguous_ids else coverage
     requests_per_s, burst = params
     return limits.of(id_, requests_per_s=requests_per_s, burst=burst)
 
 
-def contested(listeners: Iterable[ListenerSettings]) -> frozenset[bytes]:
+def conflicting_limit_ids(listeners: Iterable[ListenerSettings]) -> frozenset[bytes]:
     """Return the ids of the limits whose rate or burst differs between listeners.
 
     These limits cannot share a count, so `counter_of` adds their parameters to their ids.

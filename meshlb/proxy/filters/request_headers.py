@@ -9,7 +9,7 @@ from meshlb.config.schema import HeaderSettings, RouteSettings
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.filters.filter import Filter, FilteredRequest
 from meshlb.proxy.logins.login_settings import edits_with_login
-from meshlb.proxy.rewriting.certificate_fields import withholding
+from meshlb.proxy.rewriting.certificate_fields import removing_identity_fields
 from meshlb.proxy.rewriting.headers import HeaderEdits
 from meshlb.proxy.route_parts.header_steps import header_steps
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
@@ -27,13 +27,13 @@ class RequestHeaders(Filter):
     backend_host: bytes
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if not has_backends(settings):
             return None
         is_service = bool(source.login_pools) and not source.login_pools.isdisjoint(settings.pools)
         if source.identity_fields:
             # Remove the fields in which these pools expect the details of a client's certificate.
-            settings = withholding(settings, source.identity_fields)
+            settings = removing_identity_fields(settings, source.identity_fields)
         if settings.files and not settings.pools and source.error_pages_of(settings):
             # The error pages for static files show the request's `X-Request-ID`. Overwrite that
             # field, so that clients cannot choose the text.
@@ -64,13 +64,13 @@ class RequestHeaders(Filter):
         return cls(edits, backend_host_in(settings.headers, listener_headers))
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
-        return self.edits.edit(lines, state.variables())
+        return self.edits.edit_request(lines, state.variables())
 
     def withholds(self, name: bytes) -> bool:
-        return self.edits.concerns(name)
+        return self.edits.removes_field(name)
 
     def plan(self, draft: PlanDraft) -> None:
-        draft.request.extend(header_steps(self.edits, is_request=True))
+        draft.request_steps.extend(header_steps(self.edits, is_request=True))
 
     def explain(self) -> str:
         return "changes header fields of requests"

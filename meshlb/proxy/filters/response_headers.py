@@ -12,17 +12,17 @@ from meshlb.proxy.filters.filter import (
     Filter,
     FilteredRequest,
     FilteredResponse,
+    GetVariables,
     Responder,
-    Variables,
 )
 from meshlb.proxy.rewriting.headers import (
     HeaderEdits,
-    Matches,
+    NamePredicate,
     edits_for_clients,
-    from_backends,
-    from_files,
-    from_node,
-    from_redirection,
+    protected_in_backend_response,
+    protected_in_configured_response,
+    protected_in_error_response,
+    protected_in_file_response,
 )
 from meshlb.proxy.route_parts.header_steps import header_steps
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
@@ -40,20 +40,26 @@ class ResponseHeaders(Filter):
     Attributes:
         edits: the changes to the responses of the route's pool.
         file_edits: the changes to static files that are tried before the pool.
-        answer_edits: the changes to this node's own responses.
+        own_response_edits: the changes to this node's own responses.
     """
 
     edits: HeaderEdits
     file_edits: HeaderEdits
-    answer_edits: HeaderEdits
+    own_response_edits: HeaderEdits
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         levels = source.listener.headers, settings.headers
         protected_in_proxied = (
-            from_files if settings.files and not settings.pools else from_backends
+            protected_in_file_response
+            if settings.files and not settings.pools
+            else protected_in_backend_response
         )
-        protected_in_own = from_redirection if settings.redirect or settings.answer else from_node
+        protected_in_own = (
+            protected_in_configured_response
+            if settings.redirect or settings.answer
+            else protected_in_error_response
+        )
         if settings.headers.model_fields_set:
             return cls._make(levels, protected_in_proxied, protected_in_own)
         # Routes with no header rules of their own share one instance.
@@ -70,8 +76,8 @@ class ResponseHeaders(Filter):
     def _make(
         cls,
         levels: Sequence[HeaderSettings],
-        protected_in_proxied: Callable[[int], Matches],
-        protected_in_own: Callable[[int], Matches],
+        protected_in_proxied: Callable[[int], NamePredicate],
+        protected_in_own: Callable[[int], NamePredicate],
     ) -> Self | None:
         """Return the filter, or None if `levels` has no rules for responses.
 
@@ -79,7 +85,7 @@ class ResponseHeaders(Filter):
         protected from the rules: in the responses of the route's pool, and in this node's own.
         """
         edits = edits_for_clients(*levels, protected=protected_in_proxied)
-        file_edits = edits and edits_for_clients(*levels, protected=from_files)
+        file_edits = edits and edits_for_clients(*levels, protected=protected_in_file_response)
         answer_edits = edits and edits_for_clients(*levels, protected=protected_in_own)
         return (
             cls(edits, file_edits, answer_edits) if edits and file_edits and answer_edits else None
@@ -87,23 +93,23 @@ class ResponseHeaders(Filter):
 
     def for_responder(self, responder: Responder) -> Filter | None:
         """Return a copy whose `edits` are those for the responses of `responder`."""
-        edits = self.file_edits if responder is Responder.FILES else self.answer_edits
-        return ResponseHeaders(edits, self.file_edits, self.answer_edits)
+        edits = self.file_edits if responder is Responder.FILES else self.own_response_edits
+        return ResponseHeaders(edits, self.file_edits, self.own_response_edits)
 
     def edit_response(
         self, state: FilteredRequest, request: RequestHead, response: FilteredResponse
     ) -> None:
-        edits = self.edits.at(response.head.status)
+        edits = self.edits.for_status(response.head.status)
         response.head, added_lines = edits.edit_for_client(response.head, state.variables())
-        response.added += added_lines
+        response.added_lines += added_lines
 
-    def edit_answer(
-        self, status: int, request: RequestHead | None, variables: Variables, lines: bytes
+    def edit_own_response(
+        self, status: int, request: RequestHead | None, variables: GetVariables, lines: bytes
     ) -> bytes:
-        return self.answer_edits.at(status).edit_answer(lines, variables())
+        return self.own_response_edits.for_status(status).edit_local_response(lines, variables())
 
     def plan(self, draft: PlanDraft) -> None:
-        draft.response.extend(header_steps(self.edits, is_request=False))
+        draft.response_steps.extend(header_steps(self.edits, is_request=False))
 
     def explain(self) -> str:
         return "changes header fields of responses"

@@ -29,7 +29,7 @@ class Retry(Filter):
     backoff_s: float = 0.0
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if not settings.retry_on:
             return None
         return cls(frozenset(settings.retry_on), settings.retries, settings.retry_backoff_s)
@@ -47,7 +47,7 @@ class Retry(Filter):
         """Have the C code hand a response with one of `statuses` over to Python."""
         hand_to_python: tuple[Step, ...] = (Step(Do.LEAVE, Count.RESPONSE),)
         steps_by_status = defaultdict(tuple, dict.fromkeys(self.statuses, hand_to_python))
-        draft.inspect.append(Step(Do.BY_STATUS, steps_by_status))
+        draft.inspection_steps.append(Step(Do.BY_STATUS, steps_by_status))
 
     def explain(self) -> str:
         statuses = ", ".join(map(str, sorted(self.statuses)))

@@ -4,16 +4,21 @@ import re
 from typing import Self
 
 from meshlb.config.schema import RouteSettings
-from meshlb.core.protocols.http.placeholders import IN_TARGETS, as_parameter
+from meshlb.core.protocols.http.placeholders import URL_PLACEHOLDERS, escape_for_query
 from meshlb.proxy.filters.filter import Filter
 from meshlb.proxy.plans.facts import Fact, Piece
 from meshlb.proxy.plans.steps import Do, Step
-from meshlb.proxy.route_parts.place import WHOLE_SITE, RoutePlace, place_in, without_double_dots
-from meshlb.proxy.route_parts.plan_draft import PlanDraft, filled
+from meshlb.proxy.route_parts.host_path import (
+    ASTERISK_TARGET,
+    HostPath,
+    host_path_of,
+    without_double_dots,
+)
+from meshlb.proxy.route_parts.plan_draft import PlanDraft, template_from_parts
 from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.records import dataclass
 
-_split_target = re.compile(f"({IN_TARGETS.pattern})").split
+_split_target = re.compile(f"({URL_PLACEHOLDERS.pattern})").split
 """Splits a target into its text (even indexes) and its placeholders (odd indexes)."""
 
 
@@ -26,29 +31,29 @@ class Rewrite(Filter):
     """
 
     rewrite: bytes
-    place: RoutePlace
+    place: HostPath
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if not settings.rewrite:
             return None
         rewrite = settings.rewrite.encode()
         paths = (settings.path, settings.path_regex)
-        return source.shared((cls, rewrite, paths), lambda: cls(rewrite, place_in(settings)))
+        return source.shared((cls, rewrite, paths), lambda: cls(rewrite, host_path_of(settings)))
 
     def edit_target(self, target: bytes) -> bytes | None:
-        if target == WHOLE_SITE:
+        if target == ASTERISK_TARGET:
             return None  # `OPTIONS *` has no path.
-        parts = self.place.parts_of(target)
+        parts = self.place.url_parts_of(target)
         path, question_mark, query = self.rewrite.partition(b"?")
-        path = IN_TARGETS.fill(path, parts)
+        path = URL_PLACEHOLDERS.fill(path, parts)
         # Captured text must not form a `..` segment that leads out of the new path.
         path = without_double_dots(path if path.startswith(b"/") else b"/" + path)
         if not question_mark:
             return path + parts.query
 
         # The client's query follows that of the template, unless the template ends with `?`.
-        template_query = IN_TARGETS.fill(query.removesuffix(b"?"), parts, as_parameter)
+        template_query = URL_PLACEHOLDERS.fill(query.removesuffix(b"?"), parts, escape_for_query)
         client_query = b"" if self.rewrite.endswith(b"?") else parts.query[1:]
         query = b"&".join(filter(None, (template_query, client_query)))
         return b"%b?%b" % (path, query) if query else path
@@ -59,11 +64,13 @@ class Rewrite(Filter):
         It asks Python for the head if the template has a query, or a placeholder other than `{1}`
         to `{9}`.
         """
-        path_template = filled(_split_target(self.rewrite.decode()), self.place.star_facts())
+        path_template = template_from_parts(
+            _split_target(self.rewrite.decode()), self.place.capture_facts()
+        )
         if path_template is None or b"?" in self.rewrite:
-            draft.request.append(Step(Do.ASK))
+            draft.request_steps.append(Step(Do.ASK))
         else:
-            draft.request.append(Step(Do.SET_TARGET, (*path_template, Piece(Fact.QUERY))))
+            draft.request_steps.append(Step(Do.SET_TARGET, (*path_template, Piece(Fact.QUERY))))
 
     def explain(self) -> str:
         return f"rewrites the path to {self.rewrite.decode().partition('?')[0]}"

@@ -22,7 +22,7 @@ class TimeLimit(Filter):
     try_s: float
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if settings.timeout_s is None and settings.try_timeout_s is None:
             return None
         return cls(settings.timeout_s or math.inf, settings.try_timeout_s or math.inf)
@@ -36,7 +36,7 @@ class TimeLimit(Filter):
         """Return None: the limits apply only to requests to the route's backends."""
 
     def plan(self, draft: PlanDraft) -> None:
-        """Add no step: the C code hands a request over to Python after `Plan.limit_s`."""
+        """Add no step: the C code hands a request over to Python after `Plan.handoff_after_s`."""
 
     def explain(self) -> str:
         limits = {"a request": self.total_s, "each try": self.try_s}

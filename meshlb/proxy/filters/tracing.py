@@ -8,7 +8,7 @@ from typing import Self
 from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.trace_context import TraceParent, with_parent
-from meshlb.proxy.filters.filter import Filter, FilteredRequest, Objection
+from meshlb.proxy.filters.filter import AdmissionResult, Filter, FilteredRequest
 from meshlb.proxy.plans.steps import Do, Step
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.proxy.route_parts.route_source import RouteSource
@@ -20,10 +20,10 @@ class Tracing(Filter):
     """Continues the trace of the caller, or begins one."""
 
     # Once a request's span has begun, the backend's spans belong below it, whatever the route.
-    follows_request = True
+    survives_rerouting = True
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         tracing = source.listener.tracing
         if tracing is None:
             return None
@@ -33,11 +33,13 @@ class Tracing(Filter):
         # The filter has no settings, so all routes of the listener share one instance.
         return source.shared(cls, cls)
 
-    def admit(self, state: FilteredRequest, request: RequestHead) -> Objection:
+    def admit(self, state: FilteredRequest, request: RequestHead) -> AdmissionResult:
         """Begin the request's span. No request is refused."""
         if (tracer := state.tracer) is not None:
-            is_from_trusted_proxy = state.client_of(request).is_relayed
-            state.trace = tracer.begin(caller_of(request), is_relayed=is_from_trusted_proxy)
+            is_from_trusted_proxy = state.client_of(request).is_via_trusted_proxy
+            state.trace = tracer.begin(
+                client_traceparent(request), is_relayed=is_from_trusted_proxy
+            )
         return None
 
     def finish_request(self, state: FilteredRequest, request: RequestHead, head: bytes) -> bytes:
@@ -45,13 +47,13 @@ class Tracing(Filter):
 
     def plan(self, draft: PlanDraft) -> None:
         if draft.sampling is not None:
-            draft.admit.append(Step(Do.TRACE, draft.sampling))
+            draft.admission_steps.append(Step(Do.TRACE, draft.sampling))
 
     def explain(self) -> str:
         return "traces requests"
 
 
-def caller_of(request: RequestHead) -> TraceParent | None:
+def client_traceparent(request: RequestHead) -> TraceParent | None:
     """Return the `traceparent` that the client has sent, if it is valid."""
     return TraceParent.parse(request.field(b"traceparent"))
 
@@ -60,4 +62,4 @@ def with_trace(state: FilteredRequest, request: RequestHead, head: bytes) -> byt
     """Add the request's `traceparent`, if any, to a `head` for a backend or login service."""
     if state.trace is None:
         return head
-    return with_parent(head, state.trace, is_continued=caller_of(request) is not None)
+    return with_parent(head, state.trace, is_continued=client_traceparent(request) is not None)

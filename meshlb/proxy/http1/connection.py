@@ -25,12 +25,12 @@ In a hot upgrade of the node, a connection moves to the new process between two 
 it is parked, which means that it reads no further request. The modules of `proxy.upgrade` call, in
 this order:
 
-    1. The old process pauses             `handover.pause`: `park`, then `give_back_request`
-    2. It sends each connection           `handover.next_load`: `may_move`, `detach`, and
+    1. The old process pauses             `handover.pause`: `park`, then `return_request_to_buffer`
+    2. It sends each connection           `handover.next_batch`: `may_move`, `detach`, and
        that can move                      `partial_request` for the message
     3. The new process adopts it          `ProtocolChoice.adopt`: `resume_after_handover`
-    4. The old process lets go of it,     `HandoverLoad.left`: `abandon`
-       or has got no confirmation         `HandoverLoad.put_back`: `attach`
+    4. The old process lets go of it,     `HandoverBatch.on_confirmed`: `abandon`
+       or has got no confirmation         `HandoverBatch.put_back`: `attach`
     5. It serves those that have stayed,  `StayingConnections`: `unpark`, and later `dismiss`
        or the upgrade has failed          `handover.resume`: `unpark`
 
@@ -46,7 +46,7 @@ from meshlb.core.protocols.http.fields import find_head_end
 from meshlb.core.protocols.http.framing import CHUNKED, CLOSE, NONE, BodyError, ChunkedReader
 from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead, without_expectation
 from meshlb.core.protocols.http.response import CHUNKED_LINE, CONTINUE, ResponseHead
-from meshlb.core.protocols.http.soap import GO_ON
+from meshlb.core.protocols.http.soap import CONTINUE_RESPONSE
 from meshlb.core.protocols.http2.translation import PREFACE_HEAD
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
@@ -54,10 +54,10 @@ from meshlb.net.deadlines import TICK_S
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import has_sent_bytes
 from meshlb.net.stream import (
-    FEW_BYTES,
+    ADDRESS_MOVE_IDLE_S,
     HUNG_UP,
-    IDLE_IN_MOVE_S,
     READ_BYTES,
+    SMALL_READ_BYTES,
     ReactorStream,
     SocketChannel,
 )
@@ -70,14 +70,14 @@ from meshlb.proxy.admission.access_policy import (
 )
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import fast_path_handoff, reporting
-from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
+from meshlb.proxy.exchange.client_connection import ClientConnection, RenderResponse
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.fast_path_handoff import FastPathExchange
-from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING
-from meshlb.proxy.exchange.room_streams import follow_route
-from meshlb.proxy.exchange.soap_header import HeldSoapRequest, needed_scanner
-from meshlb.proxy.exchange.timeouts import client_left, due_at, keep_up, time_out
-from meshlb.proxy.exchange.unread_body_limits import PARTING_S, UnreadBodyLimits
+from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING_PHASES
+from meshlb.proxy.exchange.room_streams import end_if_rerouted
+from meshlb.proxy.exchange.soap_header import HeldSoapRequest, soap_scanner_if_needed
+from meshlb.proxy.exchange.timeouts import deadline_of, do_periodic_work, on_client_left, time_out
+from meshlb.proxy.exchange.unread_body_limits import DISCONNECT_WAIT_S, UnreadBodyLimits
 from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
 from meshlb.proxy.http2.connection import Http2Connection
 from meshlb.upstream.backend import Backend
@@ -85,7 +85,7 @@ from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.reuse import close_proxy_header_upstreams, release
 from meshlb.upstream.outcome import UNUSED
 
-OWED_BYTES_MAX: Final = 64 << 10
+UNDELIVERED_BYTES_MAX: Final = 64 << 10
 """The most undelivered response bytes with which a connection is still closed immediately.
 
 After a close, the kernel keeps them for minutes even if the client reads nothing. With more bytes,
@@ -122,37 +122,38 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     In HEAD:
         _buffer: the start of the next request.
-        _phase_since: when this object began to parse that request.
+        _phase_started_at: when this object began to parse that request.
         _held_soap: the request in `_buffer`, while it waits for the rest of its SOAP Header.
 
     In EXCHANGE:
         _buffer: bytes that cannot be passed on yet: a part of the body, or a pipelined request.
         _keep_alive: another request may follow the response.
-        _waiting_head: the raw head of a request that waits for a backend; see `give_back_request`.
+        _waiting_head: the raw head of a request that waits for a backend; see
+            `return_request_to_buffer`.
         uploading: the body is not complete. Only then do the next three apply.
         _awaits_continue: the client may hold its body back until it gets a 100 Continue.
         _left_bytes: how much of a body with a Content-Length is still to come.
         _chunks: the reader of a chunked body; None: the body has a Content-Length.
 
-    In LINGER, and in EXCHANGE after `give_up_body`:
+    In LINGER, and in EXCHANGE after `discard_body`:
         _discard_limits: the limits on discarding the client's remaining bytes; None while they are
             wanted, or if none can come.
-        _phase_since: when LINGER began.
+        _phase_started_at: when LINGER began.
     """
 
     __slots__ = (
         "_awaits_continue",
         "_buffer",
-        "_chunks",
+        "_chunked_reader",
+        "_client_done_sending",
         "_context",
         "_discard_limits",
-        "_ended",
         "_has_exchange",
         "_held_soap",
-        "_is_new",
+        "_is_unused",
         "_keep_alive",
-        "_left_bytes",
-        "_phase_since",
+        "_phase_started_at",
+        "_remaining_body_bytes",
         "_waiting_head",
         "address_pair",
         "client",
@@ -165,10 +166,10 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     exchange: Exchange
     phase: ConnectionPhase
-    _phase_since: float
+    _phase_started_at: float
     _buffer: bytes
-    _ended: bool
-    _is_new: bool
+    _client_done_sending: bool
+    _is_unused: bool
     _context: ListenerContext
 
     def __init__(
@@ -187,22 +188,22 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.secure = context.has_tls or (address_pair is not None and address_pair.secure)
         self.uploading = False
         self._context = context
-        self._ended = False
-        self._is_new = True
+        self._client_done_sending = False
+        self._is_unused = True
         self._has_exchange = False
         self._buffer = b""
-        self._phase_since = self.progress_at
+        self._phase_started_at = self.progress_at
         self._held_soap: HeldSoapRequest | None = None
         self._keep_alive = True
         self._waiting_head = b""
         self._awaits_continue = False
-        self._left_bytes = 0
-        self._chunks: ChunkedReader | None = None
+        self._remaining_body_bytes = 0
+        self._chunked_reader: ChunkedReader | None = None
         self._discard_limits: UnreadBodyLimits | None = None
-        self.check_at(self.progress_at + context.recheck_s)
+        self.schedule_check(self.progress_at + context.recheck_s)
         self.open()
 
-    def _make_exchange(self) -> None:
+    def _ensure_exchange(self) -> None:
         if not self._has_exchange:
             self.exchange = Exchange(self._context, self)
             self._has_exchange = True
@@ -232,43 +233,43 @@ class Http1Connection(ReactorStream, ClientConnection):
         if not self.closed:
             self._check_progress(now)
         if not self.closed:
-            self.check_by(max(now, min(self._due_at(), now + self._context.recheck_s)))
+            self.check_by(max(now, min(self._deadline(), now + self._context.recheck_s)))
         return None
 
     def _check_progress(self, now: float) -> None:
         """Do the periodic work for the current phase, and act if its time-out has passed."""
         if self.phase is EXCHANGE:
-            keep_up(self.exchange, now)
+            do_periodic_work(self.exchange, now)
         # Bytes that the client has acknowledged since the last check count as progress.
-        if self.backlog or (self.phase is not EXCHANGE and self.owed_bytes):
-            self.look_at_delivery()
-        if now >= self._due_at():
-            self._expire()
+        if self.backlog or (self.phase is not EXCHANGE and self.undelivered_bytes):
+            self.count_acks_as_progress()
+        if now >= self._deadline():
+            self._on_timeout()
 
-    def _due_at(self) -> float:
+    def _deadline(self) -> float:
         """Return when the time-out of the current phase passes."""
         if self.phase is EXCHANGE:
-            return due_at(self.exchange)
+            return deadline_of(self.exchange)
         timeouts = self._context.settings.timeouts
         if self.phase is HEAD:
             # An idle client, or one that is still reading a response, gets the idle time-out.
             if self.backlog or not self._buffer:
                 return self.progress_at + timeouts.idle_s
-            return self._phase_since + timeouts.head_s
+            return self._phase_started_at + timeouts.head_s
         # The phase is LINGER.
         if self.backlog is not None:
-            return max(self.progress_at, self._phase_since) + timeouts.idle_s
+            return max(self.progress_at, self._phase_started_at) + timeouts.idle_s
         if self._discard_limits is None:
-            return self._phase_since + PARTING_S
+            return self._phase_started_at + DISCONNECT_WAIT_S
         return self._discard_limits.due_at(self.progress_at)
 
-    def _expire(self) -> None:
+    def _on_timeout(self) -> None:
         """End the request or the connection, because the time-out of the phase has passed."""
         if self.phase is EXCHANGE:
             time_out(self.exchange)
         elif self.phase is HEAD and self._buffer and not self.backlog:
             self.reject(DownstreamError(408, "the request head took too long"))
-        elif not self.owed_bytes:  # The client has acknowledged everything.
+        elif not self.undelivered_bytes:  # The client has acknowledged everything.
             self.close()
         elif self._reactor.now >= self.progress_at + self._context.settings.timeouts.idle_s:
             self.abort()  # After a plain close, the kernel would keep the undelivered bytes.
@@ -283,31 +284,35 @@ class Http1Connection(ReactorStream, ClientConnection):
             check_at: when its time-outs are due to be checked.
             is_reused: whether it has carried a request before.
         """
-        self.progress_at = self._phase_since = progress_at
-        self._is_new = not is_reused
+        self.progress_at = self._phase_started_at = progress_at
+        self._is_unused = not is_reused
         self.check_by(max(check_at, self._reactor.now - TICK_S))
 
     def resume_exchange(self, handoff: FastPathExchange) -> None:
         """Take over the current request from the fast path."""
-        self._make_exchange()
-        self.exchange.unreleased = handoff.upstream  # First, so that an error below releases it.
+        self._ensure_exchange()
+        self.exchange.unreleased_upstream = (
+            handoff.upstream
+        )  # First, so that an error below releases it.
         self.phase = EXCHANGE
         request = self._context.heads.parser.parse(handoff.head)
         self._keep_alive = request.keep_alive and not request.upgrade
         if handoff.is_sent:  # A backend has got at least a part of the request.
             self._waiting_head = b""
             self.uploading = handoff.is_uploading
-            self._left_bytes = handoff.left_bytes
-            self._chunks = None
+            self._remaining_body_bytes = handoff.remaining_bytes
+            self._chunked_reader = None
             if handoff.is_chunked:
-                self._chunks = ChunkedReader(allows=self.exchange.state.takes_trailer)
-                self._chunks.resume(handoff.left_bytes)
+                self._chunked_reader = ChunkedReader(
+                    is_trailer_allowed=self.exchange.state.allows_trailer
+                )
+                self._chunked_reader.resume(handoff.remaining_bytes)
         else:
             # The body goes back to the buffer, so that another process can take the request over.
             self._waiting_head = handoff.head
-            self._buffer = bytes(handoff.kept_body or b"")
+            self._buffer = bytes(handoff.saved_body or b"")
             self._expect_body(request)
-            handoff = handoff._replace(body_bytes=0, kept_body=None)
+            handoff = handoff._replace(body_bytes=0, saved_body=None)
 
         if handoff.is_stalled and handoff.upstream is not None:
             # The fast path was waiting for a full socket: the client's if the response has begun,
@@ -335,8 +340,12 @@ class Http1Connection(ReactorStream, ClientConnection):
         """
         if self.closed:
             return
-        self._ended = not may_send_more
-        if self._ended and not self.backlog and self.owed_bytes <= OWED_BYTES_MAX:
+        self._client_done_sending = not may_send_more
+        if (
+            self._client_done_sending
+            and not self.backlog
+            and self.undelivered_bytes <= UNDELIVERED_BYTES_MAX
+        ):
             self.close()
         else:
             self.linger()
@@ -355,18 +364,18 @@ class Http1Connection(ReactorStream, ClientConnection):
             credentials, log_line = handshake.describe(
                 self._context, self._sock, self.client, self.secure
             )
-            self._context.tunnel(
+            self._context.start_tunnel(
                 self,
                 upstream,
                 upstream.backend,
                 handshake.decision,
                 credentials,
-                asked_at=handshake.asked_at,
+                started_at=handshake.started_at,
                 pool=handshake.route.pool,
                 route=handshake.route.name,
-                has_answered=handshake.early_bytes > 0,
+                backend_has_sent=handshake.early_bytes > 0,
                 is_websocket=True,
-                line=log_line,
+                log_line=log_line,
             )
         except Exception:
             if not upstream.closed:  # No tunnel has taken it over.
@@ -386,7 +395,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         """Resume or pause reading. A disconnect during a request is noticed either way."""
         if wanted:
             interest = (self._interest | READ) & ~HUNG_UP
-        elif self._aborts_on_fin() and not self._ended:
+        elif self._aborts_on_fin() and not self._client_done_sending:
             # Bytes stay unread, but a FIN still has to be reported.
             interest = (self._interest | HUNG_UP) & ~READ
         else:
@@ -401,9 +410,13 @@ class Http1Connection(ReactorStream, ClientConnection):
     def _read(self) -> None:
         # Read less at a time while the chunked body is slow to parse, so other clients need not
         # wait.
-        is_slow_to_parse = self.uploading and self._chunks is not None and self._chunks.is_expensive
+        is_slow_to_parse = (
+            self.uploading
+            and self._chunked_reader is not None
+            and self._chunked_reader.is_expensive
+        )
         try:
-            chunk = self._sock.recv(FEW_BYTES if is_slow_to_parse else READ_BYTES)
+            chunk = self._sock.recv(SMALL_READ_BYTES if is_slow_to_parse else READ_BYTES)
         except BlockingIOError:
             return
         except OSError:
@@ -420,15 +433,15 @@ class Http1Connection(ReactorStream, ClientConnection):
         if self.phase is HEAD:
             self._collect_head(chunk)
         elif self._discard_limits is not None:  # The bytes are no longer wanted.
-            if self._discard_limits.receive(len(chunk), self.progress_at):
+            if self._discard_limits.count_discarded(len(chunk), self.progress_at):
                 return
             # The client has sent too much, or for too long.
             if self.phase is LINGER:
                 self.close()
             else:
                 self.watch_reading(False)
-        elif self.uploading and self.exchange.state.phase not in DECIDING:
-            self._pass_body(chunk)
+        elif self.uploading and self.exchange.state.phase not in DECIDING_PHASES:
+            self._forward_body(chunk)
         else:  # This is a pipelined request, or a body that has no backend yet.
             self._buffer += chunk
             self.watch_reading(False)
@@ -438,7 +451,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         if self._aborts_on_fin():
             self.on_broken()
             return
-        self._ended = True
+        self._client_done_sending = True
         if self.phase is not EXCHANGE and not self.backlog:
             self.close()
             return
@@ -459,7 +472,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     def _collect_head(self, chunk: bytes) -> None:
         """Add `chunk` to the start of a request, and begin the exchange if the head is complete."""
         if not self._has_exchange:
-            self._make_exchange()
+            self._ensure_exchange()
         heads = self._context.heads
         scanned_bytes = len(self._buffer)
         if scanned_bytes:
@@ -469,18 +482,18 @@ class Http1Connection(ReactorStream, ClientConnection):
                 self._feed_soap_header(chunk[scanned_bytes:])
                 return
         else:
-            self._phase_since = self._reactor.now  # The time-out for the head starts now.
+            self._phase_started_at = self._reactor.now  # The time-out for the head starts now.
 
         try:
             head = chunk
             # The parser may know this very head from an earlier request.
-            request = None if scanned_bytes else heads.parser.remembered(chunk)
+            request = None if scanned_bytes else heads.parser.cached_head(chunk)
             if request is None:
                 head_end = find_head_end(chunk, limit=heads.bytes_max, scanned=scanned_bytes)
                 if head_end < 0:  # The head is incomplete.
                     # An empty line, with which some clients end a body, does not begin a request.
                     self._buffer = b"" if chunk == b"\r\n" else chunk
-                    self._is_new &= bool(self._buffer)
+                    self._is_unused &= bool(self._buffer)
                     return
                 if chunk.startswith(PREFACE_HEAD) and self._switch_to_http2(chunk):
                     return
@@ -502,7 +515,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         Return False if HTTP/2 is not allowed here, and True if this object is done with the client.
         """
         context = self._context
-        if not (self._is_new and context.settings.http2):
+        if not (self._is_unused and context.settings.http2):
             return False
         # After a reload, all clients are being checked against the new access rules. That check
         # would miss the new object, so do it here.
@@ -520,7 +533,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             context, self._sock, self.client.decode(), self.address_pair, received
         )
         if not http2_connection.closed:  # What has arrived may have closed it already.
-            context.clients.enter(http2_connection)
+            context.clients.register(http2_connection)
             if context.clients.draining:
                 http2_connection.drain()
         return True
@@ -533,7 +546,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         Args:
             received: all received bytes, from the start of this request's head.
         """
-        scanner = needed_scanner(self.exchange.state, request)
+        scanner = soap_scanner_if_needed(self.exchange.state, request)
         if scanner is None:
             return False
         body = self._buffer
@@ -541,7 +554,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._buffer = received
         if request.expect_continue and not body:
             # No backend can ask for the body before the Header has been read.
-            self.send(GO_ON)  # 100 Continue
+            self.send(CONTINUE_RESPONSE)  # 100 Continue
         if not self.closed:
             self._feed_soap_header(body)
         return True
@@ -577,9 +590,11 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.uploading = kind is not NONE
         if self.uploading:
             self._awaits_continue = request.expect_continue
-            self._left_bytes = request.body.length
-            self._chunks = (
-                ChunkedReader(allows=self.exchange.state.takes_trailer) if kind is CHUNKED else None
+            self._remaining_body_bytes = request.body.length
+            self._chunked_reader = (
+                ChunkedReader(is_trailer_allowed=self.exchange.state.allows_trailer)
+                if kind is CHUNKED
+                else None
             )
 
     def read_body(self) -> None:
@@ -588,21 +603,21 @@ class Http1Connection(ReactorStream, ClientConnection):
         if self.uploading and self._buffer:
             chunk = self._buffer
             self._buffer = b""
-            self._pass_body(chunk)
-        elif not self._ended and (self._buffer or not self._interest & READ):
+            self._forward_body(chunk)
+        elif not self._client_done_sending and (self._buffer or not self._interest & READ):
             # Read on, unless a pipelined request is already waiting in the buffer.
             self.watch_reading(not self._buffer)
 
-    def _pass_body(self, chunk: bytes) -> None:
+    def _forward_body(self, chunk: bytes) -> None:
         """Give the exchange the part of `chunk` that belongs to the body, and buffer the rest."""
         self._awaits_continue = False
         try:
-            if self._chunks is None:
-                body_bytes = min(len(chunk), self._left_bytes)
-                self._left_bytes -= body_bytes
-                self.uploading = self._left_bytes > 0
+            if self._chunked_reader is None:
+                body_bytes = min(len(chunk), self._remaining_body_bytes)
+                self._remaining_body_bytes -= body_bytes
+                self.uploading = self._remaining_body_bytes > 0
             else:
-                body_bytes, has_ended = self._chunks.feed(chunk)
+                body_bytes, has_ended = self._chunked_reader.feed(chunk)
                 self.uploading = not has_ended
         except BodyError as error:
             self.exchange.reject(DownstreamError(400, str(error)))
@@ -616,41 +631,41 @@ class Http1Connection(ReactorStream, ClientConnection):
         )
         if self.phase is LINGER:
             return  # The backend has broken off, and the rest of the body has to be discarded.
-        if not self._ended:
+        if not self._client_done_sending:
             self.watch_reading(backend_accepts_more and not self._buffer)
         elif self.uploading:  # The client has sent its FIN, so the body will never be complete.
             self.on_broken()
             return
         # The response may be complete already, and only have waited for the body's end.
         if not (self.uploading or self.closed) and self.exchange.state.phase is AWAITING_UPLOAD:
-            self.exchange.end_after_body()
+            self.exchange.finish_after_upload()
 
-    def owes_body(self) -> bool:
+    def is_body_due(self) -> bool:
         """Return whether more of the body is due from the client.
 
         Nothing is due while the client may be waiting for a 100 Continue.
         """
         return self.uploading and not self._awaits_continue
 
-    def give_up_body(self) -> None:
+    def discard_body(self) -> None:
         """Stop forwarding the request's body, and end the connection after the response.
 
         Once the response has begun, the rest of the body is read and discarded. Until then it stays
         in the kernel, as another backend may still need it.
         """
         self._keep_alive = False
-        if self.exchange.is_answering():
+        if self.exchange.is_response_in_progress():
             self._discard_rest()
         else:
-            self._discard_limits = UnreadBodyLimits(self._reactor.now, is_missing=True)
+            self._discard_limits = UnreadBodyLimits(self._reactor.now, expects_more=True)
             self.watch_reading(False)
 
     def _discard_rest(self) -> None:
         """Discard the rest of the request, so that the client finishes and reads its response."""
         self._buffer = b""
-        if not self._ended:
-            self._discard_limits = UnreadBodyLimits(self._reactor.now, is_missing=self.uploading)
-            self._chunks = None
+        if not self._client_done_sending:
+            self._discard_limits = UnreadBodyLimits(self._reactor.now, expects_more=self.uploading)
+            self._chunked_reader = None
             self.watch_reading(True)
 
     # Writing to the client
@@ -663,16 +678,16 @@ class Http1Connection(ReactorStream, ClientConnection):
         if response.status == CONTINUE:
             self._awaits_continue = False
         if self.exchange.accepts_chunked and not self.backlog:
-            self.send(b"%b%b\r\n" % (response.line, response.forward))
+            self.send(b"%b%b\r\n" % (response.line, response.lines_to_forward))
 
-    def _outlives_early_answer(self, response: ResponseHead) -> bool:
+    def _survives_early_response(self, response: ResponseHead) -> bool:
         """Return whether to stay open although `response` has come before the request's end.
 
         A server sends the next step of an NTLM login as soon as it has seen the head, and the login
         is lost with its connection.
         """
         upstream = self.exchange.upstream
-        return response.keep_alive and upstream is not None and upstream.logs_in
+        return response.keep_alive and upstream is not None and upstream.has_connection_auth
 
     def write_head(self, response: ResponseHead, added_lines: bytes, body: bytes) -> bool:
         """Send the head with the `added_lines` field lines, and the first part of the body.
@@ -682,12 +697,12 @@ class Http1Connection(ReactorStream, ClientConnection):
         # End the connection after this response if the request's body is unfinished, if the node is
         # draining, or if only a close can mark the end of the response.
         if (
-            (self.uploading and not self._outlives_early_answer(response))
+            (self.uploading and not self._survives_early_response(response))
             or (self._context.clients.draining and self._is_last_response)
             or response.body.kind is CLOSE
         ):
             self._keep_alive = False
-        if self._discard_limits is not None:  # `give_up_body` has waited for the response.
+        if self._discard_limits is not None:  # `discard_body` has waited for the response.
             self._discard_rest()
 
         if not self.exchange.accepts_chunked:
@@ -695,13 +710,13 @@ class Http1Connection(ReactorStream, ClientConnection):
         elif not self._keep_alive:
             head = b"%b%b%bConnection: close\r\n\r\n" % (
                 response.line,
-                response.forward,
+                response.lines_to_forward,
                 added_lines,
             )
         elif added_lines:
-            head = b"%b%b%b\r\n" % (response.line, response.forward, added_lines)
+            head = b"%b%b%b\r\n" % (response.line, response.lines_to_forward, added_lines)
         else:
-            head = response.kept  # The usual head is rendered in advance.
+            head = response.keep_alive_head  # The usual head is rendered in advance.
         return self.send(head + body)
 
     @property
@@ -711,11 +726,11 @@ class Http1Connection(ReactorStream, ClientConnection):
         A drain for a hot upgrade spares a client that is logged in on its backend connection.
         """
         clients = self._context.clients
-        return clients.draining and not (clients.keeps_logins and self.login_backend)
+        return clients.draining and not (clients.exempts_logins and self.login_backend)
 
     def _http10_head(self, response: ResponseHead, added_lines: bytes) -> bytes:
         """Return the head for an HTTP/1.0 client: without chunks, with explicit keep-alive."""
-        field_lines = response.forward
+        field_lines = response.lines_to_forward
         if field_lines.endswith(CHUNKED_LINE):
             field_lines = field_lines[: -len(CHUNKED_LINE)]
             # Without its chunks, such a body can only be ended by closing the connection.
@@ -728,15 +743,15 @@ class Http1Connection(ReactorStream, ClientConnection):
             connection_option,
         )
 
-    def write_answer(self, status: int, render: RenderAnswer, *, goes_on: bool) -> None:
+    def write_own_response(self, status: int, render: RenderResponse, *, keep_alive: bool) -> None:
         """Send a complete response that this node has made itself, such as an error page.
 
-        It is usually the last one on this connection. `goes_on` says that further requests may
+        It is usually the last one on this connection. `keep_alive` says that further requests may
         follow, and `render` renders the response.
         """
         # A pipelined request ends the connection, too: it would be answered within this call.
         is_last = (
-            not (goes_on and self._keep_alive)
+            not (keep_alive and self._keep_alive)
             or self.uploading
             or not self.exchange.accepts_chunked
             or self._is_last_response
@@ -756,7 +771,7 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def reject(self, error: DownstreamError) -> None:
         """Answer an invalid request, and treat nothing that follows it as another request."""
-        self._make_exchange()
+        self._ensure_exchange()
         self.exchange.reject_head(error)
 
     def on_auth_challenge(self, request: RequestHead) -> None:
@@ -769,18 +784,18 @@ class Http1Connection(ReactorStream, ClientConnection):
     def end_response(self) -> None:
         """Finish the response, and continue with the next request if both sides can."""
         if not self._keep_alive or self.uploading:
-            self._ended = self._ended or self._has_sent_all()
+            self._client_done_sending = self._client_done_sending or self._has_sent_all()
             self.linger()
             return
         self.phase = HEAD
-        self._is_new = False
-        self._phase_since = self.progress_at = self._reactor.now
+        self._is_unused = False
+        self._phase_started_at = self.progress_at = self._reactor.now
         if self.backlog:
             # A client that does not take its responses gets no more of them.
             self.watch_reading(False)
         elif (
             self._buffer
-            or self._ended
+            or self._client_done_sending
             or not self._interest & READ
             or self._context.clients.parking
             or self._context.clients.draining
@@ -808,7 +823,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         if self.phase is HEAD and not self.closed:
             context = self._context
             # A drain ends an idle connection, but waits for a request that has begun to arrive.
-            if self._ended or (
+            if self._client_done_sending or (
                 context.clients.draining
                 and not (context.clients.allows_first_request or self._buffer)
             ):
@@ -834,7 +849,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._buffer = b""
         self.send(
             b"%b%b%bConnection: Upgrade\r\nUpgrade: %b\r\n\r\n%b"
-            % (response.line, response.forward, added_lines, protocol, backend_bytes)
+            % (response.line, response.lines_to_forward, added_lines, protocol, backend_bytes)
         )
         return client_bytes
 
@@ -844,18 +859,18 @@ class Http1Connection(ReactorStream, ClientConnection):
         """Hand both connections over to a tunnel."""
         self._watch(self._interest & ~HUNG_UP)
         close_proxy_header_upstreams(self.proxy_header_upstreams)
-        self._context.tunnel(
+        self._context.start_tunnel(
             self,
             upstream,
             upstream.backend,
             decision,
             self._credentials,
-            asked_at=self.exchange.state.asked_at,
+            started_at=self.exchange.state.started_at,
             pool=self.exchange.state.route.pool,
             route=self.exchange.state.route.name,
-            has_answered=self.exchange.state.sent_bytes > 0,
+            backend_has_sent=self.exchange.state.sent_bytes > 0,
             is_websocket=is_websocket,
-            line=reporting.tunnel_line(
+            log_line=reporting.tunnel_line(
                 self.exchange.state, upstream.backend, is_websocket=is_websocket
             ),
         )
@@ -905,14 +920,14 @@ class Http1Connection(ReactorStream, ClientConnection):
             access_policy.review_request(credentials, self.exchange.state, self.cut)
             # A stream of a shared session is also ended if its route now leads to another pool.
             if self.exchange.is_in_room:
-                follow_route(self.exchange, access_policy.pools_for(credentials))
+                end_if_rerouted(self.exchange, access_policy.pools_for(credentials))
 
     # The end of the connection
 
     def on_broken(self) -> None:
         """End the connection: the client has left, or can never complete its request."""
         if self.phase is EXCHANGE:
-            client_left(self.exchange)
+            on_client_left(self.exchange)
         self.abort()
 
     def reset(self, code: int) -> bool:
@@ -922,12 +937,12 @@ class Http1Connection(ReactorStream, ClientConnection):
     def linger(self) -> None:
         """Close once the client has received everything, or after a time limit."""
         self.phase = LINGER
-        self._phase_since = self._reactor.now
+        self._phase_started_at = self._reactor.now
         self._discard_rest()
         if self.backlog:
             return  # `on_drained` calls this method again.
 
-        may_close = self._ended and self.owed_bytes <= OWED_BYTES_MAX
+        may_close = self._client_done_sending and self.undelivered_bytes <= UNDELIVERED_BYTES_MAX
         if may_close and self.is_plain:  # Without TLS, no close_notify has to be sent first.
             self.close()
         elif not self.shutdown_writing():
@@ -935,15 +950,15 @@ class Http1Connection(ReactorStream, ClientConnection):
         elif may_close:
             self.close()
         else:
-            self.check_at(self._due_at())
+            self.schedule_check(self._deadline())
 
-    def asked_before(self, at: float) -> bool:
+    def has_request_begun_by(self, at: float) -> bool:
         """Return whether a request that arrived before `at`, or its response, is in progress."""
         self._leave_fast_path()
         if self.phase is EXCHANGE:
             return self.exchange.state.asked_before(at)
         # The exchange is over, but the client may not have received all of its response.
-        return self.progress_at <= at and not self.closed and self.owed_bytes > 0
+        return self.progress_at <= at and not self.closed and self.undelivered_bytes > 0
 
     def drain(self) -> None:
         """Close, as the node is leaving: now if nothing is in progress, else after the response."""
@@ -952,17 +967,19 @@ class Http1Connection(ReactorStream, ClientConnection):
         if self.phase is HEAD and not self._buffer and not self.backlog:
             self.close()
 
-    def drain_for_move(self) -> None:
+    def drain_for_address_move(self) -> None:
         """Drain the connection, because its floating IP address is about to move to another node.
 
         Stay open until the client has everything, as the kernel cannot deliver it after the move.
         The caller repeats this call.
         """
-        if self.closed or self.owed_bytes:
+        if self.closed or self.undelivered_bytes:
             return
         if self.phase is not LINGER:
             self.drain()
-        elif self._reactor.now >= max(self.progress_at, self._phase_since) + IDLE_IN_MOVE_S:
+        elif (
+            self._reactor.now >= max(self.progress_at, self._phase_started_at) + ADDRESS_MOVE_IDLE_S
+        ):
             self.close()
 
     def cut(self) -> None:
@@ -970,28 +987,28 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._leave_fast_path()
         if self.closed:
             return
-        if self.backlog or (self._has_exchange and self.exchange.is_answering()):
+        if self.backlog or (self._has_exchange and self.exchange.is_response_in_progress()):
             self.abort()
         elif self.phase is EXCHANGE:
-            self._cut_unanswered()
+            self._end_without_response()
         self.close()
 
-    def _cut_unanswered(self) -> None:
+    def _end_without_response(self) -> None:
         """End a request that has no response yet, in the way that least invites an unsafe retry.
 
         If no backend can have processed it, the client gets 503. Otherwise it gets a reset, or 502
         if it would repeat the request after a reset.
         """
         exchange = self.exchange
-        exchange.withdraw()
-        if not exchange.state.may_have_been_seen:
+        exchange.abandon_request()
+        if not exchange.state.may_have_been_processed:
             exchange.refuse(503)
         elif self._would_repeat_unsafely():
             exchange.refuse(502)
         else:
             # A reset is better here: after a 502 or 503, `curl --retry` sends even a POST again,
             # and a browser does not reopen its event stream. The 502 is only logged and counted.
-            reporting.finish_at_once(exchange.state, 502)
+            reporting.finish_without_body(exchange.state, 502)
             self.abort()
 
     def _would_repeat_unsafely(self) -> bool:
@@ -1003,7 +1020,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         request = self.exchange.state.request
         if request is None or request.method in REPEATABLE_METHODS:
             return False
-        return not self._is_new or request.field(b"origin") is not None
+        return not self._is_unused or request.field(b"origin") is not None
 
     def close(self) -> None:
         """Close the connection immediately."""
@@ -1018,26 +1035,33 @@ class Http1Connection(ReactorStream, ClientConnection):
     @property
     def is_deciding(self) -> bool:
         """Whether a request waits for this node, as for a login, a pin or a connection."""
-        return self.phase is EXCHANGE and not self.closed and self.exchange.state.phase in DECIDING
+        return (
+            self.phase is EXCHANGE
+            and not self.closed
+            and self.exchange.state.phase in DECIDING_PHASES
+        )
 
-    def give_back_request(self) -> None:
+    def return_request_to_buffer(self) -> None:
         """Return the current request to the buffer if it is only waiting for a backend.
 
         Another process can then begin with it.
         """
         self._leave_fast_path()
-        may_start_over = self.is_plain and not self._ended and self.is_deciding
+        may_start_over = self.is_plain and not self._client_done_sending and self.is_deciding
         # A TLS session, or a login on a backend connection, cannot move to another process.
         if (
             may_start_over
             and self._waiting_head
-            and (self.exchange.kept is None or self.exchange.kept.login_endpoint is None)
-            and self.exchange.give_back()
+            and (
+                self.exchange.private_connection is None
+                or self.exchange.private_connection.login_endpoint is None
+            )
+            and self.exchange.release_for_handover()
         ):
             self._buffer = self._waiting_head + self._buffer
             self.phase = HEAD
             self.uploading = False
-            self._phase_since = self._reactor.now
+            self._phase_started_at = self._reactor.now
             self.park()
 
     @property
@@ -1056,7 +1080,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     @property
     def is_between_requests(self) -> bool:
         """Whether no request, and no part of a response, is in progress."""
-        return self.phase is HEAD and not (self.closed or self.backlog or self._ended)
+        return self.phase is HEAD and not (self.closed or self.backlog or self._client_done_sending)
 
     @property
     def last_exchange(self) -> Exchange | None:
@@ -1070,8 +1094,8 @@ class Http1Connection(ReactorStream, ClientConnection):
         if self.closed or not self._has_exchange:
             return None
         upstream = self.exchange.upstream
-        private_connection = self.exchange.kept
-        if upstream is not None and upstream.logs_in:
+        private_connection = self.exchange.private_connection
+        if upstream is not None and upstream.has_connection_auth:
             return upstream.backend.configured_backend
         endpoint = None if private_connection is None else private_connection.login_endpoint
         return None if endpoint is None else endpoint.configured_backend
@@ -1086,7 +1110,7 @@ class Http1Connection(ReactorStream, ClientConnection):
 
         `partial_request` is what that process has already read of the next request.
         """
-        self._is_new = not has_sent_bytes(self.sock)
+        self._is_unused = not has_sent_bytes(self.sock)
         if partial_request:
             self._collect_head(partial_request)
 
@@ -1113,7 +1137,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     def attach(self) -> None:
         """Rejoin the reactor after `detach`, because the handover was not confirmed."""
         super().attach()
-        self.check_at(self._reactor.now + self._context.recheck_s)
+        self.schedule_check(self._reactor.now + self._context.recheck_s)
 
     def abandon(self) -> None:
         """Release what the connection held, because another process has it."""
@@ -1123,7 +1147,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     def _end_exchange(self) -> None:
         """Release what the exchange holds, because this object no longer serves the client."""
         try:
-            self._context.clients.forget(self)
+            self._context.clients.unregister(self)
             close_proxy_header_upstreams(self.proxy_header_upstreams)
         finally:
             if self._has_exchange:

@@ -13,7 +13,7 @@ from meshlb.core.affinity.decision import Decision
 from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.net.sockets.connecting import pack_sockaddr
 from meshlb.net.stream import SocketChannel
-from meshlb.net.tls.to_clients import proof_of
+from meshlb.net.tls.to_clients import tls_proof_of
 from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import reporting
@@ -35,7 +35,7 @@ class OpenedWebSocket(NamedTuple):
     """The head of the handshake request."""
     user: bytes
     """The name of the logged-in user; empty if there is none."""
-    asked_at: float
+    started_at: float
     """When the handshake request arrived."""
     request_id: bytes
     early_bytes: int
@@ -51,7 +51,7 @@ class OpenedWebSocket(NamedTuple):
             client,
             context.settings.proxy_protocol,
             secure,
-            proof_of(sock),  # What the client has shown in its TLS handshake.
+            tls_proof_of(sock),  # What the client has shown in its TLS handshake.
             self.head,
             route.pool.name,
             () if route.login is None else route.login.proof_of(self.user.decode()),
@@ -64,7 +64,7 @@ class OpenedWebSocket(NamedTuple):
         request = context.heads.parser.parse(self.head)
         state.take_over(request, route, request_id=self.request_id, user=self.user)
         state.decision = self.decision
-        state.asked_at = self.asked_at
+        state.started_at = self.started_at
         state.sent_bytes = self.early_bytes
         return credentials, reporting.tunnel_line(state, self.backend, is_websocket=True)
 
@@ -128,17 +128,17 @@ class WebSocketPlan(TunnelPlan):
         They are made when the tunnel opens, because a reload may change what they depend on.
         """
         credentials, log_line = handshake.describe(self._context, channel, client, secure)
-        write_log_line = self._context.recorder.connections.write
+        write_log_line = self._context.recorder.connection_log.write
         return self.shared(credentials), None if log_line is None else TunnelTally(
             log_line, write_log_line
         )
 
-    def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
+    def credentials_and_tally(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
         """Return the tunnel's credentials, which are made from its origin, and its tally if any."""
         if isinstance(history.origin, ClientCredentials):  # `describe_now` has made them.
             return history.origin, history.tally
         channel, client, secure, head = history.origin
-        proof = proof_of(channel)
+        proof = tls_proof_of(channel)
         return ClientCredentials(
             client, self._expects_proxy_header, secure, proof, head, self._pool_name
         ), None

@@ -8,10 +8,10 @@ handshake in C there is only a session, and the `Http2Connection` is created on 
 Reading: `receive_frames` feeds the session, whose new streams queue their requests, and
 `_begin_exchanges` then starts these. So a request that is cancelled in the same read in which it
 arrived is not even begun. Requests that a client cancels later, and frames without effect, are
-limited by an `Allowance`.
+limited by an `FloodAllowance`.
 
 Writing: a stream with output joins `_writers`. After each batch of reactor events, `_write`
-collects their frames, up to `TURN_BYTES_MAX`, and sends them in one write.
+collects their frames, up to `WRITE_BATCH_BYTES_MAX`, and sends them in one write.
 """
 
 import math
@@ -45,8 +45,8 @@ from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.fast_path_handoff import FastPathExchange
 from meshlb.proxy.exchange.request_state import RequestState
-from meshlb.proxy.exchange.timeouts import client_left, keep_up
-from meshlb.proxy.http2.flood_limits import Allowance
+from meshlb.proxy.exchange.timeouts import do_periodic_work, on_client_left
+from meshlb.proxy.http2.flood_limits import FloodAllowance
 from meshlb.proxy.http2.graceful_close import GracefulClose
 from meshlb.proxy.http2.stream import Http2Stream
 from meshlb.upstream.connections.http1 import Upstream
@@ -67,16 +67,16 @@ WINDOW_BYTES_MAX: Final = 1 << 20
 SPARE_WINDOW_BYTES: Final = 4 << 20
 """The most bytes by which the windows of all bodies of a client may grow together."""
 
-TURN_BYTES_MAX: Final = 256 << 10
+WRITE_BATCH_BYTES_MAX: Final = 256 << 10
 """How many bytes are written to one client before other clients are served."""
 
-TURN_S_MAX: Final = 0.1
+TIME_SLICE_S_MAX: Final = 0.1
 """The most time spent on starting one client's requests before other clients are served.
 
 A kilobyte holds a hundred requests, and each may need many slow regular expressions.
 """
 
-HEADS_MAX: Final = 128
+CACHED_HEADS_MAX: Final = 128
 """The most header lists whose requests a connection caches; a full cache is emptied."""
 
 GOAWAY_BYTES: Final = 17
@@ -108,32 +108,33 @@ class Http2Connection(ReactorStream):
     Attributes:
         proxy_header_upstreams: idle backend connections whose PROXY header names this client. All
             of its streams share them.
-        asking: the requests that have arrived and have not been begun, with their streams.
+        pending_requests: the requests that have arrived and have not been begun, with their
+            streams.
         client: the client's IP address.
         address_pair: the source and destination from a PROXY header; None if there was none.
         secure: the client speaks TLS, with this node or with the proxy in front of it.
-        takes_requests: False once this process, replaced by an upgrade, refuses new requests.
+        accepts_requests: False once this process, replaced by an upgrade, refuses new requests.
     """
 
     __slots__ = (
-        "_allowance",
-        "_completed",
-        "_departure",
-        "_head_due_at",
-        "_heads",
+        "_completed_reads_at_deadline",
+        "_flood_allowance",
+        "_graceful_close",
+        "_head_deadline",
+        "_is_begin_scheduled",
         "_is_lingering",
-        "_spare",
-        "_will_begin",
-        "_will_write",
+        "_is_write_scheduled",
+        "_request_cache",
+        "_spare_streams",
         "_writers",
+        "accepts_requests",
         "address_pair",
-        "asking",
         "client",
         "context",
+        "pending_requests",
         "proxy_header_upstreams",
         "secure",
         "session",
-        "takes_requests",
     )
 
     session: Http2Session
@@ -163,26 +164,26 @@ class Http2Connection(ReactorStream):
         self.client = identify_client(sock, client) if context.has_tls else client.encode()
         self.address_pair = address_pair
         self.proxy_header_upstreams = []
-        self.takes_requests = True
+        self.accepts_requests = True
         self.secure = context.has_tls or (address_pair is not None and address_pair.secure)
         self.session = session or new_session(context)
         self.session.accept = self._new_stream  # The session calls this for each new request.
-        self.asking: list[tuple[Http2Stream, RequestHead]] = []
-        self._completed = -1
+        self.pending_requests: list[tuple[Http2Stream, RequestHead]] = []
+        self._completed_reads_at_deadline = -1
         """The session's count of completed reads when the head's deadline was last set."""
-        self._allowance = Allowance(self.progress_at)
-        self._head_due_at = math.inf
+        self._flood_allowance = FloodAllowance(self.progress_at)
+        self._head_deadline = math.inf
         """The deadline for the rest of a partly received header block or frame; inf if none."""
-        self._departure = GracefulClose()
-        self._heads: dict[int, tuple[list[Field], bool, RequestParser, RequestHead]] = {}
+        self._graceful_close = GracefulClose()
+        self._request_cache: dict[int, tuple[list[Field], bool, RequestParser, RequestHead]] = {}
         """The cache of `request_of`: (fields, has_body, parser, request) by `id(fields)`."""
-        self._spare: list[Http2Stream] = []
+        self._spare_streams: list[Http2Stream] = []
         """Finished stream objects, which further requests reuse."""
         self._writers = []
         """The streams that have something to send."""
-        self._will_begin = self._will_write = self._is_lingering = False
+        self._is_begin_scheduled = self._is_write_scheduled = self._is_lingering = False
 
-        self.check_at(self.progress_at + context.recheck_s)
+        self.schedule_check(self.progress_at + context.recheck_s)
         self.open()
         if received:
             self.receive_frames(received)
@@ -199,7 +200,7 @@ class Http2Connection(ReactorStream):
     def on_broken(self) -> None:
         """End all requests, because the client has disconnected."""
         for stream in self.streams:
-            client_left(stream.exchange)
+            on_client_left(stream.exchange)
         self.abort()
 
     def check_deadline(self, now: float) -> float | None:
@@ -211,54 +212,54 @@ class Http2Connection(ReactorStream):
         fast_path_deadline = math.inf
         if self.session.lent_streams:
             fast_path_deadline = self._reactor.check_fast_path(self.fd, now)
-        self._look_at_download()
-        if now >= self._idle_at and not self.closed and self.owed_bytes:
+        self._note_download_progress()
+        if now >= self._idle_deadline and not self.closed and self.undelivered_bytes:
             # The client has stopped reading. After a plain close, the kernel would keep the
             # undelivered bytes.
             self.abort()
 
         for stream in self._python_streams:
-            keep_up(stream.exchange, now)
-            if not stream.closed and now >= stream.due_at():
+            do_periodic_work(stream.exchange, now)
+            if not stream.closed and now >= stream.deadline():
                 stream.time_out()
-        self._drop_spare()
+        self._release_idle_resources()
         if self.closed:
             return None
         if self._is_lingering:
             self._linger()
             return None
 
-        if self.session.completed != self._completed:
-            self._head_due_at = math.inf  # The fast path has read the rest of the head or frame.
-        if now >= self._head_due_at:
+        if self.session.completed_reads != self._completed_reads_at_deadline:
+            self._head_deadline = math.inf  # The fast path has read the rest of the head or frame.
+        if now >= self._head_deadline:
             self.session.send_goaway()
-            self._end("a head took too long", status=408)
+            self._close_for_violation("a head took too long", status=408)
             return None
-        if now >= self._idle_at and self.session.is_idle:
+        if now >= self._idle_deadline and self.session.is_idle:
             self.drain()
-        self._departure.go_on(self, now)
+        self._graceful_close.advance(self, now)
 
-        deadlines = [self._idle_at, self._head_due_at, fast_path_deadline]
-        deadlines += [stream.due_at() for stream in self._python_streams]
+        deadlines = [self._idle_deadline, self._head_deadline, fast_path_deadline]
+        deadlines += [stream.deadline() for stream in self._python_streams]
         self.check_by(min([now + self.context.recheck_s, *(at for at in deadlines if at > now)]))
         return None
 
     @property
-    def _idle_at(self) -> float:
+    def _idle_deadline(self) -> float:
         return self.progress_at + self.context.settings.timeouts.idle_s
 
-    def _look_at_download(self) -> None:
+    def _note_download_progress(self) -> None:
         """Count it as progress if the client has read queued bytes, so that it does not time out.
 
         That also holds for streams that are only waiting behind others to be written.
         """
-        if self.closed or not self.owed_bytes:
+        if self.closed or not self.undelivered_bytes:
             return
-        read_at = self.latest_delivery()
+        read_at = self.poll_last_delivery()
         self.progress_at = max(self.progress_at, read_at)
         for stream in self._writers:
             # A stream that is blocked by flow control gets no credit.
-            if self.session.room(stream):
+            if self.session.sendable_bytes(stream):
                 stream.progress_at = max(stream.progress_at, read_at)
 
     @property
@@ -278,7 +279,7 @@ class Http2Connection(ReactorStream):
 
     def continue_from(self, began_at: float, progress_at: float, check_at: float) -> None:
         """Take over the timestamps of a connection that the C code has served so far."""
-        self._allowance = Allowance(began_at)
+        self._flood_allowance = FloodAllowance(began_at)
         self.progress_at = progress_at
         self.check_by(max(check_at, self._reactor.now - TICK_S))
 
@@ -335,24 +336,28 @@ class Http2Connection(ReactorStream):
             session.receive_data(chunk)
         except SessionError as error:
             self.context.listener_counters.malformed += 1
-            self._end(str(error))
+            self._close_for_violation(str(error))
             return
 
-        if session.is_amid_head:
-            self._time_head()
+        if session.is_mid_frame_or_headers:
+            self._set_head_deadline()
         else:
-            self._head_due_at = math.inf
-        if self.asking and not self._will_begin:
+            self._head_deadline = math.inf
+        if self.pending_requests and not self._is_begin_scheduled:
             self._begin_exchanges()
         if self.closed:
             return
 
         flood_counts_changed = old_flood_counts != (session.useless_frames, session.resets)
-        flood = self._allowance.flood_of(session, self._reactor.now) if flood_counts_changed else ""
+        flood = (
+            self._flood_allowance.detect_flood(session, self._reactor.now)
+            if flood_counts_changed
+            else ""
+        )
         if flood:
             self.context.listener_counters.floods += 1
             session.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
-            self._end(f"a flood of {flood}")
+            self._close_for_violation(f"a flood of {flood}")
         elif session.has_received_goaway and session.is_idle:
             if frames := session.data_to_send():  # They may end the last response.
                 self.send(frames)
@@ -363,57 +368,57 @@ class Http2Connection(ReactorStream):
             if self.backlog and len(self.backlog) > UNREAD_BYTES_MAX:
                 self.watch_reading(False)
 
-    def _time_head(self) -> None:
+    def _set_head_deadline(self) -> None:
         """Give the client `timeouts.head` to complete a head or frame that it has begun."""
-        completed = self.session.completed
+        completed = self.session.completed_reads
         # Further bytes of the same head or frame do not extend its deadline.
-        if completed != self._completed or self._head_due_at == math.inf:
-            self._completed = completed
-            self._head_due_at = self._reactor.now + self.context.settings.timeouts.head_s
-            self.check_by(self._head_due_at)
+        if completed != self._completed_reads_at_deadline or self._head_deadline == math.inf:
+            self._completed_reads_at_deadline = completed
+            self._head_deadline = self._reactor.now + self.context.settings.timeouts.head_s
+            self.check_by(self._head_deadline)
 
     def _begin_exchanges(self) -> None:
         """Begin the queued requests that were not cancelled; parts of their bodies may be here.
 
-        Those that do not fit into `TURN_S_MAX` are begun later, through the scheduler.
+        Those that do not fit into `TIME_SLICE_S_MAX` are begun later, through the scheduler.
         """
-        pending = self.asking
-        self.asking = []
-        slice_ends_at = monotonic() + TURN_S_MAX
+        pending = self.pending_requests
+        self.pending_requests = []
+        slice_ends_at = monotonic() + TIME_SLICE_S_MAX
         for stream, request in pending:
             if stream.closed:
                 continue
             if monotonic() < slice_ends_at:
                 stream.exchange.serve(request)
             else:
-                self.asking.append((stream, request))
-        self._will_begin = bool(self.asking)
-        if self._will_begin:
+                self.pending_requests.append((stream, request))
+        self._is_begin_scheduled = bool(self.pending_requests)
+        if self._is_begin_scheduled:
             self._reactor.scheduler.enqueue(self._begin_exchanges, Stage.NEW)
 
     def log_violation(self, reason: str, *, status: int = 400) -> None:
         """Log that a client violates the protocol; `status` is the equivalent in HTTP/1.1."""
-        self.context.failure_log.about_client(
+        self.context.failure_log.log_refused_request(
             self.client.decode(), f"HTTP/2: {reason}", status=status, now=self._reactor.now
         )
 
-    def _end(self, reason: str, *, status: int = 400) -> None:
+    def _close_for_violation(self, reason: str, *, status: int = 400) -> None:
         """Log the client's violation, send the session's last frames, and close the connection."""
         self.log_violation(reason, status=status)
         self.send(self.session.data_to_send())
         self.close()
 
     def _new_stream(self) -> Http2Stream:
-        return self._spare.pop() if self._spare else Http2Stream(self)
+        return self._spare_streams.pop() if self._spare_streams else Http2Stream(self)
 
     def recycle(self, stream: Http2Stream) -> None:
         """Keep the finished `stream` object for reuse, until the next check of time-outs."""
-        self._spare.append(stream)
+        self._spare_streams.append(stream)
 
-    def _drop_spare(self) -> None:
+    def _release_idle_resources(self) -> None:
         """Close the spare stream objects, and the idle backend connections of this client."""
-        spare = self._spare
-        self._spare = []
+        spare = self._spare_streams
+        self._spare_streams = []
         for stream in spare:
             stream.close()
         close_proxy_header_upstreams(self.proxy_header_upstreams)
@@ -422,12 +427,12 @@ class Http2Connection(ReactorStream):
 
     def write_soon(self) -> None:
         """Write pending frames once all events of this batch have been handled."""
-        if not self._will_write:
-            self._will_write = True
+        if not self._is_write_scheduled:
+            self._is_write_scheduled = True
             self._reactor.call_after_batch(self._write_after_batch)
 
     def _write_after_batch(self) -> None:
-        self._will_write = False
+        self._is_write_scheduled = False
         if not self.closed:
             try:
                 self._write()
@@ -435,7 +440,7 @@ class Http2Connection(ReactorStream):
                 report_bug("connections", "internal error in a client's HTTP/2 connection")
                 self.abort()
 
-    def write_of(self, stream: Http2Stream) -> None:
+    def schedule_stream_write(self, stream: Http2Stream) -> None:
         """Schedule a write, like `write_soon`, that includes the pending data of `stream`."""
         stream.is_writing = True
         self._writers.append(stream)
@@ -449,7 +454,7 @@ class Http2Connection(ReactorStream):
 
         # Collect more of the responses only if the socket has accepted all earlier bytes.
         if self._writers and not self.backlog:
-            budget_bytes = TURN_BYTES_MAX
+            budget_bytes = WRITE_BATCH_BYTES_MAX
             writers = self._writers
             self._writers = []
             for index, stream in enumerate(writers):
@@ -468,7 +473,7 @@ class Http2Connection(ReactorStream):
         is_only_goaway = (
             self.session.has_sent_goaway
             and len(frames) == GOAWAY_BYTES
-            and not (self.closed or self.owed_bytes)
+            and not (self.closed or self.undelivered_bytes)
         )
         if frames and self.send(frames):
             self.progress_at = self._reactor.now
@@ -479,7 +484,7 @@ class Http2Connection(ReactorStream):
             elif self.session.has_sent_goaway:
                 self._linger()
             elif self.session.is_closing:
-                self._departure.go_on(self, self._reactor.now)
+                self._graceful_close.advance(self, self._reactor.now)
 
     # Heads
 
@@ -495,7 +500,7 @@ class Http2Connection(ReactorStream):
             MalformedMessageError, DownstreamError: see `request_head` and `RequestParser.parse`.
         """
         parser = self.context.heads.http2_parser
-        cached = self._heads.get(id(fields))  # (fields, has_body, parser, request)
+        cached = self._request_cache.get(id(fields))  # (fields, has_body, parser, request)
         if cached is not None and cached[1] is has_body and cached[2] is parser:
             return cached[3]
 
@@ -504,7 +509,12 @@ class Http2Connection(ReactorStream):
         head = request_head(fields, has_body=has_body, websocket_key=websocket_key)
         request = parser.parse(head)
         if not websocket_key and len(head) <= MEMO_KEY_BYTES_MAX:
-            cache(self._heads, id(fields), (fields, has_body, parser, request), HEADS_MAX)
+            cache(
+                self._request_cache,
+                id(fields),
+                (fields, has_body, parser, request),
+                CACHED_HEADS_MAX,
+            )
         return request
 
     # Changes of the access rules
@@ -525,7 +535,7 @@ class Http2Connection(ReactorStream):
         self.session.send_goaway()
         self.write_soon()
         for stream in self.streams:
-            stream.end_tunnel()
+            stream.reset_if_tunnel()
         Farewell(self._reactor, self.cut)  # This calls `cut` after a grace period.
 
     def credentials(self, state: RequestState | None = None) -> ClientCredentials:
@@ -537,50 +547,50 @@ class Http2Connection(ReactorStream):
     # The end of the connection
 
     @property
-    def has_asked(self) -> bool:
+    def has_sent_request(self) -> bool:
         """Whether the client has sent a request."""
         return self.session.has_had_streams
 
-    def has_asked_since(self, at: float) -> bool:
+    def has_request_since(self, at: float) -> bool:
         """Return whether a request that arrived after `at` is in progress."""
-        return any(stream.exchange.state.asked_at > at for stream in self.streams)
+        return any(stream.exchange.state.started_at > at for stream in self.streams)
 
-    def asked_before(self, at: float) -> bool:
+    def has_request_begun_by(self, at: float) -> bool:
         """Return whether a request that arrived before `at`, or its response, is in progress."""
         if any(stream.exchange.state.asked_before(at) for stream in self.streams):
             return True
         # A request may be over while the client has yet to receive all of its response.
-        return self.progress_at <= at and not self.closed and self.owed_bytes > 0
+        return self.progress_at <= at and not self.closed and self.undelivered_bytes > 0
 
     def drain(self) -> None:
         """End the connection as soon as no request would fail."""
         self._leave_fast_path()
-        self._departure.begin(self, self._reactor.now)
+        self._graceful_close.begin(self, self._reactor.now)
 
     def park(self) -> None:
         """Begin to close for an upgrade, unless the client has yet to send its first request."""
-        if self.has_asked:
+        if self.has_sent_request:
             self.dismiss()
 
     def dismiss(self) -> None:
         """Close once no request is in progress, and announce a GOAWAY if another one arrives."""
-        self._departure.is_urgent = True
+        self._graceful_close.is_urgent = True
         self.drain()
 
     def send_away(self) -> None:
         """Ask the client now to use a new connection for further requests; open streams go on."""
         if not self.closed:
             self.dismiss()
-            self._departure.on_request(self)
+            self._graceful_close.on_request(self)
 
     def note_late_request(self, stream_id: int) -> bool:
         """Handle a request that arrives in a drain or an upgrade; return whether to serve it."""
-        if self.takes_requests:
-            self._departure.on_request(self)
+        if self.accepts_requests:
+            self._graceful_close.on_request(self)
         else:
             # gRPC retries a call above the GOAWAY's last stream id, but not one that is just reset.
             self.session.send_goaway(before=stream_id)
-        return self.takes_requests
+        return self.accepts_requests
 
     def _linger(self) -> None:
         """Send nothing new, and close once the client has acknowledged all bytes.
@@ -589,7 +599,7 @@ class Http2Connection(ReactorStream):
         which the kernel discards the rest of the responses.
         """
         self._is_lingering = True
-        if not self.owed_bytes:
+        if not self.undelivered_bytes:
             self.close()
             return
         if not self.backlog:
@@ -610,7 +620,7 @@ class Http2Connection(ReactorStream):
         self._leave_fast_path()
         if not self.closed:
             super().close()
-            self.context.clients.forget(self)
+            self.context.clients.unregister(self)
             for stream in self.streams:
                 stream.close()
-            self._drop_spare()
+            self._release_idle_resources()

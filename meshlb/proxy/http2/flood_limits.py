@@ -16,14 +16,14 @@ from typing import Final
 
 from meshlb.core.protocols.http2.session import Http2Session
 
-GIVEN_UP_MAX: Final = 2_000
+CANCELLED_MAX: Final = 2_000
 """The most requests that a client may cancel at once.
 
 That is enough for sixteen pages, or for zooming a map from the world down to a street. Each
 response restores one. Beyond the limit, the connection ends and is counted as a flood.
 """
 
-GIVEN_UP_PER_S: Final = 128
+CANCELLED_PER_S: Final = 128
 """How many cancelled requests are forgiven each second.
 
 This equals `STREAMS_MAX`, so a client that waits a second before it cancels stays within it.
@@ -36,27 +36,27 @@ Processing them takes some hundredths of a second. Beyond the limit, the connect
 """
 
 
-class Allowance:
+class FloodAllowance:
     """The refill of one connection's allowances; its `Http2Session` counts what has been used."""
 
-    __slots__ = ("_forgiven_at",)
+    __slots__ = ("_refilled_at",)
 
     def __init__(self, now: float) -> None:
         """Begin with the full allowance."""
-        self._forgiven_at = now
+        self._refilled_at = now
 
-    def flood_of(self, session: Http2Session, now: float) -> str:
+    def detect_flood(self, session: Http2Session, now: float) -> str:
         """Return what the client has sent too much of; empty if it is within its limits."""
-        if session.useless_frames <= USELESS_FRAMES_MAX and session.resets <= GIVEN_UP_MAX:
+        if session.useless_frames <= USELESS_FRAMES_MAX and session.resets <= CANCELLED_MAX:
             return ""
 
         # The allowances are refilled lazily, only when one of them seems to be exceeded.
-        elapsed_s = now - self._forgiven_at
-        self._forgiven_at = now
+        elapsed_s = now - self._refilled_at
+        self._refilled_at = now
         session.useless_frames = max(
             0, session.useless_frames - int(elapsed_s * USELESS_FRAMES_MAX)
         )
-        session.resets = max(0, session.resets - int(elapsed_s * GIVEN_UP_PER_S))
+        session.resets = max(0, session.resets - int(elapsed_s * CANCELLED_PER_S))
         if session.useless_frames > USELESS_FRAMES_MAX:
             return "useless frames"
-        return "requests that are reset immediately" if session.resets > GIVEN_UP_MAX else ""
+        return "requests that are reset immediately" if session.resets > CANCELLED_MAX else ""

@@ -5,12 +5,12 @@ RFC 9113 allows more frames after it, but `h2`, on which Python's HTTP/2 clients
 them as errors and fails the current request. So a connection ends once no request is in progress:
 
 - If the client has been quiet for `QUIET_S`, the node sends GOAWAY, and closes.
-- If it has not fallen quiet within `LEAVE_S`, the node does so at the next moment without a
+- If it has not fallen quiet within `WAIT_S`, the node does so at the next moment without a
   request.
 - If the client is still busy with new requests then, the node announces the GOAWAY as section 6.8
   describes: it sends one that refuses nothing yet, and a PING to learn that it has been received.
 
-In an upgrade the node announces the GOAWAY at the first new request, and after `LEAVE_S` in any
+In an upgrade the node announces the GOAWAY at the first new request, and after `WAIT_S` in any
 case. Streams that are open by then may go on without a limit.
 """
 
@@ -24,24 +24,24 @@ QUIET_S: Final = 0.5
 even on a slow link.
 """
 
-LEAVE_S: Final = 5.0
+WAIT_S: Final = 5.0
 """How long the node waits for a client to fall quiet, and then for its answer to the PING.
 
 Requests after that are refused, and the client may send them again elsewhere.
 """
 
 
-class Departing(Protocol):
+class ClosingConnection(Protocol):
     """The part of a connection that a `GracefulClose` uses."""
 
     session: Http2Session
     progress_at: float
 
-    def has_asked_since(self, at: float) -> bool:
+    def has_request_since(self, at: float) -> bool:
         """Return whether a request that arrived after `at` is in progress."""
 
     def check_by(self, at: float) -> None:
-        """Arrange for `GracefulClose.go_on` to be called by `at`."""
+        """Arrange for `GracefulClose.advance` to be called by `at`."""
 
     def write_soon(self) -> None:
         """Send the frames that the session has ready."""
@@ -51,39 +51,39 @@ class GracefulClose:
     """The state of the orderly close of one connection.
 
     Attributes:
-        is_announced: the client has been asked to send no further requests.
+        has_announced_goaway: the client has been asked to send no further requests.
         is_urgent: the close does not wait for the client to fall quiet, because another process
             takes its requests.
     """
 
-    __slots__ = ("_leave_by", "is_announced", "is_urgent")
+    __slots__ = ("_deadline", "has_announced_goaway", "is_urgent")
 
     def __init__(self) -> None:
-        self.is_urgent = self.is_announced = False
-        self._leave_by = math.inf
+        self.is_urgent = self.has_announced_goaway = False
+        self._deadline = math.inf
 
-    def begin(self, connection: Departing, now: float) -> None:
+    def begin(self, connection: ClosingConnection, now: float) -> None:
         """End `connection` as soon as no request would fail."""
         if not connection.session.is_closing:
             connection.session.is_closing = True
-            self._wait(connection, now)
-            self.go_on(connection, now)
+            self._start_wait(connection, now)
+            self.advance(connection, now)
 
-    def on_request(self, connection: Departing) -> None:
+    def on_request(self, connection: ClosingConnection) -> None:
         """Announce a GOAWAY if a client sends another request although the close is urgent.
 
         The connection may never become idle, because a WebSocket or a download stays open on it.
         """
-        if self.is_urgent and not (self.is_announced or connection.session.has_sent_goaway):
-            self.is_announced = True
+        if self.is_urgent and not (self.has_announced_goaway or connection.session.has_sent_goaway):
+            self.has_announced_goaway = True
             connection.session.announce_goaway()
             connection.write_soon()
 
-    def _wait(self, connection: Departing, now: float) -> None:
-        self._leave_by = now + LEAVE_S
-        connection.check_by(self._leave_by)
+    def _start_wait(self, connection: ClosingConnection, now: float) -> None:
+        self._deadline = now + WAIT_S
+        connection.check_by(self._deadline)
 
-    def go_on(self, connection: Departing, now: float) -> None:
+    def advance(self, connection: ClosingConnection, now: float) -> None:
         """Take the next step of the close, if it is due.
 
         Call this at the times given to `check_by`, and whenever the last request has ended.
@@ -94,19 +94,19 @@ class GracefulClose:
 
         if session.is_idle:  # No request is in progress.
             quiet_at = connection.progress_at + QUIET_S
-            if now < min(quiet_at, self._leave_by) and not self.is_urgent:
+            if now < min(quiet_at, self._deadline) and not self.is_urgent:
                 connection.check_by(quiet_at)  # A request may be in flight.
                 return
             session.send_goaway()
-        elif now < self._leave_by:
-            connection.check_by(self._leave_by)
+        elif now < self._deadline:
+            connection.check_by(self._deadline)
             return
-        elif self.is_announced:  # The client has had its time to answer the PING.
+        elif self.has_announced_goaway:  # The client has had its time to answer the PING.
             session.send_goaway()
-        elif self.is_urgent or connection.has_asked_since(self._leave_by - LEAVE_S):
+        elif self.is_urgent or connection.has_request_since(self._deadline - WAIT_S):
             # The close is urgent, or new requests have arrived during the wait. Requests from
             # before the wait are simply allowed to finish.
-            self.is_announced = True
+            self.has_announced_goaway = True
             session.announce_goaway()
-            self._wait(connection, now)
+            self._start_wait(connection, now)
         connection.write_soon()

@@ -34,12 +34,12 @@ from meshlb.errors import DownstreamError
 from meshlb.proxy.admission.access_policy import AccessPolicy, ClientCredentials
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import fast_path_handoff, reporting, soap_header
-from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
+from meshlb.proxy.exchange.client_connection import ClientConnection, RenderResponse
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.fast_path_handoff import FastPathExchange
-from meshlb.proxy.exchange.request_state import DECIDING, RequestState
-from meshlb.proxy.exchange.room_streams import follow_route
-from meshlb.proxy.exchange.timeouts import client_left, due_at, time_out
+from meshlb.proxy.exchange.request_state import DECIDING_PHASES, RequestState
+from meshlb.proxy.exchange.room_streams import end_if_rerouted
+from meshlb.proxy.exchange.timeouts import deadline_of, on_client_left, time_out
 from meshlb.proxy.exchange.unread_body_limits import UnreadBodyLimits
 from meshlb.proxy.http2.websocket_stream import StreamPipe, pipe_to_tunnel
 from meshlb.upstream.backend import Backend
@@ -52,7 +52,7 @@ BACKLOG_BYTES_MAX: Final = 64 << 10
 class StreamOwner(Protocol):
     """The part of an `Http2Connection` that its streams use."""
 
-    asking: "list[tuple[Http2Stream, RequestHead]]"
+    pending_requests: "list[tuple[Http2Stream, RequestHead]]"
     proxy_header_upstreams: list[Upstream]
     backlog: bytearray | None
     client: bytes
@@ -70,7 +70,7 @@ class StreamOwner(Protocol):
     def write_soon(self) -> None:
         """Write the session's frames once all events of this batch have been handled."""
 
-    def write_of(self, stream: "Http2Stream") -> None:
+    def schedule_stream_write(self, stream: "Http2Stream") -> None:
         """Call `write` of `stream` the next time that the connection collects frames."""
 
     def send_away(self) -> None:
@@ -103,20 +103,20 @@ class Http2Stream(RequestStream, ClientConnection):
     """
 
     __slots__ = (
-        "_block",
         "_connection",
-        "_flowing",
-        "_held",
-        "_held_bytes",
-        "_held_soap",
-        "_is_answered",
+        "_discard_limits",
+        "_head_block",
+        "_held_body",
+        "_held_window_bytes",
+        "_is_body_flowing",
         "_is_chunked",
-        "_is_complete",
-        "_last_block",
-        "_leftover",
+        "_is_response_queued",
+        "_is_response_written",
         "_pipe",
+        "_soap_wait",
+        "_trailer_block",
         "_trailers",
-        "_websocket_id",
+        "_websocket_stream_id",
         "address_pair",
         "backlog",
         "client",
@@ -147,30 +147,31 @@ class Http2Stream(RequestStream, ClientConnection):
         self.backlog: bytearray | None = None
         self.closed = False
         self.is_writing = self.uploading = False
-        self._block = self._last_block = b""
+        self._head_block = self._trailer_block = b""
         """The HPACK blocks of the response's head and of its trailers, until they are written."""
-        self._websocket_id = -1
+        self._websocket_stream_id = -1
         """The id of the latest WebSocket stream, since this object is reused for other streams."""
-        self._is_answered = False
+        self._is_response_written = False
         """Whether the whole response has been passed to the session."""
-        self._is_complete = False
+        self._is_response_queued = False
         """Whether the exchange has queued the whole response here; flow control may delay it."""
         self._pipe = None
         """The link to the tunnel, if this stream carries a WebSocket."""
-        self._expect_body()
+        self._reset_body_state()
         self.exchange = Exchange(connection.context, self)
 
-    def _expect_body(self) -> None:
+    def _reset_body_state(self) -> None:
         """Forget the body of an earlier request."""
-        self._held_soap: tuple[RequestHead, BodyScanner, float] | None = None
+        self._soap_wait: tuple[RequestHead, BodyScanner, float] | None = None
         """The (request, scanner, deadline) while the SOAP Header in the body is awaited."""
-        self._leftover: UnreadBodyLimits | None = None
+        self._discard_limits: UnreadBodyLimits | None = None
         """The limits on discarding the rest of the body; None while the body is wanted."""
-        self._flowing = False
-        """Whether the exchange accepts more of the body now; otherwise it collects in `_held`."""
-        self._held: list[bytes] = []
-        self._held_bytes = 0
-        """How much of the client's window the pieces in `_held` take up."""
+        self._is_body_flowing = False
+        """Whether the exchange accepts more of the body now; otherwise it collects in `_held_body`.
+        """
+        self._held_body: list[bytes] = []
+        self._held_window_bytes = 0
+        """How much of the client's window the pieces in `_held_body` take up."""
         self._is_chunked = False
         """Whether the body has no stated length, and so is passed on in chunked encoding."""
         self._trailers = b""
@@ -187,11 +188,11 @@ class Http2Stream(RequestStream, ClientConnection):
         connection = self._connection
         context = connection.context
         self.progress_at = connection.progress_at
-        self._is_answered = self._is_complete = False
+        self._is_response_written = self._is_response_queued = False
         self.uploading = not ended
         self._trailers = b""
         if not ended:
-            self._expect_body()
+            self._reset_body_state()
 
         is_late = context.clients.draining or context.clients.parking
         if is_late and not connection.note_late_request(self.stream_id):
@@ -216,28 +217,28 @@ class Http2Stream(RequestStream, ClientConnection):
             return
 
         if request.upgrade:
-            self._websocket_id = self.stream_id
+            self._websocket_stream_id = self.stream_id
         if not ended:
             self.uploading = request.body.kind is not NONE
             self._is_chunked = request.body.kind is CHUNKED
             if not self._is_chunked and not request.upgrade:
                 # The session checks the DATA frames against this length.
-                self.stated_bytes = request.body.length
+                self.content_bytes_left = request.body.length
             if context.heads.reads_soap and self._waits_for_soap_header(request):
                 return  # `_scan_body` queues the request later.
-        connection.asking.append((self, request))
+        connection.pending_requests.append((self, request))
 
     def _waits_for_soap_header(self, request: RequestHead) -> bool:
         """Begin to wait for the SOAP Header in the body, if that may hold the session key.
 
         Return whether the request now waits.
         """
-        scanner = soap_header.needed_scanner(self.exchange.state, request)
+        scanner = soap_header.soap_scanner_if_needed(self.exchange.state, request)
         if scanner is None:
             return False
         connection = self._connection
         deadline = self.progress_at + connection.context.settings.timeouts.head_s
-        self._held_soap = request, scanner, deadline
+        self._soap_wait = request, scanner, deadline
         connection.check_by(deadline)
         if request.expect_continue:
             # The client sends no body before this, and no backend has been chosen to ask for it.
@@ -246,28 +247,30 @@ class Http2Stream(RequestStream, ClientConnection):
 
     def _scan_body(self, piece: bytes, *, ended: bool = False) -> None:
         """Scan a piece of the body, and queue the request once its SOAP Header is complete."""
-        assert self._held_soap is not None
-        request, scanner, _ = self._held_soap
+        assert self._soap_wait is not None
+        request, scanner, _ = self._soap_wait
         if ended:
             scanner.end()
         if ended or scanner.feed(piece):
-            self._held_soap = None
-            self._connection.asking.append((self, with_soap_header(request, scanner.found)))
+            self._soap_wait = None
+            self._connection.pending_requests.append(
+                (self, with_soap_header(request, scanner.found))
+            )
         else:  # Reopen the window, since the rest of the SOAP Header may not fit into it.
-            size_bytes = self._held_bytes
-            self._held_bytes = 0
+            size_bytes = self._held_window_bytes
+            self._held_window_bytes = 0
             self.acknowledge(size_bytes)
 
     def resume(self, handoff: FastPathExchange) -> None:
         """Take over a request from the fast path; the session has opened this stream for it."""
-        self.exchange.unreleased = handoff.upstream  # First, so that `close` releases it.
-        self._is_answered = self._is_complete = False
-        self._expect_body()
-        self._flowing = True
+        self.exchange.unreleased_upstream = handoff.upstream  # First, so that `close` releases it.
+        self._is_response_written = self._is_response_queued = False
+        self._reset_body_state()
+        self._is_body_flowing = True
         self.uploading = handoff.is_uploading
         self._is_chunked = handoff.is_chunked
         if not handoff.is_chunked:
-            self.stated_bytes = handoff.left_bytes
+            self.content_bytes_left = handoff.remaining_bytes
         fast_path_handoff.resume(
             self.exchange, self._connection.context.heads.http2_parser.parse(handoff.head), handoff
         )
@@ -277,44 +280,44 @@ class Http2Stream(RequestStream, ClientConnection):
         self.progress_at = self._connection.progress_at
         if self._pipe is not None:
             self._pipe.forward(content, size_bytes)
-        elif self._leftover is not None:
+        elif self._discard_limits is not None:
             # The body is no longer wanted, so discard it. Beyond the limits, reset the stream, but
             # not before the response has been written.
-            if self._leftover.receive(size_bytes, self.progress_at):
+            if self._discard_limits.count_discarded(size_bytes, self.progress_at):
                 self.acknowledge(size_bytes)
-            elif self._is_answered:
+            elif self._is_response_written:
                 self._reset(ErrorCode.NO_ERROR)
         else:
             if self._is_chunked:
                 # An empty chunk would end the body.
                 content = b"%x\r\n%b\r\n" % (len(content), content) if content else b""
             if content:
-                self._held.append(content)
-            self._held_bytes += size_bytes
-            if self._flowing:
+                self._held_body.append(content)
+            self._held_window_bytes += size_bytes
+            if self._is_body_flowing:
                 self.read_body()
-            elif self._held_soap is not None:
+            elif self._soap_wait is not None:
                 self._scan_body(content)
 
     def on_headers(self, fields: list[Field]) -> None:
         """Handle the trailers after the body."""
-        if self._leftover is None:
+        if self._discard_limits is None:
             try:
                 self._trailers = trailer_lines(fields)
             except MalformedMessageError:
                 # A reset for an invalid frame counts as a cancellation; see `flood_limits`.
                 self._connection.session.resets += 1
-                client_left(self.exchange)
+                on_client_left(self.exchange)
                 self._reset(ErrorCode.PROTOCOL_ERROR)
 
     def on_end(self) -> None:
         """Handle the end of the request."""
         if self._pipe is not None:
             self._pipe.end()
-        elif self._held_soap is not None:
+        elif self._soap_wait is not None:
             self._scan_body(b"", ended=True)
-        elif self._leftover is None:
-            if self._flowing:
+        elif self._discard_limits is None:
+            if self._is_body_flowing:
                 self.read_body()
             self.exchange.on_request_end()
 
@@ -325,40 +328,40 @@ class Http2Stream(RequestStream, ClientConnection):
         """
         if fault:
             self._connection.log_violation(fault)
-        elif not self.closed and self.exchange.is_answering():
+        elif not self.closed and self.exchange.is_response_in_progress():
             # The response has begun, so this cancellation does not count; see `flood_limits`.
             session = self._connection.session
             session.resets = max(0, session.resets - 1)
         if not self.closed:
-            client_left(self.exchange)
+            on_client_left(self.exchange)
             self.close()
 
     def read_body(self) -> None:
         """Pass on the body that is held, and more as it arrives, because a backend has the head."""
-        self._flowing = True
+        self._is_body_flowing = True
         if not self.uploading:
             return
-        content = b"".join(self._held)
-        size_bytes = self._held_bytes
-        self._held.clear()
-        self._held_bytes = 0
+        content = b"".join(self._held_body)
+        size_bytes = self._held_window_bytes
+        self._held_body.clear()
+        self._held_window_bytes = 0
         self.uploading = not self.has_received_end
-        if self._is_chunked and not self.uploading and self._leftover is None:
-            content += b"0\r\n%b\r\n" % self._passed_trailers()  # This is the last chunk.
+        if self._is_chunked and not self.uploading and self._discard_limits is None:
+            content += b"0\r\n%b\r\n" % self._allowed_trailers()  # This is the last chunk.
         if content and self.exchange.accepts_body(len(content)):
-            self._flowing = self.exchange.on_request_body(content)
+            self._is_body_flowing = self.exchange.on_request_body(content)
         self.acknowledge(size_bytes)
 
     def trailers_after_length(self) -> bytes | None:
         """Return the trailers after a body with Content-Length; None until the request ends."""
         if not self.has_received_end:
             return None
-        return self._trailers and self._passed_trailers()
+        return self._trailers and self._allowed_trailers()
 
-    def _passed_trailers(self) -> bytes:
+    def _allowed_trailers(self) -> bytes:
         """Return the trailers that the backend may get, each with its CRLF."""
         return filter_fields(
-            self._trailers, lambda name: not self.exchange.state.takes_trailer(name)
+            self._trailers, lambda name: not self.exchange.state.allows_trailer(name)
         )
 
     def acknowledge(self, size_bytes: int) -> None:
@@ -368,21 +371,23 @@ class Http2Stream(RequestStream, ClientConnection):
             connection.session.acknowledge(self, size_bytes)
             connection.write_soon()
 
-    def owes_body(self) -> bool:
+    def is_body_due(self) -> bool:
         """Return whether more of the request's body has yet to arrive from the client."""
         return self.uploading and not self.has_received_end
 
     def watch_reading(self, wanted: bool) -> None:
         """Resume or pause taking the body; the stream's window then limits the client."""
-        self._flowing = wanted
+        self._is_body_flowing = wanted
 
-    def give_up_body(self) -> None:
+    def discard_body(self) -> None:
         """Discard the rest of the request's body."""
-        self._leftover = UnreadBodyLimits(self._connection.context.reactor.now, is_missing=True)
-        self._held_soap = None
-        self._held.clear()
-        size_bytes = self._held_bytes
-        self._held_bytes = 0
+        self._discard_limits = UnreadBodyLimits(
+            self._connection.context.reactor.now, expects_more=True
+        )
+        self._soap_wait = None
+        self._held_body.clear()
+        size_bytes = self._held_window_bytes
+        self._held_window_bytes = 0
         self.acknowledge(size_bytes)
 
     # The response
@@ -397,24 +402,26 @@ class Http2Stream(RequestStream, ClientConnection):
         )
         connection.write_soon()
 
-    def _would_look_open(self, status: int) -> bool:
+    def _would_open_websocket(self, status: int) -> bool:
         """Return whether the client would take `status` to mean that its WebSocket is open.
 
         In HTTP/2 any 2xx means that (RFC 8441 5), while only a 101 does in HTTP/1.1.
         """
-        return self._websocket_id == self.stream_id and 200 <= status < 300
+        return self._websocket_stream_id == self.stream_id and 200 <= status < 300
 
     def write_head(self, response: ResponseHead, added: bytes, body: bytes) -> bool:
         """Begin the response, with the `added` fields and the first part of its body.
 
         Return False to pause the backend, like `send`.
         """
-        if self._would_look_open(response.status):
-            self._block = encode([(b":status", b"502"), *field_list(response.forward)])
+        if self._would_open_websocket(response.status):
+            self._head_block = encode(
+                [(b":status", b"502"), *field_list(response.lines_to_forward)]
+            )
         else:
-            self._block = self._connection.context.heads.http2_block_of(response)
+            self._head_block = self._connection.context.heads.http2_block_of(response)
         if added:
-            self._block += encode(field_list(added))
+            self._head_block += encode(field_list(added))
         return self.send(body)
 
     def send(self, chunk: bytes) -> bool:
@@ -422,7 +429,7 @@ class Http2Stream(RequestStream, ClientConnection):
         if self.closed:
             return False
         if not self.is_writing:
-            self._connection.write_of(self)
+            self._connection.schedule_stream_write(self)
         if self.backlog is None:
             self.backlog = bytearray(chunk)
         else:
@@ -431,26 +438,26 @@ class Http2Stream(RequestStream, ClientConnection):
 
     def write_trailers(self, lines: bytes) -> None:
         """End the response with these trailer fields."""
-        self._last_block = encode(field_list(lines))
+        self._trailer_block = encode(field_list(lines))
 
     def end_response(self) -> None:
         """Note that the whole response has been queued, and discard any rest of the request."""
-        self._is_complete = True
+        self._is_response_queued = True
         self.progress_at = self._connection.context.reactor.now
         if self.uploading:
-            self.give_up_body()
+            self.discard_body()
         if not self.is_writing:
-            self._connection.write_of(self)
+            self._connection.schedule_stream_write(self)
 
-    def write_answer(self, status: int, render: RenderAnswer, *, goes_on: bool) -> None:
+    def write_own_response(self, status: int, render: RenderResponse, *, keep_alive: bool) -> None:
         """Send a complete response that this node has made itself, such as an error page.
 
         `render` renders it as an HTTP/1.1 message. The keep-alive flag has no meaning in HTTP/2.
         """
         head, _, body = render(close=False).partition(b"\r\n\r\n")
         field_lines = head.partition(b"\r\n")[2] + b"\r\n"  # Drop the status line.
-        status = 502 if self._would_look_open(status) else status
-        self._block = encode([(b":status", b"%d" % status), *field_list(field_lines)])
+        status = 502 if self._would_open_websocket(status) else status
+        self._head_block = encode([(b":status", b"%d" % status), *field_list(field_lines)])
         self.send(body)
         self.end_response()
 
@@ -460,21 +467,21 @@ class Http2Stream(RequestStream, ClientConnection):
         The flow-control windows and `size_bytes` limit the body. The head counts towards the
         result, but is sent in any case.
         """
-        if self._is_answered or self.closed:
+        if self._is_response_written or self.closed:
             return 0
         session = self._connection.session
         backlog = self.backlog or bytearray()
-        body_bytes = min(len(backlog), size_bytes, session.room(self)) if backlog else 0
-        written_bytes = body_bytes + len(self._block)
+        body_bytes = min(len(backlog), size_bytes, session.sendable_bytes(self)) if backlog else 0
+        written_bytes = body_bytes + len(self._head_block)
         # Without trailers, the last frame of the body or head ends the stream.
-        ends_stream = self._is_complete and not self._last_block
+        ends_stream = self._is_response_queued and not self._trailer_block
         if body_bytes:
             self.progress_at = self._connection.context.reactor.now
 
         # The head.
-        if self._block:
-            block = self._block
-            self._block = b""
+        if self._head_block:
+            block = self._head_block
+            self._head_block = b""
             if ends_stream and body_bytes == len(
                 backlog
             ):  # The whole response can be sent at once.
@@ -495,10 +502,10 @@ class Http2Stream(RequestStream, ClientConnection):
             self.backlog = None
 
         # The backlog is empty: end the response, or ask its source for more.
-        if self._is_complete:
-            if self._last_block:
-                session.send_fields(self, self._last_block, ended=True)
-                self._last_block = b""
+        if self._is_response_queued:
+            if self._trailer_block:
+                session.send_fields(self, self._trailer_block, ended=True)
+                self._trailer_block = b""
             self._finish()
         elif body_bytes and self._pipe is not None:
             self._pipe.watch_reading(True)
@@ -512,14 +519,14 @@ class Http2Stream(RequestStream, ClientConnection):
         Some clients lose the response if the stream is reset while they still send (RFC 9113 8.1),
         so the rest of their body is read for a while.
         """
-        self._is_answered = True
+        self._is_response_written = True
         if not self.has_received_end:
-            self.give_up_body()
-            self._connection.check_by(self.due_at())
+            self.discard_body()
+            self._connection.check_by(self.deadline())
         elif self._pipe is not None and self._pipe.backlog:
             self._pipe = None  # It closes itself once the tunnel has taken the rest.
             self.close()
-        elif self._pipe is not None or self.exchange.state.phase in DECIDING:
+        elif self._pipe is not None or self.exchange.state.phase in DECIDING_PHASES:
             # A WebSocket's stream is not reused, nor one whose request is still being routed.
             self.close()
         else:
@@ -529,23 +536,25 @@ class Http2Stream(RequestStream, ClientConnection):
         """Have the time-outs checked by `at`."""
         self._connection.check_by(at)
 
-    def due_at(self) -> float:
+    def deadline(self) -> float:
         """Return when to call `time_out`."""
-        if self._is_answered and self._leftover is not None:
-            return self._leftover.due_at(self.progress_at)
-        if self._is_complete:  # The exchange is over, but the client has not taken all of it.
+        if self._is_response_written and self._discard_limits is not None:
+            return self._discard_limits.due_at(self.progress_at)
+        if (
+            self._is_response_queued
+        ):  # The exchange is over, but the client has not taken all of it.
             return self.progress_at + self._connection.context.settings.timeouts.idle_s
-        if self._held_soap is None:
-            return due_at(self.exchange)
-        return self._held_soap[2]  # This is the deadline for the SOAP Header.
+        if self._soap_wait is None:
+            return deadline_of(self.exchange)
+        return self._soap_wait[2]  # This is the deadline for the SOAP Header.
 
     def time_out(self) -> None:
-        """End the request, because the time from `due_at` has come."""
-        if self._is_answered:  # Only the unwanted rest of the request's body was missing.
+        """End the request, because the time from `deadline_of` has come."""
+        if self._is_response_written:  # Only the unwanted rest of the request's body was missing.
             self._reset(ErrorCode.NO_ERROR)
-        elif self._is_complete:  # The client has stopped reading the response.
+        elif self._is_response_queued:  # The client has stopped reading the response.
             self.abort()
-        elif self._held_soap is not None:
+        elif self._soap_wait is not None:
             self.exchange.reject_head(DownstreamError(408, "the SOAP Header took too long"))
         else:
             time_out(self.exchange)
@@ -564,8 +573,10 @@ class Http2Stream(RequestStream, ClientConnection):
         `early` has the bytes that the backend sent after its 101. They are queued here, so the
         result, the bytes that remain to be sent, is empty.
         """
-        fields = [(b":status", b"200"), *field_list(response.forward + added)]
-        self._block = encode([field for field in fields if field[0] != b"sec-websocket-accept"])
+        fields = [(b":status", b"200"), *field_list(response.lines_to_forward + added)]
+        self._head_block = encode(
+            [field for field in fields if field[0] != b"sec-websocket-accept"]
+        )
         self.send(early)
         return b""
 
@@ -576,19 +587,19 @@ class Http2Stream(RequestStream, ClientConnection):
         context = self._connection.context
         state = self.exchange.state
         self._pipe, tunnel_end = pipe_to_tunnel(context.reactor, self)
-        context.tunnel(
+        context.start_tunnel(
             tunnel_end,
             upstream,
             upstream.backend,
             decision,
             self._connection.credentials(state),
-            asked_at=state.asked_at,
+            started_at=state.started_at,
             pool=state.route.pool,
             route=state.route.name,
-            has_answered=state.sent_bytes > 0,
+            backend_has_sent=state.sent_bytes > 0,
             is_websocket=is_websocket,
             carrier=self._connection,
-            line=reporting.tunnel_line(state, upstream.backend, is_websocket=is_websocket),
+            log_line=reporting.tunnel_line(state, upstream.backend, is_websocket=is_websocket),
         )
 
     # Changes of the access rules
@@ -601,9 +612,9 @@ class Http2Stream(RequestStream, ClientConnection):
             access_policy.review_request(credentials, state, self.cut)
             if self.exchange.is_in_room:
                 # Its session is shared with other clients, and may now belong to another pool.
-                follow_route(self.exchange, access_policy.pools_for(credentials))
+                end_if_rerouted(self.exchange, access_policy.pools_for(credentials))
 
-    def end_tunnel(self) -> None:
+    def reset_if_tunnel(self) -> None:
         """Reset the stream if it is a tunnel."""
         if self._pipe is not None:
             self.abort()
@@ -637,12 +648,12 @@ class Http2Stream(RequestStream, ClientConnection):
         """
         exchange = self.exchange
         # After one of this node's own responses, the request's phase may not say that it is over.
-        is_counted = self.closed or self._is_complete or exchange.state.is_over
-        if not (is_counted or exchange.is_answering()):
-            exchange.withdraw()
+        is_counted = self.closed or self._is_response_queued or exchange.state.is_over
+        if not (is_counted or exchange.is_response_in_progress()):
+            exchange.abandon_request()
             # The status is 502 if a backend may have processed the request.
-            reporting.finish_at_once(
-                exchange.state, 502 if exchange.state.may_have_been_seen else 503
+            reporting.finish_without_body(
+                exchange.state, 502 if exchange.state.may_have_been_processed else 503
             )
         self.abort()
 
@@ -657,7 +668,7 @@ class Http2Stream(RequestStream, ClientConnection):
         """Release what the request held, because nothing more is to be sent or received."""
         if not self.closed:
             self.closed = True
-            self.give_up_body()
+            self.discard_body()
             self.exchange.close()
             if self._pipe is not None:
                 self._pipe.close()

@@ -38,14 +38,14 @@ def pipe_to_tunnel(reactor: Reactor, stream: TunnelledStream) -> "tuple[StreamPi
 class StreamPipe(ReactorStream):
     """Carries the bytes of a WebSocket between its HTTP/2 stream and the socket of its tunnel."""
 
-    __slots__ = ("_ends", "_has_tunnel_ended", "_stream", "_unacknowledged_bytes")
+    __slots__ = ("_has_client_ended", "_has_tunnel_ended", "_stream", "_unacknowledged_bytes")
 
     _stream: TunnelledStream
 
     def __init__(self, reactor: Reactor, sock: SocketChannel, stream: TunnelledStream) -> None:
         """Own `sock`, whose other end belongs to the tunnel."""
         super().__init__(reactor, sock)
-        self._ends = False
+        self._has_client_ended = False
         """Whether the client has ended its side of the stream (END_STREAM)."""
         self._has_tunnel_ended = False
         self._stream = stream
@@ -95,11 +95,11 @@ class StreamPipe(ReactorStream):
 
     def on_drained(self) -> None:
         """Reopen the window, because the tunnel has taken everything."""
-        self._give_back()
-        if self._ends:
-            self._end_input()
+        self._reopen_window()
+        if self._has_client_ended:
+            self._shut_down_to_tunnel()
 
-    def _give_back(self) -> None:
+    def _reopen_window(self) -> None:
         size_bytes = self._unacknowledged_bytes
         self._unacknowledged_bytes = 0
         self._stream.acknowledge(size_bytes)
@@ -107,22 +107,22 @@ class StreamPipe(ReactorStream):
     def close(self) -> None:
         """Discard what the tunnel has not taken, and reopen the window for other streams."""
         super().close()
-        self._give_back()
+        self._reopen_window()
 
     def on_broken(self) -> None:
         """Stop writing, because the tunnel is gone; what it sent before is still read."""
         self.stop_writing()
-        self._give_back()
-        if self._ends:
-            self._end_input()
+        self._reopen_window()
+        if self._has_client_ended:
+            self._shut_down_to_tunnel()
 
     def end(self) -> None:
         """Close the tunnel's input after the backlog, because the client has ended its side."""
-        self._ends = True
+        self._has_client_ended = True
         if not self.backlog:
-            self._end_input()
+            self._shut_down_to_tunnel()
 
-    def _end_input(self) -> None:
+    def _shut_down_to_tunnel(self) -> None:
         """Send a FIN to the tunnel.
 
         If the tunnel has already ended, also close this pipe, which the stream no longer will.

@@ -23,11 +23,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from meshlb.core.load.adaptive_queue import LONG_S
+from meshlb.core.load.adaptive_queue import LONG_WAIT_S
 from meshlb.errors import ListenError
 from meshlb.native import c_struct
 from meshlb.net.containment import abort_after_bug, keep_running
-from meshlb.net.descriptors import left_to_clients
+from meshlb.net.descriptors import fd_limit_for_clients
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import (
     BACKLOG_CONNECTIONS,
@@ -44,22 +44,22 @@ from meshlb.net.sockets.tcp import (
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.listeners.handshakes import WaitingClient, drop_failed
+from meshlb.proxy.listeners.handshakes import WaitingClient, drop_client_after_bug
 from meshlb.proxy.listeners.reopening import reopen
 
 ACCEPTS_PER_EVENT_MAX = 16
 """How many clients are accepted before the reactor handles other events."""
-ACCEPTS_BEHIND_MAX = 64
+ACCEPTS_IN_OVERLOAD_MAX = 64
 """The same limit for an overloaded process, which only has to queue its new clients."""
 ACCEPT_PAUSE_S = 0.1
 
-CREDIT_MAX = 256
+ACCEPT_CREDIT_MAX = 256
 """How many clients the C code may accept before Python checks the limits again."""
 
 SAMPLE_EVERY_S = 0.05
 """How often a new client is sampled, to find out how long it has waited in the kernel's queue."""
 
-FULL_S = 1.0
+REPORT_FULL_AFTER_S = 1.0
 """A listener that has accepted no client for this long is reported as full.
 
 Shorter pauses are normal on a busy site, and no new client notices them.
@@ -71,13 +71,13 @@ CLIENT_ERRORS = frozenset((errno.ECONNABORTED, errno.ECONNRESET, errno.EPROTO))
 """The errors of `accept` that concern only one client. Others may recur at once."""
 
 
-class AcceptTurn(Protocol):
+class AcceptBalancer(Protocol):
     """Balances new clients between the worker processes that share a listening socket."""
 
-    def yields(self) -> bool:
+    def should_yield(self) -> bool:
         """Return whether another process should accept because it has fewer clients."""
 
-    def later(self, resume: Callable[[], None]) -> None:
+    def resume_later(self, resume: Callable[[], None]) -> None:
         """Call `resume` after a moment in which other processes could accept."""
 
 
@@ -98,24 +98,24 @@ class Acceptor:
     """
 
     __slots__ = (
+        "_accept_balancer",
         "_accepting",
-        "_accepts_max",
+        "_accepts_per_event_max",
         "_clients",
         "_context",
         "_family",
         "_gate",
-        "_is_late",
-        "_kept_out",
+        "_is_queue_delayed",
+        "_next_sample_at",
         "_on_accepted",
-        "_on_crowded",
         "_on_declined",
-        "_part_of",
+        "_on_still_full",
         "_paused",
         "_paused_at",
+        "_process_share_of",
+        "_queued_clients_counted",
         "_reactor",
         "_ready_in_batch",
-        "_sample_at",
-        "_turn",
         "address",
         "sock",
     )
@@ -127,22 +127,22 @@ class Acceptor:
         on_accepted: Callable[[socket.socket, str], None],
         *,
         on_declined: Callable[[socket.socket, str], None],
-        on_crowded: Callable[[int], None],
+        on_still_full: Callable[[int], None],
         accepts_max: int,
-        turn: AcceptTurn | None,
-        part_of: Callable[[int], int],
+        accept_balancer: AcceptBalancer | None,
+        process_share_of: Callable[[int], int],
     ) -> None:
         """Take ownership of `sock`, which is bound, and perhaps listens already.
 
         Args:
             on_accepted: called with the socket and the IP address of each new client.
             on_declined: the same, for a client that the C code has accepted but cannot serve.
-            on_crowded: called with the number of clients in the kernel's queue, if the listener
+            on_still_full: called with the number of clients in the kernel's queue, if the listener
                 is still full after a pause. It may close other connections to let them in.
             accepts_max: clients accepted per event; 0 if only other processes accept here.
-            turn: decides when to leave new clients to other processes; None if the socket is not
-                shared.
-            part_of: returns this process's share of a number of connections.
+            accept_balancer: decides when to leave new clients to other processes; None if the
+                socket is not shared.
+            process_share_of: returns this process's share of a number of connections.
         """
         self._context = context
         self._reactor = context.reactor
@@ -151,19 +151,20 @@ class Acceptor:
         self._on_declined = on_declined
         self._clients = context.clients
         self._ready_in_batch = 0
-        self._on_crowded = on_crowded
-        self._accepts_max = accepts_max
-        self._turn = turn
-        self._part_of = part_of
+        self._on_still_full = on_still_full
+        self._accepts_per_event_max = accepts_max
+        self._accept_balancer = accept_balancer
+        self._process_share_of = process_share_of
         self._accepting = False
         self._paused = False
         """Whether accepting is suspended for lack of connection slots or descriptors."""
         self._paused_at = 0.0
-        self._kept_out = 0
+        self._queued_clients_counted = 0
         """How many clients in the kernel's queue this pause has already added to the metrics."""
-        self._sample_at = -math.inf
-        self._is_late = False
-        """Whether the last sampled client had waited `LONG_S` or more in the kernel's queue."""
+        self._next_sample_at = -math.inf
+        self._is_queue_delayed = False
+        """Whether the last sampled client had waited `LONG_WAIT_S` or more in the kernel's queue.
+        """
         self.set_socket(sock)
 
     def set_socket(self, sock: socket.socket) -> None:
@@ -186,7 +187,7 @@ class Acceptor:
             self.sock.listen(BACKLOG_CONNECTIONS)
         except OSError as error:
             raise ListenError(f"cannot listen on {self.address}: {describe(error)}") from error
-        if not self._accepts_max:  # Other processes accept at this socket.
+        if not self._accepts_per_event_max:  # Other processes accept at this socket.
             return
         self._accepting = True
         self._watch(READ)
@@ -224,26 +225,30 @@ class Acceptor:
         """Accept all clients that have already connected."""
         remaining = BACKLOG_CONNECTIONS
         try:
-            while self._accepting and remaining > 0 and self._accept(self._accepts_max):
-                remaining -= self._accepts_max
+            while self._accepting and remaining > 0 and self._accept(self._accepts_per_event_max):
+                remaining -= self._accepts_per_event_max
         except Exception:
             abort_after_bug(self)
 
     def _on_new_clients(self, event: int) -> None:
         """Handle a readable listening socket: accept clients, or leave them to another worker."""
-        balancer = self._turn
+        balancer = self._accept_balancer
         sock = self.sock
-        if balancer is not None and sock is not None and balancer.yields():
+        if balancer is not None and sock is not None and balancer.should_yield():
             self._reactor.watch(sock.fileno(), 0)
-            balancer.later(partial(self._resume, sock))
-        elif self._is_late or self._context.overload_queue or self._reactor.scheduler.is_behind:
-            self._accept(ACCEPTS_BEHIND_MAX, is_behind=True)
+            balancer.resume_later(partial(self._resume_after_yield, sock))
+        elif (
+            self._is_queue_delayed
+            or self._context.overload_queue
+            or self._reactor.scheduler.is_behind
+        ):
+            self._accept(ACCEPTS_IN_OVERLOAD_MAX, is_overloaded=True)
         else:
-            self._accept(self._accepts_max)
+            self._accept(self._accepts_per_event_max)
             # Let the C code accept the next clients without calling Python. On a shared socket it
             # may not, because it would bypass the balancing between workers.
-            if balancer is None and not self._is_late:
-                self._clients.accept_credit = min(self._gate.room, CREDIT_MAX)
+            if balancer is None and not self._is_queue_delayed:
+                self._clients.accept_credit = min(self._gate.free_capacity, ACCEPT_CREDIT_MAX)
 
     def take_accepted(self, fd: int, peer: bytes) -> None:
         """Take over a connection that the C code has accepted, but cannot serve.
@@ -255,34 +260,34 @@ class Acceptor:
         try:
             self._on_declined(sock, peer.decode())
         except Exception:
-            drop_failed(self._context, sock)
+            drop_client_after_bug(self._context, sock)
         if fd >= self._clients.last_fd:  # The client has got a reserved descriptor.
             self._clients.accept_credit = 0
             self._pause(OUT_OF_DESCRIPTORS)
 
-    def _resume(self, sock: socket.socket) -> None:
+    def _resume_after_yield(self, sock: socket.socket) -> None:
         """Watch `sock` again after yielding to other workers, if it is still in use."""
         if self.sock is sock and self._accepting and not self._paused:
             self._watch(READ)
 
-    def _accept(self, count: int, *, is_behind: bool = False) -> bool:
+    def _accept(self, count: int, *, is_overloaded: bool = False) -> bool:
         """Accept up to `count` new clients. Return True if there may be more of them.
 
-        With `is_behind`, the process is overloaded, and new clients go to its overload queue.
+        With `is_overloaded`, the process is overloaded, and new clients go to its overload queue.
         """
         # Descriptors from `last_fd` on are reserved for uses other than new clients.
-        last_fd = left_to_clients()
+        last_fd = fd_limit_for_clients()
         context = self._context
         self._clients.accept_credit = 0
         self._clients.last_fd = last_fd
-        free_slots = self._gate.room  # How many more clients the connection limit allows.
+        free_slots = self._gate.free_capacity  # How many more clients the connection limit allows.
 
         while count > 0:
             if self.sock is None:
                 return False
 
             # The C code goes first. `credit` is the number of clients that it may accept.
-            if not is_behind:
+            if not is_overloaded:
                 credit = free_slots
             elif context.has_tls:  # The overload queue may use up to half the descriptors.
                 credit = last_fd // 2 - len(context.overload_queue)
@@ -299,36 +304,40 @@ class Acceptor:
             # C has accepted no client, so Python accepts one.
             count -= 1
             free_slots -= 1
-            if free_slots < 0 and self._gate.is_full and not self._make_room():
+            if free_slots < 0 and self._gate.is_full and not self._shed_queued_client():
                 self._pause("the connection limit is reached")
                 return False
             # The overload queue may use only half the descriptors, because clients that leave it
             # need others for their backend connections.
-            if is_behind and 2 * len(context.overload_queue) >= last_fd and not self._make_room():
+            if (
+                is_overloaded
+                and 2 * len(context.overload_queue) >= last_fd
+                and not self._shed_queued_client()
+            ):
                 return False
             try:
                 sock, peer = accept(self.sock)
             except BlockingIOError:
-                self._is_late = False
+                self._is_queue_delayed = False
                 return False
             except OSError as error:
                 if error.errno in CLIENT_ERRORS:
                     continue
-                self._pause_after(error)
+                self._on_accept_error(error)
                 return False
 
             has_reserved_fd = sock.fileno() >= last_fd
             try:
-                if self._reactor.now >= self._sample_at:
-                    self._sample_at = self._reactor.now + SAMPLE_EVERY_S
-                    self._is_late = silent_s(sock) >= LONG_S
+                if self._reactor.now >= self._next_sample_at:
+                    self._next_sample_at = self._reactor.now + SAMPLE_EVERY_S
+                    self._is_queue_delayed = silent_s(sock) >= LONG_WAIT_S
                 # A TLS client joins the overload queue later, when its ClientHello has arrived.
-                if is_behind and not context.has_tls:
+                if is_overloaded and not context.has_tls:
                     WaitingClient(context, sock, partial(self._on_accepted, sock, peer))
                 else:
                     self._on_accepted(sock, peer)
             except Exception:
-                drop_failed(context, sock)
+                drop_client_after_bug(context, sock)
             if has_reserved_fd:
                 self._pause(OUT_OF_DESCRIPTORS)
                 return False
@@ -343,24 +352,26 @@ class Acceptor:
         clients = self._clients
         fast_path = self._reactor.fast_path
         # Only Python samples how long a client has waited in the kernel's queue.
-        needs_python = self._paused or self._reactor.now >= self._sample_at
+        needs_python = self._paused or self._reactor.now >= self._next_sample_at
         if needs_python or fast_path is None or clients.opening_plan is None:
             return 0
         clients.accept_credit = count
         accepted = fast_path.accept(self, sock.fileno())
         clients.accept_credit = 0
-        self._is_late &= accepted is not None  # None: the queue is empty, so no client is delayed.
+        self._is_queue_delayed &= (
+            accepted is not None
+        )  # None: the queue is empty, so no client is delayed.
         return None if self._paused else accepted
 
-    def _make_room(self) -> bool:
+    def _shed_queued_client(self) -> bool:
         """Shed a client from the overload queue in favour of one in the kernel's queue.
 
         Return whether a client was shed. None is shed if the kernel's queue is empty.
         """
         assert self.sock is not None
-        return not is_silent(self.sock.fileno()) and self._context.overload_queue.make_room()
+        return not is_silent(self.sock.fileno()) and self._context.overload_queue.try_shed_oldest()
 
-    def _pause_after(self, error: OSError) -> None:
+    def _on_accept_error(self, error: OSError) -> None:
         """Handle an error of `accept` that concerns the process or the listening socket."""
         if error.errno in OUT_OF_RESOURCES:
             self._pause(OUT_OF_DESCRIPTORS)
@@ -373,7 +384,7 @@ class Acceptor:
             self._paused = True
             self._paused_at = self._reactor.now
             self._context.listener_counters.pauses += 1
-            self._context.failure_log.about_pause(reason, now=self._reactor.now)
+            self._context.failure_log.log_pause(reason, now=self._reactor.now)
             self._watch(0)
             self._reactor.schedule(self, self._reactor.now + ACCEPT_PAUSE_S)
 
@@ -383,28 +394,30 @@ class Acceptor:
             if self._accepting and (self._gate.is_full or _is_short_of_descriptors(self.sock)):
                 # Other processes could have accepted these clients during the pause, but have not.
                 queued = queued_clients(self.sock)
-                own_share = queued and max(1, self._part_of(queued))
-                self._on_crowded(own_share)
-            # Check again, because `_on_crowded` may have closed connections.
+                own_share = queued and max(1, self._process_share_of(queued))
+                self._on_still_full(own_share)
+            # Check again, because `_on_still_full` may have closed connections.
             is_full = self._gate.is_full
             if is_full or _is_short_of_descriptors(self.sock):
-                if now >= self._paused_at + FULL_S:
+                if now >= self._paused_at + REPORT_FULL_AFTER_S:
                     self._report_full(by_limit=is_full, by_descriptors=not is_full)
-                    self._count_kept_out(self.sock, by_limit=is_full)
+                    self._count_queued_clients(self.sock, by_limit=is_full)
                 return now + ACCEPT_PAUSE_S
             self._watch(READ)
         self._paused = False
-        self._kept_out = 0
+        self._queued_clients_counted = 0
         self._report_full(by_limit=False, by_descriptors=False)
         return None
 
-    def _count_kept_out(self, sock: socket.socket, *, by_limit: bool) -> None:
+    def _count_queued_clients(self, sock: socket.socket, *, by_limit: bool) -> None:
         """Count the clients that have joined the kernel's queue during this pause."""
-        queued = self._part_of(queued_clients(sock)) if self._accepting else 0
-        if queued > self._kept_out:
+        queued = self._process_share_of(queued_clients(sock)) if self._accepting else 0
+        if queued > self._queued_clients_counted:
             reason = Reason.CONNECTION_LIMIT if by_limit else Reason.OVERLOADED
-            self._context.listener_counters.count(reason, times=queued - self._kept_out)
-            self._kept_out = queued
+            self._context.listener_counters.count(
+                reason, times=queued - self._queued_clients_counted
+            )
+            self._queued_clients_counted = queued
 
     def _report_full(self, *, by_limit: bool, by_descriptors: bool) -> None:
         """Set the gauges that say whether the listener is full, and which resource it lacks."""
@@ -417,7 +430,7 @@ class Acceptor:
             self._context.nursery.start_soon(keep_running, "listeners", reopen, self._listen_again)
             self._reactor.unregister(self.sock.fileno())
             self._context.listener_counters.pauses += 1
-            self._context.failure_log.about_pause(reason, now=self._reactor.now)
+            self._context.failure_log.log_pause(reason, now=self._reactor.now)
 
     def _listen_again(self) -> None:
         self._paused = False
@@ -445,4 +458,4 @@ def _is_short_of_descriptors(sock: socket.socket) -> bool:
     except OSError:
         return True
     os.close(next_free)
-    return next_free >= left_to_clients()
+    return next_free >= fd_limit_for_clients()

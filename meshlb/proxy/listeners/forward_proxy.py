@@ -10,8 +10,9 @@ address.
     name looked up   in a task, for a new connection only: 403 if no allowed address results
     connected        CONNECT: 200, and a tunnel; otherwise the request is forwarded
 
-In `ForwardExchange`, `serve` leads to `_log_in`, `_lead` applies the access rules, and `_go` picks
-the hops and connects. If a parent fails, `_try_next_parent` continues with the next hop.
+In `ForwardExchange`, `serve` leads to `_authenticate`, `_authorise` applies the access rules, and
+`_connect_to_first_hop` picks the hops and connects. If a parent fails, `_try_next_parent` continues
+with the next hop.
 
 Redirects are passed to the client, which sends a new request.
 """
@@ -23,12 +24,12 @@ from functools import lru_cache, partial
 from typing import Final
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.core.access.destinations import destination_of
+from meshlb.core.access.destinations import parse_authority
 from meshlb.core.access.forward_access import AllowedAddresses
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.protocols.http.connect_repair import with_crlf
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.core.protocols.http.response import VIA_SERVER, ResponseHead, date_line
+from meshlb.core.protocols.http.response import SERVER_NAME, ResponseHead, date_line
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import Cause, ConfigError, DownstreamError, UpstreamError
 from meshlb.model import Address, PoolName
@@ -41,20 +42,20 @@ from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import reporting, timeouts
 from meshlb.proxy.exchange.connection_search import ConnectionSearch, find_connection
 from meshlb.proxy.exchange.exchange import Exchange
-from meshlb.proxy.exchange.own_answers import answer
+from meshlb.proxy.exchange.own_answers import send_own_response
 from meshlb.proxy.exchange.request_state import (
     AWAITING_CONNECTION,
     AWAITING_LOGIN,
     AWAITING_RESPONSE,
     RequestState,
 )
-from meshlb.proxy.filters.rate_limit import too_many
+from meshlb.proxy.filters.rate_limit import too_many_requests
 from meshlb.proxy.http1.connection import Http1Connection
-from meshlb.proxy.listeners.forward_rights import ForwardRights, check_addresses
+from meshlb.proxy.listeners.forward_rights import ForwardAccessRules, check_addresses
 from meshlb.proxy.logins.password_check import ANONYMOUS, PasswordCheck, Users, users_in
-from meshlb.proxy.logins.route_login import Proof
+from meshlb.proxy.logins.route_login import LoginProof
 from meshlb.proxy.logs.access_line import AccessLine
-from meshlb.proxy.routing.route import NOWHERE, Route
+from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
 from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.connections.connector import PoolContext
@@ -69,35 +70,35 @@ CONNECT: Final = b"CONNECT"
 
 HTTP_PORT: Final = 80
 
-ESTABLISHED: Final = b"HTTP/1.1 200 Connection established\r\n\r\n"
+CONNECT_RESPONSE: Final = b"HTTP/1.1 200 Connection established\r\n\r\n"
 
-VIA: Final = b"Via: 1.%d " + VIA_SERVER + b"\r\n"
+VIA: Final = b"Via: 1.%d " + SERVER_NAME + b"\r\n"
 """The `Via` field, with the minor version of the received message (RFC 9110 7.6.3)."""
 
 
-NO_LOGIN: Final = "the user name or password for this proxy is missing or wrong"
+LOGIN_REQUIRED_MESSAGE: Final = "the user name or password for this proxy is missing or wrong"
 
-LOOPS_MAX: Final = 8
+CHAINED_PROXIES_MAX: Final = 8
 """The most meshlb proxies in a row; a request that would pass more is taken for a loop."""
 
 
 class ForwardRoutes(RouteTable):
-    """The routes of a forward proxy: one to each destination that the option `allow` permits.
+    """The routes of a forward proxy: one to each destination that the option `may_keep_tunnel` permits.
 
     Attributes:
         hops: finds the next hop (the destination or a parent proxy) for each destination.
-        rights: decides which destinations each client may reach.
+        access_rules: decides which destinations each client may reach.
         route_to: returns the route to the pool of a hop. Each hop has a pool, so that the reverse
             proxy's code can connect to it.
         users: the users who may use the proxy; None if the proxy has no login.
     """
 
-    __slots__ = ("hops", "rights", "route_to", "users")
+    __slots__ = ("access_rules", "hops", "route_to", "users")
 
-    def __init__(self, hops: Hops, rights: ForwardRights, users: Users | None) -> None:
+    def __init__(self, hops: Hops, rights: ForwardAccessRules, users: Users | None) -> None:
         super().__init__(())
         self.hops = hops
-        self.rights = rights
+        self.access_rules = rights
         self.route_to = lru_cache(DESTINATIONS_MAX)(lambda pool: Route(action=ToPool(pool)))
         self.users = users
 
@@ -105,8 +106,8 @@ class ForwardRoutes(RouteTable):
         """Set the pools that serve as parent proxies."""
         self.hops.pools = pools
 
-    def admits(
-        self, request: RequestHead, *, client: bytes, secure: bool, target: str, login: Proof
+    def still_admits(
+        self, request: RequestHead, *, client: bytes, secure: bool, target: str, login: LoginProof
     ) -> bool | PasswordCheck:
         """Return whether the current rules still allow a request that was admitted earlier.
 
@@ -120,12 +121,12 @@ class ForwardRoutes(RouteTable):
         if isinstance(user, PasswordCheck):
             return user
         try:
-            allowed = self.rights.clear(request, destination, client, user)
+            allowed = self.access_rules.authorise(request, destination, client, user)
         except DownstreamError:
             return False
-        return self.hops.allow(destination, allowed, target)
+        return self.hops.may_keep_tunnel(destination, allowed, target)
 
-    def _user_of(self, request: RequestHead, login: Proof) -> str | PasswordCheck:
+    def _user_of(self, request: RequestHead, login: LoginProof) -> str | PasswordCheck:
         """Return the user name of an already admitted client, checked against the current users.
 
         The result is `ANONYMOUS` if its login is no longer valid, and a `PasswordCheck` if its
@@ -134,25 +135,25 @@ class ForwardRoutes(RouteTable):
         if self.users is None:
             return ANONYMOUS
         credentials = request.field(b"proxy-authorization")
-        accepted = self.users.accept(login, credentials)
+        accepted = self.users.recheck(login, credentials)
         if accepted is not True:  # It is False, or a `PasswordCheck`.
             return accepted or ANONYMOUS
         # If the credentials are not cached, use the proof of the login: (name, password hash).
-        return self.users.recall(credentials) or str(login[0])
+        return self.users.cached_user(credentials) or str(login[0])
 
 
 def _destination(request: RequestHead) -> Address | None:
     """Return the host and port that `request` is for; None if it names no valid ones."""
     is_connect = request.method == CONNECT
-    return destination_of(request.host, default_port=None if is_connect else HTTP_PORT)
+    return parse_authority(request.host, default_port=None if is_connect else HTTP_PORT)
 
 
 def forward_routes(
-    settings: ListenerSettings, context: PoolContext, before: ForwardRoutes | None
+    settings: ListenerSettings, context: PoolContext, previous: ForwardRoutes | None
 ) -> ForwardRoutes:
     """Build the routes of a forward proxy from its settings.
 
-    In a reload, `before` is the routes so far. Their cache of verified passwords is reused if no
+    In a reload, `previous` is the routes so far. Their cache of verified passwords is reused if no
     user has changed.
 
     Raises:
@@ -161,11 +162,11 @@ def forward_routes(
     users = None
     try:
         if settings.users_file is not None:
-            users = users_in(settings.users_file, None if before is None else before.users)
+            users = users_in(settings.users_file, None if previous is None else previous.users)
         hops = Hops(settings, context)
     except ValueError as error:
         raise ConfigError([f"listener {settings.name}: {error}"]) from error
-    return ForwardRoutes(hops, ForwardRights(settings), users)
+    return ForwardRoutes(hops, ForwardAccessRules(settings), users)
 
 
 class ForwardedRequest(RequestState):
@@ -176,27 +177,27 @@ class ForwardedRequest(RequestState):
             rules have allowed it.
         login_proof: the user's name and password hash, for checking the login again after a
             reload; empty without a login.
-        reusable_line: the request's access-log line, kept in case the request becomes a tunnel.
+        reusable_log_line: the request's access-log line, kept in case the request becomes a tunnel.
         parent: the parent proxy that gets the request; None if it goes directly to its destination.
         user: the name of the authenticated user; `ANONYMOUS`, which is empty, if there is none.
     """
 
-    __slots__ = ("allowed_addresses", "login_proof", "parent", "reusable_line", "user")
+    __slots__ = ("allowed_addresses", "login_proof", "parent", "reusable_log_line", "user")
 
-    login_proof: Proof
+    login_proof: LoginProof
 
     def reset(self, request: RequestHead | None, asked_at: float) -> None:
         """Clear the state for the connection's next request, which has arrived at `asked_at`."""
         super().reset(request, asked_at)
         self.user = ANONYMOUS
-        self.reusable_line = None
+        self.reusable_log_line = None
         self.login_proof = ()
         self.parent: Parent | None = None
         self.allowed_addresses: AllowedAddresses | None = None
 
     def find_route(self, request: RequestHead) -> Route:
         """Return the route to the hop that has been chosen for `request`, if any."""
-        return self.route if request is self.request else NOWHERE
+        return self.route if request is self.request else NOT_FOUND_ROUTE
 
     def counted_as(self, outcome: Reason) -> Reason:
         """Return the outcome under which the metrics count the request.
@@ -223,7 +224,7 @@ class ForwardedRequest(RequestState):
             return Reason.PARENT_REFUSED
         return outcome
 
-    def amend_line(self, line: AccessLine, backend: Backend | None) -> None:
+    def amend_log_line(self, line: AccessLine, backend: Backend | None) -> None:
         """Add the full URL, the next hop's address and the user to the access-log `line`."""
         request = self.request
         if request is not None and request.method != CONNECT:
@@ -237,13 +238,13 @@ class ForwardedRequest(RequestState):
         # `meshlb explain` could not look the key up.
         if self.parent is None or self.parent.settings.pool is None:
             line.key, line.pin, line.moved_from = None, None, ""
-        self.reusable_line = line  # A tunnel logs it when it ends.
+        self.reusable_log_line = line  # A tunnel logs it when it ends.
 
 
 class ForwardExchange(Exchange):
     """The current request of one client of a forward proxy."""
 
-    __slots__ = ("_hops", "_pinned", "_routed_by", "_silent")
+    __slots__ = ("_hops", "_pinned_endpoint", "_routes_used", "_timed_out_parents")
 
     state: ForwardedRequest
 
@@ -252,13 +253,13 @@ class ForwardExchange(Exchange):
         super().__init__(context, connection, ForwardedRequest)
         self._hops: list[Hop] = []
         """The request's current hop, followed by the parent proxies to try if that one fails."""
-        self._routed_by: RouteTable | None = None
+        self._routes_used: RouteTable | None = None
         """The routes with which `_hops` were chosen; a reload replaces the listener's routes."""
-        self._pinned: Endpoint | None = None
+        self._pinned_endpoint: Endpoint | None = None
         """The hop's address to which the stick table bound this client before any attempt to
         connect.
         """
-        self._silent: tuple[Parent, ...] = ()
+        self._timed_out_parents: tuple[Parent, ...] = ()
         """The parents that have timed out. They count as down only if another parent answers."""
 
     @property
@@ -273,7 +274,7 @@ class ForwardExchange(Exchange):
         self.method = request.method
         self.accepts_chunked = request.minor == 1  # HTTP/1.0 has no chunked encoding.
         if self._is_within_limit("client"):
-            self._log_in(request)
+            self._authenticate(request)
 
     def _is_within_limit(self, counted_by: str) -> bool:
         """Apply the option `request_limit`, if it counts by `counted_by` ("client" or "user").
@@ -292,33 +293,35 @@ class ForwardExchange(Exchange):
             return True
 
         reason = "a client exceeded the `request_limit` of the forward proxy"
-        refusal = replace(too_many("", limit.wait_s(key, now)), reason=reason)
+        refusal = replace(too_many_requests("", limit.wait_s(key, now)), reason=reason)
         if self.method == CONNECT:  # Close the connection: the next bytes are not a request.
-            refusal = replace(refusal, goes_on=False)
-        self.context.recorder.note_refusal(refusal, self.state.route, self.connection.client)
-        answer(self.context, self.connection, self.state, refusal)
+            refusal = replace(refusal, keep_alive=False)
+        self.context.recorder.record_limited_request(
+            refusal, self.state.route, self.connection.client
+        )
+        send_own_response(self.context, self.connection, self.state, refusal)
         return False
 
-    def _log_in(self, request: RequestHead) -> None:
+    def _authenticate(self, request: RequestHead) -> None:
         """Find out the user from `Proxy-Authorization`, and continue with the access rules."""
         users = self._routes.users
         if users is None:
-            self._lead(request)
+            self._authorise(request)
             return
         credentials = request.field(b"proxy-authorization")
-        user = users.recall(credentials)
+        user = users.cached_user(credentials)
         if user is None:  # These credentials are not cached, and hashing a password is slow.
             check = partial(self._check_password, users, credentials or b"", request)
             self.wait_in_task(AWAITING_LOGIN, check)
         else:
-            self._identify(request, user, users)
+            self._on_authenticated(request, user, users)
 
     async def _check_password(self, users: Users, credentials: bytes, request: RequestHead) -> None:
         """Verify the password in a task, and then continue with the request."""
         try:
             user = await users.check(credentials, self.context.reactor.scheduler)
         except UpstreamError as error:
-            self._fail(error)
+            self._deny_from_task(error)
             return
         self.context.reactor.update_time()
         if self.closed:
@@ -327,20 +330,20 @@ class ForwardExchange(Exchange):
         if not isinstance(routes, ForwardRoutes):  # After a reload, this is no forward proxy.
             self.refuse(503)
         elif routes.users is users:
-            self._identify(request, user, users)
+            self._on_authenticated(request, user, users)
         else:  # A reload has changed the users meanwhile.
-            self._log_in(request)
+            self._authenticate(request)
 
-    def _identify(self, request: RequestHead, user: str, users: Users) -> None:
+    def _on_authenticated(self, request: RequestHead, user: str, users: Users) -> None:
         """Record the request's `user`; answer 407 if that is anonymous and a login is required."""
         self.state.user = user
         self.state.login_proof = users.proof_of(user)
-        if user == ANONYMOUS and self._routes.rights.needs_login:
-            self._deny(DownstreamError(407, NO_LOGIN))
+        if user == ANONYMOUS and self._routes.access_rules.needs_login:
+            self._deny(DownstreamError(407, LOGIN_REQUIRED_MESSAGE))
         else:
-            self._lead(request)
+            self._authorise(request)
 
-    def _lead(self, request: RequestHead) -> None:
+    def _authorise(self, request: RequestHead) -> None:
         """Apply the access rules to an authenticated request, and connect if they allow it."""
         if request.is_final_recipient:  # With `Max-Forwards: 0`, this proxy answers itself.
             self.refuse(200)
@@ -349,8 +352,8 @@ class ForwardExchange(Exchange):
         if destination is None:
             self._deny(DownstreamError(400, "the request names no host and port"))
             return
-        meshlb_proxies_passed = (request.field(b"via") or b"").count(b" " + VIA_SERVER)
-        if meshlb_proxies_passed >= LOOPS_MAX:
+        meshlb_proxies_passed = (request.field(b"via") or b"").count(b" " + SERVER_NAME)
+        if meshlb_proxies_passed >= CHAINED_PROXIES_MAX:
             self._deny(
                 DownstreamError(508, "proxy loop: the request has come back to this forward proxy")
             )
@@ -359,7 +362,7 @@ class ForwardExchange(Exchange):
         routes = self._routes
         client = self.connection.client
         try:
-            allowed = routes.rights.clear(request, destination, client, self.state.user)
+            allowed = routes.access_rules.authorise(request, destination, client, self.state.user)
         except DownstreamError as error:
             self._deny(error)
             return
@@ -367,7 +370,7 @@ class ForwardExchange(Exchange):
             check = partial(self._check_addresses, request, destination, allowed, routes)
             self.wait_in_task(AWAITING_LOGIN, check)
         else:
-            self._go(request, destination, allowed)
+            self._connect_to_first_hop(request, destination, allowed)
 
     async def _check_addresses(
         self,
@@ -384,34 +387,36 @@ class ForwardExchange(Exchange):
         try:
             await check_addresses(allowed, destination, is_direct=is_direct)
         except (DownstreamError, UpstreamError) as error:
-            self._fail(error)
+            self._deny_from_task(error)
             return
         self.context.reactor.update_time()
         if self.closed:
             return
         if self.context.routes is routes:
-            self._go(request, destination, allowed)
+            self._connect_to_first_hop(request, destination, allowed)
         elif isinstance(self.context.routes, ForwardRoutes):
-            self._log_in(request)
+            self._authenticate(request)
         else:  # After a reload, the listener is not a forward proxy any more.
             self.refuse(503)
 
-    def _go(self, request: RequestHead, destination: Address, allowed: AllowedAddresses) -> None:
+    def _connect_to_first_hop(
+        self, request: RequestHead, destination: Address, allowed: AllowedAddresses
+    ) -> None:
         """Choose the hops for a request that is allowed, and get a connection to the first one."""
         # A request comes here again if a reload restarts it, but counts against the limit once.
         is_first_pass = self.state.allowed_addresses is None
         if is_first_pass and not self._is_within_limit("user"):
             return
         self.state.allowed_addresses = allowed
-        self._routed_by = self._routes
-        self._silent = ()
+        self._routes_used = self._routes
+        self._timed_out_parents = ()
         is_tunnel = request.method == CONNECT
         self._hops = self._routes.hops.find(destination, allowed, is_tunnel=is_tunnel)
         # Parents that have failed come later in the list. A probe finds out if they are back.
         for hop in self._hops[1:]:
             if hop.parent is not None:
                 hop.parent.probe_if_due(self.context.nursery)
-        decision = self._decide(destination)
+        decision = self._route_to_current_hop(destination)
         if is_tunnel:
             self._connect_for_tunnel(decision)
         else:
@@ -432,25 +437,27 @@ class ForwardExchange(Exchange):
             ConnectionSearch(self).connect_in_task(fresh=True)
             return
         state.enter_waiting(AWAITING_CONNECTION)
-        self._scope = PendingConnection(self.context.reactor, upstream, self._connected, self)
+        self._cancel_scope = PendingConnection(
+            self.context.reactor, upstream, self._on_connect_done, self
+        )
 
-    def _connected(self, upstream: Upstream | None, waited_s: float) -> None:
+    def _on_connect_done(self, upstream: Upstream | None, waited_s: float) -> None:
         """Handle the end of the first attempt to connect; `upstream` is None if it has failed."""
-        self._scope = None
+        self._cancel_scope = None
         if upstream is None:
             ConnectionSearch(self).connect_in_task(fresh=True, waited_s=waited_s)
         else:
             assert self.state.request is not None
             self.await_response(upstream, self.state.request)
 
-    def _decide(self, destination: Address) -> Decision[Backend]:
+    def _route_to_current_hop(self, destination: Address) -> Decision[Backend]:
         """Route the request to the first of `_hops`, and return that hop's choice of backend."""
         state = self.state
         hop = self._hops[0]
         state.route = self._routes.route_to(hop.pool)
         state.connector = hop.pool.connector
         state.parent = hop.parent
-        self._pinned = None
+        self._pinned_endpoint = None
         if hop.parent is not None:
             hop.parent.note_attempt()
         decision = hop.decide(self.connection.client, state.user, destination)
@@ -460,11 +467,11 @@ class ForwardExchange(Exchange):
     def _deny(self, error: DownstreamError | UpstreamError) -> None:
         """Refuse the request and log why. A 403 becomes a 407 if the client could still log in."""
         if error.status == 403 and self._routes.users is not None and not self.state.user:
-            error = DownstreamError(407, NO_LOGIN)
+            error = DownstreamError(407, LOGIN_REQUIRED_MESSAGE)
         reporting.log_failure(self.state, error)
         self.refuse(error.status)
 
-    def _fail(self, error: DownstreamError | UpstreamError) -> None:
+    def _deny_from_task(self, error: DownstreamError | UpstreamError) -> None:
         """Call `_deny` from a task, unless the client has disconnected in the meantime."""
         self.context.reactor.update_time()
         if not self.closed:
@@ -482,31 +489,31 @@ class ForwardExchange(Exchange):
         if not isinstance(hop, HostHop) or decision is None or request is None:
             return not self.closed
         try:
-            self._pinned = await hop.look_up(decision)
+            self._pinned_endpoint = await hop.look_up(decision)
         except DownstreamError as error:
-            self._fail(error)
+            self._deny_from_task(error)
             return False
         except UpstreamError as error:
             self.context.reactor.update_time()
             if not self.closed:
-                self.fail_unserved(error, request)
+                self.refuse_without_backend(error, request)
             return False
         return not self.closed
 
     # A hop fails
 
-    def fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
+    def refuse_without_backend(self, error: UpstreamError, request: RequestHead) -> None:
         """Handle an unreachable hop: retry with reloaded settings or the next parent, or refuse."""
         hop = self._hops[0]
         decision = self.state.decision
         routes = self.context.routes
         # The attempts may have moved the client's pin to other addresses, but those have failed
         # too.
-        if isinstance(hop, HostHop) and self._pinned is not None and decision is not None:
-            hop.addresses.move_back(decision, self._pinned)
-        has_reloaded = routes is not self._routed_by
+        if isinstance(hop, HostHop) and self._pinned_endpoint is not None and decision is not None:
+            hop.addresses.move_back(decision, self._pinned_endpoint)
+        has_reloaded = routes is not self._routes_used
         if has_reloaded and isinstance(routes, ForwardRoutes):
-            self._log_in(request)
+            self._authenticate(request)
             return
         if hop.parent is not None and error.status != 503:  # A 503 is the fault of this node.
             hop.parent.note_unreachable(str(error))
@@ -528,9 +535,13 @@ class ForwardExchange(Exchange):
         # The parent is not to blame if it closed an idle connection just as that was reused, or
         # says that it has not processed the request. The base class handles those cases.
         is_parent_blameless = (unanswered and upstream.reused) or error.is_unprocessed
-        if parent and request and not (is_parent_blameless or upstream.answering or self.closed):
+        if (
+            parent
+            and request
+            and not (is_parent_blameless or upstream.response_started or self.closed)
+        ):
             if error.status == 504:  # A time-out may be the destination's fault instead.
-                self._silent += (parent,)
+                self._timed_out_parents += (parent,)
             else:
                 parent.note_failure(str(error))
             if len(self._hops) > 1 and (request.method == CONNECT or request.is_repeatable):
@@ -546,7 +557,7 @@ class ForwardExchange(Exchange):
         destination = _destination(self.state.request)
         assert destination is not None
         del self._hops[0]
-        self._decide(destination)
+        self._route_to_current_hop(destination)
         ConnectionSearch(self).connect_in_task(fresh=True)
 
     # Sending the request
@@ -556,20 +567,22 @@ class ForwardExchange(Exchange):
         # A destination gets no CONNECT request, so there is no response to wait for.
         if request.method == CONNECT and self.state.parent is None:
             self.state.enter(AWAITING_RESPONSE)
-            self.upstream = self.unreleased = upstream
+            self.upstream = self.unreleased_upstream = upstream
             self._begin_tunnel(upstream, b"")
             return
         super().await_response(upstream, request)
-        self.learns = True  # `learn` has to see every response head before the client does.
+        self.learns_sessions = (
+            True  # `learn_from_head` has to see every response head before the client does.
+        )
         # A parent that has a fallback may have a shorter time-out than the regular check notices.
         if len(self._hops) > 1 and self.upstream is not None:
-            timeouts.plan_check(self, self.context.reactor.now)
+            timeouts.schedule_early_check(self, self.context.reactor.now)
 
-    def _write_head(self, request: RequestHead) -> None:
+    def _render_head(self, request: RequestHead) -> None:
         """Build the request head anew each time, because it depends on the next hop."""
-        self._sent_head = self._head_of(request, self.state.parent)
+        self._rendered_head = self._build_head(request, self.state.parent)
 
-    def _head_of(self, request: RequestHead, parent: Parent | None) -> bytes:
+    def _build_head(self, request: RequestHead, parent: Parent | None) -> bytes:
         """Return the head for the next hop, which reveals neither the client nor its password."""
         authorization = b"" if parent is None else parent.authorization
         if request.method == CONNECT:
@@ -583,16 +596,16 @@ class ForwardExchange(Exchange):
             first_lines = b"%b http://%b%b HTTP/1.1\r\n" % (request.method, request.host, path)
         # The client's own `Forwarded` and `X-Forwarded-*` fields are passed on, without additions.
         forwarded_fields = b"".join(
-            [b"%b: %b\r\n" % (name.title(), value) for name, value in request.forwarded]
+            [b"%b: %b\r\n" % (name.title(), value) for name, value in request.forwarding_headers]
         )
         return b"".join(
             (
                 first_lines,
-                request.forward,  # The other header lines that are forwarded.
+                request.lines_to_forward,  # The other header lines that are forwarded.
                 forwarded_fields,
                 VIA % request.minor,
                 authorization,
-                request.upgrade_forward,
+                request.upgrade_lines,
                 b"\r\n",
             )
         )
@@ -604,14 +617,16 @@ class ForwardExchange(Exchange):
         assert isinstance(connection, ForwardConnection)
         assert decision is not None
         # The request is complete with its 200. From here on, the bytes belong to the tunnel.
-        reporting.finish_at_once(self.state, 200, switched=upstream.backend)
+        reporting.finish_without_body(self.state, 200, upgraded_backend=upstream.backend)
         self.state.sent_bytes = len(received)
         self._detach_upstream()
-        self._become_tunnel(upstream, decision, connection.establish(received), is_websocket=False)
+        self._become_tunnel(
+            upstream, decision, connection.confirm_connect(received), is_websocket=False
+        )
 
     # Receiving the response
 
-    def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
+    def learn_from_head(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Inspect a response head before the client gets it, and update the parents' health.
 
         Returns:
@@ -628,7 +643,7 @@ class ForwardExchange(Exchange):
         self.state.parent.note_response()
         if response.status < 500:
             # This parent can serve the request, so those that timed out were at fault.
-            for parent in self._silent:
+            for parent in self._timed_out_parents:
                 parent.note_failure("it does not answer")
         elif self.method == CONNECT and len(self._hops) > 1:
             reporting.count_discarded(self.state, upstream.backend, response.status)
@@ -639,8 +654,8 @@ class ForwardExchange(Exchange):
 
     def on_response_head(self, response: ResponseHead, body: bytes) -> bool:
         """Send the client the head and the start of the body. Return False to pause the backend."""
-        self.state.answer_begins(response.status, len(body))
-        date_field = b"" if response.is_dated else date_line(int(time.time()))
+        self.state.note_response_started(response.status, len(body))
+        date_field = b"" if response.has_date else date_line(int(time.time()))
         return self.connection.write_head(response, date_field + VIA % response.minor, body)
 
     def on_upgrade(self, upstream: Upstream, response: ResponseHead, after_head: bytes) -> None:
@@ -676,7 +691,7 @@ class ForwardConnection(Http1Connection):
         """Return False: only HTTP/1.1 clients can authenticate to a forward proxy."""
         return False
 
-    def establish(self, received: bytes) -> bytes:
+    def confirm_connect(self, received: bytes) -> bytes:
         """Answer the CONNECT with 200, followed by the destination's first bytes (`received`).
 
         Returns:
@@ -684,5 +699,5 @@ class ForwardConnection(Http1Connection):
         """
         early_bytes = self._buffer
         self._buffer = b""
-        self.send(ESTABLISHED + received)
+        self.send(CONNECT_RESPONSE + received)
         return early_bytes

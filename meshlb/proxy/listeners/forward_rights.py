@@ -28,10 +28,10 @@ from meshlb.model import Address
 from meshlb.net import own_time
 from meshlb.net.dns.host_names import NO_SUCH_NAME, look_up
 from meshlb.net.sockets.tcp import describe
-from meshlb.upstream.destinations import LOOK_UP_S
+from meshlb.upstream.destinations import LOOK_UP_TIMEOUT_S
 
 
-class ForwardRights:
+class ForwardAccessRules:
     """The access rules of one forward proxy, which say where each client may connect.
 
     Attributes:
@@ -45,13 +45,13 @@ class ForwardRights:
         self._rules = [_rule_of(rule, login_conditions) for rule in settings.access]
         # The option `allow` acts as a last rule, after those of `access`.
         self._rules.append(AccessRule(AllowList(settings.allow), login_conditions))
-        self._tunnels: Memo[AllowedAddresses] = Memo()
+        self._allowed_connects: Memo[AllowedAddresses] = Memo()
         """A cache of allowed CONNECTs, keyed by destination, user and, if it matters, client."""
-        self._reads_client = bool(settings.access)
+        self._depends_on_client = bool(settings.access)
         """Whether a rule may depend on the client's address. Only those of `access` can."""
         self.needs_login = has_users and not any(rule.anonymous for rule in settings.access)
 
-    def clear(
+    def authorise(
         self, request: RequestHead, destination: Address, client: bytes, user: str
     ) -> AllowedAddresses:
         """Return the addresses to which `request` may be sent.
@@ -64,16 +64,16 @@ class ForwardRights:
         if request.method != b"CONNECT":
             return self._apply_rules(request, destination, client, user)
         # A CONNECT has no path for the rules to match, so its result is worth caching.
-        key = b"%b %b %a" % (request.host, client if self._reads_client else b"", user)
-        if (allowed := self._tunnels.get(key)) is None:
+        key = b"%b %b %a" % (request.host, client if self._depends_on_client else b"", user)
+        if (allowed := self._allowed_connects.get(key)) is None:
             allowed = self._apply_rules(request, destination, client, user)
-            self._tunnels.keep(key, allowed)
+            self._allowed_connects.keep(key, allowed)
         return allowed
 
     def _apply_rules(
         self, request: RequestHead, destination: Address, client: bytes, user: str
     ) -> AllowedAddresses:
-        address = parse_address(client) if self._reads_client else None
+        address = parse_address(client) if self._depends_on_client else None
         path = b"" if request.method == b"CONNECT" else request.target
         method = request.method.upper().decode("latin-1")  # Some servers ignore its case.
         return allowed_addresses_of(
@@ -100,8 +100,8 @@ def _condition_of(
 ) -> AccessCondition:
     """Convert one set of conditions; empty `destinations` match every destination."""
     return AccessCondition(
-        among=Networks.of(settings.from_),
-        not_among=Networks.of(settings.not_from),
+        from_networks=Networks.of(settings.from_),
+        not_from_networks=Networks.of(settings.not_from),
         users=frozenset(settings.users),
         methods=frozenset(settings.method),
         hosts=[*map(expression_of, settings.host_regex)],
@@ -130,7 +130,7 @@ async def check_addresses(
         if is_direct:
             return
         raise
-    if not allowed_addresses.takes_name(addresses, destination.port):
+    if not allowed_addresses.allows_name(addresses, destination.port):
         raise DownstreamError(403, f"`access` does not allow the addresses of `{destination}`")
 
 
@@ -138,7 +138,7 @@ async def _addresses_of(destination: Address) -> list[Ip]:
     """Resolve `destination`. An unknown name gives an empty list: a parent proxy may know it."""
     failure = f"`{destination.host}` cannot be looked up for the networks in `access`"
     try:
-        with own_time.fail_after(LOOK_UP_S):
+        with own_time.fail_after(LOOK_UP_TIMEOUT_S):
             return [ip_address(ip) for _, (ip, _) in await look_up(destination)]
     except trio.TooSlowError as error:
         raise UpstreamError(504, f"{failure}: the name servers do not answer") from error

@@ -11,7 +11,7 @@ the node has not read what the client has sent, because thousands may arrive at 
 Under load, expensive steps are queued, and the scheduler later runs each by calling `take_turn`.
 Before its first step, a client waits in the listener's `OverloadQueue`, which may shed it, that is,
 reset its connection. For TLS, `_read` runs or queues a step, and `advance` runs OpenSSL until that
-needs the client again. This repeats until `_agreed` or `fail`. The C fast path may begin a
+needs the client again. This repeats until `_on_completed` or `fail`. The C fast path may begin a
 handshake, and hand it over to Python (`FastPathHandshake`).
 """
 
@@ -43,15 +43,20 @@ from meshlb.net.deadlines import TICK_S
 from meshlb.net.reactor import BROKEN, READ, WRITE
 from meshlb.net.scheduler import Stage
 from meshlb.net.sockets.tcp import has_hung_up, is_receive_queue_empty, silent_s
-from meshlb.net.stream import IDLE_IN_MOVE_S, ReactorStream, SocketChannel
-from meshlb.net.tls.channel import TlsChannel, handshake_fault, openssl_of_python, was_broken_off
-from meshlb.net.tls.client_chains import admitted_until, take_refused
+from meshlb.net.stream import ADDRESS_MOVE_IDLE_S, ReactorStream, SocketChannel
+from meshlb.net.tls.channel import (
+    TlsChannel,
+    describe_handshake_error,
+    direct_openssl,
+    is_connection_loss,
+)
+from meshlb.net.tls.client_chains import client_verified_until, pop_refused_certificate
 from meshlb.net.tls.failures import reason_with_client
-from meshlb.net.tls.to_clients import ServerTls, late_refusal
+from meshlb.net.tls.to_clients import ServerTls, refusal_after_handshake
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.overload_queue import LEFT, QueuedClient
+from meshlb.proxy.admission.overload_queue import SHED_CLIENT_LEFT, QueuedClient
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.fast_path.loading import speed_up_tls
+from meshlb.proxy.fast_path.loading import enable_fast_path_for_tls
 from meshlb.records import dataclass
 
 HANDSHAKES_SHARE: Final = 0.5
@@ -61,10 +66,10 @@ Beyond it, the oldest stalled handshakes are evicted in favour of waiting client
 connections cannot keep others out. A listener that is not full closes none.
 """
 
-CROWDED_OUT_MAX: Final = 512
+EVICTED_AT_ONCE_MAX: Final = 512
 """The most stalled handshakes that are evicted at a time, which takes about 10 ms."""
 
-STALLED_S: Final = 1.0
+STALLED_AFTER_S: Final = 1.0
 """A handshake is stalled if its client has sent nothing for this long.
 
 A handshake that is waiting for this node is not stalled, however long that takes.
@@ -73,7 +78,7 @@ A handshake that is waiting for this node is not stalled, however long that take
 EXAMINED_MAX: Final = 8
 """How many of the oldest handshakes are examined for each connection slot that is needed."""
 
-PLAIN, BROKEN_OFF, TIMED_OUT, CROWDED_OUT, REFUSED = FAILURES = (
+PLAIN_TEXT, BROKEN_OFF, TIMED_OUT, CROWDED_OUT, REFUSED = FAILURES = (
     "plain-text",
     "broken-off",
     "timed-out",
@@ -92,7 +97,7 @@ PLAIN, BROKEN_OFF, TIMED_OUT, CROWDED_OUT, REFUSED = FAILURES = (
 _ENDED_BY: Final = {BROKEN_OFF: EndedBy.CLIENT, TIMED_OUT: EndedBy.TIMEOUT}
 """Who has ended the connection, for the access log. For other failures it is the node."""
 
-PEEKED_BYTES: Final = 4 << 10
+PEEK_BYTES: Final = 4 << 10
 """How many bytes are peeked at. A PROXY header without a certificate is shorter."""
 
 _HANDSHAKE_RECORD: Final = b"\x16"
@@ -105,22 +110,22 @@ Result = TypeVar("Result")
 class Handshake(ReactorStream, Generic[Result]):
     """One step at the beginning of a client's connection."""
 
-    __slots__ = ("_context", "_done", "_due_at", "_plain")
+    __slots__ = ("_context", "_deadline", "_on_done", "_tcp_sock")
 
     def __init__(
-        self, context: ListenerContext, sock: socket.socket, done: Callable[[Result], None]
+        self, context: ListenerContext, sock: socket.socket, on_done: Callable[[Result], None]
     ) -> None:
-        """Own `sock` until `done` is called with the result.
+        """Own `sock` until `on_done` is called with the result.
 
         The subclass has to register the socket with the reactor.
         """
         super().__init__(context.reactor, sock)
         self._context = context
-        self._done = done
-        self._plain = sock
+        self._on_done = on_done
+        self._tcp_sock = sock
         """The TCP socket itself. `_sock` becomes the TLS channel once a TLS handshake has begun."""
-        self._due_at = self._reactor.now + context.settings.timeouts.idle_s
-        self.check_at(self._due_at)
+        self._deadline = self._reactor.now + context.settings.timeouts.idle_s
+        self.schedule_check(self._deadline)
 
     @abstractmethod
     def _read(self) -> None:
@@ -134,14 +139,16 @@ class Handshake(ReactorStream, Generic[Result]):
         """Count `outcome`, and log it; `failure` is one of `FAILURES`."""
         self._context.listener_counters.count(outcome)
         self._context.recorder.requests.sample_refusal(outcome, client)
-        self._context.recorder.log_handshake(client, outcome, _ENDED_BY.get(failure, EndedBy.NODE))
+        self._context.recorder.log_failed_handshake(
+            client, outcome, _ENDED_BY.get(failure, EndedBy.NODE)
+        )
 
     def on_event(self, event: int) -> None:
         """Continue when the client has sent something or the socket is writable."""
         now = self._reactor.now
         # Extend the deadline by the time for which the client's bytes have waited for this node.
         if now - self.progress_at > TICK_S:  # Time-outs are no more precise than a tick.
-            self._due_at += min(now - self.progress_at, silent_s(self.sock))
+            self._deadline += min(now - self.progress_at, silent_s(self.sock))
         self.progress_at = now
         if event & (READ | WRITE):
             self._read()
@@ -152,10 +159,10 @@ class Handshake(ReactorStream, Generic[Result]):
         """Fail if the client has used up its time; otherwise return when to check again."""
         if self.closed:
             return None
-        if now < self._due_at:
-            return self._due_at
+        if now < self._deadline:
+            return self._deadline
         if self._has_unread():  # This node is late, not the client.
-            return now + STALLED_S
+            return now + STALLED_AFTER_S
         self.fail(TIMED_OUT)
         return None
 
@@ -172,19 +179,19 @@ class Handshake(ReactorStream, Generic[Result]):
         """Pass the result on, and leave the socket to the next step."""
         self.spend()  # This object counts as closed from now on, but the socket stays open.
         try:
-            self._done(result)
+            self._on_done(result)
         except Exception:
-            drop_failed(self._context, self._sock)
-        self._context.clients.forget(self)
+            drop_client_after_bug(self._context, self._sock)
+        self._context.clients.unregister(self)
 
     def close(self) -> None:
         """Close the connection, and remove it from the listener's clients."""
         if not self.closed:
             super().close()
-            self._context.clients.forget(self)
+            self._context.clients.unregister(self)
 
 
-def drop_failed(context: ListenerContext, sock: SocketChannel) -> None:
+def drop_client_after_bug(context: ListenerContext, sock: SocketChannel) -> None:
     """Report the exception that is being handled as a bug, and disconnect the new client."""
     name = context.settings.name
     report_bug("connections", "internal error while accepting a client", listener=name)
@@ -199,29 +206,29 @@ class WaitingClient(ReactorStream):
     Meanwhile its socket is not registered with the reactor, and its request stays unread.
     """
 
-    __slots__ = ("_context", "_done")
+    __slots__ = ("_context", "_on_done")
 
     def __init__(
-        self, context: ListenerContext, sock: socket.socket, done: Callable[[], None]
+        self, context: ListenerContext, sock: socket.socket, on_done: Callable[[], None]
     ) -> None:
-        """Join the queue, and own `sock` until `done` is called to serve the client."""
+        """Join the queue, and own `sock` until `on_done` is called to serve the client."""
         super().__init__(context.reactor, sock)
         self._context = context
-        self._done = done
+        self._on_done = on_done
         try:
             # The queue prefers clients that continue a session.
-            context.overload_queue.join(self, resumes=self._has_session())
-            context.clients.enter(self)
+            context.overload_queue.join(self, is_returning=self._has_session_cookie())
+            context.clients.register(self)
         except Exception:
             abort_after_bug(self)
 
-    def _has_session(self) -> bool:
+    def _has_session_cookie(self) -> bool:
         """Peek whether the request has a sticky session's cookie. The cookie is not verified."""
         heads = self._context.heads
         if not heads.session_cookies:
             return False
         try:
-            received = self._sock.recv(PEEKED_BYTES, socket.MSG_PEEK)
+            received = self._sock.recv(PEEK_BYTES, socket.MSG_PEEK)
         except OSError:
             return False
         return heads.has_session_cookie(received)
@@ -230,10 +237,10 @@ class WaitingClient(ReactorStream):
         """Stop waiting, and pass the socket on to be served."""
         self.spend()
         try:
-            self._done()
+            self._on_done()
         except Exception:
-            drop_failed(self._context, self._sock)
-        self._context.clients.forget(self)
+            drop_client_after_bug(self._context, self._sock)
+        self._context.clients.unregister(self)
 
     def drain(self) -> None:
         """Serve the client now: the node is draining, but the client has connected before that."""
@@ -253,10 +260,10 @@ class WaitingClient(ReactorStream):
         context = self._context
         settings = self._context.settings
         if event & BROKEN or settings.sni or (settings.speaks_http and settings.abort_on_close):
-            context.overload_queue.shed(self, LEFT)
+            context.overload_queue.shed(self, SHED_CLIENT_LEFT)
         else:
             # Keep the client queued, but let the queue know that clients may be giving up.
-            context.overload_queue.note_loss(self)
+            context.overload_queue.note_gave_up(self)
             self._reactor.scheduler.forget_hang_up(self.fd)
 
     def shed(self) -> None:
@@ -273,7 +280,7 @@ class WaitingClient(ReactorStream):
         """Close the connection, and remove it from the listener's clients."""
         if not self.closed:
             super().close()
-            self._context.clients.forget(self)
+            self._context.clients.unregister(self)
 
 
 class ProxyHandshake(Handshake[AddressPair | None]):
@@ -290,10 +297,10 @@ class ProxyHandshake(Handshake[AddressPair | None]):
         self,
         context: ListenerContext,
         sock: socket.socket,
-        done: Callable[[AddressPair | None], None],
+        on_done: Callable[[AddressPair | None], None],
     ) -> None:
         """Own `sock`, a new connection, which joins the reactor immediately."""
-        super().__init__(context, sock, done)
+        super().__init__(context, sock, on_done)
         self._received = bytearray()
         self.open()
 
@@ -308,11 +315,11 @@ class ProxyHandshake(Handshake[AddressPair | None]):
         missing = missing_bytes(self._received)
         try:
             if missing:  # The header is known to have this many more bytes.
-                piece = self._plain.recv(missing)
+                piece = self._tcp_sock.recv(missing)
             else:  # Its length is unknown, so peek in order not to read beyond it.
-                piece = self._plain.recv(PEEKED_BYTES, socket.MSG_PEEK)
+                piece = self._tcp_sock.recv(PEEK_BYTES, socket.MSG_PEEK)
             if piece:
-                self._take(piece, is_peeked=not missing)
+                self._feed(piece, is_peeked=not missing)
             elif self._received:
                 self._refuse("the PROXY header is cut off")
             else:  # The client has only checked whether the port is open.
@@ -322,7 +329,7 @@ class ProxyHandshake(Handshake[AddressPair | None]):
         except OSError:
             self.abort()
 
-    def _take(self, piece: bytes, *, is_peeked: bool) -> None:
+    def _feed(self, piece: bytes, *, is_peeked: bool) -> None:
         """Add `piece` to the header, and finish if that is complete.
 
         With `is_peeked`, `piece` is still in the socket, and may extend beyond the header.
@@ -338,14 +345,16 @@ class ProxyHandshake(Handshake[AddressPair | None]):
                 return
         # Now consume the peeked bytes, as far as they belong to the header.
         if is_peeked:
-            self._plain.recv(len(piece) if header is None else header.size_bytes - consumed_bytes)
+            self._tcp_sock.recv(
+                len(piece) if header is None else header.size_bytes - consumed_bytes
+            )
         if header is not None:
             self._finish(header.address_pair)
 
     def _refuse(self, reason: str) -> None:
         self._context.listener_counters.proxy_headers_refused += 1
         self._context.listener_counters.count(Reason.PROXY_HEADER)
-        self._context.failure_log.about_proxy_header(reason, now=self._context.reactor.now)
+        self._context.failure_log.log_bad_proxy_header(reason, now=self._context.reactor.now)
         self.abort()
 
 
@@ -355,7 +364,7 @@ class ServerNameResult:
 
     name: str | None
     """The server that the client names; None if it names none."""
-    early: bytes
+    early_bytes: bytes
     """All bytes read from the client so far. They go to the backend, which terminates TLS."""
 
 
@@ -371,37 +380,39 @@ class TlsHandshakes:
     """The TLS handshakes of one listener that are in progress."""
 
     def __init__(self) -> None:
-        self._open: dict[TlsHandshake, None] = {}
+        self._in_progress: dict[TlsHandshake, None] = {}
         """The handshakes, oldest first; the dictionary serves as an ordered set."""
         self.passes_through: Callable[[str], object] | None = None
         """A function that says whether TLS is passed through for an SNI name; None if it never is.
         """
 
-    def enter(self, handshake: "TlsHandshake") -> None:
+    def add(self, handshake: "TlsHandshake") -> None:
         """Add a handshake."""
-        self._open[handshake] = None
+        self._in_progress[handshake] = None
 
-    def make_room(self, slots_needed: int, clients: int, handshakes_in_c: int = 0) -> None:
+    def evict_stalled(self, slots_needed: int, client_count: int, handshakes_in_c: int = 0) -> None:
         """Close the oldest stalled handshakes, as far as handshakes exceed `HANDSHAKES_SHARE`.
 
         Args:
             slots_needed: how many connection slots are needed; no more handshakes are closed.
-            clients: the number of all clients of the listener.
+            client_count: the number of all clients of the listener.
             handshakes_in_c: how many more handshakes the C code has; none of those is stalled.
         """
-        surplus = max(0, len(self._open) + handshakes_in_c - int(clients * HANDSHAKES_SHARE))
-        slots_needed = min(slots_needed, surplus, CROWDED_OUT_MAX)
+        surplus = max(
+            0, len(self._in_progress) + handshakes_in_c - int(client_count * HANDSHAKES_SHARE)
+        )
+        slots_needed = min(slots_needed, surplus, EVICTED_AT_ONCE_MAX)
         stalled = (
             candidate
-            for candidate in islice(self._open, slots_needed * EXAMINED_MAX)
+            for candidate in islice(self._in_progress, slots_needed * EXAMINED_MAX)
             if candidate.is_stalled
         )
         for handshake in list(islice(stalled, slots_needed)):
             handshake.fail(CROWDED_OUT)
 
-    def leave(self, handshake: "TlsHandshake") -> None:
+    def remove(self, handshake: "TlsHandshake") -> None:
         """Remove a handshake that has ended."""
-        self._open.pop(handshake, None)
+        self._in_progress.pop(handshake, None)
 
 
 class FastPathHandshake(NamedTuple):
@@ -410,30 +421,30 @@ class FastPathHandshake(NamedTuple):
     channel: TlsChannel | None
     """The TLS channel; None if OpenSSL has not seen the connection yet."""
     progress_at: float
-    due_at: float
+    deadline: float
     """When the handshake times out."""
-    waiting: QueuedClient | None
+    queue_entry: QueuedClient | None
     """The client's C struct, if that is queued for the scheduler.
 
     It keeps its position in the queue, and then passes the scheduler's call on to Python.
     """
-    has_waited: bool
+    was_in_overload_queue: bool
     """Whether it has been in the overload queue, and so is known to begin with a TLS record."""
 
 
 def count_handshake(context: ListenerContext, tls: ServerTls, channel: TlsChannel) -> None:
     """Count a handshake that has succeeded, and note when its client's certificate expires."""
     if tls.asks_for_certificates:
-        context.expiries.note(admitted_until(channel.tls))
+        context.certificate_expiries.add_expiry(client_verified_until(channel.tls))
     counters = context.listener_counters
     counters.handshakes += 1
     counters.handshakes_resumed += bool(channel.tls.session_reused)
 
 
-def shed_departed(context: ListenerContext, client: QueuedClient) -> None:
+def shed_after_hang_up(context: ListenerContext, client: QueuedClient) -> None:
     """Shed a queued TLS client that has hung up, and so cannot finish its handshake."""
     context.listener_counters.handshakes_failed[BROKEN_OFF] += 1
-    context.overload_queue.shed(client, LEFT)
+    context.overload_queue.shed(client, SHED_CLIENT_LEFT)
 
 
 class TlsHandshake(Handshake[TlsResult]):
@@ -446,55 +457,60 @@ class TlsHandshake(Handshake[TlsResult]):
     """
 
     __slots__ = (
-        "_awaits_request",
+        "_awaits_request_in_drain",
         "_channel",
         "_client",
-        "_has_waited",
-        "_is_waiting",
-        "_others",
+        "_is_queued",
+        "_listener_handshakes",
+        "_native_queue_entry",
         "_peeked_bytes",
         "_tls",
-        "_waits_as",
+        "_was_in_overload_queue",
     )
 
     def __init__(
         self,
         context: ListenerContext,
         sock: socket.socket,
-        done: Callable[[TlsResult], None],
+        on_done: Callable[[TlsResult], None],
         *,
         client: str,
         tls: ServerTls,
-        others: TlsHandshakes,
+        listener_handshakes: TlsHandshakes,
         handoff: FastPathHandshake | None,
     ) -> None:
         """Take ownership of `sock`, and start or continue its handshake.
 
         Args:
-            done: called with the result, unless the handshake fails.
+            on_done: called with the result, unless the handshake fails.
             client: the client's IP address.
-            others: the handshakes in progress at the same listener, which this one joins.
+            listener_handshakes: the handshakes in progress at the same listener, which this one
+                joins.
             handoff: the state so far, if the C fast path has begun the handshake.
         """
-        super().__init__(context, sock, done)
-        self._awaits_request = self._is_waiting = self._has_waited = False
+        super().__init__(context, sock, on_done)
+        self._awaits_request_in_drain = self._is_queued = self._was_in_overload_queue = False
         self._channel: TlsChannel | None = None
         self._client = client
-        self._others = others
+        self._listener_handshakes = listener_handshakes
         self._peeked_bytes = 0
         """The size of an incomplete ClientHello that was peeked at, and is still in the socket."""
         self._tls = tls
-        self._waits_as: QueuedClient | None = None
+        self._native_queue_entry: QueuedClient | None = None
         """The C struct that represents this handshake in the overload queue, if any."""
 
-        others.enter(self)
+        listener_handshakes.add(self)
         if handoff is not None:
-            self._channel, self.progress_at, self._due_at, self._waits_as, self._has_waited = (
-                handoff
-            )
-            self._is_waiting = self._waits_as is not None
-            self.check_by(self._due_at)
-            if not self._is_waiting:
+            (
+                self._channel,
+                self.progress_at,
+                self._deadline,
+                self._native_queue_entry,
+                self._was_in_overload_queue,
+            ) = handoff
+            self._is_queued = self._native_queue_entry is not None
+            self.check_by(self._deadline)
+            if not self._is_queued:
                 self.open()
         # Under load the ClientHello has usually arrived, so queue the client without an event.
         elif self._reactor.scheduler.is_idle or not self._join_overload_queue():
@@ -502,9 +518,9 @@ class TlsHandshake(Handshake[TlsResult]):
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the client, and not this node, has made no progress for `STALLED_S`."""
-        is_late = self._reactor.now >= self.progress_at + STALLED_S
-        return is_late and not self._is_waiting and not self._has_unread()
+        """Whether the client, and not this node, has made no progress for `STALLED_AFTER_S`."""
+        is_late = self._reactor.now >= self.progress_at + STALLED_AFTER_S
+        return is_late and not self._is_queued and not self._has_unread()
 
     def _has_unread(self) -> bool:
         """Return whether the client has sent new bytes; those already peeked at do not count."""
@@ -512,7 +528,8 @@ class TlsHandshake(Handshake[TlsResult]):
             return super()._has_unread()
         try:
             return (
-                len(self._plain.recv(self._peeked_bytes + 1, socket.MSG_PEEK)) > self._peeked_bytes
+                len(self._tcp_sock.recv(self._peeked_bytes + 1, socket.MSG_PEEK))
+                > self._peeked_bytes
             )
         except OSError:
             return False
@@ -522,10 +539,12 @@ class TlsHandshake(Handshake[TlsResult]):
 
         A client that completes its handshake in that time may still send one request.
         """
-        self._due_at = min(self._due_at, self._reactor.now + self._context.settings.timeouts.head_s)
-        self.check_at(self._due_at)
+        self._deadline = min(
+            self._deadline, self._reactor.now + self._context.settings.timeouts.head_s
+        )
+        self.schedule_check(self._deadline)
 
-    def drain_for_move(self) -> None:
+    def drain_for_address_move(self) -> None:
         """Drain the connection, because its floating IP address is about to move to another node.
 
         New clients wait for that move, so a client that is idle before or after its handshake is
@@ -533,13 +552,13 @@ class TlsHandshake(Handshake[TlsResult]):
         """
         if self.closed:
             return
-        if self._awaits_request:
+        if self._awaits_request_in_drain:
             # A client of TLS 1.2 sends nothing until it has this node's last handshake message.
-            is_recent = self._reactor.now < self.progress_at + IDLE_IN_MOVE_S
-            is_active = is_recent or self.owed_bytes > 0
+            is_recent = self._reactor.now < self.progress_at + ADDRESS_MOVE_IDLE_S
+            is_active = is_recent or self.undelivered_bytes > 0
         else:  # The client is active if it has begun to send its ClientHello.
             is_active = self._channel is not None or self._peeked_bytes > 0
-        if is_active or self._is_waiting or self._has_unread():
+        if is_active or self._is_queued or self._has_unread():
             self.drain()
         else:
             self.close()
@@ -550,60 +569,60 @@ class TlsHandshake(Handshake[TlsResult]):
         if reason != REFUSED:  # `_refuse` has recorded a more specific reason.
             self._record_failure(self._client, _outcome_of(reason), reason)
         # The client may have given up because of its wait, which affects how the queue is served.
-        if self._has_waited and reason == BROKEN_OFF:
-            self._context.overload_queue.note_loss()
+        if self._was_in_overload_queue and reason == BROKEN_OFF:
+            self._context.overload_queue.note_gave_up()
         self.close()
 
     def check_deadline(self, now: float) -> float | None:
         """Fail if the handshake has timed out; time in a queue of this node does not count."""
-        if self._is_waiting and not self.closed:
-            return now + STALLED_S
+        if self._is_queued and not self.closed:
+            return now + STALLED_AFTER_S
         return super().check_deadline(now)
 
     def _read(self) -> None:
         """Run the handshake's next step now if the scheduler has time for it, or else queue it."""
         scheduler = self._reactor.scheduler
         is_new = self._channel is None and not self._peeked_bytes
-        if scheduler.try_now(self.advance, Stage.NEW if is_new else Stage.BEGUN):
+        if scheduler.try_now(self.advance, Stage.NEW if is_new else Stage.IN_PROGRESS):
             return
         if not is_new:
-            self._begin_waiting()
-            scheduler.enqueue(self.take_turn, Stage.BEGUN)
+            self._mark_queued()
+            scheduler.enqueue(self.take_turn, Stage.IN_PROGRESS)
         elif not self._join_overload_queue():
             self.advance()  # There is no ClientHello, so this is cheap and need not be queued.
 
     def _join_overload_queue(self) -> bool:
         """Join the overload queue if a ClientHello has begun to arrive; return whether it has."""
         try:
-            hello = self._plain.recv(PEEKED_BYTES, socket.MSG_PEEK)
+            hello = self._tcp_sock.recv(PEEK_BYTES, socket.MSG_PEEK)
         except OSError:
             return False
         if not hello.startswith(_HANDSHAKE_RECORD):
             return False
-        self._begin_waiting()
-        self._has_waited = True
+        self._mark_queued()
+        self._was_in_overload_queue = True
         # The queue prefers clients with a session ticket.
-        self._context.overload_queue.join(self, resumes=offers_ticket(hello))
+        self._context.overload_queue.join(self, is_returning=offers_ticket(hello))
         return True
 
-    def _begin_waiting(self) -> None:
-        self._is_waiting = True
+    def _mark_queued(self) -> None:
+        self._is_queued = True
         self._reactor.unregister(self.fd)
 
     def take_turn(self) -> None:
         """Run the step that was queued; the scheduler calls this."""
         if not self.closed:
-            self._is_waiting = False
-            self._waits_as = None
+            self._is_queued = False
+            self._native_queue_entry = None
             # The time in the queue does not count against the client.
-            self._due_at += self._reactor.now - self.progress_at
+            self._deadline += self._reactor.now - self.progress_at
             self.progress_at = self._reactor.now
             self.open(self._interest or READ)
             self.advance()
 
     def on_left(self, event: int) -> None:
         """Handle a hang-up in the overload queue: the client cannot finish its handshake."""
-        shed_departed(self._context, self)
+        shed_after_hang_up(self._context, self)
 
     def shed(self) -> None:
         """Reset the connection of a client that has not been served."""
@@ -620,122 +639,126 @@ class TlsHandshake(Handshake[TlsResult]):
         try:
             self._channel.do_handshake()
         except (OSError, ValueError) as error:
-            self._failed(error)
+            self._on_step_error(error)
         else:
             self.fail(BROKEN_OFF)
 
     def advance(self) -> None:
         """Run the handshake until it needs the client again, without asking the scheduler."""
         try:
-            if self._channel is None and not self._begin():
+            if self._channel is None and not self._start_tls():
                 return
             assert self._channel is not None
             awaited_event = self._channel.shake_hands()
         except BlockingIOError:
             return
         except (OSError, ValueError) as error:
-            self._failed(error)
+            self._on_step_error(error)
             return
         if not awaited_event:
-            self._agreed(self._channel)
+            self._on_completed(self._channel)
         elif awaited_event != self._interest:
             self._wait_for(awaited_event)
 
-    def _begin(self) -> bool:
+    def _start_tls(self) -> bool:
         """Peek at the first byte, and set up the TLS channel if it begins a handshake.
 
         Return True if the channel is ready. Otherwise the connection has been closed or handed on,
         or more of the ClientHello has to arrive first.
         """
         # A client that was in the overload queue has been peeked at before.
-        first_byte = _HANDSHAKE_RECORD if self._has_waited else self._plain.recv(1, socket.MSG_PEEK)
+        first_byte = (
+            _HANDSHAKE_RECORD
+            if self._was_in_overload_queue
+            else self._tcp_sock.recv(1, socket.MSG_PEEK)
+        )
         if not first_byte:
             self.close()
         elif first_byte == _HANDSHAKE_RECORD:
             if has_hung_up(self.fd):  # Do not spend a signature on a client that has left.
                 self.fail(BROKEN_OFF)
-            elif self._ends_here():
-                self._sock = self._channel = self._tls.wrap(self._plain)
-                speed_up_tls(self._channel)
+            elif self._terminates_tls_here():
+                self._sock = self._channel = self._tls.wrap(self._tcp_sock)
+                enable_fast_path_for_tls(self._channel)
                 return True
         elif first_byte.isalpha() and self._context.settings.speaks_http:
             # A letter is probably the start of an HTTP method.
-            self._context.listener_counters.handshakes_failed[PLAIN] += 1
+            self._context.listener_counters.handshakes_failed[PLAIN_TEXT] += 1
             self._finish(DownstreamError(400, "plain HTTP was sent to a TLS port"))
         else:
-            self.fail(PLAIN)
+            self.fail(PLAIN_TEXT)
         return False
 
-    def _ends_here(self) -> bool:
+    def _terminates_tls_here(self) -> bool:
         """Return whether this node terminates the connection's TLS, judging by the SNI name.
 
         After False, the connection has been handed on for passthrough, or the ClientHello is still
         incomplete. After True, the ClientHello is still in the socket, from which OpenSSL reads it.
         """
-        passes_through = self._others.passes_through
+        passes_through = self._listener_handshakes.passes_through
         hello = ClientHelloReader()
         if passes_through is None and not self._peeked_bytes:  # The name does not matter.
             return True
 
-        peeked = self._plain.recv(2 * HELLO_BYTES_MAX, socket.MSG_PEEK)
+        peeked = self._tcp_sock.recv(2 * HELLO_BYTES_MAX, socket.MSG_PEEK)
         # Leave a malformed ClientHello to OpenSSL, which answers it with the right alert.
         with suppress(ClientHelloError):
             is_complete = hello.feed(peeked)
             if not is_complete and len(peeked) > self._peeked_bytes:
-                self._wait_behind(len(peeked))
+                self._wait_for_more_than(len(peeked))
                 return False
         if self._peeked_bytes:  # Undo the low-water mark that an earlier call has set.
-            self._wait_behind(0)
+            self._wait_for_more_than(0)
 
         if hello.name is None or passes_through is None or not passes_through(hello.name):
             return True
-        self._finish(ServerNameResult(hello.name, self._plain.recv(len(peeked))))
+        self._finish(ServerNameResult(hello.name, self._tcp_sock.recv(len(peeked))))
         return False
 
-    def _wait_behind(self, peeked_bytes: int) -> None:
+    def _wait_for_more_than(self, peeked_bytes: int) -> None:
         """Make the socket count as readable only when it holds more than `peeked_bytes`.
 
         Otherwise the bytes that were peeked at, and are still there, would keep waking the reactor.
         """
         self._peeked_bytes = peeked_bytes
-        self._plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, peeked_bytes + 1)
+        self._tcp_sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, peeked_bytes + 1)
 
     def _wait_for(self, interest: int) -> None:
         if interest != self._interest:
             self._interest = interest
             self._reactor.watch(self.fd, interest)
 
-    def _failed(self, error: OSError | ValueError) -> None:
+    def _on_step_error(self, error: OSError | ValueError) -> None:
         """Handle an exception from a step: the client has disconnected, or TLS has refused it."""
-        if not isinstance(error, OSError) or was_broken_off(error):
+        if not isinstance(error, OSError) or is_connection_loss(error):
             self.fail(BROKEN_OFF)
             return
-        certificate = b"" if self._channel is None else take_refused(self._channel.tls)
-        self._refuse(reason_with_client(error), handshake_fault(error), certificate)
+        certificate = b"" if self._channel is None else pop_refused_certificate(self._channel.tls)
+        self._refuse(reason_with_client(error), describe_handshake_error(error), certificate)
 
     def _refuse(self, outcome: Reason, reason: str, certificate: bytes) -> None:
         """Log and count a refused handshake. `certificate` is the client's, or empty."""
-        self._context.failure_log.about_handshake(
+        self._context.failure_log.log_failed_handshake(
             reason, now=self._reactor.now, client=self._client, certificate=certificate
         )
         self._record_failure(self._client, outcome, REFUSED)
         self.fail(REFUSED)
 
-    def _agreed(self, channel: TlsChannel) -> None:
+    def _on_completed(self, channel: TlsChannel) -> None:
         """Hand on the channel of a completed handshake, unless the client must leave or wait."""
         # An ACME TLS-ALPN challenge needs only the handshake.
         if self._tls.is_acme_challenge(channel):
             self.close()
             return
-        if self._context.clients.draining and not self._awaits_request:
+        if self._context.clients.draining and not self._awaits_request_in_drain:
             # A drain disconnects a client without a request at once, so wait for its request.
-            self._awaits_request = True
+            self._awaits_request_in_drain = True
             self._wait_for(READ)
             return
         # If this Python cannot call OpenSSL directly, some checks of the client's certificate could
         # not be made during the handshake.
-        needs_late_check = self._tls.asks_for_certificates and openssl_of_python() is None
-        if needs_late_check and (refusal := late_refusal(channel.tls)):
+        needs_late_check = self._tls.asks_for_certificates and direct_openssl() is None
+        if needs_late_check and (refusal := refusal_after_handshake(channel.tls)):
             self._refuse(*refusal, channel.tls.getpeercert(True) or b"")
             return
         count_handshake(self._context, self._tls, channel)
@@ -744,10 +767,10 @@ class TlsHandshake(Handshake[TlsResult]):
     def spend(self) -> None:
         """Give up the socket, which is handed on or closed, and stop tracking the handshake."""
         super().spend()
-        self._others.leave(self)
-        if self._is_waiting:
-            self._context.overload_queue.leave(self._waits_as or self)
-            self._waits_as = None
+        self._listener_handshakes.remove(self)
+        if self._is_queued:
+            self._context.overload_queue.leave(self._native_queue_entry or self)
+            self._native_queue_entry = None
 
 
 class SniHandshake(Handshake[ServerNameResult]):
@@ -762,39 +785,41 @@ class SniHandshake(Handshake[ServerNameResult]):
         self,
         context: ListenerContext,
         sock: socket.socket,
-        done: Callable[[ServerNameResult], None],
+        on_done: Callable[[ServerNameResult], None],
         *,
         client: str,
     ) -> None:
         """Own `sock`, and start reading from it. `client` is the client's IP address."""
-        super().__init__(context, sock, done)
+        super().__init__(context, sock, on_done)
         self._client = client
         self._hello = ClientHelloReader()
         self.open()
 
     def _read(self) -> None:
         try:
-            piece = self._plain.recv(HELLO_BYTES_MAX)
+            piece = self._tcp_sock.recv(HELLO_BYTES_MAX)
         except BlockingIOError:
             return
         except OSError:
             self.fail(BROKEN_OFF)
             return
         if piece:
-            self._take(piece)
+            self._feed(piece)
         elif self._hello.received:
             self.fail(BROKEN_OFF)
         else:  # The client has only checked whether the port is open.
             self.close()
 
-    def _take(self, piece: bytes) -> None:
+    def _feed(self, piece: bytes) -> None:
         """Add `piece` to the ClientHello, and finish if that is complete."""
         try:
             if self._hello.feed(piece):
                 self._finish(ServerNameResult(self._hello.name, bytes(self._hello.received)))
         except ClientHelloError as error:
-            self._context.failure_log.about_handshake(str(error), now=self._context.reactor.now)
-            self.fail(PLAIN)
+            self._context.failure_log.log_failed_handshake(
+                str(error), now=self._context.reactor.now
+            )
+            self.fail(PLAIN_TEXT)
 
     def fail(self, reason: str) -> None:
         """Count the failure, and reset the connection; see `Handshake`."""
@@ -804,4 +829,4 @@ class SniHandshake(Handshake[ServerNameResult]):
 
 
 def _outcome_of(failure: str) -> Reason:
-    return Reason.NOT_TLS if failure == PLAIN else Reason.TLS_BROKEN_OFF
+    return Reason.NOT_TLS if failure == PLAIN_TEXT else Reason.TLS_BROKEN_OFF

@@ -27,16 +27,16 @@ from meshlb.net.tls.to_clients import ServerTls, identify_client
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.overload_queue import OverloadQueue, QueuedClient
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.fast_path.loading import speed_up_tls
+from meshlb.proxy.fast_path.loading import enable_fast_path_for_tls
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http1.websocket_in_c import WebSocketPlan
 from meshlb.proxy.http2.connection import Http2Connection, new_session
 from meshlb.proxy.listeners.handshakes import (
-    STALLED_S,
+    STALLED_AFTER_S,
     FastPathHandshake,
     TlsHandshake,
     count_handshake,
-    shed_departed,
+    shed_after_hang_up,
 )
 from meshlb.proxy.listeners.tcp_plan import PLANS_MAX
 from meshlb.proxy.routing.route import Route
@@ -44,13 +44,13 @@ from meshlb.tunnel.native_tunnels import socket_of
 from meshlb.upstream.backend import Backend
 
 FIRST_STEP: Final = Stage.NEW
-NEXT_STEP: Final = Stage.BEGUN
+NEXT_STEP: Final = Stage.IN_PROGRESS
 """The scheduler priorities with which C runs the first and the later steps of a TLS handshake."""
 
 S = TypeVar("S", bound=ReactorStream)
 
 
-class FirstSteps(Protocol):
+class ConnectionSetup(Protocol):
     """The part of `ProtocolChoice` that takes over a new connection from the C code."""
 
     def handshake(
@@ -67,7 +67,7 @@ class FirstSteps(Protocol):
         """Serve a client after its handshakes."""
 
 
-def opens_alike(before: ListenerSettings, after: ListenerSettings) -> bool:
+def is_same_protocol(before: ListenerSettings, after: ListenerSettings) -> bool:
     """Return whether clients may stay in C across a reload: the protocol and use of TLS match."""
     return before.protocol == after.protocol and bool(before.tls) == bool(after.tls)
 
@@ -82,8 +82,9 @@ class HttpOpening:
         native: the listener's clients that exist only as C structs.
         idle_s: after this long without a request, C closes a connection with no undelivered bytes.
         recheck_s: how often a connection is checked for the listener's time-outs.
-        brief_s: how long C keeps a client that is in its handshake, or that does not close after
-            its last response. It then hands the client to Python, which enforces the time-outs.
+        hand_over_after_s: how long C keeps a client that is in its handshake, or that does not
+            close after its last response. It then hands the client to Python, which enforces the
+            time-outs.
         handshakes: how many TLS handshakes are in progress in C.
     """
 
@@ -94,25 +95,35 @@ class HttpOpening:
     has_tls: bool
     idle_s: float
     recheck_s: float
-    brief_s: float
+    hand_over_after_s: float
     handshakes: int
 
     __slots__ = (
-        *("_is_for_http", "_steps", "_tls", "brief_s", "context", "handshakes", "has_tls"),
+        *(
+            "_is_for_http",
+            "_protocol_choice",
+            "_tls",
+            "hand_over_after_s",
+            "context",
+            "handshakes",
+            "has_tls",
+        ),
         *("_websocket_plans", "idle_s", "overload_queue", "native", "scheduler", "recheck_s"),
     )
 
-    def __init__(self, context: ListenerContext, tls: ServerTls | None, steps: FirstSteps) -> None:
+    def __init__(
+        self, context: ListenerContext, tls: ServerTls | None, protocol_choice: ConnectionSetup
+    ) -> None:
         self.context = context
         self._tls = tls
-        self._steps = steps
+        self._protocol_choice = protocol_choice
         self.native = context.clients.native
         self.scheduler = context.reactor.scheduler
         self.has_tls = tls is not None
         self.idle_s = context.settings.timeouts.idle_s
         self.recheck_s = context.recheck_s
         # A handshake has to reach Python before it can count as stalled, or time out.
-        self.brief_s = min(STALLED_S, self.idle_s) / 2
+        self.hand_over_after_s = min(STALLED_AFTER_S, self.idle_s) / 2
         self.overload_queue = context.overload_queue
         self.handshakes = 0
         self._websocket_plans: dict[Hashable, WebSocketPlan] = {}
@@ -126,7 +137,7 @@ class HttpOpening:
 
     def on_left(self, client: QueuedClient) -> None:
         """Shed a TLS client that has hung up while it waited in the overload queue."""
-        shed_departed(self.context, client)
+        shed_after_hang_up(self.context, client)
 
     def wrap(self, fd: int) -> TlsChannel:
         """Return a TLS channel that owns the socket `fd`.
@@ -136,13 +147,13 @@ class HttpOpening:
         assert self._tls is not None
         try:
             channel = self._tls.wrap(fd)
-            speed_up_tls(channel)
+            enable_fast_path_for_tls(channel)
         except Exception:
             self.context.reactor.unregister(fd)
             raise
         return channel
 
-    def agreed(
+    def on_handshake_completed(
         self, channel: TlsChannel, address: bytes
     ) -> tuple[bytes, Http2Session | None] | None:
         """Count a TLS handshake that C has completed, and prepare the connection for HTTP.
@@ -170,7 +181,7 @@ class HttpOpening:
         if self._tls.is_acme_challenge(channel):  # A TLS-ALPN challenge needs only the handshake.
             self._close(channel)
         else:
-            self._steps.serve(channel, address.decode(), address_pair)
+            self._protocol_choice.serve(channel, address.decode(), address_pair)
 
     # WebSockets
 
@@ -201,8 +212,8 @@ class HttpOpening:
         return plan
 
     # Building the Python objects that take over from C. The arguments are fields of C's
-    # `HttpClient`: `progress_at` is when the connection was last active, and `check_at` is when its
-    # time-outs are due to be checked.
+    # `HttpClient`: `progress_at` is when the connection was last active, and `schedule_check` is
+    # when its time-outs are due to be checked.
 
     def make_handshake(
         self,
@@ -222,15 +233,18 @@ class HttpOpening:
         assert self._tls is not None
         sock = socket_of(channel or fd)
         tls = self._tls
-        # The client gets `idle_s`, of which it has used `brief_s` in C. Any delay beyond that is
-        # this node's fault, so it does not count against the client.
+        # The client gets `idle_s`, of which it has used `hand_over_after_s` in C. Any delay beyond
+        # that is this node's fault, so it does not count against the client.
         handed_over_at = self.context.reactor.now if queue_entry is None else progress_at
-        deadline = max(check_at, handed_over_at) - self.brief_s + self.idle_s
+        deadline = max(check_at, handed_over_at) - self.hand_over_after_s + self.idle_s
         handoff = FastPathHandshake(
             channel, progress_at, deadline, queue_entry, was_in_overload_queue
         )
-        return self._enter(
-            sock, lambda: self._steps.handshake(sock, address.decode(), address_pair, tls, handoff)
+        return self._create_client(
+            sock,
+            lambda: self._protocol_choice.handshake(
+                sock, address.decode(), address_pair, tls, handoff
+            ),
         )
 
     def make_connection(
@@ -245,7 +259,7 @@ class HttpOpening:
     ) -> Http1Connection:
         """Return an `Http1Connection` that takes over a client from C."""
         sock = socket_of(channel or fd)
-        connection = self._enter(
+        connection = self._create_client(
             sock, lambda: Http1Connection(self.context, sock, address.decode(), address_pair)
         )
         connection.continue_from(progress_at, check_at, is_reused)
@@ -262,7 +276,7 @@ class HttpOpening:
         check_at: float,
     ) -> Http2Connection:
         """Return an `Http2Connection` that takes over a client and its `session` from C."""
-        connection = self._enter(
+        connection = self._create_client(
             channel,
             lambda: Http2Connection(
                 self.context, channel, address.decode(), address_pair, session=session
@@ -271,14 +285,14 @@ class HttpOpening:
         connection.continue_from(began_at, progress_at, check_at)
         return connection
 
-    def _enter(self, sock: socket.socket, make: Callable[[], S]) -> S:
+    def _create_client(self, sock: socket.socket, make: Callable[[], S]) -> S:
         """Call `make`, and add its result to the listener's clients; close `sock` if it raises."""
         try:
             stream = make()
         except Exception:
             self._close(sock)
             raise
-        self.context.clients.enter(stream)
+        self.context.clients.register(stream)
         return stream
 
     def _close(self, sock: socket.socket) -> None:

@@ -13,7 +13,7 @@ from meshlb.net.containment import Contained
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
 from meshlb.proxy.listeners.listener import StreamListener
-from meshlb.proxy.listeners.sockets_in_reload import HeldSocket, Latecomers, ListenerSockets
+from meshlb.proxy.listeners.sockets_in_reload import Latecomers, ListenerSockets, RunningSocket
 from meshlb.proxy.listeners.udp import UdpListener
 
 Listener = StreamListener | UdpListener
@@ -36,36 +36,36 @@ class ListenerSet:
         self.unbound: Mapping[str, str] = {}
         self._retired: list[Listener] = []
         """The listeners that a reload has removed, and that may still have clients."""
-        self._latecomers: list[Latecomers] = []
+        self._replaced: list[Latecomers] = []
 
     def __iter__(self) -> Iterator[Listener]:
         return iter([*self.current, *self._retired])
 
     @property
-    def held_sockets(self) -> list[HeldSocket]:
+    def held_sockets(self) -> list[RunningSocket]:
         """The sockets of the current listeners."""
         return [
-            HeldSocket(listener.acceptor.sock, listener.acceptor.address, listener.settings)
+            RunningSocket(listener.acceptor.sock, listener.acceptor.address, listener.settings)
             for listener in self.current
             if listener.acceptor.sock is not None
         ]
 
     @property
-    def ending_sockets(self) -> list[socket.socket]:
+    def replaced_sockets(self) -> list[socket.socket]:
         """The sockets that an earlier reload has replaced, and that are still open."""
-        return [replaced.sock for replaced in self._latecomers if not replaced.is_over]
+        return [replaced.sock for replaced in self._replaced if not replaced.is_closed]
 
     @property
-    def for_udp(self) -> list[UdpListener]:
+    def udp_listeners(self) -> list[UdpListener]:
         """The current UDP listeners."""
         return [listener for listener in self.current if isinstance(listener, UdpListener)]
 
     def transparency_faults(self) -> Iterator[tuple[str, str]]:
         """Yield the name of each UDP pool in which `transparent` cannot work, and the reason."""
-        for listener in self.for_udp:
-            yield from listener.transparent.faults(listener.pools.every.values())
+        for listener in self.udp_listeners:
+            yield from listener.transparent.faults(listener.pools.by_name.values())
 
-    def release(self, wanted: Sequence[ListenerSettings], sockets: ListenerSockets) -> None:
+    def begin_reload(self, wanted: Sequence[ListenerSettings], sockets: ListenerSockets) -> None:
         """Begin a reload: drain the listeners that are not wanted, and give up replaced sockets.
 
         `wanted` is the listeners of the new configuration, and `sockets` is the sockets found for
@@ -73,27 +73,27 @@ class ListenerSet:
         """
         wanted_by_name = {listener.name: listener for listener in wanted}
         # These sockets stay open: a listener gets them, or they wait for late clients.
-        kept_open = {*sockets.by_name.values(), *sockets.followed}
-        self._latecomers = [replaced for replaced in self._latecomers if not replaced.is_over]
+        kept_open = {*sockets.by_name.values(), *sockets.replaced}
+        self._replaced = [replaced for replaced in self._replaced if not replaced.is_closed]
 
         for listener in [*self.current]:
             name = listener.name
-            stays = name in wanted_by_name and _speaks_alike(
+            stays = name in wanted_by_name and _is_same_protocol(
                 wanted_by_name[name], listener.settings
             )
             sock = listener.acceptor.sock
             if not stays or sock is not sockets.by_name[name]:
                 listener.acceptor.release_socket(close=sock not in kept_open)
-            if sock is not None and sock in sockets.followed:
-                on_accepted = self._accept_late if self._accepts else None
-                self._latecomers.append(Latecomers(sock, self._reactor, on_accepted))
+            if sock is not None and sock in sockets.replaced:
+                on_accepted = self._on_late_client if self._accepts else None
+                self._replaced.append(Latecomers(sock, self._reactor, on_accepted))
             if not stays:
                 # Remove it now, because a drain is not undone even if the reload fails later.
                 self.current.remove(listener)
                 self._retired.append(listener)
                 listener.drain()
 
-    def place(
+    def finish_reload(
         self,
         wanted: Sequence[ListenerSettings],
         set_up: Callable[[ListenerSettings, Listener | None], Listener],
@@ -121,7 +121,7 @@ class ListenerSet:
         for name in self._counters.listeners.keys() - {listener.name for listener in self}:
             del self._counters.listeners[name]
 
-    def _accept_late(self, sock: socket.socket, peer: str) -> None:
+    def _on_late_client(self, sock: socket.socket, peer: str) -> None:
         """Pass a client of a replaced socket to the listener that now has its local address."""
         local_address = address_of(sock)
         for listener in self:
@@ -134,12 +134,12 @@ class ListenerSet:
                 return
         sock.close()
 
-    def end_latecomers(self) -> None:
+    def close_replaced_sockets(self) -> None:
         """Accept the clients that have connected to replaced sockets, and close these sockets."""
-        for replaced in self._latecomers:
+        for replaced in self._replaced:
             replaced.close()
 
 
-def _speaks_alike(settings: ListenerSettings, other: ListenerSettings) -> bool:
+def _is_same_protocol(settings: ListenerSettings, other: ListenerSettings) -> bool:
     """Return whether both have the same protocol and use of TLS, so that clients may stay."""
     return settings.protocol == other.protocol and (settings.tls is None) == (other.tls is None)

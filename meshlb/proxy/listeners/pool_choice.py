@@ -1,8 +1,8 @@
 """Chooses the pool of a TCP connection or UDP flow, if its listener has a `split`.
 
 A split divides new sessions between several pools by weight. A sticky session has to get the same
-pool on every node. `pool_at_once` decides locally if it can; otherwise `agreed_pool` waits for the
-cluster to agree.
+pool on every node. `choose_pool_locally` decides locally if it can; otherwise `agree_on_pool` waits
+for the cluster to agree.
 """
 
 from collections.abc import Collection
@@ -18,43 +18,43 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 
 
-def route_to(
-    target: Pool | Split[Pool] | None, *, earlier: Pool | Split[Pool]
+def current_route_of(
+    target: Pool | Split[Pool] | None, *, previous_target: Pool | Split[Pool]
 ) -> CurrentRoute[Pool]:
     """Describe a client's current route for `Dispatch`, which controls its retries.
 
-    `target` is where the current settings send the client, or None if they refuse it. `earlier` is
-    the target that the client has followed so far.
+    `target` is where the current settings send the client, or None if they refuse it.
+    `previous_target` is the target that the client has followed so far.
     """
-    has_changed = target is not earlier
+    has_changed = target is not previous_target
     if isinstance(target, Split):
         return CurrentRoute(target.pools, target, has_changed)
     return CurrentRoute(() if target is None else (target,), None, has_changed)
 
 
-def pool_at_once(
+def choose_pool_locally(
     context: ListenerContext,
     target: Pool | Split[Pool],
     client: bytes,
-    failed: Collection[Pool] = (),
+    failed_pools: Collection[Pool] = (),
 ) -> Pool | None:
-    """Return the pool for `client`, or None if the cluster must be asked (`agreed_pool`).
+    """Return the pool for `client`, or None if the cluster must be asked (`agree_on_pool`).
 
-    `client` is an IP address, and `failed` is the pools that have already failed this client.
+    `client` is an IP address, and `failed_pools` is the pools that have already failed this client.
     """
     if isinstance(target, Pool):
         return target
-    if context.table.is_paused:  # The stick table pauses during an upgrade of the process.
+    if context.stick_table.is_paused:  # The stick table pauses during an upgrade of the process.
         return None
     now = context.table_now
     # If no sticky rule applies to the client, any pool will do: draw one by weight.
     if target.pools[0].chooser.sessions.find(None, client, now) is None:
-        return target.draw(1, failed)[0]
-    pool = target.follow(None, client, now)
-    return None if pool in failed else pool
+        return target.draw(1, failed_pools)[0]
+    pool = target.pool_if_pinned(None, client, now)
+    return None if pool in failed_pools else pool
 
 
-async def agreed_pool(
+async def agree_on_pool(
     context: ListenerContext,
     target: Pool | Split[Pool],
     client: bytes,
@@ -66,7 +66,9 @@ async def agreed_pool(
     """
     if isinstance(target, Pool):
         return target if dispatch.recheck() else None
-    table = context.table
+    table = context.stick_table
     failed = dispatch.failed_pools
-    choice = await table.decide(lambda now: target.choose(None, client, now, failed=failed))
+    choice = await table.call_with_lookups(
+        lambda now: target.choose(None, client, now, failed=failed)
+    )
     return await confirm_pool(context, target, choice, dispatch)

@@ -19,7 +19,7 @@ from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.stream import ReactorStream, SocketChannel
-from meshlb.net.tls.channel import TlsChannel, openssl_of_python
+from meshlb.net.tls.channel import TlsChannel, direct_openssl
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.access_policy import credentials_of
@@ -35,7 +35,7 @@ from meshlb.proxy.listeners.handshakes import (
     TlsHandshake,
     TlsHandshakes,
     TlsResult,
-    drop_failed,
+    drop_client_after_bug,
 )
 from meshlb.proxy.listeners.http_opening import HttpOpening
 from meshlb.proxy.listeners.tcp import TcpClient
@@ -66,46 +66,52 @@ class ProtocolChoice:
         """Use other settings from now on."""
         self._pools = pools
         self._tls = tls
-        self._handshakes.passes_through = pools.passed_through if pools.passes_through else None
-        self._opens_with_http = settings.protocol == "http" and not (
+        self._handshakes.passes_through = (
+            pools.passthrough_target if pools.has_tls_passthrough else None
+        )
+        self._starts_http1_directly = settings.protocol == "http" and not (
             settings.proxy_protocol or settings.sni or tls or self._context.gate.checks_address
         )
         """Whether a new connection speaks HTTP/1 at once, without any handshake or check."""
 
         context = self._context
-        self._tcp_plan = tcp_plan = TcpPlan(context, self._retry, self._find_target)
+        self._tcp_plan = tcp_plan = TcpPlan(
+            context, self._on_connect_failed_in_c, self._find_target
+        )
         can_use_tcp_plan = (
             self._reactor.fast_path is not None
             and settings.protocol == "tcp"
             and not (settings.sni or tls)
             and isinstance(pools.target, Pool)
-            and tcp_plan.begins_with(pools.target)
+            and tcp_plan.use_pool(pools.target)
         )
 
         # If a PROXY header or the client's address has to be checked, Python does that first, and
         # `_admit` passes the connection to C. Otherwise C gets it directly, by `opening_plan`.
         needs_python_check = settings.proxy_protocol or context.gate.checks_address
-        self._joins_tcp_plan = can_use_tcp_plan and needs_python_check
+        self._uses_tcp_plan_after_checks = can_use_tcp_plan and needs_python_check
         context.clients.opening_plan = (
             tcp_plan if can_use_tcp_plan and not needs_python_check else None
         )
         context.clients.accept_credit = 0  # C accepts no client until the limits are rechecked.
-        self._opening = HttpOpening(context, tls, self) if self._suits_http_opening() else None
-        if self._opening and not needs_python_check:
-            context.clients.opening_plan = self._opening
+        self._http_plan = HttpOpening(context, tls, self) if self._can_use_http_plan() else None
+        if self._http_plan and not needs_python_check:
+            context.clients.opening_plan = self._http_plan
 
-    def _suits_http_opening(self) -> bool:
+    def _can_use_http_plan(self) -> bool:
         """Return whether C can set up this listener's HTTP or TLS connections."""
         if self._reactor.fast_path is None:
             return False
         if self._tls is not None:
-            return not self._pools.passes_through and openssl_of_python() is not None
+            return not self._pools.has_tls_passthrough and direct_openssl() is not None
         return self._context.settings.protocol == "http" and not self._context.settings.sni
 
-    def make_room(self, waiting_clients: int) -> None:
+    def evict_stalled_handshakes(self, waiting_clients: int) -> None:
         """Close stalled handshakes, because that many clients wait at the full listener."""
-        handshakes_in_c = 0 if self._opening is None else self._opening.handshakes
-        self._handshakes.make_room(waiting_clients, self._context.clients.total, handshakes_in_c)
+        handshakes_in_c = 0 if self._http_plan is None else self._http_plan.handshakes
+        self._handshakes.evict_stalled(
+            waiting_clients, self._context.clients.total, handshakes_in_c
+        )
 
     def on_accepted(self, sock: socket.socket, peer: str) -> None:
         """Take ownership of `sock`, the connection of a new client from the IP address `peer`.
@@ -123,12 +129,14 @@ class ProtocolChoice:
                     sock.detach()  # C owns the descriptor now.
                     clients.accepted += 1
                     return
-        self.take_up(sock, peer)
+        self.set_up_in_python(sock, peer)
 
-    def take_up(self, sock: socket.socket, peer: str) -> None:
+    def set_up_in_python(self, sock: socket.socket, peer: str) -> None:
         """Set up a new connection in Python: read its PROXY header, if any, and admit it."""
         self._context.listener_counters.accepted += 1
-        if self._opens_with_http:  # This shortcut saves a third of the calls for a connection.
+        if (
+            self._starts_http1_directly
+        ):  # This shortcut saves a third of the calls for a connection.
             self._start_stream(sock, partial(Http1Connection, self._context, sock, peer, None))
             return
         if not self._context.settings.proxy_protocol:
@@ -141,7 +149,7 @@ class ProtocolChoice:
                     sock, peer if address_pair is None else address_pair.source.host, address_pair
                 )
             else:  # Since a reload, PROXY headers are not trusted any more.
-                self._turn_away(sock, peer)
+                self._deny(sock, peer)
 
         self._start_stream(sock, lambda: ProxyHandshake(self._context, sock, on_done))
 
@@ -153,8 +161,10 @@ class ProtocolChoice:
 
         tls = self._tls
         fast_path = self._reactor.fast_path
-        uses_tcp_plan = self._joins_tcp_plan and self._context.may_leave_to_c(self._reactor.now)
-        plan = self._tcp_plan if uses_tcp_plan else self._opening
+        uses_tcp_plan = self._uses_tcp_plan_after_checks and self._context.may_leave_to_c(
+            self._reactor.now
+        )
+        plan = self._tcp_plan if uses_tcp_plan else self._http_plan
         if (
             plan
             and fast_path
@@ -168,7 +178,7 @@ class ProtocolChoice:
         else:
             self.serve(sock, client, address_pair)
 
-    def _turn_away(self, sock: SocketChannel, client: str) -> None:
+    def _deny(self, sock: SocketChannel, client: str) -> None:
         """Close a connection that is no longer admitted after its handshake."""
         self._context.gate.count_refused(client, Reason.DENIED)
         self._close(sock)
@@ -177,19 +187,23 @@ class ProtocolChoice:
         self._reactor.unregister(sock.fileno())
         sock.close()
 
-    def _may_go_on(self, sock: SocketChannel, client: str, began_at: float, name: str = "") -> bool:
+    def _is_still_admitted(
+        self, sock: SocketChannel, client: str, began_at: float, server_name: str = ""
+    ) -> bool:
         """Return whether a client may still be served after a handshake that began at `began_at`.
 
         The access rules may have changed since then. A client that they refuse is disconnected.
-        `name` is the SNI name, if the client's TLS is passed through.
+        `server_name` is the SNI name, if the client's TLS is passed through.
         """
-        if began_at > self._context.gate.judged_at:  # The rules have not changed since.
+        if began_at > self._context.gate.rules_rechecked_at:  # The rules have not changed since.
             return True
         credentials = credentials_of(
             self._context, client.encode(), sock, secure=self._tls is not None
         )
-        if not self._context.gate.access_policy.admit_connection(credentials._replace(target=name)):
-            self._turn_away(sock, client)
+        if not self._context.gate.access_policy.admit_connection(
+            credentials._replace(target=server_name)
+        ):
+            self._deny(sock, client)
             return False
         return True
 
@@ -209,10 +223,10 @@ class ProtocolChoice:
 
         def on_done(result: TlsResult) -> None:
             if isinstance(result, DownstreamError):
-                self._refuse(sock, client, address_pair, result)
+                self._reject_plain_http(sock, client, address_pair, result)
             elif isinstance(result, ServerNameResult):
                 self._pass_through(sock, client, address_pair, result, began_at)
-            elif self._may_go_on(result, client, began_at):
+            elif self._is_still_admitted(result, client, began_at):
                 self.serve(result, client, address_pair)
 
         return TlsHandshake(
@@ -221,7 +235,7 @@ class ProtocolChoice:
             on_done,
             client=client,
             tls=tls,
-            others=self._handshakes,
+            listener_handshakes=self._handshakes,
             handoff=handoff,
         )
 
@@ -243,8 +257,8 @@ class ProtocolChoice:
     ) -> None:
         """Tunnel a client's TLS, without decrypting it, to the pool for its SNI name."""
         name = hello.name or ""
-        if self._may_go_on(sock, client, began_at, name):
-            pool = self._pools.passed_through(name) or self._pools.target
+        if self._is_still_admitted(sock, client, began_at, name):
+            pool = self._pools.passthrough_target(name) or self._pools.target
             self._start_tunnel(sock, client, address_pair, pool, hello)
 
     def serve(self, sock: SocketChannel, client: str, address_pair: AddressPair | None) -> None:
@@ -254,11 +268,13 @@ class ProtocolChoice:
                 sock, lambda: Http2Connection(self._context, sock, client, address_pair)
             )
         elif self._context.settings.speaks_http:
-            self._start_stream(sock, partial(self._http, sock, client, address_pair))
+            self._start_stream(
+                sock, partial(self._make_http1_connection, sock, client, address_pair)
+            )
         else:
             self._start_tunnel(sock, client, address_pair, self._pools.target, NO_HELLO)
 
-    def _http(
+    def _make_http1_connection(
         self, sock: SocketChannel, client: str, address_pair: AddressPair | None
     ) -> Http1Connection:
         if self._context.settings.protocol == "forward":
@@ -272,27 +288,32 @@ class ProtocolChoice:
         address_pair: AddressPair | None,
         pool: Pool | Split[Pool],
         hello: ServerNameResult,
-        failed: FailedAttempt | None = None,
+        failed_attempt: FailedAttempt | None = None,
     ) -> None:
         """Start a tunnel to `pool` for a client that has already sent `hello`.
 
-        `failed` is the attempt to connect that the C code has already made, if any.
+        `failed_attempt` is the attempt to connect that the C code has already made, if any.
         """
         self._start_stream(
-            sock, lambda: TcpClient(self._tcp_plan, sock, client, address_pair, pool, hello, failed)
+            sock,
+            lambda: TcpClient(
+                self._tcp_plan, sock, client, address_pair, pool, hello, failed_attempt
+            ),
         )
 
-    def _retry(self, sock: SocketChannel, client: str, failed: FailedAttempt) -> None:
+    def _on_connect_failed_in_c(
+        self, sock: SocketChannel, client: str, failed_attempt: FailedAttempt
+    ) -> None:
         """Take over a TCP client for which the C code could not connect to a backend."""
-        self._start_tunnel(sock, client, None, failed.pool, NO_HELLO, failed)
+        self._start_tunnel(sock, client, None, failed_attempt.pool, NO_HELLO, failed_attempt)
 
     def _find_target(self, server_name: str) -> Pool | Split[Pool] | None:
         """Return where the current settings send a client's tunnel; None if they allow none."""
-        if server_name and (passthrough_pool := self._pools.passed_through(server_name)):
+        if server_name and (passthrough_pool := self._pools.passthrough_target(server_name)):
             return passthrough_pool
         return None if self._context.settings.speaks_http else self._pools.target
 
-    def _refuse(
+    def _reject_plain_http(
         self,
         sock: socket.socket,
         client: str,
@@ -302,7 +323,7 @@ class ProtocolChoice:
         """Answer a client that has sent plain HTTP to a TLS port with `error`, in plain HTTP."""
 
         def make() -> Http1Connection:
-            refused = self._http(sock, client, address_pair)
+            refused = self._make_http1_connection(sock, client, address_pair)
             refused.reject(error)
             return refused
 
@@ -327,7 +348,7 @@ class ProtocolChoice:
             return
 
         def make() -> Http1Connection:
-            adopted = self._http(sock, client, address_pair)
+            adopted = self._make_http1_connection(sock, client, address_pair)
             adopted.resume_after_handover(received)
             return adopted
 
@@ -338,13 +359,13 @@ class ProtocolChoice:
         try:
             stream = make()
         except Exception:
-            drop_failed(self._context, sock)
+            drop_client_after_bug(self._context, sock)
             return
         if stream.closed:  # It has already ended, or handed the socket on.
             return
         clients = self._context.clients
         try:
-            clients.enter(stream)
+            clients.register(stream)
             # A drain or an upgrade may have begun while the client was in an earlier step.
             if clients.draining and not clients.allows_first_request:
                 stream.drain()

@@ -19,10 +19,10 @@ from meshlb.model import Address
 from meshlb.net.containment import Contained
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.shared_ports import (
-    hold_back,
-    leave_newcomers,
-    let_in,
+    block_clients,
+    divert_new_clients,
     port_shared,
+    unblock_clients,
 )
 from meshlb.net.sockets.tcp import (
     BACKLOG_CONNECTIONS,
@@ -40,7 +40,7 @@ The bool says whether the socket has to share its port with old sockets that it 
 """
 
 
-class HeldSocket(NamedTuple):
+class RunningSocket(NamedTuple):
     """The socket that a running listener has."""
 
     sock: socket.socket
@@ -54,15 +54,15 @@ class ListenerSockets:
 
     by_name: Mapping[str, socket.socket]
     """The sockets by the names of the listeners that get them."""
-    fresh: frozenset[socket.socket]
+    newly_opened: frozenset[socket.socket]
     """The new sockets, which no listener owns yet."""
     held_back: Mapping[socket.socket, Sequence[socket.socket]]
-    """The new sockets that get no clients before `begin`, each with the old sockets that it
+    """The new sockets that get no clients before `commit`, each with the old sockets that it
     replaces.
 
     Without this delay, they would take clients from those before the reload is committed.
     """
-    followed: frozenset[socket.socket]
+    replaced: frozenset[socket.socket]
     """The old TCP sockets that stay open for late clients, as new ones overlap their addresses."""
     unbound: Mapping[str, str]
     """The bind errors of listeners for Kubernetes Gateways, by name.
@@ -70,27 +70,27 @@ class ListenerSockets:
     They are not raised, because one Gateway must not make the whole reload fail.
     """
 
-    def begin(self) -> None:
+    def commit(self) -> None:
         """Direct clients to the new sockets. The old ones are still open."""
         for sock, old_sockets in self.held_back.items():
             # After an error, the listener tries again, once the old sockets are closed.
             with suppress(OSError):
-                let_in(sock, beside=old_sockets)
+                unblock_clients(sock, beside=old_sockets)
 
     def close(self) -> None:
         """Drop the change: close the sockets that were opened for it."""
-        for sock in self.fresh:
+        for sock in self.newly_opened:
             sock.close()
 
 
 def find_sockets(
     wanted: Sequence[ListenerSettings],
-    current: Iterable[HeldSocket],
+    current: Iterable[RunningSocket],
     *,
     bind: Bind,
     listening: bool,
     is_first: bool,
-    ending: Iterable[socket.socket],
+    already_replaced: Iterable[socket.socket],
 ) -> ListenerSockets:
     """Return a socket for each of the `wanted` listeners.
 
@@ -103,12 +103,12 @@ def find_sockets(
         listening: whether new sockets listen at once, so that they cannot fail later.
         is_first: whether this process is the first to bind the new sockets. If False, another
             process has bound them, and they already listen.
-        ending: sockets that earlier reloads have replaced, and that are still open.
+        already_replaced: sockets that earlier reloads have replaced, and that are still open.
 
     Raises:
         ConfigError: lists each address that cannot be bound; nothing is left open.
     """
-    available = _Held(current)
+    available = _ReusableSockets(current)
     # Listeners with port 0 (any port) go last: another listener may ask for the port that their
     # socket happens to have.
     ordered = sorted(wanted, key=lambda settings: settings.bind.port == 0)
@@ -117,10 +117,10 @@ def find_sockets(
         for listener in ordered
         if (sock := available.take(listener)) is not None
     }
-    unneeded = available.left(reused.values())
+    unneeded = available.unneeded(reused.values())
 
     need_new_socket = [listener for listener in ordered if listener.name not in reused]
-    old_sockets = [*unneeded, *ending] if is_first else []
+    old_sockets = [*unneeded, *already_replaced] if is_first else []
     unbound: dict[str, str] = {}
     new_sockets, held_back = _open_all(
         need_new_socket, bind, old_sockets, unbound, listening=listening
@@ -131,7 +131,7 @@ def find_sockets(
         for sock in unneeded
         if listening
         and sock.type is socket.SOCK_STREAM
-        and any(_are_rivals(settings, sock) for settings in need_new_socket)
+        and any(_overlaps(settings, sock) for settings in need_new_socket)
     )
     return ListenerSockets(
         {**reused, **new_sockets}, frozenset(new_sockets.values()), held_back, replaced, unbound
@@ -141,12 +141,12 @@ def find_sockets(
 def _open_all(
     wanted: Iterable[ListenerSettings],
     bind: Bind,
-    former: Sequence[socket.socket],
+    old_sockets: Sequence[socket.socket],
     unbound: dict[str, str],
     *,
     listening: bool,
 ) -> tuple[dict[str, socket.socket], dict[socket.socket, Sequence[socket.socket]]]:
-    """Open a socket for each of the `wanted` listeners, next to the old sockets in `former`.
+    """Open a socket for each of the `wanted` listeners, next to the old sockets in `old_sockets`.
 
     Return the sockets by listener name, and the value for `ListenerSockets.held_back`. Bind errors
     of Gateway listeners are added to `unbound`; any other raises a `ConfigError`.
@@ -155,7 +155,7 @@ def _open_all(
     held_back: dict[socket.socket, Sequence[socket.socket]] = {}
     faults: list[str] = []
     for settings in wanted:
-        overlapping = [sock for sock in former if _are_rivals(settings, sock)]
+        overlapping = [sock for sock in old_sockets if _overlaps(settings, sock)]
         try:
             sock, is_held_back = _open(settings, bind, overlapping, listening=listening)
         except ListenError as error:
@@ -174,34 +174,34 @@ def _open_all(
     return new_sockets, held_back
 
 
-class _Held:
+class _ReusableSockets:
     """The sockets of the running listeners; a reload can give each of them to one listener."""
 
-    def __init__(self, current: Iterable[HeldSocket]) -> None:
-        self._by_place: dict[tuple[Address, bool], socket.socket] = {}
+    def __init__(self, current: Iterable[RunningSocket]) -> None:
+        self._by_address: dict[tuple[Address, bool], socket.socket] = {}
         """The sockets by their actual address, and by whether they are for UDP."""
         self._by_name: dict[tuple[str, Address, bool], socket.socket] = {}
         """The same sockets by listener name and configured address, for listeners with port 0."""
         for sock, address, settings in current:
             is_udp = settings.protocol == "udp"
-            self._by_place[address, is_udp] = sock
+            self._by_address[address, is_udp] = sock
             self._by_name[settings.name, settings.bind, is_udp] = sock
 
     def take(self, settings: ListenerSettings) -> socket.socket | None:
         """Return the socket that is bound as `settings` say; None if no such socket is left."""
         is_udp = settings.protocol == "udp"
         if settings.bind.port:
-            sock = self._by_place.pop((settings.bind, is_udp), None)
+            sock = self._by_address.pop((settings.bind, is_udp), None)
         else:  # With port 0, the listener keeps the port that it has got before.
             sock = self._by_name.pop((settings.name, settings.bind, is_udp), None)
-            if sock not in self._by_place.values():  # A listener with a fixed port may have it.
+            if sock not in self._by_address.values():  # A listener with a fixed port may have it.
                 return None
         return sock
 
-    def left(self, taken: Iterable[socket.socket]) -> list[socket.socket]:
+    def unneeded(self, taken: Iterable[socket.socket]) -> list[socket.socket]:
         """Return the sockets that no listener has taken."""
         in_use = set(taken)
-        return [sock for sock in self._by_place.values() if sock not in in_use]
+        return [sock for sock in self._by_address.values() if sock not in in_use]
 
 
 def is_bound(address: Address, settings: ListenerSettings) -> bool:
@@ -210,30 +210,31 @@ def is_bound(address: Address, settings: ListenerSettings) -> bool:
     return address.host == bind.host and bind.port in (0, address.port)
 
 
-def _are_rivals(settings: ListenerSettings, sock: socket.socket) -> bool:
+def _overlaps(settings: ListenerSettings, sock: socket.socket) -> bool:
     """Return whether `sock` gets clients that are meant for a listener with these settings."""
     kind = socket.SOCK_DGRAM if settings.protocol == "udp" else socket.SOCK_STREAM
     return sock.type is kind and settings.bind.meets(address_of(sock))
 
 
 def _open(
-    settings: ListenerSettings, bind: Bind, beside: Sequence[socket.socket], *, listening: bool
+    settings: ListenerSettings, bind: Bind, overlapping: Sequence[socket.socket], *, listening: bool
 ) -> tuple[socket.socket, bool]:
-    """Bind a new socket next to the old sockets in `beside`, whose addresses overlap with its own.
+    """Bind a new socket next to the old sockets in `overlapping`, whose addresses overlap with its own.
 
-    Also return whether the socket is held back: it then gets no clients until `let_in` is called.
+    Also return whether the socket is held back: it then gets no clients until `unblock_clients` is
+    called.
     """
     # The kernel prefers a specific address to a wildcard, so such a socket would take clients from
     # the old one before the reload is committed.
     replaces_wildcard = not settings.bind.is_wildcard and any(
-        address_of(sock).is_wildcard for sock in beside
+        address_of(sock).is_wildcard for sock in overlapping
     )
-    with port_shared(beside) as bound:
-        sock = bind(settings, bool(beside))
+    with port_shared(overlapping) as bound:
+        sock = bind(settings, bool(overlapping))
         bound.append(sock)
         if sock.type is socket.SOCK_DGRAM:
             if replaces_wildcard:
-                hold_back(sock)
+                block_clients(sock)
             return sock, replaces_wildcard
         if not listening or replaces_wildcard:
             # Listening can wait: no other process can listen there while the wildcard socket does.
@@ -247,7 +248,7 @@ def _open(
     return sock, False
 
 
-LATE_S_MAX: Final = 3.0
+TCP_HANDSHAKE_S_MAX: Final = 3.0
 """How long a client may take to answer the kernel's SYN-ACK.
 
 The network may lose one of the packets, which is sent again after a second.
@@ -275,15 +276,15 @@ class Latecomers:
         self.sock = sock
         self._reactor = reactor
         self._on_accepted = on_accepted
-        self._ends_at = reactor.now + LATE_S_MAX * (1 if on_accepted else 2)
-        leave_newcomers(sock)  # Clients that begin to connect from now on reach the new socket.
+        self._closes_at = reactor.now + TCP_HANDSHAKE_S_MAX * (1 if on_accepted else 2)
+        divert_new_clients(sock)  # Clients that begin to connect from now on reach the new socket.
         if on_accepted is not None:
             with suppress(OSError):  # Without the reactor, `close` still accepts the clients.
                 reactor.register(sock.fileno(), self._accept)
-        reactor.schedule(self, self._ends_at)
+        reactor.schedule(self, self._closes_at)
 
     @property
-    def is_over(self) -> bool:
+    def is_closed(self) -> bool:
         """Whether the socket has been closed."""
         return self.sock.fileno() < 0
 
@@ -314,7 +315,7 @@ class Latecomers:
 
     def close(self) -> None:
         """Accept the clients that have connected, and close the socket."""
-        if not self.is_over:
+        if not self.is_closed:
             if self._on_accepted is not None:
                 self._accept(0)
             self.abort()

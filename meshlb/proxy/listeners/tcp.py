@@ -29,10 +29,10 @@ from meshlb.net.containment import abort_after_bug, run_or_abort
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import identify_client
-from meshlb.outcomes import WAITED_S, Reason
+from meshlb.outcomes import GAVE_UP_AFTER_S, Reason
 from meshlb.proxy.admission.access_policy import AccessPolicy, credentials_of
 from meshlb.proxy.listeners.handshakes import ServerNameResult
-from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_to
+from meshlb.proxy.listeners.pool_choice import agree_on_pool, choose_pool_locally, current_route_of
 from meshlb.proxy.listeners.tcp_plan import ConnectAttempt, FailedAttempt, TcpPlan
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.upstream.backend import Backend
@@ -47,22 +47,22 @@ class TcpClient(ReactorStream):
 
     __slots__ = (
         "_address_pair",
-        "_asked_at",
+        "_cancel_scope",
         "_client",
         "_context",
         "_credentials",
         "_decision",
-        "_decisions",
-        "_early",
+        "_early_bytes",
         "_ended_by",
-        "_failed",
+        "_failed_backends",
         "_failure",
+        "_initial_cache",
         "_plan",
         "_pool",
-        "_scope",
+        "_spent_in_c_s",
+        "_started_at",
         "_target",
         "_upstream",
-        "_waited_s",
     )
 
     def __init__(
@@ -73,7 +73,7 @@ class TcpClient(ReactorStream):
         address_pair: AddressPair | None,
         target: Pool | Split[Pool],
         hello: ServerNameResult,
-        failed: FailedAttempt | None = None,
+        failed_attempt: FailedAttempt | None = None,
     ) -> None:
         """Take ownership of `sock`, and start choosing a backend immediately.
 
@@ -83,62 +83,62 @@ class TcpClient(ReactorStream):
             address_pair: the source and destination in the client's PROXY header, if any.
             target: the client's pool, or a weighted split between several pools.
             hello: with TLS passthrough, the SNI name and the bytes that were read to find it.
-            failed: the attempt to connect that the C code has already made, if any.
+            failed_attempt: the attempt to connect that the C code has already made, if any.
         """
         context = plan.context
         super().__init__(context.reactor, sock)
         self._address_pair = address_pair
         self._ended_by = EndedBy.CLIENT
         self._failure: Reason | None = None
-        self._failed: list[Backend] = []
+        self._failed_backends: list[Backend] = []
         self._target = target
         self._pool = target if isinstance(target, Pool) else None
-        self._early = hello.early
+        self._early_bytes = hello.early_bytes
         self._client = identify_client(sock, client)
         credentials = credentials_of(context, self._client, sock, secure=not self.is_plain)
         self._credentials = credentials._replace(target=hello.name) if hello.name else credentials
         """What the access rules check. Its `target` is the SNI name, with TLS passthrough."""
-        self._asked_at = self.progress_at
+        self._started_at = self.progress_at
         self._context = context
         self._plan = plan
-        self._decisions = context.cache.decisions
+        self._initial_cache = context.cache.decisions
         """The cache of decisions when the client arrived; flushing the cache replaces it."""
-        self._waited_s = 0.0
+        self._spent_in_c_s = 0.0
         """How long the C code has tried to connect before it gave up."""
         self._decision: Decision[Backend] | None = None
         """A choice of backend in `_pool` that has already been made; the task tries it first."""
-        self._scope: trio.CancelScope | None = None
+        self._cancel_scope: trio.CancelScope | None = None
         self._upstream: Upstream | None = None
 
-        if failed is not None:  # Only Python retries.
-            self._pool, self._decision, self._asked_at, self._waited_s = failed
+        if failed_attempt is not None:  # Only Python retries.
+            self._pool, self._decision, self._started_at, self._spent_in_c_s = failed_attempt
             self._start_task()
-        elif self._reactor.fast_path is None or context.table.is_paused:
+        elif self._reactor.fast_path is None or context.stick_table.is_paused:
             # The stick table pauses during an upgrade, and only a task can wait for it.
             self._start_task()
         else:
             try:
-                self._decide_at_once()
+                self._decide_without_task()
             except Exception:
                 abort_after_bug(self)
 
-    def _decide_at_once(self) -> None:
+    def _decide_without_task(self) -> None:
         """Choose the pool and the backend without a task, as far as that needs no waiting."""
         context = self._context
-        pool = self._pool = pool_at_once(context, self._target, self._client)
+        pool = self._pool = choose_pool_locally(context, self._target, self._client)
         if pool is None:  # The cluster has to agree on a pool of the split.
             self._start_task()
             return
         decision = self._decision = pool.chooser.route(None, self._client, context.table_now)
-        self._plan.count(pool, decision)
+        self._plan.count_decision(pool, decision)
         needs_claim = decision.proposal is not None
         if not needs_claim:
             self._follow_decision()
         else:
-            self.open(0)  # Watch only for a disconnect until `claimed` is called.
+            self.open(0)  # Watch only for a disconnect until `on_claimed` is called.
             pool.connector.claim_soon(decision, self)
 
-    def claimed(self) -> None:
+    def on_claimed(self) -> None:
         """Connect to the backend, now that the claim of the client's pin has ended."""
         if self.closed:
             return
@@ -162,106 +162,116 @@ class TcpClient(ReactorStream):
 
         # C opens no TLS connection, and gets no client that a drain, an upgrade or a change of the
         # access rules affects.
-        if pool.settings.tls or not (self.suits_c and self._context.may_leave_to_c(self._asked_at)):
+        if pool.settings.tls or not (
+            self.can_leave_to_c and self._context.may_leave_to_c(self._started_at)
+        ):
             return False
         if (plan := self._plan.plan_for(pool, decision)) is None:
             return False  # No backend is usable without waiting.
         # If the cache was replaced during the claim, the decision may be too old to be cached.
-        if self._decisions is self._context.cache.decisions:
+        if self._initial_cache is self._context.cache.decisions:
             self._plan.remember(self._client, pool, decision, plan)
-        proxy_header = pool.connector.header_for(plan.backend, self.fd, self._address_pair)
-        early_bytes = self._early
-        attempt = ConnectAttempt(proxy_header + early_bytes, bool(early_bytes), self._take_back)
-        self._context.clients.forget(self)
+        proxy_header = pool.connector.proxy_header_for(plan.backend, self.fd, self._address_pair)
+        early_bytes = self._early_bytes
+        attempt = ConnectAttempt(
+            proxy_header + early_bytes, bool(early_bytes), self._on_failed_in_c
+        )
+        self._context.clients.unregister(self)
         origin = self._credentials, len(early_bytes)  # C keeps this for access checks and the log.
-        fast_path.connect(plan, self.leave_to_c(0), decision.key, origin, attempt, self._asked_at)
+        fast_path.connect(plan, self.leave_to_c(0), decision.key, origin, attempt, self._started_at)
         return True
 
-    def _take_back(self, sock: SocketChannel, waited_s: float) -> None:
+    def _on_failed_in_c(self, sock: SocketChannel, waited_s: float) -> None:
         """Take the client's socket back from the C code, which could not connect, and retry."""
         self._sock = sock
         self.closed = False
-        self._waited_s = waited_s
-        self._context.clients.enter(self)
+        self._spent_in_c_s = waited_s
+        self._context.clients.register(self)
         self._start_task()
 
     def _start_task(self) -> None:
         self.open(0)  # Ask for no read or write events, so any event means a disconnect.
-        self._scope = trio.CancelScope()
+        self._cancel_scope = trio.CancelScope()
         # If the nursery is closed, the node is stopping, and is about to disconnect its clients.
         with suppress(RuntimeError):
-            self._context.nursery.start_soon(run_or_abort, self, self._decide, self._scope)
+            self._context.nursery.start_soon(run_or_abort, self, self._run_task, self._cancel_scope)
 
-    async def _decide(self, scope: trio.CancelScope) -> None:
+    async def _run_task(self, scope: trio.CancelScope) -> None:
         with scope:
-            await self._connect()
+            await self._connect_and_start_tunnel()
 
-    async def _connect(self) -> None:
+    async def _connect_and_start_tunnel(self) -> None:
         context = self._context
         dispatch: Dispatch[Pool, Backend] = Dispatch(TCP_CONNECTION, self._current_route)
-        if (upstream := await self._reach(dispatch)) is None:
+        if (upstream := await self._run_dispatch(dispatch)) is None:
             error = dispatch.error
             context.listener_counters.unserved += 1
             self._failure = error.outcome
-            context.failure_log.about_connection(str(error), now=self._reactor.now)
+            context.failure_log.log_failed_connection(str(error), now=self._reactor.now)
             self.abort()
             return
         if self.closed:  # The client's connection has ended while the backend's was opened.
             release(upstream, UNUSED, reusable=False)
             return
 
-        if self._early:
-            upstream.send(self._early)
+        if self._early_bytes:
+            upstream.send(self._early_bytes)
         self._upstream = upstream
         decision = dispatch.decision
         credentials = self._credentials
-        started_at = self._asked_at
-        context.tunnel(
+        started_at = self._started_at
+        context.start_tunnel(
             self,
             upstream,
             upstream.backend,
             decision,
             credentials,
-            asked_at=started_at,
+            started_at=started_at,
             pool=self._pool,
-            has_sent=bool(self._early),
-            line=self._line(upstream.backend, decision.key),
+            client_has_sent=bool(self._early_bytes),
+            log_line=self._access_log_line(upstream.backend, decision.key),
         )
 
-    def _line(self, backend: Backend | None, session_key: bytes | None) -> ConnectionLine | None:
+    def _access_log_line(
+        self, backend: Backend | None, session_key: bytes | None
+    ) -> ConnectionLine | None:
         """Return the access log's line with what is known so far, or None if there is no log."""
-        if not self._context.recorder.connections.is_on:
+        if not self._context.recorder.connection_log.is_on:
             return None
-        wait_s = trio.current_time() - self._asked_at
-        tried = [attempted.name for attempted in (*self._failed, backend) if attempted is not None]
+        wait_s = trio.current_time() - self._started_at
+        tried = [
+            attempted.name
+            for attempted in (*self._failed_backends, backend)
+            if attempted is not None
+        ]
         # In `tried`, `groupby` merges consecutive attempts at the same backend.
         return ConnectionLine(
             "TCP",
             self._client.decode(),
             duration_s=wait_s,
-            received_bytes=len(self._early),
+            received_bytes=len(self._early_bytes),
             pool=None if self._pool is None else self._pool.name,
             backend=None if backend is None else backend.name,
             key=session_key,
             host=self._credentials.target,
             wait_s=wait_s,
-            tried=tuple(name for name, _ in groupby(tried)) if self._failed else (),
+            tried=tuple(name for name, _ in groupby(tried)) if self._failed_backends else (),
         )
 
-    async def _reach(self, dispatch: Dispatch[Pool, Backend]) -> Upstream | None:
+    async def _run_dispatch(self, dispatch: Dispatch[Pool, Backend]) -> Upstream | None:
         """Follow `dispatch` until a backend is connected; return None if the client is refused."""
         if self._pool is not None and self._decision is not None:
-            dispatch.follow(self._pool, self._decision)
+            dispatch.start_in_pool(self._pool, self._decision)
         else:
-            await self._choose(dispatch)
+            await self._choose_pool_and_backend(dispatch)
         while dispatch.step is not REFUSE:
             if dispatch.has_pool:
-                if upstream := await self._obtain(dispatch):
+                if upstream := await self._connect_in_pool(dispatch):
                     return upstream
             elif (target := self._current_target()) is not None:
                 # Start over with the choice of a pool, under the settings that apply by now.
                 self._target = target
-                await self._choose(dispatch)
+                await self._choose_pool_and_backend(dispatch)
             else:
                 break
         return None
@@ -269,33 +279,35 @@ class TcpClient(ReactorStream):
     def _current_target(self) -> Pool | Split[Pool] | None:
         """Return where the current settings send the client, or None if they refuse it."""
         gate = self._context.gate
-        rules_have_changed = self._asked_at <= gate.judged_at
+        rules_have_changed = self._started_at <= gate.rules_rechecked_at
         if rules_have_changed and not gate.access_policy.admit_connection(self._credentials):
             return None
         return self._plan.find_target(self._credentials.target)
 
     def _current_route(self) -> CurrentRoute[Pool]:
-        return route_to(self._current_target(), earlier=self._target)
+        return current_route_of(self._current_target(), previous_target=self._target)
 
-    async def _choose(self, dispatch: Dispatch[Pool, Backend]) -> None:
-        pool = await agreed_pool(self._context, self._target, self._client, dispatch)
+    async def _choose_pool_and_backend(self, dispatch: Dispatch[Pool, Backend]) -> None:
+        pool = await agree_on_pool(self._context, self._target, self._client, dispatch)
         if pool is not None:  # Otherwise `dispatch.step` already says what to do next.
             self._pool = pool
-            self._failed.clear()
-            self._waited_s = 0.0
-            dispatch.follow(pool, await self._route(pool))
+            self._failed_backends.clear()
+            self._spent_in_c_s = 0.0
+            dispatch.start_in_pool(pool, await self._choose_backend(pool))
 
-    async def _route(self, pool: Pool) -> Decision[Backend]:
+    async def _choose_backend(self, pool: Pool) -> Decision[Backend]:
         """Choose a backend in `pool`, waiting first if an upgrade has paused the stick table."""
-        table = self._context.table
+        table = self._context.stick_table
         choose = partial(pool.chooser.route, None, self._client)
         decision = (
-            await table.decide(choose) if table.is_paused else choose(self._context.table_now)
+            await table.call_with_lookups(choose)
+            if table.is_paused
+            else choose(self._context.table_now)
         )
-        self._plan.count(pool, decision)
+        self._plan.count_decision(pool, decision)
         return decision
 
-    async def _obtain(self, dispatch: Dispatch[Pool, Backend]) -> Upstream | None:
+    async def _connect_in_pool(self, dispatch: Dispatch[Pool, Backend]) -> Upstream | None:
         """Open a new connection in the dispatch's pool; return None if that does not succeed."""
         connector = dispatch.pool.connector
         address_pair = connector.address_pair_of(self.fd, self._address_pair)
@@ -303,8 +315,8 @@ class TcpClient(ReactorStream):
             dispatch,
             fresh=True,
             address_pair=address_pair,
-            waited_s=self._waited_s,
-            on_failed=self._failed.append,
+            waited_s=self._spent_in_c_s,
+            on_failed=self._failed_backends.append,
         )
 
     def review(self, access_policy: AccessPolicy) -> None:
@@ -325,21 +337,21 @@ class TcpClient(ReactorStream):
         """
         if not self.closed:
             super().close()
-            self._context.clients.forget(self)
+            self._context.clients.unregister(self)
             if self._upstream is not None:
                 release(self._upstream, UNUSED, reusable=False)
             else:
                 # A client that leaves at once, such as a port scanner, has not given up waiting.
-                has_waited = self._reactor.now - self._asked_at >= WAITED_S
+                has_waited = self._reactor.now - self._started_at >= GAVE_UP_AFTER_S
                 reason = self._failure or (Reason.GAVE_UP if has_waited else Reason.CLIENT_LEFT)
-                last_failed = self._failed[-1] if self._failed else None
+                last_failed = self._failed_backends[-1] if self._failed_backends else None
                 labels = labels_of(self._pool, last_failed)
                 self._context.listener_counters.count(reason, labels)
-                if (line := self._line(None, None)) is not None:
+                if (line := self._access_log_line(None, None)) is not None:
                     ended_by = self._ended_by if self._failure is None else EndedBy.NODE
                     was_cut = self._ended_by is EndedBy.NODE
                     error = Cause.ABORTED if was_cut else None
                     line = line._replace(ended_by=ended_by, failure=reason, error=error)
-                    self._context.recorder.connections.write(line)
-            if self._scope is not None:
-                self._scope.cancel()
+                    self._context.recorder.connection_log.write(line)
+            if self._cancel_scope is not None:
+                self._cancel_scope.cancel()

@@ -30,7 +30,7 @@ from meshlb.records import dataclass
 from meshlb.tunnel.native_tunnels import BareSocket, TunnelHistory, TunnelPlan, socket_of
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.connections.connector import ENDPOINT_S_MAX
+from meshlb.upstream.connections.connector import ENDPOINT_CONNECT_S_MAX
 from meshlb.upstream.pool import Pool
 
 PLANS_MAX: Final = 1_024
@@ -44,7 +44,9 @@ attempt, and Python makes one with the whole time.
 """
 
 SHORT_OF_PORTS_S: Final = 1.0
-"""How long C leaves connecting to Python after local ports have run out; see `local_ports`."""
+"""How long C leaves connecting to Python after local ports have run out; see
+`ephemeral_port_count`.
+"""
 
 
 class FailedAttempt(NamedTuple):
@@ -52,7 +54,7 @@ class FailedAttempt(NamedTuple):
 
     pool: Pool
     decision: Decision[Backend]
-    asked_at: float
+    started_at: float
     """When the client's connection began."""
     waited_s: float
 
@@ -72,20 +74,25 @@ class ConnectAttempt:
 class TcpTunnelPlan(TunnelPlan):
     """What the C code needs in order to connect TCP clients to one backend.
 
-    For each tunnel, C keeps a value named `origin`, from which `describe` later identifies the
-    client. It is the client's IP address. For a client that began in Python, it is the pair
-    (`ClientCredentials`, number of bytes already read).
+    For each tunnel, C keeps a value named `origin`, from which `credentials_and_tally` later
+    identifies the client. It is the client's IP address. For a client that began in Python, it is
+    the pair (`ClientCredentials`, number of bytes already read).
     """
 
     __slots__ = ("_context", "_expects_proxy_header", "_pool", "_retry")
 
     def __init__(
-        self, listener_plan: "TcpPlan", pool: Pool, backend: Backend, ttl_s: float | None, rule: str
+        self,
+        listener_plan: "TcpPlan",
+        pool: Pool,
+        backend: Backend,
+        ttl_s: float | None,
+        rule_label: str,
     ) -> None:
         """Make the plan for `backend`, which may be one endpoint (IP address) of a host name.
 
-        `ttl_s` and `rule` are the TTL and the label of the sticky rule that applies. Without a
-        rule, they are None and empty.
+        `ttl_s` and `rule_label` are the TTL and the label of the sticky rule that applies. Without
+        a rule, they are None and empty.
         """
         context = listener_plan.context
         self._context = context
@@ -98,20 +105,26 @@ class TcpTunnelPlan(TunnelPlan):
         labels = labels_of(pool, backend)
         is_websocket = False
         params = tunnels.params_of(
-            backend.configured_backend, ttl_s, idle_s, is_websocket, context.clients, labels, rule
+            backend.configured_backend,
+            ttl_s,
+            idle_s,
+            is_websocket,
+            context.clients,
+            labels,
+            rule_label,
         )
-        super().__init__(tunnels.native, params, backend, context.recorder.connections.is_on)
+        super().__init__(tunnels.native, params, backend, context.recorder.connection_log.is_on)
 
         self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
         is_endpoint = backend is not backend.configured_backend
         if is_endpoint:  # Leave time for the other addresses of the host name.
-            self.connect_s = min(self.connect_s, ENDPOINT_S_MAX / 2)
+            self.connect_s = min(self.connect_s, ENDPOINT_CONNECT_S_MAX / 2)
         # Without an address, C leaves connecting to Python.
         if backend.sockaddr and pool.settings.tls is None and self.connect_s >= ATTEMPT_S_MIN:
             self.address = pack_sockaddr(backend.sockaddr)
-        self.take_back = self._take_back
+        self.take_back = self._on_connect_failed
 
-    def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
+    def credentials_and_tally(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
         """Return a tunnel's client credentials, and its access-log tally (None without a log)."""
         origin = history.origin
         if isinstance(origin, bytes):  # The client began in C, so it has no TLS or certificate.
@@ -132,9 +145,9 @@ class TcpTunnelPlan(TunnelPlan):
             host=credentials.target,
             wait_s=history.wait_s,
         )
-        return credentials, TunnelTally(line, self._context.recorder.connections.write)
+        return credentials, TunnelTally(line, self._context.recorder.connection_log.write)
 
-    def _take_back(
+    def _on_connect_failed(
         self,
         sock: BareSocket,
         origin: bytes,
@@ -153,7 +166,7 @@ class TcpTunnelPlan(TunnelPlan):
             if self.backend is not self.backend.configured_backend and not self.params.ttl_s:
                 # Without a sticky rule, endpoints are picked by round robin. Undo this pick,
                 # because Python's attempt makes its own.
-                self._pool.connector.endpoints.put_back(self.backend.configured_backend)
+                self._pool.connector.endpoints.undo_pick(self.backend.configured_backend)
             if isinstance(attempt, ConnectAttempt):
                 attempt.take_back(client_sock, waited_s)
             else:
@@ -206,7 +219,7 @@ class TcpPlan:
         self._plans = lru_cache(PLANS_MAX)(TcpTunnelPlan)
         self._is_sticky = False
 
-    def begins_with(self, pool: Pool) -> bool:
+    def use_pool(self, pool: Pool) -> bool:
         """Set the pool for clients that C accepts; return False if C cannot connect to it."""
         if pool.settings.tls is not None or pool.connector.sends_proxy_headers:
             return False
@@ -238,20 +251,22 @@ class TcpPlan:
         """Choose the backend of a client that C has accepted; see the attribute `choose`."""
         context = self.context
         pool = self._pool
-        if context.table.is_paused:  # The stick table pauses during an upgrade of the process.
+        if (
+            context.stick_table.is_paused
+        ):  # The stick table pauses during an upgrade of the process.
             return None
-        # `follow` only uses an existing pin. A new session is left to Python, which can wait for
-        # the cluster to agree.
-        decide = pool.chooser.follow if self._is_sticky else pool.chooser.route
+        # `route_if_pinned` only uses an existing pin. A new session is left to Python, which can
+        # wait for the cluster to agree.
+        decide = pool.chooser.route_if_pinned if self._is_sticky else pool.chooser.route
         decision = decide(None, client, context.table_now)
         if decision is None or (plan := self.plan_for(pool, decision)) is None:
             return None
         if pool.rules:
-            self.count(pool, decision)
+            self.count_decision(pool, decision)
         self.remember(client, pool, decision, plan)
         return plan, decision.key, decision
 
-    def count(self, pool: Pool, decision: Decision[Backend]) -> None:
+    def count_decision(self, pool: Pool, decision: Decision[Backend]) -> None:
         """Count a decision that Python has made; the C code counts the cached ones that it uses."""
         if decision.pin is not None:
             self.context.counters.pins_hit += 1
@@ -261,7 +276,7 @@ class TcpPlan:
         self, client: bytes, pool: Pool, decision: Decision[Backend], plan: TcpTunnelPlan
     ) -> None:
         """Cache a sticky `decision`, so that C can use it for the next connections of `client`."""
-        if self._is_sticky and self.context.remember(client, pool, decision, plan.backend):
+        if self._is_sticky and self.context.cache_decision(client, pool, decision, plan.backend):
             cache(self.pinned_plans, plan.backend, plan, PLANS_MAX)
 
     def abort(self) -> None:

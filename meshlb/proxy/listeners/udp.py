@@ -10,10 +10,10 @@ UDP does not signal an end, so a flow ends when it has been silent for a while. 
 be forged, so a full table must not shut out new clients: the flow whose client has been silent for
 the longest time is closed.
 
-In Python, a datagram goes from `on_datagrams` to `_pass_on`, which finds or admits its `UdpFlow`.
-The flow sends the backend's datagrams back through `reply`. Throughout, `source` is the client's
-address, and `reply_ancillary` is the ancillary data for `sendmsg` that sets a reply's source
-address; it is empty unless the listener is bound to the wildcard address.
+In Python, a datagram goes from `on_datagrams` to `_forward_to_flow`, which finds or admits its
+`UdpFlow`. The flow sends the backend's datagrams back through `reply`. Throughout, `source` is the
+client's address, and `reply_ancillary` is the ancillary data for `sendmsg` that sets a reply's
+source address; it is empty unless the listener is bound to the wildcard address.
 """
 
 import math
@@ -35,7 +35,6 @@ from meshlb.net.sockets.udp import (
     DROPS_MODULUS,
     Ancillary,
     Source,
-    answering_host,
     dropped_by_kernel,
     enlarge_queue,
     has_large_queue,
@@ -43,15 +42,16 @@ from meshlb.net.sockets.udp import (
     pack_address_pair,
     receive,
     receive_destinations,
+    reply_source_host,
     unpack_address_pair,
 )
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.access_policy import AccessPolicy
-from meshlb.proxy.admission.client_register import scan
+from meshlb.proxy.admission.client_register import filter_in_batches
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
 from meshlb.proxy.listeners.reopening import reopen
 from meshlb.proxy.listeners.udp_backlog import BacklogBuffer, BacklogPacer
-from meshlb.proxy.listeners.udp_flow import MovingFlow, UdpFlow
+from meshlb.proxy.listeners.udp_flow import HandedOverFlow, UdpFlow
 from meshlb.proxy.listeners.udp_plan import FlowPlan, FlowTable, UdpPlan
 from meshlb.proxy.listeners.udp_ports import FlowLimit, FlowPorts
 from meshlb.proxy.listeners.udp_transparency import TransparentSender
@@ -60,20 +60,20 @@ from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.tunnel.backend_closing import IsLeaving
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.health.closed_port import opens_again
+from meshlb.upstream.health.closed_port import wait_until_reopened
 from meshlb.upstream.pool import Pool
 
 DATAGRAMS_PER_EVENT_MAX = 64
 """How many datagrams are read before the reactor handles other events."""
 
-READS_MAX = 1_024
+FINAL_BATCHES_MAX = 1_024
 """The most batches of datagrams that are read to empty a socket's queue; no queue holds more."""
 
-REFUSED_S = 1.0
+REFUSAL_WINDOW_S = 1.0
 """The metrics count a refused source as one client for this long, however much it sends."""
 
-REFUSED_MAX = 256
-"""The most refused sources that count as clients within `REFUSED_S`.
+REFUSED_SOURCES_MAX = 256
+"""The most refused sources that count as clients within `REFUSAL_WINDOW_S`.
 
 Addresses can be forged, so further sources count only as dropped datagrams.
 """
@@ -86,8 +86,8 @@ class UdpListener:
         buffer: the buffer into which datagrams are read, one at a time.
         closed_ports: the backends that refuse datagrams (ICMP port unreachable), each with the
             flows that wait for its port to open again.
-        arriving: the flows that the previous process has handed over in an upgrade. `listen`
-            continues them.
+        handed_over_flows: the flows that the previous process has handed over in an upgrade.
+            `listen` continues them.
         flow_limit: the lowest of the limits on this listener's flows.
         evictions: how many flows were evicted for each limit since the last `apply`.
         recheck_s: how often a flow is checked for time-outs until it has a backend. After that,
@@ -121,18 +121,20 @@ class UdpListener:
         self.listener_counters = context.listener_counters
         self.buffer = bytearray(DATAGRAM_BYTES_MAX)
         self.tls = None
-        self._view = memoryview(self.buffer)
-        self._serves = serves_datagrams
+        self._buffer_view = memoryview(self.buffer)
+        self._serves_datagrams = serves_datagrams
         self._flows: FlowTable = OrderedDict()
         """The flows by `_key_of`. A value that is not a `UdpFlow` is a struct of the C code."""
         self.closed_ports: dict[Backend, dict[UdpFlow, None]] = {}
-        self.arriving: list[MovingFlow] = []
-        self._refused: set[object] = set()
-        """The keys of the sources that have been counted as refused, until `_refused_until`."""
-        self._refused_until = -math.inf
+        self.handed_over_flows: list[HandedOverFlow] = []
+        self._refused_sources: set[object] = set()
+        """The keys of the sources that have been counted as refused, until
+        `_refusal_window_ends_at`.
+        """
+        self._refusal_window_ends_at = -math.inf
         self.backlogs = BacklogBuffer(lambda: self.count_dropped("waiting"))
         self.pacer = BacklogPacer(context)
-        self._reading = self._is_reopening = False
+        self._is_reading = self._is_reopening = False
         self._is_wildcard = False
         self._is_compiled = self.reactor.fast_path is not None
         self.clients.are_flows = True
@@ -153,23 +155,27 @@ class UdpListener:
         self.ports.read_limits()
         self.flow_limit = self.ports.limit_of_listener(settings.max_connections)
         self.evictions: Counter[FlowLimit] = Counter()
-        self.context.gate.apply(access_policy, pools.limit, max_connections=self.flow_limit.most)
+        self.context.gate.apply(
+            access_policy, pools.connection_limit, max_connections=self.flow_limit.flows_max
+        )
         # A check also renews the flow's stick-table entry, so it has to come well within each TTL.
         self.recheck_s = min(
             RECHECK_S_MAX,
             settings.timeouts.idle_s,
             *(
                 rule.ttl_s / RENEWALS_PER_TTL
-                for pool in pools.every.values()
+                for pool in pools.by_name.values()
                 for rule in pool.rules
             ),
         )
         self._plan.apply()
 
-    def review(self, clients: Sequence[object], tunnels: Sequence[object]) -> None:
+    def recheck_access(self, clients: Sequence[object], tunnels: Sequence[object]) -> None:
         """End the flows among `clients` that the access rules now refuse; UDP has no tunnels."""
         flows = [client for client in clients if isinstance(client, UdpFlow)]
-        self.reactor.in_turns(flows, lambda flow: flow.review(self.context.gate.access_policy))
+        self.reactor.for_each_in_batches(
+            flows, lambda flow: flow.review(self.context.gate.access_policy)
+        )
 
     @property
     def flows(self) -> list[UdpFlow]:
@@ -194,8 +200,8 @@ class UdpListener:
 
     def listen(self) -> None:
         """Accept datagrams from now on."""
-        if self._sock is not None and self._serves and not self._reading:
-            self._reading = True
+        if self._sock is not None and self._serves_datagrams and not self._is_reading:
+            self._is_reading = True
             try:
                 self._watch()
             except Exception:
@@ -204,24 +210,24 @@ class UdpListener:
     def _watch(self) -> None:
         """Register the socket with the reactor, and continue any flows of the previous process."""
         self._is_reopening = False
-        if self._sock is not None and self._reading:
+        if self._sock is not None and self._is_reading:
             self._is_wildcard = self.address.is_wildcard
             if self._is_wildcard:  # Replies have to come from the address that the client used.
                 receive_destinations(self._sock)
             # The C code recognises the plan's handler, and then reads the socket itself.
             reader = self._plan if self._is_compiled else self
             self.reactor.register(self._sock.fileno(), reader.on_datagrams)
-            self._adopt_arriving()
+            self._adopt_handed_over_flows()
 
-    def _adopt_arriving(self) -> None:
+    def _adopt_handed_over_flows(self) -> None:
         """Continue the flows that the previous process has handed over in an upgrade."""
         self.reactor.update_time()
-        handed_over = self.arriving
-        self.arriving = []
+        handed_over = self.handed_over_flows
+        self.handed_over_flows = []
         for state, sock in handed_over:
             source: Source = tuple(state["source"])
             reply_ancillary = [(level, kind, value) for level, kind, value in state["answering"]]
-            self._make_room()
+            self._evict_if_full()
             flow = self._add_flow(self._key_of(source, reply_ancillary), source, reply_ancillary)
             try:
                 flow.adopt(state, sock)
@@ -234,10 +240,10 @@ class UdpListener:
         if sock is self._sock:
             return
         self._sock = sock
-        self._unread = dropped_by_kernel(sock)
-        self._plan.use_socket(sock.fileno(), self._unread)
+        self._counted_drops = dropped_by_kernel(sock)
+        self._plan.use_socket(sock.fileno(), self._counted_drops)
         # C may delay its reads to collect datagrams in batches, if the kernel can queue them.
-        self._plan.may_pause = has_large_queue(sock)
+        self._plan.may_pause_reads = has_large_queue(sock)
         self.address: Address = address_of(sock)
         self.transparent = TransparentSender(sock.family, self.address)
 
@@ -249,7 +255,7 @@ class UdpListener:
                 False, the socket stays open for its next owner.
         """
         if close:
-            self._read_out()
+            self._read_until_empty()
         self.clients.cut()
         self.sum_up()
         if close:
@@ -282,17 +288,17 @@ class UdpListener:
             except OSError:
                 continue  # The error belongs to an earlier reply, and concerns no flow.
             try:
-                self._pass_on(size, source, reply_ancillary)
+                self._forward_to_flow(size, source, reply_ancillary)
             except Exception:
                 report_bug("connections")
                 self.count_dropped("unsent")
         self.count_unread()
 
-    def _read_out(self) -> None:
+    def _read_until_empty(self) -> None:
         """Read and forward datagrams until the socket's queue is empty."""
         self.reactor.update_time()
-        for _ in range(READS_MAX):
-            if self._sock is None or not self._reading or is_silent(self._sock.fileno()):
+        for _ in range(FINAL_BATCHES_MAX):
+            if self._sock is None or not self._is_reading or is_silent(self._sock.fileno()):
                 break
             take_from_c(self.clients.native)  # `on_datagrams` needs all flows as Python objects.
             self.on_datagrams(READ)
@@ -300,22 +306,22 @@ class UdpListener:
     def count_unread(self) -> None:
         """Count datagrams that the kernel dropped, as they arrived faster than they were read."""
         if self._sock is not None:
-            counted_drops = self._unread
-            self._unread = dropped_by_kernel(self._sock)
+            counted_drops = self._counted_drops
+            self._counted_drops = dropped_by_kernel(self._sock)
             # The kernel's counter wraps around at `DROPS_MODULUS`.
-            self.count_dropped("unread", (self._unread - counted_drops) % DROPS_MODULUS)
+            self.count_dropped("unread", (self._counted_drops - counted_drops) % DROPS_MODULUS)
             # Count one overloaded client, since the kernel does not say how many are affected.
-            if self._unread != counted_drops:
+            if self._counted_drops != counted_drops:
                 self.listener_counters.count(Reason.OVERLOADED)
 
     @property
     def counted_drops(self) -> int:
         """The value of the kernel's drop counter up to which the metrics include the drops."""
-        return self._unread
+        return self._counted_drops
 
     def count_drops_after(self, counted_drops: int) -> None:
         """Count drops from the previous process's `counted_drops` on, after an upgrade."""
-        self._unread = min(self._unread, counted_drops)
+        self._counted_drops = min(self._counted_drops, counted_drops)
 
     def _key_of(self, source: Source, reply_ancillary: Ancillary) -> object:
         """Return a flow's key: the client's address, plus the local one on a wildcard socket."""
@@ -324,7 +330,7 @@ class UdpListener:
         # The payload of the only ancillary item contains the local address.
         return (source, reply_ancillary[0][2]) if reply_ancillary else source
 
-    def _pass_on(self, size: int, source: Source, reply_ancillary: Ancillary) -> None:
+    def _forward_to_flow(self, size: int, source: Source, reply_ancillary: Ancillary) -> None:
         """Give the `size` bytes in the buffer to the flow of `source`, which may be a new one."""
         key = self._key_of(source, reply_ancillary)
         flow = self._flows.get(key)
@@ -349,35 +355,35 @@ class UdpListener:
         if is_mapped(client):  # The socket takes only IPv6, so an IPv4-mapped source is forged.
             self.count_dropped("refused")
             return False
-        if (reason := self.context.gate.refusal_of(client)) is not None:
+        if (reason := self.context.gate.refusal_reason(client)) is not None:
             self._refuse(key, client, reason)
             return False
         self.listener_counters.accepted += 1
-        self._make_room()
+        self._evict_if_full()
         return True
 
     def _refuse(self, key: object, client: str, reason: Reason) -> None:
         """Count a refused datagram, and count its source as a refused client once per window."""
         self.counters.datagrams_dropped["refused"] += 1
         now = self.reactor.now
-        if now >= self._refused_until:
-            self._refused = set()
-            self._refused_until = now + REFUSED_S
-        if key not in self._refused and len(self._refused) < REFUSED_MAX:
-            self._refused.add(key)
+        if now >= self._refusal_window_ends_at:
+            self._refused_sources = set()
+            self._refusal_window_ends_at = now + REFUSAL_WINDOW_S
+        if key not in self._refused_sources and len(self._refused_sources) < REFUSED_SOURCES_MAX:
+            self._refused_sources.add(key)
             self.listener_counters.accepted += 1
             self.context.gate.count_refused(client, reason)
 
-    def _make_room(self) -> None:
+    def _evict_if_full(self) -> None:
         """Evict a flow if this listener, or all UDP listeners together, are at their limit."""
         if self.context.gate.is_full:
             self._plan.evict(self.flow_limit)
         else:
-            self.ports.make_room()
+            self.ports.evict_if_full()
 
     def _add_flow(self, key: object, source: Source, reply_ancillary: Ancillary) -> UdpFlow:
         flow = self._flows[key] = UdpFlow(self, key, source, reply_ancillary)
-        self.clients.enter(flow)
+        self.clients.register(flow)
         return flow
 
     def plan_for(self, pool: Pool, backend: Backend) -> FlowPlan:
@@ -387,9 +393,9 @@ class UdpListener:
     def sum_up(self) -> None:
         """Bring the counters up to date with the flows of the C code."""
         self._plan.sum_up()
-        if self._reading:
+        if self._is_reading:
             self.count_unread()
-        forget_outcomes(self.listener_counters, self.pools.every)  # Drop series of removed pools.
+        forget_outcomes(self.listener_counters, self.pools.by_name)  # Drop series of removed pools.
 
     def watch_port(self, pool: Pool, backend: Backend) -> None:
         """Note that the port of `backend` is closed, and start probing it.
@@ -401,7 +407,7 @@ class UdpListener:
             self.context.nursery.start_soon(
                 keep_running, "health checks", self._wait_for_port, backend
             )
-            pool.connector.log_restart(backend, Reason.PORT_UNREACHABLE.words)
+            pool.connector.log_restart(backend, Reason.PORT_UNREACHABLE.description)
 
     async def _wait_for_port(self, backend: Backend) -> None:
         """Wait for a backend's port to reopen, and tell the waiting flows whether it has."""
@@ -410,17 +416,21 @@ class UdpListener:
 
         def divert() -> None:
             """Send the waiting flows elsewhere, because the port stays closed for too long."""
-            self._end_waits(backend, list(held_flows), is_back=False)
+            self._end_holds(backend, list(held_flows), has_reopened=False)
             if self._sock is None:  # A reload has removed the listener.
                 scope.cancel()
 
         with trio.CancelScope() as scope, Contained("health checks"):
-            has_reopened = await opens_again(backend, held_flows, divert)
-        self._end_waits(backend, list(self.closed_ports.pop(backend, {})), is_back=has_reopened)
+            has_reopened = await wait_until_reopened(backend, held_flows, divert)
+        self._end_holds(
+            backend, list(self.closed_ports.pop(backend, {})), has_reopened=has_reopened
+        )
 
-    def _end_waits(self, backend: Backend, flows: list[UdpFlow], *, is_back: bool) -> None:
+    def _end_holds(self, backend: Backend, flows: list[UdpFlow], *, has_reopened: bool) -> None:
         self.reactor.update_time()
-        self.reactor.in_turns(flows, lambda flow: flow.end_wait(backend, is_back=is_back))
+        self.reactor.for_each_in_batches(
+            flows, lambda flow: flow.end_hold(backend, has_reopened=has_reopened)
+        )
 
     def leave_drained(self, backend: Backend, is_leaving: IsLeaving) -> None:
         """End some of the flows to a draining backend.
@@ -443,14 +453,14 @@ class UdpListener:
             """End one selected flow. This may run later, so it checks the flow again."""
             flow = self._take_flow(keys_of_selected[selected_flow])
             if flow is not None and flow.has_to_leave(backend, is_leaving):
-                flow.move_on()
+                flow.close_or_redispatch()
 
-        self.reactor.in_turns(keys_of_selected, leave)
+        self.reactor.for_each_in_batches(keys_of_selected, leave)
 
     async def count_flows(self) -> Counter[str]:
         """Count the flows by the IP address that their clients send to."""
         hosts: list[str] = []
-        await scan(self._flows, lambda key: hosts.append(self._local_host(key)))
+        await filter_in_batches(self._flows, lambda key: hosts.append(self._local_host(key)))
         return Counter(hosts)
 
     async def leave_addresses(self, hosts: Collection[str]) -> None:
@@ -461,13 +471,13 @@ class UdpListener:
                 flow.leave_address()
 
         self.reactor.update_time()
-        await scan(self._flows, leave_if_there)
+        await filter_in_batches(self._flows, leave_if_there)
 
     def _local_host(self, key: object) -> str:
         """Return the local IP address to which the client of the flow with `key` sends."""
         host = ""
         if isinstance(key, bytes):  # With the C code, keys are packed addresses.
-            host = answering_host(unpack_address_pair(key)[1])
+            host = reply_source_host(unpack_address_pair(key)[1])
         elif isinstance(flow := self._flows.get(key), UdpFlow):
             host = flow.local_host
         return host or self.settings.bind.host
@@ -483,15 +493,15 @@ class UdpListener:
     def reply(self, source: Source, reply_ancillary: Ancillary, size: int) -> None:
         """Send the first `size` bytes of the buffer to a client."""
         # Delaying reads to collect batches suits only traffic that gets no replies, such as logs.
-        self._plan.may_pause = False
+        self._plan.may_pause_reads = False
         if self._sock is None:
             self.count_dropped("unsent")
             return
         try:
             if reply_ancillary:
-                self._sock.sendmsg([self._view[:size]], reply_ancillary, 0, source)
+                self._sock.sendmsg([self._buffer_view[:size]], reply_ancillary, 0, source)
             else:
-                self._sock.sendto(self._view[:size], source)
+                self._sock.sendto(self._buffer_view[:size], source)
         except OSError:
             self.count_dropped("unsent")
         else:
@@ -512,18 +522,18 @@ class UdpListener:
         """Remove a flow that has ended."""
         if self._flows.get(flow.key) is flow:
             del self._flows[flow.key]
-        self.clients.forget(flow)
+        self.clients.unregister(flow)
 
     def abort(self) -> None:
         """Register the socket again in a moment: the reactor drops it after an internal error."""
-        if self._reading and not self._is_reopening:
+        if self._is_reading and not self._is_reopening:
             self._is_reopening = True
             self.context.nursery.start_soon(keep_running, "listeners", reopen, self._watch)
 
     def stop_accepting(self) -> None:
         """Forward what can still be sent, and close the socket."""
         with Contained("listeners"):
-            self._read_out()
+            self._read_until_empty()
             for flow in self._flows.values():
                 if isinstance(flow, UdpFlow):
                     flow.flush()
@@ -538,8 +548,8 @@ class UdpListener:
         self.transparent.close()
 
     def _stop_reading(self) -> None:
-        if self._reading and self._sock is not None:
-            self._reading = False
+        if self._is_reading and self._sock is not None:
+            self._is_reading = False
             self._plan.stop_timer()
             self.reactor.unregister(self._sock.fileno())
 

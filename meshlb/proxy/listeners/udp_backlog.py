@@ -10,7 +10,7 @@ a backlog that came at once. Backlogs are therefore sent in small bursts. In add
 datagram of a flow causes its oldest to be sent, so a backlog shrinks however fast its client sends.
 
 A flow that has had replies, such as a voice call, must not queue behind stale datagrams. It keeps
-at most `UNPACED_MAX`, and sends them at once.
+at most `UNPACED_DATAGRAMS_MAX`, and sends them at once.
 """
 
 from collections import OrderedDict, deque
@@ -23,13 +23,13 @@ from meshlb.net.containment import abort_after_bug, keep_running
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.upstream.backend import Backend
 
-WAITING_BYTES_MAX: Final = 8 << 20
+BUFFER_BYTES_MAX: Final = 8 << 20
 """The size of a listener's buffer: about 40,000 log lines of 120 bytes."""
 
 OVERHEAD_BYTES: Final = 80
 """The memory that a datagram takes in addition to its bytes. This limits empty datagrams too."""
 
-UNPACED_MAX: Final = 256
+UNPACED_DATAGRAMS_MAX: Final = 256
 """The most datagrams that a flow sends at once; a socket's default queue holds about as many."""
 
 BURST_MAX: Final = 32
@@ -51,12 +51,12 @@ class BacklogBuffer:
         self._by_magnitude: dict[int, OrderedDict[Backlog, None]] = {}
         """The backlogs that are not empty, grouped by the `bit_length` of their size in bytes."""
 
-    def make_room(self, backlog: "Backlog", size_bytes: int) -> bool:
+    def evict_for(self, backlog: "Backlog", size_bytes: int) -> bool:
         """Drop datagrams of larger backlogs until `backlog` can grow by `size_bytes`.
 
         Return False if there is no larger backlog. The new datagram is then counted as dropped.
         """
-        while self.size_bytes + size_bytes > WAITING_BYTES_MAX:
+        while self.size_bytes + size_bytes > BUFFER_BYTES_MAX:
             self._on_dropped()  # One datagram is lost: the new one, or one of another backlog.
             largest_magnitude = max(self._by_magnitude)
             if largest_magnitude <= (backlog.size_bytes + size_bytes).bit_length():
@@ -93,11 +93,11 @@ class Backlog:
     def __len__(self) -> int:
         return len(self._datagrams)
 
-    def add(self, datagram: bytearray, *, is_first: bool = False) -> None:
+    def add(self, datagram: bytearray, *, at_front: bool = False) -> None:
         """Add `datagram` at the end or at the front; count it as dropped if it does not fit."""
         size_bytes = len(datagram) + OVERHEAD_BYTES
-        if self._buffer.make_room(self, size_bytes):
-            self._datagrams.insert(0 if is_first else len(self._datagrams), datagram)
+        if self._buffer.evict_for(self, size_bytes):
+            self._datagrams.insert(0 if at_front else len(self._datagrams), datagram)
             self._buffer.resize(self, size_bytes)
 
     def take_oldest(self) -> bytearray:
@@ -128,25 +128,25 @@ class BacklogPacer:
 
     def __init__(self, context: ListenerContext) -> None:
         self._context = context
-        self._turns: dict[Backend, OrderedDict[PacedFlow, None]] = {}
+        self._flow_queues: dict[Backend, OrderedDict[PacedFlow, None]] = {}
         """The flows that have a backlog, by backend; the flow that sends next is first."""
 
     def add(self, flow: PacedFlow, backend: Backend) -> None:
         """Send the backlog of `flow` bit by bit, for as long as it has one for `backend`."""
-        if backend not in self._turns:
+        if backend not in self._flow_queues:
             self._context.nursery.start_soon(keep_running, "listeners", self._send_bursts, backend)
-            self._turns[backend] = OrderedDict()
-        self._turns[backend][flow] = None
+            self._flow_queues[backend] = OrderedDict()
+        self._flow_queues[backend][flow] = None
 
     async def _send_bursts(self, backend: Backend) -> None:
-        while self._turns[backend]:
+        while self._flow_queues[backend]:
             self._send_burst(backend)
             await trio.sleep(BURST_EVERY_S)
-        del self._turns[backend]
+        del self._flow_queues[backend]
 
     def _send_burst(self, backend: Backend) -> None:
         self._context.reactor.update_time()
-        queue = self._turns[backend]
+        queue = self._flow_queues[backend]
         sent_datagrams = sent_bytes = 0
         while queue and sent_datagrams < BURST_MAX and sent_bytes < BURST_BYTES_MAX:
             flow, _ = queue.popitem(last=False)

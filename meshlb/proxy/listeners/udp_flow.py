@@ -53,22 +53,27 @@ from meshlb.model import BackendName, PoolName
 from meshlb.net.containment import Contained, run_or_abort
 from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.tcp import is_ip
-from meshlb.net.sockets.transparent import Envelope, send_in_envelope
+from meshlb.net.sockets.transparent import TransparentHeaders, send_transparently
 from meshlb.net.sockets.udp import (
     DROPS_MODULUS,
     Ancillary,
     Source,
-    answering_host,
     dropped_by_kernel,
     first_address,
     is_mapped,
+    reply_source_host,
 )
-from meshlb.outcomes import SILENT_S, WAITED_S, Reason
+from meshlb.outcomes import GAVE_UP_AFTER_S, STILL_WAITING_AFTER_S, Reason
 from meshlb.proxy.admission.access_policy import AccessPolicy
 from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
-from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_to
-from meshlb.proxy.listeners.udp_backlog import UNPACED_MAX, Backlog, BacklogBuffer, BacklogPacer
+from meshlb.proxy.listeners.pool_choice import agree_on_pool, choose_pool_locally, current_route_of
+from meshlb.proxy.listeners.udp_backlog import (
+    UNPACED_DATAGRAMS_MAX,
+    Backlog,
+    BacklogBuffer,
+    BacklogPacer,
+)
 from meshlb.proxy.listeners.udp_ports import FlowPorts
 from meshlb.proxy.listeners.udp_transparency import TransparentSender
 from meshlb.proxy.logs.request_counts import labels_of
@@ -82,20 +87,20 @@ from meshlb.upstream.health.prober import ProbeTarget
 from meshlb.upstream.outcome import UNREACHED, UNUSED, BackendOutcome, HealthSignal
 from meshlb.upstream.pool import Pool
 
-KEPT_BYTES_MAX = 4_096
+RESENDABLE_BYTES_MAX = 4_096
 """A flow keeps its latest datagram up to this size, to send it again if the backend refuses it.
 
 DNS, RADIUS and usual log lines fit. Larger ones would cost too much memory, and are lost.
 """
 
-SERVED_EVERY_S = 0.1
+COUNT_SERVED_EVERY_S = 0.1
 """A flow with replies is counted as served at most this often, which keeps a busy one fast."""
 
 REPLIES_PER_EVENT_MAX = 32
 DRAIN_QUIET_S = 1.0
 """A flow that has been silent for this long does not delay a drain."""
 
-MovingFlow = tuple[dict[str, Any], socket.socket | None]
+HandedOverFlow = tuple[dict[str, Any], socket.socket | None]
 """A flow as an upgrade passes it to the next process: its state, and its backend socket if any."""
 
 
@@ -107,26 +112,26 @@ class FlowState(NamedTuple):
     """
 
     decision: Decision[Backend]
-    latest: bytes | bytearray | None
-    """The latest datagram of the client, if it has no reply yet; see `KEPT_BYTES_MAX`."""
+    last_datagram: bytes | bytearray | None
+    """The latest datagram of the client, if it has no reply yet; see `RESENDABLE_BYTES_MAX`."""
     fd: int
     """The socket towards the backend; -1 if there is none."""
     began_at: float
-    due_at: float
+    check_at: float
     """The time of the next check of its time-outs."""
     progress_at: float
     """When the last datagram passed, in either direction."""
-    asked_at: float
+    unanswered_since: float
     """When the client's oldest unanswered datagram came; 0 if there is none."""
     served_at: float
-    """When the flow was last counted as served; see `SERVED_EVERY_S`."""
+    """When the flow was last counted as served; see `COUNT_SERVED_EVERY_S`."""
     recheck_s: float
     """The interval between the checks of its time-outs."""
     received: int
     received_bytes: int
     sent: int
     sent_bytes: int
-    unread: int
+    counted_drops: int
     """The kernel's count of replies dropped at `fd`, as far as the metrics include them."""
 
 
@@ -153,7 +158,7 @@ def log_flow(
         failure=failure,
         counts=(("datagrams", state.sent), ("received_datagrams", state.received)),
     )
-    context.recorder.connections.write(line)
+    context.recorder.connection_log.write(line)
 
 
 def is_rolled_back(pools: ListenerPools, pool: Pool) -> bool:
@@ -167,7 +172,7 @@ def is_diverted(decision: Decision[Backend], backend: Backend) -> bool:
     return decision.pin is not None and decision.pin.backend != backend.configured_backend.name
 
 
-def _pinned_backend(listener: "FlowHost", pool: Pool, client: bytes) -> Backend | None:
+def _pinned_backend(listener: "FlowListener", pool: Pool, client: bytes) -> Backend | None:
     """Return the backend to which `client` is pinned now, if that is usable."""
     session = pool.chooser.sessions.find(None, client, listener.context.table_now)
     pinned = pool.backends.get(session.pin.backend) if session and session.pin else None
@@ -179,7 +184,9 @@ def _endpoints_of(backend: Backend) -> Sequence[Backend]:
     return best_endpoints(backend) or [backend]
 
 
-def may_leave_stand_in(listener: "FlowHost", pool: Pool, fallback: Backend, client: bytes) -> bool:
+def may_leave_fallback(
+    listener: "FlowListener", pool: Pool, fallback: Backend, client: bytes
+) -> bool:
     """Return whether `client` can leave a fallback backend for its pinned one, or a preferred one.
 
     `fallback` is the fallback: a backend with `sticky = false`, or one to which the flow
@@ -207,7 +214,7 @@ def may_leave_stand_in(listener: "FlowHost", pool: Pool, fallback: Backend, clie
     )
 
 
-class FlowHost(Protocol):
+class FlowListener(Protocol):
     """The part of a `UdpListener` that its flows use."""
 
     backlogs: BacklogBuffer
@@ -242,35 +249,35 @@ class UdpFlow:
     """
 
     __slots__ = (
-        "_answering",
-        "_asked_at",
         "_backend",
+        "_backlog",
         "_began_at",
+        "_cancel_scope",
+        "_check_at",
         "_client",
         "_counted_bytes",
-        "_deciding",
+        "_counted_drops",
+        "_datagrams_received",
         "_decision",
         "_dispatch",
-        "_due_at",
         "_envelope",
         "_failed_endpoints",
+        "_is_deciding",
         "_is_held",
         "_labels",
-        "_latest",
+        "_last_datagram",
         "_listener",
-        "_outcome_of_wait",
+        "_outcome_if_hold_fails",
         "_pool",
-        "_received",
         "_received_bytes",
-        "_scope",
-        "_sent",
+        "_replies_sent",
+        "_reply_ancillary",
         "_sent_bytes",
         "_served_at",
         "_sock",
         "_target",
         "_tick",
-        "_unread",
-        "_waiting",
+        "_unanswered_since",
         "closed",
         "key",
         "progress_at",
@@ -279,60 +286,62 @@ class UdpFlow:
 
     def __init__(
         self,
-        listener: FlowHost,
+        listener: FlowListener,
         key: object,
         source: Source,
         reply_ancillary: Ancillary,
-        due_at: float | None = None,
+        check_at: float | None = None,
     ) -> None:
         """Start the flow of the client at `source`, identified by `key`.
 
         Args:
             reply_ancillary: the ancillary data for `sendmsg` that sets a reply's source address.
-            due_at: when its time-outs are first checked; None for the default.
+            check_at: when its time-outs are first checked; None for the default.
         """
         self._listener = listener
-        self._answering = reply_ancillary
+        self._reply_ancillary = reply_ancillary
         self._client = source[0].encode()
         self._decision: Decision[Backend] = Decision(None)
         self._backend: Backend | None = None
-        self._deciding = False
+        self._is_deciding = False
         self._labels = AT_LISTENER
         """The metric labels for the flow's outcomes; they name its pool and backend once known."""
-        self._asked_at = 0.0
+        self._unanswered_since = 0.0
         """When the client's oldest unanswered datagram came; 0 if there is none."""
         self._served_at = -math.inf
-        """When a reply of the current backend was last counted; see `SERVED_EVERY_S`."""
+        """When a reply of the current backend was last counted; see `COUNT_SERVED_EVERY_S`."""
         self._dispatch: Dispatch[Pool, Backend] | None = None
         """The state of retries. It is created when needed, and dropped when failures are forgotten.
         """
         self._failed_endpoints: list[Backend] = []
-        self._scope: trio.CancelScope | None = None
+        self._cancel_scope: trio.CancelScope | None = None
         self._sock: socket.socket | None = None
-        self._waiting = Backlog(listener.backlogs)
-        self._unread = 0
+        self._backlog = Backlog(listener.backlogs)
+        self._counted_drops = 0
         """The kernel's count of replies dropped at `_sock`, as far as the metrics include them."""
-        self._latest: bytearray | None = None
+        self._last_datagram: bytearray | None = None
         """The datagram that was sent last, kept until a reply comes in case the backend refuses it.
         """
-        self._envelope: Envelope | None = None
+        self._envelope: TransparentHeaders | None = None
         """The header fields for sending from the client's address, in a pool with `transparent`."""
         self._is_held = False
         """Whether the flow buffers its datagrams until the backend's port opens again."""
-        self._outcome_of_wait = UNREACHED
+        self._outcome_if_hold_fails = UNREACHED
         """The outcome to record for the backend if the flow is held and the port stays closed."""
         self._pool: Pool | None = None
         self._target = listener.pools.target
         # These count the datagrams received from the client, and the replies sent to it.
-        self._received = self._received_bytes = self._sent = self._sent_bytes = 0
+        self._datagrams_received = self._received_bytes = self._replies_sent = self._sent_bytes = 0
         self._counted_bytes = (0, 0)
         """The received and the sent bytes that the metrics already include."""
         self.closed = False
         self.key = key
         self.source = source
         self._began_at = self.progress_at = listener.reactor.now
-        self._due_at = due_at or self.progress_at + min(listener.recheck_s, SILENT_S)
-        self._tick = listener.reactor.schedule(self, self._due_at)
+        self._check_at = check_at or self.progress_at + min(
+            listener.recheck_s, STILL_WAITING_AFTER_S
+        )
+        self._tick = listener.reactor.schedule(self, self._check_at)
         """The reactor's tick of the first check, which is needed to cancel that check."""
 
     # Datagrams from the client
@@ -349,27 +358,27 @@ class UdpFlow:
         # The backend is down, in maintenance or removed if it refuses even its pinned sessions.
         if self._backend is not None and not self._backend.accepts_pinned:
             self._leave_backend()
-        self._forward(datagram)
+        self._send_or_buffer(datagram)
         if choice is not None:
-            self._follow(*choice)
-        elif self._sock is None and not self._deciding:
-            self._decide()
+            self._follow_decision(*choice)
+        elif self._sock is None and not self._is_deciding:
+            self._choose_from_scratch()
 
     def _count_received(self, datagram: bytearray) -> None:
         now = self.progress_at = self._listener.reactor.now
-        self._received += 1
+        self._datagrams_received += 1
         self._received_bytes += len(datagram)
-        if not self._asked_at:
-            self._asked_at = now
-        elif now - self._asked_at >= SILENT_S:
-            self._count(Reason.UNANSWERED)
+        if not self._unanswered_since:
+            self._unanswered_since = now
+        elif now - self._unanswered_since >= STILL_WAITING_AFTER_S:
+            self._count_outcome(Reason.UNANSWERED)
 
-    def _count(self, reason: Reason) -> None:
+    def _count_outcome(self, reason: Reason) -> None:
         """Count one outcome for the client's datagrams since the previous outcome.
 
         UDP has no requests, so the metrics count such a series of datagrams as one.
         """
-        self._asked_at = 0.0
+        self._unanswered_since = 0.0
         self._listener.listener_counters.count(reason, self._labels)
 
     def _count_bytes(self) -> None:
@@ -381,13 +390,13 @@ class UdpFlow:
                 self._backend.configured_backend, received - counted_received, sent - counted_sent
             )
 
-    def _forward(self, datagram: bytearray) -> None:
+    def _send_or_buffer(self, datagram: bytearray) -> None:
         """Send a datagram, or buffer it until it can be sent."""
         if self._sock is None or self._is_held:
             self._enqueue(datagram)
-        elif self._waiting.size_bytes:
+        elif self._backlog.size_bytes:
             # Keep the order, and send one datagram for each new one, so that the backlog shrinks.
-            oldest = self._waiting.take_oldest()
+            oldest = self._backlog.take_oldest()
             self._enqueue(datagram)
             self._send_next(oldest)
         else:
@@ -400,14 +409,14 @@ class UdpFlow:
         if listener.closed_ports and self._backend in listener.closed_ports:
             # The port is already known to be closed, so this flow has no failure of its own to
             # report.
-            self._enqueue(datagram, is_first=True)
-            self._wait_or_move(UNUSED)
+            self._enqueue(datagram, at_front=True)
+            self._hold_or_redispatch(UNUSED)
             return
         try:
             self._send(self._sock, datagram)
         except ConnectionRefusedError as error:
             # The error belongs to an earlier datagram; this one has not been sent.
-            self._enqueue(datagram, is_first=True)
+            self._enqueue(datagram, at_front=True)
             self.on_error(error)
         except OSError:
             # The queue is full, the datagram too long, or there is no route; networks lose
@@ -423,37 +432,37 @@ class UdpFlow:
             if self._envelope is None or sender.sock is None:
                 self._envelope = sender.envelope_for(self.source, sock.getpeername())
             if self._envelope is not None and sender.sock is not None:
-                send_in_envelope(sender.sock, self._envelope, datagram)
+                send_transparently(sender.sock, self._envelope, datagram)
                 return
         sock.send(datagram)
-        self._latest = datagram if len(datagram) <= KEPT_BYTES_MAX else None
+        self._last_datagram = datagram if len(datagram) <= RESENDABLE_BYTES_MAX else None
 
-    def _enqueue(self, datagram: bytearray, *, is_first: bool = False) -> None:
-        """Add a datagram to the backlog, with `is_first` at its front; or count it as dropped."""
+    def _enqueue(self, datagram: bytearray, *, at_front: bool = False) -> None:
+        """Add a datagram to the backlog, with `at_front` at its front; or count it as dropped."""
         if self.closed:
             self._listener.count_dropped("no-backend")
-        elif self._sent and len(self._waiting) >= UNPACED_MAX:
+        elif self._replies_sent and len(self._backlog) >= UNPACED_DATAGRAMS_MAX:
             # A flow with replies is interactive, and a long backlog would only delay it.
             self._listener.count_dropped("waiting")
         else:
-            self._waiting.add(datagram, is_first=is_first)
+            self._backlog.add(datagram, at_front=at_front)
 
-    def _send_waiting(self) -> None:
+    def _send_backlog(self) -> None:
         """Begin to send the backlog.
 
         A flow that has had replies sends it at once. Any other flow sends one datagram, and leaves
         the rest to the listener's `BacklogPacer`.
         """
-        for _ in range(UNPACED_MAX if self._sent else 1):
-            if not self._waiting or self._sock is None or self._is_held:
+        for _ in range(UNPACED_DATAGRAMS_MAX if self._replies_sent else 1):
+            if not self._backlog or self._sock is None or self._is_held:
                 break
-            self._send_next(self._waiting.take_oldest())
-        if self._waiting and self._backend is not None:
+            self._send_next(self._backlog.take_oldest())
+        if self._backlog and self._backend is not None:
             self._listener.pacer.add(self, self._backend)
 
     def has_backlog_for(self, backend: Backend) -> bool:
         """Return whether the flow is open to `backend`, and has buffered datagrams for it."""
-        return self._backend is backend and not self._is_held and bool(self._waiting)
+        return self._backend is backend and not self._is_held and bool(self._backlog)
 
     def send_oldest(self) -> int:
         """Send the oldest buffered datagram; return its size, or 0 if the flow has to move."""
@@ -461,9 +470,9 @@ class UdpFlow:
         self.progress_at = self._listener.reactor.now
         if not self._backend.accepts_pinned:
             self._leave_backend()
-            self._decide()
+            self._choose_from_scratch()
             return 0
-        datagram = self._waiting.take_oldest()
+        datagram = self._backlog.take_oldest()
         self._send_next(datagram)
         return len(datagram)
 
@@ -474,9 +483,9 @@ class UdpFlow:
         """
         if self._sock is None or self._is_held:
             return
-        datagrams = self._waiting.take_all()
-        self._listener.count_dropped("waiting", len(datagrams[UNPACED_MAX:]))
-        for datagram in datagrams[:UNPACED_MAX]:
+        datagrams = self._backlog.take_all()
+        self._listener.count_dropped("waiting", len(datagrams[UNPACED_DATAGRAMS_MAX:]))
+        for datagram in datagrams[:UNPACED_DATAGRAMS_MAX]:
             try:
                 self._send(self._sock, datagram)
             except OSError:
@@ -486,10 +495,10 @@ class UdpFlow:
 
     # Choosing a backend
 
-    def _decide(self) -> None:
+    def _choose_from_scratch(self) -> None:
         """Choose a pool and a backend from scratch, regardless of earlier failures."""
         self._forget_failures()
-        self._choose()
+        self._choose_pool()
 
     def _forget_failures(self) -> None:
         self._dispatch = None
@@ -501,12 +510,12 @@ class UdpFlow:
         return self._dispatch
 
     def _current_route(self) -> CurrentRoute[Pool]:
-        return route_to(self._listener.pools.target, earlier=self._target)
+        return current_route_of(self._listener.pools.target, previous_target=self._target)
 
     def _take_step(self, dispatch: Dispatch[Pool, Backend]) -> None:
         """Carry out the step that `dispatch` asks for: claim, connect, give up or choose a pool."""
         if dispatch.step is CLAIM:
-            # `claimed` is called when the cluster has answered.
+            # `on_claimed` is called when the cluster has answered.
             dispatch.pool.connector.claim_soon(self._decision, self)
         elif dispatch.step is CONNECT:
             self._connect()
@@ -514,34 +523,34 @@ class UdpFlow:
             self._give_up(dispatch.error.outcome)
         else:
             self._failed_endpoints.clear()
-            self._choose(dispatch.failed_pools)
+            self._choose_pool(dispatch.failed_pools)
 
-    def _choose(self, failed_pools: tuple[Pool, ...] = ()) -> None:
+    def _choose_pool(self, failed_pools: tuple[Pool, ...] = ()) -> None:
         """Choose a pool, avoiding `failed_pools`, and then a backend in it."""
         context = self._listener.context
         context.reactor.update_time()
-        self._deciding = True
+        self._is_deciding = True
         self._target = self._listener.pools.target
-        pool = pool_at_once(context, self._target, self._client, failed_pools)
+        pool = choose_pool_locally(context, self._target, self._client, failed_pools)
         if pool is None:  # The cluster has to agree on a pool of the split, which takes a task.
             context.nursery.start_soon(
                 run_or_abort, self, self._agree_on_pool, self._ensure_dispatch()
             )
         else:
-            self._route(pool)
+            self._choose_backend(pool)
 
     async def _agree_on_pool(self, dispatch: Dispatch[Pool, Backend]) -> None:
         self._target = self._listener.pools.target
-        with trio.CancelScope() as self._scope:
-            pool = await agreed_pool(self._listener.context, self._target, self._client, dispatch)
+        with trio.CancelScope() as self._cancel_scope:
+            pool = await agree_on_pool(self._listener.context, self._target, self._client, dispatch)
             if self.closed:
                 return
             if pool is None:
                 self._take_step(dispatch)
             else:
-                self._route(pool)
+                self._choose_backend(pool)
 
-    def _route(self, pool: Pool) -> None:
+    def _choose_backend(self, pool: Pool) -> None:
         """Choose a backend in `pool`, count that decision, and act on it."""
         decision = pool.chooser.route(None, self._client, self._listener.context.table_now)
         if decision.pin is not None:
@@ -549,11 +558,11 @@ class UdpFlow:
         # The pool counts new flows only, and not one that moves between its backends.
         if self._pool is None or self._pool.name != pool.name:
             pool.connector.meter.count(decision)
-        self._follow(pool, decision)
+        self._follow_decision(pool, decision)
 
-    def _follow(self, pool: Pool, decision: Decision[Backend]) -> None:
+    def _follow_decision(self, pool: Pool, decision: Decision[Backend]) -> None:
         """Act on `decision`: connect to its backend, or let the dispatch say what comes first."""
-        self._deciding = True
+        self._is_deciding = True
         self._pool = pool
         self._decision = decision
         # In the usual case, without a claim or an earlier failure, no dispatch is needed.
@@ -568,16 +577,16 @@ class UdpFlow:
         if dispatch.has_pool:
             dispatch.pool = pool  # A reload may have replaced it while the flow was open.
         else:
-            dispatch.follow(pool, self._decision)
+            dispatch.start_in_pool(pool, self._decision)
         return dispatch
 
     @property
     def _current_pool(self) -> Pool:
         """The chosen pool, or its replacement after a reload."""
         assert self._pool is not None
-        return self._listener.pools.every.get(self._pool.name, self._pool)
+        return self._listener.pools.by_name.get(self._pool.name, self._pool)
 
-    def claimed(self) -> None:
+    def on_claimed(self) -> None:
         """Continue with the backend on which the cluster has agreed."""
         if self.closed:
             return
@@ -590,17 +599,21 @@ class UdpFlow:
         if self._backend is not None and reactor.fast_path is not None:
             # Cache the decision for the client's next flows. After a failure, do not: the backend
             # may be only a fallback.
-            if pool is listener.pools.target and not self._failed:
-                listener.context.remember(self._client, pool, copy(self._decision), self._backend)
+            if pool is listener.pools.target and not self._failed_backends:
+                listener.context.cache_decision(
+                    self._client, pool, copy(self._decision), self._backend
+                )
             # Do it later: if the claim was answered at once, its caller still uses this object.
-            reactor.call_after_batch(lambda: reactor.in_turns([self], UdpFlow.leave_to_c))
+            reactor.call_after_batch(
+                lambda: reactor.for_each_in_batches([self], UdpFlow.leave_to_c)
+            )
 
     def _resume(self, dispatch: Dispatch[Pool, Backend]) -> None:
         dispatch.resume()
         self._take_step(dispatch)
 
     @property
-    def _failed(self) -> Collection[BackendName]:
+    def _failed_backends(self) -> Collection[BackendName]:
         """The names of the backends in the current pool that have failed this flow."""
         return () if self._dispatch is None else self._dispatch.failed
 
@@ -609,14 +622,14 @@ class UdpFlow:
 
         `reason` is the outcome to count, unless a backend was tried and has failed.
         """
-        self._listener.count_dropped("no-backend", len(self._waiting.take_all()))
-        if self._failed:
-            if self._asked_at:  # Otherwise `_redispatch` has already counted this outcome.
-                self._count(Reason.PORT_UNREACHABLE)
+        self._listener.count_dropped("no-backend", len(self._backlog.take_all()))
+        if self._failed_backends:
+            if self._unanswered_since:  # Otherwise `_redispatch` has already counted this outcome.
+                self._count_outcome(Reason.PORT_UNREACHABLE)
             self.close(EndedBy.BACKEND, Reason.PORT_UNREACHABLE)
         else:
             self._labels = labels_of(self._pool, None)
-            self._count(reason)
+            self._count_outcome(reason)
             self.close(EndedBy.NODE, reason)
 
     def _connect(self) -> None:
@@ -629,17 +642,19 @@ class UdpFlow:
             except UpstreamError as error:
                 self._give_up(error.outcome)
         else:
-            self._listener.context.nursery.start_soon(run_or_abort, self, self._look_up, backend)
+            self._listener.context.nursery.start_soon(
+                run_or_abort, self, self._resolve_and_open, backend
+            )
 
-    async def _look_up(self, backend: Backend) -> None:
+    async def _resolve_and_open(self, backend: Backend) -> None:
         """Find the IP address of `backend`, and open the flow's socket to it."""
         try:
-            with trio.CancelScope() as self._scope:
+            with trio.CancelScope() as self._cancel_scope:
                 # The pin names a backend that this node does not know yet. Find out whether it
                 # exists, and then decide again.
                 if isinstance(backend, UnknownBackend):
                     dispatch = self._dispatch_in(self._current_pool)
-                    await dispatch.pool.connector.identify(self._decision, backend)
+                    await dispatch.pool.connector.await_unknown_backend(self._decision, backend)
                     if not self.closed:
                         self._resume(dispatch)
                     return
@@ -654,7 +669,7 @@ class UdpFlow:
                     return
                 self._open(backend, sock)
         finally:
-            self._scope = None
+            self._cancel_scope = None
 
     def _open(self, backend: Backend, sock: socket.socket) -> None:
         """Take ownership of `sock`, which is connected to `backend`, and start forwarding."""
@@ -663,14 +678,14 @@ class UdpFlow:
         if self.closed:
             sock.close()
             return
-        self._deciding = False
+        self._is_deciding = False
         self._sock = sock
         self._backend = backend
         self._labels = labels_of(self._pool, backend)
         backend.enter()  # The flow counts as one of the backend's connections.
         self._listener.reactor.update_time()
         self._listener.reactor.register(sock.fileno(), self._on_replies, READ)
-        self._send_waiting()
+        self._send_backlog()
 
     # A backend that fails
 
@@ -685,22 +700,24 @@ class UdpFlow:
             self._enqueue(datagram)
 
         # Assume that the error is about the latest datagram, and send that again if it was kept.
-        latest = self._latest
-        self._latest = None
+        latest = self._last_datagram
+        self._last_datagram = None
         if latest is not None:
-            self._enqueue(latest, is_first=True)
+            self._enqueue(latest, at_front=True)
         else:
             self._listener.count_dropped("unsent")
 
         if error.errno == errno.EMSGSIZE:
             # The path MTU is smaller than assumed. From now on the kernel fragments the datagrams.
-            self._send_waiting()
-            self._latest = None  # If a router refuses the fragments too, do not retry for ever.
+            self._send_backlog()
+            self._last_datagram = (
+                None  # If a router refuses the fragments too, do not retry for ever.
+            )
         elif isinstance(error, ConnectionRefusedError) and self._backend.accepts_pinned:
             # The machine is there, but the port is closed, so the backend may be restarting.
             assert self._sock is not None
             self._watch_port(self._backend, self._sock)
-            self._wait_or_move(UNREACHED)
+            self._hold_or_redispatch(UNREACHED)
         else:
             self._backend.udp_port.note_unreachable()
             self._redispatch(UNREACHED)
@@ -709,12 +726,12 @@ class UdpFlow:
         """Record that the backend's port has refused a datagram, and have the listener probe it."""
         port = backend.udp_port
         # The C code reports replies late, so add this flow's latest one first.
-        port.answered_at = max(port.answered_at, self._served_at)
+        port.replied_at = max(port.replied_at, self._served_at)
         port.note_refusal(sock.getpeername()[0])
         self._listener.watch_port(self._current_pool, backend)
 
     @property
-    def _spares_tcp_clients(self) -> bool:
+    def _must_protect_tcp_clients(self) -> bool:
         """Whether a closed UDP port must leave the backend's health and its pins as they are.
 
         That is so if the pool also serves TCP clients, for which the backend may still work, and
@@ -723,7 +740,7 @@ class UdpFlow:
         pool = self._current_pool
         return pool.has_tcp_clients and pool.settings.health.protocol != "udp"
 
-    def _wait_or_move(self, outcome: BackendOutcome) -> None:
+    def _hold_or_redispatch(self, outcome: BackendOutcome) -> None:
         """Handle a closed port: hold the flow until it opens, or move to another backend.
 
         A flow without a sticky rule moves if there is an equally good alternative. `outcome` is
@@ -735,22 +752,24 @@ class UdpFlow:
         is_closed_now = stays_closed and backend.udp_port.has_just_refused
         # If the pin stays for the sake of TCP clients, each new flow of the client would have to
         # wait again. So a flow with only its first datagram goes to a fallback at once.
-        skips_hold = is_closed_now and self._received == 1 and self._spares_tcp_clients
+        skips_hold = (
+            is_closed_now and self._datagrams_received == 1 and self._must_protect_tcp_clients
+        )
         may_move = self._decision.rule is None or skips_hold
         # The alternative is an untried address of the same backend, or another backend.
         if may_move and (
             len(self._failed_endpoints) + 1 < len(backend.configured_backend.endpoints)
             or self._current_pool.chooser.balancer.has_alternative(
-                backend.configured_backend, self._failed
+                backend.configured_backend, self._failed_backends
             )
         ):
             self._redispatch(outcome)
         else:
             self._is_held = True
-            self._outcome_of_wait = outcome if stays_closed else UNREACHED
+            self._outcome_if_hold_fails = outcome if stays_closed else UNREACHED
             self._listener.closed_ports[backend][self] = None
 
-    def end_wait(self, backend: Backend, *, is_back: bool) -> None:
+    def end_hold(self, backend: Backend, *, has_reopened: bool) -> None:
         """Stop holding the flow: continue at `backend` if its port has reopened, else elsewhere.
 
         Nothing happens if the flow has left `backend` in the meantime.
@@ -761,11 +780,11 @@ class UdpFlow:
             self.progress_at = self._listener.reactor.now  # Restart the idle time-out.
             if not backend.accepts_pinned:  # After a reload, its name may have another address.
                 self._leave_backend()
-                self._decide()
-            elif not is_back:
-                self._redispatch(self._outcome_of_wait)
-            elif self._sent:  # Only the backlog of a flow without replies is paced.
-                self._send_waiting()
+                self._choose_from_scratch()
+            elif not has_reopened:
+                self._redispatch(self._outcome_if_hold_fails)
+            elif self._replies_sent:  # Only the backlog of a flow without replies is paced.
+                self._send_backlog()
             else:
                 self._listener.pacer.add(self, backend)
 
@@ -778,20 +797,24 @@ class UdpFlow:
         listener = self._listener
         assert backend is not None
         if outcome is UNREACHED:
-            self._count(Reason.PORT_UNREACHABLE)
-            if self._spares_tcp_clients:
+            self._count_outcome(Reason.PORT_UNREACHABLE)
+            if self._must_protect_tcp_clients:
                 # Report the failure, but keep it out of the count for `health.failures`, which
                 # would take the backend away from TCP clients too.
                 outcome = UNUSED
                 backend.configured_backend.on_failure(backend)
         self._leave_backend(outcome)
-        if outcome is UNUSED and backend.udp_port.stays_closed and not self._spares_tcp_clients:
+        if (
+            outcome is UNUSED
+            and backend.udp_port.stays_closed
+            and not self._must_protect_tcp_clients
+        ):
             # Unlike `UNREACHED`, this counts as a failure without triggering an early health check.
-            backend.record(HealthSignal.FAILED)
-        self._deciding = True
+            backend.record_health_signal(HealthSignal.FAILED)
+        self._is_deciding = True
         listener.counters.redispatches += 1
-        if self._current_pool.name not in listener.pools.every:  # A reload has replaced the pool.
-            self._decide()
+        if self._current_pool.name not in listener.pools.by_name:  # A reload has replaced the pool.
+            self._choose_from_scratch()
             return
         # If the backend is one address of a host name, try the name's other addresses first.
         if backend.configured_backend is not backend:
@@ -803,10 +826,10 @@ class UdpFlow:
         dispatch = self._dispatch_in(self._current_pool)
         error = UpstreamError(502, "the port is unreachable", outcome=Reason.PORT_UNREACHABLE)
         is_pinned = self._decision.pin is not None and backend.accepts_pinned
-        if is_pinned and self._spares_tcp_clients:
-            dispatch.divert(backend, error)  # Use a fallback, and leave the pin as it is.
+        if is_pinned and self._must_protect_tcp_clients:
+            dispatch.use_stand_in(backend, error)  # Use a fallback, and leave the pin as it is.
         else:
-            dispatch.unreachable(backend, error)
+            dispatch.on_unreachable(backend, error)
         self._take_step(dispatch)
 
     def _leave_backend(self, outcome: BackendOutcome = UNUSED) -> None:
@@ -822,9 +845,9 @@ class UdpFlow:
             self._listener.reactor.unregister(sock.fileno())
             # After one query and its answer, no late reply is expected. In other cases one could
             # reach the next client that gets this local port.
-            is_answered_query = self._received == self._sent == 1
+            is_answered_query = self._datagrams_received == self._replies_sent == 1
             if not is_answered_query:
-                self._listener.ports.rest(sock.getsockname()[1])
+                self._listener.ports.start_cooldown(sock.getsockname()[1])
             sock.close()
         if backend is not None:
             backend.leave(outcome)
@@ -832,17 +855,17 @@ class UdpFlow:
                 self._listener.closed_ports.get(backend, {}).pop(self, None)
 
         self._is_held = False
-        self._latest = None
+        self._last_datagram = None
         self._served_at = -math.inf  # Replies so far say nothing about the next backend.
         self._envelope = None
-        self._unread = 0
+        self._counted_drops = 0
 
     # Datagrams from the backend
 
     def _on_replies(self, event: int) -> None:
         """Relay a batch of the backend's replies to the client, and then offer the flow to C."""
         listener = self._listener
-        sent_before = self._sent
+        sent_before = self._replies_sent
         for _ in range(REPLIES_PER_EVENT_MAX):
             if self._sock is None:
                 return
@@ -855,26 +878,26 @@ class UdpFlow:
                 return
 
             now = self.progress_at = listener.reactor.now
-            self._asked_at = 0.0
-            self._latest = None
-            self._sent += 1
+            self._unanswered_since = 0.0
+            self._last_datagram = None
+            self._replies_sent += 1
             self._sent_bytes += size
-            if now - self._served_at >= SERVED_EVERY_S:
+            if now - self._served_at >= COUNT_SERVED_EVERY_S:
                 self._served_at = now
-                self._count(Reason.SERVED)
+                self._count_outcome(Reason.SERVED)
                 if self._backend is not None:
-                    self._backend.udp_port.answered_at = now
+                    self._backend.udp_port.replied_at = now
                 self._forget_failures()
             # A reply ends the backend's series of failures.
             if self._backend is not None and self._backend.failures:
-                self._backend.record(HealthSignal.GOOD)
-            listener.reply(self.source, self._answering, size)
+                self._backend.record_health_signal(HealthSignal.GOOD)
+            listener.reply(self.source, self._reply_ancillary, size)
 
         # Ask the kernel for drops only after several replies: a single one fills no queue.
-        if self._sock is not None and self._sent > sent_before + 1:
-            counted_drops = self._unread
-            self._unread = dropped_by_kernel(self._sock)
-            listener.count_dropped("unread", (self._unread - counted_drops) % DROPS_MODULUS)
+        if self._sock is not None and self._replies_sent > sent_before + 1:
+            counted_drops = self._counted_drops
+            self._counted_drops = dropped_by_kernel(self._sock)
+            listener.count_dropped("unread", (self._counted_drops - counted_drops) % DROPS_MODULUS)
         self.leave_to_c()
 
     # Time-outs
@@ -888,11 +911,11 @@ class UdpFlow:
             return None
         listener = self._listener
         self._count_bytes()
-        if self._asked_at and now - self._asked_at >= WAITED_S:
-            self._count(Reason.UNANSWERED)
+        if self._unanswered_since and now - self._unanswered_since >= GAVE_UP_AFTER_S:
+            self._count_outcome(Reason.UNANSWERED)
 
         idle_timeout_s = DRAIN_QUIET_S if listener.clients.draining else listener.timeouts.idle_s
-        if self._is_held or (self._waiting and self._sock is not None):
+        if self._is_held or (self._backlog and self._sock is not None):
             self.progress_at = now  # A flow does not time out while it has to buffer.
         elif now >= self.progress_at + idle_timeout_s:
             self.close(EndedBy.NODE if listener.clients.draining else EndedBy.TIMEOUT)
@@ -904,15 +927,15 @@ class UdpFlow:
             is_at_fallback = self._is_diverted or not self._backend.configured_backend.is_sticky
             # If the flow ends, the client's next datagram begins a new one, at the better backend.
             if is_rolled_back(listener.pools, pool) or (
-                is_at_fallback and may_leave_stand_in(listener, pool, self._backend, self._client)
+                is_at_fallback and may_leave_fallback(listener, pool, self._backend, self._client)
             ):
                 self.close()
                 return None
 
         if self._pool is not None:
             self._current_pool.chooser.pins.renew(self._decision, listener.context.table_now)
-        self._due_at = min(self.progress_at + idle_timeout_s, now + self._recheck_s)
-        return self._due_at
+        self._check_at = min(self.progress_at + idle_timeout_s, now + self._recheck_s)
+        return self._check_at
 
     @property
     def _is_diverted(self) -> bool:
@@ -932,19 +955,19 @@ class UdpFlow:
     def _state(self) -> FlowState:
         return FlowState(
             self._decision,
-            self._latest,
+            self._last_datagram,
             -1 if self._sock is None else self._sock.fileno(),
             self._began_at,
-            self._due_at,
+            self._check_at,
             self.progress_at,
-            self._asked_at,
+            self._unanswered_since,
             self._served_at,
             self._recheck_s,
-            self._received,
+            self._datagrams_received,
             self._received_bytes,
-            self._sent,
+            self._replies_sent,
             self._sent_bytes,
-            self._unread,
+            self._counted_drops,
         )
 
     def leave_to_c(self) -> None:
@@ -956,8 +979,8 @@ class UdpFlow:
         if fast_path is None or sock is None or backend is None or self._is_held:
             return
         if (
-            self._waiting
-            or self._failed
+            self._backlog
+            or self._failed_backends
             or self._failed_endpoints
             or (self._dispatch and self._dispatch.failed_pools)
         ):
@@ -971,10 +994,10 @@ class UdpFlow:
         sticky_client = self._decision.key and self._client  # None without a session key.
         fast_path.own_flow(plan, self.key, sticky_client, self._state)
         # C owns the descriptor now, and the flow still counts as a connection of the backend. So
-        # `_end` must release neither.
+        # `_clean_up` must release neither.
         sock.detach()
         self._sock = self._backend = None
-        self._end()
+        self._clean_up()
 
     def take_from_c(self, pool: Pool, backend: Backend, state: FlowState) -> None:
         """Take over a flow from the C code; it already counts as a connection of `backend`."""
@@ -986,16 +1009,18 @@ class UdpFlow:
             self._sock = socket.socket(type=kind, proto=0, fileno=state.fd)
         self._labels = labels_of(pool, backend)
         self._decision = copy(state.decision)  # Other flows may share it.
-        self._latest = None if state.latest is None else bytearray(state.latest)
+        self._last_datagram = (
+            None if state.last_datagram is None else bytearray(state.last_datagram)
+        )
         self._began_at = state.began_at
         self.progress_at = state.progress_at
-        self._asked_at = state.asked_at
+        self._unanswered_since = state.unanswered_since
         self._served_at = state.served_at
-        self._received = state.received
+        self._datagrams_received = state.received
         self._received_bytes = state.received_bytes
-        self._sent = state.sent
+        self._replies_sent = state.sent
         self._sent_bytes = state.sent_bytes
-        self._unread = state.unread
+        self._counted_drops = state.counted_drops
         self._counted_bytes = state.received_bytes, state.sent_bytes
 
         if state.fd < 0:  # The C code has no socket for the flow, so the backend is chosen again.
@@ -1005,7 +1030,7 @@ class UdpFlow:
 
     # Upgrades
 
-    def release(self) -> MovingFlow:
+    def release(self) -> HandedOverFlow:
         """End the flow without a log line, so that the next process can continue it in an upgrade.
 
         Return the arguments for that process's `adopt`.
@@ -1016,12 +1041,17 @@ class UdpFlow:
         reactor.update_time()
         state = {
             "source": self.source,
-            "answering": self._answering,
+            "answering": self._reply_ancillary,
             "backend": backend and ProbeTarget.of(backend, self._current_pool),
             "age_s": reactor.now - self._began_at,
             "silent_s": reactor.now - self.progress_at,
-            "counts": (self._received, self._received_bytes, self._sent, self._sent_bytes),
-            "waiting": self._waiting.take_all(),
+            "counts": (
+                self._datagrams_received,
+                self._received_bytes,
+                self._replies_sent,
+                self._sent_bytes,
+            ),
+            "waiting": self._backlog.take_all(),
             "is_held": self._is_held,
             # Whether the backend is known to send replies at all.
             "has_answered": self._served_at > -math.inf
@@ -1033,12 +1063,12 @@ class UdpFlow:
                 for endpoint in self._avoided_endpoints()
                 if endpoint in self._listener.closed_ports or endpoint.udp_port.may_still_refuse
             ],
-            "unread": self._unread,
+            "unread": self._counted_drops,
         }
         if sock is not None:
             reactor.unregister(sock.fileno())
             self._sock = None
-        self._end()
+        self._clean_up()
         return state, sock
 
     def _avoided_endpoints(self) -> Sequence[Backend]:
@@ -1055,7 +1085,9 @@ class UdpFlow:
         """
         self._began_at -= state["age_s"]
         self.progress_at -= state["silent_s"]
-        self._received, self._received_bytes, self._sent, self._sent_bytes = state["counts"]
+        self._datagrams_received, self._received_bytes, self._replies_sent, self._sent_bytes = (
+            state["counts"]
+        )
         self._counted_bytes = self._received_bytes, self._sent_bytes
         for datagram in state["waiting"]:
             self._enqueue(bytearray(datagram))
@@ -1065,10 +1097,10 @@ class UdpFlow:
             drops = dropped_by_kernel(sock)
             uncounted = (drops - state.get("unread", drops)) % DROPS_MODULUS
             self._listener.count_dropped("unread", uncounted)
-            self._reopen(state, sock)
+            self._adopt_socket(state, sock)
             self._watch_avoided_ports(state.get("closed_hosts", ()))
-        if self._waiting and self._sock is None and not self._deciding:
-            self._decide()
+        if self._backlog and self._sock is None and not self._is_deciding:
+            self._choose_from_scratch()
 
     def _watch_avoided_ports(self, closed_hosts: Container[str]) -> None:
         """Probe the closed ports of the pinned backend, as the previous process did.
@@ -1081,10 +1113,10 @@ class UdpFlow:
                     endpoint.udp_port.note_refusal(host)
                 self._listener.watch_port(self._current_pool, endpoint)
 
-    def _reopen(self, state: dict[str, Any], sock: socket.socket) -> None:
+    def _adopt_socket(self, state: dict[str, Any], sock: socket.socket) -> None:
         """Continue with a handed-over flow's socket, or close it if its backend is unusable."""
         backend_id = ProbeTarget(*state["backend"])
-        pool = self._listener.pools.every.get(PoolName(backend_id.pool))
+        pool = self._listener.pools.by_name.get(PoolName(backend_id.pool))
         if pool is not None and (
             configured_backend := pool.backends.get(BackendName(backend_id.backend))
         ):
@@ -1098,7 +1130,7 @@ class UdpFlow:
                         self._decision = Decision(
                             configured_backend, session.rule, session.key, session.pin
                         )
-                    self._unread = dropped_by_kernel(sock)
+                    self._counted_drops = dropped_by_kernel(sock)
                     if is_diverted(self._decision, configured_backend) and not state.get(
                         "is_diverted"
                     ):
@@ -1108,9 +1140,9 @@ class UdpFlow:
 
                     # The flow's replies may have come from another backend, so `has_answered` is
                     # needed too. Their time is unknown, but it was after the flow began.
-                    if self._sent and state.get("has_answered", True):
+                    if self._replies_sent and state.get("has_answered", True):
                         port = backend.udp_port
-                        port.answered_at = max(port.answered_at, self._began_at)
+                        port.replied_at = max(port.replied_at, self._began_at)
                     if state.get("is_held"):
                         self._watch_port(backend, sock)
                     self._open(backend, sock)
@@ -1122,8 +1154,8 @@ class UdpFlow:
     def review(self, access_policy: AccessPolicy) -> None:
         """End the flow if the access rules in `access_policy` refuse its client."""
         # The listener's socket takes only IPv6, so an IPv4-mapped source is forged.
-        if is_mapped(self.source[0]) or not access_policy.has_place_for(self._client):
-            self._listener.count_dropped("refused", len(self._waiting.take_all()))
+        if is_mapped(self.source[0]) or not access_policy.allows_address(self._client):
+            self._listener.count_dropped("refused", len(self._backlog.take_all()))
             self.close()
 
     def cut_off(self, backends: Container[Backend]) -> None:
@@ -1134,14 +1166,14 @@ class UdpFlow:
         backend = self._backend
         if backend is None or backend not in backends:
             return
-        if backend.accepts_pinned or not self._is_held:  # Otherwise `end_wait` moves it.
-            self.move_on()
+        if backend.accepts_pinned or not self._is_held:  # Otherwise `end_hold` moves it.
+            self.close_or_redispatch()
 
-    def move_on(self) -> None:
+    def close_or_redispatch(self) -> None:
         """End the flow, or choose its backend again if it is still sending a backlog."""
         if self._backend is not None and self.has_backlog_for(self._backend):
             self._leave_backend()
-            self._decide()
+            self._choose_from_scratch()
         else:
             self.close()
 
@@ -1156,11 +1188,11 @@ class UdpFlow:
     @property
     def local_host(self) -> str:
         """The IP address that the client sends to; empty if the listener has only one."""
-        return answering_host(self._answering)
+        return reply_source_host(self._reply_ancillary)
 
     def leave_address(self) -> None:
         """End the flow, whose floating address has moved away, unless it has a backlog."""
-        if not self._waiting:
+        if not self._backlog:
             self.close()
 
     def drain(self) -> None:
@@ -1184,18 +1216,18 @@ class UdpFlow:
         context = self._listener.context
         with Contained("connections"):
             self.flush()
-        self._end()
-        if context.recorder.connections.is_on:
+        self._clean_up()
+        if context.recorder.connection_log.is_on:
             log_flow(context, self.source, self._state, self._pool, backend, ended_by, failure)
 
-    def _end(self) -> None:
+    def _clean_up(self) -> None:
         """Release everything that the flow holds in this process, without writing a log line."""
         self.closed = True
         self._dispatch = None  # This breaks a reference cycle.
         self._listener.reactor.deadlines.forget(self, self._tick)
         self._leave_backend()
-        if self._waiting:
-            self._listener.count_dropped("waiting", len(self._waiting.take_all()))
+        if self._backlog:
+            self._listener.count_dropped("waiting", len(self._backlog.take_all()))
         self._listener.forget(self)
-        if self._scope is not None:
-            self._scope.cancel()
+        if self._cancel_scope is not None:
+            self._cancel_scope.cancel()

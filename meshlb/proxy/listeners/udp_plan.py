@@ -29,22 +29,22 @@ from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import DECISIONS_MAX
 from meshlb.proxy.decision_cache.prepared_picks import PreparedPicks
-from meshlb.proxy.listeners.pool_choice import pool_at_once
+from meshlb.proxy.listeners.pool_choice import choose_pool_locally
 from meshlb.proxy.listeners.udp_flow import (
-    FlowHost,
+    FlowListener,
     FlowState,
     UdpFlow,
     is_diverted,
     is_rolled_back,
     log_flow,
-    may_leave_stand_in,
+    may_leave_fallback,
 )
 from meshlb.proxy.listeners.udp_ports import FlowLimit, FlowOwner, FlowPorts
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 
-PICKS_PREPARED_S: Final = 1.0
+PICKS_VALID_S: Final = 1.0
 """How long a backend chosen in advance stays valid. This can be long, since there is no cookie that
 could age, and any change of the backends discards the choice.
 """
@@ -68,7 +68,7 @@ FlowTable = OrderedDict[Any, UdpFlow | NativeClient]
 """The flows of a listener; the one whose client has been silent for the longest time is first."""
 
 
-class PlanHost(FlowHost, Protocol):
+class PlanListener(FlowListener, Protocol):
     """The part of a `UdpListener` that its plan uses."""
 
     flow_limit: FlowLimit
@@ -137,7 +137,7 @@ class FlowPlan:
                 self.backend.configured_backend, self.received_bytes, self.sent_bytes
             )
         if self.served:  # C does not record when the backend has replied, so assume that it is now.
-            self.backend.udp_port.answered_at = context.reactor.now
+            self.backend.udp_port.replied_at = context.reactor.now
         for reason, times in (Reason.SERVED, self.served), (Reason.UNANSWERED, self.unanswered):
             if times:
                 context.listener_counters.count(reason, labels_of(self.pool, self.backend), times)
@@ -155,21 +155,23 @@ class UdpPlan:
         move_to_end: the method of `flows` that marks a flow as recently used.
         flows_max: the limit on the flows of this listener.
         all_flows_max: the limit on the flows of all listeners in this process.
-        owners: the plans of all UDP listeners that have a socket; shared with `ports`.
+        listener_plans: the plans of all UDP listeners that have a socket; shared with `ports`.
         cooldowns: recently closed local ports, with the time when each may be reused; also shared.
         is_split: whether the listener divides its flows between several pools.
         closed_ports: the backends whose port is closed, each with the flows that wait for it.
         checks_address: whether a new flow has to pass address rules or a rate limit.
-        admitted: a cache of the addresses that the options `from` and `not_from` have let in, each
-            with its key for the rate limit `rate`.
+        admitted_addresses: a cache of the addresses that the options `from` and `not_from` have let
+            in, each with its key for the rate limit `rate`.
         picks: the balancer's next choices, made in advance; None with a sticky rule or a split.
-        spares: the backend sockets that a new flow may reuse; see `native/clients/udp_sockets.h`.
-        timers: the timer that ends a pause between two reads, if there is one; see `PAUSE_S_MAX`.
-        may_pause: whether such pauses are allowed: the socket has a large queue, and has never
-            sent a reply.
+        spare_sockets: the backend sockets that a new flow may reuse; see
+            `native/clients/udp_sockets.h`.
+        pause_timers: the timer that ends a pause between two reads, if there is one; see
+            `PAUSE_S_MAX`.
+        may_pause_reads: whether such pauses are allowed: the socket has a large queue, and has
+            never sent a reply.
         reads_per_s: the recent rate of datagrams; `window_reads` have come since `window_at`.
         plans: the `FlowPlan` of each backend that has had flows since `sum_up`.
-        unread: the kernel's count of datagrams dropped at `fd`, as the C code last saw it.
+        kernel_drops: the kernel's count of datagrams dropped at `fd`, as the C code last saw it.
         up_bytes, down_bytes: the bytes relayed to backends and to clients since `sum_up`.
         unsent, evicted, pins_hit: the datagrams that could not be sent, the evicted flows, and the
             new flows that found their pin, since `sum_up`.
@@ -183,7 +185,7 @@ class UdpPlan:
     move_to_end: Callable[[bytes], None]
     flows_max: int
     ports: FlowPorts
-    owners: list[FlowOwner]
+    listener_plans: list[FlowOwner]
     cooldowns: dict[int, float]
     all_flows_max: int
     idle_s: float
@@ -191,18 +193,18 @@ class UdpPlan:
     is_logged: bool
     is_split: bool
     checks_address: bool
-    admitted: BriefCache[bytes, bytes]
+    admitted_addresses: BriefCache[bytes, bytes]
     rate: Limit | None
     picks: PreparedPicks | None
-    spares: Sequence[NativeClient]
-    timers: Sequence[NativeClient]
-    may_pause: bool
+    spare_sockets: Sequence[NativeClient]
+    pause_timers: Sequence[NativeClient]
+    may_pause_reads: bool
     reads_per_s: float
     window_at: float
     window_reads: int
     plans: dict[Backend, FlowPlan]
     closed_ports: dict[Backend, dict[UdpFlow, None]]
-    unread: int
+    kernel_drops: int
     up_bytes: int
     down_bytes: int
     unsent: int
@@ -211,7 +213,7 @@ class UdpPlan:
 
     __slots__ = (
         "_listener",
-        "admitted",
+        "admitted_addresses",
         "all_flows_max",
         "buffer",
         "checks_address",
@@ -226,9 +228,11 @@ class UdpPlan:
         "idle_s",
         "is_logged",
         "is_split",
-        "may_pause",
+        "kernel_drops",
+        "listener_plans",
+        "may_pause_reads",
         "move_to_end",
-        "owners",
+        "pause_timers",
         "picks",
         "pins_hit",
         "plans",
@@ -237,16 +241,14 @@ class UdpPlan:
         "raw_fd",
         "reads_per_s",
         "recheck_s",
-        "spares",
-        "timers",
-        "unread",
+        "spare_sockets",
         "unsent",
         "up_bytes",
         "window_at",
         "window_reads",
     )
 
-    def __init__(self, listener: PlanHost, flows: FlowTable) -> None:
+    def __init__(self, listener: PlanListener, flows: FlowTable) -> None:
         """Share the listener's state. The plan is incomplete until `apply` has been called."""
         self._listener = listener
         self.context = listener.context
@@ -256,16 +258,16 @@ class UdpPlan:
         self.plans = {}
         self.closed_ports = listener.closed_ports
         self.picks = None
-        self.spares = listener.reactor.native_clients()
-        self.timers = listener.reactor.native_clients()
-        self.may_pause = False
+        self.spare_sockets = listener.reactor.native_clients()
+        self.pause_timers = listener.reactor.native_clients()
+        self.may_pause_reads = False
         self.reads_per_s = 0.0
         self.window_at = listener.reactor.now
         self.window_reads = 0
         self.ports = ports = listener.ports
-        self.owners = ports.owners
+        self.listener_plans = ports.owners
         self.cooldowns = ports.cooldowns
-        self.fd = self.raw_fd = self.unread = -1
+        self.fd = self.raw_fd = self.kernel_drops = -1
         self.up_bytes = self.down_bytes = self.unsent = self.evicted = self.pins_hit = 0
 
     def apply(self) -> None:
@@ -273,14 +275,16 @@ class UdpPlan:
         listener = self._listener
         context = self.context
         target = self._listener.pools.target
-        self.flows_max = context.gate.room + len(self.flows)  # The free slots plus the used ones.
-        self.all_flows_max = self.ports.limit.most
+        self.flows_max = context.gate.free_capacity + len(
+            self.flows
+        )  # The free slots plus the used ones.
+        self.all_flows_max = self.ports.limit.flows_max
         self.idle_s = listener.timeouts.idle_s
         self.recheck_s = listener.recheck_s
-        self.is_logged = context.recorder.connections.is_on
+        self.is_logged = context.recorder.connection_log.is_on
         self.checks_address = context.gate.checks_address
-        self.rate = listener.pools.limit
-        self.admitted = BriefCache()
+        self.rate = listener.pools.connection_limit
+        self.admitted_addresses = BriefCache()
         self.is_split = not isinstance(target, Pool)
 
         if self.picks is not None:  # Return unused choices, so that the balancer keeps its order.
@@ -290,14 +294,16 @@ class UdpPlan:
 
         # The reload may have replaced the pools of open flows, or changed their options.
         for plan in self.plans.values():
-            plan.pool = listener.pools.every.get(plan.pool.name, plan.pool)
+            plan.pool = listener.pools.by_name.get(plan.pool.name, plan.pool)
             plan.is_sticky = plan.backend.configured_backend.is_sticky
             plan.is_transparent = plan.pool.settings.transparent
 
     def plan_for(self, pool: Pool, backend: Backend) -> FlowPlan:
         """Return the plan for a flow that the C code is about to get."""
         if (plan := self.plans.get(backend)) is None:
-            pool = self._listener.pools.every.get(pool.name, pool)  # A reload may have replaced it.
+            pool = self._listener.pools.by_name.get(
+                pool.name, pool
+            )  # A reload may have replaced it.
             plan = self.plans[backend] = FlowPlan(self, pool, backend)
         return plan
 
@@ -324,22 +330,22 @@ class UdpPlan:
     def use_socket(self, fd: int, kernel_drops: int) -> None:
         """Note the listening socket, and how many datagrams the kernel has dropped there."""
         self.fd = fd
-        self.unread = kernel_drops
-        if self not in self.owners:
-            self.owners.append(self)
+        self.kernel_drops = kernel_drops
+        if self not in self.listener_plans:
+            self.listener_plans.append(self)
 
     def stop_timer(self) -> None:
         """Cancel the timer of a pause between reads, so that C does not read the socket again."""
-        if self.timers:
-            self.timers[0].abort()
+        if self.pause_timers:
+            self.pause_timers[0].abort()
 
     def forget_socket(self) -> None:
         """Note that the listening socket is gone, so that no flow will need a spare socket."""
         self.fd = self.raw_fd = -1
-        if self in self.owners:
-            self.owners.remove(self)
-        while self.spares:
-            self.spares[0].abort()  # This closes the socket, and removes it from the list.
+        if self in self.listener_plans:
+            self.listener_plans.remove(self)
+        while self.spare_sockets:
+            self.spare_sockets[0].abort()  # This closes the socket, and removes it from the list.
 
     def on_datagrams(self, event: int) -> None:
         """Read the listening socket. C recognises this handler, and runs its own code instead."""
@@ -368,22 +374,24 @@ class UdpPlan:
         context = self.context
         if not listener.admit(address_pair, client.decode()):
             return None
-        if self.checks_address and client not in self.admitted:  # Next time, C can admit it.
-            self.admitted.keep(client, key_of_address(client), DECISIONS_MAX)
+        if (
+            self.checks_address and client not in self.admitted_addresses
+        ):  # Next time, C can admit it.
+            self.admitted_addresses.keep(client, key_of_address(client), DECISIONS_MAX)
 
         choice = None
-        if (pool := pool_at_once(context, listener.pools.target, client)) is not None:
+        if (pool := choose_pool_locally(context, listener.pools.target, client)) is not None:
             decision, backend = self._choose(pool, client)
             if backend is not None and (plan := self.plan_for(pool, backend)).address:
                 # Cache the decision, so that C can use it for the client's next flows.
                 if decision.pin is not None and not self.is_split:
-                    context.remember(client, pool, decision, backend)
+                    context.cache_decision(client, pool, decision, backend)
                 return plan, decision, decision.key is not None
             choice = pool, decision
 
         # Python serves this flow with a new socket, so close a spare one; see `SPARE_SOCKET_S`.
-        if self.spares:
-            self.spares[0].abort()
+        if self.spare_sockets:
+            self.spare_sockets[0].abort()
         flow = self._make_flow(address_pair)
         try:
             flow.forward(self.buffer[:size], choice)
@@ -399,7 +407,7 @@ class UdpPlan:
         if (picks := self.picks) is not None:
             if not picks.prepared or now >= picks.until:
                 picks.prepare(now, False)  # False: the client does not use TLS.
-                picks.until = now + PICKS_PREPARED_S
+                picks.until = now + PICKS_VALID_S
             if picks.prepared:
                 pick = picks.prepared.pop()
                 return pick.decision, pick.backend
@@ -420,7 +428,7 @@ class UdpPlan:
         flow = self.flows[address_pair] = UdpFlow(
             self._listener, address_pair, *unpack_address_pair(address_pair), due_at
         )
-        self.context.clients.enter(flow)
+        self.context.clients.register(flow)
         return flow
 
     def pass_on(self, address_pair: bytes, size: int) -> None:
@@ -451,7 +459,7 @@ class UdpPlan:
             unsent: a datagram of the client that has yet to be forwarded.
         """
         state = FlowState(*fields)
-        flow = self._make_flow(address_pair, state.due_at)
+        flow = self._make_flow(address_pair, state.check_at)
         try:
             flow.take_from_c(plan.pool, plan.backend, state)
             if error:
@@ -491,7 +499,7 @@ class UdpPlan:
             # End the flow if its client can return to its pinned backend, or to a preferred one.
             source, _ = unpack_address_pair(address_pair)
             client = source[0].encode()
-            if may_leave_stand_in(self._listener, plan.pool, plan.backend, client):
+            if may_leave_fallback(self._listener, plan.pool, plan.backend, client):
                 return False
         plan.pool.chooser.pins.renew(decision, self.context.table_now)
         return True

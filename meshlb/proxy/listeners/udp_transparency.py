@@ -11,7 +11,12 @@ from collections.abc import Iterable, Iterator
 
 from meshlb.model import Address
 from meshlb.net.sockets.connecting import known_sockaddr
-from meshlb.net.sockets.transparent import Envelope, envelope_for, leads_back, open_raw
+from meshlb.net.sockets.transparent import (
+    TransparentHeaders,
+    is_listener_itself,
+    open_raw,
+    transparent_headers_for,
+)
 from meshlb.net.sockets.udp import Source
 from meshlb.upstream.pool import Pool
 
@@ -26,7 +31,7 @@ class TransparentSender:
     def __init__(self, family: socket.AddressFamily, address: Address) -> None:
         self.sock: socket.socket | None = None
         self._family = family
-        self._address = address
+        self._listener_address = address
         self._is_closed = False
 
     def _open(self) -> str:
@@ -40,16 +45,16 @@ class TransparentSender:
                 return f"cannot open a raw socket: {error.strerror}"
         return ""
 
-    def envelope_for(self, client: Source, backend: Source) -> Envelope | None:
+    def envelope_for(self, client: Source, backend: Source) -> TransparentHeaders | None:
         """Return the header fields with which datagrams reach `backend` from the address `client`.
 
         None means that the flow has to use the node's address: there is no raw socket, or the
         backend is this listener itself.
         """
         self._open()
-        if self.sock is None or leads_back(self._address, backend):
+        if self.sock is None or is_listener_itself(self._listener_address, backend):
             return None
-        return envelope_for(client, backend)
+        return transparent_headers_for(client, backend)
 
     def faults(self, pools: Iterable[Pool]) -> Iterator[tuple[str, str]]:
         """Yield the name of each pool in which `transparent` cannot work, with the reason."""
@@ -69,7 +74,7 @@ class TransparentSender:
                 if sockaddr[0] != self._family or (ip.version == 6 and ip.ipv4_mapped is not None):
                     version = "IPv4" if self._family == socket.AF_INET else "IPv6"
                     return f"its listener uses {version}, but backend {backend.name} does not"
-                if leads_back(self._address, target):
+                if is_listener_itself(self._listener_address, target):
                     return f"backend {backend.name} is the listener itself"
         return ""
 

@@ -11,9 +11,9 @@ and `/a`, the service is asked about each, and has to admit all of them.
 
 The service is reached like any backend: `upstream` has its connections, health and TLS.
 
-`ServiceLogin.decide` builds a subrequest for each interpretation of the path, and `_ask` sends it,
-with retries. An `AuthRequest` receives the response, and either keeps it for the decision or
-streams it to the client.
+`ServiceLogin.decide` builds a subrequest for each interpretation of the path, and
+`_send_subrequest` sends it, with retries. An `AuthRequest` receives the response, and either keeps
+it for the decision or streams it to the client.
 
 The service reports who the user is in fields such as `Remote-User`. If a client sends such a field,
 it is withheld from the backend, which could take it for a statement of the service.
@@ -34,18 +34,18 @@ from meshlb.core.affinity.dispatch import (
 from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.fields import filter_fields, hyphenated, without_fields
 from meshlb.core.protocols.http.forwarded import with_client_address
-from meshlb.core.protocols.http.paths import readings
+from meshlb.core.protocols.http.paths import path_interpretations
 from meshlb.core.protocols.http.placeholders import ReturnAddress, login_url
-from meshlb.core.protocols.http.public_host import with_plain_scheme
+from meshlb.core.protocols.http.public_host import with_safe_scheme
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.errors import UpstreamError
 from meshlb.net import own_time
-from meshlb.proxy.logins.route_login import LoginDecision, LoginRequest, Proof, RouteLogin
+from meshlb.proxy.logins.route_login import LoginDecision, LoginProof, LoginRequest, RouteLogin
 from meshlb.proxy.rewriting.headers import HeaderEdits
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
-from meshlb.upstream.connections.reuse import release, take_idle, take_named
+from meshlb.upstream.connections.reuse import release, take_by_server_name, take_idle
 from meshlb.upstream.outcome import FAILED, UNUSED, BackendOutcome, HealthSignal
 from meshlb.upstream.pool import Pool
 
@@ -61,19 +61,21 @@ _RESERVED_FIELDS: Final = (
 )
 """The names under which services look for the method and URL. Clients cannot set these fields."""
 
-_is_body_field = re.compile(
+_is_omitted_field = re.compile(
     rb"(?i)(?:connection|content-(?:encoding|length|type)|expect|if-[a-z-]+|range|te|trailer"
     rb"|transfer-encoding)"
 ).fullmatch
 """Matches fields that a subrequest omits: those about a body, a cached copy or the connection."""
 
-_is_identity = re.compile(rb"(?:remote|x-(?:auth-request|authentik|pomerium|vouch))-.+").fullmatch
+_is_identity_field = re.compile(
+    rb"(?:remote|x-(?:auth-request|authentik|pomerium|vouch))-.+"
+).fullmatch
 """Matches the fields by which Authelia, oauth2-proxy and others tell applications who a user is.
 
 This includes fields that they leave out, for example for a user without groups.
 """
 
-_is_clients_own = re.compile(
+_is_ordinary_field = re.compile(
     rb"accept(?:-.+)?|authorization|cache-control|connection|content-.+|cookie|date|expect|host"
     rb"|if-.+|keep-alive|origin|pragma|priority|range|referer|sec-.+|te|trace(?:parent|state)"
     rb"|trailer|transfer-encoding|upgrade(?:-.+)?|user-agent|via"
@@ -87,19 +89,19 @@ They neither name the client nor prove its identity.
 WITHHELD_MAX: Final = 256
 """The most field names from the service that are remembered; with more, the set starts over."""
 
-BEGINNING_BYTES: Final = 64
+BODY_START_BYTES: Final = 64
 """How much of a response's body is examined: enough to recognise an HTML page."""
 
-_is_page = re.compile(rb"(?:[0-9A-Fa-f]+[^\r\n]*\r\n)?(?:\xef\xbb\xbf)?\s*<").match
+_is_html = re.compile(rb"(?:[0-9A-Fa-f]+[^\r\n]*\r\n)?(?:\xef\xbb\xbf)?\s*<").match
 """Matches the start of HTML, perhaps after a chunk header and a byte order mark."""
 
-_is_cookie = re.compile(rb"(?i)set-cookie:").match
+_is_set_cookie = re.compile(rb"(?i)set-cookie:").match
 
 
 class ServiceLogin:
     """The login of a route with `auth`. `pool` has the backends of the login service."""
 
-    judges_paths = True
+    checks_paths = True
 
     def __init__(self, settings: AuthSettings, pool: Pool, edits: HeaderEdits | None) -> None:
         """`edits` are the listener's header rules, which also apply to requests to the service."""
@@ -110,7 +112,7 @@ class ServiceLogin:
         self._settings = settings
         self._pool = pool
         self._edits = edits
-        self._withheld: set[bytes] = set()
+        self._service_fields: set[bytes] = set()
         """The names of the fields that the service has sent, in the form of `hyphenated`."""
 
     def withholds(self, name: bytes) -> bool:
@@ -120,13 +122,13 @@ class ServiceLogin:
         the option `auth.fields` lists them or not.
         """
         normalised = hyphenated(name)
-        return normalised in self._withheld or _is_identity(normalised) is not None
+        return normalised in self._service_fields or _is_identity_field(normalised) is not None
 
-    def proof_of(self, user: str) -> Proof:
+    def proof_of(self, user: str) -> LoginProof:
         """Return the proof that this service has admitted the client; see `RouteLogin`."""
         return ("service", *self.key)
 
-    def accept(self, proof: Proof, request: RequestHead) -> bool:
+    def recheck(self, proof: LoginProof, request: RequestHead) -> bool:
         """Return whether `proof` is from this service; another one would have to be asked."""
         return proof == ("service", *self.key)
 
@@ -138,10 +140,12 @@ class ServiceLogin:
         """
         if not isinstance(previous, ServiceLogin) or previous.key != self.key:
             return False
-        self._withheld |= previous._withheld  # The client must not send these fields either.
+        self._service_fields |= (
+            previous._service_fields
+        )  # The client must not send these fields either.
         return previous._settings.fields == self._settings.fields
 
-    def recall(self, request: RequestHead) -> None:
+    def cached_decision(self, request: RequestHead) -> None:
         """Return None: decisions are not cached, because the service decides on each request."""
 
     async def decide(self, login_request: LoginRequest) -> LoginDecision | None:
@@ -151,20 +155,24 @@ class ServiceLogin:
         """
         path, question_mark, query = login_request.request.target.partition(b"?")
         login_decision: LoginDecision | None = None
-        for path_variant in readings(path):
-            login_decision = await self._decide(login_request, path_variant + question_mark + query)
+        for path_variant in path_interpretations(path):
+            login_decision = await self._decide_on_target(
+                login_request, path_variant + question_mark + query
+            )
             if login_decision is None or login_decision.status:
                 break
         return login_decision
 
-    async def _decide(self, login_request: LoginRequest, target: bytes) -> LoginDecision | None:
+    async def _decide_on_target(
+        self, login_request: LoginRequest, target: bytes
+    ) -> LoginDecision | None:
         """Ask the service about one `target`; the result is like that of `decide`."""
         pool = self._pool
         settings = self._settings
         backend_choice = pool.chooser.route(
             login_request.request, login_request.client, login_request.table_now()
         )
-        head = login_request.traced(self.head(login_request, target))
+        head = login_request.add_traceparent(self.subrequest_head(login_request, target))
         subrequest = AuthRequest(
             login_request, pool, backend_choice, passes_401=settings.sign_in is None
         )
@@ -173,11 +181,11 @@ class ServiceLogin:
         # Time in which this process itself is stalled does not count towards the timeout.
         with own_time.move_on_after(settings.timeout_s) as timeout:
             try:
-                await _ask(subrequest, login_request, backend_choice, head)
+                await _send_subrequest(subrequest, login_request, backend_choice, head)
             except UpstreamError as error:
                 reason = str(error)
         if timeout.cancelled_caught and subrequest.backend is not None:
-            subrequest.backend.record(HealthSignal.FAILED)
+            subrequest.backend.record_health_signal(HealthSignal.FAILED)
         if subrequest.is_forwarded:
             return None
 
@@ -191,21 +199,23 @@ class ServiceLogin:
 
         # The client gets the service's cookies, which may renew its login.
         set_cookie_lines = [
-            line + b"\r\n" for line in response.forward.split(b"\r\n") if _is_cookie(line)
+            line + b"\r\n"
+            for line in response.lines_to_forward.split(b"\r\n")
+            if _is_set_cookie(line)
         ]
-        response_lines = subrequest.cookie_lines() + b"".join(set_cookie_lines)
+        response_lines = subrequest.sticky_cookie_lines() + b"".join(set_cookie_lines)
         # With `auth.sign_in`, a 401 is not forwarded, but becomes a redirect to the login page.
         # Other refusals get here only if the client has disconnected.
         if response.status >= 300:
             return LoginDecision(
-                status=302, location=self._sign_in(login_request), response_lines=response_lines
+                status=302, location=self._sign_in_url(login_request), response_lines=response_lines
             )
 
         # The request is admitted. The backend gets the fields that `auth.fields` lists.
         self._remember_fields(response)
         copied_fields = [
             (name, response.field(source_name.lower().encode()))
-            for name, source_name in settings.granted
+            for name, source_name in settings.copied_headers
         ]
         return LoginDecision(
             request_lines=b"".join(
@@ -217,10 +227,10 @@ class ServiceLogin:
 
     def _remember_fields(self, response: ResponseHead) -> None:
         """Remember the names of the fields in `response`, so that clients cannot send them."""
-        lines = response.forward.split(b"\r\n")[:-1]
+        lines = response.lines_to_forward.split(b"\r\n")[:-1]
         names = {hyphenated(line.partition(b":")[0]) for line in lines}
-        empty_if_over(self._withheld, WITHHELD_MAX)
-        self._withheld |= {name for name in names if _is_clients_own(name) is None}
+        empty_if_over(self._service_fields, WITHHELD_MAX)
+        self._service_fields |= {name for name in names if _is_ordinary_field(name) is None}
 
     def _is_login_page(self, subrequest: "AuthRequest") -> bool:
         """Return whether a response looks like a login page.
@@ -232,28 +242,28 @@ class ServiceLogin:
         # A compressed body cannot be examined, so it is treated as a page.
         is_encoded = subrequest.response.field(b"content-encoding") is not None
         return not self._settings.path and (
-            is_encoded or _is_page(subrequest.body_start) is not None
+            is_encoded or _is_html(subrequest.body_start) is not None
         )
 
-    def head(self, login: LoginRequest, target: bytes) -> bytes:
+    def subrequest_head(self, login_request: LoginRequest, target: bytes) -> bytes:
         """Return the head of the request to the service, for a client that requests `target`."""
-        request = login.request
+        request = login_request.request
         settings = self._settings
 
         def is_dropped(name: bytes) -> bool:
             normalised = hyphenated(name)
-            is_reserved = normalised in _RESERVED_FIELDS or _is_identity(normalised)
+            is_reserved = normalised in _RESERVED_FIELDS or _is_identity_field(normalised)
             return bool(
-                is_reserved or _is_body_field(name) or (settings.host and normalised == b"host")
+                is_reserved or _is_omitted_field(name) or (settings.host and normalised == b"host")
             )
 
-        fields = filter_fields(request.forward, is_dropped)
-        fields += with_plain_scheme(login.lines, secure=login.secure)
-        fields = with_client_address(without_fields(fields, _RESERVED_FIELDS), login.client)
+        fields = filter_fields(request.lines_to_forward, is_dropped)
+        fields += with_safe_scheme(login_request.forwarding_lines, secure=login_request.secure)
+        fields = with_client_address(without_fields(fields, _RESERVED_FIELDS), login_request.client)
         if self._edits is not None:
-            fields = self._edits.edit(fields, login.variables)
+            fields = self._edits.edit_request(fields, login_request.variables)
 
-        site = _site(login)
+        site = _requested_origin(login_request)
         path = (settings.path or "/").encode()
         if b"{" in path:  # The path has placeholders, such as `{url}`.
             path = login_url(path, ReturnAddress(site, target, request.method))
@@ -271,21 +281,23 @@ class ServiceLogin:
             )
         )
 
-    def _sign_in(self, login_request: LoginRequest) -> bytes:
+    def _sign_in_url(self, login_request: LoginRequest) -> bytes:
         """Return the URL to which a client without a login is redirected."""
         return_address = ReturnAddress(
-            _site(login_request), login_request.request.target, login_request.request.method
+            _requested_origin(login_request),
+            login_request.request.target,
+            login_request.request.method,
         )
         return login_url((self._settings.sign_in or "").encode(), return_address)
 
 
-def _site(login_request: LoginRequest) -> bytes:
+def _requested_origin(login_request: LoginRequest) -> bytes:
     """Return the scheme and host that the client has requested, perhaps at a proxy in front."""
     scheme = b"https" if login_request.secure else b"http"
     return b"%b://%b" % (scheme, login_request.host)
 
 
-async def _ask(
+async def _send_subrequest(
     subrequest: "AuthRequest",
     login_request: LoginRequest,
     backend_choice: Decision[Backend],
@@ -310,9 +322,9 @@ async def _ask(
             now = trio.current_time()
             # If each host has its own TLS server name, take a connection with the pool's name.
             upstream = (
-                take_named(backend, "", now, is_repeatable=True)
-                if connector.names_hosts
-                else take_idle(backend, now, is_repeatable=True, has_waited=True)
+                take_by_server_name(backend, "", now, is_retryable=True)
+                if connector.uses_request_host_as_sni
+                else take_idle(backend, now, is_retryable=True, has_waited=True)
             )
         if upstream is None:
             upstream = await _connect(
@@ -320,13 +332,13 @@ async def _ask(
             )
 
         try:
-            subrequest.ask(upstream, head)
+            subrequest.send(upstream, head)
             await subrequest.done.wait()
         finally:
             subrequest.give_up()
         if subrequest.error is None:
             return
-        if not subrequest.may_ask_again or attempt == TRIES_MAX:
+        if not subrequest.may_retry or attempt == TRIES_MAX:
             raise subrequest.error
 
 
@@ -335,7 +347,7 @@ async def _connect(
 ) -> Upstream:
     """Connect to the service, or raise `UpstreamError`; `fresh` rules out idle connections."""
     dispatch: Dispatch[Pool, Backend] = Dispatch(LOGIN_CHECK)
-    dispatch.follow(pool, backend_choice)
+    dispatch.start_in_pool(pool, backend_choice)
     address_pair = pool.connector.address_pair_of(login_request.fd, login_request.address_pair)
     upstream = await pool.connector.obtain(dispatch, fresh=fresh, address_pair=address_pair)
     if upstream is None:
@@ -351,35 +363,35 @@ class AuthRequest(ResponseReceiver):
 
     Attributes:
         pool: the service's pool.
-        passes_401: whether a 401 goes to the client; otherwise this node redirects the client.
+        forwards_401: whether a 401 goes to the client; otherwise this node redirects the client.
         backend: the backend of the pool that was asked last; None if none was reached.
         done: set when the response is complete, has begun to be forwarded, or has failed.
         error: why there is no response.
-        may_ask_again: whether a retry is safe, as the service has not processed the request.
+        may_retry: whether a retry is safe, as the service has not processed the request.
         is_forwarded: whether the response goes to the client.
         response: the response if it is meant for this node, and otherwise None.
         body_start: the first bytes of that response's body.
     """
 
     __slots__ = (
-        "_asked_at",
-        "_decision",
-        "_login",
+        "_backend_choice",
+        "_login_request",
+        "_sent_at",
         "_upstream",
         "backend",
         "body_start",
         "done",
         "error",
+        "forwards_401",
         "is_forwarded",
-        "may_ask_again",
-        "passes_401",
+        "may_retry",
         "pool",
         "response",
     )
 
     def __init__(
         self,
-        login: LoginRequest,
+        login_request: LoginRequest,
         pool: Pool,
         backend_choice: Decision[Backend],
         *,
@@ -387,30 +399,34 @@ class AuthRequest(ResponseReceiver):
     ) -> None:
         """Prepare a subrequest; `backend_choice` is the load balancer's choice within `pool`."""
         self.closed = False
-        self.learns = pool.connector.learner.is_active  # Whether `learn` has to see the response.
+        self.learns_sessions = (
+            pool.connector.learner.is_active
+        )  # Whether `learn_from_head` has to see the response.
         self.method = b"GET"
-        self.wants_plain_body = login.request.minor != 1  # Only HTTP/1.1 clients take chunks.
+        self.wants_plain_body = (
+            login_request.request.minor != 1
+        )  # Only HTTP/1.1 clients take chunks.
         self.pool = pool
-        self.passes_401 = passes_401
+        self.forwards_401 = passes_401
         self.backend: Backend | None = None
         self.error: UpstreamError | None = None
-        self.is_forwarded = self.may_ask_again = False
+        self.is_forwarded = self.may_retry = False
         self.done = trio.Event()
         self.response: ResponseHead | None = None
         self.body_start = b""
-        self._login = login
-        self._decision = backend_choice
+        self._login_request = login_request
+        self._backend_choice = backend_choice
         self._upstream: Upstream | None = None
-        self._asked_at = 0.0
+        self._sent_at = 0.0
 
-    def ask(self, upstream: Upstream, head: bytes) -> None:
+    def send(self, upstream: Upstream, head: bytes) -> None:
         """Send the request on `upstream`, which is released afterwards."""
         self.done = trio.Event()
         self.error = None
-        self.may_ask_again = False
+        self.may_retry = False
         self._upstream = upstream
         self.backend = upstream.backend
-        self._asked_at = trio.current_time()
+        self._sent_at = trio.current_time()
         # `send_request` also returns False if bytes are merely queued, which is no failure.
         if not upstream.send_request(self, head) and not upstream.backlog:
             error = UpstreamError(502, "the backend has closed the connection")
@@ -424,11 +440,14 @@ class AuthRequest(ResponseReceiver):
             self.response = None
             release(upstream, UNUSED, reusable=False)
 
-    def cookie_lines(self) -> bytes:
+    def sticky_cookie_lines(self) -> bytes:
         """Return the `Set-Cookie` line that keeps the client at its login backend, if needed."""
-        login_request = self._login
+        login_request = self._login_request
         return self.pool.chooser.cookies.lines(
-            self._decision, login_request.request, secure=login_request.secure, beside_others=True
+            self._backend_choice,
+            login_request.request,
+            secure=login_request.secure,
+            with_other_pools=True,
         )
 
     # The service's response
@@ -439,18 +458,18 @@ class AuthRequest(ResponseReceiver):
         Return False to pause reading from the service.
         """
         upstream = self._upstream
-        exchange = self._login.asker
-        is_for_node = response.status < 300 or (response.status == 401 and not self.passes_401)
+        exchange = self._login_request.client_exchange
+        is_for_node = response.status < 300 or (response.status == 401 and not self.forwards_401)
         if is_for_node or exchange.closed:
-            self.response, self.body_start = response, body[:BEGINNING_BYTES]
+            self.response, self.body_start = response, body[:BODY_START_BYTES]
             return True
 
         assert upstream is not None
         self.is_forwarded = True
         self.done.set()
-        if cookie := self.cookie_lines():
-            response = response.carrying(cookie + response.forward)
-        self._login.hand_over(upstream, self.pool)
+        if cookie := self.sticky_cookie_lines():
+            response = response.with_fields(cookie + response.lines_to_forward)
+        self._login_request.hand_over(upstream, self.pool)
         client_accepts_more = exchange.on_response_head(
             response, b"" if exchange.method == b"HEAD" else body
         )
@@ -463,10 +482,10 @@ class AuthRequest(ResponseReceiver):
         A client that has used HEAD gets no body, although the subrequest has received one. Return
         False to pause reading from the service.
         """
-        exchange = self._login.asker
+        exchange = self._login_request.client_exchange
         if not self.is_forwarded:
-            if len(self.body_start) < BEGINNING_BYTES:
-                self.body_start += chunk[:BEGINNING_BYTES]
+            if len(self.body_start) < BODY_START_BYTES:
+                self.body_start += chunk[:BODY_START_BYTES]
             return True
         if exchange.method == b"HEAD":
             return True
@@ -477,15 +496,17 @@ class AuthRequest(ResponseReceiver):
     def on_response_end(self, upstream: Upstream, *, reusable: bool) -> None:
         """Release the connection, or let the client's exchange do so for a forwarded response."""
         if self.is_forwarded:
-            exchange = self._login.asker
+            exchange = self._login_request.client_exchange
             # A connection on which NTLM or Negotiate has begun must not serve other clients.
-            exchange.on_response_end(upstream, reusable=reusable and not upstream.logs_in)
+            exchange.on_response_end(
+                upstream, reusable=reusable and not upstream.has_connection_auth
+            )
             return
         assert self.response is not None
         self._upstream = None
         status = self.response.status
         now = trio.current_time()
-        outcome = BackendOutcome(status, self._asked_at, now, now)
+        outcome = BackendOutcome(status, self._sent_at, now, now)
         release(upstream, outcome, reusable=reusable)
         self.done.set()
 
@@ -494,20 +515,24 @@ class AuthRequest(ResponseReceiver):
     ) -> None:
         """Record that there is no response, or report a truncated one to the client's exchange."""
         if self.is_forwarded:
-            self._login.asker.upstream_failed(upstream, error)
+            self._login_request.client_exchange.upstream_failed(upstream, error)
             return
         self._upstream = self.response = None
         self.error = error
         # A reused connection may have been closed by the service just as the request was sent.
-        self.may_ask_again = error.is_unprocessed or (unanswered and upstream.reused)
-        release(upstream, UNUSED if self.may_ask_again else FAILED, reusable=False)
+        self.may_retry = error.is_unprocessed or (unanswered and upstream.reused)
+        release(upstream, UNUSED if self.may_retry else FAILED, reusable=False)
         self.done.set()
 
-    def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
+    def learn_from_head(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Return whether to hold the response until a session that it starts is in the table."""
-        return self.pool.connector.learner.learn(response.forward, upstream.backend, upstream)
+        return self.pool.connector.learner.learn(
+            response.lines_to_forward, upstream.backend, upstream
+        )
 
-    def learn_from(self, response: ResponseHead, scanner: BodyScanner, upstream: Upstream) -> bool:
+    def learn_from_body(
+        self, response: ResponseHead, scanner: BodyScanner, upstream: Upstream
+    ) -> bool:
         """Return False: the service's bodies are not searched for session ids."""
         return False
 
@@ -526,7 +551,7 @@ class AuthRequest(ResponseReceiver):
     def abort(self) -> None:
         """End the request after an internal error."""
         if self.is_forwarded:
-            self._login.asker.abort()
+            self._login_request.client_exchange.abort()
         elif self._upstream is not None:
             self.upstream_failed(
                 self._upstream, UpstreamError(502, "internal error while asking it")

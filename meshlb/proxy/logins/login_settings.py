@@ -10,7 +10,7 @@ from meshlb.config.schema import HeaderSettings, ListenerSettings, RouteSettings
 from meshlb.config.schema.sites import NO_SITES, Sites
 from meshlb.core.protocols.http.fields import hyphenated
 from meshlb.core.protocols.http.forwarded import (
-    names_client_address,
+    is_client_address_header,
     with_client_address,
 )
 from meshlb.core.protocols.http.placeholders import USER, RequestVariables
@@ -39,7 +39,7 @@ def users_of(
     """
     # A dictionary serves as an ordered set.
     files = {route.users_file: None for listener in listeners for route in listener.routes}
-    site_files = {file for site in sites.special.values() for file in site.users_files}
+    site_files = {file for site in sites.non_simple.values() for file in site.users_files}
     # The files of sites never change, so they are read only once.
     users = {file: before[file] for file in site_files if file in before}
     files |= dict.fromkeys(site_files - users.keys())
@@ -67,7 +67,9 @@ def login_of(
     # Subrequests to the service follow the listener's header rules, and the route's rules for the
     # fields that describe a client's certificate.
     levels = listener_headers, for_login_service(settings, identity_fields)
-    edits = edits_for_backends(*(_without(level, (), knows_user=False) for level in levels))
+    edits = edits_for_backends(
+        *(_without_login_fields(level, (), knows_user=False) for level in levels)
+    )
     return ServiceLogin(settings.auth, pools[settings.auth.pool], edits)
 
 
@@ -78,22 +80,24 @@ class EditsForService(HeaderEdits):
     look for it.
     """
 
-    __slots__ = ("_others",)
+    __slots__ = ("_other_edits",)
 
-    def __init__(self, others: HeaderEdits | None) -> None:
+    def __init__(self, other_edits: HeaderEdits | None) -> None:
         """Apply `other_edits` after setting the client's address."""
         super().__init__((), ())
-        self._others = others
+        self._other_edits = other_edits
 
-    def edit(self, lines: bytes, variables: RequestVariables) -> bytes:
+    def edit_request(self, lines: bytes, variables: RequestVariables) -> bytes:
         """Return the edited field `lines` of a request; see `HeaderEdits`."""
         lines = with_client_address(lines, variables.client)
-        return lines if self._others is None else self._others.edit(lines, variables)
+        return (
+            lines if self._other_edits is None else self._other_edits.edit_request(lines, variables)
+        )
 
-    def concerns(self, name: bytes) -> bool:
-        """Return whether `edit` may remove the field `name`; see `HeaderEdits`."""
-        return names_client_address(name) or (
-            self._others is not None and self._others.concerns(name)
+    def removes_field(self, name: bytes) -> bool:
+        """Return whether `edit_request` may remove the field `name`; see `HeaderEdits`."""
+        return is_client_address_header(name) or (
+            self._other_edits is not None and self._other_edits.removes_field(name)
         )
 
 
@@ -106,7 +110,7 @@ def edits_with_login(
     `is_service` says whether the backends are a login service themselves.
     """
     auth = settings.auth
-    login_fields = [] if auth is None else [name for name, _ in auth.granted]
+    login_fields = [] if auth is None else [name for name, _ in auth.copied_headers]
     removed_fields = [*login_fields, *(hyphenated(name.encode()).decode() for name in login_fields)]
     knows_user = settings.users_file is not None
     if knows_user and not settings.pass_password:
@@ -114,7 +118,7 @@ def edits_with_login(
 
     # The first level has the listener's rules, and the second has the route's.
     levels = [
-        _without(level, login_fields, knows_user=knows_user)
+        _without_login_fields(level, login_fields, knows_user=knows_user)
         for level in (listener_headers, settings.headers)
     ]
     if removed_fields:
@@ -124,7 +128,9 @@ def edits_with_login(
     return EditsForService(edits) if is_service else edits
 
 
-def _without(level: HeaderSettings, names: Iterable[str], *, knows_user: bool) -> HeaderSettings:
+def _without_login_fields(
+    level: HeaderSettings, names: Iterable[str], *, knows_user: bool
+) -> HeaderSettings:
     """Return the header rules of `level` without those that write one of the fields `names`.
 
     Unless `knows_user` is set, the placeholder `{user}` is removed from their values too. Doing

@@ -31,14 +31,14 @@ CHECKS_MAX: Final = 2
 WAITING_MAX: Final = 1_024
 """The most different credentials that wait for a check; further ones get a 503."""
 
-REMEMBERED_MAX: Final = 16_384
+CACHED_MAX: Final = 16_384
 """The most credentials in each of the two caches, for valid and for wrong credentials."""
 
 ANONYMOUS: Final = ""
 """The user name that stands for missing or wrong credentials."""
 
-_UNKNOWN: Final = bcrypt.hashpw(b"", bcrypt.gensalt(5))
-"""The hash that passwords are checked against if a file has no users; see `Users._unknown`."""
+_DUMMY_HASH: Final = bcrypt.hashpw(b"", bcrypt.gensalt(5))
+"""The hash that passwords are checked against if a file has no users; see `Users._dummy_hash`."""
 
 
 def users_in(file: Path, before: "Users | None") -> "Users":
@@ -58,14 +58,14 @@ class PasswordCheck(NamedTuple):
     credentials: bytes
 
 
-class _Places:
+class _CheckSlots:
     """A semaphore that lets `CHECKS_MAX` password checks run at a time.
 
     Its waiters are in an `AdaptiveQueue`, which favours the newest ones when clients are giving up.
     """
 
     def __init__(self) -> None:
-        self._free = CHECKS_MAX
+        self._free_slots = CHECKS_MAX
         self._waiting: AdaptiveQueue[trio.Event] = AdaptiveQueue()
 
     @asynccontextmanager
@@ -73,7 +73,7 @@ class _Places:
         """Hold the semaphore in the block. A cancellation counts as a client that has given up."""
         waiter = trio.Event()
         self._waiting.join(waiter, trio.current_time())
-        self._give_turn()
+        self._wake_next()
         try:
             await waiter.wait()
             yield
@@ -82,13 +82,13 @@ class _Places:
             raise
         finally:
             if self._waiting.leave(waiter) is None:  # It had left the queue, so it holds a slot.
-                self._free += 1
-            self._give_turn()
+                self._free_slots += 1
+            self._wake_next()
 
-    def _give_turn(self) -> None:
+    def _wake_next(self) -> None:
         """Wake the next waiter, if there is one and a slot is free."""
-        if self._free and self._waiting:
-            self._free -= 1
+        if self._free_slots and self._waiting:
+            self._free_slots -= 1
             waiter = self._waiting.choose(trio.current_time())
             self._waiting.leave(waiter)
             waiter.set()
@@ -100,19 +100,19 @@ class Users:
     def __init__(self, hashes: Mapping[str, bytes]) -> None:
         """Take the password `hashes` by user name; see `read_users`."""
         self.hashes = hashes
-        self._unknown = next(iter(hashes.values()), _UNKNOWN)
+        self._dummy_hash = next(iter(hashes.values()), _DUMMY_HASH)
         """The hash checked for unknown names, so that timing does not reveal which names exist."""
-        self._key = secrets.token_bytes(32)
-        self._known: dict[bytes, str] = {}
+        self._digest_key = secrets.token_bytes(32)
+        self._valid: dict[bytes, str] = {}
         """The user's name for valid credentials, by their `_digest`."""
         self._wrong: dict[bytes, str] = {}
         """`ANONYMOUS` for wrong credentials, kept apart so that they cannot evict valid ones."""
-        self._checks: dict[bytes, trio.Event] = {}
+        self._running_checks: dict[bytes, trio.Event] = {}
         """The checks in progress, by digest. Each event is set when its check ends."""
-        self._places = _Places()
+        self._check_slots = _CheckSlots()
         self._threads = trio.CapacityLimiter(CHECKS_MAX)
 
-    def recall(self, credentials: bytes | None) -> str | None:
+    def cached_user(self, credentials: bytes | None) -> str | None:
         """Return the cached user with `credentials`, or None if `check` has to verify them.
 
         The user is `ANONYMOUS` if they are missing, or known to be wrong.
@@ -123,7 +123,7 @@ class Users:
         if not credentials:
             return ANONYMOUS
         digest = self._digest(credentials)
-        return self._known.get(digest) or self._wrong.get(digest)
+        return self._valid.get(digest) or self._wrong.get(digest)
 
     async def check(self, credentials: bytes, scheduler: Scheduler) -> str:
         """Verify `credentials`, and return their user, or `ANONYMOUS` if they are wrong.
@@ -134,32 +134,32 @@ class Users:
             UpstreamError: 503, because too many others are waiting, or no thread can start.
         """
         digest = self._digest(credentials)
-        while (user := self._known.get(digest, self._wrong.get(digest))) is None:
-            running_check = self._checks.get(digest)
+        while (user := self._valid.get(digest, self._wrong.get(digest))) is None:
+            running_check = self._running_checks.get(digest)
             if running_check is not None:
                 # Look again afterwards: that check may be cancelled, and leave no result.
                 await running_check.wait()
                 continue
-            if len(self._checks) >= WAITING_MAX:
+            if len(self._running_checks) >= WAITING_MAX:
                 raise UpstreamError(503, "too many passwords are waiting to be checked")
-            self._checks[digest] = trio.Event()
+            self._running_checks[digest] = trio.Event()
             try:
-                async with self._places.hold():
+                async with self._check_slots.hold():
                     name = await self._user_of(credentials, scheduler)
-                keep_newest(self._known if name else self._wrong, digest, name, REMEMBERED_MAX)
+                keep_newest(self._valid if name else self._wrong, digest, name, CACHED_MAX)
             finally:
-                self._checks.pop(digest).set()
+                self._running_checks.pop(digest).set()
         return user
 
     def proof_of(self, name: str) -> tuple[str, bytes] | tuple[()]:
         """Return (name, password hash) as proof of a login, or () if there is no such user.
 
-        The proof is valid until the password changes; see `accept`.
+        The proof is valid until the password changes; see `recheck`.
         """
         hashed = self.hashes.get(name)
         return () if hashed is None else (name, hashed)
 
-    def accept(
+    def recheck(
         self, proof: Sequence[str | bytes | None], credentials: bytes | None
     ) -> bool | PasswordCheck:
         """Return whether a client that was admitted earlier is still one of these users.
@@ -174,13 +174,13 @@ class Users:
                 return False  # The user has been removed.
             if hashed == proof[1]:
                 return True
-        user = self.recall(credentials)
+        user = self.cached_user(credentials)
         if user is None:
             return PasswordCheck(self, credentials or b"")
         return user != ANONYMOUS
 
     def _digest(self, credentials: bytes) -> bytes:
-        return hashlib.blake2b(credentials, key=self._key, digest_size=16).digest()
+        return hashlib.blake2b(credentials, key=self._digest_key, digest_size=16).digest()
 
     async def _user_of(self, credentials: bytes, scheduler: Scheduler) -> str:
         """Return the user with this name and password, or `ANONYMOUS`."""
@@ -191,7 +191,7 @@ class Users:
             name, _, password = base64.b64decode(token.strip(), validate=True).partition(b":")
             user = name.decode()
             hashed = self.hashes.get(user)
-            is_right = await self._matches(hashed or self._unknown, password, scheduler)
+            is_right = await self._matches(hashed or self._dummy_hash, password, scheduler)
         except (binascii.Error, ValueError):
             return ANONYMOUS
         return user if is_right and hashed is not None else ANONYMOUS

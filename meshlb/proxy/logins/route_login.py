@@ -18,7 +18,7 @@ from meshlb.records import dataclass
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 from meshlb.upstream.pool import Pool
 
-Proof = tuple[str | bytes | None, ...]
+LoginProof = tuple[str | bytes | None, ...]
 """Evidence that a client has logged in, such as `("alice", password_hash)`.
 
 It allows a later recheck of the client, also in another process.
@@ -55,31 +55,34 @@ class LoginRequest:
     Attributes:
         client: the client's own address.
         host: the host that the client has requested, perhaps at a proxy in front.
-        lines: `X-Forwarded-For` and the other header lines that describe the client, with CRLFs.
+        forwarding_lines: `X-Forwarded-For` and the other header lines that describe the client,
+            with CRLFs.
         secure: whether the client uses TLS.
         variables: the values of the placeholders in header rules.
         fd: the descriptor of the client's socket.
         address_pair: the source and destination in the client's PROXY header, if any.
         table_now: reads the stick table's clock; a function, since time passes during the login.
         scheduler: runs expensive work, such as password hashing, in steps on the event loop.
-        asker: forwards to the client the response of a login service that refuses the request.
-        hand_over: gives `asker` the login service's connection and pool, to forward its response.
-        traced: adds the request's `traceparent` to a head, if the route is traced.
+        client_exchange: forwards to the client the response of a login service that refuses the
+            request.
+        hand_over: gives `client_exchange` the login service's connection and pool, to forward its
+            response.
+        add_traceparent: adds the request's `traceparent` to a head, if the route is traced.
     """
 
     request: RequestHead
     client: bytes
     host: bytes
-    lines: bytes
+    forwarding_lines: bytes
     secure: bool
     variables: RequestVariables
     fd: int
     address_pair: AddressPair | None
     table_now: Callable[[], float]
     scheduler: Scheduler
-    asker: ResponseReceiver
+    client_exchange: ResponseReceiver
     hand_over: Callable[[Upstream, Pool], None]
-    traced: Callable[[bytes], bytes]
+    add_traceparent: Callable[[bytes], bytes]
 
 
 class RouteLogin(Protocol):
@@ -90,7 +93,7 @@ class RouteLogin(Protocol):
         """A value that is equal for logins which admit the same requests."""
 
     @property
-    def judges_paths(self) -> bool:
+    def checks_paths(self) -> bool:
         """Whether the login may admit a client at one path and refuse it at another."""
 
     def withholds(self, name: bytes) -> bool:
@@ -105,16 +108,16 @@ class RouteLogin(Protocol):
         Return True if that decision still holds, or False if this login has to decide again.
         """
 
-    def recall(self, request: RequestHead) -> LoginDecision | None:
+    def cached_decision(self, request: RequestHead) -> LoginDecision | None:
         """Return the decision if it needs no waiting, or None if `decide` has to find out."""
 
     async def decide(self, login_request: LoginRequest) -> LoginDecision | None:
         """Decide on a request. Return None if the client has already been sent a response."""
 
-    def proof_of(self, user: str) -> Proof:
-        """Return the proof that a client was admitted as `user`, for `accept`."""
+    def proof_of(self, user: str) -> LoginProof:
+        """Return the proof that a client was admitted as `user`, for `recheck`."""
 
-    def accept(self, proof: Proof, request: RequestHead) -> bool | PasswordCheck:
+    def recheck(self, proof: LoginProof, request: RequestHead) -> bool | PasswordCheck:
         """Return whether a client that was admitted with `proof` may stay, as after a reload.
 
         If that is not known yet, return the `PasswordCheck` that will decide it. The proof may come
@@ -125,7 +128,7 @@ class RouteLogin(Protocol):
 class PasswordLogin:
     """Requires the name and the password of a user."""
 
-    judges_paths = False
+    checks_paths = False
 
     def __init__(self, users: Users, *, file: Path, realm: str) -> None:
         """Admit `users`. Browsers send the same password to all pages with the same `realm`."""
@@ -141,19 +144,19 @@ class PasswordLogin:
         """Return False, because a password can be checked again, and may have changed."""
         return False
 
-    def recall(self, request: RequestHead) -> LoginDecision | None:
+    def cached_decision(self, request: RequestHead) -> LoginDecision | None:
         """Return the decision, or None if the password has yet to be checked."""
         credentials = request.field(b"authorization")
-        user = self._users.recall(credentials)
-        return None if user is None else self._rule(user, has_tried=bool(credentials))
+        user = self._users.cached_user(credentials)
+        return None if user is None else self._decision_for(user, has_credentials=bool(credentials))
 
-    def proof_of(self, user: str) -> Proof:
+    def proof_of(self, user: str) -> LoginProof:
         """Return the proof of a login as `user`; see `RouteLogin`."""
         return self._users.proof_of(user)
 
-    def accept(self, proof: Proof, request: RequestHead) -> bool | PasswordCheck:
+    def recheck(self, proof: LoginProof, request: RequestHead) -> bool | PasswordCheck:
         """Return whether the password of `request` is still valid; see `RouteLogin`."""
-        return self._users.accept(proof, request.field(b"authorization"))
+        return self._users.recheck(proof, request.field(b"authorization"))
 
     async def decide(self, login_request: LoginRequest) -> LoginDecision:
         """Check the password, and decide; see `RouteLogin`."""
@@ -162,9 +165,9 @@ class PasswordLogin:
             user = await self._users.check(credentials, login_request.scheduler)
         except UpstreamError as error:
             return LoginDecision(status=error.status, error=error)
-        return self._rule(user, has_tried=True)
+        return self._decision_for(user, has_credentials=True)
 
-    def _rule(self, user: str, *, has_tried: bool) -> LoginDecision:
+    def _decision_for(self, user: str, *, has_credentials: bool) -> LoginDecision:
         """Admit `user`, or respond with a 401 challenge if that is `ANONYMOUS`.
 
         The refusal is logged as an error only if the client has sent credentials.
@@ -173,5 +176,5 @@ class PasswordLogin:
             return LoginDecision(user=user)
         error = DownstreamError(401, "wrong user name or password for a route")
         return LoginDecision(
-            status=401, error=error if has_tried else None, response_lines=self._challenge
+            status=401, error=error if has_credentials else None, response_lines=self._challenge
         )

@@ -26,7 +26,7 @@ PROTOCOLS: Final = ("HTTP/1.0", "HTTP/1.1", "HTTP/2")
 CLIENT_CLOSED_REQUEST: Final = 499
 """The status in the access log if the client disconnected before its response, as in nginx."""
 
-SECONDS_KEPT: Final = 8
+TIMESTAMP_CACHE_SIZE: Final = 8
 """How many formatted timestamps (whole seconds) are cached; most responses end quickly."""
 
 _unsafe = re.compile(rb"[^ !#-\[\]-~]")
@@ -43,7 +43,7 @@ class PinResult(enum.StrEnum):
     """The pin stays, but this node could not use its backend."""
 
 
-_BY_COUNT: Final = (b"", b'"kept"', b'"new"', b'"new"')
+_PIN_VALUES: Final = (b"", b'"kept"', b'"new"', b'"new"')
 """The JSON value of `pin` for a request on the C fast path, indexed by its `Count`.
 
 The four cases are: no session, a known pin, a new pin, and a pin that the request has claimed.
@@ -165,8 +165,8 @@ def as_combined(line: AccessLine) -> bytes:
         request = b"%b %b %b" % (line.method, line.target, protocol.encode())
     return b'%b - %b [%b] "%b" %d %d "%b" "%b"\n' % (
         line.client.encode(),
-        combined_word(line.user.encode()) or b"-",
-        combined_second(int(line.at)),
+        escaped_unquoted(line.user.encode()) or b"-",
+        combined_time(int(line.at)),
         escaped(request),
         line.status,
         line.sent_bytes,
@@ -175,13 +175,13 @@ def as_combined(line: AccessLine) -> bytes:
     )
 
 
-def combined_word(text: bytes) -> bytes:
+def escaped_unquoted(text: bytes) -> bytes:
     """Return `text` escaped for an unquoted column of the combined format, spaces included."""
     return escaped(text).replace(b" ", rb"\x20")
 
 
-@lru_cache(SECONDS_KEPT)
-def combined_second(at_s: int) -> bytes:
+@lru_cache(TIMESTAMP_CACHE_SIZE)
+def combined_time(at_s: int) -> bytes:
     """Format a time, in seconds since 1970, for the combined log format."""
     at = datetime.fromtimestamp(at_s, UTC)
     return f"{at.day:02}/{MONTHS[at.month - 1]}/{at:%Y:%H:%M:%S} +0000".encode()
@@ -193,7 +193,7 @@ MONTHS: Final = (
 )
 """The names of the months, in English whatever the locale, because log parsers expect that."""
 
-FORMS: Final[Mapping[str, Callable[[AccessLine], bytes]]] = {
+FORMATTERS: Final[Mapping[str, Callable[[AccessLine], bytes]]] = {
     "json": as_json,
     "combined": as_combined,
 }
@@ -209,12 +209,12 @@ def _json_text(text: str | bytes | None) -> bytes:
     return json.dumps(text.decode() if isinstance(text, bytes) else text).encode()
 
 
-def _user_member(user: bytes) -> bytes:
+def _json_user(user: bytes) -> bytes:
     """Return the JSON key "user" with its value; empty if there is none, as for a preflight."""
     return user and b', "user": ' + _json_text(user)
 
 
-@lru_cache(SECONDS_KEPT)
+@lru_cache(TIMESTAMP_CACHE_SIZE)
 def _iso_second(at_s: int) -> bytes:
     return f"{datetime.fromtimestamp(at_s, UTC):%Y-%m-%dT%H:%M:%S}".encode()
 
@@ -243,10 +243,10 @@ def json_template(listener: str, route: str, pool: str | None, *, has_user: bool
         *(b', "key": ', text(Fact.SESSION_KEY, b"null")),
         *(b', "host": ', text(Fact.HOST), b', "pool": ', _json_text(pool)),
         *(b', "request_id": ', text(Fact.REQUEST_ID)),
-        *(b', "pin": ', Piece(Fact.PIN, _BY_COUNT, default=b"null")),
+        *(b', "pin": ', Piece(Fact.PIN, _PIN_VALUES, default=b"null")),
         *(b', "pin_ms": ', Piece(Fact.PIN_MS), b', "queue_ms": ', Piece(Fact.QUEUE_MS)),
         *(b', "connect_ms": ', Piece(Fact.CONNECT_MS)),
-        *((Piece(Fact.USER, escape=_user_member),) if has_user else ()),
+        *((Piece(Fact.USER, escape=_json_user),) if has_user else ()),
         b"}\n",
     )
 
@@ -261,8 +261,8 @@ def combined_template(listener: str, route: str, pool: str | None, *, has_user: 
         return Piece(Fact.FIELD, name, Escape.COMBINED, default=b"-")
 
     return template(
-        *(Piece(Fact.ADDRESS), b" - ", Piece(Fact.USER, escape=combined_word, default=b"-")),
-        *(b" [", Piece(Fact.SECOND, combined_second), b'] "', Piece(Fact.METHOD), b" "),
+        *(Piece(Fact.ADDRESS), b" - ", Piece(Fact.USER, escape=escaped_unquoted, default=b"-")),
+        *(b" [", Piece(Fact.SECOND, combined_time), b'] "', Piece(Fact.METHOD), b" "),
         *(Piece(Fact.TARGET, escape=Escape.COMBINED), b" "),
         *(Piece(Fact.PROTOCOL, (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0")), b'" '),
         *(Piece(Fact.STATUS), b" ", Piece(Fact.SENT_BYTES)),

@@ -66,13 +66,13 @@ CATCH_UP_S_MAX: Final = 0.02
 STREAMS: Final = {STDOUT: 1, STDERR: 2}
 """The descriptors of the standard streams."""
 
-MODE: Final = 0o640
+FILE_MODE: Final = 0o640
 """The mode of a new log file: not world-readable, since it has clients' URLs and addresses."""
 
 NOTE: Final = "note"
 """The name of the `AccessLog` method by which the C code queues a line."""
 
-FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 """The errors of a disk that has no space for a new file at the moment."""
 
 log = structlog.get_logger()
@@ -106,7 +106,7 @@ class AccessLog:
         """Whether the last write to the file was partial, so that it may end within a line."""
 
     @property
-    def waiting(self) -> int:
+    def pending_count(self) -> int:
         """The number of lines that have not been written yet."""
         return len(self._unformatted) + len(self._lines) + len(self._unwritten)
 
@@ -123,7 +123,7 @@ class AccessLog:
         """Queue `line`, but format it later, together with others."""
         self._unformatted.add(lambda: self.note(formatter(line)))
 
-    def take(self) -> list[bytes]:
+    def take_batch(self) -> list[bytes]:
         """Return the next batch, which the caller must `write`."""
         self._unformatted.run()
         lines = self._lines
@@ -167,7 +167,7 @@ class AccessLog:
             if stat.S_ISREG(os.fstat(descriptor).st_mode):
                 self._append(descriptor)
             else:
-                _write_to_reader(descriptor, self._unwritten)
+                _write_to_stream(descriptor, self._unwritten)
         finally:
             os.close(descriptor)
 
@@ -192,7 +192,7 @@ class AccessLogs:
         self._before_batch = before_batch
         self._logs: dict[LogDestination, AccessLog] = {}
 
-    def at(self, destination: LogDestination | None) -> AccessLog | None:
+    def log_for(self, destination: LogDestination | None) -> AccessLog | None:
         """Return the log that writes to `destination`, or None without one."""
         if destination is None:
             return None
@@ -204,24 +204,24 @@ class AccessLogs:
             # Each round waits for its batches, so that no two threads write the same log.
             async with trio.open_nursery() as nursery:
                 for access_log in self._logs.values():
-                    if access_log.waiting:
+                    if access_log.pending_count:
                         nursery.start_soon(run_once, "access logs", _write_batch, access_log)
                 await alarms.until(self._has_lines, WRITE_EVERY_S)
 
     def _has_lines(self) -> bool:
         self._before_batch()
-        return any(access_log.waiting for access_log in self._logs.values())
+        return any(access_log.pending_count for access_log in self._logs.values())
 
     def close(self) -> None:
         """Write the lines that are still queued."""
         self._before_batch()
         for access_log in self._logs.values():
-            if access_log.waiting:
-                access_log.write(access_log.take())
+            if access_log.pending_count:
+                access_log.write(access_log.take_batch())
 
 
 async def _write_batch(access_log: AccessLog) -> None:
-    lines = access_log.take()
+    lines = access_log.take_batch()
     # Once they are taken, the lines are written even if the process is stopping.
     with trio.CancelScope(shield=True):
         try:
@@ -232,7 +232,7 @@ async def _write_batch(access_log: AccessLog) -> None:
             access_log.write(lines, pause=lambda _: None)
 
 
-def try_out(
+def check_log_files(
     listeners: Iterable[ListenerSettings],
     redis: PubsubSettings | None = None,
     *,
@@ -258,7 +258,7 @@ def try_out(
             else:
                 tempfile.TemporaryFile(dir=os.path.dirname(os.path.realpath(path))).close()
         except OSError as error:
-            if error.errno in FULL or (error.errno == errno.ENXIO and path.is_fifo()):
+            if error.errno in DISK_FULL_ERRNOS or (error.errno == errno.ENXIO and path.is_fifo()):
                 continue  # Lines are dropped until the disk has space, or the pipe has a reader.
             reason = f"{owner}: access_log {path}: {describe(error)}"
             if error.errno == errno.ENXIO and path.is_socket():
@@ -273,7 +273,7 @@ def _open(path: Path) -> int:
     if (stream := _stream_at(path)) is not None:
         return os.dup(stream)
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK | os.O_CLOEXEC
-    return os.open(path, flags, MODE)
+    return os.open(path, flags, FILE_MODE)
 
 
 def _stream_at(path: Path) -> int | None:
@@ -288,7 +288,7 @@ def _stream_at(path: Path) -> int | None:
     return None
 
 
-def _write_to_reader(descriptor: int, lines: deque[bytes]) -> None:
+def _write_to_stream(descriptor: int, lines: deque[bytes]) -> None:
     """Write `lines` to a pipe, socket or terminal for at most `BATCH_S_MAX`; remove those written.
 
     Other processes share the flags of a standard stream, so it is not made non-blocking.

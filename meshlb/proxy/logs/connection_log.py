@@ -17,9 +17,9 @@ from meshlb.outcomes import Blame, Reason
 from meshlb.proxy.logs.access_line import (
     CLIENT_CLOSED_REQUEST,
     AccessLine,
-    combined_second,
-    combined_word,
+    combined_time,
     escaped,
+    escaped_unquoted,
     iso_time,
 )
 from meshlb.proxy.logs.access_log import AccessLog
@@ -56,7 +56,7 @@ _STATUSES: Final = {
 }
 """The `status` of a failed connection: the one that a request would have got, or else 503."""
 
-_IN_COLUMNS: Final = frozenset({"at", "client", "protocol", "status", "bytes", "user"})
+_COLUMN_KEYS: Final = frozenset({"at", "client", "protocol", "status", "bytes", "user"})
 """The keys that have a column of their own in the combined format."""
 
 
@@ -67,11 +67,19 @@ class ConnectionLog:
         is_on: whether there is a log; if not, callers can save the work of making a line.
     """
 
-    __slots__ = ("_format", "_listener", "_log", "_only", "_refused", "_refused_since", "is_on")
+    __slots__ = (
+        "_format",
+        "_listener",
+        "_log",
+        "_log_filter",
+        "_refused_senders",
+        "_refused_since",
+        "is_on",
+    )
 
     def __init__(self) -> None:
         """Write nothing until `apply`."""
-        self._refused: set[str] = set()
+        self._refused_senders: set[str] = set()
         """The UDP senders that have been logged in the second that began at `_refused_since`."""
         self._refused_since = -math.inf
         self.apply("", None)
@@ -86,13 +94,13 @@ class ConnectionLog:
         """Use the listener's options `access_log`, `access_log_format` and `access_log_only`."""
         self._listener = listener
         self._log = log
-        self._only = log_filter
+        self._log_filter = log_filter
         self._format = as_json if log_format == "json" else as_combined
         self.is_on = log is not None
 
     def write(self, line: ConnectionLine, ago_s: float = 0.0) -> None:
         """Log a connection that ended `ago_s` ago, unless `access_log_only` leaves it out."""
-        log_filter = self._only
+        log_filter = self._log_filter
         if self._log is not None and (
             log_filter is None
             or log_filter.status_from == 200  # A connection without a failure has the status 200.
@@ -101,21 +109,21 @@ class ConnectionLog:
         ):
             self._log.note(self._format(line, self._listener, time.time() - ago_s))
 
-    def refused(self, protocol: str, client: str, reason: Reason, now: float) -> None:
+    def log_refusal(self, protocol: str, client: str, reason: Reason, now: float) -> None:
         """Log a client that is turned away at once; see `REFUSED_SENDERS_MAX` for UDP."""
         if not self.is_on:
             return
         if protocol == "UDP":
             if now >= self._refused_since + 1:
-                self._refused = set()
+                self._refused_senders = set()
                 self._refused_since = now
-            if client in self._refused or len(self._refused) >= REFUSED_SENDERS_MAX:
+            if client in self._refused_senders or len(self._refused_senders) >= REFUSED_SENDERS_MAX:
                 return
-            self._refused.add(client)
+            self._refused_senders.add(client)
         self.write(ConnectionLine(protocol, client, EndedBy.NODE, failure=reason))
 
 
-def protocol_after(method: bytes, *, is_websocket: bool) -> str:
+def tunnel_protocol(method: bytes, *, is_websocket: bool) -> str:
     """Return the log's `protocol` for a tunnel that began with a request."""
     if is_websocket:
         return "WebSocket"
@@ -131,7 +139,7 @@ def opening_request(request_id: bytes, method: bytes, target: bytes) -> OpeningR
 def line_after(request: AccessLine, *, is_websocket: bool, received_bytes: int) -> ConnectionLine:
     """Return the initial log line of a tunnel, from the line of the `request` that opens it."""
     return ConnectionLine(
-        protocol_after(request.method, is_websocket=is_websocket),
+        tunnel_protocol(request.method, is_websocket=is_websocket),
         request.client,
         duration_s=request.duration_s,
         sent_bytes=request.sent_bytes,
@@ -158,14 +166,14 @@ def as_combined(line: ConnectionLine, listener: str, at: float) -> bytes:
     pairs = b" ".join(
         b"%b=%b" % (key.encode(), _word(value))
         for key, value in fields.items()
-        if value not in (None, "") and (is_tunnel or key not in _IN_COLUMNS)
+        if value not in (None, "") and (is_tunnel or key not in _COLUMN_KEYS)
     )
     if is_tunnel:
         return b"# %b\n" % pairs
     return b'%b - %b [%b] "%b" %d %d "-" "-" %b\n' % (
         _word(line.client) or b"-",
         _word(line.user) or b"-",
-        combined_second(int(at)),
+        combined_time(int(at)),
         escaped(f"{line.protocol} {listener}".encode()),
         fields["status"],
         line.sent_bytes,
@@ -176,7 +184,7 @@ def as_combined(line: ConnectionLine, listener: str, at: float) -> bytes:
 def _word(value: object) -> bytes:
     """Return `value` as one escaped word of the combined format; commas join a tuple."""
     text = ",".join(value) if isinstance(value, tuple) else str(value)
-    return combined_word(text.encode(errors="replace"))
+    return escaped_unquoted(text.encode(errors="replace"))
 
 
 def _fields(line: ConnectionLine, listener: str, at: float) -> dict[str, Any]:

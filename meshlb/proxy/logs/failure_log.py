@@ -24,7 +24,7 @@ for the same reason. Reasons are fixed texts, of which OpenSSL has a few dozen."
 CERTIFICATE_TEXT_BYTES_MAX = 256
 """The longest text from a refused certificate in the log; anybody can forge huge names."""
 
-_NAMES = re.compile("`[^`]*`")
+_QUOTED_NAMES = re.compile("`[^`]*`")
 """Matches the names, such as those of header fields, that a reason quotes in backticks.
 
 They are ignored when reasons are compared, so that varying names do not defeat the throttling.
@@ -48,59 +48,59 @@ class FailureLog:
 
     def __init__(self, listener: str) -> None:
         self._listener = listener
-        self._reasons = LogThrottle(LOG_EVERY_S)
-        self._handshakes = LogThrottle(HANDSHAKE_LOG_EVERY_S)
+        self._reason_throttle = LogThrottle(LOG_EVERY_S)
+        self._handshake_throttle = LogThrottle(HANDSHAKE_LOG_EVERY_S)
 
-    def about_handshake(
+    def log_failed_handshake(
         self, reason: str, *, now: float, client: str | None = None, certificate: bytes = b""
     ) -> None:
         """Log why a TLS handshake failed, unless another one has just failed for that reason."""
-        if times := self._handshakes.due(now, ("TLS", reason)):
+        if times := self._handshake_throttle.due(now, ("TLS", reason)):
             fields = {"client": client, **_certificate_fields(certificate), "times": times}
             log.info("TLS handshake failed", listener=self._listener, reason=reason, **fields)
 
-    def about_certificate(
+    def log_invalid_certificate(
         self, reason: str, client: str, certificate: bytes, *, now: float
     ) -> None:
         """Log that a connected client's certificate is no longer valid; throttled by `reason`."""
-        if times := self._handshakes.due(now, ("connected", reason)):
+        if times := self._handshake_throttle.due(now, ("connected", reason)):
             fields = {"client": client, **_certificate_fields(certificate), "times": times}
             event = "client disconnected: its certificate is no longer valid"
             log.info(event, listener=self._listener, reason=reason, **fields)
 
-    def about_proxy_header(self, reason: str, *, now: float) -> None:
+    def log_bad_proxy_header(self, reason: str, *, now: float) -> None:
         """Log why a PROXY header was refused, unless another one was refused just before."""
-        if self._handshakes.due(now, "PROXY"):
+        if self._handshake_throttle.due(now, "PROXY"):
             log.info("missing or invalid PROXY header", listener=self._listener, reason=reason)
 
-    def about_request(
+    def log_failed_request(
         self, error: DownstreamError | UpstreamError, client: bytes, backend: str, *, now: float
     ) -> None:
         """Log a request that fails with `error`, as the fault of its backend or of its client."""
         if isinstance(error, UpstreamError):
-            self.about_backend(backend, str(error), status=error.status, now=now)
+            self.log_backend_failure(backend, str(error), status=error.status, now=now)
         else:
-            self.about_client(client.decode(), str(error), status=error.status, now=now)
+            self.log_refused_request(client.decode(), str(error), status=error.status, now=now)
 
-    def about_client(
+    def log_refused_request(
         self, client: str, reason: str, *, status: int, now: float, times: int = 1
     ) -> None:
         """Log requests that were refused for their content, or for taking too long to arrive.
 
         `times` is the number of these requests.
         """
-        times = self._due("", reason, now, times)
+        times = self._count_due("", reason, now, times)
         if times:
             event = "request refused; logged at most once a minute"
             fields = {"client": client, "status": status, "reason": reason, "times": times}
             log.info(event, listener=self._listener, **fields)
 
-    def about_upgrade(self, client: str, reason: str, *, now: float) -> None:
+    def log_ignored_upgrade(self, client: str, reason: str, *, now: float) -> None:
         """Log a request that goes to its backend without the upgrade that it asks for."""
         event = "request forwarded without its Upgrade header; logged at most once a minute"
         self._log_throttled(log.info, event, reason, now, client=client)
 
-    def about_backend(self, backend: str, reason: str, *, status: int, now: float) -> None:
+    def log_backend_failure(self, backend: str, reason: str, *, status: int, now: float) -> None:
         """Log a backend's response that cannot be forwarded completely.
 
         `backend` is empty if no backend was available.
@@ -108,12 +108,12 @@ class FailureLog:
         event = "request failed: no complete response from a backend; logged at most once a minute"
         self._log_throttled(log.warning, event, reason, now, backend=backend or None, status=status)
 
-    def about_connection(self, reason: str, *, now: float) -> None:
+    def log_failed_connection(self, reason: str, *, now: float) -> None:
         """Log a connection of a `tcp` listener that no backend accepts."""
         event = "no backend accepted a connection; logged at most once a minute"
         self._log_throttled(log.warning, event, reason, now)
 
-    def about_pause(self, reason: str, *, now: float) -> None:
+    def log_pause(self, reason: str, *, now: float) -> None:
         """Log that the listener accepts no clients for a moment."""
         self._log_throttled(
             log.warning,
@@ -129,13 +129,13 @@ class FailureLog:
 
         Each backend has its own count.
         """
-        times = self._due(fields.get("backend") or "", reason, now)
+        times = self._count_due(fields.get("backend") or "", reason, now)
         if times:
             write(event, listener=self._listener, **fields, reason=reason, times=times)
 
-    def _due(self, backend: str, reason: str, now: float, more: int = 1) -> int:
+    def _count_due(self, backend: str, reason: str, now: float, occurrences: int = 1) -> int:
         """Count `occurrences` of `reason` at `backend`, which is empty for other failures.
 
         Return the number that has not been logged yet, or 0 if it is too early to log again.
         """
-        return self._reasons.due(now, (backend, _NAMES.sub("", reason)), more)
+        return self._reason_throttle.due(now, (backend, _QUOTED_NAMES.sub("", reason)), occurrences)

@@ -9,7 +9,7 @@ from typing import Final
 from meshlb.errors import Cause, DownstreamError, UpstreamError
 from meshlb.outcomes import Reason
 
-ERRORS_FROM: Final = 400
+ERROR_STATUS_MIN: Final = 400
 """The lowest status that counts as an error."""
 
 _BY_STATUS: Final = {
@@ -75,14 +75,14 @@ def of_error(error: DownstreamError | UpstreamError) -> Reason:
 
 def of_status(status: int) -> Reason:
     """Return the reason for a complete response of a backend."""
-    if status < ERRORS_FROM:
+    if status < ERROR_STATUS_MIN:
         return Reason.SERVED
     return _BY_STATUS.get(status) or (Reason.STATUS_4XX if status < 500 else Reason.STATUS_5XX)
 
 
 def of_own_status(status: int) -> Reason:
     """Return the reason for a response that this node has made itself, such as a static file."""
-    if status < ERRORS_FROM:
+    if status < ERROR_STATUS_MIN:
         return Reason.SERVED
     if status == 404:
         return Reason.FILE_MISSING

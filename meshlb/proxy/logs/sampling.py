@@ -17,10 +17,10 @@ from zlib import crc32
 from meshlb.outcomes import REDIRECTS, ClientSample, Reason
 from meshlb.proxy.logs import reasons
 
-PER_S_MAX: Final = 16
+SAMPLES_PER_S_MAX: Final = 16
 """The most samples of a listener in a second, so that their cost does not grow with the traffic."""
 
-KEPT_MAX: Final = 3 * PER_S_MAX
+KEPT_MAX: Final = 3 * SAMPLES_PER_S_MAX
 KEPT_S: Final = 10.0
 """How many samples stay in the counters, and for how long; they are read every two seconds."""
 
@@ -40,7 +40,7 @@ Candidate = tuple[str, Reason | None, int, float, int, bytes, bytes]
 """
 
 _HOST: Final = re.compile(rb"\nhost:[ \t]*([^\r]*)", re.IGNORECASE)
-_AGENT: Final = re.compile(rb"\nuser-agent:([^\r]{0,300})", re.IGNORECASE)
+_USER_AGENT: Final = re.compile(rb"\nuser-agent:([^\r]{0,300})", re.IGNORECASE)
 _CRAWLER: Final = re.compile(rb"bot[/;-]|crawler|spider", re.IGNORECASE)
 _WANTS_IMAGE: Final = re.compile(rb"\naccept:[ \t]*image/", re.IGNORECASE)
 _QUERY_VALUES: Final = re.compile(rb"=[^&]*")
@@ -53,10 +53,10 @@ class Sampler:
 
     def __init__(self) -> None:
         self._second_began_at = 0.0
-        self._room = 0
+        self._quota = 0
         """How many more samples may be taken in the current second."""
 
-    def take(self, pending: Iterable[tuple[str, list[Candidate]]], samples: Counter[str]) -> None:
+    def sample(self, pending: Iterable[tuple[str, list[Candidate]]], samples: Counter[str]) -> None:
         """Add some candidates to `samples`, and empty their lists.
 
         `pending` yields each list of candidates with its "pool/backend". If this second's quota is
@@ -68,8 +68,8 @@ class Sampler:
             samples.clear()
         if candidate_lists and now - self._second_began_at >= 1:
             self._second_began_at = now
-            self._room = PER_S_MAX
-        if not (candidate_lists and self._room):
+            self._quota = SAMPLES_PER_S_MAX
+        if not (candidate_lists and self._quota):
             return
 
         # Take one candidate from each list in turn, round by round. Short lists come first, so that
@@ -78,13 +78,13 @@ class Sampler:
         rounds = zip_longest(
             *(
                 [(name, item) for item in candidates]
-                for name, candidates in candidate_lists[: self._room]
+                for name, candidates in candidate_lists[: self._quota]
             )
         )
         # `zip_longest` pads the shorter lists with None.
         interleaved = (item for one_round in rounds for item in one_round if item)
-        for name, candidate in islice(interleaved, self._room):
-            self._room -= 1
+        for name, candidate in islice(interleaved, self._quota):
+            self._quota -= 1
             # The key holds the whole sample, so the count is always 1.
             samples[_sample_of(name, candidate).pack()] = 1
 
@@ -110,7 +110,7 @@ def _sample_of(name: str, candidate: Candidate) -> ClientSample:
         page = crc32(without_values, host)
         family = crc32(_IDS.sub(b"/*", without_values) + b" ", host)
     pool, _, backend = name.partition("/")
-    agent = _AGENT.search(head)
+    agent = _USER_AGENT.search(head)
     return ClientSample(
         serial=random.getrandbits(32),
         address=crc32(client),

@@ -8,30 +8,32 @@
 static int
 watch_stalled_backend(FastPath *self, Exchange *exchange)
 {
-    exchange->stall.has_changed_backend = 1;
-    if (!exchange->is_answering) /* The backend is the slow side: wait until it accepts more. */
+    exchange->stall.has_changed_backend_events = 1;
+    if (!exchange->response_started) /* The backend is the slow side: wait until it accepts more. */
         return watch_for(self, exchange->upstream_fd, READABLE | EPOLLOUT);
 
     /* The client is the slow side. Do not reuse the backend connection if the backend has stated an
      * idle time-out, which may run during the pause (see `Upstream.pause`). Nor if the response is
      * complete, because whatever follows it is unsolicited. */
-    exchange->response.closes |= exchange->response.idle_s || exchange->response.rest.is_over;
+    exchange->response.closes_connection |=
+        exchange->response.idle_s || exchange->response.body_state.is_complete;
     /* Stop reading. Epoll always reports a hang-up, but with EPOLLONESHOT it does so only once. */
     return watch_for(self, exchange->upstream_fd, EPOLLONESHOT);
 }
 
 int
-stall(FastPath *self, Exchange *exchange, Span unsent)
+begin_stall(FastPath *self, Exchange *exchange, Span unsent)
 {
-    assert(unsent.size && is_sent(exchange) && !is_stalled(exchange));
+    assert(unsent.size && is_request_sent(exchange) && !is_stalled(exchange));
     /* Stalling pauses the connection that the bytes come from, which is impossible if HTTP/2
      * streams share it. A response that has to be buffered is also left to Python.
      */
-    int may_stall = !exchange->backend.stream.id &&
-                    (exchange->is_answering ? !exchange->is_buffered : !exchange->stream.id);
+    int may_stall =
+        !exchange->backend_http2.stream.id &&
+        (exchange->response_started ? !exchange->needs_response_buffering : !exchange->stream.id);
     char *copy = may_stall ? PyMem_Malloc(unsent.size) : NULL;
     if (copy == NULL)
-        return resume_python_with(self, exchange, unsent);
+        return hand_off_with_unsent(self, exchange, unsent);
     memcpy(copy, unsent.at, unsent.size);
     exchange->stall = (Stall){.memory = copy, .unsent = {copy, unsent.size}};
     self->stalled_exchanges++;
@@ -44,25 +46,26 @@ stall(FastPath *self, Exchange *exchange, Span unsent)
 }
 
 int
-take_stalled_event(FastPath *self, Exchange *exchange, int fd, uint32_t mask)
+on_stalled_event(FastPath *self, Exchange *exchange, int fd, uint32_t mask)
 {
     int is_backend_event = fd == exchange->upstream_fd;
-    if (exchange->is_answering && is_backend_event) {
+    if (exchange->response_started && is_backend_event) {
         /* The client has yet to accept the previous read, so pause the backend. */
-        if (!exchange->stall.has_changed_backend && watch_stalled_backend(self, exchange) < 0)
+        if (!exchange->stall.has_changed_backend_events &&
+            watch_stalled_backend(self, exchange) < 0)
             return -1;
         return 1;
     }
 
     Span *unsent = &exchange->stall.unsent;
-    PyObject *receiver = exchange->is_answering ? exchange->connection : exchange->upstream;
+    PyObject *receiver = exchange->response_started ? exchange->connection : exchange->upstream;
     ssize_t sent = mask == EPOLLOUT ? send_to(receiver, *unsent) : 0;
-    if (is_early(sent))
+    if (would_block(sent))
         return 1;
     /* Python handles a failed send, and any event other than "writable". It gets the event in the
      * next batch, if it still watches for it. */
     if (sent <= 0)
-        return resume_python(self, exchange) < 0 ? -1 : 1;
+        return hand_off_to_python(self, exchange) < 0 ? -1 : 1;
 
     exchange->progress_at = self->now_s;
     note_progress(self, receiver);

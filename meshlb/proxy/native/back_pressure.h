@@ -12,8 +12,8 @@
 /* Stalls `exchange`: keeps a copy of `unsent` for its backend or, once the response has started,
  * for its client. If it cannot stall, Python continues it. Returns 0, or -1 with an exception set.
  */
-int stall(FastPath *self, Exchange *exchange, Span unsent);
+int begin_stall(FastPath *self, Exchange *exchange, Span unsent);
 
 /* Handles an event of either socket of a stalled exchange. Returns 1, or -1 with an exception set.
  */
-int take_stalled_event(FastPath *self, Exchange *exchange, int fd, uint32_t mask);
+int on_stalled_event(FastPath *self, Exchange *exchange, int fd, uint32_t mask);

@@ -10,7 +10,7 @@ int
 pause_for_claim(FastPath *self, Exchange *exchange)
 {
     exchange->is_paused_for_claim = 1;
-    return call(self, exchange->upstream, "watch_reading", Py_False);
+    return call_python(self, exchange->upstream, "watch_reading", Py_False);
 }
 
 /* Sends a request to the backend of `session`, on which the cluster has just agreed. Returns 1 if
@@ -21,7 +21,8 @@ static int
 send_held_request(FastPath *self, Exchange *exchange, PyObject *session)
 {
     Py_SETREF(exchange->session, Py_NewRef(session));
-    if (has_room(self, GET(backend, configured_backend, PyTuple_GET_ITEM(session, BACKEND))))
+    if (backend_has_capacity(self,
+                             GET(backend, configured_backend, PyTuple_GET_ITEM(session, BACKEND))))
         return send_waiting_request(self, exchange);
     return PyErr_Occurred() ? -1 : 0;
 }
@@ -32,21 +33,21 @@ send_held_request(FastPath *self, Exchange *exchange, PyObject *session)
 static int
 send_held_response(FastPath *self, Exchange *exchange, Span received)
 {
-    Piece piece;
+    ResponsePiece piece;
     if (exchange->is_paused_for_claim &&
-        call(self, exchange->upstream, "watch_reading", Py_True) < 0)
+        call_python(self, exchange->upstream, "watch_reading", Py_True) < 0)
         return -1;
     /* Put the bytes back into the read buffer, and parse them as if they had just arrived. */
     Writer in = input_writer(self);
     append(&in, received);
-    if (!in.has_overflowed && read_piece(self, exchange, received.size, &piece))
+    if (!in.has_overflowed && parse_response_piece(self, exchange, received.size, &piece))
         return (exchange->stream.id ? deliver_by_http2 : deliver_by_http1)(self, exchange, &piece);
     return PyErr_Occurred() ? -1 : 0;
 }
 
 /* Returns the client's exchange that waits for `claim`, or NULL if there is none. */
 static Exchange *
-find_claiming(FastPath *self, int client_fd, PyObject *claim)
+find_exchange_by_claim(FastPath *self, int client_fd, PyObject *claim)
 {
     Exchange *exchange = exchange_at(self, client_fd);
     while (exchange != NULL && exchange->claim != claim)
@@ -57,12 +58,12 @@ find_claiming(FastPath *self, int client_fd, PyObject *claim)
 int
 continue_after_claim(FastPath *self, int client_fd, PyObject *claim, PyObject *result)
 {
-    Exchange *exchange = find_claiming(self, client_fd, claim);
+    Exchange *exchange = find_exchange_by_claim(self, client_fd, claim);
     if (exchange == NULL)
         return 0; /* The client has gone. */
     if (result != Py_None) {
         double earlier_pin_s = exchange->pin_s;
-        exchange->pin_s += self->now_s - exchange->claimed_at;
+        exchange->pin_s += self->now_s - exchange->claim_started_at;
         Py_CLEAR(exchange->claim);
         /* Keep both connections alive. No event's handler does so here, and a Python object may
          * replace the client's struct.
@@ -80,5 +81,5 @@ continue_after_claim(FastPath *self, int client_fd, PyObject *claim, PyObject *r
         exchange->claim = Py_NewRef(claim);
         exchange->pin_s = earlier_pin_s;
     }
-    return resume_python(self, exchange);
+    return hand_off_to_python(self, exchange);
 }

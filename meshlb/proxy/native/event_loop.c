@@ -66,10 +66,10 @@ FastPath_init(FastPath *self, PyObject *args, PyObject *kwargs)
     self->after_batch = Py_NewRef(after_batch);
     self->ready_tasks = Py_NewRef(ready_tasks);
     self->now = PyFloat_FromDouble(0.0);
-    self->nothing = PyFloat_FromDouble(0.0);
+    self->zero_float = PyFloat_FromDouble(0.0);
     self->failed = Py_NewRef(Py_None);
-    self->no_bytes = PyBytes_FromString("");
-    self->writers = PyList_New(0);
+    self->empty_bytes = PyBytes_FromString("");
+    self->unflushed_connections = PyList_New(0);
     return PyErr_Occurred() ? -1 : make_buffers(self);
 }
 
@@ -83,12 +83,12 @@ FastPath_traverse(FastPath *self, visitproc visit, void *arg)
     Py_VISIT(self->after_batch);
     Py_VISIT(self->ready_tasks);
     Py_VISIT(self->failed);
-    Py_VISIT(self->writers);
+    Py_VISIT(self->unflushed_connections);
     /* An exchange may also be in its backend connection's list. Visit it only in its client's. */
-    for (size_t fd = 0; fd < self->room; fd++) {
+    for (size_t fd = 0; fd < self->exchanges_capacity; fd++) {
         for (Exchange *exchange = self->exchanges[fd];
              exchange != NULL && (size_t)exchange->client_fd == fd; exchange = exchange->next) {
-            Py_VISIT(exchange->waiting.queue_entry);
+            Py_VISIT(exchange->pending.queue_entry);
             Py_VISIT(exchange->context);
             Py_VISIT(exchange->connection);
             Py_VISIT(exchange->upstream);
@@ -103,7 +103,7 @@ FastPath_traverse(FastPath *self, visitproc visit, void *arg)
 static int
 FastPath_clear(FastPath *self)
 {
-    for (size_t fd = 0; fd < self->room; fd++)
+    for (size_t fd = 0; fd < self->exchanges_capacity; fd++)
         while (self->exchanges[fd] != NULL)
             release_exchange(self, self->exchanges[fd]);
     Py_CLEAR(self->reactor);
@@ -113,7 +113,7 @@ FastPath_clear(FastPath *self)
     Py_CLEAR(self->after_batch);
     Py_CLEAR(self->ready_tasks);
     Py_CLEAR(self->failed);
-    Py_CLEAR(self->writers);
+    Py_CLEAR(self->unflushed_connections);
     return 0;
 }
 
@@ -122,17 +122,17 @@ FastPath_dealloc(FastPath *self)
 {
     PyObject_GC_UnTrack(self);
     FastPath_clear(self);
-    while (self->unused != NULL) {
-        Exchange *exchange = self->unused;
-        self->unused = exchange->next;
+    while (self->free_exchanges != NULL) {
+        Exchange *exchange = self->free_exchanges;
+        self->free_exchanges = exchange->next;
         PyMem_Free(exchange->head);
         PyMem_Free(exchange);
     }
     PyMem_Free(self->exchanges);
     free_buffers(self);
-    Py_CLEAR(self->no_bytes);
+    Py_CLEAR(self->empty_bytes);
     Py_CLEAR(self->now);
-    Py_CLEAR(self->nothing);
+    Py_CLEAR(self->zero_float);
     Py_TYPE(self)->tp_free((PyObject *)self);
 }
 
@@ -144,26 +144,26 @@ receive_response(FastPath *self, Exchange *exchange)
 {
     /* An event of the batch in which the request was sent is older than that request, so it cannot
      * be the response. */
-    if (exchange->batch == self->batch)
-        return resume_python(self, exchange);
+    if (exchange->sent_in_batch == self->batch)
+        return hand_off_to_python(self, exchange);
 
     PyObject *upstream = exchange->upstream; /* The handler of the event keeps it alive. */
     ssize_t size = receive_from(upstream, self->in);
-    if (is_early(size))
+    if (would_block(size))
         return 1;
     if (size < 0) {
-        PyObject *error = read_error(records_of(upstream));
-        int failed = error == NULL || resume_python(self, exchange) < 0 ||
-                     call(self, upstream, "broke_off", error) < 0;
+        PyObject *error = make_read_error(tls_records_of(upstream));
+        int failed = error == NULL || hand_off_to_python(self, exchange) < 0 ||
+                     call_python(self, upstream, "broke_off", error) < 0;
         Py_XDECREF(error);
         return failed ? -1 : 1;
     }
 
-    Piece piece;
+    ResponsePiece piece;
     int done = 0;
     if (exchange->opens_websocket)
         done = switch_to_websocket(self, exchange, size);
-    else if (read_piece(self, exchange, size, &piece))
+    else if (parse_response_piece(self, exchange, size, &piece))
         done = (exchange->stream.id ? deliver_by_http2 : deliver_by_http1)(self, exchange, &piece);
     else /* The response may begin a session, and be held until the cluster has agreed on that. */
         done = exchange->claim != NULL;
@@ -171,19 +171,19 @@ receive_response(FastPath *self, Exchange *exchange)
         return done;
 
     /* C cannot forward these bytes, so Python gets them together with the exchange. */
-    int failed = PyErr_Occurred() || resume_python(self, exchange) < 0 ||
-                 call_with_bytes(self, upstream, "received", (Span){self->in, size}) < 0;
+    int failed = PyErr_Occurred() || hand_off_to_python(self, exchange) < 0 ||
+                 call_python_with_bytes(self, upstream, "received", (Span){self->in, size}) < 0;
     return failed ? -1 : 1;
 }
 
 /* Handles an event of a client's `Http2Connection`. The result is that of `receive_response`. */
 static int
-take_http2_event(FastPath *self, int fd, uint32_t mask, PyObject *connection)
+on_http2_client_event(FastPath *self, int fd, uint32_t mask, PyObject *connection)
 {
     if (mask & ~(uint32_t)(EPOLLIN | EPOLLOUT))
         return 0; /* Python handles errors and hang-ups. */
-    if (mask & EPOLLOUT &&
-        (call(self, connection, "flush", NULL) < 0 || continue_stalled_streams(self, fd) < 0))
+    if (mask & EPOLLOUT && (call_python(self, connection, "flush", NULL) < 0 ||
+                            continue_stalled_streams(self, fd) < 0))
         return -1;
     if (!(mask & EPOLLIN) || GET(stream, closed, connection) != Py_False)
         return 1;
@@ -192,7 +192,7 @@ take_http2_event(FastPath *self, int fd, uint32_t mask, PyObject *connection)
         return done;
     /* Python has to read. Its usual handler, `on_event`, would also flush again, and the stalled
      * streams would not learn of that. */
-    return call(self, connection, "_read", NULL) < 0 ? -1 : 1;
+    return call_python(self, connection, "_read", NULL) < 0 ? -1 : 1;
 }
 
 /* Tries to handle an event in C, in place of `handler`; the class of the handler's object says what
@@ -200,7 +200,7 @@ take_http2_event(FastPath *self, int fd, uint32_t mask, PyObject *connection)
  * exception set.
  */
 static int
-take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
+try_handle_in_c(FastPath *self, int fd, uint32_t mask, PyObject *handler)
 {
     PyObject *owner = PyMethod_Check(handler) ? PyMethod_GET_SELF(handler) : handler;
     PyObject *owner_class = (PyObject *)Py_TYPE(owner);
@@ -214,33 +214,34 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
     if (owner_class == UdpPlan_class)
         return receive_datagrams(self, owner);
     if (owner_class == Acceptor_class)
-        return accept_alone(self, fd, owner);
+        return on_listening_socket_event(self, fd, owner);
     if (owner_class == http2_class)
-        return take_http2_event(self, fd, mask, owner);
+        return on_http2_client_event(self, fd, mask, owner);
     if (owner_class == shared_class) /* An HTTP/2 connection to a backend. */
         return mask == EPOLLIN ? receive_backend_frames(self, fd, owner) : 0;
 
     /* The socket may be the client's or the backend's in an exchange that C carries. */
     Exchange *exchange = exchange_at(self, fd);
-    if (exchange != NULL && !is_sent(exchange) && fd == exchange->upstream_fd)
-        return take_writable(self, exchange, mask);
+    if (exchange != NULL && !is_request_sent(exchange) && fd == exchange->upstream_fd)
+        return on_upstream_writable(self, exchange, mask);
     /* While a response is held until the cluster agrees on its session, neither C nor Python may
      * read more of it. If the event also has an error, epoll reports that again. */
     if (exchange != NULL && exchange->claim != NULL && fd == exchange->upstream_fd &&
         mask & EPOLLIN)
         return pause_for_claim(self, exchange) < 0 ? -1 : 1;
     if (exchange != NULL && is_stalled(exchange))
-        return take_stalled_event(self, exchange, fd, mask);
+        return on_stalled_event(self, exchange, fd, mask);
     if (exchange != NULL) {
         if (fd == exchange->upstream_fd && exchange->claim == NULL)
             mask &= ~(uint32_t)EPOLLHUP; /* A Unix socket reports that with its last bytes. */
         /* C reads the whole request, and then the response. Any other event, such as an early
          * response or a hang-up, is left to Python. */
-        int awaited_fd = exchange->rest.is_over ? exchange->upstream_fd : exchange->client_fd;
+        int awaited_fd =
+            exchange->request_body_state.is_complete ? exchange->upstream_fd : exchange->client_fd;
         if (fd != awaited_fd || mask != EPOLLIN)
-            return resume_python(self, exchange);
-        return exchange->rest.is_over ? receive_response(self, exchange)
-                                      : receive_body(self, exchange);
+            return hand_off_to_python(self, exchange);
+        return exchange->request_body_state.is_complete ? receive_response(self, exchange)
+                                                        : receive_request_body(self, exchange);
     }
 
     /* Without an exchange, C handles only plain reads. */
@@ -249,7 +250,7 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
     if (owner_class == connection_class) /* An HTTP/1.1 client. */
         return receive_request(self, fd, owner);
     if (owner_class == pipe_class) /* The tunnel of a WebSocket over HTTP/2. */
-        return read_pipe(self, fd, owner);
+        return on_websocket_pipe_readable(self, fd, owner);
     return owner_class == tunnel_end_class ? relay_read(self, owner) : 0;
 }
 
@@ -259,9 +260,10 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
 static int
 send_all_frames(FastPath *self)
 {
-    for (Py_ssize_t count; (count = PyList_GET_SIZE(self->writers)) > 0;) {
-        PyObject *connection = Py_NewRef(PyList_GET_ITEM(self->writers, count - 1));
-        int failed = drop_last(self->writers) < 0 || send_frames(self, connection) < 0;
+    for (Py_ssize_t count; (count = PyList_GET_SIZE(self->unflushed_connections)) > 0;) {
+        PyObject *connection = Py_NewRef(PyList_GET_ITEM(self->unflushed_connections, count - 1));
+        int failed =
+            drop_last(self->unflushed_connections) < 0 || flush_frames(self, connection) < 0;
         if (failed)
             Py_XSETREF(self->failed, Py_BuildValue("iO", descriptor_of(connection), connection));
         Py_DECREF(connection);
@@ -294,7 +296,7 @@ handle_event(FastPath *self, struct epoll_event *event)
     if (reported_mask & (EPOLLRDHUP | EPOLLERR | EPOLLHUP)) {
         /* Closing is expensive, so only a few connections may end in one batch. Epoll reports the
          * others again. */
-        if (self->ends == ENDS_MAX)
+        if (self->ends == HANG_UPS_PER_BATCH_MAX)
             return 0;
         self->ends++;
         /* A handler that reads will reach the end of the stream itself. */
@@ -313,7 +315,7 @@ handle_event(FastPath *self, struct epoll_event *event)
     }
 
     Py_INCREF(handler);
-    int handled = take_event(self, fd_number, mask, handler);
+    int handled = try_handle_in_c(self, fd_number, mask, handler);
     /* An `HttpClient` struct is not called like a Python handler. If C has left its event to
      * Python, the object that replaces the struct gets that event in the next batch. */
     if (handled || Py_IS_TYPE(handler, &HttpClient_Type))
@@ -358,9 +360,9 @@ read_clock(FastPath *self)
  * an exception set.
  */
 static int
-poll_ready(FastPath *self, int timeout_ms)
+poll_next_batch(FastPath *self, int timeout_ms)
 {
-    assert(self->next == self->ready);
+    assert(self->next_event_index == self->event_count);
     if (PyDict_GET_SIZE(self->changed))
         PyDict_Clear(self->changed);
     /* Release the GIL only if epoll may block. */
@@ -377,10 +379,10 @@ poll_ready(FastPath *self, int timeout_ms)
         return -1;
     Py_SETREF(self->now, now);
     self->now_s = PyFloat_AsDouble(now);
-    self->ready = ready_count < 0 ? 0 : ready_count;
-    self->next = self->ends = 0;
+    self->event_count = ready_count < 0 ? 0 : ready_count;
+    self->next_event_index = self->ends = 0;
     self->batch++;
-    self->is_synced = 0;
+    self->is_reactor_synced = 0;
     return 0;
 }
 
@@ -407,33 +409,34 @@ FastPath_serve(FastPath *self, PyObject *until_object)
     self->has_other_work = until == -Py_HUGE_VAL; /* That is how the reactor says "do not wait". */
 
     /* If a handler has raised in the previous call, the rest of its batch comes first. */
-    if (self->next == self->ready) {
-        int may_wait = until > self->now_s && !PyList_GET_SIZE(self->writers);
-        if (poll_ready(self, may_wait ? milliseconds_until(until, kernel_time_s(self)) : 0) < 0)
+    if (self->next_event_index == self->event_count) {
+        int may_wait = until > self->now_s && !PyList_GET_SIZE(self->unflushed_connections);
+        if (poll_next_batch(self, may_wait ? milliseconds_until(until, kernel_time_s(self)) : 0) <
+            0)
             return NULL;
     }
 
     for (;;) {
-        while (self->next < self->ready)
-            if (handle_event(self, &self->events[self->next++]) < 0)
+        while (self->next_event_index < self->event_count)
+            if (handle_event(self, &self->events[self->next_event_index++]) < 0)
                 return NULL;
         if (send_all_frames(self) < 0)
             return NULL;
         /* Return if Python code may have used the reactor in this batch, or is waiting to run. */
-        if (self->is_synced || PyList_GET_SIZE(self->after_batch) ||
+        if (self->is_reactor_synced || PyList_GET_SIZE(self->after_batch) ||
             PySet_GET_SIZE(self->ready_tasks))
             break;
         /* Also return after an empty batch, which may be due to a signal, and after a full one,
          * which may have left out the event of trio's own descriptor.
          */
-        if (!self->ready || self->ready == BATCH_EVENTS_MAX || self->now_s >= until)
+        if (!self->event_count || self->event_count == BATCH_EVENTS_MAX || self->now_s >= until)
             break;
-        if (poll_ready(self, milliseconds_until(until, kernel_time_s(self))) < 0)
+        if (poll_next_batch(self, milliseconds_until(until, kernel_time_s(self))) < 0)
             return NULL;
     }
     if (sync_reactor(self) < 0)
         return NULL;
-    return PyLong_FromLong(self->ready);
+    return PyLong_FromLong(self->event_count);
 }
 
 PyDoc_STRVAR(leave_doc, "leave(fd) -> None\n\n"
@@ -445,7 +448,7 @@ FastPath_leave(FastPath *self, PyObject *fd_object)
     long fd = PyLong_AsLong(fd_object);
     if (fd == -1 && PyErr_Occurred())
         return NULL;
-    if (resume_python_with_all(self, fd) < 0)
+    if (hand_off_all_to_python(self, fd) < 0)
         return NULL;
     Py_RETURN_NONE;
 }
@@ -456,23 +459,23 @@ FastPath_leave(FastPath *self, PyObject *fd_object)
 static PyObject *
 FastPath_after_queue(FastPath *self, PyObject *queue_entry)
 {
-    Exchange *exchange = find_queued(self, queue_entry);
+    Exchange *exchange = find_queued_exchange(self, queue_entry);
     if (exchange == NULL)
         return PyErr_Format(PyExc_ValueError, "expected an exchange's queue entry, found %R",
                             queue_entry);
     /* If the backend has free capacity now, send the request. Python handles the other results,
      * such as a time-out.
      */
-    int done = AS(QueuedRequest, queue_entry)->result == ROOM_OBJECT
+    int done = AS(QueuedRequest, queue_entry)->result == SLOT_FREE_OBJECT
                    ? send_waiting_request(self, exchange)
                    : 0;
-    if (done < 0 || (!done && resume_python(self, exchange) < 0) || send_all_frames(self) < 0)
+    if (done < 0 || (!done && hand_off_to_python(self, exchange) < 0) || send_all_frames(self) < 0)
         return NULL;
     Py_RETURN_NONE;
 }
 
 /* Continues an exchange once the cluster has agreed on the backend of its session. This is the
- * `AfterClaim` callback of `exchange/claims_in_c.py`.
+ * `ResumeInC` callback of `exchange/claims_in_c.py`.
  */
 static PyObject *
 FastPath_after_claim(FastPath *self, PyObject *args)
@@ -499,7 +502,7 @@ static PyMethodDef FastPath_methods[] = {
     {"relay", (PyCFunction)FastPath_relay, METH_VARARGS, NULL},
     {"_after_claim", (PyCFunction)FastPath_after_claim, METH_VARARGS, NULL},
     {"check", (PyCFunction)FastPath_check, METH_VARARGS, NULL},
-    {"_after_queue", (PyCFunction)FastPath_after_queue, METH_O, NULL},
+    {"_on_left_queue", (PyCFunction)FastPath_after_queue, METH_O, NULL},
     {NULL, NULL, 0, NULL},
 };
 

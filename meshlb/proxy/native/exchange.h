@@ -32,8 +32,8 @@ int may_add_to_backlog(PyObject *connection);
 /* Fills in `client`, and returns whether C may serve its requests now. It may not, for example,
  * while the listener drains.
  */
-int find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyObject *address,
-                PyObject *secure);
+int prepare_eligible_client(Client *client, int fd, PyObject *connection, PyObject *context,
+                            PyObject *address, PyObject *secure);
 
 /* A request on its way to a backend. */
 typedef struct {
@@ -49,27 +49,29 @@ typedef struct {
     int awaits_body;     /* Set if the caller has to keep the head, and wait for the body. */
 
     /* If this node responds itself, `unsent` is that response, and this is the size of its body. */
-    size_t answer_body_bytes;
-} Outgoing;
+    size_t local_response_body_bytes;
+} OutgoingRequest;
 
 /* Starts the exchange of `outgoing`, without a backend connection, and returns it. `reserved` is
  * the result of `reserve_exchange`.
  */
-Exchange *begin_request(FastPath *self, Exchange *reserved, const Client *client, PyObject *session,
-                        Outgoing *outgoing);
+Exchange *start_exchange(FastPath *self, Exchange *reserved, const Client *client,
+                         PyObject *session, OutgoingRequest *outgoing);
 
 /* Starts the exchange of `outgoing` on the backend connection `upstream`, whose reference this
  * steals. `reserved` is the result of `reserve_exchange`. A request that has waited in a queue has
  * an exchange already; then `reserved` is recycled.
  */
-void begin_exchange(FastPath *self, Exchange *reserved, const Client *client, PyObject *session,
-                    PyObject *upstream, int upstream_fd, Outgoing *outgoing);
+void start_exchange_on_upstream(FastPath *self, Exchange *reserved, const Client *client,
+                                PyObject *session, PyObject *upstream, int upstream_fd,
+                                OutgoingRequest *outgoing);
 
 /* The part of a response that one read has brought. */
 typedef struct {
     Span head; /* The head for an HTTP/1.1 client, in `self->out`; empty after the first piece. */
     Span body;
-    Span trailers;     /* The header block that ends the response for an HTTP/2 client; or empty. */
-    Rest before, rest; /* How much of the body was to come before this piece, and is after it. */
-    PyObject *counts;  /* The backend's request counters, a `Latest`. */
-} Piece;
+    Span trailers; /* The header block that ends the response for an HTTP/2 client; or empty. */
+    BodyState state_before,
+        state_after;  /* How much of the body was to come before this piece, and is after it. */
+    PyObject *counts; /* The backend's request counters, a `PendingCounts`. */
+} ResponsePiece;

@@ -19,7 +19,7 @@ int pass_read_to_python(FastPath *self, PyObject *connection, ssize_t size);
 int receive_request(FastPath *self, int fd, PyObject *connection);
 
 /* Reads more of the request body of `exchange` from the client, and forwards it. */
-int receive_body(FastPath *self, Exchange *exchange);
+int receive_request_body(FastPath *self, Exchange *exchange);
 
 /* Sends `piece` of a response to the client. The last piece also ends the exchange. */
-int deliver_by_http1(FastPath *self, Exchange *exchange, const Piece *piece);
+int deliver_by_http1(FastPath *self, Exchange *exchange, const ResponsePiece *piece);

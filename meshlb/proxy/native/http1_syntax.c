@@ -8,21 +8,21 @@
 
 #include <stdio.h>
 
-HeadLimits heads;
+HeadLimits head_limits;
 
 /* The most digits of a Content-Length; a longer one is left to Python. */
-#define LENGTH_DIGITS 15
-static_assert(LENGTH_DIGITS <= 18, "a length must fit into a long long");
+#define CONTENT_LENGTH_DIGITS_MAX 15
+static_assert(CONTENT_LENGTH_DIGITS_MAX <= 18, "a length must fit into a long long");
 /* The most load-balancer cookies in a request; each pool of a host has one or two. */
-#define COOKIES_MAX 16
+#define LB_COOKIES_MAX 16
 
 /* The size of the shortest request: `GET / HTTP/1.1` and an empty line. */
 #define REQUEST_BYTES_MIN 18
 
-uint8_t kinds[256];
+uint8_t char_classes[256];
 
 void
-fill_kinds(void)
+init_char_classes(void)
 {
     for (int c = 0; c < 256; c++) {
         int is_digit = c >= '0' && c <= '9';
@@ -30,16 +30,16 @@ fill_kinds(void)
         int is_hex = is_digit || (c >= 'a' && c <= 'f') || (c >= 'A' && c <= 'F');
         uint8_t classes = 0;
         if (is_digit || is_letter || (c && c < 128 && strchr("!#$%&'*+-.^_`|~", c)))
-            classes |= is_digit || is_letter ? TOKEN : TOKEN | SIGN;
-        if (classes & TOKEN && !(c >= 'A' && c <= 'Z'))
-            classes |= LOWER;
+            classes |= is_digit || is_letter ? TOKEN_CHAR : TOKEN_CHAR | TOKEN_PUNCTUATION;
+        if (classes & TOKEN_CHAR && !(c >= 'A' && c <= 'Z'))
+            classes |= LOWER_TOKEN_CHAR;
         if (c >= 0x20 && c != 0x7f) /* A head with a tab is rare, and is left to Python. */
-            classes |= VALUE;
+            classes |= VALUE_CHAR;
         if (c == '!' || c == '"' || (c >= '$' && c <= '~')) /* Visible ASCII, except for '#'. */
-            classes |= TARGET;
+            classes |= TARGET_CHAR;
         if (is_digit || is_letter || c == '.' || c == '-' || c == '_')
-            classes |= HOST;
-        kinds[c] = classes | (is_digit ? DIGIT : 0) | (is_hex ? HEX : 0);
+            classes |= HOST_CHAR;
+        char_classes[c] = classes | (is_digit ? DIGIT : 0) | (is_hex ? HEX : 0);
     }
 }
 
@@ -55,7 +55,7 @@ skip_value(const char *p, const char *end)
         if ((((word - ones * 0x20) & ~word) | ((del_as_zero - ones) & ~del_as_zero)) & ones * 0x80)
             break; /* One of the eight is a control character or DEL. */
     }
-    while (p < end && is_kind(*p, VALUE))
+    while (p < end && is_in_class(*p, VALUE_CHAR))
         p++;
     return p;
 }
@@ -92,13 +92,13 @@ is_named(Span name, const char *lower, size_t size)
  * ends the head; or -1 to leave the message to Python.
  */
 static inline int
-read_line(const char **cursor, const char *end, Span *name, Span *value)
+read_field_line(const char **cursor, const char *end, Span *name, Span *value)
 {
     const char *p = *cursor;
     if (end - p >= 2 && p[0] == '\r')
         return p[1] == '\n' ? 0 : -1;
     name->at = p;
-    while (p < end && is_kind(*p, TOKEN))
+    while (p < end && is_in_class(*p, TOKEN_CHAR))
         p++;
     name->size = p - name->at;
     if (!name->size || p == end || *p != ':')
@@ -156,7 +156,7 @@ enum { CLOSES = 1, KEEPS_ALIVE = 2, UPGRADES = 4 };
  * unknown option: it may name a field that has to be removed, which is left to Python.
  */
 static int
-read_options(Span value, int *options)
+read_connection_options(Span value, int *options)
 {
     Span item;
     while (next_item(&value, &item))
@@ -174,7 +174,7 @@ read_options(Span value, int *options)
 /* Returns whether `scheme` authenticates the whole connection instead of one request, as NTLM does.
  */
 static int
-logs_in(Span scheme)
+is_connection_auth_scheme(Span scheme)
 {
     return BEGINS(scheme, "credssp") || BEGINS(scheme, "kerberos") || BEGINS(scheme, "nego") ||
            BEGINS(scheme, "ntlm");
@@ -212,7 +212,7 @@ read_chunks(size_t *left_bytes, const char *p, const char *end, Writer *content)
         /* The size line of the next chunk, with up to seven hex digits. */
         size_t size = 0;
         const char *digits = p;
-        while (p < end && is_kind(*p, HEX) && p - digits < 7) {
+        while (p < end && is_in_class(*p, HEX) && p - digits < 7) {
             size = size << 4 | ((*p & 15) + (*p > '9' ? 9 : 0)); /* 'a' and 'A' give 1 + 9. */
             p++;
         }
@@ -226,11 +226,11 @@ read_chunks(size_t *left_bytes, const char *p, const char *end, Writer *content)
 }
 
 int
-read_body(Rest *state, const char *p, const char *end, Writer *content)
+read_body(BodyState *state, const char *p, const char *end, Writer *content)
 {
     size_t left_bytes = state->left_bytes;
     int is_over;
-    if (state->is_until_close)
+    if (state->is_close_delimited)
         return 1; /* There is no framing to follow. */
     if (state->is_chunked)
         is_over = read_chunks(&left_bytes, p, end, content);
@@ -243,7 +243,7 @@ read_body(Rest *state, const char *p, const char *end, Writer *content)
     if (is_over < 0 || (content != NULL && content->has_overflowed))
         return 0;
     state->left_bytes = left_bytes;
-    state->is_over = is_over;
+    state->is_complete = is_over;
     return 1;
 }
 
@@ -262,11 +262,11 @@ has_pool_suffix(Span cookie_name, Span name)
  * the exact name, and then that name with a pool's suffix.
  *
  * `names` has each name twice as a NUL-terminated string, with and without a prefix such as
- * `__Host-` (see `decisions.packed_names`). A final `=` (`request.SHARED_MARK`) says that the
+ * `__Host-` (see `decisions.pack_cookie_names`). A final `=` (`request.SHARED_MARK`) says that the
  * application may use the name too; an exact match then sets `*is_shared`.
  */
 static int
-place_of(Span cookie_name, Span names, int *is_shared)
+lb_cookie_rank(Span cookie_name, Span names, int *is_shared)
 {
     for (int rank = 0; names.size; rank += 2) {
         Span full_name = {names.at, strlen(names.at)};
@@ -286,21 +286,21 @@ place_of(Span cookie_name, Span names, int *is_shared)
     return -1;
 }
 
-/* The load-balancer cookies of a request, sorted by the rank that `place_of` gives them. */
+/* The load-balancer cookies of a request, sorted by the rank that `lb_cookie_rank` gives them. */
 typedef struct {
     struct {
         Span value;
         int rank;
-    } items[COOKIES_MAX];
+    } items[LB_COOKIES_MAX];
     int count;
-} Taken;
+} LbCookies;
 
 /* Writes one Cookie field without the load-balancer cookies, and adds those to `found`. A cookie
  * whose name the application shares is forwarded as well. Returns 1, or 0 to leave the request to
  * Python.
  */
 static int
-write_cookie(Span field, Span names, Writer *out, Taken *found)
+write_cookie(Span field, Span names, Writer *out, LbCookies *found)
 {
     const char *p = field.at, *end = field.at + field.size;
     char *line_start = out->end;
@@ -317,11 +317,11 @@ write_cookie(Span field, Span names, Writer *out, Taken *found)
         Span name = without_blanks((Span){pair.at, equals_sign - pair.at});
 
         int is_shared = 0;
-        int rank = place_of(name, names, &is_shared);
+        int rank = lb_cookie_rank(name, names, &is_shared);
         int is_lb_cookie = rank >= 0;
         if (is_lb_cookie) {
             const char *value = equals_sign < pair.at + pair.size ? equals_sign + 1 : equals_sign;
-            if (found->count == COOKIES_MAX)
+            if (found->count == LB_COOKIES_MAX)
                 return 0;
             /* Insert it in the order of ranks. */
             int slot = found->count++;
@@ -359,15 +359,15 @@ write_cookie(Span field, Span names, Writer *out, Taken *found)
 int
 write_cookies(Request *request, Span names, Writer *out)
 {
-    Writer joined = writer_of(request->key);
-    Taken found = {.count = 0};
+    Writer joined = writer_of(request->lb_cookies_buffer);
+    LbCookies found = {.count = 0};
     for (int i = 0; i < request->cookie_count; i++)
         if (!write_cookie(request->cookies[i], names, out, &found))
             return 0;
 
     for (int i = 0; i < found.count; i++) {
         Span value = found.items[i].value;
-        if (written(&joined).size + value.size + 1 > (size_t)heads.session_bytes_max)
+        if (written(&joined).size + value.size + 1 > (size_t)head_limits.session_bytes_max)
             return 0;
         if (i)
             append_byte(&joined, ';');
@@ -406,14 +406,14 @@ read_method(const char *p, int *is_idempotent)
 }
 
 long long
-read_length(Span value)
+read_content_length(Span value)
 {
     long long length = 0;
     value = without_blanks(value);
-    if (!value.size || value.size > LENGTH_DIGITS)
+    if (!value.size || value.size > CONTENT_LENGTH_DIGITS_MAX)
         return -1;
     for (size_t i = 0; i < value.size; i++) {
-        if (!is_kind(value.at[i], DIGIT))
+        if (!is_in_class(value.at[i], DIGIT))
             return -1;
         length = length * 10 + (value.at[i] - '0');
     }
@@ -426,7 +426,7 @@ read_length(Span value)
  * `core.protocols.http.fields`.
  */
 static int
-is_disguised(Span name)
+is_lookalike_field(Span name)
 {
     if ((name.size == 14 && name.at[7] != '-' && BEGINS(name, "content")) ||
         (name.size == 17 && name.at[8] != '-' && BEGINS(name, "transfer")))
@@ -434,7 +434,7 @@ is_disguised(Span name)
     if (name.size < 12 || !is_named((Span){name.at + 2, 9}, "forwarded", 9))
         return 0;
     for (size_t i = 0; i < name.size; i++)
-        if (is_kind(name.at[i], SIGN) && name.at[i] != '-')
+        if (is_in_class(name.at[i], TOKEN_PUNCTUATION) && name.at[i] != '-')
             return 1;
     return 0;
 }
@@ -443,7 +443,7 @@ is_disguised(Span name)
  * the same list in `PROXY_FIELDS` of `core.protocols.http.fields`.
  */
 static int
-is_between_proxies(Span name)
+is_proxy_hop_field(Span name)
 {
     return BEGINS(name, "proxy-") &&
            (is_named(name, "proxy-connection", 16) || is_named(name, "proxy-authenticate", 18) ||
@@ -464,7 +464,7 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
     if (p == chunk || *p != '/')
         return 0;
     request->is_head = !memcmp(chunk, "HEAD ", 5);
-    while (p < end && is_kind(*p, TARGET))
+    while (p < end && is_in_class(*p, TARGET_CHAR))
         p++;
     if (end - p < 11 || (memcmp(p, " HTTP/1.1\r\n", 11) && memcmp(p, " HTTP/1.0\r\n", 11)))
         return 0;
@@ -480,8 +480,9 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
     int is_chunked = 0, websocket_version_count = 0, is_version_13 = 0;
     int line_count = 0, line_result, accepts_trailers = 0, connection_options = 0;
     Span name, value, item;
-    for (const char *line = p; (line_result = read_line(&p, end, &name, &value)) == 1; line = p) {
-        if (++line_count > heads.fields_max || is_disguised(name))
+    for (const char *line = p; (line_result = read_field_line(&p, end, &name, &value)) == 1;
+         line = p) {
+        if (++line_count > head_limits.fields_max || is_lookalike_field(name))
             return 0;
         switch (name.size) {
         case 2:
@@ -500,12 +501,12 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
                 while (host.size && is_blank(host.at[0]))
                     host.at++, host.size--;
                 const char *q = host.at, *host_end = host.at + host.size;
-                while (q < host_end && is_kind(*q, HOST))
+                while (q < host_end && is_in_class(*q, HOST_CHAR))
                     q++;
                 if (q == host.at || request->host.at != NULL)
                     return 0;
                 if (q < host_end && *q == ':')
-                    for (q++; q < host_end && q - host.at < 300 && is_kind(*q, DIGIT); q++)
+                    for (q++; q < host_end && q - host.at < 300 && is_in_class(*q, DIGIT); q++)
                         if (host_end - q > 5)
                             return 0;
                 if (q != host_end)
@@ -542,7 +543,7 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
             if (NAMED(name, "keep-alive"))
                 continue;
             if (NAMED(name, "connection")) {
-                if (read_options(value, &connection_options) < 0)
+                if (read_connection_options(value, &connection_options) < 0)
                     return 0;
                 continue;
             }
@@ -552,14 +553,14 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
                 return 0;
             break;
         case 13:
-            if (NAMED(name, "authorization") && logs_in(without_blanks(value)))
+            if (NAMED(name, "authorization") && is_connection_auth_scheme(without_blanks(value)))
                 return 0;
             break;
         case 14:
             if (is_named(name, "http2-settings", 14))
                 continue;
             if (NAMED(name, "content-length")) {
-                if (length >= 0 || (length = read_length(value)) < 0)
+                if (length >= 0 || (length = read_content_length(value)) < 0)
                     return 0;
                 continue;
             }
@@ -580,7 +581,7 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
             break;
         }
         /* Drop what the client claims about forwarding; the proxy writes such fields itself. */
-        if ((BEGINS(name, "x-forwarded-") && name.size > 12) || is_between_proxies(name))
+        if ((BEGINS(name, "x-forwarded-") && name.size > 12) || is_proxy_hop_field(name))
             continue;
         if (NAMED(name, "proxy")) /* A CGI program would get it as HTTP_PROXY. */
             return 0;
@@ -603,8 +604,9 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
     /* The body, which begins after the CRLF of the empty line at `p`. */
     request->is_last = connection_options & CLOSES || request->is_http10;
     request->body = (Span){p + 2, end - p - 2};
-    request->rest = (Rest){.is_chunked = is_chunked, .left_bytes = length < 0 ? 0 : (size_t)length};
-    if (!read_body(&request->rest, p + 2, end, NULL))
+    request->body_state =
+        (BodyState){.is_chunked = is_chunked, .left_bytes = length < 0 ? 0 : (size_t)length};
+    if (!read_body(&request->body_state, p + 2, end, NULL))
         return 0;
 
     /* Write the framing and TE in their canonical form. */
@@ -622,14 +624,14 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
  * any other form, and for `max=0`, after which the backend accepts no further request.
  */
 static int
-read_idle(Span value)
+read_keep_alive_timeout(Span value)
 {
     value = without_blanks(value);
     if (value.size < 9 || value.size > 40 || memcmp(value.at, "timeout=", 8))
         return 0;
     const char *p = value.at + 8, *end = value.at + value.size;
     int idle_s = 0, digits = 0;
-    for (; p < end && is_kind(*p, DIGIT); p++, digits++)
+    for (; p < end && is_in_class(*p, DIGIT); p++, digits++)
         if (digits < 7)
             idle_s = idle_s * 10 + (*p - '0');
     if (digits > 7)
@@ -639,7 +641,7 @@ read_idle(Span value)
     if (end - p < 7 || memcmp(p, ", max=", 6) || p[6] == '0')
         return 0;
     for (p += 6; p < end; p++)
-        if (!is_kind(*p, DIGIT))
+        if (!is_in_class(*p, DIGIT))
             return 0;
     return idle_s;
 }
@@ -671,17 +673,17 @@ static int
 is_for_proxy(Span name)
 {
     return NAMED(name, "te") || NAMED(name, "upgrade") || is_named(name, "http2-settings", 14) ||
-           is_between_proxies(name);
+           is_proxy_hop_field(name);
 }
 
 /* Returns whether a WWW-Authenticate value may ask for authentication of the whole connection. It
  * may list several challenges, so this looks for such a scheme at every position.
  */
 static int
-may_log_in(Span value)
+may_ask_for_connection_auth(Span value)
 {
     for (; value.size; value.at++, value.size--)
-        if (logs_in(value))
+        if (is_connection_auth_scheme(value))
             return 1;
     return 0;
 }
@@ -690,13 +692,13 @@ may_log_in(Span value)
  * to leave the response to Python.
  */
 static int
-write_status(const char **cursor, const char *end, Writer *out, int *status)
+copy_status_line(const char **cursor, const char *end, Writer *out, int *status)
 {
     const char *p = *cursor;
     if (end - p < 17 || memcmp(p, "HTTP/1.", 7) || (p[7] != '0' && p[7] != '1') || p[8] != ' ')
         return 0;
     for (int i = 9; i < 12; i++)
-        if (!is_kind(p[i], DIGIT))
+        if (!is_in_class(p[i], DIGIT))
             return 0;
     *status = (p[9] - '0') * 100 + (p[10] - '0') * 10 + (p[11] - '0');
     APPEND(out, "HTTP/1.1");
@@ -704,7 +706,7 @@ write_status(const char **cursor, const char *end, Writer *out, int *status)
     p += 12;
     const char *reason = p;
     if (*p == ' ')
-        while (p < end && is_kind(*p, VALUE))
+        while (p < end && is_in_class(*p, VALUE_CHAR))
             p++;
     else
         append_byte(out, ' '); /* Some servers omit this space if they send no reason phrase. */
@@ -716,12 +718,13 @@ write_status(const char **cursor, const char *end, Writer *out, int *status)
 }
 
 #define NO_CACHE_LINE "Cache-Control: no-cache=\"Set-Cookie\"\r\n"
-static_assert(ENDING_ROOM >= sizeof(NO_CACHE_LINE "Date: Thu, 01 Jan 1970 00:00:00 GMT\r\n"
-                                                  "Connection: close\r\n\r\n10000\r\n\r\n"),
+static_assert(HEAD_ENDING_BYTES_MAX >= sizeof(NO_CACHE_LINE
+                                              "Date: Thu, 01 Jan 1970 00:00:00 GMT\r\n"
+                                              "Connection: close\r\n\r\n10000\r\n\r\n"),
               "the lines that end a head must fit, with the framing of a chunk");
 
 Span
-without_replacing(Span proxy_lines, Span backend_cookie)
+without_conflicting_cookie(Span proxy_lines, Span backend_cookie)
 {
     const char *first_line_end = memchr(proxy_lines.at, '\n', proxy_lines.size),
                *equals_sign = memchr(proxy_lines.at, '=', proxy_lines.size);
@@ -738,7 +741,7 @@ without_replacing(Span proxy_lines, Span backend_cookie)
 
 /* Writes the proxy's `cookie_lines` after the field `lines` of a response. If a shared cache might
  * store the response, it adds a Cache-Control line that keeps the cache from giving the cookie to
- * other clients, as `ResponseHead.guard` does.
+ * other clients, as `ResponseHead.cache_control_for_cookie` does.
  */
 static void
 write_cookie_lines(Writer *to, Span lines, Span cookie_lines)
@@ -747,7 +750,7 @@ write_cookie_lines(Writer *to, Span lines, Span cookie_lines)
     Field field;
     while (next_field(&lines, &field)) {
         if (NAMED(field.name, "set-cookie"))
-            cookie_lines = without_replacing(cookie_lines, without_blanks(field.value));
+            cookie_lines = without_conflicting_cookie(cookie_lines, without_blanks(field.value));
         if (NAMED(field.name, "expires") || NAMED(field.name, "last-modified"))
             may_be_cached = 1;
         if (!NAMED(field.name, "cache-control"))
@@ -766,11 +769,11 @@ write_cookie_lines(Writer *to, Span lines, Span cookie_lines)
 }
 
 void
-write_own_lines(Writer *to, Span lines, Span cookie_lines, const Response *response, time_t at_s)
+write_added_fields(Writer *to, Span lines, Span cookie_lines, const Response *response, time_t at_s)
 {
     if (cookie_lines.size)
         write_cookie_lines(to, lines, cookie_lines);
-    if (!response->is_dated)
+    if (!response->has_date)
         write_date(to, at_s);
 }
 
@@ -781,27 +784,28 @@ read_response(const char *chunk, size_t size, int has_body, Writer *out, Respons
     int status, line_count = 0, line_result;
     int is_chunked = 0, connection_options = 0, content_type_count = 0;
     /* Python handles interim responses, and a 426, whose Upgrade field has to be forwarded. */
-    if (!write_status(&p, end, out, &status) || status < 200 || status == 426)
+    if (!copy_status_line(&p, end, out, &status) || status < 200 || status == 426)
         return 0;
     response->status = status;
-    response->idle_s = response->is_dated = response->is_coded = 0;
-    response->kind = (Span){"", 0};
+    response->idle_s = response->has_date = response->has_content_encoding = 0;
+    response->content_type = (Span){"", 0};
     response->may_begin_login = (status >= 301 && status <= 303) || status == 307 || status == 308;
 
     /* The fields. In this loop, `continue` drops a line (the framing is written anew later),
      * `break` goes on to forward it, and `return 0` leaves the response to Python. */
     long long length = -1; /* The Content-Length; -1 if there is none. */
     Span name, value;
-    for (const char *line = p; (line_result = read_line(&p, end, &name, &value)) == 1; line = p) {
-        if (++line_count > heads.fields_max)
+    for (const char *line = p; (line_result = read_field_line(&p, end, &name, &value)) == 1;
+         line = p) {
+        if (++line_count > head_limits.fields_max)
             return 0;
         switch (name.size) {
         case 4:
-            response->is_dated |= NAMED(name, "date");
+            response->has_date |= NAMED(name, "date");
             break;
         case 10:
             if (NAMED(name, "connection")) {
-                if (read_options(value, &connection_options) < 0)
+                if (read_connection_options(value, &connection_options) < 0)
                     return 0;
                 continue;
             }
@@ -809,7 +813,7 @@ read_response(const char *chunk, size_t size, int has_body, Writer *out, Respons
                 /* Python handles a second Keep-Alive field, an unusual one, and a time-out that
                  * leaves no time to reuse the connection.
                  */
-                int idle_s = response->idle_s ? 0 : read_idle(value);
+                int idle_s = response->idle_s ? 0 : read_keep_alive_timeout(value);
                 if (idle_s < 2)
                     return 0;
                 response->idle_s = idle_s;
@@ -820,19 +824,19 @@ read_response(const char *chunk, size_t size, int has_body, Writer *out, Respons
             break;
         case 12:
             if (NAMED(name, "content-type") && !content_type_count++)
-                response->kind = without_blanks(value);
+                response->content_type = without_blanks(value);
             break;
         case 14:
             if (NAMED(name, "content-length")) {
-                if (length >= 0 || (length = read_length(value)) < 0)
+                if (length >= 0 || (length = read_content_length(value)) < 0)
                     return 0;
                 continue;
             }
             break;
         case 16:
-            if (NAMED(name, "www-authenticate") && may_log_in(value))
+            if (NAMED(name, "www-authenticate") && may_ask_for_connection_auth(value))
                 return 0;
-            response->is_coded |= NAMED(name, "content-encoding");
+            response->has_content_encoding |= NAMED(name, "content-encoding");
             break;
         case 17:
             if (NAMED(name, "transfer-encoding")) {
@@ -862,18 +866,20 @@ read_response(const char *chunk, size_t size, int has_body, Writer *out, Respons
             return 0; /* These statuses have no body, yet the fields announce one. */
         has_body = 0;
     }
-    response->rest = (Rest){.is_chunked = has_body && is_chunked,
-                            .left_bytes = has_body && length >= 0 ? (size_t)length : 0,
-                            .is_until_close = has_body && !is_chunked && length < 0};
-    response->closes = connection_options & CLOSES || response->rest.is_until_close;
+    response->body_state = (BodyState){.is_chunked = has_body && is_chunked,
+                                       .left_bytes = has_body && length >= 0 ? (size_t)length : 0,
+                                       .is_close_delimited = has_body && !is_chunked && length < 0};
+    response->closes_connection =
+        connection_options & CLOSES || response->body_state.is_close_delimited;
     if (chunk[7] == '0') /* An HTTP/1.0 connection is reused only with keep-alive and no chunks. */
-        response->closes |= !(connection_options & KEEPS_ALIVE) || response->rest.is_chunked;
+        response->closes_connection |=
+            !(connection_options & KEEPS_ALIVE) || response->body_state.is_chunked;
     response->body_bytes = end - p;
-    if (!read_body(&response->rest, p, end, NULL))
+    if (!read_body(&response->body_state, p, end, NULL))
         return 0;
 
     /* Write the framing. A body that ends when the backend closes is forwarded in chunks. */
-    if (is_chunked || response->rest.is_until_close)
+    if (is_chunked || response->body_state.is_close_delimited)
         APPEND(out, "Transfer-Encoding: chunked\r\n");
     else if (length >= 0 && status != 204)
         write_content_length(out, length);
@@ -881,19 +887,20 @@ read_response(const char *chunk, size_t size, int has_body, Writer *out, Respons
 }
 
 int
-read_switch(const char *chunk, size_t size, Writer *out, Switch *accepted)
+read_upgrade_response(const char *chunk, size_t size, Writer *out, UpgradeResponse *accepted)
 {
     const char *p = chunk, *end = chunk + size;
     int status, line_count = 0, line_result, connection_options = 0;
-    if (!write_status(&p, end, out, &status) || status != 101)
+    if (!copy_status_line(&p, end, out, &status) || status != 101)
         return 0;
     accepted->protocol = (Span){NULL, 0};
     Span name, value;
-    /* Connection and Upgrade are not copied here, because `end_switch` writes them. The framing and
-     * the other hop-by-hop fields are dropped.
+    /* Connection and Upgrade are not copied here, because `end_upgrade_response` writes them. The
+     * framing and the other hop-by-hop fields are dropped.
      */
-    for (const char *line = p; (line_result = read_line(&p, end, &name, &value)) == 1; line = p) {
-        if (++line_count > heads.fields_max)
+    for (const char *line = p; (line_result = read_field_line(&p, end, &name, &value)) == 1;
+         line = p) {
+        if (++line_count > head_limits.fields_max)
             return 0;
         if (NAMED(name, "upgrade")) {
             if (accepted->protocol.at != NULL || !NAMED(without_blanks(value), "websocket"))
@@ -901,7 +908,7 @@ read_switch(const char *chunk, size_t size, Writer *out, Switch *accepted)
             accepted->protocol = without_blanks(value);
         }
         else if (NAMED(name, "connection")) {
-            if (read_options(value, &connection_options) < 0)
+            if (read_connection_options(value, &connection_options) < 0)
                 return 0;
         }
         else if (!is_for_proxy(name) && !NAMED(name, "keep-alive") &&
@@ -910,15 +917,15 @@ read_switch(const char *chunk, size_t size, Writer *out, Switch *accepted)
     }
     if (line_result < 0 || accepted->protocol.at == NULL)
         return 0;
-    accepted->early = (Span){p + 2, end - p - 2};
+    accepted->early_frames = (Span){p + 2, end - p - 2};
     return !out->has_overflowed;
 }
 
 void
-end_switch(Writer *to, const Switch *accepted)
+end_upgrade_response(Writer *to, const UpgradeResponse *accepted)
 {
     APPEND(to, "Connection: Upgrade\r\nUpgrade: ");
     append(to, accepted->protocol);
     APPEND(to, "\r\n\r\n");
-    append(to, accepted->early);
+    append(to, accepted->early_frames);
 }

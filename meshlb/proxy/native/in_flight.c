@@ -15,13 +15,16 @@ make_buffers(FastPath *self)
 {
     size_t frame_bytes = FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
     self->events = PyMem_Calloc(BATCH_EVENTS_MAX, sizeof(*self->events));
-    if (!allocate(&self->frames, frame_bytes + READ_BYTES) || !allocate(&self->out, out_bytes()) ||
-        !allocate(&self->translated, READ_BYTES) || !allocate(&self->strings, 2 * frame_bytes) ||
-        !allocate(&self->key, SESSION_BYTES_MAX) ||
-        !allocate(&self->backend_frames, frame_bytes + READ_BYTES) ||
-        !allocate(&self->backend_strings, 4 * frame_bytes) || /* For a head and its trailers. */
-        !allocate(&self->content, READ_BYTES) || self->events == NULL ||
-        !make_scratch(&self->scratch)) {
+    if (!allocate_buffer(&self->frames, frame_bytes + READ_BYTES) ||
+        !allocate_buffer(&self->out, out_buffer_bytes()) ||
+        !allocate_buffer(&self->translated, READ_BYTES) ||
+        !allocate_buffer(&self->hpack_strings, 2 * frame_bytes) ||
+        !allocate_buffer(&self->lb_cookies_buffer, SESSION_CACHE_KEY_BYTES_MAX) ||
+        !allocate_buffer(&self->backend_frames, frame_bytes + READ_BYTES) ||
+        !allocate_buffer(&self->backend_hpack_strings,
+                         4 * frame_bytes) || /* For a head and its trailers. */
+        !allocate_buffer(&self->content, READ_BYTES) ||
+        self->events == NULL || !make_scratch(&self->scratch)) {
         PyErr_NoMemory();
         return -1;
     }
@@ -32,9 +35,15 @@ make_buffers(FastPath *self)
 void
 free_buffers(FastPath *self)
 {
-    void *allocations[] = {self->frames.at,          self->out.at,     self->translated.at,
-                           self->strings.at,         self->key.at,     self->backend_frames.at,
-                           self->backend_strings.at, self->content.at, self->events,
+    void *allocations[] = {self->frames.at,
+                           self->out.at,
+                           self->translated.at,
+                           self->hpack_strings.at,
+                           self->lb_cookies_buffer.at,
+                           self->backend_frames.at,
+                           self->backend_hpack_strings.at,
+                           self->content.at,
+                           self->events,
                            self->datagrams};
     for (size_t i = 0; i < Py_ARRAY_LENGTH(allocations); i++)
         PyMem_Free(allocations[i]);
@@ -44,34 +53,38 @@ free_buffers(FastPath *self)
 /* Grows `self->exchanges` to include `fd`. Returns 0 on success, or -1 if memory runs out; it sets
  * no exception. */
 static int
-make_room(FastPath *self, int fd)
+grow_exchange_table(FastPath *self, int fd)
 {
-    if ((size_t)fd < self->room)
+    if ((size_t)fd < self->exchanges_capacity)
         return 0;
     size_t capacity = (size_t)fd * 2 + 64;
     Exchange **exchanges = PyMem_Realloc(self->exchanges, capacity * sizeof(*exchanges));
     if (exchanges == NULL)
         return -1;
-    memset(exchanges + self->room, 0, (capacity - self->room) * sizeof(*exchanges));
+    memset(exchanges + self->exchanges_capacity, 0,
+           (capacity - self->exchanges_capacity) * sizeof(*exchanges));
     self->exchanges = exchanges;
-    self->room = capacity;
+    self->exchanges_capacity = capacity;
     return 0;
 }
 
 /* Makes sure that the free list begins with an exchange that can hold `head_bytes`. Unlike
- * `make_room`, it returns a boolean: 1 on success, or 0 if memory runs out (no exception). */
+ * `grow_exchange_table`, it returns a boolean: 1 on success, or 0 if memory runs out (no
+ * exception).
+ */
 static inline int
-reserve_head(FastPath *self, size_t head_bytes)
+prepare_free_exchange(FastPath *self, size_t head_bytes)
 {
-    if (self->unused == NULL && (self->unused = PyMem_Calloc(1, sizeof(Exchange))) == NULL)
+    if (self->free_exchanges == NULL &&
+        (self->free_exchanges = PyMem_Calloc(1, sizeof(Exchange))) == NULL)
         return 0;
-    Exchange *exchange = self->unused;
-    if (exchange->head == NULL || exchange->room_bytes < head_bytes) {
+    Exchange *exchange = self->free_exchanges;
+    if (exchange->head == NULL || exchange->head_capacity_bytes < head_bytes) {
         char *head = PyMem_Realloc(exchange->head, head_bytes);
         if (head == NULL)
             return 0;
         exchange->head = head;
-        exchange->room_bytes = head_bytes;
+        exchange->head_capacity_bytes = head_bytes;
     }
     return 1;
 }
@@ -79,10 +92,11 @@ reserve_head(FastPath *self, size_t head_bytes)
 Exchange *
 reserve_exchange(FastPath *self, int client_fd, int upstream_fd, Span head)
 {
-    if (make_room(self, Py_MAX(client_fd, upstream_fd)) < 0 || !reserve_head(self, head.size))
+    if (grow_exchange_table(self, Py_MAX(client_fd, upstream_fd)) < 0 ||
+        !prepare_free_exchange(self, head.size))
         return NULL;
-    Exchange *reserved = self->unused;
-    self->unused = reserved->next;
+    Exchange *reserved = self->free_exchanges;
+    self->free_exchanges = reserved->next;
     memcpy(reserved->head, head.at, head.size);
     reserved->head_bytes = head.size;
     return reserved;
@@ -93,23 +107,23 @@ recycle_exchange(FastPath *self, Exchange *exchange)
 {
     if (exchange == NULL)
         return;
-    exchange->next = self->unused;
-    self->unused = exchange;
+    exchange->next = self->free_exchanges;
+    self->free_exchanges = exchange;
 }
 
 Exchange *
-new_exchange(FastPath *self, Exchange *exchange, int client_fd)
+activate_exchange(FastPath *self, Exchange *exchange, int client_fd)
 {
-    assert((size_t)client_fd < self->room);
+    assert((size_t)client_fd < self->exchanges_capacity);
     Exchange *older = self->exchanges[client_fd];
     /* Reset all fields, except for the copy of the head that `reserve_exchange` has made. */
-    *exchange = (Exchange){.asked_at = self->now_s,
+    *exchange = (Exchange){.request_at = self->now_s,
                            .progress_at = self->now_s,
                            .client_fd = client_fd,
                            .upstream_fd = -1,
                            .head = exchange->head,
                            .head_bytes = exchange->head_bytes,
-                           .room_bytes = exchange->room_bytes,
+                           .head_capacity_bytes = exchange->head_capacity_bytes,
                            .next = older};
     if (older != NULL)
         older->previous = exchange;
@@ -120,17 +134,17 @@ void
 attach_upstream(FastPath *self, Exchange *exchange, PyObject *upstream, int upstream_fd)
 {
     assert(exchange->upstream == NULL);
-    assert((size_t)upstream_fd < self->room && upstream_fd != exchange->client_fd);
+    assert((size_t)upstream_fd < self->exchanges_capacity && upstream_fd != exchange->client_fd);
     exchange->upstream = upstream;
     exchange->upstream_fd = upstream_fd;
-    exchange->batch = self->batch;
-    exchange->sibling = self->exchanges[upstream_fd];
+    exchange->sent_in_batch = self->batch;
+    exchange->next_on_upstream = self->exchanges[upstream_fd];
     self->exchanges[upstream_fd] = exchange;
 }
 
 /* Frees the bytes of the stall, but leaves the events of the sockets as they are. */
 static void
-forget_stall(FastPath *self, Exchange *exchange)
+free_stall(FastPath *self, Exchange *exchange)
 {
     assert(is_stalled(exchange) && self->stalled_exchanges > 0);
     PyMem_Free(exchange->stall.memory);
@@ -157,14 +171,14 @@ watch_stalled_client(FastPath *self, const Exchange *exchange)
         return 0; /* The other streams of an HTTP/2 client still need its socket. */
     /* For a response, wait until the client accepts more. For an upload, stop reading. */
     return watch_for(self, exchange->client_fd,
-                     exchange->is_answering ? READABLE | EPOLLOUT : EPOLLRDHUP);
+                     exchange->response_started ? READABLE | EPOLLOUT : EPOLLRDHUP);
 }
 
 int
 end_stall(FastPath *self, Exchange *exchange)
 {
-    int has_changed_backend = exchange->stall.has_changed_backend;
-    forget_stall(self, exchange);
+    int has_changed_backend = exchange->stall.has_changed_backend_events;
+    free_stall(self, exchange);
     if (has_changed_backend && watch_for(self, exchange->upstream_fd, READABLE) < 0)
         return -1;
     /* The stall has not changed the socket of an HTTP/2 client. */
@@ -182,8 +196,8 @@ release_exchange(FastPath *self, Exchange *exchange)
     if (exchange->upstream != NULL) {
         Exchange **link = &self->exchanges[exchange->upstream_fd];
         while (*link != exchange)
-            link = &(*link)->sibling;
-        *link = exchange->sibling;
+            link = &(*link)->next_on_upstream;
+        *link = exchange->next_on_upstream;
     }
     if (exchange->previous == NULL)
         self->exchanges[exchange->client_fd] = exchange->next;
@@ -195,16 +209,16 @@ release_exchange(FastPath *self, Exchange *exchange)
     Py_CLEAR(exchange->connection);
     Py_CLEAR(exchange->context);
     Py_CLEAR(exchange->upstream);
-    Py_CLEAR(exchange->bare.plan);
+    Py_CLEAR(exchange->bare_connection.plan);
     Py_CLEAR(exchange->session);
     Py_CLEAR(exchange->claim);
-    Py_CLEAR(exchange->backend.kept_body);
-    Py_CLEAR(exchange->backend.last_piece);
-    Py_CLEAR(exchange->waiting.queue_entry);
+    Py_CLEAR(exchange->backend_http2.kept_body);
+    Py_CLEAR(exchange->backend_http2.last_piece);
+    Py_CLEAR(exchange->pending.queue_entry);
     Py_CLEAR(exchange->compressor);
     if (is_stalled(exchange))
-        forget_stall(self, exchange);
-    PyMem_Free((void *)exchange->waiting.held.at);
+        free_stall(self, exchange);
+    PyMem_Free((void *)exchange->pending.message.at);
     clear_facts(&exchange->facts);
     recycle_exchange(self, exchange);
 }
@@ -212,9 +226,9 @@ release_exchange(FastPath *self, Exchange *exchange)
 int
 sync_reactor(FastPath *self)
 {
-    if (self->is_synced)
+    if (self->is_reactor_synced)
         return 0;
-    self->is_synced = 1;
+    self->is_reactor_synced = 1;
     PyObject *batch = PyLong_FromUnsignedLong(self->batch);
     int failed = batch == NULL || set_attribute(self->reactor, "batch", batch) < 0 ||
                  set_attribute(self->reactor, "now", self->now) < 0;
@@ -223,19 +237,19 @@ sync_reactor(FastPath *self)
 }
 
 int
-call(FastPath *self, PyObject *object, const char *method, PyObject *argument)
+call_python(FastPath *self, PyObject *object, const char *method, PyObject *argument)
 {
     if (sync_reactor(self) < 0)
         return -1;
-    return succeeded(argument == NULL ? call_method(object, method, NULL)
-                                      : call_method(object, method, "O", argument));
+    return discard_result(argument == NULL ? call_method(object, method, NULL)
+                                           : call_method(object, method, "O", argument));
 }
 
 int
-call_with_bytes(FastPath *self, PyObject *object, const char *method, Span bytes)
+call_python_with_bytes(FastPath *self, PyObject *object, const char *method, Span bytes)
 {
     PyObject *argument = PyBytes_FromStringAndSize(bytes.at, bytes.size);
-    int result = argument == NULL ? -1 : call(self, object, method, argument);
+    int result = argument == NULL ? -1 : call_python(self, object, method, argument);
     Py_XDECREF(argument);
     return result;
 }
@@ -252,8 +266,8 @@ idle_s_max(const Response *response)
 static PyObject *
 kept_body_of(const Exchange *exchange)
 {
-    return is_sent(exchange)
-               ? Py_NewRef(or_none(exchange->backend.kept_body))
+    return is_request_sent(exchange)
+               ? Py_NewRef(or_none(exchange->backend_http2.kept_body))
                : PyByteArray_FromStringAndSize(held_body(exchange).at, exchange->body_bytes);
 }
 
@@ -267,28 +281,31 @@ describe_exchange(const Exchange *exchange, Span unsent)
     const Response *response = &exchange->response;
     const Facts *facts = &exchange->facts;
     PyObject *response_state = Py_NewRef(Py_None);
-    if (exchange->is_answering)
+    if (exchange->response_started)
         Py_SETREF(response_state,
                   PyObject_CallFunction(FastPathResponse_OBJECT, "idnOndOOOO", response->status,
-                                        exchange->answered_at, (Py_ssize_t)response->body_bytes,
-                                        boolean(response->rest.is_chunked),
-                                        (Py_ssize_t)response->rest.left_bytes, idle_s_max(response),
-                                        boolean(!response->closes), boolean(response->is_events),
-                                        boolean(response->rest.is_until_close),
-                                        boolean(response->rest.is_over)));
+                                        exchange->response_at, (Py_ssize_t)response->body_bytes,
+                                        boolean(response->body_state.is_chunked),
+                                        (Py_ssize_t)response->body_state.left_bytes,
+                                        idle_s_max(response), boolean(!response->closes_connection),
+                                        boolean(response->is_event_stream),
+                                        boolean(response->body_state.is_close_delimited),
+                                        boolean(response->body_state.is_complete)));
     return response_state == NULL
                ? NULL
                : PyObject_CallFunction(
                      FastPathExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#OdOOOO", exchange->head,
                      (Py_ssize_t)exchange->head_bytes, (Py_ssize_t)exchange->body_bytes,
-                     boolean(!exchange->rest.is_over), boolean(exchange->rest.is_chunked),
-                     (Py_ssize_t)exchange->rest.left_bytes, unsent.at, (Py_ssize_t)unsent.size,
-                     or_none(exchange->upstream), exchange->session, exchange->asked_at,
-                     exchange->batch, response_state, kept_body_of(exchange),
-                     boolean(is_sent(exchange)), or_none(exchange->waiting.queue_entry),
-                     facts->route, facts->request_id, (Py_ssize_t)facts->request_id_bytes,
-                     user_of(facts).at, (Py_ssize_t)user_of(facts).size, exchange->queue_s,
-                     exchange->connect_s, facts->trace.own, (Py_ssize_t)facts->trace.own_bytes,
+                     boolean(!exchange->request_body_state.is_complete),
+                     boolean(exchange->request_body_state.is_chunked),
+                     (Py_ssize_t)exchange->request_body_state.left_bytes, unsent.at,
+                     (Py_ssize_t)unsent.size, or_none(exchange->upstream), exchange->session,
+                     exchange->request_at, exchange->sent_in_batch, response_state,
+                     kept_body_of(exchange), boolean(is_request_sent(exchange)),
+                     or_none(exchange->pending.queue_entry), facts->route, facts->request_id,
+                     (Py_ssize_t)facts->request_id_bytes, user_of(facts).at,
+                     (Py_ssize_t)user_of(facts).size, exchange->queue_s, exchange->connect_s,
+                     facts->trace.traceparent, (Py_ssize_t)facts->trace.traceparent_bytes,
                      or_none(exchange->claim), exchange->pin_s,
                      boolean(exchange->awaits_first_event), boolean(exchange->is_overdue),
                      boolean(is_stalled(exchange)), or_none(exchange->compressor));
@@ -298,53 +315,53 @@ describe_exchange(const Exchange *exchange, Span unsent)
  * `exchange`. Returns 0, or -1 with an exception set.
  */
 static int
-return_backend_stream(const Exchange *exchange)
+hand_off_backend_stream(const Exchange *exchange)
 {
-    const BackendStream *backend = &exchange->backend;
+    const BackendStream *backend = &exchange->backend_http2;
     const Stream *stream = &backend->stream;
     if (!stream->id)
         return 0;
     PyObject *stream_state = PyObject_CallFunction(
         FastPathStream_OBJECT, "kllllOOnOOOn", (unsigned long)stream->id, stream->send_window,
         stream->receive_window, stream->window_bytes, stream->unacknowledged_bytes,
-        boolean(backend->unsent.is_over), boolean(backend->unsent.is_chunked),
-        (Py_ssize_t)backend->unsent.left_bytes, boolean(exchange->is_head),
+        boolean(backend->upload_state.is_complete), boolean(backend->upload_state.is_chunked),
+        (Py_ssize_t)backend->upload_state.left_bytes, boolean(exchange->is_head_request),
         boolean(backend->wants_trailers), or_none(backend->last_piece),
         (Py_ssize_t)backend->last_content_bytes);
-    return succeeded(call_method(exchange->upstream, "take_back", "(N)", stream_state));
+    return discard_result(call_method(exchange->upstream, "take_back", "(N)", stream_state));
 }
 
 int
-make_upstream(FastPath *self, Exchange *exchange)
+wrap_bare_connection(FastPath *self, Exchange *exchange)
 {
-    if (exchange == NULL || exchange->bare.plan == NULL)
+    if (exchange == NULL || exchange->bare_connection.plan == NULL)
         return 0;
     if (sync_reactor(self) < 0)
         return -1;
     /* A bare connection is a socket that C has opened for a WebSocket, without a Python object.
      * `Connector.adopt` wraps it in an `Upstream`, which owns it from then on. The time says when
      * the current wait began: for the response if the request is sent, else for the connection. */
-    Py_CLEAR(exchange->bare.plan);
+    Py_CLEAR(exchange->bare_connection.plan);
     PyObject *upstream =
         call_method(PyTuple_GET_ITEM(exchange->session, CONNECTOR), "adopt", "OidO",
-                    PyTuple_GET_ITEM(exchange->session, BACKEND), exchange->bare.fd,
-                    exchange->asked_at + exchange->connect_s, boolean(is_sent(exchange)));
+                    PyTuple_GET_ITEM(exchange->session, BACKEND), exchange->bare_connection.fd,
+                    exchange->request_at + exchange->connect_s, boolean(is_request_sent(exchange)));
     if (upstream == NULL) {
         release_exchange(self, exchange);
         return -1;
     }
     /* `attach_upstream` notes the current epoll batch as the one in which the request was sent.
      * Keep the real one, or a response in this batch would seem to predate its request. */
-    unsigned long original_batch = exchange->batch;
-    attach_upstream(self, exchange, upstream, exchange->bare.fd);
-    exchange->batch = original_batch;
+    unsigned long original_batch = exchange->sent_in_batch;
+    attach_upstream(self, exchange, upstream, exchange->bare_connection.fd);
+    exchange->sent_in_batch = original_batch;
     return 0;
 }
 
 int
-resume_python_with(FastPath *self, Exchange *exchange, Span unsent)
+hand_off_with_unsent(FastPath *self, Exchange *exchange, Span unsent)
 {
-    if (make_upstream(self, exchange) < 0)
+    if (wrap_bare_connection(self, exchange) < 0)
         return -1;
     const Stream *stream = &exchange->stream;
     PyObject *connection = Py_NewRef(exchange->connection);
@@ -352,7 +369,7 @@ resume_python_with(FastPath *self, Exchange *exchange, Span unsent)
     /* Build the arguments of `resume_exchange`: the `FastPathExchange` and, for an HTTP/2 client,
      * the state of its stream. NULL means that a step has failed. */
     PyObject *arguments =
-        return_backend_stream(exchange) < 0 ? NULL : describe_exchange(exchange, unsent);
+        hand_off_backend_stream(exchange) < 0 ? NULL : describe_exchange(exchange, unsent);
     if (arguments != NULL && stream->id)
         arguments = Py_BuildValue("(Nklllld)", arguments, (unsigned long)stream->id,
                                   stream->send_window, stream->receive_window, stream->window_bytes,
@@ -364,24 +381,25 @@ resume_python_with(FastPath *self, Exchange *exchange, Span unsent)
     if (arguments != NULL && is_stalled(exchange) && end_stall(self, exchange) < 0)
         Py_CLEAR(arguments);
     release_exchange(self, exchange);
-    int result = arguments == NULL ? -1 : call(self, connection, "resume_exchange", arguments);
+    int result =
+        arguments == NULL ? -1 : call_python(self, connection, "resume_exchange", arguments);
     Py_XDECREF(arguments);
     Py_DECREF(connection);
     return result;
 }
 
 int
-resume_python(FastPath *self, Exchange *exchange)
+hand_off_to_python(FastPath *self, Exchange *exchange)
 {
-    return resume_python_with(self, exchange,
-                              is_stalled(exchange) ? exchange->stall.unsent : TEXT(""));
+    return hand_off_with_unsent(self, exchange,
+                                is_stalled(exchange) ? exchange->stall.unsent : TEXT(""));
 }
 
 int
-resume_python_with_all(FastPath *self, long fd)
+hand_off_all_to_python(FastPath *self, long fd)
 {
     for (Exchange *exchange; (exchange = exchange_at(self, fd)) != NULL;)
-        if (resume_python(self, exchange) < 0)
+        if (hand_off_to_python(self, exchange) < 0)
             return -1;
     return 0;
 }

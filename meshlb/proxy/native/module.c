@@ -57,7 +57,7 @@ PyMODINIT_FUNC PyInit__fast_path(void);
 PyMODINIT_FUNC
 PyInit__fast_path(void)
 {
-    fill_kinds();
+    init_char_classes();
     if (import_constants() < 0 || find_slots() < 0 || check_enums() < 0)
         return NULL;
     fill_hpack_tables();

@@ -55,8 +55,8 @@ import_constants(void)
     LIMITS(IMPORT_LIMIT)
 
     /* The HTTP/1.1 parser does not include the header that declares these two. */
-    heads.fields_max = FIELDS_MAX;
-    heads.session_bytes_max = SESSION_BYTES_MAX;
+    head_limits.fields_max = FIELDS_MAX;
+    head_limits.session_bytes_max = SESSION_CACHE_KEY_BYTES_MAX;
     return 0;
 }
 
@@ -78,7 +78,7 @@ find_slot(PyObject *type, const char *name, const char *expected_annotation, Py_
     }
     *offset = ((PyMemberDescrObject *)descriptor)->d_member->offset;
     Py_DECREF(descriptor);
-    return succeeded(
+    return discard_result(
         PyObject_CallFunction(check_type_OBJECT, "Oss", type, name, expected_annotation));
 }
 
@@ -97,8 +97,8 @@ find_structs(void)
     } structs[] = {STRUCTS(LIST_STRUCT)};
     for (size_t i = 0; i < Py_ARRAY_LENGTH(structs); i++) {
         PyObject *class = *structs[i].class = import_attribute(structs[i].module, structs[i].name);
-        if (class == NULL || succeeded(PyObject_CallFunction(check_struct_OBJECT, "Os", class,
-                                                             structs[i].fields)) < 0)
+        if (class == NULL || discard_result(PyObject_CallFunction(check_struct_OBJECT, "Os", class,
+                                                                  structs[i].fields)) < 0)
             return -1;
     }
     return 0;
@@ -159,7 +159,7 @@ look_up(PyObject *dict, const char *key_start, size_t size)
 /* The size of the cache in `interned`: a prime far above the number of names. Two names with the
  * same index replace each other.
  */
-#define NAME_PLACES 1021
+#define NAME_CACHE_SIZE 1021
 
 /* Returns a new reference to the interned Python string for `literal`, or NULL with an exception
  * set. The strings are cached by the literal's address.
@@ -170,8 +170,8 @@ interned(const char *literal)
     static struct {
         const char *literal;
         PyObject *string;
-    } cache[NAME_PLACES];
-    size_t index = (uintptr_t)literal % NAME_PLACES;
+    } cache[NAME_CACHE_SIZE];
+    size_t index = (uintptr_t)literal % NAME_CACHE_SIZE;
     if (cache[index].string == NULL || cache[index].literal != literal) {
         cache[index].literal = literal;
         Py_XSETREF(cache[index].string, PyUnicode_InternFromString(literal));

@@ -19,13 +19,13 @@
     /* Reading, and the event loop. */ \
     LIMIT(long, READ_BYTES, "net.stream") \
     LIMIT(long, BATCH_EVENTS_MAX, "net.reactor") \
-    LIMIT(long, ENDS_MAX, "net.reactor") \
+    LIMIT(long, HANG_UPS_PER_BATCH_MAX, "net.reactor") \
     LIMIT(double, TICK_S, "net.deadlines") \
     /* Backend connections, retries and response statuses. */ \
     LIMIT(long, IDLE_CONNECTIONS_MAX, "upstream.connections.reuse") \
-    LIMIT(double, UNSTATED_IDLE_S, "upstream.connections.reuse") \
-    LIMIT(long, ROOM_BYTES_MIN, "upstream.connections.http2") \
-    LIMIT(long, REPEATED_BYTES_MAX, "proxy.exchange.retries") \
+    LIMIT(double, ASSUMED_IDLE_TIMEOUT_S, "upstream.connections.reuse") \
+    LIMIT(long, SEND_WINDOW_BYTES_MIN, "upstream.connections.http2") \
+    LIMIT(long, RETRY_BODY_BYTES_MAX, "proxy.exchange.retries") \
     LIMIT(long, FAILURE_STATUS_MIN, "upstream.backend") \
     LIMIT(double, IDLE_MARGIN_S, "core.protocols.http.response") \
     LIMIT(int, STATUS_CREATED, "core.affinity.room_names") \
@@ -36,14 +36,14 @@
     LIMIT(long, TICKET_NAME_BYTES, "core.protocols.tls.names_and_tickets") \
     /* The counting and sampling of requests. */ \
     LIMIT(long, CANDIDATES_MAX, "proxy.logs.request_counts") \
-    LIMIT(long, ENDED_MAX, "proxy.logs.request_counts") \
-    LIMIT(long, USUAL_STATUS, "proxy.logs.request_counts") \
-    LIMIT(long, ERRORS_FROM, "proxy.logs.reasons") \
+    LIMIT(long, FINISHED_MAX, "proxy.logs.request_counts") \
+    LIMIT(long, SIMPLE_STATUS, "proxy.logs.request_counts") \
+    LIMIT(long, ERROR_STATUS_MIN, "proxy.logs.reasons") \
     /* Client connections and their requests. */ \
-    LIMIT(long, OWED_BYTES_MAX, "proxy.http1.connection") \
-    LIMIT(long, PEEKED_BYTES, "proxy.listeners.handshakes") \
+    LIMIT(long, UNDELIVERED_BYTES_MAX, "proxy.http1.connection") \
+    LIMIT(long, PEEK_BYTES, "proxy.listeners.handshakes") \
     LIMIT(long, FIELDS_MAX, "core.protocols.http.fields") \
-    LIMIT(long, SESSION_BYTES_MAX, "proxy.decision_cache.decisions") \
+    LIMIT(long, SESSION_CACHE_KEY_BYTES_MAX, "proxy.decision_cache.decisions") \
     LIMIT(long, SCANNED_BYTES_MAX, "core.protocols.http.body_scanner") \
     LIMIT(long, WORK_MAX, "proxy.routing.regex_budget") \
     LIMIT(long, REQUEST_ID_BYTES, "proxy.rewriting.headers") \
@@ -53,49 +53,49 @@
     /* The sizes of buffers, compressed bodies, TLS records and batches of work. */ \
     LIMIT(long, UNREAD_BYTES_MAX, "proxy.http2.connection") \
     LIMIT(long, BACKLOG_BYTES_MAX, "proxy.http2.stream") \
-    LIMIT(long, LEAST_BYTES, "proxy.filters.compression") \
+    LIMIT(long, COMPRESS_BYTES_MIN, "proxy.filters.compression") \
     LIMIT(long, RECORD_BYTES, "net.tls.channel") \
-    LIMIT(long, ASKED_MAX, "net.deadlines") \
-    LIMIT(long, CROWDED_EVENTS_MIN, "net.reactor") \
+    LIMIT(long, CHECKS_MAX, "net.deadlines") \
+    LIMIT(long, LARGE_BATCH_EVENTS_MIN, "net.reactor") \
     /* TCP keepalive. */ \
     LIMIT(int, KEEPALIVE_IDLE_S, "net.sockets.tcp") \
     LIMIT(int, KEEPALIVE_EVERY_S, "net.sockets.tcp") \
     LIMIT(int, KEEPALIVE_PROBES, "net.sockets.tcp") \
     /* How long a client waits before it counts as kept waiting, or as having given up. */ \
-    LIMIT(double, SILENT_S, "outcomes") \
-    LIMIT(double, WAITED_S, "outcomes") \
+    LIMIT(double, STILL_WAITING_AFTER_S, "outcomes") \
+    LIMIT(double, GAVE_UP_AFTER_S, "outcomes") \
     /* The bits that record what has happened in a tunnel, and the codes of WebSocket's Close. */ \
-    LIMIT(int, CARRIES_TLS, "tunnel.opening") \
-    LIMIT(int, CLIENT_SENT, "tunnel.opening") \
-    LIMIT(int, CLIENT_SENT_LAST, "tunnel.opening") \
-    LIMIT(int, BACKEND_SENT, "tunnel.opening") \
-    LIMIT(int, CLIENT_ENDED, "tunnel.opening") \
-    LIMIT(int, BACKEND_ENDED, "tunnel.opening") \
-    LIMIT(int, CLIENT_RESET, "tunnel.opening") \
-    LIMIT(int, BACKEND_RESET, "tunnel.opening") \
-    LIMIT(int, CLIENT_SENT_CLOSE, "tunnel.opening") \
-    LIMIT(int, BACKEND_SENT_CLOSE, "tunnel.opening") \
-    LIMIT(int, END_JUDGED, "tunnel.opening") \
-    LIMIT(int, CLOSING, "tunnel.opening") \
-    LIMIT(int, CLOSE_FRAME, "tunnel.opening") \
-    LIMIT(int, POLICY_VIOLATION, "tunnel.opening") \
-    LIMIT(int, APPLICATION_CODE_MIN, "tunnel.opening") \
-    LIMIT(int, WAS_BRIEF, "tunnel.opening") \
+    LIMIT(int, CARRIES_TLS, "tunnel.outcome_flags") \
+    LIMIT(int, CLIENT_SENT, "tunnel.outcome_flags") \
+    LIMIT(int, CLIENT_SENT_LAST, "tunnel.outcome_flags") \
+    LIMIT(int, BACKEND_SENT, "tunnel.outcome_flags") \
+    LIMIT(int, CLIENT_ENDED, "tunnel.outcome_flags") \
+    LIMIT(int, BACKEND_ENDED, "tunnel.outcome_flags") \
+    LIMIT(int, CLIENT_RESET, "tunnel.outcome_flags") \
+    LIMIT(int, BACKEND_RESET, "tunnel.outcome_flags") \
+    LIMIT(int, CLIENT_SENT_CLOSE, "tunnel.outcome_flags") \
+    LIMIT(int, BACKEND_SENT_CLOSE, "tunnel.outcome_flags") \
+    LIMIT(int, DROP_DECIDED, "tunnel.outcome_flags") \
+    LIMIT(int, CLOSING, "tunnel.outcome_flags") \
+    LIMIT(int, CLOSE_FRAME, "tunnel.outcome_flags") \
+    LIMIT(int, POLICY_VIOLATION, "tunnel.outcome_flags") \
+    LIMIT(int, APPLICATION_CODE_MIN, "tunnel.outcome_flags") \
+    LIMIT(int, WAS_BRIEF, "tunnel.outcome_flags") \
     /* Tunnels and UDP flows. */ \
     LIMIT(long, SPLICED_FROM_BYTES, "tunnel.native_tunnels") \
     LIMIT(long, UNLOGGED_MAX, "tunnel.native_tunnels") \
     LIMIT(double, SHORT_OF_PORTS_S, "proxy.listeners.tcp_plan") \
     LIMIT(long, DATAGRAMS_PER_EVENT_MAX, "proxy.listeners.udp") \
     LIMIT(long, REPLIES_PER_EVENT_MAX, "proxy.listeners.udp_flow") \
-    LIMIT(long, KEPT_BYTES_MAX, "proxy.listeners.udp_flow") \
-    LIMIT(long, PORT_DRAWS_MAX, "proxy.listeners.udp_ports") \
+    LIMIT(long, RESENDABLE_BYTES_MAX, "proxy.listeners.udp_flow") \
+    LIMIT(long, PORT_TRIES_MAX, "proxy.listeners.udp_ports") \
     LIMIT(double, PAUSE_S_MAX, "proxy.listeners.udp_plan") \
     LIMIT(long, DATAGRAMS_PER_PAUSE, "proxy.listeners.udp_plan") \
     LIMIT(double, SPARE_SOCKET_S, "proxy.listeners.udp_plan") \
-    LIMIT(double, SERVED_EVERY_S, "proxy.listeners.udp_flow") \
+    LIMIT(double, COUNT_SERVED_EVERY_S, "proxy.listeners.udp_flow") \
     LIMIT(long, BULKY_BYTES_MIN, "tunnel.tunnel") \
     /* The limits of HTTP/2. */ \
-    LIMIT(double, TURN_S_MAX, "proxy.http2.connection") \
+    LIMIT(double, TIME_SLICE_S_MAX, "proxy.http2.connection") \
     LIMIT(double, QUIET_S, "proxy.http2.graceful_close") \
     LIMIT(long, USELESS_FRAMES_MAX, "proxy.http2.flood_limits") \
     LIMIT(long, ENTRY_BYTES, "core.protocols.http2.hpack") \
@@ -129,7 +129,7 @@
 LIMITS(DECLARE_LIMIT)
 
 /* The other objects that Python defines. Each row has the name, and the module below `meshlb`. C
- * gets a global variable whose name is the same, followed by `_OBJECT`.
+ * gets a global variable whose name is the same, followed by `_KUBERNETES_LINE`.
  */
 /* clang-format off */
 #define OBJECTS(OBJECT) \
@@ -143,27 +143,27 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(Escape, "proxy.plans.facts") \
     OBJECT(plan_of, "proxy.fast_path.plan") \
     /* What C calls or uses when it needs Python to decide something about a request. */ \
-    OBJECT(answer, "proxy.fast_path.questions") \
-    OBJECT(which_session, "proxy.fast_path.session_questions") \
-    OBJECT(record_pin, "proxy.fast_path.session_questions") \
-    OBJECT(claim_for_request, "proxy.fast_path.session_questions") \
-    OBJECT(claim_for_response, "proxy.fast_path.session_questions") \
-    OBJECT(soap_elements, "proxy.fast_path.session_questions") \
-    OBJECT(PLAIN_XML, "proxy.fast_path.session_questions") \
-    OBJECT(request_head, "proxy.fast_path.questions") \
-    OBJECT(response_head, "proxy.fast_path.questions") \
-    OBJECT(LOG_UPGRADE, "proxy.fast_path.questions") \
-    OBJECT(WHO_ASKS, "proxy.fast_path.questions") \
-    OBJECT(WHICH_ROUTE, "proxy.fast_path.questions") \
-    OBJECT(begin_counts, "proxy.fast_path.questions") \
-    OBJECT(take_sample, "proxy.fast_path.questions") \
-    OBJECT(end_sampled, "proxy.fast_path.questions") \
+    OBJECT(run_callback, "proxy.fast_path.callbacks") \
+    OBJECT(resolve_session, "proxy.fast_path.session_callbacks") \
+    OBJECT(record_pin, "proxy.fast_path.session_callbacks") \
+    OBJECT(claim_for_request, "proxy.fast_path.session_callbacks") \
+    OBJECT(claim_for_response, "proxy.fast_path.session_callbacks") \
+    OBJECT(soap_elements, "proxy.fast_path.session_callbacks") \
+    OBJECT(PLAIN_XML, "proxy.fast_path.session_callbacks") \
+    OBJECT(request_head, "proxy.fast_path.callbacks") \
+    OBJECT(response_head, "proxy.fast_path.callbacks") \
+    OBJECT(LOG_DROPPED_UPGRADE, "proxy.fast_path.callbacks") \
+    OBJECT(IDENTIFY_CLIENT, "proxy.fast_path.callbacks") \
+    OBJECT(CHOOSE_ROUTE, "proxy.fast_path.callbacks") \
+    OBJECT(create_request_counters, "proxy.fast_path.callbacks") \
+    OBJECT(take_sample, "proxy.fast_path.callbacks") \
+    OBJECT(record_traced_exchange, "proxy.fast_path.callbacks") \
     /* Tracing, logging, sessions, rate limits, TLS identities, queues, counts and time-outs. */ \
     OBJECT(PARENT_FIELD, "core.protocols.http.trace_context") \
     OBJECT(TRACE_FIELDS, "core.protocols.http.trace_context") \
     OBJECT(NOTE, "proxy.logs.access_log") \
     OBJECT(EVENT_STREAM, "core.affinity.issued_session_ids") \
-    OBJECT(GO_ON, "core.protocols.http.soap") \
+    OBJECT(CONTINUE_RESPONSE, "core.protocols.http.soap") \
     OBJECT(may_issue_id, "core.affinity.issued_session_ids") \
     OBJECT(ADMIT, "core.load.rate_limits") \
     OBJECT(TAKE_BACK, "core.load.rate_limits") \
@@ -171,13 +171,13 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(SERVER_NAME, "proxy.plans.facts") \
     OBJECT(NO_IDENTITY, "core.protocols.tls.client_identity") \
     OBJECT(IS_FULL, "upstream.queueing") \
-    OBJECT(ROOM, "upstream.queueing") \
+    OBJECT(SLOT_FREE, "upstream.queueing") \
     OBJECT(abort_after_bug, "net.containment") \
     OBJECT(BackendOutcome, "upstream.outcome") \
     OBJECT(BUCKETS_S, "counters") \
     OBJECT(GRPC_ERRORS, "proxy.logs.reasons") \
     OBJECT(renew_in_flight, "proxy.exchange.timeouts") \
-    OBJECT(count_silence, "proxy.exchange.timeouts") \
+    OBJECT(count_silent_backend, "proxy.exchange.timeouts") \
     /* HPACK, and the translation between HTTP/2 and HTTP/1.1. */ \
     OBJECT(STATIC_TABLE, "core.protocols.http2.hpack") \
     OBJECT(HUFFMAN_BITS, "core.protocols.http2.hpack") \
@@ -306,7 +306,7 @@ PyObject *call_method(PyObject *object, const char *name, const char *format, ..
 
 /* Releases the result of a Python call. Returns 0, or -1 if the call has raised. */
 static inline int
-succeeded(PyObject *result)
+discard_result(PyObject *result)
 {
     Py_XDECREF(result);
     return result == NULL ? -1 : 0;

@@ -37,22 +37,22 @@
     SLOT(stream, closed, bool) \
     SLOT(stream, backlog, bytearray | None) \
     SLOT(stream, progress_at, float) \
-    SLOT(stream, _tick, int) \
+    SLOT(stream, _check_tick, int) \
     SLOT(channel, records, RecordLayer | None) \
     SLOT(tunnel_end, peer, TunnelEnd) \
     SLOT(tunnel_end, is_bulky, bool) \
     SLOT(tunnel_end, moved_bytes, int) \
     SLOT(connection, phase, ConnectionPhase) \
-    SLOT(connection, _phase_since, float) \
+    SLOT(connection, _phase_started_at, float) \
     SLOT(connection, _buffer, bytes) \
-    SLOT(connection, _ended, bool) \
-    SLOT(connection, _is_new, bool) \
+    SLOT(connection, _client_done_sending, bool) \
+    SLOT(connection, _is_unused, bool) \
     SLOT(connection, _context, ListenerContext) \
     SLOT(connection, exchange, Exchange) \
     SLOT(connection, client, bytes) \
     SLOT(connection, secure, bool) \
     SLOT(connection, proxy_header_upstreams, list) \
-    SLOT(exchange, kept, object) \
+    SLOT(exchange, private_connection, object) \
     SLOT(upstream, backend, Backend) \
     SLOT(upstream, reused, bool) \
     SLOT(upstream, is_private, bool) \
@@ -73,7 +73,7 @@
     SLOT(expression, search, Callable) \
     SLOT(route, name, str) \
     SLOT(route, plan, Plan | None) \
-    SLOT(route, next_at_place, Route | None) \
+    SLOT(route, next_at_host_path, Route | None) \
     SLOT(context, clients, ListenerClients) \
     SLOT(context, cache, DecisionCache) \
     SLOT(context, recorder, RequestRecorder) \
@@ -91,4 +91,4 @@
     SLOT(place, shared, SharedConnection) \
     SLOT(shared, session, Http2Session) \
     SLOT(shared, occupancy, Occupancy) \
-    SLOT(shared, is_deaf, bool)
+    SLOT(shared, has_write_failed, bool)

@@ -5,14 +5,14 @@
 inline int
 descriptor_of(PyObject *stream)
 {
-    const HttpClient *client = struct_in(&stream);
+    const HttpClient *client = native_client_of(&stream);
     return client != NULL ? client->fd : (int)INTEGER(stream, fd, stream);
 }
 
 inline TlsRecords *
-records_of(PyObject *stream)
+tls_records_of(PyObject *stream)
 {
-    const HttpClient *client = struct_in(&stream);
+    const HttpClient *client = native_client_of(&stream);
     if (client != NULL)
         return client->records;
     /* With TLS, the socket is a `TlsChannel`. Its record layer is C's only if it has that type. */
@@ -25,13 +25,13 @@ records_of(PyObject *stream)
 inline ssize_t
 receive_from(PyObject *stream, char *to)
 {
-    TlsRecords *records = records_of(stream);
+    TlsRecords *records = tls_records_of(stream);
     return records != NULL ? receive_decrypted(records, to, READ_BYTES)
                            : recv(descriptor_of(stream), to, READ_BYTES, 0);
 }
 
 inline int
-is_silent(PyObject *stream)
+is_open_and_drained(PyObject *stream)
 {
     char byte;
     return recv(descriptor_of(stream), &byte, 1, MSG_PEEK) < 0 && errno == EAGAIN;
@@ -40,7 +40,7 @@ is_silent(PyObject *stream)
 inline ssize_t
 send_to(PyObject *stream, Span chunk)
 {
-    TlsRecords *records = records_of(stream);
+    TlsRecords *records = tls_records_of(stream);
     return records != NULL ? send_encrypted(records, chunk.at, chunk.size)
                            : send(descriptor_of(stream), chunk.at, chunk.size, MSG_NOSIGNAL);
 }

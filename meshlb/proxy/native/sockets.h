@@ -6,8 +6,9 @@
  *   object; its first argument names the class.
  * - An `HttpClient`: a C struct for a client that has no Python objects yet.
  *
- * `struct_in(&stream)` tells them apart: it returns the `HttpClient`, or NULL for a Python object.
- * If Python has taken the client over, it returns NULL and points `stream` at the Python object.
+ * `native_client_of(&stream)` tells them apart: it returns the `HttpClient`, or NULL for a Python
+ * object. If Python has taken the client over, it returns NULL and points `stream` at the Python
+ * object.
  */
 
 #pragma once
@@ -31,10 +32,10 @@ int descriptor_of(PyObject *stream);
 static inline int
 is_closed(PyObject *stream)
 {
-    const HttpClient *client = struct_in(&stream);
+    const HttpClient *client = native_client_of(&stream);
     if (client != NULL) {
         /* A struct leaves the set of its listener's clients, `among`, when it is closed. */
-        return client->native.among == NULL;
+        return client->native.client_set == NULL;
     }
     return GET(stream, closed, stream) != Py_False;
 }
@@ -43,24 +44,24 @@ is_closed(PyObject *stream)
 static inline int
 has_backlog(PyObject *stream)
 {
-    return struct_in(&stream) == NULL && GET(stream, backlog, stream) != Py_None;
+    return native_client_of(&stream) == NULL && GET(stream, backlog, stream) != Py_None;
 }
 
 /* Returns the TLS record layer of `stream`; NULL without TLS, or if Python does the encryption. */
-TlsRecords *records_of(PyObject *stream);
+TlsRecords *tls_records_of(PyObject *stream);
 
 /* Returns whether `receive_from` and `send_to` can use `stream`, which must be a Python object. */
 static inline int
-is_usable(PyObject *stream)
+supports_native_io(PyObject *stream)
 {
-    return is_plain(stream) || records_of(stream) != NULL;
+    return is_plain(stream) || tls_records_of(stream) != NULL;
 }
 
 /* Reads like recv(2), and decrypts if there is TLS. `to` must have room for READ_BYTES. */
 ssize_t receive_from(PyObject *stream, char *to);
 
 /* Returns whether `stream` is open and has no unread bytes, as far as the kernel knows. */
-int is_silent(PyObject *stream);
+int is_open_and_drained(PyObject *stream);
 
 /* Writes like send(2), and encrypts if there is TLS. */
 ssize_t send_to(PyObject *stream, Span chunk);

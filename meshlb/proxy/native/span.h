@@ -17,7 +17,7 @@ typedef struct {
 /* The span of a string literal, without its NUL. */
 #define TEXT(text) ((Span){text, sizeof(text) - 1})
 /* Whether `span` equals a string literal. */
-#define IS(span, text) equals(span, TEXT(text))
+#define EQUALS_TEXT(span, text) equals(span, TEXT(text))
 
 /* Returns `text` without its first `size` bytes. */
 static inline Span
@@ -70,7 +70,7 @@ begins_in_lower_case(Span text, Span lower)
 
 /* Returns the part of `text` before the first `separator`, or all of it if there is none. */
 static inline Span
-before(Span text, char separator)
+before_first(Span text, char separator)
 {
     const char *found = memchr(text.at, separator, text.size);
     return found == NULL ? text : (Span){text.at, found - text.at};
@@ -78,9 +78,9 @@ before(Span text, char separator)
 
 /* Returns the part of `text` after the first `separator`, or an absent span if there is none. */
 static inline Span
-behind(Span text, char separator)
+after_first(Span text, char separator)
 {
-    size_t size = before(text, separator).size;
+    size_t size = before_first(text, separator).size;
     return size == text.size ? NO_SPAN : without_first(text, size + 1);
 }
 
@@ -92,13 +92,13 @@ next_part(Span *list, char separator, Span *part)
 {
     if (list->at == NULL)
         return 0;
-    *part = before(*list, separator);
+    *part = before_first(*list, separator);
     *list = part->size == list->size ? NO_SPAN : without_first(*list, part->size + 1);
     return 1;
 }
 
 /* Returns whether `bytes` begin like a TLS handshake record: the content type 22, and the major
- * version 3. Python has the same prefix in `TLS_HANDSHAKE` of `tunnel/opening.py`.
+ * version 3. Python has the same prefix in `TLS_HANDSHAKE` of `tunnel/outcome_flags.py`.
  */
 static inline int
 is_tls_hello(Span bytes)

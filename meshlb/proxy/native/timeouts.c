@@ -27,18 +27,21 @@ exchange_due_at(const Exchange *exchange)
 
     const Plan *plan = plan_of_exchange(exchange);
     /* The waits before a request is sent (for the cluster, in a queue, or for a new connection)
-     * have timers of their own. After SILENT_S, Python counts the request as overdue. */
-    if (!is_sent(exchange))
-        return exchange->asked_at + Py_MIN(SILENT_S, plan->limit_s);
+     * have timers of their own. After STILL_WAITING_AFTER_S, Python counts the request as overdue.
+     */
+    if (!is_request_sent(exchange))
+        return exchange->request_at + Py_MIN(STILL_WAITING_AFTER_S, plan->handoff_after_s);
 
     /* The idle time-out applies while a body is being transferred, and the response time-out
      * between the request and the response. */
-    double pause_s_max =
-        exchange->is_answering || !exchange->rest.is_over ? plan->idle_s : plan->response_s;
+    double pause_s_max = exchange->response_started || !exchange->request_body_state.is_complete
+                             ? plan->idle_timeout_s
+                             : plan->response_timeout_s;
     /* For a stalled upload, Python asks the kernel whether the backend is still taking bytes. */
-    if (is_stalled(exchange) && !exchange->is_answering)
-        pause_s_max = Py_MIN(pause_s_max, SILENT_S);
-    return Py_MIN(latest_progress(exchange) + pause_s_max, exchange->asked_at + plan->limit_s);
+    if (is_stalled(exchange) && !exchange->response_started)
+        pause_s_max = Py_MIN(pause_s_max, STILL_WAITING_AFTER_S);
+    return Py_MIN(latest_progress(exchange) + pause_s_max,
+                  exchange->request_at + plan->handoff_after_s);
 }
 
 /* Has Python renew the session of `exchange` in the stick table, so that it does not expire during
@@ -46,7 +49,7 @@ exchange_due_at(const Exchange *exchange)
  * exception set.
  */
 static int
-renew_exchange(Exchange *exchange, double now, double next_check_at)
+renew_session_if_due(Exchange *exchange, double now, double next_check_at)
 {
     PyObject *session = exchange->session;
     if (next_check_at < exchange->renew_at ||
@@ -56,39 +59,43 @@ renew_exchange(Exchange *exchange, double now, double next_check_at)
                                                exchange->facts.route, session, now);
     if (renew_by != NULL)
         exchange->renew_at = PyFloat_AsDouble(renew_by);
-    return succeeded(renew_by);
+    return discard_result(renew_by);
 }
 
-/* Has Python count, once, that the backend has kept the client waiting for SILENT_S. Returns 0, or
+/* Has Python count, once, that the backend has kept the client waiting for STILL_WAITING_AFTER_S.
+ * Returns 0, or
  * -1 with an exception set.
  */
 static int
 report_silence(Exchange *exchange, double now)
 {
     const Response *response = &exchange->response;
-    int sends_events = exchange->is_answering && response->is_events && !has_length(response->rest);
+    int sends_events = exchange->response_started && response->is_event_stream &&
+                       !has_length(response->body_state);
     /* Pauses are normal in an event stream. Stalled exchanges and unfinished uploads are not
      * counted either.
      */
-    if (exchange->is_overdue || sends_events || is_stalled(exchange) || !exchange->rest.is_over ||
-        now - latest_progress(exchange) < SILENT_S)
+    if (exchange->is_overdue || sends_events || is_stalled(exchange) ||
+        !exchange->request_body_state.is_complete ||
+        now - latest_progress(exchange) < STILL_WAITING_AFTER_S)
         return 0;
     exchange->is_overdue = 1;
-    return succeeded(PyObject_CallFunction(
-        count_silence_OBJECT, "OOOy#O", exchange->context, exchange->facts.route, exchange->session,
-        exchange->head, (Py_ssize_t)exchange->head_bytes, boolean(exchange->is_answering)));
+    return discard_result(PyObject_CallFunction(
+        count_silent_backend_OBJECT, "OOOy#O", exchange->context, exchange->facts.route,
+        exchange->session, exchange->head, (Py_ssize_t)exchange->head_bytes,
+        boolean(exchange->response_started)));
 }
 
-/* Turns on TCP keepalive at a new backend connection, as `keep_up` does in Python; without it, a
- * firewall would forget a silent connection. Returns 0, or -1 with an exception set.
+/* Turns on TCP keepalive at a new backend connection, as `do_periodic_work` does in Python; without
+ * it, a firewall would forget a silent connection. Returns 0, or -1 with an exception set.
  */
 static int
-prepare_upstream(Exchange *exchange)
+enable_upstream_keepalive(Exchange *exchange)
 {
-    if (exchange->has_lasted || GET(upstream, reused, exchange->upstream) == Py_True)
+    if (exchange->has_enabled_keepalive || GET(upstream, reused, exchange->upstream) == Py_True)
         return 0;
-    exchange->has_lasted = 1;
-    return succeeded(call_method(exchange->upstream, "prepare", NULL));
+    exchange->has_enabled_keepalive = 1;
+    return discard_result(call_method(exchange->upstream, "prepare", NULL));
 }
 
 int
@@ -98,15 +105,15 @@ check_exchanges(FastPath *self, int fd, double now, double *next_check_at)
         double due_at = exchange_due_at(exchange);
         double recheck_at = now + plan_of_exchange(exchange)->recheck_s;
         if (now >= due_at) {
-            if (resume_python(self, exchange) < 0)
+            if (hand_off_to_python(self, exchange) < 0)
                 return -1;
             /* Start again, because Python may have taken over other exchanges of the list too. */
             exchange = exchange_at(self, fd);
             continue;
         }
-        if (is_sent(exchange) &&
-            (renew_exchange(exchange, now, recheck_at) < 0 || report_silence(exchange, now) < 0 ||
-             prepare_upstream(exchange) < 0))
+        if (is_request_sent(exchange) &&
+            (renew_session_if_due(exchange, now, recheck_at) < 0 ||
+             report_silence(exchange, now) < 0 || enable_upstream_keepalive(exchange) < 0))
             return -1;
         *next_check_at = Py_MIN(*next_check_at, Py_MIN(due_at, recheck_at));
         exchange = exchange->next;

@@ -24,18 +24,18 @@ OpenSsl openssl;
 /* The size of the buffer for the ciphertext of TLS_TURN_BYTES. The shortest records that a client
  * can ask for add 6 %.
  */
-#define TLS_TURN_ROOM (TLS_TURN_BYTES + TLS_TURN_BYTES / 4)
+#define TLS_OUTGOING_BYTES (TLS_TURN_BYTES + TLS_TURN_BYTES / 4)
 /* The most ciphertext that may wait for the socket: one full buffer, plus the replies to a thousand
  * KeyUpdate requests. A peer that asks for more without reading is disconnected.
  */
-#define TLS_UNSENT_BYTES_MAX (TLS_TURN_ROOM + (32 << 10))
+#define TLS_UNSENT_BYTES_MAX (TLS_OUTGOING_BYTES + (32 << 10))
 /* The most ciphertext that is held back to go out in one `send` with the next data. A session
  * ticket is shorter than this, unless it contains the client's certificates.
  */
-#define TLS_RIDING_BYTES_MAX 1024
-static_assert(TLS_RIDING_BYTES_MAX + TLS_TURN_BYTES + TLS_TURN_BYTES / 16 <= TLS_TURN_ROOM,
+#define TLS_PIGGYBACK_BYTES_MAX 1024
+static_assert(TLS_PIGGYBACK_BYTES_MAX + TLS_TURN_BYTES + TLS_TURN_BYTES / 16 <= TLS_OUTGOING_BYTES,
               "a turn in the shortest records must fit behind a ticket");
-static_assert(TLS_TURN_ROOM <= INT_MAX, "OpenSSL takes sizes as int");
+static_assert(TLS_OUTGOING_BYTES <= INT_MAX, "OpenSSL takes sizes as int");
 
 /* The state of the in-memory BIO, through which OpenSSL reads and writes ciphertext. Only the
  * reactor's thread uses it, for one read or write at a time, so all connections share it. */
@@ -46,11 +46,11 @@ static struct {
 } memory_bio;
 
 /* These are not members of `memory_bio`, because a sanitizer sees no overrun within a struct. */
-static char incoming_ciphertext[TLS_TURN_BYTES], outgoing_ciphertext[TLS_TURN_ROOM];
+static char incoming_ciphertext[TLS_TURN_BYTES], outgoing_ciphertext[TLS_OUTGOING_BYTES];
 
 /* The BIO's read callback: gives OpenSSL the received ciphertext, or asks it to retry later. */
 static int
-read_from_turn(void *bio, char *to, int size_max)
+on_bio_read(void *bio, char *to, int size_max)
 {
     size_t size = Py_MIN((size_t)size_max, memory_bio.unread.size);
     if (!size) {
@@ -66,7 +66,7 @@ read_from_turn(void *bio, char *to, int size_max)
 
 /* Appends `bytes` to the outgoing ciphertext. Returns 1, or 0 if they do not fit. */
 static int
-add_to_turn(Span bytes)
+append_outgoing(Span bytes)
 {
     Writer to = ARRAY_WRITER(outgoing_ciphertext);
     advance(&to, memory_bio.written_bytes);
@@ -77,22 +77,22 @@ add_to_turn(Span bytes)
 
 /* The BIO's write callback: collects the ciphertext that OpenSSL produces. */
 static int
-write_to_turn(void *bio, const char *from, int size)
+on_bio_write(void *bio, const char *from, int size)
 {
     openssl.BIO_clear_flags(bio, BIO_FLAGS_RETRY_READ);
-    return add_to_turn((Span){from, size}) ? size : -1;
+    return append_outgoing((Span){from, size}) ? size : -1;
 }
 
 /* The BIO's control callback: reports success for a flush, and 0 for any other command. */
 static long
-control_turn(void *Py_UNUSED(bio), int command, long Py_UNUSED(number), void *Py_UNUSED(pointer))
+on_bio_control(void *Py_UNUSED(bio), int command, long Py_UNUSED(number), void *Py_UNUSED(pointer))
 {
     return command == BIO_CTRL_FLUSH;
 }
 
 /* Sets `errno` to `error`, and returns -1. */
 static inline ssize_t
-failure(int error)
+fail_with_errno(int error)
 {
     errno = error;
     return -1;
@@ -102,7 +102,7 @@ failure(int error)
  * or -1 with `errno` set.
  */
 static int
-keep_turn(TlsRecords *self, size_t sent)
+keep_outgoing(TlsRecords *self, size_t sent)
 {
     assert(sent <= memory_bio.written_bytes);
     size_t left_bytes = memory_bio.written_bytes - sent;
@@ -111,7 +111,7 @@ keep_turn(TlsRecords *self, size_t sent)
     size_t size = self->unsent_bytes + left_bytes;
     char *unsent = size > TLS_UNSENT_BYTES_MAX ? NULL : PyMem_Realloc(self->unsent, size);
     if (unsent == NULL)
-        return failure(self->error = ENOBUFS);
+        return fail_with_errno(self->error = ENOBUFS);
     memcpy(unsent + self->unsent_bytes, outgoing_ciphertext + sent, left_bytes);
     self->unsent = unsent;
     self->unsent_bytes = size;
@@ -122,12 +122,12 @@ keep_turn(TlsRecords *self, size_t sent)
  * is still waiting, it keeps all of it. Returns 0, or -1 with `errno` set.
  */
 static int
-send_turn(TlsRecords *self)
+send_outgoing(TlsRecords *self)
 {
     ssize_t sent = 0;
     if (self->unsent == NULL)
         sent = send(self->fd, outgoing_ciphertext, memory_bio.written_bytes, MSG_NOSIGNAL);
-    return sent < 0 && !is_early(sent) ? -1 : keep_turn(self, Py_MAX(sent, 0));
+    return sent < 0 && !would_block(sent) ? -1 : keep_outgoing(self, Py_MAX(sent, 0));
 }
 
 /* Sends the ciphertext that is left from earlier calls. Returns 0 if all of it is gone now;
@@ -143,7 +143,7 @@ send_unsent(TlsRecords *self)
     self->unsent_bytes -= sent;
     if (self->unsent_bytes) {
         memmove(self->unsent, self->unsent + sent, self->unsent_bytes);
-        return failure(EAGAIN);
+        return fail_with_errno(EAGAIN);
     }
     PyMem_Free(self->unsent);
     self->unsent = NULL;
@@ -152,7 +152,7 @@ send_unsent(TlsRecords *self)
 
 /* Decrypts the received ciphertext into `to`, and returns the size of the plaintext. */
 static size_t
-decrypt_turn(TlsRecords *self, char *to)
+decrypt_incoming(TlsRecords *self, char *to)
 {
     size_t size = 0;
     while (memory_bio.unread.size) {
@@ -162,8 +162,9 @@ decrypt_turn(TlsRecords *self, char *to)
             size += decrypted;
         else if (!memory_bio.wants_more) {
             /* OpenSSL has not run out of input, so it has read a close_notify, or has failed. */
-            self->has_ended = openssl.SSL_get_error(self->ssl, decrypted) == SSL_ERROR_ZERO_RETURN;
-            self->error = self->has_ended ? 0 : ECONNABORTED;
+            self->has_received_close_notify =
+                openssl.SSL_get_error(self->ssl, decrypted) == SSL_ERROR_ZERO_RETURN;
+            self->error = self->has_received_close_notify ? 0 : ECONNABORTED;
             self->reason = openssl.ERR_reason_error_string(openssl.ERR_peek_last_error());
             openssl.ERR_clear_error();
             break;
@@ -176,8 +177,8 @@ decrypt_turn(TlsRecords *self, char *to)
 ssize_t
 receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes)
 {
-    if (self->error || self->has_ended)
-        return self->error ? failure(self->error) : 0;
+    if (self->error || self->has_received_close_notify)
+        return self->error ? fail_with_errno(self->error) : 0;
 
     /* Leave space in `to` for one more record, which an earlier read may have begun. */
     ssize_t received = recv(self->fd, incoming_ciphertext,
@@ -187,16 +188,17 @@ receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes)
         return received;
     memory_bio.unread = (Span){incoming_ciphertext, received};
     memory_bio.written_bytes = 0;
-    size_t size = decrypt_turn(self, to);
+    size_t size = decrypt_incoming(self, to);
 
     /* While reading, OpenSSL may have written an alert or a KeyUpdate. If the socket is full, that
      * goes out with the next data. */
-    if (memory_bio.written_bytes && send_turn(self) < 0)
+    if (memory_bio.written_bytes && send_outgoing(self) < 0)
         self->error = ECONNABORTED;
-    else if (memory_bio.written_bytes && self->unsent != NULL && !self->holds_last_byte)
+    else if (memory_bio.written_bytes && self->unsent != NULL && !self->has_unreported_byte)
         send_unsent(self); /* It may only have been queued behind a ticket that was held back. */
-    if (!(self->error || self->has_ended))
-        return size ? (ssize_t)size : failure(EAGAIN); /* 0 would mean the end of the stream. */
+    if (!(self->error || self->has_received_close_notify))
+        return size ? (ssize_t)size
+                    : fail_with_errno(EAGAIN); /* 0 would mean the end of the stream. */
 
     /* The connection has ended or failed, but any data is returned first. Shutting down makes epoll
      * report the socket again, so that the next call returns the end. Without data, the recursive
@@ -210,13 +212,13 @@ receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes)
  * `self->unsent`. Returns 0, or -1 with `errno` set.
  */
 static int
-encrypt_turn(TlsRecords *self, const char *from, size_t size)
+encrypt_to_outgoing(TlsRecords *self, const char *from, size_t size)
 {
-    assert(size <= TLS_TURN_BYTES && self->unsent_bytes <= TLS_RIDING_BYTES_MAX);
+    assert(size <= TLS_TURN_BYTES && self->unsent_bytes <= TLS_PIGGYBACK_BYTES_MAX);
     memory_bio.written_bytes = 0;
     if (self->unsent != NULL) {
-        if (!add_to_turn((Span){self->unsent, self->unsent_bytes}))
-            return failure(self->error = ENOBUFS);
+        if (!append_outgoing((Span){self->unsent, self->unsent_bytes}))
+            return fail_with_errno(self->error = ENOBUFS);
         PyMem_Free(self->unsent);
         self->unsent = NULL;
         self->unsent_bytes = 0;
@@ -225,7 +227,7 @@ encrypt_turn(TlsRecords *self, const char *from, size_t size)
         int encrypted = openssl.SSL_write(self->ssl, from, (int)size);
         if (encrypted <= 0) {
             openssl.ERR_clear_error();
-            return failure(self->error = ECONNABORTED);
+            return fail_with_errno(self->error = ECONNABORTED);
         }
         from += encrypted;
         size -= encrypted;
@@ -238,28 +240,28 @@ send_encrypted(TlsRecords *self, const char *from, size_t size)
 {
     size_t accepted = 0;
     if (self->error || self->has_sent_close_notify)
-        return failure(self->error ? self->error : EPIPE);
+        return fail_with_errno(self->error ? self->error : EPIPE);
 
     /* Flush earlier ciphertext first, unless it is short enough to go out with this data. If the
      * previous call left a byte unreported, that is the first one here, and is encrypted already.
      */
-    if (size && (self->holds_last_byte || self->unsent_bytes > TLS_RIDING_BYTES_MAX)) {
+    if (size && (self->has_unreported_byte || self->unsent_bytes > TLS_PIGGYBACK_BYTES_MAX)) {
         if (self->unsent != NULL && send_unsent(self) < 0)
             return -1;
-        accepted = self->holds_last_byte ? 1 : 0;
-        self->holds_last_byte = 0;
+        accepted = self->has_unreported_byte ? 1 : 0;
+        self->has_unreported_byte = 0;
     }
 
     while (accepted < size) {
         size_t chunk_bytes = Py_MIN(size - accepted, (size_t)TLS_TURN_BYTES);
-        if (encrypt_turn(self, from + accepted, chunk_bytes) < 0 || send_turn(self) < 0)
+        if (encrypt_to_outgoing(self, from + accepted, chunk_bytes) < 0 || send_outgoing(self) < 0)
             return -1;
         accepted += chunk_bytes;
         /* If the kernel has not accepted all ciphertext, report one byte less than was encrypted.
          * The caller then calls again once the socket is writable. */
-        self->holds_last_byte = self->unsent != NULL;
-        if (self->holds_last_byte)
-            return accepted > 1 ? (ssize_t)accepted - 1 : failure(EAGAIN);
+        self->has_unreported_byte = self->unsent != NULL;
+        if (self->has_unreported_byte)
+            return accepted > 1 ? (ssize_t)accepted - 1 : fail_with_errno(EAGAIN);
     }
     return accepted;
 }
@@ -274,12 +276,12 @@ send_encrypted(TlsRecords *self, const char *from, size_t size)
  * after OpenSSL has consumed them.
  */
 static int
-take_handshake_turn(TlsRecords *self, int *has_request)
+advance_handshake(TlsRecords *self, int *has_request)
 {
     ssize_t received = recv(self->fd, incoming_ciphertext, sizeof(incoming_ciphertext),
-                            self->has_answered ? MSG_PEEK : 0);
+                            self->has_written_handshake ? MSG_PEEK : 0);
     if (received <= 0)
-        return is_early(received) ? 1 : (int)failure(received ? errno : ECONNRESET);
+        return would_block(received) ? 1 : (int)fail_with_errno(received ? errno : ECONNRESET);
 
     memory_bio.unread = (Span){incoming_ciphertext, received};
     memory_bio.written_bytes = 0;
@@ -287,15 +289,15 @@ take_handshake_turn(TlsRecords *self, int *has_request)
     size_t consumed = received - memory_bio.unread.size;
     *has_request = memory_bio.unread.size > 0;
     memory_bio.unread.size = 0;
-    self->has_agreed = result == 1;
+    self->is_handshake_done = result == 1;
     int can_continue =
         result == 1 || openssl.SSL_get_error(self->ssl, result) == SSL_ERROR_WANT_READ;
 
     /* If the bytes were only peeked at, remove those that OpenSSL has consumed from the socket. */
-    if (self->has_answered && consumed &&
+    if (self->has_written_handshake && consumed &&
         recv(self->fd, incoming_ciphertext, consumed, 0) != (ssize_t)consumed && can_continue)
-        return (int)failure(ECONNABORTED);
-    self->has_answered |= memory_bio.written_bytes > 0;
+        return (int)fail_with_errno(ECONNABORTED);
+    self->has_written_handshake |= memory_bio.written_bytes > 0;
     return can_continue;
 }
 
@@ -303,30 +305,32 @@ int
 shake_hands(TlsRecords *self)
 {
     if (self->unsent != NULL && send_unsent(self) < 0)
-        return is_early(-1) ? (int)EPOLLOUT : -1; /* With -1, `is_early` only tests `errno`. */
-    if (self->has_agreed)
+        return would_block(-1) ? (int)EPOLLOUT
+                               : -1; /* With -1, `would_block` only tests `errno`. */
+    if (self->is_handshake_done)
         return 0;
 
     memory_bio.written_bytes = 0;
     int has_request = 0;
-    int can_continue = take_handshake_turn(self, &has_request);
+    int can_continue = advance_handshake(self, &has_request);
     if (can_continue < 0)
         return -1;
 
     /* The server's last message in TLS 1.3 is only a session ticket. If a request has arrived
      * already, hold the ticket back, so that it goes out with the response. */
-    if (self->has_agreed && has_request && memory_bio.written_bytes <= TLS_RIDING_BYTES_MAX &&
+    if (self->is_handshake_done && has_request &&
+        memory_bio.written_bytes <= TLS_PIGGYBACK_BYTES_MAX &&
         openssl.SSL_version(self->ssl) >= TLS1_3_VERSION)
-        return keep_turn(self, 0);
+        return keep_outgoing(self, 0);
 
     /* After a failure, send OpenSSL's alert if possible, but report the failure in any case. */
-    if (memory_bio.written_bytes && send_turn(self) < 0 && can_continue)
+    if (memory_bio.written_bytes && send_outgoing(self) < 0 && can_continue)
         return -1;
     if (!can_continue)
         return EPOLLERR;
     if (self->unsent != NULL)
         return EPOLLOUT;
-    return self->has_agreed ? 0 : EPOLLIN;
+    return self->is_handshake_done ? 0 : EPOLLIN;
 }
 
 static PyObject *
@@ -337,7 +341,7 @@ TlsRecords_shake_hands(TlsRecords *self, PyObject *Py_UNUSED(ignored))
 }
 
 PyObject *
-read_error(const TlsRecords *records)
+make_read_error(const TlsRecords *records)
 {
     int has_reason = records != NULL && records->error && records->reason != NULL;
     return PyObject_CallFunction(PyExc_OSError, "is", errno,
@@ -354,7 +358,7 @@ TlsRecords_recv(TlsRecords *self, PyObject *wanted)
     ssize_t size = receive_decrypted(self, plaintext, wanted_bytes);
     if (size >= 0)
         return PyBytes_FromStringAndSize(plaintext, size);
-    PyObject *error = read_error(self);
+    PyObject *error = make_read_error(self);
     if (error != NULL)
         PyErr_SetObject((PyObject *)Py_TYPE(error), error);
     Py_XDECREF(error);
@@ -377,14 +381,14 @@ int
 send_close_notify(TlsRecords *self)
 {
     if (!self->error && self->unsent != NULL && send_unsent(self) < 0)
-        return !is_early(-1); /* 0 if `errno` says that the socket is full. */
+        return !would_block(-1); /* 0 if `errno` says that the socket is full. */
     if (self->error || self->has_sent_close_notify)
         return 1;
     self->has_sent_close_notify = 1;
     memory_bio.written_bytes = 0;
     if (openssl.SSL_shutdown(self->ssl) < 0)
         openssl.ERR_clear_error();
-    return send_turn(self) < 0 || self->unsent == NULL;
+    return send_outgoing(self) < 0 || self->unsent == NULL;
 }
 
 static PyObject *
@@ -477,9 +481,9 @@ use_openssl(PyObject *Py_UNUSED(module), PyObject *address_of)
         openssl.BIO_meth_new(openssl.BIO_get_new_index() | BIO_TYPE_SOURCE_SINK, "meshlb");
     if (method == NULL)
         return PyErr_NoMemory();
-    openssl.BIO_meth_set_read(method, read_from_turn);
-    openssl.BIO_meth_set_write(method, write_to_turn);
-    openssl.BIO_meth_set_ctrl(method, control_turn);
+    openssl.BIO_meth_set_read(method, on_bio_read);
+    openssl.BIO_meth_set_write(method, on_bio_write);
+    openssl.BIO_meth_set_ctrl(method, on_bio_control);
     openssl.memory_method = method;
     Py_RETURN_NONE;
 }

@@ -61,10 +61,10 @@ typedef struct {
     PyObject_HEAD
     void *ssl; /* OpenSSL's `SSL`. The `TlsChannel` that has this object keeps it alive. */
     int fd;
-    int has_answered;   /* This side has written handshake messages. */
-    int has_agreed;     /* The handshake is done, though its last bytes may be in `unsent`. */
-    int has_ended;      /* The peer has sent close_notify. */
-    char was_cut;       /* The TCP stream has ended without close_notify. */
+    int has_written_handshake; /* This side has written handshake messages. */
+    int is_handshake_done; /* The handshake is done, though its last bytes may be in `unsent`. */
+    int has_received_close_notify; /* The peer has sent close_notify. */
+    char was_cut;                  /* The TCP stream has ended without close_notify. */
     int error;          /* The errno that has made the connection unusable; 0 if it is usable. */
     const char *reason; /* OpenSSL's text for `error`, such as the peer's alert; or NULL. */
     int has_sent_close_notify;
@@ -73,14 +73,14 @@ typedef struct {
     /* `send_encrypted` has left application data in `unsent`, and has reported one byte less than
      * it encrypted. So its caller waits until the socket is writable, and calls again with that
      * byte, which gives it the chance to flush `unsent`. */
-    int holds_last_byte;
+    int has_unreported_byte;
 } TlsRecords;
 
 /* Returns whether a system call with the result `size` has failed only because the socket is not
  * ready, or because of a signal.
  */
 static inline int
-is_early(ssize_t size)
+would_block(ssize_t size)
 {
     return size < 0 && (errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR);
 }
@@ -108,7 +108,7 @@ int send_close_notify(TlsRecords *self);
 /* Returns a new OSError for the read that has just failed, or NULL with an exception set. `records`
  * is NULL for a socket without TLS.
  */
-PyObject *read_error(const TlsRecords *records);
+PyObject *make_read_error(const TlsRecords *records);
 
 extern PyTypeObject TlsRecords_Type;
 

@@ -43,7 +43,7 @@ find_ticket_key(void *ssl, Span name)
 }
 
 static inline const char *
-part_of(PyObject *key, int index)
+ticket_key_part(PyObject *key, int index)
 {
     return PyBytes_AS_STRING(PyTuple_GET_ITEM(key, index));
 }
@@ -58,8 +58,8 @@ use_ticket_key(PyObject *key, const char *iv, void *cipher, void *mac, int is_en
     const Parameter parameters[] = {{"key", PARAMETER_OCTETS, secret.at, secret.size, 0},
                                     {"digest", PARAMETER_UTF8, "SHA256", 6, 0},
                                     {NULL, 0, NULL, 0, 0}};
-    return openssl.EVP_CipherInit_ex(cipher, openssl.ticket_cipher, NULL, part_of(key, KEY_CIPHER),
-                                     iv, is_encrypting) == 1 &&
+    return openssl.EVP_CipherInit_ex(cipher, openssl.ticket_cipher, NULL,
+                                     ticket_key_part(key, KEY_CIPHER), iv, is_encrypting) == 1 &&
            openssl.EVP_MAC_CTX_set_params(mac, parameters) == 1;
 }
 
@@ -67,12 +67,12 @@ use_ticket_key(PyObject *key, const char *iv, void *cipher, void *mac, int is_en
  * TICKET_UNKNOWN means that no ticket is issued.
  */
 static int
-seal_ticket(void *ssl, char *name, char *iv, void *cipher, void *mac)
+prepare_ticket_encryption(void *ssl, char *name, char *iv, void *cipher, void *mac)
 {
     PyObject *key = find_ticket_key(ssl, (Span){"", 0});
     if (key == NULL)
         return TICKET_UNKNOWN;
-    memcpy(name, part_of(key, KEY_NAME), TICKET_NAME_BYTES);
+    memcpy(name, ticket_key_part(key, KEY_NAME), TICKET_NAME_BYTES);
     int is_prepared = getrandom(iv, TICKET_IV_BYTES, 0) == TICKET_IV_BYTES &&
                       use_ticket_key(key, iv, cipher, mac, 1);
     Py_DECREF(key);
@@ -83,7 +83,7 @@ seal_ticket(void *ssl, char *name, char *iv, void *cipher, void *mac)
  * a full handshake.
  */
 static int
-open_ticket(void *ssl, const char *name, const char *iv, void *cipher, void *mac)
+prepare_ticket_decryption(void *ssl, const char *name, const char *iv, void *cipher, void *mac)
 {
     PyObject *key = find_ticket_key(ssl, (Span){name, TICKET_NAME_BYTES});
     int is_prepared = key != NULL && use_ticket_key(key, iv, cipher, mac, 0);
@@ -94,7 +94,8 @@ open_ticket(void *ssl, const char *name, const char *iv, void *cipher, void *mac
      * earlier versions, a ticket is renewed unless it has the current key.
      */
     key = openssl.SSL_version(ssl) < TLS1_3_VERSION ? find_ticket_key(ssl, (Span){"", 0}) : NULL;
-    int has_current_key = key != NULL && !memcmp(name, part_of(key, KEY_NAME), TICKET_NAME_BYTES);
+    int has_current_key =
+        key != NULL && !memcmp(name, ticket_key_part(key, KEY_NAME), TICKET_NAME_BYTES);
     Py_XDECREF(key);
     return has_current_key ? TICKET_GOOD : TICKET_TO_RENEW;
 }
@@ -106,8 +107,8 @@ static int
 on_ticket(void *ssl, char *name, char *iv, void *cipher, void *mac, int is_encrypting)
 {
     PyGILState_STATE state = PyGILState_Ensure();
-    int result = is_encrypting ? seal_ticket(ssl, name, iv, cipher, mac)
-                               : open_ticket(ssl, name, iv, cipher, mac);
+    int result = is_encrypting ? prepare_ticket_encryption(ssl, name, iv, cipher, mac)
+                               : prepare_ticket_decryption(ssl, name, iv, cipher, mac);
     PyGILState_Release(state);
     return result;
 }

@@ -1,5 +1,5 @@
 /* The callbacks that OpenSSL calls in each handshake, for session tickets and for ALPN; see
- * `net.tls.openssl.Callbacks`.
+ * `net.tls.openssl.NativeTlsCallbacks`.
  *
  * They do the same as the Python callbacks in `net/tls/openssl.py`, which take several times as
  * long through `ctypes`.

@@ -16,4 +16,4 @@ int switch_to_websocket(FastPath *self, Exchange *exchange, size_t size);
 /* Handles an event of the backend socket of `exchange` that has no Python object (its
  * `BareConnection`). Returns 0, or -1 with an exception set.
  */
-int take_bare_event(FastPath *self, Exchange *exchange, uint32_t mask);
+int on_bare_connection_event(FastPath *self, Exchange *exchange, uint32_t mask);

@@ -25,7 +25,7 @@ typedef struct {
 
 /* Allocates `*buffer`. Returns 1, or 0 if memory runs out. */
 static inline int
-allocate(Buffer *buffer, size_t size)
+allocate_buffer(Buffer *buffer, size_t size)
 {
     *buffer = (Buffer){PyMem_Malloc(size), size};
     return buffer->at != NULL;
@@ -52,7 +52,7 @@ writer_of(Buffer buffer)
 #define ARRAY_WRITER(array) writer_at(array, Py_ARRAY_LENGTH(array))
 
 static inline size_t
-room_left(const Writer *to)
+free_bytes_of(const Writer *to)
 {
     return to->limit - to->end;
 }
@@ -79,7 +79,7 @@ written(const Writer *to)
 static inline Py_ALWAYS_INLINE int
 advance(Writer *to, size_t size)
 {
-    if (__builtin_expect(size > room_left(to), 0)) {
+    if (__builtin_expect(size > free_bytes_of(to), 0)) {
         to->has_overflowed = 1;
         return 0;
     }

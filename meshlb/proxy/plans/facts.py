@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from meshlb.core.affinity.key_kinds import KeyCarrier
-from meshlb.core.affinity.session_key import KeyRule, extract, key_in_target
+from meshlb.core.affinity.session_key import KeyRule, extract_key, key_in_target
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
 from meshlb.model import StickyBy
@@ -82,7 +82,7 @@ class Fact(IntEnum):
     The argument is a pair: the wildcard pattern or `Expression`, and the index of the capture.
     """
     PLACE = auto()
-    """Present if the normalised path matches a route's path, which is given as `Paths`."""
+    """Present if the normalised path matches a route's path, which is given as `PathTable`."""
     SOAP_ELEMENTS = auto()
     """The texts of the given elements of the SOAP Header, joined by `pack_elements`.
 
@@ -108,7 +108,7 @@ class Fact(IntEnum):
     PIN = auto()
     """A label for how the stick table was used; absent if this node has responded itself.
 
-    The argument has a label for each `Count`, such as `PINS_HIT`; `KnownSession.counted` picks one.
+    The argument has a label for each `Count`, such as `PINS_HIT`; `KnownSession.counter` picks one.
     """
 
 
@@ -144,10 +144,12 @@ IDENTITY: Final = "identity"
 SERVER_NAME: Final = "server_name"
 """The names of the attributes of a `TlsClient` that the C code reads."""
 
-FINGERPRINT: Final = Piece(Fact.CERTIFICATE, ClientIdentity._fields.index("fingerprint"))
+CERTIFICATE_FINGERPRINT: Final = Piece(
+    Fact.CERTIFICATE, ClientIdentity._fields.index("fingerprint")
+)
 """The fingerprint, which represents a client's whole certificate in cache keys."""
 
-VERIFIED: Final = Piece(Fact.CERTIFICATE, ClientIdentity._fields.index("verify"))
+CERTIFICATE_VERIFIED: Final = Piece(Fact.CERTIFICATE, ClientIdentity._fields.index("verify"))
 """The result of verifying the client's certificate; absent if it has presented none."""
 
 
@@ -164,7 +166,7 @@ def template(*parts: Piece | bytes) -> Template:
     return tuple(pieces)
 
 
-def key_template(name: bytes, facts: Sequence[Piece]) -> Template:
+def cache_key_template(name: bytes, facts: Sequence[Piece]) -> Template:
     """Return a template for cache keys, which consist of `name` and the values of `facts`.
 
     `name` keeps the keys of different kinds of decision apart.
@@ -190,16 +192,16 @@ def fact_of_rule(rule: KeyRule) -> Piece | None:
         KeyCarrier.FIELD: Piece(Fact.FIELD, rule.token),
         KeyCarrier.TARGET: Piece(Fact.TARGET),
         KeyCarrier.ADDRESS: Piece(Fact.ADDRESS),
-        KeyCarrier.CERTIFICATE: FINGERPRINT,
+        KeyCarrier.CERTIFICATE: CERTIFICATE_FINGERPRINT,
         KeyCarrier.BODY: None,
     }[carrier]
     # These rules derive the key from the value, so the fact is the derived key.
     if rule.regex is not None or rule.is_by_host:
-        return Piece(Fact.RULE_KEY, (carrier_fact, partial(_rule_key, rule), rule))
-    return _part_of_target(rule) or carrier_fact
+        return Piece(Fact.RULE_KEY, (carrier_fact, partial(_hex_rule_key, rule), rule))
+    return _narrow_target_fact(rule) or carrier_fact
 
 
-def _part_of_target(rule: KeyRule) -> Piece | None:
+def _narrow_target_fact(rule: KeyRule) -> Piece | None:
     """Return a fact for just the part of the target that `rule` reads; None if there is none.
 
     Such a fact gives more cache hits than the entire target.
@@ -213,7 +215,7 @@ def _part_of_target(rule: KeyRule) -> Piece | None:
     return None
 
 
-def _rule_key(rule: KeyRule, text: bytes) -> bytes:
+def _hex_rule_key(rule: KeyRule, text: bytes) -> bytes:
     """Return the value of `Fact.RULE_KEY`; `text` is the target or the field that it reads."""
     if rule.kind.carrier is KeyCarrier.TARGET:
         return hexlify(key_in_target(rule, text))
@@ -230,7 +232,7 @@ def unpack_elements(names: Sequence[str], packed: bytes) -> dict[str, bytes]:
     return {name: text for name, text in zip(names, packed.split(b"\0"), strict=False) if text}
 
 
-def _cookie(name: bytes, request: RequestHead, address: bytes) -> bytes | None:
+def _read_cookie(name: bytes, request: RequestHead, address: bytes) -> bytes | None:
     """Return the values of all cookies called `name`, joined by `;`; None if there are none."""
     pairs = [
         pair.partition(b"=") for field_value in request.cookies for pair in field_value.split(b";")
@@ -239,33 +241,33 @@ def _cookie(name: bytes, request: RequestHead, address: bytes) -> bytes | None:
     return b";".join(values) if values else None
 
 
-def _parameter(name: bytes, request: RequestHead, address: bytes) -> bytes | None:
+def _read_parameter(name: bytes, request: RequestHead, address: bytes) -> bytes | None:
     """Return all `name=value` pairs of the query with this `name`; None if there are none."""
     pairs = request.target.partition(b"?")[2].split(b"&")
     return b"&".join([pair for pair in pairs if pair.partition(b"=")[0] == name]) or None
 
 
-def _path_parameter(marker: bytes, request: RequestHead, address: bytes) -> bytes | None:
+def _read_path_parameter(marker: bytes, request: RequestHead, address: bytes) -> bytes | None:
     """Return the first non-empty value that follows `marker`, such as `;sid=`, in the path."""
     tails = request.target.partition(b"?")[0].split(marker)[1:]
     values = (tail.partition(b";")[0].partition(b"/")[0] for tail in tails)
     return next(filter(None, values), None)
 
 
-READERS: Final[Mapping[Fact, Callable[[Any, RequestHead, bytes], bytes | None]]] = {
+FACT_READERS: Final[Mapping[Fact, Callable[[Any, RequestHead, bytes], bytes | None]]] = {
     Fact.ADDRESS: lambda _, request, address: address,
     Fact.CERTIFICATE: lambda index, request, address: identity_of(address)[index] or None,
     Fact.TARGET: lambda _, request, address: request.target,
     Fact.PATH: lambda _, request, address: request.target.partition(b"?")[0],
     # `argument[2]` is the sticky rule.
     Fact.RULE_KEY: lambda argument, request, address: (
-        hexlify(extract(argument[2], request, address) or b"") or None
+        hexlify(extract_key(argument[2], request, address) or b"") or None
     ),
     Fact.FIELD: lambda name, request, address: request.field(name),
-    Fact.COOKIE: _cookie,
+    Fact.COOKIE: _read_cookie,
     Fact.LB_COOKIES: lambda _, request, address: b";".join(request.lb_cookies) or None,
-    Fact.PARAMETER: _parameter,
-    Fact.PATH_PARAMETER: _path_parameter,
+    Fact.PARAMETER: _read_parameter,
+    Fact.PATH_PARAMETER: _read_path_parameter,
     Fact.SOAP_ELEMENTS: lambda names, request, _: (
         pack_elements(names, request.soap_elements) or None
     ),

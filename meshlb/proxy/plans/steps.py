@@ -32,9 +32,9 @@ class Do(IntEnum):
     LEAVE_UNLESS_WHOLE = auto()
     """Fall back unless the complete request body has arrived, and is not chunked."""
     LOG_IN = auto()
-    """Get the logged-in user from the `Question` in `first`, and fall back if there is none."""
+    """Get the logged-in user from the `PlanCallback` in `first`, and fall back if there is none."""
     LEAVE_UNLESS = auto()
-    """Fall back unless the `Question` in `first` returns True; `second` is the `Count`."""
+    """Fall back unless the `PlanCallback` in `first` returns True; `second` is the `Count`."""
     LOOK_FOR_FILE = auto()
     """Fall back unless it is certain that the route has no static file for the request."""
     LEAVE_IF_LINE_HAS = auto()
@@ -114,7 +114,7 @@ class Do(IntEnum):
     """Learn if the request may ask for a new session id, as a Socket.IO handshake does.
 
     Its target then contains `first`, and has no value for the query parameter `second`. These are
-    the `hint` and `continues` of a `SessionProtocol`.
+    the `target_hint` and `continuation_parameter` of a `SessionProtocol`.
     """
     LEARN_IF_CREATED = auto()
     """Learn if the status is 201 or 202, and there is a Location field."""
@@ -133,11 +133,11 @@ class Do(IntEnum):
     LIMIT_RATE = auto()
     """Count the request against a rate limit, or refuse it.
 
-    `first` is the `Question` that returns the request's key in the limit. `second` is a pair: the
-    `Limit`, and a `Question` that returns the refusal, as for `ANSWER`.
+    `first` is the `PlanCallback` that returns the request's key in the limit. `second` is a pair:
+    the `Limit`, and a `PlanCallback` that returns the refusal, as for `ANSWER`.
     """
     LOOK_FOR_ID = auto()
-    """Look for a backend-issued session id where the `IdPlaces` in `second` say.
+    """Look for a backend-issued session id where the `IssuedIdLocations` in `second` say.
 
     If the request has one, `SEND` builds its cache key from the template `first`.
     """
@@ -146,7 +146,7 @@ class Do(IntEnum):
     SPLIT = auto()
     """Switch to the route's copy for the pool that `SEND` chooses among those of a split.
 
-    `first` maps the connector of each pool to that copy; see `Route.versions`.
+    `first` maps the connector of each pool to that copy; see `Route.split_routes`.
     """
     SEND = auto()
     """Send the request to its session's backend, which is cached under the key template `first`.
@@ -154,7 +154,8 @@ class Do(IntEnum):
     A request without a session key gets the next backend of the `PreparedPicks` in `second`.
     """
     ANSWER = auto()
-    """Respond without a backend, with the `RepeatedAnswer` that the `Question` in `first` returns.
+    """Respond without a backend, with the `PrerenderedResponse` that the `PlanCallback` in `first`
+    returns.
 
     If `second` is not None, only requests with that method get the response.
     """
@@ -204,7 +205,7 @@ class Step(NamedTuple):
     second: Any = None
 
 
-class IdPlaces(NamedTuple):
+class IssuedIdLocations(NamedTuple):
     """Where a request may carry a session id that a backend has issued.
 
     The C code reads the fields in this order.
@@ -214,17 +215,17 @@ class IdPlaces(NamedTuple):
     """The names of the header fields."""
     parameters: tuple[bytes, ...]
     """The names of the query parameters, each with its equals sign, such as `b"sid="`."""
-    is_in_line: Callable[[bytes], bool]
+    may_have_id: Callable[[bytes], bool]
     """Takes a request line with such a parameter; returns whether it may really be an issued id."""
 
 
-class Question(NamedTuple):
+class PlanCallback(NamedTuple):
     """A Python function that the C code calls for a decision, and the cache key for its result.
 
     The C code reads the fields in this order.
     """
 
-    key: Template | None
+    cache_key: Template | None
     """The cache key, with all facts that the decision depends on; None: it is not cached."""
     decide: Any
     """The function, which takes a `PlanRequest` and returns `(expiry time, decision)`."""
@@ -242,27 +243,29 @@ class Plan:
         learning: the steps that find out whether that response may begin a session.
         switching: the steps for a 101 (Switching Protocols). If one of them calls for Python,
             Python forwards the response.
-        response_s: the pool's `response_timeout`.
-        idle_s: the listener's `timeouts.idle`, or the pool's `stream_timeout` if that is shorter.
-        limit_s: the age at which Python takes an exchange over, for the route's `timeout`.
+        response_timeout_s: the pool's `response_timeout`.
+        idle_timeout_s: the listener's `timeouts.idle`, or the pool's `stream_timeout` if that is
+            shorter.
+        handoff_after_s: the age at which Python takes an exchange over, for the route's `timeout`.
         recheck_s: how often a long-running exchange is checked.
         log: the template for the line in the access log; None: there is no log.
-        obstacle: the option because of which Python serves all requests; empty: there is none.
+        python_only_option: the option because of which Python serves all requests; empty: there is
+            none.
     """
 
-    conditions: Question | None = None
+    conditions: PlanCallback | None = None
     request: tuple[Step, ...]
     response: tuple[Step, ...] = ()
     learning: tuple[Step, ...] = ()
     switching: tuple[Step, ...] = ()
-    response_s: float = 0.0
-    idle_s: float = 0.0
-    limit_s: float = float("inf")
+    response_timeout_s: float = 0.0
+    idle_timeout_s: float = 0.0
+    handoff_after_s: float = float("inf")
     recheck_s: float = 0.0
     log: Template | None = None
-    obstacle: str = ""
+    python_only_option: str = ""
 
-    def leaves(self, request_line: bytes) -> Count | None:
+    def fallback_reason(self, request_line: bytes) -> Count | None:
         """Return why a request falls back to Python, if its request line alone shows that.
 
         None means that the C code may be able to serve it.

@@ -10,7 +10,7 @@ from itertools import chain
 
 from meshlb.config.schema import HeaderSettings, ListenerSettings, RouteSettings, Settings
 from meshlb.core.protocols.http.fields import hyphenated
-from meshlb.core.protocols.http.placeholders import names_certificate
+from meshlb.core.protocols.http.placeholders import find_certificate_placeholder
 from meshlb.model import PoolName
 
 IdentityFields = Mapping[PoolName, Collection[str]]
@@ -20,24 +20,24 @@ IdentityFields = Mapping[PoolName, Collection[str]]
 def identity_fields_of(settings: Settings) -> IdentityFields:
     """Return, by pool, the header fields that a listener or site fills from client certificates."""
     fields_by_pool: dict[PoolName, set[str]] = {}
-    sites = (site for site in settings.sites.special.values() if site.client_check)
+    sites = (site for site in settings.sites.non_simple.values() if site.client_check)
     routes = (
         *(listener.routes for listener in settings.listeners),
         *(site.secure for site in sites),
     )
     sections: Iterator[ListenerSettings | RouteSettings] = chain(settings.listeners, *routes)
     for section in sections:
-        if names := set(_names_in(section.headers)):
+        if names := set(_certificate_field_names(section.headers)):
             auth = section.auth if isinstance(section, RouteSettings) else None
             for pool in (*section.pools, *([auth.pool] if auth else ())):
                 fields_by_pool.setdefault(pool, set()).update(names)
     return fields_by_pool
 
 
-def _names_in(headers: HeaderSettings) -> Iterator[str]:
+def _certificate_field_names(headers: HeaderSettings) -> Iterator[str]:
     """Yield the names of the request fields that `headers` sets from a client's certificate."""
     for name, value in headers.set_request:
-        if names_certificate(value):
+        if find_certificate_placeholder(value):
             normalised_name = hyphenated(name.encode()).decode()
             yield normalised_name
             # A backend that trusts `Client-Cert` may trust its companion too (RFC 9440 2.4).
@@ -45,7 +45,7 @@ def _names_in(headers: HeaderSettings) -> Iterator[str]:
                 yield "client-cert-chain"
 
 
-def withholding(route: RouteSettings, fields: IdentityFields) -> RouteSettings:
+def removing_identity_fields(route: RouteSettings, fields: IdentityFields) -> RouteSettings:
     """Return a copy of `route` that removes the certificate fields of its pools from requests."""
     names = sorted({name for pool in route.pools for name in fields.get(pool, ())})
     if not names:
@@ -59,7 +59,9 @@ def for_login_service(route: RouteSettings, fields: IdentityFields) -> HeaderSet
     assert route.auth is not None
     return HeaderSettings.model_construct(
         set_request=tuple(
-            (name, value) for name, value in route.headers.set_request if names_certificate(value)
+            (name, value)
+            for name, value in route.headers.set_request
+            if find_certificate_placeholder(value)
         ),
         remove_request=tuple(sorted(fields.get(route.auth.pool, ()))),
     )

@@ -16,25 +16,25 @@ from meshlb.core.protocols.http.paths import plain_path
 from meshlb.core.protocols.http.request import RequestHead, find_cookie
 from meshlb.core.protocols.http.set_cookie import read_set_cookie
 
-_path = re.compile(rb"(;[ \t]*+(?i:path)[ \t]*+=[ \t]*+)(/[^; \t]*+)")
+_path_attribute = re.compile(rb"(;[ \t]*+(?i:path)[ \t]*+=[ \t]*+)(/[^; \t]*+)")
 """Matches the `Path` attribute of a Set-Cookie value: the text before the path, and the path."""
 
-BOUND_TO_SITE: Final = b"__host-"
+HOST_COOKIE_PREFIX: Final = b"__host-"
 """The prefix of cookie names that browsers accept only with `Path=/`."""
 
 LONG_AGO_S: Final = 946_684_800.0
 """The year 2000 in Unix seconds. A cookie that expired before then is meant as a deletion."""
 
 
-def cookies_below(
-    prefix: bytes, lines: bytes, request: RequestHead, *, outer: bytes, clears_site: bool
+def scope_cookies_to_prefix(
+    prefix: bytes, lines: bytes, request: RequestHead, *, outer_prefix: bytes, clears_site: bool
 ) -> bytes:
     """Return the header `lines` of a response with its cookies limited to `prefix`.
 
     Args:
         prefix: the route's stripped prefix, such as `/wiki`.
         lines: the header lines, each with its CRLF.
-        outer: the prefix that another proxy has removed in front of `prefix`.
+        outer_prefix: the prefix that another proxy has removed in front of `prefix`.
         clears_site: no other backend sets cookies for the whole site. A cookie that is deleted
             below `prefix` is then deleted for the whole site as well, in case it was set before the
             prefix existed.
@@ -45,8 +45,8 @@ def cookies_below(
     for line in lines.split(b"\r\n")[:-1]:
         name, _, value = line.partition(b":")
         if name.lower() == b"set-cookie":
-            scoped_value = _placed(
-                prefix, value, request, there=(prefix + b"/", outer + prefix + b"/")
+            scoped_value = _scoped_cookie(
+                prefix, value, request, known_prefixes=(prefix + b"/", outer_prefix + prefix + b"/")
             )
             if clears_site and scoped_value != value and _deletes_for_site(value, request):
                 new_lines.append(line + b"\r\n")  # Send the deletion for `Path=/` too.
@@ -55,16 +55,16 @@ def cookies_below(
     return b"".join(new_lines)
 
 
-def _placed(
-    prefix: bytes, value: bytes, request: RequestHead, *, there: tuple[bytes, ...]
+def _scoped_cookie(
+    prefix: bytes, value: bytes, request: RequestHead, *, known_prefixes: tuple[bytes, ...]
 ) -> bytes:
     """Return a Set-Cookie `value` whose path is limited to `prefix`.
 
-    A path that begins with one of `there` has the prefix already, and is not changed.
+    A path that begins with one of `known_prefixes` has the prefix already, and is not changed.
     """
-    if value.lstrip(b" \t").lower().startswith(BOUND_TO_SITE):
+    if value.lstrip(b" \t").lower().startswith(HOST_COOKIE_PREFIX):
         return value
-    if _path.search(value) is None:
+    if _path_attribute.search(value) is None:
         # Without a path, browsers use that of the request up to its last slash. For a request to
         # `/wiki` itself, that would be the whole site.
         is_bare_prefix = plain_path(request.target.partition(b"?")[0]) == prefix
@@ -72,11 +72,11 @@ def _placed(
 
     def add_prefix(match: re.Match[bytes]) -> bytes:
         path = match[2]
-        if (path + b"/").startswith(there):
+        if (path + b"/").startswith(known_prefixes):
             return match[0]
         return match[1] + prefix + (b"" if path == b"/" else path)
 
-    return _path.sub(add_prefix, value)
+    return _path_attribute.sub(add_prefix, value)
 
 
 def _deletes_for_site(value: bytes, request: RequestHead) -> bool:
@@ -90,7 +90,7 @@ def _deletes_for_site(value: bytes, request: RequestHead) -> bool:
     )
 
 
-def with_own_cookies(lines: bytes, request: RequestHead) -> bytes:
+def without_duplicate_cookies(lines: bytes, request: RequestHead) -> bytes:
     """Return the field `lines` of `request` with only the first cookie of each name."""
     pairs = [pair.strip(b" \t") for value in request.cookies for pair in value.split(b";")]
     first_by_name: dict[bytes, bytes] = {}

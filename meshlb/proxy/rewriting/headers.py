@@ -14,8 +14,8 @@ from meshlb.config.schema import HeaderSettings
 from meshlb.core.protocols.http.fields import hyphenated, without_fields
 from meshlb.core.protocols.http.placeholders import (
     CERT_VERIFY,
+    CERTIFICATE_PLACEHOLDERS,
     IN_FIELDS,
-    OF_CERTIFICATE,
     RequestVariables,
 )
 from meshlb.core.protocols.http.response import NOT_MODIFIED, ResponseHead
@@ -24,24 +24,24 @@ from meshlb.core.protocols.tls.client_identity import has_certificate
 _FRAMING: Final = frozenset((b"content-length", b"transfer-encoding"))
 """Fields that no rule can remove, because they show where a body ends."""
 
-OF_ONE_ANSWER: Final = (
+MESSAGE_FIELDS_PATTERN: Final = (
     rb"content-(?:encoding|language|length|range|type)|allow|date|etag|last-modified|location"
     rb"|proxy-authenticate|retry-after"
 )
 """A regex for the fields that describe one particular response, such as its type or location."""
 
-HOW_LONG: Final = (
+CACHING_FIELDS_PATTERN: Final = (
     rb"(?:.+-)?cache-control|edge-control|expires|pragma|surrogate-control|x-accel-expires"
 )
 """A regex for the fields that tell caches how long to keep a response."""
 
-Matches = Callable[[bytes], object]
+NamePredicate = Callable[[bytes], object]
 """A predicate on lower-case field names, whose result is truthy for the names in some set."""
 
-_none: Final[Matches] = re.compile(rb"(?!)").fullmatch
-_describes_message: Final[Matches] = re.compile(OF_ONE_ANSWER).fullmatch
-_describes_message_or_caching: Final[Matches] = re.compile(
-    OF_ONE_ANSWER + b"|" + HOW_LONG
+_matches_nothing: Final[NamePredicate] = re.compile(rb"(?!)").fullmatch
+_describes_message: Final[NamePredicate] = re.compile(MESSAGE_FIELDS_PATTERN).fullmatch
+_describes_message_or_caching: Final[NamePredicate] = re.compile(
+    MESSAGE_FIELDS_PATTERN + b"|" + CACHING_FIELDS_PATTERN
 ).fullmatch
 
 Fields = Sequence[tuple[str, str]]
@@ -62,23 +62,23 @@ class HeaderEdits:
     """The changes that one route makes to header fields.
 
     Attributes:
-        removed: the lower-case names of the fields that are removed first.
-        constant: the added lines without placeholders, which are the same for every message.
-        appended: the lower-case names in `constant` that are not removed. Such a line has to follow
-            the message's own fields of that name.
+        removed_names: the lower-case names of the fields that are removed first.
+        constant_lines: the added lines without placeholders, which are the same for every message.
+        appended_names: the lower-case names in `constant_lines` that are not removed. Such a line
+            has to follow the message's own fields of that name.
         varying_lines: the added lines with placeholders, each split into literal text (even
             indexes) and placeholders (odd indexes).
-        certified_lines: the same for lines that are added only if the client has a certificate.
+        certificate_lines: the same for lines that are added only if the client has a certificate.
         defaults: the same for lines that are added only if their lower-case name is missing.
     """
 
     __slots__ = (
-        "_edited",
-        "appended",
-        "certified_lines",
-        "constant",
+        "_response_cache",
+        "appended_names",
+        "certificate_lines",
+        "constant_lines",
         "defaults",
-        "removed",
+        "removed_names",
         "varying_lines",
     )
 
@@ -95,49 +95,59 @@ class HeaderEdits:
         only if its name is not present by then.
         """
         names = [name.lower().encode() for name in to_remove]
-        self.removed: list[bytes] = [name for name in names if name not in _FRAMING]
-        self.constant = b""
+        self.removed_names: list[bytes] = [name for name in names if name not in _FRAMING]
+        self.constant_lines = b""
         self.varying_lines: list[list[str]] = []
-        self.certified_lines: list[list[str]] = []
-        self._edited: Memo[tuple[ResponseHead, ResponseHead]] = Memo()
+        self.certificate_lines: list[list[str]] = []
+        self._response_cache: Memo[tuple[ResponseHead, ResponseHead]] = Memo()
         """Caches `edit_response`: (original, edited) pairs by the bytes of the original head."""
 
         # To set a field is to remove it, and then to add it.
         by_name = {name.lower(): (name, value) for name, value in to_set}
-        self.removed += [name.encode() for name in by_name if name.encode() not in self.removed]
+        self.removed_names += [
+            name.encode() for name in by_name if name.encode() not in self.removed_names
+        ]
         set_fields = by_name.values()
 
         defaults_by_name = {name.lower(): (name, value) for name, value in defaults}
-        self.defaults = {name.encode(): _parts(*field) for name, field in defaults_by_name.items()}
+        self.defaults = {
+            name.encode(): _split_line(*field) for name, field in defaults_by_name.items()
+        }
 
         for name, value in (*set_fields, *to_add):
-            parts = _parts(name, value)
+            parts = _split_line(name, value)
             if len(parts) == 1:  # The value has no placeholder.
-                self.constant += parts[0].encode()
+                self.constant_lines += parts[0].encode()
             # Of the certificate placeholders, only `CERT_VERIFY` has a value without a certificate.
-            elif any(part in OF_CERTIFICATE and part != CERT_VERIFY for part in parts[1::2]):
-                self.certified_lines.append(parts)
+            elif any(
+                part in CERTIFICATE_PLACEHOLDERS and part != CERT_VERIFY for part in parts[1::2]
+            ):
+                self.certificate_lines.append(parts)
             else:
                 self.varying_lines.append(parts)
-        constant_names = _names_in(self.constant, bytes.lower)
-        self.appended = tuple(sorted(constant_names - {b"", *self.removed, *_FRAMING}))
+        constant_names = _names_in(self.constant_lines, bytes.lower)
+        self.appended_names = tuple(sorted(constant_names - {b"", *self.removed_names, *_FRAMING}))
 
-    def at(self, status: int) -> "HeaderEdits":
+    def for_status(self, status: int) -> "HeaderEdits":
         """Return the changes for a response with this status."""
         return self
 
-    def edit(self, lines: bytes, variables: RequestVariables) -> bytes:
+    def edit_request(self, lines: bytes, variables: RequestVariables) -> bytes:
         """Return the edited field `lines` of a request, each with its CRLF."""
         # Other spellings are removed too, such as `X_User` for `X-User`.
-        kept_lines = without_fields(lines, self.removed, disguised=True)
-        edited = kept_lines + self.constant + self.varying(variables)
-        if self.certified_lines and has_certificate(variables.client):
-            edited += b"".join([_written(parts, variables) for parts in self.certified_lines])
-        return edited + self._missing(edited, variables, hyphenated) if self.defaults else edited
+        kept_lines = without_fields(lines, self.removed_names, include_lookalikes=True)
+        edited = kept_lines + self.constant_lines + self.render_varying_lines(variables)
+        if self.certificate_lines and has_certificate(variables.client):
+            edited += b"".join([_render_line(parts, variables) for parts in self.certificate_lines])
+        return (
+            edited + self._missing_defaults(edited, variables, hyphenated)
+            if self.defaults
+            else edited
+        )
 
-    def concerns(self, name: bytes) -> bool:
-        """Return whether `edit` removes a request's fields with the lower-case `name`."""
-        return name in self.removed or hyphenated(name) in self.removed
+    def removes_field(self, name: bytes) -> bool:
+        """Return whether `edit_request` removes a request's fields with the lower-case `name`."""
+        return name in self.removed_names or hyphenated(name) in self.removed_names
 
     def edit_for_client(
         self, response: ResponseHead, variables: RequestVariables
@@ -147,41 +157,45 @@ class HeaderEdits:
         The two are separate because the edited response can be cached.
         """
         edited = self.edit_response(response)
-        added = self.varying(variables)
+        added = self.render_varying_lines(variables)
         if self.defaults:
-            added += self._missing(edited.forward + added, variables, bytes.lower)
+            added += self._missing_defaults(edited.lines_to_forward + added, variables, bytes.lower)
         return edited, added
 
     def edit_response(self, response: ResponseHead) -> ResponseHead:
         """Return the edited `response`, without the lines that depend on the request."""
         # The same bytes parse differently in response to HEAD, so compare the objects too.
-        cached = self._edited.get(response.head)
+        cached = self._response_cache.get(response.head)
         if cached is not None and cached[0] is response:
             return cached[1]
         leading_lines = b""
-        kept_lines = without_fields(response.forward, self.removed)
+        kept_lines = without_fields(response.lines_to_forward, self.removed_names)
         # The backend's fields with the name of an added line are moved in front of that line.
         if (
-            self.appended
-            and (other_lines := without_fields(kept_lines, self.appended)) != kept_lines
+            self.appended_names
+            and (other_lines := without_fields(kept_lines, self.appended_names)) != kept_lines
         ):
-            leading_lines = _only_fields(kept_lines, self.appended)
+            leading_lines = _only_fields(kept_lines, self.appended_names)
             kept_lines = other_lines
         # New lines go in front, because the framing field has to stay last.
-        edited = response.carrying(leading_lines + self.constant + kept_lines)
-        self._edited.keep(response.head, (response, edited))
+        edited = response.with_fields(leading_lines + self.constant_lines + kept_lines)
+        self._response_cache.keep(response.head, (response, edited))
         return edited
 
-    def edit_answer(self, lines: bytes, variables: RequestVariables) -> bytes:
+    def edit_local_response(self, lines: bytes, variables: RequestVariables) -> bytes:
         """Return the edited header `lines` of a response that this node generates itself."""
-        edited = without_fields(lines, self.removed) + self.constant + self.varying(variables)
-        return edited + self._missing(edited, variables, bytes.lower)
+        edited = (
+            without_fields(lines, self.removed_names)
+            + self.constant_lines
+            + self.render_varying_lines(variables)
+        )
+        return edited + self._missing_defaults(edited, variables, bytes.lower)
 
-    def varying(self, variables: RequestVariables) -> bytes:
+    def render_varying_lines(self, variables: RequestVariables) -> bytes:
         """Return the lines that differ from request to request, each with its CRLF."""
-        return b"".join([_written(parts, variables) for parts in self.varying_lines])
+        return b"".join([_render_line(parts, variables) for parts in self.varying_lines])
 
-    def _missing(
+    def _missing_defaults(
         self, lines: bytes, variables: RequestVariables, normalise: Callable[[bytes], bytes]
     ) -> bytes:
         """Return the default lines whose normalised names are not in `lines`."""
@@ -189,7 +203,7 @@ class HeaderEdits:
         missing = [
             parts for name, parts in self.defaults.items() if normalise(name) not in present_names
         ]
-        return b"".join([_written(parts, variables) for parts in missing])
+        return b"".join([_render_line(parts, variables) for parts in missing])
 
 
 class StatusEdits(HeaderEdits):
@@ -203,7 +217,7 @@ class StatusEdits(HeaderEdits):
         self._make = make
         self._by_status: dict[int, HeaderEdits] = {}
 
-    def at(self, status: int) -> HeaderEdits:
+    def for_status(self, status: int) -> HeaderEdits:
         """Return the changes for a response with this status; at most 900 of them are cached."""
         edits = self._by_status.get(status)
         if edits is None:
@@ -211,12 +225,12 @@ class StatusEdits(HeaderEdits):
         return edits
 
 
-def _parts(name: str, value: str) -> list[str]:
+def _split_line(name: str, value: str) -> list[str]:
     """Return a field line split into text (even indexes) and placeholders (odd indexes)."""
     return _split_at_placeholders(f"{name}: {value}\r\n")
 
 
-def _written(parts: Sequence[str], variables: RequestVariables) -> bytes:
+def _render_line(parts: Sequence[str], variables: RequestVariables) -> bytes:
     """Return the header line that consists of `parts`, with its placeholders filled in."""
     values = IN_FIELDS.values
     return b"".join(
@@ -267,28 +281,32 @@ def edits_for_backends(*levels: HeaderSettings) -> HeaderEdits | None:
 # is for one source of responses, and returns a predicate on field names for the given status.
 
 
-def from_backends(status: int) -> Matches:
+def protected_in_backend_response(status: int) -> NamePredicate:
     """Return the protected fields of a backend's response: there are none."""
-    return _none
+    return _matches_nothing
 
 
-def from_files(status: int) -> Matches:
+def protected_in_file_response(status: int) -> NamePredicate:
     """Return the protected fields of a response from a folder: none for a success or a 304.
 
     Any other response is treated like an error response of this node.
     """
-    return _none if status < 300 or status == NOT_MODIFIED else from_node(status)
+    return (
+        _matches_nothing
+        if status < 300 or status == NOT_MODIFIED
+        else protected_in_error_response(status)
+    )
 
 
-def from_redirection(status: int) -> Matches:
+def protected_in_configured_response(status: int) -> NamePredicate:
     """Return the protected fields of a configured redirect or fixed response.
 
     Unless it is an error, the route's rules may set how long it is cached.
     """
-    return _describes_message if status < 400 else from_node(status)
+    return _describes_message if status < 400 else protected_in_error_response(status)
 
 
-def from_node(status: int) -> Matches:
+def protected_in_error_response(status: int) -> NamePredicate:
     """Return the protected fields of this node's error response, or of its redirect to a login.
 
     This includes the caching fields, or caches would keep an error as long as the real page.
@@ -297,7 +315,8 @@ def from_node(status: int) -> Matches:
 
 
 def edits_for_clients(
-    *levels: HeaderSettings, protected: Callable[[int], Matches] = from_backends
+    *levels: HeaderSettings,
+    protected: Callable[[int], NamePredicate] = protected_in_backend_response,
 ) -> HeaderEdits | None:
     """Return the changes to responses, by the settings of a listener and then of its route.
 
@@ -312,7 +331,9 @@ def edits_for_clients(
     defaults = [field for level in levels for field in level.default_response]
     status_independent_edits = edits_of(to_set, to_remove, to_add, defaults)
     has_status_rules = any(level.set_on_status or level.add_on_status for level in levels)
-    if not has_status_rules and (status_independent_edits is None or protected is from_backends):
+    if not has_status_rules and (
+        status_independent_edits is None or protected is protected_in_backend_response
+    ):
         return status_independent_edits
 
     def edits_for_status(status: int) -> HeaderEdits:
@@ -324,17 +345,27 @@ def edits_for_clients(
         else:
             is_protected_on_status = is_protected
 
-        set_on_status = [field for level in levels for field in level.set_on_status.at(status)]
-        add_on_status = [field for level in levels for field in level.add_on_status.at(status)]
+        set_on_status = [
+            field for level in levels for field in level.set_on_status.for_status(status)
+        ]
+        add_on_status = [
+            field for level in levels for field in level.add_on_status.for_status(status)
+        ]
         return HeaderEdits(
-            [*_others(to_set, is_protected), *_others(set_on_status, is_protected_on_status)],
+            [
+                *_unprotected(to_set, is_protected),
+                *_unprotected(set_on_status, is_protected_on_status),
+            ],
             [name for name in to_remove if not is_protected(name.lower().encode())],
-            [*_others(to_add, is_protected), *_others(add_on_status, is_protected_on_status)],
-            _others(defaults, is_protected),
+            [
+                *_unprotected(to_add, is_protected),
+                *_unprotected(add_on_status, is_protected_on_status),
+            ],
+            _unprotected(defaults, is_protected),
         )
 
     return StatusEdits(edits_for_status)
 
 
-def _others(fields: Fields, is_protected: Matches) -> Fields:
+def _unprotected(fields: Fields, is_protected: NamePredicate) -> Fields:
     return [field for field in fields if not is_protected(field[0].lower().encode())]

@@ -12,12 +12,12 @@ from typing import Final
 
 from meshlb.records import dataclass
 
-_WHOLE: Final = re.compile(rb"\A([ \t]*+)([^ \t]++)")
+_ENTIRE_VALUE: Final = re.compile(rb"\A([ \t]*+)([^ \t]++)")
 """Matches a field value that is just a URL: the leading blanks, and the URL."""
 
-_references: Final = {
-    b"location": _WHOLE,
-    b"content-location": _WHOLE,
+_url_patterns: Final = {
+    b"location": _ENTIRE_VALUE,
+    b"content-location": _ENTIRE_VALUE,
     b"link": re.compile(rb"(<)([^<>]++)"),
     b"refresh": re.compile(
         rb"\A([^;,]*+[;,][ \t]*+(?:(?i:url)[ \t]*+=[ \t]*+)?+[\"']?+)([^\"' \t]++)"
@@ -27,36 +27,36 @@ _references: Final = {
 
 _cookie_domain = re.compile(rb"(;[ \t]*+(?i:domain)[ \t]*+=[ \t]*+)\.?([^; \t]++)")
 
-_names_place = re.compile(rb"(?:^|\n)(?i:set-cookie|%b):" % b"|".join(_references)).search
+_has_mappable_field = re.compile(rb"(?:^|\n)(?i:set-cookie|%b):" % b"|".join(_url_patterns)).search
 """Finds out quickly whether header lines have a field that may need mapping."""
 
-_tags = re.compile(rb"\([^()]*+\)|<([^<>]++)>")
+_resource_tags = re.compile(rb"\([^()]*+\)|<([^<>]++)>")
 """Finds the resource URLs in WebDAV's `If` field, and skips its conditions in parentheses."""
 
 _path_end = re.compile(rb"[?#]")
 
-_read_site = re.compile(rb"(?:(?i:https?):)?//([^/?#]*+)").match
+_match_origin = re.compile(rb"(?:(?i:https?):)?//([^/?#]*+)").match
 """Matches the scheme and the authority at the start of a URL, and captures the authority."""
 
 
 @dataclass
-class SiteMap:
+class UrlMapper:
     """Maps the URLs that a backend sends to those that clients can use on the requested site."""
 
     prefix: bytes
     """The prefix, such as `/wiki`, below which clients see the backend; it does not know that."""
     host: bytes
     """The host that the client has requested, perhaps with a port."""
-    own: Sequence[bytes]
+    backend_names: Sequence[bytes]
     """The names that the backend may use for itself, at which clients cannot reach it."""
-    there: tuple[bytes, ...] = ()
+    known_prefixes: tuple[bytes, ...] = ()
     """The path prefixes, such as `/wiki/`, by which a URL shows that it already has the prefix."""
-    only_own: bool = False
-    """Whether only URLs with one of the backend's `own` names are mapped."""
+    maps_only_backend_names: bool = False
+    """Whether only URLs with one of the backend's `backend_names` names are mapped."""
 
     def map_lines(self, lines: bytes) -> bytes:
         """Return the field lines of a response, each with its CRLF, with the URLs mapped."""
-        if _names_place(lines) is None:
+        if _has_mappable_field(lines) is None:
             return lines
 
         def map_url(match: re.Match[bytes]) -> bytes:
@@ -64,13 +64,15 @@ class SiteMap:
 
         def map_domain(match: re.Match[bytes]) -> bytes:
             """Replace a cookie's `Domain` by the requested host if it names the backend."""
-            names_backend = match[2].lower() in [_name(name).lower() for name in self.own]
-            return match[1] + _name(self.host) if names_backend else match[0]
+            names_backend = match[2].lower() in [
+                _without_port(name).lower() for name in self.backend_names
+            ]
+            return match[1] + _without_port(self.host) if names_backend else match[0]
 
         mapped_lines = []
         for line in lines.split(b"\r\n")[:-1]:
             name, _, value = line.partition(b":")
-            url_pattern = _references.get(name.lower())
+            url_pattern = _url_patterns.get(name.lower())
             if url_pattern is not None:
                 line = b"%b:%b" % (name, url_pattern.sub(map_url, value))
             elif name.lower() == b"set-cookie":
@@ -85,27 +87,29 @@ class SiteMap:
         """
         target = reference
         url_start = b""
-        origin = _read_site(reference)
-        names_backend = origin is not None and _plain(origin[1]) in [
-            _plain(name) for name in self.own
+        origin = _match_origin(reference)
+        names_backend = origin is not None and _normalised_authority(origin[1]) in [
+            _normalised_authority(name) for name in self.backend_names
         ]
-        if self.only_own and not names_backend:
+        if self.maps_only_backend_names and not names_backend:
             return reference
         if origin is not None:
-            if _plain(origin[1]) == _plain(self.host):
+            if _normalised_authority(origin[1]) == _normalised_authority(self.host):
                 url_start = origin[0]
             elif not names_backend:
                 return reference
             target = reference[origin.end() :] or b"/"
 
         path = _path_end.split(target, 1)[0]
-        # No path begins with a NUL, so without `there` each absolute path gets the prefix.
-        if path.startswith(b"/") and not (path + b"/").startswith(self.there or (b"\0",)):
+        # No path begins with a NUL, so without `known_prefixes` each absolute path gets the prefix.
+        if path.startswith(b"/") and not (path + b"/").startswith(self.known_prefixes or (b"\0",)):
             url_start += self.prefix
         return url_start + target
 
 
-def destined(lines: bytes, *, host: bytes, within: Callable[[bytes], bytes | None]) -> bytes:
+def map_webdav_request_urls(
+    lines: bytes, *, host: bytes, to_backend_path: Callable[[bytes], bytes | None]
+) -> bytes:
     """Map the URLs in a WebDAV request's `Destination` and `If` fields to the backend's paths.
 
     A `Destination` that belongs to another backend of the same site is removed: without it, the
@@ -114,17 +118,19 @@ def destined(lines: bytes, *, host: bytes, within: Callable[[bytes], bytes | Non
     Args:
         lines: the header lines of the request, each with its CRLF.
         host: the host that the client has requested, perhaps with a port.
-        within: returns a path as the backend knows it, or None if it is not the backend's.
+        to_backend_path: returns a path as the backend knows it, or None if it is not the backend's.
     """
 
     def map_url(reference: bytes) -> bytes | None:
         """Return the URL for the backend; None if it belongs to another backend of the site."""
-        origin = _read_site(reference)
+        origin = _match_origin(reference)
         if origin is None:
-            return within(reference)
-        if _plain(origin[1]) != _plain(host):  # The URL is for another site.
+            return to_backend_path(reference)
+        if _normalised_authority(origin[1]) != _normalised_authority(
+            host
+        ):  # The URL is for another site.
             return reference
-        path = within(reference[origin.end() :] or b"/")
+        path = to_backend_path(reference[origin.end() :] or b"/")
         return None if path is None else origin[0] + path
 
     def map_resource_tag(match: re.Match[bytes]) -> bytes:
@@ -140,22 +146,22 @@ def destined(lines: bytes, *, host: bytes, within: Callable[[bytes], bytes | Non
                 continue
             line = b"%b: %b" % (name, destination)
         elif name.lower() == b"if":
-            line = b"%b:%b" % (name, _tags.sub(map_resource_tag, value))
+            line = b"%b:%b" % (name, _resource_tags.sub(map_resource_tag, value))
         mapped_lines.append(line + b"\r\n")
     return b"".join(mapped_lines)
 
 
-def stated_prefix(value: bytes) -> bytes:
+def parse_forwarded_prefix(value: bytes) -> bytes:
     """Return the path that proxies have stripped, according to `X-Forwarded-Prefix`."""
     parts = [part.strip(b" \t/") for part in value.split(b",")]
     return b"".join([b"/" + part for part in parts if part])
 
 
-def _plain(authority: bytes) -> bytes:
+def _normalised_authority(authority: bytes) -> bytes:
     """Return a host with its port, in lower case and without a default port."""
     return authority.lower().removesuffix(b":80").removesuffix(b":443")
 
 
-def _name(authority: bytes) -> bytes:
+def _without_port(authority: bytes) -> bytes:
     name, colon, _ = authority.rpartition(b":")
     return name if colon and not authority.endswith(b"]") else authority

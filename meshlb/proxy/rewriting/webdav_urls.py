@@ -9,11 +9,11 @@ from collections.abc import Callable
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
-from meshlb.core.protocols.http.fields import Found, list_items
+from meshlb.core.protocols.http.fields import FieldsByName, list_items
 from meshlb.core.protocols.http.response import ResponseHead
-from meshlb.proxy.rewriting.body_changes import BodyChange, ChangedBody
+from meshlb.proxy.rewriting.body_changes import BodyEditor, BodyTransform
 
-METHODS: Final = frozenset(
+WEBDAV_METHODS: Final = frozenset(
     b"ACL COPY DELETE LOCK MKCALENDAR MKCOL MOVE PROPFIND PROPPATCH REPORT SEARCH UNLOCK".split()
 )
 """The methods of WebDAV and its extensions, whose responses may have URLs in XML."""
@@ -31,16 +31,16 @@ _is_xml = re.compile(rb"(?i)(?:text|application)/(?:[\w.-]+\+)?xml\b").match
 class WebdavUrls:
     """Maps the `href` elements of one response, piece by piece."""
 
-    def __init__(self, path: bytes, place: Callable[[bytes], bytes]) -> None:
+    def __init__(self, path: bytes, map_url: Callable[[bytes], bytes]) -> None:
         """Prepare to map the URLs in one response.
 
         Args:
             path: the path that the client has requested. If the response's first `href` begins with
                 it, the application knows the prefix, and nothing is mapped.
-            place: returns a URL as the client knows it.
+            map_url: returns a URL as the client knows it.
         """
-        self._path = _plain(path)
-        self._place = place
+        self._path = _normalised_path(path)
+        self._map_url = map_url
         self._knows_prefix: bool | None = None
         """Whether the application's URLs have the prefix already; None until the first `href`."""
         self._held = b""
@@ -56,41 +56,43 @@ class WebdavUrls:
             or not _may_begin_href(text, last_tag_start)
         ):
             self._held = b""
-            return _hrefs.sub(self._map, text)
+            return _hrefs.sub(self._map_href, text)
         self._held = text[last_tag_start:]
         # The pattern needs the held tag's `<` to see where the previous element's text ends.
-        return _hrefs.sub(self._map, text[:last_tag_start] + b"<")[:-1]
+        return _hrefs.sub(self._map_href, text[:last_tag_start] + b"<")[:-1]
 
-    def rest(self) -> bytes:
+    def finish(self) -> bytes:
         """Return the bytes still held back when the response has ended."""
         return self._held
 
-    def _map(self, match: re.Match[bytes]) -> bytes:
+    def _map_href(self, match: re.Match[bytes]) -> bytes:
         if self._knows_prefix is None:
             # The first `href` is the requested resource, or lies within it.
             path = re.sub(rb"\A\w++://[^/]*+", b"", match[2])
-            self._knows_prefix = (_plain(path) + b"/").startswith(self._path + b"/")
-        return match[0] if self._knows_prefix else match[1] + self._place(match[2])
+            self._knows_prefix = (_normalised_path(path) + b"/").startswith(self._path + b"/")
+        return match[0] if self._knows_prefix else match[1] + self._map_url(match[2])
 
 
-def _plain(path: bytes) -> bytes:
+def _normalised_path(path: bytes) -> bytes:
     """Return a path in comparable form: decoded, and without its query and final slashes."""
     return unquote_to_bytes(path.partition(b"?")[0].strip()).rstrip(b"/")
 
 
-class PlacedAnswer(ChangedBody):
+class WebdavBodyEditor(BodyEditor):
     """Edits a WebDAV response for a client that sees the server's URLs below a prefix."""
 
     __slots__ = ("_hrefs",)
 
     def __init__(
-        self, hrefs: WebdavUrls, *, accepts_chunked: bool, then: ChangedBody | None
+        self, hrefs: WebdavUrls, *, accepts_chunked: bool, next_editor: BodyEditor | None
     ) -> None:
         """Map the URLs of the response with `hrefs`."""
-        super().__init__(accepts_chunked=accepts_chunked, then=then)
+        super().__init__(accepts_chunked=accepts_chunked, next_editor=next_editor)
         self._hrefs = hrefs
 
-    def _look_at(self, response: ResponseHead, fields: Found) -> tuple[bytes, BodyChange | None]:
+    def _choose_change(
+        self, response: ResponseHead, fields: FieldsByName
+    ) -> tuple[bytes, BodyTransform | None]:
         is_uncompressed = set(list_items(fields.get(b"content-encoding", ()))) <= {b"identity"}
         is_xml = _is_xml(fields.get(b"content-type", [b""])[0]) is not None
         return b"", self._hrefs if is_uncompressed and is_xml else None

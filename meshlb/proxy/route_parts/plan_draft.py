@@ -1,7 +1,7 @@
 """Collects a route's plan: the steps by which the C fast path serves its requests.
 
 `fast_path.plan` passes a `PlanDraft` to each filter and to the action, which append their steps. A
-step may have a `Question`: a Python function whose result is cached under the facts (request
+step may have a `PlanCallback`: a Python function whose result is cached under the facts (request
 properties) that it depends on. For example, a login caches the user under `Authorization`.
 """
 
@@ -14,22 +14,22 @@ from typing import Any, Final, Protocol, TypeVar
 from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.http.forwarded import ClientFacts
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.proxy.plans.facts import Piece, Template, key_template, template
-from meshlb.proxy.plans.steps import Do, Question, Step
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
+from meshlb.proxy.plans.facts import Piece, Template, cache_key_template, template
+from meshlb.proxy.plans.steps import Do, PlanCallback, Step
+from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.proxy.traces.tracers import Sampling
 from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
-Decided = tuple[float, Any]
+CallbackResult = tuple[float, Any]
 """A callback's result: when it expires in the cache (on the reactor's clock), and its value."""
 
-ALWAYS: Final = math.inf
+ALWAYS_VALID: Final = math.inf
 """The expiry time of a result that does not become invalid with time."""
-ONCE: Final = -math.inf
+NOT_CACHED: Final = -math.inf
 """The expiry time of a result that is valid for one request, and so is not cached."""
 
-_numbers = itertools.count()
+_callback_serials = itertools.count()
 
 
 class PlanRequest(Protocol):
@@ -50,7 +50,7 @@ class PlanRequest(Protocol):
     def has_session_key(self) -> bool:
         """Whether a sticky rule of the route's pools finds a key in the request."""
 
-    def repeated(self, response: OwnAnswer, location: Template = ()) -> Decided:
+    def prerender(self, response: LocalResponse, location: Template = ()) -> CallbackResult:
         """Return a callback result with which the C code sends `response` to the client.
 
         `location` is the template for the `Location` of a redirect.
@@ -67,44 +67,50 @@ class PlanDraft:
         destination: where the route sends requests; None: this node answers them.
         sampling: how the listener samples traces; None: it does not trace.
         session_facts: the facts that identify a request's session; None without a `destination`.
-        answer_facts: the facts on which this node's own responses depend.
-        admit: the steps that decide whether C may serve a request, or falls back to Python.
-        request: the steps that edit the head for the backend.
-        count: the steps with a side effect, such as counting towards a rate limit. The effect is
-            undone if the C code does not send the request after all.
-        inspect: the steps that find the responses which Python has to see, by the unedited head.
-        response: the steps that edit the head for the client.
-        switch: the steps that do as `inspect` for a 101 (Switching Protocols).
+        local_response_facts: the facts on which this node's own responses depend.
+        admission_steps: the steps that decide whether C may serve a request, or falls back to
+            Python.
+        request_steps: the steps that edit the head for the backend.
+        counting_steps: the steps with a side effect, such as counting towards a rate limit. The
+            effect is undone if the C code does not send the request after all.
+        inspection_steps: the steps that find the responses which Python has to see, by the unedited
+            head.
+        response_steps: the steps that edit the head for the client.
+        upgrade_steps: the steps that do as `inspection_steps` for a 101 (Switching Protocols).
     """
 
     destination: Pool | Split[Pool] | None
     sampling: Sampling | None
     session_facts: Sequence[Piece] | None
-    answer_facts: Sequence[Piece]
-    admit: list[Step] = field(default_factory=list)
-    request: list[Step] = field(default_factory=list)
-    count: list[Step] = field(default_factory=list)
-    inspect: list[Step] = field(default_factory=list)
-    response: list[Step] = field(default_factory=list)
-    switch: list[Step] = field(default_factory=list)
+    local_response_facts: Sequence[Piece]
+    admission_steps: list[Step] = field(default_factory=list)
+    request_steps: list[Step] = field(default_factory=list)
+    counting_steps: list[Step] = field(default_factory=list)
+    inspection_steps: list[Step] = field(default_factory=list)
+    response_steps: list[Step] = field(default_factory=list)
+    upgrade_steps: list[Step] = field(default_factory=list)
 
-    def answer_with(self, answer: OwnAnswer, location: Template = ()) -> None:
+    def respond_with(self, answer: LocalResponse, location: Template = ()) -> None:
         """End the plan with a response of this node; `location` is the template of a redirect."""
-        callback = question(self.answer_facts, lambda request: request.repeated(answer, location))
-        self.admit.append(Step(Do.ANSWER, callback))
+        callback = plan_callback(
+            self.local_response_facts, lambda request: request.prerender(answer, location)
+        )
+        self.admission_steps.append(Step(Do.ANSWER, callback))
 
 
-Asked = TypeVar("Asked", bound=PlanRequest)
+RequestT = TypeVar("RequestT", bound=PlanRequest)
 
 
-def question(facts: Sequence[Piece] | None, decide: Callable[[Asked], Decided]) -> Question:
+def plan_callback(
+    facts: Sequence[Piece] | None, decide: Callable[[RequestT], CallbackResult]
+) -> PlanCallback:
     """Return a callback to `decide` whose result is cached under `facts`; None: not cached."""
     # The serial number keeps the cache keys of different callbacks apart.
-    key = None if facts is None else key_template(b"%d" % next(_numbers), facts)
-    return Question(key, decide)
+    key = None if facts is None else cache_key_template(b"%d" % next(_callback_serials), facts)
+    return PlanCallback(key, decide)
 
 
-def filled(parts: Sequence[str], facts: Mapping[str, Piece]) -> Template | None:
+def template_from_parts(parts: Sequence[str], facts: Mapping[str, Piece]) -> Template | None:
     """Build a template from `parts`, which are literal text and placeholders in alternation.
 
     `facts` has the piece for each placeholder. Return None if it lacks one of them.

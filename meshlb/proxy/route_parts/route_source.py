@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 _MISSING: Final = object()
 
-MakeOwn = Callable[[RouteSettings, tuple[ErrorPages, ...]], Pool]
+InternalPoolFactory = Callable[[RouteSettings, tuple[ErrorPages, ...]], Pool]
 """Creates an internal pool for a route, given its settings and its error pages.
 
 Such a pool has no real backends: it stands for a folder of static files, or for the dashboard.
@@ -33,8 +33,8 @@ class RouteSource:
 
     Attributes:
         splits: the weighted divisions of sessions among pools, by their weights.
-        make_own: creates the internal pool of a route for files or a status page; None if such
-            routes get no pool.
+        make_internal_pool: creates the internal pool of a route for files or a status page; None if
+            such routes get no pool.
         limits: creates or finds the rate limits.
         users: the users in each `users_file`.
         login_pools: the pools that are login services.
@@ -44,7 +44,7 @@ class RouteSource:
     listener: ListenerSettings
     pools: Mapping[PoolName, Pool]
     splits: Mapping[PoolWeights, Split[Pool]]
-    make_own: MakeOwn | None
+    make_internal_pool: InternalPoolFactory | None
     limits: Limits | LimitPlan
     users: Mapping[Path, Users]
     login_pools: frozenset[PoolName]
@@ -62,9 +62,9 @@ class RouteSource:
         """Return the error pages of a route, and then those of its listener."""
         return tuple(filter(None, (settings.error_pages, self.listener.error_pages)))
 
-    def own_pool_of(self, settings: RouteSettings) -> Pool | None:
+    def internal_pool_of(self, settings: RouteSettings) -> Pool | None:
         """Create the internal pool that stands for the files or the status page of a route."""
-        make = self.make_own
+        make = self.make_internal_pool
         return None if make is None else make(settings, self.error_pages_of(settings))
 
 

@@ -14,16 +14,16 @@ from meshlb.core.expressions import Expression, expression_of
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.core.protocols.tls.certificate_patterns import as_matched
+from meshlb.core.protocols.tls.certificate_patterns import normalise_certificate_pattern
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
 from meshlb.proxy.filters.cors import Cors
 
 CLIENTS_MAX: Final = 65_536
 """The most clients for which a route caches its network check; a full cache is emptied."""
 
-Named = Iterable[tuple[str, str]]
+NamedPatterns = Iterable[tuple[str, str]]
 """Pairs of a name, such as that of a header field, and the pattern or regex for its value."""
-_Value = Sequence[bytes] | Expression
+_Matcher = Sequence[bytes] | Expression
 """A wildcard pattern, split at its stars, or a regular expression."""
 
 
@@ -41,12 +41,12 @@ class FieldConditions:
 
     def __init__(
         self,
-        fields: Named = (),
-        cookies: Named = (),
-        query: Named = (),
+        fields: NamedPatterns = (),
+        cookies: NamedPatterns = (),
+        query: NamedPatterns = (),
         *,
-        expressions: tuple[Named, Named, Named] = ((), (), ()),
-        certificate: tuple[Named, Named] = ((), ()),
+        expressions: tuple[NamedPatterns, NamedPatterns, NamedPatterns] = ((), (), ()),
+        certificate: tuple[NamedPatterns, NamedPatterns] = ((), ()),
     ) -> None:
         """Compile the conditions.
 
@@ -57,12 +57,14 @@ class FieldConditions:
                 certificate. Their names are fields of `ClientIdentity`.
         """
         index_of = ClientIdentity._fields.index
-        certificate_patterns = [(name, as_matched(name, text)) for name, text in certificate[0]]
-        certificate_matchers = _values(certificate_patterns, certificate[1])
+        certificate_patterns = [
+            (name, normalise_certificate_pattern(name, text)) for name, text in certificate[0]
+        ]
+        certificate_matchers = _compile_matchers(certificate_patterns, certificate[1])
         self.certificate = [(index_of(name), matcher) for name, matcher in certificate_matchers]
 
         field_matchers, cookie_matchers, self.query = map(
-            _values, (fields, cookies, query), expressions
+            _compile_matchers, (fields, cookies, query), expressions
         )
         self.fields = [(name.lower().encode(), matcher) for name, matcher in field_matchers]
         self.cookies = [(name.encode(), matcher) for name, matcher in cookie_matchers]
@@ -76,40 +78,42 @@ class FieldConditions:
             if isinstance(matcher, Expression):
                 yield matcher
 
-    def searches(self, request: RequestHead) -> Iterator[tuple[Expression, list[bytes]]]:
+    def regex_inputs(self, request: RequestHead) -> Iterator[tuple[Expression, list[bytes]]]:
         """Yield each of the `expressions`, with the texts of `request` that it would search."""
         for name, matcher in self.fields:
             if isinstance(matcher, Expression):
                 yield matcher, [request.field(name) or b""]
         for name, matcher in self.cookies:
             if isinstance(matcher, Expression):
-                yield matcher, _cookies(request.field(b"cookie") or b"").get(name, [])
+                yield matcher, _parse_cookies(request.field(b"cookie") or b"").get(name, [])
         for parameter, matcher in self.query:
             if isinstance(matcher, Expression):
-                yield matcher, _parameters(request.target).get(parameter, [])
+                yield matcher, _parse_query(request.target).get(parameter, [])
 
-    def hold(self, request: RequestHead, client: bytes) -> bool:
+    def are_met_by(self, request: RequestHead, client: bytes) -> bool:
         """Return whether `request` of `client` meets all conditions."""
         for index, matcher in self.certificate:
-            if not (text := identity_of(client)[index]) or not _is_like(matcher, text):
+            if not (text := identity_of(client)[index]) or not _matches(matcher, text):
                 return False
         for name, matcher in self.fields:
             value = request.field(name)
-            if value is None or not _is_like(matcher, value):
+            if value is None or not _matches(matcher, value):
                 return False
         if self.cookies:
-            cookies = _cookies(request.field(b"cookie") or b"")
+            cookies = _parse_cookies(request.field(b"cookie") or b"")
             if not all(
-                _any_is_like(cookies.get(name, ()), matcher) for name, matcher in self.cookies
+                _any_matches(cookies.get(name, ()), matcher) for name, matcher in self.cookies
             ):
                 return False
         if self.query:
-            query = _parameters(request.target)
-            return all(_any_is_like(query.get(name, ()), matcher) for name, matcher in self.query)
+            query = _parse_query(request.target)
+            return all(_any_matches(query.get(name, ()), matcher) for name, matcher in self.query)
         return True
 
 
-def _values(patterns: Named, expressions: Named) -> list[tuple[str, _Value]]:
+def _compile_matchers(
+    patterns: NamedPatterns, expressions: NamedPatterns
+) -> list[tuple[str, _Matcher]]:
     """Return (name, matcher) pairs for the wildcard `patterns`, and then for the regexes."""
     return [
         *((name, path_patterns.pieces_of(text.encode())) for name, text in patterns),
@@ -117,7 +121,7 @@ def _values(patterns: Named, expressions: Named) -> list[tuple[str, _Value]]:
     ]
 
 
-def _is_like(matcher: _Value, value: bytes) -> bool:
+def _matches(matcher: _Matcher, value: bytes) -> bool:
     if isinstance(matcher, Expression):
         return matcher.matches(value)
     if len(matcher) == 1:  # The pattern has no `*`.
@@ -132,7 +136,7 @@ def _pairs(text: bytes, separator: bytes) -> list[tuple[bytes, bytes]]:
 
 
 @lru_cache(1)  # Hundreds of routes may read the same request, one after the other.
-def _cookies(field: bytes) -> dict[bytes, list[bytes]]:
+def _parse_cookies(field: bytes) -> dict[bytes, list[bytes]]:
     """Return the distinct values of each cookie in a Cookie `field`, by name."""
     values_by_name: dict[bytes, list[bytes]] = {}
     for name, value in _pairs(field, b";"):
@@ -141,7 +145,7 @@ def _cookies(field: bytes) -> dict[bytes, list[bytes]]:
 
 
 @lru_cache(1)
-def _parameters(target: bytes) -> dict[str, list[bytes]]:
+def _parse_query(target: bytes) -> dict[str, list[bytes]]:
     """Return the distinct decoded values of each query parameter in `target`, by name."""
     values_by_name: dict[str, list[bytes]] = {}
     for name, value in _pairs(target.partition(b"?")[2], b"&"):
@@ -149,22 +153,22 @@ def _parameters(target: bytes) -> dict[str, list[bytes]]:
     return {name: list(dict.fromkeys(values)) for name, values in values_by_name.items()}
 
 
-def _any_is_like(values: Iterable[bytes], matcher: _Value) -> bool:
-    return any(_is_like(matcher, value) for value in values)
+def _any_matches(values: Iterable[bytes], matcher: _Matcher) -> bool:
+    return any(_matches(matcher, value) for value in values)
 
 
 def _unescaped(text: bytes) -> str:
     return unquote_plus(text.decode("latin-1"))
 
 
-NOTHING: Final = FieldConditions()
+NO_FIELD_CONDITIONS: Final = FieldConditions()
 
 
-class HostAndPath(Protocol):
+class HostPathCondition(Protocol):
     """Matches the host and path of an `unless` or `also` condition.
 
     Attributes:
-        paths: the `route_matching.Paths` that matches the path.
+        paths: the `route_matching.PathTable` that matches the path.
         expression, host_expression: the regex for the path and for the host, if there is one.
     """
 
@@ -172,7 +176,7 @@ class HostAndPath(Protocol):
     expression: Expression | None
     host_expression: Expression | None
 
-    def has(self, request: RequestHead, path: bytes) -> bool:
+    def matches(self, request: RequestHead, path: bytes) -> bool:
         """Return whether host and path match; `path` is the request's, after `compared_path`."""
 
 
@@ -183,33 +187,33 @@ class UnlessConditions:
     other routes.
     """
 
-    __slots__ = ("is_reversed", "methods", "on_fields", "place")
+    __slots__ = ("field_conditions", "host_path", "is_reversed", "methods")
 
     def __init__(
         self,
-        place: HostAndPath,
+        host_path: HostPathCondition,
         methods: Iterable[str],
-        on_fields: FieldConditions,
+        field_conditions: FieldConditions,
         *,
         is_reversed: bool = False,
     ) -> None:
-        """Exclude the requests that match `place` and `on_fields`, and use one of `methods`.
+        """Exclude the requests that match `host_path` and `field_conditions`, and use one of `methods`.
 
         Args:
             methods: if empty, any method matches.
             is_reversed: exclude all other requests instead, as the option `also` does.
         """
-        self.place = place
-        self.on_fields = on_fields
+        self.host_path = host_path
+        self.field_conditions = field_conditions
         self.is_reversed = is_reversed
         self.methods = frozenset(method.encode() for method in methods)
 
-    def have(self, request: RequestHead, path: bytes, client: bytes) -> bool:
+    def excludes(self, request: RequestHead, path: bytes, client: bytes) -> bool:
         """Return whether `request` is excluded."""
         matches = (
             (not self.methods or request.method in self.methods)
-            and self.place.has(request, path)
-            and self.on_fields.hold(request, client)
+            and self.host_path.matches(request, path)
+            and self.field_conditions.are_met_by(request, client)
         )
         return self.is_reversed != matches
 
@@ -218,7 +222,7 @@ class RouteConditions:
     """The conditions of one route; all of them have to hold.
 
     Attributes:
-        on_fields: the conditions on header fields, cookies, the query and the certificate.
+        field_conditions: the conditions on header fields, cookies, the query and the certificate.
         unless: the route's `unless` and `also` entries, which exclude requests.
         path_expressions: the regular expressions of these entries that read the path.
         field_expressions: all regular expressions that read the Host or other parts of the head.
@@ -226,13 +230,13 @@ class RouteConditions:
     """
 
     __slots__ = (
-        "_clients",
-        "among",
+        "_is_allowed_by_client",
+        "allowed_networks",
         "cors",
+        "excluded_networks",
+        "field_conditions",
         "field_expressions",
         "methods",
-        "not_among",
-        "on_fields",
         "path_expressions",
         "scheme",
         "unless",
@@ -241,48 +245,52 @@ class RouteConditions:
     def __init__(
         self,
         *,
-        among: Sequence[str] = (),
-        not_among: Sequence[str] = (),
+        allowed_networks: Sequence[str] = (),
+        excluded_networks: Sequence[str] = (),
         scheme: str | None = None,
         methods: Collection[str] = (),
-        on_fields: FieldConditions = NOTHING,
+        field_conditions: FieldConditions = NO_FIELD_CONDITIONS,
         unless: Sequence[UnlessConditions] = (),
         cors: Cors | None = None,
     ) -> None:
         """Store the conditions; those that are left out always hold.
 
         Args:
-            among: the client has to be in one of these networks.
-            not_among: the client must be in none of these networks.
+            allowed_networks: the client has to be in one of these networks.
+            excluded_networks: the client must be in none of these networks.
             scheme: `http` or `https`, as the client speaks it.
             cors: the route's CORS policy. A preflight that it grants also matches `methods` by the
                 method that it announces.
         """
-        self.among = Networks.of(among)
-        self.not_among = Networks.of(not_among)
+        self.allowed_networks = Networks.of(allowed_networks)
+        self.excluded_networks = Networks.of(excluded_networks)
         self.scheme = scheme
         self.cors = cors
         self.methods = frozenset(method.encode() for method in methods)
-        self.on_fields = on_fields
+        self.field_conditions = field_conditions
         self.unless = tuple(unless)
 
-        self.path_expressions = tuple(filter(None, (entry.place.expression for entry in unless)))
-        all_field_conditions = (on_fields, *(entry.on_fields for entry in unless))
+        self.path_expressions = tuple(
+            filter(None, (entry.host_path.expression for entry in unless))
+        )
+        all_field_conditions = (field_conditions, *(entry.field_conditions for entry in unless))
         self.field_expressions = (
             *(regex for conditions in all_field_conditions for regex in conditions.expressions()),
-            *(host_regex for entry in unless if (host_regex := entry.place.host_expression)),
+            *(host_regex for entry in unless if (host_regex := entry.host_path.host_expression)),
         )
-        self._clients: BriefCache[bytes, bool] = BriefCache()
+        self._is_allowed_by_client: BriefCache[bytes, bool] = BriefCache()
 
-    def searches(self, request: RequestHead) -> Iterator[tuple[Expression, list[bytes]]]:
+    def regex_inputs(self, request: RequestHead) -> Iterator[tuple[Expression, list[bytes]]]:
         """Yield each of the `field_expressions`, with the texts of `request` that it searches."""
-        yield from self.on_fields.searches(request)
+        yield from self.field_conditions.regex_inputs(request)
         for exclusion in self.unless:
-            yield from exclusion.on_fields.searches(request)
-            if exclusion.place.host_expression is not None:
-                yield exclusion.place.host_expression, [request.host]
+            yield from exclusion.field_conditions.regex_inputs(request)
+            if exclusion.host_path.host_expression is not None:
+                yield exclusion.host_path.host_expression, [request.host]
 
-    def failing(self, request: RequestHead, path: bytes, client: bytes, *, secure: bool) -> str:
+    def failed_condition(
+        self, request: RequestHead, path: bytes, client: bytes, *, secure: bool
+    ) -> str:
         """Return the name of the option that excludes `request`; empty if all conditions hold.
 
         Args:
@@ -298,27 +306,33 @@ class RouteConditions:
             return "method"
         if self.scheme is not None and (self.scheme == "https") is not secure:
             return "scheme"
-        if not self.is_within(client):
+        if not self.allows_client(client):
             return "from"
-        if self.on_fields and not self.on_fields.hold(request, client):
+        if self.field_conditions and not self.field_conditions.are_met_by(request, client):
             return (
-                "certificate or fields" if self.on_fields.certificate else "header, cookie or query"
+                "certificate or fields"
+                if self.field_conditions.certificate
+                else "header, cookie or query"
             )
         for exclusion in self.unless:
-            if exclusion.have(request, path, client):
+            if exclusion.excludes(request, path, client):
                 return "also" if exclusion.is_reversed else "unless"
         return ""
 
-    def is_within(self, client: bytes) -> bool:
+    def allows_client(self, client: bytes) -> bool:
         """Return whether the route's networks allow `client`."""
-        is_allowed = self._clients.get(client)
+        is_allowed = self._is_allowed_by_client.get(client)
         if is_allowed is None:
-            is_allowed = self._clients.keep(client, self._look_up(client), CLIENTS_MAX)
+            is_allowed = self._is_allowed_by_client.keep(
+                client, self._check_networks(client), CLIENTS_MAX
+            )
         return is_allowed
 
-    def _look_up(self, client: bytes) -> bool:
+    def _check_networks(self, client: bytes) -> bool:
         address = parse_address(client)
         # A client without an IP address is in no network.
         if address is None:
-            return not self.among
-        return (not self.among or self.among.has(address)) and not self.not_among.has(address)
+            return not self.allowed_networks
+        return (
+            not self.allowed_networks or self.allowed_networks.has(address)
+        ) and not self.excluded_networks.has(address)

@@ -8,10 +8,10 @@ the `Host` field.
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from meshlb.proxy.route_parts.place import EXPRESSION_MARK, is_for, place_in
+from meshlb.proxy.route_parts.host_path import EXPRESSION_MARK, host_matches, host_path_of
 from meshlb.proxy.routing.route import Route
 
-_UNLIKE_HOSTS: Final = (b"no-such-site.invalid", b"x1.y2.z3")
+_UNRELATED_HOSTS: Final = (b"no-such-site.invalid", b"x1.y2.z3")
 """Two unrelated hosts. A pattern that matches both is a catch-all, such as the regex `.+`."""
 
 
@@ -29,19 +29,19 @@ class NamedHosts:
 
     def matching(self, host: bytes) -> set[bytes]:
         """Return the names and patterns that match `host`, which is a result of `host_of`."""
-        found = {pattern for pattern in self._patterns if is_for(pattern, host)}
+        found = {pattern for pattern in self._patterns if host_matches(pattern, host)}
         if host in self._exact:
             found.add(host)
         return found
 
 
 def _is_catch_all(pattern: bytes) -> bool:
-    return all(is_for(pattern, host) for host in _UNLIKE_HOSTS)
+    return all(host_matches(pattern, host) for host in _UNRELATED_HOSTS)
 
 
 def _hosts_in(route: Route) -> Iterator[bytes]:
     if route.settings is None:  # A built-in route, as for an ACME challenge, is only temporary.
         return
-    yield route.place.host
+    yield route.host_path.host
     for condition in (*route.settings.also, *route.settings.unless):
-        yield place_in(condition).host
+        yield host_path_of(condition).host

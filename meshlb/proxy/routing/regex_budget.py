@@ -23,13 +23,13 @@ WORK_MAX: Final = 2_000_000
 A search cannot be interrupted, so a single one that may need more than this is not started.
 """
 
-VALUE_WORK: Final = 250
+WORK_PER_EXTRA_VALUE: Final = 250
 """The cost, in instructions, of one more call of RE2. A head may repeat a name very often."""
 
 INSTRUCTION_S: Final = 8e-9
 """The most time that is charged per instruction, so that a GC pause causes no refusal."""
 
-FREE_S: Final = 50e-6
+UNCHARGED_S: Final = 50e-6
 """The time of each search that is not charged, so that many cheap routes cause no refusal."""
 
 TIMED_S_MAX: Final = 0.02
@@ -46,17 +46,17 @@ class TooCostlyError(Exception):
 class RegexBudget:
     """The regex work that one request may still cause. Its methods raise `TooCostlyError`."""
 
-    __slots__ = ("_left", "_left_s")
+    __slots__ = ("_time_left_s", "_work_left")
 
     def __init__(self) -> None:
-        self._left = WORK_MAX
-        self._left_s = TIMED_S_MAX
+        self._work_left = WORK_MAX
+        self._time_left_s = TIMED_S_MAX
 
     def charge_path(self, expression: Expression, path: bytes) -> None:
         """Charge for an expression that is about to read `path`."""
         # A path without the expression's literal prefix is not searched.
         if expression.may_match(path):
-            self._charge(expression.most_work(len(path)), 414, expression.search_path, path)
+            self._charge(expression.worst_case_work(len(path)), 414, expression.search_path, path)
 
     def charge_conditions(
         self, conditions: RouteConditions, request: RequestHead, path: bytes
@@ -65,9 +65,9 @@ class RegexBudget:
         for expression in conditions.path_expressions:
             self.charge_path(expression, path)
         if conditions.field_expressions:
-            for expression, texts in conditions.searches(request):
-                work = sum(expression.most_work(len(text)) for text in texts)
-                work += VALUE_WORK * max(0, len(texts) - 1)
+            for expression, texts in conditions.regex_inputs(request):
+                work = sum(expression.worst_case_work(len(text)) for text in texts)
+                work += WORK_PER_EXTRA_VALUE * max(0, len(texts) - 1)
                 self._charge(work, 431, any, map(expression.matches, texts))
 
     def _charge(self, work: int, status: int, search: Callable[[T], object], text: T) -> None:
@@ -77,9 +77,9 @@ class RegexBudget:
             status: the status with which the request is refused if the search is too costly.
             search, text: `search(text)` runs the search. Its result is not used.
         """
-        self._left -= work
+        self._work_left -= work
         worst_case_s = work * INSTRUCTION_S
-        if self._left >= 0 or worst_case_s <= FREE_S:
+        if self._work_left >= 0 or worst_case_s <= UNCHARGED_S:
             return
         if work > WORK_MAX:
             raise TooCostlyError(status)
@@ -87,14 +87,14 @@ class RegexBudget:
         started_at = thread_time()
         search(text)
         elapsed_s = min(thread_time() - started_at, worst_case_s)
-        self._left_s -= max(0.0, elapsed_s - FREE_S)
-        if self._left_s < 0:
+        self._time_left_s -= max(0.0, elapsed_s - UNCHARGED_S)
+        if self._time_left_s < 0:
             raise TooCostlyError(status)
 
 
-def sizes_of(route: Route) -> tuple[int, int]:
+def regex_work_per_byte(route: Route) -> tuple[int, int]:
     """Return the worst-case regex work of `route` per byte of the path, and of the head."""
-    expression = route.place.expression
+    expression = route.host_path.expression
     conditions = route.conditions
     own_path_work = 0 if expression is None else expression.size
     if conditions is None:

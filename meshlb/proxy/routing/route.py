@@ -15,27 +15,27 @@ from typing import Final
 from meshlb.config.schema import RouteSettings
 from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.core.protocols.http.response import answer
+from meshlb.core.protocols.http.response import build_response
 from meshlb.proxy.actions.action import Action
 from meshlb.proxy.actions.files import Files, FilesFirst
 from meshlb.proxy.actions.fixed_answer import NOT_FOUND
 from meshlb.proxy.actions.pool import ToPool
 from meshlb.proxy.filters.chain import NO_FILTERS, FilterChain
 from meshlb.proxy.filters.client_certificate import ClientCertificate
-from meshlb.proxy.filters.filter import Responder, Variables
+from meshlb.proxy.filters.filter import GetVariables, Responder
 from meshlb.proxy.filters.login import Login
 from meshlb.proxy.filters.request_headers import RequestHeaders
 from meshlb.proxy.filters.time_limit import TimeLimit
 from meshlb.proxy.logins.route_login import RouteLogin
 from meshlb.proxy.plans.steps import Plan
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
-from meshlb.proxy.route_parts.place import ANYWHERE, RoutePlace
+from meshlb.proxy.route_parts.host_path import ANY_HOST_PATH, HostPath
+from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.proxy.routing.conditions import RouteConditions
 from meshlb.records import dataclass
 from meshlb.upstream.connections.connector import Connector
 from meshlb.upstream.pool import Pool
 
-_NO_VERSIONS: Final[Mapping[Connector, "Route"]] = MappingProxyType({})
+_NO_SPLIT_ROUTES: Final[Mapping[Connector, "Route"]] = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,44 +45,44 @@ class Route:
     Attributes:
         name: the name in logs, such as `shop.example/api`; empty for any host and path.
         id: tells a listener's routes apart; usually its number, and empty for the first route.
-        place: the host and path that it matches.
+        host_path: the host and path that it matches.
         conditions: conditions on a request other than host and path; None: there are none.
         pool_filters: (pool name, filters) pairs. Requests that a split sends to such a pool get
             these in place of `filters`.
         settings: its options; None for a built-in route, which is not configured.
-        next_at_place: the next route with the same host and path, tried if this one is skipped.
+        next_at_host_path: the next route with the same host and path, tried if this one is skipped.
         pool: the action's pool, copied here for quick access on each request.
         split: the action's weighted split between several pools, copied likewise.
         pools: the action's pool, or all pools of its split; never the static files of `files`.
         files: the action, if it tries static files before a pool; otherwise None.
-        versions: for each pool of `split`, a copy of this route that leads to just that pool. The
-            keys are the connectors of the pools.
+        split_routes: for each pool of `split`, a copy of this route that leads to just that pool.
+            The keys are the connectors of the pools.
         time_limit: the `TimeLimit` among the filters, if any, for quick access.
-        is_final: a matching host and path suffice, so the search for a route can stop here.
+        is_unconditional: a matching host and path suffice, so the search for a route can stop here.
         plan: the steps for the C fast path; None until `fast_path.plan` has compiled them.
     """
 
     name: str = ""
     id: bytes = b""
-    place: RoutePlace = ANYWHERE
+    host_path: HostPath = ANY_HOST_PATH
     conditions: RouteConditions | None = None
     filters: FilterChain = NO_FILTERS
     pool_filters: tuple[tuple[str, FilterChain], ...] = ()
     action: Action = NOT_FOUND
     settings: RouteSettings | None = field(default=None, compare=False)
-    next_at_place: "Route | None" = None
+    next_at_host_path: "Route | None" = None
     pool: Pool | None = field(init=False)
     split: Split[Pool] | None = field(init=False)
     pools: tuple[Pool, ...] = field(init=False)
     files: FilesFirst | None = field(init=False)
-    versions: "Mapping[Connector, Route]" = field(init=False, compare=False, repr=False)
+    split_routes: "Mapping[Connector, Route]" = field(init=False, compare=False, repr=False)
     time_limit: TimeLimit | None = field(init=False)
-    is_final: bool = field(init=False)
+    is_unconditional: bool = field(init=False)
     plan: Plan | None = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
         action = self.action
-        routes_by_connector = _NO_VERSIONS
+        routes_by_connector = _NO_SPLIT_ROUTES
         pools: tuple[Pool, ...] = () if action.pool is None else (action.pool,)
         if action.split is not None:
             pools = action.split.pools
@@ -96,7 +96,7 @@ class Route:
                 for pool in pools
             }
         is_unconditional = (
-            action.takes_all and self.conditions is None and not self.needs_certificate
+            action.never_skips and self.conditions is None and not self.needs_certificate
         )
 
         # The dataclass is frozen, so its derived fields cannot simply be assigned.
@@ -104,16 +104,17 @@ class Route:
         object.__setattr__(self, "split", action.split)
         object.__setattr__(self, "pools", pools)
         object.__setattr__(self, "files", action if type(action) is FilesFirst else None)
-        object.__setattr__(self, "versions", routes_by_connector)
+        object.__setattr__(self, "split_routes", routes_by_connector)
         object.__setattr__(self, "time_limit", self.filters.find(TimeLimit))
-        object.__setattr__(self, "is_final", is_unconditional)
+        object.__setattr__(self, "is_unconditional", is_unconditional)
         object.__setattr__(self, "plan", None)
 
     def explain(self) -> list[str]:
         """Describe each filter and the action in one line each, for `meshlb explain`."""
         return [*(each.explain() for each in self.filters.all), self.action.explain()]
 
-    # Access restrictions. The search for a route depends on them; see `RouteTable.closes`.
+    # Access restrictions. The search for a route depends on them; see
+    # `RouteTable.restricts_access`.
 
     @property
     def login(self) -> RouteLogin | None:
@@ -127,7 +128,7 @@ class Route:
         return self.filters.find(ClientCertificate) is not None
 
     @property
-    def closes(self) -> bool:
+    def restricts_access(self) -> bool:
         """Whether the route refuses requests, or requires a login or a client certificate."""
         return self.action.refuses or self.login is not None or self.needs_certificate
 
@@ -148,36 +149,39 @@ class Route:
     def lacks_file(self, method: bytes, target: bytes) -> bool:
         """Return whether no static file can answer, as far as is known without disk I/O.
 
-        `target` is the client's, before any rewrite. If the result is False, `chosen` has to check
-        the disk.
+        `target` is the client's, before any rewrite. If the result is False, `try_files` has to
+        check the disk.
         """
-        return self.files is None or self.files.lacks(method, self.filters.backend_target(target))
+        return self.files is None or self.files.lacks_file(
+            method, self.filters.backend_target(target)
+        )
 
-    async def chosen(self, request: RequestHead) -> "Route":
+    async def try_files(self, request: RequestHead) -> "Route":
         """Return a copy of the route that serves the requested file; `self` if there is none."""
         files = self.files
         filters = self.filters
-        if files is None or not await files.has(filters.backend_target(request.target)):
+        if files is None or not await files.has_file(filters.backend_target(request.target)):
             return self
         return replace(
             self, action=Files(files.folder), filters=filters.for_responder(Responder.FILES)
         )
 
-    def answered_by(self, pool: Pool) -> "Route":
+    def for_login_service(self, pool: Pool) -> "Route":
         """Return a copy of the route for relaying a response of the login service `pool`."""
         filters = self.filters.for_responder(Responder.LOGIN_SERVICE)
         return replace(self, action=ToPool(pool), filters=filters)
 
     def render(
         self,
-        response: OwnAnswer,
+        response: LocalResponse,
         request: RequestHead | None,
-        variables: Variables,
+        variables: GetVariables,
         extra_lines: bytes = b"",
     ) -> "partial[bytes]":
         """Return a function that renders a response of this node, as the filters edit it.
 
-        That function is a `RenderAnswer`: it still needs to know whether the connection is closed.
+        That function is a `RenderResponse`: it still needs to know whether the connection is
+        closed.
 
         Args:
             request: None if there is no valid request.
@@ -190,11 +194,11 @@ class Route:
 
         def edit(lines: bytes) -> bytes:
             for route_filter in filters:
-                lines = route_filter.edit_answer(response.status, request, variables, lines)
+                lines = route_filter.edit_own_response(response.status, request, variables, lines)
             return lines + extra_lines
 
         return partial(
-            answer,
+            build_response,
             response.status,
             at=time.time(),
             retry_after_s=response.retry_after_s,
@@ -205,5 +209,5 @@ class Route:
         )
 
 
-NOWHERE: Final = Route()
+NOT_FOUND_ROUTE: Final = Route()
 """The route of a request that no other route takes: it answers with 404."""

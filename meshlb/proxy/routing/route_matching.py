@@ -8,7 +8,7 @@ same, and so does nginx with expressions. If no route of a host matches the path
 specific host is tried.
 
 Several routes may have the same host and path. If a route's conditions fail, or its redirect would
-loop, the request tries the next of these (`next_at_place`), and then the less specific routes.
+loop, the request tries the next of these (`next_at_host_path`), and then the less specific routes.
 
 A listener may use the order of the file instead, as HAProxy does: then the first route that accepts
 the request wins, however specific it is.
@@ -21,7 +21,7 @@ dot segments, so `/admin/../x` is refused if `/admin` is refused, or has a login
 
 A look-up has two stages. `RouteTable.find` uses only host and path, so its result can be cached.
 That is enough if the route is unconditional, which means that it accepts every request for its host
-and path. Otherwise `RouteTable.answering` searches again, and checks the conditions.
+and path. Otherwise `RouteTable.select_route` searches again, and checks the conditions.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -31,7 +31,7 @@ from operator import itemgetter
 from typing import Final
 
 from meshlb.bounded import BriefCache, HostMemo
-from meshlb.config.schema.client_checks import ChecksByHost
+from meshlb.config.schema.client_checks import ClientChecksByHost
 from meshlb.core.expressions import Expression, host_expression_of
 from meshlb.core.load.rate_limits import Limit
 from meshlb.core.protocols.http import path_patterns
@@ -39,39 +39,39 @@ from meshlb.core.protocols.http.paths import (
     compared_path,
     has_dot_segment,
     is_ambiguous,
+    lenient_path,
     plain_path,
-    served_path,
-    unresolved_readings,
+    unresolved_interpretations,
 )
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import server_name_of
 from meshlb.model import PoolName
 from meshlb.native import c_struct
-from meshlb.proxy.actions.acme_challenge import token_of
+from meshlb.proxy.actions.acme_challenge import acme_token_of
 from meshlb.proxy.actions.fixed_answer import FixedAnswer
 from meshlb.proxy.actions.redirect import Redirect
 from meshlb.proxy.filters.client_certificate import ClientCertificate
 from meshlb.proxy.filters.filter import Responder
-from meshlb.proxy.filters.order import in_order
+from meshlb.proxy.filters.order import ordered_chain
 from meshlb.proxy.filters.tracing import Tracing
 from meshlb.proxy.logins.password_check import PasswordCheck
-from meshlb.proxy.logins.route_login import Proof
-from meshlb.proxy.route_parts.place import (
+from meshlb.proxy.logins.route_login import LoginProof
+from meshlb.proxy.route_parts.host_path import (
+    ASTERISK_TARGET,
     EXPRESSION_MARK,
-    WHOLE_SITE,
+    host_matches,
     host_of,
-    is_for,
     is_host_pattern,
 )
 from meshlb.proxy.routing.named_hosts import NamedHosts
-from meshlb.proxy.routing.regex_budget import RegexBudget, TooCostlyError, sizes_of
-from meshlb.proxy.routing.route import NOWHERE, Route
+from meshlb.proxy.routing.regex_budget import RegexBudget, TooCostlyError, regex_work_per_byte
+from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
 from meshlb.upstream.pool import Pool
 
-PLACES_MAX: Final = 4_096
+CACHED_ROUTES_MAX: Final = 4_096
 """The most entries in each cache of routes by host and path; a full cache is emptied."""
 
-PLACE_BYTES_MAX: Final = 256
+CACHE_KEY_BYTES_MAX: Final = 256
 """The longest host plus path for which routes are cached."""
 
 LABELS_MAX: Final = 128
@@ -80,7 +80,7 @@ LABELS_MAX: Final = 128
 _REFUSAL_ID: Final = b"refuses"
 """The `Route.id` of the refusals that the search itself makes, and that belong to no route."""
 
-OF_CLIENTS: Final = (
+CLIENT_DEPENDENT_REASONS: Final = (
     "from",
     "scheme",
     "header, cookie or query",
@@ -88,10 +88,11 @@ OF_CLIENTS: Final = (
     "unless",
     "also",
 )
-"""The results of `RouteConditions.failing` that depend on the client and on what it sends."""
+"""The results of `RouteConditions.failed_condition` that depend on the client and on what it sends.
+"""
 
 
-class _Hosts(HostMemo["tuple[Paths, ...]"]):
+class _HostCache(HostMemo["tuple[PathTable, ...]"]):
     """The cache of the routes to search for each Host field.
 
     It is refilled only on a miss of the route cache, so emptying it empties that cache too.
@@ -112,142 +113,147 @@ class RouteTable:
     """The routes of one listener, indexed by host and path.
 
     Attributes:
-        nowhere: the route that answers with 404 when no other route matches.
-        only: the listener's single route, if it takes all requests, so that no search is needed;
-            otherwise None.
-        hosts: caches the `Paths` to search, by the host as clients write it. The C fast path finds
-            routes only through this cache, so a host stays here while one of its routes is cached.
-        closes: some routes refuse requests, or require a login or a certificate. All ways in which
-            a backend may interpret a path then have to be checked.
-        tls_hosts: the client-certificate checks by host; None: all hosts have the same.
-        secure: returns the route tables of the TLS listeners, to which redirects to HTTPS lead.
+        not_found_route: the route that answers with 404 when no other route matches.
+        sole_route: the listener's single route, if it takes all requests, so that no search is
+            needed; otherwise None.
+        hosts: caches the `PathTable` to search, by the host as clients write it. The C fast path
+            finds routes only through this cache, so a host stays here while one of its routes is
+            cached.
+        restricts_access: some routes refuse requests, or require a login or a certificate. All ways
+            in which a backend may interpret a path then have to be checked.
+        certificate_checks: the client-certificate checks by host; None: all hosts have the same.
+        tls_route_tables: returns the route tables of the TLS listeners, to which redirects to HTTPS
+            lead.
     """
 
     __slots__ = (
-        "_any",
-        "_at_place",
-        "_exact",
-        "_found",
-        "_further",
-        "_in_order",
+        "_any_host",
+        "_candidate_cache",
+        "_deep_wildcard_hosts",
+        "_exact_hosts",
+        "_further_routes_of",
+        "_indexes_by_host",
         "_named_hosts",
-        "_numbers",
-        "_patterns",
+        "_ordered_routes",
+        "_pattern_hosts",
+        "_route_cache",
         "_routes",
-        "_suffixes",
-        "_wildcards",
-        "closes",
+        "_wildcard_hosts",
+        "certificate_checks",
         "hosts",
-        "nowhere",
-        "only",
+        "not_found_route",
         "request_limit",
-        "secure",
-        "tls_hosts",
+        "restricts_access",
+        "sole_route",
+        "tls_route_tables",
     )
 
     def __init__(
         self,
         routes: Sequence[Route],
-        not_found_route: Route = NOWHERE,
+        not_found_route: Route = NOT_FOUND_ROUTE,
         *,
         first_wins: bool = False,
-        further: Callable[[bytes], Sequence[Route]] | None = None,
-        further_close: bool = False,
+        further_routes_of: Callable[[bytes], Sequence[Route]] | None = None,
+        further_routes_restrict: bool = False,
     ) -> None:
         """Index `routes`; the first one applies if two are for the same requests.
 
         Args:
             first_wins: the first route that matches a request applies, instead of the most specific
                 one.
-            further: returns the routes that a host tries after `routes`, such as those of its
-                Kubernetes sites; requires `first_wins`.
-            further_close: whether some of these restrict access; see `Route.closes`.
+            further_routes_of: returns the routes that a host tries after `routes`, such as those of
+                its Kubernetes sites; requires `first_wins`.
+            further_routes_restrict: whether some of these restrict access; see
+                `Route.restricts_access`.
         """
-        self.nowhere = not_found_route
-        self._further = further
+        self.not_found_route = not_found_route
+        self._further_routes_of = further_routes_of
         self._routes = routes
         self._named_hosts: NamedHosts | None = None
         """Made at the first use, because only a login service behind a proxy needs it."""
-        self.tls_hosts: ChecksByHost | None = None
+        self.certificate_checks: ClientChecksByHost | None = None
         self.request_limit: Limit | None = None
         """The rate limit for the requests to a forward proxy."""
-        self.secure: Callable[[], Iterable[RouteTable]] = tuple  # There are none by default.
+        self.tls_route_tables: Callable[[], Iterable[RouteTable]] = (
+            tuple  # There are none by default.
+        )
 
-        self._in_order = list(routes) if first_wins else []
+        self._ordered_routes = list(routes) if first_wins else []
         """The routes in the file's order; empty if the most specific route wins."""
-        self._numbers: dict[bytes, list[int]] = {}
-        """Indexes into `_in_order`, by exact host; the empty key has all other routes."""
-        for index, route in enumerate(self._in_order):
-            host = route.place.host
+        self._indexes_by_host: dict[bytes, list[int]] = {}
+        """Indexes into `_ordered_routes`, by exact host; the empty key has all other routes."""
+        for index, route in enumerate(self._ordered_routes):
+            host = route.host_path.host
             is_exact = b"*" not in host and not host.startswith(EXPRESSION_MARK)
-            self._numbers.setdefault(host if is_exact else b"", []).append(index)
+            self._indexes_by_host.setdefault(host if is_exact else b"", []).append(index)
 
-        routes = self._in_order or _chained(routes)
-        self.only = next(
+        routes = self._ordered_routes or _chain_by_host_path(routes)
+        self.sole_route = next(
             (
                 route
                 for route in routes
                 if len(routes) == 1
-                and route.is_final
-                and not (route.place.host or route.place.path)
-                and further is None
+                and route.is_unconditional
+                and not (route.host_path.host or route.host_path.path)
+                and further_routes_of is None
             ),
             None,
         )
-        self.closes = further_close or any(
-            route.closes for first in routes for route in _at_place_of(first)
+        self.restricts_access = further_routes_restrict or any(
+            route.restricts_access for first in routes for route in _routes_in_chain(first)
         )
 
         # The routes by host, if the most specific route wins.
-        self._exact: dict[bytes, Paths] = {}
-        self._wildcards: dict[bytes, Paths] = {}
+        self._exact_hosts: dict[bytes, PathTable] = {}
+        self._wildcard_hosts: dict[bytes, PathTable] = {}
         """The routes for hosts such as `*.shop.example`, under `shop.example`."""
-        self._suffixes: dict[bytes, Paths] = {}
+        self._deep_wildcard_hosts: dict[bytes, PathTable] = {}
         """The routes for hosts such as `**.shop.example`, under `shop.example`."""
-        self._patterns: dict[bytes, Paths] = {}
+        self._pattern_hosts: dict[bytes, PathTable] = {}
         """The routes for other host patterns (see `is_host_pattern`), in the file's order."""
-        self._any = Paths()
+        self._any_host = PathTable()
 
-        self._found: BriefCache[tuple[bytes, bytes], Route] = BriefCache()
+        self._route_cache: BriefCache[tuple[bytes, bytes], Route] = BriefCache()
         """Caches the result of `find`, by Host field and target."""
-        self._at_place: BriefCache[tuple[bytes, bytes], list[Route]] = BriefCache()
+        self._candidate_cache: BriefCache[tuple[bytes, bytes], list[Route]] = BriefCache()
         """Caches the result of `_candidates`, by Host field and path."""
-        self.hosts = _Hosts(self._found.forget)
-        self._index(() if self._in_order else routes)
+        self.hosts = _HostCache(self._route_cache.forget)
+        self._index(() if self._ordered_routes else routes)
 
     def _index(self, routes: Iterable[Route]) -> None:
         for route in routes:
-            if is_host_pattern(route.place.host):
-                paths = self._patterns.setdefault(route.place.host, Paths())
-            elif route.place.host.startswith(b"**."):
-                paths = self._suffixes.setdefault(route.place.host[3:], Paths())
-            elif route.place.host.startswith(b"*."):
-                paths = self._wildcards.setdefault(route.place.host[2:], Paths())
-            elif route.place.host:
-                paths = self._exact.setdefault(route.place.host, Paths())
+            if is_host_pattern(route.host_path.host):
+                paths = self._pattern_hosts.setdefault(route.host_path.host, PathTable())
+            elif route.host_path.host.startswith(b"**."):
+                paths = self._deep_wildcard_hosts.setdefault(route.host_path.host[3:], PathTable())
+            elif route.host_path.host.startswith(b"*."):
+                paths = self._wildcard_hosts.setdefault(route.host_path.host[2:], PathTable())
+            elif route.host_path.host:
+                paths = self._exact_hosts.setdefault(route.host_path.host, PathTable())
             else:
-                paths = self._any
+                paths = self._any_host
             paths.add(route)
 
     def find(self, request: RequestHead) -> Route:
-        """Return the first route that matches the host and path, or else `nowhere`.
+        """Return the first route that matches the host and path, or else `not_found_route`.
 
-        Conditions are not checked; `answering` does that.
+        Conditions are not checked; `select_route` does that.
         """
         cache_key = request.host, request.target
-        route = self.only or self._found.get(cache_key)
+        route = self.sole_route or self._route_cache.get(cache_key)
         if route is None:
             route = self._search(request)
-            is_short = len(request.host) + len(request.target) <= PLACE_BYTES_MAX
+            is_short = len(request.host) + len(request.target) <= CACHE_KEY_BYTES_MAX
             # A refusal may be due to the measured time of regexes, and the next search may be
             # quicker, so it is not cached.
             if is_short and route.id != _REFUSAL_ID:
-                self._found.keep(cache_key, route, PLACES_MAX)
+                self._route_cache.keep(cache_key, route, CACHED_ROUTES_MAX)
         return route
 
     def is_misdirected(self, request: RequestHead, client: bytes) -> bool:
         """Return whether the request's host and the TLS server name have different client CAs."""
-        checks = self.tls_hosts
+        checks = self.certificate_checks
         return checks is not None and checks.differ(host_of(request.host), server_name_of(client))
 
     def host_patterns_of(self, authority: bytes) -> set[bytes]:
@@ -259,15 +265,17 @@ class RouteTable:
             self._named_hosts = NamedHosts(self._routes)
         host = host_of(authority)
         found = self._named_hosts.matching(host)
-        if self._further is not None:
-            found |= NamedHosts(self._further(host)).matching(host)
+        if self._further_routes_of is not None:
+            found |= NamedHosts(self._further_routes_of(host)).matching(host)
         return found
 
-    def refusing(self, status: int) -> Route:
+    def refusal_route(self, status: int) -> Route:
         """Return a route that refuses with `status`, with the listener's headers and pages."""
-        return replace(self.nowhere, id=_REFUSAL_ID, action=FixedAnswer(status, refuses=True))
+        return replace(
+            self.not_found_route, id=_REFUSAL_ID, action=FixedAnswer(status, refuses=True)
+        )
 
-    def answering(self, request: RequestHead, *, client: bytes = b"", secure: bool) -> Route:
+    def select_route(self, request: RequestHead, *, client: bytes = b"", secure: bool) -> Route:
         """Return the route that handles `request`: the first match that does not skip it.
 
         A route is skipped if its conditions fail, or if its redirect would loop.
@@ -276,8 +284,8 @@ class RouteTable:
             client: the client's address.
             secure: the client uses TLS, with this node or with the proxy in front.
         """
-        route = self.only or self.find(request)
-        if route.is_final:
+        route = self.sole_route or self.find(request)
+        if route.is_unconditional:
             return route
 
         def accepts(route: Route, path: bytes) -> bool:
@@ -287,22 +295,24 @@ class RouteTable:
         action = selected.action
         # A redirect that would loop for a client with TLS is one that only switches to HTTPS.
         if (
-            token_of(request)
+            acme_token_of(request)
             and type(action) is Redirect
-            and action.leads_back(request, secure=True)
+            and action.would_loop(request, secure=True)
         ):
             # Send an ACME challenge to the application instead of redirecting it to HTTPS: the
             # application may need the certificate before it is reachable by TLS. First look for
             # the route to which the redirect would lead.
-            for table in self.secure():
-                tls_route = table.answering(request, client=client, secure=True)
+            for table in self.tls_route_tables():
+                tls_route = table.select_route(request, client=client, secure=True)
                 if tls_route.pools:
-                    return self._as_added(replace(tls_route, id=b"tls %b" % tls_route.id))
+                    return self._as_built_in(replace(tls_route, id=b"tls %b" % tls_route.id))
 
             # Then look for a route to a pool behind the redirect, at the same host and path.
             path = compared_path(request.target)
             alternatives = (
-                route for route in _at_place_of(selected) if route.pools and accepts(route, path)
+                route
+                for route in _routes_in_chain(selected)
+                if route.pools and accepts(route, path)
             )
             return next((route for route in alternatives if not route.needs_certificate), selected)
         return selected
@@ -310,8 +320,8 @@ class RouteTable:
     def use_pools(self, pools: Mapping[PoolName, Pool]) -> None:
         """Do nothing. A subclass that makes routes on demand gets the listener's pools here."""
 
-    def admits(
-        self, request: RequestHead, *, client: bytes, secure: bool, target: str, login: Proof
+    def still_admits(
+        self, request: RequestHead, *, client: bytes, secure: bool, target: str, login: LoginProof
     ) -> bool | PasswordCheck:
         """Return whether a request that was admitted before a reload is still admitted now.
 
@@ -320,9 +330,9 @@ class RouteTable:
 
         Args:
             target: the name of the pool that is serving the request; empty: none is.
-            login: the proof of the client's login; see `RouteLogin.accept`.
+            login: the proof of the client's login; see `RouteLogin.recheck`.
         """
-        route = self.answering(request, client=client, secure=secure)
+        route = self.select_route(request, client=client, secure=secure)
         if route.action.refuses or self.is_misdirected(request, client):
             return False
 
@@ -330,25 +340,25 @@ class RouteTable:
         # has conditions that exclude this client.
         if target and not _leads_to(route, target):
             selected = route
-            excluding_reasons = set(OF_CLIENTS)
-            if route is self.nowhere:
-                # `passed_over` stops at this route's id, which is empty like the first route's.
+            excluding_reasons = set(CLIENT_DEPENDENT_REASONS)
+            if route is self.not_found_route:
+                # `skipped_routes` stops at this route's id, which is empty like the first route's.
                 selected = replace(route, id=b"nowhere")
                 excluding_reasons.add("method")
-            skipped = self.passed_over(request, selected, client=client, secure=secure)
+            skipped = self.skipped_routes(request, selected, client=client, secure=secure)
             if any(
                 reason in excluding_reasons and _leads_to(skipped_route, target)
                 for skipped_route, reason in skipped
             ):
                 return False
-        return route.login is None or route.login.accept(login, request)
+        return route.login is None or route.login.recheck(login, request)
 
-    def passed_over(
+    def skipped_routes(
         self, request: RequestHead, selected: Route, *, client: bytes = b"", secure: bool
     ) -> Iterator[tuple[Route, str]]:
         """Yield the routes that were tried before `selected`, each with the reason for skipping it.
 
-        `selected` is the result of `answering`. Routes that do not match the host or path are
+        `selected` is the result of `select_route`. Routes that do not match the host or path are
         included only if the order of the file applies.
         """
         path = compared_path(request.target.partition(b"?")[0])
@@ -356,16 +366,19 @@ class RouteTable:
         if selected.id == _REFUSAL_ID:  # This refusal has no position among the routes.
             return
 
-        ordered_routes = [*self._in_order, *(self._further(host) if self._further else ())]
+        ordered_routes = [
+            *self._ordered_routes,
+            *(self._further_routes_of(host) if self._further_routes_of else ()),
+        ]
         candidates = ordered_routes or (
-            route for paths in self._places(request.host) for route in paths.matching(path)
+            route for paths in self._path_tables_of(request.host) for route in paths.matching(path)
         )
         for route in candidates:
             if route.id == selected.id:
                 return
-            if not is_for(route.place.host, host):
+            if not host_matches(route.host_path.host, host):
                 yield route, "host"
-            elif not any(Paths.of([route], host).matching(path)):
+            elif not any(PathTable.of([route], host).matching(path)):
                 yield route, "path"
             else:
                 yield route, skip_reason(route, request, path, client, secure=secure)
@@ -385,7 +398,7 @@ class RouteTable:
             client: the client whose certificate is checked if the route requires one; None: that
                 check is skipped.
         """
-        path_tables = self._places(request.host)
+        path_tables = self._path_tables_of(request.host)
         has_expressions = any(
             paths.work_per_path_byte or paths.work_per_head_byte for paths in path_tables
         )
@@ -402,97 +415,124 @@ class RouteTable:
                 if accepts is not None and budget is not None and route.conditions is not None:
                     budget.charge_conditions(route.conditions, request, path)
                 if accepts is None or accepts(route, path):
-                    return route if client is None else self._for_client(route, client)
-            return self.nowhere
+                    return route if client is None else self._check_certificate(route, client)
+            return self.not_found_route
 
         path = request.target.partition(b"?")[0]
         try:
-            route = first(b"" if path == WHOLE_SITE else compared_path(path))
+            route = first(b"" if path == ASTERISK_TARGET else compared_path(path))
 
             # A backend may interpret a path such as `/admin;v=1` differently, so the strictest
             # route of all interpretations wins. If they need different logins, none can be used.
-            if self.closes and not route.action.refuses and is_ambiguous(path) is not None:
-                other_routes = (first(normalise(path)) for normalise in (plain_path, served_path))
-                strictest = _most_closed([route, *other_routes], is_decided=accepts is not None)
-                route = strictest or self.refusing(403)
+            if (
+                self.restricts_access
+                and not route.action.refuses
+                and is_ambiguous(path) is not None
+            ):
+                other_routes = (first(normalise(path)) for normalise in (plain_path, lenient_path))
+                strictest = _strictest_route([route, *other_routes], is_decided=accepts is not None)
+                route = strictest or self.refusal_route(403)
 
             # A backend that does not resolve dot segments serves `/admin/../x` below `/admin`, so
             # the restrictions of that route apply too.
-            is_decided = accepts is not None or route.is_final
-            if self.closes and is_decided and not route.action.refuses and has_dot_segment(path):
-                for literal_route in map(first, unresolved_readings(path)):
-                    # Returning a conditional route makes `answering` search again, and check it.
+            is_decided = accepts is not None or route.is_unconditional
+            if (
+                self.restricts_access
+                and is_decided
+                and not route.action.refuses
+                and has_dot_segment(path)
+            ):
+                for literal_route in map(first, unresolved_interpretations(path)):
+                    # Returning a conditional route makes `select_route` search again, and check it.
                     if literal_route.action.refuses or (
-                        accepts is None and not literal_route.is_final
+                        accepts is None and not literal_route.is_unconditional
                     ):
                         return literal_route
                     if literal_route.login and literal_route.login.key != (
                         route.login and route.login.key
                     ):
-                        return self.refusing(403)
+                        return self.refusal_route(403)
         except TooCostlyError as error:
-            return self.refusing(error.status)
+            return self.refusal_route(error.status)
         return route
 
-    def _for_client(self, route: Route, client: bytes) -> Route:
+    def _check_certificate(self, route: Route, client: bytes) -> Route:
         """Return `route`, or a refusal if `client` lacks the certificate that it requires."""
         certificate_filter = route.filters.find(ClientCertificate)
         if certificate_filter is None or (refusal := certificate_filter.refusal_of(client)) is None:
             return route
         filters = route.filters.for_responder(Responder.ROUTE_TABLE)
-        return self._as_added(Route(name=route.name, id=route.id, filters=filters, action=refusal))
+        return self._as_built_in(
+            Route(name=route.name, id=route.id, filters=filters, action=refusal)
+        )
 
-    def _as_added(self, route: Route) -> Route:
+    def _as_built_in(self, route: Route) -> Route:
         """Return a built-in copy of `route`: it has no settings, and the listener's tracing."""
         other_filters = (
             route_filter for route_filter in route.filters.all if type(route_filter) is not Tracing
         )
-        filters = in_order(self.nowhere.filters.find(Tracing), *other_filters)
+        filters = ordered_chain(self.not_found_route.filters.find(Tracing), *other_filters)
         return replace(route, filters=filters, settings=None)
 
     def _candidates(self, authority: bytes, path: bytes) -> Sequence[Route]:
         """Return the routes for a host and path in order, up to the first unconditional one."""
         cache_key = authority, path
-        candidates = self._at_place.get(cache_key)
+        candidates = self._candidate_cache.get(cache_key)
         if candidates is None:
             candidates = []
-            matching = (r for paths in self._places(authority) for r in paths.matching(path))
+            matching = (
+                r for paths in self._path_tables_of(authority) for r in paths.matching(path)
+            )
             for route in matching:
                 candidates.append(route)
-                if route.is_final:
+                if route.is_unconditional:
                     break
-            if len(authority) + len(path) <= PLACE_BYTES_MAX:
-                self._at_place.keep(cache_key, candidates, PLACES_MAX)
+            if len(authority) + len(path) <= CACHE_KEY_BYTES_MAX:
+                self._candidate_cache.keep(cache_key, candidates, CACHED_ROUTES_MAX)
         return candidates
 
-    def _places(self, authority: bytes) -> "tuple[Paths, ...]":
-        """Return the `Paths` to search for a Host field, that of the most specific host first."""
+    def _path_tables_of(self, authority: bytes) -> "tuple[PathTable, ...]":
+        """Return the `PathTable` to search for a Host field, that of the most specific host first."""
         path_tables = self.hosts.get(authority)
         if path_tables is None:
             host = host_of(authority)
             # The order of the file applies, so one list has all routes for the host.
-            if self._in_order or self._further:
-                return self._keep(authority, (Paths.of(self._ordered_for(host), host),))
-            matches = [self._exact.get(host), self._wildcards.get(host.partition(b".")[2])]
-            if self._suffixes:
+            if self._ordered_routes or self._further_routes_of:
+                return self._cache_host(
+                    authority, (PathTable.of(self._ordered_routes_for(host), host),)
+                )
+            matches = [
+                self._exact_hosts.get(host),
+                self._wildcard_hosts.get(host.partition(b".")[2]),
+            ]
+            if self._deep_wildcard_hosts:
                 # Try each parent domain, the longest first.
                 labels = host.split(b".")[-LABELS_MAX:]
                 matches += [
-                    self._suffixes.get(b".".join(labels[start:])) for start in range(1, len(labels))
+                    self._deep_wildcard_hosts.get(b".".join(labels[start:]))
+                    for start in range(1, len(labels))
                 ]
-            matches += [paths for pattern, paths in self._patterns.items() if is_for(pattern, host)]
-            path_tables = tuple(paths for paths in (*matches, self._any) if paths is not None)
-            self._keep(authority, path_tables)
+            matches += [
+                paths
+                for pattern, paths in self._pattern_hosts.items()
+                if host_matches(pattern, host)
+            ]
+            path_tables = tuple(paths for paths in (*matches, self._any_host) if paths is not None)
+            self._cache_host(authority, path_tables)
         return path_tables
 
-    def _ordered_for(self, host: bytes) -> Iterator[Route]:
+    def _ordered_routes_for(self, host: bytes) -> Iterator[Route]:
         """Yield the routes that may match `host`, in order, skipping those of other exact hosts."""
-        indexes = sorted((*self._numbers.get(host, ()), *self._numbers.get(b"", ())))
-        yield from (self._in_order[index] for index in dict.fromkeys(indexes))
-        if self._further is not None:
-            yield from self._further(host)
+        indexes = sorted(
+            (*self._indexes_by_host.get(host, ()), *self._indexes_by_host.get(b"", ()))
+        )
+        yield from (self._ordered_routes[index] for index in dict.fromkeys(indexes))
+        if self._further_routes_of is not None:
+            yield from self._further_routes_of(host)
 
-    def _keep(self, authority: bytes, path_tables: "tuple[Paths, ...]") -> "tuple[Paths, ...]":
+    def _cache_host(
+        self, authority: bytes, path_tables: "tuple[PathTable, ...]"
+    ) -> "tuple[PathTable, ...]":
         self.hosts.keep(authority, path_tables)
         return path_tables
 
@@ -515,7 +555,7 @@ class PathKind(IntEnum):
 
 
 @c_struct
-class Paths:
+class PathTable:
     """The routes of one host, indexed by path. The C fast path searches them as `matching` does.
 
     Attributes:
@@ -526,25 +566,25 @@ class Paths:
 
     _exact: dict[bytes, Route]
     _prefixes: dict[bytes, Route]
-    _depth: int
-    _beginnings: list[tuple[bytes, Route]]
+    _prefix_depth: int
+    _string_prefixes: list[tuple[bytes, Route]]
     _patterns: list[tuple[list[bytes] | Expression | bytes, Route, int]]
     work_per_path_byte: int
     work_per_head_byte: int
 
     __slots__ = (
-        "_beginnings",
-        "_depth",
         "_exact",
         "_patterns",
+        "_prefix_depth",
         "_prefixes",
+        "_string_prefixes",
         "work_per_head_byte",
         "work_per_path_byte",
     )
 
     def __init__(self) -> None:
         """Start without routes."""
-        self._beginnings = []
+        self._string_prefixes = []
         """The routes for prefixes that may end within a segment, the longest first."""
         self._exact = {}
         self._patterns = []
@@ -555,55 +595,59 @@ class Paths:
         """
         self._prefixes = {}
         """The routes for prefixes of whole segments, by the prefix without a final slash."""
-        self._depth = 0
+        self._prefix_depth = 0
         """The number of segments in the longest key of `_prefixes`."""
         self.work_per_path_byte = self.work_per_head_byte = 0
 
     @classmethod
-    def of(cls, routes: Iterable[Route], host: bytes) -> "Paths":
+    def of(cls, routes: Iterable[Route], host: bytes) -> "PathTable":
         """Return a table of the `routes` that match `host`, in which the first match wins."""
         paths = cls()
         for route in routes:
-            if is_for(route.place.host, host):
-                paths._add_next(route)
-                paths._count_work(route)
+            if host_matches(route.host_path.host, host):
+                paths._append_in_order(route)
+                paths._add_regex_work(route)
         return paths
 
-    def _count_work(self, first: Route) -> None:
+    def _add_regex_work(self, first: Route) -> None:
         """Add the regex work of `first`, and of the routes that follow it at its host and path."""
-        for path_work, head_work in map(sizes_of, _at_place_of(first)):
+        for path_work, head_work in map(regex_work_per_byte, _routes_in_chain(first)):
             self.work_per_path_byte += path_work
             self.work_per_head_byte += head_work
 
-    def _add_next(self, route: Route) -> None:
+    def _append_in_order(self, route: Route) -> None:
         """Append `route` to the routes that are tried in order."""
-        if route.place.is_pattern:
-            pattern = route.place.expression or path_patterns.pieces_of(route.place.path)
+        if route.host_path.is_pattern:
+            pattern = route.host_path.expression or path_patterns.pieces_of(route.host_path.path)
             self._patterns.append((pattern, route, PathKind.PATTERN.value))
         else:
-            if route.place.is_exact:
+            if route.host_path.is_exact:
                 kind = PathKind.EXACT
-            elif route.place.is_beginning:
+            elif route.host_path.is_string_prefix:
                 kind = PathKind.BEGINNING
             else:
                 kind = PathKind.PREFIX
-            path = route.place.path.rstrip(b"/") if kind is PathKind.PREFIX else route.place.path
+            path = (
+                route.host_path.path.rstrip(b"/")
+                if kind is PathKind.PREFIX
+                else route.host_path.path
+            )
             self._patterns.append((path, route, kind.value))
 
     def add(self, route: Route) -> None:
         """Add a route by how specific it is; its path must differ from those added before."""
-        self._count_work(route)
-        if route.place.is_exact:
-            self._exact[route.place.path] = route
-        elif route.place.is_pattern:
-            self._add_next(route)
-        elif route.place.is_beginning:
-            self._beginnings.append((route.place.path, route))
-            self._beginnings.sort(key=lambda entry: -len(entry[0]))  # The longest comes first.
+        self._add_regex_work(route)
+        if route.host_path.is_exact:
+            self._exact[route.host_path.path] = route
+        elif route.host_path.is_pattern:
+            self._append_in_order(route)
+        elif route.host_path.is_string_prefix:
+            self._string_prefixes.append((route.host_path.path, route))
+            self._string_prefixes.sort(key=lambda entry: -len(entry[0]))  # The longest comes first.
         else:
-            prefix = route.place.path.rstrip(b"/")
+            prefix = route.host_path.path.rstrip(b"/")
             self._prefixes[prefix] = route
-            self._depth = max(self._depth, prefix.count(b"/"))
+            self._prefix_depth = max(self._prefix_depth, prefix.count(b"/"))
 
     def matching(self, path: bytes, budget: RegexBudget | None = None) -> Iterator[Route]:
         """Yield the routes that match the normalised `path`, the most specific one first.
@@ -612,19 +656,19 @@ class Paths:
         """
         route = self._exact.get(path)
         if route is not None:
-            yield from _at_place_of(route)
+            yield from _routes_in_chain(route)
 
         for pattern, route, kind in self._patterns:
             if budget is not None and isinstance(pattern, Expression):
                 budget.charge_path(pattern, path)
-            if _is_path_for(pattern, kind, path):
-                yield from _at_place_of(route)
+            if _path_matches(pattern, kind, path):
+                yield from _routes_in_chain(route)
 
         # Collect both kinds of prefix with their negated lengths, so that the longest sorts first.
         prefix_matches: list[tuple[int, Route]] = []
         if self._prefixes:
             # Ignore segments deeper than any route, because clients choose their number.
-            segments = path.split(b"/", self._depth + 1)[: self._depth + 1]
+            segments = path.split(b"/", self._prefix_depth + 1)[: self._prefix_depth + 1]
             while segments:
                 prefix = b"/".join(segments)
                 route = self._prefixes.get(prefix)
@@ -633,15 +677,15 @@ class Paths:
                 segments.pop()
         prefix_matches += [
             (-len(pattern), other)
-            for pattern, other in self._beginnings
+            for pattern, other in self._string_prefixes
             if path.startswith(pattern)
         ]
         for _, route in sorted(prefix_matches, key=itemgetter(0)):
-            yield from _at_place_of(route)
+            yield from _routes_in_chain(route)
 
 
-def _is_path_for(pattern: list[bytes] | Expression | bytes, kind: int, path: bytes) -> bool:
-    """Return whether `path` matches an entry of `Paths._patterns`; `kind` is its `PathKind`."""
+def _path_matches(pattern: list[bytes] | Expression | bytes, kind: int, path: bytes) -> bool:
+    """Return whether `path` matches an entry of `PathTable._patterns`; `kind` is its `PathKind`."""
     if isinstance(pattern, Expression):
         return pattern.groups_in(path) is not None
     if isinstance(pattern, list):
@@ -651,22 +695,22 @@ def _is_path_for(pattern: list[bytes] | Expression | bytes, kind: int, path: byt
     return path.startswith(pattern) and (kind == PathKind.BEGINNING or path == pattern)
 
 
-class PlaceMatcher:
-    """Matches the host and path of a single route; implements `conditions.HostAndPath`."""
+class HostPathMatcher:
+    """Matches the host and path of a single route; implements `conditions.HostPathCondition`."""
 
     def __init__(self, route: Route) -> None:
-        self._host = route.place.host
-        self.expression = route.place.expression
-        is_host_regex = route.place.host.startswith(EXPRESSION_MARK)
+        self._host = route.host_path.host
+        self.expression = route.host_path.expression
+        is_host_regex = route.host_path.host.startswith(EXPRESSION_MARK)
         self.host_expression = (
-            host_expression_of(route.place.host[1:].decode()) if is_host_regex else None
+            host_expression_of(route.host_path.host[1:].decode()) if is_host_regex else None
         )
-        self.paths = Paths()
-        self.paths._add_next(route)
+        self.paths = PathTable()
+        self.paths._append_in_order(route)
 
-    def has(self, request: RequestHead, path: bytes) -> bool:
+    def matches(self, request: RequestHead, path: bytes) -> bool:
         """Return whether host and path match; `path` is the request's, after `compared_path`."""
-        return is_for(self._host, host_of(request.host)) and any(self.paths.matching(path))
+        return host_matches(self._host, host_of(request.host)) and any(self.paths.matching(path))
 
 
 def skip_reason(
@@ -674,21 +718,21 @@ def skip_reason(
 ) -> str:
     """Return why `request` skips a route that matches its host and path; empty if it does not."""
     if route.conditions is not None:
-        failed_condition = route.conditions.failing(request, path, client, secure=secure)
+        failed_condition = route.conditions.failed_condition(request, path, client, secure=secure)
         if failed_condition:
             return failed_condition
     return route.action.skip_reason(request, secure=secure)
 
 
-def _chained(routes: Sequence[Route]) -> list[Route]:
-    """Link routes with the same host and path by `next_at_place`; return the first of each chain.
+def _chain_by_host_path(routes: Sequence[Route]) -> list[Route]:
+    """Link routes with the same host and path by `next_at_host_path`; return the first of each chain.
 
     Among path patterns, the first one that accepts a request wins. Routes with the same pattern are
     therefore chained only if no other pattern of their host stands between them.
     """
     # For each host and path, the index of its first route without conditions: its catch-all.
     catch_all_indexes: dict[tuple[object, ...], int] = {}
-    keys = [route.place.key for route in routes]
+    keys = [route.host_path.key for route in routes]
     for number, route in enumerate(routes):
         if route.conditions is None:
             catch_all_indexes.setdefault(keys[number], number)
@@ -708,11 +752,11 @@ def _chained(routes: Sequence[Route]) -> list[Route]:
     run_count = 0
     for number, route in sorted(enumerate(routes), key=sort_key):
         run = 0
-        if route.place.is_pattern:
-            previous = last_pattern_by_host.get(route.place.host)
-            if previous is None or previous.place.key != route.place.key:
+        if route.host_path.is_pattern:
+            previous = last_pattern_by_host.get(route.host_path.host)
+            if previous is None or previous.host_path.key != route.host_path.key:
                 run_count += 1
-            last_pattern_by_host[route.place.host] = route
+            last_pattern_by_host[route.host_path.host] = route
             run = run_count
         groups.setdefault((*keys[number], run), []).append(route)
 
@@ -720,26 +764,26 @@ def _chained(routes: Sequence[Route]) -> list[Route]:
     # cannot be reached, and are dropped.
     chain_heads = []
     for group in groups.values():
-        last = next((n for n, route in enumerate(group) if route.is_final), len(group) - 1)
+        last = next((n for n, route in enumerate(group) if route.is_unconditional), len(group) - 1)
         following = None
         for route in reversed(group[: last + 1]):
             if following is not None:
-                route = replace(route, next_at_place=following)
+                route = replace(route, next_at_host_path=following)
             following = route
         assert following is not None
         chain_heads.append(following)
     return chain_heads
 
 
-def _at_place_of(first: Route) -> Iterator[Route]:
+def _routes_in_chain(first: Route) -> Iterator[Route]:
     """Yield `first`, and the routes that are linked behind it for the same host and path."""
     route: Route | None = first
     while route is not None:
         yield route
-        route = route.next_at_place
+        route = route.next_at_host_path
 
 
-def _most_closed(routes: Sequence[Route], *, is_decided: bool) -> Route | None:
+def _strictest_route(routes: Sequence[Route], *, is_decided: bool) -> Route | None:
     """Return the strictest route for a path that backends may interpret in several ways.
 
     A refusal comes first, then a route with a login. Return None if the routes require different
@@ -748,9 +792,9 @@ def _most_closed(routes: Sequence[Route], *, is_decided: bool) -> Route | None:
     Args:
         routes: the route for each interpretation; the first is this proxy's own.
         is_decided: the conditions of these routes have been checked. If not, the first conditional
-            route is returned, so that `answering` searches again and checks them.
+            route is returned, so that `select_route` searches again and checks them.
     """
-    unchecked = [] if is_decided else [route for route in routes if not route.is_final]
+    unchecked = [] if is_decided else [route for route in routes if not route.is_unconditional]
     refusing = [route for route in routes if route.action.refuses]
     with_login = [route for route in routes if route.login is not None]
     if len({route.login.key for route in with_login if route.login is not None}) > 1:

@@ -25,12 +25,12 @@ from meshlb.config.schema import (
     ListenerSettings,
     RouteSettings,
 )
-from meshlb.config.schema.client_checks import ChecksByHost
+from meshlb.config.schema.client_checks import ClientChecksByHost
 from meshlb.config.schema.route import SplitHeaderSettings, UnlessSettings
 from meshlb.config.schema.sites import NO_SITES, Site, Sites
 from meshlb.config.schema.tls import SniSettings
 from meshlb.config.values.pool_weights import FixedShares, PoolWeights
-from meshlb.core.affinity.split import Split, Splits
+from meshlb.core.affinity.split import Split, SplitRegistry
 from meshlb.core.affinity.table import ClosedTable
 from meshlb.core.configuration.acme_schedule import ChallengeResponse
 from meshlb.core.load.rate_limits import Limit, LimitPlan, Limits
@@ -44,16 +44,22 @@ from meshlb.proxy.actions.choice import action_of
 from meshlb.proxy.actions.status_page import with_status_pages
 from meshlb.proxy.filters.chain import FilterChain
 from meshlb.proxy.filters.cors import Cors
-from meshlb.proxy.filters.order import filters_of, in_order
+from meshlb.proxy.filters.order import filters_of, ordered_chain
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.filters.tracing import Tracing
 from meshlb.proxy.logins.password_check import Users
 from meshlb.proxy.rewriting.certificate_fields import IdentityFields
-from meshlb.proxy.route_parts.place import RoutePlace, host_of, is_for, name_of, place_in
-from meshlb.proxy.route_parts.route_source import MakeOwn, RouteSource
+from meshlb.proxy.route_parts.host_path import (
+    HostPath,
+    host_matches,
+    host_of,
+    host_path_of,
+    route_name_of,
+)
+from meshlb.proxy.route_parts.route_source import InternalPoolFactory, RouteSource
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions, UnlessConditions
 from meshlb.proxy.routing.route import Route
-from meshlb.proxy.routing.route_matching import Paths, PlaceMatcher, RouteTable
+from meshlb.proxy.routing.route_matching import HostPathMatcher, PathTable, RouteTable
 from meshlb.text.host_port import in_brackets
 from meshlb.upstream.pool import Pool
 
@@ -70,14 +76,15 @@ class ListenerPools:
     Attributes:
         by_server_name: the rules for TLS passthrough, by the SNI name in the ClientHello.
         routes: the routes for HTTP requests.
-        every: all pools that the listener or its sites use, by name.
+        by_name: all pools that the listener or its sites use, by name.
         cookie_names: the load-balancer cookies of the pools that the listener itself names.
         splits: the splits of the routes; those with the same weights share one.
-        own: the routes of a forward proxy, which has no pools; otherwise None.
-        limit: limits the rate at which each client opens connections; None: there is no limit.
-        passes_through: TLS is passed through for some names; see `passed_through`.
+        forward_proxy_routes: the routes of a forward proxy, which has no pools; otherwise None.
+        connection_limit: limits the rate at which each client opens connections; None: there is no
+            limit.
+        has_tls_passthrough: TLS is passed through for some names; see `passthrough_target`.
         has_new_access_rules: a site that has changed may refuse clients that were admitted before.
-        outdated: how many routes of sites have been replaced or removed since `before`.
+        outdated_route_count: how many routes of sites have been replaced or removed since `before`.
         lineage: a token that stays the same while only sites change, so that caches can be kept.
     """
 
@@ -86,13 +93,13 @@ class ListenerPools:
         settings: ListenerSettings,
         pools: Mapping[PoolName, Pool],
         *,
-        own: RouteTable | None = None,
+        forward_proxy_routes: RouteTable | None = None,
         challenges: Mapping[str, Sequence[ChallengeResponse]] = MappingProxyType({}),
-        make_own: MakeOwn | None = None,
+        make_internal_pool: InternalPoolFactory | None = None,
         limits: Limits | LimitPlan | None = None,
         users: Mapping[Path, Users] = MappingProxyType({}),
         admin: AdminSettings | None = None,
-        splits: Splits | None = None,
+        splits: SplitRegistry | None = None,
         sites: Sites = NO_SITES,
         before: "tuple[ListenerPools, SitesChange] | None" = None,
         identity_fields: IdentityFields = MappingProxyType({}),
@@ -101,10 +108,10 @@ class ListenerPools:
 
         Args:
             pools: all configured pools.
-            own: the ready-made routes of a forward proxy.
+            forward_proxy_routes: the ready-made routes of a forward proxy.
             challenges: the responses to ACME challenges by host name; see `acme_schedule`.
-            make_own: creates the pools for static files and status pages; None: such routes have
-                no pool.
+            make_internal_pool: creates the pools for static files and status pages; None: such
+                routes have no pool.
             limits: the rate limits of this process; None: the listener has limits of its own.
             admin: the settings of the admin API, which has the dashboard.
             splits: the state of this process's splits; None: the listener serves no clients.
@@ -112,75 +119,82 @@ class ListenerPools:
             before: the listener's current `ListenerPools`, and the change of sites since then. The
                 routes that this change does not affect are reused. None: all routes are built.
         """
-        self.own = own
-        self.limit = connection_limit_of(settings, limits) if limits is not None else None
+        self.forward_proxy_routes = forward_proxy_routes
+        self.connection_limit = (
+            connection_limit_of(settings, limits) if limits is not None else None
+        )
         self._sites = sites = sites.in_scope(settings.scope) if settings.ingress else NO_SITES
         self._find_pools(settings, pools)
         self._login_pools = _login_pools(settings, sites)
         self._identity_fields = identity_fields
-        self._checks = None if settings.tls is None else ChecksByHost(settings.tls, sites)
+        self._certificate_checks = (
+            None if settings.tls is None else ClientChecksByHost(settings.tls, sites)
+        )
 
         # Find out what can be reused. If the checks of client certificates have changed, nothing
         # can, because the fast-path plans of all routes depend on them.
-        has_new_checks = before is not None and self._identifies_otherwise(before[0])
+        has_new_checks = before is not None and self._certificate_checks_differ(before[0])
         before = None if has_new_checks else before
         old, stale_pools = (
             (None, set()) if before is None else (before[0], self._stale_pools(*before))
         )
         self.lineage: object = object() if old is None else old.lineage
 
-        self._make_splits(settings, pools, splits or Splits(ClosedTable()), old, stale_pools)
+        self._make_splits(settings, pools, splits or SplitRegistry(ClosedTable()), old, stale_pools)
         source = RouteSource(
             listener=settings,
             pools=pools,
             splits=self.splits,
-            make_own=make_own,
+            make_internal_pool=make_internal_pool,
             limits=limits or Limits(),
             users=users,
             login_pools=self._login_pools,
             identity_fields=identity_fields,
         )
         if old is not None and stale_pools.isdisjoint(settings.pools):
-            self._own_routes: list[Route] = old._own_routes
-            self._nowhere: Route = old._nowhere
-            self._probed: list[Route] = old._probed
+            self._configured_routes: list[Route] = old._configured_routes
+            self._not_found_route: Route = old._not_found_route
+            self._health_check_routes: list[Route] = old._health_check_routes
         else:
-            self._make_own_routes(source, admin or AdminSettings())
-        self._make_sites(source, before, stale_pools, has_new_checks=has_new_checks)
+            self._make_configured_routes(source, admin or AdminSettings())
+        self._make_site_routes(source, before, stale_pools, has_new_checks=has_new_checks)
 
-        self.routes = own or self._table(settings, challenges)
+        self.routes = forward_proxy_routes or self._make_route_table(settings, challenges)
         self.routes.request_limit = _request_limit_of(settings, source.limits)
-        self.routes.use_pools(self.every)
-        # `ChecksByHost` is false if all hosts have the same checks.
-        self.routes.tls_hosts = self._checks or None
+        self.routes.use_pools(self.by_name)
+        # `ClientChecksByHost` is false if all hosts have the same checks.
+        self.routes.certificate_checks = self._certificate_checks or None
 
     def _find_pools(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:
         self._settings = settings
         self.by_server_name = ServerNames({name: sni for sni in settings.sni for name in sni.names})
         sites = self._sites
-        self.every = {name: pools[name] for name in (*settings.pools, *sites.pools)}
+        self.by_name = {name: pools[name] for name in (*settings.pools, *sites.pools)}
         self.has_sites = bool(sites.hosts)
         self.cookie_names = self._cookie_names_of(settings.pools)
-        # Only the few sites in `special` can have TLS passthrough.
+        # Only the few sites in `non_simple` can have TLS passthrough.
         passthrough_pools = (
-            site.passthrough for site in sites.special.values() if settings.tls is not None
+            site.passthrough for site in sites.non_simple.values() if settings.tls is not None
         )
-        self.passes_through = bool(settings.sni) or any(passthrough_pools)
+        self.has_tls_passthrough = bool(settings.sni) or any(passthrough_pools)
 
     def _stale_pools(self, old: "ListenerPools", change: SitesChange) -> set[PoolName]:
         """Return the names of the pools whose routes in `old` have to be rebuilt."""
         # A pool is stale if it has changed, or if it has become or ceased to be a login service.
-        return {*change.pools, *(old._login_pools ^ self._login_pools)} & old.every.keys()
+        return {*change.pools, *(old._login_pools ^ self._login_pools)} & old.by_name.keys()
 
-    def _identifies_otherwise(self, old: "ListenerPools") -> bool:
+    def _certificate_checks_differ(self, old: "ListenerPools") -> bool:
         """Return whether sites have changed the checks of client certificates, or their headers."""
         old_checks, new_checks = (
-            {} if pools._checks is None else pools._checks.of_sites for pools in (old, self)
+            {} if pools._certificate_checks is None else pools._certificate_checks.from_sites
+            for pools in (old, self)
         )
         # A new host may escape a wildcard's certificate check, and a removed one fall under it. So
         # if a wildcard has a check, the old and the new set of hosts are compared too.
         wildcard_has_check = any(not host or "*" in host for host in new_checks)
-        host_sets = ({*filter(sites.claims, sites.hosts)} for sites in (old._sites, self._sites))
+        host_sets = (
+            {*filter(sites.has_regular_site, sites.hosts)} for sites in (old._sites, self._sites)
+        )
         hosts_change_check = wildcard_has_check and next(host_sets) != next(host_sets)
         return (
             hosts_change_check
@@ -192,7 +206,7 @@ class ListenerPools:
         self,
         settings: ListenerSettings,
         pools: Mapping[PoolName, Pool],
-        split_state: Splits,
+        split_state: SplitRegistry,
         old: "ListenerPools | None",
         stale_pools: set[PoolName],
     ) -> None:
@@ -211,31 +225,34 @@ class ListenerPools:
             for weights in dict.fromkeys((*settings.splits, *self._sites.splits))
         }
 
-    def _make_own_routes(self, source: RouteSource, admin: AdminSettings) -> None:
+    def _make_configured_routes(self, source: RouteSource, admin: AdminSettings) -> None:
         """Build the configured routes, ending with one for the listener's `pool`, if it has one."""
         settings = source.listener
-        all_settings = [*_misdirected(settings), *with_status_pages(settings.routes, admin)]
+        all_settings = [*_misdirected_routes(settings), *with_status_pages(settings.routes, admin)]
         if settings.pool is not None:
             all_settings.append(RouteSettings(pool=settings.pool))
         route_numbers = itertools.count()
         built_routes = [
-            _route(route_settings, next(route_numbers), source) for route_settings in all_settings
+            _build_route(route_settings, next(route_numbers), source)
+            for route_settings in all_settings
         ]
-        built_routes = _clearing(built_routes, set(map(id, source.pools.values())))
+        built_routes = _allow_site_cookie_deletion(
+            built_routes, set(map(id, source.pools.values()))
+        )
         if settings.first_route_wins:
-            built_routes = list(_completed_in_order(built_routes, route_numbers))
+            built_routes = list(_with_bare_prefix_routes(built_routes, route_numbers))
         else:
-            built_routes += _completing(built_routes)
-        self._own_routes = built_routes
+            built_routes += _bare_prefix_routes(built_routes)
+        self._configured_routes = built_routes
 
         needs_health_check = settings.ingress and settings.pool is None and not settings.scope
-        self._probed = (
-            [_route(_HEALTH_CHECK, next(route_numbers), source)] if needs_health_check else []
+        self._health_check_routes = (
+            [_build_route(_HEALTH_CHECK, next(route_numbers), source)] if needs_health_check else []
         )
         # Even the 404 for "no route matches" has the listener's filters, such as its error pages.
-        self._nowhere = Route(filters=filters_of(RouteSettings(), source))
+        self._not_found_route = Route(filters=filters_of(RouteSettings(), source))
 
-    def _make_sites(
+    def _make_site_routes(
         self,
         source: RouteSource,
         before: "tuple[ListenerPools, SitesChange] | None",
@@ -245,97 +262,98 @@ class ListenerPools:
     ) -> None:
         """Build the routes of the sites that have changed or use a stale pool; reuse the others.
 
-        This also sets `outdated` and `has_new_access_rules`.
+        This also sets `outdated_route_count` and `has_new_access_rules`.
         """
         settings = source.listener
         sites = self._sites.hosts
-        self._by_host: dict[str, Sequence[Route]] = {}
+        self._site_routes: dict[str, Sequence[Route]] = {}
         """The routes of each site, by the site's host or wildcard."""
-        self._closing: set[str] = set()
-        """The hosts of the sites with a route that restricts access; see `Route.closes`."""
-        self.outdated = 0
+        self._restricted_hosts: set[str] = set()
+        """The hosts of the sites with a route that restricts access; see `Route.restricts_access`.
+        """
+        self.outdated_route_count = 0
 
         changed_hosts = set(
             before[1].hosts_in(settings.scope) if before and settings.ingress else sites
         )
         if before is not None:
             old = before[0]
-            self._by_host = dict(old._by_host)
-            self._closing = set(old._closing)
+            self._site_routes = dict(old._site_routes)
+            self._restricted_hosts = set(old._restricted_hosts)
             if stale_pools:
                 changed_hosts.update(
                     host for host, site in sites.items() if not stale_pools.isdisjoint(site.pools)
                 )
 
         for host in changed_hosts:
-            self._closing.discard(host)
-            self.outdated += len(self._by_host.pop(host, ()))
+            self._restricted_hosts.discard(host)
+            self.outdated_route_count += len(self._site_routes.pop(host, ()))
             if host in sites:  # Otherwise the site has been removed.
                 # The ids continue after those of the configured routes and the health check.
-                route_numbers = itertools.count(len(self._own_routes) + 1)
-                all_settings = _routes_at(settings, sites[host])
+                route_numbers = itertools.count(len(self._configured_routes) + 1)
+                all_settings = _site_routes_at(settings, sites[host])
                 built_routes = [
-                    _route(route_settings, next(route_numbers), source)
+                    _build_route(route_settings, next(route_numbers), source)
                     for route_settings in all_settings
                 ]
                 # A pool of the listener itself could set site-wide cookies at this host too.
                 if not settings.pools:
-                    built_routes = _clearing(
-                        built_routes, [id(self.every[name]) for name in sites[host].pools]
+                    built_routes = _allow_site_cookie_deletion(
+                        built_routes, [id(self.by_name[name]) for name in sites[host].pools]
                     )
-                built_routes = list(_completed_in_order(built_routes, route_numbers))
+                built_routes = list(_with_bare_prefix_routes(built_routes, route_numbers))
                 # The routes of a wildcard may be tried after another site's, so their ids differ.
                 if not host or "*" in host:
                     built_routes = [
                         replace(route, id=b"%b %b" % (host.encode(), route.id))
                         for route in built_routes
                     ]
-                self._by_host[host] = built_routes
-                if any(route.closes for route in built_routes):
-                    self._closing.add(host)
+                self._site_routes[host] = built_routes
+                if any(route.restricts_access for route in built_routes):
+                    self._restricted_hosts.add(host)
 
         # With TLS passthrough, any change of a site counts. Otherwise look for a restriction in
         # the sites that serve a changed host now: its own, or else the wildcard that takes over.
         self.has_new_access_rules = (
-            before is not None and before[0].passes_through and bool(changed_hosts)
+            before is not None and before[0].has_tls_passthrough and bool(changed_hosts)
         )
         self.has_new_access_rules |= has_new_checks or any(
             route.action.refuses or route.login is not None or route.conditions is not None
             for host in changed_hosts
-            for site_host in _keys_at(
+            for site_host in _sites_tried_from(
                 settings,
                 self._sites,
-                host if self._sites.claims(host) else self._sites.key_of(host),
+                host if self._sites.has_regular_site(host) else self._sites.best_match(host),
             )
-            for route in self._by_host[site_host]
+            for route in self._site_routes[site_host]
         )
 
-    def _table(
+    def _make_route_table(
         self, settings: ListenerSettings, challenges: Mapping[str, Sequence[ChallengeResponse]]
     ) -> RouteTable:
         """Join the routes for ACME challenges, the configured ones and those of the sites."""
-        routes = self._own_routes
+        routes = self._configured_routes
         if settings.protocol == "http":
-            tracing_only = in_order(self._nowhere.filters.find(Tracing))
+            tracing_only = ordered_chain(self._not_found_route.filters.find(Tracing))
             routes = [*_acme_challenge_routes(challenges, tracing_only), *routes]
-        health_check_routes = self._probed
-        if not self._by_host:  # There are no sites.
+        health_check_routes = self._health_check_routes
+        if not self._site_routes:  # There are no sites.
             routes = [*routes, *health_check_routes]
-            return RouteTable(routes, self._nowhere, first_wins=settings.first_route_wins)
+            return RouteTable(routes, self._not_found_route, first_wins=settings.first_route_wins)
 
         # The catch-all route for the listener's `pool` has to come after the sites.
         end = len(routes)
         if settings.pool is not None:
             end -= 1
         sites = self._sites
-        routes_by_site = self._by_host
+        routes_by_site = self._site_routes
         default_routes = routes[end:]
 
         def routes_after_configured(host: bytes) -> Sequence[Route]:
             """Return the routes that a request for `host` tries after the configured ones."""
             name = host.decode("latin-1")
-            site_host = sites.key_of(name)
-            tried_hosts = sites.tried_for(name, has_tls=settings.tls is not None)
+            site_host = sites.best_match(name)
+            tried_hosts = sites.keys_to_try(name, has_tls=settings.tls is not None)
             site_routes = (route for tried in tried_hosts for route in routes_by_site[tried])
             # No site matches the host, or only a catch-all site does.
             lacks_own_site = site_host in (None, "", "**")
@@ -343,10 +361,10 @@ class ListenerPools:
 
         return RouteTable(
             routes[:end],
-            self._nowhere,
+            self._not_found_route,
             first_wins=True,
-            further=routes_after_configured,
-            further_close=bool(self._closing),
+            further_routes_of=routes_after_configured,
+            further_routes_restrict=bool(self._restricted_hosts),
         )
 
     def forget_removed_routes(self, counters: ListenerCounters) -> None:
@@ -358,7 +376,9 @@ class ListenerPools:
 
     @cached_property
     def _route_names(self) -> frozenset[str]:
-        routes = itertools.chain([self._nowhere], self._own_routes, *self._by_host.values())
+        routes = itertools.chain(
+            [self._not_found_route], self._configured_routes, *self._site_routes.values()
+        )
         return frozenset(route.name for route in routes)
 
     def cookie_names_at(self, authority: bytes) -> list[bytes]:
@@ -367,9 +387,10 @@ class ListenerPools:
         The cookies of a site apply only to its own host: at another one, an application may use the
         same name.
         """
-        site_host = self._sites.key_of(host_of(authority).decode("latin-1"))
+        site_host = self._sites.best_match(host_of(authority).decode("latin-1"))
         sites = (
-            self._sites.hosts[host] for host in _keys_at(self._settings, self._sites, site_host)
+            self._sites.hosts[host]
+            for host in _sites_tried_from(self._settings, self._sites, site_host)
         )
         site_cookie_names = self._cookie_names_of(pool for site in sites for pool in site.pools)
         return sorted({*self.cookie_names, *site_cookie_names})
@@ -382,29 +403,29 @@ class ListenerPools:
         return sorted(
             {
                 name.encode()
-                + (SHARED_MARK if self.every[pool].rules[0].cookie.shares_name else b"")
+                + (SHARED_MARK if self.by_name[pool].rules[0].cookie.shares_name else b"")
                 for pool in pools
-                if (name := self.every[pool].cookie_name)
+                if (name := self.by_name[pool].cookie_name)
             }
         )
 
-    def passed_through(self, name: str) -> Pool | Split[Pool] | None:
+    def passthrough_target(self, name: str) -> Pool | Split[Pool] | None:
         """Return where TLS is passed through to for the SNI `name`; None if it is terminated here.
 
         The listener's configured routes come before those of a site, so a site cannot take their
         hosts.
         """
         host = name.lower().removesuffix(".")
-        site_host = self._sites.key_of(host)
+        site_host = self._sites.best_match(host)
         site_pool = self._sites.hosts[site_host].passthrough if site_host else None
         if site_pool and any(
-            route.place.host and is_for(route.place.host, host.encode())
-            for route in self._own_routes
+            route.host_path.host and host_matches(route.host_path.host, host.encode())
+            for route in self._configured_routes
         ):
             site_pool = None
         if (sni := self.by_server_name.find(name)) is not None:
             return self._target_of(sni)
-        return self.every[site_pool] if site_pool else None
+        return self.by_name[site_pool] if site_pool else None
 
     @property
     def target(self) -> Pool | Split[Pool]:
@@ -415,7 +436,7 @@ class ListenerPools:
         if settings.split is not None:
             return self.splits[settings.split]
         assert settings.pool is not None
-        return self.every[settings.pool]
+        return self.by_name[settings.pool]
 
 
 def all_routes(listener: ListenerSettings, sites: Sites) -> tuple[RouteSettings, ...]:
@@ -426,16 +447,16 @@ def all_routes(listener: ListenerSettings, sites: Sites) -> tuple[RouteSettings,
     served_sites = (sites.hosts[host] for host in hosts if listener.ingress)
     return (
         *listener.routes,
-        *(route for site in served_sites for route in _routes_at(listener, site)),
+        *(route for site in served_sites for route in _site_routes_at(listener, site)),
     )
 
 
-def _keys_at(listener: ListenerSettings, sites: Sites, site_host: str | None) -> list[str]:
+def _sites_tried_from(listener: ListenerSettings, sites: Sites, site_host: str | None) -> list[str]:
     """Return `site_host`, and the hosts of the sites whose routes are tried after its own."""
-    return list(sites.tried_at(site_host, has_tls=listener.tls is not None))
+    return list(sites.with_fallbacks(site_host, has_tls=listener.tls is not None))
 
 
-def _routes_at(listener: ListenerSettings, site: Site) -> Sequence[RouteSettings]:
+def _site_routes_at(listener: ListenerSettings, site: Site) -> Sequence[RouteSettings]:
     """Return the routes of `site` that apply at `listener`: those for HTTPS, for HTTP, or both."""
     if listener.tls is not None:
         return site.secure
@@ -461,18 +482,18 @@ def _login_pools(listener: ListenerSettings, sites: Sites) -> frozenset[PoolName
 
     A pool that is itself behind a login is not among them; see `ListenerSettings.login_pools`.
     """
-    special_sites = sites.special.values()
-    login_services = listener.login_pools.union(*(site.asked_pools for site in special_sites))
-    return login_services.difference(*(site.guarded_pools for site in special_sites))
+    special_sites = sites.non_simple.values()
+    login_services = listener.login_pools.union(*(site.auth_pools for site in special_sites))
+    return login_services.difference(*(site.protected_pools for site in special_sites))
 
 
-def _route(settings: RouteSettings, number: int, source: RouteSource) -> Route:
+def _build_route(settings: RouteSettings, number: int, source: RouteSource) -> Route:
     """Build one route; `number` becomes its id."""
     by_pool = settings.headers.by_pool if isinstance(settings.headers, SplitHeaderSettings) else ()
     return Route(
-        name=name_of(settings),
+        name=route_name_of(settings),
         id=b"%d\n" % number if number else b"",
-        place=place_in(settings),
+        host_path=host_path_of(settings),
         conditions=_conditions(settings),
         filters=filters_of(settings, source),
         pool_filters=tuple(
@@ -484,7 +505,7 @@ def _route(settings: RouteSettings, number: int, source: RouteSource) -> Route:
     )
 
 
-def _misdirected(listener: ListenerSettings) -> list[RouteSettings]:
+def _misdirected_routes(listener: ListenerSettings) -> list[RouteSettings]:
     """Return routes that answer 421 for the hosts whose TLS should have been passed through.
 
     Such a request has arrived on a connection for another name (RFC 9110 15.5.20).
@@ -501,7 +522,7 @@ def _acme_challenge_routes(
         Route(
             name=name + CHALLENGES_PATH.decode(),
             id=b"acme %b\n" % name.encode(),
-            place=RoutePlace(host=in_brackets(name).encode(), path=CHALLENGES_PATH),
+            host_path=HostPath(host=in_brackets(name).encode(), path=CHALLENGES_PATH),
             filters=filters,
             action=AcmeChallenge(tuple(responses)),
         )
@@ -525,7 +546,7 @@ def _conditions(settings: RouteSettings) -> RouteConditions | None:
     field_conditions = _field_conditions(settings)
     exclusions = [
         UnlessConditions(
-            PlaceMatcher(Route(place=place_in(entry))),
+            HostPathMatcher(Route(host_path=host_path_of(entry))),
             entry.method,
             _field_conditions(entry),
             is_reversed=is_reversed,
@@ -537,41 +558,44 @@ def _conditions(settings: RouteSettings) -> RouteConditions | None:
     if not (has_simple_condition or field_conditions or exclusions):
         return None
     return RouteConditions(
-        among=settings.from_,
-        not_among=settings.not_from,
+        allowed_networks=settings.from_,
+        excluded_networks=settings.not_from,
         scheme=settings.scheme,
         methods=settings.method,
-        on_fields=field_conditions,
+        field_conditions=field_conditions,
         unless=exclusions,
         cors=Cors(settings.cors) if settings.cors and settings.method else None,
     )
 
 
-def _clearing(routes: Sequence[Route], pool_ids: Collection[int]) -> list[Route]:
-    """Return `routes`, with `Prefix.clears_site` set where that is safe.
+def _allow_site_cookie_deletion(routes: Sequence[Route], pool_ids: Collection[int]) -> list[Route]:
+    """Return `routes`, with `Prefix.deletes_root_cookies` set where that is safe.
 
     A route that limits its cookies to a prefix may also delete cookies of the whole site, but only
     if no other pool can set such cookies. `pool_ids` has the `id()` of each pool that might.
     """
     # The pools that can set cookies for the whole site, through a route without a cookie prefix.
     site_wide_pool_ids = {
-        id(pool) for route in routes if not _cookie_mapper(route) for pool in route.pools
+        id(pool) for route in routes if not _cookie_prefix_filter(route) for pool in route.pools
     } & set(pool_ids)
     return [
-        replace(route, filters=route.filters.replacing(replace(prefix, clears_site=True)))
-        if (prefix := _cookie_mapper(route)) and site_wide_pool_ids <= {*map(id, route.pools)}
+        replace(route, filters=route.filters.replacing(replace(prefix, deletes_root_cookies=True)))
+        if (prefix := _cookie_prefix_filter(route))
+        and site_wide_pool_ids <= {*map(id, route.pools)}
         else route
         for route in routes
     ]
 
 
-def _cookie_mapper(route: Route) -> Prefix | None:
+def _cookie_prefix_filter(route: Route) -> Prefix | None:
     """Return the filter that limits the cookies of `route` to a prefix, if it has one."""
     prefix = route.filters.find(Prefix)
     return prefix if prefix is not None and prefix.maps_cookies else None
 
 
-def _completed_in_order(routes: Sequence[Route], route_numbers: Iterator[int]) -> Iterator[Route]:
+def _with_bare_prefix_routes(
+    routes: Sequence[Route], route_numbers: Iterator[int]
+) -> Iterator[Route]:
     """Yield `routes`; before each one that strips its own prefix, yield one for the bare prefix.
 
     This is for listeners at which the first matching route wins. The new routes get their ids from
@@ -579,32 +603,32 @@ def _completed_in_order(routes: Sequence[Route], route_numbers: Iterator[int]) -
     """
     for route in routes:
         if path := _bare_prefix(route):
-            yield _at_bare_prefix(route, path, next(route_numbers))
+            yield _copy_for_bare_prefix(route, path, next(route_numbers))
         yield route
 
 
 def _bare_prefix(route: Route) -> bytes:
     """Return `/app` for a route that both matches and strips `/app`; otherwise empty."""
-    host_path = route.place
+    host_path = route.host_path
     prefix = route.filters.find(Prefix)
-    if prefix is None or host_path.is_exact or host_path.is_beginning or host_path.is_pattern:
+    if prefix is None or host_path.is_exact or host_path.is_string_prefix or host_path.is_pattern:
         return b""
-    return prefix.strip if prefix.strip == host_path.path.rstrip(b"/") else b""
+    return prefix.strip_prefix if prefix.strip_prefix == host_path.path.rstrip(b"/") else b""
 
 
-def _at_bare_prefix(route: Route, path: bytes, number: int) -> Route:
+def _copy_for_bare_prefix(route: Route, path: bytes, number: int) -> Route:
     """Return a copy of `route` that matches exactly `path`, a bare prefix such as `/app`.
 
     If `route` itself strips that prefix, the copy redirects browsers to `/app/`.
     """
     filters = route.filters
     if _bare_prefix(route) and (prefix := filters.find(Prefix)) is not None:
-        filters = filters.replacing(replace(prefix, completes=True))
-    host_path = replace(route.place, path=path, is_exact=True, is_pattern=False)
-    return replace(route, id=b"%d\n" % number, place=host_path, filters=filters)
+        filters = filters.replacing(replace(prefix, redirects_to_slash=True))
+    host_path = replace(route.host_path, path=path, is_exact=True, is_pattern=False)
+    return replace(route, id=b"%d\n" % number, host_path=host_path, filters=filters)
 
 
-def _completing(routes: Sequence[Route]) -> list[Route]:
+def _bare_prefix_routes(routes: Sequence[Route]) -> list[Route]:
     """Return the routes to add for the bare prefix of each route that strips its own prefix.
 
     This is for listeners at which the most specific route wins. A route for `/app` matches an exact
@@ -613,26 +637,26 @@ def _completing(routes: Sequence[Route]) -> list[Route]:
     therefore gets a copy for the bare prefix, too.
     """
     routes_by_host_path: dict[tuple[object, ...], list[Route]] = {}
-    patterns_by_host: dict[bytes, list[tuple[Paths, Route]]] = {}
+    patterns_by_host: dict[bytes, list[tuple[PathTable, Route]]] = {}
     for route in routes:
-        if route.place.is_pattern:
-            patterns_by_host.setdefault(route.place.host, []).append(
-                (PlaceMatcher(route).paths, route)
+        if route.host_path.is_pattern:
+            patterns_by_host.setdefault(route.host_path.host, []).append(
+                (HostPathMatcher(route).paths, route)
             )
         else:
-            routes_by_host_path.setdefault(route.place.key, []).append(route)
+            routes_by_host_path.setdefault(route.host_path.key, []).append(route)
 
     added: list[Route] = []
     for group in routes_by_host_path.values():
         path = next(filter(None, map(_bare_prefix, group)), None)
         if path is None:
             continue
-        host_patterns = patterns_by_host.get(group[0].place.host, ())
+        host_patterns = patterns_by_host.get(group[0].host_path.host, ())
         matching_patterns = [route for paths, route in host_patterns if any(paths.matching(path))]
-        if any(route.is_final for route in matching_patterns):
+        if any(route.is_unconditional for route in matching_patterns):
             continue  # No request gets as far as the prefix.
         added += [
-            _at_bare_prefix(route, path, number)
+            _copy_for_bare_prefix(route, path, number)
             for number, route in enumerate([*matching_patterns, *group], len(routes) + len(added))
         ]
     return added

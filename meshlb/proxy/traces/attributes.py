@@ -20,15 +20,15 @@ TEXT_BYTES_MAX: Final = 1_024
 METHODS: Final = frozenset(b"CONNECT DELETE GET HEAD OPTIONS PATCH POST PUT QUERY TRACE".split())
 """The methods that may appear in a span's name, which keeps the number of names bounded."""
 
-_OF_CLIENTS: Final = (Cause.BAD_REQUEST, Cause.DENIED, Cause.CLIENT_CLOSED, Cause.CLIENT_TIMEOUT)
+_CLIENT_FAULTS: Final = (Cause.BAD_REQUEST, Cause.DENIED, Cause.CLIENT_CLOSED, Cause.CLIENT_TIMEOUT)
 """The errors that are the client's fault, and so do not mark a span as failed."""
 
 NAME_BYTES_MAX: Final = 40
 """The longest name of a parameter that a span shows; a longer one is more likely a token."""
 
-_in_query = re.compile(rb"[^&]+")
-_in_path = re.compile(rb"(?<=;)[^;/]+")
-_named = re.compile(rb"[\w.$%%\[\]-]{1,%d}=(?=[^=])" % NAME_BYTES_MAX).match
+_query_parameter = re.compile(rb"[^&]+")
+_path_parameter = re.compile(rb"(?<=;)[^;/]+")
+_match_parameter_name = re.compile(rb"[\w.$%%\[\]-]{1,%d}=(?=[^=])" % NAME_BYTES_MAX).match
 """Matches the name of a parameter with a value, but not a token that ends with base64's padding."""
 _split_authority = re.compile(rb"(?:\[([^]]+)\]|([^:]+))(?::([0-9]{0,5}))?").fullmatch
 """Splits `host:port` into an IPv6 address without its brackets, any other host, and the port."""
@@ -44,7 +44,7 @@ def span_name(line: AccessLine) -> str:
 
 def error_type(line: AccessLine) -> str:
     """Return why the span has failed; empty if it has not, or only because of the client."""
-    if line.error and line.error not in _OF_CLIENTS:
+    if line.error and line.error not in _CLIENT_FAULTS:
         return str(line.error)
     return str(line.status) if line.status >= 500 else ""
 
@@ -61,9 +61,9 @@ def attributes_of(line: AccessLine) -> Attributes:
         "http.response.status_code": line.status if has_response else "",
         "http.response.body.size": line.sent_bytes,
         "url.scheme": "https" if line.is_secure else "http",
-        "url.path": _text(_in_path.sub(_redacted, path) if b";" in path else path),
-        "url.query": _text(query and _in_query.sub(_redacted, query)),
-        **_server(line),
+        "url.path": _text(_path_parameter.sub(_redacted, path) if b";" in path else path),
+        "url.query": _text(query and _query_parameter.sub(_redacted, query)),
+        **_server_attributes(line),
         "network.peer.address": _text(getattr(line, "peer", b"")),
         "client.address": line.client,
         "network.protocol.version": line.protocol.removeprefix("HTTP/"),
@@ -88,11 +88,11 @@ def attributes_of(line: AccessLine) -> Attributes:
 
 def _redacted(parameter: re.Match[bytes]) -> bytes:
     """Return a parameter with its value replaced; without a plausible name, replace all of it."""
-    name = _named(parameter[0])
+    name = _match_parameter_name(parameter[0])
     return (name[0] if name else b"") + b"REDACTED"
 
 
-def _server(line: AccessLine) -> Attributes:
+def _server_attributes(line: AccessLine) -> Attributes:
     """Return the host and port that the client has asked for, perhaps at a trusted proxy."""
     forwarding_lines = getattr(line, "client_lines", b"")
     # After several proxies, each field is a list. Its first item is from the outermost one.

@@ -42,7 +42,7 @@ BATCH_EVERY_MS: Final = 5_000
 """OpenTelemetry's defaults, which also replace values that the SDK would refuse."""
 
 _SCOPE: Final = InstrumentationScope("meshlb", __version__)
-_UNSET: Final = Status()
+_UNSET_STATUS: Final = Status()
 
 log = structlog.get_logger()
 
@@ -81,8 +81,8 @@ class SpanExport(SpanExporter):
         self._exporter = OTLPSpanExporter(endpoint, session=_session())
         self._spans_max = int(variable("OTEL_BSP_MAX_QUEUE_SIZE") or SPANS_MAX)
         # The difference is the length of the queue. The event loop writes only `_queued`, and the
-        # SDK's thread only `_taken`.
-        self._queued = self._taken = 0
+        # SDK's thread only `_dequeued`.
+        self._queued = self._dequeued = 0
         self._is_failing = False
         batch_spans = int(variable("OTEL_BSP_MAX_EXPORT_BATCH_SIZE") or BATCH_SPANS)
         self._batches = BatchSpanProcessor(
@@ -91,7 +91,7 @@ class SpanExport(SpanExporter):
             max_export_batch_size=min(batch_spans, self._spans_max),
             schedule_delay_millis=int(variable("OTEL_BSP_SCHEDULE_DELAY") or BATCH_EVERY_MS),
         )
-        self._closing = threading.Thread(target=self._batches.shutdown, daemon=True)
+        self._shutdown_thread = threading.Thread(target=self._batches.shutdown, daemon=True)
 
     def add(
         self, line: AccessLine, own: TraceParent, caller: TraceParent | None, state: bytes | None
@@ -103,7 +103,7 @@ class SpanExport(SpanExporter):
             caller: the client's `traceparent`, if it has sent a valid one.
             state: the client's `tracestate`, if any.
         """
-        if self._queued - self._taken >= self._spans_max:
+        if self._queued - self._dequeued >= self._spans_max:
             self._counters.spans_lost += 1
             return
         self._queued += 1
@@ -120,7 +120,9 @@ class SpanExport(SpanExporter):
             resource=self._resource,
             attributes=attributes_of(line),
             kind=SpanKind.SERVER,
-            status=Status(StatusCode.ERROR, line.reason or None) if error_type(line) else _UNSET,
+            status=Status(StatusCode.ERROR, line.reason or None)
+            if error_type(line)
+            else _UNSET_STATUS,
             start_time=began_ns,
             end_time=began_ns + int(1e9 * line.duration_s),
             instrumentation_scope=_SCOPE,
@@ -129,7 +131,7 @@ class SpanExport(SpanExporter):
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         """Send a batch. Log the first failure, and the first success after failures."""
-        self._taken += len(spans)
+        self._dequeued += len(spans)
         result = self._exporter.export(spans)
         has_failed = result is not SpanExportResult.SUCCESS
         if has_failed:
@@ -149,13 +151,13 @@ class SpanExport(SpanExporter):
         """Begin to send the last spans, without waiting for the collector."""
         # If no thread can start, the SDK's own thread still sends the spans on its usual schedule.
         with suppress(RuntimeError):
-            self._closing.start()
+            self._shutdown_thread.start()
 
     def wait_closed(self, timeout_s: float) -> bool:
         """Wait for `close_soon` to finish; return whether all spans are sent or dropped by then."""
-        if self._closing.is_alive():
-            self._closing.join(timeout_s)
-        return not self._closing.is_alive()
+        if self._shutdown_thread.is_alive():
+            self._shutdown_thread.join(timeout_s)
+        return not self._shutdown_thread.is_alive()
 
 
 def _session() -> requests.Session | None:

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 FLUSH_S_MAX: Final = 1.0
 """How long an exiting process waits for its collectors; spans that are left then are lost."""
 
-_SDK: Final = ("opentelemetry.sdk.trace", "opentelemetry.exporter.otlp.proto.http")
-_SHARES: Final = {"always_on": "1", "always_off": "0", "traceidratio": None}
+_SDK_MODULES: Final = ("opentelemetry.sdk.trace", "opentelemetry.exporter.otlp.proto.http")
+_SAMPLER_SHARES: Final = {"always_on": "1", "always_off": "0", "traceidratio": None}
 """The sampling rate of each `OTEL_TRACES_SAMPLER`; None if `OTEL_TRACES_SAMPLER_ARG` gives it."""
 
 log = structlog.get_logger()
@@ -84,7 +84,7 @@ class Tracers:
         self._counters = counters
         self._exports: dict[tuple[str | None, str | None], SpanExport] = {}
         """The exporters, by the collector's endpoint and the service name."""
-        self._ending: list[SpanExport] = []
+        self._closing: list[SpanExport] = []
         """The exporters that are no longer used, and may still be sending their last spans."""
         self.failure = ""
         """Why an exporter could not be started; empty if all could."""
@@ -122,23 +122,23 @@ class Tracers:
         used = {(each.tracing.endpoint, each.tracing.service) for each in listeners if each.tracing}
         if used <= self._exports.keys():  # Every exporter that is needed has started.
             self.failure = ""
-        self._ending = [each for each in self._ending if not each.wait_closed(0.0)]
+        self._closing = [each for each in self._closing if not each.wait_closed(0.0)]
         for exporter_key in self._exports.keys() - used:
-            self._ending.append(self._exports.pop(exporter_key))
-            self._ending[-1].close_soon()
+            self._closing.append(self._exports.pop(exporter_key))
+            self._closing[-1].close_soon()
 
     def close(self) -> None:
         """Send the spans that still wait, for at most `FLUSH_S_MAX`."""
         self.keep_only(())
         deadline = time.monotonic() + FLUSH_S_MAX
-        for exporter in self._ending:
+        for exporter in self._closing:
             exporter.wait_closed(max(0.0, deadline - time.monotonic()))
 
 
 def sdk_fault() -> str:
     """Return why this installation cannot trace; empty if it can, or tracing is turned off."""
     with suppress(ModuleNotFoundError):
-        if is_disabled() or all(map(find_spec, _SDK)):
+        if is_disabled() or all(map(find_spec, _SDK_MODULES)):
             return ""
     return (
         "expected OpenTelemetry's SDK and its OTLP exporter, which are not installed; install"
@@ -152,7 +152,7 @@ def _sampling(tracing: TracingSettings) -> Sampling:
     follow = tracing.follow
     if share is None:
         sampler = variable("OTEL_TRACES_SAMPLER") or "parentbased_always_on"
-        fixed_share = _SHARES[sampler.removeprefix("parentbased_")]
+        fixed_share = _SAMPLER_SHARES[sampler.removeprefix("parentbased_")]
         share = float(fixed_share or variable("OTEL_TRACES_SAMPLER_ARG") or "1")
         # Only a `parentbased_` sampler follows the caller, unless `follow` is set explicitly.
         if not sampler.startswith("parentbased_") and "follow" not in tracing.model_fields_set:

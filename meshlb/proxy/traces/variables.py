@@ -11,8 +11,8 @@ from typing import Final
 
 from meshlb.config.schema import ListenerSettings
 
-_COUNT: Final = r"[1-9][0-9]{0,8}", "a whole number above 0"
-_OF_EXPORTER: Final = {
+_POSITIVE_INTEGER: Final = r"[1-9][0-9]{0,8}", "a whole number above 0"
+_EXPORTER_SETTINGS: Final = {
     "PROTOCOL": ("http/protobuf", '"http/protobuf", for which collectors usually have port 4318'),
     "COMPRESSION": ("gzip|deflate|none", '"gzip", "deflate" or "none"'),
     "TIMEOUT": (r"[0-9]+(?:\.[0-9]*)?", "a number"),
@@ -30,12 +30,12 @@ _SUPPORTED: Final = {
         r"[01](?:\.0*)?|0?\.[0-9]+|[0-9](?:\.[0-9]*)?e-0*[1-9][0-9]*",
         "a number from 0 to 1",
     ),
-    "OTEL_BSP_MAX_QUEUE_SIZE": _COUNT,
-    "OTEL_BSP_MAX_EXPORT_BATCH_SIZE": _COUNT,
-    "OTEL_BSP_SCHEDULE_DELAY": _COUNT,
+    "OTEL_BSP_MAX_QUEUE_SIZE": _POSITIVE_INTEGER,
+    "OTEL_BSP_MAX_EXPORT_BATCH_SIZE": _POSITIVE_INTEGER,
+    "OTEL_BSP_SCHEDULE_DELAY": _POSITIVE_INTEGER,
     **{
         f"OTEL_EXPORTER_OTLP_{signal}{name}": supported
-        for name, supported in _OF_EXPORTER.items()
+        for name, supported in _EXPORTER_SETTINGS.items()
         for signal in ("", "TRACES_")
     },
 }
@@ -45,13 +45,13 @@ Unsupported values are shown in messages, so no variable with a secret belongs h
 """
 
 
-def _given(name: str) -> str:
+def _raw_value(name: str) -> str:
     return os.environ.get(name, "").strip().lower()
 
 
 def variable(name: str) -> str:
     """Return the value of a variable in lower case; empty if it is not set or not supported."""
-    return _given(name) if re.fullmatch(_SUPPORTED[name][0], _given(name)) else ""
+    return _raw_value(name) if re.fullmatch(_SUPPORTED[name][0], _raw_value(name)) else ""
 
 
 def is_disabled() -> bool:
@@ -73,7 +73,7 @@ def faults_of_variables(listeners: Iterable[ListenerSettings]) -> Iterator[tuple
     # Do not report variables that would have no effect anyway: a general one if that for traces is
     # set, and those for sampling if the configuration or the choice of sampler overrides them.
     unused = {
-        name.replace("TRACES_", "") for name in _SUPPORTED if "TRACES_" in name and _given(name)
+        name.replace("TRACES_", "") for name in _SUPPORTED if "TRACES_" in name and _raw_value(name)
     }
     if all(each.sample is not None for each in tracing_settings):
         unused |= {"OTEL_TRACES_SAMPLER", "OTEL_TRACES_SAMPLER_ARG"}
@@ -81,5 +81,5 @@ def faults_of_variables(listeners: Iterable[ListenerSettings]) -> Iterator[tuple
         unused.add("OTEL_TRACES_SAMPLER_ARG")
 
     for name, (_, expected) in _SUPPORTED.items():
-        if name not in unused and _given(name) and not variable(name):
-            yield name, f'expected {expected}, but found "{_given(name)}"'
+        if name not in unused and _raw_value(name) and not variable(name):
+            yield name, f'expected {expected}, but found "{_raw_value(name)}"'

@@ -16,14 +16,14 @@ FLOWS_PER_MESSAGE: Final = 1_000
 """How many flows a message carries. This keeps it far below its limits of bytes and descriptors."""
 
 
-def _listeners(plane: DataPlane) -> Iterator[UdpListener]:
+def _udp_listeners(plane: DataPlane) -> Iterator[UdpListener]:
     return (each for each in plane.listeners.current if isinstance(each, UdpListener))
 
 
 def release_flows(plane: DataPlane) -> list[FdMessage]:
     """Take all flows out of `plane`, which is paused. The caller owns their sockets."""
     messages = []
-    for listener in _listeners(plane):
+    for listener in _udp_listeners(plane):
         released = [flow.release() for flow in listener.flows]  # These are (state, socket) pairs.
         # A listener without flows gets a message too, for its count of dropped datagrams.
         for start in range(0, max(len(released), 1), FLOWS_PER_MESSAGE):
@@ -42,7 +42,7 @@ def release_flows(plane: DataPlane) -> list[FdMessage]:
 
 def adopt_flows(plane: DataPlane, messages: Iterable[FdMessage]) -> None:
     """Continue these flows once `plane` serves. This also undoes `release_flows`."""
-    by_address = {str(listener.address): listener for listener in _listeners(plane)}
+    by_address = {str(listener.address): listener for listener in _udp_listeners(plane)}
     for message in messages:
         if (listener := by_address.get(message.payload["address"])) is None:
             # The listener has been removed. Count the datagrams that were queued in its flows.
@@ -56,4 +56,4 @@ def adopt_flows(plane: DataPlane, messages: Iterable[FdMessage]) -> None:
         for state in message.payload["flows"]:
             # Only a flow that has a backend comes with a socket.
             sock = next(sockets) if state["backend"] else None
-            listener.arriving.append((state, sock))
+            listener.handed_over_flows.append((state, sock))

@@ -75,13 +75,13 @@ def pause(plane: DataPlane) -> None:
     for listener in plane.stream_listeners:
         # TLS connections cannot move, so they close after their next response instead.
         if listener.tls is not None:
-            listener.clients.announce_upgrade()
+            listener.clients.begin_upgrade()
     plane.pause_table()
     for any_listener in plane.listeners:
         any_listener.park()
     for client in plane.clients.connections:
         if isinstance(client, Http1Connection):
-            client.give_back_request()
+            client.return_request_to_buffer()
 
 
 def _packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> FdMessage:
@@ -135,10 +135,10 @@ def resume(plane: DataPlane) -> None:
 
 
 @dataclass(slots=True)
-class HandoverLoad:
+class HandoverBatch:
     """The connections in one message.
 
-    They stay out of the reactor until `HandoverLoad.left` or `put_back` is called.
+    They stay out of the reactor until `HandoverBatch.on_confirmed` or `put_back` is called.
     """
 
     states: list[PackedState] = field(default_factory=list)
@@ -148,7 +148,7 @@ class HandoverLoad:
     def __bool__(self) -> bool:
         return bool(self._moving)
 
-    def left(self) -> None:
+    def on_confirmed(self) -> None:
         """Release the connections, which the other process has taken."""
         for connection in self._moving:
             connection.abandon()
@@ -172,7 +172,9 @@ class HandoverLoad:
             {
                 "listener": listener,
                 "client": client.client.decode(),
-                "ends": _packed(client.address_pair),  # The addresses from the PROXY header.
+                "ends": _packed_address_pair(
+                    client.address_pair
+                ),  # The addresses from the PROXY header.
                 "secure": client.secure,
                 "begun": client.partial_request,
                 "is_announced": expects_proxy_header,
@@ -188,15 +190,15 @@ class HandoverLoad:
         credentials = (
             tunnel.credentials if isinstance(tunnel.credentials, ClientCredentials) else None
         )
-        both_ends = tunnel.downstream.state_to_move(), tunnel.upstream.state_to_move()
+        both_ends = tunnel.downstream.handover_state(), tunnel.upstream.handover_state()
         self.states.append(
             {
-                "listener": params.host.name,
+                "listener": params.listener.name,
                 "pool": pool,
                 "backend": params.backend.name,
                 "address": _packed_address(params.backend.address),
                 "key": tunnel.key,
-                "rule": params.rule,
+                "rule": params.rule_label,
                 "ttl_s": params.ttl_s,
                 "renew_every_s": params.renew_every_s,
                 "idle_s": params.idle_s,
@@ -204,7 +206,13 @@ class HandoverLoad:
                 "admission": None if credentials is None else credentials.pack(),
                 "tally": None if tunnel.tally is None else tunnel.tally.pack(),
                 "tunnel": [
-                    [end.backlog, end.ended, end.shut, end.silent_s, _packed_slot(end.slot)]
+                    [
+                        end.backlog,
+                        end.at_eof,
+                        end.fin_forwarded,
+                        end.silent_s,
+                        _packed_slot(end.slot),
+                    ]
                     for end in both_ends
                 ],
             }
@@ -213,9 +221,9 @@ class HandoverLoad:
         self._moving.append(tunnel)
 
 
-def next_load(plane: DataPlane, size: int = MOVES_PER_MESSAGE_MAX) -> HandoverLoad:
+def next_batch(plane: DataPlane, size: int = MOVES_PER_MESSAGE_MAX) -> HandoverBatch:
     """Take up to `size` connections that can move now out of the reactor."""
-    batch = HandoverLoad()
+    batch = HandoverBatch()
     for listener in plane.stream_listeners:
         for client in listener.clients:
             if len(batch.states) == size:
@@ -226,7 +234,7 @@ def next_load(plane: DataPlane, size: int = MOVES_PER_MESSAGE_MAX) -> HandoverLo
     for tunnel in plane.tunnels:
         if len(batch.states) == size:
             break
-        if tunnel.may_move:
+        if tunnel.may_hand_over:
             batch.add_tunnel(tunnel, tunnel.params.backend.pool)
     return batch
 
@@ -253,15 +261,15 @@ def _may_move_later(plane: DataPlane) -> bool:
 
 def is_empty(plane: DataPlane) -> bool:
     """Return whether no client or tunnel is left."""
-    return not count(plane)
+    return not count_connections(plane)
 
 
-def count(plane: DataPlane) -> int:
+def count_connections(plane: DataPlane) -> int:
     """Return how many clients and tunnels are left."""
     return len(plane.tunnels) + sum(len(listener.clients) for listener in plane.stream_listeners)
 
 
-def unpack(plane: DataPlane, states: Sequence[PackedState], sockets: Sequence[socket]) -> None:
+def adopt_batch(plane: DataPlane, states: Sequence[PackedState], sockets: Sequence[socket]) -> None:
     """Continue with connections from another process, which has given up all of them."""
     remaining_sockets = iter(sockets)
     for state in states:
@@ -275,10 +283,10 @@ def unpack(plane: DataPlane, states: Sequence[PackedState], sockets: Sequence[so
 def _adopt_client(plane: DataPlane, state: PackedState, sock: socket) -> None:
     for listener in plane.stream_listeners:
         if listener.name == state["listener"] and listener.settings.speaks_http:
-            address_pair = _unpacked(state["ends"], secure=state["secure"])
+            address_pair = _unpacked_address_pair(state["ends"], secure=state["secure"])
             expects_proxy_header = listener.settings.proxy_protocol
             # Drop the client if `proxy_protocol` has changed since it connected.
-            # Releases up to 0.2.0.dev0 do not send `is_announced`.
+            # Releases up to 0.2.0.dev0 do not send `has_announced_goaway`.
             if state.get("is_announced", expects_proxy_header) != expects_proxy_header:
                 break
             listener.protocol_choice.adopt(sock, state["client"], address_pair, state["begun"])
@@ -293,7 +301,9 @@ def _adopt_tunnel(
     # listener is gone, any other one stands in for it.
     by_name = {listener.name: listener for listener in reversed(plane.stream_listeners)}
     listener = by_name.get(state["listener"]) or next(iter(by_name.values()), None)
-    downstream_state, upstream_state = map(_carried, (downstream, upstream), state["tunnel"])
+    downstream_state, upstream_state = map(
+        _unpacked_tunnel_end, (downstream, upstream), state["tunnel"]
+    )
 
     # Releases up to 0.5.0 may omit a sockmap that they got twice; its sockets would lose bytes.
     slot = downstream_state.slot or upstream_state.slot
@@ -307,13 +317,13 @@ def _adopt_tunnel(
         return
 
     params = TunnelParams(
-        _backend(plane, state),
+        _backend_of_tunnel(plane, state),
         ttl_s=state["ttl_s"],
         renew_every_s=state["renew_every_s"],
         idle_s=state["idle_s"],
         is_websocket=state["is_websocket"],
-        host=listener.clients,
-        rule=state.get("rule", ""),  # Releases up to 0.5.1 do not record it.
+        listener=listener.clients,
+        rule_label=state.get("rule", ""),  # Releases up to 0.5.1 do not record it.
     )
     key = None if state["key"] is None else SessionKey(state["key"])
     packed_credentials = state.get("admission")  # Releases up to 0.2.0.dev0 do not record it.
@@ -326,7 +336,7 @@ def _adopt_tunnel(
     listener.context.adopt_tunnel(params, key, downstream_state, upstream_state, credentials, tally)
 
 
-def _backend(plane: DataPlane, state: PackedState) -> Backend:
+def _backend_of_tunnel(plane: DataPlane, state: PackedState) -> Backend:
     """Return the backend of a tunnel that has arrived.
 
     If the configuration no longer has it at that address, return a new `Backend` that is already
@@ -348,8 +358,8 @@ def _backend(plane: DataPlane, state: PackedState) -> Backend:
     return retired
 
 
-def _carried(sock: socket, packed: Sequence[Any]) -> TunnelState:
-    """Return one end of a tunnel from the list that `HandoverLoad.add_tunnel` has packed."""
+def _unpacked_tunnel_end(sock: socket, packed: Sequence[Any]) -> TunnelState:
+    """Return one end of a tunnel from the list that `HandoverBatch.add_tunnel` has packed."""
     backlog, ended, shut, silent_s, slot = packed
     return TunnelState(
         sock,
@@ -366,7 +376,7 @@ def _packed_address(address: Address) -> list[str | int]:
     return [address.host, address.port, *path]
 
 
-def _packed(address_pair: AddressPair | None) -> list[list[Any]] | None:
+def _packed_address_pair(address_pair: AddressPair | None) -> list[list[Any]] | None:
     if address_pair is None:
         return None
     return [
@@ -374,17 +384,19 @@ def _packed(address_pair: AddressPair | None) -> list[list[Any]] | None:
     ]
 
 
-def _unpacked(packed: Sequence[Sequence[Any]] | None, *, secure: bool) -> AddressPair | None:
+def _unpacked_address_pair(
+    packed: Sequence[Sequence[Any]] | None, *, secure: bool
+) -> AddressPair | None:
     if packed is None:
         return None
     source, destination = (Address(*address) for address in packed)
     return AddressPair(source, destination, secure)
 
 
-TAKE_S_MAX: Final = 20.0
+CONFIRM_S_MAX: Final = 20.0
 """How long the new process may take to confirm a batch before its connections continue here."""
 
-SWEEP_S: Final = 0.02
+POLL_S: Final = 0.02
 """How often the old process checks for connections that can move."""
 
 log = structlog.get_logger()
@@ -405,62 +417,64 @@ async def send_connections(
     Raises:
         HandOverError: no channel is left; connections that have not moved are still here.
     """
-    sender = _Giver(plane, channels)
+    sender = _BatchSender(plane, channels)
     websocket_closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
     deadline = trio.current_time() + (min(timeout_s, MOVE_S_MAX) if lingers else timeout_s)
     try:
-        await sender.prepare()
+        await sender.send_sockmaps()
         while True:
-            while batch := next_load(plane, sender.load_size):
+            while batch := next_batch(plane, sender.batch_size):
                 await sender.send(batch)
             if not lingers:
                 close_unmovable(plane)
-                websocket_closing.say([tunnel for tunnel in plane.tunnels if not tunnel.is_plain])
+                websocket_closing.send_due_frames(
+                    [tunnel for tunnel in plane.tunnels if not tunnel.is_plain]
+                )
             elif not _may_move_later(plane):
                 break
             if is_empty(plane) or trio.current_time() >= deadline:
                 break
-            await trio.sleep(SWEEP_S)
+            await trio.sleep(POLL_S)
         await sender.finish()
     finally:
         sender.close()
-        log.info("connections handed over", moved=sender.moved, left=count(plane))
+        log.info("connections handed over", moved=sender.moved, left=count_connections(plane))
 
 
-class _Giver:
+class _BatchSender:
     """Sends batches of connections from the old process, round-robin over its channels."""
 
     def __init__(self, plane: DataPlane, channels: Iterable[FdChannel]) -> None:
         self._plane = plane
         self._channels = deque(channels)
-        per_channel = math.ceil(count(plane) / max(len(self._channels), 1))
-        self.load_size = min(max(per_channel, 1), MOVES_PER_MESSAGE_MAX)
+        per_channel = math.ceil(count_connections(plane) / max(len(self._channels), 1))
+        self.batch_size = min(max(per_channel, 1), MOVES_PER_MESSAGE_MAX)
         """The number of connections in a message, low enough that every new process gets some."""
         self.moved = 0
 
-    async def prepare(self) -> None:
+    async def send_sockmaps(self) -> None:
         sockmaps = dict(self._plane.tunnels.sockmaps)  # Their last tunnels may end meanwhile.
         for channel in list(self._channels):
             try:
                 await channel.send(_packed_sockmaps(sockmaps))
             except HandOverError as error:
-                self._drop(channel, error)
+                self._drop_channel(channel, error)
 
-    async def send(self, load: HandoverLoad) -> None:
+    async def send(self, load: HandoverBatch) -> None:
         """Send `load` over the next channel. If that fails, its connections continue here."""
         channel = self._channels[0]
         try:
-            with trio.fail_after(TAKE_S_MAX):
+            with trio.fail_after(CONFIRM_S_MAX):
                 await channel.send(FdMessage("load", load.states, load.sockets))
                 await channel.expect("taken")
         except (HandOverError, trio.TooSlowError) as error:
             load.put_back()
-            self._drop(channel, error)
+            self._drop_channel(channel, error)
             return
         except BaseException:
             load.put_back()
             raise
-        load.left()
+        load.on_confirmed()
         self.moved += len(load.states)
         self._channels.rotate(-1)
 
@@ -469,7 +483,7 @@ class _Giver:
             with contextlib.suppress(HandOverError):  # All of its batches have been confirmed.
                 await channel.send(FdMessage("done"))
 
-    def _drop(self, channel: FdChannel, error: Exception) -> None:
+    def _drop_channel(self, channel: FdChannel, error: Exception) -> None:
         """Give up a channel that has failed; raise `HandOverError` if it was the last one."""
         reason = str(error) or "it took too long"
         log.warning("lost contact with a process that was taking over connections", reason=reason)
@@ -493,7 +507,7 @@ async def receive_connections(plane: DataPlane, channel: FdChannel) -> None:
             if message.what == "keep":
                 sockmaps += _adopt_sockmaps(plane, message)
             elif message.what == "load":
-                unpack(plane, message.payload, message.sockets)
+                adopt_batch(plane, message.payload, message.sockets)
                 await channel.send(FdMessage("taken"))
     except HandOverError as error:
         log.warning("a process ended while handing over its connections", reason=str(error))

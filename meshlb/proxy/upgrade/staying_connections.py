@@ -29,7 +29,7 @@ from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.proxy.routing.routes_from_settings import all_routes
 from meshlb.upstream.backend import Backend
 
-ARRIVING_S: Final = 0.5
+REQUEST_IN_FLIGHT_S: Final = 0.5
 """How long a request may be in flight: a client that is silent for longer is not sending one."""
 
 QUERIES_MAX: Final = 256
@@ -61,7 +61,7 @@ class LoginTerms(NamedTuple):
     fingerprint: bytes
     backend: BackendRef
 
-    def hold_in(self, plane: DataPlane, fingerprints: "Fingerprints") -> bool:
+    def still_hold_in(self, plane: DataPlane, fingerprints: "Fingerprints") -> bool:
         """Return whether `plane` has the same listener settings, and can still use the backend."""
         backend = self.backend.find(plane)
         # An empty fingerprint never matches.
@@ -80,17 +80,17 @@ class Fingerprints:
     """
 
     def __init__(self) -> None:
-        self._known: dict[str, tuple[ListenerSettings, Sites, bytes]] = {}
+        self._cache: dict[str, tuple[ListenerSettings, Sites, bytes]] = {}
         """The (settings, Kubernetes sites, fingerprint) of the last call, by listener name."""
 
     def of(self, settings: ListenerSettings, plane: DataPlane) -> bytes:
         """Return the fingerprint of a listener with these settings."""
-        cached = self._known.get(settings.name)
+        cached = self._cache.get(settings.name)
         sites = plane.settings.sites
         if cached is None or cached[0] is not settings or cached[1] is not sites:
             # Include the routes that Kubernetes sites add to the listener.
             with_all_routes = settings.model_copy(update={"routes": all_routes(settings, sites)})
-            cached = self._known[settings.name] = settings, sites, _fingerprint_of(with_all_routes)
+            cached = self._cache[settings.name] = settings, sites, _fingerprint_of(with_all_routes)
         return cached[2]
 
 
@@ -111,8 +111,8 @@ class DelegatedPolicy(AccessPolicy):
 
     Attributes:
         queries: the credentials on which the new process has yet to decide.
-        access_decisions: the new process's answer for each client's credentials, from `judge`:
-            (may connect, request is admitted, names of the client's pools).
+        access_decisions: the new process's answer for each client's credentials, from
+            `decide_access`: (may connect, request is admitted, names of the client's pools).
     """
 
     def __init__(self, listener: StreamListener) -> None:
@@ -143,8 +143,8 @@ class DelegatedPolicy(AccessPolicy):
         return access_decision or (True, True)
 
 
-def judge(
-    plane: DataPlane, listener: str, credentials: ClientCredentials, revoke: Callable[[], None]
+def decide_access(
+    plane: DataPlane, listener_name: str, credentials: ClientCredentials, revoke: Callable[[], None]
 ) -> tuple[bool, bool, Sequence[str]]:
     """Decide, in the new process, on a client of the old one; see `DelegatedPolicy`.
 
@@ -153,7 +153,7 @@ def judge(
     client's password later turns out to be wrong.
     """
     for candidate in plane.stream_listeners:
-        if candidate.name == listener:
+        if candidate.name == listener_name:
             access_policy = candidate.access_policy
             decisions = (
                 access_policy.admit_connection(credentials),
@@ -171,8 +171,8 @@ class StayingConnections:
         self._plane = plane
         self._access_policies: dict[str, DelegatedPolicy] = {}
         self._fingerprints = Fingerprints()
-        self._since = math.inf
-        self._refs = {
+        self._stood_down_at = math.inf
+        self._backend_refs = {
             backend: BackendRef(pool.name, backend.name, str(backend.address))
             for pool in plane.pools.values()
             for backend in pool.backends.values()
@@ -181,37 +181,39 @@ class StayingConnections:
     def stand_down(self) -> None:
         """Stop listening and probing, and delegate access checks: the handover is complete."""
         self._plane.stand_down()
-        self._since = trio.current_time()
+        self._stood_down_at = trio.current_time()
         for listener in self._plane.stream_listeners:
-            listener.clients.announce_upgrade()
+            listener.clients.begin_upgrade()
             access_policy = self._access_policies.setdefault(
                 listener.name, DelegatedPolicy(listener)
             )
             listener.context.gate.access_policy = access_policy
             listener.clients.unpark()
 
-    def send_off(self) -> None:
+    def drain_connections(self) -> None:
         """End each connection after its request, unless it has an NTLM-style login at a backend.
 
-        A request is served if it has begun to arrive, or does so within `ARRIVING_S`.
+        A request is served if it has begun to arrive, or does so within `REQUEST_IN_FLIGHT_S`.
         """
         now = trio.current_time()
         for client in self._plane.clients.connections:
             if client.closed:
                 continue
-            is_silent = now >= client.progress_at + ARRIVING_S and is_receive_queue_empty(client.fd)
+            is_silent = now >= client.progress_at + REQUEST_IN_FLIGHT_S and is_receive_queue_empty(
+                client.fd
+            )
             if isinstance(client, Http1Connection):
                 request_may_follow = client.is_between_requests and (
                     client.partial_request or not is_silent
                 )
                 if not (request_may_follow or client.login_backend):
                     client.dismiss()
-            elif isinstance(client, Http2Connection) and (client.has_asked or is_silent):
+            elif isinstance(client, Http2Connection) and (client.has_sent_request or is_silent):
                 # A new HTTP/2 client that is not silent may still send its first request.
-                client.takes_requests = now < self._since + ARRIVING_S
+                client.accepts_requests = now < self._stood_down_at + REQUEST_IN_FLIGHT_S
                 client.dismiss()
 
-    def connections(self) -> dict[str, tuple[int, int]]:
+    def connection_counts(self) -> dict[str, tuple[int, int]]:
         """Return the numbers of clients and of tunnels, by listener."""
         counts: dict[str, tuple[int, int]] = {}
         for listener in self._plane.stream_listeners:
@@ -225,13 +227,15 @@ class StayingConnections:
                 )
         return counts
 
-    def backends(self) -> list[tuple[BackendRef, int]]:
+    def backend_usage(self) -> list[tuple[BackendRef, int]]:
         """Return the number of exchanges and tunnels at each backend that has any."""
         return [
-            (ref, backend.connections) for backend, ref in self._refs.items() if backend.connections
+            (ref, backend.connections)
+            for backend, ref in self._backend_refs.items()
+            if backend.connections
         ]
 
-    def waiting(self) -> dict[str, int]:
+    def queue_lengths(self) -> dict[str, int]:
         """Return the number of queued requests and tunnels, by `pool/backend`, if there are any."""
         queues = (
             named_queue
@@ -240,7 +244,7 @@ class StayingConnections:
         )
         return {name: queue.waiting for name, queue in queues if queue.waiting}
 
-    def sessions(self) -> dict[SessionKey, float]:
+    def sessions_in_use(self) -> dict[SessionKey, float]:
         """Return the session keys that are in use, each with the idle lifetime of its pin."""
         ttl_s_by_key = {
             tunnel.key: tunnel.params.ttl_s
@@ -249,7 +253,7 @@ class StayingConnections:
         }
         for exchange in filter(None, self._exchanges()):
             # An idle NTLM client has its session in the backend connection that is kept for it.
-            private_connection = exchange.kept
+            private_connection = exchange.private_connection
             decision = exchange.state.decision or (
                 None if private_connection is None else private_connection.decision
             )
@@ -267,14 +271,14 @@ class StayingConnections:
 
     # Logins by NTLM and Negotiate
 
-    def logins(self) -> dict[LoginTerms, list[Http1Connection]]:
+    def logged_in_clients(self) -> dict[LoginTerms, list[Http1Connection]]:
         """Return the clients with an NTLM-style login, grouped by what must not change for them."""
         clients_by_terms: dict[LoginTerms, list[Http1Connection]] = {}
         removed_backend = BackendRef(PoolName(""), BackendName(""), "")  # This matches no backend.
         for listener in self._plane.stream_listeners:
             for client in listener.clients:
                 if isinstance(client, Http1Connection) and (backend := client.login_backend):
-                    ref = self._refs.get(backend, removed_backend)
+                    ref = self._backend_refs.get(backend, removed_backend)
                     terms = LoginTerms(
                         listener.name, self._fingerprints.of(listener.settings, self._plane), ref
                     )

@@ -18,57 +18,59 @@ POLL_S: Final = 0.1
 """The time between two polls of the sockets; it has to be well below `liveness.GAVE_UP_S`."""
 
 
-class Arrivals:
+class ArrivalTimes:
     """Tracks when each TLS socket of one server last had no unread bytes.
 
     While there are no such sockets, it does not wake the process.
     """
 
     def __init__(self) -> None:
-        self._poll: select.epoll | None = None
-        self._sockets = 0
+        self._epoll: select.epoll | None = None
+        self._socket_count = 0
         self._has_sockets = trio.Event()
-        self._checked_at = -math.inf
-        """The time of the last poll, at which the sockets that are not in `_unread` were empty."""
-        self._unread: dict[int, float] = {}
+        self._polled_at = -math.inf
+        """The time of the last poll, at which the sockets that are not in `_unread_since` were
+        empty.
+        """
+        self._unread_since: dict[int, float] = {}
         """For each descriptor with unread bytes at the last poll: when it was last seen empty."""
 
     def add(self, descriptor: int) -> None:
         """Watch a socket until `remove`, or raise `OSError`."""
-        self._poll = self._poll or select.epoll()
-        self._poll.register(descriptor, select.EPOLLIN)
-        self._unread[descriptor] = -math.inf  # It has not been seen empty yet.
-        self._sockets += 1
+        self._epoll = self._epoll or select.epoll()
+        self._epoll.register(descriptor, select.EPOLLIN)
+        self._unread_since[descriptor] = -math.inf  # It has not been seen empty yet.
+        self._socket_count += 1
         self._has_sockets.set()
 
     def remove(self, descriptor: int) -> None:
         """Stop watching a socket, before it is closed."""
-        assert self._poll is not None
-        self._poll.unregister(descriptor)
-        self._sockets -= 1
-        if not self._sockets:
-            self._poll.close()
-            self._poll = None
+        assert self._epoll is not None
+        self._epoll.unregister(descriptor)
+        self._socket_count -= 1
+        if not self._socket_count:
+            self._epoll.close()
+            self._epoll = None
             self._has_sockets = trio.Event()
 
-    def empty_at(self, descriptor: int) -> float:
+    def last_empty_at(self, descriptor: int) -> float:
         """Return when the socket was last seen to be empty, on trio's clock."""
-        return self._unread.get(descriptor, self._checked_at)
+        return self._unread_since.get(descriptor, self._polled_at)
 
     async def run(self) -> None:
         """Poll the sockets regularly while there are any, until cancelled."""
         while True:
             await self._has_sockets.wait()
-            await alarms.repeat(self._check)
+            await alarms.repeat(self._poll_sockets)
 
-    def _check(self) -> float | None:
+    def _poll_sockets(self) -> float | None:
         """Note which sockets are not empty; return the time to the next poll, or None to stop."""
-        if self._poll is None:
+        if self._epoll is None:
             return None
         now = trio.current_time()
-        self._unread = {
-            descriptor: self.empty_at(descriptor)
-            for descriptor, _ in self._poll.poll(0, self._sockets)
+        self._unread_since = {
+            descriptor: self.last_empty_at(descriptor)
+            for descriptor, _ in self._epoll.poll(0, self._socket_count)
         }
-        self._checked_at = now
+        self._polled_at = now
         return POLL_S

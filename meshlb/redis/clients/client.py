@@ -1,6 +1,6 @@
 """The state of one Redis client: its name, its login, and its subscriptions.
 
-A SUBSCRIBE with thousands of names is split into time slices (`redis.turns`).
+A SUBSCRIBE with thousands of names is split into time slices (`redis.time_slices`).
 """
 
 import hashlib
@@ -16,9 +16,9 @@ from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol import resp
 from meshlb.redis.protocol.resp import RESP2, ReplyDialect
 from meshlb.redis.pubsub.hub import Hub
-from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind, size_bytes
+from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind, subscription_bytes
+from meshlb.redis.time_slices import STEPS_PER_SLICE, TaskPace, in_batches
 from meshlb.redis.transactions.transaction import Transaction
-from meshlb.redis.turns import STEPS_PER_TURN, TaskPace, slices
 
 USER: Final = b"default"
 """The only user that exists."""
@@ -48,19 +48,19 @@ class ClientState:
         name: the name that the client has given itself.
         dialect: the version of the protocol that the client has chosen, RESP2 or RESP3.
         transaction: the commands queued since MULTI, and the keys that the client watches.
-        may_wait: whether a command may block; False within a transaction.
+        may_block: whether a command may block; False within a transaction.
         is_authenticated: the client has given the password, or needs none.
-        password_given: the digest of that password; before a login, of the expected password.
+        login_digest: the digest of that password; before a login, of the expected password.
         is_leaving: the client has sent QUIT, or its connection is ending.
-        has_to_go: the node is draining this connection, for example because it stops or gives up
+        is_draining: the node is draining this connection, for example because it stops or gives up
             an address. A client in a blocking command has to continue elsewhere.
-        has_waited: the client has sent a blocking command such as BLPOP, as the workers of a job
+        has_blocked: the client has sent a blocking command such as BLPOP, as the workers of a job
             queue do again and again.
-        waited_s: how much of the timeout of its blocking command has passed; 0 without one.
+        blocked_s: how much of the timeout of its blocking command has passed; 0 without one.
         may_have_lost_scripts: the client was taken over from a process of a release up to
             0.2.0.dev0, which has not handed over its cached Lua scripts.
         is_connected: returns whether a reply can still reach the client.
-        until_gone: waits until the client disconnects, or the node has to disconnect it.
+        wait_until_gone: waits until the client disconnects, or the node has to disconnect it.
     """
 
     def __init__(
@@ -77,32 +77,32 @@ class ClientState:
     ) -> None:
         """Create the state of a new client; `send` queues bytes for it, and never waits."""
         self.send = send
-        self.until_gone = until_gone
+        self.wait_until_gone = until_gone
         self.is_connected = is_connected
         self.number = number
         self.counters = counters or RedisCounters()
         self.hub = hub
         self.keyspace = keyspace
-        self.password_given = password_digest(password)
-        self._passwords: tuple[bytes, ...] = () if password is None else (self.password_given,)
+        self.login_digest = password_digest(password)
+        self._password_digests: tuple[bytes, ...] = () if password is None else (self.login_digest,)
         """The digests of the accepted passwords; empty if no password is required."""
-        self._names: dict[SubscriptionKind, dict[SubscribedName, None]] = {
+        self._subscriptions: dict[SubscriptionKind, dict[SubscribedName, None]] = {
             kind: {} for kind in SubscriptionKind
         }
         """The client's subscriptions by kind; each inner dict is an ordered set."""
         self.is_leaving = False
-        self.has_to_go = False
-        self.has_waited = False
-        self.may_wait = True
-        self.waited_s = 0.0
+        self.is_draining = False
+        self.has_blocked = False
+        self.may_block = True
+        self.blocked_s = 0.0
         self.may_have_lost_scripts = False
-        self._begin()
+        self._set_defaults()
 
-    def _begin(self) -> None:
+    def _set_defaults(self) -> None:
         """Set the state with which a connection starts, and to which RESET returns it."""
         self.dialect: ReplyDialect = RESP2
         self.name = b""
-        self.is_authenticated = not self._passwords
+        self.is_authenticated = not self._password_digests
         self.transaction = Transaction()
         self.hub.clients.add(self)
         if self.keyspace is not None:
@@ -111,57 +111,61 @@ class ClientState:
     async def reset(self) -> None:
         """Reset the state of the client, as if it had just connected."""
         await self.unsubscribe_all()
-        self._begin()
+        self._set_defaults()
 
     @property
     def needs_no_password(self) -> bool:
         """Whether no password is set, so that every client may do everything."""
-        return not self._passwords
+        return not self._password_digests
 
     def use_passwords(self, digests: tuple[bytes, ...]) -> None:
         """Accept the passwords with these digests from now on; without any, require none."""
-        self._passwords = digests
+        self._password_digests = digests
         if not digests:
-            self.password_given = password_digest(None)
+            self.login_digest = password_digest(None)
             self.is_authenticated = True
 
     def log_in(self, user: bytes, password: bytes) -> bool:
         """Return whether the login succeeds; without a configured password, any is accepted."""
         if user != USER:
             return False
-        if self._passwords:
+        if self._password_digests:
             digest = hashlib.sha256(password).digest()
-            if not any(hmac.compare_digest(digest, accepted) for accepted in self._passwords):
+            if not any(
+                hmac.compare_digest(digest, accepted) for accepted in self._password_digests
+            ):
                 return False
-            self.password_given = digest
+            self.login_digest = digest
             self.is_authenticated = True
         return True
 
     @property
-    def is_subscribed(self) -> bool:
+    def is_in_subscriber_mode(self) -> bool:
         """Whether the client is in RESP2's subscriber mode, where few commands are allowed."""
         return self.dialect is RESP2 and self.has_subscriptions
 
     @property
     def has_subscriptions(self) -> bool:
         """Whether the client has any subscription."""
-        return any(self._names.values())
+        return any(self._subscriptions.values())
 
     @property
-    def may_read(self) -> bool:
+    def may_read_directly(self) -> bool:
         """Whether a command that reads a key can be answered directly from the key's value.
 
         It cannot before the login, after MULTI, in subscriber mode, or if the node has no keys.
         """
         runs_directly = self.is_authenticated and not self.transaction.is_open
-        return runs_directly and self.keyspace is not None and not self.is_subscribed
+        return runs_directly and self.keyspace is not None and not self.is_in_subscriber_mode
 
     def subscribe_now(self, kind: SubscriptionKind, texts: Sequence[bytes]) -> bytes | None:
         """Subscribe like `subscribe`, but without yielding; `texts` must fit into a time slice."""
-        new_names = {SubscribedName(kind, text) for text in texts}.difference(self._names[kind])
-        if not self.hub.has_room(sum(map(size_bytes, new_names))):
+        new_names = {SubscribedName(kind, text) for text in texts}.difference(
+            self._subscriptions[kind]
+        )
+        if not self.hub.has_capacity(sum(map(subscription_bytes, new_names))):
             return None
-        return self._change(kind, texts, begins=True)
+        return self._update_subscriptions(kind, texts, is_subscribe=True)
 
     async def subscribe(self, kind: SubscriptionKind, texts: Sequence[bytes]) -> bytes | None:
         """Subscribe to all channels or patterns in `texts`, or to none of them.
@@ -170,58 +174,60 @@ class ClientState:
             The encoded confirmations of the last time slice; those of earlier slices are already
             sent. None if the subscriptions would exceed the node's memory limit for them.
         """
-        subscribed = self._names[kind]
+        subscribed = self._subscriptions[kind]
         new_texts: dict[bytes, None] = {}
         new_bytes = 0
         pace = TaskPace()
         for text in texts:
             if text not in new_texts and (name := SubscribedName(kind, text)) not in subscribed:
                 new_texts[text] = None
-                new_bytes += size_bytes(name)
-            await pace.step()
-        if not self.hub.has_room(new_bytes):
+                new_bytes += subscription_bytes(name)
+            await pace.yield_if_due()
+        if not self.hub.has_capacity(new_bytes):
             return None
 
         confirmations: list[bytes] = []
-        for batch in slices(texts):
-            await self._let_out(confirmations)
-            confirmations.append(self._change(kind, batch, begins=True))
+        for batch in in_batches(texts):
+            await self._flush_confirmations(confirmations)
+            confirmations.append(self._update_subscriptions(kind, batch, is_subscribe=True))
         return b"".join(confirmations)
 
-    def _change(self, kind: SubscriptionKind, texts: Sequence[bytes], *, begins: bool) -> bytes:
-        """Subscribe to `texts` if `begins`, or else unsubscribe from them.
+    def _update_subscriptions(
+        self, kind: SubscriptionKind, texts: Sequence[bytes], *, is_subscribe: bool
+    ) -> bytes:
+        """Subscribe to `texts` if `is_subscribe`, or else unsubscribe from them.
 
         Returns a confirmation for each of `texts`, also for those that needed no change.
         """
-        subscribed = self._names[kind]
-        verb = b"subscribe" if begins else b"unsubscribe"
+        subscribed = self._subscriptions[kind]
+        verb = b"subscribe" if is_subscribe else b"unsubscribe"
         confirmations = []
         changed_names = []
         for text in texts:
             name = SubscribedName(kind, text)
-            if begins and name not in subscribed:
+            if is_subscribe and name not in subscribed:
                 subscribed[name] = None
                 changed_names.append(name)
-            elif not begins and name in subscribed:
+            elif not is_subscribe and name in subscribed:
                 del subscribed[name]
                 changed_names.append(name)
-            confirmations.append(self._confirm(verb, kind, text))
-        if begins:
+            confirmations.append(self._encode_confirmation(verb, kind, text))
+        if is_subscribe:
             self.hub.subscribe(self, changed_names)
         else:
             self.hub.unsubscribe(self, changed_names)
         return b"".join(confirmations)
 
-    def first_names(self, kind: SubscriptionKind, limit: int) -> list[bytes]:
+    def subscribed_names(self, kind: SubscriptionKind, limit: int) -> list[bytes]:
         """Return up to `limit` of the client's subscribed names of one kind, the oldest first."""
-        return [name.text for name in islice(self._names[kind], limit)]
+        return [name.text for name in islice(self._subscriptions[kind], limit)]
 
     def unsubscribe_now(self, kind: SubscriptionKind, texts: Sequence[bytes]) -> bytes:
         """Unsubscribe like `unsubscribe`, but without yielding.
 
         `texts` must fit into one time slice, and must not be empty.
         """
-        return self._change(kind, texts, begins=False)
+        return self._update_subscriptions(kind, texts, is_subscribe=False)
 
     async def unsubscribe(self, kind: SubscriptionKind, texts: Sequence[bytes]) -> bytes:
         """End the subscriptions to `texts`, or all subscriptions of `kind` if `texts` is empty.
@@ -230,15 +236,15 @@ class ClientState:
             The encoded confirmations of the last time slice; those of earlier slices are already
             sent.
         """
-        subscribed = self._names[kind]
+        subscribed = self._subscriptions[kind]
         confirmations: list[bytes] = []
-        for batch in slices(texts or [name.text for name in subscribed]):
-            await self._let_out(confirmations)
+        for batch in in_batches(texts or [name.text for name in subscribed]):
+            await self._flush_confirmations(confirmations)
             confirmations.append(self.unsubscribe_now(kind, batch))
         # A client without such subscriptions still gets a confirmation, with a null name.
-        return b"".join(confirmations) or self._confirm(b"unsubscribe", kind, None)
+        return b"".join(confirmations) or self._encode_confirmation(b"unsubscribe", kind, None)
 
-    async def _let_out(self, confirmations: list[bytes]) -> None:
+    async def _flush_confirmations(self, confirmations: list[bytes]) -> None:
         """Send the confirmations of the previous time slice, if any, and let other tasks run."""
         if confirmations:
             self.send(b"".join(confirmations))
@@ -248,21 +254,25 @@ class ClientState:
     async def unsubscribe_all(self) -> None:
         """End all subscriptions of the client, because it leaves or is reset."""
         self.hub.clients.discard(self)
-        for subscribed in self._names.values():
-            while names := list(islice(subscribed, STEPS_PER_TURN)):
+        for subscribed in self._subscriptions.values():
+            while names := list(islice(subscribed, STEPS_PER_SLICE)):
                 for name in names:
                     del subscribed[name]
                 self.hub.unsubscribe(self, names)
                 if subscribed:
                     await trio.lowlevel.checkpoint()
 
-    def _confirm(self, word: bytes, kind: SubscriptionKind, text: bytes | None) -> bytes:
+    def _encode_confirmation(
+        self, verb: bytes, kind: SubscriptionKind, text: bytes | None
+    ) -> bytes:
         """Encode a confirmation, such as `psubscribe`, the name, and the count of subscriptions."""
-        count = sum(len(self._names[counted_kind]) for counted_kind in _COUNTED_TOGETHER[kind])
+        count = sum(
+            len(self._subscriptions[counted_kind]) for counted_kind in _COUNTED_TOGETHER[kind]
+        )
         encoded_name = self.dialect.null if text is None else resp.bulk(text)
         prefix = {
             SubscriptionKind.CHANNEL: b"",
             SubscriptionKind.PATTERN: b"p",
             SubscriptionKind.SHARD: b"s",
         }[kind]
-        return self.dialect.push([resp.bulk(prefix + word), encoded_name, resp.integer(count)])
+        return self.dialect.push([resp.bulk(prefix + verb), encoded_name, resp.integer(count)])

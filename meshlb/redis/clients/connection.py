@@ -12,11 +12,11 @@ A subscriber that does not read is disconnected, as in Redis. A client that does
 replies gets no further ones. Neither delays other clients.
 
 `on_event` reads bytes, `_parse_request` gives each request one of three executable forms, and
-`_begin_all` starts it:
+`_start_all_requests` starts it:
 
     CommandPlan  a command on keys. A SET, for example, enters the `Pipeline`, and is submitted to
                  consensus. `_on_outcome` stores the reply, and `_advance` sends it in order.
-    Call         a command on no key, such as PUBLISH. `_run_now` answers it.
+    Call         a command on no key, such as PUBLISH. `_run_call` answers it.
     Work         an async function, as for BLPOP. The task runs it in `_serve`.
 
 The first two are named tuples, so `isinstance(request, tuple)` means "can start without the task".
@@ -38,37 +38,37 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import trio
 
 from meshlb.bounded import cache
-from meshlb.core.consensus.value import ASKER
+from meshlb.core.consensus.value import IS_CLIENT_WAITING
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.counters import RedisCounters
 from meshlb.errors import Cause, ValuesError
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.reactor import READ, Reactor
-from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import disconnect, local_host, unacked_bytes
+from meshlb.net.sockets.unauthenticated import Strangers
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.clients.connection_drain import ConnectionDrain
 from meshlb.redis.clients.liveness import ClientLiveness, StallDetector, TlsClientLiveness
-from meshlb.redis.clients.locks import LOCKING
-from meshlb.redis.clients.outbox import UNREAD_BYTES_MAX, Outbox
+from meshlb.redis.clients.locks import LOCK_REQUEST_LENGTHS
+from meshlb.redis.clients.outbox import UNSENT_BYTES_MAX, Outbox
 from meshlb.redis.clients.pipeline import PendingReply, Pipeline, Work
 from meshlb.redis.clients.tally import ConnectionTally
-from meshlb.redis.commands.answering import answer, call_of, plan_of
 from meshlb.redis.commands.blocking import NoReplyError
-from meshlb.redis.commands.running import Call, may_run_now, run_now
+from meshlb.redis.commands.dispatch import execute_and_encode, look_up_call, single_step_plan
+from meshlb.redis.commands.running import Call, may_run_without_task, run_without_task
 from meshlb.redis.commands.scripting import calls_unknown_script
 from meshlb.redis.keys.attempts import NeedsTask
 from meshlb.redis.keys.changes import (
     CombinedChange,
     CommandError,
     CommandPlan,
-    KeyEdit,
     KeyOutcome,
-    several_keys,
+    KeyStep,
+    require_transaction,
 )
-from meshlb.redis.keys.keyspace import Keyspace, failure, reply_of
+from meshlb.redis.keys.keyspace import Keyspace, error_reply, plan_reply
 from meshlb.redis.protocol import resp
-from meshlb.redis.protocol.replies import ErrorReply, Reply, write, written
+from meshlb.redis.protocol.replies import ErrorReply, Reply, encode_if_short, encode_reply
 from meshlb.redis.protocol.resp import (
     ReplyDialect,
     Request,
@@ -78,8 +78,8 @@ from meshlb.redis.protocol.resp import (
 )
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX
-from meshlb.redis.transactions.atomic import carry_out_in_order
-from meshlb.redis.turns import TURN_S_MAX
+from meshlb.redis.time_slices import TIME_SLICE_S_MAX
+from meshlb.redis.transactions.atomic import execute_pipelined
 from meshlb.redis.upgrade.client_handover import (
     ParkedClient,
     restore,
@@ -104,7 +104,7 @@ REQUEST_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 64 * 1024
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024
 """The maximum size of a request before the login; a larger request ends the connection."""
 
-UNAUTHENTICATED_S: Final = 10.0
+LOGIN_TIMEOUT_S: Final = 10.0
 """How long a client may take to give the password before it is disconnected.
 
 Requests that it has sent by then may take as long again to be answered.
@@ -113,10 +113,10 @@ Requests that it has sent by then may take as long again to be answered.
 REQUEST_LIMITS: Final = RequestLimits(ARGUMENTS_MAX, REQUEST_BYTES_MAX)
 UNAUTHENTICATED_LIMITS: Final = RequestLimits(16, UNAUTHENTICATED_BYTES_MAX)
 
-REQUESTS_PER_TURN_MAX: Final = 64
+REQUESTS_PER_SLICE_MAX: Final = 64
 """The most requests of one client that are handled in a time slice, before other tasks run."""
 
-WAITS_PER_READ: Final = 2
+PUBLISH_DEFERRALS_PER_READ: Final = 2
 """How many PUBLISH requests from one socket read wait until the reactor has served other clients.
 
 Waiting lets an earlier SUBSCRIBE of another client run first. The first PUBLISH waits for the end
@@ -133,7 +133,7 @@ ORPHANED_S_MAX: Final = 2.0
 A request that ran later could undo what the client has since written on a new connection.
 """
 
-PEEK_S: Final = 5.0
+POLL_BLOCKED_CLIENT_S: Final = 5.0
 """How often to check if a client in a blocking command is gone, once it has sent more requests."""
 
 READ_BYTES: Final = 16 * 1024
@@ -146,15 +146,15 @@ If bytes are unread when the connection ends, the kernel resets it, and the clie
 last reply, which says why it was disconnected.
 """
 
-AHEAD_BYTES_MAX: Final = 1024 * 1024
+READ_AHEAD_BYTES_MAX: Final = 1024 * 1024
 """The most bytes read ahead while earlier requests are unanswered; more wait in the kernel."""
 
-RECENT_READS_MAX: Final = 4_096
-"""The most entries in `_recent_reads`."""
-RECENT_READ_BYTES_MAX: Final = 256
-"""The size of the longest request whose plan is kept in `_recent_reads`."""
+CACHED_PLANS_MAX: Final = 4_096
+"""The most entries in `_plan_cache`."""
+CACHED_REQUEST_BYTES_MAX: Final = 256
+"""The size of the longest request whose plan is kept in `_plan_cache`."""
 
-_recent_reads: dict[bytes, CommandPlan] = {}
+_plan_cache: dict[bytes, CommandPlan] = {}
 """The plans of recent read-only requests, keyed by the raw bytes of the request.
 
 Applications read the same sessions again and again, and a hit saves parsing the request.
@@ -182,7 +182,7 @@ class Connection:
         *,
         reactor: Reactor,
         counters: RedisCounters,
-        pulse: StallDetector,
+        stall_detector: StallDetector,
         unauthenticated: Strangers,
         address: str,
         number: int,
@@ -193,7 +193,7 @@ class Connection:
         self._counters = counters
         self._unauthenticated = unauthenticated
         """The connections that have not logged in; at its limit, a new one evicts the oldest."""
-        self._prepare_socket(pulse)
+        self._init_socket(stall_detector)
         self.client = ClientState(
             hub,
             keyspace,
@@ -215,7 +215,7 @@ class Connection:
         self._auth_timeout = trio.CancelScope()
         self._auth_deadline = 0.0
         """The time by which the client has to give the password."""
-        self._prepare_requests()
+        self._init_request_state()
         self._outbox = Outbox(
             self,
             stream,
@@ -234,7 +234,7 @@ class Connection:
             has_tls=self.tls is not None,
         )
 
-    def _prepare_socket(self, stall_detector: StallDetector) -> None:
+    def _init_socket(self, stall_detector: StallDetector) -> None:
         """Set up the socket and the check whether the client still waits, with or without TLS."""
         stream = self._stream
         self.tls: RedisTlsStream | None = None
@@ -246,38 +246,42 @@ class Connection:
             self.tls = stream
             self._sock = stream.channel
             self._liveness = TlsClientLiveness(
-                stream.channel, stall_detector, self._has_tls_ended, lambda: stream.asked_at
+                stream.channel,
+                stall_detector,
+                self._has_tls_ended,
+                lambda: stream.earliest_arrival_at,
             )
         self._descriptor = self._sock.fileno()
         self._is_tls_read_scheduled = False
 
-    def _prepare_requests(self) -> None:
+    def _init_request_state(self) -> None:
         """Set up what the reactor and the task share to read requests and answer them in order."""
         self._reader = RequestReader(UNAUTHENTICATED_LIMITS)
         self._is_reading = False
         """Whether the socket is registered with the reactor, which then calls `on_event`."""
         self._pipeline = Pipeline()
-        self._has_more = False
+        self._may_have_more_input = False
         """Whether the last socket read filled its buffer, so that the kernel probably has more."""
-        self._ahead_bytes = 0
+        self._read_ahead_bytes = 0
         """The bytes that were read since all requests were last answered."""
-        self._next: CommandPlan | Call | Work | None = None
+        self._next_request: CommandPlan | Call | Work | None = None
         """The next request in executable form, if it has been parsed but not yet started."""
         self._is_submitting = False
-        """Whether `Keyspace.ask` is running, which may report an error before it returns."""
+        """Whether `Keyspace.change_soon` is running, which may report an error before it returns.
+        """
         self._is_advance_scheduled = False
-        self._waits_left = WAITS_PER_READ
+        self._publish_deferrals_left = PUBLISH_DEFERRALS_PER_READ
         """How many more PUBLISH requests of the latest read have to wait for other clients."""
-        self._has_yielded = False
+        self._is_publish_deferred = False
         """Whether the next request is a PUBLISH that has already waited for other clients."""
         self._is_task_active = True
         """Whether the connection's task writes the next reply, or the client is gone.
 
         The reactor's callbacks send no replies and start no requests meanwhile.
         """
-        self._work: Work = self._leave
-        """The work that the task runs next, once `_has_work` is set."""
-        self._has_work = trio.Event()
+        self._task_work: Work = self._mark_leaving
+        """The work that the task runs next, once `_has_task_work` is set."""
+        self._has_task_work = trio.Event()
         self._task_request: Request = []
         """The last request that needed the task; in an upgrade, the next process may repeat it."""
 
@@ -306,7 +310,7 @@ class Connection:
         self._scope.cancel()
 
     @property
-    def owes_bytes(self) -> bool:
+    def has_unacked_bytes(self) -> bool:
         """Whether the connection is open, and has sent bytes that TCP has not seen acknowledged."""
         return self._sock.fileno() >= 0 and unacked_bytes(self._sock) > 0
 
@@ -317,26 +321,26 @@ class Connection:
         address has left.
         """
         self.cut()
-        if self.owes_bytes:
+        if self.has_unacked_bytes:
             disconnect(self._sock.fileno())
 
     @property
-    def host(self) -> str:
+    def local_ip(self) -> str:
         """The IP address of this machine that the client has connected to; empty once closed."""
         return local_host(self._sock.fileno())
 
     async def run(self) -> None:
         """Serve the client until it leaves, its connection breaks, or it is cut off."""
         # Consensus calls this before it starts a change, and skips it if the client has given up.
-        ASKER.set(self._liveness.is_waiting)
+        IS_CLIENT_WAITING.set(self._liveness.is_waiting)
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._write)
+                    nursery.start_soon(self._run_writer)
                     await self._serve()
 
                     # No more requests are served. The writer gets a limited time to finish.
-                    self.tally.note_end(EndedBy.NODE if self.client.has_to_go else EndedBy.CLIENT)
+                    self.tally.note_end(EndedBy.NODE if self.client.is_draining else EndedBy.CLIENT)
                     await self.client.unsubscribe_all()
                     nursery.cancel_scope.deadline = trio.current_time() + CLOSE_TIMEOUT_S
                     self.client.is_leaving = True
@@ -346,7 +350,7 @@ class Connection:
         finally:
             await self.close()
 
-    async def _write(self) -> None:
+    async def _run_writer(self) -> None:
         """Run the outbox until the client leaves and has its last reply; then close this side."""
         await self._outbox.run(self.client)
         await self._stream.send_eof()
@@ -377,7 +381,7 @@ class Connection:
         """Wait, during a blocking command, until the client disconnects or the node drains it."""
         stream = self._stream
         with trio.CancelScope() as self._blocking_scope, contextlib.suppress(OSError):
-            if self.client.has_to_go or self._outbox.is_broken:
+            if self.client.is_draining or self._outbox.is_broken:
                 return
 
             if isinstance(stream, trio.SocketStream):
@@ -386,13 +390,13 @@ class Connection:
                 while await stream.socket.recv(1, socket.MSG_PEEK):
                     if not self._liveness.is_reachable():
                         return
-                    await trio.sleep(PEEK_S)
+                    await trio.sleep(POLL_BLOCKED_CLIENT_S)
                 return
 
             # With TLS, `has_ended` reads ahead to look for the client's close_notify.
             while not stream.has_ended():
                 # `ClientLiveness` may read the close_notify first, so do not wait indefinitely.
-                with trio.move_on_after(PEEK_S):
+                with trio.move_on_after(POLL_BLOCKED_CLIENT_S):
                     if not stream.may_read_ahead:  # The buffer is full; poll the TCP state.
                         if not self._liveness.is_reachable():
                             return
@@ -402,9 +406,9 @@ class Connection:
     # Called by the `ConnectionDrain` -----------------------------------------------------
 
     @property
-    def is_answering(self) -> bool:
+    def has_unanswered_request(self) -> bool:
         """Whether a request that has been read still lacks its reply, or the client is gone."""
-        return self._is_task_active or self._next is not None or bool(self._pipeline)
+        return self._is_task_active or self._next_request is not None or bool(self._pipeline)
 
     def interrupt_blocking_command(self) -> None:
         """End the wait of a command such as BLPOP, if there is one."""
@@ -423,33 +427,33 @@ class Connection:
         self.parked = ParkedClient(sock, state_of(self.client, unparsed) | tally)
         self._scope.cancel()
 
-    def end_if_silent(self) -> None:
+    def close_if_no_input(self) -> None:
         """End the connection; but if the client has just sent something, answer that instead."""
         if self._receive():
-            self._begin_all()
+            self._start_all_requests()
             return
         self.is_finished = True
         with contextlib.suppress(OSError):  # Send the FIN now, before the client sends more.
             self._sock.shutdown(socket.SHUT_WR)
-        self._run_in_task(self._leave)
+        self._run_in_task(self._mark_leaving)
 
     # Requests that need a task -----------------------------------------------------------
 
     async def _serve(self) -> None:
         """Run the requests that need this task, until the client leaves or closes its side."""
         if not self.client.is_authenticated:
-            self._auth_deadline = trio.current_time() + UNAUTHENTICATED_S
+            self._auth_deadline = trio.current_time() + LOGIN_TIMEOUT_S
             self._reactor.schedule(self, self._auth_deadline)  # It will call `check_deadline`.
             self._unauthenticated.add(self._scope.cancel)
 
         with self._auth_timeout:
             while not self.client.is_leaving:
                 self._lift_limits_after_login()
-                work = await self._next_work()
+                work = await self._wait_for_task_work()
                 try:
                     await self._outbox.queue_and_wait(await work())
                     if not self._pipeline:
-                        await self._answer_all()
+                        await self._answer_further_in_task()
                 except NoReplyError:  # A blocking command was interrupted, and has changed nothing.
                     self._park_if_repeatable()
                     return
@@ -460,7 +464,7 @@ class Connection:
 
     def _park_if_repeatable(self) -> None:
         """Park the client, if the next process can repeat its interrupted blocking command."""
-        if self._next is not None:  # A later request is already parsed, and would be lost.
+        if self._next_request is not None:  # A later request is already parsed, and would be lost.
             return
         encoded = self.drain.request_to_repeat(self._task_request)
         if encoded is not None:
@@ -482,25 +486,25 @@ class Connection:
         if self.client.is_authenticated:
             return None
         # A request that came in time may still be unanswered, and may be the login.
-        if self._is_task_active and now < self._auth_deadline + UNAUTHENTICATED_S:
+        if self._is_task_active and now < self._auth_deadline + LOGIN_TIMEOUT_S:
             return now
         self.tally.note_end(EndedBy.TIMEOUT)
         self._auth_timeout.cancel()
         return None
 
-    async def _next_work(self) -> Work:
+    async def _wait_for_task_work(self) -> Work:
         """Let the reactor answer requests until one needs this task, and return that work."""
-        self._has_work = trio.Event()
+        self._has_task_work = trio.Event()
         self._is_task_active = False
         try:
             self._advance()
-            await self._has_work.wait()
+            await self._has_task_work.wait()
         finally:
             self._is_task_active = True
             self.stop_reading()
-        return self._work
+        return self._task_work
 
-    async def _answer_all(self) -> None:
+    async def _answer_further_in_task(self) -> None:
         """Answer further requests that have arrived, for as long as they need this task."""
         for answered_count in itertools.count(2):  # `_serve` has answered the first one.
             if self.client.is_leaving:
@@ -509,16 +513,16 @@ class Connection:
             request = self._peek_request()
             if request is None or isinstance(request, tuple):  # A tuple needs no task.
                 return
-            self._next = None
+            self._next_request = None
             await self._outbox.queue_and_wait(await request())
-            if answered_count % REQUESTS_PER_TURN_MAX == 0:
+            if answered_count % REQUESTS_PER_SLICE_MAX == 0:
                 await trio.lowlevel.checkpoint()
 
     # Requests that need no task ----------------------------------------------------------
 
     def _start_reading(self) -> None:
         """Have the reactor read from the client, unless it is about to be handed over."""
-        if not (self._is_reading or (self.drain.departure and self.drain.awaits_handover)):
+        if not (self._is_reading or (self.drain.progress and self.drain.awaits_handover)):
             self._is_reading = True
             self._reactor.register(self._descriptor, self.on_event)
             self._read_tls_buffer_soon()
@@ -538,7 +542,7 @@ class Connection:
 
     def _read_tls_buffer_soon(self) -> None:
         """Schedule `on_event` for input that the TLS stream has buffered, unseen by epoll."""
-        if self.tls is not None and self.tls.has_unread and not self._is_tls_read_scheduled:
+        if self.tls is not None and self.tls.has_buffered_input and not self._is_tls_read_scheduled:
             self._is_tls_read_scheduled = True
             self._reactor.call_after_batch(self._read_tls_buffer)
 
@@ -560,29 +564,29 @@ class Connection:
 
     def on_event(self, event: int) -> None:
         """Read and start requests; the reactor calls this on input, and on a disconnect."""
-        if self._next is not None:
+        if self._next_request is not None:
             self.stop_reading()  # A request is still waiting; further ones stay in the kernel.
         elif self._receive():
-            self._begin()
+            self._start_new_requests()
 
-    def _begin(self) -> None:
+    def _start_new_requests(self) -> None:
         """Start the requests that have just been read.
 
         This is a shortcut for the usual case: a single request on one key, with no other pending.
-        All other cases go to `_begin_all`.
+        All other cases go to `_start_all_requests`.
         """
-        is_busy = self._pipeline or self._outbox.size_bytes or self.drain.departure is not None
+        is_busy = self._pipeline or self._outbox.size_bytes or self.drain.progress is not None
         request = None if is_busy else self._peek_request()
         if isinstance(request, Call) and not self._may_run_call(request):
             return  # It is a deferred PUBLISH, which `_advance_after_batch` runs.
-        if not isinstance(request, CommandPlan) or not self._reader.is_between:
-            self._begin_all()
+        if not isinstance(request, CommandPlan) or not self._reader.is_between_requests:
+            self._start_all_requests()
             return
 
-        self._next = None
-        self._ahead_bytes = 0
+        self._next_request = None
+        self._read_ahead_bytes = 0
         # If the request only reads, this node may be able to answer it without consensus.
-        reply = self._reply_at_once(request) if request.may_overlap else None
+        reply = self._read_locally(request) if request.may_run_concurrently else None
         if reply is None:
             self._pipeline.add(request)
             self._submit_all()
@@ -591,7 +595,7 @@ class Connection:
 
     def _receive(self) -> bool:
         """Read from the socket once; return whether there were bytes, or the end of the stream."""
-        if self.drain.departure and self.drain.awaits_handover:
+        if self.drain.progress and self.drain.awaits_handover:
             return False  # The node's next process will read the input.
 
         buffer_bytes = READ_BYTES if self.client.is_authenticated else UNAUTHENTICATED_READ_BYTES
@@ -604,21 +608,23 @@ class Connection:
         except OSError:
             chunk = b""  # A broken connection ends like one that the client has closed.
 
-        if self.drain.departure is not None:
-            self.drain.departure.asked()
+        if self.drain.progress is not None:
+            self.drain.progress.note_request()
         chunk_bytes = len(chunk)
-        self._has_more = chunk_bytes >= buffer_bytes
-        self._waits_left = WAITS_PER_READ
-        self._ahead_bytes += chunk_bytes
+        self._may_have_more_input = chunk_bytes >= buffer_bytes
+        self._publish_deferrals_left = PUBLISH_DEFERRALS_PER_READ
+        self._read_ahead_bytes += chunk_bytes
         self.tally.received_bytes += chunk_bytes
 
         if not chunk:
-            self._next = self._leave
-        elif chunk_bytes <= RECENT_READ_BYTES_MAX and self._reader.is_between:
+            self._next_request = self._mark_leaving
+        elif chunk_bytes <= CACHED_REQUEST_BYTES_MAX and self._reader.is_between_requests:
             # If these bytes are exactly a recent read-only request, reuse its plan without parsing.
-            cached_plan = _recent_reads.get(chunk)
-            self._next = cached_plan if cached_plan is not None and self.client.may_read else None
-        if self._next is None:
+            cached_plan = _plan_cache.get(chunk)
+            self._next_request = (
+                cached_plan if cached_plan is not None and self.client.may_read_directly else None
+            )
+        if self._next_request is None:
             self._reader.add(chunk)
         elif chunk:  # A cached plan skips `_parse_request`, which counts all other commands.
             self._counters.commands += 1
@@ -627,9 +633,9 @@ class Connection:
 
     def _peek_request(self) -> CommandPlan | Call | Work | None:
         """Return the next request in executable form, or None if it has not arrived completely."""
-        if self._next is None:
-            self._next = self._parse_request()
-        return self._next
+        if self._next_request is None:
+            self._next_request = self._parse_request()
+        return self._next_request
 
     def _parse_request(self) -> CommandPlan | Call | Work | None:
         """Take the next complete request from the reader, and return its executable form.
@@ -649,47 +655,47 @@ class Connection:
             # NOSCRIPT, least of all within a transaction. So disconnect the client: it loads its
             # scripts again on a new connection.
             self.tally.note_end(EndedBy.NODE)
-            return self._leave
+            return self._mark_leaving
 
         # A drain may wait for the client's locks. So note requests with the length of a
         # `SET … NX`, and during a drain all requests, since they may release a lock.
-        if len(request) in LOCKING or self.drain.departure is not None:
-            self.drain.locks.note(self.client.keyspace, request)
+        if len(request) in LOCK_REQUEST_LENGTHS or self.drain.progress is not None:
+            self.drain.locks.note_request(self.client.keyspace, request)
 
-        call = call_of(self.client, request)
+        call = look_up_call(self.client, request)
         if not isinstance(call, ErrorReply):
             self._counters.commands += 1
             self.tally.commands += 1
-        plan = plan_of(self.client, call)
+        plan = single_step_plan(self.client, call)
         if plan is None:
-            if not isinstance(call, ErrorReply) and may_run_now(self.client, call):
+            if not isinstance(call, ErrorReply) and may_run_without_task(self.client, call):
                 return call
             self._task_request = request
-            return partial(answer, self.client, call)
+            return partial(execute_and_encode, self.client, call)
 
         # Cache the plan of a short read-only request by its bytes, where `_receive` finds it.
-        raw_request = self._reader.small
+        raw_request = self._reader.raw_request
         if (
-            plan.may_overlap
+            plan.may_run_concurrently
             and raw_request is not None
-            and len(raw_request) <= RECENT_READ_BYTES_MAX
+            and len(raw_request) <= CACHED_REQUEST_BYTES_MAX
         ):
-            cache(_recent_reads, raw_request, plan, RECENT_READS_MAX)
+            cache(_plan_cache, raw_request, plan, CACHED_PLANS_MAX)
         return plan
 
-    def _begin_all(self) -> None:
+    def _start_all_requests(self) -> None:
         """Start all requests that have arrived, up to one that has to wait."""
         replies: list[bytes] = []
         unsent_bytes = self._outbox.size_bytes  # Includes the `replies`, as they are collected.
         started_count = 0
-        slice_ends_at = time.perf_counter() + TURN_S_MAX
+        slice_ends_at = time.perf_counter() + TIME_SLICE_S_MAX
         if not self._pipeline:
-            self._ahead_bytes = 0
+            self._read_ahead_bytes = 0
 
         # Start requests that need no task (tuples), until the time slice ends or the client has
         # too many replies to read.
         while isinstance(request := self._peek_request_until(slice_ends_at), tuple) and (
-            started_count < REQUESTS_PER_TURN_MAX and unsent_bytes <= UNREAD_BYTES_MAX
+            started_count < REQUESTS_PER_SLICE_MAX and unsent_bytes <= UNSENT_BYTES_MAX
         ):
             if isinstance(request, Call):
                 # A request without a key waits until all those before it are answered.
@@ -697,53 +703,53 @@ class Connection:
                     break
                 # The command may itself send messages to this client, so earlier replies go first.
                 self._outbox.send_now(b"".join(replies))
-                self._next = None
-                reply = self._run_now(request)
+                self._next_request = None
+                reply = self._run_call(request)
                 if not isinstance(reply, bytes):
                     self._run_in_task(reply)
                     return
                 replies = [reply]
-                if request.command.is_last:  # PUBLISH: queue the reply behind the message.
+                if request.command.is_publish:  # PUBLISH: queue the reply behind the message.
                     self._outbox.queue(replies.pop())
                 unsent_bytes += len(reply)
             elif (
-                request.may_overlap
+                request.may_run_concurrently
                 and not self._pipeline
-                and (read_reply := self._reply_at_once(request)) is not None
+                and (read_reply := self._read_locally(request)) is not None
             ):
                 # The request only reads, and this node could answer it without consensus.
-                self._next = None
+                self._next_request = None
                 replies.append(read_reply)
                 unsent_bytes += len(read_reply)
-            elif self._pipeline.has_room and self._ahead_bytes <= AHEAD_BYTES_MAX:
-                self._next = None
+            elif self._pipeline.has_capacity and self._read_ahead_bytes <= READ_AHEAD_BYTES_MAX:
+                self._next_request = None
                 self._pipeline.add(request)
             else:
                 break  # The pipeline is full, or too much has been read ahead.
             # Running out of time ends the time slice, just as the limit on requests does.
             started_count = (
-                REQUESTS_PER_TURN_MAX if time.perf_counter() > slice_ends_at else started_count + 1
+                REQUESTS_PER_SLICE_MAX if time.perf_counter() > slice_ends_at else started_count + 1
             )
 
         if replies:
             self._outbox.send_now(b"".join(replies))
         # If the time slice has ended with requests left, they join the pipeline before it is
         # submitted in a later slice.
-        if request is None or started_count < REQUESTS_PER_TURN_MAX:
+        if request is None or started_count < REQUESTS_PER_SLICE_MAX:
             self._submit_all()
 
         # Arrange how to continue, depending on what has ended the loop.
         if request is None:  # All requests that have arrived were started.
             self._start_reading()
-            if self.drain.departure is not None:
-                self.drain.note_reply()
-        elif self._outbox.size_bytes > UNREAD_BYTES_MAX:
+            if self.drain.progress is not None:
+                self.drain.on_reply_sent()
+        elif self._outbox.size_bytes > UNSENT_BYTES_MAX:
             pass  # The outbox calls `advance_soon` once the client has read.
-        elif started_count == REQUESTS_PER_TURN_MAX or unsent_bytes > UNREAD_BYTES_MAX:
+        elif started_count == REQUESTS_PER_SLICE_MAX or unsent_bytes > UNSENT_BYTES_MAX:
             self.advance_soon()  # Other clients are served first.
         elif not self._pipeline and not isinstance(request, tuple):
             # The request needs the task, and all requests before it are answered.
-            self._next = None
+            self._next_request = None
             self._run_in_task(request)
 
     def _peek_request_until(self, deadline: float) -> CommandPlan | Call | Work | None:
@@ -754,7 +760,7 @@ class Connection:
         """
         while (request := self._peek_request()) is None:
             stop_filling = not self._pipeline or time.perf_counter() > deadline
-            if stop_filling or not self._has_more or not self._receive():
+            if stop_filling or not self._may_have_more_input or not self._receive():
                 break
         return request
 
@@ -762,54 +768,58 @@ class Connection:
         """Return whether `call` may run now; if not, have it retried after the reactor's batch.
 
         Only a PUBLISH or SPUBLISH has to wait, so that an earlier SUBSCRIBE of another client runs
-        first: see `WAITS_PER_READ`.
+        first: see `PUBLISH_DEFERRALS_PER_READ`.
         """
-        may_run = self._has_yielded or not (call.command.is_last and self._waits_left)
-        self._has_yielded = not may_run
+        may_run = self._is_publish_deferred or not (
+            call.command.is_publish and self._publish_deferrals_left
+        )
+        self._is_publish_deferred = not may_run
         if not may_run:
-            self._waits_left -= 1
+            self._publish_deferrals_left -= 1
             self.advance_soon()
         return may_run
 
-    def _run_now(self, call: Call) -> bytes | Work:
+    def _run_call(self, call: Call) -> bytes | Work:
         """Run a command on no key; return its encoded reply, or `Work` that produces it."""
-        reply = run_now(self.client, call)
+        reply = run_without_task(self.client, call)
         dialect = self.client.dialect
         # Checking for `Awaitable` is slow, so skip it for an int, such as the reply to PUBLISH.
         if type(reply) is not int and isinstance(reply, Awaitable):
-            return partial(_write_late, reply, dialect)
+            return partial(_await_and_encode, reply, dialect)
         # A long reply is encoded by the task, in time slices.
-        return written(reply, dialect) or partial(write, reply, dialect)
+        return encode_if_short(reply, dialect) or partial(encode_reply, reply, dialect)
 
-    def _reply_at_once(self, plan: CommandPlan) -> bytes | None:
+    def _read_locally(self, plan: CommandPlan) -> bytes | None:
         """Return the encoded reply to a read-only request, from this node's copy of the key.
 
         Returns None if the node is not certain of the current value, or if the reply needs the
         task.
         """
         assert self.client.keyspace is not None
-        outcome = self.client.keyspace.at_once(plan.steps[0])
-        reply = None if outcome is None else self._reply(plan, outcome)
+        outcome = self.client.keyspace.try_local_read(plan.steps[0])
+        reply = None if outcome is None else self._reply_for_outcome(plan, outcome)
         return reply if isinstance(reply, bytes) else None
 
     def _submit_all(self) -> None:
         """Submit all requests of the pipeline that may run now."""
-        while self._outbox.size_bytes <= UNREAD_BYTES_MAX and (batch := self._pipeline.begin()):
-            step = batch[0].plan.steps[0] if len(batch) == 1 else _combined(batch)
-            if step.change is several_keys:  # This marks a change that needs a transaction.
-                self._leave_to_task(batch)
+        while self._outbox.size_bytes <= UNSENT_BYTES_MAX and (
+            batch := self._pipeline.start_next()
+        ):
+            step = batch[0].plan.steps[0] if len(batch) == 1 else _combined_step(batch)
+            if step.change is require_transaction:  # This marks a change that needs a transaction.
+                self._hand_batch_to_task(batch)
                 self.advance_soon()
             else:
                 self._submit(batch, step)
 
-    def _submit(self, batch: Sequence[PendingReply], step: KeyEdit) -> None:
+    def _submit(self, batch: Sequence[PendingReply], step: KeyStep) -> None:
         """Pass `step`, which stands for all requests in `batch`, to the keyspace for consensus."""
         assert self.client.keyspace is not None
         self._is_submitting = True
         # Consensus calls this before it starts the change, and skips it if the client has given up.
-        token = ASKER.set(self._liveness.is_waiting)
-        self.client.keyspace.ask(step, partial(self._on_outcome, batch))
-        ASKER.reset(token)
+        token = IS_CLIENT_WAITING.set(self._liveness.is_waiting)
+        self.client.keyspace.change_soon(step, partial(self._on_outcome, batch))
+        IS_CLIENT_WAITING.reset(token)
         self._is_submitting = False
 
     def _on_outcome(
@@ -834,51 +844,55 @@ class Connection:
         # If a combined change fails as a whole, some of its requests may still succeed separately.
         has_batch_failed = len(batch) > 1 and isinstance(outcome, CommandError)
         if isinstance(outcome, NeedsTask) or has_batch_failed:
-            self._leave_to_task(batch)
+            self._hand_batch_to_task(batch)
         elif len(batch) == 1 or isinstance(outcome, Exception):
             for pending in batch:
-                self._pipeline.answer(pending, self._reply(pending.plan, outcome))
+                self._pipeline.set_reply(pending, self._reply_for_outcome(pending.plan, outcome))
         else:  # The reply to a combined change is a list with one reply for each request.
             assert isinstance(outcome.reply, list)
             events = outcome.events
             for pending, reply in zip(batch, outcome.reply, strict=True):
                 own_outcome = KeyOutcome(None, reply, events)
-                self._pipeline.answer(pending, self._reply(pending.plan, own_outcome))
+                self._pipeline.set_reply(
+                    pending, self._reply_for_outcome(pending.plan, own_outcome)
+                )
                 events = ()  # The events of the whole change are announced only once.
 
-    def _leave_to_task(self, batch: Sequence[PendingReply]) -> None:
+    def _hand_batch_to_task(self, batch: Sequence[PendingReply]) -> None:
         """Have the task run the requests of `batch`, once the earlier replies are sent."""
-        work: bytes | Work = partial(self._carry_out, [pending.plan for pending in batch])
+        work: bytes | Work = partial(self._execute_plans, [pending.plan for pending in batch])
         for pending in batch:
-            self._pipeline.answer(pending, work)
+            self._pipeline.set_reply(pending, work)
             work = b""  # The work of the first request sends the replies of all.
 
-    async def _carry_out(self, plans: Sequence[CommandPlan]) -> bytes:
+    async def _execute_plans(self, plans: Sequence[CommandPlan]) -> bytes:
         """Execute `plans` and send their replies; this is `Work` with no reply left over."""
 
         async def send_replies(replies: Sequence[Reply]) -> None:
-            encoded = [await write(reply, self.client.dialect) for reply in replies]
+            encoded = [await encode_reply(reply, self.client.dialect) for reply in replies]
             await self._outbox.queue_and_wait(b"".join(encoded))
 
         assert self.client.keyspace is not None
-        await carry_out_in_order(self.client.keyspace, plans, send_replies)
+        await execute_pipelined(self.client.keyspace, plans, send_replies)
         return b""
 
-    def _reply(self, plan: CommandPlan, outcome: KeyOutcome | Exception) -> bytes | Work:
+    def _reply_for_outcome(
+        self, plan: CommandPlan, outcome: KeyOutcome | Exception
+    ) -> bytes | Work:
         """Return the encoded reply, or `Work` that encodes it or raises the error in the task."""
         dialect = self.client.dialect
         if isinstance(outcome, (CommandError, ValuesError)):  # `isinstance` is slower with a union.
-            reply: Reply = failure(outcome)
+            reply: Reply = error_reply(outcome)
         elif isinstance(outcome, Exception):
             return partial(_raise, outcome)
         else:
             # These are keyspace notifications for subscribers, such as `set` or `del`.
             if outcome.events:
                 assert self.client.keyspace is not None
-                self.client.keyspace.announce(plan.steps[0].key, outcome.events)
-            reply = reply_of(plan, [outcome.reply])
+                self.client.keyspace.publish_events(plan.steps[0].key, outcome.events)
+            reply = plan_reply(plan, [outcome.reply])
         # A long reply is encoded by the task, in time slices.
-        return written(reply, dialect) or partial(write, reply, dialect)
+        return encode_if_short(reply, dialect) or partial(encode_reply, reply, dialect)
 
     def advance_soon(self) -> None:
         """Send replies and start waiting requests after the reactor's current batch of events."""
@@ -888,7 +902,7 @@ class Connection:
 
     def _advance_after_batch(self) -> None:
         self._is_advance_scheduled = False
-        if not (self._has_yielded and self._run_deferred_publish()):
+        if not (self._is_publish_deferred and self._run_deferred_publish()):
             self._advance()
 
     def _run_deferred_publish(self) -> bool:
@@ -896,18 +910,16 @@ class Connection:
 
         Returns False, without running it, if there may be more to do; `_advance` handles that.
         """
-        is_busy = (
-            self._outbox.size_bytes or self.drain.departure is not None or not self._is_reading
-        )
-        if is_busy or not self._reader.is_between:
+        is_busy = self._outbox.size_bytes or self.drain.progress is not None or not self._is_reading
+        if is_busy or not self._reader.is_between_requests:
             return False
 
-        call = self._next
-        self._next = None
-        self._has_yielded = False
-        self._ahead_bytes = 0
+        call = self._next_request
+        self._next_request = None
+        self._is_publish_deferred = False
+        self._read_ahead_bytes = 0
         assert isinstance(call, Call)
-        reply = self._run_now(call)
+        reply = self._run_call(call)
         if isinstance(reply, bytes):
             self._outbox.queue(reply)
         else:
@@ -917,38 +929,38 @@ class Connection:
     def _advance(self) -> None:
         """Send the replies that are next in order, and start requests that had to wait for them."""
         if self._is_task_active:
-            return  # `_next_work` calls this again when the task is done.
+            return  # `_wait_for_task_work` calls this again when the task is done.
         replies, work = self._pipeline.pop_ready()
         if replies:
             self._outbox.send_now(replies)
         if work is not None:
             self._run_in_task(work)
         elif not self._is_idle:
-            self._begin_all()
-        elif self.drain.departure is not None:
-            self.drain.note_reply()
+            self._start_all_requests()
+        elif self.drain.progress is not None:
+            self.drain.on_reply_sent()
 
     @property
     def _is_idle(self) -> bool:
         """Whether no request is pending or buffered, and the reactor is watching for the next."""
-        has_input = self._next is not None or not self._reader.is_between
+        has_input = self._next_request is not None or not self._reader.is_between_requests
         return self._is_reading and not has_input and not self._pipeline
 
     def _run_in_task(self, work: Work) -> None:
         """Have the connection's task run `work`; nothing is read until the task is idle again."""
         self._is_task_active = True
         self.stop_reading()
-        self._work = work
-        self._has_work.set()
+        self._task_work = work
+        self._has_task_work.set()
 
-    async def _leave(self) -> bytes:
+    async def _mark_leaving(self) -> bytes:
         """Mark the client as leaving, which ends `_serve`; this is `Work` without a reply."""
         self.client.is_leaving = True
         return b""
 
 
-async def _write_late(reply: Awaitable[Reply], dialect: ReplyDialect) -> bytes:
-    return await write(await reply, dialect)
+async def _await_and_encode(reply: Awaitable[Reply], dialect: ReplyDialect) -> bytes:
+    return await encode_reply(await reply, dialect)
 
 
 async def _raise(error: Exception) -> NoReturn:
@@ -956,13 +968,13 @@ async def _raise(error: Exception) -> NoReturn:
     raise error
 
 
-def _combined(batch: Sequence[PendingReply]) -> KeyEdit:
+def _combined_step(batch: Sequence[PendingReply]) -> KeyStep:
     """Return one step that makes the changes of all requests in `batch`.
 
-    Unless they concern just one key, its change is `several_keys`, which marks it as needing a
-    transaction, and so the task.
+    Unless they concern just one key, its change is `require_transaction`, which marks it as needing
+    a transaction, and so the task.
     """
     key = batch[0].key
     changes = [pending.plan.steps[0].change for pending in batch]
-    is_one_key = several_keys not in changes and all(pending.key == key for pending in batch)
-    return KeyEdit(key, CombinedChange(changes) if is_one_key else several_keys)
+    is_one_key = require_transaction not in changes and all(pending.key == key for pending in batch)
+    return KeyStep(key, CombinedChange(changes) if is_one_key else require_transaction)

@@ -2,21 +2,21 @@
 
 Parking sets the open socket and the client's state aside for the node's next process.
 
-The server calls `ask_to_go` and `go_at_pause` repeatedly until the connection is finished, and the
-connection reports each reply to `note_reply`. The module `draining` explains which moments are
-safe. Its `ClientExit` says whether the client has to reconnect, or can be handed over.
+The server calls `start` and `try_to_finish` repeatedly until the connection is finished, and the
+connection reports each reply to `on_reply_sent`. The module `draining` explains which moments are
+safe. Its `DrainMode` says whether the client has to reconnect, or can be handed over.
 """
 
 from typing import Protocol
 
 from meshlb.redis.clients.client import ClientState
-from meshlb.redis.clients.draining import ClientDeparture, ClientExit
+from meshlb.redis.clients.draining import DrainMode, DrainProgress
 from meshlb.redis.clients.liveness import ClientLiveness
 from meshlb.redis.clients.locks import Locks
 from meshlb.redis.clients.outbox import Outbox
 from meshlb.redis.protocol import resp
 from meshlb.redis.protocol.resp import Request, RequestReader
-from meshlb.redis.upgrade.client_handover import STATE_BYTES_MAX, can_move
+from meshlb.redis.upgrade.client_handover import STATE_BYTES_MAX, can_hand_over
 
 
 class DrainedConnection(Protocol):
@@ -25,18 +25,18 @@ class DrainedConnection(Protocol):
     is_finished: bool
 
     @property
-    def is_answering(self) -> bool: ...
+    def has_unanswered_request(self) -> bool: ...
     def interrupt_blocking_command(self) -> None: ...
     def stop_reading(self) -> None: ...
     def park(self, unparsed: bytes) -> None: ...
-    def end_if_silent(self) -> None: ...
+    def close_if_no_input(self) -> None: ...
 
 
 class ConnectionDrain:
     """Disconnects one client between its commands, or hands it over to the next process.
 
     Attributes:
-        departure: the progress of the drain; None until the node has decided to disconnect the
+        progress: the progress of the drain; None until the node has decided to disconnect the
             client or to hand it over.
         locks: the locks (`SET … NX`) that the client may hold; the connection reports the
             client's requests to it.
@@ -58,7 +58,7 @@ class ConnectionDrain:
         self._outbox = outbox
         self._liveness = liveness
         self._has_tls = has_tls
-        self.departure: ClientDeparture | None = None
+        self.progress: DrainProgress | None = None
         self.locks = Locks()
 
     # Queried by the server ---------------------------------------------------------------
@@ -69,92 +69,96 @@ class ConnectionDrain:
 
         The oldest clients come first, but clients that use blocking commands come last.
         """
-        return self._client.has_waited, self._client.number
+        return self._client.has_blocked, self._client.number
 
     @property
     def may_reconnect(self) -> bool:
         """Whether the client would lose no state by reconnecting, and is not already leaving."""
-        is_leaving = self.departure is not None or self._client.is_leaving
-        return not (is_leaving or self._holds_state or self._client.has_subscriptions)
+        is_leaving = self.progress is not None or self._client.is_leaving
+        return not (is_leaving or self._has_transaction_or_lock or self._client.has_subscriptions)
 
-    def is_held_up(self, mode: ClientExit) -> bool:
+    def is_stuck(self, mode: DrainMode) -> bool:
         """Return whether the client has to act before it can be handed over or disconnected.
 
         It has to read its replies, to send the rest of a large request, or to end its transaction.
         """
         if self._connection.is_finished:
             return False
-        is_idle = not self._connection.is_answering
-        is_mid_operation = not self._reader.is_between or self._holds_state
+        is_idle = not self._connection.has_unanswered_request
+        is_mid_operation = not self._reader.is_between_requests or self._has_transaction_or_lock
         return bool(self._outbox.size_bytes) or (
             is_idle and is_mid_operation and self._bytes_to_hand_over(mode) is None
         )
 
     # Steps of a drain --------------------------------------------------------------------
 
-    def ask_to_go(self, mode: ClientExit) -> ClientDeparture:
+    def start(self, mode: DrainMode) -> DrainProgress:
         """Start to drain the client, unless that has begun, and return the progress of the drain.
 
         This also ends the wait of a blocking command such as BLPOP.
         """
-        if self.departure is None:
+        if self.progress is None:
             # A TLS connection cannot be handed over, so at best its client reconnects.
-            possible_mode = min(mode, ClientExit.BACK) if self._has_tls else mode
-            self.departure = ClientDeparture(self._liveness.silent_s(), possible_mode)
-            self._outbox.on_sent = self.note_reply
-            self._client.has_to_go = True
+            possible_mode = min(mode, DrainMode.RECONNECT) if self._has_tls else mode
+            self.progress = DrainProgress(self._liveness.silent_s(), possible_mode)
+            self._outbox.on_sent = self.on_reply_sent
+            self._client.is_draining = True
             self._connection.interrupt_blocking_command()
             if self.awaits_handover:
                 self._connection.stop_reading()
         # A client that cannot reconnect here may reach no node at which to release its locks. So
         # find out which it still holds, to wait for them.
-        if mode is ClientExit.ELSEWHERE:
+        if mode is DrainMode.RECONNECT_ELSEWHERE:
             self.locks.poll()
-        return self.departure
+        return self.progress
 
-    def let_stay(self) -> None:
-        """Cancel a drain that `ask_to_go(ClientExit.BACK)` has started."""
-        self.departure = None
+    def cancel(self) -> None:
+        """Cancel a drain that `start(DrainMode.RECONNECT)` has started."""
+        self.progress = None
         self._outbox.on_sent = None
-        self._client.has_to_go = False
+        self._client.is_draining = False
 
-    def go_at_pause(self) -> None:
+    def try_to_finish(self) -> None:
         """Park the client for an upgrade if possible, or else disconnect it if it is pausing.
 
         Nothing happens while a reply is still due. A client is not disconnected here while it is in
         a transaction or holds a lock.
         """
-        assert self.departure is not None
+        assert self.progress is not None
         if self._has_pending_output or self._connection.is_finished:
             return
-        if (unparsed := self._bytes_to_hand_over(self.departure.way)) is not None:
+        if (unparsed := self._bytes_to_hand_over(self.progress.mode)) is not None:
             self._connection.park(unparsed)
-        elif self.departure.is_at_pause and not (self._is_busy or self._holds_state):
-            self._connection.end_if_silent()
+        elif self.progress.is_at_pause and not (self._is_busy or self._has_transaction_or_lock):
+            self._connection.close_if_no_input()
 
-    def note_reply(self) -> None:
+    def on_reply_sent(self) -> None:
         """Note that the client was sent a reply, and disconnect it if this is a good moment."""
-        departure = self.departure
+        departure = self.progress
         assert departure is not None
-        departure.answered()
+        departure.note_reply()
         if self.awaits_handover:
-            self.go_at_pause()
+            self.try_to_finish()
             return
 
         # A client that uses blocking commands, such as a job queue's worker, usually sends the
         # next one right away, so the drain does not wait for it to pause.
-        closes_now = departure.skips_pause or self._client.has_waited
-        if closes_now and not self._is_busy and (departure.is_forced or not self._holds_state):
-            self._connection.end_if_silent()
+        closes_now = departure.skips_pause or self._client.has_blocked
+        if (
+            closes_now
+            and not self._is_busy
+            and (departure.is_forced or not self._has_transaction_or_lock)
+        ):
+            self._connection.close_if_no_input()
 
     # Handover to the next process --------------------------------------------------------
 
     @property
     def awaits_handover(self) -> bool:
         """Whether to stop reading, because the node's next process will take over the client."""
-        if self.departure is None or not self._reader.is_between:
+        if self.progress is None or not self._reader.is_between_requests:
             return False
-        return can_move(self._client, self.departure.way)
+        return can_hand_over(self._client, self.progress.mode)
 
     def request_to_repeat(self, request: Request) -> bytes | None:
         """Return the interrupted blocking `request`, encoded for the next process to run it again.
@@ -162,40 +166,44 @@ class ConnectionDrain:
         Returns None unless running it again has the same effect as if the request had first arrived
         at that process.
         """
-        if self.departure is None or not self._reader.is_between or self._outbox.size_bytes:
+        if self.progress is None or not self._reader.is_between_requests or self._outbox.size_bytes:
             return None
         # In XREAD, `$` means the present end of a stream. Run again later, it would skip entries.
         if b"$" in request:
             return None
         encoded = resp.array([*map(resp.bulk, request)])
-        return encoded if can_move(self._client, self.departure.way, encoded) else None
+        return encoded if can_hand_over(self._client, self.progress.mode, encoded) else None
 
-    def _bytes_to_hand_over(self, mode: ClientExit) -> bytes | None:
+    def _bytes_to_hand_over(self, mode: DrainMode) -> bytes | None:
         """Return the unparsed input for the next process; None if no handover is possible."""
         if self._has_tls:
             return None
-        unparsed = self._reader.begun(STATE_BYTES_MAX)
-        return unparsed if unparsed is not None and can_move(self._client, mode, unparsed) else None
+        unparsed = self._reader.pending_input(STATE_BYTES_MAX)
+        return (
+            unparsed
+            if unparsed is not None and can_hand_over(self._client, mode, unparsed)
+            else None
+        )
 
     # Reasons to wait ---------------------------------------------------------------------
 
     @property
     def _is_busy(self) -> bool:
         """Whether a reply or message is still due, or a request has arrived only in part."""
-        return self._has_pending_output or not self._reader.is_between
+        return self._has_pending_output or not self._reader.is_between_requests
 
     @property
     def _has_pending_output(self) -> bool:
         """Whether a reply or a published message is still due."""
         is_subscribed = self._client.has_subscriptions
         return bool(
-            self._connection.is_answering
+            self._connection.has_unanswered_request
             or self._outbox.size_bytes
             # A queued job of the hub may still deliver a message to this subscriber.
-            or (is_subscribed and not self._client.hub.turns.is_idle)
+            or (is_subscribed and not self._client.hub.jobs.is_idle)
         )
 
     @property
-    def _holds_state(self) -> bool:
+    def _has_transaction_or_lock(self) -> bool:
         """Whether the client is in a transaction, watches keys, or holds a lock."""
         return self._client.transaction.has_begun or self.locks.are_held

@@ -18,7 +18,7 @@ from typing import Final
 
 import trio
 
-FOLLOWED_UP_S, NEXT_S = 0.003, 0.006
+PAUSE_WINDOW_START_S, PAUSE_WINDOW_END_S = 0.003, 0.006
 """The start and the end of the window after a reply in which a client is disconnected.
 
 Before the start, the client might still send a follow-up request. After the end, a client that
@@ -40,56 +40,56 @@ is cut off.
 """
 
 
-class ClientExit(IntEnum):
+class DrainMode(IntEnum):
     """How a drained client continues. Higher values preserve more of its state."""
 
-    ELSEWHERE = auto()
+    RECONNECT_ELSEWHERE = auto()
     """The client cannot connect here again, only to another node."""
-    BACK = auto()
+    RECONNECT = auto()
     """The client can reconnect to the same address, which this or another node will be serving."""
-    ALONG = auto()
+    HAND_OVER = auto()
     """The node's next process can take over the connection, in a hot upgrade."""
-    ALONG_SUBSCRIBED = auto()
+    HAND_OVER_SUBSCRIPTIONS = auto()
     """The next process can take over the client's subscriptions, too."""
-    ALONG_COMPLETE = auto()
+    HAND_OVER_ALL = auto()
     """The next process can take over the client's transaction and the cached scripts, too."""
 
 
-class ClientDeparture:
+class DrainProgress:
     """Tracks the pauses of a client that is being drained, to find a safe moment to disconnect it.
 
     Attributes:
         skips_pause: the client is disconnected immediately after a reply, not at its next pause.
         is_forced: the client is disconnected even within a transaction or while it holds a lock.
-        way: whether the client has to reconnect, or can be handed over.
+        mode: whether the client has to reconnect, or can be handed over.
     """
 
-    __slots__ = ("_answered_at", "_follow_ups", "_quiet_since", "is_forced", "skips_pause", "way")
+    __slots__ = ("_follow_ups", "_quiet_since", "_replied_at", "is_forced", "mode", "skips_pause")
 
-    def __init__(self, silent_s: float, mode: ClientExit = ClientExit.BACK) -> None:
+    def __init__(self, silent_s: float, mode: DrainMode = DrainMode.RECONNECT) -> None:
         """Start to track a client that has sent nothing for `silent_s`."""
-        self.way = mode
+        self.mode = mode
         self._quiet_since = trio.current_time() - silent_s
         """The time of the last request or reply."""
-        self._answered_at = -math.inf
+        self._replied_at = -math.inf
         self._follow_ups = 0
         """The number of requests in a row that the client has sent without a pause."""
         self.skips_pause = False
         self.is_forced = False
 
-    def asked(self) -> None:
+    def note_request(self) -> None:
         """Note that the client has sent something."""
         now = trio.current_time()
-        has_paused = now > self._quiet_since + FOLLOWED_UP_S
+        has_paused = now > self._quiet_since + PAUSE_WINDOW_START_S
         self._follow_ups = 0 if has_paused else self._follow_ups + 1
         self.skips_pause = self.skips_pause or self._follow_ups > FOLLOW_UPS_MAX
         self._quiet_since = now
 
-    def answered(self) -> None:
+    def note_reply(self) -> None:
         """Note that the client has been sent a reply."""
-        self._answered_at = self._quiet_since = trio.current_time()
+        self._replied_at = self._quiet_since = trio.current_time()
 
-    def note_time(self, elapsed_fraction: float) -> None:
+    def note_elapsed(self, elapsed_fraction: float) -> None:
         """Note which fraction (0 to 1) of the drain's time limit has passed."""
         self.skips_pause = self.skips_pause or elapsed_fraction > GRACEFUL_FRACTION
         self.is_forced = elapsed_fraction > FORCED_FRACTION
@@ -98,5 +98,5 @@ class ClientDeparture:
     def is_at_pause(self) -> bool:
         """Whether the client is unlikely to send a request at this moment."""
         now = trio.current_time()
-        is_in_reply_window = FOLLOWED_UP_S <= now - self._answered_at <= NEXT_S
+        is_in_reply_window = PAUSE_WINDOW_START_S <= now - self._replied_at <= PAUSE_WINDOW_END_S
         return is_in_reply_window or now >= self._quiet_since + QUIET_S

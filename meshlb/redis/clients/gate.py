@@ -20,7 +20,7 @@ REFUSALS: Final = {
 class ClientGate(Protocol):
     """Admits and logs Redis connections. Each `client` is an IP address; empty if it is unknown."""
 
-    def has_place_for(self, client: str) -> bool:
+    def allows_address(self, client: str) -> bool:
         """Return whether the options `from` and `not_from` allow the client's address."""
         ...
 

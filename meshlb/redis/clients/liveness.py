@@ -33,7 +33,7 @@ A client that disconnects earlier may be a shell that sends requests from a file
 read the replies.
 """
 
-BEAT_S: Final = 0.5
+STALL_CHECK_EVERY_S: Final = 0.5
 """How often the `StallDetector` reads the clock, to notice that the process has stalled."""
 
 STALL_S: Final = 2.0
@@ -51,7 +51,7 @@ PROBE_NOW_S: Final = 1
 This works for every client that has been silent for longer than this.
 """
 
-ANSWER_S: Final = 0.25
+PROBE_TIMEOUT_S: Final = 0.25
 """How long clients have to answer the keepalive probes that follow a stall.
 
 Changes of values usually wait that long after a stall anyway. A change that was being computed when
@@ -59,7 +59,7 @@ the process stopped cannot wait, so the whole process blocks until the client an
 for each stall.
 """
 
-ANSWER_POLL_S: Final = 0.002
+PROBE_POLL_S: Final = 0.002
 """How often the process checks for the answer to a probe while it blocks."""
 
 KERNEL_CLOCK_ERROR_S: Final = 0.03
@@ -77,9 +77,9 @@ class TcpInfo:
     """The kernel's information about a client's connection."""
 
     state: int
-    data_s: float
+    data_age_s: float
     """How long ago the client sent data."""
-    packet_s: float
+    packet_age_s: float
     """How long ago the client sent any packet: data, an acknowledgement, or a FIN."""
 
 
@@ -97,8 +97,8 @@ def has_given_up(tcp: TcpInfo) -> bool:
         return False
     if tcp.state == _CLOSE_WAIT:
         # The last packet was the FIN, so this is the time from the last request to the close.
-        return tcp.data_s - tcp.packet_s >= GAVE_UP_S
-    return tcp.data_s >= GAVE_UP_S  # The kernel does not say when the connection broke.
+        return tcp.data_age_s - tcp.packet_age_s >= GAVE_UP_S
+    return tcp.data_age_s >= GAVE_UP_S  # The kernel does not say when the connection broke.
 
 
 class ClientLiveness:
@@ -108,7 +108,7 @@ class ClientLiveness:
         self, sock: trio.socket.SocketType | socket, stall_detector: "StallDetector"
     ) -> None:
         self._sock = sock
-        self._stalls = stall_detector
+        self._stall_detector = stall_detector
         self._has_given_up: bool | None = None
         """Whether the client had given up when it was first found to have closed its side.
 
@@ -122,11 +122,13 @@ class ClientLiveness:
 
     def is_waiting(self) -> bool:
         """Return whether the client still waits, so that its request may still be executed."""
-        self._stalls.beat()
+        self._stall_detector.check_for_stall()
         try:
             tcp = self._tcp_info()
             # If the client seems gone since a stall, give it time to answer the keepalive probe.
-            while (is_abandoned := self._stalls.is_too_late(tcp)) and self._stalls.await_answers():
+            while (
+                is_abandoned := self._stall_detector.is_request_abandoned(tcp)
+            ) and self._stall_detector.block_for_probe_answers():
                 tcp = self._tcp_info()
         except OSError:
             # The socket was closed in the meantime. The request may run only if the client is
@@ -139,20 +141,20 @@ class ClientLiveness:
 
     def probe(self) -> None:
         """Have the kernel probe the client's machine now; `read_tcp_info` shows the answer."""
-        self._probe_after(PROBE_NOW_S)
+        self._set_keepalive_idle(PROBE_NOW_S)
 
     def end_probe(self) -> None:
         """Restore the normal interval between probes of the client."""
-        self._probe_after(KEEPALIVE_S)
+        self._set_keepalive_idle(KEEPALIVE_S)
 
-    def _probe_after(self, idle_s: int) -> None:
+    def _set_keepalive_idle(self, idle_s: int) -> None:
         with suppress(OSError):  # The connection was closed in the meantime.
             self._sock.setsockopt(IPPROTO_TCP, TCP_KEEPIDLE, idle_s)
 
     def silent_s(self) -> float:
         """Return how long ago the client last sent data; infinity if the socket is closed."""
         try:
-            return read_tcp_info(self._sock).data_s
+            return read_tcp_info(self._sock).data_age_s
         except OSError:
             return math.inf
 
@@ -179,20 +181,21 @@ class TlsClientLiveness(ClientLiveness):
         sock: socket,
         stall_detector: "StallDetector",
         has_ended: Callable[[], bool],
-        asked_at: Callable[[], float],
+        earliest_request_at: Callable[[], float],
     ) -> None:
         """Watch the client on `sock`.
 
         Args:
             has_ended: returns whether the client has closed TLS.
-            asked_at: returns the earliest time at which the last request can have arrived.
+            earliest_request_at: returns the earliest time at which the last request can have
+                arrived.
         """
         super().__init__(sock, stall_detector)
         self._has_ended = has_ended
-        self._asked_at = asked_at
-        self._latest_data_between = -math.inf, -math.inf
+        self._earliest_request_at = earliest_request_at
+        self._last_data_window = -math.inf, -math.inf
         """The earliest and the latest time at which the most recent data can have arrived."""
-        self._earlier_data_at = -math.inf
+        self._known_request_at = -math.inf
         """The arrival time of data that was a request and not close_notify, since more data
         followed.
         """
@@ -205,17 +208,19 @@ class TlsClientLiveness(ClientLiveness):
         now = trio.current_time()
 
         # If new data has arrived since the last call, the data before it was not a close_notify.
-        earliest, latest = self._latest_data_between
-        if before_read - tcp.data_s > latest + KERNEL_CLOCK_ERROR_S:
-            self._earlier_data_at = earliest
-            self._latest_data_between = before_read - tcp.data_s, now - tcp.data_s
+        earliest, latest = self._last_data_window
+        if before_read - tcp.data_age_s > latest + KERNEL_CLOCK_ERROR_S:
+            self._known_request_at = earliest
+            self._last_data_window = before_read - tcp.data_age_s, now - tcp.data_age_s
         if tcp.state == _ESTABLISHED and not has_ended:
             return tcp
 
         # The client has closed. Report its close_notify like a FIN, and not as data.
         state = _CLOSE_WAIT if tcp.state == _ESTABLISHED else tcp.state
-        closed_ago_s = min(tcp.data_s, tcp.packet_s)  # Data alone may not renew `packet_s`.
-        request_age_s = now - max(self._asked_at(), self._earlier_data_at)
+        closed_ago_s = min(
+            tcp.data_age_s, tcp.packet_age_s
+        )  # Data alone may not renew `packet_age_s`.
+        request_age_s = now - max(self._earliest_request_at(), self._known_request_at)
         return TcpInfo(state, request_age_s, closed_ago_s)
 
 
@@ -235,11 +240,11 @@ class StallDetector:
         awake: Callable[[], float] = time.monotonic,
     ) -> None:
         """Use two clocks: while the machine is suspended, `since_boot` runs and `awake` stops."""
-        self._since_boot = since_boot
-        self._awake = awake
-        self._beat_at = since_boot()
+        self._boot_clock = since_boot
+        self._awake_clock = awake
+        self._checked_at = since_boot()
         """The time of the last check, on the clock `since_boot`."""
-        self._awake_at = awake()
+        self._checked_at_awake = awake()
         """The time of the last check, on the clock `awake`."""
         self._resumed_at = -math.inf
         """The time at which the last stall ended, on the clock `since_boot`."""
@@ -257,34 +262,34 @@ class StallDetector:
         probed.
         """
         self._clients.add(client)
-        self.beat()
+        self.check_for_stall()
         if self._is_probing:
             client.probe()
 
     async def run(self) -> None:
-        """Call `beat` regularly, until cancelled."""
+        """Call `check_for_stall` regularly, until cancelled."""
         await alarms.repeat(self._tick)
 
     def _tick(self) -> float:
-        self.beat()
-        return BEAT_S
+        self.check_for_stall()
+        return STALL_CHECK_EVERY_S
 
-    def beat(self) -> None:
+    def check_for_stall(self) -> None:
         """Check whether the process has stalled; call this before any request that may be old."""
-        now = self._since_boot()
-        awake_now = self._awake()
-        if now > self._beat_at + STALL_S:
+        now = self._boot_clock()
+        awake_now = self._awake_clock()
+        if now > self._checked_at + STALL_S:
             self._resumed_at = now
-            self._suspended_s = (now - self._beat_at) - (awake_now - self._awake_at)
-            self._probe()
+            self._suspended_s = (now - self._checked_at) - (awake_now - self._checked_at_awake)
+            self._probe_clients()
         elif self._is_probing and now > self._resumed_at + PROBE_NOW_S:
             self._is_probing = False
             for client in self._clients:
                 client.end_probe()
-        self._beat_at = now
-        self._awake_at = awake_now
+        self._checked_at = now
+        self._checked_at_awake = awake_now
 
-    def _probe(self) -> None:
+    def _probe_clients(self) -> None:
         """Have the kernel probe all clients.
 
         Do nothing after a suspension of the machine: it has missed the FINs sent meanwhile, so
@@ -294,16 +299,16 @@ class StallDetector:
             self._is_probing = True
             for client in self._clients:
                 client.probe()
-            self._answers_due_at = time.monotonic() + ANSWER_S
+            self._answers_due_at = time.monotonic() + PROBE_TIMEOUT_S
 
-    def await_answers(self) -> bool:
+    def block_for_probe_answers(self) -> bool:
         """Block the process briefly if probes may still be answered; otherwise return False."""
         if time.monotonic() >= self._answers_due_at:
             return False
-        time.sleep(ANSWER_POLL_S)
+        time.sleep(PROBE_POLL_S)
         return True
 
-    def is_too_late(self, tcp: TcpInfo) -> bool:
+    def is_request_abandoned(self, tcp: TcpInfo) -> bool:
         """Return whether a client seems gone since the last stall, and its request is too old.
 
         A client whose machine has failed cannot close its side, so only its silence shows that it
@@ -314,8 +319,8 @@ class StallDetector:
         it yet, and the kernel's clock is too coarse to tell an immediate answer from such a packet.
         That does not hold after a suspension of the machine, when "just before" may be long ago.
         """
-        resumed_ago_s = self._beat_at - self._resumed_at
+        resumed_ago_s = self._checked_at - self._resumed_at
         margin_s = PROBE_NOW_S if self._suspended_s < STALL_S else 0.0
-        is_silent = resumed_ago_s < AFTER_STALL_S and tcp.packet_s >= resumed_ago_s + margin_s
+        is_silent = resumed_ago_s < AFTER_STALL_S and tcp.packet_age_s >= resumed_ago_s + margin_s
         # The kernel's ages do not include the time in which the machine was suspended.
-        return is_silent and tcp.data_s + self._suspended_s >= CHANGE_TIMEOUT_S
+        return is_silent and tcp.data_age_s + self._suspended_s >= CHANGE_TIMEOUT_S

@@ -23,7 +23,7 @@ from meshlb.redis.clients.tally import ConnectionTally
 if TYPE_CHECKING:
     from meshlb.redis.clients.tls import RedisTlsStream
 
-UNREAD_BYTES_MAX: Final = 1024 * 1024
+UNSENT_BYTES_MAX: Final = 1024 * 1024
 """While more bytes than this are queued for a client, its next request has to wait.
 
 A single reply may be larger: MGET returns many values at once.
@@ -83,7 +83,7 @@ class Outbox:
         """Whether the task `run` is waiting for `_writer_wakeup`, so that `_flush` may write."""
         self._writer_wakeup = trio.Event()
         self._has_capacity = trio.Event()
-        """The event that is set when `size_bytes` falls to `UNREAD_BYTES_MAX` or below."""
+        """The event that is set when `size_bytes` falls to `UNSENT_BYTES_MAX` or below."""
 
     def send_now(self, encoded: bytes) -> None:
         """Write what the kernel accepts immediately, if nothing else is queued; queue the rest."""
@@ -100,9 +100,9 @@ class Outbox:
         self.size_bytes += len(encoded)
 
     async def queue_and_wait(self, encoded: bytes) -> None:
-        """Queue a reply, and wait until at most `UNREAD_BYTES_MAX` are left in the queue."""
+        """Queue a reply, and wait until at most `UNSENT_BYTES_MAX` are left in the queue."""
         self.queue(encoded)
-        while self.size_bytes > UNREAD_BYTES_MAX:
+        while self.size_bytes > UNSENT_BYTES_MAX:
             self._has_capacity = trio.Event()
             await self._has_capacity.wait()
 
@@ -169,8 +169,8 @@ class Outbox:
             if self.on_sent is not None:
                 self.on_sent()
 
-            was_full = self.size_bytes + batch_bytes > UNREAD_BYTES_MAX
-            if was_full and self.size_bytes <= UNREAD_BYTES_MAX:
+            was_full = self.size_bytes + batch_bytes > UNSENT_BYTES_MAX
+            if was_full and self.size_bytes <= UNSENT_BYTES_MAX:
                 self._has_capacity.set()
                 self._owner.advance_soon()
 

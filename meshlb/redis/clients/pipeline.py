@@ -17,7 +17,7 @@ from typing import Final
 
 from meshlb.redis.keys.changes import CommandPlan
 
-UNDER_WAY_MAX: Final = 64
+READS_IN_FLIGHT_MAX: Final = 64
 """The most reads of one client that run at the same time. Further reads wait."""
 
 REQUESTS_MAX: Final = 512
@@ -55,16 +55,16 @@ class PendingReply:
 class Pipeline:
     """The requests on keys of one connection; `len` counts those whose reply has not been sent."""
 
-    __slots__ = ("_awaits_task", "_has_change", "_requests", "_under_way", "_waiting")
+    __slots__ = ("_awaits_task", "_in_flight", "_is_write_in_flight", "_requests", "_waiting")
 
     def __init__(self) -> None:
         self._requests: deque[PendingReply] = deque()
         """All requests whose reply has not been sent, in the order of their arrival."""
         self._waiting: deque[PendingReply] = deque()
         """The requests that have not started yet, which are the last ones in `_requests`."""
-        self._under_way = 0
+        self._in_flight = 0
         """The number of requests that have started, and have no reply yet."""
-        self._has_change = False
+        self._is_write_in_flight = False
         """Whether the requests that are in flight include a write."""
         self._awaits_task = False
         """Whether a reply is `Work` for the task, which `pop_ready` has yet to return.
@@ -78,10 +78,10 @@ class Pipeline:
     @property
     def is_idle(self) -> bool:
         """Whether all requests that were started are answered."""
-        return not self._under_way
+        return not self._in_flight
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the pipeline can take another request."""
         return len(self._requests) < REQUESTS_MAX
 
@@ -91,23 +91,25 @@ class Pipeline:
         self._requests.append(request)
         self._waiting.append(request)
 
-    def begin(self) -> Sequence[PendingReply]:
+    def start_next(self) -> Sequence[PendingReply]:
         """Mark the next requests as started, and return them to be submitted as one step.
 
         The result is empty if there are none, or if they have to wait for earlier requests.
         """
         if not self._waiting or self._awaits_task:
             return ()
-        if self._waiting[0].plan.may_overlap:  # It is a read, which may overlap other reads.
-            if self._has_change or self._under_way >= UNDER_WAY_MAX:
+        if self._waiting[
+            0
+        ].plan.may_run_concurrently:  # It is a read, which may overlap other reads.
+            if self._is_write_in_flight or self._in_flight >= READS_IN_FLIGHT_MAX:
                 return ()
             count = 1
-        elif self._under_way:  # It is a write, which waits for all requests before it.
+        elif self._in_flight:  # It is a write, which waits for all requests before it.
             return ()
         else:
-            self._has_change = True
+            self._is_write_in_flight = True
             count = self._count_to_combine()
-        self._under_way += count
+        self._in_flight += count
         if count == 1:
             return [self._waiting.popleft()]
         return [self._waiting.popleft() for _ in range(count)]
@@ -120,23 +122,23 @@ class Pipeline:
         # Consecutive requests on the same key make one change. Count such runs that have a write.
         same_key_runs = [[*run] for _, run in groupby(self._waiting, attrgetter("key"))]
         writing_runs = sum(
-            not all(request.plan.may_overlap for request in run) for run in same_key_runs
+            not all(request.plan.may_run_concurrently for request in run) for run in same_key_runs
         )
         if writing_runs < COMBINED_WRITES_MIN:
             return len(same_key_runs[0])
 
         # Combine everything up to the last write.
         trailing_reads = takewhile(
-            lambda request: request.plan.may_overlap, reversed(self._waiting)
+            lambda request: request.plan.may_run_concurrently, reversed(self._waiting)
         )
         return len(self._waiting) - sum(1 for _ in trailing_reads)
 
-    def answer(self, request: PendingReply, reply: bytes | Work) -> None:
+    def set_reply(self, request: PendingReply, reply: bytes | Work) -> None:
         """Record the reply to a request that was in flight, or the `Work` that will produce it."""
         request.reply = reply
         self._awaits_task = self._awaits_task or not isinstance(reply, bytes)
-        self._under_way -= 1
-        self._has_change = self._has_change and self._under_way > 0
+        self._in_flight -= 1
+        self._is_write_in_flight = self._is_write_in_flight and self._in_flight > 0
 
     def pop_ready(self) -> tuple[bytes, Work | None]:
         """Remove the requests that are next in order and have a reply.

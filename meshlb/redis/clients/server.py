@@ -4,14 +4,14 @@ It also disconnects clients gracefully for drains, rebalances and new passwords,
 in a hot upgrade. The listening socket belongs to the node: it can outlive this server, and continue
 in another process.
 
-A new client passes `_refusal` (limits and access rules) and `_open` (TLS), and then gets a
-`Connection`. Each graceful disconnect goes through `send_away`, whose `ClientExit` says whether the
-client has to reconnect, or can be handed over.
+A new client passes `_refusal_reason` (limits and access rules) and `_open_stream` (TLS), and then
+gets a `Connection`. Each graceful disconnect goes through `drain_clients`, whose `DrainMode` says
+whether the client has to reconnect, or can be handed over.
 
-In an upgrade, the old process calls `rest`, which parks the clients: it stops serving them, and
-keeps each open socket with the client's state. The new process passes these to `adopt`. A client is
-stuck if it can be neither handed over nor closed until it reads its replies, or completes a request
-or transaction.
+In an upgrade, the old process calls `pause_for_upgrade`, which parks the clients: it stops serving
+them, and keeps each open socket with the client's state. The new process passes these to `adopt`. A
+client is stuck if it can be neither handed over nor closed until it reads its replies, or completes
+a request or transaction.
 """
 
 import contextlib
@@ -30,17 +30,17 @@ from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import RedisCounters
 from meshlb.logs.bugs import report_bug
 from meshlb.net.containment import Contained, abort_after_bug, keep_running, run_once
-from meshlb.net.descriptors import left_to_clients
+from meshlb.net.descriptors import fd_limit_for_clients
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.accepting import accept_streams
-from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import keep_alive
+from meshlb.net.sockets.unauthenticated import Strangers
 from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
 from meshlb.outcomes import Reason
-from meshlb.redis.clients.arrivals import Arrivals
+from meshlb.redis.clients.arrivals import ArrivalTimes
 from meshlb.redis.clients.client import password_digest
 from meshlb.redis.clients.connection import Connection
-from meshlb.redis.clients.draining import ClientExit
+from meshlb.redis.clients.draining import DrainMode
 from meshlb.redis.clients.gate import PROTOCOL, REFUSALS, ClientGate
 from meshlb.redis.clients.liveness import KEEPALIVE_S, StallDetector
 from meshlb.redis.commands.scripting import SCRIPTS
@@ -48,12 +48,12 @@ from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol import resp
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.transactions.multi_key_commit import Commits
-from meshlb.redis.upgrade.client_handover import PASSWORD, ParkedClient
+from meshlb.redis.upgrade.client_handover import PASSWORD_KEY, ParkedClient
 
 if TYPE_CHECKING:
     from meshlb.redis.clients.tls import RedisTls, RedisTlsStream
 
-PART: Final = "Redis server"
+COMPONENT: Final = "Redis server"
 """The name under which bugs in the server's tasks are reported."""
 
 CLIENTS_MAX: Final = 10_000
@@ -77,28 +77,28 @@ A client that connects for a single web request, as PHP does, disconnects within
 GRACE_FRACTION_MAX: Final = 0.3
 """The largest fraction of a drain's time limit for `GRACE_S`, or for `HANDSHAKES_S_MAX`."""
 
-HELD_UP_S_MAX: Final = 0.2
+STUCK_CLIENT_S_MAX: Final = 0.2
 """How long an upgrade waits for a client that has to read or send first, before cutting it off."""
 
 HANDSHAKES_S_MAX: Final = 0.5
 """How long an upgrade or a drain waits for the TLS handshakes that have begun."""
 
-POLL_HELD_UP_S: Final = 0.01
+POLL_STUCK_CLIENTS_S: Final = 0.01
 """How often an upgrade checks for clients that have to read or send first."""
 
 POLL_CLIENTS_S: Final = 0.001
 """How often to check whether a client can be disconnected now."""
 
-GO_AT_A_TIME: Final = 64
+DRAIN_BATCH_SIZE: Final = 64
 """The number of clients that a drain handles before it lets other tasks run."""
 
 LOG_IN_AGAIN_S: Final = 5.0
 """How long clients may finish their commands after the password or the TLS settings change."""
 
-SURPLUS_S: Final = 2.0
+REBALANCE_TIMEOUT_S: Final = 2.0
 """How long a rebalance waits for a safe moment to disconnect a client; then the client stays."""
 
-ELSEWHERE_AFTER_S: Final = (2.0, 10.0, 60.0)
+SICK_DRAIN_PAUSES_S: Final = (2.0, 10.0, 60.0)
 """The pauses before each round in which a sick node disconnects its clients.
 
 There are several rounds, because load balancers and cached DNS answers take a while to lead the
@@ -106,7 +106,7 @@ clients to another node.
 """
 
 
-GONE_S: Final = 60
+DEAD_CLIENT_TIMEOUT_S: Final = 60
 """A client is considered gone after this long without a sign of life, or without accepting data."""
 
 log = structlog.get_logger("meshlb.redis")
@@ -119,7 +119,7 @@ class RedisServer:
         counters: the numbers of clients, connections and commands.
         keyspace: the cluster's shared values as Redis keys; None if the node offers only publish
             and subscribe.
-        finish_change: repeats a change of the access rules that a bug has interrupted; None if
+        retry_rules_change: repeats a change of the access rules that a bug has interrupted; None if
             there is no such change. No client is admitted until it succeeds, as a mix of old and
             new rules may admit more than either.
     """
@@ -142,36 +142,36 @@ class RedisServer:
                 and are not logged.
         """
         self._gate = gate
-        self.finish_change: Callable[[], None] | None = None
+        self.retry_rules_change: Callable[[], None] | None = None
         self._hub = hub
         self._reactor = reactor
         self._password = password
-        self._earlier: bytes | None = None
+        self._former_digest: bytes | None = None
         """The digest of a former password that is still accepted."""
         self.keyspace = None if values is None else Keyspace(Commits(values), hub)
         if self.keyspace is not None:
-            self.keyspace.listen()
+            self.keyspace.register_callbacks()
         self._connections: set[Connection] = set()
-        self._clients: trio.Nursery | None = None
+        self._nursery: trio.Nursery | None = None
         """The nursery for the tasks of the clients; None before `run`."""
         self._adopted: list[tuple[socket.socket, dict[str, Any]]] = []
         """The sockets and states of clients from another process that have no task yet."""
         self._scope = trio.CancelScope()
-        self._accepting = trio.CancelScope()
-        self._is_fit_again = trio.Event()
-        """The event that ends the current `_send_elsewhere`, when the node's health changes."""
-        self._is_deaf = trio.Event()
+        self._accept_scope = trio.CancelScope()
+        self._health_changed = trio.Event()
+        """The event that ends the current `_drain_while_sick`, when the node's health changes."""
+        self._stopped_accepting = trio.Event()
         """The event that is set once the accept loop has ended."""
         self.counters = RedisCounters()
-        self._pulse = StallDetector()
+        self._stall_detector = StallDetector()
         self._unauthenticated = Strangers(UNAUTHENTICATED_MAX)
         self._tls: RedisTls | None = None
-        self._handshakes = 0
+        self._handshake_count = 0
         """The number of clients whose TLS handshake is in progress, or may be about to begin."""
-        self._arrivals = Arrivals()
-        self._expiries = RecheckAtExpiry(reactor)
+        self._arrivals = ArrivalTimes()
+        self._certificate_expiries = RecheckAtExpiry(reactor)
         """The timer that checks the connected clients again when a client certificate expires."""
-        self._expiries.review = self._review_certificates
+        self._certificate_expiries.on_recheck_due = self._review_certificates
 
     async def run(
         self,
@@ -182,67 +182,74 @@ class RedisServer:
         """Serve all clients of `listening` until `stop`; the socket remains the caller's."""
         listening.setblocking(False)
         keep_alive(listening, idle_s=KEEPALIVE_S)  # Accepted sockets inherit these options.
-        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GONE_S * 1_000)
+        listening.setsockopt(
+            socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEAD_CLIENT_TIMEOUT_S * 1_000
+        )
         listening.listen(BACKLOG_CONNECTIONS)
         task_status.started()
         with self._scope:
-            async with trio.open_nursery() as self._clients:
-                self._clients.start_soon(keep_running, PART, self._hub.turns.run)
-                self._clients.start_soon(keep_running, PART, self._pulse.run)
-                self._clients.start_soon(keep_running, PART, self._arrivals.run)
+            async with trio.open_nursery() as self._nursery:
+                self._nursery.start_soon(keep_running, COMPONENT, self._hub.jobs.run)
+                self._nursery.start_soon(keep_running, COMPONENT, self._stall_detector.run)
+                self._nursery.start_soon(keep_running, COMPONENT, self._arrivals.run)
                 if self.keyspace is not None:
-                    self._clients.start_soon(keep_running, PART, self.keyspace.run)
-                with self._accepting:
-                    await keep_running(PART, self._accept, listening, self._clients)
-                self._is_deaf.set()
+                    self._nursery.start_soon(keep_running, COMPONENT, self.keyspace.run)
+                with self._accept_scope:
+                    await keep_running(COMPONENT, self._accept, listening, self._nursery)
+                self._stopped_accepting.set()
                 # Go on serving the connected clients until `stop`.
                 await trio.sleep_forever()
 
     async def _accept(self, listening: socket.socket, clients: trio.Nursery) -> None:
-        self._begin_with_adopted(clients)
-        serve = partial(run_once, PART, self._serve_stream)
+        self._start_adopted_clients(clients)
+        serve = partial(run_once, COMPONENT, self._serve_stream)
         await accept_streams(listening, serve, clients, backlog=BACKLOG_CONNECTIONS)
 
-    async def rest(
-        self, *, moves: bool, timeout_s: float, subscribed: bool = False, complete: bool = False
+    async def pause_for_upgrade(
+        self,
+        *,
+        can_hand_over: bool,
+        timeout_s: float,
+        with_subscriptions: bool = False,
+        with_all_state: bool = False,
     ) -> list[ParkedClient]:
         """Stop accepting for a hot upgrade, and park or disconnect all clients.
 
         Args:
-            moves: whether the node's next process can take over connections.
+            can_hand_over: whether the node's next process can take over connections.
             timeout_s: the time limit for each phase.
-            subscribed: whether that process can take over their subscriptions, too.
-            complete: whether it can take over transactions and scripts, too.
+            with_subscriptions: whether that process can take over their subscriptions, too.
+            with_all_state: whether it can take over transactions and scripts, too.
 
         Returns:
             The parked connections. Send them to the next process, or give them back to `adopt`.
         """
-        if complete:
-            mode = ClientExit.ALONG_COMPLETE
-        elif not moves or SCRIPTS:
+        if with_all_state:
+            mode = DrainMode.HAND_OVER_ALL
+        elif not can_hand_over or SCRIPTS:
             # Cached scripts would be lost, which a client does not expect on an open connection.
-            mode = ClientExit.BACK
+            mode = DrainMode.RECONNECT
         else:
-            mode = ClientExit.ALONG_SUBSCRIBED if subscribed else ClientExit.ALONG
+            mode = DrainMode.HAND_OVER_SUBSCRIPTIONS if with_subscriptions else DrainMode.HAND_OVER
 
         # Deal with stuck clients first, while all other clients are still being served.
-        await self._cut_held_up(mode, after_s=timeout_s)
-        self._accepting.cancel()
+        await self._cut_stuck_clients(mode, after_s=timeout_s)
+        self._accept_scope.cancel()
         await self._wait_for_handshakes(timeout_s)
 
         async with trio.open_nursery() as nursery:
             # Parked clients wait for the next process, so no stuck client may delay it for long.
-            if mode >= ClientExit.ALONG:
-                nursery.start_soon(keep_running, PART, self._keep_cutting_held_up, mode)
-            if mode >= ClientExit.ALONG_SUBSCRIBED:
+            if mode >= DrainMode.HAND_OVER:
+                nursery.start_soon(keep_running, COMPONENT, self._keep_cutting_stuck_clients, mode)
+            if mode >= DrainMode.HAND_OVER_SUBSCRIPTIONS:
                 # Subscribers go last, so that they get all that the others publish until then.
                 non_subscribers = {
                     connection
                     for connection in self._connections
                     if not connection.client.has_subscriptions
                 }
-                await self.send_away(mode, timeout_s=timeout_s, only=non_subscribers)
-            await self.send_away(mode, timeout_s=timeout_s)
+                await self.drain_clients(mode, timeout_s=timeout_s, only=non_subscribers)
+            await self.drain_clients(mode, timeout_s=timeout_s)
             nursery.cancel_scope.cancel()
         return [
             connection.parked for connection in self._connections if connection.parked is not None
@@ -254,59 +261,61 @@ class RedisServer:
             with trio.move_on_after(min(HANDSHAKES_S_MAX, timeout_s * GRACE_FRACTION_MAX)):
                 while True:
                     await trio.sleep(POLL_CLIENTS_S)
-                    if not self._handshakes:
+                    if not self._handshake_count:
                         return
 
-    async def _cut_held_up(self, mode: ClientExit, *, after_s: float) -> None:
+    async def _cut_stuck_clients(self, mode: DrainMode, *, after_s: float) -> None:
         """Wait up to `after_s` for stuck clients to read or send; then disconnect them."""
         deadline = trio.current_time() + after_s
         stuck = [*self._connections]
-        while stuck := [connection for connection in stuck if self._is_held_up(connection, mode)]:
+        while stuck := [connection for connection in stuck if self._is_stuck(connection, mode)]:
             if trio.current_time() >= deadline:
                 log.warning("upgrade: disconnected stalled Redis clients", clients=len(stuck))
                 for connection in stuck:
                     connection.cut()
                 return
-            await trio.sleep(POLL_HELD_UP_S)
+            await trio.sleep(POLL_STUCK_CLIENTS_S)
 
-    def _is_held_up(self, connection: Connection, mode: ClientExit) -> bool:
-        return connection in self._connections and connection.drain.is_held_up(mode)
+    def _is_stuck(self, connection: Connection, mode: DrainMode) -> bool:
+        return connection in self._connections and connection.drain.is_stuck(mode)
 
-    async def _keep_cutting_held_up(self, mode: ClientExit) -> None:
+    async def _keep_cutting_stuck_clients(self, mode: DrainMode) -> None:
         while True:
-            await self._cut_held_up(mode, after_s=HELD_UP_S_MAX)
-            await trio.sleep(POLL_HELD_UP_S)
+            await self._cut_stuck_clients(mode, after_s=STUCK_CLIENT_S_MAX)
+            await trio.sleep(POLL_STUCK_CLIENTS_S)
 
     def adopt(self, clients: Iterable[tuple[socket.socket, dict[str, Any]]]) -> None:
         """Serve clients that another process has parked, as soon as this server is running."""
         self._adopted += clients
-        if self._clients is not None:
-            self._begin_with_adopted(self._clients)
+        if self._nursery is not None:
+            self._start_adopted_clients(self._nursery)
 
-    def _begin_with_adopted(self, nursery: trio.Nursery) -> None:
+    def _start_adopted_clients(self, nursery: trio.Nursery) -> None:
         while self._adopted:
-            nursery.start_soon(run_once, PART, self._serve, *self._adopted.pop())
+            nursery.start_soon(run_once, COMPONENT, self._serve_socket, *self._adopted.pop())
 
     async def close(self, listening: socket.socket, *, timeout_s: float) -> None:
         """Drain all clients to other nodes, and close `listening`, so that new ones are refused."""
-        self._accepting.cancel()
-        if self._clients is not None:
-            await self._is_deaf.wait()
+        self._accept_scope.cancel()
+        if self._nursery is not None:
+            await self._stopped_accepting.wait()
             # Serve the clients in the listen backlog, which have connected in time. `accept`
             # raises once the backlog is empty.
             with contextlib.suppress(OSError):
                 while True:
-                    self._clients.start_soon(run_once, PART, self._serve, listening.accept()[0])
+                    self._nursery.start_soon(
+                        run_once, COMPONENT, self._serve_socket, listening.accept()[0]
+                    )
         listening.close()
 
         deadline = trio.current_time() + timeout_s
         await self._wait_for_handshakes(timeout_s)
         remaining_s = max(POLL_CLIENTS_S, deadline - trio.current_time())
-        await self.send_away(ClientExit.ELSEWHERE, timeout_s=remaining_s)
+        await self.drain_clients(DrainMode.RECONNECT_ELSEWHERE, timeout_s=remaining_s)
 
-    async def send_away(
+    async def drain_clients(
         self,
-        mode: ClientExit,
+        mode: DrainMode,
         *,
         timeout_s: float,
         hosts: Collection[str] | None = None,
@@ -326,11 +335,13 @@ class RedisServer:
             return [
                 connection
                 for connection in connections
-                if hosts is None or connection.host in hosts
+                if hosts is None or connection.local_ip in hosts
             ]
 
         grace_s = 0.0
-        if mode is ClientExit.ELSEWHERE:  # Short-lived clients, such as PHP's, leave on their own.
+        if (
+            mode is DrainMode.RECONNECT_ELSEWHERE
+        ):  # Short-lived clients, such as PHP's, leave on their own.
             grace_s = min(GRACE_S, timeout_s * GRACE_FRACTION_MAX)
         await trio.lowlevel.checkpoint()  # Let the tasks of clients that were just accepted start.
 
@@ -340,58 +351,58 @@ class RedisServer:
                 elapsed_s = trio.current_time() - started_at
                 for count, connection in enumerate(connections, 1):
                     try:
-                        connection.drain.ask_to_go(mode).note_time(elapsed_s / timeout_s)
+                        connection.drain.start(mode).note_elapsed(elapsed_s / timeout_s)
                         if elapsed_s >= grace_s:
-                            connection.drain.go_at_pause()
+                            connection.drain.try_to_finish()
                     except Exception:
                         abort_after_bug(connection)
-                    if count % GO_AT_A_TIME == 0:
+                    if count % DRAIN_BATCH_SIZE == 0:
                         await trio.lowlevel.checkpoint()
                 await trio.sleep(POLL_CLIENTS_S)
 
     def clients_at(self, hosts: Collection[str]) -> list[Connection]:
         """Return the clients that have connected to these IP addresses of this machine."""
-        return [connection for connection in self._connections if connection.host in hosts]
+        return [connection for connection in self._connections if connection.local_ip in hosts]
 
     @property
-    def staying(self) -> int:
+    def unfinished_count(self) -> int:
         """The number of connections that are neither shut down nor parked yet."""
         return sum(not connection.is_finished for connection in self._connections)
 
     @property
     def is_accepting(self) -> bool:
         """Whether new clients are accepted."""
-        has_ended = self._accepting.cancel_called or self._scope.cancel_called
-        return self._clients is not None and not has_ended
+        has_ended = self._accept_scope.cancel_called or self._scope.cancel_called
+        return self._nursery is not None and not has_ended
 
     def close_surplus(self, count: int) -> None:
         """Disconnect up to `count` clients between their commands, to rebalance the nodes."""
-        if self._clients is not None and self.is_accepting:
+        if self._nursery is not None and self.is_accepting:
             stateless = (
                 connection for connection in self._connections if connection.drain.may_reconnect
             )
             chosen = sorted(stateless, key=attrgetter("drain.rebalance_rank"))[:count]
             for connection in chosen:
-                connection.drain.ask_to_go(ClientExit.BACK)
-            self._clients.start_soon(run_once, PART, self._close_surplus, chosen)
+                connection.drain.start(DrainMode.RECONNECT)
+            self._nursery.start_soon(run_once, COMPONENT, self._close_surplus, chosen)
 
     async def _close_surplus(self, chosen: Collection[Connection]) -> None:
-        closed_count = await self._let_reconnect(chosen)
+        closed_count = await self._disconnect_at_pause(chosen)
         self.counters.rebalanced += closed_count
 
-    async def _let_reconnect(self, chosen: Collection[Connection]) -> int:
+    async def _disconnect_at_pause(self, chosen: Collection[Connection]) -> int:
         """Disconnect those of the `chosen` clients that pause soon, and return their number."""
-        # The time-out is set here, because `send_away` would cut off transactions when its own
+        # The time-out is set here, because `drain_clients` would cut off transactions when its own
         # `timeout_s` is nearly over.
-        with trio.move_on_after(SURPLUS_S):
-            await self.send_away(ClientExit.BACK, timeout_s=math.inf, only=chosen)
+        with trio.move_on_after(REBALANCE_TIMEOUT_S):
+            await self.drain_clients(DrainMode.RECONNECT, timeout_s=math.inf, only=chosen)
         still_open = [
             connection
             for connection in chosen
             if connection in self._connections and not connection.is_finished
         ]
         for connection in still_open:
-            connection.drain.let_stay()
+            connection.drain.cancel()
         return len(chosen) - len(still_open)
 
     def prefer_other_nodes(self, is_sick: bool, floating: Collection[str]) -> None:
@@ -405,15 +416,17 @@ class RedisServer:
             floating: the cluster's floating IP addresses. Clients that have connected to these
                 stay too, because they would only come back.
         """
-        self._is_fit_again.set()  # This ends the rounds that an earlier call has started.
-        if is_sick and self._clients is not None and self.is_accepting:
-            self._is_fit_again = trio.Event()
-            self._clients.start_soon(
-                run_once, PART, self._send_elsewhere, self._is_fit_again, floating
+        self._health_changed.set()  # This ends the rounds that an earlier call has started.
+        if is_sick and self._nursery is not None and self.is_accepting:
+            self._health_changed = trio.Event()
+            self._nursery.start_soon(
+                run_once, COMPONENT, self._drain_while_sick, self._health_changed, floating
             )
 
-    async def _send_elsewhere(self, health_changed: trio.Event, floating: Collection[str]) -> None:
-        for pause_s in ELSEWHERE_AFTER_S:
+    async def _drain_while_sick(
+        self, health_changed: trio.Event, floating: Collection[str]
+    ) -> None:
+        for pause_s in SICK_DRAIN_PAUSES_S:
             await trio.sleep(pause_s)
             if health_changed.is_set() or not self.is_accepting:
                 return
@@ -421,9 +434,9 @@ class RedisServer:
             remote_clients = (
                 connection
                 for connection in self._connections
-                if connection.host not in (connection.address, *floating)
+                if connection.local_ip not in (connection.address, *floating)
             )
-            await self._let_reconnect(
+            await self._disconnect_at_pause(
                 [connection for connection in remote_clients if connection.drain.may_reconnect]
             )
 
@@ -433,10 +446,10 @@ class RedisServer:
         Clients that logged in with another password are disconnected between commands, or after
         `LOG_IN_AGAIN_S` at the latest. If `password` is None, all clients stay.
         """
-        if (password, former_digest) == (self._password, self._earlier):
+        if (password, former_digest) == (self._password, self._former_digest):
             return
         self._password = password
-        self._earlier = former_digest
+        self._former_digest = former_digest
         try:
             self._review_passwords()
         except Exception:
@@ -452,11 +465,11 @@ class RedisServer:
         outdated = frozenset(
             candidate
             for candidate in self._connections
-            if candidate.client.password_given not in digests
+            if candidate.client.login_digest not in digests
         )
-        if self._clients is not None and digests and outdated:
+        if self._nursery is not None and digests and outdated:
             log.info("Redis password changed; clients must log in again", clients=len(outdated))
-            self._clients.start_soon(keep_running, PART, self._dismiss, outdated)
+            self._nursery.start_soon(keep_running, COMPONENT, self._force_reconnect, outdated)
 
     def use_tls(self, tls: "RedisTls | None") -> None:
         """Use these TLS settings from now on, and disconnect the clients that they would not admit.
@@ -465,22 +478,28 @@ class RedisServer:
         """
         self._tls = tls
         self._review_certificates()
-        if self._clients is not None and not self._scope.cancel_called and not self._admits(None):
+        if (
+            self._nursery is not None
+            and not self._scope.cancel_called
+            and not self._tls_admits(None)
+        ):
             # The server is running, and the new settings admit no client without TLS.
             plain_clients = frozenset(
                 connection for connection in self._connections if connection.tls is None
             )
-            self._clients.start_soon(keep_running, PART, self._dismiss, plain_clients)
+            self._nursery.start_soon(keep_running, COMPONENT, self._force_reconnect, plain_clients)
 
     def _review_certificates(self) -> None:
         for connection in self._connections:
             try:
-                if connection.tls is not None and not self._admits(connection.tls, is_review=True):
+                if connection.tls is not None and not self._tls_admits(
+                    connection.tls, is_review=True
+                ):
                     connection.cut()
             except Exception:
                 abort_after_bug(connection)
 
-    def _admits(self, stream: "RedisTlsStream | None", *, is_review: bool = False) -> bool:
+    def _tls_admits(self, stream: "RedisTlsStream | None", *, is_review: bool = False) -> bool:
         """Return whether the present TLS settings admit a client.
 
         This also schedules another check for the time when the client's certificate expires.
@@ -493,28 +512,36 @@ class RedisServer:
             return True
         if stream is None:
             return self._tls.allows_plain
-        note_expiry = self._expiries.note_review if is_review else self._expiries.note
+        note_expiry = (
+            self._certificate_expiries.add_expiry_after_recheck
+            if is_review
+            else self._certificate_expiries.add_expiry
+        )
         return self._tls.server.accepts(
             stream.proof,
-            lambda verification: None if verification.error else note_expiry(verification.until),
+            lambda verification: (
+                None if verification.error else note_expiry(verification.valid_until)
+            ),
         )
 
     def review_addresses(self) -> None:
         """Disconnect at once the clients whose addresses the access rules no longer allow."""
         for connection in self._connections:
             try:
-                if not self._has_place_for(connection.address):
+                if not self._allows_address(connection.address):
                     connection.cut()
             except Exception:
                 abort_after_bug(connection)
 
-    def _has_place_for(self, address: str) -> bool:
-        return self._gate is None or self._gate.has_place_for(address)
+    def _allows_address(self, address: str) -> bool:
+        return self._gate is None or self._gate.allows_address(address)
 
-    async def _dismiss(self, connections: frozenset[Connection]) -> None:
+    async def _force_reconnect(self, connections: frozenset[Connection]) -> None:
         """Disconnect clients between commands if possible, or by force after `LOG_IN_AGAIN_S`."""
-        with Contained(PART):
-            await self.send_away(ClientExit.BACK, timeout_s=LOG_IN_AGAIN_S, only=connections)
+        with Contained(COMPONENT):
+            await self.drain_clients(
+                DrainMode.RECONNECT, timeout_s=LOG_IN_AGAIN_S, only=connections
+            )
         for connection in connections & self._connections:
             connection.cut()
 
@@ -523,35 +550,35 @@ class RedisServer:
         """The digests of the accepted passwords: the current one, and perhaps a former one."""
         if self._password is None:
             return ()
-        return tuple(filter(None, (password_digest(self._password), self._earlier)))
+        return tuple(filter(None, (password_digest(self._password), self._former_digest)))
 
     def stop(self) -> None:
         """Disconnect all clients, whatever they are doing."""
-        if open_count := self.staying:
+        if open_count := self.unfinished_count:
             log.warning(
                 "stopping: disconnected Redis clients in the middle of commands", clients=open_count
             )
         self._scope.cancel()
 
-    async def _serve(self, sock: socket.socket, state: dict[str, Any] | None = None) -> None:
+    async def _serve_socket(self, sock: socket.socket, state: dict[str, Any] | None = None) -> None:
         """Serve a plain socket; `state` is that of a client from another process, else None."""
         sock.setblocking(False)
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
         with stream.socket:
             await self._serve_stream(stream, state)
 
-    def _refusal(self, address: str, descriptor: int, *, is_new: bool) -> Reason | None:
+    def _refusal_reason(self, address: str, descriptor: int, *, is_new: bool) -> Reason | None:
         """Return why a client is refused, and count the refusal; None if the client is admitted.
 
         `is_new` is False for a client that was handed over by another process.
         """
         # The kernel gives out the lowest free descriptor, so a high one means that few are left.
-        if self.counters.clients >= CLIENTS_MAX or descriptor >= left_to_clients():
+        if self.counters.clients >= CLIENTS_MAX or descriptor >= fd_limit_for_clients():
             self.counters.refused += 1
             return Reason.CONNECTION_LIMIT
-        if self._gate is None or not is_new:  # `_may_go_on` checks handed-over clients.
+        if self._gate is None or not is_new:  # `_is_still_admitted` checks handed-over clients.
             return None
-        if not self._gate.has_place_for(address):
+        if not self._gate.allows_address(address):
             reason = Reason.ADDRESS_DENIED
         elif not self._gate.is_within_rate(address):
             reason = Reason.RATE_LIMIT
@@ -560,14 +587,14 @@ class RedisServer:
         self.counters.denied[reason] += 1
         return reason
 
-    def _may_go_on(self, connection: Connection, state: dict[str, Any]) -> bool:
+    def _is_still_admitted(self, connection: Connection, state: dict[str, Any]) -> bool:
         """Return whether the present rules admit a client that is about to be served.
 
         They may have changed during its TLS handshake, or differ from those of the process that has
         handed it over. `state` is empty for a new client.
         """
-        login_digest = None if self._password is None else state.get(PASSWORD)
-        is_allowed = self._has_place_for(connection.address) and self._admits(connection.tls)
+        login_digest = None if self._password is None else state.get(PASSWORD_KEY)
+        is_allowed = self._allows_address(connection.address) and self._tls_admits(connection.tls)
         # `login_digest` is None if there is no earlier login to check.
         return is_allowed and login_digest in (None, *self._password_digests)
 
@@ -579,7 +606,7 @@ class RedisServer:
         self.counters.denied[reason] += 1
         self._log(ConnectionLine(PROTOCOL, address, EndedBy.NODE, failure=reason))
 
-    async def _open(
+    async def _open_stream(
         self, plain: trio.SocketStream, address: str
     ) -> "trio.SocketStream | RedisTlsStream | None":
         """Do the TLS handshake, if any, and return the client's stream; None if it is refused."""
@@ -588,7 +615,7 @@ class RedisServer:
         stream = None
         on_refused = partial(self._note_refusal, address)
         with trio.CancelScope() as scope:
-            self._handshakes += 1
+            self._handshake_count += 1
             # A handshake takes two descriptors, so it counts as two unauthenticated connections.
             # Each is identified by its callback, and `partial` makes the second one distinct.
             evictors = scope.cancel, partial(scope.cancel)
@@ -599,7 +626,7 @@ class RedisServer:
                     plain, self._reactor.scheduler, self._arrivals, on_refused
                 )
             finally:
-                self._handshakes -= 1
+                self._handshake_count -= 1
                 for evict in evictors:
                     self._unauthenticated.discard(evict)
                 if stream is not plain:  # A TLS stream has its own duplicate of the socket.
@@ -613,15 +640,15 @@ class RedisServer:
 
         `state` is that of a client from another process; None for a new client.
         """
-        if self.finish_change is not None:
-            self.finish_change()
+        if self.retry_rules_change is not None:
+            self.retry_rules_change()
 
         address = _address_of(stream)
-        if reason := self._refusal(address, stream.socket.fileno(), is_new=state is None):
+        if reason := self._refusal_reason(address, stream.socket.fileno(), is_new=state is None):
             self._log(ConnectionLine(PROTOCOL, address, EndedBy.NODE, failure=reason))
             with contextlib.suppress(trio.BrokenResourceError):
                 # Send the reason only if plain text is allowed: it is not worth a TLS handshake.
-                if self._admits(None):
+                if self._tls_admits(None):
                     await stream.send_all(resp.error(REFUSALS[reason]))
             await trio.aclose_forcefully(stream)
             return
@@ -633,7 +660,7 @@ class RedisServer:
         number = self.counters.connections
         try:
             # A client that was handed over has no handshake to do.
-            client_stream = await self._open(stream, address) if state is None else stream
+            client_stream = await self._open_stream(stream, address) if state is None else stream
             if client_stream is None:
                 return
             connection = Connection(
@@ -642,13 +669,13 @@ class RedisServer:
                 self.keyspace,
                 reactor=self._reactor,
                 counters=self.counters,
-                pulse=self._pulse,
+                stall_detector=self._stall_detector,
                 unauthenticated=self._unauthenticated,
                 address=address,
                 number=number,
                 password=self._password,
             )
-            if self._earlier is not None:
+            if self._former_digest is not None:
                 connection.use_passwords(self._password_digests)
             await self._run_connection(connection, state)
         except Exception:
@@ -659,7 +686,7 @@ class RedisServer:
     async def _run_connection(self, connection: Connection, state: dict[str, Any] | None) -> None:
         if state is not None:
             connection.tally.restore(state)
-        if not self._may_go_on(connection, state or {}):
+        if not self._is_still_admitted(connection, state or {}):
             # The client has not been authenticated here, but that is not a refused login.
             self._log(connection.tally.log_line()._replace(failure=None, error=None))
             await connection.close()
@@ -674,7 +701,8 @@ class RedisServer:
                 await trio.lowlevel.cancel_shielded_checkpoint()
             await connection.run()
         finally:
-            # A parked connection stays listed for `rest` to return; the next process logs it.
+            # A parked connection stays listed for `pause_for_upgrade` to return; the next process
+            # logs it.
             if connection.parked is None:
                 self._connections.remove(connection)
                 self._log(connection.tally.log_line())

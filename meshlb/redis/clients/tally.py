@@ -17,11 +17,11 @@ class ConnectionTally:
     def __init__(self, client: ClientState, address: str) -> None:
         self._client = client
         self._address = address
-        self._began_at = trio.current_time()
+        self._started_at = trio.current_time()
         self.sent_bytes = 0
         self.received_bytes = 0
         self.commands = 0
-        self._ending: tuple[EndedBy, Cause | None] | None = None
+        self._end_reason: tuple[EndedBy, Cause | None] | None = None
         """The party that has ended the connection, and the error, if any.
 
         If it is still None at the end, the log says that this node has ended the connection.
@@ -29,29 +29,29 @@ class ConnectionTally:
 
     def note_end(self, ended_by: EndedBy, error: Cause | None = None) -> None:
         """Record why the connection ends, unless a reason is known already."""
-        self._ending = self._ending or (ended_by, error)
+        self._end_reason = self._end_reason or (ended_by, error)
 
     def pack(self) -> dict[str, Any]:
         """Return the counts as a part of the client's state, for the next process in an upgrade."""
-        age_s = trio.current_time() - self._began_at
+        age_s = trio.current_time() - self._started_at
         return {"tally": (age_s, self.sent_bytes, self.received_bytes, self.commands)}
 
     def restore(self, state: dict[str, Any]) -> None:
         """Continue with the counts of the process that has handed the client over."""
         tally = state.get("tally", (0.0, 0, 0, 0))  # Releases up to 0.3.2 do not send it.
         age_s, self.sent_bytes, self.received_bytes, self.commands = tally
-        self._began_at -= age_s
+        self._started_at -= age_s
 
     def log_line(self) -> ConnectionLine:
         """Return the line for the access log, once the connection has ended."""
-        ended_by, error = self._ending or (EndedBy.NODE, None)
+        ended_by, error = self._end_reason or (EndedBy.NODE, None)
         # A client that has sent requests, but has never logged in, is logged as a refused login.
         is_login_refused = self.received_bytes and not (self._client.is_authenticated or error)
         return ConnectionLine(
             PROTOCOL,
             self._address,
             ended_by,
-            duration_s=trio.current_time() - self._began_at,
+            duration_s=trio.current_time() - self._started_at,
             sent_bytes=self.sent_bytes,
             received_bytes=self.received_bytes,
             failure=Reason.LOGIN_REFUSED if is_login_refused else None,

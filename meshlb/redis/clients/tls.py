@@ -11,21 +11,21 @@ import trio
 from meshlb.config import Settings
 from meshlb.net import own_time
 from meshlb.net.scheduler import Scheduler
-from meshlb.net.tls.channel import RECORD_BYTES, was_broken_off
-from meshlb.net.tls.client_chains import take_refused
+from meshlb.net.tls.channel import RECORD_BYTES, is_connection_loss
+from meshlb.net.tls.client_chains import pop_refused_certificate
 from meshlb.net.tls.failures import reason_with_client
 from meshlb.net.tls.own_ports import port_tls
-from meshlb.net.tls.port_stream import PortStream, begins_tls, wait_for_end
+from meshlb.net.tls.port_stream import PortStream, begins_tls, discard_until_closed
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.outcomes import Reason
-from meshlb.redis.clients.arrivals import Arrivals
+from meshlb.redis.clients.arrivals import ArrivalTimes
 from meshlb.redis.clients.gate import REFUSALS
 from meshlb.redis.protocol import resp
 
-HANDSHAKE_S: Final = 10.0
+HANDSHAKE_TIMEOUT_S: Final = 10.0
 """How long a client may take for its handshake; it has the same time to give its password."""
 
-AHEAD_RECORDS_MAX: Final = 64
+READ_AHEAD_RECORDS_MAX: Final = 64
 """How many TLS records are read ahead, to see whether the client's close_notify follows them.
 
 They hold at most 1 MiB. Further records wait in the kernel, and the client is then assumed to be
@@ -37,17 +37,19 @@ class RedisTlsStream(PortStream):
     """The TLS connection of one client.
 
     Attributes:
-        asked_at: the earliest time at which the last record that was read can have arrived.
-            `liveness` uses it to estimate the age of the client's last request.
+        earliest_arrival_at: the earliest time at which the last record that was read can have
+            arrived. `liveness` uses it to estimate the age of the client's last request.
     """
 
-    def __init__(self, sock: trio.socket.SocketType, server: ServerTls, arrivals: Arrivals) -> None:
+    def __init__(
+        self, sock: trio.socket.SocketType, server: ServerTls, arrivals: ArrivalTimes
+    ) -> None:
         super().__init__(sock, server)
-        self._empty_at = trio.current_time()
+        self._last_empty_at = trio.current_time()
         """The last time at which a read from the socket found nothing."""
-        self.asked_at = self._empty_at
+        self.earliest_arrival_at = self._last_empty_at
         self._arrivals = arrivals
-        self._ahead: deque[bytes] = deque()
+        self._read_ahead: deque[bytes] = deque()
         """The decrypted records that `has_ended` has read ahead, and `read` has yet to return."""
         self._has_ended = False
         try:
@@ -63,14 +65,14 @@ class RedisTlsStream(PortStream):
         super().close()
 
     @property
-    def has_unread(self) -> bool:
+    def has_buffered_input(self) -> bool:
         """Whether `read` has records or the end of the stream to return, which epoll cannot see."""
-        return bool(self._ahead) or self._has_ended
+        return bool(self._read_ahead) or self._has_ended
 
     @property
     def may_read_ahead(self) -> bool:
         """Whether `has_ended` would read further records: TLS is open, and the buffer not full."""
-        return not self._has_ended and len(self._ahead) < AHEAD_RECORDS_MAX
+        return not self._has_ended and len(self._read_ahead) < READ_AHEAD_RECORDS_MAX
 
     def has_ended(self) -> bool:
         """Read ahead, and return whether the client has closed TLS.
@@ -79,7 +81,7 @@ class RedisTlsStream(PortStream):
         """
         with suppress(BlockingIOError):
             while self.may_read_ahead and (record := self._read_record()):
-                self._ahead.append(record)
+                self._read_ahead.append(record)
         return self._has_ended
 
     def read(self) -> bytes:
@@ -94,14 +96,14 @@ class RedisTlsStream(PortStream):
         """
         chunk = self._next_record()
         with suppress(BlockingIOError):
-            for _ in range(AHEAD_RECORDS_MAX):
+            for _ in range(READ_AHEAD_RECORDS_MAX):
                 if len(chunk) >= RECORD_BYTES or not (record := self._next_record()):
                     break
                 chunk += record
         return chunk
 
     def _next_record(self) -> bytes:
-        return self._ahead.popleft() if self._ahead else self._read_record()
+        return self._read_ahead.popleft() if self._read_ahead else self._read_record()
 
     def _read_record(self) -> bytes:
         """Return one record from the socket; no bytes if TLS has ended, or the socket is broken."""
@@ -109,13 +111,15 @@ class RedisTlsStream(PortStream):
         try:
             record = b"" if self._has_ended else self.channel.recv()
         except BlockingIOError:
-            self._empty_at = now
+            self._last_empty_at = now
             raise
         except OSError:
             record = b""
         if record:
             # The record has arrived after the socket was last seen empty, by a read or by a poll.
-            self.asked_at = max(self._empty_at, self._arrivals.empty_at(self.channel.fileno()))
+            self.earliest_arrival_at = max(
+                self._last_empty_at, self._arrivals.last_empty_at(self.channel.fileno())
+            )
         self._has_ended = not record
         return record
 
@@ -155,7 +159,7 @@ class RedisTls:
     @classmethod
     def read(cls, settings: Settings) -> Self:
         """Load the files that the settings name; raise `ValueError` if one cannot be used."""
-        port = settings.redis_clients
+        port = settings.redis_or_pubsub
         name = "pubsub" if settings.redis is None else "redis"
         assert port is not None
         assert port.tls is not None
@@ -166,33 +170,33 @@ class RedisTls:
         self,
         plain: trio.SocketStream,
         scheduler: Scheduler,
-        arrivals: Arrivals,
-        refused: Callable[[Reason], None],
+        arrivals: ArrivalTimes,
+        on_refused: Callable[[Reason], None],
     ) -> trio.SocketStream | RedisTlsStream | None:
         """Do the handshake with a new client, and return the stream on which to serve it.
 
         That is `plain` itself for a client without TLS, if such clients are allowed. None means
         that the client is not served.
 
-        `refused` is called with the reason for a refusal. It is not called for a client that sends
-        nothing, which has only checked that the port is open.
+        `on_refused` is called with the reason for a refusal. It is not called for a client that
+        sends nothing, which has only checked that the port is open.
         """
         first_byte: bytes | None = None
         # This time-out does not count any time in which this process itself was stalled.
-        with own_time.move_on_after(HANDSHAKE_S), suppress(OSError):
+        with own_time.move_on_after(HANDSHAKE_TIMEOUT_S), suppress(OSError):
             first_byte = await plain.socket.recv(1, socket.MSG_PEEK)
             if begins_tls(first_byte):
                 stream = RedisTlsStream(plain.socket, self.server, arrivals)
-                if await self._shake_hands(stream, scheduler, refused):
+                if await self._handshake(stream, scheduler, on_refused):
                     return stream
-                await wait_for_end(plain.socket)  # Let the client read the TLS alert.
+                await discard_until_closed(plain.socket)  # Let the client read the TLS alert.
             elif first_byte and not self.allows_plain:
-                refused(Reason.NOT_TLS)
+                on_refused(Reason.NOT_TLS)
                 await plain.socket.send(resp.error(REFUSALS[Reason.NOT_TLS]))
-                await wait_for_end(plain.socket)
+                await discard_until_closed(plain.socket)
         return plain if self.allows_plain and not begins_tls(first_byte) else None
 
-    async def _shake_hands(
+    async def _handshake(
         self, stream: RedisTlsStream, scheduler: Scheduler, on_refused: Callable[[Reason], None]
     ) -> bool:
         """Return whether the handshake succeeds; if not, close `stream` and report the reason."""
@@ -200,8 +204,12 @@ class RedisTls:
         try:
             await stream.shake_hands(scheduler)
         except OSError as error:
-            take_refused(stream.channel.tls)  # Discard the record of a refused certificate, if any.
-            reason = Reason.TLS_BROKEN_OFF if was_broken_off(error) else reason_with_client(error)
+            pop_refused_certificate(
+                stream.channel.tls
+            )  # Discard the record of a refused certificate, if any.
+            reason = (
+                Reason.TLS_BROKEN_OFF if is_connection_loss(error) else reason_with_client(error)
+            )
             return False
         finally:
             if stream.proof is None:  # The handshake has not completed.

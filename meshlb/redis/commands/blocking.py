@@ -17,8 +17,8 @@ from meshlb.core.consensus.value import WAITS_SINCE_MS
 from meshlb.errors import MeshlbError, ValuesError
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.keys.changes import WRONG_TYPE, CommandError
-from meshlb.redis.keys.keyspace import Keyspace, failure
-from meshlb.redis.protocol.replies import NO_ARRAY, ErrorReply, Reply
+from meshlb.redis.keys.keyspace import Keyspace, error_reply
+from meshlb.redis.protocol.replies import NULL_ARRAY, ErrorReply, Reply
 
 POLL_KEYS_S: Final = 1.0
 """How often a blocked command checks its keys even without a notification.
@@ -28,7 +28,7 @@ of changes.
 """
 
 
-GiveBack: TypeAlias = Callable[[Reply], Awaitable[object]]
+UndoPop: TypeAlias = Callable[[Reply], Awaitable[object]]
 """Puts popped elements back; its argument is the reply that the client can no longer receive."""
 
 TryOnce: TypeAlias = Callable[[bool], Awaitable[Reply]]
@@ -39,7 +39,7 @@ a key of the wrong type is treated as missing, because there was no such key whe
 its request.
 """
 
-_TRY_AGAIN: Final = "TRYAGAIN "
+_TRY_AGAIN_PREFIX: Final = "TRYAGAIN "
 """The start of an error which means that nothing was done, and that a retry may succeed."""
 
 
@@ -50,13 +50,13 @@ class NoReplyError(MeshlbError):
     """
 
 
-async def until_found(
+async def block_until_reply(
     client: ClientState,
     keyspace: Keyspace,
     keys: Iterable[bytes],
     attempt: TryOnce,
     timeout_s: float,
-    undo_pop: GiveBack | None = None,
+    undo_pop: UndoPop | None = None,
 ) -> Reply:
     """Retry `attempt` until it returns a reply, and return that reply; None after the timeout.
 
@@ -75,42 +75,46 @@ async def until_found(
         NoReplyError: the node is draining the connection, or the client has left. Its further
             requests must not run.
     """
-    if not client.may_wait:
+    if not client.may_block:
         return await attempt(False)
 
-    client.has_waited = True
+    client.has_blocked = True
     # If the client was handed over in a hot upgrade, part of its timeout has already passed.
-    blocked_since = trio.current_time() - client.waited_s
+    blocked_since = trio.current_time() - client.blocked_s
     deadline = blocked_since + (timeout_s or math.inf)
     # This context variable keeps values visible that expire while the client is blocked.
-    context_token = WAITS_SINCE_MS.set(keyspace.clock_ms() - int(client.waited_s * 1_000))
+    context_token = WAITS_SINCE_MS.set(keyspace.clock_ms() - int(client.blocked_s * 1_000))
     try:
-        reply = await _wait(client, keyspace, keys, partial(_reply_of, attempt), deadline)
+        reply = await _retry_on_changes(
+            client, keyspace, keys, partial(_attempt_once, attempt), deadline
+        )
         has_popped = reply is not None and not isinstance(reply, ErrorReply)
         if has_popped and undo_pop is not None and not client.is_connected():
             await undo_pop(reply)
     finally:
         WAITS_SINCE_MS.reset(context_token)
 
-    client.waited_s = 0.0
-    if reply is None and (client.has_to_go or not client.is_connected()):
+    client.blocked_s = 0.0
+    if reply is None and (client.is_draining or not client.is_connected()):
         # In a hot upgrade, the next process continues the timeout from here.
-        client.waited_s = trio.current_time() - blocked_since
+        client.blocked_s = trio.current_time() - blocked_since
         raise NoReplyError
     return reply
 
 
-async def _reply_of(attempt: TryOnce, has_waited: bool) -> Reply:
+async def _attempt_once(attempt: TryOnce, has_waited: bool) -> Reply:
     """Return the reply of `attempt`, or its error as a reply; None means to keep waiting."""
     try:
         reply = await attempt(has_waited)
     except (CommandError, ValuesError) as error:
-        reply = failure(error)
-    should_retry = isinstance(reply, ErrorReply) and reply.startswith(_TRY_AGAIN)
+        reply = error_reply(error)
+    should_retry = isinstance(reply, ErrorReply) and reply.startswith(_TRY_AGAIN_PREFIX)
     return None if should_retry else reply
 
 
-async def find_in(keys: Iterable[bytes], try_key: Callable[[bytes], Awaitable[Reply]]) -> Reply:
+async def first_reply_from(
+    keys: Iterable[bytes], try_key: Callable[[bytes], Awaitable[Reply]]
+) -> Reply:
     """Call `try_key` on one key after the other; return the first non-null reply, or None.
 
     This is for a client that has already blocked, so keys of the wrong type are skipped instead of
@@ -123,12 +127,12 @@ async def find_in(keys: Iterable[bytes], try_key: Callable[[bytes], Awaitable[Re
             if str(error) == WRONG_TYPE:
                 continue
             raise
-        if reply is not None and reply is not NO_ARRAY:
+        if reply is not None and reply is not NULL_ARRAY:
             return reply
     return None
 
 
-async def _wait(
+async def _retry_on_changes(
     client: ClientState,
     keyspace: Keyspace,
     keys: Iterable[bytes],
@@ -140,7 +144,7 @@ async def _wait(
 
     async def watch_disconnect() -> None:
         nonlocal is_disconnecting
-        await client.until_gone()
+        await client.wait_until_gone()
         is_disconnecting = True
         watch.changed.set()  # Wake the loop below.
 

@@ -21,7 +21,7 @@ from meshlb.redis.protocol.resp import DIALECTS, Request
 REDIS_VERSION: Final = "7.0.0"
 """The version of Redis that is reported; clients derive from it which commands they can use."""
 
-SHOWN_CHARACTERS_MAX: Final = 128
+EXCERPT_BYTES_MAX: Final = 128
 """How much of a client's argument is quoted in an error message."""
 
 _BAD_NAME: Final = ErrorReply(
@@ -39,14 +39,14 @@ to be present.
 COMMANDS: Final = CommandTable()
 
 
-def shown(word: bytes) -> str:
+def excerpt_for_error(argument: bytes) -> str:
     """Return the start of a client's argument as text, to be quoted in an error message."""
-    return word[:SHOWN_CHARACTERS_MAX].decode(errors="replace")
+    return argument[:EXCERPT_BYTES_MAX].decode(errors="replace")
 
 
 @COMMANDS.command("PING", 0, 1, for_subscribers=True)
 def _ping(client: ClientState, arguments: Request) -> Reply:
-    if client.is_subscribed:
+    if client.is_in_subscriber_mode:
         # In subscriber mode, Redis answers with an array that looks like a published message.
         return [b"pong", b"".join(arguments)]
     return arguments[0] if arguments else StatusReply("PONG")
@@ -71,10 +71,10 @@ def _auth(client: ClientState, arguments: Request) -> Reply:
             "Are you sure your configuration is correct?"
         )
     user, password = arguments if len(arguments) > 1 else (USER, arguments[0])
-    return OK if client.log_in(user, password) else _refuse(client, _BAD_PASSWORD)
+    return OK if client.log_in(user, password) else _refuse_login(client, _BAD_PASSWORD)
 
 
-def _refuse(client: ClientState, reply: ErrorReply) -> ErrorReply:
+def _refuse_login(client: ClientState, reply: ErrorReply) -> ErrorReply:
     client.counters.logins_refused += 1
     return reply
 
@@ -86,7 +86,7 @@ def _hello(client: ClientState, arguments: Request) -> Reply:
     if not version.isdigit():
         return ErrorReply("ERR Protocol version is not an integer or out of range")
     # The slice is for `int`, which raises an error for thousands of digits.
-    dialect = DIALECTS.get(int(version[:SHOWN_CHARACTERS_MAX]))
+    dialect = DIALECTS.get(int(version[:EXCERPT_BYTES_MAX]))
     if dialect is None:
         return ErrorReply("NOPROTO unsupported protocol version")
 
@@ -95,12 +95,14 @@ def _hello(client: ClientState, arguments: Request) -> Reply:
         match [options[0].upper(), *options[1:]]:
             case [b"AUTH", user, password, *remaining_options]:
                 if not client.log_in(user, password):
-                    return _refuse(client, _BAD_PASSWORD)
+                    return _refuse_login(client, _BAD_PASSWORD)
             case [b"SETNAME", name, *remaining_options]:
-                if not _is_name(name):
+                if not _is_valid_client_name(name):
                     return _BAD_NAME
             case _:
-                return ErrorReply(f"ERR Syntax error in HELLO option '{shown(options[0])}'")
+                return ErrorReply(
+                    f"ERR Syntax error in HELLO option '{excerpt_for_error(options[0])}'"
+                )
         options = remaining_options
 
     if not client.is_authenticated:
@@ -153,13 +155,13 @@ async def _reset(client: ClientState, arguments: Request) -> Reply:
 
 @COMMANDS.command("CLIENT|SETNAME", 1)
 def _set_name(client: ClientState, arguments: Request) -> Reply:
-    if not _is_name(arguments[0]):
+    if not _is_valid_client_name(arguments[0]):
         return _BAD_NAME
     client.name = arguments[0]
     return OK
 
 
-def _is_name(name: bytes) -> bool:
+def _is_valid_client_name(name: bytes) -> bool:
     return all(ord("!") <= char <= ord("~") for char in name)
 
 
@@ -168,7 +170,7 @@ COMMANDS.command("CLIENT|ID")(lambda client, arguments: client.number)
 COMMANDS.command("CLIENT|SETINFO", 2)(lambda client, arguments: OK)
 
 
-def _described(client: ClientState) -> str:
+def _client_info_line(client: ClientState) -> str:
     """Return the line that describes a client in CLIENT LIST and CLIENT INFO."""
     database = 0 if client.keyspace is None else client.keyspace.number
     version = client.dialect.version
@@ -178,15 +180,15 @@ def _described(client: ClientState) -> str:
 
 
 @COMMANDS.command("CLIENT|LIST")
-def _list(client: ClientState, arguments: Request) -> Reply:
+def _list_clients(client: ClientState, arguments: Request) -> Reply:
     """List the clients of this node; job queues find their workers here, by their names."""
     clients = [
         subscriber for subscriber in client.hub.clients if isinstance(subscriber, ClientState)
     ]
-    return TextReply("".join(map(_described, sorted(clients, key=attrgetter("number")))))
+    return TextReply("".join(map(_client_info_line, sorted(clients, key=attrgetter("number")))))
 
 
-COMMANDS.command("CLIENT|INFO")(lambda client, arguments: TextReply(_described(client)))
+COMMANDS.command("CLIENT|INFO")(lambda client, arguments: TextReply(_client_info_line(client)))
 
 
 @COMMANDS.command("INFO", 0, MANY)

@@ -14,28 +14,28 @@ import trio
 
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
-from meshlb.redis.commands.types.elements import matcher_of, scan_options
+from meshlb.redis.commands.types.elements import glob_matcher, parse_scan_options
 from meshlb.redis.keys.changes import (
     DELETED_BY_NAME,
-    SYNTAX,
+    SYNTAX_ERROR,
     CommandError,
     CommandPlan,
     KeyChange,
-    KeyEdit,
     KeyOutcome,
-    looking,
+    KeyStep,
+    read_only_plan,
     with_expiry,
 )
 from meshlb.redis.keys.document import Document, type_name
 from meshlb.redis.keys.elements import Elements
-from meshlb.redis.keys.keyspace import DATABASES, KEYS_AT_A_TIME, Keyspace, after
-from meshlb.redis.keys.list_items import Items
+from meshlb.redis.keys.keyspace import DATABASES, KEYS_PER_PAGE, Keyspace, key_after
+from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.keys.stream import EntryStream
 from meshlb.redis.protocol.numbers import Expiry, integer
 from meshlb.redis.protocol.patterns import literal_prefix
 from meshlb.redis.protocol.replies import OK, ErrorReply, Reply, StatusReply
 from meshlb.redis.protocol.resp import Request
-from meshlb.redis.turns import TaskPace, slices
+from meshlb.redis.time_slices import TaskPace, in_batches
 
 KEYS_LISTED_MAX: Final = 100_000
 """The most keys in one reply of KEYS; clients with more keys have to use SCAN."""
@@ -54,11 +54,11 @@ def _delete(document: Document | None, now_ms: int) -> KeyOutcome:
     return KeyOutcome(None, 1, ("del", DELETED_BY_NAME))
 
 
-def _is_there(document: Document | None, now_ms: int) -> KeyOutcome:
+def _exists(document: Document | None, now_ms: int) -> KeyOutcome:
     return KeyOutcome(document, int(document is not None))
 
 
-def _counting(change: KeyChange, *, is_read: bool) -> Planner:
+def _key_count_planner(change: KeyChange, *, is_read: bool) -> Planner:
     """Return a planner that applies `change` to each key, and counts the replies that are 1."""
 
     def plan(arguments: Request) -> CommandPlan:
@@ -73,33 +73,33 @@ def _counting(change: KeyChange, *, is_read: bool) -> Planner:
             )
 
         return CommandPlan(
-            [KeyEdit(key, change) for key in count_by_key], add_up, may_overlap=is_read
+            [KeyStep(key, change) for key in count_by_key], add_up, may_run_concurrently=is_read
         )
 
     return plan
 
 
 for _name in ("DEL", "UNLINK"):
-    COMMANDS.plan(_name, 1, MANY)(_counting(_delete, is_read=False))
+    COMMANDS.plan(_name, 1, MANY)(_key_count_planner(_delete, is_read=False))
 for _name in ("EXISTS", "TOUCH"):
-    COMMANDS.plan(_name, 1, MANY)(_counting(_is_there, is_read=True))
+    COMMANDS.plan(_name, 1, MANY)(_key_count_planner(_exists, is_read=True))
 
 
-def _name_type(document: Document | None, now_ms: int) -> KeyOutcome:
+def _read_type(document: Document | None, now_ms: int) -> KeyOutcome:
     return KeyOutcome(
         document, StatusReply("none" if document is None else type_name(document.content))
     )
 
 
-COMMANDS.plan("TYPE", 1)(lambda arguments: looking(arguments[0], _name_type))
+COMMANDS.plan("TYPE", 1)(lambda arguments: read_only_plan(arguments[0], _read_type))
 
 
 # Expiry ------------------------------------------------------------------------------------
 
-_CONDITIONS: Final = frozenset({b"NX", b"XX", b"GT", b"LT"})
+_EXPIRE_CONDITIONS: Final = frozenset({b"NX", b"XX", b"GT", b"LT"})
 
 
-def _expiring(command: str, unit_ms: int, *, is_absolute: bool) -> Planner:
+def _expire_planner(command: str, unit_ms: int, *, is_absolute: bool) -> Planner:
     """Return the planner of EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT.
 
     Args:
@@ -112,7 +112,7 @@ def _expiring(command: str, unit_ms: int, *, is_absolute: bool) -> Planner:
         key, amount, *options = arguments
         expiry = Expiry(integer(amount), unit_ms, is_absolute, command)
         conditions = {word.upper() for word in options}
-        if unknown := conditions - _CONDITIONS:
+        if unknown := conditions - _EXPIRE_CONDITIONS:
             raise CommandError(f"ERR Unsupported option {unknown.pop().decode(errors='replace')}")
         if b"NX" in conditions and len(conditions) > 1:
             raise CommandError(
@@ -123,7 +123,9 @@ def _expiring(command: str, unit_ms: int, *, is_absolute: bool) -> Planner:
 
         def change(document: Document | None, now_ms: int) -> KeyOutcome:
             expires_at_ms = expiry.at_ms(now_ms)
-            if document is None or not _is_met(conditions, document.expires_at_ms, expires_at_ms):
+            if document is None or not _may_replace_expiry(
+                conditions, document.expires_at_ms, expires_at_ms
+            ):
                 return KeyOutcome(document, 0)
             if expires_at_ms <= now_ms:  # An expiry in the past deletes the key.
                 return KeyOutcome(None, 1, ("del",))
@@ -132,12 +134,12 @@ def _expiring(command: str, unit_ms: int, *, is_absolute: bool) -> Planner:
 
         # A change that only moves the expiry may run concurrently with the client's pipelined
         # reads; a change that might delete the key may not.
-        return CommandPlan([KeyEdit(key, change)], may_overlap=expiry.is_ahead)
+        return CommandPlan([KeyStep(key, change)], may_run_concurrently=expiry.is_in_future)
 
     return plan
 
 
-def _is_met(conditions: set[bytes], old_expiry_ms: int, new_expiry_ms: int) -> bool:
+def _may_replace_expiry(conditions: set[bytes], old_expiry_ms: int, new_expiry_ms: int) -> bool:
     """Return whether NX, XX, GT and LT allow the expiry `old_expiry_ms` to become `new_expiry_ms`.
 
     A `old_expiry_ms` of 0 means that the key never expires, which is later than any time.
@@ -150,10 +152,10 @@ def _is_met(conditions: set[bytes], old_expiry_ms: int, new_expiry_ms: int) -> b
     )
 
 
-COMMANDS.plan("EXPIRE", 2, MANY)(_expiring("expire", 1_000, is_absolute=False))
-COMMANDS.plan("PEXPIRE", 2, MANY)(_expiring("pexpire", 1, is_absolute=False))
-COMMANDS.plan("EXPIREAT", 2, MANY)(_expiring("expireat", 1_000, is_absolute=True))
-COMMANDS.plan("PEXPIREAT", 2, MANY)(_expiring("pexpireat", 1, is_absolute=True))
+COMMANDS.plan("EXPIRE", 2, MANY)(_expire_planner("expire", 1_000, is_absolute=False))
+COMMANDS.plan("PEXPIRE", 2, MANY)(_expire_planner("pexpire", 1, is_absolute=False))
+COMMANDS.plan("EXPIREAT", 2, MANY)(_expire_planner("expireat", 1_000, is_absolute=True))
+COMMANDS.plan("PEXPIREAT", 2, MANY)(_expire_planner("pexpireat", 1, is_absolute=True))
 
 
 @COMMANDS.plan("PERSIST", 1)
@@ -163,7 +165,7 @@ def _persist(arguments: Request) -> CommandPlan:
             return KeyOutcome(document, 0)
         return KeyOutcome(document._replace(expires_at_ms=0), 1, ("persist",))
 
-    return CommandPlan([KeyEdit(arguments[0], change)])
+    return CommandPlan([KeyStep(arguments[0], change)])
 
 
 def _ttl_planner(unit_ms: int, *, is_absolute: bool) -> Planner:
@@ -181,7 +183,7 @@ def _ttl_planner(unit_ms: int, *, is_absolute: bool) -> Planner:
         rounded = (reply_ms + unit_ms // 2) // unit_ms
         return KeyOutcome(document, rounded)
 
-    return lambda arguments: looking(arguments[0], read_ttl)
+    return lambda arguments: read_only_plan(arguments[0], read_ttl)
 
 
 COMMANDS.plan("TTL", 1)(_ttl_planner(1_000, is_absolute=False))
@@ -193,7 +195,7 @@ COMMANDS.plan("PEXPIRETIME", 1)(_ttl_planner(1, is_absolute=True))
 # Renaming ----------------------------------------------------------------------------------
 
 
-def _renaming(*, may_replace: bool) -> Planner:
+def _rename_planner(*, may_replace: bool) -> Planner:
     """Return the planner of RENAME, or of RENAMENX, which does not replace an existing key."""
 
     def plan(arguments: Request) -> CommandPlan:
@@ -208,12 +210,12 @@ def _renaming(*, may_replace: bool) -> Planner:
             content = document.content
             # A large collection or stream keeps most of its elements in separate values. Those
             # belong to the old key, so the new key gets a copy with all elements inline.
-            if isinstance(content, Elements | Items):
+            if isinstance(content, Elements | ListItems):
                 content.load()
-                content = content.undivided()
+                content = content.without_parts()
             elif isinstance(content, EntryStream):
                 content.drop_expired(now_ms // 1_000)
-                content = content.undivided(stream_uid)
+                content = content.without_parts(stream_uid)
             moved[:] = [document._replace(content=content)]
             return KeyOutcome(document, OK if may_replace else 0)
 
@@ -228,20 +230,20 @@ def _renaming(*, may_replace: bool) -> Planner:
         def write_target(document: Document | None, now_ms: int) -> KeyOutcome:
             return KeyOutcome(moved[0], 1, ("rename_to",)) if moved else KeyOutcome(document, 0)
 
-        steps = [KeyEdit(source, read_source)]
+        steps = [KeyStep(source, read_source)]
         if source != target:
             steps += [
-                KeyEdit(target, check_target),
-                KeyEdit(source, delete_source),
-                KeyEdit(target, write_target),
+                KeyStep(target, check_target),
+                KeyStep(source, delete_source),
+                KeyStep(target, write_target),
             ]
         return CommandPlan(steps, lambda replies: OK if may_replace else replies[-1])
 
     return plan
 
 
-COMMANDS.ordered("RENAME", 2)(_renaming(may_replace=True))
-COMMANDS.ordered("RENAMENX", 2)(_renaming(may_replace=False))
+COMMANDS.atomic_plan("RENAME", 2)(_rename_planner(may_replace=True))
+COMMANDS.atomic_plan("RENAMENX", 2)(_rename_planner(may_replace=False))
 
 
 # SCAN, KEYS, DBSIZE and flushing -----------------------------------------------------------
@@ -249,10 +251,10 @@ COMMANDS.ordered("RENAMENX", 2)(_renaming(may_replace=False))
 CURSOR_BYTES: Final = 6
 """The size of a SCAN cursor; it is small enough to be an exact number in JavaScript."""
 
-_CURSORS: Final = 256**CURSOR_BYTES
+_CURSOR_LIMIT: Final = 256**CURSOR_BYTES
 
 
-def _cursor_at(key: bytes, prefix: bytes) -> int:
+def _cursor_of(key: bytes, prefix: bytes) -> int:
     """Return the SCAN cursor of `key`: its first few bytes after `prefix`, as a number.
 
     Cursors are therefore in the same order as their keys, but several keys may share a cursor.
@@ -267,26 +269,26 @@ async def _scan(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
     A cursor is made of a few bytes of a key, so it is valid at any node. Keys with the same cursor
     are returned together, so there may be more than COUNT says.
     """
-    cursor, pattern, count, wanted_type = scan_options(arguments, has_type=True)
-    cursor = min(cursor, _CURSORS - 1)
+    cursor, pattern, count, wanted_type = parse_scan_options(arguments, has_type=True)
+    cursor = min(cursor, _CURSOR_LIMIT - 1)
     count = min(count, KEYS_LISTED_MAX)
-    candidates, next_cursor = await _keys_from(keyspace, cursor, literal_prefix(pattern), count)
+    candidates, next_cursor = await _scan_page(keyspace, cursor, literal_prefix(pattern), count)
 
-    matches = matcher_of(pattern)
+    matches = glob_matcher(pattern)
     matching: list[bytes] = []
     pace = TaskPace()
-    for batch in slices(candidates):
+    for batch in in_batches(candidates):
         matching += filter(matches, batch)
-        await pace.step()
+        await pace.yield_if_due()
 
     if wanted_type is not None:
-        types = await keyspace.change_all([KeyEdit(key, _name_type) for key in matching])
+        types = await keyspace.change_all([KeyStep(key, _read_type) for key in matching])
         keys_with_types = zip(matching, types, strict=True)
         matching = [key for key, key_type in keys_with_types if key_type == wanted_type]
     return [b"%d" % next_cursor, matching]
 
 
-async def _keys_from(
+async def _scan_page(
     keyspace: Keyspace, cursor: int, prefix: bytes, count: int
 ) -> tuple[list[bytes], int]:
     """Return `count` keys from `cursor` on, plus any that share the last one's cursor.
@@ -296,31 +298,31 @@ async def _keys_from(
     """
     start = prefix + cursor.to_bytes(CURSOR_BYTES).rstrip(b"\0")
     keys: list[bytes] = []
-    limit = min(count + 1, KEYS_AT_A_TIME)  # The extra key shows whether the scan goes on.
+    limit = min(count + 1, KEYS_PER_PAGE)  # The extra key shows whether the scan goes on.
     while page := await keyspace.keys(start, prefix=prefix, limit=limit):
         keys += page
         if len(keys) > count:
-            next_cursor = _cursor_at(keys[count - 1], prefix) + 1
+            next_cursor = _cursor_of(keys[count - 1], prefix) + 1
             # The reply can end only once a key with a higher cursor has been read.
-            if _cursor_at(keys[-1], prefix) >= next_cursor:
-                end = bisect_left(keys, next_cursor, count, key=lambda key: _cursor_at(key, prefix))
+            if _cursor_of(keys[-1], prefix) >= next_cursor:
+                end = bisect_left(keys, next_cursor, count, key=lambda key: _cursor_of(key, prefix))
                 return keys[:end], next_cursor
-        start = after(page[-1])
-        limit = KEYS_AT_A_TIME
+        start = key_after(page[-1])
+        limit = KEYS_PER_PAGE
         await trio.lowlevel.checkpoint()
     return keys, 0
 
 
 @COMMANDS.task("KEYS", 1)
 async def _keys(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
-    matches = matcher_of(arguments[0])
+    matches = glob_matcher(arguments[0])
     prefix = start = literal_prefix(arguments[0])
     matching: list[bytes] = []
     while page := await keyspace.keys(start, prefix=prefix):
         matching += filter(matches, page)
         if len(matching) > KEYS_LISTED_MAX:
             raise CommandError(f"ERR more than {KEYS_LISTED_MAX:,} keys match: use SCAN")
-        start = after(page[-1])
+        start = key_after(page[-1])
         await trio.lowlevel.checkpoint()
     return matching
 
@@ -330,7 +332,7 @@ async def _count_keys(client: ClientState, keyspace: Keyspace, arguments: Reques
     count, start = 0, b""
     while page := await keyspace.keys(start):
         count += len(page)
-        start = after(page[-1])
+        start = key_after(page[-1])
         await trio.lowlevel.checkpoint()
     return count
 
@@ -339,32 +341,32 @@ async def _delete_all(keyspace: Keyspace) -> None:
     start = b""
     while page := await keyspace.keys(start):
         await _delete_page(keyspace, page)
-        start = after(page[-1])
+        start = key_after(page[-1])
 
 
 async def _delete_page(keyspace: Keyspace, page: Sequence[bytes]) -> None:
-    for reply in await keyspace.change_all([KeyEdit(key, _delete_quietly) for key in page]):
+    for reply in await keyspace.change_all([KeyStep(key, _delete_without_events) for key in page]):
         if isinstance(reply, ErrorReply):
             raise CommandError(reply)
 
 
-async def _pages_of(keyspace: Keyspace) -> list[list[bytes]]:
+async def _all_key_pages(keyspace: Keyspace) -> list[list[bytes]]:
     """Return all keys, in pages."""
     pages: list[list[bytes]] = []
     start = b""
     while page := await keyspace.keys(start):
         pages.append(page)
-        start = after(page[-1])
+        start = key_after(page[-1])
         await trio.lowlevel.checkpoint()
     return pages
 
 
-def _delete_quietly(document: Document | None, now_ms: int) -> KeyOutcome:
+def _delete_without_events(document: Document | None, now_ms: int) -> KeyOutcome:
     return KeyOutcome(None, 1)
 
 
 @COMMANDS.task("FLUSHDB", 0, 1)
-async def _flush(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+async def _flush_database(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     _check_flush_option(arguments)
     await _delete_all(keyspace)
     return OK
@@ -378,36 +380,40 @@ async def _flush_all(client: ClientState, keyspace: Keyspace, arguments: Request
         # A stream keeps its older entries in chunks, in a hidden database, and an expired stream
         # leaves them behind. The chunks are listed first, because a later chunk may belong to a
         # stream that a client has created since the keys were deleted.
-        chunk_pages = await _pages_of(database.chunks)
+        chunk_pages = await _all_key_pages(database.chunk_database)
         await _delete_all(database)
         for page in chunk_pages:
-            await _delete_page(database.chunks, page)
+            await _delete_page(database.chunk_database, page)
     return OK
 
 
 def _check_flush_option(arguments: Request) -> None:
     """Raise a syntax error for any option but SYNC and ASYNC, which make no difference here."""
     if [word.upper() for word in arguments] not in ([], [b"SYNC"], [b"ASYNC"]):
-        raise CommandError(SYNTAX)
+        raise CommandError(SYNTAX_ERROR)
 
 
 # Keyspace notifications --------------------------------------------------------------------
 
-_EVENTS: Final = b"notify-keyspace-events"
+_NOTIFY_SETTING: Final = b"notify-keyspace-events"
 
 
 @COMMANDS.task("CONFIG|GET", 1, MANY)
-async def _settings(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+async def _config_get(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     """Report `notify-keyspace-events`, the only setting, if one of the patterns matches it.
 
     Keyspace notifications are always on, which Redis writes as `AKE`.
     """
-    return {_EVENTS: b"AKE"} if any(matcher_of(pattern)(_EVENTS) for pattern in arguments) else {}
+    return (
+        {_NOTIFY_SETTING: b"AKE"}
+        if any(glob_matcher(pattern)(_NOTIFY_SETTING) for pattern in arguments)
+        else {}
+    )
 
 
 @COMMANDS.task("CONFIG|SET", 2, MANY)
-async def _set(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+async def _config_set(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     """Accept only `notify-keyspace-events`, and ignore it: notifications are always on."""
-    if {name.lower() for name in arguments[::2]} == {_EVENTS}:
+    if {name.lower() for name in arguments[::2]} == {_NOTIFY_SETTING}:
         return OK
     raise CommandError("ERR CONFIG SET is not supported: a meshlb node is configured by its file")

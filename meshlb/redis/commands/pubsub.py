@@ -11,60 +11,62 @@ from collections.abc import Awaitable
 from typing import Final
 
 from meshlb.redis.clients.client import ClientState
-from meshlb.redis.commands.table import MANY, CommandTable, Run
+from meshlb.redis.commands.table import MANY, CommandTable, KeylessHandler
 from meshlb.redis.keys.changes import CommandError
-from meshlb.redis.keys.keyspace import failure
-from meshlb.redis.protocol.patterns import compiled
+from meshlb.redis.keys.keyspace import error_reply
+from meshlb.redis.protocol.patterns import compile_glob
 from meshlb.redis.protocol.replies import EncodedReply, ErrorReply, Reply
 from meshlb.redis.protocol.resp import Request
-from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX, Publication, publication_at
+from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX, Publication, make_publication
 from meshlb.redis.pubsub.subscriptions import (
     NAME_BYTES_MAX,
     SUBSCRIPTIONS_BYTES_MAX,
     SubscribedName,
     SubscriptionKind,
 )
-from meshlb.redis.turns import STEPS_PER_TURN, TaskPace
+from meshlb.redis.time_slices import STEPS_PER_SLICE, TaskPace
 
-_NO_ROOM: Final = ErrorReply(
+_SUBSCRIPTIONS_FULL: Final = ErrorReply(
     "ERR this node has no room for more subscriptions: their names may take"
     f" {SUBSCRIPTIONS_BYTES_MAX >> 20} MiB in total; unsubscribe from some, or use another node"
     " too"
 )
-_LONG_NAME: Final = ErrorReply(f"ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes")
+_NAME_TOO_LONG: Final = ErrorReply(
+    f"ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes"
+)
 
 COMMANDS: Final = CommandTable()
 
 
-def _subscribing(kind: SubscriptionKind) -> Run:
+def _subscribe_handler(kind: SubscriptionKind) -> KeylessHandler:
     """Return the handler of SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`."""
 
     def run(client: ClientState, arguments: Request) -> Reply | Awaitable[Reply]:
-        if len(arguments) > STEPS_PER_TURN:  # Too many names for one time slice.
+        if len(arguments) > STEPS_PER_SLICE:  # Too many names for one time slice.
             return subscribe_in_slices(client, arguments)
         if max(map(len, arguments)) > NAME_BYTES_MAX:
-            return _LONG_NAME
+            return _NAME_TOO_LONG
         return reply_for(client.subscribe_now(kind, arguments))
 
     async def subscribe_in_slices(client: ClientState, arguments: Request) -> Reply:
         if max(map(len, arguments)) > NAME_BYTES_MAX:
-            return _LONG_NAME
+            return _NAME_TOO_LONG
         return reply_for(await client.subscribe(kind, arguments))
 
     def reply_for(confirmations: bytes | None) -> Reply:
-        return _NO_ROOM if confirmations is None else EncodedReply(confirmations)
+        return _SUBSCRIPTIONS_FULL if confirmations is None else EncodedReply(confirmations)
 
     return run
 
 
-def _unsubscribing(kind: SubscriptionKind) -> Run:
+def _unsubscribe_handler(kind: SubscriptionKind) -> KeylessHandler:
     """Return the handler of UNSUBSCRIBE, PUNSUBSCRIBE or SUNSUBSCRIBE, depending on `kind`."""
 
     def run(client: ClientState, arguments: Request) -> Reply | Awaitable[Reply]:
         # Without arguments, the client leaves all its subscriptions of this kind. One name beyond
         # the limit is enough to tell that they do not fit into one time slice.
-        names = arguments or client.first_names(kind, STEPS_PER_TURN + 1)
-        if 0 < len(names) <= STEPS_PER_TURN:  # `unsubscribe_now` needs at least one name.
+        names = arguments or client.subscribed_names(kind, STEPS_PER_SLICE + 1)
+        if 0 < len(names) <= STEPS_PER_SLICE:  # `unsubscribe_now` needs at least one name.
             return EncodedReply(client.unsubscribe_now(kind, names))
         return unsubscribe_in_slices(client, arguments)
 
@@ -74,7 +76,7 @@ def _unsubscribing(kind: SubscriptionKind) -> Run:
     return run
 
 
-def publication(kind: SubscriptionKind, arguments: Request) -> Publication:
+def parse_publication(kind: SubscriptionKind, arguments: Request) -> Publication:
     """Return the channel and the message of PUBLISH or SPUBLISH as a `Publication`.
 
     Raises:
@@ -82,43 +84,43 @@ def publication(kind: SubscriptionKind, arguments: Request) -> Publication:
     """
     channel, message = arguments
     if len(channel) > NAME_BYTES_MAX:
-        raise CommandError(_LONG_NAME)
+        raise CommandError(_NAME_TOO_LONG)
     if len(channel) + len(message) > MESSAGE_BYTES_MAX:
         raise CommandError(f"ERR a message may have at most {MESSAGE_BYTES_MAX} bytes")
-    return publication_at(kind, channel, message)
+    return make_publication(kind, channel, message)
 
 
-def _publishing(kind: SubscriptionKind) -> Run:
+def _publish_handler(kind: SubscriptionKind) -> KeylessHandler:
     def run(client: ClientState, arguments: Request) -> Reply | Awaitable[Reply]:
         try:
-            return client.hub.publish(publication(kind, arguments))
+            return client.hub.publish(parse_publication(kind, arguments))
         except CommandError as error:
-            return failure(error)
+            return error_reply(error)
 
     return run
 
 
-def _listing(kind: SubscriptionKind) -> Run:
+def _list_channels_handler(kind: SubscriptionKind) -> KeylessHandler:
     """Return the handler of PUBSUB CHANNELS or PUBSUB SHARDCHANNELS."""
 
     async def run(client: ClientState, arguments: Request) -> Reply:
         pattern = arguments[0] if arguments else b"*"
         if len(pattern) > NAME_BYTES_MAX:
-            return _LONG_NAME
-        return await client.hub.names(kind, compiled(pattern))
+            return _NAME_TOO_LONG
+        return await client.hub.subscribed_names(kind, compile_glob(pattern))
 
     return run
 
 
-def _counting(kind: SubscriptionKind) -> Run:
+def _count_subscribers_handler(kind: SubscriptionKind) -> KeylessHandler:
     """Return the handler of PUBSUB NUMSUB or SHARDNUMSUB, whose reply alternates name and count."""
 
     async def run(client: ClientState, arguments: Request) -> Reply:
         counts: list[Reply] = []
         pace = TaskPace()
         for channel in arguments:
-            counts += (channel, client.hub.count(SubscribedName(kind, channel)))
-            await pace.step()
+            counts += (channel, client.hub.subscriber_count(SubscribedName(kind, channel)))
+            await pace.yield_if_due()
         return counts
 
     return run
@@ -126,7 +128,7 @@ def _counting(kind: SubscriptionKind) -> Run:
 
 @COMMANDS.command("PUBSUB|NUMPAT")
 async def _count_patterns(client: ClientState, arguments: Request) -> Reply:
-    return len(await client.hub.names(SubscriptionKind.PATTERN, compiled(b"*")))
+    return len(await client.hub.subscribed_names(SubscriptionKind.PATTERN, compile_glob(b"*")))
 
 
 for _subscribe, _unsubscribe, _kind in (
@@ -134,12 +136,12 @@ for _subscribe, _unsubscribe, _kind in (
     ("PSUBSCRIBE", "PUNSUBSCRIBE", SubscriptionKind.PATTERN),
     ("SSUBSCRIBE", "SUNSUBSCRIBE", SubscriptionKind.SHARD),
 ):
-    COMMANDS.command(_subscribe, 1, MANY, for_subscribers=True)(_subscribing(_kind))
-    COMMANDS.command(_unsubscribe, 0, MANY, for_subscribers=True)(_unsubscribing(_kind))
+    COMMANDS.command(_subscribe, 1, MANY, for_subscribers=True)(_subscribe_handler(_kind))
+    COMMANDS.command(_unsubscribe, 0, MANY, for_subscribers=True)(_unsubscribe_handler(_kind))
 
-COMMANDS.command("PUBLISH", 2, is_last=True)(_publishing(SubscriptionKind.CHANNEL))
-COMMANDS.command("PUBSUB|CHANNELS", 0, 1)(_listing(SubscriptionKind.CHANNEL))
-COMMANDS.command("PUBSUB|NUMSUB", 0, MANY)(_counting(SubscriptionKind.CHANNEL))
-COMMANDS.command("SPUBLISH", 2, is_last=True)(_publishing(SubscriptionKind.SHARD))
-COMMANDS.command("PUBSUB|SHARDCHANNELS", 0, 1)(_listing(SubscriptionKind.SHARD))
-COMMANDS.command("PUBSUB|SHARDNUMSUB", 0, MANY)(_counting(SubscriptionKind.SHARD))
+COMMANDS.command("PUBLISH", 2, is_publish=True)(_publish_handler(SubscriptionKind.CHANNEL))
+COMMANDS.command("PUBSUB|CHANNELS", 0, 1)(_list_channels_handler(SubscriptionKind.CHANNEL))
+COMMANDS.command("PUBSUB|NUMSUB", 0, MANY)(_count_subscribers_handler(SubscriptionKind.CHANNEL))
+COMMANDS.command("SPUBLISH", 2, is_publish=True)(_publish_handler(SubscriptionKind.SHARD))
+COMMANDS.command("PUBSUB|SHARDCHANNELS", 0, 1)(_list_channels_handler(SubscriptionKind.SHARD))
+COMMANDS.command("PUBSUB|SHARDNUMSUB", 0, MANY)(_count_subscribers_handler(SubscriptionKind.SHARD))

@@ -16,14 +16,14 @@ from meshlb.errors import ValuesError
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.table import Command
 from meshlb.redis.keys.changes import CommandError, CommandPlan
-from meshlb.redis.keys.keyspace import Keyspace, failure
+from meshlb.redis.keys.keyspace import Keyspace, error_reply
 from meshlb.redis.protocol.replies import Reply
 from meshlb.redis.protocol.resp import Request
-from meshlb.redis.transactions.atomic import at_once, carry_out, change_at_once
-from meshlb.redis.transactions.transaction import Watched
-from meshlb.redis.turns import TaskPace
+from meshlb.redis.time_slices import TaskPace
+from meshlb.redis.transactions.atomic import execute_plan, execute_without_snapshot, run_transaction
+from meshlb.redis.transactions.transaction import WatchedKeys
 
-TOGETHER_MAX: Final = 512
+COMMANDS_WITHOUT_SNAPSHOT_MAX: Final = 512
 """The most commands in a multi-key transaction that runs without reading a snapshot first.
 
 A longer transaction runs on a snapshot, which lets other tasks run in the meantime.
@@ -37,8 +37,8 @@ class Call(NamedTuple):
     arguments: Request
 
 
-def may_run_now(client: ClientState, call: Call) -> bool:
-    """Return whether the connection can start `call` with `run_now`, instead of in its task.
+def may_run_without_task(client: ClientState, call: Call) -> bool:
+    """Return whether the connection can start `call` with `run_without_task`, instead of in its task.
 
     That applies to a command without keys from a client that has logged in, unless the command has
     to be queued for EXEC, or is one of those that are allowed before the login.
@@ -53,7 +53,7 @@ def may_run_now(client: ClientState, call: Call) -> bool:
     )
 
 
-def run_now(client: ClientState, call: Call) -> Reply | Awaitable[Reply]:
+def run_without_task(client: ClientState, call: Call) -> Reply | Awaitable[Reply]:
     """Start a command without keys; return its reply, or an awaitable if it has not finished."""
     assert call.command.run is not None
     return call.command.run(client, call.arguments)
@@ -62,12 +62,12 @@ def run_now(client: ClientState, call: Call) -> Reply | Awaitable[Reply]:
 async def run(client: ClientState, call: Call) -> Reply:
     """Execute a command; return errors as replies."""
     try:
-        return await _run(client, call)
+        return await _run_or_raise(client, call)
     except (CommandError, ValuesError) as error:
-        return failure(error)
+        return error_reply(error)
 
 
-async def _run(client: ClientState, call: Call) -> Reply:
+async def _run_or_raise(client: ClientState, call: Call) -> Reply:
     command, arguments = call
     if command.run is not None:
         reply = command.run(client, arguments)
@@ -77,10 +77,12 @@ async def _run(client: ClientState, call: Call) -> Reply:
     if command.task is not None:
         return await command.task(client, keyspace, arguments)
     assert command.plan is not None
-    return await carry_out(keyspace, command.plan(arguments))
+    return await execute_plan(keyspace, command.plan(arguments))
 
 
-async def run_together(client: ClientState, calls: Sequence[Call], watched: Watched) -> list[Reply]:
+async def run_together(
+    client: ClientState, calls: Sequence[Call], watched: WatchedKeys
+) -> list[Reply]:
     """Run the commands of a transaction atomically and in order; return their replies.
 
     PUBLISH and SPUBLISH are the exception: they run after all other commands have been committed.
@@ -91,26 +93,27 @@ async def run_together(client: ClientState, calls: Sequence[Call], watched: Watc
             the outcome is unknown; the error says which.
     """
     assert client.keyspace is not None
-    atomic_calls = [call for call in calls if not call.command.is_last]
+    atomic_calls = [call for call in calls if not call.command.is_publish]
     # Only a snapshot checks the versions of watched keys.
-    plans = None if watched else await _plans_of(atomic_calls)
+    plans = None if watched else await _single_key_plans(atomic_calls)
 
-    client.may_wait = False  # As in Redis, commands such as BLPOP do not block in a transaction.
+    client.may_block = False  # As in Redis, commands such as BLPOP do not block in a transaction.
     try:
-        replies = None if plans is None else await _carry_out(client.keyspace, plans)
+        replies = None if plans is None else await _run_without_snapshot(client.keyspace, plans)
         if replies is None:
-            replies = await _commit(client, atomic_calls, watched)
+            replies = await _run_on_snapshot(client, atomic_calls, watched)
     finally:
-        client.may_wait = True
+        client.may_block = True
 
     # Publish now, and merge those replies with the others in the order of the requests.
     atomic_replies = iter(replies)
     return [
-        await run(client, call) if call.command.is_last else next(atomic_replies) for call in calls
+        await run(client, call) if call.command.is_publish else next(atomic_replies)
+        for call in calls
     ]
 
 
-async def _plans_of(calls: Sequence[Call]) -> list[CommandPlan] | None:
+async def _single_key_plans(calls: Sequence[Call]) -> list[CommandPlan] | None:
     """Return the plans of `calls`, or None if a command has no plan, or may use several keys."""
     plans: list[CommandPlan] = []
     pace = TaskPace()
@@ -120,33 +123,39 @@ async def _plans_of(calls: Sequence[Call]) -> list[CommandPlan] | None:
         try:
             plans.append(command.plan(arguments))
         except CommandError as error:
-            plans.append(_failed(error))
-        may_need_transaction = plans[-1].several is not None
+            plans.append(_error_plan(error))
+        may_need_transaction = plans[-1].transaction is not None
         if may_need_transaction or len(plans[-1].keys) > 1:
             return None
-        await pace.step()
+        await pace.yield_if_due()
     return plans
 
 
-async def _carry_out(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply] | None:
+async def _run_without_snapshot(
+    keyspace: Keyspace, plans: Sequence[CommandPlan]
+) -> list[Reply] | None:
     """Execute `plans` atomically without a snapshot; return None if they need one."""
     keys = {key for plan in plans for key, _ in plan.steps}
     if len(keys) <= 1:
-        return await keyspace.carry_out_together(plans)
-    if len(plans) > TOGETHER_MAX or not all(len(plan.steps) == 1 for plan in plans):
+        return await keyspace.execute_grouped_by_key(plans)
+    if len(plans) > COMMANDS_WITHOUT_SNAPSHOT_MAX or not all(
+        len(plan.steps) == 1 for plan in plans
+    ):
         return None
     try:
-        return await change_at_once(keyspace, plans)
+        return await execute_without_snapshot(keyspace, plans)
     except CommandError:
         return None  # Nothing was changed. On a snapshot, each command gets its own reply.
 
 
-def _failed(error: CommandError) -> CommandPlan:
+def _error_plan(error: CommandError) -> CommandPlan:
     """Return a plan that changes nothing, and replies with `error`."""
-    return CommandPlan([], lambda replies: failure(error))
+    return CommandPlan([], lambda replies: error_reply(error))
 
 
-async def _commit(client: ClientState, calls: Sequence[Call], watched: Watched) -> list[Reply]:
+async def _run_on_snapshot(
+    client: ClientState, calls: Sequence[Call], watched: WatchedKeys
+) -> list[Reply]:
     """Execute `calls` on a snapshot, and commit it; start again if another writer interferes.
 
     If the calls include SELECT, the client's database changes only once the commit has succeeded.
@@ -157,31 +166,31 @@ async def _commit(client: ClientState, calls: Sequence[Call], watched: Watched) 
     async def run_calls(snapshot: Keyspace) -> tuple[list[Reply], int]:
         client.keyspace = snapshot  # Commands find their keys through the client.
         try:
-            replies = await _try(client, calls)
+            replies = await _run_each(client, calls)
             return replies, client.keyspace.number
         finally:
             client.keyspace = keyspace
 
-    keys = await _keys_of(keyspace.number, calls)
-    replies, selected_database = await at_once(keyspace, run_calls, keys, watched=watched)
+    keys = await _keys_to_prefetch(keyspace.number, calls)
+    replies, selected_database = await run_transaction(keyspace, run_calls, keys, watched=watched)
     client.keyspace = keyspace.database(selected_database)
     return replies
 
 
-async def _try(client: ClientState, calls: Sequence[Call]) -> list[Reply]:
+async def _run_each(client: ClientState, calls: Sequence[Call]) -> list[Reply]:
     """Execute `calls` in order; as in Redis, the error of one command does not stop the others."""
     replies: list[Reply] = []
     pace = TaskPace()
     for call in calls:
         try:
-            replies.append(await _run(client, call))
+            replies.append(await _run_or_raise(client, call))
         except CommandError as error:
-            replies.append(failure(error))
-        await pace.step()
+            replies.append(error_reply(error))
+        await pace.yield_if_due()
     return replies
 
 
-async def _keys_of(database: int, calls: Sequence[Call]) -> set[tuple[int, bytes]]:
+async def _keys_to_prefetch(database: int, calls: Sequence[Call]) -> set[tuple[int, bytes]]:
     """Return the keys that `calls` certainly need, each as (database, key).
 
     Reading them together in advance is faster than reading each one when its command runs.
@@ -189,7 +198,7 @@ async def _keys_of(database: int, calls: Sequence[Call]) -> set[tuple[int, bytes
     keys: set[tuple[int, bytes]] = set()
     pace = TaskPace()
     for command, arguments in calls:
-        await pace.step()
+        await pace.yield_if_due()
         if command.plan is None:
             continue
         with suppress(CommandError):  # The error is reported when the command runs.

@@ -4,13 +4,13 @@ A script works on copies of its keys, and its changes are applied only when it h
 can be restarted if it needs data that is not in memory yet: a large key keeps most of its elements
 in separate values, called parts, which are loaded on demand.
 
-`_planning` chooses between two ways to run a script:
+`_eval_planner` chooses between two ways to run a script:
 
-- `_Script`: a script with one key in KEYS is a single atomic change of that key.
-- `_evaluate`: any other script runs in a transaction. So does a script that has once used a key
-  which was not in KEYS.
+- `_SingleKeyScript`: a script with one key in KEYS is a single atomic change of that key.
+- `_run_in_transaction`: any other script runs in a transaction. So does a script that has once used
+  a key which was not in KEYS.
 
-In both, `_Calls` applies the script's commands to the copies.
+In both, `_ScriptEffects` applies the script's commands to the copies.
 """
 
 import random
@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from meshlb.core.consensus.value import Value
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands import clients, keys, sorting
-from meshlb.redis.commands.pubsub import publication
+from meshlb.redis.commands.pubsub import parse_publication
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.commands.types import (
     combining,
@@ -37,41 +37,41 @@ from meshlb.redis.commands.types import (
 from meshlb.redis.keys.changes import (
     CommandError,
     CommandPlan,
-    KeyEdit,
     KeyOutcome,
+    KeyStep,
     MultiKeyChange,
     SeveralKeysError,
     SteppedChange,
-    on_several,
+    transaction_plan,
 )
 from meshlb.redis.keys.document import ELEMENTS_MAX, Document
 from meshlb.redis.keys.elements import Elements, MissingError
 from meshlb.redis.keys.keyspace import Keyspace
-from meshlb.redis.keys.list_items import Items
+from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.protocol.numbers import integer
 from meshlb.redis.protocol.replies import OK, Reply, StatusReply
 from meshlb.redis.protocol.resp import Request
 from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.pubsub.subscriptions import SubscriptionKind
 from meshlb.redis.scripts.errors import DOES_NOT_COMPILE
-from meshlb.redis.scripts.library import Library, Script, script_of
-from meshlb.redis.scripts.runner import TURN_S, UncaughtError, check, run, until_turn
-from meshlb.redis.turns import Pending, TaskPace, in_turns
+from meshlb.redis.scripts.library import Script, ScriptCache, script_of
+from meshlb.redis.scripts.runner import SCRIPT_SLICE_S, UncaughtError, check, run, wait_for_budget
+from meshlb.redis.time_slices import ExternalWait, TaskPace, run_in_time_slices
 
-ELEMENTS_CALLED_MAX: Final = 8 * ELEMENTS_MAX
+ELEMENTS_PER_SCRIPT_MAX: Final = 8 * ELEMENTS_MAX
 """The most elements that the commands of one script may process.
 
 A command that goes through a whole key is charged with the elements of that key. Any other command
 is charged with the elements that it returns.
 """
 
-ROUNDS_MAX: Final = 64
+SCRIPT_RUNS_MAX: Final = 64
 """The most runs of a multi-key script, which restarts whenever it needs data that is not loaded."""
 
-MISSES_MAX: Final = 2
+PART_MISSES_MAX: Final = 2
 """How often a multi-key script restarts to load some parts of a key, before all are loaded."""
 
-SLOW_S: Final = 2 * TURN_S
+SLOW_SCRIPT_S: Final = 2 * SCRIPT_SLICE_S
 """The run time above which a single-key script starts in a task the next time.
 
 Other scripts are first tried directly in the round of consensus that changes their key.
@@ -82,9 +82,9 @@ SEED_BITS: Final = 31
 
 COMMANDS: Final = CommandTable()
 
-PUBLISHING: Final = {"PUBLISH": SubscriptionKind.CHANNEL, "SPUBLISH": SubscriptionKind.SHARD}
+PUBLISH_KINDS: Final = {"PUBLISH": SubscriptionKind.CHANNEL, "SPUBLISH": SubscriptionKind.SHARD}
 
-CALLABLE: Final = {
+SCRIPT_COMMANDS: Final = {
     **strings.COMMANDS,
     **keys.COMMANDS,
     **hashes.COMMANDS,
@@ -98,7 +98,7 @@ CALLABLE: Final = {
 """The commands that a script may call, provided that they have a planner."""
 
 
-READING: Final = {
+READ_ONLY_COMMANDS: Final = {
     *("EXISTS", "EXPIRETIME", "GET", "GETRANGE", "HEXISTS", "HGET", "HGETALL", "HKEYS"),
     *("HLEN", "HMGET", "HRANDFIELD", "HSCAN", "HSTRLEN", "HVALS", "LINDEX", "LLEN", "LPOS"),
     *("LRANGE", "MGET", "PEXPIRETIME", "PTTL", "SCARD", "SDIFF", "SINTER", "SINTERCARD"),
@@ -110,14 +110,14 @@ READING: Final = {
 }
 """Commands that a read-only script may call."""
 
-FORBIDDEN: Final = {
+FORBIDDEN_COMMANDS: Final = {
     *("BLMOVE", "BLMPOP", "BLPOP", "BRPOP", "BRPOPLPUSH", "BZMPOP", "BZPOPMAX", "BZPOPMIN"),
     *("DISCARD", "EVAL", "EVALSHA", "EVALSHA_RO", "EVAL_RO", "EXEC", "MULTI", "UNWATCH", "WATCH"),
     *("PSUBSCRIBE", "PUNSUBSCRIBE", "SSUBSCRIBE", "SUBSCRIBE", "SUNSUBSCRIBE", "UNSUBSCRIBE"),
 }
 """Commands that no script may call, as in Redis: they block, or concern the connection."""
 
-SCRIPTS: Final = Library()
+SCRIPTS: Final = ScriptCache()
 """The cache of scripts by their SHA-1 hashes, which all clients of this node share."""
 
 
@@ -127,13 +127,13 @@ def calls_unknown_script(request: Request) -> bool:
     return is_evalsha and request[1] not in SCRIPTS
 
 
-class _Run(NamedTuple):
+class _Invocation(NamedTuple):
     """One call of a script by a client; `keys` and `arguments` are the script's KEYS and ARGV."""
 
     script: Script
     keys: Request
     arguments: Request
-    is_reading: bool
+    is_read_only: bool
     """Whether the script must not change anything."""
     seed: int
     """The seed of the script's random numbers.
@@ -142,12 +142,12 @@ class _Run(NamedTuple):
     time. The client's next call gets a new seed.
     """
 
-    def begin(self, calls: "_Calls") -> Generator[Pending | None, None, Reply]:
-        """Run the script once, with its commands going to `calls`; return its reply.
+    def execute(self, effects: "_ScriptEffects") -> Generator[ExternalWait | None, None, Reply]:
+        """Run the script once, with its commands going to `effects`; return its reply.
 
         This generator yields whenever other tasks may run; see `runner.run`.
         """
-        redis_call = partial(calls.do, is_reading=self.is_reading)
+        redis_call = partial(effects.redis_call, is_read_only=self.is_read_only)
         try:
             return (yield from run(self.script, self.keys, self.arguments, self.seed, redis_call))
         except CommandError as error:
@@ -156,10 +156,10 @@ class _Run(NamedTuple):
             raise
 
 
-def _asked(arguments: Request, *, is_known: bool, is_reading: bool) -> _Run:
-    """Parse the arguments of EVAL, which also caches the script, or with `is_known` of EVALSHA."""
+def _parse_invocation(arguments: Request, *, is_evalsha: bool, is_read_only: bool) -> _Invocation:
+    """Parse the arguments of EVAL, which also caches the script, or with `is_evalsha` of EVALSHA."""
     source_or_sha, numkeys, *keys_and_argv = arguments
-    if is_known:
+    if is_evalsha:
         script = SCRIPTS.get(source_or_sha)
     else:
         script = script_of(source_or_sha)
@@ -172,26 +172,29 @@ def _asked(arguments: Request, *, is_known: bool, is_reading: bool) -> _Run:
     keys, argv = keys_and_argv[: int(numkeys)], keys_and_argv[int(numkeys) :]
 
     seed = random.getrandbits(SEED_BITS)
-    return _Run(script, keys, argv, is_reading or script.is_reading, seed)
+    return _Invocation(script, keys, argv, is_read_only or script.is_read_only, seed)
 
 
-def _planning(*, is_known: bool, is_reading: bool) -> Planner:
-    """Return the planner of EVAL, or EVALSHA if `is_known`; `is_reading` selects the _RO form."""
+def _eval_planner(*, is_evalsha: bool, is_read_only: bool) -> Planner:
+    """Return the planner of EVAL, or EVALSHA if `is_evalsha`; `is_read_only` selects the _RO form."""
 
     def plan(arguments: Request) -> CommandPlan:
-        invocation = _asked(arguments, is_known=is_known, is_reading=is_reading)
-        run_in_transaction = partial(_evaluate, invocation)
-        # `roaming` has the scripts that have used a key outside KEYS before.
-        if len(set(invocation.keys)) != 1 or invocation.script.name in SCRIPTS.roaming:
-            return on_several(invocation.keys, run_in_transaction)
+        invocation = _parse_invocation(arguments, is_evalsha=is_evalsha, is_read_only=is_read_only)
+        run_in_transaction = partial(_run_in_transaction, invocation)
+        # `using_undeclared_keys` has the scripts that have used a key outside KEYS before.
+        if (
+            len(set(invocation.keys)) != 1
+            or invocation.script.name in SCRIPTS.using_undeclared_keys
+        ):
+            return transaction_plan(invocation.keys, run_in_transaction)
         # The transaction remains as a fallback, in case the script uses another key after all.
-        step = KeyEdit(invocation.keys[0], _Script(invocation))
-        return CommandPlan([step], several=MultiKeyChange(invocation.keys, run_in_transaction))
+        step = KeyStep(invocation.keys[0], _SingleKeyScript(invocation))
+        return CommandPlan([step], transaction=MultiKeyChange(invocation.keys, run_in_transaction))
 
     return plan
 
 
-async def _evaluate(asked: _Run, keyspace: Keyspace) -> Reply:
+async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Reply:
     """Run a script on `keyspace`, the snapshot of a transaction, and write its changes there.
 
     A script cannot wait for a key to be read. So for a key that is not in KEYS, it gets a guess:
@@ -199,23 +202,23 @@ async def _evaluate(asked: _Run, keyspace: Keyspace) -> Reply:
     one that a job queue's script is about to create. The key is read afterwards, and the script
     restarts if the guess was wrong.
     """
-    documents = await _read(keyspace, asked.keys)
+    documents = await _read_documents(keyspace, invocation.keys)
     misses_by_key: Counter[bytes] = Counter()
-    for _ in range(ROUNDS_MAX):
-        effects = _Calls(documents, keyspace.clock_ms(), guess=keyspace.guess)
+    for _ in range(SCRIPT_RUNS_MAX):
+        effects = _ScriptEffects(documents, keyspace.clock_ms(), guess=keyspace.guess)
         error: CommandError | None = None
         reply: Reply = None
         try:
-            reply = await in_turns(asked.begin(effects))
+            reply = await run_in_time_slices(invocation.execute(effects))
         except MissingError as missing:
             # A command needs parts of a large key, or long work such as sorting that key.
-            key = effects.step.key
+            key = effects.last_step.key
             if missing.work is not None:
-                await in_turns(missing.work)
-            elif misses_by_key[key] >= MISSES_MAX:
+                await run_in_time_slices(missing.work)
+            elif misses_by_key[key] >= PART_MISSES_MAX:
                 documents[key] = await keyspace.read(key, with_parts=True)
             else:
-                await keyspace.prepare_for(effects.step)
+                await keyspace.load_parts_for(effects.last_step)
                 misses_by_key[key] += 1
             continue
         except CommandError as failure:
@@ -223,34 +226,41 @@ async def _evaluate(asked: _Run, keyspace: Keyspace) -> Reply:
 
         # Check the guesses first: the script's error, too, may be due to a wrong guess.
         await keyspace.prefetch(effects.guessed)
-        if not all(keyspace.holds(*guess) for guess in effects.guessed.items()):
-            documents.update(await _read(keyspace, effects.guessed))
+        if not all(keyspace.has_value(*guess) for guess in effects.guessed.items()):
+            documents.update(await _read_documents(keyspace, effects.guessed))
             continue
         if error is not None:
             raise error
 
-        writes = [KeyEdit(key, partial(_put, document)) for key, document in effects.changed()]
-        await keyspace.carry_out_at_once(CommandPlan(writes, lambda replies: None))
+        writes = [
+            KeyStep(key, partial(_replace_document, document))
+            for key, document in effects.changed_documents()
+        ]
+        await keyspace.execute_all_or_nothing(CommandPlan(writes, lambda replies: None))
         for key, events in effects.events:
-            keyspace.announce(key, events)
+            keyspace.publish_events(key, events)
         return reply
     raise CommandError("ERR a script with several keys needs too much data from large keys")
 
 
-async def _read(keyspace: Keyspace, keys: Iterable[bytes]) -> dict[bytes, Document | None]:
+async def _read_documents(
+    keyspace: Keyspace, keys: Iterable[bytes]
+) -> dict[bytes, Document | None]:
     pace = TaskPace()
     documents: dict[bytes, Document | None] = {}
     for key in keys:
         documents[key] = await keyspace.read(key)
-        await pace.step()
+        await pace.yield_if_due()
     return documents
 
 
-def _put(new: Document | None, document: Document | None, now_ms: int) -> KeyOutcome:
-    return KeyOutcome(new, None)
+def _replace_document(
+    new_document: Document | None, document: Document | None, now_ms: int
+) -> KeyOutcome:
+    return KeyOutcome(new_document, None)
 
 
-class _Task(Pending):
+class _ContinueInTask(ExternalWait):
     """A wait that ends immediately, which a change yields in order to be moved to a task.
 
     A round of consensus hands a change that wants to wait over to a task. That task can wait for a
@@ -264,49 +274,52 @@ class _Task(Pending):
         pass
 
 
-class _Script(SteppedChange):
+class _SingleKeyScript(SteppedChange):
     """The run of a script with a single key, as one atomic change of that key."""
 
-    def __init__(self, asked: _Run) -> None:
-        self._asked = asked
-        self._is_left = False
+    def __init__(self, invocation: _Invocation) -> None:
+        self._invocation = invocation
+        self._has_unfinished_run = False
         """Whether a run has started but not finished, as when it was abandoned for taking long."""
 
     def steps(
         self, document: Document | None, now_ms: int
-    ) -> Generator[MissingError | Pending | None, None, KeyOutcome]:
+    ) -> Generator[MissingError | ExternalWait | None, None, KeyOutcome]:
         """Run the script, and restart it whenever it needs parts of the key that are not loaded.
 
         Raises:
             SeveralKeysError: the script uses another key, so it has to run in a transaction.
         """
-        (key,) = {*self._asked.keys}
-        sha = self._asked.script.name
-        if self._is_left or sha in SCRIPTS.slow:
-            yield _Task()
-        yield from until_turn()  # Wait if scripts have kept the node from other work for too long.
+        (key,) = {*self._invocation.keys}
+        sha = self._invocation.script.name
+        if self._has_unfinished_run or sha in SCRIPTS.slow:
+            yield _ContinueInTask()
+        # Wait if scripts have kept the node from other work for too long.
+        yield from wait_for_budget()
 
-        self._is_left = True
+        self._has_unfinished_run = True
         while True:
-            effects = _Calls({key: document}, now_ms)
+            effects = _ScriptEffects({key: document}, now_ms)
             started_at = time.perf_counter()
             try:
-                reply = yield from self._asked.begin(effects)
+                reply = yield from self._invocation.execute(effects)
             except _UnreadError:
-                SCRIPTS.roaming.add(sha)  # Its later calls go straight to a transaction.
+                SCRIPTS.using_undeclared_keys.add(
+                    sha
+                )  # Its later calls go straight to a transaction.
                 raise SeveralKeysError from None
             except MissingError as missing:
                 yield missing  # The caller loads what is missing before it resumes this generator.
             else:
-                self._is_left = False
+                self._has_unfinished_run = False
                 # A script that has left the cache in the meantime is not remembered as slow.
-                is_slow = time.perf_counter() > started_at + SLOW_S and sha in SCRIPTS
+                is_slow = time.perf_counter() > started_at + SLOW_SCRIPT_S and sha in SCRIPTS
                 if is_slow:
                     SCRIPTS.slow.add(sha)
                 else:
                     SCRIPTS.slow.discard(sha)
 
-                changed = dict(effects.changed())
+                changed = dict(effects.changed_documents())
                 events = [event for _, events in effects.events for event in events]
                 return KeyOutcome(changed.get(key, document), reply, events)
 
@@ -315,28 +328,28 @@ class _UnreadError(Exception):
     """A single-key script has used another key, which was not read for it."""
 
 
-class _Calls:
+class _ScriptEffects:
     """Executes the `redis.call`s of one run of a script on private copies of the keys.
 
     Nobody else sees the effects until the script has succeeded, and the caller applies them.
 
     Attributes:
         events: the keyspace events and published messages so far, in order, each with its key.
-        step: the step of a command that was started last. After a `MissingError`, it tells
+        last_step: the step of a command that was started last. After a `MissingError`, it tells
             which key needs more data.
         guessed: the values that were assumed for keys that had not been read.
     """
 
-    step: KeyEdit
+    last_step: KeyStep
 
     def __init__(
         self,
-        present: Mapping[bytes, Document | None],
+        documents: Mapping[bytes, Document | None],
         now_ms: int,
         *,
         guess: Callable[[bytes], tuple[Value | None, Document | None]] | None = None,
     ) -> None:
-        """Copy the documents in `present`, which has None for a key that does not exist.
+        """Copy the documents in `documents`, which has None for a key that does not exist.
 
         Args:
             now_ms: the time that all commands of this run see.
@@ -346,60 +359,60 @@ class _Calls:
         self._now_ms = now_ms
         self._guess = guess
         self.guessed: dict[bytes, Value | None] = {}
-        self._documents = {key: _copied(document) for key, document in present.items()}
-        self._before = dict(self._documents)
-        self._elements = 0
+        self._documents = {key: _copy_document(document) for key, document in documents.items()}
+        self._original_documents = dict(self._documents)
+        self._elements_used = 0
         self.events: list[tuple[bytes, Sequence[str | Publication]]] = []
 
-    def changed(self) -> Iterator[tuple[bytes, Document | None]]:
+    def changed_documents(self) -> Iterator[tuple[bytes, Document | None]]:
         """Yield the keys that were changed, and what they hold now."""
         for key, document in self._documents.items():
-            if document is not self._before[key]:
+            if document is not self._original_documents[key]:
                 yield key, document
 
-    def do(self, request: list[bytes], *, is_reading: bool) -> Reply:
+    def redis_call(self, request: list[bytes], *, is_read_only: bool) -> Reply:
         """Execute one command of the script completely, or not at all if it fails."""
-        plan = _plan(request, is_reading=is_reading)
+        plan = _plan_redis_call(request, is_read_only=is_read_only)
         for key, _ in plan.steps:
             if key not in self._documents:
-                self._add_unread(key)
+                self._add_guessed_key(key)
 
         if len(plan.steps) == 1:  # A single step that fails has changed nothing to roll back.
-            reply = plan.reply([self._take(plan.steps[0], plan)])
+            reply = plan.combine_replies([self._apply_step(plan.steps[0], plan)])
         else:
-            reply = self._take_all(plan)
+            reply = self._apply_all_steps(plan)
 
-        if plan.published:
-            self.events.append((b"", plan.published))  # A published message belongs to no key.
-        # A command that goes through its whole key has already been charged, in `_take`.
-        if isinstance(reply, list) and not plan.takes_all:
-            self._count(len(reply))
+        if plan.publications:
+            self.events.append((b"", plan.publications))  # A published message belongs to no key.
+        # A command that goes through its whole key has already been charged, in `_apply_step`.
+        if isinstance(reply, list) and not plan.reads_all_elements:
+            self._count_elements(len(reply))
         return reply
 
-    def _add_unread(self, key: bytes) -> None:
+    def _add_guessed_key(self, key: bytes) -> None:
         if self._guess is None:
             raise _UnreadError
         self.guessed[key], document = self._guess(key)
-        self._documents[key] = self._before[key] = document
+        self._documents[key] = self._original_documents[key] = document
 
-    def _take_all(self, plan: CommandPlan) -> Reply:
+    def _apply_all_steps(self, plan: CommandPlan) -> Reply:
         """Apply all steps of `plan` and return its reply; roll back if one of them fails."""
-        saved_documents = {key: _copied(self._documents[key]) for key, _ in plan.steps}
+        saved_documents = {key: _copy_document(self._documents[key]) for key, _ in plan.steps}
         saved_event_count = len(self.events)
         try:
-            return plan.reply([self._take(step, plan) for step in plan.steps])
+            return plan.combine_replies([self._apply_step(step, plan) for step in plan.steps])
         except CommandError:
             self._documents.update(saved_documents)
             del self.events[saved_event_count:]
             raise
 
-    def _take(self, step: KeyEdit, plan: CommandPlan) -> Reply:
+    def _apply_step(self, step: KeyStep, plan: CommandPlan) -> Reply:
         """Apply one step of `plan` to the copy of its key, and return the step's reply."""
-        self.step = step
+        self.last_step = step
         document = self._documents[step.key]
         content = None if document is None else document.content
-        if plan.takes_all and isinstance(content, Elements | Items):
-            self._count(content.count_here)  # The elements that are in memory.
+        if plan.reads_all_elements and isinstance(content, Elements | ListItems):
+            self._count_elements(content.loaded_count)  # The elements that are in memory.
 
         outcome = step.change(document, self._now_ms)
         new_document = outcome.document
@@ -409,26 +422,26 @@ class _Calls:
             self.events.append((step.key, outcome.events))
         return outcome.reply
 
-    def _count(self, elements: int) -> None:
+    def _count_elements(self, elements: int) -> None:
         """Charge the script with `elements`; at the limit, raise an error that Lua cannot catch."""
-        self._elements += elements
-        if self._elements > ELEMENTS_CALLED_MAX:
+        self._elements_used += elements
+        if self._elements_used > ELEMENTS_PER_SCRIPT_MAX:
             raise UncaughtError("the script makes too many calls for a key of this size")
 
 
-def _copied(document: Document | None) -> Document | None:
+def _copy_document(document: Document | None) -> Document | None:
     if document is None or isinstance(document.content, bytes):  # These are immutable.
         return document
     return document._replace(content=document.content.copied())
 
 
-def _plan(request: Request, *, is_reading: bool) -> CommandPlan:
+def _plan_redis_call(request: Request, *, is_read_only: bool) -> CommandPlan:
     """Return the plan of a command that a script calls; raise an error if it is not allowed."""
     if not request:
         raise CommandError("ERR Please specify at least one argument for this redis.call()")
     name = request[0].decode(errors="replace").upper()
-    is_write = name not in READING and (name in CALLABLE or name in PUBLISHING)
-    if is_reading and is_write:
+    is_write = name not in READ_ONLY_COMMANDS and (name in SCRIPT_COMMANDS or name in PUBLISH_KINDS)
+    if is_read_only and is_write:
         raise CommandError("ERR Write commands are not allowed from read-only scripts.")
 
     # These three commands use no keys, so their plans have no steps.
@@ -437,48 +450,48 @@ def _plan(request: Request, *, is_reading: bool) -> CommandPlan:
     if name == "PING" and len(request) <= 2:
         reply = request[1] if len(request) == 2 else StatusReply("PONG")
         return CommandPlan([], lambda replies: reply)
-    if name in PUBLISHING and len(request) == 3:
-        message = publication(PUBLISHING[name], request[1:])
+    if name in PUBLISH_KINDS and len(request) == 3:
+        message = parse_publication(PUBLISH_KINDS[name], request[1:])
         # The message is published only after the script, so its receivers cannot be counted yet.
-        return CommandPlan([], lambda replies: 0, published=[message])
+        return CommandPlan([], lambda replies: 0, publications=[message])
 
-    if name in FORBIDDEN:
+    if name in FORBIDDEN_COMMANDS:
         raise CommandError(f"ERR This Redis command is not allowed from script: {name}")
-    command = CALLABLE.get(name)
+    command = SCRIPT_COMMANDS.get(name)
     if command is None:
         raise CommandError(
             f"ERR Unknown Redis command called from script: {name[:40]} is not supported in a"
             " script"
         )
-    planner: Planner | None = command.ordered or command.plan
+    planner: Planner | None = command.script_planner or command.plan
     if planner is None:
         raise UncaughtError(f"{name} is not supported in a script")
-    if len(request) - 1 not in command.arguments:
+    if len(request) - 1 not in command.arity:
         raise CommandError("ERR Wrong number of args calling Redis command from script")
     return planner(request[1:])
 
 
 for _name in ("EVAL", "EVAL_RO", "EVALSHA", "EVALSHA_RO"):
     COMMANDS.plan(_name, 2, MANY)(
-        _planning(is_known="SHA" in _name, is_reading=_name.endswith("_RO"))
+        _eval_planner(is_evalsha="SHA" in _name, is_read_only=_name.endswith("_RO"))
     )
 
 
 @COMMANDS.task("SCRIPT|LOAD", 1)
-async def _load(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+async def _script_load(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     script = script_of(arguments[0])
-    await in_turns(check(script))
-    SCRIPTS.add(script, is_loaded=True)
+    await run_in_time_slices(check(script))
+    SCRIPTS.add(script, from_script_load=True)
     return script.name
 
 
 @COMMANDS.task("SCRIPT|EXISTS", 1, MANY)
-async def _are_known(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+async def _script_exists(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     return [int(sha in SCRIPTS) for sha in arguments]
 
 
 @COMMANDS.task("SCRIPT|FLUSH", 0, 1)
-async def _forget(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+async def _script_flush(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     SCRIPTS.clear()
     # The client now expects NOSCRIPT, so an unknown hash no longer means a loss in an upgrade.
     client.may_have_lost_scripts = False

@@ -13,20 +13,20 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
-from meshlb.redis.commands.types.elements import storing
+from meshlb.redis.commands.types.elements import store_plan
 from meshlb.redis.keys.changes import (
-    SYNTAX,
+    SYNTAX_ERROR,
     WRONG_TYPE,
     CommandError,
     CommandPlan,
-    KeyEdit,
     KeyOutcome,
-    looking,
-    on_several,
+    KeyStep,
+    read_only_plan,
+    transaction_plan,
 )
-from meshlb.redis.keys.document import Document, Fields, Members
+from meshlb.redis.keys.document import Document, HashFields, SetMembers
 from meshlb.redis.keys.keyspace import Keyspace
-from meshlb.redis.keys.list_items import Items
+from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.keys.scores import Scores
 from meshlb.redis.protocol.numbers import integer, score
 from meshlb.redis.protocol.replies import ErrorReply, Reply
@@ -34,32 +34,32 @@ from meshlb.redis.protocol.resp import Request
 
 COMMANDS: Final = CommandTable()
 
-ITSELF: Final = b"#"
+ELEMENT_PATTERN: Final = b"#"
 """The pattern that stands for the element itself, as in `GET #`."""
 
 
-class _Sort(NamedTuple):
+class _SortOptions(NamedTuple):
     """The options of a SORT command."""
 
     key: bytes
-    by: bytes | None = None
+    by_pattern: bytes | None = None
     """The pattern of the keys that hold the weights; None if the elements are their own weights."""
-    found: Sequence[bytes] = (ITSELF,)
+    get_patterns: Sequence[bytes] = (ELEMENT_PATTERN,)
     """The patterns of the GET options: the reply has one value for each element and pattern."""
-    offset: int = 0
-    total: int = -1
+    limit_offset: int = 0
+    limit_count: int = -1
     """How many elements LIMIT selects; a negative number means all."""
     is_descending: bool = False
     is_alphabetic: bool = False
-    target: bytes | None = None
+    store_key: bytes | None = None
     """The key in which STORE saves the result as a list; None to return the result."""
 
     @property
-    def is_sorted(self) -> bool:
+    def needs_sorting(self) -> bool:
         """Whether to sort at all; a BY pattern without a star, such as `BY nosort`, skips that."""
-        return self.by is None or b"*" in self.by
+        return self.by_pattern is None or b"*" in self.by_pattern
 
-    def elements(self, document: Document | None) -> list[bytes]:
+    def elements_of(self, document: Document | None) -> list[bytes]:
         """Return all elements of the key, in the order that they keep if sorting is skipped."""
         content = None if document is None else document.content
         match content:
@@ -67,28 +67,30 @@ class _Sort(NamedTuple):
                 return []
             case Scores():
                 elements = [name for _, name in content.in_order()]
-            case Members():
+            case SetMembers():
                 content.load()
                 # A set has no order of its own; as in Redis, a stored result gets a defined one.
-                elements = sorted(content) if self.target else [*content]
-            case Items():
+                elements = sorted(content) if self.store_key else [*content]
+            case ListItems():
                 elements = [*content]
             case _:
                 raise CommandError(WRONG_TYPE)
-        if self.is_descending and not self.is_sorted:
+        if self.is_descending and not self.needs_sorting:
             return elements[::-1]
         return elements
 
-    def sorted(self, elements: Sequence[bytes], weights: Sequence[Reply]) -> Sequence[bytes]:
+    def sort_and_limit(
+        self, elements: Sequence[bytes], weights: Sequence[Reply]
+    ) -> Sequence[bytes]:
         """Sort `elements` by their `weights`, and return those that LIMIT selects."""
-        if self.is_sorted:
-            pairs = zip(map(self._weight, weights), elements, strict=True)
+        if self.needs_sorting:
+            pairs = zip(map(self._sort_key, weights), elements, strict=True)
             elements = [element for _, element in sorted(pairs, reverse=self.is_descending)]
-        start = max(0, self.offset)
-        stop = None if self.total < 0 else start + self.total
+        start = max(0, self.limit_offset)
+        stop = None if self.limit_count < 0 else start + self.limit_count
         return elements[start:stop]
 
-    def _weight(self, text: Reply) -> tuple[float, bytes]:
+    def _sort_key(self, text: Reply) -> tuple[float, bytes]:
         """Return the value by which a weight is compared; `text` is None for a missing key."""
         text_or_empty = text if isinstance(text, bytes) else b""
         if self.is_alphabetic:
@@ -99,9 +101,9 @@ class _Sort(NamedTuple):
         ), b""
 
 
-def _asked(arguments: Request, *, may_store: bool) -> _Sort:
+def _parse_options(arguments: Request, *, may_store: bool) -> _SortOptions:
     key, *unparsed = arguments
-    options = _Sort(key)
+    options = _SortOptions(key)
     get_patterns: list[bytes] = []
     while unparsed:
         match [unparsed[0].upper(), *unparsed[1:]]:
@@ -110,75 +112,88 @@ def _asked(arguments: Request, *, may_store: bool) -> _Sort:
             case [b"ALPHA", *unparsed]:
                 options = options._replace(is_alphabetic=True)
             case [b"LIMIT", offset, count, *unparsed]:
-                options = options._replace(offset=integer(offset), total=integer(count))
+                options = options._replace(limit_offset=integer(offset), limit_count=integer(count))
             case [b"BY", pattern, *unparsed]:
-                options = options._replace(by=pattern)
+                options = options._replace(by_pattern=pattern)
             case [b"GET", pattern, *unparsed]:
                 get_patterns.append(pattern)
             case [b"STORE", target, *unparsed] if may_store:
-                options = options._replace(target=target)
+                options = options._replace(store_key=target)
             case _:
-                raise CommandError(SYNTAX)
-    return options._replace(found=get_patterns or (ITSELF,))
+                raise CommandError(SYNTAX_ERROR)
+    return options._replace(get_patterns=get_patterns or (ELEMENT_PATTERN,))
 
 
-def _planning(*, may_store: bool) -> Planner:
+def _sort_planner(*, may_store: bool) -> Planner:
     """Return the planner of SORT, or of SORT_RO, which does not accept STORE."""
 
     def plan(arguments: Request) -> CommandPlan:
-        options = _asked(arguments, may_store=may_store)
-        patterns = [*options.found, ITSELF if options.by is None else options.by]
-        uses_other_keys = options.target or any(b"*" in pattern for pattern in patterns)
+        options = _parse_options(arguments, may_store=may_store)
+        patterns = [
+            *options.get_patterns,
+            ELEMENT_PATTERN if options.by_pattern is None else options.by_pattern,
+        ]
+        uses_other_keys = options.store_key or any(b"*" in pattern for pattern in patterns)
         if uses_other_keys:
-            return on_several([options.key], partial(_sort, options))
+            return transaction_plan([options.key], partial(_sort_in_transaction, options))
 
         def sort_own_key(document: Document | None, now_ms: int) -> KeyOutcome:
-            elements = options.elements(document)
-            selected = options.sorted(elements, elements)
+            elements = options.elements_of(document)
+            selected = options.sort_and_limit(elements, elements)
             # No pattern has a star here, so each pattern except `#` yields null.
             values = [
-                element if get_pattern == ITSELF else None
+                element if get_pattern == ELEMENT_PATTERN else None
                 for element in selected
-                for get_pattern in options.found
+                for get_pattern in options.get_patterns
             ]
             return KeyOutcome(document, values)
 
-        return looking(options.key, sort_own_key, takes_all=True)
+        return read_only_plan(options.key, sort_own_key, reads_all_elements=True)
 
     return plan
 
 
-async def _sort(asked: _Sort, keyspace: Keyspace) -> Reply:
+async def _sort_in_transaction(options: _SortOptions, keyspace: Keyspace) -> Reply:
     """Execute a SORT that reads other keys or stores its result; `keyspace` is a snapshot."""
     elements: list[bytes] = []
 
     def read_elements(document: Document | None, now_ms: int) -> KeyOutcome:
-        elements[:] = asked.elements(document)
+        elements[:] = options.elements_of(document)
         return KeyOutcome(document, None)
 
-    await keyspace.change(asked.key, read_elements)  # This only reads.
-    weight_pattern = asked.by if asked.by is not None and asked.is_sorted else ITSELF
-    weights = await _values(keyspace, weight_pattern, elements)
-    selected = asked.sorted(elements, weights)
+    await keyspace.change(options.key, read_elements)  # This only reads.
+    weight_pattern = (
+        options.by_pattern
+        if options.by_pattern is not None and options.needs_sorting
+        else ELEMENT_PATTERN
+    )
+    weights = await _look_up_pattern(keyspace, weight_pattern, elements)
+    selected = options.sort_and_limit(elements, weights)
 
     # Each GET pattern gives a column, and the reply lists the values element by element.
-    columns = [await _values(keyspace, pattern, selected) for pattern in asked.found]
+    columns = [
+        await _look_up_pattern(keyspace, pattern, selected) for pattern in options.get_patterns
+    ]
     values = [value for row in zip(*columns, strict=True) for value in row]
-    if asked.target is None:
+    if options.store_key is None:
         return values
 
     # A list cannot hold null, so a missing value is stored as an empty string.
-    items = Items(value if isinstance(value, bytes) else b"" for value in values)
-    return await keyspace.carry_out(storing([], asked.target, lambda: Items(items), "sortstore"))
+    items = ListItems(value if isinstance(value, bytes) else b"" for value in values)
+    return await keyspace.execute(
+        store_plan([], options.store_key, lambda: ListItems(items), "sortstore")
+    )
 
 
-async def _values(keyspace: Keyspace, pattern: bytes, elements: Sequence[bytes]) -> Sequence[Reply]:
+async def _look_up_pattern(
+    keyspace: Keyspace, pattern: bytes, elements: Sequence[bytes]
+) -> Sequence[Reply]:
     """Return the value that a BY or GET pattern yields for each element; None if there is none.
 
     The element replaces the star of `pattern` to form a key. That key has to hold a string, or a
     hash if the pattern ends in `->field`.
     """
-    if pattern == ITSELF:
+    if pattern == ELEMENT_PATTERN:
         return elements
     prefix, star, suffix = pattern.partition(b"*")
     if not star:
@@ -190,7 +205,7 @@ async def _values(keyspace: Keyspace, pattern: bytes, elements: Sequence[bytes])
 
     def read_value(document: Document | None, now_ms: int) -> KeyOutcome:
         content = None if document is None else document.content
-        if arrow and isinstance(content, Fields):
+        if arrow and isinstance(content, HashFields):
             content.load([field])
             return KeyOutcome(document, content.get(field))
         # A key of another type than the pattern expects is treated as missing.
@@ -198,7 +213,7 @@ async def _values(keyspace: Keyspace, pattern: bytes, elements: Sequence[bytes])
 
     key_by_element = {element: prefix + element + suffix for element in elements}
     replies = await keyspace.change_all(
-        [KeyEdit(key, read_value) for key in key_by_element.values()]
+        [KeyStep(key, read_value) for key in key_by_element.values()]
     )
     for reply in replies:
         if isinstance(reply, ErrorReply):
@@ -208,4 +223,4 @@ async def _values(keyspace: Keyspace, pattern: bytes, elements: Sequence[bytes])
 
 
 for _name, _may_store in (("SORT", True), ("SORT_RO", False)):
-    COMMANDS.plan(_name, 1, MANY)(_planning(may_store=_may_store))
+    COMMANDS.plan(_name, 1, MANY)(_sort_planner(may_store=_may_store))

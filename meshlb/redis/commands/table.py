@@ -8,7 +8,7 @@ a `CommandPlan`. That plan consists of steps, each a pure function of what one k
 
 - `command`: a command that uses no keys, such as PING.
 - `plan`: a planner whose steps are independent of each other, as for GET and DEL.
-- `ordered`: a planner whose steps have to run in order and atomically, as for RENAME.
+- `script_planner`: a planner whose steps have to run in order and atomically, as for RENAME.
 - `task`: an async function, for a command that has to await something, such as BLPOP.
 """
 
@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from meshlb.records import dataclass
 from meshlb.redis.clients.client import ClientState
-from meshlb.redis.keys.changes import CommandPlan, on_several
+from meshlb.redis.keys.changes import CommandPlan, transaction_plan
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol.replies import Reply
 from meshlb.redis.protocol.resp import Request
@@ -26,13 +26,13 @@ from meshlb.redis.protocol.resp import Request
 MANY: Final = 2**31
 """The maximum number of arguments of a command that accepts any number."""
 
-Run: TypeAlias = Callable[[ClientState, Request], Reply | Awaitable[Reply]]
+KeylessHandler: TypeAlias = Callable[[ClientState, Request], Reply | Awaitable[Reply]]
 """Executes a command that uses no keys; returns the reply, or an awaitable of it."""
 
 Planner: TypeAlias = Callable[[Request], CommandPlan]
 """Parses a command's arguments into its plan; raises `CommandError` if they are invalid."""
 
-Task: TypeAlias = Callable[[ClientState, Keyspace, Request], Awaitable[Reply]]
+AsyncHandler: TypeAlias = Callable[[ClientState, Keyspace, Request], Awaitable[Reply]]
 """Executes a command on keys that a plan cannot express; raises `CommandError` if it fails."""
 
 F = TypeVar("F")
@@ -42,12 +42,12 @@ F = TypeVar("F")
 class Command:
     """The properties of a Redis command. Exactly one of `run`, `plan` and `task` implements it."""
 
-    arguments: range
+    arity: range
     """The allowed numbers of arguments, not counting the name of the command or subcommand."""
-    run: Run | None = None
+    run: KeylessHandler | None = None
     plan: Planner | None = None
-    task: Task | None = None
-    ordered: Planner | None = None
+    task: AsyncHandler | None = None
+    script_planner: Planner | None = None
     """The planner to use when a Lua script calls the command; None if scripts use `plan`.
 
     The steps of its plan run in order, so each step may rely on the earlier ones.
@@ -55,10 +55,12 @@ class Command:
     no_auth: bool = False
     """Whether the command is allowed before the client has given the password, as in Redis."""
     for_subscribers: bool = False
-    """Whether a RESP2 client with subscriptions may send it; see `ClientState.is_subscribed`."""
+    """Whether a RESP2 client with subscriptions may send it; see
+    `ClientState.is_in_subscriber_mode`.
+    """
     is_queued: bool = True
     """Whether the command is queued until EXEC if the client has sent MULTI."""
-    is_last: bool = False
+    is_publish: bool = False
     """Whether this is PUBLISH or SPUBLISH.
 
     These let requests that other clients have already sent run first, because one may be a
@@ -80,15 +82,15 @@ class CommandTable(dict[str, Command]):
 
     def command(
         self, name: str, arguments_min: int = 0, arguments_max: int | None = None, **flags: bool
-    ) -> Callable[[Run], Run]:
+    ) -> Callable[[KeylessHandler], KeylessHandler]:
         """Declare a command that uses no keys; `flags` are boolean fields of `Command`."""
-        return self._declaring("run", name, arguments_min, arguments_max, **flags)
+        return self._make_decorator("run", name, arguments_min, arguments_max, **flags)
 
     def plan(
         self, name: str, arguments_min: int = 0, arguments_max: int | None = None
     ) -> Callable[[Planner], Planner]:
         """Declare a command whose planner returns steps that are independent of each other."""
-        return self._declaring("plan", name, arguments_min, arguments_max)
+        return self._make_decorator("plan", name, arguments_min, arguments_max)
 
     def task(
         self,
@@ -97,42 +99,51 @@ class CommandTable(dict[str, Command]):
         arguments_max: int | None = None,
         *,
         is_queued: bool = True,
-        ordered: Planner | None = None,
-    ) -> Callable[[Task], Task]:
-        """Declare a command that an async function executes; scripts use the planner `ordered`."""
-        return self._declaring(
-            "task", name, arguments_min, arguments_max, is_queued=is_queued, ordered=ordered
+        script_planner: Planner | None = None,
+    ) -> Callable[[AsyncHandler], AsyncHandler]:
+        """Declare a command that an async function executes; scripts use the planner `script_planner`."""
+        return self._make_decorator(
+            "task",
+            name,
+            arguments_min,
+            arguments_max,
+            is_queued=is_queued,
+            script_planner=script_planner,
         )
 
-    def ordered(
+    def atomic_plan(
         self, name: str, arguments_min: int = 0, arguments_max: int | None = None
     ) -> Callable[[Planner], Planner]:
         """Declare a command whose planner returns steps that must run in order and atomically."""
 
         def register(planner: Planner) -> Planner:
             async def run_in_transaction(arguments: Request, snapshot: Keyspace) -> Reply:
-                return await snapshot.carry_out_at_once(planner(arguments))
+                return await snapshot.execute_all_or_nothing(planner(arguments))
 
             def plan(arguments: Request) -> CommandPlan:
                 direct_plan = planner(arguments)
                 if len(direct_plan.steps) == 1:  # A single step is atomic without a transaction.
                     return direct_plan
-                return on_several(direct_plan.keys, partial(run_in_transaction, arguments))
+                return transaction_plan(direct_plan.keys, partial(run_in_transaction, arguments))
 
             # A script is atomic as a whole, so it can use the unwrapped planner.
-            self._declaring("plan", name, arguments_min, arguments_max, ordered=planner)(plan)
+            self._make_decorator(
+                "plan", name, arguments_min, arguments_max, script_planner=planner
+            )(plan)
             return planner
 
         return register
 
-    def _declaring(
-        self, part: str, name: str, least: int, most: int | None, **fields: Any
+    def _make_decorator(
+        self, part: str, name: str, arguments_min: int, arguments_max: int | None, **fields: Any
     ) -> Callable[[F], F]:
         """Return a decorator that stores its function in the `Command` field named `part`."""
 
         def register(function: F) -> F:
             fields[part] = function
-            self[name] = Command(range(least, (most or least) + 1), **fields)
+            self[name] = Command(
+                range(arguments_min, (arguments_max or arguments_min) + 1), **fields
+            )
             return function
 
         return register

@@ -11,7 +11,7 @@ from meshlb.redis.commands.running import run_together
 from meshlb.redis.commands.table import MANY, CommandTable
 from meshlb.redis.keys.changes import CommandError
 from meshlb.redis.keys.keyspace import Keyspace, StaleError
-from meshlb.redis.protocol.replies import NO_ARRAY, OK, Reply
+from meshlb.redis.protocol.replies import NULL_ARRAY, OK, Reply
 from meshlb.redis.protocol.resp import Request
 from meshlb.redis.transactions.transaction import WATCHED_MAX, Transaction
 
@@ -19,7 +19,7 @@ COMMANDS: Final = CommandTable()
 
 
 @COMMANDS.task("MULTI", is_queued=False)
-async def _begin(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+async def _multi(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     if client.transaction.is_open:
         raise CommandError("ERR MULTI calls can not be nested")
     client.transaction.is_open = True
@@ -27,7 +27,7 @@ async def _begin(client: ClientState, keyspace: Keyspace, arguments: Request) ->
 
 
 @COMMANDS.task("EXEC", is_queued=False)
-async def _end(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+async def _exec(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     transaction = client.transaction
     if not transaction.is_open:
         raise CommandError("ERR EXEC without MULTI")
@@ -37,7 +37,7 @@ async def _end(client: ClientState, keyspace: Keyspace, arguments: Request) -> R
     try:
         return await run_together(client, transaction.calls, transaction.watched)
     except StaleError:  # A watched key has changed, which Redis reports with a null array.
-        return NO_ARRAY
+        return NULL_ARRAY
 
 
 @COMMANDS.task("DISCARD", is_queued=False)

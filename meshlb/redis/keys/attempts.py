@@ -1,16 +1,16 @@
 """Applies a command to one key through consensus, without letting slow commands block the node.
 
-The consensus layer calls an `Attempt` with the key's current value, perhaps several times, to get
-the new value. That call cannot await, which is fine for INCR. But a long transaction takes too much
-time, and a command on a large hash may first have to load or store parts, the separate values that
-hold its fields (see `elements`). The attempt then changes nothing and returns `NeedsTask`. A trio
-task prepares the result in time slices, and submits the change again. The prepared result is used
-if the key's value is still the same.
+The consensus layer calls an `ChangeAttempt` with the key's current value, perhaps several times, to
+get the new value. That call cannot await, which is fine for INCR. But a long transaction takes too
+much time, and a command on a large hash may first have to load or store parts, the separate values
+that hold its fields (see `elements`). The attempt then changes nothing and returns `NeedsTask`. A
+trio task prepares the result in time slices, and submits the change again. The prepared result is
+used if the key's value is still the same.
 
-`Attempt.make` runs that cycle. The generator `_steps` computes the change, and yields whatever it
-needs to continue. Inside consensus, `__call__` drives the generator, and normally returns
-`NeedsTask` rather than wait. In the task, `_prepare` drives it, and fetches parts, waits for a Lua
-script, or splits a large value into parts.
+`ChangeAttempt.execute` runs that cycle. The generator `_compute_change` computes the change, and
+yields whatever it needs to continue. Inside consensus, `__call__` drives the generator, and
+normally returns `NeedsTask` rather than wait. In the task, `_prepare` drives it, and fetches parts,
+waits for a Lua script, or splits a large value into parts.
 """
 
 import time
@@ -32,36 +32,36 @@ from meshlb.redis.keys.changes import (
 )
 from meshlb.redis.keys.document import Document, DocumentError, decode, encode
 from meshlb.redis.keys.elements import (
-    OWN_BYTES_MAX,
-    PART_BYTES_LISTED,
+    INLINE_BYTES_MAX,
+    NO_PARTS,
+    PART_LIST_ENTRY_BYTES,
     PARTS_MAX,
-    UNDIVIDED,
-    Content,
     Elements,
     MissingError,
+    PartContent,
     PartList,
-    Rewriting,
+    PartRewrite,
 )
-from meshlb.redis.keys.list_items import ItemMove, ItemParts, Items
-from meshlb.redis.keys.parts import Parts, new_name
+from meshlb.redis.keys.list_items import ItemMove, ItemParts, ListItems
+from meshlb.redis.keys.parts import Parts, new_part_name
 from meshlb.redis.keys.scores import Ranking
-from meshlb.redis.keys.stream import Chunking, Chunks, EntryStream
+from meshlb.redis.keys.stream import ChunkList, EntryStream, NewChunks
+from meshlb.redis.time_slices import TIME_SLICE_S_MAX, ExternalWait, TaskPace, run_in_time_slices
 from meshlb.redis.transactions.queue import TransactionQueue
-from meshlb.redis.turns import TURN_S_MAX, Pending, TaskPace, in_turns
 
-PREPARED_MAX: Final = 4
+PREPARE_TRIES_MAX: Final = 4
 """The most times that a task prepares a result, while other writers keep invalidating it.
 
 After that, consensus computes the change itself, however long that takes.
 """
 
-MORE_AT_A_TIME: Final = 3
+BULK_WRITE_FACTOR: Final = 3
 """A factor by which bulk writes raise the size at which a key's elements move to parts.
 
 The value may exceed the usual limit by this many times the bytes that the change has added.
 """
 
-REPLACED_MAX: Final = 64
+FETCH_TRIES_MAX: Final = 64
 """The most tries of a change while other writers keep replacing the parts that it needs.
 
 After that, the client gets the error that a part is missing.
@@ -79,16 +79,16 @@ class NeedsTask(NamedTuple):
     """Whether the change waits for a script, which would be costly to run again."""
 
 
-_Divisible: TypeAlias = Elements[Any] | Items | EntryStream
+_Divisible: TypeAlias = Elements[Any] | ListItems | EntryStream
 """The kinds of content that can be divided among parts."""
-_Parts: TypeAlias = PartList | ItemParts | Chunks
+_AnyPartList: TypeAlias = PartList | ItemParts | ChunkList
 """The list of a key's parts, for each kind of content."""
-_NewParts: TypeAlias = Rewriting | ItemMove | Chunking
+_NewParts: TypeAlias = PartRewrite | ItemMove | NewChunks
 """Newly built parts and their contents, for each kind of content."""
 
 
 class _NeedsSplit(NamedTuple):
-    """A request from `_steps` to move `elements` to new parts, because the value is too large."""
+    """A request from `_compute_change` to move `elements` to new parts, because the value is too large."""
 
     elements: _Divisible
 
@@ -98,31 +98,33 @@ class _ChangeResult:
     """The result of applying a change to the value `current`."""
 
     current: Value | None
-    after: Value | None
+    new_value: Value | None
     """The new value; None if the key is deleted. For a read, it is the object `current` itself."""
     outcome: KeyOutcome
-    parts_before: _Parts = UNDIVIDED
+    parts_before: _AnyPartList = NO_PARTS
     """The parts to which `current` refers. They are left empty for a read."""
-    parts_after: _Parts = UNDIVIDED
+    parts_after: _AnyPartList = NO_PARTS
 
 
-_Steps: TypeAlias = Generator[MissingError | Pending | _NeedsSplit | None, None, _ChangeResult]
+_ChangeGenerator: TypeAlias = Generator[
+    MissingError | ExternalWait | _NeedsSplit | None, None, _ChangeResult
+]
 """A generator that computes a change. It yields what it needs, or None where it may be paused."""
 
 
-class Attempt:
+class ChangeAttempt:
     """Applies one `KeyChange` to one key, and keeps state across the retries that this takes."""
 
     __slots__ = (
         "_change",
-        "_contents",
+        "_new_parts",
         "_now_ms",
+        "_part_contents",
         "_parts",
+        "_prepare_tries",
         "_prepared",
         "_result",
-        "_rewriting",
-        "_stored",
-        "_tries",
+        "_stored_part_names",
         "key",
     )
 
@@ -132,7 +134,7 @@ class Attempt:
         self._change = change
         self._parts = parts
         self._now_ms = now_ms
-        self._contents: dict[bytes, Content] | None = None
+        self._part_contents: dict[bytes, PartContent] | None = None
         """The contents of the parts that this change needs, by name; None until a task prepares it.
 
         They are kept here because the cache may drop them at any time.
@@ -142,14 +144,14 @@ class Attempt:
         """
         self._prepared: _ChangeResult | None = None
         """The result that a task has computed. It applies while the key's value is unchanged."""
-        self._rewriting: _NewParts | None = None
+        self._new_parts: _NewParts | None = None
         """The latest new parts that were stored for this change.
 
         A retry can still use them if other writers have changed some elements meanwhile.
         """
-        self._stored: set[bytes] = set()
+        self._stored_part_names: set[bytes] = set()
         """The names of all parts that were stored for this change, except the chunks of streams."""
-        self._tries = 0
+        self._prepare_tries = 0
         """How often a task has begun to prepare the change."""
 
     # Inside consensus --------------------------------------------------------------------
@@ -161,25 +163,25 @@ class Attempt:
         prepared = self._prepared
         if prepared is not None and prepared.current == current:
             self._result = prepared
-            return prepared.after, prepared.outcome
+            return prepared.new_value, prepared.outcome
 
         self._result = None
-        steps = self._steps(current)
-        may_defer = self._tries < PREPARED_MAX
+        steps = self._compute_change(current)
+        may_defer = self._prepare_tries < PREPARE_TRIES_MAX
         deadline = 0.0  # It is set at the first yield, so most changes never read the clock.
         try:
             while True:
                 need = next(steps)
-                if isinstance(need, Pending) and not may_defer:
+                if isinstance(need, ExternalWait) and not may_defer:
                     need.block()  # Prepared results kept going stale, so wait for the script here.
                     continue
                 # Missing parts always need a task. A script or a split is left to a task only
                 # while tries remain; after that, the split is skipped.
                 if isinstance(need, MissingError) or (may_defer and need is not None):
-                    is_script = isinstance(need, Pending)
+                    is_script = isinstance(need, ExternalWait)
                     return current, NeedsTask(current, is_script)
                 now = time.thread_time()
-                deadline = deadline or now + TURN_S_MAX
+                deadline = deadline or now + TIME_SLICE_S_MAX
                 if may_defer and now > deadline:
                     return current, NeedsTask(current)
         except StopIteration as end:
@@ -194,19 +196,21 @@ class Attempt:
         finally:
             steps.close()
         self._result = result
-        return result.after, result.outcome
+        return result.new_value, result.outcome
 
-    def _steps(self, current: Value | None) -> _Steps:
+    def _compute_change(self, current: Value | None) -> _ChangeGenerator:
         """Compute the change from the value `current`, and return the result.
 
         Yields:
-            A `MissingError`, a `Pending` or a `_NeedsSplit` for the caller to resolve; or None
+            A `MissingError`, a `ExternalWait` or a `_NeedsSplit` for the caller to resolve; or None
                 where a long change may be paused.
         """
-        is_first_try = self._contents is None  # No task has prepared this change yet.
+        is_first_try = self._part_contents is None  # No task has prepared this change yet.
         document = None
         if current is not None:
-            document = decode(current, self._find, self._find_ranking, blocks_loop=is_first_try)
+            document = decode(
+                current, self._find_part, self._find_ranking, blocks_loop=is_first_try
+            )
         parts_before = _parts_of(document)
 
         outcome = yield from steps_of(self._change, document, self._now_ms)
@@ -220,12 +224,12 @@ class Attempt:
             return _ChangeResult(current, encode(new_document), outcome, parts_before)
 
         # If an earlier try has stored new parts, use them instead of splitting again.
-        match content, self._rewriting:
-            case (Elements(), Rewriting() as element_parts):
+        match content, self._new_parts:
+            case (Elements(), PartRewrite() as element_parts):
                 yield from retry_until_loaded(partial(content.adopt_parts, element_parts))
-            case (Items(), ItemMove() as list_parts):
+            case (ListItems(), ItemMove() as list_parts):
                 content.adopt_parts(list_parts)
-            case (EntryStream(), Chunking() as chunks):
+            case (EntryStream(), NewChunks() as chunks):
                 content.adopt_parts(chunks)
 
         value = _encode_if_fits(new_document)
@@ -241,9 +245,9 @@ class Attempt:
             current, value or encode(new_document), outcome, parts_before, _parts_of(new_document)
         )
 
-    def _find(self, part_name: bytes) -> Content | None:
+    def _find_part(self, part_name: bytes) -> PartContent | None:
         """Return the content of the part with this name, or None if it is not in memory."""
-        content = None if self._contents is None else self._contents.get(part_name)
+        content = None if self._part_contents is None else self._part_contents.get(part_name)
         return self._parts.find(part_name) if content is None else content
 
     def _find_ranking(self) -> Ranking:
@@ -251,7 +255,7 @@ class Attempt:
 
     # Outside consensus -------------------------------------------------------------------
 
-    async def make(self, values: SharedValues, queue: TransactionQueue) -> KeyOutcome:
+    async def execute(self, values: SharedValues, queue: TransactionQueue) -> KeyOutcome:
         """Submit the change to consensus, and return its outcome.
 
         If consensus cannot compute the change directly, it is prepared in the calling task. Scripts
@@ -266,8 +270,8 @@ class Attempt:
         if isinstance(answer, NeedsTask) and answer.is_script:
             # The first byte of a stored key is the number of its database.
             keys = [(self.key[0], self.key[1:])]
-            has_to_wait = queue.is_wanted(keys)
-            async with queue.turn(keys):
+            has_to_wait = queue.is_contended(keys)
+            async with queue.hold(keys):
                 if has_to_wait:  # The scripts ahead of this one may have changed the value.
                     answer = await values.change(self.key, self)
                 return await self._finish(values, answer)
@@ -281,7 +285,7 @@ class Attempt:
             # If new parts are stored, `stack` holds their lock until consensus has answered.
             with ExitStack() as stack:
                 result = await self._prepare(answer.current, stack)
-                if result is not None and result.after is result.current:
+                if result is not None and result.new_value is result.current:
                     # The command only reads, and consensus has already supplied the value.
                     return result.outcome
                 self._prepared = result
@@ -295,11 +299,13 @@ class Attempt:
         """Remove the parts to which the key does not refer, after consensus has answered."""
         result = self._result
         if result is None:  # The change was not applied.
-            unused = self._stored
-        elif result.parts_before == result.parts_after and not self._stored:
+            unused = self._stored_part_names
+        elif result.parts_before == result.parts_after and not self._stored_part_names:
             return
         else:
-            unused = {*result.parts_before.names, *self._stored} - {*result.parts_after.names}
+            unused = {*result.parts_before.names, *self._stored_part_names} - {
+                *result.parts_after.names
+            }
         self._parts.remove(self.key, unused)
 
     async def _prepare(self, current: Value | None, stack: ExitStack) -> _ChangeResult | None:
@@ -312,22 +318,22 @@ class Attempt:
             The result, or None if another writer has interfered with the key's parts. The caller
                 then has to submit the change again, to get the latest value.
         """
-        self._tries += 1
-        if self._contents is None:
-            self._contents = {}
+        self._prepare_tries += 1
+        if self._part_contents is None:
+            self._part_contents = {}
         pace = TaskPace()
-        steps = self._steps(current)
+        steps = self._compute_change(current)
         try:
             while True:
                 need = next(steps)
-                if need is None or isinstance(need, Pending):
-                    await pace.after(need)
+                if need is None or isinstance(need, ExternalWait):
+                    await pace.after_step(need)
                 elif isinstance(need, MissingError):
                     if need.work is not None:  # A large sorted set has to be put in order first.
-                        await in_turns(need.work)
-                    elif not await self._fetch(need):
+                        await run_in_time_slices(need.work)
+                    elif not await self._fetch_parts(need):
                         return None
-                elif not await self._divide(need.elements, stack):
+                elif not await self._split_into_parts(need.elements, stack):
                     return None
         except StopIteration as end:
             result: _ChangeResult = end.value
@@ -337,63 +343,63 @@ class Attempt:
         finally:
             steps.close()
 
-    async def _fetch(self, missing: MissingError) -> bool:
+    async def _fetch_parts(self, missing: MissingError) -> bool:
         """Fetch missing parts; return False if other writers have replaced some of them.
 
         Each call also prefetches as many other parts of the key as this change already has. That
         keeps the number of calls low, because a script starts again from its beginning after each
         one.
         """
-        assert self._contents is not None
+        assert self._part_contents is not None
         wanted = {*missing.parts}
-        unfetched = (name for name in missing.others if name not in self._contents)
-        wanted.update(islice(unfetched, len(self._contents)))
-        self._contents.update(await self._parts.fetch(self.key, wanted))
-        if self._contents.keys() >= {*missing.parts}:
+        unfetched = (name for name in missing.all_parts if name not in self._part_contents)
+        wanted.update(islice(unfetched, len(self._part_contents)))
+        self._part_contents.update(await self._parts.fetch(self.key, wanted))
+        if self._part_contents.keys() >= {*missing.parts}:
             return True
         # A part no longer exists, so the value that refers to it is probably out of date.
-        if self._tries > REPLACED_MAX:
+        if self._prepare_tries > FETCH_TRIES_MAX:
             raise DocumentError("ERR a part of the value is missing")
         return False
 
-    async def _divide(self, elements: _Divisible, stack: ExitStack) -> bool:
+    async def _split_into_parts(self, elements: _Divisible, stack: ExitStack) -> bool:
         """Store new parts for `elements`, and make `elements` refer to them.
 
         Return False, without storing anything, if another change has just written new parts for
         this key, or has removed a part that is needed here.
         """
-        assert self._contents is not None
+        assert self._part_contents is not None
         if not await self._parts.begin_rewriting(self.key, stack):
             return False
         while True:
             try:
-                new_parts = await in_turns(self._plan_parts(elements))
+                new_parts = await run_in_time_slices(self._plan_parts(elements))
                 break
             except MissingError as missing:
-                if not await self._fetch(missing):
+                if not await self._fetch_parts(missing):
                     return False
         if len(new_parts.after.names) > PARTS_MAX:
             raise DocumentError(
                 f"ERR the value is too large: a key may have at most {PARTS_MAX:,} parts"
             )
 
-        self._contents.update(new_parts.contents)
+        self._part_contents.update(new_parts.contents)
         # The chunks of a stream are not noted for clean-up: several nodes may store the same
         # chunk, and an unused one expires.
         if not isinstance(elements, EntryStream):
             # Hold on to the parts that are being replaced, because `adopt_parts` reads them.
             replaced = {*new_parts.before.names} - {*new_parts.after.names}
-            self._contents.update(elements.contents(replaced))
-            self._stored.update(new_parts.contents)
+            self._part_contents.update(elements.part_contents(replaced))
+            self._stored_part_names.update(new_parts.contents)
         await self._parts.store(self.key, new_parts)
-        self._rewriting = new_parts
+        self._new_parts = new_parts
         elements.adopt_parts(new_parts)  # type: ignore[arg-type]  # built by their own `plan_parts`
         return True
 
     def _plan_parts(self, elements: _Divisible) -> Generator[None, None, _NewParts]:
         if isinstance(elements, EntryStream):
             return elements.plan_parts(self._now_ms // 1_000)
-        return elements.plan_parts(new_name)
+        return elements.plan_parts(new_part_name)
 
 
 def decode_undivided(value: Value) -> Document | None:
@@ -427,15 +433,15 @@ def _needs_split(value: Value | None, elements: _Divisible, current: Value | Non
     if value is None:
         return True
     if isinstance(elements, EntryStream):
-        return elements.is_crowded
-    size_bytes_max = OWN_BYTES_MAX + PART_BYTES_LISTED * len(elements.parts.names)
+        return elements.is_tail_full
+    size_bytes_max = INLINE_BYTES_MAX + PART_LIST_ENTRY_BYTES * len(elements.parts.names)
     if current is not None and elements.parts.names:
         added_bytes = max(0, len(value.data) - len(current.data))
-        size_bytes_max += MORE_AT_A_TIME * added_bytes
+        size_bytes_max += BULK_WRITE_FACTOR * added_bytes
     return len(value.data) > size_bytes_max
 
 
-def _parts_of(document: Document | None) -> _Parts:
+def _parts_of(document: Document | None) -> _AnyPartList:
     if document is None or isinstance(document.content, bytes):
-        return UNDIVIDED
+        return NO_PARTS
     return document.content.parts

@@ -1,6 +1,6 @@
 """Redis commands as pure functions, from a key's content to its new content and a reply.
 
-A request becomes a `CommandPlan`, with one step (a `KeyEdit`) for each key that it uses. A
+A request becomes a `CommandPlan`, with one step (a `KeyStep`) for each key that it uses. A
 `Document` is a key's content with its expiry. For example, the step of `INCR hits` turns
 `Document(b"41")` into a `KeyOutcome` with `Document(b"42")` and the reply 42. Consensus may run a
 step several times, so the step must not read a clock: the time is passed in.
@@ -13,13 +13,13 @@ from types import FunctionType
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from meshlb.errors import MeshlbError
-from meshlb.redis.keys.document import Content, Document, Fields, Members
+from meshlb.redis.keys.document import Content, Document, HashFields, SetMembers
 from meshlb.redis.keys.elements import Elements, MissingError
-from meshlb.redis.keys.list_items import Items
+from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.keys.scores import Scores
 from meshlb.redis.protocol.replies import ErrorReply, Reply
 from meshlb.redis.pubsub.payloads import Publication
-from meshlb.redis.turns import Pending
+from meshlb.redis.time_slices import ExternalWait
 
 
 class CommandError(MeshlbError):
@@ -66,14 +66,14 @@ the missing parts of a large key are loaded. Either way, it has changed nothing.
 """
 
 
-class KeyEdit(NamedTuple):
+class KeyStep(NamedTuple):
     """One step of a command: a key, and what the command does to that key."""
 
     key: bytes
     change: KeyChange
 
 
-def several_keys(document: Document | None, now_ms: int) -> KeyOutcome:
+def require_transaction(document: Document | None, now_ms: int) -> KeyOutcome:
     """Raise a `SeveralKeysError`, as the `KeyChange` of commands that need a transaction."""
     raise SeveralKeysError
 
@@ -87,7 +87,7 @@ class MultiKeyChange(NamedTuple):
     """A function that runs the command in a transaction, given the transaction's `Keyspace`."""
 
 
-def first(replies: Sequence[Reply]) -> Reply:
+def only_reply(replies: Sequence[Reply]) -> Reply:
     """Return the only reply, for a command with one step."""
     return replies[0]
 
@@ -95,36 +95,37 @@ def first(replies: Sequence[Reply]) -> Reply:
 class CommandPlan(NamedTuple):
     """How to run a command: a step for each of its keys, and a function to combine the replies."""
 
-    steps: Sequence[KeyEdit]
-    reply: Callable[[Sequence[Reply]], Reply] = first
+    steps: Sequence[KeyStep]
+    combine_replies: Callable[[Sequence[Reply]], Reply] = only_reply
     """A function that builds the client's reply from the replies of the steps."""
-    may_overlap: bool = False
+    may_run_concurrently: bool = False
     """Whether the command changes nothing except, perhaps, the expiry.
 
     If a client pipelines such requests, they run concurrently.
     """
-    takes_all: bool = False
+    reads_all_elements: bool = False
     """Whether the command iterates over all elements of its key, as HGETALL does."""
-    published: Sequence[Publication] = ()
+    publications: Sequence[Publication] = ()
     """Messages that are published once all steps are done."""
-    several: MultiKeyChange | None = None
+    transaction: MultiKeyChange | None = None
     """The transaction to run instead if the step raises `SeveralKeysError`, or there is no step."""
 
     @property
     def keys(self) -> Sequence[bytes]:
         """All keys that the command names, without repetition."""
-        transaction_keys = self.several.keys if self.several else ()
+        transaction_keys = self.transaction.keys if self.transaction else ()
         return [*dict.fromkeys([*(key for key, _ in self.steps), *transaction_keys])]
 
 
-def on_several(keys: Sequence[bytes], run: Callable[[Any], Awaitable[Reply]]) -> CommandPlan:
+def transaction_plan(keys: Sequence[bytes], run: Callable[[Any], Awaitable[Reply]]) -> CommandPlan:
     """Return a plan that always needs a transaction; see `MultiKeyChange`.
 
     Its step, on the first of `keys` if there is one, is a placeholder that only raises
     `SeveralKeysError`.
     """
     return CommandPlan(
-        [KeyEdit(key, several_keys) for key in keys[:1]], several=MultiKeyChange(keys, run)
+        [KeyStep(key, require_transaction) for key in keys[:1]],
+        transaction=MultiKeyChange(keys, run),
     )
 
 
@@ -133,12 +134,12 @@ EXPIRY_SLACK_MS: Final = 60_000
 EXPIRY_SLACK_DIVISOR: Final = 1_000
 """An extension is skipped only if it is also at most the new TTL divided by this number."""
 
-SYNTAX: Final = "ERR syntax error"
+SYNTAX_ERROR: Final = "ERR syntax error"
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
 T = TypeVar("T")
 C = TypeVar("C", bound=Content)
-E = TypeVar("E", Fields, Members, Scores, Items)
+E = TypeVar("E", HashFields, SetMembers, Scores, ListItems)
 
 
 def content_of(document: Document | None, kind: type[C]) -> C | None:
@@ -190,12 +191,12 @@ class SteppedChange(ABC):
     @abstractmethod
     def steps(
         self, document: Document | None, now_ms: int
-    ) -> Generator[MissingError | Pending | None, None, KeyOutcome]:
+    ) -> Generator[MissingError | ExternalWait | None, None, KeyOutcome]:
         """Apply the change, and return its outcome.
 
         Yields:
             None where the work may be paused; a `MissingError` if parts of the key have to be
-                loaded first; or a `Pending` that has to be waited for.
+                loaded first; or a `ExternalWait` that has to be waited for.
         """
 
     def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
@@ -205,7 +206,7 @@ class SteppedChange(ABC):
 
 def steps_of(
     change: KeyChange, document: Document | None, now_ms: int
-) -> Generator[MissingError | Pending | None, None, KeyOutcome]:
+) -> Generator[MissingError | ExternalWait | None, None, KeyOutcome]:
     """Wrap any change as a generator like `SteppedChange.steps`; most finish without yielding."""
     # Most changes are plain functions. Test that first, because `isinstance` is slow with an ABC.
     if type(change) is not FunctionType and isinstance(change, SteppedChange):
@@ -227,7 +228,7 @@ class CombinedChange(SteppedChange):
 
     def steps(
         self, document: Document | None, now_ms: int
-    ) -> Generator[MissingError | Pending | None, None, KeyOutcome]:
+    ) -> Generator[MissingError | ExternalWait | None, None, KeyOutcome]:
         """Apply one change after the other, and return their combined outcome."""
         replies: list[Reply] = []
         events: list[str | Publication] = []
@@ -247,12 +248,16 @@ class CombinedChange(SteppedChange):
         return KeyOutcome(document, replies, events)
 
 
-def looking(key: bytes, change: KeyChange, *, takes_all: bool = False) -> CommandPlan:
+def read_only_plan(
+    key: bytes, change: KeyChange, *, reads_all_elements: bool = False
+) -> CommandPlan:
     """Return a plan for a command that only reads `key`; `change` must not modify the document.
 
-    `takes_all` says whether the command iterates over all elements of the key.
+    `reads_all_elements` says whether the command iterates over all elements of the key.
     """
-    return CommandPlan([KeyEdit(key, change)], may_overlap=True, takes_all=takes_all)
+    return CommandPlan(
+        [KeyStep(key, change)], may_run_concurrently=True, reads_all_elements=reads_all_elements
+    )
 
 
 Preload: TypeAlias = Iterable[bytes] | None
@@ -276,7 +281,7 @@ def read_plan(
             content.load(preload)
         return KeyOutcome(document, make_reply(empty if content is None else content))
 
-    return looking(key, change, takes_all=preload is None)
+    return read_only_plan(key, change, reads_all_elements=preload is None)
 
 
 def write_plan(
@@ -302,7 +307,7 @@ def write_plan(
         if elements is None:
             elements = kind()
         elements.load(preload)
-        elements.confirm_count()
+        elements.verify_count()
         is_changed, reply = change(elements)
         if not is_changed:
             return KeyOutcome(document, reply)
@@ -310,4 +315,4 @@ def write_plan(
             return KeyOutcome(None, reply, (*events, "del"))
         return KeyOutcome(with_content(document, elements), reply, events)
 
-    return CommandPlan([KeyEdit(key, change_key)], takes_all=preload is None)
+    return CommandPlan([KeyStep(key, change_key)], reads_all_elements=preload is None)

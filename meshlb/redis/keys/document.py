@@ -17,32 +17,32 @@ import msgpack
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Value
 from meshlb.errors import MeshlbError
 from meshlb.records import dataclass
-from meshlb.redis.keys.elements import Content as PartContent
-from meshlb.redis.keys.elements import Division, Elements, Find, PartList
-from meshlb.redis.keys.list_items import ItemParts, Items
+from meshlb.redis.keys.elements import Division, Elements, FindPart, PartList
+from meshlb.redis.keys.elements import PartContent as PartContent
+from meshlb.redis.keys.list_items import ItemParts, ListItems
 from meshlb.redis.keys.scores import Ranking, Scores
 from meshlb.redis.keys.stream import Chunk, Entry, EntryId, EntryStream
 from meshlb.wire.values import is_past
 
-VERSION: Final = 1
+BASE_VERSION: Final = 1
 """The format version of most documents.
 
 A version that this release does not know is refused, with an error that asks for an upgraded node.
 """
 
-OF_LISTS: Final = 3
+LIST_VERSION: Final = 3
 """The format version of lists without parts.
 
 Releases up to 0.1.0 report that they cannot read such a value, and leave it unchanged.
 """
 
-WITH_GAPS: Final = 3
+STREAM_WITH_GAPS_VERSION: Final = 3
 """The format version of streams with deleted entries.
 
 Releases up to 0.2.0.dev0 cannot read such a value, and leave it unchanged.
 """
 
-DIVIDED: Final = 2
+DIVIDED_VERSION: Final = 2
 """The format version of divided hashes, sets, sorted sets and lists, and of their parts."""
 
 PART_LETTER: Final = "p"
@@ -56,15 +56,15 @@ class DocumentError(MeshlbError):
     """A value is too large to be stored, or this release cannot read it; the text is for users."""
 
 
-class Fields(Elements[bytes]):
+class HashFields(Elements[bytes]):
     """The content of a hash."""
 
 
-class Members(Elements[None]):
+class SetMembers(Elements[None]):
     """The content of a set, with its members in the order in which they were added."""
 
 
-Content: TypeAlias = bytes | Fields | Members | Scores | Items | EntryStream
+Content: TypeAlias = bytes | HashFields | SetMembers | Scores | ListItems | EntryStream
 """The content of a key; `bytes` is a Redis string.
 
 A hash, set or list is never empty. Commands may change its elements in place, because each call of
@@ -86,7 +86,7 @@ class Document(NamedTuple):
 
 def type_name(content: Content) -> str:
     """Return Redis' name for the type of `content`, such as "zset"."""
-    return _FORMS[type(content)].name
+    return _CODECS_BY_TYPE[type(content)].name
 
 
 def encode(document: Document) -> Value:
@@ -96,33 +96,37 @@ def encode(document: Document) -> Value:
         DocumentError: the value would have too many elements or bytes.
     """
     content = document.content
-    codec = _FORMS[type(content)]
+    codec = _CODECS_BY_TYPE[type(content)]
     if type(content) is bytes:
-        return _value([codec.version, codec.letter, content], document.expires_at_ms)
+        return _pack_value([codec.version, codec.letter, content], document.expires_at_ms)
 
     # The value of a divided key has only the list of its parts, and whatever is not in them.
     if isinstance(content, Elements) and content.division is not None:
-        inline, deleted = content.differing()
+        inline, deleted = content.diff_from_parts()
         longest_length = max(len(inline), len(deleted))
         packed = [
-            DIVIDED,
+            DIVIDED_VERSION,
             codec.letter,
             [len(content), *content.parts, codec.pack(inline), deleted],
         ]
-    elif isinstance(content, Items) and content.parts.names:
+    elif isinstance(content, ListItems) and content.parts.names:
         longest_length = max(len(content.left), len(content.right))
-        packed = [DIVIDED, codec.letter, [content.left, *content.parts, content.right]]
+        packed = [DIVIDED_VERSION, codec.letter, [content.left, *content.parts, content.right]]
     else:
-        longest_length = len(content) if isinstance(content, Elements | Items) else 0
-        version = WITH_GAPS if isinstance(content, EntryStream) and content.gone else codec.version
+        longest_length = len(content) if isinstance(content, Elements | ListItems) else 0
+        version = (
+            STREAM_WITH_GAPS_VERSION
+            if isinstance(content, EntryStream) and content.deleted_ids
+            else codec.version
+        )
         packed = [version, codec.letter, codec.pack(content)]
 
     if longest_length > ELEMENTS_MAX:  # `decode` would refuse such an array or map.
         raise DocumentError(f"ERR a {codec.name} may have at most {ELEMENTS_MAX} elements")
-    return _value(packed, document.expires_at_ms)
+    return _pack_value(packed, document.expires_at_ms)
 
 
-def _value(packed: list[Any], expires_at_ms: int = 0) -> Value:
+def _pack_value(packed: list[Any], expires_at_ms: int = 0) -> Value:
     data: bytes = _packer.pack(packed)
     if len(data) > VALUE_BYTES_MAX:
         raise DocumentError(f"ERR a value may have at most {VALUE_BYTES_MAX} bytes")
@@ -131,7 +135,7 @@ def _value(packed: list[Any], expires_at_ms: int = 0) -> Value:
 
 def decode(
     value: Value,
-    find_part: Find = lambda name: None,
+    find_part: FindPart = lambda name: None,
     find_ranking: Callable[[], Ranking] = Ranking,
     *,
     blocks_loop: bool = False,
@@ -148,33 +152,35 @@ def decode(
         DocumentError: the value is damaged, or has a format version of a later release.
     """
     try:
-        version, letter, packed = _unpacked(value)
-        codec = _BY_LETTER[letter]
+        version, letter, packed = _unpack_value(value)
+        codec = _CODECS_BY_LETTER[letter]
         if type(packed) is bytes and version == codec.version and codec.name == "string":
             return Document(packed, value.expires_at_ms)
 
         # The value has all elements, or is a stream, which lists its chunks in either version.
         is_stream = codec.name == "stream"
-        if version == codec.version or (is_stream and version == WITH_GAPS):
+        if version == codec.version or (is_stream and version == STREAM_WITH_GAPS_VERSION):
             content = codec.unpack(packed)
             if isinstance(content, EntryStream):
-                content.find = find_part
-            if not content and isinstance(content, (Elements, Items)):
+                content.find_chunk = find_part
+            if not content and isinstance(content, (Elements, ListItems)):
                 raise ValueError("there is no element")
             return Document(content, value.expires_at_ms)
 
         # The value refers to parts. The fields are in the order in which `encode` writes them.
-        if version == DIVIDED and codec.name == "list":
+        if version == DIVIDED_VERSION and codec.name == "list":
             left, part_names, counts, right = packed
-            items = _unpack_items(left).divide(ItemParts(part_names, counts), right, find_part)
+            items = _unpack_items(left).attach_parts(
+                ItemParts(part_names, counts), right, find_part
+            )
             return Document(items, value.expires_at_ms)
-        if version == DIVIDED:
+        if version == DIVIDED_VERSION:
             count, range_starts, part_names, inline, deleted = packed
             content = codec.unpack(inline)
             if isinstance(content, Elements):
                 division = Division(PartList(range_starts, part_names), find_part, deleted)
                 division.blocks_loop = blocks_loop
-                content.divide(division, count)
+                content.attach_parts(division, count)
                 if isinstance(content, Scores):
                     content.find_ranking = find_ranking
                 return Document(content, value.expires_at_ms)
@@ -185,7 +191,7 @@ def decode(
     )
 
 
-def _unpacked(value: Value) -> Any:
+def _unpack_value(value: Value) -> Any:
     return msgpack.unpackb(
         value.data, max_map_len=ELEMENTS_MAX, max_array_len=ELEMENTS_MAX, strict_map_key=False
     )
@@ -193,14 +199,14 @@ def _unpacked(value: Value) -> Any:
 
 def encode_part(owner: bytes, content: PartContent) -> Value:
     """Return the value in which a part is stored; `owner` is the key that it belongs to."""
-    return _value([DIVIDED, PART_LETTER, [owner, dict(content)]])
+    return _pack_value([DIVIDED_VERSION, PART_LETTER, [owner, dict(content)]])
 
 
 def decode_part(value: Value) -> tuple[bytes, PartContent]:
     """Return the key that a part belongs to, and the elements in the part."""
     try:
-        version, letter, (owner, content) = _unpacked(value)
-        if (version, letter) == (DIVIDED, PART_LETTER) and isinstance(content, dict):
+        version, letter, (owner, content) = _unpack_value(value)
+        if (version, letter) == (DIVIDED_VERSION, PART_LETTER) and isinstance(content, dict):
             return _unpack_string(owner), content
     except (ValueError, TypeError, RecursionError) as error:
         raise DocumentError("ERR a part of the value is damaged") from error
@@ -208,7 +214,7 @@ def decode_part(value: Value) -> tuple[bytes, PartContent]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Form:
+class _Codec:
     """How the content of one Redis type is converted to and from what msgpack can store."""
 
     name: str
@@ -217,7 +223,7 @@ class _Form:
     """The letter that marks the type in a stored value."""
     pack: Callable[[Any], Any]
     unpack: Callable[[Any], Content]
-    version: int = VERSION
+    version: int = BASE_VERSION
 
 
 def _unpack_string(packed: Any) -> bytes:
@@ -226,37 +232,37 @@ def _unpack_string(packed: Any) -> bytes:
     return packed
 
 
-def _unpack_fields(packed: Any) -> Fields:
-    fields = Fields(packed)
-    _check_all(fields, bytes)
-    _check_all(fields.values(), bytes)
+def _unpack_fields(packed: Any) -> HashFields:
+    fields = HashFields(packed)
+    _check_types(fields, bytes)
+    _check_types(fields.values(), bytes)
     return fields
 
 
-def _unpack_members(packed: Any) -> Members:
-    members = Members.fromkeys(packed)
-    _check_all(members, bytes)
+def _unpack_members(packed: Any) -> SetMembers:
+    members = SetMembers.fromkeys(packed)
+    _check_types(members, bytes)
     return members  # type: ignore[return-value]  # fromkeys makes one of its own class
 
 
 def _unpack_scores(packed: Any) -> Scores:
     scores = Scores(packed)
-    _check_all(scores, bytes)
-    _check_all(scores.values(), float)
+    _check_types(scores, bytes)
+    _check_types(scores.values(), float)
     return scores
 
 
-def _unpack_items(packed: Any) -> Items:
-    _check_all(packed, bytes)
-    return Items(packed)
+def _unpack_items(packed: Any) -> ListItems:
+    _check_types(packed, bytes)
+    return ListItems(packed)
 
 
 def _pack_stream(stream: EntryStream) -> list[Any]:
     chunks = [[*chunk.first, chunk.entries, chunk.expires_at_s] for chunk in stream.chunks]
     tail = [[*entry.id, list(entry.fields)] for entry in stream.tail]
-    deleted_ids = [half for entry_id in stream.gone for half in entry_id]
-    packed = [stream.uid, *stream.last, stream.trimmed, chunks, tail]
-    # Only the format version `WITH_GAPS` has the additional field.
+    deleted_ids = [half for entry_id in stream.deleted_ids for half in entry_id]
+    packed = [stream.uid, *stream.last_id, stream.trimmed_count, chunks, tail]
+    # Only the format version `STREAM_WITH_GAPS_VERSION` has the additional field.
     return [*packed, deleted_ids] if deleted_ids else packed
 
 
@@ -278,18 +284,18 @@ def _unpack_stream(packed: Any) -> EntryStream:
     )
 
 
-def _check_all(elements: Iterable[Any], kind: type) -> None:
+def _check_types(elements: Iterable[Any], kind: type) -> None:
     if not set(map(type, elements)) <= {kind}:
         raise TypeError(f"an element is not of type {kind}")
 
 
-_FORMS: Final[dict[type, _Form]] = {
-    bytes: _Form("string", "s", lambda content: content, _unpack_string),
-    Fields: _Form("hash", "h", dict, _unpack_fields),
-    Members: _Form("set", "m", list, _unpack_members),
-    Scores: _Form("zset", "z", dict, _unpack_scores),
-    Items: _Form("list", "l", list, _unpack_items, OF_LISTS),
-    EntryStream: _Form("stream", "x", _pack_stream, _unpack_stream),
+_CODECS_BY_TYPE: Final[dict[type, _Codec]] = {
+    bytes: _Codec("string", "s", lambda content: content, _unpack_string),
+    HashFields: _Codec("hash", "h", dict, _unpack_fields),
+    SetMembers: _Codec("set", "m", list, _unpack_members),
+    Scores: _Codec("zset", "z", dict, _unpack_scores),
+    ListItems: _Codec("list", "l", list, _unpack_items, LIST_VERSION),
+    EntryStream: _Codec("stream", "x", _pack_stream, _unpack_stream),
 }
-_BY_LETTER: Final = {form.letter: form for form in _FORMS.values()}
+_CODECS_BY_LETTER: Final = {form.letter: form for form in _CODECS_BY_TYPE.values()}
 _packer = msgpack.Packer(autoreset=True)

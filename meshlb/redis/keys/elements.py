@@ -1,9 +1,9 @@
 """The elements of a hash, set or sorted set, which may be many more than fit into one value.
 
 A key with few elements has them all inline, in its own value. Once they take more than
-`OWN_BYTES_MAX`, the key is divided: most elements move to parts, which are separate values that are
-never changed. Each part covers a range of the CRC-32 hashes of element names. The key's value then
-has the list of its parts, and the differences from them. So a change reads one part and writes
+`INLINE_BYTES_MAX`, the key is divided: most elements move to parts, which are separate values that
+are never changed. Each part covers a range of the CRC-32 hashes of element names. The key's value
+then has the list of its parts, and the differences from them. So a change reads one part and writes
 little, however many elements there are.
 
 Suppose a part has `a=1, b=2`. After `HSET key a 5` and `HDEL key b` the part is unchanged. The
@@ -17,7 +17,7 @@ from random import Random
 from typing import Any, Final, Generic, NamedTuple, Self, TypeAlias, TypeVar
 from zlib import crc32
 
-OWN_BYTES_MAX: Final = 16 * 1024
+INLINE_BYTES_MAX: Final = 16 * 1024
 """The size that the elements in the key's own value may reach before they move to parts.
 
 It is small because each change sends the whole value to the other cluster members.
@@ -35,16 +35,16 @@ PARTS_MAX: Final = 4_096
 The list of the parts is written with each change of the key.
 """
 
-PART_BYTES_LISTED: Final = 16
+PART_LIST_ENTRY_BYTES: Final = 16
 """The size of one part's entry in the list of a key's parts."""
 
 PARTS_AT_ONCE_MAX: Final = 16
 """The most parts that are processed in one go; work on more is split into time slices."""
 
-PARTS_JOINED_MAX: Final = 16
+MERGED_PARTS_MAX: Final = 16
 """The most adjacent parts that are merged, sorted and split again in one go during a rewrite."""
 
-PLACES: Final = 2**32
+HASH_SPACE_SIZE: Final = 2**32
 """The number of possible CRC-32 hashes."""
 
 DRAWS_MAX: Final = 1_000
@@ -53,14 +53,14 @@ DRAWS_MAX: Final = 1_000
 After that, all elements are loaded.
 """
 
-ELEMENT_BYTES: Final = 4
+ELEMENT_OVERHEAD_BYTES: Final = 4
 """The approximate storage overhead of an element, in addition to its name and value."""
 
 V = TypeVar("V")
-Content: TypeAlias = Mapping[Any, Any]
+PartContent: TypeAlias = Mapping[Any, Any]
 """The content of a part: values by element name, or list items or stream entries by index."""
 
-Find: TypeAlias = Callable[[bytes], Content | None]
+FindPart: TypeAlias = Callable[[bytes], PartContent | None]
 """A function that returns a part's content, given its name; or None if it is not in memory."""
 
 _ABSENT: Final = object()
@@ -69,13 +69,13 @@ _ABSENT: Final = object()
 class PartList(NamedTuple):
     """The parts of a key, in the order of their hash ranges."""
 
-    firsts: Sequence[int]
+    range_starts: Sequence[int]
     """The lowest CRC-32 of each part, starting with 0: `[0, 2**31]` stands for two equal ranges."""
     names: Sequence[bytes]
     """The name of each part: a random id, from which the key that stores the part is derived."""
 
 
-UNDIVIDED: Final = PartList((), ())
+NO_PARTS: Final = PartList((), ())
 
 
 class MissingError(Exception):
@@ -87,26 +87,26 @@ class MissingError(Exception):
     def __init__(
         self,
         parts: Sequence[bytes],
-        others: Iterable[bytes] = (),
+        all_parts: Iterable[bytes] = (),
         work: Generator[None, None, None] | None = None,
     ) -> None:
         """Record what the command needs.
 
         Args:
             parts: the names of the missing parts.
-            others: the names of all parts of the key, for prefetching.
+            all_parts: the names of all parts of the key, for prefetching.
             work: if given, a generator that the caller runs in time slices instead of fetching
                 parts.
         """
         super().__init__()
         self.parts = parts
-        self.others = others
+        self.all_parts = all_parts
         self.work = work
 
 
 def contents_of(
-    parts: Iterable[bytes], find_part: Find, all_parts: Sequence[bytes]
-) -> dict[bytes, Content]:
+    parts: Iterable[bytes], find_part: FindPart, all_parts: Sequence[bytes]
+) -> dict[bytes, PartContent]:
     """Return the contents of the parts with the names `parts`, by name.
 
     Raises:
@@ -119,48 +119,48 @@ def contents_of(
     return {part: content for part, content in found.items() if content is not None}
 
 
-class Rewriting(NamedTuple):
+class PartRewrite(NamedTuple):
     """New parts for a key, which replace some of its parts once they are stored."""
 
     before: PartList
     """All parts of the key before the rewrite, which applies only while the key still has these."""
     after: PartList
     """All parts of the key after the rewrite."""
-    contents: Mapping[bytes, Content]
+    contents: Mapping[bytes, PartContent]
     """Contents of the new parts, by their names."""
-    settled: Sequence[bytes]
+    merged_elements: Sequence[bytes]
     """The elements whose pending changes or deletions have been merged into the new parts."""
 
 
 class Division:
     """The parts of a divided key, and what one command has loaded from them so far."""
 
-    __slots__ = ("blocks_loop", "find", "gone", "is_whole", "loaded", "parts")
+    __slots__ = ("blocks_loop", "deleted", "find_part", "is_fully_loaded", "loaded", "parts")
 
-    def __init__(self, parts: PartList, find: Find, gone: Iterable[bytes] = ()) -> None:
-        """Start with nothing loaded. `gone` names deleted elements that are still in parts."""
+    def __init__(self, parts: PartList, find_part: FindPart, deleted: Iterable[bytes] = ()) -> None:
+        """Start with nothing loaded. `deleted` names deleted elements that are still in parts."""
         self.parts = parts
-        self.find = find
-        self.gone = set(gone)
+        self.find_part = find_part
+        self.deleted = set(deleted)
         """The names of deleted elements that are still in parts, and have not been loaded."""
         self.loaded: dict[bytes, Any] = {}
         """The elements loaded from parts so far, with the values that are stored there."""
-        self.is_whole = False
+        self.is_fully_loaded = False
         """Whether all elements were loaded."""
         self.blocks_loop = False
         """Whether the caller blocks the event loop, so that only a task may load many parts."""
 
     def part_of(self, element: bytes) -> bytes:
         """Return the name of the only part that may have `element`."""
-        return self.parts.names[self.number_at(crc32(element))]
+        return self.parts.names[self.part_index_at(crc32(element))]
 
-    def number_at(self, element_hash: int) -> int:
+    def part_index_at(self, element_hash: int) -> int:
         """Return the index of the part whose range contains the hash `element_hash`."""
-        return bisect_right(self.parts.firsts, element_hash) - 1
+        return bisect_right(self.parts.range_starts, element_hash) - 1
 
-    def contents(self, parts: Iterable[bytes]) -> dict[bytes, Content]:
+    def part_contents(self, parts: Iterable[bytes]) -> dict[bytes, PartContent]:
         """Return the contents of the parts with these names."""
-        return contents_of(parts, self.find, self.parts.names)
+        return contents_of(parts, self.find_part, self.parts.names)
 
 
 class Elements(dict[bytes, V], Generic[V]):
@@ -173,36 +173,36 @@ class Elements(dict[bytes, V], Generic[V]):
 
     division: Division | None = None
     """The key's parts; None if all elements are inline, in the value of the key."""
-    _elsewhere = 0
+    _unloaded_count = 0
     """The number of elements that exist only in parts, and are not in this dict yet."""
 
     def __len__(self) -> int:
-        return super().__len__() + self._elsewhere
+        return super().__len__() + self._unloaded_count
 
     @property
-    def count_here(self) -> int:
+    def loaded_count(self) -> int:
         """The number of elements in this dict: the inline ones, and those loaded from parts."""
         return super().__len__()
 
-    def contents(self, parts: Iterable[bytes]) -> dict[bytes, Content]:
+    def part_contents(self, parts: Iterable[bytes]) -> dict[bytes, PartContent]:
         """Return the contents of the parts with these names."""
-        return {} if self.division is None else self.division.contents(parts)
+        return {} if self.division is None else self.division.part_contents(parts)
 
     @property
     def parts(self) -> PartList:
         """The parts that have the elements which are not in the value of the key."""
-        return UNDIVIDED if self.division is None else self.division.parts
+        return NO_PARTS if self.division is None else self.division.parts
 
-    def divide(self, division: Division, total_count: int) -> Self:
+    def attach_parts(self, division: Division, total_count: int) -> Self:
         """Treat the elements in this dict as differences from the parts of `division`; return self.
 
         `total_count` is the key's total number of elements.
         """
         self.division = division
-        self._elsewhere = total_count - super().__len__()
+        self._unloaded_count = total_count - super().__len__()
         return self
 
-    def undivided(self) -> Self:
+    def without_parts(self) -> Self:
         """Return a copy of the loaded elements that refers to no parts, such as for RENAME."""
         return type(self)(self)
 
@@ -211,11 +211,11 @@ class Elements(dict[bytes, V], Generic[V]):
         copy = type(self)(self)
         if self.division is not None:
             division = self.division
-            copy.division = Division(division.parts, division.find, division.gone)
+            copy.division = Division(division.parts, division.find_part, division.deleted)
             copy.division.loaded = dict(division.loaded)
-            copy.division.is_whole = division.is_whole
+            copy.division.is_fully_loaded = division.is_fully_loaded
             copy.division.blocks_loop = division.blocks_loop
-            copy._elsewhere = self._elsewhere
+            copy._unloaded_count = self._unloaded_count
         return copy
 
     # Reading -----------------------------------------------------------------------------
@@ -223,7 +223,7 @@ class Elements(dict[bytes, V], Generic[V]):
     def load(self, elements: Iterable[bytes] | None = None) -> None:
         """Load the named `elements` from their parts, if they exist; with None, load all."""
         division = self.division
-        if division is None or division.is_whole:
+        if division is None or division.is_fully_loaded:
             return
         if elements is None:
             self._load_all(division)
@@ -231,7 +231,7 @@ class Elements(dict[bytes, V], Generic[V]):
         part_by_element = {
             name: division.part_of(name) for name in elements if name not in division.loaded
         }
-        contents = division.contents(set(part_by_element.values()))
+        contents = division.part_contents(set(part_by_element.values()))
         for name, part in part_by_element.items():
             if name in contents[part]:
                 self._load_one(division, name, contents[part][name])
@@ -239,41 +239,41 @@ class Elements(dict[bytes, V], Generic[V]):
     def _load_one(self, division: Division, name: bytes, value: V) -> None:
         """Note a part's `value` for `name`; add it unless the element is deleted or inline."""
         division.loaded[name] = value
-        if name in division.gone:
-            # From now on the deletion shows as "loaded, but not in this dict"; see `removed`.
-            division.gone.remove(name)
+        if name in division.deleted:
+            # From now on the deletion shows as "loaded, but not in this dict"; see `deleted_names`.
+            division.deleted.remove(name)
         elif name not in self:  # An inline value is newer than the one in the part.
             super().__setitem__(name, value)
-            self._elsewhere -= 1
+            self._unloaded_count -= 1
 
     def _load_all(self, division: Division) -> None:
         parts = division.parts.names
         if division.blocks_loop and len(parts) > PARTS_AT_ONCE_MAX:
             raise MissingError(parts)  # The caller retries in a task, even if they are in memory.
-        for content in division.contents(parts).values():
+        for content in division.part_contents(parts).values():
             names = content.keys()
             # If no element of this part is inline, deleted or loaded, add all of them in bulk.
             # An element that was loaded and then deleted is only in `loaded`.
-            if all(map(names.isdisjoint, (self.keys(), division.gone, division.loaded.keys()))):
+            if all(map(names.isdisjoint, (self.keys(), division.deleted, division.loaded.keys()))):
                 self.update(content)
                 division.loaded.update(content)
-                self._elsewhere -= len(content)
+                self._unloaded_count -= len(content)
             else:
                 for name in [name for name in names if name not in division.loaded]:
                     self._load_one(division, name, content[name])
-        division.is_whole = True
-        self._elsewhere = 0
+        division.is_fully_loaded = True
+        self._unloaded_count = 0
 
-    def confirm_count(self) -> None:
+    def verify_count(self) -> None:
         """Load all elements, which corrects the count, if it says that the parts have no more.
 
         Releases up to 0.8.0 could store too low a count. A key that only seems to be empty must not
         be deleted.
         """
-        if self._elsewhere <= 0:
+        if self._unloaded_count <= 0:
             self.load()
 
-    def look_up(self, elements: Iterable[bytes]) -> dict[bytes, V | None]:
+    def peek(self, elements: Iterable[bytes]) -> dict[bytes, V | None]:
         """Return the values of the named `elements`, without adding them to this dict.
 
         The value is None for an element that does not exist.
@@ -285,61 +285,61 @@ class Elements(dict[bytes, V], Generic[V]):
             part_by_element = {
                 name: division.part_of(name)
                 for name in found
-                if not (name in self or name in division.gone or name in division.loaded)
+                if not (name in self or name in division.deleted or name in division.loaded)
             }
-            contents = division.contents({*part_by_element.values()})
+            contents = division.part_contents({*part_by_element.values()})
             found.update((name, contents[part].get(name)) for name, part in part_by_element.items())
         return found
 
-    def removed(self) -> set[bytes]:
+    def deleted_names(self) -> set[bytes]:
         """Return the names of the elements that were deleted, although parts still have them."""
         division = self.division
         if division is None:
             return set()
-        return division.gone | (division.loaded.keys() - self.keys())
+        return division.deleted | (division.loaded.keys() - self.keys())
 
-    def near(self, start_hash: int) -> tuple[dict[bytes, V], int]:
+    def scan_from(self, start_hash: int) -> tuple[dict[bytes, V], int]:
         """Return one page for HSCAN and similar commands, as (elements, next hash).
 
         The page has the elements from the hash `start_hash` to the end of the part that covers this
-        hash. The next hash is where the following part begins, or `PLACES` after the last part. A
-        key without parts is a single page.
+        hash. The next hash is where the following part begins, or `HASH_SPACE_SIZE` after the last
+        part. A key without parts is a single page.
         """
         division = self.division
         found: dict[bytes, V] = {}
-        end_hash = PLACES
+        end_hash = HASH_SPACE_SIZE
         if division is not None:
-            part_index = division.number_at(start_hash)
-            (content,) = division.contents([division.parts.names[part_index]]).values()
+            part_index = division.part_index_at(start_hash)
+            (content,) = division.part_contents([division.parts.names[part_index]]).values()
             # Loaded elements are taken from this dict below, which has their current values.
-            loaded_or_deleted = division.loaded.keys() | division.gone
+            loaded_or_deleted = division.loaded.keys() | division.deleted
             found.update((name, content[name]) for name in content if name not in loaded_or_deleted)
-            end_hash = [*division.parts.firsts, PLACES][part_index + 1]
+            end_hash = [*division.parts.range_starts, HASH_SPACE_SIZE][part_index + 1]
         found.update((name, value) for name, value in self.items() if crc32(name) < end_hash)
         return {name: found[name] for name in found if crc32(name) >= start_hash}, end_hash
 
-    def drawn(self, rng: Random) -> bytes:
+    def random_name(self, rng: Random) -> bytes:
         """Return the name of a random element, each with about the same probability.
 
         There must be at least one element.
         """
         division = self.division
         # Draw from this dict in proportion to its share of all elements.
-        if division is None or rng.randrange(len(self)) < self.count_here:
+        if division is None or rng.randrange(len(self)) < self.loaded_count:
             return rng.choice([*self])
         # Otherwise draw from a random part, until the element is neither in this dict nor deleted.
         for _ in range(DRAWS_MAX):
-            part = division.parts.names[division.number_at(rng.randrange(PLACES))]
-            (content,) = division.contents([part]).values()
+            part = division.parts.names[division.part_index_at(rng.randrange(HASH_SPACE_SIZE))]
+            (content,) = division.part_contents([part]).values()
             name: bytes = rng.choice([*content])
-            if not (name in self or name in division.gone or name in division.loaded):
+            if not (name in self or name in division.deleted or name in division.loaded):
                 return name
         self.load()
         return rng.choice([*self])
 
     # Writing -----------------------------------------------------------------------------
 
-    def differing(self) -> tuple[dict[bytes, V], list[bytes]]:
+    def diff_from_parts(self) -> tuple[dict[bytes, V], list[bytes]]:
         """Return the differences from the parts: (added or changed elements, deleted names)."""
         inline = dict(self)
         if self.division is None:
@@ -348,25 +348,25 @@ class Elements(dict[bytes, V], Generic[V]):
         for name, value in self.division.loaded.items():
             if inline.get(name, _ABSENT) == value:
                 del inline[name]
-        return inline, sorted(self.removed())
+        return inline, sorted(self.deleted_names())
 
-    def plan_parts(self, new_name: Callable[[], bytes]) -> Generator[None, None, Rewriting]:
+    def plan_parts(self, new_name: Callable[[], bytes]) -> Generator[None, None, PartRewrite]:
         """Build replacements for the parts with the most pending changes, to shrink the value.
 
         Nothing is stored or changed yet. The generator yields at each part, so that it can be
         paused. `new_name` returns a unique name for a new part.
         """
-        inline, deleted = self.differing()
+        inline, deleted = self.diff_from_parts()
         # A key without parts is treated as having one empty part, which covers all hashes.
         division = self.division or Division(PartList([0], [b""]), lambda name: {})
         changed_by_part: dict[bytes, list[bytes]] = {}
         for name in (*inline, *deleted):
             changed_by_part.setdefault(division.part_of(name), []).append(name)
-        parts_to_rewrite = _most_differing(changed_by_part, inline)
+        parts_to_rewrite = _choose_parts_to_rewrite(changed_by_part, inline)
 
         # Apply the pending changes and deletions to copies of those parts.
         updated_contents: dict[bytes, dict[bytes, Any]] = {}
-        for part, old_content in division.contents(parts_to_rewrite).items():
+        for part, old_content in division.part_contents(parts_to_rewrite).items():
             yield
             content = updated_contents[part] = dict(old_content)
             for name in changed_by_part[part]:
@@ -379,7 +379,7 @@ class Elements(dict[bytes, V], Generic[V]):
         # elements are merged and then split again into parts of similar size.
         new_starts: list[int] = []
         new_names: list[bytes] = []
-        new_contents: dict[bytes, Content] = {}
+        new_contents: dict[bytes, PartContent] = {}
         group: dict[bytes, Any] = {}
         group_start = group_part_count = 0
         starts, names = division.parts
@@ -391,8 +391,8 @@ class Elements(dict[bytes, V], Generic[V]):
             group_start = group_start if group else range_start
             group.update(updated_contents[part])
             group_part_count += 1
-            if next_part not in updated_contents or group_part_count == PARTS_JOINED_MAX:
-                for piece_start, piece in _pieces(group, group_start):
+            if next_part not in updated_contents or group_part_count == MERGED_PARTS_MAX:
+                for piece_start, piece in _split_by_hash(group, group_start):
                     yield
                     new_starts.append(piece_start)
                     new_names.append(new_name())
@@ -403,36 +403,40 @@ class Elements(dict[bytes, V], Generic[V]):
         # The first range has to begin at 0, even if the parts before it have become empty.
         new_starts[:1] = [0]
         merged_elements = [name for part in parts_to_rewrite for name in changed_by_part[part]]
-        return Rewriting(self.parts, PartList(new_starts, new_names), new_contents, merged_elements)
+        return PartRewrite(
+            self.parts, PartList(new_starts, new_names), new_contents, merged_elements
+        )
 
-    def adopt_parts(self, new: Rewriting) -> None:
-        """Switch to the parts of `new`, which the caller has stored.
+    def adopt_parts(self, rewrite: PartRewrite) -> None:
+        """Switch to the parts of `rewrite`, which the caller has stored.
 
         Nothing happens if the key's list of parts has changed since `plan_parts` built them.
         """
-        if new.before != self.parts:
+        if rewrite.before != self.parts:
             return
 
         # Another writer may have reset a merged element to its value in the old part. It is then
         # no longer inline, but differs from the new part, so it has to be in this dict.
-        self.load(new.settled)
+        self.load(rewrite.merged_elements)
 
         # Work out again what is loaded and deleted, now relative to the new list of parts.
-        old_division = self.division or Division(UNDIVIDED, new.contents.get)
-        division = Division(new.after, old_division.find)
-        for name in {*self, *old_division.loaded, *old_division.gone, *new.settled}:
-            content = new.contents.get(division.part_of(name))  # None: its part was not rewritten.
+        old_division = self.division or Division(NO_PARTS, rewrite.contents.get)
+        division = Division(rewrite.after, old_division.find_part)
+        for name in {*self, *old_division.loaded, *old_division.deleted, *rewrite.merged_elements}:
+            content = rewrite.contents.get(
+                division.part_of(name)
+            )  # None: its part was not rewritten.
             if content is None and name in old_division.loaded:
                 division.loaded[name] = old_division.loaded[name]
-            elif content is None and name in old_division.gone:
-                division.gone.add(name)
+            elif content is None and name in old_division.deleted:
+                division.deleted.add(name)
             elif content is not None and name in content:
                 division.loaded[name] = content[name]
-        division.is_whole = old_division.is_whole or self.division is None
+        division.is_fully_loaded = old_division.is_fully_loaded or self.division is None
         self.division = division
 
 
-def _most_differing(
+def _choose_parts_to_rewrite(
     changed_by_part: Mapping[bytes, Sequence[bytes]], inline: Mapping[bytes, object]
 ) -> set[bytes]:
     """Return the parts to rewrite, so that the key's value shrinks to half of its size limit.
@@ -448,14 +452,16 @@ def _most_differing(
     remaining_bytes = sum(sizes.values())
     chosen: set[bytes] = set()
     for part in sorted(sizes, key=sizes.__getitem__, reverse=True):
-        if remaining_bytes <= OWN_BYTES_MAX // 2:
+        if remaining_bytes <= INLINE_BYTES_MAX // 2:
             break
         chosen.add(part)
         remaining_bytes -= sizes[part]
     return chosen
 
 
-def _pieces(elements: Mapping[bytes, V], range_start: int) -> Iterator[tuple[int, dict[bytes, V]]]:
+def _split_by_hash(
+    elements: Mapping[bytes, V], range_start: int
+) -> Iterator[tuple[int, dict[bytes, V]]]:
     """Split `elements` by hash into pieces of similar size; yield (start of hash range, piece).
 
     The first piece's range starts at `range_start`.
@@ -483,4 +489,4 @@ def _pieces(elements: Mapping[bytes, V], range_start: int) -> Iterator[tuple[int
 
 def _size_bytes(name: bytes, value: object) -> int:
     """Estimate an element's stored size. A score, or a set member's None, counts as 8 bytes."""
-    return len(name) + ELEMENT_BYTES + (len(value) if isinstance(value, bytes) else 8)
+    return len(name) + ELEMENT_OVERHEAD_BYTES + (len(value) if isinstance(value, bytes) else 8)

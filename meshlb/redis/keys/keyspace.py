@@ -6,13 +6,14 @@ blocked clients and publishes keyspace notifications when keys change.
 A command arrives as a `CommandPlan` (see `changes`), which has one step for each key. The main ways
 to run steps are:
 
-- `Keyspace.change` runs one step, and `Keyspace.carry_out` a whole plan, in the calling task. Each
+- `Keyspace.change` runs one step, and `Keyspace.execute` a whole plan, in the calling task. Each
   step is atomic on its own.
-- `Keyspace.ask` runs one step with a callback instead of a task.
-- `Keyspace.at_once` answers one read immediately, from this node's copy of the value.
-- `Keyspace.change_at_once` applies independent changes of several keys atomically.
+- `Keyspace.change_soon` runs one step with a callback instead of a task.
+- `Keyspace.try_local_read` answers one read immediately, from this node's copy of the value.
+- `Keyspace.change_atomically` applies independent changes of several keys atomically.
 - `Keyspace.begin` starts an optimistic transaction, and returns a `Keyspace` on a snapshot. There,
-  `Keyspace.look_at` reads the keys, and steps run as usual until `commit` or `abort`.
+  `Keyspace.read_and_check_watched` reads the keys, and steps run as usual until `commit` or
+  `abort`.
 """
 
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
@@ -26,37 +27,37 @@ import trio
 
 from meshlb.core.consensus.value import KEY_BYTES_MAX, Change, Value
 from meshlb.errors import MeshlbError, ValuesError
-from meshlb.redis.keys.attempts import Attempt, NeedsTask, decode_undivided
+from meshlb.redis.keys.attempts import ChangeAttempt, NeedsTask, decode_undivided
 from meshlb.redis.keys.changes import (
     DELETED_BY_NAME,
     CombinedChange,
     CommandError,
     CommandPlan,
     KeyChange,
-    KeyEdit,
     KeyOutcome,
+    KeyStep,
 )
 from meshlb.redis.keys.document import Content, Document, DocumentError
 from meshlb.redis.keys.elements import Elements, MissingError
-from meshlb.redis.keys.parts import CHUNKS, Parts
+from meshlb.redis.keys.parts import CHUNK_DATABASE_BIT, Parts
 from meshlb.redis.keys.stream import EntryStream
 from meshlb.redis.protocol.replies import ErrorReply, Reply
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
+from meshlb.redis.time_slices import TaskPace, for_each_concurrently
 from meshlb.redis.transactions.multi_key_commit import Commits
 from meshlb.redis.transactions.queue import TransactionQueue
-from meshlb.redis.transactions.snapshot import TransactionSnapshot, Version
-from meshlb.redis.transactions.transaction import Watched
-from meshlb.redis.turns import TaskPace, for_each
+from meshlb.redis.transactions.snapshot import KeyVersion, TransactionSnapshot
+from meshlb.redis.transactions.transaction import WatchedKeys
 
-STEPS_AT_A_TIME: Final = 128
+CONCURRENT_STEPS: Final = 128
 """The number of one command's keys that are read or changed concurrently."""
 
 DATABASES: Final = 16
 """Redis' default number of databases."""
 
-KEYS_AT_A_TIME: Final = 500
+KEYS_PER_PAGE: Final = 500
 """The number of keys that are listed in one go, before other tasks may run."""
 
 USER_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - 1
@@ -105,7 +106,7 @@ class StaleError(CommandError):
 
 
 class _TooMuchError(MeshlbError):
-    """A change is too large or slow for `change_at_once`; it needs a full transaction."""
+    """A change is too large or slow for `change_atomically`; it needs a full transaction."""
 
 
 class Keyspace:
@@ -142,7 +143,7 @@ class Keyspace:
         self.clock_ms = values.clock_ms
         self.values = values
         self._hub = hub
-        self._database = bytes([number])
+        self._key_prefix = bytes([number])
         self._watchers = Watchers() if watchers is None else watchers
         self._parts = Parts(values) if parts is None else parts
         self.queue = TransactionQueue() if queue is None else queue
@@ -159,26 +160,26 @@ class Keyspace:
         )
 
     @property
-    def chunks(self) -> Keyspace:
+    def chunk_database(self) -> Keyspace:
         """The hidden database that holds the chunks (older entries) of this database's streams."""
-        return self.database(self.number | CHUNKS)
+        return self.database(self.number | CHUNK_DATABASE_BIT)
 
     async def run(self) -> None:
         """Periodically remove the parts of large keys that are no longer used, until cancelled."""
         await self._parts.run()
 
-    def listen(self) -> None:
+    def register_callbacks(self) -> None:
         """Register the callbacks by which the store reports changed and expired keys."""
         self.values.on_stored = self._watchers.wake
-        self.values.on_expired = self._announce_expired
+        self.values.on_expired = self._on_expired
 
-    def _announce_expired(self, stored_key: bytes) -> None:
+    def _on_expired(self, stored_key: bytes) -> None:
         if stored_key[0] < DATABASES:  # Higher first bytes mark internal keys, such as chunks.
-            self.database(stored_key[0]).announce(stored_key[1:], ("expired",))
+            self.database(stored_key[0]).publish_events(stored_key[1:], ("expired",))
 
     def watch(self, keys: Iterable[bytes]) -> KeyWatch:
         """Return a `KeyWatch`, which wakes its waiter when one of `keys` changes."""
-        return KeyWatch(self._watchers, [self._database + key for key in keys])
+        return KeyWatch(self._watchers, [self._key_prefix + key for key in keys])
 
     @property
     def is_within_transaction(self) -> bool:
@@ -192,17 +193,17 @@ class Keyspace:
         """
         assert isinstance(self.values, Commits)
         values = TransactionSnapshot(self.values)
-        return Keyspace(values, self._hub, self.number, parts=self._parts.within(values))
+        return Keyspace(values, self._hub, self.number, parts=self._parts.for_transaction(values))
 
-    async def look_at(
-        self, keys: Iterable[tuple[int, bytes]], watched: Watched, *, is_patient: bool
+    async def read_and_check_watched(
+        self, keys: Iterable[tuple[int, bytes]], watched: WatchedKeys, *, lock_keys: bool
     ) -> None:
         """Read the keys of a transaction into its snapshot, and check the `watched` keys.
 
         Args:
             keys: pairs of a database number and a key.
             watched: the versions that keys had at the client's WATCH.
-            is_patient: wait for the changes in progress, and then lock `keys` until `commit`. This
+            lock_keys: wait for the changes in progress, and then lock `keys` until `commit`. This
                 is for a transaction that keeps losing to other writers.
 
         Raises:
@@ -211,10 +212,10 @@ class Keyspace:
         """
         assert isinstance(self.values, TransactionSnapshot)
         await self.values.read(bytes([number]) + key for number, key in watched)
-        read_keys = self.values.claim if is_patient else self.values.read
+        read_keys = self.values.lock_and_read if lock_keys else self.values.read
         await read_keys(bytes([number]) + key for number, key in keys)
         for (number, key), version in watched.items():
-            if not self.values.version_of(bytes([number]) + key).is_same(version):
+            if not self.values.version_of(bytes([number]) + key).is_unchanged_since(version):
                 raise StaleError
 
     def abort(self) -> None:
@@ -232,10 +233,10 @@ class Keyspace:
         is_committed = await self.values.commit()
         if is_committed:
             for publication in self.values.publications:
-                self._hub.tell(publication)
+                self._hub.publish_without_count(publication)
         return is_committed
 
-    async def change_at_once(
+    async def change_atomically(
         self, changes: Mapping[bytes, CombinedChange], *, read_bytes_max: int
     ) -> list[list[Reply]] | None:
         """Apply `changes` to their keys atomically; no change may depend on another key.
@@ -257,11 +258,11 @@ class Keyspace:
                 says so).
         """
         assert isinstance(self.values, Commits)
-        attempts = [self._begin(key, change) for key, change in changes.items()]
+        attempts = [self._new_attempt(key, change) for key, change in changes.items()]
         change_count = sum(map(len, changes.values()))
         value_bytes_max = read_bytes_max // change_count
 
-        def with_limits(attempt: Attempt) -> Change[KeyOutcome]:
+        def with_limits(attempt: ChangeAttempt) -> Change[KeyOutcome]:
             def change(current: Value | None) -> tuple[Value | None, KeyOutcome]:
                 if current is not None and len(current.data) > value_bytes_max:
                     raise _TooMuchError
@@ -275,7 +276,7 @@ class Keyspace:
         limited_changes = {attempt.key: with_limits(attempt) for attempt in attempts}
         try:
             commit_id = os.urandom(16)
-            outcomes = await self.values.change_at_once(commit_id, limited_changes)
+            outcomes = await self.values.change_atomically(commit_id, limited_changes)
         except _TooMuchError:
             return None
         if outcomes is None:  # Another client is changing one of the keys.
@@ -283,63 +284,63 @@ class Keyspace:
 
         for key, attempt, outcome in zip(changes, attempts, outcomes, strict=True):
             attempt.remove_unused_parts()
-            self.announce(key, outcome.events)
+            self.publish_events(key, outcome.events)
         return [cast("list[Reply]", outcome.reply) for outcome in outcomes]
 
     async def prefetch(self, keys: Iterable[bytes]) -> None:
         """Read `keys` together, for a transaction that is about to need them."""
         assert isinstance(self.values, TransactionSnapshot)
-        await self.values.read([self._database + key for key in keys])
+        await self.values.read([self._key_prefix + key for key in keys])
 
-    def held_bytes(self, key: bytes) -> int:
+    def value_size_bytes(self, key: bytes) -> int:
         """Return the size of the value of `key`, which the transaction has read."""
-        value = self.values.known(self._database + key)
+        value = self.values.read_locally(self._key_prefix + key)
         return 0 if value is None else len(value.data)
 
     def guess(self, key: bytes) -> tuple[Value | None, Document | None]:
         """Return the probable (value, document) of `key` without waiting, for a transaction.
 
         Both are None if this node knows no value, or if the value refers to parts or cannot be
-        decoded. The transaction has to read the key later, and check the guess with `holds`.
+        decoded. The transaction has to read the key later, and check the guess with `has_value`.
         """
         assert isinstance(self.values, TransactionSnapshot)
-        value = self.values.probable(self._place_of(key))
+        value = self.values.value_if_known(self._stored_key(key))
         document = None if value is None else decode_undivided(value)
         return (None, None) if document is None else (value, document)
 
-    def holds(self, key: bytes, value: Value | None) -> bool:
+    def has_value(self, key: bytes, value: Value | None) -> bool:
         """Return whether `key`, which the transaction has read, has that value."""
-        return self.values.known(self._database + key) == value
+        return self.values.read_locally(self._key_prefix + key) == value
 
-    async def prepare_for(self, step: KeyEdit) -> None:
+    async def load_parts_for(self, step: KeyStep) -> None:
         """Load the parts of a large key that `step` needs; only within a transaction.
 
         The step is executed and then rolled back, so nothing is changed.
         """
         assert isinstance(self.values, TransactionSnapshot)
-        with self.values.trying(), suppress(CommandError):
-            await self._begin(*step).make(self.values, self.queue)
+        with self.values.dry_run(), suppress(CommandError):
+            await self._new_attempt(*step).execute(self.values, self.queue)
 
-    async def carry_out_at_once(self, plan: CommandPlan) -> Reply:
+    async def execute_all_or_nothing(self, plan: CommandPlan) -> Reply:
         """Execute all steps of `plan` in order, or none of them; only within a transaction.
 
         Raises:
             CommandError: one of the steps has failed, and the earlier ones were rolled back.
         """
         assert isinstance(self.values, TransactionSnapshot)
-        with self.values.undoing():
+        with self.values.rollback_on_error():
             pace = TaskPace()
             replies = []
             for step in plan.steps:
                 replies.append(await self.change(*step))
-                await pace.step()
-        return plan.reply(replies)
+                await pace.yield_if_due()
+        return plan.combine_replies(replies)
 
-    async def version_of(self, key: bytes) -> Version:
+    async def version_of(self, key: bytes) -> KeyVersion:
         """Return the current version of `key`, by which WATCH later detects a change."""
-        return Version.of(await self.values.fetch(self._place_of(key)))
+        return KeyVersion.of(await self.values.fetch(self._stored_key(key)))
 
-    async def carry_out(self, plan: CommandPlan) -> Reply:
+    async def execute(self, plan: CommandPlan) -> Reply:
         """Execute all steps of `plan`, each of them atomically, and return the reply.
 
         Raises:
@@ -347,10 +348,10 @@ class Keyspace:
                 first error instead, and other steps may have been executed.
         """
         if len(plan.steps) == 1:
-            return plan.reply([await self.change(*plan.steps[0])])
-        return reply_of(plan, await self.change_all(plan.steps))
+            return plan.combine_replies([await self.change(*plan.steps[0])])
+        return plan_reply(plan, await self.change_all(plan.steps))
 
-    async def carry_out_together(self, plans: Sequence[CommandPlan]) -> list[Reply]:
+    async def execute_grouped_by_key(self, plans: Sequence[CommandPlan]) -> list[Reply]:
         """Execute all `plans`, and return their replies.
 
         The steps on any one key are combined into one atomic change, in the order of the plans.
@@ -365,10 +366,10 @@ class Keyspace:
             )
             for key, change in plan.steps:
                 changes_by_key[key].append(change)
-            await pace.step()
+            await pace.yield_if_due()
 
         steps = [
-            KeyEdit(key, CombinedChange(key_changes)) for key, key_changes in changes_by_key.items()
+            KeyStep(key, CombinedChange(key_changes)) for key, key_changes in changes_by_key.items()
         ]
         replies_by_key = dict(zip(changes_by_key, await self.change_all(steps), strict=True))
 
@@ -380,12 +381,12 @@ class Keyspace:
         plan_replies: list[Reply] = []
         for plan, plan_positions in zip(plans, step_positions, strict=True):
             plan_replies.append(
-                reply_of(plan, [step_reply(*position) for position in plan_positions])
+                plan_reply(plan, [step_reply(*position) for position in plan_positions])
             )
-            await pace.step()
+            await pace.yield_if_due()
         return plan_replies
 
-    async def change_all(self, steps: Sequence[KeyEdit]) -> list[Reply]:
+    async def change_all(self, steps: Sequence[KeyStep]) -> list[Reply]:
         """Execute steps on different keys, several at a time; return the replies in order.
 
         The reply of a step that fails is its error. Once the cluster has refused a step, no further
@@ -396,55 +397,57 @@ class Keyspace:
         pace = TaskPace()
 
         async def run_step(index: int) -> None:
-            await pace.step()  # Within a transaction steps do not wait, so let other tasks run.
+            await (
+                pace.yield_if_due()
+            )  # Within a transaction steps do not wait, so let other tasks run.
             if refusals:
                 replies[index] = refusals[0]
                 return
             try:
                 replies[index] = await self.change(*steps[index])
             except CommandError as error:
-                replies[index] = failure(error)
+                replies[index] = error_reply(error)
             except ValuesError as error:
-                replies[index] = failure(error)
-                refusals.append(failure(error))
+                replies[index] = error_reply(error)
+                refusals.append(error_reply(error))
 
-        await for_each(range(len(steps)), run_step, at_a_time=STEPS_AT_A_TIME)
+        await for_each_concurrently(range(len(steps)), run_step, at_a_time=CONCURRENT_STEPS)
         return replies
 
     async def change(self, key: bytes, change: KeyChange) -> Reply:
         """Apply `change` to `key` atomically, publish its events, and return its reply."""
-        outcome = await self._begin(key, change).make(self.values, self.queue)
-        self.announce(key, outcome.events)
+        outcome = await self._new_attempt(key, change).execute(self.values, self.queue)
+        self.publish_events(key, outcome.events)
         return outcome.reply
 
-    def at_once(self, step: KeyEdit) -> KeyOutcome | None:
+    def try_local_read(self, step: KeyStep) -> KeyOutcome | None:
         """Execute a read-only `step` immediately on this node's copy, and return its outcome.
 
         None means that the step has to go through consensus: this node is not certain of the value,
         the key does not exist, or the step fails, needs parts or changes the key. The caller has to
-        `announce` the events of the outcome.
+        `publish_events` the events of the outcome.
         """
-        value = self.values.known(self._database + step.key)
+        value = self.values.read_locally(self._key_prefix + step.key)
         if value is None:
             return None
         try:
-            document = self._parts.cache.decoded(self._database + step.key, value)
+            document = self._parts.cache.decoded(self._key_prefix + step.key, value)
             outcome = step.change(document, self.clock_ms())
         except (CommandError, DocumentError, MissingError):
             return None  # The caller falls back to consensus, which handles the error.
         return outcome if outcome.document is document else None
 
-    def ask(
-        self, step: KeyEdit, take: Callable[[KeyOutcome | NeedsTask | Exception], None]
+    def change_soon(
+        self, step: KeyStep, take: Callable[[KeyOutcome | NeedsTask | Exception], None]
     ) -> None:
         """Execute a step like `change`, but with a callback instead of a task.
 
-        `take` gets the outcome, and must pass its events to `announce`. Only an error can reach the
-        callback before this method returns. If the callback gets a `NeedsTask`, nothing was
-        changed, and the caller has to use `change` instead.
+        `take` gets the outcome, and must pass its events to `publish_events`. Only an error can
+        reach the callback before this method returns. If the callback gets a `NeedsTask`, nothing
+        was changed, and the caller has to use `change` instead.
         """
         try:
-            attempt = self._begin(*step)
+            attempt = self._new_attempt(*step)
         except CommandError as error:
             take(error)
             return
@@ -456,14 +459,14 @@ class Keyspace:
 
         self.values.change_soon(attempt.key, attempt, on_answer)
 
-    def _begin(self, key: bytes, change: KeyChange) -> Attempt:
-        return Attempt(self._place_of(key), change, self._parts, self.clock_ms())
+    def _new_attempt(self, key: bytes, change: KeyChange) -> ChangeAttempt:
+        return ChangeAttempt(self._stored_key(key), change, self._parts, self.clock_ms())
 
-    def _place_of(self, key: bytes) -> bytes:
+    def _stored_key(self, key: bytes) -> bytes:
         """Return `key` with the database's number in front, after checking its length."""
         if len(key) > USER_KEY_BYTES_MAX:
             raise CommandError(f"ERR a key may have at most {USER_KEY_BYTES_MAX} bytes")
-        return self._database + key
+        return self._key_prefix + key
 
     async def read(self, key: bytes, *, with_parts: bool = False) -> Document | None:
         """Return the document of `key`, or None if the key does not exist.
@@ -478,7 +481,7 @@ class Keyspace:
 
         def capture_document(document: Document | None, now_ms: int) -> KeyOutcome:
             if with_parts and document is not None:
-                _ready_for_script(document.content, now_ms)
+                _require_all_parts(document.content, now_ms)
             found[0] = document
             return KeyOutcome(document, None)
 
@@ -486,14 +489,14 @@ class Keyspace:
         return found[0]
 
     async def keys(
-        self, start: bytes = b"", *, prefix: bytes = b"", limit: int = KEYS_AT_A_TIME
+        self, start: bytes = b"", *, prefix: bytes = b"", limit: int = KEYS_PER_PAGE
     ) -> list[bytes]:
         """Return at most `limit` keys from `start` on that begin with `prefix`, in order.
 
         The result includes every key whose change was confirmed before the call. An empty result
         means that there are no further keys.
         """
-        after_key: bytes | None = _just_before(self._database + max(start, prefix))
+        after_key: bytes | None = _key_before(self._key_prefix + max(start, prefix))
         while after_key is not None:
             # Catch up with the cluster for the next page of keys. This node is then up to date as
             # far as the key `upto`, or for all keys if that is None.
@@ -501,24 +504,26 @@ class Keyspace:
             found = [
                 key
                 for key in self.values.keys(after_key, limit, upto)
-                if key.startswith(self._database + prefix) and (upto is None or key <= upto)
+                if key.startswith(self._key_prefix + prefix) and (upto is None or key <= upto)
             ]
             if found:
                 return [key[1:] for key in found]
 
             # The page has no matching key. Try the next one, unless all matches lie behind us.
-            is_past_prefix = upto is not None and upto[: len(prefix) + 1] > self._database + prefix
+            is_past_prefix = (
+                upto is not None and upto[: len(prefix) + 1] > self._key_prefix + prefix
+            )
             after_key = None if is_past_prefix else upto
         return []
 
-    def announce(self, key: bytes, events: Sequence[str | Publication]) -> None:
+    def publish_events(self, key: bytes, events: Sequence[str | Publication]) -> None:
         """Publish the `events` of `key` at all nodes; this costs nothing without subscribers.
 
         A string is a keyspace event such as "del"; a `Publication` is a message from a script. The
         internal event `DELETED_BY_NAME` goes to the store instead.
         """
         if DELETED_BY_NAME in events:
-            self.values.delete_hidden(self._database + key)
+            self.values.delete_hidden(self._key_prefix + key)
             events = [event for event in events if event != DELETED_BY_NAME]
         if not self._hub.has_subscribers:
             return
@@ -540,10 +545,10 @@ class Keyspace:
         if isinstance(self.values, TransactionSnapshot):
             self.values.publications.append(publication)
         else:
-            self._hub.tell(publication)
+            self._hub.publish_without_count(publication)
 
 
-def _ready_for_script(content: Content, now_ms: int) -> None:
+def _require_all_parts(content: Content, now_ms: int) -> None:
     """Check that all parts of `content` are in memory, and allow loading them without a pause.
 
     A script can then read the whole key without being restarted.
@@ -555,30 +560,30 @@ def _ready_for_script(content: Content, now_ms: int) -> None:
         return
     if isinstance(content, EntryStream):
         content.drop_expired(now_ms // 1_000)  # Expired chunks cannot be fetched.
-    content.contents(content.parts.names)  # This is called only to raise the error.
+    content.part_contents(content.parts.names)  # This is called only to raise the error.
     if isinstance(content, Elements) and content.division is not None:
         content.division.blocks_loop = False
 
 
-def reply_of(plan: CommandPlan, replies: Sequence[Reply]) -> Reply:
+def plan_reply(plan: CommandPlan, replies: Sequence[Reply]) -> Reply:
     """Return the first error among the `replies` of a plan's steps, or else their combination."""
     for reply in replies:
         if isinstance(reply, ErrorReply):
             return reply
-    return plan.reply(replies)
+    return plan.combine_replies(replies)
 
 
-def failure(error: CommandError | ValuesError) -> ErrorReply:
+def error_reply(error: CommandError | ValuesError) -> ErrorReply:
     """Return the error reply for `error`; the message of a `CommandError` already has its code."""
     return ErrorReply(f"{error.code} {error}" if isinstance(error, ValuesError) else error)
 
 
-def after(key: bytes) -> bytes:
+def key_after(key: bytes) -> bytes:
     """Return the first possible key after `key`."""
     return key + b"\0"
 
 
-def _just_before(key: bytes) -> bytes:
+def _key_before(key: bytes) -> bytes:
     """Return the last possible key before `key`."""
     if key.endswith(b"\0"):
         return key[:-1]

@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from itertools import accumulate, takewhile
 from typing import Final, NamedTuple, Self
 
-from meshlb.redis.keys.elements import Content, Find, contents_of
+from meshlb.redis.keys.elements import FindPart, PartContent, contents_of
 
 END_BYTES_MAX: Final = 2 * 1024
 """The size of the items that stay in the key's value, at each end, when others move to parts."""
@@ -25,7 +25,7 @@ A pop may move a part's items back into the key's value. That value then still h
 so the items do not move back and forth.
 """
 
-ITEM_BYTES: Final = 4
+ITEM_OVERHEAD_BYTES: Final = 4
 """The approximate storage overhead of an item, in addition to its bytes."""
 
 
@@ -44,15 +44,15 @@ class ItemMove(NamedTuple):
     """All parts of the list before the move, which applies only while the list still has these."""
     after: ItemParts
     """All parts of the list after the move."""
-    contents: Mapping[bytes, Content]
+    contents: Mapping[bytes, PartContent]
     """The contents of the new parts, by their names. Each maps an index to an item."""
     left: Sequence[bytes]
-    """The items that move from `Items.left` into new parts."""
+    """The items that move from `ListItems.left` into new parts."""
     right: Sequence[bytes]
-    """The items that move from `Items.right` into new parts."""
+    """The items that move from `ListItems.right` into new parts."""
 
 
-class Items:
+class ListItems:
     """The items of a list: those in `left`, then those in `parts`, then those in `right`.
 
     Only `left` and `right` are in the key's own value, but `len` counts all items. An operation
@@ -63,46 +63,46 @@ class Items:
         self.left = [*items]
         self.right = list[bytes]()
         self.parts = ItemParts((), ())
-        self._find: Find = lambda name: None
+        self._find_part: FindPart = lambda name: None
 
-    def divide(self, parts: ItemParts, right: Iterable[bytes], find_part: Find) -> Self:
+    def attach_parts(self, parts: ItemParts, right: Iterable[bytes], find_part: FindPart) -> Self:
         """Append `parts` and then the items `right` to this list, and return the list."""
         self.parts = parts
         self.right = [*right]
-        self._find = find_part
+        self._find_part = find_part
         return self
 
     def __len__(self) -> int:
-        return self.count_here + sum(self.parts.counts)
+        return self.loaded_count + sum(self.parts.counts)
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self.between(0, len(self)))
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Items) and [*self] == [*other]
+        return isinstance(other, ListItems) and [*self] == [*other]
 
     @property
-    def count_here(self) -> int:
+    def loaded_count(self) -> int:
         """The number of items that are in the key's own value, and not in parts."""
         return len(self.left) + len(self.right)
 
-    def copied(self) -> "Items":
+    def copied(self) -> "ListItems":
         """Return a copy that can be changed independently."""
-        return Items(self.left).divide(self.parts, self.right, self._find)
+        return ListItems(self.left).attach_parts(self.parts, self.right, self._find_part)
 
-    def undivided(self) -> "Items":
+    def without_parts(self) -> "ListItems":
         """Return a copy of all items that refers to no parts, such as for RENAME."""
-        return Items(self)
+        return ListItems(self)
 
     def load(self, items: Iterable[bytes] | None = None) -> None:
         """Do nothing: each list command loads what it needs. This method mirrors `Elements`."""
 
-    def confirm_count(self) -> None:
+    def verify_count(self) -> None:
         """Do nothing: no release has stored a wrong list length. This method mirrors `Elements`."""
 
-    def contents(self, parts: Iterable[bytes]) -> dict[bytes, Content]:
+    def part_contents(self, parts: Iterable[bytes]) -> dict[bytes, PartContent]:
         """Return the contents of the parts with these names."""
-        return contents_of(parts, self._find, self.parts.names)
+        return contents_of(parts, self._find_part, self.parts.names)
 
     # Reading -----------------------------------------------------------------------------
 
@@ -121,7 +121,7 @@ class Items:
         starts = self._part_starts()
         first_part = max(0, bisect_right(starts, start) - 1)
         names = self.parts.names[first_part : bisect_left(starts, stop)]
-        contents = self.contents(names)
+        contents = self.part_contents(names)
         middle = [item for name in names for item in contents[name].values()]
         return [
             *self.left[start:stop],
@@ -131,12 +131,12 @@ class Items:
 
     # Changing ----------------------------------------------------------------------------
 
-    def add(self, new: Sequence[bytes], *, is_left: bool) -> None:
-        """Push the items `new` onto one end, one after the other, so that the last is outermost."""
+    def add(self, new_items: Sequence[bytes], *, is_left: bool) -> None:
+        """Push the items `new_items` onto one end, one after the other, so that the last is outermost."""
         if is_left:
-            self.left[:0] = new[::-1]
+            self.left[:0] = new_items[::-1]
         else:
-            self.right += new
+            self.right += new_items
 
     def pop(self, count: int, *, is_left: bool) -> list[bytes]:
         """Remove and return `count` items from one end, the outermost one first."""
@@ -211,37 +211,37 @@ class Items:
             self.parts, all_parts, {**left_parts, **right_parts}, moved_left, moved_right
         )
 
-    def adopt_parts(self, new: ItemMove) -> None:
-        """Switch to the parts of `new`, which the caller has stored, and drop their items here.
+    def adopt_parts(self, move: ItemMove) -> None:
+        """Switch to the parts of `move`, which the caller has stored, and drop their items here.
 
         Nothing happens if the list's parts, or the items that move, have changed since
         `plan_parts`.
         """
-        left_start = max(0, len(self.left) - len(new.left))
-        right_stop = len(new.right)
+        left_start = max(0, len(self.left) - len(move.left))
+        right_stop = len(move.right)
         still_has_items = (
-            self.left[left_start:] == new.left and self.right[:right_stop] == new.right
+            self.left[left_start:] == move.left and self.right[:right_stop] == move.right
         )
-        if self.parts == new.before and still_has_items:
+        if self.parts == move.before and still_has_items:
             del self.left[left_start:], self.right[:right_stop]
-            self.parts = new.after
+            self.parts = move.after
 
 
 def _count_within(size_bytes_max: int, items: Iterable[bytes]) -> int:
     """Return how many items, counted from the first, fit into `size_bytes_max`."""
-    sizes = accumulate(len(item) + ITEM_BYTES for item in items)
+    sizes = accumulate(len(item) + ITEM_OVERHEAD_BYTES for item in items)
     return sum(1 for _ in takewhile(lambda size: size <= size_bytes_max, sizes))
 
 
 def _split_into_parts(
     items: Sequence[bytes], new_name: Callable[[], bytes]
-) -> Generator[None, None, dict[bytes, Content]]:
+) -> Generator[None, None, dict[bytes, PartContent]]:
     """Return `items` split into parts, by their new names; yield after each part."""
-    parts: dict[bytes, Content] = {}
+    parts: dict[bytes, PartContent] = {}
     start = 0
     while start < len(items):
         # No part can hold more items than this, even if they are empty.
-        candidates = items[start : start + PART_BYTES_MAX // ITEM_BYTES]
+        candidates = items[start : start + PART_BYTES_MAX // ITEM_OVERHEAD_BYTES]
         count = max(1, _count_within(PART_BYTES_MAX, candidates))
         parts[new_name()] = dict(enumerate(items[start : start + count]))
         start += count

@@ -21,61 +21,63 @@ from meshlb.cache_budget import budget
 from meshlb.core.consensus.value import SharedValues, Value
 from meshlb.errors import MeshlbError
 from meshlb.redis.keys.document import Document, decode, decode_part, encode, encode_part
-from meshlb.redis.keys.elements import Content, Elements, Rewriting
-from meshlb.redis.keys.list_items import ItemMove, Items
+from meshlb.redis.keys.elements import Elements, PartContent, PartRewrite
+from meshlb.redis.keys.list_items import ItemMove, ListItems
 from meshlb.redis.keys.scores import Ranking
-from meshlb.redis.keys.stream import CHUNK_S, Chunking, ChunkName, Entry, EntryStream
-from meshlb.redis.turns import for_each
+from meshlb.redis.keys.stream import CHUNK_LIFETIME_S, ChunkName, Entry, EntryStream, NewChunks
+from meshlb.redis.time_slices import for_each_concurrently
 
-SWEEP_S: Final = 300.0
+SWEEP_INTERVAL_S: Final = 300.0
 """The interval between sweeps, which search for parts that no key refers to.
 
 A part is removed only when two sweeps in a row find it unused, because a new part is stored before
 its key refers to it.
 """
 
-KEYS_AT_A_TIME: Final = 500
+KEYS_PER_PAGE: Final = 500
 """The number of parts that a sweep lists in one go, before other tasks may run."""
 
-AT_A_TIME: Final = 32
+CONCURRENT_PARTS: Final = 32
 """The number of parts that are read or stored concurrently for one command."""
 
-REMEMBERED_MAX: Final = 2_048
+CACHED_PARTS_MAX: Final = 2_048
 """The most parts in the cache, which makes about 32 MiB of elements."""
 
 CACHED_PART_BYTES: Final = 16 << 10
 """The approximate size of one part in the cache."""
 
-RANKED_S: Final = 3_600.0
+RANKING_IDLE_S: Final = 3_600.0
 """The minimum time for which the unused order (`Ranking`) of a sorted set stays cached.
 
 Rebuilding the order reads the whole set, so it is not evicted in favour of other caches.
 """
 
-RANKED_MAX: Final = 1_000_000
+RANKED_ELEMENTS_MAX: Final = 1_000_000
 """The most elements in the cached orders of all sorted sets, which makes some 100 MiB.
 
 Beyond it the least recently used order is dropped, and computed again when it is needed.
 """
 
-PREFIX: Final = b"\x40"
+PART_KEY_PREFIX: Final = b"\x40"
 """The first byte of the stored key of a part. A client's key begins with its database's number."""
 
-CHUNKS: Final = 128
+CHUNK_DATABASE_BIT: Final = 128
 """The bit that turns a database's number into that of the hidden database for its chunks."""
 
 CHUNK_MARGIN_S: Final = 3600
 """How much longer a chunk is stored than the expiry that its stream has recorded for it."""
 
 _NAME_BYTES: Final = 8
-_OWNER_BYTES: Final = 8
-"""The size of the hash of the owner, with which the stored key of a part begins after `PREFIX`."""
+_OWNER_HASH_BYTES: Final = 8
+"""The size of the hash of the owner, with which the stored key of a part begins after
+`PART_KEY_PREFIX`.
+"""
 
 
-DECODED_MAX: Final = 64
+CACHED_DOCUMENTS_MAX: Final = 64
 """The most keys with parts whose decoded documents are cached for read-only commands."""
 
-LOADED_MAX: Final = 16_384
+LOADED_ELEMENTS_MAX: Final = 16_384
 """The most loaded elements in a cached document. Beyond it, the key is decoded again."""
 
 
@@ -87,29 +89,29 @@ class PartCache:
     """
 
     def __init__(self) -> None:
-        self.contents = RecentCache[bytes, Content](
-            REMEMBERED_MAX, unit_bytes=CACHED_PART_BYTES, unused_s=UNUSED_S
+        self.contents = RecentCache[bytes, PartContent](
+            CACHED_PARTS_MAX, unit_bytes=CACHED_PART_BYTES, unused_s=UNUSED_S
         )
         self._rankings: OrderedDict[bytes, Ranking] = OrderedDict()
         """The order of each sorted set, by its key; the least recently used one comes first."""
         self._decoded = RecentCache[bytes, tuple[Value, Document]](
-            DECODED_MAX, unit_bytes=2 * CACHED_PART_BYTES, unused_s=UNUSED_S
+            CACHED_DOCUMENTS_MAX, unit_bytes=2 * CACHED_PART_BYTES, unused_s=UNUSED_S
         )
         """For recently read keys with parts, the stored value and the document decoded from it."""
-        self._ranked_lately: set[bytes] = set()
+        self._recently_used_rankings: set[bytes] = set()
         """The keys whose order was used since the last call of `age`."""
 
     def ranking(self, owner: bytes) -> Ranking:
         """Return the cached order of the sorted set `owner`, or else a new, empty one."""
         ranking = self._rankings.get(owner)
         if ranking is None:
-            while sum(map(len, self._rankings.values())) > RANKED_MAX:
+            while sum(map(len, self._rankings.values())) > RANKED_ELEMENTS_MAX:
                 evicted_owner = self._rankings.popitem(last=False)[0]
-                self._ranked_lately.discard(evicted_owner)
+                self._recently_used_rankings.discard(evicted_owner)
             ranking = self._rankings[owner] = Ranking()
             budget.watch(self)  # From now on, `age` is called periodically.
         self._rankings.move_to_end(owner)
-        self._ranked_lately.add(owner)
+        self._recently_used_rankings.add(owner)
         return ranking
 
     def age(self, now: float) -> float:
@@ -117,10 +119,10 @@ class PartCache:
 
         Return when to call again, or infinity if no order is left.
         """
-        for owner in self._rankings.keys() - self._ranked_lately:
+        for owner in self._rankings.keys() - self._recently_used_rankings:
             del self._rankings[owner]
-        self._ranked_lately.clear()
-        return now + RANKED_S if self._rankings else math.inf
+        self._recently_used_rankings.clear()
+        return now + RANKING_IDLE_S if self._rankings else math.inf
 
     def decoded(self, key: bytes, value: Value) -> Document:
         """Return the document in `value`, the value of `key`, from the cache if possible.
@@ -130,7 +132,7 @@ class PartCache:
         cached = self._decoded.get(key)
         if cached is not None and cached[0] == value:
             content = cached[1].content
-            if isinstance(content, Elements) and content.count_here <= LOADED_MAX:
+            if isinstance(content, Elements) and content.loaded_count <= LOADED_ELEMENTS_MAX:
                 return cached[1]
         document = decode(value, self.contents.get, partial(self.ranking, key), blocks_loop=True)
         if isinstance(document.content, Elements) and document.content.division is not None:
@@ -150,14 +152,14 @@ class Parts:
     def __init__(self, values: SharedValues, cache: PartCache | None = None) -> None:
         self._values = values
         self.cache = PartCache() if cache is None else cache
-        self._rewritten: dict[bytes, trio.Event] = {}
+        self._rewrites_in_progress: dict[bytes, trio.Event] = {}
         """Keys for which new parts are being written, each with an event that is set at the end."""
-        self._passing: set[bytes] = set()
+        self._stored_in_minority: set[bytes] = set()
         """The names of the parts that this node has stored while it was cut off from the majority.
 
         The majority does not know these parts, so they may be removed even during the partition.
         """
-        self._uncommitted: dict[bytes, Content] | None = None
+        self._uncommitted_chunks: dict[bytes, PartContent] | None = None
         """The chunks that this transaction has stored, by name; None outside a transaction.
 
         They stay out of the cache: if the transaction fails, a chunk with other entries may get the
@@ -172,55 +174,57 @@ class Parts:
     @property
     def is_in_transaction(self) -> bool:
         """Whether this instance belongs to a transaction."""
-        return self._uncommitted is not None
+        return self._uncommitted_chunks is not None
 
-    def within(self, values: SharedValues) -> "Parts":
+    def for_transaction(self, values: SharedValues) -> "Parts":
         """Return an instance with the same cache for the transaction whose snapshot is `values`."""
         parts = Parts(values, self.cache)
-        parts._uncommitted = {}
+        parts._uncommitted_chunks = {}
         return parts
 
-    def find(self, name: bytes) -> Content | None:
+    def find(self, name: bytes) -> PartContent | None:
         """Return the content of a part if it is in memory."""
-        if self._uncommitted and name in self._uncommitted:
-            return self._uncommitted[name]
+        if self._uncommitted_chunks and name in self._uncommitted_chunks:
+            return self._uncommitted_chunks[name]
         return self.cache.contents.get(name)
 
-    async def fetch(self, owner: bytes, names: Collection[bytes]) -> dict[bytes, Content]:
+    async def fetch(self, owner: bytes, names: Collection[bytes]) -> dict[bytes, PartContent]:
         """Return the contents of parts by their names; parts that were removed are left out."""
         in_memory = {name: self.find(name) for name in names}
         found = {name: content for name, content in in_memory.items() if content is not None}
 
         async def fetch_one(name: bytes) -> None:
-            value = await self._values.change(_key(owner, name), _read)
+            value = await self._values.change(_part_key(owner, name), _read)
             if value is not None:
                 found[name] = _content_of(name, value)
                 self.cache.contents.put(name, found[name])
 
         missing = [name for name in names if name not in found]
-        await for_each(missing, fetch_one, at_a_time=AT_A_TIME)
+        await for_each_concurrently(missing, fetch_one, at_a_time=CONCURRENT_PARTS)
         return found
 
-    async def store(self, owner: bytes, new_parts: Rewriting | ItemMove | Chunking) -> None:
+    async def store(self, owner: bytes, new_parts: PartRewrite | ItemMove | NewChunks) -> None:
         """Store new parts of the key `owner`, which will refer to them afterwards."""
 
         async def store_one(name: bytes) -> None:
             content = new_parts.contents[name]
             if not self._values.is_final:  # This node is cut off from the majority.
-                self._passing.add(name)
+                self._stored_in_minority.add(name)
             if isinstance(name, ChunkName):
                 # A chunk is stored as a stream of its own, with all entries in the tail.
-                expires_at_ms = self._values.clock_ms() + (CHUNK_S + CHUNK_MARGIN_S) * 1_000
+                expires_at_ms = (
+                    self._values.clock_ms() + (CHUNK_LIFETIME_S + CHUNK_MARGIN_S) * 1_000
+                )
                 value = encode(Document(EntryStream(b"", tail=content.values()), expires_at_ms))
             else:
                 value = encode_part(owner, content)
-            await self._values.change(_key(owner, name), partial(_put, name, value))
-            if self._uncommitted is not None and isinstance(name, ChunkName):
-                self._uncommitted[name] = content
+            await self._values.change(_part_key(owner, name), partial(_put_part, name, value))
+            if self._uncommitted_chunks is not None and isinstance(name, ChunkName):
+                self._uncommitted_chunks[name] = content
             else:
                 self.cache.contents.put(name, content)
 
-        await for_each(new_parts.contents, store_one, at_a_time=AT_A_TIME)
+        await for_each_concurrently(new_parts.contents, store_one, at_a_time=CONCURRENT_PARTS)
 
     async def begin_rewriting(self, owner: bytes, stack: ExitStack) -> bool:
         """Lock the key `owner` for writing new parts until `stack` is closed, and return True.
@@ -228,15 +232,15 @@ class Parts:
         The lock applies to this instance only. If another task holds it, wait for its release and
         return False, without taking it.
         """
-        if (other_rewrite_done := self._rewritten.get(owner)) is not None:
+        if (other_rewrite_done := self._rewrites_in_progress.get(owner)) is not None:
             await other_rewrite_done.wait()
             return False
-        self._rewritten[owner] = trio.Event()
+        self._rewrites_in_progress[owner] = trio.Event()
         stack.callback(self._end_rewriting, owner)
         return True
 
     def _end_rewriting(self, owner: bytes) -> None:
-        self._rewritten.pop(owner).set()
+        self._rewrites_in_progress.pop(owner).set()
 
     def remove(self, owner: bytes, names: Iterable[bytes]) -> None:
         """Start to remove parts to which the key `owner` no longer refers, without waiting.
@@ -245,12 +249,12 @@ class Parts:
         refer to.
         """
         if self._values.is_final:
-            self._passing.clear()
+            self._stored_in_minority.clear()
         else:
-            names = self._passing.intersection(names)
-            self._passing -= names
+            names = self._stored_in_minority.intersection(names)
+            self._stored_in_minority -= names
         for name in names:
-            self._values.change_soon(_key(owner, name), _delete, _ignore)
+            self._values.change_soon(_part_key(owner, name), _delete, _ignore)
 
     # Unused parts ------------------------------------------------------------------------
 
@@ -258,7 +262,7 @@ class Parts:
         """Remove the parts that expired keys and failed nodes have left behind, until cancelled."""
         earlier_orphans: set[bytes] = set()
         while True:
-            await trio.sleep(SWEEP_S)
+            await trio.sleep(SWEEP_INTERVAL_S)
             # Cut off from the majority, this node cannot tell which parts are in use.
             if not self._values.is_final:
                 earlier_orphans = set()
@@ -274,13 +278,13 @@ class Parts:
         """
         # List the keys of all parts, grouped by their prefix, which has a hash of the owner.
         by_owner: dict[bytes, set[bytes]] = {}
-        last_key = PREFIX
-        while page := self._values.keys(last_key, KEYS_AT_A_TIME):
+        last_key = PART_KEY_PREFIX
+        while page := self._values.keys(last_key, KEYS_PER_PAGE):
             for key in page:
-                if key.startswith(PREFIX):
+                if key.startswith(PART_KEY_PREFIX):
                     by_owner.setdefault(key[:-_NAME_BYTES], set()).add(key)
             last_key = page[-1]
-            if not last_key.startswith(PREFIX):
+            if not last_key.startswith(PART_KEY_PREFIX):
                 break
             await trio.lowlevel.checkpoint()
 
@@ -290,40 +294,42 @@ class Parts:
             part = await self._values.change(min(part_keys), _read)
             if part is not None:
                 owner, _ = decode_part(part)
-                orphans |= part_keys - await self._values.change(owner, partial(_referring, owner))
+                orphans |= part_keys - await self._values.change(
+                    owner, partial(_referenced_part_keys, owner)
+                )
 
         for key in orphans.intersection(earlier_orphans):
             self._values.change_soon(key, _delete, _ignore)
         return orphans.difference(earlier_orphans)
 
 
-def new_name() -> bytes:
+def new_part_name() -> bytes:
     """Return a new unique name for a part."""
     return os.urandom(_NAME_BYTES)
 
 
-def _key(owner: bytes, name: bytes) -> bytes:
+def _part_key(owner: bytes, name: bytes) -> bytes:
     """Return the key under which a part is stored. The parts of one owner are adjacent."""
     if isinstance(name, ChunkName):
-        return bytes([owner[0] | CHUNKS]) + name.place
-    return PREFIX + blake2b(owner, digest_size=_OWNER_BYTES).digest() + name
+        return bytes([owner[0] | CHUNK_DATABASE_BIT]) + name.key
+    return PART_KEY_PREFIX + blake2b(owner, digest_size=_OWNER_HASH_BYTES).digest() + name
 
 
-def _content_of(name: bytes, value: Value) -> Content:
+def _content_of(name: bytes, value: Value) -> PartContent:
     """Decode the stored `value` of the part or chunk `name`."""
     if isinstance(name, ChunkName):
         # Another node may have stored more entries than belong to this chunk.
-        return dict(enumerate(_entries(value)[: name.entries]))
+        return dict(enumerate(_chunk_entries(value)[: name.entry_count]))
     return decode_part(value)[1]
 
 
-def _entries(value: Value) -> Sequence[Entry]:
+def _chunk_entries(value: Value) -> Sequence[Entry]:
     """Return the entries in the stored `value` of a chunk."""
     content = decode(value).content
     return content.tail if isinstance(content, EntryStream) else ()
 
 
-def _put(name: bytes, new: Value, current: Value | None) -> tuple[Value | None, None]:
+def _put_part(name: bytes, new: Value, current: Value | None) -> tuple[Value | None, None]:
     """Return (the value to store for the part `name`, no answer), as a change for consensus.
 
     `new` is the value that this node has built, and `current` the one that is stored already.
@@ -332,7 +338,7 @@ def _put(name: bytes, new: Value, current: Value | None) -> tuple[Value | None, 
         return new, None
 
     # Several nodes may store the same chunk. The version with more entries serves all of them.
-    if len(_entries(current)) < name.entries:
+    if len(_chunk_entries(current)) < name.entry_count:
         return Value(new.data, max(current.expires_at_ms, new.expires_at_ms)), None
     # If the stored chunk expires only a little earlier, its margin covers the difference.
     if new.expires_at_ms - current.expires_at_ms < CHUNK_MARGIN_S * 1_000 // 2:
@@ -346,7 +352,7 @@ def _read(current: Value | None) -> tuple[Value | None, Value | None]:
     return current, current
 
 
-def _referring(owner: bytes, current: Value | None) -> tuple[Value | None, set[bytes]]:
+def _referenced_part_keys(owner: bytes, current: Value | None) -> tuple[Value | None, set[bytes]]:
     """Answer with the keys of the parts to which `owner` refers, as a change for consensus.
 
     If there are any, a copy of the owner's value is returned, so that consensus writes it again.
@@ -356,9 +362,9 @@ def _referring(owner: bytes, current: Value | None) -> tuple[Value | None, set[b
     if current is None:
         return None, set()
     content = decode(current).content
-    if not isinstance(content, Elements | Items) or not content.parts.names:
+    if not isinstance(content, Elements | ListItems) or not content.parts.names:
         return current, set()
-    return Value(*current), {_key(owner, name) for name in content.parts.names}
+    return Value(*current), {_part_key(owner, name) for name in content.parts.names}
 
 
 def _delete(current: Value | None) -> tuple[Value | None, None]:

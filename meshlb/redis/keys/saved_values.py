@@ -14,23 +14,23 @@ import msgpack
 
 from meshlb.core.consensus.value import ValueRange
 from meshlb.errors import ValuesError
-from meshlb.net.callbacks import answers_of
+from meshlb.net.callbacks import await_callbacks
 from meshlb.redis.keys.attempts import NeedsTask, decode_undivided
-from meshlb.redis.keys.changes import DELETED_BY_NAME, CommandError, KeyEdit, KeyOutcome
-from meshlb.redis.keys.document import Content, Document, Fields, Members, encode, type_name
+from meshlb.redis.keys.changes import DELETED_BY_NAME, CommandError, KeyOutcome, KeyStep
+from meshlb.redis.keys.document import Content, Document, HashFields, SetMembers, encode, type_name
 from meshlb.redis.keys.elements import Elements
 from meshlb.redis.keys.keyspace import DATABASES, Keyspace
-from meshlb.redis.keys.list_items import Items
+from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.keys.scores import Scores
 from meshlb.redis.keys.stream import FIRST_ID, LAST_ID, Entry, EntryId, EntryStream
-from meshlb.redis.turns import TaskPace, for_each
+from meshlb.redis.time_slices import TaskPace, for_each_concurrently
 from meshlb.wire.backup import (
     PAGE_BYTES,
     PAGE_KEYS,
-    WRITTEN,
+    WRITING_OUTCOMES,
     SavedValue,
     ValueWrite,
-    outcome_of,
+    decide_write,
     pack_content,
     unpack_content,
 )
@@ -42,12 +42,12 @@ WRITES_AT_A_TIME: Final = 128
 They share round trips and disk flushes, but clients' commands wait behind them.
 """
 
-_END: Final = bytes([DATABASES])
+_CLIENT_KEYS_END: Final = bytes([DATABASES])
 """The end of the clients' keys. Later keys are meshlb's own, or hold parts of large keys."""
 
-_STORED_STRING: Final = encode(Document(b"")).data.removesuffix(msgpack.packb(b""))
-_SAVED_STRING: Final = pack_content("string", b"").removesuffix(msgpack.packb(b""))
-"""What precedes a string's content in a backup; `_STORED_STRING` precedes it in the store.
+_STORED_STRING_PREFIX: Final = encode(Document(b"")).data.removesuffix(msgpack.packb(b""))
+_SAVED_STRING_PREFIX: Final = pack_content("string", b"").removesuffix(msgpack.packb(b""))
+"""What precedes a string's content in a backup; `_STORED_STRING_PREFIX` precedes it in the store.
 
 The two encodings differ only in these prefixes, so strings, such as most sessions, need no
 decoding.
@@ -73,21 +73,21 @@ async def values_after(
     """
     page: list[SavedValue] = []
     size_bytes = 0
-    while after is not None and after < _END and len(page) < PAGE_KEYS:
+    while after is not None and after < _CLIENT_KEYS_END and len(page) < PAGE_KEYS:
         values, after = await read_range(after)
         now_ms = keyspace.clock_ms()
         pace = TaskPace()
         saved: dict[bytes, SavedValue | None] = {}  # None: the key has to be read on its own.
         for key, value in values:
-            if key >= _END:
+            if key >= _CLIENT_KEYS_END:
                 break
-            if value and value.data.startswith(_STORED_STRING):
-                content = _SAVED_STRING + value.data.removeprefix(_STORED_STRING)
+            if value and value.data.startswith(_STORED_STRING_PREFIX):
+                content = _SAVED_STRING_PREFIX + value.data.removeprefix(_STORED_STRING_PREFIX)
                 saved[key] = SavedValue(key, content, value.expires_at_ms)
             else:
                 document = value and decode_undivided(value)
-                saved[key] = document and _saved(key, document, now_ms)
-                await pace.step()
+                saved[key] = document and _to_saved_value(key, document, now_ms)
+                await pace.yield_if_due()
 
         if unread_keys := [key for key, saved_value in saved.items() if saved_value is None]:
             saved.update((read.key, read) for read in await read_page(keyspace, unread_keys))
@@ -112,10 +112,10 @@ async def read_page(keyspace: Keyspace, keys: Sequence[bytes]) -> list[SavedValu
     async def read_small(key: bytes) -> None:
         nonlocal size_bytes
         if size_bytes < PAGE_BYTES:
-            value = small_values[key] = await _read(keyspace, key, with_parts=False)
+            value = small_values[key] = await _read_saved_value(keyspace, key, with_parts=False)
             size_bytes += len(value.content) if value else 0
 
-    await for_each(keys, read_small, at_a_time=READS_AT_A_TIME)
+    await for_each_concurrently(keys, read_small, at_a_time=READS_AT_A_TIME)
 
     page = []
     size_bytes = 0
@@ -123,14 +123,16 @@ async def read_page(keyspace: Keyspace, keys: Sequence[bytes]) -> list[SavedValu
         # `read_small` has skipped the keys that came after a page's worth of bytes.
         if key not in small_values or size_bytes >= PAGE_BYTES:
             break
-        value = small_values[key] or await _read(keyspace, key, with_parts=True)
+        value = small_values[key] or await _read_saved_value(keyspace, key, with_parts=True)
         assert value is not None
         page.append(value)
         size_bytes += len(value.content)
     return page
 
 
-async def _read(keyspace: Keyspace, key: bytes, *, with_parts: bool) -> SavedValue | None:
+async def _read_saved_value(
+    keyspace: Keyspace, key: bytes, *, with_parts: bool
+) -> SavedValue | None:
     """Return `key` in the form for a backup; None if it has parts and `with_parts` is false.
 
     If the key cannot be decoded, the result has the error as its `fault`.
@@ -141,7 +143,7 @@ async def _read(keyspace: Keyspace, key: bytes, *, with_parts: bool) -> SavedVal
         nonlocal found
         content = b"" if document is None else document.content
         is_wanted = with_parts or isinstance(content, bytes) or not content.parts.names
-        found = _saved(key, document, now_ms) if is_wanted else None
+        found = _to_saved_value(key, document, now_ms) if is_wanted else None
         return KeyOutcome(document, None)
 
     try:
@@ -167,7 +169,7 @@ async def _write_batch(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list
     """Submit all `writes` at once, like `write_page`. Only the large ones get a task each."""
     outcomes = [""] * len(writes)
     large_indexes = []
-    steps: dict[int, tuple[Keyspace, KeyEdit]] = {}
+    steps: dict[int, tuple[Keyspace, KeyStep]] = {}
     refusals: list[Exception] = []
 
     def record_error(index: int, error: Exception) -> None:
@@ -187,27 +189,29 @@ async def _write_batch(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list
 
     for index, write in enumerate(writes):
         try:
-            steps[index] = _database_of(keyspace, write.value.key), _edit(write)
+            steps[index] = _database_of(keyspace, write.value.key), _restore_step(write)
         except (CommandError, ValueError) as error:
             record_error(index, error)
 
-    answers = await answers_of([partial(database.ask, step) for database, step in steps.values()])
+    answers = await await_callbacks(
+        [partial(database.change_soon, step) for database, step in steps.values()]
+    )
     for (index, (database, step)), answer in zip(steps.items(), answers, strict=True):
         if isinstance(answer, Exception):
             record_error(index, answer)
         elif isinstance(answer, NeedsTask):
             large_indexes.append(index)
         else:
-            database.announce(step.key, answer.events)
+            database.publish_events(step.key, answer.events)
             outcomes[index] = cast("bytes", answer.reply).decode()
 
-    await for_each(large_indexes, write_large, at_a_time=WRITES_AT_A_TIME)
+    await for_each_concurrently(large_indexes, write_large, at_a_time=WRITES_AT_A_TIME)
     if refusals:
         raise refusals[0]
     return outcomes
 
 
-def _edit(write: ValueWrite) -> KeyEdit:
+def _restore_step(write: ValueWrite) -> KeyStep:
     """Return the step that stores or deletes a key as `write` asks; its reply is a `CopyOutcome`.
 
     The step changes the key only if its content has the digest that `write` expects.
@@ -217,17 +221,17 @@ def _edit(write: ValueWrite) -> KeyEdit:
     unpacked = unpack_content(value.content) if value.content else None
 
     def put(document: Document | None, now_ms: int) -> KeyOutcome:
-        outcome = outcome_of(write, _saved(value.key, document, now_ms))
-        if outcome not in WRITTEN:
+        outcome = decide_write(write, _to_saved_value(value.key, document, now_ms))
+        if outcome not in WRITING_OUTCOMES:
             return KeyOutcome(document, outcome.encode())
         if unpacked is None:  # A write without content asks for the deletion of the key.
             return KeyOutcome(None, outcome.encode(), ("del", DELETED_BY_NAME))
         new_document = Document(
-            _content(*unpacked, stream_uid), min(value.expires_at_ms, 2**63 - 1)
+            _content_from_backup(*unpacked, stream_uid), min(value.expires_at_ms, 2**63 - 1)
         )
         return KeyOutcome(new_document, outcome.encode(), ("restore",))
 
-    return KeyEdit(value.key[1:], put)
+    return KeyStep(value.key[1:], put)
 
 
 def _database_of(keyspace: Keyspace, key: bytes) -> Keyspace:
@@ -236,7 +240,7 @@ def _database_of(keyspace: Keyspace, key: bytes) -> Keyspace:
     return keyspace.database(key[0])
 
 
-def _saved(key: bytes, document: Document | None, now_ms: int) -> SavedValue:
+def _to_saved_value(key: bytes, document: Document | None, now_ms: int) -> SavedValue:
     """Return `document` in the form for a backup; raise a `MissingError` if it needs its parts."""
     if document is None:
         return SavedValue(key)
@@ -244,29 +248,29 @@ def _saved(key: bytes, document: Document | None, now_ms: int) -> SavedValue:
     body: Any = content
     if isinstance(content, Elements):
         content.load()
-        body = content.keys() if isinstance(content, Members) else content.items()
-    elif isinstance(content, Items):
+        body = content.keys() if isinstance(content, SetMembers) else content.items()
+    elif isinstance(content, ListItems):
         body = [*content]
     elif isinstance(content, EntryStream):
         content.drop_expired(now_ms // 1_000)
-        body = content.last, content.between(FIRST_ID, LAST_ID)
+        body = content.last_id, content.between(FIRST_ID, LAST_ID)
     return SavedValue(key, pack_content(type_name(content), body), document.expires_at_ms)
 
 
-def _content(kind: str, body: Any, stream_uid: bytes) -> Content:
+def _content_from_backup(kind: str, body: Any, stream_uid: bytes) -> Content:
     """Build a key's content from a backup's `body`, for the Redis type `kind`; see `pack_content`.
 
     `stream_uid` is the new unique id of the content if that is a stream.
     """
     match kind:
         case "hash":
-            return Fields(body)
+            return HashFields(body)
         case "set":
-            return Members(dict.fromkeys(body))
+            return SetMembers(dict.fromkeys(body))
         case "zset":
             return Scores(body)
         case "list":
-            return Items(body)
+            return ListItems(body)
         case "stream":
             # The body is the last assigned id, and the entries.
             entries = (Entry(EntryId(*entry_id), [*fields]) for entry_id, fields in body[1])

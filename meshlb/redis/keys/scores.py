@@ -14,20 +14,20 @@ from sortedcontainers import SortedList
 
 from meshlb.redis.keys.elements import (
     PARTS_AT_ONCE_MAX,
-    Content,
     Division,
     Elements,
     MissingError,
+    PartContent,
 )
 
-Item: TypeAlias = tuple[float, bytes]
+ScoredElement: TypeAlias = tuple[float, bytes]
 """A score, and the name of the element that has it."""
 
-_Placed: TypeAlias = Mapping[bytes, float | None]
+_ScoresByName: TypeAlias = Mapping[bytes, float | None]
 """The scores of elements by their names; None for an element that does not exist."""
 
 
-MOVED_PART: Final = 4
+FULL_SORT_DIVISOR: Final = 4
 """If a set's parts have changed, and more than one in this many elements, it is sorted again.
 
 Otherwise each changed element is moved individually.
@@ -39,7 +39,7 @@ class Scores(Elements[float]):
 
     find_ranking: "Callable[[], Ranking] | None" = None
     """A function that returns the node's cached order of this key, if the key has parts."""
-    moved: dict[bytes, float | None] | None = None
+    old_scores: dict[bytes, float | None] | None = None
     """The previous scores of the elements that were changed since the order was last updated.
 
     A new element has the previous score None. The dict itself is None until the order is first
@@ -48,13 +48,13 @@ class Scores(Elements[float]):
     _ranking: "Ranking | None" = None
 
     def __setitem__(self, element: bytes, score: float) -> None:
-        if self.moved is not None:
-            self.moved.setdefault(element, self.get(element))
+        if self.old_scores is not None:
+            self.old_scores.setdefault(element, self.get(element))
         super().__setitem__(element, score)
 
     def __delitem__(self, element: bytes) -> None:
-        if self.moved is not None:
-            self.moved.setdefault(element, self[element])
+        if self.old_scores is not None:
+            self.old_scores.setdefault(element, self[element])
         super().__delitem__(element)
 
     def copied(self) -> Self:
@@ -63,7 +63,7 @@ class Scores(Elements[float]):
         copy.find_ranking = self.find_ranking
         return copy
 
-    def in_order(self) -> Sequence[Item]:
+    def in_order(self) -> Sequence[ScoredElement]:
         """Return all elements by score, and then by name; the result is valid until a change.
 
         Raises:
@@ -75,7 +75,7 @@ class Scores(Elements[float]):
                 self._ranking = self.find_ranking()
             else:
                 self._ranking = Ranking()
-        return self._ranking.of(self)
+        return self._ranking.sorted_elements(self)
 
 
 class Ranking:
@@ -88,41 +88,41 @@ class Ranking:
     def __init__(self) -> None:
         self._items = SortedList()
         """The (score, name) of all elements, in order."""
-        self._asker: Scores | None = None
+        self._latest_set: Scores | None = None
         """The set as the latest command saw it.
 
-        `_items` matches this set, except for the changes that it has noted in `Scores.moved`.
+        `_items` matches this set, except for the changes that it has noted in `Scores.old_scores`.
         """
-        self._work: tuple[object, Generator[None, None, None]] | None = None
+        self._unfinished_work: tuple[object, Generator[None, None, None]] | None = None
         """An unfinished sort or comparison, as (the part names that it is for, its generator).
 
         Commands that need the same work share the generator.
         """
-        self._compared: tuple[Sequence[bytes], Sequence[bytes], set[bytes]] | None = None
+        self._last_comparison: tuple[Sequence[bytes], Sequence[bytes], set[bytes]] | None = None
         """The last comparison: (old part names, new part names, elements whose scores differ)."""
 
     def __len__(self) -> int:
         return len(self._items)
 
-    def of(self, scores: Scores) -> Sequence[Item]:
+    def sorted_elements(self, scores: Scores) -> Sequence[ScoredElement]:
         """Return the elements of `scores` in order; see `Scores.in_order`."""
-        if self._asker is not scores:
+        if self._latest_set is not scores:
             if scores.division is None:
                 self._items = SortedList(zip(scores.values(), scores.keys(), strict=True))
             else:
-                self._turn_to(scores, scores.division)
-            self._asker = scores
-            scores.moved = {}
-        elif scores.moved:  # The same command asks again, after it has changed some scores.
-            old_scores = scores.moved
-            scores.moved = {}
+                self._update_to(scores, scores.division)
+            self._latest_set = scores
+            scores.old_scores = {}
+        elif scores.old_scores:  # The same command asks again, after it has changed some scores.
+            old_scores = scores.old_scores
+            scores.old_scores = {}
             self._move(old_scores, {name: scores.get(name) for name in old_scores})
-        items: Sequence[Item] = self._items
+        items: Sequence[ScoredElement] = self._items
         return items
 
-    def _move(self, before: _Placed, after: _Placed) -> None:
+    def _move(self, before: _ScoresByName, after: _ScoresByName) -> None:
         """Move each element in `after` from its score in `before` to its new score."""
-        to_insert: list[Item] = []
+        to_insert: list[ScoredElement] = []
         for name, new_score in after.items():
             old_score = before[name]
             if old_score != new_score:
@@ -132,23 +132,27 @@ class Ranking:
                     to_insert.append((new_score, name))
         self._items.update(to_insert)
 
-    def _turn_to(self, scores: Scores, division: Division) -> None:
+    def _update_to(self, scores: Scores, division: Division) -> None:
         """Update the cached order from the previous command's view of the set to `scores`."""
-        changed_names = self._differing(scores, division)
+        changed_names = self._changed_names(scores, division)
         if changed_names is None:
             # Sort the parts from scratch. Then only the changes in the key's own value remain.
-            contents = division.contents(division.parts.names)
-            self._do(division.parts.names, len(contents), self._sorting(division, contents))
-            changed_names = self._differing(scores, division)
-        assert self._asker is not None
+            contents = division.part_contents(division.parts.names)
+            self._run_or_defer(
+                division.parts.names, len(contents), self._sort_parts(division, contents)
+            )
+            changed_names = self._changed_names(scores, division)
+        assert self._latest_set is not None
         assert changed_names is not None
 
         # If the previous command changed an element after it last used the order, the order still
         # has the score from before that change.
-        old_scores = {**self._asker.look_up(changed_names), **(self._asker.moved or {})}
-        self._move(old_scores, scores.look_up(old_scores))
+        old_scores = {**self._latest_set.peek(changed_names), **(self._latest_set.old_scores or {})}
+        self._move(old_scores, scores.peek(old_scores))
 
-    def _do(self, work_id: object, part_count: int, steps: Generator[None, None, None]) -> None:
+    def _run_or_defer(
+        self, work_id: object, part_count: int, steps: Generator[None, None, None]
+    ) -> None:
         """Run the generator `steps` now, unless it has to process too many parts.
 
         Args:
@@ -159,47 +163,52 @@ class Ranking:
             MissingError: the caller has to run the error's `work` in time slices, and then retry.
         """
         if part_count > PARTS_AT_ONCE_MAX:
-            if self._work is None or self._work[0] != work_id:
-                self._work = work_id, steps
-            raise MissingError((), work=self._work[1])
+            if self._unfinished_work is None or self._unfinished_work[0] != work_id:
+                self._unfinished_work = work_id, steps
+            raise MissingError((), work=self._unfinished_work[1])
         for _ in steps:
             pass
 
-    def _differing(self, scores: Scores, division: Division) -> set[bytes] | None:
+    def _changed_names(self, scores: Scores, division: Division) -> set[bytes] | None:
         """Return the names of the elements whose score may differ from the cached order.
 
         None means that the whole set has to be sorted again.
         """
-        previous = self._asker
+        previous = self._latest_set
         if previous is None or previous.division is None:
             return None
 
         # Compare the elements and deletions that the two versions have outside their parts.
         names = {name for name, _ in previous.items() ^ scores.items()}
-        names |= previous.removed() ^ scores.removed()
+        names |= previous.deleted_names() ^ scores.deleted_names()
 
         # If parts were rewritten, also compare the contents of the removed and the added parts.
         part_lists = previous.parts.names, division.parts.names
         if part_lists[0] != part_lists[1]:
             old_parts, new_parts = map(set, part_lists)
-            removed_contents = [previous.division.find(part) for part in old_parts - new_parts]
+            removed_contents = [previous.division.find_part(part) for part in old_parts - new_parts]
             # Give up if a removed part is no longer in memory, or if all parts are new.
             if None in removed_contents or old_parts.isdisjoint(new_parts):
                 return None
-            if self._compared is None or self._compared[:2] != part_lists:
-                added_contents = division.contents(new_parts - old_parts).values()
+            if self._last_comparison is None or self._last_comparison[:2] != part_lists:
+                added_contents = division.part_contents(new_parts - old_parts).values()
                 contents = [*filter(None, removed_contents), *added_contents]
-                self._do(part_lists, len(contents), self._comparing(*part_lists, contents))
-            assert self._compared is not None
-            names |= self._compared[2]
-            if len(names) > len(self._items) // MOVED_PART:
+                self._run_or_defer(
+                    part_lists, len(contents), self._compare_parts(*part_lists, contents)
+                )
+            assert self._last_comparison is not None
+            names |= self._last_comparison[2]
+            if len(names) > len(self._items) // FULL_SORT_DIVISOR:
                 return None
         return names
 
-    def _comparing(
-        self, before: Sequence[bytes], new_parts: Sequence[bytes], contents: Iterable[Content]
+    def _compare_parts(
+        self,
+        old_parts: Sequence[bytes],
+        new_parts: Sequence[bytes],
+        contents: Iterable[PartContent],
     ) -> Generator[None, None, None]:
-        """Find the elements that differ between two lists of parts, and note them in `_compared`.
+        """Find the elements that differ between two lists of parts, and note them in `_last_comparison`.
 
         `contents` are those of the parts that only one of the lists has. The generator yields after
         each of them.
@@ -208,17 +217,17 @@ class Ranking:
         for content in contents:
             items ^= content.items()  # Items in both versions cancel out.
             yield
-        self._compared = (before, new_parts, {name for name, _ in items})
-        self._work = None
+        self._last_comparison = (old_parts, new_parts, {name for name, _ in items})
+        self._unfinished_work = None
 
-    def _sorting(
-        self, division: Division, contents: Mapping[bytes, Content]
+    def _sort_parts(
+        self, division: Division, contents: Mapping[bytes, PartContent]
     ) -> Generator[None, None, None]:
         """Rebuild the order from the `contents` of all parts, by a merge sort that can be paused.
 
         The result lacks the changes that are only in the key's own value.
         """
-        runs: list[Sequence[Item]] = []
+        runs: list[Sequence[ScoredElement]] = []
         for content in contents.values():
             runs.append(sorted(zip(content.values(), content.keys(), strict=True)))
             yield
@@ -230,6 +239,8 @@ class Ranking:
                 yield
 
         self._items = SortedList(*runs)
-        self._work = None
+        self._unfinished_work = None
         # The order now matches a set that has these parts and no other changes.
-        self._asker = Scores().divide(Division(division.parts, contents.get), len(self._items))
+        self._latest_set = Scores().attach_parts(
+            Division(division.parts, contents.get), len(self._items)
+        )

@@ -3,7 +3,7 @@
 Each XADD rewrites the key's value, so that value has to stay small. It holds only the newest
 entries, the tail. Once these are many or large, they move to a chunk: a separate stored value that
 is never changed. Chunks are to a stream what parts are to other large keys (see `elements`). A
-chunk expires after `CHUNK_S`, even if a key still refers to it.
+chunk expires after `CHUNK_LIFETIME_S`, even if a key still refers to it.
 """
 
 from bisect import bisect_left
@@ -12,25 +12,25 @@ from itertools import accumulate
 from operator import itemgetter
 from typing import Final, NamedTuple, Self
 
-from meshlb.redis.keys.elements import Content, Find, MissingError, contents_of
+from meshlb.redis.keys.elements import FindPart, MissingError, PartContent, contents_of
 
 TAIL_BYTES_MAX: Final = 16 * 1024
 TAIL_ENTRIES_MAX: Final = 100
 """The limits of the tail, in bytes and in entries; beyond either, its entries move to a chunk."""
 
-CHUNK_S: Final = 24 * 3600
+CHUNK_LIFETIME_S: Final = 24 * 3600
 """The minimum lifetime of an entry after it has moved to a chunk, unless it is trimmed."""
 
-_UNDATED: Final = CHUNK_S
+_UNKNOWN_EXPIRY_S: Final = CHUNK_LIFETIME_S
 """A wrong expiry, one day after the start of 1970, which some chunks have.
 
 Releases up to 0.8.0 record it for a chunk that is made during a command such as EXPIRE.
 """
 
-NUMBER_MAX: Final = 2**64 - 1
+ID_HALF_MAX: Final = 2**64 - 1
 """The greatest value of either half of an entry's id, which has 64 bits each."""
 
-_NUMBER_BYTES: Final = 8
+_ID_HALF_BYTES: Final = 8
 _COUNT_BYTES: Final = 4
 
 
@@ -42,16 +42,16 @@ class EntryId(NamedTuple):
 
     def next(self) -> "EntryId":
         """Return the next greater id, or this one if it is the greatest."""
-        if self.number < NUMBER_MAX:
+        if self.number < ID_HALF_MAX:
             return EntryId(self.ms, self.number + 1)
-        return EntryId(self.ms + 1, 0) if self.ms < NUMBER_MAX else self
+        return EntryId(self.ms + 1, 0) if self.ms < ID_HALF_MAX else self
 
     def __str__(self) -> str:
         return f"{self.ms}-{self.number}"
 
 
 FIRST_ID: Final = EntryId(0, 0)
-LAST_ID: Final = EntryId(NUMBER_MAX, NUMBER_MAX)
+LAST_ID: Final = EntryId(ID_HALF_MAX, ID_HALF_MAX)
 
 
 class Entry(NamedTuple):
@@ -77,11 +77,11 @@ class Chunk(NamedTuple):
 
     def has_expired(self, now_s: int) -> bool:
         """Return whether the value that holds the entries may no longer exist."""
-        if self.expires_at_s == _UNDATED:
-            # The true expiry is unknown, but it is at least `CHUNK_S` after the first entry was
-            # added. That entry's id gives this time, unless the client has chosen the id.
+        if self.expires_at_s == _UNKNOWN_EXPIRY_S:
+            # The true expiry is unknown, but it is at least `CHUNK_LIFETIME_S` after the first
+            # entry was added. That entry's id gives this time, unless the client has chosen the id.
             added_at_s = self.first.ms // 1_000
-            return not added_at_s <= now_s < added_at_s + CHUNK_S
+            return not added_at_s <= now_s < added_at_s + CHUNK_LIFETIME_S
         return self.expires_at_s <= now_s
 
 
@@ -95,21 +95,21 @@ class ChunkName(bytes):
     @classmethod
     def of(cls, uid: bytes, chunk: Chunk) -> Self:
         """Return the name of a chunk of the stream `uid`."""
-        first_id = b"".join(half.to_bytes(_NUMBER_BYTES) for half in chunk.first)
+        first_id = b"".join(half.to_bytes(_ID_HALF_BYTES) for half in chunk.first)
         return cls(uid + first_id + chunk.entries.to_bytes(_COUNT_BYTES))
 
     @property
-    def place(self) -> bytes:
+    def key(self) -> bytes:
         """The key of the chunk in the hidden database of chunks."""
         return bytes(self[:-_COUNT_BYTES])
 
     @property
-    def entries(self) -> int:
+    def entry_count(self) -> int:
         """The number of entries that belong to this chunk; the stored value may have more."""
         return int.from_bytes(self[-_COUNT_BYTES:])
 
 
-class Chunks(NamedTuple):
+class ChunkList(NamedTuple):
     """The chunks of a stream, the oldest one first."""
 
     uid: bytes
@@ -121,14 +121,14 @@ class Chunks(NamedTuple):
         return [ChunkName.of(self.uid, chunk) for chunk in self.chunks]
 
 
-class Chunking(NamedTuple):
+class NewChunks(NamedTuple):
     """New chunks for the entries of a stream's tail."""
 
-    before: Chunks
+    before: ChunkList
     """All chunks of the stream before the move, which applies only while it still has these."""
-    after: Chunks
+    after: ChunkList
     """All chunks of the stream after the move."""
-    contents: Mapping[bytes, Content]
+    contents: Mapping[bytes, PartContent]
     """The contents of the new chunks, by their names. Each maps an index to an entry."""
 
 
@@ -140,32 +140,32 @@ class EntryStream:
 
     Attributes:
         uid: a unique id of the stream, with which the names of its chunks begin.
-        last: the id that was assigned last, even if its entry was deleted since.
-        trimmed: the number of entries at the start of the first chunk that were trimmed.
+        last_id: the id that was assigned last, even if its entry was deleted since.
+        trimmed_count: the number of entries at the start of the first chunk that were trimmed.
         chunks: the references to the chunks, the oldest one first.
         tail: the newest entries, which are in the key's own value.
-        gone: the ids of deleted entries, in order. The entries themselves stay in place, because
-            another node may be about to move them to a chunk.
-        find: returns the entries of a chunk, given its name; or None if it is not in memory.
+        deleted_ids: the ids of deleted entries, in order. The entries themselves stay in place,
+            because another node may be about to move them to a chunk.
+        find_chunk: returns the entries of a chunk, given its name; or None if it is not in memory.
     """
 
     def __init__(
         self,
         uid: bytes,
-        last: EntryId = FIRST_ID,
+        last_id: EntryId = FIRST_ID,
         trimmed_count: int = 0,
         chunks: Iterable[Chunk] = (),
         tail: Iterable[Entry] = (),
-        gone: Iterable[EntryId] = (),
+        deleted_ids: Iterable[EntryId] = (),
     ) -> None:
         self.uid = uid
-        self.last = last
-        self.trimmed = trimmed_count
+        self.last_id = last_id
+        self.trimmed_count = trimmed_count
         self.chunks = [*chunks]
         self.tail = [*tail]
-        self.gone = [*gone]
-        self.find: Find = lambda name: None
-        self._stored = last
+        self.deleted_ids = [*deleted_ids]
+        self.find_chunk: FindPart = lambda name: None
+        self._last_stored_id = last_id
         """The last id that the stream had before the current command.
 
         Later entries may never be committed, so they must not move to a chunk yet.
@@ -176,18 +176,18 @@ class EntryStream:
 
     def _state(self) -> tuple[object, ...]:
         """Return the fields that are stored, in the order of the constructor's parameters."""
-        return self.uid, self.last, self.trimmed, self.chunks, self.tail, self.gone
+        return self.uid, self.last_id, self.trimmed_count, self.chunks, self.tail, self.deleted_ids
 
     def copied(self) -> "EntryStream":
         """Return a copy that can be changed independently."""
         copy = EntryStream(*self._state())  # type: ignore[arg-type]  # the constructor's arguments
-        copy.find = self.find
-        copy._stored = self._stored
+        copy.find_chunk = self.find_chunk
+        copy._last_stored_id = self._last_stored_id
         return copy
 
-    def undivided(self, uid: bytes) -> "EntryStream":
+    def without_parts(self, uid: bytes) -> "EntryStream":
         """Return a copy with all entries in its tail, for RENAME: chunks belong to the old key."""
-        return EntryStream(uid, self.last, tail=self.between(FIRST_ID, LAST_ID))
+        return EntryStream(uid, self.last_id, tail=self.between(FIRST_ID, LAST_ID))
 
     # Reading -----------------------------------------------------------------------------
 
@@ -195,7 +195,7 @@ class EntryStream:
     def length(self) -> int:
         """The number of entries in the stream, without the trimmed and deleted ones."""
         entries = sum(chunk.entries for chunk in self.chunks) + len(self.tail)
-        return entries - self.trimmed - len(self.gone)
+        return entries - self.trimmed_count - len(self.deleted_ids)
 
     def between(
         self,
@@ -212,54 +212,56 @@ class EntryStream:
         """
         found: list[Entry] = []
         step = -1 if is_reversed else 1
-        start_ids = [*self._firsts(), LAST_ID]
+        start_ids = [*self._start_ids(), LAST_ID]
         for chunk_index in range(len(self.chunks) + 1)[::step]:
             is_tail = chunk_index == len(self.chunks)
             # Skip the chunks that lie outside the range, so that they need not be fetched.
             if start_ids[chunk_index] <= last and (is_tail or start_ids[chunk_index + 1] > first):
-                entries = self._entries(chunk_index)[::step]
+                entries = self._live_entries(chunk_index)[::step]
                 found += [entry for entry in entries if first <= entry.id <= last]
                 if limit is not None and len(found) >= limit:
                     break
         return found[:limit]
 
-    def _firsts(self) -> list[EntryId]:
+    def _start_ids(self) -> list[EntryId]:
         """Return the id at which each chunk begins, and then the one at which the tail begins."""
         tail_start = self.tail[0].id if self.tail else LAST_ID
         return [*(chunk.first for chunk in self.chunks), tail_start]
 
-    def _entries(self, number: int) -> list[Entry]:
+    def _live_entries(self, chunk_index: int) -> list[Entry]:
         """Return the entries of a chunk, or of the tail, that were neither trimmed nor deleted."""
-        trimmed_count = 0 if number else self.trimmed  # Only the first chunk has trimmed entries.
-        entries = self._all_entries(number)[trimmed_count:]
-        deleted_ids = {*self.gone}
+        trimmed_count = (
+            0 if chunk_index else self.trimmed_count
+        )  # Only the first chunk has trimmed entries.
+        entries = self._all_entries(chunk_index)[trimmed_count:]
+        deleted_ids = {*self.deleted_ids}
         return [entry for entry in entries if entry.id not in deleted_ids]
 
-    def _all_entries(self, number: int) -> Sequence[Entry]:
+    def _all_entries(self, chunk_index: int) -> Sequence[Entry]:
         """Return the entries of a chunk, or of the tail, including trimmed and deleted ones."""
-        if number == len(self.chunks):
+        if chunk_index == len(self.chunks):
             return self.tail
-        name = ChunkName.of(self.uid, self.chunks[number])
-        content = self.find(name)
+        name = ChunkName.of(self.uid, self.chunks[chunk_index])
+        content = self.find_chunk(name)
         if content is None:
             raise MissingError([name], self.parts.names)
         return [*content.values()]
 
-    def contents(self, names: Iterable[bytes]) -> dict[bytes, Content]:
+    def part_contents(self, names: Iterable[bytes]) -> dict[bytes, PartContent]:
         """Return the contents of the chunks with these names."""
-        return contents_of(names, self.find, self.parts.names)
+        return contents_of(names, self.find_chunk, self.parts.names)
 
     # Changing ----------------------------------------------------------------------------
 
     def add(self, entry: Entry) -> None:
         """Add an entry, whose id must be greater than all before."""
-        self.last = entry.id
+        self.last_id = entry.id
         self.tail.append(entry)
 
     def delete(self, ids: Iterable[EntryId]) -> None:
         """Delete the entries with these ids; ids without an entry are ignored."""
         found = {entry.id for entry_id in ids for entry in self.between(entry_id, entry_id)}
-        self.gone = sorted({*self.gone, *found})
+        self.deleted_ids = sorted({*self.deleted_ids, *found})
         self.trim_to(self.length, is_exact=False)  # This drops leading chunks that are now empty.
 
     def trim_to(self, length: int, *, is_exact: bool) -> None:
@@ -271,90 +273,90 @@ class EntryStream:
         chunk_index = 0
         # Skip the leading chunks whose entries are all in excess.
         while chunk_index < len(self.chunks):
-            count = self._count(chunk_index)
+            count = self._live_count(chunk_index)
             if count > max(0, excess):
                 break
             excess -= count
             chunk_index += 1
         if is_exact and excess > 0:
-            entries = self._entries(chunk_index)
-            first_kept_id = entries[excess].id if excess < len(entries) else self.last.next()
-            self._cut(chunk_index, first_kept_id)
+            entries = self._live_entries(chunk_index)
+            first_kept_id = entries[excess].id if excess < len(entries) else self.last_id.next()
+            self._remove_before(chunk_index, first_kept_id)
         elif chunk_index:
-            self._cut(chunk_index)
+            self._remove_before(chunk_index)
 
     def trim_before(self, first: EntryId, *, is_exact: bool) -> None:
         """Remove entries with ids below `first`; if not `is_exact`, only whole chunks of them."""
         # A chunk can be removed as a whole if the next chunk, or the tail, begins by `first`.
-        chunk_index = sum(1 for start_id in self._firsts()[1:] if start_id <= first)
+        chunk_index = sum(1 for start_id in self._start_ids()[1:] if start_id <= first)
         if is_exact:
-            self._cut(chunk_index, first)
+            self._remove_before(chunk_index, first)
         elif chunk_index:
-            self._cut(chunk_index)
+            self._remove_before(chunk_index)
 
     def drop_expired(self, now_s: int) -> None:
         """Drop the chunks that have expired. Call this before reading or counting entries."""
         expired = [index for index, chunk in enumerate(self.chunks) if chunk.has_expired(now_s)]
         if expired:
-            self._cut(expired[-1] + 1)
+            self._remove_before(expired[-1] + 1)
 
-    def _count(self, number: int) -> int:
+    def _live_count(self, chunk_index: int) -> int:
         """Return how many entries of a chunk were neither trimmed nor deleted."""
-        count = self.chunks[number].entries - (0 if number else self.trimmed)
-        if self.gone:
-            start_id, end_id = self._firsts()[number : number + 2]
-            count -= bisect_left(self.gone, end_id) - bisect_left(self.gone, start_id)
+        count = self.chunks[chunk_index].entries - (0 if chunk_index else self.trimmed_count)
+        if self.deleted_ids:
+            start_id, end_id = self._start_ids()[chunk_index : chunk_index + 2]
+            count -= bisect_left(self.deleted_ids, end_id) - bisect_left(self.deleted_ids, start_id)
         return count
 
-    def _cut(self, number: int, first_kept_id: EntryId | None = None) -> None:
+    def _remove_before(self, chunk_index: int, first_kept_id: EntryId | None = None) -> None:
         """Remove all chunks before the one at `chunk_index`, and the first entries of that one.
 
         The entries with ids below `first_kept_id` are removed; none if that is None.
         """
-        trimmed_count = 0 if number else self.trimmed
+        trimmed_count = 0 if chunk_index else self.trimmed_count
         if first_kept_id is None:
-            first_kept_id = self._firsts()[number]
+            first_kept_id = self._start_ids()[chunk_index]
         else:
             trimmed_count = bisect_left(
-                self._all_entries(number), first_kept_id, trimmed_count, key=itemgetter(0)
+                self._all_entries(chunk_index), first_kept_id, trimmed_count, key=itemgetter(0)
             )
         # Entries of the tail can really be removed. A chunk never changes, so its trimmed entries
         # are only counted.
-        if number == len(self.chunks):
+        if chunk_index == len(self.chunks):
             del self.tail[:trimmed_count]
             trimmed_count = 0
-        self.chunks = self.chunks[number:]
-        self.trimmed = trimmed_count
-        self.gone = self.gone[bisect_left(self.gone, first_kept_id) :]
+        self.chunks = self.chunks[chunk_index:]
+        self.trimmed_count = trimmed_count
+        self.deleted_ids = self.deleted_ids[bisect_left(self.deleted_ids, first_kept_id) :]
 
     # Chunks ------------------------------------------------------------------------------
 
     @property
-    def parts(self) -> Chunks:
+    def parts(self) -> ChunkList:
         """The chunks, which hold the entries that are not in the value of the key."""
-        return Chunks(self.uid, [*self.chunks])
+        return ChunkList(self.uid, [*self.chunks])
 
     @property
-    def _movable(self) -> list[Entry]:
+    def _movable_entries(self) -> list[Entry]:
         """The entries of the tail from before the current command, which may move to a chunk."""
-        return self.tail[: bisect_left(self.tail, self._stored.next(), key=itemgetter(0))]
+        return self.tail[: bisect_left(self.tail, self._last_stored_id.next(), key=itemgetter(0))]
 
     @property
-    def is_crowded(self) -> bool:
+    def is_tail_full(self) -> bool:
         """Whether the tail is so long that it should become a chunk."""
-        entries = self._movable
+        entries = self._movable_entries
         size_bytes = sum(entry.size_bytes for entry in entries)
         return len(entries) >= TAIL_ENTRIES_MAX or size_bytes > TAIL_BYTES_MAX
 
-    def plan_parts(self, now_s: int) -> Generator[None, None, Chunking]:
-        """Build new chunks for the tail, which expire `CHUNK_S` after `now_s`.
+    def plan_parts(self, now_s: int) -> Generator[None, None, NewChunks]:
+        """Build new chunks for the tail, which expire `CHUNK_LIFETIME_S` after `now_s`.
 
         Nothing is stored or changed yet. The generator yields after each chunk, so that it can be
         paused.
         """
-        movable = self._movable
+        movable = self._movable_entries
         new_chunks: list[Chunk] = []
-        contents: dict[bytes, Content] = {}
+        contents: dict[bytes, PartContent] = {}
         start = 0
         while start < len(movable):
             # A chunk gets as many entries as fit into twice the tail's size limit, but at least
@@ -364,20 +366,20 @@ class EntryStream:
             )
             count = max(1, sum(1 for size in running_sizes if size <= 2 * TAIL_BYTES_MAX))
             entries = movable[start : start + count]
-            new_chunks.append(Chunk(entries[0].id, count, now_s + CHUNK_S))
+            new_chunks.append(Chunk(entries[0].id, count, now_s + CHUNK_LIFETIME_S))
             contents[ChunkName.of(self.uid, new_chunks[-1])] = dict(enumerate(entries))
             start += count
             yield
-        return Chunking(self.parts, Chunks(self.uid, [*self.chunks, *new_chunks]), contents)
+        return NewChunks(self.parts, ChunkList(self.uid, [*self.chunks, *new_chunks]), contents)
 
-    def adopt_parts(self, new: Chunking) -> None:
-        """Switch to the chunks of `new`, which the caller has stored, and shorten the tail.
+    def adopt_parts(self, new_chunks: NewChunks) -> None:
+        """Switch to the chunks of `new_chunks`, which the caller has stored, and shorten the tail.
 
         Nothing happens if the chunks, or the entries that move, have changed since `plan_parts`.
         """
-        moved = [entry for content in new.contents.values() for entry in content.values()]
-        if self.parts == new.before and self.tail[: len(moved)] == moved:
-            self.chunks = [*new.after.chunks]
+        moved = [entry for content in new_chunks.contents.values() for entry in content.values()]
+        if self.parts == new_chunks.before and self.tail[: len(moved)] == moved:
+            self.chunks = [*new_chunks.after.chunks]
             del self.tail[: len(moved)]
 
 

@@ -5,16 +5,16 @@ from typing import Generic, TypeVar
 
 from meshlb.core.consensus.value import SharedValues
 
-Below = TypeVar("Below", bound=SharedValues)
+Wrapped = TypeVar("Wrapped", bound=SharedValues)
 
 
-class ValueLayer(SharedValues, Generic[Below]):
+class ValueLayer(SharedValues, Generic[Wrapped]):
     """Wraps a `SharedValues`, and forwards its callbacks and status to the wrapped object.
 
     The subclasses, `Commits` and `TransactionSnapshot`, implement reading and changing keys.
     """
 
-    def __init__(self, values: Below) -> None:
+    def __init__(self, values: Wrapped) -> None:
         self._values = values
         self.clock_ms = values.clock_ms
 

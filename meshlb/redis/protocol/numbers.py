@@ -3,8 +3,8 @@
 An invalid number raises a `CommandError`. If a function has the parameter `error`, that is the text
 of the exception, and so the client's reply.
 
-Redis computes INCRBYFLOAT in the C type `long double`. To give the same digits, `summed` imitates
-that type with exact fractions.
+Redis computes INCRBYFLOAT in the C type `long double`. To give the same digits,
+`add_as_long_double` imitates that type with exact fractions.
 """
 
 import math
@@ -12,16 +12,16 @@ import re
 from decimal import Decimal, InvalidOperation
 from typing import Final, NamedTuple
 
-from meshlb.redis.keys.changes import SYNTAX, CommandError
+from meshlb.redis.keys.changes import SYNTAX_ERROR, CommandError
 
 INTEGER_MAX: Final = 2**63 - 1
 """The largest integer in Redis, whose integers have 64 bits."""
 INTEGER_MIN: Final = -(2**63)
 """The smallest integer in Redis."""
 
-NO_INTEGER: Final = "ERR value is not an integer or out of range"
+NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
-NO_FLOAT: Final = "ERR value is not a valid float"
+NOT_A_FLOAT: Final = "ERR value is not a valid float"
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _FLOAT: Final = re.compile(rb"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?")
@@ -32,30 +32,30 @@ _INFINITE: Final = re.compile(rb"[+-]?inf(?:inity)?", re.IGNORECASE)
 FLOAT_BYTES_MAX: Final = 5 * 1024 - 1
 """The longest text that Redis reads as a number."""
 
-PRECISION: Final = 64
+MANTISSA_BITS: Final = 64
 """The number of binary digits in the mantissa of a `long double` on x86."""
-LOWEST_POWER: Final = -16_382
+LOWEST_EXPONENT: Final = -16_382
 """The lowest binary exponent of a normal `long double`; smaller numbers have fewer digits."""
-HIGHEST_POWER: Final = 16_383
+HIGHEST_EXPONENT: Final = 16_383
 """The highest binary exponent of a `long double`."""
 
-_LEAST: Final = Decimal("1.9e-4951")
+_SMALLEST_MAGNITUDE: Final = Decimal("1.9e-4951")
 """The smallest magnitude, other than 0, that does not underflow in a `long double`."""
-_MOST: Final = Decimal("1.1897314953572318e+4932")
+_LARGEST_MAGNITUDE: Final = Decimal("1.1897314953572318e+4932")
 """The largest magnitude that a `long double` can hold."""
 
 DECIMALS: Final = 17
 """The number of digits after the decimal point that Redis writes."""
 
 
-def integer(text: bytes, error: str = NO_INTEGER, *, least: int = INTEGER_MIN) -> int:
+def integer(text: bytes, error: str = NOT_AN_INTEGER, *, least: int = INTEGER_MIN) -> int:
     """Parse a 64-bit integer that is at least `least`; refuse blanks, a plus and leading zeros."""
     if _INTEGER.fullmatch(text) and least <= (number := int(text)) <= INTEGER_MAX:
         return number
     raise CommandError(error)
 
 
-def decimal(text: bytes, error: str = NO_FLOAT) -> Decimal:
+def decimal(text: bytes, error: str = NOT_A_FLOAT) -> Decimal:
     """Parse a number that may have a fraction or an exponent, or be infinite."""
     if len(text) <= FLOAT_BYTES_MAX and (_FLOAT.fullmatch(text) or _INFINITE.fullmatch(text)):
         try:
@@ -63,12 +63,15 @@ def decimal(text: bytes, error: str = NO_FLOAT) -> Decimal:
         except InvalidOperation:
             raise CommandError(error) from None
         # Zero and infinity are valid; any other number has to fit into a `long double`.
-        if not (number and number.is_finite()) or _LEAST <= abs(number) <= _MOST:
+        if (
+            not (number and number.is_finite())
+            or _SMALLEST_MAGNITUDE <= abs(number) <= _LARGEST_MAGNITUDE
+        ):
             return number
     raise CommandError(error)
 
 
-def score(text: bytes, error: str = NO_FLOAT, *, is_bound: bool = False) -> float:
+def score(text: bytes, error: str = NOT_A_FLOAT, *, is_bound: bool = False) -> float:
     """Parse a score of a sorted set, which may be infinite.
 
     Args:
@@ -88,48 +91,48 @@ def score(text: bytes, error: str = NO_FLOAT, *, is_bound: bool = False) -> floa
     raise CommandError(error)
 
 
-def summed(first: Decimal, second: Decimal) -> bytes:
+def add_as_long_double(first: Decimal, second: Decimal) -> bytes:
     """Add two numbers as `long double`, and return the text, without exponent or trailing zeros."""
     if first.is_finite() and second.is_finite():
-        first_numerator, first_denominator = _nearest(*first.as_integer_ratio())
-        second_numerator, second_denominator = _nearest(*second.as_integer_ratio())
-        numerator, denominator = _nearest(
+        first_numerator, first_denominator = _round_to_long_double(*first.as_integer_ratio())
+        second_numerator, second_denominator = _round_to_long_double(*second.as_integer_ratio())
+        numerator, denominator = _round_to_long_double(
             first_numerator * second_denominator + second_numerator * first_denominator,
             first_denominator * second_denominator,
         )
-        if numerator.bit_length() <= HIGHEST_POWER + denominator.bit_length():  # No overflow.
-            return _text_of(numerator, denominator)
+        if numerator.bit_length() <= HIGHEST_EXPONENT + denominator.bit_length():  # No overflow.
+            return _format_fraction(numerator, denominator)
     raise CommandError("ERR increment would produce NaN or Infinity")
 
 
-def _nearest(number: int, denominator: int) -> tuple[int, int]:
+def _round_to_long_double(numerator: int, denominator: int) -> tuple[int, int]:
     """Round a fraction to the nearest `long double`, and return its numerator and denominator."""
     # Find the binary exponent. The difference of the bit lengths may be too high by one.
-    exponent = number.bit_length() - denominator.bit_length()
-    if abs(number) << max(0, -exponent) < denominator << max(0, exponent):
+    exponent = numerator.bit_length() - denominator.bit_length()
+    if abs(numerator) << max(0, -exponent) < denominator << max(0, exponent):
         exponent -= 1
 
-    fraction_bits = PRECISION - 1 - max(exponent, LOWEST_POWER)
+    fraction_bits = MANTISSA_BITS - 1 - max(exponent, LOWEST_EXPONENT)
     scale = 1 << abs(fraction_bits)
     if fraction_bits < 0:  # The number is so large that it is rounded to a multiple of `scale`.
-        return _divided(number, denominator * scale) * scale, 1
-    return _divided(number * scale, denominator), scale
+        return _divide_rounded(numerator, denominator * scale) * scale, 1
+    return _divide_rounded(numerator * scale, denominator), scale
 
 
-def _divided(number: int, denominator: int) -> int:
+def _divide_rounded(numerator: int, denominator: int) -> int:
     """Divide, and round to the nearest integer; round a tie to the even one."""
-    quotient, remainder = divmod(number, denominator)
+    quotient, remainder = divmod(numerator, denominator)
     rounds_up = 2 * remainder > denominator or (2 * remainder == denominator and quotient % 2 == 1)
     return quotient + 1 if rounds_up else quotient
 
 
-def _text_of(number: int, denominator: int) -> bytes:
+def _format_fraction(numerator: int, denominator: int) -> bytes:
     """Format a fraction with at most `DECIMALS` digits after the point."""
     # Format through `Decimal`, because `str` refuses integers with very many digits.
-    scaled = Decimal(_divided(abs(number) * 10**DECIMALS, denominator))
+    scaled = Decimal(_divide_rounded(abs(numerator) * 10**DECIMALS, denominator))
     digits = f"{scaled:f}".rjust(DECIMALS + 1, "0")
     text = f"{digits[:-DECIMALS]}.{digits[-DECIMALS:]}".rstrip("0").rstrip(".")
-    return f"-{text}".encode() if number < 0 and text != "0" else text.encode()
+    return f"-{text}".encode() if numerator < 0 and text != "0" else text.encode()
 
 
 class Expiry(NamedTuple):
@@ -147,7 +150,7 @@ class Expiry(NamedTuple):
     command: str
 
     @property
-    def is_ahead(self) -> bool:
+    def is_in_future(self) -> bool:
         """Whether the expiry is certainly later than now."""
         return self.amount > 0 and not self.is_absolute
 
@@ -162,7 +165,7 @@ class Expiry(NamedTuple):
         return max(1, expires_at_ms)
 
 
-_EXPIRY_WORDS: Final = {
+_EXPIRY_OPTIONS: Final = {
     b"EX": (1_000, False),
     b"PX": (1, False),
     b"EXAT": (1_000, True),
@@ -171,11 +174,11 @@ _EXPIRY_WORDS: Final = {
 """For each option, its unit in milliseconds, and whether it gives an absolute time."""
 
 
-def expiry_option(word: bytes, amount: bytes, command: str) -> Expiry:
+def expiry_option(option: bytes, amount: bytes, command: str) -> Expiry:
     """Parse an option such as `EX 10`."""
-    if word.upper() not in _EXPIRY_WORDS:
-        raise CommandError(SYNTAX)
+    if option.upper() not in _EXPIRY_OPTIONS:
+        raise CommandError(SYNTAX_ERROR)
     number = integer(amount)
     if number <= 0:
         raise CommandError(f"ERR invalid expire time in '{command}' command")
-    return Expiry(number, *_EXPIRY_WORDS[word.upper()], command)
+    return Expiry(number, *_EXPIRY_OPTIONS[option.upper()], command)

@@ -10,18 +10,18 @@ from collections.abc import Iterator
 from itertools import groupby
 from typing import Final
 
-_ANY: Final = b"*"
-_MEANING: Final = re.compile(rb"[*?\[\\]")
+_STAR: Final = b"*"
+_SPECIAL_BYTE: Final = re.compile(rb"[*?\[\\]")
 """Finds the first byte of a pattern that has a special meaning."""
-_BYTES: Final = frozenset(range(256))
+_ALL_BYTES: Final = frozenset(range(256))
 
 
-def compiled(pattern: bytes) -> re.Pattern[bytes]:
+def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
     """Return a regular expression whose `fullmatch` accepts the channels that `pattern` matches."""
     # Split the pattern at each `*`.
     pieces: list[list[bytes]] = [[]]
-    for item in _items(pattern):
-        if item == _ANY:
+    for item in _translate(pattern):
+        if item == _STAR:
             pieces.append([])
         else:
             pieces[-1].append(item)
@@ -37,22 +37,22 @@ def compiled(pattern: bytes) -> re.Pattern[bytes]:
 
 def literal_prefix(pattern: bytes) -> bytes:
     """Return the part of `pattern` before its first special byte; every match begins with it."""
-    special = _MEANING.search(pattern)
+    special = _SPECIAL_BYTE.search(pattern)
     return pattern if special is None else pattern[: special.start()]
 
 
-def _items(pattern: bytes) -> Iterator[bytes]:
-    """Yield `_ANY` for each `*`, and an expression that matches one byte for everything else."""
+def _translate(pattern: bytes) -> Iterator[bytes]:
+    """Yield `_STAR` for each `*`, and an expression that matches one byte for everything else."""
     index = 0
     while index < len(pattern):
         char = pattern[index : index + 1]
         index += 1
         if char == b"*":
-            yield _ANY
+            yield _STAR
         elif char == b"?":
             yield b"."
         elif char == b"[":
-            allowed, index = _one_of(pattern, index)
+            allowed, index = _parse_class(pattern, index)
             # A regular expression cannot have an empty class; `(?!)` also matches nothing.
             yield b"[%b]" % b"".join(_ranges(allowed)) if allowed else b"(?!)"
         elif char == b"\\" and index < len(pattern):
@@ -70,24 +70,24 @@ def _ranges(byte_values: list[int]) -> Iterator[bytes]:
         yield b"\\x%02x-\\x%02x" % (consecutive[0], consecutive[-1])
 
 
-def _one_of(pattern: bytes, at: int) -> tuple[list[int], int]:
-    """Parse the character class `[…]` whose content starts at `at`; its `]` may be missing.
+def _parse_class(pattern: bytes, index: int) -> tuple[list[int], int]:
+    """Parse the character class `[…]` whose content starts at `index`; its `]` may be missing.
 
     Returns:
         The sorted byte values that it allows, and the index after it.
     """
-    is_negated = pattern[at : at + 1] == b"^"
+    is_negated = pattern[index : index + 1] == b"^"
     if is_negated:
-        at += 1
+        index += 1
     allowed: set[int] = set()
-    while at < len(pattern) and pattern[at : at + 1] != b"]":
-        if pattern[at : at + 1] == b"\\" and at + 1 < len(pattern):
-            at += 1
-        elif pattern[at + 1 : at + 2] == b"-" and at + 2 < len(pattern):
-            bounds = pattern[at], pattern[at + 2]
+    while index < len(pattern) and pattern[index : index + 1] != b"]":
+        if pattern[index : index + 1] == b"\\" and index + 1 < len(pattern):
+            index += 1
+        elif pattern[index + 1 : index + 2] == b"-" and index + 2 < len(pattern):
+            bounds = pattern[index], pattern[index + 2]
             allowed.update(range(min(bounds), max(bounds) + 1))
-            at += 3
+            index += 3
             continue
-        allowed.add(pattern[at])
-        at += 1
-    return sorted(_BYTES - allowed if is_negated else allowed), at + 1
+        allowed.add(pattern[index])
+        index += 1
+    return sorted(_ALL_BYTES - allowed if is_negated else allowed), index + 1

@@ -6,7 +6,7 @@ from typing import Final, TypeAlias
 
 from meshlb.redis.protocol import resp
 from meshlb.redis.protocol.resp import RESP2, ReplyDialect
-from meshlb.redis.turns import TaskPace, slices
+from meshlb.redis.time_slices import TaskPace, in_batches
 
 
 class StatusReply(str):
@@ -45,13 +45,13 @@ class MapReply(tuple[tuple[bytes, "Reply"], ...]):
     __slots__ = ()
 
 
-class ByKey(tuple[tuple[bytes, "Reply"], ...]):
+class ByKeyReply(tuple[tuple[bytes, "Reply"], ...]):
     """A reply for each key, as from XREAD: a list of pairs in RESP2, a map in RESP3."""
 
     __slots__ = ()
 
 
-class _NoArray:
+class _NullArray:
     """The type of RESP2's null array, `*-1`."""
 
 
@@ -63,7 +63,7 @@ Reply: TypeAlias = (
     | ErrorReply
     | TextReply
     | EncodedReply
-    | _NoArray
+    | _NullArray
     | Sequence["Reply"]
     | Mapping[bytes, "Reply"]
     | None
@@ -71,7 +71,7 @@ Reply: TypeAlias = (
 """A number, a byte string, a list and so on; None is the null of Redis."""
 
 OK: Final = StatusReply("OK")
-NO_ARRAY: Final = _NoArray()
+NULL_ARRAY: Final = _NullArray()
 
 
 PARTS_AT_ONCE_MAX: Final = 64
@@ -81,8 +81,8 @@ A piece may hold hundreds of an array's strings, so this allows for thousands of
 """
 
 
-def written(reply: Reply, dialect: ReplyDialect) -> bytes | None:
-    """Encode `reply` at once; return None if it is so long that the async `write` is needed."""
+def encode_if_short(reply: Reply, dialect: ReplyDialect) -> bytes | None:
+    """Encode `reply` at once; return None if it is so long that the async `encode_reply` is needed."""
     # Shortcuts for the most common replies. `isinstance` would also match `EncodedReply`.
     if type(reply) is bytes:
         return resp.bulk(reply)
@@ -90,24 +90,24 @@ def written(reply: Reply, dialect: ReplyDialect) -> bytes | None:
         return resp.integer(reply)
     if reply is OK:
         return b"+OK\r\n"
-    parts = [*islice(_parts(reply, dialect), PARTS_AT_ONCE_MAX + 1)]
+    parts = [*islice(_encoded_parts(reply, dialect), PARTS_AT_ONCE_MAX + 1)]
     return b"".join(parts) if len(parts) <= PARTS_AT_ONCE_MAX else None
 
 
-async def write(reply: Reply, dialect: ReplyDialect) -> bytes:
+async def encode_reply(reply: Reply, dialect: ReplyDialect) -> bytes:
     """Encode `reply`; if it is long, let other tasks run in between."""
-    encoded = written(reply, dialect)
+    encoded = encode_if_short(reply, dialect)
     if encoded is not None:
         return encoded
     parts: list[bytes] = []
     pace = TaskPace()
-    for part in _parts(reply, dialect):
+    for part in _encoded_parts(reply, dialect):
         parts.append(part)
-        await pace.step()
+        await pace.yield_if_due()
     return b"".join(parts)
 
 
-def _parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
+def _encoded_parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
     """Yield the encoded `reply` in pieces, each of which is quick to encode."""
     match reply:
         case None:
@@ -121,32 +121,34 @@ def _parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
         case float():
             yield dialect.float(reply)
         case StatusReply():
-            yield resp.line(reply)
+            yield resp.simple_string(reply)
         case ErrorReply():
             yield resp.error(reply)
         case TextReply():
             yield dialect.text(reply)
-        case _NoArray():
+        case _NullArray():
             yield dialect.null_array
         case Mapping():
-            yield from _map_parts(reply.items(), dialect)
-        case ByKey() if dialect is not RESP2:
-            yield from _map_parts(reply, dialect)
+            yield from _encoded_map_parts(reply.items(), dialect)
+        case ByKeyReply() if dialect is not RESP2:
+            yield from _encoded_map_parts(reply, dialect)
         case MapReply() if dialect is RESP2:  # Flatten the pairs.
-            yield from _parts([item for pair in reply for item in pair], dialect)
+            yield from _encoded_parts([item for pair in reply for item in pair], dialect)
         case _:  # Any other sequence is an array (`*`), or a set (`~`) in RESP3.
             type_byte = b"~" if isinstance(reply, SetReply) and dialect is not RESP2 else b"*"
             yield b"%b%d\r\n" % (type_byte, len(reply))
-            for batch in slices(reply):
+            for batch in in_batches(reply):
                 if all(type(item) is bytes for item in batch):
                     yield b"".join(map(resp.bulk, batch))  # type: ignore[arg-type]  # all are bytes
                 else:
                     for item in batch:
-                        yield from _parts(item, dialect)
+                        yield from _encoded_parts(item, dialect)
 
 
-def _map_parts(pairs: Collection[tuple[bytes, Reply]], dialect: ReplyDialect) -> Iterator[bytes]:
-    yield dialect.mapping_head(len(pairs))
+def _encoded_map_parts(
+    pairs: Collection[tuple[bytes, Reply]], dialect: ReplyDialect
+) -> Iterator[bytes]:
+    yield dialect.map_header(len(pairs))
     for key, value in pairs:
         yield resp.bulk(key)
-        yield from _parts(value, dialect)
+        yield from _encoded_parts(value, dialect)

@@ -18,13 +18,13 @@ from typing import Final
 from meshlb.errors import MeshlbError
 from meshlb.records import dataclass
 
-LINE_BYTES_MAX: Final = 32
+HEADER_BYTES_MAX: Final = 32
 """The maximum length of a header line: `*` or `$`, a number, and CRLF."""
 
-PLAIN_LINE_BYTES_MAX: Final = 64 * 1024
+INLINE_BYTES_MAX: Final = 64 * 1024
 """The maximum length of an inline command, as in Redis."""
 
-SMALL_BYTES: Final = 4 * 1024
+SMALL_REQUEST_BYTES: Final = 4 * 1024
 """A chunk of up to this size is parsed in one step if it is exactly one request."""
 
 _LINE_END: Final = b"\r\n"
@@ -64,53 +64,56 @@ class RequestReader:
 
     def __init__(self, limits: RequestLimits) -> None:
         self.limits = limits
-        self._unread: bytes | bytearray = b""
-        self._at = 0
-        """The index in `_unread` up to which it has been parsed."""
-        self._is_new = False
-        """Whether `_unread` arrived in one piece, and begins with a request."""
-        self.small: bytes | None = None
+        self._buffer: bytes | bytearray = b""
+        self._offset = 0
+        """The index in `_buffer` up to which it has been parsed."""
+        self._is_fresh_chunk = False
+        """Whether `_buffer` arrived in one piece, and begins with a request."""
+        self.raw_request: bytes | None = None
         """The raw bytes of the last request if it arrived alone and is small; otherwise None."""
         self._arguments: Request = []
         """The complete arguments of the request that is being parsed."""
-        self._missing = 0
+        self._arguments_left = 0
         """The number of arguments that this request still lacks."""
         self._size_bytes = 0
         """The sum of the argument lengths that this request has announced so far."""
-        self._next_bytes: int | None = None
+        self._next_argument_bytes: int | None = None
         """The length of the next argument; None while that is unknown."""
 
     def add(self, chunk: bytes) -> None:
         """Buffer bytes that the client has sent; `next` parses them."""
-        self._is_new = self.is_between
-        if self._is_new:
-            self._unread = chunk
+        self._is_fresh_chunk = self.is_between_requests
+        if self._is_fresh_chunk:
+            self._buffer = chunk
         else:  # A `bytearray` grows without a copy of everything before.
-            if isinstance(self._unread, bytes):
-                self._unread = bytearray(self._unread)
-            del self._unread[: self._at]
-            self._unread += chunk
-        self._at = 0
+            if isinstance(self._buffer, bytes):
+                self._buffer = bytearray(self._buffer)
+            del self._buffer[: self._offset]
+            self._buffer += chunk
+        self._offset = 0
 
     @property
-    def is_between(self) -> bool:
+    def is_between_requests(self) -> bool:
         """Whether no input is pending, so that the next byte to arrive begins a request."""
-        return not self._unread and not self._missing
+        return not self._buffer and not self._arguments_left
 
-    def begun(self, size_bytes_max: int) -> bytes | None:
+    def pending_input(self, size_bytes_max: int) -> bytes | None:
         """Return all pending input, for another process to parse; None if it is too large.
 
         The part of a request that has already been parsed is encoded again.
         """
-        if self._size_bytes + len(self._arguments) + len(self._unread) - self._at > size_bytes_max:
+        if (
+            self._size_bytes + len(self._arguments) + len(self._buffer) - self._offset
+            > size_bytes_max
+        ):
             return None
         parsed = []
-        if self._missing:
-            parsed = [b"*%d\r\n" % (len(self._arguments) + self._missing)]
+        if self._arguments_left:
+            parsed = [b"*%d\r\n" % (len(self._arguments) + self._arguments_left)]
             parsed += map(bulk, self._arguments)
-        if self._next_bytes is not None:
-            parsed.append(b"$%d\r\n" % self._next_bytes)
-        return b"".join([*parsed, self._unread[self._at :]])
+        if self._next_argument_bytes is not None:
+            parsed.append(b"$%d\r\n" % self._next_argument_bytes)
+        return b"".join([*parsed, self._buffer[self._offset :]])
 
     def next(self) -> Request | None:
         """Return the next request, or None if it has not arrived completely.
@@ -118,35 +121,35 @@ class RequestReader:
         Raises:
             RequestError: at the first byte that cannot belong to a request.
         """
-        if not self._unread:
+        if not self._buffer:
             return None
-        self.small = None
+        self.raw_request = None
 
         # Shortcut: a new, small chunk is usually exactly one request.
-        if self._is_new:
-            self._is_new = False
-            if len(self._unread) <= min(SMALL_BYTES, self.limits.size_bytes_max) and (
-                request := self._only_one()
+        if self._is_fresh_chunk:
+            self._is_fresh_chunk = False
+            if len(self._buffer) <= min(SMALL_REQUEST_BYTES, self.limits.size_bytes_max) and (
+                request := self._parse_single_request()
             ):
-                self.small = bytes(self._unread)
-                self._unread = b""
+                self.raw_request = bytes(self._buffer)
+                self._buffer = b""
                 return request
 
         request = None
-        while not request and self._read_one():  # Empty requests are skipped.
+        while not request and self._continue_request():  # Empty requests are skipped.
             request = self._arguments
             self._arguments = []
             self._size_bytes = 0
-        if self._at == len(self._unread):
-            self._unread = b""
-            self._at = 0
+        if self._offset == len(self._buffer):
+            self._buffer = b""
+            self._offset = 0
         return request or None
 
-    def _only_one(self) -> Request | None:
+    def _parse_single_request(self) -> Request | None:
         """Return the request if the buffer is exactly one request; otherwise return None."""
         # After the array's header, lines alternate between a length and an argument. If an argument
         # contains CRLF, the lengths do not match, and the general parser takes over.
-        header, *lines = bytes(self._unread).split(_LINE_END)
+        header, *lines = bytes(self._buffer).split(_LINE_END)
         arguments = lines[1::2]
         if len(arguments) > self.limits.arguments_max or header != b"*%d" % len(arguments):
             return None
@@ -154,55 +157,55 @@ class RequestReader:
             return None
         return arguments
 
-    def _read_one(self) -> bool:
+    def _continue_request(self) -> bool:
         """Continue parsing; return whether a request is complete now, even an empty array."""
-        if not self._arguments and not self._missing:  # A new request begins here.
-            if self._skip_empty_lines() or len(self._unread) == self._at:
+        if not self._arguments and not self._arguments_left:  # A new request begins here.
+            if self._skip_empty_lines() or len(self._buffer) == self._offset:
                 return False
-            if self._unread[self._at] != _ARRAY:
-                return self._read_plain_line()
-            count = self._number(_ARRAY)
+            if self._buffer[self._offset] != _ARRAY:
+                return self._read_inline()
+            count = self._read_header(_ARRAY)
             if count is None:
                 return False
             if count > self.limits.arguments_max:
                 raise RequestError(
                     f"a request may have at most {self.limits.arguments_max} arguments"
                 )
-            self._missing = max(0, count)
+            self._arguments_left = max(0, count)
 
-        buffer = self._unread
-        while self._missing:
-            if self._next_bytes is None and not self._read_length():
+        buffer = self._buffer
+        while self._arguments_left:
+            if self._next_argument_bytes is None and not self._read_length():
                 return False
-            assert self._next_bytes is not None
-            start = self._at
-            end = self._at + self._next_bytes
+            assert self._next_argument_bytes is not None
+            start = self._offset
+            end = self._offset + self._next_argument_bytes
             if len(buffer) < end + len(_LINE_END):
                 return False
             if not buffer.startswith(_LINE_END, end):
                 raise RequestError("an argument is longer than its stated length")
             self._arguments.append(bytes(buffer[start:end]))
-            self._at = end + len(_LINE_END)
-            self._next_bytes = None
-            self._missing -= 1
+            self._offset = end + len(_LINE_END)
+            self._next_argument_bytes = None
+            self._arguments_left -= 1
         return True
 
     def _skip_empty_lines(self) -> bool:
         """Skip the empty lines that `redis-cli --pipe` sends; return whether a lone CR is left."""
-        while self._unread.startswith(_LINE_END, self._at):
-            self._at += len(_LINE_END)
-        return len(self._unread) == self._at + 1 and self._unread.endswith(b"\r")
+        while self._buffer.startswith(_LINE_END, self._offset):
+            self._offset += len(_LINE_END)
+        return len(self._buffer) == self._offset + 1 and self._buffer.endswith(b"\r")
 
-    def _read_plain_line(self) -> bool:
+    def _read_inline(self) -> bool:
         """Parse an inline command; return False if its line has not arrived completely."""
-        size_bytes_max = min(PLAIN_LINE_BYTES_MAX, self.limits.size_bytes_max)
-        end = self._unread.find(b"\n", self._at, self._at + size_bytes_max)
+        size_bytes_max = min(INLINE_BYTES_MAX, self.limits.size_bytes_max)
+        end = self._buffer.find(b"\n", self._offset, self._offset + size_bytes_max)
         if end < 0:
-            if len(self._unread) >= self._at + size_bytes_max:
+            if len(self._buffer) >= self._offset + size_bytes_max:
                 raise RequestError("too big inline request")
             return False
-        self._arguments = words_of(bytes(self._unread[self._at : end]))
-        self._at = end + 1
+        self._arguments = split_inline(bytes(self._buffer[self._offset : end]))
+        self._offset = end + 1
         if len(self._arguments) > self.limits.arguments_max:
             raise RequestError(f"a request may have at most {self.limits.arguments_max} arguments")
         if self._arguments and _HTTP.fullmatch(self._arguments[-1]):
@@ -211,7 +214,7 @@ class RequestReader:
 
     def _read_length(self) -> bool:
         """Parse the length of the next argument; return False if it has not arrived completely."""
-        length = self._number(_BULK)
+        length = self._read_header(_BULK)
         if length is None:
             return False
         if length < 0:
@@ -219,30 +222,30 @@ class RequestReader:
         self._size_bytes += length
         if self._size_bytes > self.limits.size_bytes_max:
             raise RequestError(f"a request may have at most {self.limits.size_bytes_max} bytes")
-        self._next_bytes = length
+        self._next_argument_bytes = length
         return True
 
-    def _number(self, kind: int) -> int | None:
-        """Parse a header line that begins with `kind`; return its number, or None if incomplete."""
-        buffer = self._unread
-        start = self._at
+    def _read_header(self, type_byte: int) -> int | None:
+        """Parse a header line that begins with `type_byte`; return its number, or None if incomplete."""
+        buffer = self._buffer
+        start = self._offset
         if len(buffer) == start:
             return None
-        if buffer[start] != kind:
-            raise RequestError(f"expected {chr(kind)!r}, got {chr(buffer[start])!r}")
-        end = buffer.find(_LINE_END, start, start + LINE_BYTES_MAX)
+        if buffer[start] != type_byte:
+            raise RequestError(f"expected {chr(type_byte)!r}, got {chr(buffer[start])!r}")
+        end = buffer.find(_LINE_END, start, start + HEADER_BYTES_MAX)
         if end < 0:
-            if len(buffer) >= start + LINE_BYTES_MAX:
+            if len(buffer) >= start + HEADER_BYTES_MAX:
                 raise RequestError("a length field is too long")
             return None
         digits = buffer[start + 1 : end]
         if not digits.isdigit() and not digits.removeprefix(b"-").isdigit():
             raise RequestError("a length is not a number")
-        self._at = end + len(_LINE_END)
+        self._offset = end + len(_LINE_END)
         return int(digits)
 
 
-def words_of(text: bytes) -> Request:
+def split_inline(text: bytes) -> Request:
     """Split an inline command into words. Within double quotes, a backslash escapes as in C.
 
     Raises:
@@ -276,7 +279,7 @@ def _unescaped(match: re.Match[bytes]) -> bytes:
     )
 
 
-def line(text: str) -> bytes:
+def simple_string(text: str) -> bytes:
     """Encode a simple string, such as `PONG`."""
     return b"+%b\r\n" % text.encode()
 
@@ -328,7 +331,7 @@ class ReplyDialect:
         """Encode a message that no request asked for, or a confirmation of a subscription."""
         return b"%b%d\r\n%b" % (self.push_type, len(replies), b"".join(replies))
 
-    def mapping_head(self, pairs: int) -> bytes:
+    def map_header(self, pairs: int) -> bytes:
         """Encode the header of a map with this many pairs; RESP2 sends a map as a flat array."""
         return b"*%d\r\n" % (2 * pairs) if self.version == RESP2.version else b"%%%d\r\n" % pairs
 

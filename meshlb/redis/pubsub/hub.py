@@ -26,12 +26,12 @@ from meshlb.records import dataclass
 from meshlb.redis.protocol import resp
 from meshlb.redis.protocol.resp import ReplyDialect
 from meshlb.redis.pubsub.payloads import (
-    PartCutter,
-    PartJoiner,
     Publication,
+    PublicationJoiner,
     PublicationPart,
+    PublicationSplitter,
     SubscriberCounts,
-    pages,
+    count_payloads,
 )
 from meshlb.redis.pubsub.subscriptions import (
     RemoteSubscribers,
@@ -39,7 +39,7 @@ from meshlb.redis.pubsub.subscriptions import (
     SubscriptionKind,
     Subscriptions,
 )
-from meshlb.redis.turns import TaskPace, Turns, Work, slices
+from meshlb.redis.time_slices import Job, JobQueue, TaskPace, in_batches
 from meshlb.wire.topics import Topic
 
 PUBLICATIONS: Final = Topic("publications", PublicationPart, in_lockdown=True)
@@ -68,7 +68,7 @@ class Subscriber(Protocol):
         ...
 
 
-class Post(Protocol):
+class Broadcast(Protocol):
     """Sends a broadcast to the other members, as `BestEffortBroadcasts.post` does."""
 
     def __call__(self, topic: Topic[T], *payloads: T, to: NodeName | None = None) -> None:
@@ -90,35 +90,35 @@ class Hub:
     """Publish and subscribe for the clients of one node.
 
     Attributes:
-        turns: the queue of jobs, such as deliveries, that run in time slices. A job that outlasts
+        jobs: the queue of jobs, such as deliveries, that run in time slices. A job that outlasts
             its first slice continues only while the queue's `run` is running.
     """
 
-    def __init__(self, post: Post) -> None:
-        self._post = post
+    def __init__(self, broadcast: Broadcast) -> None:
+        self._broadcast = broadcast
         self._local: Subscriptions[Subscriber] = Subscriptions()
         self._remote = RemoteSubscribers()
-        self._cutter = PartCutter()
-        self._joiners: dict[NodeName, PartJoiner] = defaultdict(PartJoiner)
+        self._splitter = PublicationSplitter()
+        self._joiners: dict[NodeName, PublicationJoiner] = defaultdict(PublicationJoiner)
         """For each peer, the parts that have arrived of a long message."""
         self.clients: set[Subscriber] = set()
         """All clients that are connected to this node, with or without subscriptions."""
         self.counters = PubsubCounters()
-        self.turns = Turns()
+        self.jobs = JobQueue()
 
     # Called for clients ------------------------------------------------------------------
 
-    def has_room(self, more_bytes: int) -> bool:
+    def has_capacity(self, more_bytes: int) -> bool:
         """Return whether further subscriptions that take `more_bytes` fit into the memory limit."""
-        return self._local.has_room(more_bytes)
+        return self._local.has_capacity(more_bytes)
 
     def subscribe(self, client: Subscriber, names: Iterable[SubscribedName]) -> None:
         """Subscribe `client` to `names`; it must not be subscribed to any of them yet."""
-        self._change(self._local.add, client, names)
+        self._update_subscriptions(self._local.add, client, names)
 
     def unsubscribe(self, client: Subscriber, names: Iterable[SubscribedName]) -> None:
         """End the subscriptions of `client` to `names`, all of which must exist."""
-        self._change(self._local.remove, client, names)
+        self._update_subscriptions(self._local.remove, client, names)
 
     def publish(self, publication: Publication) -> int | Awaitable[int]:
         """Send a message to all subscribers: now as far as the time slice allows, else later.
@@ -128,9 +128,9 @@ class Hub:
             other nodes, the number follows their last reports.
         """
         self.counters.published += 1
-        self._post(PUBLICATIONS, *self._cutter.cut(publication))
+        self._broadcast(PUBLICATIONS, *self._splitter.split(publication))
         delivery = _Delivery()
-        self.turns.begin(self._deliver(publication, delivery))
+        self.jobs.submit(self._deliver(publication, delivery))
         return _wait_for_count(delivery) if delivery.receivers is None else delivery.receivers
 
     @property
@@ -138,40 +138,42 @@ class Hub:
         """Whether any client of any node has a subscription."""
         return bool(self._local.total or self._remote.counts())
 
-    def tell(self, publication: Publication) -> None:
+    def publish_without_count(self, publication: Publication) -> None:
         """Publish a message for which no client awaits a count, such as a keyspace notification."""
-        self.turns.begin(self._publish_uncounted(publication))
+        self.jobs.submit(self._publish_uncounted(publication))
 
-    def count(self, name: SubscribedName) -> int:
+    def subscriber_count(self, name: SubscribedName) -> int:
         """Return how many clients of all nodes subscribe to exactly `name`."""
         return self._local.count(name) + self._remote.counts().get(name, 0)
 
-    async def names(self, kind: SubscriptionKind, pattern: re.Pattern[bytes]) -> list[bytes]:
+    async def subscribed_names(
+        self, kind: SubscriptionKind, pattern: re.Pattern[bytes]
+    ) -> list[bytes]:
         """Return the names of one kind that match `pattern` and have a subscriber at any node."""
         found: dict[bytes, None] = {}
         pace = TaskPace()
         for name in [*self._local.names(), *self._remote.counts()]:
             if name.kind is kind and pattern.fullmatch(name.text):
                 found[name.text] = None
-            await pace.step()
+            await pace.yield_if_due()
         return list(found)
 
-    def subscriptions_here(self) -> int:
+    def local_subscription_count(self) -> int:
         """Return how many subscriptions this node's clients have."""
         return self._local.total
 
     # Called for other members ------------------------------------------------------------
 
-    def opened(self, peer: NodeName) -> None:
+    def on_peer_connected(self, peer: NodeName) -> None:
         """Send all subscriber counts to `peer`, which has just connected and may not know them."""
-        self.turns.begin(self._send_snapshot(peer))
+        self.jobs.submit(self._send_snapshot(peer))
 
-    def closed(self, peer: NodeName) -> None:
+    def on_peer_disconnected(self, peer: NodeName) -> None:
         """Drop the subscriber counts of `peer`, which cannot be reached any more."""
-        self.turns.begin(self._remote.forget(peer))
+        self.jobs.submit(self._remote.forget(peer))
         self._joiners.pop(peer, None)
 
-    def hear_publication(self, peer: NodeName, part: PublicationPart) -> None:
+    def on_publication(self, peer: NodeName, part: PublicationPart) -> None:
         """Receive a part of a message that a client of another node has published.
 
         Raises:
@@ -180,13 +182,13 @@ class Hub:
         publication = self._joiners[peer].join(part)
         if publication is not None:
             self.counters.received += 1
-            self.turns.begin(self._deliver(publication))
+            self.jobs.submit(self._deliver(publication))
 
-    def hear_subscriptions(self, peer: NodeName, report: SubscriberCounts) -> None:
+    def on_subscriber_counts(self, peer: NodeName, report: SubscriberCounts) -> None:
         """Receive the subscriber counts of another node."""
-        self.turns.begin(self._apply_counts(peer, report.by_name(), is_snapshot=report.is_snapshot))
+        self.jobs.submit(self._apply_counts(peer, report.by_name(), is_snapshot=report.is_snapshot))
 
-    def _change(
+    def _update_subscriptions(
         self,
         update: Callable[[Subscriber, SubscribedName], None],
         client: Subscriber,
@@ -198,38 +200,40 @@ class Hub:
             update(client, name)
             new_counts[name] = self._local.count(name)
         if new_counts:
-            self._post(SUBSCRIPTIONS, *pages(new_counts))
+            self._broadcast(SUBSCRIPTIONS, *count_payloads(new_counts))
 
-    def _send_snapshot(self, peer: NodeName) -> Work:
+    def _send_snapshot(self, peer: NodeName) -> Job:
         """Send all subscriber counts to `peer`; they replace all that it has from this node."""
         names = self._local.names()
         is_snapshot = True
         # Without any names, an empty snapshot is sent, which clears the peer's counts.
-        for batch in slices(names) if names else [names]:
+        for batch in in_batches(names) if names else [names]:
             # Counts that change between the batches are also broadcast separately.
             counts = {name: self._local.count(name) for name in batch}
-            self._post(SUBSCRIPTIONS, *pages(counts, is_snapshot=is_snapshot), to=peer)
+            self._broadcast(
+                SUBSCRIPTIONS, *count_payloads(counts, is_snapshot=is_snapshot), to=peer
+            )
             is_snapshot = False
             yield from repeat(None, len(batch))  # Charge the time slice one step for each name.
 
     def _apply_counts(
         self, peer: NodeName, counts: Mapping[SubscribedName, int], *, is_snapshot: bool
-    ) -> Work:
+    ) -> Job:
         if is_snapshot:
             yield from self._remote.forget(peer)
-        self._remote.change(peer, counts)
+        self._remote.update(peer, counts)
         yield from repeat(None, len(counts))  # Charge the time slice one step for each name.
 
-    def _publish_uncounted(self, publication: Publication) -> Work:
+    def _publish_uncounted(self, publication: Publication) -> Job:
         """Deliver a message here, and broadcast it only if another node has a subscriber for it."""
-        for remote_count in self._remote.receivers(publication.channel):
+        for remote_count in self._remote.receiver_counts(publication.channel):
             if remote_count:
-                self._post(PUBLICATIONS, *self._cutter.cut(publication))
+                self._broadcast(PUBLICATIONS, *self._splitter.split(publication))
                 break
             yield
         yield from self._deliver(publication)
 
-    def _deliver(self, publication: Publication, delivery: _Delivery | None = None) -> Work:
+    def _deliver(self, publication: Publication, delivery: _Delivery | None = None) -> Job:
         """Send a published message to this node's subscribers.
 
         If `delivery` is given, store in it the number of subscribers at all nodes.
@@ -248,13 +252,15 @@ class Hub:
                         encoded_name = name
                     push_type = client.dialect.push_type
                     if push_type not in by_push_type:
-                        by_push_type[push_type] = _message(push_type, name, channel.text, message)
+                        by_push_type[push_type] = _encode_message(
+                            push_type, name, channel.text, message
+                        )
                     client.send(by_push_type[push_type])
                     count += 1
                     self.counters.delivered += 1
                 yield
             if delivery is not None:
-                for remote_count in self._remote.receivers(channel):
+                for remote_count in self._remote.receiver_counts(channel):
                     count += remote_count
                     yield
         finally:  # The publisher must not wait forever after an internal error.
@@ -272,7 +278,9 @@ async def _wait_for_count(delivery: _Delivery) -> int:
     return delivery.receivers
 
 
-def _message(push_type: bytes, name: SubscribedName, channel: bytes, message: bytes) -> bytes:
+def _encode_message(
+    push_type: bytes, name: SubscribedName, channel: bytes, message: bytes
+) -> bytes:
     """Return the message as it is sent to a client that subscribes to `name`."""
     head = MESSAGE_HEADS.get(name.kind) or PATTERN_HEAD + resp.bulk(name.text)
     parts = push_type, head, len(channel), channel, len(message), message

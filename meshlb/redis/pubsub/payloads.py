@@ -45,31 +45,31 @@ class PublicationPart(NamedTuple):
     data: bytes
 
 
-_WHOLE: Final = PayloadCodec(tuple[SubscriptionKind, bytes, bytes])
+_PUBLICATION_CODEC: Final = PayloadCodec(tuple[SubscriptionKind, bytes, bytes])
 """Encodes a publication before it is split: the channel's kind, its name, and the message."""
 
-_new: Final = tuple.__new__
+_new_tuple: Final = tuple.__new__
 """Builds a named tuple in a third of the time that its constructor takes."""
 
 
-def publication_at(kind: SubscriptionKind, channel: bytes, message: bytes) -> Publication:
+def make_publication(kind: SubscriptionKind, channel: bytes, message: bytes) -> Publication:
     """Return a `Publication` of `message` on a channel, faster than its constructor would."""
-    return _new(Publication, (_new(SubscribedName, (kind, channel)), message))
+    return _new_tuple(Publication, (_new_tuple(SubscribedName, (kind, channel)), message))
 
 
-class PartCutter:
+class PublicationSplitter:
     """Splits the publications of this node's clients into parts; one per node."""
 
     def __init__(self) -> None:
         self._number = 0
 
-    def cut(self, publication: Publication) -> list[PublicationPart]:
+    def split(self, publication: Publication) -> list[PublicationPart]:
         """Return the parts of a publication, in the order in which they have to arrive."""
         (kind, text), message = publication
-        packed = _WHOLE.pack((kind, text, message))
+        packed = _PUBLICATION_CODEC.pack((kind, text, message))
         self._number += 1
         if len(packed) <= PART_BYTES:
-            return [_new(PublicationPart, (self._number, 0, 1, packed))]
+            return [_new_tuple(PublicationPart, (self._number, 0, 1, packed))]
         count = -(-len(packed) // PART_BYTES)  # Divide, rounding up.
         return [
             PublicationPart(
@@ -79,7 +79,7 @@ class PartCutter:
         ]
 
 
-class PartJoiner:
+class PublicationJoiner:
     """Reassembles the publications of one other member from their parts."""
 
     def __init__(self) -> None:
@@ -97,7 +97,7 @@ class PartJoiner:
             raise ValueError("the index or count of a part is out of range")
         if count == 1:
             self._parts.clear()
-            return publication_at(*_WHOLE.unpack(data))
+            return make_publication(*_PUBLICATION_CODEC.unpack(data))
 
         if index == 0:
             self._number = number
@@ -110,7 +110,7 @@ class PartJoiner:
             return None
         packed = b"".join(self._parts)
         self._parts = []
-        return publication_at(*_WHOLE.unpack(packed))
+        return make_publication(*_PUBLICATION_CODEC.unpack(packed))
 
 
 # Subscriptions -----------------------------------------------------------------------------
@@ -145,7 +145,7 @@ class SubscriberCounts(NamedTuple):
         return {SubscribedName(kind, text): number for kind, text, number in self.changed}
 
 
-def pages(
+def count_payloads(
     by_name: Mapping[SubscribedName, int], *, is_snapshot: bool = False
 ) -> Iterator[SubscriberCounts]:
     """Yield the payloads that report these subscriber counts, in the order for sending."""

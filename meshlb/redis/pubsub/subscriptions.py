@@ -7,12 +7,12 @@ from enum import IntEnum
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from meshlb.model import NodeName
-from meshlb.redis.protocol.patterns import compiled, literal_prefix
+from meshlb.redis.protocol.patterns import compile_glob, literal_prefix
 
 NAME_BYTES_MAX: Final = 8 * 1024
 """The longest channel or pattern that can be subscribed to; a name has to fit into a broadcast."""
 
-SUBSCRIPTION_BYTES: Final = 64
+SUBSCRIPTION_OVERHEAD_BYTES: Final = 64
 """The memory that is charged for a subscription, in addition to its name."""
 
 SUBSCRIPTIONS_BYTES_MAX: Final = 128 * 1024 * 1024
@@ -94,7 +94,7 @@ class Patterns:
                     yield name
                     continue
                 if expression is None:
-                    expression = compiled(name.text)
+                    expression = compile_glob(name.text)
                     if name in candidates:  # It may have been removed during a `yield`.
                         candidates[name] = expression
                 yield name if expression.fullmatch(channel.text) else None
@@ -111,7 +111,7 @@ class Subscriptions(Generic[Client]):
         self.total = 0
         """The number of subscriptions."""
 
-    def has_room(self, more_bytes: int) -> bool:
+    def has_capacity(self, more_bytes: int) -> bool:
         """Return whether further subscriptions that take `more_bytes` fit into the memory limit."""
         return self._size_bytes + more_bytes <= SUBSCRIPTIONS_BYTES_MAX
 
@@ -123,14 +123,14 @@ class Subscriptions(Generic[Client]):
             if name.kind is SubscriptionKind.PATTERN:
                 self._patterns.add(name)
         clients[client] = None
-        self._size_bytes += size_bytes(name)
+        self._size_bytes += subscription_bytes(name)
         self.total += 1
 
     def remove(self, client: Client, name: SubscribedName) -> None:
         """End the subscription of `client` to `name`, which must exist."""
         clients = self._clients[name]
         del clients[client]
-        self._size_bytes -= size_bytes(name)
+        self._size_bytes -= subscription_bytes(name)
         self.total -= 1
         if not clients:
             del self._clients[name]
@@ -167,11 +167,11 @@ class RemoteSubscribers:
     def __init__(self) -> None:
         self._by_member: dict[NodeName, dict[SubscribedName, int]] = {}
         self._sizes_bytes: Counter[NodeName] = Counter()
-        self._sums: Counter[SubscribedName] = Counter()
+        self._totals: Counter[SubscribedName] = Counter()
         """The number of subscribers to each name, summed over all other nodes."""
         self._patterns = Patterns()
 
-    def change(self, member: NodeName, counts: Mapping[SubscribedName, int]) -> None:
+    def update(self, member: NodeName, counts: Mapping[SubscribedName, int]) -> None:
         """Store the counts that `member` reports; its counts for other names stay as they are.
 
         Names that would take the member beyond `SUBSCRIPTIONS_BYTES_MAX` are ignored.
@@ -179,43 +179,46 @@ class RemoteSubscribers:
         stored = self._by_member.setdefault(member, {})
         for name, count in counts.items():
             if name in stored:
-                self._sizes_bytes[member] -= size_bytes(name)
-                self._add(name, -stored.pop(name))
-            if count and self._sizes_bytes[member] + size_bytes(name) <= SUBSCRIPTIONS_BYTES_MAX:
-                self._sizes_bytes[member] += size_bytes(name)
+                self._sizes_bytes[member] -= subscription_bytes(name)
+                self._add_to_total(name, -stored.pop(name))
+            if (
+                count
+                and self._sizes_bytes[member] + subscription_bytes(name) <= SUBSCRIPTIONS_BYTES_MAX
+            ):
+                self._sizes_bytes[member] += subscription_bytes(name)
                 stored[name] = count
-                self._add(name, count)
+                self._add_to_total(name, count)
 
     def forget(self, member: NodeName) -> Iterator[None]:
         """Drop all counts of `member`, which is gone or about to report all of them again.
 
-        This generator yields after each name. Call `change` only after it is exhausted.
+        This generator yields after each name. Call `update` only after it is exhausted.
         """
         self._sizes_bytes.pop(member, None)
         for name, count in self._by_member.pop(member, {}).items():
-            self._add(name, -count)
+            self._add_to_total(name, -count)
             yield
 
     def counts(self) -> Mapping[SubscribedName, int]:
         """Return the sums over all other nodes; names without subscribers are left out."""
-        return self._sums
+        return self._totals
 
-    def receivers(self, channel: SubscribedName) -> Iterator[int]:
+    def receiver_counts(self, channel: SubscribedName) -> Iterator[int]:
         """Yield the other nodes' subscriber count for each name that is compared with `channel`.
 
         The sum is the number of subscriptions that match. A client with two matching subscriptions
         is counted twice.
         """
         for name in self._patterns.matching(channel):
-            yield 0 if name is None else self._sums.get(name, 0)
+            yield 0 if name is None else self._totals.get(name, 0)
 
-    def _add(self, name: SubscribedName, difference: int) -> None:
+    def _add_to_total(self, name: SubscribedName, difference: int) -> None:
         """Add `difference` to the total for `name`, and keep the index of patterns up to date."""
-        had_subscribers = name in self._sums
-        self._sums[name] += difference
-        has_subscribers = bool(self._sums[name])
+        had_subscribers = name in self._totals
+        self._totals[name] += difference
+        has_subscribers = bool(self._totals[name])
         if not has_subscribers:
-            del self._sums[name]
+            del self._totals[name]
         if name.kind is SubscriptionKind.PATTERN and has_subscribers != had_subscribers:
             if has_subscribers:
                 self._patterns.add(name)
@@ -223,6 +226,6 @@ class RemoteSubscribers:
                 self._patterns.remove(name)
 
 
-def size_bytes(name: SubscribedName) -> int:
+def subscription_bytes(name: SubscribedName) -> int:
     """Return approximately how much memory a subscription to `name` takes."""
-    return len(name.text) + SUBSCRIPTION_BYTES
+    return len(name.text) + SUBSCRIPTION_OVERHEAD_BYTES

@@ -8,16 +8,16 @@ from typing import Any, Final
 from meshlb.redis.scripts.errors import ScriptError
 
 BITS: Final = 32
-_ALL: Final = 2**BITS - 1
+_MASK: Final = 2**BITS - 1
 
-_COMBINED: Final[dict[bytes, Callable[[int, int], int]]] = {
+_BITWISE_OPERATORS: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"band": and_,
     b"bor": or_,
     b"bxor": xor,
 }
 """The functions that take any number of arguments."""
 
-_SHIFTED: Final[dict[bytes, Callable[[int, int], int]]] = {
+_SHIFTS: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"lshift": lambda number, by: number << by,
     b"rshift": lambda number, by: number >> by,
     b"arshift": lambda number, by: _signed(number) >> by,
@@ -35,11 +35,11 @@ def compute(name: bytes, *arguments: Any) -> int | bytes:
     """
     try:
         first, *others = [round(float(argument)) for argument in arguments]
-        number = first & _ALL
-        if name in _COMBINED:
-            return _signed(reduce(_COMBINED[name], others, number))
-        if name in _SHIFTED:
-            return _signed(_SHIFTED[name](number, others[0] % BITS))
+        number = first & _MASK
+        if name in _BITWISE_OPERATORS:
+            return _signed(reduce(_BITWISE_OPERATORS[name], others, number))
+        if name in _SHIFTS:
+            return _signed(_SHIFTS[name](number, others[0] % BITS))
     except (IndexError, OverflowError, TypeError, ValueError):
         raise ScriptError(f"ERR bad argument to '{name.decode()}' (number expected)") from None
 
@@ -55,4 +55,4 @@ def compute(name: bytes, *arguments: Any) -> int | bytes:
 def _signed(number: int) -> int:
     """Return the low 32 bits of `number` as a signed integer, in two's complement."""
     sign_bit = 1 << (BITS - 1)
-    return ((number & _ALL) ^ sign_bit) - sign_bit
+    return ((number & _MASK) ^ sign_bit) - sign_bit

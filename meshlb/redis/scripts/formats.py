@@ -27,24 +27,24 @@ An array is refused if its last index exceeds both `SPARSE_MAX` and `SPARSE_RATI
 of its items.
 """
 
-_SLASHES: Final = str.maketrans({"/": "\\/", "\x7f": "\\u007f"})
+_EXTRA_ESCAPES: Final = str.maketrans({"/": "\\/", "\x7f": "\\u007f"})
 """The characters that `cjson` escapes, but Python's `json` does not.
 
 They can be replaced in a whole JSON text, because both occur only within strings.
 """
 
-_BYTES: Final = "surrogateescape"
+_KEEP_INVALID_BYTES: Final = "surrogateescape"
 """The codec error handler that lets bytes which are not valid UTF-8 pass through a `str`."""
 
-_packer: Final = msgpack.Packer(unicode_errors=_BYTES)
-_short_packer: Final = msgpack.Packer(use_single_float=True)
+_packer: Final = msgpack.Packer(unicode_errors=_KEEP_INVALID_BYTES)
+_float32_packer: Final = msgpack.Packer(use_single_float=True)
 
 
 class _Pairs(list[tuple[Any, Any]]):
     """The (key, value) pairs of a decoded JSON object or msgpack map, as distinct from an array."""
 
 
-_reader: Final = json.JSONDecoder(parse_int=float, strict=False, object_pairs_hook=_Pairs)
+_json_decoder: Final = json.JSONDecoder(parse_int=float, strict=False, object_pairs_hook=_Pairs)
 
 
 class Formats:
@@ -55,24 +55,26 @@ class Formats:
     """
 
     def __init__(self, lua: Any) -> None:
-        self._table = lua.table_from
+        self._make_table = lua.table_from
         self.null = lua.execute(b"return newproxy(true)")  # A unique userdata with a metatable.
 
     def to_json(self, value: Any) -> bytes:
         """Implement `cjson.encode`."""
-        text = json.dumps(_plain(value), separators=(",", ":"), ensure_ascii=False)
-        return text.translate(_SLASHES).encode(errors=_BYTES)
+        text = json.dumps(_to_jsonable(value), separators=(",", ":"), ensure_ascii=False)
+        return text.translate(_EXTRA_ESCAPES).encode(errors=_KEEP_INVALID_BYTES)
 
     def from_json(self, text: bytes) -> Any:
         """Implement `cjson.decode`."""
         try:
-            return self._as_lua(_reader.decode(text.decode(errors=_BYTES)), self.null)
+            return self._as_lua(
+                _json_decoder.decode(text.decode(errors=_KEEP_INVALID_BYTES)), self.null
+            )
         except (ValueError, RecursionError) as error:
             raise ScriptError(f"ERR cjson.decode: {error}") from None
 
     def pack(self, *values: Any) -> bytes:
         """Implement `cmsgpack.pack`."""
-        return b"".join(map(_packed, values))
+        return b"".join(map(_to_msgpack, values))
 
     def unpack(self, data: bytes, limit: int, offset: int) -> Any:
         """Implement `cmsgpack.unpack`, `unpack_one` and `unpack_limit`.
@@ -113,7 +115,7 @@ class Formats:
         has_reached_limit = 0 < len(values) == limit
         if consumed_bytes < len(data) and not has_reached_limit:
             raise ScriptError("ERR cmsgpack.unpack: missing bytes in input")
-        table = self._table(values)
+        table = self._make_table(values)
         table[b"n"] = len(values)
         table[b"next"] = offset + consumed_bytes if consumed_bytes < len(data) else -1
         return table
@@ -130,14 +132,14 @@ class Formats:
         if kind is int:
             return float(value)  # All Lua numbers are floats; long integers would not fit.
         if kind is str:
-            return value.encode(errors=_BYTES)
+            return value.encode(errors=_KEEP_INVALID_BYTES)
         if kind is _Pairs:
             pairs = {self._as_lua(key, None): self._as_lua(item, null) for key, item in value}
             if not all(map(_is_key, pairs)):
                 raise ValueError("a key is neither text nor a number")
-            return self._table(pairs)
+            return self._make_table(pairs)
         if kind is list:
-            return self._table([self._as_lua(item, null) for item in value])
+            return self._make_table([self._as_lua(item, null) for item in value])
         if value is None:
             return null
         raise ValueError("a value has a type that Lua does not have")
@@ -148,7 +150,7 @@ def _is_key(value: Any) -> bool:
     return type(value) in (bytes, bool) or (type(value) is float and not math.isnan(value))
 
 
-def _items(table: Any, depth: int) -> tuple[list[tuple[Any, Any]], int | None]:
+def _table_items(table: Any, depth: int) -> tuple[list[tuple[Any, Any]], int | None]:
     """Return (the pairs of a Lua table, its highest index).
 
     The index is 0 for an empty table, and None if the table is not an array: that is, if it has a
@@ -162,13 +164,13 @@ def _items(table: Any, depth: int) -> tuple[list[tuple[Any, Any]], int | None]:
     return items, None
 
 
-def _plain(value: Any, depth: int = 0) -> Any:
+def _to_jsonable(value: Any, depth: int = 0) -> Any:
     """Return a Lua value in the form that `json` accepts."""
     match value:
         case None | bool() | int():
             return value
         case bytes():
-            return value.decode(errors=_BYTES)
+            return value.decode(errors=_KEEP_INVALID_BYTES)
         case float():
             if math.isfinite(value):
                 return float(f"{value:.{JSON_DIGITS}g}")
@@ -179,44 +181,48 @@ def _plain(value: Any, depth: int = 0) -> Any:
     if kind != "table":
         raise ScriptError(f"ERR Cannot serialise {kind}: type not supported")
 
-    items, last_index = _items(value, depth)
+    items, last_index = _table_items(value, depth)
     if last_index:  # The table is an array. An empty table becomes an object, as in `cjson`.
         if last_index > max(SPARSE_MAX, SPARSE_RATIO * len(items)):
             raise ScriptError("ERR Cannot serialise table: excessively sparse array")
-        by_index = {key: _plain(item, depth + 1) for key, item in items}
+        by_index = {key: _to_jsonable(item, depth + 1) for key, item in items}
         return [by_index.get(index) for index in range(1, last_index + 1)]
     if any(isinstance(key, bool) or not isinstance(key, bytes | int | float) for key, _ in items):
         raise ScriptError("ERR Cannot serialise table: table key must be a number or string")
-    return {_plain(key): _plain(item, depth + 1) for key, item in items}
+    return {_to_jsonable(key): _to_jsonable(item, depth + 1) for key, item in items}
 
 
-def _packed(value: Any, depth: int = 0) -> bytes:
+def _to_msgpack(value: Any, depth: int = 0) -> bytes:
     """Return a Lua value as msgpack. A value that has no such form, like a function, is nil."""
     packer: Any = _packer
     if isinstance(value, bytes):
-        value = value.decode(errors=_BYTES)  # A Lua string is packed as `str`, not as `bin`.
+        value = value.decode(
+            errors=_KEEP_INVALID_BYTES
+        )  # A Lua string is packed as `str`, not as `bin`.
     elif isinstance(value, float):
-        packer = _short_packer if _is_short(value) else _packer
+        packer = _float32_packer if _fits_float32(value) else _packer
     elif not isinstance(value, int):
         if lua51.lua_type(value) == "table":
-            return _packed_table(value, depth)
+            return _table_to_msgpack(value, depth)
         value = None
     data: bytes = packer.pack(value)
     return data
 
 
-def _packed_table(table: Any, depth: int) -> bytes:
-    items, last_index = _items(table, depth)
+def _table_to_msgpack(table: Any, depth: int) -> bytes:
+    items, last_index = _table_items(table, depth)
     if last_index == len(items):  # The table is an array without gaps.
         parts = [_packer.pack_array_header(last_index)]
-        parts += [_packed(item, depth + 1) for _, item in sorted(items, key=lambda pair: pair[0])]
+        parts += [
+            _to_msgpack(item, depth + 1) for _, item in sorted(items, key=lambda pair: pair[0])
+        ]
     else:
         parts = [_packer.pack_map_header(len(items))]
-        parts += [_packed(key_or_value, depth + 1) for pair in items for key_or_value in pair]
+        parts += [_to_msgpack(key_or_value, depth + 1) for pair in items for key_or_value in pair]
     return b"".join(parts)
 
 
-def _is_short(number: float) -> bool:
+def _fits_float32(number: float) -> bool:
     """Return whether a 32-bit float can hold the number exactly."""
     try:
         return struct.unpack("f", struct.pack("f", number)) == (number,)

@@ -17,9 +17,9 @@ from meshlb.files.kept_imports import package_file
 from meshlb.redis.scripts import bits
 from meshlb.redis.scripts.errors import DOES_NOT_COMPILE, ScriptAbortedError, ScriptError
 from meshlb.redis.scripts.formats import DEPTH_MAX, Formats
-from meshlb.redis.scripts.statements import marked
+from meshlb.redis.scripts.statements import mark_unused_replies
 
-STEPS_MAX: Final = 5_000_000
+INSTRUCTIONS_MAX: Final = 5_000_000
 """The most Lua instructions in one run of a script, which take some 50 ms.
 
 A script that exceeds this or one of the following limits ends with an error.
@@ -37,17 +37,17 @@ MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
 REPLY_BYTES_MAX: Final = 4 * 1024 * 1024
 """The limit for the size of the value that a script returns."""
 
-REPLY_BYTES_EACH: Final = 16
+REPLY_OVERHEAD_BYTES: Final = 16
 """The size that is counted for each value in the reply, in addition to its bytes."""
 
-Answer: TypeAlias = Any
+PlainReply: TypeAlias = Any
 """A Redis reply, in the form in which it is passed between the node and the script process.
 
 It is None, an integer, bytes, a list of replies, a `str` for a status such as OK, or
 `{"err": text}` for an error.
 """
 
-RedisCall: TypeAlias = Callable[[list[bytes]], Answer]
+RedisCall: TypeAlias = Callable[[list[bytes]], PlainReply]
 """A function that executes a command; it raises `ScriptAbortedError` if the script has to end."""
 
 
@@ -73,30 +73,34 @@ class Interpreter:
             max_memory=0,  # No limit for now; `sandbox.lua` switches it on and off.
         )
         self._call: RedisCall = lambda words: None
-        self._post: RedisCall = self._call
-        self._calls = 0
-        self._limit = partial(self._lua.set_max_memory, MEMORY_BYTES_MAX)
-        self._unlimit = partial(self._lua.set_max_memory, 0)
-        self._ending: ScriptAbortedError | None = None
+        self._defer: RedisCall = self._call
+        self._call_count = 0
+        self._limit_memory = partial(self._lua.set_max_memory, MEMORY_BYTES_MAX)
+        self._lift_memory_limit = partial(self._lua.set_max_memory, 0)
+        self._abort_error: ScriptAbortedError | None = None
         """The error that has aborted the current run, if any."""
 
         sandbox = package_file(__package__, "sandbox.lua")
         formats = Formats(self._lua)
         # The Python functions behind the scripts' libraries, in the order that `sandbox.lua` takes.
         python_functions: tuple[Callable[..., Any], ...] = (
-            self._called,
+            self._redis_call,
             # The same, with the arguments in a Lua table, whose indexes begin at 1.
-            lambda words, count: self._called(*(words[n + 1] for n in range(count))),
-            lambda *words: self._post(self._request(words)),
+            lambda words, count: self._redis_call(*(words[n + 1] for n in range(count))),
+            lambda *words: self._defer(self._build_request(words)),
             formats.to_json,
-            lambda text: formats.from_json(_argument(text)),
+            lambda text: formats.from_json(_to_bytes(text)),
             formats.pack,
-            lambda data, *numbers: formats.unpack(_argument(data), *map(_whole, numbers)),
+            lambda data, *numbers: formats.unpack(_to_bytes(data), *map(_to_int, numbers)),
             _sha1,
             bits.compute,
         )
         self._compile, self._start = self._lua.execute(
-            sandbox, formats.null, self._limit, self._unlimit, *map(self._safe, python_functions)
+            sandbox,
+            formats.null,
+            self._limit_memory,
+            self._lift_memory_limit,
+            *map(self._wrap_for_lua, python_functions),
         )
         self._scripts: dict[bytes, Any] = {}
         """The compiled scripts, by their SHA-1 hashes."""
@@ -107,7 +111,7 @@ class Interpreter:
         used: int = self._lua.get_memory_used()
         return used
 
-    def knows(self, name: bytes) -> bool:
+    def is_loaded(self, name: bytes) -> bool:
         """Return whether `load` has compiled a script of that name."""
         return name in self._scripts
 
@@ -123,12 +127,12 @@ class Interpreter:
             raise ScriptError(f"{DOES_NOT_COMPILE}: it must be source text, not bytecode")
 
         # `_compile` returns a Lua function, or the tuple (None, error message).
-        compiled = self._within_limits(self._compile, text)
+        compiled = self._call_lua(self._compile, text)
         if isinstance(compiled, tuple):
-            raise ScriptError(f"{DOES_NOT_COMPILE} (new function): {_shown(compiled[1])}")
+            raise ScriptError(f"{DOES_NOT_COMPILE} (new function): {_to_text(compiled[1])}")
 
         # Prefer a rewritten version, which does not wait for replies that it ignores.
-        optimised = self._within_limits(self._compile, marked(text))
+        optimised = self._call_lua(self._compile, mark_unused_replies(text))
         self._scripts[name] = compiled if isinstance(optimised, tuple) else optimised
 
     def run(
@@ -138,8 +142,8 @@ class Interpreter:
         arguments: Sequence[bytes],
         seed: int,
         call: RedisCall,
-        post: RedisCall | None = None,
-    ) -> Answer:
+        defer: RedisCall | None = None,
+    ) -> PlainReply:
         """Run the script that `load` has stored under `name`, and return its reply.
 
         Args:
@@ -147,7 +151,7 @@ class Interpreter:
             arguments: the script's ARGV.
             seed: the seed of its random numbers.
             call: implements `redis.call`.
-            post: replaces `call` where the script neither uses the reply nor catches an error, so
+            defer: replaces `call` where the script neither uses the reply nor catches an error, so
                 the command may be executed later. If it fails, the caller has to treat that as the
                 script's error.
 
@@ -155,32 +159,32 @@ class Interpreter:
             ScriptError: the script fails, or one of its commands does.
         """
         self._call = call
-        self._calls = 0
-        self._ending = None
-        self._post = post or (lambda request: self._as_value(call(request)))
+        self._call_count = 0
+        self._abort_error = None
+        self._defer = defer or (lambda request: self._reply_to_lua(call(request)))
         make_table = self._lua.table_from
-        result = self._within_limits(
+        result = self._call_lua(
             self._start,
             self._scripts[name],
             make_table(keys),
             make_table(arguments),
-            STEPS_MAX,
+            INSTRUCTIONS_MAX,
             seed,
         )
 
-        if self._ending is not None:
-            raise self._ending
+        if self._abort_error is not None:
+            raise self._abort_error
         succeeded, value = result
         if succeeded:
-            return _Reply().answer(value)
+            return _ReplyConverter().convert(value)
 
         # The script has raised `value`. An error table, as from `redis.call`, has its own code.
         if value == b"not enough memory":
             raise _out_of_memory()
-        error = _held(value).get(b"err") if lua51.lua_type(value) == "table" else None
-        raise ScriptError(_shown(error) if isinstance(error, bytes) else f"ERR {_shown(value)}")
+        error = _raw_pairs(value).get(b"err") if lua51.lua_type(value) == "table" else None
+        raise ScriptError(_to_text(error) if isinstance(error, bytes) else f"ERR {_to_text(value)}")
 
-    def _within_limits(self, function: Any, *arguments: Any) -> Any:
+    def _call_lua(self, function: Any, *arguments: Any) -> Any:
         """Call a function of `sandbox.lua`, and turn Lua's errors into `ScriptError`s."""
         try:
             return function(*arguments)
@@ -189,11 +193,12 @@ class Interpreter:
         except lua51.LuaError as error:
             raise ScriptError(f"ERR {error}") from None
         finally:
-            self._unlimit()  # After an error, the Lua code may have left the memory limit on.
+            # After an error, the Lua code may have left the memory limit on.
+            self._lift_memory_limit()
 
     # Functions that scripts call ---------------------------------------------------------
 
-    def _safe(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap_for_lua(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap `function` for Lua, so that it returns an error as the table `{err = text}`.
 
         The table also has `ends = true` if the script is aborted, and must not continue.
@@ -207,33 +212,33 @@ class Interpreter:
                 if isinstance(error, MemoryError):
                     error = _out_of_memory()
                 if isinstance(error, ScriptAbortedError):
-                    self._ending = self._ending or error
+                    self._abort_error = self._abort_error or error
                 error_table: dict[bytes, bytes | bool] = {
                     b"err": str(error).encode(errors="replace")
                 }
-                if self._ending is not None:
+                if self._abort_error is not None:
                     error_table[b"ends"] = True
                 return self._lua.table_from(error_table)
 
         return wrapper
 
-    def _called(self, *words: Any) -> Any:
+    def _redis_call(self, *words: Any) -> Any:
         """Implement `redis.call`: execute the command `words`, and return its reply for Lua."""
-        return self._as_value(self._call(self._request(words)))
+        return self._reply_to_lua(self._call(self._build_request(words)))
 
-    def _request(self, words: Sequence[Any]) -> list[bytes]:
+    def _build_request(self, words: Sequence[Any]) -> list[bytes]:
         """Convert the arguments of `redis.call` to bytes, and enforce the limits on commands."""
-        self._calls += 1
-        if self._calls > CALLS_MAX:
+        self._call_count += 1
+        if self._call_count > CALLS_MAX:
             raise ScriptAbortedError("ERR the script calls too many commands")
-        request = [word if type(word) is bytes else _argument(word) for word in words]
+        request = [word if type(word) is bytes else _to_bytes(word) for word in words]
         if sum(map(len, request)) > CALL_BYTES_MAX:
             raise ScriptError(
                 f"ERR a command in a script may have at most {CALL_BYTES_MAX:,} bytes"
             )
         return request
 
-    def _as_value(self, answer: Answer) -> Any:
+    def _reply_to_lua(self, answer: PlainReply) -> Any:
         """Convert a command's reply into the Lua value that `redis.call` returns."""
         match answer:
             case bytes() | int():
@@ -245,7 +250,7 @@ class Interpreter:
             case dict():
                 return self._lua.table_from({b"err": answer["err"].encode(errors="replace")})
             case list():
-                return self._lua.table_from([self._as_value(item) for item in answer])
+                return self._lua.table_from([self._reply_to_lua(item) for item in answer])
         return answer
 
 
@@ -254,10 +259,10 @@ def _out_of_memory() -> ScriptAbortedError:
 
 
 def _sha1(text: Any) -> bytes:
-    return sha1(_argument(text), usedforsecurity=False).hexdigest().encode()
+    return sha1(_to_bytes(text), usedforsecurity=False).hexdigest().encode()
 
 
-def _argument(value: Any) -> bytes:
+def _to_bytes(value: Any) -> bytes:
     """Convert a Lua string or number to bytes, as Redis does with the arguments of a command."""
     if isinstance(value, bytes):
         return value
@@ -266,13 +271,13 @@ def _argument(value: Any) -> bytes:
     raise ScriptError("ERR Lua redis lib command arguments must be strings or integers")
 
 
-def _whole(number: Any) -> int:
+def _to_int(number: Any) -> int:
     if isinstance(number, int | float) and math.isfinite(number):
         return int(number)
     raise ScriptError("ERR bad argument (number expected)")
 
 
-def _held(table: Any) -> dict[Any, Any]:
+def _raw_pairs(table: Any) -> dict[Any, Any]:
     """Return the raw pairs of a table, without its metatable, and without boolean keys.
 
     A Python dict would confuse the key `true` with the index 1.
@@ -280,12 +285,12 @@ def _held(table: Any) -> dict[Any, Any]:
     return {key: value for key, value in table.items() if not isinstance(key, bool)}
 
 
-def _shown(value: Any) -> str:
+def _to_text(value: Any) -> str:
     """Return a value from Lua as text, such as for an error message."""
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 
-class _Reply:
+class _ReplyConverter:
     """Converts the result of a script into the client's reply, and limits its size.
 
     With nested lists, even a short script can produce a huge reply.
@@ -294,9 +299,9 @@ class _Reply:
     def __init__(self) -> None:
         self._size_bytes = 0
 
-    def answer(self, value: Any, depth: int = 0) -> Answer:
+    def convert(self, value: Any, depth: int = 0) -> PlainReply:
         """Convert `value` as Redis does: numbers lose their fraction, and a list ends at a nil."""
-        self._size_bytes += REPLY_BYTES_EACH + (len(value) if isinstance(value, bytes) else 0)
+        self._size_bytes += REPLY_OVERHEAD_BYTES + (len(value) if isinstance(value, bytes) else 0)
         if self._size_bytes > REPLY_BYTES_MAX or depth > DEPTH_MAX:
             raise ScriptError("ERR the script's result is too large")
 
@@ -309,14 +314,14 @@ class _Reply:
             return value if isinstance(value, bytes) else None
 
         # A table is an error, a status or a float if it has the field for that; otherwise a list.
-        fields = _held(value)
+        fields = _raw_pairs(value)
         if isinstance(error := fields.get(b"err"), bytes):
-            return {"err": _shown(error)}
+            return {"err": _to_text(error)}
         if isinstance(status := fields.get(b"ok"), bytes):
-            return _shown(status)
+            return _to_text(status)
         if isinstance(number := fields.get(b"double"), int | float):
             return float(number)
-        items: list[Answer] = []
+        items: list[PlainReply] = []
         while (item := fields.get(len(items) + 1)) is not None:
-            items.append(self.answer(item, depth + 1))
+            items.append(self.convert(item, depth + 1))
         return items

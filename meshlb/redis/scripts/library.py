@@ -29,7 +29,7 @@ class Script(NamedTuple):
     name: bytes
     """The SHA-1 hash of the script's text, in hexadecimal digits."""
     text: bytes
-    is_reading: bool = False
+    is_read_only: bool = False
     """Whether the script has declared that it changes nothing."""
 
 
@@ -45,12 +45,12 @@ def script_of(text: bytes) -> Script:
     return Script(name, text, "no-writes" in _flags(text))
 
 
-class Library:
+class ScriptCache:
     """The cached scripts, by their hashes.
 
     Attributes:
-        roaming: the hashes of the scripts that have used keys which were not in their KEYS. These
-            scripts run as transactions.
+        using_undeclared_keys: the hashes of the scripts that have used keys which were not in their
+            KEYS. These scripts run as transactions.
         slow: the hashes of the scripts whose last run took too long to be made inside consensus,
             where it blocks the event loop. These scripts start in a task.
     """
@@ -58,21 +58,21 @@ class Library:
     def __init__(self) -> None:
         self._scripts: dict[bytes, Script] = {}
         """The scripts by their hashes; the least recently used one comes first."""
-        self._loaded: set[bytes] = set()
+        self._from_script_load: set[bytes] = set()
         """The hashes of the scripts that came from SCRIPT LOAD."""
         self._size_bytes = 0
-        self.roaming: set[bytes] = set()
+        self.using_undeclared_keys: set[bytes] = set()
         self.slow: set[bytes] = set()
 
-    def add(self, script: Script, *, is_loaded: bool = False) -> None:
+    def add(self, script: Script, *, from_script_load: bool = False) -> None:
         """Cache `script` as the most recently used one, and evict others if the cache is full."""
         if self._scripts.pop(script.name, None) is None:
             self._size_bytes += len(script.text)
         self._scripts[script.name] = script
-        if is_loaded:
-            self._loaded.add(script.name)
+        if from_script_load:
+            self._from_script_load.add(script.name)
         while len(self._scripts) > SCRIPTS_MAX or self._size_bytes > TEXTS_BYTES_MAX:
-            self._forget_one(but=script.name)
+            self._evict_one(keep=script.name)
 
     def get(self, name: bytes) -> Script:
         """Return the script with the hash `name`, and mark it as the most recently used one.
@@ -99,18 +99,20 @@ class Library:
         Each item is (a script's text, whether it came from SCRIPT LOAD). The least recently used
         script comes first.
         """
-        return [(script.text, name in self._loaded) for name, script in self._scripts.items()]
+        return [
+            (script.text, name in self._from_script_load) for name, script in self._scripts.items()
+        ]
 
     def restore(self, state: Iterable[tuple[bytes, bool]]) -> None:
-        """Cache the scripts that `Library.state` has returned, in this process or in another."""
+        """Cache the scripts that `ScriptCache.state` has returned, in this process or in another."""
         for text, is_loaded in state:
-            self.add(script_of(text), is_loaded=is_loaded)
+            self.add(script_of(text), from_script_load=is_loaded)
 
     def clear(self) -> None:
         """Drop all scripts."""
         self._scripts.clear()
-        self._loaded.clear()
-        self.roaming.clear()
+        self._from_script_load.clear()
+        self.using_undeclared_keys.clear()
         self.slow.clear()
         self._size_bytes = 0
 
@@ -119,20 +121,26 @@ class Library:
 
         A script from SCRIPT LOAD stays, because that command has compiled it before caching it.
         """
-        if name in self._scripts and name not in self._loaded:
+        if name in self._scripts and name not in self._from_script_load:
             self._forget(name)
 
-    def _forget_one(self, *, but: bytes) -> None:
+    def _evict_one(self, *, keep: bytes) -> None:
         """Drop the least recently used script, preferring one that is not from SCRIPT LOAD."""
-        candidates = (name for name in self._scripts if name not in self._loaded and name != but)
+        candidates = (
+            name for name in self._scripts if name not in self._from_script_load and name != keep
+        )
         self._forget(next(candidates, None) or next(iter(self._scripts)))
 
     def _forget(self, name: bytes) -> None:
         self._size_bytes -= len(self._scripts.pop(name).text)
-        self._loaded.discard(name)
+        self._from_script_load.discard(name)
         # Filter the whole sets: a script that was still running when it was dropped may have been
         # added to them afterwards.
-        self.roaming = {script_hash for script_hash in self.roaming if script_hash in self._scripts}
+        self.using_undeclared_keys = {
+            script_hash
+            for script_hash in self.using_undeclared_keys
+            if script_hash in self._scripts
+        }
         self.slow = {script_hash for script_hash in self.slow if script_hash in self._scripts}
 
 

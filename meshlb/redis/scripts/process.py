@@ -32,7 +32,7 @@ from typing import Any, Final
 import msgpack
 
 from meshlb.redis.scripts.errors import ScriptAbortedError, ScriptError
-from meshlb.redis.scripts.interpreter import Answer, Interpreter
+from meshlb.redis.scripts.interpreter import Interpreter, PlainReply
 
 LUA_BYTES_MAX: Final = 16 * 1024 * 1024
 """The memory that Lua may keep after a script.
@@ -60,13 +60,13 @@ SCRIPT_S_MAX: Final = 300.0
 Beyond it the kernel ends the process, so that a bug which makes it wait forever is noticed.
 """
 
-POSTED_BYTES_MAX: Final = 16 * 1024
+DEFERRED_BYTES_MAX: Final = 16 * 1024
 """The size that deferred commands may reach; beyond it, they are sent without further delay."""
 
-WORD_EXTRA_BYTES: Final = 16
+ARGUMENT_OVERHEAD_BYTES: Final = 16
 """The size that is counted for each argument of a deferred command, in addition to its bytes."""
 
-CHUNK_BYTES: Final = 64 * 1024
+RECV_BYTES: Final = 64 * 1024
 
 
 class _GoneError(Exception):
@@ -89,7 +89,7 @@ class _Channel:
         while True:
             for message in self._unpacker:  # This yields nothing until a message is complete.
                 return message
-            chunk = self._sock.recv(CHUNK_BYTES)
+            chunk = self._sock.recv(RECV_BYTES)
             if not chunk:
                 raise _GoneError
             self._unpacker.feed(chunk)
@@ -101,9 +101,9 @@ class _Runner:
     def __init__(self, channel: _Channel) -> None:
         self._channel = channel
         self._lua = Interpreter()
-        self._posted: list[list[bytes]] = []
+        self._deferred: list[list[bytes]] = []
         """The deferred commands that have not been sent to the node yet."""
-        self._posted_bytes = 0
+        self._deferred_bytes = 0
 
     def serve(self) -> None:
         """Run the scripts that the node sends, until the node ends."""
@@ -121,16 +121,16 @@ class _Runner:
                 message = {"error": str(error)}
             signal.setitimer(signal.ITIMER_REAL, 0)
 
-            if self._posted:
-                message["posted"] = self._take_posted()
+            if self._deferred:
+                message["posted"] = self._take_deferred()
             self._channel.send(message)
             if self._lua.memory_bytes > LUA_BYTES_MAX:
                 self._lua = Interpreter()
                 gc.collect()
 
-    def _run(self, name: bytes, *job: Any) -> Answer:
+    def _run(self, name: bytes, *job: Any) -> PlainReply:
         """Run the script with the hash `name`, or only compile it if `job` is empty."""
-        if not self._lua.knows(name):
+        if not self._lua.is_loaded(name):
             self._channel.send(None)  # Ask for the script's text.
             text = self._channel.receive()
             if text is None:  # The node has aborted the script.
@@ -139,27 +139,27 @@ class _Runner:
         if not job:
             return None
         keys, arguments, seed = job
-        return self._lua.run(name, keys, arguments, seed, self._call, self._post)
+        return self._lua.run(name, keys, arguments, seed, self._call, self._defer)
 
-    def _post(self, request: list[bytes]) -> None:
+    def _defer(self, request: list[bytes]) -> None:
         """Queue a command whose reply the script does not need."""
-        self._posted.append(request)
-        self._posted_bytes += sum(map(len, request)) + WORD_EXTRA_BYTES * len(request)
-        if self._posted_bytes > POSTED_BYTES_MAX:
+        self._deferred.append(request)
+        self._deferred_bytes += sum(map(len, request)) + ARGUMENT_OVERHEAD_BYTES * len(request)
+        if self._deferred_bytes > DEFERRED_BYTES_MAX:
             self._call(None)
 
-    def _take_posted(self) -> list[list[bytes]]:
-        deferred = self._posted
-        self._posted = []
-        self._posted_bytes = 0
+    def _take_deferred(self) -> list[list[bytes]]:
+        deferred = self._deferred
+        self._deferred = []
+        self._deferred_bytes = 0
         return deferred
 
-    def _call(self, request: list[bytes] | None) -> Answer:
+    def _call(self, request: list[bytes] | None) -> PlainReply:
         """Send the deferred commands and `request` to the node, and return the reply to `request`.
 
         If `request` is None, only the deferred commands are sent.
         """
-        self._channel.send([*self._take_posted(), request])
+        self._channel.send([*self._take_deferred(), request])
         answer = self._channel.receive()
         if answer is None:  # The node has aborted the script.
             raise ScriptAbortedError

@@ -1,14 +1,15 @@
 """Runs Lua scripts in child processes, and executes the Redis commands that they call.
 
 This is the node's side; `process` is the child's side, and describes the protocol. While it waits
-for a script, the node first blocks its event loop for up to `TURN_S`, because most scripts finish
-sooner. Then it lets other tasks run. `BUSY_S_MAX` limits the blocking by all scripts together.
+for a script, the node first blocks its event loop for up to `SCRIPT_SLICE_S`, because most scripts
+finish sooner. Then it lets other tasks run. `BUSY_S_MAX` limits the blocking by all scripts
+together.
 
-`run` takes a process from the pool `_Processes`, and a `_Conversation` answers the script's
-commands until it ends. These are generators (`Steps`) instead of coroutines, because scripts also
-run inside a consensus callback, which cannot await. They yield None where other tasks may run, or a
-`Pending`, on which the caller either awaits `wait` or calls `block`. Closing a generator abandons
-the script.
+`run` takes a process from the pool `_ProcessPool`, and a `_Conversation` answers the script's
+commands until it ends. These are generators (`Pausable`) instead of coroutines, because scripts
+also run inside a consensus callback, which cannot await. They yield None where other tasks may run,
+or a `ExternalWait`, on which the caller either awaits `wait` or calls `block`. Closing a generator
+abandons the script.
 """
 
 import atexit
@@ -37,12 +38,12 @@ from meshlb.redis.keys.changes import CommandError
 from meshlb.redis.protocol.replies import ErrorReply, MapReply, Reply, StatusReply
 from meshlb.redis.protocol.resp import number_text
 from meshlb.redis.scripts.library import Script
-from meshlb.redis.turns import Pending
+from meshlb.redis.time_slices import ExternalWait
 
 PROCESSES_MAX: Final = 4
 """The most scripts that run at the same time; others wait. A process takes some 15 MB."""
 
-TURN_S: Final = 0.005
+SCRIPT_SLICE_S: Final = 0.005
 """How long the node waits for one script, or executes its commands, before other tasks run.
 
 Most scripts have ended by then.
@@ -54,7 +55,7 @@ BUSY_S_MAX: Final = 0.02
 Further scripts wait until those tasks have run.
 """
 
-SETTLE_S_MAX: Final = 0.25
+ABANDONED_WAIT_S_MAX: Final = 0.25
 """How long to wait for the end of an abandoned script, before its process is replaced.
 
 Waiting is worthwhile, because starting a process costs as much as running hundreds of scripts.
@@ -69,16 +70,16 @@ The limits on scripts are lower, so a larger message means a bug.
 SEND_S_MAX: Final = 5.0
 """How long a send to a script process may block. The process is only waiting for that message."""
 
-LOSS_LOG_EVERY_S: Final = 10.0
+DEATH_LOG_INTERVAL_S: Final = 10.0
 """The interval at which the log may repeat that a script has ended its process."""
 
-CHUNK_BYTES: Final = 64 * 1024
+RECV_BYTES: Final = 64 * 1024
 
 RedisCall: TypeAlias = Callable[[list[bytes]], Reply]
 """A function that executes a Redis command, given its words; it may raise `CommandError`."""
 
 T = TypeVar("T")
-Steps: TypeAlias = Generator[Pending | None, None, T]
+Pausable: TypeAlias = Generator[ExternalWait | None, None, T]
 """A generator that works like a coroutine with the result `T`; see the module's docstring."""
 
 log = structlog.get_logger("meshlb.redis")
@@ -96,8 +97,8 @@ class UncaughtError(CommandError):
 
 def run(
     script: Script, keys: Sequence[bytes], arguments: Sequence[bytes], seed: int, call: RedisCall
-) -> Steps[Reply]:
-    """Run `script` in a child process, and return its reply; this is a generator (`Steps`).
+) -> Pausable[Reply]:
+    """Run `script` in a child process, and return its reply; this is a generator (`Pausable`).
 
     Args:
         keys: the script's KEYS.
@@ -109,21 +110,21 @@ def run(
     Raises:
         CommandError: the script fails, or one of its commands does.
     """
-    return _reply(*(yield from _PROCESSES.run(script, [keys, arguments, seed], call)))
+    return _to_client_reply(*(yield from _PROCESSES.run(script, [keys, arguments, seed], call)))
 
 
-def until_turn() -> Steps[None]:
+def wait_for_budget() -> Pausable[None]:
     """Wait for other tasks to run if scripts have occupied the event loop for too long."""
     if _BUDGET.is_spent:
         yield _BUDGET
 
 
-def check(script: Script) -> Steps[None]:
+def check(script: Script) -> Pausable[None]:
     """Compile `script` without running it; raise a `CommandError` if it is not valid Lua."""
-    _reply(*(yield from _PROCESSES.run(script, [], lambda words: None)))
+    _to_client_reply(*(yield from _PROCESSES.run(script, [], lambda words: None)))
 
 
-_NOTHING: Final = object()
+_NO_MESSAGE: Final = object()
 """The result of `_Process.receive` if no message has arrived yet; None is a valid message."""
 
 
@@ -136,7 +137,7 @@ def _timeval(duration_s: float) -> bytes:
     return struct.pack("@ll", int(duration_s), int(duration_s % 1 * 1_000_000))
 
 
-class _Budget(Pending):
+class _TimeBudget(ExternalWait):
     """The time for which scripts have occupied the event loop since other tasks last ran.
 
     It is measured by the wall clock, because the node also serves nobody while it blocks on a
@@ -145,7 +146,7 @@ class _Budget(Pending):
 
     def __init__(self) -> None:
         self._spent_s = 0.0
-        self._renewed: trio.Event | None = None
+        self._reset_done: trio.Event | None = None
         """The event that is set when the budget is reset; None while no reset is scheduled."""
 
     @property
@@ -157,32 +158,32 @@ class _Budget(Pending):
         self._spent_s += duration_s
         # A task finds out when other tasks have run. Starting it costs as much as a short script,
         # so wait until an eighth of the budget is spent.
-        if self._renewed is None and self._spent_s > BUSY_S_MAX / 8:
-            self._renewed = trio.Event()
+        if self._reset_done is None and self._spent_s > BUSY_S_MAX / 8:
+            self._reset_done = trio.Event()
             trio.lowlevel.spawn_system_task(
-                keep_running, "Redis server", self._renew, self._renewed
+                keep_running, "Redis server", self._reset, self._reset_done
             )
 
-    async def _renew(self, reset_done: trio.Event) -> None:
+    async def _reset(self, reset_done: trio.Event) -> None:
         """Reset the budget once other tasks have run."""
         # The budget is global and outlives `trio.run`, so a cancellation must not skip the reset.
         await trio.lowlevel.cancel_shielded_checkpoint()
         self._spent_s = 0.0
-        self._renewed = None
+        self._reset_done = None
         reset_done.set()
 
     async def wait(self) -> None:
-        while self.is_spent and self._renewed is not None:
-            await self._renewed.wait()
+        while self.is_spent and self._reset_done is not None:
+            await self._reset_done.wait()
 
     def block(self) -> None:
         pass  # The caller cannot let other tasks run, so waiting would not help.
 
 
-_BUDGET: Final = _Budget()
+_BUDGET: Final = _TimeBudget()
 
 
-class _Readable(Pending):
+class _Readable(ExternalWait):
     """Waits for the next message of a process, for at most `timeout_s`."""
 
     def __init__(self, sock: socket.socket, timeout_s: float = math.inf) -> None:
@@ -204,7 +205,7 @@ class _Process:
 
     Attributes:
         has_ended: whether the process was killed and reaped.
-        is_left: whether its script was abandoned, and has not been seen to end yet.
+        has_abandoned_script: whether its script was abandoned, and has not been seen to end yet.
         readable: waits for its next message.
     """
 
@@ -214,7 +215,7 @@ class _Process:
         Raises:
             OSError: the machine cannot start a process at present.
         """
-        self.has_ended = self.is_left = self._has_started = False
+        self.has_ended = self.has_abandoned_script = self._has_started = False
         self._sock, child_sock = socket.socketpair()
         paths = [str(Path(meshlb.__file__).parents[1]), *filter(None, sys.path)]
         # The options: keep the working directory off the path, skip `site`, write no bytecode.
@@ -250,7 +251,7 @@ class _Process:
             os.close(devnull_fd)
 
         # The kernel enforces the time-outs, because a poll before each read would double its cost.
-        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(TURN_S))
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(SCRIPT_SLICE_S))
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(SEND_S_MAX))
         self.readable = _Readable(self._sock)
         self._pack = msgpack.Packer(unicode_errors="replace").pack
@@ -266,7 +267,7 @@ class _Process:
             raise _EndedError from error
 
     def receive(self) -> Any:
-        """Return the next message, or `_NOTHING` if it does not arrive within `TURN_S`.
+        """Return the next message, or `_NO_MESSAGE` if it does not arrive within `SCRIPT_SLICE_S`.
 
         Raises:
             _EndedError: the process has ended, or has sent a malformed message.
@@ -276,40 +277,44 @@ class _Process:
                 for message in self._unpacker:
                     self._has_started = True
                     return message
-                chunk = self._sock.recv(CHUNK_BYTES)
+                chunk = self._sock.recv(RECV_BYTES)
                 if not chunk:
                     raise _EndedError
                 self._unpacker.feed(chunk)
         except BlockingIOError:  # SO_RCVTIMEO has expired.
-            return _NOTHING
+            return _NO_MESSAGE
         except (OSError, ValueError, msgpack.BufferFull) as error:
             raise _EndedError from error
 
-    def leave(self) -> None:
+    def abandon_script(self) -> None:
         """Abandon the current script, which ends when it next waits for the node."""
         if self.has_ended:
             return
-        self.is_left = True
-        with suppress(_EndedError):  # `settle` notices that before the process is used again.
+        self.has_abandoned_script = True
+        with suppress(
+            _EndedError
+        ):  # `wait_for_abandoned_script` notices that before the process is used again.
             self.send(None)
 
-    def settle(self) -> Steps[None]:
+    def wait_for_abandoned_script(self) -> Pausable[None]:
         """Wait for the end of the abandoned script, if there is one, and discard its messages.
 
         Raises:
             _EndedError: that takes too long, or the process has ended.
         """
-        deadline = time.perf_counter() + SETTLE_S_MAX
-        while self.is_left:
+        deadline = time.perf_counter() + ABANDONED_WAIT_S_MAX
+        while self.has_abandoned_script:
             started_at = time.perf_counter()
             message = self.receive()
             _BUDGET.spend(time.perf_counter() - started_at)
-            if message is not _NOTHING:
-                self.is_left = not isinstance(message, dict)  # A dict is a script's last message.
+            if message is not _NO_MESSAGE:
+                self.has_abandoned_script = not isinstance(
+                    message, dict
+                )  # A dict is a script's last message.
             elif not self._has_started:
                 # The process is still starting up, which does not count against the time limit.
                 yield self.readable
-                deadline = time.perf_counter() + SETTLE_S_MAX
+                deadline = time.perf_counter() + ABANDONED_WAIT_S_MAX
             elif (remaining_s := deadline - time.perf_counter()) > 0:
                 yield _Readable(self._sock, remaining_s)
             else:
@@ -319,7 +324,7 @@ class _Process:
         """Close the socket to the process, which then exits."""
         self._sock.close()
 
-    def end(self) -> int:
+    def kill(self) -> int:
         """Kill the process if it still runs, and return its exit code.
 
         The code is negative for a signal, and 0 if this method was called before.
@@ -344,15 +349,15 @@ class _Conversation:
         self._script = script
         self._call = call
         self.has_ended = False
-        self._turn_began = time.perf_counter()
+        self._slice_started_at = time.perf_counter()
         """The time since which this script has occupied the event loop without a pause."""
 
-    def run(self) -> Steps[dict[str, Any]]:
+    def run(self) -> Pausable[dict[str, Any]]:
         """Execute the script's commands, and return its last message, with its reply or error."""
         process = self._process
         try:
             while not isinstance(message := process.receive(), dict):
-                if message is _NOTHING:
+                if message is _NO_MESSAGE:
                     yield from self._pause(process.readable)
                     continue
                 if message is None:  # The process asks for the script's text.
@@ -363,39 +368,41 @@ class _Conversation:
                 # one, unless that is None. It has deferred the others, and needs no reply to them.
                 request = message.pop()
                 if message:
-                    yield from self._execute(message)
-                process.send([None if request is None else _answer(self._call, request)])
-                if time.perf_counter() > self._turn_began + TURN_S:
+                    yield from self._execute_deferred(message)
+                process.send([None if request is None else _execute_command(self._call, request)])
+                if time.perf_counter() > self._slice_started_at + SCRIPT_SLICE_S:
                     yield from self._pause(None)
 
             self.has_ended = True
-            yield from self._execute(message.get("posted", ()))  # The last deferred commands.
+            yield from self._execute_deferred(
+                message.get("posted", ())
+            )  # The last deferred commands.
         finally:
-            _BUDGET.spend(time.perf_counter() - self._turn_began)
+            _BUDGET.spend(time.perf_counter() - self._slice_started_at)
         return message
 
-    def _execute(self, commands: Sequence[list[bytes]]) -> Steps[None]:
+    def _execute_deferred(self, commands: Sequence[list[bytes]]) -> Pausable[None]:
         """Execute commands whose replies the script does not need; raise the first error."""
         for words in commands:
             if isinstance(reply := self._call(words), ErrorReply):
                 raise CommandError(reply)
-            if time.perf_counter() > self._turn_began + TURN_S:
+            if time.perf_counter() > self._slice_started_at + SCRIPT_SLICE_S:
                 yield from self._pause(None)
 
-    def _pause(self, pending: Pending | None) -> Steps[None]:
+    def _pause(self, pending: ExternalWait | None) -> Pausable[None]:
         """Charge the time used to the budget, and let other tasks run; wait for `pending` too."""
-        _BUDGET.spend(time.perf_counter() - self._turn_began)
+        _BUDGET.spend(time.perf_counter() - self._slice_started_at)
         try:
             yield pending
-            yield from until_turn()
+            yield from wait_for_budget()
         finally:
-            self._turn_began = time.perf_counter()
+            self._slice_started_at = time.perf_counter()
 
 
-class _Turn(Pending):
+class _FreeProcessWait(ExternalWait):
     """Waits until a process is free."""
 
-    def __init__(self, processes: "_Processes") -> None:
+    def __init__(self, processes: "_ProcessPool") -> None:
         self._processes = processes
         self._freed = processes.freed
 
@@ -404,38 +411,38 @@ class _Turn(Pending):
 
     def block(self) -> None:
         """Allow one extra process, as none can become free while the caller blocks."""
-        self._processes.more = 1
+        self._processes.extra_allowed = 1
 
 
-class _Processes:
+class _ProcessPool:
     """The pool of this node's script processes.
 
     Attributes:
         freed: an event that is set, and replaced, whenever a process returns to the pool.
-        more: the number of processes that are allowed beyond `PROCESSES_MAX`, for callers that
-            cannot let other tasks run.
+        extra_allowed: the number of processes that are allowed beyond `PROCESSES_MAX`, for callers
+            that cannot let other tasks run.
     """
 
     def __init__(self) -> None:
         self._idle: list[_Process] = []
-        self._count = self.more = 0
-        self._losses = LogThrottle(LOSS_LOG_EVERY_S)
+        self._count = self.extra_allowed = 0
+        self._death_log_throttle = LogThrottle(DEATH_LOG_INTERVAL_S)
         self.freed = trio.Event()
 
-    def run(self, script: Script, job: Sequence[Any], call: RedisCall) -> Steps[tuple[Any, Any]]:
+    def run(self, script: Script, job: Sequence[Any], call: RedisCall) -> Pausable[tuple[Any, Any]]:
         """Run `script` in a process, and return (its reply, its error message or None).
 
         `job` is `[keys, arguments, seed]`, or empty to only compile the script.
         """
-        yield from until_turn()
-        process = yield from self._take([script.name, *job])
+        yield from wait_for_budget()
+        process = yield from self._acquire([script.name, *job])
         conversation = _Conversation(process, script, call)
         try:
             last_message = yield from conversation.run()
         except _EndedError:
-            raise self._loss_of(process, script) from None
+            raise self._on_process_died(process, script) from None
         finally:
-            self._give_back(process, is_done=conversation.has_ended)
+            self._release(process, is_done=conversation.has_ended)
         return last_message.get("reply"), last_message.get("error")
 
     def disconnect(self) -> None:
@@ -444,31 +451,31 @@ class _Processes:
             self._idle.pop().disconnect()
             self._count -= 1
 
-    def _take(self, job: Sequence[Any]) -> Steps[_Process]:
+    def _acquire(self, job: Sequence[Any]) -> Pausable[_Process]:
         """Send `job` to an idle or a new process, once one is available; return the process."""
         while True:
-            while not self._idle and self._count >= PROCESSES_MAX + self.more:
-                yield _Turn(self)
-                yield from until_turn()
+            while not self._idle and self._count >= PROCESSES_MAX + self.extra_allowed:
+                yield _FreeProcessWait(self)
+                yield from wait_for_budget()
             is_new = not self._idle
-            process = self._started() if is_new else self._idle.pop()
+            process = self._start_process() if is_new else self._idle.pop()
             try:
-                yield from process.settle()
+                yield from process.wait_for_abandoned_script()
                 process.send(job)
             except _EndedError:
-                process.end()
-                self._give_back(process, is_done=True)
+                process.kill()
+                self._release(process, is_done=True)
                 # If an idle process has died, try another. If a new one has, a retry could loop
                 # forever.
                 if is_new:
                     raise UncaughtError("the process for the script ended as it started") from None
             except BaseException:
-                self._give_back(process, is_done=True)
+                self._release(process, is_done=True)
                 raise
             else:
                 return process
 
-    def _started(self) -> _Process:
+    def _start_process(self) -> _Process:
         try:
             process = _Process()
         except OSError as error:
@@ -476,12 +483,12 @@ class _Processes:
         self._count += 1
         return process
 
-    def _loss_of(self, process: _Process, script: Script) -> CommandError:
+    def _on_process_died(self, process: _Process, script: Script) -> CommandError:
         """Reap and log a process that has died in `script`, and return the client's error."""
-        exit_code = process.end()
+        exit_code = process.kill()
         timed_out = exit_code in (-signal.SIGPROF, -signal.SIGALRM)
         reason = "takes too long" if timed_out else "needs too much memory, or crashed Lua"
-        if times := self._losses.due(time.monotonic(), (script.name, reason)):
+        if times := self._death_log_throttle.due(time.monotonic(), (script.name, reason)):
             log.warning(
                 "the process of a Redis client's Lua script died; the client gets an error",
                 script=script.name.decode(),
@@ -490,18 +497,18 @@ class _Processes:
             )
         return UncaughtError(f"the script {reason}")
 
-    def _give_back(self, process: _Process, *, is_done: bool) -> None:
+    def _release(self, process: _Process, *, is_done: bool) -> None:
         """Return `process` to the pool, or drop it if it has ended or is surplus.
 
         Unless `is_done`, its script is still running, and is abandoned.
         """
         if not is_done:
-            process.leave()
+            process.abandon_script()
         if process.has_ended or self._count > PROCESSES_MAX:
-            process.end()
+            process.kill()
             self._count -= 1
-            self.more = 0
-        elif process.is_left:
+            self.extra_allowed = 0
+        elif process.has_abandoned_script:
             self._idle.insert(0, process)  # It is used last, so that its script has time to end.
         else:
             self._idle.append(process)
@@ -509,22 +516,22 @@ class _Processes:
         self.freed = trio.Event()
 
 
-_PROCESSES: Final = _Processes()
+_PROCESSES: Final = _ProcessPool()
 atexit.register(_PROCESSES.disconnect)
 
 
-def _answer(call: RedisCall, words: list[bytes]) -> Any:
+def _execute_command(call: RedisCall, words: list[bytes]) -> Any:
     """Execute the command `words`, and return its reply or error in the form for the process."""
     try:
         reply = call(words)
-        return reply if type(reply) in (bytes, int) else _crossing(reply)
+        return reply if type(reply) in (bytes, int) else _to_plain_reply(reply)
     except UncaughtError:
         raise
     except CommandError as error:
         return {"err": str(error)}
 
 
-def _crossing(reply: Reply) -> Any:
+def _to_plain_reply(reply: Reply) -> Any:
     """Convert a command's reply to the plain values that are sent to the script's process."""
     match reply:
         case ErrorReply():
@@ -536,15 +543,15 @@ def _crossing(reply: Reply) -> Any:
         case float():
             return number_text(reply)
         case Mapping():  # A script gets a map as a flat list of keys and values, as in RESP2.
-            return [_crossing(item) for pair in reply.items() for item in pair]
+            return [_to_plain_reply(item) for pair in reply.items() for item in pair]
         case MapReply():
-            return [_crossing(item) for pair in reply for item in pair]
+            return [_to_plain_reply(item) for pair in reply for item in pair]
         case Sequence() if not isinstance(reply, str):
-            return [_crossing(item) for item in reply]
+            return [_to_plain_reply(item) for item in reply]
     return None
 
 
-def _reply(answer: Any, error: str | None) -> Reply:
+def _to_client_reply(answer: Any, error: str | None) -> Reply:
     """Convert a script's result into the client's reply, or raise `error` if there is one."""
     if error is not None:
         raise CommandError(error)
@@ -554,6 +561,6 @@ def _reply(answer: Any, error: str | None) -> Reply:
         case dict():
             return ErrorReply(answer["err"])
         case list():
-            return [_reply(item, None) for item in answer]
+            return [_to_client_reply(item, None) for item in answer]
     reply: Reply = answer
     return reply

@@ -8,7 +8,7 @@ misses is merely slower.
 import re
 from typing import Final
 
-MARK: Final = b"__without_reply"
+WRAPPER_NAME: Final = b"__without_reply"
 """The name of the function in `sandbox.lua` that is wrapped around the callee of such a call."""
 
 _TOKEN: Final = re.compile(
@@ -23,8 +23,8 @@ _TOKEN: Final = re.compile(
 
 _CALLS: Final = frozenset({b"redis.call", b"server.call"})
 
-_OPENING: Final = frozenset({b"{", b"do", b"function", b"if", b"repeat"})
-_CLOSING: Final = frozenset({b"}", b"end", b"until"})
+_BLOCK_OPENERS: Final = frozenset({b"{", b"do", b"function", b"if", b"repeat"})
+_BLOCK_CLOSERS: Final = frozenset({b"}", b"end", b"until"})
 
 _BEFORE_EXPRESSION: Final = frozenset(
     b"and elseif for function if in local not or return until while".split()
@@ -32,8 +32,8 @@ _BEFORE_EXPRESSION: Final = frozenset(
 """The keywords after which no statement can begin."""
 
 
-def marked(text: bytes) -> bytes:
-    """Return `text` with `MARK` wrapped around each `redis.call` whose result is unused.
+def mark_unused_replies(text: bytes) -> bytes:
+    """Return `text` with `WRAPPER_NAME` wrapped around each `redis.call` whose result is unused.
 
     `text` must be valid Lua. Its line numbers do not change.
     """
@@ -41,7 +41,7 @@ def marked(text: bytes) -> bytes:
     # The semicolons give every token two neighbours. So `tokens[i]` belongs to `matches[i - 1]`.
     tokens = [b";", *(match[0] for match in matches), b";"]
     # Also look for aliases, such as `rcall` after `local rcall = redis.call`. A wrong guess does no
-    # harm, because `MARK` checks the function at run time.
+    # harm, because `WRAPPER_NAME` checks the function at run time.
     callees = _CALLS | {
         tokens[index - 2]
         for index, token in enumerate(tokens)
@@ -52,15 +52,17 @@ def marked(text: bytes) -> bytes:
     open_blocks: list[bytes] = []
     callees_to_wrap: list[re.Match[bytes]] = []
     for index, token in enumerate(tokens):
-        if token in _OPENING:
+        if token in _BLOCK_OPENERS:
             open_blocks.append(token)
-        elif token in _CLOSING:
+        elif token in _BLOCK_CLOSERS:
             open_blocks.pop()
         elif token == b"(":
             open_parentheses.append(index)
         elif token == b")":
             callee = open_parentheses.pop() - 1  # The index of the token before the "(".
-            is_statement = _may_precede(tokens[callee - 1]) and not _continues(tokens[index + 1])
+            is_statement = _may_precede_statement(tokens[callee - 1]) and not _continues_expression(
+                tokens[index + 1]
+            )
             # Directly within a table constructor, a semicolon separates values, not statements.
             if is_statement and tokens[callee] in callees and open_blocks[-1:] != [b"{"]:
                 callees_to_wrap.append(matches[callee - 1])
@@ -68,19 +70,19 @@ def marked(text: bytes) -> bytes:
     pieces = []
     copied_up_to = 0
     for match in sorted(callees_to_wrap, key=re.Match.start):
-        pieces += [text[copied_up_to : match.start()], MARK, b"(", match[0], b")"]
+        pieces += [text[copied_up_to : match.start()], WRAPPER_NAME, b"(", match[0], b")"]
         copied_up_to = match.end()
     return b"".join([*pieces, text[copied_up_to:]])
 
 
-def _may_precede(word: bytes) -> bool:
-    """Return whether a name that follows `word` begins a statement."""
-    last_character = word[-1:]
+def _may_precede_statement(token: bytes) -> bool:
+    """Return whether a name that follows `token` begins a statement."""
+    last_character = token[-1:]
     return (
         last_character.isalnum() or last_character in b"_;)]}'\""
-    ) and word not in _BEFORE_EXPRESSION
+    ) and token not in _BEFORE_EXPRESSION
 
 
-def _continues(word: bytes) -> bool:
-    """Return whether `word` indexes or calls the result of the call before it."""
-    return word[:1] in b".:[({'\""
+def _continues_expression(token: bytes) -> bool:
+    """Return whether `token` indexes or calls the result of the call before it."""
+    return token[:1] in b".:[({'\""

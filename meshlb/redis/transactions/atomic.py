@@ -1,12 +1,12 @@
 """Executes commands on several keys atomically, with optimistic retries.
 
-`at_once` runs the commands on a snapshot, and starts again if another client has changed one of the
-keys before the commit. `carry_out_in_order` also combines pipelined requests, such as `SET a 1`,
-`SET b 2` and `SET c 3`, into one commit, which saves round trips through the cluster.
+`run_transaction` runs the commands on a snapshot, and starts again if another client has changed
+one of the keys before the commit. `execute_pipelined` also combines pipelined requests, such as
+`SET a 1`, `SET b 2` and `SET c 3`, into one commit, which saves round trips through the cluster.
 
 Commands come as plans (`CommandPlan`), which have one step for each key: a function from the key's
 content to its new content and a reply. A command that needs a transaction has the placeholder
-`several_keys` as its step, and its real work in `plan.several`.
+`require_transaction` as its step, and its real work in `plan.several`.
 """
 
 import random
@@ -23,53 +23,53 @@ from meshlb.redis.keys.changes import (
     CommandError,
     CommandPlan,
     SeveralKeysError,
-    several_keys,
+    require_transaction,
 )
-from meshlb.redis.keys.keyspace import Keyspace, failure, reply_of
+from meshlb.redis.keys.keyspace import Keyspace, error_reply, plan_reply
 from meshlb.redis.protocol.replies import Reply
-from meshlb.redis.transactions.transaction import Watched
-from meshlb.redis.turns import TaskPace
+from meshlb.redis.time_slices import TaskPace
+from meshlb.redis.transactions.transaction import WatchedKeys
 
 ATTEMPTS_MAX: Final = 12
 """The most attempts of a transaction that keeps meeting conflicts; then the reply is TRYAGAIN."""
 
-QUICK_ATTEMPTS_MAX: Final = 6
+OPTIMISTIC_ATTEMPTS_MAX: Final = 6
 """The number of attempts before a transaction locks its keys, which takes a round trip per key."""
 
-TOGETHER_ATTEMPTS_MAX: Final = 2
+COMBINED_ATTEMPTS_MAX: Final = 2
 """The number of attempts for pipelined requests that are combined only for speed."""
 
-PAUSE_S: Final = 0.001
+FIRST_BACKOFF_S: Final = 0.001
 """The longest pause after the first attempt; the limit doubles with each further attempt."""
 
-TOGETHER_BYTES_MAX: Final = 16 * 1024 * 1024
+COMBINED_BYTES_MAX: Final = 16 * 1024 * 1024
 """The most bytes in the values of combined requests; a value counts once for each request on it.
 
 The reply to each request may contain the whole value. Beyond the limit, the requests are not
 combined, so that each waits until the client has read the earlier replies.
 """
 
-TRANSACTIONS_MAX: Final = 32
+COMBINED_TRANSACTIONS_MAX: Final = 32
 """The most pipelined transactions of a client that are combined into one.
 
 Other transactions on the same keys have to wait for all of them.
 """
 
-READ_AT_ONCE_MAX: Final = 64
-"""How many keys are read between two checks of `TOGETHER_BYTES_MAX`."""
+READ_BATCH_MAX: Final = 64
+"""How many keys are read between two checks of `COMBINED_BYTES_MAX`."""
 
-Tell: TypeAlias = Callable[[Sequence[Reply]], Awaitable[None]]
+SendReplies: TypeAlias = Callable[[Sequence[Reply]], Awaitable[None]]
 """Sends replies to the client, and waits if the client has too much left to read."""
 
 T = TypeVar("T")
 
 
-async def at_once(
+async def run_transaction(
     keyspace: Keyspace,
     work: Callable[[Keyspace], Awaitable[T]],
     keys: Iterable[tuple[int, bytes]] = (),
     *,
-    watched: Watched | None = None,
+    watched: WatchedKeys | None = None,
     attempts_max: int = ATTEMPTS_MAX,
 ) -> T:
     """Run `work` on a snapshot of `keyspace`, commit its changes atomically, and return its result.
@@ -91,26 +91,26 @@ async def at_once(
         for attempt in range(attempts_max):
             # After a conflict, or if a queue for these keys exists already, wait for this node's
             # other transactions on the keys instead of competing with them.
-            if not is_queued and (attempt > 0 or keyspace.queue.is_wanted(keys)):
-                await stack.enter_async_context(keyspace.queue.turn(keys))
+            if not is_queued and (attempt > 0 or keyspace.queue.is_contended(keys)):
+                await stack.enter_async_context(keyspace.queue.hold(keys))
                 is_queued = True
 
             snapshot = keyspace.begin()
-            locks_keys = attempt >= QUICK_ATTEMPTS_MAX
+            locks_keys = attempt >= OPTIMISTIC_ATTEMPTS_MAX
             try:
-                await snapshot.look_at(keys, watched or {}, is_patient=locks_keys)
+                await snapshot.read_and_check_watched(keys, watched or {}, lock_keys=locks_keys)
                 result = await work(snapshot)
             except BaseException:
                 snapshot.abort()
                 raise
             if await snapshot.commit():
                 return result
-            await trio.sleep(random.uniform(0, PAUSE_S * 2**attempt))
+            await trio.sleep(random.uniform(0, FIRST_BACKOFF_S * 2**attempt))
     raise ValuesError("TRYAGAIN", "other clients keep changing these keys; nothing was changed")
 
 
-async def carry_out_in_order(
-    keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: Tell
+async def execute_pipelined(
+    keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: SendReplies
 ) -> None:
     """Execute pipelined `plans` with one step each, and send their replies, including errors.
 
@@ -119,28 +119,28 @@ async def carry_out_in_order(
     and for `send_replies` to take their replies.
     """
     # If any plan needs a transaction, the others run within transactions too.
-    if any(plan.steps[0].change is several_keys for plan in plans):
-        for start in range(0, len(plans), TRANSACTIONS_MAX):
+    if any(plan.steps[0].change is require_transaction for plan in plans):
+        for start in range(0, len(plans), COMBINED_TRANSACTIONS_MAX):
             await send_replies(
-                await _as_transaction(keyspace, plans[start : start + TRANSACTIONS_MAX])
+                await _as_transaction(keyspace, plans[start : start + COMBINED_TRANSACTIONS_MAX])
             )
         return
 
     same_key_runs = [[*run] for _, run in groupby(plans, lambda plan: plan.steps[0].key)]
     if len(same_key_runs) > 1 and keyspace.values.may_divide:
         try:
-            await send_replies(await _together(keyspace, plans))
+            await send_replies(await _execute_combined(keyspace, plans))
             return
         except NoMajorityError as error:
             # The change may still take effect, so the plans must not run again.
-            await send_replies([failure(error)] * len(plans))
+            await send_replies([error_reply(error)] * len(plans))
             return
         except (CommandError, ValuesError):
             # For example, the keys hold too much, or others keep changing them. Execute the plans
             # separately, so that each gets its own reply.
             pass
     for run in same_key_runs:
-        await send_replies(await _one_by_one(keyspace, run))
+        await send_replies(await _execute_on_one_key(keyspace, run))
 
 
 async def _as_transaction(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
@@ -151,61 +151,65 @@ async def _as_transaction(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> l
     named_keys = {(keyspace.number, key) for plan in plans for key in plan.keys}
 
     async def work(snapshot: Keyspace) -> list[Reply]:
-        return [await _within(snapshot, plan) for plan in plans]
+        return [await _execute_in_transaction(snapshot, plan) for plan in plans]
 
     try:
-        return await at_once(keyspace, work, named_keys)
+        return await run_transaction(keyspace, work, named_keys)
     except (CommandError, ValuesError) as error:
         if len(plans) == 1 or isinstance(error, NoMajorityError):
-            return [failure(error)] * len(plans)
+            return [error_reply(error)] * len(plans)
     return [reply for plan in plans for reply in await _as_transaction(keyspace, [plan])]
 
 
-async def _within(snapshot: Keyspace, plan: CommandPlan) -> Reply:
+async def _execute_in_transaction(snapshot: Keyspace, plan: CommandPlan) -> Reply:
     """Execute `plan` within a transaction; return an error as its reply."""
     try:
-        return await carry_out(snapshot, plan)
+        return await execute_plan(snapshot, plan)
     except CommandError as error:
-        return failure(error)
+        return error_reply(error)
 
 
-async def carry_out(keyspace: Keyspace, plan: CommandPlan) -> Reply:
-    """Execute `plan` like `Keyspace.carry_out`, but start a transaction if it needs one."""
-    if plan.several is None:
-        return await keyspace.carry_out(plan)
+async def execute_plan(keyspace: Keyspace, plan: CommandPlan) -> Reply:
+    """Execute `plan` like `Keyspace.execute`, but start a transaction if it needs one."""
+    if plan.transaction is None:
+        return await keyspace.execute(plan)
     # The command may get by with its own steps; they raise if they need other keys after all.
-    if plan.steps and plan.steps[0].change is not several_keys:
+    if plan.steps and plan.steps[0].change is not require_transaction:
         with suppress(SeveralKeysError):
-            return await keyspace.carry_out(plan)
+            return await keyspace.execute(plan)
     if keyspace.is_within_transaction:
-        return await plan.several.run(keyspace)
+        return await plan.transaction.run(keyspace)
     (reply,) = await _as_transaction(keyspace, [plan])
     return reply
 
 
-async def change_at_once(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply] | None:
+async def execute_without_snapshot(
+    keyspace: Keyspace, plans: Sequence[CommandPlan]
+) -> list[Reply] | None:
     """Execute `plans` with one step each atomically, without reading a snapshot first.
 
     Each key is read in the same round trip in which it is locked for the write.
 
     Returns:
         Their replies, including errors. None if nothing was done, because the plans need a full
-        transaction (`at_once`).
+        transaction (`run_transaction`).
 
     Raises:
         CommandError, ValuesError: nothing was done, or the outcome is unknown (the error says so).
     """
-    by_key = _numbers_by_key(plans)
-    if any(all(plans[index].may_overlap for index in indexes) for indexes in by_key.values()):
+    by_key = _indexes_by_key(plans)
+    if any(
+        all(plans[index].may_run_concurrently for index in indexes) for indexes in by_key.values()
+    ):
         return None  # One of the keys is only read, and locking it would make others wait.
-    changes = {key: _changes_of(plans, indexes) for key, indexes in by_key.items()}
-    replies_by_key = await keyspace.change_at_once(changes, read_bytes_max=TOGETHER_BYTES_MAX)
+    changes = {key: _combined_change(plans, indexes) for key, indexes in by_key.items()}
+    replies_by_key = await keyspace.change_atomically(changes, read_bytes_max=COMBINED_BYTES_MAX)
     if replies_by_key is None:
         return None
-    return _replies_to(plans, zip(by_key.values(), replies_by_key, strict=True))
+    return _replies_in_order(plans, zip(by_key.values(), replies_by_key, strict=True))
 
 
-def _numbers_by_key(plans: Sequence[CommandPlan]) -> dict[bytes, list[int]]:
+def _indexes_by_key(plans: Sequence[CommandPlan]) -> dict[bytes, list[int]]:
     """Return, for each key, the indexes of the `plans` that concern it."""
     by_key: dict[bytes, list[int]] = {}
     for index, plan in enumerate(plans):
@@ -213,11 +217,11 @@ def _numbers_by_key(plans: Sequence[CommandPlan]) -> dict[bytes, list[int]]:
     return by_key
 
 
-def _changes_of(plans: Sequence[CommandPlan], indexes: Sequence[int]) -> CombinedChange:
+def _combined_change(plans: Sequence[CommandPlan], indexes: Sequence[int]) -> CombinedChange:
     return CombinedChange([plans[index].steps[0].change for index in indexes])
 
 
-def _replies_to(
+def _replies_in_order(
     plans: Sequence[CommandPlan], replies_by_key: Iterable[tuple[Sequence[int], Sequence[Reply]]]
 ) -> list[Reply]:
     """Return the replies in the order of `plans`.
@@ -227,44 +231,44 @@ def _replies_to(
     replies: list[Reply] = [None] * len(plans)
     for indexes, step_replies in replies_by_key:
         for index, reply in zip(indexes, step_replies, strict=True):
-            replies[index] = reply_of(plans[index], [reply])
+            replies[index] = plan_reply(plans[index], [reply])
     return replies
 
 
-async def _together(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
+async def _execute_combined(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
     """Execute pipelined `plans` as one atomic change, in which each key is read and written once.
 
     Raises:
-        CommandError: the keys hold more than `TOGETHER_BYTES_MAX`.
+        CommandError: the keys hold more than `COMBINED_BYTES_MAX`.
         ValuesError: nothing was done, or the outcome is unknown (the error says so).
     """
-    direct_replies = await change_at_once(keyspace, plans)
+    direct_replies = await execute_without_snapshot(keyspace, plans)
     if direct_replies is not None:
         return direct_replies
-    by_key = _numbers_by_key(plans)
+    by_key = _indexes_by_key(plans)
 
     async def work(snapshot: Keyspace) -> list[Reply]:
         held_bytes = 0
         keys = [*by_key]
-        for start in range(0, len(keys), READ_AT_ONCE_MAX):
-            batch = keys[start : start + READ_AT_ONCE_MAX]
+        for start in range(0, len(keys), READ_BATCH_MAX):
+            batch = keys[start : start + READ_BATCH_MAX]
             await snapshot.prefetch(batch)
-            held_bytes += sum(snapshot.held_bytes(key) * len(by_key[key]) for key in batch)
-            if held_bytes > TOGETHER_BYTES_MAX:
+            held_bytes += sum(snapshot.value_size_bytes(key) * len(by_key[key]) for key in batch)
+            if held_bytes > COMBINED_BYTES_MAX:
                 raise CommandError("ERR these keys are too large to be changed at once")
 
         replies_by_key: list[tuple[list[int], list[Reply]]] = []
         pace = TaskPace()
         for key, indexes in by_key.items():
-            replies = await snapshot.change(key, _changes_of(plans, indexes))
+            replies = await snapshot.change(key, _combined_change(plans, indexes))
             replies_by_key.append((indexes, cast("list[Reply]", replies)))
-            await pace.step()
-        return _replies_to(plans, replies_by_key)
+            await pace.yield_if_due()
+        return _replies_in_order(plans, replies_by_key)
 
-    return await at_once(keyspace, work, attempts_max=TOGETHER_ATTEMPTS_MAX)
+    return await run_transaction(keyspace, work, attempts_max=COMBINED_ATTEMPTS_MAX)
 
 
-async def _one_by_one(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
+async def _execute_on_one_key(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
     """Execute `plans`, which all concern the same key: as one change, or else one by one."""
     if len(plans) > 1:
         combined = CombinedChange([plan.steps[0].change for plan in plans])
@@ -273,16 +277,16 @@ async def _one_by_one(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[
                 "list[Reply]", await keyspace.change(plans[0].steps[0].key, combined)
             )
             return [
-                reply_of(plan, [reply]) for plan, reply in zip(plans, step_replies, strict=True)
+                plan_reply(plan, [reply]) for plan, reply in zip(plans, step_replies, strict=True)
             ]
         except CommandError:
             pass  # The combined change was refused, but single plans may still succeed.
         except ValuesError as error:
-            return [failure(error)] * len(plans)
+            return [error_reply(error)] * len(plans)
     replies: list[Reply] = []
     for plan in plans:
         try:
-            replies.append(await carry_out(keyspace, plan))
+            replies.append(await execute_plan(keyspace, plan))
         except (CommandError, ValuesError) as error:
-            replies.append(failure(error))
+            replies.append(error_reply(error))
     return replies

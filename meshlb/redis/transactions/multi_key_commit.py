@@ -24,7 +24,7 @@ import trio
 
 from meshlb.bounded import UNUSED_S, RecentCache, empty_if_over
 from meshlb.core.consensus.value import (
-    ASKER,
+    IS_CLIENT_WAITING,
     VALUE_BYTES_MAX,
     Ballot,
     Change,
@@ -37,26 +37,26 @@ from meshlb.core.consensus.value import (
 )
 from meshlb.errors import MeshlbError, ValuesError
 from meshlb.logs.bugs import report_bug
-from meshlb.net.callbacks import answer_of, answers_of
+from meshlb.net.callbacks import answer_of, await_callbacks
 from meshlb.net.containment import Contained, keep_running
 from meshlb.records import dataclass
 from meshlb.redis.keys.value_layer import ValueLayer
 from meshlb.wire.values import is_past
 
-CLAIM_VERSION: Final = 16
+INTENT_VERSION: Final = 16
 """The format version that marks a stored value as a write intent.
 
 It stands where an ordinary value has its format version, so releases up to 0.1.0 report that they
 cannot read it.
 """
 
-_CLAIM_PREFIX: Final = bytes([0x93, CLAIM_VERSION])
+_INTENT_PREFIX: Final = bytes([0x93, INTENT_VERSION])
 """The first bytes of every write intent: a MessagePack array of three items, and this version."""
 
 DECISION_PREFIX: Final = b"\xff"
 """The first byte of a decision's key. In a client's key, that byte is the database's number."""
 
-CLAIM_S_MAX: Final = 3.0
+UNDECIDED_S_MAX: Final = 3.0
 """How long a node waits for the decision on a write intent before it aborts the commit."""
 
 ABORTED_TTL_S: Final = 3600
@@ -84,43 +84,45 @@ DECISIONS_MAX: Final = 4_096
 PAUSE_S_MAX: Final = 0.008
 """The longest pause before a node asks again for a decision that has not been made yet."""
 
-_DONE, _ABORTED = b"done", b"called off"
+_COMMITTED, _ABORTED = b"done", b"called off"
 """The two decisions, as they are stored."""
 
 
-class _Claim(NamedTuple):
+class _WriteIntent(NamedTuple):
     """A write intent: what is stored under a key while a commit changes it.
 
     Attributes:
-        commit: the id of the commit.
+        commit_id: the id of the commit.
         before: the value if the commit is aborted; None if the key has no value then.
         after: the value if the commit succeeds, likewise.
     """
 
-    commit: bytes
+    commit_id: bytes
     before: Value | None
     after: Value | None
 
 
 class _UndecidedError(MeshlbError):
-    """Nothing was done, because the key holds a write intent of `commit`, which is undecided."""
+    """Nothing was done, because the key holds a write intent of `commit_id`, which is undecided."""
 
     def __init__(self, commit_id: bytes) -> None:
         super().__init__("a commit is under way")
-        self.commit = commit_id
+        self.commit_id = commit_id
 
 
 @dataclass(frozen=True, slots=True)
-class _Job:
+class _ChangeRequest:
     """A change of one key, with all that is needed to submit it again after a commit's decision."""
 
     change: Change[Any]
-    take: Callable[[Any], None]
+    on_done: Callable[[Any], None]
     """The callback for the answer or the exception."""
     since: Ballot | None
     """The version that the value must still have; None for any version."""
-    asker: Callable[[], bool] | None
-    """The function that returns whether the client still waits for the change; see `ASKER`."""
+    is_client_waiting: Callable[[], bool] | None
+    """The function that returns whether the client still waits for the change; see
+    `IS_CLIENT_WAITING`.
+    """
 
 
 _CONFLICTS: Final = (ChangedError, _UndecidedError)
@@ -140,7 +142,7 @@ class Commits(ValueLayer[SharedValues]):
         """Whether each recent commit has succeeded (True) or was aborted (False), by its id."""
         self._first_seen_at: dict[bytes, float] = {}
         """For each undecided commit, when this node first found one of its write intents."""
-        self._waiting: dict[bytes, deque[_Job]] = {}
+        self._waiting: dict[bytes, deque[_ChangeRequest]] = {}
         """For each key, the changes that wait for a commit's decision, in their order."""
         self._releasing: set[trio.Event] = set()
         """An event for each commit that is removing its write intents, which it sets when done."""
@@ -160,10 +162,10 @@ class Commits(ValueLayer[SharedValues]):
 
     # One value ---------------------------------------------------------------------------
 
-    def known(self, key: bytes) -> Value | None:
+    def read_locally(self, key: bytes) -> Value | None:
         """Return the value of `key` if it is certain locally, and no intent; see `SharedValues`."""
-        value = self._values.known(key)
-        return None if value is None or value.data.startswith(_CLAIM_PREFIX) else value
+        value = self._values.read_locally(key)
+        return None if value is None or value.data.startswith(_INTENT_PREFIX) else value
 
     def change_soon(
         self,
@@ -179,24 +181,24 @@ class Commits(ValueLayer[SharedValues]):
         `resolve` must be None, since this layer resolves the stored values itself.
         """
         assert resolve is None
-        job = _Job(change, on_done, since, ASKER.get())
+        job = _ChangeRequest(change, on_done, since, IS_CLIENT_WAITING.get())
         if key in self._waiting:  # Do not overtake earlier changes that wait for a decision.
             self._waiting[key].append(job)
         else:
             self._submit(key, job)
 
-    def _submit(self, key: bytes, job: _Job) -> None:
+    def _submit(self, key: bytes, job: _ChangeRequest) -> None:
         """Submit `job` to consensus; if it meets an undecided intent, queue it for a retry."""
 
         def on_done(answer: Any) -> None:
             if not isinstance(answer, _UndecidedError):
-                job.take(answer)
+                job.on_done(answer)
             elif key in self._waiting:
                 self._waiting[key].append(job)
             else:
                 self._waiting[key] = deque([job])
                 trio.lowlevel.spawn_system_task(
-                    keep_running, "Redis server", self._retry_waiting, key, answer.commit
+                    keep_running, "Redis server", self._retry_waiting, key, answer.commit_id
                 )
 
         self._values.change_soon(key, job.change, on_done, since=job.since, resolve=self._resolve)
@@ -209,12 +211,12 @@ class Commits(ValueLayer[SharedValues]):
         Raises:
             _UndecidedError: this node does not know the decision of the intent's commit.
         """
-        if not stored.data.startswith(_CLAIM_PREFIX):
+        if not stored.data.startswith(_INTENT_PREFIX):
             return stored
-        intent = _unpacked(stored)
-        is_committed = self._decisions.get(intent.commit)
+        intent = _unpack_intent(stored)
+        is_committed = self._decisions.get(intent.commit_id)
         if is_committed is None:
-            raise _UndecidedError(intent.commit)
+            raise _UndecidedError(intent.commit_id)
         value = intent.after if is_committed else intent.before
         return None if value is None or is_past(value.expires_at_ms, self.clock_ms()) else value
 
@@ -232,10 +234,10 @@ class Commits(ValueLayer[SharedValues]):
             with Contained("Redis server"):
                 if error is None:
                     # Nothing else runs in this task, so the variable needs no reset.
-                    ASKER.set(job.asker)
+                    IS_CLIENT_WAITING.set(job.is_client_waiting)
                     self._submit(key, job)
                 else:
-                    job.take(error)
+                    job.on_done(error)
 
     async def _ask_for_decision(self, commit_id: bytes) -> None:
         """Ask the cluster once for a commit's decision, and cache it; abort an overdue commit.
@@ -244,22 +246,22 @@ class Commits(ValueLayer[SharedValues]):
         asks again.
         """
         now = trio.current_time()
-        is_overdue = now > self._first_seen_at.setdefault(commit_id, now) + CLAIM_S_MAX
-        decide = self._proposing(_ABORTED) if is_overdue else _read
+        is_overdue = now > self._first_seen_at.setdefault(commit_id, now) + UNDECIDED_S_MAX
+        decide = self._decision_change(_ABORTED) if is_overdue else _read
         decision = await self._values.change(DECISION_PREFIX + commit_id, decide)
         if decision is None:
             await trio.sleep(random.uniform(PAUSE_S_MAX / 8, PAUSE_S_MAX))
         else:
-            self._cache_decision(commit_id, is_done=decision.data == _DONE)
+            self._cache_decision(commit_id, is_committed=decision.data == _COMMITTED)
         empty_if_over(self._first_seen_at, DECISIONS_MAX)
 
-    def _cache_decision(self, commit_id: bytes, *, is_done: bool) -> None:
+    def _cache_decision(self, commit_id: bytes, *, is_committed: bool) -> None:
         self._first_seen_at.pop(commit_id, None)
-        self._decisions.put(commit_id, is_done)
+        self._decisions.put(commit_id, is_committed)
 
-    def _proposing(self, proposal: bytes) -> Change[Value]:
+    def _decision_change(self, proposal: bytes) -> Change[Value]:
         """Return a change that gives a commit this decision, unless it has one."""
-        expires_at_ms = 0 if proposal == _DONE else self.clock_ms() + ABORTED_TTL_S * 1_000
+        expires_at_ms = 0 if proposal == _COMMITTED else self.clock_ms() + ABORTED_TTL_S * 1_000
 
         def decide(current: Value | None) -> tuple[Value | None, Value]:
             decision = Value(proposal, expires_at_ms) if current is None else current
@@ -275,14 +277,14 @@ class Commits(ValueLayer[SharedValues]):
         """Return the value of `key` and its version, which is never None; see `SharedValues`."""
         while True:
             fetched = await self._values.fetch(key)
-            if fetched.answer is not None and fetched.answer.data.startswith(_CLAIM_PREFIX):
+            if fetched.answer is not None and fetched.answer.data.startswith(_INTENT_PREFIX):
                 await self.change(key, _read)  # This replaces the intent with the resolved value.
             elif fetched.version is not None:  # None: it has just changed, so read it again.
                 return fetched
 
     # Several values ----------------------------------------------------------------------
 
-    async def claim(
+    async def lock_and_read(
         self, commit_id: bytes, keys: Iterable[bytes]
     ) -> dict[bytes, VersionedAnswer[Value | None]]:
         """Lock and read `keys` for a commit, after any changes that are in progress.
@@ -298,7 +300,7 @@ class Commits(ValueLayer[SharedValues]):
         """
 
         def lock(current: Value | None) -> tuple[Value | None, Value | None]:
-            return _packed(_Claim(commit_id, current, current)), current
+            return _pack_intent(_WriteIntent(commit_id, current, current)), current
 
         # All commits lock their keys in the same order, so they cannot deadlock.
         return {key: VersionedAnswer(await self.change(key, lock), None) for key in sorted(keys)}
@@ -310,7 +312,8 @@ class Commits(ValueLayer[SharedValues]):
 
         Args:
             commit_id: the id of the commit, 16 random bytes.
-            read_set: all keys that the transaction has read, as `fetch` or `claim` returned them.
+            read_set: all keys that the transaction has read, as `fetch` or `lock_and_read` returned
+                them.
             new_values: the new values for some of these keys; None deletes a key.
 
         Returns:
@@ -336,21 +339,21 @@ class Commits(ValueLayer[SharedValues]):
         keys_with_intents = [*{*changed, *locked}]
         try:
             intents = {
-                key: _packed(_Claim(commit_id, read_set[key].answer, value))
+                key: _pack_intent(_WriteIntent(commit_id, read_set[key].answer, value))
                 for key, value in changed.items()
             }
             is_prepared = await self._compare_and_set(commit_id, read_set, intents)
             is_prepared = is_prepared and await self._are_unchanged(commit_id, only_read, read_set)
         except ValuesError:
-            self.release_claims_soon(commit_id, keys_with_intents, is_done=False)
+            self.release_intents_soon(commit_id, keys_with_intents, is_committed=False)
             raise
 
         # Second phase: record the decision.
-        is_committed = is_prepared and await self._conclude(commit_id)
-        self.release_claims_soon(commit_id, keys_with_intents, is_done=is_committed)
+        is_committed = is_prepared and await self._record_success(commit_id)
+        self.release_intents_soon(commit_id, keys_with_intents, is_committed=is_committed)
         return is_committed
 
-    async def change_at_once(
+    async def change_atomically(
         self, commit_id: bytes, changes: Mapping[bytes, Change[Any]]
     ) -> list[Any] | None:
         """Apply `changes` to their keys atomically; `commit_id` is a new id for the commit.
@@ -370,7 +373,7 @@ class Commits(ValueLayer[SharedValues]):
         def as_intent(change: Change[T]) -> Change[T]:
             def write_intent(current: Value | None) -> tuple[Value | None, T]:
                 after, answer = change(current)
-                return _packed(_Claim(commit_id, current, after)), answer
+                return _pack_intent(_WriteIntent(commit_id, current, after)), answer
 
             return write_intent
 
@@ -384,23 +387,23 @@ class Commits(ValueLayer[SharedValues]):
                 ]
             )
         except MeshlbError:
-            self.release_claims_soon(commit_id, [*changes], is_done=False)
+            self.release_intents_soon(commit_id, [*changes], is_committed=False)
             raise
-        is_committed = answers is not None and await self._conclude(commit_id)
-        self.release_claims_soon(commit_id, [*changes], is_done=is_committed)
+        is_committed = answers is not None and await self._record_success(commit_id)
+        self.release_intents_soon(commit_id, [*changes], is_committed=is_committed)
         return answers if is_committed else None
 
-    async def _conclude(self, commit_id: bytes) -> bool:
+    async def _record_success(self, commit_id: bytes) -> bool:
         """Record that a commit has succeeded; return False if another node has aborted it first."""
         # Do so even if the client has left: others wait for the decision, and write after it.
-        token = ASKER.set(None)
+        token = IS_CLIENT_WAITING.set(None)
         try:
             decision = await self._values.change(
-                DECISION_PREFIX + commit_id, self._proposing(_DONE)
+                DECISION_PREFIX + commit_id, self._decision_change(_COMMITTED)
             )
         finally:
-            ASKER.reset(token)
-        return decision.data == _DONE
+            IS_CLIENT_WAITING.reset(token)
+        return decision.data == _COMMITTED
 
     async def _compare_and_set(
         self, commit_id: bytes, read_set: _ReadSet, values: Mapping[bytes, Value | None]
@@ -411,7 +414,9 @@ class Commits(ValueLayer[SharedValues]):
             before, version = read_set[key]
             is_locked = version is None
             # A key that this commit has locked holds its write intent, in place of the value.
-            expected = _packed(_Claim(commit_id, before, before)) if is_locked else before
+            expected = (
+                _pack_intent(_WriteIntent(commit_id, before, before)) if is_locked else before
+            )
 
             # A key that was only read is compared, and left as it is.
             def swap(current: Value | None) -> tuple[Value | None, bool]:
@@ -448,7 +453,7 @@ class Commits(ValueLayer[SharedValues]):
             start += len(batch)
             self._in_flight += len(batch)
             try:
-                answers = await answers_of(batch)
+                answers = await await_callbacks(batch)
             finally:
                 self._in_flight -= len(batch)
             for answer in answers:
@@ -459,29 +464,35 @@ class Commits(ValueLayer[SharedValues]):
             all_answers += answers
         return all_answers
 
-    def release_claims_soon(
-        self, commit_id: bytes, keys: Sequence[bytes], *, is_done: bool
+    def release_intents_soon(
+        self, commit_id: bytes, keys: Sequence[bytes], *, is_committed: bool
     ) -> None:
         """Replace the write intents of a commit with plain values, in a task of its own.
 
-        These are the new values if `is_done`, and otherwise the old ones.
+        These are the new values if `is_committed`, and otherwise the old ones.
         """
-        self._cache_decision(commit_id, is_done=is_done)
+        self._cache_decision(commit_id, is_committed=is_committed)
         released = trio.Event()
         self._releasing.add(released)
         trio.lowlevel.spawn_system_task(
-            keep_running, "Redis server", self._release_claims, commit_id, keys, is_done, released
+            keep_running,
+            "Redis server",
+            self._release_intents,
+            commit_id,
+            keys,
+            is_committed,
+            released,
         )
 
-    async def _release_claims(
+    async def _release_intents(
         self, commit_id: bytes, keys: Sequence[bytes], is_committed: bool, released: trio.Event
     ) -> None:
         """Replace write intents with values, and then delete the decision if it was a success."""
 
         def release(current: Value | None) -> tuple[Value | None, bool]:
-            if current is not None and current.data.startswith(_CLAIM_PREFIX):
-                intent = _unpacked(current)
-                if intent.commit == commit_id:
+            if current is not None and current.data.startswith(_INTENT_PREFIX):
+                intent = _unpack_intent(current)
+                if intent.commit_id == commit_id:
                     return intent.after if is_committed else intent.before, True
             return current, True
 
@@ -507,9 +518,9 @@ def _read(current: Value | None) -> tuple[Value | None, Value | None]:
     return current, current
 
 
-def _packed(intent: _Claim) -> Value:
+def _pack_intent(intent: _WriteIntent) -> Value:
     """Return the stored form of a write intent, in which it is tagged as a "claim"."""
-    data: bytes = msgpack.packb([CLAIM_VERSION, "claim", intent])
+    data: bytes = msgpack.packb([INTENT_VERSION, "claim", intent])
     if len(data) > VALUE_BYTES_MAX:
         raise ValuesError(
             "ERR",
@@ -519,8 +530,8 @@ def _packed(intent: _Claim) -> Value:
     return Value(data)
 
 
-def _unpacked(value: Value) -> _Claim:
+def _unpack_intent(value: Value) -> _WriteIntent:
     _, _, (commit, before, after) = msgpack.unpackb(value.data)
-    return _Claim(
+    return _WriteIntent(
         commit, None if before is None else Value(*before), None if after is None else Value(*after)
     )

@@ -19,19 +19,19 @@ class TransactionQueue:
     """The queue of a node's transactions."""
 
     def __init__(self) -> None:
-        self._last: dict[DatabaseKey, trio.Event] = {}
+        self._latest_by_key: dict[DatabaseKey, trio.Event] = {}
         """For each key, the event that its latest transaction sets when it ends."""
 
-    def is_wanted(self, keys: Collection[DatabaseKey]) -> bool:
+    def is_contended(self, keys: Collection[DatabaseKey]) -> bool:
         """Return whether a transaction in the queue, waiting or running, uses one of `keys`."""
-        return not self._last.keys().isdisjoint(keys)
+        return not self._latest_by_key.keys().isdisjoint(keys)
 
     @asynccontextmanager
-    async def turn(self, keys: Collection[DatabaseKey]) -> AsyncIterator[None]:
+    async def hold(self, keys: Collection[DatabaseKey]) -> AsyncIterator[None]:
         """Wait for earlier transactions on any of `keys`; later ones wait for the block to end."""
-        predecessors = {self._last[key] for key in keys if key in self._last}
+        predecessors = {self._latest_by_key[key] for key in keys if key in self._latest_by_key}
         finished = trio.Event()
-        self._last.update(dict.fromkeys(keys, finished))
+        self._latest_by_key.update(dict.fromkeys(keys, finished))
         try:
             for predecessor in predecessors:
                 await predecessor.wait()
@@ -39,5 +39,5 @@ class TransactionQueue:
         finally:
             finished.set()
             for key in keys:
-                if self._last.get(key) is finished:
-                    del self._last[key]
+                if self._latest_by_key.get(key) is finished:
+                    del self._latest_by_key[key]

@@ -14,14 +14,14 @@ from meshlb.core.consensus.value import Ballot, Change, Resolve, T, Value, Versi
 from meshlb.errors import MeshlbError
 from meshlb.redis.keys.value_layer import ValueLayer
 from meshlb.redis.pubsub.payloads import Publication
+from meshlb.redis.time_slices import for_each_concurrently
 from meshlb.redis.transactions.multi_key_commit import Commits
-from meshlb.redis.turns import for_each
 
-AT_A_TIME: Final = 128
+CONCURRENT_READS_MAX: Final = 128
 """The most values of one transaction that are read concurrently."""
 
 
-class Version(NamedTuple):
+class KeyVersion(NamedTuple):
     """The version of a key at some time, which WATCH compares with a later one.
 
     Attributes:
@@ -37,7 +37,7 @@ class Version(NamedTuple):
         """Return the version of a value that was read."""
         return cls(fetched.version, fetched.answer is not None)
 
-    def is_same(self, before: "Version") -> bool:
+    def is_unchanged_since(self, before: "KeyVersion") -> bool:
         """Return whether the key is unchanged since `before`, as far as the cluster remembers."""
         # Once its tombstone is removed, a deleted key has the zero ballot, which matches any
         # earlier absence of the key.
@@ -46,42 +46,42 @@ class Version(NamedTuple):
 
 
 class _TriedError(Exception):
-    """Raised by `trying` to roll back the changes of its block."""
+    """Raised by `dry_run` to roll back the changes of its block."""
 
 
 class TransactionSnapshot(ValueLayer[Commits]):
     """The values of one attempt of a transaction.
 
     Attributes:
-        seen: the values that were read, with their versions, by key. The version of a key that
+        read_set: the values that were read, with their versions, by key. The version of a key that
             the transaction has locked is None.
-        after: the new values of the keys that were changed; None for a deleted key.
+        write_set: the new values of the keys that were changed; None for a deleted key.
         publications: the messages that subscribers get once the changes are committed.
     """
 
     def __init__(self, values: Commits) -> None:
         super().__init__(values)
-        self._name = os.urandom(16)
-        self._later: list[tuple[bytes, Change[Any]]] = []
+        self._commit_id = os.urandom(16)
+        self._deferred_changes: list[tuple[bytes, Change[Any]]] = []
         """The changes that `commit` still has to apply.
 
         They came through `change_soon`, for keys that the transaction had not read yet.
         """
         self._deleted: list[bytes] = []
         """The keys named in a DEL, for `delete_hidden` after the commit."""
-        self.seen: dict[bytes, VersionedAnswer[Value | None]] = {}
-        self.after: dict[bytes, Value | None] = {}
+        self.read_set: dict[bytes, VersionedAnswer[Value | None]] = {}
+        self.write_set: dict[bytes, Value | None] = {}
         self.publications: list[Publication] = []
 
     async def commit(self) -> bool:
         """Commit all changes atomically; return False if a value that was read has changed."""
-        deferred = self._later
-        self._later = []
+        deferred = self._deferred_changes
+        self._deferred_changes = []
         await self.read([key for key, _ in deferred])
         for key, change in deferred:
-            self._change(key, change)
+            self._apply_change(key, change)
 
-        is_committed = await self._values.commit(self._name, self.seen, self.after)
+        is_committed = await self._values.commit(self._commit_id, self.read_set, self.write_set)
         if is_committed:
             for key in self._deleted:
                 self._values.delete_hidden(key)
@@ -92,59 +92,59 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self._deleted.append(key)
 
     @contextmanager
-    def trying(self) -> Iterator[None]:
+    def dry_run(self) -> Iterator[None]:
         """Run a block as a dry run: roll back all its changes, but keep what it has read."""
-        with suppress(_TriedError), self.undoing():
+        with suppress(_TriedError), self.rollback_on_error():
             yield
             raise _TriedError
 
     @contextmanager
-    def undoing(self) -> Iterator[None]:
+    def rollback_on_error(self) -> Iterator[None]:
         """Roll back all changes and publications that are made within the block if it fails."""
-        saved_writes = self.after.copy()
-        saved_deferred = [*self._later]
+        saved_writes = self.write_set.copy()
+        saved_deferred = [*self._deferred_changes]
         publication_count = len(self.publications)
         deleted_count = len(self._deleted)
         try:
             yield
         except BaseException:
-            self.after = saved_writes
-            self._later = saved_deferred
+            self.write_set = saved_writes
+            self._deferred_changes = saved_deferred
             del self.publications[publication_count:]
             del self._deleted[deleted_count:]
             raise
 
-    async def claim(self, keys: Iterable[bytes]) -> None:
+    async def lock_and_read(self, keys: Iterable[bytes]) -> None:
         """Read `keys` and lock them, so that nobody changes them before this transaction ends."""
-        unread_keys = {key for key in keys if key not in self.seen}
-        self.seen.update(await self._values.claim(self._name, unread_keys))
+        unread_keys = {key for key in keys if key not in self.read_set}
+        self.read_set.update(await self._values.lock_and_read(self._commit_id, unread_keys))
 
     def abort(self) -> None:
         """End the transaction without changing anything, and unlock the keys that it has locked."""
-        locked = [key for key, (_, version) in self.seen.items() if version is None]
+        locked = [key for key, (_, version) in self.read_set.items() if version is None]
         if locked:
-            self._values.release_claims_soon(self._name, locked, is_done=False)
+            self._values.release_intents_soon(self._commit_id, locked, is_committed=False)
 
     async def read(self, keys: Iterable[bytes]) -> None:
         """Read those of `keys` that the transaction has not read yet, several at a time."""
 
         async def read_one(key: bytes) -> None:
-            self.seen[key] = await self._values.fetch(key)
+            self.read_set[key] = await self._values.fetch(key)
 
-        unread_keys = [key for key in dict.fromkeys(keys) if key not in self.seen]
-        await for_each(unread_keys, read_one, at_a_time=AT_A_TIME)
+        unread_keys = [key for key in dict.fromkeys(keys) if key not in self.read_set]
+        await for_each_concurrently(unread_keys, read_one, at_a_time=CONCURRENT_READS_MAX)
 
-    def version_of(self, key: bytes) -> Version:
+    def version_of(self, key: bytes) -> KeyVersion:
         """Return the version that a key had when the transaction read it."""
-        return Version.of(self.seen[key])
+        return KeyVersion.of(self.read_set[key])
 
-    def known(self, key: bytes) -> Value | None:
+    def read_locally(self, key: bytes) -> Value | None:
         """Return the value that a key has now within the transaction, which must have read it."""
-        return self.after[key] if key in self.after else self.seen[key].answer
+        return self.write_set[key] if key in self.write_set else self.read_set[key].answer
 
-    def probable(self, key: bytes) -> Value | None:
+    def value_if_known(self, key: bytes) -> Value | None:
         """Return the value of a key if this node knows it without asking others; else None."""
-        return self.known(key) if key in self.seen else self._values.known(key)
+        return self.read_locally(key) if key in self.read_set else self._values.read_locally(key)
 
     def change_soon(
         self,
@@ -161,26 +161,26 @@ class TransactionSnapshot(ValueLayer[Commits]):
         never called.
         """
         assert resolve is None, "a snapshot holds resolved values"
-        if key not in self.seen:
-            self._later.append((key, change))
+        if key not in self.read_set:
+            self._deferred_changes.append((key, change))
             return
         try:
-            on_done(self._change(key, change))
+            on_done(self._apply_change(key, change))
         except MeshlbError as error:
             on_done(error)
 
     async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         """Change a value within the transaction, and return the answer; see `SharedValues`."""
-        if key not in self.seen:
+        if key not in self.read_set:
             await self.read([key])
-        return self._change(key, change)
+        return self._apply_change(key, change)
 
-    def _change(self, key: bytes, change: Change[T]) -> T:
+    def _apply_change(self, key: bytes, change: Change[T]) -> T:
         """Apply `change` to a key that was read; buffer the new value, and return the answer."""
-        current = self.known(key)
+        current = self.read_locally(key)
         new_value, answer = change(current)
         if new_value is not current:
-            self.after[key] = new_value
+            self.write_set[key] = new_value
         if isinstance(answer, Exception):
             raise answer
         return answer
@@ -188,7 +188,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
     async def fetch(self, key: bytes) -> VersionedAnswer[Value | None]:
         """Return the value of `key` within the transaction, and the version that was read."""
         await self.read([key])
-        return VersionedAnswer(self.known(key), self.seen[key].version)
+        return VersionedAnswer(self.read_locally(key), self.read_set[key].version)
 
     async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:
         """Catch up on the keys above `after`; see `SharedValues`."""
@@ -199,7 +199,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
         while page := self._values.keys(after, limit, upto):
             # Within this page of stored keys, drop those that the transaction has deleted (their
             # new value is None), and add those that it has written.
-            changed = {key: value for key, value in self.after.items() if key <= page[-1]}
+            changed = {key: value for key, value in self.write_set.items() if key <= page[-1]}
             visible = {key for key in page if changed.get(key, key) is not None}
             visible |= {
                 key
@@ -211,5 +211,5 @@ class TransactionSnapshot(ValueLayer[Commits]):
             after = page[-1]  # The whole page was deleted, and an empty result would mean the end.
 
         # No stored keys are left, so only keys that the transaction has written remain.
-        written = [key for key, value in self.after.items() if value is not None]
+        written = [key for key, value in self.write_set.items() if value is not None]
         return sorted(key for key in written if after is None or key > after)[:limit]

@@ -3,18 +3,18 @@
 from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
-from meshlb.redis.transactions.snapshot import Version
+from meshlb.redis.transactions.snapshot import KeyVersion
 
 QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
 """The maximum total size of the commands that one transaction queues."""
 
-QUEUED_BYTES_EACH: Final = 256
+QUEUED_OVERHEAD_BYTES: Final = 256
 """The overhead that is counted for each queued command, in addition to its arguments."""
 
 WATCHED_MAX: Final = 10_000
 """The most keys that a client may watch."""
 
-Watched: TypeAlias = dict[tuple[int, bytes], Version]
+WatchedKeys: TypeAlias = dict[tuple[int, bytes], KeyVersion]
 """The versions that keys had when the client sent WATCH, by (database, key)."""
 
 
@@ -32,7 +32,7 @@ class Transaction:
     def __init__(self) -> None:
         self.is_open = self.is_faulty = False
         self.calls: list[Any] = []
-        self.watched: Watched = {}
+        self.watched: WatchedKeys = {}
         self.size_bytes = 0
 
     @property
@@ -42,7 +42,7 @@ class Transaction:
 
     def queue(self, call: object, arguments: Sequence[bytes]) -> bool:
         """Queue `call` for EXEC; if the transaction gets too large, fail it and return False."""
-        self.size_bytes += QUEUED_BYTES_EACH + sum(map(len, arguments))
+        self.size_bytes += QUEUED_OVERHEAD_BYTES + sum(map(len, arguments))
         if self.size_bytes > QUEUED_BYTES_MAX:
             self.is_faulty = True
             self.calls.clear()

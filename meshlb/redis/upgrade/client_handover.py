@@ -11,12 +11,12 @@ from typing import Any, Final, NamedTuple
 
 from meshlb.core.consensus.value import Ballot
 from meshlb.redis.clients.client import ClientState
-from meshlb.redis.clients.draining import ClientExit
-from meshlb.redis.commands.answering import COMMANDS, call_of
+from meshlb.redis.clients.draining import DrainMode
+from meshlb.redis.commands.dispatch import COMMANDS, look_up_call
 from meshlb.redis.commands.running import Call
 from meshlb.redis.protocol.resp import DIALECTS
 from meshlb.redis.pubsub.subscriptions import SubscriptionKind
-from meshlb.redis.transactions.snapshot import Version
+from meshlb.redis.transactions.snapshot import KeyVersion
 
 STATE_BYTES_MAX: Final = 6 << 10
 """The most that a client's name, subscriptions, transaction and pending request may take together.
@@ -25,12 +25,12 @@ The states of all clients have to fit into one message to the next process. A cl
 state is disconnected.
 """
 
-_WORD_EXTRA_BYTES: Final = 4
+_WORD_OVERHEAD_BYTES: Final = 4
 """The overhead that is counted for each subscribed name, and for each argument in a transaction."""
-_WATCHED_EXTRA_BYTES: Final = 40
+_WATCHED_OVERHEAD_BYTES: Final = 40
 """The overhead that is counted for each watched key, which is sent with its version."""
 
-PASSWORD: Final = "password"
+PASSWORD_KEY: Final = "password"
 """The key in a handed-over client's state that holds the digest of the password that it gave.
 
 Releases up to 0.2.0.dev0 do not send it.
@@ -50,7 +50,7 @@ class ParkedClient(NamedTuple):
     state: dict[str, Any]
 
 
-def can_move(client: ClientState, mode: ClientExit, pending_input: bytes = b"") -> bool:
+def can_hand_over(client: ClientState, mode: DrainMode, pending_input: bytes = b"") -> bool:
     """Return whether the next process can take over all of a client's present state.
 
     Args:
@@ -58,26 +58,27 @@ def can_move(client: ClientState, mode: ClientExit, pending_input: bytes = b"") 
         pending_input: the input that it would have to parse first.
     """
     transaction = client.transaction
-    if not client.is_authenticated or mode < ClientExit.ALONG:
+    if not client.is_authenticated or mode < DrainMode.HAND_OVER:
         return False
-    if client.has_subscriptions and mode < ClientExit.ALONG_SUBSCRIBED:
+    if client.has_subscriptions and mode < DrainMode.HAND_OVER_SUBSCRIPTIONS:
         return False
-    if transaction.has_begun and mode < ClientExit.ALONG_COMPLETE:
+    if transaction.has_begun and mode < DrainMode.HAND_OVER_ALL:
         return False
 
     names = [name for names in _subscriptions(client).values() for name in names]
     size_bytes = (
         len(client.name)
         + len(pending_input)
-        + sum(len(name) + _WORD_EXTRA_BYTES for name in names)
-        + sum(len(key) + _WATCHED_EXTRA_BYTES for _, key in transaction.watched)
+        + sum(len(name) + _WORD_OVERHEAD_BYTES for name in names)
+        + sum(len(key) + _WATCHED_OVERHEAD_BYTES for _, key in transaction.watched)
     )
     # This first check avoids counting the arguments of a large transaction.
     if size_bytes + transaction.size_bytes > STATE_BYTES_MAX:
         return False
     argument_count = sum(len(call.arguments) for call in transaction.calls)
     return (
-        size_bytes + transaction.size_bytes + argument_count * _WORD_EXTRA_BYTES <= STATE_BYTES_MAX
+        size_bytes + transaction.size_bytes + argument_count * _WORD_OVERHEAD_BYTES
+        <= STATE_BYTES_MAX
     )
 
 
@@ -86,22 +87,22 @@ def _subscriptions(client: ClientState) -> dict[str, list[bytes]]:
     if not client.has_subscriptions:
         return {}
     # This many names already exceed the limit, so there is no need to list more.
-    limit = STATE_BYTES_MAX // _WORD_EXTRA_BYTES + 1
-    return {kind.name: client.first_names(kind, limit) for kind in SubscriptionKind}
+    limit = STATE_BYTES_MAX // _WORD_OVERHEAD_BYTES + 1
+    return {kind.name: client.subscribed_names(kind, limit) for kind in SubscriptionKind}
 
 
-def state_of(client: ClientState, begun: bytes) -> dict[str, Any]:
-    """Return a client's state for the next process; `begun` is the input to parse first."""
+def state_of(client: ClientState, pending_input: bytes) -> dict[str, Any]:
+    """Return a client's state for the next process; `pending_input` is the input to parse first."""
     transaction = client.transaction
     return {
         "number": client.number,
         "name": client.name,
-        PASSWORD: client.password_given,
+        PASSWORD_KEY: client.login_digest,
         "version": client.dialect.version,
         "database": 0 if client.keyspace is None else client.keyspace.number,
-        "begun": begun,
-        "has_waited": client.has_waited,
-        "waited_s": client.waited_s,
+        "begun": pending_input,
+        "has_waited": client.has_blocked,
+        "waited_s": client.blocked_s,
         "subscriptions": _subscriptions(client),
         "has_scripts": not client.may_have_lost_scripts,
         "multi": transaction.is_open,
@@ -124,9 +125,9 @@ def restore(client: ClientState, state: dict[str, Any]) -> bytes:
     client.name = state["name"]
     client.dialect = DIALECTS[state["version"]]
     client.is_authenticated = True  # Only clients that have logged in are handed over.
-    client.waited_s = state["waited_s"]
-    client.password_given = state.get(PASSWORD, client.password_given)
-    client.has_waited = state.get("has_waited", False)
+    client.blocked_s = state["waited_s"]
+    client.login_digest = state.get(PASSWORD_KEY, client.login_digest)
+    client.has_blocked = state.get("has_waited", False)
     client.may_have_lost_scripts = not state.get("has_scripts", False)
     if client.keyspace is not None:
         client.keyspace = client.keyspace.database(state["database"])
@@ -145,9 +146,9 @@ def _restore_transaction(client: ClientState, state: dict[str, Any]) -> None:
     transaction.is_open = state.get("multi", False)
     transaction.is_faulty = state.get("faulty", False)
     for database, key, ballot, exists in state.get("watched", ()):
-        transaction.watched[database, key] = Version(ballot and Ballot(*ballot), exists)
+        transaction.watched[database, key] = KeyVersion(ballot and Ballot(*ballot), exists)
     for request in state.get("queued", ()):
-        if isinstance(call := call_of(client, request), Call):
+        if isinstance(call := look_up_call(client, request), Call):
             transaction.queue(call, call.arguments)
         else:
             client.is_leaving = True  # This release lacks the command.

@@ -1,7 +1,7 @@
 """Packs and unpacks the batches in which a node copies its whole stick table to a peer.
 
 Such a batch is called a run (`TableRun`), and has thousands of consecutive records. On the sender,
-`cut` makes a run from stored records. On the receiver, `RunTranslator` turns runs into stored
+`make_run` makes a run from stored records. On the receiver, `RunTranslator` turns runs into stored
 records again, with the receiver's clock and its own numbers for the names of pools, backends and
 nodes.
 
@@ -31,25 +31,25 @@ from meshlb.model import SESSION_KEY_BYTES, SessionKey
 from meshlb.records import dataclass
 from meshlb.store.pins.names import NameNumbers
 from meshlb.store.pins.packing import (
-    END_BYTES,
-    FLAGS,
-    RETIRED,
+    DEADLINE_BYTES,
+    EXPIRED_FLAG,
     TOMBSTONE,
+    VALID_FLAGS,
     VALUE_BYTES,
-    is_whole,
+    has_valid_length,
     unpack,
 )
 from meshlb.wire.limits import BUCKETS, PACKED_PIN_BYTES
 from meshlb.wire.messages import PackedEnds, PackedPins, TableRun
 from meshlb.wire.schema import is_node_name
 
-SHIFT_MS_MIN: Final = 50
+CLOCK_SHIFT_MS_MIN: Final = 50
 """The smallest difference between two clocks that is corrected; less may be network delay."""
 
 LIFETIME_MS_MAX: Final = round(LIFETIME_S_MAX * MS_PER_S)
 """The longest lifetime that a correct peer gives a record."""
 
-_EXPIRY_HIGH_BITS: Final = 32
+_IGNORED_EXPIRY_BITS: Final = 32
 """How many low bits of an expiry the lifetime check ignores: a record may live 50 days longer."""
 
 _VALUE = struct.Struct("<H6sQ4sHB")
@@ -60,24 +60,24 @@ change them. The claimer is the node that asked for the pin.
 """
 _RECORD = struct.Struct(f"<{SESSION_KEY_BYTES}sH6sQ4sHB")
 """A key, followed by the fields of `_VALUE`."""
-_STORED = struct.Struct(f"{SESSION_KEY_BYTES}s{VALUE_BYTES}s")
-_KIND = struct.Struct(f"<{SESSION_KEY_BYTES}xH6xH4xH4xHB")
+_KEY_AND_VALUE = struct.Struct(f"{SESSION_KEY_BYTES}s{VALUE_BYTES}s")
+_CHECKED_FIELDS = struct.Struct(f"<{SESSION_KEY_BYTES}xH6xH4xH4xHB")
 """The fields that many records share: claimer, pool, high bits of the expiry, backend and flags."""
-_NUMBERS = struct.Struct(f"<{SESSION_KEY_BYTES}xH6xH10xHx")
+_NAME_NUMBERS = struct.Struct(f"<{SESSION_KEY_BYTES}xH6xH10xHx")
 """The name numbers of a record: claimer, pool and backend."""
-_AROUND_NUMBERS = struct.Struct(f"<{SESSION_KEY_BYTES}sH6sH10sHB")
+_SPLIT_AT_NAME_NUMBERS = struct.Struct(f"<{SESSION_KEY_BYTES}sH6sH10sHB")
 """A whole record, split so that its three name numbers can be replaced."""
-_END = struct.Struct(f"<H{END_BYTES}s")
+_DEADLINE_ENTRY = struct.Struct(f"<H{DEADLINE_BYTES}s")
 """An entry of `ends`: the index of a record in its run, and the record's `max_age` deadline."""
 
 assert _RECORD.size == PACKED_PIN_BYTES
 
-Stored = tuple[bytes, bytes]
+StoredRecord = tuple[bytes, bytes]
 """A session key and its packed pin, as LMDB stores them."""
 
 
-def summed_up(
-    records: Iterable[Stored], names: NameNumbers, checksums: Sequence[int] = ()
+def add_to_checksums(
+    records: Iterable[StoredRecord], names: NameNumbers, checksums: Sequence[int] = ()
 ) -> list[int]:
     """Return the checksums of all buckets (key ranges), after adding `records` to `checksums`."""
     result = list(checksums) or [0] * BUCKETS
@@ -95,13 +95,13 @@ class PackedRun:
     records: PackedPins
     ends: PackedEnds
     """The `max_age` deadlines of those records that have one."""
-    upto: SessionKey | None
+    last_key: SessionKey | None
     """The last key in this run; None if the table ends here."""
-    buckets_upto: int | None
+    complete_buckets: int | None
     """The number of buckets that are complete after this run; None if it ends inside a bucket."""
 
 
-def cut(stored: list[Stored], *, is_end: bool) -> PackedRun:
+def make_run(stored: list[StoredRecord], *, is_end: bool) -> PackedRun:
     """Pack `stored` into a run that ends with a complete bucket (key range), if possible.
 
     Args:
@@ -123,18 +123,18 @@ def cut(stored: list[Stored], *, is_end: bool) -> PackedRun:
     records = b"".join(chain.from_iterable(stored))
     ends = b""
     if len(records) != PACKED_PIN_BYTES * len(stored):  # A record has a deadline, or is damaged.
-        records, ends = _without_ends(stored)
+        records, ends = _split_off_deadlines(stored)
     return PackedRun(PackedPins(records), PackedEnds(ends), upto, buckets_upto)
 
 
-def _without_ends(stored: list[Stored]) -> tuple[bytes, bytes]:
+def _split_off_deadlines(stored: list[StoredRecord]) -> tuple[bytes, bytes]:
     """Return the records without their deadlines, and the deadlines; skip damaged records."""
     records: list[bytes] = []
     deadlines: list[bytes] = []
     for key, value in stored:
-        if is_whole(value):
+        if has_valid_length(value):
             if len(value) > VALUE_BYTES:
-                deadlines.append(_END.pack(len(records), value[VALUE_BYTES:]))
+                deadlines.append(_DEADLINE_ENTRY.pack(len(records), value[VALUE_BYTES:]))
             records.append(key + value[:VALUE_BYTES])
     return b"".join(records), b"".join(deadlines)
 
@@ -147,7 +147,7 @@ def renumbered(records: PackedPins, *, old: NameNumbers, new: NameNumbers) -> Pa
     Raises:
         StoreError: all numbers of `new` are taken, or a record is damaged.
     """
-    used_numbers = set(chain.from_iterable(set(_NUMBERS.iter_unpack(records)))) - {TOMBSTONE}
+    used_numbers = set(chain.from_iterable(set(_NAME_NUMBERS.iter_unpack(records)))) - {TOMBSTONE}
     try:
         new_number = {number: new.numbers[old[number]] for number in sorted(used_numbers)}
     except IndexError as error:
@@ -156,8 +156,8 @@ def renumbered(records: PackedPins, *, old: NameNumbers, new: NameNumbers) -> Pa
         return records
 
     new_number[TOMBSTONE] = TOMBSTONE
-    pack = _AROUND_NUMBERS.pack
-    parts = _AROUND_NUMBERS.iter_unpack(records)
+    pack = _SPLIT_AT_NAME_NUMBERS.pack
+    parts = _SPLIT_AT_NAME_NUMBERS.iter_unpack(records)
     return PackedPins(
         b"".join(
             pack(
@@ -192,9 +192,9 @@ class RunTranslator:
         Only those that records use get numbers on this node, because releases up to 0.4.1 send
         every name that they have ever seen.
         """
-        self._claims: list[bool] = []
+        self._is_node_name: list[bool] = []
         """For each of the sender's names, whether it is a valid node name."""
-        self._shift_ms: int | None = None
+        self._clock_shift_ms: int | None = None
         """How far this node's clock is ahead of the sender's; None before the first run."""
         self.counts: Counter[tuple[int, int]] = Counter()
         self.checksums = [0] * BUCKETS
@@ -203,7 +203,7 @@ class RunTranslator:
         self._computes_checksums = False
         """Whether this node computes the checksums, because the sender has left out a bucket."""
 
-    def translate(self, run: TableRun, now: float) -> list[Stored]:
+    def translate(self, run: TableRun, now: float) -> list[StoredRecord]:
         """Return the records of a run as this node stores them.
 
         `now` is table time, the clock by which this node's pins expire.
@@ -213,17 +213,17 @@ class RunTranslator:
         """
         for name in run.names:
             self._sent_names.append(name)
-            self._claims.append(is_node_name(name))
+            self._is_node_name.append(is_node_name(name))
 
         # The difference includes the network delay, so the smallest one is the most exact.
         shift_ms = round(now * MS_PER_S) - run.now_ms
-        if self._shift_ms is None or shift_ms < self._shift_ms:
-            self._shift_ms = shift_ms
-        shift_ms = 0 if abs(self._shift_ms) < SHIFT_MS_MIN else self._shift_ms
+        if self._clock_shift_ms is None or shift_ms < self._clock_shift_ms:
+            self._clock_shift_ms = shift_ms
+        shift_ms = 0 if abs(self._clock_shift_ms) < CLOCK_SHIFT_MS_MIN else self._clock_shift_ms
 
         try:
-            stored, counts = self._translated(run, shift_ms)
-            _put_ends(stored, run.ends, shift_ms)
+            stored, counts = self._translate_records(run, shift_ms)
+            _append_deadlines(stored, run.ends, shift_ms)
         except IndexError as error:
             raise WireError("a packed record refers to a name that was not sent") from error
         except (OverflowError, struct.error) as error:
@@ -232,7 +232,7 @@ class RunTranslator:
         self._add_checksums(run.sums, stored)
         return stored
 
-    def _add_checksums(self, received: Sequence[int], stored: list[Stored]) -> None:
+    def _add_checksums(self, received: Sequence[int], stored: list[StoredRecord]) -> None:
         """Use the received checksums for the buckets that end in a run, and compute the rest."""
         if not self._computes_checksums:
             first_bucket = self._checksums_received
@@ -251,22 +251,22 @@ class RunTranslator:
                 for record in stored
                 if bucket_of(SessionKey(record[0])) >= self._checksums_received
             ]
-            self.checksums = summed_up(without_checksum, self._names, self.checksums)
+            self.checksums = add_to_checksums(without_checksum, self._names, self.checksums)
 
-    def _translated(
+    def _translate_records(
         self, run: TableRun, shift_ms: int
-    ) -> tuple[list[Stored], Counter[tuple[int, int]]]:
+    ) -> tuple[list[StoredRecord], Counter[tuple[int, int]]]:
         """Check and translate the records of a run, and move their expiries by `shift_ms`.
 
         Returns:
             The records, and how many pins they add to `counts`.
         """
-        expiry_high_max = (run.now_ms + LIFETIME_MS_MAX) >> _EXPIRY_HIGH_BITS
+        expiry_high_max = (run.now_ms + LIFETIME_MS_MAX) >> _IGNORED_EXPIRY_BITS
         our_number = {TOMBSTONE: TOMBSTONE}  # This node's name number for each of the sender's.
         counts: Counter[tuple[int, int]] = Counter()
 
         # The fields to check have few distinct combinations, so each is checked only once.
-        combinations = Counter(_KIND.iter_unpack(run.records))
+        combinations = Counter(_CHECKED_FIELDS.iter_unpack(run.records))
         used_numbers = {
             name_number
             for claimer, pool, _, backend, _ in combinations
@@ -275,20 +275,22 @@ class RunTranslator:
         for number in sorted(used_numbers - {TOMBSTONE}):
             our_number[number] = self._names.numbers[self._sent_names[number]]
         for (claimer, pool, expiry_high, backend, flags), count in combinations.items():
-            if not self._claims[claimer]:
+            if not self._is_node_name[claimer]:
                 raise WireError("a packed record was claimed by something that is not a node")
-            if flags not in FLAGS:
+            if flags not in VALID_FLAGS:
                 raise WireError("a packed record has unknown flags")
             if expiry_high > expiry_high_max:
                 raise WireError("a packed record lives longer than allowed")
             if TOMBSTONE in (claimer, pool):
                 raise WireError("a packed record refers to a name that was not sent")
-            if backend != TOMBSTONE and flags < RETIRED:  # The flag for expired is the highest bit.
+            if (
+                backend != TOMBSTONE and flags < EXPIRED_FLAG
+            ):  # The flag for expired is the highest bit.
                 counts[our_number[pool], our_number[backend]] += count
 
         if not shift_ms and all(our_number[number] == number for number in our_number):
             # Nothing has to change. That is usual for a new node, which takes the sender's names.
-            return list(_STORED.iter_unpack(run.records)), counts
+            return list(_KEY_AND_VALUE.iter_unpack(run.records)), counts
 
         pack = _VALUE.pack
         # The pool's number is in the low 16 bits of the expiry field. So one addition per record
@@ -315,13 +317,13 @@ class RunTranslator:
         return stored, counts
 
 
-def _put_ends(stored: list[Stored], ends: bytes, shift_ms: int) -> None:
+def _append_deadlines(stored: list[StoredRecord], ends: bytes, shift_ms: int) -> None:
     """Append each deadline in `ends`, moved by `shift_ms`, to its record in `stored`."""
     previous_index = -1
-    for index, deadline in _END.iter_unpack(ends):
+    for index, deadline in _DEADLINE_ENTRY.iter_unpack(ends):
         if not previous_index < index < len(stored):
             raise WireError("received an end for a packed record that does not exist")
         previous_index = index
         deadline_ms = int.from_bytes(deadline, "little") + shift_ms
         key, value = stored[index]
-        stored[index] = (key, value + deadline_ms.to_bytes(END_BYTES, "little"))
+        stored[index] = (key, value + deadline_ms.to_bytes(DEADLINE_BYTES, "little"))

@@ -10,18 +10,25 @@ from collections.abc import Callable, Iterable
 from dataclasses import field
 from typing import Final
 
-from meshlb.core.pins.pin import GRACE_S_MAX, MS_PER_S, TOMBSTONE_FADES_S
+from meshlb.core.pins.pin import GRACE_S_MAX, MS_PER_S, TOMBSTONE_EXTEND_BELOW_S
 from meshlb.model import SessionKey
 from meshlb.records import dataclass
-from meshlb.store.pins.packing import RANK_BITS, RETIRED, TOMBSTONE, VALUE, is_whole, retired
+from meshlb.store.pins.packing import (
+    EXPIRED_FLAG,
+    RANK_BITS,
+    TOMBSTONE,
+    VALUE,
+    has_valid_length,
+    with_expired_flag,
+)
 
 SWEEP_PINS_MAX: Final = 1_000
 """The records that one step of the sweep examines, in about half a millisecond."""
 
-SWEEP_DEAD_MAX: Final = 1_000
+SWEEP_EXPIRED_MAX: Final = 1_000
 """The most expired records in one step of the sweep; each costs some microseconds more."""
 
-REST_S_MAX: Final = 60.0
+SWEEP_PAUSE_S_MAX: Final = 60.0
 """The longest time between two sweeps of a store in which no record is due."""
 
 
@@ -31,20 +38,20 @@ class SweepResult:
 
     removed: dict[SessionKey, bytes] = field(default_factory=dict)
     """The records to remove, with their packed values."""
-    retiring: list[tuple[SessionKey, bytes]] = field(default_factory=list)
+    newly_flagged: list[tuple[SessionKey, bytes]] = field(default_factory=list)
     """The pins to flag as expired, with their new packed values."""
-    uncounted: list[bytes] = field(default_factory=list)
+    no_longer_counted: list[bytes] = field(default_factory=list)
     """The packed values of the flagged or removed pins that were counted until now."""
     provisional: list[SessionKey] = field(default_factory=list)
     """Live pins that the cluster has not agreed on yet."""
     stopped_after: SessionKey | None = None
     """The last key that was examined, if the step ended early."""
-    due_at: float = 0.0
+    next_sweep_at: float = 0.0
     """The table time at which the sweep has to examine these records again."""
 
     def __len__(self) -> int:
         """The number of records that are removed, or flagged as expired."""
-        return len(self.removed) + len(self.retiring)
+        return len(self.removed) + len(self.newly_flagged)
 
 
 def find_expired(
@@ -60,12 +67,12 @@ def find_expired(
     """
     now_ms = round(now * MS_PER_S)
     grace_ms = now_ms - round((now - GRACE_S_MAX) * MS_PER_S)
-    prolong_within_ms = round((now + TOMBSTONE_FADES_S) * MS_PER_S) - now_ms
+    prolong_within_ms = round((now + TOMBSTONE_EXTEND_BELOW_S) * MS_PER_S) - now_ms
     result = SweepResult()
-    next_sweep_ms = round((now + REST_S_MAX) * MS_PER_S)
+    next_sweep_ms = round((now + SWEEP_PAUSE_S_MAX) * MS_PER_S)
 
     for key, value in stored:
-        if not is_whole(value):  # The record is damaged.
+        if not has_valid_length(value):  # The record is damaged.
             result.removed[SessionKey(key)] = value
         else:
             _, expiry_and_pool, _, backend, flags = VALUE.unpack_from(value)
@@ -84,15 +91,15 @@ def find_expired(
                 continue
             else:  # The pin has expired.
                 next_sweep_ms = min(next_sweep_ms, expiry_ms + grace_ms)
-                if not flags & RETIRED:
-                    result.uncounted.append(value)
+                if not flags & EXPIRED_FLAG:
+                    result.no_longer_counted.append(value)
                 if expiry_ms + grace_ms <= now_ms:
                     result.removed[SessionKey(key)] = value
-                elif not flags & RETIRED:
-                    result.retiring.append((SessionKey(key), retired(value)))
-        if len(result) >= SWEEP_DEAD_MAX:
+                elif not flags & EXPIRED_FLAG:
+                    result.newly_flagged.append((SessionKey(key), with_expired_flag(value)))
+        if len(result) >= SWEEP_EXPIRED_MAX:
             result.stopped_after = SessionKey(key)
             break
 
-    result.due_at = now if result else next_sweep_ms / MS_PER_S
+    result.next_sweep_at = now if result else next_sweep_ms / MS_PER_S
     return result

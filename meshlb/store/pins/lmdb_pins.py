@@ -8,9 +8,9 @@ by which nodes compare their tables. Records refer to their pool, backend and no
 
 A read sees every `put` at once. `commit` makes the puts survive the end of the process (see
 `environment`). It is called once for each batch of events, before any message about them is sent. A
-pin passes three stages, and a read searches them in this order, after a cache (`_recent`):
+pin passes three stages, and a read searches them in this order, after a cache (`_cache`):
 
-    after `put`           it is only in memory, in `_unwritten`
+    after `put`           it is only in memory, in `_uncommitted`
     after `commit`        it is in the write-ahead journal (`pin_journal`), and in `_batch`
     after a checkpoint    it is in LMDB
 
@@ -18,7 +18,7 @@ Each commit is one entry of the journal. Each cycle of the journal has a random 
 without a journal, `_batch.generation` is empty. A cycle has three phases:
 
     filling      Commits go to the journal, and their rows stay in `_batch`.
-    checkpoint   The batch is large enough (`_is_emptying`), and is written to LMDB in slices, in
+    checkpoint   The batch is large enough (`_needs_checkpoint`), and is written to LMDB in slices, in
                  the order of keys.
     switch       The last slice includes the counts and checksums, and names a new generation in
                  the other journal file (`_next_batch`). Until that slice is on the disk, each
@@ -30,8 +30,8 @@ again. A thread waits for the flushes of this cycle (`BackgroundWriter`). Whatev
 cannot take goes directly to LMDB while the caller waits: a commit after a failed write or with
 freed name numbers, the end of a peer's copy, `close`, and all commits before `allow_journal`.
 
-On a full disk the node continues from memory: reads and writes still work, `degraded` has the
-reason, the log reports it, and `commit` tries again from time to time.
+On a full disk the node continues from memory: reads and writes still work, `degraded_reason` has
+the reason, the log reports it, and `commit` tries again from time to time.
 
 The free disk space limits the number of records. Pins beyond that quota stay in memory, in `quota`,
 where a read looks last. They belong to the stick table like any other, but not to the checksums and
@@ -73,41 +73,47 @@ from meshlb.errors import StoreError, WireError
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey
 from meshlb.net.containment import fatal
 from meshlb.store.background import BackgroundWriter
-from meshlb.store.environment import MAP_BYTES_FIRST, Environment
-from meshlb.store.integrity import Owner, damaged
-from meshlb.store.journal import BRIDGE, JOURNAL, Journal, file_of, new_generation
+from meshlb.store.environment import INITIAL_MAP_BYTES, Environment
+from meshlb.store.integrity import Owner, damaged_store_error
+from meshlb.store.journal import BRIDGE_FILE, JOURNAL_FILE, Journal, journal_file_of, new_generation
 from meshlb.store.pins import clock_steps, tables
-from meshlb.store.pins.bulk import PackedRun, RunTranslator, Stored, cut, summed_up
+from meshlb.store.pins.bulk import (
+    PackedRun,
+    RunTranslator,
+    StoredRecord,
+    add_to_checksums,
+    make_run,
+)
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX, SweepResult, find_expired
 from meshlb.store.pins.names import NameNumbers
 from meshlb.store.pins.packing import (
-    adds_nothing,
-    is_of,
-    is_retired,
-    numbers_in,
+    belongs_to,
+    is_flagged_expired,
+    is_redundant_with,
+    name_numbers_in,
     pack,
     packed_number,
     unpack,
 )
 from meshlb.store.pins.pin_journal import (
-    FILLED_MAX,
-    ROOM_BYTES_PER_PIN,
+    FILL_RATIO_MAX,
+    JOURNAL_BYTES_PER_PIN,
     PinBatch,
     PinRows,
     Rows,
-    batch_pins,
+    batch_size,
 )
 from meshlb.wire.limits import RUN_PINS_MAX
 from meshlb.wire.messages import TableRun
 
-HOT_PINS_MAX: Final = 65_536
+CACHED_PINS_MAX: Final = 65_536
 """The most recently used pins that are cached in memory."""
 
 ABSENT_KEYS_MAX: Final = 16_384
 """The most keys that are cached as having no record; one more empties that cache."""
 
 
-class UnwrittenPins(dict[SessionKey, Pin]):
+class UncommittedPins(dict[SessionKey, Pin]):
     """Pins that are only in memory until the next commit: usually few, many while a disk is full.
 
     They are ordered by age, so that the oldest can be dropped. Scans need the order of keys, which
@@ -116,24 +122,24 @@ class UnwrittenPins(dict[SessionKey, Pin]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._keys: list[SessionKey] | None = None
+        self._sorted_keys: list[SessionKey] | None = None
         """The sorted keys; None until `between` needs them."""
 
     def put(self, key: SessionKey, pin: Pin) -> None:
         """Keep `pin` until `clear`."""
-        if self._keys is not None and key not in self:
-            insort(self._keys, key)
+        if self._sorted_keys is not None and key not in self:
+            insort(self._sorted_keys, key)
         self[key] = pin
 
     def clear(self) -> None:
         """Forget all pins, because they have been written."""
         super().clear()
-        self._keys = None
+        self._sorted_keys = None
 
     def remove(self, key: SessionKey) -> None:
         """Forget the pin of `key`."""
         del self[key]
-        self._keys = None
+        self._sorted_keys = None
 
     def forget_oldest(self, count: int) -> list[tuple[SessionKey, Pin]]:
         """Remove the `count` oldest pins, and return them."""
@@ -141,23 +147,23 @@ class UnwrittenPins(dict[SessionKey, Pin]):
         for key, _ in oldest:
             del self[key]
         if oldest:
-            self._keys = None
+            self._sorted_keys = None
         return oldest
 
     def between(self, after: bytes, upto: bytes | None) -> Iterator[tuple[SessionKey, Pin]]:
         """Yield the pins with `after` < key <= `upto`, in order; an `upto` of None is no bound."""
         if not self:
             return
-        if self._keys is None:
-            self._keys = sorted(self)
-        for index in range(bisect_right(self._keys, after), len(self._keys)):
-            key = self._keys[index]
+        if self._sorted_keys is None:
+            self._sorted_keys = sorted(self)
+        for index in range(bisect_right(self._sorted_keys, after), len(self._sorted_keys)):
+            key = self._sorted_keys[index]
             if upto is not None and key > upto:
                 return
             yield key, self[key]
 
 
-UNWRITTEN_PINS_MAX = 262_144
+UNCOMMITTED_PINS_MAX = 262_144
 """The most pins that wait in memory while writes fail. With more, the oldest are dropped."""
 
 RETRY_S = 5.0
@@ -180,14 +186,14 @@ the table.
 UNUSED_NAMES_MAX: Final = 1_024
 """How many unused names justify an early checkpoint, which is needed to free their numbers."""
 
-IDLE_CONTACT_S: Final = 120.0
+CONTACT_SAVE_INTERVAL_S: Final = 120.0
 """How old the saved `last_contact` may get while no pin changes.
 
 After a crash the node seems to have been away up to that much longer, and so may copy a peer's
 table instead of only comparing it with its own.
 """
 
-_COUNT_KEY = b"members"
+_MEMBER_COUNT_KEY = b"members"
 """The metadata key of the number of members when this node was last in the majority."""
 
 _log = structlog.get_logger(__name__)
@@ -197,8 +203,8 @@ class LmdbPins:
     """The stick table on disk, which implements `core.pins.replica.PinStore`.
 
     Attributes:
-        degraded: why pins cannot be written at present; None while writing works.
-        forgotten: the number of pins dropped from memory because they could not be written.
+        degraded_reason: why pins cannot be written at present; None while writing works.
+        dropped_pins: the number of pins dropped from memory because they could not be written.
         on_expiring_tombstone: called with each tombstone that expires soon; returns True if it has
             prolonged the tombstone.
         on_provisional: called with the key of each live pin that a sweep finds to be provisional,
@@ -214,7 +220,7 @@ class LmdbPins:
         data_dir: Path,
         *,
         owner: Owner | None = None,
-        map_bytes: int = MAP_BYTES_FIRST,
+        map_bytes: int = INITIAL_MAP_BYTES,
         is_durable: bool = False,
     ) -> None:
         """Open or create the store of `owner` in `data_dir`.
@@ -226,12 +232,12 @@ class LmdbPins:
             UnusableStoreError: the store is damaged, or belongs to another cluster.
             StoreError: the store cannot be opened; the message says what to do.
         """
-        self.degraded: str | None = None
+        self.degraded_reason: str | None = None
         self.on_degraded: Callable[[bool], None] = lambda is_degraded: None
         """Called with True when a write has failed, and with False when writing works again."""
-        self._sweep_at = 0.0
+        self._next_sweep_at = 0.0
         """The earliest table time at which a record seen so far needs the sweep; 0 for at once."""
-        self.forgotten = 0
+        self.dropped_pins = 0
         self.on_expiring_tombstone: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
         self.on_provisional: Callable[[SessionKey], None] = lambda key: None
         self.buckets = Buckets()
@@ -239,38 +245,40 @@ class LmdbPins:
         self.environment = Environment(
             data_dir, owner=owner, map_bytes=map_bytes, is_durable=is_durable
         )
-        self._unwritten = UnwrittenPins()
-        self._recent: RecentCache[SessionKey, Pin] = RecentCache(HOT_PINS_MAX)
-        self._absent: set[SessionKey] = set()
+        self._uncommitted = UncommittedPins()
+        self._cache: RecentCache[SessionKey, Pin] = RecentCache(CACHED_PINS_MAX)
+        self._absent_keys: set[SessionKey] = set()
         """Keys that are known to have no record, because a new key is looked up a dozen times."""
         self.names = NameNumbers()
-        self._are_all_names_used = False
+        self._is_out_of_name_numbers = False
         """Whether a pin was dropped for lack of a name number since numbers were last freed."""
         self._replaced_tables: tables.TableSet | None = None  # Replaced by a peer's copy.
         self._incoming: IncomingTable | None = None
         """The copy of a peer's table that is being received, if any."""
         self._must_drop_replaced = False
-        self._retry_at = 0.0  # The monotonic time of the next attempt to write, if `degraded`.
+        self._retry_at = (
+            0.0  # The monotonic time of the next attempt to write, if `degraded_reason`.
+        )
         self._sweep_cursor: SessionKey | None = None  # None between the sweep's rounds.
         self._is_open = True
         self._clock_offset_ms = 0
         """How far table time is ahead of the wall clock, as saved."""
-        self._unsaved_notes: Rows = {}
+        self._unsaved_metadata: Rows = {}
         """The rows of the LMDB table `meta` that have changed since the last commit."""
-        self._contact_due_at = -math.inf
+        self._save_contact_at = -math.inf
         """The table time from which `note_contact` commits again."""
         self._journals: dict[str, Journal] = {}
         """The two journal files, by name."""
         self._writer = BackgroundWriter(self.environment)
         self._next_batch: PinBatch | None = None
         """The batch of the next generation, while the commit that switches to it is under way."""
-        self._is_spare_ready = False  # The spare is the journal file that is not in use.
+        self._is_spare_file_ready = False  # The spare is the journal file that is not in use.
         self._rows_since_slice = 0
         """How many rows were committed since the last slice of the checkpoint was started."""
         self._syncing_since = math.inf  # The monotonic time at which a running `sync` began.
         self._journal_allowed_at = math.inf
         """The monotonic time from which a journal may begin; infinite until `allow_journal`."""
-        self._batch_pins_max = batch_pins(0, self.quota.records_max)
+        self._batch_pins_max = batch_size(0, self.quota.records_max)
         self._sync_lock = threading.Lock()
         self._open()
 
@@ -285,15 +293,15 @@ class LmdbPins:
 
         # The journal files have to exist even if unused, because workers open them when they start.
         with contextlib.suppress(StoreError):
-            for name in (JOURNAL, BRIDGE):
+            for name in (JOURNAL_FILE, BRIDGE_FILE):
                 self._journals[name] = Journal(self.environment.directory, name, flushes_name=False)
 
         # After a power cut, the journal may lack entries whose pins a checkpoint has already
         # written to LMDB. The counts and checksums in the journal then do not match the pins.
-        if self._batch.groups < entries_needed:
-            self._batch.groups = entries_needed
+        if self._batch.entry_count < entries_needed:
+            self._batch.entry_count = entries_needed
             self._recount()
-        self._batch.flushed = self._batch.groups
+        self._batch.flushed_count = self._batch.entry_count
         self._count_records()
         self._end_journal()
 
@@ -305,30 +313,30 @@ class LmdbPins:
         """
         environment = self.environment.lmdb
         directory = self.environment.directory
-        meta = self._meta = environment.open_db(b"meta", txn=transaction)
+        meta = self._meta_table = environment.open_db(b"meta", txn=transaction)
         tables.check_format(transaction, meta, directory)
-        self._tables, self._replaced_tables = tables.open_used(environment, transaction, meta)
+        self._tables, self._replaced_tables = tables.open_active(environment, transaction, meta)
         self._names_table = environment.open_db(b"names", txn=transaction)
         try:
-            generation, entries_needed = tables.journal_named(transaction, meta)
+            generation, entries_needed = tables.load_journal_position(transaction, meta)
             self._batch, checksums = PinBatch.load(directory, generation)
             # Names, counts and checksums from the journal take precedence over those in LMDB.
             names = dict(iter(transaction.cursor(self._names_table))) | self._batch.names
             self.names = NameNumbers.load(sorted(names.items()))
             stored_checksums = self._tables.load(transaction, self.names, self._batch.counts)
-            self.buckets.restart(
+            self.buckets.reset(
                 checksums.get(bucket, checksum) for bucket, checksum in enumerate(stored_checksums)
             )
         except (ValueError, IndexError, struct.error) as error:
-            raise damaged(directory, "its names are unreadable") from error
-        self._load_notes(transaction)
+            raise damaged_store_error(directory, "its names are unreadable") from error
+        self._load_metadata(transaction)
         return entries_needed
 
-    def _load_notes(self, transaction: Any) -> None:
+    def _load_metadata(self, transaction: Any) -> None:
         """Load the last contact, clock offset and member count from LMDB and the journal."""
-        keys = clock_steps.CONTACT_KEY, clock_steps.STEP_KEY, _COUNT_KEY
-        self._notes: Rows = {key: transaction.get(key, b"", db=self._meta) for key in keys}
-        self._notes |= self._batch.notes
+        keys = clock_steps.LAST_CONTACT_KEY, clock_steps.CLOCK_OFFSET_KEY, _MEMBER_COUNT_KEY
+        self._metadata: Rows = {key: transaction.get(key, b"", db=self._meta_table) for key in keys}
+        self._metadata |= self._batch.metadata
 
     def _recount(self) -> None:
         """Recompute the counts and checksums from all committed records."""
@@ -337,15 +345,15 @@ class LmdbPins:
         after: SessionKey | None = SessionKey(b"")
         while after is not None:
             page, after = self._committed_page(after, RUN_PINS_MAX)
-            checksums = summed_up(page, self.names, checksums)
+            checksums = add_to_checksums(page, self.names, checksums)
             for _, value in page:
-                if (pin := self._unpack(value)) is not None and not is_retired(value):
+                if (pin := self._unpack(value)) is not None and not is_flagged_expired(value):
                     self._tables.counts.change(pin, 1)
-        self.buckets.restart(checksums)
+        self.buckets.reset(checksums)
 
     def _reopen_tables(self) -> None:
         environment = self.environment.lmdb
-        self._meta = environment.open_db(b"meta", create=False)
+        self._meta_table = environment.open_db(b"meta", create=False)
         self._names_table = environment.open_db(b"names", create=False)
         for table_set in self._table_sets():
             table_set.reopen(environment)
@@ -363,48 +371,48 @@ class LmdbPins:
 
     def last_contact(self) -> float | None:
         """Return the table time when this node was last in the majority; None if it never was."""
-        value = self._notes[clock_steps.CONTACT_KEY]
+        value = self._metadata[clock_steps.LAST_CONTACT_KEY]
         return int.from_bytes(value, "little") / MS_PER_S if value else None
 
-    def last_count(self) -> int:
+    def last_member_count(self) -> int:
         """Return the number of members when this node was last in the majority; 0 if unknown."""
-        return int.from_bytes(self._notes[_COUNT_KEY], "little")
+        return int.from_bytes(self._metadata[_MEMBER_COUNT_KEY], "little")
 
     def note_contact(self, now: float, *, members: int = 0) -> None:
         """Record that this node is in the majority of a cluster with `members` members.
 
-        Unless that number has changed, the record may wait until `IDLE_CONTACT_S` has passed, the
-        next write or `close`. Never raises; see `degraded`.
+        Unless that number has changed, the record may wait until `CONTACT_SAVE_INTERVAL_S` has
+        passed, the next write or `close`. Never raises; see `degraded_reason`.
         """
-        must_commit = now >= self._contact_due_at or members != self.last_count()
+        must_commit = now >= self._save_contact_at or members != self.last_member_count()
         now_ms = round(now * MS_PER_S)
-        self._note(clock_steps.CONTACT_KEY, now_ms.to_bytes(8, "little"))
-        self._note(_COUNT_KEY, members.to_bytes(2, "little"))
+        self._set_metadata(clock_steps.LAST_CONTACT_KEY, now_ms.to_bytes(8, "little"))
+        self._set_metadata(_MEMBER_COUNT_KEY, members.to_bytes(2, "little"))
         # The saved clock offset is valid only together with the last contact, so it is saved again.
         if self._clock_offset_ms:
-            self._note_step(now_ms)
-        if must_commit or self.degraded is not None:
+            self._set_clock_offset_record(now_ms)
+        if must_commit or self.degraded_reason is not None:
             self._commit()
-            self._contact_due_at = now + IDLE_CONTACT_S
+            self._save_contact_at = now + CONTACT_SAVE_INTERVAL_S
 
     def note_wall_clock(self, now: float, wall_s: float) -> None:
         """Save the offset of table time from the wall clock if that has jumped. Never raises."""
         offset_ms = round((now - wall_s) * MS_PER_S)
         if abs(offset_ms - self._clock_offset_ms) > DRIFT_MS:
             self._clock_offset_ms = offset_ms
-            self._note_step(round(now * MS_PER_S))
+            self._set_clock_offset_record(round(now * MS_PER_S))
             self._commit()
 
-    def _note_step(self, now_ms: int) -> None:
-        offset_record = clock_steps.note(
-            self._notes, now_ms=now_ms, offset_ms=self._clock_offset_ms
+    def _set_clock_offset_record(self, now_ms: int) -> None:
+        offset_record = clock_steps.pack_offset_record(
+            self._metadata, now_ms=now_ms, offset_ms=self._clock_offset_ms
         )
-        self._note(clock_steps.STEP_KEY, offset_record)
+        self._set_metadata(clock_steps.CLOCK_OFFSET_KEY, offset_record)
 
-    def _note(self, key: bytes, value: bytes) -> None:
-        self._notes[key] = self._unsaved_notes[key] = value
+    def _set_metadata(self, key: bytes, value: bytes) -> None:
+        self._metadata[key] = self._unsaved_metadata[key] = value
 
-    def start_at(self, wall_s: float) -> None:
+    def shift_to_wall_clock(self, wall_s: float) -> None:
         """Shift the times of all pins to a table time that starts at `wall_s`.
 
         That keeps their remaining lifetimes if the wall clock has jumped; see `clock_steps`. Call
@@ -412,7 +420,7 @@ class LmdbPins:
         """
         if not self._end_journal():
             return  # The disk refuses writes, and pins in the journal would not be shifted.
-        shift_ms = clock_steps.step_ms(self._notes, round(wall_s * MS_PER_S))
+        shift_ms = clock_steps.needed_shift_ms(self._metadata, round(wall_s * MS_PER_S))
 
         def follow(transaction: Any) -> None:
             pins = [
@@ -420,14 +428,14 @@ class LmdbPins:
                 for table_set in (self._tables, self._replaced_tables)
                 if table_set is not None
             ]
-            clock_steps.follow(transaction, self._meta, pins, shift_ms)
+            clock_steps.shift_stored_times(transaction, self._meta_table, pins, shift_ms)
 
         try:
-            self._write(follow)
+            self._write_with_names(follow)
         except StoreError as error:
             self._degrade(str(error))
             return
-        self._load_notes(self.environment.read())
+        self._load_metadata(self.environment.read_transaction())
         if shift_ms:
             _log.warning(
                 "the wall clock has stepped: adjusted the expiry times of stored pins",
@@ -438,10 +446,10 @@ class LmdbPins:
 
     def get(self, key: SessionKey) -> Pin | None:
         """Return the record of `key`, which may be a pin, an expired one or a tombstone."""
-        pin = self._recent.current.get(key)  # Most cache hits need only this one look-up.
-        if pin is not None or key in self._absent:
+        pin = self._cache.current.get(key)  # Most cache hits need only this one look-up.
+        if pin is not None or key in self._absent_keys:
             return pin
-        return self._recent.get(key) or self._unwritten.get(key) or self._read(key)
+        return self._cache.get(key) or self._uncommitted.get(key) or self._read(key)
 
     def _read(self, key: SessionKey) -> Pin | None:
         """Return the committed record of `key`, or else its pin in memory beyond the disk quota."""
@@ -450,20 +458,20 @@ class LmdbPins:
             # `quota.counts` is empty unless some pins are beyond the quota.
             if self.quota.counts and (pin := self.quota.get(key)) is not None:
                 return pin
-            cache_key(self._absent, key, ABSENT_KEYS_MAX)
+            cache_key(self._absent_keys, key, ABSENT_KEYS_MAX)
             return None
         pin = self._unpack(value)
         # Pins that are flagged as expired stay out of the cache, because `put` assumes that each
         # cached pin is included in the counts.
-        if pin is not None and not is_retired(value):
-            self._recent.put(key, pin)
+        if pin is not None and not is_flagged_expired(value):
+            self._cache.put(key, pin)
         return pin
 
     def _committed_value(self, key: SessionKey) -> bytes | None:
         """Return the packed record of `key` as it was last committed."""
         if key in self._batch.pins:
             return self._batch.pins[key]  # This is None if the sweep has removed the record.
-        value: bytes | None = self.environment.read().get(key, db=self._tables.pins)
+        value: bytes | None = self.environment.read_transaction().get(key, db=self._tables.pins)
         return value
 
     def _unpack(self, value: bytes) -> Pin | None:
@@ -506,22 +514,24 @@ class LmdbPins:
         found = [
             (SessionKey(key), pin)
             for key, value in page
-            if is_of(value, pool_number, backend_number)
+            if belongs_to(value, pool_number, backend_number)
             and (pin := self._unpack(value)) is not None
         ]
         return found, last_key
 
-    def _page(self, after: SessionKey | None, limit: int) -> tuple[list[Stored], SessionKey | None]:
+    def _page(
+        self, after: SessionKey | None, limit: int
+    ) -> tuple[list[StoredRecord], SessionKey | None]:
         """Return the next `limit` packed records in order, including those only in memory.
 
         Returns:
             The records, and the key to continue after; None at the end.
         """
         stored, last_key = self._committed_page(after, limit)
-        if self._unwritten or self.quota.counts:
+        if self._uncommitted or self.quota.counts:
             merged = dict(stored)
             in_memory = (
-                self._unwritten.between(after or b"", last_key),
+                self._uncommitted.between(after or b"", last_key),
                 self.quota.between(after, last_key),
             )
             for key, pin in chain.from_iterable(islice(pins, limit) for pins in in_memory):
@@ -532,12 +542,12 @@ class LmdbPins:
 
     def _committed_page(
         self, after: SessionKey | None, limit: int
-    ) -> tuple[list[Stored], SessionKey | None]:
+    ) -> tuple[list[StoredRecord], SessionKey | None]:
         """Return a page like `_page`, but only of committed records: from LMDB and the journal."""
-        found: list[Stored] = []
+        found: list[StoredRecord] = []
         # Removals in the journal can shorten a page, so several may be needed to reach `limit`.
         while len(found) < limit:
-            stored, last_key = self._table_page(after, limit, self._tables)
+            stored, last_key = self._lmdb_page(after, limit, self._tables)
             if rows := self._batch.between(after, last_key, limit):
                 if len(rows) == limit:  # The batch may have more, so the page has to end here.
                     last_key = SessionKey(next(reversed(rows)))
@@ -549,11 +559,11 @@ class LmdbPins:
                 break
         return found, _continue_after(found, limit)
 
-    def _table_page(
+    def _lmdb_page(
         self, after: SessionKey | None, limit: int, table_set: tables.TableSet
-    ) -> tuple[list[Stored], SessionKey | None]:
+    ) -> tuple[list[StoredRecord], SessionKey | None]:
         """Return a page like `_page`, but only of the records that `table_set` has in LMDB."""
-        cursor = self.environment.read().cursor(table_set.pins)
+        cursor = self.environment.read_transaction().cursor(table_set.pins)
         has_record = cursor.set_range(after or b"")
         if has_record and cursor.key() == after:
             has_record = cursor.next()
@@ -573,9 +583,9 @@ class LmdbPins:
         return self._tables.counts.of(backend) + self.quota.counts[backend]
 
     @property
-    def unwritten(self) -> int:
+    def uncommitted_count(self) -> int:
         """The number of records that wait for a commit."""
-        return len(self._unwritten)
+        return len(self._uncommitted)
 
     # Writing -----------------------------------------------------------------------------
 
@@ -583,19 +593,19 @@ class LmdbPins:
         """Store `pin` as the record of `key`. Reads see it at once; `commit` makes it durable."""
         # `old_pin` is the key's present record, unless that is in memory beyond the disk quota.
         # `counted_pin` is the same, but None if the record is flagged as expired.
-        old_pin = counted_pin = self._recent.get(key) or self._unwritten.get(key)
+        old_pin = counted_pin = self._cache.get(key) or self._uncommitted.get(key)
         if (
             old_pin is None
-            and key not in self._absent
+            and key not in self._absent_keys
             and (value := self._committed_value(key)) is not None
         ):
             old_pin = self._unpack(value)
-            counted_pin = None if old_pin is None or is_retired(value) else old_pin
-        self._absent.discard(key)
+            counted_pin = None if old_pin is None or is_flagged_expired(value) else old_pin
+        self._absent_keys.discard(key)
 
         if old_pin is not None:
             self.buckets.replace(key, old_pin, pin)
-        elif not self._admit(key, pin):
+        elif not self._admit_to_disk(key, pin):
             return  # The pin stays in `quota`, which counts it.
         if (
             counted_pin is None
@@ -605,17 +615,17 @@ class LmdbPins:
             if counted_pin is not None:
                 self._tables.counts.change(counted_pin, -1)
             self._tables.counts.change(pin, 1)
-        self._unwritten.put(key, pin)
-        self._recent.put(key, pin)
+        self._uncommitted.put(key, pin)
+        self._cache.put(key, pin)
 
         # A tombstone has no backend, and a provisional pin no rank. The sweep has to see both
         # before they expire.
         if not (pin.backend and pin.rank):
-            self._sweep_at = 0.0
-        elif pin.expires_at < self._sweep_at:
-            self._sweep_at = pin.expires_at
+            self._next_sweep_at = 0.0
+        elif pin.expires_at < self._next_sweep_at:
+            self._next_sweep_at = pin.expires_at
 
-    def _admit(self, key: SessionKey, pin: Pin) -> bool:
+    def _admit_to_disk(self, key: SessionKey, pin: Pin) -> bool:
         """Decide whether the pin of a key that has no record on disk may get one.
 
         Returns:
@@ -627,7 +637,7 @@ class LmdbPins:
         if quota.counts and quota.get(key) is not None:
             old_pin = quota.pop(key)
             # The bucket's checksum on disk did not include that pin, so it has to be saved again.
-            self.buckets.changed.add(bucket_of(key))
+            self.buckets.unsaved_buckets.add(bucket_of(key))
         self.buckets.replace(key, old_pin, pin)
 
         # A tombstone, or a move to another backend, is written even beyond the quota. Workers have
@@ -644,11 +654,11 @@ class LmdbPins:
         if evicted_key is not None:  # The memory for such pins is full, too.
             # The short-lived trial pins of possibly made-up keys do not count as lost.
             if evicted_key in quota.waiting:
-                self.forgotten += 1
-            self.buckets.flip(evicted_key, quota.pop(evicted_key))
+                self.dropped_pins += 1
+            self.buckets.toggle(evicted_key, quota.pop(evicted_key))
         return False
 
-    def fit_to_disk(self, now: float, available_bytes: int) -> None:
+    def update_quota(self, now: float, available_bytes: int) -> None:
         """Set the disk quota from the free space, and examine some of the pins beyond it.
 
         Those that have long expired are dropped, and those that fit on the disk now are written.
@@ -656,19 +666,19 @@ class LmdbPins:
         quota = self.quota
         quota.now = now
         quota.records_max = records_max(available_bytes)
-        self._batch_pins_max = batch_pins(len(self), quota.records_max)
+        self._batch_pins_max = batch_size(len(self), quota.records_max)
         if not self._batch.generation:
             self._count_records()
-        for key, pin in quota.review():
-            if quota.has_ended(key, pin):
-                self.buckets.flip(key, quota.pop(key))
+        for key, pin in quota.next_sweep_batch():
+            if quota.is_past_grace(key, pin):
+                self.buckets.toggle(key, quota.pop(key))
             elif quota.fits_on_disk(pin):
                 self.put(key, pin)
 
     def _count_records(self) -> None:
         """Estimate `quota.records`; a key that is in several stages is counted in each of them."""
-        on_disk = self.environment.read().stat(self._tables.pins)["entries"]
-        self.quota.records = on_disk + len(self._batch.pins) + len(self._unwritten)
+        on_disk = self.environment.read_transaction().stat(self._tables.pins)["entries"]
+        self.quota.records = on_disk + len(self._batch.pins) + len(self._uncommitted)
 
     def _write_pins_beyond_quota(self) -> None:
         """Write the newest pins that are beyond the disk quota, exceeding it by up to half."""
@@ -683,10 +693,10 @@ class LmdbPins:
         self.commit()
 
     def commit(self) -> None:
-        """Make every `put` so far durable. Never raises; see `degraded`."""
-        is_saved = self._tables.counts.is_saved and not self.names.has_freed
-        if self._unwritten or not is_saved or self._must_drop_replaced:
-            self._contact_due_at = -math.inf  # The next `note_contact` is saved at once.
+        """Make every `put` so far durable. Never raises; see `degraded_reason`."""
+        is_saved = self._tables.counts.is_saved and not self.names.has_freed_numbers
+        if self._uncommitted or not is_saved or self._must_drop_replaced:
+            self._save_contact_at = -math.inf  # The next `note_contact` is saved at once.
             self._commit()
 
     @fatal("the commits of the stores")
@@ -697,36 +707,36 @@ class LmdbPins:
             to_tables: write directly to LMDB, together with the whole batch, not to the journal.
             ends_journal: do the same, and stop using the journal.
         """
-        if self.degraded is not None and time.monotonic() < self._retry_at:
-            self._limit_unwritten()
+        if self.degraded_reason is not None and time.monotonic() < self._retry_at:
+            self._limit_uncommitted()
             return
 
         try:
-            rows = self._pack_unwritten()
+            rows = self._pack_uncommitted()
             if to_tables or ends_journal or self._must_drop_replaced:
-                self._write_pins(rows, ends_journal=ends_journal)
+                self._checkpoint_now(rows, ends_journal=ends_journal)
             else:
-                self._save(rows)
+                self._commit_rows(rows)
         except StoreError as error:
             self._degrade(str(error))
             return
 
-        self._unwritten.clear()
-        if self.degraded is not None:
+        self._uncommitted.clear()
+        if self.degraded_reason is not None:
             self._recover()
-        if not to_tables and self._is_emptying():
+        if not to_tables and self._needs_checkpoint():
             self._rows_since_slice += len(rows)
-            self._continue_emptying()
+            self._continue_checkpoint()
 
-    def _save(self, rows: PinRows) -> None:
+    def _commit_rows(self, rows: PinRows) -> None:
         """Commit `rows` to the journal if possible, or else to LMDB; may raise StoreError."""
         if self._append_to_journal(rows):
             return
         self._refuse_if_busy()
         if self._batch.generation:
-            self._write_pins(rows)
+            self._checkpoint_now(rows)
         else:  # `is_disk_busy` judges the disk by the time that this takes.
-            self._writer.timed(partial(self._write_pins, rows))
+            self._writer.run_timed(partial(self._checkpoint_now, rows))
 
     def _refuse_if_busy(self) -> None:
         """Raise `StoreError` if the disk is too slow to wait for, except during `close`."""
@@ -741,67 +751,67 @@ class LmdbPins:
         is_sync_slow = time.monotonic() > self._syncing_since + BUSY_S_MAX
         if is_sync_slow or not self._writer.finish(BUSY_S_MAX):
             return True
-        was_slow = self._writer.took_s > BUSY_S_MAX
+        was_slow = self._writer.last_duration_s > BUSY_S_MAX
         if was_slow:
             # A commit without pins measures the disk again, in the background.
             self._writer.commit(partial(self._put_slice, {}), lambda outcome: None)
         return was_slow
 
-    def _pack_unwritten(self) -> PinRows:
+    def _pack_uncommitted(self) -> PinRows:
         """Pack the uncommitted pins; drop those for whose names no number can be freed."""
         names = self.names
         try:
-            return {key: pack(pin, names) for key, pin in self._unwritten.items()}
+            return {key: pack(pin, names) for key, pin in self._uncommitted.items()}
         except StoreError:  # All numbers of names are taken.
-            if not self._are_all_names_used:
-                self._collect_names()
+            if not self._is_out_of_name_numbers:
+                self._collect_unused_names()
 
         # Try again pin by pin, so that only those which need a new number are lost.
         rows: PinRows = {}
-        for key, pin in list(self._unwritten.items()):
+        for key, pin in list(self._uncommitted.items()):
             try:
                 rows[key] = pack(pin, names)
             except StoreError:  # Waiting for a number would stop the sweep that frees one.
-                self._are_all_names_used = True
-                self._unwritten.remove(key)
+                self._is_out_of_name_numbers = True
+                self._uncommitted.remove(key)
                 self._roll_back(key, pin)
         return rows
 
-    def _collect_names(self) -> None:
+    def _collect_unused_names(self) -> None:
         """Free unused name numbers without waiting for the sweep; this reads every record."""
         self._writer.finish()
         if self._incoming is not None:
             self._incoming.write_all()
         self.names.begin_collection()
         for table_set in self._table_sets():
-            cursor = self.environment.read().cursor(table_set.pins)
-            self.names.mark(numbers_in(cursor.iternext(keys=False)))
-        self.names.mark(numbers_in(filter(None, self._batch.pins.values())))
+            cursor = self.environment.read_transaction().cursor(table_set.pins)
+            self.names.mark(name_numbers_in(cursor.iternext(keys=False)))
+        self.names.mark(name_numbers_in(filter(None, self._batch.pins.values())))
         self._free_names()
 
     @fatal("the commits of the stores")
     def _free_names(self) -> None:
         """Free the numbers of all names that were not marked, and that no count refers to."""
-        self.names.mark(self._tables.counts.numbers(self.names))
+        self.names.mark(self._tables.counts.name_numbers(self.names))
         self.names.end_collection()
-        self._are_all_names_used = False
+        self._is_out_of_name_numbers = False
 
-    def _write(self, action: Any) -> Any:
+    def _write_with_names(self, action: Any) -> Any:
         """Run `action` in a write transaction that also saves the names; return its result."""
 
         def write(transaction: Any) -> Any:
             result = action(transaction)
-            if self.names.has_freed:
+            if self.names.has_freed_numbers:
                 self._tables.drop_empty_counts(transaction)
-            self.names.save(transaction, self._names_table, self._meta)
+            self.names.save(transaction, self._names_table, self._meta_table)
             return result
 
         self._writer.finish()
         result = self.environment.write(write)
-        self.names.saved()
+        self.names.mark_saved()
         return result
 
-    def _write_pins(self, rows: PinRows, *, ends_journal: bool = False) -> None:
+    def _checkpoint_now(self, rows: PinRows, *, ends_journal: bool = False) -> None:
         """Write the whole batch and `rows` to LMDB, and wait for the disk.
 
         A journal that is in use starts again with a new generation, unless it has failed or
@@ -812,13 +822,13 @@ class LmdbPins:
         journal = self._journal
         generation = b""  # The next generation; without one, the journal ends.
         if batch.generation and journal is not None and journal.is_writable and not ends_journal:
-            generation = new_generation(file_of(batch.generation))
+            generation = new_generation(journal_file_of(batch.generation))
 
         def write(transaction: Any) -> None:
             self._put_batch(transaction, rows, generation)
             if self._must_drop_replaced and self._replaced_tables is not None:
                 tables.drop_replaced(
-                    self.environment.lmdb, transaction, self._meta, self._replaced_tables
+                    self.environment.lmdb, transaction, self._meta_table, self._replaced_tables
                 )
 
         # Write a large batch in slices first. Each costs two flushes, so they are large, unless a
@@ -835,18 +845,18 @@ class LmdbPins:
                     raise
                 slice_size = SLICE_PINS
             else:
-                batch.forget(slice_rows)
-        self._write(write)
+                batch.drop_checkpointed(slice_rows)
+        self._write_with_names(write)
 
-        self._tables.saved(self.buckets)
-        self._unsaved_notes.clear()
+        self._tables.mark_saved(self.buckets)
+        self._unsaved_metadata.clear()
         if batch.generation:
             self._batch = PinBatch(generation)
-            self._is_spare_ready = False
+            self._is_spare_file_ready = False
             if journal is not None:
                 if journal.has_failed:
                     self._journal_allowed_at = time.monotonic() + JOURNAL_RETRY_S
-                journal.begin(generation)
+                journal.begin_generation(generation)
         if self._must_drop_replaced:
             self._replaced_tables = None
             self._must_drop_replaced = False
@@ -855,7 +865,9 @@ class LmdbPins:
         """Write some rows of the batch to LMDB, with its names and the journal's entry count."""
         batch = self._batch
         transaction.cursor(self._names_table).putmulti(batch.names.items())
-        tables.name_journal(transaction, self._meta, batch.generation, batch.groups)
+        tables.save_journal_position(
+            transaction, self._meta_table, batch.generation, batch.entry_count
+        )
         self._tables.put(transaction, rows)
 
     def _put_batch(self, transaction: Any, rows: PinRows, generation: bytes) -> None:
@@ -863,51 +875,55 @@ class LmdbPins:
         batch = self._batch
         if batch.generation:
             transaction.cursor(self._names_table).putmulti(batch.names.items())
-            self._tables.absorb(transaction, batch.counts)
-            tables.name_journal(transaction, self._meta, generation)
-        if metadata := batch.notes | self._unsaved_notes:
-            transaction.cursor(self._meta).putmulti(metadata.items())
+            self._tables.put_journaled_counts(transaction, batch.counts)
+            tables.save_journal_position(transaction, self._meta_table, generation)
+        if metadata := batch.metadata | self._unsaved_metadata:
+            transaction.cursor(self._meta_table).putmulti(metadata.items())
         self._tables.save(transaction, self.names, self.buckets, without=self.quota.checksums)
         self._tables.put(transaction, batch.pins | rows)
 
     def _degrade(self, reason: str) -> None:
         """Continue from memory after a failed write, and try again after `RETRY_S`."""
-        if self.degraded is None:
+        if self.degraded_reason is None:
             _log.error(
                 "cannot write the stick table to disk: new pins are lost if this node stops",
                 why=reason,
             )
-        self.degraded = reason
+        self.degraded_reason = reason
         self.on_degraded(True)
         self._retry_at = time.monotonic() + RETRY_S
-        self._limit_unwritten()
+        self._limit_uncommitted()
 
     def _recover(self) -> None:
         """Leave the degraded state if all pins are written, and notify the workers."""
-        if self.degraded is not None and not self._unwritten:
-            log_event = _log.warning if self.forgotten else _log.info
+        if self.degraded_reason is not None and not self._uncommitted:
+            log_event = _log.warning if self.dropped_pins else _log.info
             log_event(
                 "writing the stick table to disk works again; `forgotten` counts the pins lost",
-                forgotten=self.forgotten,
+                forgotten=self.dropped_pins,
             )
-            self.degraded = None
+            self.degraded_reason = None
             self.on_degraded(False)
             self.environment.on_write(True)
 
-    def _limit_unwritten(self) -> None:
-        """Drop the oldest uncommitted pins if there are more than `UNWRITTEN_PINS_MAX`."""
-        excess = len(self._unwritten) - UNWRITTEN_PINS_MAX
-        for key, pin in self._unwritten.forget_oldest(excess):
+    def _limit_uncommitted(self) -> None:
+        """Drop the oldest uncommitted pins if there are more than `UNCOMMITTED_PINS_MAX`."""
+        excess = len(self._uncommitted) - UNCOMMITTED_PINS_MAX
+        for key, pin in self._uncommitted.forget_oldest(excess):
             self._roll_back(key, pin)
 
     def _roll_back(self, key: SessionKey, pin: Pin) -> None:
         """Go back from `pin`, which was never written, to the record on disk if there is one."""
-        self._recent.drop(key)
+        self._cache.drop(key)
         self._tables.counts.change(pin, -1)
-        self.forgotten += 1
+        self.dropped_pins += 1
         stored = self.get(key)
         self.buckets.replace(key, pin, stored)
-        if stored is not None and (value := self._committed_value(key)) and not is_retired(value):
+        if (
+            stored is not None
+            and (value := self._committed_value(key))
+            and not is_flagged_expired(value)
+        ):
             self._tables.counts.change(stored, 1)
 
     # The journal -------------------------------------------------------------------------
@@ -915,7 +931,7 @@ class LmdbPins:
     @property
     def _journal(self) -> Journal | None:
         """The journal file of the present generation; None if it could not be opened."""
-        return self._journals.get(file_of(self._batch.generation))
+        return self._journals.get(journal_file_of(self._batch.generation))
 
     def allow_journal(self) -> None:
         """Start to use a journal.
@@ -926,7 +942,7 @@ class LmdbPins:
         if self._journal is None:
             _log.warning("cannot open the journal of pins: each pin will write more to the disk")
         else:
-            self._batch_pins_max = batch_pins(len(self), self.quota.records_max)
+            self._batch_pins_max = batch_size(len(self), self.quota.records_max)
             is_first_call = self._journal_allowed_at == math.inf
             self._journal_allowed_at = -math.inf
             if is_first_call and self.wants_journal and self.prepare_journal():
@@ -935,22 +951,24 @@ class LmdbPins:
     @property
     def wants_journal(self) -> bool:
         """Whether no journal is in use, and it is time to prepare and begin one."""
-        is_running_or_degraded = self._batch.generation or self.degraded
+        is_running_or_degraded = self._batch.generation or self.degraded_reason
         return not is_running_or_degraded and time.monotonic() >= self._journal_allowed_at
 
     def prepare_journal(self) -> bool:
         """Prepare the file for `begin_journal`, waiting for the disk; return False on failure."""
         assert not self._batch.generation
-        if self._prepare_file(JOURNAL):
+        if self._prepare_journal_file(JOURNAL_FILE):
             return True
         self._journal_allowed_at = time.monotonic() + JOURNAL_RETRY_S
         return False
 
-    def _prepare_file(self, name: str) -> bool:
+    def _prepare_journal_file(self, name: str) -> bool:
         """Size the journal file `name` for one batch; return whether that has succeeded."""
         with self._sync_lock:
             journal = self._journals.get(name)
-            return journal is not None and journal.resize(self._batch_pins_max * ROOM_BYTES_PER_PIN)
+            return journal is not None and journal.resize(
+                self._batch_pins_max * JOURNAL_BYTES_PER_PIN
+            )
 
     @fatal("the commits of the stores")
     def begin_journal(self) -> None:
@@ -960,8 +978,10 @@ class LmdbPins:
             return
         generation = new_generation()
         try:
-            self._write(
-                lambda transaction: tables.name_journal(transaction, self._meta, generation)
+            self._write_with_names(
+                lambda transaction: tables.save_journal_position(
+                    transaction, self._meta_table, generation
+                )
             )
         except StoreError as error:
             self._journal_allowed_at = time.monotonic() + JOURNAL_RETRY_S
@@ -969,7 +989,7 @@ class LmdbPins:
             return
         self._count_records()
         self._batch = PinBatch(generation)
-        self._journal.begin(generation)
+        self._journal.begin_generation(generation)
 
     def _append_to_journal(self, rows: PinRows) -> bool:
         """Append `rows` and the changed names, counts, checksums and metadata to the journal.
@@ -983,45 +1003,50 @@ class LmdbPins:
         journal = self._journal
         next_batch = self._next_batch
         # Freed name numbers can only be saved in LMDB.
-        if not self._batch.generation or journal is None or names.has_freed or self.degraded:
+        if (
+            not self._batch.generation
+            or journal is None
+            or names.has_freed_numbers
+            or self.degraded_reason
+        ):
             return False
 
         # The saved checksums leave out the pins that are only in memory; XOR removes their share.
         in_memory = self.quota.checksums
         checksums = {
             bucket: buckets.checksum_of(bucket) ^ in_memory.get(bucket, 0)
-            for bucket in buckets.changed
+            for bucket in buckets.unsaved_buckets
         }
-        all_rows = rows, names.unsaved(), counts.unsaved(names), self._unsaved_notes
+        all_rows = rows, names.unsaved_rows(), counts.unsaved_rows(names), self._unsaved_metadata
         if not self._batch.append(journal, all_rows, checksums):
             return False
         if next_batch is not None:  # During a switch, each commit goes to both files.
-            next_journal = self._journals[file_of(next_batch.generation)]
+            next_journal = self._journals[journal_file_of(next_batch.generation)]
             if not next_batch.append(next_journal, all_rows, checksums):
                 return False
 
-        names.saved()
-        counts.saved()
-        buckets.changed.clear()
-        self._unsaved_notes.clear()
+        names.mark_saved()
+        counts.mark_saved()
+        buckets.unsaved_buckets.clear()
+        self._unsaved_metadata.clear()
         self.environment.on_write(True)
         return True
 
-    def _is_emptying(self) -> bool:
+    def _needs_checkpoint(self) -> bool:
         """Return whether a checkpoint, which writes the batch to LMDB, is under way or due."""
         batch = self._batch
         journal = self._journal
         return bool(batch.generation) and (
-            batch.written_upto is not None  # The checkpoint has begun.
+            batch.checkpointed_upto is not None  # The checkpoint has begun.
             or self._next_batch is not None  # Its last slice is being committed.
             or len(batch.pins) >= self._batch_pins_max
-            or journal is not self._journals.get(JOURNAL)  # The bridge file is due at once.
+            or journal is not self._journals.get(JOURNAL_FILE)  # The bridge file is due at once.
             or journal is None
-            or journal.filled > FILLED_MAX
+            or journal.fill_ratio > FILL_RATIO_MAX
             or journal.has_failed
         )
 
-    def empty_journal(self, limit: int = 0) -> bool:
+    def checkpoint_next_slice(self, limit: int = 0) -> bool:
         """Start to write the next slice of the batch to LMDB, in the background.
 
         Args:
@@ -1036,59 +1061,63 @@ class LmdbPins:
         batch = self._batch
         # Slices grow with the rate of new pins, so that the checkpoint keeps ahead of them.
         limit = limit or min(SLICE_PINS + 8 * self._rows_since_slice, 16 * SLICE_PINS)
-        rows = batch.between(batch.written_upto, None, limit)
-        if len(rows) < limit or self.degraded:  # The last slice is left to `_switch`.
+        rows = batch.between(batch.checkpointed_upto, None, limit)
+        if (
+            len(rows) < limit or self.degraded_reason
+        ):  # The last slice is left to `_switch_journal`.
             return False
 
         def on_committed(outcome: bool | StoreError) -> None:
-            if self._is_written(outcome):
-                batch.forget(rows)
+            if self._check_outcome(outcome):
+                batch.drop_checkpointed(rows)
 
         self._rows_since_slice = 0
         self._writer.commit(partial(self._put_slice, rows), on_committed)
         return True
 
-    def _is_written(self, outcome: bool | StoreError) -> bool:
+    def _check_outcome(self, outcome: bool | StoreError) -> bool:
         """Return whether a background commit has succeeded; degrade the store if it has failed."""
         if isinstance(outcome, StoreError):
             self._degrade(str(outcome))
         return outcome is True
 
     @fatal("the commits of the stores")
-    def _continue_emptying(self) -> None:
+    def _continue_checkpoint(self) -> None:
         """Start the next step of a checkpoint that is due, unless a step is still running.
 
         The steps are: write the full slices, prepare the other journal file, and switch to that
         file. All pins have to be committed before this is called.
         """
-        if not self._writer.finish(0) or not self._is_emptying() or self.degraded:
+        if not self._writer.finish(0) or not self._needs_checkpoint() or self.degraded_reason:
             return
         journal = self._journal
         if journal is None or not journal.is_writable:
             self._commit()  # The journal cannot take this commit, so LMDB gets the whole batch.
             return
-        spare_file = BRIDGE if file_of(self._batch.generation) == JOURNAL else JOURNAL
+        spare_file = (
+            BRIDGE_FILE if journal_file_of(self._batch.generation) == JOURNAL_FILE else JOURNAL_FILE
+        )
 
         def on_prepared(is_ready: bool) -> None:
-            self._is_spare_ready = is_ready
+            self._is_spare_file_ready = is_ready
             journal.has_failed |= not is_ready  # The next commit then goes directly to LMDB.
 
-        if self.empty_journal():
+        if self.checkpoint_next_slice():
             return
-        if self._is_spare_ready:
-            self._switch(spare_file)
+        if self._is_spare_file_ready:
+            self._switch_journal(spare_file)
         else:
-            self._writer.run(partial(self._prepare_file, spare_file), on_prepared)
+            self._writer.run(partial(self._prepare_journal_file, spare_file), on_prepared)
 
-    def _switch(self, spare_file: str) -> None:
+    def _switch_journal(self, spare_file: str) -> None:
         """Commit the last slice in the background, and begin a generation in `spare_file`."""
         next_batch = self._next_batch = PinBatch(new_generation(spare_file))
-        self._journals[spare_file].begin(next_batch.generation)
-        self._is_spare_ready = False
+        self._journals[spare_file].begin_generation(next_batch.generation)
+        self._is_spare_file_ready = False
         self._rows_since_slice = 0
 
         def on_committed(outcome: bool | StoreError) -> None:
-            if self._is_written(outcome):
+            if self._check_outcome(outcome):
                 self._batch = next_batch
                 self._count_records()
             self._next_batch = None
@@ -1107,14 +1136,14 @@ class LmdbPins:
     @property
     def needs_sync(self) -> bool:
         """Whether there may be commits that `sync` has not flushed."""
-        return self.environment.needs_sync or bool(self._unflushed())
+        return self.environment.needs_sync or bool(self._unflushed_batches())
 
-    def _unflushed(self) -> list[PinBatch]:
+    def _unflushed_batches(self) -> list[PinBatch]:
         """Return the batches that have journal entries which are not flushed yet."""
         return [
             batch
             for batch in (self._next_batch, self._batch)
-            if batch is not None and batch.flushed < batch.groups
+            if batch is not None and batch.flushed_count < batch.entry_count
         ]
 
     def sync(self) -> None:
@@ -1126,12 +1155,12 @@ class LmdbPins:
         with self._sync_lock:
             self._syncing_since = time.monotonic()
             try:
-                for batch in self._unflushed():
+                for batch in self._unflushed_batches():
                     # Read the count first: entries that are appended during the flush may not be
                     # covered.
-                    entry_count = batch.groups
-                    self._journals[file_of(batch.generation)].flush()
-                    batch.flushed = entry_count
+                    entry_count = batch.entry_count
+                    self._journals[journal_file_of(batch.generation)].flush()
+                    batch.flushed_count = entry_count
                 if self.environment.needs_sync:
                     self.environment.sync()
             finally:
@@ -1142,7 +1171,7 @@ class LmdbPins:
     def pack_run(self, after: SessionKey | None) -> PackedRun:
         """Return the next run of records after the key `after`, packed to be sent to a peer."""
         page, upto = self._page(after, RUN_PINS_MAX)
-        return cut(page, is_end=upto is None)
+        return make_run(page, is_end=upto is None)
 
     def incoming(self) -> "IncomingTable":
         """Begin to receive a copy of a peer's table, which is stored next to the one in use.
@@ -1157,27 +1186,27 @@ class LmdbPins:
         self._incoming = IncomingTable(self)
         return self._incoming
 
-    def _adopt(self, copy: tables.TableSet, checksums: Sequence[int]) -> None:
+    def _activate_copy(self, copy: tables.TableSet, checksums: Sequence[int]) -> None:
         """Make a complete copy the table in use, and keep the old table as `_replaced_tables`."""
         self._commit(to_tables=True)
-        if self._unwritten or self.quota.counts or self.degraded:
+        if self._uncommitted or self.quota.counts or self.degraded_reason:
             raise StoreError("pins that are only in memory cannot be replaced")
 
         def activate(transaction: Any) -> None:
-            tables.activate(transaction, self._meta, copy)
-            tables.name_journal(transaction, self._meta, self._batch.generation)
+            tables.activate(transaction, self._meta_table, copy)
+            tables.save_journal_position(transaction, self._meta_table, self._batch.generation)
             copy.save(transaction, self.names, Buckets(checksums), without={})
 
-        self._write(activate)
-        self.buckets.restart(checksums)
+        self._write_with_names(activate)
+        self.buckets.reset(checksums)
         self._replaced_tables = self._tables
         self._tables = copy
         self._incoming = None
         self._count_records()
-        self._sweep_at = 0.0
-        self._tables.saved(self.buckets)
-        self._recent = RecentCache(HOT_PINS_MAX)
-        self._absent = set()
+        self._next_sweep_at = 0.0
+        self._tables.mark_saved(self.buckets)
+        self._cache = RecentCache(CACHED_PINS_MAX)
+        self._absent_keys = set()
         self._sweep_cursor = None
 
     @property
@@ -1195,11 +1224,11 @@ class LmdbPins:
             is None at the end.
         """
         assert self._replaced_tables is not None
-        stored, last_key = self._table_page(after, limit, self._replaced_tables)
+        stored, last_key = self._lmdb_page(after, limit, self._replaced_tables)
         found = [
             (SessionKey(key), pin)
             for key, value in stored
-            if not adds_nothing(value, self._committed_value(SessionKey(key)))
+            if not is_redundant_with(value, self._committed_value(SessionKey(key)))
             and (pin := self._unpack(value)) is not None
         ]
         return found, last_key
@@ -1213,9 +1242,11 @@ class LmdbPins:
 
     def needs_sweep(self, now: float) -> bool:
         """Return whether `sweep` may have anything to do."""
-        has_pending_writes = bool(self._unwritten or self._must_drop_replaced or self.degraded)
-        has_pending_writes = has_pending_writes or self._is_emptying()
-        return now >= self._sweep_at or self._sweep_cursor is not None or has_pending_writes
+        has_pending_writes = bool(
+            self._uncommitted or self._must_drop_replaced or self.degraded_reason
+        )
+        has_pending_writes = has_pending_writes or self._needs_checkpoint()
+        return now >= self._next_sweep_at or self._sweep_cursor is not None or has_pending_writes
 
     def sweep(self, now: float, limit: int = SWEEP_PINS_MAX) -> int:
         """Examine the next `limit` records; return how many were removed or flagged as expired.
@@ -1227,33 +1258,33 @@ class LmdbPins:
         deleted.
         """
         self.commit()
-        if self.degraded is None:
-            self._continue_emptying()
+        if self.degraded_reason is None:
+            self._continue_checkpoint()
         elif self._batch.generation:
             self._commit()
-        if self.degraded is not None or self.has_replaced:
+        if self.degraded_reason is not None or self.has_replaced:
             return 0
 
         stored, last_key = self._committed_page(self._sweep_cursor, limit)
         if self._sweep_cursor is None:  # A round begins.
-            self._sweep_at = math.inf
+            self._next_sweep_at = math.inf
             self.names.begin_collection()
-        if self.names.candidates:
-            self.names.mark(numbers_in(value for _, value in stored))
-        result = find_expired(stored, prolongs=self._prolongs, now=now)
-        self._sweep_at = min(self._sweep_at, result.due_at)
+        if self.names.unmarked_count:
+            self.names.mark(name_numbers_in(value for _, value in stored))
+        result = find_expired(stored, prolongs=self._try_prolong_tombstone, now=now)
+        self._next_sweep_at = min(self._next_sweep_at, result.next_sweep_at)
         self._sweep_cursor = last_key if result.stopped_after is None else result.stopped_after
 
         # Unmarked names can be freed only after a full round, and if no other table uses names.
         if self._sweep_cursor is None and self._table_sets() == [self._tables]:
-            has_enough_unused = self.names.candidates >= (
-                1 if self._are_all_names_used else UNUSED_NAMES_MAX
+            has_enough_unused = self.names.unmarked_count >= (
+                1 if self._is_out_of_name_numbers else UNUSED_NAMES_MAX
             )
             should_free_names = has_enough_unused and not self.is_disk_busy()
             if should_free_names:
                 # Write the batch first: old records in LMDB that it replaces may use those names.
                 self._commit(to_tables=True)
-            if not self._batch.generation or (should_free_names and not self.degraded):
+            if not self._batch.generation or (should_free_names and not self.degraded_reason):
                 self._free_names()
 
         for key in result.provisional:
@@ -1261,11 +1292,11 @@ class LmdbPins:
         # Checksums and pins have to be committed together, so commit what the callbacks have put,
         # such as prolonged tombstones, before the removals.
         self.commit()
-        if result and self.degraded is None:
+        if result and self.degraded_reason is None:
             self._commit_expired(result)
         return len(result)
 
-    def _prolongs(self, key: SessionKey) -> bool:
+    def _try_prolong_tombstone(self, key: SessionKey) -> bool:
         """Return whether `on_expiring_tombstone` has prolonged the tombstone of `key`."""
         pin = self.get(key)
         return pin is not None and pin.is_tombstone and self.on_expiring_tombstone(key, pin)
@@ -1274,28 +1305,28 @@ class LmdbPins:
     def _commit_expired(self, expired: SweepResult) -> None:
         """Commit a sweep's removals and expired flags; restore counts and checksums on failure."""
         rows: PinRows = dict.fromkeys(expired.removed)
-        rows.update(expired.retiring)
+        rows.update(expired.newly_flagged)
         removed_pins = [(key, self._unpack(value)) for key, value in expired.removed.items()]
         no_longer_counted = [
-            pin for value in expired.uncounted if (pin := self._unpack(value)) is not None
+            pin for value in expired.no_longer_counted if (pin := self._unpack(value)) is not None
         ]
 
         def count(by: int) -> None:
             for pin in no_longer_counted:
                 self._tables.counts.change(pin, by)
             for key, removed in removed_pins:
-                self.buckets.flip(key, removed)  # This is an XOR, so a second call undoes it.
+                self.buckets.toggle(key, removed)  # This is an XOR, so a second call undoes it.
 
         count(-1)
         try:
-            self._save(rows)
+            self._commit_rows(rows)
         except StoreError as error:
             count(1)
             self._degrade(str(error))
             return
         self.quota.records -= len(expired.removed)
-        for key in (*expired.removed, *(key for key, _ in expired.retiring)):
-            self._recent.drop(key)
+        for key in (*expired.removed, *(key for key, _ in expired.newly_flagged)):
+            self._cache.drop(key)
 
     # Closing -----------------------------------------------------------------------------
 
@@ -1305,7 +1336,7 @@ class LmdbPins:
             self._is_open = False
             self._writer.finish()
             self._retry_at = 0.0  # A degraded store makes a last attempt to write.
-            if self._batch.generation or self._unsaved_notes:
+            if self._batch.generation or self._unsaved_metadata:
                 self._commit(ends_journal=True)
             self.commit()
             self._write_pins_beyond_quota()
@@ -1319,7 +1350,7 @@ class LmdbPins:
             self.environment.close()
 
 
-def _continue_after(page: list[Stored], limit: int) -> SessionKey | None:
+def _continue_after(page: list[StoredRecord], limit: int) -> SessionKey | None:
     """Return the last key of a full page; None for a shorter one, which ends the table."""
     return SessionKey(page[-1][0]) if len(page) == limit else None
 
@@ -1341,14 +1372,14 @@ class IncomingTable:
         """
         self._store = store
         self._translator = RunTranslator(store.names)
-        self._waiting: list[Stored] = []
+        self._uncommitted: list[StoredRecord] = []
         """The received records that are not committed yet."""
-        self._records = 0
+        self._record_count = 0
         self._last_key = b""
         self._failure: StoreError | None = None
 
         def create(transaction: Any) -> None:
-            self.tables = tables.create_other(store.environment.lmdb, transaction, store._tables)
+            self.tables = tables.create_inactive(store.environment.lmdb, transaction, store._tables)
 
         def on_committed(outcome: bool | StoreError) -> None:
             if outcome is not True:
@@ -1373,18 +1404,18 @@ class IncomingTable:
         keys = [self._last_key, *(key for key, _ in records)]
         if any(previous_key >= key for previous_key, key in pairwise(keys)):
             raise WireError("packed records are not in ascending order of keys")
-        if self._records + len(records) > self._store.quota.records_max:
+        if self._record_count + len(records) > self._store.quota.records_max:
             raise StoreError("the table has more pins than the disk has room for")
 
-        self._records += len(records)
+        self._record_count += len(records)
         self._last_key = keys[-1]
-        self._waiting += records
+        self._uncommitted += records
         # Give up on a slow disk before the backlog takes too much memory.
-        if len(self._waiting) >= UNWRITTEN_PINS_MAX:
+        if len(self._uncommitted) >= UNCOMMITTED_PINS_MAX:
             self._store._refuse_if_busy()
-        self._write(timeout_s=0)
+        self._start_commit(timeout_s=0)
 
-    def _write(self, *, timeout_s: float | None) -> None:
+    def _start_commit(self, *, timeout_s: float | None) -> None:
         """Start to commit the waiting records, unless the previous commit is still running.
 
         `timeout_s` is how long to wait for that commit: 0 for not at all, None for no limit.
@@ -1392,24 +1423,24 @@ class IncomingTable:
         writer = self._store._writer
 
         def append(transaction: Any) -> None:
-            transaction.cursor(self.tables.pins).putmulti(self._waiting, append=True)
+            transaction.cursor(self.tables.pins).putmulti(self._uncommitted, append=True)
 
         def on_committed(count: int, outcome: bool | StoreError) -> None:
             if isinstance(outcome, StoreError):
                 self._failure = outcome
             elif outcome:  # After False, the records stay, and are written again.
-                del self._waiting[:count]
+                del self._uncommitted[:count]
 
-        if writer.finish(timeout_s) and self._waiting and self._failure is None:
-            writer.commit(append, partial(on_committed, len(self._waiting)))
+        if writer.finish(timeout_s) and self._uncommitted and self._failure is None:
+            writer.commit(append, partial(on_committed, len(self._uncommitted)))
         if self._failure is not None:
             raise self._failure
 
     def write_all(self) -> None:
         """Wait until the disk has all records so far; may raise StoreError."""
-        self._write(timeout_s=None)
-        while self._waiting:
-            self._write(timeout_s=None)
+        self._start_commit(timeout_s=None)
+        while self._uncommitted:
+            self._start_commit(timeout_s=None)
 
     def activate(self) -> None:
         """Replace the table in use with the copy; `replaced` reads the old one from now on.
@@ -1419,8 +1450,8 @@ class IncomingTable:
         """
         self._store._refuse_if_busy()
         self.write_all()
-        self.tables.counts.add_numbered(self._translator.counts, self._store.names)
-        self._store._adopt(self.tables, self._translator.checksums)
+        self.tables.counts.add_by_name_numbers(self._translator.counts, self._store.names)
+        self._store._activate_copy(self.tables, self._translator.checksums)
 
     def abandon(self) -> None:
         """Drop the copy; if the disk fails or is busy, the next copy or start does it."""

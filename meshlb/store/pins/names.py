@@ -18,7 +18,7 @@ NAMES_MAX = 65_535
 """The most names that stored pins can have at a time, because a number takes two bytes. A pin that
 needs one more is forgotten."""
 
-GENERATION_KEY: Final = b"generation"
+NAMES_VERSION_KEY: Final = b"generation"
 """The metadata key of a version that changes with each commit that frees a number.
 
 It tells other processes to forget the names that they have cached.
@@ -28,12 +28,12 @@ _FREE: Final = "(free)"
 """The placeholder for a free number; not empty, as releases up to 0.4.1 send all rows to peers."""
 
 
-def row_key(number: int) -> bytes:
+def name_row_key(number: int) -> bytes:
     """Return the key of the row that has the name of `number`."""
     return number.to_bytes(2, "big")
 
 
-class _Numbers(dict[str, int]):
+class _NumbersInUse(dict[str, int]):
     """The number of each name that was used or marked since the last collection began.
 
     Looking up any other name adds it, with the number that `assign` returns.
@@ -55,22 +55,22 @@ class NameNumbers:
     Attributes:
         numbers: the number of each name. Looking up a new name gives it a number, or raises
             `StoreError` if all are taken.
-        has_freed: whether numbers were freed since the names were last saved.
+        has_freed_numbers: whether numbers were freed since the names were last saved.
     """
 
     def __init__(self, known: Iterable[str] = ()) -> None:
         """Start with `known`, the rows on disk in the order of their numbers."""
         self._names = [_FREE if name == _FREE else name for name in known]  # One shared string.
-        self.numbers = _Numbers(self._assign)
+        self.numbers = _NumbersInUse(self._assign)
         self.numbers.update(
             (name, number) for number, name in enumerate(self._names) if name != _FREE
         )
-        self.has_freed = False
+        self.has_freed_numbers = False
         self._candidates: dict[str, int] = {}
         """The names, with their numbers, that the running collection has not seen in use yet."""
-        self._taken_below = 0
+        self._search_start = 0
         """Where the search for a free number starts; all lower numbers are taken."""
-        self._unsaved: set[int] = set()
+        self._unsaved_numbers: set[int] = set()
         """The numbers whose rows on disk are out of date."""
 
     @classmethod
@@ -90,7 +90,7 @@ class NameNumbers:
         """Return the number of `name`, or None; unlike `numbers`, this does not count as a use."""
         return self.numbers.get(name, self._candidates.get(name))
 
-    def since(self, number: int, limit: int) -> list[str]:
+    def names_from(self, number: int, limit: int) -> list[str]:
         """Return at most `limit` names, beginning with that of `number`."""
         return self._names[number : number + limit]
 
@@ -99,14 +99,14 @@ class NameNumbers:
         if name in self._candidates:
             return self._candidates.pop(name)
         try:
-            number = self._names.index(_FREE, self._taken_below)
+            number = self._names.index(_FREE, self._search_start)
         except ValueError:  # There is no gap, so the list grows.
-            number = self._taken_below = len(self._names)
+            number = self._search_start = len(self._names)
         if number >= NAMES_MAX:
             raise StoreError(f"pins use {NAMES_MAX} names of pools, backends and nodes, the limit")
         self._names[number : number + 1] = [name]  # This also appends, at the end of the list.
-        self._taken_below = number + 1
-        self._unsaved.add(number)
+        self._search_start = number + 1
+        self._unsaved_numbers.add(number)
         return number
 
     # Collecting --------------------------------------------------------------------------
@@ -123,7 +123,7 @@ class NameNumbers:
                 self.numbers[name] = self._candidates.pop(name)
 
     @property
-    def candidates(self) -> int:
+    def unmarked_count(self) -> int:
         """How many numbers `end_collection` would free."""
         return len(self._candidates)
 
@@ -131,41 +131,43 @@ class NameNumbers:
         """Free the numbers that were neither marked nor used since `begin_collection`."""
         for number in self._candidates.values():
             self._names[number] = _FREE
-            self._unsaved.add(number)
-            self._taken_below = 0
-            self.has_freed = True
+            self._unsaved_numbers.add(number)
+            self._search_start = 0
+            self.has_freed_numbers = True
         self._candidates.clear()
 
         # Free numbers at the end need no placeholder, so `save` deletes their rows.
         while self._names and self._names[-1] == _FREE:
             self._names.pop()
-            self._unsaved.add(len(self._names))
+            self._unsaved_numbers.add(len(self._names))
 
     # Saving ------------------------------------------------------------------------------
 
     def save(self, transaction: Any, table: Any, meta: Any) -> None:
-        """Write the changed names to `table`; call `saved` once `transaction` is committed.
+        """Write the changed names to `table`; call `mark_saved` once `transaction` is committed.
 
         A name has to be saved no later than any pin that uses its number.
         """
-        for number in sorted(self._unsaved):
+        for number in sorted(self._unsaved_numbers):
             if number < len(self._names):
-                transaction.put(row_key(number), self._names[number].encode(), db=table)
+                transaction.put(name_row_key(number), self._names[number].encode(), db=table)
             else:
-                transaction.delete(row_key(number), db=table)
-        if self.has_freed:
-            transaction.put(GENERATION_KEY, b"%d" % transaction.id(), db=meta)
+                transaction.delete(name_row_key(number), db=table)
+        if self.has_freed_numbers:
+            transaction.put(NAMES_VERSION_KEY, b"%d" % transaction.id(), db=meta)
 
-    def unsaved(self) -> dict[bytes, bytes]:
+    def unsaved_rows(self) -> dict[bytes, bytes]:
         """Return the rows of the new names, for a commit to the journal in place of `save`.
 
-        Do not use this while `has_freed` is set, because only `save` records freed numbers.
+        Do not use this while `has_freed_numbers` is set, because only `save` records freed numbers.
         """
-        if not self._unsaved:
+        if not self._unsaved_numbers:
             return {}
-        return {row_key(number): self._names[number].encode() for number in self._unsaved}
+        return {
+            name_row_key(number): self._names[number].encode() for number in self._unsaved_numbers
+        }
 
-    def saved(self) -> None:
+    def mark_saved(self) -> None:
         """Note that all names are on disk."""
-        self._unsaved.clear()
-        self.has_freed = False
+        self._unsaved_numbers.clear()
+        self.has_freed_numbers = False

@@ -4,7 +4,7 @@
     bytes   8-15   expiry in ms << 16 | name number of the pool
     bytes  16-19   epoch
     bytes  20-21   name number of the backend; 65,535 for a tombstone (an unpinned key)
-    byte   22      flags: key source | rank << 4 | `RETIRED`
+    byte   22      flags: key source | rank << 4 | `EXPIRED_FLAG`
     bytes  23-28   deadline in ms, only if the pin has one
 
 All numbers are little-endian, and `NameNumbers` maps name numbers to names. Using a pin postpones
@@ -24,34 +24,34 @@ from meshlb.wire.messages import Rank
 FORMAT = 2
 """The version of this format; every change that an older program could not read raises it."""
 
-RETIRED = 0x80
+EXPIRED_FLAG = 0x80
 """The flag of a pin that the sweep has found expired: it is still stored, but not counted."""
 
 VALUE = struct.Struct("<QQIHB")
 VALUE_BYTES = VALUE.size
-END_BYTES = 6
+DEADLINE_BYTES = 6
 """The size of the deadline, and also of the expiry."""
 TOMBSTONE = NAMES_MAX
 """The backend number that marks a tombstone."""
-_NUMBERS = struct.Struct("<H6xH10xH")
+_NAME_NUMBERS = struct.Struct("<H6xH10xH")
 """The numbers of the claimer, the pool and the backend."""
-_FLAGS_AT = VALUE_BYTES - 1
+_FLAGS_OFFSET = VALUE_BYTES - 1
 _SOURCE_MASK = 0x0F
 _RANK_SHIFT = 4
 _RANK_MASK = 0x03
 RANK_BITS = _RANK_MASK << _RANK_SHIFT
 """The bits of the rank. If none is set, the cluster has not agreed on the pin."""
-_LENGTHS = (VALUE_BYTES, VALUE_BYTES + END_BYTES)
+_VALID_LENGTHS = (VALUE_BYTES, VALUE_BYTES + DEADLINE_BYTES)
 
 _SOURCES = tuple(KeySource)
 _SOURCE_NUMBERS = {source: number for number, source in enumerate(_SOURCES)}
 _RANKS = tuple(Rank)
 
-FLAGS = frozenset(
-    source | rank << _RANK_SHIFT | retired
+VALID_FLAGS = frozenset(
+    source | rank << _RANK_SHIFT | with_expired_flag
     for source in range(len(_SOURCES))
     for rank in range(len(_RANKS))
-    for retired in (0, RETIRED)
+    for with_expired_flag in (0, EXPIRED_FLAG)
 )
 """All valid values of the flags byte."""
 
@@ -71,7 +71,7 @@ def pack(pin: Pin, names: NameNumbers) -> bytes:
     )
     if pin.ends_at == NEVER:
         return value
-    return value + round(pin.ends_at * MS_PER_S).to_bytes(END_BYTES, "little")
+    return value + round(pin.ends_at * MS_PER_S).to_bytes(DEADLINE_BYTES, "little")
 
 
 def unpack(value: bytes, names: NameNumbers | Mapping[int, str]) -> Pin:
@@ -97,14 +97,16 @@ def unpack(value: bytes, names: NameNumbers | Mapping[int, str]) -> Pin:
     )
 
 
-def is_whole(value: bytes) -> bool:
+def has_valid_length(value: bytes) -> bool:
     """Return whether `value` has one of the two lengths that `pack` produces."""
-    return len(value) in _LENGTHS
+    return len(value) in _VALID_LENGTHS
 
 
-def numbers_in(values: Iterable[bytes]) -> set[int]:
+def name_numbers_in(values: Iterable[bytes]) -> set[int]:
     """Return the numbers of all names that these packed pins refer to."""
-    combinations = {_NUMBERS.unpack_from(value) for value in values if len(value) >= VALUE_BYTES}
+    combinations = {
+        _NAME_NUMBERS.unpack_from(value) for value in values if len(value) >= VALUE_BYTES
+    }
     return set(chain.from_iterable(combinations)) - {TOMBSTONE}
 
 
@@ -114,40 +116,42 @@ def packed_number(names: NameNumbers, name: str) -> bytes:
     return b"" if number is None else number.to_bytes(2, "little")
 
 
-def is_of(value: bytes, pool: bytes | None, backend: bytes | None) -> bool:
+def belongs_to(value: bytes, pool: bytes | None, backend: bytes | None) -> bool:
     """Return whether a packed pin has these results of `packed_number`; None matches any."""
     return pool in (None, value[8:10]) and backend in (None, value[20:22])
 
 
-def is_retired(value: bytes) -> bool:
+def is_flagged_expired(value: bytes) -> bool:
     """Return whether a packed pin is flagged as expired, and so is no longer counted."""
-    return value[_FLAGS_AT] >= RETIRED
+    return value[_FLAGS_OFFSET] >= EXPIRED_FLAG
 
 
-def retired(value: bytes) -> bytes:
+def with_expired_flag(value: bytes) -> bytes:
     """Return the packed pin with the flag for expired set."""
-    return value[:_FLAGS_AT] + bytes((value[_FLAGS_AT] | RETIRED,)) + value[VALUE_BYTES:]
+    return (
+        value[:_FLAGS_OFFSET] + bytes((value[_FLAGS_OFFSET] | EXPIRED_FLAG,)) + value[VALUE_BYTES:]
+    )
 
 
-def postponed(value: bytes, by_ms: int) -> bytes:
+def with_shifted_times(value: bytes, by_ms: int) -> bytes:
     """Return the packed pin with its expiry, and its deadline if any, moved by `by_ms`."""
 
     def later(packed_time: bytes) -> bytes:
-        at_ms = min(max(0, int.from_bytes(packed_time, "little") + by_ms), 256**END_BYTES - 1)
-        return at_ms.to_bytes(END_BYTES, "little") if packed_time else b""
+        at_ms = min(max(0, int.from_bytes(packed_time, "little") + by_ms), 256**DEADLINE_BYTES - 1)
+        return at_ms.to_bytes(DEADLINE_BYTES, "little") if packed_time else b""
 
     # Bytes 10 to 15 are the expiry.
     return value[:10] + later(value[10:16]) + value[16:VALUE_BYTES] + later(value[VALUE_BYTES:])
 
 
-def adds_nothing(value: bytes, other: bytes | None) -> bool:
+def is_redundant_with(value: bytes, other: bytes | None) -> bool:
     """Return whether `value` is the same packed pin as `other`, and expires no later."""
     # Everything has to be equal except the expiry (bytes 10 to 15) and the flag for expired.
     return value == other or (
         other is not None
         and value[:10] == other[:10]
-        and value[16:_FLAGS_AT] == other[16:_FLAGS_AT]
-        and (value[_FLAGS_AT] ^ other[_FLAGS_AT]) & ~RETIRED == 0
+        and value[16:_FLAGS_OFFSET] == other[16:_FLAGS_OFFSET]
+        and (value[_FLAGS_OFFSET] ^ other[_FLAGS_OFFSET]) & ~EXPIRED_FLAG == 0
         and value[VALUE_BYTES:] == other[VALUE_BYTES:]
         and int.from_bytes(value[10:16], "little") <= int.from_bytes(other[10:16], "little")
     )

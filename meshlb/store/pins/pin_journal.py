@@ -28,16 +28,22 @@ import msgpack
 from sortedcontainers import SortedList
 
 from meshlb.store.integrity import PINS
-from meshlb.store.journal import Journal, check_end, file_of, gap_before, numbered_groups
+from meshlb.store.journal import (
+    Journal,
+    check_end_mark,
+    gap_error,
+    journal_file_of,
+    numbered_entries,
+)
 
 BATCH_PINS_MIN = 8_192
 BATCH_PINS_MAX: Final = 262_144
 """The most changed records that a batch collects. Each takes 180 bytes in every process."""
 
-ROOM_BYTES_PER_PIN: Final = 400
+JOURNAL_BYTES_PER_PIN: Final = 400
 """The space in the sparse journal file for each record of a batch; a lone pin takes about 100."""
 
-FILLED_MAX: Final = 0.3
+FILL_RATIO_MAX: Final = 0.3
 """How full the journal gets before a checkpoint; the rest is for commits during the checkpoint."""
 
 Rows = dict[bytes, bytes]
@@ -48,7 +54,7 @@ PinRows = dict[bytes, bytes | None]
 _packer = msgpack.Packer()
 
 
-def batch_pins(live_pins: int, records_max: int) -> int:
+def batch_size(live_pins: int, records_max: int) -> int:
     """Return how many changed records a batch collects before it is written to LMDB.
 
     Keys are hashes, so each batch rewrites nearly all pages, and has to grow with the table. A pin
@@ -62,7 +68,7 @@ def batch_pins(live_pins: int, records_max: int) -> int:
     return min(wanted, BATCH_PINS_MAX, records_max // 8)
 
 
-def unpack_group(payload: bytes) -> tuple[PinRows, Rows, Rows, Rows, dict[int, int], int]:
+def unpack_entry(payload: bytes) -> tuple[PinRows, Rows, Rows, Rows, dict[int, int], int]:
     """Return pins, names, counts, metadata, checksums and flushed count of a journal entry."""
     return msgpack.unpackb(payload, strict_map_key=False, use_list=False)  # type: ignore[no-any-return]  # untyped
 
@@ -74,11 +80,12 @@ class PinBatch:
 
     Attributes:
         generation: the id of that generation; empty if no journal is in use.
-        pins, names, counts, notes: the rows that LMDB lacks; the last are those of the table
+        pins, names, counts, metadata: the rows that LMDB lacks; the last are those of the table
             `meta`.
-        groups: how many entries were written to the journal.
-        flushed: how many of those entries are known to be on the disk.
-        written_upto: the last key that the checkpoint has written to LMDB; None until it begins.
+        entry_count: how many entries were written to the journal.
+        flushed_count: how many of those entries are known to be on the disk.
+        checkpointed_upto: the last key that the checkpoint has written to LMDB; None until it
+            begins.
     """
 
     def __init__(self, generation: bytes = b"") -> None:
@@ -86,10 +93,10 @@ class PinBatch:
         self.pins: PinRows = {}
         self.names: Rows = {}
         self.counts: Rows = {}
-        self.notes: Rows = {}
-        self.groups = self.flushed = 0
-        self.written_upto: bytes | None = None
-        self._keys = SortedList()
+        self.metadata: Rows = {}
+        self.entry_count = self.flushed_count = 0
+        self.checkpointed_upto: bytes | None = None
+        self._sorted_keys = SortedList()
         """The keys of `pins`, without those that were added since the last call of `between`."""
 
     @classmethod
@@ -107,15 +114,15 @@ class PinBatch:
         all_checksums: dict[int, int] = {}
         if not generation:
             return batch, all_checksums
-        check_end(directory, file_of(generation), contents=PINS)
-        for number, payload in numbered_groups(directory, generation):
-            pins, names, counts, metadata, checksums, flushed = unpack_group(payload)
-            if number == batch.groups:
+        check_end_mark(directory, journal_file_of(generation), contents=PINS)
+        for number, payload in numbered_entries(directory, generation):
+            pins, names, counts, metadata, checksums, flushed = unpack_entry(payload)
+            if number == batch.entry_count:
                 batch._add(pins, names, counts, metadata)
                 all_checksums |= checksums
             # Entries after a gap are ignored, unless they show that the lost one had been flushed.
-            elif flushed > batch.groups:
-                raise gap_before(number, directory, contents=PINS)
+            elif flushed > batch.entry_count:
+                raise gap_error(number, directory, contents=PINS)
         return batch, all_checksums
 
     def append(
@@ -125,8 +132,8 @@ class PinBatch:
 
         `rows` has the changed pins, names, counts and metadata.
         """
-        payload = _packer.pack((*rows, checksums, self.flushed))
-        if not journal.has_room(len(payload)) or journal.write(payload) is not None:
+        payload = _packer.pack((*rows, checksums, self.flushed_count))
+        if not journal.has_space_for(len(payload)) or journal.write(payload) is not None:
             return False
         self._add(*rows)
         return True
@@ -136,22 +143,22 @@ class PinBatch:
         self.counts |= counts
         if names or metadata:
             self.names |= names
-            self.notes |= metadata
-        self.groups += 1
+            self.metadata |= metadata
+        self.entry_count += 1
 
     def between(self, after: bytes | None, upto: bytes | None, limit: int) -> PinRows:
         """Return up to `limit` pins with `after` < key <= `upto`, in order; None is no bound."""
         pins = self.pins
         # Dicts keep the order of insertion, so the keys that are not sorted yet are the last ones.
-        self._keys.update(islice(reversed(pins), len(pins) - len(self._keys)))
-        keys: Iterator[bytes] = self._keys.irange(after, upto, inclusive=(False, True))
+        self._sorted_keys.update(islice(reversed(pins), len(pins) - len(self._sorted_keys)))
+        keys: Iterator[bytes] = self._sorted_keys.irange(after, upto, inclusive=(False, True))
         return {key: pins[key] for key in islice(keys, limit)}
 
-    def forget(self, rows: PinRows) -> None:
+    def drop_checkpointed(self, rows: PinRows) -> None:
         """Drop `rows`, which LMDB now has, except those that have changed again since."""
-        self.between(None, None, 0)  # This only brings `_keys` up to date.
+        self.between(None, None, 0)  # This only brings `_sorted_keys` up to date.
         for key, value in rows.items():
             if self.pins[key] is value:
                 del self.pins[key]
-                self._keys.remove(key)
-        self.written_upto = next(reversed(rows))
+                self._sorted_keys.remove(key)
+        self.checkpointed_upto = next(reversed(rows))

@@ -33,25 +33,25 @@ from meshlb.bounded import RecentCache
 from meshlb.core.pins.pin import Pin
 from meshlb.errors import StoreError
 from meshlb.model import SessionKey
-from meshlb.store.environment import MAP_BYTES_FIRST, TABLES_MAX
+from meshlb.store.environment import INITIAL_MAP_BYTES, TABLES_MAX
 from meshlb.store.journal import JournalTail
-from meshlb.store.lock_file import number
+from meshlb.store.lock_file import reader_table_id
 from meshlb.store.pins import tables
-from meshlb.store.pins.names import GENERATION_KEY, row_key
-from meshlb.store.pins.packing import numbers_in, unpack
-from meshlb.store.pins.pin_journal import PinRows, Rows, unpack_group
+from meshlb.store.pins.names import NAMES_VERSION_KEY, name_row_key
+from meshlb.store.pins.packing import name_numbers_in, unpack
+from meshlb.store.pins.pin_journal import PinRows, Rows, unpack_entry
 
-REMEMBERED_PINS_MAX: Final = 65_536
+CACHED_PINS_MAX: Final = 65_536
 """The most recently used pins that are cached in decoded form."""
 
 
 class _CachedRecord:
     """A decoded pin, its packed bytes, and the writer's commit count when they were last read."""
 
-    __slots__ = ("change", "pin", "value")
+    __slots__ = ("commit_count", "pin", "value")
 
-    def __init__(self, change: int, value: bytes, pin: Pin) -> None:
-        self.change = change
+    def __init__(self, commit_count: int, value: bytes, pin: Pin) -> None:
+        self.commit_count = commit_count
         self.value = value
         self.pin = pin
 
@@ -78,21 +78,21 @@ class PinReader:
         Raises:
             StoreError: there is no such store, or it cannot be read.
         """
-        self._changes = changes
-        self._recent: RecentCache[SessionKey, _CachedRecord] = RecentCache(REMEMBERED_PINS_MAX)
+        self._read_commit_count = changes
+        self._cache: RecentCache[SessionKey, _CachedRecord] = RecentCache(CACHED_PINS_MAX)
         self._names: dict[int, str] = {}
-        self._generation: bytes | None = None
+        self._names_version: bytes | None = None
         """The version of the name numbers to which `_names` and the cached pins belong."""
-        self._pins: dict[int, Any] = {}
+        self._pin_tables: dict[int, Any] = {}
         """LMDB's handles for the table of pins, by the number of their `tables.TableSet`."""
         self._journaled: PinRows = {}
         self._journaled_names: Rows = {}
-        self._followed = -1
+        self._journal_read_at_count = -1
         """The commit count at which the journal was last read; -1 if it has to be read again."""
         try:
             self._lmdb = lmdb.open(
                 str(directory),
-                map_size=MAP_BYTES_FIRST,
+                map_size=INITIAL_MAP_BYTES,
                 max_dbs=TABLES_MAX,
                 readonly=True,
                 create=False,
@@ -101,7 +101,7 @@ class PinReader:
             self._open_tables()
         except lmdb.Error as error:
             raise StoreError(f"the store in {directory} cannot be read: {error}") from error
-        if readers not in (0, number(directory)):
+        if readers not in (0, reader_table_id(directory)):
             # The writer would not know of this reader, and would reuse pages while they are read
             # here.
             self._lmdb.close()
@@ -111,16 +111,16 @@ class PinReader:
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(self._lmdb.close)
             try:
-                self._tail = JournalTail(directory)
-                on_failure.callback(self._tail.close)
-                self._begin_after_journal(-1).abort()  # This loads the journal so far.
+                self._journal_tail = JournalTail(directory)
+                on_failure.callback(self._journal_tail.close)
+                self._read_journal_and_begin(-1).abort()  # This loads the journal so far.
             except (lmdb.Error, OSError) as error:
                 raise StoreError(f"the journal in {directory} cannot be read: {error}") from error
             on_failure.pop_all()
 
     def _open_tables(self) -> None:
-        self._pins.clear()
-        self._meta = self._lmdb.open_db(b"meta", create=False)
+        self._pin_tables.clear()
+        self._meta_table = self._lmdb.open_db(b"meta", create=False)
         self._names_table = self._lmdb.open_db(b"names", create=False)
 
     def get(self, key: SessionKey) -> Pin | None:
@@ -130,77 +130,82 @@ class PinReader:
             StoreError: the store cannot be read.
         """
         # If nobody counts commits, -1 makes every cache entry count as stale.
-        commit_count = -1 if self._changes is None else self._changes()
-        cached = self._recent.get(key)
-        if cached is not None and cached.change == commit_count >= 0:
+        commit_count = -1 if self._read_commit_count is None else self._read_commit_count()
+        cached = self._cache.get(key)
+        if cached is not None and cached.commit_count == commit_count >= 0:
             return cached.pin
         return self._read(key, commit_count, cached)
 
-    def catch_up(self) -> None:
+    def read_journal_ahead(self) -> None:
         """Read what is new in the journal, so that a look-up after a pause has little to do."""
-        if self._changes is not None and (commit_count := self._changes()) != self._followed:
+        if (
+            self._read_commit_count is not None
+            and (commit_count := self._read_commit_count()) != self._journal_read_at_count
+        ):
             with contextlib.suppress(lmdb.Error, OSError):  # The next look-up reports it.
-                self._begin_after_journal(commit_count).abort()
+                self._read_journal_and_begin(commit_count).abort()
 
     def close(self) -> None:
         """Close the view; the store stays as it is."""
-        self._tail.close()
+        self._journal_tail.close()
         self._lmdb.close()
 
     def _read(self, key: SessionKey, commit_count: int, cached: _CachedRecord | None) -> Pin | None:
         """Read the pin of `key` from the journal or LMDB; reuse `cached` if it is unchanged."""
         try:
-            transaction = self._begin_after_journal(commit_count)
+            transaction = self._read_journal_and_begin(commit_count)
             try:
-                set_number = tables.number_used(transaction, self._meta)
-                table = self._pins.get(set_number)
+                set_number = tables.active_set_number(transaction, self._meta_table)
+                table = self._pin_tables.get(set_number)
                 if table is not None:
                     rows = self._journaled
                     value = rows[key] if key in rows else transaction.get(key, db=table)
                     if value is None:
                         return None
                     if self._check_names(transaction) and cached and cached.value == value:
-                        cached.change = commit_count
+                        cached.commit_count = commit_count
                         return cached.pin
                     if (pin := self._unpack(transaction, value)) is not None:
-                        self._recent.put(key, _CachedRecord(commit_count, value, pin))
+                        self._cache.put(key, _CachedRecord(commit_count, value, pin))
                     return pin
             finally:
                 transaction.abort()
             # The table has no handle yet: this is the first read, or a peer's copy has replaced the
             # table. It has to be opened outside of a transaction, and then the read is repeated.
-            self._pins[set_number] = self._lmdb.open_db(tables.pins_name(set_number), create=False)
+            self._pin_tables[set_number] = self._lmdb.open_db(
+                tables.pins_table_name(set_number), create=False
+            )
         except lmdb.NotFoundError:
             return None  # The table was dropped meanwhile; the next look-up finds the one in use.
         except (lmdb.Error, OSError) as error:
             raise StoreError(f"the store cannot be read: {error}") from error
         return self._read(key, commit_count, cached)
 
-    def _begin_after_journal(self, commit_count: int) -> Any:
+    def _read_journal_and_begin(self, commit_count: int) -> Any:
         """Read what is new in the journal, and return an LMDB transaction of the same generation.
 
         The journal is not read again if `commit_count` is the same as last time, unless it is -1.
         """
         while True:
-            if commit_count != self._followed or commit_count < 0:
-                for payload in self._tail.read():
-                    pins, names, *_ = unpack_group(payload)
+            if commit_count != self._journal_read_at_count or commit_count < 0:
+                for payload in self._journal_tail.read():
+                    pins, names, *_ = unpack_entry(payload)
                     self._journaled |= pins
                     self._journaled_names |= names
-                self._followed = commit_count
-            transaction = self._begin()
-            generation, _ = tables.journal_named(transaction, self._meta)
-            if generation == self._tail.generation:
+                self._journal_read_at_count = commit_count
+            transaction = self._begin_transaction()
+            generation, _ = tables.load_journal_position(transaction, self._meta_table)
+            if generation == self._journal_tail.generation:
                 return transaction
 
             # The writer has restarted the journal, so LMDB has all rows of the previous one.
             transaction.abort()
-            self._tail.begin(generation)
+            self._journal_tail.begin_generation(generation)
             self._journaled = {}
             self._journaled_names = {}
-            self._followed = -1
+            self._journal_read_at_count = -1
 
-    def _begin(self) -> Any:
+    def _begin_transaction(self) -> Any:
         try:
             return self._lmdb.begin()
         except lmdb.MapResizedError:
@@ -210,12 +215,12 @@ class PinReader:
 
     def _check_names(self, transaction: Any) -> bool:
         """Return whether the cached names are still valid; if not, clear all caches."""
-        names_version = transaction.get(GENERATION_KEY, db=self._meta)
-        if names_version == self._generation:
+        names_version = transaction.get(NAMES_VERSION_KEY, db=self._meta_table)
+        if names_version == self._names_version:
             return True
-        self._generation = names_version
+        self._names_version = names_version
         self._names.clear()
-        self._recent = RecentCache(REMEMBERED_PINS_MAX)
+        self._cache = RecentCache(CACHED_PINS_MAX)
         return False
 
     def _unpack(self, transaction: Any, value: bytes) -> Pin | None:
@@ -225,8 +230,8 @@ class PinReader:
         except (struct.error, IndexError):
             return None
         except KeyError:  # One of the pin's names is not cached yet.
-            for name_number in numbers_in([value]):
-                name_key = row_key(name_number)
+            for name_number in name_numbers_in([value]):
+                name_key = name_row_key(name_number)
                 name = self._journaled_names.get(name_key) or transaction.get(
                     name_key, db=self._names_table
                 )

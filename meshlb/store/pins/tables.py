@@ -25,8 +25,8 @@ from meshlb.core.pins.digest import Buckets
 from meshlb.core.pins.pin import Pin
 from meshlb.errors import UnusableStoreError
 from meshlb.model import BackendId, BackendName, PoolName
-from meshlb.store.journal import BRIDGE, GENERATION_BYTES, file_of
-from meshlb.store.pins.bulk import summed_up
+from meshlb.store.journal import BRIDGE_FILE, GENERATION_BYTES, journal_file_of
+from meshlb.store.pins.bulk import add_to_checksums
 from meshlb.store.pins.names import NameNumbers
 from meshlb.store.pins.packing import FORMAT
 from meshlb.wire.limits import BUCKETS
@@ -37,12 +37,12 @@ class PinCounts:
 
     def __init__(self) -> None:
         self._counts: dict[BackendId, int] = {}
-        self._changed: set[BackendId] = set()
+        self._unsaved_backends: set[BackendId] = set()
         """The backends whose count on disk is out of date."""
 
     @classmethod
     def load(cls, rows: Iterable[tuple[bytes, bytes]], names: NameNumbers) -> Self:
-        """Read the counts that `unsaved` has packed.
+        """Read the counts that `unsaved_rows` has packed.
 
         Raises:
             ValueError: a row is damaged.
@@ -76,24 +76,26 @@ class PinCounts:
             return
         backend = (pin.pool, pin.backend)
         self._counts[backend] = self._counts.get(backend, 0) + by
-        self._changed.add(backend)
+        self._unsaved_backends.add(backend)
 
-    def add_numbered(self, counts: Mapping[tuple[int, int], int], names: NameNumbers) -> None:
+    def add_by_name_numbers(
+        self, counts: Mapping[tuple[int, int], int], names: NameNumbers
+    ) -> None:
         """Add `counts`, whose keys are the name numbers of a pool and a backend."""
         for (pool, backend), count in counts.items():
             backend_id = (PoolName(names[pool]), BackendName(names[backend]))
             self._counts[backend_id] = self._counts.get(backend_id, 0) + count
-            self._changed.add(backend_id)
+            self._unsaved_backends.add(backend_id)
 
     @property
     def is_saved(self) -> bool:
         """Whether all counts are on disk."""
-        return not self._changed
+        return not self._unsaved_backends
 
-    def unsaved(self, names: NameNumbers) -> dict[bytes, bytes]:
+    def unsaved_rows(self, names: NameNumbers) -> dict[bytes, bytes]:
         """Return the rows to write: the counts that have changed since they were last written."""
         rows = {}
-        for backend_id in self._changed:
+        for backend_id in self._unsaved_backends:
             pool, backend = backend_id
             # If a name has no number, no pin of that backend has been written.
             if None not in (names.find(pool), names.find(backend)):
@@ -104,43 +106,43 @@ class PinCounts:
     def reset(self) -> None:
         """Set all counts to zero."""
         self._counts = dict.fromkeys(self._counts, 0)
-        self._changed.update(self._counts)
+        self._unsaved_backends.update(self._counts)
 
-    def numbers(self, names: NameNumbers) -> set[int]:
+    def name_numbers(self, names: NameNumbers) -> set[int]:
         """Return the numbers of the names that the counts refer to."""
         found = (names.find(name) for backend in self._counts for name in backend)
         return {number for number in found if number is not None}
 
-    def saved(self) -> None:
+    def mark_saved(self) -> None:
         """Note that all counts are on disk, and forget the backends without pins."""
-        for backend in self._changed:
+        for backend in self._unsaved_backends:
             if not self._counts[backend]:
                 del self._counts[backend]
-        self._changed.clear()
+        self._unsaved_backends.clear()
 
 
-SUM_BYTES: Final = 8
-CHANGES_MAX: Final = BUCKETS
+CHECKSUM_BYTES: Final = 8
+CHECKSUM_CHANGES_MAX: Final = BUCKETS
 """How many changed checksums may follow a snapshot before a new snapshot is written."""
 
-_BASE_KEY: Final = bytes(4)
+_SNAPSHOT_KEY: Final = bytes(4)
 """The key of the snapshot of all checksums. Later rows have the numbers of their commits."""
-_CHANGE = struct.Struct("<HQ")
+_CHECKSUM_CHANGE = struct.Struct("<HQ")
 """One changed checksum: the number of its bucket, and its new value."""
 
 
 # The keys of the table `meta`.
 _FORMAT_KEY: Final = b"format"
-_SET_KEY: Final = b"set"
+_ACTIVE_SET_KEY: Final = b"set"
 """The key of the number of the table set in use."""
-_BEFORE_KEY: Final = b"before"
+_HAS_REPLACED_SET_KEY: Final = b"before"
 """A key that exists while the other table set is a replaced one, which is still to be merged."""
-_SETS: Final = (b"", b".2")
+_SET_SUFFIXES: Final = (b"", b".2")
 _JOURNAL_KEY: Final = b"journal"
-_JOURNAL: Final = struct.Struct(f"<{GENERATION_BYTES}sI")
+_JOURNAL_POSITION: Final = struct.Struct(f"<{GENERATION_BYTES}sI")
 """The journal's generation (its id), and its number of entries when LMDB was last written."""
 
-_NOT_CLOSED: Final = (
+_NEEDS_JOURNAL_SUFFIX: Final = (
     b" - a newer meshlb has left pins in the file `journal` of data_dir. Start and stop that"
     b" version once; or move data.mdb away, and the pins come back from the other nodes"
 )
@@ -150,19 +152,21 @@ Releases up to 0.4.1, which know no journal, then cannot parse the number. They 
 to 200 characters of it. A new format number might make them set the store aside instead.
 """
 
-_NEEDS_BRIDGE: Final = b"!"
+_NEEDS_BRIDGE_PREFIX: Final = b"!"
 """A prefix of the stored set number while the journal is in its second file, `journal.bridge`.
 
 It makes releases up to 0.5.0 exit too; they would read the first file, and silently lose pins.
 """
 
 
-class _Written(NamedTuple):
+class _SinceSnapshot(NamedTuple):
     """How much was written to the table of checksums since its snapshot."""
 
     commits: int
     checksums: int
-    """The number of changed checksums; more than `CHANGES_MAX` if a new snapshot is needed."""
+    """The number of changed checksums; more than `CHECKSUM_CHANGES_MAX` if a new snapshot is
+    needed.
+    """
 
 
 class TableSet:
@@ -183,13 +187,15 @@ class TableSet:
         self._checksums_table = checksums
         # The first is as of the last commit, the second as of the last `save`. Both begin above the
         # limit, so that the first `save` of a new set writes a snapshot.
-        self._written = self._writing = _Written(commits=0, checksums=CHANGES_MAX + 1)
+        self._since_snapshot = self._since_snapshot_pending = _SinceSnapshot(
+            commits=0, checksums=CHECKSUM_CHANGES_MAX + 1
+        )
 
     def reopen(self, environment: Any) -> None:
         """Open the tables again, without reading them; a table that was dropped is not created."""
         with contextlib.suppress(lmdb.NotFoundError):
             self.pins, self._counts_table, self._checksums_table = (
-                environment.open_db(name, create=False) for name in _names(self.number)
+                environment.open_db(name, create=False) for name in _table_names(self.number)
             )
 
     def load(
@@ -205,57 +211,57 @@ class TableSet:
         rows = {**dict(iter(transaction.cursor(self._counts_table))), **counts}
         self.counts = PinCounts.load(rows.items(), names)
 
-        snapshot = transaction.get(_BASE_KEY, db=self._checksums_table)
-        if snapshot is None or len(snapshot) != SUM_BYTES * BUCKETS:
-            return summed_up(transaction.cursor(self.pins), names)
+        snapshot = transaction.get(_SNAPSHOT_KEY, db=self._checksums_table)
+        if snapshot is None or len(snapshot) != CHECKSUM_BYTES * BUCKETS:
+            return add_to_checksums(transaction.cursor(self.pins), names)
 
         # Replay the changes on top of the snapshot.
         checksums = array("Q", snapshot)
         commits = 0
         changes = 0
         for key, packed_changes in transaction.cursor(self._checksums_table):
-            if key != _BASE_KEY:
+            if key != _SNAPSHOT_KEY:
                 commits = int.from_bytes(key, "big")
-                for bucket, checksum in _CHANGE.iter_unpack(packed_changes):
+                for bucket, checksum in _CHECKSUM_CHANGE.iter_unpack(packed_changes):
                     checksums[bucket] = checksum
                     changes += 1
-        self._written = _Written(commits, changes)
+        self._since_snapshot = _SinceSnapshot(commits, changes)
         return checksums
 
     def save(
         self, transaction: Any, names: NameNumbers, buckets: Buckets, *, without: Mapping[int, int]
     ) -> None:
-        """Write the changed counts and checksums; call `saved` once that is committed.
+        """Write the changed counts and checksums; call `mark_saved` once that is committed.
 
         `without` has, by bucket, the checksums of the pins that are only in memory. `buckets`
         includes those pins, so XOR removes them from the checksums that are saved.
         """
-        for key, count in self.counts.unsaved(names).items():
+        for key, count in self.counts.unsaved_rows(names).items():
             transaction.put(key, count, db=self._counts_table)
 
-        commits, changes = self._written
-        changes += len(buckets.changed)
-        if changes > CHANGES_MAX:  # Replace all rows by a new snapshot.
+        commits, changes = self._since_snapshot
+        changes += len(buckets.unsaved_buckets)
+        if changes > CHECKSUM_CHANGES_MAX:  # Replace all rows by a new snapshot.
             commits = changes = 0
             transaction.drop(self._checksums_table, delete=False)
             snapshot = array("Q", buckets.packed())
             for bucket, checksum_in_memory in without.items():
                 snapshot[bucket] ^= checksum_in_memory
-            transaction.put(_BASE_KEY, snapshot.tobytes(), db=self._checksums_table)
-        elif buckets.changed:
+            transaction.put(_SNAPSHOT_KEY, snapshot.tobytes(), db=self._checksums_table)
+        elif buckets.unsaved_buckets:
             commits += 1
             packed_changes = [
-                _CHANGE.pack(bucket, buckets.checksum_of(bucket) ^ without.get(bucket, 0))
-                for bucket in buckets.changed
+                _CHECKSUM_CHANGE.pack(bucket, buckets.checksum_of(bucket) ^ without.get(bucket, 0))
+                for bucket in buckets.unsaved_buckets
             ]
             key = commits.to_bytes(4, "big")
             transaction.put(key, b"".join(packed_changes), append=True, db=self._checksums_table)
-        self._writing = _Written(commits, changes)
+        self._since_snapshot_pending = _SinceSnapshot(commits, changes)
 
-    def absorb(self, transaction: Any, counts: Mapping[bytes, bytes]) -> None:
+    def put_journaled_counts(self, transaction: Any, counts: Mapping[bytes, bytes]) -> None:
         """Write the `counts` from the journal, and make the next `save` write all checksums."""
         transaction.cursor(self._counts_table).putmulti(counts.items())
-        self._written = _Written(commits=0, checksums=CHANGES_MAX + 1)
+        self._since_snapshot = _SinceSnapshot(commits=0, checksums=CHECKSUM_CHANGES_MAX + 1)
 
     def put(self, transaction: Any, rows: Mapping[bytes, bytes | None]) -> None:
         """Write records, and remove those whose value is None."""
@@ -270,11 +276,11 @@ class TableSet:
         for key in [key for key, count in transaction.cursor(self._counts_table) if count == b"0"]:
             transaction.delete(key, db=self._counts_table)
 
-    def saved(self, buckets: Buckets) -> None:
+    def mark_saved(self, buckets: Buckets) -> None:
         """Note that all counts and checksums are on disk."""
-        self.counts.saved()
-        self._written = self._writing
-        buckets.changed.clear()
+        self.counts.mark_saved()
+        self._since_snapshot = self._since_snapshot_pending
+        buckets.unsaved_buckets.clear()
 
 
 def check_format(transaction: Any, meta: Any, directory: Path) -> None:
@@ -293,54 +299,60 @@ def check_format(transaction: Any, meta: Any, directory: Path) -> None:
         )
 
 
-def number_used(transaction: Any, meta: Any) -> int:
+def active_set_number(transaction: Any, meta: Any) -> int:
     """Return the number of the table set in use, 0 or 1."""
-    stored = transaction.get(_SET_KEY, b"0", db=meta).removeprefix(_NEEDS_BRIDGE)
-    return int(stored[:1]) % len(_SETS)  # The digit may be followed by `_NOT_CLOSED`.
+    stored = transaction.get(_ACTIVE_SET_KEY, b"0", db=meta).removeprefix(_NEEDS_BRIDGE_PREFIX)
+    return int(stored[:1]) % len(
+        _SET_SUFFIXES
+    )  # The digit may be followed by `_NEEDS_JOURNAL_SUFFIX`.
 
 
-def journal_named(transaction: Any, meta: Any) -> tuple[bytes, int]:
-    """Return the journal's generation and entry count, as `name_journal` has saved them.
+def load_journal_position(transaction: Any, meta: Any) -> tuple[bytes, int]:
+    """Return the journal's generation and entry count, as `save_journal_position` has saved them.
 
     The generation is empty if the store needs no journal. Damage raises struct.error.
     """
     stored = transaction.get(_JOURNAL_KEY, db=meta)
-    return (b"", 0) if stored is None else _JOURNAL.unpack(stored)
+    return (b"", 0) if stored is None else _JOURNAL_POSITION.unpack(stored)
 
 
-def name_journal(transaction: Any, meta: Any, generation: bytes, entry_count: int = 0) -> None:
+def save_journal_position(
+    transaction: Any, meta: Any, generation: bytes, entry_count: int = 0
+) -> None:
     """Save which generation of the journal the store needs; empty if it needs none.
 
     `entry_count` says how many entries the journal had when this transaction was written.
     """
     # The set number is decorated so that releases which cannot read this journal refuse the store.
-    number = b"%d" % number_used(transaction, meta)
-    if file_of(generation) == BRIDGE:
-        number = _NEEDS_BRIDGE + number
-    transaction.put(_SET_KEY, number + _NOT_CLOSED if generation else number, db=meta)
+    number = b"%d" % active_set_number(transaction, meta)
+    if journal_file_of(generation) == BRIDGE_FILE:
+        number = _NEEDS_BRIDGE_PREFIX + number
+    transaction.put(
+        _ACTIVE_SET_KEY, number + _NEEDS_JOURNAL_SUFFIX if generation else number, db=meta
+    )
     if generation:
-        transaction.put(_JOURNAL_KEY, _JOURNAL.pack(generation, entry_count), db=meta)
+        transaction.put(_JOURNAL_KEY, _JOURNAL_POSITION.pack(generation, entry_count), db=meta)
     else:
         transaction.delete(_JOURNAL_KEY, db=meta)
 
 
-def pins_name(number: int) -> bytes:
+def pins_table_name(number: int) -> bytes:
     """Return the name of the table with the pins of a set."""
-    return _names(number)[0]
+    return _table_names(number)[0]
 
 
-def open_used(environment: Any, transaction: Any, meta: Any) -> tuple[TableSet, TableSet | None]:
+def open_active(environment: Any, transaction: Any, meta: Any) -> tuple[TableSet, TableSet | None]:
     """Open the table set in use, and the one that it has replaced if that is still needed."""
-    number = number_used(transaction, meta)
+    number = active_set_number(transaction, meta)
     replaced_set = None
-    if transaction.get(_BEFORE_KEY, db=meta) is not None:
+    if transaction.get(_HAS_REPLACED_SET_KEY, db=meta) is not None:
         replaced_set = _open(environment, transaction, 1 - number)
     else:  # Anything there is an unfinished copy.
         drop(environment, transaction, 1 - number)
     return _open(environment, transaction, number), replaced_set
 
 
-def create_other(environment: Any, transaction: Any, used: TableSet) -> TableSet:
+def create_inactive(environment: Any, transaction: Any, used: TableSet) -> TableSet:
     """Create an empty table set next to the one in use."""
     drop(environment, transaction, 1 - used.number)
     return _open(environment, transaction, 1 - used.number)
@@ -348,19 +360,19 @@ def create_other(environment: Any, transaction: Any, used: TableSet) -> TableSet
 
 def activate(transaction: Any, meta: Any, table_set: TableSet) -> None:
     """Make `table_set` the set in use; the replaced set is kept until `drop_replaced`."""
-    transaction.put(_SET_KEY, b"%d" % table_set.number, db=meta)
-    transaction.put(_BEFORE_KEY, b"", db=meta)
+    transaction.put(_ACTIVE_SET_KEY, b"%d" % table_set.number, db=meta)
+    transaction.put(_HAS_REPLACED_SET_KEY, b"", db=meta)
 
 
-def drop_replaced(environment: Any, transaction: Any, meta: Any, before: TableSet) -> None:
+def drop_replaced(environment: Any, transaction: Any, meta: Any, replaced_set: TableSet) -> None:
     """Drop the table set that a peer's copy has replaced."""
-    transaction.delete(_BEFORE_KEY, db=meta)
-    drop(environment, transaction, before.number)
+    transaction.delete(_HAS_REPLACED_SET_KEY, db=meta)
+    drop(environment, transaction, replaced_set.number)
 
 
 def drop(environment: Any, transaction: Any, number: int) -> None:
     """Delete the table set with this number, if it exists."""
-    for name in _names(number):
+    for name in _table_names(number):
         try:
             table = environment.open_db(name, txn=transaction, create=False)
         except lmdb.NotFoundError:
@@ -370,12 +382,12 @@ def drop(environment: Any, transaction: Any, number: int) -> None:
 
 def _open(environment: Any, transaction: Any, number: int) -> TableSet:
     pins, counts, checksums = (
-        environment.open_db(name, txn=transaction) for name in _names(number)
+        environment.open_db(name, txn=transaction) for name in _table_names(number)
     )
     return TableSet(number, pins, counts, checksums)
 
 
-def _names(number: int) -> tuple[bytes, bytes, bytes]:
-    suffix = _SETS[number]
+def _table_names(number: int) -> tuple[bytes, bytes, bytes]:
+    suffix = _SET_SUFFIXES[number]
     """Return the names of the LMDB tables of a set: pins, counts and checksums."""
     return b"pins" + suffix, b"counts" + suffix, b"sums" + suffix

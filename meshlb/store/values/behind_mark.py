@@ -13,32 +13,32 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from meshlb.store.files import flush_names
-from meshlb.store.journal import JOURNAL
+from meshlb.store.files import fsync_directory
+from meshlb.store.journal import JOURNAL_FILE
 
-AHEAD: Final = "ahead"
-_NAMES: Final = {True: "behind", False: "not-behind"}
+AHEAD_FILE: Final = "ahead"
+_MARK_FILES: Final = {True: "behind", False: "not-behind"}
 """The name of the mark's file, by whether the values are behind."""
 
 
 def is_marked_behind(directory: Path) -> bool:
     """Return whether the values in `directory` are marked as lacking confirmed writes."""
-    return (directory / _NAMES[True]).exists()
+    return (directory / _MARK_FILES[True]).exists()
 
 
 def mark_behind(directory: Path, *, is_behind: bool) -> None:
     """Set or remove the mark `behind`; errors of the disk are ignored."""
-    old_path = directory / _NAMES[not is_behind]
-    new_path = directory / _NAMES[is_behind]
+    old_path = directory / _MARK_FILES[not is_behind]
+    new_path = directory / _MARK_FILES[is_behind]
     with suppress(OSError):
         if old_path.exists():
             if not is_behind:
                 # With `flush = "second"`, the writes by which the store has caught up may still
                 # be unflushed, and have to reach the disk before the mark is removed.
-                with suppress(FileNotFoundError), (directory / JOURNAL).open("rb") as journal:
+                with suppress(FileNotFoundError), (directory / JOURNAL_FILE).open("rb") as journal:
                     os.fdatasync(journal)
             old_path.replace(new_path)
-            flush_names(directory)
+            fsync_directory(directory)
         elif not new_path.exists():
             new_path.touch(0o600)
 
@@ -47,7 +47,7 @@ def mark_ahead(directory: Path, *, is_ahead: bool) -> None:
     """Create or remove the file `ahead`; errors of the disk are ignored."""
     with suppress(OSError):
         if is_ahead:
-            (directory / AHEAD).touch(0o600)
+            (directory / AHEAD_FILE).touch(0o600)
         else:
-            (directory / AHEAD).unlink()
-        flush_names(directory)
+            (directory / AHEAD_FILE).unlink()
+        fsync_directory(directory)

@@ -91,7 +91,7 @@ class KeptValues:
         self._path = path
         self._keyring = keyring
         self.clock_ms = clock_ms
-        self._turn = trio.Lock()
+        self._write_lock = trio.Lock()
         self._values: dict[bytes, Value] = {}
         try:
             sealed = read_private(path)
@@ -129,7 +129,7 @@ class KeptValues:
         Raises:
             StoreError: the file cannot be written; nothing was changed.
         """
-        async with self._turn:
+        async with self._write_lock:
             old_value = self.get(key)
             new_value, result = change(old_value)
             if new_value is not old_value and new_value != old_value:
@@ -146,7 +146,7 @@ class KeptValues:
         Raises:
             StoreError: the file cannot be written; the earlier secrets still decrypt it.
         """
-        async with self._turn:
+        async with self._write_lock:
             self._keyring = keyring
             if self._values:
                 await self._save(self._values)

@@ -27,18 +27,18 @@ from meshlb.wire.seal import Keyring, derive
 
 KEY_FILE: Final = "key"
 
-OPENINGS_MAX: Final = 256
+CACHED_SUBKEYS_MAX: Final = 256
 """The most subkeys that are cached for decryption; others are derived again."""
 
 _MAGIC: Final = b"meshlb values key 1\n"
 _KEY_BYTES: Final = 32
 _NONCE_BYTES: Final = 12
 _TAG_BYTES: Final = 16
-_STEP_BYTES: Final = 5
+_NONCE_STEP_BYTES: Final = 5
 """The size of the random step between nonces; a subkey then lasts for about 30 million values."""
-_SEALED: Final = struct.Struct(f"{KEY_ID_BYTES}s{_NONCE_BYTES}s{_KEY_BYTES + _TAG_BYTES}s")
+_KEY_FILE_ENTRY: Final = struct.Struct(f"{KEY_ID_BYTES}s{_NONCE_BYTES}s{_KEY_BYTES + _TAG_BYTES}s")
 """An entry of the key file: the id of a secret, a nonce, and the master key wrapped with it."""
-_PLACE: Final = struct.Struct("!QQ")
+_VALUE_PREFIX: Final = struct.Struct("!QQ")
 """The prefix of an encrypted value: the id from which its subkey is derived, and its nonce."""
 
 
@@ -55,34 +55,42 @@ class ValueKey:
         self.directory = directory
         self._path = directory / KEY_FILE
         content = read_private(self._path)
-        self._key = secrets.token_bytes(_KEY_BYTES) if content is None else _open(content, keyring)
+        self._master_key = (
+            secrets.token_bytes(_KEY_BYTES)
+            if content is None
+            else _unwrap_master_key(content, keyring)
+        )
 
         # An empty key means that no secret has unwrapped it. The file is then damaged if it has
         # no entry (all zeros do not count), or has one for a secret that this node holds.
-        key_ids_in_file = {entry[0] for entry in _sealed_in(content or b"") if any(entry[2])}
-        if not self._key and (not key_ids_in_file or key_ids_in_file.intersection(keyring.key_ids)):
+        key_ids_in_file = {entry[0] for entry in _parse_key_file(content or b"") if any(entry[2])}
+        if not self._master_key and (
+            not key_ids_in_file or key_ids_in_file.intersection(keyring.key_ids)
+        ):
             raise DamagedStoreError(
                 f"{self._path} is damaged, so no value can be decrypted; move {directory} away and"
                 " start again: the values come back from the other nodes"
             )
-        if self._key == b"":
+        if self._master_key == b"":
             raise UnusableStoreError(
                 f"the values in {directory} are encrypted with a secret that this node does not "
                 f"have: configure that one too, or move {directory} away and start again: the "
                 "values come back from the other nodes"
             )
 
-        self._sealed = {entry[0]: _SEALED.pack(*entry) for entry in _sealed_in(content or b"")}
+        self._key_file_entries = {
+            entry[0]: _KEY_FILE_ENTRY.pack(*entry) for entry in _parse_key_file(content or b"")
+        }
         """The entries of the key file, by the id of their secret."""
         self.set_keyring(keyring)
-        self._known = lru_cache(OPENINGS_MAX)(self._derived)
-        self._begin_opening()
+        self._cached_subkey_cipher = lru_cache(CACHED_SUBKEYS_MAX)(self._subkey_cipher)
+        self._start_new_subkey()
 
-    def _begin_opening(self) -> None:
+    def _start_new_subkey(self) -> None:
         """Derive a new subkey for encryption, and restart the nonce counter."""
-        self._opening = secrets.randbits(64)
-        self._count = 0
-        self._cipher = self._derived(self._opening)
+        self._subkey_id = secrets.randbits(64)
+        self._nonce_counter = 0
+        self._cipher = self._subkey_cipher(self._subkey_id)
 
     def set_keyring(self, keyring: Keyring, *, keeps_others: bool = False) -> None:
         """Wrap the master key with each secret of `keyring`, and save the result.
@@ -92,26 +100,28 @@ class ValueKey:
         Raises:
             StoreError: the file cannot be written, and is unchanged.
         """
-        entries = dict(self._sealed) if keeps_others else {}
+        entries = dict(self._key_file_entries) if keeps_others else {}
         for key_id, secret in zip(keyring.key_ids, keyring.secrets, strict=True):
             nonce = secrets.token_bytes(_NONCE_BYTES)
-            wrapped = _wrapping(secret).encrypt(nonce, self._key, _MAGIC)
-            entries[key_id] = _SEALED.pack(key_id, nonce, wrapped)
-        if entries.keys() != self._sealed.keys():
+            wrapped = _wrapping_cipher(secret).encrypt(nonce, self._master_key, _MAGIC)
+            entries[key_id] = _KEY_FILE_ENTRY.pack(key_id, nonce, wrapped)
+        if entries.keys() != self._key_file_entries.keys():
             write_private(self._path, b"".join((_MAGIC, *entries.values())))
-            self._sealed = entries
+            self._key_file_entries = entries
 
-    def _derived(self, subkey_id: int) -> AESGCM:
+    def _subkey_cipher(self, subkey_id: int) -> AESGCM:
         purpose = b"meshlb values opening" + subkey_id.to_bytes(8, "big")
-        return AESGCM(derive(self._key, salt=b"", purpose=purpose, size_bytes=_KEY_BYTES))
+        return AESGCM(derive(self._master_key, salt=b"", purpose=purpose, size_bytes=_KEY_BYTES))
 
     def encrypt(self, plaintext: bytes, associated_data: bytes) -> bytes:
         """Encrypt `plaintext`; `decrypt` needs the same `associated_data`."""
-        self._count += 1 + int.from_bytes(os.urandom(_STEP_BYTES), "big")
-        if self._count >> 64:  # The counter no longer fits into its 8 bytes.
-            self._begin_opening()
-        prefix = _PLACE.pack(self._opening, self._count)
-        return prefix + self._cipher.encrypt(_nonce(self._count), plaintext, associated_data)
+        self._nonce_counter += 1 + int.from_bytes(os.urandom(_NONCE_STEP_BYTES), "big")
+        if self._nonce_counter >> 64:  # The counter no longer fits into its 8 bytes.
+            self._start_new_subkey()
+        prefix = _VALUE_PREFIX.pack(self._subkey_id, self._nonce_counter)
+        return prefix + self._cipher.encrypt(
+            _nonce(self._nonce_counter), plaintext, associated_data
+        )
 
     def decrypt(self, sealed: bytes, associated_data: bytes) -> bytes:
         """Return what `encrypt` has encrypted.
@@ -120,9 +130,9 @@ class ValueKey:
             SealError: either argument was changed, or belongs to another store.
         """
         try:
-            subkey_id, count = _PLACE.unpack_from(sealed)
-            return self._known(subkey_id).decrypt(
-                _nonce(count), sealed[_PLACE.size :], associated_data
+            subkey_id, count = _VALUE_PREFIX.unpack_from(sealed)
+            return self._cached_subkey_cipher(subkey_id).decrypt(
+                _nonce(count), sealed[_VALUE_PREFIX.size :], associated_data
             )
         except (InvalidTag, struct.error, ValueError) as error:
             raise SealError("a value cannot be decrypted with the key of its store") from error
@@ -132,27 +142,27 @@ def _nonce(count: int) -> bytes:
     return count.to_bytes(_NONCE_BYTES, "big")
 
 
-def _wrapping(secret: bytes) -> AESGCM:
+def _wrapping_cipher(secret: bytes) -> AESGCM:
     """Return the cipher that wraps the master key with `secret`."""
     return AESGCM(derive(secret, salt=b"", purpose=b"meshlb values key", size_bytes=_KEY_BYTES))
 
 
-def _sealed_in(content: bytes) -> list[tuple[bytes, bytes, bytes]]:
+def _parse_key_file(content: bytes) -> list[tuple[bytes, bytes, bytes]]:
     """Return (secret's id, nonce, wrapped key) for each entry of a key file; empty if damaged."""
     entries = content.removeprefix(_MAGIC)
     # The length is unchanged if the magic line is missing.
-    if len(entries) == len(content) or len(entries) % _SEALED.size:
+    if len(entries) == len(content) or len(entries) % _KEY_FILE_ENTRY.size:
         return []
-    return list(_SEALED.iter_unpack(entries))
+    return list(_KEY_FILE_ENTRY.iter_unpack(entries))
 
 
-def _open(content: bytes, keyring: Keyring) -> bytes:
+def _unwrap_master_key(content: bytes, keyring: Keyring) -> bytes:
     """Return the master key from a key file; empty if no secret in `keyring` unwraps it."""
-    for key_id, nonce, wrapped in _sealed_in(content):
+    for key_id, nonce, wrapped in _parse_key_file(content):
         secret = keyring.secret(key_id)
         if secret is not None:
             try:
-                return _wrapping(secret).decrypt(nonce, wrapped, _MAGIC)
+                return _wrapping_cipher(secret).decrypt(nonce, wrapped, _MAGIC)
             except InvalidTag:
                 continue
     return b""

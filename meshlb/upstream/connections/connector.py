@@ -24,9 +24,9 @@ There are five ways to get a connection:
 The first three return None if a new connection would need a look-up or a handshake, or cannot be
 opened at once. `obtain` handles those cases.
 
-In a task, the calls nest as follows: `obtain` loops over backends with `_attempt`,
-`_reach_endpoint` over the endpoints if there are any, and `_reach_through_restart` over the retries
-during a restart. `_reach` queues and connects once.
+In a task, the calls nest as follows: `obtain` loops over backends with `_try_backend`,
+`_connect_to_endpoint` over the endpoints if there are any, and `_connect_through_restart` over the
+retries during a restart. `_queue_and_connect` queues and connects once.
 
 If a backend has a host name, each of its addresses is an `Endpoint`. An endpoint is a `Backend`
 too, and its `configured_backend` is the backend that it belongs to.
@@ -70,7 +70,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.connecting import begin_connecting
 from meshlb.net.sockets.tcp import address_pair_of, no_delay
 from meshlb.net.tls.channel import TlsChannel
-from meshlb.net.tls.to_backends import ClientTls, ServerNameError, connect
+from meshlb.net.tls.to_backends import ServerNameError, UpstreamTls, connect
 from meshlb.outcomes import Reason
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
@@ -80,8 +80,8 @@ from meshlb.upstream.connections.http2_connector import Http2Connector
 from meshlb.upstream.connections.reuse import (
     ClientKey,
     release,
+    take_by_server_name,
     take_idle,
-    take_named,
     take_proxy_header_upstream,
 )
 from meshlb.upstream.discovery.endpoint_affinity import EndpointChooser
@@ -93,13 +93,13 @@ from meshlb.upstream.session_learner import SessionLearner
 from meshlb.upstream.session_meter import SampleQueue, SessionMeter
 from meshlb.upstream.waits import Wait, Waits
 
-ENDPOINT_S_MAX = 2.0
+ENDPOINT_CONNECT_S_MAX = 2.0
 """The connect time-out for one of a backend's addresses, if another one remains to be tried.
 
 A lost packet has been sent again by then.
 """
 
-IDENTIFIED_S_MAX = 2.0
+UNKNOWN_BACKEND_WAIT_S_MAX = 2.0
 """How long a request waits while this node looks for a backend that another node already knows."""
 
 LOG_EVERY_S = 10.0
@@ -142,8 +142,8 @@ class PoolContext:
         table, table_now: the stick table, and its clock in seconds.
         cookie_secrets: the first encrypts load-balancer cookies and TLS tickets, all decrypt them.
         key_secret: the key for the hash of session keys; the same on all nodes.
-        merges_names: whether all nodes give a room (a session that many clients share) the same
-            key under all `shared` sticky rules; see `room_names`.
+        merges_room_names: whether all nodes give a room (a session that many clients share) the
+            same key under all `shared` sticky rules; see `room_names`.
         find_offset: see `core.upstream.balancing.RoundRobin`.
         samples: the exchanges that are sampled to diagnose faulty sticky rules.
         speed_up_tls: called with each TLS connection after its handshake, so that the C code can
@@ -156,7 +156,7 @@ class PoolContext:
     table_now: Callable[[], float]
     cookie_secrets: tuple[bytes, ...]
     key_secret: bytes
-    merges_names: bool = True
+    merges_room_names: bool = True
     cookie_clock: CookieClock = field(default_factory=CookieClock)
     find_offset: FindOffset = no_offset
     samples: SampleQueue = field(default_factory=SampleQueue)
@@ -169,7 +169,7 @@ class Connector:
     Attributes:
         endpoints: chooses among the addresses of a backend.
         sends_proxy_headers: whether some backends get the client's address in a PROXY header.
-        names_hosts: whether the TLS server name (SNI) is the host of each request.
+        uses_request_host_as_sni: whether the TLS server name (SNI) is the host of each request.
         learner: pins the sessions that backends begin in their responses.
         meter: measures whether sessions stick. It and `learner` are here because a request, and a
             cached routing decision, refer to their pool by its connector.
@@ -183,7 +183,7 @@ class Connector:
         context: PoolContext,
         *,
         chooser: BackendChooser[Backend],
-        tls: ClientTls | None,
+        tls: UpstreamTls | None,
         meter: SessionMeter | None = None,
     ) -> None:
         """Set up for `pool`; `meter` is the one from before a reload, if its counts continue."""
@@ -191,9 +191,9 @@ class Connector:
             settings.proxy_protocol or any(backend.proxy_protocol for backend in settings.backends)
         )
         self.endpoints = EndpointChooser(
-            pool, context.table, context.table_now, context.find_offset, chooser.gate
+            pool, context.table, context.table_now, context.find_offset, chooser.room_gate
         )
-        self.names_hosts = settings.tls is not None and settings.tls.use_request_host
+        self.uses_request_host_as_sni = settings.tls is not None and settings.tls.use_request_host
         self.meter = meter or SessionMeter(is_sticky=bool(settings.sticky))
         self.samples = context.samples
         self.learner = SessionLearner(
@@ -217,7 +217,7 @@ class Connector:
         )
         # A policy that counts connections has to see those that wait for a claim, too. But under
         # `max_connections`, counting a slow claim would keep out a request that has a pin.
-        self._counts_claims = balances_by_connections and settings.max_connections is None
+        self._counts_claims_as_load = balances_by_connections and settings.max_connections is None
         self._throttle = LogThrottle(LOG_EVERY_S)
         self._tls = tls
         self._speed_up_tls = context.speed_up_tls
@@ -250,7 +250,7 @@ class Connector:
             return received_addresses or AddressPair(*address_pair_of(fd))
         return None
 
-    def header_for(
+    def proxy_header_for(
         self, backend: Backend, fd: int, received_addresses: AddressPair | None
     ) -> bytes:
         """Return a client's PROXY header for `backend`; empty if that backend gets none."""
@@ -271,12 +271,14 @@ class Connector:
         - It has neither, because no backend is left or this node may not begin a session.
         """
         assert decision.proposal is not None
-        counted_backend = self._count_expected(decision.proposal) if self._counts_claims else None
+        counted_backend = (
+            self._count_pending_claim(decision.proposal) if self._counts_claims_as_load else None
+        )
         self._table.claim_soon(
             decision.proposal, partial(self._on_claimed, decision, claimant, counted_backend)
         )
 
-    def _count_expected(self, proposal: Proposal) -> Backend | None:
+    def _count_pending_claim(self, proposal: Proposal) -> Backend | None:
         """Count a connection to the proposed backend during a claim, so that the policy sees it.
 
         Keys that many clients share are exempt: the node's main process chooses their backends, and
@@ -297,17 +299,17 @@ class Connector:
         counted_backend: Backend | None,
         outcome: Pin | NoQuorumError,
     ) -> None:
-        """Finish `claim_soon`; `counted_backend` is the result of `_count_expected`."""
+        """Finish `claim_soon`; `counted_backend` is the result of `_count_pending_claim`."""
         self._reactor.update_time()
         if counted_backend is not None:
             counted_backend.leave()
         try:
-            self._apply(decision, outcome, failed=())
-            claimant.claimed()
+            self._apply_claim_result(decision, outcome, failed=())
+            claimant.on_claimed()
         except Exception:
             abort_after_bug(claimant)
 
-    def _apply(
+    def _apply_claim_result(
         self,
         decision: Decision[Backend],
         outcome: Pin | NoQuorumError,
@@ -320,7 +322,7 @@ class Connector:
             return
         self._chooser.apply_pin(decision, outcome, self._table_now())
         if decision.backend is None:  # This node cannot use the agreed backend.
-            self._chooser.redirect(decision, failed)
+            self._chooser.redispatch(decision, failed)
 
     def join_queue(
         self,
@@ -347,7 +349,7 @@ class Connector:
         assert backend is not None
         may_change_backend = _has_no_session(decision) and decision.pin is None
         if may_change_backend and self._chooser.balancer.has_alternative(backend, tried):
-            self._chooser.redirect(retry, tried)
+            self._chooser.redispatch(retry, tried)
         return retry if retry.backend is not None and retry.backend.accepts_pinned else None
 
     # Connections without a task
@@ -358,7 +360,7 @@ class Connector:
         client: ProxyHeaderClient,
         key: ClientKey = None,
         *,
-        is_repeatable: bool,
+        is_retryable: bool,
         is_in_pieces: bool,
         has_waited: bool = False,
     ) -> Upstream | None:
@@ -370,7 +372,7 @@ class Connector:
         Args:
             backend: a backend that has a free slot under `max_connections`.
             key: identifies the client, for sharing HTTP/2 connections.
-            is_repeatable: whether the request can safely be sent again.
+            is_retryable: whether the request can safely be sent again.
             has_waited: see `take_idle`.
             is_in_pieces: whether the request may take several writes, and so needs TCP_NODELAY.
         """
@@ -378,12 +380,12 @@ class Connector:
         proxy_version = backend.configured_backend.proxy_protocol
         if proxy_version is None:
             return take_idle(
-                backend, now, client=key, is_repeatable=is_repeatable, has_waited=has_waited
+                backend, now, client=key, is_retryable=is_retryable, has_waited=has_waited
             ) or self._open(backend, is_in_pieces=is_in_pieces)
 
         # A connection with a PROXY header belongs to one client, so only its own ones are reused.
         upstream = take_proxy_header_upstream(
-            client.proxy_header_upstreams, backend, now, is_repeatable=is_repeatable
+            client.proxy_header_upstreams, backend, now, is_retryable=is_retryable
         )
         if upstream is None:
             upstream = self._open(backend, is_in_pieces=True)  # The header is a separate write.
@@ -405,7 +407,7 @@ class Connector:
         return self.take(
             backend,
             client,
-            is_repeatable=is_retryable,
+            is_retryable=is_retryable,
             is_in_pieces=is_in_pieces,
             has_waited=has_waited,
         )
@@ -489,7 +491,7 @@ class Connector:
         *,
         fresh: bool,
         client: ClientKey = None,
-        upgrades: bool = False,
+        is_upgrade: bool = False,
         address_pair: AddressPair | None = None,
         waited_s: float = 0.0,
         queue_entry: QueuedRequest | None = None,
@@ -502,21 +504,23 @@ class Connector:
         Args:
             fresh: whether to open a new connection even if there is an idle one.
             client: the client whose HTTP/2 connections the request may share.
-            upgrades: whether the request asks for another protocol, so that it has to use HTTP/1.1.
+            is_upgrade: whether the request asks for another protocol, so that it has to use
+                HTTP/1.1.
             address_pair: the addresses of the client's connection; see `address_pair_of`.
             waited_s: how long the request has already tried to connect without a task; see `take`.
             queue_entry: holds the slot under `max_connections` for which the request has already
                 queued.
             on_failed: called with each backend that could not be reached.
             waits: records how long the request waits, and for what.
-            host: the TLS server name, if `names_hosts` is set; empty for the pool's own name.
+            host: the TLS server name, if `uses_request_host_as_sni` is set; empty for the pool's
+                own name.
 
         Returns:
             None if `dispatch` has given up on this pool; `dispatch.step` then says what follows.
         """
         waits = waits or Waits()
         requirements = _Requirements(
-            fresh, client, upgrades, address_pair, queue_entry, waits, host
+            fresh, client, is_upgrade, address_pair, queue_entry, waits, host
         )
         # The first attempt got half of the time-out. Any longer wait was this node's own delay.
         timeout_s = max(self._connect_timeout_s - waited_s, self._connect_timeout_s / 2)
@@ -530,9 +534,11 @@ class Connector:
                 elif isinstance(backend, UnknownBackend):
                     # The pin names a backend that this node has not discovered yet.
                     waits.change_to(Wait.PIN, trio.current_time())
-                    await self.identify(dispatch.decision, backend)
+                    await self.await_unknown_backend(dispatch.decision, backend)
                     dispatch.resume()
-                elif upstream := await self._attempt(dispatch, requirements, timeout_s, on_failed):
+                elif upstream := await self._try_backend(
+                    dispatch, requirements, timeout_s, on_failed
+                ):
                     return upstream
                 elif dispatch.failed:  # The next backend gets the full time-out.
                     timeout_s = self._connect_timeout_s
@@ -540,7 +546,7 @@ class Connector:
             self._reactor.update_time()
         return None
 
-    async def _attempt(
+    async def _try_backend(
         self,
         dispatch: Dispatch[Any, Backend],
         requirements: "_Requirements",
@@ -563,28 +569,28 @@ class Connector:
         )
         try:
             if backend.endpoints:
-                upstream = await self._reach_endpoint(
+                upstream = await self._connect_to_endpoint(
                     decision, requirements, timeout_s, dispatch.failed
                 )
             else:
                 has_alternative = self._chooser.balancer.has_alternative(backend, dispatch.failed)
-                upstream = await self._reach_through_restart(
-                    backend, requirements, timeout_s, has_other=has_alternative
+                upstream = await self._connect_through_restart(
+                    backend, requirements, timeout_s, has_alternative=has_alternative
                 )
         except _ElsewhereError:
-            dispatch.turned_away()
+            dispatch.on_turned_away()
         except ServerNameError as error:
             dispatch.fail(UpstreamError(502, str(error), outcome=Reason.HOST_UNKNOWN))
         except UpstreamError as error:
-            is_backend_at_fault = dispatch.unreachable(backend, error)
+            is_backend_at_fault = dispatch.on_unreachable(backend, error)
             if is_backend_at_fault:
                 on_failed(backend)
                 self._counters.redispatches += 1
         else:
-            return self._keep_if_wanted(upstream, dispatch)
+            return self._keep_if_still_valid(upstream, dispatch)
         return None
 
-    def _keep_if_wanted(
+    def _keep_if_still_valid(
         self, upstream: Upstream, dispatch: Dispatch[Any, Backend]
     ) -> Upstream | None:
         """Return `upstream` if the client may still use its backend after the wait.
@@ -599,7 +605,9 @@ class Connector:
                 release(upstream, UNUSED, reusable=False)
         return upstream if is_wanted else None
 
-    async def identify(self, decision: Decision[Backend], unknown: UnknownBackend) -> None:
+    async def await_unknown_backend(
+        self, decision: Decision[Backend], unknown: UnknownBackend
+    ) -> None:
         """Wait until this node knows the backend `unknown`, and direct `decision` to it.
 
         If the backend is gone, the decision gets a proposal to move the pin. If that cannot be
@@ -607,7 +615,7 @@ class Connector:
         """
         pin = decision.pin
         assert pin is not None
-        with own_time.move_on_after(IDENTIFIED_S_MAX):
+        with own_time.move_on_after(UNKNOWN_BACKEND_WAIT_S_MAX):
             while True:
                 await unknown.decided.wait()
                 self._chooser.apply_pin(decision, pin, self._table_now())
@@ -622,15 +630,17 @@ class Connector:
 
         self._chooser.apply_pin(decision, pin, self._table_now())
         if decision.backend is None:  # The backend is gone, or cannot be used.
-            self._chooser.redirect(decision, ())
+            self._chooser.redispatch(decision, ())
         elif isinstance(decision.backend, UnknownBackend):  # It is still unknown.
-            self._chooser.without_pin(decision, {unknown.name})
+            self._chooser.choose_stand_in(decision, {unknown.name})
 
     async def _claim(self, decision: Decision[Backend], failed: Collection[BackendName]) -> None:
         """Claim a pin like `claim_soon`, but in a task; a second proposal avoids `failed`."""
         proposal = decision.proposal
         assert proposal is not None
-        counted_backend = self._count_expected(proposal) if self._counts_claims else None
+        counted_backend = (
+            self._count_pending_claim(proposal) if self._counts_claims_as_load else None
+        )
         outcome: Pin | NoQuorumError
         try:
             outcome = await self._table.claim(proposal)
@@ -639,9 +649,9 @@ class Connector:
         finally:
             if counted_backend is not None:
                 counted_backend.leave()
-        self._apply(decision, outcome, failed)
+        self._apply_claim_result(decision, outcome, failed)
 
-    async def _reach_endpoint(
+    async def _connect_to_endpoint(
         self,
         decision: Decision[Backend],
         requirements: "_Requirements",
@@ -660,11 +670,11 @@ class Connector:
             endpoints = endpoint.configured_backend.endpoints
             is_last_endpoint = len(failed_endpoints) + 1 >= len(endpoints)
             try:
-                return await self._reach_through_restart(
+                return await self._connect_through_restart(
                     endpoint,
                     requirements,
-                    timeout_s if is_last_endpoint else min(timeout_s, ENDPOINT_S_MAX),
-                    has_other=not is_last_endpoint
+                    timeout_s if is_last_endpoint else min(timeout_s, ENDPOINT_CONNECT_S_MAX),
+                    has_alternative=not is_last_endpoint
                     or self._chooser.balancer.has_alternative(
                         endpoint.configured_backend, failed_backends
                     ),
@@ -678,18 +688,23 @@ class Connector:
                 timeout_s = self._connect_timeout_s
         raise error
 
-    async def _reach_through_restart(
-        self, backend: Backend, requirements: "_Requirements", timeout_s: float, *, has_other: bool
+    async def _connect_through_restart(
+        self,
+        backend: Backend,
+        requirements: "_Requirements",
+        timeout_s: float,
+        *,
+        has_alternative: bool,
     ) -> Upstream:
-        """Connect with `_reach`, and keep retrying while the backend may be restarting.
+        """Connect with `_queue_and_connect`, and keep retrying while the backend may be restarting.
 
         The retries are coordinated by `Outage`. A request that may go to any backend is retried
-        here only if there is no other backend or endpoint (`has_other`).
+        here only if there is no other backend or endpoint (`has_alternative`).
         """
         outage = backend.outage
         first_tried_at = math.inf
         upstream = None
-        try_connect = partial(self._reach, backend, requirements, timeout_s)
+        try_connect = partial(self._queue_and_connect, backend, requirements, timeout_s)
         give_up_at: float | None = None
         while True:
             try:
@@ -712,16 +727,18 @@ class Connector:
             outage_begins = outage.note_refusal(tried_at)
             if outage_begins and last_error.may_be_restart:
                 self.log_restart(backend, str(last_error))
-            if not last_error.may_be_restart or (requirements.may_use_any_backend and has_other):
+            if not last_error.may_be_restart or (
+                requirements.may_use_any_backend and has_alternative
+            ):
                 break
             # With an alternative, the wait counts from the start of the outage. Without one, each
             # request gets the full time.
             give_up_at = RESTART_S_MAX + (
-                min(outage.since, first_tried_at) if has_other else first_tried_at
+                min(outage.since, first_tried_at) if has_alternative else first_tried_at
             )
             backend.configured_backend.on_failure(backend)
 
-        backend.record(HealthSignal.UNREACHED)
+        backend.record_health_signal(HealthSignal.UNREACHED)
         if fields := self._log_fields("failure", backend, str(last_error)):
             log.info("cannot connect to a backend", **fields)
         raise last_error
@@ -738,7 +755,7 @@ class Connector:
             return {}
         return {"pool": self._pool, "backend": backend.name, "reason": reason, "times": times}
 
-    async def _reach(
+    async def _queue_and_connect(
         self, backend: Backend, requirements: "_Requirements", timeout_s: float
     ) -> Upstream:
         """Queue for a slot at `backend` if necessary; return an idle or a new connection.
@@ -761,18 +778,18 @@ class Connector:
 
         requirements.waits.change_to(Wait.CONNECTION, trio.current_time())
         proxy_version = backend.configured_backend.proxy_protocol
-        may_reuse = not (requirements.fresh or requirements.upgrades or proxy_version)
+        may_reuse = not (requirements.fresh or requirements.is_upgrade or proxy_version)
         if may_reuse:
-            if self.names_hosts:
-                idle = take_named(
-                    backend, requirements.host, trio.current_time(), is_repeatable=False
+            if self.uses_request_host_as_sni:
+                idle = take_by_server_name(
+                    backend, requirements.host, trio.current_time(), is_retryable=False
                 )
             else:
                 idle = take_idle(
                     backend,
                     trio.current_time(),
                     client=requirements.client,
-                    is_repeatable=False,
+                    is_retryable=False,
                     has_waited=True,
                 )
             if idle is not None:
@@ -781,7 +798,7 @@ class Connector:
         backend.enter()  # Occupy the slot while connecting.
         upstream: Upstream | None = None
         try:
-            if self._http2 is None or requirements.upgrades:
+            if self._http2 is None or requirements.is_upgrade:
                 proxy_header = (
                     b""
                     if proxy_version is None
@@ -806,7 +823,7 @@ class Connector:
 
     async def _open_socket(
         self,
-        tls: ClientTls | None,
+        tls: UpstreamTls | None,
         backend: Backend,
         timeout_s: float,
         proxy_header: bytes = b"",
@@ -851,7 +868,7 @@ class _Requirements:
 
     fresh: bool
     client: ClientKey
-    upgrades: bool
+    is_upgrade: bool
     address_pair: AddressPair | None
     queue_entry: QueuedRequest | None
     waits: Waits

@@ -8,9 +8,9 @@ The states of an `Upstream`:
 
     idle    `client` is None; the connection waits for a request, see `reuse`
             → head, by `send_request`
-    head    `answering` is False; the head of the response has not gone to the client
+    head    `response_started` is False; the head of the response has not gone to the client
             → body
-    body    `answering` is True
+    body    `response_started` is True
             → idle, or closed
 
 A response may begin a session, for instance by setting a cookie. The proxy then learns that
@@ -20,9 +20,10 @@ If the session id may be in the body, as in a SOAP Header, the head is held unti
 has searched the start of the body. The head of an event stream goes out at once, and only an event
 that begins a session is held.
 
-For example, with a response that sets a session cookie, `received` leads to `_pass_head`, and
-`client.learn` returns True. The response then waits in `_held` until `claimed` is called. From
-there, `_answer` chooses the framing and `_pass_body` forwards the body, as for any response.
+For example, with a response that sets a session cookie, `received` leads to `_receive_head`, and
+`client.learn` returns True. The response then waits in `_held_response` until `on_claimed` is
+called. From there, `_start_response` chooses the framing and `_forward_body` forwards the body, as
+for any response.
 """
 
 import math
@@ -52,7 +53,7 @@ from meshlb.errors import UpstreamError
 from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor
 from meshlb.net.sockets.local_ports import skip_time_wait
 from meshlb.net.sockets.tcp import is_silent, keep_alive, no_delay
-from meshlb.net.stream import FEW_BYTES, READ_BYTES, ReactorStream, SocketChannel
+from meshlb.net.stream import READ_BYTES, SMALL_READ_BYTES, ReactorStream, SocketChannel
 from meshlb.net.tls.channel import RECORD_BYTES, was_cut
 from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
@@ -66,7 +67,9 @@ Their total is not limited: some servers send 102 every few seconds for as long 
 """
 
 
-CUT_OFF = "the node has closed the connection, because of `close_when_down` or `close_backups`"
+CUT_OFF_MESSAGE = (
+    "the node has closed the connection, because of `close_when_down` or `close_backups`"
+)
 """The error message for an exchange whose backend is cut off; see `upstream.failover`."""
 
 
@@ -74,7 +77,7 @@ class FastPathResponse(NamedTuple):
     """The state of a response whose head, and perhaps some body, the C fast path has forwarded."""
 
     status: int
-    answered_at: float
+    response_at: float
     """When the head arrived, by the reactor's clock."""
     sent_bytes: int
     """How much of the body was sent to the client."""
@@ -85,11 +88,11 @@ class FastPathResponse(NamedTuple):
     """How long the backend keeps the connection idle, by its `Keep-Alive`; see `ResponseHead`."""
     keep_alive: bool
     """Whether the backend allows another request on the connection."""
-    is_events: bool = False
+    is_event_stream: bool = False
     """Whether the response is a stream of Server-Sent Events."""
-    is_until_close: bool = False
+    is_close_delimited: bool = False
     """Whether the body ends when the backend closes the connection."""
-    is_over: bool = False
+    is_complete: bool = False
     """Whether the whole response has been read, and only its end has yet to reach the client."""
 
 
@@ -98,15 +101,16 @@ class ResponseReceiver(ABC):
 
     Attributes:
         closed: whether the response is no longer wanted.
-        learns: whether the response may begin a session, so that `learn` has to see its head first.
+        learns_sessions: whether the response may begin a session, so that `learn_from_head` has to
+            see its head first.
         method: the method of the request.
         wants_plain_body: whether the body is wanted without the chunked transfer encoding.
     """
 
-    __slots__ = ("closed", "learns", "method", "wants_plain_body")
+    __slots__ = ("closed", "learns_sessions", "method", "wants_plain_body")
 
     closed: bool
-    learns: bool
+    learns_sessions: bool
     method: bytes
     wants_plain_body: bool
 
@@ -135,17 +139,17 @@ class ResponseReceiver(ABC):
         """Pass on a 1xx head."""
 
     @abstractmethod
-    def learn(self, response: ResponseHead, upstream: "Upstream") -> bool:
+    def learn_from_head(self, response: ResponseHead, upstream: "Upstream") -> bool:
         """Learn any session that `response` begins; return whether it has to wait for the pin.
 
         To discard the response, release `upstream` and return True.
         """
 
     @abstractmethod
-    def learn_from(
+    def learn_from_body(
         self, response: ResponseHead, scanner: BodyScanner, upstream: "Upstream"
     ) -> bool:
-        """Do the same as `learn`, once `scanner` has searched the start of the body."""
+        """Do the same as `learn_from_head`, once `scanner` has searched the start of the body."""
 
     @abstractmethod
     def on_response_head(self, response: ResponseHead, body: bytes) -> bool:
@@ -199,40 +203,40 @@ class Upstream(ReactorStream):
         connect_s: how long the backend may take to accept the connection; 0 once it has done so.
             So a value other than 0 means that the socket is still connecting.
         is_private: whether the connection serves only one client, because a PROXY header has named
-            the client to the backend, or because `logs_in` is set.
-        logs_in: whether the client has logged in on this connection, or is about to (NTLM,
-            Negotiate).
+            the client to the backend, or because `has_connection_auth` is set.
+        has_connection_auth: whether the client has logged in on this connection, or is about to
+            (NTLM, Negotiate).
         idle_s_max: how long the backend keeps the connection idle, according to its responses.
         reused: whether the connection has served an exchange before, so that the backend may have
             closed it.
-        answering: whether the head of the response has gone to the client.
-        is_prepared: whether `prepare` has set the socket options.
+        response_started: whether the head of the response has gone to the client.
+        has_socket_options: whether `prepare` has set the socket options.
     """
 
     __slots__ = (
-        "_begun_in",
-        "_buffer",
+        "_body_kind",
+        "_cached_head",
         "_chunks",
-        "_held",
+        "_held_response",
         "_interim_count",
-        "_is_events",
-        "_kind",
-        "_latest",
+        "_is_event_stream",
         "_left_bytes",
-        "_may_be_unread",
-        "_may_have_more",
+        "_may_have_more_bytes",
         "_parser",
+        "_partial_head",
+        "_request_batch",
+        "_request_may_be_unread",
         "_reusable",
         "_scanner",
-        "_watched",
-        "answering",
+        "_streaming_scan",
         "backend",
         "client",
         "connect_s",
+        "has_connection_auth",
+        "has_socket_options",
         "idle_s_max",
-        "is_prepared",
         "is_private",
-        "logs_in",
+        "response_started",
         "reused",
     )
 
@@ -260,39 +264,39 @@ class Upstream(ReactorStream):
         self.backend = backend
         self.connect_s = connect_s
         self.is_private = has_proxy_header
-        self.logs_in = False
+        self.has_connection_auth = False
         self.idle_s_max = math.inf
         self.client: ResponseReceiver | None = None
-        self.reused = self.is_prepared = False
-        self.answering = False
+        self.reused = self.has_socket_options = False
+        self.response_started = False
         self._parser = parser
-        self._begun_in = 0
-        """The reactor's batch of events in which the request was sent; see `_pass_head`."""
-        self._may_have_more = False
+        self._request_batch = 0
+        """The reactor's batch of events in which the request was sent; see `_receive_head`."""
+        self._may_have_more_bytes = False
         """Whether the socket may have bytes beyond the response; see `end_exchange`."""
-        self._may_be_unread = False
+        self._request_may_be_unread = False
         """Whether the backend may have yet to read a request with side effects; see `close`."""
-        self._latest: ResponseHead | None = None
+        self._cached_head: ResponseHead | None = None
         """The previous response head, which is not parsed again if the next one is identical."""
-        self._buffer = b""
+        self._partial_head = b""
         """The part of the response head that has arrived so far."""
         self._chunks: ChunkedReader | None = None
         self._scanner: BodyScanner | None = None
-        self._is_events = False
-        self._held: tuple[ResponseHead, bytes] | None = None
+        self._is_event_stream = False
+        self._held_response: tuple[ResponseHead, bytes] | None = None
         """The head and the body bytes that wait for a claim, or for `_scanner`."""
-        self._watched: tuple[ResponseHead, BodyScanner] | None = None
+        self._streaming_scan: tuple[ResponseHead, BodyScanner] | None = None
         """The head and scanner of a response that is searched while it is forwarded."""
-        self._kind = NONE
+        self._body_kind = NONE
         self._left_bytes = 0
         self._reusable = False
         self._interim_count = 0
         self.open()
 
     @property
-    def states_end(self) -> bool:
+    def has_delimited_body(self) -> bool:
         """Whether the response has a Content-Length or chunks, which make truncation evident."""
-        return self._kind in (LENGTH, CHUNKED)
+        return self._body_kind in (LENGTH, CHUNKED)
 
     @property
     def trailers(self) -> bytes:
@@ -300,7 +304,7 @@ class Upstream(ReactorStream):
         return b"" if self._chunks is None else self._chunks.trailers
 
     @property
-    def states_idle(self) -> bool:
+    def states_idle_timeout(self) -> bool:
         """Whether the backend states for how long it keeps an idle connection."""
         return self.idle_s_max != math.inf
 
@@ -309,12 +313,12 @@ class Upstream(ReactorStream):
         """Whether the backend may still refuse the request unprocessed, so that it is resent."""
         return self.connect_s > 0
 
-    def log_in(self) -> None:
+    def mark_connection_auth(self) -> None:
         """Reserve the connection for its client, because of a login by NTLM or Negotiate.
 
         The backend attributes all further requests on the connection to that user.
         """
-        self.is_private = self.logs_in = True
+        self.is_private = self.has_connection_auth = True
 
     def send_request(self, client: ResponseReceiver, head: bytes) -> bool:
         """Send a request head for `client`, which passes the body to `send` afterwards.
@@ -329,14 +333,14 @@ class Upstream(ReactorStream):
             if is_fully_sent:  # A successful write shows that the socket has connected.
                 self.connect_s = 0.0
             elif self.backlog:
-                self.check_at(self._reactor.now + self.connect_s)
+                self.schedule_check(self._reactor.now + self.connect_s)
         return is_fully_sent
 
     def await_writable(self) -> None:
         """Wait for the socket to become writable, because the fast path has a request to send."""
         self._watch_writing(True)
         if self.connect_s:
-            self.check_at(self._reactor.now + self.connect_s)
+            self.schedule_check(self._reactor.now + self.connect_s)
 
     def end_request(self) -> None:
         """Note that the client has ended its request; in HTTP/1.1 the body itself says so."""
@@ -355,31 +359,31 @@ class Upstream(ReactorStream):
         `begun_in` is the number of the reactor's batch of events in which the request was sent.
         """
         self.client = client
-        self._begun_in = begun_in
-        self.answering = False
+        self._request_batch = begun_in
+        self.response_started = False
         self._interim_count = 0
-        self._buffer = b""
+        self._partial_head = b""
 
     def resume_response(self, handoff: FastPathResponse, *, wants_plain_body: bool) -> None:
         """Take over a response that the C fast path has begun to forward; call `resume` first."""
-        self.answering = True
+        self.response_started = True
         self._reusable = handoff.keep_alive
-        self._is_events = handoff.is_events
+        self._is_event_stream = handoff.is_event_stream
         self.idle_s_max = handoff.idle_s
         self._left_bytes = handoff.left_bytes
         if handoff.is_chunked:
-            self._kind = CHUNKED
+            self._body_kind = CHUNKED
             self._chunks = ChunkedReader(decode=wants_plain_body, is_response=True)
             self._chunks.resume(handoff.left_bytes)
         else:
-            self._kind = CLOSE if handoff.is_until_close else LENGTH
+            self._body_kind = CLOSE if handoff.is_close_delimited else LENGTH
 
     @property
-    def sends_events(self) -> bool:
+    def is_streaming_events(self) -> bool:
         """Whether the response is a stream of Server-Sent Events, in which pauses are usual."""
-        return self.answering and self._is_events and self._kind is not LENGTH
+        return self.response_started and self._is_event_stream and self._body_kind is not LENGTH
 
-    def is_quiet(self) -> bool:
+    def is_still_usable(self) -> bool:
         """Return whether an idle connection is still open as far as the kernel knows.
 
         Messages of TLS itself, such as tickets, are ignored. If this returns False, the connection
@@ -428,21 +432,21 @@ class Upstream(ReactorStream):
         if self.client is not None:
             self.client.abort()
         elif not self.closed:
-            self._leave_idle()
+            self._close_idle()
 
     def cut_off(self) -> None:
         """Reset the connection, and fail the exchange: the backend must get no further byte."""
         if self.client is not None:
             self.reset_on_close()
-            failure = UpstreamError(502, CUT_OFF, outcome=Reason.BACKEND_CLOSED)
+            failure = UpstreamError(502, CUT_OFF_MESSAGE, outcome=Reason.BACKEND_CLOSED)
             self.client.upstream_failed(self, failure)
 
-    def reset_if_silent(self) -> bool:
+    def reset_if_unanswered(self) -> bool:
         """Reset the connection unless the backend has begun to respond; return True if reset.
 
         After a normal close, some servers would process an incomplete request with an empty body.
         """
-        if self.closed or self._held is not None or not self._is_unanswered():
+        if self.closed or self._held_response is not None or not self._is_unanswered():
             return False
         super().abort()
         return True
@@ -453,7 +457,7 @@ class Upstream(ReactorStream):
         A chunked body is read in smaller pieces, because each of its bytes may have to be parsed.
         """
         if self._chunks is not None:
-            size_bytes = FEW_BYTES if self._chunks.is_expensive else READ_BYTES
+            size_bytes = SMALL_READ_BYTES if self._chunks.is_expensive else READ_BYTES
         try:
             chunk = self._sock.recv(size_bytes)
         except BlockingIOError:
@@ -467,7 +471,7 @@ class Upstream(ReactorStream):
     def broke_off(self, error: OSError) -> None:
         """Handle a connection that cannot be read any more."""
         if self.client is None:
-            self._leave_idle()
+            self._close_idle()
         else:
             failure = UpstreamError(
                 502,
@@ -483,46 +487,46 @@ class Upstream(ReactorStream):
         """
         client = self.client
         if client is None:
-            self._leave_idle()
+            self._close_idle()
             return
         self.progress_at = self._reactor.now
         # With TLS, a read that was full may return as little as one record.
-        self._may_have_more = may_have_more or len(chunk) >= RECORD_BYTES
+        self._may_have_more_bytes = may_have_more or len(chunk) >= RECORD_BYTES
         try:
             if not chunk:
-                self._end(client)
-            elif not self.answering:
-                self._pass_head(client, chunk)
-            elif self._watched is None:
-                self._pass_body(client, chunk)
+                self._on_eof(client)
+            elif not self.response_started:
+                self._receive_head(client, chunk)
+            elif self._streaming_scan is None:
+                self._forward_body(client, chunk)
             else:
-                self._pass_watched(client, chunk)
+                self._scan_and_forward(client, chunk)
         except UpstreamError as error:
             client.upstream_failed(self, error, unanswered=not chunk and self._is_unanswered())
 
     def _is_unanswered(self) -> bool:
         """Return whether no byte has come in response to the request."""
-        return not (self.answering or self._buffer or self._interim_count)
+        return not (self.response_started or self._partial_head or self._interim_count)
 
-    def _leave_idle(self) -> None:
+    def _close_idle(self) -> None:
         """Close an idle connection that the backend has closed, or on which it has sent bytes."""
         if self in self.backend.idle:
             self.backend.idle.remove(self)
         self.close()
 
-    def _end(self, client: ResponseReceiver) -> None:
+    def _on_eof(self, client: ResponseReceiver) -> None:
         """Handle the end of the backend's stream."""
         if self._scanner is not None:
             # Stop searching, and pass on the part that is held. Epoll reports the end of the
             # connection again afterwards.
             self._scanner.end()
             self._scan_body(client, b"")
-        elif self.answering and self._held is not None:
-            self.watch_reading(False)  # A piece waits for its claim; `claimed` resumes reading.
-        elif self.answering and self._kind is CLOSE and not was_cut(self._sock):
+        elif self.response_started and self._held_response is not None:
+            self.watch_reading(False)  # A piece waits for its claim; `on_claimed` resumes reading.
+        elif self.response_started and self._body_kind is CLOSE and not was_cut(self._sock):
             # This is the normal end of such a body, unless TLS has ended without close_notify.
             if not client.wants_plain_body:
-                client.on_response_body(b"0\r\n\r\n")  # `_pass_body` has sent it in chunks.
+                client.on_response_body(b"0\r\n\r\n")  # `_forward_body` has sent it in chunks.
             client.on_response_end(self, reusable=False)
         else:
             raise UpstreamError(
@@ -531,41 +535,41 @@ class Upstream(ReactorStream):
                 outcome=Reason.BACKEND_CLOSED,
             )
 
-    def _pass_head(self, client: ResponseReceiver, chunk: bytes) -> None:
+    def _receive_head(self, client: ResponseReceiver, chunk: bytes) -> None:
         """Handle bytes that arrive before the response has started; try the cached head first."""
-        if self._begun_in == self._reactor.batch:
+        if self._request_batch == self._reactor.batch:
             # The event for these bytes is from the batch in which the request was sent. So they had
             # arrived before the request, and do not answer it.
             error = UpstreamError(502, "the backend sent bytes before it had the request")
             client.upstream_failed(self, error, unanswered=True)
             return
-        cached = self._latest
+        cached = self._cached_head
         # After HEAD or CONNECT (`FRAMING_METHODS`), the same head means something else.
         if (
             cached is not None
-            and not self._buffer
+            and not self._partial_head
             and client.method not in FRAMING_METHODS
             and chunk.startswith(cached.head)
         ):
-            self._begin_answer(client, cached, chunk[len(cached.head) :])
+            self._forward_or_hold(client, cached, chunk[len(cached.head) :])
         else:
             self._collect_head(client, chunk)
 
     def _collect_head(self, client: ResponseReceiver, chunk: bytes) -> None:
         """Buffer bytes until a final head is complete; pass on interim responses at once."""
-        scanned_bytes = len(self._buffer)
+        scanned_bytes = len(self._partial_head)
         if scanned_bytes:
             if self._scanner is not None:  # The head is held, and this is a part of its body.
                 self._scan_body(client, chunk)
                 return
-            chunk = self._buffer + chunk
+            chunk = self._partial_head + chunk
 
         interim_count = 0
         while True:
             head_end = find_response_end(chunk, scanned=scanned_bytes)
             scanned_bytes = 0
             if head_end < 0:  # The head is incomplete.
-                self._buffer = chunk
+                self._partial_head = chunk
                 return
             after_head = chunk[head_end:]
             response = self._parser.parse(
@@ -581,109 +585,117 @@ class Upstream(ReactorStream):
                 return
             chunk = after_head
 
-        self._buffer = b""
+        self._partial_head = b""
         if client.method not in FRAMING_METHODS and len(response.head) <= MEMO_KEY_BYTES_MAX:
-            self._latest = response
-        self._begin_answer(client, response, after_head)
+            self._cached_head = response
+        self._forward_or_hold(client, response, after_head)
 
-    def _begin_answer(
+    def _forward_or_hold(
         self, client: ResponseReceiver, response: ResponseHead, after_head: bytes
     ) -> None:
         """Forward a final head and the bytes after it, or hold both while a session is learned."""
-        if not (client.learns and client.learn(response, self)):
-            self._answer(client, response, after_head)
+        if not (client.learns_sessions and client.learn_from_head(response, self)):
+            self._start_response(client, response, after_head)
         elif self.client is not client:
-            return  # `learn` has discarded the response.
-        elif self._scanner is None:  # The response waits for `claimed`.
-            self._held = response, after_head
+            return  # `learn_from_head` has discarded the response.
+        elif self._scanner is None:  # The response waits for `on_claimed`.
+            self._held_response = response, after_head
             self.watch_reading(False)
-        else:  # `learn` has called `hold_for`, to search the body.
-            self._held = response, b""
-            self._buffer = response.head  # This keeps the body from being taken for another head.
+        else:  # `learn_from_head` has called `hold_and_scan`, to search the body.
+            self._held_response = response, b""
+            self._partial_head = (
+                response.head
+            )  # This keeps the body from being taken for another head.
             self._scan_body(client, after_head)
 
     def hold_until_claimed(self, response: ResponseHead, after_head: bytes) -> None:
-        """Hold a response that the C fast path has read until `claimed`; call `resume` first."""
-        self._held = response, after_head
+        """Hold a response that the C fast path has read until `on_claimed`; call `resume` first."""
+        self._held_response = response, after_head
         self.watch_reading(False)
 
-    def hold_for(self, scanner: BodyScanner) -> None:
+    def hold_and_scan(self, scanner: BodyScanner) -> None:
         """Hold the response until `scanner` has looked for a session key in its body."""
         self._scanner = scanner
 
     def _scan_body(self, client: ResponseReceiver, piece: bytes) -> None:
         """Hold `piece` of the body as well, until the scanner has finished."""
         scanner = self._scanner
-        held = self._held
+        held = self._held_response
         assert scanner is not None
         assert held is not None
         response = held[0]
         held_body = held[1] + piece
-        self._held = response, held_body
+        self._held_response = response, held_body
         if not scanner.feed(piece):
             return  # The scanner needs more of the body.
         self._scanner = None
-        self._buffer = b""
-        if client.learn_from(response, scanner, self):  # The response waits for `claimed`.
+        self._partial_head = b""
+        if client.learn_from_body(response, scanner, self):  # The response waits for `on_claimed`.
             self.watch_reading(False)
         else:
-            self._held = None
-            self._answer(client, response, held_body)
+            self._held_response = None
+            self._start_response(client, response, held_body)
 
-    def watch_for(self, response: ResponseHead, scanner: BodyScanner) -> None:
+    def scan_while_forwarding(self, response: ResponseHead, scanner: BodyScanner) -> None:
         """Pass the body on as it arrives, but hold a piece in which `scanner` finds a session."""
-        self._watched = response, scanner
+        self._streaming_scan = response, scanner
 
-    def _pass_watched(self, client: ResponseReceiver, piece: bytes) -> None:
+    def _scan_and_forward(self, client: ResponseReceiver, piece: bytes) -> None:
         """Scan a piece of the body, and forward it, or hold it if it begins a session."""
-        assert self._watched is not None
-        response, scanner = self._watched
-        if self._held is not None:  # Reading has resumed because the client has taken its backlog.
-            piece = self._held[1] + piece
+        assert self._streaming_scan is not None
+        response, scanner = self._streaming_scan
+        if (
+            self._held_response is not None
+        ):  # Reading has resumed because the client has taken its backlog.
+            piece = self._held_response[1] + piece
         elif not scanner.feed(piece):  # The search goes on.
-            self._pass_body(client, piece)
+            self._forward_body(client, piece)
             return
-        elif not (scanner.found and client.learn_from(response, scanner, self)):
+        elif not (scanner.found and client.learn_from_body(response, scanner, self)):
             # The search is over, and there is no claim to wait for.
-            self._watched = None
-            self._pass_body(client, piece)
+            self._streaming_scan = None
+            self._forward_body(client, piece)
             return
-        self._held = response, piece
+        self._held_response = response, piece
         self.watch_reading(False)
 
-    def claimed(self) -> None:
+    def on_claimed(self) -> None:
         """Send the held response: the cluster has agreed on the pin of the session it begins."""
         client = self.client
-        held = self._held
+        held = self._held_response
         if client is None or held is None:
             return
-        self._held = None
-        self._may_have_more = True  # Nothing was read during the wait.
+        self._held_response = None
+        self._may_have_more_bytes = True  # Nothing was read during the wait.
         self.watch_reading(True)
         try:
-            if self.answering:  # Only a piece of the body was held; see `watch_for`.
-                self._watched = None
-                self._pass_body(client, held[1])
+            if (
+                self.response_started
+            ):  # Only a piece of the body was held; see `scan_while_forwarding`.
+                self._streaming_scan = None
+                self._forward_body(client, held[1])
             else:
-                self._answer(client, *held)
+                self._start_response(client, *held)
         except UpstreamError as error:
             client.upstream_failed(self, error)
 
-    def _answer(self, client: ResponseReceiver, response: ResponseHead, after_head: bytes) -> None:
+    def _start_response(
+        self, client: ResponseReceiver, response: ResponseHead, after_head: bytes
+    ) -> None:
         """Forward a final head and the start of its body, and set up the framing of the rest."""
         # One flag covers both rare cases: a tunnel, and a login that is bound to the connection.
         if response.is_login_or_upgrade:
             if response.begins_tunnel:
                 client.on_upgrade(self, response, after_head)
                 return
-            self.log_in()
+            self.mark_connection_auth()
             client.on_auth_challenge()
 
         body = response.body
-        self._kind = kind = body.kind
+        self._body_kind = kind = body.kind
         self.idle_s_max = response.idle_s
         if len(after_head) == body.length:  # The whole body has arrived together with the head.
-            self.answering = True
+            self.response_started = True
             client.on_response_head(response, after_head)
             client.on_response_end(self, reusable=response.keep_alive)
             return
@@ -692,25 +704,25 @@ class Upstream(ReactorStream):
         self._left_bytes = body.length
         if kind is not LENGTH:
             media_type = response.field(b"content-type") or b""
-            self._is_events = media_type.lower().startswith(EVENT_STREAM)
+            self._is_event_stream = media_type.lower().startswith(EVENT_STREAM)
         if kind is CHUNKED:
             self._chunks = ChunkedReader(decode=client.wants_plain_body, is_response=True)
-        if self._watched is None:
-            self._pass_body(client, after_head, response)
+        if self._streaming_scan is None:
+            self._forward_body(client, after_head, response)
             return
         # Send the head on its own, because the first piece of the body may have to be held.
-        self._pass_body(client, b"", response)
+        self._forward_body(client, b"", response)
         if self.client is client:  # Otherwise the exchange has ended meanwhile.
-            self._pass_watched(client, after_head)
+            self._scan_and_forward(client, after_head)
 
-    def _pass_body(
+    def _forward_body(
         self, client: ResponseReceiver, chunk: bytes, response: ResponseHead | None = None
     ) -> None:
         """Pass on the part of the body in `chunk`, after the head of `response` if there is one.
 
         The head is sent with the first part of the body: if that is invalid, the client gets 502.
         """
-        kind = self._kind
+        kind = self._body_kind
         ended = False
         if kind is LENGTH or kind is NONE:
             left_bytes = self._left_bytes - len(chunk)
@@ -730,14 +742,14 @@ class Upstream(ReactorStream):
             if client.wants_plain_body:
                 chunk = self._chunks.payload()
             else:
-                chunk = self._chunks.forwarded(chunk)
+                chunk = self._chunks.bytes_to_forward(chunk)
         elif kind is CLOSE and not client.wants_plain_body:
             # Chunks tell the client where the body ends, so that its connection can be reused.
-            response = None if response is None else response.in_chunks
+            response = None if response is None else response.chunked_copy
             chunk = b"%x\r\n%b\r\n" % (len(chunk), chunk) if chunk else b""
 
         if response is not None:
-            self.answering = True
+            self.response_started = True
             may_read_on = client.on_response_head(response, chunk)
         else:
             may_read_on = not chunk or client.on_response_body(chunk)
@@ -746,7 +758,7 @@ class Upstream(ReactorStream):
         elif not may_read_on and not client.closed:
             self.pause()
 
-    def end_events(self) -> None:
+    def end_event_stream(self) -> None:
         """End the response as its backend would, if it is an endless stream of Server-Sent Events.
 
         Clients discard an incomplete event. In the middle of a chunk this does nothing, and the
@@ -754,8 +766,12 @@ class Upstream(ReactorStream):
         """
         client = self.client
         chunks = self._chunks
-        is_endless = self.answering and self._kind in (CHUNKED, CLOSE)
-        if client is None or not (is_endless and self._is_events) or self._held is not None:
+        is_endless = self.response_started and self._body_kind in (CHUNKED, CLOSE)
+        if (
+            client is None
+            or not (is_endless and self._is_event_stream)
+            or self._held_response is not None
+        ):
             return
         if not client.wants_plain_body:
             if chunks is not None and not chunks.is_between_chunks:
@@ -766,7 +782,7 @@ class Upstream(ReactorStream):
     def pause(self) -> None:
         """Stop reading until the client has taken what it was sent."""
         self.watch_reading(False)
-        if self.states_idle:
+        if self.states_idle_timeout:
             # The backend may have sent everything, so its idle time-out may be running already.
             self._reusable = False
 
@@ -775,7 +791,7 @@ class Upstream(ReactorStream):
 
         `Connector.take` opens connections without this, as they may carry only one request.
         """
-        self.is_prepared = True
+        self.has_socket_options = True
         if isinstance(self._sock, socket.socket):
             no_delay(self._sock)
             keep_alive(self._sock)
@@ -785,22 +801,22 @@ class Upstream(ReactorStream):
 
         Only `reuse.release` calls this, and decides what becomes of the connection.
         """
-        if not self.answering and self.client is not None:
+        if not self.response_started and self.client is not None:
             # The backend has not responded, so it may not have read the request; see `close`.
-            self._may_be_unread = self.client.method not in (b"GET", b"HEAD")
-        self.client = self._chunks = self._held = self._watched = None
+            self._request_may_be_unread = self.client.method not in (b"GET", b"HEAD")
+        self.client = self._chunks = self._held_response = self._streaming_scan = None
         self.backend.leave(outcome)
         # A connection cannot be reused if bytes follow the response, or if a part of the request is
         # still unsent.
         if (
             not reusable
             or self.closed
-            or (self._may_have_more and not self.is_quiet())
+            or (self._may_have_more_bytes and not self.is_still_usable())
             or self.backlog
         ):
             return False
 
-        self.answering = False  # The next exchange reads this before its request is sent.
+        self.response_started = False  # The next exchange reads this before its request is sent.
         if not self.reused:
             self.reused = True
             self.prepare()
@@ -815,6 +831,6 @@ class Upstream(ReactorStream):
         side effects, not even if its bytes were acknowledged. On a reset, Windows would discard the
         bytes that the application has yet to read.
         """
-        if not (self.closed or self._may_be_unread):
+        if not (self.closed or self._request_may_be_unread):
             skip_time_wait(self._sock)
         super().close()

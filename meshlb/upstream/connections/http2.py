@@ -47,7 +47,7 @@ from meshlb.core.protocols.http2.frames import ErrorCode
 from meshlb.core.protocols.http2.hpack import Field, encode, list_size
 from meshlb.core.protocols.http2.session import Http2Session, SessionError, StreamState
 from meshlb.core.protocols.http2.translation import (
-    UNSTATED,
+    UNKNOWN_LENGTH,
     MalformedMessageError,
     field_list,
     request_fields,
@@ -64,7 +64,12 @@ from meshlb.net.stream import READ_BYTES, ReactorStream
 from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.connections.http1 import CUT_OFF, FastPathResponse, ResponseReceiver, Upstream
+from meshlb.upstream.connections.http1 import (
+    CUT_OFF_MESSAGE,
+    FastPathResponse,
+    ResponseReceiver,
+    Upstream,
+)
 from meshlb.upstream.outcome import BackendOutcome
 
 STREAMS_MAX: Final = 100
@@ -95,18 +100,18 @@ The kernel alone would try for a quarter of an hour, while new exchanges use the
 UNACKED_CHECK_S: Final = 10.0
 """How often a connection checks whether `UNACKED_MS_MAX` applies."""
 
-ROOM_BYTES_MIN: Final = 16_384
+SEND_WINDOW_BYTES_MIN: Final = 16_384
 """The send window that a connection needs before another request with a body may use it."""
 
-_TOLD_CODES: Final = frozenset(
+_FORWARDED_ERROR_CODES: Final = frozenset(
     (ErrorCode.REFUSED_STREAM, ErrorCode.CANCEL, ErrorCode.ENHANCE_YOUR_CALM)
 )
 """The error codes that are passed on to a client that speaks HTTP/2: it may repeat a refused
 request, and gRPC maps each of them to a status. All other codes concern only our own connection."""
 
-_ENDS: Final = (b"0\r\n\r\n", b"\r\n0\r\n\r\n")
+_BODY_TERMINATORS: Final = (b"0\r\n\r\n", b"\r\n0\r\n\r\n")
 """The terminator of a chunked body, without and with the CRLF that ends the last chunk."""
-_END_BYTES_MAX: Final = 7
+_TERMINATOR_BYTES_MAX: Final = 7
 """The longest terminator of a chunked body, which needs no window because it has no content."""
 
 
@@ -116,7 +121,7 @@ class EncodedHead(NamedTuple):
     block: bytes
     """The HPACK-encoded header block."""
     length: int
-    """The length of the body, or `UNSTATED`."""
+    """The length of the body, or `UNKNOWN_LENGTH`."""
     fields_bytes: int
     """The size of the header list, as a backend's limit counts it."""
     wants_trailers: bool
@@ -135,7 +140,7 @@ class FastPathStream(NamedTuple):
     is_chunked: bool
     left_bytes: int
     """How much of the request body, or of its current chunk, has yet to be sent."""
-    is_head: bool
+    is_head_request: bool
     """Whether the method is HEAD."""
     wants_trailers: bool
     """Whether the client has sent `TE: trailers`."""
@@ -150,16 +155,16 @@ class HeadEncoder:
 
     def __init__(self, scheme: bytes) -> None:
         self._scheme = scheme
-        self._known: Memo[EncodedHead] = Memo()
+        self._cache: Memo[EncodedHead] = Memo()
 
     def encode(self, head: bytes) -> EncodedHead:
         """Return the HTTP/2 form of the HTTP/1.1 request head `head`."""
-        encoded = self._known.get(head)
+        encoded = self._cache.get(head)
         if encoded is None:
             fields, length = request_fields(head, scheme=self._scheme)
             wants_trailers = b"\r\nTE: trailers\r\n" in head
             encoded = EncodedHead(encode(fields), length, list_size(fields), wants_trailers)
-            self._known.keep(head, encoded)
+            self._cache.keep(head, encoded)
         return encoded
 
 
@@ -184,7 +189,7 @@ class Http2Upstream(Upstream):
         self._stream = StreamChannel(shared, self)
         super().__init__(shared.reactor, self._stream, shared.backend, shared.parser)
         self.reused = reused
-        shared.occupancy.places.add(self)
+        shared.occupancy.stream_slots.add(self)
 
     def open(self, interest: int = READ) -> None:
         """Receive events from the shared connection, and not from the reactor."""
@@ -207,23 +212,23 @@ class Http2Upstream(Upstream):
         """
         try:
             stream = self._stream
-            if stream.fault is None or stream.holds_body:
+            if stream.fault is None or stream.has_buffered_body:
                 while self._interest & WRITE and self._stream.may_send(self.backlog):
                     self.on_event(WRITE)
-                if self._interest & READ and self._stream.has_news:
+                if self._interest & READ and self._stream.is_readable:
                     self.on_event(READ)
 
             # If `_stream` has been replaced, the exchange has ended above.
-            if stream.fault is None or self._stream is not stream or stream.holds_body:
+            if stream.fault is None or self._stream is not stream or stream.has_buffered_body:
                 return
             if self._interest & READ and self.client is not None:
-                unanswered = stream.is_lost and self._is_unanswered()
+                unanswered = stream.is_connection_lost and self._is_unanswered()
                 self.client.upstream_failed(self, stream.fault, unanswered=unanswered)
         except Exception:
             abort_after_bug(self)
 
     @property
-    def states_idle(self) -> bool:
+    def states_idle_timeout(self) -> bool:
         """True, since GOAWAY makes reuse as safe as a stated idle time-out does.
 
         A backend that closes the connection says which requests it has not processed.
@@ -265,12 +270,12 @@ class Http2Upstream(Upstream):
         """End the stream, if the whole of a request body with a Content-Length has been sent."""
         self._stream.end_after_length()
 
-    def look_at_delivery(self) -> None:
+    def count_acks_as_progress(self) -> None:
         """Do nothing: the flow-control windows, not TCP, show the backend's progress."""
 
-    def is_quiet(self) -> bool:
+    def is_still_usable(self) -> bool:
         """Return whether another exchange can begin here, even one with a body."""
-        return self.shared.takes_bodies
+        return self.shared.accepts_bodies
 
     def end_exchange(self, outcome: BackendOutcome, *, reusable: bool) -> bool:
         """End the exchange, completed or not; return whether this slot can carry another one."""
@@ -279,11 +284,11 @@ class Http2Upstream(Upstream):
         self.shared.stalled.discard(self)
         self.client = None
         self.backlog = None
-        self._chunks = self._scanner = self._held = self._watched = None
-        self.is_private = self.logs_in = self.answering = False
+        self._chunks = self._scanner = self._held_response = self._streaming_scan = None
+        self.is_private = self.has_connection_auth = self.response_started = False
         self.backend.leave(outcome)
 
-        if self.closed or not self.shared.takes_streams or self.shared.is_crowded:
+        if self.closed or not self.shared.accepts_streams or self.shared.is_over_stream_limit:
             return False
         self.reused = True
         self._interest = READ
@@ -296,19 +301,19 @@ class Http2Upstream(Upstream):
 
     def on_connection_lost(self, reason: str) -> None:
         """Fail the exchange, whose connection has ended."""
-        self._stream.is_lost = True
+        self._stream.is_connection_lost = True
         self._stream.fail(UpstreamError(502, reason, outcome=self.shared.outcome))
 
-    def leave_idle(self) -> None:
+    def close_if_idle(self) -> None:
         """Close this slot if it is idle, because the connection accepts no more exchanges."""
         if self.client is None:
-            self._leave_idle()
+            self._close_idle()
 
     def close(self) -> None:
         """Give up the stream slot; the connection closes with its last slot."""
         if not self.closed:
             super().close()
-            self.shared.release_place(self)
+            self.shared.release_stream_slot(self)
 
 
 class StreamChannel(StreamState):
@@ -319,61 +324,61 @@ class StreamChannel(StreamState):
 
     Attributes:
         fault: why there will be no more of the response; None if it continues, or is complete.
-        has_news: whether `recv` has something to return, or there is a fault.
-        is_lost: whether the connection has ended without any answer for this stream.
+        is_readable: whether `recv` has something to return, or there is a fault.
+        is_connection_lost: whether the connection has ended without any answer for this stream.
     """
 
     __slots__ = (
         "_body",
-        "_body_bytes",
-        "_chunks",
+        "_connection",
         "_has_body",
+        "_has_final_head",
         "_head",
-        "_is_answered",
         "_is_chunked",
         "_is_complete",
         "_is_length_hidden",
-        "_left_bytes",
-        "_shared",
+        "_request_chunks",
+        "_request_left_bytes",
         "_trailers",
         "_upstream",
         "_wants_trailers",
+        "_window_used_bytes",
         "fault",
-        "has_news",
-        "is_lost",
+        "is_connection_lost",
+        "is_readable",
     )
 
     def __init__(self, shared: "SharedConnection", upstream: Http2Upstream) -> None:
         super().__init__()
-        self._shared = shared
+        self._connection = shared
         self._upstream = upstream
         # The request
-        self._chunks: ChunkedReader | None = None
-        self._left_bytes = 0
+        self._request_chunks: ChunkedReader | None = None
+        self._request_left_bytes = 0
         self._wants_trailers = False
         # The response, as far as `recv` has not returned it yet
         self._head = b""
         self._body: list[bytes] = []
-        self._body_bytes = 0
+        self._window_used_bytes = 0
         """How many received bytes have yet to be returned to the flow-control window."""
         self._trailers = b""
-        self._is_answered = self._has_body = self._is_chunked = self._is_complete = False
+        self._has_final_head = self._has_body = self._is_chunked = self._is_complete = False
         self._is_length_hidden = False
         """Whether Content-Length was removed from the head, so that trailers can follow chunks."""
         self.fault: UpstreamError | None = None
-        self.has_news = self.is_lost = False
+        self.is_readable = self.is_connection_lost = False
 
     @property
-    def holds_body(self) -> bool:
+    def has_buffered_body(self) -> bool:
         """Whether a part of the body has arrived that the client can get now."""
-        return bool(self._body) and self._is_answered and not self._awaits_end
+        return bool(self._body) and self._has_final_head and not self._awaits_end_stream
 
     @property
-    def _awaits_end(self) -> bool:
+    def _awaits_end_stream(self) -> bool:
         """Whether the whole of a body with a Content-Length has arrived, but not END_STREAM."""
-        # `stated_bytes` is the part of the Content-Length that is still to come.
-        return self._is_answered and not (
-            self._is_chunked or self._is_complete or self.stated_bytes
+        # `content_bytes_left` is the part of the Content-Length that is still to come.
+        return self._has_final_head and not (
+            self._is_chunked or self._is_complete or self.content_bytes_left
         )
 
     @property
@@ -387,17 +392,17 @@ class StreamChannel(StreamState):
     def resume(self, handoff: FastPathStream) -> None:
         """Take over a stream on which C has sent the request head, and perhaps more."""
         self.stream_id = handoff.stream_id
-        self._shared.session.take_back(self)
+        self._connection.session.take_back(self)
         self.send_window = handoff.send_window
         self.receive_window = handoff.receive_window
         self.window_bytes = handoff.window_bytes
         self.unacknowledged_bytes = handoff.unacknowledged_bytes
         self.has_sent_end = handoff.has_sent_end
-        self._left_bytes = handoff.left_bytes
+        self._request_left_bytes = handoff.left_bytes
         if handoff.is_chunked:
-            self._chunks = ChunkedReader(decode=True)
-            self._chunks.resume(handoff.left_bytes)
-        self._has_body = not handoff.is_head
+            self._request_chunks = ChunkedReader(decode=True)
+            self._request_chunks.resume(handoff.left_bytes)
+        self._has_body = not handoff.is_head_request
         self._wants_trailers = handoff.wants_trailers
 
         if handoff.last_piece is not None:
@@ -405,29 +410,31 @@ class StreamChannel(StreamState):
             # `recv` adds the empty line after the head again.
             self._head = handoff.last_piece[:head_bytes].removesuffix(b"\r\n")
             self._body.append(handoff.last_piece[head_bytes:])
-            self._is_answered = True
-            self.stated_bytes = 0
+            self._has_final_head = True
+            self.content_bytes_left = 0
 
     def resume_response(self, handoff: FastPathResponse) -> None:
         """Take over a response whose head, and perhaps more, C has forwarded to the client."""
-        if not self._is_answered:  # Otherwise `resume` has already restored this state.
-            self._is_answered = True
+        if not self._has_final_head:  # Otherwise `resume` has already restored this state.
+            self._has_final_head = True
             self._is_chunked = handoff.is_chunked
-            self.stated_bytes = UNSTATED if handoff.is_chunked else handoff.left_bytes
+            self.content_bytes_left = UNKNOWN_LENGTH if handoff.is_chunked else handoff.left_bytes
 
     # The request
 
     def may_send(self, chunk: bytes | bytearray | None) -> bool:
         """Return whether `send` would not block: it would accept some of `chunk`, or raise."""
-        return self.has_sent_end or not self._shared.can_write or self._room(chunk) > 0
+        return (
+            self.has_sent_end or not self._connection.can_write or self._sendable_bytes(chunk) > 0
+        )
 
-    def _room(self, chunk: bytes | bytearray | memoryview | None) -> int:
+    def _sendable_bytes(self, chunk: bytes | bytearray | memoryview | None) -> int:
         """Return how many bytes may be sent now; the terminator of a body needs no window."""
-        if self._shared.backlog:  # The socket has yet to take earlier frames.
+        if self._connection.backlog:  # The socket has yet to take earlier frames.
             return 0
-        if chunk is not None and len(chunk) <= _END_BYTES_MAX and chunk in _ENDS:
+        if chunk is not None and len(chunk) <= _TERMINATOR_BYTES_MAX and chunk in _BODY_TERMINATORS:
             return len(chunk)
-        return self._shared.session.room(self)
+        return self._connection.session.sendable_bytes(self)
 
     def send(self, chunk: bytes | bytearray | memoryview, /) -> int:
         """Send a request's head on the first call, and then as much body as the windows allow.
@@ -436,26 +443,28 @@ class StreamChannel(StreamState):
         """
         if self.fault is not None:
             return len(chunk)  # `serve` reports the fault, and the exchange may then be retried.
-        is_lost = not self._shared.can_write and bool(self.stream_id or self._shared.closed)
+        is_lost = not self._connection.can_write and bool(self.stream_id or self._connection.closed)
         if is_lost or self.has_sent_end:
             raise BrokenPipeError("the backend accepts no more of the request")
         if not self.stream_id:  # No stream is open yet, so this is the head.
-            self._begin(bytes(chunk))
+            self._send_head(bytes(chunk))
             return len(chunk)
 
         # A chunked body shrinks when it is decoded, so this much of it fits the window too.
-        piece = bytes(chunk[: self._room(chunk)])
+        piece = bytes(chunk[: self._sendable_bytes(chunk)])
         if not piece:
             raise BlockingIOError
-        if self._chunks is None:  # The body has a Content-Length.
-            self._left_bytes -= len(piece)
+        if self._request_chunks is None:  # The body has a Content-Length.
+            self._request_left_bytes -= len(piece)
             self._send_body(piece, self._trailers_after_length())
             return len(piece)
         try:
-            _, ended = self._chunks.feed(piece)
+            _, ended = self._request_chunks.feed(piece)
         except BodyError as error:
             raise BrokenPipeError(str(error)) from None
-        self._send_body(self._chunks.payload(), self._chunks.trailers if ended else None)
+        self._send_body(
+            self._request_chunks.payload(), self._request_chunks.trailers if ended else None
+        )
         return len(piece)
 
     def _trailers_after_length(self) -> bytes | None:
@@ -465,7 +474,7 @@ class StreamChannel(StreamState):
         trailers.
         """
         client = self._upstream.client
-        if self._chunks is not None or self._left_bytes > 0 or client is None:
+        if self._request_chunks is not None or self._request_left_bytes > 0 or client is None:
             return None
         return client.trailers_after_length()
 
@@ -476,23 +485,23 @@ class StreamChannel(StreamState):
 
     def _send_body(self, content: bytes, trailers: bytes | None) -> None:
         """Send `content`, and end the request with `trailers` unless that is None."""
-        session = self._shared.session
+        session = self._connection.session
         if content:
             session.send_data(self, content, ended=False)
         if trailers:
             session.send_fields(self, encode(field_list(trailers)), ended=True)
         elif trailers is not None:
             session.send_end(self)
-        self._shared.write_soon()
+        self._connection.write_soon()
 
-    def _begin(self, head: bytes) -> None:
+    def _send_head(self, head: bytes) -> None:
         """Open the stream and send the request's head, unless the backend cannot accept it."""
-        shared = self._shared
-        block, length, fields_bytes, self._wants_trailers = shared.heads.encode(head)
+        shared = self._connection
+        block, length, fields_bytes, self._wants_trailers = shared.head_encoder.encode(head)
         fields_bytes_max = shared.session.fields_bytes_max
-        if not shared.takes_streams:
+        if not shared.accepts_streams:
             reason = "the backend is closing the connection"
-            self._end_early(
+            self._fail_unsent(
                 UpstreamError(502, reason, is_unprocessed=True, outcome=Reason.BACKEND_CLOSED)
             )
             return
@@ -502,12 +511,12 @@ class StreamChannel(StreamState):
                 f"the header list has {fields_bytes} bytes; the backend accepts at most"
                 f" {fields_bytes_max:.0f}"
             )
-            self._end_early(UpstreamError(431, reason, outcome=Reason.REQUEST_REJECTED))
+            self._fail_unsent(UpstreamError(431, reason, outcome=Reason.REQUEST_REJECTED))
             return
 
-        if length == UNSTATED:  # Without a Content-Length, the body arrives in chunks.
-            self._chunks = ChunkedReader(decode=True)
-        self._left_bytes = length
+        if length == UNKNOWN_LENGTH:  # Without a Content-Length, the body arrives in chunks.
+            self._request_chunks = ChunkedReader(decode=True)
+        self._request_left_bytes = length
         self._has_body = not head.startswith(b"HEAD ")
         trailers = self._trailers_after_length()
         shared.session.send_request(self, block, ended=trailers == b"")
@@ -515,17 +524,17 @@ class StreamChannel(StreamState):
             self._send_body(b"", trailers)
         shared.write_soon()
 
-    def _end_early(self, fault: UpstreamError) -> None:
+    def _fail_unsent(self, fault: UpstreamError) -> None:
         """Fail a request that was not sent at all."""
         self.fault = fault
-        self._notify()
+        self._mark_readable()
 
     # The response
 
     def on_headers(self, fields: list[Field]) -> None:
         """Handle the head, an interim head, or the trailers."""
         try:
-            if self._is_answered:
+            if self._has_final_head:
                 self._trailers = trailer_lines(fields)
                 return
             status, lines, length = response_lines(fields)
@@ -535,15 +544,15 @@ class StreamChannel(StreamState):
         if status < 200:
             self._head += lines + b"\r\n"
         else:
-            self._is_answered = True
+            self._has_final_head = True
             self._has_body = self._has_body and status not in (NO_CONTENT, NOT_MODIFIED)
-            self.stated_bytes = length if self._has_body else 0
-            if self._has_body and length != UNSTATED and self._needs_chunks(lines):
+            self.content_bytes_left = length if self._has_body else 0
+            if self._has_body and length != UNKNOWN_LENGTH and self._needs_chunks(lines):
                 self._is_length_hidden = True
                 lines = filter_fields(lines, b"content-length".__eq__)
             # `recv` completes a final head, with a field for the framing and the empty line.
             self._head += lines
-        self._notify()
+        self._mark_readable()
 
     def _needs_chunks(self, head: bytes) -> bool:
         """Return whether a client of HTTP/1.1 expects trailers, which only chunks can carry."""
@@ -553,20 +562,20 @@ class StreamChannel(StreamState):
 
     def on_data(self, content: bytes, size_bytes: int) -> None:
         """Buffer a piece of the body; `size_bytes` is how much of the window its frame uses."""
-        self._body_bytes += size_bytes
-        if not self._is_answered:
+        self._window_used_bytes += size_bytes
+        if not self._has_final_head:
             self._reset_invalid("invalid response: a body without a head")
             return
         self._body.append(content)
-        self._notify()
+        self._mark_readable()
 
     def on_end(self) -> None:
         """Handle the end of the response."""
-        if self.stated_bytes > 0 or not self._is_answered:
+        if self.content_bytes_left > 0 or not self._has_final_head:
             self._reset_invalid("the backend closed before the end of its response")
         else:
             self._is_complete = True
-            self._notify()
+            self._mark_readable()
 
     def on_reset(self, code: int, fault: str = "") -> None:
         """Fail the exchange: the backend has reset the stream, or violated the protocol."""
@@ -583,26 +592,26 @@ class StreamChannel(StreamState):
             code_name = (
                 ErrorCode(code).name if code in ErrorCode.__members__.values() else f"code {code}"
             )
-            code_for_client = code if code in _TOLD_CODES else 0
+            code_for_client = code if code in _FORWARDED_ERROR_CODES else 0
             # Healthy servers reset a scanner's request with any code, even INTERNAL_ERROR.
-            outcome = Reason.BACKEND_CLOSED if self._is_answered else Reason.REQUEST_REJECTED
+            outcome = Reason.BACKEND_CLOSED if self._has_final_head else Reason.REQUEST_REJECTED
             reason = f"the backend has reset the stream: {code_name}"
             self.fail(UpstreamError(502, reason, code=code_for_client, outcome=outcome))
 
     def _reset_invalid(self, reason: str) -> None:
         """Reset the stream and fail the exchange, because the response is malformed."""
-        self._shared.session.reset(self, ErrorCode.PROTOCOL_ERROR)
+        self._connection.session.reset(self, ErrorCode.PROTOCOL_ERROR)
         self.fail(UpstreamError(502, reason))
 
     def fail(self, fault: UpstreamError) -> None:
         """Record why there will be no more of the response."""
         if self.stream_id and not self._is_complete and self.fault is None:
             self.fault = fault
-            self._notify()
+            self._mark_readable()
 
-    def _notify(self) -> None:
-        self.has_news = True
-        self._shared.serve_soon(self._upstream)
+    def _mark_readable(self) -> None:
+        self.is_readable = True
+        self._connection.serve_soon(self._upstream)
 
     def recv(self, size_bytes: int, flags: int = 0, /) -> bytes:
         """Return, as HTTP/1.1 text, the part of the response that has arrived since the last call.
@@ -610,16 +619,16 @@ class StreamChannel(StreamState):
         The last piece is held back until the end of the stream. So when an exchange considers a
         response complete, its stream has ended too, and needs no reset.
         """
-        self.has_news = False
-        if self._awaits_end:
+        self.is_readable = False
+        if self._awaits_end_stream:
             raise BlockingIOError
 
         text = self._head
         self._head = b""
         body = b"".join(self._body)
         self._body.clear()
-        if text and self._is_answered:  # A final head still lacks its framing and empty line.
-            text += self._framing(len(body)) + b"\r\n"
+        if text and self._has_final_head:  # A final head still lacks its framing and empty line.
+            text += self._framing_field(len(body)) + b"\r\n"
         if not self._is_chunked:
             text += body
         else:
@@ -628,21 +637,21 @@ class StreamChannel(StreamState):
             if self._is_complete:
                 text += b"0\r\n%b\r\n" % self._trailers
 
-        if self._body_bytes:  # These bytes are consumed now, so the backend may send more.
-            self._shared.session.acknowledge(self, self._body_bytes)
-            self._body_bytes = 0
-            self._shared.write_soon()
+        if self._window_used_bytes:  # These bytes are consumed now, so the backend may send more.
+            self._connection.session.acknowledge(self, self._window_used_bytes)
+            self._window_used_bytes = 0
+            self._connection.write_soon()
         if not text:
             raise BlockingIOError
         return text
 
-    def _framing(self, size_bytes: int) -> bytes:
+    def _framing_field(self, size_bytes: int) -> bytes:
         """Return the header field that delimits the body; empty if the head has Content-Length.
 
         `size_bytes` is how much of the body has arrived. If more, or trailers, may follow, the
         response becomes chunked.
         """
-        if self.stated_bytes >= 0 and not self._is_length_hidden:
+        if self.content_bytes_left >= 0 and not self._is_length_hidden:
             return b""
         if self._is_complete and not self._trailers:
             return b"Content-Length: %d\r\n" % size_bytes
@@ -665,28 +674,28 @@ class StreamChannel(StreamState):
         """End the exchange; reset the stream unless it has ended."""
         is_open = not (self.has_sent_end and self.has_received_end)
         if self.stream_id and (is_open or not self._is_complete):
-            self._shared.occupancy.has_had_reset = True
+            self._connection.occupancy.has_had_reset = True
         if self.stream_id and is_open:
-            self._shared.session.reset(
+            self._connection.session.reset(
                 self, ErrorCode.NO_ERROR if self._is_complete else ErrorCode.CANCEL
             )
-            self._shared.write_soon()
+            self._connection.write_soon()
         # Return discarded bytes to the window of the connection, which other streams still use.
-        if self._body_bytes:
-            self._shared.session.acknowledge(self, self._body_bytes)
-            self._body_bytes = 0
-            self._shared.write_soon()
+        if self._window_used_bytes:
+            self._connection.session.acknowledge(self, self._window_used_bytes)
+            self._window_used_bytes = 0
+            self._connection.write_soon()
 
 
 @c_struct
 class Occupancy:
     """The exchanges and the client that use a connection, for the rules of `reuse`."""
 
-    __slots__ = ("has_had_reset", "owner", "places", "spare")
+    __slots__ = ("has_had_reset", "owner", "spare_slots", "stream_slots")
 
-    places: set[Http2Upstream]
+    stream_slots: set[Http2Upstream]
     """The stream slots of the current exchanges, or the one slot of an idle connection."""
-    spare: list[Http2Upstream]
+    spare_slots: list[Http2Upstream]
     """Slot objects that are no longer in use, and are kept for further exchanges."""
     owner: Hashable
     """The client for which the connection is reserved, or None."""
@@ -694,8 +703,8 @@ class Occupancy:
     """Whether either side has cut a request short."""
 
     def __init__(self) -> None:
-        self.places = set()
-        self.spare = []
+        self.stream_slots = set()
+        self.spare_slots = []
         self.owner = None
         self.has_had_reset = False
 
@@ -705,35 +714,35 @@ class SharedConnection(ReactorStream):
 
     Attributes:
         session: the HTTP/2 state machine.
-        is_deaf: whether a write has failed, so that nothing reaches the backend any more. Reading
-            continues, for the responses to requests that the backend has already processed.
+        has_write_failed: whether a write has failed, so that nothing reaches the backend any more.
+            Reading continues, for the responses to requests that the backend has already processed.
         ready: set once the backend accepts requests here, or the connection has ended.
         fault: why the connection has ended; empty before.
         outcome: the reason under which requests that fail with `fault` are counted.
-        has_broken_off: whether the backend has ended the connection, and not this node.
+        was_closed_by_backend: whether the backend has ended the connection, and not this node.
         stalled: the stream slots that wait to send more of their requests.
     """
 
     __slots__ = (
-        "_due",
         "_opened_at",
+        "_slots_to_serve",
         "_will_write",
         "backend",
         "fault",
-        "has_broken_off",
-        "heads",
-        "is_deaf",
+        "has_write_failed",
+        "head_encoder",
         "occupancy",
         "outcome",
         "parser",
         "ready",
         "session",
         "stalled",
+        "was_closed_by_backend",
     )
 
     session: Http2Session
     occupancy: Occupancy
-    is_deaf: bool
+    has_write_failed: bool
 
     def __init__(
         self,
@@ -741,13 +750,13 @@ class SharedConnection(ReactorStream):
         sock: socket.socket,
         backend: Backend,
         parser: ResponseParser,
-        heads: HeadEncoder,
+        head_encoder: HeadEncoder,
     ) -> None:
         """Take ownership of `sock`, which is connected, and send the preface."""
         super().__init__(reactor, sock)
         self.backend = backend
         self.parser = parser
-        self.heads = heads
+        self.head_encoder = head_encoder
         self.session = Http2Session(
             None,
             list_bytes_max=RESPONSE_HEAD_BYTES_MAX,
@@ -759,14 +768,14 @@ class SharedConnection(ReactorStream):
         self.ready = trio.Event()
         self.fault = ""
         self.outcome = Reason.BACKEND_CLOSED
-        self.has_broken_off = self.is_deaf = False
+        self.was_closed_by_backend = self.has_write_failed = False
         self.occupancy = Occupancy()
         self.stalled: set[Http2Upstream] = set()
-        self._due: dict[Http2Upstream, None] = {}
+        self._slots_to_serve: dict[Http2Upstream, None] = {}
         """The stream slots on which `serve` has to be called, as an ordered set."""
         self._will_write = False
         self.open()
-        self.check_at(reactor.now + UNACKED_CHECK_S)
+        self.schedule_check(reactor.now + UNACKED_CHECK_S)
         self.write_soon()
 
     @property
@@ -775,55 +784,55 @@ class SharedConnection(ReactorStream):
         return self._reactor
 
     @property
-    def takes_streams(self) -> bool:
+    def accepts_streams(self) -> bool:
         """Whether the backend accepts requests here."""
         return self.can_write and not self.session.has_received_goaway
 
     @property
     def can_write(self) -> bool:
         """Whether the backend may still receive data."""
-        return not (self.closed or self.is_deaf)
+        return not (self.closed or self.has_write_failed)
 
     @property
-    def takes_bodies(self) -> bool:
+    def accepts_bodies(self) -> bool:
         """Whether the connection accepts requests, and has enough send window for a body."""
-        return self.takes_streams and self.session.connection_room >= ROOM_BYTES_MIN
+        return self.accepts_streams and self.session.connection_send_window >= SEND_WINDOW_BYTES_MIN
 
     @property
-    def places_max(self) -> int:
+    def stream_slots_max(self) -> int:
         """How many exchanges the backend allows at a time, by its latest settings."""
         return min(self.session.streams_max, STREAMS_MAX)
 
     @property
-    def is_crowded(self) -> bool:
+    def is_over_stream_limit(self) -> bool:
         """Whether more stream slots are open than the backend's latest settings allow."""
-        return len(self.occupancy.places) > self.places_max
+        return len(self.occupancy.stream_slots) > self.stream_slots_max
 
     @property
-    def has_room(self) -> bool:
+    def has_free_slot(self) -> bool:
         """Whether the connection can carry one more exchange."""
-        return self.takes_bodies and len(self.occupancy.places) < self.places_max
+        return self.accepts_bodies and len(self.occupancy.stream_slots) < self.stream_slots_max
 
-    def take_place(self, *, reused: bool) -> Http2Upstream:
+    def take_stream_slot(self, *, reused: bool) -> Http2Upstream:
         """Return a stream slot for another exchange; for `reused` see `Http2Upstream`."""
-        if not self.occupancy.spare:
+        if not self.occupancy.spare_slots:
             return Http2Upstream(self, reused=reused)
-        stream_slot = self.occupancy.spare.pop()
+        stream_slot = self.occupancy.spare_slots.pop()
         stream_slot.reused = reused
-        self.occupancy.places.add(stream_slot)
+        self.occupancy.stream_slots.add(stream_slot)
         return stream_slot
 
     def join(self) -> Http2Upstream:
         """Return a stream slot for another exchange of the client. The C fast path calls this."""
-        return self.take_place(reused=True)
+        return self.take_stream_slot(reused=True)
 
-    def put_aside(self, stream_slot: Http2Upstream) -> None:
-        """Move a stream slot, other than the connection's last, to `spare` for later exchanges.
+    def keep_as_spare(self, stream_slot: Http2Upstream) -> None:
+        """Move a stream slot, other than the connection's last, to `spare_slots` for later exchanges.
 
         Creating a new slot for each exchange costs a third more CPU.
         """
-        self.occupancy.places.remove(stream_slot)
-        self.occupancy.spare.append(stream_slot)
+        self.occupancy.stream_slots.remove(stream_slot)
+        self.occupancy.spare_slots.append(stream_slot)
 
     def reserve(self, owner: Hashable) -> None:
         """Reserve the connection for the client `owner`, or with None, end the reservation."""
@@ -856,11 +865,11 @@ class SharedConnection(ReactorStream):
         with suppress(OSError):  # A Unix socket has no such option.
             limit_ms = UNACKED_MS_MAX if unacked_bytes(self.sock) else 0
             self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
-            self.check_at(now + UNACKED_CHECK_S)
+            self.schedule_check(now + UNACKED_CHECK_S)
 
     def on_drained(self) -> None:
         """Continue with the stalled streams, as the socket has taken the whole backlog."""
-        self._due.update(dict.fromkeys(self.stalled))
+        self._slots_to_serve.update(dict.fromkeys(self.stalled))
         self.write_soon()
 
     def on_broken(self) -> None:
@@ -869,10 +878,10 @@ class SharedConnection(ReactorStream):
         Uploads end here. A request without a response at the end of the connection has failed.
         """
         self.stop_writing()
-        if not self.is_deaf:
-            self.is_deaf = True
-            self._leave_idle()
-            self._due.update(dict.fromkeys(self.stalled))
+        if not self.has_write_failed:
+            self.has_write_failed = True
+            self._close_idle_slots()
+            self._slots_to_serve.update(dict.fromkeys(self.stalled))
             self.write_soon()
 
     def _read(self) -> None:
@@ -885,14 +894,14 @@ class SharedConnection(ReactorStream):
             return
         if chunk:
             # Python is about to handle these frames, and they may concern streams that C has.
-            self._leave_fast_path()
+            self._take_over_from_c()
             self.receive_frames(chunk)
         else:
             self.broke_off(None)
 
     def broke_off(self, error: OSError | None) -> None:
         """Handle a connection that cannot be read any more; None: the backend has closed it."""
-        self.has_broken_off = True
+        self.was_closed_by_backend = True
         if error is not None:
             self.outcome = reason_with_backend(error, self.outcome)
         self._fail("the backend closed the connection" if error is None else describe(error))
@@ -918,33 +927,33 @@ class SharedConnection(ReactorStream):
         if session.has_settings and session.streams_max:
             self.ready.set()
         if session.has_received_goaway:
-            self._leave_idle()
-        elif self.is_crowded:
-            self._leave_idle(stay=self.places_max)
+            self._close_idle_slots()
+        elif self.is_over_stream_limit:
+            self._close_idle_slots(keep_count=self.stream_slots_max)
 
         # The frames may have opened a send window for the stalled streams.
-        self._due.update(dict.fromkeys(self.stalled))
-        self._serve()
+        self._slots_to_serve.update(dict.fromkeys(self.stalled))
+        self._serve_due_slots()
         if session.has_frames:  # For instance the answer to a PING.
             self.write_soon()
 
     # The streams
 
-    def _leave_fast_path(self) -> None:
+    def _take_over_from_c(self) -> None:
         """Take all exchanges back from the C fast path, because their state is needed here."""
         if self.session.lent_streams:
             self._reactor.leave_fast_path(self.fd)
 
     def serve_soon(self, upstream: Http2Upstream) -> None:
         """Call `upstream.serve` after the current frames, or else after this batch of events."""
-        self._due[upstream] = None
+        self._slots_to_serve[upstream] = None
         self.write_soon()
 
-    def _serve(self) -> None:
+    def _serve_due_slots(self) -> None:
         """Serve all stream slots that are due, including those that become due meanwhile."""
-        while self._due:
-            due = self._due
-            self._due = {}
+        while self._slots_to_serve:
+            due = self._slots_to_serve
+            self._slots_to_serve = {}
             for upstream in due:
                 upstream.serve()
 
@@ -956,46 +965,46 @@ class SharedConnection(ReactorStream):
 
     def _write_after_batch(self) -> None:
         self._will_write = False
-        self._serve()
+        self._serve_due_slots()
         frames = self.session.data_to_send()
         if frames and self.can_write:
             self.send(frames)
 
     # The end
 
-    def release_place(self, upstream: Http2Upstream) -> None:
+    def release_stream_slot(self, upstream: Http2Upstream) -> None:
         """Forget the closed stream slot `upstream`; close the connection after the last slot."""
-        self.occupancy.places.discard(upstream)
+        self.occupancy.stream_slots.discard(upstream)
         self.stalled.discard(upstream)
-        if not (self.occupancy.places or self.closed):
+        if not (self.occupancy.stream_slots or self.closed):
             self.session.send_goaway()
             self.send(self.session.data_to_send())
             self.close()
 
-    def _leave_idle(self, *, stay: int = 0) -> None:
-        """Close idle stream slots, which the backend no longer allows, until `stay` are left."""
-        self._leave_fast_path()  # Slots that C uses have no `client`, and would seem idle.
-        for upstream in list(self.occupancy.places):
-            if len(self.occupancy.places) <= stay:
+    def _close_idle_slots(self, *, keep_count: int = 0) -> None:
+        """Close idle stream slots, which the backend no longer allows, until `keep_count` are left."""
+        self._take_over_from_c()  # Slots that C uses have no `client`, and would seem idle.
+        for upstream in list(self.occupancy.stream_slots):
+            if len(self.occupancy.stream_slots) <= keep_count:
                 break
-            upstream.leave_idle()
+            upstream.close_if_idle()
 
     def _fail(self, reason: str) -> None:
         """End the connection, and with it all exchanges in progress."""
-        self._leave_fast_path()
+        self._take_over_from_c()
         if self.closed:
             return
         self.fault = reason
         self.close()
-        self._leave_idle()
-        for upstream in list(self.occupancy.places):
+        self._close_idle_slots()
+        for upstream in list(self.occupancy.stream_slots):
             upstream.on_connection_lost(reason)
-        self._serve()
+        self._serve_due_slots()
 
     def cut_off(self) -> None:
         """Reset the connection, and fail its exchanges."""
         self.reset_on_close()
-        self._fail(CUT_OFF)
+        self._fail(CUT_OFF_MESSAGE)
 
     def abort(self) -> None:
         """End at once, after a handler has raised."""
@@ -1007,5 +1016,5 @@ class SharedConnection(ReactorStream):
             skip_time_wait(self._sock)
             super().close()
             self.reserve(None)
-            self.occupancy.spare.clear()
+            self.occupancy.spare_slots.clear()
             self.ready.set()

@@ -23,25 +23,29 @@ from meshlb.upstream.connections.http2 import (
     Http2Upstream,
     SharedConnection,
 )
-from meshlb.upstream.connections.reuse import ClientKey, reserve, take_own
+from meshlb.upstream.connections.reuse import (
+    ClientKey,
+    reserve_for_client,
+    take_reserved_stream_slot,
+)
 
 OpenSocket = Callable[[Backend, float], Awaitable[socket.socket]]
 """Connects to a backend within this many seconds, or raises `UpstreamError`."""
 
 
-class _Opening:
+class _OpeningConnection:
     """A connection that is being opened, for which several exchanges of its client may wait.
 
     Attributes:
         done: set once the connection is open, or has failed.
         error: why the connection has failed; None if it has not.
-        places: how many more exchanges may wait for it, given the expected limit of streams.
+        free_slots: how many more exchanges may wait for it, given the expected limit of streams.
     """
 
-    def __init__(self, places: int) -> None:
+    def __init__(self, free_slots: int) -> None:
         self.done = trio.Event()
         self.error: UpstreamError | None = None
-        self.places = places
+        self.free_slots = free_slots
 
 
 class Http2Connector:
@@ -54,8 +58,8 @@ class Http2Connector:
         self._reactor = reactor
         self._parser = parser
         self._open_socket = open_socket
-        self._heads = HeadEncoder(b"https" if has_tls else b"http")
-        self._openings: dict[tuple[Backend, ClientKey], list[_Opening]] = {}
+        self._head_encoder = HeadEncoder(b"https" if has_tls else b"http")
+        self._openings: dict[tuple[Backend, ClientKey], list[_OpeningConnection]] = {}
 
     async def obtain(
         self, backend: Backend, client: ClientKey, *, fresh: bool, timeout_s: float
@@ -73,12 +77,12 @@ class Http2Connector:
             return Http2Upstream(await self._handshake(backend, timeout_s), reused=False)
         # Without a free slot, wait for a connection that this client is already opening, or else
         # open one.
-        while (stream_slot := take_own(backend, client, reused=not fresh)) is None:
+        while (stream_slot := take_reserved_stream_slot(backend, client, reused=not fresh)) is None:
             openings = self._openings.get((backend, client), ())
-            opening = next((candidate for candidate in openings if candidate.places > 0), None)
+            opening = next((candidate for candidate in openings if candidate.free_slots > 0), None)
             if opening is None:
                 return await self._open(backend, client, timeout_s)
-            opening.places -= 1
+            opening.free_slots -= 1
             await opening.done.wait()
             if (error := opening.error) is not None:
                 raise UpstreamError(
@@ -95,8 +99,8 @@ class Http2Connector:
         expected_slots = STREAMS_MAX
         for full_connection in backend.reserved.get(client, ()):
             assert isinstance(full_connection, SharedConnection)
-            expected_slots = full_connection.places_max
-        opening = _Opening(expected_slots - 1)  # One slot is for this request.
+            expected_slots = full_connection.stream_slots_max
+        opening = _OpeningConnection(expected_slots - 1)  # One slot is for this request.
         openings = self._openings.setdefault((backend, client), [])
         openings.append(opening)
         try:
@@ -109,13 +113,15 @@ class Http2Connector:
             if not openings:
                 del self._openings[backend, client]
             opening.done.set()
-        reserve(stream_slot, client)
+        reserve_for_client(stream_slot, client)
         return stream_slot
 
     async def _handshake(self, backend: Backend, timeout_s: float) -> SharedConnection:
         """Connect, and wait until the backend's SETTINGS allow at least one request."""
         sock = await self._open_socket(backend, timeout_s)
-        connection = SharedConnection(self._reactor, sock, backend, self._parser, self._heads)
+        connection = SharedConnection(
+            self._reactor, sock, backend, self._parser, self._head_encoder
+        )
         try:
             with own_time.move_on_after(timeout_s):
                 await connection.ready.wait()
@@ -127,7 +133,10 @@ class Http2Connector:
         if connection.fault:
             fault = f"{address_text}: no HTTP/2: {connection.fault}"
             raise UpstreamError(
-                502, fault, may_be_restart=connection.has_broken_off, outcome=connection.outcome
+                502,
+                fault,
+                may_be_restart=connection.was_closed_by_backend,
+                outcome=connection.outcome,
             )
         if not connection.ready.is_set():  # The wait has timed out.
             has_settings = connection.session.has_settings

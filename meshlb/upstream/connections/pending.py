@@ -15,7 +15,7 @@ from meshlb.upstream.outcome import UNUSED
 class PendingConnection:
     """Watches one backend connection until it is established, fails or times out."""
 
-    __slots__ = ("_on_end", "_reactor", "_since", "_tick", "_upstream", "abort")
+    __slots__ = ("_deadline_tick", "_on_end", "_reactor", "_started_at", "_upstream", "abort")
 
     def __init__(
         self,
@@ -34,9 +34,9 @@ class PendingConnection:
         self._reactor = reactor
         self._upstream = upstream
         self._on_end = on_end
-        self._since = reactor.now
+        self._started_at = reactor.now
         self.abort = owner.abort
-        self._tick = reactor.schedule(self, reactor.now + upstream.connect_s)
+        self._deadline_tick = reactor.schedule(self, reactor.now + upstream.connect_s)
         """Identifies the scheduled time-out, so that it can be cancelled."""
         reactor.register(upstream.fd, self, WRITE)
 
@@ -45,12 +45,12 @@ class PendingConnection:
         reactor = self._reactor
         upstream = self._upstream
         if event == WRITE:
-            reactor.deadlines.forget(self, self._tick)
+            reactor.deadlines.forget(self, self._deadline_tick)
             upstream.connect_s = 0.0  # This marks it as connected.
             upstream.open()  # It receives the socket's events again.
         else:
             self.cancel()
-        self._on_end(None if upstream.closed else upstream, reactor.now - self._since)
+        self._on_end(None if upstream.closed else upstream, reactor.now - self._started_at)
 
     def check_deadline(self, now: float) -> None:
         """Give up, because the backend has not answered."""
@@ -58,6 +58,6 @@ class PendingConnection:
 
     def cancel(self) -> None:
         """Close the connection, without a call of `on_end`."""
-        self._reactor.deadlines.forget(self, self._tick)
+        self._reactor.deadlines.forget(self, self._deadline_tick)
         if not self._upstream.closed:
             release(self._upstream, UNUSED, reusable=False)

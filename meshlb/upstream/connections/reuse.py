@@ -27,22 +27,23 @@ whether the request was processed. So the functions `take_…` check a connectio
 8. The request can be sent again, and the reactor has only just reported all closed connections: the
    connection is used without further checks. This is the usual case, and it saves a system call.
 9. The kernel knows that the backend has closed the connection, or has sent something: it is closed.
-10. The request cannot be sent again, the backend states no time-out, and `UNSTATED_IDLE_S` has
+10. The request cannot be sent again, the backend states no time-out, and `ASSUMED_IDLE_TIMEOUT_S`
+has
     passed: the connection is closed. A connection with a login is exempt, because on another one
     the client would have to log in again.
 11. Otherwise the connection is used.
 
 A request with an upgrade, and the second attempt of a request, use no idle connection. Nor does a
 request to a backend that gets a PROXY header, which names one client. If the server name for TLS is
-the request's host, only connections with that name are considered (`take_named`).
+the request's host, only connections with that name are considered (`take_by_server_name`).
 
 An HTTP/2 connection carries many requests at a time, but those of one client only. The reason is
 that servers treat a connection as one client: they limit how many of its requests run, and end it
 if it misbehaves.
 
 12. While the connection has a request, it is reserved for that client, whose further requests share
-    it as long as it has a free stream slot (`take_own`). A client here is one downstream
-    connection or, behind a trusted proxy, one client address on that connection.
+    it as long as it has a free stream slot (`take_reserved_stream_slot`). A client here is one
+    downstream connection or, behind a trusted proxy, one client address on that connection.
 13. Only the end of its last exchange makes the connection idle, and so free for any client.
 14. If a request was reset on the connection, it is closed instead. The server may still be working
     on that request, and counts the reset against the connection.
@@ -68,7 +69,7 @@ This is below the 60 or 75 s that many servers allow. Servers with a shorter tim
 connection first.
 """
 
-UNSTATED_IDLE_S: Final = 0.75
+ASSUMED_IDLE_TIMEOUT_S: Final = 0.75
 """A request that cannot be repeated only uses a connection that has been idle for less than this,
 if the backend does not state its idle time-out. Many servers measure theirs in whole seconds, so it
 is at least one second."""
@@ -103,7 +104,7 @@ def release(upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> N
     ):
         upstream.close()
     elif isinstance(upstream, Http2Upstream):
-        _release_place(upstream)
+        _release_stream_slot(upstream)
     elif not upstream.is_private:
         backend.idle.append(upstream)
     elif client is not None:
@@ -112,11 +113,11 @@ def release(upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> N
         upstream.close()  # No other client may use a private connection.
 
 
-def _release_place(stream_slot: Http2Upstream) -> None:
+def _release_stream_slot(stream_slot: Http2Upstream) -> None:
     """Free a stream slot; after the last one, make its connection idle or close it."""
     connection = stream_slot.shared
-    if len(connection.occupancy.places) > 1:
-        connection.put_aside(stream_slot)
+    if len(connection.occupancy.stream_slots) > 1:
+        connection.keep_as_spare(stream_slot)
     elif connection.occupancy.has_had_reset:
         stream_slot.close()  # Rule 14. The connection closes with its last stream slot.
     else:
@@ -124,36 +125,41 @@ def _release_place(stream_slot: Http2Upstream) -> None:
         stream_slot.backend.idle.append(stream_slot)
 
 
-def reserve(upstream: Upstream, client: ClientKey) -> None:
+def reserve_for_client(upstream: Upstream, client: ClientKey) -> None:
     """Reserve a new or formerly idle connection for the requests of `client`, if it is HTTP/2."""
     if isinstance(upstream, Http2Upstream):
         upstream.shared.reserve(client)
 
 
-def take_own(backend: Backend, client: ClientKey, *, reused: bool) -> Http2Upstream | None:
+def take_reserved_stream_slot(
+    backend: Backend, client: ClientKey, *, reused: bool
+) -> Http2Upstream | None:
     """Return a stream slot on an HTTP/2 connection that is reserved for `client`, if any is free.
 
     The caller has to count it with `Backend.enter`. For `reused` see `Http2Upstream`.
     """
     for connection in backend.reserved.get(client, ()):
         assert isinstance(connection, SharedConnection)
-        if connection.has_room:
-            return connection.take_place(reused=reused)
+        if connection.has_free_slot:
+            return connection.take_stream_slot(reused=reused)
     return None
 
 
 def take_idle(
-    backend: Backend, now: float, *, client: ClientKey = None, is_repeatable: bool, has_waited: bool
+    backend: Backend, now: float, *, client: ClientKey = None, is_retryable: bool, has_waited: bool
 ) -> Upstream | None:
     """Return an open connection to `backend`, counted as in use; None if a new one is needed.
 
     Args:
         client: the sender of the request, whose reserved connections come before the idle ones.
-        is_repeatable: whether the request can safely be sent again.
+        is_retryable: whether the request can safely be sent again.
         has_waited: whether time has passed since the reactor handled its events, so that the
             backend may have closed a connection unnoticed.
     """
-    if backend.reserved and (stream_slot := take_own(backend, client, reused=True)) is not None:
+    if (
+        backend.reserved
+        and (stream_slot := take_reserved_stream_slot(backend, client, reused=True)) is not None
+    ):
         backend.enter()
         return stream_slot
     while backend.idle:
@@ -162,13 +168,13 @@ def take_idle(
         idle_s = now - upstream.progress_at
         # Rules 7 to 9 above: is the connection past its time-out, or already closed?
         if idle_s >= upstream.idle_s_max or (
-            (has_waited or not is_repeatable) and not upstream.is_quiet()
+            (has_waited or not is_retryable) and not upstream.is_still_usable()
         ):
             upstream.close()
-        elif is_repeatable or _is_worth_the_risk(upstream, idle_s):
+        elif is_retryable or _is_safe_without_retry(upstream, idle_s):
             backend.enter()
             if client is not None:
-                reserve(upstream, client)
+                reserve_for_client(upstream, client)
             return upstream
         else:
             upstream.close()
@@ -176,16 +182,18 @@ def take_idle(
     return None
 
 
-def take_named(backend: Backend, name: str, now: float, *, is_repeatable: bool) -> Upstream | None:
+def take_by_server_name(
+    backend: Backend, name: str, now: float, *, is_retryable: bool
+) -> Upstream | None:
     """Return the latest idle connection with the TLS server name `name`, or None.
 
-    The connection is checked, and counted as in use, by `take_kept`.
+    The connection is checked, and counted as in use, by `take_if_usable`.
     """
     for upstream in reversed(backend.idle):
         assert isinstance(upstream, Upstream)
         if server_name_of(upstream) == name:
             backend.idle.remove(upstream)
-            return take_kept(upstream, backend, now, is_repeatable=is_repeatable)
+            return take_if_usable(upstream, backend, now, is_retryable=is_retryable)
     return None
 
 
@@ -195,8 +203,8 @@ def server_name_of(upstream: Upstream) -> str:
     return sock.requested_name if isinstance(sock, TlsChannel) else ""
 
 
-def take_kept(
-    upstream: Upstream, backend: Backend, now: float, *, is_repeatable: bool
+def take_if_usable(
+    upstream: Upstream, backend: Backend, now: float, *, is_retryable: bool
 ) -> Upstream | None:
     """Check an idle connection that is outside the backend's idle list, such as a private one.
 
@@ -208,8 +216,8 @@ def take_kept(
         not upstream.closed
         and upstream.backend is backend
         and idle_s < upstream.idle_s_max
-        and upstream.is_quiet()
-        and (is_repeatable or _is_worth_the_risk(upstream, idle_s))
+        and upstream.is_still_usable()
+        and (is_retryable or _is_safe_without_retry(upstream, idle_s))
     ):
         backend.enter()
         return upstream
@@ -218,21 +226,21 @@ def take_kept(
 
 
 def take_proxy_header_upstream(
-    proxy_header_upstreams: list[Upstream], backend: Backend, now: float, *, is_repeatable: bool
+    proxy_header_upstreams: list[Upstream], backend: Backend, now: float, *, is_retryable: bool
 ) -> Upstream | None:
     """Return the latest of a client's idle PROXY-header connections to `backend`, or None.
 
-    The connection is checked, and counted as in use, by `take_kept`.
+    The connection is checked, and counted as in use, by `take_if_usable`.
     """
     if not proxy_header_upstreams:
         return None
-    # If none leads to `backend`, pick the oldest, which `take_kept` closes; see rule 3 above.
+    # If none leads to `backend`, pick the oldest, which `take_if_usable` closes; see rule 3 above.
     candidate = next(
         (upstream for upstream in reversed(proxy_header_upstreams) if upstream.backend is backend),
         proxy_header_upstreams[0],
     )
     proxy_header_upstreams.remove(candidate)
-    return take_kept(candidate, backend, now, is_repeatable=is_repeatable)
+    return take_if_usable(candidate, backend, now, is_retryable=is_retryable)
 
 
 def close_proxy_header_upstreams(proxy_header_upstreams: list[Upstream]) -> None:
@@ -241,13 +249,17 @@ def close_proxy_header_upstreams(proxy_header_upstreams: list[Upstream]) -> None
         proxy_header_upstreams.pop().close()
 
 
-def _is_worth_the_risk(upstream: Upstream, idle_s: float) -> bool:
+def _is_safe_without_retry(upstream: Upstream, idle_s: float) -> bool:
     """Return whether a request that cannot be sent again may use `upstream`."""
-    return idle_s < UNSTATED_IDLE_S or upstream.states_idle or upstream.logs_in
+    return (
+        idle_s < ASSUMED_IDLE_TIMEOUT_S
+        or upstream.states_idle_timeout
+        or upstream.has_connection_auth
+    )
 
 
 class IdleReaper:
-    """Closes idle backend connections, from `watch` until `stop`."""
+    """Closes idle backend connections, from `start` until `stop`."""
 
     def __init__(self, reactor: Reactor, backends: Callable[[], Iterable[Backend]]) -> None:
         """Check the backends that `backends` returns, which is called anew for each check."""
@@ -255,7 +267,7 @@ class IdleReaper:
         self._backends = backends
         self._stopped = False
 
-    def watch(self) -> None:
+    def start(self) -> None:
         """Start closing idle connections."""
         self._reactor.schedule(self, self._reactor.now + REAP_EVERY_S)
 

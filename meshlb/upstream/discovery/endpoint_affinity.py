@@ -26,14 +26,14 @@ from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key
-from meshlb.core.pins.quota import is_on_trial
+from meshlb.core.pins.quota import is_trial_pin
 from meshlb.core.upstream.balancing import FindOffset, no_offset, score
 from meshlb.errors import NoQuorumError, SharedKeyError
 from meshlb.model import PoolName, SessionKey
 from meshlb.upstream.backend import NOT_PROBED, Backend, Endpoint
 from meshlb.upstream.discovery.unknown_backends import FirstSeen
 
-NEWS_MS: Final = 10_000
+DNS_LAG_MS: Final = 10_000
 """How much later than other nodes a node may learn of a new address from DNS."""
 
 
@@ -69,7 +69,7 @@ def best_endpoints(backend: Backend, failed: Collection[Backend] = ()) -> list[E
 class EndpointChooser:
     """Finds the endpoint of a session, for the backends of one pool."""
 
-    __slots__ = ("_find_offset", "_first_seen", "_gate", "_pool", "_table", "_table_now")
+    __slots__ = ("_find_offset", "_first_seen", "_pool", "_room_gate", "_table", "_table_now")
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class EndpointChooser:
         """
         self._find_offset = find_offset
         self._first_seen = FirstSeen()
-        self._gate = gate or RoomGate()
+        self._room_gate = gate or RoomGate()
         self._pool = pool
         self._table = table
         self._table_now = table_now
@@ -113,14 +113,14 @@ class EndpointChooser:
             candidates = _not_draining(candidates)
             return candidates[backend.pick_count % len(candidates)]
         if not backend.has_many_endpoints:  # No pin is needed for one IPv4 and one IPv6 address.
-            return _choose(candidates, key, decision.pin, decision.client_cookie)
+            return _choose_by_hash(candidates, key, decision.pin, decision.client_cookie)
 
         now = self._table_now()
         pin = self._table.look_up(endpoint_key(key), now)
         if pin is not None:
-            if rule.is_shared and self._gate.must_ask(endpoint_key(key), pin, now):
+            if rule.is_shared and self._room_gate.needs_confirmation(endpoint_key(key), pin, now):
                 return None  # The room may have just moved, and have to wait for its old server.
-            endpoint = _pinned(backend, pin, candidates)
+            endpoint = _pinned_endpoint(backend, pin, candidates)
             # Postpone the pin's expiry, unless that was done recently.
             if endpoint is not None and pin.expires_at < now + rule.quiet_s:
                 self._table.touch(endpoint_key(key), pin, rule.ttl_s)
@@ -129,16 +129,16 @@ class EndpointChooser:
         if not decision.minted:
             return None
         # The key was just generated for a new cookie, so no other node can be claiming it.
-        chosen = _choose(candidates, key, decision.pin, decision.client_cookie)
+        chosen = _choose_by_hash(candidates, key, decision.pin, decision.client_cookie)
         self._table.create_unclaimed(self._proposal(decision, chosen, None))
         return chosen
 
-    def put_back(self, backend: Backend) -> None:
+    def undo_pick(self, backend: Backend) -> None:
         """Undo the round-robin step that `find_now` has made for a request without a session."""
         if backend.pick_count is not None:
             backend.pick_count -= 1
 
-    def stays_until(self, decision: Decision[Backend], endpoint: Backend) -> float:
+    def cacheable_until(self, decision: Decision[Backend], endpoint: Backend) -> float:
         """Return until when a session may use `endpoint` without another look-up of its pin.
 
         The time is on the stick table's clock. It is -inf if the session is not pinned there.
@@ -149,18 +149,18 @@ class EndpointChooser:
         if (
             rule is None
             or pin is None
-            or _pinned(endpoint.configured_backend, pin, ()) is not endpoint
+            or _pinned_endpoint(endpoint.configured_backend, pin, ()) is not endpoint
         ):
             return -math.inf
         return pin.expires_at - rule.quiet_s
 
-    def of(self, key: SessionKey, backend: Backend) -> str:
+    def ip_of_session(self, key: SessionKey, backend: Backend) -> str:
         """Return the IP address that serves a session; empty if `backend` has no endpoints."""
         candidates = best_endpoints(backend)
         pin = self._table.look_up(endpoint_key(key), self._table_now())
-        endpoint = None if pin is None else _pinned(backend, pin, candidates)
+        endpoint = None if pin is None else _pinned_endpoint(backend, pin, candidates)
         if endpoint is None and candidates:
-            endpoint = _choose(candidates, key, self._table.look_up(key, self._table_now()))
+            endpoint = _choose_by_hash(candidates, key, self._table.look_up(key, self._table_now()))
         return "" if endpoint is None else endpoint.ip
 
     async def find(
@@ -186,34 +186,43 @@ class EndpointChooser:
             return None
         if decision.rule is None or key is None:
             return _not_draining(candidates)[0]
-        chosen = _choose(candidates, key, decision.pin, decision.client_cookie)
+        chosen = _choose_by_hash(candidates, key, decision.pin, decision.client_cookie)
         if not backend.has_many_endpoints:
             return chosen
 
         pin = self._table.look_up(endpoint_key(key), self._table_now())
-        if pin is not None and (endpoint := _pinned(backend, pin, candidates, failed)) is not None:
+        if (
+            pin is not None
+            and (endpoint := _pinned_endpoint(backend, pin, candidates, failed)) is not None
+        ):
             if not decision.is_shared:
                 return endpoint  # Another process has just made or moved the pin.
             # This claim moves nothing. It only waits until the room's old server has had time to
             # save it; see `room_gate`.
             chosen = endpoint
             pin = None
-        if pin is not None and not _knows(backend, pin) and self._is_news(pin):
+        if (
+            pin is not None
+            and not _has_pinned_address(backend, pin)
+            and self._may_be_ahead_of_dns(pin)
+        ):
             # DNS may be about to give this node the pinned address too, so the pin must not move.
-            return _stand_in(decision, chosen)
+            return _unpinned_substitute(decision, chosen)
         try:
             agreed_pin = await self._table.claim(self._proposal(decision, chosen, pin))
         except NoQuorumError:
             # Even without agreement, the other nodes choose the same one by hashing.
-            return _stand_in(decision, chosen)
+            return _unpinned_substitute(decision, chosen)
         if decision.is_shared:
-            self._gate.confirm(endpoint_key(key), agreed_pin)
-        return _pinned(backend, agreed_pin, candidates, failed) or _stand_in(decision, chosen)
+            self._room_gate.confirm(endpoint_key(key), agreed_pin)
+        return _pinned_endpoint(backend, agreed_pin, candidates, failed) or _unpinned_substitute(
+            decision, chosen
+        )
 
-    def _is_news(self, pin: Pin) -> bool:
+    def _may_be_ahead_of_dns(self, pin: Pin) -> bool:
         """Return whether `pin` is so new that this node may have yet to learn of its address."""
         now = self._table_now()
-        return now < self._first_seen.made_at(pin.stamp_ms / MS_PER_S, now) + NEWS_MS / MS_PER_S
+        return now < self._first_seen.made_at(pin.stamp_ms / MS_PER_S, now) + DNS_LAG_MS / MS_PER_S
 
     def _proposal(self, decision: Decision[Backend], chosen: Endpoint, pin: Pin | None) -> Proposal:
         """Return a proposal to pin the session to `chosen`, in place of `pin` if there is one."""
@@ -234,13 +243,13 @@ class EndpointChooser:
             # If the pin to the backend is a short-lived trial pin, the client may have made the key
             # up. The disk quota for such keys then applies to the new pin as well.
             is_unproven=bool(
-                not pin and backend_pin and is_on_trial(backend_pin.expires_at, self._table_now())
+                not pin and backend_pin and is_trial_pin(backend_pin.expires_at, self._table_now())
             ),
             is_shared=rule.is_shared,
         )
 
 
-def _stand_in(decision: Decision[Backend], endpoint: Endpoint) -> Endpoint:
+def _unpinned_substitute(decision: Decision[Backend], endpoint: Endpoint) -> Endpoint:
     """Return `endpoint` as a temporary substitute, to which the session is not pinned.
 
     Raises:
@@ -251,7 +260,7 @@ def _stand_in(decision: Decision[Backend], endpoint: Endpoint) -> Endpoint:
     return endpoint
 
 
-def _pinned(
+def _pinned_endpoint(
     backend: Backend, pin: Pin, candidates: Sequence[Endpoint], failed: Collection[Backend] = ()
 ) -> Endpoint | None:
     """Return the endpoint that `pin` refers to; None if it is unknown or cannot be used.
@@ -274,11 +283,11 @@ def _not_draining(candidates: Sequence[Endpoint]) -> list[Endpoint]:
     return [endpoint for endpoint in candidates if not endpoint.asks_for_drain] or list(candidates)
 
 
-def _knows(backend: Backend, pin: Pin) -> bool:
+def _has_pinned_address(backend: Backend, pin: Pin) -> bool:
     return any(endpoint.code == pin.backend for endpoint in backend.endpoints)
 
 
-def _choose(
+def _choose_by_hash(
     candidates: Sequence[Endpoint], key: bytes, pin: Pin | None, sent_cookie: LbCookie | None = None
 ) -> Endpoint:
     """Choose an endpoint by rendezvous hashing, preferring those that are older than the session.
@@ -290,7 +299,9 @@ def _choose(
     if pin is not None and (pinned_at_ms := round(pinned_at(pin, sent_cookie) * MS_PER_S)):
         # Leave out addresses that some nodes may not have known when the session began. If that
         # would leave none, keep the oldest.
-        cutoff_ms = max(pinned_at_ms - NEWS_MS, min(endpoint.since_ms for endpoint in candidates))
+        cutoff_ms = max(
+            pinned_at_ms - DNS_LAG_MS, min(endpoint.since_ms for endpoint in candidates)
+        )
         candidates = [endpoint for endpoint in candidates if endpoint.since_ms <= cutoff_ms]
     return max(_not_draining(candidates), key=lambda endpoint: score(key, endpoint.ip, 1))
 

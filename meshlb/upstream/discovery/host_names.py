@@ -23,7 +23,7 @@ from meshlb.net.dns.host_names import NO_SUCH_NAME, ONLY_LOOPBACK, is_loopback, 
 from meshlb.net.sockets.tcp import describe
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend, set_addresses
-from meshlb.upstream.pool import Among, Pool
+from meshlb.upstream.pool import ChangedPools, Pool
 
 LOOK_UP_EVERY_S: Final = 2.0
 """The pause between an answer and the next look-up.
@@ -31,21 +31,21 @@ LOOK_UP_EVERY_S: Final = 2.0
 The system's resolver, or the next name server, caches answers for their TTL.
 """
 
-ANSWER_S: Final = 2.0
+DNS_TIMEOUT_S: Final = 2.0
 """The time after which name servers count as silent; a later answer is still used."""
 
-GONE_AFTER: Final = 3
+GONE_AFTER_NXDOMAINS: Final = 3
 """How many NXDOMAIN answers (no such name) in a row remove a backend's addresses.
 
 One is not enough, because the name of a container that restarts is missing for a moment.
 """
 
-RETURNS_MAX: Final = 2
-HOLD_S: Final = 30.0
+REAPPEARANCES_MAX: Final = 2
+MISSING_HOLD_S: Final = 30.0
 """The thresholds for name servers that return a different subset of a name's addresses each time.
 
-Once missing addresses have come back `RETURNS_MAX` times, an address is only considered gone after
-it has been missing for `HOLD_S`.
+Once missing addresses have come back `REAPPEARANCES_MAX` times, an address is only considered gone
+after it has been missing for `MISSING_HOLD_S`.
 """
 
 ENDPOINTS_MAX: Final = 256
@@ -55,23 +55,23 @@ log = structlog.get_logger()
 
 
 @dataclass(slots=True)
-class _Watch:
+class _NameWatch:
     """The state of the regular look-ups of one backend's host name."""
 
     pool: PoolName
     allows_loopback: bool
-    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    seen: dict[str, tuple[int, float]] = field(default_factory=dict)
+    cancel_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    addresses: dict[str, tuple[int, float]] = field(default_factory=dict)
     """The current addresses, each with (first seen in wall-clock ms, last seen in trio time)."""
-    left: set[str] = field(default_factory=set)
+    former_ips: set[str] = field(default_factory=set)
     """The addresses that the name had earlier, and has no longer."""
-    returns: int = 0
+    reappearances: int = 0
     """How often one of those former addresses has come back."""
-    refusals: int = 0
+    nxdomain_count: int = 0
     """How many answers in a row have said that the name does not exist."""
     fault: str = ""
     """The reason, as logged, why the latest look-up has failed; empty if it has not."""
-    left_out: int = 0
+    ignored_count: int = 0
     """How many addresses the latest answer has beyond `ENDPOINTS_MAX`."""
 
 
@@ -81,7 +81,7 @@ class BackendResolver:
     def __init__(self, on_change: Callable[[], None]) -> None:
         """Begin without names; `on_change` is called when the addresses of a name have changed."""
         self._on_change = on_change
-        self._watches: dict[Backend, _Watch] = {}
+        self._watches: dict[Backend, _NameWatch] = {}
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -90,12 +90,12 @@ class BackendResolver:
             task_status.started()
             await trio.sleep_forever()
 
-    def left_out(self) -> dict[tuple[PoolName, BackendName], int]:
+    def ignored_counts(self) -> dict[tuple[PoolName, BackendName], int]:
         """Return the number of addresses beyond `ENDPOINTS_MAX`, for each backend that has any."""
         return {
-            (watch.pool, backend.name): watch.left_out
+            (watch.pool, backend.name): watch.ignored_count
             for backend, watch in self._watches.items()
-            if watch.left_out
+            if watch.ignored_count
         }
 
     def fault(self, backend: Backend) -> str:
@@ -103,19 +103,19 @@ class BackendResolver:
         return self._watches[backend].fault if backend in self._watches else ""
 
     async def look_up_new(self, pools: Iterable[Pool]) -> None:
-        """Resolve the names that are not watched yet, in parallel; takes at most `ANSWER_S`."""
+        """Resolve the names that are not watched yet, in parallel; takes at most `DNS_TIMEOUT_S`."""
         async with trio.open_nursery() as nursery:
             for pool in pools:
                 for backend in pool.backends.values():
-                    if backend.is_named and backend not in self._watches:
+                    if backend.has_host_name and backend not in self._watches:
                         backend.reason = f"the name {backend.address.host} is being looked up"
                         backend.set_healthy(False)
-                        watch = _Watch(pool.name, pool.settings.allows_loopback)
+                        watch = _NameWatch(pool.name, pool.settings.allows_loopback)
                         nursery.start_soon(
-                            run_once, "discovery", self._look_up_in_time, backend, watch
+                            run_once, "discovery", self._look_up_with_timeout, backend, watch
                         )
 
-    def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
+    def follow(self, pools: Iterable[Pool], among: ChangedPools = None) -> None:
         """Keep resolving the host names of the backends in `pools`, and stop for other backends.
 
         If `among` is given, backends of pools that it does not name are not stopped.
@@ -124,7 +124,7 @@ class BackendResolver:
             candidate: pool
             for pool in pools
             for candidate in pool.backends.values()
-            if candidate.is_named
+            if candidate.has_host_name
         }
         watched = (
             candidate
@@ -132,14 +132,16 @@ class BackendResolver:
             if among is None or watch.pool in among
         )
         for backend in [candidate for candidate in watched if candidate not in wanted]:
-            self._watches.pop(backend).scope.cancel()
+            self._watches.pop(backend).cancel_scope.cancel()
 
         assert self._nursery is not None, "`run` comes first"
         for backend, pool in wanted.items():
             if backend not in self._watches:
-                watch = self._watches[backend] = _Watch(pool.name, pool.settings.allows_loopback)
+                watch = self._watches[backend] = _NameWatch(
+                    pool.name, pool.settings.allows_loopback
+                )
                 # Begin with the addresses that the backend already has, as from `look_up_new`.
-                watch.seen = {
+                watch.addresses = {
                     endpoint.ip: (endpoint.since_ms, trio.current_time())
                     for endpoint in backend.endpoints
                 }
@@ -147,16 +149,16 @@ class BackendResolver:
                     keep_running, "discovery", self._keep_polling, backend, watch
                 )
 
-    async def _keep_polling(self, backend: Backend, watch: _Watch) -> None:
+    async def _keep_polling(self, backend: Backend, watch: _NameWatch) -> None:
         """Resolve the name regularly. After an internal error, `keep_running` calls this again."""
-        if watch.scope.cancel_called:
+        if watch.cancel_scope.cancel_called:
             return  # The watch was stopped while this task was waiting to run.
         if watch.fault:  # A run that failed may have changed the addresses without reporting it.
             self._on_change()
         try:
-            with trio.CancelScope() as watch.scope:
+            with trio.CancelScope() as watch.cancel_scope:
                 while True:
-                    if not await self._look_up_in_time(backend, watch):
+                    if not await self._look_up_with_timeout(backend, watch):
                         # Try again without the time-out, so that even a slow answer is used.
                         await self._look_up(backend, watch)
                     await trio.sleep(LOOK_UP_EVERY_S * random.uniform(0.8, 1.2))
@@ -164,31 +166,31 @@ class BackendResolver:
             watch.fault = "an internal error"
             raise
 
-    async def _look_up_in_time(self, backend: Backend, watch: _Watch) -> bool:
-        """Look the name up once; return False if there was no answer within `ANSWER_S`."""
-        with own_time.move_on_after(ANSWER_S):
+    async def _look_up_with_timeout(self, backend: Backend, watch: _NameWatch) -> bool:
+        """Look the name up once; return False if there was no answer within `DNS_TIMEOUT_S`."""
+        with own_time.move_on_after(DNS_TIMEOUT_S):
             await self._look_up(backend, watch)
             return True
-        self._fail(backend, watch, "the name servers do not answer")
+        self._record_failure(backend, watch, "the name servers do not answer")
         return False
 
-    async def _look_up(self, backend: Backend, watch: _Watch) -> None:
+    async def _look_up(self, backend: Backend, watch: _NameWatch) -> None:
         """Resolve the name once, and apply the answer or record the failure."""
         try:
             sockaddrs = await look_up(backend.address)
         except OSError as error:
             if isinstance(error, socket.gaierror) and error.errno in NO_SUCH_NAME:
-                watch.refusals += 1
-                if watch.refusals >= GONE_AFTER and backend.endpoints:
-                    watch.seen.clear()
+                watch.nxdomain_count += 1
+                if watch.nxdomain_count >= GONE_AFTER_NXDOMAINS and backend.endpoints:
+                    watch.addresses.clear()
                     self._set_endpoints(backend, watch)
-            self._fail(backend, watch, describe(error))
+            self._record_failure(backend, watch, describe(error))
             return
 
-        watch.refusals = 0
+        watch.nxdomain_count = 0
         ips = [ip for _, (ip, _) in sockaddrs if watch.allows_loopback or not is_loopback(ip)]
         if not ips:
-            self._fail(backend, watch, ONLY_LOOPBACK)
+            self._record_failure(backend, watch, ONLY_LOOPBACK)
             return
         if watch.fault:
             watch.fault = ""
@@ -196,29 +198,31 @@ class BackendResolver:
         self._record_answer(watch, ips)
         self._set_endpoints(backend, watch)
 
-    def _record_answer(self, watch: _Watch, answer: list[str]) -> None:
+    def _record_answer(self, watch: _NameWatch, answer: list[str]) -> None:
         """Add the addresses of a DNS answer to `watch`, and remove those that are gone."""
-        watch.left_out = max(0, len(answer) - ENDPOINTS_MAX)
+        watch.ignored_count = max(0, len(answer) - ENDPOINTS_MAX)
         now = trio.current_time()
         # The addresses of the first answer get the time 0, as their real age is unknown.
-        since_ms = int(time.time() * 1_000) if watch.seen else 0
+        since_ms = int(time.time() * 1_000) if watch.addresses else 0
         for ip in answer[:ENDPOINTS_MAX]:
-            if ip in watch.left:
-                watch.left.discard(ip)
-                watch.returns += 1
+            if ip in watch.former_ips:
+                watch.former_ips.discard(ip)
+                watch.reappearances += 1
             # An address that is known already keeps the time at which it was first seen.
-            watch.seen[ip] = watch.seen.get(ip, (since_ms, now))[0], now
+            watch.addresses[ip] = watch.addresses.get(ip, (since_ms, now))[0], now
 
-        hold_s = HOLD_S if watch.returns >= RETURNS_MAX else 0.0
-        for ip, (_, last_seen_at) in list(watch.seen.items()):
-            if last_seen_at < now - hold_s or len(watch.seen) > ENDPOINTS_MAX:
-                del watch.seen[ip]
-                if len(watch.left) < ENDPOINTS_MAX:
-                    watch.left.add(ip)
+        hold_s = MISSING_HOLD_S if watch.reappearances >= REAPPEARANCES_MAX else 0.0
+        for ip, (_, last_seen_at) in list(watch.addresses.items()):
+            if last_seen_at < now - hold_s or len(watch.addresses) > ENDPOINTS_MAX:
+                del watch.addresses[ip]
+                if len(watch.former_ips) < ENDPOINTS_MAX:
+                    watch.former_ips.add(ip)
 
-    def _set_endpoints(self, backend: Backend, watch: _Watch) -> None:
+    def _set_endpoints(self, backend: Backend, watch: _NameWatch) -> None:
         old_ips = [endpoint.ip for endpoint in backend.endpoints]
-        set_addresses(backend, sorted((ip, since_ms) for ip, (since_ms, _) in watch.seen.items()))
+        set_addresses(
+            backend, sorted((ip, since_ms) for ip, (since_ms, _) in watch.addresses.items())
+        )
         new_ips = [endpoint.ip for endpoint in backend.endpoints]
         if new_ips == old_ips:
             return
@@ -233,7 +237,7 @@ class BackendResolver:
             )
         self._on_change()
 
-    def _fail(self, backend: Backend, watch: _Watch, reason: str) -> None:
+    def _record_failure(self, backend: Backend, watch: _NameWatch, reason: str) -> None:
         """Record a failed look-up, and log it; only a backend without any address goes down."""
         if not backend.endpoints:
             backend.reason = f"the name {backend.address.host} does not resolve: {reason}"

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple, Protocol
 
 from meshlb.config.schema import BackendSettings
-from meshlb.config.schema.table import shortened
+from meshlb.config.schema.table import shorten_to_label
 from meshlb.config.values.kinds import ServicePort
 from meshlb.model import Address, BackendName
 
@@ -24,7 +24,7 @@ class Pod(NamedTuple):
     @property
     def backend_name(self) -> BackendName:
         """The name of the backend that stands for this pod."""
-        return BackendName(shortened(self.name))
+        return BackendName(shorten_to_label(self.name))
 
     @property
     def settings(self) -> BackendSettings:
@@ -45,7 +45,7 @@ class PodSource(Protocol):
     def pods(self, source: ServicePort) -> Collection[Pod]:
         """Return the known pods of a Service, one for each backend, the draining ones last."""
 
-    def standing(self, source: ServicePort) -> tuple[float | None, str]:
+    def age_and_fault(self, source: ServicePort) -> tuple[float | None, str]:
         """Return (age of the pod list in seconds, error message) for a Service.
 
         The age is None if the pods were never listed, and the message is empty if all is well.

@@ -38,7 +38,7 @@ import structlog
 import trio
 
 from meshlb.config.schema import BackendSettings
-from meshlb.config.schema.table import shortened
+from meshlb.config.schema.table import shorten_to_label
 from meshlb.config.values.kinds import BackendSource, ServicePort
 from meshlb.errors import NameServerError
 from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName
@@ -50,7 +50,7 @@ from meshlb.records import dataclass
 from meshlb.upstream.backend import NOT_PROBED, Backend, DnsPresence
 from meshlb.upstream.discovery.pod_source import PodSource
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
-from meshlb.upstream.pool import Among, Pool
+from meshlb.upstream.pool import ChangedPools, Pool
 
 if TYPE_CHECKING:
     from meshlb.net.dns.service_records import DnsAnswer, ServiceAddress
@@ -62,7 +62,7 @@ TTL_S_MAX: Final = 60.0
 RETRY_S: Final = 2.0
 """The pause after a failed look-up."""
 
-FIRST_S_MAX: Final = 2.0
+FIRST_ANSWER_S_MAX: Final = 2.0
 """How long a start or a reload waits for the first answer for a name."""
 
 LEAVING_S: Final = 60.0
@@ -71,22 +71,22 @@ LEAVING_S: Final = 60.0
 This is twice the grace period that Kubernetes gives a pod that terminates.
 """
 
-NEWS_S: Final = 30.0
+DNS_LAG_S: Final = 30.0
 """The margin, on top of the TTL, by which another node's DNS answer may be newer than ours."""
 
-FREE_PORT_MIN: Final = 32_768
+EPHEMERAL_PORT_MIN: Final = 32_768
 """The first port that Linux assigns dynamically; other backends are unlikely to share one."""
 
 IDENTIFY_S_MAX: Final = 1.8
 """The time-out for locating a pin's unknown backend in DNS; a request waits a little longer."""
 
-IDENTIFY_AGAIN_S: Final = 0.2
+IDENTIFY_RETRY_S: Final = 0.2
 """The pause before that look-up is repeated, if the name servers have failed."""
 
-STALE_S_MAX: Final = 600.0
+STALE_TTL_S_MAX: Final = 600.0
 """The cap on the TTL when `PoolDiscovery.stale_s` is computed."""
 
-FOUND_MAX: Final = 1_024
+DISCOVERED_MAX: Final = 1_024
 """The most backends discovered for one pool. All nodes ignore the same surplus ones."""
 
 PREPARED_PODS_MAX: Final = 500
@@ -95,7 +95,7 @@ PREPARED_PODS_MAX: Final = 500
 The commit blocks all clients, so the remaining pools are filled just afterwards, one at a time.
 """
 
-_is_name = re.compile(r"[a-z0-9._-]+").fullmatch
+_is_valid_backend_name = re.compile(r"[a-z0-9._-]+").fullmatch
 _ends_with_port = re.compile(r"[a-z0-9._-]+-[0-9]{1,5}").fullmatch
 
 log = structlog.get_logger()
@@ -114,7 +114,7 @@ def backend_name(service: "ServiceAddress", source: BackendSource, domain: str) 
         return BackendName(service.ip.replace(":", "-"))
     label, _, parent_domain = service.host.partition(".")
     return BackendName(
-        shortened(label if parent_domain == domain else f"{service.host}-{service.port}")
+        shorten_to_label(label if parent_domain == domain else f"{service.host}-{service.port}")
     )
 
 
@@ -123,44 +123,44 @@ class PoolDiscovery:
     """The state of DNS discovery for one pool.
 
     Attributes:
-        servers: the name servers that the pool's settings list.
+        name_servers: the name servers that the pool's settings list.
         look_up_now: set to bring the next look-up forward.
-        answered: set, and replaced, whenever a look-up has ended, even with a failure.
+        poll_ended: set, and replaced, whenever a look-up has ended, even with a failure.
         answered_at: when the latest successful look-up began, on the stick table's clock; None if
             there was none yet.
         fault: why the latest look-up has failed; empty if it has not.
         stale_s: how much older this node's DNS answer may be than another node's.
         domain: the domain of the service; empty if not known yet.
-        port: the port of all backends in that domain; 0 if they may have different ones.
-        left_out: how many backends the latest answer has beyond `FOUND_MAX`.
+        common_port: the port of all backends in that domain; 0 if they may have different ones.
+        ignored_count: how many backends the latest answer has beyond `DISCOVERED_MAX`.
         leaving: for each backend that is missing from the answers, the time on trio's clock until
             which it keeps its sessions.
     """
 
     source: BackendSource
-    servers: tuple[Address, ...]
-    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    name_servers: tuple[Address, ...]
+    cancel_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     look_up_now: trio.Event = field(default_factory=trio.Event)
-    answered: trio.Event = field(default_factory=trio.Event)
+    poll_ended: trio.Event = field(default_factory=trio.Event)
     answered_at: float | None = None
     fault: str = ""
-    stale_s: float = NEWS_S
+    stale_s: float = DNS_LAG_S
     domain: str = ""
-    port: int = 0
-    left_out: int = 0
+    common_port: int = 0
+    ignored_count: int = 0
     leaving: dict[BackendName, float] = field(default_factory=dict)
 
-    def is_of(self, pool: Pool) -> bool:
+    def matches(self, pool: Pool) -> bool:
         """Return whether `pool` has the same DNS name and name servers."""
         settings = pool.settings
-        return (self.source, self.servers) == (settings.discover, settings.resolvers)
+        return (self.source, self.name_servers) == (settings.discover, settings.resolvers)
 
     def record_answer(self, answer: "DnsAnswer", queried_at: float) -> None:
         """Record a DNS answer that lists backends, and the time at which it was requested."""
         self.fault = ""
         self.answered_at = queried_at
         self.domain = answer.domain
-        self.stale_s = max(self.stale_s, min(answer.ttl_s, STALE_S_MAX) + NEWS_S)
+        self.stale_s = max(self.stale_s, min(answer.ttl_s, STALE_TTL_S_MAX) + DNS_LAG_S)
         # `port` lets this node reach a backend of which it knows only the name. Even if all
         # backends have the same port now, a new one is unlikely to share a dynamic port.
         ports_in_domain = {
@@ -169,12 +169,12 @@ class PoolDiscovery:
             if service.host.partition(".")[2] == answer.domain
         }
         port = ports_in_domain.pop() if len(ports_in_domain) == 1 else 0
-        self.port = port if port < FREE_PORT_MIN else 0
+        self.common_port = port if port < EPHEMERAL_PORT_MIN else 0
 
-    def backends(
+    def backends_in(
         self, answer: "DnsAnswer", known: Mapping[BackendName, BackendSettings]
     ) -> dict[BackendName, BackendSettings]:
-        """Return the settings of the backends in a DNS answer, by name, and update `left_out`.
+        """Return the settings of the backends in a DNS answer, by name, and update `ignored_count`.
 
         If two backends have the same name, the one with the lower priority number is used, then the
         one with the lower port. `known` holds the backends that were discovered earlier.
@@ -189,9 +189,9 @@ class PoolDiscovery:
             group = self._settings_of(by_priority[priority], answer.domain, known, backup_level)
             found = {**group, **found}
 
-        self.left_out = max(0, len(found) - FOUND_MAX)
+        self.ignored_count = max(0, len(found) - DISCOVERED_MAX)
         ranked = sorted(found.values(), key=lambda settings: (settings.backup, settings.name))
-        return {settings.name: settings for settings in ranked[:FOUND_MAX]}
+        return {settings.name: settings for settings in ranked[:DISCOVERED_MAX]}
 
     def _settings_of(
         self,
@@ -211,12 +211,12 @@ class PoolDiscovery:
         found: dict[BackendName, BackendSettings] = {}
         for service in sorted(services, key=lambda s: (s.host, s.port, s.ip)):
             name = backend_name(service, self.source, domain)
-            if _is_name(name) is None or name in found or not service.port:
+            if _is_valid_backend_name(name) is None or name in found or not service.port:
                 continue
             weight = max(1, int(service.weight * scale))
             if service.ip:
                 host_port_ip = service.host, service.port, service.ip
-                found[name] = _settings(name, *host_port_ip, weight=weight, backup=backup)
+                found[name] = _backend_settings(name, *host_port_ip, weight=weight, backup=backup)
             elif name in known:
                 # The target could not be resolved just now, so it keeps its known address.
                 found[name] = known[name].model_copy(update={"weight": weight, "backup": backup})
@@ -230,12 +230,12 @@ class PodDiscovery:
     source: ServicePort
     answered_at: float | None = None
     fault: str = ""
-    stale_s: float = NEWS_S
-    left_out: int = 0
+    stale_s: float = DNS_LAG_S
+    ignored_count: int = 0
     leaving: Collection[BackendName] = ()
 
 
-def _settings(
+def _backend_settings(
     name: BackendName, host: str, port: int, ip: str, *, weight: int = 1, backup: int = 0
 ) -> BackendSettings:
     address = ResolvedAddress(host, port, ip)
@@ -243,7 +243,7 @@ def _settings(
 
 
 LookUp = Callable[[BackendSource, Sequence[Address]], "Awaitable[DnsAnswer]"]
-FindListed = Callable[[PoolName, BackendName], Awaitable[Address | None]]
+FindAtPeers = Callable[[PoolName, BackendName], Awaitable[Address | None]]
 FindHost = Callable[[str, Sequence[Address]], Awaitable[str]]
 
 
@@ -268,9 +268,9 @@ class Discoverer:
 
     Attributes:
         on_found: called after `on_change` with the pool and its new backends.
-        find_listed: returns the address that the newer configuration of another node gives for a
+        find_at_peers: returns the address that the newer configuration of another node gives for a
             backend of a pool without discovery. The attribute is None if this node has no cluster.
-        open_pods: returns the source of pods; called only once a pool needs it.
+        open_pod_source: returns the source of pods; called only once a pool needs it.
     """
 
     def __init__(
@@ -294,98 +294,98 @@ class Discoverer:
         self.on_found: Callable[[Pool, Sequence[Backend]], None] = lambda pool, new: None
         self.has_slower_member: Callable[[], bool] = lambda: False
         """Returns whether the wall clock of another node is behind that of this one."""
-        self.find_listed: FindListed | None = None
-        self.open_pods: Callable[[], PodSource] | None = None
-        self._by_pods: dict[PoolName, PodDiscovery] = {}
-        self._due: dict[PoolName, None] = {}
+        self.find_at_peers: FindAtPeers | None = None
+        self.open_pod_source: Callable[[], PodSource] | None = None
+        self._pod_discoveries: dict[PoolName, PodDiscovery] = {}
+        self._queued_pools: dict[PoolName, None] = {}
         """The pools whose pods may have changed, in the order in which they are updated."""
-        self._failed: set[PoolName] = set()
+        self._retrying_pools: set[PoolName] = set()
         """The pools whose update has met an internal error; a task for each tries again."""
-        self._has_due = trio.Event()
+        self._pool_queued = trio.Event()
         self._table_now = table_now
         self._look_up = look_up
         self._find_host = find_host
-        self._followed: dict[PoolName, PoolDiscovery] = {}
+        self._dns_discoveries: dict[PoolName, PoolDiscovery] = {}
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Apply changes of pods, and host the tasks that poll DNS, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
-            await keep_running("discovery", self._update_due)
+            await keep_running("discovery", self._update_queued_pools)
 
-    async def _update_due(self) -> None:
+    async def _update_queued_pools(self) -> None:
         """Update the queued pools of pods one at a time, and let other tasks run in between."""
         while True:
-            while self._due:
+            while self._queued_pools:
                 began_at = trio.current_time()
-                self._update_next()
+                self._update_next_queued()
                 await pause_after_step(began_at)
-            await self._has_due.wait()
-            self._has_due = trio.Event()
+            await self._pool_queued.wait()
+            self._pool_queued = trio.Event()
 
-    def of(self, pool: PoolName) -> PoolDiscovery | PodDiscovery | None:
+    def state_of(self, pool: PoolName) -> PoolDiscovery | PodDiscovery | None:
         """Return the state of discovery for a pool; None if it has no `discover`."""
-        if (discovery := self._by_pods.get(pool)) is None:
-            return self._followed.get(pool)
+        if (discovery := self._pod_discoveries.get(pool)) is None:
+            return self._dns_discoveries.get(pool)
         # Only the pod source knows how old its list is, so refresh these fields now.
-        age_s, discovery.fault = self._pods.standing(discovery.source)
+        age_s, discovery.fault = self._pod_source.age_and_fault(discovery.source)
         discovery.answered_at = None if age_s is None else self._table_now() - age_s
         return discovery
 
-    def left_out(self) -> dict[PoolName, int]:
-        """Return how many backends beyond `FOUND_MAX` are not used, for each pool that has any."""
+    def ignored_counts(self) -> dict[PoolName, int]:
+        """Return how many backends beyond `DISCOVERED_MAX` are not used, for each pool that has any."""
         discoveries: dict[PoolName, PoolDiscovery | PodDiscovery] = {
-            **self._followed,
-            **self._by_pods,
+            **self._dns_discoveries,
+            **self._pod_discoveries,
         }
         return {
-            name: discovery.left_out
+            name: discovery.ignored_count
             for name, discovery in discoveries.items()
-            if discovery.left_out
+            if discovery.ignored_count
         }
 
-    async def look_up_new(self, pools: Collection[Pool], among: Among = None) -> None:
+    async def look_up_new(self, pools: Collection[Pool], among: ChangedPools = None) -> None:
         """Fill the pools whose DNS name or Service is not followed yet with their first backends.
 
-        The look-ups run in parallel, and the wait for them takes at most `FIRST_S_MAX`. The pools
-        are not in use yet. `among` is given if only the pools that it names are changing.
+        The look-ups run in parallel, and the wait for them takes at most `FIRST_ANSWER_S_MAX`. The
+        pools are not in use yet. `among` is given if only the pools that it names are changing.
         """
-        with trio.move_on_after(FIRST_S_MAX):
+        with trio.move_on_after(FIRST_ANSWER_S_MAX):
             async with trio.open_nursery() as nursery:
                 for pool in pools:
                     source = pool.settings.discover
-                    discovery = self._followed.get(pool.name)
+                    discovery = self._dns_discoveries.get(pool.name)
                     if isinstance(source, BackendSource) and not (
-                        discovery and discovery.is_of(pool)
+                        discovery and discovery.matches(pool)
                     ):
                         nursery.start_soon(run_once, "discovery", self._poll_first, pool, source)
                 if new_services := self._new_services(pools):
-                    await self._pods.wait_for(new_services.values())
+                    await self._pod_source.wait_for(new_services.values())
 
         # A change of only some pools must not take long; see `PREPARED_PODS_MAX`.
         pod_budget = math.inf if among is None else PREPARED_PODS_MAX
         for pool, service in self._new_services(pools).items():
             # At start-up the pool is already in use, and `follow` fills it.
-            is_in_use = pool.chooser.balancer.is_notified
+            is_in_use = pool.chooser.balancer.is_notified_of_changes
             if not is_in_use and pod_budget > 0:
                 with Contained("discovery"):
-                    pod_budget -= len(self._list_pods(pool, PodDiscovery(service)))
+                    pod_budget -= len(self._apply_pods(pool, PodDiscovery(service)))
                 await trio.lowlevel.checkpoint()
 
     async def _poll_first(self, pool: Pool, source: BackendSource) -> None:
         """Give a new pool the backends of a first DNS look-up, if that succeeds."""
         discovery = PoolDiscovery(source, pool.settings.resolvers)
         try:
-            answer = await self._look_up(source, discovery.servers)
+            answer = await self._look_up(source, discovery.name_servers)
         except NameServerError:
             return  # The first look-up after `follow` will log it.
-        found = _permitted(pool, discovery.backends(answer, {}))
+        found = _permitted_backends(pool, discovery.backends_in(answer, {}))
         if found:
             for backend in pool.set_discovered(list(found.values())):
-                arrive(backend)
+                mark_arriving(backend)
 
-    def follow(self, pools: Collection[Pool], among: Among = None) -> None:
+    def follow(self, pools: Collection[Pool], among: ChangedPools = None) -> None:
         """Discover backends for `pools` from now on, and stop doing so for other pools.
 
         If `among` is given, pools that it does not name are not stopped.
@@ -394,18 +394,18 @@ class Discoverer:
         wanted = {
             pool.name: pool for pool in pools if isinstance(pool.settings.discover, BackendSource)
         }
-        for name, discovery in list(self._followed.items()):
+        for name, discovery in list(self._dns_discoveries.items()):
             if among is not None and name not in among:
                 continue
-            if name not in wanted or not discovery.is_of(wanted[name]):
-                self._followed.pop(name).scope.cancel()
+            if name not in wanted or not discovery.matches(wanted[name]):
+                self._dns_discoveries.pop(name).cancel_scope.cancel()
 
         assert self._nursery is not None, "`run` comes first"
         for name, pool in wanted.items():
-            if name not in self._followed:
+            if name not in self._dns_discoveries:
                 assert isinstance(pool.settings.discover, BackendSource)
                 discovery = PoolDiscovery(pool.settings.discover, pool.settings.resolvers)
-                self._followed[name] = discovery
+                self._dns_discoveries[name] = discovery
                 self._nursery.start_soon(
                     keep_running, "discovery", self._keep_polling, name, discovery
                 )
@@ -414,9 +414,9 @@ class Discoverer:
     # Pods
 
     @property
-    def _pods(self) -> PodSource:
-        assert self.open_pods is not None, "only a node has pools of pods"
-        return self.open_pods()
+    def _pod_source(self) -> PodSource:
+        assert self.open_pod_source is not None, "only a node has pools of pods"
+        return self.open_pod_source()
 
     def _new_services(self, pools: Iterable[Pool]) -> dict[Pool, ServicePort]:
         """Return the pools whose pods are not followed yet, each with its Service."""
@@ -424,95 +424,103 @@ class Discoverer:
             pool: source
             for pool in pools
             if isinstance(source := pool.settings.discover, ServicePort)
-            and not (pool.name in self._by_pods and self._by_pods[pool.name].source == source)
+            and not (
+                pool.name in self._pod_discoveries
+                and self._pod_discoveries[pool.name].source == source
+            )
         }
 
-    def _follow_pods(self, pools: Collection[Pool], among: Among) -> None:
+    def _follow_pods(self, pools: Collection[Pool], among: ChangedPools) -> None:
         """Do the work of `follow` for the pools whose backends are the pods of a Service."""
         new_discoveries = {
             pool.name: PodDiscovery(source) for pool, source in self._new_services(pools).items()
         }
-        if not (new_discoveries or self._by_pods):
+        if not (new_discoveries or self._pod_discoveries):
             return  # Avoid opening the pod source if no pool needs it.
 
         wanted = {pool.name for pool in pools if isinstance(pool.settings.discover, ServicePort)}
-        for name in set(self._by_pods if among is None else among) - wanted:
-            self._by_pods.pop(name, None)
-        self._by_pods |= new_discoveries
+        for name in set(self._pod_discoveries if among is None else among) - wanted:
+            self._pod_discoveries.pop(name, None)
+        self._pod_discoveries |= new_discoveries
         # Whole namespaces are watched, so one Service of each is enough.
         sources = {
-            discovery.source.namespace: discovery.source for discovery in self._by_pods.values()
+            discovery.source.namespace: discovery.source
+            for discovery in self._pod_discoveries.values()
         }
-        self._pods.follow(sources.values())
+        self._pod_source.follow(sources.values())
 
         # Pools with terminating pods are updated too: a change of a pool's protocol recreates its
         # backends, which then have to be marked as leaving again.
         to_update = sorted(
-            name for name in wanted if name in new_discoveries or self._by_pods[name].leaving
+            name
+            for name in wanted
+            if name in new_discoveries or self._pod_discoveries[name].leaving
         )
         # If only some pools change, the new ones are queued instead; see `PREPARED_PODS_MAX`.
-        self._update(name for name in to_update if among is None or name not in new_discoveries)
+        self._update_pod_pools(
+            name for name in to_update if among is None or name not in new_discoveries
+        )
         if among is not None:
-            self._make_due(new_discoveries)
+            self._queue_updates(new_discoveries)
 
     def update_pods(self, services: Collection[tuple[str, str]]) -> None:
         """Apply the current pods of these Services, each given by its namespace and name.
 
         One pool is updated at once. The others are queued, so that clients are served in between.
         """
-        self._make_due(
+        self._queue_updates(
             name
-            for name, discovery in self._by_pods.items()
+            for name, discovery in self._pod_discoveries.items()
             if (discovery.source.namespace, discovery.source.service) in services
         )
-        if self._due:
-            self._update_next()
+        if self._queued_pools:
+            self._update_next_queued()
 
-    def _make_due(self, names: Iterable[PoolName]) -> None:
-        self._due |= dict.fromkeys(names)
-        self._has_due.set()
+    def _queue_updates(self, names: Iterable[PoolName]) -> None:
+        self._queued_pools |= dict.fromkeys(names)
+        self._pool_queued.set()
 
-    def _update_next(self) -> None:
-        del self._due[name := next(iter(self._due))]
-        if name in self._by_pods:
+    def _update_next_queued(self) -> None:
+        del self._queued_pools[name := next(iter(self._queued_pools))]
+        if name in self._pod_discoveries:
             with Contained("discovery") as update:
-                self._update([name])
+                self._update_pod_pools([name])
             if update.has_failed:
-                self._retry(name)
+                self._retry_pod_update(name)
 
-    def _retry(self, name: PoolName) -> None:
+    def _retry_pod_update(self, name: PoolName) -> None:
         """Update a pool's pods again in a task, after an internal error."""
 
         async def update() -> None:
-            if name in self._by_pods:
-                self._list_pods(self._pools()[name], self._by_pods[name])
-                self._announce(name)
-            self._failed.remove(name)
+            if name in self._pod_discoveries:
+                self._apply_pods(self._pools()[name], self._pod_discoveries[name])
+                self._report_all_backends(name)
+            self._retrying_pools.remove(name)
 
-        if name not in self._failed and self._nursery is not None:
-            self._failed.add(name)
+        if name not in self._retrying_pools and self._nursery is not None:
+            self._retrying_pools.add(name)
             self._nursery.start_soon(keep_running, "discovery", update)
 
-    def _announce(self, name: PoolName) -> None:
+    def _report_all_backends(self, name: PoolName) -> None:
         """Report all backends of a pool as new, as an internal error may have hidden a change."""
         pool = self._pools()[name]
         self._on_change({name})
         self.on_found(pool, list(pool.backends.values()))
 
-    def _update(self, names: Iterable[PoolName]) -> None:
+    def _update_pod_pools(self, names: Iterable[PoolName]) -> None:
         """Bring these pools up to date with their pods, and report the changes."""
         pools = self._pools()
         changed = []
         for name in names:
             pool = pools[name]
-            discovery = self._by_pods[name]
-            old_snapshot = _standing_of(pool)
+            discovery = self._pod_discoveries[name]
+            old_snapshot = _snapshot_of(pool)
             with Contained("discovery") as listing:
-                new_backends = self._list_pods(pool, discovery)
+                new_backends = self._apply_pods(pool, discovery)
             if listing.has_failed:
-                self._retry(name)
+                self._retry_pod_update(name)
                 continue
-            if new_backends or old_snapshot != _standing_of(pool):
+            if new_backends or old_snapshot != _snapshot_of(pool):
                 _log_change(pool, new_backends, discovery.leaving)
                 changed.append((pool, new_backends))
 
@@ -521,13 +529,13 @@ class Discoverer:
         for pool, new_backends in changed:
             self.on_found(pool, new_backends)
 
-    def _list_pods(self, pool: Pool, discovery: PodDiscovery) -> list[Backend]:
+    def _apply_pods(self, pool: Pool, discovery: PodDiscovery) -> list[Backend]:
         """Make the pods of its Service the backends of `pool`; return those that are new."""
-        pods = self._pods.pods(discovery.source)
+        pods = self._pod_source.pods(discovery.source)
         draining_names = {pod.backend_name for pod in pods if pod.is_draining}
-        found = _permitted(pool, {pod.backend_name: pod.settings for pod in pods})
-        used_names = sorted(list(found)[:FOUND_MAX])
-        discovery.left_out = len(found) - len(used_names)
+        found = _permitted_backends(pool, {pod.backend_name: pod.settings for pod in pods})
+        used_names = sorted(list(found)[:DISCOVERED_MAX])
+        discovery.ignored_count = len(found) - len(used_names)
         discovery.leaving = draining_names.intersection(used_names)
 
         # A retired backend whose pod is not draining has come back, and starts with a fresh state.
@@ -549,27 +557,27 @@ class Discoverer:
         queried_at = self._table_now()
         gone_before = None
         with own_time.move_on_after(IDENTIFY_S_MAX):
-            pods = await self._pods.fetch(source)
+            pods = await self._pod_source.fetch(source)
             if pods is not None and any(pod.backend_name == unknown.name for pod in pods):
                 # The pod exists, so the watch of the Service will add it in a moment.
                 await unknown.decided.wait()
             elif pods is not None:
                 gone_before = queried_at
-        pool.unknown.decide(unknown.name, gone_before=gone_before)
+        pool.unknown.end_search(unknown.name, gone_before=gone_before)
         # A reload may have replaced the pool in the meantime.
         if (current_pool := self._pools().get(pool.name, pool)) is not pool:
-            current_pool.unknown.decide(unknown.name, gone_before=gone_before)
+            current_pool.unknown.end_search(unknown.name, gone_before=gone_before)
 
     # Polling DNS
 
     async def _keep_polling(self, name: PoolName, discovery: PoolDiscovery) -> None:
         """Poll a pool's DNS name. After an internal error, `keep_running` calls this again."""
-        if discovery.scope.cancel_called:
+        if discovery.cancel_scope.cancel_called:
             return  # Discovery was stopped while this task was waiting to run.
         if discovery.fault:  # The previous run ended with an internal error.
-            self._announce(name)
+            self._report_all_backends(name)
         try:
-            with trio.CancelScope() as discovery.scope:
+            with trio.CancelScope() as discovery.cancel_scope:
                 while True:
                     pause_s = await self._poll(name, discovery)
                     polled_at = trio.current_time()
@@ -590,15 +598,15 @@ class Discoverer:
         """Resolve the pool's DNS name and apply the answer; return the time to the next poll."""
         queried_at = self._table_now()
         try:
-            answer = await self._look_up(discovery.source, discovery.servers)
+            answer = await self._look_up(discovery.source, discovery.name_servers)
         except NameServerError as error:
-            self._fail(name, discovery, str(error))
+            self._record_failure(name, discovery, str(error))
             return RETRY_S
         pool = self._pools()[name]
-        known = {settings.name: settings for settings in pool.found}
-        listed = discovery.backends(answer, known)
-        if not (found := _permitted(pool, listed)):
-            self._fail(
+        known = {settings.name: settings for settings in pool.discovered}
+        listed = discovery.backends_in(answer, known)
+        if not (found := _permitted_backends(pool, listed)):
+            self._record_failure(
                 name, discovery, ONLY_LOOPBACK if listed else "the DNS answer lists no backend"
             )
             return RETRY_S
@@ -609,10 +617,10 @@ class Discoverer:
             )
         discovery.record_answer(answer, queried_at)
         self._apply_answer(pool, discovery, found)
-        self._answered(discovery)
+        self._signal_poll_ended(discovery)
         return min(max(answer.ttl_s, TTL_S_MIN), TTL_S_MAX)
 
-    def _fail(self, name: PoolName, discovery: PoolDiscovery, reason: str) -> None:
+    def _record_failure(self, name: PoolName, discovery: PoolDiscovery, reason: str) -> None:
         """Record a failed look-up, and log it if the reason has changed. The backends stay."""
         if reason != discovery.fault:
             discovery.fault = reason
@@ -621,13 +629,13 @@ class Discoverer:
                 pool=name,
                 name=str(discovery.source),
                 reason=reason,
-                known=len(self._pools()[name].found),
+                known=len(self._pools()[name].discovered),
             )
-        self._answered(discovery)
+        self._signal_poll_ended(discovery)
 
-    def _answered(self, discovery: PoolDiscovery) -> None:
-        discovery.answered.set()
-        discovery.answered = trio.Event()
+    def _signal_poll_ended(self, discovery: PoolDiscovery) -> None:
+        discovery.poll_ended.set()
+        discovery.poll_ended = trio.Event()
 
     # Applying answers
 
@@ -636,7 +644,7 @@ class Discoverer:
     ) -> None:
         """Give `pool` the backends of a DNS answer, and let the missing ones begin to leave."""
         now = trio.current_time()
-        previous = {settings.name: settings for settings in pool.found}
+        previous = {settings.name: settings for settings in pool.discovered}
         for name in previous.keys() - found.keys():
             if name not in discovery.leaving:
                 discovery.leaving[name] = now + LEAVING_S
@@ -655,14 +663,18 @@ class Discoverer:
             self._set_backends(
                 pool,
                 discovery,
-                {settings.name: settings for settings in pool.found if settings.name not in gone},
+                {
+                    settings.name: settings
+                    for settings in pool.discovered
+                    if settings.name not in gone
+                },
             )
 
     def _set_backends(
         self, pool: Pool, discovery: PoolDiscovery, found: Mapping[BackendName, BackendSettings]
     ) -> None:
         """Make `found` the discovered backends of `pool`, and report the change if there is one."""
-        old_snapshot = _standing_of(pool)
+        old_snapshot = _snapshot_of(pool)
         # A retired backend that is no longer leaving is back in DNS, and starts with a fresh state.
         retired_names = {backend.name for backend in pool.backends.values() if backend.is_retired}
         returned_names = retired_names - discovery.leaving.keys()
@@ -676,11 +688,11 @@ class Discoverer:
             if name in discovery.leaving:
                 backend.set_presence(DnsPresence.LEAVING)
             elif backend in new_backends:
-                arrive(backend)
+                mark_arriving(backend)
             elif backend.presence is DnsPresence.LEAVING:
                 backend.set_presence(DnsPresence.PRESENT)
 
-        if new_backends or _standing_of(pool) != old_snapshot:
+        if new_backends or _snapshot_of(pool) != old_snapshot:
             _log_change(pool, new_backends, discovery.leaving)
             self._on_change({pool.name})
             self.on_found(pool, new_backends)
@@ -695,40 +707,44 @@ class Discoverer:
         unknown whether the backend exists.
         """
         if pool.settings.discover is None:
-            if self.find_listed is None or self._nursery is None:
+            if self.find_at_peers is None or self._nursery is None:
                 # There is no other node to ask, so all pins to this backend may move.
-                pool.unknown.decide(unknown.name, gone_before=math.inf)
+                pool.unknown.end_search(unknown.name, gone_before=math.inf)
             else:
-                self._search(pool, unknown, partial(self._ask_others, pool.name, unknown.name))
+                self._start_search(
+                    pool, unknown, partial(self._identify_at_peers, pool.name, unknown.name)
+                )
             return
 
-        discovery = self.of(pool.name)
+        discovery = self.state_of(pool.name)
         if discovery is None or self._nursery is None:
-            pool.unknown.decide(unknown.name, gone_before=None)
+            pool.unknown.end_search(unknown.name, gone_before=None)
             return
         if discovery.answered_at is not None:
             # A pin made before this time cannot come from a newer answer than this node has.
             conclusive_until = discovery.answered_at - discovery.stale_s
-            pin_made_at = unknown.made_at
+            pin_made_at = unknown.pin_made_at
             if self.has_slower_member():
                 # The new pins of a node whose clock is behind look old, so count a pin as no older
                 # than the first time that this node saw the backend's name.
                 pin_made_at = max(
-                    pin_made_at, pool.unknown.first_seen.at(unknown.name, self._table_now())
+                    pin_made_at, pool.unknown.first_seen.time_of(unknown.name, self._table_now())
                 )
             if pin_made_at <= conclusive_until:
-                pool.unknown.decide(unknown.name, gone_before=conclusive_until)
+                pool.unknown.end_search(unknown.name, gone_before=conclusive_until)
                 return
 
         if isinstance(discovery, PodDiscovery):
-            self._search(
+            self._start_search(
                 pool, unknown, partial(self._identify_pod, pool, unknown, discovery.source)
             )
             return
         discovery.look_up_now.set()
-        self._search(pool, unknown, partial(self._identify, pool.name, unknown.name, discovery))
+        self._start_search(
+            pool, unknown, partial(self._identify_in_dns, pool.name, unknown.name, discovery)
+        )
 
-    def _search(
+    def _start_search(
         self, pool: Pool, unknown: UnknownBackend, job: Callable[[], Awaitable[None]]
     ) -> None:
         """Run `job` in a task. After a bug in it, the clients stop waiting, and their pins stay."""
@@ -738,26 +754,26 @@ class Discoverer:
                 await job()
                 return
             # This is reached only if `Contained` has swallowed an exception.
-            pool.unknown.decide(unknown.name, gone_before=None)
+            pool.unknown.end_search(unknown.name, gone_before=None)
 
         assert self._nursery is not None
         self._nursery.start_soon(keep_running, "discovery", search)
 
-    async def _ask_others(self, pool_name: PoolName, name: BackendName) -> None:
+    async def _identify_at_peers(self, pool_name: PoolName, name: BackendName) -> None:
         """Look for the backend `name` at other nodes, which may have a newer configuration.
 
         If it is found, it is added as a leaving backend. So it serves its pinned sessions, but gets
         no new ones from this node until this node's configuration has it too.
         """
-        assert self.find_listed is not None
+        assert self.find_at_peers is not None
         queried_at = self._table_now()
-        address = await self.find_listed(pool_name, name)
+        address = await self.find_at_peers(pool_name, name)
         pool = self._pools().get(pool_name)
         if pool is None:
             return
         if address is not None and pool.settings.discover is None and name not in pool.backends:
             settings = BackendSettings.model_construct(name=name, address=address, weight=1)
-            new_backends = pool.set_discovered([*pool.found, settings][-FOUND_MAX:])
+            new_backends = pool.set_discovered([*pool.discovered, settings][-DISCOVERED_MAX:])
             for backend in new_backends:
                 backend.set_presence(DnsPresence.LEAVING)
             log.info(
@@ -767,9 +783,9 @@ class Discoverer:
             )
             self._on_change({pool.name})
             self.on_found(pool, new_backends)
-        pool.unknown.decide(name, gone_before=queried_at)
+        pool.unknown.end_search(name, gone_before=queried_at)
 
-    async def _identify(
+    async def _identify_in_dns(
         self, pool_name: PoolName, name: BackendName, discovery: PoolDiscovery
     ) -> None:
         """Look up one unknown backend in DNS, add it if it exists, and wake its waiting clients."""
@@ -777,35 +793,41 @@ class Discoverer:
         settings: BackendSettings | None = None
         gone_before: float | None = None
         with own_time.move_on_after(IDENTIFY_S_MAX):
-            settings = await self._locate(name, discovery)
+            settings = await self._locate_with_retries(name, discovery)
             gone_before = queried_at
 
         pool = self._pools().get(pool_name)
-        if pool is None or self._followed.get(pool_name) is not discovery:
+        if pool is None or self._dns_discoveries.get(pool_name) is not discovery:
             return  # A reload has removed the pool or changed its discovery in the meantime.
-        if settings and name not in pool.backends and _permitted(pool, {name: settings}):
+        if settings and name not in pool.backends and _permitted_backends(pool, {name: settings}):
             # The backend is treated as leaving until a regular DNS answer lists it.
             discovery.leaving[name] = trio.current_time() + LEAVING_S
             self._set_backends(
-                pool, discovery, {**{known.name: known for known in pool.found}, name: settings}
+                pool,
+                discovery,
+                {**{known.name: known for known in pool.discovered}, name: settings},
             )
-        pool.unknown.decide(name, gone_before=gone_before)
+        pool.unknown.end_search(name, gone_before=gone_before)
 
-    async def _locate(self, name: BackendName, discovery: PoolDiscovery) -> BackendSettings | None:
+    async def _locate_with_retries(
+        self, name: BackendName, discovery: PoolDiscovery
+    ) -> BackendSettings | None:
         """Return the named backend's settings, or None if it is gone; retries while DNS fails."""
         while True:
-            if _says_where(name, discovery):
+            if _is_locatable_by_name(name, discovery):
                 try:
-                    return await self._find(name, discovery)
+                    return await self._locate_by_name(name, discovery)
                 except NameServerError:
-                    await trio.sleep(IDENTIFY_AGAIN_S)
+                    await trio.sleep(IDENTIFY_RETRY_S)
             else:
                 # Wait for the pool's next regular look-up. It may list the backend, or reveal the
                 # port that all backends use.
                 discovery.look_up_now.set()
-                await discovery.answered.wait()
+                await discovery.poll_ended.wait()
 
-    async def _find(self, name: BackendName, discovery: PoolDiscovery) -> BackendSettings | None:
+    async def _locate_by_name(
+        self, name: BackendName, discovery: PoolDiscovery
+    ) -> BackendSettings | None:
         """Derive a backend's address from its name, which reverses `backend_name`.
 
         Returns None if there is no such backend.
@@ -817,17 +839,17 @@ class Discoverer:
                 ip_address(ip)
             except ValueError:
                 return None
-            return _settings(name, source.name, source.port, ip)
+            return _backend_settings(name, source.name, source.port, ip)
 
         host, _, port = name.rpartition("-")
         if "." not in name:  # The name is the first label of a host in the service's domain.
             host = f"{name}.{discovery.domain}"
-            port = str(discovery.port)
-        ip = await self._find_host(host, discovery.servers)
-        return _settings(name, host, int(port), ip) if ip else None
+            port = str(discovery.common_port)
+        ip = await self._find_host(host, discovery.name_servers)
+        return _backend_settings(name, host, int(port), ip) if ip else None
 
 
-def _permitted(
+def _permitted_backends(
     pool: Pool, found: dict[BackendName, BackendSettings]
 ) -> dict[BackendName, BackendSettings]:
     """Return the backends in `found` whose addresses `pool` may use."""
@@ -841,9 +863,9 @@ def _permitted(
     }
 
 
-def _standing_of(pool: Pool) -> object:
+def _snapshot_of(pool: Pool) -> object:
     """Return a snapshot of a pool's discovered backends, for detecting changes."""
-    return pool.found, [backend.presence for backend in pool.backends.values()]
+    return pool.discovered, [backend.presence for backend in pool.backends.values()]
 
 
 def _log_change(pool: Pool, new: Iterable[Backend], leaving: Iterable[BackendName]) -> None:
@@ -856,16 +878,16 @@ def _log_change(pool: Pool, new: Iterable[Backend], leaving: Iterable[BackendNam
     )
 
 
-def arrive(backend: Backend) -> None:
+def mark_arriving(backend: Backend) -> None:
     """Mark a new backend as arriving: its next probe decides whether it gets new sessions."""
     backend.reason = NOT_PROBED
     backend.set_presence(DnsPresence.ARRIVING)
 
 
-def _says_where(name: BackendName, discovery: PoolDiscovery) -> bool:
+def _is_locatable_by_name(name: BackendName, discovery: PoolDiscovery) -> bool:
     """Return whether a backend's host and port follow from its name; see `backend_name`."""
     if discovery.source.port is not None:  # With a `dns:` source, the name is the IP address.
         return True
     if "." not in name:  # A first label lacks the port, so all backends must share one.
-        return bool(discovery.port)
+        return bool(discovery.common_port)
     return _ends_with_port(name) is not None

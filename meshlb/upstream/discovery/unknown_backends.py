@@ -23,41 +23,41 @@ UNKNOWN_MAX: Final = 1_024
 The next pin that refers to a forgotten backend starts a new search for it.
 """
 
-AGAIN_S: Final = 2.0
+SEARCH_RETRY_S: Final = 2.0
 """The pause before the next attempt to identify a backend, if the last one had no result."""
 
 
 FIRST_SEEN_MAX: Final = 16_384
 """The most entries of a `FirstSeen`; beyond that the oldest is forgotten, and seems new again."""
 
-FIRST_SEEN_S: Final = 3_600.0
+FIRST_SEEN_IDLE_S: Final = 3_600.0
 """How long a `FirstSeen` keeps its entries after the last use."""
 
 
 class FirstSeen:
     """Dates pins by when this node first saw them, as a timestamp may be from a wrong clock."""
 
-    __slots__ = ("_at", "_used_at")
+    __slots__ = ("_first_seen_at", "_used_at")
 
     def __init__(self) -> None:
-        self._at: dict[Hashable, float] = {}
+        self._first_seen_at: dict[Hashable, float] = {}
         self._used_at = -math.inf
 
-    def at(self, subject: Hashable, now: float) -> float:
+    def time_of(self, subject: Hashable, now: float) -> float:
         """Return when `subject` was first seen, which is `now` if this is the first call for it."""
-        if now > self._used_at + FIRST_SEEN_S:
-            self._at.clear()
+        if now > self._used_at + FIRST_SEEN_IDLE_S:
+            self._first_seen_at.clear()
         self._used_at = now
-        if subject not in self._at:
-            keep_newest(self._at, subject, now, FIRST_SEEN_MAX)
-        return self._at[subject]
+        if subject not in self._first_seen_at:
+            keep_newest(self._first_seen_at, subject, now, FIRST_SEEN_MAX)
+        return self._first_seen_at[subject]
 
     def made_at(self, stamped_at: float, now: float) -> float:
         """Return a pin's timestamp, or when that timestamp was first seen if that is earlier."""
         # Only timestamps from the future are recorded. They keep their date once the clock passes
         # them.
-        was_in_future = stamped_at > now or stamped_at in self._at
-        return min(stamped_at, self.at(stamped_at, now)) if was_in_future else stamped_at
+        was_in_future = stamped_at > now or stamped_at in self._first_seen_at
+        return min(stamped_at, self.time_of(stamped_at, now)) if was_in_future else stamped_at
 
 
 class UnknownBackend(Backend):
@@ -68,18 +68,18 @@ class UnknownBackend(Backend):
             search has ended without a result.
         gone_before: the backend is known to be gone for pins that were made up to this time, on the
             stick table's clock. A later pin may refer to a new backend with the same name.
-        again_at: the earliest time for the next search, if the last one had no result.
-        made_at: when the first pin that refers to the backend was made.
+        retry_at: the earliest time for the next search, if the last one had no result.
+        pin_made_at: when the first pin that refers to the backend was made.
     """
 
-    __slots__ = ("again_at", "decided", "gone_before", "made_at")
+    __slots__ = ("decided", "gone_before", "pin_made_at", "retry_at")
 
     def __init__(self, name: BackendName, made_at: float) -> None:
         """Create the placeholder for a pin that was made at `made_at`."""
         super().__init__(BackendSettings.model_construct(name=name, address=Address("", 0)))
-        self.made_at = made_at
+        self.pin_made_at = made_at
         self.decided = trio.Event()
-        self.gone_before = self.again_at = -math.inf
+        self.gone_before = self.retry_at = -math.inf
 
 
 class UnknownBackends:
@@ -90,7 +90,8 @@ class UnknownBackends:
     ) -> None:
         """Begin without unknown backends; `table_now` is the stick table's clock.
 
-        `identify` starts a search for a backend, and must lead to a call of `decide` or `found`.
+        `identify` starts a search for a backend, and must lead to a call of `end_search` or
+        `on_found`.
         """
         self._identify = identify
         self._table_now = table_now
@@ -109,37 +110,37 @@ class UnknownBackends:
         if unknown is None or (
             unknown.decided.is_set()
             and made_at > unknown.gone_before
-            and self._table_now() >= unknown.again_at
+            and self._table_now() >= unknown.retry_at
         ):
             unknown = UnknownBackend(name, made_at)
             keep_newest(self._by_name, name, unknown, UNKNOWN_MAX)
             with Contained("discovery") as search:
                 self._identify(unknown)
             if search.has_failed:
-                self.decide(name, gone_before=None)
+                self.end_search(name, gone_before=None)
         return unknown if made_at > unknown.gone_before else None
 
     def gone_before(self, name: BackendName) -> float:
         """Return `UnknownBackend.gone_before` of a backend that `find` has reported as gone."""
         return self._by_name[name].gone_before
 
-    def found(self, names: Iterable[BackendName]) -> None:
+    def on_found(self, names: Iterable[BackendName]) -> None:
         """Forget these backends, which the pool has now, and wake the clients waiting for them."""
         for name in names:
             unknown = self._by_name.pop(name, None)
             if unknown is not None:
                 unknown.decided.set()
 
-    def decide(self, name: BackendName, *, gone_before: float | None) -> None:
+    def end_search(self, name: BackendName, *, gone_before: float | None) -> None:
         """End the search for a backend, and wake the clients that wait for it.
 
         The backend counts as gone for pins that were made up to `gone_before`. None means that the
-        search had no result, and may be repeated after `AGAIN_S`.
+        search had no result, and may be repeated after `SEARCH_RETRY_S`.
         """
         unknown = self._by_name.get(name)
         if unknown is not None:
             if gone_before is None:
-                unknown.again_at = self._table_now() + AGAIN_S
+                unknown.retry_at = self._table_now() + SEARCH_RETRY_S
             else:
                 unknown.gone_before = gone_before
             unknown.decided.set()

@@ -10,8 +10,8 @@ that are pinned to it move only after a new refusal, and never away from a port 
 the meantime.
 
 A machine rate-limits its refusals, so its other closed ports may use them all up. If that lasts for
-`DOUBT_S_MAX`, the flows of a backend that has never replied move elsewhere, as nobody would resend
-their datagrams. The flows of other backends stay.
+`INCONCLUSIVE_S_MAX`, the flows of a backend that has never replied move elsewhere, as nobody would
+resend their datagrams. The flows of other backends stay.
 """
 
 import contextlib
@@ -28,20 +28,21 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.health.outage import RESTART_S_MAX, TRY_EVERY_S
 from meshlb.upstream.health.udp_port import UdpPort
 
-SILENT_TRIES: Final = 3
+SILENT_PROBES: Final = 3
 """How many probes must meet silence, when a refusal was possible, before a remote port is open."""
 
-ONE_WAY_SILENT_TRIES: Final = 13
-"""Replaces `SILENT_TRIES` for a port that has never replied, as a backlog of datagrams is at stake.
+ONE_WAY_SILENT_PROBES: Final = 13
+"""Replaces `SILENT_PROBES` for a port that has never replied, as a backlog of datagrams is at
+stake.
 
 This many probes last until the machine may send its next refusal, in case one is lost or late.
 """
 
-IDLE_TRY_EVERY_S: Final = 2.0
+IDLE_PROBE_EVERY_S: Final = 2.0
 """The time between probes of a port that stays closed, while no flow waits for it."""
 
 
-async def opens_again(backend: Backend, waiting: Sized, divert: Callable[[], None]) -> bool:
+async def wait_until_reopened(backend: Backend, waiting: Sized, divert: Callable[[], None]) -> bool:
     """Return True once the port is open, or False once there is no point in waiting for that.
 
     Args:
@@ -53,7 +54,7 @@ async def opens_again(backend: Backend, waiting: Sized, divert: Callable[[], Non
     try:
         with await connect_udp(backend.address) as sock:
             while True:
-                await _pause(backend, waiting)
+                await _wait_for_next_probe(backend, waiting)
                 if not await _is_refused(backend, sock):
                     return backend.accepts_pinned
                 if own_time.current_time() >= restart_deadline:
@@ -69,7 +70,7 @@ async def opens_again(backend: Backend, waiting: Sized, divert: Callable[[], Non
         port.stays_closed = False
 
 
-async def _pause(backend: Backend, waiting: Sized) -> None:
+async def _wait_for_next_probe(backend: Backend, waiting: Sized) -> None:
     """Wait until the next probe is due, or the backend is down.
 
     Probing more often would use up the rate-limited refusals that the machine's other ports need.
@@ -80,9 +81,9 @@ async def _pause(backend: Backend, waiting: Sized) -> None:
         await trio.sleep(TRY_EVERY_S)
         if port.stays_closed and not waiting:
             # No flow waits, so give way to the machine's ports that may be restarting.
-            due_at = max(began_at, port.machine_tried_at) + IDLE_TRY_EVERY_S
+            due_at = max(began_at, port.machine_probed_at) + IDLE_PROBE_EVERY_S
         elif port.stays_closed or port.is_one_way:
-            due_at = began_at + port.refusal_gap_s
+            due_at = began_at + port.icmp_rate_limit_s
         else:
             return  # Clients are waiting for replies, and the port may reply to a probe.
         if trio.current_time() >= due_at:
@@ -93,14 +94,14 @@ async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
     """Probe until the port refuses (True), or until it is open or the backend is down (False)."""
     port = backend.udp_port
     silences_needed = 1
-    if port.refusal_gap_s:  # The machine rate-limits refusals, so one silence proves little.
-        silences_needed = ONE_WAY_SILENT_TRIES if port.is_one_way else SILENT_TRIES
+    if port.icmp_rate_limit_s:  # The machine rate-limits refusals, so one silence proves little.
+        silences_needed = ONE_WAY_SILENT_PROBES if port.is_one_way else SILENT_PROBES
 
     silences = 0
     while silences < silences_needed and backend.accepts_pinned:
         sent_at = trio.current_time()
         if not port.stays_closed:
-            port.note_try()
+            port.note_probe()
         try:
             with contextlib.suppress(BlockingIOError):
                 sock.send(b"")
@@ -109,12 +110,14 @@ async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
             sock.recv(1)
             break  # The port has replied, so it is open.
         except BlockingIOError:  # Neither a reply nor a refusal has come.
-            if port.is_in_doubt(sent_at) and not _answers_again(port, sent_at):
+            if port.is_silence_inconclusive(sent_at) and not _has_replied_since_refusal(
+                port, sent_at
+            ):
                 continue  # The rate limit may explain the silence, so it does not count.
             silences += 1
             # A port that has never replied counts as closed if other ports still use up the
             # machine's refusals: nobody would resend the datagrams that are lost there.
-            may_be_rate_limited = silences <= SILENT_TRIES and port.may_withhold_refusal(sent_at)
+            may_be_rate_limited = silences <= SILENT_PROBES and port.may_be_rate_limited(sent_at)
             if may_be_rate_limited and port.is_one_way and not port.stays_closed:
                 return True
         except ConnectionRefusedError:
@@ -123,12 +126,12 @@ async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
     return False
 
 
-def _answers_again(port: UdpPort, sent_at: float) -> bool:
+def _has_replied_since_refusal(port: UdpPort, sent_at: float) -> bool:
     """Return whether a probe's silence counts, although the machine may be rate-limiting refusals.
 
     It counts if a flow has had a reply since the port's last refusal, and only the refusals of
     other ports are recent. A reply alone does not end the wait, as it may have been sent before the
     port closed.
     """
-    has_replied = port.answered_at > port.refused_at + TRY_EVERY_S
-    return has_replied and sent_at >= port.refused_at + port.refusal_gap_s
+    has_replied = port.replied_at > port.refused_at + TRY_EVERY_S
+    return has_replied and sent_at >= port.refused_at + port.icmp_rate_limit_s

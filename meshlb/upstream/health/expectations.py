@@ -13,17 +13,17 @@ from meshlb.upstream.backend import ASKS_FOR_DRAIN
 EXAMINED_BYTES_MAX: Final = 65_536
 """How much of a response a probe examines; thousands of probes may run at a time."""
 
-SHOWN_BYTES_MAX: Final = 80
+QUOTED_BYTES_MAX: Final = 80
 """How many bytes of a text an error message quotes, so that the message fits on one line."""
 
 
 def quoted(content: bytes) -> str:
     """Return the beginning of `content` in quotes, with escapes for all but printable ASCII."""
-    escaped = json.dumps(content[:SHOWN_BYTES_MAX].decode("latin-1")).replace("\\u00", "\\x")
-    return escaped + ("..." if len(content) > SHOWN_BYTES_MAX else "")
+    escaped = json.dumps(content[:QUOTED_BYTES_MAX].decode("latin-1")).replace("\\u00", "\\x")
+    return escaped + ("..." if len(content) > QUOTED_BYTES_MAX else "")
 
 
-def missing(received: bytes, text: str | None, pattern: str | None) -> str:
+def describe_missing(received: bytes, text: str | None, pattern: str | None) -> str:
     """Describe the text or pattern that `received` lacks; return an empty string if it has both."""
     if text and text.encode() not in received:
         return quoted(text.encode())
@@ -32,7 +32,7 @@ def missing(received: bytes, text: str | None, pattern: str | None) -> str:
     return ""
 
 
-def difference(expected: str, received: bytes, settings: HealthSettings) -> str:
+def describe_mismatch(expected: str, received: bytes, settings: HealthSettings) -> str:
     """Return the message "expected …, but got …" for a probe that has failed.
 
     Words that the probe has sent are masked in `received`, because servers may echo passwords.
@@ -69,27 +69,27 @@ def check_status(status: int, settings: HealthSettings) -> None:
         raise UpstreamError(502, f"{expected}answered {status}")
 
 
-def is_enough(body: bytes, settings: HealthSettings) -> bool:
+def has_enough_body(body: bytes, settings: HealthSettings) -> bool:
     """Return whether `body` suffices for the check, so that the rest need not be read."""
     needs_whole_body = settings.reject or settings.reject_regex or settings.expect_regex
     return len(body) >= EXAMINED_BYTES_MAX or not (
-        needs_whole_body or missing(body, settings.expect, None)
+        needs_whole_body or describe_missing(body, settings.expect, None)
     )
 
 
 def check_body(body: bytes, settings: HealthSettings) -> None:
     """Raise `UpstreamError` unless the check accepts this body."""
     body = body[:EXAMINED_BYTES_MAX]
-    expected = missing(body, settings.expect, settings.expect_regex)
+    expected = describe_missing(body, settings.expect, settings.expect_regex)
     if settings.reject and settings.reject.encode() in body:
         expected = f"no {quoted(settings.reject.encode())}"
     if settings.reject_regex and expression_of(settings.reject_regex).matches(body):
         expected = f"no match of '{settings.reject_regex}'"
     if expected:
-        raise UpstreamError(502, difference(f"{expected} in the body", body, settings))
+        raise UpstreamError(502, describe_mismatch(f"{expected} in the body", body, settings))
 
 
-def check_for_standbys(settings: HealthSettings) -> HealthSettings:
+def standby_settings(settings: HealthSettings) -> HealthSettings:
     """Return a variant of the health check that a healthy standby, such as a replica, passes.
 
     It uses the options `standby_expect` and `standby_path` in place of the usual expectations.

@@ -15,7 +15,7 @@ from meshlb.upstream.connections.http1 import INTERIM_RESPONSES_MAX
 from meshlb.upstream.health.expectations import (
     check_body,
     check_status,
-    is_enough,
+    has_enough_body,
 )
 
 
@@ -77,17 +77,18 @@ async def _read_body(
         else:
             body = (body + piece)[: framing.length]
             has_ended = len(body) == framing.length
-        if has_ended or is_enough(body, settings):
+        if has_ended or has_enough_body(body, settings):
             return body
         await trio.lowlevel.checkpoint()
-        if not (piece := await receive(sock, may_end=framing.kind is BodyKind.CLOSE)):
+        if not (piece := await receive(sock, allow_eof=framing.kind is BodyKind.CLOSE)):
             return body
 
 
-async def receive(sock: socket.socket, *, may_end: bool = False) -> bytes:
+async def receive(sock: socket.socket, *, allow_eof: bool = False) -> bytes:
     """Return the next bytes from the backend.
 
-    If the backend has closed, return no bytes if `may_end` is set; otherwise raise `UpstreamError`.
+    If the backend has closed, return no bytes if `allow_eof` is set; otherwise raise
+    `UpstreamError`.
     """
     while True:
         try:
@@ -95,6 +96,6 @@ async def receive(sock: socket.socket, *, may_end: bool = False) -> bytes:
         except BlockingIOError:
             await trio.lowlevel.wait_readable(sock)
             continue
-        if not piece and not may_end:
+        if not piece and not allow_eof:
             raise UpstreamError(502, "the backend closed before the end of its response")
         return piece

@@ -16,14 +16,14 @@ from meshlb.upstream.health.expectations import (
     EXAMINED_BYTES_MAX,
     check_body,
     check_status,
-    is_enough,
+    has_enough_body,
 )
 from meshlb.upstream.health.http1_probe import receive, request_fields
 
-HEALTH_CHECK: Final = b"/grpc.health.v1.Health/Check"
+GRPC_HEALTH_PATH: Final = b"/grpc.health.v1.Health/Check"
 """gRPC's own health service (https://github.com/grpc/grpc/blob/master/doc/health-checking.md)."""
 
-_NO_MESSAGE: Final = bytes(5)
+_EMPTY_MESSAGE: Final = bytes(5)
 """An empty gRPC message, which asks about the server as a whole.
 
 The five bytes are the prefix of every message: the flag "not compressed", and the length 0.
@@ -32,14 +32,14 @@ The five bytes are the prefix of every message: the flag "not compressed", and t
 _SERVING: Final = b"\x00\x00\x00\x00\x02\x08\x01"
 """The response SERVING: the five-byte prefix, and a protobuf message whose first field is 1."""
 
-_STATES: Final = {b"": "UNKNOWN", b"\x08\x02": "NOT_SERVING"}
+_OTHER_STATUSES: Final = {b"": "UNKNOWN", b"\x08\x02": "NOT_SERVING"}
 """The names of the other statuses, by their protobuf message without the prefix."""
 
 _WINDOW_BYTES: Final = 16_384
 """How much of the body a backend may send before the probe asks for more."""
 
 
-class _Answer(StreamState):
+class _ProbeResponse(StreamState):
     """The response to the only request of a connection."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class _Answer(StreamState):
         self.body = b""
         self.new_bytes = 0
         """How many received bytes have not been returned to the flow-control window yet."""
-        self.is_whole = False
+        self.is_complete = False
         self.fault = ""
 
     def on_headers(self, fields: list[Field]) -> None:
@@ -69,7 +69,7 @@ class _Answer(StreamState):
 
     def on_end(self) -> None:
         """Note that the response is complete."""
-        self.is_whole = True
+        self.is_complete = True
 
     def on_reset(self, code: int, fault: str = "") -> None:
         """Record that the stream was reset: by the backend, or because of the error `fault`."""
@@ -77,7 +77,7 @@ class _Answer(StreamState):
         self.fault = f"invalid response: {fault}" if fault else reason
 
 
-async def get_page(
+async def probe_page_by_http2(
     sock: socket.socket, settings: HealthSettings, host: str, *, has_tls: bool
 ) -> None:
     """Request the health-check page; return normally if the backend is healthy.
@@ -89,24 +89,26 @@ async def get_page(
     fields = [(name.lower().encode(), value.encode()) for name, value in request_fields(settings)]
     method = settings.method.encode()
     path = (settings.path or "/").encode()
-    response, session = _begin(
+    response, session = _queue_request(
         method, path, host, fields, (settings.body or "").encode(), has_tls=has_tls
     )
     await _exchange(sock, session, response, until=lambda: response.status >= 200)
     check_status(response.status, settings)
-    await _exchange(sock, session, response, until=lambda: is_enough(response.body, settings))
+    await _exchange(sock, session, response, until=lambda: has_enough_body(response.body, settings))
     check_body(response.body, settings)
 
 
-async def check_health(sock: socket.socket, host: str, *, has_tls: bool) -> None:
-    """Return if the gRPC server reports that it is serving; else raise as `get_page` does."""
+async def check_grpc_health(sock: socket.socket, host: str, *, has_tls: bool) -> None:
+    """Return if the gRPC server reports that it is serving; else raise as `probe_page_by_http2` does."""
     fields = [
         (b"user-agent", b"meshlb"),
         (b"te", b"trailers"),
         (b"content-type", b"application/grpc"),
     ]
-    response, session = _begin(b"POST", HEALTH_CHECK, host, fields, _NO_MESSAGE, has_tls=has_tls)
-    await _exchange(sock, session, response, until=lambda: response.is_whole)
+    response, session = _queue_request(
+        b"POST", GRPC_HEALTH_PATH, host, fields, _EMPTY_MESSAGE, has_tls=has_tls
+    )
+    await _exchange(sock, session, response, until=lambda: response.is_complete)
     grpc_status = response.fields.get(b"grpc-status", b"")
     if response.status != 200 or not grpc_status:
         raise UpstreamError(502, f"answered {response.status}, which is not a gRPC response")
@@ -116,11 +118,11 @@ async def check_health(sock: socket.socket, host: str, *, has_tls: bool) -> None
             502, f"the health service answered {grpc_status.decode()} {message}".strip()
         )
     if response.body != _SERVING:
-        state = _STATES.get(response.body[5:], "an unknown status")
+        state = _OTHER_STATUSES.get(response.body[5:], "an unknown status")
         raise UpstreamError(502, f"the health service says {state}")
 
 
-def _begin(
+def _queue_request(
     method: bytes,
     path: bytes,
     host: str,
@@ -128,9 +130,9 @@ def _begin(
     body: bytes,
     *,
     has_tls: bool,
-) -> tuple[_Answer, Http2Session]:
+) -> tuple[_ProbeResponse, Http2Session]:
     """Create a client session and queue the request; `_exchange` then sends it."""
-    response = _Answer()
+    response = _ProbeResponse()
     session = Http2Session(
         None,
         list_bytes_max=RESPONSE_HEAD_BYTES_MAX,
@@ -151,13 +153,17 @@ def _begin(
 
 
 async def _exchange(
-    sock: socket.socket, session: Http2Session, response: _Answer, *, until: Callable[[], bool]
+    sock: socket.socket,
+    session: Http2Session,
+    response: _ProbeResponse,
+    *,
+    until: Callable[[], bool],
 ) -> None:
     """Send and receive until the response is complete, or `until` returns True."""
     while True:
         if response.fault:
             raise UpstreamError(502, response.fault)
-        if response.is_whole or until():
+        if response.is_complete or until():
             return
         if response.new_bytes and len(response.body) < EXAMINED_BYTES_MAX:
             session.acknowledge(response, response.new_bytes)

@@ -37,7 +37,7 @@ class Restartable(Protocol):
     """The backend that requests wait for, or one of its addresses."""
 
     @property
-    def may_return(self) -> bool:
+    def is_worth_waiting_for(self) -> bool:
         """Whether requests may still go there once it accepts connections again."""
 
 
@@ -51,12 +51,12 @@ class Outage:
             process knows.
     """
 
-    __slots__ = ("_is_trying", "_latest", "_waiting", "since")
+    __slots__ = ("_is_trying", "_last_refused_at", "_waiting", "since")
 
     def __init__(self) -> None:
         """Begin with a backend that accepts connections."""
         self.since = math.inf
-        self._latest = -math.inf
+        self._last_refused_at = -math.inf
         self._is_trying = False
         self._waiting = trio.lowlevel.ParkingLot()
 
@@ -67,10 +67,10 @@ class Outage:
         been back in between, unnoticed because no new connection was made to it.
         """
         now = own_time.current_time()
-        is_new_outage = self.since == math.inf or now > self._latest + RESTART_S_MAX
+        is_new_outage = self.since == math.inf or now > self._last_refused_at + RESTART_S_MAX
         if is_new_outage:
             self.since = since
-        self._latest = now
+        self._last_refused_at = now
         return is_new_outage
 
     def end(self) -> None:
@@ -106,8 +106,8 @@ class Outage:
         """Pause, then connect once on behalf of all that wait; None if the backend is given up."""
         self._is_trying = True
         try:
-            await trio.sleep(TRY_EVERY_S if backend.may_return else 0)
-            if not backend.may_return:
+            await trio.sleep(TRY_EVERY_S if backend.is_worth_waiting_for else 0)
+            if not backend.is_worth_waiting_for:
                 return None
             connected = await connect()
             self.end()

@@ -11,10 +11,10 @@ from meshlb.model import BackendState
 from meshlb.upstream.backend import NOT_PROBED, Backend, DnsPresence, probe_targets
 from meshlb.upstream.pool import Pool
 
-IN_PANIC: Final = "serves although its check fails: "
+PANIC_PREFIX: Final = "serves although its check fails: "
 """The prefix of `Backend.reason` for a backend kept up by a panic; it survives an upgrade."""
 
-VALID_S_PER_BACKEND: Final = 1e-4
+PANIC_CACHE_S_PER_BACKEND: Final = 1e-4
 """How long the result of `kept_by_panic` is reused, for each backend in the pool.
 
 It is reused for probes that fail again. Computing it looks at all backends, so thousands of failing
@@ -56,4 +56,4 @@ def kept_by_panic(pool: Pool) -> list[Backend]:
 def panic_reason(pool: Pool) -> str:
     """Return the probe error of one backend that a panic keeps up; empty without a panic."""
     reasons = (target.reason for target in kept_by_panic(pool) if target.healthy)
-    return next(reasons, "").removeprefix(IN_PANIC)
+    return next(reasons, "").removeprefix(PANIC_PREFIX)

@@ -8,7 +8,7 @@ client would find. These are the rules:
 - The first probe alone decides: a backend that is dead at the start is down at once. A hot upgrade
   is not a start: the next process continues with the counts and the timers of this one.
 - When a request fails to connect, the next probe is brought forward. Such early probes alone do not
-  take down a backend that may just be restarting: see `_Watch.is_too_early`.
+  take down a backend that may just be restarting: see `_Watch.should_ignore_result`.
 - A backend that has failed too many requests in a row is in cooldown for `health.rest`: it is down,
   and is not probed either. The first probe after that decides alone.
 - A probe that gets the `drain_status` has passed, but the backend drains. A single probe begins
@@ -50,45 +50,50 @@ from meshlb.errors import UpstreamError
 from meshlb.model import Address, BackendState, PoolName, UnixAddress
 from meshlb.net import own_time
 from meshlb.net.containment import keep_running, run_once
-from meshlb.net.descriptors import left_to_probes
+from meshlb.net.descriptors import concurrent_probes_max
 from meshlb.net.sockets.connecting import connect_failure, describe_address, status_of
 from meshlb.net.sockets.tcp import describe
 from meshlb.net.sockets.udp import connect_udp
-from meshlb.net.tls.to_backends import ClientTls, connect
+from meshlb.net.tls.to_backends import UpstreamTls, connect
 from meshlb.records import dataclass
 from meshlb.upstream.backend import ASKS_FOR_DRAIN, NOT_PROBED, Backend, Endpoint, probe_targets
-from meshlb.upstream.discovery.service_discovery import arrive
+from meshlb.upstream.discovery.service_discovery import mark_arriving
 from meshlb.upstream.health.conversation import Conversation
-from meshlb.upstream.health.expectations import check_for_standbys
+from meshlb.upstream.health.expectations import standby_settings
 from meshlb.upstream.health.http1_probe import probe_page
-from meshlb.upstream.health.http2_probe import check_health, get_page
+from meshlb.upstream.health.http2_probe import check_grpc_health, probe_page_by_http2
 from meshlb.upstream.health.outage import RESTART_S_MAX
-from meshlb.upstream.health.panic import IN_PANIC, VALID_S_PER_BACKEND, has_failed, kept_by_panic
+from meshlb.upstream.health.panic import (
+    PANIC_CACHE_S_PER_BACKEND,
+    PANIC_PREFIX,
+    has_failed,
+    kept_by_panic,
+)
 from meshlb.upstream.health.silent_probe import SilentProbe
 from meshlb.upstream.health.udp_port import UdpPort
-from meshlb.upstream.pool import Among, Pool
+from meshlb.upstream.pool import ChangedPools, Pool
 
 JITTER_FRACTION: Final = 0.1
 """The fraction by which intervals vary, so that the probes of many nodes do not coincide."""
 
-BEGINNING_MAX: Final = 32
+STARTING_PROBES_MAX: Final = 32
 """How many probes may be starting at a time; more would delay the event loop.
 
 Others queue, and that wait does not count towards their time-out.
 """
 
-FEW_MAX: Final = 8
+FEW_PROBES_MAX: Final = 8
 """While fewer probes than this are running, a new one starts without queueing. A node with so few
 backends also aligns their probes, so that it wakes only once.
 """
 
-CHANGES_PER_TURN: Final = 50
+CHANGES_PER_BATCH: Final = 50
 """How many targets start or stop being probed before the prober yields to other tasks.
 
 A reload may change thousands.
 """
 
-BEGINNING_S_MAX: Final = 0.1
+PROBE_START_S_MAX: Final = 0.1
 """The longest that a probe counts as starting; after that, the next queued probe may start."""
 
 POD_INTERVAL_S: Final = 60.0
@@ -96,7 +101,7 @@ POD_INTERVAL_S: Final = 60.0
 too, and a cluster has thousands.
 """
 
-POD_PAUSE_S: Final = 0.2
+POD_PROBE_SPACING_S: Final = 0.2
 """The least average time between two such probes, over all pods together.
 
 With hundreds of pods, each is therefore probed less often. Nothing waits for their first probe, as
@@ -106,15 +111,16 @@ Kubernetes says that they are ready.
 RETRY_S_MAX: Final = 1.0
 """The longest pause after a probe that was skipped for lack of descriptors, or proved nothing."""
 
-LATELY_S: Final = 10.0
+RECENT_FAILURE_S: Final = 10.0
 """How long a failed probe counts as recent, even if later ones pass, as on a lossy link."""
 
-PROOF_S_MAX: Final = 3.0
+AWAITED_PROBE_DELAY_S_MAX: Final = 3.0
 """A probe whose result another node waits for is brought forward if it is due later than this."""
 
-LAPSES_MAX: Final = 4
-LAPSES_S: Final = 300.0
-"""The thresholds for an unstable backend: `LAPSES_MAX` brief failures within `LAPSES_S`.
+BRIEF_FAILURES_MAX: Final = 4
+BRIEF_FAILURES_WINDOW_S: Final = 300.0
+"""The thresholds for an unstable backend: `BRIEF_FAILURES_MAX` brief failures within
+`BRIEF_FAILURES_WINDOW_S`.
 
 A brief failure is a run of failed probes that is too short to take the backend down. A crash loop
 causes that many, and deployments cause fewer. Time-outs are not counted, because a lossy network
@@ -142,7 +148,7 @@ class HealthSource(Protocol):
     async def probe_new(self, pools: Iterable[Pool]) -> None:
         """Find out the state of those backends of `pools` that `follow` has not been given yet."""
 
-    def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
+    def follow(self, pools: Iterable[Pool], among: ChangedPools = None) -> None:
         """Track the backends of `pools` from now on, and stop tracking others.
 
         If `among` is given, the backends of pools that it does not name stay tracked.
@@ -188,7 +194,7 @@ class ProbeState(NamedTuple):
     """
     asks_for_drain: bool = False
     lapses: Sequence[tuple[float, str]] = ()
-    """The latest brief failures, each as (time, error message); see `LAPSES_MAX`."""
+    """The latest brief failures, each as (time, error message); see `BRIEF_FAILURES_MAX`."""
 
 
 @dataclass(slots=True)
@@ -199,11 +205,11 @@ class _Watch:
     health: Health
     probe_now: trio.Event = field(default_factory=trio.Event)
     """An event that is set to bring the next probe forward."""
-    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    cancel_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     due_at: float = -math.inf
     """When the next probe is due; -inf while a probe runs, or if one is due at once."""
     cooldown_until: float = -math.inf
-    is_hurried: bool = False
+    was_brought_forward: bool = False
     """Whether the current probe was brought forward."""
     failing_since: float = math.inf
     """When the first probe of the current run of failures ended; infinite if there is no run."""
@@ -211,11 +217,12 @@ class _Watch:
     """When the latest failed probe began."""
     passed_at: float = -math.inf
     """When the latest passed probe began."""
-    detector: mysql.Detector = field(default_factory=mysql.Detector)
+    mysql_detector: mysql.Detector = field(default_factory=mysql.Detector)
     fault: str = ""
     """The error message of the latest probe; empty if it has passed or has timed out."""
-    lapses: tuple[tuple[float, str], ...] = ()
-    """The latest brief failures, each as (when it ended, error message); see `LAPSES_MAX`."""
+    brief_failures: tuple[tuple[float, str], ...] = ()
+    """The latest brief failures, each as (when it ended, error message); see `BRIEF_FAILURES_MAX`.
+    """
 
     def note_probe(self, backend: Backend, reason: str, began_at: float) -> None:
         """Record when a probe began, and the brief failure that it ends, if any."""
@@ -227,7 +234,9 @@ class _Watch:
             self.fault = reason if failed_before_timeout else ""
             return
         if self.fault and _is_in_service(backend):
-            self.lapses = (*self.lapses, (began_at, self.fault))[-LAPSES_MAX:]
+            self.brief_failures = (*self.brief_failures, (began_at, self.fault))[
+                -BRIEF_FAILURES_MAX:
+            ]
         self.passed_at = began_at
         self.fault = ""
 
@@ -235,7 +244,7 @@ class _Watch:
     def is_in_cooldown(self) -> bool:
         return trio.current_time() < self.cooldown_until
 
-    def is_too_early(self, *, good: bool) -> bool:
+    def should_ignore_result(self, *, good: bool) -> bool:
         """Record a result; return whether to ignore it for now.
 
         Probes that were brought forward could take a backend down within a second, although
@@ -250,7 +259,9 @@ class _Watch:
             self.failing_since = now
         else:
             regular_fall_s = settings.interval_s * (settings.fall - 1)
-            return self.is_hurried and now < self.failing_since + min(regular_fall_s, RESTART_S_MAX)
+            return self.was_brought_forward and now < self.failing_since + min(
+                regular_fall_s, RESTART_S_MAX
+            )
         return False
 
 
@@ -260,9 +271,9 @@ class Prober:
     def __init__(self, pools: Iterable[Pool]) -> None:
         self._watches: dict[Backend, _Watch] = {}
         self._by_pool: dict[PoolName, set[Backend]] = {}
-        self.await_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self.wait_for_other_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         """A function that waits until the node's other processes have applied all messages."""
-        self._panics: dict[PoolName, tuple[float, set[Backend]]] = {}
+        self._panic_cache: dict[PoolName, tuple[float, set[Backend]]] = {}
         """The cache of `_kept_by_panic`: for each pool, its expiry and the targets kept up."""
         self._unprobed: set[Backend] = set()
         """The targets whose first probe is still awaited."""
@@ -271,28 +282,28 @@ class Prober:
         self._all_probed = trio.Event()
         # The watches whose tasks `run` has yet to start, and those whose tasks it has yet to
         # cancel.
-        self._begun: deque[tuple[Backend, _Watch]] = deque()
-        self._ended: deque[_Watch] = deque()
+        self._to_start: deque[tuple[Backend, _Watch]] = deque()
+        self._to_cancel: deque[_Watch] = deque()
         self._changed = trio.Event()
-        self._running = trio.CapacityLimiter(left_to_probes())
-        # Up to `FEW_MAX` further probes start without this semaphore.
-        self._beginning = trio.Semaphore(BEGINNING_MAX - FEW_MAX)
+        self._running_limiter = trio.CapacityLimiter(concurrent_probes_max())
+        # Up to `FEW_PROBES_MAX` further probes start without this semaphore.
+        self._start_slots = trio.Semaphore(STARTING_PROBES_MAX - FEW_PROBES_MAX)
         for pool in pools:
             for backend in pool.backends.values():
                 # No grace period for starting: the backend may have been dead for a long time.
-                backend.starts_until = -math.inf
+                backend.startup_grace_until = -math.inf
             for backend in probe_targets(pool.backends.values()):
                 self._unprobed.add(backend)
                 health = Health(rise=pool.settings.health.rise, fall=pool.settings.health.fall)
-                self._begin(backend, _Watch(pool, health))
-        self._probed()
+                self._add_watch(backend, _Watch(pool, health))
+        self._signal_if_all_probed()
 
-    def _begin(self, backend: Backend, watch: _Watch) -> None:
+    def _add_watch(self, backend: Backend, watch: _Watch) -> None:
         """Register the watch of `backend`, and have `run` start its task."""
         self._watches[backend] = watch
         self._by_pool.setdefault(watch.pool.name, set()).add(backend)
         self._inherit(backend, watch)
-        self._begun.append((backend, watch))
+        self._to_start.append((backend, watch))
         self._changed.set()
 
     def states(self) -> dict[ProbeTarget, ProbeState]:
@@ -303,14 +314,14 @@ class Prober:
                 healthy=backend.healthy,
                 reason=backend.reason,
                 failures=backend.failures,
-                against=watch.health.against,
+                against=watch.health.contrary_results,
                 due_in_s=watch.due_at - now,
                 rests_for_s=watch.cooldown_until - now,
                 failing_for_s=now - watch.failing_since,
-                stands_by=backend.stands_by,
+                stands_by=backend.passed_standby_check,
                 asks_for_drain=backend.asks_for_drain,
-                lapses=[(ended_at - now, fault) for ended_at, fault in watch.lapses],
-                starts_for_s=backend.configured_backend.starts_until - time.monotonic(),
+                lapses=[(ended_at - now, fault) for ended_at, fault in watch.brief_failures],
+                starts_for_s=backend.configured_backend.startup_grace_until - time.monotonic(),
             )
             for backend, watch in self._watches.items()
             if backend not in self._unprobed
@@ -321,7 +332,7 @@ class Prober:
         self._inherited = dict(states)
         for backend, watch in self._watches.items():
             self._inherit(backend, watch)
-        self._probed()
+        self._signal_if_all_probed()
 
     def _inherit(self, backend: Backend, watch: _Watch) -> None:
         """Apply the state that the previous process has handed over for `backend`, if any."""
@@ -334,17 +345,17 @@ class Prober:
         backend.asks_for_drain = state.asks_for_drain
         backend.set_healthy(state.healthy)
         backend.failures = state.failures
-        backend.stands_by = state.stands_by
-        backend.configured_backend.starts_until = time.monotonic() + state.starts_for_s
+        backend.passed_standby_check = state.stands_by
+        backend.configured_backend.startup_grace_until = time.monotonic() + state.starts_for_s
 
         watch.health = Health(rise=settings.rise, fall=settings.fall, up=state.healthy)
-        watch.health.against = state.against
+        watch.health.contrary_results = state.against
         # The next probe is due within one interval, except for a healthy pod that is seldom probed.
-        is_seldom_probed = state.healthy and _is_left_to_kubernetes(watch.pool)
+        is_seldom_probed = state.healthy and _relies_on_kubernetes_probes(watch.pool)
         watch.due_at = now + min(
             state.due_in_s, math.inf if is_seldom_probed else settings.interval_s
         )
-        watch.lapses = tuple((now + offset_s, fault) for offset_s, fault in state.lapses)
+        watch.brief_failures = tuple((now + offset_s, fault) for offset_s, fault in state.lapses)
         watch.cooldown_until = now + state.rests_for_s
         watch.failing_since = now - state.failing_for_s
         self._unprobed.discard(backend)
@@ -364,13 +375,13 @@ class Prober:
                 other.accepts_new for other in pool.backends.values() if other not in new_targets
             ):
                 for backend in new_targets.intersection(pool.backends.values()):
-                    arrive(backend)
+                    mark_arriving(backend)
 
-    def _end(self, backend: Backend) -> None:
+    def _remove_watch(self, backend: Backend) -> None:
         """Stop probing `backend`. The result of a probe that is still running will be ignored."""
         watch = self._watches.pop(backend)
-        self._ended.append(watch)
-        self._panics.pop(watch.pool.name, None)
+        self._to_cancel.append(watch)
+        self._panic_cache.pop(watch.pool.name, None)
         self._by_pool[watch.pool.name].remove(backend)
         if not self._by_pool[watch.pool.name]:
             del self._by_pool[watch.pool.name]
@@ -386,8 +397,12 @@ class Prober:
         for target in probe_targets([backend]):
             watch = self._watches.get(target)
             if watch is not None:
-                if target.is_exhausting and target.healthy and _can_do_without(target, watch.pool):
-                    self._rest(target, watch)
+                if (
+                    target.is_at_failure_threshold
+                    and target.healthy
+                    and _can_do_without(target, watch.pool)
+                ):
+                    self._begin_cooldown(target, watch)
                 watch.probe_now.set()
 
     def _watches_of(self, backend: Backend) -> list[_Watch]:
@@ -395,9 +410,9 @@ class Prober:
             self._watches[target] for target in probe_targets([backend]) if target in self._watches
         ]
 
-    def fails(self, backend: Backend) -> bool:
+    def fails_probes(self, backend: Backend) -> bool:
         """Return whether `backend` has no address or fails probes, even if a panic keeps it up."""
-        is_down = not backend.healthy or IN_PANIC in backend.reason
+        is_down = not backend.healthy or PANIC_PREFIX in backend.reason
         watches = self._watches_of(backend) if is_down else ()
         # A backend in cooldown is down for failed requests, and not for failed probes.
         return is_down and all(
@@ -410,13 +425,13 @@ class Prober:
             watch.is_in_cooldown for watch in self._watches_of(backend)
         )
 
-    def unstable(self) -> Iterator[tuple[ProbeTarget, str]]:
+    def unstable_targets(self) -> Iterator[tuple[ProbeTarget, str]]:
         """Yield the targets with too many brief failures lately, each with its latest error."""
-        since = trio.current_time() - LAPSES_S
+        since = trio.current_time() - BRIEF_FAILURES_WINDOW_S
         for backend, watch in self._watches.items():
-            brief_failures = watch.lapses
+            brief_failures = watch.brief_failures
             if (
-                len(brief_failures) >= LAPSES_MAX
+                len(brief_failures) >= BRIEF_FAILURES_MAX
                 and brief_failures[0][0] > since
                 and _is_in_service(backend)
             ):
@@ -427,32 +442,32 @@ class Prober:
         return any(watch.passed_at > -math.inf for watch in self._watches_of(backend))
 
     def has_failed_lately(self, backend: Backend) -> bool:
-        """Return whether each address of `backend` failed its last probe, or one in `LATELY_S`."""
-        since = trio.current_time() - LATELY_S
+        """Return whether each address of `backend` failed its last probe, or one in `RECENT_FAILURE_S`."""
+        since = trio.current_time() - RECENT_FAILURE_S
         return all(
             watch.failed_at > min(since, watch.passed_at) for watch in self._watches_of(backend)
         )
 
-    def passes(self, backend: Backend, *, since: float, steady: int) -> bool:
+    def passes_steadily(self, backend: Backend, *, since: float, steady_intervals: int) -> bool:
         """Return whether `backend` is up, has passed a probe after `since`, and passes steadily.
 
-        It passes steadily if no probe has failed in the last `steady` intervals. One such address
-        of a host name is enough. An address without a probe since `since` may get its next one
-        early.
+        It passes steadily if no probe has failed in the last `steady_intervals` intervals. One such
+        address of a host name is enough. An address without a probe since `since` may get its next
+        one early.
         """
         for watch in self._watches_of(backend):
             settings = watch.pool.settings.health
             if max(watch.passed_at, watch.failed_at) < since:
-                if watch.due_at > since + PROOF_S_MAX:
+                if watch.due_at > since + AWAITED_PROBE_DELAY_S_MAX:
                     watch.probe_now.set()
             elif (
                 watch.passed_at
-                > watch.failed_at + steady * settings.interval_s + settings.timeout_s
+                > watch.failed_at + steady_intervals * settings.interval_s + settings.timeout_s
             ):
                 return backend.healthy
         return False
 
-    def _rest(self, backend: Backend, watch: _Watch) -> None:
+    def _begin_cooldown(self, backend: Backend, watch: _Watch) -> None:
         """Take `backend` out of service for `health.rest`, as too many requests have failed."""
         rest_s = watch.pool.settings.health.rest_s
         watch.cooldown_until = trio.current_time() + rest_s
@@ -466,14 +481,14 @@ class Prober:
         new_targets = [
             (backend, pool)
             for pool in pools
-            if not _is_left_to_kubernetes(pool)
+            if not _relies_on_kubernetes_probes(pool)
             for backend in probe_targets(pool.backends.values())
             if backend not in self._watches and ProbeTarget.of(backend, pool) not in self._inherited
         ]
         async with trio.open_nursery() as nursery:
             for number, (backend, pool) in enumerate(new_targets, start=1):
                 nursery.start_soon(run_once, "health checks", self._probe_once, backend, pool)
-                if number % CHANGES_PER_TURN == 0:
+                if number % CHANGES_PER_BATCH == 0:
                     await trio.lowlevel.checkpoint()
 
     async def probe_now(self, backend: Backend, pool: Pool) -> str:
@@ -502,10 +517,10 @@ class Prober:
         if reason is None:  # This node is out of file descriptors.
             backend.reason = NOT_PROBED
         else:
-            backend.reason = _note_drain(backend, pool, reason)
+            backend.reason = _apply_drain_request(backend, pool, reason)
             backend.set_healthy(not backend.reason)
 
-    def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
+    def follow(self, pools: Iterable[Pool], among: ChangedPools = None) -> None:
         """Probe the backends of `pools` from now on; known states are kept. See `HealthSource`."""
         wanted = {
             backend: pool for pool in pools for backend in probe_targets(pool.backends.values())
@@ -514,16 +529,16 @@ class Prober:
         delay_s = 0.0
         watched = (backend for name in pool_names for backend in self._by_pool.get(name, ()))
         for backend in [target for target in watched if target not in wanted]:
-            self._end(backend)
+            self._remove_watch(backend)
             self._unprobed.discard(backend)
 
         for backend, pool in wanted.items():
             old_watch = self._watches.get(backend)
-            if old_watch is not None and _probes_alike(old_watch.pool, pool):
+            if old_watch is not None and _have_same_probe_settings(old_watch.pool, pool):
                 old_watch.pool = pool
                 continue
             if old_watch is not None:  # The probe settings have changed, so replace the watch.
-                self._end(backend)
+                self._remove_watch(backend)
             if old_watch is None and backend.reason == NOT_PROBED:
                 self._unprobed.add(backend)
                 if self._all_probed.is_set():  # A trio event cannot be cleared.
@@ -534,50 +549,50 @@ class Prober:
             settings = pool.settings.health
             health = Health(rise=settings.rise, fall=settings.fall, up=up)
             watch = _Watch(pool, health)
-            if up and _is_left_to_kubernetes(pool):  # Stagger the first probes of pods.
+            if up and _relies_on_kubernetes_probes(pool):  # Stagger the first probes of pods.
                 watch.due_at = trio.current_time() + delay_s
-                delay_s += POD_PAUSE_S
-            self._begin(backend, watch)
-        self._probed()
+                delay_s += POD_PROBE_SPACING_S
+            self._add_watch(backend, watch)
+        self._signal_if_all_probed()
 
     async def run(self) -> None:
         """Start and cancel the targets' probing tasks, in batches, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                for _ in range(min(CHANGES_PER_TURN, len(self._ended))):
-                    self._ended.popleft().scope.cancel()
-                for _ in range(min(CHANGES_PER_TURN, len(self._begun))):
+                for _ in range(min(CHANGES_PER_BATCH, len(self._to_cancel))):
+                    self._to_cancel.popleft().cancel_scope.cancel()
+                for _ in range(min(CHANGES_PER_BATCH, len(self._to_start))):
                     nursery.start_soon(
-                        keep_running, "health checks", self._watch, *self._begun.popleft()
+                        keep_running, "health checks", self._run_watch, *self._to_start.popleft()
                     )
                 # While work is left, the event stays set, so the wait below only yields to other
                 # tasks.
-                if not self._ended and not self._begun:
+                if not self._to_cancel and not self._to_start:
                     self._changed = trio.Event()
                 await self._changed.wait()
 
-    async def _watch(self, backend: Backend, watch: _Watch) -> None:
-        """Probe `backend` until `_end`. After an internal error, it keeps its state."""
-        if watch.scope.cancel_called:
+    async def _run_watch(self, backend: Backend, watch: _Watch) -> None:
+        """Probe `backend` until `_remove_watch`. After an internal error, it keeps its state."""
+        if watch.cancel_scope.cancel_called:
             return  # The watch was stopped while this task was waiting to run.
         try:
-            check_port = _health_of(backend, watch.pool).port
+            check_port = _health_settings_of(backend, watch.pool).port
             probes_traffic_port = check_port in (None, backend.address.port)
             udp_probe = SilentProbe(
                 backend.udp_port if probes_traffic_port else UdpPort(), backend.udp_port
             )
             udp_probe.continue_after(backend.reason)
-            with trio.CancelScope() as watch.scope, closing(udp_probe):
+            with trio.CancelScope() as watch.cancel_scope, closing(udp_probe):
                 await self._keep_probing(backend, watch, udp_probe)
         except Exception:
             self._unprobed.discard(backend)  # The node's start must not wait for it.
-            self._probed()
+            self._signal_if_all_probed()
             raise
 
     async def _keep_probing(self, backend: Backend, watch: _Watch, udp_probe: SilentProbe) -> None:
         while True:
             if watch.due_at > -math.inf:
-                watch.is_hurried = await _pause(watch)
+                watch.was_brought_forward = await _wait_until_due(watch)
             if watch.is_in_cooldown:
                 await _wait_out_cooldown(watch)
                 # Forget the earlier results, so that the next probe decides alone.
@@ -587,7 +602,7 @@ class Prober:
             watch.probe_now = trio.Event()
             watch.due_at = -math.inf
             began_at = trio.current_time()
-            reason = await self._probe(backend, watch.pool, silent=udp_probe)
+            reason = await self._probe(backend, watch.pool, udp_probe=udp_probe)
             if reason is None or udp_probe.is_inconclusive:
                 # There is no result, so try again soon.
                 await trio.sleep(min(watch.pool.settings.health.interval_s, RETRY_S_MAX))
@@ -595,36 +610,36 @@ class Prober:
             if self._watches.get(backend) is not watch:
                 return  # The watch was stopped or replaced during the probe.
 
-            reason = _note_drain(backend, watch.pool, reason)
+            reason = _apply_drain_request(backend, watch.pool, reason)
             watch.note_probe(backend, reason, began_at)
             # A cooldown may have begun during the probe.
-            if not (watch.is_in_cooldown or watch.is_too_early(good=not reason)):
-                if self._cuts_off(backend, watch, reason):
-                    await self._record_after_cut_off(backend, watch, reason)
+            if not (watch.is_in_cooldown or watch.should_ignore_result(good=not reason)):
+                if self._closes_connections(backend, watch, reason):
+                    await self._record_after_closing(backend, watch, reason)
                 else:
                     self._record(backend, watch, reason)
-            interval_s = self._interval_s(watch.pool, is_well=backend.healthy and not reason)
+            interval_s = self._interval_s(watch.pool, is_passing=backend.healthy and not reason)
             watch.due_at = trio.current_time() + interval_s
 
             if backend.healthy or not watch.pool.settings.health.has_standbys:
-                backend.stands_by = False
+                backend.passed_standby_check = False
             elif reason:  # The standby check comes last, so that it does not delay a failover.
                 await self._probe_standby(backend, watch.pool)
-            if backend.stands_by or (backend.healthy and not reason):
+            if backend.passed_standby_check or (backend.healthy and not reason):
                 # The backend has come up, so its grace period for starting is over.
-                backend.configured_backend.starts_until = -math.inf
+                backend.configured_backend.startup_grace_until = -math.inf
 
     async def _probe_standby(self, backend: Backend, pool: Pool) -> None:
         """Find out whether a backend that is down is a healthy standby, such as a replica."""
         if (fault := await self._probe(backend, pool, as_standby=True)) is not None:
-            backend.stands_by = not fault
+            backend.passed_standby_check = not fault
 
-    def _interval_s(self, pool: Pool, *, is_well: bool) -> float:
+    def _interval_s(self, pool: Pool, *, is_passing: bool) -> float:
         """Return the time until the next probe of a backend of `pool`."""
         interval_s = pool.settings.health.interval_s
-        if is_well and _is_left_to_kubernetes(pool):
-            interval_s = max(interval_s, POD_INTERVAL_S, len(self._watches) * POD_PAUSE_S)
-        elif len(self._watches) <= FEW_MAX:
+        if is_passing and _relies_on_kubernetes_probes(pool):
+            interval_s = max(interval_s, POD_INTERVAL_S, len(self._watches) * POD_PROBE_SPACING_S)
+        elif len(self._watches) <= FEW_PROBES_MAX:
             # Use the jitter to drift towards a multiple of the interval, so that all probes of
             # this process wake it together; see `core.clock.ticks`.
             phase_s = math.remainder(trio.current_time(), interval_s)
@@ -638,57 +653,61 @@ class Prober:
         pool: Pool,
         *,
         as_standby: bool = False,
-        silent: SilentProbe | None = None,
+        udp_probe: SilentProbe | None = None,
     ) -> str | None:
         """Run one probe as soon as the concurrency limits allow it; return the result of `probe`.
 
         With `as_standby`, run the check that a healthy standby passes, in place of the usual one.
         """
-        health = _health_of(backend, pool)
+        health = _health_settings_of(backend, pool)
         if as_standby:
-            health = check_for_standbys(health)
-        limiter = self._running
+            health = standby_settings(health)
+        limiter = self._running_limiter
         watch = self._watches.get(backend)
         # Only a pool behind a TCP or UDP listener keeps a MySQL detector from probe to probe.
-        detector = watch.detector if watch and pool.takes_connections else None
+        detector = watch.mysql_detector if watch and pool.has_l4_listener else None
 
         # The limit follows the number of file descriptors that clients leave free.
-        probes_max = left_to_probes()
+        probes_max = concurrent_probes_max()
         if limiter.total_tokens != probes_max:
             limiter.total_tokens = probes_max
-        if limiter.borrowed_tokens < min(FEW_MAX, probes_max):  # Few probes run, so skip the queue.
+        if limiter.borrowed_tokens < min(
+            FEW_PROBES_MAX, probes_max
+        ):  # Few probes run, so skip the queue.
             limiter.acquire_nowait()
             try:
-                return await _probe_backend(backend, pool, health, detector, silent, None)
+                return await _probe_backend(backend, pool, health, detector, udp_probe, None)
             finally:
                 limiter.release()
 
         async with limiter:
-            await self._beginning.acquire()
+            await self._start_slots.acquire()
             holds_start_slot = True
 
             def let_next_begin() -> None:
                 nonlocal holds_start_slot
                 if holds_start_slot:
                     holds_start_slot = False
-                    self._beginning.release()
+                    self._start_slots.release()
 
             try:
-                return await _probe_backend(backend, pool, health, detector, silent, let_next_begin)
+                return await _probe_backend(
+                    backend, pool, health, detector, udp_probe, let_next_begin
+                )
             finally:
                 let_next_begin()
 
-    def _cuts_off(self, target: Backend, watch: _Watch, reason: str) -> bool:
+    def _closes_connections(self, target: Backend, watch: _Watch, reason: str) -> bool:
         """Return whether this result takes `target` down in a pool with `close_when_down`."""
         settings = watch.pool.settings
         return (
             bool(reason and settings.close_when_down)
-            and watch.health.against + 1 >= settings.health.fall
+            and watch.health.contrary_results + 1 >= settings.health.fall
             and target.healthy
             and target not in self._kept_by_panic(target, watch.pool, reason)
         )
 
-    async def _record_after_cut_off(self, target: Backend, watch: _Watch, reason: str) -> None:
+    async def _record_after_closing(self, target: Backend, watch: _Watch, reason: str) -> None:
         """Close the connections to `target` in all processes, and only then mark it down.
 
         So by the time it is reported down, no process of the node sends to it any more.
@@ -702,7 +721,7 @@ class Prober:
         falling = target.configured_backend if serving == [target] else target
         falling.set_falling(True)
         try:
-            await self.await_processes()
+            await self.wait_for_other_processes()
             if self._watches.get(target) is watch:
                 self._record(target, watch, reason)
         finally:
@@ -723,12 +742,12 @@ class Prober:
         elif reason or backend.reason or not (healthy and backend.healthy and backend.accepts_new):
             _set_health(backend, watch.pool, healthy=healthy, reason=reason)
         self._unprobed.discard(backend)
-        self._probed()
+        self._signal_if_all_probed()
 
     def _kept_by_panic(self, backend: Backend, pool: Pool, reason: str) -> set[Backend]:
         """Return the targets that a panic keeps up, now that `backend` has failed for `reason`."""
         now = trio.current_time()
-        valid_until, kept_up = self._panics.get(pool.name, (now, set()))
+        valid_until, kept_up = self._panic_cache.get(pool.name, (now, set()))
         # A new failure may begin a panic, so the cache is used only for repeated failures.
         if now >= valid_until or not has_failed(backend):
             # `kept_by_panic` reads `backend.reason`, so apply this result for the moment.
@@ -736,7 +755,10 @@ class Prober:
             backend.reason = reason
             kept_up = set(kept_by_panic(pool))
             backend.reason = old_reason
-            self._panics[pool.name] = now + VALID_S_PER_BACKEND * len(pool.backends), kept_up
+            self._panic_cache[pool.name] = (
+                now + PANIC_CACHE_S_PER_BACKEND * len(pool.backends),
+                kept_up,
+            )
         return kept_up
 
     def _keep_up(self, backend: Backend, reason: str) -> None:
@@ -745,9 +767,9 @@ class Prober:
         if watch is not None and not watch.is_in_cooldown:
             settings = watch.pool.settings.health
             watch.health = Health(rise=settings.rise, fall=settings.fall, up=True)
-            _set_health(backend, watch.pool, healthy=True, reason=IN_PANIC + reason)
+            _set_health(backend, watch.pool, healthy=True, reason=PANIC_PREFIX + reason)
 
-    def _probed(self) -> None:
+    def _signal_if_all_probed(self) -> None:
         if not self._unprobed:
             self._all_probed.set()
 
@@ -774,7 +796,7 @@ async def _probe_backend(
     )
 
 
-def _health_of(backend: Backend, pool: Pool) -> HealthSettings:
+def _health_settings_of(backend: Backend, pool: Pool) -> HealthSettings:
     """Return the pool's health check settings, with the overrides of `backend`."""
     overrides = backend.configured_backend.health
     pool_health = pool.settings.health
@@ -819,7 +841,7 @@ def _can_do_without(backend: Backend, pool: Pool) -> bool:
     return 2 * sum(other.is_ready for other in targets if other is not backend) >= len(targets)
 
 
-def _note_drain(target: Backend, pool: Pool, result: str) -> str:
+def _apply_drain_request(target: Backend, pool: Pool, result: str) -> str:
     """Begin or end the drain that `target` asks for in a probe's `result`.
 
     Returns the probe's error message, which is empty if it has passed or only asks for a drain.
@@ -869,7 +891,7 @@ def _set_health(backend: Backend, pool: Pool, *, healthy: bool, reason: str) -> 
         )
 
 
-def _probes_alike(one: Pool, other: Pool) -> bool:
+def _have_same_probe_settings(one: Pool, other: Pool) -> bool:
     """Return whether the backends of both pools are probed with the same settings."""
     return (one.settings.health, one.settings.proxy_protocol, one.settings.protocol) == (
         other.settings.health,
@@ -878,7 +900,7 @@ def _probes_alike(one: Pool, other: Pool) -> bool:
     )
 
 
-def _is_left_to_kubernetes(pool: Pool) -> bool:
+def _relies_on_kubernetes_probes(pool: Pool) -> bool:
     """Return whether the backends are pods, and a probe would only connect to them.
 
     Kubernetes probes such pods itself, so this node seldom does; see `POD_INTERVAL_S`.
@@ -887,7 +909,7 @@ def _is_left_to_kubernetes(pool: Pool) -> bool:
     return only_connects and isinstance(pool.settings.discover, ServicePort)
 
 
-async def _pause(watch: _Watch) -> bool:
+async def _wait_until_due(watch: _Watch) -> bool:
     """Wait until the next probe is due; return True if a failed connection brought it forward."""
     settings = watch.pool.settings.health
     with trio.move_on_at(watch.due_at):
@@ -904,7 +926,7 @@ async def probe(
     settings: HealthSettings,
     *,
     proxy_protocol: ProxyVersion | None = None,
-    tls: ClientTls | None = None,
+    tls: UpstreamTls | None = None,
     speaks_http2: bool = False,
     detector: mysql.Detector | None = None,
     silent: SilentProbe | None = None,
@@ -940,7 +962,7 @@ async def probe(
         )
         if uses_udp:
             run_probe = partial(_probe_by_datagrams, address, conversation)
-        timeout_message = await _in_time(run_probe, settings.timeout_s, on_waiting)
+        timeout_message = await _run_with_timeout(run_probe, settings.timeout_s, on_waiting)
         if conversation.has_passed:
             return ""
         # A step that is still waiting explains a time-out better than the general message.
@@ -950,7 +972,7 @@ async def probe(
         return None if error.status == 503 else str(error)
 
 
-async def _in_time(
+async def _run_with_timeout(
     run_probe: Callable[[], Awaitable[None]],
     timeout_s: float,
     on_waiting: Callable[[], None] | None,
@@ -969,11 +991,11 @@ async def _in_time(
         return f"no answer within {timeout_s:g} s"
 
     fault: UpstreamError | None = None
-    starting_s = min(timeout_s / own_time.STEPS, BEGINNING_S_MAX)
+    starting_s = min(timeout_s / own_time.STEPS, PROBE_START_S_MAX)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_call_after, starting_s, on_waiting)
         try:
-            timeout_message = await _in_time(run_probe, timeout_s, None)
+            timeout_message = await _run_with_timeout(run_probe, timeout_s, None)
         except UpstreamError as error:
             fault = error  # If raised inside the nursery, it would become an exception group.
         nursery.cancel_scope.cancel()
@@ -990,7 +1012,7 @@ async def _call_after(wait_s: float, call: Callable[[], None]) -> None:
 async def _probe_by_datagrams(address: Address, conversation: Conversation) -> None:
     with await connect_udp(address) as sock:
         try:
-            await conversation.hold(sock)
+            await conversation.run_steps(sock)
         except OSError as error:
             if isinstance(error, ConnectionRefusedError):
                 # Hosts rate-limit ICMP errors, so other closed ports there may now stay silent. A
@@ -1003,7 +1025,7 @@ async def _probe_by_connection(
     address: Address,
     settings: HealthSettings,
     proxy_protocol: ProxyVersion | None,
-    tls: ClientTls | None,
+    tls: UpstreamTls | None,
     speaks_http2: bool,
     conversation: Conversation,
 ) -> None:
@@ -1016,14 +1038,14 @@ async def _probe_by_connection(
         try:
             if settings.path is None:
                 if settings.protocol == "grpc":
-                    await check_health(sock, host, has_tls=has_tls)
-                await conversation.hold(sock)
+                    await check_grpc_health(sock, host, has_tls=has_tls)
+                await conversation.run_steps(sock)
                 if settings.protocol == "tcp" and not settings.steps:
                     await conversation.look_for_mysql(sock, address.port)
                 if conversation.is_mysql:
                     await conversation.complete_mysql_handshake(sock)
             elif speaks_http2:
-                await get_page(sock, settings, host, has_tls=has_tls)
+                await probe_page_by_http2(sock, settings, host, has_tls=has_tls)
             else:
                 await probe_page(sock, settings, host)
         except OSError as error:
@@ -1035,7 +1057,7 @@ def _proxy_header(version: ProxyVersion, local_address: Address, backend_address
     return write_own_header(version, AddressPair(local_address, backend_address))
 
 
-def _host_of(address: Address, tls: ClientTls | None) -> str:
+def _host_of(address: Address, tls: UpstreamTls | None) -> str:
     """Return the value of the Host field: the address, without the default port."""
     if isinstance(address, UnixAddress):
         return address.host

@@ -20,17 +20,17 @@ import trio
 
 from meshlb.model import Address
 from meshlb.net.sockets.connecting import connect_failure
-from meshlb.net.sockets.icmp_errors import UnreachableError, raise_reported, report_all_errors
+from meshlb.net.sockets.icmp_errors import UnreachableError, raise_queued_error, report_all_errors
 from meshlb.net.sockets.udp import connect_udp
 from meshlb.upstream.health.udp_port import UdpPort
 
-LATE_S_MAX: Final = 4.0
+LATE_ERROR_S_MAX: Final = 4.0
 """How long a probe's socket stays open for a late error before a newer one replaces it."""
 
 UNREACHABLE_S: Final = 7.0
 """How long silence proves nothing after "host unreachable": two rounds of ARP, and a margin."""
 
-ANSWERING_S: Final = 30.0
+RECENT_REPLY_S: Final = 30.0
 """How long after a reply to a client's flow "host unreachable" does not fail a probe.
 
 Idle VPNs send a datagram about every 25 s.
@@ -49,11 +49,11 @@ class SilentProbe:
 
         The two differ if the health check has its own `port` option.
         """
-        self._port = port
-        self._port_of_flows = port_of_flows
-        self._earlier: socket.socket | None = None
+        self._probed_port = port
+        self._traffic_port = port_of_flows
+        self._earlier_sock: socket.socket | None = None
         """The socket of an earlier probe, kept open because its error may come late."""
-        self._earlier_at = self._unreachable_at = -math.inf
+        self._earlier_sent_at = self._unreachable_at = -math.inf
         self.is_inconclusive = False
 
     def continue_after(self, fault: str) -> None:
@@ -68,39 +68,39 @@ class SilentProbe:
             sock = stack.enter_context(await connect_udp(address))
             sent_at = trio.current_time()
             try:
-                if await self._is_answered(sock, timeout_s):
+                if await self._send_and_await_reply(sock, timeout_s):
                     self.close()
                     return
                 try:
                     self._raise_late_error()
                 finally:
                     # Keep this socket open for a late error, unless another is kept already.
-                    if self._earlier is None:
-                        self._earlier = sock
-                        self._earlier_at = sent_at
+                    if self._earlier_sock is None:
+                        self._earlier_sock = sock
+                        self._earlier_sent_at = sent_at
                         stack.pop_all()
-                self._judge_silence(sent_at)
+                self._interpret_silence(sent_at)
             except UnreachableError as error:
                 self._unreachable_at = trio.current_time()
                 # If clients have had replies lately, the error is inconclusive.
-                if sent_at >= self._port_of_flows.answered_at + ANSWERING_S:
+                if sent_at >= self._traffic_port.replied_at + RECENT_REPLY_S:
                     raise connect_failure(address, error) from error
                 self.is_inconclusive = True
             except OSError as error:
                 self.close()
                 raise connect_failure(address, error) from error
 
-    async def _is_answered(self, sock: socket.socket, timeout_s: float) -> bool:
+    async def _send_and_await_reply(self, sock: socket.socket, timeout_s: float) -> bool:
         """Send the empty datagram; return whether a reply came in time, or raise its ICMP error."""
         report_all_errors(sock)
         with trio.move_on_after(timeout_s):
             try:
                 sock.send(b"")
                 await trio.lowlevel.wait_readable(sock)
-                raise_reported(sock)
+                raise_queued_error(sock)
                 return True
             except ConnectionRefusedError:
-                self._port.note_refusal(sock.getpeername()[0])
+                self._probed_port.note_refusal(sock.getpeername()[0])
                 raise
             except OSError as error:
                 # These two errors only mean that this node's own queue is full.
@@ -110,38 +110,38 @@ class SilentProbe:
 
     def _raise_late_error(self) -> None:
         """Raise the error, if any, that has arrived in the meantime for an earlier probe."""
-        if self._earlier is None:
+        if self._earlier_sock is None:
             return
         try:
-            raise_reported(self._earlier)
+            raise_queued_error(self._earlier_sock)
         except OSError:
             self.close()
             raise
-        if trio.current_time() >= self._earlier_at + LATE_S_MAX:
+        if trio.current_time() >= self._earlier_sent_at + LATE_ERROR_S_MAX:
             self.close()
 
-    def _judge_silence(self, sent_at: float) -> None:
+    def _interpret_silence(self, sent_at: float) -> None:
         """Decide whether silence passes the probe, is inconclusive, or fails it with `OSError`."""
-        may_be_rate_limited = self._port.is_in_doubt(sent_at)
+        may_be_rate_limited = self._probed_port.is_silence_inconclusive(sent_at)
         if may_be_rate_limited and self._seems_closed(sent_at):
             raise OSError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         may_be_unreachable = (
-            self._port_of_flows.answered_at < self._unreachable_at
+            self._traffic_port.replied_at < self._unreachable_at
             and sent_at < self._unreachable_at + UNREACHABLE_S
         )
         self.is_inconclusive = may_be_rate_limited or may_be_unreachable
 
     def _seems_closed(self, sent_at: float) -> bool:
         """Return whether the port is probably closed, and another datagram got the refusal."""
-        port = self._port
-        if self._port_of_flows.is_one_way:
+        port = self._probed_port
+        if self._traffic_port.is_one_way:
             # Nobody resends the datagrams that are lost while probes are inconclusive, so a very
             # recent refusal by any port of the machine is enough.
-            return port.may_withhold_refusal(sent_at + port.refusal_gap_s / 2)
+            return port.may_be_rate_limited(sent_at + port.icmp_rate_limit_s / 2)
         return port.stays_closed and port.refused_at > sent_at
 
     def close(self) -> None:
         """Stop waiting for the late error of an earlier probe."""
-        if self._earlier is not None:
-            self._earlier.close()
-            self._earlier = None
+        if self._earlier_sock is not None:
+            self._earlier_sock.close()
+            self._earlier_sock = None

@@ -13,10 +13,10 @@ from weakref import WeakValueDictionary
 
 import trio
 
-REFUSAL_GAP_S: Final = 1.0
+ICMP_RATE_LIMIT_S: Final = 1.0
 """The least time between two refusals of a machine: the default of net.ipv4.icmp_ratelimit."""
 
-DOUBT_S_MAX: Final = 6.0
+INCONCLUSIVE_S_MAX: Final = 6.0
 """How long after a port's own refusal its silence may be blamed on the rate limit.
 
 Without this limit, other ports that stay closed could keep it out of service for ever.
@@ -27,8 +27,8 @@ class _Machine:
     """The state of the ICMP rate limit that all ports at one IP address share."""
 
     def __init__(self, ip: str) -> None:
-        self.gap_s = 0.0 if ipaddress.ip_address(ip).is_loopback else REFUSAL_GAP_S
-        self.refused_at = self.tried_at = -math.inf
+        self.rate_limit_s = 0.0 if ipaddress.ip_address(ip).is_loopback else ICMP_RATE_LIMIT_S
+        self.refused_at = self.probed_at = -math.inf
 
 
 _MACHINES: Final = trio.lowlevel.RunVar[WeakValueDictionary[str, _Machine]]("refusing machines")
@@ -47,16 +47,16 @@ class UdpPort:
     """What clients' flows and probes have received from one port; times are on trio's clock.
 
     Attributes:
-        answered_at: when a flow last got a reply; the C code reports that a few seconds late.
+        replied_at: when a flow last got a reply; the C code reports that a few seconds late.
         refused_at: when the latest refusal came.
         stays_closed: whether the port has been closed for longer than a restart takes.
     """
 
-    __slots__ = ("_machine", "_unreachable_at", "answered_at", "refused_at", "stays_closed")
+    __slots__ = ("_machine", "_unreachable_at", "refused_at", "replied_at", "stays_closed")
 
     def __init__(self) -> None:
         self._machine: _Machine | None = None
-        self.answered_at = self.refused_at = self._unreachable_at = -math.inf
+        self.replied_at = self.refused_at = self._unreachable_at = -math.inf
         self.stays_closed = False
 
     def note_refusal(self, ip: str) -> None:
@@ -68,49 +68,49 @@ class UdpPort:
         """Record an error other than a refusal, such as a firewall's; no probes follow it."""
         self._unreachable_at = trio.current_time()
 
-    def note_try(self) -> None:
+    def note_probe(self) -> None:
         """Record a probe of this port, which may be restarting and needs the next refusal.
 
         The machine's ports that stay closed postpone their own probes after this.
         """
-        if self._machine is not None and self._machine.gap_s:
-            self._machine.tried_at = trio.current_time()
+        if self._machine is not None and self._machine.rate_limit_s:
+            self._machine.probed_at = trio.current_time()
 
     @property
-    def machine_tried_at(self) -> float:
-        """The time of the latest `note_try` for any port of the same machine."""
-        return -math.inf if self._machine is None else self._machine.tried_at
+    def machine_probed_at(self) -> float:
+        """The time of the latest `note_probe` for any port of the same machine."""
+        return -math.inf if self._machine is None else self._machine.probed_at
 
     @property
     def has_just_refused(self) -> bool:
         """Whether the port has refused so recently that no newer refusal can be expected yet."""
-        return trio.current_time() < self.refused_at + REFUSAL_GAP_S
+        return trio.current_time() < self.refused_at + ICMP_RATE_LIMIT_S
 
     @property
     def may_still_refuse(self) -> bool:
         """Whether the port has not replied since its latest error, and silence proves nothing."""
-        if self.answered_at > max(self.refused_at, self._unreachable_at):
+        if self.replied_at > max(self.refused_at, self._unreachable_at):
             return False
         # No probes follow such an error, so nothing shows that the port is open again.
         was_unreachable_last = self._unreachable_at > self.refused_at
-        return was_unreachable_last or self.may_withhold_refusal(trio.current_time())
+        return was_unreachable_last or self.may_be_rate_limited(trio.current_time())
 
     @property
     def is_one_way(self) -> bool:
         """Whether no flow has ever had a reply from the port."""
-        return self.answered_at == -math.inf
+        return self.replied_at == -math.inf
 
     @property
-    def refusal_gap_s(self) -> float:
+    def icmp_rate_limit_s(self) -> float:
         """How long the machine may send no further refusal after one; 0 if no limit is known."""
-        return 0.0 if self._machine is None else self._machine.gap_s
+        return 0.0 if self._machine is None else self._machine.rate_limit_s
 
-    def may_withhold_refusal(self, sent_at: float) -> bool:
+    def may_be_rate_limited(self, sent_at: float) -> bool:
         """Return whether the rate limit may suppress the refusal of a datagram sent then."""
-        if self._machine is None or not self._machine.gap_s:
+        if self._machine is None or not self._machine.rate_limit_s:
             return False
-        return sent_at < self._machine.refused_at + self._machine.gap_s
+        return sent_at < self._machine.refused_at + self._machine.rate_limit_s
 
-    def is_in_doubt(self, sent_at: float) -> bool:
+    def is_silence_inconclusive(self, sent_at: float) -> bool:
         """Return whether the port may be closed, although a datagram sent then met silence."""
-        return self.may_withhold_refusal(sent_at) and sent_at < self.refused_at + DOUBT_S_MAX
+        return self.may_be_rate_limited(sent_at) and sent_at < self.refused_at + INCONCLUSIVE_S_MAX

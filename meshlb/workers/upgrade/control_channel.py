@@ -82,7 +82,7 @@ UNSENT_MAX: Final = 1_024
 channel.
 """
 
-DISPENSABLE: Final = frozenset(
+NON_ESSENTIAL: Final = frozenset(
     (
         "answer",
         "bug",
@@ -102,7 +102,7 @@ DISPENSABLE: Final = frozenset(
 access, so their failure closes the channel, which ends the earlier process.
 """
 
-PART: Final = "earlier processes"
+BUG_LABEL: Final = "earlier processes"
 """The name under which bugs in the handling of earlier processes are reported."""
 
 
@@ -113,33 +113,33 @@ class ControlChannel:
         """Take ownership of `sock`; nothing is sent or received before `run`."""
         self._sock = sock
         self._channel = FdChannel(sock)
-        self._outbox, self._unsent = trio.open_memory_channel[FdMessage](UNSENT_MAX)
-        self._scope = trio.CancelScope()
-        self._waiting = 0
+        self._outbox, self._outbox_reader = trio.open_memory_channel[FdMessage](UNSENT_MAX)
+        self._cancel_scope = trio.CancelScope()
+        self._unsent_count = 0
 
     @property
     def is_flushed(self) -> bool:
         """Whether no message waits to be sent; also True once the channel is closed."""
-        return not self._waiting or self._scope.cancel_called
+        return not self._unsent_count or self._cancel_scope.cancel_called
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the queue is short enough for optional messages, which are repeated anyway."""
-        return self._waiting < UNSENT_MAX // 8
+        return self._unsent_count < UNSENT_MAX // 8
 
     def put(self, what: str, *sockets: socket.socket, **payload: Any) -> None:
         """Queue the message named `what`; `sockets` are closed once it has been sent."""
         message = FdMessage(what, payload, sockets)
         try:
             self._outbox.send_nowait(message)
-            self._waiting += 1
+            self._unsent_count += 1
         except trio.WouldBlock:  # `UNSENT_MAX` is reached.
             message.close()
             self.close()
 
     def close(self) -> None:
         """Make `run` return."""
-        self._scope.cancel()
+        self._cancel_scope.cancel()
 
     async def run(
         self, handle: Callable[[FdMessage], Awaitable[None]], *, until_exit: bool = False
@@ -149,36 +149,38 @@ class ControlChannel:
         With `until_exit`, a cancellation leaves the channel open for as long as this process lives.
         """
         try:
-            with self._scope:
+            with self._cancel_scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._send_all)
                     try:
                         while True:
-                            await _receive(await self._channel.receive(), handle)
+                            await _dispatch(await self._channel.receive(), handle)
                     except HandOverError:
                         pass  # The channel is closed or broken.
                     except Exception:
-                        report_bug(PART, "malformed message between two processes of this node")
+                        report_bug(
+                            BUG_LABEL, "malformed message between two processes of this node"
+                        )
                     self.close()
         finally:
-            if until_exit and not self._scope.cancel_called:
+            if until_exit and not self._cancel_scope.cancel_called:
                 # Leak a descriptor on purpose, so that the channel closes only when this process
                 # exits. A stopping node waits for that, and then systemd kills what is left.
                 os.dup(self._sock.fileno())
             self._channel.close()
 
     async def _send_all(self) -> None:
-        async for message in self._unsent:
+        async for message in self._outbox_reader:
             try:
                 await self._channel.send(message)
             except HandOverError:
                 return  # What the other end has sent before it closed is still read.
             finally:
-                self._waiting -= 1
+                self._unsent_count -= 1
                 message.close()
 
 
-async def _receive(message: FdMessage, handle: Callable[[FdMessage], Awaitable[None]]) -> None:
+async def _dispatch(message: FdMessage, handle: Callable[[FdMessage], Awaitable[None]]) -> None:
     """Record a bug that the other process reports, and pass any other message to `handle`."""
     try:
         if message.what == "bug":
@@ -190,6 +192,6 @@ async def _receive(message: FdMessage, handle: Callable[[FdMessage], Awaitable[N
         else:
             await handle(message)
     except Exception:
-        if message.what not in DISPENSABLE:
+        if message.what not in NON_ESSENTIAL:
             raise
-        report_bug(PART)
+        report_bug(BUG_LABEL)

@@ -21,7 +21,7 @@ from typing import Any
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import KeySource, SessionKey
-from meshlb.net.callbacks import answers_of
+from meshlb.net.callbacks import await_callbacks
 from meshlb.proxy.context.pins_during_upgrade import (
     PinAnswer,
     PinQuery,
@@ -80,7 +80,9 @@ async def answer_queries(
     table: PinsDuringUpgrade, queries: Mapping[int, PinQuery]
 ) -> list[list[Any]]:
     """Submit `queries` to `table`, wait for all answers, and pack them for a message."""
-    answers: list[Any] = await answers_of([partial(table.ask, query) for query in queries.values()])
+    answers: list[Any] = await await_callbacks(
+        [partial(table.submit, query) for query in queries.values()]
+    )
     return [[number, _pack_answer(answer)] for number, answer in zip(queries, answers, strict=True)]
 
 
@@ -93,16 +95,16 @@ def _pack_answer(answer: PinAnswer) -> list[Any] | str | None:
     ]
 
 
-def note_answers(table: PinsDuringUpgrade, packed: Sequence[Sequence[Any]]) -> None:
+def deliver_answers(table: PinsDuringUpgrade, packed: Sequence[Sequence[Any]]) -> None:
     """Pass to `table` the answers that `answer_queries` has packed in the new process."""
     for number, answer, *_ in packed:
         if isinstance(answer, list):
             pool, backend, key_source, epoch, rank, *other_fields = answer
             # The next four fields are `stamp_ms`, `claimer`, `expires_at` and `ends_at`.
-            table.note_answer(
+            table.deliver_answer(
                 number,
                 Pin(pool, backend, KeySource(key_source), epoch, Rank(rank), *other_fields[:4]),
             )
         else:
             # The answer is None if a look-up has found nothing, and else the reason of a refusal.
-            table.note_answer(number, answer and NoQuorumError(answer))
+            table.deliver_answer(number, answer and NoQuorumError(answer))

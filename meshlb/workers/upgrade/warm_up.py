@@ -14,9 +14,9 @@ from meshlb.net.containment import run_once
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.data_plane.reload_preparation import ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
-from meshlb.workers.health import ReportedHealth
+from meshlb.workers.health import FailureReporter
 
-SETTINGS = {
+DUMMY_SETTINGS = {
     "node": {"name": "warm-up"},
     "listener": [{"name": "web", "bind": "127.0.0.1:0", "pool": "app"}],
     "pool": {
@@ -37,14 +37,16 @@ async def _build_and_discard() -> None:
     reactor = Reactor()
     try:
         plane = DataPlane(
-            Settings.model_validate(SETTINGS),
+            Settings.model_validate(DUMMY_SETTINGS),
             ClosedTable(),
             reactor=reactor,
             table_now=trio.current_time,
             cookie_secrets=(bytes(32),),
             key_secret=bytes(32),
             # This role runs no health checks, and discards reports of failures.
-            role=ProcessRole(probing=lambda pools: ReportedHealth(pools, lambda message: None)),
+            role=ProcessRole(
+                make_health_source=lambda pools: FailureReporter(pools, lambda message: None)
+            ),
         )
 
         async def run(*, task_status: trio.TaskStatus[None]) -> None:

@@ -45,7 +45,7 @@ async def test_a_query_after_the_login_finishes_and_the_idle_session_is_cut(
             with trio.fail_after(PATIENCE_S):
                 await drain_addresses(rig.plane, HERE, timeout_s=2 * PATIENCE_S)
             assert len(rig.plane.tunnels) == 1
-            await cut_addresses(rig.plane, HERE, delivery_s=0)
+            await cut_addresses(rig.plane, HERE, delivery_timeout_s=0)
             assert (await psql.stdout.receive_some()).startswith(b"done")
         finally:
             psql.kill()

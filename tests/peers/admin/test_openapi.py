@@ -146,7 +146,7 @@ def test_nodes_respond_as_the_document_says(mesh: Mesh) -> None:
     api.ask("post", "/v1/backup/values", api.ask("post", "/v1/backup/keys"))
     api.ask("post", "/v1/backup/range")
     write = backup.ValueWrite(backup.SavedValue(b"\0a", backup.pack_content("string", b"b")))
-    api.ask("post", "/v1/restore/values", backup.WRITES.pack((write,)))
+    api.ask("post", "/v1/restore/values", backup.WRITES_CODEC.pack((write,)))
 
     for path in (f"{BACKEND}/weight", "/v1/splits/{split}", "/v1/mutes/{target}", "/v1/pins"):
         api.ask("delete", path)

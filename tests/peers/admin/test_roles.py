@@ -143,10 +143,10 @@ def test_only_the_admin_token_leads_to_other_credentials(
     sealed = base64.b64decode(ask(node, "", f"/v1/invitation?until={made.until}").json()["sealed"])
     assert "without proof of an invitation" in ask(node, "reader", "/v1/events").text
     if token == "main":
-        assert "steerer" in invitations.open_sealed(sealed, made.key).content
+        assert "steerer" in invitations.decrypt_files(sealed, made.key).content
         return
     with pytest.raises(invitations.InvitationError):
-        invitations.open_sealed(sealed, made.key)
+        invitations.decrypt_files(sealed, made.key)
     assert ask(node, token or "", "/v1/configuration", "PUT").status_code in (401, 403)
 
 
@@ -154,8 +154,8 @@ def test_strangers_neither_flood_the_events_nor_hide_a_join(nodes: list[Node]) -
     node = nodes[1]
     secret = invitations.inviting_secret(base64.b64decode(SECRET), load(node.config))
     made = invitations.invite("roles", secret, [], time.time())
-    first, second = (invitations.proof_of(made.key) for _ in range(2))
-    for proof in (*["", "%ff", invitations.proof_of(b"other"), first] * 5, second):
+    first, second = (invitations.make_proof(made.key) for _ in range(2))
+    for proof in (*["", "%ff", invitations.make_proof(b"other"), first] * 5, second):
         assert ask(node, "", f"/v1/invitation?until={made.until}&proof={proof}").is_success
     log = node.log.read_text()
     assert log.count("encrypted for an invitation") == 2

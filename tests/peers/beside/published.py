@@ -216,12 +216,12 @@ def now_of(settings: Settings, listener: ListenerSettings, host: str, path: str)
         for name in settings.pools
     }
     routes = ListenerPools(
-        listener, pools, make_own=lambda route, _: SimpleNamespace(name="", route=route)
+        listener, pools, make_internal_pool=lambda route, _: SimpleNamespace(name="", route=route)
     ).routes
     request = RequestParser().parse(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
     assert request is not None
     is_secure = listener.tls is not None
-    route = routes.answering(request, client=b"127.0.0.1", secure=is_secure)
+    route = routes.select_route(request, client=b"127.0.0.1", secure=is_secure)
     if route.login is not None:
         return "401"
     if isinstance(route.action, Redirect):

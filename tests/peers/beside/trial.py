@@ -221,7 +221,7 @@ class Trial:
         request = RequestParser().parse(head.encode())
         assert request is not None
         user, _, address = client.rpartition("@")
-        route = routes.answering(request, client=address.encode(), secure=False)
+        route = routes.select_route(request, client=address.encode(), secure=False)
         if route.login is not None:
             users = Path(str(route.login.key)).read_text().splitlines()
             if user not in {line.partition(":")[0] for line in users}:

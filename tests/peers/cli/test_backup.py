@@ -20,10 +20,17 @@ import httpx
 import pytest
 from redis import Redis
 
-from meshlb.cli.backup.archive import Section, read_frames, saved_files
+from meshlb.cli.backup.archive import Section, read_config_files, read_frames
 from meshlb.cli.backup.redis_store import RedisStore
 from meshlb.cli.client import ClientTls
-from meshlb.wire.backup import PINS, VALUES, SavedValue, ValueWrite, pack_content, unpack_content
+from meshlb.wire.backup import (
+    PINS_CODEC,
+    VALUES_CODEC,
+    SavedValue,
+    ValueWrite,
+    pack_content,
+    unpack_content,
+)
 from tests.fakes.certificates import Authority
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.backends import Backend, start_redis
@@ -155,8 +162,8 @@ def saved(file: tuple[str, ...]) -> tuple[int, list[tuple[str, str]]]:
     pins, values = 0, list[SavedValue]()
     with open(file[0], "rb") as opened:
         for section, record in read_frames(opened, base64.b64decode(Path(file[2]).read_text())):
-            pins += len(PINS.unpack(record)) if section == Section.PINS else 0
-            values += VALUES.unpack(record).values if section == Section.VALUES else ()
+            pins += len(PINS_CODEC.unpack(record)) if section == Section.PINS else 0
+            values += VALUES_CODEC.unpack(record).values if section == Section.VALUES else ()
     return pins, [(it.key[1:].decode(), unpack_content(it.content)[1].decode()) for it in values]
 
 
@@ -468,7 +475,7 @@ def test_a_backup_after_edits_has_the_files_that_are_in_force(
 
     def saved() -> dict[str, str]:
         with open(file[0], "rb") as archive:
-            files = saved_files(archive, base64.b64decode(Path(file[2]).read_text()))
+            files = read_config_files(archive, base64.b64decode(Path(file[2]).read_text()))
         return {name: content.decode() for name, (_, content) in files.content.items()}
 
     for edited in ["node.toml"], [*in_force, "sites/b.toml"]:

@@ -58,8 +58,8 @@ def wrong_results(site: InstalledNode, rows: list[Row]) -> Iterator[str]:
             if before and before != site.files():
                 yield f"`{row.line}` has changed files"
         said = " ".join((done.stdout + done.stderr).split())
-        if done.returncode != row.code or row.said not in said or "Traceback" in said:
-            yield f"`{row.line}`: expected {row.code}, {row.said!r}; got {done.returncode}, {said}"
+        if done.returncode != row.code or row.request not in said or "Traceback" in said:
+            yield f"`{row.line}`: expected {row.code}, {row.request!r}; got {done.returncode}, {said}"
 
 
 def test_no_command_exits_with_0_if_a_part_fails(site: InstalledNode) -> None:

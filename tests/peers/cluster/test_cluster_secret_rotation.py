@@ -123,7 +123,7 @@ def test_after_a_theft_no_push_or_invitation_passes_until_each_machine_has_the_c
     assert "already has a code" in stolen(first).stderr
     assert "mistyped" in stolen(second, code[2:]).stderr
     assert first.ask(f"/v1/invitation?until={int(time.time()) + 600}")[0] == 409
-    for each in (route for route in ROUTES if not route.in_lockdown):
+    for each in (route for route in ROUTES if not route.allowed_in_lockdown):
         assert "stolen secrets still work" in str(first.ask(each.path, method=each.method)), each
     assert "stolen secrets still work" in str(second.ask("/v1/upgrades"))
     for node in (first, second):

@@ -36,7 +36,7 @@ def _empty_small_tables() -> None:
     """Empty what fills and drains within fixed limits, which would mimic or hide a leak."""
     expire_caches()
     recent.take()
-    digest._named.cache_clear()
+    digest._encode_names.cache_clear()
     trio._core._run.GLOBAL_RUN_CONTEXT.runner.deadlines._prune()
     for each in _lasting_tables():
         if isinstance(each, DataPlane):

@@ -242,7 +242,7 @@ def exit_quickly(status: int) -> NoReturn:
     atexit._run_exitfuncs()
     sys.stdout.flush()
     sys.stderr.flush()
-    ctypes.CDLL(None).exit(status)  # Unlike `os._exit`, this lets preloaded libraries clean up.
+    ctypes.CDLL(None).exit(status)  # Unlike `os._read_fd`, this lets preloaded libraries clean up.
     raise AssertionError("the process has survived its exit")
 
 
@@ -252,16 +252,16 @@ def load_checkout() -> None:
 
     import trio
 
-    from meshlb.records import constructors
+    from meshlb.records import generate_constructors
     from meshlb.wire import codec
     from meshlb.wire.messages import TYPE_IDS
     from meshlb.workers.upgrade.warm_up import warm_up
 
     # A node generates these functions when it first needs them: a quarter of a short test's time.
-    for _ in constructors():
+    for _ in generate_constructors():
         pass
     for message in TYPE_IDS.values():
-        codec._reader(message), codec._writer(message)
+        codec._generate_reader(message), codec._generate_writer(message)
     trio.run(warm_up)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from meshlb.kubernetes.kinds import config_map_named
+from meshlb.kubernetes.kinds import config_map_kind
 from tests.peers.harness import gateways, rpc_calls
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import REPOSITORY, wait_until
@@ -285,5 +285,5 @@ def test_rendered_objects_can_be_applied_again_and_keep_the_secret(
     assert keys == {"hsts-max-age": "31536000", "hsts": "true"}
     assert rights(cluster, "argo:argo-meshlb", "argo") == INGRESS_RIGHTS
     assert rights(cluster, "argo:argo-meshlb-keygen", "argo") == {("create", "secrets")}
-    assert status_of_list(config_map_named("argo-meshlb-controller").query) == 200
-    assert status_of_list(config_map_named("another").query) == status_of_list({}) == 403
+    assert status_of_list(config_map_kind("argo-meshlb-controller").query) == 200
+    assert status_of_list(config_map_kind("another").query) == status_of_list({}) == 403

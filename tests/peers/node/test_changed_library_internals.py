@@ -99,11 +99,11 @@ def test_a_node_serves_tls_on_all_sides_and_reports_each_fallback(
 LOAD_LISTS = """
 import pathlib, sys
 from meshlb.config.schema.tls import ClientCheckSettings
-from meshlb.net.tls.client_checks import ClientCheck
+from meshlb.net.tls.client_checks import ClientCertPolicy
 paths = map(pathlib.Path, sys.argv[1:])
 for ca, crl in zip(paths, paths):
     try:
-        ClientCheck(ClientCheckSettings.model_construct(client_ca=ca, client_crl=crl))
+        ClientCertPolicy(ClientCheckSettings.model_construct(client_ca=ca, client_crl=crl))
         print("accepted", file=sys.stderr)
     except ValueError as error:
         print(error, file=sys.stderr)

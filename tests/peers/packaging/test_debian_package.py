@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.admin.commands.invitations import VALID_S, invite
+from meshlb.admin.commands.invitations import TOKEN_LIFETIME_S, invite
 from meshlb.version import version_at
 from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY, wait_until
@@ -288,7 +288,7 @@ def check_refused_tokens(first: Machine, last: Machine, token: str) -> None:
     assert "part of it is missing" in refusal(last, token[:-9])
     secret = b64decode(first.says("cat", "/etc/meshlb/secret"))
     door = f"http://{first.host.address}:7900"
-    old = invite("meshlb", secret, [door], time.time() - VALID_S - 1)
+    old = invite("meshlb", secret, [door], time.time() - TOKEN_LIFETIME_S - 1)
     assert "the token has expired" in refusal(last, str(old))
     foreign = invite("shop", os.urandom(32), [door], time.time())
     assert "secrets differ from those that this token" in refusal(last, str(foreign))

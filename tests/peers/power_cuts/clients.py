@@ -17,7 +17,7 @@ from redis import Redis, RedisError
 from meshlb.core.affinity.session_key import hash_key
 from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.model import KeySource
-from meshlb.wire.backup import PINS
+from meshlb.wire.backup import PINS_CODEC
 from tests.peers.harness.http import Connection
 from tests.peers.harness.mesh import ADMIN_TIMEOUT_S, Node
 
@@ -56,7 +56,7 @@ def _pins_of(node: Node) -> Iterator[tuple[bytes, str]]:
     while True:
         request = urllib.request.Request(url, after, {"Content-Type": "application/octet-stream"})
         with urllib.request.urlopen(request, timeout=ADMIN_TIMEOUT_S) as response:
-            page = PINS.unpack(response.read())
+            page = PINS_CODEC.unpack(response.read())
         if not page:
             return
         yield from ((pin.key, pin.backend) for pin in page)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.redis.commands.answering import COMMANDS
+from meshlb.redis.commands.dispatch import COMMANDS
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.backends import accepts, require, tool
 from tests.peers.harness.child import Child, wait_until

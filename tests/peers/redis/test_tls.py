@@ -18,7 +18,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from meshlb.redis.clients.liveness import GAVE_UP_S
-from meshlb.redis.clients.tls import AHEAD_RECORDS_MAX
+from meshlb.redis.clients.tls import READ_AHEAD_RECORDS_MAX
 from tests.fakes.certificates import Authority, Files
 from tests.peers.conftest import StartMesh
 from tests.peers.harness import socketio
@@ -115,7 +115,7 @@ def test_commands_work_over_tls_and_those_of_a_client_that_has_left_do_not(port:
         counting.incr("count")
     assert counting.execute() == [*range(1, 3_001)]
 
-    leaves, stays, records = port.secure(), port.secure(), 2 * AHEAD_RECORDS_MAX
+    leaves, stays, records = port.secure(), port.secure(), 2 * READ_AHEAD_RECORDS_MAX
     for each in (leaves, stays):
         each.sendall(b"BLPOP jobs 0\r\n")
     wait_until(lambda: library.info()["blocked_clients"] == 2, "both clients wait")

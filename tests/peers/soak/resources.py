@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import quantiles
 
 from meshlb.store.journal import JOURNAL_BYTES_MAX
-from meshlb.store.pins.pin_journal import BATCH_PINS_MIN, ROOM_BYTES_PER_PIN
+from meshlb.store.pins.pin_journal import BATCH_PINS_MIN, JOURNAL_BYTES_PER_PIN
 from tests.peers.harness.mesh import Node
 from tests.peers.soak.judge import clock
 from tests.peers.soak.site import processes
@@ -20,7 +20,7 @@ GROWTH_MAX = {
     "descriptors": 12,
     "disk, MB": 0.5,
     # These users may take a whole run to fill the journals once.
-    "journal, MB": (JOURNAL_BYTES_MAX + BATCH_PINS_MIN * ROOM_BYTES_PER_PIN) / 1e6,
+    "journal, MB": (JOURNAL_BYTES_MAX + BATCH_PINS_MIN * JOURNAL_BYTES_PER_PIN) / 1e6,
     "series": 25,
     "pins": 40,
     "keys": 30,

@@ -54,9 +54,9 @@ ALLOWED = {
     # Small files of the system in /etc, which stay in the kernel's cache.
     "dns/service_records.py:_read_resolv_conf": READING,
     "dns/service_records.py:_in_hosts_file": READING,
-    "admin/callers.py:_user": READING,
+    "admin/callers.py:_describe_user": READING,
     # Once for each Secret, in a callback of OpenSSL that cannot wait. Thousands are never needed.
-    "tls/to_clients.py:_of_site": READING,
+    "tls/to_clients.py:_load_site_certificate": READING,
     # Once for a namespace that a reload adds: its pods are needed in the same step.
     "kubernetes/mirror.py:_load": READING,
 }
@@ -65,7 +65,7 @@ ALLOWED = {
 AT_START_OR_END = {
     "lifecycle/process.py:run",  # It opens and closes the stores, also for an upgrade.
     "store/disk_queue.py:submit",
-    "node/upkeep.py:keep_store",
+    "node/upkeep.py:maintain_pin_store",
     "workers/worker.py:__init__",
     "pins/reading.py:close",
     "logs/access_log.py:close",

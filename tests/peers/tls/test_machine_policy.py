@@ -33,18 +33,18 @@ from meshlb.config import load
 from meshlb.config.certificates.loading import trusting
 from meshlb.net.requests_trust import PolicyAdapter, TrustingAdapter
 from meshlb.net.tls.between_nodes import MutualTls
-from meshlb.net.tls.to_backends import ClientTls
+from meshlb.net.tls.to_backends import UpstreamTls
 from meshlb.net.tls.to_clients import ServerTls
 
 settings = load(Path(sys.argv[1]))
 tls = settings.listeners[0].tls
 contexts = [
     ServerTls(tls, listener="web", protocols=(), secrets=[b"s"], now=time.time)._default,
-    ClientTls(settings.pools["app"].tls, pool="app").context,
+    UpstreamTls(settings.pools["app"].tls, pool="app").context,
     trusting(None),
     PolicyAdapter().poolmanager.connection_pool_kw["ssl_context"],
     TrustingAdapter(None).proxy_manager_for("https://localhost").proxy_config.ssl_context,
-    client.ClientTls().context(),
+    client.UpstreamTls().context(),
 ]
 nodes = MutualTls.load(cert=tls.cert, key=tls.key, ca=tls.cert, verify_names=False)
 assert min(nodes.client.security_level, nodes.server.security_level) >= 2
@@ -104,7 +104,10 @@ def test_the_loss_of_tls_1_2_is_a_warning(config: Path) -> None:
 def test_a_key_whose_ciphers_are_forbidden_is_not_chosen() -> None:
     offer = ClientOffer(bytes.fromhex("c02cc030"), b"", bytes.fromhex("000404030401"), b"")
     assert min("rsa", "secp256r1", key=offer.rank) == "secp256r1"
-    assert min("secp256r1", "rsa", key=offer._replace(allowed=frozenset({0xC030})).rank) == "rsa"
+    assert (
+        min("secp256r1", "rsa", key=offer._replace(allowed_ciphers=frozenset({0xC030})).rank)
+        == "rsa"
+    )
 
 
 def test_a_lax_policy_lowers_only_the_security_level_with_a_warning(config: Path) -> None:

@@ -11,7 +11,7 @@ import trio
 from meshlb.cluster.mesh import ClusterMember, Mesh
 from meshlb.cluster.options import ClusterOptions
 from meshlb.cluster.secrets import ClusterKeys
-from meshlb.cluster.transport.link_handshake import greet
+from meshlb.cluster.transport.link_handshake import run_handshake
 from meshlb.config.values.kinds import DnsSeed
 from meshlb.core.membership.timings import LOCAL, Timings
 from meshlb.core.pins.pin import Pin, Proposal
@@ -28,7 +28,7 @@ from meshlb.model import (
 from meshlb.net.reactor import Reactor
 from meshlb.net.tls.between_nodes import MutualTls
 from meshlb.wire.codec import encode
-from meshlb.wire.handshake import EPHEMERAL_BYTES, Identity, Initiator, SecureStream
+from meshlb.wire.handshake import EPHEMERAL_KEY_BYTES, Identity, Initiator, SecureStream
 from meshlb.wire.messages import BackendOverride, Message, Ping
 from meshlb.wire.seal import Keyring, cluster_label
 from tests.fakes.pins import DictStore
@@ -192,9 +192,9 @@ async def connect(node: Node) -> tuple[trio.SocketStream, SecureStream]:
         me,
         keyring=Keyring((SECRET,)),
         label=cluster_label("shop"),
-        ephemeral=secrets.token_bytes(EPHEMERAL_BYTES),
+        ephemeral=secrets.token_bytes(EPHEMERAL_KEY_BYTES),
     )
-    established = await greet(stream, side, lambda peer: None)
+    established = await run_handshake(stream, side, lambda peer: None)
     assert isinstance(established, SecureStream)
     return stream, established
 

@@ -47,7 +47,7 @@ async def test_a_broadcast_goes_on_where_a_stream_was_replaced_or_a_member_has_d
 async def test_an_operators_word_names_those_who_have_not_taken_it_in(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(override_gossip, "SAVING_S", SHORT_S)
+    monkeypatch.setattr(override_gossip, "DISK_WAIT_S", SHORT_S)
     async with cluster("a", "b") as (nodes, _):
         a, b = nodes
         broadcasts = a.part.dispatcher.broadcasts

@@ -60,7 +60,7 @@ async def say_nothing(stream: trio.SocketStream, established: SecureStream) -> N
 async def test_a_peer_whose_stream_breaks_off_is_cut_off_and_nobody_else_notices(
     monkeypatch: pytest.MonkeyPatch, broken: Break, reason: str
 ) -> None:
-    monkeypatch.setattr(socket_link, "SILENCE_S", 1.5)
+    monkeypatch.setattr(socket_link, "RECEIVE_TIMEOUT_S", 1.5)
     monkeypatch.setattr(socket_link, "KEEPALIVE_S", 0.2)
     async with cluster("a", "b", "c") as (nodes, nursery):
         a, b, _ = nodes

@@ -55,7 +55,7 @@ async def test_a_sensor_that_raises_does_not_end_the_member(nodes):
 
 async def test_a_datagram_that_raises_does_not_close_the_port(nodes, monkeypatch):
     counters = nodes[0].mesh.counters
-    plant_once(monkeypatch, nodes[0].mesh.fitness, "takes_datagram")
+    plant_once(monkeypatch, nodes[0].mesh.fitness, "consume_path_test")
     await expect_agreement(nodes)
     before = counters.datagrams_received
     await until(lambda: counters.datagrams_received > before)

@@ -47,20 +47,20 @@ async def test_a_tombstone_is_kept_for_as_long_as_a_member_is_away(nodes: list[N
     a.mesh.table.create_unclaimed(proposal(key_of(1), "s1"))
     assert a.mesh.table.unpin(key_of(1))
     stone = a.store[key_of(1)]
-    assert not a.mesh.prolong(key_of(1), stone)
+    assert not a.mesh.prolong_tombstone(key_of(1), stone)
     await c.stop()
     await until(lambda: a.states()["c"] is MemberState.DEAD)
     fading = with_lifetime(stone, expires_at=stone.expires_at - 3_000.0, ends_at=stone.ends_at)
     for node in (a, b):
         node.store[key_of(1)] = fading
-    assert a.mesh.prolong(key_of(1), fading)
+    assert a.mesh.prolong_tombstone(key_of(1), fading)
     await until(lambda: b.store[key_of(1)].expires_at > fading.expires_at + 1.0)
 
 
 async def test_two_sides_that_meet_with_what_their_disks_hold_give_no_key_a_second_backend() -> (
     None
 ):
-    holders = SlotMap(tuple(map(NodeName, "abc"))).holders
+    holders = SlotMap(tuple(map(NodeName, "abc"))).primary_and_backup
     keys = [key for key in map(key_of, range(200)) if holders(key) == ("b", "c")]
     assert len(keys) > 10
     disk = {key: replace(a_pin("s1"), expires_at=time.time() + 600.0) for key in keys}

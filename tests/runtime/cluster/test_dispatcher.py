@@ -74,8 +74,8 @@ async def test_claims_know_whom_the_cluster_suspects_until_the_suspect_has_refut
     dispatcher = nodes[0].part.dispatcher
     node = dispatcher._pins.claims._node
     (b,) = [member for member in nodes[0].mesh.members() if member.name == "b"]
-    told = replace(b.update(), state=MemberState.SUSPECT, reporter=NodeName("c"))
-    dispatcher._receive(StreamReceived(NodeName("c"), (told,)))
+    told = replace(b.to_update(), state=MemberState.SUSPECT, reporter=NodeName("c"))
+    dispatcher._feed_membership(StreamReceived(NodeName("c"), (told,)))
     assert node.suspects == {"b"}
     await until(lambda: not node.suspects)
     await until(lambda: nodes[0].sees_alive("a", "b", "c"))
@@ -122,5 +122,5 @@ async def test_the_link_of_a_node_that_claims_the_name_of_a_live_member_is_close
     (b,) = [member for member in nodes[0].mesh.members() if member.name == "b"]
     twin = {"boot_id": BootId(b.boot_id ^ 1), "address": nodes[2].address}
     link.peer = replace(link.peer, **twin)
-    dispatcher.deliver(link, (replace(b.update(), **twin),))
+    dispatcher.deliver(link, (replace(b.to_update(), **twin),))
     assert not link.is_open

@@ -130,7 +130,9 @@ async def test_random_bytes_at_the_stream_port_change_nothing_and_are_counted() 
 async def test_a_flood_of_half_open_handshakes_does_not_keep_a_member_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(links, "HANDSHAKE_S", 120.0)  # A busy machine may take longer to come by.
+    monkeypatch.setattr(
+        links, "HANDSHAKE_TIMEOUT_S", 120.0
+    )  # A busy machine may take longer to come by.
     async with cluster("a", "b") as (nodes, nursery):
         host, port = nodes[0].address.host, nodes[0].address.port
         stalled = []
@@ -213,5 +215,5 @@ async def test_a_cluster_port_in_use_is_one_clear_error() -> None:
 
 async def test_each_handshake_of_a_node_has_a_key_of_its_own() -> None:
     async with cluster("a") as (nodes, _):
-        hellos = {nodes[0].part.links._side(Initiator).start().payload for _ in range(3)}
+        hellos = {nodes[0].part.links._new_handshake(Initiator).start().payload for _ in range(3)}
         assert len(hellos) == 3

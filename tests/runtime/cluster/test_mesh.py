@@ -227,7 +227,7 @@ async def test_a_node_that_stands_alone_claims_at_itself_and_opens_no_socket() -
         assert mesh.readiness() == (True, "")
         assert [member.name for member in mesh.members()] == ["solo"]
         assert mesh.holders(key_of(1)) == ("solo", None)
-        notes = mesh.pins.history.of(key_of(1))
+        notes = mesh.pins.history.events_of(key_of(1))
         assert [note.what for note in notes] == ["pinned to s1 by solo, epoch 0"]
 
 
@@ -250,7 +250,7 @@ async def test_a_moved_pin_tells_its_history_on_every_node(nodes: list[Node]) ->
     assert (moved.backend, moved.epoch) == ("s2", 1)
     for node in nodes:
         await until(lambda node=node: node.look_up(key).epoch == 1)
-        assert "to s2 by b, epoch 1" in node.mesh.pins.history.of(key)[-1].what
+        assert "to s2 by b, epoch 1" in node.mesh.pins.history.events_of(key)[-1].what
     assert len({node.mesh.holders(key) for node in nodes}) == 1
 
 

@@ -80,7 +80,7 @@ async def test_a_node_that_names_lead_to_itself_alone_is_no_majority_until_it_ma
     bind = Address("127.0.0.1", free_port())
     Resolver().host = bind.host
     if not is_strict:
-        monkeypatch.setattr(mesh, "ALONE_S", 5.0)
+        monkeypatch.setattr(mesh, "DNS_PEER_WAIT_S", 5.0)
     async with running_tasks() as nursery:
         alone = Node("a", bind=bind, join=[DnsSeed("mesh", bind.port)], is_strict=is_strict)
         await nursery.start(alone.run)

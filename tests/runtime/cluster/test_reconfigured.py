@@ -34,7 +34,7 @@ async def test_secrets_rotate_by_the_configuration_of_each_member_and_all_stay_a
             node.mesh.reconfigure(replace(node.options, secrets=secrets))
         await until(
             lambda ids=ids: all(
-                (report := node.keys.report(other.mesh.name)) is not None and report.held == ids
+                (report := node.keys.report_of(other.mesh.name)) is not None and report.held == ids
                 for node in nodes
                 for other in nodes
             )

@@ -16,7 +16,7 @@ from meshlb.admin.commands.keys import KeyCommands
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.setup.theft import TheftCode, replace_stolen
 from meshlb.config.loader import read_secrets
-from meshlb.config.secrets_file import Theft, theft_in, with_secrets
+from meshlb.config.secrets_file import Theft, theft_note_in, with_secrets
 from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.protocols.tls.names_and_tickets import TicketKeys
 from meshlb.errors import AdminError
@@ -37,7 +37,7 @@ def reload(
     file.unlink(missing_ok=True)
     file.write_bytes(b"# of the shop\n" + with_secrets(file, secrets, theft).content)
     file.chmod(mode)
-    options = replace(node.options, secrets=secrets, secrets_file=file, theft=theft_in(file))
+    options = replace(node.options, secrets=secrets, secrets_file=file, theft=theft_note_in(file))
     node.mesh.reconfigure(options)
     return file
 
@@ -47,7 +47,9 @@ def sealer(secrets: Sequence[bytes]) -> CookieSealer:
 
 
 def cookie(secret: bytes, at: float) -> bytes:
-    return sealer([secret]).seal_first(SessionKey(bytes(16)), BackendName("s1"), at, bytes(12))
+    return sealer([secret]).seal_new_session(
+        SessionKey(bytes(16)), BackendName("s1"), at, bytes(12)
+    )
 
 
 async def test_a_rotation_updates_the_files_and_leaves_only_the_old_cookies(tmp_path: Path) -> None:
@@ -76,8 +78,8 @@ async def test_a_rotation_updates_the_files_and_leaves_only_the_old_cookies(tmp_
         opened = [sealer(secrets).open(cookie(SECRET, at)) for at in (4_000, 9_000)]
         assert [each and each.refreshed_at for each in opened] == [4_000, 5_001]
         for old in (SECRET, secrets[1]):
-            ticket = TicketKeys([old], purpose=b"").sealing(0)
-            assert TicketKeys(secrets, purpose=b"").opening(ticket.name, 0) is None
+            ticket = TicketKeys([old], purpose=b"").encryption_key(0)
+            assert TicketKeys(secrets, purpose=b"").decryption_key(ticket.name, 0) is None
 
 
 async def test_a_rotation_stops_at_a_read_only_file_or_an_absent_member(tmp_path: Path) -> None:
@@ -105,10 +107,10 @@ async def test_a_member_without_the_code_is_left_with_no_secret_of_the_cluster(
         files = [reload(a, tmp_path, SECRET, NEW, theft=THEFT)]
         with pytest.raises(AdminError, match="stolen secrets still work"):
             await KeyCommands(a.mesh).install(NEW)
-        await until(lambda: THEFT.new_id in late.keys.known())
+        await until(lambda: THEFT.new_id in late.keys.known_key_ids())
         late.keys.remove(THEFT.new_id, members=(), force=True)
         late.keys.install(PLANTED)
-        await until(lambda: key_id_of(PLANTED) in a.keys.known([b.mesh.name]))
+        await until(lambda: key_id_of(PLANTED) in a.keys.known_key_ids([b.mesh.name]))
         assert a.keys.keyring.secrets == (SECRET, NEW)
 
         files.append(reload(b, tmp_path, SECRET, NEW, theft=THEFT))
@@ -119,10 +121,10 @@ async def test_a_member_without_the_code_is_left_with_no_secret_of_the_cluster(
         for node, file in zip((a, b), files, strict=True):
             await node.mesh.disk.wait()
             assert node.keys.keyring.secrets == (NEW,)
-            assert (read_secrets(file), theft_in(file)) == ([NEW], THEFT)
-            node.keys.drop_note()
+            assert (read_secrets(file), theft_note_in(file)) == ([NEW], THEFT)
+            node.keys.drop_theft_note()
             await node.mesh.disk.wait()
-            assert (read_secrets(file), theft_in(file)) == ([NEW], None)
+            assert (read_secrets(file), theft_note_in(file)) == ([NEW], None)
             assert "late" not in [link.name for link in node.part.links.all()]
             assert sealer(node.keys.cookie_secrets).open(cookie(SECRET, 4_000))
 
@@ -149,7 +151,7 @@ async def test_a_planted_secret_with_the_id_of_the_new_one_does_not_stay(
         (link,) = a.part.links.all()
         client: Any = None
         replace_stolen(client, config, str(codes[0]), force=False, is_reviewed=False, as_json=False)
-        reload(a, tmp_path, *read_secrets(file), theft=theft_in(file))
+        reload(a, tmp_path, *read_secrets(file), theft=theft_note_in(file))
         assert a.keys.keyring.secrets == (SECRET, new)
         assert not link.is_open
 
@@ -163,7 +165,7 @@ async def test_a_secret_that_goes_during_a_handshake_opens_no_link(
             reload(a, tmp_path, SECRET)
 
         reload(a, tmp_path, SECRET, PLANTED)
-        monkeypatch.setattr(a.part.links, "_judge_accepted", admit)
+        monkeypatch.setattr(a.part.links, "_admit_accepted", admit)
         await nursery.start(Node("late", join=[a.address], secrets=(PLANTED,)).run)
         await until(lambda: a.mesh.counters.handshakes_failed["broken"] > 0)
         assert a.mesh.counters.links_opened == 0

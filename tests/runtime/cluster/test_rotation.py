@@ -38,12 +38,12 @@ async def rotate(nodes: list[Node]) -> None:
 
 
 def holds(asked: Node, about: Node, key_id: bytes) -> bool:
-    report = asked.keys.report(about.mesh.name)
+    report = asked.keys.report_of(about.mesh.name)
     return report is not None and key_id in report.held
 
 
 def seals_with(asked: Node, about: Node, key_id: bytes) -> bool:
-    report = asked.keys.report(about.mesh.name)
+    report = asked.keys.report_of(about.mesh.name)
     return report is not None and report.sealing == key_id
 
 

@@ -34,7 +34,7 @@ PINS = 40_000
 
 async def read_log(stream: trio.SocketStream, established: SecureStream, upto: int) -> list[Delta]:
     deltas: list[Delta] = []
-    chunk = established.rest
+    chunk = established.trailing_data
     while not deltas or deltas[-1].upto_seq < upto:
         for plain in established.opener.receive(chunk):
             deltas += [message for message in decode(plain) if isinstance(message, Delta)]
@@ -46,7 +46,7 @@ async def read_log(stream: trio.SocketStream, established: SecureStream, upto: i
 async def test_a_peer_that_stops_reading_delays_nobody_and_resumes_where_it_was(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(socket_link, "STALL_S", 1.0)
+    monkeypatch.setattr(socket_link, "SEND_TIMEOUT_S", 1.0)
     # `slow` answers no ping; nobody shall give it up while it reads on a busy machine.
     async with cluster("a", "b", timings=replace(LOCAL, suspicion_s=120.0)) as (nodes, _):
         a, b = nodes
@@ -66,7 +66,7 @@ async def test_a_peer_that_stops_reading_delays_nobody_and_resumes_where_it_was(
 
         # From here on it reads as fast as the machine lets it, and says nothing meanwhile.
         monkeypatch.undo()
-        monkeypatch.setattr(socket_link, "SILENCE_S", 120.0)
+        monkeypatch.setattr(socket_link, "RECEIVE_TIMEOUT_S", 120.0)
         stream, established = await connect(a)
         position = DeltaAck(a.mesh.boot_id, 1_000)
         await say(stream, established, hello, position)

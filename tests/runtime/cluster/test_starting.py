@@ -3,7 +3,7 @@
 import trio
 import trio.testing
 
-from meshlb.cluster.pins.initial_sync import LINKS_S_MAX
+from meshlb.cluster.pins.initial_sync import CONNECT_WAIT_S_MAX
 from meshlb.cluster.transport.links import DialFailure
 from meshlb.model import Address
 from meshlb.wire.messages import Rank
@@ -64,7 +64,7 @@ async def test_second_addresses_of_nodes_do_not_cost_them_the_majority() -> None
             await nursery.start(node.run)
         await until(lambda: all(node.mesh.is_quorate for node in nodes))
         # The silent addresses stop counting one by one, and three are a majority of five too.
-        await until(lambda: all(node.mesh.count == 3 for node in nodes))
+        await until(lambda: all(node.mesh.member_count == 3 for node in nodes))
         await nodes[2].stop()
         await until(lambda: all("c" in node.states() for node in nodes[:2]))
         await until(lambda: all(len(live(node)) == 2 for node in nodes[:2]))
@@ -79,7 +79,7 @@ async def test_a_node_whose_stores_took_long_to_open_still_looks_for_its_cluster
     mock_clock: trio.testing.MockClock,
 ) -> None:
     node = Node("a", join=empty_addresses(1))
-    mock_clock.jump(2 * LINKS_S_MAX)
+    mock_clock.jump(2 * CONNECT_WAIT_S_MAX)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)
         await trio.testing.wait_all_tasks_blocked()
@@ -95,7 +95,7 @@ async def test_a_node_that_has_stood_still_does_not_take_the_silence_for_an_answ
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)
         await trio.testing.wait_all_tasks_blocked()
-        mock_clock.jump(2 * LINKS_S_MAX)
-        node.part.dispatcher.dial_failed(address, DialFailure.SILENT)  # The tick comes later.
+        mock_clock.jump(2 * CONNECT_WAIT_S_MAX)
+        node.part.dispatcher.on_dial_failed(address, DialFailure.TIMED_OUT)  # The tick comes later.
         assert not node.is_synced
         await node.stop()

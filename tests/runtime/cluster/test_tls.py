@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 
 from meshlb.cluster.transport import links
 from meshlb.net.tls.between_nodes import MutualTls, TlsStream
-from meshlb.wire.handshake import FrameKind, frame
+from meshlb.wire.handshake import FrameKind, pack_frame
 from tests.fakes.certificates import DAY, Authority, Files
 from tests.runtime.cluster.kit import Node, key_of, proposal, until
 from tests.tasks import running_tasks
@@ -189,13 +189,13 @@ async def test_the_secret_is_needed_in_addition_to_the_certificate(authority: Au
 
 @pytest.mark.parametrize(
     "first",
-    [b"", b"\x16\x03\x01", frame(FrameKind.HELLO, b"x")[:2]],
+    [b"", b"\x16\x03\x01", pack_frame(FrameKind.HELLO, b"x")[:2]],
     ids=["silent", "tls", "hello"],
 )
 async def test_a_peer_that_stalls_in_the_handshake_is_disconnected(
     authority: Authority, monkeypatch: pytest.MonkeyPatch, first: bytes
 ) -> None:
-    monkeypatch.setattr(links, "HANDSHAKE_S", 0.2)
+    monkeypatch.setattr(links, "HANDSHAKE_TIMEOUT_S", 0.2)
     a = Node("a", tls=tls(authority.sign("a"), authority))
     async with running(a):
         stream = await trio.open_tcp_stream(a.address.host, a.address.port)

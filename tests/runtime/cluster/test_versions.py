@@ -3,7 +3,7 @@
 import trio
 from structlog.testing import capture_logs
 
-from meshlb.cluster.transport.link_handshake import greet
+from meshlb.cluster.transport.link_handshake import run_handshake
 from meshlb.model import Address, BootId, NodeName
 from meshlb.wire.handshake import Identity, Initiator, PeerRefusal
 from meshlb.wire.refusal import Refusal
@@ -26,7 +26,7 @@ async def test_without_a_common_version_a_node_is_refused_and_the_log_says_what_
         )
         with capture_logs() as lines:
             async with stream:
-                greeting = await greet(stream, initiator, lambda peer: None)
+                greeting = await run_handshake(stream, initiator, lambda peer: None)
             assert greeting == PeerRefusal(Refusal.OTHER_VERSION)
             await until(lambda: len(lines) > 0)
         (line,) = lines

@@ -17,7 +17,13 @@ import trio
 from meshlb.config.schema import KubernetesSettings
 from meshlb.kubernetes.api import ANSWER_S_MAX, CONNECT_S_MAX, Api, ApiError
 from meshlb.kubernetes.kinds import SECRETS, Name
-from meshlb.kubernetes.mirror import FRESH_S_MAX, RELIST_S_MAX, RETRY_S_MAX, RETRY_S_MIN, Mirror
+from meshlb.kubernetes.mirror import (
+    FRESH_LIST_WAIT_S_MAX,
+    RELIST_S_MAX,
+    RETRY_S_MAX,
+    RETRY_S_MIN,
+    Mirror,
+)
 from tests.fakes.certificates import Authority
 from tests.runtime.proxy.rig import PATIENCE_S, eventually
 from tests.tasks import running_tasks
@@ -214,8 +220,8 @@ async def test_a_handshake_that_the_server_never_answers_fails(
 async def test_saved_objects_are_used_if_fresh_ones_do_not_come(autojump_clock) -> None:
     mirror = Mirror(SimpleNamespace(), None)
     (collection,) = mirror.follow([PLACE])
-    collection.known.set()
-    with trio.fail_after(FRESH_S_MAX + 1):
+    collection.ready.set()
+    with trio.fail_after(FRESH_LIST_WAIT_S_MAX + 1):
         await mirror.wait_for([PLACE])
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from meshlb.kubernetes.gateway.rules import rules_of
+from meshlb.kubernetes.gateway.rules import translate_rules
 from tests.peers.harness.gateways import pairs
 from tests.runtime.proxy.conftest import carried_by
 from tests.runtime.proxy.messages import get, head, ok
@@ -22,7 +22,7 @@ def both_ways(request, monkeypatch) -> Iterator[None]:
 def serving(directory, *rules, is_grpc=False, numbered=False, port=80):
     """Start a data plane. If `numbered`, each rule answers with its number in place of a pod."""
     routes = []
-    for number, rule in enumerate(rules_of({"rules": list(rules)}, is_grpc=is_grpc)):
+    for number, rule in enumerate(translate_rules({"rules": list(rules)}, is_grpc=is_grpc)):
         target = {"answer": {"text": str(number)}} if numbered else {"pool": "app"}
         routes += rule.routes(target, scheme="http", port=port)
     routes.sort(key=lambda each: each[0])

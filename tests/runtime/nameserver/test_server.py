@@ -12,8 +12,8 @@ from trio.testing import MockClock
 from meshlb.logs.bugs import bugs
 from meshlb.nameserver import server
 from meshlb.nameserver.limits import BURST
-from meshlb.nameserver.messages import QUESTION_BYTES_MAX, DnsOutcome
-from meshlb.nameserver.server import ANSWERS_PER_TURN_MAX, DATAGRAMS_PER_TURN_MAX
+from meshlb.nameserver.messages import QUERY_BYTES_MAX, DnsOutcome
+from meshlb.nameserver.server import ANSWERS_PER_BATCH_MAX, DATAGRAMS_PER_BATCH_MAX
 from meshlb.net.sockets.tcp import bind_tcp, bind_udp
 from tests.runtime.nameserver.echo_server import PATIENCE_S, served
 
@@ -54,7 +54,7 @@ async def test_a_network_that_floods_is_sent_to_tcp_and_told_of_once() -> None:
     assert outcomes[DnsOutcome.ANSWERED] >= BURST
     assert outcomes[DnsOutcome.DROPPED] > 0
     assert abs(outcomes[DnsOutcome.BY_TCP] - outcomes[DnsOutcome.DROPPED]) <= 1
-    assert [each["event"] for each in logs] == [server.TROUBLES[DnsOutcome.DROPPED][1]]
+    assert [each["event"] for each in logs] == [server.LOGGED_OUTCOMES[DnsOutcome.DROPPED][1]]
 
 
 @pytest.mark.plants_bug
@@ -113,7 +113,7 @@ def unhurried() -> MockClock:
 async def test_a_client_that_stays_silent_or_asks_too_much_is_disconnected(
     unhurried: MockClock,
 ) -> None:
-    too_long = (QUESTION_BYTES_MAX + 1).to_bytes(2, "big")
+    too_long = (QUERY_BYTES_MAX + 1).to_bytes(2, "big")
     async with served(bind_tcp) as (_, port):
         for said in (b"", b"\0", framed(b"x") + b"\0\5abc", too_long):
             async with await trio.open_tcp_stream("127.0.0.1", port) as asking:
@@ -149,7 +149,7 @@ async def test_a_whole_question_that_is_too_long_gets_no_answer() -> None:
         served(bind_tcp) as (_, port),
         await trio.open_tcp_stream("127.0.0.1", port) as asking,
     ):
-        await asking.send_all(framed(b"a?", b"?" * (QUESTION_BYTES_MAX + 1)))
+        await asking.send_all(framed(b"a?", b"?" * (QUERY_BYTES_MAX + 1)))
         with trio.fail_after(PATIENCE_S):
             assert await asking.receive_some() == framed(b"A?")
 
@@ -157,9 +157,9 @@ async def test_a_whole_question_that_is_too_long_gets_no_answer() -> None:
 @pytest.mark.parametrize(
     ("kind", "reply", "most"),
     [
-        (bind_udp, b"!", ANSWERS_PER_TURN_MAX),
-        (bind_udp, b"", DATAGRAMS_PER_TURN_MAX),
-        (bind_tcp, b"!", ANSWERS_PER_TURN_MAX),
+        (bind_udp, b"!", ANSWERS_PER_BATCH_MAX),
+        (bind_udp, b"", DATAGRAMS_PER_BATCH_MAX),
+        (bind_tcp, b"!", ANSWERS_PER_BATCH_MAX),
     ],
 )
 async def test_a_burst_of_questions_lets_other_tasks_run(kind, reply, most) -> None:
@@ -190,7 +190,7 @@ async def test_the_length_of_an_oversized_question_is_enough_to_be_disconnected(
         served(bind_tcp) as (_, port),
         await trio.open_tcp_stream("127.0.0.1", port) as asking,
     ):
-        await asking.send_all((QUESTION_BYTES_MAX + 1).to_bytes(2, "big"))
+        await asking.send_all((QUERY_BYTES_MAX + 1).to_bytes(2, "big"))
         mock_clock.autojump_threshold = 1.0
         with trio.fail_after(0.001):
             assert await asking.receive_some() == b""

@@ -34,7 +34,7 @@ async def reactor(nursery: trio.Nursery) -> AsyncIterator[Reactor]:
     with closing(Reactor()) as leader:
         nursery.start_soon(leader.run)
         await trio.sleep(0.01)
-        while not current_alarms().are_polled:
+        while not current_alarms().are_fired_by_reactor:
             await trio.lowlevel.checkpoint()
         yield leader
         nursery.cancel_scope.cancel()
@@ -111,7 +111,7 @@ async def test_an_alarm_rings_after_the_reactor_has_stopped_leading(
     alarm.set(trio.current_time() + 0.05)
     nursery.start_soon(alarm.run)
     await trio.testing.wait_all_tasks_blocked()
-    assert not current_alarms().are_polled
+    assert not current_alarms().are_fired_by_reactor
     await rung.wait()
 
 

@@ -12,8 +12,15 @@ import trio.lowlevel
 import trio.testing
 from structlog.testing import capture_logs
 
-from meshlb.net.reactor import BATCH_EVENTS_MAX, BROKEN, ENDS_MAX, READ, WRITE, Reactor
-from meshlb.proxy.fast_path.loading import speed_up
+from meshlb.net.reactor import (
+    BATCH_EVENTS_MAX,
+    BROKEN,
+    HANG_UPS_PER_BATCH_MAX,
+    READ,
+    WRITE,
+    Reactor,
+)
+from meshlb.proxy.fast_path.loading import enable_fast_path
 from tests.runtime.net.reactors import Party, fail
 from tests.runtime.net.reactors import reactor as reactor
 
@@ -267,7 +274,7 @@ async def test_events_that_come_often_cost_no_pass_of_the_loop_of_trio(reactor: 
     right.close()
 
 
-@pytest.mark.parametrize("speed_up", [lambda _: None, speed_up])
+@pytest.mark.parametrize("enable_fast_path", [lambda _: None, enable_fast_path])
 async def test_a_crowd_that_leaves_holds_nobody_up(reactor: Reactor, speed_up):
     speed_up(reactor)
     ended: Counter[int] = Counter()
@@ -278,7 +285,7 @@ async def test_a_crowd_that_leaves_holds_nobody_up(reactor: Reactor, speed_up):
         ended[reactor.batch] += 1
         party.close()
 
-    crowd = [Party(reactor) for _ in range(10 * ENDS_MAX)]
+    crowd = [Party(reactor) for _ in range(10 * HANG_UPS_PER_BATCH_MAX)]
     for party in crowd:
         reactor.register(party.fd, partial(end, party))
     asking = Party(reactor, lambda _: served.append(reactor.batch))
@@ -287,12 +294,12 @@ async def test_a_crowd_that_leaves_holds_nobody_up(reactor: Reactor, speed_up):
     asking.partner.send(b"x")
     while len(reactor) > 1:
         await trio.lowlevel.checkpoint()
-    assert max(ended.values()) == ENDS_MAX
+    assert max(ended.values()) == HANG_UPS_PER_BATCH_MAX
     assert served == [min(ended)]
     asking.close()
 
 
-@pytest.mark.parametrize("speed_up", [lambda _: None, speed_up])
+@pytest.mark.parametrize("enable_fast_path", [lambda _: None, enable_fast_path])
 async def test_events_that_came_in_time_are_handled_before_timeouts(
     reactor: Reactor, speed_up, mock_clock
 ):
@@ -305,7 +312,7 @@ async def test_events_that_came_in_time_are_handled_before_timeouts(
         else:
             unheard.append(party)
 
-    crowd = [Party(reactor, hear) for _ in range(10 * ENDS_MAX)]
+    crowd = [Party(reactor, hear) for _ in range(10 * HANG_UPS_PER_BATCH_MAX)]
     for party in reversed(crowd):
         reactor.schedule(party, 1.0)
         party.partner.send(b"just in time")
@@ -320,11 +327,13 @@ async def test_events_that_came_in_time_are_handled_before_timeouts(
 
 async def test_a_loop_over_many_gives_way(reactor: Reactor):
     turns: Counter[int] = Counter()
-    reactor.in_turns(range(3 * ENDS_MAX), lambda _: turns.update([reactor.batch]))
-    assert turns.total() == ENDS_MAX
-    while turns.total() < 3 * ENDS_MAX:
+    reactor.for_each_in_batches(
+        range(3 * HANG_UPS_PER_BATCH_MAX), lambda _: turns.update([reactor.batch])
+    )
+    assert turns.total() == HANG_UPS_PER_BATCH_MAX
+    while turns.total() < 3 * HANG_UPS_PER_BATCH_MAX:
         await trio.lowlevel.checkpoint()
-    assert max(turns.values()) == ENDS_MAX  # On a busy machine, a round ends early.
+    assert max(turns.values()) == HANG_UPS_PER_BATCH_MAX  # On a busy machine, a round ends early.
 
 
 async def test_events_beyond_a_full_batch_are_handled_next_and_before_time_outs(
@@ -354,7 +363,7 @@ async def test_events_beyond_a_full_batch_are_handled_next_and_before_time_outs(
     assert (max(handled.values()), at_time_out) == (BATCH_EVENTS_MAX, [BATCH_EVENTS_MAX + 1])
 
 
-@pytest.mark.parametrize("speed_up", [lambda _: None, speed_up])
+@pytest.mark.parametrize("enable_fast_path", [lambda _: None, enable_fast_path])
 async def test_periodic_work_can_sleep_until_the_next_event(reactor: Reactor, speed_up):
     speed_up(reactor)
     party, called = Party(reactor), trio.Event()

@@ -16,11 +16,11 @@ from structlog.testing import capture_logs
 from meshlb.net import own_time
 from meshlb.net.reactor import Reactor
 from meshlb.net.scheduler import (
-    EVENTS_OF_NEW,
+    EVENTS_PER_NEW_CLIENT,
     HANG_UPS_MAX,
-    PASSED_OVER_MAX,
     ROUND_S_MAX,
     ROUND_S_MIN,
+    SKIPPED_ROUNDS_MAX,
     STEPS_MAX,
     Scheduler,
     Stage,
@@ -52,13 +52,13 @@ async def test_a_round_is_limited_in_steps_and_in_time(reactor: Reactor, cost_s,
 
 async def test_work_is_done_on_the_spot_until_the_batch_has_had_its_time(reactor: Reactor):
     assert reactor.scheduler.try_now(partial(time.sleep, ROUND_S_MAX), Stage.NEW)
-    assert not reactor.scheduler.try_now(pytest.fail, Stage.BEGUN)
+    assert not reactor.scheduler.try_now(pytest.fail, Stage.IN_PROGRESS)
 
 
 async def test_a_handshake_that_has_begun_needs_no_turn_after_many_new_ones(reactor: Reactor):
     while reactor.scheduler.try_now(lambda: None, Stage.NEW):
         pass
-    assert reactor.scheduler.try_now(lambda: None, Stage.BEGUN)
+    assert reactor.scheduler.try_now(lambda: None, Stage.IN_PROGRESS)
 
 
 async def test_work_that_has_come_further_goes_first(reactor: Reactor):
@@ -75,13 +75,13 @@ async def test_endless_urgent_work_does_not_starve_new_clients(reactor: Reactor)
 
     def urgent() -> None:
         if not served:
-            reactor.scheduler.enqueue(urgent, Stage.BEGUN)
+            reactor.scheduler.enqueue(urgent, Stage.IN_PROGRESS)
 
     urgent()
     first = reactor.batch
     reactor.scheduler.enqueue(lambda: served.append(reactor.batch), Stage.NEW)
     await until_idle(reactor)
-    assert served == [first + PASSED_OVER_MAX + 1]
+    assert served == [first + SKIPPED_ROUNDS_MAX + 1]
 
 
 @pytest.mark.plants_bug
@@ -99,20 +99,20 @@ async def test_a_step_that_raises_costs_its_owner_and_nobody_else(reactor: React
 
 
 async def test_a_task_gets_the_result_or_the_error_of_work_that_has_waited(reactor: Reactor):
-    reactor.scheduler.enqueue(lambda: None, Stage.BEGUN)
-    assert await reactor.scheduler.run(lambda: 7, Stage.BEGUN) == 7
-    reactor.scheduler.enqueue(lambda: None, Stage.BEGUN)
+    reactor.scheduler.enqueue(lambda: None, Stage.IN_PROGRESS)
+    assert await reactor.scheduler.run(lambda: 7, Stage.IN_PROGRESS) == 7
+    reactor.scheduler.enqueue(lambda: None, Stage.IN_PROGRESS)
     with pytest.raises(ZeroDivisionError):
-        await reactor.scheduler.run(lambda: 1 / 0, Stage.BEGUN)
+        await reactor.scheduler.run(lambda: 1 / 0, Stage.IN_PROGRESS)
 
 
 async def test_the_work_of_a_cancelled_task_is_not_done(reactor: Reactor):
     done: list[bool] = []
     for _ in range(100 * STEPS_MAX):
-        reactor.scheduler.enqueue(partial(time.sleep, 0), Stage.BEGUN)
+        reactor.scheduler.enqueue(partial(time.sleep, 0), Stage.IN_PROGRESS)
     with trio.CancelScope() as scope:
         scope.cancel()
-        await reactor.scheduler.run(partial(done.append, True), Stage.BEGUN)
+        await reactor.scheduler.run(partial(done.append, True), Stage.IN_PROGRESS)
     await until_idle(reactor)
     assert not done
 
@@ -176,13 +176,13 @@ async def test_the_events_that_new_clients_cause_earn_the_next_round_no_time(is_
         for _ in range(20):
             rounds.pop()()
             counts.add(len(steps))
-            batches.events = EVENTS_OF_NEW * len(steps) if is_caused else 500
+            batches.events = EVENTS_PER_NEW_CLIENT * len(steps) if is_caused else 500
             batches.now = trio.current_time() - ROUND_S_MAX
             steps.clear()
     assert (counts == {1}) == is_caused
 
 
 async def test_time_outs_stand_still_during_the_wait_for_a_turn(reactor: Reactor):
-    reactor.scheduler.enqueue(lambda: None, Stage.BEGUN)
+    reactor.scheduler.enqueue(lambda: None, Stage.IN_PROGRESS)
     with own_time.move_on_after(60.0) as timeout:
-        assert await reactor.scheduler.run(lambda: timeout.deadline, Stage.BEGUN) == math.inf
+        assert await reactor.scheduler.run(lambda: timeout.deadline, Stage.IN_PROGRESS) == math.inf

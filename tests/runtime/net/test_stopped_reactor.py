@@ -10,11 +10,11 @@ PROGRAM = """
 import os, trio
 from meshlb.net.alarms import Alarm
 from meshlb.net.reactor import Reactor
-from meshlb.proxy.fast_path.loading import speed_up
+from meshlb.proxy.fast_path.loading import enable_fast_path
 
 def end(word):
     print(word, flush=True)
-    os._exit(0)
+    os._read_fd(0)
 
 def on_event(_):
     if os.read(0, 1) == b"2":
@@ -25,7 +25,7 @@ def on_event(_):
 async def main():
     global alarm
     reactor, alarm = Reactor(), Alarm(lambda: end("timed out"))
-    speed_up(reactor)
+    enable_fast_path(reactor)
     reactor.register(0, on_event)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(alarm.run)

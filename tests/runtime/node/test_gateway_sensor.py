@@ -31,7 +31,7 @@ async def test_a_gateway_needs_a_route_and_a_router(
             with machine.entered():
                 pings.tick(routers := sensor.update(["127.0.0.1", own]))
             if [each.detail for each in sensor.readings()] == [fault] and (
-                not has_pinged or routers[0] in pings.worked
+                not has_pinged or routers[0] in pings.ever_worked
             ):
                 return
         pytest.fail(f"expected {fault!r}, got {[*sensor.readings()]}")
@@ -66,6 +66,6 @@ async def test_a_gateway_needs_a_route_and_a_router(
                 wait_until(lambda: sensor.count_clients("IPv4", [80]) == (2, 1), "all are counted")
         other.ip("address flush dev eth0")
         await wait_for(f"pings are not answered at {router}")
-        assert sensor.silent
+        assert sensor.silent_routers
         machine.ip(f"route delete {everywhere}", f"route add blackhole {everywhere}")
         await wait_for("it has no default route")

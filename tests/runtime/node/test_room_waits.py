@@ -29,20 +29,20 @@ AT_S2 = replace(AT_S1, backend="s2")
 async def test_rooms_wait_at_a_process_that_merges_their_names_as_it_starts(tmp_path):
     rules = ROOMS.replace("[", '[{ by = "query", name = "pad", shared = true }, ')
     async with scripted(tmp_path, "s1", sticky=rules, may_listen=False) as rig:
-        gate, now = rig.plane.pools["app"].chooser.gate, rig.plane.table.now()
+        gate, now = rig.plane.pools["app"].chooser.room_gate, rig.plane.stick_table.now()
         for merges, waits in ((True, False), (False, False), (True, True)):
             rig.plane.merge_names(merges=merges)
-            assert gate.must_ask(AT_S1.key, rig.table.pin(AT_S1, 0), now) == waits
+            assert gate.needs_confirmation(AT_S1.key, rig.table.pin(AT_S1, 0), now) == waits
 
 
 @pytest.mark.parametrize("has_crashed", [False, True])
 async def test_a_room_waits_unless_its_old_server_has_crashed_or_gets_it_back(
     tmp_path, has_crashed, monkeypatch
 ):
-    monkeypatch.setattr("meshlb.node.room_waits.HELD_MAX", 1)
+    monkeypatch.setattr("meshlb.node.room_waits.HELD_CLAIMS_MAX", 1)
     async with scripted(tmp_path, "s1", "s2", sticky=ROOMS) as rig, trio.open_nursery() as nursery:
         waits, answers = RoomWaits(rig.plane), []
-        rig.plane.pools["app"].chooser.gate.wait_s = NEVER_S
+        rig.plane.pools["app"].chooser.room_gate.wait_s = NEVER_S
         nursery.start_soon(waits.run)
         await wait_all_tasks_blocked()
         await trio.sleep(0.002)  # A pin with an earlier stamp counts as moved before the start.
@@ -81,7 +81,7 @@ async def test_a_waiting_request_needs_the_login_that_a_reload_adds(
     tmp_path, is_split, monkeypatch
 ):
     # Pools outlast a reload in Kubernetes, and a change of sites.
-    monkeypatch.setattr("meshlb.upstream.pool.Pool.is_like", lambda *_, **__: True)
+    monkeypatch.setattr("meshlb.upstream.pool.Pool.can_be_kept", lambda *_, **__: True)
     async with scripted(tmp_path, sticky=ROOMS) as rig:
         await reload_with_green(rig, tmp_path, SPLIT if is_split else 'routes = [{ pool = "app" }]')
         await (await rig.asked())[1].answer(rig.clients[0])

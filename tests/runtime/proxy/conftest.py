@@ -69,7 +69,7 @@ def pki(tmp_path: Path) -> Pki:
 @pytest.fixture
 def busy(monkeypatch: pytest.MonkeyPatch) -> Busy:
     """A block during which more urgent work takes all turns."""
-    monkeypatch.setattr(scheduler, "PASSED_OVER_MAX", math.inf)
+    monkeypatch.setattr(scheduler, "SKIPPED_ROUNDS_MAX", math.inf)
 
     @asynccontextmanager
     async def block(rig: Rig) -> AsyncIterator[None]:
@@ -77,7 +77,7 @@ def busy(monkeypatch: pytest.MonkeyPatch) -> Busy:
 
         def work() -> None:
             if not is_over.is_set():
-                turns.enqueue(work, scheduler.Stage.BEGUN)
+                turns.enqueue(work, scheduler.Stage.IN_PROGRESS)
 
         work()
         try:

@@ -21,7 +21,7 @@ from meshlb.errors import NoQuorumError
 from meshlb.model import Address, BackendName, NodeName, PoolName, SessionKey
 from meshlb.net.stream import ReactorStream
 from meshlb.proxy.content.static_files import _thread_pools
-from meshlb.proxy.data_plane.reload_preparation import ALONE, ProcessRole
+from meshlb.proxy.data_plane.reload_preparation import SINGLE_PROCESS, ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend
 from meshlb.wire.messages import Rank
@@ -353,7 +353,7 @@ async def running(
     health: str = 'interval = "10m"\ntimeout = "1m"',
     protocol: str = "http",
     may_listen: bool = True,
-    role: ProcessRole = ALONE,
+    role: ProcessRole = SINGLE_PROCESS,
     sockets: Mapping[str, socket.socket] = MappingProxyType({}),
     own: Mapping[str, str] = MappingProxyType({}),
 ) -> AsyncIterator[Rig]:
@@ -415,14 +415,14 @@ class LocalOccupancy:
     """Implements `Occupancy` for one backend in one process."""
 
     def __init__(self) -> None:
-        self.own = memoryview(bytearray(4)).cast("i")
+        self.own_counter = memoryview(bytearray(4)).cast("i")
         self.others = 0
 
-    def here(self) -> int:
-        return self.own[0]
+    def node_total(self) -> int:
+        return self.own_counter[0]
 
-    def everywhere(self) -> int:
-        return self.own[0] + self.others
+    def cluster_total(self) -> int:
+        return self.own_counter[0] + self.others
 
 
 async def reused(rig: Rig) -> tuple[Wire, Wire]:

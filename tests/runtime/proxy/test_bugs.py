@@ -134,7 +134,7 @@ async def test_a_bug_in_a_time_out_costs_one_connection(tmp_path, unhurried):
         client = await rig.exchange(b"GET / HT")
         await eventually(lambda: any(d._buffer for d in rig.downstreams))
         (downstream,) = [d for d in rig.downstreams if d._buffer]
-        downstream._phase_since = None
+        downstream._phase_started_at = None
         with capture_logs():
             await client.broken()
         await good.silent(0.3)
@@ -190,7 +190,7 @@ ENDINGS = {
     "half a response": (reporting, "finish", get(), ok(b"page")[:-1]),
     "no response": (reporting, "log_failure", get(), b"nonsense\r\n\r\n"),
     "leaving the fast path": (RequestState, "take_over", get(), ok(b"page")[:-1]),
-    "an upgrade": (response_editing, "cookie_lines", get(b"/", *UPGRADE), SWITCHED),
+    "an upgrade": (response_editing, "sticky_cookie_lines", get(b"/", *UPGRADE), SWITCHED),
     "the start of a tunnel": (reporting, "tunnel_line", get(b"/", *UPGRADE), SWITCHED),
     "the end of a tunnel": (Tunnel, "count_bytes", get(b"/", *UPGRADE), SWITCHED),
 }

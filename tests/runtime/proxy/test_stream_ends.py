@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from meshlb.model import POSITIONS
-from meshlb.tunnel.backend_closing import COMMAND_S
+from meshlb.tunnel.backend_closing import COMMAND_TTL_S
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.patience import NEVER_S
@@ -37,9 +37,9 @@ async def test_a_drain_waits_a_while_for_a_reply_that_is_on_its_way(tmp_path, un
         client = await rig.exchange(b"?", receive_bytes=2_048)
         await (await rig.accept()).say(bytes(12_000))
         (tunnel,) = rig.plane.tunnels
-        await eventually(lambda: tunnel.downstream.owed_bytes > 0)
+        await eventually(lambda: tunnel.downstream.undelivered_bytes > 0)
         rig.plane.backend_closing.close(rig.backend(), POSITIONS)
-        await trio.sleep(COMMAND_S / 2)
+        await trio.sleep(COMMAND_TTL_S / 2)
         assert not tunnel.closed
         rig.plane.backend_closing.close(rig.backend(), POSITIONS)
         assert await client.broken() == bytes(12_000)
@@ -53,7 +53,7 @@ async def test_a_cut_spares_the_direction_that_its_sender_has_finished(tmp_path)
         await backend.say(bytes(12_000))
         await backend.stream.send_eof()
         (tunnel,) = rig.plane.tunnels
-        await eventually(lambda: tunnel.downstream.shut)
+        await eventually(lambda: tunnel.downstream.fin_forwarded)
         tunnel.cut()
         assert await client.rest() == bytes(12_000)
 

@@ -96,8 +96,8 @@ async def serving(
 def hub_of(node: Node) -> Hub:
     """A hub, wired to the mesh of `node` as a node does it."""
     hub = Hub(node.mesh.best_effort.post)
-    node.mesh.broadcasts.handle(PUBLICATIONS, hub.hear_publication)
-    node.mesh.broadcasts.handle(SUBSCRIPTIONS, hub.hear_subscriptions)
+    node.mesh.broadcasts.handle(PUBLICATIONS, hub.on_publication)
+    node.mesh.broadcasts.handle(SUBSCRIPTIONS, hub.on_subscriber_counts)
     node.mesh.best_effort.batch(PUBLICATIONS, node._reactor.call_after_batch)
-    node.mesh.best_effort.watch(opened=hub.opened, closed=hub.closed)
+    node.mesh.best_effort.watch(opened=hub.on_peer_connected, closed=hub.on_peer_disconnected)
     return hub

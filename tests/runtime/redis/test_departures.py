@@ -44,7 +44,11 @@ async def leaving(*, for_good: bool) -> AsyncIterator[tuple[Address, Leave]]:
     hub = Hub(lambda topic, *payloads, to=None: None)
     with bind_tcp(FREE) as sock, closing(reactor):
         server = RedisServer(hub, ValuesInMemory(), reactor=reactor, password=None)
-        leave = partial(server.close, sock) if for_good else partial(server.rest, moves=False)
+        leave = (
+            partial(server.close, sock)
+            if for_good
+            else partial(server.pause_for_upgrade, can_hand_over=False)
+        )
         async with running_tasks(reactor.run), trio.open_nursery() as clients:
             await clients.start(server.run, sock)
             yield address_of(sock), partial(leave, timeout_s=TIMEOUT_S)
@@ -179,7 +183,9 @@ async def test_another_process_goes_on_with_clients_that_notice_nothing(
                 parked: list[ParkedClient] = []
 
                 async def rest() -> None:
-                    parked.extend(await old.rest(moves=True, timeout_s=TIMEOUT_S))
+                    parked.extend(
+                        await old.pause_for_upgrade(can_hand_over=True, timeout_s=TIMEOUT_S)
+                    )
 
                 async with trio.open_nursery() as resting:
                     resting.start_soon(rest)
@@ -227,8 +233,11 @@ class Upgrades:
         self, *, from_release: bool = False, to_release: bool = False, timeout_s: float = TIMEOUT_S
     ) -> None:
         old, self.server = self.server, self._new_server()
-        parked = await old.rest(
-            moves=True, subscribed=True, complete=not to_release, timeout_s=timeout_s
+        parked = await old.pause_for_upgrade(
+            can_hand_over=True,
+            with_subscriptions=True,
+            with_all_state=not to_release,
+            timeout_s=timeout_s,
         )
         old.stop()
         shared, states = msgpack.unpackb(
@@ -380,10 +389,17 @@ async def test_a_client_that_never_sends_the_rest_of_a_large_request_is_disconne
 
 def test_all_state_of_a_client_is_either_passed_on_or_known_to_be_rebuilt() -> None:
     """If this fails, add the new attribute to `client_handover`, or explain it here."""
-    passed_on = {"number", "name", "dialect", "keyspace", "_names", "transaction", "password_given"}
+    passed_on = {"number", "name", "dialect", "keyspace", "_names", "transaction", "login_digest"}
     passed_on |= {"is_authenticated", "has_waited", "waited_s", "may_have_lost_scripts"}
-    of_the_server = {"hub", "counters", "_passwords", "send", "until_gone", "is_connected"}
-    within_a_request = {"may_wait", "is_leaving", "has_to_go"}
+    of_the_server = {
+        "hub",
+        "counters",
+        "_password_digests",
+        "send",
+        "wait_until_gone",
+        "is_connected",
+    }
+    within_a_request = {"may_wait", "is_leaving", "is_draining"}
     hub = Hub(lambda topic, *payloads, to=None: None)
     client = ClientState(hub, number=1, password=None, send=lambda encoded: None)
     assert {*vars(client)} == passed_on | of_the_server | within_a_request

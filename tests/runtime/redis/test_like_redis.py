@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from meshlb.model import Address
-from meshlb.redis.commands.scripting import CALLABLE, FORBIDDEN
+from meshlb.redis.commands.scripting import FORBIDDEN_COMMANDS, SCRIPT_COMMANDS
 from meshlb.redis.keys import attempts, elements, list_items, stream
-from meshlb.redis.protocol.patterns import compiled
+from meshlb.redis.protocol.patterns import compile_glob
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.redis.key_transcripts import KEY_TRANSCRIPTS, TRANSACTIONS, Transcript
 from tests.runtime.redis.kit import PASSWORD, connected, request, serving
@@ -236,8 +236,8 @@ async def test_a_large_key_is_what_it_is_to_redis(
     monkeypatch.setattr(list_items, "END_BYTES_MAX", 20)  # So it has many parts.
     monkeypatch.setattr(list_items, "PART_BYTES_MAX", 40)
     monkeypatch.setattr(elements, "PART_BYTES_MAX", 64)
-    monkeypatch.setattr(elements, "OWN_BYTES_MAX", 256)
-    monkeypatch.setattr(attempts, "OWN_BYTES_MAX", 256)
+    monkeypatch.setattr(elements, "INLINE_BYTES_MAX", 256)
+    monkeypatch.setattr(attempts, "INLINE_BYTES_MAX", 256)
     monkeypatch.setattr(stream, "TAIL_ENTRIES_MAX", 4)
     draw = random.Random(1)
     values = ValuesInMemory()
@@ -310,10 +310,10 @@ async def test_scripts_that_may_only_read_are_refused_the_commands_that_write(
         connected(address) as node,
         connected(redis) as oracle,
     ):
-        for name, command in CALLABLE.items():
-            if name in FORBIDDEN or (command.ordered or command.plan) is None:
+        for name, command in SCRIPT_COMMANDS.items():
+            if name in FORBIDDEN_COMMANDS or (command.script_planner or command.plan) is None:
                 continue
-            words = [name, *["1"] * command.arguments.start]
+            words = [name, *["1"] * command.arity.start]
             asked = ["EVAL_RO", "return redis.call(unpack(ARGV))", "0", *words]
             said, right = [b"Write commands" in await each.ask(*asked) for each in (node, oracle)]
             assert said == right, words
@@ -419,7 +419,7 @@ async def test_patterns_mean_what_they_mean_to_redis(redis: Address) -> None:
             pattern = "".join(draw.choices("aab*?[]^-\\", k=draw.randint(1, 8)))
             answer = await asker.ask("PUBSUB", "CHANNELS", pattern)
             matching = set(answer.decode().split("\r\n")[2::2])
-            meant = compiled(pattern.encode())
+            meant = compile_glob(pattern.encode())
             assert {name for name in channels if meant.fullmatch(name.encode())} == matching, (
                 pattern
             )

@@ -6,14 +6,14 @@ import bcrypt
 import pytest
 import trio
 
-from meshlb.core.affinity.address_pins import ADDRESSES, FORWARD, code_of
+from meshlb.core.affinity.address_pins import ADDRESSES_POOL, FORWARD_POOL, code_of
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.upstream.discovery.destination_affinity import (
     ADDRESSES_MAX,
-    ANSWER_S,
     CLAIMS_BURST,
-    HOLD_S,
-    RULE,
+    DESTINATION_RULE,
+    DNS_REUSE_S,
+    STEADY_HOLD_S,
     VARYING_HOLD_S,
 )
 from tests.runtime.proxy.listeners.forward_proxy import (
@@ -48,7 +48,7 @@ async def test_a_process_that_never_got_the_address_follows_the_pin(tmp_path, dn
 async def test_a_pin_that_arrives_between_two_look_ups_is_not_moved(tmp_path, misses):
     async with pinned(tmp_path) as service:
         table = service.rig.table
-        (key,) = (key for key, pin in table.pins.items() if pin.pool == FORWARD)
+        (key,) = (key for key, pin in table.pins.items() if pin.pool == FORWARD_POOL)
         look_up, missing = table.look_up, iter(range(misses))
         table.claims.clear()
 
@@ -82,7 +82,7 @@ async def test_the_pin_to_a_destination_is_not_taken_for_one_to_a_parent(tmp_pat
 async def test_the_pin_of_an_older_node_gets_its_pieces(tmp_path):
     async with pinned(tmp_path) as service:
         pins = service.rig.table.pins
-        for key in [key for key, pin in pins.items() if pin.pool == ADDRESSES]:
+        for key in [key for key, pin in pins.items() if pin.pool == ADDRESSES_POOL]:
             del pins[key]
         await service.expect(ONE, dns=[TWO])
         await service.rig.reload()
@@ -91,10 +91,10 @@ async def test_the_pin_of_an_older_node_gets_its_pieces(tmp_path):
 
 async def test_a_tunnel_of_many_hours_keeps_the_whole_address(tmp_path):
     async with pinned(tmp_path) as service:
-        (key,) = (key for key, pin in service.rig.table.pins.items() if pin.pool == FORWARD)
+        (key,) = (key for key, pin in service.rig.table.pins.items() if pin.pool == FORWARD_POOL)
         for _ in range(9):
-            service.skip(RULE.ttl_s / 2)
-            service.rig.plane.tunnels.renew_pins(endpoint_key(key), RULE.ttl_s)
+            service.skip(DESTINATION_RULE.ttl_s / 2)
+            service.rig.plane.tunnels.renew_pins(endpoint_key(key), DESTINATION_RULE.ttl_s)
         await service.rig.reload()
         await service.expect(ONE, dns=[TWO])
 
@@ -103,7 +103,7 @@ async def test_a_client_leaves_an_address_that_steady_answers_lack(tmp_path):
     async with pinned(tmp_path) as service:
         for _ in range(4):
             await service.expect(ONE, dns=[TWO])
-        service.skip(HOLD_S)
+        service.skip(STEADY_HOLD_S)
         await service.expect(TWO, dns=[TWO])
 
 
@@ -121,7 +121,7 @@ async def test_varying_answers_have_to_lack_an_address_for_a_day_since_it_was_se
 async def test_requests_on_kept_connections_notice_that_the_name_has_moved(tmp_path):
     async with pinned(tmp_path) as service:
         rig, service.names.answers["a.test"] = service.rig, [[TWO]]
-        for skipped_s, ip in ((ANSWER_S, ONE), (ANSWER_S, ONE), (HOLD_S, TWO)):
+        for skipped_s, ip in ((DNS_REUSE_S, ONE), (DNS_REUSE_S, ONE), (STEADY_HOLD_S, TWO)):
             service.skip(skipped_s)
             client = await rig.exchange(get(rig))
             await (await rig.accept_request(ip)).answer(client, b"", b"Connection: close")
@@ -131,7 +131,7 @@ async def test_a_pin_brings_back_an_address_that_was_one_too_many(tmp_path):
     async with pinned(tmp_path) as service:
         for net in range(1, 4):
             await service.expect(ONE, dns=[f"127.0.{net}.{n}" for n in range(1, 200)])
-        (backend,) = service.rig.plane._resources.forward["web"].hops.backends()
+        (backend,) = service.rig.plane._resources.forward_routes["web"].hops.backends()
         assert len(backend.endpoints) == 2 * ADDRESSES_MAX
 
 
@@ -149,7 +149,10 @@ async def test_an_outage_of_all_addresses_moves_no_client(tmp_path):
 async def test_a_client_with_too_many_destinations_is_served_without_further_pins(tmp_path):
     async with pinned(tmp_path) as service:
         rig, service.names.answers["b.test"] = service.rig, [["127.0.0.1"]]
-        claims, later = rig.plane._resources.forward["web"].hops.claims, trio.current_time() + 600
+        claims, later = (
+            rig.plane._resources.forward_routes["web"].hops.claim_limit,
+            trio.current_time() + 600,
+        )
         admitted = sum(claims.admit(b"127.0.0.1", "", later) for _ in range(CLAIMS_BURST + 1))
         assert admitted == CLAIMS_BURST
         assert claims.admit(b"127.0.0.1", "user", later)
@@ -177,7 +180,7 @@ async def test_a_request_that_begins_again_after_a_reload_needs_a_valid_login(tm
         if is_removed:
             assert (await client.message()).status == 407
         else:
-            await (await rig.accept_request(TWO)).answer(client)
+            await (await rig.accept_request(TWO)).send_filter_response(client)
 
 
 async def test_a_connect_written_by_hand_gets_its_tunnel(tmp_path):

@@ -70,7 +70,7 @@ class Team:
 
     async def order(self, backend: str, state: BackendState) -> None:
         await self.parts.mesh.set_backend_states(APP, [BackendName(backend)], state)
-        await self.serving.caught_up()
+        await self.serving.wait_for_workers()
 
     async def settle(self, clients: int) -> None:
         """Wait until so many clients are counted."""
@@ -171,7 +171,7 @@ async def working(
     file = ConfigFile(config)
     with trio.fail_after(TEST_S_MAX):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(partial(process.run, file.load(), file, ready=ready))
+            nursery.start_soon(partial(process.run, file.load(), file, on_ready=ready))
             await has_view.wait()
             team = Team(views[0], origins, config)
             try:

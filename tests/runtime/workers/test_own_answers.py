@@ -24,8 +24,8 @@ async def test_workers_have_the_pages_that_the_main_process_has_read(tmp_path) -
         for path, body in ((b"/static/a.txt", b"a"), (b"/static/b", b"lost")):
             assert (await client.response_to(get(path))).body == body
         await team.parts.mesh.set_backend_states(APP, list(team.origins), BackendState.MAINTENANCE)
-        await team.serving.caught_up()
+        await team.serving.wait_for_workers()
         assert (await (await team.exchange()).message()).body == b"later"
         await team.parts.mesh.set_backend_states(APP, list(team.origins), BackendState.UP)
-        await team.serving.caught_up()
+        await team.serving.wait_for_workers()
         assert {backend.state for backend in team.view.pools.all()[0].backends} == {"up"}

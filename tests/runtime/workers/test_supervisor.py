@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 from meshlb.errors import ConfigError
 from meshlb.logs.bugs import bugs
 from meshlb.model import BackendState
-from meshlb.monitoring.facts.reached_limits import uses
+from meshlb.monitoring.facts.reached_limits import limit_usages
 from meshlb.workers import health as orders
 from meshlb.workers import messages
 from meshlb.workers import scoreboard as scoreboard_module
@@ -298,7 +298,7 @@ async def test_a_worker_that_is_about_to_serve_during_a_reload_serves_by_the_new
 ) -> None:
     async with working(tmp_path, "s1", workers=1) as team:
         await answer(team, nursery)
-        standby = team.serving._workers._standby
+        standby = team.serving._workers._spawner
         await eventually(lambda: standby._spare is not None)
         late, victim = standby._spare.pid, team.pids[0]
         os.kill(late, signal.SIGSTOP)  # It has its first settings to read when others come.
@@ -337,10 +337,10 @@ async def test_a_worker_reports_that_it_has_stood_still(tmp_path) -> None:
 
 
 async def test_a_worker_that_ends_again_and_again_is_replaced_more_and_more_slowly() -> None:
-    pauses = [supervisor_module._pause_s(strikes) for strikes in range(1, 12)]
+    pauses = [supervisor_module._restart_delay_s(strikes) for strikes in range(1, 12)]
     assert pauses[:4] == [0.0, 0.1, 0.2, 0.4]
     assert pauses == sorted(pauses)
-    assert pauses[-1] == supervisor_module.PAUSE_S_MAX
+    assert pauses[-1] == supervisor_module.RESTART_DELAY_S_MAX
 
 
 async def test_a_drain_lets_requests_end_and_leaves_no_worker(tmp_path: Path) -> None:
@@ -414,7 +414,7 @@ async def test_a_worker_that_is_being_started_during_a_pause_begins_after_it(
 ) -> None:
     async with working(tmp_path, workers=1) as team:
         await answer(team, nursery)
-        standby = team.serving._workers._standby
+        standby = team.serving._workers._spawner
         await eventually(lambda: standby._spare is not None)
         template = standby._template._child.pid
         os.kill(template, signal.SIGSTOP)
@@ -434,7 +434,7 @@ async def test_a_worker_that_is_being_started_during_a_pause_begins_after_it(
 async def test_a_worker_that_does_not_pause_in_time_is_ended(
     tmp_path: Path, nursery, monkeypatch
 ) -> None:
-    monkeypatch.setattr(orders, "GRACE_S", 0.1)
+    monkeypatch.setattr(orders, "ANSWER_GRACE_S", 0.1)
     monkeypatch.setattr(supervisor_module, "PAUSE_ANSWER_S_MAX", 0.1)
     async with working(tmp_path) as team:
         await answer(team, nursery)
@@ -483,7 +483,7 @@ async def test_a_limit_is_reported_with_the_value_of_the_last_reload(tmp_path) -
         text = team.config.read_text()
         team.config.write_text(text.replace("max_connections = 100", "max_connections = 7"))
         await team.parts.config.reloader.reload()
-        found = uses(team.view.own.limits._parts)
+        found = limit_usages(team.view.status_sources.limits._parts)
         assert [each.most for each in found if each.limit == "max_connections"] == [7]
 
 
@@ -507,7 +507,7 @@ async def test_a_failed_message_ends_a_worker_only_if_its_rules_would_be_outdate
                 await team.parts.config.reloader.reload()
         await team.parts.config.reloader.reload()
 
-        supervisor.send(messages.CloseSurplus(1, "no such kind"))
+        supervisor.send(messages.CloseSurplusTunnels(1, "no such kind"))
         await eventually(lambda: any(bug.error == "ValueError" for bug in bugs.all()))
         status = team.view.status()
         assert "internal_error" in {each.kind for each in status.findings}
@@ -589,7 +589,7 @@ async def test_workers_keep_their_access_rules_if_a_reload_and_its_undo_fail(
             with pytest.raises(ConfigError, match="partly applied"):
                 await reloader.reload()
         await trio.sleep(2 * supervisor_module.TICK_S)
-        await team.serving.caught_up()
+        await team.serving.wait_for_workers()
         assert await statuses() == {403}
         await reloader.reload()
         assert await statuses() == {200}

@@ -106,7 +106,7 @@ class Proxy:
                 table=process.table,
                 sealer=CookieSealer([SECRET], pool=POOL, name=COOKIE),
                 key_secret=SECRET,
-                draw=rng.randbytes,
+                random_bytes=rng.randbytes,
             )
             for rule in (
                 KeyRule(StickyBy.SOURCE_IP, "", ttl_s),
@@ -255,7 +255,7 @@ class Clients:
             return
         failed.add(backend.name)
         backend.is_up = False
-        chooser.redirect(decision, failed)
+        chooser.redispatch(decision, failed)
         if decision.proposal is not None:
             self._obtain(proxy, chooser, decision, failed, responded)
 
@@ -272,14 +272,14 @@ class Clients:
             if decision.backend is not None and decision.backend.name not in failed:
                 settled()
                 return
-            chooser.redirect(decision, failed)
+            chooser.redispatch(decision, failed)
             if decision.proposal is not None:
                 self._ask(proxy, decision, second)
 
         def second(pin: Pin) -> None:
             chooser.apply_pin(decision, pin, proxy.process.table_now())
             if decision.backend is None or decision.backend.name in failed:
-                chooser.without_pin(decision, failed)
+                chooser.choose_stand_in(decision, failed)
             settled()
 
         self._ask(proxy, decision, first)

@@ -6,7 +6,7 @@ Owns what survives: what was committed outlives the process, what was only put d
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from meshlb.core.pins.pin import GRACE_S_MAX, TOMBSTONE_FADES_S, Pin
+from meshlb.core.pins.pin import GRACE_S_MAX, TOMBSTONE_EXTEND_BELOW_S, Pin
 from meshlb.model import SessionKey
 from meshlb.store.pins.packing import pack
 from meshlb.wire.messages import BackendOverride, KeyringState, Rank
@@ -81,27 +81,27 @@ class Store(DictStore):
         self._disk = disk
         self._process = process
         self._is_degraded = False
-        self._unwritten: dict[SessionKey, Pin] = {}
+        self._uncommitted: dict[SessionKey, Pin] = {}
         for key, pin in disk.items():
             pack(pin, self.names)  # which gives its names their numbers
             super().put(key, pin)
 
     def is_written(self, key: SessionKey) -> bool:
         """Whether what is known of a key would survive the process."""
-        return key not in self._unwritten or self._is_degraded
+        return key not in self._uncommitted or self._is_degraded
 
     def put(self, key: SessionKey, pin: Pin) -> None:
         self._process.watcher.wrote(self._process, key, self.get(key), pin)
         pack(pin, self.names)
         super().put(key, pin)
-        self._unwritten[key] = pin
+        self._uncommitted[key] = pin
 
     def commit(self) -> None:
         self._is_degraded = self._disk.is_failing
-        if self._unwritten and not self._is_degraded:
+        if self._uncommitted and not self._is_degraded:
             self._process.crash_point("commit")
-            self._disk.update(self._unwritten)
-            written, self._unwritten = self._unwritten, {}
+            self._disk.update(self._uncommitted)
+            written, self._uncommitted = self._uncommitted, {}
             self._process.watcher.committed(self._process, written)
             self._process.crash_point("committed")
 
@@ -111,7 +111,7 @@ class Store(DictStore):
         for key, pin in () if self._is_degraded else list(self._disk.items()):
             if pin.is_live(now) and pin.rank is Rank.PROVISIONAL:
                 self._process.pins.add_provisional(key)
-            is_fading = pin.is_tombstone and pin.expires_at <= now + TOMBSTONE_FADES_S
+            is_fading = pin.is_tombstone and pin.expires_at <= now + TOMBSTONE_EXTEND_BELOW_S
             if is_fading and self._process.fading(key, pin):
                 continue
             if pin.expires_at <= now - (0.0 if pin.is_tombstone else GRACE_S_MAX):

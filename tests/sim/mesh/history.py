@@ -7,7 +7,7 @@ whether a contradiction has a fault that explains it. Must not know: how nodes w
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from meshlb.cluster.transport.link import SILENCE_S
+from meshlb.cluster.transport.link import RECEIVE_TIMEOUT_S
 from meshlb.core.pins.pin import TOMBSTONE_GRACE_S, Pin, touch_interval_s
 from meshlb.model import NodeName, SessionKey
 from meshlb.wire.messages import PinRecord, Rank
@@ -134,7 +134,7 @@ class History:
         """
         wrong_s = sum(abs(fault.skew_s) for fault in self.mesh.log)
         wrong_s += sum(
-            min(fault.for_s, SILENCE_S) for fault in self.mesh.log if fault.kind == "cut"
+            min(fault.for_s, RECEIVE_TIMEOUT_S) for fault in self.mesh.log if fault.kind == "cut"
         )
         wrong_s += sum(fault.for_s for fault in self.mesh.log if fault.kind in ("pause", "leap"))
         return self.mesh.plan.ttl_s + touch_interval_s(self.mesh.plan.ttl_s) + LATE_S + wrong_s

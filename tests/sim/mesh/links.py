@@ -12,8 +12,13 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from meshlb.cluster.secrets import ClusterKeys
-from meshlb.cluster.transport.link import OUTBOX_BYTES_LOW, OUTBOX_BYTES_MAX, CloseReason
-from meshlb.cluster.transport.links import CONNECT_S, HANDSHAKE_S, DialFailure, losing_link
+from meshlb.cluster.transport.link import OUTBOX_BYTES_MAX, OUTBOX_LOW_WATER_BYTES, CloseReason
+from meshlb.cluster.transport.links import (
+    CONNECT_TIMEOUT_S,
+    HANDSHAKE_TIMEOUT_S,
+    DialFailure,
+    losing_link,
+)
 from meshlb.model import Address, NodeName
 from meshlb.wire.codec import decode, encode_message, join
 from meshlb.wire.handshake import Identity
@@ -81,7 +86,7 @@ class SimLink:
     ) -> None:
         self.peer = peer
         self.dialect = dialect
-        self.dialled = dialled
+        self.dialled_address = dialled
         self.opened_at = owner.now()
         self.key_id = owner.keys.keyring.key_ids[0]
         self.close_reason: CloseReason | None = None
@@ -103,12 +108,12 @@ class SimLink:
         return BYTES_PER_MESSAGE * (len(self._outbox) + len(self.end.other.waiting))
 
     @property
-    def is_low(self) -> bool:
-        return self.is_open and self.outbox_bytes < OUTBOX_BYTES_LOW
+    def has_outbox_space(self) -> bool:
+        return self.is_open and self.outbox_bytes < OUTBOX_LOW_WATER_BYTES
 
     def supports(self, kind: type[Message]) -> bool:
         """Of secrets nothing has to be told: nobody changes them here."""
-        return kind in self.dialect.kinds and kind is not KeyringState
+        return kind in self.dialect.message_classes and kind is not KeyringState
 
     def send(self, *messages: Message, is_coded: bool = True) -> None:
         for message in messages:
@@ -169,7 +174,7 @@ class SimStreams:
 
     def accepts_more(self, peer: NodeName) -> bool:
         link = self.links.to(peer) if self.links is not None else None
-        return link is not None and link.is_low
+        return link is not None and link.has_outbox_space
 
     def peers(self) -> Iterable[NodeName]:
         return [link.name for link in self.links.all()] if self.links is not None else ()
@@ -217,7 +222,7 @@ class SimLinks:
     # Dialling ----------------------------------------------------------------------------
 
     def dial(self, address: Address) -> None:
-        """Try to open a link to whoever is there; `dial_failed` or `link_opened` follows."""
+        """Try to open a link to whoever is there; `on_dial_failed` or `on_link_opened` follows."""
         if address in self._dialling:
             return
         attempt = self._dialling[address] = next(self._attempts)
@@ -229,20 +234,20 @@ class SimLinks:
                 there_s = network.segment_delay(me, host)
                 world.after(there_s, lambda: self._reached(address, attempt, there))
         elif there:  # the host says that nobody listens
-            world.after(0.001, lambda: self._fail(address, attempt, DialFailure.VACANT))
-        wait_s = HANDSHAKE_S if isinstance(there, SimLinks) else CONNECT_S
-        world.after(wait_s, lambda: self._fail(address, attempt, DialFailure.SILENT))
+            world.after(0.001, lambda: self._fail(address, attempt, DialFailure.PORT_CLOSED))
+        wait_s = HANDSHAKE_TIMEOUT_S if isinstance(there, SimLinks) else CONNECT_TIMEOUT_S
+        world.after(wait_s, lambda: self._fail(address, attempt, DialFailure.TIMED_OUT))
 
     def _fail(self, address: Address, attempt: int, failure: DialFailure) -> None:
         self._end_dial(
-            address, attempt, lambda: self._owner.dispatcher.dial_failed(address, failure)
+            address, attempt, lambda: self._owner.dispatcher.on_dial_failed(address, failure)
         )
 
     def _refused(
         self, address: Address, attempt: int, refusal: Refusal | None, is_peer_synced: bool | None
     ) -> None:
         def refused() -> None:
-            self._owner.dispatcher.dial_refused(address, refusal, is_peer_synced=is_peer_synced)
+            self._owner.dispatcher.on_dial_refused(address, refusal, is_peer_synced=is_peer_synced)
 
         self._end_dial(address, attempt, refused)
 
@@ -258,7 +263,7 @@ class SimLinks:
         """The kernels have connected."""
         if self._dialling.get(address) != attempt:
             return
-        self._owner.act(lambda: self._owner.dispatcher.dial_accepted(address))
+        self._owner.act(lambda: self._owner.dispatcher.on_dial_accepted(address))
         here = End(self._owner.me.name, lambda step: None, lambda is_silence: None)
         beyond = End(there._owner.me.name, lambda step: None, lambda is_silence: None)
         here.on_frame = lambda step: self._owner.act(
@@ -272,8 +277,8 @@ class SimLinks:
         self._ends[here] = None
         there._ends[beyond] = None
         world = self._pipes.world
-        world.after(HANDSHAKE_S, lambda: self._give_up(here))
-        world.after(HANDSHAKE_S, lambda: there._give_up(beyond))
+        world.after(HANDSHAKE_TIMEOUT_S, lambda: self._give_up(here))
+        world.after(HANDSHAKE_TIMEOUT_S, lambda: there._give_up(beyond))
         here.send(
             Step(
                 "hello",
@@ -359,7 +364,7 @@ class SimLinks:
     def _run_link(self, end: End, step: Step, *, dialled: Address | None) -> None:
         assert step.identity is not None
         assert step.versions is not None
-        dialect = self._owner.versions.common(step.versions)
+        dialect = self._owner.versions.negotiate(step.versions)
         assert dialect is not None
         link = SimLink(self._owner, end, step.identity, dialled, dialect)
         current = self._by_name.get(link.name)
@@ -378,7 +383,7 @@ class SimLinks:
             self._pipes.world.now, lambda: act(lambda: self._finish(link))
         )
         self._owner.note_link(link.name)
-        self._owner.dispatcher.link_opened(link)
+        self._owner.dispatcher.on_link_opened(link)
 
     def _deliver(self, link: SimLink, messages: tuple[Message, ...]) -> None:
         if link.is_open and self._by_name.get(link.name) is link:
@@ -389,4 +394,4 @@ class SimLinks:
         self._ends.pop(link.end, None)
         if self._by_name.get(link.name) is link:
             del self._by_name[link.name]
-            self._owner.dispatcher.link_closed(link)
+            self._owner.dispatcher.on_link_closed(link)

@@ -13,7 +13,7 @@ from meshlb.cluster.membership.seeds import Seeds
 from meshlb.core.membership.timings import PROFILES
 from meshlb.model import Address, BackendName, NodeName
 from meshlb.wire.messages import BackendOverride
-from meshlb.wire.versions import OURS, WITNESS, Versions
+from meshlb.wire.versions import OUR_VERSIONS, WITNESS_VERSIONS, Versions
 from tests.sim.mesh.disk import Disk
 from tests.sim.mesh.links import SimLinks
 from tests.sim.mesh.pipes import Pipes
@@ -42,7 +42,7 @@ class Host:
     has_left: bool = False
     absences: list[tuple[float, float]] = field(default_factory=list)
     """From when until when no process ran here, after the first one; without an end as yet: inf."""
-    versions: Versions = OURS
+    versions: Versions = OUR_VERSIONS
     """What its next process speaks."""
     secret: str = SECRET
     """What its next process proves itself with."""
@@ -110,7 +110,7 @@ class SimMesh:
         if host is None:
             address = Address(f"10.0.0.{len(self.hosts) + 1}", 7946)
             host = self.hosts[name] = self._by_address[address] = Host(name, address)
-            host.versions = WITNESS if name == self.plan.witness else self.plan.versions
+            host.versions = WITNESS_VERSIONS if name == self.plan.witness else self.plan.versions
         return host
 
     # Processes ---------------------------------------------------------------------------

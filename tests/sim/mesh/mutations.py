@@ -4,12 +4,12 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from meshlb.cluster.member_loop import Lane
+from meshlb.cluster.member_loop import MachineRunner
 from meshlb.cluster.pins.initial_sync import SyncedPeers
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.core.membership.failure_detector import Suspicions
 from meshlb.core.membership.founding import Founding
-from meshlb.core.membership.gossip import Contacts
+from meshlb.core.membership.gossip import DialSchedule
 from meshlb.core.membership.majority import Majority
 from meshlb.core.membership.membership import Membership
 from meshlb.core.pins import backup, replica
@@ -34,7 +34,7 @@ MUTATIONS = mutation = Mutations()
 @mutation
 def backup_agrees_with_anybody(put: Patch) -> None:
     """The backup does not look whether the sender is primary, nor whether it has a pin itself."""
-    put(Backup, "_judge", lambda *_: (Verdict.DONE, None))
+    put(Backup, "_check_proposal", lambda *_: (Verdict.DONE, None))
 
 
 @mutation
@@ -50,7 +50,7 @@ def confirms_without_ack(put: Patch) -> None:
 
     def hasty(self: Primary, pending: Any, pin: Any, backup: Any, now: float) -> None:
         propose(self, pending, pin, backup, now)
-        waiters = self._pending.end(pending)
+        waiters = self._pending.remove(pending)
         self._confirm(pending.key, pin, waiters, now, pending.deadline)
 
     put(Primary, "_propose", hasty)
@@ -65,8 +65,12 @@ def skips_the_barrier(put: Patch) -> None:
 @mutation
 def fallback_counts_as_agreed(put: Patch) -> None:
     """What a node pins on its own word has the rank of what is agreed."""
-    make = Fallback._make
-    put(Fallback, "_make", lambda self, *args: replace(make(self, *args), rank=Rank.QUORATE))
+    make = Fallback._new_provisional_pin
+    put(
+        Fallback,
+        "_new_provisional_pin",
+        lambda self, *args: replace(make(self, *args), rank=Rank.QUORATE),
+    )
 
 
 @mutation
@@ -78,7 +82,7 @@ def loses_held_pins(put: Patch) -> None:
 @mutation
 def provisional_pins_stay(put: Patch) -> None:
     """Nobody has a provisional pin agreed on but by chance."""
-    put(Fallback, "due", lambda self, now: setattr(self, "_confirm_at", None) or [])
+    put(Fallback, "due_proposals", lambda self, now: setattr(self, "_confirm_at", None) or [])
 
 
 @mutation
@@ -162,12 +166,12 @@ def expired_pins_live_on(put: Patch) -> None:
 def acknowledges_before_commit(put: Patch) -> None:
     """What was decided leaves the node before it is on its disk."""
 
-    def tell_first(self: Lane[Any], now: float) -> None:
+    def tell_first(self: MachineRunner[Any], now: float) -> None:
         effects, self._uncommitted = self._uncommitted, []
-        self.machine.answer(self.machine.tell(effects, now))
+        self.machine.answer_clients(self.machine.send_to_peers(effects, now))
         self.machine.commit()
 
-    put(Lane, "commit", tell_first)
+    put(MachineRunner, "commit", tell_first)
 
 
 @mutation
@@ -208,24 +212,24 @@ def unlinked_peers_miss_what_is_told(put: Patch) -> None:
 @mutation
 def markers_before_tables_have_met(put: Patch) -> None:
     """What two members have on their disks who were in sync before they met (a past fault)."""
-    opened = SyncedPeers.opened
+    opened = SyncedPeers.on_stream_opened
 
     def trusting(self: SyncedPeers, peer: Any, boot_id: Any, *, am_synced: bool) -> None:
         opened(self, peer, boot_id, am_synced=False)
 
-    put(SyncedPeers, "opened", trusting)
+    put(SyncedPeers, "on_stream_opened", trusting)
 
 
 @mutation
 def knows_the_dead_that_return(put: Patch) -> None:
     """A member that was given up counts as one that was here all the time (a past fault)."""
-    closed = SyncedPeers.closed
+    closed = SyncedPeers.on_stream_closed
 
     def trusting(self: SyncedPeers, peer: Any, boot_id: Any, *, are_synced: bool) -> None:
         closed(self, peer, boot_id, are_synced=True)
 
-    put(SyncedPeers, "closed", trusting)
-    put(SyncedPeers, "given_up", lambda self, peer: None)
+    put(SyncedPeers, "on_stream_closed", trusting)
+    put(SyncedPeers, "on_peer_dead", lambda self, peer: None)
 
 
 @mutation
@@ -251,7 +255,7 @@ def minority_takes_itself_for_a_majority(put: Patch) -> None:
 @mutation
 def starts_as_a_cluster_of_its_own(put: Patch) -> None:
     """A node that has met nobody yet founds a cluster of itself (a past fault)."""
-    put(Founding, "count", lambda self, *, known, live: known)
+    put(Founding, "expected_size", lambda self, *, known, live: known)
 
 
 @mutation
@@ -263,21 +267,21 @@ def believes_in_others_when_alone(put: Patch) -> None:
 @mutation
 def never_refutes(put: Patch) -> None:
     """Who hears that it is suspected says nothing."""
-    put(Membership, "_receive_about_me", lambda *_: None)
+    put(Membership, "_on_report_about_me", lambda *_: None)
 
 
 @mutation
 def others_raise_incarnations(put: Patch) -> None:
     """Who suspects a member raises its incarnation, so that the accusation counts."""
-    accuse = Membership._accuse
+    accuse = Membership._declare_state
 
     def loud(self: Membership, name: Any, state: Any, now: float) -> None:
         known = self._view.get(name)
         if known is not None:
-            self._view.apply(replace(known.update(), incarnation=known.incarnation + 1), now)
+            self._view.apply(replace(known.to_update(), incarnation=known.incarnation + 1), now)
         accuse(self, name, state, now)
 
-    put(Membership, "_accuse", loud)
+    put(Membership, "_declare_state", loud)
 
 
 @mutation
@@ -291,19 +295,19 @@ def suspects_for_ever(put: Patch) -> None:
 def gives_up_contacting(put: Patch) -> None:
     """Seeds and dead members are dialled twice and then no more."""
     put(
-        Contacts,
+        DialSchedule,
         "next_deadline",
         lambda self: min(
             (a.due_at for a in self._attempts.values() if a.wait_s <= 2.0), default=math.inf
         ),
     )
-    due = Contacts.pop_due
+    due = DialSchedule.pop_due
 
-    def twice(self: Contacts, now: float) -> Any:
+    def twice(self: DialSchedule, now: float) -> Any:
         few = {a for a, attempt in self._attempts.items() if attempt.wait_s <= 2.0}
         return [address for address in due(self, now) if address in few]
 
-    put(Contacts, "pop_due", twice)
+    put(DialSchedule, "pop_due", twice)
 
 
 @mutation

@@ -6,8 +6,8 @@ the other. Must not know: handshakes, links, messages.
 What is sent into a cut waits with the sender's kernel and goes on when the cut is mended, as TCP
 sends it again. Where nothing large passes, a large frame is sent again for ever, and all that
 follows it waits. While one way is cut the other one stops soon, for want of acknowledgements. An
-end that hears nothing for `SILENCE_S` is cut off by its owner, which is told by `on_close`. What
-was under way when an end closed arrives up to a random place.
+end that hears nothing for `RECEIVE_TIMEOUT_S` is cut off by its owner, which is told by `on_close`.
+What was under way when an end closed arrives up to a random place.
 """
 
 from bisect import insort
@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Any
 
-from meshlb.cluster.transport.link import SILENCE_S
+from meshlb.cluster.transport.link import RECEIVE_TIMEOUT_S
 from meshlb.model import NodeName
 from meshlb.wire.messages import BucketHashes, BucketPins, Delta, PullChunk, TableRun
 from tests.sim.network import Network
@@ -248,6 +248,6 @@ class Pipes:
                 is_well = end.other.is_open and not self._is_mute(end.other.host)
                 if passes and is_well and not end.waiting:
                     end.heard_at = now  # the keep-alives
-                elif now - end.heard_at > SILENCE_S:
+                elif now - end.heard_at > RECEIVE_TIMEOUT_S:
                     stream.end(end, is_silence=True)
         self.world.at(now + self.CHECK_S, self._look_for_silence)

@@ -10,7 +10,7 @@ from random import Random
 from typing import Literal
 
 from meshlb.model import Address, NodeName
-from meshlb.wire.versions import OURS, Versions
+from meshlb.wire.versions import OUR_VERSIONS, Versions
 from tests.sim.network import Impairment, Way
 
 Kind = Literal[
@@ -137,7 +137,7 @@ class Plan:
     """One fault of one host at a time, and quiet after each: nothing may be lost or contradict."""
     faults: tuple[Fault, ...]
     steps: tuple[Step, ...]
-    versions: Versions = OURS
+    versions: Versions = OUR_VERSIONS
     """What hosts speak when they start for the first time."""
     witness: NodeName = NOBODY
     """The host that votes alone."""

@@ -21,7 +21,7 @@ from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.cluster.pins.stick_table import MemberTable
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.transport.links import RefusalLog
-from meshlb.cluster.values.replicated_values import ReplicatedValues, ValuesRoom
+from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.fitness.checks import Check, Reading
 from meshlb.core.membership.events import Effect as SwimEffect
@@ -32,7 +32,7 @@ from meshlb.counters import MeshCounters
 from meshlb.model import CLUSTER_SECRET_BYTES, Address, BootId, NodeName, SessionKey
 from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import BackendOverride, Message
-from meshlb.wire.versions import OURS, Feature, Versions
+from meshlb.wire.versions import OUR_VERSIONS, Feature, Versions
 from tests.sim.loop import SimLoop
 from tests.sim.mesh.disk import Disk, Store
 from tests.sim.mesh.links import SimLinks, SimStreams
@@ -91,7 +91,7 @@ class Process:
         watcher: Watcher,
         post: Post,
         is_coded: bool,
-        versions: Versions = OURS,
+        versions: Versions = OUR_VERSIONS,
         secret: str = "",
         unresolved: int = 0,
         is_strict: bool = False,
@@ -155,7 +155,7 @@ class Process:
             ahead_s=self._table_ahead_s,
             is_strict=self._is_strict,
         )
-        self.pins.catching_up.came_back(self.disk.contact, self.table_now())
+        self.pins.table_fetcher.note_absence(self.disk.contact, self.table_now())
         watched = self.pins.claims
         watched.__class__ = WatchedClaims
         assert isinstance(watched, WatchedClaims)
@@ -196,22 +196,22 @@ class Process:
             self._take_part_in_votes()
 
     def _take_part_in_votes(self) -> None:
-        """Agree on the voters, without any values; as `NodeValues` and `Mesh.share_values`."""
+        """Agree on the voters, without any values; as `NodeValues` and `Mesh.attach_values`."""
         disk = self.disk.votes
         disk.revert()
         values = ReplicatedValues(
             Agreement(self.name, disk, disk, Random(self._rng.getrandbits(64)), mode="strict"),
             Commits(disk, on_commit=lambda: self.crash_point("vote")),  # type: ignore[arg-type]  # alike
-            room=ValuesRoom(0, 0),
+            room=ValueSizeLimits(0, 0),
             streams=self._value_streams,
             loop=self.loop,
             thread=SimpleNamespace(is_ending=False),  # type: ignore[arg-type]  # nothing is flushed
             wall_ms=lambda: int(1_000 * self.table_now()),
         )
-        values.on_voters = self.dispatcher.voters_changed
-        self.dispatcher.clusters = lambda: values.machine.clusters
+        values.on_voters = self.dispatcher.on_voters_changed
+        self.dispatcher.clusters = lambda: values.consensus.clusters
         self.dispatcher.value_peers.begin(values.receive)
-        self.dispatcher.voters_changed(values.machine.voters)
+        self.dispatcher.on_voters_changed(values.consensus.voters)
         values.begin()
 
     def begin(self, links: SimLinks) -> None:
@@ -289,7 +289,7 @@ class Process:
         waiting, self._inbox = list(self._inbox), deque(maxlen=INBOX_MAX)
         firsts: list[Callable[[], None]] = [self.loop.run_due, self.loop.run_woken]
         if not is_suspended:
-            firsts.append(lambda: self.dispatcher.lagged(stood_still_s))
+            firsts.append(lambda: self.dispatcher.on_lag(stood_still_s))
         self._rng.shuffle(firsts)
         place = self._rng.randrange(len(waiting) + 1) if self._rng.random() < 0.3 else 0
         for call in [*waiting[:place], *firsts, *waiting[place:]]:
@@ -328,11 +328,11 @@ class Process:
             self.store.sweep(self.table_now())
         if self.membership.ownership.quorate and self.membership.me.synced:
             self.disk.contact = self.table_now()
-            self.disk.count = self.membership.count
+            self.disk.count = self.membership.cluster_size
 
     def fading(self, key: SessionKey, stone: Pin) -> bool:
         """As `Mesh.fading`."""
-        return not self.membership.is_whole and self.pins.prolong(key, stone)
+        return not self.membership.has_all_members and self.pins.prolong_tombstone(key, stone)
 
     # Claims ------------------------------------------------------------------------------
 

@@ -45,11 +45,11 @@ def _membership_unrest(process: Process, processes: list[Process], keepers: list
     if own != first:
         return f"has the view {own}, not {first}"
     if set(own.owners) != {other.name for other in keepers} - {own.excused}:
-        return f"has the owners {own.owners}: {process.dispatcher.reason or 'it is in sync itself'}"
+        return f"has the owners {own.owners}: {process.dispatcher.not_ready_reason or 'it is in sync itself'}"
     if not own.quorate:
         return "is with a minority, though all hosts are there"
-    if process.dispatcher.reason:
-        return f"is not in sync: {process.dispatcher.reason}"
+    if process.dispatcher.not_ready_reason:
+        return f"is not in sync: {process.dispatcher.not_ready_reason}"
     return ""
 
 
@@ -57,8 +57,8 @@ def _queue_unrest(process: Process, processes: list[Process]) -> str:
     pins = process.pins
     if pins.claims.claims_waiting:
         return f"has {pins.claims.claims_waiting} claims waiting"
-    if pins.claims.barrier_missing:
-        return f"waits for the markers of {sorted(pins.claims.barrier_missing)}"
+    if pins.claims.missing_markers:
+        return f"waits for the markers of {sorted(pins.claims.missing_markers)}"
     if pins.replication.gaps:
         return f"has gaps from {sorted(pins.replication.gaps)}"
     if pins.replication.pulling_from:

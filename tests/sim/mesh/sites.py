@@ -16,7 +16,7 @@ from meshlb.core.membership.ties import HOLD_DOWN_S
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.model import BackendName, BootId, KeySource, NodeName, SessionKey
 from meshlb.wire.messages import Rank
-from meshlb.wire.versions import OURS, Feature
+from meshlb.wire.versions import OUR_VERSIONS, Feature
 from tests.sim.mesh.clients import POOL
 from tests.sim.mesh.judge import Judge
 from tests.sim.mesh.mesh import SimMesh
@@ -24,7 +24,9 @@ from tests.sim.mesh.plan import NOBODY, Fault, Plan, Sites, draw_plan
 from tests.sim.mesh.process import Process
 from tests.sim.mesh.variants import Direction
 
-RELEASE_0_6 = replace(OURS, features=Feature(OURS.features % (2 * Feature.PACKED_BALLOTS)))
+RELEASE_0_6 = replace(
+    OUR_VERSIONS, features=Feature(OUR_VERSIONS.features % (2 * Feature.PACKED_BALLOTS))
+)
 
 CUT_AT = 8.0
 BROKEN_S = 28.0
@@ -74,7 +76,7 @@ def partial_plan(
         is_strict=rng.random() < 0.5,
         faults=tuple(sorted(faults, key=lambda fault: fault.at)),
         steps=tuple(replace(it, at=it.at * pace) for it in drawn.steps if it.host != witness),
-        versions=RELEASE_0_6 if roll == "up" else OURS,
+        versions=RELEASE_0_6 if roll == "up" else OUR_VERSIONS,
         witness=witness,
         sites=sites,
     )
@@ -113,7 +115,7 @@ def _restarts(
     rng: Random, roll: Direction, hosts: tuple[NodeName, ...], witness: NodeName
 ) -> list[Fault]:
     """Return the restarts of some hosts, or of all, into the other release."""
-    then = OURS if roll == "up" else RELEASE_0_6
+    then = OUR_VERSIONS if roll == "up" else RELEASE_0_6
     as_witness = replace(then, features=then.features | Feature.WITNESS)
     return [
         Fault(at, kind, 1.0, host, versions=as_witness if host == witness else then)

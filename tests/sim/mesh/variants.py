@@ -9,7 +9,7 @@ from random import Random
 from typing import Final, Literal
 
 from meshlb.model import Address, NodeName
-from meshlb.wire.versions import OURS, Feature, Versions
+from meshlb.wire.versions import OUR_VERSIONS, Feature, Versions
 from tests.sim.mesh.plan import FIRST_FAULT_S, Fault, Names, Plan
 
 FIRST_S: Final = 6.0
@@ -50,7 +50,9 @@ def rolling_plan(plan: Plan, direction: Direction) -> Plan:
     Of some seeds only a part of the hosts goes over, so that the mesh stays mixed to the end.
     """
     rng = Random(f"{plan.seed}/{direction}")
-    first, then = (FIRST_RELEASE, OURS) if direction == "up" else (OURS, FIRST_RELEASE)
+    first, then = (
+        (FIRST_RELEASE, OUR_VERSIONS) if direction == "up" else (OUR_VERSIONS, FIRST_RELEASE)
+    )
     hosts = rng.sample(plan.hosts, len(plan.hosts))
     if rng.random() < 0.3:
         hosts = hosts[: rng.randint(1, len(hosts))]
@@ -79,7 +81,9 @@ def rolling_plan(plan: Plan, direction: Direction) -> Plan:
     )
 
 
-RELEASE_0_4: Final = replace(OURS, features=Feature(OURS.features % (2 * Feature.TOTALS)))
+RELEASE_0_4: Final = replace(
+    OUR_VERSIONS, features=Feature(OUR_VERSIONS.features % (2 * Feature.TOTALS))
+)
 
 SICK_S: Final = 18.0
 """Long enough for a member to give up its duties."""
@@ -103,7 +107,7 @@ def sick_plan(plan: Plan) -> Plan:
         for_s = rng.random() * rng.choice((0.01, 1.0, 8.0))
         faults.append(Fault(at, "resign", for_s, rng.choice(plan.hosts)))
     if rng.random() < 0.3:
-        at, versions = rng.uniform(FIRST_S, lasts_s), rng.choice((OURS, RELEASE_0_4))
+        at, versions = rng.uniform(FIRST_S, lasts_s), rng.choice((OUR_VERSIONS, RELEASE_0_4))
         faults.append(Fault(at, "join", host=NodeName("late"), versions=versions))
     return replace(
         plan,

@@ -19,7 +19,7 @@ from meshlb.core.clock.expiries import StoredTime, TimeFrame
 from meshlb.core.consensus import guesses
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.events import Event, PeerConnected, PeerLost, PeerMessages
-from meshlb.core.consensus.guesses import Guesses
+from meshlb.core.consensus.guesses import ClockGuesses
 from meshlb.core.consensus.value import Value
 from meshlb.model import NodeName
 from tests.sim.command import arguments, execute
@@ -54,10 +54,10 @@ class ClockedHost(Host):
     def boot(self, resumed: Agreement | None = None) -> None:
         super().boot(resumed)
         assert self.values is not None
-        stored = self.values.machine.stored_time or StoredTime()
+        stored = self.values.consensus.stored_time or StoredTime()
         clock = ClusterClock(self.name, stored, self.world.now, self.wall_ms())
         self.clock, self.values.clock_ms = clock, lambda: clock.date_ms(self.world.now)
-        self.values.on_clusters = self._review
+        self.values.on_cluster_changed = self._review
         self._tick()
 
     def _store(self) -> None:
@@ -83,12 +83,12 @@ class ClockedHost(Host):
         peers = ClockPeers(
             machine.voters_list.names, machine.related_peers(), machine.has_former_clock
         )
-        if self.clock.review(self.world.now, self.wall_ms(), peers):
+        if self.clock.update(self.world.now, self.wall_ms(), peers):
             self._store()
             self._announce(*self.world.hosts)
 
     def _hear(self, peer: NodeName, report: TimeReport) -> None:
-        self.clock.hear(peer, report, self.world.now)
+        self.clock.on_report(peer, report, self.world.now)
         self._review()
 
     def take(self, event: Event) -> None:
@@ -241,7 +241,7 @@ def trusts_the_fastest_clock(put: Patch) -> None:
 @mutation
 def deletes_by_its_guess(put: Patch) -> None:
     """A member that has just started lets values expire by its own wall clock (a past fault)."""
-    put(Guesses, "doubt_ms", lambda *_: 0)
+    put(ClockGuesses, "hidden_for_ms", lambda *_: 0)
     put(guesses, "is_past", lambda *_: False)
 
 

@@ -37,14 +37,14 @@ class Disk:
         self.aside: dict[bytes, Record] = {}
         """What was removed, and nobody else has."""
         self._puts: dict[bytes, Record | None] = {}
-        self._state: bytes | None = None
+        self._uncommitted_state: bytes | None = None
 
     def is_written(self, key: bytes) -> bool:
         return key not in self._puts
 
     @property
     def is_state_written(self) -> bool:
-        return self._state is None
+        return self._uncommitted_state is None
 
     def get(self, key: bytes) -> Record | None:
         assert key, "LMDB has no empty key"
@@ -95,27 +95,27 @@ class Disk:
         ]
 
     def load_state(self) -> bytes | None:
-        return self.state if self._state is None else self._state
+        return self.state if self._uncommitted_state is None else self._uncommitted_state
 
     def save_state(self, state: bytes) -> None:
-        self._state = state
+        self._uncommitted_state = state
 
     def commit(self) -> None:
         self.flushed(self.gathered())
 
     def gathered(self) -> "Group":
         """What the next flush takes to the disk."""
-        return Group(dict(self._puts), self._state)
+        return Group(dict(self._puts), self._uncommitted_state)
 
-    def write(self, group: "Group") -> StoreError | None:
-        """Flush `group`, or return the error of a full disk."""
+    def write(self, payload: "Group") -> StoreError | None:
+        """Flush `payload`, or return the error of a full disk."""
         if not self.is_full:
-            self.flushed(group)
+            self.flushed(payload)
             return None
         if self.keeps_failed:
-            unwritten = dict(self._puts), self._state
-            self.flushed(group)
-            self._puts, self._state = unwritten
+            unwritten = dict(self._puts), self._uncommitted_state
+            self.flushed(payload)
+            self._puts, self._uncommitted_state = unwritten
         return StoreError("no room")
 
     def flushed(self, group: "Group") -> None:
@@ -129,19 +129,19 @@ class Disk:
                 self._puts.pop(key, None)
         if group.state is not None:
             self.state = group.state
-            if self._state is group.state:
-                self._state = None
+            if self._uncommitted_state is group.state:
+                self._uncommitted_state = None
 
     def revert(self) -> None:
         """The machine has lost power, or the process has died before its flush."""
         self._puts.clear()
-        self._state = None
+        self._uncommitted_state = None
 
 
 class Commits:
     """A disk as `ReplicatedValues` commits to it; as `LmdbValues`."""
 
-    size_bytes = unflushed_bytes = 0
+    size_bytes = uncommitted_bytes = 0
 
     def __init__(
         self,

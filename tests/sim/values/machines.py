@@ -105,9 +105,9 @@ class History:
 
     def is_well(self) -> bool:
         machines = [host.machine for host in self.hosts]
-        return all(machine is not None and not machine.lacks for machine in machines) and not any(
-            machine is not None and machine.is_alone for machine in machines
-        )
+        return all(
+            machine is not None and not machine.why_not_ready for machine in machines
+        ) and not any(machine is not None and machine.is_in_minority for machine in machines)
 
     def settle(self) -> bool:
         """All machines run until all is well. Where it is not, an operator forgets who is gone."""

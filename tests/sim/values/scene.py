@@ -8,7 +8,7 @@ from meshlb.core.consensus.events import (
     ChangeFailed,
     DiskRestored,
     Effect,
-    Expired,
+    KeyExpired,
     StraysOffered,
     VotersChanged,
 )
@@ -46,7 +46,7 @@ class Cluster:
             self.answers[effect.token] = effect.answer
         elif isinstance(effect, ChangeFailed):
             self.answers[effect.token] = effect.error
-        elif isinstance(effect, Expired):
+        elif isinstance(effect, KeyExpired):
             self.expired.append((host.name, effect.key))
         elif isinstance(effect, VotersChanged) and effect.is_left_out:
             self.left_out.append((host.name, effect))
@@ -75,9 +75,9 @@ class Cluster:
     def has_lease(self, index: int, key: bytes) -> bool:
         """Whether a member now tells the value that it has without asking anybody."""
         values = self.hosts[index].values
-        if values is None or values.machine.leased(key, self.world.now) is None:
+        if values is None or values.consensus.read_leased(key, self.world.now) is None:
             return False
-        values.known(key)  # A client's read renews the lease.
+        values.read_locally(key)  # A client's read renews the lease.
         return True
 
     def voters(self, index: int) -> list[NodeName]:
@@ -89,13 +89,13 @@ class Cluster:
         """By which the voters are known."""
         machine = self.hosts[index].machine
         assert machine is not None
-        return set(machine._member.quorum.by_store)
+        return set(machine._member.quorum.names_by_store)
 
     def give_up(self, index: int, name: str) -> None:
         """An operator tells a member that another one will not come back."""
         values = self.hosts[index].values
         assert values is not None
-        values.give_up(NodeName(name))
+        values.give_up_voter(NodeName(name))
 
     def rename(self, index: int, name: str) -> None:
         """Start a machine that is down under another name."""

@@ -4,7 +4,7 @@ import copy
 
 from meshlb.core.consensus.events import PeerLost
 from meshlb.core.consensus.proposer import AGREED
-from meshlb.core.consensus.state import NO_QUORUM, NOTHING
+from meshlb.core.consensus.state import NO_QUORUM, NO_RECORD
 from tests.sim.values.world import Host
 
 
@@ -14,7 +14,7 @@ class Snapshot:
     def __init__(self, host: Host, *, has_memory: bool = False) -> None:
         self.host = host
         self._shared = {
-            id(each): each for each in (NOTHING, NO_QUORUM.by_store, AGREED, host.values)
+            id(each): each for each in (NO_RECORD, NO_QUORUM.names_by_store, AGREED, host.values)
         }
         """What the agreement refers to, and must not be copied."""
         machine = host.machine if has_memory else None
@@ -30,7 +30,7 @@ class Snapshot:
             return
         host.boot(machine)
         assert host.values is not None
-        host.values._token = 1 << 32  # Above those of the changes that were under way.
+        host.values._last_token = 1 << 32  # Above those of the changes that were under way.
         for peer in world.hosts:
             host.take(PeerLost(peer))
         world.connect_all()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.cluster.values.replicated_values import ValuesRoom
+from meshlb.cluster.values.replicated_values import ValueSizeLimits
 from meshlb.core.consensus import due_keys, upkeep
 from meshlb.core.consensus.events import PeerMessages
 from meshlb.core.consensus.state import OUTDATED
@@ -16,7 +16,7 @@ DELETIONS_MAX = 20
 
 @pytest.fixture(autouse=True)
 def _little_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    room = ValuesRoom(DELETIONS_MAX * due_keys.DELETION_BYTES, 100)
+    room = ValueSizeLimits(DELETIONS_MAX * due_keys.TOMBSTONE_BYTES, 100)
     monkeypatch.setattr("tests.sim.values.world.ROOM", room)
 
 
@@ -92,7 +92,7 @@ def test_no_voter_is_outdated_while_there_is_room_or_while_it_answers() -> None:
 
 def test_a_node_without_redis_clients_has_room_too(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(3)
-    monkeypatch.setattr("tests.sim.values.world.ROOM", ValuesRoom(0, 0))
+    monkeypatch.setattr("tests.sim.values.world.ROOM", ValueSizeLimits(0, 0))
     cluster.kill(1)
     cluster.boot(1)
     cluster.kill(2)
@@ -130,15 +130,15 @@ def test_an_outdated_voter_keeps_its_own_changes_except_those_of_deleted_values(
 def test_deletions_from_before_a_start_are_removed_though_few_fit_into_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(due_keys, "DELETIONS_MAX", DELETIONS_MAX // 2)
-    monkeypatch.setattr(upkeep, "WALK_AGAIN_S", 1.0)
+    monkeypatch.setattr(due_keys, "TOMBSTONES_MAX", DELETIONS_MAX // 2)
+    monkeypatch.setattr(upkeep, "SCAN_EVERY_S", 1.0)
     cluster = Cluster(3)
     for host in cluster.hosts:
-        host.machine.limit_deletions(1 << 30)
+        host.machine.set_tombstone_quota(1 << 30)
     cluster.kill(2)
     churn(cluster)
     assert len(cluster.hosts[0].disk.records) == 3 * DELETIONS_MAX
-    monkeypatch.setattr(upkeep, "WALK_AGAIN_S", 4.0)
+    monkeypatch.setattr(upkeep, "SCAN_EVERY_S", 4.0)
     cluster.kill(0)
     cluster.boot(0)
     cluster.run(40.0)
@@ -171,7 +171,7 @@ def test_an_outdated_voter_reads_nothing_under_a_lease(monkeypatch: pytest.Monke
     cluster.run(1.0)
     cluster.kill(2)
     churn(cluster)
-    monkeypatch.setattr(upkeep.Upkeep, "_clear", lambda *_: False)  # Many records take long.
+    monkeypatch.setattr(upkeep.Upkeep, "_clear_strays", lambda *_: False)  # Many records take long.
     cluster.boot(2)
     cluster.run(3.0)
     for _ in range(5):
@@ -184,7 +184,7 @@ def test_an_outdated_voter_reads_nothing_under_a_lease(monkeypatch: pytest.Monke
 def test_a_key_that_two_outdated_voters_offer_stays_deleted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(upkeep, "WALK_AGAIN_S", 1.0)
+    monkeypatch.setattr(upkeep, "SCAN_EVERY_S", 1.0)
     cluster = Cluster(5)
     cluster.cut([3, 4], 5.0)
     assert cluster.put(3, b"shared", b"v") is True
@@ -217,7 +217,7 @@ def test_keys_that_a_minority_has_deleted_itself_stay_deleted_if_read_repair_tak
     cluster.kill(4)
     assert all(cluster.put(3, key, None) is True for key in keys)
     with monkeypatch.context() as patch:
-        patch.setattr(upkeep, "KEYS_PER_STEP", 1)
+        patch.setattr(upkeep, "KEYS_PER_RUN", 1)
         cluster.heal()
         cluster.run(40.0)
     assert outdated(cluster) == 1

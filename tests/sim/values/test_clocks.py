@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from meshlb.core.clock.cluster_clock import DISPUTE_S, PROBATION_S
+from meshlb.core.clock.cluster_clock import DISAGREEMENT_WAIT_S, LONG_DOWNTIME_WAIT_S
 from meshlb.core.consensus import guesses
-from meshlb.core.consensus.events import Effect, Expired
-from meshlb.core.consensus.guesses import KEYS_PER_STEP, NOTE_KEYS
+from meshlb.core.consensus.events import Effect, KeyExpired
+from meshlb.core.consensus.guesses import KEYS_PER_BATCH, UNDO_NOTE_PREFIX
 from tests.sim.values.clocks import (
     HOUR_MS,
     MUTATIONS,
@@ -86,7 +86,7 @@ def test_a_node_that_serves_alone_with_a_wrong_clock_changes_no_lifetime(error_m
     world.pass_time(1.01)
     assert wrong.left_ms(b"lock") is None
     world.pass_time(3)
-    assert [each.key for each in effects if isinstance(each, Expired)] == [b"lock"]
+    assert [each.key for each in effects if isinstance(each, KeyExpired)] == [b"lock"]
     assert minutes_left(wrong) == (0 if error_ms > 0 else 30)
     world.begin([*others])
     world.pass_time(3)
@@ -104,7 +104,7 @@ def test_of_two_clocks_that_disagree_the_slower_one_says_how_long_the_power_was_
     world.begin([*hosts[:2]])
     world.pass_time(1)
     answers = hosts[0].set(b"new", SESSION_MS)
-    world.pass_time(DISPUTE_S)
+    world.pass_time(DISAGREEMENT_WAIT_S)
     assert ("disagree" in str(answers[0])) == (count == 3)
     assert minutes_left(hosts[0]) == minutes
     assert hosts[0].clock.date_ms(world.now) == pytest.approx(world.wall_ms(), abs=100)
@@ -129,7 +129,9 @@ def test_a_pause_that_was_not_counted_is_not_taken_from_later_sessions() -> None
         assert minutes_left(hosts[1]) == 30
 
 
-@pytest.mark.parametrize(("after_s", "minutes"), [(5, [30, 30, 30]), (PROBATION_S + 5, [0, 0, 20])])
+@pytest.mark.parametrize(
+    ("after_s", "minutes"), [(5, [30, 30, 30]), (LONG_DOWNTIME_WAIT_S + 5, [0, 0, 20])]
+)
 def test_a_single_node_that_boots_ahead_spares_values_until_its_clock_is_corrected(
     after_s: float, minutes: list[int]
 ) -> None:
@@ -168,8 +170,10 @@ def boot_alone(world: Hosts, host: ClockedHost, error_ms: int) -> None:
 
 def meet(world: Hosts, hosts: list[ClockedHost]) -> None:
     world.begin([host for host in hosts if not host.is_up])
-    world.pass_time(DISPUTE_S + 1)
-    assert not [key for host in hosts for key in host.disk.records if key.startswith(NOTE_KEYS)]
+    world.pass_time(DISAGREEMENT_WAIT_S + 1)
+    assert not [
+        key for host in hosts for key in host.disk.records if key.startswith(UNDO_NOTE_PREFIX)
+    ]
 
 
 @pytest.mark.parametrize("is_corrected", [False, True])
@@ -238,9 +242,9 @@ def test_what_a_lone_node_writes_expires_on_time_after_another_start(
 def test_a_correction_that_a_crash_interrupts_moves_each_expiry_once(
     error_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(guesses, "STEP_S", 0.2)
+    monkeypatch.setattr(guesses, "BATCH_PAUSE_S", 0.2)
     world, (wrong, *others) = alone_after(WEEKEND_MS, error_ms)
-    keys = [b"%d" % number for number in range(4 * KEYS_PER_STEP)]
+    keys = [b"%d" % number for number in range(4 * KEYS_PER_BATCH)]
     for key in keys:
         wrong.set(key, 300_000)
     world.pass_time(1)
@@ -248,8 +252,8 @@ def test_a_correction_that_a_crash_interrupts_moves_each_expiry_once(
     assert machine is not None
     for host in others:
         world.boot(host)
-    world.pass_time(10, lambda: machine.undo_notes < len(keys))
-    assert 0 < machine.undo_notes < len(keys)
+    world.pass_time(10, lambda: machine.undo_note_count < len(keys))
+    assert 0 < machine.undo_note_count < len(keys)
     world.kill(wrong)
     meet(world, [wrong, *others])
     assert {minutes_left(others[0], key) for key in keys[::32]} == {5}
@@ -305,7 +309,9 @@ def test_a_crash_before_a_write_is_undone_loses_no_session() -> None:
     world.pass_time(1)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
-            guesses.Guesses, "correct", lambda self, now: setattr(self, "due_at", now + 1)
+            guesses.ClockGuesses,
+            "correct_next_batch",
+            lambda self, now: setattr(self, "due_at", now + 1),
         )
         world.begin([*hosts[1:]])
         world.pass_time(1)

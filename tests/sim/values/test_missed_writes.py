@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.core.consensus.copying import KEYS_AT_LEISURE
+from meshlb.core.consensus.copying import KEYS_PER_BACKGROUND_PULL
 from meshlb.wire.values import Accept, RecordsPull
 from tests.sim.values.scene import Cluster, fill, restart
 
@@ -30,7 +30,7 @@ def lose(cluster: Cluster, *indexes: int) -> None:
 def expect_refusal_until_the_peer_returns(cluster: Cluster) -> None:
     for answer in cluster.get(0, b"session"), cluster.put(0, b"session", b"renewed"):
         assert "missed writes: bring back n1" in str(answer)
-    assert cluster.hosts[0].machine.lacks == "", "the node stays ready"
+    assert cluster.hosts[0].machine.why_not_ready == "", "the node stays ready"
     cluster.world.loses = lambda source, target, message: False
     cluster.world.judge_unfit()
     cluster.boot(1)
@@ -98,7 +98,7 @@ def test_a_slow_member_serves_after_a_cut_only_if_it_has_caught_up(can_compare: 
 @pytest.mark.parametrize("lost", [0, 1])
 def test_only_the_member_that_was_away_refuses_if_catching_up_breaks_off(lost: int) -> None:
     cluster = logged_in()
-    for number in range(KEYS_AT_LEISURE + 1):
+    for number in range(KEYS_PER_BACKGROUND_PULL + 1):
         cluster.put(1, b"%d" % number, b"x")
     lose(cluster, 0)
     assert [cluster.put(1, key, None) for key in (b"0", b"session")] == [True] * 2

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.core.consensus.proposer import LOOK_TIMEOUT_S, LOOKS_ALL_EVERY_S
+from meshlb.core.consensus.proposer import LOOK_AT_ALL_EVERY_S, LOOK_TIMEOUT_S
 from meshlb.model import NodeName
 from meshlb.wire.values import LeaseAsk, Look, Prepare, ValuesMessage
 from tests.sim.values.lease_scenes import a_cluster_with_a_lease
@@ -131,7 +131,7 @@ def test_reads_follow_a_change_of_the_distances() -> None:
     asked = targets_of(Look, cluster)
     for far, near in (("n1", "n2"), ("n2", "n1"), ("n1", "n2")):
         cluster.world.distances_s = {far: 0.05}
-        cluster.run(LOOKS_ALL_EVERY_S)
+        cluster.run(LOOK_AT_ALL_EVERY_S)
         for _ in range(3):
             asked.clear()
             assert cluster.get(0, b"k") == b"v"

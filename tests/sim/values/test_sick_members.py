@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from meshlb.core.consensus.copying import KEYS_AT_LEISURE, SILENCE_S
+from meshlb.core.consensus.copying import ANSWER_TIMEOUT_S, KEYS_PER_BACKGROUND_PULL
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Value
 from meshlb.wire.values import DelegateAnswer, DelegateAsk, Look, RecordsPull
 from tests.sim.values.plan import draw_sick_plan
@@ -235,7 +235,7 @@ def test_deletions_do_not_pile_up_next_to_the_full_disk_of_a_pair() -> None:
     assert cluster.hosts[1].disk.records.keys() == {b"other", b"0"}
 
 
-@pytest.mark.parametrize("keys", [1, KEYS_AT_LEISURE + 1])
+@pytest.mark.parametrize("keys", [1, KEYS_PER_BACKGROUND_PULL + 1])
 def test_a_pair_stops_waiting_for_an_unfit_member_that_answers_seconds_late(keys: int) -> None:
     cluster, asked = Cluster(2), set[type]()
     for number in range(keys):
@@ -245,7 +245,7 @@ def test_a_pair_stops_waiting_for_an_unfit_member_that_answers_seconds_late(keys
 
     def delay(source: str, target: str, message: object) -> bool:
         if source == "n0":
-            stream.arrives[target] = cluster.world.now + 2.5 * SILENCE_S
+            stream.arrives[target] = cluster.world.now + 2.5 * ANSWER_TIMEOUT_S
         asked.add(type(message))
         return False
 

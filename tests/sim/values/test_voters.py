@@ -4,7 +4,7 @@ import copy
 
 import pytest
 
-from meshlb.cluster.values.replicated_values import ValuesRoom
+from meshlb.cluster.values.replicated_values import ValueSizeLimits
 from meshlb.core.consensus import electorate
 from meshlb.core.consensus.ballots import COUNT_BITS
 from meshlb.core.consensus.value import Ballot, Record
@@ -178,7 +178,7 @@ def test_those_that_were_given_up_and_live_on_offer_what_the_others_lack_and_say
     assert cluster.get(1, b"both") == b"ours"
     assert cluster.get(0, b"theirs") == b"v"
     assert {name for name, _ in cluster.left_out} == {"n1", "n2"}
-    assert sum(offered.taken for _, offered in cluster.offered) == 1
+    assert sum(offered.adopted for _, offered in cluster.offered) == 1
 
 
 def test_those_that_are_left_go_on_once_an_operator_has_given_up_the_others() -> None:
@@ -294,7 +294,7 @@ def test_two_clusters_that_meet_keep_the_values_of_both(first: int, second: int,
 
 
 def test_expired_keys_do_not_pile_up_for_an_absent_voter(monkeypatch: pytest.MonkeyPatch) -> None:
-    room = ValuesRoom(total_bytes=10_000, value_bytes=1_000)
+    room = ValueSizeLimits(total_bytes=10_000, value_bytes=1_000)
     monkeypatch.setattr("tests.sim.values.world.ROOM", room)
     cluster = Cluster(3)
     cluster.kill(2)
@@ -322,7 +322,7 @@ def test_a_deleted_value_leaves_no_timer_for_its_expiry() -> None:
     assert cluster.put(0, b"token", b"v", lasts_s=365 * 86_400.0) is True
     assert cluster.put(0, b"token", None) is True
     cluster.run(5.0)
-    assert len(cluster.hosts[0].machine._member.notes.expiries) == 0
+    assert len(cluster.hosts[0].machine._member.due_keys.expiries) == 0
 
 
 def test_a_member_that_starts_walks_through_its_records_once() -> None:
@@ -381,8 +381,8 @@ def test_a_list_that_most_founders_have_accepted_wins_over_a_later_proposal() ->
     cluster = Cluster(3, mode="strict")
     states = [host.machine._member.state for host in cluster.hosts]
     early, late = (Ballot(1 << COUNT_BITS | count, 7) for count in (90, 99))
-    chosen = electorate._packed(electorate.LEAP, 5, states[0].voters)
+    chosen = electorate._encode_list(electorate.REFOUNDING_STEP, 5, states[0].voters)
     states[0].founding = states[2].founding = Record(late, early, chosen)
-    states[1].following = Record(late, late, electorate._packed(2, 5, states[0].voters))
+    states[1].following = Record(late, late, electorate._encode_list(2, 5, states[0].voters))
     cluster.run(20.0)
-    assert {state.number for state in states} == {electorate.LEAP}
+    assert {state.number for state in states} == {electorate.REFOUNDING_STEP}

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from unittest.mock import patch
 
 from meshlb.cluster.values import replicated_values as values_module
-from meshlb.cluster.values.replicated_values import ReplicatedValues, ValuesRoom
+from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
 from meshlb.core.consensus import delegate, electorate, leases, proposer, restores, upkeep
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.events import (
@@ -21,8 +21,8 @@ from meshlb.core.consensus.events import (
     DiskRestored,
     Effect,
     Event,
-    Expired,
     FitnessChanged,
+    KeyExpired,
     MembersChanged,
     PeerConnected,
     PeerLost,
@@ -44,34 +44,34 @@ Mode = Literal["available", "strict"]
 WALL_MS = 1_700_000_000_000
 """The wall clock as the trial begins."""
 
-ROOM = ValuesRoom(total_bytes=1 << 30, value_bytes=1 << 20)
+ROOM = ValueSizeLimits(total_bytes=1 << 30, value_bytes=1 << 20)
 
 QUICK = {
-    delegate: {"ASK_AGE_MS_MAX": 1_000},
+    delegate: {"REQUEST_AGE_MS_MAX": 1_000},
     electorate: {
         "REPLACED_AFTER_S": 0.3,
-        "SPARED_S": 0.3,
+        "LONG_ABSENCE_S": 0.3,
         "OUTDATED_AFTER_S": 0.2,
-        "STOOD_STILL_S": 0.6,
-        "CONSIDER_S": 0.2,
+        "PAUSE_THRESHOLD_S": 0.6,
+        "CHECK_EVERY_S": 0.2,
         "TURN_S": 0.05,
-        "ALONE_AFTER_S": 0.3,
-        "ALONE_AT_START_S": 0.8,
-        "GIVES_UP_AFTER_S": 2.0,
+        "MINORITY_AFTER_S": 0.3,
+        "MINORITY_AT_START_S": 0.8,
+        "ABANDON_CLUSTER_AFTER_S": 2.0,
     },
     leases: {"LEASE_S": 0.25, "RENEW_S": 0.1},
     proposer: {"CHANGE_TIMEOUT_S": 1.0, "RESEND_S": 0.25},
-    restores: {"COUNT_EVERY_S": 0.2, "OTHERS_AWAITED_S": 0.2},
+    restores: {"COUNT_EVERY_S": 0.2, "WAIT_FOR_VOTERS_S": 0.2},
     values_module: {
         "CHANGE_TIMEOUT_S": 1.0,
-        "WALL_CLOCK_S": 0.2,
-        "LAG_STEP_S": 0.05,
+        "WALL_CLOCK_EVERY_S": 0.2,
+        "LAG_CHECK_EVERY_S": 0.05,
         "STALL_S": 0.3,
-        "SIGNS_S": 0.05,
+        "RESUME_DELAY_S": 0.05,
         "RETRY_S": 0.1,
         "HUNG_S": 0.2,
     },
-    upkeep: {"STEP_S": 0.2, "TURN_MS": 100, "CHECK_EVERY_S": 0.1, "FORGET_AFTER_S": 1.1},
+    upkeep: {"STEP_S": 0.2, "EXPIRY_STAGGER_MS": 100, "CHECK_EVERY_S": 0.1, "FORGET_AFTER_S": 1.1},
 }
 """What takes minutes or hours happens within a trial."""
 
@@ -103,11 +103,11 @@ class _WatchedValues(ReplicatedValues):
 
     host: "Host"
 
-    def tell(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
+    def send_to_peers(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
         for effect in effects:
-            if type(effect) in (DiskRestored, Expired, StraysOffered, VotersChanged):
+            if type(effect) in (DiskRestored, KeyExpired, StraysOffered, VotersChanged):
                 self.host.on_effect(self.host, effect)
-        return super().tell(effects, now)
+        return super().send_to_peers(effects, now)
 
 
 class Host:
@@ -164,7 +164,7 @@ class Host:
         values.on_voters = lambda voters: world.after(world.delay_s, world.update_members)
         values.begin()
         if world.deletions_bytes_max is not None:
-            self.machine.limit_deletions(world.deletions_bytes_max)
+            self.machine.set_tombstone_quota(world.deletions_bytes_max)
 
     def _is_flushed(self) -> bool:
         return self.world.flush_s > 0 or self.hung_until > self.world.now
@@ -199,7 +199,7 @@ class Host:
             self.on_effect(self, (ChangeFailed if has_failed else ChangeDone)(token, answer))
 
         assert self.values is not None
-        value = self.values.known(key)
+        value = self.values.read_locally(key)
         if value is not None:
             after, answer = change(value)
             if after is value:
@@ -288,8 +288,16 @@ class Hosts(World):
             one.is_settled = other.is_settled = True
             self.update_members()
         are_recent = one.knows_abstention and other.knows_abstention
-        one.take(PeerConnected(other.name, knows_abstention=are_recent, knows_packed=are_recent))
-        other.take(PeerConnected(one.name, knows_abstention=are_recent, knows_packed=are_recent))
+        one.take(
+            PeerConnected(
+                other.name, supports_abstention=are_recent, supports_packed_ballots=are_recent
+            )
+        )
+        other.take(
+            PeerConnected(
+                one.name, supports_abstention=are_recent, supports_packed_ballots=are_recent
+            )
+        )
 
     def rename(self, host: Host, name: str) -> Host:
         """The machine of a host that is down gets another name; it keeps its disk."""

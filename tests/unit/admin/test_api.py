@@ -9,7 +9,7 @@ import pytest
 
 from meshlb.admin.api import build_app
 from meshlb.admin.call import LIMIT_MAX
-from meshlb.admin.routes.configuration import BY_CHARACTERS_MAX, PUSHED_BYTES_MAX
+from meshlb.admin.routes.configuration import AUTHOR_CHARACTERS_MAX, PUSHED_BYTES_MAX
 from meshlb.admin.routes.pins import KEY_CHARACTERS_MAX
 from meshlb.core.load.rebalancing import RATE_MAX
 from meshlb.errors import AdminError
@@ -358,7 +358,7 @@ async def test_traffic_is_null_where_there_was_none(client: httpx.AsyncClient) -
     [
         ("PUT", "/v1/pools/app/backends/s1/weight", {"weight": WEIGHT_MAX + 1}, "`weight`"),
         ("POST", "/v1/rebalance", {"rate": RATE_MAX + 1}, "`rate`"),
-        ("PUT", "/v1/configuration?by=" + "a" * (BY_CHARACTERS_MAX + 1), {}, "`by`"),
+        ("PUT", "/v1/configuration?by=" + "a" * (AUTHOR_CHARACTERS_MAX + 1), {}, "`by`"),
     ],
     ids=["weight", "rate", "by"],
 )
@@ -393,7 +393,7 @@ async def test_a_backup_gets_no_files_without_a_cluster_or_once_a_lockdown_has_b
 ) -> None:
     parts, path = node.parts(), "/v1/backup/contents"
     parts.mesh = Mock(members=lambda: [Mock(is_witness=False)], readiness=lambda: (True, ""))
-    parts.config.file = Mock(path=tmp_path / "node.toml", texts={})
+    parts.config.file = Mock(path=tmp_path / "node.toml", contents={})
     parts.config.reloader.settings = Mock(cluster=None)
 
     async def late_body() -> AsyncIterator[bytes]:

@@ -17,7 +17,9 @@ async def ask(
     is_owners: bool = True,
     **headers: str,
 ) -> httpx.Response:
-    app = Guard(PlainTextResponse("let in"), token=lambda: token, is_owners=lambda: is_owners)
+    app = Guard(
+        PlainTextResponse("let in"), token=lambda: token, is_privileged_user=lambda: is_owners
+    )
     sent = {"host": "127.0.0.1:7900"}
     sent |= {name.replace("_", "-"): value for name, value in headers.items()}
     transport = httpx.ASGITransport(app=app)
@@ -66,7 +68,9 @@ async def test_a_proxied_request_needs_the_token_to_change_state() -> None:
 
 async def test_a_changed_token_applies_to_open_connections() -> None:
     held = [TOKEN]
-    app = Guard(PlainTextResponse("let in"), token=lambda: held[-1], is_owners=lambda: True)
+    app = Guard(
+        PlainTextResponse("let in"), token=lambda: held[-1], is_privileged_user=lambda: True
+    )
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app=app)) as client:
         for status in (200, 401):
             answer = await client.get("http://lb-1/v1/status", headers={"authorization": BEARER})
@@ -75,7 +79,7 @@ async def test_a_changed_token_applies_to_open_connections() -> None:
 
 
 async def test_a_valid_token_admits_any_user_and_host_name() -> None:
-    for asked in ({"is_owners": False}, {"host": "lb-1.internal"}):
+    for asked in ({"is_root_or_own_user": False}, {"host": "lb-1.internal"}):
         assert (await ask(token=TOKEN, authorization=BEARER, **asked)).status_code == 200
 
 
@@ -118,7 +122,9 @@ async def test_the_application_learns_which_token_has_admitted_a_request() -> No
         seen.append(token_of(scope))
         await PlainTextResponse("let in")(scope, receive, send)
 
-    guard = Guard(app, token=lambda: TOKEN, is_owners=lambda: False, named_tokens=lambda: [named])
+    guard = Guard(
+        app, token=lambda: TOKEN, is_privileged_user=lambda: False, named_tokens=lambda: [named]
+    )
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app=guard)) as client:
         for path in ("/v1/status", "/healthz"):
             await client.get(f"http://lb-1{path}", headers={"authorization": "Bearer of-ci"})

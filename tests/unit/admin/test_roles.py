@@ -23,7 +23,7 @@ def client_with(secret: str, tokens: list[AdminToken] = TOKENS) -> httpx.AsyncCl
     app = Guard(
         build_app(FakeNode().parts()),
         token=lambda: "main",
-        is_owners=lambda: True,
+        is_privileged_user=lambda: True,
         named_tokens=lambda: tokens,
     )
     return httpx.AsyncClient(

@@ -12,13 +12,13 @@ from trio.testing import MockClock
 
 from meshlb.admin.api import build_app
 from meshlb.admin.call import BODY_BYTES_MAX
-from meshlb.admin.serve import UNAUTHENTICATED_MAX, UNAUTHENTICATED_S, serve
+from meshlb.admin.serve import UNAUTHENTICATED_MAX, UNAUTHENTICATED_TIMEOUT_S, serve
 from meshlb.config import AdminSettings
 from meshlb.logs.bugs import bugs
 from meshlb.model import Address
 from meshlb.net import own_time
 from meshlb.net.admin_port.listening import AdminSocket
-from meshlb.net.descriptors import left_to_unauthenticated
+from meshlb.net.descriptors import fd_limit_for_unauthenticated
 from meshlb.views import PinView
 from tests.fakes.node import FakeNode
 from tests.tasks import running_tasks
@@ -156,13 +156,13 @@ async def test_excess_unauthenticated_connections_evict_each_other_but_not_a_req
     async with served(node) as bound:
         operator = await opened(bound, b"GET /v1/pins HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
         await node.searching.wait()
-        most = min(UNAUTHENTICATED_MAX, left_to_unauthenticated())
+        most = min(UNAUTHENTICATED_MAX, fd_limit_for_unauthenticated())
         oldest, *others = [await opened(bound, PREFACE) for _ in range(most + 1)]
         await until_closed(oldest)  # The clock stands still, so this is not its time-out.
         async with client_of(bound) as client:
             assert (await client.get("/v1/status")).status_code == 200
         for _ in range(2 * own_time.STEPS):
-            mock_clock.jump(UNAUTHENTICATED_S / own_time.STEPS)
+            mock_clock.jump(UNAUTHENTICATED_TIMEOUT_S / own_time.STEPS)
             await trio.testing.wait_all_tasks_blocked()
         for each in others:
             await until_closed(each)
@@ -184,7 +184,7 @@ async def test_without_a_token_the_default_address_is_also_served_at_a_unix_sock
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = str(tmp_path / "own")
-    monkeypatch.setattr("meshlb.net.admin_port.own_socket.places", lambda: [path])
+    monkeypatch.setattr("meshlb.net.admin_port.own_socket.candidate_paths", lambda: [path])
     transport = httpx.AsyncHTTPTransport(uds=path)
     async with (
         served(FakeNode(), bind=str(AdminSettings().bind)),

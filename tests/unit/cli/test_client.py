@@ -176,7 +176,7 @@ def answered(*pieces: bytes, path: str = "") -> tuple[object, bytes]:
         thread.start()
         try:
             address = f"http://me:p%40ss@127.0.0.1:{server.getsockname()[1]}{path}"
-            found = AdminClient(address, token=None).ask("/v1/pools", pool="a b")
+            found = AdminClient(address, token=None).get("/v1/pools", pool="a b")
         except NodeRefusedError as error:
             found = error.format_message()
         thread.join()

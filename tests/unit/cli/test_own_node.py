@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.cli.own_node import PLACES, find_own_node
+from meshlb.cli.own_node import ADMIN_AND_TOKEN_VARIABLES, find_own_node
 
 WRITTEN = """\
 # By hand.
@@ -16,7 +16,7 @@ PATH=/nowhere
 @pytest.fixture(autouse=True)
 def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a node; what a test adds goes again."""
-    for name in PLACES:
+    for name in ADMIN_AND_TOKEN_VARIABLES:
         monkeypatch.setenv(name, "")
         monkeypatch.delenv(name)
 
@@ -25,7 +25,10 @@ def test_commands_find_the_node_of_their_machine_and_nothing_else(tmp_path: Path
     path = os.environ["PATH"]
     (tmp_path / "environment").write_text(WRITTEN)
     find_own_node(str(tmp_path / "environment"))
-    assert [os.environ[name] for name in PLACES] == ["http://10.0.0.1:7900", "/etc/meshlb/token"]
+    assert [os.environ[name] for name in ADMIN_AND_TOKEN_VARIABLES] == [
+        "http://10.0.0.1:7900",
+        "/etc/meshlb/token",
+    ]
     assert os.environ["PATH"] == path
 
 

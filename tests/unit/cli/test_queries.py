@@ -4,7 +4,7 @@ import pytest
 
 from meshlb.cli.client import AdminClient, ApiResponse
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.queries import ask_members, ask_status
+from meshlb.cli.queries import fetch_members, fetch_status
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import StatusView
 from tests.fakes.node import FakeNode
@@ -12,8 +12,8 @@ from tests.fakes.node import FakeNode
 
 def test_views_arrive_whole_through_the_admin_api(admin: str, node: FakeNode) -> None:
     client = AdminClient(admin, token=None)
-    assert ask_status(client) == node.status()
-    assert ask_members(client) == [*node.members()]
+    assert fetch_status(client) == node.status()
+    assert fetch_members(client) == [*node.members()]
 
 
 def test_a_status_needs_the_fields_of_the_first_release_and_no_others() -> None:

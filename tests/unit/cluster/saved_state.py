@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from meshlb.cluster.backends.override_gossip import BACKEND_STATE, OverrideGossip
+from meshlb.cluster.backends.override_gossip import NEW_OVERRIDE_TOPIC, OverrideGossip
 from meshlb.cluster.backends.overrides import Overrides
 from meshlb.cluster.transport.broadcasts import Broadcasts
 from meshlb.model import BackendName, BackendState, BootId, ClusterSecret, NodeName, PoolName
@@ -32,7 +32,7 @@ class GossipingMember(ClusterFile[Iterable[BackendOverride]]):
         self.gossip = OverrideGossip(
             self.overrides,
             broadcasts=self.broadcasts,
-            on_news=self.news.append,
+            on_new_override=self.news.append,
             send_to_all=lambda message, but: self.told.append((message, but)),
         )
 
@@ -43,5 +43,5 @@ class GossipingMember(ClusterFile[Iterable[BackendOverride]]):
         self.saved.append(tuple(overrides))
 
     def broadcast(self, payload: bytes) -> None:
-        message = Broadcast(1, BACKEND_STATE.name, Payload(payload))
+        message = Broadcast(1, NEW_OVERRIDE_TOPIC.name, Payload(payload))
         self.broadcasts.receive(B, BootId(1), message)

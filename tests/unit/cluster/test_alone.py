@@ -21,7 +21,7 @@ async def test_it_is_the_majority_and_the_only_member() -> None:
     mesh = alone()
     assert [member.name for member in mesh.members()] == [SOLO]
     assert begun_at <= mesh.members()[0].since <= trio.current_time()
-    assert (mesh.count, mesh.is_quorate) == (1, True)
+    assert (mesh.member_count, mesh.is_quorate) == (1, True)
     assert mesh.readiness() == (True, "")
     assert mesh.holders(a_key()) == (SOLO, None)
 

@@ -10,7 +10,7 @@ def test_answers_are_kept_only_while_their_question_is_open() -> None:
     with survey.collecting(1) as answers:
         survey.answers_to(1)["c"] = "in time"
     survey.answers_to(1)["d"] = "late"
-    assert (answers, survey.open) == ({"c": "in time"}, {})
+    assert (answers, survey.pending) == ({"c": "in time"}, {})
 
 
 async def test_a_pause_of_this_node_is_not_blamed_on_a_member(autojump_clock, nursery) -> None:

@@ -22,13 +22,13 @@ def joining(*, pins: int = 0, away_s: float | None = None) -> SteppedNode:
     """A node that has started with so many pins on its disk."""
     world = SteppedNode()
     world.pins.update({a_key(number): a_pin() for number in range(pins)})
-    world.turns.catching_up.came_back(None if away_s is None else NOW - away_s, NOW)
+    world.turns.table_fetcher.note_absence(None if away_s is None else NOW - away_s, NOW)
     world.sent.clear()
     return world
 
 
 @pytest.mark.parametrize(
-    ("pins", "away_s", "is_synced", "begins_with"),
+    ("pins", "away_s", "is_synced", "use_pool"),
     [
         (0, None, True, PACKED),
         (0, None, False, PACKED),
@@ -60,7 +60,7 @@ def test_a_node_in_sync_never_replaces_its_table() -> None:
     for is_joining in (True, False):
         world = SteppedNode()
         if not is_joining:
-            world.turns.catching_up.synced()
+            world.turns.table_fetcher.on_synced()
         world.sent.clear()
         world.turns.pull(B, is_synced=True)
         assert asked_for(world) == PullRequest(1, packed=is_joining)
@@ -71,7 +71,7 @@ def test_a_comparison_that_is_not_answered_is_given_up_though_the_peer_sends_dig
     world.turns.pull(B, is_synced=True)
     begun = world.turns.replication._pull
     assert begun is not None
-    begun.heard_at = NOW - PULL_STALL_S - 0.1
+    begun.progress_at = NOW - PULL_STALL_S - 0.1
     world.turns.on_frame(B, [Digest(BootId(2), 0, 7, ())])
     world.turns.run_once()
     assert world.turns.replication.pulling_from is None

@@ -55,7 +55,7 @@ def test_a_peer_names_no_more_buckets_than_there_are() -> None:
         asker.turns.on_frame(peer, [told])
     under_way = asker.turns.repair._client._current
     assert under_way is not None
-    assert len(under_way.todo) <= BUCKETS
+    assert len(under_way.pending_buckets) <= BUCKETS
 
 
 def test_waiting_for_an_answer_does_not_busy_loop() -> None:
@@ -79,11 +79,11 @@ def test_a_member_serves_a_bounded_number_of_comparisons_and_the_others_come_bac
         world["b"].turns.on_stream_opened(peer, BootId(9))
         world["b"].turns.on_frame(peer, [BucketHashes(1, (Hash64(1),) * BUCKETS)])
     server = world["b"].turns.repair._server
-    assert len(server._served) == SERVED_MAX
-    assert peers[-1] not in server._served
+    assert len(server._comparisons) == SERVED_MAX
+    assert peers[-1] not in server._comparisons
     world["b"].turns.on_stream_closed(peers[0])
     world["b"].turns.on_frame(peers[-1], [BucketHashes(2, (Hash64(1),) * BUCKETS)])
-    assert peers[-1] in server._served
+    assert peers[-1] in server._comparisons
 
 
 def test_ranges_without_an_answer_are_bounded() -> None:

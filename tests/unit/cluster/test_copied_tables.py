@@ -23,9 +23,9 @@ class CopyReceiver(Replicator):
     def __init__(self, folder: Path) -> None:
         self.store, self.theirs = LmdbPins(folder / "own"), LmdbPins(folder / "theirs")
         super().__init__(self.store)
-        self.replication.opened(A)
-        self.replication.acked(A, DeltaAck(BootId(0), 0))
-        self.replication.on_replaced = self._merge
+        self.replication.on_stream_opened(A)
+        self.replication.on_ack(A, DeltaAck(BootId(0), 0))
+        self.replication.merge_old_record = self._merge
 
     def _merge(self, key: SessionKey, pin: Pin) -> bool:
         self.store.put(key, pin)
@@ -37,7 +37,7 @@ class CopyReceiver(Replicator):
         request = next(m for _, m in self.sent if isinstance(m, PullRequest))
         assert request.packed
         run = CopySender(self.theirs, request.request).next_part(stamp_ms=0, now=now)
-        self.replication.run_arrived(A, run, now)
+        self.replication.on_table_run(A, run, now)
         while self.replication.is_replaying:
             self.replication.replay(now)
 
@@ -78,7 +78,7 @@ def test_pins_received_during_a_copy_to_an_empty_node_are_not_replicated_again(
     receiver.store.put(a_key(1), pin())
     receiver.store.commit()
     run = CopySender(receiver.theirs, 1).next_part(stamp_ms=0, now=0.0)
-    receiver.replication.run_arrived(A, run, 0.0)
+    receiver.replication.on_table_run(A, run, 0.0)
     receiver.replication.replay(0.0)
     assert receiver.store.get(a_key(1)) == pin()
     assert receiver.told() == []
@@ -87,7 +87,7 @@ def test_pins_received_during_a_copy_to_an_empty_node_are_not_replicated_again(
 def test_a_copy_that_comes_to_nothing_is_followed_by_chunks(receiver: CopyReceiver) -> None:
     receiver.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
     bad = TableRun(1, 0, 0, (), PackedPins(bytes(39)), PackedEnds(b""), (), last=False)
-    receiver.replication.run_arrived(A, bad, 0.0)
+    receiver.replication.on_table_run(A, bad, 0.0)
     assert receiver.replication.pulling_from is None
     receiver.said(A)
     receiver.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
@@ -101,14 +101,14 @@ def test_a_copy_ends_with_its_stream_or_when_it_stalls_but_not_once_it_is_in_use
     receiver.store.commit()
     receiver.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
     run = CopySender(receiver.theirs, 1).next_part(stamp_ms=0, now=0.0)
-    receiver.replication.run_arrived(A, replace(run, last=False), 0.0)
-    receiver.replication.closed(A)
+    receiver.replication.on_table_run(A, replace(run, last=False), 0.0)
+    receiver.replication.on_stream_closed(A)
     assert receiver.replication.pulling_from is None
     assert receiver.store.get(a_key(1)) == pin()
-    receiver.replication.opened(A)
+    receiver.replication.on_stream_opened(A)
     receiver.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
-    receiver.replication.run_arrived(A, replace(run, request=2), 0.0)
-    receiver.replication.closed(A)
+    receiver.replication.on_table_run(A, replace(run, request=2), 0.0)
+    receiver.replication.on_stream_closed(A)
     receiver.replication.give_up_stalled(100.0)
     assert receiver.replication.is_replaying
     receiver.replication.replay(100.0)

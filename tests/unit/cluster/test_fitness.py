@@ -7,14 +7,14 @@ from structlog.testing import capture_logs
 
 from meshlb.cluster.fitness import PADDING, Fitness, Transport
 from meshlb.core.fitness.checks import ALL_DUTIES, Check, Reading
-from meshlb.core.fitness.peer_paths import FIRST_TEST_PING
+from meshlb.core.fitness.peer_paths import FIRST_TEST_SEQ
 from meshlb.core.fitness.reports import Load, WireReport
 from meshlb.core.membership.ties import Tie
 from meshlb.core.membership.timings import LAN
 from meshlb.wire.codec import encode
 from meshlb.wire.limits import DATAGRAM_PLAIN_BYTES_MAX, NAME_BYTES_MAX
 from meshlb.wire.messages import Ack, Ping
-from meshlb.wire.versions import OURS, Feature
+from meshlb.wire.versions import OUR_VERSIONS, Feature
 from tests.fakes.fit_cluster import FitCluster
 from tests.fakes.mesh import a_member
 
@@ -72,7 +72,9 @@ def test_duties_move_across_a_tie_but_not_to_a_member_that_stands_aside(stands_a
 
 def test_nothing_is_left_to_an_older_release() -> None:
     cluster = sick_pair()
-    cluster.change("b", versions=replace(OURS, features=OURS.features & ~Feature.FITNESS))
+    cluster.change(
+        "b", versions=replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.FITNESS)
+    )
     assert cluster.run(1) == cluster.run(10) == ""
 
 
@@ -124,11 +126,11 @@ def test_a_test_of_the_line_is_answered_and_kept_from_the_membership() -> None:
     me, sent = a_member("a"), []
     transport = Transport(datagram=lambda to, messages: sent.extend(messages))
     node = Fitness(SimpleNamespace(me=me, timings=LAN), lambda: 0.0, transport)
-    assert not node.takes_datagram("b", me.address, (Ping(1, "a"),))
-    assert node.takes_datagram("b", me.address, (Ping(FIRST_TEST_PING, "a"),))
-    assert sent == [Ack(FIRST_TEST_PING)]
+    assert not node.consume_path_test("b", me.address, (Ping(1, "a"),))
+    assert node.consume_path_test("b", me.address, (Ping(FIRST_TEST_SEQ, "a"),))
+    assert sent == [Ack(FIRST_TEST_SEQ)]
 
 
 def test_a_large_ping_is_one_datagram() -> None:
-    ping = Ping(FIRST_TEST_PING, "n" * NAME_BYTES_MAX)
+    ping = Ping(FIRST_TEST_SEQ, "n" * NAME_BYTES_MAX)
     assert len(encode([ping, PADDING])) + 2 <= DATAGRAM_PLAIN_BYTES_MAX

@@ -20,15 +20,15 @@ def merge(
 ) -> None:
     """Others' records take the place of what is in the table."""
     records = [record_from_pin(key, pin, now=NOW) for key, pin in told.items()]
-    known = partitions.before(records, table.get, NOW)
+    known = partitions.pins_before_merge(records, table.get, NOW)
     table.update(told)
-    partitions.after(known, table.get)
+    partitions.count_moves_after_merge(known, table.get)
 
 
 def test_only_pins_that_move_during_healing_are_counted_for_a_partition() -> None:
     partitions, table = HealedPartitions(), {a_key(1): a_pin("s1"), a_key(2): a_pin("s1")}
     merge(partitions, table, {a_key(1): a_pin("s2")})
-    partitions.returned(B, NOW)
+    partitions.on_member_returned(B, NOW)
     merge(partitions, table, {a_key(1): a_pin("s2"), a_key(2): a_pin(""), a_key(3): a_pin("s3")})
     with capture_logs():
         partitions.handle_timer(NOW + HEALING_S)
@@ -37,38 +37,38 @@ def test_only_pins_that_move_during_healing_are_counted_for_a_partition() -> Non
     assert [(move.key, move.moved_from, move.moved_to) for move in partition.moves] == [
         (a_key(2), "s1", "")
     ]
-    assert (partition.moved, partitions.moved, partition.is_over) == (1, 1, True)
+    assert (partition.moved_count, partitions.moved_count, partition.is_over) == (1, 1, True)
 
 
 def test_a_pin_that_moves_in_steps_has_moved_once_from_where_it_was_before() -> None:
     """One member tells what it knew first, another one what has become of it since."""
     partitions, table = HealedPartitions(), {a_key(number): a_pin("s1") for number in range(3)}
-    partitions.returned(B, NOW)
+    partitions.on_member_returned(B, NOW)
     merge(partitions, table, {a_key(1): a_pin("s2"), a_key(2): a_pin("s2")})
     merge(partitions, table, {a_key(1): a_pin("s3"), a_key(2): a_pin("s1")})
     (partition,) = partitions.all()
     for _ in range(2):
         moves = [(move.key, move.moved_from, move.moved_to) for move in partition.moves]
         assert moves == [(a_key(1), "s1", "s3")]
-        assert partition.moved == 1
+        assert partition.moved_count == 1
         with capture_logs():
             partitions.handle_timer(NOW + HEALING_S)
-    assert partitions.moved == 1
+    assert partitions.moved_count == 1
 
 
 def test_a_pin_that_first_arrives_during_healing_is_not_counted_as_moved() -> None:
     partitions, table = HealedPartitions(), dict[SessionKey, Pin]()
-    partitions.returned(B, NOW)
+    partitions.on_member_returned(B, NOW)
     merge(partitions, table, {a_key(1): a_pin("s1")})
     merge(partitions, table, {a_key(1): a_pin("s2")})
     (partition,) = partitions.all()
-    assert (partition.moves, partition.moved) == ([], 0)
+    assert (partition.moves, partition.moved_count) == ([], 0)
 
 
 def test_a_member_that_comes_back_meanwhile_belongs_to_the_same_partition_and_prolongs_it() -> None:
     partitions = HealedPartitions()
-    partitions.returned(B, NOW)
-    partitions.returned(C, NOW + 1.0)
+    partitions.on_member_returned(B, NOW)
+    partitions.on_member_returned(C, NOW + 1.0)
     partitions.handle_timer(NOW + HEALING_S)
     (partition,) = partitions.all()
     assert partition.members == {B, C}
@@ -79,11 +79,11 @@ def test_partitions_and_the_moves_listed_of_each_are_bounded_and_all_are_counted
     partitions, moves = HealedPartitions(), MOVES_LISTED_MAX + 5
     table = {a_key(number): a_pin("s1") for number in range(moves)}
     for number in range(PARTITIONS_MAX + 1):
-        partitions.returned(B, NOW + number * HEALING_S)
+        partitions.on_member_returned(B, NOW + number * HEALING_S)
         if number == PARTITIONS_MAX:
             merge(partitions, table, {key: a_pin("s2") for key in table})
         with capture_logs():
             partitions.handle_timer(NOW + (number + 1) * HEALING_S)
     kept = partitions.all()
     assert (len(kept), partitions.count) == (PARTITIONS_MAX, PARTITIONS_MAX + 1)
-    assert (len(kept[-1].moves), kept[-1].moved) == (MOVES_LISTED_MAX, moves)
+    assert (len(kept[-1].moves), kept[-1].moved_count) == (MOVES_LISTED_MAX, moves)

@@ -1,4 +1,4 @@
-from meshlb.cluster.dispatcher import SIGN_OF_LIFE_S, SignsOfLife, sort_messages
+from meshlb.cluster.dispatcher import LIVENESS_INTERVAL_S, LivenessThrottle, sort_messages
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import Ack, BroadcastAck, DeltaAck, Ping, ViewMarker
 
@@ -16,10 +16,10 @@ def test_a_mixed_frame_is_sorted_by_recipient_and_keeps_its_order() -> None:
 
 
 def test_signs_of_life_are_throttled_and_reset_by_a_new_stream() -> None:
-    signs = SignsOfLife()
-    assert signs.is_news(A, 1.0)
-    assert not signs.is_news(A, 1.0 + SIGN_OF_LIFE_S / 2)
-    assert signs.is_news(B, 1.0 + SIGN_OF_LIFE_S / 2)
-    assert signs.is_news(A, 1.0 + SIGN_OF_LIFE_S)
+    signs = LivenessThrottle()
+    assert signs.is_due(A, 1.0)
+    assert not signs.is_due(A, 1.0 + LIVENESS_INTERVAL_S / 2)
+    assert signs.is_due(B, 1.0 + LIVENESS_INTERVAL_S / 2)
+    assert signs.is_due(A, 1.0 + LIVENESS_INTERVAL_S)
     signs.forget(A)
-    assert signs.is_news(A, 1.0 + SIGN_OF_LIFE_S)
+    assert signs.is_due(A, 1.0 + LIVENESS_INTERVAL_S)

@@ -51,11 +51,11 @@ class Echo(Machine[str]):
         self._member.diary.append("commit")
         return self.outcome
 
-    def tell(self, effects: Sequence[str], now: float) -> Sequence[str]:
+    def send_to_peers(self, effects: Sequence[str], now: float) -> Sequence[str]:
         self._member.diary += [f"tell {word}" for word in effects]
         return effects
 
-    def answer(self, answers: Sequence[str]) -> None:
+    def answer_clients(self, answers: Sequence[str]) -> None:
         self._member.diary += [f"answer {word}" for word in answers]
 
     def next_deadline(self) -> float:
@@ -79,10 +79,10 @@ def test_effects_wait_for_their_flush_and_later_ones_for_the_next() -> None:
     assert member.read_diary() == ["commit"]
     machine.hear("b", "read!")
     assert member.read_diary() == ["tell read!", "answer read!"]
-    machine.lane.flushed(member.now, is_written=True)
+    machine.lane.on_flushed(member.now, is_written=True)
     machine.lane.commit(member.now)
     assert member.read_diary() == ["tell a", "answer a", "commit"]
-    machine.lane.flushed(member.now, is_written=True)
+    machine.lane.on_flushed(member.now, is_written=True)
     assert member.read_diary() == ["tell b", "answer b"]
 
 
@@ -94,7 +94,7 @@ def test_effects_of_failed_commits_keep_their_order_until_one_succeeds() -> None
     member.read_diary()
     machine.hear("b")
     member.read_diary()
-    machine.lane.flushed(member.now, is_written=False)
+    machine.lane.on_flushed(member.now, is_written=False)
     machine.outcome = Commit.FAILED
     machine.hear("c")
     assert member.read_diary() == ["commit"]
@@ -108,7 +108,7 @@ def test_a_flush_of_one_machine_delays_neither_events_nor_timers_of_another() ->
     values, pins = Echo(member), Echo(member)
     values.outcome = Commit.FLUSHING
     values.hear("value")
-    values.lane.gathers_until = math.inf
+    values.lane.batch_until = math.inf
     pins.hear("pin")
     assert member.read_diary() == ["commit", "tell pin", "answer pin"]
     values.lane.run_round(member.now)
@@ -132,7 +132,7 @@ def test_the_alarm_follows_the_earliest_deadline_on_any_clock() -> None:
 def test_a_machine_that_gathers_gets_its_round_when_that_time_is_over() -> None:
     member = Member()
     machine = Echo(member)
-    machine.lane.gathers_until = 101.0
+    machine.lane.batch_until = 101.0
     machine.hear("a")
     assert member.read_diary() == []
     assert member.loop.alarms == [101.0]
@@ -144,7 +144,7 @@ def test_a_machine_that_gathers_gets_its_round_when_that_time_is_over() -> None:
 def test_a_withdrawn_deadline_leaves_the_alarm_to_the_other_machines() -> None:
     member = Member()
     pins, values = Echo(member), Echo(member)
-    pins.withdraws_deadlines = True
+    pins.replaces_deadlines = True
     pins.set_timer(101.0)
     values.set_timer(102.0)
     pins.deadline = 103.0

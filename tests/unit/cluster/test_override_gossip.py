@@ -7,14 +7,14 @@ from structlog.testing import capture_logs
 from meshlb.cluster.transport.link import Link
 from meshlb.wire.codec import encode
 from meshlb.wire.messages import Message, Payload, SettingOverride
-from meshlb.wire.versions import OURS
+from meshlb.wire.versions import OUR_VERSIONS
 from tests.unit.cluster.saved_state import OVERRIDE, B, C, GossipingMember
 
 
 class Outbox:
     """What a new stream is given first."""
 
-    name, dialect = C, OURS.common(OURS)
+    name, dialect = C, OUR_VERSIONS.negotiate(OUR_VERSIONS)
 
     def __init__(self) -> None:
         self.sent: list[Message] = []

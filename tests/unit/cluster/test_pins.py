@@ -10,7 +10,7 @@ import trio.testing
 
 from meshlb.cluster.member_loop import BUSY_EVENTS_MIN, RealTimeLoop
 from meshlb.cluster.pins.interfaces import LocalTable
-from meshlb.cluster.pins.replicated_pins import GATHER_S, ReplicatedPins
+from meshlb.cluster.pins.replicated_pins import BUSY_BATCH_S, ReplicatedPins
 from meshlb.cluster.pins.replication import DEFERRED_MAX, PULL_STALL_S
 from meshlb.cluster.pins.stick_table import MemberTable, TableClock
 from meshlb.core.membership.events import ViewChanged
@@ -85,7 +85,7 @@ async def test_deltas_are_sent_only_after_their_pins_are_committed() -> None:
     assert kinds == [*["put"] * 100, "commit", Delta, "flush"], "all in one round"
 
 
-@pytest.mark.parametrize(("passes_s", "rounds"), [(0.0, 1), (GATHER_S, 3)])
+@pytest.mark.parametrize(("passes_s", "rounds"), [(0.0, 1), (BUSY_BATCH_S, 3)])
 async def test_a_busy_node_goes_on_listening_before_it_commits(
     passes_s: float, rounds: int, autojump_clock: trio.testing.MockClock
 ) -> None:
@@ -156,9 +156,9 @@ async def test_a_pull_is_given_up_when_its_peer_is_silent_but_not_after_a_proces
     await trio.sleep(0.1)
     autojump_clock.jump(10 * PULL_STALL_S)
     await trio.sleep(PULL_STALL_S / 2)
-    assert not world.pins.replication.stuck
+    assert not world.pins.replication.stalls_by_peer
     await trio.sleep(PULL_STALL_S)
-    assert world.pins.replication.stuck == {PEER: 1}
+    assert world.pins.replication.stalls_by_peer == {PEER: 1}
 
 
 async def test_an_unpin_is_committed_before_it_returns() -> None:

@@ -3,12 +3,12 @@
 from collections.abc import Callable
 from typing import cast
 
-from meshlb.cluster.transport.broadcasts import WAITING_BYTES_MAX, BestEffortBroadcasts
-from meshlb.cluster.transport.link import OUTBOX_BYTES_LOW, Link
+from meshlb.cluster.transport.broadcasts import BACKLOG_BYTES_MAX, BestEffortBroadcasts
+from meshlb.cluster.transport.link import OUTBOX_LOW_WATER_BYTES, Link
 from meshlb.model import NodeName
 from meshlb.wire.codec import decode, join
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
-from meshlb.wire.messages import POSTED, Broadcast, Payload
+from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, Payload
 from meshlb.wire.topics import Topic
 
 B, C = NodeName("b"), NodeName("c")
@@ -27,8 +27,8 @@ class SlowLink:
         self.taken: list[bytes] = []
 
     @property
-    def is_low(self) -> bool:
-        return sum(map(len, self.queued)) < OUTBOX_BYTES_LOW
+    def has_outbox_space(self) -> bool:
+        return sum(map(len, self.queued)) < OUTBOX_LOW_WATER_BYTES
 
     def enqueue(self, encoded: bytes) -> None:
         self.queued.append(encoded)
@@ -40,7 +40,9 @@ class SlowLink:
 
     def heard(self) -> list[bytes]:
         messages = [decode(join([encoded]))[0] for encoded in self.taken]
-        assert all(isinstance(each, Broadcast) and each.number == POSTED for each in messages)
+        assert all(
+            isinstance(each, Broadcast) and each.number == BEST_EFFORT_NUMBER for each in messages
+        )
         return [cast("Broadcast", each).payload for each in messages]
 
 
@@ -80,7 +82,7 @@ def test_a_stream_that_is_not_read_is_given_little_and_the_rest_later() -> None:
     b.is_reading = False
     for _ in range(8):
         rig.postings.post(NEWS, *FULL)
-    assert sum(map(len, b.queued)) < OUTBOX_BYTES_LOW + 2 * PAYLOAD_BYTES_MAX
+    assert sum(map(len, b.queued)) < OUTBOX_LOW_WATER_BYTES + 2 * PAYLOAD_BYTES_MAX
     b.is_reading = True
     b.flush()
     rig.postings.resume()
@@ -94,7 +96,7 @@ def test_a_slow_member_misses_postings_and_is_resynchronized_afterwards() -> Non
     b.is_reading = False
     count = rig.post_until(lambda: rig.postings.missed > 0)
     size_bytes = sum(map(len, FULL)) * count
-    assert WAITING_BYTES_MAX < size_bytes < WAITING_BYTES_MAX + 2 * OUTBOX_BYTES_LOW
+    assert BACKLOG_BYTES_MAX < size_bytes < BACKLOG_BYTES_MAX + 2 * OUTBOX_LOW_WATER_BYTES
     rig.postings.post(NEWS, Payload(b"missed too"))
     assert rig.postings.missed == 2
     rig.postings.resume()
@@ -114,12 +116,12 @@ def test_queued_postings_are_dropped_when_their_stream_closes() -> None:
     b = SlowLink(B)
     rig = PostingMember(b)
     b.is_reading = False
-    rig.post_until(lambda: not b.is_low)
+    rig.post_until(lambda: not b.has_outbox_space)
     rig.postings.post(NEWS, *FULL)
-    rig.postings.closed(B)
+    rig.postings.on_link_closed(B)
     new = SlowLink(B)
     rig.links[:] = [new]
-    rig.postings.opened(B)
+    rig.postings.on_link_opened(B)
     rig.postings.resume()
     assert (new.heard(), rig.greeted, rig.gone) == ([], [B], [B])
 
@@ -143,8 +145,8 @@ def test_a_batch_leaves_room_in_a_stream_that_is_read_and_is_limited_in_one_that
     postings = PostingMember(b, c).postings
     postings.batch(NEWS, lambda flush: None)
     b.is_reading = False
-    for _ in range((WAITING_BYTES_MAX + 2 * OUTBOX_BYTES_LOW) // PAYLOAD_BYTES_MAX):
+    for _ in range((BACKLOG_BYTES_MAX + 2 * OUTBOX_LOW_WATER_BYTES) // PAYLOAD_BYTES_MAX):
         postings.post(NEWS, FULL[0])
-        assert c.is_low
+        assert c.has_outbox_space
     assert postings.missed
-    assert sum(map(len, b.queued)) < OUTBOX_BYTES_LOW + 2 * PAYLOAD_BYTES_MAX
+    assert sum(map(len, b.queued)) < OUTBOX_LOW_WATER_BYTES + 2 * PAYLOAD_BYTES_MAX

@@ -2,7 +2,7 @@
 
 from structlog.testing import capture_logs
 
-from meshlb.cluster.transport.datagrams import PROBE_GAP_S_MIN, PROBES_MIN, Reachability
+from meshlb.cluster.transport.datagrams import PROBE_GAP_S_MIN, TCP_PROBES_TO_WARN, Reachability
 from meshlb.core.membership.timings import LAN
 from meshlb.model import Address, NodeName
 from meshlb.wire.messages import Ack, Message, Ping
@@ -17,13 +17,13 @@ def told(known: Reachability, peer: NodeName, *messages: Message, begins: float 
     """The addresses that are named while these come over the stream, one after the other."""
     with capture_logs() as lines:
         for turn, message in enumerate(messages):
-            known.by_stream(peer, ITS, [message], begins + turn * PROBE_GAP_S_MIN * 2)
+            known.on_tcp_messages(peer, ITS, [message], begins + turn * PROBE_GAP_S_MIN * 2)
     return [line["address"] for line in lines]
 
 
 def test_each_unreachable_address_is_reported_once() -> None:
     known = Reachability(ME)
-    assert told(known, A, *[PING] * (PROBES_MIN - 1)) == []
+    assert told(known, A, *[PING] * (TCP_PROBES_TO_WARN - 1)) == []
     assert told(known, A, *[PING] * 9, begins=9) == [str(ME)]
     assert told(known, B, *[PING] * 9) == []  # It is this node's address all the same.
     assert told(known, A, *[ACK] * 9) == [str(ITS)]
@@ -33,22 +33,22 @@ def test_a_datagram_now_and_then_is_enough() -> None:
     known = Reachability(ME)
     for message in (PING, ACK):
         for round_number in range(5):
-            some = [message] * (PROBES_MIN - 1)
+            some = [message] * (TCP_PROBES_TO_WARN - 1)
             assert told(known, A, *some, begins=round_number * 9) == []
-            known.by_datagram(A, [message])
+            known.on_udp_messages(A, [message])
 
 
 def test_a_node_that_reads_late_finds_the_datagrams_later_still() -> None:
     known = Reachability(ME)
     with capture_logs() as lines:
-        known.by_stream(A, ITS, [PING, ACK] * PROBES_MIN, 0.0)
+        known.on_tcp_messages(A, ITS, [PING, ACK] * TCP_PROBES_TO_WARN, 0.0)
     assert lines == []
 
 
 def test_a_new_stream_resets_the_reachability_state() -> None:
     known = Reachability(ME)
     for begins in (0, 9):
-        assert told(known, A, *[ACK] * PROBES_MIN, begins=begins) == [str(ITS)]
+        assert told(known, A, *[ACK] * TCP_PROBES_TO_WARN, begins=begins) == [str(ITS)]
         known.forget(A)
 
 
@@ -56,9 +56,9 @@ def test_voters_ask_each_other_by_stream_also_where_datagrams_pass() -> None:
     node, known = membership("a"), Reachability(ME)
     open_stream(node, "b")
     asked = node.set_voters([A, B], [A, B], 0.0)
-    for turn in range(PROBES_MIN):
+    for turn in range(TCP_PROBES_TO_WARN):
         asked += node.handle_timer(turn * LAN.suspicion_s)
     questions = [m for m in sent_to(asked, "b") if isinstance(m, Ping)]
-    assert len(questions) >= PROBES_MIN
+    assert len(questions) >= TCP_PROBES_TO_WARN
     assert told(known, B, *questions) == []
     assert told(known, B, *[Ack(question.seq) for question in questions], begins=9) == []

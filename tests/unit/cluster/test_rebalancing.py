@@ -10,11 +10,11 @@ import trio
 
 from meshlb.cluster.rebalancing import (
     ANSWER_S_MAX,
-    CHECK_S_MAX,
+    AUTO_CHECK_S_MAX,
     KIND_PROGRESS,
     NOT_SERVED,
-    OLDER,
     PROGRESS,
+    RELEASE_TOO_OLD,
     REPORT,
     NodeLoad,
     RebalanceError,
@@ -22,7 +22,7 @@ from meshlb.cluster.rebalancing import (
 )
 from meshlb.config.schema.cluster import RebalanceSettings
 from meshlb.core.load.rebalancing import RATE_MAX, ConnectionKind
-from meshlb.wire.versions import OURS, Feature
+from meshlb.wire.versions import OUR_VERSIONS, Feature
 from tests.fakes.mesh import FakeMesh
 
 HOUR_S = 3_600
@@ -40,8 +40,8 @@ class Member(FakeMesh):
         self.rebalancer = Rebalancer(
             self,
             settings=lambda: self.settings,
-            here=lambda: NodeLoad(self.websockets, self.closed, self.why_not_ready),
-            kinds_here=lambda: dict(self.kinds),
+            own_load=lambda: NodeLoad(self.websockets, self.closed, self.why_not_ready),
+            own_kind_counts=lambda: dict(self.kinds),
             close=self.close,
         )
 
@@ -138,8 +138,10 @@ async def test_nothing_is_closed_while_a_node_is_not_ready(
 
 async def test_an_older_node_is_left_out_and_named(autojump_clock, cluster: Cluster) -> None:
     view, cluster["c"].is_cut_off = cluster["a"].view, True
-    view[2] = replace(view[2], versions=replace(OURS, features=OURS.features & ~Feature.REBALANCE))
-    assert (await cluster["a"].rebalancer.begin(rate=None)).left_out == {"c": OLDER}
+    view[2] = replace(
+        view[2], versions=replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.REBALANCE)
+    )
+    assert (await cluster["a"].rebalancer.begin(rate=None)).left_out == {"c": RELEASE_TOO_OLD}
     await trio.sleep(300)
     assert (cluster["a"].rebalancer.progress.state, cluster["c"].closed) == ("even", 0)
 
@@ -148,7 +150,9 @@ async def test_tunnels_are_named_but_closed_only_on_request(autojump_clock, clus
     switch_auto(cluster, auto=True)
     await trio.sleep(HOUR_S / 6)
     leader, websockets = cluster["a"].rebalancer, closed(cluster)
-    assert leader.others_than(ConnectionKind.WEBSOCKETS) == {"tcp": {"a": 0, "b": 90, "c": 0}}
+    assert leader.counts_of_other_kinds(ConnectionKind.WEBSOCKETS) == {
+        "tcp": {"a": 0, "b": 90, "c": 0}
+    }
     await leader.begin(rate=None, kind=ConnectionKind.TCP)
     await trio.sleep(120)
     assert (states(cluster), closed(cluster)) == ({"even"}, websockets)
@@ -163,12 +167,12 @@ async def test_a_rebalance_of_tunnels_does_not_replace_the_automatic_one(autojum
     assert cluster["a"].websockets > 250
 
 
-@pytest.mark.parametrize("reason", [OLDER, NOT_SERVED])
+@pytest.mark.parametrize("reason", [RELEASE_TOO_OLD, NOT_SERVED])
 async def test_a_node_without_a_kind_is_left_out_of_its_rebalance(autojump_clock, cluster, reason):
     cluster["c"].kinds, cluster["b"].doors = {}, cycle("ab")
-    if reason == OLDER:
-        view, features = cluster["a"].view, OURS.features & ~Feature.REBALANCE_KINDS
-        view[2] = replace(view[2], versions=replace(OURS, features=features))
+    if reason == RELEASE_TOO_OLD:
+        view, features = cluster["a"].view, OUR_VERSIONS.features & ~Feature.REBALANCE_KINDS
+        view[2] = replace(view[2], versions=replace(OUR_VERSIONS, features=features))
     begun = await cluster["a"].rebalancer.begin(rate=None, kind=ConnectionKind.TCP)
     await trio.sleep(120)
     assert (begun.left_out, states(cluster)) == ({"c": reason}, {"even"})
@@ -274,7 +278,7 @@ async def test_a_silent_node_does_not_hold_up_the_command(autojump_clock, cluste
 async def test_a_long_delay_does_not_keep_a_shorter_one_from_applying(
     autojump_clock, cluster
 ) -> None:
-    for delay_s, wait_s in ((86_400.0, 2), (1.0, 3 * CHECK_S_MAX)):
+    for delay_s, wait_s in ((86_400.0, 2), (1.0, 3 * AUTO_CHECK_S_MAX)):
         assert not closed(cluster)
         for member in cluster.values():
             member.settings = RebalanceSettings.model_construct(auto=True, delay_s=delay_s)

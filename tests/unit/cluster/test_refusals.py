@@ -38,7 +38,7 @@ def test_refusals_are_counted_each_time_and_logged_once_a_minute() -> None:
             REFUSAL_LOG_EVERY_S,
             REFUSAL_LOG_EVERY_S + 1,
         ):
-            log.refused(HERE, Refusal.NAME_TAKEN, NodeName("b"), now=now)
+            log.refused_peer(HERE, Refusal.NAME_TAKEN, NodeName("b"), now=now)
     assert [line["times"] for line in lines] == [1, 4]
     assert counters.handshakes_refused == {"name-taken": 5}
 
@@ -48,7 +48,7 @@ def test_a_node_that_dials_itself_or_a_linked_member_is_no_news() -> None:
     with capture_logs() as lines:
         for reason in (Refusal.SELF, Refusal.LINKED):
             log.refused_by(HERE, reason)
-            log.refused(HERE, reason, None, now=0.0)
+            log.refused_peer(HERE, reason, None, now=0.0)
     assert lines == []
 
 

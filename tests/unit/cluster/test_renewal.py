@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from meshlb.cluster.secrets import ClusterKeys
-from meshlb.cluster.transport.links import RENEW_S, LinkRekeying
+from meshlb.cluster.transport.links import REKEY_INTERVAL_S, LinkRekeying
 from meshlb.core.clock.ticks import TICK_S
 from meshlb.model import ClusterSecret, KeyId, NodeName
 from meshlb.store.files import keyring_file
@@ -60,7 +60,7 @@ def step(renewal: LinkRekeying, links: OpenLinks, now: float) -> None:
 
 def test_links_under_an_older_secret_are_replaced_one_by_one_by_the_lower_name() -> None:
     renewal, _, links = rig("a", "c", "d")
-    for now in (0.0, RENEW_S / 2, RENEW_S, 2 * RENEW_S):
+    for now in (0.0, REKEY_INTERVAL_S / 2, REKEY_INTERVAL_S, 2 * REKEY_INTERVAL_S):
         step(renewal, links, now)
     assert len(links.renewed) == 3
     assert set(links.renewed) == {"c", "d"}

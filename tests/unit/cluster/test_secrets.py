@@ -105,7 +105,7 @@ def test_gossip_about_a_key_change_stops_once_members_agree() -> None:
 
 def test_an_installed_secret_survives_a_restart(tmp_path: Path) -> None:
     a = keys_of(data_dir=tmp_path)
-    a.serve()
+    a.mark_hash_key_in_use()
     a.install(NEW_SECRET)
     a.use(NEW_ID, live=[A], force=False)
     again = keys_of(A, b"x" * 32, data_dir=tmp_path)
@@ -133,7 +133,7 @@ def test_a_key_update_that_would_leave_no_secret_is_ignored() -> None:
 
 def test_a_keyring_that_a_disk_did_not_take_is_written_once_it_has_room(tmp_path: Path) -> None:
     a = keys_of(data_dir=tmp_path)
-    a.serve()
+    a.mark_hash_key_in_use()
     full = tmp_path / f"{KEYRING_FILE}.new"
     full.unlink(missing_ok=True)
     full.mkdir()
@@ -151,8 +151,8 @@ def test_a_keyring_that_a_disk_did_not_take_is_written_once_it_has_room(tmp_path
 
 def test_two_clusters_that_become_one_say_whose_pins_are_lost() -> None:
     older, younger = keys_of(A, OLD_SECRET), keys_of(B, NEW_SECRET, OLD_SECRET)
-    older.serve()
-    younger.serve()
+    older.mark_hash_key_in_use()
+    younger.mark_hash_key_in_use()
     ordered = sorted((older, younger), key=lambda keys: keys.hash_key)
     with capture_logs() as lines:
         talk(*ordered)
@@ -179,8 +179,8 @@ def test_peers_are_remembered_up_to_a_bound() -> None:
     state = keys_of(B).state
     for number in range(PEERS_MAX + 10):
         a.receive(NodeName(f"n{number}"), state)
-    assert a.report(NodeName("n0")) is None
-    assert a.report(NodeName(f"n{PEERS_MAX + 9}")) is not None
+    assert a.report_of(NodeName("n0")) is None
+    assert a.report_of(NodeName(f"n{PEERS_MAX + 9}")) is not None
     assert len(a._reports) == PEERS_MAX
 
 
@@ -190,7 +190,7 @@ def test_a_rotation_by_the_file_alone_step_by_step() -> None:
     a.begin(lambda: told.append(a.keyring.key_ids[0]), lambda: None)
     for secrets in ((OLD_SECRET, NEW_SECRET), (NEW_SECRET, OLD_SECRET), (NEW_SECRET,)):
         for keys in (a, b):
-            assert keys.refusal_of(secrets) is None
+            assert keys.why_unusable(secrets) is None
             keys.configure(secrets)
         talk(a, b)
         assert a.keyring.secrets == b.keyring.secrets == secrets
@@ -203,7 +203,7 @@ def test_operator_key_changes_override_the_configuration_file() -> None:
     keys = keys_of(A, OLD_SECRET, NEW_SECRET)
     keys.use(NEW_ID, live=[A], force=False)
     keys.remove(OLD_ID, members=[A], force=False)
-    assert "removed from the cluster" in (keys.refusal_of((OLD_SECRET,)) or "")
+    assert "removed from the cluster" in (keys.why_unusable((OLD_SECRET,)) or "")
     keys.configure((OLD_SECRET, NEW_SECRET))
     assert keys.keyring.secrets == (NEW_SECRET,)
 
@@ -228,7 +228,7 @@ def test_the_secrets_of_members_that_have_left_take_no_room() -> None:
     a = keys_of()
     for number in range(3 * KEYRING_SECRETS_MAX):
         talk(a, keys_of(NodeName(f"pod-{number}"), rotate(a, number)))
-    assert a.known([A]) == a.keyring.key_ids
+    assert a.known_key_ids([A]) == a.keyring.key_ids
 
 
 @pytest.mark.parametrize("unwritable", ["nothing", KEYRING_FILE, KEY_FILE])

@@ -40,7 +40,7 @@ def rig() -> ServedTable:
 
 def test_a_table_is_served_in_chunks_and_only_while_there_is_room(rig: ServedTable) -> None:
     rig.table.update({a_key(n): a_pin() for n in range(PINS_PER_MESSAGE_MAX + 1)})
-    rig.serving.asked(A, PullRequest(9))
+    rig.serving.on_pull_request(A, PullRequest(9))
     rig.is_full = True
     assert not rig.serving.serve(table_now=0.0), "it is not tried again and again"
     assert rig.sent == []
@@ -55,7 +55,7 @@ def test_a_table_is_served_in_chunks_and_only_while_there_is_room(rig: ServedTab
 
 def test_only_so_many_peers_are_served_at_a_time(rig: ServedTable) -> None:
     for number in range(PULLS_SERVED_MAX + 1):
-        rig.serving.asked(NodeName(f"n{number}"), PullRequest(1))
+        rig.serving.on_pull_request(NodeName(f"n{number}"), PullRequest(1))
     rig.serving.serve(table_now=0.0)
     assert len(rig.sent) == PULLS_SERVED_MAX
 
@@ -63,12 +63,12 @@ def test_only_so_many_peers_are_served_at_a_time(rig: ServedTable) -> None:
 def test_a_new_request_takes_the_place_of_the_one_before_and_a_closed_stream_ends_it(
     rig: ServedTable,
 ) -> None:
-    rig.serving.asked(A, PullRequest(1))
-    rig.serving.asked(A, PullRequest(2))
+    rig.serving.on_pull_request(A, PullRequest(1))
+    rig.serving.on_pull_request(A, PullRequest(2))
     rig.serve_all()
     assert rig.sent == [PullChunk(2, (), last=True)]
-    rig.serving.asked(A, PullRequest(3))
-    rig.serving.closed(A)
+    rig.serving.on_pull_request(A, PullRequest(3))
+    rig.serving.on_stream_closed(A)
     rig.serve_all()
     assert len(rig.sent) == 1
 
@@ -81,6 +81,6 @@ def test_a_table_that_cannot_be_packed_is_sent_in_chunks_at_the_next_request(
 
     rig.table.pack_run = fail
     for request in (1, 2):
-        rig.serving.asked(A, PullRequest(request, packed=True))
+        rig.serving.on_pull_request(A, PullRequest(request, packed=True))
         rig.serve_all()
     assert rig.sent == [PullChunk(2, (), last=True)]

@@ -24,13 +24,13 @@ class Node:
     def meet(self, boot_id: BootId = BOOT, *, am_synced: bool = True, synced: bool = True) -> None:
         """A stream to B, and the first words on it."""
         self.world.sent.clear()
-        self.synced_peers.opened(B, boot_id, am_synced=am_synced)
-        self.synced_peers.heard(B, [PushPull((told(B, synced=synced),), False)])
+        self.synced_peers.on_stream_opened(B, boot_id, am_synced=am_synced)
+        self.synced_peers.on_messages(B, [PushPull((told(B, synced=synced),), False)])
         self.world.turns.on_frame(B, [DeltaAck(BootId(0), 0)])
         self.world.turns.run_once()
 
     def part(self, boot_id: BootId = BOOT, *, are_synced: bool = True) -> None:
-        self.synced_peers.closed(B, boot_id, are_synced=are_synced)
+        self.synced_peers.on_stream_closed(B, boot_id, are_synced=are_synced)
 
     def markers(self) -> bool:
         """Whether B was sent a marker on this stream."""
@@ -55,13 +55,13 @@ def test_an_already_synced_peer_gets_no_marker_until_tables_are_compared() -> No
 def test_a_peer_that_has_not_said_whether_it_is_in_sync_gets_no_mark() -> None:
     node = Node()
     node.world.sent.clear()
-    node.synced_peers.opened(B, BOOT, am_synced=True)
+    node.synced_peers.on_stream_opened(B, BOOT, am_synced=True)
     node.world.turns.on_frame(B, [DeltaAck(BootId(0), 0)])
     assert not node.markers()
 
 
 def given_up(node: Node) -> None:
-    node.synced_peers.given_up(B)
+    node.synced_peers.on_peer_dead(B)
 
 
 MEETS, IS_ALIKE, PARTS = Node.meet, Node.is_alike, Node.part
@@ -96,9 +96,9 @@ def test_the_peers_that_are_remembered_are_bounded() -> None:
     node.meet()
     node.is_alike()
     node.part()
-    for number in range(synced_peers.LIVES_MAX):
+    for number in range(synced_peers.SYNCED_PEERS_MAX):
         peer = NodeName(f"n{number}")
-        node.synced_peers.opened(peer, BOOT, am_synced=False)
-        node.synced_peers.closed(peer, BOOT, are_synced=True)
+        node.synced_peers.on_stream_opened(peer, BOOT, am_synced=False)
+        node.synced_peers.on_stream_closed(peer, BOOT, are_synced=True)
     node.meet()
     assert not node.markers()

@@ -1,7 +1,7 @@
 from structlog.testing import capture_logs
 
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
-from meshlb.cluster.pins.initial_sync import DISCOVERY_S_MAX, REFUSED_S, TableSync
+from meshlb.cluster.pins.initial_sync import DISCOVERY_S_MAX, REFUSAL_TTL_S, TableSync
 from meshlb.cluster.pins.replication import PULL_STALL_S
 from meshlb.core.membership.events import StreamReceived
 from meshlb.core.membership.membership import Membership
@@ -9,7 +9,7 @@ from meshlb.core.membership.timings import LAN
 from meshlb.model import Address, BootId
 from meshlb.wire.messages import Delta, PullChunk, PullRequest, PushPull
 from meshlb.wire.refusal import Refusal
-from meshlb.wire.versions import WITNESS
+from meshlb.wire.versions import WITNESS_VERSIONS
 from tests.fakes.claims import B, C
 from tests.fakes.pins import NOW
 from tests.fakes.swim import membership, told
@@ -46,7 +46,7 @@ class Node:
         self.membership.receive(StreamReceived(B, (PushPull((update,), False),)), 0.0)
 
     def consider(self) -> None:
-        self.syncing.consider({B}, 0.0)
+        self.syncing.advance({B}, 0.0)
 
     def pulls(self) -> int:
         return sum(isinstance(message, PullRequest) for message in self.world.sent)
@@ -88,21 +88,21 @@ def test_a_node_in_sync_fills_a_gap_and_stays_in_sync() -> None:
 
 def test_a_refused_node_without_peers_is_not_in_sync_until_admitted() -> None:
     node = Node()
-    node.syncing.refused(AT, Refusal.OTHER_SECRET, is_peer_synced=True, now=60.0)
-    node.syncing.consider(set(), 60.0)
+    node.syncing.on_refused(AT, Refusal.OTHER_SECRET, is_peer_synced=True, now=60.0)
+    node.syncing.advance(set(), 60.0)
     assert str(AT) in node.syncing.reason
-    node.syncing.admitted(AT)
-    node.syncing.consider(set(), 60.0)
+    node.syncing.forget_refusals(AT)
+    node.syncing.advance(set(), 60.0)
     assert node.syncing.reason == ""
 
 
 def test_a_refusal_that_is_not_repeated_is_forgotten() -> None:
     """Who has refused this node may have been taken away since."""
     node = Node()
-    node.syncing.refused(AT, Refusal.NAME_TAKEN, is_peer_synced=True, now=0.0)
-    node.syncing.consider(set(), REFUSED_S - 1.0)
+    node.syncing.on_refused(AT, Refusal.NAME_TAKEN, is_peer_synced=True, now=0.0)
+    node.syncing.advance(set(), REFUSAL_TTL_S - 1.0)
     assert node.syncing.reason
-    node.syncing.consider(set(), REFUSED_S)
+    node.syncing.advance(set(), REFUSAL_TTL_S)
     assert node.syncing.reason == ""
 
 
@@ -131,58 +131,58 @@ def test_after_a_stalled_pull_another_member_is_asked() -> None:
     with capture_logs() as logs:
         for _ in range(4):
             pins.replication.give_up_stalled(NOW + 10 * PULL_STALL_S)
-            node.syncing.consider({B, C}, 0.0)
+            node.syncing.advance({B, C}, 0.0)
             asked.append(pins.replication.pulling_from)
             for peer in {B, C} - {asked[-1]}:  # A stream that hangs is soon replaced.
                 pins.on_stream_opened(peer, STARTED)
     assert asked == [B, C, B, C]
     assert [line["member"] for line in logs] == [B, C]
     pins.on_frame(C, [PullChunk(4, (), last=True)])
-    node.syncing.consider({B, C}, 0.0)
+    node.syncing.advance({B, C}, 0.0)
     assert node.synced_at
 
 
 def test_an_address_that_was_not_tried_is_waited_for() -> None:
     node = Node(seeds=(AT,))
-    node.syncing.consider(set(), 0.0)
+    node.syncing.advance(set(), 0.0)
     assert node.syncing.reason == "looking for members"
-    node.join_attempts.tried(AT)
-    node.syncing.consider(set(), 0.0)
+    node.join_attempts.mark_tried(AT)
+    node.syncing.advance(set(), 0.0)
     assert node.syncing.reason != "looking for members"
 
 
 def test_a_fresh_node_without_peers_waits_to_be_contacted() -> None:
     """Its own address may be the only one to join by, as that of the first node of a cluster."""
     node = Node()
-    longest_s = node.membership.may_be_sought_s
+    longest_s = node.membership.discovery_wait_s
     assert longest_s > LAN.contact_max_s
-    node.syncing.consider(set(), longest_s - 0.1)
+    node.syncing.advance(set(), longest_s - 0.1)
     assert node.syncing.reason == "waiting for other members to contact this node"
     node.meet(synced=True)
-    node.syncing.consider({B}, longest_s - 0.1)
+    node.syncing.advance({B}, longest_s - 0.1)
     assert "pulling" in node.syncing.reason
 
 
 def test_a_node_with_known_voters_does_not_wait_to_be_contacted() -> None:
     node = Node()
     node.membership.set_voters([node.membership.me.name], [node.membership.me.name], 0.0)
-    node.syncing.consider(set(), 0.0)
+    node.syncing.advance(set(), 0.0)
     assert node.syncing.reason == ""
 
 
 def test_the_time_in_which_the_node_stood_still_itself_is_not_counted_against_its_seeds() -> None:
     node = Node(seeds=(AT,))
-    node.syncing.postpone(60.0)
-    node.syncing.consider(set(), 60.0)
+    node.syncing.extend_timeouts(60.0)
+    node.syncing.advance(set(), 60.0)
     assert node.syncing.reason == "looking for members"
-    node.syncing.consider(set(), 60.0 + DISCOVERY_S_MAX)
+    node.syncing.advance(set(), 60.0 + DISCOVERY_S_MAX)
     assert node.syncing.reason != "looking for members"
 
 
 def test_nobody_waits_for_the_table_of_a_witness() -> None:
     node = Node()
-    update = told(B, features=int(WITNESS.features))
+    update = told(B, features=int(WITNESS_VERSIONS.features))
     node.membership.receive(StreamReceived(B, (PushPull((update,), False),)), 0.0)
-    node.syncing.consider({B}, DISCOVERY_S_MAX + 1)
+    node.syncing.advance({B}, DISCOVERY_S_MAX + 1)
     assert node.pulls() == 0
     assert node.synced_at

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config import load, parse
-from meshlb.config.advice import exposed_secrets, silent_probes, warnings
+from meshlb.config.advice import exposed_secrets, warnings, weak_udp_health_checks
 from tests.fakes.certificates import Authority
 from tests.unit.config.samples import COOKIE, MINIMAL, SECRET, UDP, advice
 
@@ -280,4 +280,4 @@ def test_world_readable_named_tokens_get_a_warning(tmp_path: Path) -> None:
 )
 def test_only_a_udp_probe_that_expects_no_reply_gets_a_warning(tmp_path, check, lines):
     text = UDP.replace('{ protocol = "udp" }', f"{{ protocol = {check} }}")
-    assert len(list(silent_probes(parse(text, directory=tmp_path)))) == lines
+    assert len(list(weak_udp_health_checks(parse(text, directory=tmp_path)))) == lines

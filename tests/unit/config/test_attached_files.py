@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.config.attached_files import beside, named_in
+from meshlb.config.attached_files import attachments_named_in, read_attachments
 
 TEXT = """
 node = { own_file = "own.toml", data_dir = "data" }
@@ -26,7 +26,7 @@ tls = { ca = "/etc/ssl/ca.pem" }
 
 
 def test_shared_files_are_listed_and_per_node_files_are_not() -> None:
-    assert sorted(named_in(tomllib.loads(TEXT))) == [
+    assert sorted(attachments_named_in(tomllib.loads(TEXT))) == [
         "/etc/ssl/ca.pem",
         "b.key",
         "b.pem",
@@ -44,7 +44,7 @@ def test_shared_files_are_listed_and_per_node_files_are_not() -> None:
     "text", ["listener = 3", "listener = [4]", "pool.app = []", "pool = [{}]", "listener = {}"]
 )
 def test_a_malformed_configuration_lists_no_files(text: str) -> None:
-    assert named_in(tomllib.loads(text)) == []
+    assert attachments_named_in(tomllib.loads(text)) == []
 
 
 def test_only_files_inside_the_configuration_folder_are_collected(tmp_path: Path) -> None:
@@ -55,7 +55,10 @@ def test_only_files_inside_the_configuration_folder_are_collected(tmp_path: Path
     (folder / "ca.pem").write_text("ca")
     named = ["lists/users", str(folder / "ca.pem"), "../outside", "missing", "."]
     document = {"listener": [{"tls": {"cert": name}} for name in named]}
-    assert beside(document, folder) == {"lists/users": b"ali", str(folder / "ca.pem"): b"ca"}
+    assert read_attachments(document, folder) == {
+        "lists/users": b"ali",
+        str(folder / "ca.pem"): b"ca",
+    }
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="root alone can make links of others")
@@ -63,7 +66,7 @@ def test_a_symlink_owned_by_another_user_is_refused(tmp_path: Path) -> None:
     (tmp_path / "of-root").touch(0o600)
     (tmp_path / "key").symlink_to("of-root")
     document = {"listener": [{"tls": {"key": "key"}}]}
-    assert beside(document, tmp_path)
+    assert read_attachments(document, tmp_path)
     os.chown(tmp_path / "key", 7946, 7946, follow_symlinks=False)
     with pytest.raises(ValueError, match="refusing to read"):
-        beside(document, tmp_path)
+        read_attachments(document, tmp_path)

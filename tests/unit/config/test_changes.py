@@ -183,7 +183,7 @@ def test_adding_or_removing_the_cluster_needs_a_restart() -> None:
     for old, new, word in ((with_cluster, alone, "removed"), (alone, with_cluster, "added")):
         (found,) = differences(old, new)
         assert (str(found), found.needs_restart) == (f"cluster: {word}", True)
-        assert found.needs_another_node
+        assert found.changes_identity
 
 
 def test_an_upgrade_can_change_workers_but_not_the_name_or_data_dir() -> None:
@@ -193,10 +193,10 @@ def test_an_upgrade_can_change_workers_but_not_the_name_or_data_dir() -> None:
         (('name = "lb-1"', 'name = "lb-1"\nworkers = 3'), False),
     ):
         (found,) = differences(settings(), settings(change))
-        assert found.needs_another_node == is_another, found
+        assert found.changes_identity == is_another, found
 
 
 def test_the_zone_of_a_node_is_its_own_and_takes_an_upgrade() -> None:
     (found,) = differences(settings(), settings(('name = "lb-1"', 'name = "lb-1"\nzone = "east"')))
     assert str(found) == "node.zone: nothing → east"
-    assert (found.needs_restart, found.needs_another_node, found.is_own) == (True, False, True)
+    assert (found.needs_restart, found.changes_identity, found.is_per_node) == (True, False, True)

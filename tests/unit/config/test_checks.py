@@ -325,10 +325,10 @@ def test_publish_and_subscribe_on_loopback_needs_no_password() -> None:
 def test_both_names_of_the_table_lead_to_the_same_clients() -> None:
     for table in ("redis", "pubsub"):
         text = f'{MINIMAL}[{table}]\nbind = "127.0.0.1:6379"\n'
-        clients = parse(text, directory=Path("/")).redis_clients
+        clients = parse(text, directory=Path("/")).redis_or_pubsub
         assert clients is not None
         assert str(clients.bind) == "127.0.0.1:6379"
-    assert parse(MINIMAL, directory=Path("/")).redis_clients is None
+    assert parse(MINIMAL, directory=Path("/")).redis_or_pubsub is None
 
 
 def test_tcp_and_udp_have_ports_of_their_own() -> None:

@@ -12,11 +12,11 @@ from meshlb.core.affinity.key_kinds import KINDS
 from meshlb.core.membership.timings import PROFILES
 from meshlb.core.upstream.balancing import _POLICIES
 from meshlb.model import StickyBy
-from meshlb.proxy.logs.access_line import FORMS
+from meshlb.proxy.logs.access_line import FORMATTERS
 
 HANDLED: dict[str, Collection[str]] = {
     # The code looks these up in a table.
-    "access_log_format": FORMS,
+    "access_log_format": FORMATTERS,
     "balance": _POLICIES,
     "min_version": TLS_VERSIONS,
     "profile": PROFILES,

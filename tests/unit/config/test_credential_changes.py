@@ -20,7 +20,9 @@ def test_after_a_theft_machines_make_the_same_credentials_but_for_own_tokens(
     tmp_path: Path,
 ) -> None:
     config = node_in(tmp_path)
-    apply_rotations(config, "redis-password", Rotation.of(in_force(config, "redis-password"), 1))
+    apply_rotations(
+        config, "redis-password", Rotation.generate(in_force(config, "redis-password"), 1)
+    )
     stolen = contents(config)
     twin, other = (
         shutil.copytree(config.parent, config.parents[1] / name) / config.name for name in "ab"
@@ -36,7 +38,7 @@ def test_after_a_theft_machines_make_the_same_credentials_but_for_own_tokens(
         "token.replaced",
     }
     assert in_force(other, "token").digest != digest_of(b"mine")
-    assert NodeSecrets.read(load(config)).earlier_password is None
+    assert NodeSecrets.read(load(config)).old_password_digest is None
 
 
 def test_a_machine_that_has_had_lost_codes_gets_the_token_of_the_others(tmp_path: Path) -> None:

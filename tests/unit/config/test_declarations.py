@@ -12,7 +12,7 @@ from meshlb.config.schema.declarations import (
     Role,
     declarations,
     filter_,
-    keys_with,
+    keys_with_role,
     option_for,
     options_in_python,
 )
@@ -39,7 +39,7 @@ def test_a_new_filter_is_listed_and_does_not_need_python():
     class Later(RouteSettings):
         delay_s: int | None = filter_(alias="delay")
 
-    assert keys_with(Role.FILTER, Later) == (*FILTERS, "delay")
+    assert keys_with_role(Role.FILTER, Later) == (*FILTERS, "delay")
     assert not [*options_in_python(Later.model_construct(delay=1))]
 
 

@@ -27,12 +27,12 @@ def test_names_are_kept_as_dns_has_them() -> None:
 
 
 def test_client_addresses_default_to_the_cluster_address() -> None:
-    assert settings(FULL_FILE).client_addresses == ()
-    assert settings(FULL_FILE + DNS).client_addresses == ("10.0.0.1",)
+    assert settings(FULL_FILE).dns_answer_addresses == ()
+    assert settings(FULL_FILE + DNS).dns_answer_addresses == ("10.0.0.1",)
     without = FULL_FILE.replace('advertise = "10.0.0.1:7946"\n', "")
-    assert settings(without + DNS).client_addresses == ("127.0.0.1",)
+    assert settings(without + DNS).dns_answer_addresses == ("127.0.0.1",)
     said = 'addresses = ["203.0.113.1", "2001:DB8::1"]\n'
-    assert settings(FULL_FILE + DNS + said).client_addresses == ("203.0.113.1", "2001:db8::1")
+    assert settings(FULL_FILE + DNS + said).dns_answer_addresses == ("203.0.113.1", "2001:db8::1")
 
 
 @pytest.mark.parametrize(
@@ -89,4 +89,4 @@ def test_a_reload_changes_all_but_the_ports() -> None:
     for other in (DNS.replace(":53", ":5353"), ""):
         (difference,) = differences(old, settings(FULL_FILE + other))
         assert difference.needs_restart
-        assert not difference.needs_another_node
+        assert not difference.changes_identity

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.cli.setup.joining import _without_command as without_command
+from meshlb.cli.setup.joining import _without_dns_command as without_command
 from meshlb.config import Settings
 from meshlb.config.dns_command import check_push
 from meshlb.config.drafts import DraftPath, NewFile, drafts

@@ -25,12 +25,12 @@ def file(tmp_path: Path) -> ConfigFile:
 def test_the_digest_changes_only_when_a_configuration_is_applied(file: ConfigFile) -> None:
     file.load()
     file.mark_applied()
-    assert file.digest == file.digest_now() == digest_of(MINIMAL.encode())
+    assert file.digest == file.digest_on_disk() == digest_of(MINIMAL.encode())
     other = MINIMAL.replace("s1", "s2").encode()
     assert file.load(other).pools
     assert file.digest == digest_of(MINIMAL.encode())
     file.mark_applied()
-    assert file.digest == digest_of(other) != file.digest_now()
+    assert file.digest == digest_of(other) != file.digest_on_disk()
 
 
 def test_a_link_stays_and_so_do_mode_and_owner(file: ConfigFile) -> None:
@@ -114,7 +114,7 @@ def test_a_copy_never_takes_the_place_of_another_one(file: ConfigFile, tmp_path:
 def test_a_file_that_cannot_be_read_is_a_fault(tmp_path: Path) -> None:
     file = ConfigFile(tmp_path / "none.toml")
     assert "No such file" in file.why_unwritable
-    assert file.digest_now() == b""
+    assert file.digest_on_disk() == b""
     with pytest.raises(ConfigError, match="No such file"):
         file.load()
 

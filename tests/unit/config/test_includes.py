@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.admin.commands.invitations import files_beside
+from meshlb.admin.commands.invitations import collect_node_files
 from meshlb.config import advice, load
 from meshlb.config.drafts import DraftPath, Drafts, NewFile, SetAside, drafts
 from meshlb.config.file import ConfigFile
@@ -137,7 +137,7 @@ def test_an_invitation_has_included_files_and_those_that_they_name(tmp_path: Pat
         tmp_path, a=team_file("a").replace("path", 'users_file = "conf.d/users"\npath')
     )
     (tmp_path / "conf.d/users").write_text("nobody:!")
-    sent, new = files_beside(config, "10.0.0.1").content, tmp_path / "new"
+    sent, new = collect_node_files(config, "10.0.0.1").content, tmp_path / "new"
     new.mkdir()
     owner = os.geteuid(), os.getegid()
     files = {new / name: NewFile(content, mode, owner) for name, (mode, content) in sent.items()}
@@ -150,7 +150,7 @@ def test_the_main_file_follows_included_files_after_a_power_cut(tmp_path: Path) 
     file = ConfigFile(write_files(tmp_path, MAIN_FILE.replace('"app"', '"a"'), a=team_file("a")))
     renamed = {tmp_path / "conf.d/a.toml": NewFile(team_file("b").encode())}
     with drafts(
-        file.path, renamed | file.pending(MAIN_FILE.replace('"app"', '"b"').encode())
+        file.path, renamed | file.recovery_copy_for(MAIN_FILE.replace('"app"', '"b"').encode())
     ) as made:
         made.commit()
     assert "no such pool" in faults_of(file.path)
@@ -169,7 +169,7 @@ def test_a_file_that_is_still_needed_cannot_be_set_aside(tmp_path: Path) -> None
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_root_completes_no_push_of_another_user(tmp_path: Path) -> None:
     file = ConfigFile(write_files(tmp_path, MINIMAL))
-    (note,) = file.pending(MAIN_FILE.encode())
+    (note,) = file.recovery_copy_for(MAIN_FILE.encode())
     note.write_text(MAIN_FILE)
     os.chown(note, 12345, 12345)
     file.recover()

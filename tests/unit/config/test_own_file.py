@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config import load
-from meshlb.config.loader import stated_in
+from meshlb.config.loader import read_merged_document
 from meshlb.errors import ConfigError
 from meshlb.model import Address, PoolName
 from tests.unit.config.samples import MINIMAL, SECRET
@@ -103,5 +103,5 @@ def test_a_missing_own_file_is_reported_at_the_line_that_names_it(tmp_path: Path
 
 
 def test_both_files_are_merged_even_if_the_result_is_invalid(tmp_path: Path) -> None:
-    stated = stated_in(in_two_files(tmp_path, 'node.name = "lb-2"\nzzz = 1'))
+    stated = read_merged_document(in_two_files(tmp_path, 'node.name = "lb-2"\nzzz = 1'))
     assert (stated["node"]["name"], stated["cluster"]["name"], stated["zzz"]) == ("lb-2", "shop", 1)

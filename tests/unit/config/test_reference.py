@@ -11,4 +11,4 @@ def test_every_option_has_a_chapter_with_a_meaning() -> None:
 
 def test_code_in_a_docstring_stays_code() -> None:
     code = '```toml\n[[listener.routes]]\npath = "/admin"\n```'
-    assert reference.prose(f"Two\nlines.\n\n{code}") == f"Two lines.\n\n{code}"
+    assert reference.unwrap_paragraphs(f"Two\nlines.\n\n{code}") == f"Two lines.\n\n{code}"

@@ -98,9 +98,9 @@ def test_paths_of_files_may_differ() -> None:
 def tables_of(folder: Path, text: str) -> dict[str, bytes]:
     file = ConfigFile(folder / "node.toml")
     file.load(text.encode())
-    assert file.tables == {}, "the file is not in force yet"
+    assert file.table_digests == {}, "the file is not in force yet"
     file.mark_applied()
-    return file.tables
+    return file.table_digests
 
 
 def test_included_files_are_compared_and_the_own_file_is_not(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from meshlb.core.expressions import (
     INSTRUCTIONS_MAX,
-    UNUSED_MAX,
+    UNUSED_EXPRESSIONS_MAX,
     Expression,
     ExpressionError,
     expression_of,
@@ -112,12 +112,12 @@ def test_groups_beyond_the_limit_match_without_capturing():
     ids=lambda text: text[:12],
 )
 def test_the_worst_case_counts_all_instructions_that_can_be_active_at_once(text):
-    assert expression_of(f"(?i){text}").most_work(10_000) >= 500 * 10_000
+    assert expression_of(f"(?i){text}").worst_case_work(10_000) >= 500 * 10_000
 
 
 def test_an_expression_that_nobody_uses_is_freed_after_many_others() -> None:
     first = weakref.ref(expression_of("^/freed"))
-    for number in range(UNUSED_MAX):
+    for number in range(UNUSED_EXPRESSIONS_MAX):
         expression_of(f"^/other{number}")
     assert first() is None
 

@@ -125,9 +125,9 @@ async def test_a_malformed_message_closes_only_its_connection(nonsense: str) -> 
 def test_history_is_bounded() -> None:
     room = ChatRoom("s1", {}, ShopSessions([]))
     for number in range(HISTORY_MAX + 5):
-        room.say("abc", str(number))
+        room.post("abc", str(number))
     assert len(room.history) == HISTORY_MAX
-    assert room.said == {"abc": HISTORY_MAX + 5}
+    assert room.message_counts == {"abc": HISTORY_MAX + 5}
 
 
 def test_a_visitor_that_does_not_read_is_let_go() -> None:
@@ -135,9 +135,9 @@ def test_a_visitor_that_does_not_read_is_let_go() -> None:
     outbox, inbox = trio.open_memory_channel[dict[str, Any]](OUTBOX_MAX)
     room.outboxes.add(outbox)
     for number in range(OUTBOX_MAX):
-        room.say("abc", str(number))
+        room.post("abc", str(number))
     assert room.outboxes == {outbox}
-    room.say("abc", "one too many")
+    room.post("abc", "one too many")
     assert room.outboxes == set()
     inbox.close()
 
@@ -145,5 +145,5 @@ def test_a_visitor_that_does_not_read_is_let_go() -> None:
 def test_the_oldest_of_too_many_visitors_is_forgotten() -> None:
     room = ChatRoom("s1", {}, ShopSessions([]), {})
     for number in range(VISITORS_MAX + 1):
-        room.say(str(number), "hello")
-    assert ("0" in room.said, "1" in room.said) == (False, True)
+        room.post(str(number), "hello")
+    assert ("0" in room.message_counts, "1" in room.message_counts) == (False, True)

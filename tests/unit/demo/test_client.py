@@ -3,13 +3,13 @@ import pytest
 import trio
 
 from meshlb.demo.client import DemoClient, SharedByClients
-from meshlb.demo.story import Score, Story, StoryEvent
+from meshlb.demo.story import DemoEvent, EventLog, Score
 from meshlb.testbed.judgement import Outages
 from tests.fakes.backends import backends
 from tests.tasks import running_tasks
 
 
-def ignore(event: StoryEvent) -> None:
+def ignore(event: DemoEvent) -> None:
     """Nobody listens."""
 
 
@@ -24,11 +24,11 @@ async def play(
         world = SharedByClients(
             nodes=nodes,
             outages=outages,
-            story=Story(trio.current_time, ignore),
+            story=EventLog(trio.current_time, ignore),
             score=score,
             http=http,
-            speak_s=(0.0, 0.01),
-            stay_s=stay_s,
+            message_interval_s=(0.0, 0.01),
+            connection_duration_s=stay_s,
             report_delay_s=0.1,
         )
         with trio.fail_after(60):
@@ -36,7 +36,7 @@ async def play(
                 nursery.start_soon(DemoClient("c", world).run)
                 while True:
                     await trio.sleep(0.01)
-                    if score.kept >= 3 or score.losses or score.moved >= 2:
+                    if score.kept_backend >= 3 or score.losses or score.moved >= 2:
                         break
     return score
 
@@ -46,7 +46,7 @@ async def test_a_client_that_meets_the_same_backend_through_every_node_loses_not
         nodes = {"lb-1": found["s1"], "lb-2": found["s1"]}
         score = await play(nodes)
     assert score.losses == []
-    assert score.kept == score.returns == score.through_another_node
+    assert score.kept_backend == score.reconnections == score.through_another_node
     assert score.moved == 0
 
 
@@ -61,7 +61,7 @@ async def test_a_client_that_an_operator_moved_has_lost_neither_backend_nor_sess
         nodes = {"lb-1": found["s1"], "lb-2": found["s2"]}
         score = await play(nodes, "s1", "s2")
     assert score.losses == []
-    assert score.moved == score.moved_with_session == score.returns >= 2
+    assert score.moved == score.moved_with_session == score.reconnections >= 2
 
 
 async def test_a_client_whose_session_is_not_at_the_next_backend_has_lost_it() -> None:
@@ -73,9 +73,9 @@ async def test_a_client_whose_session_is_not_at_the_next_backend_has_lost_it() -
 async def test_a_plain_request_avoids_the_node_of_the_open_websocket(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshlb.demo.client.ASK_CHANCE", 1.0)
+    monkeypatch.setattr("meshlb.demo.client.CROSS_CHECK_PROBABILITY", 1.0)
     monkeypatch.setattr(
-        "meshlb.demo.client.another", lambda names, avoided: min({*names} - {avoided})
+        "meshlb.demo.client.pick_other_node", lambda names, avoided: min({*names} - {avoided})
     )
     async with backends("s1", "s2") as found:
         score = await play({"lb-1": found["s1"], "lb-2": found["s2"]}, stay_s=(60.0, 60.0))

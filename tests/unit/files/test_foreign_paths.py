@@ -70,7 +70,9 @@ def read(path: Path, named_in: Path | None = None) -> bytes:
 
 
 def run(*arguments: object) -> Result:
-    return CliRunner(env=dict.fromkeys(own_node.PLACES)).invoke(main, [*map(str, arguments)])
+    return CliRunner(env=dict.fromkeys(own_node.ADMIN_AND_TOKEN_VARIABLES)).invoke(
+        main, [*map(str, arguments)]
+    )
 
 
 def test_a_root_only_file_is_refused_through_any_link_or_reference_of_the_user(

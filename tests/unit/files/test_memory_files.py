@@ -3,7 +3,7 @@ import os
 
 import pytest
 
-from meshlb.files.memory_files import memory_file, path_of
+from meshlb.files.memory_files import descriptor_path, memory_file
 from meshlb.net.tls.made_certificates import as_file, self_signed
 
 
@@ -33,5 +33,5 @@ def test_a_file_is_there_and_shared_whatever_the_system_offers() -> None:
 def test_a_memory_file_can_be_read_through_its_path() -> None:
     descriptor = memory_file()
     os.write(descriptor, b"text")
-    assert path_of(descriptor).read_bytes() == b"text"
+    assert descriptor_path(descriptor).read_bytes() == b"text"
     os.close(descriptor)

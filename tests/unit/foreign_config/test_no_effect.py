@@ -28,7 +28,9 @@ def words_of(line: str, kind: SourceKind) -> str:
 
 def is_needless(annotation: str, value: str) -> bool:
     rule = TABLE.get(annotation)
-    return rule is not None and (rule.treatment is Treatment.NOT_NEEDED or value in rule.harmless)
+    return rule is not None and (
+        rule.treatment is Treatment.NOT_NEEDED or value in rule.harmless_values
+    )
 
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: f"{path.parent.name}-{path.stem}")
@@ -142,7 +144,7 @@ def test_a_limit_that_nginx_only_logged_refuses_nobody() -> None:
     assert ["limit =" in imported(text % each).text for each in ("off", "on")] == [True, False]
 
 
-@pytest.mark.parametrize("default", defaults.OF_NGINX)
+@pytest.mark.parametrize("default", defaults.NGINX_DEFAULTS)
 def test_a_default_of_nginx_is_reported_until_a_line_replaces_it(default: str) -> None:
     name = default.split()[0]
     line = "proxy_pass_header Server;" if name == "proxy_hide_header" else f"{name} off;"
@@ -150,7 +152,9 @@ def test_a_default_of_nginx_is_reported_until_a_line_replaces_it(default: str) -
     assert before.keys() - after.keys() == {default}
 
 
-@pytest.mark.parametrize("line", [*defaults.OF_HAPROXY_FRONTENDS, *defaults.OF_HAPROXY_BACKENDS])
+@pytest.mark.parametrize(
+    "line", [*defaults.HAPROXY_FRONTEND_DEFAULTS, *defaults.HAPROXY_BACKEND_DEFAULTS]
+)
 def test_a_default_of_haproxy_is_reported_until_a_line_replaces_it(line: str) -> None:
     text = (HAPROXY % "").replace("mode http", "mode http\n %s")
     before, after = (imported(text % each).defaults for each in ("", f"{line} 9s"))

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.foreign_config.notes import INSTEAD_SHOWN_MAX, LINES_SHOWN_MAX, OPTIONS_SHOWN_MAX, Notes
+from meshlb.foreign_config.notes import ADVICE_SHOWN_MAX, LINES_SHOWN_MAX, OPTIONS_SHOWN_MAX, Notes
 from meshlb.foreign_config.source import SourceLine
 from tests.unit.foreign_config.samples import NGINX_SERVER
 from tests.unit.migration.importing import HAPROXY, imported
@@ -14,11 +14,11 @@ from tests.unit.migration.importing import HAPROXY, imported
 def test_a_note_about_many_lines_names_the_first_ones() -> None:
     notes = Notes()
     for number in range(20):
-        notes.add(SourceLine("f", 700 + number), f"option {number}", "x" * 2 * INSTEAD_SHOWN_MAX)
+        notes.add(SourceLine("f", 700 + number), f"option {number}", "x" * 2 * ADVICE_SHOWN_MAX)
     (line,) = notes.lines()
     assert len(re.findall(r"7\d\d", line)) == LINES_SHOWN_MAX
     assert line.count("option") == OPTIONS_SHOWN_MAX
-    assert line.count("x") == INSTEAD_SHOWN_MAX - 1
+    assert line.count("x") == ADVICE_SHOWN_MAX - 1
 
 
 LOGGING_HAPROXY = "global\n log /dev/log local0\n stats socket /run/admin\n" + HAPROXY

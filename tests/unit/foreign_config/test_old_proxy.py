@@ -8,7 +8,7 @@ import pytest
 from meshlb.config import parse
 from meshlb.config.advice import dropped_cookie_prefixes
 from meshlb.errors import ConfigError
-from meshlb.foreign_config.old_proxy import NOT_KEPT, SEVERAL_ADDRESSES
+from meshlb.foreign_config.old_proxy import SESSIONS_MOVE_ADVICE, SEVERAL_ADDRESSES_ADVICE
 from tests.unit.migration.importing import imported
 
 
@@ -82,16 +82,19 @@ def test_the_file_and_a_reload_say_how_to_stop_using_a_cookie_prefix():
 @pytest.mark.parametrize(
     ("text", "advice"),
     [
-        (haproxy("balance source\nhash-type consistent"), NOT_KEPT),
-        (haproxy("balance hdr(X-User)"), NOT_KEPT),
-        (haproxy("cookie S insert dynamic\ndynamic-cookie-key k", host="a.test"), NOT_KEPT),
-        (haproxy("cookie S insert\nserver c 10.0.0.3:80 cookie 'a b'"), NOT_KEPT),
+        (haproxy("balance source\nhash-type consistent"), SESSIONS_MOVE_ADVICE),
+        (haproxy("balance hdr(X-User)"), SESSIONS_MOVE_ADVICE),
+        (
+            haproxy("cookie S insert dynamic\ndynamic-cookie-key k", host="a.test"),
+            SESSIONS_MOVE_ADVICE,
+        ),
+        (haproxy("cookie S insert\nserver c 10.0.0.3:80 cookie 'a b'"), SESSIONS_MOVE_ADVICE),
         (haproxy("use-server a if { req.cook(J) -m reg a$ }"), "`sticky` rule"),
         (haproxy("balance source", ":::80,:81"), "mapped_ipv4"),
-        (nginx("hash $remote_addr;"), NOT_KEPT),
-        (nginx("hash a$remote_addr consistent;"), NOT_KEPT),
-        (nginx("sticky;"), NOT_KEPT),
-        (nginx("ip_hash; server a.test;"), SEVERAL_ADDRESSES),
+        (nginx("hash $remote_addr;"), SESSIONS_MOVE_ADVICE),
+        (nginx("hash a$remote_addr consistent;"), SESSIONS_MOVE_ADVICE),
+        (nginx("sticky;"), SESSIONS_MOVE_ADVICE),
+        (nginx("ip_hash; server a.test;"), SEVERAL_ADDRESSES_ADVICE),
     ],
 )
 def test_a_note_says_which_sessions_are_not_kept(text, advice):
@@ -127,4 +130,7 @@ def test_a_table_that_cannot_work_is_refused(options, fault):
     ],
 )
 def test_a_network_that_the_old_proxy_kept_together_is_one_key(text, prefixes):
-    assert parse(imported(text).text, directory=Path()).pools["app"].sticky[0].prefixes == prefixes
+    assert (
+        parse(imported(text).text, directory=Path()).pools["app"].sticky[0].prefix_lengths
+        == prefixes
+    )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.foreign_config.session_keys import KEYS_MAX, UNKNOWN, ForeignKey, either
+from meshlb.foreign_config.session_keys import KEYS_MAX, UNKNOWN, ForeignKey, distinct_keys
 from tests.unit.foreign_config.samples import NGINX_ANNOTATION, haproxy, ingress, nginx
 from tests.unit.migration.importing import pool_and_notes
 
@@ -51,8 +51,8 @@ def test_a_hash_of_the_url_stores_no_pins_and_its_note_names_shared(text: str, p
 
 def test_a_key_from_too_many_places_ends_with_an_unknown_one() -> None:
     keys = [ForeignKey("query", f"a{number}") for number in range(KEYS_MAX + 1)]
-    assert either(keys[:-1]) == keys[:-1]
-    assert either(keys) == [*keys[:-2], UNKNOWN]
+    assert distinct_keys(keys[:-1]) == keys[:-1]
+    assert distinct_keys(keys) == [*keys[:-2], UNKNOWN]
 
 
 def test_pools_that_compare_keys_differently_do_not_share_their_sessions() -> None:

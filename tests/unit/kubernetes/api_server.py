@@ -61,7 +61,7 @@ class FakeApiServer(Api):
         self.written: set[str] = set()
         self._transport = httpx.AsyncClient(transport=httpx.MockTransport(self._serve))
 
-    def _connect(self) -> httpx.AsyncClient:
+    def _ensure_client(self) -> httpx.AsyncClient:
         return self._transport
 
     async def _serve(self, request: httpx.Request) -> httpx.Response:
@@ -153,7 +153,7 @@ class GatewayServer(FakeApiServer):
         parent = RouteParent({"name": "ours"}, Name("shop", "ours"))
         route = RouteFindings(mirror.get(HTTP_ROUTES, NAME), (parent, parent), **faults)
         found = GatewayFindings(routes={ObjectId("HTTPRoute", NAME): route})
-        self.findings, self.reports.in_force = IngressFindings(gateway=found), found
+        self.findings, self.reports.applied_findings = IngressFindings(gateway=found), found
         await trio.sleep(40)
 
     @asynccontextmanager

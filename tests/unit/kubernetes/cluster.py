@@ -29,7 +29,7 @@ tls = {{}}
 """
 USER = b"ann:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M="
 NAMED_COOKIE = {"affinity": "cookie", "session-cookie-name": "route"}
-PORT_80 = SERVICES.reduce({"spec": {"ports": [{"port": 80}]}})
+PORT_80 = SERVICES.trim({"spec": {"ports": [{"port": 80}]}})
 
 
 class Cluster:
@@ -59,11 +59,11 @@ class Cluster:
             "metadata": {"uid": name, "creationTimestamp": created, "annotations": notes},
             "spec": {"ingressClassName": "nginx", "rules": rules, **spec},
         }
-        self.objects.ingresses[named(name)] = INGRESSES.reduce(whole)
+        self.objects.ingresses[named(name)] = INGRESSES.trim(whole)
 
     def secret(self, name: str, content: dict[str, bytes]) -> None:
         encoded = {key: base64.b64encode(value).decode() for key, value in content.items()}
-        self.objects.secrets[named(name)] = SECRETS.reduce({"data": encoded})
+        self.objects.secrets[named(name)] = SECRETS.trim({"data": encoded})
 
     def certificate(self, name: str, host: str) -> None:
         files = Authority(self.folder).sign(host)

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from meshlb.config.certificates.dates import utc_now
 from meshlb.config.certificates.loading import read_site_certificate
 from meshlb.config.certificates.trust import trust_warnings
-from meshlb.kubernetes.certificates import CANDIDATES_MAX, IngressCertificates, candidates
+from meshlb.kubernetes.certificates import CANDIDATES_MAX, IngressCertificates, candidate_files
 from meshlb.kubernetes.secret_files import CERTIFICATE_BYTES_MAX
 from tests.fakes.certificates import DAY, Authority
 from tests.unit.kubernetes.cluster import Cluster, named
@@ -28,16 +28,19 @@ def test_a_broken_secret_gets_a_note_after_its_routes_and_a_renewed_one_replaces
     translator.check_certificates(1)
     (note,) = translator.findings.notes[named("a")]
     assert "expected a certificate and its key in the Secret shop/cert" in note
-    translator.remove_leftovers()
+    translator.remove_unused_files()
     cluster.certificate("cert", "a.test")
     (cluster.folder / "secrets/notes.txt").touch()
     translator.changed.secrets.add(named("cert"))
     translator.translate()
     translator.check_certificates(1)
-    translator.remove_leftovers()
+    translator.remove_unused_files()
     (file,) = translator.routes.sites.hosts["a.test"].certificates
     assert {path.name for path in file.parent.iterdir()} == {file.name, "notes.txt"}
-    assert (translator.findings.notes, list(translator.checks.lifetimes)) == ({}, [file])
+    assert (translator.findings.notes, list(translator.certificate_checks.lifetimes)) == (
+        {},
+        [file],
+    )
 
 
 def test_a_huge_chain_is_not_read(cluster: Cluster) -> None:
@@ -94,7 +97,7 @@ def test_the_default_certificate_follows_its_secret(tmp_path: Path) -> None:
     cluster.certificate("meshlb/default", "any.test")
     cluster.translator.changed.secrets.add(named("meshlb/default"))
     file = cluster.settings().sites.default_certificate
-    cluster.translator.remove_leftovers()
+    cluster.translator.remove_unused_files()
     assert (file.exists(), cluster.translator.default_fault) == (True, "")
     assert cluster.translator.secrets == {named("meshlb/default")}
 
@@ -108,12 +111,15 @@ def test_the_expired_list_of_a_secret_is_known_until_it_is_renewed(cluster: Clus
         cluster.secret("ca", {"ca.crt": authority.ca.read_bytes(), "ca.crl": lists})
         translator.changed.secrets.add(named("ca"))
         translator.translate()
-        (facts,) = translator.checks.trust.values()
+        (facts,) = translator.certificate_checks.trust.values()
         assert [each.is_error for each in trust_warnings(facts, utc_now())] == errors
 
 
 def test_a_host_has_a_limited_number_of_certificates_however_many_objects_name_it() -> None:
     paths = [Path(str(number)) for number in range(CANDIDATES_MAX + 1)]
-    objects = [IngressCertificates(named={"a.test": [path]}) for path in paths]
-    assert candidates("a.test", objects) == (tuple(paths[:-1]), CANDIDATES_MAX)
-    assert list(IngressCertificates(named={"a.test": paths}).naming("a.test")) == paths[:-1]
+    objects = [IngressCertificates(files_by_host={"a.test": [path]}) for path in paths]
+    assert candidate_files("a.test", objects) == (tuple(paths[:-1]), CANDIDATES_MAX)
+    assert (
+        list(IngressCertificates(files_by_host={"a.test": paths}).files_listed_for("a.test"))
+        == paths[:-1]
+    )

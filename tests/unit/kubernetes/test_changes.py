@@ -82,7 +82,7 @@ def test_a_namespace_does_not_wait_for_the_many_objects_of_another(tmp_path: Pat
     put(cluster, "shop/a", "a.test/")
     cluster.translator.translate(routes_max=6)
     assert "a.test" in cluster.translator.routes.sites.hosts
-    assert cluster.translator.is_behind
+    assert cluster.translator.has_queued_work
 
 
 def test_objects_beyond_the_limit_of_a_namespace_wait_until_there_is_room(tmp_path: Path) -> None:
@@ -121,7 +121,9 @@ def test_a_change_of_the_config_map_reaches_all_hosts_and_the_listeners(tmp_path
     put(cluster, "a", "a.test/")
     cluster.translator.translate()
     before = cluster.translator.routes
-    cluster.translator.use_config(ControllerConfig.of({"whitelist-source-range": "10.0.0.0/8"}))
+    cluster.translator.use_config(
+        ControllerConfig.from_data({"whitelist-source-range": "10.0.0.0/8"})
+    )
     cluster.translator.translate()
     after = cluster.translator.routes
     assert any(route.from_ or route.not_from for route in after.sites.hosts["a.test"].plain)

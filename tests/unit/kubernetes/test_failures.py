@@ -14,7 +14,7 @@ import trio
 from meshlb.config.schema import KubernetesSettings
 from meshlb.errors import ConfigError
 from meshlb.kubernetes.api import Object
-from meshlb.kubernetes.controller import SEARCH_STEPS_MAX, IngressController
+from meshlb.kubernetes.controller import BISECT_STEPS_MAX, IngressController
 from meshlb.kubernetes.kinds import SLICES, Name
 from meshlb.kubernetes.mirror import Mirror
 from meshlb.net.containment import PAUSE_S_MAX, keep_running
@@ -100,7 +100,7 @@ class Cluster:
         """Return the Service or the status for each `HOST/PATH`, for a client that is allowed."""
         found = []
         for host, _, path in (each.partition("/") for each in places):
-            keys = self._sites.tried_for(host, has_tls=False)
+            keys = self._sites.keys_to_try(host, has_tls=False)
             routes = (e for key in keys for e in self._sites.hosts[key].plain if e.refuse != 403)
             route = next(e for e in routes if f"/{path}".startswith((e.path or "").rstrip("*")))
             found.append(route.refuse or route.pool.split("_")[1])
@@ -116,7 +116,7 @@ class Cluster:
         )
         node = SimpleNamespace(name="node", bind=None)
         settings = SimpleNamespace(
-            kubernetes=own, admin=node, node=node, redis_clients=None, pools={}
+            kubernetes=own, admin=node, node=node, redis_or_pubsub=None, pools={}
         )
         self.mirror = Mirror(self, None)
         self.controller = IngressController(self.mirror, settings, self._folder)
@@ -276,7 +276,7 @@ async def test_a_failed_check_of_a_certificate_loses_no_dates_and_is_repeated(
 async def test_a_good_site_is_found_among_more_faulty_ones_than_one_round_tries(
     autojump_clock, cluster
 ):
-    cluster.refused = {f"{number}.test" for number in range(SEARCH_STEPS_MAX // 2 + 1)}
+    cluster.refused = {f"{number}.test" for number in range(BISECT_STEPS_MAX // 2 + 1)}
     for host in (*cluster.refused, "good.test"):
         cluster.ingress(host, "new")
     async with cluster.running():

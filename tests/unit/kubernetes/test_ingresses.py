@@ -54,7 +54,7 @@ def test_a_pool_is_named_after_its_service_key_and_protocol(cluster: Cluster) ->
 
 
 def test_an_older_namespace_shortens_no_timeout_of_a_shared_pool(cluster: Cluster) -> None:
-    external = SERVICES.reduce({"spec": {"type": "ExternalName", "externalName": "db.example"}})
+    external = SERVICES.trim({"spec": {"type": "ExternalName", "externalName": "db.example"}})
     for namespace, seconds in (("x", "1"), ("y", "30")):
         cluster.objects.services[Name(namespace, "app")] = external
         says = {"proxy-connect-timeout": seconds, "proxy-read-timeout": seconds}
@@ -191,7 +191,7 @@ def test_users_come_from_the_secret_in_the_namespace_of_the_object(cluster: Clus
 
 def test_an_external_name_is_looked_up_in_dns(cluster: Cluster) -> None:
     spec = {"type": "ExternalName", "externalName": "db.example."}
-    cluster.objects.services[named("app")] = SERVICES.reduce({"spec": spec})
+    cluster.objects.services[named("app")] = SERVICES.trim({"spec": spec})
     cluster.ingress("a", "a.test/")
     (pool,) = cluster.settings().pools.values()
     assert (str(pool.discover), pool.allows_loopback) == ("dns:db.example:80", False)
@@ -333,7 +333,7 @@ def test_a_host_asks_for_the_certificates_of_its_own_secret(cluster: Cluster) ->
     asking, other = (cluster.routes.sites.hosts[host] for host in ("a.test", "b.test"))
     assert other.client_check is None
     assert "shop/b is older" in cluster.rejected["other/newer"]
-    assert {path.suffix for path in asking.guard_files} == {".ca", ".crl"}
+    assert {path.suffix for path in asking.access_control_files} == {".ca", ".crl"}
     assert [r.redirect or r.refuse for r in asking.secure] == ["https://help.test/", 400, 403, None]
     assert dict(asking.secure[-1].headers.set_request)["ssl-client-verify"] == "{cert_verify}"
 
@@ -349,7 +349,7 @@ def test_only_the_first_of_many_missing_services_are_reported(cluster: Cluster) 
 def test_a_long_value_of_a_secret_is_not_kept_as_a_password(blanks: int, is_kept: bool) -> None:
     hashed = b"{SHA}" + base64.b64encode(bytes(20)) + b" " * blanks
     whole = {"metadata": {}, "data": {"ann": base64.b64encode(hashed).decode()}}
-    assert ("users" in SECRETS.reduce(whole)) == is_kept
+    assert ("users" in SECRETS.trim(whole)) == is_kept
 
 
 @pytest.mark.parametrize("says", [NAMED_COOKIE, {"upstream-hash-by": "$remote_addr"}])

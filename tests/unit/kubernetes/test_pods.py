@@ -52,7 +52,7 @@ class WatchedPods(DiscoveredPool):
         super().__init__(ServicePort("shop", "app", port))
         self.mirror = Mirror(self, None)
         self.pods = ServicePods(self.mirror)
-        self.discoverer.open_pods = lambda: self.pods
+        self.discoverer.open_pod_source = lambda: self.pods
         self.newest: dict[str, dict[str, bool]] | None = {}
 
     async def list(self, path: str, query: object, keep: Callable[[Any], Any]) -> Any:
@@ -64,12 +64,12 @@ class WatchedPods(DiscoveredPool):
     async def start(self, nursery: trio.Nursery) -> None:
         await nursery.start(self.discoverer.run)
         self.discoverer.follow([self.pool])
-        service = {Name("shop", "app"): SERVICES.reduce({"spec": {"ports": PORTS}})}
-        self.mirror._take_list(self.mirror.covering(SERVICES, "shop"), service, time.time())
+        service = {Name("shop", "app"): SERVICES.trim({"spec": {"ports": PORTS}})}
+        self.mirror._apply_list(self.mirror.collection_for(SERVICES, "shop"), service, time.time())
 
     async def hear(self, *slices: dict[str, Any]) -> None:
-        listed = {Name("shop", f"app-{n}"): SLICES.reduce(each) for n, each in enumerate(slices)}
-        self.mirror._take_list(self.mirror.covering(SLICES, "shop"), listed, time.time())
+        listed = {Name("shop", f"app-{n}"): SLICES.trim(each) for n, each in enumerate(slices)}
+        self.mirror._apply_list(self.mirror.collection_for(SLICES, "shop"), listed, time.time())
         self.discoverer.update_pods(await self.pods.changed())
 
 
@@ -121,7 +121,7 @@ async def test_a_wrong_port_is_explained(nursery: trio.Nursery) -> None:
     watched = WatchedPods("8080")
     await watched.start(nursery)
     await watched.hear(slice_of({"a": READY}))
-    fault = watched.discoverer.of(APP).fault
+    fault = watched.discoverer.state_of(APP).fault
     assert (watched.held, fault) == (
         [],
         "the Service shop/app has no port 8080; it has: http 80, dns 80",
@@ -149,7 +149,7 @@ async def test_a_pin_to_a_pod_that_the_watch_has_not_brought_moves_only_if_the_p
 
 def test_endpoints_keep_the_form_in_which_earlier_releases_have_saved_them() -> None:
     saved = {"name": "a", "ip": "10.0.0.97", "serves": True, "is_ending": True}
-    assert SLICES.reduce(slice_of({"a": ENDING}))["endpoints"] == [saved]
+    assert SLICES.trim(slice_of({"a": ENDING}))["endpoints"] == [saved]
 
 
 async def test_a_pod_with_only_ipv6_serves_next_to_those_with_both(watched: WatchedPods) -> None:
@@ -173,9 +173,9 @@ async def test_a_pod_with_only_ipv6_serves_next_to_those_with_both(watched: Watc
 async def test_a_slice_written_by_hand_may_name_its_port_otherwise(
     watched: WatchedPods, name: str, target: object, in_slice: dict[str, Any], found: list[int]
 ) -> None:
-    kept = SERVICES.reduce({"spec": {"ports": [{"name": name, "port": 80, "targetPort": target}]}})
-    watch = watched.mirror.covering(SERVICES, "shop")
-    watched.mirror._take_list(watch, {Name("shop", "app"): kept}, time.time())
+    kept = SERVICES.trim({"spec": {"ports": [{"name": name, "port": 80, "targetPort": target}]}})
+    watch = watched.mirror.collection_for(SERVICES, "shop")
+    watched.mirror._apply_list(watch, {Name("shop", "app"): kept}, time.time())
     ports = [{"name": key, "port": number} for key, number in in_slice.items()]
     await watched.hear({**slice_of({"a": READY}), "ports": ports})
     assert [each.address.port for each in watched.pool.backends.values()] == found

@@ -12,7 +12,7 @@ from urllib.parse import urljoin, urlsplit
 import pytest
 
 from meshlb.config.schema import ListenerSettings, PoolSettings, RouteSettings, TlsSettings
-from meshlb.kubernetes.hosts import HostRoutes, HostTranslator, parts_of
+from meshlb.kubernetes.hosts import HostRoutes, HostTranslator, split_by_host
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.annotations import AS_IN_NGINX, PREFIXES
@@ -78,7 +78,7 @@ def translated(objects: dict[Name, PublicIngress], folder: Path) -> dict[str, Ho
     ca = Authority(folder).ca.read_bytes()
     named.secrets[Name("shop", "ca")] = {"ca.crt": base64.b64encode(ca).decode()}
     for name, each in objects.items():
-        for host, part in parts_of(name, each.kept, named):
+        for host, part in split_by_host(name, each.kept, named):
             parts.setdefault(host, []).append(part)
     translator = HostTranslator(SecretFiles(folder), allows_snippets=True)
     return {host: translator.translate(host, each) for host, each in parts.items()}

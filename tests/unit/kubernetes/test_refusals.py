@@ -21,8 +21,8 @@ from meshlb.kubernetes.api import (
 )
 from meshlb.kubernetes.ingresses import IngressFindings
 from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES
-from meshlb.kubernetes.mirror import FAULTS_SHOWN_MAX, Mirror, WatchScope, summarize
-from meshlb.kubernetes.reports import REPEAT_S_MAX, REPEATS_MAX, REQUESTS_MAX, IngressReports
+from meshlb.kubernetes.mirror import FAULTS_SHOWN_MAX, Mirror, WatchScope, summarize_faults
+from meshlb.kubernetes.reports import REQUESTS_MAX, RETRIES_MAX, RETRY_S_MAX, IngressReports
 from tests.tasks import running_tasks
 from tests.unit.kubernetes.api_server import FakeApiServer, events, is_ready, refusal
 
@@ -243,7 +243,7 @@ async def test_a_role_that_refuses_all_writes_gets_few_repeats(
         await trio.sleep(3.5)
         assert reports.fault.endswith("; and 57 more")
     counts = Counter(round(at) for at in server.times("/namespaces/"))
-    assert list(counts.values()) == [60, *[REPEATS_MAX] * 3]
+    assert list(counts.values()) == [60, *[RETRIES_MAX] * 3]
 
 
 async def test_a_page_that_is_refused_again_and_again_ends_the_list(
@@ -279,7 +279,7 @@ async def test_a_watch_gives_up_soon_after_the_server_should_have_ended_it(
 
 
 def test_many_faults_are_counted_rather_than_listed() -> None:
-    shown = summarize(map(str, range(FAULTS_SHOWN_MAX + 2))).split("; ")
+    shown = summarize_faults(map(str, range(FAULTS_SHOWN_MAX + 2))).split("; ")
     assert shown[FAULTS_SHOWN_MAX:] == ["and 2 more"]
 
 
@@ -304,5 +304,5 @@ async def test_the_pause_before_a_refused_write_stops_growing(tmp_path, autojump
     server = FakeApiServer(tmp_path, "a/app")
     server.refuse("/status", lambda: refusal(403))
     async with reporting(server):
-        await trio.sleep(10 * REPEAT_S_MAX)
-    assert max(b - a for a, b in pairwise(server.times("/status"))) < 2 * REPEAT_S_MAX
+        await trio.sleep(10 * RETRY_S_MAX)
+    assert max(b - a for a, b in pairwise(server.times("/status"))) < 2 * RETRY_S_MAX

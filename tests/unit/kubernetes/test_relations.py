@@ -8,7 +8,7 @@ def test_a_relation_forgets_the_values_that_no_key_has() -> None:
     relation.relate("a", [1, 2])
     relation.relate("b", [2])
     assert relation.relate("a", [3]) == {1, 2, 3}
-    assert relation.keys == {2: {"b"}, 3: {"a"}}
+    assert relation.keys_by_value == {2: {"b"}, 3: {"a"}}
 
 
 def test_equal_values_leave_the_very_same_mapping() -> None:

@@ -25,7 +25,7 @@ def opened(path: Path, *, is_secret: bool = False) -> SavedCopy:
 
 def filled(path: Path, *, is_secret: bool = False) -> SavedCopy:
     copy = opened(path, is_secret=is_secret)
-    copy.save(MANY, 1.0, as_whole=False)
+    copy.save(MANY, 1.0, as_single_file=False)
     return copy
 
 
@@ -34,7 +34,7 @@ def test_a_few_changes_are_saved_without_writing_all_objects(path: Path) -> None
     changed = {**MANY, NEW: {}, FIRST: {"value": "other"}}
     del changed[SECOND]
     for objects in (changed, MANY):
-        copy.save(objects, 2.0, as_whole=False)
+        copy.save(objects, 2.0, as_single_file=False)
         assert (opened(path).load(), path.read_bytes()) == ((objects, 2.0), before)
 
 
@@ -42,7 +42,7 @@ def test_all_objects_are_written_again_after_too_many_changes(path: Path) -> Non
     copy = filled(path)
     for count, files in ((CHANGES_MAX, 2), (CHANGES_MAX + 1, 1)):
         objects = dict(list(MANY.items())[count:])
-        copy.save(objects, 2.0, as_whole=False)
+        copy.save(objects, 2.0, as_single_file=False)
         assert (opened(path).load(), len(list(path.parent.iterdir()))) == ((objects, 2.0), files)
 
 
@@ -50,17 +50,17 @@ def test_a_file_of_an_earlier_release_is_read_without_older_changes_and_replaced
     path: Path,
 ) -> None:
     copy = filled(path)
-    copy.save({**MANY, NEW: {}}, 2.0, as_whole=False)
+    copy.save({**MANY, NEW: {}}, 2.0, as_single_file=False)
     earlier = {"format": 1, "api": API, "heard_at": 3.0, "objects": [[*FIRST, {}]]}
     path.with_name("draft").write_text(json.dumps(earlier))
     path.with_name("draft").replace(path)
     assert opened(path).load() == ({FIRST: {}}, 3.0)
-    copy.save({**MANY, NEW: {}}, 4.0, as_whole=False)
+    copy.save({**MANY, NEW: {}}, 4.0, as_single_file=False)
     assert opened(path).load() == ({**MANY, NEW: {}}, 4.0)
 
 
 def test_damaged_changes_leave_the_other_objects(path: Path) -> None:
-    filled(path).save({**MANY, NEW: {}}, 2.0, as_whole=False)
+    filled(path).save({**MANY, NEW: {}}, 2.0, as_single_file=False)
     path.with_suffix(".changes.json").write_text("{")
     assert opened(path).load() == (MANY, 1.0)
 
@@ -68,12 +68,12 @@ def test_damaged_changes_leave_the_other_objects(path: Path) -> None:
 def test_a_replaced_secret_does_not_stay_on_the_disk(path: Path) -> None:
     copy = opened(path, is_secret=True)
     for key in ("old key", "new key"):
-        copy.save({**MANY, NEW: {"key": key}}, 1.0, as_whole=False)
+        copy.save({**MANY, NEW: {"key": key}}, 1.0, as_single_file=False)
     assert not [file for file in path.parent.iterdir() if b"old key" in file.read_bytes()]
 
 
 def test_changes_of_a_large_share_of_few_objects_are_saved_as_a_whole(path: Path) -> None:
     copy = opened(path)
     for objects in ({FIRST: {}}, {FIRST: {}, NEW: {}}):
-        copy.save(objects, 1.0, as_whole=False)
-    assert not copy.has_changes
+        copy.save(objects, 1.0, as_single_file=False)
+    assert not copy.has_changes_file

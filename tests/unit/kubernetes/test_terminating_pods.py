@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.kubernetes.terminating_pods import as_backends, serves
+from meshlb.kubernetes.terminating_pods import as_backends, is_backend
 from meshlb.upstream.discovery.pod_source import Pod
 
 A, B = Pod("a", "10.0.0.1", 80), Pod("b", "10.0.0.2", 80)
@@ -12,7 +12,7 @@ A, B = Pod("a", "10.0.0.1", 80), Pod("b", "10.0.0.2", 80)
 def test_a_pod_that_is_ready_without_serving_is_a_backend_until_it_terminates(
     terminating: bool,
 ) -> None:
-    assert serves({"ready": True, "serving": False, "terminating": terminating}) != terminating
+    assert is_backend({"ready": True, "serving": False, "terminating": terminating}) != terminating
 
 
 def test_terminating_pods_drain_and_come_last() -> None:

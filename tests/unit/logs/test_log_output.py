@@ -213,10 +213,10 @@ def test_a_closed_or_full_stderr_does_not_break_the_process(
 def test_a_process_can_end_although_nobody_reads_its_log() -> None:
     program = """
 import os
-from meshlb.logs.log_output import StderrOutlet
-outlet = StderrOutlet(os.pipe()[1])
+from meshlb.logs.log_output import NonBlockingStderr
+outlet = NonBlockingStderr(os.pipe()[1])
 outlet.write("x" * (2 << 20) + "\\n")
 outlet.drain()
-os._exit(0)
+os._read_fd(0)
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)

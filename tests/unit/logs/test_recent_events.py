@@ -13,7 +13,7 @@ from meshlb.logs.recent_events import (
     EVENTS_MAX,
     FIELDS_MAX,
     ITEMS_MAX,
-    ROUTINE,
+    ROUTINE_EVENTS,
     RecentEvents,
     recent,
 )
@@ -73,7 +73,7 @@ def test_inherited_events_come_first_and_may_have_more_columns() -> None:
 
 def test_each_routine_event_is_an_event_of_the_log() -> None:
     listed = (Path(__file__).parents[2] / "log_events.txt").read_text().splitlines()
-    assert ROUTINE - set(listed) == set()
+    assert ROUTINE_EVENTS - set(listed) == set()
 
 
 def test_a_huge_field_is_cut_before_it_is_escaped() -> None:

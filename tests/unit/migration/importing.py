@@ -7,7 +7,7 @@ from typing import Any
 
 from meshlb.config import parse
 from meshlb.config.schema import ListenerSettings, PoolSettings
-from meshlb.core.affinity.session_key import KeyRule, extract
+from meshlb.core.affinity.session_key import KeyRule, extract_key
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.migration.convert import Conversion, convert_text
 from meshlb.proxy.actions.redirect import Redirect
@@ -72,7 +72,7 @@ def http_answer(
     request = RequestParser().parse(f"{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
     assert request is not None
     is_secure = listener.tls is not None
-    route = ListenerPools(listener, pools).routes.answering(
+    route = ListenerPools(listener, pools).routes.select_route(
         request, client=client, secure=is_secure
     )
     if isinstance(route.action, Redirect):
@@ -99,7 +99,7 @@ def key_in(old_file: str, target: str, host: str = "Team.example:8443") -> str |
     request = RequestParser().parse(f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
     for each in parse(found.text, directory=Path()).pools["a"].sticky:
         form = {"is_shared": each.shared, "regex": each.regex, "ignores_case": each.ignore_case}
-        if key := extract(KeyRule(each.by, each.key_name, 1, **form), request, b"192.0.2.1"):
+        if key := extract_key(KeyRule(each.by, each.key_name, 1, **form), request, b"192.0.2.1"):
             return key.decode()
     return None
 

@@ -24,7 +24,7 @@ COMPILED_SHARE_MIN = 0.95
 
 def is_for_bare_prefix(route: Route) -> bool:
     prefix = route.filters.find(Prefix)
-    return prefix is not None and prefix.completes
+    return prefix is not None and prefix.redirects_to_slash
 
 
 def plans_to_pools(settings: Settings, reactor: Reactor, nursery: trio.Nursery) -> Iterator[Plan]:
@@ -44,8 +44,8 @@ def plans_to_pools(settings: Settings, reactor: Reactor, nursery: trio.Nursery) 
         # Only then does the table keep a list of its routes. Their plans are the same.
         routes = tuple(route for route in listener.routes if route.pool is not None)
         ordered = listener.model_copy(update={"first_route_wins": True, "routes": routes})
-        files = partial(plane._factory.files, nursery=nursery)
-        pools = ListenerPools(ordered, plane.pools, make_own=files)
+        files = partial(plane._factory.make_files_pool, nursery=nursery)
+        pools = ListenerPools(ordered, plane.pools, make_internal_pool=files)
         context = ListenerContext(
             listener.name,
             reactor=reactor,
@@ -53,16 +53,16 @@ def plans_to_pools(settings: Settings, reactor: Reactor, nursery: trio.Nursery) 
             tunnels=plane.tunnels,
             tracers=plane._factory.tracers,
             access_logs=plane._access_logs,
-            table=plane.table,
+            table=plane.stick_table,
             table_ahead_s=0,
             counters=plane._counters,
             buffers=plane._factory.buffers,
-            part_of=plane._role.part_of,
+            share_of=plane._role.share_of,
         )
         context.apply(listener, pools, address=listener.bind, has_tls=listener.tls is not None)
         plans = [
             plan_of(context, each)
-            for each in pools.routes._in_order
+            for each in pools.routes._ordered_routes
             if not is_for_bare_prefix(each)
         ]
         assert len(plans) == len(routes) + (listener.pool is not None)
@@ -80,7 +80,7 @@ async def test_nearly_all_published_routes_to_a_pool_run_compiled(tmp_path, nurs
             if plan.request[-1].do is Do.SEND:
                 compiled += 1
             else:
-                obstacles[f"{plan.obstacle} in {sample.parent.name}/{sample.name}"] += 1
+                obstacles[f"{plan.python_only_option} in {sample.parent.name}/{sample.name}"] += 1
     reactor.close()
     count = compiled + obstacles.total()
     summary = f"{compiled} of {count} routes to a pool run compiled ({compiled / count:.1%})"

@@ -14,22 +14,22 @@ from meshlb.nameserver.limits import (
 def verdicts(
     judge: ResponseRateLimiter, client: str, count: int, now: float = 0.0
 ) -> list[RateLimitAction]:
-    return [judge.judge(client, now) for _ in range(count)]
+    return [judge.action_for(client, now) for _ in range(count)]
 
 
 def test_beyond_the_burst_queries_are_alternately_dropped_and_sent_to_tcp() -> None:
     judge = ResponseRateLimiter()
     assert set(verdicts(judge, "192.0.2.1", int(BURST))) == {RateLimitAction.ANSWER}
     beyond = verdicts(judge, "192.0.2.99", 4)
-    assert beyond == [RateLimitAction.NOTHING, RateLimitAction.BY_TCP] * 2
-    assert judge.judge("192.0.3.1", 0.0) is RateLimitAction.ANSWER, "another network"
+    assert beyond == [RateLimitAction.DROP, RateLimitAction.TRUNCATE] * 2
+    assert judge.action_for("192.0.3.1", 0.0) is RateLimitAction.ANSWER, "another network"
 
 
 def test_there_is_room_again_after_a_while() -> None:
     judge = ResponseRateLimiter()
     verdicts(judge, "2001:db8::1", int(BURST))
     later = verdicts(judge, "2001:db8::2", int(ANSWERS_PER_S) + 1, now=1.0)
-    assert later == [RateLimitAction.ANSWER] * int(ANSWERS_PER_S) + [RateLimitAction.NOTHING]
+    assert later == [RateLimitAction.ANSWER] * int(ANSWERS_PER_S) + [RateLimitAction.DROP]
 
 
 @pytest.mark.parametrize(
@@ -50,17 +50,17 @@ def test_only_so_many_networks_are_remembered(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(limits, "NETWORKS_MAX", 2)
     judge = ResponseRateLimiter()
     verdicts(judge, "192.0.2.1", int(BURST))
-    judge.judge("198.51.100.1", 0.0)
-    judge.judge("192.0.2.1", 0.0)
-    judge.judge("203.0.113.1", 0.0)
-    assert judge.judge("192.0.2.1", 0.0) is not RateLimitAction.ANSWER, (
+    judge.action_for("198.51.100.1", 0.0)
+    judge.action_for("192.0.2.1", 0.0)
+    judge.action_for("203.0.113.1", 0.0)
+    assert judge.action_for("192.0.2.1", 0.0) is not RateLimitAction.ANSWER, (
         "who floods is not forgotten"
     )
 
 
 def test_the_quietest_of_too_many_networks_is_forgotten() -> None:
     judge = ResponseRateLimiter()
-    assert verdicts(judge, "192.0.2.1", int(BURST) + 1)[-1] is RateLimitAction.NOTHING
+    assert verdicts(judge, "192.0.2.1", int(BURST) + 1)[-1] is RateLimitAction.DROP
     for number in range(NETWORKS_MAX):
-        judge.judge(f"10.{number >> 8}.{number & 255}.1", 0.0)
-    assert judge.judge("192.0.2.1", 0.0) is RateLimitAction.ANSWER
+        judge.action_for(f"10.{number >> 8}.{number & 255}.1", 0.0)
+    assert judge.action_for("192.0.2.1", 0.0) is RateLimitAction.ANSWER

@@ -15,7 +15,7 @@ from meshlb.nameserver.messages import (
     ADDRESSES_MAX,
     DATAGRAM_BYTES,
     DATAGRAM_BYTES_MAX,
-    QUESTION_BYTES_MAX,
+    QUERY_BYTES_MAX,
     DnsOutcome,
     Zones,
     answer,
@@ -45,7 +45,7 @@ def ask(
         ZONES,
         found,
         by_tcp=by_tcp,
-        is_too_much=is_too_much,
+        is_rate_limited=is_too_much,
     )
     read = dns.message.from_wire(said)
     assert question.is_response(read) or read.rcode() != dns.rcode.NOERROR
@@ -157,7 +157,7 @@ def test_an_answer_too_long_for_udp_is_truncated_and_complete_over_tcp() -> None
 
 def test_a_client_that_asks_too_often_gets_no_more_than_it_has_sent() -> None:
     question = dns.message.make_query(NAME, "A", use_edns=0).to_wire()
-    outcome, said = answer(question, ZONES, addresses, by_tcp=False, is_too_much=True)
+    outcome, said = answer(question, ZONES, addresses, by_tcp=False, is_rate_limited=True)
     assert outcome is DnsOutcome.BY_TCP
     assert len(said) <= len(question)
     assert dns.message.from_wire(said).flags & dns.flags.TC
@@ -208,7 +208,7 @@ def counts(*numbers: int) -> bytes:
         QUESTION[:4] + counts(1, 0, 0, 5) + QUESTION[12:] + 5 * b"\0\0\1\0\1\0\0\0\0\0\0",
         QUESTION[:12] + b"\xc0\x0c\0\1\0\1",
         QUESTION[:12] + b"\x41x\0\0\1\0\1",
-        QUESTION.ljust(QUESTION_BYTES_MAX + 1, b"\0"),
+        QUESTION.ljust(QUERY_BYTES_MAX + 1, b"\0"),
     ],
 )
 def test_a_malformed_query_gets_formerr(wire: bytes) -> None:
@@ -219,8 +219,8 @@ def test_a_malformed_query_gets_formerr(wire: bytes) -> None:
 
 def test_a_well_formed_question_that_is_too_long_is_refused() -> None:
     for size_bytes, outcome in (
-        (QUESTION_BYTES_MAX, DnsOutcome.ANSWERED),
-        (QUESTION_BYTES_MAX + 1, DnsOutcome.MALFORMED),
+        (QUERY_BYTES_MAX, DnsOutcome.ANSWERED),
+        (QUERY_BYTES_MAX + 1, DnsOutcome.MALFORMED),
     ):
         wire = dns.message.make_query(NAME, "A", use_edns=0, pad=size_bytes).to_wire(
             max_size=size_bytes

@@ -16,14 +16,14 @@ import pytest
 from meshlb.errors import AuthorityError
 from meshlb.net.acme_client import (
     CHAIN_BYTES_MAX,
-    NONCES_MAX,
+    NONCE_ATTEMPTS_MAX,
     Account,
     AuthorityClient,
     RenewalWindow,
-    blamed_by,
     certificate_id,
-    seconds_of,
-    told,
+    describe_problem,
+    names_blamed_by,
+    parse_retry_after,
 )
 from meshlb.net.tls.made_certificates import new_key
 from tests.fakes.certificates import Authority
@@ -279,12 +279,12 @@ NAMES = ["a.test", "b.a.test", "c.test", "2001:db8::1"]
 def test_the_names_at_fault_are_extracted_from_a_ca_refusal(
     said: dict[str, Any], blamed: list[str]
 ) -> None:
-    assert blamed_by(said, NAMES) == blamed
+    assert names_blamed_by(said, NAMES) == blamed
 
 
 def test_a_limit_of_a_domain_is_that_of_the_names_below() -> None:
     said = {"detail": 'too many certificates (50) already issued for "a.test" in the last 168h'}
-    assert blamed_by(said, NAMES[1:]) == ["b.a.test"]
+    assert names_blamed_by(said, NAMES[1:]) == ["b.a.test"]
 
 
 @pytest.mark.parametrize(
@@ -332,8 +332,8 @@ def test_an_authority_that_takes_no_nonce_is_not_asked_for_ever(
     client = played.client()
     with pytest.raises(AuthorityError, match="badNonce") as refused:
         client.order(["a.test"])
-    assert len([path for path, _ in played.said if path == "/newOrder"]) == 2 * NONCES_MAX
-    assert (len(pauses), refused.value.was_reached) == (NONCES_MAX - 1, False)
+    assert len([path for path, _ in played.said if path == "/newOrder"]) == 2 * NONCE_ATTEMPTS_MAX
+    assert (len(pauses), refused.value.was_reached) == (NONCE_ATTEMPTS_MAX - 1, False)
 
 
 def test_the_authorities_of_the_system_vouch_for_the_directory(
@@ -368,7 +368,7 @@ def test_a_url_that_is_not_an_acme_directory_is_named_in_the_error(played: Playe
 def test_an_authority_says_how_long_it_wants_to_be_left_alone(
     field: str | None, seconds: float | None
 ) -> None:
-    assert seconds_of(field, 1_445_412_470.0) == seconds
+    assert parse_retry_after(field, 1_445_412_470.0) == seconds
 
 
 def test_a_problem_becomes_a_line() -> None:
@@ -377,8 +377,8 @@ def test_a_problem_becomes_a_line() -> None:
         "detail": "two\nnames",
         "subproblems": [{"type": "urn:ietf:params:acme:error:dns", "detail": "no A record"}],
     }
-    assert told(problem) == "compound: two names; dns: no A record"
-    assert told({}) == "no reason was given"
+    assert describe_problem(problem) == "compound: two names; dns: no A record"
+    assert describe_problem({}) == "no reason was given"
 
 
 def test_a_huge_certificate_chain_is_refused(played: Played) -> None:

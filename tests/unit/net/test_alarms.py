@@ -28,7 +28,7 @@ async def test_a_task_sleeps_until_the_first_tick_with_work(autojump_clock):
 async def test_the_reactor_is_told_the_earliest_time_however_alarms_are_moved():
     polled, draw = alarms.current_alarms(), random.Random(1).choice
     polled.running += [alarms.Alarm(lambda: None) for _ in range(3)]
-    polled.set_polled(are_polled=True)
+    polled.set_fired_by_reactor(are_fired_by_reactor=True)
     for _ in range(2_000):
         draw(polled.running).set(draw([1.0, 2.0, 3.0, 4.0, 5.0, math.inf]))
         assert polled.next_at == min(alarm.at for alarm in polled.running)

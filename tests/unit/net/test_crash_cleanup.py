@@ -10,8 +10,8 @@ from ipaddress import ip_interface
 
 import pytest
 
-from meshlb.net.addresses.interfaces import Interfaces, removal
-from meshlb.net.crash_cleanup import WILL_BYTES_MAX, CrashCleanup
+from meshlb.net.addresses.interfaces import Interfaces, removal_request
+from meshlb.net.crash_cleanup import INSTRUCTIONS_BYTES_MAX, CrashCleanup
 from tests.peers.harness.network import Network
 
 ADDRESS = ip_interface("10.77.0.101/24")
@@ -77,7 +77,7 @@ def test_an_address_goes_before_others_hear_of_it():
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as member:
             member.bind(("127.0.0.1", 0))
             member.settimeout(60.0)
-            killed([place_of(member)], [removal(ADDRESS, index)])
+            killed([place_of(member)], [removal_request(ADDRESS, index)])
             assert member.recv(99) == b"farewell"
         assert ADDRESS not in [each.address for each in interfaces.addresses()]
         interfaces.close()
@@ -86,7 +86,7 @@ def test_an_address_goes_before_others_hear_of_it():
 def test_another_process_takes_the_place_of_one_that_is_gone(member):
     will = CrashCleanup()
     will.write([], b"first", [place_of(member)])
-    os.kill(will._pid, signal.SIGKILL)
+    os.kill(will._helper_pid, signal.SIGKILL)
     deadline = time.monotonic() + 60.0
     while time.monotonic() < deadline and will._sock is not None:
         will.write([], b"next", [place_of(member)])
@@ -100,5 +100,5 @@ def test_a_will_that_is_too_long_is_refused_and_leaves_none(member):
     will = CrashCleanup()
     will.write([], b"first", [place_of(member)])
     with pytest.raises(OSError, match="too long"):
-        will.write([], bytes(WILL_BYTES_MAX), [place_of(member)])
+        will.write([], bytes(INSTRUCTIONS_BYTES_MAX), [place_of(member)])
     assert_nothing_arrives(member)

@@ -1,6 +1,6 @@
 """Time-outs are asked for when due, again when wanted, and never twice."""
 
-from meshlb.net.deadlines import ASKED_MAX, GRACE_S, TICK_S, Deadlines
+from meshlb.net.deadlines import CHECKS_MAX, GRACE_S, TICK_S, Deadlines
 
 
 class Subject:
@@ -76,14 +76,14 @@ def test_a_subject_that_is_due_at_once_is_asked_in_the_next_round_not_for_ever()
 
 def test_many_that_are_due_at_once_are_asked_in_turns():
     deadlines = Deadlines()
-    many = [Subject([None]) for _ in range(2 * ASKED_MAX + 1)]
+    many = [Subject([None]) for _ in range(2 * CHECKS_MAX + 1)]
     for subject in many:
         deadlines.add(subject, 5.0)
     asked = []
     while deadlines.next_at <= 5.25:
         deadlines.expire(5.25)
         asked.append(sum(len(subject.asked_at) for subject in many))
-    assert asked == [ASKED_MAX, 2 * ASKED_MAX, 2 * ASKED_MAX + 1]
+    assert asked == [CHECKS_MAX, 2 * CHECKS_MAX, 2 * CHECKS_MAX + 1]
     assert deadlines.next_at == float("inf")
 
 
@@ -99,7 +99,7 @@ def test_after_a_pause_time_outs_wait_a_moment_but_exact_timers_do_not():
 
 def test_time_outs_pass_in_a_process_that_is_always_late():
     deadlines = Deadlines()
-    many = [Subject([None]) for _ in range(3 * ASKED_MAX)]
+    many = [Subject([None]) for _ in range(3 * CHECKS_MAX)]
     for subject in many:
         deadlines.add(subject, 5.0)
     for now in (60.0, 120.0, 180.0, 240.0):

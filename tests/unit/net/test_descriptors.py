@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from meshlb.errors import DescriptorError
-from meshlb.net.descriptors import DESCRIPTORS_MIN, RESERVED_MAX, left_to_clients, raise_limit
+from meshlb.net.descriptors import DESCRIPTORS_MIN, RESERVED_MAX, fd_limit_for_clients, raise_limit
 
 PROGRAM = """
 import resource, sys
@@ -49,4 +49,4 @@ def test_where_a_policy_lets_no_limit_be_raised_the_present_one_has_to_do(
 
 def test_the_reserve_does_not_grow_with_a_huge_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1_000_000, 1_000_000))
-    assert left_to_clients() == 1_000_000 - RESERVED_MAX
+    assert fd_limit_for_clients() == 1_000_000 - RESERVED_MAX

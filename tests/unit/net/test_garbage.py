@@ -3,7 +3,7 @@
 import gc
 import weakref
 
-from meshlb.net.garbage import EXEMPT_S_MAX, PAUSE_S_MAX, ShortPauses
+from meshlb.net.garbage import FROZEN_SCAN_S_MAX, PAUSE_S_MAX, ShortPauses
 
 
 class Cycle:
@@ -15,11 +15,11 @@ def test_survivors_of_a_slow_collection_are_exempt_until_there_are_too_many() ->
     pauses, survivor = ShortPauses(), Cycle()
     watched, thresholds = weakref.ref(survivor), gc.get_threshold()
     try:
-        pauses.after_full(2 * PAUSE_S_MAX)
+        pauses.on_full_collection(2 * PAUSE_S_MAX)
         del survivor
         gc.collect()
         assert watched() is not None
-        pauses.after_full(EXEMPT_S_MAX)
+        pauses.on_full_collection(FROZEN_SCAN_S_MAX)
         gc.collect()
         assert watched() is None
     finally:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import trio.testing
 
 from meshlb.net.loop_lag import own_lag
-from meshlb.node.upkeep import SWEEP_STEP_S_MAX, keep_store
+from meshlb.node.upkeep import SWEEP_STEP_S_MAX, maintain_pin_store
 
 
 class EmptyStore(list):
@@ -17,7 +17,7 @@ class EmptyStore(list):
     def needs_sweep(self, now: float) -> bool:
         return False
 
-    def fit_to_disk(self, now: float, available_bytes: int) -> None:
+    def update_quota(self, now: float, available_bytes: int) -> None:
         pass
 
     def note_wall_clock(self, now: float, wall: float) -> None:
@@ -26,7 +26,7 @@ class EmptyStore(list):
 
 async def test_a_node_without_a_cluster_measures_its_lag(mock_clock, nursery):
     mesh = SimpleNamespace(clock=SimpleNamespace(now=float), is_quorate=False)
-    nursery.start_soon(keep_store, EmptyStore(), mesh)
+    nursery.start_soon(maintain_pin_store, EmptyStore(), mesh)
     await trio.testing.wait_all_tasks_blocked()
     mock_clock.jump(SWEEP_STEP_S_MAX + 0.25)
     await trio.testing.wait_all_tasks_blocked()

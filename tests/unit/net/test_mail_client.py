@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.config.schema.webhook import RECEIVER, WebhookSettings
+from meshlb.config.schema.webhook import RECEIVER_URL, WebhookSettings
 from meshlb.core.monitoring.webhook_outbox import PostFailure
 from meshlb.net import mail_client
 from meshlb.net.webhook_client import post
@@ -54,7 +54,7 @@ def test_a_login_goes_only_to_a_verified_relay(scheme: str, tmp_path: Path) -> N
 )
 def test_a_plain_login_and_anything_but_addresses_are_refused(url: str) -> None:
     with pytest.raises(ValueError, match="does not match"):
-        RECEIVER.read(url, Path())
+        RECEIVER_URL.read(url, Path())
 
 
 def test_a_relay_may_take_longer_to_confirm_than_to_accept_the_connection() -> None:

@@ -7,13 +7,13 @@ import time
 import pytest
 import trio
 
-from meshlb.bounded import BRIEF_S, BriefCache
+from meshlb.bounded import BRIEF_LIFETIME_S, BriefCache
 from meshlb.cache_budget import budget
 from meshlb.net.memory import (
     CACHES_BYTES_MAX,
     RELEASE_EVERY_S,
-    HeapSwing,
-    keep_memory,
+    ReleaseTrigger,
+    manage_memory,
     usable_memory_bytes,
 )
 
@@ -29,7 +29,7 @@ def test_the_limit_of_a_container_is_its_memory(tmp_path, line, file):
 
 
 def test_memory_is_given_back_after_a_swing_once_the_process_is_quiet():
-    swing = HeapSwing(1_000)
+    swing = ReleaseTrigger(1_000)
     assert not swing.is_due(1_010, busy_fraction=0)
     assert not swing.is_due(2_000, busy_fraction=0.5)
     assert swing.is_due(1_000, busy_fraction=0)
@@ -39,8 +39,8 @@ async def test_a_process_limits_and_tidies_its_caches(autojump_clock, nursery):
     cache = BriefCache()
     for number in range(100):
         cache.keep(number, None, 100)
-    nursery.start_soon(keep_memory, 1)
-    await trio.sleep(2 * BRIEF_S)
+    nursery.start_soon(manage_memory, 1)
+    await trio.sleep(2 * BRIEF_LIFETIME_S)
     assert not cache
     assert budget.bytes_max <= CACHES_BYTES_MAX
 
@@ -52,7 +52,7 @@ async def test_no_collection_pauses_a_process_that_has_just_become_busy(
     monkeypatch.setattr(time, "process_time", lambda: cpu_s)
     monkeypatch.setattr(sys, "getallocatedblocks", lambda: objects)
     monkeypatch.setattr(gc, "collect", lambda: collections.append(trio.current_time()))
-    nursery.start_soon(keep_memory, 1)
+    nursery.start_soon(manage_memory, 1)
     await trio.sleep(RELEASE_EVERY_S - 0.5)
     cpu_s, objects = 0.4, 2_000
     await trio.sleep(1)

@@ -14,13 +14,13 @@ from meshlb.workers.scoreboard import Scoreboard
 
 @pytest.fixture
 def on_arm(monkeypatch: pytest.MonkeyPatch) -> Iterator[Scoreboard]:
-    monkeypatch.setattr(memory_order, "KEEPS_ORDER", False)
-    with closing(Scoreboard.make()) as scoreboard:
+    monkeypatch.setattr(memory_order, "IS_STRONGLY_ORDERED", False)
+    with closing(Scoreboard.create()) as scoreboard:
         yield scoreboard
 
 
 def test_a_processor_that_keeps_the_order_gets_the_view_itself(monkeypatch) -> None:
-    monkeypatch.setattr(memory_order, "KEEPS_ORDER", True)
+    monkeypatch.setattr(memory_order, "IS_STRONGLY_ORDERED", True)
     view = memoryview(array("Q", [0]))
     assert ordered(view) is view
 
@@ -28,22 +28,24 @@ def test_a_processor_that_keeps_the_order_gets_the_view_itself(monkeypatch) -> N
 def test_a_commit_shows_its_change_then_the_moves_of_keys_then_those_of_all(
     on_arm: Scoreboard, monkeypatch
 ) -> None:
-    monkeypatch.setattr(memory_order, "KEEPS_ORDER", True)
+    monkeypatch.setattr(memory_order, "IS_STRONGLY_ORDERED", True)
     other, seen = Scoreboard(on_arm.fd), []
     monkeypatch.setattr(
         memory_order,
         "fence",
-        lambda: seen.append((other.changes(), other.change_counters[1], other.change_counters[0])),
+        lambda: seen.append(
+            (other.write_count(), other.change_counters[1], other.change_counters[0])
+        ),
     )
-    on_arm.note_write(True, memoryview(array("Q", [7, 3])), {1})
+    on_arm.publish_write(True, memoryview(array("Q", [7, 3])), {1})
     assert [each for each, _ in groupby(seen)] == [(0, 0, 0), (1, 0, 0), (1, 3, 0), (1, 3, 7)]
 
 
 def test_a_worker_reads_the_changes_between_two_barriers(on_arm: Scoreboard, monkeypatch) -> None:
-    assert on_arm.changes() == 0
-    monkeypatch.setattr(memory_order, "KEEPS_ORDER", True)
+    assert on_arm.write_count() == 0
+    monkeypatch.setattr(memory_order, "IS_STRONGLY_ORDERED", True)
     member = Scoreboard(on_arm.fd)
     monkeypatch.setattr(
-        memory_order, "fence", lambda: member.note_write(True, member.change_counters, set())
+        memory_order, "fence", lambda: member.publish_write(True, member.change_counters, set())
     )
-    assert (on_arm.changes(), member.changes()) == (1, 2)
+    assert (on_arm.write_count(), member.write_count()) == (1, 2)

@@ -118,7 +118,7 @@ def test_where_the_system_refuses_to_splice_no_byte_is_lost(
 
 
 def test_a_pipe_takes_its_room_from_the_users_quota_only_when_it_is_used(pipe: Pipe, path: Path):
-    assert fcntl.fcntl(pipe._entry, fcntl.F_GETPIPE_SZ) < SPLICE_BYTES_MAX
+    assert fcntl.fcntl(pipe._write_fd, fcntl.F_GETPIPE_SZ) < SPLICE_BYTES_MAX
     with pytest.raises(BlockingIOError):
         spliced(pipe, path)
-    assert fcntl.fcntl(pipe._entry, fcntl.F_GETPIPE_SZ) > SPLICE_BYTES_MAX
+    assert fcntl.fcntl(pipe._write_fd, fcntl.F_GETPIPE_SZ) > SPLICE_BYTES_MAX

@@ -75,4 +75,4 @@ def test_init_waits_beyond_its_limit_only_for_a_start_that_advances(
     monkeypatch.setattr(new_node, "START_S_MAX", 0.02)
     monkeypatch.setattr(StartProgress, "has_advanced", lambda _: advances and not ready.touch())
     with nullcontext() if advances else pytest.raises(NodeRefusedError, match="did not start"):
-        new_node.start_service(tmp_path, "start")
+        new_node.run_systemctl(tmp_path, "start")

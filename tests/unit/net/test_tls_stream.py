@@ -42,7 +42,7 @@ async def shake(one: TlsStream, other: TlsStream) -> None:
 async def test_both_learn_the_names_of_the_other(tls: MutualTls) -> None:
     async with pair(tls, tls) as (dialler, dialled):
         await shake(dialler, dialled)
-        assert dialler.names() == dialled.names() == ("a", "b.example")
+        assert dialler.peer_names() == dialled.peer_names() == ("a", "b.example")
 
 
 async def test_much_passes_both_ways_at_once_and_in_order(tls: MutualTls) -> None:

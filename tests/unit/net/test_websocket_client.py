@@ -8,7 +8,7 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import AcceptConnection
 
 from meshlb.net import websocket_client
-from meshlb.net.websocket_client import answered, open_websocket
+from meshlb.net.websocket_client import handshake_header_values, open_websocket
 from tests.fakes.backends import backends
 from tests.tasks import running_tasks
 
@@ -18,8 +18,8 @@ async def test_a_websocket_is_opened_with_the_fields_that_are_given() -> None:
         fields = {"Cookie": "visitor=seven"}
         async with open_websocket(found["s1"], "/chat", fields=fields, timeout_s=60) as socket:
             assert '"visitor": "seven"' in await socket.get_message()
-            assert answered(socket, "date") != []
-            assert answered(socket, "set-cookie") == []
+            assert handshake_header_values(socket, "date") != []
+            assert handshake_header_values(socket, "set-cookie") == []
 
 
 async def test_a_peer_that_ends_within_the_handshake_is_noticed_at_once() -> None:

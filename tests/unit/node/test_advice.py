@@ -5,7 +5,7 @@ from pathlib import Path
 from structlog.testing import capture_logs
 
 from meshlb.config import parse
-from meshlb.node.config.warnings import advise
+from meshlb.node.config.warnings import log_setting_warnings
 
 UNPINNED = """
 [[listener]]
@@ -23,7 +23,7 @@ address = "10.0.0.7:5432"
 
 def test_the_log_says_which_settings_have_no_effect() -> None:
     with capture_logs() as lines:
-        advise(parse(UNPINNED, directory=Path()))
+        log_setting_warnings(parse(UNPINNED, directory=Path()))
     (line,) = lines
     assert line["log_level"] == "warning"
     assert "the clients of this listener are not pinned" in line["warning"]

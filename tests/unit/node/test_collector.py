@@ -3,7 +3,7 @@
 import gc
 import weakref
 
-from meshlb.node.upkeep import COLLECT_AFTER, freeze_gc
+from meshlb.node.upkeep import GC_THRESHOLDS, freeze_gc
 
 
 class Cycle:
@@ -18,7 +18,7 @@ def test_after_freezing_only_new_garbage_is_collected_automatically() -> None:
         earlier = weakref.ref(Cycle())
         freeze_gc()
         later = weakref.ref(Cycle())
-        _kept = [Cycle() for _ in range(2 * COLLECT_AFTER[0])]
+        _kept = [Cycle() for _ in range(2 * GC_THRESHOLDS[0])]
         assert later() is None, "expected an automatic collection, and there was none"
         assert earlier() is not None, "expected that earlier objects are not searched"
     finally:

@@ -97,7 +97,7 @@ def test_a_store_of_another_cluster_stops_the_node_even_if_it_is_damaged(folder:
 def test_damaged_stores_do_not_fill_the_disk(folder: Path, monkeypatch) -> None:
     zero(folder / "data.mdb", 0)
     shutil.copy(folder / "data.mdb", folder / "data.mdb.2.unusable")
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=100))
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(idle_sockets=100))
     with pytest.raises(DamagedStoreError, match="more room than is free"):
         check(folder, PAIR)
 
@@ -129,8 +129,8 @@ def test_a_block_that_the_disk_cannot_read_is_damage(folder: Path, monkeypatch, 
 
 def test_a_long_check_asks_the_supervisor_for_more_time(folder: Path, monkeypatch) -> None:
     asked = threading.Event()
-    monkeypatch.setattr(damaged_stores, "SILENCE_S_MAX", 0.0)
-    monkeypatch.setattr(damaged_stores.sd_notify, "tell_waiting", lambda *_, **__: asked.set())
+    monkeypatch.setattr(damaged_stores, "NOTIFY_GAP_S_MAX", 0.0)
+    monkeypatch.setattr(damaged_stores.sd_notify, "notify_waiting", lambda *_, **__: asked.set())
     assert check(folder)
     assert asked.wait(30)
 

@@ -45,16 +45,16 @@ def test_the_warning_repeats_daily_and_expiry_is_logged_at_once(tmp_path: Path) 
 
 def test_the_loaded_certificate_is_watched_and_not_the_file_on_disk(tmp_path: Path) -> None:
     known = dates(tmp_path, DAY)
-    (ends_at,) = known.ends.values()
+    (ends_at,) = known.expiry_times.values()
     assert abs(ends_at - (utc_now() + DAY).timestamp()) < HOUR.total_seconds()
     Authority(tmp_path).sign("lb-1", ends=90 * DAY)
-    assert list(known.ends.values()) == [ends_at]
+    assert list(known.expiry_times.values()) == [ends_at]
     assert said(known, utc_now()) == ["warning"]
 
 
 def test_the_next_check_is_at_expiry_or_after_the_interval(tmp_path: Path) -> None:
     known = dates(tmp_path, 2 * HOUR)
-    (ends_at,) = known.ends.values()
+    (ends_at,) = known.expiry_times.values()
     end = datetime.fromtimestamp(ends_at, utc_now().tzinfo)
     assert known.next_check_s(end - 2 * HOUR) == CHECK_EVERY_S
     assert known.next_check_s(end - HOUR / 2) == CHECK_EVERY_S / 2 + 1

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import trio
 
-from meshlb.node.moved_sessions import AGAIN_S, LEAVING, WATCH_S, Announcement, MovedSessions
+from meshlb.node.moved_sessions import CLOSE_AGAIN_S, LEAVING, WATCH_S, Announcement, MovedSessions
 from tests.fakes.mesh import FakeMesh
 from tests.fakes.pins import a_pin
 
@@ -21,7 +21,7 @@ async def test_only_sessions_whose_pins_have_left_are_closed(nursery, autojump_c
     mesh.hear("b", LEAVING, LEAVING.pack(Announcement(7, "app", "s1", (MOVES, STAYS))))
     await trio.sleep(1)
     pins[MOVES] = a_pin("s2")
-    await trio.sleep(AGAIN_S / 2)
+    await trio.sleep(CLOSE_AGAIN_S / 2)
     serving.tunnel_closing.close_sessions.assert_called_once_with(("app", "s1"), (MOVES,))
 
     await trio.sleep(WATCH_S)

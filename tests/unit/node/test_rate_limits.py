@@ -13,9 +13,9 @@ from meshlb.core.fitness.checks import NO_DUTY, Duty
 from meshlb.core.load.rate_limits import REPORT_EVERY_S, Limits
 from meshlb.core.membership.members import Member
 from meshlb.model import BootId, MemberState, NodeName
-from meshlb.node.rate_limits import ADMITTED, AWAY_S, TOTALS, ClusterLimits
+from meshlb.node.rate_limits import ADMITTED, RESERVE_SHARE_S, TOTALS, ClusterLimits
 from meshlb.wire.messages import Payload
-from meshlb.wire.versions import OURS, WITNESS, Feature
+from meshlb.wire.versions import OUR_VERSIONS, WITNESS_VERSIONS, Feature
 
 
 class Node:
@@ -52,22 +52,22 @@ class Node:
             Member(NodeName(f"n{n}"), NO_PORT, BootId(self.boots[n]), 0, said, True, "", 0)
             for n, said in enumerate(MemberState[state.upper()] for state in self.states)
         ]
-        older = replace(OURS, features=OURS.features & ~Feature.TOTALS)
-        versions = {self.witness: WITNESS, self.older: older}
-        return [replace(m, versions=versions.get(m.name, OURS)) for m in listed]
+        older = replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.TOTALS)
+        versions = {self.witness: WITNESS_VERSIONS, self.older: older}
+        return [replace(m, versions=versions.get(m.name, OUR_VERSIONS)) for m in listed]
 
     def share_limits(self, *, part: float, nodes: int, owed_s: float, offset: int) -> None:
         self.part, self.owed_s, self.offset = part, owed_s, offset
-        self.limits.share(part=part, processes=nodes, owed_s=owed_s)
+        self.limits.set_sharing(part=part, processes=nodes, owed_s=owed_s)
 
     def receive_admitted(self, payload: bytes, *, is_total: bool = False) -> None:
         self.limits.receive(payload, 1.0, is_total=is_total)
 
     def known_admitted(self, *, is_exact: bool) -> list[bytes]:
-        return self.limits.known(1.0, is_exact=is_exact)
+        return self.limits.snapshot(1.0, is_exact=is_exact)
 
     def report_admitted(self, tell) -> None:
-        tell(self.limits.news())
+        tell(self.limits.drain_reports())
 
 
 @pytest.mark.parametrize(
@@ -90,9 +90,9 @@ def test_a_nodes_share_of_a_limit_follows_the_states_of_the_members(
     node = Node(*others)
     node.is_quorate, node.ended = is_quorate, set(ended.split())
     node.count = 3 - others.count("left")
-    node.sharing.count_nodes(1.0)
+    node.sharing.update_share(1.0)
     assert node.part == pytest.approx(part)
-    node.sharing.count_nodes(AWAY_S + 1)
+    node.sharing.update_share(RESERVE_SHARE_S + 1)
     assert node.part == pytest.approx(later)
 
 
@@ -100,7 +100,7 @@ def test_a_nodes_share_of_a_limit_follows_the_states_of_the_members(
 def test_a_witness_gets_no_share_of_a_limit(is_quorate) -> None:
     node = Node("suspect", "alive")
     node.witness, node.is_quorate = "n2", is_quorate
-    node.sharing.count_nodes(1.0)
+    node.sharing.update_share(1.0)
     assert node.part == 1 / 2
 
 
@@ -112,27 +112,27 @@ def test_the_majority_reserves_no_share_for_a_sick_member(state, is_quorate, par
     node = Node("alive", state)
     node.silent, node.is_quorate = {"n2"}, is_quorate
     node.fitness.given_up = {"n2": Duty.AWAITED}.get
-    node.sharing.count_nodes(1.0)
+    node.sharing.update_share(1.0)
     assert node.part == part
 
 
 async def test_a_silent_member_is_assumed_to_use_its_share(autojump_clock: MockClock) -> None:
     node = Node()
-    node.sharing.count_nodes(trio.current_time())
+    node.sharing.update_share(trio.current_time())
     node.hear(NodeName("n2"), Payload(msgpack.packb((b"a route ", {b"c": 1}))))
     await trio.sleep(0.6)
     node.silent = {"n2"}
-    node.sharing.count_nodes(trio.current_time())
+    node.sharing.update_share(trio.current_time())
     assert node.part == pytest.approx(2 / 3)
     assert node.owed_s == pytest.approx(0.2)
-    node.sharing.count_nodes(trio.current_time())
+    node.sharing.update_share(trio.current_time())
     assert not node.owed_s
 
 
 async def test_admitted_requests_are_broadcast_to_the_other_nodes() -> None:
     one, other = Node(), Node()
     for node in (one, other):
-        node.sharing.count_nodes(1.0)
+        node.sharing.update_share(1.0)
     assert all(one.limit.admit(b"c", 1.0) for _ in range(8))
     one.report_admitted(one.sharing._broadcast)
     for payload in one.posted:
@@ -147,7 +147,7 @@ def connected(name: str, *, older: str = "") -> Node:
     assert all(node.limit.admit(b"c", 1.0) for _ in range(5))
     for peer in {"n0", "n1", "n2"} - {name}:
         node.opened(peer)
-    node.sharing.inform_newcomers(0.0)
+    node.sharing.send_totals_to_new_members(0.0)
     return node
 
 
@@ -160,7 +160,7 @@ def test_exactly_one_node_sends_its_counts_to_a_restarted_member(older, topic) -
     first, second = nodes = [connected(name, older=older) for name in ("n0", "n1")]
     for node in nodes * 2:
         node.boots[2] = 2
-        node.sharing.inform_newcomers(1.0)
+        node.sharing.send_totals_to_new_members(1.0)
     assert [msgpack.unpackb(payload) for payload in first.posted] == [[b"a route ", {b"c": 5}]]
     assert (first.topics, second.topics) == ([("n2", topic)], [])
 
@@ -172,23 +172,23 @@ def test_exactly_one_node_sends_its_counts_to_a_restarted_member(older, topic) -
 def test_two_members_that_restart_together_get_the_counts(later_s, older, informed) -> None:
     node = connected("n2", older=older)
     node.boots[0], node.states[1] = 2, "dead"
-    node.sharing.inform_newcomers(1.0)
+    node.sharing.send_totals_to_new_members(1.0)
     node.boots[1], node.states[1] = 2, "alive"
-    node.sharing.inform_newcomers(1.0 + later_s)
+    node.sharing.send_totals_to_new_members(1.0 + later_s)
     assert [name for name, _ in node.topics] == informed
 
 
 def test_two_members_that_appear_at_the_same_moment_get_the_counts() -> None:
     node = connected("n2")
     node.boots[:2] = 2, 2
-    node.sharing.inform_newcomers(1.0)
+    node.sharing.send_totals_to_new_members(1.0)
     assert len(node.posted) == 2
 
 
 def test_a_silent_member_is_not_relied_on_to_send_the_counts() -> None:
     node = connected("n2")
     node.silent, node.boots[1] = {"n0"}, 2
-    node.sharing.inform_newcomers(1.0)
+    node.sharing.send_totals_to_new_members(1.0)
     assert node.topics == [("n1", TOTALS)]
 
 
@@ -210,10 +210,10 @@ async def test_nothing_stays_of_the_reports_of_a_former_member() -> None:
 
 async def test_requests_that_are_reported_after_the_totals_count_once() -> None:
     node, newcomer = connected("n0"), Node()
-    node.sharing.count_nodes(1.0)
+    node.sharing.update_share(1.0)
     assert all(node.limit.admit(b"c", 1.0) for _ in range(2))
     node.boots[2] = 2
-    node.sharing.inform_newcomers(1.0)
+    node.sharing.send_totals_to_new_members(1.0)
     node.report_admitted(node.sharing._broadcast)
     for (_, topic), payload in zip(node.topics, node.posted, strict=True):
         newcomer.handlers[topic]("n0", payload)
@@ -240,7 +240,7 @@ def test_members_derive_consecutive_positions_from_the_same_base() -> None:
     for name in ("n0", "n1", "n2"):
         node = Node()
         node.name, node.boots = NodeName(name), [77, 5, 6]
-        node.sharing.count_nodes(0.0)
+        node.sharing.update_share(0.0)
         offsets.append(node.offset)
     assert offsets == [77, 78, 79]
 

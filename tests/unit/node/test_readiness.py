@@ -55,8 +55,10 @@ def test_a_node_that_clients_cannot_reach_brings_no_pool_to_a_tie(check, percent
     readiness = Readiness(mesh, serving, SimpleNamespace(is_away=False), None, None, None)
     view = SimpleNamespace(other_side=set())
     mesh.membership = SimpleNamespace(ownership=view)
-    assert readiness.count_pools() == int(check is Check.DISK_FAILED), "the tie is still open"
+    assert readiness.count_usable_pools() == int(check is Check.DISK_FAILED), (
+        "the tie is still open"
+    )
     view.other_side = {"lb-2"}
-    assert readiness.count_pools() == 1, "the trouble has not lasted yet"
+    assert readiness.count_usable_pools() == 1, "the trouble has not lasted yet"
     mesh.fitness.diagnoses = failing_checks.copy
-    assert readiness.count_pools() == pools
+    assert readiness.count_usable_pools() == pools

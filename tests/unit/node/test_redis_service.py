@@ -14,7 +14,7 @@ async def test_a_disabled_redis_service_has_no_clients_and_no_status() -> None:
     redis.open()
     with trio.fail_after(60):
         await redis.run()
-    assert not await redis.rest(ABILITIES, timeout_s=0.0)
+    assert not await redis.pause_for_upgrade(ABILITIES, timeout_s=0.0)
     await redis.close(timeout_s=0.0)
     await redis.leave_addresses(["10.0.0.1"], timeout_s=0.0)
     assert (redis.clients, redis.subscriptions, redis.counters.published) == (0, 0, 0)
@@ -28,7 +28,7 @@ async def test_a_disabled_redis_service_has_no_clients_and_no_status() -> None:
 
 async def test_remote_clients_are_counted_apart_and_through_an_upgrade() -> None:
     gates = [RedisGate(Mock(), Mock()) for _ in range(2)]
-    gates[0]._rate = None
+    gates[0]._rate_limit = None
     for client in ("127.0.0.1", "::1", "::ffff:127.0.0.1", "", "10.0.0.7"):
         assert gates[0].is_within_rate(client)
     with socket.create_server(("127.0.0.1", 0)) as port:

@@ -14,8 +14,8 @@ from meshlb.config import parse
 parse({MINIMAL_WITHOUT_DNS!r}, directory=Path("."))
 print(*sys.modules)
 import meshlb.node.config.pushing, meshlb.node.config.rotations, meshlb.node.values
-from meshlb.lifecycle.startup import ADMIN_API, MONITORING, load
-load(MONITORING + ADMIN_API)
+from meshlb.lifecycle.startup import ADMIN_API_MODULES, MONITORING_MODULES, import_modules
+import_modules(MONITORING_MODULES + ADMIN_API_MODULES)
 print(*sys.modules)
 """
 
@@ -56,10 +56,10 @@ def test_a_node_loads_only_what_its_clients_need_before_it_serves_them() -> None
 
 IN_LAYERS = """
 import sys
-from meshlb.lifecycle.startup import MONITORING, RULE_LIST, load
-load(RULE_LIST)  # An idle witness loads no more.
+from meshlb.lifecycle.startup import MONITORING_MODULES, RULE_MODULES, import_modules
+import_modules(RULE_MODULES)  # An idle witness loads no more.
 print(*sys.modules.keys() & {"prometheus_client", "meshlb.monitoring.status"})
-load(MONITORING)
+import_modules(MONITORING_MODULES)
 print(*sys.modules.keys() & {"hypercorn", "starlette", "meshlb.admin"})
 """
 

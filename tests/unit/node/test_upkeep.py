@@ -15,7 +15,7 @@ from meshlb.node.upkeep import (
     SWEEP_PINS_MAX,
     SWEEP_ROUND_S,
     SWEEP_STEP_S_MIN,
-    keep_store,
+    maintain_pin_store,
 )
 from meshlb.store.disk_queue import DiskQueue
 from tests.tasks import running_tasks
@@ -34,7 +34,7 @@ class Store:
     def last_contact(self) -> float | None:
         return max(self.contacts, default=None)
 
-    def last_count(self) -> int:
+    def last_member_count(self) -> int:
         return 3
 
     def needs_sweep(self, now: float) -> bool:
@@ -53,7 +53,7 @@ class Store:
     def available_bytes(self) -> int:
         return 0
 
-    def fit_to_disk(self, now: float, available_bytes: int) -> None:
+    def update_quota(self, now: float, available_bytes: int) -> None:
         pass
 
     def note_wall_clock(self, now: float, wall_s: float) -> None:
@@ -68,7 +68,7 @@ class Store:
 class Mesh:
     def __init__(self, *, quorate: bool) -> None:
         self.is_quorate = quorate
-        self.count = 3
+        self.member_count = 3
         self.clock = self.overrides = self
         self.keys, self.disk = None, DiskQueue()
         self.words_kept = 0
@@ -88,7 +88,7 @@ async def kept(store: Store, *, quorate: bool = True) -> AsyncIterator[Mesh]:
     mesh: Any = Mesh(quorate=quorate)
     kept_store: Any = store
     async with running_tasks() as nursery:
-        nursery.start_soon(keep_store, kept_store, mesh)
+        nursery.start_soon(maintain_pin_store, kept_store, mesh)
         yield mesh
 
 
@@ -137,7 +137,7 @@ async def test_a_large_store_is_swept_more_often(autojump_clock) -> None:
     assert len(store.swept) == 3
 
 
-@pytest.mark.parametrize(("quorate", "kept_s"), [(True, DOWNTIME_GRACE_S), (False, 200)])
+@pytest.mark.parametrize(("quorate", "lifetime_s"), [(True, DOWNTIME_GRACE_S), (False, 200)])
 async def test_pins_that_expired_during_a_long_pause_are_kept_for_a_while(
     autojump_clock, monkeypatch, quorate: bool, kept_s: float
 ) -> None:

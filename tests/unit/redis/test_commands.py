@@ -4,22 +4,22 @@ import pytest
 import trio
 
 from meshlb.redis.clients.client import ClientState
-from meshlb.redis.commands.answering import answer, call_of
+from meshlb.redis.commands.dispatch import execute_and_encode, look_up_call
 from meshlb.redis.pubsub import subscriptions
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX
-from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SUBSCRIPTION_BYTES
+from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SUBSCRIPTION_OVERHEAD_BYTES
 
 
 class LocalClient:
     def __init__(self, hub: Hub | None = None) -> None:
         self.hub = hub or Hub(lambda topic, *payloads, to=None: None)
         if hub is None:  # A publication that outlasts its time slice needs this task.
-            trio.lowlevel.spawn_system_task(self.hub.turns.run)
+            trio.lowlevel.spawn_system_task(self.hub.jobs.run)
         self.client = ClientState(self.hub, number=7, password=None, send=lambda encoded: None)
 
     async def ask(self, *request: bytes) -> bytes:
-        return await answer(self.client, call_of(self.client, list(request)))
+        return await execute_and_encode(self.client, look_up_call(self.client, list(request)))
 
 
 async def test_a_name_with_a_space_is_refused_in_the_words_of_redis() -> None:
@@ -59,9 +59,11 @@ async def test_a_subscribe_beyond_the_limits_is_refused_as_a_whole(
         [b"PUBSUB", b"CHANNELS", long],
     ):
         assert b"at most" in await rig.ask(*request)
-    monkeypatch.setattr(subscriptions, "SUBSCRIPTIONS_BYTES_MAX", 2 * (SUBSCRIPTION_BYTES + 1))
+    monkeypatch.setattr(
+        subscriptions, "SUBSCRIPTIONS_BYTES_MAX", 2 * (SUBSCRIPTION_OVERHEAD_BYTES + 1)
+    )
     assert b"no room" in await rig.ask(b"PSUBSCRIBE", b"a", b"b", b"c")
-    assert rig.hub.subscriptions_here() == 0
+    assert rig.hub.local_subscription_count() == 0
     assert (await rig.ask(b"PSUBSCRIBE", b"a", b"b")).endswith(b":2\r\n")
     assert (await rig.ask(b"PSUBSCRIBE", b"a", b"b")).endswith(b":2\r\n")
 

@@ -11,8 +11,8 @@ import trio.testing
 from meshlb.core.consensus.value import Ballot, Change, T, Value
 from meshlb.redis.keys import attempts, elements, list_items, parts
 from meshlb.redis.keys.document import decode, encode
-from meshlb.redis.keys.elements import OWN_BYTES_MAX, PART_BYTES_LISTED, PARTS_MAX
-from meshlb.redis.turns import in_turns
+from meshlb.redis.keys.elements import INLINE_BYTES_MAX, PART_LIST_ENTRY_BYTES, PARTS_MAX
+from meshlb.redis.time_slices import run_in_time_slices
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
 
@@ -21,15 +21,15 @@ from tests.fakes.values import ValuesInMemory
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Parts of a few elements each, so that a test has many."""
     monkeypatch.setattr(elements, "PART_BYTES_MAX", 64)
-    monkeypatch.setattr(elements, "OWN_BYTES_MAX", 128)
-    monkeypatch.setattr(attempts, "OWN_BYTES_MAX", 128)
+    monkeypatch.setattr(elements, "INLINE_BYTES_MAX", 128)
+    monkeypatch.setattr(attempts, "INLINE_BYTES_MAX", 128)
     monkeypatch.setattr(list_items, "END_BYTES_MAX", 20)
     monkeypatch.setattr(list_items, "PART_BYTES_MAX", 40)
     return
 
 
 def parts_in(values: ValuesInMemory) -> int:
-    return sum(key.startswith(parts.PREFIX) for key in values.stored)
+    return sum(key.startswith(parts.PART_KEY_PREFIX) for key in values.stored)
 
 
 def number_in(reply: bytes) -> int:
@@ -114,10 +114,10 @@ async def test_one_more_element_costs_the_same_however_many_there_are() -> None:
         await client.ask("SADD", "s", *(f"expires:{n:032}" for n in range(start, start + 999)))
         await client.ask("SADD", "s", f"expires:{start + 999:032}")
         value: Value = values.stored[b"\0s"]
-        listed = PART_BYTES_LISTED * len(decode(value).content.parts.names)  # type: ignore[union-attr]  # it is large
+        listed = PART_LIST_ENTRY_BYTES * len(decode(value).content.parts.names)  # type: ignore[union-attr]  # it is large
         largest = max(largest, len(value.data) - listed)
     assert number_in(await client.ask("SCARD", "s")) == 20_000
-    assert largest <= OWN_BYTES_MAX
+    assert largest <= INLINE_BYTES_MAX
 
 
 async def test_unreferenced_parts_are_removed_on_the_second_sweep() -> None:
@@ -140,7 +140,7 @@ async def test_a_minority_removes_no_part_to_which_the_majority_may_refer() -> N
     values = ValuesInMemory()
     client = RedisClient(values)
     await client.ask("SADD", "s", *range(5_000))
-    before = {key for key in values.stored if key.startswith(parts.PREFIX)}
+    before = {key for key in values.stored if key.startswith(parts.PART_KEY_PREFIX)}
     values.is_final = False
     for start in range(5_000, 25_000, 5_000):
         await client.ask("SADD", "s", *range(start, start + 5_000))
@@ -224,7 +224,7 @@ async def test_a_count_that_an_earlier_release_left_too_low_deletes_no_element(
     values = ValuesInMemory()
     await RedisClient(values).ask("SADD", "k", *range(5_000))
     document = decode(values.stored[b"\0k"])
-    document.content.divide(document.content.division, 4_999)
+    document.content.attach_parts(document.content.division, 4_999)
     values.stored[b"\0k"] = encode(document)
     client = RedisClient(values)
     assert number_in(await client.ask("SREM", "k", *range(removed))) == removed
@@ -241,7 +241,7 @@ async def test_a_count_that_is_too_low_deletes_no_member_of_a_sorted_set(
     values = ValuesInMemory()
     await RedisClient(values).ask("ZADD", "k", *(n for n in range(5_000) for _ in range(2)))
     document = decode(values.stored[b"\0k"])
-    document.content.divide(document.content.division, 4_999)
+    document.content.attach_parts(document.content.division, 4_999)
     values.stored[b"\0k"] = encode(document)
     client = RedisClient(values)
     assert not (await client.ask(*command.split())).startswith(b"-")
@@ -271,7 +271,11 @@ async def test_a_script_with_several_keys_fetches_few_parts_for_two_items_of_a_l
     values.fetch = recording
     script = "redis.call('lindex', KEYS[1], 200) return #redis.call('lindex', KEYS[1], 600)"
     assert await RedisClient(values).ask("EVAL", script, 2, "l", "other") == b":1000\r\n"
-    assert 0 < len({key for key in fetched if key.startswith(parts.PREFIX)}) < parts_in(values) / 4
+    assert (
+        0
+        < len({key for key in fetched if key.startswith(parts.PART_KEY_PREFIX)})
+        < parts_in(values) / 4
+    )
 
 
 async def test_a_script_with_several_keys_may_read_all_of_a_key_with_many_parts() -> None:
@@ -428,10 +432,10 @@ async def test_a_queue_costs_the_same_however_long_it_is() -> None:
         await producer.ask("LPUSH", "q", f"job:{20_000 + number:032}")
         assert await worker.texts("RPOP", "q") == [f"job:{number:032}"]
         value: Value = values.stored[b"\0q"]
-        listed = PART_BYTES_LISTED * len(decode(value).content.parts.names)  # type: ignore[union-attr]  # it is long
+        listed = PART_LIST_ENTRY_BYTES * len(decode(value).content.parts.names)  # type: ignore[union-attr]  # it is long
         largest = max(largest, len(value.data) - listed)
     assert values.asked - before < 2_300
-    assert largest <= OWN_BYTES_MAX + list_items.PART_BYTES_MAX
+    assert largest <= INLINE_BYTES_MAX + list_items.PART_BYTES_MAX
     await producer.ask("LTRIM", "q", 0, 9)
     await trio.testing.wait_all_tasks_blocked()
     assert list(values.stored) == [b"\0q"]
@@ -466,15 +470,15 @@ async def test_a_scan_with_a_huge_count_returns_only_part_of_a_large_key() -> No
 
 
 async def test_a_long_tail_of_a_list_moves_into_parts() -> None:
-    items, names = list_items.Items(), itertools.count()
+    items, names = list_items.ListItems(), itertools.count()
     items.right = [bytes(100)] * 200
-    move = await in_turns(items.plan_parts(lambda: b"%d" % next(names)))
+    move = await run_in_time_slices(items.plan_parts(lambda: b"%d" % next(names)))
     assert 0 < 100 * (200 - len(move.right)) <= list_items.END_BYTES_MAX
 
 
 def test_the_cache_forgets_the_oldest_of_too_many_parts() -> None:
     contents = parts.PartCache().contents
-    for number in range(parts.REMEMBERED_MAX + 1):
+    for number in range(parts.CACHED_PARTS_MAX + 1):
         contents.put(b"%d" % number, {})
     assert contents.get(b"0") is None
-    assert contents.get(b"%d" % parts.REMEMBERED_MAX) == {}
+    assert contents.get(b"%d" % parts.CACHED_PARTS_MAX) == {}

@@ -115,7 +115,7 @@ def test_a_store_without_a_bridge_still_has_a_journal(tmp_path, disk):
         for number in range(200):
             store.put(a_key(number), a_pin())
             store.commit()
-        assert (store.degraded, len(store.scan(None, 500))) == (None, 200)
+        assert (store.degraded_reason, len(store.scan(None, 500))) == (None, 200)
 
 
 def test_a_job_is_awaited_until_the_timeout_or_else_until_it_ends() -> None:
@@ -136,7 +136,7 @@ def test_the_error_of_a_failed_commit_is_passed_to_the_owner() -> None:
         raise failure
 
     error = StoreError("the disk is full")
-    tables = SimpleNamespace(is_durable=False, begin=lambda _: lambda: error, end=end)
+    tables = SimpleNamespace(is_durable=False, begin_commit=lambda _: lambda: error, end_commit=end)
     results = []
     BackgroundWriter(tables).commit(lambda _: None, results.append)
     assert results == [error]

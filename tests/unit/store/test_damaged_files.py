@@ -18,13 +18,19 @@ from meshlb.core.consensus.value import Value
 from meshlb.errors import StoreError
 from meshlb.kubernetes.saved_copy import SavedCopy
 from meshlb.model import ClusterSecret, NodeName
-from meshlb.node.config.common_file import taken_file
+from meshlb.node.config.common_file import push_record_file
 from meshlb.node.damaged_files import set_damaged_files_aside
-from meshlb.store.damaged_files import free_suffix, set_file_aside
+from meshlb.store.damaged_files import set_file_aside, unused_suffix
 from meshlb.store.directory import OnUnusable, open_pins
-from meshlb.store.files import ClusterFile, keyring_file, members_file, overrides_file, own_secret
+from meshlb.store.files import (
+    ClusterFile,
+    keyring_file,
+    members_file,
+    overrides_file,
+    standalone_secret,
+)
 from meshlb.store.integrity import Owner
-from meshlb.store.retired_secrets import retired_in
+from meshlb.store.retired_secrets import read_removal_markers
 from meshlb.store.values.encrypted_values import KeptValues
 from meshlb.store.values.lmdb_values import open_values
 from meshlb.wire.seal import cluster_label, key_id_of
@@ -46,13 +52,13 @@ def sound(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("sound") / "running"
     pins = open_pins(folder, OWNER, on_unusable="stop")
     begin_journal(pins)
-    own_secret(folder)
+    standalone_secret(folder)
     keys = keys_in(folder, OLD)
     keys.use(keys.install(NEW), live=[], force=False)
     keys.remove(key_id_of(OLD), members=[], force=False)
     overrides_file(folder, SHOP).save([])
     members_file(folder, SHOP).save([])
-    taken_file(folder, SHOP).save((1, b"digest"))
+    push_record_file(folder, SHOP).save((1, b"digest"))
     kept = KeptValues(folder / "certificates", KEYRING)
     trio.run(kept.change, b"site", lambda _: (Value(b"certificate" * 20), None))
     store = open_values(folder, OWNER, KEYRING, on_unusable="stop", is_durable=True)
@@ -79,7 +85,7 @@ def start(folder: Path, name: str, setting: OnUnusable) -> None:
         open_values(folder, OWNER, KEYRING, on_unusable=setting).close()
     elif name in ("data.mdb", "journal", "owner"):
         open_pins(folder, OWNER, on_unusable=setting).close()
-    own_secret(folder)
+    standalone_secret(folder)
     assert keys_in(folder, OLD, NEW).keyring.secrets == (NEW,)
     Overrides(ME, overrides_file(folder, SHOP))
     KnownMembers(members_file(folder, SHOP))
@@ -120,7 +126,7 @@ def test_a_node_without_its_keyring_refuses_to_start_with_only_a_removed_secret(
     with pytest.raises(StoreError, match="every configured secret was removed"):
         keys_in(tmp_path, OLD)
     keys_in(tmp_path, NEW).install(OLD)
-    assert retired_in(next(tmp_path.glob("retired-secrets.*")), by=ME) == ()
+    assert read_removal_markers(next(tmp_path.glob("retired-secrets.*")), by=ME) == ()
 
 
 def test_the_keyring_of_an_earlier_release_is_moved_aside_only_once_it_has_been_read(
@@ -140,7 +146,7 @@ def test_the_keyring_of_an_earlier_release_is_moved_aside_only_once_it_has_been_
 def test_a_damaged_copy_of_kubernetes_objects_is_logged(tmp_path: Path, damage: str) -> None:
     path = tmp_path / "pods.json"
     copy = SavedCopy(path, "https://api", is_secret=False)
-    copy.save({}, 1.0, as_whole=True)
+    copy.save({}, 1.0, as_single_file=True)
     path.write_bytes(DAMAGES[damage](path.read_bytes()))
     with capture_logs() as lines:
         assert copy.load() is None
@@ -185,7 +191,7 @@ def test_a_secret_that_an_earlier_release_has_removed_does_not_return(tmp_path: 
 
 def test_a_suffix_is_taken_if_any_of_the_files_has_it(tmp_path: Path) -> None:
     (tmp_path / "key.unusable").touch()
-    assert free_suffix(tmp_path / "data.mdb", tmp_path / "key") == ".2.unusable"
+    assert unused_suffix(tmp_path / "data.mdb", tmp_path / "key") == ".2.unusable"
 
 
 def test_a_damaged_file_that_cannot_be_moved_is_an_error(tmp_path: Path) -> None:

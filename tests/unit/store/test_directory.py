@@ -41,7 +41,7 @@ def test_an_inherited_directory_is_removed_only_by_its_owner() -> None:
 def test_a_handed_over_directory_is_removed_by_the_next_process() -> None:
     first = StoreDirectory(None)
     second = StoreDirectory(None, inherited=first.path)
-    second.own()
+    second.take_ownership()
     first.hand_over()
     first.close()
     assert second.path.is_dir()

@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from meshlb.cluster.secrets import ClusterKeys
-from meshlb.store.disk_queue import COMMAND_WAIT_S_MAX, HUNG_S, WAITERS_MAX, DiskQueue
+from meshlb.store.disk_queue import COMMAND_WAIT_S_MAX, HUNG_AFTER_S, WAITERS_MAX, DiskQueue
 from meshlb.store.files import NO_CLUSTER, keyring_file
 from meshlb.wire.codec import encode
 from tests.unit.cluster.saved_state import (
@@ -47,7 +47,7 @@ async def test_a_stop_finishes_the_latest_job_of_each_key_in_order(mock_clock: M
         for name in ("a1", "b1", "a2"):
             disk.submit(name[0], partial(done.append, name), lambda _: done.append("result"))
         for number in range(WAITERS_MAX + 1):
-            disk.after(partial(done.append, number))
+            disk.call_when_done(partial(done.append, number))
         assert not done
         assert not trio.to_thread.current_default_thread_limiter().borrowed_tokens
     assert done == ["a2", "b1", "result", "result", *range(1, WAITERS_MAX + 1)]
@@ -63,7 +63,7 @@ async def test_an_order_is_acknowledged_once_it_is_saved(
             member.broadcast(encode([OVERRIDE]))
         assert (member.news, member.answered) == ([OVERRIDE], [])
         if has_new_stream:
-            member.broadcasts.linked(B)
+            member.broadcasts.on_link_opened(B)
     assert member.saved == [(OVERRIDE,)]
     assert bool(member.answered) != has_new_stream
 
@@ -78,7 +78,7 @@ async def test_a_hung_disk_holds_back_only_the_report_of_a_keyring(
         async with busy(member.overrides.disk):
             keys.install(NEW_SECRET)
             member.broadcast(encode([OVERRIDE]))
-            mock_clock.jump(HUNG_S)
+            mock_clock.jump(HUNG_AFTER_S)
             await wait_all_tasks_blocked()
             assert member.answered
             assert NEW_ID not in keys.state.held
@@ -121,10 +121,10 @@ async def test_nobody_waits_for_a_hung_disk_or_a_stopped_queue(mock_clock: MockC
     done = []
     with capture_logs() as lines:
         async with busy(disk):
-            disk.after(partial(done.append, "before"))
-            mock_clock.jump(HUNG_S)
+            disk.call_when_done(partial(done.append, "before"))
+            mock_clock.jump(HUNG_AFTER_S)
             await wait_all_tasks_blocked()
-            disk.after(partial(done.append, "hung"))
+            disk.call_when_done(partial(done.append, "hung"))
             assert done == ["before", "hung"]
     assert [line["log_level"] for line in lines] == ["error", "info"]
     disk.submit("a", lambda: "stopped", done.append)

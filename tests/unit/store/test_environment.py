@@ -48,7 +48,7 @@ def test_a_map_at_its_limit_is_an_error_and_nothing_is_written(
     environment.on_write = reports.append
     with pytest.raises(StoreError, match="has reached"):
         write_many(environment, 1_000)
-    with environment.lmdb.begin() as transaction:
+    with environment.lmdb.begin_commit() as transaction:
         assert transaction.stat()["entries"] == 0
     assert environment.lmdb.info()["map_size"] == 128 * 1024
     write_many(environment, 1)
@@ -125,11 +125,11 @@ def test_each_commit_needs_a_sync_and_is_read_only_after_its_end(tmp_path: Path)
         environment.write(lambda transaction: transaction.put(b"key", b"old"))
         assert environment.needs_sync
         environment.sync()
-        commit = environment.begin(lambda transaction: transaction.put(b"key", b"new"))
+        commit = environment.begin_commit(lambda transaction: transaction.put(b"key", b"new"))
         failure = commit()
-        assert environment.read().get(b"key") == b"old"
-        assert environment.end(failure)
-        assert environment.read().get(b"key") == b"new"
+        assert environment.read_transaction().get(b"key") == b"old"
+        assert environment.end_commit(failure)
+        assert environment.read_transaction().get(b"key") == b"new"
         assert environment.needs_sync
 
 
@@ -143,7 +143,7 @@ def test_each_commit_needs_a_sync_and_is_read_only_after_its_end(tmp_path: Path)
 )
 def test_a_failed_commit_tells_damage_from_a_full_disk(tmp_path: Path, failure, expected) -> None:
     with closing(Environment(tmp_path)) as environment, pytest.raises(StoreError) as raised:
-        environment.end(failure("planted"))
+        environment.end_commit(failure("planted"))
     assert raised.type is expected
     assert (tmp_path / "clean").exists() == (expected is StoreError)
 
@@ -207,4 +207,4 @@ def test_a_store_can_grow_by_the_free_space_up_to_its_limit(tmp_path: Path, monk
         assert environment.available_bytes() == MAP_BYTES_MAX
     with failing("os.statvfs"):
         assert environment.available_bytes() == MAP_BYTES_MAX
-        assert "planted" in str(environment.unwritable(OSError("planted")))
+        assert "planted" in str(environment.write_error(OSError("planted")))

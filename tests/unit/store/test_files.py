@@ -24,8 +24,8 @@ from meshlb.store.files import (
     ClusterFile,
     keyring_file,
     overrides_file,
-    own_secret,
     read_private,
+    standalone_secret,
     write_private,
 )
 from meshlb.wire.limits import MESSAGES_PER_FRAME_MAX
@@ -37,7 +37,7 @@ SHOP, STAGING = cluster_label("shop"), cluster_label("staging")
 KEYRING = (
     KeyBook.of((b"o" * 32,))
     .install(ClusterSecret(b"n" * 32), by=NodeName("a"), wall_ms=1)
-    .serve(wall_ms=2)
+    .mark_hash_key_used(wall_ms=2)
     .state()
 )
 LONG = "n" * 63
@@ -80,15 +80,15 @@ def test_a_place_that_cannot_be_used_is_one_clear_error(tmp_path: Path) -> None:
 
 
 def test_the_secret_of_a_node_alone_is_made_once_and_its_own(tmp_path: Path) -> None:
-    made = own_secret(tmp_path)
+    made = standalone_secret(tmp_path)
     assert len(made) == CLUSTER_SECRET_BYTES
-    assert own_secret(tmp_path) == made
+    assert standalone_secret(tmp_path) == made
     (kept,) = filter(Path.is_file, tmp_path.iterdir())
     assert stat.S_IMODE(kept.stat().st_mode) == 0o600
     for content in (b"short", made[:-8] + bytes(8)):
         kept.write_bytes(content)
         with pytest.raises(StoreError, match="remove the file"):
-            own_secret(tmp_path)
+            standalone_secret(tmp_path)
 
 
 @of_each_file

@@ -11,7 +11,7 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from meshlb.cli.backup.archive import replacing
+from meshlb.cli.backup.archive import atomic_replace
 from meshlb.config.drafts import NewFile, drafts
 from meshlb.config.file import _overwrite
 from meshlb.errors import StoreError
@@ -104,7 +104,7 @@ def disk(tmp_path: Path) -> Iterator[Disk]:
 
 
 def write_backup(path: Path, content: bytes) -> None:
-    with replacing(path) as file:
+    with atomic_replace(path) as file:
         file.write(content)
 
 
@@ -182,7 +182,7 @@ def test_missed_writes_are_flushed_before_the_mark_for_them_goes(disk: Disk) -> 
 
 
 def test_the_files_of_a_damaged_store_are_set_aside_in_their_order(disk: Disk) -> None:
-    for name in (integrity.DATA, integrity.OWNER):
+    for name in (integrity.DATA_FILE, integrity.OWNER_FILE):
         (disk.folder / name).touch()
     integrity.set_aside(disk.folder)
     assert [call.split()[0] for call in disk.take()] == ["rename", "flush"] * 2

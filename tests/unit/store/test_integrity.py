@@ -219,7 +219,7 @@ def test_a_distrusted_store_keeps_the_time_of_its_last_write(tmp_path: Path, old
     for name, written_s in {oldest: 10, "data.mdb": 20, "lock.mdb": 30}.items():
         (tmp_path / name).touch()
         os.utime(tmp_path / name, (written_s, written_s))
-    with integrity.distrusted(tmp_path):
+    with integrity.forcing_full_check(tmp_path):
         assert not (tmp_path / "clean").exists()
         integrity.mark_clean(tmp_path)
     assert (tmp_path / "clean").stat().st_mtime == 20

@@ -98,8 +98,8 @@ def test_tables_of_nodes_that_were_killed_are_removed_and_those_in_use_are_not(
 def test_a_reader_with_a_different_lock_table_than_the_writer_is_refused(tmp_path: Path) -> None:
     """Such as where systemd-logind has removed it, at the end of a user's session."""
     store = LmdbPins(tmp_path)
-    heeded = store.environment.readers
-    assert heeded == lock_file.number(tmp_path)
+    heeded = store.environment.reader_table_id
+    assert heeded == lock_file.reader_table_id(tmp_path)
     other = table(tmp_path).with_name(f"{table(tmp_path).name}.other")
     other.touch()
     other.replace(table(tmp_path))
@@ -153,7 +153,7 @@ def test_a_killed_node_gets_an_empty_table_even_on_a_full_disk(
 def test_a_table_that_cannot_be_completed_leaves_nothing_in_memory(
     tmp_path: Path, memory: Path, function: str
 ) -> None:
-    assert lock_file.number(tmp_path) == 0
+    assert lock_file.reader_table_id(tmp_path) == 0
     with failing(function):
         lock_file.prepare(tmp_path)
     assert list(memory.iterdir()) == []

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.errors import StoreError
-from meshlb.store.retired_secrets import note_retired, retired_in
+from meshlb.store.retired_secrets import read_removal_markers, write_removal_markers
 from meshlb.wire.messages import KeyOverride
 
 
@@ -21,12 +21,12 @@ def test_the_latest_removal_of_each_secret_stays_until_it_is_installed(tmp_path:
         ([later], [], True, {later, other}),
         ([], [other.key_id], True, {later}),
     ):
-        assert note_retired(tmp_path, removed, installed) == has_changed
-        assert set(retired_in(tmp_path, by="a")) == expected
+        assert write_removal_markers(tmp_path, removed, installed) == has_changed
+        assert set(read_removal_markers(tmp_path, by="a")) == expected
     assert (tmp_path / "notes.txt").exists()
 
 
 def test_removals_that_cannot_be_read_are_an_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(StoreError):
-        retired_in(tmp_path / "file", by="a")
+        read_removal_markers(tmp_path / "file", by="a")

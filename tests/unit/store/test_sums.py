@@ -39,7 +39,7 @@ def test_the_sums_are_known_after_a_restart(tmp_path: Path) -> None:
 
 
 def test_many_changes_become_a_new_base(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sums_module, "CHANGES_MAX", 10)
+    monkeypatch.setattr(sums_module, "CHECKSUM_CHANGES_MAX", 10)
     store = LmdbPins(tmp_path)
     rows = []
     for number in range(30):
@@ -82,7 +82,7 @@ def test_sums_stay_correct_after_a_failed_write(
     with monkeypatch.context() as patch:
         patch.setattr(store.environment, "write", refuse)
         put(store, 2, 3)
-    assert store.degraded
+    assert store.degraded_reason
     monkeypatch.setattr(store, "_retry_at", 0.0)
     put(store, 4)
     store = reopened(store, tmp_path)

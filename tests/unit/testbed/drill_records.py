@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from meshlb.cli.drill.report import Report, build
+from meshlb.cli.drill.report import Report, build_report
 from meshlb.cli.drill.timeline import Subject, TimelineRecorder, states_reported
 from meshlb.monitoring.decoded_views import decode
 from meshlb.testbed.judgement import Limits, Outages, ReportedPin, SessionRecord
@@ -20,37 +20,37 @@ FACTS: dict[str, Any] = {
 
 def stayed() -> SessionRecord:
     record = SessionRecord()
-    record.answered(0.0, 0.1, [ReportedPin("s1")])
+    record.record_good_response(0.0, 0.1, [ReportedPin("s1")])
     return record
 
 
 def moved() -> SessionRecord:
     record = stayed()
-    record.answered(5.0, 5.1, [ReportedPin("s2", epoch=1)])
+    record.record_good_response(5.0, 5.1, [ReportedPin("s2", epoch=1)])
     return record
 
 
 def returned() -> SessionRecord:
     record = stayed()
-    record.failed(5.0)
-    record.answered(5.5, 7.0, [ReportedPin("s1")])
+    record.record_failure(5.0)
+    record.record_good_response(5.5, 7.0, [ReportedPin("s1")])
     return record
 
 
 def lost() -> SessionRecord:
     record = stayed()
-    record.failed(5.0)
+    record.record_failure(5.0)
     return record
 
 
 def out_of_service(name: str) -> Outages:
     outages = Outages()
-    outages.note([{"name": name, "state": "maintenance", "reason": ""}], 5.0)
+    outages.record_report([{"name": name, "state": "maintenance", "reason": ""}], 5.0)
     return outages
 
 
 def report(*records: SessionRecord, outages: Outages, **limits: Any) -> Report:
-    return build(records, outages, Limits(**limits), **FACTS)
+    return build_report(records, outages, Limits(**limits), **FACTS)
 
 
 def states(
@@ -74,7 +74,7 @@ def in_a_fault() -> TimelineRecorder:
     """A drill that started at 100 with two healthy nodes, and began its fault at 105."""
     recorder = TimelineRecorder(100.0)
     for node in ("lb-1", "lb-2"):
-        recorder.reported(node, states(node), 100.0)
-    recorder.served(101.0, 101.01)
+        recorder.record_states(node, states(node), 100.0)
+    recorder.record_served(101.0, 101.01)
     recorder.begin_fault(105.0)
     return recorder

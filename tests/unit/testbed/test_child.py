@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshlb.testbed.child import Child, ending
+from meshlb.testbed.child import Child, describe_exit
 
 SLEEPER = ["timeit", "-n1", "-r1", "import time; time.sleep(600)"]
 
@@ -22,7 +22,7 @@ async def test_a_child_that_is_killed_reports_its_signal_and_can_start_again(chi
     first = child.pid
     child.kill()
     with trio.fail_after(60):
-        assert ending(await child.wait()) == "was killed by SIGKILL"
+        assert describe_exit(await child.wait()) == "was killed by SIGKILL"
     child.start()
     assert child.pid != first
     await child.stop()
@@ -51,7 +51,7 @@ async def test_the_log_tail_is_the_end_of_the_log(tmp_path: Path) -> None:
     )
     child.start()
     with trio.fail_after(60):
-        assert ending(await child.wait()) == "exited with 1"
+        assert describe_exit(await child.wait()) == "exited with 1"
     assert child.log_tail().endswith("no way")
 
 

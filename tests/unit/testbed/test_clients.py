@@ -1,24 +1,24 @@
 import trio
 from trio.testing import MockClock
 
-from meshlb.testbed.clients import ClientSession, RequestPacer, another
+from meshlb.testbed.clients import ClientSession, RequestPacer, pick_other_node
 
 
 def test_a_session_can_be_keyed_by_a_header() -> None:
     session = ClientSession(fields={"X-Session": "7"})
-    assert session.fields == {"X-Session": "7"}
+    assert session.header_fields == {"X-Session": "7"}
 
 
 def test_a_session_is_keyed_by_the_cookie_that_it_was_given() -> None:
     session = ClientSession()
-    assert session.fields == {}
-    session.jar.keep(["SID=7; Path=/", "theme=dark"], now=0)
-    assert session.fields == {"Cookie": "SID=7; theme=dark"}
+    assert session.header_fields == {}
+    session.jar.update(["SID=7; Path=/", "theme=dark"], now=0)
+    assert session.header_fields == {"Cookie": "SID=7; theme=dark"}
 
 
 def test_a_client_that_was_cut_off_tries_another_node_if_there_is_one() -> None:
-    assert {another(["lb-1", "lb-2"], "lb-1") for _ in range(20)} == {"lb-2"}
-    assert another(["lb-1"], "lb-1") == "lb-1"
+    assert {pick_other_node(["lb-1", "lb-2"], "lb-1") for _ in range(20)} == {"lb-2"}
+    assert pick_other_node(["lb-1"], "lb-1") == "lb-1"
 
 
 async def test_turns_are_evenly_spaced_and_none_is_made_up_for(autojump_clock: MockClock) -> None:
@@ -27,7 +27,7 @@ async def test_turns_are_evenly_spaced_and_none_is_made_up_for(autojump_clock: M
     turns = []
 
     async def take() -> None:
-        await pace.turn()
+        await pace.acquire()
         turns.append(round(trio.current_time() - began_at, 3))
 
     async with trio.open_nursery() as nursery:

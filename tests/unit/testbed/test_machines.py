@@ -2,12 +2,12 @@ from ipaddress import ip_interface
 
 import pytest
 
-from meshlb.testbed.machines import MachinesError, one_of_each_network, own_addresses
+from meshlb.testbed.machines import MachinesError, allocate_addresses, one_of_each_network
 
 
 def own(*floating: str) -> list[str]:
     addresses = [ip_interface(address) for address in floating]
-    return [str(address) for address in own_addresses(addresses[0], addresses)]
+    return [str(address) for address in allocate_addresses(addresses[0], addresses)]
 
 
 def test_machines_and_clients_have_addresses_that_do_not_float() -> None:

@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from meshlb.text.terminal import legible, legible_answer, legible_lines
+from meshlb.text.terminal import legible, legible_json, legible_lines
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from meshlb.text.terminal import legible, legible_answer, legible_lines
 def test_terminal_control_characters_are_escaped(written: str, read: str) -> None:
     assert legible(written) == read
     answer = json.loads(json.dumps({written: [{"reason": written, "times": 1}]}))
-    assert legible_answer(answer) == {read: [{"reason": read, "times": 1}]}
+    assert legible_json(answer) == {read: [{"reason": read, "times": 1}]}
 
 
 def test_lines_of_our_own_stay_lines() -> None:

@@ -10,7 +10,7 @@ from meshlb.tunnel.websocket_closing import QUIET_LATE_S, QUIET_S, SWEEP_S, WebS
 
 
 class End:
-    ended = closed = False
+    at_eof = closed = False
     backlog = tap = None
     is_receive_queue_empty = True
     progress_at = 0.0
@@ -59,7 +59,7 @@ async def test_close_frames_are_spread_over_time(autojump_clock) -> None:
     goodbye = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=10.0)
     counts = []
     for _ in range(11):
-        goodbye.say(tunnels)
+        goodbye.send_due_frames(tunnels)
         counts.append(told(tunnels))
         await trio.sleep(1)
     assert counts == [0, 10, 20, 30, 40, 50, 60, 70, 80, 90, 100]
@@ -68,7 +68,7 @@ async def test_close_frames_are_spread_over_time(autojump_clock) -> None:
 async def test_without_a_spread_all_close_frames_are_sent_at_once(autojump_clock) -> None:
     await trio.sleep(1)
     tunnels = [a_tunnel() for _ in range(9)]
-    WebSocketClosing(CloseCode.SERVICE_RESTART).say(tunnels)
+    WebSocketClosing(CloseCode.SERVICE_RESTART).send_due_frames(tunnels)
     assert told(tunnels) == 9
 
 
@@ -81,14 +81,14 @@ async def test_a_tunnel_that_cannot_take_a_close_frame_gives_its_turn_to_another
     ]
     unread.upstream.is_receive_queue_empty = False
     backed_up.downstream.backlog = b"bytes"
-    half.downstream.ended = True
+    half.downstream.at_eof = True
     goodbye = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=1.0)
     free = a_tunnel()
     await trio.sleep(SWEEP_S)
-    goodbye.say([*tunnels, free])
+    goodbye.send_due_frames([*tunnels, free])
     assert told([*tunnels, free]) == told([free]) == 1
     await trio.sleep(2)
-    goodbye.say([*tunnels, free])
+    goodbye.send_due_frames([*tunnels, free])
     assert told(tunnels) == 0
 
 
@@ -101,9 +101,9 @@ async def test_a_busy_backend_is_interrupted_at_a_shorter_pause_when_time_is_sho
     for _ in range(49):
         await trio.sleep(0.1)
         busy.upstream.progress_at = trio.current_time() - QUIET_LATE_S
-        goodbye.say([busy])
+        goodbye.send_due_frames([busy])
     assert told([busy]) == 0
     await trio.sleep(0.2)
     busy.upstream.progress_at = trio.current_time() - QUIET_LATE_S
-    goodbye.say([busy])
+    goodbye.send_due_frames([busy])
     assert told([busy]) == 1

@@ -6,11 +6,11 @@ import trio
 
 from meshlb.config.schema import BackendSettings, HealthSettings
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.health.prober import CHANGES_PER_TURN, Prober
+from meshlb.upstream.health.prober import CHANGES_PER_BATCH, Prober
 from tests.runtime.cluster.kit import until
 from tests.tasks import running_tasks
 
-MANY = 10 * CHANGES_PER_TURN
+MANY = 10 * CHANGES_PER_BATCH
 
 
 class Begun(trio.abc.Instrument):
@@ -33,7 +33,7 @@ def pool(address: str) -> SimpleNamespace:
     health = HealthSettings.model_validate({"interval": "10m"})
     return SimpleNamespace(
         name="app",
-        takes_connections=False,
+        has_l4_listener=False,
         settings=SimpleNamespace(
             close_when_down=False,
             close_backups=False,
@@ -60,4 +60,4 @@ async def test_new_backends_are_probed_a_few_in_each_turn() -> None:
             await until(lambda before=before: sum(begun.by_turn) >= before + 2 * MANY)
             assert not any(backend.healthy for backend in now.backends.values())
     trio.lowlevel.remove_instrument(begun)
-    assert max(begun.by_turn) <= 2 * CHANGES_PER_TURN
+    assert max(begun.by_turn) <= 2 * CHANGES_PER_BATCH

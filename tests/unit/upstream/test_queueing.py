@@ -10,8 +10,8 @@ from meshlb.net.reactor import Reactor
 from meshlb.upstream.queueing import (
     ADMITTED_MAX,
     BORROW_EVERY_S,
-    ROOM,
-    ROOM_POLL_S,
+    QUEUE_POLL_S,
+    SLOT_FREE,
     Capacity,
     Queue,
 )
@@ -26,17 +26,17 @@ class Busy:
     accepts_new = accepts_pinned = True
     precedence = (0, False)
     processes = 1
-    elsewhere = 0
+    peer_connections = 0
     neighbour = None
     """The same backend, as the other process of the node sees it."""
 
     @property
-    def in_use(self):
+    def node_connections(self):
         return self.connections + (self.neighbour.connections if self.neighbour else 0)
 
     @property
     def load(self):
-        return self.in_use + self.elsewhere
+        return self.node_connections + self.peer_connections
 
     def enter(self):
         self.connections += 1
@@ -53,7 +53,7 @@ async def capacity_of(nursery):
 
     def make(busy, most, *, wait_s=60.0, sharers=1, part=1.0):
         capacity = Capacity(busy, reactor, lambda: LimitSharing(sharers, part))
-        capacity.limit(most, wait_s=wait_s, redispatchable=Queue())
+        capacity.set_limit(most, queue_timeout_s=wait_s, redispatchable=Queue())
         return capacity
 
     yield make
@@ -101,7 +101,7 @@ async def test_a_process_always_gets_its_share_and_borrows_unused_capacity(
 ):
     busy = Busy()
     capacity = capacity_of(busy, 9, sharers=3)
-    busy.elsewhere = 9
+    busy.peer_connections = 9
     for busy.connections in range(3):
         assert not capacity.is_full
     busy.connections = 3
@@ -110,8 +110,8 @@ async def test_a_process_always_gets_its_share_and_borrows_unused_capacity(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(capacity.wait)
         await trio.sleep(1)
-        busy.elsewhere = 5  # Nobody tells of that.
-    assert trio.current_time() - before < 1 + BORROW_EVERY_S + 2 * ROOM_POLL_S
+        busy.peer_connections = 5  # Nobody tells of that.
+    assert trio.current_time() - before < 1 + BORROW_EVERY_S + 2 * QUEUE_POLL_S
 
 
 async def test_each_side_of_a_partition_gets_its_share_of_the_limit(autojump_clock, capacity_of):
@@ -121,7 +121,9 @@ async def test_each_side_of_a_partition_gets_its_share_of_the_limit(autojump_clo
         for _ in range(20):
             for busy in sides:
                 capacity = capacity_of(busy, 6, sharers=nodes, part=nodes / 3)
-                busy.elsewhere = sum(other.connections for other in sides if other is not busy)
+                busy.peer_connections = sum(
+                    other.connections for other in sides if other is not busy
+                )
                 busy.connections += not capacity.is_full
         taken.append(sum(busy.connections for busy in sides))
     assert taken == [2, 4]
@@ -140,7 +142,7 @@ async def test_nodes_that_fill_up_at_once_do_not_exceed_the_limit(
         return busy.connections
 
     assert fill() == 10
-    busy.elsewhere = elsewhere  # As the others tell a moment later.
+    busy.peer_connections = elsewhere  # As the others tell a moment later.
     for _ in range(10):
         await trio.sleep(BORROW_EVERY_S)
         fill()
@@ -155,7 +157,7 @@ async def test_a_waiting_unpinned_request_takes_a_free_slot_at_another_backend(
     redispatchable, outcomes = Queue(), []
     queues = [capacity_of(busy, 1) for busy in (here, there)]
     for queue in queues:
-        queue.limit(1, wait_s=60, redispatchable=redispatchable)
+        queue.set_limit(1, queue_timeout_s=60, redispatchable=redispatchable)
 
     async def ask(number, *, may_redispatch):
         is_here = await queues[0].wait(may_redispatch=may_redispatch)
@@ -168,7 +170,7 @@ async def test_a_waiting_unpinned_request_takes_a_free_slot_at_another_backend(
             nursery.start_soon(partial(ask, number, may_redispatch=may_redispatch))
             await trio.testing.wait_all_tasks_blocked()
         there.accepts_new = False
-        queues[1].limit(3, wait_s=60, redispatchable=redispatchable)
+        queues[1].set_limit(3, queue_timeout_s=60, redispatchable=redispatchable)
         await trio.testing.wait_all_tasks_blocked()
         assert not outcomes
         there.accepts_new = True
@@ -189,7 +191,7 @@ async def test_a_queued_request_does_not_move_to_a_backup(autojump_clock, capaci
     redispatchable, left = Queue(), []
     queues = [capacity_of(busy, 1) for busy in (first, backup)]
     for queue in queues:
-        queue.limit(1, wait_s=60, redispatchable=redispatchable)
+        queue.set_limit(1, queue_timeout_s=60, redispatchable=redispatchable)
 
     async def ask():
         left.append(await queues[0].wait(may_redispatch=True))
@@ -221,7 +223,7 @@ async def test_the_processes_of_a_node_take_turns_at_the_only_place(autojump_clo
     async def ask(process, capacity, busy):
         assert await capacity.wait()
         busy.connections += 1
-        assert busy.in_use == 1
+        assert busy.node_connections == 1
         served.append(process)
         await trio.sleep(1)
         busy.connections -= 1
@@ -260,12 +262,12 @@ async def test_a_crowd_that_gets_room_at_once_is_admitted_over_several_batches(
     capacity = capacity_of(busy, 1)
 
     def on_end(turn):
-        assert turn.result is ROOM
+        assert turn.result is SLOT_FREE
         batches.append(capacity._reactor.batch)
 
     for _ in range(ADMITTED_MAX + 1):
         capacity.join(on_end, None, False)
-    capacity.limit(math.inf, wait_s=60, redispatchable=Queue())
+    capacity.set_limit(math.inf, queue_timeout_s=60, redispatchable=Queue())
     await trio.testing.wait_all_tasks_blocked()
     assert batches == [batches[0]] * ADMITTED_MAX + [batches[0] + 1]
 
@@ -303,5 +305,5 @@ async def test_a_process_fills_its_share_at_once_and_contends_for_the_rest(
     capacity.wake_next()
     await trio.testing.wait_all_tasks_blocked()
     assert busy.connections == 4
-    await trio.sleep(ROOM_POLL_S)
+    await trio.sleep(QUEUE_POLL_S)
     assert busy.connections == 8

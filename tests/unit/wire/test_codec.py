@@ -3,7 +3,7 @@ import pytest
 
 from meshlb.errors import WireError
 from meshlb.model import Address, BackendName, BootId, KeySource, NodeName, PoolName, SessionKey
-from meshlb.wire.codec import decode, decode_alone, encode
+from meshlb.wire.codec import decode, decode_large, encode
 from meshlb.wire.limits import (
     ARRAY_ITEMS_MAX,
     BIN_BYTES_MAX,
@@ -134,4 +134,4 @@ def test_even_an_unknown_text_is_no_longer_than_a_name() -> None:
 @pytest.mark.parametrize("item", [7, [], ["3", 1], [250, 1]])
 def test_a_large_message_of_no_known_type_is_refused(item) -> None:
     with pytest.raises(WireError):
-        decode_alone(msgpack.packb(item), bin_bytes_max=100)
+        decode_large(msgpack.packb(item), bin_bytes_max=100)

@@ -54,7 +54,7 @@ def payload_forms() -> Iterator[Any]:
             for value in vars(importlib.import_module(name)).values():
                 for each in value if isinstance(value, tuple | list) else [value]:
                     if isinstance(each, PayloadCodec):
-                        yield each._form
+                        yield each._payload_type
 
 
 @cache

@@ -25,7 +25,7 @@ from meshlb.wire.seal import Keyring, cluster_label
 from meshlb.wire.versions import (
     ALL_FEATURES,
     NO_FEATURES,
-    OURS,
+    OUR_VERSIONS,
     VERSION_MAX,
     Dialect,
     Feature,
@@ -43,7 +43,7 @@ def initiator(
     *,
     secrets: tuple[bytes, ...] = (SECRET,),
     cluster: str = "shop",
-    versions: Versions = OURS,
+    versions: Versions = OUR_VERSIONS,
 ) -> Initiator:
     return Initiator(
         me,
@@ -55,7 +55,7 @@ def initiator(
 
 
 def responder(
-    me: Identity = BOB, *, secrets: tuple[bytes, ...] = (SECRET,), versions: Versions = OURS
+    me: Identity = BOB, *, secrets: tuple[bytes, ...] = (SECRET,), versions: Versions = OUR_VERSIONS
 ) -> Responder:
     return Responder(
         me,
@@ -130,9 +130,9 @@ def test_a_peer_that_does_not_belong_is_refused_with_the_reason(
 @pytest.mark.parametrize(
     ("one", "other", "agreed"),
     [
-        (OURS, OURS, Dialect(VERSION_MAX, ALL_FEATURES)),
-        (Versions(2, 7, Feature(2**40 - 1)), OURS, Dialect(2, ALL_FEATURES)),
-        (Versions(1, 2, NO_FEATURES), OURS, Dialect(2)),
+        (OUR_VERSIONS, OUR_VERSIONS, Dialect(VERSION_MAX, ALL_FEATURES)),
+        (Versions(2, 7, Feature(2**40 - 1)), OUR_VERSIONS, Dialect(2, ALL_FEATURES)),
+        (Versions(1, 2, NO_FEATURES), OUR_VERSIONS, Dialect(2)),
     ],
 )
 def test_both_settle_on_the_highest_common_version_and_the_features_of_both(
@@ -166,7 +166,7 @@ def test_a_changed_hello_breaks_the_proof(place: int, value: Any) -> None:
     dialler, dialled = initiator(), responder()
     fields = list(msgpack.unpackb(dialler.start().payload[3:]))
     fields[place] = value
-    changed = handshake.frame(handshake.FrameKind.HELLO, msgpack.packb(fields))
+    changed = handshake.pack_frame(handshake.FrameKind.HELLO, msgpack.packb(fields))
     (answer,) = dialled.receive(changed)
     assert isinstance(answer, Send)
     (step,) = dialler.receive(answer.payload)
@@ -180,7 +180,7 @@ def test_a_changed_welcome_breaks_the_proof() -> None:
     fields = list(msgpack.unpackb(body[: -handshake.PROOF_BYTES]))
     fields[5] = int(NO_FEATURES)
     changed = msgpack.packb(fields) + body[-handshake.PROOF_BYTES :]
-    (step,) = dialler.receive(handshake.frame(handshake.FrameKind.WELCOME, changed))
+    (step,) = dialler.receive(handshake.pack_frame(handshake.FrameKind.WELCOME, changed))
     assert isinstance(step, RefusePeer)
     assert step.reason is Refusal.OTHER_SECRET
 
@@ -188,7 +188,7 @@ def test_a_changed_welcome_breaks_the_proof() -> None:
 def test_a_refusal_that_only_a_later_version_knows_is_a_refusal() -> None:
     dialler = initiator()
     dialler.start()
-    reason = handshake.frame(handshake.FrameKind.REFUSE, msgpack.packb(["full-moon"]))
+    reason = handshake.pack_frame(handshake.FrameKind.REFUSE, msgpack.packb(["full-moon"]))
     assert dialler.receive(reason) == [PeerRefusal(Refusal.UNKNOWN)]
 
 
@@ -210,7 +210,7 @@ def test_a_key_id_without_its_secret_proves_nothing() -> None:
     dialled = responder()
     (step,) = impostor.receive(welcome(impostor, dialled))
     assert isinstance(step, RefusePeer)
-    forged = handshake.frame(handshake.FrameKind.PROVE, b"p" * 32)
+    forged = handshake.pack_frame(handshake.FrameKind.PROVE, b"p" * 32)
     (answer,) = dialled.receive(forged)
     assert isinstance(answer, RefusePeer)
     assert answer.reason is Refusal.OTHER_SECRET
@@ -240,7 +240,7 @@ def test_a_recorded_handshake_proves_nothing_to_another_start() -> None:
 
 def test_a_public_key_of_low_order_is_no_handshake() -> None:
     dialler = initiator()
-    dialler._public = handshake.PublicKey(bytes(32))
+    dialler._public_key = handshake.PublicKey(bytes(32))
     with pytest.raises(WireError, match="low-order"):
         responder().receive(dialler.start().payload)
 
@@ -257,7 +257,7 @@ def test_bytes_behind_the_handshake_belong_to_the_frames() -> None:
     accept, at_bob = dialled.accept()
     (at_alice,) = dialler.receive(accept.payload + at_bob.sealer.seal(b"early"))
     assert isinstance(at_alice, SecureStream)
-    assert list(at_alice.opener.receive(at_alice.rest)) == [b"early"]
+    assert list(at_alice.opener.receive(at_alice.trailing_data)) == [b"early"]
 
 
 @pytest.mark.parametrize(
@@ -266,10 +266,10 @@ def test_bytes_behind_the_handshake_belong_to_the_frames() -> None:
         b"GET / HTTP/1.1\r\n\r\n",
         b"\x00" * 64,
         b"\x01\xff\xff",
-        handshake.frame(handshake.FrameKind.PROVE, b"x" * 32),
-        handshake.frame(handshake.FrameKind.ACCEPT),
-        handshake.frame(handshake.FrameKind.HELLO, b"\x90"),
-        handshake.frame(handshake.FrameKind.REFUSE, b"\x91\x03"),
+        handshake.pack_frame(handshake.FrameKind.PROVE, b"x" * 32),
+        handshake.pack_frame(handshake.FrameKind.ACCEPT),
+        handshake.pack_frame(handshake.FrameKind.HELLO, b"\x90"),
+        handshake.pack_frame(handshake.FrameKind.REFUSE, b"\x91\x03"),
     ],
 )
 def test_junk_instead_of_a_handshake_raises_a_wire_error(junk: bytes) -> None:
@@ -289,7 +289,7 @@ def test_an_early_accept_is_out_of_turn() -> None:
     dialler, dialled = initiator(), responder()
     dialler.receive(welcome(dialler, dialled))
     with pytest.raises(WireError, match="not expected"):
-        dialler.receive(handshake.frame(handshake.FrameKind.ACCEPT))
+        dialler.receive(handshake.pack_frame(handshake.FrameKind.ACCEPT))
 
 
 def test_a_forged_refusal_ends_only_this_handshake() -> None:
@@ -320,7 +320,7 @@ def test_a_welcome_for_another_cluster_or_secret_is_refused_with_that_reason(oth
 
 def test_a_peer_cannot_prove_itself_with_an_empty_secret_of_its_own() -> None:
     class Insisting(Keyring):
-        def common(self, key_ids):
+        def first_common_key_id(self, key_ids):
             return self.key_ids[0]
 
     stranger = Responder(
@@ -349,8 +349,8 @@ def test_each_message_is_taken_only_once_and_only_under_its_own_kind() -> None:
         side.receive(message)
         assert_unexpected(side, message)
     dialler.confirm()
-    assert_unexpected(dialler, handshake.frame(FrameKind.PROVE))
-    assert_unexpected(dialler, handshake.frame(FrameKind.ACCEPT, b"a body"))
+    assert_unexpected(dialler, handshake.pack_frame(FrameKind.PROVE))
+    assert_unexpected(dialler, handshake.pack_frame(FrameKind.ACCEPT, b"a body"))
 
 
 def test_only_the_first_byte_of_a_stream_can_announce_tls() -> None:

@@ -1,6 +1,6 @@
 from meshlb.wire.codec import encode_message
 from meshlb.wire.limits import MESSAGE_BYTES_MAX, VALUE_PART_BYTES_MAX
-from meshlb.wire.parts import WHOLE_BYTES_MAX, MessageAssembler, cut
+from meshlb.wire.parts import JOINED_BYTES_MAX, MessageAssembler, split_if_large
 from meshlb.wire.values import Accept, Ballot, Value, ValueKey, ValuesPart
 from tests.memory import allocating_below
 
@@ -14,13 +14,13 @@ def an_accept(size_bytes: int) -> Accept:
 
 def test_a_message_that_fits_a_frame_is_not_split() -> None:
     message = an_accept(VALUE_PART_BYTES_MAX)
-    assert cut(message) == (message,)
+    assert split_if_large(message) == (message,)
     assert len(encode_message(message)) <= MESSAGE_BYTES_MAX
 
 
 def test_the_largest_value_comes_back_from_its_parts() -> None:
     message, joiner = an_accept(1024 * 1024), MessageAssembler()
-    parts = cut(message)
+    parts = split_if_large(message)
     assert len(parts) > 1
     assert all(len(encode_message(part)) <= MESSAGE_BYTES_MAX for part in parts)
     joined = [joiner.add(part) for part in parts if isinstance(part, ValuesPart)]
@@ -30,7 +30,7 @@ def test_the_largest_value_comes_back_from_its_parts() -> None:
 def test_parts_without_end_are_not_kept() -> None:
     joiner = MessageAssembler()
     part = ValuesPart(bytes(VALUE_PART_BYTES_MAX), is_last=False)
-    for _ in range(3 * WHOLE_BYTES_MAX // VALUE_PART_BYTES_MAX):
+    for _ in range(3 * JOINED_BYTES_MAX // VALUE_PART_BYTES_MAX):
         assert joiner.add(part) is None
     assert joiner.add(ValuesPart(b"", is_last=True)) is None
 
@@ -38,12 +38,12 @@ def test_parts_without_end_are_not_kept() -> None:
 def test_parts_that_are_no_message_are_dropped_and_the_next_message_is_read() -> None:
     joiner, message = MessageAssembler(), an_accept(VALUE_PART_BYTES_MAX + 1)
     assert joiner.add(ValuesPart(b"\xc1", is_last=True)) is None
-    parts = [part for part in cut(message) if isinstance(part, ValuesPart)]
+    parts = [part for part in split_if_large(message) if isinstance(part, ValuesPart)]
     assert [joiner.add(part) for part in parts][-1] == message
 
 
 def test_parts_without_end_take_limited_memory() -> None:
     joiner = MessageAssembler()
-    with allocating_below(2 * WHOLE_BYTES_MAX):
-        for _ in range(3 * WHOLE_BYTES_MAX // VALUE_PART_BYTES_MAX):
+    with allocating_below(2 * JOINED_BYTES_MAX):
+        for _ in range(3 * JOINED_BYTES_MAX // VALUE_PART_BYTES_MAX):
             joiner.add(ValuesPart(bytes(VALUE_PART_BYTES_MAX), is_last=False))

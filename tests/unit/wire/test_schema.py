@@ -21,7 +21,7 @@ from meshlb.wire.messages import (
     RunName,
 )
 from meshlb.wire.schema import (
-    NAMES_REMEMBERED_MAX,
+    NAME_CACHE_SIZE_MAX,
     CodecGenerator,
     ValueReader,
     is_node_name,
@@ -60,8 +60,8 @@ MADE = Outer(
 
 def reader(cls: type, *, skipped: int = 0) -> ValueReader:
     forms = CodecGenerator()
-    name = forms.reader(cls, skipped=skipped)
-    made: ValueReader = forms.function(name)
+    name = forms.generate_reader(cls, skipped=skipped)
+    made: ValueReader = forms.compile_function(name)
     return made
 
 
@@ -113,13 +113,13 @@ def test_an_annotation_without_a_wire_form_is_a_bug() -> None:
         ratio: complex
 
     with pytest.raises(TypeError, match="no wire form"):
-        CodecGenerator().reader(Odd)
+        CodecGenerator().generate_reader(Odd)
 
 
 def test_the_writer_is_the_inverse_of_the_reader() -> None:
     forms = CodecGenerator()
-    name = forms.writer(Outer, 99)
-    write = forms.function(name)
+    name = forms.generate_writer(Outer, 99)
+    write = forms.compile_function(name)
     assert write(MADE) == (99, *GOOD)
     assert write(dataclasses.replace(MADE, inner=None))[5] is None
 
@@ -154,8 +154,8 @@ def test_an_address_with_a_long_zone_or_an_impossible_port_is_refused(address) -
 
 
 def test_names_from_peers_cannot_fill_the_memory() -> None:
-    assert all(is_node_name(f"lb-{number}") for number in range(NAMES_REMEMBERED_MAX + 1))
-    assert is_node_name.cache_info().currsize == NAMES_REMEMBERED_MAX
+    assert all(is_node_name(f"lb-{number}") for number in range(NAME_CACHE_SIZE_MAX + 1))
+    assert is_node_name.cache_info().currsize == NAME_CACHE_SIZE_MAX
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,7 @@ def sealer(
 def opener(*secrets: bytes) -> DatagramOpener:
     opener = DatagramOpener(Keyring(secrets or (OLD,)), label=SHOP)
     opener.introduce(LB_1, BOOT)
-    opener.prove(LB_1, BOOT, counter=0)
+    opener.mark_proven(LB_1, BOOT, counter=0)
     return opener
 
 
@@ -125,17 +125,17 @@ def test_everything_sealed_before_the_proof_is_a_replay_after_it() -> None:
     receiver.introduce(LB_1, BOOT)
     recorded = [sender.seal(b"recorded") for _ in range(5)]
     answer = sender.seal(b"answer")
-    receiver.prove(LB_1, BOOT, counter=receiver.open(answer).counter)
+    receiver.mark_proven(LB_1, BOOT, counter=receiver.open(answer).counter)
     assert {refusal(receiver, datagram) for datagram in [*recorded, answer]} == {"replay"}
     later = sender.seal(b"later")
     assert receiver.open(later).is_proven
-    receiver.prove(LB_1, BOOT, counter=0)
+    receiver.mark_proven(LB_1, BOOT, counter=0)
     assert refusal(receiver, later) == "replay"
 
 
 def test_a_stranger_cannot_be_proven() -> None:
     receiver = opener()
-    receiver.prove(LB_1, BootId(99), counter=1)
+    receiver.mark_proven(LB_1, BootId(99), counter=1)
     assert refusal(receiver, sealer(boot_id=99).seal(b"")) == "unknown"
 
 
@@ -143,8 +143,8 @@ def test_introductions_are_bounded_and_the_oldest_makes_room() -> None:
     receiver = opener()
     for boot_id in range(1_000, 1_000 + REPLAY_SENDERS_MAX):
         receiver.introduce(LB_1, BootId(boot_id))
-    assert (LB_1, BOOT) not in receiver._peers
-    assert (LB_1, BootId(1_000)) in receiver._peers
+    assert (LB_1, BOOT) not in receiver._windows
+    assert (LB_1, BootId(1_000)) in receiver._windows
 
 
 def test_a_keyring_hides_its_secrets() -> None:
@@ -174,18 +174,18 @@ def test_peers_that_restart_again_and_again_cannot_fill_the_memory() -> None:
     for boot_id in range(2 * REPLAY_SENDERS_MAX + 1):
         receiver.introduce(LB_1, BootId(boot_id))
         receiver.open(sealer(boot_id=boot_id).seal(b"hello"))
-    assert receiver._ciphers.cache_info().currsize == 2 * REPLAY_SENDERS_MAX
+    assert receiver._cached_cipher.cache_info().currsize == 2 * REPLAY_SENDERS_MAX
 
 
 def test_a_sealer_that_is_restored_from_a_snapshot_skips_the_counters_used_since() -> None:
     running, peer = sealer(), opener()
-    running.note_time(0)
+    running.skip_nonces_after_gap(0)
     restored = {100: copy(running), 101: copy(running)}
     for now in (*range(30), *range(60, 100)):
-        running.note_time(now)
+        running.skip_nonces_after_gap(now)
         peer.open(running.seal(b"before"))
     for now, each in restored.items():
-        each.note_time(now)
+        each.skip_nonces_after_gap(now)
         assert peer.open(each.seal(b"after")).plain == b"after"
 
 
@@ -218,7 +218,7 @@ def test_the_counter_grows_by_one_unless_more_than_ten_seconds_have_passed() -> 
     """Rule S2."""
     sender, receiver, counters = sealer(), opener(), []
     for now in (100, 110, 50, 61):
-        sender.note_time(now)
+        sender.skip_nonces_after_gap(now)
         counters.append(receiver.open(sender.seal(b"")).counter)
     assert counters[:3] == [1, 2, 3]
     assert counters[3] > 1_000_000

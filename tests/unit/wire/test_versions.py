@@ -6,35 +6,35 @@ from meshlb.wire.values import VotersState
 from meshlb.wire.versions import (
     ALL_FEATURES,
     NO_FEATURES,
-    OURS,
+    OUR_VERSIONS,
     VERSION_MAX,
     Dialect,
     Feature,
     Versions,
-    common_of,
+    common_dialect,
 )
 
 LATER = Versions(VERSION_MAX, VERSION_MAX + 5, Feature(ALL_FEATURES | 1 << 40))
 
 
 def test_a_dialect_has_the_messages_of_its_features_and_no_others() -> None:
-    assert {Ping, Broadcast} <= Dialect(2).kinds
-    assert VotersState not in Dialect(2).kinds
-    assert VotersState in Dialect(2, Feature.VALUES).kinds
+    assert {Ping, Broadcast} <= Dialect(2).message_classes
+    assert VotersState not in Dialect(2).message_classes
+    assert VotersState in Dialect(2, Feature.VALUES).message_classes
 
 
 @pytest.mark.parametrize(
     ("members", "dialect"),
     [
-        ([OURS, LATER, OURS], Dialect(VERSION_MAX, ALL_FEATURES)),
-        ([OURS, Versions(1, 2, NO_FEATURES)], Dialect(2)),
-        ([OURS, Versions(3, 4, ALL_FEATURES)], None),
+        ([OUR_VERSIONS, LATER, OUR_VERSIONS], Dialect(VERSION_MAX, ALL_FEATURES)),
+        ([OUR_VERSIONS, Versions(1, 2, NO_FEATURES)], Dialect(2)),
+        ([OUR_VERSIONS, Versions(3, 4, ALL_FEATURES)], None),
     ],
 )
 def test_members_speak_the_highest_common_version_with_the_features_of_all(
     members: list[Versions], dialect: Dialect | None
 ) -> None:
-    assert common_of(members) == common_of(members[::-1]) == dialect
+    assert common_dialect(members) == common_dialect(members[::-1]) == dialect
 
 
 def test_a_report_says_what_its_subject_speaks() -> None:

@@ -11,13 +11,13 @@ import trio.testing
 from meshlb.errors import WorkerError, WorkerGoneError
 from meshlb.workers import channel as channel_module
 from meshlb.workers.channel import Channel
-from meshlb.workers.messages import Applied, Message, Open, Ready, Secrets
+from meshlb.workers.messages import Applied, Message, Ready, Secrets, StartAccepting
 
 
 @pytest.fixture
 def pair() -> Iterator[tuple[Channel, Channel]]:
     ours, theirs = socket.socketpair()
-    ends = Channel(ours), Channel(theirs, takes_fds=True)
+    ends = Channel(ours), Channel(theirs, accepts_fds=True)
     yield ends
     for end in ends:
         end.close()
@@ -48,8 +48,8 @@ async def test_a_message_larger_than_any_buffer_arrives_whole(pair, nursery) -> 
     nursery.start_soon(here.send_all)
     here.put(Ready())
     here.put(large)
-    here.put(Open())
-    assert await receive(there, 3) == [Ready(), large, Open()]
+    here.put(StartAccepting())
+    assert await receive(there, 3) == [Ready(), large, StartAccepting()]
 
 
 async def test_descriptors_come_with_their_message(pair, nursery) -> None:
@@ -91,7 +91,7 @@ async def test_the_end_of_the_other_process_is_noticed(pair, nursery) -> None:
     there.close()
     with pytest.raises(WorkerGoneError):
         await here.receive()
-    here.put(Open())
+    here.put(StartAccepting())
     with trio.fail_after(60), pytest.raises(WorkerGoneError):
         await here.send_all()
 
@@ -147,7 +147,7 @@ async def test_a_frame_may_come_byte_by_byte(pair, nursery) -> None:
 
 async def test_more_descriptors_than_the_kernel_takes_at_a_time_all_arrive(pair, nursery) -> None:
     here, there = pair
-    count = channel_module.FDS_AT_A_TIME_MAX + 10
+    count = channel_module.FDS_PER_CALL_MAX + 10
     with socket.socket() as sock:
         here.put(Applied(1), [sock.fileno()] * count)
     nursery.start_soon(here.send_all)

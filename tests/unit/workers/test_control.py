@@ -20,7 +20,7 @@ from meshlb.net.fd_passing import FdChannel
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
-from meshlb.workers.control import apply, carry_out
+from meshlb.workers.control import apply_notice, run_command
 from meshlb.workers.messages import (
     Admitted,
     DrainAddresses,
@@ -31,8 +31,8 @@ from meshlb.workers.messages import (
 )
 from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.upgrade.earlier_process import pause
-from meshlb.workers.upgrade.warm_up import SETTINGS
-from meshlb.workers.worker_process import Standby
+from meshlb.workers.upgrade.warm_up import DUMMY_SETTINGS
+from meshlb.workers.worker_process import WorkerSpawner
 from tests.fakes.pins import DictStore
 from tests.tasks import running_tasks
 
@@ -41,7 +41,7 @@ from tests.tasks import running_tasks
 async def serving() -> AsyncIterator[DataPlane]:
     reactor = Reactor()
     plane = DataPlane(
-        Settings.model_validate(SETTINGS),
+        Settings.model_validate(DUMMY_SETTINGS),
         ClosedTable(),
         reactor=reactor,
         table_now=trio.current_time,
@@ -58,10 +58,10 @@ async def serving() -> AsyncIterator[DataPlane]:
 
 async def test_share_limits_sets_the_share_and_the_number_of_processes() -> None:
     async with serving() as plane:
-        apply(plane, ShareLimits(0.5, 6))
-        assert plane.limits.side == (6, 0.5)
+        apply_notice(plane, ShareLimits(0.5, 6))
+        assert plane.rate_limits.sharing == (6, 0.5)
         with pytest.raises(ValueError, match="has an unexpected type"):
-            apply(plane, Admitted(b"\x05"))
+            apply_notice(plane, Admitted(b"\x05"))
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ async def test_share_limits_sets_the_share_and_the_number_of_processes() -> None
 async def test_a_command_that_meets_no_client_is_carried_out_at_once(command) -> None:
     async with serving() as plane:
         with trio.fail_after(30.0):
-            assert await carry_out(plane, command) == ""
+            assert await run_command(plane, command) == ""
 
 
 async def test_a_handover_without_a_receiver_is_reported() -> None:
@@ -79,7 +79,7 @@ async def test_a_handover_without_a_receiver_is_reported() -> None:
         here, there = socket.socketpair()
         there.close()
         handover.pause(plane)
-        fault = await carry_out(plane, SendConnections(1, 1.0), [FdChannel(here)])
+        fault = await run_command(plane, SendConnections(1, 1.0), [FdChannel(here)])
         assert fault.startswith("no process is left to take over the connections")
 
 
@@ -90,7 +90,7 @@ async def test_a_malformed_report_is_not_relayed_to_other_workers() -> None:
         table=ClosedTable(),
         table_now=trio.current_time,
         is_strict=False,
-        standby=Standby(),
+        spawner=WorkerSpawner(),
     )
     told: list[Message] = []
     workers.slots = [SimpleNamespace(send=told.append)]

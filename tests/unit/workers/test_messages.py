@@ -9,15 +9,15 @@ from meshlb.upstream.backend import EndpointState
 from meshlb.wire.topics import pack
 from meshlb.workers import messages
 from meshlb.workers.messages import (
-    BackendSeen,
+    BackendSnapshot,
+    BackendStates,
     Certificates,
     Claim,
     ClaimResult,
     CreateUnclaimed,
     Message,
-    Open,
     Reload,
-    States,
+    StartAccepting,
     Touch,
     decode,
     encode,
@@ -25,14 +25,16 @@ from meshlb.workers.messages import (
 from tests.fakes.pins import a_key, a_pin, a_proposal
 
 S1 = PoolName("app"), BackendName("s1")
-SEEN = BackendSeen(S1, True, BackendState.DRAINING, (EndpointState("10.0.0.1", 5, False, True),))
+SEEN = BackendSnapshot(
+    S1, True, BackendState.DRAINING, (EndpointState("10.0.0.1", 5, False, True),)
+)
 PAIR = CertificatePair(b"chain", b"key")
 
 
 @pytest.mark.parametrize(
     "message",
     [
-        Open(),
+        StartAccepting(),
         Touch(a_key(), S1[1], 3, 60.0),
         ClaimResult(7, a_pin("", by=KeySource.COOKIE, epoch=9), ""),
         ClaimResult(7, a_pin(ends_at=5.5), ""),
@@ -40,7 +42,7 @@ PAIR = CertificatePair(b"chain", b"key")
         Claim(1, a_proposal(a_key())),
         Claim(1, a_proposal(a_key(), max_age_s=9.0, moved_from="s2", moved_from_epoch=4)),
         CreateUnclaimed(a_proposal(a_key()), None),
-        States(4, (SEEN, SEEN._replace(endpoints=()))),
+        BackendStates(4, (SEEN, SEEN._replace(endpoints=()))),
         Reload(5, b"a pickle", {S1: 0, (PoolName("b"), S1[1]): 1}, ("web",), (SEEN,)),
         Certificates(
             IssuedCertificates({b"id": (PAIR,)}, {"a.example": (Question("print", b"d"),)})
@@ -48,11 +50,11 @@ PAIR = CertificatePair(b"chain", b"key")
     ],
 )
 def test_a_message_is_read_as_it_was_written(message: Message) -> None:
-    assert decode(encode(message) + encode(Open())) == [message, Open()]
+    assert decode(encode(message) + encode(StartAccepting())) == [message, StartAccepting()]
 
 
 def a_touch(*fields: object) -> bytes:
-    return pack((messages._NUMBERS[Touch], fields))
+    return pack((messages._TYPE_NUMBERS[Touch], fields))
 
 
 @pytest.mark.parametrize(
@@ -68,7 +70,7 @@ def a_touch(*fields: object) -> bytes:
         a_touch(a_key(), "s1", 1.5, 60.0),
         a_touch(a_key(), "s1", 3, "x"),
         a_touch(a_key(), "s1", 3, None),
-        encode(Open())[:-1] + b"\xff\xff",
+        encode(StartAccepting())[:-1] + b"\xff\xff",
     ],
 )
 def test_a_malformed_batch_is_a_worker_error(batch: bytes) -> None:

@@ -3,7 +3,7 @@ import trio
 from meshlb.config.schema import BackendSettings
 from meshlb.errors import WorkerError
 from meshlb.upstream.backend import Backend
-from meshlb.workers.health import REPORT_EVERY_S, ReportedHealth
+from meshlb.workers.health import REPORT_EVERY_S, FailureReporter
 from meshlb.workers.messages import ConnectFailed, Message
 
 
@@ -24,7 +24,7 @@ def a_backend(name: str) -> Backend:
 async def test_failure_reports_to_the_main_process_are_throttled(autojump_clock) -> None:
     said: list[Message] = []
     s1, s2 = a_backend("s1"), a_backend("s2")
-    health = ReportedHealth([OnePool(s1, s2)], said.append)
+    health = FailureReporter([OnePool(s1, s2)], said.append)
     for _ in range(5):
         health.report_failure(s1)
     health.report_failure(s2)
@@ -37,7 +37,7 @@ async def test_failure_reports_to_the_main_process_are_throttled(autojump_clock)
 async def test_a_backend_that_a_reload_replaced_is_not_reported() -> None:
     said: list[Message] = []
     before, after = a_backend("s1"), a_backend("s1")
-    health = ReportedHealth([OnePool(before)], said.append)
+    health = FailureReporter([OnePool(before)], said.append)
     health.follow([OnePool(after)])
     health.report_failure(before)
     assert said == []
@@ -50,4 +50,4 @@ async def test_a_report_to_a_main_process_that_does_not_read_is_dropped() -> Non
         raise WorkerError("the other process is not reading its messages")
 
     s1 = a_backend("s1")
-    ReportedHealth([OnePool(s1)], refuse).report_failure(s1)
+    FailureReporter([OnePool(s1)], refuse).report_failure(s1)

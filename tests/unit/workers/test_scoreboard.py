@@ -15,13 +15,13 @@ APP, OTHER = PoolName("app"), PoolName("other")
 
 @pytest.fixture
 def scoreboard() -> Iterator[Scoreboard]:
-    scoreboard = Scoreboard.make()
+    scoreboard = Scoreboard.create()
     yield scoreboard
     scoreboard.close()
 
 
 def index_of(indices: BackendIndices, pool: PoolName, name: str) -> int:
-    index = indices.of(pool, BackendName(name))
+    index = indices.assign(pool, BackendName(name))
     assert index is not None
     return index
 
@@ -29,19 +29,19 @@ def index_of(indices: BackendIndices, pool: PoolName, name: str) -> int:
 def test_connection_counts_are_shared_among_workers(scoreboard: Scoreboard) -> None:
     first = scoreboard.occupancy(3, worker=1, workers=2)
     second = scoreboard.occupancy(3, worker=2, workers=2)
-    first.own[0] += 5
-    second.own[0] += 2
-    first.own[0] -= 1
-    assert [first.here(), second.here(), first.everywhere()] == [6, 6, 6]
+    first.own_counter[0] += 5
+    second.own_counter[0] += 2
+    first.own_counter[0] -= 1
+    assert [first.node_total(), second.node_total(), first.cluster_total()] == [6, 6, 6]
 
 
 def test_connections_of_other_nodes_are_in_the_total_but_not_the_local_count(
     scoreboard: Scoreboard,
 ) -> None:
     mine = scoreboard.occupancy(0, worker=1, workers=1)
-    mine.own[0] += 1
-    scoreboard.set_elsewhere(0, 10)
-    assert (mine.here(), mine.everywhere()) == (1, 11)
+    mine.own_counter[0] += 1
+    scoreboard.set_remote_connections(0, 10)
+    assert (mine.node_total(), mine.cluster_total()) == (1, 11)
 
 
 def test_backends_do_not_mix(scoreboard: Scoreboard) -> None:
@@ -49,18 +49,18 @@ def test_backends_do_not_mix(scoreboard: Scoreboard) -> None:
         scoreboard_module.BACKENDS_MAX - 1, worker=WORKERS_MAX, workers=WORKERS_MAX
     )
     before = scoreboard.occupancy(scoreboard_module.BACKENDS_MAX - 2, worker=1, workers=WORKERS_MAX)
-    last.own[0] += 7
-    assert (last.here(), before.here()) == (7, 0)
+    last.own_counter[0] += 7
+    assert (last.node_total(), before.node_total()) == (7, 0)
 
 
 def test_the_connections_of_a_worker_that_is_gone_are_gone(scoreboard: Scoreboard) -> None:
     indices = BackendIndices(scoreboard)
     s1, s2 = index_of(indices, APP, "s1"), index_of(indices, APP, "s2")
     for index in (s1, s2):
-        scoreboard.occupancy(index, worker=1, workers=2).own[0] += 4
-        scoreboard.occupancy(index, worker=2, workers=2).own[0] += 1
-    scoreboard.clear(1, indices.all)
-    assert [scoreboard.occupancy(p, worker=2, workers=2).here() for p in (s1, s2)] == [1, 1]
+        scoreboard.occupancy(index, worker=1, workers=2).own_counter[0] += 4
+        scoreboard.occupancy(index, worker=2, workers=2).own_counter[0] += 1
+    scoreboard.clear_worker(1, indices.assigned)
+    assert [scoreboard.occupancy(p, worker=2, workers=2).node_total() for p in (s1, s2)] == [1, 1]
 
 
 def test_another_process_sees_what_is_written_here(scoreboard: Scoreboard) -> None:
@@ -70,8 +70,8 @@ def test_another_process_sees_what_is_written_here(scoreboard: Scoreboard) -> No
         "s.occupancy(2, worker=1, workers=1).own[0] += 9;"
         "print(s.changes(), s.is_degraded())"
     )
-    scoreboard.note_write(True, Buckets().change_counters, set())
-    scoreboard.note_write(True, Buckets().change_counters, set())
+    scoreboard.publish_write(True, Buckets().change_counters, set())
+    scoreboard.publish_write(True, Buckets().change_counters, set())
     scoreboard.set_degraded(True)
     told = subprocess.run(
         [sys.executable, "-c", program, str(scoreboard.fd)],
@@ -82,21 +82,21 @@ def test_another_process_sees_what_is_written_here(scoreboard: Scoreboard) -> No
         check=True,
     ).stdout
     assert told.split() == ["2", "True"]
-    assert scoreboard.occupancy(2, worker=0, workers=1).here() == 9
+    assert scoreboard.occupancy(2, worker=0, workers=1).node_total() == 9
 
 
 def test_workers_learn_of_the_moves_of_a_write_and_of_no_others(scoreboard: Scoreboard) -> None:
     moves, moved = Buckets().change_counters, {7}
     moves[7] = moves[8] = 2
-    scoreboard.note_write(True, moves, moved)
+    scoreboard.publish_write(True, moves, moved)
     assert ([scoreboard.change_counters[index] for index in (0, 7, 8)], moved) == ([1, 2, 0], set())
 
 
 def test_a_failed_write_marks_the_store_degraded_and_is_not_a_change(
     scoreboard: Scoreboard,
 ) -> None:
-    scoreboard.note_write(False, Buckets().change_counters, set())
-    assert (scoreboard.changes(), scoreboard.is_degraded()) == (0, True)
+    scoreboard.publish_write(False, Buckets().change_counters, set())
+    assert (scoreboard.write_count(), scoreboard.is_degraded()) == (0, True)
     scoreboard.set_degraded(False)
     assert not scoreboard.is_degraded()
 
@@ -106,13 +106,13 @@ def test_a_backend_keeps_its_slot_and_a_full_board_has_none_to_give(
 ) -> None:
     monkeypatch.setattr(scoreboard_module, "BACKENDS_MAX", 2)
     indices = BackendIndices(scoreboard)
-    s1 = indices.of(APP, BackendName("s1"))
-    s2 = indices.of(OTHER, BackendName("s1"))
+    s1 = indices.assign(APP, BackendName("s1"))
+    s2 = indices.assign(OTHER, BackendName("s1"))
     assert s1 is not None
     assert s2 is not None
     assert s1 != s2
-    assert indices.of(APP, BackendName("s3")) is None
-    assert indices.of(APP, BackendName("s1")) == s1
+    assert indices.assign(APP, BackendName("s3")) is None
+    assert indices.assign(APP, BackendName("s1")) == s1
 
 
 def backends(*names: str, pool: PoolName = APP) -> list[BackendId]:
@@ -126,16 +126,16 @@ def test_the_slot_of_a_removed_backend_is_reused_after_its_last_connection(
     indices = BackendIndices(scoreboard)
     first = index_of(indices, APP, "s1")
     index_of(indices, APP, "s2")
-    indices.have(backends("s1", "s2"))
+    indices.set_backends(backends("s1", "s2"))
     left = scoreboard.occupancy(first, worker=1, workers=1)
-    left.own[0] += 1
-    scoreboard.set_elsewhere(first, 7)
-    indices.have(backends("s2"))
-    assert indices.of(APP, BackendName("s3")) is None, "its last tunnel is still open"
-    left.own[0] -= 1
-    assert indices.of(APP, BackendName("s3")) == first
-    assert indices.all.keys() == {*backends("s2", "s3")}
-    assert left.everywhere() == 0, "what other nodes had at the one before does not count"
+    left.own_counter[0] += 1
+    scoreboard.set_remote_connections(first, 7)
+    indices.set_backends(backends("s2"))
+    assert indices.assign(APP, BackendName("s3")) is None, "its last tunnel is still open"
+    left.own_counter[0] -= 1
+    assert indices.assign(APP, BackendName("s3")) == first
+    assert indices.assigned.keys() == {*backends("s2", "s3")}
+    assert left.cluster_total() == 0, "what other nodes had at the one before does not count"
 
 
 def test_a_returning_backend_gets_its_old_slot(
@@ -144,10 +144,10 @@ def test_a_returning_backend_gets_its_old_slot(
     monkeypatch.setattr(scoreboard_module, "BACKENDS_MAX", 2)
     indices = BackendIndices(scoreboard)
     first, _ = index_of(indices, APP, "s1"), index_of(indices, APP, "s2")
-    indices.have(backends("s2"))
+    indices.set_backends(backends("s2"))
     assert indices.present.keys() == {*backends("s2")}
-    assert indices.of(APP, BackendName("s1")) == first
-    assert indices.of(APP, BackendName("s3")) is None
+    assert indices.assign(APP, BackendName("s1")) == first
+    assert indices.assign(APP, BackendName("s3")) is None
 
 
 def test_backends_that_a_reload_prepares_share_no_place(
@@ -157,11 +157,13 @@ def test_backends_that_a_reload_prepares_share_no_place(
     indices = BackendIndices(scoreboard)
     for name in ("s1", "s2", "s3"):
         index_of(indices, APP, name)
-    indices.have(backends("s1"))
+    indices.set_backends(backends("s1"))
     prepared = {index_of(indices, APP, "s4"), index_of(indices, OTHER, "s5")}
     assert len(prepared) == 2
-    indices.have_in({APP}, backends("s1"))  # The name of the pool is looked up meanwhile.
-    assert indices.of(APP, BackendName("s6")) is None
+    indices.set_backends_of_pools(
+        {APP}, backends("s1")
+    )  # The name of the pool is looked up meanwhile.
+    assert indices.assign(APP, BackendName("s6")) is None
 
 
 def test_new_names_each_minute_fill_no_board(
@@ -170,23 +172,23 @@ def test_new_names_each_minute_fill_no_board(
     monkeypatch.setattr(scoreboard_module, "BACKENDS_MAX", 8)
     indices = BackendIndices(scoreboard)
     index_of(indices, OTHER, "s1")
-    indices.have(backends("s1", pool=OTHER))
+    indices.set_backends(backends("s1", pool=OTHER))
     for minute in range(100):
         names = [f"pod-{minute}", f"pod-{minute + 1}"]
         taken = {index_of(indices, APP, name) for name in names}
         assert len(taken) == 2
-        indices.have_in({APP}, backends(*names))
+        indices.set_backends_of_pools({APP}, backends(*names))
     for number in range(100):
         pool = PoolName(f"pool-{number}")
         index_of(indices, pool, "s1")
-        indices.have([*backends("s1", pool=pool), *backends("s1", pool=OTHER)])
-    assert len(indices.all) == 8
-    assert (OTHER, "s1") in indices.all
+        indices.set_backends([*backends("s1", pool=pool), *backends("s1", pool=OTHER)])
+    assert len(indices.assigned) == 8
+    assert (OTHER, "s1") in indices.assigned
 
 
 def test_a_replaced_backend_shares_its_count_with_its_successor(scoreboard: Scoreboard) -> None:
     before, after = (scoreboard.occupancy(3, worker=1, workers=1) for _ in range(2))
-    before.own[0] += 2
-    after.own[0] += 1
-    before.own[0] -= 1
-    assert after.here() == 2
+    before.own_counter[0] += 2
+    after.own_counter[0] += 1
+    before.own_counter[0] -= 1
+    assert after.node_total() == 2

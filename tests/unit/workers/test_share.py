@@ -5,10 +5,10 @@ import trio
 import trio.testing
 
 from meshlb.workers.scoreboard import (
-    AHEAD_MAX,
-    ASIDE_S,
-    IN_ANY_CASE_MAX,
-    VACANT,
+    FORCED_ACCEPTS_MAX,
+    LEAD_MAX,
+    NOT_ACCEPTING,
+    YIELD_S,
     AcceptShare,
     Scoreboard,
 )
@@ -23,7 +23,7 @@ class SharingWorker:
 
 @pytest.fixture
 def scene() -> Iterator[SharingWorker]:
-    scoreboard = Scoreboard.make()
+    scoreboard = Scoreboard.create()
     yield SharingWorker(scoreboard)
     scoreboard.close()
 
@@ -31,10 +31,10 @@ def scene() -> Iterator[SharingWorker]:
 def test_a_worker_yields_only_when_it_is_too_far_ahead(scene: SharingWorker) -> None:
     scene.scoreboard.set_clients(2, 10)
     scene.scoreboard.set_clients(3, 12)
-    scene.clients = 10 + AHEAD_MAX
-    assert not scene.share.yields()
+    scene.clients = 10 + LEAD_MAX
+    assert not scene.share.should_yield()
     scene.clients += 1
-    assert scene.share.yields()
+    assert scene.share.should_yield()
     assert scene.scoreboard.least_clients(3) == 10
 
 
@@ -43,20 +43,20 @@ def test_the_parts_of_all_workers_are_the_whole(scene: SharingWorker, connection
     shares = [
         AcceptShare(scene.scoreboard, worker=number, workers=3, clients=int) for number in (1, 2, 3)
     ]
-    parts = [share.part_of(connections) for share in shares]
+    parts = [share.share_of(connections) for share in shares]
     assert sum(parts) == connections
     assert max(parts) - min(parts) <= 1
 
 
 def test_a_worker_does_not_yield_to_one_that_accepts_no_clients(scene: SharingWorker) -> None:
     scene.clients = 1_000
-    assert not scene.share.yields()
+    assert not scene.share.should_yield()
     scene.scoreboard.set_clients(2, 5)
-    assert scene.share.yields()
-    scene.scoreboard.clear(2, {})
+    assert scene.share.should_yield()
+    scene.scoreboard.clear_worker(2, {})
     assert scene.scoreboard.least_clients(3) == 1_000
-    assert not scene.share.yields()
-    assert VACANT > 1_000
+    assert not scene.share.should_yield()
+    assert NOT_ACCEPTING > 1_000
 
 
 async def test_a_yielding_worker_takes_growing_batches_if_the_others_take_none(
@@ -68,22 +68,22 @@ async def test_a_yielding_worker_takes_growing_batches_if_the_others_take_none(
     taken: list[int] = []
 
     async def step_aside() -> None:
-        assert scene.share.yields()
+        assert scene.share.should_yield()
         resumed = trio.Event()
-        scene.share.later(resumed.set)
+        scene.share.resume_later(resumed.set)
         before = trio.current_time()
         await resumed.wait()
-        assert trio.current_time() == pytest.approx(before + ASIDE_S)
+        assert trio.current_time() == pytest.approx(before + YIELD_S)
         taken.append(0)
-        while scene.share._in_any_case:
-            assert not scene.share.yields()
+        while scene.share._forced_accepts_left:
+            assert not scene.share.should_yield()
             taken[-1] += 1
 
     await step_aside()
     for _ in range(8):
         await step_aside()
     assert taken == [1, 2, 4, 8, 16, 32, 64, 64, 64]
-    assert taken[-1] == IN_ANY_CASE_MAX
+    assert taken[-1] == FORCED_ACCEPTS_MAX
     scene.scoreboard.set_clients(2, 5)
     await step_aside()
     assert taken[-1] == 1

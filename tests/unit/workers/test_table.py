@@ -74,7 +74,7 @@ def test_a_claim_is_sent_to_the_main_process_and_waits_for_its_answer() -> None:
     assert isinstance(claim, Claim)
     assert claim.proposal == a_proposal(a_key(), moved_from="s3", moved_from_epoch=2)
     assert worker.outcomes == []
-    worker.table.receive_answer(ClaimResult(token, a_pin("s2"), ""))
+    worker.table.on_claim_result(ClaimResult(token, a_pin("s2"), ""))
     assert worker.outcomes == [a_pin("s2")]
 
 
@@ -82,7 +82,7 @@ def test_answers_find_their_claims_in_any_order() -> None:
     worker = WorkerSide()
     tokens = [worker.claim() for _ in range(3)]
     for token in reversed(tokens):
-        worker.table.receive_answer(ClaimResult(token, a_pin(f"s{token}"), ""))
+        worker.table.on_claim_result(ClaimResult(token, a_pin(f"s{token}"), ""))
     backends = [outcome.backend for outcome in worker.outcomes if isinstance(outcome, Pin)]
     assert backends == [f"s{token}" for token in reversed(tokens)]
 
@@ -101,8 +101,8 @@ async def test_a_task_that_claims_gets_the_pin_or_the_refusal(nursery, autojump_
         nursery.start_soon(claim)
     await trio.testing.wait_all_tasks_blocked()
     first, second = (message.token for message in worker.said if isinstance(message, Claim))
-    worker.table.receive_answer(ClaimResult(first, a_pin(), ""))
-    worker.table.receive_answer(ClaimResult(second, None, "a minority"))
+    worker.table.on_claim_result(ClaimResult(first, a_pin(), ""))
+    worker.table.on_claim_result(ClaimResult(second, None, "a minority"))
     await trio.testing.wait_all_tasks_blocked()
     assert sorted(map(str, results)) == sorted(map(str, [a_pin(), "a minority"]))
 
@@ -142,7 +142,7 @@ def test_a_pin_that_the_main_process_does_not_keep_is_followed_for_a_while() -> 
     worker = WorkerSide()
     worker.stored[a_key()] = a_pin("down")
     token = worker.claim()
-    worker.table.receive_answer(ClaimResult(token, a_pin("s2"), ""))
+    worker.table.on_claim_result(ClaimResult(token, a_pin("s2"), ""))
     assert worker.look_up() == a_pin("s2")
     worker.now += LOCAL_PIN_S
     assert worker.look_up() == a_pin("down")
@@ -151,7 +151,7 @@ def test_a_pin_that_the_main_process_does_not_keep_is_followed_for_a_while() -> 
 def test_a_local_pin_outlasts_a_touch_of_the_stored_pin_as_it_does_in_the_main_process() -> None:
     worker = WorkerSide()
     worker.stored[a_key()] = a_pin("down")
-    worker.table.receive_answer(ClaimResult(worker.claim(), a_pin("s2"), ""))
+    worker.table.on_claim_result(ClaimResult(worker.claim(), a_pin("s2"), ""))
     worker.stored[a_key()] = a_pin("down", expires_at=NOW + 9_000)
     assert worker.look_up() == a_pin("s2")
 
@@ -159,7 +159,7 @@ def test_a_local_pin_outlasts_a_touch_of_the_stored_pin_as_it_does_in_the_main_p
 def test_a_local_pin_is_dropped_when_the_stored_pin_changes() -> None:
     worker = WorkerSide()
     worker.stored[a_key()] = a_pin("down")
-    worker.table.receive_answer(ClaimResult(worker.claim(), a_pin("s2"), ""))
+    worker.table.on_claim_result(ClaimResult(worker.claim(), a_pin("s2"), ""))
     worker.stored[a_key()] = a_pin("s3", epoch=1)
     assert worker.look_up() == a_pin("s3", epoch=1)
     worker.stored[a_key()] = a_pin("down")
@@ -171,7 +171,7 @@ def test_local_pins_are_bounded(monkeypatch) -> None:
     worker = WorkerSide()
     for number in range(5):
         worker.table.claim_soon(a_proposal(a_key(number)), worker.outcomes.append)
-        worker.table.receive_answer(ClaimResult(number, a_pin(), ""))
+        worker.table.on_claim_result(ClaimResult(number, a_pin(), ""))
     assert len(worker.table._local_pins) <= 2
 
 
@@ -180,7 +180,7 @@ def test_while_the_store_cannot_be_written_the_main_process_is_asked() -> None:
     worker.stored[a_key()] = a_pin()
     worker.is_degraded = True
     assert worker.look_up() is None
-    worker.table.receive_answer(ClaimResult(worker.claim(), a_pin("s2"), ""))
+    worker.table.on_claim_result(ClaimResult(worker.claim(), a_pin("s2"), ""))
     worker.is_degraded = False
     assert worker.look_up() == a_pin()
 
@@ -222,7 +222,7 @@ def test_remembered_touches_are_bounded(monkeypatch) -> None:
     worker = WorkerSide()
     for number in range(10):
         worker.table.touch(a_key(number), a_pin(expires_at=NOW), TTL_S)
-    assert len(worker.table._touched) <= 3
+    assert len(worker.table._next_touch_at) <= 3
 
 
 def test_strict_mode_ignores_provisional_pins() -> None:

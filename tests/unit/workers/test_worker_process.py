@@ -14,7 +14,7 @@ import trio
 from meshlb.errors import WorkerError
 from meshlb.net.start_progress import StartProgress
 from meshlb.workers import worker_process as process_module
-from meshlb.workers.worker_process import REAP_S, Standby, how
+from meshlb.workers.worker_process import REAP_S, WorkerSpawner, describe_exit
 from tests.tasks import running_tasks
 
 
@@ -37,8 +37,8 @@ def parent_of(pid: int) -> int:
 
 
 @contextlib.asynccontextmanager
-async def standing_by() -> AsyncIterator[Standby]:
-    standby = Standby()
+async def standing_by() -> AsyncIterator[WorkerSpawner]:
+    standby = WorkerSpawner()
     with trio.fail_after(120):
         try:
             yield standby
@@ -48,7 +48,7 @@ async def standing_by() -> AsyncIterator[Standby]:
 
 async def test_workers_are_children_of_the_main_process_and_end_with_their_sockets() -> None:
     async with standing_by() as standby:
-        processes = [await standby.worker() for _ in range(3)]
+        processes = [await standby.take_worker() for _ in range(3)]
         assert len({process.pid for process in processes}) == 3
         assert {parent_of(process.pid) for process in processes} == {os.getpid()}
         assert standby._template is not None
@@ -68,7 +68,7 @@ def sockets_of(pid: int) -> set[str]:
 
 async def test_a_worker_has_no_socket_of_another_one() -> None:
     async with standing_by() as standby:
-        processes = [await standby.worker() for _ in range(2)]
+        processes = [await standby.take_worker() for _ in range(2)]
         first, second = (sockets_of(process.pid) for process in processes)
         assert first
         assert not first & second
@@ -78,11 +78,11 @@ async def test_a_worker_has_no_socket_of_another_one() -> None:
 
 async def test_workers_outlive_the_process_that_they_were_forked_from() -> None:
     async with standing_by() as standby:
-        first = await standby.worker()
+        first = await standby.take_worker()
         assert standby._template is not None
         standby._template._child.kill()
         standby._template._child.wait()
-        second = await standby.worker()
+        second = await standby.take_worker()
         assert first.is_alive
         for process in (first, second):
             assert await process.reap() == "with status 0"
@@ -93,10 +93,10 @@ async def test_after_a_crash_workers_are_forked_from_another_process(monkeypatch
     async with standing_by() as standby, running_tasks() as nursery:
         await standby.load()
         before = standby._template
-        nursery.start_soon(standby.keep)
-        standby.replace_soon()
+        nursery.start_soon(standby.maintain)
+        standby.replace_template_soon()
         while standby._template is before:
-            worker = await standby.worker()
+            worker = await standby.take_worker()
             assert await worker.reap() == "with status 0"
             await trio.sleep(0.1)  # The next template needs the CPU.
         assert before is not None
@@ -106,12 +106,12 @@ async def test_after_a_crash_workers_are_forked_from_another_process(monkeypatch
 
 async def test_a_spare_worker_is_started_in_advance(monkeypatch) -> None:
     monkeypatch.setattr(process_module, "TEMPLATE_CHECK_S", 0.01)
-    async with standing_by() as standby, running_tasks(standby.keep):
+    async with standing_by() as standby, running_tasks(standby.maintain):
         taken = []
         for _ in range(2):
             while (spare := standby._spare) is None:  # noqa: ASYNC110 - it is another task's
                 await trio.sleep(0.01)
-            taken.append(await standby.worker())
+            taken.append(await standby.take_worker())
             assert taken[-1] is spare
     for process in taken:
         await process.reap()
@@ -120,7 +120,7 @@ async def test_a_spare_worker_is_started_in_advance(monkeypatch) -> None:
 async def test_a_worker_that_does_not_end_by_itself_is_killed(monkeypatch) -> None:
     monkeypatch.setattr(process_module, "REAP_S", REAP_S)
     async with standing_by() as standby:
-        process = await standby.worker()
+        process = await standby.take_worker()
         os.kill(process.pid, signal.SIGSTOP)
         assert await process.reap() == "by SIGKILL"
         assert is_gone(process.pid)
@@ -136,7 +136,7 @@ async def test_a_worker_is_reaped_on_kernels_without_pidfd_open(
 
     monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)
     async with standing_by() as standby:
-        process = await standby.worker()
+        process = await standby.take_worker()
         process.kill()
         assert await process.reap() == "by SIGKILL"
 
@@ -148,11 +148,11 @@ async def test_a_failure_to_start_a_worker_is_an_error_with_the_reason(
         with monkeypatch.context() as for_now:
             for_now.setattr(sys, "executable", "/nothing/python")
             with pytest.raises(WorkerError, match=r"cannot start a worker: .*/nothing/python"):
-                await standby.worker()
+                await standby.take_worker()
             for_now.setattr(sys, "executable", "/bin/false")
             with pytest.raises(WorkerError, match="its process has ended"):
-                await standby.worker()
-        assert await (await standby.worker()).reap() == "with status 0"
+                await standby.take_worker()
+        assert await (await standby.take_worker()).reap() == "with status 0"
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ async def test_a_failure_to_start_a_worker_is_an_error_with_the_reason(
     [(0, "with status 0"), (3, "with status 3"), (-9, "by SIGKILL"), (-99, "by signal 99")],
 )
 def test_an_exit_status_is_described_in_words(status: int, words: str) -> None:
-    assert how(status) == words
+    assert describe_exit(status) == words
 
 
 async def test_an_interpreter_that_never_gets_ready_is_an_error(
@@ -170,13 +170,13 @@ async def test_an_interpreter_that_never_gets_ready_is_an_error(
     stuck.write_text("#!/bin/sh\nexec sleep 600\n")
     stuck.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(stuck))
-    standby, mock_clock.autojump_threshold = Standby(), 0.001
+    standby, mock_clock.autojump_threshold = WorkerSpawner(), 0.001
     try:
         with (
             trio.fail_after(10 * process_module.LOAD_S_MAX),
             pytest.raises(WorkerError, match="not ready"),
         ):
-            await standby.worker()
+            await standby.take_worker()
     finally:
         await standby.reap()
 
@@ -185,7 +185,7 @@ async def test_an_import_that_advances_may_outlast_its_limit(monkeypatch) -> Non
     looks = []
     monkeypatch.setattr(process_module, "LOAD_S_MAX", 0.01)
     monkeypatch.setattr(StartProgress, "has_advanced", lambda self: looks.append(self) or True)
-    standby = Standby()
+    standby = WorkerSpawner()
     try:
         await standby.load()
     finally:

@@ -16,15 +16,15 @@ def test_a_worker_that_waits_for_a_disk_gets_more_time_up_to_a_limit(tmp_path):
     os.mkfifo(fifo)
     worker = threading.Thread(target=wait_as_for_a_disk, args=(fifo,))
     worker.start()
-    slot = WorkerSlot(1, on_news=lambda *_: None)
+    slot = WorkerSlot(1, on_message=lambda *_: None)
     slot.pid, slot.is_ready = worker.native_id, True
     try:
         with capture_logs() as logs:
             for _ in range(SILENT_TICKS_MAX + DISK_TICKS_MAX):
                 wait_until(lambda: waits_for_disk(slot.pid), "the worker waits")
-                slot.tick()
+                slot.check_heartbeat()
             assert logs == []
-            slot.tick()
+            slot.check_heartbeat()
         assert [line["event"] for line in logs] == ["worker is stuck; killing it"]
     finally:
         end_disk_wait(fifo)

@@ -5,14 +5,14 @@ from functools import partial
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from meshlb.cli.client import under_policy
+from meshlb.cli.client import apply_tls_policy
 from meshlb.cli.drill.options import DrillOptions, TrafficKind
-from meshlb.cli.drill.traffic.probe import visit_by_command
-from meshlb.cli.drill.traffic.raw import visit_datagram, visit_stream
-from meshlb.cli.drill.traffic.socket_io import SocketIoVisits
-from meshlb.cli.drill.traffic.values import ValueVisits
-from meshlb.cli.drill.traffic.visit import Visit
-from meshlb.cli.drill.traffic.web import visit_page, visit_websocket
+from meshlb.cli.drill.traffic.attempt import AttemptFunction
+from meshlb.cli.drill.traffic.probe import attempt_probe
+from meshlb.cli.drill.traffic.raw import attempt_datagram, attempt_stream
+from meshlb.cli.drill.traffic.socket_io import SocketIoTraffic
+from meshlb.cli.drill.traffic.values import RedisTraffic
+from meshlb.cli.drill.traffic.web import attempt_http, attempt_websocket
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.config.certificates.loading import load_certificate
 
@@ -25,7 +25,7 @@ def tls_for(options: DrillOptions) -> tuple[ssl.SSLContext, str]:
     Raises:
         CommandUsageError: the certificate or its key cannot be used.
     """
-    context = under_policy(ssl.create_default_context())  # Applies this machine's TLS policy.
+    context = apply_tls_policy(ssl.create_default_context())  # Applies this machine's TLS policy.
     if options.client_cert is None:
         return context, ""
     try:
@@ -35,21 +35,21 @@ def tls_for(options: DrillOptions) -> tuple[ssl.SSLContext, str]:
     return context, chain[0].fingerprint(SHA256()).hex()
 
 
-def visit_for(options: DrillOptions) -> Visit:
+def attempt_function_for(options: DrillOptions) -> AttemptFunction:
     """Return the function that makes one attempt of a session, for this kind of traffic."""
     tls_context, _ = tls_for(options)
     match options.kind:
         case TrafficKind.HTTP:
-            return partial(visit_page, options, tls_context)
+            return partial(attempt_http, options, tls_context)
         case TrafficKind.WEBSOCKET:
-            return partial(visit_websocket, options, tls_context)
+            return partial(attempt_websocket, options, tls_context)
         case TrafficKind.SOCKET_IO:
-            return SocketIoVisits(options, tls_context).visit
+            return SocketIoTraffic(options, tls_context).attempt
         case TrafficKind.TCP | TrafficKind.TUNNEL:
-            return partial(visit_stream, options, tls_context)
+            return partial(attempt_stream, options, tls_context)
         case TrafficKind.UDP:
-            return partial(visit_datagram, options)
+            return partial(attempt_datagram, options)
         case TrafficKind.VALUES:
-            return ValueVisits(options, tls_context).visit
+            return RedisTraffic(options, tls_context).attempt
         case TrafficKind.PROBE:
-            return partial(visit_by_command, options)
+            return partial(attempt_probe, options)

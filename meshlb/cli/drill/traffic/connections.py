@@ -12,7 +12,7 @@ import httpx
 import trio
 
 from meshlb.cli.drill.options import DrillOptions, has_tls, port_of
-from meshlb.cli.drill.traffic.visit import USER_AGENT, DrillSession, WorseResponseError
+from meshlb.cli.drill.traffic.attempt import USER_AGENT, DrillSession, WorseResponseError
 from meshlb.text.host_port import split_port
 
 LINE_BYTES_MAX: Final = 16_384
@@ -31,24 +31,26 @@ async def open_stream(
     async with tcp:
         session.address = tcp.socket.getsockname()[0]
         with trio.fail_after(options.timeout_s):
-            stream = await _secured(tcp, url, tls_context, split_port(options.host)[0])
+            stream = await _with_tls(tcp, url, tls_context, split_port(options.host)[0])
             if options.connect is not None:
                 await _open_tunnel(stream, options.destination, *options.login(url))
-                stream = await _secured(stream, options.connect, tls_context, "")
+                stream = await _with_tls(stream, options.connect, tls_context, "")
         yield stream
 
 
-async def _secured(
-    stream: trio.abc.Stream, url: httpx.URL, tls_context: ssl.SSLContext, name: str
+async def _with_tls(
+    stream: trio.abc.Stream, url: httpx.URL, tls_context: ssl.SSLContext, server_name: str
 ) -> trio.abc.Stream:
     """Return the stream with TLS on top if the URL's scheme has TLS; otherwise unchanged.
 
-    The certificate must be valid for `name`, or for the URL's host if that is empty.
+    The certificate must be valid for `server_name`, or for the URL's host if that is empty.
     """
     if not has_tls(url):
         return stream
-    name = name or url.raw_host.decode()
-    tls_stream = trio.SSLStream(stream, tls_context, server_hostname=name, https_compatible=True)
+    server_name = server_name or url.raw_host.decode()
+    tls_stream = trio.SSLStream(
+        stream, tls_context, server_hostname=server_name, https_compatible=True
+    )
     await tls_stream.do_handshake()
     return tls_stream
 
@@ -57,7 +59,7 @@ async def _open_tunnel(stream: trio.abc.Stream, destination: str, user: str, pas
     """Ask a forward proxy for a tunnel to `destination`; the stream then leads there."""
     lines = [f"CONNECT {destination} HTTP/1.1", f"Host: {destination}", f"User-Agent: {USER_AGENT}"]
     if user:
-        lines.append(f"Proxy-Authorization: {basic_login(user, password)}")
+        lines.append(f"Proxy-Authorization: {basic_credentials(user, password)}")
     await stream.send_all("\r\n".join([*lines, "", ""]).encode())
     status = re.match(rb"HTTP/1\.\d (\d{3})", await receive_until(stream, b"\r\n\r\n"))
     if status is None:
@@ -66,7 +68,7 @@ async def _open_tunnel(stream: trio.abc.Stream, destination: str, user: str, pas
         raise WorseResponseError(f"status {status[1].decode()} instead of a tunnel")
 
 
-def basic_login(user: str, password: str) -> str:
+def basic_credentials(user: str, password: str) -> str:
     """Return the value of an `Authorization` or `Proxy-Authorization` header for Basic auth."""
     return "Basic " + b64encode(f"{user}:{password}".encode()).decode()
 
@@ -87,7 +89,7 @@ async def receive_until(stream: trio.abc.ReceiveStream, delimiter: bytes) -> byt
 
 
 @asynccontextmanager
-async def open_datagrams(
+async def open_udp_socket(
     url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[trio.socket.SocketType]:
     """Yield a UDP socket for the node at `url`; this sends nothing."""

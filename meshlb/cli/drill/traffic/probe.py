@@ -6,28 +6,28 @@ from contextlib import asynccontextmanager
 import httpx
 import trio
 
-from meshlb.cli.drill.fault import ShellCommand, ending
+from meshlb.cli.drill.fault import ShellCommand, describe_exit
 from meshlb.cli.drill.options import DrillOptions, port_of
-from meshlb.cli.drill.traffic.connections import open_datagrams
-from meshlb.cli.drill.traffic.visit import (
+from meshlb.cli.drill.traffic.attempt import (
     RESPONSE_BYTES_MAX,
     SERVED,
     DrillSession,
     ProbeError,
     SessionResponse,
-    examine,
+    check_response,
 )
+from meshlb.cli.drill.traffic.connections import open_udp_socket
 from meshlb.cli.exit_codes import NodeRefusedError
 
 
 @asynccontextmanager
-async def visit_by_command(
+async def attempt_probe(
     options: DrillOptions, url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[SessionResponse]:
     """Run the command of `--probe` against the node at `url`; its output is the response."""
     with trio.fail_after(options.timeout_s):
         # Connecting a UDP socket sends nothing, but finds the local address that the node will see.
-        async with open_datagrams(url, session):
+        async with open_udp_socket(url, session):
             variables = {
                 "DRILL_HOST": url.raw_host.decode(),
                 "DRILL_PORT": str(port_of(url)),
@@ -43,7 +43,7 @@ async def visit_by_command(
         command.release()
         await command.wait(options.timeout_s)
     finally:
-        status = command.status
+        status = command.exit_status
         if status is None:  # The command has timed out, or this task was cancelled.
             with trio.CancelScope(shield=True):
                 await command.stop()
@@ -52,6 +52,6 @@ async def visit_by_command(
     if status is None:
         raise trio.TooSlowError
     if status:
-        raise ProbeError(f"the probe {ending(status)}", output)
+        raise ProbeError(f"the probe {describe_exit(status)}", output)
     # There is no connection to keep open, so holding it is a plain sleep.
-    yield SessionResponse(SERVED, examine(options, session, output.encode()), trio.sleep)
+    yield SessionResponse(SERVED, check_response(options, session, output.encode()), trio.sleep)

@@ -13,21 +13,21 @@ import httpx
 import trio
 
 from meshlb.cli.drill.options import DrillOptions
-from meshlb.cli.drill.traffic.connections import open_datagrams, open_stream
-from meshlb.cli.drill.traffic.visit import (
+from meshlb.cli.drill.traffic.attempt import (
     RESPONSE_BYTES_MAX,
     SERVED,
     DrillSession,
     PingTimeoutError,
     SessionResponse,
-    examine,
-    message_of,
+    check_response,
+    next_message,
     receive_expected,
 )
+from meshlb.cli.drill.traffic.connections import open_stream, open_udp_socket
 
 
 @asynccontextmanager
-async def visit_stream(
+async def attempt_stream(
     options: DrillOptions, tls_context: ssl.SSLContext, url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[SessionResponse]:
     """Open a connection, send the session's message, and check the reply."""
@@ -35,24 +35,24 @@ async def visit_stream(
         # A TCP listener accepts a client before it has a backend, so only a reply shows that it
         # serves. A forward proxy confirms a tunnel only once it has reached the destination.
         is_tunnel_enough = (
-            options.connect is not None and not options.send and not options.reads_responses
+            options.connect is not None and not options.send and not options.checks_content
         )
         backend = "" if is_tunnel_enough else await _exchange(options, stream, session)
-        hold_open = partial(_stay_open, options, stream, session)
+        hold_open = partial(_hold_open, options, stream, session)
         pings = options.keep_open and bool(options.send)
         yield SessionResponse(
-            SERVED, backend, hold_open if options.keep_open else trio.sleep, pings=pings
+            SERVED, backend, hold_open if options.keep_open else trio.sleep, is_pinged=pings
         )
 
 
 async def _exchange(options: DrillOptions, stream: trio.abc.Stream, session: DrillSession) -> str:
     """Send the session's message and check the reply; return the backend's name in it, or ""."""
     with trio.fail_after(options.timeout_s):
-        await stream.send_all(message_of(options, session))
+        await stream.send_all(next_message(options, session))
     return await receive_expected(options, session, stream.receive_some)
 
 
-async def _stay_open(
+async def _hold_open(
     options: DrillOptions, stream: trio.abc.Stream, session: DrillSession, seconds: float
 ) -> None:
     """Keep the connection open for `seconds`, and discard what arrives.
@@ -73,12 +73,12 @@ async def _stay_open(
 
 
 @asynccontextmanager
-async def visit_datagram(
+async def attempt_datagram(
     options: DrillOptions, url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[SessionResponse]:
     """Send one datagram from a new port, and check the datagram that comes back."""
     with trio.fail_after(options.timeout_s):
-        async with open_datagrams(url, session) as sock:
-            await sock.send(message_of(options, session))
+        async with open_udp_socket(url, session) as sock:
+            await sock.send(next_message(options, session))
             received = await sock.recv(RESPONSE_BYTES_MAX)
-    yield SessionResponse(SERVED, examine(options, session, received), trio.sleep)
+    yield SessionResponse(SERVED, check_response(options, session, received), trio.sleep)

@@ -17,15 +17,21 @@ import httpx
 import trio
 
 from meshlb.cli.drill.options import DrillOptions, at_path
-from meshlb.cli.drill.traffic.visit import (
+from meshlb.cli.drill.traffic.attempt import (
     SERVED,
     DrillSession,
     SessionResponse,
     WorseResponseError,
-    filled,
     receive_expected,
+    with_session_key,
 )
-from meshlb.cli.drill.traffic.web import backend_of, listen, open_socket, receive_message, request
+from meshlb.cli.drill.traffic.web import (
+    backend_of,
+    hold_websocket,
+    open_websocket,
+    receive_message,
+    request,
+)
 
 # The packet types of Engine.IO.
 PING: Final = "2"
@@ -39,23 +45,27 @@ SEPARATOR: Final = b"\x1e"
 """The byte between the packets of one polling response."""
 
 
-class SocketIoVisits:
+class SocketIoTraffic:
     """The Socket.IO traffic of a drill's sessions."""
 
-    def __init__(self, plan: DrillOptions, trust: ssl.SSLContext) -> None:
-        self._plan = plan
-        self._trust = trust
-        self._last_urls: dict[DrillSession, httpx.URL] = {}
+    def __init__(self, options: DrillOptions, tls_context: ssl.SSLContext) -> None:
+        self._options = options
+        self._tls_context = tls_context
+        self._previous_urls: dict[DrillSession, httpx.URL] = {}
         """The node of each session's previous attempt, if that has succeeded."""
 
     @asynccontextmanager
-    async def visit(self, url: httpx.URL, session: DrillSession) -> AsyncIterator[SessionResponse]:
+    async def attempt(
+        self, url: httpx.URL, session: DrillSession
+    ) -> AsyncIterator[SessionResponse]:
         """Connect, send the packet of `--send`, and wait for the expected one."""
-        options = self._plan
+        options = self._options
         sid, offers_websocket, backend = await self._handshake(url, session)
 
         # Join the namespace, and wait until the server confirms that.
-        await self._poll(url, session, sid, filled(options.send_first, session) or CONNECT)
+        await self._poll(
+            url, session, sid, with_session_key(options.send_first, session) or CONNECT
+        )
         packets: list[bytes] = []
         with trio.fail_after(options.timeout_s):
             while not any(packet.startswith(CONNECT) for packet in packets):
@@ -64,29 +74,29 @@ class SocketIoVisits:
                     raise WorseResponseError("a refusal from the Socket.IO server")
 
         if options.send:
-            await self._poll(url, session, sid, filled(options.send, session))
+            await self._poll(url, session, sid, with_session_key(options.send, session))
 
         async def receive() -> bytes:
             return packets.pop(0) if packets else (await self._poll(url, session, sid)).content
 
-        if options.reads_responses:
+        if options.checks_content:
             backend = await receive_expected(options, session, receive) or backend
 
         if offers_websocket:
             path = self._path("websocket", sid)
-            async with open_socket(options, self._trust, url, session, path) as socket:
+            async with open_websocket(options, self._tls_context, url, session, path) as socket:
                 await _upgrade(socket, options.timeout_s)
                 replies = {PING: PONG}  # In Engine.IO 4, the server pings and the client answers.
                 yield SessionResponse(
                     SERVED,
                     backend,
-                    lambda seconds: listen(socket, options.timeout_s, seconds, replies),
-                    pings=True,
+                    lambda seconds: hold_websocket(socket, options.timeout_s, seconds, replies),
+                    is_pinged=True,
                 )
         else:
             await self._poll(url, session, sid, CLOSE.encode())
             yield SessionResponse(SERVED, backend, trio.sleep)
-        self._last_urls[session] = url
+        self._previous_urls[session] = url
 
     async def _handshake(self, url: httpx.URL, session: DrillSession) -> tuple[str, bool, str]:
         """Open an Engine.IO session.
@@ -94,7 +104,7 @@ class SocketIoVisits:
         Return its `sid`, whether the server offers WebSockets, and the backend's name.
         """
         response = None
-        previous_url = self._last_urls.pop(session, url)
+        previous_url = self._previous_urls.pop(session, url)
         if previous_url != url:
             # The previous node may have failed since then; in that case, fall back to `url`.
             with suppress(httpx.HTTPError, trio.TooSlowError):
@@ -107,7 +117,7 @@ class SocketIoVisits:
         return (
             sid_match[1].decode(),
             b'"websocket"' in response.content,
-            backend_of(self._plan, response),
+            backend_of(self._options, response),
         )
 
     async def _poll(
@@ -118,16 +128,16 @@ class SocketIoVisits:
         An empty `sid` makes the request a handshake.
         """
         url = at_path(url, self._path("polling", sid))
-        response = await request(self._plan, self._trust, url, session, packet)
+        response = await request(self._options, self._tls_context, url, session, packet)
         if response.status_code != SERVED:
             step = "an open Socket.IO session" if sid else "the Socket.IO handshake"
             raise WorseResponseError(f"status {response.status_code} for {step}")
         return response
 
     def _path(self, transport: str, sid: str) -> str:
-        query = self._plan.socket_io.partition("?")[2]
+        query = self._options.socket_io.partition("?")[2]
         parameters = query, "EIO=4", f"transport={transport}", sid and f"sid={sid}"
-        return f"{self._plan.socket_io_path}?{'&'.join(filter(None, parameters))}"
+        return f"{self._options.socket_io_path}?{'&'.join(filter(None, parameters))}"
 
 
 async def _upgrade(socket: Any, timeout_s: float) -> None:

@@ -13,20 +13,25 @@ import httpx
 import trio
 
 from meshlb.cli.drill.options import DrillOptions
+from meshlb.cli.drill.traffic.attempt import (
+    SERVED,
+    DrillSession,
+    SessionResponse,
+    WorseResponseError,
+)
 from meshlb.cli.drill.traffic.connections import open_stream, receive_until
-from meshlb.cli.drill.traffic.visit import SERVED, DrillSession, SessionResponse, WorseResponseError
 
 TTL_S: Final = 7_200
 """How long a key outlasts its last write: twice the longest `--hold`."""
 
 
-class WrittenValue:
+class WriteTracker:
     """Tracks one session's writes, to know which values it may read back; 0 means no value."""
 
     def __init__(self) -> None:
         self.loss = ""
         """A description of the first read that missed a confirmed write; empty if none has."""
-        self._latest = self._confirmed = 0
+        self._last_written = self._confirmed = 0
         self._unconfirmed: set[int] = set()
         """The values of writes without a reply. A frozen node may still carry these out at any
         later time, so reading one of them is not a loss.
@@ -34,16 +39,16 @@ class WrittenValue:
 
     def begin_write(self) -> int:
         """Return the next value to write."""
-        self._latest += 1
-        self._unconfirmed.add(self._latest)
-        return self._latest
+        self._last_written += 1
+        self._unconfirmed.add(self._last_written)
+        return self._last_written
 
     def confirm(self, value: int) -> None:
         """Record that a node has stored `value`."""
         self._unconfirmed.discard(value)
         self._confirmed = value
 
-    def read(self, value: int) -> None:
+    def record_read(self, value: int) -> None:
         """Record that a node has returned `value`."""
         if value != self._confirmed and value not in self._unconfirmed and not self.loss:
             self.loss = f"read {'an older' if value else 'no'} value after a confirmed write"
@@ -51,29 +56,31 @@ class WrittenValue:
         self.confirm(value)
 
 
-class ValueVisits:
+class RedisTraffic:
     """The Redis traffic of a drill's sessions."""
 
-    def __init__(self, plan: DrillOptions, trust: ssl.SSLContext) -> None:
-        self._plan = plan
-        self._trust = trust
-        self._values: dict[DrillSession, WrittenValue] = defaultdict(WrittenValue)
+    def __init__(self, options: DrillOptions, tls_context: ssl.SSLContext) -> None:
+        self._options = options
+        self._tls_context = tls_context
+        self._trackers: dict[DrillSession, WriteTracker] = defaultdict(WriteTracker)
 
     @asynccontextmanager
-    async def visit(self, url: httpx.URL, session: DrillSession) -> AsyncIterator[SessionResponse]:
+    async def attempt(
+        self, url: httpx.URL, session: DrillSession
+    ) -> AsyncIterator[SessionResponse]:
         """Read the session's value, and write the next one."""
-        tracker = self._values[session]
+        tracker = self._trackers[session]
         key = f"meshlb:{session.name}"
-        user, password = self._plan.login(url)
-        async with open_stream(self._plan, self._trust, url, session) as stream:
-            with trio.fail_after(self._plan.timeout_s):
+        user, password = self._options.login(url)
+        async with open_stream(self._options, self._tls_context, url, session) as stream:
+            with trio.fail_after(self._options.timeout_s):
                 if password:
                     await _call(stream, "AUTH", *filter(None, [user]), password)
                 if database := url.path.strip("/"):
                     await _call(stream, "SELECT", database)
                 try:
                     stored = await _call(stream, "GET", key)
-                    tracker.read(int(stored or 0))
+                    tracker.record_read(int(stored or 0))
                 except ValueError:
                     raise WorseResponseError("a value that the drill has not written") from None
                 next_value = tracker.begin_write()

@@ -12,19 +12,19 @@ import httpx
 import trio
 
 from meshlb.cli.drill.options import DrillOptions, at_path, port_of
-from meshlb.cli.drill.traffic.connections import basic_login, open_stream
-from meshlb.cli.drill.traffic.visit import (
+from meshlb.cli.drill.traffic.attempt import (
     USER_AGENT,
     DrillSession,
     PingTimeoutError,
     SessionResponse,
     WorseResponseError,
-    examine,
-    filled,
-    message_of,
+    check_response,
+    next_message,
     receive_expected,
+    with_session_key,
 )
-from meshlb.net.websocket_client import answered, websocket_over
+from meshlb.cli.drill.traffic.connections import basic_credentials, open_stream
+from meshlb.net.websocket_client import handshake_header_values, websocket_over
 from meshlb.text.host_port import in_brackets, split_port
 
 SOAP_12: Final = b"http://www.w3.org/2003/05/soap-envelope"
@@ -32,37 +32,41 @@ SOAP_12: Final = b"http://www.w3.org/2003/05/soap-envelope"
 
 
 @asynccontextmanager
-async def visit_page(
+async def attempt_http(
     options: DrillOptions, tls_context: ssl.SSLContext, url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[SessionResponse]:
     """Send one HTTP request, and check its response."""
-    response = await request(options, tls_context, url, session, message_of(options, session))
+    response = await request(options, tls_context, url, session, next_message(options, session))
     backend = backend_of(options, response)
     try:
         if not response.is_server_error:  # An error page completes no login and issues no key.
-            backend = examine(options, session, response.content) or backend
+            backend = check_response(options, session, response.content) or backend
     except WorseResponseError as error:
         raise WorseResponseError(f"{error}, with status {response.status_code}") from None
     yield SessionResponse(response.status_code, backend, trio.sleep)
 
 
 async def request(
-    plan: DrillOptions, trust: ssl.SSLContext, url: httpx.URL, session: DrillSession, body: bytes
+    options: DrillOptions,
+    tls_context: ssl.SSLContext,
+    url: httpx.URL,
+    session: DrillSession,
+    body: bytes,
 ) -> httpx.Response:
     """Send a request with `body`, and store the cookies of its response in the session.
 
     It uses a new connection, unless the session keeps one open.
     """
-    headers = httpx.Headers(_fields(plan, session), encoding="utf-8")
+    headers = httpx.Headers(_request_headers(options, session), encoding="utf-8")
     extensions = {}
     if body:
         headers.setdefault("Content-Type", media_type_of(body))
-    if plan.host:
-        headers["Host"] = plan.host
-        extensions["sni_hostname"] = split_port(plan.host)[0]
+    if options.host:
+        headers["Host"] = options.host
+        extensions["sni_hostname"] = split_port(options.host)[0]
 
     transport = session.transport or httpx.AsyncHTTPTransport(
-        verify=trust,
+        verify=tls_context,
         local_address=session.source or None,
         limits=httpx.Limits(keepalive_expiry=None),
     )
@@ -70,23 +74,23 @@ async def request(
         session.transport = transport
     client = httpx.AsyncClient(
         transport=transport,
-        auth=plan.login(url) if plan.password else None,
-        timeout=plan.timeout_s,
+        auth=options.login(url) if options.password else None,
+        timeout=options.timeout_s,
         trust_env=False,
     )
 
     # Leaving the client's context would close the connection that the session wants to keep.
     async with nullcontext() if session.keeps_connection else client:
         # The timeout of httpx applies to each read, so it never ends an endless response.
-        with trio.fail_after(plan.timeout_s + plan.max_gap_s):
+        with trio.fail_after(options.timeout_s + options.max_gap_s):
             response = await client.request(
-                plan.method or ("POST" if body else "GET"),
-                at_path(url, filled(url.raw_path, session).decode()),
+                options.method or ("POST" if body else "GET"),
+                at_path(url, with_session_key(url.raw_path, session).decode()),
                 content=body or None,
                 headers=headers,
                 extensions=extensions,
             )
-    session.jar.keep(response.headers.get_list("set-cookie"), time.time())
+    session.jar.update(response.headers.get_list("set-cookie"), time.time())
     return response
 
 
@@ -103,45 +107,48 @@ def backend_of(options: DrillOptions, response: httpx.Response) -> str:
     return "".join(response.headers.get_list(options.backend_header)[:1])
 
 
-def _fields(options: DrillOptions, session: DrillSession) -> dict[str, str]:
+def _request_headers(options: DrillOptions, session: DrillSession) -> dict[str, str]:
     """Return the request headers: the session's own, and those of `--field`, which win."""
     flag_headers = {
-        name.title(): filled(text.encode(), session).decode() for name, text in options.fields
+        name.title(): with_session_key(text.encode(), session).decode()
+        for name, text in options.fields
     }
-    headers = {"User-Agent": USER_AGENT, **session.fields, **flag_headers}
+    headers = {"User-Agent": USER_AGENT, **session.header_fields, **flag_headers}
     # A Cookie from `--field` has replaced the session's cookies, so add those again.
-    if "Cookie" in flag_headers and session.jar.field:
-        headers["Cookie"] += f"; {session.jar.field}"
+    if "Cookie" in flag_headers and session.jar.cookie_header:
+        headers["Cookie"] += f"; {session.jar.cookie_header}"
     return headers
 
 
 @asynccontextmanager
-async def visit_websocket(
+async def attempt_websocket(
     options: DrillOptions, tls_context: ssl.SSLContext, url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[SessionResponse]:
     """Open a WebSocket, send the session's message if it has one, and check the reply.
 
     The WebSocket stays open until the context ends.
     """
-    async with open_socket(options, tls_context, url, session, options.websocket) as socket:
-        backend = "".join(answered(socket, options.backend_header.lower())[:1])
+    async with open_websocket(options, tls_context, url, session, options.websocket) as socket:
+        backend = "".join(handshake_header_values(socket, options.backend_header.lower())[:1])
         if options.connect is not None and options.backend_header and not backend:
             # Through a forward proxy, `--backend-header` replaces the look-up of pins, so nothing
             # else can identify the backend.
             raise WorseResponseError("a response without the header of --backend-header")
-        if message := message_of(options, session):
+        if message := next_message(options, session):
             # Send a text frame if the message is valid UTF-8, and a binary frame otherwise.
             text = message.decode(errors="replace")
             with trio.fail_after(options.timeout_s):
                 await socket.send_message(text if text.encode() == message else message)
-        if message or options.reads_responses:
+        if message or options.checks_content:
             receive = partial(receive_message, socket)
             backend = await receive_expected(options, session, receive) or backend
-        yield SessionResponse(101, backend, partial(listen, socket, options.timeout_s), pings=True)
+        yield SessionResponse(
+            101, backend, partial(hold_websocket, socket, options.timeout_s), is_pinged=True
+        )
 
 
 @asynccontextmanager
-async def open_socket(
+async def open_websocket(
     options: DrillOptions,
     tls_context: ssl.SSLContext,
     url: httpx.URL,
@@ -150,16 +157,16 @@ async def open_socket(
 ) -> AsyncIterator[Any]:
     """Yield a WebSocket of `trio_websocket`, and store the cookies of its handshake."""
     host = options.destination or options.host or f"{in_brackets(url.host)}:{port_of(url)}"
-    path = filled(path.encode(), session).decode()
-    fields = _fields(options, session)
+    path = with_session_key(path.encode(), session).decode()
+    fields = _request_headers(options, session)
     # With `--connect`, the login is for the forward proxy, and `open_stream` sends it.
     if url.username and options.connect is None:
-        fields.setdefault("Authorization", basic_login(*options.login(url)))
+        fields.setdefault("Authorization", basic_credentials(*options.login(url)))
     async with (
         open_stream(options, tls_context, url, session) as stream,
         websocket_over(stream, host, path, fields=fields, timeout_s=options.timeout_s) as socket,
     ):
-        session.jar.keep(answered(socket, "set-cookie"), time.time())
+        session.jar.update(handshake_header_values(socket, "set-cookie"), time.time())
         yield socket
 
 
@@ -170,7 +177,7 @@ async def receive_message(socket: Any) -> bytes:
     return message.encode() if isinstance(message, str) else bytes(message)
 
 
-async def listen(
+async def hold_websocket(
     socket: Any, timeout_s: float, seconds: float, replies: Mapping[str, str] | None = None
 ) -> None:
     """Keep a WebSocket open for `seconds`, then ping to detect a peer that died without closing.

@@ -24,7 +24,7 @@ compressed bytes can expand to 16,000 XML elements.
 SMALL_BODY_BYTES: Final = 2 << 10
 """How many bytes are decompressed in any case, because they cost little."""
 
-_COMPRESSED: Final = (b"gzip", b"x-gzip", b"deflate")
+_COMPRESSED_ENCODINGS: Final = (b"gzip", b"x-gzip", b"deflate")
 _GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
 """The `wbits` with which zlib detects a gzip or zlib header automatically."""
 
@@ -45,7 +45,10 @@ class BodyReader(Protocol):
 
 def is_searchable(head: RequestHead | ResponseHead) -> bool:
     """Return whether a body follows `head`, in an encoding that `BodyScanner` can unpack."""
-    return head.body.kind is not BodyKind.NONE and _encoding(head) in (b"identity", *_COMPRESSED)
+    return head.body.kind is not BodyKind.NONE and _encoding(head) in (
+        b"identity",
+        *_COMPRESSED_ENCODINGS,
+    )
 
 
 def _encoding(head: RequestHead | ResponseHead) -> bytes:
@@ -62,7 +65,7 @@ class _Decompressor:
         self._allowed_bytes = SMALL_BODY_BYTES
         """How many more bytes may be decompressed for the input so far; see `EXPANSION_MAX`."""
 
-    def unpack(self, piece: bytes) -> tuple[bytes, bool]:
+    def decompress(self, piece: bytes) -> tuple[bytes, bool]:
         """Return the decompressed content of `piece`, and whether no more content follows."""
         if not (piece and self._left_bytes):
             return b"", not self._left_bytes
@@ -90,7 +93,7 @@ class BodyScanner:
 
     def __init__(self, head: RequestHead | ResponseHead, reader: BodyReader) -> None:
         self._reader = reader
-        self._decompressor = _Decompressor() if _encoding(head) in _COMPRESSED else None
+        self._decompressor = _Decompressor() if _encoding(head) in _COMPRESSED_ENCODINGS else None
         self._left_bytes = SCANNED_BYTES_MAX
         self._chunks: ChunkedReader | None = None
         if head.body.kind is BodyKind.CHUNKED:
@@ -120,7 +123,7 @@ class BodyScanner:
                 ended = True  # the code that forwards the body reports the error
             piece = self._chunks.payload()
         if self._decompressor is not None:
-            piece, is_exhausted = self._decompressor.unpack(piece)
+            piece, is_exhausted = self._decompressor.decompress(piece)
             ended = ended or is_exhausted
         return self._reader.feed(piece, ended=ended)
 

@@ -8,38 +8,40 @@ from collections.abc import Iterable
 
 from meshlb.core.protocols.http.set_cookie import read_set_cookie
 
-ROOT = b"/"
+ROOT_PATH = b"/"
 
 
 class CookieJar:
     """Stores the latest value of each cookie, as a browser would."""
 
     def __init__(self, **cookies: str) -> None:
-        self._kept = {(name.encode(), b"", ROOT, False): value for name, value in cookies.items()}
+        self._cookies = {
+            (name.encode(), b"", ROOT_PATH, False): value for name, value in cookies.items()
+        }
         """The values by `SetCookie.identity`: name, domain, path and whether it is partitioned."""
 
-    def keep(self, fields: Iterable[str], now: float) -> None:
+    def update(self, fields: Iterable[str], now: float) -> None:
         """Apply the Set-Cookie fields of a response; `now` is in Unix seconds."""
         for field in fields:
             cookie = read_set_cookie(
-                field.encode(errors="surrogateescape"), now=now, default_path=ROOT
+                field.encode(errors="surrogateescape"), now=now, default_path=ROOT_PATH
             )
             if cookie is None:
                 continue
             if cookie.is_deletion:
-                self._kept.pop(cookie.identity, None)
+                self._cookies.pop(cookie.identity, None)
             else:
-                self._kept[cookie.identity] = _text(cookie.value)
+                self._cookies[cookie.identity] = _text(cookie.value)
 
     @property
     def values(self) -> dict[str, str]:
         """The value of each cookie by its name; if several have the same name, the latest one."""
-        return {_text(name): value for (name, *_), value in self._kept.items()}
+        return {_text(name): value for (name, *_), value in self._cookies.items()}
 
     @property
-    def field(self) -> str:
+    def cookie_header(self) -> str:
         """The value of the Cookie field; empty if there is none to send."""
-        return "; ".join(f"{_text(name)}={value}" for (name, *_), value in self._kept.items())
+        return "; ".join(f"{_text(name)}={value}" for (name, *_), value in self._cookies.items())
 
 
 def _text(content: bytes) -> str:

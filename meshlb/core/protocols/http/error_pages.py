@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from meshlb.core.protocols.http.fields import weights_of
-from meshlb.core.protocols.http.placeholders import IN_ERROR_PAGES, ErrorFacts
+from meshlb.core.protocols.http.placeholders import ERROR_PAGE_PLACEHOLDERS, ErrorPageValues
 from meshlb.records import dataclass
 
 MAINTENANCE: Final = "maintenance"
@@ -45,7 +45,9 @@ class ErrorPage:
 
     def render(self, status: int, request_id: bytes) -> bytes:
         """Return the page for one response, with escaped values in place of its placeholders."""
-        return IN_ERROR_PAGES.fill(self.text, ErrorFacts(status, request_id), ESCAPES[self.kind])
+        return ERROR_PAGE_PLACEHOLDERS.fill(
+            self.text, ErrorPageValues(status, request_id), ESCAPES[self.kind]
+        )
 
 
 class ErrorPages(tuple[tuple[str, tuple[ErrorPage, ...]], ...]):
@@ -53,7 +55,7 @@ class ErrorPages(tuple[tuple[str, tuple[ErrorPage, ...]], ...]):
 
     __slots__ = ()
 
-    def at(self, *keys: str) -> tuple[ErrorPage, ...]:
+    def first_configured(self, *keys: str) -> tuple[ErrorPage, ...]:
         """Return the pages for the first of `keys` that is configured, or an empty tuple."""
         pages_by_key = dict(self)
         return next((pages_by_key[key] for key in keys if key in pages_by_key), ())
@@ -74,12 +76,12 @@ def find_page(
     key_groups = ((MAINTENANCE,), status_keys) if in_maintenance else (status_keys,)
     for keys in key_groups:
         for pages in levels:
-            if found := pages.at(*keys):
-                return _accepted(found, accept)
+            if found := pages.first_configured(*keys):
+                return _preferred_page(found, accept)
     return None
 
 
-def _accepted(pages: Sequence[ErrorPage], accept: bytes | None) -> ErrorPage:
+def _preferred_page(pages: Sequence[ErrorPage], accept: bytes | None) -> ErrorPage:
     """Return the page that the client prefers, or the first one if it has no preference."""
     if accept is None or len(pages) == 1:
         return pages[0]

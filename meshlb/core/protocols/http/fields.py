@@ -2,8 +2,8 @@
 
 The grammar of field lines is that of RFC 9112 section 5, without obs-fold, bare CR or LF, or
 control characters. `FieldReader` splits the lines into those that the proxy interprets and those
-that it forwards. What a field means is up to `request` and `response`; the `Fault` that they pass
-in decides whether an error is the client's or the backend's.
+that it forwards. What a field means is up to `request` and `response`; the `ErrorFactory` that they
+pass in decides whether an error is the client's or the backend's.
 
 A header block (`block`) is everything after the start line, from the LF of that line up to and
 including the empty line. For example, it is an LF, `Host: a`, and two CRLF. Because of the LF in
@@ -27,7 +27,7 @@ from meshlb.errors import DownstreamError, LongResponseHeadError, MeshlbError, U
 from meshlb.records import dataclass
 
 TOKEN_CHAR = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]"
-SIGN = rb"[!#$%&'*+\-.^_`|~]"
+PUNCTUATION_CHAR = rb"[!#$%&'*+\-.^_`|~]"
 """Matches a character that a field name may contain, other than a letter or a digit."""
 
 VALUE_CHAR = rb"[\t\x20-\x7e\x80-\xff]"
@@ -52,15 +52,15 @@ with further alternatives for the name.
 is_field_line = re.compile(_LINE % b"").fullmatch
 is_field_value = re.compile(VALUE_CHAR + rb"*+").fullmatch
 
-PLAIN_MAX: Final = 8_192
+CACHED_LINES_MAX: Final = 8_192
 """The maximum number of lines that a `FieldReader` caches as valid and not to be interpreted."""
-PLAIN_BYTES_MAX: Final = 256
+CACHED_LINE_BYTES_MAX: Final = 256
 """The maximum length of such a cached line."""
 
-Found = dict[bytes, list[bytes]]
+FieldsByName = dict[bytes, list[bytes]]
 """Field values by lower-case name, in the order of their lines, without surrounding whitespace."""
 
-Fault = Callable[[int, str], MeshlbError]
+ErrorFactory = Callable[[int, str], MeshlbError]
 """A function that creates the exception for a protocol violation, from a status and a reason."""
 
 
@@ -86,7 +86,7 @@ class FieldLine:
     name: bytes
     """The name in lower case."""
     value: bytes
-    is_passed: bool
+    is_forwarded: bool
     """Whether the line also stays among the lines that are forwarded."""
 
 
@@ -110,31 +110,31 @@ class FieldReader:
         self,
         names: Iterable[bytes],
         *,
-        passed: Iterable[bytes] = (),
+        forwarded_names: Iterable[bytes] = (),
         fields_max: int,
-        too_many: int,
-        fault: Fault,
+        too_many_status: int,
+        make_error: ErrorFactory,
     ) -> None:
         """Create a reader.
 
         Args:
             names: the fields to interpret, as lower-case regular expressions.
-            passed: those of `names` that are forwarded unchanged as well. The lines of the
+            forwarded_names: those of `names` that are forwarded unchanged as well. The lines of the
                 other `names` are removed.
             fields_max: the maximum number of lines.
-            too_many: the status for a head with more lines.
-            fault: creates the exception for a protocol violation.
+            too_many_status: the status for a head with more lines.
+            make_error: creates the exception for a protocol violation.
         """
         # Group 1 captures the name if it is one of `names`; any other token matches too.
         name_alternatives = b"(?i:(" + b"|".join(names) + b"))(?=:)|"
-        self._line = re.compile(_LINE % name_alternatives).fullmatch
-        self._passed = frozenset(passed)
+        self._match_line = re.compile(_LINE % name_alternatives).fullmatch
+        self._forwarded_names = frozenset(forwarded_names)
         self._fields_max = fields_max
-        self._too_many = too_many
-        self._fault = fault
-        self._plain: BriefCache[bytes, None] = BriefCache()
+        self._too_many_status = too_many_status
+        self._make_error = make_error
+        self._uninterpreted_lines: BriefCache[bytes, None] = BriefCache()
         """A cache of valid lines that have none of the reader's `names`."""
-        self._noted: Memo[FieldLine] = Memo()
+        self._interpreted_lines: Memo[FieldLine] = Memo()
         """A cache of parsed lines that have one of the reader's `names`."""
 
     def split(self, block: bytes) -> tuple[list[FieldLine], bytes]:
@@ -146,42 +146,46 @@ class FieldReader:
         lines = block[1:].split(b"\r\n")
         # The two CRLF at the end leave two empty items.
         if len(lines) < 2 or lines.pop() or lines.pop():
-            raise self._fault(400, "a head does not end with an empty line")
+            raise self._make_error(400, "a head does not end with an empty line")
         if b"\t" in block:
             lines = [without_outer_tabs(line) for line in lines]
         if len(lines) > self._fields_max:
-            raise self._fault(self._too_many, f"more than {self._fields_max} fields")
+            raise self._make_error(self._too_many_status, f"more than {self._fields_max} fields")
 
         interpreted = []
-        uninterpreted = self._plain.keys()  # This is faster than `in` for a subclass of dict.
+        uninterpreted = (
+            self._uninterpreted_lines.keys()
+        )  # This is faster than `in` for a subclass of dict.
         for text in [text for text in lines if text not in uninterpreted]:
-            line = self._noted.get(text) or self._read(text)
+            line = self._interpreted_lines.get(text) or self._parse_line(text)
             if line is not None:
                 interpreted.append(line)
-                if not line.is_passed:
+                if not line.is_forwarded:
                     lines.remove(text)
         lines.append(b"")  # for the CRLF of the last one
         return interpreted, b"\r\n".join(lines)
 
-    def _read(self, text: bytes) -> FieldLine | None:
+    def _parse_line(self, text: bytes) -> FieldLine | None:
         """Validate and cache a line; return None if it has none of the reader's names."""
-        match = self._line(text)
+        match = self._match_line(text)
         if match is None:
-            raise self._fault(400, "a field line is malformed")
+            raise self._make_error(400, "a field line is malformed")
         name = match[1]
         if name is None:
-            if len(text) <= PLAIN_BYTES_MAX:
-                self._plain.keep(text, None, PLAIN_MAX)
+            if len(text) <= CACHED_LINE_BYTES_MAX:
+                self._uninterpreted_lines.keep(text, None, CACHED_LINES_MAX)
             return None
         name = name.lower()
-        line = FieldLine(text, name, match[2].rstrip(b" \t"), is_passed=name in self._passed)
-        self._noted.keep(text, line)
+        line = FieldLine(
+            text, name, match[2].rstrip(b" \t"), is_forwarded=name in self._forwarded_names
+        )
+        self._interpreted_lines.keep(text, line)
         return line
 
 
-def by_name(lines: Iterable[FieldLine]) -> Found:
+def by_name(lines: Iterable[FieldLine]) -> FieldsByName:
     """Return the values of `lines` by name."""
-    found: Found = {}
+    found: FieldsByName = {}
     for line in lines:
         if line.name in found:
             found[line.name].append(line.value)
@@ -190,10 +194,10 @@ def by_name(lines: Iterable[FieldLine]) -> Found:
     return found
 
 
-OTHER_SIGNS: Final = b"!#$%&'*+.^_`|~"
+NON_HYPHEN_PUNCTUATION: Final = b"!#$%&'*+.^_`|~"
 """The characters that a field name may contain besides letters, digits and hyphens."""
 
-_hyphens = bytes.maketrans(OTHER_SIGNS, b"-" * len(OTHER_SIGNS))
+_punctuation_to_hyphen = bytes.maketrans(NON_HYPHEN_PUNCTUATION, b"-" * len(NON_HYPHEN_PUNCTUATION))
 
 
 def hyphenated(name: bytes) -> bytes:
@@ -203,19 +207,24 @@ def hyphenated(name: bytes) -> bytes:
     WSGI, Rack and PHP pass fields on as variables: `X-User` and `X_User` both become `HTTP_X_USER`,
     and on some servers so does `X.User`.
     """
-    return name.lower().translate(_hyphens)
+    return name.lower().translate(_punctuation_to_hyphen)
 
 
-def without_fields(lines: bytes, names: Iterable[bytes], *, disguised: bool = False) -> bytes:
+def without_fields(
+    lines: bytes, names: Iterable[bytes], *, include_lookalikes: bool = False
+) -> bytes:
     """Return the valid field `lines` without those that have one of the lower-case `names`.
 
-    If `disguised` is true, also remove fields whose name becomes one of `names` when `hyphenated`,
-    such as `X_User` for `x-user`. This function is slow, so ordinary requests avoid it.
+    If `include_lookalikes` is true, also remove fields whose name becomes one of `names` when
+    `hyphenated`, such as `X_User` for `x-user`. This function is slow, so ordinary requests avoid
+    it.
     """
     dropped = frozenset(names)
     return filter_fields(
         lines,
-        lambda name: name.lower() in dropped or (disguised and hyphenated(name) in dropped),
+        lambda name: (
+            name.lower() in dropped or (include_lookalikes and hyphenated(name) in dropped)
+        ),
     )
 
 
@@ -288,11 +297,11 @@ EMPTY_LINES_MAX: Final = 8
 """The maximum number of empty lines in front of a head. One is common, from clients that end a body
 with one."""
 
-_END: Final = b"\r\n\r\n"
+_HEAD_END: Final = b"\r\n\r\n"
 _CR: Final = 13
-_BLANK: Final = 32
+_SPACE: Final = 32
 _DELETE: Final = 127
-_RESPONSE: Final = b"HTTP/"
+_RESPONSE_PREFIX: Final = b"HTTP/"
 _TOO_MANY_EMPTY_LINES: Final = b"\r\n" * (EMPTY_LINES_MAX + 1)
 
 
@@ -314,13 +323,13 @@ def find_head_end(
             byte that cannot start a head.
     """
     # The four bytes of the end may begin in the part that was already searched.
-    end_offset = buffer.find(_END, scanned - 3 if scanned > 3 else 0)
+    end_offset = buffer.find(_HEAD_END, scanned - 3 if scanned > 3 else 0)
     if end_offset >= 0 and buffer[0] == _CR:
         # The buffer starts with empty lines, which are not the end of the head.
         if buffer.startswith(_TOO_MANY_EMPTY_LINES):
             raise DownstreamError(400, "empty lines instead of a head")
         empty_line_bytes = len(buffer) - len(buffer.lstrip(b"\r\n"))
-        end_offset = buffer.find(_END, max(empty_line_bytes, scanned - 3))
+        end_offset = buffer.find(_HEAD_END, max(empty_line_bytes, scanned - 3))
     if end_offset >= 0:
         if end_offset + 4 > limit:
             raise DownstreamError(431, f"the head is longer than {limit} bytes")
@@ -329,7 +338,7 @@ def find_head_end(
     # The head is incomplete. Refuse it now if further bytes cannot make it valid.
     if len(buffer) >= limit:
         raise DownstreamError(431, f"the head is longer than {limit} bytes")
-    if buffer and not _BLANK < buffer[0] < _DELETE and buffer[0] != _CR:
+    if buffer and not _SPACE < buffer[0] < _DELETE and buffer[0] != _CR:
         raise DownstreamError(400, "not an HTTP request; perhaps it is TLS")
     if buffer.count(b"\n", scanned) != buffer.count(b"\r\n", max(scanned - 1, 0)):
         raise DownstreamError(400, "a line of the head ends in a bare LF")
@@ -360,6 +369,6 @@ def find_response_end(buffer: bytes, *, scanned: int = 0) -> int:
     if end > limit or (end < 0 and len(buffer) >= limit):
         reason = f"invalid response: the head is longer than {limit} bytes"
         raise LongResponseHeadError(502, reason)
-    if end < 0 and not buffer.startswith(_RESPONSE[: len(buffer)]):
+    if end < 0 and not buffer.startswith(_RESPONSE_PREFIX[: len(buffer)]):
         raise backend_fault(400, "it does not begin with HTTP/")
     return end

@@ -15,10 +15,10 @@ from meshlb.records import dataclass
 WELL_KNOWN: Final = b".well-known"
 """The only folder with a leading dot that is public (RFC 8615)."""
 
-_TEXTS: Final = {"css": "css", "csv": "csv", "htm": "html", "html": "html", "ics": "calendar",
+_TEXT_SUBTYPES: Final = {"css": "css", "csv": "csv", "htm": "html", "html": "html", "ics": "calendar",
                  "js": "javascript", "md": "markdown", "mjs": "javascript", "txt": "plain",
                  "vtt": "vtt", "xml": "xml"}  # fmt: skip
-_OTHERS: Final = {
+_OTHER_TYPES: Final = {
     "aac": "audio/aac",
     "apng": "image/apng",
     "atom": "application/atom+xml",
@@ -62,8 +62,10 @@ _OTHERS: Final = {
     "zip": "application/zip",
 }
 MEDIA_TYPES: Final = {
-    **{extension: f"text/{subtype}; charset=utf-8" for extension, subtype in _TEXTS.items()},
-    **_OTHERS,
+    **{
+        extension: f"text/{subtype}; charset=utf-8" for extension, subtype in _TEXT_SUBTYPES.items()
+    },
+    **_OTHER_TYPES,
 }
 """The media types by file extension. The table is built in, so that it is the same on all nodes,
 whatever their operating systems have installed.
@@ -74,7 +76,7 @@ UNKNOWN_TYPE: Final = "application/octet-stream"
 RANGE_BYTES_MAX: Final = 64
 """The longest value of a Range field. If it is longer, the client gets the whole file."""
 
-_read_range = re.compile(rb"(?i:bytes)[ \t]*+=[ \t]*+([0-9]*+)-([0-9]*+)[ \t]*+").fullmatch
+_match_range = re.compile(rb"(?i:bytes)[ \t]*+=[ \t]*+([0-9]*+)-([0-9]*+)[ \t]*+").fullmatch
 
 
 def segments_of(path: bytes) -> list[bytes] | None:
@@ -104,19 +106,19 @@ class FileMetadata(NamedTuple):
     """The metadata of a file."""
 
     size_bytes: int
-    changed_ns: int
+    modified_ns: int
     """The time of the last change, in Unix nanoseconds."""
 
     @property
-    def changed_s(self) -> int:
+    def modified_s(self) -> int:
         """The time of the last change in whole seconds, as in Last-Modified."""
-        return self.changed_ns // 1_000_000_000
+        return self.modified_ns // 1_000_000_000
 
     @property
-    def tag(self) -> bytes:
+    def etag(self) -> bytes:
         """The ETag of the file."""
         # Whole seconds, because copies of the file on other nodes keep no finer time.
-        return b'"%x-%x"' % (self.changed_s, self.size_bytes)
+        return b'"%x-%x"' % (self.modified_s, self.size_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,20 +145,20 @@ def respond(block: bytes, name: bytes, metadata: FileMetadata) -> FileResponse:
         name: the name of the file, whose extension determines the media type.
     """
     size = metadata.size_bytes
-    etag = metadata.tag
-    last_modified = formatdate(metadata.changed_s, usegmt=True).encode()
+    etag = metadata.etag
+    last_modified = formatdate(metadata.modified_s, usegmt=True).encode()
     validators = b"ETag: %b\r\nLast-Modified: %b\r\n" % (etag, last_modified)
 
-    if not _may_go_on(block, metadata):
+    if not _preconditions_hold(block, metadata):
         return FileResponse(412, b"")
-    if _is_known(block, metadata):
+    if _is_not_modified(block, metadata):
         return FileResponse(304, validators)
 
     lines = b"Content-Type: %b\r\n%bAccept-Ranges: bytes\r\n" % (media_type(name), validators)
     range_value = field_value(block, b"range")
     # If If-Range names another version of the file, the client gets the whole file.
     if range_value is not None and field_value(block, b"if-range") in (None, etag, last_modified):
-        byte_range = _part(range_value, size)
+        byte_range = _parse_range(range_value, size)
         if byte_range is not None:
             start, end = byte_range
             if start >= end:
@@ -166,26 +168,28 @@ def respond(block: bytes, name: bytes, metadata: FileMetadata) -> FileResponse:
     return FileResponse(200, lines, 0, size)
 
 
-def _may_go_on(block: bytes, metadata: FileMetadata) -> bool:
+def _preconditions_hold(block: bytes, metadata: FileMetadata) -> bool:
     """Return whether the preconditions allow the request (RFC 9110 13.1.1 and 13.1.4)."""
     tags = field_value(block, b"if-match")
     if tags is not None:
-        return tags == b"*" or metadata.tag in split_list(tags)
-    until = _date(field_value(block, b"if-unmodified-since"))
-    return until is None or metadata.changed_s <= until
+        return tags == b"*" or metadata.etag in split_list(tags)
+    until = _parse_date(field_value(block, b"if-unmodified-since"))
+    return until is None or metadata.modified_s <= until
 
 
-def _is_known(block: bytes, metadata: FileMetadata) -> bool:
+def _is_not_modified(block: bytes, metadata: FileMetadata) -> bool:
     """Return whether the client already has the current file (RFC 9110 13.1.2 and 13.1.3)."""
     tags = field_value(block, b"if-none-match")
     if tags is not None:
         # A proxy that compresses turns the tag into a weak one.
-        return tags == b"*" or metadata.tag in [tag.removeprefix(b"W/") for tag in split_list(tags)]
-    since = _date(field_value(block, b"if-modified-since"))
-    return since is not None and metadata.changed_s <= since
+        return tags == b"*" or metadata.etag in [
+            tag.removeprefix(b"W/") for tag in split_list(tags)
+        ]
+    since = _parse_date(field_value(block, b"if-modified-since"))
+    return since is not None and metadata.modified_s <= since
 
 
-def _date(value: bytes | None) -> float | None:
+def _parse_date(value: bytes | None) -> float | None:
     """Return an HTTP date in Unix seconds, or None if it is missing or invalid."""
     if value is None:
         return None
@@ -195,13 +199,13 @@ def _date(value: bytes | None) -> float | None:
         return None
 
 
-def _part(range_value: bytes, size: int) -> tuple[int, int] | None:
+def _parse_range(range_value: bytes, size: int) -> tuple[int, int] | None:
     """Return the start and the exclusive end of the bytes that a Range value asks for.
 
     If the range is not satisfiable, `start >= end`. None means that the whole file is to be sent:
     the value is invalid, or it has several ranges, which is very rare (RFC 9110 14.2).
     """
-    match = _read_range(range_value) if len(range_value) <= RANGE_BYTES_MAX else None
+    match = _match_range(range_value) if len(range_value) <= RANGE_BYTES_MAX else None
     if match is None:
         return None
     first, last = match.groups()

@@ -36,10 +36,10 @@ Ip = IPv4Address | IPv6Address
 CLIENTS_MAX: Final = 8_192
 """The maximum number of addresses in each cache; a full cache is emptied."""
 
-_LISTS: Final = b"x-forwarded-for"
-_ELEMENTS: Final = b"forwarded"
+_X_FORWARDED_FOR: Final = b"x-forwarded-for"
+_FORWARDED: Final = b"forwarded"
 
-TELL_OF_TLS: Final = (
+TLS_INDICATOR_HEADERS: Final = (
     b"x-forwarded-proto",
     b"x-forwarded-protocol",
     b"x-forwarded-scheme",
@@ -53,10 +53,10 @@ first is about the client.
 
 _HOST_LINE: Final = b"X-Forwarded-Host: "
 
-_SECURE: Final = frozenset((b"https", b"on", b"ssl", b"wss"))
+_TLS_VALUES: Final = frozenset((b"https", b"on", b"ssl", b"wss"))
 """The values of these fields that mean TLS."""
 
-_names_address = re.compile(
+_match_address_header = re.compile(
     rb"(?:.+-)?(?:(?:(?:client|host|peer|real|remote|socket|source|user)?(?:ip(?:v[46])?"
     rb"|addr(?:ess)?))|forwarded|(?:forwarded|proxied)-for)"
 ).fullmatch
@@ -66,25 +66,27 @@ True-Client-IP, CF-Connecting-IPv6, X-Azure-ClientIP, X-Envoy-External-Address a
 
 _PORT = rb":(?:[0-9]{1,5}|_[A-Za-z0-9._-]+)"
 
-_with_port = re.compile(rb"([0-9.]+)%b|\[([0-9A-Fa-f:.]+)\](?:%b)?" % (_PORT, _PORT)).fullmatch
+_match_address_and_port = re.compile(
+    rb"([0-9.]+)%b|\[([0-9A-Fa-f:.]+)\](?:%b)?" % (_PORT, _PORT)
+).fullmatch
 """Matches an address followed by the client's port, as IIS and Azure write it. The port may be an
 identifier (RFC 7239 section 6)."""
 
 
 @dataclass(slots=True)
-class StatedClient:
+class ReportedClient:
     """The client of a request according to either `X-Forwarded-For` or `Forwarded`.
 
     Attributes:
         hops: the addresses in the header that can be believed, starting with the client's.
-        is_final: whether the search, from right to left, has ended at an untrusted hop, or at an
-            item that is not an address. False if the header names only trusted proxies.
+        has_untrusted_hop: whether the search, from right to left, has ended at an untrusted hop, or
+            at an item that is not an address. False if the header names only trusted proxies.
         proto: the protocol that the client speaks; None if no proxy reports it.
         host: the host that the client asked for; None if no proxy reports it.
     """
 
     hops: list[bytes] = field(default_factory=list)
-    is_final: bool = False
+    has_untrusted_hop: bool = False
     proto: bytes | None = None
     host: bytes | None = None
 
@@ -103,7 +105,7 @@ class ClientFacts(NamedTuple):
     """Whether the original client uses TLS."""
     lines: bytes
     """The forwarding headers to send to the backend, each line with its CRLF."""
-    is_relayed: bool
+    is_via_trusted_proxy: bool
     """Whether a trusted proxy has passed the request on."""
 
 
@@ -113,12 +115,13 @@ class Forwarding:
     def __init__(self, trusted: Iterable[str] = ()) -> None:
         """Believe the forwarding headers of proxies in the networks `trusted`."""
         self._trusted = Networks.of(trusted)
-        self._direct: BriefCache[tuple[bytes, bytes, bool], ClientFacts] = BriefCache()
+        self._direct_clients: BriefCache[tuple[bytes, bytes, bool], ClientFacts] = BriefCache()
         """A cache for clients that are not trusted proxies, by (address, host, uses TLS)."""
-        self._trusts: BriefCache[bytes, bool] = BriefCache()
-        self._writes: dict[bytes, bytes] = {}
+        self._trust_cache: BriefCache[bytes, bool] = BriefCache()
+        self._header_written_by: dict[bytes, bytes] = {}
         """For each proxy's address, the header that it has sent without the other:
-        `x-forwarded-for` or `forwarded`. It is empty if the proxy has sent each of them alone.
+        `x-forwarded-for` or `forwarding_headers`. It is empty if the proxy has sent each of them
+        alone.
         """
 
     def facts(self, peer: bytes, request: RequestHead, *, secure: bool = False) -> ClientFacts:
@@ -129,130 +132,132 @@ class Forwarding:
             secure: whether the connection uses TLS.
         """
         if self._trusted and self.is_trusted(peer):
-            headers, reported_client = self._read_stated(peer, request)
+            headers, reported_client = self._read_headers(peer, request)
             secure = _is_secure(headers, reported_client, request, secure)
-            if not request.forwarded:
-                return ClientFacts(peer, secure, _own(peer, request.host, secure), True)
-            lines = _appended(peer, request, headers, reported_client, secure)
+            if not request.forwarding_headers:
+                return ClientFacts(peer, secure, _direct_lines(peer, request.host, secure), True)
+            lines = _relayed_lines(peer, request, headers, reported_client, secure)
             origin = self.origin(peer, request)
-            address = peer.at(origin) if type(peer) is TlsClient else origin
+            address = peer.with_address(origin) if type(peer) is TlsClient else origin
             return ClientFacts(address, secure, lines, True)
 
         # The peer is not a trusted proxy, so it is the client, and its headers are ignored.
         if type(peer) is TlsClient:
             # Do not cache this: other clients at the same address have other certificates.
-            return ClientFacts(peer, secure, _own(peer, request.host, secure), False)
+            return ClientFacts(peer, secure, _direct_lines(peer, request.host, secure), False)
         key = peer, request.host, secure
-        facts = self._direct.get(key)
+        facts = self._direct_clients.get(key)
         if facts is None:
-            facts = ClientFacts(peer, secure, _own(peer, request.host, secure), False)
-            self._direct.keep(key, facts, CLIENTS_MAX)
+            facts = ClientFacts(peer, secure, _direct_lines(peer, request.host, secure), False)
+            self._direct_clients.keep(key, facts, CLIENTS_MAX)
         return facts
 
     def is_trusted(self, client: bytes) -> bool:
         """Return whether `client` is a trusted proxy; False for a text that is not an address."""
         if not self._trusted:
             return False
-        is_trusted = self._trusts.get(client)
+        is_trusted = self._trust_cache.get(client)
         if is_trusted is None:
-            is_trusted = self._trusts.keep(client, self._look_up_trust(client), CLIENTS_MAX)
+            is_trusted = self._trust_cache.keep(client, self._look_up_trust(client), CLIENTS_MAX)
         return is_trusted
 
-    def origin(self, client: bytes, request: RequestHead) -> bytes:
+    def origin(self, peer: bytes, request: RequestHead) -> bytes:
         """Return the address of the original client: the last hop that is not a trusted proxy.
 
-        `client` is the address at the other end of the connection. If an item of the header is not
+        `peer` is the address at the other end of the connection. If an item of the header is not
         an address, the result is the proxy that wrote that item.
         """
-        if not request.forwarded or not self.is_trusted(client):
-            return client
-        _, reported = self._read_client(client, dict(request.forwarded))
+        if not request.forwarding_headers or not self.is_trusted(peer):
+            return peer
+        _, reported = self._read_client(peer, dict(request.forwarding_headers))
         hops = reported.hops
-        return hops[0] if hops else client
+        return hops[0] if hops else peer
 
     def _look_up_trust(self, client: bytes) -> bool:
         address = parse_address(client)
         return address is not None and self._trusted.has(address)
 
-    def _read_stated(
-        self, client: bytes, request: RequestHead
-    ) -> tuple[dict[bytes, bytes], StatedClient | None]:
+    def _read_headers(
+        self, proxy: bytes, request: RequestHead
+    ) -> tuple[dict[bytes, bytes], ReportedClient | None]:
         """Return the forwarding headers by name, and the client that they report.
 
         The client is parsed only if there is a `Forwarded` header, and is None otherwise.
         """
-        headers = dict(request.forwarded)
-        return self._read_client(client, headers) if _ELEMENTS in headers else (headers, None)
+        headers = dict(request.forwarding_headers)
+        return self._read_client(proxy, headers) if _FORWARDED in headers else (headers, None)
 
     def _read_client(
-        self, client: bytes, headers: dict[bytes, bytes]
-    ) -> tuple[dict[bytes, bytes], StatedClient]:
+        self, proxy: bytes, headers: dict[bytes, bytes]
+    ) -> tuple[dict[bytes, bytes], ReportedClient]:
         """Return those of the forwarding headers that can be believed, and the client they report.
 
-        `client` is the address of the trusted proxy that has sent them.
+        `proxy` is the address of the trusted proxy that has sent them.
         """
-        xff_value = headers.get(_LISTS)
-        forwarded_value = headers.get(_ELEMENTS)
+        xff_value = headers.get(_X_FORWARDED_FOR)
+        forwarded_value = headers.get(_FORWARDED)
         if forwarded_value is None:
             if xff_value is not None:
-                self._note(client, _LISTS)
-            return headers, self._read_list(xff_value or b"")
+                self._record_sole_header(proxy, _X_FORWARDED_FOR)
+            return headers, self._read_x_forwarded_for(xff_value or b"")
         if xff_value is None:
-            self._note(client, _ELEMENTS)
-            return headers, self._read_elements(forwarded_value)
+            self._record_sole_header(proxy, _FORWARDED)
+            return headers, self._read_forwarded(forwarded_value)
 
         # Both headers are present, and the proxy may have passed one of them on unchecked.
-        from_xff = self._read_list(xff_value)
-        from_forwarded = self._read_elements(forwarded_value)
-        if from_forwarded.is_final and not from_xff.is_final:
+        from_xff = self._read_x_forwarded_for(xff_value)
+        from_forwarded = self._read_forwarded(forwarded_value)
+        if from_forwarded.has_untrusted_hop and not from_xff.has_untrusted_hop:
             # `X-Forwarded-For` names only trusted proxies, so it contradicts nothing.
             return headers, from_forwarded
-        if not from_forwarded.is_final or from_xff.hops[:1] == from_forwarded.hops[:1]:
+        if not from_forwarded.has_untrusted_hop or from_xff.hops[:1] == from_forwarded.hops[:1]:
             # `Forwarded` names no other client. Take its protocol but not its host: if the proxy
             # writes only `X-Forwarded-For`, that host comes from the client.
             from_xff.proto = from_forwarded.proto
             return headers, from_xff
 
         # They name different clients. Keep only the header that this proxy is known to write.
-        known_header = self._writes.get(client)
-        others = {name: headers[name] for name in headers if name not in (_LISTS, _ELEMENTS)}
-        if known_header == _LISTS:
-            return {_LISTS: xff_value, **others}, from_xff
-        if known_header == _ELEMENTS:
-            return {_ELEMENTS: forwarded_value, **others}, from_forwarded
-        return others, StatedClient()
+        known_header = self._header_written_by.get(proxy)
+        others = {
+            name: headers[name] for name in headers if name not in (_X_FORWARDED_FOR, _FORWARDED)
+        }
+        if known_header == _X_FORWARDED_FOR:
+            return {_X_FORWARDED_FOR: xff_value, **others}, from_xff
+        if known_header == _FORWARDED:
+            return {_FORWARDED: forwarded_value, **others}, from_forwarded
+        return others, ReportedClient()
 
-    def _note(self, client: bytes, name: bytes) -> None:
-        """Record that the proxy `client` has sent the header `name` without the other one."""
-        known_header = self._writes.get(client)
+    def _record_sole_header(self, proxy: bytes, name: bytes) -> None:
+        """Record that the proxy `proxy` has sent the header `name` without the other one."""
+        known_header = self._header_written_by.get(proxy)
         if known_header is None:
-            cache(self._writes, client, name, CLIENTS_MAX)
+            cache(self._header_written_by, proxy, name, CLIENTS_MAX)
         elif known_header != name:
-            self._writes[client] = b""
+            self._header_written_by[proxy] = b""
 
-    def _read_list(self, xff_value: bytes) -> StatedClient:
+    def _read_x_forwarded_for(self, xff_value: bytes) -> ReportedClient:
         """Read `X-Forwarded-For` from right to left, up to the first untrusted hop."""
-        reported_client = StatedClient()
+        reported_client = ReportedClient()
         for item in reversed(xff_value.split(b",")):
             item = item.strip(b" \t")
-            if item and self._ends_at(item, reported_client):
+            if item and self._add_hop(item, reported_client):
                 break
         return reported_client
 
-    def _read_elements(self, forwarded_value: bytes) -> StatedClient:
+    def _read_forwarded(self, forwarded_value: bytes) -> ReportedClient:
         """Read `Forwarded` from right to left, up to the first untrusted hop."""
-        reported_client = StatedClient()
-        for element in elements_from_the_last(forwarded_value):
+        reported_client = ReportedClient()
+        for element in forwarded_elements_reversed(forwarded_value):
             node = element.get(b"for")
             reported_client.proto = element.get(b"proto", reported_client.proto)
             if node is None:
                 break
             reported_client.host = element.get(b"host", reported_client.host)
-            if self._ends_at(node, reported_client):
+            if self._add_hop(node, reported_client):
                 break
         return reported_client
 
-    def _ends_at(self, node: bytes, reported_client: StatedClient) -> bool:
+    def _add_hop(self, node: bytes, reported_client: ReportedClient) -> bool:
         """Add the hop `node` in front of those already read; return whether the search ends here.
 
         It ends unless the hop is a trusted proxy, because only such a proxy can be believed about
@@ -264,30 +269,30 @@ class Forwarding:
             reported_client.hops.insert(0, hop)
             if self.is_trusted(hop):
                 return False
-        reported_client.is_final = True
+        reported_client.has_untrusted_hop = True
         return True
 
 
-def _appended(
-    client: bytes,
+def _relayed_lines(
+    proxy: bytes,
     request: RequestHead,
     headers: dict[bytes, bytes],
-    reported_client: StatedClient | None,
+    reported_client: ReportedClient | None,
     secure: bool,
 ) -> bytes:
-    """Return the forwarding headers from the trusted proxy `client`, with its address appended."""
+    """Return the forwarding headers from the trusted proxy `proxy`, with its address appended."""
     lines = []
-    xff_value = headers.get(_LISTS)
-    forwarded_value = headers.get(_ELEMENTS)
+    xff_value = headers.get(_X_FORWARDED_FOR)
+    forwarded_value = headers.get(_FORWARDED)
     if xff_value is None:
         # Translate the hops of `Forwarded`, if any, into `X-Forwarded-For`.
         xff_value = b", ".join(reported_client.hops) if reported_client is not None else b""
-    lines.append((_LISTS, xff_value + b", " + client if xff_value else client))
+    lines.append((_X_FORWARDED_FOR, xff_value + b", " + proxy if xff_value else proxy))
     if forwarded_value is not None:
-        lines.append((_ELEMENTS, forwarded_value + b", for=" + _forwarded_node(client)))
+        lines.append((_FORWARDED, forwarded_value + b", for=" + _forwarded_node(proxy)))
 
     # Keep the proxy's other forwarding headers, and add the protocol and the host if it sent none.
-    others = {name: headers[name] for name in headers if name not in (_LISTS, _ELEMENTS)}
+    others = {name: headers[name] for name in headers if name not in (_X_FORWARDED_FOR, _FORWARDED)}
     if b"x-forwarded-proto" not in others:
         others[b"x-forwarded-proto"] = _proto(secure)
     host = reported_client.host if reported_client is not None else None
@@ -299,9 +304,9 @@ def _appended(
     return b"".join([b"%b: %b\r\n" % (name.title(), value) for name, value in lines])
 
 
-def names_client_address(name: bytes) -> bool:
+def is_client_address_header(name: bytes) -> bool:
     """Return whether some services read a client's address from the header called `name`."""
-    return _names_address(hyphenated(name)) is not None
+    return _match_address_header(hyphenated(name)) is not None
 
 
 def with_client_address(lines: bytes, client: bytes) -> bytes:
@@ -314,20 +319,20 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
     for line in lines.split(b"\r\n")[:-1]:
         name = line.partition(b":")[0]
         normalised_name = hyphenated(name)
-        if normalised_name == _ELEMENTS:
+        if normalised_name == _FORWARDED:
             host, proto = (
                 field_value(b"\n" + lines, b"x-forwarded-" + suffix) or b""
                 for suffix in (b"host", b"proto")
             )
             # A trusted proxy may have passed these on from a client, who must not be able to inject
             # a parameter into `Forwarded`.
-            host = as_parameter(host)
+            host = safe_host_parameter(host)
             proto = proto.partition(b",")[0].strip()
             if not proto.isalpha():
                 proto = b"http"
             element = b'for=%b;host="%b";proto=%b' % (_forwarded_node(client), host, proto)
             new_lines.append(b"Forwarded: %b\r\n" % element)
-        elif not names_client_address(name):
+        elif not is_client_address_header(name):
             new_lines.append(line + b"\r\n")
         elif normalised_name != b"x-real-ip":  # X-Real-IP is already in the result.
             new_lines.append(b"%b: %b\r\n" % (name, client))
@@ -337,7 +342,7 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
 def count_proxies(client: ClientFacts) -> int:
     """Return how many items follow the client in `X-Forwarded-For`; 0 if it is not among them."""
     client_address = parse_address(client.address)
-    xff_value = field_value(b"\n" + client.lines, _LISTS) or b""
+    xff_value = field_value(b"\n" + client.lines, _X_FORWARDED_FOR) or b""
     items = filter(None, [item.strip(b" \t") for item in reversed(xff_value.split(b","))])
     for count, item in enumerate(items):
         address = _address_of(item)
@@ -348,12 +353,12 @@ def count_proxies(client: ClientFacts) -> int:
     return 0
 
 
-def as_parameter(host: bytes) -> bytes:
+def safe_host_parameter(host: bytes) -> bytes:
     """Return `host`, or empty bytes if it could inject a parameter into a `Forwarded` element."""
     return b"" if is_host(host) is None or b"=" in host else host
 
 
-def _own(client: bytes, host: bytes, secure: bool) -> bytes:
+def _direct_lines(client: bytes, host: bytes, secure: bool) -> bytes:
     """Return the `X-Forwarded-*` lines for a request without trusted forwarding headers."""
     lines = b"X-Forwarded-For: %b\r\nX-Forwarded-Proto: %b\r\n" % (client, _proto(secure))
     return b"%b%b%b\r\n" % (lines, _HOST_LINE, host) if host else lines
@@ -361,7 +366,7 @@ def _own(client: bytes, host: bytes, secure: bool) -> bytes:
 
 def _is_secure(
     headers: dict[bytes, bytes],
-    reported_client: StatedClient | None,
+    reported_client: ReportedClient | None,
     request: RequestHead,
     secure: bool,
 ) -> bool:
@@ -373,10 +378,10 @@ def _is_secure(
         and b"x-forwarded-for" not in headers
     ):
         return reported_client.proto.lower() in (b"https", b"wss")
-    for name in TELL_OF_TLS:
+    for name in TLS_INDICATOR_HEADERS:
         value = headers.get(name) if name.startswith(b"x-forwarded-") else request.field(name)
         if value:
-            return value.partition(b",")[0].strip(b" \t").lower() in _SECURE
+            return value.partition(b",")[0].strip(b" \t").lower() in _TLS_VALUES
     if reported_client is not None and reported_client.proto is not None:
         return reported_client.proto.lower() in (b"https", b"wss")
     return secure
@@ -412,7 +417,7 @@ def parse_address(text: bytes) -> Ip | None:
 
 def _address_of(node: bytes) -> Ip | None:
     """Return the address in an item of a forwarding header, which may also have a port."""
-    match = _with_port(node)
+    match = _match_address_and_port(node)
     return parse_address(node if match is None else (match[1] or match[2]))
 
 
@@ -432,14 +437,14 @@ _PAIR = TOKEN_CHAR + rb"++[ \t]*+=[ \t]*+(?:" + _QUOTED + rb'|[^\s",;\\]*+)'
 
 _is_element = re.compile(rb"[ \t;]*+(?>(?:" + _PAIR + rb"[ \t]*+(?:;[ \t;]*+|\Z))*)").fullmatch
 
-_pairs = re.compile(
+_find_pairs = re.compile(
     rb"(" + TOKEN_CHAR + rb'++)[ \t]*+=[ \t]*+(?:"((?>(?:[^"\\]|\\.)*))"|([^\s",;\\]*+))'
 ).findall
 
 _escaped = re.compile(rb"\\(.)", re.DOTALL)
 
 
-def elements_from_the_last(value: bytes) -> Iterator[dict[bytes, bytes]]:
+def forwarded_elements_reversed(value: bytes) -> Iterator[dict[bytes, bytes]]:
     """Yield the parameters of each element by lower-case name, starting with the last element.
 
     Empty elements are skipped. A malformed element ends the search, because nobody knows who wrote
@@ -461,7 +466,7 @@ def elements_from_the_last(value: bytes) -> Iterator[dict[bytes, bytes]]:
             return
         pairs = {
             name.lower(): _escaped.sub(rb"\1", quoted) or unquoted
-            for name, quoted, unquoted in _pairs(element)
+            for name, quoted, unquoted in _find_pairs(element)
         }
         if pairs:
             yield pairs

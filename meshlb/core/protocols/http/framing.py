@@ -14,8 +14,8 @@ Such a line is corrected or dropped, because not all clients tolerate it. A bare
 line, not even in a response: parsers disagree on where the next chunk would start.
 
 A `ChunkedReader` buffers at most one partial line. Its caller forwards the bytes that `feed` has
-consumed; for a response, it passes them through `forwarded` first. If `feed` raises, the caller
-must not forward any of that piece, and the connection cannot be used any more.
+consumed; for a response, it passes them through `bytes_to_forward` first. If `feed` raises, the
+caller must not forward any of that piece, and the connection cannot be used any more.
 
 A sender of many tiny chunks must not delay other clients. So consecutive tiny chunks are consumed
 by one match of a regular expression, which costs a hundredth of parsing each chunk. If each chunk
@@ -31,7 +31,7 @@ from meshlb.core.protocols.http.fields import (
     FIELDS_MAX,
     RESPONSE_FIELDS_MAX,
     TOKEN_CHAR,
-    Found,
+    FieldsByName,
     hyphenated,
     is_field_line,
 )
@@ -78,7 +78,7 @@ CHUNKED_BODY = Body(CHUNKED, -1)
 CLOSE_BODY = Body(CLOSE, -1)
 
 
-def stated_length(fields: Found) -> int | None:
+def declared_length(fields: FieldsByName) -> int | None:
     """Return the value of Content-Length, or None if the field is missing.
 
     Raises:
@@ -95,7 +95,7 @@ def stated_length(fields: Found) -> int | None:
     return int(value)
 
 
-def is_chunked(fields: Found) -> bool:
+def is_chunked(fields: FieldsByName) -> bool:
     """Return whether Transfer-Encoding is `chunked`, the only value that is accepted.
 
     Raises:
@@ -145,13 +145,13 @@ _EXTENSIONS = (
     rb"(?>(?:;" + TOKEN_CHAR + rb"++(?>(?:=(?:" + TOKEN_CHAR + rb"++|" + _QUOTED + rb"))?))*)"
 )
 
-_ODD_EXTENSIONS = rb"[\t ]*+(?>(?:;[^\r\n\0]*+)?)"
+_LENIENT_EXTENSIONS = rb"[\t ]*+(?>(?:;[^\r\n\0]*+)?)"
 """Matches what may follow the size of a chunk in a response: any padding and any extensions."""
 
-_size_line = re.compile(rb"([0-9A-Fa-f]{1,15})" + _EXTENSIONS + rb"\r\n").match
+_match_size_line = re.compile(rb"([0-9A-Fa-f]{1,15})" + _EXTENSIONS + rb"\r\n").match
 
-_odd_size_line = re.compile(
-    rb"(?=[0-9A-Fa-f])0*+([0-9A-Fa-f]{0,15})" + _ODD_EXTENSIONS + rb"\r\n"
+_match_lenient_size_line = re.compile(
+    rb"(?=[0-9A-Fa-f])0*+([0-9A-Fa-f]{0,15})" + _LENIENT_EXTENSIONS + rb"\r\n"
 ).match
 
 _TINY_BYTES_MAX = 7
@@ -163,7 +163,7 @@ expressions accept no chunk that would be refused if it were parsed on its own.
 """
 
 
-def _tiny_chunk(extensions: bytes, content: bytes) -> bytes:
+def _tiny_chunk_pattern(extensions: bytes, content: bytes) -> bytes:
     """Return a regular expression for one complete tiny chunk.
 
     A regular expression cannot count, so it has one alternative for each size. `extensions` is the
@@ -175,13 +175,15 @@ def _tiny_chunk(extensions: bytes, content: bytes) -> bytes:
     return rb"0{0,14}+(?:%b)\r\n" % b"|".join(b"%d" % n + line + content % n for n in sizes)
 
 
-_tiny_chunks = re.compile(b"(?>(?:%b)*)" % _tiny_chunk(_EXTENSIONS, b".{%d}"), re.DOTALL).match
-
-_odd_tiny_chunks = re.compile(
-    b"(?>(?:%b)*)" % _tiny_chunk(_ODD_EXTENSIONS, b".{%d}"), re.DOTALL
+_match_tiny_chunks = re.compile(
+    b"(?>(?:%b)*)" % _tiny_chunk_pattern(_EXTENSIONS, b".{%d}"), re.DOTALL
 ).match
 
-_contents = re.compile(_tiny_chunk(rb"[^\r]*+", b"(.{%d})"), re.DOTALL).findall
+_match_lenient_tiny_chunks = re.compile(
+    b"(?>(?:%b)*)" % _tiny_chunk_pattern(_LENIENT_EXTENSIONS, b".{%d}"), re.DOTALL
+).match
+
+_find_tiny_contents = re.compile(_tiny_chunk_pattern(rb"[^\r]*+", b"(.{%d})"), re.DOTALL).findall
 """Returns a tuple for each of several tiny chunks that are already validated. One item of the tuple
 is the chunk's content; the items for the other sizes are empty.
 """
@@ -261,9 +263,9 @@ class ChunkedReader:
     Args:
         decode: whether to collect the content of the chunks, for `payload`.
         is_response: whether the body comes from a backend. Minor faults are then tolerated, and
-            `forwarded` returns the corrected bytes.
-        allows: returns whether a trailer with this lower-case name may be forwarded. The default
-            is `may_be_response_trailer` or `may_be_request_trailer`.
+            `bytes_to_forward` returns the corrected bytes.
+        is_trailer_allowed: returns whether a trailer with this lower-case name may be forwarded.
+            The default is `may_be_response_trailer` or `may_be_request_trailer`.
 
     Attributes:
         is_expensive: whether more than `CHUNKS_PARSED_MAX` chunks of the last piece were parsed.
@@ -271,17 +273,17 @@ class ChunkedReader:
     """
 
     __slots__ = (
-        "_allows",
+        "_chunks_parsed",
+        "_corrected_parts",
+        "_corrected_up_to",
         "_is_response",
-        "_kept",
-        "_kept_to",
+        "_is_trailer_allowed",
         "_left_bytes",
-        "_line",
-        "_parsed",
+        "_partial_line",
         "_payload",
         "_state",
         "_trailer_bytes",
-        "_trailers",
+        "_trailer_count",
         "is_expensive",
         "trailers",
     )
@@ -291,33 +293,33 @@ class ChunkedReader:
         *,
         decode: bool = False,
         is_response: bool = False,
-        allows: Callable[[bytes], bool] | None = None,
+        is_trailer_allowed: Callable[[bytes], bool] | None = None,
     ) -> None:
         self._is_response = is_response
-        self._allows = allows or (
+        self._is_trailer_allowed = is_trailer_allowed or (
             may_be_response_trailer if is_response else may_be_request_trailer
         )
-        self._kept: list[bytes] = []
-        self._kept_to = 0
-        """The offset in the current piece up to which `_kept` replaces it; 0 if nothing in the
-        piece has been corrected.
+        self._corrected_parts: list[bytes] = []
+        self._corrected_up_to = 0
+        """The offset in the current piece up to which `_corrected_parts` replaces it; 0 if nothing
+        in the piece has been corrected.
         """
         self._state = _State.SIZE
         self._left_bytes = 0
         """The number of content bytes that remain in the current chunk."""
-        self._line = b""
-        self._parsed = 0
+        self._partial_line = b""
+        self._chunks_parsed = 0
         """The number of chunks in the current piece that were parsed one by one."""
         self.is_expensive = False
         self._payload: list[bytes] | None = [] if decode else None
         self.trailers = b""
-        self._trailers = 0
+        self._trailer_count = 0
         self._trailer_bytes = 0
 
     @property
     def is_between_chunks(self) -> bool:
         """Whether the reader is at a chunk boundary, where the body could end."""
-        return self._state is _State.SIZE and not self._line
+        return self._state is _State.SIZE and not self._partial_line
 
     def resume(self, left_bytes: int) -> None:
         """Continue in the middle of a body that another reader has started.
@@ -342,21 +344,21 @@ class ChunkedReader:
         """
         position = 0
         size = len(piece)
-        self._parsed = 0
+        self._chunks_parsed = 0
         while position < size:
             state = self._state
             if state is _State.CONTENT:
-                position = self._pass_content(piece, position)
+                position = self._consume_content(piece, position)
             elif state is _State.DONE:
                 break
             else:
-                if state is _State.SIZE and not self._line:
+                if state is _State.SIZE and not self._partial_line:
                     # This is a short cut for chunks that have arrived completely.
-                    position = self._pass_whole_chunks(piece, position)
+                    position = self._consume_complete_chunks(piece, position)
                     if position == size:
                         break
-                position = self._pass_line(piece, position, state)
-        self.is_expensive = self._parsed > CHUNKS_PARSED_MAX
+                position = self._consume_line(piece, position, state)
+        self.is_expensive = self._chunks_parsed > CHUNKS_PARSED_MAX
         return position, self._state is _State.DONE
 
     def payload(self) -> bytes:
@@ -366,53 +368,53 @@ class ChunkedReader:
         self._payload.clear()
         return payload
 
-    def forwarded(self, piece: bytes) -> bytes:
+    def bytes_to_forward(self, piece: bytes) -> bytes:
         """Return the bytes to forward for `piece` of a response, which `feed` has just consumed.
 
         An incomplete line is held back.
         """
-        if not self._kept_to:
+        if not self._corrected_up_to:
             return piece
-        corrected = b"".join(self._kept) + piece[self._kept_to :]
-        self._kept.clear()
-        self._kept_to = 0
+        corrected = b"".join(self._corrected_parts) + piece[self._corrected_up_to :]
+        self._corrected_parts.clear()
+        self._corrected_up_to = 0
         return corrected
 
     def _replace(self, piece: bytes, start: int, end: int, by: bytes) -> None:
-        """Make `forwarded` return `by` in place of `piece[start:end]`."""
+        """Make `bytes_to_forward` return `by` in place of `piece[start:end]`."""
         if self._payload is None:  # A caller that decodes uses `payload` instead.
-            self._kept += (piece[self._kept_to : start], by)
-            self._kept_to = end
+            self._corrected_parts += (piece[self._corrected_up_to : start], by)
+            self._corrected_up_to = end
 
-    def _pass_whole_chunks(self, piece: bytes, position: int) -> int:
+    def _consume_complete_chunks(self, piece: bytes, position: int) -> int:
         """Consume the chunks that are completely in `piece`; return the position after them."""
         start = -1
         # Alternate between tiny chunks and others, until neither makes progress.
         while start != position:
             start = position
-            position = self._pass_tiny_chunks(piece, position)
-            end = self._pass_whole_chunk(piece, position)
+            position = self._consume_tiny_chunks(piece, position)
+            end = self._consume_complete_chunk(piece, position)
             while end != position:
                 position = end
-                end = self._pass_whole_chunk(piece, position)
+                end = self._consume_complete_chunk(piece, position)
         return position
 
-    def _pass_whole_chunk(self, piece: bytes, position: int) -> int:
+    def _consume_complete_chunk(self, piece: bytes, position: int) -> int:
         """Consume the chunk at `position`, and return its end.
 
         Return `position` if the chunk is incomplete, malformed or the last one (of size 0). `feed`
         then reads it line by line.
         """
-        size_line = _size_line(piece, position)
+        size_line = _match_size_line(piece, position)
         if size_line is not None and size_line.end() - position > CHUNK_LINE_BYTES_MAX:
             size_line = None
         needs_repair = size_line is None and self._is_response
         if needs_repair:
-            size_line = _odd_size_line(piece, position)
+            size_line = _match_lenient_size_line(piece, position)
         if size_line is None or size_line.end() - position > RESPONSE_CHUNK_LINE_BYTES_MAX:
             return position
 
-        self._parsed += 1
+        self._chunks_parsed += 1
         content_start = size_line.end()
         # The lenient pattern leaves out leading zeros, so its group is empty for the size 0.
         end = content_start + int(size_line[1] or b"0", 16)
@@ -424,14 +426,14 @@ class ChunkedReader:
             self._replace(piece, position, content_start, size_line[1] + b"\r\n")
         return end + 2
 
-    def _pass_tiny_chunks(self, piece: bytes, position: int) -> int:
+    def _consume_tiny_chunks(self, piece: bytes, position: int) -> int:
         """Consume consecutive tiny chunks with one match; return the position after them."""
-        match = _tiny_chunks(piece, position)
+        match = _match_tiny_chunks(piece, position)
         assert match is not None
         end = match.end()
         if self._is_response:
             # Tiny chunks with malformed size lines may follow. If they are many, merge them.
-            lenient_match = _odd_tiny_chunks(piece, end)
+            lenient_match = _match_lenient_tiny_chunks(piece, end)
             assert lenient_match is not None
             if lenient_match.end() - end >= _MERGED_BYTES_MIN:
                 payload = self._payload_of(piece[end : lenient_match.end()])
@@ -445,11 +447,11 @@ class ChunkedReader:
 
     def _payload_of(self, tiny_chunks: bytes) -> bytes:
         """Return the joined content of consecutive tiny chunks."""
-        contents = _contents(tiny_chunks)
-        self._parsed += len(contents)
+        contents = _find_tiny_contents(tiny_chunks)
+        self._chunks_parsed += len(contents)
         return b"".join(chain.from_iterable(contents))
 
-    def _pass_content(self, piece: bytes, position: int) -> int:
+    def _consume_content(self, piece: bytes, position: int) -> int:
         end = position + self._left_bytes
         if end > len(piece):
             end = len(piece)
@@ -460,22 +462,22 @@ class ChunkedReader:
             self._state = _State.CONTENT_END
         return end
 
-    def _pass_line(self, piece: bytes, position: int, state: _State) -> int:
+    def _consume_line(self, piece: bytes, position: int, state: _State) -> int:
         """Read one line, or the part of it that has arrived; return the position after it."""
         end = piece.find(b"\n", position) + 1
         part = piece[position:end] if end else piece[position:]
-        line = self._line + part if self._line else part
+        line = self._partial_line + part if self._partial_line else part
         if len(line) > self._line_bytes_max(state):
             raise BodyError("a chunk-size line or the trailer section is too long")
         if not end:  # There is no LF yet.
-            self._line = line
+            self._partial_line = line
             if self._is_response:
                 # Hold the partial line back, because it may turn out to need correcting.
                 self._replace(piece, position, len(piece), b"")
             return len(piece)
         if not line.endswith(b"\r\n"):
             raise BodyError("a line of a chunked body ends in a bare LF")
-        self._line = b""
+        self._partial_line = b""
         corrected_line = self._parse_line(line, state)
         # They also differ if the start of the line was held back from an earlier piece.
         if self._is_response and corrected_line != part:
@@ -504,9 +506,9 @@ class ChunkedReader:
         return line
 
     def _parse_size(self, line: bytes) -> bytes:
-        match = _size_line(line) if len(line) <= CHUNK_LINE_BYTES_MAX else None
+        match = _match_size_line(line) if len(line) <= CHUNK_LINE_BYTES_MAX else None
         if match is None and self._is_response:
-            match = _odd_size_line(line)
+            match = _match_lenient_size_line(line)
             if match is not None:
                 line = (match[1] or b"0") + b"\r\n"
         if match is None:
@@ -517,9 +519,9 @@ class ChunkedReader:
 
     def _parse_trailer(self, line: bytes) -> bytes:
         """Validate a trailer line, and return the line to forward: empty if it is dropped."""
-        self._trailers += 1
+        self._trailer_count += 1
         self._trailer_bytes += len(line)
-        if self._trailers > (RESPONSE_FIELDS_MAX if self._is_response else FIELDS_MAX):
+        if self._trailer_count > (RESPONSE_FIELDS_MAX if self._is_response else FIELDS_MAX):
             raise BodyError("too many trailers")
         if self._is_response:
             try:
@@ -529,7 +531,7 @@ class ChunkedReader:
         elif is_field_line(line[:-2]) is None:
             raise BodyError("a trailer is malformed")
         name = line.partition(b":")[0].lower()
-        if self._allows(name):
+        if self._is_trailer_allowed(name):
             if self._payload is not None:
                 self.trailers += line
             return line

@@ -21,10 +21,10 @@ def pieces_of(pattern: bytes) -> list[bytes]:
 
 def matches(pieces: Sequence[bytes], path: bytes) -> bool:
     """Return whether `path` matches the pattern whose literal `pieces` come from `pieces_of`."""
-    return starred(pieces, path) is not None
+    return wildcard_captures(pieces, path) is not None
 
 
-def starred(pieces: Sequence[bytes], path: bytes) -> list[bytes] | None:
+def wildcard_captures(pieces: Sequence[bytes], path: bytes) -> list[bytes] | None:
     """Return the parts of `path` that the stars of a pattern match, or None if it does not match.
 
     Each piece is searched for once, after the previous one. So the cost is linear in the length of

@@ -15,7 +15,7 @@ from urllib.parse import quote, unquote_to_bytes
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
 from meshlb.records import dataclass
 
-Facts = TypeVar("Facts")
+Source = TypeVar("Source")
 """The type of the object from which a table of placeholders takes its values."""
 
 CLIENT: Final = "{client}"
@@ -25,7 +25,7 @@ REQUEST_ID: Final = "{request_id}"
 TARGET: Final = "{target}"
 USER: Final = "{user}"
 
-OF_CERTIFICATE: Final = {
+CERTIFICATE_PLACEHOLDERS: Final = {
     f"{{cert_{name}}}": index for index, name in enumerate(ClientIdentity._fields)
 }
 """The placeholders such as `{cert_subject}`, each with its index in `ClientIdentity`."""
@@ -33,11 +33,13 @@ OF_CERTIFICATE: Final = {
 CERT_VERIFY: Final = "{cert_verify}"
 """The only certificate placeholder that has a value (`NONE`) without a certificate."""
 
-names_certificate: Final = re.compile("|".join(map(re.escape, OF_CERTIFICATE))).search
+find_certificate_placeholder: Final = re.compile(
+    "|".join(map(re.escape, CERTIFICATE_PLACEHOLDERS))
+).search
 """Finds a certificate placeholder in a text."""
 
 
-class Placeholders(Generic[Facts]):
+class Placeholders(Generic[Source]):
     """A table of the placeholders that one kind of string may contain.
 
     Attributes:
@@ -45,12 +47,12 @@ class Placeholders(Generic[Facts]):
         pattern: a regular expression that matches any of the placeholders.
     """
 
-    def __init__(self, values: Mapping[str, Callable[[Facts], bytes]]) -> None:
+    def __init__(self, values: Mapping[str, Callable[[Source], bytes]]) -> None:
         self.values = values
         self.pattern = "|".join(map(re.escape, values))
         self._replace = re.compile(self.pattern.encode()).sub
 
-    def fill(self, text: bytes, source: Facts, escape: Callable[[bytes], bytes] = bytes) -> bytes:
+    def fill(self, text: bytes, source: Source, escape: Callable[[bytes], bytes] = bytes) -> bytes:
         """Return `text` with its placeholders replaced by their escaped values.
 
         By default nothing is escaped. A value that looks like a placeholder is not expanded again.
@@ -85,8 +87,8 @@ class RequestVariables:
 NO_VARIABLES: Final = RequestVariables(b"", b"", b"")
 
 
-def _of_certificate(at: int) -> Callable[[RequestVariables], bytes]:
-    return lambda request: identity_of(request.client)[at]
+def _certificate_getter(index: int) -> Callable[[RequestVariables], bytes]:
+    return lambda request: identity_of(request.client)[index]
 
 
 IN_FIELDS: Final = Placeholders[RequestVariables](
@@ -95,20 +97,20 @@ IN_FIELDS: Final = Placeholders[RequestVariables](
         HOST: lambda request: request.host,
         REQUEST_ID: lambda request: request.request_id,
         USER: lambda request: request.user,
-        **{name: _of_certificate(index) for name, index in OF_CERTIFICATE.items()},
+        **{name: _certificate_getter(index) for name, index in CERTIFICATE_PLACEHOLDERS.items()},
     }
 )
 """The placeholders in the values of header fields."""
 
 
-class ErrorFacts(NamedTuple):
+class ErrorPageValues(NamedTuple):
     """The values that an error page may show."""
 
     status: int
     request_id: bytes
 
 
-IN_ERROR_PAGES: Final = Placeholders[ErrorFacts](
+ERROR_PAGE_PLACEHOLDERS: Final = Placeholders[ErrorPageValues](
     {
         "{status}": lambda error: b"%d" % error.status,
         "{reason}": lambda error: HTTPStatus(error.status).phrase.encode(),
@@ -124,20 +126,20 @@ class UrlParts(NamedTuple):
     host: bytes
     query: bytes
     """The query with its `?`; empty if there is none."""
-    starred: Sequence[bytes]
+    captures: Sequence[bytes]
     """The text that each `*` of the route's path has matched."""
 
 
-def _star(index: int) -> Callable[[UrlParts], bytes]:
+def _capture_getter(index: int) -> Callable[[UrlParts], bytes]:
     """Return a function that gets the text which the `*` with this index has matched."""
-    return lambda url: url.starred[index] if index < len(url.starred) else b""
+    return lambda url: url.captures[index] if index < len(url.captures) else b""
 
 
-IN_TARGETS: Final = Placeholders[UrlParts](
+URL_PLACEHOLDERS: Final = Placeholders[UrlParts](
     {
         HOST: lambda url: url.host,
         QUERY: lambda url: url.query,
-        **{f"{{{number}}}": _star(number - 1) for number in range(1, 10)},
+        **{f"{{{number}}}": _capture_getter(number - 1) for number in range(1, 10)},
     }
 )
 """The placeholders in the options `redirect` and `rewrite`. `{1}` to `{9}` are the texts that the
@@ -153,7 +155,7 @@ is the path of a single-page application, and the query belongs after it.
 """
 
 
-def as_parameter(part: bytes) -> bytes:
+def escape_for_query(part: bytes) -> bytes:
     """Escape a part of a path for use in a query, where `&` and `+` have a meaning."""
     return _unsafe_in_parameter.sub(lambda match: b"%%%02X" % match[0][0], part)
 
@@ -163,7 +165,7 @@ def _as_further_parameters(query: bytes) -> bytes:
     return b"&" + query[1:] if query[1:] else b""
 
 
-class UrlSlot(NamedTuple):
+class UrlPlaceholder(NamedTuple):
     """A placeholder in a URL, with the `escape` function that its position needs, if any."""
 
     name: str
@@ -171,27 +173,29 @@ class UrlSlot(NamedTuple):
 
     def value(self, url: UrlParts) -> bytes:
         """Return the escaped value of the placeholder for the requested `url`."""
-        value = IN_TARGETS.values[self.name](url)
+        value = URL_PLACEHOLDERS.values[self.name](url)
         return value if self.escape is None else self.escape(value)
 
 
-def redirect_parts(redirect: str) -> tuple[bytes | UrlSlot, ...]:
+def redirect_parts(redirect: str) -> tuple[bytes | UrlPlaceholder, ...]:
     """Split the URL of a `redirect` option into its literal texts and its placeholders."""
     if redirect.endswith(QUERY) and (url := _split_url(redirect.removesuffix(QUERY))):
         # Move a final `{query}` in front of the fragment. Drop a `?` or `&` before it, because its
         # value begins with a separator.
         redirect = re.sub(r"\?\Z|(\?.*)&\Z", r"\1", url[1]) + QUERY + (url[2] or "")
 
-    parts: list[bytes | UrlSlot] = []
+    parts: list[bytes | UrlPlaceholder] = []
     preceding_text = ""
-    for index, part in enumerate(re.split(f"({IN_TARGETS.pattern})", redirect)):
+    for index, part in enumerate(re.split(f"({URL_PLACEHOLDERS.pattern})", redirect)):
         if index % 2 == 0:  # `re.split` alternates between literal text and placeholders.
             parts.append(part.encode())
         elif part == QUERY:
             has_query = "?" in preceding_text.rpartition("#")[2]
-            parts.append(UrlSlot(part, _as_further_parameters if has_query else None))
+            parts.append(UrlPlaceholder(part, _as_further_parameters if has_query else None))
         else:
-            parts.append(UrlSlot(part, as_parameter if _has_parameters(preceding_text) else None))
+            parts.append(
+                UrlPlaceholder(part, escape_for_query if _has_parameters(preceding_text) else None)
+            )
         preceding_text += part
     return tuple(parts)
 
@@ -206,7 +210,7 @@ class ReturnAddress(NamedTuple):
     method: bytes = b"GET"
 
 
-IN_SIGN_IN: Final = Placeholders[ReturnAddress](
+LOGIN_URL_PLACEHOLDERS: Final = Placeholders[ReturnAddress](
     {
         HOST: lambda request: request.site.partition(b"://")[2],
         "{scheme}": lambda request: request.site.partition(b"://")[0],
@@ -218,7 +222,7 @@ IN_SIGN_IN: Final = Placeholders[ReturnAddress](
 )
 """The placeholders in the address of a login page, and in the path of a login service."""
 
-_in_sign_in = re.compile(IN_SIGN_IN.pattern.encode())
+_login_url_placeholder = re.compile(LOGIN_URL_PLACEHOLDERS.pattern.encode())
 _is_in_authority = re.compile(rb"[^/?#]*//[^/?#]*").fullmatch
 _is_in_path = re.compile(rb"[^?#]*").fullmatch
 _port = re.compile(rb":[0-9]*\Z")
@@ -243,14 +247,14 @@ def login_url(text: bytes, return_address: ReturnAddress) -> bytes:
     it without decoding. If it is in the path, the client's parameters follow those of `text`.
     """
     path, _, query = return_address.target.partition(b"?")
-    configured_names = _parameter_names(_in_sign_in.sub(b"", text))
+    configured_names = _parameter_names(_login_url_placeholder.sub(b"", text))
     client_parameters = b""
 
     def value_of(match: re.Match[bytes]) -> bytes:
         nonlocal client_parameters
         name = match[0].decode()
         preceding_text = text[: match.start()]
-        value = IN_SIGN_IN.values[name](return_address)
+        value = LOGIN_URL_PLACEHOLDERS.values[name](return_address)
         if name == HOST and text.startswith(b":", match.end()):
             value = _port.sub(b"", value)  # The configured URL has a port of its own.
         if _is_in_authority(preceding_text):
@@ -274,7 +278,7 @@ def login_url(text: bytes, return_address: ReturnAddress) -> bytes:
         )
         return quote(value, safe="/:?=@,[]").encode() if overridden_names or name == HOST else value
 
-    url, hash_sign, fragment = _in_sign_in.sub(value_of, text).partition(b"#")
+    url, hash_sign, fragment = _login_url_placeholder.sub(value_of, text).partition(b"#")
     if client_parameters:
         url += (b"&" if b"?" in url else b"?") + client_parameters
     return url + hash_sign + fragment

@@ -7,8 +7,8 @@ Apache appends to it. So a client can send
     Host: admin.example.com
     X-Forwarded-Host: www.example.com
 
-to get the route of one host with the login rules of the other. `judged_host` prevents that if the
-listener has routes for both hosts. The manual's "Logins behind a proxy" describes the limits.
+to get the route of one host with the login rules of the other. `host_for_login` prevents that if
+the listener has routes for both hosts. The manual's "Logins behind a proxy" describes the limits.
 """
 
 import re
@@ -18,17 +18,17 @@ from typing import Final
 from meshlb.core.protocols.http.fields import field_value, without_fields
 from meshlb.core.protocols.http.forwarded import (
     ClientFacts,
-    as_parameter,
     count_proxies,
     parse_address,
+    safe_host_parameter,
 )
 
 HostPatterns = Callable[[bytes], Set[bytes]]
 """Returns the host patterns of a listener's routes that match a host, other than catch-alls."""
 
 HOSTS_BYTES_MAX: Final = 4_096
-"""The maximum number of bytes of hosts that `with_same_host` writes into `Forwarded`. If it would
-need more, it drops the header.
+"""The maximum number of bytes of hosts that `with_consistent_forwarded_host` writes into
+`Forwarded`. If it would need more, it drops the header.
 """
 
 _INTRANET_DOMAINS: Final = (b".internal", b".local")
@@ -47,9 +47,9 @@ _host_parameter = re.compile(rb'host[ \t]*+=[ \t]*+"?([^;,]*?)"?(?=[;,]|\Z)', re
 """Matches whatever a lenient backend may take for the host in `Forwarded`."""
 
 
-def judged_host(client: ClientFacts, host_header: bytes, patterns_of: HostPatterns) -> bytes:
+def host_for_login(client: ClientFacts, host_header: bytes, patterns_of: HostPatterns) -> bytes:
     """Return the host that a login service is to check: `Host` or `X-Forwarded-Host`."""
-    forwarded_host = stated_host(client, host_header, patterns_of)
+    forwarded_host = trusted_forwarded_host(client, host_header, patterns_of)
     if forwarded_host == host_header or _is_plain_host(forwarded_host) is None:
         return host_header
     # If different routes serve the two hosts, the client may have forged `X-Forwarded-Host`.
@@ -61,7 +61,9 @@ def judged_host(client: ClientFacts, host_header: bytes, patterns_of: HostPatter
     return host_header if routes_differ else forwarded_host
 
 
-def stated_host(client: ClientFacts, host_header: bytes, patterns_of: HostPatterns) -> bytes:
+def trusted_forwarded_host(
+    client: ClientFacts, host_header: bytes, patterns_of: HostPatterns
+) -> bytes:
     """Return the item of `X-Forwarded-Host` that the outermost trusted proxy has written.
 
     Each proxy is assumed to have added one item, so earlier items are the client's. Without that
@@ -80,7 +82,7 @@ def stated_host(client: ClientFacts, host_header: bytes, patterns_of: HostPatter
     # The last proxy has kept `Host`. That is the public name, unless a proxy before it has replaced
     # it, as nginx does by default. But HAProxy keeps it and adds no item, so `outermost` may come
     # from the client. Believe `outermost` only if `Host` is evidently not the name of a site.
-    if _is_internal(host_header, next_to=outermost) and not patterns_of(host_header):
+    if _is_internal(host_header, other_host=outermost) and not patterns_of(host_header):
         return outermost
     return hosts[-1]
 
@@ -93,7 +95,7 @@ def with_forwarded_host(lines: bytes, host: bytes) -> bytes:
     return without_fields(lines, [b"x-forwarded-host"]) + line
 
 
-def with_plain_scheme(lines: bytes, *, secure: bool) -> bytes:
+def with_safe_scheme(lines: bytes, *, secure: bool) -> bytes:
     """Return field lines whose `X-Forwarded-Proto` contains nothing but scheme names.
 
     Services build a URL from that header and the host. With a value such as `https://other/?`, a
@@ -106,7 +108,7 @@ def with_plain_scheme(lines: bytes, *, secure: bool) -> bytes:
     return without_fields(lines, [b"x-forwarded-proto"]) + line
 
 
-def with_same_host(lines: bytes) -> bytes:
+def with_consistent_forwarded_host(lines: bytes) -> bytes:
     """Return field lines whose `Forwarded` names no other host than `X-Forwarded-Host` does.
 
     A proxy that writes only `X-Forwarded-Host` passes on a client's `Forwarded` unchecked, and
@@ -117,7 +119,7 @@ def with_same_host(lines: bytes) -> bytes:
     host = field_value(block, b"x-forwarded-host")
     if forwarded is None or host is None:
         return lines
-    safe_host = as_parameter(host)
+    safe_host = safe_host_parameter(host)
 
     def replace(match: re.Match[bytes]) -> bytes:
         is_same = safe_host.lower() in (match[1].lower(), _host_name(match[1]))
@@ -136,13 +138,13 @@ def _host_name(host: bytes) -> bytes:
     return _port.sub(b"", host.strip()).rstrip(b".").lower()
 
 
-def _is_internal(host: bytes, *, next_to: bytes) -> bool:
+def _is_internal(host: bytes, *, other_host: bytes) -> bool:
     """Return whether `host` looks like the internal name of a proxy, and not like another site.
 
-    `next_to` is the other candidate for the public host.
+    `other_host` is the other candidate for the public host.
     """
     name = _host_name(host)
-    other_name = _host_name(next_to)
+    other_name = _host_name(other_host)
     if parse_address(name.strip(b"[]")) is not None:
         return True
     # nginx sends the name of its `upstream` block. But on an intranet, sites have such names too.

@@ -3,7 +3,7 @@
 The grammar of field lines is in `fields`. This module interprets:
 
 * the request line (RFC 9112 section 3). A target is always sent upstream in origin form.
-  `origin_line` matches this form directly; any other line is rewritten, or is an error.
+  `match_origin_form_line` matches this form directly; any other line is rewritten, or is an error.
 * the fields that control a proxy: Host, Connection and the other hop-by-hop fields, the framing,
   Expect, Upgrade, Max-Forwards, `Forwarded` and `X-Forwarded-*`.
 * cookies (RFC 6265 section 5.4), among them the load balancer's own sticky cookie. Browsers send
@@ -25,16 +25,16 @@ from copy import copy
 from typing import Final
 
 from meshlb.bounded import MEMO_KEY_BYTES_MAX, Memo
-from meshlb.core.protocols.http.connect_repair import mended_connect
+from meshlb.core.protocols.http.connect_repair import repair_connect
 from meshlb.core.protocols.http.fields import (
     FIELDS_MAX,
     HEAD_BYTES_MAX,
-    OTHER_SIGNS,
+    NON_HYPHEN_PUNCTUATION,
     PROXY_FIELDS,
-    SIGN,
+    PUNCTUATION_CHAR,
     TOKEN_CHAR,
     FieldReader,
-    Found,
+    FieldsByName,
     by_name,
     client_fault,
     field_value,
@@ -50,10 +50,14 @@ from meshlb.core.protocols.http.framing import (
     NO_BODY,
     NONE,
     Body,
+    declared_length,
     is_chunked,
-    stated_length,
 )
-from meshlb.core.protocols.http.websocket import NOT_BY_HTTP10, opens_websocket, requested_upgrade
+from meshlb.core.protocols.http.websocket import (
+    HTTP10_UPGRADE_FAULT,
+    opens_websocket,
+    requested_upgrade,
+)
 from meshlb.errors import DownstreamError
 from meshlb.records import dataclass
 
@@ -65,7 +69,7 @@ _TARGET_CHAR = rb'[!"$-~]'
 does not allow `"`, `<`, `{`, `|` and the like either, but clients do send them in queries, and no
 program takes them for the end of the target."""
 
-origin_line: Final = re.compile(
+match_origin_form_line: Final = re.compile(
     rb"(?!CONNECT )(" + TOKEN_CHAR + rb"++) (/" + _TARGET_CHAR + rb"*+) HTTP/1\.([01])\r\n"
 ).match
 """Matches a request line in origin form at the start of a head: method, target, minor version.
@@ -73,11 +77,11 @@ origin_line: Final = re.compile(
 CONNECT has no such form (RFC 9112 3.2.3).
 """
 
-_any_line = re.compile(
+_match_any_request_line = re.compile(
     rb"(?>(?:\r\n)*)(" + TOKEN_CHAR + rb"++) ([!-~\x80-\xff]++) HTTP/([0-9])\.([0-9])\r\n"
 ).match
 
-_beyond_ascii = re.compile(rb"[\x80-\xff]")
+_non_ascii = re.compile(rb"[\x80-\xff]")
 """Matches non-ASCII octets, which a URL may contain only percent-encoded (RFC 3987 3.1). Some
 clients send them unencoded.
 """
@@ -113,7 +117,7 @@ so they stay.
 LINE_START_BYTES: Final = 256
 """How many bytes at the start of a body `may_begin_request` examines."""
 
-_line_start = re.compile(
+_match_request_line_start = re.compile(
     rb"\s*+(?:GET\s|OPTIONS\s++\*|%b{0,64}+\Z|"
     rb"%b++[^\S\r\n]++(?:/|\*[^\s,]|\w++://|\S{0,64}+[^\S\n]*+(?:HTTP/|[HTP]*+\Z)))"
     % (TOKEN_CHAR, TOKEN_CHAR),
@@ -121,20 +125,20 @@ _line_start = re.compile(
 ).match
 """Matches text that a lenient server may parse as a request line, or as the beginning of one."""
 
-_ODD_SPACES: Final = bytes.maketrans(b"\x1c\x1d\x1e\x1f\x85\xa0", b" " * 6)
+_UNUSUAL_SPACES: Final = bytes.maketrans(b"\x1c\x1d\x1e\x1f\x85\xa0", b" " * 6)
 """Python's `http.server` also splits a request line at these bytes."""
 
 
-def may_begin_request(body: bytes | bytearray, *, is_whole: bool) -> bool:
+def may_begin_request(body: bytes | bytearray, *, is_complete: bool) -> bool:
     """Return whether a lenient server may parse the start of `body` as a request line.
 
     A backend that expects no body would take such a body for the next request. If more of the body
-    may follow (`is_whole` is false), a line that further bytes may complete counts too.
+    may follow (`is_complete` is false), a line that further bytes may complete counts too.
     """
-    start = bytes(body[:LINE_START_BYTES]).translate(_ODD_SPACES)
-    is_entire_body = is_whole and len(body) <= LINE_START_BYTES
+    start = bytes(body[:LINE_START_BYTES]).translate(_UNUSUAL_SPACES)
+    is_entire_body = is_complete and len(body) <= LINE_START_BYTES
     # The two added bytes end the line, so that the patterns for an unfinished line do not match.
-    return _line_start(start + b"\n\0" if is_entire_body else start) is not None
+    return _match_request_line_start(start + b"\n\0" if is_entire_body else start) is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,12 +159,12 @@ class RequestLine:
 
 
 def parse_unusual_line(head: bytes) -> RequestLine:
-    """Read a request line that `origin_line` did not match.
+    """Read a request line that `match_origin_form_line` did not match.
 
     Raises:
         DownstreamError: 400; 405 for CONNECT; 505 for another version of HTTP.
     """
-    match = _any_line(head)
+    match = _match_any_request_line(head)
     if match is None:
         raise DownstreamError(400, "the request line is malformed")
     method, target, major, minor = match.groups()
@@ -168,7 +172,7 @@ def parse_unusual_line(head: bytes) -> RequestLine:
         raise DownstreamError(505, "unsupported version: expected HTTP/1.0 or HTTP/1.1")
     if method == b"CONNECT":
         raise DownstreamError(405, "CONNECT is allowed only at a forward proxy")
-    escaped = _beyond_ascii.sub(lambda octet: b"%%%02X" % ord(octet[0]), target)
+    escaped = _non_ascii.sub(lambda octet: b"%%%02X" % ord(octet[0]), target)
     target, host = _to_origin_form(method, escaped)
     return RequestLine(match.end(), method, target, int(minor), host)
 
@@ -194,11 +198,11 @@ def _to_origin_form(method: bytes, target: bytes) -> tuple[bytes, bytes | None]:
 # Fields that control a proxy ---------------------------------------------------------------
 
 
-NOTED: Final = (
+INTERPRETED_FIELDS: Final = (
     # These schemes authenticate the whole connection.
     rb"authorization(?=:[ \t]*+(?:credssp|kerberos|nego|ntlm))",
     rb"connection",
-    rb"content%blength" % SIGN,
+    rb"content%blength" % PUNCTUATION_CHAR,
     rb"cookie",
     rb"expect",
     rb"forwarded",
@@ -211,15 +215,20 @@ NOTED: Final = (
     rb"sec-websocket-key",
     rb"sec-websocket-version",
     rb"te",
-    rb"transfer%bencoding" % SIGN,
+    rb"transfer%bencoding" % PUNCTUATION_CHAR,
     rb"upgrade",
-    rb"x%bforwarded%b%b++" % (SIGN, SIGN, TOKEN_CHAR),
+    rb"x%bforwarded%b%b++" % (PUNCTUATION_CHAR, PUNCTUATION_CHAR, TOKEN_CHAR),
 )
 """Patterns for the fields that the parser interprets. Some also match spellings that an application
 may mistake for the field, such as `Content_Length`; see `fields.hyphenated`.
 """
 
-PASSED: Final = (b"authorization", b"host", b"sec-websocket-key", b"sec-websocket-version")
+UNCHANGED_FIELDS: Final = (
+    b"authorization",
+    b"host",
+    b"sec-websocket-key",
+    b"sec-websocket-version",
+)
 """The interpreted fields that are also forwarded unchanged. Cookie, Content-Length and
 Transfer-Encoding are instead rewritten, and appended to the forwarded lines.
 """
@@ -230,17 +239,19 @@ FORWARDS_DIGITS_MAX = 9
 REPEATABLE_METHODS: Final = frozenset((b"GET", b"HEAD", b"OPTIONS", b"PUT", b"DELETE"))
 """The idempotent methods (RFC 9110 9.2.2)."""
 
-_KNOWN_OPTIONS = frozenset((b"close", b"keep-alive", b"upgrade", b"te", b"http2-settings"))
+_KNOWN_CONNECTION_OPTIONS = frozenset(
+    (b"close", b"keep-alive", b"upgrade", b"te", b"http2-settings")
+)
 """The Connection options whose fields, if they have any, are dropped in any case."""
 
 _FRAMING = frozenset((b"content-length", b"transfer-encoding"))
 
-_DISGUISED_FRAMING = frozenset(
-    [name.replace(b"-", b"%c" % sign) for name in _FRAMING for sign in OTHER_SIGNS]
+_FRAMING_LOOKALIKES = frozenset(
+    [name.replace(b"-", b"%c" % sign) for name in _FRAMING for sign in NON_HYPHEN_PUNCTUATION]
 )
 """Spellings such as `content_length`, which an application may mistake for a framing field."""
 
-_NEVER_NOMINATED = _FRAMING | {b"host", b"cookie", b"authorization"}
+_NEVER_HOP_BY_HOP = _FRAMING | {b"host", b"cookie", b"authorization"}
 """The fields that a client may not remove by naming them in Connection."""
 
 
@@ -253,39 +264,41 @@ class RequestControls:
 
     host: bytes | None
     body: Body
-    closes: bool
+    wants_close: bool
     """Whether Connection contains `close`."""
-    keeps: bool
+    wants_keep_alive: bool
     """Whether Connection contains `keep-alive`."""
-    nominated: list[bytes]
+    hop_by_hop_names: list[bytes]
     """The fields that Connection declares hop-by-hop, except for those that are always dropped."""
-    expects: bool
+    expects_continue: bool
     """Whether Expect is `100-continue`, and there is a body that waits for it."""
     upgrade: bytes
     """The value of Upgrade to send to the backend; empty if there is none."""
     upgrade_fault: str
     """Why the client's Upgrade is not forwarded to the backend; empty if there is no fault."""
     opens_websocket: bool
-    logs_in: bool
+    authenticates_connection: bool
     """Whether the request authenticates its whole connection, as NTLM and Negotiate do."""
-    forwarded: tuple[tuple[bytes, bytes], ...]
+    forwarding_headers: tuple[tuple[bytes, bytes], ...]
     """The `Forwarded` and `X-Forwarded-*` fields, as pairs of lower-case name and value."""
     max_forwards: bytes | None
     lines: bytes
     """The framing and TE lines to forward, in canonical form. They replace the client's own."""
 
 
-def read_controls(fields: Found) -> RequestControls:
-    """Interpret the fields that match `NOTED`.
+def read_controls(fields: FieldsByName) -> RequestControls:
+    """Interpret the fields that match `INTERPRETED_FIELDS`.
 
     Raises:
         DownstreamError: 400, 417 or 501.
     """
     connection_options = list_items(fields.get(b"connection", ()))
-    hop_by_hop_names = [option for option in connection_options if option not in _KNOWN_OPTIONS]
-    if not _NEVER_NOMINATED.isdisjoint(hop_by_hop_names):
+    hop_by_hop_names = [
+        option for option in connection_options if option not in _KNOWN_CONNECTION_OPTIONS
+    ]
+    if not _NEVER_HOP_BY_HOP.isdisjoint(hop_by_hop_names):
         raise DownstreamError(400, "Connection names a field that is not hop-by-hop")
-    if not _DISGUISED_FRAMING.isdisjoint(fields):
+    if not _FRAMING_LOOKALIKES.isdisjoint(fields):
         raise DownstreamError(
             400, "a field that could be mistaken for Content-Length or Transfer-Encoding"
         )
@@ -297,22 +310,22 @@ def read_controls(fields: Found) -> RequestControls:
     return RequestControls(
         host=_read_host(fields),
         body=body,
-        closes=b"close" in connection_options,
-        keeps=b"keep-alive" in connection_options,
-        nominated=hop_by_hop_names,
-        expects=_read_expect(fields) and body.kind is not NONE,
+        wants_close=b"close" in connection_options,
+        wants_keep_alive=b"keep-alive" in connection_options,
+        hop_by_hop_names=hop_by_hop_names,
+        expects_continue=_read_expect(fields) and body.kind is not NONE,
         upgrade=upgrade,
         upgrade_fault=upgrade_fault,
         opens_websocket=opens_websocket(
             upgrade=upgrade, versions=fields.get(b"sec-websocket-version", [])
         ),
-        logs_in=b"authorization" in fields,
-        forwarded=tuple(
+        authenticates_connection=b"authorization" in fields,
+        forwarding_headers=tuple(
             [
                 (name, b", ".join(values))
                 for name, values in fields.items()
                 if name.startswith((b"x-forwarded-", b"forwarded"))
-                and not _is_disguised(name, fields)
+                and not _is_lookalike(name, fields)
             ]
         ),
         max_forwards=_read_max_forwards(fields),
@@ -320,7 +333,7 @@ def read_controls(fields: Found) -> RequestControls:
     )
 
 
-def _is_disguised(name: bytes, fields: Found) -> bool:
+def _is_lookalike(name: bytes, fields: FieldsByName) -> bool:
     """Return whether an application may mistake a forwarding field for one that a proxy sets."""
     canonical_name = hyphenated(name)
     return name != canonical_name and (
@@ -328,7 +341,7 @@ def _is_disguised(name: bytes, fields: Found) -> bool:
     )
 
 
-def _rewritten_lines(fields: Found, body: Body) -> bytes:
+def _rewritten_lines(fields: FieldsByName, body: Body) -> bytes:
     """Return the framing and TE lines to forward, in canonical form."""
     lines = b""
     if body.kind is CHUNKED:
@@ -340,14 +353,14 @@ def _rewritten_lines(fields: Found, body: Body) -> bytes:
     return lines
 
 
-def _read_body(fields: Found) -> Body:
+def _read_body(fields: FieldsByName) -> Body:
     if is_chunked(fields):
         return CHUNKED_BODY
-    length = stated_length(fields)
+    length = declared_length(fields)
     return Body(LENGTH, length) if length else NO_BODY
 
 
-def _read_host(fields: Found) -> bytes | None:
+def _read_host(fields: FieldsByName) -> bytes | None:
     values = fields.get(b"host")
     if values is None:
         return None
@@ -356,7 +369,7 @@ def _read_host(fields: Found) -> bytes | None:
     return values[0]
 
 
-def _read_expect(fields: Found) -> bool:
+def _read_expect(fields: FieldsByName) -> bool:
     values = fields.get(b"expect")
     if values is None:
         return False
@@ -365,7 +378,7 @@ def _read_expect(fields: Found) -> bool:
     return True
 
 
-def _read_max_forwards(fields: Found) -> bytes | None:
+def _read_max_forwards(fields: FieldsByName) -> bytes | None:
     values = fields.get(b"max-forwards")
     if values is None:
         return None
@@ -387,12 +400,12 @@ SHARED_MARK: Final = b"="
 use that name too, so cookies of exactly that name are read but also forwarded.
 """
 
-_prefix = re.compile(rb"(?i)__(?:host-http|http|host|secure)-").match
+_match_secure_prefix = re.compile(rb"(?i)__(?:host-http|http|host|secure)-").match
 
 
-def plain_name(name: bytes) -> bytes:
+def without_secure_prefix(name: bytes) -> bytes:
     """Return `name` without a prefix such as `__Host-`, which browsers accept only over TLS."""
-    match = _prefix(name)
+    match = _match_secure_prefix(name)
     return name if match is None else name[match.end() :]
 
 
@@ -432,7 +445,7 @@ def split_lb_cookies(values: list[bytes], name: bytes) -> tuple[list[bytes], lis
     remaining_fields: list[bytes] = []
     is_shared = name.endswith(SHARED_MARK)
     name = name.removesuffix(SHARED_MARK)
-    unprefixed_name = plain_name(name) if name.startswith(b"__") else name
+    unprefixed_name = without_secure_prefix(name) if name.startswith(b"__") else name
 
     for value in values:
         if unprefixed_name not in value:
@@ -469,7 +482,7 @@ class RequestCookies:
 
     as_sent: bytes | None
     """The Cookie fields as the client sent them; several are joined by `, `."""
-    passed: tuple[bytes, ...]
+    forwarded_values: tuple[bytes, ...]
     """The Cookie fields as they are forwarded."""
     lines: bytes
     """The forwarded Cookie fields as header lines, each with its CRLF."""
@@ -493,7 +506,7 @@ class RequestFields:
     """A cache for `RequestHead.field`."""
 
 
-_NO_ELEMENTS: Final[Mapping[str, bytes]] = {}
+_NO_SOAP_ELEMENTS: Final[Mapping[str, bytes]] = {}
 
 
 class RequestHead:
@@ -506,8 +519,8 @@ class RequestHead:
         host: the host in Host, or in a target in absolute form; empty if an HTTP/1.0 client sent
             none.
         line: the request line to send upstream, with its CRLF; always HTTP/1.1.
-        forward: the end-to-end field lines to send upstream, each with its CRLF: Host and the
-            other fields, unchanged and in their order, then the framing and the cookies. They
+        lines_to_forward: the end-to-end field lines to send upstream, each with its CRLF: Host and
+            the other fields, unchanged and in their order, then the framing and the cookies. They
             do not include hop-by-hop fields, `Forwarded`, `X-Forwarded-*` and the load-balancer
             cookie.
         is_repeatable: whether the request may be sent again if a reused connection breaks, because
@@ -518,18 +531,18 @@ class RequestHead:
         upgrade: the protocols in the client's Upgrade that are offered to the backend; empty if
             there are none.
         upgrade_fault: why the client's Upgrade is not forwarded; empty if there is no such fault.
-        upgrade_forward: the lines to send after `forward` for an upgrade; else empty.
-        logs_in: whether the request authenticates its whole connection (NTLM,
+        upgrade_lines: the lines to send after `lines_to_forward` for an upgrade; else empty.
+        authenticates_connection: whether the request authenticates its whole connection (NTLM,
             Negotiate).
-        is_login_or_dropped_upgrade: whether `logs_in` or `upgrade_fault` is set.
+        is_login_or_dropped_upgrade: whether `authenticates_connection` or `upgrade_fault` is set.
             Ordinary requests thus need one test for both rare cases.
         cookies: the values of the Cookie fields, as they are forwarded.
         lb_cookies: the values of the load-balancer cookies; the pools of one host may have one
             each.
-        is_without_id: whether a search has shown that the request neither carries nor asks
+        has_no_session_id: whether a search has shown that the request neither carries nor asks
             for a session id of a backend. The code that searches caches its result here.
         is_final_recipient: whether Max-Forwards forbids forwarding the request any further.
-        forwarded: the client's `Forwarded` and `X-Forwarded-*` fields, as pairs of
+        forwarding_headers: the client's `Forwarded` and `X-Forwarded-*` fields, as pairs of
             lower-case name and value, with repeated fields combined. Trust them only if they come
             from a trusted proxy.
         soap_elements: the text of each SOAP Header element that a rule reads, by the element's
@@ -539,27 +552,27 @@ class RequestHead:
     __slots__ = (
         "_cookies",
         "_fields",
+        "authenticates_connection",
         "body",
         "cookies",
         "expect_continue",
-        "forward",
-        "forwarded",
+        "forwarding_headers",
+        "has_no_session_id",
         "host",
         "is_final_recipient",
         "is_login_or_dropped_upgrade",
         "is_repeatable",
-        "is_without_id",
         "keep_alive",
         "lb_cookies",
         "line",
-        "logs_in",
+        "lines_to_forward",
         "method",
         "minor",
         "soap_elements",
         "target",
         "upgrade",
         "upgrade_fault",
-        "upgrade_forward",
+        "upgrade_lines",
         "websocket",
     )
 
@@ -578,21 +591,23 @@ class RequestHead:
         self.line = line
         controls = fields.controls
         self.host = controls.host or b""
-        self.forward = fields.lines + cookies.lines
+        self.lines_to_forward = fields.lines + cookies.lines
         self.body = controls.body
         self.is_repeatable = method in REPEATABLE_METHODS and controls.body.kind is NONE
-        self.keep_alive = not controls.closes
-        self.soap_elements = _NO_ELEMENTS
+        self.keep_alive = not controls.wants_close
+        self.soap_elements = _NO_SOAP_ELEMENTS
         self.expect_continue = False
-        self.is_final_recipient = self.is_without_id = False
+        self.is_final_recipient = self.has_no_session_id = False
         self.websocket = False
-        self.upgrade = self.upgrade_forward = b""
+        self.upgrade = self.upgrade_lines = b""
         self.upgrade_fault = controls.upgrade_fault
-        self.logs_in = controls.logs_in
-        self.is_login_or_dropped_upgrade = controls.logs_in or controls.upgrade_fault != ""
-        self.cookies = cookies.passed
+        self.authenticates_connection = controls.authenticates_connection
+        self.is_login_or_dropped_upgrade = (
+            controls.authenticates_connection or controls.upgrade_fault != ""
+        )
+        self.cookies = cookies.forwarded_values
         self.lb_cookies = cookies.lb_cookies
-        self.forwarded = controls.forwarded
+        self.forwarding_headers = controls.forwarding_headers
         self._fields = fields
         self._cookies = cookies
 
@@ -635,7 +650,7 @@ def without_expectation(request: RequestHead) -> RequestHead:
     request = copy(request)
     if request.expect_continue:
         request.expect_continue = False
-        request.forward = without_fields(request.forward, (b"expect",))
+        request.lines_to_forward = without_fields(request.lines_to_forward, (b"expect",))
     return request
 
 
@@ -647,7 +662,7 @@ class RequestParser:
         *,
         head_bytes_max: int = HEAD_BYTES_MAX,
         drop_cookies: Collection[bytes] = (),
-        drop_cookies_at: Callable[[bytes], Collection[bytes]] | None = None,
+        drop_cookies_for_host: Callable[[bytes], Collection[bytes]] | None = None,
         default_host: bytes = b"",
         minor: int = 1,
     ) -> None:
@@ -656,26 +671,30 @@ class RequestParser:
         Args:
             head_bytes_max: the largest head; a larger one gets 431.
             drop_cookies: the names of load-balancer cookies, which are not forwarded.
-            drop_cookies_at: returns those names for a request's host. If it is given,
+            drop_cookies_for_host: returns those names for a request's host. If it is given,
                 `drop_cookies` is not used.
             default_host: the Host to send upstream for an HTTP/1.0 client that sent none.
             minor: the `RequestHead.minor` of HTTP/1.1 heads; 2 if they represent HTTP/2 requests.
         """
         self.head_bytes_max = head_bytes_max
         self._reader = FieldReader(
-            NOTED, passed=PASSED, fields_max=FIELDS_MAX, too_many=431, fault=client_fault
+            INTERPRETED_FIELDS,
+            forwarded_names=UNCHANGED_FIELDS,
+            fields_max=FIELDS_MAX,
+            too_many_status=431,
+            make_error=client_fault,
         )
         self._drop_cookies = tuple(drop_cookies)
-        self._drop_cookies_at = drop_cookies_at
+        self._drop_cookies_for_host = drop_cookies_for_host
         self._default_host = default_host
         self._minor = minor
-        self._fields: Memo[RequestFields] = Memo()
-        self._cookies: Memo[RequestCookies] = Memo()
-        self._heads: Memo[RequestHead] = Memo()
+        self._fields_cache: Memo[RequestFields] = Memo()
+        self._cookies_cache: Memo[RequestCookies] = Memo()
+        self._heads_cache: Memo[RequestHead] = Memo()
 
-    def remembered(self, piece: bytes) -> RequestHead | None:
+    def cached_head(self, piece: bytes) -> RequestHead | None:
         """Return the cached head whose bytes are exactly `piece`, or None. This is cheap."""
-        return self._heads.get(piece) if len(piece) <= MEMO_KEY_BYTES_MAX else None
+        return self._heads_cache.get(piece) if len(piece) <= MEMO_KEY_BYTES_MAX else None
 
     def parse(self, head: bytes) -> RequestHead:
         """Read a whole head, from the request line to the empty line at the end.
@@ -683,17 +702,17 @@ class RequestParser:
         Raises:
             DownstreamError: 400, 405, 417, 431, 501 or 505.
         """
-        request = self._heads.get(head)
+        request = self._heads_cache.get(head)
         if request is None:
             request = self._parse(head)
             if not request.upgrade:  # most upgrades have a random key, so their heads differ
-                self._heads.keep(head, request)
+                self._heads_cache.keep(head, request)
         return request
 
     def _parse(self, head: bytes) -> RequestHead:
         if len(head) > self.head_bytes_max:
             raise DownstreamError(431, f"the head is longer than {self.head_bytes_max} bytes")
-        match = origin_line(head)
+        match = match_origin_form_line(head)
         if match is None:
             return self._parse_unusual(head)
         method, target, minor = match.groups()
@@ -717,8 +736,8 @@ class RequestParser:
         if parsed_line.host is not None:
             # The target takes precedence over the field (RFC 9112 3.2.2).
             request.host = parsed_line.host
-            other_lines = without_fields(request.forward, (b"host",))
-            request.forward = b"Host: %b\r\n%b" % (parsed_line.host, other_lines)
+            other_lines = without_fields(request.lines_to_forward, (b"host",))
+            request.lines_to_forward = b"Host: %b\r\n%b" % (parsed_line.host, other_lines)
         return request
 
     def _build(
@@ -735,12 +754,12 @@ class RequestParser:
             raise DownstreamError(
                 405, "TRACE is refused: it would reveal what proxies add to a request"
             )
-        fields, cookies = self._read(block, host)
+        fields, cookies = self._parse_block(block, host)
         request = RequestHead(method, target, line, fields, cookies)
         request.minor = self._minor
         controls = fields.controls
         if controls.max_forwards is not None:
-            _count_forwards(request, controls.max_forwards)
+            _apply_max_forwards(request, controls.max_forwards)
 
         if not is_http11:
             self._adapt_http10(request, controls)
@@ -748,13 +767,13 @@ class RequestParser:
 
         if controls.host is None:
             raise DownstreamError(400, "HTTP/1.1 without Host")
-        if controls.expects:
+        if controls.expects_continue:
             request.expect_continue = True
-            request.forward += b"Expect: 100-continue\r\n"
+            request.lines_to_forward += b"Expect: 100-continue\r\n"
         if controls.upgrade:
             request.websocket = controls.opens_websocket
             request.upgrade = controls.upgrade
-            request.upgrade_forward = b"Connection: Upgrade\r\nUpgrade: %b\r\n" % controls.upgrade
+            request.upgrade_lines = b"Connection: Upgrade\r\nUpgrade: %b\r\n" % controls.upgrade
         return request
 
     def _adapt_http10(self, request: RequestHead, controls: RequestControls) -> None:
@@ -763,14 +782,19 @@ class RequestParser:
             raise DownstreamError(400, "Transfer-Encoding is not allowed in HTTP/1.0")
         request.minor = 0
         request.line = b"%b %b HTTP/1.1\r\n" % (request.method, request.target)
-        request.keep_alive = controls.keeps and not controls.closes
+        request.keep_alive = controls.wants_keep_alive and not controls.wants_close
         if controls.upgrade:
-            request.upgrade_fault = NOT_BY_HTTP10
+            request.upgrade_fault = HTTP10_UPGRADE_FAULT
             request.is_login_or_dropped_upgrade = True
         if controls.host is None:
-            request.forward = b"Host: %b\r\n%b" % (self._default_host, request.forward)
+            request.lines_to_forward = b"Host: %b\r\n%b" % (
+                self._default_host,
+                request.lines_to_forward,
+            )
 
-    def _read(self, block: bytes, host: bytes | None) -> tuple[RequestFields, RequestCookies]:
+    def _parse_block(
+        self, block: bytes, host: bytes | None
+    ) -> tuple[RequestFields, RequestCookies]:
         """Parse the fields and the cookies; `host` is the target's host, if it has one."""
         cookie_offset = block.rfind(b"\nCookie: ")  # browsers send it last, or nearly so
         if cookie_offset < 0:
@@ -788,41 +812,41 @@ class RequestParser:
         # There is no Cookie field, several, or one in an unusual spelling.
         fields = self._fields_of(block)
         lb_names = self._drop_cookies
-        if fields.cookies and self._drop_cookies_at is not None:
-            lb_names = tuple(self._drop_cookies_at(host or fields.controls.host or b""))
+        if fields.cookies and self._drop_cookies_for_host is not None:
+            lb_names = tuple(self._drop_cookies_for_host(host or fields.controls.host or b""))
         return fields, _read_cookies(fields.cookies, lb_names)
 
     def _fields_of(self, block: bytes) -> RequestFields:
-        fields = self._fields.get(block)
+        fields = self._fields_cache.get(block)
         if fields is None:
             interpreted_lines, lines = self._reader.split(block)
             values_by_name = by_name(interpreted_lines)
             controls = read_controls(values_by_name)
-            if controls.nominated:
-                lines = without_fields(lines, controls.nominated)
+            if controls.hop_by_hop_names:
+                lines = without_fields(lines, controls.hop_by_hop_names)
             lines += controls.lines
             fields = RequestFields(
                 block, lines, controls, values_by_name.get(b"cookie", []), looked_up={}
             )
             if not controls.upgrade:  # most upgrades have a random key, so their blocks differ
-                self._fields.keep(block, fields)
+                self._fields_cache.keep(block, fields)
         return fields
 
     def _cookies_of(self, value: bytes, host: bytes | None) -> RequestCookies:
         """Return the parsed `value` of a request's only Cookie field; results are cached."""
         key = value
         lb_names = self._drop_cookies
-        if self._drop_cookies_at is not None:
-            lb_names = tuple(self._drop_cookies_at(host or b""))
+        if self._drop_cookies_for_host is not None:
+            lb_names = tuple(self._drop_cookies_for_host(host or b""))
             # The result depends on the host's cookie names, so they are part of the cache key.
             key = b"%b\r%b" % (b";".join(lb_names), value)
-        cookies = self._cookies.get(key)
+        cookies = self._cookies_cache.get(key)
         if cookies is None:
             # The value was cut out of the block, so `FieldReader` has not checked it.
             if not is_field_value(value):
                 raise DownstreamError(400, "a field line is malformed")
             cookies = _read_cookies([value.strip(b" \t")], lb_names)
-            self._cookies.keep(key, cookies)
+            self._cookies_cache.keep(key, cookies)
         return cookies
 
 
@@ -834,7 +858,7 @@ def _read_cookies(values: list[bytes], lb_names: Iterable[bytes]) -> RequestCook
         lb_cookies += lb_values
     return RequestCookies(
         as_sent=b", ".join(values) if values else None,
-        passed=tuple(remaining_values),
+        forwarded_values=tuple(remaining_values),
         lines=b"".join([b"Cookie: %b\r\n" % value for value in remaining_values]),
         lb_cookies=lb_cookies,
     )
@@ -848,7 +872,7 @@ class ForwardRequestParser(RequestParser):
     """
 
     def _parse(self, head: bytes) -> RequestHead:
-        match = _any_line(mended_connect(head))
+        match = _match_any_request_line(repair_connect(head))
         if match is not None:
             if match[1] == b"CONNECT":
                 return self._parse_connect(head, match)
@@ -876,9 +900,9 @@ class ForwardRequestParser(RequestParser):
         return request
 
 
-def _count_forwards(request: RequestHead, max_forwards: bytes) -> None:
+def _apply_max_forwards(request: RequestHead, max_forwards: bytes) -> None:
     """Apply Max-Forwards (RFC 9110 7.6.2) to OPTIONS; for other methods, just forward it."""
     if request.method == b"OPTIONS":
         request.is_final_recipient = int(max_forwards) == 0
         max_forwards = b"%d" % max(int(max_forwards) - 1, 0)
-    request.forward += b"Max-Forwards: %b\r\n" % max_forwards
+    request.lines_to_forward += b"Max-Forwards: %b\r\n" % max_forwards

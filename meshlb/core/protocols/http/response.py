@@ -30,7 +30,7 @@ from meshlb.core.protocols.http.fields import (
     PROXY_FIELDS,
     RESPONSE_FIELDS_MAX,
     FieldReader,
-    Found,
+    FieldsByName,
     backend_fault,
     by_name,
     field_value,
@@ -47,7 +47,7 @@ from meshlb.core.protocols.http.framing import (
     NO_BODY,
     Body,
 )
-from meshlb.core.protocols.http.response_repair import repair_head, shown
+from meshlb.core.protocols.http.response_repair import quote_for_error, repair_head
 from meshlb.core.protocols.http.websocket import accepts_websocket
 from meshlb.errors import MeshlbError, UpstreamError
 from meshlb.records import dataclass
@@ -77,7 +77,7 @@ _status_line = re.compile(
     rb"HTTP/1\.([01]) ([1-9][0-9]{2})(?>(?: ([\t\x20-\x7e\x80-\xff]*+))?)\r\n"
 ).match
 
-_NOTED = (
+_INTERPRETED_FIELDS = (
     rb"connection",
     rb"content-length",
     rb"date",
@@ -92,10 +92,10 @@ _NOTED = (
 )
 """Patterns for the fields that the parser interprets."""
 
-_PASSED = (b"date", b"www-authenticate")
+_UNCHANGED_FIELDS = (b"date", b"www-authenticate")
 """The interpreted fields that are also forwarded unchanged."""
 
-_KNOWN_OPTIONS = frozenset((b"close", b"keep-alive", b"upgrade", b"te"))
+_KNOWN_CONNECTION_OPTIONS = frozenset((b"close", b"keep-alive", b"upgrade", b"te"))
 
 _END_TO_END = frozenset(
     (
@@ -133,20 +133,20 @@ class ResponseHead:
         minor: 1 for HTTP/1.1, 0 for HTTP/1.0.
         line: the status line to send to the client, with its CRLF; always HTTP/1.1, with the
             backend's reason phrase.
-        forward: the end-to-end field lines, each with its CRLF, unchanged and in their
+        lines_to_forward: the end-to-end field lines, each with its CRLF, unchanged and in their
             order, then the framing. They do not include hop-by-hop fields.
         body: the framing of the body; `NONE` after HEAD, and for 1xx, 204 and 304.
         keep_alive: whether the backend would accept another request on the connection.
         websocket: whether the response is a 101 that switches to WebSocket.
-        is_dated: whether the response has a Date; if not, the proxy has to add one (RFC 9110
+        has_date: whether the response has a Date; if not, the proxy has to add one (RFC 9110
             6.6.1).
         idle_s: how long the connection may be idle and still be reused, according to the backend's
             Keep-Alive field; infinite if that sets no limit.
-        logs_in: whether the response is part of a handshake that authenticates
+        authenticates_connection: whether the response is part of a handshake that authenticates
             the whole connection (NTLM, Negotiate). Any Proxy-Authenticate counts as such.
         begins_tunnel: whether HTTP ends here, by a switch to another protocol or the response to
             CONNECT.
-        is_login_or_upgrade: whether `logs_in` or `begins_tunnel` is true.
+        is_login_or_upgrade: whether `authenticates_connection` or `begins_tunnel` is true.
         may_begin_login: whether the response is a redirect or sets a cookie, as it would at the
             start of an application's login.
     """
@@ -155,34 +155,36 @@ class ResponseHead:
     status: int
     minor: int
     line: bytes
-    forward: bytes
+    lines_to_forward: bytes
     body: Body
     keep_alive: bool
     websocket: bool
-    is_dated: bool
+    has_date: bool
     idle_s: float
-    logs_in: bool
+    authenticates_connection: bool
     begins_tunnel: bool
     is_login_or_upgrade: bool
     may_begin_login: bool
-    kept: bytes = field(repr=False)
+    keep_alive_head: bytes = field(repr=False)
     """The complete head to send in the most common case: the client speaks HTTP/1.1, keeps its
     connection, and the proxy adds no field.
     """
     _block: bytes = field(repr=False)
-    is_without_id: bool = field(default=False, repr=False, compare=False)
+    has_no_session_id: bool = field(default=False, repr=False, compare=False)
     """Whether a search has shown that the head issues no session id, unless its request asks for
     one. The code that searches caches its result here.
     """
-    _guard: bytes | None = field(default=None, repr=False, compare=False)
-    _in_chunks: "ResponseHead | None" = field(default=None, repr=False, compare=False)
+    _cache_control_for_cookie: bytes | None = field(default=None, repr=False, compare=False)
+    _chunked_copy: "ResponseHead | None" = field(default=None, repr=False, compare=False)
 
-    def carrying(self, forward: bytes) -> "ResponseHead":
+    def with_fields(self, forward: bytes) -> "ResponseHead":
         """Return a copy with the field lines `forward`, which end with the same framing lines."""
-        response = ResponseHead(*_slots_of(self))  # takes a tenth of the time of `replace`
-        response.forward = forward
-        response.kept = self.line + forward + b"\r\n"
-        response._guard = response._in_chunks = None
+        response = ResponseHead(
+            *_attribute_values_of(self)
+        )  # takes a tenth of the time of `replace`
+        response.lines_to_forward = forward
+        response.keep_alive_head = self.line + forward + b"\r\n"
+        response._cache_control_for_cookie = response._chunked_copy = None
         return response
 
     def with_body(self, lines: bytes, length: int) -> "ResponseHead":
@@ -191,22 +193,22 @@ class ResponseHead:
         `lines` are its field lines, without Content-Length and Transfer-Encoding.
         """
         framing = CHUNKED_LINE if length < 0 else b"Content-Length: %d\r\n" % length
-        response = self.carrying(lines + framing)
+        response = self.with_fields(lines + framing)
         response.body = CHUNKED_BODY if length < 0 else Body(LENGTH, length)
         return response
 
     @property
-    def in_chunks(self) -> "ResponseHead":
+    def chunked_copy(self) -> "ResponseHead":
         """A chunked copy of this response, whose own body ends when the backend closes."""
-        if self._in_chunks is None:
-            self._in_chunks = self.with_body(self.forward, -1)
-        return self._in_chunks
+        if self._chunked_copy is None:
+            self._chunked_copy = self.with_body(self.lines_to_forward, -1)
+        return self._chunked_copy
 
-    def leading_to(self, location: bytes) -> "ResponseHead":
+    def redirect_to(self, location: bytes) -> "ResponseHead":
         """Return a 302 redirect to `location`. Clients that do not follow it see this body."""
         line = b"HTTP/1.1 302 Found\r\n"
-        forward = b"Location: %b\r\n%b" % (location, self.forward)
-        return replace(self, status=302, line=line).carrying(forward)
+        forward = b"Location: %b\r\n%b" % (location, self.lines_to_forward)
+        return replace(self, status=302, line=line).with_fields(forward)
 
     def field(self, name: bytes) -> bytes | None:
         """Return the value of the field with the lower-case `name`, or None. Slow path.
@@ -215,20 +217,20 @@ class ResponseHead:
         """
         return field_value(self._block, name)
 
-    def guard(self, added: bytes = b"") -> bytes:
+    def cache_control_for_cookie(self, added: bytes = b"") -> bytes:
         """Return the Cache-Control line that is needed when the proxy sets a cookie, or nothing.
 
         The line keeps shared caches from giving the cookie to other clients. `added` are further
         lines that the proxy adds to the response, which may make it cacheable.
         """
         if added:
-            return _guard_line(self.forward + added)
-        if self._guard is None:
-            self._guard = _guard_line(self.forward)
-        return self._guard
+            return _no_cache_cookie_line(self.lines_to_forward + added)
+        if self._cache_control_for_cookie is None:
+            self._cache_control_for_cookie = _no_cache_cookie_line(self.lines_to_forward)
+        return self._cache_control_for_cookie
 
 
-_slots_of = attrgetter(*ResponseHead.__slots__)
+_attribute_values_of = attrgetter(*ResponseHead.__slots__)
 
 FRAMING_METHODS = frozenset((b"HEAD", b"CONNECT"))
 """The methods after which the same head has another meaning: no body, or a tunnel (RFC 9112 6.3).
@@ -242,11 +244,11 @@ class ResponseParser:
 
     def __init__(self) -> None:
         self._reader = FieldReader(
-            _NOTED,
-            passed=_PASSED,
+            _INTERPRETED_FIELDS,
+            forwarded_names=_UNCHANGED_FIELDS,
             fields_max=RESPONSE_FIELDS_MAX,
-            too_many=502,
-            fault=backend_fault,
+            too_many_status=502,
+            make_error=backend_fault,
         )
         self._memo: Memo[ResponseHead] = Memo()
         self._by_method: dict[bytes, Memo[ResponseHead]] = {m: Memo() for m in FRAMING_METHODS}
@@ -289,7 +291,9 @@ class ResponseParser:
         interpreted_lines, lines = self._reader.split(block)
         fields = by_name(interpreted_lines)
         connection_options = list_items(fields.get(b"connection", ()))
-        hop_by_hop_names = [option for option in connection_options if option not in _KNOWN_OPTIONS]
+        hop_by_hop_names = [
+            option for option in connection_options if option not in _KNOWN_CONNECTION_OPTIONS
+        ]
         if hop_by_hop_names:
             lines = without_fields(lines, filter(_is_hop_by_hop, hop_by_hop_names))
 
@@ -297,7 +301,7 @@ class ResponseParser:
         if is_connect_success:
             body, framing = NO_BODY, b""  # whatever the fields say (RFC 9112 6.3)
         else:
-            body, framing = _read_body(fields, status=status, to_head=method == b"HEAD")
+            body, framing = _read_body(fields, status=status, is_head_request=method == b"HEAD")
         if status == UPGRADE_REQUIRED and b"upgrade" in fields:
             lines += b"Upgrade: %b\r\nConnection: Upgrade\r\n" % b", ".join(fields[b"upgrade"])
 
@@ -310,13 +314,13 @@ class ResponseParser:
             status=status,
             minor=minor,
             line=line,
-            forward=forward,
-            kept=line + forward + b"\r\n",
+            lines_to_forward=forward,
+            keep_alive_head=line + forward + b"\r\n",
             body=body,
             keep_alive=(
                 body.kind is not CLOSE
                 # After contradictory framing, it is unclear where the next response would begin.
-                and not (status == NO_CONTENT and _states_body(fields))
+                and not (status == NO_CONTENT and _declares_body(fields))
                 and not (body.kind is CHUNKED and b"content-length" in fields)
                 and b"close" not in connection_options
                 and idle_s > 0
@@ -329,9 +333,9 @@ class ResponseParser:
             and accepts_websocket(
                 upgrade=list_items(fields.get(b"upgrade", ())), connection=connection_options
             ),
-            is_dated=b"date" in fields,
+            has_date=b"date" in fields,
             idle_s=idle_s,
-            logs_in=authenticates_connection,
+            authenticates_connection=authenticates_connection,
             begins_tunnel=is_connect_success or status == SWITCHING_PROTOCOLS,
             is_login_or_upgrade=authenticates_connection
             or is_connect_success
@@ -341,7 +345,7 @@ class ResponseParser:
         )
 
 
-def _read_idle_s(fields: Found) -> float:
+def _read_idle_s(fields: FieldsByName) -> float:
     """Return how long Keep-Alive lets a connection be idle: `timeout=5, max=100`, or `5`."""
     idle_s = math.inf
     if b"keep-alive" in fields:
@@ -353,7 +357,7 @@ def _read_idle_s(fields: Found) -> float:
     return idle_s
 
 
-def _states_body(fields: Found) -> bool:
+def _declares_body(fields: FieldsByName) -> bool:
     """Return whether the fields declare a body: by Transfer-Encoding, or a length other than 0.
 
     A 204 has no body, but a backend that declares one might still send its bytes.
@@ -364,20 +368,20 @@ def _states_body(fields: Found) -> bool:
     )
 
 
-def _read_body(fields: Found, *, status: int, to_head: bool) -> tuple[Body, bytes]:
+def _read_body(fields: FieldsByName, *, status: int, is_head_request: bool) -> tuple[Body, bytes]:
     """Return how the body is framed (RFC 9112 6.3), and the framing lines for the client.
 
-    `to_head` says whether the response answers a HEAD request.
+    `is_head_request` says whether the response answers a HEAD request.
     """
-    if status < 200 and status != SWITCHING_PROTOCOLS and _stated_length(fields):
+    if status < 200 and status != SWITCHING_PROTOCOLS and _declared_length(fields):
         raise _fault(
             "Content-Length in an interim response, which makes some clients wait for a body"
         )
     if status < 200 or status == NO_CONTENT:
         return NO_BODY, b""  # whatever the fields say, because the status decides
     chunked = _is_chunked(fields)
-    length = _stated_length(fields)
-    has_body = not to_head and status != NOT_MODIFIED
+    length = _declared_length(fields)
+    has_body = not is_head_request and status != NOT_MODIFIED
     if chunked:  # Transfer-Encoding overrides Content-Length, which is not forwarded.
         if status == NOT_MODIFIED:
             return NO_BODY, b""  # some clients would wait for chunks
@@ -388,7 +392,7 @@ def _read_body(fields: Found, *, status: int, to_head: bool) -> tuple[Body, byte
     return (Body(LENGTH, length) if has_body and length else NO_BODY), framing
 
 
-def _is_chunked(fields: Found) -> bool:
+def _is_chunked(fields: FieldsByName) -> bool:
     """Return whether Transfer-Encoding is `chunked`, the only value that is accepted."""
     values = fields.get(b"transfer-encoding")
     if values is None:
@@ -396,12 +400,12 @@ def _is_chunked(fields: Found) -> bool:
     codings = list_items(values)
     if codings != [b"chunked"]:
         raise _fault(
-            f"Transfer-Encoding is {shown(b', '.join(codings))}; only `chunked` is supported"
+            f"Transfer-Encoding is {quote_for_error(b', '.join(codings))}; only `chunked` is supported"
         )
     return True
 
 
-def _stated_length(fields: Found) -> int | None:
+def _declared_length(fields: FieldsByName) -> int | None:
     """Return the value of Content-Length, which may be repeated if it is equal (RFC 9110 8.6)."""
     values = fields.get(b"content-length")
     if values is None:
@@ -429,7 +433,7 @@ def _fault(reason: str) -> MeshlbError:
 # The proxy's own responses -----------------------------------------------------------------
 
 
-VIA_SERVER = b"meshlb"
+SERVER_NAME = b"meshlb"
 
 _NOT_SHARED = frozenset((b"private", b"no-store"))
 """The Cache-Control directives that keep a response out of shared caches."""
@@ -441,7 +445,7 @@ def date_line(at_s: int) -> bytes:
     return b"Date: %b\r\n" % formatdate(at_s, usegmt=True).encode()
 
 
-def _guard_line(lines: bytes) -> bytes:
+def _no_cache_cookie_line(lines: bytes) -> bytes:
     """Return a line that keeps caches from giving one client's cookie to others, or nothing.
 
     Nothing is needed if no shared cache would store a response with these `lines`. With the line,
@@ -461,7 +465,7 @@ def _unchanged(lines: bytes) -> bytes:
     return lines
 
 
-def answer(
+def build_response(
     status: int,
     *,
     at: float,
@@ -489,7 +493,7 @@ def answer(
     has_body = status != http.HTTPStatus.NO_CONTENT
     lines = [
         date_line(int(at)).removesuffix(b"\r\n"),
-        b"Server: " + VIA_SERVER,
+        b"Server: " + SERVER_NAME,
         *([b"Content-Type: %b; charset=utf-8" % media_type] if has_body else []),
         b"Cache-Control: no-store",
     ]
@@ -497,7 +501,7 @@ def answer(
         # RFC 9110 15.5.6 requires Allow; everything but CONNECT and TRACE is allowed here.
         lines.append(b"Allow: GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS")
     if status == http.HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
-        lines.append(b'Proxy-Authenticate: Basic realm="%b", charset="UTF-8"' % VIA_SERVER)
+        lines.append(b'Proxy-Authenticate: Basic realm="%b", charset="UTF-8"' % SERVER_NAME)
     if location:
         lines.append(b"Location: " + location)
     if retry_after_s is not None:

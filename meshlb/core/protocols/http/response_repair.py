@@ -19,7 +19,7 @@ from meshlb.core.protocols.http.fields import (
     is_field_line,
 )
 
-SHOWN_BYTES_MAX: Final = 40
+QUOTED_BYTES_MAX: Final = 40
 """The maximum number of bytes of a field name that an error message quotes."""
 
 _status_line = re.compile(
@@ -30,7 +30,7 @@ _is_token = re.compile(TOKEN_CHAR + rb"++").fullmatch
 _FRAMING: Final = frozenset((b"content-length", b"transfer-encoding"))
 
 _CONTROLS: Final = bytes([*range(0x09), *range(0x0A, 0x20), 0x7F])
-_WITHOUT_CONTROLS: Final = bytes.maketrans(_CONTROLS, b" " * len(_CONTROLS))
+_CONTROLS_TO_SPACES: Final = bytes.maketrans(_CONTROLS, b" " * len(_CONTROLS))
 
 
 class MalformedLineError(ValueError):
@@ -51,7 +51,7 @@ def repair_head(head: bytes) -> bytes:
     if match is None:
         raise backend_fault(400, "the status line is malformed")
     version = b"1.0" if match[1] == b"1.0" else b"1.1"
-    reason = (match[3] or b"").translate(_WITHOUT_CONTROLS)
+    reason = (match[3] or b"").translate(_CONTROLS_TO_SPACES)
     repaired = [b"HTTP/%b %b %b" % (version, match[2], reason)]
 
     # The last two items come from the empty line at the end.
@@ -65,7 +65,7 @@ def repair_head(head: bytes) -> bytes:
     for line in lines[:-2]:
         if line[:1] in (b" ", b"\t"):
             problem = (
-                f"{shown(name)} is folded over several lines"
+                f"{quote_for_error(name)} is folded over several lines"
                 if name
                 else "the first field begins with whitespace"
             )
@@ -81,7 +81,7 @@ def repair_head(head: bytes) -> bytes:
             # A parser that accepts only CRLF would see another value for this framing field, or
             # take the field for part of the previous value.
             raise backend_fault(
-                400, f"{shown(name)} is next to a bare LF, while other lines end in CRLF"
+                400, f"{quote_for_error(name)} is next to a bare LF, while other lines end in CRLF"
             )
         if not ends_in_bare_lf:
             has_seen_crlf = True
@@ -92,7 +92,9 @@ def repair_head(head: bytes) -> bytes:
             raise backend_fault(400, str(error)) from None
 
     if has_seen_crlf and ends_in_bare_lf:
-        raise backend_fault(400, f"the head ends after a bare LF, in the line of {shown(name)}")
+        raise backend_fault(
+            400, f"the head ends after a bare LF, in the line of {quote_for_error(name)}"
+        )
     return b"\r\n".join((*repaired, b"", b""))
 
 
@@ -109,12 +111,14 @@ def repair_line(line: bytes) -> bytes:
         raise MalformedLineError("a field is malformed: a line has no colon")
     name = name.rstrip(b" \t")
     if _is_token(name) is None:
-        raise MalformedLineError(f"a field is malformed: {shown(name)} is not a valid name")
+        raise MalformedLineError(
+            f"a field is malformed: {quote_for_error(name)} is not a valid name"
+        )
     if b"\r" in value or b"\0" in value:
-        raise MalformedLineError(f"{shown(name)} contains a bare CR or a NUL")
-    return b"%b: %b" % (name, value.translate(_WITHOUT_CONTROLS).strip(b" \t"))
+        raise MalformedLineError(f"{quote_for_error(name)} contains a bare CR or a NUL")
+    return b"%b: %b" % (name, value.translate(_CONTROLS_TO_SPACES).strip(b" \t"))
 
 
-def shown(name: bytes) -> str:
+def quote_for_error(name: bytes) -> str:
     """Return `name` shortened and in backticks, for an error message."""
-    return f"`{name[:SHOWN_BYTES_MAX].decode('latin-1')}`"
+    return f"`{name[:QUOTED_BYTES_MAX].decode('latin-1')}`"

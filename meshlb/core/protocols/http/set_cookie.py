@@ -18,11 +18,11 @@ COOKIE_BYTES_MAX: Final = 4_096
 ATTRIBUTE_BYTES_MAX: Final = 1_024
 """The limit of browsers for the value of an attribute; they ignore a longer attribute."""
 
-_BLANK: Final = b" \t"
+_WHITESPACE: Final = b" \t"
 _has_controls = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]").search
 _max_age = re.compile(rb"-?[0-9]++").fullmatch
 
-_delimiters = re.compile(rb"[\t\x20-\x2f\x3b-\x40\x5b-\x60\x7b-\x7e]++").split
+_split_date_tokens = re.compile(rb"[\t\x20-\x2f\x3b-\x40\x5b-\x60\x7b-\x7e]++").split
 _time = re.compile(rb"([0-9]{1,2}):([0-9]{1,2}):([0-9]{1,2})(?![0-9])").match
 _day = re.compile(rb"([0-9]{1,2})(?![0-9])").match
 _month = re.compile(rb"(?i)jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec").match
@@ -75,17 +75,19 @@ def read_set_cookie(
     """
     pair, *attributes = field.split(b";")
     name, equals, value = pair.partition(b"=")
-    name = name.strip(_BLANK)
-    value = value.strip(_BLANK)
+    name = name.strip(_WHITESPACE)
+    value = value.strip(_WHITESPACE)
     if not (equals and name) or len(name) + len(value) > COOKIE_BYTES_MAX or _has_controls(field):
         return None
 
     attributes_by_name: dict[bytes, bytes] = {}
     for attribute in attributes:
         key, _, attribute_value = attribute.partition(b"=")
-        key = key.strip(_BLANK).lower()
-        attribute_value = attribute_value.strip(_BLANK)
-        if len(attribute_value) <= ATTRIBUTE_BYTES_MAX and _counts(key, attribute_value):
+        key = key.strip(_WHITESPACE).lower()
+        attribute_value = attribute_value.strip(_WHITESPACE)
+        if len(attribute_value) <= ATTRIBUTE_BYTES_MAX and _is_valid_attribute(
+            key, attribute_value
+        ):
             attributes_by_name[key] = attribute_value
     domain = attributes_by_name.get(b"domain", b"").removeprefix(b".").lower()
     path = attributes_by_name.get(b"path", b"")
@@ -106,7 +108,7 @@ def read_set_cookie(
         value,
         domain,
         path,
-        _is_over(attributes_by_name, now),
+        _is_expired(attributes_by_name, now),
         b"partitioned" in attributes_by_name,
         b"secure" in attributes_by_name,
         b"httponly" in attributes_by_name,
@@ -129,7 +131,7 @@ def kept_cookies(fields: Iterable[bytes], *, now: float | None) -> list[SetCooki
 def parse_cookie_date(text: bytes) -> int | None:
     """Return a date in Unix seconds, in any form and order that browsers accept, or None."""
     time = day = month = year = None
-    for token in _delimiters(text):
+    for token in _split_date_tokens(text):
         if time is None and (match := _time(token)):
             time = match
         elif day is None and (match := _day(token)):
@@ -150,14 +152,14 @@ def parse_cookie_date(text: bytes) -> int | None:
     return timegm((year, month, day, hour, minute, second))
 
 
-def _counts(key: bytes, content: bytes) -> bool:
+def _is_valid_attribute(key: bytes, content: bytes) -> bool:
     """Return whether an attribute is valid, and so replaces an earlier one of its name."""
     if key == b"max-age":
         return _max_age(content) is not None
     return key != b"expires" or parse_cookie_date(content) is not None
 
 
-def _is_over(attributes: dict[bytes, bytes], now: float | None) -> bool:
+def _is_expired(attributes: dict[bytes, bytes], now: float | None) -> bool:
     """Return whether the cookie has already expired. Max-Age takes precedence over Expires."""
     max_age = attributes.get(b"max-age")
     if max_age is not None:

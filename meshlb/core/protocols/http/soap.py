@@ -28,7 +28,7 @@ from meshlb.core.protocols.http.soap_attachments import DimeReader, RootPartRead
 DEPTH_MAX: Final = 64
 """The largest depth of nested elements; headers have a handful."""
 
-ROUNDS_MAX: Final = 1_024
+PARSE_CALLS_MAX: Final = 1_024
 """The maximum number of times that expat is called for one envelope. Pieces without a `>` are
 collected first, and do not count. Expat rereads an unfinished tag from its start each time, which a
 client that sends single bytes could make expensive.
@@ -47,7 +47,7 @@ the sender has chosen, and remember forever that there is none."""
 _ALIASES: Final = {"utf8": "utf-8", "unicodefffe": "utf-16be"}
 """Names that Java and .NET have for charsets, and expat does not."""
 
-_HEADERS: Final = {
+_HEADER_BY_ENVELOPE: Final = {
     (namespace, "Envelope"): (namespace, "Header")
     for namespace in (
         "http://schemas.xmlsoap.org/soap/envelope/",
@@ -80,17 +80,17 @@ class SoapHeaderReader:
         self.found: dict[str, bytes] = {}
         self._wanted = {tuple(name[1:].rsplit("}", 1)): name for name in names}
         """The requested names that have not been found yet, by (namespace, local name)."""
-        self._header: tuple[str, str] | None = None
+        self._header_name: tuple[str, str] | None = None
         """The name that the Header has in this envelope's version of SOAP."""
         self._attributes: list[dict[str, str]] = []
         """The attributes of each open element, which may declare prefixes."""
         self._depth = 0
         self._texts: dict[int, list[str]] = {}
         """The pieces of text of each requested element that is open, by its depth."""
-        self._waiting = b""
+        self._unparsed = b""
         self._after_tag = False
         """Whether the last piece ended with a `>`, or perhaps, in UTF-16, in the middle of one."""
-        self._rounds_left = ROUNDS_MAX
+        self._parse_calls_left = PARSE_CALLS_MAX
         self._parser: expat.XMLParserType | None = None
         """The parser, or None once the search is over."""
         if charset is not None:
@@ -106,15 +106,15 @@ class SoapHeaderReader:
         parser = self._parser
         if parser is None:
             return True
-        piece = self._waiting + piece
+        piece = self._unparsed + piece
         if not ended and not self._after_tag and b">" not in piece:
-            self._waiting = piece  # No element ends here, so there is nothing to parse yet.
+            self._unparsed = piece  # No element ends here, so there is nothing to parse yet.
             return False
 
-        self._waiting = b""
+        self._unparsed = b""
         self._after_tag = piece.endswith(b">")
-        self._rounds_left -= 1
-        ended = ended or not self._rounds_left
+        self._parse_calls_left -= 1
+        ended = ended or not self._parse_calls_left
         try:
             parser.Parse(piece, ended)
         except (_Answered, expat.ExpatError):
@@ -125,18 +125,18 @@ class SoapHeaderReader:
 
     def _make_parser(self, charset: str | None) -> expat.XMLParserType:
         parser = expat.ParserCreate(charset)
-        parser.StartDoctypeDeclHandler = self._refuse
+        parser.StartDoctypeDeclHandler = self._on_doctype
         if charset is None:
-            parser.XmlDeclHandler = self._check_charset
-        parser.StartElementHandler = self._begin
-        parser.CharacterDataHandler = self._add
-        parser.EndElementHandler = self._end
+            parser.XmlDeclHandler = self._on_xml_declaration
+        parser.StartElementHandler = self._on_start_element
+        parser.CharacterDataHandler = self._on_text
+        parser.EndElementHandler = self._on_end_element
         return parser
 
-    def _refuse(self, *_: object) -> None:
+    def _on_doctype(self, *_: object) -> None:
         raise _Answered
 
-    def _check_charset(self, version: str, charset: str | None, standalone: int) -> None:
+    def _on_xml_declaration(self, version: str, charset: str | None, standalone: int) -> None:
         if charset is not None and charset.lower() not in CHARSETS:
             raise _Answered
 
@@ -151,25 +151,25 @@ class SoapHeaderReader:
             raise _Answered  # It is not declared, so the document is malformed.
         return "", local
 
-    def _begin(self, tag: str, attributes: dict[str, str]) -> None:
+    def _on_start_element(self, tag: str, attributes: dict[str, str]) -> None:
         self._attributes.append(attributes)
         name = self._resolve(tag)
         self._depth += 1
         if self._depth == 1:
-            self._header = _HEADERS.get(name)
-        if self._depth > DEPTH_MAX or not self._header:
+            self._header_name = _HEADER_BY_ENVELOPE.get(name)
+        if self._depth > DEPTH_MAX or not self._header_name:
             raise _Answered  # The nesting is too deep, or the root is not a SOAP Envelope.
-        if self._depth == 2 and name != self._header:
+        if self._depth == 2 and name != self._header_name:
             raise _Answered  # the Body: the Header would come before it, so there is none
         if name in self._wanted:
             self._texts[self._depth] = []
 
-    def _add(self, text: str) -> None:
+    def _on_text(self, text: str) -> None:
         pieces = self._texts.get(self._depth)
         if pieces is not None:
             pieces.append(text)
 
-    def _end(self, tag: str) -> None:
+    def _on_end_element(self, tag: str) -> None:
         value = "".join(self._texts.pop(self._depth, ())).strip()
         if value and (name := self._wanted.pop(self._resolve(tag), None)):
             self.found[name] = value.encode()
@@ -226,7 +226,7 @@ def soap_scanner(head: RequestHead | ResponseHead, names: Iterable[str]) -> Body
     return None
 
 
-GO_ON: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+CONTINUE_RESPONSE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 """The interim response for a client that holds the body back until the server asks for it."""
 
 

@@ -122,9 +122,9 @@ _DIME_HEAD: Final = struct.Struct("!2xHHH4x")
 class DimeReader:
     """Reads the first record of a DIME message, which has the envelope."""
 
-    def __init__(self, record: BodyReader) -> None:
-        self.found = record.found
-        self._record = record
+    def __init__(self, envelope_reader: BodyReader) -> None:
+        self.found = envelope_reader.found
+        self._envelope_reader = envelope_reader
         self._head: bytearray | None = bytearray()
         """The bytes that have arrived, until the record's head is complete; then None."""
 
@@ -141,4 +141,4 @@ class DimeReader:
                 return ended
             piece = bytes(head[envelope_start:])
             self._head = None
-        return self._record.feed(piece, ended=ended)
+        return self._envelope_reader.feed(piece, ended=ended)

@@ -17,7 +17,7 @@ RANDOM_ID: Final = 2
 are not copied.
 """
 
-_match = re.compile(
+_match_traceparent = re.compile(
     rb"(?:00(?=.{53}\Z)|(?!00|ff)[0-9a-f]{2})"  # Later versions may add parts.
     rb"-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(?:-[^,]*)?"
 ).fullmatch
@@ -36,7 +36,7 @@ class TraceParent(NamedTuple):
 
         Return None if the field is missing, malformed or repeated; the caller begins a new trace.
         """
-        match = _match(value) if value else None
+        match = _match_traceparent(value) if value else None
         return None if match is None else cls(match[1], match[2], int(match[3], 16))
 
     @property

@@ -18,11 +18,13 @@ from meshlb.core.protocols.http.fields import list_items, split_list
 WEBSOCKET: Final = b"websocket"
 
 # The reasons why a client's Upgrade is not forwarded.
-NOT_BY_HTTP10: Final = "Upgrade in HTTP/1.0; a proxy in front has to speak HTTP/1.1"
-_MORE_HTTP: Final = "an upgrade to h2c, HTTP or TLS would hide further requests from the proxy"
-_NO_OPTION: Final = "Upgrade without `Connection: upgrade`"
+HTTP10_UPGRADE_FAULT: Final = "Upgrade in HTTP/1.0; a proxy in front has to speak HTTP/1.1"
+_HTTP_UPGRADE_FAULT: Final = (
+    "an upgrade to h2c, HTTP or TLS would hide further requests from the proxy"
+)
+_MISSING_CONNECTION_FAULT: Final = "Upgrade without `Connection: upgrade`"
 
-_is_more_http = re.compile(rb"(?:h2c?|http|tls)(?:[/-].*)?").fullmatch
+_carries_http = re.compile(rb"(?:h2c?|http|tls)(?:[/-].*)?").fullmatch
 """Matches other versions of HTTP, and TLS with HTTP inside (RFC 2817)."""
 
 
@@ -38,27 +40,27 @@ def requested_upgrade(values: list[bytes], *, options: list[bytes]) -> tuple[byt
         names no protocol.
     """
     requested = split_list(b",".join(values))
-    protocols = [protocol for protocol in requested if not _is_more_http(protocol.lower())]
+    protocols = [protocol for protocol in requested if not _carries_http(protocol.lower())]
     if not protocols:
-        return b"", (_MORE_HTTP if requested else "")
+        return b"", (_HTTP_UPGRADE_FAULT if requested else "")
     if b"upgrade" not in options:
-        return b"", _NO_OPTION
+        return b"", _MISSING_CONNECTION_FAULT
     if all(protocol.lower() == WEBSOCKET for protocol in protocols):
         return WEBSOCKET, ""
     return b", ".join(protocols), ""
 
 
-def agreed_protocols(asked: bytes, accepted: bytes | None) -> bytes:
+def agreed_protocols(requested: bytes, accepted: bytes | None) -> bytes:
     """Return the protocol to which a 101 switches; empty if the client did not ask for it.
 
     Args:
-        asked: the Upgrade of the request.
+        requested: the Upgrade of the request.
         accepted: the Upgrade of the 101. Some servers leave it out (None), which is accepted if the
             request names a single protocol.
     """
-    offered = set(list_items((asked,)))
+    offered = set(list_items((requested,)))
     if accepted is None:
-        return asked if len(offered) == 1 else b""
+        return requested if len(offered) == 1 else b""
     chosen = set(list_items((accepted,)))
     return accepted if chosen and chosen <= offered else b""
 

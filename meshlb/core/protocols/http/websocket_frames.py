@@ -33,7 +33,7 @@ _FIRST_BYTES: Final = frozenset(
     ]
 )
 """The first bytes of continuation (0), text (1), binary (2), ping (9) and pong (10) frames."""
-_LONGER_LENGTHS: Final = {126: (2, range(126, 1 << 16)), 127: (8, range(1 << 16, 1 << 32))}
+_EXTENDED_LENGTHS: Final = {126: (2, range(126, 1 << 16)), 127: (8, range(1 << 16, 1 << 32))}
 """For the length bytes that announce an extended length: its size, and the values accepted."""
 
 
@@ -67,17 +67,17 @@ class FrameSearch:
         return 0
 
 
-def _size_of_frame(chunk: bytes, at: int) -> int:
-    """Return the size of the frame at offset `at`; 0 unless its header is complete and valid."""
-    if at + 2 > len(chunk) or chunk[at] not in _FIRST_BYTES:
+def _size_of_frame(chunk: bytes, offset: int) -> int:
+    """Return the size of the frame at offset `offset`; 0 unless its header is complete and valid."""
+    if offset + 2 > len(chunk) or chunk[offset] not in _FIRST_BYTES:
         return 0
-    length = chunk[at + 1]
+    length = chunk[offset + 1]
     if length > 127:  # The mask bit is set, but servers do not mask their frames.
         return 0
-    if length not in _LONGER_LENGTHS:
+    if length not in _EXTENDED_LENGTHS:
         # An empty frame without FIN is more likely a misreading: payloads are full of zeros.
-        return (2 + length) if (length or chunk[at] >= _FIN) else 0
-    width, valid_lengths = _LONGER_LENGTHS[length]
-    field = chunk[at + 2 : at + 2 + width]
+        return (2 + length) if (length or chunk[offset] >= _FIN) else 0
+    width, valid_lengths = _EXTENDED_LENGTHS[length]
+    field = chunk[offset + 2 : offset + 2 + width]
     length = int.from_bytes(field)
     return 2 + width + length if len(field) == width and length in valid_lengths else 0

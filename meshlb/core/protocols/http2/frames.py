@@ -19,7 +19,7 @@ one ends the connection."""
 WINDOW_MAX: Final = (1 << 31) - 1
 """The largest window, and the highest stream number (RFC 9113 5.1.1, 6.9.1)."""
 
-FIRST_WINDOW: Final = 65_535
+DEFAULT_WINDOW: Final = 65_535
 """The size of each flow-control window until the peer changes it (6.9.2)."""
 
 
@@ -72,7 +72,7 @@ the stream id.
 """
 
 SETTING = struct.Struct(">HL")
-NUMBER = struct.Struct(">L")
-TWO_NUMBERS = struct.Struct(">LL")
+UINT32 = struct.Struct(">L")
+TWO_UINT32 = struct.Struct(">LL")
 
 FRAME_HEAD_BYTES: Final = FRAME_HEAD.size

@@ -63,8 +63,10 @@ STATIC_TABLE: Final[tuple[Field, ...]] = (
     ),
 )
 
-_INDICES: Final = {field: index for index, field in enumerate(STATIC_TABLE) if index}
-_NAMES: Final = {name: index for index, (name, _) in reversed(list(enumerate(STATIC_TABLE)))}
+_STATIC_INDEX_BY_FIELD: Final = {field: index for index, field in enumerate(STATIC_TABLE) if index}
+_STATIC_INDEX_BY_NAME: Final = {
+    name: index for index, (name, _) in reversed(list(enumerate(STATIC_TABLE)))
+}
 
 
 class HpackError(ValueError):
@@ -79,14 +81,14 @@ class TooLongListError(ValueError):
 class Decoder:
     """Decodes the blocks of one connection, in the order in which they arrive."""
 
-    __slots__ = ("_decoded", "_list_bytes_max", "_room_bytes", "_table", "_table_bytes")
+    __slots__ = ("_decoded", "_list_bytes_max", "_table", "_table_bytes", "_table_bytes_max")
 
     _table: list[Field]
     """The dynamic table, with the oldest entry first."""
     _decoded: Memo[list[Field]]
     """The fields by encoded block; valid until the table changes."""
     _table_bytes: int
-    _room_bytes: int
+    _table_bytes_max: int
     """The maximum size of the dynamic table, which the peer can change."""
     _list_bytes_max: int
 
@@ -96,7 +98,7 @@ class Decoder:
         self._decoded = Memo()
         self._table = []
         self._table_bytes = 0
-        self._room_bytes = TABLE_BYTES
+        self._table_bytes_max = TABLE_BYTES
 
     def decode(self, block: bytes) -> list[Field]:
         """Return the fields of a whole block; treat the list as immutable.
@@ -119,24 +121,24 @@ class Decoder:
         while offset < end:
             first_byte = block[offset]
             if first_byte >= 0x80:  # an indexed field (section 6.1)
-                index, offset = _integer(block, offset, 0x7F)
+                index, offset = _read_integer(block, offset, 0x7F)
                 field = self._field(index)
             elif first_byte & 0xE0 == 0x20:  # a dynamic table size update (6.3)
                 if fields:
                     raise HpackError("a table size update in the middle of a header block")
-                table_bytes_max, offset = _integer(block, offset, 0x1F)
+                table_bytes_max, offset = _read_integer(block, offset, 0x1F)
                 if table_bytes_max > TABLE_BYTES:
                     raise HpackError("the table is larger than allowed")
-                self._make_room(table_bytes_max)
+                self._resize_table(table_bytes_max)
                 continue
             else:  # a literal field, whose name may be in a table (6.2)
                 adds_to_table = first_byte >= 0x40
-                index, offset = _integer(block, offset, 0x3F if adds_to_table else 0x0F)
+                index, offset = _read_integer(block, offset, 0x3F if adds_to_table else 0x0F)
                 if index:
                     name = self._field(index)[0]
                 else:
-                    name, offset = _string(block, offset)
-                value, offset = _string(block, offset)
+                    name, offset = _read_string(block, offset)
+                value, offset = _read_string(block, offset)
                 field = name, value
                 if adds_to_table:
                     self._add(field)
@@ -166,16 +168,16 @@ class Decoder:
     def _add(self, field: Field) -> None:
         self._decoded.forget()
         size_bytes = len(field[0]) + len(field[1]) + ENTRY_BYTES
-        self._evict(self._room_bytes - size_bytes)
+        self._evict(self._table_bytes_max - size_bytes)
         # An entry that is larger than the table only empties it (section 4.4).
-        if size_bytes <= self._room_bytes:
+        if size_bytes <= self._table_bytes_max:
             self._table.append(field)
             self._table_bytes += size_bytes
 
-    def _make_room(self, room_bytes: int) -> None:
+    def _resize_table(self, table_bytes_max: int) -> None:
         self._decoded.forget()
-        self._room_bytes = room_bytes
-        self._evict(room_bytes)
+        self._table_bytes_max = table_bytes_max
+        self._evict(table_bytes_max)
 
     def _evict(self, target_bytes: int) -> None:
         """Remove the oldest entries until the table has at most `target_bytes`."""
@@ -196,7 +198,7 @@ def encode(fields: list[Field]) -> bytes:
     """Encode `fields` with the static table only, so that the block suits any connection."""
     block = bytearray()
     for field in fields:
-        index = _INDICES.get(field)
+        index = _STATIC_INDEX_BY_FIELD.get(field)
         if index is not None:
             block.append(0x80 | index)
             continue
@@ -204,7 +206,7 @@ def encode(fields: list[Field]) -> bytes:
         # Write a literal without indexing (section 6.2.2). The index of its name has a 4-bit
         # prefix, and is 0 if the name follows as a string.
         name, value = field
-        index = _NAMES.get(name, 0)
+        index = _STATIC_INDEX_BY_NAME.get(name, 0)
         if index < 0x0F:
             block.append(index)
         else:
@@ -230,37 +232,37 @@ def _write_string(block: bytearray, content: bytes) -> None:
     block += content
 
 
-def _integer(block: bytes, at: int, mask: int) -> tuple[int, int]:
-    """Return the integer at `at` (section 5.1), and the offset after it.
+def _read_integer(block: bytes, offset: int, mask: int) -> tuple[int, int]:
+    """Return the integer at `offset` (section 5.1), and the offset after it.
 
     `mask` selects the bits of the first byte that belong to the integer.
     """
-    number = block[at] & mask
-    at += 1
+    number = block[offset] & mask
+    offset += 1
     if number < mask:
-        return number, at
+        return number, offset
     for byte_index in range(_INTEGER_BYTES_MAX):
-        if at >= len(block):
+        if offset >= len(block):
             break
-        byte = block[at]
-        at += 1
+        byte = block[offset]
+        offset += 1
         number += (byte & 0x7F) << (7 * byte_index)
         if byte < 0x80:
-            return number, at
+            return number, offset
     raise HpackError("an integer is cut off, or too large")
 
 
-def _string(block: bytes, at: int) -> tuple[bytes, int]:
-    """Return the string at `at` (section 5.2), and the offset after it."""
-    if at >= len(block):
+def _read_string(block: bytes, offset: int) -> tuple[bytes, int]:
+    """Return the string at `offset` (section 5.2), and the offset after it."""
+    if offset >= len(block):
         raise HpackError("a string is missing")
-    is_huffman = block[at] >= 0x80
-    size_bytes, at = _integer(block, at, 0x7F)
-    end = at + size_bytes
+    is_huffman = block[offset] >= 0x80
+    size_bytes, offset = _read_integer(block, offset, 0x7F)
+    end = offset + size_bytes
     if end > len(block):
         raise HpackError("a string is cut off")
-    content = block[at:end]
-    return (_unpacked(content) if is_huffman else content), end
+    content = block[offset:end]
+    return (_decode_huffman(content) if is_huffman else content), end
 
 
 # The Huffman code --------------------------------------------------------------------------
@@ -281,7 +283,7 @@ _ROOT: Final = 0
 _PADDING_BITS_MAX: Final = 7
 
 
-def _tree() -> tuple[list[list[int]], frozenset[int]]:
+def _build_huffman_tree() -> tuple[list[list[int]], frozenset[int]]:
     """Build the Huffman tree; return its nodes, and those at which a string may end.
 
     A node is the pair of its children, for the bits 0 and 1. A child is the index of another node,
@@ -313,13 +315,14 @@ def _tree() -> tuple[list[list[int]], frozenset[int]]:
     return nodes, frozenset(end_nodes)
 
 
-_NODES, _ENDS = _tree()
+_NODES, _END_NODES = _build_huffman_tree()
 
-_steps: dict[int, tuple[bytes, int]] = {}
-"""A cache of `_step`, by `node << 8 | byte`. It is filled on demand, up to 65,536 entries."""
+_decoded_byte_cache: dict[int, tuple[bytes, int]] = {}
+"""A cache of `_decode_byte`, by `node << 8 | byte`. It is filled on demand, up to 65,536 entries.
+"""
 
 
-def _unpacked(encoded: bytes) -> bytes:
+def _decode_huffman(encoded: bytes) -> bytes:
     """Decode a Huffman-coded string.
 
     Raises:
@@ -328,17 +331,17 @@ def _unpacked(encoded: bytes) -> bytes:
     node = _ROOT
     decoded = []
     for byte in encoded:
-        step = _steps.get(node << 8 | byte)
+        step = _decoded_byte_cache.get(node << 8 | byte)
         if step is None:
-            step = _steps[node << 8 | byte] = _step(node, byte)
+            step = _decoded_byte_cache[node << 8 | byte] = _decode_byte(node, byte)
         decoded.append(step[0])
         node = step[1]
-    if node not in _ENDS:
+    if node not in _END_NODES:
         raise HpackError("a Huffman string has invalid padding")
     return b"".join(decoded)
 
 
-def _step(node: int, byte: int) -> tuple[bytes, int]:
+def _decode_byte(node: int, byte: int) -> tuple[bytes, int]:
     """Follow the bits of `byte` from `node`; return the decoded bytes, and the node reached."""
     decoded = bytearray()
     for shift in range(7, -1, -1):

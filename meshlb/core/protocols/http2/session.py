@@ -29,11 +29,11 @@ from meshlb.core.protocols.http2.frames import (
     ACK,
     CONTINUATION,
     DATA,
+    DEFAULT_WINDOW,
     ENABLE_CONNECT_PROTOCOL,
     ENABLE_PUSH,
     END_HEADERS,
     END_STREAM,
-    FIRST_WINDOW,
     FRAME_BYTES_MAX,
     FRAME_HEAD,
     FRAME_HEAD_BYTES,
@@ -44,7 +44,6 @@ from meshlb.core.protocols.http2.frames import (
     MAX_CONCURRENT_STREAMS,
     MAX_FRAME_SIZE,
     MAX_HEADER_LIST_SIZE,
-    NUMBER,
     PADDED,
     PING,
     PREFACE,
@@ -53,7 +52,8 @@ from meshlb.core.protocols.http2.frames import (
     RST_STREAM,
     SETTING,
     SETTINGS,
-    TWO_NUMBERS,
+    TWO_UINT32,
+    UINT32,
     WINDOW_MAX,
     WINDOW_UPDATE,
     ErrorCode,
@@ -75,18 +75,18 @@ RESPONSE_CONTINUATIONS_MAX: Final = 64
 """The maximum number of CONTINUATION frames in one header list of a server. It is higher because
 many requests may share the connection: a list that is too long should fail only its own request."""
 
-STREAMS_MAX_UNSTATED: Final = 100
+ASSUMED_STREAMS_MAX: Final = 100
 """The number of concurrent requests that a server is assumed to allow until it announces one."""
 
-_RESETS_KNOWN: Final = 256
+_RESETS_REMEMBERED: Final = 256
 """How many of the streams that this side has reset are remembered, so that frames that were still
 in flight for them are ignored.
 """
 
-_FLAGS_AT: Final = 4
+_FLAGS_OFFSET: Final = 4
 """The offset of the flags in a frame."""
 
-_LEAVING: Final = b"leaving?"
+_GOAWAY_PING: Final = b"leaving?"
 """The payload of a PING that follows the first GOAWAY: a client that answers it has seen both."""
 
 
@@ -111,18 +111,18 @@ class StreamState(ABC):
         receive_window: how many bytes the peer may still send.
         unacknowledged_bytes: the bytes that were consumed, but not yet returned to the peer by a
             WINDOW_UPDATE.
-        stated_bytes: how many bytes of the peer's Content-Length are still to come; -1
+        content_bytes_left: how many bytes of the peer's Content-Length are still to come; -1
             if it has sent no length.
         window_bytes: the full size of the receive window, that is, how many bytes the peer may have
             sent that are not consumed yet.
     """
 
     __slots__ = (
+        "content_bytes_left",
         "has_received_end",
         "has_sent_end",
         "receive_window",
         "send_window",
-        "stated_bytes",
         "stream_id",
         "unacknowledged_bytes",
         "window_bytes",
@@ -140,7 +140,7 @@ class StreamState(ABC):
         self.has_sent_end = self.has_received_end = False
         self.send_window = self.receive_window = 0
         self.unacknowledged_bytes = self.window_bytes = 0
-        self.stated_bytes = -1
+        self.content_bytes_left = -1
 
     @abstractmethod
     def on_headers(self, fields: list[Field]) -> None:
@@ -185,7 +185,7 @@ class Http2Session:
     Attributes:
         accept: returns the stream object for the next request; None if this side is the client. A
             new owner replaces it.
-        completed: a counter that grows with each read that completes a frame, unless a
+        completed_reads: a counter that grows with each read that completes a frame, unless a
             header block is left unfinished. The owner uses it to time out stalled frames.
         fields_bytes_max: the largest header list that the peer accepts; infinite without a limit.
         resets: counts the requests that the peer has reset, or has ended by violating the protocol,
@@ -205,32 +205,32 @@ class Http2Session:
     """
 
     __slots__ = (
-        "_awaits",
-        "_begun",
-        "_block",
-        "_block_ends",
-        "_block_frames",
-        "_block_of",
+        "_block_ends_stream",
+        "_block_stream_id",
+        "_continuation_count",
         "_decoder",
-        "_first_send_window",
+        "_expected_preface",
+        "_has_announced_goaway",
+        "_header_block",
+        "_initial_send_window",
         "_is_client",
-        "_is_leaving",
-        "_last_data",
-        "_latest",
-        "_next",
+        "_last_data_frame",
+        "_last_peer_stream_id",
+        "_local_streams_max",
+        "_next_stream_id",
         "_out",
         "_owes_table_size",
+        "_partial_frame",
+        "_peak_send_window",
         "_receive_window",
         "_reset_streams",
         "_send_window",
         "_spare_window_bytes",
-        "_streams_max",
         "_unacknowledged_bytes",
-        "_widest_send_window",
         "_window_bytes",
         "_window_bytes_max",
         "accept",
-        "completed",
+        "completed_reads",
         "fields_bytes_max",
         "has_received_goaway",
         "has_sent_goaway",
@@ -246,29 +246,29 @@ class Http2Session:
 
     _out: bytearray
     """The frames that `data_to_send` returns next."""
-    _begun: bytes
+    _partial_frame: bytes
     """The received start of an incomplete frame or preface."""
-    _awaits: bytes
+    _expected_preface: bytes
     """The client's preface while it is still expected; otherwise empty."""
     _decoder: Decoder
     streams: dict[int, StreamState]
-    _last_data: tuple[int, int, int] | None
-    _block_of: int
-    """The stream whose header block (`_block`) awaits a CONTINUATION; 0 if there is none."""
-    _latest: int
+    _last_data_frame: tuple[int, int, int] | None
+    _block_stream_id: int
+    """The stream whose header block (`_header_block`) awaits a CONTINUATION; 0 if there is none."""
+    _last_peer_stream_id: int
     """The highest stream id that the peer has opened."""
-    _next: int
+    _next_stream_id: int
     lent_streams: int
-    _streams_max: int
+    _local_streams_max: int
     """The number of concurrent streams that this side allows."""
     streams_max: int
-    completed: int
+    completed_reads: int
     resets: int
     useless_frames: int
     _send_window: int
-    _first_send_window: int
+    _initial_send_window: int
     """The peer's SETTINGS_INITIAL_WINDOW_SIZE."""
-    _widest_send_window: int
+    _peak_send_window: int
     """The peak of `_send_window`; a WINDOW_UPDATE that sets a new peak counts as useless."""
     _receive_window: int
     _unacknowledged_bytes: int
@@ -309,36 +309,36 @@ class Http2Session:
         """
         self.accept = accept
         self._is_client = is_client = accept is None
-        self._is_leaving = False
+        self._has_announced_goaway = False
         self._decoder = Decoder(list_bytes_max=list_bytes_max)
         self._window_bytes = window_bytes
         self._window_bytes_max = window_bytes_max
         self._spare_window_bytes = spare_window_bytes
         # Add one stream's window for data that is consumed, but not yet returned to the peer.
         connection_window = (streams_max + 1) * window_bytes + spare_window_bytes
-        self._receive_window = max(connection_window, FIRST_WINDOW)
-        self._streams_max = streams_max
-        self._awaits = b"" if is_client else PREFACE
-        self._begun = b""
-        self._block = b""
-        self._block_ends = False
-        self._block_frames = 0
-        self._block_of = 0
-        self._first_send_window = self._send_window = self._widest_send_window = FIRST_WINDOW
+        self._receive_window = max(connection_window, DEFAULT_WINDOW)
+        self._local_streams_max = streams_max
+        self._expected_preface = b"" if is_client else PREFACE
+        self._partial_frame = b""
+        self._header_block = b""
+        self._block_ends_stream = False
+        self._continuation_count = 0
+        self._block_stream_id = 0
+        self._initial_send_window = self._send_window = self._peak_send_window = DEFAULT_WINDOW
         self.has_settings = self.has_settings_ack = False
-        self._last_data = None
+        self._last_data_frame = None
         """The stream id, start and end offset of the latest DATA frame in `_out`; see `send_end`.
         """
-        self._latest = 0
-        self._next = 1
+        self._last_peer_stream_id = 0
+        self._next_stream_id = 1
         self._owes_table_size = True
-        self._reset_streams: deque[int] = deque(maxlen=_RESETS_KNOWN)
+        self._reset_streams: deque[int] = deque(maxlen=_RESETS_REMEMBERED)
         self._unacknowledged_bytes = 0
         self.fields_bytes_max = math.inf
         self.has_sent_goaway = self.has_received_goaway = self.is_closing = False
         self.streams = {}
-        self.streams_max = STREAMS_MAX_UNSTATED
-        self.completed = self.lent_streams = self.resets = self.useless_frames = 0
+        self.streams_max = ASSUMED_STREAMS_MAX
+        self.completed_reads = self.lent_streams = self.resets = self.useless_frames = 0
 
         settings = [(INITIAL_WINDOW_SIZE, window_bytes), (MAX_HEADER_LIST_SIZE, list_bytes_max)]
         if is_client:
@@ -346,9 +346,11 @@ class Http2Session:
         else:
             settings += [(MAX_CONCURRENT_STREAMS, streams_max), (ENABLE_CONNECT_PROTOCOL, 1)]
         self._out = bytearray(PREFACE if is_client else b"")
-        self._write(SETTINGS, 0, 0, b"".join([SETTING.pack(*setting) for setting in settings]))
-        if connection_window > FIRST_WINDOW:
-            self._grow(0, connection_window - FIRST_WINDOW)
+        self._write_frame(
+            SETTINGS, 0, 0, b"".join([SETTING.pack(*setting) for setting in settings])
+        )
+        if connection_window > DEFAULT_WINDOW:
+            self._send_window_update(0, connection_window - DEFAULT_WINDOW)
 
     @property
     def is_idle(self) -> bool:
@@ -358,7 +360,7 @@ class Http2Session:
     @property
     def has_had_streams(self) -> bool:
         """Whether the peer has ever opened a stream."""
-        return self._latest > 0
+        return self._last_peer_stream_id > 0
 
     def take_back(self, stream: StreamState) -> None:
         """Take over one of the `lent_streams` as `stream`, whose `stream_id` is already set."""
@@ -378,18 +380,20 @@ class Http2Session:
             return b""
         frames = bytes(self._out)
         self._out.clear()
-        self._last_data = None
+        self._last_data_frame = None
         return frames
 
-    def _write(self, kind: int, flags: int, stream_id: int, payload: bytes | bytearray) -> None:
-        self._out += FRAME_HEAD.pack(len(payload) << 8 | kind, flags, stream_id)
+    def _write_frame(
+        self, frame_type: int, flags: int, stream_id: int, payload: bytes | bytearray
+    ) -> None:
+        self._out += FRAME_HEAD.pack(len(payload) << 8 | frame_type, flags, stream_id)
         self._out += payload
 
     def send_request(self, stream: StreamState, block: bytes, *, ended: bool) -> None:
         """Send a request on a new stream; `block` is its HPACK-encoded header list."""
-        stream.stream_id = self._next
-        self._next += 2
-        if self._next > WINDOW_MAX:
+        stream.stream_id = self._next_stream_id
+        self._next_stream_id += 2
+        if self._next_stream_id > WINDOW_MAX:
             # The stream ids are used up (5.1.1), which has the same effect as a GOAWAY.
             self.has_received_goaway = True
         self._open(stream)
@@ -397,10 +401,10 @@ class Http2Session:
 
     def _open(self, stream: StreamState) -> None:
         stream.has_sent_end = False
-        stream.send_window = self._first_send_window
+        stream.send_window = self._initial_send_window
         stream.receive_window = stream.window_bytes = self._window_bytes
         stream.unacknowledged_bytes = 0
-        stream.stated_bytes = -1
+        stream.content_bytes_left = -1
         self.streams[stream.stream_id] = stream
 
     def send_fields(self, stream: StreamState, block: bytes, *, ended: bool) -> None:
@@ -411,41 +415,43 @@ class Http2Session:
         flags = END_STREAM if ended else 0
         size_max = FRAME_BYTES_MAX
         if len(block) <= size_max:
-            self._write(HEADERS, flags | END_HEADERS, stream.stream_id, block)
+            self._write_frame(HEADERS, flags | END_HEADERS, stream.stream_id, block)
         else:
-            self._write(HEADERS, flags, stream.stream_id, block[:size_max])
+            self._write_frame(HEADERS, flags, stream.stream_id, block[:size_max])
             for offset in range(size_max, len(block), size_max):
                 flags = END_HEADERS if offset + size_max >= len(block) else 0
-                self._write(
+                self._write_frame(
                     CONTINUATION, flags, stream.stream_id, block[offset : offset + size_max]
                 )
         if ended:
-            self._sent_end(stream)
+            self._mark_end_sent(stream)
 
-    def room(self, stream: StreamState) -> int:
+    def sendable_bytes(self, stream: StreamState) -> int:
         """Return how many bytes the peer would accept on `stream` now."""
         return max(0, min(stream.send_window, self._send_window))
 
     @property
-    def connection_room(self) -> int:
+    def connection_send_window(self) -> int:
         """The number of bytes that the peer would accept on all streams together."""
         return self._send_window
 
     def send_data(self, stream: StreamState, content: bytes | bytearray, *, ended: bool) -> None:
-        """Send `content`, which the flow-control windows must allow; see `room`."""
+        """Send `content`, which the flow-control windows must allow; see `sendable_bytes`."""
         size = len(content)
         size_max = FRAME_BYTES_MAX
-        self._use_window(stream, size)
+        self._charge_send_window(stream, size)
         if size <= size_max:
             start = len(self._out)
-            self._write(DATA, END_STREAM if ended else 0, stream.stream_id, content)
-            self._last_data = stream.stream_id, start, len(self._out)
+            self._write_frame(DATA, END_STREAM if ended else 0, stream.stream_id, content)
+            self._last_data_frame = stream.stream_id, start, len(self._out)
         else:
             for offset in range(0, size, size_max):
                 flags = END_STREAM if ended and offset + size_max >= size else 0
-                self._write(DATA, flags, stream.stream_id, content[offset : offset + size_max])
+                self._write_frame(
+                    DATA, flags, stream.stream_id, content[offset : offset + size_max]
+                )
         if ended:
-            self._sent_end(stream)
+            self._mark_end_sent(stream)
 
     def send_end(self, stream: StreamState) -> None:
         """End the message on `stream`.
@@ -453,15 +459,15 @@ class Http2Session:
         If its last DATA frame is still at the end of the output buffer, set END_STREAM on that
         frame, because Tomcat treats small frames that do not end their stream as an attack.
         """
-        stream_id, start, end = self._last_data or (0, 0, 0)
+        stream_id, start, end = self._last_data_frame or (0, 0, 0)
         if stream_id == stream.stream_id and end == len(self._out):
-            self._out[start + _FLAGS_AT] |= END_STREAM
-            self._sent_end(stream)
+            self._out[start + _FLAGS_OFFSET] |= END_STREAM
+            self._mark_end_sent(stream)
         else:
             self.send_data(stream, b"", ended=True)
 
     def send_message(self, stream: StreamState, block: bytes, content: bytes | bytearray) -> None:
-        """Send a header list and a whole body, which must fit the windows; see `room`."""
+        """Send a header list and a whole body, which must fit the windows; see `sendable_bytes`."""
         size = len(content)
         block_size = len(block)
         if not size or size + block_size > FRAME_BYTES_MAX or self._owes_table_size:
@@ -471,7 +477,7 @@ class Http2Session:
             return
 
         # The common case is faster: one HEADERS and one DATA frame, appended at once.
-        self._use_window(stream, size)
+        self._charge_send_window(stream, size)
         self._out += b"".join(
             (
                 FRAME_HEAD.pack(block_size << 8 | HEADERS, END_HEADERS, stream.stream_id),
@@ -480,9 +486,9 @@ class Http2Session:
                 content,
             )
         )
-        self._sent_end(stream)
+        self._mark_end_sent(stream)
 
-    def _use_window(self, stream: StreamState, size_bytes: int) -> None:
+    def _charge_send_window(self, stream: StreamState, size_bytes: int) -> None:
         stream.send_window -= size_bytes
         self._send_window -= size_bytes
 
@@ -493,17 +499,17 @@ class Http2Session:
         if stream.unacknowledged_bytes >= stream.window_bytes >> 1 and not stream.has_received_end:
             increment = stream.unacknowledged_bytes
             if stream.window_bytes < self._window_bytes_max:
-                increment += self._widen(stream)
+                increment += self._enlarge_window(stream)
             stream.receive_window += increment
-            self._grow(stream.stream_id, increment)
+            self._send_window_update(stream.stream_id, increment)
             stream.unacknowledged_bytes = 0
-        self._give_back(size_bytes)
+        self._replenish_connection_window(size_bytes)
 
     def let_windows_grow(self, window_bytes_max: int) -> None:
         """Set the limit to which the window of a stream may grow from now on."""
         self._window_bytes_max = window_bytes_max
 
-    def _widen(self, stream: StreamState) -> int:
+    def _enlarge_window(self, stream: StreamState) -> int:
         """Enlarge the receive window of `stream` out of the reserve, and return by how much.
 
         Connections with a long round-trip time need a large window.
@@ -517,29 +523,29 @@ class Http2Session:
         self._spare_window_bytes -= increment
         return increment
 
-    def _give_back(self, size_bytes: int, *, at_once: bool = False) -> None:
+    def _replenish_connection_window(self, size_bytes: int, *, at_once: bool = False) -> None:
         """Return bytes to the connection's receive window; WINDOW_UPDATEs are batched."""
         self._unacknowledged_bytes += size_bytes
         threshold_bytes = 1 if at_once else self._window_bytes >> 1
         if self._unacknowledged_bytes >= threshold_bytes:
             self._receive_window += self._unacknowledged_bytes
-            self._grow(0, self._unacknowledged_bytes)
+            self._send_window_update(0, self._unacknowledged_bytes)
             self._unacknowledged_bytes = 0
 
-    def _grow(self, stream_id: int, increment: int) -> None:
-        self._write(WINDOW_UPDATE, 0, stream_id, NUMBER.pack(increment))
+    def _send_window_update(self, stream_id: int, increment: int) -> None:
+        self._write_frame(WINDOW_UPDATE, 0, stream_id, UINT32.pack(increment))
 
     def reset(self, stream: StreamState, code: ErrorCode) -> None:
         """End a stream early; it gets no more events."""
         if stream.stream_id in self.streams:
             stream.has_sent_end = stream.has_received_end = True
             self._remove(stream)
-            self._refuse(stream.stream_id, code)
+            self._send_rst_stream(stream.stream_id, code)
 
-    def _refuse(self, stream_id: int, code: ErrorCode) -> None:
+    def _send_rst_stream(self, stream_id: int, code: ErrorCode) -> None:
         """Send RST_STREAM, and remember the stream, so that its late frames are ignored."""
         self._reset_streams.append(stream_id)
-        self._write(RST_STREAM, 0, stream_id, NUMBER.pack(code))
+        self._write_frame(RST_STREAM, 0, stream_id, UINT32.pack(code))
 
     def announce_goaway(self) -> None:
         """Begin a graceful shutdown: ask the client to make no further requests.
@@ -548,9 +554,9 @@ class Http2Session:
         flight are still accepted (6.8). `send_goaway` follows once the client has answered the
         PING.
         """
-        self._is_leaving = True
-        self._write(GOAWAY, 0, 0, TWO_NUMBERS.pack(WINDOW_MAX, ErrorCode.NO_ERROR))
-        self._write(PING, 0, 0, _LEAVING)
+        self._has_announced_goaway = True
+        self._write_frame(GOAWAY, 0, 0, TWO_UINT32.pack(WINDOW_MAX, ErrorCode.NO_ERROR))
+        self._write_frame(PING, 0, 0, _GOAWAY_PING)
 
     def send_goaway(self, code: ErrorCode = ErrorCode.NO_ERROR, *, before: int = 0) -> None:
         """Send GOAWAY, which refuses new streams.
@@ -559,23 +565,23 @@ class Http2Session:
         """
         self.has_sent_goaway = True
         # The ids of a client's streams are odd, so the previous one is lower by 2.
-        last_stream_id = max(0, before - 2) if before else self._latest
-        self._write(GOAWAY, 0, 0, TWO_NUMBERS.pack(last_stream_id, code))
+        last_stream_id = max(0, before - 2) if before else self._last_peer_stream_id
+        self._write_frame(GOAWAY, 0, 0, TWO_UINT32.pack(last_stream_id, code))
 
-    def _sent_end(self, stream: StreamState) -> None:
+    def _mark_end_sent(self, stream: StreamState) -> None:
         stream.has_sent_end = True
         if self.resets:  # Each completed message makes up for one reset.
             self.resets -= 1
         if stream.has_received_end:
             del self.streams[stream.stream_id]
             if stream.window_bytes > self._window_bytes:
-                self._narrow(stream)
+                self._release_extra_window(stream)
 
     def _remove(self, stream: StreamState) -> None:
         del self.streams[stream.stream_id]
-        self._narrow(stream)
+        self._release_extra_window(stream)
 
-    def _narrow(self, stream: StreamState) -> None:
+    def _release_extra_window(self, stream: StreamState) -> None:
         """Return the extra window of an ended stream to the reserve for other streams."""
         self._spare_window_bytes += stream.window_bytes - self._window_bytes
 
@@ -588,7 +594,7 @@ class Http2Session:
             SessionError: send the rest of `data_to_send`, and close the connection.
         """
         try:
-            self._receive_frames(self._begun + chunk if self._begun else chunk)
+            self._receive_frames(self._partial_frame + chunk if self._partial_frame else chunk)
         except SessionError as error:
             self.send_goaway(error.code)
             raise
@@ -596,14 +602,14 @@ class Http2Session:
     def _receive_frames(self, chunk: bytes) -> None:
         offset = 0
         end = len(chunk)
-        if self._awaits:
-            if end < len(self._awaits) and self._awaits.startswith(chunk):
-                self._begun = chunk
+        if self._expected_preface:
+            if end < len(self._expected_preface) and self._expected_preface.startswith(chunk):
+                self._partial_frame = chunk
                 return
-            if not chunk.startswith(self._awaits):
+            if not chunk.startswith(self._expected_preface):
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "no connection preface")
-            offset = len(self._awaits)
-            self._awaits = b""
+            offset = len(self._expected_preface)
+            self._expected_preface = b""
 
         while end - offset >= FRAME_HEAD_BYTES:
             size_and_type, flags, stream_id = FRAME_HEAD.unpack_from(chunk, offset)
@@ -618,45 +624,47 @@ class Http2Session:
                 size_and_type & 0xFF, flags, stream_id & WINDOW_MAX, chunk[payload_start:offset]
             )
 
-        self._begun = chunk[offset:]
-        if offset and not self._block_of:
-            self.completed += 1
+        self._partial_frame = chunk[offset:]
+        if offset and not self._block_stream_id:
+            self.completed_reads += 1
 
     @property
-    def is_amid_head(self) -> bool:
+    def is_mid_frame_or_headers(self) -> bool:
         """Whether the peer has sent part of something whose rest has to follow without delay.
 
         That is the preface, a header list, or any frame except DATA of an open stream. Only the
         body of a request or response in progress may arrive slowly.
         """
-        if self._block_of:
+        if self._block_stream_id:
             return True
-        if len(self._begun) < FRAME_HEAD_BYTES or self._awaits:
-            return bool(self._begun)
-        size_and_type, _, stream_id = FRAME_HEAD.unpack_from(self._begun)
+        if len(self._partial_frame) < FRAME_HEAD_BYTES or self._expected_preface:
+            return bool(self._partial_frame)
+        size_and_type, _, stream_id = FRAME_HEAD.unpack_from(self._partial_frame)
         is_data = (size_and_type & 0xFF) == DATA
         return not is_data or (stream_id & WINDOW_MAX) not in self.streams
 
-    def _receive_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
-        if self._block_of and (kind != CONTINUATION or stream_id != self._block_of):
+    def _receive_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes) -> None:
+        if self._block_stream_id and (
+            frame_type != CONTINUATION or stream_id != self._block_stream_id
+        ):
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "a frame within a header block")
         if not self.has_settings:
-            if kind != SETTINGS or flags & ACK:
+            if frame_type != SETTINGS or flags & ACK:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
             self.has_settings = True
-        if kind == HEADERS:
+        if frame_type == HEADERS:
             self._receive_headers(flags, stream_id, payload)
-        elif kind == DATA:
+        elif frame_type == DATA:
             self._receive_body(flags, stream_id, payload)
-        elif kind == CONTINUATION:
+        elif frame_type == CONTINUATION:
             self._receive_continuation(flags, payload)
-        elif kind == WINDOW_UPDATE:
+        elif frame_type == WINDOW_UPDATE:
             self._receive_window_update(stream_id, payload)
-        elif kind == SETTINGS:
+        elif frame_type == SETTINGS:
             self._receive_settings(flags, stream_id, payload)
         else:
             self.useless_frames += 1
-            self._receive_other(kind, flags, stream_id, payload)
+            self._receive_other(frame_type, flags, stream_id, payload)
 
     # Messages
 
@@ -668,30 +676,30 @@ class Http2Session:
         if flags & HAS_PRIORITY:
             if len(payload) < 5:  # The stream dependency has 4 bytes, and the weight one.
                 raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "HEADERS lacks its priority fields")
-            if NUMBER.unpack_from(payload)[0] & WINDOW_MAX == stream_id:
+            if UINT32.unpack_from(payload)[0] & WINDOW_MAX == stream_id:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "a stream that depends on itself")
             payload = payload[5:]
-        self._block_ends = (flags & END_STREAM) != 0
+        self._block_ends_stream = (flags & END_STREAM) != 0
         if flags & END_HEADERS:
             self._receive_block(stream_id, payload)
         else:
-            self._block = payload
-            self._block_of = stream_id
-            self._block_frames = 0
+            self._header_block = payload
+            self._block_stream_id = stream_id
+            self._continuation_count = 0
 
     def _receive_continuation(self, flags: int, payload: bytes) -> None:
-        if not self._block_of:
+        if not self._block_stream_id:
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
-        self._block_frames += 1
+        self._continuation_count += 1
         frames_max = RESPONSE_CONTINUATIONS_MAX if self._is_client else CONTINUATIONS_MAX
-        if self._block_frames > frames_max:
+        if self._continuation_count > frames_max:
             raise SessionError(ErrorCode.ENHANCE_YOUR_CALM, "too many CONTINUATION frames")
-        self._block += payload
+        self._header_block += payload
         if flags & END_HEADERS:
-            stream_id = self._block_of
-            self._block_of = 0
-            block = self._block
-            self._block = b""
+            stream_id = self._block_stream_id
+            self._block_stream_id = 0
+            block = self._header_block
+            self._header_block = b""
             self._receive_block(stream_id, block)
 
     def _receive_block(self, stream_id: int, block: bytes) -> None:
@@ -706,30 +714,30 @@ class Http2Session:
         except HpackError as error:
             raise SessionError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
 
-        ended = self._block_ends
+        ended = self._block_ends_stream
         stream = self.streams.get(stream_id)
         if stream is None:
             self._receive_request(stream_id, fields, ended=ended)
         elif stream.has_received_end:
-            self._fail(stream, ErrorCode.STREAM_CLOSED, "HEADERS after END_STREAM")
+            self._fail_stream(stream, ErrorCode.STREAM_CLOSED, "HEADERS after END_STREAM")
         elif fields is None:
-            self._fail(stream, ErrorCode.ENHANCE_YOUR_CALM, size_error)
+            self._fail_stream(stream, ErrorCode.ENHANCE_YOUR_CALM, size_error)
         elif not (self._is_client or ended):  # A client's second header block is its trailers.
-            self._fail(stream, ErrorCode.PROTOCOL_ERROR, "trailers without END_STREAM")
+            self._fail_stream(stream, ErrorCode.PROTOCOL_ERROR, "trailers without END_STREAM")
         else:
             stream.on_headers(fields)
             if ended and stream_id in self.streams:  # The handler may have reset the stream.
-                self._received_end(stream)
+                self._mark_end_received(stream)
 
     def _receive_request(self, stream_id: int, fields: list[Field] | None, *, ended: bool) -> None:
         # Only a server accepts requests, and their ids have to be odd and increasing (5.1.1).
-        if self.accept is None or stream_id <= self._latest or not stream_id & 1:
+        if self.accept is None or stream_id <= self._last_peer_stream_id or not stream_id & 1:
             self._receive_late_headers(stream_id)
             return
-        self._latest = stream_id
-        if self.has_sent_goaway or len(self.streams) + self.lent_streams >= self._streams_max:
+        self._last_peer_stream_id = stream_id
+        if self.has_sent_goaway or len(self.streams) + self.lent_streams >= self._local_streams_max:
             self.resets += 1
-            self._refuse(stream_id, ErrorCode.REFUSED_STREAM)
+            self._send_rst_stream(stream_id, ErrorCode.REFUSED_STREAM)
             return
         stream = self.accept()
         stream.stream_id = stream_id
@@ -763,35 +771,41 @@ class Http2Session:
 
         stream = self.streams.get(stream_id)
         if stream is None or stream.has_received_end:
-            self._give_back(size)  # Discarded data counts against the connection's window too.
+            self._replenish_connection_window(
+                size
+            )  # Discarded data counts against the connection's window too.
             if stream is not None:
-                self._fail(stream, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
+                self._fail_stream(stream, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
             elif self._is_idle_stream(stream_id) or not stream_id:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "DATA on an idle stream")
             elif stream_id not in self._reset_streams:
-                self._refuse(stream_id, ErrorCode.STREAM_CLOSED)
+                self._send_rst_stream(stream_id, ErrorCode.STREAM_CLOSED)
             return
 
         stream.receive_window -= size
         if stream.receive_window < 0:
-            self._give_back(size)
-            self._fail(stream, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
+            self._replenish_connection_window(size)
+            self._fail_stream(
+                stream, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window"
+            )
             return
-        if stream.stated_bytes >= 0:
-            if len(content) > stream.stated_bytes:
-                self._give_back(size)
-                self._fail(stream, ErrorCode.PROTOCOL_ERROR, "body longer than Content-Length")
+        if stream.content_bytes_left >= 0:
+            if len(content) > stream.content_bytes_left:
+                self._replenish_connection_window(size)
+                self._fail_stream(
+                    stream, ErrorCode.PROTOCOL_ERROR, "body longer than Content-Length"
+                )
                 return
-            stream.stated_bytes -= len(content)
+            stream.content_bytes_left -= len(content)
 
         if size:
             stream.on_data(content, size)
         if ended and stream_id in self.streams:
-            self._received_end(stream)
+            self._mark_end_received(stream)
 
-    def _received_end(self, stream: StreamState) -> None:
-        if stream.stated_bytes > 0 and not stream.has_sent_end:
-            self._fail(stream, ErrorCode.PROTOCOL_ERROR, "body shorter than Content-Length")
+    def _mark_end_received(self, stream: StreamState) -> None:
+        if stream.content_bytes_left > 0 and not stream.has_sent_end:
+            self._fail_stream(stream, ErrorCode.PROTOCOL_ERROR, "body shorter than Content-Length")
             return
         stream.has_received_end = True
         if stream.has_sent_end:
@@ -799,10 +813,10 @@ class Http2Session:
             if not self._is_client:
                 # curl 7 ends an upload that was refused, but notices the refusal only when another
                 # frame arrives. So send it a WINDOW_UPDATE.
-                self._give_back(1, at_once=True)
+                self._replenish_connection_window(1, at_once=True)
         stream.on_end()
 
-    def _fail(self, stream: StreamState, code: ErrorCode, fault: str) -> None:
+    def _fail_stream(self, stream: StreamState, code: ErrorCode, fault: str) -> None:
         """End a stream because the peer has violated a rule that concerns only that stream."""
         self.resets += 1
         self.reset(stream, code)
@@ -812,8 +826,8 @@ class Http2Session:
         """Return whether the stream has not started yet."""
         is_own_stream = bool(stream_id & 1) is self._is_client  # Clients open the odd ids.
         if is_own_stream:
-            return stream_id >= self._next
-        return stream_id > self._latest
+            return stream_id >= self._next_stream_id
+        return stream_id > self._last_peer_stream_id
 
     # Frames that concern the connection
 
@@ -825,11 +839,11 @@ class Http2Session:
         """
         if len(payload) != 4:
             raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "a malformed WINDOW_UPDATE")
-        increment = NUMBER.unpack(payload)[0] & WINDOW_MAX
+        increment = UINT32.unpack(payload)[0] & WINDOW_MAX
         if not stream_id:
             self._send_window += increment
-            if self._send_window > self._widest_send_window:
-                self._widest_send_window = self._send_window
+            if self._send_window > self._peak_send_window:
+                self._peak_send_window = self._send_window
                 self.useless_frames += 1
             if not increment or self._send_window > WINDOW_MAX:
                 code = ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR
@@ -837,13 +851,13 @@ class Http2Session:
             return
 
         stream = self.streams.get(stream_id)
-        if stream is None or stream.send_window + increment > self._first_send_window:
+        if stream is None or stream.send_window + increment > self._initial_send_window:
             self.useless_frames += 1
         if stream is not None:
             stream.send_window += increment
             if not increment or stream.send_window > WINDOW_MAX:
                 code = ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR
-                self._fail(stream, code, "a window increment that is zero or too large")
+                self._fail_stream(stream, code, "a window increment that is zero or too large")
         elif self._is_idle_stream(stream_id):
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE on an idle stream")
 
@@ -869,23 +883,23 @@ class Http2Session:
                 self.fields_bytes_max = value
             elif name in (ENABLE_PUSH, ENABLE_CONNECT_PROTOCOL) and value > 1:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "a setting that is neither 0 nor 1")
-        self._write(SETTINGS, ACK, 0, b"")
+        self._write_frame(SETTINGS, ACK, 0, b"")
 
     def _set_initial_window(self, size_bytes: int) -> None:
         """Apply the peer's SETTINGS_INITIAL_WINDOW_SIZE, also to open streams (6.9.2)."""
         if size_bytes > WINDOW_MAX:
             raise SessionError(ErrorCode.FLOW_CONTROL_ERROR, "a window that is too large")
-        increment = size_bytes - self._first_send_window
-        self._first_send_window = size_bytes
+        increment = size_bytes - self._initial_send_window
+        self._initial_send_window = size_bytes
         for stream in self.streams.values():
             stream.send_window += increment
             if stream.send_window > WINDOW_MAX:
                 raise SessionError(ErrorCode.FLOW_CONTROL_ERROR, "a window that is too large")
 
-    def _receive_other(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+    def _receive_other(self, frame_type: int, flags: int, stream_id: int, payload: bytes) -> None:
         """Handle the remaining frame types. Unknown types are ignored (4.1)."""
         size = len(payload)
-        if kind == RST_STREAM:
+        if frame_type == RST_STREAM:
             if size != 4:
                 raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "a malformed RST_STREAM")
             if self._is_idle_stream(stream_id) or not stream_id:
@@ -895,29 +909,31 @@ class Http2Session:
                 self.resets += 1
                 stream.has_sent_end = stream.has_received_end = True
                 self._remove(stream)
-                stream.on_reset(NUMBER.unpack(payload)[0])
-        elif kind == PING:
+                stream.on_reset(UINT32.unpack(payload)[0])
+        elif frame_type == PING:
             if size != 8 or stream_id:
                 code = ErrorCode.PROTOCOL_ERROR if stream_id else ErrorCode.FRAME_SIZE_ERROR
                 raise SessionError(code, "a malformed PING")
             if not flags & ACK:
-                self._write(PING, ACK, 0, payload)
-            elif self._is_leaving and payload == _LEAVING and not self.has_sent_goaway:
+                self._write_frame(PING, ACK, 0, payload)
+            elif (
+                self._has_announced_goaway and payload == _GOAWAY_PING and not self.has_sent_goaway
+            ):
                 self.send_goaway()
-        elif kind == GOAWAY:
+        elif frame_type == GOAWAY:
             if size < 8 or stream_id:
                 code = ErrorCode.PROTOCOL_ERROR if stream_id else ErrorCode.FRAME_SIZE_ERROR
                 raise SessionError(code, "a malformed GOAWAY")
             self.has_received_goaway = True
             if self._is_client:
-                self._refuse_streams(after_id=NUMBER.unpack_from(payload)[0] & WINDOW_MAX)
-        elif kind == PRIORITY:
+                self._refuse_streams(after_id=UINT32.unpack_from(payload)[0] & WINDOW_MAX)
+        elif frame_type == PRIORITY:
             if size != 5 or not stream_id:
                 code = ErrorCode.FRAME_SIZE_ERROR if stream_id else ErrorCode.PROTOCOL_ERROR
                 raise SessionError(code, "a malformed PRIORITY")
-            if NUMBER.unpack_from(payload)[0] & WINDOW_MAX == stream_id:
+            if UINT32.unpack_from(payload)[0] & WINDOW_MAX == stream_id:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "a stream that depends on itself")
-        elif kind == PUSH_PROMISE:
+        elif frame_type == PUSH_PROMISE:
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "PUSH_PROMISE, which is not allowed")
 
     def _refuse_streams(self, *, after_id: int) -> None:

@@ -157,7 +157,7 @@ def trailer_lines(headers: Sequence[Field]) -> bytes:
 
 # Towards backends --------------------------------------------------------------------------
 
-UNSTATED: Final = -1
+UNKNOWN_LENGTH: Final = -1
 """The length that is reported for a body without Content-Length."""
 
 PHRASES: Final = {b"%d" % status: status.phrase.encode() for status in http.HTTPStatus}
@@ -170,7 +170,7 @@ def request_fields(head: bytes, *, scheme: bytes) -> tuple[list[Field], int]:
     An upgrade is left out, which makes it a normal request (RFC 9110 7.8).
 
     Returns:
-        The header list; and the length of the body, or `UNSTATED`.
+        The header list; and the length of the body, or `UNKNOWN_LENGTH`.
     """
     line, _, lines = head.partition(b"\r\n")
     method, target, _ = line.split(b" ")
@@ -185,7 +185,7 @@ def request_fields(head: bytes, *, scheme: bytes) -> tuple[list[Field], int]:
                 length = int(value)
             fields.append((name, value))
     if b"\r\nTransfer-Encoding: chunked\r\n" in head:
-        length = UNSTATED
+        length = UNKNOWN_LENGTH
     pseudo = [(b":method", method), (b":scheme", scheme), (b":path", target)]
     if authority:
         pseudo.append((b":authority", authority))
@@ -199,7 +199,7 @@ def response_lines(headers: Sequence[Field]) -> tuple[int, bytes, int]:
 
     Returns:
         The status; the head, without the empty line at its end; and the Content-Length, or
-        `UNSTATED`.
+        `UNKNOWN_LENGTH`.
 
     Raises:
         MalformedMessageError: the response violates a rule.
@@ -209,7 +209,7 @@ def response_lines(headers: Sequence[Field]) -> tuple[int, bytes, int]:
     status = headers[0][1]
     if len(status) != 3 or not status.isdigit() or status < b"100" or status == b"101":
         raise MalformedMessageError("a status that is not valid in HTTP/2")
-    length = UNSTATED
+    length = UNKNOWN_LENGTH
     for name, value in headers:
         if name == b"content-length":
             if not value.isdigit() or len(value) > LENGTH_DIGITS_MAX:

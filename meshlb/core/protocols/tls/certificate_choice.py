@@ -63,7 +63,7 @@ class ClientOffer(NamedTuple):
     versions: bytes
     schemes: bytes
     curves: bytes
-    allowed: frozenset[int] = _RSA_CIPHERS | _ECDSA_CIPHERS
+    allowed_ciphers: frozenset[int] = _RSA_CIPHERS | _ECDSA_CIPHERS
     """The ciphers of TLS 1.2 that this machine allows; other offers are ignored."""
 
     def rank(self, key_type: str) -> float:
@@ -74,19 +74,22 @@ class ClientOffer(NamedTuple):
 
         # The slices skip the length at the start of each extension.
         schemes = required.schemes_1_3
-        if _TLS_1_3 not in _numbers(self.versions[1:]):
+        if _TLS_1_3 not in _unpack_uint16s(self.versions[1:]):
             # In TLS 1.2, the key also has to suit the client's curves and cipher suites.
             schemes = required.schemes_1_2
-            lacks_curve = self.curves and required.curve not in (None, *_numbers(self.curves[2:]))
-            if lacks_curve or (required.ciphers_1_2 & self.allowed).isdisjoint(
-                _numbers(self.ciphers)
+            lacks_curve = self.curves and required.curve not in (
+                None,
+                *_unpack_uint16s(self.curves[2:]),
+            )
+            if lacks_curve or (required.ciphers_1_2 & self.allowed_ciphers).isdisjoint(
+                _unpack_uint16s(self.ciphers)
             ):
                 return math.inf
-        offered = enumerate(_numbers(self.schemes[2:]))
+        offered = enumerate(_unpack_uint16s(self.schemes[2:]))
         return next((index for index, scheme in offered if scheme in schemes), math.inf)
 
 
-def _numbers(packed: bytes) -> tuple[int, ...]:
+def _unpack_uint16s(packed: bytes) -> tuple[int, ...]:
     return struct.unpack_from(f"!{len(packed) // 2}H", packed)
 
 
@@ -100,8 +103,8 @@ class Candidate(Generic[T]):
     """The server names and patterns that it is for, in lower case."""
     key_type: str
     """A key of `KEY_TYPES`, or the name of a type that is not supported."""
-    begins: float
-    ends: float
+    not_before: float
+    not_after: float
     """The end of the validity period. Like its start, it is in Unix seconds."""
     is_last_resort: bool = False
     """Whether most clients refuse the certificate even within its validity period."""
@@ -109,16 +112,16 @@ class Candidate(Generic[T]):
 
 def by_name(candidates: Sequence[Candidate[T]]) -> ServerNames[Sequence[Candidate[T]]]:
     """Index `candidates` by server name; exact matches come before wildcard certificates."""
-    return ServerNames(_for_each_name(candidates))
+    return ServerNames(_group_by_name(candidates))
 
 
 def has_choice_of_keys(candidates: Sequence[Candidate[T]]) -> bool:
     """Return whether any name has several key types, so that the ClientHello affects `choose`."""
-    groups = _for_each_name(candidates).values()
+    groups = _group_by_name(candidates).values()
     return any(candidate.key_type != group[0].key_type for group in groups for candidate in group)
 
 
-def _for_each_name(candidates: Sequence[Candidate[T]]) -> dict[str, list[Candidate[T]]]:
+def _group_by_name(candidates: Sequence[Candidate[T]]) -> dict[str, list[Candidate[T]]]:
     listed_for: dict[str, list[Candidate[T]]] = {}
     for candidate in candidates:
         for name in candidate.names or ("",):
@@ -157,7 +160,7 @@ def choose(
     valid = [
         candidate
         for candidate in usable
-        if candidate.begins <= now <= candidate.ends and not candidate.is_last_resort
+        if candidate.not_before <= now <= candidate.not_after and not candidate.is_last_resort
     ]
     best = valid or usable
     same_names = (candidate for candidate in best if candidate.names == best[0].names)

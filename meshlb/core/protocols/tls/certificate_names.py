@@ -16,21 +16,21 @@ log.
 """
 
 # The DER tags of OCTET STRING and OBJECT IDENTIFIER, and of two optional fields of a certificate.
-_OCTETS, _OID, _VERSION, _EXTENSIONS = 0x04, 0x06, 0xA0, 0xA3
-_NOT_TEXTS: Final = (0x03, 0x30)
+_OCTET_STRING, _OID, _VERSION, _EXTENSIONS = 0x04, 0x06, 0xA0, 0xA3
+_NON_STRING_TAGS: Final = (0x03, 0x30)
 """The tags of a bit string and of a sequence, such as a `postalAddress`."""
 _CONSTRUCTED: Final = 0x20
 _LONG_TAG: Final = 0x1F
 _LONG_LENGTH: Final = 0x80
 _WIDE_STRINGS: Final = {0x1C: "utf-32-be", 0x1E: "utf-16-be"}
 """The encodings of UniversalString and BMPString, by tag."""
-_ALTERNATIVE_NAMES: Final = "2.5.29.17"
-_KINDS: Final = {0x81: "email", 0x82: "DNS", 0x86: "URI", 0x87: "IP"}
+_SUBJECT_ALT_NAME_OID: Final = "2.5.29.17"
+_ALT_NAME_KINDS: Final = {0x81: "email", 0x82: "DNS", 0x86: "URI", 0x87: "IP"}
 """The kinds of subject alternative names that are read, by tag."""
 
 DistinguishedName = list[list[tuple[str, str | bytes]]]
 """The relative distinguished names (RDNs), each a list of (OID, value). A value is bytes if it is
-not a string; see `_NOT_TEXTS`.
+not a string; see `_NON_STRING_TAGS`.
 """
 
 
@@ -40,7 +40,7 @@ class CertificateNames(NamedTuple):
     serial: int
     issuer: DistinguishedName
     subject: DistinguishedName
-    alternatives: list[tuple[str, str]]
+    alt_names: list[tuple[str, str]]
     """The subject alternative names as (kind, text), for the kinds email, DNS, URI and IP."""
 
 
@@ -54,9 +54,14 @@ def read_names(der: bytes) -> CertificateNames:
     )
     return CertificateNames(
         int.from_bytes(serial, signed=True),
-        _name(issuer),
-        _name(subject),
-        [name for tag, content in fields if tag == _EXTENSIONS for name in _alternatives(content)],
+        _read_distinguished_name(issuer),
+        _read_distinguished_name(subject),
+        [
+            name
+            for tag, content in fields
+            if tag == _EXTENSIONS
+            for name in _read_alt_names(content)
+        ],
     )
 
 
@@ -86,16 +91,16 @@ def _contents(der: bytes) -> list[bytes]:
     return [content for _, content in _elements(der)]
 
 
-def _name(der: bytes) -> DistinguishedName:
-    return [list(map(_attribute, _contents(rdn))) for rdn in _contents(der)]
+def _read_distinguished_name(der: bytes) -> DistinguishedName:
+    return [list(map(_read_attribute, _contents(rdn))) for rdn in _contents(der)]
 
 
-def _attribute(der: bytes) -> tuple[str, str | bytes]:
+def _read_attribute(der: bytes) -> tuple[str, str | bytes]:
     oid, (tag, value) = _elements(der)
-    return _dotted(*oid), value if tag in _NOT_TEXTS else _text(tag, value)
+    return _dotted_oid(*oid), value if tag in _NON_STRING_TAGS else _decode_string(tag, value)
 
 
-def _text(tag: int, value: bytes) -> str:
+def _decode_string(tag: int, value: bytes) -> str:
     """Decode a DER string; bytes that are not valid UTF-8 are read as Latin-1."""
     if tag & _CONSTRUCTED:
         raise ValueError("a name is in pieces")
@@ -106,7 +111,7 @@ def _text(tag: int, value: bytes) -> str:
     return value.decode("latin-1")
 
 
-def _dotted(tag: int, oid: bytes) -> str:
+def _dotted_oid(tag: int, oid: bytes) -> str:
     """Return an OID in dotted form, such as `2.5.4.3` (X.690 8.19)."""
     if len(oid) > OID_BYTES_MAX:
         raise ValueError("an identifier is too long")
@@ -124,26 +129,28 @@ def _dotted(tag: int, oid: bytes) -> str:
     return ".".join(map(str, (first, numbers[0] - 40 * first, *numbers[1:])))
 
 
-def _alternatives(der: bytes) -> list[tuple[str, str]]:
+def _read_alt_names(der: bytes) -> list[tuple[str, str]]:
     """Return the subject alternative names in the extensions of a certificate."""
     (extensions,) = _contents(der)
     name_elements = []
     for extension in _contents(extensions):
         oid, *_, (tag, value) = _elements(extension)  # The flag `critical` may be in between.
-        if _dotted(*oid) == _ALTERNATIVE_NAMES:
-            if tag != _OCTETS:
+        if _dotted_oid(*oid) == _SUBJECT_ALT_NAME_OID:
+            if tag != _OCTET_STRING:
                 raise ValueError("the alternative names are in pieces")
             (names,) = _contents(value)
             # A name in constructed form is included, so that it is refused instead of overlooked.
             name_elements += [
-                element for element in _elements(names) if (element[0] & ~_CONSTRUCTED) in _KINDS
+                element
+                for element in _elements(names)
+                if (element[0] & ~_CONSTRUCTED) in _ALT_NAME_KINDS
             ]
-    return [_alternative(*element) for element in name_elements]
+    return [_read_alt_name(*element) for element in name_elements]
 
 
-def _alternative(tag: int, value: bytes) -> tuple[str, str]:
-    text = _text(tag, value)
-    if _KINDS[tag] == "IP":
+def _read_alt_name(tag: int, value: bytes) -> tuple[str, str]:
+    text = _decode_string(tag, value)
+    if _ALT_NAME_KINDS[tag] == "IP":
         with suppress(ValueError):  # Some devices write the address as a text.
             text = str(ip_address(value))
-    return _KINDS[tag], text
+    return _ALT_NAME_KINDS[tag], text

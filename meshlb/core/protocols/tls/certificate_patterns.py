@@ -8,7 +8,7 @@ import re
 from typing import Final
 from urllib.parse import quote
 
-_DIGITS: Final = {"fingerprint": 64, "sha1": 40}
+_FINGERPRINT_DIGITS: Final = {"fingerprint": 64, "sha1": 40}
 """The number of hexadecimal digits in each kind of fingerprint."""
 
 _around_digits = re.compile(r"(?i)\A(?:[\w -]+=|sha-?(?:1|256):)? *(?:0x)?|[: ]|(?<=\w)-")
@@ -27,9 +27,9 @@ _is_in_other_form = re.compile(
 _is_alternative_name = re.compile(r"(?i)(?:DNS|IP|email|URI):|[a-z]*\*").match
 
 
-def as_matched(name: str, pattern: str) -> str:
+def normalise_certificate_pattern(name: str, pattern: str) -> str:
     """Return `pattern` spelt as `ClientIdentity` spells the field `name`, such as "serial"."""
-    if name in _DIGITS or name == "serial":
+    if name in _FINGERPRINT_DIGITS or name == "serial":
         digits = _around_digits.sub("", pattern)
         if name == "serial" and digits.isalnum():
             # A serial number has an even number of digits, and no further leading zeros.
@@ -46,11 +46,13 @@ def as_matched(name: str, pattern: str) -> str:
     return _not_ascii.sub(lambda match: quote(match[0]).replace("%", "\\"), pattern)
 
 
-def expected_of_pattern(name: str, pattern: str) -> str:
+def pattern_correction(name: str, pattern: str) -> str:
     """Return a description of what to write instead of a pattern that cannot match, or ""."""
-    text = as_matched(name, pattern)
+    text = normalise_certificate_pattern(name, pattern)
     is_hex = re.fullmatch(r"-?[0-9A-Fa-f*]+", text)
-    if name in _DIGITS and not (is_hex and ("*" in text or len(text) == _DIGITS[name])):
+    if name in _FINGERPRINT_DIGITS and not (
+        is_hex and ("*" in text or len(text) == _FINGERPRINT_DIGITS[name])
+    ):
         return "64 hexadecimal digits for `fingerprint` (SHA-256), or 40 for `sha1`"
     if name == "serial" and not is_hex:
         return "hexadecimal digits"
@@ -67,12 +69,12 @@ def expected_of_pattern(name: str, pattern: str) -> str:
     return ""
 
 
-def expected_of_expression(name: str, expression: str) -> str:
-    """Like `expected_of_pattern`, for a regular expression, which is not normalised."""
+def regex_correction(name: str, expression: str) -> str:
+    """Like `pattern_correction`, for a regular expression, which is not normalised."""
     if not expression.isascii():
         escaped = "%C3%B6" if name == "names" else r"\\C3\\B6"
         return f"only ASCII, with the bytes of other characters escaped: {escaped} for ö"
-    if name in _DIGITS or name == "serial":
+    if name in _FINGERPRINT_DIGITS or name == "serial":
         wrong_case_digit, case = ("[a-f]", "upper") if name == "serial" else ("[A-F]", "lower")
         # Look only at literal text: remove escapes, character classes and the openings of groups.
         literal = re.sub(r"\\.|\[.*?\]+|\(\?P?<\w+>|\(\?\w*:", "", expression)

@@ -45,7 +45,7 @@ _ATTRIBUTES: Final = {
 }
 """OpenSSL's names for attributes; others are written as numbers."""
 
-_SAFE_IN_NAMES: Final = ":/?#[]@!$&()*+="
+_SAFE_IN_ALT_NAMES: Final = ":/?#[]@!$&()*+="
 """The characters that are not percent-encoded in subject alternative names."""
 
 _special_in_name = re.compile(r'[\\"+,;<>]|\A[# ]| \Z')
@@ -110,7 +110,7 @@ class TlsClient(bytes):
         client.server_name = server_name
         return client
 
-    def at(self, address: bytes) -> "TlsClient":
+    def with_address(self, address: bytes) -> "TlsClient":
         """Return a copy with the client `address` that a trusted proxy has reported."""
         return self.of(address, self.certificate, self.server_name)
 
@@ -155,7 +155,7 @@ def read_identity(der: bytes) -> ClientIdentity:
     lines = b"".join(encoded[offset : offset + 64] + b"\n" for offset in range(0, len(encoded), 64))
     pem = b"-----BEGIN CERTIFICATE-----\n%b-----END CERTIFICATE-----\n" % lines
     try:
-        parsed_fields = _content_of(der)
+        parsed_fields = _parsed_fields(der)
     except ValueError:
         parsed_fields = {"verify": b"FAILED"}
     return ClientIdentity(
@@ -167,14 +167,14 @@ def read_identity(der: bytes) -> ClientIdentity:
     )
 
 
-def _content_of(der: bytes) -> dict[str, bytes]:
+def _parsed_fields(der: bytes) -> dict[str, bytes]:
     """Return the fields of `ClientIdentity` that need parsing; raise `ValueError` if that fails."""
     serial, issuer, subject, alt_names = read_names(der)
     digits = b"%X" % abs(serial)
     common_name = dict(attribute for rdn in subject for attribute in rdn).get(_COMMON_NAME, "")
     if isinstance(common_name, bytes):
         raise ValueError("the common name is not a text")
-    names = (f"{kind}:{quote(name, safe=_SAFE_IN_NAMES)}" for kind, name in alt_names)
+    names = (f"{kind}:{quote(name, safe=_SAFE_IN_ALT_NAMES)}" for kind, name in alt_names)
     sign = b"-" if serial < 0 else b""
     padding = b"0" if len(digits) % 2 else b""
     return {
@@ -182,7 +182,7 @@ def _content_of(der: bytes) -> dict[str, bytes]:
         "serial": sign + padding + digits,
         "issuer": _name_text(issuer),
         "subject": _name_text(subject),
-        "common_name": _unsafe_in_value.sub(_in_hex, common_name.encode()),
+        "common_name": _unsafe_in_value.sub(_hex_escape, common_name.encode()),
         "names": ",".join(names).encode(),
     }
 
@@ -201,8 +201,8 @@ def _name_text(name: DistinguishedName) -> bytes:
     if text.endswith(b"\\ "):
         # A header field would lose a final space, so write it as `\20` instead, in the next step.
         text = text[:-2] + b" "
-    return _unsafe_in_name.sub(_in_hex, text)
+    return _unsafe_in_name.sub(_hex_escape, text)
 
 
-def _in_hex(match: re.Match[bytes]) -> bytes:
+def _hex_escape(match: re.Match[bytes]) -> bytes:
     return b"\\%02X" % match[0][0]

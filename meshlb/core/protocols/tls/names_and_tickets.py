@@ -75,14 +75,14 @@ class ClientHelloReader:
         name: the server name once `feed` has returned True; None if the client sends none.
     """
 
-    __slots__ = ("_message", "_position", "_records", "name", "received")
+    __slots__ = ("_message", "_position", "_record_count", "name", "received")
 
     def __init__(self) -> None:
         self.received = bytearray()
         self.name: str | None = None
         self._message = bytearray()
         self._position = 0
-        self._records = 0
+        self._record_count = 0
 
     def feed(self, chunk: bytes) -> bool:
         """Read the next bytes, and return whether the message is complete.
@@ -92,9 +92,9 @@ class ClientHelloReader:
         """
         self.received += chunk
         while self._read_record():
-            if self._records == RECORDS_MAX:
+            if self._record_count == RECORDS_MAX:
                 raise ClientHelloError("the ClientHello is split into too many records")
-            self._records += 1
+            self._record_count += 1
             if self._is_complete():
                 self.name = _server_name(bytes(self._message[_MESSAGE_HEADER_BYTES:]))
                 return True
@@ -135,7 +135,7 @@ class ClientHelloReader:
         return len(message) == _MESSAGE_HEADER_BYTES + size
 
 
-class _Vectors:
+class _FieldCursor:
     """Reads the fields of a TLS message. A vector is a length followed by that many bytes."""
 
     def __init__(self, message: bytes) -> None:
@@ -162,14 +162,14 @@ class _Vectors:
 
 
 def _server_name(hello: bytes) -> str | None:
-    fields = _Vectors(hello)
+    fields = _FieldCursor(hello)
     fields.read(_VERSION_AND_RANDOM_BYTES)
     fields.vector(1)  # session id
     fields.vector(2)  # cipher suites
     fields.vector(1)  # compression methods
     if not fields:  # Extensions are optional.
         return None
-    extensions = _Vectors(fields.vector(2))
+    extensions = _FieldCursor(fields.vector(2))
     if fields:
         raise ClientHelloError("extra bytes after the extensions")
     name: str | None = None
@@ -209,8 +209,8 @@ def offers_ticket(record: bytes) -> bool:
 
 def _host_name(content: bytes) -> str | None:
     """Return the name in a server_name extension; None if it has no valid DNS name."""
-    extension = _Vectors(content)
-    names = _Vectors(extension.vector(2))
+    extension = _FieldCursor(content)
+    names = _FieldCursor(extension.vector(2))
     if extension or not names:
         raise ClientHelloError("a malformed list of server names")
     host_name: str | None = None
@@ -294,7 +294,7 @@ CIPHER_KEY_BYTES: Final = 32
 
 MAC_KEY_BYTES: Final = 32
 
-_KEY: Final = struct.Struct(f"{TICKET_NAME_BYTES}s{CIPHER_KEY_BYTES}s{MAC_KEY_BYTES}s")
+_KEY_LAYOUT: Final = struct.Struct(f"{TICKET_NAME_BYTES}s{CIPHER_KEY_BYTES}s{MAC_KEY_BYTES}s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,39 +329,41 @@ class TicketKeys:
         self._purpose = purpose
         self._period = -1
         self._keys: dict[bytes, TicketKey] = {}
-        self._sealing = TicketKey(b"", b"", b"")
+        self._encryption_key = TicketKey(b"", b"", b"")
 
     def replace_secrets(self, secrets: Sequence[bytes]) -> None:
         """Derive the keys from these secrets from now on; see `__init__`."""
         self._secrets = tuple(secrets)
         self._period = -1
 
-    def sealing(self, now: float) -> TicketKey:
+    def encryption_key(self, now: float) -> TicketKey:
         """Return the key that encrypts new tickets at `now`, in seconds of wall-clock time."""
-        self._catch_up(now)
-        return self._sealing
+        self._rotate(now)
+        return self._encryption_key
 
-    def opening(self, name: bytes, now: float) -> TicketKey | None:
+    def decryption_key(self, name: bytes, now: float) -> TicketKey | None:
         """Return the key called `name` to decrypt a ticket; None if it is unknown or expired."""
-        self._catch_up(now)
+        self._rotate(now)
         return self._keys.get(name)
 
-    def _catch_up(self, now: float) -> None:
+    def _rotate(self, now: float) -> None:
         """Derive the keys for the period of `now`, unless that has been done."""
         period = int(now) // TICKET_PERIOD_S
         if period == self._period:
             return
         self._period = period
-        self._sealing = self._key(self._secrets[0], period)
+        self._encryption_key = self._derive_key(self._secrets[0], period)
         self._keys = {
             key.name: key
             for secret in self._secrets
             if len(secret) == len(self._secrets[0])
             for key_period in range(period - PERIODS_BEHIND, period + PERIODS_AHEAD + 1)
-            for key in (self._key(secret, key_period),)
+            for key in (self._derive_key(secret, key_period),)
         }
 
-    def _key(self, secret: bytes, period: int) -> TicketKey:
+    def _derive_key(self, secret: bytes, period: int) -> TicketKey:
         purpose = b"meshlb tls ticket %d %b" % (period, self._purpose)
-        parts = _KEY.unpack(derive(secret, salt=b"", purpose=purpose, size_bytes=_KEY.size))
+        parts = _KEY_LAYOUT.unpack(
+            derive(secret, salt=b"", purpose=purpose, size_bytes=_KEY_LAYOUT.size)
+        )
         return TicketKey(*parts)

@@ -14,8 +14,8 @@
  * closes the connection.
  */
 static int
-begin_bare_exchange(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing,
-                    BareConnection bare)
+begin_bare_exchange(FastPath *self, const Client *client, PyObject *session,
+                    OutgoingRequest *outgoing, BareConnection bare)
 {
     HttpClient *client_struct = (HttpClient *)client->connection;
     Span request = outgoing->unsent;
@@ -28,33 +28,35 @@ begin_bare_exchange(FastPath *self, const Client *client, PyObject *session, Out
      * up after any other error, or a partial send. */
     ssize_t sent = send(bare.fd, request.at, request.size, MSG_NOSIGNAL);
     if (sent != (ssize_t)request.size &&
-        (!is_early(sent) || !(held_copy = PyMem_Malloc(request.size)))) {
+        (!would_block(sent) || !(held_copy = PyMem_Malloc(request.size)))) {
         recycle_exchange(self, reserved);
         return 0;
     }
 
-    Exchange *exchange = begin_request(self, reserved, client, session, outgoing);
-    exchange->bare = bare;
-    exchange->batch = self->batch;
+    Exchange *exchange = start_exchange(self, reserved, client, session, outgoing);
+    exchange->bare_connection = bare;
+    exchange->sent_in_batch = self->batch;
     Py_INCREF(bare.plan);
     if (held_copy != NULL)
-        exchange->waiting.held = (Span){memcpy(held_copy, request.at, request.size), request.size};
+        exchange->pending.message =
+            (Span){memcpy(held_copy, request.at, request.size), request.size};
     outgoing->unsent.size = 0;
 
     /* Wait for the response; or, with a held request, for the connection and its time-out. */
     int failed =
-        count_use(bare.plan->backend, 1) < 0 ||
+        add_to_connection_count(bare.plan->backend, 1) < 0 ||
         watch_native(self, &client_struct->native, bare.fd, held_copy ? EPOLLOUT : EPOLLIN) < 0 ||
         (held_copy && check_http_client_by(client_struct, self->now_s + bare.plan->connect_s) < 0);
     return failed ? -1 : 1;
 }
 
 int
-open_bare_connection(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
+open_bare_connection(FastPath *self, const Client *client, PyObject *session,
+                     OutgoingRequest *outgoing)
 {
     PyObject *connection = client->connection;
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
-    const HttpClient *client_struct = struct_in(&connection);
+    const HttpClient *client_struct = native_client_of(&connection);
     /* An ordinary connection is needed if the client has a Python object, if the request has waited
      * (and so has an exchange already), or if the backend expects a PROXY header. */
     if (client_struct == NULL || outgoing->exchange != NULL ||
@@ -66,7 +68,7 @@ open_bare_connection(FastPath *self, const Client *client, PyObject *session, Ou
         call_method((PyObject *)client_struct->opening, "websocket_plan", "OOO",
                     outgoing->facts->route, backend, PyTuple_GET_ITEM(session, DECISION));
     if (plan == NULL || plan == Py_None)
-        return succeeded(plan);
+        return discard_result(plan);
 
     BareConnection bare = {.plan = AS(TunnelPlan, plan),
                            .fd = connect_by_plan(self, AS(TunnelPlan, plan))};
@@ -80,19 +82,20 @@ open_bare_connection(FastPath *self, const Client *client, PyObject *session, Ou
 int
 send_by_bare_connection(FastPath *self, Exchange *exchange)
 {
-    Span held = exchange->waiting.held;
-    ssize_t sent = send(exchange->bare.fd, held.at, held.size, MSG_NOSIGNAL);
+    Span held = exchange->pending.message;
+    ssize_t sent = send(exchange->bare_connection.fd, held.at, held.size, MSG_NOSIGNAL);
     if (sent <= 0)
         return 0;
 
-    exchange->waiting.held = NO_SPAN; /* This marks the request as sent. */
-    exchange->connect_s = self->now_s - exchange->asked_at;
-    exchange->batch = self->batch;
+    exchange->pending.message = NO_SPAN; /* This marks the request as sent. */
+    exchange->connect_s = self->now_s - exchange->request_at;
+    exchange->sent_in_batch = self->batch;
     int result;
     if ((size_t)sent < held.size) /* Python sends the remainder. */
-        result = resume_python_with(self, exchange, without_first(held, sent));
+        result = hand_off_with_unsent(self, exchange, without_first(held, sent));
     else
-        result = watch_native(self, (Native *)exchange->connection, exchange->bare.fd, EPOLLIN);
+        result = watch_native(self, (Native *)exchange->connection, exchange->bare_connection.fd,
+                              EPOLLIN);
     PyMem_Free((void *)held.at);
     return result < 0 ? -1 : 1;
 }

@@ -5,7 +5,7 @@
 #include "../sockets.h"
 
 int
-count_use(PyObject *backend, int delta)
+add_to_connection_count(PyObject *backend, int delta)
 {
     PyObject *configured_backend = GET(backend, configured_backend, backend);
     /* The processes of a node see each other's counts through shared memory. */
@@ -19,7 +19,7 @@ count_use(PyObject *backend, int delta)
  * wake-up of the queue is scheduled yet.
  */
 static int
-is_awaited(PyObject *configured_backend)
+has_queue_to_wake(PyObject *configured_backend)
 {
     PyObject *capacity = GET(backend, capacity, configured_backend);
     return capacity != Py_None && !AS(Capacity, capacity)->will_admit &&
@@ -28,7 +28,7 @@ is_awaited(PyObject *configured_backend)
 }
 
 int
-has_room(FastPath *self, PyObject *configured_backend)
+backend_has_capacity(FastPath *self, PyObject *configured_backend)
 {
     PyObject *capacity = GET(backend, capacity, configured_backend);
     if (capacity == Py_None)
@@ -38,8 +38,8 @@ has_room(FastPath *self, PyObject *configured_backend)
 
     /* For a short time, this process may use its share of the limit without checking what the other
      * processes use. Beyond that share, Python decides. */
-    if (self->now_s < AS(Capacity, capacity)->part_until &&
-        INTEGER(backend, connections, configured_backend) < AS(Capacity, capacity)->part)
+    if (self->now_s < AS(Capacity, capacity)->quota_valid_until &&
+        INTEGER(backend, connections, configured_backend) < AS(Capacity, capacity)->process_quota)
         return 1;
     PyObject *is_full = PyObject_GetAttr(capacity, IS_FULL_OBJECT);
     Py_XDECREF(is_full);
@@ -47,29 +47,29 @@ has_room(FastPath *self, PyObject *configured_backend)
 }
 
 int
-leave_backend(FastPath *self, PyObject *backend, int status)
+end_backend_use(FastPath *self, PyObject *backend, int status)
 {
     /* After a good response from a backend without recent failures, its health does not change. So
      * Python is needed only if queued requests have to be woken. */
     if (status < FAILURE_STATUS_MIN && !INTEGER(backend, failures, backend))
-        return is_awaited(GET(backend, configured_backend, backend))
-                   ? call(self, backend, "leave", NULL)
-                   : count_use(backend, -1);
+        return has_queue_to_wake(GET(backend, configured_backend, backend))
+                   ? call_python(self, backend, "leave", NULL)
+                   : add_to_connection_count(backend, -1);
 
     /* Pass the status to Python's passive health check. */
     PyObject *arguments =
         Py_BuildValue("(N)", PyObject_CallFunction(BackendOutcome_OBJECT, "i", status));
-    int result = arguments == NULL ? -1 : call(self, backend, "leave", arguments);
+    int result = arguments == NULL ? -1 : call_python(self, backend, "leave", arguments);
     Py_XDECREF(arguments);
     return result;
 }
 
 int
-leave_backend_after_error(FastPath *self, PyObject *backend)
+end_backend_use_after_error(FastPath *self, PyObject *backend)
 {
     PyObject *error_type, *error, *traceback;
     PyErr_Fetch(&error_type, &error, &traceback);
-    leave_backend(self, backend, 0);
+    end_backend_use(self, backend, 0);
     PyErr_Restore(error_type, error, traceback);
     return -1;
 }
@@ -92,7 +92,7 @@ proxy_header_upstreams_of(PyObject *connection)
  * for a request that cannot be sent again.
  */
 static int
-is_ready(FastPath *self, PyObject *upstream, int is_repeatable, int has_waited)
+is_safe_to_reuse(FastPath *self, PyObject *upstream, int is_repeatable, int has_waited)
 {
     double idle_s = self->now_s - NUMBER(stream, progress_at, upstream);
     double idle_s_max = NUMBER(upstream, idle_s_max, upstream);
@@ -103,22 +103,22 @@ is_ready(FastPath *self, PyObject *upstream, int is_repeatable, int has_waited)
     /* Unless the request has waited, epoll has only just reported the closed connections, so the
      * system call that checks the socket can be saved. */
     if (is_repeatable)
-        return !has_waited || is_silent(upstream);
+        return !has_waited || is_open_and_drained(upstream);
 
     /* If the backend has stated no time-out in Keep-Alive, assume a short one. */
     int has_stated_timeout = idle_s_max != Py_HUGE_VAL;
-    return (idle_s < UNSTATED_IDLE_S || has_stated_timeout) && is_silent(upstream);
+    return (idle_s < ASSUMED_IDLE_TIMEOUT_S || has_stated_timeout) && is_open_and_drained(upstream);
 }
 
 PyObject *
-take_connection(FastPath *self, const Client *client, PyObject *session, const Request *request,
-                int has_waited)
+acquire_http1_upstream(FastPath *self, const Client *client, PyObject *session,
+                       const Request *request, int has_waited)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     PyObject *idle = GET(backend, idle, backend);
     /* A PROXY header names one client, so only that client's own connections can be reused. */
     if (GET(backend, proxy_protocol, GET(backend, configured_backend, backend)) != Py_None) {
-        PyObject *connection = as_python(self, client->connection);
+        PyObject *connection = ensure_python_connection(self, client->connection);
         if (connection == NULL)
             return NULL;
         idle = proxy_header_upstreams_of(connection);
@@ -129,12 +129,12 @@ take_connection(FastPath *self, const Client *client, PyObject *session, const R
         PyObject *newest = PyList_GET_ITEM(idle, PyList_GET_SIZE(idle) - 1);
         /* Leave the request to Python if that connection speaks HTTP/2, or C cannot do its I/O. */
         if ((PyObject *)Py_TYPE(newest) != upstream_class ||
-            (GET(stream, closed, newest) == Py_False && !is_usable(newest)))
+            (GET(stream, closed, newest) == Py_False && !supports_native_io(newest)))
             return NULL;
         if (GET(upstream, backend, newest) == backend &&
-            is_ready(self, newest, request->is_repeatable, has_waited)) {
+            is_safe_to_reuse(self, newest, request->is_repeatable, has_waited)) {
             Py_INCREF(newest);
-            if (drop_last(idle) < 0 || count_use(backend, 1) < 0)
+            if (drop_last(idle) < 0 || add_to_connection_count(backend, 1) < 0)
                 Py_CLEAR(newest);
             return newest;
         }
@@ -144,7 +144,7 @@ take_connection(FastPath *self, const Client *client, PyObject *session, const R
     if (sync_reactor(self) < 0)
         return NULL;
     PyObject *connector = PyTuple_GET_ITEM(session, CONNECTOR);
-    int has_more_body = !request->rest.is_over;
+    int has_more_body = !request->body_state.is_complete;
     PyObject *upstream =
         request->opens_websocket
             ? call_method(connector, "open_for_upgrade", "OO", backend, client->connection)
@@ -157,18 +157,20 @@ take_connection(FastPath *self, const Client *client, PyObject *session, const R
 }
 
 int
-release(FastPath *self, PyObject *connection, PyObject *upstream, const Response *response)
+release_http1_upstream(FastPath *self, PyObject *connection, PyObject *upstream,
+                       const Response *response)
 {
     PyObject *idle = GET(backend, idle, GET(upstream, backend, upstream));
-    if (response->closes || PyList_GET_SIZE(idle) >= IDLE_CONNECTIONS_MAX)
-        return call(self, upstream, "close", NULL);
+    if (response->closes_connection || PyList_GET_SIZE(idle) >= IDLE_CONNECTIONS_MAX)
+        return call_python(self, upstream, "close", NULL);
 
     /* Remember the idle time-out that the backend has stated in Keep-Alive. */
     if (NUMBER(upstream, idle_s_max, upstream) != idle_s_max(response) &&
         SET_NUMBER(upstream, idle_s_max, upstream, idle_s_max(response)) < 0)
         return -1;
     /* When a connection is kept for the first time, turn on TCP_NODELAY and TCP keepalive. */
-    if (GET(upstream, reused, upstream) != Py_True && call(self, upstream, "prepare", NULL) < 0)
+    if (GET(upstream, reused, upstream) != Py_True &&
+        call_python(self, upstream, "prepare", NULL) < 0)
         return -1;
     SET(upstream, reused, upstream, Py_True);
 

@@ -15,22 +15,22 @@
 /* Adds `delta` to the number of requests and tunnels that use `backend`. Returns 0, or -1 with an
  * exception set.
  */
-int count_use(PyObject *backend, int delta);
+int add_to_connection_count(PyObject *backend, int delta);
 
 /* Returns whether the limit of `configured_backend` allows another request now, and no request is
  * queued for it. The result is also 0 if an exception is set.
  */
-int has_room(FastPath *self, PyObject *configured_backend);
+int backend_has_capacity(FastPath *self, PyObject *configured_backend);
 
 /* Ends a request's use of `backend`, whose response had the HTTP `status`. Returns 0, or -1 with an
  * exception set.
  */
-int leave_backend(FastPath *self, PyObject *backend, int status);
+int end_backend_use(FastPath *self, PyObject *backend, int status);
 
-/* Works like `leave_backend` without a status, while an exception is set. It keeps that exception,
- * and returns -1.
+/* Works like `end_backend_use` without a status, while an exception is set. It keeps that
+ * exception, and returns -1.
  */
-int leave_backend_after_error(FastPath *self, PyObject *backend);
+int end_backend_use_after_error(FastPath *self, PyObject *backend);
 
 /* Returns a new reference to an HTTP/1.1 connection to the backend of `session`. The connection
  * counts as in use, and may still be connecting. Returns NULL to leave the request to Python, or
@@ -39,10 +39,11 @@ int leave_backend_after_error(FastPath *self, PyObject *backend);
  * `has_waited` says that the request was held, so the backend may have closed an idle connection
  * since the latest poll.
  */
-PyObject *take_connection(FastPath *self, const Client *client, PyObject *session,
-                          const Request *request, int has_waited);
+PyObject *acquire_http1_upstream(FastPath *self, const Client *client, PyObject *session,
+                                 const Request *request, int has_waited);
 
 /* Keeps `upstream` for another request, or closes it, after its `response` is complete.
  * `connection` is the client's. Returns 0, or -1 with an exception set.
  */
-int release(FastPath *self, PyObject *connection, PyObject *upstream, const Response *response);
+int release_http1_upstream(FastPath *self, PyObject *connection, PyObject *upstream,
+                           const Response *response);

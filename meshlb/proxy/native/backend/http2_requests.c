@@ -9,7 +9,7 @@
 #include "../sockets.h"
 
 /* The largest header block of a request, which is one frame. Python sends larger ones. */
-#define REQUEST_BLOCK_ROOM 16384
+#define REQUEST_BLOCK_BYTES_MAX 16384
 
 /* Stream slots ------------------------------------------------------------------------------- */
 
@@ -21,7 +21,7 @@ occupancy_of(PyObject *shared_connection)
 }
 
 PyObject *
-find_idle_place(PyObject *backend)
+find_idle_slot(PyObject *backend)
 {
     PyObject *idle = GET(backend, idle, backend);
     Py_ssize_t count = PyList_GET_SIZE(idle);
@@ -32,19 +32,19 @@ find_idle_place(PyObject *backend)
 /* Returns whether a request, even one with a body, may start on a backend connection: it is open,
  * no write has failed, there was no GOAWAY, and its send window is not nearly used up. */
 static int
-takes_bodies(PyObject *shared_connection)
+accepts_request_bodies(PyObject *shared_connection)
 {
     Http2Session *session = session_of(shared_connection);
     return GET(stream, closed, shared_connection) == Py_False &&
-           GET(shared, is_deaf, shared_connection) == Py_False && !session->has_received_goaway &&
-           session->_send_window >= ROOM_BYTES_MIN;
+           GET(shared, has_write_failed, shared_connection) == Py_False &&
+           !session->has_received_goaway && session->_send_window >= SEND_WINDOW_BYTES_MIN;
 }
 
 /* Returns a new reference to the `ClientKey` under which connections are reserved for the sender of
  * a request, or NULL with an exception set. The key is None for an HTTP/1.1 client, which makes one
  * request at a time, and so needs no reservation. */
 static PyObject *
-client_key_of(const Client *client, const Outgoing *outgoing)
+client_key_of(const Client *client, const OutgoingRequest *outgoing)
 {
     if (!speaks_http2(client->connection))
         return Py_NewRef(Py_None);
@@ -54,16 +54,16 @@ client_key_of(const Client *client, const Outgoing *outgoing)
 /* Returns a connection to `backend` that is reserved for `client_key`, and can carry another
  * stream. Returns NULL if there is none, or with an exception set. */
 static PyObject *
-find_reserved(PyObject *backend, PyObject *client_key)
+find_reserved_connection(PyObject *backend, PyObject *client_key)
 {
     PyObject *connections = PyDict_GetItemWithError(GET(backend, reserved, backend), client_key);
     for (Py_ssize_t i = 0; connections != NULL && i < PyList_GET_SIZE(connections); i++) {
         PyObject *shared_connection = PyList_GET_ITEM(connections, i);
         Http2Session *session = session_of(shared_connection);
         /* Both the backend's limit on concurrent streams and our own apply. */
-        if (takes_bodies(shared_connection) &&
-            PySet_GET_SIZE(occupancy_of(shared_connection)->places) <
-                Py_MIN(session->streams_max, session->_streams_max))
+        if (accepts_request_bodies(shared_connection) &&
+            PySet_GET_SIZE(occupancy_of(shared_connection)->stream_slots) <
+                Py_MIN(session->streams_max, session->_local_streams_max))
             return shared_connection;
     }
     return NULL;
@@ -72,15 +72,16 @@ find_reserved(PyObject *backend, PyObject *client_key)
 /* Takes a further stream slot on a connection that is in use. Returns a new reference to it, or
  * NULL with an exception set. */
 static PyObject *
-join_connection(FastPath *self, PyObject *shared_connection)
+take_extra_slot(FastPath *self, PyObject *shared_connection)
 {
-    PyObject *spare_slots = occupancy_of(shared_connection)->spare;
+    PyObject *spare_slots = occupancy_of(shared_connection)->spare_slots;
     if (!PyList_GET_SIZE(spare_slots)) /* Python has to create a slot. */
         return sync_reactor(self) < 0 ? NULL : call_method(shared_connection, "join", NULL);
 
     PyObject *slot = Py_NewRef(PyList_GET_ITEM(spare_slots, PyList_GET_SIZE(spare_slots) - 1));
     SET(upstream, reused, slot, Py_True);
-    if (drop_last(spare_slots) < 0 || PySet_Add(occupancy_of(shared_connection)->places, slot) < 0)
+    if (drop_last(spare_slots) < 0 ||
+        PySet_Add(occupancy_of(shared_connection)->stream_slots, slot) < 0)
         Py_CLEAR(slot);
     return slot;
 }
@@ -113,19 +114,19 @@ end_reservation(PyObject *backend, PyObject *shared_connection)
 
     /* If the client has other connections too, let Python remove this one from its list. */
     if (PyList_GET_SIZE(connections) > 1)
-        return succeeded(call_method(shared_connection, "reserve", "O", Py_None));
+        return discard_result(call_method(shared_connection, "reserve", "O", Py_None));
     int result = PyDict_DelItem(connections_by_client, client_key);
     Py_SETREF(occupancy_of(shared_connection)->owner, Py_NewRef(Py_None));
     return result;
 }
 
-/* Takes the slot that `find_idle_place` has found off the idle list, and reserves its connection
+/* Takes the slot that `find_idle_slot` has found off the idle list, and reserves its connection
  * for `client_key` unless that is None. Returns a new reference to the slot, or NULL with an
  * exception set. */
 static PyObject *
-take_idle_place(PyObject *backend, PyObject *client_key)
+take_idle_slot(PyObject *backend, PyObject *client_key)
 {
-    PyObject *slot = Py_NewRef(find_idle_place(backend));
+    PyObject *slot = Py_NewRef(find_idle_slot(backend));
     if (drop_last(GET(backend, idle, backend)) < 0 ||
         (client_key != Py_None &&
          reserve_connection(backend, GET(place, shared, slot), client_key) < 0))
@@ -134,11 +135,11 @@ take_idle_place(PyObject *backend, PyObject *client_key)
 }
 
 int
-release_place(FastPath *self, PyObject *backend, PyObject *slot, const Stream *stream)
+release_stream_slot(FastPath *self, PyObject *backend, PyObject *slot, const Stream *stream)
 {
     PyObject *shared_connection = GET(place, shared, slot);
     Http2Session *session = session_of(shared_connection);
-    PyObject *slots_in_use = occupancy_of(shared_connection)->places;
+    PyObject *slots_in_use = occupancy_of(shared_connection)->stream_slots;
     session->lent_streams--;
     /* If the stream's receive window has grown, return the growth to the connection's reserve. */
     session->_spare_window_bytes += stream->window_bytes - session->_window_bytes;
@@ -147,13 +148,13 @@ release_place(FastPath *self, PyObject *backend, PyObject *slot, const Stream *s
         /* Other exchanges still use the connection. Keep the slot for a later one. */
         if (PySet_Discard(slots_in_use, slot) < 0)
             return -1;
-        return PyList_Append(occupancy_of(shared_connection)->spare, slot);
+        return PyList_Append(occupancy_of(shared_connection)->spare_slots, slot);
     }
 
     /* This is the last slot, so the connection closes or becomes idle with it. After a reset, no
      * other client should get the connection: the backend may hold that reset against it. */
     if (occupancy_of(shared_connection)->has_had_reset || session->has_received_goaway)
-        return call(self, slot, "close", NULL);
+        return call_python(self, slot, "close", NULL);
     if (end_reservation(backend, shared_connection) < 0)
         return -1;
     return PyList_Append(GET(backend, idle, backend), slot);
@@ -162,24 +163,25 @@ release_place(FastPath *self, PyObject *backend, PyObject *slot, const Stream *s
 /* The request -------------------------------------------------------------------------------- */
 
 long
-upload_room(const Exchange *exchange)
+sendable_upload_bytes(const Exchange *exchange)
 {
-    PyObject *shared_connection = shared_of(exchange);
+    PyObject *shared_connection = shared_connection_of(exchange);
     if (GET(stream, backlog, shared_connection) != Py_None)
         return 0; /* The socket has yet to accept earlier frames. */
     long connection_window = session_of(shared_connection)->_send_window;
-    return Py_MAX(0, Py_MIN(connection_window, exchange->backend.stream.send_window));
+    return Py_MAX(0, Py_MIN(connection_window, exchange->backend_http2.stream.send_window));
 }
 
 /* Appends `piece` to the copy of the request body that a retry would need, because the backend may
- * still refuse the stream. Python does this in `Retries.keep`. Returns 0, or -1 with an exception
- * set. */
+ * still refuse the stream. Python does this in `Retries.save_chunk`. Returns 0, or -1 with an
+ * exception set.
+ */
 static int
 keep_for_retry(Exchange *exchange, Span piece)
 {
-    PyObject **body_copy = &exchange->backend.kept_body;
+    PyObject **body_copy = &exchange->backend_http2.kept_body;
     /* There is no retry once the response has started, or if the body is too large. */
-    if (exchange->is_answering || exchange->body_bytes > (size_t)REPEATED_BYTES_MAX) {
+    if (exchange->response_started || exchange->body_bytes > (size_t)RETRY_BODY_BYTES_MAX) {
         Py_CLEAR(*body_copy);
         return 0;
     }
@@ -198,43 +200,46 @@ keep_for_retry(Exchange *exchange, Span piece)
 int
 send_body_by_http2(FastPath *self, Exchange *exchange, Span piece)
 {
-    assert(exchange->backend.stream.id != 0);
-    BackendStream *backend = &exchange->backend;
-    Span content = content_of(piece, backend->unsent, self->content);
+    assert(exchange->backend_http2.stream.id != 0);
+    BackendStream *backend = &exchange->backend_http2;
+    Span content = dechunked_content(piece, backend->upload_state, self->content);
     if (keep_for_retry(exchange, piece) < 0)
         return -1;
     /* The content has not fitted into its buffer. Once the response has started, Python cannot take
      * over with an unsent piece of the request. */
     if (content.at == NULL)
-        return exchange->is_answering ? raise_overflow("a piece of a request's body") : 0;
-    if ((long)content.size > upload_room(exchange))
+        return exchange->response_started ? raise_overflow("a piece of a request's body") : 0;
+    if ((long)content.size > sendable_upload_bytes(exchange))
         return 0;
 
-    PyObject *shared_connection = shared_of(exchange);
-    backend->unsent = exchange->rest; /* The backend now gets all that the client has sent. */
+    PyObject *shared_connection = shared_connection_of(exchange);
+    backend->upload_state =
+        exchange->request_body_state; /* The backend now gets all that the client has sent. */
     backend->stream.send_window -= content.size;
     session_of(shared_connection)->_send_window -= (long)content.size;
-    int failed = add_message_frames(self, shared_connection, backend->stream.id, TEXT(""), content,
-                                    exchange->rest.is_over) < 0;
+    int failed = queue_message_frames(self, shared_connection, backend->stream.id, TEXT(""),
+                                      content, exchange->request_body_state.is_complete) < 0;
     return failed ? -1 : 1;
 }
 
 /* Fills `header_list` with the HTTP/2 fields of `outgoing`. Returns 1 if C can send them on this
  * connection now, in one frame; else 0. */
 static int
-list_fields_for(PyObject *shared_connection, const Outgoing *outgoing, RequestFields *header_list)
+prepare_request_fields(PyObject *shared_connection, const OutgoingRequest *outgoing,
+                       RequestFields *header_list)
 {
     Http2Session *session = session_of(shared_connection);
     Span head = {outgoing->unsent.at, outgoing->unsent.size - outgoing->request.body.size};
     /* WINDOW_MAX is also the highest stream id. Python handles a connection that runs out of ids.
      */
-    if (!is_usable(shared_connection) || GET(stream, backlog, shared_connection) != Py_None ||
-        session->_next + 2 > WINDOW_MAX ||
+    if (!supports_native_io(shared_connection) ||
+        GET(stream, backlog, shared_connection) != Py_None ||
+        session->_next_stream_id + 2 > WINDOW_MAX ||
         !list_request_fields(head, is_plain(shared_connection) ? TEXT("http") : TEXT("https"),
                              header_list))
         return 0;
-    size_t size = list_bytes(header_list->fields, header_list->count);
-    return size <= REQUEST_BLOCK_ROOM && size <= session->fields_bytes_max;
+    size_t size = header_list_bytes(header_list->fields, header_list->count);
+    return size <= REQUEST_BLOCK_BYTES_MAX && size <= session->fields_bytes_max;
 }
 
 /* Opens a stream for `outgoing`, and queues the frames of its head and of the start of its body.
@@ -242,27 +247,29 @@ list_fields_for(PyObject *shared_connection, const Outgoing *outgoing, RequestFi
  * `outgoing->unsent`. Returns 0, or -1 with an exception set. */
 static int
 begin_backend_stream(FastPath *self, const RequestFields *header_list, const Writer *encoded_fields,
-                     Outgoing *outgoing)
+                     OutgoingRequest *outgoing)
 {
     Exchange *exchange = outgoing->exchange;
-    PyObject *shared_connection = shared_of(exchange);
+    PyObject *shared_connection = shared_connection_of(exchange);
     Http2Session *session = session_of(shared_connection);
     Span body = outgoing->request.body;
     /* The backend has yet to get all of the body, including the part that has already arrived. */
-    Rest entire_body = {.is_chunked = exchange->rest.is_chunked,
-                        .is_over = exchange->rest.is_over && !body.size,
-                        .left_bytes =
-                            exchange->rest.is_chunked ? 0 : body.size + exchange->rest.left_bytes};
-    uint32_t stream_id = (uint32_t)session->_next;
-    exchange->backend = (BackendStream){.stream = open_stream(session, stream_id),
-                                        .unsent = entire_body,
-                                        .wants_trailers = header_list->wants_trailers};
+    BodyState entire_body = {.is_chunked = exchange->request_body_state.is_chunked,
+                             .is_complete = exchange->request_body_state.is_complete && !body.size,
+                             .left_bytes =
+                                 exchange->request_body_state.is_chunked
+                                     ? 0
+                                     : body.size + exchange->request_body_state.left_bytes};
+    uint32_t stream_id = (uint32_t)session->_next_stream_id;
+    exchange->backend_http2 = (BackendStream){.stream = initial_stream_state(session, stream_id),
+                                              .upload_state = entire_body,
+                                              .wants_trailers = header_list->wants_trailers};
 
-    Span block = end_block(session, encoded_fields);
-    session->_next += 2; /* The streams of a client have odd ids. */
+    Span block = end_header_block(session, encoded_fields);
+    session->_next_stream_id += 2; /* The streams of a client have odd ids. */
     session->lent_streams++;
-    if (add_message_frames(self, shared_connection, stream_id, block, TEXT(""),
-                           entire_body.is_over) < 0)
+    if (queue_message_frames(self, shared_connection, stream_id, block, TEXT(""),
+                             entire_body.is_complete) < 0)
         return -1;
 
     int body_result = body.size ? send_body_by_http2(self, exchange, body) : 1;
@@ -274,12 +281,13 @@ begin_backend_stream(FastPath *self, const RequestFields *header_list, const Wri
  * Here `session` is the request's routing decision, a `KnownSession`, and not an `Http2Session`.
  * Returns 1, 0 to leave the request to Python, or -1 with an exception set. */
 static int
-send_in_place(FastPath *self, const Client *client, PyObject *client_key, PyObject *session,
-              Outgoing *outgoing)
+send_in_stream_slot(FastPath *self, const Client *client, PyObject *client_key, PyObject *session,
+                    OutgoingRequest *outgoing)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
-    PyObject *own_connection = client_key == Py_None ? NULL : find_reserved(backend, client_key);
-    PyObject *idle_slot = find_idle_place(backend);
+    PyObject *own_connection =
+        client_key == Py_None ? NULL : find_reserved_connection(backend, client_key);
+    PyObject *idle_slot = find_idle_slot(backend);
     if (own_connection == NULL && (PyErr_Occurred() || idle_slot == NULL))
         return PyErr_Occurred() ? -1 : 0;
     PyObject *shared_connection =
@@ -288,12 +296,12 @@ send_in_place(FastPath *self, const Client *client, PyObject *client_key, PyObje
 
     /* Encode the head before a slot is taken, while the request can still be left to Python. */
     RequestFields header_list;
-    if (!takes_bodies(shared_connection) ||
-        !list_fields_for(shared_connection, outgoing, &header_list))
+    if (!accepts_request_bodies(shared_connection) ||
+        !prepare_request_fields(shared_connection, outgoing, &header_list))
         return 0;
-    char block_buffer[REQUEST_BLOCK_ROOM];
+    char block_buffer[REQUEST_BLOCK_BYTES_MAX];
     Writer encoded_fields = ARRAY_WRITER(block_buffer);
-    begin_block(session_of(shared_connection), &encoded_fields);
+    begin_header_block(session_of(shared_connection), &encoded_fields);
     encode_fields(&encoded_fields, header_list.fields, header_list.count);
     if (encoded_fields.has_overflowed)
         return 0;
@@ -301,21 +309,22 @@ send_in_place(FastPath *self, const Client *client, PyObject *client_key, PyObje
     Exchange *reserved = reserve_exchange(self, client->fd, fd, outgoing->head);
     if (reserved == NULL)
         return 0;
-    PyObject *slot = own_connection != NULL ? join_connection(self, own_connection)
-                                            : take_idle_place(backend, client_key);
+    PyObject *slot = own_connection != NULL ? take_extra_slot(self, own_connection)
+                                            : take_idle_slot(backend, client_key);
     if (slot == NULL) {
         recycle_exchange(self, reserved);
         return -1;
     }
-    begin_exchange(self, reserved, client, session, slot, fd, outgoing);
+    start_exchange_on_upstream(self, reserved, client, session, slot, fd, outgoing);
     return begin_backend_stream(self, &header_list, &encoded_fields, outgoing) < 0 ? -1 : 1;
 }
 
 int
-send_by_http2(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
+send_by_http2(FastPath *self, const Client *client, PyObject *session, OutgoingRequest *outgoing)
 {
     PyObject *client_key = client_key_of(client, outgoing);
-    int done = client_key == NULL ? -1 : send_in_place(self, client, client_key, session, outgoing);
+    int done =
+        client_key == NULL ? -1 : send_in_stream_slot(self, client, client_key, session, outgoing);
     Py_XDECREF(client_key);
     return done;
 }

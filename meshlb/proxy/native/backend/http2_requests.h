@@ -17,7 +17,7 @@
 
 /* Returns the `SharedConnection` on which `exchange` has its stream slot. */
 static inline PyObject *
-shared_of(const Exchange *exchange)
+shared_connection_of(const Exchange *exchange)
 {
     return GET(place, shared, exchange->upstream);
 }
@@ -25,22 +25,22 @@ shared_of(const Exchange *exchange)
 /* Returns a borrowed reference to the stream slot of the most recently used idle connection to
  * `backend`. Returns NULL if there is none, or if that connection speaks HTTP/1.1.
  */
-PyObject *find_idle_place(PyObject *backend);
+PyObject *find_idle_slot(PyObject *backend);
 
 /* Returns whether `backend` has HTTP/2 connections, reserved or idle, that a request might use. */
 static inline int
 has_http2_connections(PyObject *backend)
 {
-    return PyDict_GET_SIZE(GET(backend, reserved, backend)) || find_idle_place(backend) != NULL;
+    return PyDict_GET_SIZE(GET(backend, reserved, backend)) || find_idle_slot(backend) != NULL;
 }
 
-/* Gives back the stream slot of an exchange whose `stream` has ended, as `reuse._release_place`
- * does. Returns 0, or -1 with an exception set.
+/* Gives back the stream slot of an exchange whose `stream` has ended, as
+ * `reuse._release_stream_slot` does. Returns 0, or -1 with an exception set.
  */
-int release_place(FastPath *self, PyObject *backend, PyObject *slot, const Stream *stream);
+int release_stream_slot(FastPath *self, PyObject *backend, PyObject *slot, const Stream *stream);
 
 /* Returns how many bytes of body content may be sent to the backend of `exchange` now. */
-long upload_room(const Exchange *exchange);
+long sendable_upload_bytes(const Exchange *exchange);
 
 /* Queues DATA frames for the latest `piece` of a request body, which has HTTP/1.1 framing. Returns
  * 1, or -1 with an exception set. It returns 0 if Python has to send the piece, as when it exceeds
@@ -52,4 +52,5 @@ int send_body_by_http2(FastPath *self, Exchange *exchange, Span piece);
  * or -1 with an exception set. It returns 0 to leave the request to Python, as when no connection
  * has a free stream slot.
  */
-int send_by_http2(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing);
+int send_by_http2(FastPath *self, const Client *client, PyObject *session,
+                  OutgoingRequest *outgoing);

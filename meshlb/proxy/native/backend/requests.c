@@ -13,7 +13,7 @@
 
 /* Appends `bytes` to `*held`, which owns its memory. Returns 1, or 0 if memory runs out. */
 static int
-hold(Span *held, Span bytes)
+append_to_held(Span *held, Span bytes)
 {
     char *at = PyMem_Realloc((void *)held->at, Py_MAX(held->size + bytes.size, 1));
     if (at == NULL)
@@ -29,14 +29,15 @@ hold(Span *held, Span bytes)
  * while the connection is being opened, or while its PROXY header is still unsent.
  */
 static size_t
-send_start(FastPath *self, PyObject *upstream, Span request)
+try_send_request(FastPath *self, PyObject *upstream, Span request)
 {
-    ssize_t sent = GET(stream, backlog, upstream) == Py_None && is_usable(upstream)
+    ssize_t sent = GET(stream, backlog, upstream) == Py_None && supports_native_io(upstream)
                        ? send_to(upstream, request)
                        : 0;
     if (sent <= 0)
         return 0;
-    SET(upstream, connect_s, upstream, self->nothing); /* Connected: cancel the connect time-out. */
+    SET(upstream, connect_s, upstream,
+        self->zero_float); /* Connected: cancel the connect time-out. */
     SET(stream, progress_at, upstream, self->now);
     return sent;
 }
@@ -45,10 +46,11 @@ send_start(FastPath *self, PyObject *upstream, Span request)
  * leave it to Python, or -1 with an exception set.
  */
 static int
-send_by_http1(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
+send_by_http1(FastPath *self, const Client *client, PyObject *session, OutgoingRequest *outgoing)
 {
     int has_waited = outgoing->exchange != NULL;
-    PyObject *upstream = take_connection(self, client, session, &outgoing->request, has_waited);
+    PyObject *upstream =
+        acquire_http1_upstream(self, client, session, &outgoing->request, has_waited);
     if (upstream == NULL)
         return PyErr_Occurred() ? -1 : 0;
 
@@ -58,16 +60,16 @@ send_by_http1(FastPath *self, const Client *client, PyObject *session, Outgoing 
     size_t sent = 0;
     Exchange *reserved = reserve_exchange(self, client->fd, upstream_fd, outgoing->head);
     if (reserved != NULL)
-        sent = send_start(self, upstream, outgoing->unsent);
+        sent = try_send_request(self, upstream, outgoing->unsent);
 
     /* If nothing was sent, hold the request until the socket is writable. */
-    if (reserved == NULL || (!sent && !hold(&held, outgoing->unsent))) {
+    if (reserved == NULL || (!sent && !append_to_held(&held, outgoing->unsent))) {
         /* Memory has run out. Give up the connection and the backend, and let Python try. */
-        result = call(self, upstream, "close", NULL) < 0
+        result = call_python(self, upstream, "close", NULL) < 0
                      ? -1
-                     : call(self, PyTuple_GET_ITEM(session, BACKEND), "leave", NULL);
+                     : call_python(self, PyTuple_GET_ITEM(session, BACKEND), "leave", NULL);
     }
-    else if (!sent && call(self, upstream, "await_writable", NULL) < 0)
+    else if (!sent && call_python(self, upstream, "await_writable", NULL) < 0)
         result = -1;
     if (result <= 0) {
         recycle_exchange(self, reserved);
@@ -75,35 +77,35 @@ send_by_http1(FastPath *self, const Client *client, PyObject *session, Outgoing 
         Py_DECREF(upstream);
         return result;
     }
-    begin_exchange(self, reserved, client, session, upstream, upstream_fd, outgoing);
-    outgoing->exchange->waiting.held = held;
+    start_exchange_on_upstream(self, reserved, client, session, upstream, upstream_fd, outgoing);
+    outgoing->exchange->pending.message = held;
     outgoing->unsent = without_first(outgoing->unsent, sent + held.size);
     return 1;
 }
 
 int
-take_writable(FastPath *self, Exchange *exchange, uint32_t mask)
+on_upstream_writable(FastPath *self, Exchange *exchange, uint32_t mask)
 {
-    assert(!is_sent(exchange) && exchange->upstream != NULL);
-    Span held = exchange->waiting.held;
+    assert(!is_request_sent(exchange) && exchange->upstream != NULL);
+    Span held = exchange->pending.message;
     size_t sent = 0;
     int is_writable_without_error = (mask & (EPOLLOUT | EPOLLERR | EPOLLHUP)) == EPOLLOUT;
     if (is_writable_without_error) {
         /* A PROXY header in the backlog has to go first. */
-        if (call(self, exchange->upstream, "flush", NULL) < 0)
+        if (call_python(self, exchange->upstream, "flush", NULL) < 0)
             return -1;
-        sent = send_start(self, exchange->upstream, held);
+        sent = try_send_request(self, exchange->upstream, held);
     }
     if (!sent)
-        return resume_python(self, exchange) < 0 ? -1 : 1;
+        return hand_off_to_python(self, exchange) < 0 ? -1 : 1;
 
-    exchange->waiting.held = NO_SPAN; /* This marks the request as sent. */
+    exchange->pending.message = NO_SPAN; /* This marks the request as sent. */
     /* Connecting took the time since the request arrived, minus its earlier waits. */
-    exchange->connect_s = self->now_s - exchange->asked_at - exchange->pin_s - exchange->queue_s;
-    exchange->batch = self->batch;
+    exchange->connect_s = self->now_s - exchange->request_at - exchange->pin_s - exchange->queue_s;
+    exchange->sent_in_batch = self->batch;
     /* After a partial send, Python sends the remainder. */
     int failed =
-        sent < held.size && resume_python_with(self, exchange, without_first(held, sent)) < 0;
+        sent < held.size && hand_off_with_unsent(self, exchange, without_first(held, sent)) < 0;
     PyMem_Free((void *)held.at);
     return failed ? -1 : 1;
 }
@@ -112,7 +114,7 @@ take_writable(FastPath *self, Exchange *exchange, uint32_t mask)
  * to Python, or -1 with an exception set.
  */
 static int
-send_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
+send_request(FastPath *self, const Client *client, PyObject *session, OutgoingRequest *outgoing)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     /* For a WebSocket, first try a connection that needs no Python object. */
@@ -126,7 +128,7 @@ send_request(FastPath *self, const Client *client, PyObject *session, Outgoing *
         return send_by_http1(self, client, session, outgoing);
     done = send_by_http2(self, client, session, outgoing);
     /* Unlike `send_by_http1`, that function does not count the request at the backend. */
-    return done > 0 && count_use(backend, 1) < 0 ? -1 : done;
+    return done > 0 && add_to_connection_count(backend, 1) < 0 ? -1 : done;
 }
 
 /* The queue ---------------------------------------------------------------------------------- */
@@ -135,16 +137,16 @@ send_request(FastPath *self, const Client *client, PyObject *session, Outgoing *
  * `FastPath_after_queue`. Returns 1, 0 to leave the request to Python, or -1 with an exception set.
  */
 static int
-join_queue(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
+join_queue(FastPath *self, const Client *client, PyObject *session, OutgoingRequest *outgoing)
 {
     const Request *request = &outgoing->request;
-    Waiting waiting = {.is_repeatable = request->is_repeatable};
-    /* The owner of a queue entry has to be a Python object; see `find_queued`. */
-    PyObject *connection = as_python(self, client->connection);
+    PendingRequest waiting = {.is_repeatable = request->is_repeatable};
+    /* The owner of a queue entry has to be a Python object; see `find_queued_exchange`. */
+    PyObject *connection = ensure_python_connection(self, client->connection);
     if (connection == NULL || sync_reactor(self) < 0)
         return -1;
     Exchange *reserved = reserve_exchange(self, client->fd, -1, outgoing->head);
-    if (reserved == NULL || !hold(&waiting.held, outgoing->unsent)) {
+    if (reserved == NULL || !append_to_held(&waiting.message, outgoing->unsent)) {
         recycle_exchange(self, reserved);
         return 0;
     }
@@ -152,34 +154,34 @@ join_queue(FastPath *self, const Client *client, PyObject *session, Outgoing *ou
     waiting.queue_entry =
         call_method(PyTuple_GET_ITEM(session, CONNECTOR), "join_queue", "OONO",
                     PyTuple_GET_ITEM(session, BACKEND), PyTuple_GET_ITEM(session, DECISION),
-                    get_attribute((PyObject *)self, "_after_queue"), connection);
+                    get_attribute((PyObject *)self, "_on_left_queue"), connection);
     /* None means that the queue has refused the request. */
     if (waiting.queue_entry == NULL || waiting.queue_entry == Py_None) {
-        PyMem_Free((void *)waiting.held.at);
+        PyMem_Free((void *)waiting.message.at);
         recycle_exchange(self, reserved);
-        return succeeded(waiting.queue_entry);
+        return discard_result(waiting.queue_entry);
     }
-    begin_request(self, reserved, client, session, outgoing)->waiting = waiting;
+    start_exchange(self, reserved, client, session, outgoing)->pending = waiting;
     outgoing->unsent.size = 0;
     return 1;
 }
 
 Exchange *
-hold_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
+hold_request(FastPath *self, const Client *client, PyObject *session, OutgoingRequest *outgoing)
 {
-    Waiting waiting = {.is_repeatable = outgoing->request.is_repeatable};
+    PendingRequest waiting = {.is_repeatable = outgoing->request.is_repeatable};
     Exchange *reserved = reserve_exchange(self, client->fd, -1, outgoing->head);
-    if (reserved == NULL || !hold(&waiting.held, outgoing->unsent)) {
+    if (reserved == NULL || !append_to_held(&waiting.message, outgoing->unsent)) {
         recycle_exchange(self, reserved);
         return NULL;
     }
-    begin_request(self, reserved, client, session, outgoing)->waiting = waiting;
+    start_exchange(self, reserved, client, session, outgoing)->pending = waiting;
     outgoing->unsent.size = 0;
     return outgoing->exchange;
 }
 
 Exchange *
-find_queued(FastPath *self, PyObject *queue_entry)
+find_queued_exchange(FastPath *self, PyObject *queue_entry)
 {
     /* The owner of the entry is the client's connection, so search the exchanges of that client. */
     PyObject *owner = (PyObject *)Py_TYPE(queue_entry) == QueuedRequest_class
@@ -188,7 +190,7 @@ find_queued(FastPath *self, PyObject *queue_entry)
     if (!PyObject_TypeCheck(owner, (PyTypeObject *)stream_class))
         return NULL;
     Exchange *exchange = exchange_at(self, INTEGER(stream, fd, owner));
-    while (exchange != NULL && exchange->waiting.queue_entry != queue_entry)
+    while (exchange != NULL && exchange->pending.queue_entry != queue_entry)
         exchange = exchange->next;
     return exchange;
 }
@@ -196,9 +198,9 @@ find_queued(FastPath *self, PyObject *queue_entry)
 int
 send_waiting_request(FastPath *self, Exchange *exchange)
 {
-    assert(!is_sent(exchange) && exchange->upstream == NULL);
+    assert(!is_request_sent(exchange) && exchange->upstream == NULL);
     PyObject *connection = exchange->connection;
-    exchange->queue_s = self->now_s - exchange->asked_at - exchange->pin_s;
+    exchange->queue_s = self->now_s - exchange->request_at - exchange->pin_s;
     if (GET(backend, accepts_pinned, PyTuple_GET_ITEM(exchange->session, BACKEND)) != Py_True)
         return 0; /* The backend's host name no longer resolves to this address. */
 
@@ -207,28 +209,29 @@ send_waiting_request(FastPath *self, Exchange *exchange)
                      .connection = connection,
                      .context = exchange->context,
                      .address = exchange->facts.peer};
-    Waiting waiting = exchange->waiting;
-    Outgoing outgoing = {.request = {.body = held_body(exchange),
-                                     .rest = exchange->rest,
-                                     .opens_websocket = exchange->opens_websocket,
-                                     .is_repeatable = waiting.is_repeatable},
-                         .head = {exchange->head, exchange->head_bytes},
-                         .unsent = waiting.held,
-                         .exchange = exchange,
-                         .facts = &exchange->facts};
+    PendingRequest waiting = exchange->pending;
+    OutgoingRequest outgoing = {.request = {.body = held_body(exchange),
+                                            .body_state = exchange->request_body_state,
+                                            .opens_websocket = exchange->opens_websocket,
+                                            .is_repeatable = waiting.is_repeatable},
+                                .head = {exchange->head, exchange->head_bytes},
+                                .unsent = waiting.message,
+                                .exchange = exchange,
+                                .facts = &exchange->facts};
 
-    exchange->waiting = (Waiting){0};
+    exchange->pending = (PendingRequest){0};
     int done = send_request(self, &client, exchange->session, &outgoing);
     if (exchange->upstream == NULL) {
         /* It has got no connection, so the exchange keeps the request for Python. */
-        exchange->waiting = waiting;
+        exchange->pending = waiting;
         return done;
     }
 
     SET(stream, progress_at, exchange->upstream, self->now); /* The response's time-out begins. */
-    if (done > 0 && outgoing.unsent.size && resume_python_with(self, exchange, outgoing.unsent) < 0)
+    if (done > 0 && outgoing.unsent.size &&
+        hand_off_with_unsent(self, exchange, outgoing.unsent) < 0)
         done = -1;
-    PyMem_Free((void *)waiting.held.at);
+    PyMem_Free((void *)waiting.message.at);
     Py_XDECREF(waiting.queue_entry);
     return done;
 }
@@ -236,13 +239,13 @@ send_waiting_request(FastPath *self, Exchange *exchange)
 /* The request -------------------------------------------------------------------------------- */
 
 int
-send_to_backend(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
+send_to_backend(FastPath *self, const Client *client, PyObject *session, OutgoingRequest *outgoing)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     outgoing->exchange = NULL;
     if (GET(backend, accepts_pinned, backend) != Py_True)
         return 0; /* Python decides what happens if the backend accepts no requests. */
-    if (has_room(self, GET(backend, configured_backend, backend)))
+    if (backend_has_capacity(self, GET(backend, configured_backend, backend)))
         return send_request(self, client, session, outgoing);
     if (PyErr_Occurred())
         return -1;
@@ -256,28 +259,28 @@ send_to_backend(FastPath *self, const Client *client, PyObject *session, Outgoin
 static int
 hold_body(FastPath *self, Exchange *exchange, Span piece)
 {
-    if (!hold(&exchange->waiting.held, piece)) {
+    if (!append_to_held(&exchange->pending.message, piece)) {
         PyErr_NoMemory();
         return -1;
     }
     exchange->body_bytes += piece.size;
-    return exchange->body_bytes > (size_t)READ_BYTES ? resume_python(self, exchange) : 0;
+    return exchange->body_bytes > (size_t)READ_BYTES ? hand_off_to_python(self, exchange) : 0;
 }
 
 int
-forward_body(FastPath *self, Exchange *exchange, Span piece)
+forward_request_body(FastPath *self, Exchange *exchange, Span piece)
 {
     exchange->progress_at = exchange->received_at = self->now_s;
-    if (!is_sent(exchange))
+    if (!is_request_sent(exchange))
         return hold_body(self, exchange, piece);
     exchange->body_bytes += piece.size;
 
-    if (exchange->backend.stream.id) { /* The backend speaks HTTP/2. */
+    if (exchange->backend_http2.stream.id) { /* The backend speaks HTTP/2. */
         int done = send_body_by_http2(self, exchange, piece);
         if (!done)
-            return resume_python_with(self, exchange, piece);
+            return hand_off_with_unsent(self, exchange, piece);
         return done < 0 ? -1 : 0;
     }
     Span unsent = piece.size ? send_some(exchange->upstream, piece) : piece;
-    return unsent.size ? stall(self, exchange, unsent) : 0;
+    return unsent.size ? begin_stall(self, exchange, unsent) : 0;
 }

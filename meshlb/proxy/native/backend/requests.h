@@ -18,23 +18,25 @@
  * still accepts nothing, Python takes over, and finds the cause. Returns 1, or -1 with an exception
  * set.
  */
-int take_writable(FastPath *self, Exchange *exchange, uint32_t mask);
+int on_upstream_writable(FastPath *self, Exchange *exchange, uint32_t mask);
 
 /* Returns the exchange whose `QueuedRequest` is `queue_entry`, or NULL if there is none. */
-Exchange *find_queued(FastPath *self, PyObject *queue_entry);
+Exchange *find_queued_exchange(FastPath *self, PyObject *queue_entry);
 
 /* Sends the held request of `exchange`, now that its backend has capacity for it. */
 int send_waiting_request(FastPath *self, Exchange *exchange);
 
 /* Sends a request to the backend of `session`, or queues it if that backend is full. */
-int send_to_backend(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing);
+int send_to_backend(FastPath *self, const Client *client, PyObject *session,
+                    OutgoingRequest *outgoing);
 
 /* Sends a piece of the request body to the backend. If the backend does not accept all of it, the
  * exchange stalls, or Python takes it over. Returns 0, or -1 with an exception set.
  */
-int forward_body(FastPath *self, Exchange *exchange, Span piece);
+int forward_request_body(FastPath *self, Exchange *exchange, Span piece);
 
 /* Starts an exchange that holds its request until `send_waiting_request` is called. Returns it, or
  * NULL if memory runs out.
  */
-Exchange *hold_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing);
+Exchange *hold_request(FastPath *self, const Client *client, PyObject *session,
+                       OutgoingRequest *outgoing);

@@ -33,14 +33,14 @@ FastPath_begin(FastPath *self, PyObject *args)
     PyObject *plan, *peer, *address_pair = Py_None;
     int fd;
     if (!PyArg_ParseTuple(args, "OiS|O", &plan, &fd, &peer, &address_pair) ||
-        follow_reactor(self) < 0)
+        copy_reactor_time(self) < 0)
         return NULL;
     int result = begin_connection(self, plan, fd, peer, address_pair);
     return result < 0 ? NULL : PyBool_FromLong(result);
 }
 
 PyObject *
-name_peer(const PeerAddress *peer)
+format_peer_ip(const PeerAddress *peer)
 {
     char text[INET6_ADDRSTRLEN];
     int family = peer->any.sa_family;
@@ -61,7 +61,7 @@ accept_on_credit(FastPath *self, int listening_fd, PyObject *acceptor)
     if (fd < 0)
         return 0;
     clients->accept_credit--;
-    PyObject *peer = name_peer(&address);
+    PyObject *peer = format_peer_ip(&address);
     if (peer == NULL) {
         close(fd);
         return -1;
@@ -75,7 +75,7 @@ accept_on_credit(FastPath *self, int listening_fd, PyObject *acceptor)
     if (result)
         clients->accepted++;
     else if ((result = sync_reactor(self)) == 0)
-        result = succeeded(call_method(acceptor, "take_accepted", "iO", fd, peer));
+        result = discard_result(call_method(acceptor, "take_accepted", "iO", fd, peer));
     else
         close(fd);
     Py_DECREF(peer);
@@ -83,7 +83,7 @@ accept_on_credit(FastPath *self, int listening_fd, PyObject *acceptor)
 }
 
 int
-accept_alone(FastPath *self, int listening_fd, PyObject *acceptor_object)
+on_listening_socket_event(FastPath *self, int listening_fd, PyObject *acceptor_object)
 {
     Acceptor *acceptor = AS(Acceptor, acceptor_object);
     ListenerClients *clients = AS(ListenerClients, acceptor->_clients);
@@ -93,8 +93,9 @@ accept_alone(FastPath *self, int listening_fd, PyObject *acceptor_object)
     /* Python decides when the process is busy, when the credit is used up, and while the listener
      * drains or hands its connections to another process.
      */
-    if (has_backlog_of_clients || self->has_other_work || self->ready >= CROWDED_EVENTS_MIN ||
-        clients->accept_credit <= 0 || clients->draining || clients->parking)
+    if (has_backlog_of_clients || self->has_other_work ||
+        self->event_count >= LARGE_BATCH_EVENTS_MIN || clients->accept_credit <= 0 ||
+        clients->draining || clients->parking)
         return 0;
     return accept_on_credit(self, listening_fd, acceptor_object);
 }
@@ -104,7 +105,8 @@ FastPath_accept(FastPath *self, PyObject *args)
 {
     PyObject *acceptor;
     int fd, accepted_count = 0, result = 0;
-    if (!PyArg_ParseTuple(args, "O!i", Acceptor_class, &acceptor, &fd) || follow_reactor(self) < 0)
+    if (!PyArg_ParseTuple(args, "O!i", Acceptor_class, &acceptor, &fd) ||
+        copy_reactor_time(self) < 0)
         return NULL;
     const ListenerClients *clients = AS(ListenerClients, AS(Acceptor, acceptor)->_clients);
     for (; clients->accept_credit > 0 && !clients->draining && !clients->parking;

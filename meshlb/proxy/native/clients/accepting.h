@@ -16,12 +16,12 @@ typedef union {
 } PeerAddress;
 
 /* Returns the IP address as text in a `bytes` object, or NULL with an exception set. */
-PyObject *name_peer(const PeerAddress *peer);
+PyObject *format_peer_ip(const PeerAddress *peer);
 
 /* Handles an event of the listening socket `fd` by accepting one client. Returns 1, 0 if Python's
  * `acceptor` has to handle the event, or -1 with an exception set.
  */
-int accept_alone(FastPath *self, int fd, PyObject *acceptor);
+int on_listening_socket_event(FastPath *self, int fd, PyObject *acceptor);
 
 /* The methods `accept`, which accepts clients until the credit is used up, and `begin`, which takes
  * over a connection that Python has accepted. `net/reactor.py` documents them.

@@ -11,7 +11,7 @@ static void
 put_in_heap(NativeClients *client_set, Py_ssize_t index, Native *client)
 {
     client_set->heap[index] = client;
-    client->place = index;
+    client->heap_index = index;
 }
 
 /* Puts `client` into the vacant heap index `index`, and sifts it up or down by its deadline. */
@@ -39,7 +39,7 @@ schedule_by(NativeClients *client_set, double due_at)
         return 0;
     FastPath *self = client_set->fast_path;
     if (sync_reactor(self) < 0 ||
-        succeeded(call_method(self->reactor, "schedule", "Od", client_set, due_at)) < 0)
+        discard_result(call_method(self->reactor, "schedule", "Od", client_set, due_at)) < 0)
         return -1;
     client_set->scheduled_at = due_at;
     return 0;
@@ -48,19 +48,19 @@ schedule_by(NativeClients *client_set, double due_at)
 int
 move_native(Native *client, NativeClients *to, double due_at)
 {
-    if (to->count == to->room) {
-        Native **heap = PyMem_Realloc(to->heap, (2 * to->room + 16) * sizeof(*heap));
+    if (to->count == to->capacity) {
+        Native **heap = PyMem_Realloc(to->heap, (2 * to->capacity + 16) * sizeof(*heap));
         if (heap == NULL)
-            return succeeded(PyErr_NoMemory());
+            return discard_result(PyErr_NoMemory());
         to->heap = heap;
-        to->room = 2 * to->room + 16;
+        to->capacity = 2 * to->capacity + 16;
     }
     if (schedule_by(to, due_at) < 0)
         return -1;
     /* Take the new set's reference before the old set drops its own. */
     Py_INCREF(client);
     release_native(client);
-    client->among = (NativeClients *)Py_NewRef(to);
+    client->client_set = (NativeClients *)Py_NewRef(to);
     client->due_at = due_at;
     sift(to, to->count++, client);
     return 0;
@@ -82,30 +82,30 @@ new_native(NativeClients *client_set, const NativeKind *kind, double due_at)
 void
 release_native(Native *client)
 {
-    NativeClients *client_set = client->among;
+    NativeClients *client_set = client->client_set;
     if (client_set == NULL)
         return;
-    assert(client_set->heap[client->place] == client);
+    assert(client_set->heap[client->heap_index] == client);
     /* The last client of the heap fills the gap. */
     Native *last = client_set->heap[--client_set->count];
     if (last != client)
-        sift(client_set, client->place, last);
-    Py_CLEAR(client->among);
+        sift(client_set, client->heap_index, last);
+    Py_CLEAR(client->client_set);
     Py_DECREF(client);
 }
 
 int
-check_native_at(Native *client, double due_at)
+set_native_deadline(Native *client, double due_at)
 {
     client->due_at = due_at;
-    sift(client->among, client->place, client);
-    return schedule_by(client->among, due_at);
+    sift(client->client_set, client->heap_index, client);
+    return schedule_by(client->client_set, due_at);
 }
 
 /* The reactor ---------------------------------------------------------------------------------- */
 
 int
-take_events(FastPath *self, Native *client, int fd)
+set_event_handler(FastPath *self, Native *client, int fd)
 {
     PyObject *key = PyLong_FromLong(fd);
     int result = key == NULL ? -1 : PyDict_SetItem(self->handlers, key, (PyObject *)client);
@@ -129,7 +129,8 @@ watch_native(FastPath *self, Native *client, int fd, uint32_t interest)
      * an empty event mask, in `changed` makes the loop skip them.
      */
     failed = failed || PyDict_SetItem(self->handlers, key, (PyObject *)client) < 0 ||
-             (self->next < self->ready && PyDict_SetItem(self->changed, key, Py_False) < 0);
+             (self->next_event_index < self->event_count &&
+              PyDict_SetItem(self->changed, key, Py_False) < 0);
     Py_DECREF(key);
     return failed ? -1 : 0;
 }
@@ -151,7 +152,7 @@ unwatch(FastPath *self, int fd)
 }
 
 int
-follow_reactor(FastPath *self)
+copy_reactor_time(FastPath *self)
 {
     PyObject *now = get_attribute(self->reactor, "now");
     if (now == NULL)
@@ -160,7 +161,7 @@ follow_reactor(FastPath *self)
         self->now_s = PyFloat_AsDouble(now);
         Py_SETREF(self->now, Py_NewRef(now));
     }
-    return succeeded(now);
+    return discard_result(now);
 }
 
 int
@@ -175,7 +176,7 @@ report_failure(PyObject *subject)
     if (traceback != NULL)
         PyException_SetTraceback(error, traceback);
     PyErr_SetExcInfo(error_type, error, traceback);
-    int result = succeeded(PyObject_CallOneArg(abort_after_bug_OBJECT, subject));
+    int result = discard_result(PyObject_CallOneArg(abort_after_bug_OBJECT, subject));
     PyErr_SetHandledException(outer_error);
     Py_XDECREF(outer_error);
     return result;
@@ -197,8 +198,8 @@ fail_after_release(FastPath *self, Native *client, int (*clean_up)(FastPath *, N
 static PyObject *
 act_on_native(Native *client, int (*callback)(FastPath *, Native *))
 {
-    FastPath *self = client->among == NULL ? NULL : client->among->fast_path;
-    if (self != NULL && (follow_reactor(self) < 0 || callback(self, client) < 0))
+    FastPath *self = client->client_set == NULL ? NULL : client->client_set->fast_path;
+    if (self != NULL && (copy_reactor_time(self) < 0 || callback(self, client) < 0))
         return NULL;
     Py_RETURN_NONE;
 }
@@ -207,10 +208,10 @@ act_on_native(Native *client, int (*callback)(FastPath *, Native *))
 static PyObject *
 Native_to_python(Native *client, PyObject *Py_UNUSED(nothing))
 {
-    if (succeeded(act_on_native(client, client->kind->to_python)) < 0 &&
+    if (discard_result(act_on_native(client, client->kind->to_python)) < 0 &&
         report_failure((PyObject *)client) < 0)
         return NULL;
-    return Py_NewRef(or_none(client->successor));
+    return Py_NewRef(or_none(client->python_object));
 }
 
 static PyObject *
@@ -222,9 +223,9 @@ Native_abort(Native *client, PyObject *Py_UNUSED(nothing))
 static void
 Native_dealloc(Native *client)
 {
-    assert(client->among == NULL);
+    assert(client->client_set == NULL);
     client->kind->clear(client);
-    Py_CLEAR(client->successor);
+    Py_CLEAR(client->python_object);
     PyObject_Free(client);
 }
 
@@ -275,13 +276,14 @@ NativeClients_check_deadline(NativeClients *client_set, PyObject *now_object)
         client_set->scheduled_at) /* This timer is stale: an earlier one replaced it. */
         Py_RETURN_NONE;
 
-    for (long checks_left = ASKED_MAX; client_set->count && client_set->heap[0]->due_at <= now;
+    for (long checks_left = CHECKS_MAX; client_set->count && client_set->heap[0]->due_at <= now;
          checks_left--) {
         if (!checks_left) /* Let a batch of events run, and continue right after it. */
             return call_method(self->reactor, "schedule_exactly", "Od", client_set, now + 1e-6);
         Native *client = (Native *)Py_NewRef(client_set->heap[0]);
         const NativeKind *kind = client->kind;
-        int result = kind->on_due ? kind->on_due(self, client, now) : kind->to_python(self, client);
+        int result = kind->on_deadline ? kind->on_deadline(self, client, now)
+                                       : kind->to_python(self, client);
         int failed = result < 0 && report_failure((PyObject *)client) < 0;
         Py_DECREF(client);
         if (failed)

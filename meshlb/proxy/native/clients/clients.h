@@ -22,9 +22,11 @@ typedef struct {
     size_t size_bytes; /* The size of the struct, which begins with a `Native`. */
     /* Handles an epoll event of a descriptor that `watch_native` has registered. */
     int (*on_event)(FastPath *self, Native *client, int fd, uint32_t mask);
-    /* Checks the time-outs as of `now`. It has to call `check_native_at` with a later time, unless
-     * it releases the client. If this is NULL, `to_python` is called at the deadline instead. */
-    int (*on_due)(FastPath *self, Native *client, double now);
+    /* Checks the time-outs as of `now`. It has to call `set_native_deadline` with a later time,
+     * unless it releases the client. If this is NULL, `to_python` is called at the deadline
+     * instead.
+     */
+    int (*on_deadline)(FastPath *self, Native *client, double now);
     /* Hands the client off: calls `release_native`, and has Python make its objects, which register
      * the descriptors again. */
     int (*to_python)(FastPath *self, Native *client);
@@ -42,7 +44,7 @@ typedef struct {
     PyObject_HEAD
     FastPath *fast_path;
     Native **heap; /* All clients, as a binary min-heap by `due_at`. */
-    Py_ssize_t count, room;
+    Py_ssize_t count, capacity;
     double scheduled_at; /* When the timer wheel next calls `check_deadline`. */
 } NativeClients;
 
@@ -52,11 +54,12 @@ struct Native {
     const NativeKind *kind;
     /* The set that has this client; NULL once the client is closed or handed off. Any call of
      * Python may cause that, so test this afterwards. */
-    NativeClients *among;
-    PyObject *successor; /* The object that has taken over, for the kinds that keep it; or NULL. */
+    NativeClients *client_set;
+    PyObject
+        *python_object; /* The object that has taken over, for the kinds that keep it; or NULL. */
     double began_at;
-    double due_at;    /* When its time-outs are next checked. */
-    Py_ssize_t place; /* Its index in the set's heap. */
+    double due_at;         /* When its time-outs are next checked. */
+    Py_ssize_t heap_index; /* Its index in the set's heap. */
 };
 
 extern PyTypeObject Native_Type, NativeClients_Type;
@@ -75,7 +78,7 @@ int move_native(Native *client, NativeClients *to, double due_at);
 /* Sets when the client's time-outs are next checked. Do not call this for each read or write: only
  * record the time of that progress, and compute the next deadline in the check.
  */
-int check_native_at(Native *client, double due_at);
+int set_native_deadline(Native *client, double due_at);
 
 /* Registers `fd` with the reactor, with `client` as its handler, like `Reactor.register`.
  * `interest` has EPOLLIN, EPOLLOUT, both or neither; errors and hang-ups are reported in any case.
@@ -85,13 +88,13 @@ int watch_native(FastPath *self, Native *client, int fd, uint32_t interest);
 /* Makes `client` the handler of `fd`, which is already registered, like `Reactor.hand_over`. This
  * needs no system call.
  */
-int take_events(FastPath *self, Native *client, int fd);
+int set_event_handler(FastPath *self, Native *client, int fd);
 
 /* Removes `fd` from epoll and from the reactor if it is registered, like `Reactor.unregister`. */
 int unwatch(FastPath *self, int fd);
 
 /* Advances the time of `self` to the reactor's. Call this at the start of a call from Python. */
-int follow_reactor(FastPath *self);
+int copy_reactor_time(FastPath *self);
 
 /* Logs the current exception as a bug, clears it, and calls `subject.abort()`, all through Python's
  * `abort_after_bug`.

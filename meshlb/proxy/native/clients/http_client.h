@@ -15,9 +15,10 @@
 
 typedef enum {
     IN_HANDSHAKE,
-    AWAITS_TURN, /* The process is busy, so the handshake waits in a queue, and is not in epoll. */
+    HANDSHAKE_QUEUED, /* The process is busy, so the handshake waits in a queue, and is not in
+                         epoll. */
     SPEAKS_HTTP,
-    IS_PARTING, /* It has been sent its last response and a FIN, and has yet to close. */
+    LINGERING, /* It has been sent its last response and a FIN, and has yet to close. */
 } HttpStage;
 
 typedef struct {
@@ -34,7 +35,7 @@ typedef struct {
     int fd;
     HttpStage stage;
     char is_secure;
-    char has_waited; /* It has waited in the listener's `OverloadQueue`. */
+    char was_queued; /* It has waited in the listener's `OverloadQueue`. */
     char is_reused;  /* It has received at least one complete response. */
 } HttpClient;
 
@@ -42,14 +43,14 @@ typedef struct {
  * that Python has taken over, this points `*connection` at the Python object, and returns NULL.
  */
 static inline HttpClient *
-struct_in(PyObject **connection)
+native_client_of(PyObject **connection)
 {
     if (Py_TYPE(*connection)->tp_base != &Native_Type)
         return NULL;
     HttpClient *client = (HttpClient *)*connection;
-    if (client->native.successor == NULL)
+    if (client->native.python_object == NULL)
         return client;
-    *connection = client->native.successor;
+    *connection = client->native.python_object;
     return NULL;
 }
 
@@ -57,7 +58,7 @@ struct_in(PyObject **connection)
 static inline int
 speaks_http2(PyObject *connection)
 {
-    const HttpClient *client = struct_in(&connection);
+    const HttpClient *client = native_client_of(&connection);
     return client != NULL ? client->session != NULL
                           : (PyObject *)Py_TYPE(connection) == http2_class;
 }
@@ -65,19 +66,19 @@ speaks_http2(PyObject *connection)
 static inline int
 is_in_handshake(const HttpClient *client)
 {
-    return client->stage <= AWAITS_TURN;
+    return client->stage <= HANDSHAKE_QUEUED;
 }
 
 /* Returns the Python object for a client's connection as a borrowed reference, or NULL with an
  * exception set. A struct is handed off to Python first; its exchanges in flight stay in C.
  */
-PyObject *as_python(FastPath *self, PyObject *connection);
+PyObject *ensure_python_connection(FastPath *self, PyObject *connection);
 
 /* Records that a client's connection has just sent or received bytes, for its idle time-out. */
 static inline void
 note_progress(FastPath *self, PyObject *connection)
 {
-    HttpClient *client = struct_in(&connection);
+    HttpClient *client = native_client_of(&connection);
     if (client != NULL)
         client->progress_at = self->now_s;
     else
@@ -97,7 +98,7 @@ note_request(FastPath *self, HttpClient *client)
 }
 
 /* Removes `client` from its listener's set of clients. The caller takes care of its socket. */
-void spend_http_client(HttpClient *client);
+void release_http_client(HttpClient *client);
 
 /* Closes the connection of a client that has no exchange; with a TCP reset if `with_reset`. */
 int close_http_client(FastPath *self, HttpClient *client, int with_reset);
@@ -108,10 +109,10 @@ int close_http_client(FastPath *self, HttpClient *client, int with_reset);
 int end_after_response(FastPath *self, PyObject *connection, int may_send_more);
 
 /* The callbacks in the `NativeKind` of an `HttpClient`. */
-int http_client_is_due(FastPath *self, Native *native, double now);
+int on_http_client_deadline(FastPath *self, Native *native, double now);
 int http_client_to_python(FastPath *self, Native *native);
 int abort_http_client(FastPath *self, Native *native);
 void clear_http_client(Native *native);
 
 /* Returns how many sent bytes the client has yet to acknowledge; INT_MAX after an error. */
-int bytes_owed_to(const HttpClient *client);
+int unacked_bytes_of(const HttpClient *client);

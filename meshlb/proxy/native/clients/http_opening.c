@@ -27,18 +27,19 @@ finish_handshake(FastPath *self, HttpClient *client)
     /* Python serves new clients while the listener drains, or hands its clients to another process.
      */
     if (clients->draining || clients->parking)
-        return call(self, (PyObject *)client, "advance", NULL);
+        return call_python(self, (PyObject *)client, "advance", NULL);
 
     /* Python counts the handshake. It returns None if the client does not speak HTTP, and otherwise
      * the client's address with any certificate details, and its HTTP/2 session or None. */
-    PyObject *negotiated = call_method(opening, "agreed", "OO", client->channel, client->address);
+    PyObject *negotiated =
+        call_method(opening, "on_handshake_completed", "OO", client->channel, client->address);
     if (negotiated == NULL)
         return -1;
     if (negotiated == Py_None) {
         Py_DECREF(negotiated);
-        spend_http_client(client);
-        return succeeded(call_method(opening, "serve", "OOO", client->channel, client->address,
-                                     client->address_pair));
+        release_http_client(client);
+        return discard_result(call_method(opening, "serve", "OOO", client->channel, client->address,
+                                          client->address_pair));
     }
 
     PyObject *address, *session;
@@ -59,7 +60,7 @@ begins_tls(const HttpClient *client)
 {
     /* The first byte of a client that was in the overload queue has been checked already. */
     char first_byte = HANDSHAKE_RECORD;
-    return (client->has_waited || recv(client->fd, &first_byte, 1, MSG_PEEK) == 1) &&
+    return (client->was_queued || recv(client->fd, &first_byte, 1, MSG_PEEK) == 1) &&
            first_byte == HANDSHAKE_RECORD &&
            poll(&(struct pollfd){client->fd, POLLRDHUP, 0}, 1, 0) == 0;
 }
@@ -70,10 +71,10 @@ take_handshake_step(FastPath *self, HttpClient *client)
 {
     if (client->channel == NULL) {
         if (!begins_tls(client))
-            return call(self, (PyObject *)client, "advance", NULL);
+            return call_python(self, (PyObject *)client, "advance", NULL);
         client->channel = call_method((PyObject *)client->opening, "wrap", "i", client->fd);
         if (client->channel == NULL) { /* `wrap` has closed the connection. */
-            spend_http_client(client);
+            release_http_client(client);
             return -1;
         }
         client->records = (TlsRecords *)GET(channel, records, client->channel);
@@ -86,20 +87,20 @@ take_handshake_step(FastPath *self, HttpClient *client)
     case EPOLLIN: /* Wait for more bytes from the client. */
         return 0;
     case EPOLLOUT: /* The send buffer is full; Python waits for it to drain. */
-        return call(self, (PyObject *)client, "advance", NULL);
+        return call_python(self, (PyObject *)client, "advance", NULL);
     case EPOLLERR:
-        return call(self, (PyObject *)client, "on_tls_error", NULL);
+        return call_python(self, (PyObject *)client, "on_tls_error", NULL);
     default: /* The connection is lost. */
-        return call(self, (PyObject *)client, "on_broken", NULL);
+        return call_python(self, (PyObject *)client, "on_broken", NULL);
     }
 }
 
 /* Stops watching the socket of `client`, and suspends its time-out, while it waits in a queue. */
 static int
-await_turn(FastPath *self, HttpClient *client)
+suspend_handshake(FastPath *self, HttpClient *client)
 {
-    client->stage = AWAITS_TURN;
-    return unwatch(self, client->fd) < 0 ? -1 : check_native_at(&client->native, Py_HUGE_VAL);
+    client->stage = HANDSHAKE_QUEUED;
+    return unwatch(self, client->fd) < 0 ? -1 : set_native_deadline(&client->native, Py_HUGE_VAL);
 }
 
 /* Puts a new client into the queue of an overloaded listener. Returns 1, 0 if no ClientHello has
@@ -109,14 +110,14 @@ static int
 join_overload_queue(FastPath *self, HttpClient *client)
 {
     char *hello = self->in; /* This buffer is free: no request is being read during this call. */
-    ssize_t size = recv(client->fd, hello, Py_MIN(PEEKED_BYTES, READ_BYTES), MSG_PEEK);
+    ssize_t size = recv(client->fd, hello, Py_MIN(PEEK_BYTES, READ_BYTES), MSG_PEEK);
     if (size <= 0 || hello[0] != HANDSHAKE_RECORD)
         return 0;
-    client->has_waited = 1;
+    client->was_queued = 1;
     PyObject *offers_resumption = boolean(offers_ticket((Span){hello, size}));
-    int failed = await_turn(self, client) < 0 || sync_reactor(self) < 0 ||
-                 succeeded(call_method(client->opening->overload_queue, "join", "OO", client,
-                                       offers_resumption)) < 0;
+    int failed = suspend_handshake(self, client) < 0 || sync_reactor(self) < 0 ||
+                 discard_result(call_method(client->opening->overload_queue, "join", "OO", client,
+                                            offers_resumption)) < 0;
     return failed ? -1 : 1;
 }
 
@@ -124,7 +125,7 @@ join_overload_queue(FastPath *self, HttpClient *client)
  * priority: a handshake that has begun goes before a new one. Returns the result of that call.
  */
 static PyObject *
-ask_scheduler(HttpClient *client, const char *method)
+call_scheduler(HttpClient *client, const char *method)
 {
     return call_method(client->opening->scheduler, method, "NO",
                        get_attribute((PyObject *)client, "take_turn"),
@@ -136,15 +137,17 @@ static int
 continue_handshake(FastPath *self, HttpClient *client)
 {
     client->progress_at = self->now_s;
-    PyObject *has_run = sync_reactor(self) < 0 ? NULL : ask_scheduler(client, "try_now");
+    PyObject *has_run = sync_reactor(self) < 0 ? NULL : call_scheduler(client, "try_now");
     if (has_run != Py_False)
-        return succeeded(has_run);
+        return discard_result(has_run);
     Py_DECREF(has_run);
 
     /* The process is busy. A handshake that has begun waits in the scheduler, and a new one in the
      * listener's overload queue. */
     if (client->channel != NULL)
-        return await_turn(self, client) < 0 ? -1 : succeeded(ask_scheduler(client, "enqueue"));
+        return suspend_handshake(self, client) < 0
+                   ? -1
+                   : discard_result(call_scheduler(client, "enqueue"));
     int queue_result = join_overload_queue(self, client);
     return queue_result ? Py_MIN(queue_result, 0) : take_handshake_step(self, client);
 }
@@ -159,7 +162,7 @@ on_http_event(FastPath *self, Native *native, int fd, uint32_t mask)
     assert(exchange_at(self, fd) == NULL || client->session != NULL);
     /* The client is also the handler of the backend socket that C has opened for its WebSocket. */
     if (fd != client->fd)
-        return take_bare_event(self, exchange_at(self, client->fd), mask);
+        return on_bare_connection_event(self, exchange_at(self, client->fd), mask);
     int result = 0;
     if ((mask & EPOLLIN) && is_in_handshake(client))
         return continue_handshake(self, client);
@@ -172,31 +175,31 @@ on_http_event(FastPath *self, Native *native, int fd, uint32_t mask)
 
 static const NativeKind HTTP_CLIENT = {.size_bytes = sizeof(HttpClient),
                                        .on_event = on_http_event,
-                                       .on_due = http_client_is_due,
+                                       .on_deadline = on_http_client_deadline,
                                        .to_python = http_client_to_python,
                                        .abort = abort_http_client,
                                        .clear = clear_http_client};
 
 /* Returns whether the attribute `name` of `object` is True, or -1 with an exception set. */
 static int
-is_set(PyObject *object, const char *name)
+is_attribute_true(PyObject *object, const char *name)
 {
     PyObject *value = get_attribute(object, name);
     int is_true = value == Py_True;
-    return succeeded(value) < 0 ? -1 : is_true;
+    return discard_result(value) < 0 ? -1 : is_true;
 }
 
 /* Registers a new client with the reactor, or queues its TLS handshake if the process is busy. */
 static int
-enter_http_client(FastPath *self, HttpClient *client)
+register_http_client(FastPath *self, HttpClient *client)
 {
     int has_tls = client->opening->has_tls;
     /* Without TLS here, a PROXY header may say that the client has used TLS to the previous proxy.
      */
     int is_secure = has_tls || client->address_pair == Py_None
                         ? has_tls
-                        : is_set(client->address_pair, "secure");
-    int can_start_now = has_tls ? is_set(client->opening->scheduler, "is_idle") : 1;
+                        : is_attribute_true(client->address_pair, "secure");
+    int can_start_now = has_tls ? is_attribute_true(client->opening->scheduler, "is_idle") : 1;
     if (is_secure < 0 || can_start_now < 0)
         return -1;
     client->is_secure = (char)is_secure;
@@ -214,7 +217,8 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
     if (clients->draining ||
         clients->parking) /* Python serves the clients of a closing listener. */
         return 0;
-    double check_at = self->now_s + (opening->has_tls ? opening->brief_s : opening->recheck_s);
+    double check_at =
+        self->now_s + (opening->has_tls ? opening->hand_over_after_s : opening->recheck_s);
     HttpClient *client =
         (HttpClient *)new_native((NativeClients *)opening->native, &HTTP_CLIENT, check_at);
     if (client == NULL) {
@@ -234,7 +238,7 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
 
     /* An abort would drop the set's reference, so hold another one. */
     Py_INCREF(client);
-    int failed = enter_http_client(self, client) < 0 && report_failure((PyObject *)client) < 0;
+    int failed = register_http_client(self, client) < 0 && report_failure((PyObject *)client) < 0;
     Py_DECREF(client);
     return failed ? -1 : 1;
 }
@@ -243,14 +247,14 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
 
 /* Resumes a queued handshake. The time in the queue does not count towards its time-out. */
 static int
-end_wait(FastPath *self, HttpClient *client)
+resume_handshake(FastPath *self, HttpClient *client)
 {
-    if (follow_reactor(self) < 0)
+    if (copy_reactor_time(self) < 0)
         return -1;
     client->stage = IN_HANDSHAKE;
     client->check_at += self->now_s - client->progress_at;
     client->progress_at = self->now_s;
-    return check_native_at(&client->native, client->check_at) < 0
+    return set_native_deadline(&client->native, client->check_at) < 0
                ? -1
                : watch_native(self, &client->native, client->fd, EPOLLIN);
 }
@@ -259,11 +263,13 @@ end_wait(FastPath *self, HttpClient *client)
 static PyObject *
 HttpClient_take_turn(HttpClient *client, PyObject *Py_UNUSED(nothing))
 {
-    if (client->native.successor != NULL)
-        return call_method(client->native.successor, "take_turn", NULL);
-    FastPath *self = client->native.among == NULL ? NULL : client->native.among->fast_path;
-    if (self != NULL && ((client->stage == AWAITS_TURN && end_wait(self, client) < 0) ||
-                         take_handshake_step(self, client) < 0))
+    if (client->native.python_object != NULL)
+        return call_method(client->native.python_object, "take_turn", NULL);
+    FastPath *self =
+        client->native.client_set == NULL ? NULL : client->native.client_set->fast_path;
+    if (self != NULL &&
+        ((client->stage == HANDSHAKE_QUEUED && resume_handshake(self, client) < 0) ||
+         take_handshake_step(self, client) < 0))
         return NULL;
     Py_RETURN_NONE;
 }
@@ -278,8 +284,8 @@ HttpClient_on_left(HttpClient *client, PyObject *Py_UNUSED(event))
 static PyObject *
 HttpClient_abort(HttpClient *client, PyObject *Py_UNUSED(nothing))
 {
-    return client->native.successor != NULL
-               ? call_method(client->native.successor, "abort", NULL)
+    return client->native.python_object != NULL
+               ? call_method(client->native.python_object, "abort", NULL)
                : call_method((PyObject *)&Native_Type, "abort", "O", client);
 }
 
@@ -294,7 +300,7 @@ HttpClient_shed(HttpClient *client, PyObject *nothing)
 static PyObject *
 HttpClient_is_idle(HttpClient *client, void *Py_UNUSED(closure))
 {
-    const NativeClients *client_set = client->native.among;
+    const NativeClients *client_set = client->native.client_set;
     return PyBool_FromLong(client_set != NULL && client->stage == SPEAKS_HTTP &&
                            client->kept_head == NULL &&
                            exchange_at(client_set->fast_path, client->fd) == NULL);
@@ -310,9 +316,9 @@ HttpClient_getattro(HttpClient *client, PyObject *name)
     if (found != NULL || PyUnicode_FindChar(name, '_', 0, 1, 1) == 0)
         return found;
     PyErr_Clear();
-    const NativeClients *client_set = client->native.among;
-    PyObject *python_object =
-        as_python(client_set == NULL ? NULL : client_set->fast_path, (PyObject *)client);
+    const NativeClients *client_set = client->native.client_set;
+    PyObject *python_object = ensure_python_connection(
+        client_set == NULL ? NULL : client_set->fast_path, (PyObject *)client);
     return python_object == NULL ? NULL : PyObject_GetAttr(python_object, name);
 }
 

@@ -24,7 +24,7 @@ records_at(const RelayEnd *end)
 }
 
 int
-take_socket(RelayEnd *end, PyObject *sock)
+attach_socket(RelayEnd *end, PyObject *sock)
 {
     int has_tls = (PyObject *)Py_TYPE(sock) == channel_class &&
                   Py_IS_TYPE(GET(channel, records, sock), &TlsRecords_Type);
@@ -34,7 +34,7 @@ take_socket(RelayEnd *end, PyObject *sock)
 }
 
 PyObject *
-give_socket(RelayEnd *end)
+detach_socket(RelayEnd *end)
 {
     PyObject *sock = end->channel != NULL ? end->channel : PyLong_FromLong(end->fd);
     end->channel = NULL;
@@ -54,7 +54,7 @@ close_end(FastPath *self, RelayEnd *end, int with_reset)
     if (with_reset) /* A linger time of zero makes `close` send a reset. */
         setsockopt(fd, SOL_SOCKET, SO_LINGER, &(struct linger){1, 0}, sizeof(struct linger));
     if (end->channel != NULL)
-        return succeeded(call_method(end->channel, "close", NULL));
+        return discard_result(call_method(end->channel, "close", NULL));
     close(fd);
     return 0;
 }
@@ -63,12 +63,12 @@ close_end(FastPath *self, RelayEnd *end, int with_reset)
  * while, because most connections end long before a probe, and so save these system calls.
  */
 static void
-keep_backend_alive(Relay *relay)
+enable_backend_keepalive(Relay *relay)
 {
     int fd = relay->ends[BACKEND_END].fd;
-    if (!relay->lacks_keep_alive)
+    if (!relay->needs_keepalive)
         return;
-    relay->lacks_keep_alive = 0;
+    relay->needs_keepalive = 0;
     setsockopt(fd, SOL_SOCKET, SO_KEEPALIVE, &(int){1}, sizeof(int));
     setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &KEEPALIVE_IDLE_S, sizeof(int));
     setsockopt(fd, IPPROTO_TCP, TCP_KEEPINTVL, &KEEPALIVE_EVERY_S, sizeof(int));
@@ -81,7 +81,7 @@ keep_backend_alive(Relay *relay)
 static void
 count_open(TunnelPlan *plan, int change)
 {
-    AS(ListenerClients, plan->host)->tunnels_open += change;
+    AS(ListenerClients, plan->listener)->tunnels_open += change;
     AS(OwnedTunnels, plan->owner)->count += change;
     AS(OwnedTunnels, plan->owner)->websockets += change * plan->is_websocket;
 }
@@ -90,57 +90,59 @@ count_open(TunnelPlan *plan, int change)
  * combination of bits. This happens once: at the first check of its time-outs, or else at its end.
  */
 static int
-count_evidence(FastPath *self, Relay *relay)
+count_tunnel_outcome(FastPath *self, Relay *relay)
 {
-    if (relay->is_judged)
+    if (relay->is_outcome_counted)
         return 0;
-    relay->is_judged = 1;
-    int is_brief = self->now_s - relay->native.began_at - relay->wait_s < WAITED_S;
-    PyObject *bits = PyLong_FromLong(relay->seen | is_brief * WAS_BRIEF);
+    relay->is_outcome_counted = 1;
+    int is_brief = self->now_s - relay->native.began_at - relay->wait_s < GAVE_UP_AFTER_S;
+    PyObject *bits = PyLong_FromLong(relay->outcome_bits | is_brief * WAS_BRIEF);
     if (bits == NULL)
         return -1;
-    PyObject *old_count = PyDict_GetItem(relay->plan->evidence, bits);
+    PyObject *old_count = PyDict_GetItem(relay->plan->event_flag_counts, bits);
     PyObject *new_count = PyLong_FromLong(old_count == NULL ? 1 : PyLong_AsLong(old_count) + 1);
-    int result = new_count == NULL ? -1 : PyDict_SetItem(relay->plan->evidence, bits, new_count);
+    int result =
+        new_count == NULL ? -1 : PyDict_SetItem(relay->plan->event_flag_counts, bits, new_count);
     Py_DECREF(bits);
     Py_XDECREF(new_count);
     return result;
 }
 
 /* Records a WebSocket Close frame, if the `size` bytes at `frame` are exactly that frame, and it is
- * the tunnel's first one. Python's version is `close_frame_in`.
+ * the tunnel's first one. Python's version is `close_frame_flags`.
  */
 static void
-note_close(Relay *relay, int side, const uint8_t *frame, ssize_t size)
+note_close_frame(Relay *relay, int side, const uint8_t *frame, ssize_t size)
 {
     /* The second byte is the payload's length. A client's frame also has a four-byte mask, and sets
      * the top bit of that byte.
      */
-    if (!relay->plan->is_websocket || relay->seen & CLOSING || size < 2 ||
+    if (!relay->plan->is_websocket || relay->outcome_bits & CLOSING || size < 2 ||
         frame[1] != (side == BACKEND_END ? size - 2 : size - 6 + 0x80))
         return;
-    relay->seen |= side == BACKEND_END ? BACKEND_SENT_CLOSE : CLIENT_SENT_CLOSE;
+    relay->outcome_bits |= side == BACKEND_END ? BACKEND_SENT_CLOSE : CLIENT_SENT_CLOSE;
     int close_code = side == BACKEND_END && size >= 4 ? frame[2] << 8 | frame[3] : 0;
     /* With these codes an application asks for a login, which does not count as a dropped
      * WebSocket.
      */
     if (close_code == POLICY_VIOLATION || close_code >= APPLICATION_CODE_MIN)
-        relay->seen |= END_JUDGED;
+        relay->outcome_bits |= DROP_DECIDED;
 }
 
 /* Counts a WebSocket as dropped if the backend has initiated its end. Call this at a FIN or a reset
  * from `side`. Python's version is `is_dropped`.
  */
 static void
-judge_end(Relay *relay, int side)
+count_if_dropped(Relay *relay, int side)
 {
-    if (!relay->plan->is_websocket || relay->seen & END_JUDGED)
+    if (!relay->plan->is_websocket || relay->outcome_bits & DROP_DECIDED)
         return;
     /* A client's Close frame that has got no reply was itself the reply to one. */
-    int client_began_close = relay->seen & CLIENT_SENT_CLOSE && !(relay->seen & CLIENT_SENT_LAST);
+    int client_began_close =
+        relay->outcome_bits & CLIENT_SENT_CLOSE && !(relay->outcome_bits & CLIENT_SENT_LAST);
     relay->plan->dropped +=
-        relay->seen & BACKEND_SENT_CLOSE || (side == BACKEND_END && !client_began_close);
-    relay->seen |= END_JUDGED;
+        relay->outcome_bits & BACKEND_SENT_CLOSE || (side == BACKEND_END && !client_began_close);
+    relay->outcome_bits |= DROP_DECIDED;
 }
 
 /* Returns a tuple with the fields of a `TunnelHistory`, or NULL with an exception set. */
@@ -150,7 +152,7 @@ history_of(const Relay *relay)
     return Py_BuildValue("OOOddLLi", relay->key, relay->origin, relay->tally,
                          relay->native.began_at, (double)relay->wait_s,
                          relay->ends[CLIENT_END].read_bytes, relay->ends[BACKEND_END].read_bytes,
-                         relay->seen);
+                         relay->outcome_bits);
 }
 
 /* Queues the tunnel's access-log line. Python formats many lines at once, which is cheaper. */
@@ -162,7 +164,7 @@ log_later(FastPath *self, Relay *relay)
     int result = entry == NULL ? -1 : PyList_Append(unlogged, entry);
     Py_XDECREF(entry);
     int is_full = PyList_GET_SIZE(unlogged) >= UNLOGGED_MAX;
-    return !result && is_full ? call(self, owner, "write_lines", NULL) : result;
+    return !result && is_full ? call_python(self, owner, "write_lines", NULL) : result;
 }
 
 /* Ending a tunnel ------------------------------------------------------------------------------ */
@@ -176,8 +178,9 @@ leave_room(FastPath *self, Relay *relay)
     PyObject *in_rooms = AS(OwnedTunnels, relay->plan->owner)->in_rooms;
     int is_registered =
         PyDict_GET_SIZE(in_rooms) ? PyDict_Contains(in_rooms, (PyObject *)relay) : 0;
-    return is_registered > 0 ? call(self, (PyObject *)relay->plan, "leave_room", (PyObject *)relay)
-                             : is_registered;
+    return is_registered > 0
+               ? call_python(self, (PyObject *)relay->plan, "leave_room", (PyObject *)relay)
+               : is_registered;
 }
 
 /* Closes both sockets, with a reset if `with_reset` is set, and counts and logs the tunnel. */
@@ -188,9 +191,9 @@ end_relay(FastPath *self, Relay *relay, int with_reset)
     count_open(relay->plan, -1);
     if (close_end(self, &relay->ends[CLIENT_END], with_reset) < 0 ||
         close_end(self, &relay->ends[BACKEND_END], with_reset) < 0 || leave_room(self, relay) < 0 ||
-        count_evidence(self, relay) < 0)
-        return leave_backend_after_error(self, relay->plan->backend);
-    if (leave_backend(self, relay->plan->backend, 0) < 0)
+        count_tunnel_outcome(self, relay) < 0)
+        return end_backend_use_after_error(self, relay->plan->backend);
+    if (end_backend_use(self, relay->plan->backend, 0) < 0)
         return -1;
     return relay->plan->is_logged ? log_later(self, relay) : 0;
 }
@@ -206,7 +209,7 @@ abort_relay(FastPath *self, Native *client)
  * steals the reference to it.
  */
 static int
-give_up_relay(FastPath *self, Relay *relay, int side, PyObject *pending)
+hand_off_relay(FastPath *self, Relay *relay, int side, PyObject *pending)
 {
     RelayEnd *client_end = &relay->ends[CLIENT_END], *backend_end = &relay->ends[BACKEND_END];
     int fds[] = {client_end->fd, backend_end->fd};
@@ -214,15 +217,15 @@ give_up_relay(FastPath *self, Relay *relay, int side, PyObject *pending)
         Py_XDECREF(pending);
         return -1;
     }
-    keep_backend_alive(relay);
+    enable_backend_keepalive(relay);
     release_native(&relay->native);
     count_open(relay->plan, -1);
-    relay->native.successor =
-        call_method((PyObject *)relay->plan, "adopt", "N(NO)(NO)ddOiN", history_of(relay),
-                    give_socket(client_end), boolean(client_end->has_ended),
-                    give_socket(backend_end), boolean(backend_end->has_ended), relay->progress_at,
-                    relay->renew_at, boolean(relay->is_judged), side, pending);
-    if (relay->native.successor != NULL)
+    relay->native.python_object = call_method(
+        (PyObject *)relay->plan, "adopt", "N(NO)(NO)ddOiN", history_of(relay),
+        detach_socket(client_end), boolean(client_end->has_sent_fin), detach_socket(backend_end),
+        boolean(backend_end->has_sent_fin), relay->progress_at, relay->renew_at,
+        boolean(relay->is_outcome_counted), side, pending);
+    if (relay->native.python_object != NULL)
         return 0;
     /* Python has failed to take over, so make sure that no event reaches this struct any more. */
     unwatch(self, fds[CLIENT_END]);
@@ -233,7 +236,7 @@ give_up_relay(FastPath *self, Relay *relay, int side, PyObject *pending)
 static int
 relay_to_python(FastPath *self, Native *client)
 {
-    return give_up_relay(self, (Relay *)client, CLIENT_END, Py_NewRef(Py_None));
+    return hand_off_relay(self, (Relay *)client, CLIENT_END, Py_NewRef(Py_None));
 }
 
 void
@@ -252,7 +255,7 @@ clear_relay(Native *client)
 /* Forwarding ----------------------------------------------------------------------------------- */
 
 int
-pass_on(FastPath *self, Relay *relay, int side, Span bytes)
+forward_bytes(FastPath *self, Relay *relay, int side, Span bytes)
 {
     const RelayEnd *to = &relay->ends[!side];
     ssize_t sent = to->channel != NULL ? send_encrypted(records_at(to), bytes.at, bytes.size)
@@ -261,92 +264,94 @@ pass_on(FastPath *self, Relay *relay, int side, Span bytes)
         return 0;
     /* C has no buffer for a slow receiver, and handles no error; Python does both. */
     Span unsent = sent > 0 ? without_first(bytes, sent) : bytes;
-    return give_up_relay(self, relay, side, PyBytes_FromStringAndSize(unsent.at, unsent.size));
+    return hand_off_relay(self, relay, side, PyBytes_FromStringAndSize(unsent.at, unsent.size));
 }
 
 /* Forwards a FIN from `side`, and ends the tunnel if the opposite side has already sent one. */
 static int
-pass_fin_on(FastPath *self, Relay *relay, int side)
+forward_fin(FastPath *self, Relay *relay, int side)
 {
     RelayEnd *from = &relay->ends[side], *to = &relay->ends[!side];
-    judge_end(relay, side);
+    count_if_dropped(relay, side);
     /* If a TLS stream has ended without close_notify, end the other TLS stream in the same way. */
     if (from->channel && to->channel && records_at(from)->was_cut && !relay->plan->is_websocket &&
-        call(self, to->channel, "omit_close_notify", NULL) < 0)
+        call_python(self, to->channel, "omit_close_notify", NULL) < 0)
         return -1;
-    if (to->channel != NULL && succeeded(call_method(to->channel, "shutdown", "i", SHUT_WR)) < 0) {
+    if (to->channel != NULL &&
+        discard_result(call_method(to->channel, "shutdown", "i", SHUT_WR)) < 0) {
         PyErr_Clear(); /* Python tries again, and handles the error. */
-        return give_up_relay(self, relay, side, Py_NewRef(self->no_bytes));
+        return hand_off_relay(self, relay, side, Py_NewRef(self->empty_bytes));
     }
-    if (to->has_ended)
+    if (to->has_sent_fin)
         return end_relay(self, relay, 0);
     if (to->channel == NULL)
         shutdown(to->fd, SHUT_WR);
-    from->has_ended = 1;
-    relay->seen |= side == CLIENT_END ? CLIENT_ENDED : BACKEND_ENDED;
+    from->has_sent_fin = 1;
+    relay->outcome_bits |= side == CLIENT_END ? CLIENT_ENDED : BACKEND_ENDED;
     return watch_native(self, &relay->native, from->fd, 0); /* Watch only for errors. */
 }
 
 /* Forwards a failed read at `side`, whose error is in `errno`, as a reset. */
 static int
-pass_reset_on(FastPath *self, Relay *relay, int side)
+forward_reset(FastPath *self, Relay *relay, int side)
 {
     int unacked_bytes, error = errno;
-    judge_end(relay, side);
+    count_if_dropped(relay, side);
     /* A reset would discard the bytes that the opposite side has not acknowledged yet, so Python
      * takes over, and waits for those. It also handles a tunnel that is already half closed.
      */
-    if (relay->ends[!side].has_ended ||
+    if (relay->ends[!side].has_sent_fin ||
         ioctl(relay->ends[!side].fd, TIOCOUTQ, &unacked_bytes) < 0 || unacked_bytes) {
         errno = error;
-        return give_up_relay(self, relay, side, read_error(records_at(&relay->ends[side])));
+        return hand_off_relay(self, relay, side, make_read_error(records_at(&relay->ends[side])));
     }
-    relay->seen |= side == CLIENT_END ? CLIENT_ENDED | CLIENT_RESET : BACKEND_ENDED | BACKEND_RESET;
+    relay->outcome_bits |=
+        side == CLIENT_END ? CLIENT_ENDED | CLIENT_RESET : BACKEND_ENDED | BACKEND_RESET;
     return end_relay(self, relay, 1);
 }
 
 /* Reads once from the side whose socket is `fd`, and forwards the bytes, the FIN or the error. */
 static int
-relay_event(FastPath *self, Native *client, int fd, uint32_t Py_UNUSED(mask))
+on_relay_event(FastPath *self, Native *client, int fd, uint32_t Py_UNUSED(mask))
 {
     Relay *relay = (Relay *)client;
     int side = fd == relay->ends[BACKEND_END].fd;
     RelayEnd *from = &relay->ends[side];
     /* After its FIN, a side has events only if it is broken, which the next write to it will show.
      */
-    if (from->has_ended)
+    if (from->has_sent_fin)
         return unwatch(self, fd);
     ssize_t size = from->channel != NULL ? receive_decrypted(records_at(from), self->in, READ_BYTES)
                                          : recv(fd, self->in, READ_BYTES, 0);
     if (size < 0)
-        return is_early(size) ? 0 : pass_reset_on(self, relay, side);
+        return would_block(size) ? 0 : forward_reset(self, relay, side);
     if (size == 0)
-        return pass_fin_on(self, relay, side);
+        return forward_fin(self, relay, side);
 
     /* Update the idle time, the outcome bits and the counters. */
     TunnelPlan *plan = relay->plan;
     relay->progress_at = self->now_s;
-    relay->seen &= ~CLIENT_SENT_LAST;
-    relay->seen |= side == CLIENT_END ? CLIENT_SENT | CLIENT_SENT_LAST : BACKEND_SENT;
+    relay->outcome_bits &= ~CLIENT_SENT_LAST;
+    relay->outcome_bits |= side == CLIENT_END ? CLIENT_SENT | CLIENT_SENT_LAST : BACKEND_SENT;
     *(side == CLIENT_END ? &plan->up_bytes : &plan->down_bytes) += size;
     if (!from->read_bytes && side == BACKEND_END && is_tls_hello((Span){self->in, size}))
-        relay->seen |= CARRIES_TLS;
+        relay->outcome_bits |= CARRIES_TLS;
     from->read_bytes += size;
-    if (side == BACKEND_END && relay->is_judged) {
+    if (side == BACKEND_END && relay->is_outcome_counted) {
         /* Count each second in which the backend sends anything. */
         uint8_t second = (uint8_t)(long long)self->now_s;
-        plan->active_s += second != relay->active_second;
-        relay->active_second = second;
+        plan->active_s += second != relay->last_active_second;
+        relay->last_active_second = second;
     }
     if ((uint8_t)self->in[0] == CLOSE_FRAME)
-        note_close(relay, side, (const uint8_t *)self->in, size);
+        note_close_frame(relay, side, (const uint8_t *)self->in, size);
 
-    if (pass_on(self, relay, side, (Span){self->in, size}) < 0)
+    if (forward_bytes(self, relay, side, (Span){self->in, size}) < 0)
         return -1;
 
     /* Python takes over a bulk transfer without TLS, so that the kernel can splice it. */
     int is_bulk = size >= BULKY_BYTES_MIN && from->read_bytes >= SPLICED_FROM_BYTES;
-    if (!is_bulk || !client->among || from->channel || relay->ends[!side].channel)
+    if (!is_bulk || !client->client_set || from->channel || relay->ends[!side].channel)
         return 0;
     return relay_to_python(self, client);
 }
@@ -371,25 +376,25 @@ next_check_of(const Relay *relay)
 
 /* Hands an idle tunnel off to Python, or else renews its pin if that is due. */
 static int
-check_relay(FastPath *self, Native *client, double now)
+on_relay_deadline(FastPath *self, Native *client, double now)
 {
     Relay *relay = (Relay *)client;
-    if (count_evidence(self, relay) < 0)
+    if (count_tunnel_outcome(self, relay) < 0)
         return -1;
     if (now >= relay->progress_at + relay->plan->idle_s)
         return relay_to_python(self, client);
-    keep_backend_alive(relay);
+    enable_backend_keepalive(relay);
     int is_renewal_due = renews_pin(relay) && now >= relay->renew_at;
     if (is_renewal_due)
         relay->renew_at = now + relay->plan->renew_every_s;
-    if (check_native_at(client, next_check_of(relay)) < 0)
+    if (set_native_deadline(client, next_check_of(relay)) < 0)
         return -1;
-    return is_renewal_due ? call(self, (PyObject *)relay->plan, "renew", relay->key) : 0;
+    return is_renewal_due ? call_python(self, (PyObject *)relay->plan, "renew", relay->key) : 0;
 }
 
 const NativeKind RELAY = {.size_bytes = sizeof(Relay),
-                          .on_event = relay_event,
-                          .on_due = check_relay,
+                          .on_event = on_relay_event,
+                          .on_deadline = on_relay_deadline,
                           .to_python = relay_to_python,
                           .abort = abort_relay,
                           .clear = clear_relay};
@@ -423,14 +428,16 @@ start_relay(FastPath *self, Relay *relay)
     relay->renew_at = self->now_s + plan->renew_every_s;
 
     /* The first check counts the outcome of a tunnel that is still open, so it must come soon. */
-    double due_at = Py_MIN(next_check_of(relay), self->now_s + SILENT_S);
+    double due_at = Py_MIN(next_check_of(relay), self->now_s + STILL_WAITING_AFTER_S);
     if (move_native(&relay->native, (NativeClients *)plan->tunnels, due_at) < 0 ||
         PyDict_SetItem(AS(OwnedTunnels, plan->owner)->plans, (PyObject *)plan, Py_None) < 0 ||
-        (plan->is_shared && call(self, (PyObject *)plan, "join_room", (PyObject *)relay) < 0))
+        (plan->is_shared &&
+         call_python(self, (PyObject *)plan, "join_room", (PyObject *)relay) < 0))
         return -1;
     /* If the backend has been failing, tell Python that it has accepted a connection again. */
-    return INTEGER(backend, failures, plan->backend) ? call(self, (PyObject *)plan, "reached", NULL)
-                                                     : 0;
+    return INTEGER(backend, failures, plan->backend)
+               ? call_python(self, (PyObject *)plan, "reached", NULL)
+               : 0;
 }
 
 /* Takes over a tunnel whose two connections Python has set up. */
@@ -441,17 +448,17 @@ FastPath_relay(FastPath *self, PyObject *args)
     uint8_t outcome_bits;
     if (!PyArg_ParseTuple(args, "O!OOOOOb", TunnelPlan_class, &plan, &socks[CLIENT_END],
                           &socks[BACKEND_END], &key, &origin, &tally, &outcome_bits) ||
-        follow_reactor(self) < 0)
+        copy_reactor_time(self) < 0)
         return NULL;
     Relay *relay = make_relay(AS(TunnelPlan, plan)->tunnels, &RELAY, plan, key, origin, tally);
     if (relay == NULL)
         return NULL;
     Py_INCREF(relay);
-    relay->seen = outcome_bits;
+    relay->outcome_bits = outcome_bits;
     int failed = start_relay(self, relay) < 0;
     for (int side = CLIENT_END; side <= BACKEND_END && !failed; side++)
-        failed = take_socket(&relay->ends[side], socks[side]) < 0 ||
-                 take_events(self, &relay->native, relay->ends[side].fd) < 0;
+        failed = attach_socket(&relay->ends[side], socks[side]) < 0 ||
+                 set_event_handler(self, &relay->native, relay->ends[side].fd) < 0;
     failed = failed && report_failure((PyObject *)relay) < 0;
     Py_DECREF(relay);
     return failed ? NULL : Py_NewRef(Py_None);
@@ -462,7 +469,7 @@ static int
 is_open_relay(PyObject *tunnel)
 {
     const Native *client = (Native *)tunnel;
-    return Py_IS_TYPE(tunnel, &Native_Type) && client->kind == &RELAY && client->among;
+    return Py_IS_TYPE(tunnel, &Native_Type) && client->kind == &RELAY && client->client_set;
 }
 
 PyObject *

@@ -20,7 +20,7 @@ typedef struct {
     PyObject *channel; /* The `TlsChannel`, which owns `fd`; NULL without TLS. */
     long long read_bytes;
     int fd;
-    char has_ended; /* This side has sent a FIN, which has been forwarded. */
+    char has_sent_fin; /* This side has sent a FIN, which has been forwarded. */
 } RelayEnd;
 
 typedef struct {
@@ -32,15 +32,17 @@ typedef struct {
     PyObject *tally;   /* The figures for the access log from before C took over. */
     PyObject *attempt; /* While `tcp.c` connects: the routing decision, or a `ConnectAttempt`. */
     RelayEnd ends[2];
-    double progress_at;    /* When bytes last arrived. */
-    double renew_at;       /* When its session is next renewed in the stick table. */
-    float wait_s;          /* The time from `began_at` to the start of the tunnel. */
-    uint16_t seen;         /* Bits for which side has sent or closed; see `tunnel/opening.py`. */
-    uint8_t active_second; /* The latest second that `plan->active_s` has counted, modulo 256. */
+    double progress_at; /* When bytes last arrived. */
+    double renew_at;    /* When its session is next renewed in the stick table. */
+    float wait_s;       /* The time from `began_at` to the start of the tunnel. */
+    uint16_t
+        outcome_bits; /* Bits for which side has sent or closed; see `tunnel/outcome_flags.py`. */
+    uint8_t
+        last_active_second; /* The latest second that `plan->active_s` has counted, modulo 256. */
     /* It has been counted for the statistics of served and failed tunnels. */
-    uint8_t is_judged : 1;
+    uint8_t is_outcome_counted : 1;
     /* TCP keepalive is not yet enabled at the backend's socket. */
-    uint8_t lacks_keep_alive : 1;
+    uint8_t needs_keepalive : 1;
 } Relay;
 
 extern const NativeKind RELAY;
@@ -57,15 +59,15 @@ Relay *make_relay(PyObject *client_set, const NativeKind *kind, PyObject *plan, 
 int start_relay(FastPath *self, Relay *relay);
 
 /* Sends `bytes` from `side` to the opposite side. Python takes over if not all are accepted. */
-int pass_on(FastPath *self, Relay *relay, int side, Span bytes);
+int forward_bytes(FastPath *self, Relay *relay, int side, Span bytes);
 
 /* Gives `end` a socket from Python: a descriptor, or a `TlsChannel` whose records C handles. */
-int take_socket(RelayEnd *end, PyObject *sock);
+int attach_socket(RelayEnd *end, PyObject *sock);
 
 /* Removes the socket from `end`, and returns it for Python, as a descriptor or a `TlsChannel`; or
  * NULL with an exception set.
  */
-PyObject *give_socket(RelayEnd *end);
+PyObject *detach_socket(RelayEnd *end);
 
 /* Closes the socket of `end`, if it has one; with a TCP reset if `with_reset` is set. */
 int close_end(FastPath *self, RelayEnd *end, int with_reset);

@@ -31,8 +31,8 @@ stop_connecting(FastPath *self, Relay *relay)
 {
     release_native(&relay->native);
     return close_end(self, &relay->ends[BACKEND_END], 0) < 0
-               ? leave_backend_after_error(self, relay->plan->backend)
-               : leave_backend(self, relay->plan->backend, 0);
+               ? end_backend_use_after_error(self, relay->plan->backend)
+               : end_backend_use(self, relay->plan->backend, 0);
 }
 
 static int
@@ -51,29 +51,29 @@ abort_connecting(FastPath *self, Native *client)
 
 /* Stops connecting, and gives the client to Python, which tries again. */
 static int
-give_up_connecting(FastPath *self, Relay *relay)
+hand_off_for_retry(FastPath *self, Relay *relay)
 {
     RelayEnd *client_end = &relay->ends[CLIENT_END];
     if (stop_connecting(self, relay) < 0 || unwatch(self, client_end->fd) < 0 ||
         sync_reactor(self) < 0)
         return fail_after_release(self, &relay->native, reset_client);
-    return succeeded(PyObject_CallFunction(relay->plan->take_back, "NOOdd", give_socket(client_end),
-                                           relay->origin, relay->attempt, relay->native.began_at,
-                                           self->now_s - relay->progress_at));
+    return discard_result(PyObject_CallFunction(
+        relay->plan->take_back, "NOOdd", detach_socket(client_end), relay->origin, relay->attempt,
+        relay->native.began_at, self->now_s - relay->progress_at));
 }
 
 /* Starts the tunnel if the event says that the backend's socket is connected. */
 static int
-connecting_event(FastPath *self, Native *client, int fd, uint32_t mask)
+on_connecting_event(FastPath *self, Native *client, int fd, uint32_t mask)
 {
     Relay *relay = (Relay *)client;
     /* Any other event means that the attempt has failed, or that the client's connection is broken.
      */
     if (fd != relay->ends[BACKEND_END].fd || mask != EPOLLOUT)
-        return give_up_connecting(self, relay);
+        return hand_off_for_retry(self, relay);
 
     relay->plan->connects++;
-    relay->lacks_keep_alive = 1;
+    relay->needs_keepalive = 1;
     if (watch_native(self, client, fd, EPOLLIN) < 0 ||
         watch_native(self, client, relay->ends[CLIENT_END].fd, EPOLLIN) < 0 ||
         start_relay(self, relay) < 0)
@@ -83,9 +83,9 @@ connecting_event(FastPath *self, Native *client, int fd, uint32_t mask)
     int result = 0;
     if ((PyObject *)Py_TYPE(relay->attempt) == ConnectAttempt_class) {
         ConnectAttempt *attempt = AS(ConnectAttempt, relay->attempt);
-        relay->seen = attempt->has_client_bytes ? CLIENT_SENT : 0;
+        relay->outcome_bits = attempt->has_client_bytes ? CLIENT_SENT : 0;
         if (PyBytes_GET_SIZE(attempt->for_backend))
-            result = pass_on(self, relay, CLIENT_END, span_of(attempt->for_backend));
+            result = forward_bytes(self, relay, CLIENT_END, span_of(attempt->for_backend));
     }
     Py_CLEAR(relay->attempt);
     return result;
@@ -98,14 +98,14 @@ static int
 connecting_to_python(FastPath *self, Native *client)
 {
     int fd = ((Relay *)client)->ends[BACKEND_END].fd;
-    if (connecting_event(self, client, fd, has_accepted(fd) ? EPOLLOUT : 0) < 0)
+    if (on_connecting_event(self, client, fd, has_accepted(fd) ? EPOLLOUT : 0) < 0)
         return -1;
-    return client->among == NULL ? 0 : RELAY.to_python(self, client);
+    return client->client_set == NULL ? 0 : RELAY.to_python(self, client);
 }
 
 static const NativeKind CONNECTING = {.size_bytes = sizeof(Relay),
-                                      .on_event = connecting_event,
-                                      .on_due = NULL,
+                                      .on_event = on_connecting_event,
+                                      .on_deadline = NULL,
                                       .to_python = connecting_to_python,
                                       .abort = abort_connecting,
                                       .clear = clear_relay};
@@ -123,7 +123,7 @@ connect_by_plan(FastPath *self, TunnelPlan *plan)
         return -1;
 
     /* Descriptors from `last_fd` on are reserved for other uses. */
-    if (fd < AS(ListenerClients, plan->host)->last_fd) {
+    if (fd < AS(ListenerClients, plan->listener)->last_fd) {
         /* This option lets a new connection take over a local port that is in TIME_WAIT. */
         setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &(int){1}, sizeof(int));
         setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
@@ -142,22 +142,22 @@ try_backend(FastPath *self, Relay *relay)
 {
     TunnelPlan *plan = relay->plan;
     Native *client = &relay->native;
-    int has_capacity = has_room(self, GET(backend, configured_backend, plan->backend));
+    int has_capacity = backend_has_capacity(self, GET(backend, configured_backend, plan->backend));
     /* Count the client even if the backend is full, because `stop_connecting` undoes this. */
-    if (count_use(plan->backend, 1) < 0 || PyErr_Occurred())
+    if (add_to_connection_count(plan->backend, 1) < 0 || PyErr_Occurred())
         return -1;
     int fd = relay->ends[BACKEND_END].fd = has_capacity ? connect_by_plan(self, plan) : -1;
     if (fd < 0)
-        return give_up_connecting(self, relay);
+        return hand_off_for_retry(self, relay);
     /* A backend on this machine has usually accepted already. Noticing that now saves a round of
      * the event loop and two changes of epoll.
      */
     if (has_accepted(fd))
-        return connecting_event(self, client, fd, EPOLLOUT);
+        return on_connecting_event(self, client, fd, EPOLLOUT);
     if (watch_native(self, client, fd, EPOLLOUT) < 0 ||
         watch_native(self, client, relay->ends[CLIENT_END].fd, 0) < 0)
         return -1;
-    return check_native_at(client, self->now_s + plan->connect_s);
+    return set_native_deadline(client, self->now_s + plan->connect_s);
 }
 
 /* Creates the relay for the client's socket `client_end`, and begins to connect. It takes ownership
@@ -167,7 +167,7 @@ static int
 connect_client(FastPath *self, PyObject *plan, RelayEnd client_end, PyObject *key, PyObject *origin,
                PyObject *attempt, double began_at)
 {
-    PyObject *client_set = AS(ListenerClients, AS(TunnelPlan, plan)->host)->native;
+    PyObject *client_set = AS(ListenerClients, AS(TunnelPlan, plan)->listener)->native;
     Relay *relay = make_relay(client_set, &CONNECTING, plan, key, origin, Py_None);
     if (relay == NULL) {
         if (client_end.channel == NULL)
@@ -193,7 +193,7 @@ FastPath_connect(FastPath *self, PyObject *args)
     double began_at;
     if (!PyArg_ParseTuple(args, "O!OOOOd", TunnelPlan_class, &plan, &sock, &key, &origin, &attempt,
                           &began_at) ||
-        follow_reactor(self) < 0 || take_socket(&client_end, sock) < 0 ||
+        copy_reactor_time(self) < 0 || attach_socket(&client_end, sock) < 0 ||
         connect_client(self, plan, client_end, key, origin, attempt, began_at) < 0)
         return NULL;
     Py_RETURN_NONE;
@@ -206,9 +206,9 @@ begin_tcp(FastPath *self, PyObject *listener_plan, int fd, PyObject *peer)
     RelayEnd client_end = {.fd = fd};
 
     /* A client whose address has a cached session needs no call of Python. */
-    PyObject *session = recall_session(self, tcp->context, peer), *plan, *key, *decision;
+    PyObject *session = find_cached_session(self, tcp->context, peer), *plan, *key, *decision;
     if (session && (plan = PyDict_GetItem(tcp->pinned_plans, PyTuple_GET_ITEM(session, BACKEND)))) {
-        count(&(Facts){.context = tcp->context}, COUNT_PINS_HIT);
+        count_request(&(Facts){.context = tcp->context}, COUNT_PINS_HIT);
         count_session(session);
         return connect_client(self, plan, client_end, PyTuple_GET_ITEM(session, SESSION_KEY), peer,
                               PyTuple_GET_ITEM(session, DECISION), self->now_s);

@@ -29,7 +29,7 @@ typedef struct {
     PyObject *address_pair;
     uint16_t client_port, backend_port;
     uint16_t partial_sum; /* The part of the UDP checksum for addresses, ports and protocol. */
-} Envelope;
+} TransparentHeaders;
 
 typedef struct {
     Native native;
@@ -39,7 +39,7 @@ typedef struct {
     PyObject *address_pair;
     PyObject *client;   /* The client's IP address if the flow has a session key; else None. */
     PyObject *decision; /* The routing decision, which C keeps for Python. */
-    Envelope envelope;
+    TransparentHeaders transparent;
     /* The remaining fields are those of Python's `FlowState`. */
     PyObject *latest; /* The client's last datagram while unanswered, for a retry; or None. */
     int fd;           /* The socket to the backend; -1 if there is none. */
@@ -77,14 +77,14 @@ listener_of(const FlowPlan *plan)
 
 /* Returns the socket address with which a packed `address_pair` begins. */
 static inline const PeerAddress *
-source_in(PyObject *address_pair)
+sockaddr_of(PyObject *address_pair)
 {
     return (const void *)PyBytes_AS_STRING(address_pair);
 }
 
 /* Returns whether the backend of `plan` accepts its existing sessions, and its port is open. */
 static int
-takes_datagrams(const FlowPlan *plan)
+accepts_datagrams(const FlowPlan *plan)
 {
     PyObject *closed_ports = listener_of(plan)->closed_ports;
     return GET(backend, accepts_pinned, plan->backend) == Py_True &&
@@ -95,7 +95,7 @@ takes_datagrams(const FlowPlan *plan)
 
 /* Ends a flow: frees its socket, removes it from the listener's table, and logs it. */
 static int
-end_flow_by(FastPath *self, Flow *flow, int has_timed_out)
+end_flow(FastPath *self, Flow *flow, int has_timed_out)
 {
     UdpPlan *udp = listener_of(flow->plan);
     release_native(&flow->native);
@@ -106,41 +106,42 @@ end_flow_by(FastPath *self, Flow *flow, int has_timed_out)
     int cooldown_port = flow->received == 1 && flow->sent == 1 ? 0 : local_port(flow->fd);
     /* Keep the socket for reuse only if it has dropped nothing: its next flow would inherit the
      * kernel's count of drops. */
-    int result = has_timed_out && !flow->unread ? keep_socket(self, udp->spares, flow->fd)
-                                                : drop_socket(self, flow->fd);
+    int result = has_timed_out && !flow->unread ? keep_as_spare(self, udp->spare_sockets, flow->fd)
+                                                : unwatch_and_close(self, flow->fd);
     if (result < 0 || PyObject_DelItem(udp->flows, flow->address_pair) < 0)
-        return leave_backend_after_error(self, flow->plan->backend);
-    if (leave_backend(self, flow->plan->backend, 0) < 0 ||
-        (cooldown_port && succeeded(call_method(udp->ports, "rest", "i", cooldown_port)) < 0))
+        return end_backend_use_after_error(self, flow->plan->backend);
+    if (end_backend_use(self, flow->plan->backend, 0) < 0 ||
+        (cooldown_port &&
+         discard_result(call_method(udp->ports, "start_cooldown", "i", cooldown_port)) < 0))
         return -1;
 
     if (!udp->is_logged)
         return 0;
     if (sync_reactor(self) < 0)
         return -1;
-    return succeeded(call_method((PyObject *)udp, "log_end", "OO" FLOW_STATE "i", flow->plan,
-                                 flow->address_pair, FLOW_STATE_OF(flow->), has_timed_out));
+    return discard_result(call_method((PyObject *)udp, "log_end", "OO" FLOW_STATE "i", flow->plan,
+                                      flow->address_pair, FLOW_STATE_OF(flow->), has_timed_out));
 }
 
 static int
 abort_flow(FastPath *self, Native *client)
 {
-    return end_flow_by(self, (Flow *)client, 0);
+    return end_flow(self, (Flow *)client, 0);
 }
 
 /* Hands `flow` off to Python. `error` is the `errno` that its socket has reported, or 0. `unsent`
  * is a datagram that has yet to be forwarded, or is absent.
  */
 static int
-give_up_flow(FastPath *self, Flow *flow, int error, Span unsent)
+hand_off_flow(FastPath *self, Flow *flow, int error, Span unsent)
 {
     if (sync_reactor(self) < 0)
         return -1;
     release_native(&flow->native);
     flow->plan->flows--;
-    int result = succeeded(call_method(flow->plan->listener, "adopt", "OO" FLOW_STATE "iy#",
-                                       flow->plan, flow->address_pair, FLOW_STATE_OF(flow->), error,
-                                       unsent.at, (Py_ssize_t)unsent.size));
+    int result = discard_result(call_method(flow->plan->listener, "adopt", "OO" FLOW_STATE "iy#",
+                                            flow->plan, flow->address_pair, FLOW_STATE_OF(flow->),
+                                            error, unsent.at, (Py_ssize_t)unsent.size));
     if (result == 0)
         return 0;
     /* `adopt` raises only before it has taken the socket, so the flow is ended here instead. */
@@ -151,7 +152,7 @@ give_up_flow(FastPath *self, Flow *flow, int error, Span unsent)
 static int
 flow_to_python(FastPath *self, Native *client)
 {
-    return give_up_flow(self, (Flow *)client, 0, (Span){0});
+    return hand_off_flow(self, (Flow *)client, 0, (Span){0});
 }
 
 static void
@@ -163,7 +164,7 @@ clear_flow(Native *client)
     Py_CLEAR(flow->client);
     Py_CLEAR(flow->decision);
     Py_CLEAR(flow->latest);
-    Py_CLEAR(flow->envelope.address_pair);
+    Py_CLEAR(flow->transparent.address_pair);
 }
 
 /* Time-outs ------------------------------------------------------------------------------------ */
@@ -176,42 +177,42 @@ may_need_renewal(FastPath *self, const Flow *flow)
 {
     if (flow->client == Py_None)
         return 0;
-    PyObject *session = recall_session(self, listener_of(flow->plan)->context, flow->client);
+    PyObject *session = find_cached_session(self, listener_of(flow->plan)->context, flow->client);
     return session == NULL || PyTuple_GET_ITEM(session, BACKEND) != flow->plan->backend;
 }
 
 /* Ends an idle flow, or else renews its pin, like Python's `UdpFlow.check_deadline`. */
 static int
-flow_is_due(FastPath *self, Native *client, double now)
+on_flow_deadline(FastPath *self, Native *client, double now)
 {
     Flow *flow = (Flow *)client;
     UdpPlan *udp = listener_of(flow->plan);
     if (clients_of(udp->context)->draining)
         return flow_to_python(self, client);
-    if (flow->asked_at && now - flow->asked_at >= WAITED_S) {
+    if (flow->asked_at && now - flow->asked_at >= GAVE_UP_AFTER_S) {
         flow->asked_at = 0;
         flow->plan->unanswered++;
     }
     if (now >= flow->progress_at + udp->idle_s)
-        return end_flow_by(self, flow, 1);
+        return end_flow(self, flow, 1);
 
     /* Python renews the pin. It may also end the flow, if an operator has moved sessions out of its
      * pool, or if its client can return to a better backend. */
     if (udp->is_split || !flow->plan->is_sticky || may_need_renewal(self, flow)) {
         PyObject *may_continue = call_method((PyObject *)udp, "renew", "OOO", flow->plan,
                                              flow->decision, flow->address_pair);
-        if (succeeded(may_continue) < 0)
+        if (discard_result(may_continue) < 0)
             return -1;
         if (may_continue != Py_True)
-            return end_flow_by(self, flow, 0);
+            return end_flow(self, flow, 0);
     }
 
     /* If the flow could not be sent transparently, the cause may have passed, so ask again. */
-    if (flow->envelope.address_pair == Py_None)
-        Py_CLEAR(flow->envelope.address_pair);
+    if (flow->transparent.address_pair == Py_None)
+        Py_CLEAR(flow->transparent.address_pair);
     /* Long-lived flows are checked together at whole seconds, which saves wake-ups. */
     double due_at = Py_MIN(flow->progress_at + udp->idle_s, now + flow->recheck_s);
-    return check_native_at(client, floor(due_at) > now + 1 ? floor(due_at) : due_at);
+    return set_native_deadline(client, floor(due_at) > now + 1 ? floor(due_at) : due_at);
 }
 
 /* Datagrams of a flow -------------------------------------------------------------------------- */
@@ -223,7 +224,7 @@ flow_is_due(FastPath *self, Native *client, double now)
 static ssize_t
 send_between(int fd, PyObject *address_pair, struct iovec *parts, size_t count)
 {
-    const struct sockaddr *to = &source_in(address_pair)->any;
+    const struct sockaddr *to = &sockaddr_of(address_pair)->any;
     int is_ipv6 = to->sa_family == AF_INET6;
     socklen_t to_bytes = is_ipv6 ? sizeof(struct sockaddr_in6) : sizeof(struct sockaddr_in);
     Span source_info = without_first(span_of(address_pair), to_bytes);
@@ -256,9 +257,9 @@ count_unread_replies(UdpPlan *udp, Flow *flow)
     uint32_t drops = dropped_by_kernel(flow->fd);
     uint32_t new_drops = drops - (uint32_t)flow->unread;
     flow->unread = drops;
-    return new_drops
-               ? succeeded(call_method((PyObject *)udp, "count_unread_replies", "I", new_drops))
-               : 0;
+    return new_drops ? discard_result(
+                           call_method((PyObject *)udp, "count_unread_replies", "I", new_drops))
+                     : 0;
 }
 
 /* Forwards the backend's replies to the client, like Python's `UdpFlow._on_replies`. */
@@ -275,16 +276,16 @@ receive_replies(FastPath *self, Native *client, int fd, uint32_t Py_UNUSED(mask)
         if (size < 0 && errno == EAGAIN)
             break;
         if (size < 0)
-            return give_up_flow(self, flow, errno, (Span){0});
+            return hand_off_flow(self, flow, errno, (Span){0});
 
         flow->progress_at = self->now_s;
         flow->asked_at = 0;
         Py_SETREF(flow->latest, Py_NewRef(Py_None));
-        udp->may_pause = 0; /* Reads are delayed only at a listener that has never replied. */
+        udp->may_pause_reads = 0; /* Reads are delayed only at a listener that has never replied. */
         flow->sent++;
         flow->sent_bytes += size;
         plan->sent_bytes += size;
-        if (self->now_s - flow->served_at >= SERVED_EVERY_S) {
+        if (self->now_s - flow->served_at >= COUNT_SERVED_EVERY_S) {
             flow->served_at = self->now_s;
             plan->served++;
         }
@@ -309,9 +310,9 @@ receive_replies(FastPath *self, Native *client, int fd, uint32_t Py_UNUSED(mask)
  * with an exception set. If necessary, it first asks Python for the headers.
  */
 static int
-has_envelope(UdpPlan *udp, Flow *flow)
+prepare_transparent_send(UdpPlan *udp, Flow *flow)
 {
-    Envelope *headers = &flow->envelope;
+    TransparentHeaders *headers = &flow->transparent;
     if (!flow->plan->is_transparent || headers->address_pair == Py_None)
         return 0;
     if (headers->address_pair != NULL && udp->raw_fd >= 0)
@@ -339,7 +340,7 @@ has_envelope(UdpPlan *udp, Flow *flow)
  * built here. Python does the same in `net/sockets/transparent.py`.
  */
 static ssize_t
-send_in_envelope(int fd, const Envelope *headers, Span datagram)
+send_transparently(int fd, const TransparentHeaders *headers, Span datagram)
 {
     const uint8_t *bytes = (const uint8_t *)datagram.at;
     size_t size = datagram.size;
@@ -365,20 +366,20 @@ static int
 forward_datagram(FastPath *self, Flow *flow, Span datagram)
 {
     UdpPlan *udp = listener_of(flow->plan);
-    if (flow->fd < 0 || !takes_datagrams(flow->plan))
-        return give_up_flow(self, flow, 0, datagram);
+    if (flow->fd < 0 || !accepts_datagrams(flow->plan))
+        return hand_off_flow(self, flow, 0, datagram);
 
     /* Start to load the previous datagram, which is released below. Among thousands of flows, few
      * are in the CPU's cache. */
     __builtin_prefetch(flow->latest);
-    int is_transparent = has_envelope(udp, flow);
+    int is_transparent = prepare_transparent_send(udp, flow);
     if (is_transparent < 0)
         return -1;
-    int is_sent = is_transparent
-                      ? send_in_envelope((int)udp->raw_fd, &flow->envelope, datagram) >= 0
-                      : send(flow->fd, datagram.at, datagram.size, 0) >= 0;
-    if (!is_sent && errno == ECONNREFUSED) /* The backend's port is closed. */
-        return give_up_flow(self, flow, errno, datagram);
+    int is_request_sent =
+        is_transparent ? send_transparently((int)udp->raw_fd, &flow->transparent, datagram) >= 0
+                       : send(flow->fd, datagram.at, datagram.size, 0) >= 0;
+    if (!is_request_sent && errno == ECONNREFUSED) /* The backend's port is closed. */
+        return hand_off_flow(self, flow, errno, datagram);
 
     flow->progress_at = self->now_s;
     flow->received++;
@@ -386,11 +387,11 @@ forward_datagram(FastPath *self, Flow *flow, Span datagram)
     flow->plan->received_bytes += (long long)datagram.size;
     if (!flow->asked_at)
         flow->asked_at = self->now_s;
-    else if (self->now_s - flow->asked_at >= SILENT_S) {
+    else if (self->now_s - flow->asked_at >= STILL_WAITING_AFTER_S) {
         flow->asked_at = 0;
         flow->plan->unanswered++;
     }
-    if (!is_sent) {
+    if (!is_request_sent) {
         udp->unsent++;
         return 0;
     }
@@ -400,7 +401,7 @@ forward_datagram(FastPath *self, Flow *flow, Span datagram)
      * a refusal goes to the client instead, so nothing is sent again. */
     if (is_transparent)
         return 0;
-    PyObject *latest = datagram.size > (size_t)KEPT_BYTES_MAX
+    PyObject *latest = datagram.size > (size_t)RESENDABLE_BYTES_MAX
                            ? Py_NewRef(Py_None)
                            : PyBytes_FromStringAndSize(datagram.at, datagram.size);
     if (latest == NULL)
@@ -411,7 +412,7 @@ forward_datagram(FastPath *self, Flow *flow, Span datagram)
 
 static const NativeKind FLOW = {.size_bytes = sizeof(Flow),
                                 .on_event = receive_replies,
-                                .on_due = flow_is_due,
+                                .on_deadline = on_flow_deadline,
                                 .to_python = flow_to_python,
                                 .abort = abort_flow,
                                 .clear = clear_flow};
@@ -422,7 +423,7 @@ static const NativeKind FLOW = {.size_bytes = sizeof(Flow),
  * table. Returns a borrowed reference, or NULL with an exception set.
  */
 static Flow *
-enter_flow(Flow model)
+add_flow(Flow model)
 {
     UdpPlan *udp = listener_of(model.plan);
     NativeClients *client_set = (NativeClients *)clients_of(udp->context)->native;
@@ -450,7 +451,7 @@ PyObject *
 FastPath_route_of(FastPath *Py_UNUSED(self), PyObject *client)
 {
     const Flow *flow = (Flow *)client;
-    if (!Py_IS_TYPE(client, &Native_Type) || flow->native.kind != &FLOW || !flow->native.among)
+    if (!Py_IS_TYPE(client, &Native_Type) || flow->native.kind != &FLOW || !flow->native.client_set)
         return Py_NewRef(Py_None);
     return PyTuple_Pack(2, flow->plan->backend, flow->decision);
 }
@@ -461,8 +462,8 @@ FastPath_own_flow(FastPath *self, PyObject *args)
     Flow model = {0}, *flow;
     if (!PyArg_ParseTuple(args, "O!SO" FLOW_STATE, FlowPlan_class, &model.plan, &model.address_pair,
                           &model.client, FLOW_STATE_OF(&model.)) ||
-        follow_reactor(self) < 0 || (flow = enter_flow(model)) == NULL ||
-        take_events(self, &flow->native, flow->fd) < 0)
+        copy_reactor_time(self) < 0 || (flow = add_flow(model)) == NULL ||
+        set_event_handler(self, &flow->native, flow->fd) < 0)
         return NULL;
     Py_RETURN_NONE;
 }
@@ -481,23 +482,24 @@ evict_flow(FastPath *self, UdpPlan *udp)
         return PyErr_Occurred() ? -1 : 0;
     udp->evicted++;
     int result = Py_IS_TYPE(flow, &Native_Type) ? abort_flow(self, (Native *)flow)
-                                                : call(self, flow, "abort", NULL);
+                                                : call_python(self, flow, "abort", NULL);
     Py_DECREF(flow);
     return result;
 }
 
 /* Evicts a flow if this listener, or all listeners of the process together, have reached their
- * limit. Python's version is `UdpListener._make_room`.
+ * limit. Python's version is `UdpListener._evict_if_full`.
  */
 static int
-make_room_for_flow(FastPath *self, UdpPlan *udp)
+evict_if_full(FastPath *self, UdpPlan *udp)
 {
     if (PyDict_GET_SIZE(udp->flows) >= udp->flows_max)
         return evict_flow(self, udp);
     Py_ssize_t total_flows = 0;
-    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(udp->owners); i++)
-        total_flows += PyDict_GET_SIZE(AS(UdpPlan, PyList_GET_ITEM(udp->owners, i))->flows);
-    return total_flows < udp->all_flows_max ? 0 : call(self, udp->ports, "make_room", NULL);
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(udp->listener_plans); i++)
+        total_flows += PyDict_GET_SIZE(AS(UdpPlan, PyList_GET_ITEM(udp->listener_plans, i))->flows);
+    return total_flows < udp->all_flows_max ? 0
+                                            : call_python(self, udp->ports, "evict_if_full", NULL);
 }
 
 /* Checks a new flow against the listener's access rules and rate limit, if `NewClientGate.admit`
@@ -505,14 +507,14 @@ make_room_for_flow(FastPath *self, UdpPlan *udp)
  * -1 with an exception set.
  */
 static int
-admit_again(FastPath *self, const UdpPlan *udp, PyObject *client)
+admit_known_address(FastPath *self, const UdpPlan *udp, PyObject *client)
 {
     if (!udp->checks_address)
         return 1;
-    PyObject *rate_limit_key = PyDict_GetItem(udp->admitted, client);
+    PyObject *rate_limit_key = PyDict_GetItem(udp->admitted_addresses, client);
     if (rate_limit_key == NULL || udp->rate == Py_None)
         return rate_limit_key != NULL;
-    return admit(udp->rate, rate_limit_key, self->now, &(int){0});
+    return try_admit(udp->rate, rate_limit_key, self->now, &(int){0});
 }
 
 /* Returns a `KnownSession` for a new flow of `client`, as a borrowed reference; or NULL if Python
@@ -520,10 +522,10 @@ admit_again(FastPath *self, const UdpPlan *udp, PyObject *client)
  * the client's cached session.
  */
 static PyObject *
-known_decision(FastPath *self, const UdpPlan *udp, PyObject *client)
+find_ready_decision(FastPath *self, const UdpPlan *udp, PyObject *client)
 {
     if (udp->picks == Py_None)
-        return recall_session(self, udp->context, client);
+        return find_cached_session(self, udp->context, client);
     const PreparedPicks *picks = AS(PreparedPicks, udp->picks);
     Py_ssize_t size = PyList_GET_SIZE(picks->prepared);
     return size && self->now_s < picks->until ? PyList_GET_ITEM(picks->prepared, size - 1) : NULL;
@@ -539,16 +541,16 @@ admit_flow(FastPath *self, UdpPlan *udp, PyObject *address_pair, PyObject *clien
            size_t datagram_bytes)
 {
     ListenerClients *clients = clients_of(udp->context);
-    const PeerAddress *source = source_in(address_pair);
+    const PeerAddress *source = sockaddr_of(address_pair);
     int is_ipv4_mapped =
         source->any.sa_family == AF_INET6 && IN6_IS_ADDR_V4MAPPED(&source->ipv6.sin6_addr);
     PyObject *session =
-        clients->draining || is_ipv4_mapped ? NULL : known_decision(self, udp, client);
+        clients->draining || is_ipv4_mapped ? NULL : find_ready_decision(self, udp, client);
     PyObject *plan =
         session ? PyDict_GetItem(udp->plans, PyTuple_GET_ITEM(session, BACKEND)) : NULL;
     /* A plan has no address if the backend's name has to be resolved first. */
-    int is_usable = plan != NULL && PyBytes_GET_SIZE(AS(FlowPlan, plan)->address);
-    int is_admitted = is_usable ? admit_again(self, udp, client) : 0;
+    int supports_native_io = plan != NULL && PyBytes_GET_SIZE(AS(FlowPlan, plan)->address);
+    int is_admitted = supports_native_io ? admit_known_address(self, udp, client) : 0;
     if (is_admitted <= 0)
         return is_admitted < 0 || sync_reactor(self) < 0
                    ? NULL
@@ -562,7 +564,7 @@ admit_flow(FastPath *self, UdpPlan *udp, PyObject *address_pair, PyObject *clien
     count_session(session);
     PyObject *choice = PyTuple_Pack(3, plan, PyTuple_GET_ITEM(session, DECISION), boolean(has_pin));
     if (choice == NULL || (!has_pin && drop_last(AS(PreparedPicks, udp->picks)->prepared) < 0) ||
-        make_room_for_flow(self, udp) < 0)
+        evict_if_full(self, udp) < 0)
         Py_CLEAR(choice);
     return choice;
 }
@@ -573,14 +575,14 @@ admit_flow(FastPath *self, UdpPlan *udp, PyObject *address_pair, PyObject *clien
 static Flow *
 begin_flow(FastPath *self, UdpPlan *udp, PyObject *address_pair, size_t datagram_bytes)
 {
-    PyObject *client = name_peer(source_in(address_pair));
+    PyObject *client = format_peer_ip(sockaddr_of(address_pair));
     PyObject *choice =
         client == NULL ? NULL : admit_flow(self, udp, address_pair, client, datagram_bytes);
     Flow *flow = NULL;
     if (choice != NULL && choice != Py_None)
-        flow = enter_flow((Flow){
+        flow = add_flow((Flow){
             .native.began_at = self->now_s,
-            .native.due_at = self->now_s + Py_MIN(udp->recheck_s, SILENT_S),
+            .native.due_at = self->now_s + Py_MIN(udp->recheck_s, STILL_WAITING_AFTER_S),
             .plan = AS(FlowPlan, PyTuple_GET_ITEM(choice, 0)),
             .decision = PyTuple_GET_ITEM(choice, 1),
             .client = PyTuple_GET_ITEM(choice, 2) == Py_True ? client : Py_None,
@@ -593,7 +595,7 @@ begin_flow(FastPath *self, UdpPlan *udp, PyObject *address_pair, size_t datagram
         });
     Py_XDECREF(choice);
     Py_XDECREF(client);
-    return flow == NULL || count_use(flow->plan->backend, 1) < 0 ? NULL : flow;
+    return flow == NULL || add_to_connection_count(flow->plan->backend, 1) < 0 ? NULL : flow;
 }
 
 /* Returns whether the local port of `fd` was closed so recently that a late reply to its previous
@@ -609,7 +611,7 @@ has_port_in_cooldown(const UdpPlan *udp, int fd)
     /* The entry may have expired; Python checks that. */
     if (is_in_cooldown > 0) {
         PyObject *answer = call_method(udp->ports, "is_in_cooldown", "O", port);
-        is_in_cooldown = succeeded(answer) < 0 ? -1 : answer == Py_True;
+        is_in_cooldown = discard_result(answer) < 0 ? -1 : answer == Py_True;
     }
     Py_XDECREF(port);
     return is_in_cooldown;
@@ -623,23 +625,26 @@ static int
 connect_flow(FastPath *self, UdpPlan *udp, Flow *flow)
 {
     for (long attempts = 0;; attempts++) {
-        if (open_socket(self, udp->spares, flow->plan->address, &flow->native, &flow->fd) < 0)
+        if (open_flow_socket(self, udp->spare_sockets, flow->plan->address, &flow->native,
+                             &flow->fd) < 0)
             return -1;
         int fd = flow->fd,
-            is_in_cooldown = attempts < PORT_DRAWS_MAX ? has_port_in_cooldown(udp, fd) : 0;
+            is_in_cooldown = attempts < PORT_TRIES_MAX ? has_port_in_cooldown(udp, fd) : 0;
         if (is_in_cooldown <= 0)
             return is_in_cooldown;
         flow->fd = -1;
-        if (keep_socket(self, udp->spares, fd) < 0)
+        if (keep_as_spare(self, udp->spare_sockets, fd) < 0)
             return -1;
     }
 }
 
 /* The listening socket ------------------------------------------------------------------------- */
 
-/* Passes a datagram to its flow, which it creates if necessary, like `UdpListener._pass_on`. */
+/* Passes a datagram to its flow, which it creates if necessary, like
+ * `UdpListener._forward_to_flow`.
+ */
 static int
-take_datagram(FastPath *self, UdpPlan *udp, PyObject *address_pair, Span datagram)
+dispatch_datagram(FastPath *self, UdpPlan *udp, PyObject *address_pair, Span datagram)
 {
     PyObject *existing = PyDict_GetItem(udp->flows, address_pair);
     /* Python may need the datagram of a new flow or of one of its own, and expects it in `buffer`.
@@ -651,19 +656,19 @@ take_datagram(FastPath *self, UdpPlan *udp, PyObject *address_pair, Span datagra
     }
     if (existing != NULL && !Py_IS_TYPE(existing, &Native_Type))
         return sync_reactor(self) < 0 ? -1
-                                      : succeeded(call_method((PyObject *)udp, "pass_on", "On",
-                                                              address_pair, datagram.size));
+                                      : discard_result(call_method((PyObject *)udp, "pass_on", "On",
+                                                                   address_pair, datagram.size));
 
     Flow *flow =
         existing != NULL ? (Flow *)existing : begin_flow(self, udp, address_pair, datagram.size);
     if (flow == NULL)
         return PyErr_Occurred() ? -1 : 0;
     __builtin_prefetch(&flow->received);
-    __builtin_prefetch(flow->envelope.address_pair);
+    __builtin_prefetch(flow->transparent.address_pair);
     Py_INCREF(flow);
     /* An existing flow moves to the end of the LRU order; a new one needs its socket. */
     int result = existing != NULL
-                     ? succeeded(PyObject_CallOneArg(udp->move_to_end, flow->address_pair))
+                     ? discard_result(PyObject_CallOneArg(udp->move_to_end, flow->address_pair))
                      : connect_flow(self, udp, flow);
     if (result < 0 || forward_datagram(self, flow, datagram) < 0) {
         udp->unsent++;
@@ -701,13 +706,13 @@ address_pair_of_datagram(const struct msghdr *message)
 
 /* Tells Python if the kernel has dropped more datagrams at the listening socket. */
 static int
-look_for_drops(FastPath *self, UdpPlan *udp)
+report_kernel_drops(FastPath *self, UdpPlan *udp)
 {
     uint32_t drops = dropped_by_kernel((int)udp->fd);
-    if (drops == udp->unread)
+    if (drops == udp->kernel_drops)
         return 0;
-    udp->unread = drops;
-    return call(self, (PyObject *)udp, "count_unread", NULL);
+    udp->kernel_drops = drops;
+    return call_python(self, (PyObject *)udp, "count_unread", NULL);
 }
 
 /* Reads up to `DATAGRAMS_PER_READ` datagrams, and forwards them. Returns their number, or -1 with
@@ -744,7 +749,7 @@ read_datagrams(FastPath *self, UdpPlan *udp)
     for (int i = 0; i < count; i++) {
         PyObject *address_pair = address_pair_of_datagram(&messages[i].msg_hdr);
         Span datagram = {buffers[i].iov_base, messages[i].msg_len};
-        int failed = !address_pair || take_datagram(self, udp, address_pair, datagram) < 0;
+        int failed = !address_pair || dispatch_datagram(self, udp, address_pair, datagram) < 0;
         Py_XDECREF(address_pair);
         if (failed && report_failure((PyObject *)udp) < 0)
             return -1;
@@ -765,7 +770,7 @@ receive_datagrams(FastPath *self, PyObject *plan)
         total_count += count;
     } while (count == DATAGRAMS_PER_READ && total_count < DATAGRAMS_PER_EVENT_MAX);
     /* The kernel rarely drops datagrams from a short queue, and `UdpListener.sum_up` checks too. */
-    if (total_count >= DATAGRAMS_PER_EVENT_MAX && look_for_drops(self, udp) < 0)
+    if (total_count >= DATAGRAMS_PER_EVENT_MAX && report_kernel_drops(self, udp) < 0)
         return -1;
     return coalesce_reads(self, udp, total_count, receive_datagrams) < 0 ? -1 : 1;
 }

@@ -55,7 +55,7 @@ close_timer(FastPath *self, Native *native)
     int fd = timer->fd;
     set_pause(self, timer, 0);
     release_native(native);
-    return drop_socket(self, fd);
+    return unwatch_and_close(self, fd);
 }
 
 static void
@@ -77,7 +77,7 @@ open_timer(FastPath *self, UdpPlan *udp, ReadDatagrams receive)
     int fd = timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC);
     if (fd < 0)
         return 0;
-    ReadTimer *timer = (ReadTimer *)new_native((NativeClients *)udp->timers, &READ_TIMER,
+    ReadTimer *timer = (ReadTimer *)new_native((NativeClients *)udp->pause_timers, &READ_TIMER,
                                                self->now_s + TIMER_LIFE_S);
     if (timer == NULL) {
         close(fd);
@@ -100,7 +100,7 @@ open_timer(FastPath *self, UdpPlan *udp, ReadDatagrams receive)
 static double
 next_pause_s(UdpPlan *udp, long datagram_count, double now_s)
 {
-    if (!udp->may_pause)
+    if (!udp->may_pause_reads)
         return 0;
     udp->window_reads += datagram_count;
     if (now_s >= udp->window_at + WINDOW_S) {
@@ -120,7 +120,8 @@ next_pause_s(UdpPlan *udp, long datagram_count, double now_s)
 int
 coalesce_reads(FastPath *self, UdpPlan *udp, long datagram_count, ReadDatagrams receive)
 {
-    const NativeClients *timers = (NativeClients *)udp->timers; /* It has at most one timer. */
+    const NativeClients *timers =
+        (NativeClients *)udp->pause_timers; /* It has at most one timer. */
     double pause_s = next_pause_s(udp, datagram_count, self->now_s);
     if (pause_s > 0 && !timers->count && open_timer(self, udp, receive) < 0)
         return -1;

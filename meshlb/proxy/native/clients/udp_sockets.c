@@ -33,7 +33,7 @@ dropped_by_kernel(int fd)
 }
 
 int
-drop_socket(FastPath *self, int fd)
+unwatch_and_close(FastPath *self, int fd)
 {
     int result = unwatch(self, fd);
     if (fd >= 0)
@@ -46,11 +46,11 @@ drop_spare(FastPath *self, Native *spare)
 {
     int fd = ((SpareSocket *)spare)->fd;
     release_native(spare);
-    return drop_socket(self, fd);
+    return unwatch_and_close(self, fd);
 }
 
 static int
-spare_event(FastPath *self, Native *spare, int Py_UNUSED(fd), uint32_t Py_UNUSED(mask))
+on_spare_event(FastPath *self, Native *spare, int Py_UNUSED(fd), uint32_t Py_UNUSED(mask))
 {
     return drop_spare(self, spare);
 }
@@ -61,13 +61,13 @@ clear_spare(Native *Py_UNUSED(spare))
 }
 
 static const NativeKind SPARE_SOCKET = {.size_bytes = sizeof(SpareSocket),
-                                        .on_event = spare_event,
+                                        .on_event = on_spare_event,
                                         .to_python = drop_spare,
                                         .abort = drop_spare,
                                         .clear = clear_spare};
 
 int
-keep_socket(FastPath *self, PyObject *spares, int fd)
+keep_as_spare(FastPath *self, PyObject *spares, int fd)
 {
     /* Connecting to AF_UNSPEC disconnects the socket. Keep it only if that has freed its port. */
     PeerAddress local = {.ipv6.sin6_family = AF_UNSPEC};
@@ -76,14 +76,14 @@ keep_socket(FastPath *self, PyObject *spares, int fd)
         getsockname(fd, &local.any, &(socklen_t){sizeof(local)}) == 0 && !local.ipv4.sin_port)
         spare = new_native((NativeClients *)spares, &SPARE_SOCKET, self->now_s + SPARE_SOCKET_S);
     if (spare == NULL)
-        return drop_socket(self, fd) < 0 || PyErr_Occurred() ? -1 : 0;
+        return unwatch_and_close(self, fd) < 0 || PyErr_Occurred() ? -1 : 0;
     ((SpareSocket *)spare)->fd = fd;
     ((SpareSocket *)spare)->family = local.any.sa_family;
-    return take_events(self, spare, fd);
+    return set_event_handler(self, spare, fd);
 }
 
 int
-open_socket(FastPath *self, PyObject *spares, PyObject *address, Native *flow, int *fd)
+open_flow_socket(FastPath *self, PyObject *spares, PyObject *address, Native *flow, int *fd)
 {
     const struct sockaddr *to = (void *)PyBytes_AS_STRING(address);
     socklen_t size = (socklen_t)PyBytes_GET_SIZE(address);
@@ -97,7 +97,7 @@ open_socket(FastPath *self, PyObject *spares, PyObject *address, Native *flow, i
             errno == EAGAIN && connect(spare->fd, to, size) == 0) {
             *fd = spare->fd;
             release_native(&spare->native);
-            return take_events(self, flow, *fd);
+            return set_event_handler(self, flow, *fd);
         }
         if (drop_spare(self, &spare->native) < 0)
             return -1;

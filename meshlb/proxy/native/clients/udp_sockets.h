@@ -12,7 +12,7 @@
 #include "clients.h"
 
 /* Keeps the registered socket `fd` in the set `spares` for `SPARE_SOCKET_S`, or else closes it. */
-int keep_socket(FastPath *self, PyObject *spares, int fd);
+int keep_as_spare(FastPath *self, PyObject *spares, int fd);
 
 /* Returns the local port of the socket `fd`, or 0 if it has none. */
 int local_port(int fd);
@@ -21,9 +21,9 @@ int local_port(int fd);
 uint32_t dropped_by_kernel(int fd);
 
 /* Unregisters and closes the socket `fd`; does nothing if `fd` is -1. */
-int drop_socket(FastPath *self, int fd);
+int unwatch_and_close(FastPath *self, int fd);
 
 /* Connects a spare socket, or else a new one, to the packed `address`, and makes `flow` its event
  * handler. `*fd` gets the socket, or -1 if the kernel refuses; that sets no exception.
  */
-int open_socket(FastPath *self, PyObject *spares, PyObject *address, Native *flow, int *fd);
+int open_flow_socket(FastPath *self, PyObject *spares, PyObject *address, Native *flow, int *fd);

@@ -16,7 +16,7 @@
 
 /* Returns the exchange that has `stream_id` on the client connection `fd`, or NULL. */
 static Exchange *
-find_stream(FastPath *self, int fd, uint32_t stream_id)
+find_exchange_by_stream(FastPath *self, int fd, uint32_t stream_id)
 {
     Exchange *exchange = exchange_at(self, fd);
     while (exchange != NULL && exchange->stream.id != stream_id)
@@ -26,29 +26,30 @@ find_stream(FastPath *self, int fd, uint32_t stream_id)
 
 /* Fills in `client`, and returns whether C may handle the frames of `connection` now. */
 static int
-find_http2_client(Client *client, int fd, PyObject *connection)
+prepare_eligible_http2_client(Client *client, int fd, PyObject *connection)
 {
     Http2Session *session = session_of(connection);
-    const HttpClient *client_struct = struct_in(&connection);
+    const HttpClient *client_struct = native_client_of(&connection);
     if (is_closed(connection))
         return 0;
     if (client_struct != NULL)
-        return find_client(client, fd, connection, client_struct->opening->context,
-                           client_struct->address, boolean(client_struct->is_secure));
+        return prepare_eligible_client(client, fd, connection, client_struct->opening->context,
+                                       client_struct->address, boolean(client_struct->is_secure));
     /* Python handles a connection that is shutting down, or is in the middle of a header block. */
-    return find_client(client, fd, connection, GET(http2, context, connection),
-                       GET(http2, client, connection), GET(http2, secure, connection)) &&
+    return prepare_eligible_client(client, fd, connection, GET(http2, context, connection),
+                                   GET(http2, client, connection),
+                                   GET(http2, secure, connection)) &&
            !session->is_closing && !session->has_sent_goaway && !session->has_received_goaway &&
-           !session->_block_of;
+           !session->_block_stream_id;
 }
 
 /* Handles a frame that affects no stream in C, and acknowledges it if necessary. Returns 1, 0 to
  * leave it to Python, or -1 with an exception set.
  */
 static int
-take_control_frame(FastPath *self, PyObject *connection, const Frame *frame)
+on_control_frame(FastPath *self, PyObject *connection, const Frame *frame)
 {
-    if (frame->kind == WINDOW_UPDATE && has_python_writers(connection))
+    if (frame->type == WINDOW_UPDATE && has_python_writers(connection))
         return 0; /* Streams in Python may be waiting for the window to open. */
     if (!apply_control_frame(session_of(connection), frame))
         return 0;
@@ -60,17 +61,17 @@ take_control_frame(FastPath *self, PyObject *connection, const Frame *frame)
  * exception set.
  */
 static int
-take_goaway(FastPath *self, PyObject *connection, Span *frames)
+on_goaway(FastPath *self, PyObject *connection, Span *frames)
 {
     const Http2Session *session = session_of(connection);
     if (!session->has_settings || has_streams(session) || !are_goaways(*frames))
         return 0;
-    if (send_frames(self, connection) < 0)
+    if (flush_frames(self, connection) < 0)
         return -1;
 
     /* If the client has yet to acknowledge some bytes, Python waits for that before it closes. */
-    HttpClient *client_struct = struct_in(&connection);
-    if (client_struct == NULL || bytes_owed_to(client_struct))
+    HttpClient *client_struct = native_client_of(&connection);
+    if (client_struct == NULL || unacked_bytes_of(client_struct))
         return 0;
     *frames = without_first(*frames, frames->size);
     return close_http_client(self, client_struct, /* with_reset */ 0) < 0 ? -1 : 1;
@@ -78,16 +79,16 @@ take_goaway(FastPath *self, PyObject *connection, Span *frames)
 
 /* Applies a WINDOW_UPDATE for the stream of `exchange`. Returns 1, or 0 to leave it to Python. */
 static int
-take_window_update(PyObject *connection, Exchange *exchange, const Frame *frame)
+on_stream_window_update(PyObject *connection, Exchange *exchange, const Frame *frame)
 {
     Http2Session *session = session_of(connection);
-    long increment = increment_of(frame);
+    long increment = window_increment_of(frame);
     long long window = (long long)increment + exchange->stream.send_window;
     if (!increment || window > WINDOW_MAX)
         return 0; /* Python reports the protocol error. */
     /* An update beyond the initial window counts towards the flood limit. It is still common:
      * Firefox enlarges the window of each request at once. */
-    int done = window > session->_first_send_window ? count_useless(session) : 1;
+    int done = window > session->_initial_send_window ? count_useless_frame(session) : 1;
     if (done > 0)
         exchange->stream.send_window = window;
     return done;
@@ -98,23 +99,23 @@ take_window_update(PyObject *connection, Exchange *exchange, const Frame *frame)
  * to Python, or -1 with an exception set.
  */
 static int
-take_frame(FastPath *self, const Client *client, const Frame *frame, Exchange *exchange,
-           Span *frames)
+on_client_frame(FastPath *self, const Client *client, const Frame *frame, Exchange *exchange,
+                Span *frames)
 {
-    if (frame->kind == GOAWAY)
-        return take_goaway(self, client->connection, frames);
-    if (frame->kind == DATA)
-        return exchange != NULL ? take_data(self, exchange, frames)
-                                : take_message(self, client, frame, frames);
+    if (frame->type == GOAWAY)
+        return on_goaway(self, client->connection, frames);
+    if (frame->type == DATA)
+        return exchange != NULL ? on_data_frames(self, exchange, frames)
+                                : on_websocket_data_frame(self, client, frame, frames);
 
-    Span after_frame = without_first(*frames, frame->whole.size);
+    Span after_frame = without_first(*frames, frame->raw.size);
     int done = 0;
-    if (frame->kind == HEADERS)
-        done = take_headers(self, client, frame, &after_frame);
+    if (frame->type == HEADERS)
+        done = on_headers_frame(self, client, frame, &after_frame);
     else if (exchange == NULL)
-        done = take_control_frame(self, client->connection, frame);
-    else if (frame->kind == WINDOW_UPDATE)
-        done = take_window_update(client->connection, exchange, frame);
+        done = on_control_frame(self, client->connection, frame);
+    else if (frame->type == WINDOW_UPDATE)
+        done = on_stream_window_update(client->connection, exchange, frame);
     if (done > 0)
         *frames = after_frame;
     return done;
@@ -128,7 +129,7 @@ cancels_new_request(const Http2Session *session, Span frames)
 {
     Frame frame;
     while (next_frame(&frames, &frame))
-        if (frame.kind == RST_STREAM && frame.stream_id > session->_latest)
+        if (frame.type == RST_STREAM && frame.stream_id > session->_last_peer_stream_id)
             return 1;
     return 0;
 }
@@ -137,30 +138,33 @@ cancels_new_request(const Http2Session *session, Span frames)
  * `end`. Returns 0, or -1 with an exception set.
  */
 static int
-pass_everything(FastPath *self, int fd, PyObject *connection, const char *begin, const char *end)
+pass_all_to_python(FastPath *self, int fd, PyObject *connection, const char *begin, const char *end)
 {
-    return resume_python_with_all(self, fd) < 0 ? -1 : pass_frames(self, connection, &begin, end);
+    return hand_off_all_to_python(self, fd) < 0
+               ? -1
+               : pass_frames_to_python(self, connection, &begin, end);
 }
 
 /* Handles the end of a read: the frames from `pending_from` on, which Python has yet to get, and
  * then `incomplete`, an incomplete frame that may be empty. Returns 0, or -1 with an exception set.
  */
 static int
-pass_rest(FastPath *self, int fd, PyObject *connection, const char *pending_from, Span incomplete)
+finish_read(FastPath *self, int fd, PyObject *connection, const char *pending_from, Span incomplete)
 {
     Frame frame;
-    if (!read_frame_head(incomplete, &frame) || frame.kind != DATA ||
-        find_stream(self, fd, frame.stream_id) == NULL)
-        return pass_frames(self, connection, &pending_from, incomplete.at + incomplete.size);
+    if (!read_frame_header(incomplete, &frame) || frame.type != DATA ||
+        find_exchange_by_stream(self, fd, frame.stream_id) == NULL)
+        return pass_frames_to_python(self, connection, &pending_from,
+                                     incomplete.at + incomplete.size);
 
     /* This is a DATA frame of a stream in C, so keep it from Python. Python would not know the
      * stream, and would apply the time-out for a request head to the frame. */
-    if (pass_frames(self, connection, &pending_from, incomplete.at) < 0)
+    if (pass_frames_to_python(self, connection, &pending_from, incomplete.at) < 0)
         return -1;
     Http2Session *session = session_of(connection);
-    if (!session->_block_of)
-        session->completed++; /* A change of this counter cancels that time-out. */
-    return keep_incomplete(session, incomplete);
+    if (!session->_block_stream_id)
+        session->completed_reads++; /* A change of this counter cancels that time-out. */
+    return keep_incomplete_frame(session, incomplete);
 }
 
 /* Returns a monotonic time in seconds, to within some milliseconds. This needs no system call. */
@@ -179,96 +183,99 @@ coarse_time(void)
  * happens before C handles a later frame, so the order is kept.
  */
 static int
-take_frames(FastPath *self, Client *client, Span bytes)
+dispatch_client_frames(FastPath *self, Client *client, Span bytes)
 {
     int fd = client->fd;
     PyObject *connection = client->connection;
     Http2Session *session = session_of(connection);
     Span frames = bytes;
-    Span preface = span_of(session->_awaits); /* Empty once it has arrived. */
+    Span preface = span_of(session->_expected_preface); /* Empty once it has arrived. */
     if (preface.size && begins_with(frames, preface)) {
         frames = without_first(frames, preface.size);
-        Py_SETREF(session->_awaits, Py_NewRef(self->no_bytes));
-        session->completed++;
+        Py_SETREF(session->_expected_preface, Py_NewRef(self->empty_bytes));
+        session->completed_reads++;
     }
     const char *pending_from = frames.at; /* The start of the frames that Python has yet to get. */
     const char *end = frames.at + frames.size;
     /* If the preface is still expected, it is incomplete or wrong. */
-    if (PyBytes_GET_SIZE(session->_awaits) || cancels_new_request(session, frames))
-        return pass_everything(self, fd, connection, pending_from, end);
+    if (PyBytes_GET_SIZE(session->_expected_preface) || cancels_new_request(session, frames))
+        return pass_all_to_python(self, fd, connection, pending_from, end);
 
     Frame frame;
-    double time_slice_ends_at = coarse_time() + TURN_S_MAX;
+    double time_slice_ends_at = coarse_time() + TIME_SLICE_S_MAX;
     for (Span after_frame = frames; next_frame(&after_frame, &frame); after_frame = frames) {
-        int is_stream_frame = frame.kind == DATA || frame.kind == HEADERS ||
-                              frame.kind == WINDOW_UPDATE || frame.kind == RST_STREAM;
-        int opens_stream = frame.kind == HEADERS && frame.stream_id > session->_latest;
+        int is_stream_frame = frame.type == DATA || frame.type == HEADERS ||
+                              frame.type == WINDOW_UPDATE || frame.type == RST_STREAM;
+        int opens_stream = frame.type == HEADERS && frame.stream_id > session->_last_peer_stream_id;
         /* After the time slice, Python defers further requests so that other clients get served. */
         if (opens_stream && coarse_time() >= time_slice_ends_at)
-            return pass_everything(self, fd, connection, pending_from, end);
+            return pass_all_to_python(self, fd, connection, pending_from, end);
 
-        int has_exchange =
-            is_stream_frame && !opens_stream && find_stream(self, fd, frame.stream_id) != NULL;
+        int has_exchange = is_stream_frame && !opens_stream &&
+                           find_exchange_by_stream(self, fd, frame.stream_id) != NULL;
         /* A control frame that follows a frame for Python goes there too, which saves a call. */
-        int is_control = frame.kind != DATA && frame.kind != HEADERS && pending_from == frames.at;
+        int is_control = frame.type != DATA && frame.type != HEADERS && pending_from == frames.at;
         int may_handle_in_c =
             opens_stream || has_exchange || is_control ||
-            (frame.kind == DATA && find_websocket(session, frame.stream_id) != NULL);
+            (frame.type == DATA && find_websocket(session, frame.stream_id) != NULL);
         if (may_handle_in_c && pending_from < frames.at) {
-            if (pass_frames(self, connection, &pending_from, frames.at) < 0)
+            if (pass_frames_to_python(self, connection, &pending_from, frames.at) < 0)
                 return -1;
             /* Those frames may have ended the connection, or begun a header block. */
-            if (!find_http2_client(client, fd, connection))
-                return pass_everything(self, fd, connection, pending_from, end);
+            if (!prepare_eligible_http2_client(client, fd, connection))
+                return pass_all_to_python(self, fd, connection, pending_from, end);
         }
 
         /* Python may have taken the exchange over meanwhile; then it gets this frame too. */
-        Exchange *exchange = has_exchange ? find_stream(self, fd, frame.stream_id) : NULL;
+        Exchange *exchange =
+            has_exchange ? find_exchange_by_stream(self, fd, frame.stream_id) : NULL;
         int has_lost_exchange = has_exchange && exchange == NULL;
         int done = 0;
         if (may_handle_in_c && !has_lost_exchange && (session->has_settings || is_control))
-            done = take_frame(self, client, &frame, exchange, &frames);
+            done = on_client_frame(self, client, &frame, exchange, &frames);
         if (done < 0)
             return -1;
         if (done) {
             pending_from = frames.at;
-            session->completed++;
-            if (!find_http2_client(client, fd, connection))
-                return pass_everything(self, fd, connection, pending_from, end);
+            session->completed_reads++;
+            if (!prepare_eligible_http2_client(client, fd, connection))
+                return pass_all_to_python(self, fd, connection, pending_from, end);
             continue;
         }
 
         /* The frame is left to Python, which first needs the exchanges that it affects. New
          * settings may change the windows of all streams. */
-        if ((exchange != NULL && resume_python(self, exchange) < 0) ||
-            (frame.kind == SETTINGS && !(frame.flags & ACK) &&
-             resume_python_with_all(self, fd) < 0))
+        if ((exchange != NULL && hand_off_to_python(self, exchange) < 0) ||
+            (frame.type == SETTINGS && !(frame.flags & ACK) &&
+             hand_off_all_to_python(self, fd) < 0))
             return -1;
         frames = after_frame;
     }
-    return pass_rest(self, fd, connection, pending_from, frames);
+    return finish_read(self, fd, connection, pending_from, frames);
 }
 
 int
 receive_frames(FastPath *self, int fd, PyObject *connection)
 {
     Client client;
-    if (!find_http2_client(&client, fd, connection) || !may_read_frames(session_of(connection)))
+    if (!prepare_eligible_http2_client(&client, fd, connection) ||
+        !may_read_frames(session_of(connection)))
         return 0;
     Span bytes;
     ssize_t size = read_frames(self, connection, self->frames, &bytes);
-    if (is_early(size))
+    if (would_block(size))
         return 1;
 
     /* If the client has disconnected, C can close a struct without streams by itself. */
-    HttpClient *client_struct = struct_in(&connection);
+    HttpClient *client_struct = native_client_of(&connection);
     if (size <= 0 && client_struct != NULL && !has_streams(client_struct->session))
         return close_http_client(self, client_struct, /* with_reset */ 1) < 0 ? -1 : 1;
     if (size <= 0)
         return pass_read_to_python(self, connection, size);
 
     /* The frames may have opened windows for which stalled responses wait. */
-    int failed = take_frames(self, &client, bytes) < 0 || continue_stalled_streams(self, fd) < 0;
+    int failed =
+        dispatch_client_frames(self, &client, bytes) < 0 || continue_stalled_streams(self, fd) < 0;
     return failed ? -1 : 1;
 }
 
@@ -279,14 +286,15 @@ begin_http2(FastPath *self, HttpClient *client, Http2Session *session)
     /* If TLS is holding back a session ticket, the client's first data has already arrived. Then
      * the ticket and our frames can go out in one `send`, after that data is read.
      */
-    return client->records->unsent != NULL ? 0 : send_frames(self, (PyObject *)client);
+    return client->records->unsent != NULL ? 0 : flush_frames(self, (PyObject *)client);
 }
 
 int
 receive_native_frames(FastPath *self, HttpClient *client)
 {
     /* `begin_http2` may have left our first frames unsent, so flush after this batch of events. */
-    if (!client->session->has_settings && PyList_Append(self->writers, (PyObject *)client) < 0)
+    if (!client->session->has_settings &&
+        PyList_Append(self->unflushed_connections, (PyObject *)client) < 0)
         return -1;
     if (check_http_client_by(client, self->now_s + client->opening->recheck_s) < 0)
         return -1;

@@ -23,7 +23,7 @@ PyObject *find_python_stream(const Http2Session *session, uint32_t stream_id);
  * counting if the limit is reached; then Python has to get the frame, and decides whether it is a
  * flood.
  */
-int count_useless(Http2Session *session);
+int count_useless_frame(Http2Session *session);
 
 /* Applies `frame`, which affects no stream that C carries. Returns 1, or 0 to leave it to Python;
  * then nothing has changed.
@@ -33,4 +33,4 @@ int apply_control_frame(Http2Session *session, const Frame *frame);
 /* Returns whether `frame` is a PING or SETTINGS that has to be acknowledged, and sets `*payload` to
  * the payload of that acknowledgement.
  */
-int awaits_ack(const Frame *frame, Span *payload);
+int needs_ack(const Frame *frame, Span *payload);

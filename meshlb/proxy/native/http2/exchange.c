@@ -18,12 +18,13 @@
  * the receive windows, and returns them to the client. Returns 0, or -1 with an exception set.
  */
 static int
-account_upload(FastPath *self, Exchange *exchange, long size)
+acknowledge_upload(FastPath *self, Exchange *exchange, long size)
 {
     if (!size)
         return 0;
-    use_receive_windows(exchange->connection, &exchange->stream, size);
-    return acknowledge(self, exchange->connection, &exchange->stream, size, exchange->rest.is_over);
+    charge_receive_windows(exchange->connection, &exchange->stream, size);
+    return acknowledge_data(self, exchange->connection, &exchange->stream, size,
+                            exchange->request_body_state.is_complete);
 }
 
 /* Translates the request in a HEADERS `frame` to HTTP/1.1, and parses that into `outgoing`. Returns
@@ -33,37 +34,38 @@ account_upload(FastPath *self, Exchange *exchange, long size)
  * stay in `*block`, for the caller to commit.
  */
 static int
-read_stream(FastPath *self, const Client *client, const Frame *frame, Span *later_frames,
-            Block *block, BodyPiece *body, Outgoing *outgoing)
+parse_http2_request(FastPath *self, const Client *client, const Frame *frame, Span *later_frames,
+                    DecodedBlock *block, BodyPiece *body, OutgoingRequest *outgoing)
 {
     Http2Session *session = session_of(client->connection);
     Decoder *decoder = decoder_of(session);
     int has_body = !(frame->flags & END_STREAM);
     int is_chunked = has_body; /* `translate_request` clears this if there is a Content-Length. */
     Span encoded_block;
-    begin_decoding(decoder, self->strings, block);
-    if (!find_block(frame, &encoded_block) || !decode_block(decoder, encoded_block, block))
+    begin_decoding(decoder, self->hpack_strings, block);
+    if (!find_header_block(frame, &encoded_block) || !decode_block(decoder, encoded_block, block))
         return 0;
 
     Writer message = writer_of(self->translated);
     if (!translate_request(block->fields, block->count, &is_chunked, &message))
         return 0;
-    *body = (BodyPiece){.text = TEXT(""), .is_last = 1};
+    *body = (BodyPiece){.http1_bytes = TEXT(""), .ends_stream = 1};
     if (has_body) {
-        Stream stream = open_stream(session, frame->stream_id);
-        BodyRoom target = {&message, receive_room(session, &stream), is_chunked};
+        Stream stream = initial_stream_state(session, frame->stream_id);
+        BodyTarget target = {&message, receivable_bytes(session, &stream), is_chunked};
         *body = gather_body(later_frames, frame->stream_id, target);
     }
-    if (!read_outgoing(self, client, written(&message), outgoing))
+    if (!parse_outgoing_request(self, client, written(&message), outgoing))
         return 0;
 
     /* Python handles a stream that ends before its Content-Length is reached, and DATA frames for a
      * body of length 0. */
     Request *request = &outgoing->request;
-    if ((body->is_last && !request->rest.is_over) ||
-        (has_body && request->rest.is_over && !request->body.size))
+    if ((body->ends_stream && !request->body_state.is_complete) ||
+        (has_body && request->body_state.is_complete && !request->body.size))
         return 0;
-    request->rest.is_over = body->is_last; /* END_STREAM ends the body, not the length. */
+    request->body_state.is_complete =
+        body->ends_stream; /* END_STREAM ends the body, not the length. */
     return 1;
 }
 
@@ -71,43 +73,44 @@ read_stream(FastPath *self, const Client *client, const Frame *frame, Span *late
  * the new stream `stream_id`. Returns 1, or -1 with an exception set.
  */
 static int
-answer_by_http2(FastPath *self, PyObject *connection, uint32_t stream_id, const Outgoing *outgoing)
+send_local_http2_response(FastPath *self, PyObject *connection, uint32_t stream_id,
+                          const OutgoingRequest *outgoing)
 {
     Http2Session *session = session_of(connection);
-    Span head = {outgoing->unsent.at, outgoing->unsent.size - outgoing->answer_body_bytes};
+    Span head = {outgoing->unsent.at, outgoing->unsent.size - outgoing->local_response_body_bytes};
     Span body = without_first(outgoing->unsent, head.size);
-    Writer encoded_fields = writer_of(self->strings);
-    begin_block(session, &encoded_fields);
+    Writer encoded_fields = writer_of(self->hpack_strings);
+    begin_header_block(session, &encoded_fields);
     translate_response(head, &encoded_fields);
     if (encoded_fields.has_overflowed)
         return raise_overflow("the head of this node's own response");
-    Span block = end_block(session, &encoded_fields);
+    Span block = end_header_block(session, &encoded_fields);
 
-    session->_latest = stream_id;
+    session->_last_peer_stream_id = stream_id;
     session->_send_window -= (long)body.size;
     if (session->resets > 0) /* For the flood limit, each response makes up for one reset. */
         session->resets--;
     int failed =
-        add_message_frames(self, connection, stream_id, block, body, 1) < 0 ||
-        (PyByteArray_GET_SIZE(session->_out) >= READ_BYTES && send_frames(self, connection) < 0);
+        queue_message_frames(self, connection, stream_id, block, body, 1) < 0 ||
+        (PyByteArray_GET_SIZE(session->_out) >= READ_BYTES && flush_frames(self, connection) < 0);
     return failed ? -1 : 1;
 }
 
 int
-take_headers(FastPath *self, const Client *client, const Frame *frame, Span *later_frames)
+on_headers_frame(FastPath *self, const Client *client, const Frame *frame, Span *later_frames)
 {
     Http2Session *session = session_of(client->connection);
     /* A new stream needs an odd id above all earlier ones, and has to stay within our limit on
      * concurrent streams. Python handles any other HEADERS, such as trailers. */
-    if (frame->stream_id <= session->_latest || !(frame->stream_id & 1) ||
-        PyDict_GET_SIZE(session->streams) + session->lent_streams >= session->_streams_max)
+    if (frame->stream_id <= session->_last_peer_stream_id || !(frame->stream_id & 1) ||
+        PyDict_GET_SIZE(session->streams) + session->lent_streams >= session->_local_streams_max)
         return 0;
 
-    Block block;
+    DecodedBlock block;
     BodyPiece body;
-    Outgoing outgoing;
+    OutgoingRequest outgoing;
     Span remaining = *later_frames;
-    int done = read_stream(self, client, frame, &remaining, &block, &body, &outgoing);
+    int done = parse_http2_request(self, client, frame, &remaining, &block, &body, &outgoing);
     if (done)
         done = forward_request(self, client, &outgoing);
     if (done <= 0)
@@ -117,57 +120,62 @@ take_headers(FastPath *self, const Client *client, const Frame *frame, Span *lat
     *later_frames = remaining;
     Exchange *exchange = outgoing.exchange;
     if (exchange == NULL) { /* No backend is involved: this node responds itself. */
-        if (commit_block(decoder_of(session), &block) < 0)
+        if (commit_table_changes(decoder_of(session), &block) < 0)
             return -1;
-        return answer_by_http2(self, client->connection, frame->stream_id, &outgoing);
+        return send_local_http2_response(self, client->connection, frame->stream_id, &outgoing);
     }
 
-    exchange->stream = open_stream(session, frame->stream_id);
+    exchange->stream = initial_stream_state(session, frame->stream_id);
     session->lent_streams++;
-    session->_latest = frame->stream_id;
+    session->_last_peer_stream_id = frame->stream_id;
     /* If the backend has not accepted all bytes, Python takes over and sends the remainder. */
-    int failed = commit_block(decoder_of(session), &block) < 0 ||
-                 account_upload(self, exchange, body.content_bytes) < 0 ||
-                 (outgoing.unsent.size && resume_python_with(self, exchange, outgoing.unsent) < 0);
+    int failed =
+        commit_table_changes(decoder_of(session), &block) < 0 ||
+        acknowledge_upload(self, exchange, body.content_bytes) < 0 ||
+        (outgoing.unsent.size && hand_off_with_unsent(self, exchange, outgoing.unsent) < 0);
     return failed ? -1 : 1;
 }
 
 int
-take_data(FastPath *self, Exchange *exchange, Span *frames)
+on_data_frames(FastPath *self, Exchange *exchange, Span *frames)
 {
     /* Take no more than the receive windows and the Content-Length allow. */
     Writer http1_body = writer_of(self->translated);
-    BodyRoom target = {&http1_body,
-                       receive_room(session_of(exchange->connection), &exchange->stream),
-                       exchange->rest.is_chunked};
+    BodyTarget target = {&http1_body,
+                         receivable_bytes(session_of(exchange->connection), &exchange->stream),
+                         exchange->request_body_state.is_chunked};
     if (!target.is_chunked)
-        target.content_bytes_max =
-            Py_MIN((long long)target.content_bytes_max, (long long)exchange->rest.left_bytes);
+        target.content_bytes_max = Py_MIN((long long)target.content_bytes_max,
+                                          (long long)exchange->request_body_state.left_bytes);
     /* Nor take more than an HTTP/2 backend accepts now. Its response may have started, and then
      * Python cannot take over with a piece of the request that is yet to be sent. */
-    if (exchange->backend.stream.id)
-        target.content_bytes_max = Py_MIN(target.content_bytes_max, upload_room(exchange));
+    if (exchange->backend_http2.stream.id)
+        target.content_bytes_max =
+            Py_MIN(target.content_bytes_max, sendable_upload_bytes(exchange));
 
     Span remaining = *frames;
     BodyPiece body = gather_body(&remaining, exchange->stream.id, target);
     int took_no_frame = remaining.size == frames->size;
-    int ends_too_early = body.is_last && body.text.size < exchange->rest.left_bytes;
-    if (exchange->rest.is_over || took_no_frame || !takes_body(exchange, body.text.size) ||
-        ends_too_early)
+    int ends_too_early =
+        body.ends_stream && body.http1_bytes.size < exchange->request_body_state.left_bytes;
+    if (exchange->request_body_state.is_complete || took_no_frame ||
+        !is_within_body_limit(exchange, body.http1_bytes.size) || ends_too_early)
         return 0;
 
     *frames = remaining;
     if (!target.is_chunked)
-        exchange->rest.left_bytes -= body.text.size;
-    exchange->rest.is_over = body.is_last;
-    int failed = account_upload(self, exchange, body.content_bytes) < 0 ||
-                 forward_body(self, exchange, body.text) < 0;
+        exchange->request_body_state.left_bytes -= body.http1_bytes.size;
+    exchange->request_body_state.is_complete = body.ends_stream;
+    int failed = acknowledge_upload(self, exchange, body.content_bytes) < 0 ||
+                 forward_request_body(self, exchange, body.http1_bytes) < 0;
     return failed ? -1 : 1;
 }
 
 /* The response -------------------------------------------------------------------------------- */
 
-/* Updates the session for a stream whose response is complete, as `Http2Session._sent_end` does. */
+/* Updates the session for a stream whose response is complete, as `Http2Session._mark_end_sent`
+ * does.
+ */
 static void
 end_stream(Http2Session *session, const Exchange *exchange)
 {
@@ -180,7 +188,7 @@ end_stream(Http2Session *session, const Exchange *exchange)
 
 /* Returns how many bytes of body content the client's flow-control windows allow now. */
 static size_t
-window_room(const Exchange *exchange)
+sendable_response_bytes(const Exchange *exchange)
 {
     long long connection_window = session_of(exchange->connection)->_send_window;
     return Py_MAX(0, Py_MIN(connection_window, exchange->stream.send_window));
@@ -195,8 +203,8 @@ add_response_frames(FastPath *self, Exchange *exchange, Span block, Span content
     exchange->stream.send_window -= (long)content.size;
     session_of(exchange->connection)->_send_window -= (long)content.size;
     note_progress(self, exchange->connection);
-    return add_message_frames(self, exchange->connection, exchange->stream.id, block, content,
-                              ends_stream);
+    return queue_message_frames(self, exchange->connection, exchange->stream.id, block, content,
+                                ends_stream);
 }
 
 /* Stalls `exchange` if there are `unsent` bytes, or ends it if the entire response is queued. Then
@@ -209,13 +217,13 @@ finish_delivery(FastPath *self, Exchange *exchange, Span unsent, PyObject *count
     Http2Session *session = session_of(connection);
     int result = 0;
     if (unsent.size)
-        result = stall(self, exchange, unsent);
-    else if (exchange->response.rest.is_over && !is_stalled(exchange)) {
+        result = begin_stall(self, exchange, unsent);
+    else if (exchange->response.body_state.is_complete && !is_stalled(exchange)) {
         end_stream(session, exchange);
         result = end_exchange(self, exchange, counts);
     }
     if (result == 0 && PyByteArray_GET_SIZE(session->_out) >= READ_BYTES)
-        result = send_frames(self, connection);
+        result = flush_frames(self, connection);
     Py_DECREF(connection);
     return result;
 }
@@ -224,18 +232,18 @@ finish_delivery(FastPath *self, Exchange *exchange, Span unsent, PyObject *count
  * client. Buffering it there frees the backend. `size` bytes of it have just arrived.
  */
 static int
-is_small_response(const Exchange *exchange, const Piece *piece, size_t size)
+is_small_response(const Exchange *exchange, const ResponsePiece *piece, size_t size)
 {
-    return exchange->response.body_bytes + size + piece->rest.left_bytes <
+    return exchange->response.body_bytes + size + piece->state_after.left_bytes <
            (size_t)BACKLOG_BYTES_MAX;
 }
 
 int
-deliver_by_http2(FastPath *self, Exchange *exchange, const Piece *piece)
+deliver_by_http2(FastPath *self, Exchange *exchange, const ResponsePiece *piece)
 {
     assert(exchange->stream.id != 0 && !is_stalled(exchange));
     PyObject *connection = exchange->connection;
-    Span content = content_of(piece->body, piece->before, self->translated);
+    Span content = dechunked_content(piece->body, piece->state_before, self->translated);
     if (content.at == NULL)
         return 0;
 
@@ -245,7 +253,8 @@ deliver_by_http2(FastPath *self, Exchange *exchange, const Piece *piece)
     Span trailers = piece->trailers;
     int is_small = is_small_response(exchange, piece, content.size);
     int is_blocked = has_backlog(connection) && !(is_small && may_add_to_backlog(connection));
-    Span sendable = {content.at, is_blocked ? 0 : Py_MIN(content.size, window_room(exchange))};
+    Span sendable = {content.at,
+                     is_blocked ? 0 : Py_MIN(content.size, sendable_response_bytes(exchange))};
     Span unsent = without_first(content, sendable.size);
 
     /* The header block has to fit into one frame, and may be almost twice as large as the head. */
@@ -255,25 +264,25 @@ deliver_by_http2(FastPath *self, Exchange *exchange, const Piece *piece)
         return 0;
     /* Waiting content pauses the backend's connection, which is impossible if HTTP/2 streams share
      * it. And a small response is better buffered by Python from its start. */
-    if (unsent.size && (exchange->backend.stream.id || (is_small && piece->head.size)))
+    if (unsent.size && (exchange->backend_http2.stream.id || (is_small && piece->head.size)))
         return 0;
 
     if (piece->head.size) {
-        Writer encoded_fields = writer_of(self->strings);
-        begin_block(session_of(connection), &encoded_fields);
+        Writer encoded_fields = writer_of(self->hpack_strings);
+        begin_header_block(session_of(connection), &encoded_fields);
         translate_response(piece->head, &encoded_fields);
         if (encoded_fields.has_overflowed)
             return 0;
-        block = end_block(session_of(connection), &encoded_fields);
+        block = end_header_block(session_of(connection), &encoded_fields);
     }
-    note_piece(self, exchange, piece, content.size);
-    int ends_stream = piece->rest.is_over && !unsent.size && !trailers.size;
+    record_forwarded_piece(self, exchange, piece, content.size);
+    int ends_stream = piece->state_after.is_complete && !unsent.size && !trailers.size;
     if (add_response_frames(self, exchange, block, sendable, ends_stream) < 0 ||
         (trailers.size && add_response_frames(self, exchange, trailers, TEXT(""), 1) < 0))
         return -1;
 
     if (unsent.size && is_small) /* Python buffers the remainder, which frees the backend. */
-        return resume_python_with(self, exchange, unsent) < 0 ? -1 : 1;
+        return hand_off_with_unsent(self, exchange, unsent) < 0 ? -1 : 1;
     return finish_delivery(self, exchange, unsent, piece->counts) < 0 ? -1 : 1;
 }
 
@@ -281,7 +290,7 @@ deliver_by_http2(FastPath *self, Exchange *exchange, const Piece *piece)
  * stream window is open. Returns NULL if there is none.
  */
 static Exchange *
-next_to_continue(FastPath *self, int fd)
+next_stalled_stream(FastPath *self, int fd)
 {
     Exchange *longest_waiting = NULL;
     for (Exchange *exchange = exchange_at(self, fd); exchange != NULL; exchange = exchange->next)
@@ -298,14 +307,14 @@ next_to_continue(FastPath *self, int fd)
 static int
 continue_stream(FastPath *self, Exchange *exchange)
 {
-    PyObject *counts = counts_to_end(exchange);
+    PyObject *counts = counts_if_c_may_finish(exchange);
     if (counts == NULL)
-        return PyErr_Occurred() ? -1 : resume_python(self, exchange);
+        return PyErr_Occurred() ? -1 : hand_off_to_python(self, exchange);
     Span *unsent = &exchange->stall.unsent;
-    Span sendable = {unsent->at, Py_MIN(unsent->size, window_room(exchange))};
+    Span sendable = {unsent->at, Py_MIN(unsent->size, sendable_response_bytes(exchange))};
     *unsent = without_first(*unsent, sendable.size);
     exchange->progress_at = self->now_s;
-    int ends_stream = exchange->response.rest.is_over && !unsent->size;
+    int ends_stream = exchange->response.body_state.is_complete && !unsent->size;
     if (add_response_frames(self, exchange, TEXT(""), sendable, ends_stream) < 0 ||
         (!unsent->size && end_stall(self, exchange) < 0))
         return -1;
@@ -316,13 +325,14 @@ int
 continue_stalled_streams(FastPath *self, int fd)
 {
     for (Exchange *exchange;
-         self->stalled_exchanges && (exchange = next_to_continue(self, fd)) != NULL;) {
+         self->stalled_exchanges && (exchange = next_stalled_stream(self, fd)) != NULL;) {
         PyObject *connection = exchange->connection;
         /* If streams in Python are waiting too, Python has to share the bandwidth among all. */
         int needs_python = has_python_writers(connection);
-        if (!needs_python && (has_backlog(connection) || !window_room(exchange)))
+        if (!needs_python && (has_backlog(connection) || !sendable_response_bytes(exchange)))
             break; /* The socket or the connection's window is full, which blocks all streams. */
-        int result = needs_python ? resume_python(self, exchange) : continue_stream(self, exchange);
+        int result =
+            needs_python ? hand_off_to_python(self, exchange) : continue_stream(self, exchange);
         if (result < 0)
             return -1;
     }

@@ -16,15 +16,15 @@
 /* Forwards the request that a HEADERS `frame` begins. DATA frames of that request at the start of
  * `*later_frames` are forwarded with it, and removed from there.
  */
-int take_headers(FastPath *self, const Client *client, const Frame *frame, Span *later_frames);
+int on_headers_frame(FastPath *self, const Client *client, const Frame *frame, Span *later_frames);
 
 /* Forwards the DATA frames of `exchange` at the start of `*frames`, and removes them from there. */
-int take_data(FastPath *self, Exchange *exchange, Span *frames);
+int on_data_frames(FastPath *self, Exchange *exchange, Span *frames);
 
 /* Queues the frames for `piece` of a response. They are sent after this batch of events, or at once
  * if many bytes are queued.
  */
-int deliver_by_http2(FastPath *self, Exchange *exchange, const Piece *piece);
+int deliver_by_http2(FastPath *self, Exchange *exchange, const ResponsePiece *piece);
 
 /* Continues the stalled responses of the client at `fd`, whose flow-control windows or socket may
  * accept more now. Returns 0, or -1 with an exception set.

@@ -2,8 +2,8 @@
 
 #include "../python_objects.h"
 
-/* The size of the cache of table entries that all backend connections share; see `shared_entry`. */
-#define SHARED_ENTRIES 256
+/* The size of the cache of table entries that all backend connections share; see `cached_entry`. */
+#define ENTRY_CACHE_SIZE 256
 /* The static table has 61 fields, whose indices begin at 1. So this is the first dynamic index. */
 #define STATIC_FIELDS 62
 #define HUFFMAN_SYMBOLS 257 /* The 256 byte values, and the end-of-string symbol EOS. */
@@ -82,7 +82,7 @@ fill_hpack_tables(void)
 /* Decodes a Huffman-encoded string, and appends it to `strings`. Returns 1, or 0 if it is invalid
  * or does not fit. */
 static int
-unpack_huffman(Span encoded, Writer *strings)
+decode_huffman(Span encoded, Writer *strings)
 {
     Writer to = *strings; /* A copy can stay in registers. */
     const uint8_t *p = (const uint8_t *)encoded.at, *end = p + encoded.size;
@@ -148,7 +148,7 @@ read_integer(Span *input, int prefix_mask)
  * or 0 to leave the block to Python.
  */
 static inline int
-read_string(Span *input, Block *block, Span *string)
+read_string(Span *input, DecodedBlock *block, Span *string)
 {
     if (!input->size)
         return 0;
@@ -161,7 +161,7 @@ read_string(Span *input, Block *block, Span *string)
     if (!is_huffman_encoded)
         return 1;
     const char *begin = block->strings.end;
-    if (!unpack_huffman(*string, &block->strings))
+    if (!decode_huffman(*string, &block->strings))
         return 0;
     *string = written_since(&block->strings, begin);
     return 1;
@@ -176,7 +176,7 @@ entry_bytes(Field field)
 }
 
 inline size_t
-list_bytes(const Field *fields, size_t count)
+header_list_bytes(const Field *fields, size_t count)
 {
     size_t size = 0;
     for (size_t i = 0; i < count; i++)
@@ -188,7 +188,7 @@ list_bytes(const Field *fields, size_t count)
  * and continues with those that `block` has added.
  */
 static inline Field
-table_entry(const Block *block, size_t position)
+table_entry(const DecodedBlock *block, size_t position)
 {
     size_t old_count = PyList_GET_SIZE(block->table);
     assert(position < old_count + block->added_count);
@@ -200,7 +200,7 @@ table_entry(const Block *block, size_t position)
  * 1, or 0 if there is none.
  */
 static inline int
-find_indexed(const Block *block, long index, Field *field)
+find_indexed_field(const DecodedBlock *block, long index, Field *field)
 {
     /* Dynamic indices follow the static ones, and count back from the newest entry. */
     long position =
@@ -215,35 +215,35 @@ find_indexed(const Block *block, long index, Field *field)
  * `Decoder._add`, this changes only `block`.
  */
 static void
-add_entry(Block *block, Field field)
+add_entry(DecodedBlock *block, Field field)
 {
-    assert(block->added_count < BLOCK_FIELDS_ROOM);
+    assert(block->added_count < BLOCK_FIELDS_MAX);
     size_t count = PyList_GET_SIZE(block->table) + block->added_count;
-    while (block->table_bytes > block->room_bytes - entry_bytes(field) &&
+    while (block->table_bytes > block->table_bytes_max - entry_bytes(field) &&
            block->evicted_count < count)
         block->table_bytes -= entry_bytes(table_entry(block, block->evicted_count++));
     /* An entry that is larger than the table only empties it (RFC 7541 4.4). */
-    if (entry_bytes(field) <= block->room_bytes) {
+    if (entry_bytes(field) <= block->table_bytes_max) {
         block->added[block->added_count++] = field;
         block->table_bytes += entry_bytes(field);
     }
-    assert(block->table_bytes >= 0 && block->table_bytes <= block->room_bytes);
+    assert(block->table_bytes >= 0 && block->table_bytes <= block->table_bytes_max);
     block->changes_table = 1;
 }
 
 void
-begin_decoding(Decoder *decoder, Buffer strings, Block *block)
+begin_decoding(Decoder *decoder, Buffer strings, DecodedBlock *block)
 {
     block->count = block->added_count = block->evicted_count = block->changes_table = 0;
-    block->is_of_backend = 0;
+    block->is_from_backend = 0;
     block->table = decoder->_table;
     block->table_bytes = decoder->_table_bytes;
-    block->room_bytes = decoder->_room_bytes;
+    block->table_bytes_max = decoder->_table_bytes_max;
     block->strings = writer_of(strings);
 }
 
 int
-decode_block(Decoder *decoder, Span encoded, Block *block)
+decode_block(Decoder *decoder, Span encoded, DecodedBlock *block)
 {
     long list_bytes_left = decoder->_list_bytes_max;
     while (encoded.size) {
@@ -257,14 +257,14 @@ decode_block(Decoder *decoder, Span encoded, Block *block)
          * In a literal, the x bits begin the index of the name, or are 0 if the name follows. */
         uint8_t first = encoded.at[0];
         Field *field = &block->fields[block->count];
-        if ((first & 0xe0) == 0x20 || block->count++ == BLOCK_FIELDS_ROOM)
+        if ((first & 0xe0) == 0x20 || block->count++ == BLOCK_FIELDS_MAX)
             return 0;
         int is_indexed = first >= 0x80;
         int adds_entry = (first & 0xc0) == 0x40;
         int literal_mask = adds_entry ? 0x3f : 0x0f;
 
         long index = read_integer(&encoded, is_indexed ? 0x7f : literal_mask);
-        int has_name = index || is_indexed ? find_indexed(block, index, field)
+        int has_name = index || is_indexed ? find_indexed_field(block, index, field)
                                            : read_string(&encoded, block, &field->name);
         if (!has_name || (!is_indexed && !read_string(&encoded, block, &field->value)))
             return 0;
@@ -293,13 +293,13 @@ new_entry(Field field)
  * fields of another by timing.
  */
 static PyObject *
-shared_entry(Field field)
+cached_entry(Field field)
 {
-    static PyObject *cache[SHARED_ENTRIES];
+    static PyObject *cache[ENTRY_CACHE_SIZE];
     size_t hash = field.name.size;
     for (size_t i = 0; i < field.value.size; i++)
         hash = hash * 31 + (uint8_t)field.value.at[i];
-    PyObject **entry = &cache[hash % SHARED_ENTRIES];
+    PyObject **entry = &cache[hash % ENTRY_CACHE_SIZE];
     if (*entry == NULL || !equals(field_of(*entry).value, field.value) ||
         !equals(field_of(*entry).name, field.name))
         Py_XSETREF(*entry, new_entry(field));
@@ -307,13 +307,13 @@ shared_entry(Field field)
 }
 
 int
-commit_block(Decoder *decoder, const Block *block)
+commit_table_changes(Decoder *decoder, const DecodedBlock *block)
 {
     if (!block->changes_table)
         return 0;
     for (size_t i = 0; i < block->added_count; i++) {
         PyObject *pair =
-            block->is_of_backend ? shared_entry(block->added[i]) : new_entry(block->added[i]);
+            block->is_from_backend ? cached_entry(block->added[i]) : new_entry(block->added[i]);
         int result = pair == NULL ? -1 : PyList_Append(block->table, pair);
         Py_XDECREF(pair);
         if (result < 0)
@@ -327,12 +327,12 @@ commit_block(Decoder *decoder, const Block *block)
     PyObject *block_cache = decoder->_decoded;
     if (!PyDict_GET_SIZE(block_cache))
         return 0;
-    return succeeded(PyObject_CallMethod(block_cache, "forget", NULL));
+    return discard_result(PyObject_CallMethod(block_cache, "forget", NULL));
 }
 
 /* Writes the length of a string that is not Huffman-encoded: an integer with a 7-bit prefix. */
 static inline void
-write_length(Writer *to, size_t size)
+write_string_length(Writer *to, size_t size)
 {
     if (size >= 0x7f) {
         append_byte(to, 0x7f);
@@ -370,10 +370,10 @@ encode_field(Writer *to, Span name, Span value)
         append_byte(to, 0x0f);
     append_byte(to, (char)(name_index >= 0x0f ? name_index - 0x0f : name_index));
     if (!name_index) {
-        write_length(to, name.size);
+        write_string_length(to, name.size);
         append_in_lower_case(to, name);
     }
-    write_length(to, value.size);
+    write_string_length(to, value.size);
     append(to, value);
 }
 

@@ -5,7 +5,7 @@
 
 /* The least that is allocated for queued frames, so that most further frames need no reallocation.
  */
-#define FIRST_FRAMES_ROOM 4096
+#define FRAME_QUEUE_BYTES_MIN 4096
 
 /* Grows the bytearray `frames` to `size` bytes. Returns 0, or -1 with an exception set.
  *
@@ -14,11 +14,11 @@
  * suffices.
  */
 static int
-grow_frames(PyObject *frames, Py_ssize_t size)
+grow_frame_queue(PyObject *frames, Py_ssize_t size)
 {
     PyByteArrayObject *array = (PyByteArrayObject *)frames;
     if (size + (array->ob_start - array->ob_bytes) >= array->ob_alloc &&
-        PyByteArray_Resize(frames, Py_MAX(size, FIRST_FRAMES_ROOM)) < 0)
+        PyByteArray_Resize(frames, Py_MAX(size, FRAME_QUEUE_BYTES_MIN)) < 0)
         return -1;
     Py_SET_SIZE(array, size);
     array->ob_start[size] = 0; /* CPython keeps a NUL after the content of a bytearray. */
@@ -26,30 +26,30 @@ grow_frames(PyObject *frames, Py_ssize_t size)
 }
 
 /* Extends the connection's queue of frames by `size` bytes, and points the writer `*to` at them.
- * Call `end_frames` after writing. Returns 0, or -1 with an exception set.
+ * Call `check_reserved_frames` after writing. Returns 0, or -1 with an exception set.
  */
 static int
-begin_frames(FastPath *self, PyObject *connection, size_t size, Writer *to)
+reserve_frame_bytes(FastPath *self, PyObject *connection, size_t size, Writer *to)
 {
     PyObject *frames = session_of(connection)->_out;
     Py_ssize_t queued_bytes = PyByteArray_GET_SIZE(frames);
     /* The first frame schedules a flush after this batch. If frames are queued already, the code
      * that has added them has done so.
      */
-    if ((!queued_bytes && PyList_Append(self->writers, connection) < 0) ||
-        grow_frames(frames, queued_bytes + size) < 0)
+    if ((!queued_bytes && PyList_Append(self->unflushed_connections, connection) < 0) ||
+        grow_frame_queue(frames, queued_bytes + size) < 0)
         return -1;
     *to = writer_at(PyByteArray_AS_STRING(frames) + queued_bytes, size);
     return 0;
 }
 
-/* Checks that `to` has filled exactly the bytes that `begin_frames` has reserved, and returns 0.
- * Otherwise it removes them from the queue, and returns -1 with an exception set.
+/* Checks that `to` has filled exactly the bytes that `reserve_frame_bytes` has reserved, and
+ * returns 0. Otherwise it removes them from the queue, and returns -1 with an exception set.
  */
 static int
-end_frames(PyObject *connection, const Writer *to)
+check_reserved_frames(PyObject *connection, const Writer *to)
 {
-    if (!to->has_overflowed && !room_left(to))
+    if (!to->has_overflowed && !free_bytes_of(to))
         return 0;
     PyObject *frames = session_of(connection)->_out;
     if (PyByteArray_Resize(frames, to->begin - PyByteArray_AS_STRING(frames)) < 0)
@@ -58,7 +58,7 @@ end_frames(PyObject *connection, const Writer *to)
 }
 
 int
-send_frames(FastPath *self, PyObject *connection)
+flush_frames(FastPath *self, PyObject *connection)
 {
     Http2Session *session = session_of(connection);
     PyObject *frames = session->_out;
@@ -67,34 +67,34 @@ send_frames(FastPath *self, PyObject *connection)
         return 0;
 
     /* Python's offsets of the latest DATA frame are no longer valid once the queue is emptied. */
-    Py_SETREF(session->_last_data, Py_NewRef(Py_None));
+    Py_SETREF(session->_last_data_frame, Py_NewRef(Py_None));
     /* Bytes in Python's backlog have to go first. Python adds to it whatever is not sent here. */
     if (!has_backlog(connection))
         unsent = send_some(connection, unsent);
     PyObject *remainder = PyBytes_FromStringAndSize(unsent.at, unsent.size);
     int failed = remainder == NULL || PyByteArray_Resize(frames, 0) < 0 ||
-                 (unsent.size && call(self, connection, "send", remainder) < 0);
+                 (unsent.size && call_python(self, connection, "send", remainder) < 0);
     Py_XDECREF(remainder);
     return failed ? -1 : 0;
 }
 
 void
-begin_block(const Http2Session *session, Writer *to)
+begin_header_block(const Http2Session *session, Writer *to)
 {
     if (session->_owes_table_size)
         append(to, span_of(NO_TABLE_OBJECT));
 }
 
 Span
-end_block(Http2Session *session, const Writer *block)
+end_header_block(Http2Session *session, const Writer *block)
 {
     session->_owes_table_size = 0;
     return written(block);
 }
 
 int
-add_message_frames(FastPath *self, PyObject *connection, uint32_t stream_id, Span block,
-                   Span content, int ends_stream)
+queue_message_frames(FastPath *self, PyObject *connection, uint32_t stream_id, Span block,
+                     Span content, int ends_stream)
 {
     size_t data_frame_count = (content.size + FRAME_BYTES_MAX - 1) / FRAME_BYTES_MAX;
     /* If there is nothing else to carry END_STREAM, it needs an empty DATA frame. */
@@ -106,7 +106,7 @@ add_message_frames(FastPath *self, PyObject *connection, uint32_t stream_id, Spa
         return 0;
 
     Writer to;
-    if (begin_frames(self, connection, size, &to) < 0)
+    if (reserve_frame_bytes(self, connection, size, &to) < 0)
         return -1;
     if (block.size)
         write_frame(&to, HEADERS, END_HEADERS | (ends_stream && !data_frame_count ? END_STREAM : 0),
@@ -116,29 +116,29 @@ add_message_frames(FastPath *self, PyObject *connection, uint32_t stream_id, Spa
         write_frame(&to, DATA, ends_stream && !data_frame_count ? END_STREAM : 0, stream_id, part);
         content = without_first(content, part.size);
     }
-    return end_frames(connection, &to);
+    return check_reserved_frames(connection, &to);
 }
 
 /* Queues a WINDOW_UPDATE; the stream id 0 stands for the connection. Returns 0, or -1 with an
  * exception set.
  */
 static int
-grow_window(FastPath *self, PyObject *connection, uint32_t stream_id, long increment)
+queue_window_update(FastPath *self, PyObject *connection, uint32_t stream_id, long increment)
 {
     assert(increment > 0 && increment <= WINDOW_MAX);
     char payload[sizeof(uint32_t)];
     Writer payload_writer = ARRAY_WRITER(payload);
-    write_number(&payload_writer, increment);
+    write_uint32(&payload_writer, increment);
 
     Writer to;
-    if (begin_frames(self, connection, FRAME_HEAD_BYTES + sizeof(payload), &to) < 0)
+    if (reserve_frame_bytes(self, connection, FRAME_HEAD_BYTES + sizeof(payload), &to) < 0)
         return -1;
     write_frame(&to, WINDOW_UPDATE, 0, stream_id, written(&payload_writer));
-    return end_frames(connection, &to);
+    return check_reserved_frames(connection, &to);
 }
 
 void
-use_receive_windows(PyObject *connection, Stream *stream, long size)
+charge_receive_windows(PyObject *connection, Stream *stream, long size)
 {
     assert(size <= stream->receive_window);
     stream->receive_window -= size;
@@ -157,7 +157,8 @@ reopen_stream_window(FastPath *self, PyObject *connection, Stream *stream)
     long growth_bytes = Py_MIN(Py_MAX(0, session->_window_bytes_max - stream->window_bytes),
                                Py_MIN(session->_spare_window_bytes, stream->unacknowledged_bytes));
     session->_spare_window_bytes -= growth_bytes;
-    if (grow_window(self, connection, stream->id, stream->unacknowledged_bytes + growth_bytes) < 0)
+    if (queue_window_update(self, connection, stream->id,
+                            stream->unacknowledged_bytes + growth_bytes) < 0)
         return -1;
     stream->window_bytes += growth_bytes;
     stream->receive_window += stream->unacknowledged_bytes + growth_bytes;
@@ -166,7 +167,7 @@ reopen_stream_window(FastPath *self, PyObject *connection, Stream *stream)
 }
 
 int
-give_back(FastPath *self, PyObject *connection, long size)
+replenish_connection_window(FastPath *self, PyObject *connection, long size)
 {
     Http2Session *session = session_of(connection);
     session->_unacknowledged_bytes += size;
@@ -175,40 +176,41 @@ give_back(FastPath *self, PyObject *connection, long size)
         return 0;
     session->_unacknowledged_bytes = 0;
     session->_receive_window += increment;
-    return grow_window(self, connection, 0, increment);
+    return queue_window_update(self, connection, 0, increment);
 }
 
 int
-acknowledge(FastPath *self, PyObject *connection, Stream *stream, long size, int has_received_end)
+acknowledge_data(FastPath *self, PyObject *connection, Stream *stream, long size,
+                 int has_received_end)
 {
     stream->unacknowledged_bytes += size;
     if (!has_received_end && reopen_stream_window(self, connection, stream) < 0)
         return -1;
-    return give_back(self, connection, size);
+    return replenish_connection_window(self, connection, size);
 }
 
 Stream
-open_stream(Http2Session *session, uint32_t id)
+initial_stream_state(Http2Session *session, uint32_t id)
 {
     long window_bytes = session->_window_bytes;
     return (Stream){.id = id,
-                    .send_window = session->_first_send_window,
+                    .send_window = session->_initial_send_window,
                     .receive_window = window_bytes,
                     .window_bytes = window_bytes};
 }
 
 BodyPiece
-gather_body(Span *frames, uint32_t stream_id, BodyRoom target)
+gather_body(Span *frames, uint32_t stream_id, BodyTarget target)
 {
-    BodyPiece piece = {.text = {target.to->end, 0}};
+    BodyPiece piece = {.http1_bytes = {target.to->end, 0}};
     Frame frame;
-    for (Span remaining = *frames; !piece.is_last && next_frame(&remaining, &frame);
+    for (Span remaining = *frames; !piece.ends_stream && next_frame(&remaining, &frame);
          *frames = remaining) {
         long size = frame.payload.size;
         /* Padding is left to Python, and so are empty frames that do not end the stream, which
          * count towards the flood limit.
          */
-        if (frame.kind != DATA || frame.stream_id != stream_id || frame.flags & PADDED ||
+        if (frame.type != DATA || frame.stream_id != stream_id || frame.flags & PADDED ||
             !(size || frame.flags & END_STREAM) ||
             piece.content_bytes + size > target.content_bytes_max)
             break;
@@ -222,17 +224,17 @@ gather_body(Span *frames, uint32_t stream_id, BodyRoom target)
         if (attempt.has_overflowed)
             break;
         *target.to = attempt;
-        piece.is_last = frame.flags & END_STREAM;
-        piece.text = written_since(target.to, piece.text.at);
+        piece.ends_stream = frame.flags & END_STREAM;
+        piece.http1_bytes = written_since(target.to, piece.http1_bytes.at);
         piece.content_bytes += size;
     }
     return piece;
 }
 
 inline int
-is_ping(const Frame *frame)
+is_ping_request(const Frame *frame)
 {
-    return frame->kind == PING && !(frame->flags & ACK) && !frame->stream_id &&
+    return frame->type == PING && !(frame->flags & ACK) && !frame->stream_id &&
            frame->payload.size == PING_BYTES;
 }
 
@@ -240,31 +242,31 @@ int
 acknowledge_frame(FastPath *self, PyObject *connection, const Frame *frame)
 {
     Span payload;
-    if (!awaits_ack(frame, &payload))
+    if (!needs_ack(frame, &payload))
         return 1;
     Writer to;
-    if (begin_frames(self, connection, FRAME_HEAD_BYTES + payload.size, &to) < 0)
+    if (reserve_frame_bytes(self, connection, FRAME_HEAD_BYTES + payload.size, &to) < 0)
         return -1;
-    write_frame(&to, frame->kind, ACK, 0, payload);
-    return end_frames(connection, &to) < 0 ? -1 : 1;
+    write_frame(&to, frame->type, ACK, 0, payload);
+    return check_reserved_frames(connection, &to) < 0 ? -1 : 1;
 }
 
 int
-pass_frames(FastPath *self, PyObject *connection, const char **begin, const char *end)
+pass_frames_to_python(FastPath *self, PyObject *connection, const char **begin, const char *end)
 {
     assert(*begin <= end);
     Span frames = {*begin, end - *begin};
     *begin = end;
     if (!frames.size || is_closed(connection))
         return 0;
-    return call_with_bytes(self, connection, "receive_frames", frames);
+    return call_python_with_bytes(self, connection, "receive_frames", frames);
 }
 
 ssize_t
 read_frames(FastPath *self, PyObject *connection, Buffer buffer, Span *bytes)
 {
     Http2Session *session = session_of(connection);
-    Span incomplete = span_of(session->_begun);
+    Span incomplete = span_of(session->_partial_frame);
     if (incomplete.size + READ_BYTES > buffer.size) {
         errno = ENOBUFS;
         return -1;
@@ -276,16 +278,16 @@ read_frames(FastPath *self, PyObject *connection, Buffer buffer, Span *bytes)
         return size;
     memcpy(to - incomplete.size, incomplete.at, incomplete.size);
     *bytes = (Span){to - incomplete.size, incomplete.size + size};
-    Py_SETREF(session->_begun, Py_NewRef(self->no_bytes));
+    Py_SETREF(session->_partial_frame, Py_NewRef(self->empty_bytes));
     note_progress(self, connection);
     return size;
 }
 
 int
-keep_incomplete(Http2Session *session, Span incomplete)
+keep_incomplete_frame(Http2Session *session, Span incomplete)
 {
     PyObject *copy = PyBytes_FromStringAndSize(incomplete.at, incomplete.size);
     if (copy != NULL)
-        Py_SETREF(session->_begun, Py_NewRef(copy));
-    return succeeded(copy);
+        Py_SETREF(session->_partial_frame, Py_NewRef(copy));
+    return discard_result(copy);
 }

@@ -17,7 +17,7 @@
 static inline Http2Session *
 session_of(PyObject *connection)
 {
-    const HttpClient *client = struct_in(&connection);
+    const HttpClient *client = native_client_of(&connection);
     if (client != NULL)
         return client->session;
     return AS(Http2Session, (PyObject *)Py_TYPE(connection) == http2_class
@@ -29,7 +29,8 @@ session_of(PyObject *connection)
 static inline int
 has_python_writers(PyObject *connection)
 {
-    return struct_in(&connection) == NULL && PyDict_GET_SIZE(session_of(connection)->streams) &&
+    return native_client_of(&connection) == NULL &&
+           PyDict_GET_SIZE(session_of(connection)->streams) &&
            PyList_GET_SIZE(GET(http2, _writers, connection));
 }
 
@@ -41,60 +42,61 @@ decoder_of(const Http2Session *session)
 }
 
 /* Sends the queued frames now. Returns 0, or -1 with an exception set. */
-int send_frames(FastPath *self, PyObject *connection);
+int flush_frames(FastPath *self, PyObject *connection);
 
 /* Begins an outgoing header block. The first one on a connection has to announce that this side
  * uses no dynamic HPACK table.
  */
-void begin_block(const Http2Session *session, Writer *to);
+void begin_header_block(const Http2Session *session, Writer *to);
 
-/* Returns the block that `begin_block` has begun, which must not have overflowed. The caller has to
- * send it, because the announcement is not repeated.
+/* Returns the block that `begin_header_block` has begun, which must not have overflowed. The caller
+ * has to send it, because the announcement is not repeated.
  */
-Span end_block(Http2Session *session, const Writer *block);
+Span end_header_block(Http2Session *session, const Writer *block);
 
 /* Queues a HEADERS frame for `block` unless that is empty, and DATA frames for `content`. If
  * `ends_stream` is set, the last frame has END_STREAM. The caller charges the send windows. Returns
  * 0, or -1 with an exception set.
  */
-int add_message_frames(FastPath *self, PyObject *connection, uint32_t stream_id, Span block,
-                       Span content, int ends_stream);
+int queue_message_frames(FastPath *self, PyObject *connection, uint32_t stream_id, Span block,
+                         Span content, int ends_stream);
 
 /* Subtracts `size` received bytes from the receive windows of `stream` and of its connection. */
-void use_receive_windows(PyObject *connection, Stream *stream, long size);
+void charge_receive_windows(PyObject *connection, Stream *stream, long size);
 
 /* Queues a WINDOW_UPDATE for `stream` once half of its receive window is consumed. Returns 0, or -1
  * with an exception set.
  */
 int reopen_stream_window(FastPath *self, PyObject *connection, Stream *stream);
 
-/* Returns `size` consumed bytes to the connection's receive window, as `Http2Session._give_back`
- * does; small amounts are collected for one WINDOW_UPDATE. Returns 0, or -1 with an exception set.
+/* Returns `size` consumed bytes to the connection's receive window, as
+ * `Http2Session._replenish_connection_window` does; small amounts are collected for one
+ * WINDOW_UPDATE. Returns 0, or -1 with an exception set.
  */
-int give_back(FastPath *self, PyObject *connection, long size);
+int replenish_connection_window(FastPath *self, PyObject *connection, long size);
 
 /* Records that `size` received bytes of `stream` are consumed, so that the peer may send more. If
  * the peer has ended the stream, only the connection's window is reopened. Returns 0, or -1 with an
  * exception set.
  */
-int acknowledge(FastPath *self, PyObject *connection, Stream *stream, long size,
-                int has_received_end);
+int acknowledge_data(FastPath *self, PyObject *connection, Stream *stream, long size,
+                     int has_received_end);
 
 /* Returns the initial flow-control state of a new stream. This does not change `session`. */
-Stream open_stream(Http2Session *session, uint32_t id);
+Stream initial_stream_state(Http2Session *session, uint32_t id);
 
 /* Returns how many bytes the receive windows allow the peer to send on `stream` now. */
 static inline long
-receive_room(Http2Session *session, const Stream *stream)
+receivable_bytes(Http2Session *session, const Stream *stream)
 {
     return Py_MIN(stream->receive_window, session->_receive_window);
 }
 
 /* Consecutive DATA frames of one stream, rewritten as a piece of an HTTP/1.1 body. */
 typedef struct {
-    Span text;          /* The content, with the framing of chunks if those were asked for. */
+    Span http1_bytes;   /* The content, with the framing of chunks if those were asked for. */
     long content_bytes; /* The size without that framing, which is what flow control counts. */
-    int is_last;        /* The last frame has END_STREAM. */
+    int ends_stream;    /* The last frame has END_STREAM. */
 } BodyPiece;
 
 /* Where `gather_body` writes, and how much content it may take. */
@@ -102,17 +104,17 @@ typedef struct {
     Writer *to;
     long content_bytes_max;
     int is_chunked; /* Each frame becomes a chunk. */
-} BodyRoom;
+} BodyTarget;
 
 /* Consumes the DATA frames of one stream at the start of `*frames`, as far as they fit into
  * `target`, and returns their content.
  */
-BodyPiece gather_body(Span *frames, uint32_t stream_id, BodyRoom target);
+BodyPiece gather_body(Span *frames, uint32_t stream_id, BodyTarget target);
 
 /* Returns whether `frame` is a valid PING that has to be acknowledged. gRPC clients and servers
  * send one with most calls, to measure the network path.
  */
-int is_ping(const Frame *frame);
+int is_ping_request(const Frame *frame);
 
 /* Queues the ACK for `frame` if it needs one. Returns 1, or -1 with an exception set. */
 int acknowledge_frame(FastPath *self, PyObject *connection, const Frame *frame);
@@ -120,7 +122,8 @@ int acknowledge_frame(FastPath *self, PyObject *connection, const Frame *frame);
 /* Passes the bytes from `*begin` to `end` to the connection's Python object, and advances `*begin`
  * to `end`. Returns 0, or -1 with an exception set.
  */
-int pass_frames(FastPath *self, PyObject *connection, const char **begin, const char *end);
+int pass_frames_to_python(FastPath *self, PyObject *connection, const char **begin,
+                          const char *end);
 
 /* Reads from `connection` into the last READ_BYTES of `buffer`, and copies any incomplete frame
  * from the previous read in front of them. Call `may_read_frames` first.
@@ -133,8 +136,8 @@ ssize_t read_frames(FastPath *self, PyObject *connection, Buffer buffer, Span *b
 static inline int
 may_read_frames(Http2Session *session)
 {
-    return PyBytes_GET_SIZE(session->_begun) <= FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
+    return PyBytes_GET_SIZE(session->_partial_frame) <= FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
 }
 
 /* Keeps an incomplete frame for the next read. Returns 0, or -1 with an exception set. */
-int keep_incomplete(Http2Session *session, Span incomplete);
+int keep_incomplete_frame(Http2Session *session, Span incomplete);

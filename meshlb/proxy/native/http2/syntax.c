@@ -3,14 +3,14 @@
 #include "../python_objects.h"
 
 inline uint32_t
-read_number(const char *at)
+read_uint31(const char *at)
 {
     const uint8_t *p = (const uint8_t *)at;
     return ((uint32_t)p[0] << 24 | p[1] << 16 | p[2] << 8 | p[3]) & 0x7fffffff;
 }
 
 inline void
-write_number(Writer *to, uint32_t number)
+write_uint32(Writer *to, uint32_t number)
 {
     const char bytes[] = {(char)(number >> 24), (char)(number >> 16), (char)(number >> 8),
                           (char)number};
@@ -18,7 +18,7 @@ write_number(Writer *to, uint32_t number)
 }
 
 inline int
-read_frame_head(Span bytes, Frame *frame)
+read_frame_header(Span bytes, Frame *frame)
 {
     const uint8_t *p = (const uint8_t *)bytes.at;
     if (bytes.size < (size_t)FRAME_HEAD_BYTES)
@@ -26,20 +26,20 @@ read_frame_head(Span bytes, Frame *frame)
 
     /* The header has a 24-bit length, the type, the flags, and a 31-bit stream id. */
     size_t size = p[0] << 16 | p[1] << 8 | p[2];
-    *frame = (Frame){.kind = p[3],
+    *frame = (Frame){.type = p[3],
                      .flags = p[4],
-                     .stream_id = read_number(bytes.at + 5),
+                     .stream_id = read_uint31(bytes.at + 5),
                      .payload = {bytes.at + FRAME_HEAD_BYTES, size},
-                     .whole = {bytes.at, FRAME_HEAD_BYTES + size}};
+                     .raw = {bytes.at, FRAME_HEAD_BYTES + size}};
     return size <= (size_t)FRAME_BYTES_MAX;
 }
 
 inline int
 next_frame(Span *bytes, Frame *frame)
 {
-    if (!read_frame_head(*bytes, frame) || frame->whole.size > bytes->size)
+    if (!read_frame_header(*bytes, frame) || frame->raw.size > bytes->size)
         return 0;
-    *bytes = without_first(*bytes, frame->whole.size);
+    *bytes = without_first(*bytes, frame->raw.size);
     return 1;
 }
 
@@ -48,9 +48,9 @@ write_frame(Writer *to, long type, long flags, uint32_t stream_id, Span payload)
 {
     assert(payload.size <= (size_t)FRAME_BYTES_MAX);
     /* The 24-bit length and the type share the first four bytes. */
-    write_number(to, (uint32_t)(payload.size << 8 | type));
+    write_uint32(to, (uint32_t)(payload.size << 8 | type));
     append_byte(to, (char)flags);
-    write_number(to, stream_id);
+    write_uint32(to, stream_id);
     append(to, payload);
 }
 
@@ -59,7 +59,7 @@ write_goaway(Writer *to, uint32_t last_stream_id)
 {
     char payload[GOAWAY_BYTES_MIN] = {0}; /* The error code stays 0, which is NO_ERROR. */
     Writer payload_writer = ARRAY_WRITER(payload);
-    write_number(&payload_writer, last_stream_id);
+    write_uint32(&payload_writer, last_stream_id);
     write_frame(to, GOAWAY, 0, 0, (Span){payload, sizeof(payload)});
 }
 
@@ -67,7 +67,7 @@ int
 are_goaways(Span frames)
 {
     for (Frame frame; next_frame(&frames, &frame);)
-        if (frame.kind != GOAWAY || frame.stream_id || frame.payload.size < GOAWAY_BYTES_MIN)
+        if (frame.type != GOAWAY || frame.stream_id || frame.payload.size < GOAWAY_BYTES_MIN)
             return 0;
     return !frames.size;
 }
@@ -79,8 +79,8 @@ next_setting(Span *payload, Setting *setting)
     if (payload->size < SETTING_BYTES)
         return 0;
     long id = p[0] << 8 | p[1];
-    /* `read_number` clears the top bit, but a setting has all 32 bits. */
-    uint32_t value = (uint32_t)p[2] << 24 | read_number(payload->at + 2);
+    /* `read_uint31` clears the top bit, but a setting has all 32 bits. */
+    uint32_t value = (uint32_t)p[2] << 24 | read_uint31(payload->at + 2);
     *setting = (Setting){id, value};
     *payload = without_first(*payload, SETTING_BYTES);
 
@@ -93,7 +93,7 @@ next_setting(Span *payload, Setting *setting)
 }
 
 int
-find_block(const Frame *frame, Span *block)
+find_header_block(const Frame *frame, Span *block)
 {
     *block = frame->payload;
     if (frame->flags & PADDED || !(frame->flags & END_HEADERS))
@@ -101,7 +101,7 @@ find_block(const Frame *frame, Span *block)
     if (!(frame->flags & HAS_PRIORITY))
         return 1;
     /* Skip the priority fields, in which a stream must not depend on itself. */
-    if (block->size < PRIORITY_BYTES || read_number(block->at) == frame->stream_id)
+    if (block->size < PRIORITY_BYTES || read_uint31(block->at) == frame->stream_id)
         return 0;
     *block = without_first(*block, PRIORITY_BYTES);
     return 1;
@@ -109,7 +109,7 @@ find_block(const Frame *frame, Span *block)
 
 /* Returns whether HTTP/2 forbids a field because it applies to the connection (RFC 9113 8.2.2). */
 static inline int
-is_of_connection(Span name)
+is_connection_specific(Span name)
 {
     return NAMED(name, "connection") || is_named(name, "http2-settings", 14) ||
            NAMED(name, "keep-alive") || NAMED(name, "proxy-connection") ||
@@ -121,14 +121,14 @@ static inline int
 consists_of(Span text, uint8_t char_class)
 {
     for (size_t i = 0; i < text.size; i++)
-        if (!is_kind(text.at[i], char_class))
+        if (!is_in_class(text.at[i], char_class))
             return 0;
     return text.size > 0;
 }
 
 /* Returns whether `value` is a valid HTTP/1.1 field value, without whitespace around it. */
 static inline int
-is_plain_value(Span value)
+is_forwardable_value(Span value)
 {
     const char *end = value.at + value.size;
     return skip_value(value.at, end) == end && without_blanks(value).size == value.size;
@@ -136,15 +136,15 @@ is_plain_value(Span value)
 
 /* Returns whether `field` is valid in HTTP/2, and can be written as an HTTP/1.1 line unchanged. */
 static inline int
-is_plain_field(Field field)
+is_forwardable_field(Field field)
 {
-    return consists_of(field.name, LOWER) && is_plain_value(field.value) &&
-           !is_of_connection(field.name);
+    return consists_of(field.name, LOWER_TOKEN_CHAR) && is_forwardable_value(field.value) &&
+           !is_connection_specific(field.name);
 }
 
 /* Writes `field` as the line "name: value", with CRLF. */
 static inline void
-write_line(Writer *to, Field field)
+write_field_line(Writer *to, Field field)
 {
     char *at = to->end; /* This runs for each field, so its four parts share one bounds check. */
     if (!advance(to, field.name.size + 2 + field.value.size + 2))
@@ -172,7 +172,7 @@ write_chunk(Writer *to, Span content, int ends_body)
 }
 
 Span
-content_of(Span piece, Rest body_state, Buffer buffer)
+dechunked_content(Span piece, BodyState body_state, Buffer buffer)
 {
     if (!body_state.is_chunked)
         return piece;
@@ -187,22 +187,23 @@ content_of(Span piece, Rest body_state, Buffer buffer)
  * pseudo-header fields of a request, in any order. Returns 1, or 0 to leave the request to Python.
  */
 static int
-translate_target(const Field *fields, Writer *to)
+translate_pseudo_headers(const Field *fields, Writer *to)
 {
     /* A missing field stays empty, and so fails the check below. */
     Span method = {"", 0}, path = method, scheme = method, authority = method;
     for (int i = 0; i < 4; i++) {
-        if (IS(fields[i].name, ":method"))
+        if (EQUALS_TEXT(fields[i].name, ":method"))
             method = fields[i].value;
-        else if (IS(fields[i].name, ":path"))
+        else if (EQUALS_TEXT(fields[i].name, ":path"))
             path = fields[i].value;
-        else if (IS(fields[i].name, ":scheme"))
+        else if (EQUALS_TEXT(fields[i].name, ":scheme"))
             scheme = fields[i].value;
-        else if (IS(fields[i].name, ":authority"))
+        else if (EQUALS_TEXT(fields[i].name, ":authority"))
             authority = fields[i].value;
     }
-    if (!consists_of(method, TOKEN) || !consists_of(path, TARGET) || !consists_of(scheme, TOKEN) ||
-        !consists_of(authority, TARGET) || *path.at != '/' || IS(method, "CONNECT"))
+    if (!consists_of(method, TOKEN_CHAR) || !consists_of(path, TARGET_CHAR) ||
+        !consists_of(scheme, TOKEN_CHAR) || !consists_of(authority, TARGET_CHAR) ||
+        *path.at != '/' || EQUALS_TEXT(method, "CONNECT"))
         return 0;
     append(to, method);
     APPEND(to, " ");
@@ -217,29 +218,30 @@ int
 translate_request(const Field *fields, size_t count, int *is_chunked, Writer *to)
 {
     size_t cookie_count = 0;
-    if (count < 4 || list_bytes(fields, count) > room_left(to) || !translate_target(fields, to))
+    if (count < 4 || header_list_bytes(fields, count) > free_bytes_of(to) ||
+        !translate_pseudo_headers(fields, to))
         return 0;
 
     /* The regular fields follow the four pseudo-header fields. */
     for (const Field *field = fields + 4; field < fields + count; field++) {
         Span name = field->name;
         /* Python handles a Host next to :authority. In TE, HTTP/2 allows only "trailers". */
-        if (!is_plain_field(*field) || IS(name, "host") ||
-            (IS(name, "te") && !IS(field->value, "trailers")))
+        if (!is_forwardable_field(*field) || EQUALS_TEXT(name, "host") ||
+            (EQUALS_TEXT(name, "te") && !EQUALS_TEXT(field->value, "trailers")))
             return 0;
-        if (IS(name, "content-length"))
+        if (EQUALS_TEXT(name, "content-length"))
             *is_chunked = 0;
-        if (IS(name, "cookie"))
+        if (EQUALS_TEXT(name, "cookie"))
             cookie_count++;
-        else if (!IS(name, "te"))
-            write_line(to, *field);
+        else if (!EQUALS_TEXT(name, "te"))
+            write_field_line(to, *field);
     }
 
     /* HTTP/2 may split the cookies into many fields; HTTP/1.1 needs one (RFC 9113 8.2.3). */
     if (cookie_count)
         APPEND(to, "Cookie: ");
     for (const Field *field = fields + 4; cookie_count; field++)
-        if (IS(field->name, "cookie")) {
+        if (EQUALS_TEXT(field->name, "cookie")) {
             append(to, field->value);
             append(to, (Span){--cookie_count ? "; " : "\r\n", 2});
         }
@@ -257,7 +259,7 @@ translate_response(Span head, Writer *to)
     encode_field(to, status, (Span){head.at + sizeof("HTTP/1.1"), 3});
     Field field;
     for (Span lines = field_lines(head); next_field(&lines, &field);)
-        if (!is_of_connection(field.name))
+        if (!is_connection_specific(field.name))
             encode_field(to, field.name, field.value);
 }
 
@@ -279,13 +281,14 @@ list_request_fields(Span head, Span scheme, RequestFields *list)
     list->wants_trailers = 0;
     while (next_field(&lines, &field)) {
         /* Leave space for the `te` field that is added below. */
-        if (to + 1 == list->fields + BLOCK_FIELDS_ROOM)
+        if (to + 1 == list->fields + BLOCK_FIELDS_MAX)
             return 0;
         if (NAMED(field.name, "host"))
             authority->value = field.value;
         else if (NAMED(field.name, "te")) /* This proxy writes that line, in this spelling. */
-            list->wants_trailers |= IS(field.name, "TE") && IS(field.value, "trailers");
-        else if (!is_of_connection(field.name))
+            list->wants_trailers |=
+                EQUALS_TEXT(field.name, "TE") && EQUALS_TEXT(field.value, "trailers");
+        else if (!is_connection_specific(field.name))
             *to++ = field;
     }
 
@@ -301,14 +304,14 @@ list_request_fields(Span head, Span scheme, RequestFields *list)
 static int
 is_grpc_error(Field field)
 {
-    return IS(field.name, "grpc-status") && !IS(field.value, "0") &&
+    return EQUALS_TEXT(field.name, "grpc-status") && !EQUALS_TEXT(field.value, "0") &&
            (look_up(GRPC_ERRORS_OBJECT, field.value.at, field.value.size) || PyErr_Occurred());
 }
 
 int
-write_response_lines(const Field *fields, size_t count, Writer *to, StatedBody *body)
+write_response_lines(const Field *fields, size_t count, Writer *to, DeclaredBody *body)
 {
-    if (!count || !IS(fields->name, ":status"))
+    if (!count || !EQUALS_TEXT(fields->name, ":status"))
         return 0;
     Span status = fields->value;
     /* Interim (1xx) responses are left to Python. */
@@ -326,22 +329,24 @@ write_response_lines(const Field *fields, size_t count, Writer *to, StatedBody *
     append(to, reason_phrase);
     APPEND(to, "\r\n");
 
-    *body = (StatedBody){.length = -1, .is_bodiless = IS(status, "204") || IS(status, "304")};
+    *body = (DeclaredBody){.length = -1,
+                           .is_bodiless = EQUALS_TEXT(status, "204") || EQUALS_TEXT(status, "304")};
     for (const Field *field = fields + 1; field < fields + count; field++) {
-        if (!is_plain_field(*field) || is_grpc_error(*field) ||
-            (IS(field->name, "content-length") && (body->length = read_length(field->value)) < 0))
+        if (!is_forwardable_field(*field) || is_grpc_error(*field) ||
+            (EQUALS_TEXT(field->name, "content-length") &&
+             (body->length = read_content_length(field->value)) < 0))
             return 0;
-        body->announces_trailers |= IS(field->name, "trailer");
-        write_line(to, *field);
+        body->announces_trailers |= EQUALS_TEXT(field->name, "trailer");
+        write_field_line(to, *field);
     }
     return !to->has_overflowed;
 }
 
 int
-are_plain_trailers(const Field *fields, size_t count)
+are_forwardable_trailers(const Field *fields, size_t count)
 {
     for (const Field *field = fields; field < fields + count; field++) {
-        if (!is_plain_field(*field) || is_grpc_error(*field))
+        if (!is_forwardable_field(*field) || is_grpc_error(*field))
             return 0;
         PyObject *is_allowed = PyObject_CallFunction(may_be_response_trailer_OBJECT, "y#",
                                                      field->name.at, (Py_ssize_t)field->name.size);

@@ -17,32 +17,32 @@
 #define SETTING_BYTES 6
 #define GOAWAY_BYTES_MIN 8
 /* The size of the shortest GOAWAY, including its frame header. */
-#define GOAWAY_ROOM 17
+#define GOAWAY_FRAME_BYTES 17
 /* The space for the framing of one HTTP/1.1 chunk, and for the final empty chunk after it. */
-#define CHUNK_ROOM 16
-static_assert(CHUNK_ROOM >= sizeof("ffffff\r\n\r\n0\r\n\r\n") - 1,
+#define CHUNK_FRAMING_BYTES_MAX 16
+static_assert(CHUNK_FRAMING_BYTES_MAX >= sizeof("ffffff\r\n\r\n0\r\n\r\n") - 1,
               "the framing of the longest frame must fit");
 /* The space for the status line of a response, and for Content-Length or Transfer-Encoding. */
-#define STATUS_ROOM 128
+#define STATUS_LINES_BYTES_MAX 128
 
 /* A parsed frame. Its spans point into the received bytes. */
 typedef struct {
-    long kind, flags;
+    long type, flags;
     uint32_t stream_id;
     Span payload;
-    Span whole; /* The frame header and the payload. */
+    Span raw; /* The frame header and the payload. */
 } Frame;
 
 /* Reads four bytes in network order, and clears the reserved top bit, as for a stream id. */
-uint32_t read_number(const char *at);
+uint32_t read_uint31(const char *at);
 
 /* Writes four bytes in network order. */
-void write_number(Writer *to, uint32_t number);
+void write_uint32(Writer *to, uint32_t number);
 
 /* Parses the frame header at the start of `bytes`; the payload need not have arrived. Returns 1, or
  * 0 if the header is incomplete, or the frame is too long.
  */
-int read_frame_head(Span bytes, Frame *frame);
+int read_frame_header(Span bytes, Frame *frame);
 
 /* Moves the first frame of `*bytes` into `*frame`. Returns 1, or 0 if that frame is incomplete or
  * too long.
@@ -60,14 +60,14 @@ int are_goaways(Span frames);
 
 /* Returns the increment in a WINDOW_UPDATE, or 0 if the frame is malformed. */
 static inline long
-increment_of(const Frame *frame)
+window_increment_of(const Frame *frame)
 {
-    return frame->payload.size == sizeof(uint32_t) ? read_number(frame->payload.at) : 0;
+    return frame->payload.size == sizeof(uint32_t) ? read_uint31(frame->payload.at) : 0;
 }
 
 /* One entry of a SETTINGS frame. */
 typedef struct {
-    long name;
+    long id;
     uint32_t value;
 } Setting;
 
@@ -79,7 +79,7 @@ int next_setting(Span *payload, Setting *setting);
 /* Sets `*block` to the header block in a HEADERS frame. Returns 1, or 0 to leave the frame to
  * Python because it is padded, needs a CONTINUATION, or is invalid.
  */
-int find_block(const Frame *frame, Span *block);
+int find_header_block(const Frame *frame, Span *block);
 
 #define CHUNKED_LINE "Transfer-Encoding: chunked\r\n"
 
@@ -93,7 +93,7 @@ void write_chunk(Writer *to, Span content, int ends_body);
  *
  * The content of chunks is copied to `buffer`. If it does not fit, the result is `NO_SPAN`.
  */
-Span content_of(Span piece, Rest body_state, Buffer buffer);
+Span dechunked_content(Span piece, BodyState body_state, Buffer buffer);
 
 /* From and to clients ------------------------------------------------------------------------- */
 
@@ -113,7 +113,7 @@ void translate_response(Span head, Writer *to);
 
 /* The header list of a request for a backend. */
 typedef struct {
-    Field fields[BLOCK_FIELDS_ROOM];
+    Field fields[BLOCK_FIELDS_MAX];
     size_t count;
     int wants_trailers; /* The head has `TE: trailers`. */
 } RequestFields;
@@ -128,17 +128,17 @@ typedef struct {
     long long length;       /* Its Content-Length; -1 if it has none. */
     int is_bodiless;        /* Its status allows no body. */
     int announces_trailers; /* It has a Trailer field. */
-} StatedBody;
+} DeclaredBody;
 
 /* Writes the HTTP/1.1 status line and field lines for the `fields` of a final response, as
- * `translation.response_lines` does, and fills in `*body`. The output exceeds `list_bytes` by at
- * most STATUS_ROOM.
+ * `translation.response_lines` does, and fills in `*body`. The output exceeds `header_list_bytes`
+ * by at most STATUS_ROOM.
  *
  * Returns 1, or 0 to leave the response to Python; then an exception may be set.
  */
-int write_response_lines(const Field *fields, size_t count, Writer *to, StatedBody *body);
+int write_response_lines(const Field *fields, size_t count, Writer *to, DeclaredBody *body);
 
 /* Returns whether these response trailers may be forwarded to a client unchanged. The result is
  * also 0 if an exception is set.
  */
-int are_plain_trailers(const Field *fields, size_t count);
+int are_forwardable_trailers(const Field *fields, size_t count);

@@ -16,7 +16,7 @@ find_websocket(Http2Session *session, uint32_t stream_id)
 }
 
 int
-take_message(FastPath *self, const Client *client, const Frame *frame, Span *frames)
+on_websocket_data_frame(FastPath *self, const Client *client, const Frame *frame, Span *frames)
 {
     PyObject *connection = client->connection;
     Http2Session *session = session_of(connection);
@@ -33,15 +33,17 @@ take_message(FastPath *self, const Client *client, const Frame *frame, Span *fra
     long size = frame->payload.size;
     /* Python handles flags (END_STREAM and padding), empty frames, protocol errors, and a pipe that
      * is closed or has unsent bytes. */
-    if (frame->flags || !size || size > receive_room(session, &stream) || state->has_received_end ||
-        GET(stream, closed, pipe) != Py_False || GET(stream, backlog, pipe) != Py_None)
+    if (frame->flags || !size || size > receivable_bytes(session, &stream) ||
+        state->has_received_end || GET(stream, closed, pipe) != Py_False ||
+        GET(stream, backlog, pipe) != Py_None)
         return 0;
 
-    *frames = without_first(*frames, frame->whole.size);
+    *frames = without_first(*frames, frame->raw.size);
     Span unsent = send_some(pipe, frame->payload);
     SET(request_stream, progress_at, python_stream, self->now);
-    use_receive_windows(connection, &stream, size);
-    if (!unsent.size && acknowledge(self, connection, &stream, size, /* has_received_end */ 0) < 0)
+    charge_receive_windows(connection, &stream, size);
+    if (!unsent.size &&
+        acknowledge_data(self, connection, &stream, size, /* has_received_end */ 0) < 0)
         return -1;
     state->receive_window = stream.receive_window;
     state->window_bytes = stream.window_bytes;
@@ -51,13 +53,13 @@ take_message(FastPath *self, const Client *client, const Frame *frame, Span *fra
 
     /* Python sends the remainder, and reopens the window once the pipe has accepted it. */
     PyObject *arguments = Py_BuildValue("(y#l)", unsent.at, (Py_ssize_t)unsent.size, size);
-    int failed = arguments == NULL || call(self, pipe, "forward", arguments) < 0;
+    int failed = arguments == NULL || call_python(self, pipe, "forward", arguments) < 0;
     Py_XDECREF(arguments);
     return failed ? -1 : 1;
 }
 
 int
-read_pipe(FastPath *self, int fd, PyObject *pipe)
+on_websocket_pipe_readable(FastPath *self, int fd, PyObject *pipe)
 {
     PyObject *stream = GET(pipe, _stream, pipe);
     if ((PyObject *)Py_TYPE(stream) != request_stream_class)
@@ -71,24 +73,24 @@ read_pipe(FastPath *self, int fd, PyObject *pipe)
     if (sendable_bytes <= 0 || GET(request_stream, _pipe, stream) != pipe ||
         GET(request_stream, is_writing, stream) != Py_False ||
         GET(stream, backlog, connection) != Py_None ||
-        PyByteArray_GET_SIZE(session->_out) >= READ_BYTES || !is_usable(connection))
+        PyByteArray_GET_SIZE(session->_out) >= READ_BYTES || !supports_native_io(connection))
         return 0;
 
     ssize_t size = recv(fd, self->in, Py_MIN(sendable_bytes, READ_BYTES), 0);
     if (size == 0)
         return 0; /* Python's own read finds the end of the pipe again. */
     if (size < 0) {
-        if (is_early(size))
+        if (would_block(size))
             return 1;
         /* The kernel reports an error only once, so it cannot be left to Python's read. */
-        return call(self, stream, "abort", NULL) < 0 ? -1 : 1;
+        return call_python(self, stream, "abort", NULL) < 0 ? -1 : 1;
     }
 
     SET(request_stream, progress_at, stream, self->now);
     SET(stream, progress_at, connection, self->now);
     state->send_window -= size;
     session->_send_window -= size;
-    int failed = add_message_frames(self, connection, (uint32_t)state->stream_id, (Span){"", 0},
-                                    (Span){self->in, size}, 0) < 0;
+    int failed = queue_message_frames(self, connection, (uint32_t)state->stream_id, (Span){"", 0},
+                                      (Span){self->in, size}, 0) < 0;
     return failed ? -1 : 1;
 }

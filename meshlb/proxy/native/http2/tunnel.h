@@ -19,9 +19,9 @@ PyObject *find_websocket(Http2Session *session, uint32_t stream_id);
 /* Writes the payload of a DATA `frame` to the pipe of its WebSocket, and removes the frame from the
  * start of `*frames`.
  */
-int take_message(FastPath *self, const Client *client, const Frame *frame, Span *frames);
+int on_websocket_data_frame(FastPath *self, const Client *client, const Frame *frame, Span *frames);
 
 /* Reads as much from the pipe of a WebSocket as the client's flow-control windows allow, and queues
  * it as DATA frames.
  */
-int read_pipe(FastPath *self, int fd, PyObject *pipe);
+int on_websocket_pipe_readable(FastPath *self, int fd, PyObject *pipe);

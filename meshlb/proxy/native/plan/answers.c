@@ -13,13 +13,14 @@
  * tracing. Returns 0, or -1 with an exception set.
  */
 static int
-end_sampled(FastPath *self, Facts *facts, const Ending *summary)
+end_sampled(FastPath *self, Facts *facts, const ExchangeSummary *summary)
 {
     if (sync_reactor(self) < 0)
         return -1;
-    return succeeded(PyObject_CallFunction(
-        end_sampled_OBJECT, ASKING VARIABLES "y#OOinddddd", ASKING_OF(facts), VARIABLES_OF(facts),
-        facts->trace.own, (Py_ssize_t)facts->trace.own_bytes, boolean(facts->is_http2),
+    return discard_result(PyObject_CallFunction(
+        record_traced_exchange_OBJECT, REQUEST_FORMAT VARIABLES_FORMAT "y#OOinddddd",
+        REQUEST_ARGS(facts), VARIABLES_ARGS(facts), facts->trace.traceparent,
+        (Py_ssize_t)facts->trace.traceparent_bytes, boolean(facts->is_http2),
         or_none(summary->session), summary->status, (Py_ssize_t)summary->sent_bytes, summary->pin_s,
         summary->queue_s, summary->connect_s, summary->first_byte_s, summary->total_s));
 }
@@ -28,7 +29,7 @@ end_sampled(FastPath *self, Facts *facts, const Ending *summary)
  * -1 with an exception set.
  */
 static int
-log_ending(FastPath *self, Facts *facts, Ending summary, double ago_s)
+log_summary(FastPath *self, Facts *facts, ExchangeSummary summary, double ago_s)
 {
     if (facts->trace.is_sampled)
         return end_sampled(self, facts, &summary);
@@ -38,21 +39,21 @@ log_ending(FastPath *self, Facts *facts, Ending summary, double ago_s)
     /* The log may be off, or limited to requests that have a high status or were slow. */
     if (template == Py_None || log == Py_None ||
         (summary.status < recorder_of(facts->context)->logs_from_status &&
-         summary.total_s <= recorder_of(facts->context)->logs_beyond_s))
+         summary.total_s <= recorder_of(facts->context)->logs_slower_than_s))
         return 0;
 
     struct timespec now;
     clock_gettime(CLOCK_REALTIME, &now);
-    summary.answered_unix_s = now.tv_sec + now.tv_nsec / 1e9 - ago_s;
-    Filled filled;
-    int result = fill(&self->scratch, facts, &summary, template, &filled);
+    summary.response_unix_s = now.tv_sec + now.tv_nsec / 1e9 - ago_s;
+    FilledTemplate filled;
+    int result = fill_template(&self->scratch, facts, &summary, template, &filled);
     /* It is too late to leave this exchange to Python, so that is an error here. */
     if (result == 0)
         PyErr_SetString(PyExc_RuntimeError,
                         "no request id or no room for a line of the access log");
     PyObject *line =
         result <= 0 ? NULL : PyBytes_FromStringAndSize(filled.text.at, filled.text.size);
-    result = line == NULL ? -1 : succeeded(PyObject_CallMethodOneArg(log, NOTE_OBJECT, line));
+    result = line == NULL ? -1 : discard_result(PyObject_CallMethodOneArg(log, NOTE_OBJECT, line));
     Py_XDECREF(line);
     return result;
 }
@@ -60,27 +61,27 @@ log_ending(FastPath *self, Facts *facts, Ending summary, double ago_s)
 inline int
 log_exchange(FastPath *self, Exchange *exchange)
 {
-    Ending summary = {.session = exchange->session,
-                      .status = exchange->response.status,
-                      .sent_bytes = exchange->response.body_bytes,
-                      .pin_s = exchange->pin_s,
-                      .queue_s = exchange->queue_s,
-                      .connect_s = exchange->connect_s,
-                      .first_byte_s = exchange->answered_at - exchange->asked_at,
-                      .total_s = self->now_s - exchange->asked_at};
-    return log_ending(self, &exchange->facts, summary, self->now_s - exchange->answered_at);
+    ExchangeSummary summary = {.session = exchange->session,
+                               .status = exchange->response.status,
+                               .sent_bytes = exchange->response.body_bytes,
+                               .pin_s = exchange->pin_s,
+                               .queue_s = exchange->queue_s,
+                               .connect_s = exchange->connect_s,
+                               .first_byte_s = exchange->response_at - exchange->request_at,
+                               .total_s = self->now_s - exchange->request_at};
+    return log_summary(self, &exchange->facts, summary, self->now_s - exchange->response_at);
 }
 
 /* Returns whether a response of `size` bytes, including its body, can be sent at once. With HTTP/2,
  * its head has to fit well into one frame, and its body into the flow-control window.
  */
 static int
-takes_answer(const Client *client, const Facts *facts, size_t size, size_t body_bytes)
+can_send_at_once(const Client *client, const Facts *facts, size_t size, size_t body_bytes)
 {
     if (!facts->is_http2)
         return 1;
     Http2Session *session = session_of(client->connection);
-    long window = Py_MIN(session->_send_window, session->_first_send_window);
+    long window = Py_MIN(session->_send_window, session->_initial_send_window);
     return size - body_bytes <= (size_t)FRAME_BYTES_MAX / 2 && (long)body_bytes <= window;
 }
 
@@ -88,7 +89,7 @@ takes_answer(const Client *client, const Facts *facts, size_t size, size_t body_
  * set. Returns the copy, which is absent if it does not fit.
  */
 static Span
-write_answer(Buffer buffer, Span text, size_t body_bytes, int closes_connection)
+write_local_response(Buffer buffer, Span text, size_t body_bytes, int closes_connection)
 {
     size_t head_bytes = text.size - body_bytes;
     Writer out = writer_of(buffer);
@@ -99,36 +100,37 @@ write_answer(Buffer buffer, Span text, size_t body_bytes, int closes_connection)
 }
 
 int
-prepare_local_response(FastPath *self, const Client *client, Facts *facts, Outgoing *outgoing,
-                       PyObject *question, Count reason)
+prepare_local_response(FastPath *self, const Client *client, Facts *facts,
+                       OutgoingRequest *outgoing, PyObject *question, Count reason)
 {
     const Request *request = &outgoing->request;
     /* Python responds to requests that have a body, and to WebSocket handshakes. */
-    if (!request->rest.is_over || request->body.size || request->opens_websocket)
-        return count(facts, reason);
-    PyObject *cached_response = decide(self, facts, question);
+    if (!request->body_state.is_complete || request->body.size || request->opens_websocket)
+        return count_request(facts, reason);
+    PyObject *cached_response = get_decision(self, facts, question);
     if (cached_response == NULL || cached_response == Py_None)
-        return succeeded(cached_response) < 0 ? -1 : count(facts, reason);
+        return discard_result(cached_response) < 0 ? -1 : count_request(facts, reason);
 
-    Ending summary = {.status = (int)integer_at(cached_response, REPEATED_STATUS),
-                      .sent_bytes = integer_at(cached_response, REPEATED_BODY_BYTES)};
-    Filled filled;
-    int result = fill(&self->scratch, facts, NULL, PyTuple_GET_ITEM(cached_response, REPEATED_TEXT),
-                      &filled);
+    ExchangeSummary summary = {.status = (int)integer_at(cached_response, REPEATED_STATUS),
+                               .sent_bytes = integer_at(cached_response, REPEATED_BODY_BYTES)};
+    FilledTemplate filled;
+    int result = fill_template(&self->scratch, facts, NULL,
+                               PyTuple_GET_ITEM(cached_response, REPEATED_TEXT), &filled);
     Span response = NO_SPAN;
-    if (result > 0 && takes_answer(client, facts, filled.text.size, summary.sent_bytes))
-        response = write_answer(self->out, filled.text, summary.sent_bytes, request->is_last);
+    if (result > 0 && can_send_at_once(client, facts, filled.text.size, summary.sent_bytes))
+        response =
+            write_local_response(self->out, filled.text, summary.sent_bytes, request->is_last);
 
     if (response.at != NULL) {
         outgoing->exchange = NULL;
         outgoing->unsent = response;
-        outgoing->answer_body_bytes = summary.sent_bytes;
+        outgoing->local_response_body_bytes = summary.sent_bytes;
         /* Count the response; Python adds this number to its metrics later. */
-        numbers_of(PyTuple_GET_ITEM(cached_response, REPEATED_TIMES))[0]++;
-        result = log_ending(self, facts, summary, 0) < 0 ? -1 : 1;
+        counters_in(PyTuple_GET_ITEM(cached_response, REPEATED_TIMES))[0]++;
+        result = log_summary(self, facts, summary, 0) < 0 ? -1 : 1;
     }
     else if (result >= 0)
-        result = count(facts, reason);
+        result = count_request(facts, reason);
     Py_DECREF(cached_response);
     return result;
 }

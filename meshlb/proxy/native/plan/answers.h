@@ -1,7 +1,7 @@
 /* Prepares this node's own responses, such as a redirect or a 429, and writes the access log.
  *
  * Python renders such a response as a template, which C fills in for each request; see
- * `decision_cache/repeated_answers.py`.
+ * `decision_cache/prerendered_responses.py`.
  */
 
 #pragma once
@@ -20,5 +20,5 @@ int log_exchange(FastPath *self, Exchange *exchange);
  * Returns 1; 0 if Python has to respond, in which case `reason` is counted; or -1 with an exception
  * set.
  */
-int prepare_local_response(FastPath *self, const Client *client, Facts *facts, Outgoing *outgoing,
-                           PyObject *question, Count reason);
+int prepare_local_response(FastPath *self, const Client *client, Facts *facts,
+                           OutgoingRequest *outgoing, PyObject *question, Count reason);

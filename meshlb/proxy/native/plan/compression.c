@@ -22,7 +22,7 @@ enum {
  * Returns NULL if the key is too long, or with an exception set.
  */
 static PyObject *
-find_coding(FastPath *self, const Exchange *exchange, const Head *head, PyObject *codings,
+find_coding(FastPath *self, const Exchange *exchange, const EditedHead *head, PyObject *codings,
             PyObject *names)
 {
     Writer value_writer = writer_of(self->scratch.value),
@@ -48,10 +48,10 @@ find_coding(FastPath *self, const Exchange *exchange, const Head *head, PyObject
  * original body, makes the ETag weak, and announces a chunked body.
  */
 static void
-describe_compressed(Head *head, PyObject *names, Buffer buffer)
+adjust_head_for_compression(EditedHead *head, PyObject *names, Buffer buffer)
 {
     Writer etag_line = writer_of(buffer);
-    write_weak_tag(&etag_line, lines_of(head));
+    write_weak_etag(&etag_line, lines_of(head));
     head->text.has_overflowed |= etag_line.has_overflowed;
     remove_fields(head, names);
     replace_text(&head->text, (Span){lines_of(head).at, 0}, written(&etag_line));
@@ -59,13 +59,13 @@ describe_compressed(Head *head, PyObject *names, Buffer buffer)
 }
 
 int
-plan_compression(FastPath *self, const Exchange *exchange, Head *head, PyObject *step)
+choose_compression(FastPath *self, const Exchange *exchange, EditedHead *head, PyObject *step)
 {
     const Response *response = &exchange->response;
     /* Skip a body that is already encoded, or known to be too short to gain from compression. */
-    if (response->is_coded ||
-        (!exchange->is_head && has_length(response->rest) &&
-         response->body_bytes + response->rest.left_bytes < (size_t)LEAST_BYTES))
+    if (response->has_content_encoding ||
+        (!exchange->is_head_request && has_length(response->body_state) &&
+         response->body_bytes + response->body_state.left_bytes < (size_t)COMPRESS_BYTES_MIN))
         return 1;
 
     /* `names` has two tuples: the fields that the decision depends on, and those to remove. */
@@ -75,17 +75,17 @@ plan_compression(FastPath *self, const Exchange *exchange, Head *head, PyObject 
     if (coding == NULL && !PyErr_Occurred())
         return 0;
     if (coding == NULL || coding == Py_None)
-        return succeeded(coding) < 0 ? -1 : 1;
+        return discard_result(coding) < 0 ? -1 : 1;
 
     Py_XSETREF(head->coding, coding);
     Span added_lines = span_at(coding, CODING_LINES);
     /* Apart from those lines, the head needs space for a weak ETag and for the framing line. */
-    head->is_for_python |=
-        exchange->is_head || !may_grow(head, added_lines.size + 2 * (size_t)SHORT_LINE_ROOM, 0);
-    if (head->is_for_python)
+    head->needs_python |= exchange->is_head_request ||
+                          !may_grow(head, added_lines.size + 2 * (size_t)SHORT_LINE_BYTES, 0);
+    if (head->needs_python)
         return 1;
     if (PyTuple_GET_ITEM(coding, CODING_PACK) != Py_None)
-        describe_compressed(head, PyTuple_GET_ITEM(names, 1), self->scratch.value);
+        adjust_head_for_compression(head, PyTuple_GET_ITEM(names, 1), self->scratch.value);
     replace_text(&head->text, (Span){lines_of(head).at, 0}, added_lines);
     return 1;
 }
@@ -96,7 +96,7 @@ plan_compression(FastPath *self, const Exchange *exchange, Head *head, PyObject 
 static int
 use_compressed(FastPath *self, PyObject *compressed, Span *body)
 {
-    Py_XSETREF(self->scratch.head, compressed);
+    Py_XSETREF(self->scratch.kept_response, compressed);
     if (compressed == NULL)
         return -1;
     *body = span_of(compressed);
@@ -104,18 +104,18 @@ use_compressed(FastPath *self, PyObject *compressed, Span *body)
 }
 
 int
-begin_compression(FastPath *self, Exchange *exchange, Head *head, Span *body)
+begin_compression(FastPath *self, Exchange *exchange, EditedHead *head, Span *body)
 {
     PyObject *compress = PyTuple_GET_ITEM(head->coding, CODING_PACK);
     if (compress == Py_None) /* The client accepts no coding, so only Vary was needed. */
         return 1;
 
-    if (is_whole(&exchange->response)) {
+    if (has_complete_sized_body(&exchange->response)) {
         PyObject *compressed =
             PyObject_CallFunction(compress, "y#", body->at, (Py_ssize_t)body->size);
         if (use_compressed(self, compressed, body) < 0)
             return -1;
-        char line_buffer[SHORT_LINE_ROOM];
+        char line_buffer[SHORT_LINE_BYTES];
         Writer line = ARRAY_WRITER(line_buffer);
         write_content_length(&line, body->size);
         return body->size <= (size_t)READ_BYTES && !line.has_overflowed &&
@@ -123,28 +123,30 @@ begin_compression(FastPath *self, Exchange *exchange, Head *head, Span *body)
     }
 
     /* Python may have to read any frame of an HTTP/2 backend again, so it gets such a stream. */
-    if (exchange->backend.stream.id)
+    if (exchange->backend_http2.stream.id)
         return 0;
     /* The arguments: whether the body has a stated length, and whether the client takes chunks. */
     Py_XSETREF(exchange->compressor,
                PyObject_CallFunctionObjArgs(
                    PyTuple_GET_ITEM(head->coding, CODING_BEGIN),
-                   boolean(has_length(exchange->response.rest)),
+                   boolean(has_length(exchange->response.body_state)),
                    boolean(!exchange->stream.id && !exchange->facts.is_http10), NULL));
     return exchange->compressor == NULL ? -1 : 1;
 }
 
 int
-compress_piece(FastPath *self, Exchange *exchange, Piece *piece)
+compress_piece(FastPath *self, Exchange *exchange, ResponsePiece *piece)
 {
-    Span content = content_of(piece->body, piece->before, self->translated);
+    Span content = dechunked_content(piece->body, piece->state_before, self->translated);
     if (content.at == NULL)
         return 0;
-    PyObject *compressed = call_method(exchange->compressor, "pass_on", "y#O", content.at,
-                                       (Py_ssize_t)content.size, boolean(piece->rest.is_over));
+    PyObject *compressed =
+        call_method(exchange->compressor, "pass_on", "y#O", content.at, (Py_ssize_t)content.size,
+                    boolean(piece->state_after.is_complete));
     if (use_compressed(self, compressed, &piece->body) < 0)
         return -1;
-    piece->before = (Rest){0}; /* The backend's framing does not apply to the new bytes. */
+    piece->state_before =
+        (BodyState){0}; /* The backend's framing does not apply to the new bytes. */
     /* The first piece has to fit into `self->out` together with its head. */
     return !piece->head.size || piece->head.size + piece->body.size <= self->out.size;
 }

@@ -12,12 +12,12 @@
 /* Decides whether and how to compress a response. If it is compressible, this sets `head->coding`,
  * and adjusts fields such as Vary, Content-Encoding and ETag.
  */
-int plan_compression(FastPath *self, const Exchange *exchange, Head *head, PyObject *step);
+int choose_compression(FastPath *self, const Exchange *exchange, EditedHead *head, PyObject *step);
 
 /* Compresses `*body` if it is complete, and states its new length in `head`. Otherwise this gives
  * `exchange` a compressor for `compress_piece`.
  */
-int begin_compression(FastPath *self, Exchange *exchange, Head *head, Span *body);
+int begin_compression(FastPath *self, Exchange *exchange, EditedHead *head, Span *body);
 
 /* Replaces the body of `piece` by its compressed form, framed for the client. */
-int compress_piece(FastPath *self, Exchange *exchange, Piece *piece);
+int compress_piece(FastPath *self, Exchange *exchange, ResponsePiece *piece);

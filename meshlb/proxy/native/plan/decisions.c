@@ -9,17 +9,18 @@
 #include "text_syntax.h"
 
 inline int
-count(const Facts *facts, Count counter)
+count_request(const Facts *facts, Count counter)
 {
-    numbers_of(decisions_of(facts)->counts)[counter]++;
+    counters_in(decisions_of(facts)->counts)[counter]++;
     return 0;
 }
 
 PyObject *
-make_key(FastPath *self, Facts *facts, PyObject *template, int *has_value)
+make_cache_key(FastPath *self, Facts *facts, PyObject *template, int *has_value)
 {
-    Filled key;
-    int result = template == Py_None ? 0 : fill(&self->scratch, facts, NULL, template, &key);
+    FilledTemplate key;
+    int result =
+        template == Py_None ? 0 : fill_template(&self->scratch, facts, NULL, template, &key);
     *has_value = result <= 0 || key.has_value;
     if (result <= 0)
         return result < 0 ? NULL : Py_NewRef(Py_None);
@@ -27,22 +28,23 @@ make_key(FastPath *self, Facts *facts, PyObject *template, int *has_value)
 }
 
 PyObject *
-decide(FastPath *self, Facts *facts, PyObject *question)
+get_decision(FastPath *self, Facts *facts, PyObject *question)
 {
     int has_value;
-    PyObject *key = make_key(self, facts, PyTuple_GET_ITEM(question, QUESTION_KEY), &has_value);
+    PyObject *key =
+        make_cache_key(self, facts, PyTuple_GET_ITEM(question, QUESTION_KEY), &has_value);
     if (key == NULL)
         return NULL;
 
     /* Python caches nothing under the key None, so such a question is always a miss. */
-    PyObject *cached = PyDict_GetItem(decisions_of(facts)->answers, key);
+    PyObject *cached = PyDict_GetItem(decisions_of(facts)->callback_results, key);
     PyObject *decision = NULL;
     if (cached != NULL && self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(cached, ANSWER_UNTIL)))
         decision = Py_NewRef(PyTuple_GET_ITEM(cached, ANSWER_DECISION));
     else if (sync_reactor(self) == 0)
-        decision = PyObject_CallFunction(answer_OBJECT, ASKING "OOO", ASKING_OF(facts),
-                                         PyTuple_GET_ITEM(question, QUESTION_DECIDE), key,
-                                         or_none(facts->soap_elements));
+        decision = PyObject_CallFunction(
+            run_callback_OBJECT, REQUEST_FORMAT "OOO", REQUEST_ARGS(facts),
+            PyTuple_GET_ITEM(question, QUESTION_DECIDE), key, or_none(facts->soap_elements));
     Py_DECREF(key);
     return decision;
 }
@@ -54,15 +56,16 @@ use_route(Facts *facts, PyObject *route)
 {
     Py_SETREF(facts->route, Py_NewRef(route));
     /* Python compiles a route's plan when the route gets its first request. */
-    if (GET(route, plan, route) == Py_None &&
-        succeeded(PyObject_CallFunctionObjArgs(plan_of_OBJECT, facts->context, route, NULL)) < 0)
+    if (GET(route, plan, route) == Py_None && discard_result(PyObject_CallFunctionObjArgs(
+                                                  plan_of_OBJECT, facts->context, route, NULL)) < 0)
         return NULL;
     return GET(route, plan, route);
 }
 
 /* A path search, with the request whose conditions its callback checks. */
 typedef struct {
-    Search search; /* It comes first, so that the callback can cast its pointer to this struct. */
+    PathSearch
+        search; /* It comes first, so that the callback can cast its pointer to this struct. */
     FastPath *self;
     Facts *facts;
 } RouteSearch;
@@ -71,13 +74,14 @@ typedef struct {
  * an exception set. This also makes `route` the request's route.
  */
 static int
-takes_request(Search *search, PyObject *route)
+meets_route_conditions(PathSearch *search, PyObject *route)
 {
     RouteSearch *route_search = (RouteSearch *)search;
     PyObject *plan = use_route(route_search->facts, route);
     if (plan == NULL || AS(Plan, plan)->conditions == Py_None)
         return plan == NULL ? -1 : 1;
-    PyObject *is_met = decide(route_search->self, route_search->facts, AS(Plan, plan)->conditions);
+    PyObject *is_met =
+        get_decision(route_search->self, route_search->facts, AS(Plan, plan)->conditions);
     int result = is_met == NULL ? -1 : is_met == Py_True;
     Py_XDECREF(is_met);
     return result;
@@ -87,17 +91,17 @@ PyObject *
 find_plan(FastPath *self, Facts *facts, Span authority)
 {
     const Decisions *decisions = decisions_of(facts);
-    if (decisions->only != Py_None) /* One route takes all requests of this listener. */
-        return use_route(facts, decisions->only);
+    if (decisions->sole_route != Py_None) /* One route takes all requests of this listener. */
+        return use_route(facts, decisions->sole_route);
 
     /* If some routes keep clients out, Python has to check each way in which a backend might read
      * an ambiguous path. */
-    Span path = path_of(&self->scratch, facts);
-    int is_unambiguous = path.at != NULL && !(decisions->closes && is_ambiguous(path));
+    Span path = normalised_path_of(&self->scratch, facts);
+    int is_unambiguous = path.at != NULL && !(decisions->restricts_access && is_ambiguous(path));
     PyObject *path_tables =
         is_unambiguous ? look_up(decisions->hosts, authority.at, authority.size) : NULL;
     if (path_tables != NULL) {
-        RouteSearch search = {{takes_request, NULL}, self, facts};
+        RouteSearch search = {{meets_route_conditions, NULL}, self, facts};
         int found = 0;
         size_t regex_cost = 0;
         Py_INCREF(
@@ -107,18 +111,18 @@ find_plan(FastPath *self, Facts *facts, Span authority)
             /* Search only while the worst-case cost of the regular expressions is within the
              * budget.
              */
-            if ((regex_cost += most_work(paths, path, facts->head)) <= (size_t)WORK_MAX)
-                found = try_paths(&search.search, paths, path);
+            if ((regex_cost += worst_regex_cost(paths, path, facts->head)) <= (size_t)WORK_MAX)
+                found = search_paths(&search.search, paths, path);
         }
         Py_DECREF(path_tables);
         if (found)
             return found < 0 ? NULL : use_route(facts, facts->route);
         if (regex_cost <= (size_t)WORK_MAX) /* The search was complete, so no route matches. */
-            return use_route(facts, decisions_of(facts)->nowhere);
+            return use_route(facts, decisions_of(facts)->not_found_route);
     }
 
     /* The host is not cached, the path is unusual, or the search is too costly: Python routes. */
-    PyObject *route = PyErr_Occurred() ? NULL : decide(self, facts, WHICH_ROUTE_OBJECT);
+    PyObject *route = PyErr_Occurred() ? NULL : get_decision(self, facts, CHOOSE_ROUTE_OBJECT);
     PyObject *plan = route == NULL ? NULL : use_route(facts, route);
     Py_XDECREF(route);
     return plan;
@@ -127,12 +131,12 @@ find_plan(FastPath *self, Facts *facts, Span authority)
 /* The session ---------------------------------------------------------------------------------- */
 
 int
-session_holds(FastPath *self, const Facts *facts, PyObject *session)
+is_session_valid(FastPath *self, const Facts *facts, PyObject *session)
 {
     /* A counter changes when a pin (stick-table entry) moves to another backend. The first counter
      * is for changes that affect all pins, and is 0 if moves are not tracked.
      */
-    uint64_t *change_counters = numbers_of(decisions_of(facts)->change_counters);
+    uint64_t *change_counters = counters_in(decisions_of(facts)->change_counters);
     uint64_t global_changes = __atomic_load_n(change_counters, __ATOMIC_ACQUIRE);
     uint64_t key_changes =
         __atomic_load_n(change_counters + integer_at(session, PLACE), __ATOMIC_ACQUIRE);
@@ -149,30 +153,30 @@ session_holds(FastPath *self, const Facts *facts, PyObject *session)
 }
 
 PyObject *
-recall_session(FastPath *self, PyObject *context, PyObject *key)
+find_cached_session(FastPath *self, PyObject *context, PyObject *key)
 {
     const Facts facts = {.context = context};
     PyObject *session = PyDict_GetItem(decisions_of(&facts)->sessions, key);
-    return session != NULL && session_holds(self, &facts, session) ? session : NULL;
+    return session != NULL && is_session_valid(self, &facts, session) ? session : NULL;
 }
 
 PyObject *
 find_session(FastPath *self, Facts *facts, PyObject *key, int has_id, int is_last_request)
 {
     PyObject *session = PyDict_GetItem(decisions_of(facts)->sessions, key);
-    if (session != NULL && session_holds(self, facts, session))
+    if (session != NULL && is_session_valid(self, facts, session))
         return Py_NewRef(session);
     if (sync_reactor(self) < 0)
         return NULL;
-    return PyObject_CallFunction(which_session_OBJECT, "OOy#y#OOOOOO", facts->context, facts->route,
-                                 facts->head.at, (Py_ssize_t)facts->head.size, facts->lb_cookies.at,
-                                 (Py_ssize_t)facts->lb_cookies.size, or_none(facts->soap_elements),
-                                 address_of(facts), boolean(is_secure(facts)), key, boolean(has_id),
-                                 boolean(is_last_request));
+    return PyObject_CallFunction(
+        resolve_session_OBJECT, "OOy#y#OOOOOO", facts->context, facts->route, facts->head.at,
+        (Py_ssize_t)facts->head.size, facts->lb_cookies.at, (Py_ssize_t)facts->lb_cookies.size,
+        or_none(facts->soap_elements), address_of(facts), boolean(is_secure(facts)), key,
+        boolean(has_id), boolean(is_last_request));
 }
 
 PyObject *
-next_pick(FastPath *self, const Facts *facts, PyObject *picks)
+peek_next_pick(FastPath *self, const Facts *facts, PyObject *picks)
 {
     PyObject *prepared = AS(PreparedPicks, picks)->prepared, *secure = boolean(is_secure(facts));
     /* Prepared picks expire, and their cookies are made for clients either with or without TLS. */
@@ -180,8 +184,8 @@ next_pick(FastPath *self, const Facts *facts, PyObject *picks)
                           self->now_s < AS(PreparedPicks, picks)->until &&
                           boolean(AS(PreparedPicks, picks)->secure) == secure;
     Span target = has_usable_pick ? NO_SPAN : target_of(facts->head);
-    if (!has_usable_pick && succeeded(call_method(picks, "prepare", "OOy#", self->now, secure,
-                                                  target.at, (Py_ssize_t)target.size)) < 0)
+    if (!has_usable_pick && discard_result(call_method(picks, "prepare", "OOy#", self->now, secure,
+                                                       target.at, (Py_ssize_t)target.size)) < 0)
         return NULL;
     /* The picks are used from the end of the list. */
     Py_ssize_t size = PyList_GET_SIZE(prepared);

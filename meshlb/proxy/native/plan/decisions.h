@@ -3,7 +3,7 @@
  * C makes no policy decision itself. For example, Python resolves a cookie to its backend once, and
  * caches the result under a key made of the facts (request properties) that it has read. Later
  * requests with the same key stay in C. See `decision_cache/decisions.py` and
- * `fast_path/questions.py`.
+ * `fast_path/callbacks.py`.
  *
  * A `question` is a Python callback together with the template for its cache key. A `session` is a
  * `KnownSession`, the decision on the backend of a request. Unless they say otherwise, functions
@@ -19,16 +19,16 @@
 #include "steps.h"
 
 /* The `Py_BuildValue` format and the values of the arguments with which the callbacks in
- * `fast_path/questions.py` begin.
+ * `fast_path/callbacks.py` begin.
  */
-#define ASKING "OOy#OO"
-#define ASKING_OF(facts) \
+#define REQUEST_FORMAT "OOy#OO"
+#define REQUEST_ARGS(facts) \
     (facts)->context, (facts)->route, (facts)->head.at, (Py_ssize_t)(facts)->head.size, \
         (facts)->peer, boolean((facts)->is_peer_secure)
 
 /* The arguments that follow those if Python has to fill in placeholders such as the user. */
-#define VARIABLES "y#y#"
-#define VARIABLES_OF(facts) \
+#define VARIABLES_FORMAT "y#y#"
+#define VARIABLES_ARGS(facts) \
     (facts)->request_id, (Py_ssize_t)(facts)->request_id_bytes, user_of(facts).at, \
         (Py_ssize_t)user_of(facts).size
 
@@ -40,7 +40,7 @@ decisions_of(const Facts *facts)
 
 /* Returns the array of 64-bit counters behind a Python `memoryview`. */
 static inline uint64_t *
-numbers_of(PyObject *view)
+counters_in(PyObject *view)
 {
     return PyMemoryView_GET_BUFFER(view)->buf;
 }
@@ -62,44 +62,46 @@ count_session(PyObject *session)
     else if (counter == COUNT_UNPINNED)
         meter_of(session)->keyless++;
     else
-        meter_of(session)->begun++;
+        meter_of(session)->new_sessions++;
 }
 
 /* Adds a request to the counter `counter`. It always returns 0, the result for "leave this to
  * Python", so that a caller can count its reason for leaving and return in one statement.
  */
-int count(const Facts *facts, Count counter);
+int count_request(const Facts *facts, Count counter);
 
 /* Returns the cache key that `template` makes of `facts`, as bytes. Returns None if `template` is
  * None, or if only Python can determine one of its facts.
  *
  * `*has_value` becomes 0 only if a key was made and all of its facts are empty.
  */
-PyObject *make_key(FastPath *self, Facts *facts, PyObject *template, int *has_value);
+PyObject *make_cache_key(FastPath *self, Facts *facts, PyObject *template, int *has_value);
 
 /* Returns the cached result of `question`, or else calls Python for it. */
-PyObject *decide(FastPath *self, Facts *facts, PyObject *question);
+PyObject *get_decision(FastPath *self, Facts *facts, PyObject *question);
 
 /* Makes `route` the route of `facts`, and returns its plan (its compiled steps) as a borrowed
  * reference; or NULL with an exception set.
  */
 PyObject *use_route(Facts *facts, PyObject *route);
 
-/* Finds the route of a request for the host `authority`, as `RouteTable.answering` does in Python,
- * and passes it to `use_route`, whose result it returns.
+/* Finds the route of a request for the host `authority`, as `RouteTable.select_route` does in
+ * Python, and passes it to `use_route`, whose result it returns.
  */
 PyObject *find_plan(FastPath *self, Facts *facts, Span authority);
 
 /* Returns the cached session for `key` as a borrowed reference, or NULL if there is no valid one.
- * This is for TCP and UDP clients; Python's version is `Decisions.recall`.
+ * This is for TCP and UDP clients; Python's version is `Decisions.look_up_session`.
  */
-PyObject *recall_session(FastPath *self, PyObject *context, PyObject *key);
+PyObject *find_cached_session(FastPath *self, PyObject *context, PyObject *key);
 
-/* Returns whether a cached `session` is still valid, by the checks of `Decisions.recall`. */
-int session_holds(FastPath *self, const Facts *facts, PyObject *session);
+/* Returns whether a cached `session` is still valid, by the checks of `Decisions.look_up_session`.
+ */
+int is_session_valid(FastPath *self, const Facts *facts, PyObject *session);
 
-/* Returns the cached session for `key`, or else the result of Python's `which_session`: a session,
- * None if Python has to take the request, or False if it counts as one without a session key.
+/* Returns the cached session for `key`, or else the result of Python's `resolve_session`: a
+ * session, None if Python has to take the request, or False if it counts as one without a session
+ * key.
  *
  * `has_id` says that `key` includes an id that a backend may have issued. `is_last_request` says
  * that the session is unlikely to send more requests, so the decision is not cached.
@@ -110,4 +112,4 @@ PyObject *find_session(FastPath *self, Facts *facts, PyObject *key, int has_id,
 /* Returns the next decision that the balancer has prepared for requests without a session key,
  * without removing it from `picks`. Returns None if Python has to take the request.
  */
-PyObject *next_pick(FastPath *self, const Facts *facts, PyObject *picks);
+PyObject *peek_next_pick(FastPath *self, const Facts *facts, PyObject *picks);

@@ -15,10 +15,11 @@ make_scratch(Scratch *scratch)
 {
     Buffer text;
     /* The text's buffer starts with one byte; `write_value` grows it. */
-    if (!allocate(&text, 1))
+    if (!allocate_buffer(&text, 1))
         return 0;
     scratch->text = writer_of(text);
-    return allocate(&scratch->value, READ_BYTES) && allocate(&scratch->path, READ_BYTES);
+    return allocate_buffer(&scratch->value, READ_BYTES) &&
+           allocate_buffer(&scratch->path, READ_BYTES);
 }
 
 void
@@ -27,8 +28,8 @@ free_scratch(Scratch *scratch)
     PyMem_Free(scratch->value.at);
     PyMem_Free(scratch->path.at);
     PyMem_Free(scratch->text.begin);
-    Py_CLEAR(scratch->made);
-    Py_CLEAR(scratch->head);
+    Py_CLEAR(scratch->kept_result);
+    Py_CLEAR(scratch->kept_response);
 }
 
 Facts
@@ -62,18 +63,18 @@ is_secure(const Facts *facts)
 }
 
 Span
-draw(Scratch *scratch, size_t size)
+draw_random_bytes(Scratch *scratch, size_t size)
 {
-    assert(size <= RANDOM_ROOM);
+    assert(size <= RANDOM_POOL_BYTES);
     /* Refill the pool of random bytes, so that one system call serves many requests. */
-    if (scratch->random_bytes < size) {
-        ssize_t fetched_bytes = getrandom(scratch->random, RANDOM_ROOM, 0);
-        scratch->random_bytes = Py_MAX(fetched_bytes, 0);
+    if (scratch->random_bytes_left < size) {
+        ssize_t fetched_bytes = getrandom(scratch->random, RANDOM_POOL_BYTES, 0);
+        scratch->random_bytes_left = Py_MAX(fetched_bytes, 0);
     }
-    if (scratch->random_bytes < size)
+    if (scratch->random_bytes_left < size)
         return NO_SPAN;
-    scratch->random_bytes -= size;
-    return (Span){scratch->random + scratch->random_bytes, size};
+    scratch->random_bytes_left -= size;
+    return (Span){scratch->random + scratch->random_bytes_left, size};
 }
 
 int
@@ -82,7 +83,7 @@ read_request_id(Scratch *scratch, Facts *facts, Span *value)
     /* Prefer the id that a trusted proxy has given the request. */
     if (is_relayed(facts)) {
         Writer writer = writer_of(scratch->value);
-        *value = stated_request_id(facts->head, &writer);
+        *value = request_id_field_of(facts->head, &writer);
         if (writer.has_overflowed)
             return 0;
         if (value->size)
@@ -90,9 +91,9 @@ read_request_id(Scratch *scratch, Facts *facts, Span *value)
     }
     /* Generate the id only once, so that all uses in one exchange agree. */
     if (!facts->request_id_bytes) {
-        Span random_bytes = draw(scratch, REQUEST_ID_BYTES);
+        Span random_bytes = draw_random_bytes(scratch, REQUEST_ID_BYTES);
         Writer id_writer = ARRAY_WRITER(facts->request_id);
-        facts->request_id_bytes = in_hex(random_bytes, &id_writer).size;
+        facts->request_id_bytes = format_hex(random_bytes, &id_writer).size;
         if (!facts->request_id_bytes)
             return 0;
     }
@@ -101,17 +102,17 @@ read_request_id(Scratch *scratch, Facts *facts, Span *value)
 }
 
 int
-read_result(Scratch *scratch, PyObject *result, Span *value)
+keep_python_result(Scratch *scratch, PyObject *result, Span *value)
 {
     if (result == NULL)
         return -1;
-    Py_XSETREF(scratch->made, result);
+    Py_XSETREF(scratch->kept_result, result);
     *value = span_of(result);
     return 1;
 }
 
 int
-read_fact_of_tls(const Facts *facts, PyObject *attribute, Py_ssize_t index, Span *value)
+read_tls_fact(const Facts *facts, PyObject *attribute, Py_ssize_t index, Span *value)
 {
     /* A client with TLS details is a `TlsClient`, which is a subclass of `bytes`. */
     if (PyBytes_CheckExact(facts->peer))
@@ -128,16 +129,16 @@ read_fact_of_tls(const Facts *facts, PyObject *attribute, Py_ssize_t index, Span
 
 /* Reads one of the three facts that are derived from the normalised path. */
 static int
-read_fact_of_path(Scratch *scratch, Writer *writer, const Facts *facts, Fact fact,
-                  PyObject *argument, Span *value)
+read_path_fact(Scratch *scratch, Writer *writer, const Facts *facts, Fact fact, PyObject *argument,
+               Span *value)
 {
-    Span path = path_of(scratch, facts);
+    Span path = normalised_path_of(scratch, facts);
     if (path.at == NULL)
         return 0;
 
-    /* This fact is present, and empty, if the path matches the `Paths` in `argument`. */
+    /* This fact is present, and empty, if the path matches the `PathTable` in `argument`. */
     if (fact == FACT_PLACE) {
-        int found = try_paths(&(Search){NULL, NULL}, argument, path);
+        int found = search_paths(&(PathSearch){NULL, NULL}, argument, path);
         *value = found ? TEXT("") : NO_SPAN;
         return found < 0 ? -1 : 1;
     }
@@ -175,7 +176,7 @@ read_rule_key(Scratch *scratch, Writer *writer, Span head, PyObject *argument, S
     if (!text.size || writer->has_overflowed)
         return 1;
     PyObject *key = PyObject_CallFunction(find_key, "y#", text.at, (Py_ssize_t)text.size);
-    int result = read_result(scratch, key, value);
+    int result = keep_python_result(scratch, key, value);
     if (!value->size)
         *value = NO_SPAN;
     return result;
@@ -183,10 +184,10 @@ read_rule_key(Scratch *scratch, Writer *writer, Span head, PyObject *argument, S
 
 /* Reads a fact about a finished exchange, for the access log. */
 static int
-read_fact_of_ending(Scratch *scratch, Writer *writer, const Ending *summary, Fact fact,
-                    PyObject *argument, Span *value)
+read_summary_fact(Scratch *scratch, Writer *writer, const ExchangeSummary *summary, Fact fact,
+                  PyObject *argument, Span *value)
 {
-    long long response_unix_ms = (long long)(1000 * summary->answered_unix_s);
+    long long response_unix_ms = (long long)(1000 * summary->response_unix_s);
     Py_ssize_t size;
     PyObject *backend_name;
     /* A response of this node's own has neither a backend nor a session. */
@@ -199,25 +200,25 @@ read_fact_of_ending(Scratch *scratch, Writer *writer, const Ending *summary, Fac
         value->size = size;
         return value->at == NULL ? -1 : 1;
     case FACT_SESSION_KEY:
-        *value = in_hex(span_at(summary->session, SESSION_KEY), writer);
+        *value = format_hex(span_at(summary->session, SESSION_KEY), writer);
         return 1;
     case FACT_STATUS:
     case FACT_SENT_BYTES:
-        *value = in_decimal(fact == FACT_STATUS ? (size_t)summary->status : summary->sent_bytes, 1,
-                            writer);
+        *value = format_decimal(fact == FACT_STATUS ? (size_t)summary->status : summary->sent_bytes,
+                                1, writer);
         return 1;
     case FACT_FIRST_BYTE_MS:
     case FACT_TOTAL_MS:
-        *value = in_decimal(
+        *value = format_decimal(
             llrint(1000 * (fact == FACT_TOTAL_MS ? summary->total_s : summary->first_byte_s)), 1,
             writer);
         return 1;
     case FACT_PIN_MS:
-        *value = in_decimal(llrint(1000 * summary->pin_s), 1, writer);
+        *value = format_decimal(llrint(1000 * summary->pin_s), 1, writer);
         return 1;
     case FACT_QUEUE_MS:
     case FACT_CONNECT_MS:
-        *value = in_decimal(
+        *value = format_decimal(
             llrint(1000 * (fact == FACT_QUEUE_MS ? summary->queue_s : summary->connect_s)), 1,
             writer);
         return 1;
@@ -226,11 +227,11 @@ read_fact_of_ending(Scratch *scratch, Writer *writer, const Ending *summary, Fac
             *value = span_at(argument, integer_at(summary->session, COUNTED));
         return 1;
     case FACT_MILLISECOND:
-        *value = in_decimal(response_unix_ms % 1000, 3, writer);
+        *value = format_decimal(response_unix_ms % 1000, 3, writer);
         return 1;
     case FACT_SECOND: /* `argument` is the Python function that formats the time. */
-        return read_result(scratch, PyObject_CallFunction(argument, "L", response_unix_ms / 1000),
-                           value);
+        return keep_python_result(
+            scratch, PyObject_CallFunction(argument, "L", response_unix_ms / 1000), value);
     default:
         return 0;
     }
@@ -240,7 +241,7 @@ read_fact_of_ending(Scratch *scratch, Writer *writer, const Ending *summary, Fac
  * head may be composed in `writer`. `summary` is NULL until the exchange has finished.
  */
 static int
-read_fact(Scratch *scratch, Writer *writer, Facts *facts, const Ending *summary, Fact fact,
+read_fact(Scratch *scratch, Writer *writer, Facts *facts, const ExchangeSummary *summary, Fact fact,
           PyObject *argument, Span *value)
 {
     Span head = facts->head, target;
@@ -258,9 +259,9 @@ read_fact(Scratch *scratch, Writer *writer, Facts *facts, const Ending *summary,
         *value = user_of(facts);
         return 1;
     case FACT_CERTIFICATE:
-        return read_fact_of_tls(facts, IDENTITY_OBJECT, PyLong_AsSsize_t(argument), value);
+        return read_tls_fact(facts, IDENTITY_OBJECT, PyLong_AsSsize_t(argument), value);
     case FACT_SERVER_NAME:
-        return read_fact_of_tls(facts, SERVER_NAME_OBJECT, -1, value);
+        return read_tls_fact(facts, SERVER_NAME_OBJECT, -1, value);
     case FACT_REQUEST_ID:
         return read_request_id(scratch, facts, value);
     case FACT_METHOD:
@@ -272,7 +273,7 @@ read_fact(Scratch *scratch, Writer *writer, Facts *facts, const Ending *summary,
     case FACT_TARGET:
     case FACT_QUERY:
         target = target_of(head);
-        *value = without_first(target, fact == FACT_QUERY ? before(target, '?').size : 0);
+        *value = without_first(target, fact == FACT_QUERY ? before_first(target, '?').size : 0);
         return 1;
     case FACT_PROTOCOL: /* `argument` has the texts for HTTP/1.0, HTTP/1.1 and HTTP/2. */
         *value = span_at(argument, facts->is_http2 ? 2 : !facts->is_http10);
@@ -281,7 +282,7 @@ read_fact(Scratch *scratch, Writer *writer, Facts *facts, const Ending *summary,
         *value = field_value(head, span_of(argument), writer);
         return 1;
     case FACT_FIELDS_FROM:
-        *value = lines_from(head, span_of(argument), writer);
+        *value = lines_with_name_prefix(head, span_of(argument), writer);
         return 1;
     case FACT_COOKIE:
         if (!find_cookies(head, value))
@@ -297,25 +298,24 @@ read_fact(Scratch *scratch, Writer *writer, Facts *facts, const Ending *summary,
         return 1;
     case FACT_PARAMETER:
     case FACT_ESCAPED_PARAMETERS:
-        *value = parameters(target_of(head), fact == FACT_PARAMETER ? span_of(argument) : NO_SPAN,
-                            writer);
+        *value = query_parameters(target_of(head),
+                                  fact == FACT_PARAMETER ? span_of(argument) : NO_SPAN, writer);
         return 1;
     case FACT_PATH_PARAMETER:
-        *value = path_parameter(before(target_of(head), '?'), span_of(argument));
+        *value = path_parameter(before_first(target_of(head), '?'), span_of(argument));
         return 1;
     case FACT_PATH:
-        *value = before(target_of(head), '?');
+        *value = before_first(target_of(head), '?');
         return 1;
     case FACT_RULE_KEY:
         return read_rule_key(scratch, writer, head, argument, value);
     case FACT_PATH_BELOW:
     case FACT_STAR:
     case FACT_PLACE:
-        return read_fact_of_path(scratch, writer, facts, fact, argument, value);
+        return read_path_fact(scratch, writer, facts, fact, argument, value);
     default:
-        return summary == NULL
-                   ? 0
-                   : read_fact_of_ending(scratch, writer, summary, fact, argument, value);
+        return summary == NULL ? 0
+                               : read_summary_fact(scratch, writer, summary, fact, argument, value);
     }
 }
 
@@ -326,7 +326,7 @@ write_value(Scratch *scratch, Span value, Escape escape)
     Writer *to = &scratch->text;
     /* The two extra bytes are for the quotes of a JSON string, or for the CR LF of a key. */
     size_t needed = ESCAPED_BYTES_MAX * value.size + 2;
-    if (needed > room_left(to)) {
+    if (needed > free_bytes_of(to)) {
         size_t used = to->end - to->begin;
         char *text = PyMem_Realloc(to->begin, used + needed);
         if (text == NULL) {
@@ -340,7 +340,7 @@ write_value(Scratch *scratch, Span value, Escape escape)
     if (escape == ESCAPE_JSON)
         write_json(to, value);
     else if (escape == ESCAPE_COMBINED)
-        write_combined(to, value);
+        write_log_escaped(to, value);
     else
         append(to, value);
     /* In a cache key, an LF ends each fact, and a CR tells an empty fact from an absent one. */
@@ -353,7 +353,8 @@ write_value(Scratch *scratch, Span value, Escape escape)
 }
 
 int
-fill(Scratch *scratch, Facts *facts, const Ending *summary, PyObject *template, Filled *filled)
+fill_template(Scratch *scratch, Facts *facts, const ExchangeSummary *summary, PyObject *template,
+              FilledTemplate *filled)
 {
     int result = 1;
     scratch->text.end = scratch->text.begin;
@@ -366,7 +367,7 @@ fill(Scratch *scratch, Facts *facts, const Ending *summary, PyObject *template, 
         /* Take a shortcut for literal text, which is about every second piece. */
         if (fact == FACT_TEXT && PyLong_Check(escape) && integer_of(escape) == ESCAPE_NONE) {
             Span text = span_at(piece, PIECE_ARGUMENT);
-            if (text.size && text.size <= room_left(&scratch->text)) {
+            if (text.size && text.size <= free_bytes_of(&scratch->text)) {
                 append(&scratch->text, text);
                 continue;
             }
@@ -387,11 +388,11 @@ fill(Scratch *scratch, Facts *facts, const Ending *summary, PyObject *template, 
             result = write_value(scratch, default_text, ESCAPE_NONE);
         else if (PyLong_Check(escape))
             result = write_value(scratch, value, integer_of(escape));
-        else if ((result =
-                      read_result(scratch,
-                                  PyObject_CallFunction(escape, "y#", value.size ? value.at : "",
-                                                        (Py_ssize_t)value.size),
-                                  &value)) > 0)
+        else if ((result = keep_python_result(scratch,
+                                              PyObject_CallFunction(escape, "y#",
+                                                                    value.size ? value.at : "",
+                                                                    (Py_ssize_t)value.size),
+                                              &value)) > 0)
             result = write_value(scratch, value, ESCAPE_NONE);
     }
     filled->text = written(&scratch->text);

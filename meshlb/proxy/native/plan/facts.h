@@ -16,18 +16,18 @@
 #include "text_syntax.h"
 
 /* The most characters in a request id that C generates. */
-#define REQUEST_ID_ROOM 32
+#define REQUEST_ID_CHARS_MAX 32
 /* How many random bytes are fetched from the kernel at once. */
-#define RANDOM_ROOM 4096
+#define RANDOM_POOL_BYTES 4096
 
 #define TRACEPARENT_BYTES 55
 
 /* The W3C trace context of a request; see `traces.h`. */
 typedef struct {
-    size_t own_bytes; /* 0 if the request is not traced. */
+    size_t traceparent_bytes; /* 0 if the request is not traced. */
     int is_sampled;
-    int is_continued;            /* The request has come with a valid `traceparent`. */
-    char own[TRACEPARENT_BYTES]; /* The value of that field for the backend. */
+    int is_continued;                    /* The request has come with a valid `traceparent`. */
+    char traceparent[TRACEPARENT_BYTES]; /* The value of that field for the backend. */
 } Trace;
 
 /* The inputs from which the facts about one request are read. It owns its Python objects. */
@@ -42,7 +42,7 @@ typedef struct {
     int is_peer_secure, is_http10, is_http2;
     size_t body_bytes_max;   /* Python takes over a request whose body grows beyond this. */
     size_t request_id_bytes; /* 0 until an id has been generated. */
-    char request_id[REQUEST_ID_ROOM];
+    char request_id[REQUEST_ID_CHARS_MAX];
     Trace trace;
     Span lb_cookies; /* The load-balancer cookies' values; valid until the request is sent. */
 } Facts;
@@ -54,19 +54,19 @@ typedef struct {
     size_t sent_bytes;
     double pin_s; /* The wait for the cluster to agree on the session's backend. */
     double queue_s, connect_s, first_byte_s, total_s;
-    double answered_unix_s; /* When the response began. */
-} Ending;
+    double response_unix_s; /* When the response began. */
+} ExchangeSummary;
 
 /* The working memory for reading facts and filling templates; all requests share it. */
 typedef struct {
     Buffer value; /* The value of one fact; it has READ_BYTES. */
     Buffer path;  /* The normalised path, or a second temporary value; it has READ_BYTES. */
-    Writer text;  /* The result of `fill`; its buffer grows as needed. */
+    Writer text;  /* The result of `fill_template`; its buffer grows as needed. */
     /* These two keep results of Python calls alive while a `Span` points into them. */
-    PyObject *made;      /* The latest result that `read_result` has got. */
-    PyObject *head;      /* The latest response head or body that Python has written. */
-    size_t random_bytes; /* How many bytes at the start of `random` are still unused. */
-    char random[RANDOM_ROOM];
+    PyObject *kept_result;    /* The latest result that `keep_python_result` has got. */
+    PyObject *kept_response;  /* The latest response head or body that Python has written. */
+    size_t random_bytes_left; /* How many bytes at the start of `random` are still unused. */
+    char random[RANDOM_POOL_BYTES];
 } Scratch;
 
 /* Allocates the buffers of a zeroed `scratch`. Returns 1, or 0 if memory runs out. */
@@ -108,13 +108,13 @@ user_of(const Facts *facts)
  * Python has to normalise the path.
  */
 static inline Span
-path_of(Scratch *scratch, const Facts *facts)
+normalised_path_of(Scratch *scratch, const Facts *facts)
 {
-    return plain_path(before(target_of(facts->head), '?'), scratch->path);
+    return normalise_path(before_first(target_of(facts->head), '?'), scratch->path);
 }
 
 /* Returns `size` random bytes, valid until the next call; absent if the kernel gives none. */
-Span draw(Scratch *scratch, size_t size);
+Span draw_random_bytes(Scratch *scratch, size_t size);
 
 /* Sets `*value` to the request id that a trusted proxy has sent, or else to a generated one. Python
  * does this in `RequestState.variables`.
@@ -124,19 +124,20 @@ int read_request_id(Scratch *scratch, Facts *facts, Span *value);
 /* Points `*value` at `result`, the bytes that a Python call has returned, and keeps them alive
  * until the next call. This steals the reference. Returns 1, or -1 if `result` is NULL.
  */
-int read_result(Scratch *scratch, PyObject *result, Span *value);
+int keep_python_result(Scratch *scratch, PyObject *result, Span *value);
 
 /* Sets `*value` to an attribute of the client's `TlsClient`, or to the item of that attribute with
  * the index `index` unless that is negative. `*value` stays unchanged if the text is empty, or if
  * the client has no such TLS details.
  */
-int read_fact_of_tls(const Facts *facts, PyObject *attribute, Py_ssize_t index, Span *value);
+int read_tls_fact(const Facts *facts, PyObject *attribute, Py_ssize_t index, Span *value);
 
 /* The result of filling a template. */
 typedef struct {
     Span text;     /* Valid until the next template is filled. */
     int has_value; /* At least one fact, apart from literal text, was not empty. */
-} Filled;
+} FilledTemplate;
 
 /* Fills in `template`, a tuple of pieces. `summary` is NULL until the exchange has ended. */
-int fill(Scratch *scratch, Facts *facts, const Ending *summary, PyObject *template, Filled *filled);
+int fill_template(Scratch *scratch, Facts *facts, const ExchangeSummary *summary,
+                  PyObject *template, FilledTemplate *filled);

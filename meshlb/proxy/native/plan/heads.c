@@ -14,7 +14,7 @@
  * because CGI, WSGI and PHP cannot tell `X_User` from `X-User`.
  */
 static inline int
-is_among(Span name, PyObject *names, int matches_lookalikes)
+is_name_among(Span name, PyObject *names, int matches_lookalikes)
 {
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(names); i++) {
         Span lower_name = span_at(names, i);
@@ -30,19 +30,19 @@ int
 has_field(Span lines, PyObject *names, int matches_lookalikes)
 {
     for (Span line; next_part(&lines, '\n', &line);)
-        if (is_among(before(line, ':'), names, matches_lookalikes))
+        if (is_name_among(before_first(line, ':'), names, matches_lookalikes))
             return 1;
     return 0;
 }
 
 void
-remove_fields(Head *head, PyObject *names)
+remove_fields(EditedHead *head, PyObject *names)
 {
     Span lines = lines_of(head), line;
     /* Move the lines that stay towards the start, in place. */
     char *write_at = head->text.end - lines.size;
     while (next_part(&lines, '\n', &line) && line.size)
-        if (!is_among(before(line, ':'), names, head->is_request)) {
+        if (!is_name_among(before_first(line, ':'), names, head->is_request)) {
             if (write_at != line.at)
                 memmove(write_at, line.at, line.size + 1);
             write_at += line.size + 1;
@@ -51,9 +51,9 @@ remove_fields(Head *head, PyObject *names)
 }
 
 int
-replace_chunked_line(Head *head, Span text)
+replace_chunked_line(EditedHead *head, Span text)
 {
-    Span chunked = before(TEXT(CHUNKED_LINE), '\n');
+    Span chunked = before_first(TEXT(CHUNKED_LINE), '\n');
     for (Span lines = lines_of(head), line; next_part(&lines, '\n', &line);)
         if (equals(line, chunked)) {
             replace_text(&head->text, (Span){line.at, line.size + 1}, text);
@@ -66,12 +66,13 @@ replace_chunked_line(Head *head, Span text)
  * at. Returns 0, or -1 with an exception set.
  */
 static int
-replace(Scratch *scratch, Facts *facts, Head *head, Span part, PyObject *template)
+replace_with_template(Scratch *scratch, Facts *facts, EditedHead *head, Span part,
+                      PyObject *template)
 {
-    Filled replacement;
-    int result = fill(scratch, facts, NULL, template, &replacement);
+    FilledTemplate replacement;
+    int result = fill_template(scratch, facts, NULL, template, &replacement);
     if (result <= 0 || !may_grow(head, replacement.text.size, part.size)) {
-        head->is_for_python = 1;
+        head->needs_python = 1;
         return Py_MIN(result, 0);
     }
     replace_text(&head->text, part, replacement.text);
@@ -80,13 +81,13 @@ replace(Scratch *scratch, Facts *facts, Head *head, Span part, PyObject *templat
 
 /* Replaces the target of a request. Returns 0, or -1 with an exception set. */
 static int
-set_target(Scratch *scratch, Facts *facts, Head *head, PyObject *template)
+set_target(Scratch *scratch, Facts *facts, EditedHead *head, PyObject *template)
 {
     Span target = target_of(text_of(head));
-    int result = replace(scratch, facts, head, target, template);
-    Span path = before(target_of(text_of(head)), '?');
+    int result = replace_with_template(scratch, facts, head, target, template);
+    Span path = before_first(target_of(text_of(head)), '?');
     /* Python's `Rewrite` repairs a path that lacks its first slash, or that has a `..` segment. */
-    head->is_for_python |= !begins_with(path, TEXT("/")) || contains(path, TEXT("/.."));
+    head->needs_python |= !begins_with(path, TEXT("/")) || contains(path, TEXT("/.."));
     return result;
 }
 
@@ -95,18 +96,18 @@ set_target(Scratch *scratch, Facts *facts, Head *head, PyObject *template)
  * such a prefix.
  */
 static void
-cut_cookie_prefix(Head *head, Span name)
+cut_cookie_prefix(EditedHead *head, Span name)
 {
     Span prefix = NO_SPAN, line, pair;
     for (Span lines = lines_of(head); next_part(&lines, '\n', &line);) {
         if (!begins_in_lower_case(line, TEXT("cookie:")))
             continue;
-        for (Span pairs = behind(line, ':'); next_part(&pairs, ';', &pair);) {
-            Span value = behind(pair, '=');
-            if (value.size && equals(without_blanks(before(pair, '=')), name) &&
+        for (Span pairs = after_first(line, ':'); next_part(&pairs, ';', &pair);) {
+            Span value = after_first(pair, '=');
+            if (value.size && equals(without_blanks(before_first(pair, '=')), name) &&
                 contains(value, TEXT("~"))) {
-                head->is_for_python |= prefix.at != NULL;
-                prefix = (Span){value.at, before(value, '~').size + 1};
+                head->needs_python |= prefix.at != NULL;
+                prefix = (Span){value.at, before_first(value, '~').size + 1};
             }
         }
     }
@@ -115,10 +116,10 @@ cut_cookie_prefix(Head *head, Span name)
 }
 
 int
-change_head(Scratch *scratch, Facts *facts, Head *head, PyObject *step)
+run_head_step(Scratch *scratch, Facts *facts, EditedHead *head, PyObject *step)
 {
     PyObject *argument = PyTuple_GET_ITEM(step, STEP_FIRST);
-    if (head->is_for_python)
+    if (head->needs_python)
         return 0;
     switch ((Do)integer_at(step, STEP_DO)) {
     case DO_SET_TARGET:
@@ -127,37 +128,38 @@ change_head(Scratch *scratch, Facts *facts, Head *head, PyObject *step)
         remove_fields(head, argument);
         return 0;
     case DO_PREPEND:
-        return replace(scratch, facts, head, (Span){lines_of(head).at, 0}, argument);
+        return replace_with_template(scratch, facts, head, (Span){lines_of(head).at, 0}, argument);
     case DO_ADD_IF_MISSING: /* The second argument has the name of the field. */
-        if (head->searched.at == NULL)
-            head->searched = lines_of(head);
-        if (has_field(head->searched, PyTuple_GET_ITEM(step, STEP_SECOND), head->is_request))
+        if (head->searched_lines.at == NULL)
+            head->searched_lines = lines_of(head);
+        if (has_field(head->searched_lines, PyTuple_GET_ITEM(step, STEP_SECOND), head->is_request))
             return 0;
-        return replace(scratch, facts, head, (Span){head->text.end, 0}, argument);
+        return replace_with_template(scratch, facts, head, (Span){head->text.end, 0}, argument);
     case DO_ADD_IF_CERTIFICATE: {
         /* The first item of the TLS identity is present if the client has a certificate. */
         Span verified = NO_SPAN;
-        if (read_fact_of_tls(facts, IDENTITY_OBJECT, 0, &verified) < 0)
+        if (read_tls_fact(facts, IDENTITY_OBJECT, 0, &verified) < 0)
             return -1;
-        return verified.size ? replace(scratch, facts, head, (Span){head->text.end, 0}, argument)
+        return verified.size ? replace_with_template(scratch, facts, head,
+                                                     (Span){head->text.end, 0}, argument)
                              : 0;
     }
     case DO_ADD:
-        return replace(scratch, facts, head, (Span){head->text.end, 0}, argument);
+        return replace_with_template(scratch, facts, head, (Span){head->text.end, 0}, argument);
     case DO_CUT_COOKIE_PREFIX:
         cut_cookie_prefix(head, span_of(argument));
         return 0;
     case DO_ASK_IF_FIELD:
-        head->is_for_python = has_field(lines_of(head), argument, 0);
+        head->needs_python = has_field(lines_of(head), argument, 0);
         return 0;
     default: /* The step ASK, and any step that this function does not implement. */
-        head->is_for_python = 1;
+        head->needs_python = 1;
         return 0;
     }
 }
 
 int
-use_text(Head *head, Span text)
+replace_whole_head(EditedHead *head, Span text)
 {
     if (!may_grow(head, text.size, text_of(head).size))
         return 0;

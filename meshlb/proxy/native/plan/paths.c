@@ -7,7 +7,7 @@
 
 /* Returns whether `path` matches a pattern with stars, ignoring case. `pieces` are the literal
  * texts around the stars. Unless `starred` is NULL, it gets the text that star number `star` has
- * matched, if there is such a star. Python's version is `path_patterns.starred`.
+ * matched, if there is such a star. Python's version is `path_patterns.wildcard_captures`.
  */
 static int
 matches_pattern(PyObject *pieces, Span path, Py_ssize_t star_index, Span *capture)
@@ -100,10 +100,10 @@ matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *capture)
 }
 
 inline size_t
-most_work(PyObject *paths, Span path, Span head)
+worst_regex_cost(PyObject *paths, Span path, Span head)
 {
-    return path.size * AS(Paths, paths)->work_per_path_byte +
-           head.size * AS(Paths, paths)->work_per_head_byte;
+    return path.size * AS(PathTable, paths)->work_per_path_byte +
+           head.size * AS(PathTable, paths)->work_per_head_byte;
 }
 
 /* How a route's path is compared, as `route_matching.py` numbers it. BEGINNING matches any leading
@@ -112,11 +112,11 @@ most_work(PyObject *paths, Span path, Span head)
  */
 enum { PATTERN, EXACT, BEGINNING, PREFIX };
 
-/* Returns whether `path` matches an entry of `Paths._patterns`, or -1 with an exception set. An
+/* Returns whether `path` matches an entry of `PathTable._patterns`, or -1 with an exception set. An
  * entry has the pattern or the literal path, the route, and the kind of comparison.
  */
 static int
-is_path_for(PyObject *entry, Span path)
+matches_entry(PyObject *entry, Span path)
 {
     PyObject *text = PyTuple_GET_ITEM(entry, 0);
     if (!PyBytes_Check(text))
@@ -131,12 +131,12 @@ is_path_for(PyObject *entry, Span path)
  * the same host and path. Returns 1 if one accepts it, 0 if none does, or -1 with an exception set.
  */
 static int
-try_place(Search *search, PyObject *route)
+try_route_chain(PathSearch *search, PyObject *route)
 {
     if (route == NULL)
         return PyErr_Occurred() ? -1 : 0;
-    for (; route != Py_None; route = GET(route, next_at_place, route)) {
-        int is_accepted = search->takes == NULL ? 1 : search->takes(search, route);
+    for (; route != Py_None; route = GET(route, next_at_host_path, route)) {
+        int is_accepted = search->accepts == NULL ? 1 : search->accepts(search, route);
         search->found = route;
         if (is_accepted)
             return is_accepted;
@@ -146,11 +146,11 @@ try_place(Search *search, PyObject *route)
 
 /* Tries the byte prefixes in `byte_prefixes`, from the index `*next` on, as long as they have at
  * least `prefix_bytes_min`. The list has pairs of a prefix and a route, longest prefix first. The
- * result is that of `try_place`.
+ * result is that of `try_route_chain`.
  */
 static int
-try_beginnings(Search *search, PyObject *byte_prefixes, Py_ssize_t *next_index,
-               size_t prefix_bytes_min, Span path)
+try_byte_prefixes(PathSearch *search, PyObject *byte_prefixes, Py_ssize_t *next_index,
+                  size_t prefix_bytes_min, Span path)
 {
     int found = 0;
     for (; !found && *next_index < PyList_GET_SIZE(byte_prefixes); ++*next_index) {
@@ -158,38 +158,39 @@ try_beginnings(Search *search, PyObject *byte_prefixes, Py_ssize_t *next_index,
         if (span_at(pair, 0).size < prefix_bytes_min)
             break;
         if (begins_with(path, span_at(pair, 0)))
-            found = try_place(search, PyTuple_GET_ITEM(pair, 1));
+            found = try_route_chain(search, PyTuple_GET_ITEM(pair, 1));
     }
     return found;
 }
 
 int
-try_paths(Search *search, PyObject *paths, Span path)
+search_paths(PathSearch *search, PyObject *paths, Span path)
 {
     assert(path.size > 0 && path.at[0] == '/');
-    PyObject *exact = AS(Paths, paths)->_exact, *patterns = AS(Paths, paths)->_patterns;
-    PyObject *segment_prefixes = AS(Paths, paths)->_prefixes,
-             *byte_prefixes = AS(Paths, paths)->_beginnings;
-    int found = PyDict_GET_SIZE(exact) ? try_place(search, look_up(exact, path.at, path.size)) : 0;
+    PyObject *exact = AS(PathTable, paths)->_exact, *patterns = AS(PathTable, paths)->_patterns;
+    PyObject *segment_prefixes = AS(PathTable, paths)->_prefixes,
+             *byte_prefixes = AS(PathTable, paths)->_string_prefixes;
+    int found =
+        PyDict_GET_SIZE(exact) ? try_route_chain(search, look_up(exact, path.at, path.size)) : 0;
     for (Py_ssize_t i = 0; !found && i < PyList_GET_SIZE(patterns); i++)
-        if ((found = is_path_for(PyList_GET_ITEM(patterns, i), path)) > 0)
-            found = try_place(search, PyTuple_GET_ITEM(PyList_GET_ITEM(patterns, i), 1));
+        if ((found = matches_entry(PyList_GET_ITEM(patterns, i), path)) > 0)
+            found = try_route_chain(search, PyTuple_GET_ITEM(PyList_GET_ITEM(patterns, i), 1));
 
     /* Find the end of the longest prefix that a route can have; deeper segments do not matter. */
     size_t prefix_end = 0;
-    long depth = AS(Paths, paths)->_depth;
+    long depth = AS(PathTable, paths)->_prefix_depth;
     while (prefix_end < path.size && (path.at[prefix_end] != '/' || depth--))
         prefix_end++;
 
     /* Shorten the prefix segment by segment. Before each, try the byte prefixes that are longer. */
     Py_ssize_t next_index = 0;
     while (!found && PyDict_GET_SIZE(segment_prefixes)) {
-        if (!(found = try_beginnings(search, byte_prefixes, &next_index, prefix_end + 1, path)))
-            found = try_place(search, look_up(segment_prefixes, path.at, prefix_end));
+        if (!(found = try_byte_prefixes(search, byte_prefixes, &next_index, prefix_end + 1, path)))
+            found = try_route_chain(search, look_up(segment_prefixes, path.at, prefix_end));
         if (!prefix_end)
             break;
         while (path.at[--prefix_end] != '/')
             ;
     }
-    return found ? found : try_beginnings(search, byte_prefixes, &next_index, 0, path);
+    return found ? found : try_byte_prefixes(search, byte_prefixes, &next_index, 0, path);
 }

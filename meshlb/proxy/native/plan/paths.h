@@ -15,20 +15,20 @@ int matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *capture);
 /* Returns the worst-case cost of the regular expressions in the routes of `paths` for one request,
  * in the units of `RegexBudget`.
  */
-size_t most_work(PyObject *paths, Span path, Span head);
+size_t worst_regex_cost(PyObject *paths, Span path, Span head);
 
 /* A search for the first route that matches a path and accepts the request. */
-typedef struct Search {
+typedef struct PathSearch {
     /* Returns whether `route` accepts the request, or -1 with an exception set. If this pointer is
      * NULL, every route does. */
-    int (*takes)(struct Search *search, PyObject *route);
+    int (*accepts)(struct PathSearch *search, PyObject *route);
     PyObject *found; /* The route that was tried last, which is the result after a success. */
-} Search;
+} PathSearch;
 
 /* Searches `paths`, the routes of one host, for `path`, which begins with a slash. Returns 1 if a
  * route accepts the request, 0 if none does, or -1 with an exception set.
  *
- * The order is that of `Paths.matching`: the exact path, the patterns, and then the prefixes from
- * the longest one.
+ * The order is that of `PathTable.matching`: the exact path, the patterns, and then the prefixes
+ * from the longest one.
  */
-int try_paths(Search *search, PyObject *paths, Span path);
+int search_paths(PathSearch *search, PyObject *paths, Span path);

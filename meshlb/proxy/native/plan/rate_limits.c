@@ -10,7 +10,7 @@
 #include "../python_objects.h"
 
 int
-admit(PyObject *limit, PyObject *key, PyObject *now, int *is_over_limit)
+try_admit(PyObject *limit, PyObject *key, PyObject *now, int *is_over_limit)
 {
     const Limit *params = AS(Limit, limit);
     PyObject *found = PyDict_GetItemWithError(params->_buckets, key);
@@ -31,27 +31,28 @@ admit(PyObject *limit, PyObject *key, PyObject *now, int *is_over_limit)
             updated.level = 0;
         }
         /* The threshold is 0 if no other process shares the limit. */
-        if (params->_warm)
-            updated.heat = Py_MAX(updated.heat - leaked * params->_calm, 0);
-        if (params->_warm && !updated.is_news)
-            updated.untold = Py_MAX(updated.untold - leaked, 0);
+        if (params->_report_threshold)
+            updated.heat = Py_MAX(updated.heat - leaked * params->_cooling_factor, 0);
+        if (params->_report_threshold && !updated.is_report_due)
+            updated.unreported = Py_MAX(updated.unreported - leaked, 0);
     }
 
-    *is_over_limit = updated.level > params->_brim;
+    *is_over_limit = updated.level > params->_admit_level_max;
     updated.level += 1;
-    if (params->_warm) {
+    if (params->_report_threshold) {
         updated.heat = Py_MIN(updated.heat + 1, params->_heat_max);
-        updated.untold += 1;
+        updated.unreported += 1;
     }
     /* Only Python can queue a client for the next report. */
-    if (*is_over_limit || (params->_warm && updated.heat > params->_warm && !updated.is_news))
+    if (*is_over_limit || (params->_report_threshold && updated.heat > params->_report_threshold &&
+                           !updated.is_report_due))
         return 0;
     *bucket = updated;
     return 1;
 }
 
 int
-call_limit(PyObject *limit, PyObject *method, PyObject *key, PyObject *now)
+call_limit_method(PyObject *limit, PyObject *method, PyObject *key, PyObject *now)
 {
     PyObject *returned = PyObject_CallMethodObjArgs(limit, method, key, now, NULL);
     int result = returned == NULL ? -1 : returned != Py_False;

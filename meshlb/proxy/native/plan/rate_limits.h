@@ -10,9 +10,9 @@
  * Returns 1 if the request is admitted, or -1 with an exception set. After 0 nothing has changed:
  * the request is refused if `*is_beyond` is set, and otherwise Python has to decide.
  */
-int admit(PyObject *limit, PyObject *key, PyObject *now, int *is_over_limit);
+int try_admit(PyObject *limit, PyObject *key, PyObject *now, int *is_over_limit);
 
 /* Calls the Python `method` of `limit` with `key`, and with `now` unless that is NULL. Returns 0 if
  * the method returns False, 1 for any other result, or -1 with an exception set.
  */
-int call_limit(PyObject *limit, PyObject *method, PyObject *key, PyObject *now);
+int call_limit_method(PyObject *limit, PyObject *method, PyObject *key, PyObject *now);

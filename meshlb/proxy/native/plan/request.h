@@ -11,12 +11,13 @@
 /* Parses `message`, a request head and perhaps the start of its body, into `outgoing`. Returns 1,
  * or 0 to leave the request to Python.
  */
-int read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outgoing);
+int parse_outgoing_request(FastPath *self, const Client *client, Span message,
+                           OutgoingRequest *outgoing);
 
-/* Forwards the request that `read_outgoing` has parsed. Returns 1, 0 to leave the request to
- * Python, or -1 with an exception set.
+/* Forwards the request that `parse_outgoing_request` has parsed. Returns 1, 0 to leave the request
+ * to Python, or -1 with an exception set.
  *
  * If the result is 1 and `outgoing` has no exchange, this node responds itself, and the caller has
  * to send the response in `outgoing->unsent`.
  */
-int forward_request(FastPath *self, const Client *client, Outgoing *outgoing);
+int forward_request(FastPath *self, const Client *client, OutgoingRequest *outgoing);

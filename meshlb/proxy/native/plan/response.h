@@ -9,7 +9,7 @@
 /* Carries out `steps` on `head`, the head of the response of `exchange`. Returns 1, 0 to leave the
  * response to Python, or -1 with an exception set.
  */
-int take_response_steps(FastPath *self, Exchange *exchange, Head *head, PyObject *steps);
+int run_response_steps(FastPath *self, Exchange *exchange, EditedHead *head, PyObject *steps);
 
 /* Parses the first `size` bytes of a response in `self->in`, and fills `piece` with the head for
  * the client and the start of the body.
@@ -18,4 +18,4 @@ int take_response_steps(FastPath *self, Exchange *exchange, Head *head, PyObject
  * response may be waiting for the cluster in `exchange->claim`; otherwise Python has to take the
  * response.
  */
-int read_first_piece(FastPath *self, Exchange *exchange, size_t size, Piece *piece);
+int read_first_piece(FastPath *self, Exchange *exchange, size_t size, ResponsePiece *piece);

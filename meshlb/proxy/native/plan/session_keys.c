@@ -14,10 +14,10 @@
  * cannot be SOAP. Returns 1, 0 if only Python can read the body, or -1 with an exception set.
  */
 static int
-find_xml(Scratch *scratch, Span head, Span body, Rest body_state, Span *xml)
+find_xml(Scratch *scratch, Span head, Span body, BodyState body_state, Span *xml)
 {
     *xml = NO_SPAN;
-    if (!body.size && body_state.is_over)
+    if (!body.size && body_state.is_complete)
         return 1;
     Writer writer = writer_of(scratch->value);
     Span content_type = content_type_of(head, &writer);
@@ -30,7 +30,7 @@ find_xml(Scratch *scratch, Span head, Span body, Rest body_state, Span *xml)
     PyObject *is_plain = key == NULL ? NULL : PyObject_GetItem(PLAIN_XML_OBJECT, key);
     Py_XDECREF(key);
     int is_soap = is_plain != Py_None, is_readable = is_plain == Py_True;
-    if (succeeded(is_plain) < 0)
+    if (discard_result(is_plain) < 0)
         return -1;
     if (!is_soap)
         return 1;
@@ -41,7 +41,7 @@ find_xml(Scratch *scratch, Span head, Span body, Rest body_state, Span *xml)
     if (!body_state.is_chunked)
         return 1;
     Writer content = writer_of(scratch->value);
-    int result = read_body(&(Rest){.is_chunked = 1}, xml->at, xml->at + xml->size, &content);
+    int result = read_body(&(BodyState){.is_chunked = 1}, xml->at, xml->at + xml->size, &content);
     *xml = written(&content);
     return result;
 }
@@ -66,12 +66,12 @@ pack_elements(Span xml, PyObject *names, Buffer buffer, Span *packed)
 }
 
 int
-read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject *names,
+read_soap_header(FastPath *self, Facts *facts, OutgoingRequest *outgoing, PyObject *names,
                  int waits_for_body)
 {
     const Request *request = &outgoing->request;
     Span body = request->body, packed = TEXT(""), xml;
-    int result = find_xml(&self->scratch, facts->head, body, request->rest, &xml);
+    int result = find_xml(&self->scratch, facts->head, body, request->body_state, &xml);
     if (result < 0)
         return -1;
 
@@ -92,7 +92,7 @@ read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject *nam
                                          facts->route, facts->head.at, (Py_ssize_t)facts->head.size,
                                          facts->peer, body.at, (Py_ssize_t)body.size);
     if (elements == NULL || elements == Py_None)
-        return succeeded(elements) < 0 ? -1 : count(facts, COUNT_BUFFER);
+        return discard_result(elements) < 0 ? -1 : count_request(facts, COUNT_BUFFER);
     facts->soap_elements = elements;
     return 1;
 }
@@ -109,7 +109,7 @@ repeats_key(FastPath *self, const Exchange *exchange, Span name, Span request_ke
 {
     return request_key.size && equals(request_key, response_key) &&
            equals(name, span_at(exchange->session, PINNED_NAME)) &&
-           session_holds(self, &exchange->facts, exchange->session);
+           is_session_valid(self, &exchange->facts, exchange->session);
 }
 
 /* Returns whether the field `name` of the response's `head` may have a key that is not pinned yet.
@@ -134,7 +134,7 @@ has_new_soap_key(FastPath *self, const Exchange *exchange, Span head, Span body,
 {
     PyObject *elements = exchange->facts.soap_elements;
     Span request_keys = elements == NULL ? NO_SPAN : span_of(elements), xml;
-    int result = find_xml(&self->scratch, head, body, exchange->response.rest, &xml);
+    int result = find_xml(&self->scratch, head, body, exchange->response.body_state, &xml);
     if (result <= 0) /* A body that C cannot read may have a key. */
         return result < 0 ? -1 : 1;
     for (Py_ssize_t i = 0; xml.at != NULL && i < PyTuple_GET_SIZE(names); i++) {
@@ -148,7 +148,7 @@ has_new_soap_key(FastPath *self, const Exchange *exchange, Span head, Span body,
 }
 
 int
-sets_cookie(Span lines, Span name)
+may_set_cookie(Span lines, Span name)
 {
     for (Span value; (value = next_set_cookie(&lines)).at != NULL;)
         if (contains_in_lower_case(value, name))
@@ -161,11 +161,11 @@ sets_cookie(Span lines, Span name)
  * existing session.
  */
 static int
-asks_for_id(Span target, Span hint, Span id_parameter)
+may_request_new_id(Span target, Span hint, Span id_parameter)
 {
     if (!contains(target, hint))
         return 0;
-    for (Span query = behind(target, '?'), pair;
+    for (Span query = after_first(target, '?'), pair;
          id_parameter.size && next_part(&query, '&', &pair);)
         if (pair.size > id_parameter.size && begins_with(pair, id_parameter))
             return 0;
@@ -207,11 +207,11 @@ may_begin_session(FastPath *self, const Exchange *exchange, Span received, PyObj
             break;
         case DO_LEARN_IF_COOKIE_SET:
             may_begin = exchange->response.may_begin_login &&
-                        sets_cookie(field_lines(head), span_of(argument));
+                        may_set_cookie(field_lines(head), span_of(argument));
             break;
         case DO_LEARN_IF_TARGET_HAS:
-            may_begin = asks_for_id(target_of(exchange->facts.head), span_of(argument),
-                                    span_at(step, STEP_SECOND));
+            may_begin = may_request_new_id(target_of(exchange->facts.head), span_of(argument),
+                                           span_at(step, STEP_SECOND));
             break;
         case DO_LEARN_IF_CREATED:
             may_begin = names_created_resource(self, exchange, head);
@@ -229,7 +229,7 @@ may_begin_session(FastPath *self, const Exchange *exchange, Span received, PyObj
 }
 
 int
-look_for_session(FastPath *self, Exchange *exchange, Span received, PyObject *steps)
+learn_session(FastPath *self, Exchange *exchange, Span received, PyObject *steps)
 {
     int may_begin = may_begin_session(self, exchange, received, steps);
     if (may_begin <= 0)
@@ -237,30 +237,30 @@ look_for_session(FastPath *self, Exchange *exchange, Span received, PyObject *st
 
     /* Waiting means not reading the backend, which is impossible if many HTTP/2 streams share its
      * connection. An event stream whose first event is awaited does not wait either. */
-    int can_wait = !exchange->backend.stream.id && !exchange->awaits_first_event;
+    int can_wait = !exchange->backend_http2.stream.id && !exchange->awaits_first_event;
     if (sync_reactor(self) < 0)
         return -1;
     PyObject *claim = PyObject_CallFunction(
-        claim_for_response_OBJECT, CLAIMING "y#nO",
-        CLAIMING_OF(exchange, can_wait ? after_claim_of(self) : Py_NewRef(Py_None)), received.at,
+        claim_for_response_OBJECT, CLAIM_FORMAT "y#nO",
+        CLAIM_ARGS(exchange, can_wait ? claim_callback_of(self) : Py_NewRef(Py_None)), received.at,
         (Py_ssize_t)received.size, (Py_ssize_t)(received.size - exchange->response.body_bytes),
-        boolean(exchange->response.rest.is_over));
+        boolean(exchange->response.body_state.is_complete));
     /* A bool means that there is no claim to wait for, and says whether C may forward the response.
      */
     if (claim == NULL || PyBool_Check(claim)) {
         int may_forward = claim == Py_True;
-        return succeeded(claim) < 0 ? -1 : may_forward;
+        return discard_result(claim) < 0 ? -1 : may_forward;
     }
 
     exchange->claim = claim;
-    exchange->claimed_at = self->now_s;
-    exchange->has_learned = 1;
+    exchange->claim_started_at = self->now_s;
+    exchange->has_claimed_new_session = 1;
     SET(stream, progress_at, exchange->upstream, self->now);
     return 0;
 }
 
 int
-watch_events(Exchange *exchange, const Piece *piece)
+check_first_event(Exchange *exchange, const ResponsePiece *piece)
 {
     if (!piece->body.size)
         return 1;
@@ -269,9 +269,10 @@ watch_events(Exchange *exchange, const Piece *piece)
      */
     PyObject *may_issue = PyObject_CallFunction(may_issue_id_OBJECT, "y#", piece->body.at,
                                                 (Py_ssize_t)piece->body.size);
-    int may_forward = may_issue == Py_False || (may_issue == Py_None && !piece->rest.left_bytes);
+    int may_forward =
+        may_issue == Py_False || (may_issue == Py_None && !piece->state_after.left_bytes);
     exchange->awaits_first_event = may_issue != Py_False;
-    if (succeeded(may_issue) < 0)
+    if (discard_result(may_issue) < 0)
         return -1;
-    return may_forward ? 1 : count(&exchange->facts, COUNT_RESPONSE);
+    return may_forward ? 1 : count_request(&exchange->facts, COUNT_RESPONSE);
 }

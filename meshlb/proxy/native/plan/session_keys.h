@@ -1,5 +1,5 @@
 /* Looks for session keys outside the request's head: in its SOAP Header, and in the response, where
- * a backend may issue a new key. See `fast_path/session_questions.py`.
+ * a backend may issue a new key. See `fast_path/session_callbacks.py`.
  *
  * Unless they say otherwise, the functions return 1 to continue, 0 to leave the exchange to Python,
  * or -1 with an exception set.
@@ -15,29 +15,29 @@
  * `waits_for_body` says that the pool's first sticky rule reads SOAP. If the body has not begun to
  * arrive, this may then set `outgoing->awaits_body`, and return 0.
  */
-int read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject *names,
+int read_soap_header(FastPath *self, Facts *facts, OutgoingRequest *outgoing, PyObject *names,
                      int waits_for_body);
 
 /* Checks, by the `steps` of `Plan.learning`, whether the response in `received` may begin a
  * session. If so, Python pins that session to the backend. If this returns 0 and has set
  * `exchange->claim`, the response waits in C until the cluster has agreed on the pin.
  */
-int look_for_session(FastPath *self, Exchange *exchange, Span received, PyObject *steps);
+int learn_session(FastPath *self, Exchange *exchange, Span received, PyObject *steps);
 
 /* Returns whether a Set-Cookie field in `lines` contains the lower-case `name` anywhere. */
-int sets_cookie(Span lines, Span name);
+int may_set_cookie(Span lines, Span name);
 
 /* Checks a `piece` of a Server-Sent Events stream whose first event is still awaited. It leaves the
  * stream to Python if that event may issue a session id.
  */
-int watch_events(Exchange *exchange, const Piece *piece);
+int check_first_event(Exchange *exchange, const ResponsePiece *piece);
 
 /* The `Py_BuildValue` format and the values of the arguments with which `claim_for_request` and
  * `claim_for_response` begin. A claim asks the cluster to agree on a session's backend.
  */
-#define CLAIMING "OOy#OiN"
+#define CLAIM_FORMAT "OOy#OiN"
 /* clang-format off */
-#define CLAIMING_OF(exchange, on_claim_ended) \
+#define CLAIM_ARGS(exchange, on_claim_ended) \
     (exchange)->context, (exchange)->facts.route, \
     (exchange)->head, (Py_ssize_t)(exchange)->head_bytes, \
     (exchange)->session, (exchange)->client_fd, (on_claim_ended)
@@ -47,7 +47,7 @@ int watch_events(Exchange *exchange, const Piece *piece);
  * exception set.
  */
 static inline PyObject *
-after_claim_of(FastPath *self)
+claim_callback_of(FastPath *self)
 {
     return get_attribute((PyObject *)self, "_after_claim");
 }

@@ -17,7 +17,7 @@ typedef struct {
 } XmlName;
 
 typedef struct {
-    Span rest; /* The input that has not been read yet. */
+    Span unread; /* The input that has not been read yet. */
     int depth, attribute_count;
     /* The stack of open elements; it has `depth` entries. */
     struct {
@@ -38,7 +38,7 @@ is_xml_space(char c)
 }
 
 static inline int
-is_in_xml_name(char c)
+is_xml_name_char(char c)
 {
     return (lower_case(c) >= 'a' && lower_case(c) <= 'z') || (c >= '0' && c <= '9') || c == '_' ||
            c == '-' || c == '.';
@@ -48,20 +48,20 @@ is_in_xml_name(char c)
  * because it may end a CDATA section.
  */
 static inline int
-is_xml_literal(char c)
+is_ordinary_xml_char(char c)
 {
     return c >= ' ' && c <= '~' && c != '<' && c != '&' && c != ']';
 }
 
 static inline int
-is_in_xml_text(char c)
+is_xml_text_char(char c)
 {
-    return is_xml_literal(c) || is_xml_space(c);
+    return is_ordinary_xml_char(c) || is_xml_space(c);
 }
 
 /* Consumes and returns the leading bytes of `*rest` for which `predicate` is true. */
 static inline Span
-take_all(Span *input, int (*predicate)(char))
+take_while(Span *input, int (*predicate)(char))
 {
     Span taken = {input->at, 0};
     while (taken.size < input->size && predicate(input->at[taken.size]))
@@ -72,7 +72,7 @@ take_all(Span *input, int (*predicate)(char))
 
 /* Consumes `text` if `*rest` begins with it, and returns whether it did. */
 static inline int
-take_exactly(Span *input, Span text)
+take_string(Span *input, Span text)
 {
     if (!begins_with(*input, text))
         return 0;
@@ -83,13 +83,13 @@ take_exactly(Span *input, Span text)
 static int
 take_xml_name(Span *input, XmlName *name)
 {
-    *name = (XmlName){TEXT(""), take_all(input, is_in_xml_name)};
+    *name = (XmlName){TEXT(""), take_while(input, is_xml_name_char)};
     /* A name cannot begin with a digit, `-` or `.`, which all come before the letters in ASCII. */
     if (!name->local.size || name->local.at[0] <= '9')
         return 0;
-    if (take_exactly(input, TEXT(":"))) {
+    if (take_string(input, TEXT(":"))) {
         name->prefix = name->local;
-        name->local = take_all(input, is_in_xml_name);
+        name->local = take_while(input, is_xml_name_char);
     }
     return name->local.size > 0;
 }
@@ -104,13 +104,13 @@ is_same_xml_name(XmlName left, XmlName right)
 static int
 take_xml_value(Span *input, Span *value)
 {
-    if (!take_exactly(input, TEXT("=\"")) && !take_exactly(input, TEXT("='")))
+    if (!take_string(input, TEXT("=\"")) && !take_string(input, TEXT("='")))
         return 0;
-    Span quote = {input->at - 1, 1}, quoted = before(*input, *quote.at);
-    *value = take_all(&quoted, is_xml_literal);
+    Span quote = {input->at - 1, 1}, quoted = before_first(*input, *quote.at);
+    *value = take_while(&quoted, is_ordinary_xml_char);
     *input = without_first(*input, value->size);
     /* This fails if the value has a special character, or lacks its closing quote. */
-    return take_exactly(input, quote);
+    return take_string(input, quote);
 }
 
 /* Consumes the XML declaration, if there is one. Only XML 1.0 in UTF-8 or Latin-1 is accepted. */
@@ -118,19 +118,19 @@ static int
 take_xml_declaration(Span *input)
 {
     Span value;
-    if (!take_exactly(input, TEXT("<?xml version")))
+    if (!take_string(input, TEXT("<?xml version")))
         return 1;
-    if (!take_xml_value(input, &value) || !IS(value, "1.0"))
+    if (!take_xml_value(input, &value) || !EQUALS_TEXT(value, "1.0"))
         return 0;
-    if (take_exactly(input, TEXT(" encoding")) &&
+    if (take_string(input, TEXT(" encoding")) &&
         !(take_xml_value(input, &value) && (equals_in_lower_case(value, TEXT("utf-8")) ||
                                             equals_in_lower_case(value, TEXT("iso-8859-1")))))
         return 0;
-    if (take_exactly(input, TEXT(" standalone")) &&
-        !(take_xml_value(input, &value) && (IS(value, "yes") || IS(value, "no"))))
+    if (take_string(input, TEXT(" standalone")) &&
+        !(take_xml_value(input, &value) && (EQUALS_TEXT(value, "yes") || EQUALS_TEXT(value, "no"))))
         return 0;
-    take_all(input, is_xml_space);
-    return take_exactly(input, TEXT("?>"));
+    take_while(input, is_xml_space);
+    return take_string(input, TEXT("?>"));
 }
 
 /* Finds the namespace that `prefix` stands for, by the innermost declaration. An empty prefix means
@@ -154,9 +154,9 @@ find_namespace(const XmlReader *reader, Span prefix, Span *namespace_uri)
 static int
 take_xml_attributes(XmlReader *reader)
 {
-    Span *input = &reader->rest, value;
+    Span *input = &reader->unread, value;
     int first_index = reader->attribute_count;
-    while (take_all(input, is_xml_space).size && input->size && is_in_xml_name(*input->at)) {
+    while (take_while(input, is_xml_space).size && input->size && is_xml_name_char(*input->at)) {
         XmlName name;
         if (reader->attribute_count == XML_ATTRIBUTES_MAX || !take_xml_name(input, &name) ||
             !take_xml_value(input, &value))
@@ -172,8 +172,8 @@ take_xml_attributes(XmlReader *reader)
 }
 
 typedef struct {
-    Span space, local; /* The two parts of the element's expanded name. */
-    int is_empty;      /* The tag closes itself, as in `<a/>`. */
+    Span namespace_uri, local; /* The two parts of the element's expanded name. */
+    int is_empty;              /* The tag closes itself, as in `<a/>`. */
 } StartTag;
 
 static int
@@ -181,19 +181,19 @@ take_start_tag(XmlReader *reader, StartTag *tag)
 {
     XmlName name;
     int first_index = reader->attribute_count;
-    if (reader->depth == XML_DEPTH_MAX || !take_exactly(&reader->rest, TEXT("<")) ||
-        !take_xml_name(&reader->rest, &name) || !take_xml_attributes(reader) ||
-        !find_namespace(reader, name.prefix, &tag->space))
+    if (reader->depth == XML_DEPTH_MAX || !take_string(&reader->unread, TEXT("<")) ||
+        !take_xml_name(&reader->unread, &name) || !take_xml_attributes(reader) ||
+        !find_namespace(reader, name.prefix, &tag->namespace_uri))
         return 0;
     tag->local = name.local;
-    tag->is_empty = take_exactly(&reader->rest, TEXT("/"));
+    tag->is_empty = take_string(&reader->unread, TEXT("/"));
     if (tag->is_empty)
         reader->attribute_count = first_index;
     else {
         reader->open[reader->depth].name = name;
         reader->open[reader->depth++].first_attribute = first_index;
     }
-    return take_exactly(&reader->rest, TEXT(">"));
+    return take_string(&reader->unread, TEXT(">"));
 }
 
 static int
@@ -202,17 +202,17 @@ take_end_tag(XmlReader *reader)
     XmlName name;
     assert(reader->depth > 0);
     reader->attribute_count = reader->open[--reader->depth].first_attribute;
-    return take_exactly(&reader->rest, TEXT("</")) && take_xml_name(&reader->rest, &name) &&
+    return take_string(&reader->unread, TEXT("</")) && take_xml_name(&reader->unread, &name) &&
            is_same_xml_name(name, reader->open[reader->depth].name) &&
-           take_exactly(&reader->rest, TEXT(">"));
+           take_string(&reader->unread, TEXT(">"));
 }
 
 /* Returns whether `tag` is called `name`, which is in Clark notation: `{namespace}local`. */
 static int
 has_clark_name(const StartTag *tag, Span name)
 {
-    return take_exactly(&name, TEXT("{")) && take_exactly(&name, tag->space) &&
-           take_exactly(&name, TEXT("}")) && equals(name, tag->local);
+    return take_string(&name, TEXT("{")) && take_string(&name, tag->namespace_uri) &&
+           take_string(&name, TEXT("}")) && equals(name, tag->local);
 }
 
 /* Consumes the content and the end tag of an element that has one line of text and no children.
@@ -221,11 +221,11 @@ has_clark_name(const StartTag *tag, Span name)
 static int
 take_element_text(XmlReader *reader, Span *text)
 {
-    take_all(&reader->rest, is_xml_space);
-    *text = take_all(&reader->rest, is_xml_literal);
+    take_while(&reader->unread, is_xml_space);
+    *text = take_while(&reader->unread, is_ordinary_xml_char);
     while (text->size && text->at[text->size - 1] == ' ')
         text->size--;
-    take_all(&reader->rest, is_xml_space);
+    take_while(&reader->unread, is_xml_space);
     return take_end_tag(reader);
 }
 
@@ -237,8 +237,8 @@ search_soap_header(XmlReader *reader, Span name, Span *text)
 {
     while (reader->depth > 1 && !text->size) {
         StartTag tag;
-        take_all(&reader->rest, is_in_xml_text);
-        if (begins_with(reader->rest, TEXT("</"))) {
+        take_while(&reader->unread, is_xml_text_char);
+        if (begins_with(reader->unread, TEXT("</"))) {
             if (!take_end_tag(reader))
                 return 0;
         }
@@ -257,22 +257,23 @@ find_soap_element(Span xml, Span name, Span *text)
     *text = TEXT("");
     if (!take_xml_declaration(&xml))
         return 0;
-    take_all(&xml, is_xml_space);
+    take_while(&xml, is_xml_space);
 
-    reader.rest = xml;
+    reader.unread = xml;
     reader.depth = reader.attribute_count = 0;
     if (!take_start_tag(&reader, &envelope) || envelope.is_empty)
         return 0;
     /* A document that is not a SOAP 1.1 or 1.2 envelope has no such element. */
-    if (!IS(envelope.local, "Envelope") ||
-        !(IS(envelope.space, "http://schemas.xmlsoap.org/soap/envelope/") ||
-          IS(envelope.space, "http://www.w3.org/2003/05/soap-envelope")))
+    if (!EQUALS_TEXT(envelope.local, "Envelope") ||
+        !(EQUALS_TEXT(envelope.namespace_uri, "http://schemas.xmlsoap.org/soap/envelope/") ||
+          EQUALS_TEXT(envelope.namespace_uri, "http://www.w3.org/2003/05/soap-envelope")))
         return 1;
 
     /* The Header is optional; if there is one, it is the first child of the Envelope. */
-    take_all(&reader.rest, is_xml_space);
+    take_while(&reader.unread, is_xml_space);
     if (!take_start_tag(&reader, &header) || has_clark_name(&header, name))
         return 0;
-    return !IS(header.local, "Header") || !equals(header.space, envelope.space) ||
+    return !EQUALS_TEXT(header.local, "Header") ||
+           !equals(header.namespace_uri, envelope.namespace_uri) ||
            search_soap_header(&reader, name, text);
 }

@@ -64,7 +64,7 @@ typedef enum { COUNTS(AS_COUNT) } Count;
 
 /* The indexes of the fields in Python's named tuples. In this order, the tuples are `Step`, `Piece`
  * (a part of a template), `Question` (a callback with its cache key), a cached result of such a
- * callback, `ClientFacts`, and `RepeatedAnswer` (a response of this node's own).
+ * callback, `ClientFacts`, and `PrerenderedResponse` (a response of this node's own).
  */
 enum { STEP_DO, STEP_FIRST, STEP_SECOND };
 enum { PIECE_FACT, PIECE_ARGUMENT, PIECE_ESCAPE, PIECE_DEFAULT };
@@ -73,7 +73,9 @@ enum { ANSWER_UNTIL, ANSWER_DECISION };
 enum { CLIENT_ADDRESS, CLIENT_SECURE, CLIENT_LINES, CLIENT_IS_RELAYED };
 enum { REPEATED_TEXT, REPEATED_STATUS, REPEATED_BODY_BYTES, REPEATED_TIMES };
 
-/* The fields of `IdPlaces`, which says where a request may have an id that a backend has issued. */
+/* The fields of `IssuedIdLocations`, which says where a request may have an id that a backend has
+ * issued.
+ */
 enum { ID_FIELDS, ID_PARAMETERS, ID_IS_IN_LINE };
 
 /* The fields of `decisions.KnownSession`, the decision on the backend of a request. */

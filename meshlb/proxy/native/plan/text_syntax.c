@@ -23,17 +23,18 @@ equals_hyphenated(Span name, Span lower)
     if (name.size != lower.size)
         return 0;
     for (size_t i = 0; i < name.size; i++)
-        if ((is_kind(name.at[i], SIGN) ? '-' : lower_case(name.at[i])) != lower.at[i])
+        if ((is_in_class(name.at[i], TOKEN_PUNCTUATION) ? '-' : lower_case(name.at[i])) !=
+            lower.at[i])
             return 0;
     return 1;
 }
 
 Span
-next_value(Span *lines, Span lower_name)
+next_field_value(Span *lines, Span lower_name)
 {
     /* Each line ends with a CRLF, so a shorter rest cannot have the field. */
     while (lines->size > lower_name.size + 2) {
-        Span line = before(*lines, '\r');
+        Span line = before_first(*lines, '\r');
         *lines = without_first(*lines, line.size + 2);
         if (line.size > lower_name.size && line.at[lower_name.size] == ':' &&
             begins_in_lower_case(line, lower_name))
@@ -46,7 +47,7 @@ next_value(Span *lines, Span lower_name)
  * part points into the head; only a second part makes this copy the list to `writer`.
  */
 static void
-join(Span *list, Span separator, Span part, Writer *writer)
+append_to_list(Span *list, Span separator, Span part, Writer *writer)
 {
     if (list->at == NULL) {
         *list = part;
@@ -63,18 +64,18 @@ Span
 field_value(Span head, Span lower_name, Writer *writer)
 {
     Span joined = NO_SPAN, lines = field_lines(head);
-    for (Span value; (value = next_value(&lines, lower_name)).at != NULL;)
-        join(&joined, TEXT(", "), value, writer);
+    for (Span value; (value = next_field_value(&lines, lower_name)).at != NULL;)
+        append_to_list(&joined, TEXT(", "), value, writer);
     return joined;
 }
 
 Span
-lines_from(Span head, Span lower_prefix, Writer *writer)
+lines_with_name_prefix(Span head, Span lower_prefix, Writer *writer)
 {
     Span joined = NO_SPAN, line;
     for (Span lines = field_lines(head); next_part(&lines, '\n', &line);)
         if (begins_in_lower_case(line, lower_prefix))
-            join(&joined, TEXT("\0"), before(line, '\r'), writer);
+            append_to_list(&joined, TEXT("\0"), before_first(line, '\r'), writer);
     return joined;
 }
 
@@ -82,8 +83,8 @@ int
 find_cookies(Span head, Span *cookies)
 {
     Span lines = field_lines(head);
-    *cookies = next_value(&lines, TEXT("cookie"));
-    return next_value(&lines, TEXT("cookie")).at == NULL;
+    *cookies = next_field_value(&lines, TEXT("cookie"));
+    return next_field_value(&lines, TEXT("cookie")).at == NULL;
 }
 
 Span
@@ -91,9 +92,10 @@ cookie_values(Span cookies, Span name, Writer *writer)
 {
     Span joined = NO_SPAN;
     for (Span pair; next_part(&cookies, ';', &pair);)
-        if (equals(without_blanks(before(pair, '=')), name)) {
-            Span value = behind(pair, '=');
-            join(&joined, TEXT(";"), value.at == NULL ? TEXT("") : without_blanks(value), writer);
+        if (equals(without_blanks(before_first(pair, '=')), name)) {
+            Span value = after_first(pair, '=');
+            append_to_list(&joined, TEXT(";"), value.at == NULL ? TEXT("") : without_blanks(value),
+                           writer);
         }
     return joined;
 }
@@ -107,7 +109,7 @@ may_repeat_cookie(Span head)
     for (int count = 0; next_part(&cookies, ';', &pair); count++) {
         if (count == COOKIE_NAMES_MAX)
             return 1;
-        names[count] = without_blanks(before(pair, '='));
+        names[count] = without_blanks(before_first(pair, '='));
         for (int i = 0; i < count; i++)
             if (equals(names[i], names[count]))
                 return 1;
@@ -116,15 +118,15 @@ may_repeat_cookie(Span head)
 }
 
 Span
-parameters(Span target, Span name, Writer *writer)
+query_parameters(Span target, Span name, Writer *writer)
 {
     Span joined = NO_SPAN, pair;
-    for (Span query = behind(target, '?'); next_part(&query, '&', &pair);) {
-        Span key = before(pair, '=');
+    for (Span query = after_first(target, '?'); next_part(&query, '&', &pair);) {
+        Span key = before_first(pair, '=');
         /* Without a name, select the parameters whose own names have an escape. */
         if (name.at != NULL ? equals(key, name)
                             : contains(key, TEXT("%")) || contains(key, TEXT("+")))
-            join(&joined, TEXT("&"), pair, writer);
+            append_to_list(&joined, TEXT("&"), pair, writer);
     }
     return joined;
 }
@@ -134,7 +136,7 @@ path_parameter(Span path, Span prefix)
 {
     for (const char *at; (at = memmem(path.at, path.size, prefix.at, prefix.size)) != NULL;) {
         path = without_first(path, at - path.at + prefix.size);
-        Span value = before(before(path, ';'), '/');
+        Span value = before_first(before_first(path, ';'), '/');
         if (value.size)
             return value;
     }
@@ -144,7 +146,7 @@ path_parameter(Span path, Span prefix)
 Span
 host_of(Span authority, Writer *writer)
 {
-    Span host = before(authority, ':');
+    Span host = before_first(authority, ':');
     while (host.size && host.at[host.size - 1] == '.')
         host.size--;
     append_in_lower_case(writer, host);
@@ -165,31 +167,31 @@ write_hex(Writer *to, uint8_t byte, const char *digits)
     append(to, (Span){pair, sizeof(pair)});
 }
 
-const char LOWER_DIGITS[] = "0123456789abcdef";
-static const char UPPER_DIGITS[] = "0123456789ABCDEF";
+const char LOWER_HEX_DIGITS[] = "0123456789abcdef";
+static const char UPPER_HEX_DIGITS[] = "0123456789ABCDEF";
 
 Span
-in_hex(Span bytes, Writer *writer)
+format_hex(Span bytes, Writer *writer)
 {
     char *at = writer->end;
     if (advance(writer, 2 * bytes.size))
         for (size_t i = 0; i < bytes.size; i++) {
             uint8_t byte = bytes.at[i];
-            at[2 * i] = LOWER_DIGITS[byte >> 4];
-            at[2 * i + 1] = LOWER_DIGITS[byte & 15];
+            at[2 * i] = LOWER_HEX_DIGITS[byte >> 4];
+            at[2 * i + 1] = LOWER_HEX_DIGITS[byte & 15];
         }
     return written(writer);
 }
 
 Span
-in_decimal(unsigned long long number, int digits_min, Writer *writer)
+format_decimal(unsigned long long number, int digits_min, Writer *writer)
 {
     append_decimal(writer, number, digits_min);
     return written(writer);
 }
 
 Span
-plain_path(Span path, Buffer buffer)
+normalise_path(Span path, Buffer buffer)
 {
     /* Decode the escapes of unreserved characters (RFC 3986), and put all others in upper case. */
     if (memchr(path.at, '%', path.size) != NULL) {
@@ -200,13 +202,13 @@ plain_path(Span path, Buffer buffer)
                 append_byte(&to, *p);
                 continue;
             }
-            if (path.size - i < 3 || !is_kind(p[1], HEX) || !is_kind(p[2], HEX))
+            if (path.size - i < 3 || !is_in_class(p[1], HEX) || !is_in_class(p[2], HEX))
                 return NO_SPAN;
             char byte = (char)(hex_value(p[1]) << 4 | hex_value(p[2]));
-            int is_unreserved = is_kind(byte, HOST) || byte == '~';
+            int is_unreserved = is_in_class(byte, HOST_CHAR) || byte == '~';
             append_byte(&to, is_unreserved ? byte : '%');
             if (!is_unreserved)
-                write_hex(&to, byte, UPPER_DIGITS);
+                write_hex(&to, byte, UPPER_HEX_DIGITS);
             i += 2;
         }
         if (to.has_overflowed)
@@ -217,7 +219,8 @@ plain_path(Span path, Buffer buffer)
     /* Python resolves dot segments and double slashes. An empty last segment is a final slash. */
     Span segment;
     for (Span rest = without_first(path, 1); next_part(&rest, '/', &segment);)
-        if (segment.size ? IS(segment, ".") || IS(segment, "..") : rest.at != NULL)
+        if (segment.size ? EQUALS_TEXT(segment, ".") || EQUALS_TEXT(segment, "..")
+                         : rest.at != NULL)
             return NO_SPAN;
     return path;
 }
@@ -240,7 +243,7 @@ needs_escape(uint8_t byte)
  * Returns 1, or 0 at the end of the text. Copying a run at once saves a bounds check for each byte.
  */
 static inline int
-copy_to_escape(Writer *to, Span *text, uint8_t *byte)
+copy_until_escape(Writer *to, Span *text, uint8_t *byte)
 {
     size_t size = 0;
     while (size < text->size && !needs_escape(text->at[size]))
@@ -257,29 +260,29 @@ void
 write_json(Writer *to, Span text)
 {
     APPEND(to, "\"");
-    for (uint8_t byte; copy_to_escape(to, &text, &byte);)
+    for (uint8_t byte; copy_until_escape(to, &text, &byte);)
         if (byte == '"' || byte == '\\') {
             APPEND(to, "\\");
             append_byte(to, (char)byte);
         }
         else {
             APPEND(to, "\\u00");
-            write_hex(to, byte, LOWER_DIGITS);
+            write_hex(to, byte, LOWER_HEX_DIGITS);
         }
     APPEND(to, "\"");
 }
 
 void
-write_combined(Writer *to, Span text)
+write_log_escaped(Writer *to, Span text)
 {
-    for (uint8_t byte; copy_to_escape(to, &text, &byte);) {
+    for (uint8_t byte; copy_until_escape(to, &text, &byte);) {
         APPEND(to, "\\x");
-        write_hex(to, byte, UPPER_DIGITS);
+        write_hex(to, byte, UPPER_HEX_DIGITS);
     }
 }
 
 void
-write_client(Writer *to, Span address, int is_secure, Span authority)
+write_forwarding_fields(Writer *to, Span address, int is_secure, Span authority)
 {
     APPEND(to, "X-Forwarded-For: ");
     append(to, address);
@@ -295,13 +298,13 @@ inline Span
 authority_of(Span head)
 {
     Span lines = field_lines(head);
-    return next_value(&lines, TEXT("host"));
+    return next_field_value(&lines, TEXT("host"));
 }
 
 void
-write_weak_tag(Writer *to, Span lines)
+write_weak_etag(Writer *to, Span lines)
 {
-    Span tag = next_value(&lines, TEXT("etag"));
+    Span tag = next_field_value(&lines, TEXT("etag"));
     if (tag.at == NULL)
         return;
     append(to, begins_with(tag, TEXT("W/")) ? TEXT("ETag: ") : TEXT("ETag: W/"));
@@ -310,7 +313,7 @@ write_weak_tag(Writer *to, Span lines)
 }
 
 Span
-without_expectation(Span message, Buffer buffer)
+without_expect_continue(Span message, Buffer buffer)
 {
     Span line = TEXT("\r\nExpect: 100-continue\r\n");
     const char *expect_at = memmem(message.at, message.size, line.at, line.size);

@@ -19,7 +19,7 @@ enum { SAMPLING_SHARE, SAMPLING_FOLLOWS_PROXIES, SAMPLING_FOLLOWS_OTHERS };
 
 /* Returns the value of a lower-case hex digit, or -1 for any other character. */
 static inline int
-lower_digit(char digit)
+lower_hex_value(char digit)
 {
     return digit >= '0' && digit <= '9'   ? digit - '0'
            : digit >= 'a' && digit <= 'f' ? digit - 'a' + 10
@@ -37,7 +37,7 @@ is_traceparent(Span value)
     int has_trace_id = 0, has_span_id = 0;
     for (int i = 0; i < TRACEPARENT_BYTES; i++) {
         int is_dash = i + 1 == TRACE_ID_AT || i + 1 == SPAN_ID_AT || i + 1 == FLAGS_AT;
-        int digit = lower_digit(value.at[i]);
+        int digit = lower_hex_value(value.at[i]);
         if (is_dash ? value.at[i] != '-' : digit < 0)
             return 0;
         has_trace_id |= digit > 0 && i >= TRACE_ID_AT && i < SPAN_ID_AT;
@@ -55,7 +55,8 @@ begin_trace(Scratch *scratch, Facts *facts, PyObject *sampling)
 {
     /* The random bytes are for the sampling decision, the span id and a new trace id. */
     uint32_t dice_roll;
-    Span random_bytes = draw(scratch, sizeof(dice_roll) + SPAN_ID_BYTES + TRACE_ID_BYTES);
+    Span random_bytes =
+        draw_random_bytes(scratch, sizeof(dice_roll) + SPAN_ID_BYTES + TRACE_ID_BYTES);
     if (random_bytes.at == NULL)
         return 0;
     memcpy(&dice_roll, random_bytes.at, sizeof(dice_roll));
@@ -64,13 +65,13 @@ begin_trace(Scratch *scratch, Facts *facts, PyObject *sampling)
                                                     : 0; /* `dice_roll` is uniform below 2 ** 32. */
 
     Trace *trace = &facts->trace;
-    Writer field_writer = writer_of(scratch->value), out = ARRAY_WRITER(trace->own);
+    Writer field_writer = writer_of(scratch->value), out = ARRAY_WRITER(trace->traceparent);
     Span incoming = field_value(facts->head, span_at(PARENT_FIELD_OBJECT, 0), &field_writer);
     APPEND(&out, "00-");
     if ((trace->is_continued = is_traceparent(incoming))) {
         /* Keep the caller's trace id, and its sampling decision if the settings say so. */
         int setting_index = is_relayed(facts) ? SAMPLING_FOLLOWS_PROXIES : SAMPLING_FOLLOWS_OTHERS;
-        long incoming_flags = lower_digit(incoming.at[FLAGS_AT + 1]);
+        long incoming_flags = lower_hex_value(incoming.at[FLAGS_AT + 1]);
         if (PyTuple_GET_ITEM(sampling, setting_index) == Py_True)
             flags = incoming_flags & SAMPLED;
         flags |=
@@ -78,23 +79,23 @@ begin_trace(Scratch *scratch, Facts *facts, PyObject *sampling)
         append(&out, (Span){incoming.at + TRACE_ID_AT, 2 * (size_t)TRACE_ID_BYTES});
     }
     else
-        in_hex(without_first(random_bytes, sizeof(dice_roll) + SPAN_ID_BYTES), &out);
+        format_hex(without_first(random_bytes, sizeof(dice_roll) + SPAN_ID_BYTES), &out);
     APPEND(&out, "-");
-    in_hex((Span){random_bytes.at + sizeof(dice_roll), SPAN_ID_BYTES}, &out);
+    format_hex((Span){random_bytes.at + sizeof(dice_roll), SPAN_ID_BYTES}, &out);
     APPEND(&out, "-0");
-    append_byte(&out, LOWER_DIGITS[flags]);
+    append_byte(&out, LOWER_HEX_DIGITS[flags]);
     if (field_writer.has_overflowed || out.has_overflowed)
         return 0;
     trace->is_sampled = (flags & SAMPLED) != 0;
-    trace->own_bytes = TRACEPARENT_BYTES;
+    trace->traceparent_bytes = TRACEPARENT_BYTES;
     return 1;
 }
 
 void
-write_parent(Head *head, const Trace *trace)
+write_traceparent(EditedHead *head, const Trace *trace)
 {
     remove_fields(head, trace->is_continued ? PARENT_FIELD_OBJECT : TRACE_FIELDS_OBJECT);
-    APPEND(&head->text, PARENT_LINE_START);
-    append(&head->text, (Span){trace->own, TRACEPARENT_BYTES});
+    APPEND(&head->text, TRACEPARENT_LINE_START);
+    append(&head->text, (Span){trace->traceparent, TRACEPARENT_BYTES});
     APPEND(&head->text, "\r\n");
 }

@@ -7,8 +7,8 @@
 #include "facts.h"
 #include "heads.h"
 
-#define PARENT_LINE_START "traceparent: "
-#define PARENT_LINE_BYTES (sizeof(PARENT_LINE_START "\r\n") - 1 + TRACEPARENT_BYTES)
+#define TRACEPARENT_LINE_START "traceparent: "
+#define TRACEPARENT_LINE_BYTES (sizeof(TRACEPARENT_LINE_START "\r\n") - 1 + TRACEPARENT_BYTES)
 
 /* Fills in `facts->trace`: makes the `traceparent` for the backend, and decides by the settings in
  * `sampling` whether the request is sampled. Python's version is `Tracer.begin`.
@@ -21,4 +21,4 @@ int begin_trace(Scratch *scratch, Facts *facts, PyObject *sampling);
 /* Replaces the client's `traceparent` in `head`, which has reserved space for that line. If the
  * trace is new, this also removes `tracestate`. Python's version is `with_parent`.
  */
-void write_parent(Head *head, const Trace *trace);
+void write_traceparent(EditedHead *head, const Trace *trace);

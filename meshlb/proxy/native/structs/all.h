@@ -19,7 +19,7 @@
     EACH(ListenerClients, "proxy.admission.client_register") \
     EACH(RequestRecorder, "proxy.context.request_recorder") \
     EACH(RequestCounts, "proxy.logs.request_counts") \
-    EACH(Latest, "proxy.logs.request_counts") \
+    EACH(PendingCounts, "proxy.logs.request_counts") \
     EACH(Acceptor, "proxy.listeners.acceptor") \
     EACH(HttpOpening, "proxy.listeners.http_opening") \
     EACH(TcpPlan, "proxy.listeners.tcp_plan") \
@@ -28,7 +28,7 @@
     EACH(FlowPlan, "proxy.listeners.udp_plan") \
     EACH(TunnelPlan, "tunnel.native_tunnels") \
     EACH(OwnedTunnels, "tunnel.native_tunnels") \
-    EACH(Paths, "proxy.routing.route_matching") \
+    EACH(PathTable, "proxy.routing.route_matching") \
     EACH(Plan, "proxy.plans.steps") \
     EACH(PreparedPicks, "proxy.decision_cache.prepared_picks") \
     EACH(SessionMeter, "upstream.session_meter") \

@@ -19,7 +19,7 @@
     F(object, move_to_end) /* That method of `flows`. */ \
     F(int, flows_max) \
     F(object, ports) \
-    F(list, owners)    /* The plans of all listeners that have a socket. */ \
+    F(list, listener_plans)    /* The plans of all listeners that have a socket. */ \
     F(dict, cooldowns) /* When each recently closed local port may be reused. */ \
     F(int, all_flows_max) \
     F(float, idle_s) \
@@ -27,18 +27,18 @@
     F(bool, is_logged) \
     F(bool, is_split) /* A pool has to be chosen for each flow. */ \
     F(bool, checks_address) \
-    F(dict, admitted) /* The addresses that the access rules have let in. */ \
+    F(dict, admitted_addresses) /* The addresses that the access rules have let in. */ \
     F(object, rate) \
     F(object, picks)  /* The next backends, if the pool is not sticky. */ \
-    F(object, spares) /* The sockets that wait for a new flow. */ \
-    F(object, timers) \
-    F(bool, may_pause) /* The socket has a large queue, and has never replied. */ \
+    F(object, spare_sockets) /* The sockets that wait for a new flow. */ \
+    F(object, pause_timers) \
+    F(bool, may_pause_reads) /* The socket has a large queue, and has never replied. */ \
     F(float, reads_per_s) \
     F(float, window_at) /* When the counting of `window_reads` began. */ \
     F(int, window_reads) \
     F(dict, plans)        /* The `FlowPlan` of each backend. */ \
     F(dict, closed_ports) /* The backends whose port is closed. */ \
-    F(int, unread)        /* The kernel's count of datagrams dropped at `fd`. */ \
+    F(int, kernel_drops)        /* The kernel's count of datagrams dropped at `fd`. */ \
     F(int, up_bytes) \
     F(int, down_bytes) \
     F(int, unsent) \

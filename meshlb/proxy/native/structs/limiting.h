@@ -12,10 +12,10 @@
 #define Limit_FIELDS(F) \
     F(dict, _buckets) \
     F(float, _rate_per_s) \
-    F(float, _brim) /* The highest level at which another request still fits. */ \
+    F(float, _admit_level_max) /* The highest level at which another request still fits. */ \
     F(float, _credit_max) \
-    F(float, _calm) /* The fraction of the rate at which `Bucket.heat` falls. */ \
-    F(float, _warm) /* Above this, a client is reported to the other processes. */ \
+    F(float, _cooling_factor) /* The fraction of the rate at which `Bucket.heat` falls. */ \
+    F(float, _report_threshold) /* Above this, a client is reported to the other processes. */ \
     F(float, _heat_max)
 STRUCT(Limit);
 
@@ -25,8 +25,8 @@ STRUCT(Limit);
     F(float, level)  /* The requests that have not leaked yet. */ \
     F(float, credit) /* What an empty bucket could have leaked lately. */ \
     F(float, heat)   /* A second level, which decides whether to report the client. */ \
-    F(float, untold) /* The requests that other processes do not know of yet. */ \
-    F(bool, is_news) /* The bucket is queued for the next report. */
+    F(float, unreported) /* The requests that other processes do not know of yet. */ \
+    F(bool, is_report_due) /* The bucket is queued for the next report. */
 STRUCT(Bucket);
 
 /* The limit on the concurrent requests of one backend, and its queue. */
@@ -34,8 +34,8 @@ STRUCT(Bucket);
     F(dict, waiting)        /* The requests in this queue. */ \
     F(dict, redispatchable) /* The pool's queued requests that may go to another backend. */ \
     F(bool, will_admit)     /* A wake-up of the queue was requested in this batch. */ \
-    F(float, part)          /* How much this process may use without checking the others. */ \
-    F(float, part_until)
+    F(float, process_quota)          /* How much this process may use without checking the others. */ \
+    F(float, quota_valid_until)
 STRUCT(Capacity);
 
 /* A request in such a queue. Its `result` is None while it waits. */

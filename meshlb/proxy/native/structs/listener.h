@@ -11,22 +11,22 @@
 /* The decisions that Python has cached for C, and what else C needs to route a request. */
 #define Decisions_FIELDS(F) \
     F(dict, sessions)              /* The decisions on the backends of sessions. */ \
-    F(dict, answers)               /* All other decisions, with their expiry times. */ \
+    F(dict, callback_results)               /* All other decisions, with their expiry times. */ \
     F(memoryview, change_counters) /* They show that a stick-table entry has changed. */ \
     F(memoryview, counts) \
-    F(object, only)    /* The route that takes all requests, or None. */ \
-    F(object, nowhere) /* The route of the requests that match no other. */ \
+    F(object, sole_route)    /* The route that takes all requests, or None. */ \
+    F(object, not_found_route) /* The route of the requests that match no other. */ \
     F(dict, hosts) \
-    F(bool, closes) /* Some routes refuse requests, or require a login. */ \
+    F(bool, restricts_access) /* Some routes refuse requests, or require a login. */ \
     F(object, cookie_names) \
-    F(bool, has_proxies) /* Some clients are trusted proxies. */ \
+    F(bool, has_trusted_proxies) /* Some clients are trusted proxies. */ \
     F(int, head_bytes_max)
 STRUCT(Decisions);
 
 /* The holder of the current `Decisions`, which are replaced to invalidate them. */
 #define DecisionCache_FIELDS(F) \
     F(object, decisions) \
-    F(bool, takes_plans) /* C may carry requests; false at a forward proxy. */
+    F(bool, allows_fast_path) /* C may carry requests; false at a forward proxy. */
 STRUCT(DecisionCache);
 
 /* The clients of the listener. */
@@ -53,22 +53,22 @@ STRUCT(Acceptor);
     F(object, requests) \
     F(object, access_log) \
     F(int, logs_from_status) \
-    F(float, logs_beyond_s)
+    F(float, logs_slower_than_s)
 STRUCT(RequestRecorder);
 
-/* The request counters: a `Latest` for each backend. */
+/* The request counters: a `PendingCounts` for each backend. */
 #define RequestCounts_FIELDS(F) \
-    F(dict, latest)
+    F(dict, pending)
 STRUCT(RequestCounts);
 
 /* The recent requests of one backend, which have not been added to its counters yet. */
-#define Latest_FIELDS(F) \
-    F(dict, usual) /* A latency histogram of the commonest kind of request. */ \
-    F(float, usual_s) \
-    F(int, usual_bytes) \
-    F(list, ended)        /* The other requests, one by one. */ \
+#define PendingCounts_FIELDS(F) \
+    F(dict, simple) /* A latency histogram of the commonest kind of request. */ \
+    F(float, simple_s) \
+    F(int, simple_bytes) \
+    F(list, finished)        /* The other requests, one by one. */ \
     F(dict, served)       /* The numbers of served requests, by route. */ \
     F(dict, errors)       /* The numbers of error responses, by route and status. */ \
-    F(list, some_served)  /* A few served requests, as candidates for sampling. */ \
-    F(list, some_refused) /* The same for refused requests. */
-STRUCT(Latest);
+    F(list, served_candidates)  /* A few served requests, as candidates for sampling. */ \
+    F(list, refused_candidates) /* The same for refused requests. */
+STRUCT(PendingCounts);

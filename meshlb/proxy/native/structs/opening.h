@@ -16,6 +16,6 @@
     F(bool, has_tls) \
     F(float, idle_s) \
     F(float, recheck_s) /* How often a long request is checked. */ \
-    F(float, brief_s)   /* How long C keeps a handshake or a lingering client. */ \
+    F(float, hand_over_after_s)   /* How long C keeps a handshake or a lingering client. */ \
     F(int, handshakes)  /* How many TLS handshakes are in progress in C. */
 STRUCT(HttpOpening);

@@ -10,15 +10,15 @@
 #include "struct.h"
 
 /* The routes of one host, by path. The last two fields bound the cost of regular expressions. */
-#define Paths_FIELDS(F) \
+#define PathTable_FIELDS(F) \
     F(dict, _exact) \
     F(dict, _prefixes)   /* The routes that match whole leading segments. */ \
-    F(int, _depth)       /* The most segments in one of those prefixes. */ \
-    F(list, _beginnings) /* The routes that match leading bytes, longest first. */ \
+    F(int, _prefix_depth)       /* The most segments in one of those prefixes. */ \
+    F(list, _string_prefixes) /* The routes that match leading bytes, longest first. */ \
     F(list, _patterns) \
     F(int, work_per_path_byte) \
     F(int, work_per_head_byte)
-STRUCT(Paths);
+STRUCT(PathTable);
 
 /* A route, compiled into steps that C carries out. */
 #define Plan_FIELDS(F) \
@@ -27,9 +27,9 @@ STRUCT(Paths);
     F(tuple, response)           /* The steps for a response head. */ \
     F(tuple, learning)           /* The steps that find out whether it may begin a session. */ \
     F(tuple, switching)          /* The steps for a 101 response. */ \
-    F(float, response_s)         /* The response time-out. */ \
-    F(float, idle_s)             /* The idle time-out. */ \
-    F(float, limit_s)            /* The age at which Python takes an exchange over. */ \
+    F(float, response_timeout_s)         /* The response time-out. */ \
+    F(float, idle_timeout_s)             /* The idle time-out. */ \
+    F(float, handoff_after_s)            /* The age at which Python takes an exchange over. */ \
     F(float, recheck_s)          /* How often a long exchange is checked. */ \
     F(tuple_or_none, log)        /* The template of the access-log line. */
 STRUCT(Plan);
@@ -44,7 +44,7 @@ STRUCT(PreparedPicks);
 /* The session counters of one pool. */
 #define SessionMeter_FIELDS(F) \
     F(int, known)       /* The requests of a session that had a backend already. */ \
-    F(int, begun)       /* The requests that began a session. */ \
+    F(int, new_sessions)       /* The requests that began a session. */ \
     F(int, keyless)     /* The requests without a session key. */ \
     F(float, sample_at) /* Responses are sampled from this time on. */
 STRUCT(SessionMeter);

@@ -21,7 +21,7 @@ STRUCT(OwnedTunnels);
  * connects to the backend. */
 #define TunnelPlan_FIELDS(F) \
     F(object, owner) \
-    F(object, host) \
+    F(object, listener) \
     F(object, backend) \
     F(object, tunnels) \
     F(float, idle_s) \
@@ -34,7 +34,7 @@ STRUCT(OwnedTunnels);
     F(int, connects) \
     F(int, active_s)  /* The seconds in which the backend has sent bytes. */ \
     F(int, dropped)   /* The WebSockets that the backend has closed on its own. */ \
-    F(dict, evidence) /* Counts of tunnels, by their bits from `tunnel/opening.py`. */ \
+    F(dict, event_flag_counts) /* Counts of tunnels, by their bits from `tunnel/outcome_flags.py`. */ \
     F(bytes, address) \
     F(float, connect_s) \
     F(float, short_of_ports_until) /* Local ports have run out; until then, Python connects. */ \

@@ -16,20 +16,20 @@ from typing import Any, Final, NamedTuple, TypeVar
 from meshlb.redis.commands.table import Planner
 from meshlb.redis.keys.changes import (
     ON_DEMAND,
-    SYNTAX,
+    SYNTAX_ERROR,
     CommandError,
     CommandPlan,
-    KeyEdit,
     KeyOutcome,
+    KeyStep,
     read_plan,
     write_plan,
 )
-from meshlb.redis.keys.document import Document, Fields, Members
-from meshlb.redis.keys.elements import PARTS_AT_ONCE_MAX, PLACES
-from meshlb.redis.keys.list_items import Items
+from meshlb.redis.keys.document import Document, HashFields, SetMembers
+from meshlb.redis.keys.elements import HASH_SPACE_SIZE, PARTS_AT_ONCE_MAX
+from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.keys.scores import Scores
 from meshlb.redis.protocol.numbers import integer
-from meshlb.redis.protocol.patterns import compiled
+from meshlb.redis.protocol.patterns import compile_glob
 from meshlb.redis.protocol.replies import MapReply, Reply
 from meshlb.redis.protocol.resp import Request
 
@@ -54,10 +54,10 @@ CURSOR_MAX: Final = 2**64 - 1
 
 _CURSOR_DIGITS_MAX: Final = len(str(CURSOR_MAX))
 
-C = TypeVar("C", Fields, Members, Scores)
+C = TypeVar("C", HashFields, SetMembers, Scores)
 
 
-def asking(empty: C, make_reply: Callable[..., Reply]) -> Planner:
+def read_all_planner(empty: C, make_reply: Callable[..., Reply]) -> Planner:
     """Return a planner that replies from the whole content of a key, as for HGETALL."""
 
     def plan(arguments: Request) -> CommandPlan:
@@ -67,7 +67,7 @@ def asking(empty: C, make_reply: Callable[..., Reply]) -> Planner:
     return plan
 
 
-def asking_about(empty: C, make_reply: Callable[..., Reply]) -> Planner:
+def read_elements_planner(empty: C, make_reply: Callable[..., Reply]) -> Planner:
     """Return a planner for a read of only the named elements, such as `HMGET key a b`.
 
     `make_reply` gets the key's content and the names. The size of a key is known without loading
@@ -81,7 +81,7 @@ def asking_about(empty: C, make_reply: Callable[..., Reply]) -> Planner:
     return plan
 
 
-def removing(kind: type[C], event: str) -> Planner:
+def remove_planner(content_type: type[C], event: str) -> Planner:
     """Return the planner of a command that removes elements, and replies how many existed.
 
     `event` is the name of its keyspace notification.
@@ -94,7 +94,7 @@ def removing(kind: type[C], event: str) -> Planner:
             count = remove_all(elements, names)
             return count > 0, count
 
-        return write_plan(key, kind, remove, event, preload=names)
+        return write_plan(key, content_type, remove, event, preload=names)
 
     return plan
 
@@ -108,7 +108,7 @@ def remove_all(elements: C, names: Iterable[bytes]) -> int:
     return size_before - len(elements)
 
 
-class Draw:
+class RandomDraw:
     """Draws `count` different random elements, or `-count` that may repeat if it is negative."""
 
     def __init__(self, count: int) -> None:
@@ -118,17 +118,17 @@ class Draw:
                 f"ERR value is out of range: at most {DRAWN_MAX:,} elements can be drawn"
             )
         self._count = count
-        self.restart()
+        self.reseed()
 
-    def restart(self) -> None:
+    def reseed(self) -> None:
         """Choose a new random seed.
 
-        With the same seed, `of` picks the same elements again. So a command that is run again after
-        missing parts were loaded does not ask for yet other parts.
+        With the same seed, `pick_from` picks the same elements again. So a command that is run
+        again after missing parts were loaded does not ask for yet other parts.
         """
         self._seed = random.getrandbits(64)
 
-    def of(self, elements: C) -> list[bytes]:
+    def pick_from(self, elements: C) -> list[bytes]:
         """Return the names of the randomly chosen elements."""
         count = self._count
         if not elements:
@@ -144,14 +144,14 @@ class Draw:
 
         # A few elements of a large key are drawn one by one, which loads only some parts.
         if count < 0:
-            return [elements.drawn(rng) for _ in range(-count)]
+            return [elements.random_name(rng) for _ in range(-count)]
         distinct: dict[bytes, None] = {}  # An ordered set.
         while len(distinct) < count:
-            distinct[elements.drawn(rng)] = None
+            distinct[elements.random_name(rng)] = None
         return [*distinct]
 
 
-def drawing(empty: C, values_option: bytes | None = None) -> Planner:
+def random_draw_planner(empty: C, values_option: bytes | None = None) -> Planner:
     """Return the planner of SRANDMEMBER, HRANDFIELD or ZRANDMEMBER: `key [count [option]]`.
 
     `values_option` is the option that requests the elements' values too, such as WITHSCORES.
@@ -159,18 +159,18 @@ def drawing(empty: C, values_option: bytes | None = None) -> Planner:
 
     def plan(arguments: Request) -> CommandPlan:
         key, *options = arguments
-        draw = Draw(integer(options[0]) if options else 1)
+        draw = RandomDraw(integer(options[0]) if options else 1)
         if len(options) > 1 and options[1].upper() != values_option:
-            raise CommandError(SYNTAX)
+            raise CommandError(SYNTAX_ERROR)
 
         def answer(elements: C) -> Reply:
-            names = draw.of(elements)
+            names = draw.pick_from(elements)
             # Without a count, the reply is a single element instead of an array.
             reply: Reply = names if options else next(iter(names), None)
             if len(options) > 1:
                 elements.load(names)
                 reply = MapReply((name, elements[name]) for name in names)
-            draw.restart()  # The plan may be cached, and the next request needs a new choice.
+            draw.reseed()  # The plan may be cached, and the next request needs a new choice.
             return reply
 
         return read_plan(key, empty, answer, preload=ON_DEMAND)
@@ -188,7 +188,7 @@ class ScanOptions(NamedTuple):
     type_name: str | None = None
 
 
-def matcher_of(pattern: bytes) -> Callable[[bytes], object]:
+def glob_matcher(pattern: bytes) -> Callable[[bytes], object]:
     """Return a function that tells whether a name matches `pattern`.
 
     Raises:
@@ -196,10 +196,10 @@ def matcher_of(pattern: bytes) -> Callable[[bytes], object]:
     """
     if len(pattern) > PATTERN_BYTES_MAX:
         raise CommandError(f"ERR a pattern may have at most {PATTERN_BYTES_MAX:,} bytes")
-    return compiled(pattern).fullmatch
+    return compile_glob(pattern).fullmatch
 
 
-def scan_options(arguments: Request, *, has_type: bool = False) -> ScanOptions:
+def parse_scan_options(arguments: Request, *, has_type: bool = False) -> ScanOptions:
     """Parse a cursor and the options after it; `has_type` allows TYPE, which only SCAN has."""
     cursor, *unparsed = arguments
     is_number = cursor.isdigit() and len(cursor) <= _CURSOR_DIGITS_MAX
@@ -213,15 +213,15 @@ def scan_options(arguments: Request, *, has_type: bool = False) -> ScanOptions:
             case [b"COUNT", number, *unparsed]:
                 options = options._replace(limit=integer(number))
                 if options.limit < 1:
-                    raise CommandError(SYNTAX)
+                    raise CommandError(SYNTAX_ERROR)
             case [b"TYPE", name, *unparsed] if has_type:
                 options = options._replace(type_name=name.decode(errors="replace").lower())
             case _:
-                raise CommandError(SYNTAX)
+                raise CommandError(SYNTAX_ERROR)
     return options
 
 
-def scanning(empty: C, flatten: Callable[[dict[bytes, Any]], Sequence[Reply]]) -> Planner:
+def scan_planner(empty: C, flatten: Callable[[dict[bytes, Any]], Sequence[Reply]]) -> Planner:
     """Return the planner of HSCAN, SSCAN or ZSCAN, which read a key part by part.
 
     `flatten` turns the matching elements into the flat list of the reply. A cursor is an element's
@@ -230,31 +230,31 @@ def scanning(empty: C, flatten: Callable[[dict[bytes, Any]], Sequence[Reply]]) -
 
     def plan(arguments: Request) -> CommandPlan:
         key, *scan_arguments = arguments
-        cursor, pattern, count, _ = scan_options(scan_arguments)
-        matches = matcher_of(pattern)
+        cursor, pattern, count, _ = parse_scan_options(scan_arguments)
+        matches = glob_matcher(pattern)
 
         def scan(elements: C) -> Reply:
             next_hash = cursor
             scanned: dict[bytes, Any] = {}
             for _ in range(PARTS_AT_ONCE_MAX):
-                is_at_end = next_hash >= PLACES  # No hash is that high.
+                is_at_end = next_hash >= HASH_SPACE_SIZE  # No hash is that high.
                 if is_at_end or len(scanned) >= count:
                     break
                 # This reads up to the end of one part.
-                part_elements, next_hash = elements.near(next_hash)
+                part_elements, next_hash = elements.scan_from(next_hash)
                 scanned.update(part_elements)
             matching = {name: scanned[name] for name in scanned if matches(name)}
-            return [b"%d" % (next_hash if next_hash < PLACES else 0), flatten(matching)]
+            return [b"%d" % (next_hash if next_hash < HASH_SPACE_SIZE else 0), flatten(matching)]
 
         return read_plan(key, empty, scan, preload=ON_DEMAND)
 
     return plan
 
 
-def storing(
-    steps: Sequence[KeyEdit],
+def store_plan(
+    steps: Sequence[KeyStep],
     target: bytes,
-    make_content: Callable[[], Members | Scores | Items],
+    make_content: Callable[[], SetMembers | Scores | ListItems],
     event: str,
 ) -> CommandPlan:
     """Return the plan of a command that stores its result in a key, such as SINTERSTORE.
@@ -270,5 +270,7 @@ def storing(
         return KeyOutcome(Document(result), len(result), (event,))
 
     return CommandPlan(
-        [*steps, KeyEdit(target, write_target)], lambda replies: replies[-1], takes_all=True
+        [*steps, KeyStep(target, write_target)],
+        lambda replies: replies[-1],
+        reads_all_elements=True,
     )

@@ -3,7 +3,7 @@
 Each is registered with its name, and its minimum and maximum number of arguments:
 
 - `COMMANDS.plan`: the function returns a plan, a pure change of one key; see `keys.changes`.
-- `COMMANDS.ordered`: its plan changes several keys, in order and atomically.
+- `COMMANDS.atomic_plan`: its plan changes several keys, in order and atomically.
 - `COMMANDS.task`: it is async, because the command may block.
 
 `write_plan` takes a function that changes the items in place, and returns (whether it has changed
@@ -18,18 +18,18 @@ from meshlb.redis.commands.running import Call, run
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.commands.types.queues import (
     PutBack,
-    blocking_pop,
-    blocking_pop_of_first,
-    popping_first,
-    until_done,
+    block_on_call,
+    blocking_multi_pop_handler,
+    blocking_pop_handler,
+    multi_pop_plan,
 )
 from meshlb.redis.keys.changes import (
     ON_DEMAND,
-    SYNTAX,
+    SYNTAX_ERROR,
     CommandError,
     CommandPlan,
-    KeyEdit,
     KeyOutcome,
+    KeyStep,
     content_of,
     read_plan,
     with_content,
@@ -37,22 +37,22 @@ from meshlb.redis.keys.changes import (
 )
 from meshlb.redis.keys.document import Document
 from meshlb.redis.keys.keyspace import Keyspace
-from meshlb.redis.keys.list_items import Items
+from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.protocol.numbers import NOT_POSITIVE, integer
-from meshlb.redis.protocol.replies import NO_ARRAY, OK, Reply
+from meshlb.redis.protocol.replies import NULL_ARRAY, OK, Reply
 from meshlb.redis.protocol.resp import Request
-from meshlb.redis.transactions.atomic import at_once
+from meshlb.redis.transactions.atomic import run_transaction
 
 COMMANDS: Final = CommandTable()
 
-_EMPTY: Final = Items()
+_EMPTY: Final = ListItems()
 """The empty list, which stands in for a missing key."""
 
 
 class _End(NamedTuple):
     """One of the two ends of a list."""
 
-    letter: str
+    event_prefix: str
     """The first letter of the keyspace events at this end, such as `lpush` and `rpop`."""
     is_left: bool
 
@@ -67,7 +67,7 @@ def _parse_end(word: bytes) -> _End:
             return _LEFT
         case b"RIGHT":
             return _RIGHT
-    raise CommandError(SYNTAX)
+    raise CommandError(SYNTAX_ERROR)
 
 
 # Pushing, popping and moving ---------------------------------------------------------------
@@ -77,13 +77,13 @@ def _push_planner(end: _End, *, may_create: bool) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, *new_items = arguments
 
-        def push(items: Items) -> tuple[bool, Reply]:
+        def push(items: ListItems) -> tuple[bool, Reply]:
             if not items and not may_create:
                 return False, 0
             items.add(new_items, is_left=end.is_left)
             return True, len(items)
 
-        return write_plan(key, Items, push, f"{end.letter}push", preload=ON_DEMAND)
+        return write_plan(key, ListItems, push, f"{end.event_prefix}push", preload=ON_DEMAND)
 
     return plan
 
@@ -93,14 +93,14 @@ def _pop_planner(end: _End) -> Planner:
         key, *options = arguments
         count = integer(options[0], NOT_POSITIVE, least=0) if options else 1
 
-        def pop(items: Items) -> tuple[bool, Reply]:
+        def pop(items: ListItems) -> tuple[bool, Reply]:
             # With a count, the reply is an array, and a missing key gives the null array.
             if not items:
-                return False, NO_ARRAY if options else None
+                return False, NULL_ARRAY if options else None
             popped = items.pop(count, is_left=end.is_left)
             return bool(popped), popped if options else popped[0]
 
-        return write_plan(key, Items, pop, f"{end.letter}pop", preload=ON_DEMAND)
+        return write_plan(key, ListItems, pop, f"{end.event_prefix}pop", preload=ON_DEMAND)
 
     return plan
 
@@ -113,7 +113,7 @@ COMMANDS.plan("LPOP", 1, 2)(_pop_planner(_LEFT))
 COMMANDS.plan("RPOP", 1, 2)(_pop_planner(_RIGHT))
 
 
-@COMMANDS.ordered("LMOVE", 4)
+@COMMANDS.atomic_plan("LMOVE", 4)
 def _move(arguments: Request) -> CommandPlan:
     source, target, source_side, target_side = arguments
     source_end = _parse_end(source_side)
@@ -121,52 +121,56 @@ def _move(arguments: Request) -> CommandPlan:
     # The popped item, if any, on its way from `pop_source` to `push_target`.
     moved: list[bytes] = []
 
-    def rotate(items: Items) -> tuple[bool, Reply]:
+    def rotate(items: ListItems) -> tuple[bool, Reply]:
         moved[:] = items.pop(1, is_left=source_end.is_left)
         items.add(moved, is_left=target_end.is_left)
         return bool(moved), moved[0] if moved else None
 
-    def pop_source(items: Items) -> tuple[bool, Reply]:
+    def pop_source(items: ListItems) -> tuple[bool, Reply]:
         moved[:] = items.pop(1, is_left=source_end.is_left)
         return bool(moved), None
 
     def push_target(document: Document | None, now_ms: int) -> KeyOutcome:
         if not moved:
             return KeyOutcome(document, None)
-        items = content_of(document, Items)
-        items = Items() if items is None else items
+        items = content_of(document, ListItems)
+        items = ListItems() if items is None else items
         items.add(moved, is_left=target_end.is_left)
-        return KeyOutcome(with_content(document, items), moved[0], (f"{target_end.letter}push",))
+        return KeyOutcome(
+            with_content(document, items), moved[0], (f"{target_end.event_prefix}push",)
+        )
 
     if source == target:
-        events = f"{source_end.letter}pop", f"{target_end.letter}push"
-        return write_plan(source, Items, rotate, *events, preload=ON_DEMAND)
-    pop_plan = write_plan(source, Items, pop_source, f"{source_end.letter}pop", preload=ON_DEMAND)
-    return CommandPlan([*pop_plan.steps, KeyEdit(target, push_target)], lambda replies: replies[-1])
+        events = f"{source_end.event_prefix}pop", f"{target_end.event_prefix}push"
+        return write_plan(source, ListItems, rotate, *events, preload=ON_DEMAND)
+    pop_plan = write_plan(
+        source, ListItems, pop_source, f"{source_end.event_prefix}pop", preload=ON_DEMAND
+    )
+    return CommandPlan([*pop_plan.steps, KeyStep(target, push_target)], lambda replies: replies[-1])
 
 
-COMMANDS.ordered("RPOPLPUSH", 2)(lambda arguments: _move([*arguments, b"RIGHT", b"LEFT"]))
-_POPS: Final = {b"LEFT": _pop_planner(_LEFT), b"RIGHT": _pop_planner(_RIGHT)}
-COMMANDS.ordered("LMPOP", 3, MANY)(lambda arguments: popping_first(arguments, _POPS))
+COMMANDS.atomic_plan("RPOPLPUSH", 2)(lambda arguments: _move([*arguments, b"RIGHT", b"LEFT"]))
+_POP_PLANNERS: Final = {b"LEFT": _pop_planner(_LEFT), b"RIGHT": _pop_planner(_RIGHT)}
+COMMANDS.atomic_plan("LMPOP", 3, MANY)(lambda arguments: multi_pop_plan(arguments, _POP_PLANNERS))
 
 
 # Waiting for an item -----------------------------------------------------------------------
 
 
-def _putting_back(end: _End) -> PutBack:
+def _put_back_planner(end: _End) -> PutBack:
     """Return a function that plans how to undo a pop from `end`, restoring the items' order."""
     push = _push_planner(end, may_create=True)
     return lambda key, popped: push([key, *reversed(popped)])
 
 
-_PUT_BACK: Final = {b"LEFT": _putting_back(_LEFT), b"RIGHT": _putting_back(_RIGHT)}
+_PUT_BACK: Final = {b"LEFT": _put_back_planner(_LEFT), b"RIGHT": _put_back_planner(_RIGHT)}
 
-COMMANDS.task("BLPOP", 2, MANY)(blocking_pop(_pop_planner(_LEFT), _PUT_BACK[b"LEFT"]))
-COMMANDS.task("BRPOP", 2, MANY)(blocking_pop(_pop_planner(_RIGHT), _PUT_BACK[b"RIGHT"]))
+COMMANDS.task("BLPOP", 2, MANY)(blocking_pop_handler(_pop_planner(_LEFT), _PUT_BACK[b"LEFT"]))
+COMMANDS.task("BRPOP", 2, MANY)(blocking_pop_handler(_pop_planner(_RIGHT), _PUT_BACK[b"RIGHT"]))
 
 
 @COMMANDS.task("BLMOVE", 5)
-async def _wait_and_move(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+async def _blocking_move(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     *lmove_arguments, timeout = arguments
     source, target, source_side, target_side = lmove_arguments
 
@@ -175,32 +179,36 @@ async def _wait_and_move(client: ClientState, keyspace: Keyspace, arguments: Req
 
         async def move_back(snapshot: Keyspace) -> None:
             index = b"0" if _parse_end(target_side).is_left else b"-1"
-            if await snapshot.carry_out(_item([target, index])) == moved:
-                await snapshot.carry_out_at_once(_move([target, source, target_side, source_side]))
+            if await snapshot.execute(_item_at([target, index])) == moved:
+                await snapshot.execute_all_or_nothing(
+                    _move([target, source, target_side, source_side])
+                )
 
-        await at_once(keyspace, move_back)  # One transaction, so that the check still holds.
+        await run_transaction(
+            keyspace, move_back
+        )  # One transaction, so that the check still holds.
 
     call = Call(COMMANDS["LMOVE"], lmove_arguments)
 
     async def try_move(key: bytes) -> Reply:
         # Reading the length raises WRONGTYPE for a source of another type, which tells a blocked
         # client to keep waiting. LMOVE would return that as its reply.
-        has_items = await keyspace.carry_out(_length([key]))
+        has_items = await keyspace.execute(_length([key]))
         return await run(client, call) if has_items else None
 
-    return await until_done(
+    return await block_on_call(
         client, keyspace, call, lmove_arguments[:1], timeout, undo_move, try_move
     )
 
 
 @COMMANDS.task("BRPOPLPUSH", 3)
-async def _wait_and_move_to_front(
+async def _blocking_move_right_to_left(
     client: ClientState, keyspace: Keyspace, arguments: Request
 ) -> Reply:
-    return await _wait_and_move(client, keyspace, [*arguments[:2], b"RIGHT", b"LEFT", arguments[2]])
+    return await _blocking_move(client, keyspace, [*arguments[:2], b"RIGHT", b"LEFT", arguments[2]])
 
 
-COMMANDS.task("BLMPOP", 4, MANY)(blocking_pop_of_first(COMMANDS["LMPOP"], _PUT_BACK))
+COMMANDS.task("BLMPOP", 4, MANY)(blocking_multi_pop_handler(COMMANDS["LMPOP"], _PUT_BACK))
 
 
 # Reading -----------------------------------------------------------------------------------
@@ -212,10 +220,10 @@ def _length(arguments: Request) -> CommandPlan:
 
 
 @COMMANDS.plan("LINDEX", 2)
-def _item(arguments: Request) -> CommandPlan:
+def _item_at(arguments: Request) -> CommandPlan:
     key, index_text = arguments
 
-    def answer(items: Items) -> Reply:
+    def answer(items: ListItems) -> Reply:
         if not items:
             return None
         index = integer(index_text)  # As in Redis, the index is not checked for a missing key.
@@ -227,7 +235,7 @@ def _item(arguments: Request) -> CommandPlan:
     return read_plan(key, _EMPTY, answer, preload=ON_DEMAND)
 
 
-def _slice_bounds(items: Items, start: int, end: int) -> tuple[int, int]:
+def _slice_bounds(items: ListItems, start: int, end: int) -> tuple[int, int]:
     """Convert Redis' inclusive indexes to the start and stop of a Python slice.
 
     Negative indexes count from the end of the list.
@@ -245,7 +253,7 @@ def _range(arguments: Request) -> CommandPlan:
 
 
 @COMMANDS.plan("LPOS", 2, MANY)
-def _find(arguments: Request) -> CommandPlan:
+def _find_positions(arguments: Request) -> CommandPlan:
     key, wanted, *options = arguments
     rank = 1
     count = None
@@ -264,9 +272,9 @@ def _find(arguments: Request) -> CommandPlan:
             case [b"MAXLEN", number, *options]:
                 max_length = integer(number, "ERR MAXLEN can't be negative", least=0)
             case _:
-                raise CommandError(SYNTAX)
+                raise CommandError(SYNTAX_ERROR)
 
-    def answer(stored_list: Items) -> Reply:
+    def answer(stored_list: ListItems) -> Reply:
         items = [*stored_list]
         indexes = range(len(items)) if rank > 0 else range(len(items) - 1, -1, -1)
         # For both MAXLEN and COUNT, 0 means no limit.
@@ -286,7 +294,7 @@ def _find(arguments: Request) -> CommandPlan:
 def _set(arguments: Request) -> CommandPlan:
     key, index_text, new_item = arguments
 
-    def change(items: Items) -> tuple[bool, Reply]:
+    def change(items: ListItems) -> tuple[bool, Reply]:
         if not items:
             raise CommandError("ERR no such key")
         index = integer(index_text)
@@ -295,7 +303,7 @@ def _set(arguments: Request) -> CommandPlan:
         items[index % len(items)] = new_item
         return True, OK
 
-    return write_plan(key, Items, change, "lset", preload=ON_DEMAND)
+    return write_plan(key, ListItems, change, "lset", preload=ON_DEMAND)
 
 
 @COMMANDS.plan("LTRIM", 3)
@@ -303,12 +311,12 @@ def _trim(arguments: Request) -> CommandPlan:
     key, *index_texts = arguments
     start, end = map(integer, index_texts)
 
-    def change(items: Items) -> tuple[bool, Reply]:
+    def change(items: ListItems) -> tuple[bool, Reply]:
         length_before = len(items)
         items.trim(*_slice_bounds(items, start, end))
         return len(items) < length_before, OK
 
-    return write_plan(key, Items, change, "ltrim", preload=ON_DEMAND)
+    return write_plan(key, ListItems, change, "ltrim", preload=ON_DEMAND)
 
 
 @COMMANDS.plan("LREM", 3)
@@ -316,7 +324,7 @@ def _remove(arguments: Request) -> CommandPlan:
     key, count_text, unwanted = arguments
     count = integer(count_text)
 
-    def change(stored_list: Items) -> tuple[bool, Reply]:
+    def change(stored_list: ListItems) -> tuple[bool, Reply]:
         items = [*stored_list]
         indexes = [index for index, item in enumerate(items) if item == unwanted]
         # A negative count removes the last matches, a positive one the first, and 0 all.
@@ -325,17 +333,17 @@ def _remove(arguments: Request) -> CommandPlan:
             stored_list.replace(item for index, item in enumerate(items) if index not in removed)
         return bool(removed), len(removed)
 
-    return write_plan(key, Items, change, "lrem")
+    return write_plan(key, ListItems, change, "lrem")
 
 
 @COMMANDS.plan("LINSERT", 4)
 def _insert(arguments: Request) -> CommandPlan:
     key, where, pivot, new_item = arguments
     if where.upper() not in (b"BEFORE", b"AFTER"):
-        raise CommandError(SYNTAX)
+        raise CommandError(SYNTAX_ERROR)
     is_after = where.upper() == b"AFTER"
 
-    def change(stored_list: Items) -> tuple[bool, Reply]:
+    def change(stored_list: ListItems) -> tuple[bool, Reply]:
         items = [*stored_list]
         if pivot not in items:
             # Redis replies -1 if the pivot is missing, and 0 if the key is.
@@ -344,4 +352,4 @@ def _insert(arguments: Request) -> CommandPlan:
         stored_list.replace(items)
         return True, len(items)
 
-    return write_plan(key, Items, change, "linsert")
+    return write_plan(key, ListItems, change, "linsert")

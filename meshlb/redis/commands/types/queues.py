@@ -9,21 +9,21 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from meshlb.redis.clients.client import ClientState
-from meshlb.redis.commands.blocking import GiveBack, find_in, until_found
+from meshlb.redis.commands.blocking import UndoPop, block_until_reply, first_reply_from
 from meshlb.redis.commands.running import Call, run
-from meshlb.redis.commands.table import Command, Planner, Task
-from meshlb.redis.keys.changes import SYNTAX, CommandError, CommandPlan, KeyEdit, KeyOutcome
+from meshlb.redis.commands.table import AsyncHandler, Command, Planner
+from meshlb.redis.keys.changes import SYNTAX_ERROR, CommandError, CommandPlan, KeyOutcome, KeyStep
 from meshlb.redis.keys.document import Document
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol.numbers import INTEGER_MAX, decimal, integer
-from meshlb.redis.protocol.replies import NO_ARRAY, MapReply, Reply
+from meshlb.redis.protocol.replies import NULL_ARRAY, MapReply, Reply
 from meshlb.redis.protocol.resp import Request
 
-_NO_KEYS: Final = "ERR numkeys should be greater than 0"
-_NO_COUNT: Final = "ERR count should be greater than 0"
+_BAD_NUMKEYS: Final = "ERR numkeys should be greater than 0"
+_BAD_COUNT: Final = "ERR count should be greater than 0"
 
 
-def popping_first(arguments: Request, pop_planners: Mapping[bytes, Planner]) -> CommandPlan:
+def multi_pop_plan(arguments: Request, pop_planners: Mapping[bytes, Planner]) -> CommandPlan:
     """Return the plan of LMPOP or ZMPOP, which pops from the first key that is not empty.
 
     Args:
@@ -32,22 +32,22 @@ def popping_first(arguments: Request, pop_planners: Mapping[bytes, Planner]) -> 
             key. Its arguments are the key and the count.
     """
     numkeys, *keys_and_options = arguments
-    key_count = integer(numkeys, _NO_KEYS)
+    key_count = integer(numkeys, _BAD_NUMKEYS)
     if key_count < 1:
-        raise CommandError(_NO_KEYS)
+        raise CommandError(_BAD_NUMKEYS)
     keys, options = keys_and_options[:key_count], keys_and_options[key_count:]
     if len(options) not in (1, 3) or (len(options) == 3 and options[1].upper() != b"COUNT"):
-        raise CommandError(SYNTAX)
+        raise CommandError(SYNTAX_ERROR)
     if (pop := pop_planners.get(options[0].upper())) is None:
-        raise CommandError(SYNTAX)
+        raise CommandError(SYNTAX_ERROR)
     count = options[2] if len(options) == 3 else b"1"
-    if integer(count, _NO_COUNT) < 1:
-        raise CommandError(_NO_COUNT)
+    if integer(count, _BAD_COUNT) < 1:
+        raise CommandError(_BAD_COUNT)
 
     # The key that a step has popped from, with that step's reply; it has at most one entry.
     popped_by_key: dict[bytes, Reply] = {}
 
-    def step_for(key: bytes) -> KeyEdit:
+    def step_for(key: bytes) -> KeyStep:
         ((_, change),) = pop([key, count]).steps
 
         def pop_unless_done(document: Document | None, now_ms: int) -> KeyOutcome:
@@ -60,13 +60,13 @@ def popping_first(arguments: Request, pop_planners: Mapping[bytes, Planner]) -> 
                 popped_by_key[key] = outcome.reply
             return outcome
 
-        return KeyEdit(key, pop_unless_done)
+        return KeyStep(key, pop_unless_done)
 
     def reply(replies: Sequence[Reply]) -> Reply:
         for key, popped in popped_by_key.items():
             # ZMPOP nests each member with its score even in RESP2, where a `MapReply` is flat.
             return [key, [[*pair] for pair in popped] if isinstance(popped, MapReply) else popped]
-        return NO_ARRAY
+        return NULL_ARRAY
 
     return CommandPlan([step_for(key) for key in dict.fromkeys(keys)], reply)
 
@@ -89,18 +89,18 @@ PutBack: TypeAlias = Callable[[bytes, Sequence[Any]], CommandPlan]
 """Returns a plan that puts elements back into a key, in the order in which they were popped."""
 
 
-def _giving_back(keyspace: Keyspace, put_back: PutBack) -> GiveBack:
+def _undo_pop_with(keyspace: Keyspace, put_back: PutBack) -> UndoPop:
     """Return a function that undoes a blocking pop, given its reply `[key, *popped]`."""
 
     async def undo_pop(reply: Reply) -> None:
         assert isinstance(reply, list)
         key, *popped = reply
-        await keyspace.carry_out(put_back(key, popped))
+        await keyspace.execute(put_back(key, popped))
 
     return undo_pop
 
 
-def blocking_pop(pop: Planner, put_back: PutBack) -> Task:
+def blocking_pop_handler(pop: Planner, put_back: PutBack) -> AsyncHandler:
     """Return the handler of a command such as BLPOP or BZPOPMIN: `key [key ...] timeout`.
 
     `pop` plans the non-blocking pop from one key. `put_back` undoes it if the client has left.
@@ -111,7 +111,7 @@ def blocking_pop(pop: Planner, put_back: PutBack) -> Task:
         timeout_s = _parse_timeout_s(timeout)
 
         async def pop_from(key: bytes) -> Reply:
-            popped = await keyspace.carry_out(pop([key]))
+            popped = await keyspace.execute(pop([key]))
             if popped is None or popped == []:  # The replies of LPOP and ZPOPMIN for a missing key.
                 return None
             # A list yields one item, and a sorted set yields [member, score].
@@ -119,27 +119,27 @@ def blocking_pop(pop: Planner, put_back: PutBack) -> Task:
 
         async def attempt(has_waited: bool) -> Reply:
             if has_waited:
-                return await find_in(keys, pop_from)
+                return await first_reply_from(keys, pop_from)
             # In the first attempt, a key of the wrong type is an error instead of being skipped.
             for key in keys:
                 if (reply := await pop_from(key)) is not None:
                     return reply
             return None
 
-        undo_pop = _giving_back(keyspace, put_back)
-        reply = await until_found(client, keyspace, keys, attempt, timeout_s, undo_pop)
-        return NO_ARRAY if reply is None else reply
+        undo_pop = _undo_pop_with(keyspace, put_back)
+        reply = await block_until_reply(client, keyspace, keys, attempt, timeout_s, undo_pop)
+        return NULL_ARRAY if reply is None else reply
 
     return handle
 
 
-async def until_done(
+async def block_on_call(
     client: ClientState,
     keyspace: Keyspace,
     call: Call,
     keys: Request,
     timeout: bytes,
-    undo_pop: GiveBack,
+    undo_pop: UndoPop,
     pop_from: Callable[[bytes], Awaitable[Reply]],
 ) -> Reply:
     """Retry the non-blocking `call`, such as LMOVE, until it pops from `keys` or times out.
@@ -153,18 +153,18 @@ async def until_done(
 
     async def attempt(has_waited: bool) -> Reply:
         if has_waited:
-            return await find_in(keys, pop_from)
+            return await first_reply_from(keys, pop_from)
         reply = await run(client, call)
-        return None if reply is NO_ARRAY else reply
+        return None if reply is NULL_ARRAY else reply
 
-    final_reply = await until_found(
+    final_reply = await block_until_reply(
         client, keyspace, keys, attempt, _parse_timeout_s(timeout), undo_pop
     )
     # A timeout gives the null array. In a transaction, which cannot block, it is a plain null.
-    return NO_ARRAY if final_reply is None and client.may_wait else final_reply
+    return NULL_ARRAY if final_reply is None and client.may_block else final_reply
 
 
-def blocking_pop_of_first(command: Command, put_back: Mapping[bytes, PutBack]) -> Task:
+def blocking_multi_pop_handler(command: Command, put_back: Mapping[bytes, PutBack]) -> AsyncHandler:
     """Return the handler of BLMPOP or BZMPOP; `command` is LMPOP or ZMPOP.
 
     `put_back` maps each direction, such as `LEFT` or `MIN`, to the function that undoes the pop.
@@ -172,20 +172,20 @@ def blocking_pop_of_first(command: Command, put_back: Mapping[bytes, PutBack]) -
 
     async def handle(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
         timeout, *pop_arguments = arguments
-        assert command.ordered is not None
+        assert command.script_planner is not None
         # Planning the non-blocking command validates the arguments, and yields the distinct keys.
-        keys = [key for key, _ in command.ordered(pop_arguments).steps]
+        keys = [key for key, _ in command.script_planner(pop_arguments).steps]
         # Skip `numkeys` arguments, not `len(keys)`: the client may have repeated a key.
         options = pop_arguments[1 + integer(pop_arguments[0]) :]
         direction = options[0].upper()
         # The reply is `[key, [elements]]`, so the elements are nested one level deeper than usual.
-        undo_pop = _giving_back(keyspace, lambda key, popped: put_back[direction](key, popped[0]))
+        undo_pop = _undo_pop_with(keyspace, lambda key, popped: put_back[direction](key, popped[0]))
 
         async def pop_from(key: bytes) -> Reply:
             assert command.plan is not None
-            return await keyspace.carry_out(command.plan([b"1", key, *options]))
+            return await keyspace.execute(command.plan([b"1", key, *options]))
 
         call = Call(command, pop_arguments)
-        return await until_done(client, keyspace, call, keys, timeout, undo_pop, pop_from)
+        return await block_on_call(client, keyspace, call, keys, timeout, undo_pop, pop_from)
 
     return handle

@@ -6,10 +6,10 @@ a write, the planner gives `write_plan` a function that changes the set in place
 names the members that have to be loaded if the set is large; `ON_DEMAND` leaves that to the
 function.
 
-An `Item` is (score, member), and its rank is its index in ascending order. A range is handled in
-two stages, because the arguments are parsed before the set is read. For `ZRANGEBYSCORE key (1 5`,
-`_by_score` parses the bounds into a `_Part`. That function later finds the ranks in the set, and
-`_at` returns their items.
+An `ScoredElement` is (score, member), and its rank is its index in ascending order. A range is
+handled in two stages, because the arguments are parsed before the set is read. For
+`ZRANGEBYSCORE key (1 5`, `_parse_score_range` parses the bounds into a `_RankSelector`. That
+function later finds the ranks in the set, and `_items_at` returns their items.
 """
 
 import math
@@ -21,73 +21,77 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.commands.types.elements import (
-    asking_about,
-    drawing,
+    random_draw_planner,
+    read_elements_planner,
     remove_all,
-    removing,
-    scanning,
-    storing,
+    remove_planner,
+    scan_planner,
+    store_plan,
 )
-from meshlb.redis.commands.types.queues import blocking_pop, blocking_pop_of_first, popping_first
+from meshlb.redis.commands.types.queues import (
+    blocking_multi_pop_handler,
+    blocking_pop_handler,
+    multi_pop_plan,
+)
 from meshlb.redis.keys.changes import (
     ON_DEMAND,
-    SYNTAX,
+    SYNTAX_ERROR,
     CommandError,
     CommandPlan,
     read_plan,
     write_plan,
 )
-from meshlb.redis.keys.scores import Item, Scores
+from meshlb.redis.keys.scores import ScoredElement, Scores
 from meshlb.redis.protocol.numbers import NOT_POSITIVE, integer, score
 from meshlb.redis.protocol.replies import MapReply, Reply
 from meshlb.redis.protocol.resp import Request, number_text
 
 COMMANDS: Final = CommandTable()
 
-_NONE: Final = Scores()
+_EMPTY: Final = Scores()
 """The empty set, which stands in for a missing key."""
 
 
 # Changing ----------------------------------------------------------------------------------
 
 
-class _Conditions(NamedTuple):
+class _AddConditions(NamedTuple):
     """The flags of ZADD, of which NX, XX, GT and LT restrict which members may be written."""
 
-    words: frozenset[bytes]
+    flags: frozenset[bytes]
 
-    def allow(self, before: float | None, new_score: float) -> bool:
-        """Return whether a member may get `new_score`; `before` is None for a new member."""
-        if before is None:
-            return b"XX" not in self.words
+    def allow(self, old_score: float | None, new_score: float) -> bool:
+        """Return whether a member may get `new_score`; `old_score` is None for a new member."""
+        if old_score is None:
+            return b"XX" not in self.flags
         return not (
-            b"NX" in self.words
-            or (b"GT" in self.words and new_score <= before)
-            or (b"LT" in self.words and new_score >= before)
+            b"NX" in self.flags
+            or (b"GT" in self.flags and new_score <= old_score)
+            or (b"LT" in self.flags and new_score >= old_score)
         )
 
 
-def _conditions(flag_words: Sequence[bytes]) -> _Conditions:
+def _parse_conditions(flag_words: Sequence[bytes]) -> _AddConditions:
     flags = frozenset(flag_words)
     if flags >= {b"NX", b"XX"}:
         raise CommandError("ERR XX and NX options at the same time are not compatible")
     if len(flags & {b"GT", b"LT", b"NX"}) > 1:
         raise CommandError("ERR GT, LT, and/or NX options at the same time are not compatible")
-    return _Conditions(flags)
+    return _AddConditions(flags)
 
 
-_WORDS_OF_ZADD: Final = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
+_ZADD_FLAGS: Final = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
 
 
 @COMMANDS.plan("ZADD", 3, MANY)
 def _add(arguments: Request) -> CommandPlan:
     key, *unparsed = arguments
     flags: list[bytes] = []
-    while unparsed and unparsed[0].upper() in _WORDS_OF_ZADD:
+    while unparsed and unparsed[0].upper() in _ZADD_FLAGS:
         flags.append(unparsed.pop(0).upper())
     if not unparsed or len(unparsed) % 2:
-        raise CommandError(SYNTAX)
-    conditions = _conditions(flags)
+        raise CommandError(SYNTAX_ERROR)
+    conditions = _parse_conditions(flags)
     new_scores = [
         (member, score(text)) for text, member in zip(unparsed[::2], unparsed[1::2], strict=True)
     ]
@@ -95,7 +99,7 @@ def _add(arguments: Request) -> CommandPlan:
     if b"INCR" in flags:
         if len(new_scores) > 1:
             raise CommandError("ERR INCR option supports a single increment-element pair")
-        return _adding(key, *new_scores[0], conditions)
+        return _increment_plan(key, *new_scores[0], conditions)
 
     def change(scores: Scores) -> tuple[bool, Reply]:
         count_before = len(scores)
@@ -112,12 +116,14 @@ def _add(arguments: Request) -> CommandPlan:
     return write_plan(key, Scores, change, "zadd", preload=[member for member, _ in new_scores])
 
 
-def _adding(key: bytes, member: bytes, more: float, conditions: _Conditions) -> CommandPlan:
+def _increment_plan(
+    key: bytes, member: bytes, increment: float, conditions: _AddConditions
+) -> CommandPlan:
     """Return the plan of ZINCRBY or ZADD INCR; it replies null if `conditions` forbid it."""
 
     def change(scores: Scores) -> tuple[bool, Reply]:
         old_score = scores.get(member)
-        new_score = (old_score or 0.0) + more
+        new_score = (old_score or 0.0) + increment
         if not conditions.allow(old_score, new_score):
             return False, None
         if math.isnan(new_score):
@@ -129,15 +135,15 @@ def _adding(key: bytes, member: bytes, more: float, conditions: _Conditions) -> 
 
 
 @COMMANDS.plan("ZINCRBY", 3)
-def _increase(arguments: Request) -> CommandPlan:
+def _increment(arguments: Request) -> CommandPlan:
     key, increment, member = arguments
-    return _adding(key, member, score(increment), _Conditions(frozenset()))
+    return _increment_plan(key, member, score(increment), _AddConditions(frozenset()))
 
 
-COMMANDS.plan("ZREM", 2, MANY)(removing(Scores, "zrem"))
+COMMANDS.plan("ZREM", 2, MANY)(remove_planner(Scores, "zrem"))
 
 
-def _popping(*, highest: bool) -> Planner:
+def _pop_planner(*, highest: bool) -> Planner:
     """Return the planner of ZPOPMIN, or with `highest` of ZPOPMAX."""
 
     def plan(arguments: Request) -> CommandPlan:
@@ -146,8 +152,8 @@ def _popping(*, highest: bool) -> Planner:
 
         def change(scores: Scores) -> tuple[bool, Reply]:
             items = scores.in_order()
-            popped = _at(_ranks(items, is_reversed=highest)[:count], items)
-            is_changed = _remove(scores, popped) > 0
+            popped = _items_at(_all_ranks(items, is_reversed=highest)[:count], items)
+            is_changed = _remove_items(scores, popped) > 0
             if options:
                 return is_changed, _with_scores(popped)
             # Without a count, the reply is a flat [member, score], even in RESP3.
@@ -160,7 +166,7 @@ def _popping(*, highest: bool) -> Planner:
     return plan
 
 
-_POPS: Final = {b"MIN": _popping(highest=False), b"MAX": _popping(highest=True)}
+_POP_PLANNERS: Final = {b"MIN": _pop_planner(highest=False), b"MAX": _pop_planner(highest=True)}
 
 
 def _put_back(key: bytes, popped: Sequence[Sequence[Any]]) -> CommandPlan:
@@ -178,42 +184,44 @@ def _put_back(key: bytes, popped: Sequence[Sequence[Any]]) -> CommandPlan:
     return write_plan(key, Scores, change, "zadd", preload=[member for member, _ in popped])
 
 
-COMMANDS.plan("ZPOPMIN", 1, 2)(_POPS[b"MIN"])
-COMMANDS.plan("ZPOPMAX", 1, 2)(_POPS[b"MAX"])
-for _name, _pop in ("BZPOPMIN", _POPS[b"MIN"]), ("BZPOPMAX", _POPS[b"MAX"]):
+COMMANDS.plan("ZPOPMIN", 1, 2)(_POP_PLANNERS[b"MIN"])
+COMMANDS.plan("ZPOPMAX", 1, 2)(_POP_PLANNERS[b"MAX"])
+for _name, _pop in ("BZPOPMIN", _POP_PLANNERS[b"MIN"]), ("BZPOPMAX", _POP_PLANNERS[b"MAX"]):
     # These commands pop a single pair, but `_put_back` takes a list of pairs.
-    COMMANDS.task(_name, 2, MANY)(blocking_pop(_pop, lambda key, pair: _put_back(key, [pair])))
+    COMMANDS.task(_name, 2, MANY)(
+        blocking_pop_handler(_pop, lambda key, pair: _put_back(key, [pair]))
+    )
 
 
-COMMANDS.ordered("ZMPOP", 3, MANY)(lambda arguments: popping_first(arguments, _POPS))
+COMMANDS.atomic_plan("ZMPOP", 3, MANY)(lambda arguments: multi_pop_plan(arguments, _POP_PLANNERS))
 COMMANDS.task("BZMPOP", 4, MANY)(
-    blocking_pop_of_first(COMMANDS["ZMPOP"], dict.fromkeys(_POPS, _put_back))
+    blocking_multi_pop_handler(COMMANDS["ZMPOP"], dict.fromkeys(_POP_PLANNERS, _put_back))
 )
 
 
 # Ranges ------------------------------------------------------------------------------------
 
 
-def _ranks(items: Sequence[Item], *, is_reversed: bool = False) -> range:
+def _all_ranks(items: Sequence[ScoredElement], *, is_reversed: bool = False) -> range:
     """Return the ranks of all items, starting from the lowest or from the highest."""
     return range(len(items))[:: -1 if is_reversed else 1]
 
 
-def _at(ranks: range, items: Sequence[Item]) -> Sequence[Item]:
+def _items_at(ranks: range, items: Sequence[ScoredElement]) -> Sequence[ScoredElement]:
     """Return the items with these consecutive ranks, which may ascend or descend."""
     if ranks.step < 0:
-        return _at(ranks[::-1], items)[::-1]
+        return _items_at(ranks[::-1], items)[::-1]
     return items[ranks.start : ranks.stop]
 
 
-def _with_scores(items: Sequence[Item]) -> MapReply:
+def _with_scores(items: Sequence[ScoredElement]) -> MapReply:
     return MapReply((member, member_score) for member_score, member in items)
 
 
-def _remove(scores: Scores, items: Sequence[Item]) -> int:
+def _remove_items(scores: Scores, items: Sequence[ScoredElement]) -> int:
     members = [member for _, member in items]
     scores.load(members)
-    scores.confirm_count()  # A stored count that is too low must not get the key deleted.
+    scores.verify_count()  # A stored count that is too low must not get the key deleted.
     return remove_all(scores, members)
 
 
@@ -221,52 +229,52 @@ class _Limit(NamedTuple):
     """The LIMIT option: an offset and a count within the items that were found."""
 
     offset: int = 0
-    total: int = -1
+    items_max: int = -1
     """How many items to select; a negative number means all."""
 
-    def of(self, ranks: range) -> range:
+    def apply_to(self, ranks: range) -> range:
         """Return the part of `ranks` that LIMIT selects; a negative offset selects nothing."""
         if self.offset < 0:
             return range(0)
-        return ranks[self.offset :][: self.total if self.total >= 0 else None]
+        return ranks[self.offset :][: self.items_max if self.items_max >= 0 else None]
 
 
-_Part: TypeAlias = Callable[[Sequence[Item]], range]
+_RankSelector: TypeAlias = Callable[[Sequence[ScoredElement]], range]
 """Takes all items of a sorted set in order, and returns the ranks that a range selects."""
 
 
-def _by_rank(first: bytes, last: bytes, *, is_reversed: bool = False) -> _Part:
+def _parse_rank_range(first: bytes, last: bytes, *, is_reversed: bool = False) -> _RankSelector:
     """Parse a range of ranks; both ends are inclusive, and negative ranks count from the end."""
     start = integer(first)
     end = integer(last)
 
-    def select_ranks(items: Sequence[Item]) -> range:
+    def select_ranks(items: Sequence[ScoredElement]) -> range:
         first_rank = max(0, start + len(items)) if start < 0 else start
         last_rank = end + len(items) if end < 0 else end
-        return _ranks(items, is_reversed=is_reversed)[first_rank : max(0, last_rank + 1)]
+        return _all_ranks(items, is_reversed=is_reversed)[first_rank : max(0, last_rank + 1)]
 
     return select_ranks
 
 
-_Finder: TypeAlias = Callable[[bytes, bytes], _Part]
-"""Parses the two bounds of a range, such as `(1` and `+inf`, into a `_Part`."""
+_RangeParser: TypeAlias = Callable[[bytes, bytes], _RankSelector]
+"""Parses the two bounds of a range, such as `(1` and `+inf`, into a `_RankSelector`."""
 
 
-def _reversed(parse_range: _Finder) -> _Finder:
+def _reversed_parser(parse_range: _RangeParser) -> _RangeParser:
     """Return the REV form of a parser: it takes the high bound first, and the ranks descend."""
 
-    def parse_reversed(high: bytes, low: bytes) -> _Part:
+    def parse_reversed(high: bytes, low: bytes) -> _RankSelector:
         select_ranks = parse_range(low, high)
         return lambda items: select_ranks(items)[::-1]
 
     return parse_reversed
 
 
-_Bound: TypeAlias = Callable[[Sequence[Item]], int]
+_Bound: TypeAlias = Callable[[Sequence[ScoredElement]], int]
 """One end of a range: takes all items in order, and returns how many are below that end."""
 
 
-def _between(low: _Bound, high: _Bound) -> _Part:
+def _selector_between(low: _Bound, high: _Bound) -> _RankSelector:
     return lambda items: range(low(items), max(low(items), high(items)))
 
 
@@ -281,11 +289,11 @@ def _score_bound(text: bytes, *, is_high: bool) -> _Bound:
     return lambda items: bisect(items, bound_score, key=itemgetter(0))
 
 
-def _by_score(low: bytes, high: bytes) -> _Part:
-    return _between(_score_bound(low, is_high=False), _score_bound(high, is_high=True))
+def _parse_score_range(low: bytes, high: bytes) -> _RankSelector:
+    return _selector_between(_score_bound(low, is_high=False), _score_bound(high, is_high=True))
 
 
-def _member_bound(text: bytes, *, is_high: bool) -> _Bound:
+def _lex_bound(text: bytes, *, is_high: bool) -> _Bound:
     """Parse one end of a BYLEX range: `[a` includes `a`, and `(a` excludes it."""
     if text in (b"-", b"+"):  # All items are below `+`, and none is below `-`.
         return len if text == b"+" else lambda items: 0
@@ -297,18 +305,18 @@ def _member_bound(text: bytes, *, is_high: bool) -> _Bound:
     return lambda items: bisect(items, text[1:], key=itemgetter(1))
 
 
-def _by_member(low: bytes, high: bytes) -> _Part:
-    return _between(_member_bound(low, is_high=False), _member_bound(high, is_high=True))
+def _parse_lex_range(low: bytes, high: bytes) -> _RankSelector:
+    return _selector_between(_lex_bound(low, is_high=False), _lex_bound(high, is_high=True))
 
 
-class _Options(NamedTuple):
+class _RangeOptions(NamedTuple):
     """The options after the bounds of a range: flags such as WITHSCORES and REV, and LIMIT."""
 
-    words: frozenset[bytes] = frozenset()
+    flags: frozenset[bytes] = frozenset()
     limit: _Limit | None = None
 
 
-def _options(unparsed: Request, allowed_flags: frozenset[bytes]) -> _Options:
+def _parse_range_options(unparsed: Request, allowed_flags: frozenset[bytes]) -> _RangeOptions:
     flags: set[bytes] = set()
     limit = None
     while unparsed:
@@ -318,33 +326,35 @@ def _options(unparsed: Request, allowed_flags: frozenset[bytes]) -> _Options:
             case [flag, *unparsed] if flag in allowed_flags:
                 flags.add(flag)
             case _:
-                raise CommandError(SYNTAX)
-    return _Options(frozenset(flags), limit)
+                raise CommandError(SYNTAX_ERROR)
+    return _RangeOptions(frozenset(flags), limit)
 
 
-def _listing(key: bytes, select_ranks: _Part, options: _Options) -> CommandPlan:
+def _range_plan(key: bytes, select_ranks: _RankSelector, options: _RangeOptions) -> CommandPlan:
     """Return a plan that replies with the members that the range and LIMIT select."""
     limit = options.limit or _Limit()
-    with_scores = b"WITHSCORES" in options.words
+    with_scores = b"WITHSCORES" in options.flags
 
     def answer(scores: Scores) -> Reply:
         items = scores.in_order()
-        selected = _at(limit.of(select_ranks(items)), items)
+        selected = _items_at(limit.apply_to(select_ranks(items)), items)
         return _with_scores(selected) if with_scores else [member for _, member in selected]
 
-    return read_plan(key, _NONE, answer, preload=ON_DEMAND)
+    return read_plan(key, _EMPTY, answer, preload=ON_DEMAND)
 
 
-def _range_of(
+def _parse_zrange(
     start: bytes, end: bytes, option_words: Request, extra_flags: Iterable[bytes] = ()
-) -> tuple[_Part, _Options]:
+) -> tuple[_RankSelector, _RangeOptions]:
     """Parse the range and options of ZRANGE or ZRANGESTORE; also accept `extra_flags`."""
-    options = _options(option_words, frozenset({b"BYSCORE", b"BYLEX", b"REV", *extra_flags}))
-    is_reversed = b"REV" in options.words
-    by_score = b"BYSCORE" in options.words
-    by_lex = b"BYLEX" in options.words
-    if (by_score and by_lex) or (by_lex and b"WITHSCORES" in options.words):
-        raise CommandError(SYNTAX)
+    options = _parse_range_options(
+        option_words, frozenset({b"BYSCORE", b"BYLEX", b"REV", *extra_flags})
+    )
+    is_reversed = b"REV" in options.flags
+    by_score = b"BYSCORE" in options.flags
+    by_lex = b"BYLEX" in options.flags
+    if (by_score and by_lex) or (by_lex and b"WITHSCORES" in options.flags):
+        raise CommandError(SYNTAX_ERROR)
 
     if not by_score and not by_lex:
         if options.limit is not None:
@@ -352,64 +362,72 @@ def _range_of(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or"
                 " BYLEX"
             )
-        return _by_rank(start, end, is_reversed=is_reversed), options
-    parse_range = _by_score if by_score else _by_member
-    return (_reversed(parse_range) if is_reversed else parse_range)(start, end), options
+        return _parse_rank_range(start, end, is_reversed=is_reversed), options
+    parse_range = _parse_score_range if by_score else _parse_lex_range
+    return (_reversed_parser(parse_range) if is_reversed else parse_range)(start, end), options
 
 
 @COMMANDS.plan("ZRANGE", 3, MANY)
 def _range(arguments: Request) -> CommandPlan:
     key, start, end, *option_words = arguments
-    return _listing(key, *_range_of(start, end, option_words, [b"WITHSCORES"]))
+    return _range_plan(key, *_parse_zrange(start, end, option_words, [b"WITHSCORES"]))
 
 
-@COMMANDS.ordered("ZRANGESTORE", 4, MANY)
+@COMMANDS.atomic_plan("ZRANGESTORE", 4, MANY)
 def _store_range(arguments: Request) -> CommandPlan:
     target, key, start, end, *option_words = arguments
-    select_ranks, options = _range_of(start, end, option_words)
-    selected: list[Item] = []  # The step that reads the source fills this for the step that stores.
+    select_ranks, options = _parse_zrange(start, end, option_words)
+    selected: list[
+        ScoredElement
+    ] = []  # The step that reads the source fills this for the step that stores.
 
     def read_source(scores: Scores) -> Reply:
         items = scores.in_order()
-        selected[:] = _at((options.limit or _Limit()).of(select_ranks(items)), items)
+        selected[:] = _items_at((options.limit or _Limit()).apply_to(select_ranks(items)), items)
         return None
 
-    steps = read_plan(key, _NONE, read_source, preload=ON_DEMAND).steps
+    steps = read_plan(key, _EMPTY, read_source, preload=ON_DEMAND).steps
     make_content = partial(_scores_of, selected)
-    return storing(steps, target, make_content, "zrangestore")
+    return store_plan(steps, target, make_content, "zrangestore")
 
 
-def _scores_of(items: Sequence[Item]) -> Scores:
+def _scores_of(items: Sequence[ScoredElement]) -> Scores:
     return Scores({member: member_score for member_score, member in items})
 
 
-def _ranging(parse_range: _Finder, *allowed_flags: bytes) -> Planner:
+def _range_planner(parse_range: _RangeParser, *allowed_flags: bytes) -> Planner:
     """Return the planner of a command such as ZRANGEBYSCORE, whose name fixes the kind of range."""
 
     def plan(arguments: Request) -> CommandPlan:
         key, start, end, *option_words = arguments
-        return _listing(
-            key, parse_range(start, end), _options(option_words, frozenset(allowed_flags))
+        return _range_plan(
+            key,
+            parse_range(start, end),
+            _parse_range_options(option_words, frozenset(allowed_flags)),
         )
 
     return plan
 
 
-COMMANDS.plan("ZREVRANGE", 3, 4)(_ranging(partial(_by_rank, is_reversed=True), b"WITHSCORES"))
-COMMANDS.plan("ZRANGEBYSCORE", 3, MANY)(_ranging(_by_score, b"WITHSCORES"))
-COMMANDS.plan("ZREVRANGEBYSCORE", 3, MANY)(_ranging(_reversed(_by_score), b"WITHSCORES"))
-COMMANDS.plan("ZRANGEBYLEX", 3, MANY)(_ranging(_by_member))
-COMMANDS.plan("ZREVRANGEBYLEX", 3, MANY)(_ranging(_reversed(_by_member)))
+COMMANDS.plan("ZREVRANGE", 3, 4)(
+    _range_planner(partial(_parse_rank_range, is_reversed=True), b"WITHSCORES")
+)
+COMMANDS.plan("ZRANGEBYSCORE", 3, MANY)(_range_planner(_parse_score_range, b"WITHSCORES"))
+COMMANDS.plan("ZREVRANGEBYSCORE", 3, MANY)(
+    _range_planner(_reversed_parser(_parse_score_range), b"WITHSCORES")
+)
+COMMANDS.plan("ZRANGEBYLEX", 3, MANY)(_range_planner(_parse_lex_range))
+COMMANDS.plan("ZREVRANGEBYLEX", 3, MANY)(_range_planner(_reversed_parser(_parse_lex_range)))
 
 
-def _removing(parse_range: _Finder, event: str) -> Planner:
+def _remove_range_planner(parse_range: _RangeParser, event: str) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, low, high = arguments
         select_ranks = parse_range(low, high)
 
         def change(scores: Scores) -> tuple[bool, Reply]:
             items = scores.in_order()
-            count = _remove(scores, _at(select_ranks(items), items))
+            count = _remove_items(scores, _items_at(select_ranks(items), items))
             return count > 0, count
 
         return write_plan(key, Scores, change, event, preload=ON_DEMAND)
@@ -417,35 +435,35 @@ def _removing(parse_range: _Finder, event: str) -> Planner:
     return plan
 
 
-def _counting(parse_range: _Finder) -> Planner:
+def _count_range_planner(parse_range: _RangeParser) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, low, high = arguments
         select_ranks = parse_range(low, high)
         return read_plan(
-            key, _NONE, lambda scores: len(select_ranks(scores.in_order())), preload=ON_DEMAND
+            key, _EMPTY, lambda scores: len(select_ranks(scores.in_order())), preload=ON_DEMAND
         )
 
     return plan
 
 
-COMMANDS.plan("ZREMRANGEBYSCORE", 3)(_removing(_by_score, "zremrangebyscore"))
-COMMANDS.plan("ZREMRANGEBYLEX", 3)(_removing(_by_member, "zremrangebylex"))
-COMMANDS.plan("ZREMRANGEBYRANK", 3)(_removing(_by_rank, "zremrangebyrank"))
-COMMANDS.plan("ZCOUNT", 3)(_counting(_by_score))
-COMMANDS.plan("ZLEXCOUNT", 3)(_counting(_by_member))
+COMMANDS.plan("ZREMRANGEBYSCORE", 3)(_remove_range_planner(_parse_score_range, "zremrangebyscore"))
+COMMANDS.plan("ZREMRANGEBYLEX", 3)(_remove_range_planner(_parse_lex_range, "zremrangebylex"))
+COMMANDS.plan("ZREMRANGEBYRANK", 3)(_remove_range_planner(_parse_rank_range, "zremrangebyrank"))
+COMMANDS.plan("ZCOUNT", 3)(_count_range_planner(_parse_score_range))
+COMMANDS.plan("ZLEXCOUNT", 3)(_count_range_planner(_parse_lex_range))
 
 
 # Reading -----------------------------------------------------------------------------------
 
 
-COMMANDS.plan("ZSCORE", 2)(asking_about(_NONE, Scores.get))
+COMMANDS.plan("ZSCORE", 2)(read_elements_planner(_EMPTY, Scores.get))
 COMMANDS.plan("ZMSCORE", 2, MANY)(
-    asking_about(_NONE, lambda scores, *members: [*map(scores.get, members)])
+    read_elements_planner(_EMPTY, lambda scores, *members: [*map(scores.get, members)])
 )
-COMMANDS.plan("ZCARD", 1)(asking_about(_NONE, len))
+COMMANDS.plan("ZCARD", 1)(read_elements_planner(_EMPTY, len))
 
 
-def _ranking(*, highest_first: bool) -> Planner:
+def _rank_planner(*, highest_first: bool) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, member = arguments
 
@@ -456,21 +474,21 @@ def _ranking(*, highest_first: bool) -> Planner:
             rank = bisect_left(items, (scores[member], member))
             return len(items) - 1 - rank if highest_first else rank
 
-        return read_plan(key, _NONE, answer, preload=[member])
+        return read_plan(key, _EMPTY, answer, preload=[member])
 
     return plan
 
 
-COMMANDS.plan("ZRANK", 2)(_ranking(highest_first=False))
-COMMANDS.plan("ZREVRANK", 2)(_ranking(highest_first=True))
+COMMANDS.plan("ZRANK", 2)(_rank_planner(highest_first=False))
+COMMANDS.plan("ZREVRANK", 2)(_rank_planner(highest_first=True))
 
 
-COMMANDS.plan("ZRANDMEMBER", 1, 3)(drawing(_NONE, b"WITHSCORES"))
+COMMANDS.plan("ZRANDMEMBER", 1, 3)(random_draw_planner(_EMPTY, b"WITHSCORES"))
 
 
 COMMANDS.plan("ZSCAN", 2, MANY)(
-    scanning(
-        _NONE,
+    scan_planner(
+        _EMPTY,
         lambda scores: [text for name in scores for text in (name, number_text(scores[name]))],
     )
 )

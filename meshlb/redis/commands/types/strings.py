@@ -16,14 +16,14 @@ from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.keys.changes import (
     ON_DEMAND,
-    SYNTAX,
+    SYNTAX_ERROR,
     CommandError,
     CommandPlan,
     KeyChange,
-    KeyEdit,
     KeyOutcome,
+    KeyStep,
     content_of,
-    looking,
+    read_only_plan,
     read_plan,
     with_content,
     with_expiry,
@@ -32,12 +32,12 @@ from meshlb.redis.keys.document import Document
 from meshlb.redis.protocol.numbers import (
     INTEGER_MAX,
     INTEGER_MIN,
-    NO_INTEGER,
+    NOT_AN_INTEGER,
     Expiry,
+    add_as_long_double,
     decimal,
     expiry_option,
     integer,
-    summed,
 )
 from meshlb.redis.protocol.replies import OK, Reply
 from meshlb.redis.protocol.resp import Request
@@ -49,13 +49,13 @@ The cluster's own limit, `VALUE_BYTES_MAX`, is lower. SETRANGE checks both befor
 new string.
 """
 
-OPTIONS_MAX: Final = 256
+CACHED_OPTIONS_MAX: Final = 256
 """How many parsed combinations of options are cached; an application sends the same few."""
 
 COMMANDS: Final = CommandTable()
 
 
-def _text(document: Document | None) -> bytes | None:
+def _string_of(document: Document | None) -> bytes | None:
     """Return the string that a key holds, or None if it is missing; raise WRONGTYPE otherwise."""
     return content_of(document, bytes)
 
@@ -63,53 +63,55 @@ def _text(document: Document | None) -> bytes | None:
 # SET and similar commands ------------------------------------------------------------------
 
 
-class _Options(NamedTuple):
+class _SetOptions(NamedTuple):
     """The options of SET and GETEX."""
 
     expiry: Expiry | None = None
     keeps_expiry: bool = False
-    persists: bool = False
-    if_present: bool | None = None
+    removes_expiry: bool = False
+    must_exist: bool | None = None
     """True for XX (only if the key exists), False for NX (only if it does not), else None."""
-    gives_former: bool = False
+    returns_old_value: bool = False
     """Whether the option GET was given, which makes SET reply with the previous value."""
 
 
-@lru_cache(OPTIONS_MAX)
-def _options(words: tuple[bytes, ...], allowed: frozenset[bytes], command: str) -> _Options:
-    options = _Options()
+@lru_cache(CACHED_OPTIONS_MAX)
+def _parse_options(
+    words: tuple[bytes, ...], allowed: frozenset[bytes], command: str
+) -> _SetOptions:
+    options = _SetOptions()
     unparsed = list(words)
     while unparsed:
         option = unparsed.pop(0).upper()
         if option not in allowed:
-            raise CommandError(SYNTAX)
-        has_expiry = options.expiry or options.keeps_expiry or options.persists
+            raise CommandError(SYNTAX_ERROR)
+        has_expiry = options.expiry or options.keeps_expiry or options.removes_expiry
         if option in (b"NX", b"XX"):
-            if options.if_present is (option == b"NX"):  # NX after XX, or XX after NX.
-                raise CommandError(SYNTAX)
-            options = options._replace(if_present=option == b"XX")
+            if options.must_exist is (option == b"NX"):  # NX after XX, or XX after NX.
+                raise CommandError(SYNTAX_ERROR)
+            options = options._replace(must_exist=option == b"XX")
         elif option == b"GET":
-            options = options._replace(gives_former=True)
+            options = options._replace(returns_old_value=True)
         elif has_expiry:  # The remaining options all concern the expiry, and exclude each other.
-            raise CommandError(SYNTAX)
+            raise CommandError(SYNTAX_ERROR)
         elif option == b"KEEPTTL":
             options = options._replace(keeps_expiry=True)
         elif option == b"PERSIST":
-            options = options._replace(persists=True)
+            options = options._replace(removes_expiry=True)
         elif unparsed:  # EX, PX, EXAT or PXAT, followed by its time.
             options = options._replace(expiry=expiry_option(option, unparsed.pop(0), command))
         else:
-            raise CommandError(SYNTAX)
+            raise CommandError(SYNTAX_ERROR)
     return options
 
 
-_TIMES: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
-_OF_SET: Final = _TIMES | {b"KEEPTTL", b"NX", b"XX", b"GET"}
-_OF_GETEX: Final = _TIMES | {b"PERSIST"}
+_EXPIRY_OPTIONS: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
+_SET_OPTIONS: Final = _EXPIRY_OPTIONS | {b"KEEPTTL", b"NX", b"XX", b"GET"}
+_GETEX_OPTIONS: Final = _EXPIRY_OPTIONS | {b"PERSIST"}
 
 
-def _setting(
-    value: bytes, options: _Options, reply_if_set: Reply = OK, reply_if_skipped: Reply = None
+def _set_change(
+    value: bytes, options: _SetOptions, reply_if_set: Reply = OK, reply_if_skipped: Reply = None
 ) -> KeyChange:
     """Return the step that stores `value` in a key, for SET and similar commands.
 
@@ -118,10 +120,12 @@ def _setting(
     """
 
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
-        old_value = _text(document) if options.gives_former else None
+        old_value = _string_of(document) if options.returns_old_value else None
         # NX or XX was given, and the key's existence is not as required.
-        if options.if_present not in (None, document is not None):
-            return KeyOutcome(document, old_value if options.gives_former else reply_if_skipped)
+        if options.must_exist not in (None, document is not None):
+            return KeyOutcome(
+                document, old_value if options.returns_old_value else reply_if_skipped
+            )
 
         expires_at_ms = 0
         if options.expiry is not None:
@@ -129,7 +133,7 @@ def _setting(
         elif options.keeps_expiry and document is not None:
             expires_at_ms = document.expires_at_ms
         events = ("set", "expire") if options.expiry else ("set",)
-        reply = old_value if options.gives_former else reply_if_set
+        reply = old_value if options.returns_old_value else reply_if_set
         return KeyOutcome(Document(value, expires_at_ms), reply, events)
 
     return change
@@ -139,49 +143,49 @@ def _setting(
 def _set(arguments: Request) -> CommandPlan:
     key, value, *option_words = arguments
     return CommandPlan(
-        [KeyEdit(key, _setting(value, _options(tuple(option_words), _OF_SET, "set")))]
+        [KeyStep(key, _set_change(value, _parse_options(tuple(option_words), _SET_OPTIONS, "set")))]
     )
 
 
-def _setting_for(command: str, expiry_word: bytes) -> Planner:
+def _setex_planner(command: str, expiry_word: bytes) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, amount, value = arguments
-        options = _Options(expiry=expiry_option(expiry_word, amount, command))
-        return CommandPlan([KeyEdit(key, _setting(value, options))])
+        options = _SetOptions(expiry=expiry_option(expiry_word, amount, command))
+        return CommandPlan([KeyStep(key, _set_change(value, options))])
 
     return plan
 
 
-COMMANDS.plan("SETEX", 3)(_setting_for("setex", b"EX"))
-COMMANDS.plan("PSETEX", 3)(_setting_for("psetex", b"PX"))
+COMMANDS.plan("SETEX", 3)(_setex_planner("setex", b"EX"))
+COMMANDS.plan("PSETEX", 3)(_setex_planner("psetex", b"PX"))
 
 
 @COMMANDS.plan("SETNX", 2)
 def _set_if_absent(arguments: Request) -> CommandPlan:
     key, value = arguments
-    change = _setting(value, _Options(if_present=False), 1, 0)  # Replies 1 if set, else 0.
-    return CommandPlan([KeyEdit(key, change)])
+    change = _set_change(value, _SetOptions(must_exist=False), 1, 0)  # Replies 1 if set, else 0.
+    return CommandPlan([KeyStep(key, change)])
 
 
 COMMANDS.plan("GETSET", 2)(lambda arguments: _set([*arguments, b"GET"]))
 
 
-def _texts(arguments: Request, command: str) -> dict[bytes, bytes]:
+def _parse_pairs(arguments: Request, command: str) -> dict[bytes, bytes]:
     if len(arguments) % 2:
         raise CommandError(f"ERR wrong number of arguments for '{command}' command")
     return dict(zip(arguments[::2], arguments[1::2], strict=True))
 
 
-@COMMANDS.ordered("MSET", 2, MANY)
+@COMMANDS.atomic_plan("MSET", 2, MANY)
 def _set_many(arguments: Request) -> CommandPlan:
-    value_by_key = _texts(arguments, "mset")
-    steps = [KeyEdit(key, _setting(value, _Options())) for key, value in value_by_key.items()]
+    value_by_key = _parse_pairs(arguments, "mset")
+    steps = [KeyStep(key, _set_change(value, _SetOptions())) for key, value in value_by_key.items()]
     return CommandPlan(steps, lambda replies: OK)
 
 
-@COMMANDS.ordered("MSETNX", 2, MANY)
+@COMMANDS.atomic_plan("MSETNX", 2, MANY)
 def _set_many_if_absent(arguments: Request) -> CommandPlan:
-    value_by_key = _texts(arguments, "msetnx")
+    value_by_key = _parse_pairs(arguments, "msetnx")
     if len(value_by_key) == 1:  # A single key needs no transaction.
         return _set_if_absent([*value_by_key.keys(), *value_by_key.values()])
 
@@ -194,16 +198,15 @@ def _set_many_if_absent(arguments: Request) -> CommandPlan:
         else:
             existing_keys.add(key)
         return KeyOutcome(document, None)
-        return KeyOutcome(document, None)
 
     def set_unless_any_exists(
         change: KeyChange, document: Document | None, now_ms: int
     ) -> KeyOutcome:
         return KeyOutcome(document, None) if existing_keys else change(document, now_ms)
 
-    steps = [KeyEdit(key, partial(check_key, key)) for key in value_by_key]
+    steps = [KeyStep(key, partial(check_key, key)) for key in value_by_key]
     steps += [
-        KeyEdit(key, partial(set_unless_any_exists, _setting(value, _Options())))
+        KeyStep(key, partial(set_unless_any_exists, _set_change(value, _SetOptions())))
         for key, value in value_by_key.items()
     ]
     return CommandPlan(steps, lambda replies: int(not existing_keys))
@@ -213,10 +216,10 @@ def _set_many_if_absent(arguments: Request) -> CommandPlan:
 
 
 def _get(document: Document | None, now_ms: int) -> KeyOutcome:
-    return KeyOutcome(document, _text(document))
+    return KeyOutcome(document, _string_of(document))
 
 
-COMMANDS.plan("GET", 1)(lambda arguments: looking(arguments[0], _get))
+COMMANDS.plan("GET", 1)(lambda arguments: read_only_plan(arguments[0], _get))
 
 
 @COMMANDS.plan("MGET", 1, MANY)
@@ -224,33 +227,33 @@ def _get_many(arguments: Request) -> CommandPlan:
     def get(document: Document | None, now_ms: int) -> KeyOutcome:
         # Unlike GET, MGET replies null for a key of another type.
         is_string = document is not None and isinstance(document.content, bytes)
-        return KeyOutcome(document, _text(document) if is_string else None)
+        return KeyOutcome(document, _string_of(document) if is_string else None)
 
     # A repeated key is read only once.
     step_index_by_key = {key: index for index, key in enumerate(dict.fromkeys(arguments))}
-    steps = [KeyEdit(key, get) for key in step_index_by_key]
+    steps = [KeyStep(key, get) for key in step_index_by_key]
     return CommandPlan(
         steps,
         lambda replies: [replies[step_index_by_key[key]] for key in arguments],
-        may_overlap=True,
+        may_run_concurrently=True,
     )
 
 
 @COMMANDS.plan("GETDEL", 1)
 def _get_and_delete(arguments: Request) -> CommandPlan:
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
-        return KeyOutcome(None, _text(document), () if document is None else ("del",))
+        return KeyOutcome(None, _string_of(document), () if document is None else ("del",))
 
-    return CommandPlan([KeyEdit(arguments[0], change)])
+    return CommandPlan([KeyStep(arguments[0], change)])
 
 
 @COMMANDS.plan("GETEX", 1, MANY)
 def _get_and_expire(arguments: Request) -> CommandPlan:
     key, *option_words = arguments
-    options = _options(tuple(option_words), _OF_GETEX, "getex")
+    options = _parse_options(tuple(option_words), _GETEX_OPTIONS, "getex")
 
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
-        value = _text(document)
+        value = _string_of(document)
         if value is None or document is None or not option_words:
             return KeyOutcome(document, value)
         if options.expiry is None:  # The option is PERSIST.
@@ -265,14 +268,14 @@ def _get_and_expire(arguments: Request) -> CommandPlan:
 
     # A change that only moves the expiry may run concurrently with the client's pipelined reads.
     # But an absolute time may be in the past, which deletes the key.
-    may_delete = options.expiry is not None and not options.expiry.is_ahead
-    return CommandPlan([KeyEdit(key, change)], may_overlap=not may_delete)
+    may_delete = options.expiry is not None and not options.expiry.is_in_future
+    return CommandPlan([KeyStep(key, change)], may_run_concurrently=not may_delete)
 
 
 COMMANDS.plan("STRLEN", 1)(lambda arguments: read_plan(arguments[0], b"", len, preload=ON_DEMAND))
 
 
-def _range(arguments: Request) -> CommandPlan:
+def _get_range(arguments: Request) -> CommandPlan:
     key, *index_texts = arguments
     start, end = map(integer, index_texts)
 
@@ -286,14 +289,14 @@ def _range(arguments: Request) -> CommandPlan:
     return read_plan(key, b"", answer, preload=ON_DEMAND)
 
 
-COMMANDS.plan("GETRANGE", 3)(_range)
-COMMANDS.plan("SUBSTR", 3)(_range)
+COMMANDS.plan("GETRANGE", 3)(_get_range)
+COMMANDS.plan("SUBSTR", 3)(_get_range)
 
 
 # Changing ----------------------------------------------------------------------------------
 
 
-def _rewriting(
+def _rewrite_plan(
     key: bytes, rewrite: Callable[[bytes | None], tuple[bytes, Reply]], event: str
 ) -> CommandPlan:
     """Return a plan that replaces the string of `key`, and keeps its expiry.
@@ -303,10 +306,10 @@ def _rewriting(
     """
 
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
-        text, reply = rewrite(_text(document))
+        text, reply = rewrite(_string_of(document))
         return KeyOutcome(with_content(document, text), reply, (event,))
 
-    return CommandPlan([KeyEdit(key, change)])
+    return CommandPlan([KeyStep(key, change)])
 
 
 @COMMANDS.plan("APPEND", 2)
@@ -317,7 +320,7 @@ def _append(arguments: Request) -> CommandPlan:
         longer = (text or b"") + suffix
         return longer, len(longer)
 
-    return _rewriting(key, append, "append")
+    return _rewrite_plan(key, append, "append")
 
 
 @COMMANDS.plan("SETRANGE", 3)
@@ -328,7 +331,7 @@ def _set_range(arguments: Request) -> CommandPlan:
         raise CommandError("ERR offset is out of range")
 
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
-        text = _text(document) or b""
+        text = _string_of(document) or b""
         if not patch:  # As in Redis, an empty value neither creates nor pads the string.
             return KeyOutcome(document, len(text))
         if offset + len(patch) > STRING_BYTES_MAX:
@@ -338,10 +341,10 @@ def _set_range(arguments: Request) -> CommandPlan:
         changed = text[:offset].ljust(offset, b"\0") + patch + text[offset + len(patch) :]
         return KeyOutcome(with_content(document, changed), len(changed), ("setrange",))
 
-    return CommandPlan([KeyEdit(key, change)])
+    return CommandPlan([KeyStep(key, change)])
 
 
-def added(text: bytes | None, amount: int, error: str = NO_INTEGER) -> int:
+def add_to_integer(text: bytes | None, amount: int, error: str = NOT_AN_INTEGER) -> int:
     """Return `amount` plus the integer in `text`; a missing value (None) counts as 0.
 
     Raises:
@@ -353,34 +356,34 @@ def added(text: bytes | None, amount: int, error: str = NO_INTEGER) -> int:
     return total
 
 
-def _adding(key: bytes, amount: int) -> CommandPlan:
+def _increment_plan(key: bytes, amount: int) -> CommandPlan:
     def add(text: bytes | None) -> tuple[bytes, Reply]:
-        total = added(text, amount)
+        total = add_to_integer(text, amount)
         return b"%d" % total, total
 
-    return _rewriting(key, add, "incrby")
+    return _rewrite_plan(key, add, "incrby")
 
 
-COMMANDS.plan("INCR", 1)(lambda arguments: _adding(arguments[0], 1))
-COMMANDS.plan("DECR", 1)(lambda arguments: _adding(arguments[0], -1))
-COMMANDS.plan("INCRBY", 2)(lambda arguments: _adding(arguments[0], integer(arguments[1])))
+COMMANDS.plan("INCR", 1)(lambda arguments: _increment_plan(arguments[0], 1))
+COMMANDS.plan("DECR", 1)(lambda arguments: _increment_plan(arguments[0], -1))
+COMMANDS.plan("INCRBY", 2)(lambda arguments: _increment_plan(arguments[0], integer(arguments[1])))
 
 
 @COMMANDS.plan("DECRBY", 2)
-def _subtract(arguments: Request) -> CommandPlan:
+def _decrement_by(arguments: Request) -> CommandPlan:
     amount = integer(arguments[1])
     if amount == INTEGER_MIN:  # Its negation does not fit into 64 bits.
         raise CommandError("ERR decrement would overflow")
-    return _adding(arguments[0], -amount)
+    return _increment_plan(arguments[0], -amount)
 
 
 @COMMANDS.plan("INCRBYFLOAT", 2)
-def _add_fraction(arguments: Request) -> CommandPlan:
+def _increment_float(arguments: Request) -> CommandPlan:
     key = arguments[0]
     amount = decimal(arguments[1])
 
     def add(text: bytes | None) -> tuple[bytes, Reply]:
-        total = summed(decimal(b"0" if text is None else text), amount)
+        total = add_as_long_double(decimal(b"0" if text is None else text), amount)
         return total, total
 
-    return _rewriting(key, add, "incrbyfloat")
+    return _rewrite_plan(key, add, "incrbyfloat")

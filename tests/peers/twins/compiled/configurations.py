@@ -21,7 +21,7 @@ from pydantic.fields import FieldInfo
 from meshlb.config import checks, paths
 from meshlb.config.loader import parse
 from meshlb.config.schema import ListenerSettings, PoolSettings, Table
-from meshlb.config.schema.route import ACTIONS, TARGETS
+from meshlb.config.schema.route import ACTIONS, POOL_SPLIT_OR_FILES
 from meshlb.config.values.kinds import ValueKind, show_duration, show_size
 from meshlb.errors import ConfigError
 from tests.peers.twins.origins import PROBE_PATH
@@ -231,8 +231,8 @@ def _values(option: str, field: FieldInfo) -> list[Any]:
 
 
 def _of_kind(kind: ValueKind) -> list[Any]:
-    if kind.between is not None:  # The most, so that no time runs out during a test.
-        most = kind.between[1]
+    if kind.value_range is not None:  # The most, so that no time runs out during a test.
+        most = kind.value_range[1]
         return [most, show_duration(most), show_size(int(most))]
     if kind.allowed.startswith(("one of", "true")):
         return [json.loads(word) for word in re.findall(r'"[^"]+"|\d+|true|false', kind.allowed)]
@@ -315,7 +315,9 @@ def _complete(document: Document) -> None:
     (listener,) = document["listener"]
     listener |= {"name": LISTENER, "bind": "127.0.0.1:0"}
     for route in listener.get("routes", ()):
-        for other in [key for key in ACTIONS if key in route and key not in TARGETS][:1]:
+        for other in [key for key in ACTIONS if key in route and key not in POOL_SPLIT_OR_FILES][
+            :1
+        ]:
             for key in {*ACTIONS} - {other}:
                 route.pop(key, None)
         if "split" in route:

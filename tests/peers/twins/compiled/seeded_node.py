@@ -16,6 +16,6 @@ from meshlb.proxy.listeners import udp_flow
 if __name__ == "__main__":
     secrets.token_bytes = Random(0).randbytes
     slow_start.STEPS = 2
-    udp_flow.SERVED_EVERY_S = 0.0
+    udp_flow.COUNT_SERVED_EVERY_S = 0.0
     backend_chooser.UNKNOWN_ID_TTL_S = split.UNKNOWN_ID_TTL_S = 3_600.0
     runpy.run_module("meshlb", run_name="__main__")

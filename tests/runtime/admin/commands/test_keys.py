@@ -94,7 +94,7 @@ async def test_a_slow_clock_at_another_member_does_not_shorten_the_wait_for_cook
         book = KeyBook.of((SECRET,)).install(NEW, by=slow, wall_ms=then_ms)
         mesh.keys.receive(slow, book.use_key(NEW_ID, by=slow, wall_ms=then_ms).state())
         ahead_s = {slow: -7_200.0}
-        commands = KeyCommands(mesh, cookies_last_s=lambda: 3_600, ahead_s=ahead_s.get)
+        commands = KeyCommands(mesh, cookie_lifetime_s=lambda: 3_600, clock_ahead_s=ahead_s.get)
         assert await refused(commands.remove(OLD_ID, force=False)) == (409, "in_use")
         ahead_s[slow] = 0.0
         await commands.remove(OLD_ID, force=False)

@@ -19,8 +19,8 @@ def links(node: Node) -> tuple[Link, ...]:
 def is_one_pair(one: Node, other: Node) -> bool:
     """True where both have exactly one link, the two ends of one connection."""
     mine, theirs = links(one), links(other)
-    return len(mine) == len(theirs) == 1 and (mine[0].dialled is None) != (
-        theirs[0].dialled is None
+    return len(mine) == len(theirs) == 1 and (mine[0].dialled_address is None) != (
+        theirs[0].dialled_address is None
     )
 
 
@@ -66,8 +66,8 @@ async def test_an_address_that_takes_connections_and_says_nothing_is_not_given_u
     monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery
 ) -> None:
     """A starved node gave all others up, started alone, and served under a name that was taken."""
-    monkeypatch.setattr(links_module, "HANDSHAKE_S", 0.05)
-    for name in ("DISCOVERY_S_MAX", "LINKS_S_MAX"):
+    monkeypatch.setattr(links_module, "HANDSHAKE_TIMEOUT_S", 0.05)
+    for name in ("DISCOVERY_S_MAX", "CONNECT_WAIT_S_MAX"):
         monkeypatch.setattr(joining, name, 600.0)
     with socket.socket() as slow:
         slow.bind(("127.0.0.1", 0))

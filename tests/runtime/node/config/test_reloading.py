@@ -23,7 +23,7 @@ from meshlb.errors import ConfigError
 from meshlb.logs.bugs import bugs
 from meshlb.model import BackendName, BackendState, NodeName, PoolName
 from meshlb.monitoring.rules.left_behind import ROLLOUT
-from meshlb.monitoring.rules.reloads import of_changes
+from meshlb.monitoring.rules.reloads import config_change_findings
 from meshlb.net.reactor import Reactor
 from meshlb.node.config.reloading import WAITING_MAX, Reloader
 from meshlb.node.overrides import AppliedOverrides
@@ -32,7 +32,7 @@ from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.discovery.service_discovery import PodDiscovery
 from meshlb.workers.supervisor import Supervisor
-from meshlb.workers.worker_process import Standby
+from meshlb.workers.worker_process import WorkerSpawner
 from tests.fakes.certificates import DAY, Authority
 from tests.fakes.evidence import evidence_from
 from tests.fakes.pins import DictStore
@@ -84,7 +84,7 @@ class ReloadedNode:
             table=self.mesh.table,
             table_now=self.mesh.clock.now,
             is_strict=False,
-            standby=Standby(),
+            spawner=WorkerSpawner(),
         )
         self.reads = 0
         serving = Serving(self.plane, workers)
@@ -123,7 +123,7 @@ async def running(folder: Path, text: str = FILE) -> AsyncIterator[ReloadedNode]
 
 async def test_a_reload_says_what_has_changed_and_counts_from_then_on(tmp_path: Path) -> None:
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         before = scene.reloader.loaded_at
         scene.path.write_text(FILE.replace("3s", "4s") + SECOND)
         changes = await scene.reloader.reload()
@@ -139,7 +139,7 @@ async def test_a_reload_says_what_has_changed_and_counts_from_then_on(tmp_path: 
 async def test_a_reload_speaks_of_certificates_that_clients_refuse(tmp_path: Path) -> None:
     Authority(tmp_path).sign("late", begins=-3 * DAY, ends=-DAY)
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         tls = 'bind = "127.0.0.1:0"\ntls = { cert = "late.pem", key = "late.key" }'
         scene.path.write_text(FILE.replace('bind = "127.0.0.1:0"', tls))
         with capture_logs() as lines:
@@ -150,7 +150,7 @@ async def test_a_reload_speaks_of_certificates_that_clients_refuse(tmp_path: Pat
 
 async def test_a_faulty_file_changes_nothing_and_every_fault_is_told(tmp_path: Path) -> None:
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         before = scene.reloader.settings, scene.reloader.loaded_at, dict(scene.plane.pools)
         for text, faults in (
             (FILE.replace("127.0.0.1:1", "nowhere").replace("3s", "3 years"), 2),
@@ -176,7 +176,7 @@ async def test_a_faulty_file_changes_nothing_and_every_fault_is_told(tmp_path: P
 
 async def test_a_reload_names_the_options_that_need_a_restart(tmp_path: Path) -> None:
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         scene.path.write_text(FILE.replace('name = "solo"', 'name = "duo"'))
         with pytest.raises(ConfigError, match=r"node\.name: solo → duo; this needs a restart"):
             await scene.reloader.reload()
@@ -184,7 +184,7 @@ async def test_a_reload_names_the_options_that_need_a_restart(tmp_path: Path) ->
 
 async def test_a_reload_names_the_changes_that_need_an_upgrade(tmp_path: Path) -> None:
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         scene.path.write_text(FILE.replace("[node]", "[node]\nworkers = 2"))
         needed = r"node\.workers: 0 → 2; this needs `meshlb upgrade`, or a restart"
         with pytest.raises(ConfigError, match=needed):
@@ -193,7 +193,7 @@ async def test_a_reload_names_the_changes_that_need_an_upgrade(tmp_path: Path) -
 
 async def test_what_was_said_of_a_backend_counts_once_it_is_there(tmp_path: Path) -> None:
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         s2 = BackendName("s2")
         await scene.mesh.set_backend_states(APP, [s2], BackendState.MAINTENANCE)
         scene.path.write_text(FILE + SECOND)
@@ -215,7 +215,7 @@ bind = "127.0.0.2:0"
 split = { app = 1, new = 1 }
 """
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         mesh = scene.mesh
         await mesh.set_backend_states(APP, ["s1", "s2"], BackendState.DRAINING)
         await mesh.override_setting(WEIGHT, APP, "s2", 7)
@@ -234,7 +234,7 @@ split = { app = 1, new = 1 }
 async def test_an_order_does_not_end_while_discovery_fails(tmp_path: Path, monkeypatch) -> None:
     async with running(tmp_path) as scene:
         mesh, sources = scene.mesh, {}
-        monkeypatch.setattr(scene.plane.backend_watch.discoverer, "of", sources.get)
+        monkeypatch.setattr(scene.plane.backend_watch.discoverer, "state_of", sources.get)
         await mesh.set_backend_states(APP, ["pod"], BackendState.MAINTENANCE)
         await mesh.override_setting(WEIGHT, APP, "pod", 7)
         for answered_at, fault, count in ((None, "", 2), (1.0, "timed out", 2), (1.0, "", 0)):
@@ -247,7 +247,7 @@ async def test_a_reload_warns_once_when_it_drops_a_cookie_prefix(tmp_path: Path)
     sticky = FILE + '[pool.app]\nsticky = [{ by = "app-cookie", name = "ID" }]\n'
     prefix = 'old_proxy = { cookie = "ID", part = "prefix" }'
     async with running(tmp_path, sticky + prefix) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         scene.path.write_text(sticky)
         for warns in (True, False):
             await scene.reloader.reload()
@@ -258,7 +258,7 @@ async def test_a_reload_keeps_a_weight_override_and_says_when_it_hides_a_change(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         await scene.mesh.override_setting(WEIGHT, APP, "s2", 7)
         for added, is_mentioned in (("", True), ("", False), ("weight = 2\n", True)):
             scene.path.write_text(FILE + SECOND + added)
@@ -277,14 +277,14 @@ async def test_a_reload_waits_for_the_start_and_for_the_one_before_it(tmp_path: 
         with pytest.raises(ConfigError, match="already waiting"):
             await scene.reloader.reload()
         scene.path.write_text(FILE + SECOND)
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         await until(lambda: scene.reads == WAITING_MAX)
         assert set(scene.states()) == {"s1", "s2"}
 
 
 async def test_a_node_that_leaves_takes_no_other_configuration(tmp_path: Path) -> None:
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         await scene.plane.drain(timeout_s=1)
         scene.path.write_text(FILE + SECOND)
         with pytest.raises(ConfigError, match="leaving"):
@@ -296,7 +296,7 @@ async def test_a_node_that_leaves_takes_no_other_configuration(tmp_path: Path) -
 async def test_no_reload_brings_a_stolen_token_back(tmp_path: Path, way: str) -> None:
     replace_all(config := node_in(tmp_path))
     async with running(config.parent, text := config.read_text()) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         if way == "history deleted":
             config.with_name("token.replaced").unlink()
             await scene.reloader.reload()
@@ -319,7 +319,7 @@ async def test_a_node_that_starts_with_stolen_credentials_refuses_them_and_can_r
         config.with_name(name).write_bytes(content)
     token = config.with_name("token").rename(config.with_name("renamed"))
     async with running(config.parent, config.read_text().replace('"token"', '"renamed"')) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         assert len([*revoked_credentials(load(config))]) == 3
         assert scene.reloader.credentials.admin_token not in (None, "first")
         token.write_text("second")
@@ -328,7 +328,9 @@ async def test_a_node_that_starts_with_stolen_credentials_refuses_them_and_can_r
     assert secrets.admin_token == "second"
     assert secrets.redis_password not in (None, "hush")
     status = {"config": {}, "upgrade": {"failed_at": None}}
-    found = of_changes(evidence_from(status, (), refused_credentials=secrets.refused))
+    found = config_change_findings(
+        evidence_from(status, (), refused_credentials=secrets.revoked_files)
+    )
     assert [each.text.split("`")[1] for each in found] == ["redis-password", "ca"]
 
 
@@ -336,7 +338,7 @@ async def test_a_node_that_starts_with_stolen_credentials_refuses_them_and_can_r
 @pytest.mark.parametrize("step", ["prepare", "use_secrets", "_set_up_listener"])
 async def test_a_bug_fails_a_reload_and_keeps_the_rules(tmp_path: Path, step: str) -> None:
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         scene.path.write_text(FILE + SECOND)
         once = Mock(wraps=getattr(scene.plane, step), side_effect=[KeyError, *9 * [DEFAULT]])
         setattr(scene.plane, step, once)
@@ -352,7 +354,7 @@ async def test_a_bug_fails_a_reload_and_keeps_the_rules(tmp_path: Path, step: st
 @pytest.mark.parametrize(("owner", "step"), [("plane", "use_secrets"), ("reloader", "on_change")])
 async def test_a_reload_that_is_not_undone_says_so(tmp_path: Path, owner: str, step: str) -> None:
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         setattr(getattr(scene, owner), step, Mock(side_effect=KeyError))
         with pytest.raises(ConfigError):
             await scene.reloader.reload()
@@ -362,10 +364,10 @@ async def test_a_reload_that_is_not_undone_says_so(tmp_path: Path, owner: str, s
 @pytest.mark.plants_bug
 async def test_partly_applied_credentials_are_reported_until_a_reload(tmp_path: Path) -> None:
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         scene.reloader.on_credentials = Mock(side_effect=[KeyError, None])
         with pytest.raises(ConfigError):
-            await scene.reloader.use_files(scene.reloader.settings, {})
+            await scene.reloader.apply_file_contents(scene.reloader.settings, {})
         assert "partly applied" in scene.faults()[0]
         await scene.reloader.reload()
         assert scene.reloader.last_failure is None
@@ -374,7 +376,7 @@ async def test_partly_applied_credentials_are_reported_until_a_reload(tmp_path: 
 @pytest.mark.plants_bug
 async def test_a_listener_whose_drain_has_failed_is_restored_in_full(tmp_path, monkeypatch) -> None:
     async with running(tmp_path) as scene:
-        scene.reloader.begin()
+        scene.reloader.allow_reloads()
         address = str(scene.plane.addresses["web"])
         text = FILE.replace("127.0.0.1:0", address)
         scene.path.write_text(text)
@@ -391,15 +393,15 @@ async def test_a_listener_whose_drain_has_failed_is_restored_in_full(tmp_path, m
 async def test_a_retried_rotation_clears_only_its_own_failure(tmp_path: Path) -> None:
     async with running(tmp_path) as scene:
         reloader = scene.reloader
-        reloader.begin()
+        reloader.allow_reloads()
         reloader.on_change = Mock(side_effect=KeyError)
         for _ in ("without a failed reload", "after one"):
             before = reloader.last_failure
             reloader.on_credentials = Mock(side_effect=[KeyError, KeyError, None, None])
             for _ in range(2):
                 with pytest.raises(ConfigError):
-                    await reloader.use_files(reloader.settings, {})
-            await reloader.use_files(reloader.settings, {})
+                    await reloader.apply_file_contents(reloader.settings, {})
+            await reloader.apply_file_contents(reloader.settings, {})
             assert reloader.last_failure is before
             with pytest.raises(ConfigError):
                 await reloader.reload()

@@ -49,12 +49,16 @@ async def test_reports_count_until_one_is_malformed_and_unknown_parts_are_ignore
         await channel.send(FdMessage("unknown"))
         await channel.send(FdMessage("counted", {"counts": counts}))
         await channel.send(FdMessage("holding", holding))
-        await eventually(lambda: backend.in_use == 3)
+        await eventually(lambda: backend.node_connections == 3)
         assert earlier.counters().tunnels == 2
         await channel.send(FdMessage("holding", {"listeners": 1}))
         await eventually(lambda: not earlier.all)
         counters = earlier.counters()
-        assert (backend.in_use, counters.tunnels, counters.proxy.relayed_up_bytes) == (0, 0, 9)
+        assert (backend.node_connections, counters.tunnels, counters.proxy.relayed_up_bytes) == (
+            0,
+            0,
+            9,
+        )
         channel.close()
 
 
@@ -80,7 +84,7 @@ async def test_a_process_that_never_answers_holds_up_neither_a_question_nor_a_st
         with trio.fail_after(2 * ANSWER_S_MAX + 1):
             assert not await earlier.ask("long", timeout_s=0)
             await earlier.stop(timeout_s=0)
-        assert process.gone_by <= time.monotonic() + EXIT_S_MAX
+        assert process.exit_deadline <= time.monotonic() + EXIT_S_MAX
         channel.close()
 
 

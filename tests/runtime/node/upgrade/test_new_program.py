@@ -17,7 +17,9 @@ async def started(code: str, *, by_launcher: bool = True) -> NewProgram:
     """Return a program that runs `code`, once it has started to."""
     reading, writing = os.pipe()
     argv = [sys.executable, "-c", f"import os, time; os.close({writing}); {code}"]
-    program = await NewProgram.start(argv, os.environ, passed=writing, by_launcher=by_launcher)
+    program = await NewProgram.start(
+        argv, os.environ, inherited_fd=writing, use_launcher=by_launcher
+    )
     os.close(writing)
     with open(reading, "rb") as pipe:  # noqa: ASYNC230 - the end comes as soon as the program runs
         assert pipe.read() == b"", "only the program may hold the descriptor"
@@ -26,7 +28,7 @@ async def started(code: str, *, by_launcher: bool = True) -> NewProgram:
 
 @both_ways
 async def test_the_exit_status_of_a_failure_is_known(by_launcher):
-    program = await started("os._exit(3)", by_launcher=by_launcher)
+    program = await started("os._read_fd(3)", by_launcher=by_launcher)
     assert await program._wait() == 3
 
 
@@ -40,7 +42,9 @@ async def test_a_program_that_hangs_is_killed(by_launcher):
 @both_ways
 async def test_a_program_that_is_missing_is_an_error(by_launcher):
     with pytest.raises(FileNotFoundError):
-        await NewProgram.start(["/nowhere/meshlb"], os.environ, passed=2, by_launcher=by_launcher)
+        await NewProgram.start(
+            ["/nowhere/meshlb"], os.environ, inherited_fd=2, use_launcher=by_launcher
+        )
 
 
 async def test_an_adopted_program_is_a_child_of_this_process():

@@ -16,10 +16,10 @@ from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.upgrade import upgrading
 from meshlb.node.upgrade.upgrading import (
-    CONVERSATION,
-    ENVIRONMENT,
     GOODBYE_S_MAX,
+    HANDOVER_FD_VARIABLE,
     HANDOVER_SOCKETS_MAX,
+    PROTOCOL_VERSION,
     READY_S_MAX,
     START_S_MAX,
     NodeHandoff,
@@ -104,10 +104,10 @@ async def refusal(folder: Path, program: str, *changes: tuple[str, str]) -> Upgr
     ("program", "reason"),
     [
         ("import nothing_of_that_name", "ended with status 1"),
-        ("import os; os._exit(0)", "ended with status 0"),
+        ("import os; os._read_fd(0)", "ended with status 0"),
         ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", "ended with status -9"),
         (hello(conversation=99, version="9", identity={}), "does not know how to take over"),
-        (hello(conversation=CONVERSATION, version="9", identity={}), "a different node"),
+        (hello(conversation=PROTOCOL_VERSION, version="9", identity={}), "a different node"),
         (HELLO.format(message='FdMessage("ready")'), "does not know how to take over"),
         (HELLO.format(message='FdMessage("faults", ["a", "b"])'), "rejects the configuration"),
     ],
@@ -133,16 +133,18 @@ async def test_a_program_that_is_not_there_is_a_reason_too(tmp_path: Path) -> No
 async def test_a_heritage_is_claimed_by_who_the_new_process_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert NodeHandoff.expected() is None
+    assert NodeHandoff.from_environment() is None
     channel, there = FdChannel.pair()
-    monkeypatch.setenv(ENVIRONMENT, str(there.detach()))
-    heritage = NodeHandoff.expected()
+    monkeypatch.setenv(HANDOVER_FD_VARIABLE, str(there.detach()))
+    heritage = NodeHandoff.from_environment()
     assert heritage is not None
-    assert NodeHandoff.expected() is None, "it is for this process, and for none that it starts"
+    assert NodeHandoff.from_environment() is None, (
+        "it is for this process, and for none that it starts"
+    )
     mine = settings(tmp_path)
     payload = {"listeners": [], "cluster": 0, "directory": "/where/it/is"}
     await channel.send(FdMessage("sockets", payload))
-    inherited = await heritage.claim(mine)
+    inherited = await heritage.request_sockets(mine)
     assert inherited.what == "sockets"
     assert directory_in(inherited) == Path("/where/it/is")
     assert directory_in(None) is None

@@ -18,11 +18,11 @@ import trio
 
 from meshlb.config.loader import load
 from meshlb.core.protocols.http2.frames import PREFACE
-from meshlb.net.reactor import ENDS_MAX
+from meshlb.net.reactor import HANG_UPS_PER_BATCH_MAX
 from meshlb.net.scheduler import Stage
 from meshlb.proxy.admission.access_policy import GRACE_S, ClientCredentials
 from meshlb.proxy.upgrade import handover
-from meshlb.proxy.upgrade.staying_connections import judge
+from meshlb.proxy.upgrade.staying_connections import decide_access
 from tests.runtime.proxy.fast_path.traffic import WEBSOCKET, switching
 from tests.runtime.proxy.http2_client import Http2Client, opened_websocket
 from tests.runtime.proxy.listeners.forward_proxy import Names, forwarding
@@ -446,7 +446,7 @@ async def test_clients_of_an_earlier_process_are_judged_by_the_guards_of_their_l
     access_policy = 'routes = [{ path = "/closed", refuse = 403 }]'
     credentials = ClientCredentials(b"127.0.0.1", is_announced, False, None, get(path), "app")
     async with scripted(tmp_path, listener=access_policy) as rig:
-        *admits, pools = judge(rig.plane, listener, credentials, pytest.fail)
+        *admits, pools = decide_access(rig.plane, listener, credentials, pytest.fail)
         assert (tuple(admits), list(pools)) == (verdict, ["app"] * (path == b"/open"))
 
 
@@ -467,15 +467,15 @@ async def test_connections_from_a_release_without_admissions_stay_open(tmp_path)
         idle = await rig.client()
         await eventually(lambda: rig.tally.connections == 1)
         async with successor_of(rig) as successor:
-            load_ = handover.next_load(rig.plane)
+            load_ = handover.next_batch(rig.plane)
             for state in load_.states:
                 state.pop("admission", None)
                 state.pop("is_announced", None)
             sockets = [sock.dup() for sock in load_.sockets]
             for sock in sockets:
                 sock.setblocking(False)
-            handover.unpack(successor.plane, load_.states, sockets)
-            load_.left()
+            handover.adopt_batch(successor.plane, load_.states, sockets)
+            load_.on_confirmed()
             assert await goes_on(client, backend)
             await idle.say(get())
             again = await rig.accept_request()
@@ -496,14 +496,14 @@ async def test_a_client_cannot_evade_its_check_by_changing_its_protocol(tmp_path
     site, path = TlsSite(tmp_path), tmp_path / "rig.toml"
     with_ca = f'tls = {{ client_ca = "{site.authority.ca}",'
     async with scripted(tmp_path, listener=site.listener + "\nhttp2 = true") as rig:
-        clients = [await site.client(rig) for _ in range(ENDS_MAX + 1)]
+        clients = [await site.client(rig) for _ in range(HANG_UPS_PER_BATCH_MAX + 1)]
         await eventually(lambda: rig.tally.handshakes == len(clients))
         rule = "proxy_protocol = true\ntls = {" if way.endswith("header") else with_ca
         path.write_text(path.read_text().replace("tls = {", rule))
         stricter = await rig.plane.prepare(load(path))
         context = rig.plane.stream_listeners[0].context
         for _ in range(50_000):  # The last client waits for its check, as it would in a crowd.
-            context.reactor.scheduler.enqueue(lambda: None, Stage.BEGUN)
+            context.reactor.scheduler.enqueue(lambda: None, Stage.IN_PROGRESS)
         rig.plane.commit(stricter)
         opening = get(b"/", *WEBSOCKET)
         for client in clients:
@@ -512,5 +512,5 @@ async def test_a_client_cannot_evade_its_check_by_changing_its_protocol(tmp_path
             backend = await rig.accept_request()
             await backend.say(switching())
             await backend.gone()
-        await eventually(lambda: context.gate.judged_at <= trio.current_time())
+        await eventually(lambda: context.gate.rules_rechecked_at <= trio.current_time())
         assert not context.clients.total

@@ -1,6 +1,6 @@
 """The register finds and ends connections, tunnels and flows."""
 
-from meshlb.tunnel.registry import tunnel_of
+from meshlb.tunnel.registry import as_python_tunnel
 from tests.runtime.proxy.listeners.udp_rig import running
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 
@@ -21,10 +21,10 @@ async def test_a_tunnel_is_found_by_its_listener(tmp_path):
         register, own = rig.plane.clients, rig.plane.listeners.current[0].clients
         await eventually(lambda: len(register.tunnels) == 1)
         clients, (found,) = register.of_listener(own.name)
-        assert (clients, [*register.tunnels]) == ([], [tunnel_of(found)])
+        assert (clients, [*register.tunnels]) == ([], [as_python_tunnel(found)])
         assert register.of_listener("another") == ([], [])
         assert (len(own), own.total) == (0, 1)
-        await register.cut_in_turns()
+        await register.cut_in_batches()
         assert own.total == 0
 
 
@@ -33,5 +33,5 @@ async def test_a_flow_is_cut_with_the_others_but_does_not_delay_the_move_of_an_a
         await rig.exchange(rig.client(), "s1")
         assert not await rig.plane.clients.drain_at(["127.0.0.1"])
         assert rig.flows == 1
-        await rig.plane.clients.cut_in_turns()
+        await rig.plane.clients.cut_in_batches()
         assert rig.flows == 0

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 
-from meshlb.core.load.adaptive_queue import LONG_S
+from meshlb.core.load.adaptive_queue import LONG_WAIT_S
 from meshlb.counters import ListenerCounters
 from meshlb.net.reactor import Reactor
-from meshlb.proxy.admission.overload_queue import LEFT, NO_ROOM, OverloadQueue
+from meshlb.proxy.admission.overload_queue import SHED_CLIENT_LEFT, SHED_NO_CAPACITY, OverloadQueue
 from tests.tasks import running_tasks
 
 
@@ -25,7 +25,7 @@ class Client:
         self.line.served.append(self.name)
 
     def on_left(self, event: int) -> None:
-        self.line.queue.shed(self, LEFT)
+        self.line.queue.shed(self, SHED_CLIENT_LEFT)
 
     def shed(self) -> None:
         self.line.shed.append(self.name)
@@ -44,11 +44,11 @@ class Line:
         self.served: list[int] = []
         self.shed: list[int] = []
 
-    def join(self, count: int, *, ago_s: float, resumes: bool = False) -> None:
+    def join(self, count: int, *, ago_s: float, is_returning: bool = False) -> None:
         self.reactor.now = trio.current_time() - ago_s
         for _ in range(count):
             self.clients.append(Client(self, len(self.clients)))
-            self.queue.join(self.clients[-1], resumes=resumes)
+            self.queue.join(self.clients[-1], is_returning=is_returning)
         self.reactor.update_time()
 
     async def serve(self) -> list[int]:
@@ -69,32 +69,32 @@ async def line(mock_clock) -> AsyncIterator[Line]:
 
 
 async def test_a_short_queue_is_served_in_the_order_of_arrival(line: Line):
-    line.join(5, ago_s=LONG_S / 2)
+    line.join(5, ago_s=LONG_WAIT_S / 2)
     assert await line.serve() == [0, 1, 2, 3, 4]
     assert (line.counters.waiting, line.counters.waits.counts[-1]) == (0, 5)
 
 
 async def test_clients_that_have_left_get_no_turn_and_the_newest_go_first(line: Line):
-    line.join(6, ago_s=LONG_S)
+    line.join(6, ago_s=LONG_WAIT_S)
     for client in line.clients[:2]:
         client.far.close()
     assert await line.serve() == [5, 4, 3, 2]
-    assert (sorted(line.shed), line.counters.shed) == ([0, 1], {LEFT: 2})
+    assert (sorted(line.shed), line.counters.shed) == ([0, 1], {SHED_CLIENT_LEFT: 2})
 
 
 async def test_a_client_that_waits_is_never_shed_while_nobody_gives_up(line: Line):
     line.join(4, ago_s=300)
-    assert not line.queue.make_room()
+    assert not line.queue.try_shed_oldest()
     assert sorted(await line.serve()) == [0, 1, 2, 3]
 
 
 async def test_while_clients_give_up_the_oldest_are_shed_only_to_make_room(line: Line):
     line.join(4, ago_s=300)
     for _ in range(8):
-        line.queue.note_loss()
-    assert line.queue.make_room()
+        line.queue.note_gave_up()
+    assert line.queue.try_shed_oldest()
     assert await line.serve() == [3, 2, 1]
-    assert (line.shed, line.counters.shed) == ([0], {NO_ROOM: 1})
+    assert (line.shed, line.counters.shed) == ([0], {SHED_NO_CAPACITY: 1})
 
 
 async def test_a_client_has_given_up_only_if_it_waited_before_it_left(line: Line):
@@ -104,7 +104,7 @@ async def test_a_client_has_given_up_only_if_it_waited_before_it_left(line: Line
         client.far.close()
     await line.serve()
     counted = {row.reason: row.clients for row in line.counters.outcome_rows()}
-    assert counted == {"gave_up": 1, "client_left": 3}
+    assert counted == {"gave_up": 1, "on_client_left": 3}
 
 
 async def test_clients_that_left_before_they_were_accepted_cost_nobody_a_place(line: Line):
@@ -112,6 +112,6 @@ async def test_clients_that_left_before_they_were_accepted_cost_nobody_a_place(l
     for name in range(4, 20):
         line.clients.append(client := Client(line, name))
         client.far.close()
-        line.queue.join(client, resumes=False)
-        line.queue.shed(client, LEFT)
-    assert not line.queue.make_room()
+        line.queue.join(client, is_returning=False)
+        line.queue.shed(client, SHED_CLIENT_LEFT)
+    assert not line.queue.try_shed_oldest()

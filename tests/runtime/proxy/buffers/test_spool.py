@@ -17,7 +17,7 @@ class Owner:
     def on_spool_ready(self) -> None:
         pass
 
-    def on_spool_lost(self, reason: str) -> None:
+    def on_spool_failed(self, reason: str) -> None:
         self.lost = reason
 
     def abort(self) -> None:
@@ -41,7 +41,7 @@ async def test_pieces_come_back_in_order_also_after_a_rewind(rig: Rig, monkeypat
             read = b""
         read += spool.read() if chance.random() < 0.7 else b""
         await trio.sleep(chance.choice((0, 0.001)))
-    assert (read == MEDIUM, spool.is_read) == (True, True)
+    assert (read == MEDIUM, spool.is_fully_read) == (True, True)
     spool.close()
     await freed(rig)
 

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from meshlb.config import load
 from meshlb.errors import ConfigError
 from meshlb.model import Address
-from meshlb.proxy.content.static_files import LISTED_MAX, SERVER, WHOLE_BYTES_MAX
+from meshlb.proxy.content.static_files import LISTED_MAX, PLACEHOLDER_BACKEND, SMALL_FILE_BYTES_MAX
 from tests.fakes.lookup_cache import skip_unless_cached
 from tests.memory import allocating_below, sparse_file
 from tests.runtime.proxy.http2_client import Http2Client
@@ -382,9 +382,9 @@ async def test_a_listing_of_a_huge_folder_is_cut(tmp_path, site) -> None:
 
 
 async def test_a_large_file_is_not_read_into_memory(tmp_path, site) -> None:
-    sparse_file(site / "huge.bin", 1_000 * WHOLE_BYTES_MAX)
+    sparse_file(site / "huge.bin", 1_000 * SMALL_FILE_BYTES_MAX)
     async with scripted(tmp_path, listener=FILES) as rig:
-        with allocating_below(500 * WHOLE_BYTES_MAX):
+        with allocating_below(500 * SMALL_FILE_BYTES_MAX):
             client = await rig.exchange(get(b"/static/huge.bin"))
             assert (await client.message(bodiless=True)).status == 200
 
@@ -404,7 +404,7 @@ async def test_no_request_goes_to_the_address_that_stands_for_the_folder(
 ):
     with socket.create_server(("127.0.0.1", 0)) as stranger:
         stranger.setblocking(False)
-        monkeypatch.setitem(vars(SERVER), "address", Address(*stranger.getsockname()))
+        monkeypatch.setitem(vars(PLACEHOLDER_BACKEND), "address", Address(*stranger.getsockname()))
 
         async def fail_on_connection():
             await trio.lowlevel.wait_readable(stranger)

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from meshlb.net.sockets.tcp import local_host, unacked_bytes
-from meshlb.net.stream import IDLE_IN_MOVE_S
+from meshlb.net.stream import ADDRESS_MOVE_IDLE_S
 from meshlb.proxy.data_plane.address_draining import (
     NEW_TUNNEL_S,
     close_after_response,
@@ -65,7 +65,7 @@ async def test_an_address_waits_for_what_takes_long_and_not_for_what_comes_meanw
 
     async def has_long(so_long_s):
         looks.append(so_long_s)
-        return await rig.plane.clients.has_requests_for(so_long_s, HERE)
+        return await rig.plane.clients.has_request_older_than(so_long_s, HERE)
 
     looks = []
     with trio.fail_after(PATIENCE_S):
@@ -73,21 +73,21 @@ async def test_an_address_waits_for_what_takes_long_and_not_for_what_comes_meanw
             wait = partial(wait_for_long_requests, has_long, timeout_s=PATIENCE_S)
             nursery.start_soon(wait)
             await eventually(lambda: len(looks) >= 3)
-            assert not await rig.plane.clients.has_requests_for(0.0, ["127.0.0.2"])
+            assert not await rig.plane.clients.has_request_older_than(0.0, ["127.0.0.2"])
             await backend.answer(client, b"late")
     await client.ask(backend, get(b"/2"))
-    assert await rig.plane.clients.has_requests_for(0.0, HERE)
-    assert not await rig.plane.clients.has_requests_for(PATIENCE_S, HERE)
+    assert await rig.plane.clients.has_request_older_than(0.0, HERE)
+    assert not await rig.plane.clients.has_request_older_than(PATIENCE_S, HERE)
 
 
 async def test_a_client_that_takes_its_response_slowly_is_waited_for(rig: Rig):
     client, backend = await rig.asked(receive_bytes=4_096)
     await backend.say(ok(bytes(100_000)))
     await eventually(lambda: not rig.downstreams[0].backlog)
-    assert await rig.plane.clients.has_requests_for(0.0, HERE), "the kernel has the rest"
+    assert await rig.plane.clients.has_request_older_than(0.0, HERE), "the kernel has the rest"
     await client.message()
-    await eventually(lambda: not rig.downstreams[0].owed_bytes)
-    assert not await rig.plane.clients.has_requests_for(0.0, HERE)
+    await eventually(lambda: not rig.downstreams[0].undelivered_bytes)
+    assert not await rig.plane.clients.has_request_older_than(0.0, HERE)
 
 
 async def test_a_response_that_is_still_in_the_kernel_ends_with_a_reset(rig: Rig):
@@ -97,7 +97,7 @@ async def test_a_response_that_is_still_in_the_kernel_ends_with_a_reset(rig: Rig
     await eventually(lambda: not rig.downstreams[0].exchanges and not rig.downstreams[0].backlog)
     assert await rig.plane.clients.drain_at(HERE)
     assert await rig.plane.clients.drain_at(HERE), "the move waits for it"
-    await cut_addresses(rig.plane, HERE, delivery_s=0)
+    await cut_addresses(rig.plane, HERE, delivery_timeout_s=0)
     await client.broken()
 
 
@@ -106,8 +106,8 @@ async def test_a_client_that_stays_after_its_last_response_does_not_delay_the_mo
     close_after_response(rig.plane)
     client, _ = await rig.answered()
     await client.ended()
-    await trio.sleep(IDLE_IN_MOVE_S)
-    await eventually(lambda: not any(each.owed_bytes for each in rig.downstreams))
+    await trio.sleep(ADDRESS_MOVE_IDLE_S)
+    await eventually(lambda: not any(each.undelivered_bytes for each in rig.downstreams))
     await rig.plane.clients.drain_at(HERE)
     assert not rig.downstreams
 
@@ -129,7 +129,7 @@ async def test_a_tls_client_that_is_idle_after_its_handshake_does_not_delay_the_
     async with scripted(tmp_path, listener=site.listener) as rig:
         close_after_response(rig.plane)
         await site.client(rig)
-        await trio.sleep(2 * IDLE_IN_MOVE_S)
+        await trio.sleep(2 * ADDRESS_MOVE_IDLE_S)
         await rig.plane.clients.drain_at(HERE)
         assert not rig.downstreams
 
@@ -160,7 +160,7 @@ async def test_a_websocket_in_an_http2_stream_is_at_the_address_of_its_connectio
         _, backend = await opened_websocket(rig, client)
         await eventually(lambda: len(rig.plane.tunnels) == 1)
         assert await rig.plane.clients.count_long_lived(PATIENCE_S) == {"127.0.0.2": 1}
-        await cut_addresses(rig.plane, ["127.0.0.2"], delivery_s=0)
+        await cut_addresses(rig.plane, ["127.0.0.2"], delivery_timeout_s=0)
         await backend.gone()
 
 
@@ -191,11 +191,11 @@ async def test_a_tcp_connection_is_reset_at_both_ends_only_with_its_own_address(
         client, backend = await tcp_tunnel(rig)
         native = rig.plane.tunnels.native.count
         assert await rig.plane.clients.count_long_lived(PATIENCE_S) == {"127.0.0.1": 1}
-        await cut_addresses(rig.plane, ["127.0.0.2"], delivery_s=0)
+        await cut_addresses(rig.plane, ["127.0.0.2"], delivery_timeout_s=0)
         rig.plane.backend_closing.close(rig.backend(), 0, {b"another key"})
         assert rig.plane.tunnels.native.count == native, "it keeps the fast path"
         assert await goes_on(client, backend)
-        await cut_addresses(rig.plane, HERE, delivery_s=0)
+        await cut_addresses(rig.plane, HERE, delivery_timeout_s=0)
         await client.broken()
         await backend.broken()
 
@@ -211,7 +211,7 @@ async def test_a_slow_backend_gets_all_that_was_acknowledged_to_a_cut_client(tmp
                 sent_bytes += await client.stream.socket.send(bytes(65_536))
             is_blocked = sending.cancelled_caught
         acknowledged_bytes = sent_bytes - unacked_bytes(client.stream.socket)
-        await cut_addresses(rig.plane, HERE, delivery_s=0)
+        await cut_addresses(rig.plane, HERE, delivery_timeout_s=0)
         await client.broken()
         assert len(await backend.broken()) >= acknowledged_bytes
 
@@ -221,7 +221,7 @@ async def test_a_slow_client_gets_what_the_node_has_read_and_then_a_reset(rig: R
     await backend.say(ok(bytes(20_001))[:-1])
     await client.head()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(partial(cut_addresses, rig.plane, HERE, delivery_s=PATIENCE_S))
+        nursery.start_soon(partial(cut_addresses, rig.plane, HERE, delivery_timeout_s=PATIENCE_S))
         await backend.silent()
         assert len(await client.broken()) == 20_000
     await backend.gone()
@@ -247,7 +247,7 @@ async def test_a_udp_flow_is_found_by_the_address_that_its_client_sends_to(tmp_p
             native_before = len(native)
             assert await count_flows(rig.plane) == {host: 1}
             assert await rig.plane.clients.count_long_lived(0) == {}
-            await cut_addresses(rig.plane, [host], delivery_s=0)
+            await cut_addresses(rig.plane, [host], delivery_timeout_s=0)
             await end_flows(rig.plane, ["127.0.0.3"])
             rig.plane.backend_closing.close(rig.backend(), 0, {b"another key"})
             assert len(native) == native_before, "it keeps the fast path"

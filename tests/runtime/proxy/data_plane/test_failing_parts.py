@@ -52,7 +52,7 @@ async def test_an_error_of_a_new_client_does_not_even_pause_the_listener(tmp_pat
 
 @pytest.mark.plants_bug
 async def test_a_listener_that_fails_and_then_cannot_be_watched_loses_no_client(rig: Rig, fail):
-    fail(acceptor, "left_to_clients", KeyError())
+    fail(acceptor, "fd_limit_for_clients", KeyError())
     left = fail(Reactor, "register", OSError(errno.ENOSPC, "too many watched descriptors"))
     await assert_serves(rig)
     assert not left

@@ -6,7 +6,7 @@ import ssl
 import pytest
 import trio
 
-from meshlb.net.stream import IDLE_IN_MOVE_S
+from meshlb.net.stream import ADDRESS_MOVE_IDLE_S
 from meshlb.proxy.data_plane import address_draining
 from meshlb.proxy.data_plane.address_draining import drain_addresses
 from meshlb.tunnel.tunnel import TunnelEnd
@@ -43,7 +43,7 @@ async def expect_move(rig: Rig) -> None:
 
 
 async def expect_delay(rig: Rig) -> None:
-    with trio.move_on_after(2 * IDLE_IN_MOVE_S) as waiting:
+    with trio.move_on_after(2 * ADDRESS_MOVE_IDLE_S) as waiting:
         await drain_addresses(rig.plane, HERE, timeout_s=PATIENCE_S)
     assert waiting.cancelled_caught, "expected the tunnel to delay the move, but it did not"
 
@@ -81,12 +81,12 @@ async def test_a_tunnel_at_rest_remembers_that_an_answer_is_due(rig: Rig):
     (found,) = rig.plane.tunnels
     await log_in(client, backend)
     await client.pass_to(backend, b"query")
-    found.rest()
+    found.hibernate()
     await expect_delay(rig)
 
 
 async def test_the_client_gets_time_for_its_next_step(rig: Rig, monkeypatch):
-    monkeypatch.setattr(address_draining, "IDLE_IN_MOVE_S", 3_600.0)
+    monkeypatch.setattr(address_draining, "ADDRESS_MOVE_IDLE_S", 3_600.0)
     await log_in(*await tcp_tunnel(rig))
     await expect_delay(rig)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.proxy.decision_cache import decisions
-from meshlb.proxy.decision_cache.prepared_picks import PREPARED_MAX, PreparedPicks
+from meshlb.proxy.decision_cache.prepared_picks import BATCH_SIZE_MAX, PreparedPicks
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE, BY_HEADER
@@ -30,7 +30,7 @@ async def test_of_too_many_sessions_one_makes_room(tmp_path, monkeypatch):
 
 def test_a_crowd_that_comes_in_turn_is_partly_known(monkeypatch):
     monkeypatch.setattr(decisions, "DECISIONS_MAX", 1_000)
-    known = decisions.Remembered(float, 0)
+    known = decisions.RandomEvictionCache(float, 0)
     found = 0
     for turn in range(12_500):
         key = b"%d" % (turn % 1_250)
@@ -50,7 +50,7 @@ async def test_sessions_that_come_by_a_trusted_proxy_are_known(tmp_path):
 async def test_a_session_with_a_very_long_key_is_served_but_not_remembered(tmp_path):
     async with scripted(tmp_path, sticky=BY_HEADER) as rig:
         rig.record()
-        for key in (b"short", b"k" * (decisions.SESSION_BYTES_MAX + 1)) * 3:
+        for key in (b"short", b"k" * (decisions.SESSION_CACHE_KEY_BYTES_MAX + 1)) * 3:
             assert (await rig.response_to(get(b"/", b"X-Key: " + key))).status == 200
         assert len(rig.plane.stream_listeners[0].context.cache.decisions.sessions) == 1
 
@@ -60,7 +60,7 @@ async def test_a_busy_pool_has_a_limited_number_of_decisions_prepared(rig: Rig):
     for _ in range(10):
         turns.prepared.clear()
         turns.prepare(0.0, False)
-    assert len(turns.prepared) == PREPARED_MAX
+    assert len(turns.prepared) == BATCH_SIZE_MAX
 
 
 @pytest.mark.parametrize("balance", ["least-connections", "least-sessions"])

@@ -70,7 +70,9 @@ async def test_a_response_that_the_c_code_has_begun_is_buffered_too(rig: Rig):
     await backend.answer(client)
     await client.ask(backend, post(b"small"))
     await backend.answer(client)
-    assert not is_compiled() or rig.plane.stream_listeners[0].context.recorder.served <= 1
+    assert (
+        not is_compiled() or rig.plane.stream_listeners[0].context.recorder.started_in_python <= 1
+    )
     await client.ask(backend, get())
     await backend.say(ok(LARGE))
     await eventually(lambda: rig.backend().connections == 0)

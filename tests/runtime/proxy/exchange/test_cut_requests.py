@@ -25,7 +25,7 @@ Cut = Callable[[Rig], Awaitable[None]]
 
 
 async def move_address(rig: Rig) -> None:
-    await cut_addresses(rig.plane, ["127.0.0.1"], delivery_s=0)
+    await cut_addresses(rig.plane, ["127.0.0.1"], delivery_timeout_s=0)
 
 
 async def stop(rig: Rig) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from meshlb.core.protocols.http.response import ResponseHead
-from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
+from meshlb.proxy.exchange.client_connection import ClientConnection, RenderResponse
 from meshlb.proxy.exchange.exchange import Exchange
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually
@@ -28,7 +28,7 @@ class OneStream:
     def check_by(self, at: float) -> None:
         pass
 
-    def owes_body(self) -> bool:
+    def is_body_due(self) -> bool:
         return False
 
     def read_body(self) -> None:
@@ -37,7 +37,7 @@ class OneStream:
     def watch_reading(self, wanted: bool) -> None:
         self.told.append(("watch", wanted))
 
-    def give_up_body(self) -> None:
+    def discard_body(self) -> None:
         self.told.append("give up body")
 
     def write_interim(self, response: ResponseHead) -> None:
@@ -54,7 +54,7 @@ class OneStream:
     def end_response(self) -> None:
         self.told.append("end")
 
-    def write_answer(self, status: int, say: RenderAnswer, *, goes_on: bool) -> None:
+    def write_own_response(self, status: int, say: RenderResponse, *, keep_alive: bool) -> None:
         self.told.append(("own answer", status))
 
     def on_auth_challenge(self, request: object) -> None: ...

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.admin.commands.rollouts import _results_in
+from meshlb.admin.commands.rollouts import _tally_by_backend
 from meshlb.config import parse
 from meshlb.config.schema.route import RETRIES_MAX
 from meshlb.counters import WorkerCounters
@@ -41,7 +41,7 @@ async def test_a_discarded_response_counts_against_its_backend_but_not_as_an_out
         await first.say(failure())
         await (await rig.accept_request("s2")).answer(client)
         assert (rig.backend().failures, rig.tally.requests["app/s1"].retries) == (1, 1)
-        results = _results_in(WorkerCounters(proxy=rig.plane.stats.counters), "app")
+        results = _tally_by_backend(WorkerCounters(proxy=rig.plane.stats.counters), "app")
         assert (results["s1"].failed, results["s2"].served) == (1, 1)
         assert [row.reason for row in rig.tally.outcome_rows()] == ["served"]
 

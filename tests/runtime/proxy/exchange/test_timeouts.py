@@ -380,7 +380,7 @@ async def test_only_a_request_gets_the_early_checks_that_its_pool_needs(
         await client.until(lambda: client.h2.remote_settings.max_concurrent_streams == STREAMS_MAX)
         idle = session.rig.downstreams  # An object is checked once when it is made of a struct.
         await trio.sleep(1)
-        next_check_at = min(each._tick for each in idle) * TICK_S
+        next_check_at = min(each._check_tick for each in idle) * TICK_S
         assert next_check_at > trio.current_time() + 1, "idle connections are checked early"
         if by_http2:
             await client.ask("GET", "/", ("cookie", session.cookie.decode()), *unusual)

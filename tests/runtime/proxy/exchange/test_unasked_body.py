@@ -5,7 +5,7 @@ import trio
 
 from meshlb.core.protocols.http.request import LINE_START_BYTES, may_begin_request
 from meshlb.net.stream import READ_BYTES
-from meshlb.proxy.exchange.unasked_body import HELD_BYTES_MAX, SILENCE_S
+from meshlb.proxy.exchange.unasked_body import CONTINUE_TIMEOUT_S, HELD_BYTES_MAX
 from tests.runtime.proxy.http2_client import Http2Client, asks
 from tests.runtime.proxy.messages import get, head, post
 from tests.runtime.proxy.rig import Rig, scripted
@@ -35,9 +35,9 @@ async def test_a_body_that_comes_with_its_head_is_forwarded_without_the_expectat
 @pytest.mark.parametrize(
     ("body", "after_s", "field"),
     [
-        (b"a=1\r\n" + HIDDEN, SILENCE_S / 2, b"X-A: b"),
-        (HIDDEN, SILENCE_S / 2, b"X-A: b"),
-        (HIDDEN, SILENCE_S * 3, b"Authorization: NTLM a"),
+        (b"a=1\r\n" + HIDDEN, CONTINUE_TIMEOUT_S / 2, b"X-A: b"),
+        (HIDDEN, CONTINUE_TIMEOUT_S / 2, b"X-A: b"),
+        (HIDDEN, CONTINUE_TIMEOUT_S * 3, b"Authorization: NTLM a"),
     ],
 )
 async def test_a_backend_that_refuses_gets_no_later_body(tmp_path, unhurried, body, after_s, field):
@@ -54,11 +54,11 @@ async def test_a_small_usual_body_is_not_held(tmp_path, unhurried):
     async with scripted(tmp_path) as rig:
         client, backend = await announced(rig, b"<a/>")
         await client.say(b"<a/>")
-        await trio.sleep(SILENCE_S / 2)
+        await trio.sleep(CONTINUE_TIMEOUT_S / 2)
         assert backend.has_news()
 
 
-@pytest.mark.parametrize("waits_s", [0, 2 * SILENCE_S])
+@pytest.mark.parametrize("waits_s", [0, 2 * CONTINUE_TIMEOUT_S])
 @pytest.mark.parametrize("lines", [1, HELD_BYTES_MAX // 4])
 async def test_a_backend_that_ignores_expect_gets_a_body_that_looks_like_a_request(
     tmp_path, unhurried, lines, waits_s
@@ -82,7 +82,7 @@ async def test_a_slow_backend_that_needs_no_body_is_asked_only_once(tmp_path, un
     async with scripted(tmp_path) as rig:
         client, backend = await announced(rig, HIDDEN, method=method)
         await client.say(HIDDEN)
-        await backend.silent(3 * SILENCE_S)
+        await backend.silent(3 * CONTINUE_TIMEOUT_S)
         await backend.answer(client, b"paid")
         await backend.ended()
 
@@ -108,7 +108,7 @@ async def test_a_request_is_not_sent_again_once_its_response_has_begun(tmp_path,
         client, backend = await announced(rig, HIDDEN)
         await client.say(HIDDEN)
         await backend.say(REFUSAL[:-2])
-        await backend.silent(2 * SILENCE_S)
+        await backend.silent(2 * CONTINUE_TIMEOUT_S)
         await backend.say(REFUSAL[-2:])
         assert (await client.message()).status == 417
 
@@ -139,7 +139,7 @@ async def test_a_large_body_is_paused_and_then_arrives_whole(tmp_path, unhurried
     async with scripted(tmp_path) as rig:
         client, backend = await announced(rig, body)
         rig.nursery.start_soon(client.say, body)
-        await trio.sleep(SILENCE_S / 2)
+        await trio.sleep(CONTINUE_TIMEOUT_S / 2)
         assert rig.downstreams[0].exchange.state.received_bytes < HELD_BYTES_MAX + READ_BYTES
         if asks_for_it:
             await backend.say(head(b"HTTP/1.1 100 Continue"))
@@ -162,12 +162,12 @@ async def test_a_large_body_is_paused_and_then_arrives_whole(tmp_path, unhurried
 )
 def test_each_beginning_of_a_request_is_recognised(start, line):
     body = start + line
-    assert may_begin_request(body, is_whole=True)
-    assert all(may_begin_request(body[:size], is_whole=False) for size in range(len(body)))
+    assert may_begin_request(body, is_complete=True)
+    assert all(may_begin_request(body[:size], is_complete=False) for size in range(len(body)))
 
 
 @pytest.mark.parametrize(
     "body", [b"hello", b"hello world", b"\r\n", b'{"a": 1}', b"--a\r\n" + HIDDEN, b"x" * 999]
 )
 def test_a_usual_body_does_not_begin_like_a_request(body):
-    assert not may_begin_request(body, is_whole=True)
+    assert not may_begin_request(body, is_complete=True)

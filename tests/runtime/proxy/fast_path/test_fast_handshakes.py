@@ -12,8 +12,8 @@ import pytest
 
 from meshlb.native import is_compiled
 from meshlb.net.sockets.tcp import connected_pair, is_silent
-from meshlb.net.tls.channel import TlsChannel, handshake_fault
-from meshlb.proxy.fast_path.loading import speed_up_tls
+from meshlb.net.tls.channel import TlsChannel, describe_handshake_error
+from meshlb.proxy.fast_path.loading import enable_fast_path_for_tls
 from tests.runtime.proxy.tls import NAME, TlsSite
 from tests.runtime.proxy.wire import becomes_readable
 
@@ -34,7 +34,7 @@ class Meeting:
     def begin(self, trust: ssl.SSLContext) -> None:
         self.channel = TlsChannel(self.context, self.near, server_side=True)
         if self.is_fast:
-            speed_up_tls(self.channel)
+            enable_fast_path_for_tls(self.channel)
         self.client = trust.wrap_bio(self.arrived, self.written, server_hostname=NAME)
 
     def client_step(self) -> bool:
@@ -136,7 +136,7 @@ def test_a_refusal_has_its_reason_and_reaches_the_client(meeting: Meeting, versi
     meeting.begin(meeting.site.trust(version=version))
     with pytest.raises(ssl.SSLError) as refusal:
         meeting.run()
-    assert handshake_fault(refusal.value) == "peer did not return a certificate"
+    assert describe_handshake_error(refusal.value) == "peer did not return a certificate"
     assert becomes_readable(meeting.sock)
     meeting.arrived.write(meeting.sock.recv(1 << 20))
     with pytest.raises(ssl.SSLError, match="alert"):
@@ -151,4 +151,4 @@ def test_a_client_that_leaves_has_not_been_refused(meeting: Meeting):
     assert becomes_readable(meeting.channel)
     with pytest.raises((ssl.SSLError, ConnectionError)) as end:
         meeting.channel.shake_hands()
-    assert handshake_fault(end.value) == "the peer closed the connection"
+    assert describe_handshake_error(end.value) == "the peer closed the connection"

@@ -14,7 +14,7 @@ from meshlb.core.affinity import cache_policy, cookie_writer
 from meshlb.model import BackendName, BackendState
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
-from meshlb.proxy.fast_path.loading import speed_up
+from meshlb.proxy.fast_path.loading import enable_fast_path
 from meshlb.proxy.http1.connection import ConnectionPhase
 from tests.runtime.proxy.known import Known, known
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post
@@ -617,8 +617,8 @@ async def test_a_backend_under_maintenance_gets_nothing_more(tmp_path):
 
 
 async def test_a_login_gets_a_younger_cookie(tmp_path, monkeypatch):
-    monkeypatch.setattr(cache_policy, "FRESH_S", 0.0)
-    monkeypatch.setattr(cookie_writer, "FRESH_S", 0.0)
+    monkeypatch.setattr(cache_policy, "COOKIE_FRESH_S", 0.0)
+    monkeypatch.setattr(cookie_writer, "COOKIE_FRESH_S", 0.0)
     async with known(tmp_path) as session:
         await session.ask()
         await trio.sleep(1.1)  # Cookies count whole seconds.
@@ -658,7 +658,7 @@ async def test_a_reactor_that_has_run_before_goes_on_counting():
     """What a task has sent in a batch is told from what came before it by the number."""
     reactor = Reactor()
     reactor.batch = 7
-    speed_up(reactor)
+    enable_fast_path(reactor)
     async with running_tasks(reactor.run):
         await eventually(lambda: reactor.batch > 7)
     reactor.close()

@@ -19,8 +19,8 @@ from h2.settings import SettingCodes
 
 from meshlb.core.protocols.http2.frames import FRAME_HEAD_BYTES
 from meshlb.native import is_compiled
-from meshlb.net.tls.channel import openssl_of_python
-from meshlb.proxy.exchange.retries import REPEATED_BYTES_MAX
+from meshlb.net.tls.channel import direct_openssl
+from meshlb.proxy.exchange.retries import RETRY_BODY_BYTES_MAX
 from meshlb.upstream.connections.http2 import (
     SPARE_WINDOW_BYTES,
     STREAM_BYTES_PER_S,
@@ -73,7 +73,7 @@ class Http2Site:
         return all(place._stream is stream for place, stream in self._channels.items())
 
     def note_places(self) -> None:
-        self._channels = {place: place._stream for place in self.shared.occupancy.places}
+        self._channels = {place: place._stream for place in self.shared.occupancy.stream_slots}
 
     async def arrival(self) -> int:
         """Wait until the backend has the head of a request of the fast path; return its stream."""
@@ -92,7 +92,7 @@ class Http2Site:
     @property
     def uploaded_bytes(self) -> int:
         context = self.rig.plane.stream_listeners[0].context
-        context.recorder.requests.sum_up()
+        context.recorder.requests.flush_all()
         return context.listener_counters.requests["app/s1"].up_bytes
 
     async def ask(self, *fields: tuple[str, str], ends: bool = True) -> tuple[int, int]:
@@ -123,7 +123,7 @@ class Http2Site:
     async def goes_on(self) -> None:
         """Check that nothing is left of earlier requests, and that the connection serves on."""
         await eventually(lambda: self.shared.session.is_idle and self.rig.backend().idle)
-        assert (len(self.shared.occupancy.places), self.rig.backend().connections) == (1, 0)
+        assert (len(self.shared.occupancy.stream_slots), self.rig.backend().connections) == (1, 0)
         assert not self.rig.backend().reserved
         asked, stream = await self.ask()
         await self.say(stream, OK, b"next")
@@ -278,7 +278,7 @@ async def test_both_ways_forward_and_count_the_same_body_of_http2(site: Http2Sit
     assert seen[0] == seen[1]
 
 
-@pytest.mark.skipif(openssl_of_python() is None, reason="this Python hides OpenSSL")
+@pytest.mark.skipif(direct_openssl() is None, reason="this Python hides OpenSSL")
 async def test_a_call_over_tls_stays_in_c(tmp_path: Path):
     files = TlsSite(tmp_path)
     context = backend_context(files.files)
@@ -304,7 +304,7 @@ async def test_the_requests_of_a_client_share_a_connection_and_one_write(site: H
     await site.client.flush()
     arrived = site.backend.frames.receive_data(await site.backend.wire.some(65_536))
     requests = [each for each in arrived if isinstance(each, events.RequestReceived)]
-    assert len(requests) == site.in_flight == len(site.shared.occupancy.places) == 5
+    assert len(requests) == site.in_flight == len(site.shared.occupancy.stream_slots) == 5
     site.note_places()
     for request in requests:
         site.prepare(request.stream_id, OK, ends=False)
@@ -327,7 +327,7 @@ async def test_a_connection_serves_one_client_at_a_time(site: Http2Site, other: 
     else:
         await (await Http2Client.at(site.rig)).ask("GET", "/", site.cookie)
     await (await accepted(site.rig)).request()
-    assert site.in_flight == len(site.shared.occupancy.places) == 1
+    assert site.in_flight == len(site.shared.occupancy.stream_slots) == 1
 
 
 async def test_clients_behind_a_trusted_proxy_share_no_connection(tmp_path: Path):
@@ -394,7 +394,7 @@ async def test_a_refused_request_is_sent_again_with_its_body(site: Http2Site, ho
     assert (await site.client.answer(asked)).body == b"done"
 
 
-@pytest.mark.parametrize("size", [REPEATED_BYTES_MAX, REPEATED_BYTES_MAX + 1])
+@pytest.mark.parametrize("size", [RETRY_BODY_BYTES_MAX, RETRY_BODY_BYTES_MAX + 1])
 async def test_a_refused_request_is_sent_again_only_up_to_the_limit(tmp_path: Path, size: int):
     async with site_of(tmp_path, initial_window_size=1 << 20) as site:
         site.backend.frames.increment_flow_control_window(1 << 20)
@@ -404,7 +404,7 @@ async def test_a_refused_request_is_sent_again_only_up_to_the_limit(tmp_path: Pa
         await site.backend.body(stream)
         assert site.in_flight == 1
         await site.backend.leave(last_stream_id=stream - 2)
-        if size > REPEATED_BYTES_MAX:
+        if size > RETRY_BODY_BYTES_MAX:
             assert (await site.client.answer(asked)).reset == ErrorCodes.REFUSED_STREAM
         else:
             backend = await accepted(site.rig)
@@ -673,11 +673,11 @@ async def test_frames_may_arrive_byte_by_byte(site: Http2Site):
 
 async def test_a_ping_and_late_window_updates_leave_exchanges_alone(site: Http2Site):
     asked, stream = await site.ask()
-    room = site.shared.session.connection_room
+    room = site.shared.session.connection_send_window
     site.backend.frames.increment_flow_control_window(7)
     site.backend.frames.increment_flow_control_window(7, stream)
     await site.round_trip()
-    assert site.shared.session.connection_room == room + 7
+    assert site.shared.session.connection_send_window == room + 7
     await site.say(stream, OK)
     assert (await site.client.answer(asked)).ended
     assert site.has_stayed

@@ -15,8 +15,8 @@ import pytest
 from meshlb.native import is_compiled
 from meshlb.net.sockets.tcp import connected_pair, is_silent
 from meshlb.net.stream import READ_BYTES
-from meshlb.net.tls.channel import RECORD_BYTES, TlsChannel, openssl_of_python
-from meshlb.proxy.fast_path.loading import speed_up_tls
+from meshlb.net.tls.channel import RECORD_BYTES, TlsChannel, direct_openssl
+from meshlb.proxy.fast_path.loading import enable_fast_path_for_tls
 from tests.runtime.proxy.tls import NAME, TlsSite
 from tests.runtime.proxy.wire import becomes_readable
 
@@ -75,7 +75,7 @@ def plain(tmp_path, request) -> Iterator[Connection]:
 
 @pytest.fixture
 def connection(plain: Connection) -> Connection:
-    speed_up_tls(plain.channel)
+    enable_fast_path_for_tls(plain.channel)
     assert plain.channel.records is not None
     return plain
 
@@ -91,7 +91,7 @@ def test_one_read_has_all_records_that_have_arrived(connection: Connection):
 @pytest.mark.parametrize("is_fast", [False, True])
 def test_a_short_read_hides_nothing_from_the_kernel(plain: Connection, is_fast):
     if is_fast:
-        speed_up_tls(plain.channel)
+        enable_fast_path_for_tls(plain.channel)
     body, received = random.Random(1).randbytes(3 * RECORD_BYTES), b""
     plain.client.write(body)
     plain.flush()
@@ -172,7 +172,7 @@ def test_the_end_is_announced(connection: Connection):
 
 def ask_for_new_keys(connection: Connection) -> None:
     """Send a KeyUpdate that requests one in return; `ssl` has no method for it."""
-    openssl = openssl_of_python()
+    openssl = direct_openssl()
     update = CFUNCTYPE(c_int, c_void_p, c_int)(openssl.address_of("SSL_key_update"))
     assert update(openssl.connection_of(connection.client._sslobj), 1) == 1
     connection.client.do_handshake()
@@ -192,7 +192,7 @@ def fill(connection: Connection, body: bytes) -> int:
 @pytest.mark.parametrize("is_fast", [False, True])
 def test_a_slow_client_may_ask_for_new_keys_several_times(plain: Connection, is_fast):
     if is_fast:
-        speed_up_tls(plain.channel)
+        enable_fast_path_for_tls(plain.channel)
     plain.channel.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 100_000)
     body, received = random.Random(3).randbytes(2_000_000), bytearray()
     sent = fill(plain, body)

@@ -107,7 +107,7 @@ async def test_a_key_of_a_later_rule_is_claimed_and_gets_no_prepared_cookie(tmp_
 async def test_sessions_that_were_prepared_and_not_used_cost_no_backend_its_turn(tmp_path, burst):
     async with scripted(tmp_path, "s1", "s2", "s3", sticky=BY_COOKIE) as rig:
         context = rig.plane.stream_listeners[0].context
-        visits, served = PreparedPicks(context.routes.only.pool, lambda: 0.0), Counter()
+        visits, served = PreparedPicks(context.routes.sole_route.pool, lambda: 0.0), Counter()
         for second in range(30):
             for number in range(burst):
                 if not (number and visits.prepared):

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from meshlb.config.loader import load
 from meshlb.core.protocols.tls.names_and_tickets import EXTENSIONS_MAX, offers_ticket
 from meshlb.native import is_compiled
-from meshlb.net.reactor import ENDS_MAX
-from meshlb.proxy.admission.overload_queue import LEFT
+from meshlb.net.reactor import HANG_UPS_PER_BATCH_MAX
+from meshlb.proxy.admission.overload_queue import SHED_CLIENT_LEFT
 from meshlb.proxy.listeners.handshakes import TIMED_OUT
 from meshlb.tunnel.backend_closing import POSITIONS
 from meshlb.upstream.backend import ALL_ADDRESSES
@@ -141,7 +141,7 @@ async def test_clients_that_wait_keep_their_places_when_python_takes_over(tmp_pa
             min(rig.downstreams, key=lambda each: each.fd).cut()
             await cut.gone()
             await leaving.close()
-            await eventually(lambda: rig.tally.shed == {LEFT: 1})
+            await eventually(lambda: rig.tally.shed == {SHED_CLIENT_LEFT: 1})
             assert rig.tally.waiting == len(rig.downstreams) == 1
         assert (await staying.stream.receive_some()).startswith(b"\x16")
         assert (rig.tally.waiting, rig.tally.waits.counts[-1]) == (0, 3)
@@ -255,22 +255,22 @@ async def test_a_crowd_is_accepted_only_up_to_the_limit(tmp_path):
 
 async def test_a_drain_makes_the_objects_of_many_clients_in_turns(tmp_path):
     async with scripted(tmp_path) as rig:
-        clients = [rig.connect_now() for _ in range(3 * ENDS_MAX)]
+        clients = [rig.connect_now() for _ in range(3 * HANG_UPS_PER_BATCH_MAX)]
         await eventually(lambda: len(clients_in_c(rig)) == len(clients))
         rig.plane.stream_listeners[0].drain()
-        assert len(clients_in_c(rig)) == 2 * ENDS_MAX
+        assert len(clients_in_c(rig)) == 2 * HANG_UPS_PER_BATCH_MAX
         for client in clients:
             await client.ended()
 
 
 async def test_a_reload_makes_the_objects_of_idle_clients_in_turns(tmp_path):
     async with scripted(tmp_path, listener='timeouts = { idle = "1h" }') as rig:
-        clients = [rig.connect_now() for _ in range(3 * ENDS_MAX)]
+        clients = [rig.connect_now() for _ in range(3 * HANG_UPS_PER_BATCH_MAX)]
         await eventually(lambda: len(clients_in_c(rig)) == len(clients))
         path = tmp_path / "rig.toml"
         path.write_text(path.read_text().replace('"1h"', '"200ms"'))
         rig.plane.commit(await rig.plane.prepare(load(path)))
-        assert len(clients_in_c(rig)) == 2 * ENDS_MAX
+        assert len(clients_in_c(rig)) == 2 * HANG_UPS_PER_BATCH_MAX
         for client in clients:
             await client.ended()
 

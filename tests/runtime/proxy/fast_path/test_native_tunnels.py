@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from meshlb.native import is_compiled
 from meshlb.net.native_clients import take_from_c
-from meshlb.proxy.listeners.acceptor import CREDIT_MAX
+from meshlb.proxy.listeners.acceptor import ACCEPT_CREDIT_MAX
 from meshlb.proxy.listeners.tcp_plan import TcpTunnelPlan
 from meshlb.tunnel.native_tunnels import SPLICED_FROM_BYTES, UNLOGGED_MAX
 from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, running, tcp
@@ -39,7 +39,7 @@ async def test_metrics_count_connections_without_making_their_objects(tmp_path, 
         tunnels = rig.plane.tunnels
         assert (rig.tally.accepted, rig.plane.stats.counters.relayed_up_bytes) == (4, 8)
         assert tunnels.counts(rig.plane.pools.values()) == {"app/s1": 4}
-        assert sum(tunnels.streams_at.values()) == rig.backend().connections == 4
+        assert sum(tunnels.non_websockets_by_listener.values()) == rig.backend().connections == 4
         assert tunnels.native.count == len(tunnels) == 4
         assert [type(plan) for plan in tunnels.native.plans] == [TcpTunnelPlan]
         for pair in pairs:
@@ -69,7 +69,7 @@ async def test_the_c_code_accepts_no_more_clients_than_the_limit(tmp_path):
 async def test_a_client_that_comes_alone_is_accepted_on_credit(tmp_path):
     async with tcp(tmp_path, listener=LOGGED) as rig:
         clients, place = rig.plane.stream_listeners[0].clients, (rig.address.host, rig.address.port)
-        while not 0 < clients.accept_credit < CREDIT_MAX:
+        while not 0 < clients.accept_credit < ACCEPT_CREDIT_MAX:
             sock = socket.create_connection(place, source_address=("127.100.20.3", 0))
             with sock:
                 sock.send(b"hi")
@@ -269,7 +269,7 @@ async def test_a_tunnel_that_python_fails_to_take_over_is_reset(tmp_path, monkey
         pair = await tcp_tunnel(rig)
         (tunnel,) = rig.plane.tunnels.native.where(bool)
         with capture_logs(), monkeypatch.context() as patch:
-            patch.setattr(TcpTunnelPlan, "describe", lambda *_: 1 / 0)
+            patch.setattr(TcpTunnelPlan, "credentials_and_tally", lambda *_: 1 / 0)
             tunnel.to_python()
         for wire in pair:
             await wire.broken()

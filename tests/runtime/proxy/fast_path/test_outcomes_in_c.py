@@ -53,6 +53,6 @@ async def test_c_changes_the_count_that_workers_share_without_a_call(tmp_path):
     async with known(tmp_path, role=role) as session:
         calls.clear()
         await session.ask()
-        assert count.here() == 1
+        assert count.node_total() == 1
         await session.answered()
-        assert (count.here(), calls) == (0, [])
+        assert (count.node_total(), calls) == (0, [])

@@ -233,14 +233,14 @@ async def test_each_condition_of_the_schema_is_in_the_key_of_remembered_choices(
         if declarations(RouteSettings)[key].in_python:
             continue
         value = drawn.get(f"listener.routes.{key}", [{"path": "/a"}])[0]
-        routes[key] = [value] if paths.many_at(RouteSettings, (key,)) else value
+        routes[key] = [value] if paths.collection_kind_at(RouteSettings, (key,)) else value
     async with scripted(tmp_path) as rig:
         context = rig.plane.stream_listeners[0].context
         for key, value in routes.items():
             given = RouteSettings.model_validate({"refuse": 403, key: value})
             listener = context.settings.model_copy(update={"routes": (given,), "pool": None})
             found = ListenerPools(listener, {}).routes.find(RequestParser().parse(get()))
-            _, *facts = plan_of(context, found).conditions.key
+            _, *facts = plan_of(context, found).conditions.cache_key
             assert facts, f"add the facts that `{key}` reads to fast_path/plan.py"
 
 
@@ -254,7 +254,7 @@ async def test_a_choice_is_not_remembered_if_a_condition_needs_python(tmp_path):
         context = rig.plane.stream_listeners[0].context
         listener = context.settings.model_copy(update={"routes": (given,), "pool": None})
         found = ListenerPools(listener, {}).routes.find(RequestParser().parse(get()))
-        assert plan_of(context, found).conditions.key is None
+        assert plan_of(context, found).conditions.cache_key is None
 
 
 @pytest.mark.parametrize("login", ["", ', users_file = "users"'])

@@ -40,7 +40,7 @@ async def connection_of(rig: Rig, client: Wire | Http2Client) -> Wire:
 
 
 def resumed(rig: Rig) -> int:
-    return rig.plane.stream_listeners[0].context.recorder.resumed
+    return rig.plane.stream_listeners[0].context.recorder.taken_over_from_c
 
 
 async def test_each_client_keeps_its_own_connection_in_c(rig: Rig):

@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.native import is_compiled
-from meshlb.net.tls.channel import openssl_of_python
+from meshlb.net.tls.channel import direct_openssl
 from meshlb.proxy.http1.connection import ConnectionPhase
 from tests.runtime.proxy.known import Known
 from tests.runtime.proxy.messages import head, ok, post
@@ -11,7 +11,7 @@ from tests.runtime.proxy.tls import VERSIONS
 from tests.runtime.proxy.upstream.tls_backends import known_over_tls
 
 pytestmark = pytest.mark.skipif(
-    not is_compiled() or openssl_of_python() is None,
+    not is_compiled() or direct_openssl() is None,
     reason="the native part was not compiled, or this Python hides OpenSSL",
 )
 
@@ -97,7 +97,7 @@ async def test_a_forged_response_costs_a_502(tmp_path):
 async def test_an_idle_connection_with_an_unread_record_is_not_quiet(tmp_path):
     async with known_over_tls(tmp_path) as (session, _):
         session.backend.say_now(encrypted(session, ok(b"unasked")))
-        assert not session.rig.backend().idle[0].is_quiet()
+        assert not session.rig.backend().idle[0].is_still_usable()
 
 
 async def test_a_connection_that_c_has_used_leaves_a_session_to_resume(tmp_path):

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import trio
 from trio.testing import MockClock
 
-from meshlb.proxy.fast_path import session_questions
+from meshlb.proxy.fast_path import session_callbacks
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.patience import SHORT_S
 from tests.runtime.proxy.rig import Rig
@@ -75,7 +75,7 @@ def keep_slow_clients_in_c(rig: Rig) -> None:
     """
     opening = rig.plane.stream_listeners[0].clients.opening_plan
     if opening.idle_s > SHORT_S and not isinstance(trio.lowlevel.current_clock(), MockClock):
-        opening.brief_s = opening.idle_s / 2
+        opening.hand_over_after_s = opening.idle_s / 2
 
 
 @contextmanager
@@ -84,7 +84,7 @@ def questions_asked() -> Iterator[list[str]]:
     names = []
 
     def note(frame, event, _):
-        if event == "call" and frame.f_globals is vars(session_questions):
+        if event == "call" and frame.f_globals is vars(session_callbacks):
             names.append(frame.f_code.co_name)
 
     sys.setprofile(note)

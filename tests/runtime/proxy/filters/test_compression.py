@@ -6,8 +6,8 @@ import zlib
 import pytest
 import zstandard
 
-from meshlb.proxy.filters.compression import CODINGS, chosen, to_gzip
-from meshlb.proxy.rewriting.body_changes import BodyChange
+from meshlb.proxy.filters.compression import CODINGS, choose_coding, gzip_compressor
+from meshlb.proxy.rewriting.body_changes import BodyTransform
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import scripted
 
@@ -130,12 +130,12 @@ async def test_zstd_is_taken_where_clients_know_it(tmp_path):
 @pytest.mark.parametrize("make", CODINGS.values(), ids=map(bytes.decode, CODINGS))
 @pytest.mark.parametrize("is_held", [True, False])
 def test_a_change_gives_a_whole_body_however_it_is_cut(make, is_held):
-    change: BodyChange = make(is_held=is_held)
+    change: BodyTransform = make(is_held=is_held)
     packed = [change.feed(PAGE[at : at + 700]) for at in range(0, len(PAGE), 700)]
     assert all(packed) or is_held
-    whole = b"".join(packed) + change.rest()
+    whole = b"".join(packed) + change.finish()
     by_zstd = zstandard.ZstdDecompressor().decompressobj()
-    unpack = gzip.decompress if make is to_gzip else by_zstd.decompress
+    unpack = gzip.decompress if make is gzip_compressor else by_zstd.decompress
     assert unpack(whole) == PAGE
 
 
@@ -154,7 +154,7 @@ def test_a_change_gives_a_whole_body_however_it_is_cut(make, is_held):
     ],
 )
 def test_the_coding_is_the_best_one_that_a_client_accepts(accepted, coding):
-    assert chosen(accepted) == coding
+    assert choose_coding(accepted) == coding
 
 
 @pytest.mark.parametrize("accepts", [True, False])

@@ -140,13 +140,13 @@ async def test_the_fast_path_counts_as_python_does(tmp_path):
 async def test_requests_that_another_node_has_admitted_use_up_the_limit(tmp_path):
     async with limited(tmp_path, 'requests = 3, per = "1d"') as running:
         other = Limits()
-        for limits in (running.plane.limits, other):
-            limits.share(part=1.0, processes=2)
-        (known,) = running.plane.limits._limits.values()
+        for limits in (running.plane.rate_limits, other):
+            limits.set_sharing(part=1.0, processes=2)
+        (known,) = running.plane.rate_limits._limits.values()
         there = other.of(known.id, requests_per_s=3 / 86_400, burst=3)
         assert all(there.admit(bytes([127, 0, 0, 1]), 1.0) for _ in range(3))
-        for payload in other.news():
-            running.plane.limits.receive(payload, running.plane._reactor.now)
+        for payload in other.drain_reports():
+            running.plane.rate_limits.receive(payload, running.plane._reactor.now)
         assert (await refused(running, get(b"/a"))).status == 429
 
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from meshlb.proxy.data_plane.start_reload_drain import ASK_S
+from meshlb.proxy.data_plane.start_reload_drain import DRAIN_GRACE_S
 from meshlb.proxy.http1.connection import ConnectionPhase
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post
 from tests.runtime.proxy.patience import NEVER_S
@@ -345,6 +345,6 @@ async def test_a_client_that_asks_as_the_node_begins_to_leave_is_answered_and_to
 async def test_an_idle_client_does_not_make_a_short_drain_time_out(rig: Rig, unhurried):
     client, _ = await rig.answered()
     with capture_logs() as logs:
-        await rig.plane.drain(timeout_s=0.9 * ASK_S)
+        await rig.plane.drain(timeout_s=0.9 * DRAIN_GRACE_S)
     await client.ended()
     assert not [line for line in logs if "drain timed out" in line["event"]]

@@ -14,11 +14,16 @@ from h2.events import ConnectionTerminated
 from hyperframe.frame import HeadersFrame, PingFrame, RstStreamFrame
 
 from meshlb.bounded import MEMO_KEY_BYTES_MAX
-from meshlb.core.protocols.http2.frames import FIRST_WINDOW, PREFACE
+from meshlb.core.protocols.http2.frames import DEFAULT_WINDOW, PREFACE
 from meshlb.core.protocols.http2.hpack import encode
-from meshlb.proxy.http2.connection import HEADS_MAX, STREAMS_MAX, UNREAD_BYTES_MAX, WINDOW_BYTES_MAX
-from meshlb.proxy.http2.flood_limits import GIVEN_UP_MAX
-from meshlb.proxy.http2.graceful_close import LEAVE_S
+from meshlb.proxy.http2.connection import (
+    CACHED_HEADS_MAX,
+    STREAMS_MAX,
+    UNREAD_BYTES_MAX,
+    WINDOW_BYTES_MAX,
+)
+from meshlb.proxy.http2.flood_limits import CANCELLED_MAX
+from meshlb.proxy.http2.graceful_close import WAIT_S
 from tests.runtime.proxy.http2_client import Answer, Http2Client, asks, opened_websocket
 from tests.runtime.proxy.http2_end import Http2End, client_of
 from tests.runtime.proxy.messages import chunked, head, ok, ok_chunked
@@ -332,7 +337,7 @@ async def test_uploads_that_nobody_takes_hold_up_no_others(rig: Rig):
     for _ in range(20):
         stream = await client.ask("POST", "/", ("content-length", "9000000"), ends=False)
         await rig.accept()
-        await client.send(stream, bytes(FIRST_WINDOW))
+        await client.send(stream, bytes(DEFAULT_WINDOW))
     stream = await client.ask("POST", "/small", ("content-length", "5"), ends=False)
     await client.send(stream, b"small", ends=True)
     backend = await rig.accept()
@@ -428,7 +433,7 @@ async def test_a_client_that_ignores_the_goaway_is_closed_all_the_same(rig: Rig,
     client = await Http2Client.at(rig)
     await client.until(lambda: client.h2.remote_settings.max_concurrent_streams == STREAMS_MAX)
     rig.downstreams[0].drain()
-    await trio.sleep(LEAVE_S + 1)
+    await trio.sleep(WAIT_S + 1)
     assert not rig.downstreams
 
 
@@ -453,7 +458,7 @@ async def test_a_flood_of_requests_that_are_given_up_at_once_is_cut_off(rig: Rig
     flood = b"".join(
         HeadersFrame(stream, block, flags=["END_HEADERS", "END_STREAM"]).serialize()
         + RstStreamFrame(stream, ErrorCodes.CANCEL).serialize()
-        for stream in range(1, 20 * GIVEN_UP_MAX, 2)
+        for stream in range(1, 20 * CANCELLED_MAX, 2)
     )
     rig.record()
     client = await Http2Client.at(rig)
@@ -610,10 +615,13 @@ async def test_a_connection_remembers_neither_long_heads_nor_too_many(rig: Rig) 
     await passed_on(rig, await Http2Client.at(rig))
     (served,) = rig.plane.stream_listeners[0].clients
     start = [(b":method", b"GET"), (b":scheme", b"http"), (b":authority", b"shop")]
-    for path in (*(b"/%d" % number for number in range(HEADS_MAX + 1)), b"/" * MEMO_KEY_BYTES_MAX):
+    for path in (
+        *(b"/%d" % number for number in range(CACHED_HEADS_MAX + 1)),
+        b"/" * MEMO_KEY_BYTES_MAX,
+    ):
         fields = [*start, (b":path", path)]
         served.request_of(fields, has_body=False)
-    assert len(served._heads) <= HEADS_MAX
+    assert len(served._heads) <= CACHED_HEADS_MAX
     assert id(fields) not in served._heads
 
 
@@ -623,7 +631,7 @@ async def test_a_connection_that_takes_no_more_requests_passes_none_on(rig: Rig,
     await passed_on(rig, client)
     rig.nursery.start_soon(partial(rig.plane.drain, timeout_s=NEVER_S))
     await trio.sleep(1)
-    rig.downstreams[0].takes_requests = False
+    rig.downstreams[0].accepts_requests = False
     await client.ask()
     await rig.origins["s1"].nobody()
 

@@ -328,7 +328,9 @@ async def test_the_destination_used_longest_ago_is_forgotten(tmp_path, names, mo
         for name in ("a.test", "b.test", "a.test", "c.test"):
             names.answers[name] = [["127.0.0.1"]]
             await tunnel(rig, connect(rig, name))
-        known = [backend.name for backend in rig.plane._resources.forward["web"].hops.backends()]
+        known = [
+            backend.name for backend in rig.plane._resources.forward_routes["web"].hops.backends()
+        ]
         assert known == ["a.test", "c.test"]
 
 

@@ -206,7 +206,7 @@ async def test_a_denied_network_is_also_denied_through_nat64(tmp_path, names):
 async def test_a_reload_applies_to_a_password_that_is_being_checked(tmp_path, names, is_removed):
     path = tmp_path / "users"
     async with forwarding(tmp_path, names, HERE, options=USERS) as rig:
-        threads = rig.plane._resources.forward["web"].users._threads
+        threads = rig.plane._resources.forward_routes["web"].users._threads
         threads.total_tokens = 1
         async with threads:
             client = await rig.exchange(connect(rig, "a.test", BOB))

@@ -6,8 +6,8 @@ import time
 import pytest
 import trio
 
-from meshlb.core.load.adaptive_queue import LONG_S
-from meshlb.proxy.admission.overload_queue import LEFT, NO_ROOM
+from meshlb.core.load.adaptive_queue import LONG_WAIT_S
+from meshlb.proxy.admission.overload_queue import SHED_CLIENT_LEFT, SHED_NO_CAPACITY
 from meshlb.proxy.listeners.acceptor import ACCEPTS_PER_EVENT_MAX
 from meshlb.proxy.listeners.handshakes import BROKEN_OFF
 from tests.fakes.client_hellos import hello_of
@@ -45,7 +45,7 @@ async def test_a_tls_client_waits_beyond_its_time_out_and_one_that_leaves_is_she
                 client.stream.socket._sock.sendall(hello_of(NAME))
             await eventually(lambda: rig.tally.waiting == 2)
             await leaving.close()
-            await eventually(lambda: rig.tally.shed == {LEFT: 1})
+            await eventually(lambda: rig.tally.shed == {SHED_CLIENT_LEFT: 1})
             await trio.sleep(1.2)
         assert (await staying.stream.receive_some()).startswith(b"\x16")
         assert (rig.tally.waiting, rig.tally.waits.counts[-1]) == (0, 2)
@@ -57,7 +57,7 @@ async def test_the_request_of_a_client_that_has_left_the_queue_reaches_no_backen
             leaving, staying = await rig.exchange(get(b"/gone")), await rig.exchange(get(b"/here"))
             await eventually(lambda: rig.tally.waiting == 2)
             await leaving.close()
-            await eventually(lambda: rig.tally.shed == {LEFT: 1})
+            await eventually(lambda: rig.tally.shed == {SHED_CLIENT_LEFT: 1})
         backend = await rig.accept_request()
         await backend.answer(staying, b"served", b"Connection: close")
         assert (rig.plane.stats.counters.connects, rig.tally.accepted) == (1, 2)
@@ -116,7 +116,7 @@ async def test_at_the_limit_the_oldest_client_makes_room_only_once_others_give_u
     async with scripted(tmp_path, listener="max_connections = 6") as rig, busy(rig):
         early = [await rig.exchange(get()) for _ in range(6)]
         await eventually(lambda: rig.tally.waiting == 6)
-        await trio.sleep(LONG_S)
+        await trio.sleep(LONG_WAIT_S)
         for _ in range(5):
             await rig.exchange(get())
         await eventually(lambda: rig.tally.pauses > 0)
@@ -124,13 +124,13 @@ async def test_at_the_limit_the_oldest_client_makes_room_only_once_others_give_u
         for client in early[2:]:
             client.reset()
         await eventually(lambda: rig.tally.accepted == 5)
-        assert rig.tally.shed == {LEFT: 4, NO_ROOM: 1}
+        assert rig.tally.shed == {SHED_CLIENT_LEFT: 4, SHED_NO_CAPACITY: 1}
         await early[0].gone()
 
 
 async def test_clients_that_have_waited_long_in_the_kernel_move_to_the_queue(tmp_path):
     async with scripted(tmp_path) as rig:
         crowd = [rig.connect_now() for _ in range(3 * ACCEPTS_PER_EVENT_MAX)]
-        time.sleep(2 * LONG_S)  # noqa: ASYNC251 - the process has to stand still
+        time.sleep(2 * LONG_WAIT_S)  # noqa: ASYNC251 - the process has to stand still
         await eventually(lambda: rig.tally.accepted == len(crowd))
         assert rig.tally.waits.counts[-1] == 2 * ACCEPTS_PER_EVENT_MAX

@@ -51,9 +51,9 @@ async def test_the_connections_of_a_backend_are_counted_together(tmp_path: Path)
         backend = await origin.accept()
         await backend.message()
         count.others = 5
-        assert (rig.backend().in_use, rig.backend().load) == (1, 6)
+        assert (rig.backend().node_connections, rig.backend().load) == (1, 6)
         await backend.answer(client)
-        await eventually(lambda: rig.backend().in_use == 0)
+        await eventually(lambda: rig.backend().node_connections == 0)
         assert rig.backend().load == 5
         client.stream.socket.close()
     origin.close()

@@ -5,7 +5,7 @@ import ssl
 import pytest
 import trio
 
-from meshlb.proxy.listeners.handshakes import BROKEN_OFF, PLAIN, TIMED_OUT, SniHandshake
+from meshlb.proxy.listeners.handshakes import BROKEN_OFF, PLAIN_TEXT, TIMED_OUT, SniHandshake
 from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, OTHER_NAME, TlsSite, client_hello, exchange, sni_routes
@@ -73,7 +73,7 @@ async def test_a_client_without_tls_is_disconnected_and_counted(tmp_path):
     async with scripted(tmp_path, **sni_routes(other)) as rig:
         client = await rig.exchange(b"GET / HTTP/1.1\r\n\r\n")
         await client.gone()
-        assert dict(rig.tally.handshakes_failed) == {PLAIN: 1}
+        assert dict(rig.tally.handshakes_failed) == {PLAIN_TEXT: 1}
         other.close()
 
 

@@ -202,13 +202,13 @@ async def test_plain_http_gets_a_plain_answer_and_is_counted(rig: Rig, site):
     response = await client.message()
     assert response.status == 400
     await client.ended()
-    assert failures(rig) == {tls_handshake.PLAIN: 1}
+    assert failures(rig) == {tls_handshake.PLAIN_TEXT: 1}
 
 
 @pytest.mark.parametrize(
     ("said", "reason"),
     [
-        (b"\x00\x01\x02", tls_handshake.PLAIN),
+        (b"\x00\x01\x02", tls_handshake.PLAIN_TEXT),
         (HELLO_HEADER + bytes(512), tls_handshake.REFUSED),
         (b"\x16\x03\x01\x00\x05hello", tls_handshake.REFUSED),
     ],
@@ -291,7 +291,7 @@ async def test_the_oldest_stalled_handshake_makes_room(tmp_path, site):
     async with scripted(tmp_path, listener=site.listener + "\nmax_connections = 6") as rig:
         stalled = [await rig.exchange(b"\x16") for _ in range(5)]
         await eventually(lambda: rig.tally.connections == 5)
-        await trio.sleep(tls_handshake.STALLED_S + PAUSE_S)
+        await trio.sleep(tls_handshake.STALLED_AFTER_S + PAUSE_S)
         await site.client(rig)
         await trio.sleep(3 * PAUSE_S)
         assert not failures(rig), "the last free place was taken, and no client waits"
@@ -321,28 +321,28 @@ class HandshakeInProgress:
 
 
 @pytest.mark.parametrize(
-    ("older", "is_found"),
+    ("older", "regex_matches_value"),
     [(tls_handshake.EXAMINED_MAX - 1, True), (tls_handshake.EXAMINED_MAX, False)],
 )
 def test_only_the_oldest_handshakes_are_searched_for_a_stalled_one(older, is_found):
     handshakes = tls_handshake.TlsHandshakes()
     for _ in range(older):
-        handshakes.enter(HandshakeInProgress(is_stalled=False))
-    handshakes.enter(stalled := HandshakeInProgress(is_stalled=True))
-    handshakes.make_room(1, clients=older + 1)
+        handshakes.add(HandshakeInProgress(is_stalled=False))
+    handshakes.add(stalled := HandshakeInProgress(is_stalled=True))
+    handshakes.evict_stalled(1, client_count=older + 1)
     assert stalled.has_failed == is_found
 
 
 @pytest.mark.parametrize(
     ("stalled", "others", "closed"),
-    [(5, 5, 0), (8, 2, 3), (2_000, 0, tls_handshake.CROWDED_OUT_MAX)],
+    [(5, 5, 0), (8, 2, 3), (2_000, 0, tls_handshake.EVICTED_AT_ONCE_MAX)],
 )
 def test_a_full_listener_closes_only_the_handshakes_beyond_their_share(stalled, others, closed):
     handshakes = tls_handshake.TlsHandshakes()
     begun = [HandshakeInProgress(is_stalled=True) for _ in range(stalled)]
     for each in begun:
-        handshakes.enter(each)
-    handshakes.make_room(4_096, clients=stalled + others)
+        handshakes.add(each)
+    handshakes.evict_stalled(4_096, client_count=stalled + others)
     assert sum(each.has_failed for each in begun) == closed
 
 

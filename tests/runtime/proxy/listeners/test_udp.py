@@ -9,9 +9,9 @@ import trio
 from structlog.testing import capture_logs
 
 from meshlb.model import Address, BackendState
-from meshlb.net.descriptors import left_to_flows
+from meshlb.net.descriptors import fd_limit_for_udp_listener
 from meshlb.proxy.listeners.udp import DATAGRAMS_PER_EVENT_MAX, UdpListener
-from meshlb.proxy.listeners.udp_backlog import WAITING_BYTES_MAX
+from meshlb.proxy.listeners.udp_backlog import BUFFER_BYTES_MAX
 from meshlb.proxy.listeners.udp_flow import REPLIES_PER_EVENT_MAX
 from tests.descriptors import descriptors_left, open_descriptors
 from tests.runtime.proxy.listeners.udp_rig import BY_ADDRESS, Port, UdpRig, running
@@ -100,7 +100,7 @@ async def test_waiting_datagrams_are_limited_over_all_flows():
                 await rig.send(client, bytes(60_000))
                 sent = (number * each + count + 1) * 60_000
                 await eventually(lambda sent=sent: taken(listener) == sent)
-        assert WAITING_BYTES_MAX - 60_000 < listener.backlogs.size_bytes <= WAITING_BYTES_MAX
+        assert BUFFER_BYTES_MAX - 60_000 < listener.backlogs.size_bytes <= BUFFER_BYTES_MAX
         rig.plane.listeners.current[0].clients.cut()
         assert listener.backlogs.size_bytes == 0
 
@@ -135,7 +135,7 @@ async def test_flows_leave_descriptors_to_others():
                 assert await rig.backends["s1"].hear() == b"%d" % number
                 rig.clients.remove(client)
                 client.close()
-            assert rig.flows == left_to_flows()
+            assert rig.flows == fd_limit_for_udp_listener()
             assert set(rig.dropped) == {"flow-evicted"}
 
 

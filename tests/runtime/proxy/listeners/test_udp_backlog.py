@@ -7,8 +7,8 @@ import trio
 
 from meshlb.model import BackendState
 from meshlb.proxy.listeners.udp_backlog import (
+    BUFFER_BYTES_MAX,
     OVERHEAD_BYTES,
-    WAITING_BYTES_MAX,
     Backlog,
     BacklogBuffer,
 )
@@ -31,7 +31,7 @@ def test_one_flow_may_fill_the_buffer_but_has_to_make_room_for_others(size):
     drops = []
     buffer = BacklogBuffer(lambda: drops.append(None))
     first, second, quiet = (Backlog(buffer) for _ in range(3))
-    fitting = WAITING_BYTES_MAX // (size + OVERHEAD_BYTES)
+    fitting = BUFFER_BYTES_MAX // (size + OVERHEAD_BYTES)
     for backlog, count in (first, fitting + 1), (second, fitting), (quiet, 5):
         for _ in range(count):
             backlog.add(bytearray(size))

@@ -15,8 +15,8 @@ from meshlb.config import Settings
 from meshlb.config.values.kinds import ServicePort
 from meshlb.model import POSITIONS, Address, BackendState
 from meshlb.outcomes import Reason
-from meshlb.proxy.listeners.udp import REFUSED_MAX
-from meshlb.proxy.listeners.udp_flow import KEPT_BYTES_MAX
+from meshlb.proxy.listeners.udp import REFUSED_SOURCES_MAX
+from meshlb.proxy.listeners.udp_flow import RESENDABLE_BYTES_MAX
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from meshlb.upstream.backend import ALL_ADDRESSES
 from meshlb.upstream.discovery.pod_source import PodSource
@@ -61,7 +61,7 @@ async def test_a_new_flow_of_a_pinned_client_waits_for_a_restart():
 
 async def test_a_refused_datagram_beyond_the_limit_is_not_sent_again():
     async with running(is_probed=False) as rig:
-        await send_while_stopped(rig, rig.client(), bytes(KEPT_BYTES_MAX + 1), b"small")
+        await send_while_stopped(rig, rig.client(), bytes(RESENDABLE_BYTES_MAX + 1), b"small")
         assert await start_again(rig).hear() == b"small"
         assert rig.dropped == {"unsent": 1}
 
@@ -115,7 +115,7 @@ async def test_datagrams_that_wait_for_a_claim_move_with_their_flow():
         await rig.backends["s1"].nothing()
 
 
-@pytest.mark.parametrize(("sources", "each"), [(1, 60), (REFUSED_MAX + 4, 1)])
+@pytest.mark.parametrize(("sources", "each"), [(1, 60), (REFUSED_SOURCES_MAX + 4, 1)])
 async def test_refused_datagrams_do_not_count_as_a_client_each(unhurried, sources, each):
     async with running(listener='from = ["192.0.2.0/24"]') as rig:
         for _ in range(sources):
@@ -123,7 +123,7 @@ async def test_refused_datagrams_do_not_count_as_a_client_each(unhurried, source
         while rig.dropped.get("refused", 0) + rig.dropped.get("unread", 0) < sources * each:
             await trio.lowlevel.checkpoint()
         counters = rig.plane.stats.counters.listeners["dns"]
-        assert counters.accepted == counters.unserved == min(sources, REFUSED_MAX)
+        assert counters.accepted == counters.unserved == min(sources, REFUSED_SOURCES_MAX)
         assert rig.flows == 0
 
 
@@ -216,8 +216,8 @@ async def test_a_closed_port_diverts_flows_until_it_opens_while_a_tcp_check_pass
             await send_while_stopped(rig, first, b"line")
             assert await rig.backends["s2"].hear() == b"line"
             assert rig.backend("s1").state is BackendState.UP
-            await rig.send(late, bytes(KEPT_BYTES_MAX + 1))  # A refusal would lose it.
-            assert await rig.backends["s2"].hear() == bytes(KEPT_BYTES_MAX + 1)
+            await rig.send(late, bytes(RESENDABLE_BYTES_MAX + 1))  # A refusal would lose it.
+            assert await rig.backends["s2"].hear() == bytes(RESENDABLE_BYTES_MAX + 1)
             await rig.exchange(rig.client(), "s2")
             assert len(rig.table.claims) == 3  # No pin has moved.
             start_again(rig)
@@ -320,13 +320,13 @@ class NoPods(PodSource):
     def pods(self, source):
         return ()
 
-    def standing(self, source):
+    def age_and_fault(self, source):
         return 0.0, ""
 
 
 async def test_a_reload_that_is_dropped_gives_a_pool_no_tcp_clients():
     async with running(is_probed=False) as rig:
-        rig.plane.backend_watch.discoverer.open_pods = NoPods
+        rig.plane.backend_watch.discoverer.open_pod_source = NoPods
         service = ServicePort("shop", "app", "53")  # Reloads keep only the pools of Services.
         app = rig.plane.settings.pools["app"].model_copy(update={"discover": service})
         settings = rig.plane.settings.model_copy(update={"pools": {"app": app}})
@@ -374,4 +374,4 @@ async def test_a_reply_is_noted_for_the_probes_of_its_backend():
     async with running(is_probed=False) as rig:
         await rig.exchange(rig.client(), "s1")
         rig.plane.listeners.current[0].sum_up()
-        assert 0 < rig.backend("s1").udp_port.answered_at <= trio.current_time()
+        assert 0 < rig.backend("s1").udp_port.replied_at <= trio.current_time()

@@ -8,10 +8,10 @@ from structlog.testing import capture_logs
 
 from meshlb.model import POSITIONS, BackendState
 from meshlb.native import is_compiled
-from meshlb.net.reactor import ENDS_MAX
+from meshlb.net.reactor import HANG_UPS_PER_BATCH_MAX
 from meshlb.net.sockets.udp import has_large_queue
-from meshlb.outcomes import SILENT_S
-from meshlb.proxy.listeners.udp_plan import PICKS_PREPARED_S, SPARE_SOCKET_S
+from meshlb.outcomes import STILL_WAITING_AFTER_S
+from meshlb.proxy.listeners.udp_plan import PICKS_VALID_S, SPARE_SOCKET_S
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from tests.descriptors import descriptors_left, open_descriptors
 from tests.runtime.proxy.listeners.udp_rig import (
@@ -46,7 +46,7 @@ async def test_flows_are_counted_and_logged_without_objects(unhurried, tmp_path,
             await rig.exchange(rig.client(), "s1")
         await rig.send(rig.client(), b"ignored")
         await rig.backends["s1"].hear()
-        await leap(unhurried, SILENT_S + 1)
+        await leap(unhurried, STILL_WAITING_AFTER_S + 1)
         counters = rig.plane.stats.counters.listeners["dns"]
         assert counters.outcomes == {"served/app/s1/": 4, "unanswered/app/s1/": 1}
         assert counters.tunnel_bytes == {"upstream/app/s1": 39, "downstream/app/s1": 48}
@@ -99,7 +99,7 @@ async def test_prepared_choices_keep_the_order_and_follow_the_backends(unhurried
         for _ in range(2):
             for name in ("s1", "s2") * 4:
                 await rig.exchange(rig.client(), name)
-            unhurried.jump(PICKS_PREPARED_S)
+            unhurried.jump(PICKS_VALID_S)
         for name in ("s1", "s2") * 2:
             await rig.exchange(rig.client(), name)
         rig.backend("s1").set_admin_state(BackendState.DRAINING)
@@ -144,7 +144,7 @@ async def test_a_flow_that_gets_no_descriptor_is_dropped_and_counted():
 
 async def test_busy_flows_do_not_escape_an_order_that_takes_turns():
     async with running("s1", "s2", is_probed=False) as rig:
-        clients = [rig.client() for _ in range(4 * ENDS_MAX)]
+        clients = [rig.client() for _ in range(4 * HANG_UPS_PER_BATCH_MAX)]
         for number, client in enumerate(clients):
             await rig.exchange(client, f"s{number % 2 + 1}")
         rig.backend("s1").set_admin_state(BackendState.DRAINING)
@@ -207,10 +207,10 @@ async def test_only_a_busy_one_way_listener_pauses_and_not_once_it_is_parked(
             mock_clock.jump(0.11)
             rig.send_at_once(client, *lines)
             assert [await backend.hear() for _ in lines] == lines
-        assert bool(listener._plan.timers) != has_replies
+        assert bool(listener._plan.pause_timers) != has_replies
         mock_clock.rate = 1
         listener.park()
-        assert not listener._plan.timers
+        assert not listener._plan.pause_timers
         rig.send_at_once(client, b"parked")
         await backend.nothing()
         listener.unpark()

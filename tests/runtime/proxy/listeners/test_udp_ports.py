@@ -5,7 +5,7 @@ import os
 import pytest
 import trio
 
-from meshlb.net.descriptors import allowed
+from meshlb.net.descriptors import fd_limit
 from meshlb.proxy.listeners import udp_ports
 from tests.descriptors import descriptors_left
 from tests.runtime.proxy.listeners.udp_rig import running
@@ -46,9 +46,9 @@ async def test_no_flow_gets_a_port_at_which_a_reply_is_outstanding():
 async def test_ports_rest_for_a_limited_time_and_leave_some_to_new_flows(autojump_clock):
     ports = udp_ports.FlowPorts()
     for port in range(12):
-        ports.rest(port)
+        ports.start_cooldown(port)
     assert list(filter(ports.is_in_cooldown, range(12))) == list(range(3, 12))
-    await trio.sleep(udp_ports.REST_S)
+    await trio.sleep(udp_ports.COOLDOWN_S)
     assert not any(map(ports.is_in_cooldown, range(12)))
 
 
@@ -56,11 +56,13 @@ async def test_two_listeners_have_a_quarter_of_the_descriptors_each():
     with descriptors_left(400 + 4 * max(map(int, os.listdir("/proc/self/fd")))):
         async with running(listener=SECOND, is_probed=False) as rig:
             for address in rig.plane.addresses.values():
-                for _ in range(allowed() // 3):
+                for _ in range(fd_limit() // 3):
                     await (client := rig.client()).sock.sendto(b"?", (address.host, address.port))
                     await rig.backends["s1"].hear()
                     rig.clients.remove(client)
                     client.close()
             assert (
-                rig.flows == rig.plane.stats.counters.listeners["ntp"].connections == allowed() // 4
+                rig.flows
+                == rig.plane.stats.counters.listeners["ntp"].connections
+                == fd_limit() // 4
             )

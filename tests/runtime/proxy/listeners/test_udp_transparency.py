@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshlb.config.advice import silent_probes, warnings
+from meshlb.config.advice import warnings, weak_udp_health_checks
 from meshlb.config.loader import parse
 from meshlb.config.releases import unknown_options
 from meshlb.model import Address
-from meshlb.monitoring.rules.transparency import of_transparency
+from meshlb.monitoring.rules.transparency import transparency_findings
 from meshlb.net.addresses.interfaces import NET_RAW, has_capability
-from meshlb.net.sockets.transparent import envelope_for
+from meshlb.net.sockets.transparent import transparent_headers_for
 from meshlb.proxy.listeners.udp_transparency import TransparentSender
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from tests.peers.harness.network import Network
@@ -32,7 +32,7 @@ async def source_seen(rig: UdpRig, client: Port) -> str:
 
 
 def findings(rig: UdpRig) -> str:
-    return "".join(map(repr, of_transparency(rig.plane.listeners.transparency_faults())))
+    return "".join(map(repr, transparency_findings(rig.plane.listeners.transparency_faults())))
 
 
 @pytest.mark.parametrize("pool", ["", BY_ADDRESS])
@@ -134,7 +134,7 @@ async def test_without_the_capability_backends_see_the_node_and_that_is_a_findin
     ],
 )
 def test_a_source_that_cannot_be_routed_is_not_kept(client, backend):
-    assert envelope_for(client, backend) is None
+    assert transparent_headers_for(client, backend) is None
 
 
 @pytest.mark.parametrize(
@@ -232,7 +232,7 @@ def test_a_check_by_tcp_is_reported_for_a_transparent_pool_and_for_an_older_rele
         '[pool.app]\nhealth.protocol = "tcp"\n'
         'backend = [{ name = "s1", address = "192.0.2.1:514" }]\n'
     )
-    (warning,) = silent_probes(parse(text + TRANSPARENT, directory=Path("/nowhere")))
+    (warning,) = weak_udp_health_checks(parse(text + TRANSPARENT, directory=Path("/nowhere")))
     assert "closed UDP port" in warning
     (fault,) = unknown_options("0.7.1", tomllib.loads(text), Path())
     assert fault.startswith("pool.app.health.protocol")

@@ -307,7 +307,11 @@ async def test_a_service_is_asked_by_so_many_at_a_time_as_it_takes(rig: Rig):
         await backend.answer(client, b"", b"Connection: close")
     login = rig.backend("l1", "login")
     login.set_capacity(
-        1, wait_s=60, reactor=rig.plane._reactor, side=LimitSharing, redispatchable=Queue()
+        1,
+        queue_timeout_s=60,
+        reactor=rig.plane._reactor,
+        limit_sharing=LimitSharing,
+        redispatchable=Queue(),
     )
     for client, _, _ in clients:
         await client.say(get(b"/app"))
@@ -555,7 +559,7 @@ async def test_a_request_that_waits_for_a_backend_is_not_sent_to_the_service_aga
     await service.say(LETS_IN)
     exchange = rig.downstreams[0].exchange
     await eventually(lambda: exchange.state.decision is not None)
-    assert not exchange.give_back()
+    assert not exchange.release_for_handover()
     new = rig.add_backend("s2").replace("pool.app", "pool.new")
     await rig.reload(('"/app"\npool = "app"', '"/app"\npool = "new"'), more=new)
     backend = await rig.accept("s2")
@@ -766,7 +770,7 @@ async def test_a_service_that_breaks_off_has_failed_and_is_not_asked_again(rig, 
     client, service, _ = await asked(rig, get(b"/app"))
     if is_reused:
         await service.say(LETS_IN)
-        await (await rig.accept_request()).answer(client)
+        await (await rig.accept_request()).send_filter_response(client)
         await client.ask(service, get(b"/app"))
     await service.say(said)
     await service.close()

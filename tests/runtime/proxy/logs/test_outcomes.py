@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshlb.counters import OUTCOMES_MAX, ListenerCounters
-from meshlb.outcomes import SILENT_S, Blame, ClientSample, Reason
+from meshlb.outcomes import STILL_WAITING_AFTER_S, Blame, ClientSample, Reason
 from meshlb.proxy.logs.reasons import cause_of
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -58,7 +58,7 @@ async def test_clients_are_counted_while_they_wait_and_when_they_give_up(rig: Ri
     _, streaming = await rig.asked(get(b"/", b"Accept: text/event-stream"))
     await streaming.say(ok(b"pauses")[:-1])
     await tunnel(rig)
-    await trio.sleep(3 * SILENT_S)
+    await trio.sleep(3 * STILL_WAITING_AFTER_S)
     await counted(rig, still_waiting=1, body_stalled=1, served=1)
     waiting.reset()
     await counted(rig, still_waiting=1, body_stalled=1, served=1, gave_up=1)
@@ -112,7 +112,7 @@ async def test_clients_that_a_full_listener_keeps_out_are_counted_once(tmp_path,
         await tunnel(rig)
         for _ in range(2):
             await rig.exchange(get())
-        await trio.sleep(3 * SILENT_S)
+        await trio.sleep(3 * STILL_WAITING_AFTER_S)
         await counted(rig, served=1, connection_limit=2)
 
 
@@ -153,7 +153,7 @@ async def test_a_websocket_is_cut_short_only_if_the_backend_begins_to_close(
             await trio.sleep(0.01)
             await sender.pass_to(receiver, frame)
             for each in rig.plane.tunnels if rests else ():
-                each.rest()
+                each.hibernate()
         await backend.close()
         await client.rest()
         await client.close()
@@ -185,7 +185,7 @@ async def test_a_websocket_is_dropped_if_the_backend_ends_it_unasked(
 ):
     async with scripted(tmp_path) as rig:
         ends = await tunnel(rig)
-        await trio.sleep(SILENT_S + 2)
+        await trio.sleep(STILL_WAITING_AFTER_S + 2)
         for each in rig.plane.tunnels if has_objects else ():
             each.wake()
         for word in story.split():

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from meshlb.counters import BUCKETS_S, ListenerCounters, RequestCounters
-from meshlb.proxy.logs.request_counts import ENDED_MAX, RequestCounts
+from meshlb.proxy.logs.request_counts import FINISHED_MAX, RequestCounts
 from tests.runtime.proxy.listeners.forward_proxy import Names, forwarding, port_of
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -106,14 +106,14 @@ async def test_a_backend_that_is_gone_counts_no_more_and_its_listener_keeps_the_
 
 @pytest.mark.plain
 async def test_more_requests_than_are_summed_up_at_a_time_all_count(rig: Rig, monkeypatch):
-    monkeypatch.setattr("meshlb.proxy.logs.request_counts.ENDED_MAX", 2)
-    monkeypatch.setattr("meshlb.proxy.logs.request_counts.USUAL_STATUS", -1)
+    monkeypatch.setattr("meshlb.proxy.logs.request_counts.FINISHED_MAX", 2)
+    monkeypatch.setattr("meshlb.proxy.logs.request_counts.SIMPLE_STATUS", -1)
     client, backend = await rig.asked()
     for _ in range(4):
         await backend.answer(client)
         await client.ask(backend, get())
-    latest = rig.plane.stream_listeners[0].context.recorder.requests.latest.values()
-    assert [len(each.ended) for each in latest] == [0]
+    latest = rig.plane.stream_listeners[0].context.recorder.requests.pending.values()
+    assert [len(each.finished) for each in latest] == [0]
     await backend.answer(client)
     assert statuses(rig) == {"app/s1": {2: 5}}
 
@@ -127,7 +127,7 @@ async def test_a_forward_proxy_counts_no_destination_by_its_name(tmp_path):
         await there.answer(client, b"four")
         assert statuses(rig) == {"/": {2: 1}}
         assert rig.tally.requests["/"].down_bytes == 4
-        assert [*rig.plane.stream_listeners[0].context.recorder.requests.latest] == ["/"]
+        assert [*rig.plane.stream_listeners[0].context.recorder.requests.pending] == ["/"]
 
 
 async def test_each_request_counts_in_the_buckets_of_its_time(tmp_path, unhurried):
@@ -148,6 +148,6 @@ async def test_each_request_counts_in_the_buckets_of_its_time(tmp_path, unhurrie
 
 def test_requests_do_not_pile_up_while_nobody_reads_the_counters():
     counts = RequestCounts(counters := ListenerCounters())
-    for _ in range(ENDED_MAX):
+    for _ in range(FINISHED_MAX):
         counts.add(None, None, (404, 0.0, 1.0, 1.0, 0, 0, None))
-    assert counters.answered[4] == ENDED_MAX
+    assert counters.answered[4] == FINISHED_MAX

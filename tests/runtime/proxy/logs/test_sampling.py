@@ -3,7 +3,7 @@
 from collections import Counter
 
 from meshlb.outcomes import ClientSample
-from meshlb.proxy.logs.sampling import KEPT_MAX, PER_S_MAX, Candidate, Sampler
+from meshlb.proxy.logs.sampling import KEPT_MAX, SAMPLES_PER_S_MAX, Candidate, Sampler
 
 
 def asking(target: bytes, host: bytes = b"shop") -> Candidate:
@@ -15,7 +15,7 @@ def test_a_page_has_a_host_but_no_values_and_a_family_has_no_ids() -> None:
         *map(asking, (b"/item/1?v=a", b"/item/1?v=b", b"/item/2?v=c")),
         asking(b"/item/1?v=a", b"x"),
     ]
-    Sampler().take([("app/s1", some)], samples := Counter[str]())
+    Sampler().sample([("app/s1", some)], samples := Counter[str]())
     first, *others = map(ClientSample.unpack, samples)
     alike = [(each.page == first.page, each.family == first.family) for each in others]
     assert alike == [(True, True), (False, True), (False, False)]
@@ -25,9 +25,9 @@ def test_a_page_has_a_host_but_no_values_and_a_family_has_no_ids() -> None:
 def test_samples_are_bounded_and_busy_pools_do_not_crowd_out_a_quiet_one() -> None:
     samples = Counter[str]()
     busy = [(f"busy/s{n}", [asking(b"/")] * 8) for n in range(KEPT_MAX)]
-    Sampler().take([*busy, ("quiet/s1", [asking(b"/")])], samples)
+    Sampler().sample([*busy, ("quiet/s1", [asking(b"/")])], samples)
     pools = Counter(ClientSample.unpack(key).pool for key in samples)
-    assert pools == {"quiet": 1, "busy": PER_S_MAX - 1}
+    assert pools == {"quiet": 1, "busy": SAMPLES_PER_S_MAX - 1}
 
 
 def test_a_sample_says_whether_a_crawler_asks_and_whether_for_an_image() -> None:
@@ -38,6 +38,6 @@ def test_a_sample_says_whether_a_crawler_asks_and_whether_for_an_image() -> None
         b"Accept: text/html,image/avif": (0, 0),
     }.items():
         candidate = ("", None, 200, 0.0, 0, b"GET / HTTP/1.1\r\n%b\r\n\r\n" % line, b"client")
-        Sampler().take([("app/s1", [candidate])], samples := Counter[str]())
+        Sampler().sample([("app/s1", [candidate])], samples := Counter[str]())
         (sample,) = map(ClientSample.unpack, samples)
         assert (sample.is_crawler, sample.wants_image) == expected, line

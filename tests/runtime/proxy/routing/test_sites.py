@@ -70,7 +70,7 @@ async def test_only_the_most_specific_site_applies_and_a_new_refusal_at_once(
 
 
 @pytest.mark.parametrize(
-    ("own", "is_passed"),
+    ("own", "is_forwarded"),
     [
         ({"host": "other.test"}, True),
         ({"host": "x.a.test"}, False),
@@ -89,7 +89,7 @@ async def test_a_site_cannot_pass_through_a_host_of_the_file(tmp_path, site, own
         sites = Sites({site: Site(passthrough="one")}, frozenset(["one"]))
         settings = plane.settings.model_copy(update={"listeners": (listener,)})
         await plane.apply(settings.with_sites(sites, hosts.pools))
-        assert bool(plane.stream_listeners[0].pools.passed_through("X.a.test.")) == is_passed
+        assert bool(plane.stream_listeners[0].pools.passthrough_target("X.a.test.")) == is_passed
 
 
 async def test_a_tunnel_ends_when_its_site_refuses_it(tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ async def test_a_session_keeps_its_pool_while_an_upgrade_has_paused_the_table(tm
         weigh(rig, app=1, canary=0)
         rig.plane.pause_table()
         await client.say(ANN)
-        await rig.plane.table.take_queries()
+        await rig.plane.stick_table.take_queries()
         rig.plane.use_table(rig.table, rig.table.now)
         await client.message()
         assert answered(rig) == {"canary": 2}

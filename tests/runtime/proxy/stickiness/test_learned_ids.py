@@ -5,7 +5,7 @@ import gzip
 import pytest
 import trio
 
-from meshlb.core.pins.pin import INQUIRED
+from meshlb.core.pins.pin import INQUIRY_BACKEND
 from meshlb.native import is_compiled
 from tests.runtime.proxy.fast_path.traffic import BY_PYTHON, by_python, exchange, questions_asked
 from tests.runtime.proxy.messages import chunk, get, head, ok, ok_chunked, post
@@ -26,7 +26,7 @@ def response(status: int, body: bytes = b"", *fields: bytes) -> bytes:
 
 
 def pinned(rig: Rig) -> list[str]:
-    return [pin.backend for pin in rig.table.pins.values() if pin.backend != INQUIRED]
+    return [pin.backend for pin in rig.table.pins.values() if pin.backend != INQUIRY_BACKEND]
 
 
 def counted(rig: Rig, outcome: str) -> int:
@@ -147,7 +147,11 @@ async def test_each_unknown_id_of_a_request_is_asked_about_under_another_key(tmp
         client, backend = await rig.asked(get(b"/jobs/a:1?task=7"))
         await backend.answer(client)
         await exchange(client, backend, post(b""), ok(BODY))
-        assert [each.backend for each in rig.table.pins.values()] == [INQUIRED, INQUIRED, "s1"]
+        assert [each.backend for each in rig.table.pins.values()] == [
+            INQUIRY_BACKEND,
+            INQUIRY_BACKEND,
+            "s1",
+        ]
 
 
 async def test_a_strict_minority_does_not_guess_the_backend_of_an_unknown_id(tmp_path):

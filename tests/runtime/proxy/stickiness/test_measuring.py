@@ -1,6 +1,6 @@
 """A data plane counts how clients find their backends, and samples their exchanges."""
 
-from meshlb.upstream.session_meter import QUICK_RUNS, RUN_SAMPLES
+from meshlb.upstream.session_meter import QUICK_BURSTS, SAMPLES_PER_BURST
 from meshlb.workers import control
 from meshlb.workers.messages import SampleMore, SampleReport, decode, encode
 from tests.runtime.proxy.messages import get
@@ -44,11 +44,11 @@ async def test_a_reload_or_a_suspicion_ends_the_long_pause_of_sampling(tmp_path)
             return bool(plane.samples.take())
 
         for reason in ("reload", "suspicion"):
-            for _ in range((QUICK_RUNS + 1) * RUN_SAMPLES):
-                plane.samples.charge(plane.pools["app"].connector.meter, plane._reactor.now)
+            for _ in range((QUICK_BURSTS + 1) * SAMPLES_PER_BURST):
+                plane.samples.count_sample(plane.pools["app"].connector.meter, plane._reactor.now)
             assert not await is_sampled()
             if reason == "reload":
                 await rig.reload()
             else:
-                control.apply(plane, *decode(encode(SampleMore(("removed", "app")))))
+                control.apply_notice(plane, *decode(encode(SampleMore(("removed", "app")))))
             assert await is_sampled(), reason

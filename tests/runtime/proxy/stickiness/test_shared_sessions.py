@@ -47,5 +47,5 @@ async def test_an_unpin_covers_the_pins_from_before_the_pools_shared(rig):
         await table.claim(Proposal(key, name, "s1", pool.rules[0].kind.recorded_as, 600, None))
     table.unpin = lambda key: table.pins.pop(key, None) is not None
     mesh = SimpleNamespace(table=table, clock=table)
-    assert PinCommands(mesh, None, rig)._unpin("app", "ann")
+    assert PinCommands(mesh, None, rig)._remove_pins("app", "ann")
     assert not table.pins

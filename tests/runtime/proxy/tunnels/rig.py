@@ -57,9 +57,9 @@ class TunnelRig:
             renew_every_s=renew_every_s,
             idle_s=idle_s,
             is_websocket=False,
-            host=self,
+            listener=self,
         )
-        down, up = [TunnelEnd.of(self.reactor, stream) for stream in streams]
+        down, up = [TunnelEnd.from_stream(self.reactor, stream) for stream in streams]
         tunnel = Tunnel(self, params, key=None, downstream=down, upstream=up, reactor=self.reactor)
         self.tunnels.append(tunnel)
         tunnel.start()

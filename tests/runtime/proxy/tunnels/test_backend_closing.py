@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshlb.model import POSITIONS, SessionKey
-from meshlb.tunnel.backend_closing import COMMAND_S, BackendClosing
+from meshlb.tunnel.backend_closing import COMMAND_TTL_S, BackendClosing
 from meshlb.tunnel.surplus_closing import EXAMINED_MAX
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import QUIET_S
@@ -38,7 +38,7 @@ async def test_an_order_lapses_if_the_backend_does_not_pause(tmp_path, unhurried
         client, backend = await tunnel(rig)
         (only,) = rig.plane.tunnels
         only.key = SessionKey(bytes(16))
-        for number in range(round(1.2 * COMMAND_S / 0.02)):
+        for number in range(round(1.2 * COMMAND_TTL_S / 0.02)):
             await backend.pass_to(client, b"x")
             if not number:
                 rig.plane.backend_closing.close(only.params.backend, 1)
@@ -51,7 +51,7 @@ async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojum
     closed = []
 
     class Stream(Tunnel):
-        key, params, owes_bytes = None, Mock(is_websocket=False), False
+        key, params, has_unacked_bytes = None, Mock(is_websocket=False), False
         closed = False
 
         def __init__(self) -> None:

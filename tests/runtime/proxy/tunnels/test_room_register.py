@@ -157,7 +157,7 @@ BRIEF_FINISH = BY_HOST.replace("shared", 'finish_time = "200ms", shared')
 
 @pytest.mark.usefixtures("either_way")
 async def test_a_get_starts_over_a_limited_number_of_times(tmp_path, monkeypatch):
-    monkeypatch.setattr(room_streams, "POLL_S_MIN", 0.0)
+    monkeypatch.setattr(room_streams, "LONG_POLL_S_MIN", 0.0)
     async with scripted(tmp_path, sticky=BY_HOST) as rig:
         client, backend = await rig.asked(get())
         await backend.answer(client)
@@ -179,7 +179,7 @@ async def test_the_time_at_the_old_backend_does_not_count_against_a_routes_timeo
         await eventually(lambda: bool(rig.plane.tunnels.rooms.backend_of))
         (exchange,) = rig.plane.tunnels.rooms.backend_of
         ends_at = exchange.state.timeout_at()
-        await trio.sleep(2 * room_streams.POLL_S_MIN)
+        await trio.sleep(2 * room_streams.LONG_POLL_S_MIN)
         exchange.context.reactor.update_time()
         close_all_rooms(rig)
         backend = await rig.accept()
@@ -217,18 +217,18 @@ async def test_a_move_waits_for_a_write_on_a_reused_backend_connection(tmp_path,
         await backend.say(earlier)
         await client.message()
         await client.ask(backend, post(b"edit"))
-        await eventually(lambda: bool(rig.plane.tunnels.rooms.writes))
+        await eventually(lambda: bool(rig.plane.tunnels.rooms.unanswered_writes))
         await backend.answer(client)
-        assert not rig.plane.tunnels.rooms.writes
+        assert not rig.plane.tunnels.rooms.unanswered_writes
 
 
 async def test_a_write_gets_its_time_and_no_invitation_to_repeat(tmp_path):
     async with scripted(tmp_path, sticky=BRIEF_FINISH) as rig:
         client, backend = await rig.asked(post(b""))
-        await eventually(lambda: bool(rig.plane.tunnels.rooms.writes))
+        await eventually(lambda: bool(rig.plane.tunnels.rooms.unanswered_writes))
         close_all_rooms(rig)
         await backend.answer(client)
-        assert not rig.plane.tunnels.rooms.writes
+        assert not rig.plane.tunnels.rooms.unanswered_writes
         await client.say(post(b""))
         await until_rooms_are_closed(rig)
         answer = (await client.remains()).lower()

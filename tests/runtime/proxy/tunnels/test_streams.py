@@ -150,8 +150,8 @@ class Shuffling(Reactor):
         time.sleep(self.rng.choice((0, 0.0005, 0.003)))
         return super()._serve(until)
 
-    def _handle(self, events: list[tuple[int, int]]) -> None:
-        super()._handle(self.rng.sample(events, len(events)))
+    def _dispatch_events(self, events: list[tuple[int, int]]) -> None:
+        super()._dispatch_events(self.rng.sample(events, len(events)))
 
 
 async def test_no_order_of_events_keeps_a_byte_from_arriving():

@@ -13,7 +13,7 @@ from tests.tasks import running_tasks
 async def keep_ordering(rig) -> None:
     """Order one WebSocket to be closed until it is, as a rebalance does."""
     while True:
-        rig.plane.surplus.close(1)
+        rig.plane.surplus_closing.close(1)
         await trio.sleep(0.5)
 
 
@@ -23,7 +23,7 @@ async def test_the_oldest_is_asked_to_come_back_and_the_others_go_on(tmp_path, u
         for each in (oldest, *others):
             await chat(*each)
         await trio.sleep(2 * websocket_closing.QUIET_S)
-        rig.plane.surplus.close(1)
+        rig.plane.surplus_closing.close(1)
         await oldest[0].hear(COME_BACK)
         for end in oldest:
             await end.close()
@@ -66,9 +66,9 @@ async def test_of_tcp_tunnels_only_a_silent_one_is_closed(tmp_path, unhurried):
         busy, (half_closed, its_backend), _ = pairs
         await half_closed.stream.send_eof()
         with trio.fail_after(30):
-            while rig.plane.surplus.counts() == {"tcp": 3}:
+            while rig.plane.surplus_closing.counts() == {"tcp": 3}:
                 await chat(*busy)
-                rig.plane.surplus.close(30, ConnectionKind.TCP)
+                rig.plane.surplus_closing.close(30, ConnectionKind.TCP)
                 await trio.sleep(0.02)
         assert rig.plane.stats.counters.tunnels_rebalanced == {"tcp": 1}
         await chat(*busy)
@@ -86,9 +86,9 @@ async def test_a_client_that_waits_for_an_answer_goes_last(tmp_path):
         await oldest.pass_to(slow, b"query")
         await fast.pass_to(idle, b"answer")
         await trio.sleep(2 * websocket_closing.QUIET_S)
-        rig.plane.surplus.close(1, ConnectionKind.TCP)
+        rig.plane.surplus_closing.close(1, ConnectionKind.TCP)
         await eventually(lambda: len(rig.plane.tunnels) == 1)
         await oldest.pass_to(slow, b"more")
         await trio.sleep(2 * websocket_closing.QUIET_S)
-        rig.plane.surplus.close(1, ConnectionKind.TCP)  # Some backends never answer.
+        rig.plane.surplus_closing.close(1, ConnectionKind.TCP)  # Some backends never answer.
         await eventually(lambda: len(rig.plane.tunnels) == 0)

@@ -218,7 +218,7 @@ async def test_a_slow_reader_gets_all_that_came_before_a_reset(rig: TunnelRig):
 async def test_an_end_that_reads_nothing_before_a_reset_is_reset_all_the_same(rig: TunnelRig):
     await gone_behind(bytes(1 << 20), rig)
     (tunnel,) = rig.tunnels
-    await eventually(lambda: tunnel.upstream.lost)
+    await eventually(lambda: tunnel.upstream.is_lost)
     tunnel.check_deadline(rig.reactor.now)
     assert rig.released == 0
     tunnel.check_deadline(rig.reactor.now + STALL_S_MAX)

@@ -38,7 +38,7 @@ async def test_a_client_is_told_and_its_answer_goes_to_the_backend(tmp_path, unh
 async def test_a_client_that_does_not_answer_is_disconnected_and_the_backend_told(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(websocket_closing, "ANSWER_S_MAX", 0.1)
+    monkeypatch.setattr(websocket_closing, "CLOSE_REPLY_S_MAX", 0.1)
     async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         async with draining(rig):

@@ -25,11 +25,11 @@ async def successor_of(rig: Rig, old: str = "", new: str = "") -> AsyncIterator[
 def move(rig: Rig, successor: Rig) -> int:
     """Everything that can move, moves; how much that was."""
     moved = 0
-    while taken := handover.next_load(rig.plane):
+    while taken := handover.next_batch(rig.plane):
         sockets = [sock.dup() for sock in taken.sockets]
         for sock in sockets:
             sock.setblocking(False)
-        handover.unpack(successor.plane, taken.states, sockets)
-        taken.left()
+        handover.adopt_batch(successor.plane, taken.states, sockets)
+        taken.on_confirmed()
         moved += len(taken.states)
     return moved

@@ -16,7 +16,7 @@ BEYOND_TTL_S = 20
 
 async def fail_upgrade_slowly(rig: Rig, clock: MockClock) -> None:
     """Leave a look-up in the paused table open beyond the `ttl`, and then use the table again."""
-    await rig.plane.table.take_queries()
+    await rig.plane.stick_table.take_queries()
     clock.jump(BEYOND_TTL_S)
     rig.plane.use_table(rig.table, rig.table.now)
 

@@ -10,7 +10,7 @@ import trio
 from meshlb.net.fd_passing import FdChannel
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade import handover as migration
-from meshlb.proxy.upgrade.staying_connections import ARRIVING_S, StayingConnections
+from meshlb.proxy.upgrade.staying_connections import REQUEST_IN_FLIGHT_S, StayingConnections
 from tests.runtime.proxy.listeners.proxy_headers import BY_TLS, ENDS, EXPECTED
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.patience import NEVER_S
@@ -170,7 +170,7 @@ async def test_connections_that_are_put_back_work_as_before(tmp_path):
             lambda: len(rig.downstreams) == 1 and bool(rig.downstreams[0].partial_request)
         )
         handover.pause(rig.plane)
-        taken = handover.next_load(rig.plane)
+        taken = handover.next_batch(rig.plane)
         assert len(taken.states) == 2
         await client.say(b"meanwhile")
         await idle.say(b"\r\n")
@@ -286,8 +286,8 @@ async def test_an_earlier_process_closes_silent_clients_and_serves_half_a_head(t
         handover.pause(rig.plane)
         lingering = StayingConnections(rig.plane)
         lingering.stand_down()
-        await trio.sleep(ARRIVING_S + 0.1)
-        lingering.send_off()
+        await trio.sleep(REQUEST_IN_FLIGHT_S + 0.1)
+        lingering.drain_connections()
         await silent.ended()
         await slow.say(b"\r\n")
         await (await rig.accept_request()).answer(slow)
@@ -301,13 +301,13 @@ async def test_an_earlier_process_serves_no_request_behind_a_long_response(rig: 
     handover.pause(rig.plane)
     lingering = StayingConnections(rig.plane)
     lingering.stand_down()
-    lingering.send_off()
+    lingering.drain_connections()
     await backend.say(b"e")
     await client.until(b"e")
     await client.ended()
 
 
-@pytest.mark.parametrize("has_asked", [True, False])
+@pytest.mark.parametrize("has_sent_request", [True, False])
 async def test_a_client_that_has_moved_may_open_http2_only_with_its_first_bytes(
     tmp_path, has_asked
 ):
@@ -330,7 +330,7 @@ async def test_a_crowd_is_handed_over_in_several_loads(rig: Rig):
         lambda: sum(bool(each.partial_request) for each in rig.downstreams) == len(rig.clients)
     )
     handover.pause(rig.plane)
-    taken = handover.next_load(rig.plane)
+    taken = handover.next_batch(rig.plane)
     assert len(taken.states) == handover.MOVES_PER_MESSAGE_MAX
     taken.put_back()
     rig.plane.use_table(rig.table, rig.table.now)

@@ -103,7 +103,7 @@ async def test_without_a_channel_everybody_stays(tmp_path):
 
 
 async def test_a_taker_that_hangs_is_given_up(tmp_path, monkeypatch):
-    monkeypatch.setattr(migration, "TAKE_S_MAX", 0.05)
+    monkeypatch.setattr(migration, "CONFIRM_S_MAX", 0.05)
     async with connected(tmp_path, 1) as (rig, _, _clients):
         ours, theirs = channels(1)
         with pytest.raises(HandOverError, match="took too long"):

@@ -25,7 +25,7 @@ ROWS = struct.Struct("=8xQ80x")
 async def send_tunnels(rig: Rig, successor: Rig, rows: Path, *, sockmap: str = "old") -> None:
     """Send the sockmap `old` as 0.5.0 does, and then tunnels whose clients are in `sockmap`."""
     channel, other_end = FdChannel.pair()
-    load = handover.next_load(rig.plane)
+    load = handover.next_batch(rig.plane)
     for state in load.states:
         state["tunnel"][0][-1] = [sockmap, 0, 0]
     async with trio.open_nursery() as nursery:
@@ -36,7 +36,7 @@ async def send_tunnels(rig: Rig, successor: Rig, rows: Path, *, sockmap: str = "
         try:
             await channel.send(FdMessage("load", load.states, load.sockets))
             await channel.expect("taken")
-            load.left()
+            load.on_confirmed()
             await channel.send(FdMessage("done"))
         except HandOverError:
             load.put_back()
@@ -54,7 +54,7 @@ async def test_a_fin_waits_until_all_passed_bytes_are_read(rig: Rig, tmp_path, u
         await backend.hear(b"last")
         await backend.silent()
         if upgrade_fails:
-            load = handover.next_load(successor.plane)
+            load = handover.next_batch(successor.plane)
             successor.plane._reactor.deadlines.expire(trio.current_time() + 1)
             load.put_back()
         with FileIO(rows, "r+") as file:
@@ -88,6 +88,6 @@ async def test_a_sockmap_is_sent_on_under_a_name_of_this_process(rig: Rig, tmp_p
     async with successor_of(rig) as successor:
         await send_tunnels(rig, successor, rows, sockmap="old@0")
         (kept,) = handover._packed_sockmaps(successor.plane.tunnels.sockmaps).payload
-        load = handover.next_load(successor.plane)
+        load = handover.next_batch(successor.plane)
         assert kept["name"] == load.states[0]["tunnel"][0][-1].sockmap == f"old@{os.getpid()}"
         load.put_back()

@@ -10,7 +10,7 @@ from meshlb.core.affinity.dispatch import (
     ATTEMPTS_MAX,
 )
 from meshlb.model import BackendState
-from meshlb.upstream.connections.connector import ENDPOINT_S_MAX
+from meshlb.upstream.connections.connector import ENDPOINT_CONNECT_S_MAX
 from tests.runtime.proxy.messages import chunked, get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, reused, running, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE, BY_HEADER, KEYED
@@ -386,6 +386,6 @@ async def test_a_silent_address_does_not_get_the_whole_connect_time_out(tmp_path
     async with with_addresses(tmp_path, 2, 'connect_timeout = "30s"') as rig:
         rig.record("127.0.0.2")
         # The first attempt, which needs no task, may take half of the time-out.
-        with rig.swallowing("127.0.0.1"), trio.fail_after(15 + 4 * ENDPOINT_S_MAX):
+        with rig.swallowing("127.0.0.1"), trio.fail_after(15 + 4 * ENDPOINT_CONNECT_S_MAX):
             for client in [await rig.exchange(get()) for _ in range(2)]:
                 assert (await client.message()).status == 200

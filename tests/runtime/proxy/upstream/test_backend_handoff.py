@@ -101,6 +101,6 @@ async def test_discovered_backends_are_kept_with_those_that_leave():
     before.backend("b").set_presence(DnsPresence.LEAVING)
     packed = as_received(pack_backends([before.pool], Prober([])))
     assert restore_backends([after.pool], Prober([]), packed) == {"app"}
-    assert (after.pool.found, after.open) == (before.pool.found, ["a"])
+    assert (after.pool.discovered, after.open) == (before.pool.discovered, ["a"])
     for scene in (before, after):
         scene.reactor.close()

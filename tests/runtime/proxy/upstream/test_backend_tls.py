@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshlb.config.schema import PoolTlsSettings
-from meshlb.net.tls.to_backends import ClientTls
+from meshlb.net.tls.to_backends import UpstreamTls
 from tests.runtime.proxy.http2_end import Http2End
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -36,7 +36,7 @@ async def test_a_connection_to_a_backend_is_secured_and_kept(tmp_path, site, ver
             await backend.message()
             await backend.answer(client, body)
             await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
-            assert rig.backend().idle[0].is_quiet()
+            assert rig.backend().idle[0].is_still_usable()
             await client.say(get())
         assert rig.plane.stats.counters.connects == 1
 
@@ -115,7 +115,7 @@ async def test_alt_names_are_checked_in_place_of_the_server_name(tmp_path, site,
 def test_pools_share_a_context_only_while_they_verify_alike(site):
     def context(protocol: str = "http/1.1", **options: object) -> ssl.SSLContext:
         settings = PoolTlsSettings.model_construct(**{"ca": site.authority.ca, **options})
-        return ClientTls(settings, pool="app", protocol=protocol).context
+        return UpstreamTls(settings, pool="app", protocol=protocol).context
 
     first = context()
     assert context(server_name="other.example") is first
@@ -132,10 +132,10 @@ def test_a_replaced_ca_of_the_system_ends_the_sharing(tmp_path, site, monkeypatc
     (folder / "12345678.0").symlink_to(site.authority.ca)
     monkeypatch.setenv("SSL_CERT_DIR", f"{other_folders}{folder}")
     monkeypatch.setenv("SSL_CERT_FILE", "/nowhere")
-    first = ClientTls(PoolTlsSettings(), pool="app").context
-    assert ClientTls(PoolTlsSettings(), pool="other").context is first
+    first = UpstreamTls(PoolTlsSettings(), pool="app").context
+    assert UpstreamTls(PoolTlsSettings(), pool="other").context is first
     site.authority.ca.write_text("")
-    assert ClientTls(PoolTlsSettings(), pool="app").context is not first
+    assert UpstreamTls(PoolTlsSettings(), pool="app").context is not first
 
 
 async def test_without_verification_anybody_is_believed(tmp_path, site):

@@ -8,7 +8,12 @@ import trio
 
 from meshlb.core.affinity.decision import Decision
 from meshlb.model import BackendState
-from meshlb.upstream.backend import EndpointState, endpoint_states, set_addresses, use_endpoints
+from meshlb.upstream.backend import (
+    EndpointState,
+    apply_endpoint_states,
+    endpoint_states,
+    set_addresses,
+)
 from meshlb.upstream.health.panic import kept_by_panic
 from meshlb.upstream.health.prober import Prober
 from tests.runtime.proxy.rig import eventually, scripted
@@ -32,7 +37,7 @@ async def test_a_backend_drains_for_as_long_as_it_asks_for_it(host: str) -> None
         address = f"{host}:{server.socket.getsockname()[1]}"
         pool, upgraded, added = pools = [pool_of([address], **CHECK) for _ in range(3)]
         backend = pool.backends["s0"]
-        for each in pools if backend.is_named else ():
+        for each in pools if backend.has_host_name else ():
             set_addresses(each.backends["s0"], [("127.0.0.1", 0)])
         nursery.start_soon((prober := Prober([pool])).run)
         await prober.wait_first_round()
@@ -67,7 +72,7 @@ async def test_the_other_addresses_of_a_host_name_take_the_new_clients() -> None
     pool = pool_of(["app.test:80"])
     backend = pool.backends["s0"]
     states = tuple(EndpointState(f"127.0.0.{at}", 0, True, False, at == 1) for at in (1, 2))
-    use_endpoints(backend, states)
+    apply_endpoint_states(backend, states)
     assert (backend.accepts_new, endpoint_states(backend)) == (True, states)
     chosen = {pool.connector.endpoints.find_now(Decision(backend)).ip for _ in range(2)}
     assert chosen == {"127.0.0.2"}

@@ -13,7 +13,7 @@ import trio
 from meshlb.config.schema import HealthSettings
 from meshlb.model import Address, UnixAddress
 from meshlb.upstream.backend import set_addresses
-from meshlb.upstream.health.expectations import EXAMINED_BYTES_MAX, check_for_standbys
+from meshlb.upstream.health.expectations import EXAMINED_BYTES_MAX, standby_settings
 from meshlb.upstream.health.panic import kept_by_panic, panic_reason
 from meshlb.upstream.health.prober import Prober, probe
 from tests.runtime.proxy.rig import eventually
@@ -85,7 +85,7 @@ async def test_redis_passes_once_it_is_promoted(tmp_path: Path) -> None:
         assert fault.startswith('step 2: expected "role:master"')
         assert "role:slave" in fault
         check = {"timeout": "5s", "step": [login, role], "standby_expect": "role:slave"}
-        assert await probe(address, check_for_standbys(HealthSettings.model_validate(check))) == ""
+        assert await probe(address, standby_settings(HealthSettings.model_validate(check))) == ""
         assert "sesame" not in await fault_of(address, step=[login, typo])
         assert await fault_of(address, step=[login, promote, role]) == ""
 

@@ -115,7 +115,7 @@ async def test_a_rest_ends_when_the_pool_has_no_other_backend(tmp_path):
         s1.answer = BROKEN
         while state(rig) is BackendState.UP:
             await client.ask()
-        assert not rig.plane.backend_watch.prober.fails(rig.backend())
+        assert not rig.plane.backend_watch.prober.fails_probes(rig.backend())
         rig.origins["s2"].close()
         await eventually(lambda: state(rig) is BackendState.UP)
 

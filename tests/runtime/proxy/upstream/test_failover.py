@@ -160,7 +160,7 @@ async def test_a_backup_loses_connections_and_sessions_when_the_primary_is_back(
             rig.backend().set_admin_state(BackendState.UP)
             await ends[0].broken()
             await connected(rig, "s1")
-        assert rig.plane.pools["app"].reserve() == {"s2": "in reserve, as a backup"}
+        assert rig.plane.pools["app"].backends_in_reserve() == {"s2": "in reserve, as a backup"}
         await rig.reload(("close_backups = true", ""))
         assert rig.backend("s2").accepts_pinned
 
@@ -189,7 +189,7 @@ async def test_a_udp_flow_ends(tmp_path):
 async def test_a_backend_is_reported_down_only_after_all_processes_have_left_it(tmp_path):
     async with scripted(tmp_path, protocol="tcp", pool=DOWN, health='interval = "50ms"') as rig:
         have_left = trio.Event()
-        rig.plane.backend_watch.await_processes_by(have_left.wait)
+        rig.plane.backend_watch.set_process_barrier(have_left.wait)
         rig.origins["s1"].close()
         await eventually(lambda: rig.backend().is_cut_off)
         assert rig.backend().healthy
@@ -207,7 +207,7 @@ async def test_an_address_is_reported_down_only_after_all_processes_have_left_it
         await resolve_to_two_addresses(rig)
         failing = rig.backend().endpoints[1]
         prober, have_left = Prober(rig.plane.pools.values()), trio.Event()
-        prober.await_processes = have_left.wait
+        prober.wait_for_other_processes = have_left.wait
         async with running_tasks(prober.run):
             await eventually(lambda: failing.healthy)
             rig.origins["s2"].close()

@@ -12,9 +12,9 @@ from h2.settings import SettingCodes
 from hyperframe.frame import DataFrame
 
 from meshlb.core.protocols.http.fields import RESPONSE_HEAD_BYTES_MAX
-from meshlb.proxy.exchange.retries import REFUSALS_MAX, REPEATED_BYTES_MAX, Retries
+from meshlb.proxy.exchange.retries import REFUSALS_MAX, RETRY_BODY_BYTES_MAX, Retries
 from meshlb.upstream.connections.http2 import (
-    ROOM_BYTES_MIN,
+    SEND_WINDOW_BYTES_MIN,
     STREAMS_MAX,
     UNACKED_MS_MAX,
     SharedConnection,
@@ -444,7 +444,7 @@ async def test_uploads_that_a_backend_does_not_take_hold_up_no_others(rig: Rig):
     for _ in range(4):
         client.frames.send_data(stalled, bytes(16_000))
         await client.flush()
-    while full.frames.remote_flow_control_window(stream_id) >= ROOM_BYTES_MIN:
+    while full.frames.remote_flow_control_window(stream_id) >= SEND_WINDOW_BYTES_MIN:
         await full.next(events.DataReceived, stream_id)
     await client.ask(b"small")
     backend = await accepted(rig)
@@ -470,7 +470,7 @@ async def test_a_client_that_speaks_http2_is_told_that_its_request_was_refused(r
     for code in (ErrorCodes.ENHANCE_YOUR_CALM, ErrorCodes.CANCEL, ErrorCodes.REFUSED_STREAM):
         stream_id, _ = await backend.request()
         if code is ErrorCodes.REFUSED_STREAM:
-            for _ in range(0, REPEATED_BYTES_MAX, 16_000):
+            for _ in range(0, RETRY_BODY_BYTES_MAX, 16_000):
                 while client.frames.local_flow_control_window(asked) < 16_000:
                     await client.next(events.WindowUpdated)
                 client.frames.send_data(asked, bytes(16_000))
@@ -644,9 +644,9 @@ async def test_a_backend_is_told_the_limit_of_a_response_head(rig: Rig):
 
 def test_a_body_that_outgrows_a_second_attempt_is_not_held_in_memory():
     retries = Retries()
-    retries.keep(bytes(REPEATED_BYTES_MAX), REPEATED_BYTES_MAX)
+    retries.save_chunk(bytes(RETRY_BODY_BYTES_MAX), RETRY_BODY_BYTES_MAX)
     assert retries.body
-    retries.keep(b"!", REPEATED_BYTES_MAX + 1)
+    retries.save_chunk(b"!", RETRY_BODY_BYTES_MAX + 1)
     assert not retries.body
 
 
@@ -655,7 +655,7 @@ async def test_only_unacknowledged_bytes_limit_the_outage_that_a_connection_surv
     ((shared,),) = rig.backend().reserved.values()
 
     def limit_ms() -> int:
-        assert shared._tick, "expected a planned check"
+        assert shared._check_tick, "expected a planned check"
         shared.cancel_check()
         shared.check_deadline(trio.current_time())
         return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)

@@ -6,7 +6,7 @@ from hyperframe.frame import SettingsFrame
 
 from meshlb.config.schema import HealthSettings
 from meshlb.core.protocols.http.fields import RESPONSE_HEAD_BYTES_MAX
-from meshlb.upstream.health.http2_probe import HEALTH_CHECK
+from meshlb.upstream.health.http2_probe import GRPC_HEALTH_PATH
 from meshlb.upstream.health.prober import probe
 from tests.runtime.proxy.http2_end import Fields, Http2End, before_http2
 
@@ -64,7 +64,7 @@ async def test_a_grpc_server_says_whether_it_serves(tmp_path, message, fields, t
     body = b"" if message is None else b"\0" + len(message).to_bytes(4) + message
     heard, asked = await probed(tmp_path, SERVICE, body, fields, trailers)
     assert heard == said
-    assert asked[b":path"] == HEALTH_CHECK == b"/grpc.health.v1.Health/Check"
+    assert asked[b":path"] == GRPC_HEALTH_PATH == b"/grpc.health.v1.Health/Check"
     assert (asked[b":authority"], asked[b"te"]) == (b"shop", b"trailers")
 
 

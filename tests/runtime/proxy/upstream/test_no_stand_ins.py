@@ -45,7 +45,7 @@ async def test_no_other_pool_of_a_split_stands_in(tmp_path):
 async def test_least_connections_counts_the_claims_that_are_under_way(tmp_path):
     pool = f'balance = "least-connections"\nsticky = [{HEADER}]'
     async with scripted(tmp_path, "s1", "s2", pool=pool) as rig:
-        rig.backend("s1").elsewhere = 2
+        rig.backend("s1").peer_connections = 2
         rig.table.answers = trio.Event()
         for number in range(8):
             await rig.exchange(get(b"/", b"X-Key: %d" % number))

@@ -17,7 +17,7 @@ from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.upstream.backend import NOT_PROBED
 from meshlb.upstream.connections.http1 import INTERIM_RESPONSES_MAX
 from meshlb.upstream.health.outage import RESTART_S_MAX
-from meshlb.upstream.health.prober import BEGINNING_MAX, BEGINNING_S_MAX, Prober, probe
+from meshlb.upstream.health.prober import PROBE_START_S_MAX, STARTING_PROBES_MAX, Prober, probe
 from tests.fakes.certificates import Authority
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -318,15 +318,15 @@ async def test_probes_begin_in_groups_and_silent_backends_delay_the_next_group_b
         address = Address(origin.host, origin.port)
         backends = [
             BackendSettings.model_construct(name=f"s{n}", address=address)
-            for n in range(BEGINNING_MAX + 1)
+            for n in range(STARTING_PROBES_MAX + 1)
         ]
         async with running_tasks() as nursery:
             nursery.start_soon(Prober([scene.make(backends=backends, health=HTTP)]).run)
             mock_clock.autojump_threshold = 0.02
-            for _ in range(BEGINNING_MAX):
+            for _ in range(STARTING_PROBES_MAX):
                 await origin.accept()
-            await origin.nobody(BEGINNING_S_MAX / 2)
-            with trio.fail_after(5 * BEGINNING_S_MAX):
+            await origin.nobody(PROBE_START_S_MAX / 2)
+            with trio.fail_after(5 * PROBE_START_S_MAX):
                 await origin.accept()
 
 

@@ -141,7 +141,7 @@ async def test_sessions_leave_a_backend_that_stays_away_and_only_the_first_one_w
         await (await rig.accept_request("s2")).answer(client, b"", b"Connection: close")
         tries = counters.connect_failures
         assert tries > 10
-        key = rig.plane.pools[PoolName("app")].chooser.sessions.of_text(b"other", 0)[0].key
+        key = rig.plane.pools[PoolName("app")].chooser.sessions.find_by_text(b"other", 0)[0].key
         rig.table.pins[key] = at_s1
         await client.say(get(b"/", b"X-Key: other"))
         await (await rig.accept_request("s2")).answer(client)

@@ -71,7 +71,7 @@ class Faulty(TunnelEnd):
     __slots__ = ()
 
     @property
-    def may_rest(self) -> bool:
+    def may_hibernate(self) -> bool:
         raise ValueError
 
 
@@ -84,7 +84,7 @@ async def test_a_tunnel_that_cannot_rest_ends_and_nobody_else():
         tunnel = rig.tunnels[0]
         tunnel.downstream.__class__ = Faulty
         with capture_logs() as logs:
-            tunnel.rest_soon()
+            tunnel.hibernate_soon()
             with pytest.raises(trio.BrokenResourceError):
                 await client.receive_some()
         assert [line["event"] for line in logs] == ["internal error on a connection; closing it"]
@@ -97,12 +97,12 @@ async def test_a_tunnel_with_a_backlog_or_half_closed_does_not_rest():
         client, backend = rig.tunnel()
         tunnel = await resting(rig)
         tunnel.downstream.backlog = bytearray(b"late")
-        tunnel.rest()
+        tunnel.hibernate()
         assert not is_at_rest(tunnel)
         tunnel.downstream.backlog = None
         await client.send_eof()
         assert await backend.receive_some() == b""
-        tunnel.rest()
+        tunnel.hibernate()
         assert not is_at_rest(tunnel)
 
 

@@ -9,9 +9,9 @@ from meshlb.config.schema import BackendSettings
 from meshlb.errors import UpstreamError
 from meshlb.model import Address
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.health.closed_port import opens_again
+from meshlb.upstream.health.closed_port import wait_until_reopened
 from meshlb.upstream.health.silent_probe import UNREACHABLE_S, SilentProbe
-from meshlb.upstream.health.udp_port import DOUBT_S_MAX, REFUSAL_GAP_S, UdpPort
+from meshlb.upstream.health.udp_port import ICMP_RATE_LIMIT_S, INCONCLUSIVE_S_MAX, UdpPort
 from tests.peers.harness.network import Network
 from tests.runtime.proxy.listeners.udp_rig import Port
 
@@ -44,7 +44,7 @@ async def test_host_unreachable_counts_late_but_not_while_flows_get_answers(far,
             await trio.sleep(0.05)
         assert "route to host" in fault
         assert await result(probe, absent) != "passed"
-        port.answered_at = trio.current_time()
+        port.replied_at = trio.current_time()
         assert await result(probe, absent, timeout_s=30) == "inconclusive"
 
 
@@ -63,7 +63,7 @@ async def test_silence_passes_only_a_while_after_host_unreachable(far, mock_cloc
 async def test_silence_among_refusals_fails_only_one_way_ports(far, mock_clock, has_answered, word):
     port = UdpPort()
     if has_answered:
-        port.answered_at = trio.current_time()
+        port.replied_at = trio.current_time()
     port.note_refusal(far.address)
     with closing(SilentProbe(port, port)) as probe:
         assert word in await result(probe, far.address)
@@ -79,12 +79,12 @@ async def test_a_closed_port_never_passes_although_its_machine_stops_refusing(fa
 async def test_refusals_of_the_same_machine_leave_a_port_in_doubt(mock_clock, other, is_in_doubt):
     port = UdpPort()
     port.note_refusal("10.77.0.1")
-    mock_clock.jump(REFUSAL_GAP_S)
+    mock_clock.jump(ICMP_RATE_LIMIT_S)
     UdpPort().note_refusal(other)
-    assert port.is_in_doubt(trio.current_time()) == is_in_doubt
-    mock_clock.jump(DOUBT_S_MAX)
+    assert port.is_silence_inconclusive(trio.current_time()) == is_in_doubt
+    mock_clock.jump(INCONCLUSIVE_S_MAX)
     UdpPort().note_refusal(other)
-    assert not port.is_in_doubt(trio.current_time())
+    assert not port.is_silence_inconclusive(trio.current_time())
 
 
 @pytest.mark.parametrize("has_answered", [False, True])
@@ -94,17 +94,17 @@ async def test_only_one_way_flows_move_if_other_ports_take_all_refusals(
     async def refuse_at_another_port() -> None:
         for _ in range(100):
             UdpPort().note_refusal(far.address)
-            await trio.sleep(REFUSAL_GAP_S / 2)
+            await trio.sleep(ICMP_RATE_LIMIT_S / 2)
 
     settings = BackendSettings.model_validate({"name": "c1", "address": f"{far.address}:514"})
     backend = Backend(settings)
     if has_answered:
-        backend.udp_port.answered_at = trio.current_time()
+        backend.udp_port.replied_at = trio.current_time()
     backend.udp_port.note_refusal(far.address)
     nursery.start_soon(refuse_at_another_port)
     with far.entered():
         silent = Port(far.address, 514)
     diverted = trio.Event()
     with closing(silent):
-        assert await opens_again(backend, (), diverted.set)
+        assert await wait_until_reopened(backend, (), diverted.set)
     assert diverted.is_set() != has_answered

@@ -8,7 +8,7 @@ import trio
 from meshlb.core.pins.pin import Proposal
 from meshlb.model import BackendName, KeySource, PoolName, SessionKey
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
-from meshlb.upstream.connections.connector import IDENTIFIED_S_MAX
+from meshlb.upstream.connections.connector import UNKNOWN_BACKEND_WAIT_S_MAX
 from tests.fakes.name_server import NameServer
 from tests.runtime.proxy.listeners.udp_rig import Port
 from tests.runtime.proxy.listeners.udp_rig import running as running_udp
@@ -37,7 +37,7 @@ def found_by(server: NameServer, port: int) -> str:
 
 def pin(plane: DataPlane, table: DictTable, backend: str) -> SessionKey:
     """Have another node pin the client of the test to `backend`."""
-    key = plane.pools[APP].chooser.sessions.of_text(HERE.encode(), 0)[0].key
+    key = plane.pools[APP].chooser.sessions.find_by_text(HERE.encode(), 0)[0].key
     proposal = Proposal(key, APP, BackendName(backend), KeySource.SOURCE_IP, 600.0, None)
     table.pins[key] = table.pin(proposal, 0)
     return key
@@ -91,9 +91,9 @@ async def test_a_request_is_served_elsewhere_while_no_node_names_its_backend(tmp
         await trio.sleep_forever()
 
     async with scripted(tmp_path, pool='sticky = [{ by = "source-ip" }]') as rig:
-        rig.plane.backend_watch.discoverer.find_listed = never
+        rig.plane.backend_watch.discoverer.find_at_peers = never
         key = pin(rig.plane, rig.table, "new")
-        with trio.fail_after(2 * IDENTIFIED_S_MAX):
+        with trio.fail_after(2 * UNKNOWN_BACKEND_WAIT_S_MAX):
             client, backend = await rig.asked()
         await backend.answer(client)
         assert rig.table.pins[key].backend == "new"

@@ -45,16 +45,16 @@ class Farm:
                 raw = await self.rig.accept()
                 nursery.start_soon(self.greet, raw)
 
-    async def greet(self, raw: Wire) -> None:
-        tls = trio.SSLStream(raw.stream, self.context, server_side=True)
+    async def greet(self, tcp_stream: Wire) -> None:
+        tls = trio.SSLStream(tcp_stream.stream, self.context, server_side=True)
         try:
             await tls.do_handshake()
             self.resumed.append(bool(tls._ssl_object.session_reused))
             wire = Wire(TlsEnd(tls))
-            wire._heard += await tls.receive_some()
+            wire._recent_senders += await tls.receive_some()
         except trio.BrokenResourceError:
             return
-        if wire._heard:
+        if wire._recent_senders:
             await self._asking.send(wire)
 
     async def accept(self) -> Wire:

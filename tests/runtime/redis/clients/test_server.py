@@ -19,7 +19,7 @@ from meshlb.redis.clients.connection import ARGUMENTS_MAX, UNAUTHENTICATED_BYTES
 from meshlb.redis.protocol.resp import array, bulk
 from meshlb.redis.pubsub.hub import PUBLICATIONS, Hub
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
-from meshlb.redis.turns import STEPS_PER_TURN, TURN_S_MAX
+from meshlb.redis.time_slices import STEPS_PER_SLICE, TIME_SLICE_S_MAX
 from tests.fakes.redis_client import Ear
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.cluster.kit import PATIENCE_S, until
@@ -51,7 +51,7 @@ async def test_a_subscriber_that_does_not_read_is_cut_off_and_delays_nobody(
         while not hub.counters.cut_off:
             await publisher.ask("PUBLISH", "news", message)
             assert await fast.read_until(heard) == heard
-        await until(lambda: hub.subscriptions_here() == 1)
+        await until(lambda: hub.local_subscription_count() == 1)
         assert await publisher.ask("PUBLISH", "news", message) == b":1\r\n"
 
 
@@ -115,7 +115,11 @@ async def test_the_end_of_a_rotation_cuts_only_the_old_password_also_after_an_up
                 for each in (server_, successor):
                     each.use_password("new", server.password_digest("old"))
                 assert await fresh.ask("AUTH", "new") == b"+OK\r\n"
-                successor.adopt(await server_.rest(moves=True, complete=True, timeout_s=60))
+                successor.adopt(
+                    await server_.pause_for_upgrade(
+                        can_hand_over=True, with_all_state=True, timeout_s=60
+                    )
+                )
                 server_.stop()
                 await nursery.start(successor.run, sock)
                 assert await stale.ask("PING") == b"+PONG\r\n"
@@ -133,7 +137,11 @@ async def test_clients_stay_when_a_reload_or_an_upgrade_removes_the_password() -
             await nursery.start(server_.run, sock)
             async with connected(address_of(sock)) as client:
                 assert await client.ask("AUTH", "old") == b"+OK\r\n"
-                successor.adopt(await server_.rest(moves=True, complete=True, timeout_s=60))
+                successor.adopt(
+                    await server_.pause_for_upgrade(
+                        can_hand_over=True, with_all_state=True, timeout_s=60
+                    )
+                )
                 server_.stop()
                 await nursery.start(successor.run, sock)
                 assert await client.ask("PING") == b"+PONG\r\n"
@@ -223,7 +231,7 @@ async def test_a_client_without_the_password_may_send_little_and_stay_for_a_mome
         async with connected(address) as client:
             await client.stream.send_all(request("AUTH", "x" * 20_000))
             assert b"at most" in await client.read_to_the_end()
-        monkeypatch.setattr(connection, "UNAUTHENTICATED_S", 0.01)
+        monkeypatch.setattr(connection, "LOGIN_TIMEOUT_S", 0.01)
         async with connected(address) as client:
             assert await client.read_to_the_end() == b""
 
@@ -234,7 +242,7 @@ async def test_a_password_that_has_come_in_time_counts_though_the_node_reads_it_
     async with serving(password="x") as address, connected(address) as client:
         await trio.testing.wait_all_tasks_blocked(0.01)
         client.stream.socket._sock.send(request("AUTH", "x"))
-        mock_clock.jump(1.5 * connection.UNAUTHENTICATED_S)
+        mock_clock.jump(1.5 * connection.LOGIN_TIMEOUT_S)
         assert await client.read_until(b"+OK\r\n") == b"+OK\r\n"
         assert await client.ask("PING") == b"+PONG\r\n"
 
@@ -279,9 +287,9 @@ async def test_a_broken_connection_ends_its_subscriptions() -> None:
     async with serving(hub) as address:
         async with connected(address) as client:
             await client.ask("SUBSCRIBE", "news")
-            assert hub.subscriptions_here() == 1
+            assert hub.local_subscription_count() == 1
             await trio.aclose_forcefully(client.stream)
-        await until(lambda: hub.subscriptions_here() == 0)
+        await until(lambda: hub.local_subscription_count() == 0)
 
 
 class Turns:
@@ -319,8 +327,8 @@ async def most_publications_in_a_turn(turns: Turns, count: int) -> int:
 
 
 async def test_a_client_with_many_requests_lets_others_have_their_turn() -> None:
-    turns = Turns(publication_s=TURN_S_MAX / 16)  # The reactor yields by time, not by count.
-    assert await most_publications_in_a_turn(turns, 400) <= 2 * connection.REQUESTS_PER_TURN_MAX
+    turns = Turns(publication_s=TIME_SLICE_S_MAX / 16)  # The reactor yields by time, not by count.
+    assert await most_publications_in_a_turn(turns, 400) <= 2 * connection.REQUESTS_PER_SLICE_MAX
 
 
 async def test_pipelined_publications_share_batches_of_a_limited_size() -> None:
@@ -332,13 +340,13 @@ async def test_pipelined_publications_share_batches_of_a_limited_size() -> None:
     async with serving(Hub(post), reactor=reactor) as address, connected(address) as client:
         await client.stream.send_all(request("PUBLISH", "a", "") * 2_000)
         await until(lambda: batches.total() == 2_000)
-    assert 2 < max(batches.values()) <= 2 * connection.REQUESTS_PER_TURN_MAX
+    assert 2 < max(batches.values()) <= 2 * connection.REQUESTS_PER_SLICE_MAX
 
 
 async def test_a_client_with_many_subscriptions_lets_others_have_their_turn() -> None:
     turns = Turns()
     hub = Hub(turns.post)
-    channels = [f"channel {number}" for number in range(10 * STEPS_PER_TURN)]
+    channels = [f"channel {number}" for number in range(10 * STEPS_PER_SLICE)]
     async with (
         serving(hub) as address,
         connected(address) as client,
@@ -347,7 +355,7 @@ async def test_a_client_with_many_subscriptions_lets_others_have_their_turn() ->
         for command in ("SUBSCRIBE", "UNSUBSCRIBE", "SUBSCRIBE"):
             answer = await client.ask(command, *channels)
             assert answer.count(command.lower().encode()) == len(channels)
-        hub.opened(NodeName("b"))
+        hub.on_peer_connected(NodeName("b"))
         await until(lambda: turns.names.total() == 4 * len(channels))
         await trio.aclose_forcefully(client.stream)
         await until(lambda: turns.names.total() == 5 * len(channels))
@@ -357,7 +365,7 @@ async def test_a_client_with_many_subscriptions_lets_others_have_their_turn() ->
 
 async def test_a_message_for_many_reaches_all_of_them_in_one_order() -> None:
     hub = alone()
-    many = [Ear() for _ in range(3 * STEPS_PER_TURN)]
+    many = [Ear() for _ in range(3 * STEPS_PER_SLICE)]
     for ear in many:
         hub.subscribe(ear, [NEWS])
     async with serving(hub) as address, trio.open_nursery() as nursery:
@@ -466,16 +474,16 @@ async def test_a_request_that_announces_too_much_is_refused_at_once(password, be
 
 
 async def test_neither_long_reads_nor_too_many_are_remembered() -> None:
-    remembered = connection._recent_reads
+    remembered = connection._plan_cache
     async with serving(values=ValuesInMemory()) as address, connected(address) as client:
         for key in (
-            *map(str, range(connection.RECENT_READS_MAX + 1)),
-            "k" * connection.RECENT_READ_BYTES_MAX,
+            *map(str, range(connection.CACHED_PLANS_MAX + 1)),
+            "k" * connection.CACHED_REQUEST_BYTES_MAX,
         ):
             await client.stream.send_all(request("GET", key))
             await client.read_until(b"\r\n")
-    assert 0 < len(remembered) <= connection.RECENT_READS_MAX
-    assert max(map(len, remembered)) <= connection.RECENT_READ_BYTES_MAX
+    assert 0 < len(remembered) <= connection.CACHED_PLANS_MAX
+    assert max(map(len, remembered)) <= connection.CACHED_REQUEST_BYTES_MAX
 
 
 async def test_requests_that_are_parsed_already_also_wait_for_their_client_to_read() -> None:
@@ -525,9 +533,9 @@ async def test_a_client_that_has_just_left_has_no_address_and_is_not_waited_for(
                 await client.ask("PING")
                 (gone,) = server_._connections
             await until(lambda: not server_.counters.clients)
-            assert (gone.host, gone.is_finished) == ("", True)
-            gone.drain.ask_to_go(server.ClientExit.ALONG)
-            gone.drain.go_at_pause()
+            assert (gone.local_ip, gone.is_finished) == ("", True)
+            gone.drain.start(server.DrainMode.HAND_OVER)
+            gone.drain.try_to_finish()
             assert gone.parked is None
 
 
@@ -538,7 +546,9 @@ async def test_a_client_that_has_just_left_has_no_address_and_is_not_waited_for(
 )
 async def test_a_bug_does_not_keep_a_former_password_valid(monkeypatch, owner, step) -> None:
     def use(password: str) -> None:
-        redis.use(Mock(), Mock(redis_password=password, earlier_password=None, redis_tls=None))
+        redis.apply_settings(
+            Mock(), Mock(redis_password=password, old_password_digest=None, redis_tls=None)
+        )
 
     with bind_tcp(FREE) as sock, closing(patient_reactor()) as reactor:
         redis = RedisService(Mock(), Mock(), sock, None, reactor, gate=Mock())

@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 from meshlb.config.loader import load
 from meshlb.redis.clients import server
 from meshlb.redis.clients.liveness import GAVE_UP_S, StallDetector, TlsClientLiveness
-from meshlb.redis.clients.tls import HANDSHAKE_S, RedisTls
+from meshlb.redis.clients.tls import HANDSHAKE_TIMEOUT_S, RedisTls
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.redis.kit import connected, request, serving
 from tests.unit.cli.setup.first_steps import NODE, made_files
@@ -45,7 +45,7 @@ async def test_stalled_handshakes_make_room_and_time_out(
         await secure.do_handshake()
         # Twice the time-out passes in steps of 0.1 s. The node would take one long jump for a stall
         # of its own, and not count it.
-        for _ in range(int(20 * HANDSHAKE_S)):
+        for _ in range(int(20 * HANDSHAKE_TIMEOUT_S)):
             await secure.send_all(b"PING\r\n")
             assert await secure.receive_some() == b"+PONG\r\n"
             mock_clock.jump(0.1)
@@ -65,7 +65,7 @@ async def test_a_request_that_is_still_unread_counts_as_the_last_one(pause_s: fl
     ):
         # The server has read nothing: neither the end of the stream nor any request.
         liveness = TlsClientLiveness(
-            sock, StallDetector(), has_ended=lambda: False, asked_at=lambda: -math.inf
+            sock, StallDetector(), has_ended=lambda: False, earliest_request_at=lambda: -math.inf
         )
         began_at = trio.current_time()
         client.sendall(b"request")

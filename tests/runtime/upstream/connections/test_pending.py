@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.proxy.listeners.forward_proxy import ESTABLISHED
+from meshlb.proxy.listeners.forward_proxy import CONNECT_RESPONSE
 from tests.runtime.proxy.listeners.forward_proxy import Names, connect, forwarding
 from tests.runtime.proxy.rig import eventually
 
@@ -20,7 +20,7 @@ async def test_a_client_waits_for_its_destination_and_loses_no_byte(tmp_path, is
             await eventually(lambda: rig.plane.stats.counters.connect_failures > 0)
         assert not client.has_news()
         rig.origins["there"].open()
-        await client.hear(ESTABLISHED)
+        await client.hear(CONNECT_RESPONSE)
         await (await rig.accept("there")).hear(b"onetwo")
 
 

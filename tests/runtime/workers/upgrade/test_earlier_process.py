@@ -40,7 +40,7 @@ async def during_pause(rig: Rig) -> AsyncIterator[FdChannel]:
     async with trio.open_nursery() as nursery:
         earlier = paused(rig, there, nursery)
         yield node
-        earlier.give_up()
+        earlier.cancel()
     rig.plane.use_table(rig.table, rig.table.now)
     handover.resume(rig.plane)
     node.close()

@@ -2,8 +2,12 @@
 
 from types import SimpleNamespace
 
-from meshlb.admin.commands.consequences import OverridesInForce, overruled, without_backend
-from meshlb.core.affinity.split import Split, SplitOverride, Splits
+from meshlb.admin.commands.consequences import (
+    OverridesInForce,
+    warn_if_overruled,
+    warn_of_unusable_pools,
+)
+from meshlb.core.affinity.split import Split, SplitOverride, SplitRegistry
 from meshlb.model import BackendState
 
 
@@ -17,7 +21,7 @@ class Version:
 
 def after_blue_is_drained(**weights: int) -> SimpleNamespace:
     versions = Version("blue", BackendState.DRAINING), Version("green", BackendState.UP)
-    pools, splits = {each.name: each for each in versions}, Splits(None)
+    pools, splits = {each.name: each for each in versions}, SplitRegistry(None)
     splits.overrides = {"blue+green": SplitOverride(weights)}
     routes = {"blue+green": Split("blue+green", weights, pools, splits)}
     settings = SimpleNamespace(listeners=(), sites=SimpleNamespace(hosts={}), splits=routes)
@@ -25,19 +29,19 @@ def after_blue_is_drained(**weights: int) -> SimpleNamespace:
 
 
 def test_a_split_to_a_drained_pool_names_both_ways_out() -> None:
-    assert not [*without_backend(after_blue_is_drained(blue=0, green=1), "blue+green")]
-    (said,) = without_backend(after_blue_is_drained(blue=1, green=0), "blue+green")
+    assert not [*warn_of_unusable_pools(after_blue_is_drained(blue=0, green=1), "blue+green")]
+    (said,) = warn_of_unusable_pools(after_blue_is_drained(blue=1, green=0), "blue+green")
     assert "`meshlb ready blue/s1`, or run `meshlb split blue=0 green=100`" in said
-    (said,) = without_backend(after_blue_is_drained(blue=1, green=1), "blue+green")
+    (said,) = warn_of_unusable_pools(after_blue_is_drained(blue=1, green=1), "blue+green")
     assert "blue has a weight, but gets no clients" in said
 
 
 def test_weights_that_end_with_their_split_are_named() -> None:
     plane = after_blue_is_drained(blue=0, green=1)
     before = OverridesInForce(plane)
-    assert not [*before.ended()]
+    assert not [*before.warn_of_ended()]
     plane.settings.splits = {}
-    assert "no longer apply" in next(before.ended())
+    assert "no longer apply" in next(before.warn_of_ended())
 
 
 def test_weights_carry_over_only_if_every_route_just_gains_pools_of_weight_0() -> None:
@@ -47,7 +51,7 @@ def test_weights_carry_over_only_if_every_route_just_gains_pools_of_weight_0() -
 
     def carried(*routes: dict[str, int]) -> list[dict[str, int]]:
         plane.settings.splits = {"new": None}
-        splits = (SimpleNamespace(name="new", configured=each) for each in routes)
+        splits = (SimpleNamespace(name="new", configured_weights=each) for each in routes)
         plane.route_splits = dict(enumerate(splits))
         return [override.weights for _, _, override in before.extended_splits()]
 
@@ -61,5 +65,5 @@ def test_weights_carry_over_only_if_every_route_just_gains_pools_of_weight_0() -
 def test_an_order_that_loses_names_the_node_of_the_other() -> None:
     plane = after_blue_is_drained(blue=0, green=1)
     known = SimpleNamespace(latest=lambda *_: SimpleNamespace(state="draining", by="lb-2"))
-    assert not [*overruled(plane, known, {"pool": "blue", "state": "draining"})]
-    assert "by node lb-2" in next(overruled(plane, known, {"pool": "blue", "state": "up"}))
+    assert not [*warn_if_overruled(plane, known, {"pool": "blue", "state": "draining"})]
+    assert "by node lb-2" in next(warn_if_overruled(plane, known, {"pool": "blue", "state": "up"}))

@@ -39,10 +39,10 @@ async def remainder(
     store = SimpleNamespace(search=lambda *_: ([(bytes(16), pin)], None))
     chooser = SimpleNamespace(old_proxy=SimpleNamespace(cookie=old))
     pool = SimpleNamespace(name="app", rules=[rule], chooser=chooser)
-    pool.sharing, pool.has_rooms = lambda _: [pool], False
-    return await DrainCommands(mesh, store, SimpleNamespace(ask=ask), lambda _: ahead_s).remainder(
-        pool, SimpleNamespace(name="s1", is_sticky=True)
-    )
+    pool.pools_sharing_backend, pool.has_rooms = lambda _: [pool], False
+    return await DrainCommands(
+        mesh, store, SimpleNamespace(ask=ask), lambda _: ahead_s
+    ).remaining_use(pool, SimpleNamespace(name="s1", is_sticky=True))
 
 
 @pytest.mark.parametrize(

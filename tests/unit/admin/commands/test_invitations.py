@@ -9,11 +9,11 @@ from meshlb.admin.commands.invitations import (
     InvitationError,
     InvitationFiles,
     JoinToken,
-    files_beside,
+    collect_node_files,
+    decrypt_files,
+    derive_token_key,
+    encrypt_files,
     invite,
-    key_of,
-    open_sealed,
-    seal,
 )
 
 SECRET = b"s" * 32
@@ -26,9 +26,11 @@ def test_a_join_token_opens_the_sealed_files_of_the_node(tmp_path):
     (tmp_path / "secret").chmod(0o640)
     (tmp_path / "data").mkdir()
     token = JoinToken.parse(str(invite("shop", SECRET, ["http://10.0.0.1:7900"], now=1_000.5)))
-    assert token[:3] == ("shop", 1_000 + invitations.VALID_S, ("http://10.0.0.1:7900",))
-    sealed = seal(files_beside(config, "10.0.0.1"), key_of(SECRET, "shop", token.until))
-    files = open_sealed(sealed, token.key)
+    assert token[:3] == ("shop", 1_000 + invitations.TOKEN_LIFETIME_S, ("http://10.0.0.1:7900",))
+    sealed = encrypt_files(
+        collect_node_files(config, "10.0.0.1"), derive_token_key(SECRET, "shop", token.until)
+    )
+    files = decrypt_files(sealed, token.key)
     assert (files.own, files.config) == ("10.0.0.1", "node.toml")
     assert files.content["secret"] == (0o640, b"hush")
     assert sorted(files.content) == ["node.toml", "secret"]
@@ -45,17 +47,17 @@ def test_files_that_the_configuration_names_are_included_from_subfolders(tmp_pat
         'cluster.secrets_file = "tls/secret"\n[[listener]]\n'
         'tls = { cert = "tls/site.pem", key = "../outside", client_ca = "missing.pem" }\n'
     )
-    key = key_of(SECRET, "shop", 1)
-    files = open_sealed(seal(files_beside(config, "10.0.0.1"), key), key)
+    key = derive_token_key(SECRET, "shop", 1)
+    files = decrypt_files(encrypt_files(collect_node_files(config, "10.0.0.1"), key), key)
     assert [*files.content] == ["node.toml", "tls/secret", "tls/site.pem"]
 
 
 def test_paths_outside_the_folder_are_dropped_from_an_invitation():
-    key = key_of(SECRET, "shop", 1)
-    sealed = seal(
+    key = derive_token_key(SECRET, "shop", 1)
+    sealed = encrypt_files(
         InvitationFiles("", "node.toml", {"../x": (1, b""), "/x": (1, b""), "a/./b": (1, b"")}), key
     )
-    assert [*open_sealed(sealed, key).content] == ["a/b"]
+    assert [*decrypt_files(sealed, key).content] == ["a/b"]
 
 
 @pytest.mark.parametrize("changed", [{"cluster": "b"}, {"secret": b"t" * 32}, {"until": 2}])
@@ -63,9 +65,9 @@ def test_a_different_token_cannot_open_the_files(tmp_path, changed):
     config = tmp_path / "node.toml"
     config.write_text("a = 1")
     about = {"secret": SECRET, "cluster": "a", "until": 1}
-    sealed = seal(files_beside(config, "10.0.0.1"), key_of(**about))
+    sealed = encrypt_files(collect_node_files(config, "10.0.0.1"), derive_token_key(**about))
     with pytest.raises(InvitationError, match="secrets differ"):
-        open_sealed(sealed, key_of(**{**about, **changed}))
+        decrypt_files(sealed, derive_token_key(**{**about, **changed}))
 
 
 @pytest.mark.parametrize("text", ["", "hello", "é", "gaNhYmM", "lKZtZXNobGLOaylykpG1"])
@@ -84,7 +86,12 @@ def test_own_keys_and_files_that_nothing_names_stay_on_their_machine(tmp_path):
         f'node.own_file = "{tmp_path}/own.toml"\ncluster.tls.key = "member.key"\n'
         'admin.tls.key = "site.key"\n[[listener]]\nname = "a"\ntls.key = "site.key"'
     )
-    assert {*files_beside(config, "").content} == {"node.toml", "own.toml", "site.key", "ca.pem"}
+    assert {*collect_node_files(config, "").content} == {
+        "node.toml",
+        "own.toml",
+        "site.key",
+        "ca.pem",
+    }
 
 
 @pytest.mark.parametrize("lacking", ["secret", "token", "key"])

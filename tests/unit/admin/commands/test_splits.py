@@ -4,18 +4,18 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.admin.commands.splits import wanted_override
+from meshlb.admin.commands.splits import parse_override
 from meshlb.config.values.pool_weights import read_weights
 from meshlb.errors import AdminError
 from meshlb.model import BackendState
-from meshlb.monitoring.split_views import covered_pools
+from meshlb.monitoring.split_views import find_pools_with_fallback
 from tests.runtime.proxy.routing.rigs import ingress_hosts
 
 SPLITS = {"a+b": read_weights({"b": 95, "a": 5})}
 
 
 def test_weights_get_the_order_of_the_configuration() -> None:
-    wanted = wanted_override(SPLITS, "a+b", {"a": 0, "b": 1}, moves_sessions=True)
+    wanted = parse_override(SPLITS, "a+b", {"a": 0, "b": 1}, moves_sessions=True)
     assert (list(wanted.weights.items()), wanted.moves_sessions) == ([("b", 1), ("a", 0)], True)
 
 
@@ -35,7 +35,7 @@ def test_weights_that_do_not_fit_are_refused(
     name: str, weights: object, moves_sessions: bool, code: str
 ) -> None:
     with pytest.raises(AdminError) as refused:
-        wanted_override(SPLITS, name, weights, moves_sessions=moves_sessions)
+        parse_override(SPLITS, name, weights, moves_sessions=moves_sessions)
     assert refused.value.code == code
 
 
@@ -46,6 +46,6 @@ async def test_a_closed_pool_of_a_split_is_needed_once_another_host_uses_it_alon
         await hosts.put("a.test", split={"one": 9, "two": 1})
         plane = hosts.rig.plane
         plane.pools["two"].backends["s2"].set_admin_state(BackendState.MAINTENANCE)
-        assert covered_pools(plane) == {"two"}
+        assert find_pools_with_fallback(plane) == {"two"}
         await hosts.put("b.test", pool="two")
-        assert covered_pools(plane) == set()
+        assert find_pools_with_fallback(plane) == set()

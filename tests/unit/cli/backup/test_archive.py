@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.cli.backup.archive import MAGIC, ArchiveError, read_frames, replacing, verify
+from meshlb.cli.backup.archive import MAGIC, ArchiveError, atomic_replace, read_frames, verify
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.wire import backup
 from meshlb.wire.codec import decode
@@ -17,10 +17,10 @@ SAMPLE = Path(__file__).with_name("format-1.backup").read_bytes()
 def test_a_file_of_format_1_is_read() -> None:
     assert verify(BytesIO(SAMPLE), KEY) == {"orders": 1, "pins": 1, "values": 6}
     first, pins, *pages = (record for _, record in read_frames(BytesIO(SAMPLE), KEY))
-    cluster = backup.CLUSTER.unpack(first)
+    cluster = backup.CLUSTER_CODEC.unpack(first)
     assert (cluster.hash_key, decode(cluster.orders)) == (CLUSTER.hash_key, (ORDER,))
-    assert backup.PINS.unpack(pins) == (PIN,)
-    values = [value for page in pages for value in backup.VALUES.unpack(page).values]
+    assert backup.PINS_CODEC.unpack(pins) == (PIN,)
+    values = [value for page in pages for value in backup.VALUES_CODEC.unpack(page).values]
     assert dict(backup.unpack_content(value.content) for value in values) == BODIES
     assert (values[0].key, values[0].expires_at_ms) == (b"\3string", 2**42)
 
@@ -50,9 +50,9 @@ def test_an_interrupted_backup_leaves_the_earlier_one_and_no_link_is_followed(
     tmp_path: Path,
 ) -> None:
     (path := tmp_path / "saved").write_bytes(SAMPLE)
-    with pytest.raises(KeyboardInterrupt), replacing(path):
+    with pytest.raises(KeyboardInterrupt), atomic_replace(path):
         raise KeyboardInterrupt
     assert ([*tmp_path.iterdir()], path.read_bytes()) == ([path], SAMPLE)
     (link := tmp_path / "link").symlink_to(path)
-    with pytest.raises(CommandUsageError), replacing(link):
+    with pytest.raises(CommandUsageError), atomic_replace(link):
         pass

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.admin.commands.invitations import files_beside
+from meshlb.admin.commands.invitations import collect_node_files
 from meshlb.cli.backup.archive import write_frames
 from meshlb.cli.backup.configuration import file_frames
 from meshlb.cli.backup.tally import Tally
@@ -21,7 +21,7 @@ def test_the_restored_node_has_the_old_secrets_and_waits_for_no_other(invoke, tm
     config = old / "node.toml"
     config.write_text(config.read_text().replace("[admin]", "size = 3\n[admin]"))
     with saved.open("wb") as file:
-        files = file_frames(files_beside(config, "10.0.0.1"), Tally())
+        files = file_frames(collect_node_files(config, "10.0.0.1"), Tally())
         write_frames(file, KEY, [next(frames()), *files])
     assert "name the key of that backup" in invoke("backup", str(saved), f"--key-file={key}").stderr
     key.write_bytes(base64.b64encode(KEY))
@@ -61,7 +61,7 @@ def test_a_check_names_the_files_and_addresses_that_init_needs(invoke, tmp_path:
     logs = tmp_path / "logs"
     config.write_text(text.replace("[[listener]]", f'[[listener]]\naccess_log = "{logs}/web"'))
     with saved.open("wb") as file:
-        files = file_frames(files_beside(config, "10.0.0.1"), Tally())
+        files = file_frames(collect_node_files(config, "10.0.0.1"), Tally())
         write_frames(file, KEY, [next(frames()), *files])
     key.write_bytes(base64.b64encode(KEY))
     restore = "restore", str(saved), f"--key-file={key}"
@@ -97,7 +97,7 @@ def test_a_restore_takes_no_address_of_another_machine(invoke, tmp_path: Path, r
     config = old / "node.toml"
     config.write_text(config.read_text().replace("[admin]", 'addresses = ["10.77.0.2"]\n[admin]'))
     with saved.open("wb") as file:
-        files = file_frames(files_beside(config, "10.0.0.1"), Tally())
+        files = file_frames(collect_node_files(config, "10.0.0.1"), Tally())
         write_frames(file, KEY, [next(frames()), *files])
     key.write_bytes(base64.b64encode(KEY))
     flags = f"--key-file={key}", f"--folder={new}", "--address=10.77.0.1"

@@ -15,7 +15,7 @@ from meshlb.cli.backup.copy_state import CopyState
 from meshlb.cli.backup.copying import CopyPass
 from meshlb.cli.backup.tally import Tally
 from meshlb.cli.exit_codes import CommandUsageError
-from meshlb.wire.backup import WRITTEN, SavedValue, ValueWrite, outcome_of
+from meshlb.wire.backup import WRITING_OUTCOMES, SavedValue, ValueWrite, decide_write
 
 
 def key_in(database: int, name: str) -> bytes:
@@ -49,8 +49,8 @@ class OneKey:
     def write(self, writes: Sequence[ValueWrite]) -> Sequence[str]:
         fails = self.fails
         self.fails = ""
-        outcome = outcome_of(writes[0], self.value)
-        if outcome in WRITTEN and fails != "before":
+        outcome = decide_write(writes[0], self.value)
+        if outcome in WRITING_OUTCOMES and fails != "before":
             self.value = writes[0].value
         if fails:
             raise ConnectionError
@@ -130,7 +130,7 @@ def test_an_emptied_store_is_not_taken_for_logouts(tmp_path: Path, emptied: str)
     def checked_copy() -> None:
         with closing(CopyState(tmp_path / "state", None)) as state:
             one = CopyPass(old, new, state, lambda: 1)
-            one.check_sides()
+            one.check_not_emptied()
             one.run(Tally())
 
     old, new = ManyKeys("old"), ManyKeys("new")

@@ -30,7 +30,7 @@ TABLE = HEAD + ENTRIES
 )
 def test_a_table_is_read_however_it_was_saved(saved: bytes) -> None:
     table = read_table(BytesIO(saved), "file")
-    assert (table.name, table.missing, table.server_names) == ("app", 0, {"7": "s1"})
+    assert (table.name, table.missing_entries, table.server_names) == ("app", 0, {"7": "s1"})
     assert table.addresses == {"s1": "10.0.0.1:80"}
     assert table.entries == [
         (b"secret= \xc3", "s12", "1", 5),

@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.cli.drill.clients import ModelClients, resolve
+from meshlb.cli.drill.clients import RealisticClients, resolve
 from meshlb.cli.drill.nodes import DrillNodes
 from meshlb.cli.drill.options import DrillOptions
 from meshlb.cli.drill.timeline import TimelineRecorder
@@ -38,7 +38,7 @@ class TwoAddresses:
                 await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
 
     @asynccontextmanager
-    async def clients(self, **options: Any) -> AsyncIterator[ModelClients]:
+    async def clients(self, **options: Any) -> AsyncIterator[RealisticClients]:
         first = await trio.open_tcp_listeners(0, host=FIRST)
         port = first[0].socket.getsockname()[1]
         second = await trio.open_tcp_listeners(port, host=SECOND)
@@ -51,7 +51,7 @@ class TwoAddresses:
         plan = DrillOptions(urls=[url], site=url, addresses=resolve(url, "").urls, **options)
         async with running_tasks(serve_first) as nursery:
             nursery.start_soon(trio.serve_listeners, self.serve, second)
-            clients = ModelClients(plan, self.nodes, RequestPacer(plan.rate))
+            clients = RealisticClients(plan, self.nodes, RequestPacer(plan.rate))
             clients.start(nursery)
             await trio.sleep(2.5)
             yield clients
@@ -98,7 +98,9 @@ async def test_a_client_leaves_only_an_address_that_refuses_it_or_has_left_dns(
         if "DNS" in fault:
             site.records.remove(FIRST)
         await trio.sleep(9)
-        assert [kind for kind, wait in clients.waits().items() if not wait.meets(10)] == unserved
+        assert [
+            kind for kind, wait in clients.worst_waits().items() if not wait.is_within(10)
+        ] == unserved
         ((dead, advice),) = clients.dead_addresses()
         assert dead.address.startswith(FIRST)
         assert "a floating address" in advice
@@ -116,5 +118,5 @@ async def test_a_wait_within_the_limit_is_too_long_if_only_the_repair_ends_it(
         site.nodes.recorder.end_fault(trio.current_time())
         site.is_frozen = False
         await trio.sleep(2)
-        assert clients.waits()["same-address"].meets(10) != needs_repair
+        assert clients.worst_waits()["same-address"].is_within(10) != needs_repair
         assert len(list(clients.dead_addresses())) == needs_repair

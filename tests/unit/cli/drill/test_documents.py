@@ -6,10 +6,10 @@ import lxml.html
 import pytest
 
 from meshlb.cli.drill.chart import LANES_MAX, NAME_CHARACTERS_MAX
-from meshlb.cli.drill.documents import Documents, junit_xml
+from meshlb.cli.drill.documents import ReportFiles, junit_xml
 from meshlb.cli.drill.markup import tag
 from meshlb.cli.drill.page import ROWS_MAX, VIOLATIONS_MAX, page
-from meshlb.cli.drill.report import DrilledCluster, DrilledMember, Report, concluded
+from meshlb.cli.drill.report import DrilledCluster, DrilledMember, Report, with_steps_check
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.testbed.judgement import Outages, SessionRecord
 from tests.unit.testbed.drill_records import in_a_fault, lost, report, states, stayed
@@ -20,17 +20,17 @@ MARKUP = '</title><script>alert("&")</script>]]>'
 def finished(*records: SessionRecord, name: str = "lb-1", problem: str = "") -> Report:
     """The report of a drill in which two nodes saw lb-3 die; `name` is that of the first."""
     recorder = in_a_fault()
-    recorder.reported(name, states(name), 105.0)
+    recorder.record_states(name, states(name), 105.0)
     for node in (name, "lb-2"):
-        recorder.reported(node, states(node, member="dead"), 106.0)
-    recorder.count("unanswered", 106.0, 106.0)
+        recorder.record_states(node, states(node, member="dead"), 106.0)
+    recorder.record_outcome("unanswered", 106.0, 106.0)
     found = replace(
         report(*records, outages=Outages()),
         started_at="2026-01-02T03:04:05.000+00:00",
         cluster=DrilledCluster(name="shop", members=[DrilledMember(name, "", "0.2.0", "alive")]),
         timeline=recorder.timeline(110.0),
     )
-    return concluded(found, problem)
+    return with_steps_check(found, problem)
 
 
 def test_the_page_has_the_verdict_the_circumstances_and_the_events() -> None:
@@ -61,7 +61,7 @@ def test_the_page_loads_nothing_and_names_stay_text() -> None:
 def test_a_large_cluster_is_cut_short_with_its_trouble_first() -> None:
     recorder = in_a_fault()
     backends = {("backend", f"b{number:03}"): "up" for number in range(ROWS_MAX + 3)}
-    recorder.reported("lb-4", {**states("lb-4"), **backends, ("backend", "z"): "down"}, 106.0)
+    recorder.record_states("lb-4", {**states("lb-4"), **backends, ("backend", "z"): "down"}, 106.0)
     cluster = DrilledCluster(backends={name: "" for _, name in backends})
     found = replace(finished(stayed()), timeline=recorder.timeline(110.0), cluster=cluster)
     parsed = lxml.html.fromstring(page(found))
@@ -94,14 +94,16 @@ def test_logins_and_parameters_of_addresses_stay_out_of_the_files(
 ) -> None:
     files = tmp_path / "drill.html", tmp_path / "drill.xml"
     found = finished(stayed(), problem=f"{address}: cannot be reached")
-    Documents(*files, admins=[address]).write(replace(found, errors={f"{address}: status 500": 1}))
+    ReportFiles(*files, admins=[address]).write(
+        replace(found, errors={f"{address}: status 500": 1})
+    )
     for file in files:
         assert "10.0.0.1" in file.read_text()
         assert "hunter" not in file.read_text()
 
 
 def test_a_file_that_cannot_be_written_does_not_prevent_the_other(tmp_path: Path) -> None:
-    documents = Documents(tmp_path / "missing" / "drill.html", tmp_path / "drill.xml", admins=[])
+    documents = ReportFiles(tmp_path / "missing" / "drill.html", tmp_path / "drill.xml", admins=[])
     with pytest.raises(CommandUsageError, match=r"drill\.html: No such file"):
         documents.write(finished(stayed()))
     assert (tmp_path / "drill.xml").exists()
@@ -116,7 +118,7 @@ def test_the_chart_has_few_lanes_with_short_names() -> None:
     backends = {
         ("backend", "#" * 2 * NAME_CHARACTERS_MAX + str(n)): "down" for n in range(2 * LANES_MAX)
     }
-    recorder.reported("lb-4", {**states("lb-4"), **backends}, 106.0)
+    recorder.record_states("lb-4", {**states("lb-4"), **backends}, 106.0)
     parsed = lxml.html.fromstring(
         page(replace(finished(stayed()), timeline=recorder.timeline(110.0)))
     )

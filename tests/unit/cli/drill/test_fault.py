@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from meshlb.cli.drill.fault import OUTPUT_BYTES_MAX, CommandedFault, program_of
-from meshlb.cli.drill.scenarios import until
+from meshlb.cli.drill.scenarios import poll_until
 from meshlb.cli.drill.timeline import TimelineRecorder
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.upgrades import is_there
@@ -67,7 +67,7 @@ async def test_an_error_of_the_drill_is_followed_by_the_repair() -> None:
     async def crash() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fault.hold, 86_400)
-            await until(lambda: bool(fault.results))
+            await poll_until(lambda: bool(fault.results))
             raise RuntimeError("a bug")
 
     with pytest.raises(ExceptionGroup):

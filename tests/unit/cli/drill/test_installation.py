@@ -12,8 +12,8 @@ from meshlb.cli.drill.options import DATAGRAM_BYTES_MAX
 from meshlb.cli.drill.preparation import check_commands
 from meshlb.cli.drill.sessions import NO_PIN
 from meshlb.cli.drill.traffic_flags import FILE_BYTES_MAX, SESSIONS_MAX
-from meshlb.cli.options import token_in
-from meshlb.cli.own_node import NAMED_IN
+from meshlb.cli.options import read_token
+from meshlb.cli.own_node import ENVIRONMENT_FILE_META_KEY
 from meshlb.testbed.judgement import Outages, ReportedPin, SessionRecord
 from tests.unit.cli.conftest import Invoke, one_line
 from tests.unit.cli.drill.conftest import Door
@@ -117,19 +117,22 @@ def test_the_file_of_the_manual_is_good(tmp_path: Path) -> None:
 
 def test_a_session_without_a_pin_must_keep_the_backend_that_answered_it_first() -> None:
     record = SessionRecord()
-    record.found_at([NO_PIN], 0)
+    record.record_pins([NO_PIN], 0)
     for name in ("a", "b"):
-        record.answered(0, 0, [NO_PIN], answered_by=name)
-    assert Outages().fault(record.changes[0]) == "answered by b, and before that by a"
+        record.record_good_response(0, 0, [NO_PIN], answered_by=name)
+    assert Outages().describe_violation(record.changes[0]) == "answered by b, and before that by a"
 
 
 def test_a_move_to_another_pool_of_a_split_needs_a_cause_whatever_its_epoch() -> None:
     record, outages = SessionRecord(), Outages()
     pins = ReportedPin("old/s1", 3, pool="old"), ReportedPin("new/s1", 0, pool="new")
-    (change,) = record.found_at(pins, 0)
-    assert outages.fault(change) == "moved from old/s1 to new/s1, though old/s1 was in service"
+    (change,) = record.record_pins(pins, 0)
+    assert (
+        outages.describe_violation(change)
+        == "moved from old/s1 to new/s1, though old/s1 was in service"
+    )
     outages.add("old/s1", "down", 0)
-    assert outages.fault(change) == ""
+    assert outages.describe_violation(change) == ""
 
 
 @pytest.mark.parametrize("writable", [".", "drill.toml"])
@@ -163,8 +166,8 @@ def test_a_token_file_is_read_on_a_machine_without_a_node(door: Door, tmp_path: 
     path.write_text(f"token_file = 'token'\n{path.read_text()}")
     (tmp_path / "token").write_text("abc")
     with drill.make_context("drill", []) as ctx:
-        ctx.meta[NAMED_IN] = tmp_path / "missing/environment"
-        assert token_in(read(path, ctx).common["token_file"]) == "abc"
+        ctx.meta[ENVIRONMENT_FILE_META_KEY] = tmp_path / "missing/environment"
+        assert read_token(read(path, ctx).common["token_file"]) == "abc"
 
 
 def test_the_text_that_a_timer_logs_has_no_password(

@@ -8,13 +8,13 @@ from trio.testing import MockClock
 
 from meshlb.cli.client import AdminClient
 from meshlb.cli.drill.nodes import (
-    ASKED_AT_ONCE,
+    CONCURRENT_LOOKUPS,
     DrillNode,
     DrillNodes,
-    Override,
-    listener,
+    TemporaryOverride,
+    listener_url,
     parse_urls,
-    site,
+    site_url,
     with_path,
 )
 from meshlb.cli.drill.timeline import TimelineRecorder
@@ -32,26 +32,29 @@ async def test_pins_are_collected_from_every_reachable_node(admin: str) -> None:
     client = AdminClient(admin, token=None)
     gone = AdminClient(UNREACHABLE, token=None)
     nodes = DrillNodes([client, gone, client], ["app"], Outages(), TimelineRecorder(0.0))
-    assert await nodes.pins("alice") == [ReportedPin("s1", epoch=1)] * 2
-    assert await nodes.pins("nobody") == []
+    assert await nodes.look_up_pins("alice") == [ReportedPin("s1", epoch=1)] * 2
+    assert await nodes.look_up_pins("nobody") == []
 
 
 async def test_pins_are_unknown_if_no_node_is_reachable() -> None:
     gone = AdminClient(UNREACHABLE, token=None)
-    assert await DrillNodes([gone], ["app"], Outages(), TimelineRecorder(0.0)).pins("alice") is None
+    assert (
+        await DrillNodes([gone], ["app"], Outages(), TimelineRecorder(0.0)).look_up_pins("alice")
+        is None
+    )
 
 
 async def test_a_node_that_returns_during_a_look_up_has_not_said_that_the_pin_is_gone(admin: str):
     class Late(AdminClient):
         def send(self, *arguments: Any, **params: Any) -> Any:
-            returning.answers = True
+            returning.is_responding = True
             return super().send(*arguments, **params)
 
     clients = [AdminClient(admin, token=None), Late(UNREACHABLE, token=None)]
     nodes = DrillNodes(clients, ["app"], Outages(), TimelineRecorder(0.0))
-    returning = await nodes.first()
-    returning.answers = False
-    assert await nodes.pins("alice") is None
+    returning = await nodes.responding_node()
+    returning.is_responding = False
+    assert await nodes.look_up_pins("alice") is None
 
 
 async def test_sessions_do_not_queue_up_for_a_node_that_has_stopped_answering() -> None:
@@ -65,8 +68,8 @@ async def test_sessions_do_not_queue_up_for_a_node_that_has_stopped_answering() 
     nodes = DrillNodes([Frozen(UNREACHABLE, token=None)], ["app"], Outages(), TimelineRecorder(0.0))
     async with trio.open_nursery() as nursery:
         for number in range(50):
-            nursery.start_soon(nodes.pins, f"session-{number}")
-    assert 0 < len(asked) <= ASKED_AT_ONCE
+            nursery.start_soon(nodes.look_up_pins, f"session-{number}")
+    assert 0 < len(asked) <= CONCURRENT_LOOKUPS
 
 
 async def test_backend_states_from_the_nodes_are_recorded_as_outages(
@@ -77,7 +80,7 @@ async def test_backend_states_from_the_nodes_are_recorded_as_outages(
     gone = AdminClient(UNREACHABLE, token=None)
     client = AdminClient(admin, token=None)
     nodes = DrillNodes([gone, client], ["app"], outages, TimelineRecorder(0.0))
-    assert (await nodes.first()).address == admin
+    assert (await nodes.responding_node()).address == admin
     assert outages.cause("s1", 0.0, 1e12) == "down"
     assert outages.cause("s2", 0.0, 1e12) == ""
 
@@ -96,7 +99,7 @@ class FakeNodes:
         self.back_at = 0.0
         """Until then the node does not answer."""
 
-    async def first(self) -> DrillNode:
+    async def responding_node(self) -> DrillNode:
         if trio.current_time() < self.back_at:
             raise NodeRefusedError("lb-1: cannot be reached")
         return cast("DrillNode", None)
@@ -105,7 +108,7 @@ class FakeNodes:
         order = {"at": f"2026-01-02T03:04:{self.overrides:02}"}
         return dict.fromkeys(("s1", "s2"), decode(BackendView, {"state": "up", "order": order}))
 
-    async def sign(self, *order: object, is_over: bool) -> None:
+    async def register_override(self, *order: object, is_over: bool) -> None:
         self.signed = (*order[1:], is_over)
 
     async def set_state(self, node: DrillNode, backend: str, state: str) -> None:
@@ -119,8 +122,8 @@ def nodes() -> FakeNodes:
 
 
 @pytest.fixture
-def override(nodes: FakeNodes) -> Override:
-    return Override(cast("DrillNodes", nodes), "s1", "draining")
+def override(nodes: FakeNodes) -> TemporaryOverride:
+    return TemporaryOverride(cast("DrillNodes", nodes), "s1", "draining")
 
 
 async def test_a_drill_with_a_read_token_has_nothing_to_undo(autojump_clock: MockClock) -> None:
@@ -128,7 +131,7 @@ async def test_a_drill_with_a_read_token_has_nothing_to_undo(autojump_clock: Moc
         async def set_state(self, node: DrillNode, backend: str, state: str) -> None:
             raise NodeRefusedError("use another token", code="role_needed")
 
-    override = Override(cast("DrillNodes", ReadOnlyNodes()), "s1", "draining")
+    override = TemporaryOverride(cast("DrillNodes", ReadOnlyNodes()), "s1", "draining")
     with pytest.raises(NodeRefusedError, match="another token"):
         await override.hold(1)
     assert override.problem == ""
@@ -136,7 +139,7 @@ async def test_a_drill_with_a_read_token_has_nothing_to_undo(autojump_clock: Moc
 
 @pytest.mark.parametrize("away_s", [0, 30])
 async def test_a_cancelled_drill_reverts_its_override_once_a_node_answers(
-    nodes: FakeNodes, override: Override, autojump_clock: MockClock, away_s: float
+    nodes: FakeNodes, override: TemporaryOverride, autojump_clock: MockClock, away_s: float
 ) -> None:
     with trio.move_on_after(5):
         async with trio.open_nursery() as nursery:
@@ -148,7 +151,7 @@ async def test_a_cancelled_drill_reverts_its_override_once_a_node_answers(
 
 
 async def test_an_override_that_cannot_be_reverted_is_reported_with_the_remedy(
-    nodes: FakeNodes, override: Override, autojump_clock: MockClock
+    nodes: FakeNodes, override: TemporaryOverride, autojump_clock: MockClock
 ) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(override.hold, 10)
@@ -159,7 +162,7 @@ async def test_an_override_that_cannot_be_reverted_is_reported_with_the_remedy(
 
 
 async def test_a_later_override_by_another_operator_is_not_reverted(
-    nodes: FakeNodes, override: Override, autojump_clock: MockClock
+    nodes: FakeNodes, override: TemporaryOverride, autojump_clock: MockClock
 ) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(override.hold, 10)
@@ -197,13 +200,13 @@ def test_the_listener_url_is_derived_from_the_nodes_status(
     bound: str, admin: str, url: str
 ) -> None:
     status = decode(StatusView, {"node": "lb-1", "listeners": {"web": bound}})
-    assert listener(status, admin) == httpx.URL(url)
+    assert listener_url(status, admin) == httpx.URL(url)
 
 
 def test_several_listeners_require_the_url_option() -> None:
     listeners = {"web": "10.0.0.1:80", "api": "10.0.0.1:81"}
     with pytest.raises(click.UsageError, match=r"--url; .* web at 10.0.0.1:80, api at 10.0.0.1:81"):
-        listener(decode(StatusView, {"node": "lb-1", "listeners": listeners}), "lb-1:7900")
+        listener_url(decode(StatusView, {"node": "lb-1", "listeners": listeners}), "lb-1:7900")
 
 
 def test_the_path_option_applies_only_to_urls_without_a_path() -> None:
@@ -220,6 +223,6 @@ def test_the_path_option_applies_only_to_urls_without_a_path() -> None:
 
 def test_the_site_url_takes_the_given_host_and_path() -> None:
     (url,) = parse_urls(["http://10.0.0.1:8080/a?b"])
-    assert site(url, "", "") == "http://10.0.0.1:8080/a?b"
-    assert site(url, "shop.example", "") == "http://shop.example:8080/a?b"
-    assert site(url, "shop.example:80", "/chat") == "http://shop.example:80/chat"
+    assert site_url(url, "", "") == "http://10.0.0.1:8080/a?b"
+    assert site_url(url, "shop.example", "") == "http://shop.example:8080/a?b"
+    assert site_url(url, "shop.example:80", "/chat") == "http://shop.example:80/chat"

@@ -3,7 +3,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshlb.cli.drill.report import SHOWN_MAX, lines, percentile, progress
+from meshlb.cli.drill.report import SHOWN_MAX, percentile, progress_line, report_lines
 from meshlb.testbed.judgement import Outages
 from tests.unit.testbed.drill_records import lost, moved, out_of_service, report, returned, stayed
 
@@ -14,14 +14,14 @@ def test_the_limit_of_worse_responses_is_for_all_sessions_together(
 ) -> None:
     records = [stayed(), stayed()]
     for record in records:
-        record.accepts(502)
+        record.record_status(502)
     found = report(*records, outages=Outages(), max_errors=max_errors)
     assert (len(found.violations), found.passed) == (violations, not violations)
 
 
 def test_a_session_that_could_not_be_checked_is_not_a_violation() -> None:
     record = stayed()
-    record.answered(5.0, 5.1, None)
+    record.record_good_response(5.0, 5.1, None)
     found = report(record, stayed(), outages=Outages())
     assert (found.unchecked, found.violations) == (1, [])
 
@@ -42,7 +42,7 @@ def test_the_numbers_add_up() -> None:
 
 def test_the_report_of_a_clean_drill_ends_with_no_violations() -> None:
     found = report(stayed(), moved(), returned(), outages=out_of_service("s1"))
-    assert "\n".join(lines(found)) == (
+    assert "\n".join(report_lines(found)) == (
         """\
 maintenance s1, pool app: 24 s through 3 nodes
 
@@ -62,14 +62,14 @@ no violations: no session lost its backend without cause"""
 
 
 def test_the_report_lists_the_first_violations_and_counts_the_rest() -> None:
-    told = lines(report(*[moved() for _ in range(12)], outages=Outages()))
+    told = report_lines(report(*[moved() for _ in range(12)], outages=Outages()))
     assert told[-12] == "12 VIOLATIONS"
     assert told[-11] == "  session 1: moved from s1 to s2, though s1 was in service"
     assert told[-1] == "  and 2 more"
 
 
 def test_the_progress_line_summarizes_sessions_and_requests() -> None:
-    assert progress(report(stayed(), lost(), outages=Outages())) == (
+    assert progress_line(report(stayed(), lost(), outages=Outages())) == (
         "maintenance s1, 24 s: 2 sessions, 1 affected, 1 waiting to be served;"
         " 1,234 requests, 7 failed"
     )
@@ -77,7 +77,7 @@ def test_the_progress_line_summarizes_sessions_and_requests() -> None:
 
 def test_the_report_lists_only_the_most_frequent_errors() -> None:
     errors = {f"odd error {number}": number for number in range(SHOWN_MAX + 1)}
-    told = lines(replace(report(moved(), outages=Outages()), errors=errors))
+    told = report_lines(replace(report(moved(), outages=Outages()), errors=errors))
     assert sum("odd error" in line for line in told) == SHOWN_MAX
 
 
@@ -86,6 +86,8 @@ def test_the_report_lists_the_first_events_and_counts_the_rest() -> None:
         program="", outcome="ended", seconds=1.0, at_s=0.0, role="fault", status=0
     )
     told = "\n".join(
-        lines(replace(report(moved(), outages=Outages()), commands=[command] * (SHOWN_MAX + 2)))
+        report_lines(
+            replace(report(moved(), outages=Outages()), commands=[command] * (SHOWN_MAX + 2))
+        )
     )
     assert (told.count("ended after"), "and 2 more events" in told) == (SHOWN_MAX, True)

@@ -17,5 +17,5 @@ from meshlb.cli.drill.rooms import DrilledRoom
 def test_a_room_is_split_only_if_its_clients_stay_apart(responses: str, split: str) -> None:
     room = DrilledRoom("a")
     for at, response in enumerate(responses.split()):
-        room.seen(response[0], response[1:], at, at + 0.5)
-    assert room.split == split
+        room.record_backend(response[0], response[1:], at, at + 0.5)
+    assert room.split_between == split

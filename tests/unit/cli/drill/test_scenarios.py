@@ -16,9 +16,9 @@ from meshlb.cli.client import AdminClient
 from meshlb.cli.drill.nodes import parse_urls
 from meshlb.cli.drill.options import DrillOptions
 from meshlb.cli.drill.report import Report
-from meshlb.cli.drill.scenarios import conduct, draw
-from meshlb.cli.drill.traffic.choice import visit_for
-from meshlb.cli.drill.traffic.visit import FAILURES, DrillSession, reason_of
+from meshlb.cli.drill.scenarios import run_drill, show_progress
+from meshlb.cli.drill.traffic.attempt import FAILURES, DrillSession, reason_of
+from meshlb.cli.drill.traffic.choice import attempt_function_for
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.model import BackendState
 from meshlb.testbed.judgement import Outages
@@ -42,7 +42,7 @@ class Mortal(AdminClient):
 
 
 def drilled(plan: DrillOptions, clients: list[AdminClient]) -> tuple[Report | None, str]:
-    outcome = conduct([plan], clients)
+    outcome = run_drill([plan], clients)
     return next(iter(outcome.reports), None), outcome.problem
 
 
@@ -170,7 +170,7 @@ def test_drain_requires_a_backend_and_watch_refuses_one(scenario: str, backend: 
 async def test_nothing_is_drawn_where_there_is_no_terminal(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    await draw(lambda: [report(stayed(), outages=Outages())])
+    await show_progress(lambda: [report(stayed(), outages=Outages())])
     assert capsys.readouterr() == ("", "")
 
 
@@ -188,8 +188,8 @@ async def visit_once(plan: DrillOptions, url: str) -> str:
     """Why a visit has failed; nothing if it has not."""
     reason = ""
     try:
-        async with visit_for(plan)(httpx.URL(url), DrillSession()) as answer:
-            await answer.stay(0)
+        async with attempt_function_for(plan)(httpx.URL(url), DrillSession()) as answer:
+            await answer.hold_open(0)
     except* FAILURES as failures:
         reason = reason_of(failures)
     return reason
@@ -200,12 +200,12 @@ async def test_a_visit_brings_cookies_and_the_name_of_the_backend(websocket: str
     session = DrillSession()
     async with backends("s1") as found:
         url = httpx.URL(f"http://{found['s1']}/")
-        async with visit_for(visiting(websocket=websocket))(url, session) as answer:
+        async with attempt_function_for(visiting(websocket=websocket))(url, session) as answer:
             assert answer.backend == ""
             assert list(session.jar.values) == ([] if websocket else ["visitor"])
-            await answer.stay(0.1)
+            await answer.hold_open(0.1)
         with_header = visiting(websocket=websocket, backend_header="Date")
-        async with visit_for(with_header)(url, session) as answer:
+        async with attempt_function_for(with_header)(url, session) as answer:
             assert answer.backend.endswith("GMT")
 
 
@@ -224,8 +224,8 @@ async def test_a_websocket_that_is_closed_is_lost_at_once() -> None:
         server = await nursery.start(serve_websocket, close, "127.0.0.1", 0, None)
         url = httpx.URL(f"http://127.0.0.1:{server.port}")
         with trio.fail_after(60), pytest.raises(ExceptionGroup) as raised:
-            async with visit_for(visiting(websocket="/"))(url, DrillSession()) as answer:
-                await answer.stay(3600)
+            async with attempt_function_for(visiting(websocket="/"))(url, DrillSession()) as answer:
+                await answer.hold_open(3600)
         assert reason_of(raised.value) == "the WebSocket was closed, code 1001"
 
 

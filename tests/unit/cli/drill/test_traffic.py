@@ -12,19 +12,19 @@ from trio_websocket import ConnectionClosed, wrap_server_stream
 
 from meshlb.cli.drill.nodes import parse_urls
 from meshlb.cli.drill.options import DrillOptions
-from meshlb.cli.drill.traffic.choice import visit_for
-from meshlb.cli.drill.traffic.connections import LINE_BYTES_MAX, receive_until
-from meshlb.cli.drill.traffic.probe import visit_by_command
-from meshlb.cli.drill.traffic.raw import visit_datagram
-from meshlb.cli.drill.traffic.socket_io import CONNECT_ERROR
-from meshlb.cli.drill.traffic.values import WrittenValue
-from meshlb.cli.drill.traffic.visit import (
+from meshlb.cli.drill.traffic.attempt import (
     FAILURES,
     RESPONSE_BYTES_MAX,
     DrillSession,
     ProbeError,
     reason_of,
 )
+from meshlb.cli.drill.traffic.choice import attempt_function_for
+from meshlb.cli.drill.traffic.connections import LINE_BYTES_MAX, receive_until
+from meshlb.cli.drill.traffic.probe import attempt_probe
+from meshlb.cli.drill.traffic.raw import attempt_datagram
+from meshlb.cli.drill.traffic.socket_io import CONNECT_ERROR
+from meshlb.cli.drill.traffic.values import WriteTracker
 from meshlb.cli.drill.traffic.web import media_type_of
 from tests.fakes.soap import SOAP_12, envelope
 from tests.tasks import running_tasks
@@ -38,14 +38,14 @@ async def results(scheme: str, serve: Any, *, visits: int = 1, **options: Any) -
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     urls = parse_urls([f"{scheme}127.0.0.1:{listener.socket.getsockname()[1]}"])
     options.setdefault("timeout_s", 60)
-    visit, session = visit_for(DrillOptions(urls=urls, **options)), DrillSession()
+    visit, session = attempt_function_for(DrillOptions(urls=urls, **options)), DrillSession()
     found = []
     async with running_tasks() as nursery:
         await nursery.start(trio.serve_listeners, serve, [listener])
         for _ in range(visits):
             try:
                 async with visit(urls[0], session) as response:
-                    await response.stay(0)
+                    await response.hold_open(0)
                 found.append(response.backend)
             except* FAILURES as failures:
                 found.append(reason_of(failures))
@@ -179,7 +179,7 @@ async def test_a_datagram_without_a_response_is_a_failure() -> None:
         urls = parse_urls([f"udp://127.0.0.1:{silent.getsockname()[1]}"])
         plan = DrillOptions(urls=urls, send=b"a", timeout_s=0.1)
         with pytest.raises(trio.TooSlowError):
-            async with visit_datagram(plan, urls[0], DrillSession()):
+            async with attempt_datagram(plan, urls[0], DrillSession()):
                 pass
 
 
@@ -192,7 +192,7 @@ async def test_a_probe_that_fails_or_hangs_is_a_failure(
 ) -> None:
     plan = DrillOptions(urls=parse_urls(["tcp://127.0.0.1:1"]), probe=probe, timeout_s=timeout_s)
     with pytest.raises(error):
-        async with visit_by_command(plan, plan.urls[0], DrillSession()):
+        async with attempt_probe(plan, plan.urls[0], DrillSession()):
             pass
 
 
@@ -203,12 +203,12 @@ async def test_a_probe_that_fails_or_hangs_is_a_failure(
 def test_a_read_returns_the_last_confirmed_write_or_one_that_got_no_reply(
     reads: list[int], loss: str
 ) -> None:
-    value = WrittenValue()
+    value = WriteTracker()
     value.confirm(value.begin_write())
     value.begin_write()
     value.confirm(value.begin_write())
     for each in reads:
-        value.read(each)
+        value.record_read(each)
     assert value.loss == (loss and f"read {loss} value after a confirmed write")
 
 

@@ -29,7 +29,9 @@ def troubles(found) -> list[str]:
 def test_the_limit_of_open_files_is_that_of_the_running_node(tmp_path, allowed, count):
     (tmp_path / "7").mkdir()
     (tmp_path / "7/limits").write_text(f"Limit Soft Hard\nMax open files 1024 {allowed} files\n")
-    found = list(diagnosis.open_files(parse(LISTENER + POOL, directory=Path("/")), 7, tmp_path))
+    found = list(
+        diagnosis.check_open_file_limit(parse(LISTENER + POOL, directory=Path("/")), 7, tmp_path)
+    )
     assert len(found) == count
 
 
@@ -37,9 +39,12 @@ def test_a_certificate_is_judged_without_a_node_and_named_once_with_one(tmp_path
     files = Authority(tmp_path).sign("localhost", begins=-99 * DAY)
     tls = f'tls = {{ cert = "{files.cert}", key = "{files.key}" }}\n'
     settings = parse(LISTENER + tls + POOL, directory=tmp_path)
-    alone = list(diagnosis.by_rules(settings, diagnosis.NodeAnswers()))
+    alone = list(diagnosis.check_monitoring_rules(settings, diagnosis.NodeResponses()))
     assert f"The certificate {files.cert} expires soon" in troubles(alone)
-    assert list(diagnosis.by_rules(settings, diagnosis.NodeAnswers(findings=alone))) == []
+    assert (
+        list(diagnosis.check_monitoring_rules(settings, diagnosis.NodeResponses(findings=alone)))
+        == []
+    )
 
 
 @pytest.mark.parametrize(
@@ -48,7 +53,7 @@ def test_a_certificate_is_judged_without_a_node_and_named_once_with_one(tmp_path
 def test_a_data_dir_in_memory_or_on_a_network_file_system_is_reported(tmp_path, kind, word):
     mounts = tmp_path / "mounts"
     mounts.write_text(f"a / ext4 rw 0 0\nb {tmp_path} {kind} rw 0 0\nc /proc proc rw 0 0\n")
-    assert any(word in each for each in troubles(diagnosis.disk(tmp_path / "data", mounts)))
+    assert any(word in each for each in troubles(diagnosis.check_disk(tmp_path / "data", mounts)))
 
 
 def test_a_member_that_cannot_be_reached_is_named(tmp_path):
@@ -71,7 +76,7 @@ def member(name: str, ahead_s: float | None, state: str = "alive") -> MemberView
 
 def clocks(members) -> list[str]:
     settings = parse(LISTENER + POOL, directory=Path("/"))
-    found = diagnosis.by_rules(settings, diagnosis.NodeAnswers(members=members))
+    found = diagnosis.check_monitoring_rules(settings, diagnosis.NodeResponses(members=members))
     return [each.detail.partition(";")[0] for each in found if each.kind == "clocks"]
 
 
@@ -94,24 +99,26 @@ def test_a_file_whose_secret_was_rotated_away_is_named(tmp_path):
     text = f'[cluster]\nname = "c"\nbind = "127.0.0.1:1"\nsecrets = ["{"A" * 43}="]\n'
     settings, config = parse(text, directory=tmp_path), tmp_path / "node.toml"
     own = {"id": key_id_of(bytes(32)).hex(), "sealing": True}
-    assert troubles(diagnosis.secrets(settings, config, [decode(KeyView, own)])) == []
+    assert troubles(diagnosis.check_rotated_secret(settings, config, [decode(KeyView, own)])) == []
     later = [{**own, "sealing": False}, {"id": "00000000", "sealing": True}]
-    (found,) = troubles(diagnosis.secrets(settings, config, decode_each(KeyView, later)))
+    (found,) = troubles(
+        diagnosis.check_rotated_secret(settings, config, decode_each(KeyView, later))
+    )
     assert str(config) in found
 
 
 def test_a_missing_compiled_part_is_reported_with_install_instructions(monkeypatch):
     monkeypatch.setitem(sys.modules, "meshlb.proxy._fast_path", None)  # Python finds no module.
-    (finding,) = diagnosis.compiled_part(decode(StatusView, {}))
+    (finding,) = diagnosis.check_c_extension(decode(StatusView, {}))
     assert "the compiled part is not installed" in finding.text
     assert "apt install gcc python3-dev" in finding.detail
 
 
 @pytest.mark.skipif(not native.is_compiled(), reason="needs the compiled part")
 def test_a_node_that_does_not_use_the_installed_compiled_part_is_reported():
-    assert not troubles(diagnosis.compiled_part(decode(StatusView, {"version": "0.2.0"})))
-    assert not troubles(diagnosis.compiled_part(decode(StatusView, {"compiled": True})))
-    (trouble,) = troubles(diagnosis.compiled_part(decode(StatusView, {"compiled": False})))
+    assert not troubles(diagnosis.check_c_extension(decode(StatusView, {"version": "0.2.0"})))
+    assert not troubles(diagnosis.check_c_extension(decode(StatusView, {"compiled": True})))
+    (trouble,) = troubles(diagnosis.check_c_extension(decode(StatusView, {"compiled": False})))
     assert "the node does not use the compiled part" in trouble
 
 
@@ -122,9 +129,11 @@ TO_BACKENDS = "[pool.app]\ntls = { verify = false }\n" + POOL
 
 
 def test_hidden_openssl_of_the_node_is_reported_only_where_tls_is_used():
-    assert not troubles(diagnosis.hidden_openssl(parse(LISTENER + POOL, directory=Path()), HIDDEN))
+    assert not troubles(
+        diagnosis.check_openssl_access(parse(LISTENER + POOL, directory=Path()), HIDDEN)
+    )
     settings = parse(LISTENER + TO_BACKENDS, directory=Path())
-    (finding,) = diagnosis.hidden_openssl(settings, HIDDEN)
+    (finding,) = diagnosis.check_openssl_access(settings, HIDDEN)
     assert "the node's Python hides OpenSSL's functions" in finding.text
     assert "undefined symbol" in finding.text
     assert "/usr/bin/python3" in finding.detail
@@ -136,9 +145,9 @@ def test_the_python_of_the_command_is_examined_only_if_the_node_does_not_tell(mo
     available = decode(StatusView, {"openssl": {"available": True, "reason": ""}})
     openssl.why_unavailable.cache_clear()
     try:
-        assert not troubles(diagnosis.hidden_openssl(settings, available))
+        assert not troubles(diagnosis.check_openssl_access(settings, available))
         (trouble,) = troubles(
-            diagnosis.hidden_openssl(settings, decode(StatusView, {"version": "0.2.0"}))
+            diagnosis.check_openssl_access(settings, decode(StatusView, {"version": "0.2.0"}))
         )
     finally:
         openssl.why_unavailable.cache_clear()
@@ -147,9 +156,11 @@ def test_the_python_of_the_command_is_examined_only_if_the_node_does_not_tell(mo
 
 def test_a_missing_compressor_is_reported_only_where_responses_are_compressed(monkeypatch):
     monkeypatch.setitem(sys.modules, "zstandard", None)
-    assert not troubles(diagnosis.libraries(parse(LISTENER + POOL, directory=Path("/"))))
+    assert not troubles(
+        diagnosis.check_compression_libraries(parse(LISTENER + POOL, directory=Path("/")))
+    )
     compressing = parse(f"{LISTENER}compress = true\n{POOL}", directory=Path("/"))
-    (finding,) = diagnosis.libraries(compressing)
+    (finding,) = diagnosis.check_compression_libraries(compressing)
     assert "pip install zstandard" in finding.detail
 
 
@@ -172,8 +183,8 @@ def muted(kind: str, node: str = "a") -> dict[str, object]:
     ],
 )
 def test_faults_without_an_alarm_count_as_in_release_0_4(status, count):
-    answers = diagnosis.NodeAnswers(decode(StatusView, {"node": "a", **status}))
-    assert len(list(diagnosis.reported(answers))) == count
+    answers = diagnosis.NodeResponses(decode(StatusView, {"node": "a", **status}))
+    assert len(list(diagnosis.findings_from_node(answers))) == count
 
 
 @pytest.mark.parametrize(("free", "is_reported"), [(4, True), (6, False)])
@@ -181,5 +192,5 @@ def test_a_large_disk_needs_a_twentieth_free(tmp_path, monkeypatch, free, is_rep
     settings = parse(f'[node]\ndata_dir = "data"\n{LISTENER}{POOL}', directory=tmp_path)
     disk = os.statvfs_result((1 << 30, 1 << 30, 100, free, free, 9, 9, 9, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: disk)
-    found = troubles(diagnosis.by_rules(settings, diagnosis.NodeAnswers()))
+    found = troubles(diagnosis.check_monitoring_rules(settings, diagnosis.NodeResponses()))
     assert ("bytes of the disk" in str(found)) == is_reported

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.cli.inspect.diagnosis import NodeAnswers
-from meshlb.cli.inspect.dns_records import RecordCheck
+from meshlb.cli.inspect.diagnosis import NodeResponses
+from meshlb.cli.inspect.dns_records import DnsRecordCheck
 from meshlb.cli.setup.starter_config import listener_and_pool
 from meshlb.config import parse
 from meshlb.model import Address
@@ -66,7 +66,9 @@ def test_records_are_compared_with_the_nodes(
     settings = parse(listener_and_pool("0.0.0.0:80", ["127.0.0.1:9"]), directory=Path())
     status = decode(StatusView, {"addresses": {at: {"holder": by} for at, by in floating.items()}})
     notes: list[str] = []
-    check = RecordCheck(settings, NodeAnswers(status, (), decode_each(MemberView, MEMBERS)), notes)
+    check = DnsRecordCheck(
+        settings, NodeResponses(status, (), decode_each(MemberView, MEMBERS)), notes
+    )
     with machine.entered():
         found = [each.text for each in check.findings([Address("shop.example", 0)])]
     assert (len(found), len(notes)) == (len(troubles), doubts), (found, notes)

@@ -27,7 +27,7 @@ def test_a_finding_cannot_control_the_terminal() -> None:
     found = [Finding("warning", "rejected", Wording("Ingress \x1b[2J", "a path \x1b[2J"))]
     assert (
         "\x1b"
-        not in health.verdict(found).plain
+        not in health.summary_line(found).plain
         + health.finding_rows(found, decode(StatusView, {}))["rejected"].plain
     )
 
@@ -39,7 +39,7 @@ def test_the_findings_of_an_older_node_are_worked_out_from_its_answers(
     status = asdict(node.status())
     sent = [each["text"] for each in status.pop("findings")]
     assert len(sent) == 2
-    found = health.findings(AdminClient(admin, token=None), decode(StatusView, status))
+    found = health.active_findings(AdminClient(admin, token=None), decode(StatusView, status))
     assert [each.text for each in found] == sent
 
 

@@ -22,24 +22,24 @@ from meshlb.views import CountedNodesView, PinView, PoolView
     ],
 )
 def test_a_duration_has_its_two_largest_units(seconds: float, text: str) -> None:
-    assert plain_text.duration(seconds) == text
+    assert plain_text.format_duration(seconds) == text
 
 
 @pytest.mark.parametrize(
     ("seconds", "text"), [(0.2, "now"), (1.4, "now"), (1.6, "2 s ago"), (90, "1 min 30 s ago")]
 )
 def test_the_last_second_is_shown_as_now(seconds: float, text: str) -> None:
-    assert show.ago_of(seconds) == text
+    assert show.format_ago(seconds) == text
 
 
 @pytest.mark.parametrize(("count", "text"), [(0, "never"), (1, "once"), (2, "2 times")])
 def test_a_count_is_shown_as_never_once_or_n_times(count: int, text: str) -> None:
-    assert show.times(count) == text
+    assert show.format_times(count) == text
 
 
 def test_names_are_text_and_never_markup(capsys: pytest.CaptureFixture[str]) -> None:
-    show.facts({"node": "[red]lb-1[/red]"})
-    plain_text.line("[bold]x[/bold]")
+    show.named_rows({"node": "[red]lb-1[/red]"})
+    plain_text.print_line("[bold]x[/bold]")
     printed = capsys.readouterr().out
     assert "[red]lb-1[/red]" in printed
     assert "[bold]x[/bold]" in printed

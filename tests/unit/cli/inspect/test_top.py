@@ -8,7 +8,7 @@ import termios
 from rich.console import Console
 
 from meshlb.cli.client import AdminClient
-from meshlb.cli.inspect.top import Picture
+from meshlb.cli.inspect.top import TopScreen
 from meshlb.model import BackendState
 from tests.descriptors import readable
 from tests.fakes.node import FakeNode
@@ -46,7 +46,7 @@ def test_top_fits_80_by_24_with_traffic_and_the_backend_that_is_down(
     node.states["s2"] = BackendState.DOWN
     node.logged.add("info", "node started", {"node": "long-" * 20})
     screen = Console(width=80, height=24)
-    picture = Picture(AdminClient(admin, token=None), height=24)
+    picture = TopScreen(AdminClient(admin, token=None), height=24)
     with screen.capture() as drawn:
         screen.print(picture)
     lines = drawn.get().splitlines()

@@ -2,7 +2,12 @@
 
 import pytest
 
-from meshlb.cli.rollout.placement import LOAD_MAX, TARGETS_MAX, TargetBackend, destinations
+from meshlb.cli.rollout.placement import (
+    LOAD_FACTOR_MAX,
+    TARGETS_MAX,
+    TargetBackend,
+    destination_weights,
+)
 from meshlb.core.upstream.balancing import weights_that_fit
 
 
@@ -11,7 +16,7 @@ def test_sessions_go_to_backends_that_are_done_and_overload_none(size: int) -> N
     pins, done = {f"s{number}": 1_000 for number in range(size)}, list[str]()
     for name in list(pins):
         moving = pins.pop(name)
-        onto = destinations(
+        onto = destination_weights(
             moving, {other: TargetBackend(1, count) for other, count in pins.items()}, done
         )
         assert len(onto) <= TARGETS_MAX
@@ -24,10 +29,10 @@ def test_sessions_go_to_backends_that_are_done_and_overload_none(size: int) -> N
 
 
 def test_a_small_backend_gets_only_a_part_of_a_large_ones_sessions() -> None:
-    onto = destinations(
+    onto = destination_weights(
         1_000, {"small": TargetBackend(1, 0), "large": TargetBackend(9, 1_000)}, ["small"]
     )
-    assert onto == {"small": 200 * LOAD_MAX, "large": 1_000 - 200 * LOAD_MAX}
+    assert onto == {"small": 200 * LOAD_FACTOR_MAX, "large": 1_000 - 200 * LOAD_FACTOR_MAX}
 
 
 def test_rooms_avoid_backends_that_lack_space_for_their_part() -> None:

@@ -9,32 +9,32 @@ from meshlb.cli.rollout.rolling import RollingDeployment
 from meshlb.cli.rollout.steering import PoolSteering
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
-from meshlb.monitoring.findings.earlier_releases import with_facts
-from meshlb.upstream.health.panic import IN_PANIC
+from meshlb.monitoring.findings.earlier_releases import with_legacy_flags
+from meshlb.upstream.health.panic import PANIC_PREFIX
 from meshlb.views import BackendView, PoolView
 
 
 def test_backends_that_only_a_panic_keeps_up_come_before_the_healthy_one():
-    reasons = {"s1": "", "s2": IN_PANIC, "s3": IN_PANIC}
+    reasons = {"s1": "", "s2": PANIC_PREFIX, "s3": PANIC_PREFIX}
     known = {
-        name: with_facts(decode(BackendView, {"state": "up", "order": None, "reason": why}))
+        name: with_legacy_flags(decode(BackendView, {"state": "up", "order": None, "reason": why}))
         for name, why in reasons.items()
     }
     steering = SimpleNamespace(
         pool="shop",
-        spares=set(),
+        standbys=set(),
         backends=lambda: known,
-        is_foreign=lambda backend: False,
-        check_spare=lambda name: None,
+        is_out_by_operator=lambda backend: False,
+        require_not_last=lambda name: None,
     )
     journal = SimpleNamespace(progress=RolloutProgress())
     assert RollingDeployment(steering, None, None, journal, None, ()).plan() == ["s2", "s3", "s1"]
 
 
 def test_a_reason_is_read_only_if_the_node_is_too_old_to_report_a_panic():
-    backend = {"state": "up", "reason": IN_PANIC}
-    assert is_failing(with_facts(decode(BackendView, backend)))
-    assert not is_failing(with_facts(decode(BackendView, backend | {"in_panic": False})))
+    backend = {"state": "up", "reason": PANIC_PREFIX}
+    assert is_failing(with_legacy_flags(decode(BackendView, backend)))
+    assert not is_failing(with_legacy_flags(decode(BackendView, backend | {"in_panic": False})))
 
 
 @pytest.mark.parametrize(("has_rooms", "target"), [(False, "full"), (True, "idle")])
@@ -44,4 +44,4 @@ def test_only_rooms_avoid_an_updated_backend_that_is_at_max_connections(has_room
     pool = decode(PoolView, {"max_connections": 10, "has_rooms": has_rooms, "backends": backends})
     cluster = SimpleNamespace(pool=lambda name: pool, backends=lambda name: {})
     steering = PoolSteering(cluster, "shop", None, None, drain_s=0, move_s=0, finish_s=0)
-    assert list(steering._within_limit({"full": 1}, "old", ("full", "idle"))) == [target]
+    assert list(steering._fit_max_connections({"full": 1}, "old", ("full", "idle"))) == [target]

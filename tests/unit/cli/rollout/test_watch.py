@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshlb.cli.rollout.report import BadReleaseError, RolloutStopError
-from meshlb.cli.rollout.watch import HANG_SHOWS_S, Meter, ReleaseWatch
+from meshlb.cli.rollout.watch import HANG_DETECTION_S, ReleaseWatch, TrafficMeter
 from meshlb.core.monitoring.comparison import Tally, Thresholds, summed
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import RemainderView
@@ -23,8 +23,8 @@ def skip_sleeps(monkeypatch) -> list[float]:
 def test_only_growth_counts_through_silence_restarts_and_new_nodes() -> None:
     served = [{"a": 100, "b": 50}, {"a": 101}, {"a": 3, "b": 57, "c": 900}, {"a": 5, "c": 901}]
     answers = ({node: {"s1": Tally(n)} for node, n in each.items()} for each in served)
-    meter = Meter(SimpleNamespace(results=lambda pool: (next(answers), "")), ["app"])
-    assert meter.earlier["app", "s1"].served == 150
+    meter = TrafficMeter(SimpleNamespace(results=lambda pool: (next(answers), "")), ["app"])
+    assert meter.counts_at_start["app", "s1"].served == 150
     assert [meter.read()["app", "s1"].served for _ in range(3)] == [1, 7, 3]
 
 
@@ -51,7 +51,7 @@ def test_neither_haste_nor_an_excuse_hides_failures(monkeypatch, new, old, expec
     pauses = skip_sleeps(monkeypatch)
 
     def results(pool):
-        seen = new if sum(pauses) > HANG_SHOWS_S - 1 else new._replace(waiting=0)
+        seen = new if sum(pauses) > HANG_DETECTION_S - 1 else new._replace(waiting=0)
         return {"a": {"s1": seen, "s2": old} if pauses else {}}, ""
 
     cluster = SimpleNamespace(
@@ -61,9 +61,13 @@ def test_neither_haste_nor_an_excuse_hides_failures(monkeypatch, new, old, expec
     )
     narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)
     watch = ReleaseWatch(cluster, narrator, limits, observe_s=1, timeout_s=20)
-    places, meter = {"new": [("app", "s1")], "old": [("app", "s2")]}, Meter(cluster, ["app"])
+    places, meter = {"new": [("app", "s1")], "old": [("app", "s2")]}, TrafficMeter(cluster, ["app"])
     try:
-        said = str(watch.judge("s1", meter, **places, tend=lambda _: False, excuse=lambda *_: True))
+        said = str(
+            watch.judge(
+                "s1", meter, **places, on_poll=lambda _: False, may_end_unjudged=lambda *_: True
+            )
+        )
     except BadReleaseError as error:
         said = error.outcome
     assert expected in said
@@ -73,12 +77,14 @@ def test_a_backend_that_has_passed_fails_if_it_drops_its_websockets_later() -> N
     counts = {"s1": Tally(), "s2": Tally(900, websockets=20)}
     cluster = SimpleNamespace(results=lambda _: ({"a": dict(counts)}, ""), backends=lambda _: {})
     watch = ReleaseWatch(cluster, None, Thresholds(50, 0.01, 2, 0.05), observe_s=0, timeout_s=0)
-    first, second, meter = [("app", "s1")], [("app", "s2")], Meter(cluster, ["app"])
+    first, second, meter = [("app", "s1")], [("app", "s2")], TrafficMeter(cluster, ["app"])
     counts["s1"] = Tally(60, websockets=2)
-    watch.judge("s1", meter, new=first, old=second, tend=lambda _: False)
+    watch.judge("s1", meter, new=first, old=second, on_poll=lambda _: False)
     counts["s1"] = Tally(99, websockets=40, dropped=30)
     with pytest.raises(BadReleaseError, match="ended 30 of 40"):
-        watch.judge("s2", Meter(cluster, ["app"]), new=second, old=first, passed=first, tend=bool)
+        watch.judge(
+            "s2", TrafficMeter(cluster, ["app"]), new=second, old=first, passed=first, on_poll=bool
+        )
 
 
 WELL, HALF, SLOW = Tally(20, 0, 0, 20, 10**5), Tally(10, 10), Tally(20, 0, 0, 20, 10**7)
@@ -119,11 +125,11 @@ def outcome_of(monkeypatch, ever: Tally, before: Tally, new: Tally, old: Tally) 
     cluster = SimpleNamespace(results=results, backends=lambda _: {})
     narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)
     watch = ReleaseWatch(cluster, narrator, limits, observe_s=5, timeout_s=20)
-    watch.note_past(["app"])
+    watch.measure_before_rollout(["app"])
     rates.update(s1=new, s2=old)
-    places, meter = {"new": [("app", "s1")], "old": [("app", "s2")]}, Meter(cluster, ["app"])
+    places, meter = {"new": [("app", "s1")], "old": [("app", "s2")]}, TrafficMeter(cluster, ["app"])
     try:
-        said = watch.judge("s1", meter, **places, tend=lambda _: False).result
+        said = watch.judge("s1", meter, **places, on_poll=lambda _: False).result
     except RolloutStopError as error:
         said = error.outcome
     return said
@@ -170,13 +176,15 @@ def outcome_after_move(monkeypatch, moved_to, first, later, new=WELL) -> str:
     cluster = SimpleNamespace(results=results, backends=lambda _: {})
     narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)
     watch = ReleaseWatch(cluster, narrator, limits, observe_s=1, timeout_s=5)
-    watch.note_past(["app"])
+    watch.measure_before_rollout(["app"])
     watch.begin_step(has_moved=moved_to == "s2")
     if moved_to == "s1":
         watch.note_move()
     places, moved_at = {"new": [("app", "s1")], "old": [("app", "s2")]}, sum(pauses)
     try:
-        said = watch.judge("s1", Meter(cluster, ["app"]), **places, tend=lambda _: False).result
+        said = watch.judge(
+            "s1", TrafficMeter(cluster, ["app"]), **places, on_poll=lambda _: False
+        ).result
     except RolloutStopError as error:
         said = error.outcome
     return said
@@ -201,8 +209,8 @@ def test_one_burst_of_moved_websockets_may_be_a_little_slow(
     cluster = SimpleNamespace(results=lambda _: ({"a": dict(counts)}, ""), backends=lambda _: {})
     narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)
     watch = ReleaseWatch(cluster, narrator, limits, observe_s=1, timeout_s=5)
-    watch.note_past(["app"])
-    places, meter = {"new": [("app", "s1")], "old": [("app", "s2")]}, Meter(cluster, ["app"])
+    watch.measure_before_rollout(["app"])
+    places, meter = {"new": [("app", "s1")], "old": [("app", "s2")]}, TrafficMeter(cluster, ["app"])
     if has_moved:
         watch.note_move()
     time_us = clients * took_ms * 1000
@@ -210,7 +218,7 @@ def test_one_burst_of_moved_websockets_may_be_a_little_slow(
         clients, timed=clients, time_us=time_us, active_s=99, websockets=websockets
     )
     try:
-        result = watch.judge("s1", meter, **places, tend=lambda _: False).result
+        result = watch.judge("s1", meter, **places, on_poll=lambda _: False).result
     except RolloutStopError as error:
         result = error.outcome
     assert result == expected

@@ -4,7 +4,7 @@ import pytest
 
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.config import load
-from meshlb.config.certificates.register import files_of
+from meshlb.config.certificates.register import all_expiring_files
 from meshlb.errors import ConfigError
 from tests.fakes.certificates import Authority
 from tests.unit.cli.setup.first_steps import NODE, made_files
@@ -56,5 +56,5 @@ def test_the_dates_of_the_certificate_are_watched(tmp_path, options):
     made_files(tmp_path)
     Authority(tmp_path).sign("own")
     (tmp_path / "node.toml").write_text(f"{NODE}admin.tls = {{ {options} }}")
-    (file,) = files_of(load(tmp_path / "node.toml"))
+    (file,) = all_expiring_files(load(tmp_path / "node.toml"))
     assert file.read()

@@ -1,6 +1,6 @@
 from pathlib import Path
 
-from meshlb.cli.setup.importing import SHOWN_MAX
+from meshlb.cli.setup.importing import NAMED_LISTENERS_MAX
 from tests.unit.cli.conftest import Invoke
 from tests.unit.migration.importing import imported
 
@@ -119,13 +119,15 @@ def test_the_question_about_a_proxy_in_front_names_few_listeners(
     invoke: Invoke, tmp_path: Path
 ) -> None:
     fronts = "".join(
-        f"frontend web{n}\n bind :{8000 + n}\n default_backend app\n" for n in range(SHOWN_MAX + 1)
+        f"frontend web{n}\n bind :{8000 + n}\n default_backend app\n"
+        for n in range(NAMED_LISTENERS_MAX + 1)
     )
     (tmp_path / "haproxy.cfg").write_text(
         f"defaults\n mode http\n{fronts}backend app\n server a 192.0.2.1:80\n"
     )
     assert (
-        f"web{SHOWN_MAX - 1} and others?" in invoke("import", str(tmp_path / "haproxy.cfg")).stderr
+        f"web{NAMED_LISTENERS_MAX - 1} and others?"
+        in invoke("import", str(tmp_path / "haproxy.cfg")).stderr
     )
 
 

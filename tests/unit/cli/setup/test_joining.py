@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.admin.commands.invitations import InvitationFiles, files_beside
+from meshlb.admin.commands.invitations import InvitationFiles, collect_node_files
 from meshlb.cli.client import ClientTls
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.own_node import stated
-from meshlb.cli.setup.joining import OWN, _member_files, _witness_files
-from meshlb.cli.setup.own_lines import adapt_own_file, with_seeds
+from meshlb.cli.own_node import read_variables
+from meshlb.cli.setup.config_editing import adapt_own_file, with_seeds
+from meshlb.cli.setup.joining import OWN_FILE_TEMPLATE, _adapt_member_files, _witness_files
 from meshlb.config import load
 from meshlb.config.certificates.issuer import new_authority
-from meshlb.config.environment_file import follow_admin
+from meshlb.config.environment_file import update_environment_file
 from meshlb.config.own_file import keep_common_seeds
 from tests.unit.cli.setup.first_steps import INIT
 
@@ -104,7 +104,9 @@ address = "10.0.0.1:9001"
 
 
 def test_a_new_node_gets_live_seeds_and_neither_the_size_nor_the_key_of_a_member(tmp_path: Path):
-    own = OWN.format(address="[fd00::2]").replace("\n\n[admin]", "\nsize = 1\n[admin]")
+    own = OWN_FILE_TEMPLATE.format(address="[fd00::2]").replace(
+        "\n\n[admin]", "\nsize = 1\n[admin]"
+    )
     content = {
         "node.toml": 'node.own_file = "own.toml"\ncluster.tls.key = "member.key"',
         "own.toml": with_seeds(own, ["[fd00::1]:7946"]),
@@ -113,9 +115,9 @@ def test_a_new_node_gets_live_seeds_and_neither_the_size_nor_the_key_of_a_member
     sent = {name: (0o600, text.encode()) for name, text in content.items()}
     files = InvitationFiles("fd00::2", "node.toml", sent, (("lb-2", "[fd00::2]:7946"),))
     with pytest.raises(NodeRefusedError, match="each machine has its own member"):
-        _member_files(files, "[fd00::3]", tmp_path, is_first=False)
+        _adapt_member_files(files, "[fd00::3]", tmp_path, is_first=False)
     (tmp_path / "member.key").touch()
-    made = _member_files(files, "[fd00::3]", tmp_path, is_first=False)
+    made = _adapt_member_files(files, "[fd00::3]", tmp_path, is_first=False)
     assert {name: made[name][0] for name in made} == {"node.toml": 0o660, "own.toml": 0o640}
     cluster = tomllib.loads(made["own.toml"][1].decode())["cluster"]
     assert cluster == {"bind": "[fd00::3]:7946", "join": ["[fd00::2]:7946"]}
@@ -143,8 +145,8 @@ def test_the_environment_follows_the_admin_api(invoke, tmp_path: Path):
     invoke("make-ca", "--folder", str(tmp_path))
     own, config = tmp_path / "own.toml", tmp_path / "node.toml"
     own.write_text(own.read_text().replace("7900", "7901") + 'tls.issuer_file = "issuer.pem"')
-    follow_admin(config, load(config))
-    found = stated(str(tmp_path / "environment"))
+    update_environment_file(config, load(config))
+    found = read_variables(str(tmp_path / "environment"))
     assert found["MESHLB_ADMIN"] == "https://10.0.0.1:7901"
     assert ClientTls(Path(found["MESHLB_ADMIN_CA"])).context().get_ca_certs()
 
@@ -172,10 +174,10 @@ def test_join_adapts_the_own_file_or_else_the_main_file():
     files = InvitationFiles(
         "10.0.0.1", "node.toml", {"node.toml": common, "own.toml": (0o644, b"")}
     )
-    assert files.own_file(Path("/etc")) == "own.toml"
+    assert files.own_file_name(Path("/etc")) == "own.toml"
     for text in (b"", b"[node]\n", b"node = 3", b'node.own_file = "/elsewhere/own.toml"', b"a ="):
         files = InvitationFiles("10.0.0.1", "lb.toml", {"lb.toml": (0o644, text)})
-        assert files.own_file(Path("/etc")) == "lb.toml"
+        assert files.own_file_name(Path("/etc")) == "lb.toml"
 
 
 @pytest.mark.parametrize(
@@ -218,8 +220,8 @@ def test_commands_of_a_new_machine_reach_its_own_node(invoke, tmp_path: Path):
     (tmp_path / "company.pem").touch()
     lines = "MESHLB_ADMIN=https://{}:7900\nMESHLB_ADMIN_CA={}/company.pem\n"
     (tmp_path / "environment").write_text(lines.format("lb-1.example", tmp_path))
-    files = files_beside(tmp_path / "node.toml", "10.0.0.1")
-    made = _member_files(files, "10.0.0.4", tmp_path / "new", is_first=False)
+    files = collect_node_files(tmp_path / "node.toml", "10.0.0.1")
+    made = _adapt_member_files(files, "10.0.0.4", tmp_path / "new", is_first=False)
     assert made["environment"][1].decode() == lines.format("10.0.0.4", tmp_path / "new")
     assert "company.pem" in made
 
@@ -247,7 +249,7 @@ def test_every_spelling_of_toml_is_adapted(tmp_path: Path, text: str):
     text = "# kept\n" + text.replace("N", "'lb-1'").replace("B", "'10.0.0.1:7946'")
     for old, new in (("10.0.0.1", "10.0.0.2"), ("10.0.0.2", "10.0.0.3")):
         files = InvitationFiles(old, "node.toml", {"node.toml": (0o640, text.encode())})
-        text = _member_files(files, new, tmp_path, is_first=False)["node.toml"][1].decode()
+        text = _adapt_member_files(files, new, tmp_path, is_first=False)["node.toml"][1].decode()
     made = tomllib.loads(text)
     keep_common_seeds({"cluster": {"join": ["common"]}}, made, text)
     found = [made["cluster"].get(key) for key in ("bind", "join", "size")]
@@ -263,14 +265,14 @@ def test_a_shared_redis_key_travels_unless_it_is_also_the_members_own(tmp_path: 
     new.mkdir()
     for path in (tmp_path / "redis.key", tmp_path / "own.key", new / "own.key"):
         path.write_bytes(new_authority().key)
-    files = files_beside(config, "10.0.0.1")
+    files = collect_node_files(config, "10.0.0.1")
     assert {*files.content} == {"node.toml", "redis.key"}
-    assert "redis.key" in _member_files(files, "10.0.0.2", new, is_first=False)
+    assert "redis.key" in _adapt_member_files(files, "10.0.0.2", new, is_first=False)
     (new / "redis.key").write_text("this machine has its own")
-    assert "redis.key" not in _member_files(files, "10.0.0.2", new, is_first=False)
+    assert "redis.key" not in _adapt_member_files(files, "10.0.0.2", new, is_first=False)
     (tmp_path / "redis.key").write_text((tmp_path / "own.key").read_text(), newline="\r\n")
-    assert {*files_beside(config, "10.0.0.1").content} == {"node.toml"}
+    assert {*collect_node_files(config, "10.0.0.1").content} == {"node.toml"}
     both = new_authority().key.decode() + (tmp_path / "own.key").read_text()
     for encoding in ("ascii", "utf-16"):
         (tmp_path / "redis.key").write_text(both, encoding)
-        assert {*files_beside(config, "10.0.0.1").content} == {"node.toml"}
+        assert {*collect_node_files(config, "10.0.0.1").content} == {"node.toml"}

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
-from meshlb.cli.setup.new_node import new_node, next_step, refuse_second
+from meshlb.cli.setup.new_node import advice_for_unreachable_node, new_node, refuse_if_node_exists
 from tests.unit.config.samples import MINIMAL
 
 GOOD = {"node.toml": (0o640, MINIMAL.encode()), "secret": (0o600, b"hush")}
@@ -30,16 +30,21 @@ def test_a_failed_setup_leaves_no_files(tmp_path: Path) -> None:
 
 
 def test_setup_writes_files_with_their_modes_and_refuses_a_second_node(tmp_path: Path) -> None:
-    refuse_second(tmp_path)
+    refuse_if_node_exists(tmp_path)
     with new_node(tmp_path, GOOD):
         assert not [each for each in tmp_path.iterdir() if not each.name.startswith(".")]
     modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}
     assert modes == {"node.toml": 0o640, "secret": 0o600}
     with pytest.raises(NodeRefusedError, match="this machine has a node"):
-        refuse_second(tmp_path)
+        refuse_if_node_exists(tmp_path)
 
 
 def test_the_hint_for_a_missing_node_names_the_next_command(tmp_path: Path) -> None:
-    assert "`meshlb init --backend HOST:PORT` starts a new cluster" in next_step(tmp_path)
+    assert "`meshlb init --backend HOST:PORT` starts a new cluster" in advice_for_unreachable_node(
+        tmp_path
+    )
     (tmp_path / "node.toml").touch()
-    assert next_step(tmp_path) == f"`meshlb run {tmp_path}/node.toml` starts the node"
+    assert (
+        advice_for_unreachable_node(tmp_path)
+        == f"`meshlb run {tmp_path}/node.toml` starts the node"
+    )

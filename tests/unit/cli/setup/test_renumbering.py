@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.setup.own_lines import renumbered
+from meshlb.cli.setup.config_editing import renumbered
 from meshlb.config import load
 from tests.unit.cli.setup.first_steps import INIT
 
@@ -70,8 +70,8 @@ def test_a_witness_that_cannot_reload_is_still_renumbered(renumber, tmp_path: Pa
     def fail(*_: object) -> None:
         raise NodeRefusedError("the node did not start")
 
-    monkeypatch.setattr("meshlb.cli.setup.renumbering.is_service", lambda _: True)
-    monkeypatch.setattr("meshlb.cli.setup.renumbering.start_service", fail)
+    monkeypatch.setattr("meshlb.cli.setup.renumbering.has_systemd_unit", lambda _: True)
+    monkeypatch.setattr("meshlb.cli.setup.renumbering.run_systemctl", fail)
     (tmp_path / "node.toml").write_text(
         f'[cluster]\nname = "shop"\nwitness = true\nsecrets = ["{"abcdefg" * 6}A="]\n'
         'bind = "127.0.0.5:7946"\njoin = ["127.0.0.6:7946"]\n'

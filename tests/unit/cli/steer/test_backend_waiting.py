@@ -9,10 +9,10 @@ import click
 import pytest
 
 from meshlb.cli.steer.backend_waiting import (
-    ABSENCE_S_MAX,
+    MOVE_STEP_PINS_MAX,
+    MOVE_STEP_TIMEOUT_S,
     POLL_S_MAX,
-    STEP_PINS_MAX,
-    STEP_S_MAX,
+    UNREACHABLE_S_MAX,
     BackendWait,
     NodeRefusedError,
 )
@@ -61,7 +61,7 @@ def test_a_node_that_stays_away_ends_the_wait(pauses: list[float]) -> None:
     node.is_gone = True
     with pytest.raises(NodeRefusedError):
         node.wait.until_up(timeout_s=None)
-    assert sum(pauses) == pytest.approx(ABSENCE_S_MAX, rel=0.1)
+    assert sum(pauses) == pytest.approx(UNREACHABLE_S_MAX, rel=0.1)
 
 
 def test_the_node_is_asked_regularly_while_clients_may_come_back(pauses: list[float]) -> None:
@@ -70,9 +70,9 @@ def test_the_node_is_asked_regularly_while_clients_may_come_back(pauses: list[fl
 
 
 def test_many_pins_move_in_steps_that_each_have_a_time_limit(pauses: list[float]) -> None:
-    node = Draining(pins=2 * STEP_PINS_MAX)
+    node = Draining(pins=2 * MOVE_STEP_PINS_MAX)
     node.wait.until_empty(timeout_s=0, move_s=0, finish_s=0)
-    assert node.moves[0] == {"body": {"from": 0.0, "to": 0.5}, "timeout_s": STEP_S_MAX}
+    assert node.moves[0] == {"body": {"from": 0.0, "to": 0.5}, "timeout_s": MOVE_STEP_TIMEOUT_S}
 
 
 @pytest.mark.parametrize("answers", [1, 2], ids=["before it serves", "while connections are left"])
@@ -86,7 +86,7 @@ def test_an_upgrade_gives_up_on_a_new_process_that_falls_silent(
             raise NodeRefusedError("no answer")
         return statuses.pop()
 
-    client = SimpleNamespace(ask=ask, send=lambda *_, **__: {"pid": 2})
+    client = SimpleNamespace(get=ask, send=lambda *_, **__: {"pid": 2})
     with pytest.raises(NodeRefusedError), click.Context(upgrade):
         inspect.unwrap(upgrade.callback)(client, as_json=False, wait=True)
     assert sum(pauses) == pytest.approx(UPGRADE_S_MAX, rel=0.1)

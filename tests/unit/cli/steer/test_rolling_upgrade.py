@@ -95,7 +95,7 @@ def test_a_container_that_needs_no_upgrade_does_not_hold_up_the_others() -> None
 def test_a_certificate_without_the_bound_address_does_not_hide_a_failed_upgrade() -> None:
     client = Mock()
     client.send.return_value = {"pid": 2, "admin": "10.0.0.1:9901"}
-    client.moved_to().ask.side_effect = NodeRefusedError("mismatch", code="tls_failed")
+    client.for_new_bind_address().ask.side_effect = NodeRefusedError("mismatch", code="tls_failed")
     client.ask.side_effect = [
         {"pid": 1, "upgrade": {"failed_at": at, "reason": "no memory"}} for at in (None, None, "1")
     ]
@@ -113,7 +113,7 @@ def test_going_back_warns_until_old_cookies_have_expired_and_rotations_are_finis
     api = Api()
     for name in "bc":
         api.members[name]["warnings"] = losses_after_400_s("0.4.1", "token ci", ttl_s=1_440)
-    idle, connected, token = RollingUpgrade(api, as_json=False).check_for("0.4.1")["warnings"]
+    idle, connected, token = RollingUpgrade(api, as_json=False).check_downgrade("0.4.1")["warnings"]
     assert idle.endswith("wait until 1970-01-01 01:31 UTC")
     assert connected.endswith("restart each node once")
     assert token.endswith("`meshlb keys rotate token ci --finish`")

@@ -9,19 +9,19 @@ import trio.testing
 
 from meshlb.cluster.addresses.client_addresses import (
     ADDRESSES_MAX,
-    CLIENT_ADDRESSES,
+    CLIENT_ADDRESSES_TOPIC,
     POLL_S,
     ClientAddresses,
     MemberAddresses,
 )
-from meshlb.core.addresses.dns_answers import NodeAddresses, NodeStanding, ObservedNode
+from meshlb.core.addresses.dns_answers import NodeAddresses, NodeStanding, Reachability
 from meshlb.model import MemberState, NodeName
 from tests.fakes.mesh import FakeMesh, a_member
 
 B = NodeName("b")
 ALIVE = a_member("b")
-HERE = NodeAddresses(("10.0.0.1",), NodeStanding.READY, ObservedNode.WELL)
-THERE = NodeAddresses(("10.0.0.2", "2001:db8::2"), NodeStanding.READY, ObservedNode.WELL)
+HERE = NodeAddresses(("10.0.0.1",), NodeStanding.READY, Reachability.REACHABLE)
+THERE = NodeAddresses(("10.0.0.2", "2001:db8::2"), NodeStanding.READY, Reachability.REACHABLE)
 
 
 class AnnouncingMember:
@@ -32,15 +32,15 @@ class AnnouncingMember:
 
     @property
     def posted(self) -> list[tuple[object, object]]:
-        assert {topic for topic, _, _ in self.mesh.told} <= {CLIENT_ADDRESSES}
+        assert {topic for topic, _, _ in self.mesh.told} <= {CLIENT_ADDRESSES_TOPIC}
         return [(msgpack.unpackb(payload), to) for _, payload, to in self.mesh.told]
 
     def hear(self, said: object) -> None:
-        self.mesh.hear("b", CLIENT_ADDRESSES, msgpack.packb(said))
+        self.mesh.hear("b", CLIENT_ADDRESSES_TOPIC, msgpack.packb(said))
 
     def others(self) -> list[NodeAddresses]:
-        here, *others = self.clients.places()
-        assert here == NodeAddresses(self.said[1], self.said[0], ObservedNode.WELL)
+        here, *others = self.clients.all_nodes()
+        assert here == NodeAddresses(self.said[1], self.said[0], Reachability.REACHABLE)
         return others
 
 
@@ -64,16 +64,16 @@ async def test_a_member_is_seen_by_its_state_and_its_stream() -> None:
     rig.hear([2, THERE.addresses])
     assert rig.others() == [THERE]
     for state, sight in (
-        (MemberState.SUSPECT, ObservedNode.DOUBTFUL),
-        (MemberState.DEAD, ObservedNode.LOST),
+        (MemberState.SUSPECT, Reachability.SUSPECT),
+        (MemberState.DEAD, Reachability.DEAD),
     ):
         rig.mesh.view[1:] = [dataclasses.replace(ALIVE, state=state)]
-        assert rig.others() == [THERE._replace(sight=sight)]
+        assert rig.others() == [THERE._replace(reachability=sight)]
     rig.mesh.view[1:] = [dataclasses.replace(ALIVE, state=MemberState.LEFT)]
     assert rig.others() == []
     rig.mesh.view[1:] = [ALIVE]
     rig.mesh.closed(B)
-    assert rig.others() == [THERE._replace(sight=ObservedNode.DOUBTFUL)]
+    assert rig.others() == [THERE._replace(reachability=Reachability.SUSPECT)]
 
 
 async def test_a_member_that_leaves_the_view_is_forgotten(
@@ -98,7 +98,7 @@ def test_a_malformed_address_report_changes_nothing(said: object) -> None:
     rig = AnnouncingMember()
     rig.hear([2, THERE.addresses])
     rig.hear(said)
-    rig.mesh.hear("b", CLIENT_ADDRESSES, b"\xc1")
+    rig.mesh.hear("b", CLIENT_ADDRESSES_TOPIC, b"\xc1")
     assert rig.others() == [THERE]
 
 

@@ -16,19 +16,24 @@ import trio
 from structlog.testing import capture_logs
 
 from meshlb.cluster.addresses.floating_addresses import (
-    ADDRESSES,
-    HISTORY_EVERY_S,
-    LEASED,
-    NAMED_MAX,
-    REFUSED_S,
-    TAKEN,
+    ACQUIRED_TOPIC,
+    ERROR_BACKOFF_S,
+    LEASE_REPLY_TOPIC,
+    LEASE_REQUEST_TOPIC,
+    REPORT_ACQUIRED_EVERY_S,
+    REQUEST_ADDRESSES_MAX,
     UPGRADE_S_MAX,
     FloatingAddresses,
     LeaseReply,
 )
-from meshlb.cluster.addresses.permanent_addresses import PERMANENT, PermanentAddresses
-from meshlb.cluster.addresses.site_reports import SITE, SiteReports
-from meshlb.core.addresses.holder import ASK_S, STEADY_S, USE_S, VALID_S
+from meshlb.cluster.addresses.permanent_addresses import PERMANENT_TOPIC, PermanentAddresses
+from meshlb.cluster.addresses.site_reports import SITE_TOPIC, SiteReports
+from meshlb.core.addresses.holder import (
+    ADDRESS_LIFETIME_S,
+    LEASE_USABLE_S,
+    RENEW_EVERY_S,
+    STABLE_AFTER_S,
+)
 from meshlb.core.addresses.leases import LEASE_S, LeaseRequest, read_snapshot
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.fitness.checks import Duty
@@ -41,7 +46,7 @@ VIP = "10.0.0.101"
 ETH = 3
 """The index of the only interface."""
 
-REQUEST, REPLY, HISTORY = ADDRESSES, LEASED, TAKEN
+REQUEST, REPLY, HISTORY = LEASE_REQUEST_TOPIC, LEASE_REPLY_TOPIC, ACQUIRED_TOPIC
 
 
 class FakeInterfaces:
@@ -90,7 +95,7 @@ class FakeNeighbours:
     def announce(self, ip, index):
         self.actions.append(("announce", str(ip), index))
 
-    async def other_with(self, ip, index, answer_s):
+    async def probe(self, ip, index, answer_s):
         self.actions.append(("probe", str(ip), index))
         if isinstance(self.holder, OSError):
             raise self.holder
@@ -98,12 +103,12 @@ class FakeNeighbours:
             await trio.sleep(answer_s)
         return self.holder
 
-    async def answering(self, hosts, index, own, answer_s):
+    async def resolve(self, hosts, index, own, answer_s):
         if not self.answers:
             await trio.sleep(answer_s)
         return {host: "02:00:00:00:00:02" for host in hosts if self.answers and host != VIP}
 
-    def heard(self, index):
+    def recent_senders(self, index):
         return []
 
     def close(self):
@@ -113,17 +118,17 @@ class FakeNeighbours:
 class FakeCleanup:
     """Keeps what would be done after a crash, and the leases that are `left` for a successor."""
 
-    after_crash, found = None, b""
+    after_crash, previous_leases = None, b""
 
-    def write(self, held, farewell, left):
-        self.after_crash = [str(address.ip) for address, _ in held], farewell
+    def prepare(self, held, release_request, left):
+        self.after_crash = [str(address.ip) for address, _ in held], release_request
         self.left = left
 
     def revoke(self):
         self.after_crash = None
 
-    def leave(self, left):
-        self.found = left
+    def save_leases(self, left):
+        self.previous_leases = left
 
 
 class FakeClients:
@@ -148,10 +153,10 @@ class FakeClients:
     async def wait_for_long_requests(self, hosts):
         await trio.sleep(self.long_s)
 
-    def newcomers_waiting(self, hosts):
+    def delaying_new_connections(self, hosts):
         return nullcontext()
 
-    async def cut(self, hosts):
+    async def disconnect(self, hosts):
         self.actions.append(("cut clients", *hosts))
 
     async def close_stranded(self, hosts):
@@ -179,11 +184,11 @@ class LeasingMember:
             netns=1,
             interfaces=self.interfaces,
             neighbours=self.neighbours,
-            lacks=lacks,
+            blocker=lacks,
             voters=lambda: self.voters,
             may_serve=lambda: self.serves,
             clients=self.clients,
-            will=self.cleanup,
+            cleanup=self.cleanup,
             sites=SiteReports(self.mesh, None, lambda since: False, 0.0),
             permanent=PermanentAddresses(self.mesh, listed, self.interfaces, None),
         )
@@ -246,7 +251,7 @@ async def test_crash_cleanup_removes_the_addresses_and_releases_their_leases(
     removed, farewell = member.cleanup.after_crash
     assert removed == [VIP]
     assert farewell == (request.number + 1, *request[1:3], (), (), ())
-    member.floating.rest()
+    member.floating.stop_renewing()
     assert member.cleanup.after_crash is None, "another process goes on"
 
 
@@ -265,7 +270,7 @@ async def test_a_voter_records_a_lease_in_its_snapshot_before_answering(autojump
         member.floating.receive_request("b", peer_request(sought=(VIP,), able=(VIP,)))
         assert heard == [((VIP,), {VIP: 2})]
     member.floating.close()
-    assert read_snapshot(member.cleanup.found).leases == {VIP: 2}, (
+    assert read_snapshot(member.cleanup.previous_leases).leases == {VIP: 2}, (
         "the next process finds it, however this one ends"
     )
 
@@ -275,7 +280,7 @@ async def test_a_process_leaves_its_addresses_to_the_one_that_goes_on(autojump_c
     async with running_tasks(member.floating.run):
         await trio.sleep(2 * LEASE_S)
         member.actions.clear()
-        member.floating.rest()
+        member.floating.stop_renewing()
         member.serves = False
         await trio.sleep(1.0)
     assert member.actions == []
@@ -301,7 +306,7 @@ async def test_an_upgrade_renews_its_address_before_it_serves_but_not_for_ever(
         "b", addresses=[f"{VIP}/24", "10.0.0.102/24"], present=["10.0.0.1/24", *left]
     )
     member.serves = False
-    member.floating.recall({VIP: (0.0, "no node held it")})
+    member.floating.restore({VIP: (0.0, "no node held it")})
     for rival in "bc":
         member.floating.receive_request(rival, peer_request(able=(VIP,)))
     nursery.start_soon(member.floating.run)
@@ -331,10 +336,10 @@ async def test_connections_outlast_a_lapsed_lease_until_another_member_has_the_a
     assert member.clients.stranded == []
     member.clients.are_changing_process = True
     member.floating.receive_request("b", peer_request(held=(VIP,)))
-    await trio.sleep(2 * ASK_S)
+    await trio.sleep(2 * RENEW_EVERY_S)
     assert member.clients.stranded == []
     member.clients.are_changing_process = False
-    await trio.sleep(3 * ASK_S)
+    await trio.sleep(3 * RENEW_EVERY_S)
     assert member.clients.stranded == [VIP]
 
 
@@ -342,17 +347,17 @@ async def test_the_next_process_closes_the_connections_of_a_lapsed_lease(autojum
     member.voters = member.voters._replace(names=("a", "b", "c"))
     await trio.sleep(2 * LEASE_S)
     later = LeasingMember("a", "b", "c")
-    later.floating.recall(member.floating.kept(), member.floating.used())
+    later.floating.restore(member.floating.held_history(), member.floating.addresses_in_use())
     later.floating.receive_request("b", peer_request(held=(VIP,)))
     async with running_tasks(later.floating.run):
-        await trio.sleep(ASK_S)
+        await trio.sleep(RENEW_EVERY_S)
     assert later.clients.stranded == [VIP]
 
 
 async def test_a_new_process_that_ends_before_it_serves_leaves_the_addresses(autojump_clock):
     member = LeasingMember(present=PRESENT)
     member.serves = False
-    member.floating.recall({VIP: (0.0, "no node held it")})
+    member.floating.restore({VIP: (0.0, "no node held it")})
     async with running_tasks(member.floating.run):
         await trio.sleep(0.2)
     assert "remove" not in member.kinds()
@@ -361,19 +366,19 @@ async def test_a_new_process_that_ends_before_it_serves_leaves_the_addresses(aut
 async def begin_move(member):
     member.mesh.fitness.duties["a"] = Duty.ADDRESS
     member.floating.receive_request("b", peer_request(able=(VIP,)))
-    await trio.sleep(ASK_S + 0.1)
+    await trio.sleep(RENEW_EVERY_S + 0.1)
 
 
 async def test_an_upgrade_waits_for_a_move_that_clients_have_noticed(autojump_clock, member):
     await begin_move(member)
-    await member.floating.prepare_rest()
+    await member.floating.prepare_upgrade()
     assert member.kinds().index("cut clients") < member.kinds().index("remove")
 
 
 async def test_an_upgrade_postpones_a_move_that_waits_for_long_requests(autojump_clock, member):
     member.clients.long_s = 1.0
     await begin_move(member)
-    await member.floating.prepare_rest()
+    await member.floating.prepare_upgrade()
     await trio.sleep(3.0)
     assert "drain clients" not in member.kinds()
 
@@ -393,9 +398,9 @@ async def test_an_upgrade_waits_for_the_drain_of_an_operator(
     async with trio.open_nursery() as downloads:
         downloads.start_soon(download)
         await trio.sleep(0.1)
-        await member.floating.prepare_rest()
+        await member.floating.prepare_upgrade()
     assert member.floating.is_away
-    assert member.floating.kept() == {}
+    assert member.floating.held_history() == {}
 
 
 async def test_a_move_cuts_nothing_if_its_receiver_has_gone(autojump_clock, member):
@@ -424,7 +429,7 @@ async def test_a_move_cuts_nothing_if_its_receiver_becomes_unfit(autojump_clock,
 
 async def test_a_stop_without_time_to_drain_cuts_before_the_address_leaves(autojump_clock, member):
     member.actions.clear()
-    await member.floating.cut_and_give_up()
+    await member.floating.disconnect_and_give_up()
     assert member.kinds() == ["cut clients", "remove", REQUEST]
 
 
@@ -432,7 +437,7 @@ async def test_a_returning_member_gets_the_least_used_address(autojump_clock, nu
     member = LeasingMember(addresses=[f"{VIP}/24", "10.0.0.102/24"])
     nursery.start_soon(member.floating.run)
     await trio.sleep(2 * LEASE_S)
-    for number in range(round(STEADY_S) + 3):
+    for number in range(round(STABLE_AFTER_S) + 3):
         member.floating.receive_request("b", peer_request(number, able=(VIP, "10.0.0.102")))
         await trio.sleep(1)
     assert member.floating.holders() == {VIP: "a", "10.0.0.102": None}
@@ -483,7 +488,7 @@ async def test_an_address_added_after_a_pause_outlasted_its_lease_is_removed(aut
     add = member.interfaces.add
 
     def add_late(*arguments, **options):
-        autojump_clock.jump(USE_S + ASK_S)
+        autojump_clock.jump(LEASE_USABLE_S + RENEW_EVERY_S)
         add(*arguments, **options)
 
     member.interfaces.add = add_late
@@ -521,7 +526,7 @@ async def test_it_says_why_it_cannot_have_an_address(autojump_clock, address, la
     member = LeasingMember(addresses=[address], lacks=lacks)
     async with running_tasks(member.floating.run):
         await trio.sleep(2 * LEASE_S)
-    assert member.floating.why_not(address.partition("/")[0]) == reason
+    assert member.floating.why_cannot_hold(address.partition("/")[0]) == reason
     assert "add" not in member.kinds()
 
 
@@ -537,7 +542,7 @@ async def test_the_only_address_of_this_machine_is_left_alone_and_carries_others
     async with running_tasks(member.floating.run):
         await trio.sleep(2 * LEASE_S)
         assert member.floating.holders() == {VIP: None, other: "a"}
-        assert member.floating.why_not(VIP) == f"{VIP} is the permanent address of a"
+        assert member.floating.why_cannot_hold(VIP) == f"{VIP} is the permanent address of a"
         assert member.cleanup.after_crash[0] == [other]
         request = [message for topic, message, _ in member.actions if topic == REQUEST][-1]
         assert VIP in request.held, "older releases must not take it either"
@@ -581,19 +586,19 @@ async def test_a_copy_added_by_hand_is_removed_once_another_member_holds_the_add
     nursery.start_soon(member.floating.run)
     for number in range(30):
         member.floating.receive_request("b", peer_request(number, held=held, able=(VIP,)))
-        await trio.sleep(ASK_S)
+        await trio.sleep(RENEW_EVERY_S)
     assert member.kinds().count("remove") == is_removed
 
 
 async def test_the_permanent_address_of_another_member_is_released(autojump_clock, member):
-    member.mesh.hear("b", PERMANENT, PERMANENT.pack((VIP,)))
-    await trio.sleep(2 * ASK_S)
+    member.mesh.hear("b", PERMANENT_TOPIC, PERMANENT_TOPIC.pack((VIP,)))
+    await trio.sleep(2 * RENEW_EVERY_S)
     assert ("remove", VIP, ETH) in member.actions
     member.actions.clear()
     member.mesh.lose("b")
     await trio.sleep(60)
     assert "add" not in member.kinds(), "its machine may run on without the node"
-    member.mesh.hear("b", PERMANENT, PERMANENT.pack(()))
+    member.mesh.hear("b", PERMANENT_TOPIC, PERMANENT_TOPIC.pack(()))
     await trio.sleep(LEASE_S)
     assert member.floating.holders() == {VIP: "a"}
 
@@ -614,7 +619,7 @@ async def test_an_interface_that_vanishes_ends_nothing(autojump_clock, nursery):
     assert member.floating.holders() == {VIP: None}
     member.interfaces.addresses = addresses
     await trio.sleep(LEASE_S)
-    assert "address family not supported" in member.floating.why_not(VIP)
+    assert "address family not supported" in member.floating.why_cannot_hold(VIP)
 
 
 async def test_an_address_that_the_kernel_refuses_is_left_to_others(autojump_clock, nursery):
@@ -622,10 +627,10 @@ async def test_an_address_that_the_kernel_refuses_is_left_to_others(autojump_clo
     member.interfaces.fails = True
     nursery.start_soon(member.floating.run)
     await trio.sleep(2 * LEASE_S)
-    assert member.floating.why_not(VIP) == "operation not permitted"
+    assert member.floating.why_cannot_hold(VIP) == "operation not permitted"
     assert member.floating.holders() == {VIP: None}
     member.interfaces.fails = False
-    await trio.sleep(REFUSED_S)
+    await trio.sleep(ERROR_BACKOFF_S)
     assert member.floating.holders() == {VIP: "a"}, "and tried again"
 
 
@@ -658,10 +663,10 @@ async def test_address_history_is_broadcast_once_and_then_periodically(
     sender, receiver = LeasingMember(present=PRESENT), LeasingMember()
     began_at = receiver.floating._now()
     for _ in range(3):
-        sender.floating._announce_history()
+        sender.floating._report_history()
     assert len(sender.histories) == 1
-    await trio.sleep(HISTORY_EVERY_S)
-    sender.floating._announce_history()
+    await trio.sleep(REPORT_ACQUIRED_EVERY_S)
+    sender.floating._report_history()
     receiver.mesh.hear("b", REQUEST, msgpack.packb([1, [1, 7], 2, [VIP], [], [VIP]]))
     receiver.mesh.hear("b", HISTORY, HISTORY.pack(sender.histories[1]))
     assert receiver.floating.holdings()[VIP] == (
@@ -672,16 +677,16 @@ async def test_address_history_is_broadcast_once_and_then_periodically(
 
 
 async def test_the_next_process_keeps_the_time_an_address_was_acquired(autojump_clock):
-    kept = LeasingMember(present=PRESENT).floating.kept()
+    kept = LeasingMember(present=PRESENT).floating.held_history()
     await trio.sleep(50.0)
     later = LeasingMember(present=PRESENT)
-    later.floating.recall({**kept, "10.0.0.102": (1.0, "it has given that back")})
-    assert later.floating.kept() == kept
+    later.floating.restore({**kept, "10.0.0.102": (1.0, "it has given that back")})
+    assert later.floating.held_history() == kept
 
 
 async def test_a_member_that_gives_up_its_addresses_broadcasts_an_empty_history(autojump_clock):
     member = LeasingMember(present=PRESENT)
-    member.floating._announce_history()
+    member.floating._report_history()
     member.floating.give_up()
     assert member.histories[-1] == {}
 
@@ -695,7 +700,7 @@ async def alone(nursery):
     return member
 
 
-STRANGER = NeighbourMachine("02:00:00:00:00:09", has_it=True, is_first=False)
+STRANGER = NeighbourMachine("02:00:00:00:00:09", has_address=True, has_lower_mac=False)
 
 
 async def test_one_of_two_voters_takes_an_address_that_nobody_at_the_network_has(
@@ -707,7 +712,7 @@ async def test_one_of_two_voters_takes_an_address_that_nobody_at_the_network_has
     assert kinds.index("probe") < kinds.index("add") < kinds.index("announce")
     alone.actions.clear()
     await trio.sleep(60.0)
-    assert alone.actions.count(("add", VIP, ETH)) > 60 / VALID_S, "and keeps it"
+    assert alone.actions.count(("add", VIP, ETH)) > 60 / ADDRESS_LIFETIME_S, "and keeps it"
     assert alone.actions.count(("announce", VIP, ETH)) > 60 / 2, (
         "whoever comes back may have it too"
     )
@@ -717,11 +722,11 @@ async def test_an_address_of_another_machine_is_left_there(autojump_clock, alone
     alone.neighbours.holder = STRANGER
     await trio.sleep(2 * LEASE_S)
     assert "add" not in alone.kinds()
-    assert alone.floating.why_not(VIP).endswith(STRANGER.hardware_address)
+    assert alone.floating.why_cannot_hold(VIP).endswith(STRANGER.hardware_address)
     alone.neighbours.holder = None
     await trio.sleep(2 * LEASE_S)
     assert alone.floating.holders() == {VIP: "a"}
-    assert alone.floating.why_not(VIP) == ""
+    assert alone.floating.why_cannot_hold(VIP) == ""
 
 
 async def test_an_address_is_not_taken_if_no_neighbour_answers_and_this_is_logged(
@@ -731,14 +736,14 @@ async def test_an_address_is_not_taken_if_no_neighbour_answers_and_this_is_logge
     with capture_logs() as log:
         await trio.sleep(60.0)
     assert "add" not in alone.kinds()
-    assert alone.floating.why_not(VIP) == "no known machine on its network answers"
+    assert alone.floating.why_cannot_hold(VIP) == "no known machine on its network answers"
     told = [
         each
         for each in log
         if each["event"] == "floating address not acquired: cannot verify that it is free"
     ]
     assert [(each["address"], each["reason"]) for each in told] == [
-        (VIP, alone.floating.why_not(VIP))
+        (VIP, alone.floating.why_cannot_hold(VIP))
     ]
     alone.neighbours.answers = True
     await trio.sleep(2.0)
@@ -763,7 +768,7 @@ async def test_where_neighbours_cannot_be_asked_one_of_two_voters_has_no_address
     alone.neighbours.holder = OSError("wg0 has no ARP")
     await trio.sleep(2 * LEASE_S)
     assert "add" not in alone.kinds()
-    assert "wg0 has no ARP" in alone.floating.why_not(VIP)
+    assert "wg0 has no ARP" in alone.floating.why_cannot_hold(VIP)
 
 
 async def test_on_a_conflict_the_address_is_removed_and_no_longer_reported_as_held(
@@ -771,7 +776,7 @@ async def test_on_a_conflict_the_address_is_removed_and_no_longer_reported_as_he
 ):
     await trio.sleep(2 * LEASE_S)
     alone.actions.clear()
-    alone.neighbours.holder = STRANGER._replace(is_first=True)
+    alone.neighbours.holder = STRANGER._replace(has_lower_mac=True)
     await trio.sleep(1.0)
     assert ("remove", VIP, ETH) in alone.actions
     held = [message.held for topic, message, _ in alone.actions if topic == REQUEST]
@@ -781,7 +786,7 @@ async def test_on_a_conflict_the_address_is_removed_and_no_longer_reported_as_he
 
 
 async def test_a_lease_request_with_too_many_addresses_is_refused() -> None:
-    request = peer_request(able=("x",) * (NAMED_MAX + 1))
+    request = peer_request(able=("x",) * (REQUEST_ADDRESSES_MAX + 1))
     with pytest.raises(ValueError, match="too many addresses"):
         LeasingMember().floating.receive_request("b", request)
 
@@ -790,24 +795,26 @@ async def test_an_address_may_be_at_a_member_that_only_the_others_hear(autojump_
     member, idle = LeasingMember("a", "b", "c"), peer_request()
     nursery.start_soon(member.floating.run)
     await trio.sleep(1)
-    assert not member.floating.is_held_unheard(VIP), (
+    assert not member.floating.is_held_by_silent_member(VIP), (
         "without a majority, it may just as well be free"
     )
     member.floating.receive_request("c", idle)
-    assert member.floating.is_held_unheard(VIP)
+    assert member.floating.is_held_by_silent_member(VIP)
     member.serves = False
-    assert not member.floating.is_held_unheard(VIP), "this member would not take a free address"
+    assert not member.floating.is_held_by_silent_member(VIP), (
+        "this member would not take a free address"
+    )
     member.serves = True
     member.mesh.lose("b")
-    assert not member.floating.is_held_unheard(VIP)
+    assert not member.floating.is_held_by_silent_member(VIP)
 
 
 async def test_the_address_of_another_site_may_be_held_while_that_site_is_alive(autojump_clock):
     member = LeasingMember("a", "b", "c", present=["10.1.0.1/24"])
-    member.mesh.hear("b", SITE, msgpack.packb([[VIP], False, False]))
-    assert member.floating.is_held_unheard(VIP)
+    member.mesh.hear("b", SITE_TOPIC, msgpack.packb([[VIP], False, False]))
+    assert member.floating.is_held_by_silent_member(VIP)
     member.mesh.lose("b")
-    assert not member.floating.is_held_unheard(VIP)
+    assert not member.floating.is_held_by_silent_member(VIP)
 
 
 async def test_a_joining_process_follows_the_rules_of_its_site_but_reports_no_partition(
@@ -816,9 +823,9 @@ async def test_a_joining_process_follows_the_rules_of_its_site_but_reports_no_pa
     member = LeasingMember("b", "c", "d")
     member.serves = False
     member.mesh.silent = ("b", "c")
-    member.floating.recall({VIP: (0.0, "no node held it")})
-    member.mesh.hear("b", SITE, msgpack.packb([[VIP], False, False]))
-    member.mesh.hear("c", SITE, msgpack.packb([[], False, False]))
+    member.floating.restore({VIP: (0.0, "no node held it")})
+    member.mesh.hear("b", SITE_TOPIC, msgpack.packb([[VIP], False, False]))
+    member.mesh.hear("c", SITE_TOPIC, msgpack.packb([[], False, False]))
     nursery.start_soon(member.floating.run)
     await trio.sleep(0.01)
     request = next(message for topic, message, _ in member.actions if topic == REQUEST)
@@ -829,14 +836,14 @@ async def test_a_joining_process_follows_the_rules_of_its_site_but_reports_no_pa
     await trio.sleep(LEASE_S + 0.5)
     member.floating.receive_request("b", peer_request(held=("10.0.0.102",)))
     assert member.actions[-1] == (REPLY, (5, ("10.0.0.102",)), "b")
-    assert SITE not in member.kinds()
+    assert SITE_TOPIC not in member.kinds()
 
 
 async def test_a_member_without_a_vote_leases_to_its_site(autojump_clock, nursery):
     member = LeasingMember("b", "c", "d")
     member.voters, member.serves = member.voters._replace(may_lease=False), False
-    member.mesh.hear("b", SITE, msgpack.packb([[VIP], False, False]))
-    member.mesh.hear("c", SITE, msgpack.packb([[], False, False]))
+    member.mesh.hear("b", SITE_TOPIC, msgpack.packb([[VIP], False, False]))
+    member.mesh.hear("c", SITE_TOPIC, msgpack.packb([[], False, False]))
     nursery.start_soon(member.floating.run)
     await trio.sleep(2 * LEASE_S)
     member.floating.receive_request("b", peer_request(held=(VIP,), able=(VIP,)))
@@ -848,11 +855,11 @@ async def test_a_member_whose_renewals_keep_raising_leaves_the_address_to_others
     autojump_clock, member
 ):
     member.interfaces.add = None
-    await trio.sleep(VALID_S + 3 * ASK_S)
+    await trio.sleep(ADDRESS_LIFETIME_S + 3 * RENEW_EVERY_S)
     assert ("remove", VIP, ETH) in member.actions
-    assert "internal error" in member.floating.why_not(VIP)
+    assert "internal error" in member.floating.why_cannot_hold(VIP)
     del member.interfaces.add
-    await trio.sleep(REFUSED_S + 2 * LEASE_S)
+    await trio.sleep(ERROR_BACKOFF_S + 2 * LEASE_S)
     assert member.floating.holders() == {VIP: "a"}
 
 
@@ -862,13 +869,13 @@ async def test_no_lease_is_used_or_granted_while_saving_it_raises(autojump_clock
     member.serves = False
     nursery.start_soon(member.floating.run)
     await trio.sleep(2 * LEASE_S)
-    member.cleanup.write = None
+    member.cleanup.prepare = None
     for number in (5, 6):
         with pytest.raises(TypeError):
             member.floating.receive_request("b", peer_request(number, sought=(VIP,), able=(VIP,)))
     member.serves = True
     await trio.sleep(2 * LEASE_S)
     assert not {REPLY, "add"} & {*member.kinds()}
-    del member.cleanup.write
+    del member.cleanup.prepare
     await trio.sleep(10 * LEASE_S)
     assert member.floating.holders() == {VIP: "a"}

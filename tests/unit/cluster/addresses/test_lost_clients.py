@@ -11,9 +11,9 @@ from structlog.testing import capture_logs
 
 from meshlb.cluster.addresses import lost_clients
 from meshlb.cluster.addresses.lost_clients import (
-    CLIENTS,
+    CLIENTS_TOPIC,
     CONNECTIONS_POLL_S,
-    TOLD_AFTER_S,
+    TICKLE_DELAYS_S,
     LostClients,
 )
 from tests.fakes.mesh import FakeMesh
@@ -42,7 +42,7 @@ class Cluster:
         addresses = SimpleNamespace(
             addresses=[X, Y],
             holders=lambda: self.holders,
-            able=lambda address: [other for other in self.there if other != name],
+            peers_able_to_hold=lambda address: [other for other in self.there if other != name],
         )
         mesh = self.meshes[name] = FakeMesh(name)
         mesh.post = lambda topic, *said, to: self._post(name, topic, said, to)
@@ -65,7 +65,7 @@ class Cluster:
         self.heard += [(ip.packed + client, sequence) for client in some]
 
     def _post(self, sender, topic, said, to):
-        assert topic == CLIENTS
+        assert topic == CLIENTS_TOPIC
         self.posted.append((sender, to))
         if to not in self.deaf:
             for each in said:
@@ -74,7 +74,7 @@ class Cluster:
     def move(self, address, to):
         self.holders[address] = to
         if to is not None:
-            self.members[to].taken(address)
+            self.members[to].on_address_taken(address)
 
 
 @contextlib.asynccontextmanager
@@ -103,13 +103,13 @@ async def test_the_next_holder_tickles_the_clients_of_a_lost_member(autojump_clo
         await trio.sleep(3.0)
         assert cluster.heard == []
         cluster.move(X, "c")
-        await trio.sleep(sum(TOLD_AFTER_S) + 1.0)
+        await trio.sleep(sum(TICKLE_DELAYS_S) + 1.0)
     sequences = {sequence for _, sequence in cluster.heard}
-    assert len(sequences) == len(TOLD_AFTER_S)
+    assert len(sequences) == len(TICKLE_DELAYS_S)
     for sequence in sequences:
         told = [client for client, number in cluster.heard if number == sequence]
         assert sorted(told) == sorted(cluster.there["a"])
-    assert cluster.members["c"].told == 120
+    assert cluster.members["c"].notified_count == 120
 
 
 async def test_clients_are_remembered_until_they_have_been_tickled(
@@ -129,7 +129,7 @@ async def test_clients_are_remembered_until_they_have_been_tickled(
         await trio.sleep(0.1)
         cluster.move(X, "b")  # It was away for so short a time that nobody has noticed.
         await trio.sleep(10.0)
-    assert len(cluster.heard) == 1 + len(TOLD_AFTER_S)
+    assert len(cluster.heard) == 1 + len(TICKLE_DELAYS_S)
 
 
 async def test_a_connection_that_this_machine_has_is_left_alone(autojump_clock):
@@ -169,7 +169,7 @@ async def test_only_changes_are_broadcast_and_a_reconnected_member_gets_the_full
         cluster.there["a"] = {connection(2)}
         await trio.sleep(2 * CONNECTIONS_POLL_S)
         cluster.deaf = set()
-        cluster.members["a"].opened("b")
+        cluster.members["a"].on_stream_opened("b")
         await trio.sleep(2 * CONNECTIONS_POLL_S)
         cluster.move(X, "b")
         await trio.sleep(0.5)
@@ -210,8 +210,8 @@ async def test_a_failure_to_list_connections_is_logged_once(autojump_clock):
         cluster.fault = None
         cluster.there["a"] = {connection(1)}
         await trio.sleep(2 * CONNECTIONS_POLL_S)
-        cluster.meshes["b"].hear("a", CLIENTS, b"\xc1")
-        assert cluster.members["b"].known == 1
+        cluster.meshes["b"].hear("a", CLIENTS_TOPIC, b"\xc1")
+        assert cluster.members["b"].known_client_count == 1
 
 
 async def test_a_cluster_without_floating_addresses_does_nothing(autojump_clock):

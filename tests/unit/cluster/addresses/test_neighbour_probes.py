@@ -5,7 +5,7 @@ from ipaddress import IPv4Address, ip_interface
 import pytest
 import trio
 
-from meshlb.cluster.addresses.neighbour_probes import HOLDERS_MAX, NeighbourProbes
+from meshlb.cluster.addresses.neighbour_probes import PROBED_FLOATING_MAX, NeighbourProbes
 from meshlb.net.addresses.interfaces import BridgePort, InterfaceAddress
 from meshlb.net.addresses.neighbours import NeighbourMachine
 
@@ -39,9 +39,7 @@ class BridgedMember:
     def heard(self, index: int) -> list[str]:
         return []
 
-    async def other_with(
-        self, ip: IPv4Address, index: int, answer_s: float
-    ) -> NeighbourMachine | None:
+    async def probe(self, ip: IPv4Address, index: int, answer_s: float) -> NeighbourMachine | None:
         await trio.sleep(answer_s)
         return self.other
 
@@ -53,14 +51,14 @@ class BridgedMember:
         return {host: MACHINES[host] for host in hosts if host in self.answering_now}
 
     async def why_unproven(self) -> str:
-        replies = await self.silence.ask([FLOATING], BRIDGE, OTHERS, 100.0)
+        replies = await self.silence.probe([FLOATING], BRIDGE, OTHERS, 100.0)
         return replies[FLOATING].why_unproven
 
 
 @pytest.fixture
 async def rig(autojump_clock):
     made = BridgedMember()
-    await made.silence.look_around(BRIDGE, OTHERS, 50.0)
+    await made.silence.survey_neighbours(BRIDGE, OTHERS, 50.0)
     return made
 
 
@@ -75,14 +73,20 @@ async def test_a_gateway_reply_proves_connectivity_and_a_local_guest_does_not(ri
 
 
 async def test_a_machine_that_has_the_address_is_reported_even_without_other_replies(rig):
-    rig.other, rig.answering_now = NeighbourMachine("02::9", has_it=True, is_first=False), set()
-    replies = await rig.silence.ask([FLOATING], BRIDGE, OTHERS, 100.0)
+    rig.other, rig.answering_now = (
+        NeighbourMachine("02::9", has_address=True, has_lower_mac=False),
+        set(),
+    )
+    replies = await rig.silence.probe([FLOATING], BRIDGE, OTHERS, 100.0)
     assert replies[FLOATING].other == rig.other
 
 
 async def test_only_a_few_floating_addresses_of_the_other_voter_are_asked(autojump_clock) -> None:
-    rig, floating = BridgedMember(), [f"10.0.0.{200 + number}" for number in range(HOLDERS_MAX + 1)]
+    rig, floating = (
+        BridgedMember(),
+        [f"10.0.0.{200 + number}" for number in range(PROBED_FLOATING_MAX + 1)],
+    )
     probes = NeighbourProbes(rig, rig, floating)
     probes.set_interfaces([BRIDGE], [InterfaceAddress(BRIDGE, ip_interface("10.0.0.1/24"))], 0.0)
-    await probes.look_around(BRIDGE, floating, 50.0)
-    assert len({*rig.asked} & {*floating}) == HOLDERS_MAX
+    await probes.survey_neighbours(BRIDGE, floating, 50.0)
+    assert len({*rig.asked} & {*floating}) == PROBED_FLOATING_MAX

@@ -8,8 +8,8 @@ import trio
 
 from meshlb.cluster.addresses.permanent_addresses import (
     ABSENT_S_MAX,
-    PERMANENT,
     PERMANENT_FILE,
+    PERMANENT_TOPIC,
     UNLISTED_MAX,
     PermanentAddresses,
 )
@@ -33,16 +33,16 @@ def started(folder, listed=(VIP,), present=()):
 
 async def test_a_report_outlasts_a_restart_until_the_address_leaves_the_list(tmp_path):
     mesh, _ = started(tmp_path)
-    mesh.hear("b", PERMANENT, PERMANENT.pack(("10.0.0.2",)))
+    mesh.hear("b", PERMANENT_TOPIC, PERMANENT_TOPIC.pack(("10.0.0.2",)))
     assert not (tmp_path / PERMANENT_FILE).exists(), "a healthy cluster writes nothing"
-    mesh.hear("b", PERMANENT, PERMANENT.pack(("10.0.0.2", VIP)))
+    mesh.hear("b", PERMANENT_TOPIC, PERMANENT_TOPIC.pack(("10.0.0.2", VIP)))
     assert started(tmp_path)[1].owners() == {VIP: "b"}
     assert started(tmp_path, listed=())[1].owners() == {}
     assert started(tmp_path)[1].owners() == {}
 
 
 async def test_a_damaged_file_keeps_no_node_from_starting(tmp_path):
-    started(tmp_path)[0].hear("b", PERMANENT, PERMANENT.pack((VIP,)))
+    started(tmp_path)[0].hear("b", PERMANENT_TOPIC, PERMANENT_TOPIC.pack((VIP,)))
     file = tmp_path / PERMANENT_FILE
     file.write_bytes(file.read_bytes()[:-3])
     assert started(tmp_path)[1].owners() == {}
@@ -53,7 +53,11 @@ async def test_a_member_that_lists_nothing_reports_its_first_permanent_addresses
     present = ["127.0.0.1/8", "fe80::1/64", *(f"{each}/24" for each in networks)]
     mesh, _ = started(None, listed=(), present=present)
     mesh.open_stream("b")
-    assert mesh.told[-1] == (PERMANENT, PERMANENT.pack(tuple(networks[:UNLISTED_MAX])), "b")
+    assert mesh.told[-1] == (
+        PERMANENT_TOPIC,
+        PERMANENT_TOPIC.pack(tuple(networks[:UNLISTED_MAX])),
+        "b",
+    )
 
 
 async def test_a_change_is_reported_to_all_members_once():
@@ -62,7 +66,7 @@ async def test_a_change_is_reported_to_all_members_once():
     mesh.open_stream("b")
     for _ in range(2):
         permanent.update([OTHER])
-    assert [(PERMANENT.unpack(said), to) for _, said, to in mesh.told] == [
+    assert [(PERMANENT_TOPIC.unpack(said), to) for _, said, to in mesh.told] == [
         ((VIP,), "b"),
         (("10.0.0.2",), None),
     ]
@@ -78,10 +82,10 @@ async def test_an_absent_address_stays_permanent_for_a_while_even_after_a_restar
     mesh, permanent = started(tmp_path)
     permanent.update([])
     mesh.open_stream("b")
-    assert PERMANENT.unpack(mesh.told[-1][1]) == (VIP,)
+    assert PERMANENT_TOPIC.unpack(mesh.told[-1][1]) == (VIP,)
     await trio.sleep(ABSENT_S_MAX)
     permanent.update([])
-    assert PERMANENT.unpack(mesh.told[-1][1]) == ()
+    assert PERMANENT_TOPIC.unpack(mesh.told[-1][1]) == ()
     _, permanent = started(tmp_path)
     permanent.update([])
     assert permanent.owners() == {}
@@ -92,7 +96,7 @@ async def test_a_witness_reports_only_its_cluster_address():
     witness = SimpleNamespace(is_witness=True, address=SimpleNamespace(host="10.0.0.3"))
     mesh.members = lambda: [witness]
     mesh.open_stream("b")
-    assert PERMANENT.unpack(mesh.told[-1][1]) == ("10.0.0.3",)
+    assert PERMANENT_TOPIC.unpack(mesh.told[-1][1]) == ("10.0.0.3",)
 
 
 async def test_an_address_stays_permanent_for_as_long_as_its_link_is_down(autojump_clock):

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
-from meshlb.cluster.addresses.site_reports import SITE, SITES_FILE, SiteReports
+from meshlb.cluster.addresses.site_reports import SITE_TOPIC, SITES_FILE, SiteReports
 from meshlb.core.addresses.sites import NO_SITE, Site, SiteReport
 from meshlb.wire.versions import Feature, Versions
 from tests.fakes.data_dir import DAMAGES
@@ -27,24 +27,26 @@ TWO_SITES = {"b": HERE, "c": ELSEWHERE}
 def start(folder, *, hears, refuses=False) -> tuple[VotingMesh, SiteReports]:
     """Start node a from what is saved in `folder`, and give it the reports in `hears`."""
     mesh = VotingMesh(*VOTERS)
-    reports = SiteReports(mesh, folder, refuses=lambda since: refuses, now=0.0)
-    reports.add_near([HERE])
+    reports = SiteReports(mesh, folder, must_refuse_clients=lambda since: refuses, now=0.0)
+    reports.add_local_addresses([HERE])
     for name, address in hears.items():
         report = SiteReport(near=(address,), is_witness=False, is_cut_off=False)
-        mesh.hear(name, SITE, SITE.pack(report))
+        mesh.hear(name, SITE_TOPIC, SITE_TOPIC.pack(report))
     reports.review(VOTERS, now=0.0)
     return mesh, reports
 
 
 def last_report_sent(mesh: VotingMesh) -> SiteReport:
     _topic, payload, _receiver = mesh.told[-1]
-    return SITE.unpack(payload)
+    return SITE_TOPIC.unpack(payload)
 
 
 def test_a_node_that_starts_in_a_partition_knows_its_site_and_reports_the_cut(tmp_path):
     start(tmp_path, hears=TWO_SITES)
     mesh, reports = start(tmp_path, hears={})
-    reports.add_near([])  # Its network has vanished, but it must go on reporting the address.
+    reports.add_local_addresses(
+        []
+    )  # Its network has vanished, but it must go on reporting the address.
     rivals = {HERE: {"b"}}  # Only b could have that address too.
 
     mesh.silent = ("b", "c")

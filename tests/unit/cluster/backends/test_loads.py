@@ -8,8 +8,8 @@ from meshlb.cluster.backends.loads import (
     BROADCAST_EVERY_S,
     CONNECTIONS,
     CONNECTIONS_MAX,
-    HURRY_EVERY_S,
     REPEAT_EVERY_S,
+    URGENT_EVERY_S,
     WAITING,
     BackendLoads,
     Loads,
@@ -108,12 +108,12 @@ def test_only_changes_are_sent_and_each_payload_fits() -> None:
     name = "n" * 63
     backends = [(PoolName(name), BackendName(f"{number:063}")) for number in range(1_000)]
     scene.here = dict.fromkeys(backends, CONNECTIONS_MAX * 2)
-    pages = scene.loads.news()
+    pages = scene.loads.pages_to_send()
     assert all(len(CONNECTIONS.pack(page)) <= PAYLOAD_BYTES_MAX for page in pages)
     assert sum(map(len, pages)) == 1_000
-    assert scene.loads.news() == []
+    assert scene.loads.pages_to_send() == []
     del scene.here[backends[0]]
-    assert scene.loads.news() == [((*backends[0], 0),)]
+    assert scene.loads.pages_to_send() == [((*backends[0], 0),)]
 
 
 async def test_changes_are_sent_each_second_and_the_full_state_periodically(
@@ -138,10 +138,10 @@ async def test_urgent_changes_are_sent_sooner(
     scene.urgent = {S1: 1}
     scene.here = {S1: 1, S2: 1}
     nursery.start_soon(scene.loads.run)
-    await trio.sleep(HURRY_EVERY_S / 2)
+    await trio.sleep(URGENT_EVERY_S / 2)
     scene.here = {S1: 2, S2: 2}
     scene.urgent = {S1: 2}
-    await trio.sleep(HURRY_EVERY_S)
+    await trio.sleep(URGENT_EVERY_S)
     assert scene.told == [[[*S1, 1], [*S2, 1]], [[*S1, 2]]]
     await trio.sleep(BROADCAST_EVERY_S)
     assert scene.told[2:] == [[[*S2, 2]]]
@@ -187,11 +187,11 @@ async def test_silence_means_no_load_only_from_an_older_member_and_after_a_while
 def test_a_backend_that_is_gone_is_forgotten_once_all_have_heard_of_its_end() -> None:
     scene = LoadReporter()
     scene.here = {S1: 3}
-    assert scene.loads.news()
+    assert scene.loads.pages_to_send()
     scene.here = {}
     for _ in range(2):
-        assert scene.loads.news(everything=True) == [((*S1, 0),)]
-    assert scene.loads.news(everything=True) == []
+        assert scene.loads.pages_to_send(everything=True) == [((*S1, 0),)]
+    assert scene.loads.pages_to_send(everything=True) == []
 
 
 async def test_a_node_reports_no_larger_count_than_its_peers_take(nursery, autojump_clock) -> None:

@@ -5,11 +5,17 @@ import msgpack
 import pytest
 import trio
 
-from meshlb.cluster.backends.lookup import ANSWER_S_MAX, ASKED_MAX, FOUND, SOUGHT, BackendLookup
+from meshlb.cluster.backends.lookup import (
+    ANSWER_S_MAX,
+    OPEN_QUERIES_MAX,
+    QUERY_TOPIC,
+    REPLY_TOPIC,
+    BackendLookup,
+)
 from meshlb.cluster.transport.broadcasts import Broadcasts, Receipt
 from meshlb.core.fitness.checks import NO_DUTY, Duty
 from meshlb.model import Address, BackendName, NodeName, PoolName, UnixAddress
-from meshlb.wire.messages import POSTED, Broadcast, BroadcastAck, Payload
+from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, BroadcastAck, Payload
 from meshlb.wire.topics import Topic
 from tests.fakes.mesh import FakeMesh
 
@@ -74,10 +80,10 @@ async def test_a_fast_clock_does_not_make_an_earlier_configuration_the_later_one
 async def test_an_unsolicited_or_malformed_answer_is_ignored() -> None:
     scene = LookupPair(other_since_ms=101, has_it=False)
     said = Payload(msgpack.packb(["app", "s2", str(PLACE), 101]))
-    scene.here.hear("b", FOUND, said)
+    scene.here.hear("b", REPLY_TOPIC, said)
     for nonsense in (b"", b"\xc1", msgpack.packb(["app"]), msgpack.packb([1, 2, 3, 4])):
-        scene.here.hear("b", FOUND, nonsense)
-        scene.there.hear("a", SOUGHT, nonsense)
+        scene.here.hear("b", REPLY_TOPIC, nonsense)
+        scene.there.hear("a", QUERY_TOPIC, nonsense)
     assert await scene.seeker.find(APP, S2) is None
 
 
@@ -98,13 +104,13 @@ async def test_questions_that_nobody_answers_are_limited_in_number_and_time(auto
     seeker = BackendLookup(Silent("a", "b"), listed=lambda *_: None, since_ms=lambda: 0)
     with trio.fail_after(10 * ANSWER_S_MAX):
         async with trio.open_nursery() as nursery:
-            for number in range(ASKED_MAX + 1):
+            for number in range(OPEN_QUERIES_MAX + 1):
                 nursery.start_soon(seeker.find, APP, f"s{number}")
-    assert len(asked) == ASKED_MAX
+    assert len(asked) == OPEN_QUERIES_MAX
 
 
 @pytest.mark.parametrize(
-    ("given_up", "has_it", "waits"),
+    ("given_up", "has_address", "waits"),
     [(Duty.AWAITED, True, False), (Duty.AWAITED, False, True), (NO_DUTY, True, True)],
 )
 async def test_a_sick_member_is_awaited_only_if_no_other_has_the_backend(
@@ -113,7 +119,9 @@ async def test_a_sick_member_is_awaited_only_if_no_other_has_the_backend(
     async def answer() -> None:
         await trio.sleep(0.01)
         if has_it:
-            found = Broadcast(POSTED, FOUND.name, FOUND.pack((APP, S2, str(PLACE), 1)))
+            found = Broadcast(
+                BEST_EFFORT_NUMBER, REPLY_TOPIC.name, REPLY_TOPIC.pack((APP, S2, str(PLACE), 1))
+            )
             mesh.broadcasts.receive("well", 1, found)
         mesh.broadcasts.receive("well", 1, BroadcastAck(1))
 

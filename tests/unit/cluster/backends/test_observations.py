@@ -13,7 +13,7 @@ from meshlb.cluster.transport.broadcasts import BestEffortBroadcasts, Broadcasts
 from meshlb.core.upstream.slow_start import Observation
 from meshlb.model import BackendId, BackendName, BootId, NodeName, PoolName
 from meshlb.wire.codec import decode, encode
-from meshlb.wire.messages import POSTED, Broadcast
+from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast
 from meshlb.wire.topics import Topic
 
 SENDER = NodeName("sender")
@@ -46,7 +46,9 @@ class Pair:
 
     def post(self, topic: Topic[Any], *said: object, to: NodeName | None = None) -> None:
         for each in said if self.is_linked else ():
-            [message] = decode(encode([Broadcast(POSTED, topic.name, topic.pack(each))]))
+            [message] = decode(
+                encode([Broadcast(BEST_EFFORT_NUMBER, topic.name, topic.pack(each))])
+            )
             self._broadcasts.receive(SENDER, BootId(1), message)
 
 
@@ -57,7 +59,7 @@ async def test_a_member_is_believed_until_it_says_otherwise_or_is_gone(mock_cloc
     del pair.here[S2]
     pair.sender.send_changes()
     assert (pair.receiver.elsewhere(S1), pair.receiver.elsewhere(S2)) == ([seen], [])
-    pair.streams.closed(SENDER)
+    pair.streams.on_link_closed(SENDER)
     assert pair.receiver.elsewhere(S1) == []
 
 

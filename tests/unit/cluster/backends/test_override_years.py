@@ -12,18 +12,18 @@ from meshlb.cluster.backends.overrides import (
     ABSENT_S_MAX,
     OVERRIDES_MAX,
     REFRESH_EVERY_S,
+    LocalTarget,
     OverrideLimitError,
     Overrides,
-    Sighting,
     ages_file,
 )
 from meshlb.cluster.transport.broadcasts import Broadcasts
 from meshlb.model import BackendState
-from meshlb.node.upkeep import AGES_EVERY_S, keep_overrides
+from meshlb.node.upkeep import SAVE_AGES_EVERY_S, age_overrides
 from meshlb.store.files import NO_CLUSTER, overrides_file
 from meshlb.wire.codec import decode, encode
 from meshlb.wire.messages import BackendOverride
-from meshlb.wire.versions import OURS, Dialect
+from meshlb.wire.versions import OUR_VERSIONS, Dialect
 
 DAY_S = 86_400
 DRAINING, UP = BackendState.DRAINING, BackendState.UP
@@ -42,11 +42,11 @@ class Member:
         self.known.locate = lambda override: self.backends.get(override.backend)
         self.broadcasts = Broadcasts(self._send, lambda: self.peers)
         self.gossip = OverrideGossip(
-            self.known, broadcasts=self.broadcasts, on_news=id, send_to_all=self._forward
+            self.known, broadcasts=self.broadcasts, on_new_override=id, send_to_all=self._forward
         )
 
     def has(self, *backends: str) -> None:
-        self.backends = dict.fromkeys(backends, Sighting("10.0.0.1:80"))
+        self.backends = dict.fromkeys(backends, LocalTarget("10.0.0.1:80"))
 
     def _send(self, peer, message) -> None:
         self.peers[peer].broadcasts.receive(self.name, 1, *decode(encode([message])))
@@ -64,7 +64,11 @@ class Member:
         def send(*messages) -> None:
             other.gossip.receive(self.name, messages)
 
-        self.gossip.send_all(SimpleNamespace(name=other.name, dialect=OURS.common(OURS), send=send))
+        self.gossip.send_all(
+            SimpleNamespace(
+                name=other.name, dialect=OUR_VERSIONS.negotiate(OUR_VERSIONS), send=send
+            )
+        )
 
     def meet_older(self, table: list[BackendOverride]) -> None:
         self.gossip.send_all(SimpleNamespace(name="old", dialect=Dialect(2), send=lambda *_: None))
@@ -153,7 +157,7 @@ def test_a_member_that_was_away_for_weeks_has_time_to_vouch_and_learns_of_ready(
     node, away = Member(), Member("s1", "s2")
     away.known.merge(node.order("s1", "s2", "gone"))
     node.order("s2", state=UP)
-    node.known.review(3 * ABSENT_S_MAX, hears_all=False)
+    node.known.review(3 * ABSENT_S_MAX, reaches_all_members=False)
     wait(REFRESH_EVERY_S, node)
     assert node.names() == {"s1", "s2", "gone"}
     node.meet(away)
@@ -217,9 +221,9 @@ async def test_an_older_member_with_room_is_not_blamed() -> None:
 @pytest.mark.parametrize(
     ("back", "is_doubted"),
     [
-        (Sighting("10.0.0.1:80"), False),
-        (Sighting("10.0.0.1:80", is_discovered=True), True),
-        (Sighting("10.0.0.2:80"), True),
+        (LocalTarget("10.0.0.1:80"), False),
+        (LocalTarget("10.0.0.1:80", is_discovered=True), True),
+        (LocalTarget("10.0.0.2:80"), True),
     ],
 )
 def test_a_briefly_absent_backend_keeps_its_drain(tmp_path, back, is_doubted) -> None:
@@ -232,33 +236,33 @@ def test_a_briefly_absent_backend_keeps_its_drain(tmp_path, back, is_doubted) ->
     node.known.save_ages()
     node = Member("s1", folder=tmp_path)
     assert [*node.known.all()] == order
-    assert node.known.inherited() == (order if is_doubted else [])
+    assert node.known.possibly_misapplied() == (order if is_doubted else [])
     node.order("s1")
-    assert node.known.inherited() == []
+    assert node.known.possibly_misapplied() == []
 
 
 def test_a_backend_that_goes_and_returns_between_two_reviews_is_doubted() -> None:
-    node, found = Member(), Sighting("10.0.0.1:80", is_discovered=True)
+    node, found = Member(), LocalTarget("10.0.0.1:80", is_discovered=True)
     node.backends["s1"] = found
     (order,) = node.order("s1")
     for sighting, doubted in ((found, []), (None, []), (found, [order])):
         node.backends["s1"] = sighting
         node.known.note_discovery(order.pool)
-        assert node.known.inherited() == doubted
+        assert node.known.possibly_misapplied() == doubted
 
 
 def test_a_backend_that_is_discovered_late_after_a_start_is_not_doubted(tmp_path) -> None:
     Member("s1", folder=tmp_path).drain("s1")
     node = Member(folder=tmp_path)
     wait(10, node)
-    node.backends["s1"] = Sighting("10.0.0.1:80", is_discovered=True)
+    node.backends["s1"] = LocalTarget("10.0.0.1:80", is_discovered=True)
     wait(10, node)
-    assert node.known.inherited() == []
+    assert node.known.possibly_misapplied() == []
 
 
 async def test_a_node_saves_the_ages_now_and_then_and_when_it_stops(autojump_clock) -> None:
     steps, saves = [], []
     overrides = SimpleNamespace(save_ages=lambda: saves.append(sum(steps)))
-    with trio.move_on_after(1.5 * AGES_EVERY_S):
-        await keep_overrides(SimpleNamespace(review_overrides=steps.append, overrides=overrides))
-    assert saves == [AGES_EVERY_S, sum(steps)]
+    with trio.move_on_after(1.5 * SAVE_AGES_EVERY_S):
+        await age_overrides(SimpleNamespace(review_overrides=steps.append, overrides=overrides))
+    assert saves == [SAVE_AGES_EVERY_S, sum(steps)]

@@ -8,10 +8,10 @@ from meshlb.cluster.backends.overrides import (
     OVERRIDES_MAX,
     VALUE_BYTES_MAX,
     WEIGHT,
+    LocalTarget,
     OverrideLimitError,
     Overrides,
     Setting,
-    Sighting,
 )
 from meshlb.errors import StoreError
 from meshlb.model import BackendName, BackendState, NodeName, PoolName
@@ -152,7 +152,7 @@ def test_a_value_that_is_too_long_is_refused() -> None:
 
 def test_a_drain_reaches_a_member_after_years_of_other_drains() -> None:
     here, there = Overrides(A, Kept()), Overrides(B, Kept())
-    here.locate = there.locate = lambda override: Sighting() if override.backend == S1 else None
+    here.locate = there.locate = lambda override: LocalTarget() if override.backend == S1 else None
     gone = [BackendName(f"pod-{number}") for number in range(OVERRIDES_MAX)]
     for names, wall_ms in ((gone, 1), ([S1], 10**11)):
         for override in here.make(APP, names, BackendState.DRAINING, wall_ms=wall_ms):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.cluster.backends.results import REPORT, ResultsSurvey
+from meshlb.cluster.backends.results import REPORT_TOPIC, ResultsSurvey
 from meshlb.core.monitoring.comparison import Tally
 from meshlb.model import PoolName
 from meshlb.wire.limits import NAME_BYTES_MAX, PAYLOAD_BYTES_MAX
@@ -21,7 +21,7 @@ async def test_a_node_counts_only_if_all_parts_of_its_report_arrive(lost: int) -
             other.hear("a", topic, topic.pack(said))
             for _, payload, _ in other.told[lost:]:
                 assert len(payload) <= PAYLOAD_BYTES_MAX
-                self.hear("b", REPORT, payload)
+                self.hear("b", REPORT_TOPIC, payload)
 
     found = await ResultsSurvey(Asker("a", "b"), lambda _: {}).ask(PoolName("app"))
     assert found == ({"a": {}} if lost else {"a": {}, "b": MANY})

@@ -6,11 +6,11 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from meshlb.cluster.asking import ANSWER_S_MAX, QUERIES_MAX, SILENT, Inquiry
+from meshlb.cluster.asking import ANSWER_S_MAX, NO_ANSWER_REASON, QUERIES_MAX, Inquiry
 from meshlb.cluster.backends.survey import (
-    CLOSE,
-    QUERY,
-    REPORT,
+    CLOSE_TOPIC,
+    QUERY_TOPIC,
+    REPORT_TOPIC,
     BackendReport,
     BackendSurvey,
     BackendUse,
@@ -18,7 +18,7 @@ from meshlb.cluster.backends.survey import (
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import POSITIONS, BackendName, MemberState, PoolName
 from meshlb.wire.topics import Topic, pack
-from meshlb.wire.versions import OURS, WITNESS, Feature
+from meshlb.wire.versions import OUR_VERSIONS, WITNESS_VERSIONS, Feature
 from tests.fakes.mesh import FakeMesh, a_member
 from tests.tasks import running_tasks
 
@@ -34,24 +34,24 @@ class Asker(FakeMesh):
         self.answers, self.closed_upto = answers, []
         self.membership = SimpleNamespace(voters=frozenset())
         self.survey = BackendSurvey(
-            self, here=lambda _: OWN, close=lambda _, upto: self.closed_upto.append(upto)
+            self, own_use=lambda _: OWN, close=lambda _, upto: self.closed_upto.append(upto)
         )
 
-    lacking = Mesh.lacking
+    lacking = Mesh.members_lacking
 
     def proxies(self):
         return [member for member in self.view if not member.is_witness]
 
     async def broadcast(self, topic, said, *, timeout_s=2.0):
         for name, use in self.answers.items():
-            self.hear(name, REPORT, REPORT.pack(BackendReport(said.number, use)))
+            self.hear(name, REPORT_TOPIC, REPORT_TOPIC.pack(BackendReport(said.number, use)))
 
 
 async def test_each_node_reports_its_own_use() -> None:
     mesh = Asker(b=BackendUse("up", False, tunnels=7))
     assert await mesh.survey.ask(S1) == ({"a": OWN, "b": mesh.answers["b"]}, {}, ())
-    mesh.hear("b", QUERY, msgpack.packb([9, *S1]))
-    assert mesh.told == [(REPORT, REPORT.pack(BackendReport(9, OWN)), "b")]
+    mesh.hear("b", QUERY_TOPIC, msgpack.packb([9, *S1]))
+    assert mesh.told == [(REPORT_TOPIC, REPORT_TOPIC.pack(BackendReport(9, OWN)), "b")]
 
 
 async def test_a_node_without_an_answer_is_named_and_not_counted() -> None:
@@ -60,8 +60,11 @@ async def test_a_node_without_an_answer_is_named_and_not_counted() -> None:
     mesh.view += [
         a_member("dead", MemberState.DEAD),
         a_member("left", MemberState.LEFT),
-        replace(a_member("witness"), versions=WITNESS),
-        replace(a_member("old"), versions=replace(OURS, features=OURS.features & ~Feature.DRAIN)),
+        replace(a_member("witness"), versions=WITNESS_VERSIONS),
+        replace(
+            a_member("old"),
+            versions=replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.DRAIN),
+        ),
     ]
     found = await mesh.survey.ask(S1)
     assert (found.answers, found.older) == ({"a": OWN}, ("old",))
@@ -74,21 +77,21 @@ async def test_an_answer_to_an_earlier_question_is_not_used() -> None:
     class Late(Asker):
         async def broadcast(self, topic, said, *, timeout_s=2.0):
             for number in asked:
-                self.hear("b", REPORT, REPORT.pack(BackendReport(number, BackendUse())))
+                self.hear("b", REPORT_TOPIC, REPORT_TOPIC.pack(BackendReport(number, BackendUse())))
             asked.append(said.number)
 
     mesh = Late("b")
     await mesh.survey.ask(S1)
-    assert (await mesh.survey.ask(S1)).missing == {"b": SILENT}
+    assert (await mesh.survey.ask(S1)).missing == {"b": NO_ANSWER_REASON}
 
 
 @pytest.mark.parametrize("upto", [-1, POSITIONS + 1, 0.5])
 async def test_a_malformed_message_changes_nothing(upto: float) -> None:
     mesh = Asker(b=BackendUse(tunnels=-1))
-    mesh.hear("b", CLOSE, msgpack.packb([*S1, upto]))
-    mesh.hear("b", CLOSE, msgpack.packb([*S1, POSITIONS]))
+    mesh.hear("b", CLOSE_TOPIC, msgpack.packb([*S1, upto]))
+    mesh.hear("b", CLOSE_TOPIC, msgpack.packb([*S1, POSITIONS]))
     assert mesh.closed_upto == [POSITIONS]
-    assert (await mesh.survey.ask(S1)).missing == {"b": SILENT}
+    assert (await mesh.survey.ask(S1)).missing == {"b": NO_ANSWER_REASON}
 
 
 async def test_a_survey_does_not_wait_long_for_a_silent_node(autojump_clock) -> None:
@@ -97,7 +100,7 @@ async def test_a_survey_does_not_wait_long_for_a_silent_node(autojump_clock) -> 
             await trio.sleep(timeout_s)
 
     with trio.fail_after(2 * ANSWER_S_MAX):
-        assert (await Unanswered("b").survey.ask(S1)).missing == {"b": SILENT}
+        assert (await Unanswered("b").survey.ask(S1)).missing == {"b": NO_ANSWER_REASON}
 
 
 async def test_a_node_works_once_on_each_question_and_on_a_limited_number() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.cluster.membership.ended_members import EndedMembers
+from meshlb.cluster.membership.ended_members import ExitedMembers
 from meshlb.core.membership.members import Member
 from meshlb.model import Address, BootId, MemberState, NodeName
 
@@ -20,22 +20,22 @@ MEMBERS = [
 def test_a_stream_closed_by_the_peer_marks_its_member_as_ended(
     reason: str, has_ended: bool
 ) -> None:
-    ended = EndedMembers()
-    ended.closed(ONE, reason, MEMBERS)
+    ended = ExitedMembers()
+    ended.on_link_closed(ONE, reason, MEMBERS)
     assert ended.names == ({ONE} if has_ended else set())
-    ended.opened(ONE)
+    ended.on_link_opened(ONE)
     assert not ended.names
 
 
 def test_a_refused_connection_marks_its_member_as_ended() -> None:
-    ended = EndedMembers()
-    ended.vacant(Address("10.0.0.1", 2), MEMBERS)
-    ended.vacant(Address("10.0.0.1", 3), MEMBERS)
+    ended = ExitedMembers()
+    ended.on_connection_refused(Address("10.0.0.1", 2), MEMBERS)
+    ended.on_connection_refused(Address("10.0.0.1", 3), MEMBERS)
     assert ended.names == {OTHER}
 
 
 def test_a_former_member_is_forgotten() -> None:
-    ended = EndedMembers()
-    ended.closed(ONE, "hung-up", MEMBERS)
-    ended.closed(OTHER, "hung-up", MEMBERS[1:])
+    ended = ExitedMembers()
+    ended.on_link_closed(ONE, "hung-up", MEMBERS)
+    ended.on_link_closed(OTHER, "hung-up", MEMBERS[1:])
     assert ended.names == {OTHER}

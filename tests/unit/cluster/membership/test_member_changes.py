@@ -4,7 +4,7 @@ from structlog.testing import capture_logs
 
 from meshlb.cluster.membership.member_changes import (
     FAILED_DIALS_MIN,
-    KEPT_OUT,
+    KEEP_OUT_ADVICE,
     MemberChanges,
     RemovedVoters,
 )
@@ -41,7 +41,7 @@ class Surroundings:
 
     def see(self, changed: Member, reason: str = "joined") -> None:
         with capture_logs() as self.lines:
-            self.attendance.changed(changed, None, reason)
+            self.attendance.on_member_changed(changed, None, reason)
 
     # Streams and datagrams.
 
@@ -76,9 +76,9 @@ def test_repeated_dial_failures_are_logged_once_until_a_stream_opens() -> None:
         with capture_logs() as lines:
             for _ in range(2 * FAILED_DIALS_MIN):
                 for address in (address_of("b"), address_of("c")):
-                    node.attendance.dialled(address, [member("b"), member("c", DEAD)])
+                    node.attendance.count_dial(address, [member("b"), member("c", DEAD)])
         assert [(line["log_level"], line["member"]) for line in lines] == [("warning", B)]
-        node.attendance.linked(B)
+        node.attendance.reset_dial_count(B)
 
 
 def test_claims_get_the_set_of_suspects_whenever_it_changes() -> None:
@@ -101,7 +101,7 @@ def test_the_log_says_when_the_majority_is_lost_and_found() -> None:
     scene = Surroundings()
     with capture_logs() as lines:
         for is_quorate in (False, True, True, False, False, True):
-            scene.attendance.quorum_counted(is_quorate=is_quorate)
+            scene.attendance.log_quorum_change(is_quorate=is_quorate)
     assert [line["log_level"] for line in lines] == ["info", "warning", "info"]
 
 
@@ -124,10 +124,10 @@ def test_a_mere_update_of_a_member_is_not_logged() -> None:
 def test_the_log_tells_of_a_member_that_was_taken_out_and_votes_again() -> None:
     taken_out = RemovedVoters()
     with capture_logs() as log:
-        taken_out.give_up(C)
-        taken_out.voters_changed([A, B, C])  # Another change came first.
-        taken_out.voters_changed([A, B])
+        taken_out.on_removed(C)
+        taken_out.on_voters_changed([A, B, C])  # Another change came first.
+        taken_out.on_voters_changed([A, B])
         assert log == []
         for _ in range(2):
-            taken_out.voters_changed([A, B, C])
-    assert [(each["member"], each["check"]) for each in log] == [(C, KEPT_OUT)]
+            taken_out.on_voters_changed([A, B, C])
+    assert [(each["member"], each["check"]) for each in log] == [(C, KEEP_OUT_ADVICE)]

@@ -6,9 +6,9 @@ import trio.testing
 from structlog.testing import capture_logs
 
 from meshlb.cluster.membership.seeds import (
-    RESOLVE_AGAIN_S,
     RESOLVE_EVERY_S,
-    RESOLVE_S,
+    RESOLVE_RETRY_S,
+    RESOLVE_TIMEOUT_S,
     SEEDS_MAX,
     SeedResolver,
     Seeds,
@@ -67,7 +67,7 @@ async def test_a_name_that_does_not_resolve_is_logged_once_and_left_out_until_it
         for _ in range(3):
             seeds = await found.resolve()
             assert seeds == Seeds((ONE,), unresolved=1, has_names=True)
-            assert seeds.resolve_again_s == RESOLVE_AGAIN_S
+            assert seeds.resolve_again_s == RESOLVE_RETRY_S
         resolver.known["mesh"] = [TWO]
         assert await found.resolve() == Seeds((TWO, ONE), has_names=True)
     assert lines[0]["reason"] == "no IPv4 address: Name or service not known"
@@ -111,7 +111,7 @@ async def test_a_silent_resolver_delays_no_other_name_and_is_given_up(
     resolver.is_silent = True
     began = trio.current_time()
     assert (await found.resolve()).unresolved == 2
-    assert trio.current_time() == began + RESOLVE_S
+    assert trio.current_time() == began + RESOLVE_TIMEOUT_S
 
 
 async def test_seeds_are_bounded() -> None:

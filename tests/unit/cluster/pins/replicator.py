@@ -52,6 +52,6 @@ class Replicator:
         return said
 
     def flush(self, *peers: NodeName) -> list[NodeName]:
-        placed = self.replication.newly_placed
+        placed = self.replication.peers_to_catch_up
         self.replication.flush(peers, table_now=0.0)
         return placed

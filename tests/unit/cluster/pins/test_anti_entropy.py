@@ -14,7 +14,7 @@ from meshlb.cluster.pins.anti_entropy import (
     EXPEDITED_S_MAX,
     FEW_PEERS_MAX,
     RECEIVING_S_MAX,
-    WORK_EVERY_S,
+    STEP_EVERY_S,
 )
 from meshlb.cluster.pins.history import HEALING_S, PinMove
 from meshlb.cluster.pins.replication import PULL_STALL_S
@@ -62,7 +62,8 @@ def test_digests_go_to_a_few_peers_each_second_and_to_all_in_turn() -> None:
         assert len(world.sent(Digest)) == len(names) * DIGEST_PEERS_MAX
     world.run(2.0)
     assert all(
-        len(member.turns.repair.sync()) == len(names) - 1 for member in world.members.values()
+        len(member.turns.repair.last_comparisons()) == len(names) - 1
+        for member in world.members.values()
     )
 
 
@@ -140,7 +141,9 @@ def test_a_difference_without_a_log_gap_is_found_by_comparing_buckets() -> None:
     assert len(world["c"].store) == 300
     world.run(COMPARE_EVERY_S)
     assert {
-        sync.differing for m in world.members.values() for sync in m.turns.repair.sync().values()
+        sync.differing
+        for m in world.members.values()
+        for sync in m.turns.repair.last_comparisons().values()
     } == {0}
 
 
@@ -272,8 +275,8 @@ def test_pins_moved_by_a_healed_partition_are_counted_and_listed() -> None:
     world.run(until=world.are_alike)
     world.run(HEALING_S)
     (at_a,), (at_b,) = (world[name].turns.healed_partitions.all() for name in "ab")
-    assert (at_a.moved, at_a.moves, at_a.is_over) == (0, [], True)
-    assert at_b.moved == 1
+    assert (at_a.moved_count, at_a.moves, at_a.is_over) == (0, [], True)
+    assert at_b.moved_count == 1
     assert at_b.moves == [
         PinMove(
             key_of(1), PoolName("app"), moved_from=BackendName("s2"), moved_to=BackendName("s1")
@@ -316,7 +319,7 @@ def test_nobody_compares_with_a_node_whose_table_is_on_its_way() -> None:
     joiner.turns.run_once()
     assert not any(isinstance(word, BucketsDiffering) for word in world.carried)
     joiner.turns.repair.compare(NodeName("a"), world.now)
-    assert not joiner.turns.repair.is_asking
+    assert not joiner.turns.repair.is_comparing
 
 
 def test_a_node_answers_a_comparison_as_soon_as_its_table_has_arrived() -> None:
@@ -327,12 +330,12 @@ def test_a_node_answers_a_comparison_as_soon_as_its_table_has_arrived() -> None:
     world["b"].turns.pull(NodeName("a"), is_synced=False)
     began_at = world.now
     world["a"].turns.pull(NodeName("b"), is_synced=False)
-    assert world["a"].turns.repair.is_asking
+    assert world["a"].turns.repair.is_comparing
     world.run(PULL_STALL_S - 0.1)
     assert world["b"].turns.replication.is_receiving
     world.run(until=lambda: bool(world["a"].turns.replication.pulled_from))
     assert world.now < began_at + COMPARE_STALL_S
-    assert not world["a"].turns.replication.stuck, "nothing is wrong with the network"
+    assert not world["a"].turns.replication.stalls_by_peer, "nothing is wrong with the network"
 
 
 def test_a_slow_comparison_of_equal_buckets_does_not_count_as_stalled() -> None:
@@ -347,7 +350,7 @@ def test_a_slow_comparison_of_equal_buckets_does_not_count_as_stalled() -> None:
         asker.has_room = False
         world.run(PULL_STALL_S / 2)
         asker.has_room = True
-        world.run(WORK_EVERY_S)
+        world.run(STEP_EVERY_S)
     assert asker.turns.replication.pulled_from == {"b"}
     assert len(world.sent(BucketHashes)) == 1
 
@@ -355,7 +358,7 @@ def test_a_slow_comparison_of_equal_buckets_does_not_count_as_stalled() -> None:
 def met(world: World, *, name: str) -> list[NodeName]:
     """Whose tables `name` has been told to have met, filled as that happens."""
     told: list[NodeName] = []
-    world[name].turns.repair.on_met = told.append
+    world[name].turns.repair.on_peer_up_to_date = told.append
     return told
 
 
@@ -433,7 +436,7 @@ def test_a_long_stall_extends_the_wait_for_a_comparison_only_up_to_its_limit() -
     world = World("a", "b")
     met_by_a, repair = met(world, name="a"), world["a"].turns.repair
     repair.expedite(NodeName("b"), world.now)
-    repair.postpone(3_600.0, world.now)
+    repair.extend_timeouts(3_600.0, world.now)
     repair.handle_timer(world.now + EXPEDITED_S_MAX)
     assert met_by_a == ["b"]
 
@@ -449,4 +452,4 @@ def test_a_peer_that_keeps_receiving_a_table_is_not_awaited_for_ever(
     repair.receive(NodeName("b"), Digest(BootId(0), 0, None, ()), now)
     before = world["a"].counters.comparisons
     repair.handle_timer(now)
-    assert (repair.is_asking and world["a"].counters.comparisons == before) == waits
+    assert (repair.is_comparing and world["a"].counters.comparisons == before) == waits

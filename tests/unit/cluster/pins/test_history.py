@@ -1,11 +1,11 @@
 from dataclasses import replace
 
 from meshlb.cluster.pins.history import (
+    ARCHIVE_BYTES_MAX,
+    ARCHIVE_RETENTION_S,
+    CHANGES_PER_KEY_MAX,
     KEYS_MAX,
-    MOVES_FOLLOWED_MAX,
-    NOTES_PER_KEY_MAX,
-    PACKED_BYTES_MAX,
-    PACKED_S,
+    MOVES_TRACKED_MAX,
     HealedPartition,
     History,
     PinMove,
@@ -21,12 +21,12 @@ PIN = Pin(PoolName("app"), BackendName("s1"), KeySource.HEADER, 0, Rank.QUORATE,
 
 def test_a_history_records_each_change_with_its_author_and_reporter() -> None:
     history = History()
-    history.note(a_key(1), replace(PIN, rank=Rank.PROVISIONAL), teller=A, now=1.0)
-    history.note(a_key(1), replace(PIN, backend=BackendName("s2"), epoch=1), teller=B, now=2.0)
+    history.note(a_key(1), replace(PIN, rank=Rank.PROVISIONAL), sender=A, now=1.0)
+    history.note(a_key(1), replace(PIN, backend=BackendName("s2"), epoch=1), sender=B, now=2.0)
     history.note(
-        a_key(1), replace(PIN, backend=BackendName(""), epoch=2, claimer=B), teller=B, now=3
+        a_key(1), replace(PIN, backend=BackendName(""), epoch=2, claimer=B), sender=B, now=3
     )
-    assert [(note.at, note.what) for note in history.of(a_key(1))] == [
+    assert [(note.at, note.what) for note in history.events_of(a_key(1))] == [
         (1.0, "pinned to s1 by a, epoch 0, provisional"),
         (2.0, "moved from s1 to s2 by a, epoch 1 (reported by b)"),
         (3, "unpinned by b, epoch 2"),
@@ -35,20 +35,22 @@ def test_a_history_records_each_change_with_its_author_and_reporter() -> None:
 
 def test_a_key_that_is_pinned_again_after_it_was_unpinned_has_not_moved() -> None:
     history = History()
-    history.note(a_key(1), replace(PIN, backend=BackendName(""), epoch=1), teller=A, now=1.0)
-    history.note(a_key(1), replace(PIN, epoch=2), teller=A, now=2.0)
-    history.note(a_key(2), replace(PIN, epoch=2), teller=A, now=2.0)
-    assert history.of(a_key(1))[1].what == "pinned to s1 by a, epoch 2"
-    assert history.of(a_key(2))[0].what == "moved to s1 by a, epoch 2", "what it was is not known"
+    history.note(a_key(1), replace(PIN, backend=BackendName(""), epoch=1), sender=A, now=1.0)
+    history.note(a_key(1), replace(PIN, epoch=2), sender=A, now=2.0)
+    history.note(a_key(2), replace(PIN, epoch=2), sender=A, now=2.0)
+    assert history.events_of(a_key(1))[1].what == "pinned to s1 by a, epoch 2"
+    assert history.events_of(a_key(2))[0].what == "moved to s1 by a, epoch 2", (
+        "what it was is not known"
+    )
 
 
 def test_the_node_that_moves_a_key_records_the_reason() -> None:
     history = History()
-    history.note(a_key(1), PIN, teller=A, now=1.0)
-    history.moving(a_key(1), 0, "s1 is in maintenance")
-    history.note(a_key(1), replace(PIN, backend=BackendName("s2"), epoch=1), teller=A, now=2.0)
-    history.note(a_key(1), replace(PIN, backend=BackendName("s1"), epoch=2), teller=A, now=3.0)
-    assert [note.what for note in history.of(a_key(1))] == [
+    history.note(a_key(1), PIN, sender=A, now=1.0)
+    history.note_move_reason(a_key(1), 0, "s1 is in maintenance")
+    history.note(a_key(1), replace(PIN, backend=BackendName("s2"), epoch=1), sender=A, now=2.0)
+    history.note(a_key(1), replace(PIN, backend=BackendName("s1"), epoch=2), sender=A, now=3.0)
+    assert [note.what for note in history.events_of(a_key(1))] == [
         "pinned to s1 by a, epoch 0",
         "moved from s1 to s2 by a, epoch 1: s1 is in maintenance",
         "moved from s2 to s1 by a, epoch 2",
@@ -57,78 +59,81 @@ def test_the_node_that_moves_a_key_records_the_reason() -> None:
 
 def test_a_new_pin_after_expiry_is_not_recorded_as_a_move() -> None:
     history = History()
-    history.note(a_key(1), PIN, teller=A, now=1.0)
-    history.note(a_key(1), replace(PIN, expires_at=200.0), teller=A, now=50.0)
+    history.note(a_key(1), PIN, sender=A, now=1.0)
+    history.note(a_key(1), replace(PIN, expires_at=200.0), sender=A, now=50.0)
     anew = replace(PIN, backend=BackendName("s2"), stamp_ms=8, expires_at=400.0)
-    history.note(a_key(1), anew, teller=A, now=200.0)
-    assert history.of(a_key(1))[1].what == "pinned to s2 by a, epoch 0: the pin to s1 had expired"
+    history.note(a_key(1), anew, sender=A, now=200.0)
+    assert (
+        history.events_of(a_key(1))[1].what
+        == "pinned to s2 by a, epoch 0: the pin to s1 had expired"
+    )
 
 
 def test_reasons_are_bounded() -> None:
     history = History()
     for number in range(KEYS_MAX + 1):
-        history.moving(a_key(number), 0, "s1 is down")
+        history.note_move_reason(a_key(number), 0, "s1 is down")
     for number in (0, KEYS_MAX):
-        history.note(a_key(number), replace(PIN, epoch=1), teller=A, now=1.0)
-    assert ": " not in history.of(a_key(0))[0].what
-    assert history.of(a_key(KEYS_MAX))[0].what.endswith(": s1 is down")
+        history.note(a_key(number), replace(PIN, epoch=1), sender=A, now=1.0)
+    assert ": " not in history.events_of(a_key(0))[0].what
+    assert history.events_of(a_key(KEYS_MAX))[0].what.endswith(": s1 is down")
 
 
 def test_a_touch_or_a_repetition_is_no_event() -> None:
     history = History()
-    history.note(a_key(1), PIN, teller=A, now=1.0)
-    history.note(a_key(1), replace(PIN, expires_at=200.0), teller=B, now=2.0)
-    assert len(history.of(a_key(1))) == 1
+    history.note(a_key(1), PIN, sender=A, now=1.0)
+    history.note(a_key(1), replace(PIN, expires_at=200.0), sender=B, now=2.0)
+    assert len(history.events_of(a_key(1))) == 1
 
 
 def test_keys_are_bounded_and_the_latest_stay() -> None:
     history = History()
     for number in range(KEYS_MAX + 1):
-        history.note(a_key(number), PIN, teller=A, now=0.0)
-    assert history.of(a_key(0)) == ()
-    assert history.of(a_key(KEYS_MAX)) != ()
-    for epoch in range(NOTES_PER_KEY_MAX + 1):
-        history.note(a_key(7), replace(PIN, epoch=epoch + 1), teller=A, now=0.0)
+        history.note(a_key(number), PIN, sender=A, now=0.0)
+    assert history.events_of(a_key(0)) == ()
+    assert history.events_of(a_key(KEYS_MAX)) != ()
+    for epoch in range(CHANGES_PER_KEY_MAX + 1):
+        history.note(a_key(7), replace(PIN, epoch=epoch + 1), sender=A, now=0.0)
     for number in range(KEYS_MAX):
-        history.note(a_key(KEYS_MAX + 1 + number), PIN, teller=A, now=0.0)
-    history.note(a_key(7), PIN, teller=A, now=0.0)
-    assert len(history.of(a_key(7))) == 1, "what was forgotten stays forgotten"
+        history.note(a_key(KEYS_MAX + 1 + number), PIN, sender=A, now=0.0)
+    history.note(a_key(7), PIN, sender=A, now=0.0)
+    assert len(history.events_of(a_key(7))) == 1, "what was forgotten stays forgotten"
 
 
 def test_of_the_notes_of_a_key_the_latest_stay() -> None:
     history = History()
-    for epoch in range(NOTES_PER_KEY_MAX + 1):
-        history.note(a_key(7), replace(PIN, epoch=epoch + 1), teller=A, now=0.0)
-    notes = history.of(a_key(7))
-    assert len(notes) == NOTES_PER_KEY_MAX
-    assert f"epoch {NOTES_PER_KEY_MAX + 1}" in notes[-1].what
+    for epoch in range(CHANGES_PER_KEY_MAX + 1):
+        history.note(a_key(7), replace(PIN, epoch=epoch + 1), sender=A, now=0.0)
+    notes = history.events_of(a_key(7))
+    assert len(notes) == CHANGES_PER_KEY_MAX
+    assert f"epoch {CHANGES_PER_KEY_MAX + 1}" in notes[-1].what
 
 
 def test_moves_beyond_the_limit_are_counted_but_not_followed() -> None:
-    healed = HealedPartition(0.0, {A}, dict.fromkeys(map(a_key, range(MOVES_FOLLOWED_MAX))))
-    healed.note_new_key(a_key(MOVES_FOLLOWED_MAX))
-    healed.note(PinMove(a_key(MOVES_FOLLOWED_MAX + 1), "app", "s1", "s2"))
-    assert (len(healed.followed), healed.moved) == (MOVES_FOLLOWED_MAX, 1)
+    healed = HealedPartition(0.0, {A}, dict.fromkeys(map(a_key, range(MOVES_TRACKED_MAX))))
+    healed.note_new_key(a_key(MOVES_TRACKED_MAX))
+    healed.note_move(PinMove(a_key(MOVES_TRACKED_MAX + 1), "app", "s1", "s2"))
+    assert (len(healed.moves_by_key), healed.moved_count) == (MOVES_TRACKED_MAX, 1)
 
 
 def test_packed_changes_read_the_same_until_they_end() -> None:
     packed, plain = History(), History()
     moved = replace(PIN, backend=BackendName("s2"), epoch=1, expires_at=200.0)
     for now, pin in ((1, PIN), (100, replace(PIN, expires_at=150.0)), (120, moved), (300, PIN)):
-        packed.pack_expired(now)
+        packed.archive_expired(now)
         for history in (packed, plain):
             if pin is moved:
-                history.moving(a_key(1), 0, "s1 is down")
-            history.note(a_key(1), pin, teller=A, now=now)
-        assert packed.of(a_key(1)) == plain.of(a_key(1))
-    packed.pack_expired(400)
-    packed.pack_expired(400 + PACKED_S)
-    assert packed.of(a_key(1)) == ()
+                history.note_move_reason(a_key(1), 0, "s1 is down")
+            history.note(a_key(1), pin, sender=A, now=now)
+        assert packed.events_of(a_key(1)) == plain.events_of(a_key(1))
+    packed.archive_expired(400)
+    packed.archive_expired(400 + ARCHIVE_RETENTION_S)
+    assert packed.events_of(a_key(1)) == ()
 
 
 def test_the_oldest_packed_changes_make_room() -> None:
     history = History()
-    for number in range(PACKED_BYTES_MAX // 100):
-        history.note(a_key(number), PIN, teller=NodeName("n" * 60), now=0.0)
-        history.pack_expired(100)
-    assert (len(history.of(a_key(0))), len(history.of(a_key(number)))) == (0, 1)
+    for number in range(ARCHIVE_BYTES_MAX // 100):
+        history.note(a_key(number), PIN, sender=NodeName("n" * 60), now=0.0)
+        history.archive_expired(100)
+    assert (len(history.events_of(a_key(0))), len(history.events_of(a_key(number)))) == (0, 1)

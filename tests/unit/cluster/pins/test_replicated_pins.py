@@ -38,17 +38,17 @@ def test_a_mark_for_a_stream_that_was_replaced_is_not_sent_on_the_new_one() -> N
 def test_a_marker_behind_a_gap_is_valid_only_once_the_gap_is_filled() -> None:
     world = SteppedNode()
     world.turns.on_frame(B, [Delta(BootId(2), 5, 6, ()), ViewMarker(7)])
-    assert world.turns.claims.barrier_missing == {B}
+    assert world.turns.claims.missing_markers == {B}
     world.turns.pull(B, is_synced=True)
     world.turns.on_frame(B, [PullChunk(1, (), True)])
-    assert not world.turns.claims.barrier_missing
+    assert not world.turns.claims.missing_markers
 
 
 def test_a_prolonged_tombstone_is_replicated() -> None:
     world = SteppedNode()
     stone = a_pin("", stamp_ms=round(NOW * 1_000), expires_at=NOW + 1.0)
     world.pins[a_key()] = stone
-    assert world.turns.prolong(a_key(), stone)
+    assert world.turns.prolong_tombstone(a_key(), stone)
     assert world.turns.lane.is_woken
     world.turns.run_once()
     (delta,) = [message for message in world.sent if isinstance(message, Delta)]
@@ -58,5 +58,7 @@ def test_a_prolonged_tombstone_is_replicated() -> None:
 
 def test_a_tombstone_of_long_ago_is_not_prolonged() -> None:
     world = SteppedNode()
-    assert not world.turns.prolong(a_key(), a_pin("", stamp_ms=1_000, expires_at=NOW + 1.0))
+    assert not world.turns.prolong_tombstone(
+        a_key(), a_pin("", stamp_ms=1_000, expires_at=NOW + 1.0)
+    )
     assert world.pins == {}

@@ -29,7 +29,7 @@ Open = Callable[[str], LmdbPins]
 def stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Open]:
     """Opens stores by name, the same again after a close; runs are of 7 records."""
     monkeypatch.setattr(pins_module, "RUN_PINS_MAX", 7)
-    monkeypatch.setattr(replication, "REPLAY_PINS", 3)
+    monkeypatch.setattr(replication, "REPLAY_PINS_PER_ROUND", 3)
     opened: list[LmdbPins] = []
 
     def open_store(name: str) -> LmdbPins:
@@ -69,7 +69,7 @@ class Taken:
         self.store = store
         table = LocalTable(NodeName("taker"), store, self, MeshCounters())
         self.replication = Replication(table, ReplicationLog(BootId(1)), StampClock())
-        self.replication.on_replaced = self._merge
+        self.replication.merge_old_record = self._merge
         if not self.replication.is_replaying:
             self.replication.pull(GIVER, is_synced=True, now=NOW, may_copy=True)
 
@@ -82,7 +82,7 @@ class Taken:
         return False
 
     def take(self, run: TableRun, now: float = NOW) -> None:
-        self.replication.run_arrived(GIVER, run, now)
+        self.replication.on_table_run(GIVER, run, now)
 
     def copy(self, giver: LmdbPins, now: float = NOW) -> None:
         for run in runs_of(giver):
@@ -280,7 +280,7 @@ def test_a_giver_that_writes_to_memory_only_gives_a_whole_copy(stores: Open) -> 
     for number in (*range(1, 40, 2), 8):
         giver.put(spread(number), a_pin("fresh"))
     Taken(taker).copy(giver)
-    assert giver.unwritten
+    assert giver.uncommitted_count
     assert table(taker) == table(giver)
     assert taker.buckets.checksums() == giver.buckets.checksums()
 
@@ -317,10 +317,10 @@ def test_a_full_disk_ends_a_copy_and_not_the_table(
         raise StoreError("no space left")
 
     with monkeypatch.context() as patch:
-        patch.setattr(taker.environment, "begin", refuse)
+        patch.setattr(taker.environment, "begin_commit", refuse)
         with pytest.raises(StoreError):
             copy.add(second, NOW)
         copy.abandon()
     put(taker, {spread(98): a_pin("own")})
     assert table(taker).keys() == {spread(98), spread(99)}
-    assert taker.degraded is None
+    assert taker.degraded_reason is None

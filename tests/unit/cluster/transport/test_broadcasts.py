@@ -10,11 +10,18 @@ from structlog.testing import capture_logs
 
 from meshlb.cluster.backends.override_gossip import OverrideGossip
 from meshlb.cluster.backends.overrides import Overrides
-from meshlb.cluster.transport.broadcasts import HANDLED_MAX, UNDER_WAY_MAX, Broadcasts, Receipt
+from meshlb.cluster.transport.broadcasts import HANDLED_MAX, IN_FLIGHT_MAX, Broadcasts, Receipt
 from meshlb.model import BackendState, BootId, NodeName
 from meshlb.store.files import NO_CLUSTER, overrides_file
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
-from meshlb.wire.messages import POSTED, BackendOverride, Broadcast, BroadcastAck, Message, Payload
+from meshlb.wire.messages import (
+    BEST_EFFORT_NUMBER,
+    BackendOverride,
+    Broadcast,
+    BroadcastAck,
+    Message,
+    Payload,
+)
 from meshlb.wire.topics import Topic
 
 ME, B, C = NodeName("a"), NodeName("b"), NodeName("c")
@@ -87,8 +94,8 @@ async def test_nobody_waits_for_a_member_that_is_gone(autojump_clock: object) ->
 
     def lose() -> None:
         rig.ack(C)
-        rig.broadcasts.gone(B)
-        rig.broadcasts.gone(NodeName("stranger"))
+        rig.broadcasts.on_member_gone(B)
+        rig.broadcasts.on_member_gone(NodeName("stranger"))
 
     before = trio.current_time()
     receipt = await rig.tell(B, C, then=lose)
@@ -103,14 +110,14 @@ async def test_unacknowledged_broadcasts_are_resent_on_a_new_stream(autojump_clo
     def reconnect() -> None:
         rig.ack(C)
         rig.sent.clear()
-        rig.broadcasts.linked(B)
-        rig.broadcasts.linked(C)
+        rig.broadcasts.on_link_opened(B)
+        rig.broadcasts.on_link_opened(C)
         assert rig.sent == [(B, Broadcast(1, NEWS.name, Payload(b"x")))]
         rig.ack(B)
 
     assert (await rig.tell(B, C, then=reconnect)).acknowledged == (B, C)
     rig.sent.clear()
-    rig.broadcasts.linked(B)
+    rig.broadcasts.on_link_opened(B)
     assert rig.sent == [], "it is done"
 
 
@@ -139,14 +146,14 @@ async def test_only_so_many_are_under_way_and_the_others_wait_their_turn(
 ) -> None:
     rig = Broadcaster()
     async with trio.open_nursery() as nursery:
-        for _ in range(UNDER_WAY_MAX + 2):
+        for _ in range(IN_FLIGHT_MAX + 2):
             nursery.start_soon(rig.tell, B)
         await trio.testing.wait_all_tasks_blocked()
-        assert len(rig.sent) == UNDER_WAY_MAX
+        assert len(rig.sent) == IN_FLIGHT_MAX
         rig.ack(B, number=1)
         await trio.testing.wait_all_tasks_blocked()
-        assert len(rig.sent) == UNDER_WAY_MAX + 1
-    assert len(rig.sent) == UNDER_WAY_MAX + 2
+        assert len(rig.sent) == IN_FLIGHT_MAX + 1
+    assert len(rig.sent) == IN_FLIGHT_MAX + 2
 
 
 async def test_a_payload_that_is_too_long_is_refused() -> None:
@@ -189,7 +196,7 @@ def test_only_so_many_are_remembered() -> None:
 async def test_a_posting_is_handled_each_time_and_never_acknowledged() -> None:
     rig = Broadcaster()
     for _ in range(2):
-        rig.broadcasts.receive(B, BOOT, Broadcast(POSTED, NEWS.name, Payload(b"x")))
+        rig.broadcasts.receive(B, BOOT, Broadcast(BEST_EFFORT_NUMBER, NEWS.name, Payload(b"x")))
     assert rig.handled == [(B, b"x"), (B, b"x")]
     assert rig.sent == []
 
@@ -200,7 +207,7 @@ async def test_an_order_waits_for_the_slow_disk_of_a_member_that_answers_probes(
 ) -> None:
     rig, known = Broadcaster(), Overrides(ME, overrides_file(None, NO_CLUSTER))
     rig.members = (B,)
-    gossip = OverrideGossip(known, broadcasts=rig.broadcasts, on_news=id, send_to_all=print)
+    gossip = OverrideGossip(known, broadcasts=rig.broadcasts, on_new_override=id, send_to_all=print)
 
     async def flush_twice() -> None:
         await trio.sleep(2 * 1.5)

@@ -65,7 +65,7 @@ class Port:
 async def two_ports() -> AsyncIterator[tuple[Port, Port]]:
     here, there = Port("here"), Port("there")
     there.port.introduce(NodeName("here"), BootId(1))
-    there.opener.prove(NodeName("here"), BootId(1), counter=0)
+    there.opener.mark_proven(NodeName("here"), BootId(1), counter=0)
     reactor = Reactor()
     async with running_tasks(reactor.run) as nursery:
         nursery.start_soon(here.port.run, reactor, here.arrive)
@@ -150,9 +150,9 @@ class TestAChallenge:
     @pytest.fixture
     async def ports(self) -> AsyncIterator[tuple[Port, Port]]:
         async with two_ports() as (here, there):
-            there.opener._peers[NodeName("here"), BootId(1)] = None
+            there.opener._windows[NodeName("here"), BootId(1)] = None
             here.port.introduce(NodeName("there"), BootId(1))
-            here.opener.prove(NodeName("there"), BootId(1), counter=0)
+            here.opener.mark_proven(NodeName("there"), BootId(1), counter=0)
             yield here, there
 
     async def test_is_answered_by_a_live_peer_whose_message_still_arrives(
@@ -274,7 +274,7 @@ async def test_each_start_challenges_with_another_nonce() -> None:
     who, nonces = (NodeName("here"), BootId(1)), set[int]()
     for _ in range(2):
         async with two_ports() as (here, there):
-            there.opener._peers[who] = None
+            there.opener._windows[who] = None
             here.port.send(there.address, (Ack(1),))
             await reach(1, there.port._nonces)
             nonces.add(there.port._nonces[who])

@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.cluster.transport.link import KEEPALIVE_S, OUTBOX_BYTES_MAX, SILENCE_S, Link
+from meshlb.cluster.transport.link import KEEPALIVE_S, OUTBOX_BYTES_MAX, RECEIVE_TIMEOUT_S, Link
 from meshlb.model import Address, BootId, KeyId, NodeName
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import write_some
@@ -124,7 +124,7 @@ class RunningLink:
 
     def fill(self) -> None:
         """With more than the kernel takes."""
-        while self.link.is_low:
+        while self.link.has_outbox_space:
             self.link.enqueue(CHUNK)
         self.link.flush()
 
@@ -185,7 +185,7 @@ async def test_a_blocked_write_resumes_when_the_socket_has_room(kind: Kind) -> N
 async def test_an_outbox_that_is_full_ends_the_link_and_frees_its_memory(enqueue: str) -> None:
     async with linked(None) as rig:
         rig.link.enqueue_all([bytes(OUTBOX_BYTES_MAX // 2)] * 2)
-        assert (rig.link.is_open, rig.link.is_low) == (True, False)
+        assert (rig.link.is_open, rig.link.has_outbox_space) == (True, False)
         getattr(rig.link, enqueue)(b"x" if enqueue == "enqueue" else [b"x"])
         assert (rig.link.close_reason, rig.link.outbox_bytes) == ("outbox-full", 0)
 
@@ -211,7 +211,7 @@ async def test_a_peer_is_not_blamed_for_a_standstill_of_this_node(
 ) -> None:
     async with linked(kind) as rig:
         for _ in range(20):
-            autojump_clock.jump(2 * SILENCE_S)
+            autojump_clock.jump(2 * RECEIVE_TIMEOUT_S)
             await rig.say(Ack(1))  # as if it had said so all the time
         assert rig.link.is_open
         await trio.sleep(60.0)

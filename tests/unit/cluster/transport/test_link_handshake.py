@@ -4,7 +4,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.cluster.transport.link_handshake import Greeting, greet
+from meshlb.cluster.transport.link_handshake import HandshakeOutcome, run_handshake
 from meshlb.errors import WireError
 from meshlb.model import Address, BootId, NodeName
 from meshlb.wire.handshake import (
@@ -33,15 +33,15 @@ def responder() -> Responder:
 
 async def shake(
     dialler: Initiator, *, at_a: Refusal | None = None, at_b: Refusal | None = None
-) -> tuple[Greeting, Greeting]:
+) -> tuple[HandshakeOutcome, HandshakeOutcome]:
     ends = trio.testing.memory_stream_pair()
-    greetings: dict[str, Greeting] = {}
+    greetings: dict[str, HandshakeOutcome] = {}
 
     async def dial() -> None:
-        greetings["a"] = await greet(ends[0], dialler, lambda peer: at_a)
+        greetings["a"] = await run_handshake(ends[0], dialler, lambda peer: at_a)
 
     async def be_dialled() -> None:
-        greetings["b"] = await greet(ends[1], responder(), lambda peer: at_b)
+        greetings["b"] = await run_handshake(ends[1], responder(), lambda peer: at_b)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(dial)
@@ -79,8 +79,8 @@ async def test_a_peer_that_hangs_up_or_speaks_otherwise_is_a_wire_error() -> Non
     ours, theirs = trio.testing.memory_stream_pair()
     await theirs.send_eof()
     with pytest.raises(WireError, match="hung up"):
-        await greet(ours, responder(), lambda peer: None)
+        await run_handshake(ours, responder(), lambda peer: None)
     ours, theirs = trio.testing.memory_stream_pair()
     await theirs.send_all(b"GET / HTTP/1.1\r\n\r\n")
     with pytest.raises(WireError):
-        await greet(ours, initiator(), lambda peer: None)
+        await run_handshake(ours, initiator(), lambda peer: None)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.cluster.values.disk_sensor import HUNG_S, RECENT_S, SMALL_BYTES, DiskSensor
+from meshlb.cluster.values.disk_sensor import FLUSH_BYTES_MAX, HUNG_S, RECENT_S, DiskSensor
 from meshlb.core.fitness.checks import Check
 from meshlb.model import NodeName
 
@@ -29,8 +29,8 @@ class Disk:
 @pytest.mark.parametrize(
     ("flushes_s", "size_bytes", "is_slow"),
     [
-        ([0.2, 0.03, 0.2] * 3, SMALL_BYTES, True),
-        ([0.2, 0.03, 0.2] * 3, SMALL_BYTES + 1, False),
+        ([0.2, 0.03, 0.2] * 3, FLUSH_BYTES_MAX, True),
+        ([0.2, 0.03, 0.2] * 3, FLUSH_BYTES_MAX + 1, False),
         ([0.001, 0.001, 1.0], 1, False),
         ([0.085, 0.002, 0.004, 0.001] * 5, 1, True),
         ([0.2, *[0.001] * 9] * 10, 1, False),

@@ -17,7 +17,7 @@ def membership(*members: Any, quorate: bool = True) -> Any:
     return SimpleNamespace(
         me=(*members, member("me"))[0],
         members=lambda: members,
-        count=len(members),
+        cluster_size=len(members),
         voters=frozenset(),
         has_majority=False,
         ownership=SimpleNamespace(quorate=quorate),
@@ -40,10 +40,10 @@ def test_each_membership_change_reaches_the_agreement_once() -> None:
     told: list[Any] = []
     peers = ValuePeers(known)
     peers.begin(told.append)
-    peers.view_changed()
+    peers.on_view_changed()
     expected = MembersChanged(
         live=frozenset({NodeName("lb-1"), NodeName("lb-2")}),
-        founders=4,
+        founder_count=4,
         may_found=True,
         has_majority=False,
     )
@@ -51,7 +51,7 @@ def test_each_membership_change_reaches_the_agreement_once() -> None:
     assert not peers.is_outdated
     known.voters, known.has_majority = frozenset({NodeName("lb-1")}), True
     assert peers.is_outdated
-    peers.view_changed()
+    peers.on_view_changed()
     assert [(each.may_found, each.has_majority) for each in told] == [(True, False), (False, True)]
 
 
@@ -61,18 +61,18 @@ def test_a_member_of_a_release_without_values_is_no_peer_of_the_agreement() -> N
     peers.begin(told.append)
     told.clear()
     for name, knows_values in (("old", False), ("new", True)):
-        peers.opened(link(name, knows_values=knows_values))
-        peers.closed(link(name, knows_values=knows_values))
+        peers.on_stream_opened(link(name, knows_values=knows_values))
+        peers.on_stream_closed(link(name, knows_values=knows_values))
     assert told == [PeerConnected(NodeName("new"), True), PeerLost(NodeName("new"))]
 
 
 def test_value_messages_are_ignored_until_the_agreement_starts() -> None:
     peers, said = ValuePeers(membership()), (VotersState(0, 0, (), 1, is_whole=False),)
-    peers.opened(link("lb-2", knows_values=True))
-    peers.heard(link("lb-2", knows_values=True), said)
+    peers.on_stream_opened(link("lb-2", knows_values=True))
+    peers.on_messages(link("lb-2", knows_values=True), said)
     told: list[Any] = []
     peers.begin(told.append)
-    peers.heard(link("lb-2", knows_values=True), said)
+    peers.on_messages(link("lb-2", knows_values=True), said)
     assert told[1:] == [PeerMessages(NodeName("lb-2"), said)]
 
 
@@ -86,7 +86,7 @@ def test_a_witness_begins_no_cluster_and_zones_count_once_all_are_known() -> Non
     assert told[-1].witnesses == {"w"}
     assert told[-1].zones == {}
     zones["b"] = "west"
-    peers.view_changed()
+    peers.on_view_changed()
     assert told[-1].zones == zones
 
 
@@ -95,5 +95,8 @@ def test_only_a_stream_with_the_feature_carries_packed_ballots() -> None:
     peers = ValuePeers(membership())
     peers.begin(told.append)
     for features in (Feature.VALUES, Feature.VALUES | Feature.PACKED_BALLOTS):
-        peers.opened(link("peer", knows_values=True, features=features))
-    assert [it.knows_packed for it in told if isinstance(it, PeerConnected)] == [False, True]
+        peers.on_stream_opened(link("peer", knows_values=True, features=features))
+    assert [it.supports_packed_ballots for it in told if isinstance(it, PeerConnected)] == [
+        False,
+        True,
+    ]

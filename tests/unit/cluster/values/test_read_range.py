@@ -10,7 +10,11 @@ import pytest
 import trio
 
 from meshlb.cluster.member_loop import RealTimeLoop
-from meshlb.cluster.values.replicated_values import RANGE_KEYS_MAX, ReplicatedValues, ValuesRoom
+from meshlb.cluster.values.replicated_values import (
+    RANGE_KEYS_MAX,
+    ReplicatedValues,
+    ValueSizeLimits,
+)
 from meshlb.core.clock.expiries import TimeFrame
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.events import MembersChanged, PeerConnected, PeerMessages
@@ -41,7 +45,7 @@ class Member:
         self.values = ReplicatedValues(
             Agreement(voter.name, store, store, random.Random(1)),
             store,
-            room=ValuesRoom(1 << 30, 1 << 20),
+            room=ValueSizeLimits(1 << 30, 1 << 20),
             streams=self,  # type: ignore[arg-type]  # it has all that values use
             loop=loop,
             thread=thread,
@@ -83,7 +87,7 @@ async def two_of_three(folder: Path) -> AsyncIterator[tuple[Member, Member]]:
                 each.values.receive(PeerConnected(each.peer.name))
             while True:
                 await trio.sleep(0.01)
-                if all(it.values.machine.has_all and it.values.is_final for it in (a, b)):
+                if all(it.values.consensus.has_all_keys and it.values.is_final for it in (a, b)):
                     break
             yield a, b
 

@@ -17,15 +17,15 @@ from meshlb.cluster.member_loop import RealTimeLoop
 from meshlb.cluster.transport.links import LinkStreams
 from meshlb.cluster.values import replicated_values as values_module
 from meshlb.cluster.values.replicated_values import (
+    BATCH_COMMANDS_MIN,
     CHANGES_WAITING_MAX,
     EVENTS_PER_ROUND_MAX,
-    GATHER_FROM,
     UNWRITTEN_BYTES_MAX,
     ReplicatedValues,
-    ValuesRoom,
+    ValueSizeLimits,
 )
 from meshlb.core.consensus.agreement import Agreement
-from meshlb.core.consensus.value import ASKER, OWN_KEYS, Value
+from meshlb.core.consensus.value import IS_CLIENT_WAITING, OWN_KEYS, Value
 from meshlb.errors import StoreError, StoreFullError, ValuesError
 from meshlb.model import NodeName
 from meshlb.net.job_thread import JobThread
@@ -34,7 +34,7 @@ from meshlb.store.values.lmdb_values import LmdbValues
 from tests.fakes.records import KEYRING, found_alone
 from tests.tasks import running_tasks
 
-ROOM = ValuesRoom(total_bytes=1_000, value_bytes=500)
+ROOM = ValueSizeLimits(total_bytes=1_000, value_bytes=500)
 
 
 class Store(LmdbValues):
@@ -65,7 +65,7 @@ class Store(LmdbValues):
 
 @asynccontextmanager
 async def with_values(
-    directory: Path, *, room: ValuesRoom = ROOM, is_durable: bool = False
+    directory: Path, *, room: ValueSizeLimits = ROOM, is_durable: bool = False
 ) -> AsyncIterator[tuple[ReplicatedValues, Store]]:
     store = Store(directory, is_durable=is_durable)
     found_alone("lb-1", store)
@@ -102,7 +102,7 @@ def read(value: Value | None) -> tuple[Value | None, bytes | None]:
 async def test_a_command_is_answered_once_its_value_is_on_the_disk(tmp_path: Path) -> None:
     async with with_values(tmp_path) as (values, store):
         assert await values.change(b"alice", partial(put, b"basket")) is None
-        packed = store.environment.read().get(b"alice", db=store._records)
+        packed = store.environment.read_transaction().get(b"alice", db=store._records_table)
         assert packed is not None
         assert await values.change(b"alice", read) == b"basket"
         assert values.keys(None, 10) == [b"alice"]
@@ -117,16 +117,16 @@ async def test_a_value_is_known_at_once_but_not_ahead_of_a_change_that_came_befo
 ) -> None:
     async with with_values(tmp_path) as (values, _store):
         await values.change(b"k", partial(put, b"1"))
-        assert values.known(b"k") is None
+        assert values.read_locally(b"k") is None
         await values.change(b"k", read)  # From now on the node knows that nobody else writes.
-        assert values.known(b"k") == Value(b"1")
+        assert values.read_locally(b"k") == Value(b"1")
         told: list[object] = []
         values.change_soon(b"k", partial(put, b"2"), told.append)
-        assert values.known(b"k") is None
+        assert values.read_locally(b"k") is None
         assert await values.change(b"k", read) == b"2"
         assert told == [b"1"]
-        assert values.known(b"k") == Value(b"2")
-        assert values.known(b"") is None
+        assert values.read_locally(b"k") == Value(b"2")
+        assert values.read_locally(b"") is None
 
 
 async def test_concurrent_changes_share_commits(tmp_path: Path) -> None:
@@ -186,7 +186,7 @@ async def test_a_command_that_fails_fails_alone(tmp_path: Path) -> None:
 async def test_commands_fail_while_the_disk_is_full_and_work_again_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(values_module, "RETRY_S", 0.01)
+    monkeypatch.setattr(values_module, "DISK_RETRY_S", 0.01)
 
     async with with_values(tmp_path) as (values, store):
         store.fault = "no room"
@@ -204,11 +204,11 @@ async def test_commands_fail_while_the_disk_is_full_and_work_again_afterwards(
 async def test_a_change_is_not_started_if_its_client_has_gone(tmp_path: Path) -> None:
     async with with_values(tmp_path) as (values, _store):
         await values.change(b"alice", partial(put, b"new"))
-        token = ASKER.set(lambda: False)
+        token = IS_CLIENT_WAITING.set(lambda: False)
         with pytest.raises(ValuesError, match="too slow to start the command; nothing was changed"):
             await values.change(b"alice", partial(put, b"old"))
         assert await values.change(b"alice", read) == b"new"
-        ASKER.reset(token)
+        IS_CLIENT_WAITING.reset(token)
         assert await values.change(b"alice", partial(put, b"newer")) == b"new"
 
 
@@ -250,15 +250,15 @@ async def test_changes_are_batched_while_the_disk_writes(
 
             values.change_soon(b"%d" % number, change, told.append)
 
-        for number in range(GATHER_FROM - 1):
+        for number in range(BATCH_COMMANDS_MIN - 1):
             ask(number)
             while worked_out != [*range(number + 1)]:
                 await trio.lowlevel.checkpoint()
-        first_ones = [*range(GATHER_FROM)]
-        ask(GATHER_FROM - 1)
+        first_ones = [*range(BATCH_COMMANDS_MIN)]
+        ask(BATCH_COMMANDS_MIN - 1)
         while worked_out != first_ones:
             await trio.lowlevel.checkpoint()
-        for number in range(GATHER_FROM, 20):
+        for number in range(BATCH_COMMANDS_MIN, 20):
             ask(number)
             await trio.testing.wait_all_tasks_blocked()
         assert worked_out == first_ones
@@ -271,8 +271,8 @@ async def test_changes_are_batched_while_the_disk_writes(
 async def test_a_disk_that_is_far_behind_refuses_clients_until_it_has_caught_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(values_module, "UNSENT_MAX", 100)
-    monkeypatch.setattr(values_module, "RETRY_S", 0.01)
+    monkeypatch.setattr(values_module, "UNCOMMITTED_EFFECTS_MAX", 100)
+    monkeypatch.setattr(values_module, "DISK_RETRY_S", 0.01)
 
     async with with_values(tmp_path, is_durable=True) as (values, store):
         store.goes_on.clear()
@@ -330,7 +330,7 @@ async def test_listing_keys_is_refused_until_the_node_has_them_all(tmp_path: Pat
 
 
 async def test_internal_keys_are_exempt_from_the_storage_limit(tmp_path: Path) -> None:
-    async with with_values(tmp_path, room=ValuesRoom(0, 0)) as (values, _store):
+    async with with_values(tmp_path, room=ValueSizeLimits(0, 0)) as (values, _store):
         with pytest.raises(ValuesError):
             await values.change(b"k", partial(put, b"x"))
         await values.change(OWN_KEYS + b"k", partial(put, b"x" * 2_000))
@@ -365,6 +365,6 @@ async def test_a_burst_of_changes_takes_several_rounds_and_loses_none(tmp_path: 
 
 async def test_changes_are_refused_while_too_many_bytes_wait_for_the_disk(tmp_path: Path) -> None:
     async with with_values(tmp_path) as (values, store):
-        store.unflushed_bytes = UNWRITTEN_BYTES_MAX + 1
+        store.uncommitted_bytes = UNWRITTEN_BYTES_MAX + 1
         values.end_round(0.0)
         assert values.degraded == "the disk is too slow"

@@ -7,9 +7,15 @@ import msgpack
 import pytest
 import trio
 
-from meshlb.cluster.values.shared_clock import AGREED_S_MAX, CLOCK, TIME, SharedClock, migrated_time
-from meshlb.core.clock.cluster_clock import PROVEN_AFTER_S, READING_MAX, ClockPeers
-from meshlb.core.clock.expiries import EXPIRY_MS_MAX, moved
+from meshlb.cluster.values.shared_clock import (
+    LEGACY_CLOCK_TOPIC,
+    STARTUP_WAIT_S_MAX,
+    TIME_TOPIC,
+    SharedClock,
+    migrated_time,
+)
+from meshlb.core.clock.cluster_clock import LEGACY_TRUSTED_AFTER_S, READING_MAX, ClockPeers
+from meshlb.core.clock.expiries import EXPIRY_MS_MAX, with_shifted_expiry
 from meshlb.model import NodeName
 from meshlb.wire.topics import Topic
 from meshlb.wire.values import Value
@@ -64,24 +70,24 @@ async def test_a_node_waits_for_clock_agreement_up_to_a_timeout(
     autojump_clock: trio.testing.MockClock, tmp_path: Path
 ) -> None:
     member = Member("a", NOW_MS, tmp_path)
-    await member.clock.agree()
-    assert trio.current_time() == pytest.approx(AGREED_S_MAX, abs=0.02)
+    await member.clock.wait_until_set()
+    assert trio.current_time() == pytest.approx(STARTUP_WAIT_S_MAX, abs=0.02)
     assert member.clock.frame.is_guess
 
 
-@pytest.mark.parametrize(("age_s", "clock_ms"), [(1.0, NOW_MS), (PROVEN_AFTER_S, FAST_MS)])
+@pytest.mark.parametrize(("age_s", "clock_ms"), [(1.0, NOW_MS), (LEGACY_TRUSTED_AFTER_S, FAST_MS)])
 async def test_the_clock_of_an_earlier_release_is_one_vote_until_it_has_run_for_a_while(
     autojump_clock: trio.testing.MockClock, tmp_path: Path, age_s: float, clock_ms: int
 ) -> None:
     member = Member("a", NOW_MS, tmp_path)
-    assert member.says(CLOCK).age_s < 0, "the earlier release would adopt a guess"
-    member.hear("c", CLOCK, msgpack.packb([2**52, age_s, FAST_MS]))
+    assert member.says(LEGACY_CLOCK_TOPIC).age_s < 0, "the earlier release would adopt a guess"
+    member.hear("c", LEGACY_CLOCK_TOPIC, msgpack.packb([2**52, age_s, FAST_MS]))
     Member("b", NOW_MS, tmp_path).greet(member)
-    said = member.says(CLOCK)
+    said = member.says(LEGACY_CLOCK_TOPIC)
     assert (said.clock_ms, said.age_s > age_s) == (clock_ms, True)
     restarted = Member("a", 5, tmp_path)
-    restarted.hear("c", CLOCK, CLOCK.pack(said))
-    assert restarted.says(CLOCK) == said
+    restarted.hear("c", LEGACY_CLOCK_TOPIC, LEGACY_CLOCK_TOPIC.pack(said))
+    assert restarted.says(LEGACY_CLOCK_TOPIC) == said
 
 
 @pytest.mark.parametrize("damage", [None, b"", b"\x93\x01", bytes(20)])
@@ -94,7 +100,9 @@ async def test_the_time_continues_from_its_file_unless_that_is_damaged(
         await member.clock.run()
     if damage is not None:
         (tmp_path / "a").write_bytes(damage)
-    assert Member("a", 5, tmp_path).says(CLOCK).clock_ms == (NOW_MS if damage is None else 5)
+    assert Member("a", 5, tmp_path).says(LEGACY_CLOCK_TOPIC).clock_ms == (
+        NOW_MS if damage is None else 5
+    )
 
 
 @pytest.mark.parametrize(
@@ -105,7 +113,7 @@ async def test_a_malformed_clock_message_changes_nothing(
     autojump_clock: trio.testing.MockClock, tmp_path: Path, said: object
 ) -> None:
     member = Member("a", NOW_MS, tmp_path)
-    for topic in (CLOCK, TIME):
+    for topic in (LEGACY_CLOCK_TOPIC, TIME_TOPIC):
         member.hear("b", topic, msgpack.packb(said))
     assert (member.clock.frame.is_guess, member.clock.now_ms()) == (True, NOW_MS)
 
@@ -131,4 +139,4 @@ async def test_the_time_is_saved_less_often_only_while_no_value_changes(
 
 
 def test_a_moved_expiry_can_still_be_stored() -> None:
-    assert moved(Value(b"", EXPIRY_MS_MAX), 5).expires_at_ms == EXPIRY_MS_MAX
+    assert with_shifted_expiry(Value(b"", EXPIRY_MS_MAX), 5).expires_at_ms == EXPIRY_MS_MAX

@@ -9,16 +9,16 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from meshlb.cli.run import check
 from meshlb.config import load, parse
-from meshlb.config.certificates.dates import out_of_date, utc_now
+from meshlb.config.certificates.dates import cluster_certificate_faults, utc_now
 from meshlb.config.certificates.loading import (
-    CHAIN_MAX,
-    LISTS_BYTES_MAX,
+    CHAIN_LENGTH_MAX,
+    CRL_FILE_BYTES_MAX,
     PEM_BYTES_MAX,
     Authorities,
     leads_to,
     load_certificate,
+    read_crls,
     read_revocation_lists,
-    revocation_lists_in,
 )
 from meshlb.errors import ConfigError
 from meshlb.net.tls.resumption_trial import connect
@@ -159,8 +159,8 @@ def test_a_valid_or_missing_certificate_is_not_reported_as_out_of_date(
     authority: Authority,
 ) -> None:
     later = authority.sign("later", ends=90 * DAY)
-    assert list(out_of_date(later.cert, utc_now())) == []
-    assert list(out_of_date(Path("/nowhere"), utc_now())) == []
+    assert list(cluster_certificate_faults(later.cert, utc_now())) == []
+    assert list(cluster_certificate_faults(Path("/nowhere"), utc_now())) == []
 
 
 @pytest.mark.parametrize(
@@ -208,12 +208,12 @@ def test_a_file_with_only_an_intermediate_ca_admits_its_certificates_and_no_othe
 
 def test_a_huge_revocation_list_is_not_read(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="larger than"):
-        read_revocation_lists(sparse_file(tmp_path / "crl.pem", LISTS_BYTES_MAX + 1))
+        read_revocation_lists(sparse_file(tmp_path / "crl.pem", CRL_FILE_BYTES_MAX + 1))
 
 
 def test_a_chain_is_followed_only_up_to_its_limit(authority: Authority) -> None:
     chain, issuer = [], authority
-    for number in range(CHAIN_MAX + 1):
+    for number in range(CHAIN_LENGTH_MAX + 1):
         issuer = Authority(authority.directory, f"ca-{number}", issuer=issuer)
         chain.insert(0, issuer.certificate)
     assert leads_to(chain[1:], [authority.certificate])
@@ -222,6 +222,6 @@ def test_a_chain_is_followed_only_up_to_its_limit(authority: Authority) -> None:
 
 def test_a_huge_revocation_list_is_not_parsed(tmp_path: Path) -> None:
     with (tmp_path / "crl.pem").open("wb") as file:
-        file.truncate(LISTS_BYTES_MAX + 1)
+        file.truncate(CRL_FILE_BYTES_MAX + 1)
     with pytest.raises(ValueError, match="larger than"):
-        revocation_lists_in(tmp_path / "crl.pem")
+        read_crls(tmp_path / "crl.pem")

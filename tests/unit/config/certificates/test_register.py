@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 import meshlb
 from meshlb.config import parse, paths
 from meshlb.config.certificates.dates import utc_now
-from meshlb.config.certificates.register import CONTENTS
+from meshlb.config.certificates.register import CONTENT_BY_OPTION
 from meshlb.config.certificates.tokens import tokens_in
-from meshlb.config.certificates.trust_reading import AUTHORITIES_MAX
+from meshlb.config.certificates.trust_reading import WATCHED_CAS_MAX
 from meshlb.config.schema import Settings, Table
 from meshlb.node.config.warnings import CertificateDates
 from tests.fakes.certificates import DAY, Authority
@@ -34,13 +34,13 @@ KUBERNETES = '[kubernetes]\napi = "https://127.0.0.1:9"\ntoken_file = "token"\n'
 
 LOADERS = {
     "kubernetes/api.py": "`ca_file`, or the service account",
-    "kubernetes/certificates.py": "AcquiredDates",
-    "kubernetes/secret_files.py": "AcquiredDates",
+    "kubernetes/certificates.py": "DynamicCertificateDates",
+    "kubernetes/secret_files.py": "DynamicCertificateDates",
     "net/requests_trust.py": "`ca_file`",
     "net/tls/between_nodes.py": "`cert` and `ca`",
     "net/tls/client_checks.py": "`client_ca`",
     "net/tls/to_backends.py": "`cert` and `ca`",
-    "net/tls/to_clients.py": "`cert`, and AcquiredDates",
+    "net/tls/to_clients.py": "`cert`, and DynamicCertificateDates",
     "net/webhook_client.py": "`ca_file`",
 }
 """The modules of a node that load certificates, and how the register learns of these."""
@@ -57,7 +57,7 @@ def file_options(table: type[Table], seen: set[type]) -> Iterator[str]:
 
 
 def test_the_register_knows_every_option_that_names_a_file() -> None:
-    assert set(file_options(Settings, set())) == set(CONTENTS), (
+    assert set(file_options(Settings, set())) == set(CONTENT_BY_OPTION), (
         "say in `CONTENTS` of meshlb/config/certificates/register.py what each file holds"
     )
 
@@ -78,21 +78,21 @@ def jwt(**claims: object) -> str:
 
 def dates(folder: Path, more: str, before: CertificateDates | None = None) -> CertificateDates:
     (folder / "token").write_text("a-token-without-a-date")
-    return CertificateDates(parse(NODE + more, directory=folder), before=before)
+    return CertificateDates(parse(NODE + more, directory=folder), previous_dates=before)
 
 
 @pytest.mark.parametrize("table", ["[pool.app.tls]\nca", KUBERNETES + "ca_file"])
 def test_a_ca_is_reported_until_a_reload_removes_it(tmp_path: Path, table: str) -> None:
     ca = Authority(tmp_path, ends=DAY).ca
     known = dates(tmp_path, f'{table} = "{ca}"')
-    assert [each.path for each in known.of_trust(utc_now())] == [ca]
-    assert dates(tmp_path, "", known).of_trust(utc_now()) == []
+    assert [each.path for each in known.trust_warnings_at(utc_now())] == [ca]
+    assert dates(tmp_path, "", known).trust_warnings_at(utc_now()) == []
 
 
 def test_a_bundle_of_public_cas_is_not_reported(tmp_path: Path) -> None:
-    many = [Authority(tmp_path, f"ca-{n}", ends=DAY).ca for n in range(AUTHORITIES_MAX + 1)]
+    many = [Authority(tmp_path, f"ca-{n}", ends=DAY).ca for n in range(WATCHED_CAS_MAX + 1)]
     (tmp_path / "all.pem").write_bytes(b"".join(each.read_bytes() for each in many))
-    assert dates(tmp_path, 'tls.ca = "all.pem"').of_trust(utc_now()) == []
+    assert dates(tmp_path, 'tls.ca = "all.pem"').trust_warnings_at(utc_now()) == []
 
 
 def test_tracing_reports_its_chain_and_its_token(
@@ -103,7 +103,7 @@ def test_tracing_reports_its_chain_and_its_token(
     cert.write_bytes(cert.read_bytes() + issuer.ca.read_bytes())
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", str(cert))
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", f"authorization=Bearer%20{jwt(exp=1)}")
-    found = [str(each.path) for each in dates(tmp_path, "").of_trust(utc_now())]
+    found = [str(each.path) for each in dates(tmp_path, "").trust_warnings_at(utc_now())]
     assert found == [str(cert), "OTEL_EXPORTER_OTLP_HEADERS"]
 
 
@@ -117,7 +117,7 @@ def test_a_token_is_judged_as_its_file_has_it_now(
     known, now = dates(tmp_path, KUBERNETES), time.time()
     (tmp_path / "token").write_text(jwt(iat=now - age_h * 3_600, exp=now + left_h * 3_600))
     known.read_tokens()
-    assert [each.is_error for each in known.of_trust(utc_now())] == errors
+    assert [each.is_error for each in known.trust_warnings_at(utc_now())] == errors
 
 
 CLAIMS = st.none() | st.floats() | st.integers() | st.text(max_size=3)
@@ -141,4 +141,4 @@ def test_a_certificate_that_reloads_renew_is_reported_only_when_overdue(tmp_path
 def test_the_token_of_the_webhook_is_reported(tmp_path: Path) -> None:
     (tmp_path / "bearer").write_text(f"Bearer {jwt(exp=1)}")
     known = dates(tmp_path, '[webhook]\nurl = "https://127.0.0.1/"\nauthorization_file = "bearer"')
-    assert [each.path.name for each in known.of_trust(utc_now())] == ["bearer"]
+    assert [each.path.name for each in known.trust_warnings_at(utc_now())] == ["bearer"]

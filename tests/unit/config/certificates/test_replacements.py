@@ -10,7 +10,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from meshlb.config import parse
 from meshlb.config.certificates.dates import utc_now
 from meshlb.config.certificates.replacements import Replacements
-from meshlb.config.kept_files import kept_if_needed, with_contents
+from meshlb.config.kept_files import with_contents, with_snapshots_if_needed
 from tests.fakes.certificates import DAY, Authority
 
 CONFIG = """
@@ -39,7 +39,7 @@ class CertificateFolder:
         for name, content in self.files.items():
             (folder / name).write_bytes(content)
         self.one.sign("lb")
-        self.settings = kept_if_needed(parse(CONFIG, directory=folder))
+        self.settings = with_snapshots_if_needed(parse(CONFIG, directory=folder))
 
     def pair(self, *, has_chain: bool = True, **options: Any) -> Contents:
         files = self.middle.sign("www.shop.example", **options)

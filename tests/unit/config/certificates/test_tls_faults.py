@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from meshlb.cli.run import check
 from meshlb.config import parse
-from meshlb.config.advice import ageing_certificates
+from meshlb.config.advice import certificate_expiry_warnings
 from meshlb.config.certificates.dates import utc_now
 from meshlb.config.schema.tls import TlsSettings
 from meshlb.errors import ConfigError
@@ -163,14 +163,14 @@ def test_expired_not_yet_valid_and_expiring_certificates_get_warnings(authority:
         for name in ("late", "early", "soon", "good")
     )
     text = listener(f"tls = {{ certificates = [{pairs}] }}")
-    found = list(ageing_certificates(parse(text, directory=authority.directory), utc_now()))
+    found = list(certificate_expiry_warnings(parse(text, directory=authority.directory), utc_now()))
     assert [line.partition(": ")[2].partition(" UTC")[0][:12] for line in found] == [
         "expired at 2",
         "is not valid",
         "expires soon",
     ]
     assert not list(
-        ageing_certificates(parse(listener(), directory=authority.directory), utc_now())
+        certificate_expiry_warnings(parse(listener(), directory=authority.directory), utc_now())
     )
 
 

@@ -6,7 +6,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from meshlb.config import advice, parse
 from meshlb.config.certificates.dates import utc_now
-from meshlb.config.certificates.trust_reading import read_trust
+from meshlb.config.certificates.trust_reading import read_ca_facts
 from meshlb.node.config.warnings import CertificateDates
 from tests.fakes.certificates import DAY, Authority
 from tests.unit.net.tls.devices import Device, listener
@@ -60,11 +60,11 @@ def test_check_and_status_know_a_list_that_refuses_valid_clients(tmp_path, lists
             '[pool.app]\nbackend = [{ name = "s", address = "127.0.0.1:8080" }]',
             directory=tmp_path,
         )
-        lines = "\n".join(advice.ageing_certificates(settings, utc_now()))
+        lines = "\n".join(advice.certificate_expiry_warnings(settings, utc_now()))
         assert said in lines if said else not lines
-        found = CertificateDates(settings).of_trust(utc_now())
+        found = CertificateDates(settings).trust_warnings_at(utc_now())
         assert any(each.is_error for each in found) == is_refused
-    later = CertificateDates(settings).of_trust(ca.certificate.not_valid_after_utc - DAY)
+    later = CertificateDates(settings).trust_warnings_at(ca.certificate.not_valid_after_utc - DAY)
     assert "certificate of the CA CN=ca expires soon" in later[0].what
 
 
@@ -73,4 +73,4 @@ def test_no_damaged_list_breaks_the_check(tmp_path):
     der = x509.load_pem_x509_crl(ca.revoking(critical=scope(users=True))).public_bytes(Encoding.DER)
     for at in range(len(der)):
         path.write_bytes(der[:at] + bytes([der[at] ^ 1]) + der[at + 1 :])
-        assert all(fact.path in (ca.ca, path) for fact in read_trust(ca.ca, path))
+        assert all(fact.path in (ca.ca, path) for fact in read_ca_facts(ca.ca, path))

@@ -9,7 +9,7 @@ from meshlb.config.values.kinds import (
     RECENT_NETWORK_LISTS_MAX,
     UNIX_PATH_BYTES_MAX,
 )
-from meshlb.kubernetes.translation.objects import fault_of
+from meshlb.kubernetes.translation.objects import schema_error
 
 
 @pytest.mark.parametrize(
@@ -21,15 +21,15 @@ from meshlb.kubernetes.translation.objects import fault_of
         (listener.ConnectionLimitSettings, "burst", route.REQUESTS_MAX),
         (listener.ListenerSettings, "max_connections", listener.CONNECTIONS_MAX),
         (pool.BackendSettings, "weight", pool.WEIGHT_MAX),
-        (pool.BackendSettings, "backup", pool.BACKUPS_MAX),
+        (pool.BackendSettings, "backup", pool.BACKUP_TIER_MAX),
         (route.LimitSettings, "requests", route.REQUESTS_MAX),
         (route.LimitSettings, "burst", route.REQUESTS_MAX),
         (tls.ClientCheckSettings, "client_verify_depth", tls.VERIFY_DEPTH_MAX),
     ],
 )
 def test_a_number_above_the_limit_of_its_option_is_refused(table, option, most) -> None:
-    assert not fault_of(table, option, most)
-    assert fault_of(table, option, most + 1)
+    assert not schema_error(table, option, most)
+    assert schema_error(table, option, most + 1)
 
 
 @pytest.mark.parametrize(
@@ -41,14 +41,14 @@ def test_a_number_above_the_limit_of_its_option_is_refused(table, option, most) 
     ],
 )
 def test_a_text_above_the_limit_of_its_option_is_refused(option, most, value_with) -> None:
-    assert not fault_of(route.RouteSettings, option, value_with("a" * most))
-    assert fault_of(route.RouteSettings, option, value_with("a" * (most + 1)))
+    assert not schema_error(route.RouteSettings, option, value_with("a" * most))
+    assert schema_error(route.RouteSettings, option, value_with("a" * (most + 1)))
 
 
 def test_the_path_of_a_unix_socket_must_fit_its_address() -> None:
     longest = "unix:" + "/".ljust(UNIX_PATH_BYTES_MAX, "a")
-    assert not fault_of(pool.BackendSettings, "address", longest)
-    assert fault_of(pool.BackendSettings, "address", longest + "a")
+    assert not schema_error(pool.BackendSettings, "address", longest)
+    assert schema_error(pool.BackendSettings, "address", longest + "a")
 
 
 def test_only_recent_lists_of_networks_are_shared() -> None:

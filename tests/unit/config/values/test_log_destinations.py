@@ -13,7 +13,7 @@ from meshlb.config.values.log_destinations import (
     STDOUT,
     LogDestination,
     Syslog,
-    looks_foreign,
+    is_unlikely_file_name,
 )
 from meshlb.model import Address
 
@@ -46,7 +46,7 @@ def read(value: object) -> LogDestination | None:
 )
 def test_the_words_of_other_proxies_are_understood(value: str, destination) -> None:
     assert read(value) == destination
-    assert not looks_foreign(destination)
+    assert not is_unlikely_file_name(destination)
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_a_faulty_destination_is_refused(value: object) -> None:
 @pytest.mark.parametrize("value", ["on", "|rotatelogs", "tcp@a:514", "stdout format raw local0"])
 def test_a_file_that_is_named_like_another_destination_is_noticed(value: str) -> None:
     assert read(value) == FOLDER / value
-    assert looks_foreign(read(value))
+    assert is_unlikely_file_name(read(value))
 
 
 PARTS = [

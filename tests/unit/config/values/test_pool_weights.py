@@ -57,7 +57,7 @@ def test_a_faulty_split_is_refused(route: str, fault: str) -> None:
 
 def test_a_reload_shows_the_weights_that_change() -> None:
     old, new = (load(f"split = {{ stable = 9, canary = {weight} }}") for weight in (1, 9))
-    assert [each.what for each in differences(old, new)] == [
+    assert [each.description for each in differences(old, new)] == [
         "stable=9 canary=1 → stable=9 canary=9"
     ]
 

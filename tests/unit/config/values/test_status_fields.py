@@ -22,9 +22,13 @@ def test_a_key_names_one_or_more_statuses() -> None:
     table = '{ 404 = { A = "1" }, "200 206 3xx" = { B = "2", C = "{client}" } }'
     (listener,) = parse(FILE.format(table), directory=Path()).listeners
     fields = listener.headers.set_on_status
-    assert list(fields.at(404)) == [("A", "1")]
-    assert list(fields.at(308)) == list(fields.at(206)) == [("B", "2"), ("C", "{client}")]
-    assert list(fields.at(204)) == []
+    assert list(fields.for_status(404)) == [("A", "1")]
+    assert (
+        list(fields.for_status(308))
+        == list(fields.for_status(206))
+        == [("B", "2"), ("C", "{client}")]
+    )
+    assert list(fields.for_status(204)) == []
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.core.access.destinations import AllowedDestination, AllowList, destination_of, is_public
+from meshlb.core.access.destinations import (
+    AllowedDestination,
+    AllowList,
+    is_public,
+    parse_authority,
+)
 from meshlb.model import Address
 
 
@@ -39,9 +44,9 @@ def test_an_entry_matches_only_its_hosts_and_ports(
     entry: str, taken: list[str], others: list[str]
 ) -> None:
     def takes(text: str) -> bool:
-        destination = destination_of(text.encode())
+        destination = parse_authority(text.encode())
         assert destination is not None
-        return allow("unrelated.example:1", entry).takes_host(destination)
+        return allow("unrelated.example:1", entry).allows_host(destination)
 
     assert [text for text in taken if not takes(text)] == []
     assert [text for text in others if takes(text)] == []
@@ -134,16 +139,16 @@ def test_a_name_leads_to_public_addresses_alone() -> None:
     assert [text for text in NEAR if is_public(ip_address(text))] == []
     assert [text for text in PUBLIC if not is_public(ip_address(text))] == []
     listed = allow("control.example:443", "*:443")
-    assert not any(listed.takes_address(ip_address(text), 443) for text in NEAR)
-    assert all(listed.takes_address(ip_address(text), 443) for text in PUBLIC)
+    assert not any(listed.allows_address(ip_address(text), 443) for text in NEAR)
+    assert all(listed.allows_address(ip_address(text), 443) for text in PUBLIC)
 
 
 def test_a_name_leads_elsewhere_where_the_address_is_allowed_at_this_port() -> None:
     listed = allow("control.example:443", "10.0.0.0/24:443", "127.0.0.1:80")
-    assert listed.takes_address(ip_address("10.0.0.9"), 443)
-    assert listed.takes_address(ip_address("::ffff:10.0.0.9"), 443)
-    assert not listed.takes_address(ip_address("10.0.1.9"), 443)
-    assert not listed.takes_address(ip_address("127.0.0.1"), 443)
+    assert listed.allows_address(ip_address("10.0.0.9"), 443)
+    assert listed.allows_address(ip_address("::ffff:10.0.0.9"), 443)
+    assert not listed.allows_address(ip_address("10.0.1.9"), 443)
+    assert not listed.allows_address(ip_address("127.0.0.1"), 443)
 
 
 @pytest.mark.parametrize(
@@ -180,22 +185,22 @@ def test_a_name_leads_elsewhere_where_the_address_is_allowed_at_this_port() -> N
     ],
 )
 def test_a_destination_has_one_spelling(authority: bytes, destination: Address | None) -> None:
-    assert destination_of(authority, default_port=80) == destination
+    assert parse_authority(authority, default_port=80) == destination
 
 
 def test_without_a_port_there_is_no_destination_for_connect() -> None:
-    assert destination_of(b"control.example", default_port=80) == Address("control.example", 80)
-    assert destination_of(b"control.example") is None
+    assert parse_authority(b"control.example", default_port=80) == Address("control.example", 80)
+    assert parse_authority(b"control.example") is None
 
 
 @given(st.binary(max_size=40), st.sampled_from([None, 80]))
 def test_any_authority_gives_a_valid_destination_or_none(
     authority: bytes, default_port: int | None
 ) -> None:
-    found = destination_of(authority, default_port=default_port)
+    found = parse_authority(authority, default_port=default_port)
     if found is not None:
         assert 1 <= found.port <= 65_535
-        assert destination_of(str(found).encode()) == found
+        assert parse_authority(str(found).encode()) == found
 
 
 @given(st.text(alphabet="aZ0.*:/[]-_x9", max_size=20))
@@ -226,11 +231,11 @@ def test_the_error_for_an_entry_without_a_port_says_so() -> None:
 )
 def test_private_networks_do_not_include_the_metadata_services_of_clouds(ip: str) -> None:
     allowed = AllowList([AllowedDestination.parse("*:80")], private=True)
-    assert allowed.takes_address(ip_address("100.100.100.1"), 80)
-    assert not allowed.takes_address(ip_address(ip), 80)
+    assert allowed.allows_address(ip_address("100.100.100.1"), 80)
+    assert not allowed.allows_address(ip_address(ip), 80)
 
 
 def test_a_public_address_is_open_to_an_allowed_name_but_cannot_be_named_itself() -> None:
     listed = allow("control.example:443")
-    assert listed.takes_address(ip_address(PUBLIC[0]), 443)
-    assert not listed.takes_host(Address(PUBLIC[0], 443))
+    assert listed.allows_address(ip_address(PUBLIC[0]), 443)
+    assert not listed.allows_host(Address(PUBLIC[0], 443))

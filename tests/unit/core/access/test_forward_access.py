@@ -24,11 +24,11 @@ def test_private_opens_neither_loopback_nor_link_local_nor_a_denied_network():
     denied = AccessCondition(to=AllowList([AllowedDestination.parse("10.1.0.0/16:*")]))
     allowed = allowed_addresses_of([AccessRule(None, [denied]), ALLOW], ASKED)
     addresses = "10.0.0.1", "10.1.0.1", "::ffff:10.1.0.1", "127.0.0.1", "fe80::1", "0.0.0.0"
-    assert [ip for ip in addresses if allowed.takes_address(ip_address(ip), 443)] == ["10.0.0.1"]
+    assert [ip for ip in addresses if allowed.allows_address(ip_address(ip), 443)] == ["10.0.0.1"]
 
 
 def test_a_client_without_an_address_does_not_pass_a_rule_about_addresses():
-    denied = AccessCondition(among=Networks(["10.0.0.0/8"]))
+    denied = AccessCondition(from_networks=Networks(["10.0.0.0/8"]))
     with pytest.raises(DownstreamError, match="unknown"):
         allowed_addresses_of([AccessRule(None, [denied]), ALLOW], ASKED)
 
@@ -71,7 +71,7 @@ def test_a_condition_passes_only_its_own_requests(tests, passing):
 
 def test_a_name_without_addresses_is_in_no_network():
     inside = [AccessCondition(to=listed("10.0.0.0/8:*"))]
-    assert allowed_addresses_of([AccessRule(None, inside), ALLOW], ASKED).takes_name([], 443)
-    assert not allowed_addresses_of([AccessRule(None, unless=inside), ALLOW], ASKED).takes_name(
+    assert allowed_addresses_of([AccessRule(None, inside), ALLOW], ASKED).allows_name([], 443)
+    assert not allowed_addresses_of([AccessRule(None, unless=inside), ALLOW], ASKED).allows_name(
         [], 443
     )

@@ -3,12 +3,12 @@
 import pytest
 
 from meshlb.core.addresses.holder import (
-    GATHER_S,
-    HEARD_S,
+    LEASE_USABLE_S,
     MOVE_EVERY_S,
+    REPORT_VALID_S,
     REQUESTS_MAX,
-    STEADY_S,
-    USE_S,
+    STABLE_AFTER_S,
+    STARTUP_GRACE_S,
     Acquired,
     Holder,
 )
@@ -35,34 +35,34 @@ def test_an_address_is_held_once_most_voters_have_leased_it():
     member = holder()
     request = ask(member, 10.0, X)
     assert request.sought == (X,)
-    assert member.answered("a", request.number, [X], 10.0) == ()
-    assert member.answered("x", request.number, [X], 10.0) == (), "no voter"
-    assert member.answered("b", request.number, [X], 10.1) == (X,)
-    assert member.answered("c", request.number, [X], 10.1) == (), "it was renewed already"
+    assert member.on_lease_reply("a", request.number, [X], 10.0) == ()
+    assert member.on_lease_reply("x", request.number, [X], 10.0) == (), "no voter"
+    assert member.on_lease_reply("b", request.number, [X], 10.1) == (X,)
+    assert member.on_lease_reply("c", request.number, [X], 10.1) == (), "it was renewed already"
     assert ask(member, 10.3, X).held == (X,)
 
 
 def test_a_lease_runs_from_the_time_of_its_request():
     member = holder()
     request = ask(member, 10.0, X)
-    member.answered("a", request.number, [X], 10.0)
-    assert member.answered("b", request.number, [X], 10.01 + USE_S) == ()
-    assert not member.may_use(request.number, 10.01 + USE_S)
+    member.on_lease_reply("a", request.number, [X], 10.0)
+    assert member.on_lease_reply("b", request.number, [X], 10.01 + LEASE_USABLE_S) == ()
+    assert not member.is_request_fresh(request.number, 10.01 + LEASE_USABLE_S)
 
 
 def test_a_late_answer_does_not_acquire_an_address_that_is_no_longer_sought():
     member = holder()
     request = ask(member, 10.0, X)
     ask(member, 10.1)
-    member.answered("a", request.number, [X], 10.2)
-    assert member.answered("b", request.number, [X], 10.2) == ()
+    member.on_lease_reply("a", request.number, [X], 10.2)
+    assert member.on_lease_reply("b", request.number, [X], 10.2) == ()
 
 
 def test_a_member_that_may_serve_no_longer_gives_up_what_it_has():
     member = holder()
     request = ask(member, 10.0, X)
-    member.answered("a", request.number, [X], 10.0)
-    member.answered("b", request.number, [X], 10.0)
+    member.on_lease_reply("a", request.number, [X], 10.0)
+    member.on_lease_reply("b", request.number, [X], 10.0)
     step = member.step(10.1, able=(), alive=EVERYBODY, voters=VOTERS)
     assert step.given_up == (X,)
     assert step.request.held == ()
@@ -88,7 +88,7 @@ def test_a_starting_member_seeks_only_its_share_until_it_hears_from_the_others()
     assert ask(member, 0.1, *names).sought == names, "they are there, and can have none"
     member = Holder("a", 1, lambda most: most, now=0.0)
     ask(member, 0.0, *names)
-    assert ask(member, GATHER_S, *names).sought == names, "nobody has come"
+    assert ask(member, STARTUP_GRACE_S, *names).sought == names, "nobody has come"
     assert first in names
 
 
@@ -101,7 +101,7 @@ def test_a_member_knows_since_when_another_one_has_an_address():
     assert member.holders(13.0) == {X: ("b", 10.0, ""), Y: ("b", 13.0, "")}
     member.receive("b", LeaseRequest(20, (1, 7), 2, (X,), (), (X, Y)), 20.0)
     assert member.holders(20.0) == {X: ("b", 20.0, "")}, "it was away, and so was the address"
-    member.history_received("b", {X: Acquired(4.0, "no node held it")})
+    member.on_peer_history("b", {X: Acquired(4.0, "no node held it")})
     assert member.holders(20.0) == {X: ("b", 4.0, "no node held it")}, "it knows better"
 
 
@@ -109,10 +109,10 @@ def test_a_member_knows_why_an_address_was_free():
     member = holder()
     for now, held in ((10.0, (X, Y)), (11.0, (Y,))):
         member.receive("b", LeaseRequest(round(now), (1, 7), 2, held, (), (X, Y)), now)
-    for now in (11.1, 11.1 + HEARD_S):
+    for now in (11.1, 11.1 + REPORT_VALID_S):
         request = ask(member, now, X, Y)
         for voter in "ac":
-            member.answered(voter, request.number, request.sought, now)
+            member.on_lease_reply(voter, request.number, request.sought, now)
     whys = {address: taken.why for address, taken in member.history.items()}
     assert whys == {X: "b released it", Y: "b failed"}
 
@@ -121,7 +121,7 @@ def test_a_member_that_is_back_gets_an_address_after_a_while():
     member = holder()
     request = ask(member, 10.0, X, Y)
     for voter in "ab":
-        member.answered(voter, request.number, [X, Y], 10.0)
+        member.on_lease_reply(voter, request.number, [X, Y], 10.0)
     now, surplus = 10.0, None
     while surplus is None and now < 1_000.0:
         now += 0.3
@@ -129,8 +129,8 @@ def test_a_member_that_is_back_gets_an_address_after_a_while():
         step = member.step(now, able=[X, Y], alive=EVERYBODY, voters=VOTERS)
         surplus = min(step.surplus, default=None)
         for voter in "ab":
-            member.answered(voter, step.request.number, step.request.held, now)
-    assert now >= 10.0 + max(STEADY_S, MOVE_EVERY_S)
+            member.on_lease_reply(voter, step.request.number, step.request.held, now)
+    assert now >= 10.0 + max(STABLE_AFTER_S, MOVE_EVERY_S)
     assert surplus in member.history, "it keeps the address until its clients have gone"
     member.release([surplus], now)
     step = member.step(now, able=[X, Y], alive=EVERYBODY, voters=VOTERS)
@@ -142,7 +142,7 @@ def test_two_members_that_seek_one_address_do_not_keep_it_from_each_other():
     rounds = []
     for number in range(12):
         request = ask(member, 10.0 + 0.1 * number, X)
-        member.answered("a", request.number, request.sought, 10.0 + 0.1 * number)
+        member.on_lease_reply("a", request.number, request.sought, 10.0 + 0.1 * number)
         rounds.append(bool(request.sought))
     assert False in rounds, "it pauses, so that the other one may have it"
     assert True in rounds[rounds.index(False) :], "and seeks it again"
@@ -158,9 +158,9 @@ def test_a_report_that_a_later_one_has_overtaken_is_ignored():
 def test_a_member_is_not_the_last_holder_once_another_one_has_the_address():
     member = holder(present=[X])
     member.release([X], 1.0)
-    assert member.had_last == {X}
+    assert member.last_held == {X}
     member.receive("b", LeaseRequest(1, (1, 7), 2, (X,), (), (X, Y)), 2.0)
-    assert member.had_last == set()
+    assert member.last_held == set()
 
 
 @pytest.mark.parametrize(("later", "held"), [(REQUESTS_MAX - 1, (X,)), (REQUESTS_MAX, ())])
@@ -168,5 +168,5 @@ def test_only_answers_to_the_latest_questions_give_a_lease(later, held) -> None:
     member = holder()
     first, *_ = [ask(member, 10.0 + number / 1_000, X) for number in range(1 + later)]
     for voter in "ab":
-        member.answered(voter, first.number, [X], 10.1)
+        member.on_lease_reply(voter, first.number, [X], 10.1)
     assert ask(member, 10.1, X).held == held

@@ -3,7 +3,7 @@
 from meshlb.core.addresses.leases import (
     LEASE_S,
     LEASED_MAX,
-    LEFT_S_MAX,
+    SNAPSHOT_AGE_S_MAX,
     AddressLeases,
     LeaseRequest,
     read_snapshot,
@@ -21,92 +21,96 @@ def ask(netns: int, number: int, *addresses: str, voters: tuple[int, int] = (3, 
 def ready() -> AddressLeases:
     """A voter that can have forgotten nothing any more."""
     lender = AddressLeases()
-    assert not lender.answer(ask(9, 0), VOTERS, 0.0)
+    assert not lender.grant(ask(9, 0), VOTERS, 0.0)
     return lender
 
 
 def test_an_address_is_leased_to_one_place_at_a_time():
     lender = ready()
-    assert lender.answer(ask(1, 1, X), VOTERS, 10.0) == (X,)
-    assert lender.answer(ask(2, 1, X, Y), VOTERS, 10.1) == (Y,)
-    assert lender.answer(ask(1, 2, X), VOTERS, 12.0) == (X,), "renewed"
-    assert lender.answer(ask(2, 2, X), VOTERS, 12.0 + LEASE_S - 0.01) == ()
-    assert lender.answer(ask(2, 3, X), VOTERS, 12.0 + LEASE_S) == (X,)
+    assert lender.grant(ask(1, 1, X), VOTERS, 10.0) == (X,)
+    assert lender.grant(ask(2, 1, X, Y), VOTERS, 10.1) == (Y,)
+    assert lender.grant(ask(1, 2, X), VOTERS, 12.0) == (X,), "renewed"
+    assert lender.grant(ask(2, 2, X), VOTERS, 12.0 + LEASE_S - 0.01) == ()
+    assert lender.grant(ask(2, 3, X), VOTERS, 12.0 + LEASE_S) == (X,)
 
 
 def test_a_request_that_omits_an_address_releases_it():
     lender = ready()
-    assert lender.answer(ask(1, 1, X), VOTERS, 10.0) == (X,)
-    lender.answer(ask(1, 2), VOTERS, 10.1)
-    assert lender.answer(ask(2, 1, X), VOTERS, 10.2) == (X,)
+    assert lender.grant(ask(1, 1, X), VOTERS, 10.0) == (X,)
+    lender.grant(ask(1, 2), VOTERS, 10.1)
+    assert lender.grant(ask(2, 1, X), VOTERS, 10.2) == (X,)
 
 
 def test_a_question_that_was_overtaken_gets_nothing():
     lender = ready()
-    lender.answer(ask(1, 2), VOTERS, 10.0)
-    assert lender.answer(ask(1, 1, X), VOTERS, 10.1) == ()
-    assert lender.answer(ask(2, 1, X), VOTERS, 10.2) == (X,)
+    lender.grant(ask(1, 2), VOTERS, 10.0)
+    assert lender.grant(ask(1, 1, X), VOTERS, 10.1) == ()
+    assert lender.grant(ask(2, 1, X), VOTERS, 10.2) == (X,)
 
 
 def test_a_request_under_another_voter_list_gets_no_lease():
     lender = ready()
-    assert lender.answer(ask(1, 1, X, voters=(2, 7)), VOTERS, 10.0) == ()
-    assert lender.answer(ask(1, 2, X, voters=(3, 8)), VOTERS, 10.0) == ()
+    assert lender.grant(ask(1, 1, X, voters=(2, 7)), VOTERS, 10.0) == ()
+    assert lender.grant(ask(1, 2, X, voters=(3, 8)), VOTERS, 10.0) == ()
 
 
 def test_a_voter_that_may_have_forgotten_only_renews():
     lender = AddressLeases()
-    assert lender.answer(ask(1, 1, X), VOTERS, 10.0) == (), "it has just started"
-    assert lender.answer(ask(1, 2, X), VOTERS, 10.0 + LEASE_S) == (X,)
+    assert lender.grant(ask(1, 1, X), VOTERS, 10.0) == (), "it has just started"
+    assert lender.grant(ask(1, 2, X), VOTERS, 10.0 + LEASE_S) == (X,)
     following = VOTERS._replace(number=4)
     at = 11.0 + LEASE_S
-    assert lender.answer(ask(2, 1, Y, voters=(4, 7)), following, at) == ()
-    assert lender.answer(ask(1, 3, X, voters=(4, 7)), following, at) == (X,), "it knows this one"
-    assert lender.answer(ask(2, 2, Y, voters=(4, 7)), following, at + LEASE_S) == (Y,)
+    assert lender.grant(ask(2, 1, Y, voters=(4, 7)), following, at) == ()
+    assert lender.grant(ask(1, 3, X, voters=(4, 7)), following, at) == (X,), "it knows this one"
+    assert lender.grant(ask(2, 2, Y, voters=(4, 7)), following, at + LEASE_S) == (Y,)
 
 
 def test_nothing_is_leased_while_voters_decide_on_the_next_list():
     lender = ready()
     deciding = VOTERS._replace(may_lease=False)
-    assert lender.answer(ask(1, 1, X), deciding, 10.0) == ()
+    assert lender.grant(ask(1, 1, X), deciding, 10.0) == ()
 
 
 def test_a_voter_leases_so_many_addresses_and_no_more():
     lender = ready()
     many = [str(number) for number in range(LEASED_MAX + 1)]
-    assert len(lender.answer(ask(1, 1, *many), VOTERS, 10.0)) == LEASED_MAX
+    assert len(lender.grant(ask(1, 1, *many), VOTERS, 10.0)) == LEASED_MAX
 
 
 def test_the_next_process_of_a_voter_inherits_its_leases():
     earlier = AddressLeases(5)
     assert earlier.snapshot(0.0) == b"", "it has counted by no list yet"
-    earlier.answer(ask(9, 0), VOTERS, 0.0)
+    earlier.grant(ask(9, 0), VOTERS, 0.0)
     assert earlier.snapshot(1.0) == b"", "there may be leases that it does not know of"
-    earlier.answer(ask(1, 1, X), VOTERS, 10.0)
+    earlier.grant(ask(1, 1, X), VOTERS, 10.0)
     left = read_snapshot(earlier.snapshot(10.0))
     lender = AddressLeases(5, left, now=11.0)
-    assert lender.answer(ask(2, 1, X, Y), VOTERS, 11.0) == (Y,), "the other one is leased"
-    assert lender.answer(ask(1, 1), VOTERS, 11.0) == (), "this question was overtaken"
-    assert lender.answer(ask(2, 2, X, Y), VOTERS, 11.1) == (Y,)
-    lender.answer(ask(1, 2), VOTERS, 11.2)
-    assert lender.answer(ask(2, 3, X, Y), VOTERS, 11.3) == (X, Y), "it was given back"
+    assert lender.grant(ask(2, 1, X, Y), VOTERS, 11.0) == (Y,), "the other one is leased"
+    assert lender.grant(ask(1, 1), VOTERS, 11.0) == (), "this question was overtaken"
+    assert lender.grant(ask(2, 2, X, Y), VOTERS, 11.1) == (Y,)
+    lender.grant(ask(1, 2), VOTERS, 11.2)
+    assert lender.grant(ask(2, 3, X, Y), VOTERS, 11.3) == (X, Y), "it was given back"
 
 
 def test_a_snapshot_from_another_voter_time_or_list_is_ignored():
     earlier = ready()
-    earlier.answer(ask(1, 1, X), VOTERS, 10.0)
+    earlier.grant(ask(1, 1, X), VOTERS, 10.0)
     left = read_snapshot(earlier.snapshot(10.0))
     following = VOTERS._replace(number=4)
-    for netns, at, voters in ((6, 11.0, VOTERS), (0, 10.0 + LEFT_S_MAX, VOTERS), (0, 9.0, VOTERS)):
-        assert AddressLeases(netns, left, now=at).answer(ask(2, 1, Y), voters, at) == ()
+    for netns, at, voters in (
+        (6, 11.0, VOTERS),
+        (0, 10.0 + SNAPSHOT_AGE_S_MAX, VOTERS),
+        (0, 9.0, VOTERS),
+    ):
+        assert AddressLeases(netns, left, now=at).grant(ask(2, 1, Y), voters, at) == ()
     assert (
-        AddressLeases(0, left, now=11.0).answer(ask(2, 1, Y, voters=(4, 7)), following, 11.0) == ()
+        AddressLeases(0, left, now=11.0).grant(ask(2, 1, Y, voters=(4, 7)), following, 11.0) == ()
     )
 
 
 def test_a_truncated_snapshot_is_ignored():
     earlier = ready()
-    earlier.answer(ask(1, 1, X), VOTERS, 10.0)
+    earlier.grant(ask(1, 1, X), VOTERS, 10.0)
     packed = earlier.snapshot(10.0)
     assert read_snapshot(packed) is not None
     assert [read_snapshot(packed[:size]) for size in range(len(packed))] == [None] * len(packed)
@@ -116,5 +120,5 @@ def test_a_truncated_snapshot_is_ignored():
 def test_members_without_a_lease_are_forgotten_when_there_are_too_many() -> None:
     lender = ready()
     for netns in range(LEASED_MAX + 10):
-        lender.answer(ask(netns, 1), VOTERS, 10.0 + netns)
-    assert len(lender._latest) <= LEASED_MAX + 1
+        lender.grant(ask(netns, 1), VOTERS, 10.0 + netns)
+    assert len(lender._latest_request_numbers) <= LEASED_MAX + 1

@@ -2,15 +2,22 @@
 
 import pytest
 
-from meshlb.core.addresses.holder import ASK_S, GATHER_S, HEARD_S, SEEK_S, VALID_S, Holder
+from meshlb.core.addresses.holder import (
+    ACQUIRE_EVERY_S,
+    ADDRESS_LIFETIME_S,
+    RENEW_EVERY_S,
+    REPORT_VALID_S,
+    STARTUP_GRACE_S,
+    Holder,
+)
 from meshlb.core.addresses.leases import LEASE_S, LeaseRequest
 from meshlb.core.addresses.network_vote import (
     CUT_OFF_AFTER,
-    INSIST_S,
-    OUTLAST_S,
-    SILENCE_S,
+    DEFEND_FOR_S,
+    PROBE_TIMEOUT_S,
     SILENCES_MIN,
-    YIELD_S,
+    YIELD_AFTER_S,
+    YIELD_LAST_AFTER_S,
     NetworkVote,
 )
 from meshlb.core.consensus.value import VotersList
@@ -28,34 +35,36 @@ class Member:
         self.voters, self.now = voters, 100.0
         self.holder = Holder("a", 1, lambda most: most, present=present, now=self.now)
         self.step()
-        self.step(GATHER_S)
+        self.step(STARTUP_GRACE_S)
 
-    def step(self, after_s=ASK_S):
+    def step(self, after_s=RENEW_EVERY_S):
         self.now += after_s
         facts = {"able": [X], "alive": ["a", "b"], "voters": self.voters}
         self.last = self.holder.step(self.now, **facts)
-        self.holder.answered("a", self.last.request.number, [X], self.now)
+        self.holder.on_lease_reply("a", self.last.request.number, [X], self.now)
         return self.last
 
     def agree(self):
         """Both voters lease the address to this member."""
         self.step()
-        self.holder.answered("b", self.last.request.number, [X], self.now)
+        self.holder.on_lease_reply("b", self.last.request.number, [X], self.now)
 
     def silence(self, *, is_proven=True):
         """Whether the address is renewed when no neighbour has it."""
         assert self.last.probed == (X,)
         number = self.last.request.number
-        return self.holder.silent(X, number, self.now, is_proven=is_proven) == (X,)
+        return self.holder.on_probe_unanswered(X, number, self.now, is_proven=is_proven) == (X,)
 
     def take(self):
         """Take the address from the silence."""
         while not self.silence():
-            self.step(SEEK_S)
+            self.step(ACQUIRE_EVERY_S)
 
     def oppose(self, *, has_it=True, is_first=False):
         number = self.last.request.number
-        return self.holder.opposed(X, number, self.now, has_it=has_it, is_first=is_first)
+        return self.holder.on_probe_conflict(
+            X, number, self.now, neighbour_has_address=has_it, neighbour_has_lower_mac=is_first
+        )
 
     def hear(self, *, held=(), able=(), voters=SAME):
         number = round(self.now * 10)
@@ -67,7 +76,7 @@ def test_an_address_is_taken_after_several_silences_in_a_row():
     member.step()
     rounds = [member.silence()]
     while not rounds[-1]:
-        member.step(SEEK_S)
+        member.step(ACQUIRE_EVERY_S)
         rounds.append(member.silence())
     assert len(rounds) == SILENCES_MIN
     assert member.step().request.held == (X,)
@@ -77,12 +86,13 @@ def test_silence_is_ignored_while_another_eligible_member_is_heard():
     member = Member()
     member.hear(able=(X,))
     assert member.step().probed == ()
-    member.step(HEARD_S)
+    member.step(REPORT_VALID_S)
     assert member.last.probed == (X,)
     member.hear(able=(X,))
     number = member.last.request.number
     silences = [
-        member.holder.silent(X, number, member.now, is_proven=True) for _ in range(SILENCES_MIN)
+        member.holder.on_probe_unanswered(X, number, member.now, is_proven=True)
+        for _ in range(SILENCES_MIN)
     ]
     assert {*silences} == {()}, "it came meanwhile"
     member.hear(able=())
@@ -102,7 +112,9 @@ def test_a_holder_keeps_its_address_when_the_other_voter_is_silent():
     began_at = member.now
     while not member.step().probed:
         pass
-    assert member.now + SILENCE_S < began_at + VALID_S, "the interface still has it"
+    assert member.now + PROBE_TIMEOUT_S < began_at + ADDRESS_LIFETIME_S, (
+        "the interface still has it"
+    )
     for _ in range(100):
         assert member.silence()
         assert member.step().request.held == (X,)
@@ -111,14 +123,14 @@ def test_a_holder_keeps_its_address_when_the_other_voter_is_silent():
 def test_a_member_that_was_paused_must_acquire_its_address_again():
     member = Member()
     member.agree()
-    member.step(VALID_S + 0.1)
+    member.step(ADDRESS_LIFETIME_S + 0.1)
     assert not member.silence(), "the kernel has removed it"
     assert member.oppose(), "and another machine may have it"
     member.holder.release([X], member.now)
     assert member.step().request.sought == (), "it is left to that one for a while"
 
 
-@pytest.mark.parametrize(("has_it", "is_first"), [(True, False), (True, True), (False, True)])
+@pytest.mark.parametrize(("has_address", "is_first"), [(True, False), (True, True), (False, True)])
 def test_an_address_is_left_to_another_machine(has_it, is_first):
     member = Member()
     member.step()
@@ -143,7 +155,9 @@ def test_a_holder_without_a_lease_yields_at_once_to_a_machine_with_the_address()
     assert member.oppose()
 
 
-@pytest.mark.parametrize(("is_first", "patience_s"), [(True, YIELD_S), (False, OUTLAST_S)])
+@pytest.mark.parametrize(
+    ("is_first", "patience_s"), [(True, YIELD_AFTER_S), (False, YIELD_LAST_AFTER_S)]
+)
 def test_of_two_that_took_an_address_the_later_one_releases_it(is_first, patience_s):
     member = Member()
     member.step()
@@ -162,7 +176,7 @@ def test_the_conflict_timer_restarts_after_a_silence():
     member.oppose(is_first=True)
     member.step()
     assert member.silence(), "the other one has let go"
-    member.step(YIELD_S)
+    member.step(YIELD_AFTER_S)
     assert not member.oppose(is_first=True)
 
 
@@ -188,11 +202,11 @@ def test_an_address_that_both_voters_later_agreed_on_is_yielded_on_a_conflict():
 def test_an_unproven_silence_does_not_acquire_an_address():
     member = Member()
     for _ in range(2 * SILENCES_MIN):
-        member.step(SEEK_S)
+        member.step(ACQUIRE_EVERY_S)
         assert not member.silence(is_proven=False)
     rounds = [member.silence()]
     while not rounds[-1]:
-        member.step(SEEK_S)
+        member.step(ACQUIRE_EVERY_S)
         rounds.append(member.silence())
     assert len(rounds) == SILENCES_MIN
 
@@ -213,26 +227,26 @@ def test_a_holder_that_stayed_connected_defends_its_address():
     for _ in range(30):
         assert not member.oppose(is_first=True)
         number = member.last.request.number
-        assert member.holder.insists(X, number, member.now, has_it=True) == (X,)
+        assert member.holder.defend(X, number, member.now, neighbour_has_address=True) == (X,)
         member.step()
 
 
 def test_the_last_holder_retakes_an_address_without_proof_but_yields_at_once():
     member = Member()
     member.agree()
-    member.step(VALID_S + 0.1)
+    member.step(ADDRESS_LIFETIME_S + 0.1)
     rounds = [member.silence(is_proven=False)]
     while not rounds[-1]:
-        member.step(SEEK_S)
+        member.step(ACQUIRE_EVERY_S)
         rounds.append(member.silence(is_proven=False))
     assert len(rounds) == SILENCES_MIN
     assert member.oppose()
     member.holder.release([X], member.now)
-    while not member.step(SEEK_S).probed:
+    while not member.step(ACQUIRE_EVERY_S).probed:
         pass
     for _ in range(2 * SILENCES_MIN):
         assert not member.silence(is_proven=False), "another machine has it now"
-        member.step(SEEK_S)
+        member.step(ACQUIRE_EVERY_S)
 
 
 def test_a_holder_defends_its_address_against_another_machines_probe():
@@ -242,7 +256,7 @@ def test_a_holder_defends_its_address_against_another_machines_probe():
     for _ in range(30):
         assert not member.oppose(has_it=False, is_first=True)
         number = member.last.request.number
-        assert member.holder.insists(X, number, member.now, has_it=False) == (X,)
+        assert member.holder.defend(X, number, member.now, neighbour_has_address=False) == (X,)
         member.step()
 
 
@@ -251,7 +265,7 @@ def test_a_holder_that_was_cut_off_yields_at_once():
     member.agree()
     alone(member, True, True, True, *[False] * CUT_OFF_AFTER, True, True, True)
     number = member.last.request.number
-    assert member.holder.insists(X, number, member.now, has_it=True) == ()
+    assert member.holder.defend(X, number, member.now, neighbour_has_address=True) == ()
     assert member.oppose()
 
 
@@ -260,7 +274,7 @@ def test_a_connected_holder_yields_in_the_end_if_the_other_voter_does_not():
     member.agree()
     alone(member, True, True, True)
     began_at = member.now
-    while member.now < began_at + INSIST_S:
+    while member.now < began_at + DEFEND_FOR_S:
         member.hear(held=(X,), able=(X,))
         assert member.step().given_up == ()
     member.hear(held=(X,), able=(X,))
@@ -276,9 +290,9 @@ def test_an_address_without_any_answer_is_lost():
 def test_an_address_that_was_taken_again_without_proof_is_yielded_until_there_is_one():
     vote = NetworkVote((), 0.0)
     for _ in range(SILENCES_MIN):
-        vote.is_silent(X, is_here=False, is_proven=False, was_here=True)
+        vote.record_silence(X, is_on_interface=False, is_proven=False, was_last_holder=True)
     for _ in range(SILENCES_MIN):
-        assert vote.is_yielded(X, 1.0, to_first=False)
-        assert vote.yielded_to_voter({X: False}, 1.0) == [X]
-        vote.is_silent(X, is_here=True, is_proven=True)
-    assert not vote.is_yielded(X, 1.0, to_first=False)
+        assert vote.must_yield(X, 1.0, other_has_lower_mac=False)
+        assert vote.addresses_to_yield({X: False}, 1.0) == [X]
+        vote.record_silence(X, is_on_interface=True, is_proven=True)
+    assert not vote.must_yield(X, 1.0, other_has_lower_mac=False)

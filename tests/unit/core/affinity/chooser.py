@@ -95,8 +95,8 @@ class FakePool:
             table=self.table,
             sealer=self.sealer,
             key_secret=SECRET,
-            draw=Random(0).randbytes,
-            takes_connections=takes_connections,
+            random_bytes=Random(0).randbytes,
+            has_non_http_clients=takes_connections,
         )
         self.parser = RequestParser(drop_cookies=[b"MESHLB"])
 
@@ -112,7 +112,7 @@ class FakePool:
         return self.chooser.route(self.parser.parse(head), client, now)
 
     def keys_of(self, text: bytes) -> list[SessionKey]:
-        return [each.key for each in self.chooser.sessions.of_text(text, NOW)]
+        return [each.key for each in self.chooser.sessions.find_by_text(text, NOW)]
 
     def settled(self, decision: Decision[Backend], pin: Pin, now: float = NOW) -> Decision[Backend]:
         assert decision.proposal is not None

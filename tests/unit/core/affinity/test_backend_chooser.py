@@ -6,9 +6,9 @@ from random import Random
 import pytest
 
 from meshlb.core.affinity.backend_chooser import BackendChooser
-from meshlb.core.affinity.cookie_writer import FRESH_S
+from meshlb.core.affinity.cookie_writer import COOKIE_FRESH_S
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.issued_session_ids import PLACES
+from meshlb.core.affinity.issued_session_ids import ID_SOURCES
 from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.table import change_count_of
 from meshlb.core.pins.digest import Buckets
@@ -194,16 +194,16 @@ def test_a_tcp_client_is_known_by_its_address_and_has_no_cookie():
 def test_after_a_failed_connect_a_plain_request_goes_elsewhere():
     pool = FakePool()
     decision = pool.ask()
-    pool.chooser.redirect(decision, {"s1"})
+    pool.chooser.redispatch(decision, {"s1"})
     assert backend_name(decision) in ("s2", "s3")
-    pool.chooser.redirect(decision, {"s1", "s2", "s3"})
+    pool.chooser.redispatch(decision, {"s1", "s2", "s3"})
     assert (decision.backend, decision.proposal) == (None, None)
 
 
 def test_after_a_failed_connect_a_pinned_key_has_to_move():
     pool = FakePool(HEADER)
     decision = pool.settled(pool.ask(b"X-Key: k"), pin_of("s1", epoch=2))
-    pool.chooser.redirect(decision, {"s1"})
+    pool.chooser.redispatch(decision, {"s1"})
     assert decision.backend is None
     assert decision.proposal.backend in ("s2", "s3")
     assert (decision.proposal.moved_from, decision.proposal.moved_from_epoch) == ("s1", 2)
@@ -214,7 +214,7 @@ def test_after_a_failed_connect_a_pinned_key_has_to_move():
 def test_routing_without_the_pin_picks_another_backend_and_leaves_the_pin():
     pool = FakePool(HEADER)
     decision = pool.settled(pool.ask(b"X-Key: k"), pin_of("s1"))
-    pool.chooser.without_pin(decision, {"s1"})
+    pool.chooser.choose_stand_in(decision, {"s1"})
     assert backend_name(decision) in ("s2", "s3")
     assert decision.proposal is None
     assert pool.table.pins[decision.key].backend == "s1"
@@ -236,7 +236,10 @@ def test_a_value_stands_for_a_key_under_each_rule():
     assert pool.keys_of(b"k") == [
         pool.chooser.hasher.hash(HEADER, b"k"),
         pool.chooser.hasher.hash(ADDRESS, b"k"),
-        *(pool.chooser.hasher.hash(KeyRule(by, place, ttl_s=600), b"k") for by, place in PLACES),
+        *(
+            pool.chooser.hasher.hash(KeyRule(by, place, ttl_s=600), b"k")
+            for by, place in ID_SOURCES
+        ),
     ]
 
 
@@ -321,7 +324,7 @@ def test_a_session_id_issued_in_a_header_is_followed_in_requests(rules):
     assert backend_name(pool.ask(b"mcp-session-id: 7")) == "s3"
 
 
-@pytest.mark.parametrize("parameter", [name for by, name in PLACES if by is StickyBy.QUERY])
+@pytest.mark.parametrize("parameter", [name for by, name in ID_SOURCES if by is StickyBy.QUERY])
 def test_an_issued_id_outranks_the_cookie_and_leaves_it_unchanged(parameter: str):
     pool = FakePool(COOKIE)
     cookie = cookie_field(pool.ask())
@@ -555,14 +558,18 @@ def test_a_session_that_has_to_move_keeps_the_date_at_which_it_began():
 
 @pytest.mark.parametrize(
     ("later_s", "same_site", "is_renewed"),
-    [(FRESH_S + 1, None, True), (FRESH_S - 1, None, False), (FRESH_S + 1, "lax", False)],
+    [
+        (COOKIE_FRESH_S + 1, None, True),
+        (COOKIE_FRESH_S - 1, None, False),
+        (COOKIE_FRESH_S + 1, "lax", False),
+    ],
 )
 def test_a_client_that_leaves_for_a_login_gets_a_young_cookie_once(later_s, same_site, is_renewed):
     pool = FakePool(replace(COOKIE, cookie=CookieOptions(same_site=same_site)))
     now = NOW + later_s
     decision = pool.ask(cookie_field(pool.ask()), now=now)
     assert decision.cookie is None
-    assert (pool.chooser.cookies.refreshed(decision, now).cookie is not None) is is_renewed
+    assert (pool.chooser.cookies.refresh_for_login(decision, now).cookie is not None) is is_renewed
 
 
 def test_the_body_is_needed_only_if_no_rule_before_the_one_for_soap_finds_a_key():
@@ -583,12 +590,12 @@ def test_the_body_is_needed_only_if_no_rule_before_the_one_for_soap_finds_a_key(
 def test_a_cookie_without_a_pin_describes_its_session_until_that_has_ended():
     pool = FakePool(HEADER, replace(COOKIE, max_age_s=600))
     first = pool.ask()
-    proposal, cookie = pool.chooser.unrecorded(first.cookie, NOW + 599)
+    proposal, cookie = pool.chooser.proposal_for_cookie(first.cookie, NOW + 599)
     assert (proposal.key, proposal.backend, cookie.made_at) == (first.key, "s1", NOW)
-    assert pool.chooser.unrecorded(first.cookie, NOW + 601) is None
-    assert pool.chooser.unrecorded(b"forged", NOW) is None
-    assert FakePool(HEADER).chooser.unrecorded(first.cookie, NOW) is None
-    assert FakePool(COOKIE).chooser.unrecorded(first.cookie, NOW + 86_400) is None
+    assert pool.chooser.proposal_for_cookie(first.cookie, NOW + 601) is None
+    assert pool.chooser.proposal_for_cookie(b"forged", NOW) is None
+    assert FakePool(HEADER).chooser.proposal_for_cookie(first.cookie, NOW) is None
+    assert FakePool(COOKIE).chooser.proposal_for_cookie(first.cookie, NOW + 86_400) is None
 
 
 def test_only_another_backend_of_the_same_precedence_is_an_alternative():
@@ -612,8 +619,8 @@ def test_a_pin_to_a_backend_outside_of_the_pool_is_touched_like_any_other():
         table=table,
         sealer=None,
         key_secret=SECRET,
-        draw=Random(0).randbytes,
-        find_unknown=lambda name, made_at: moved_pod,
+        random_bytes=Random(0).randbytes,
+        find_unknown_backend=lambda name, made_at: moved_pod,
     )
     key = chooser.hasher.hash(ADDRESS, b"192.0.2.1")
     table.pins[key] = pin_of("elsewhere", expires_at=NOW + 1)

@@ -5,14 +5,14 @@ from dataclasses import replace
 
 from meshlb.core.affinity import cookie
 from meshlb.core.affinity.cookie import (
+    CACHED_COOKIES_MAX,
+    CACHED_TEMPLATES_MAX,
     COOKIE_BYTES_MAX,
-    LINES_REMEMBERED_MAX,
-    OPENED_MAX,
     CookieSealer,
     LbCookie,
-    around_value,
+    drop_conflicting_line,
     set_cookie_lines,
-    without_replacing,
+    set_cookie_template,
 )
 from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.model import BackendName, PoolName, SessionKey, StickyBy
@@ -75,7 +75,7 @@ class TestRotation:
         ids: dict[int, bytes] = {}
         for n in range(400):
             secret = b"%032d" % n
-            key_id = cookie._derive(secret, is_older=False).key_id
+            key_id = cookie._derive_key(secret, is_older=False).key_id
             if key_id in ids:
                 break
             ids[key_id] = secret
@@ -87,10 +87,10 @@ class TestRotation:
     def test_a_cookie_that_the_second_secret_of_an_id_opens_is_not_remembered_as_foreign(
         self, monkeypatch
     ):
-        monkeypatch.setattr(cookie, "OPENED_MAX", 2)
-        key_id = cookie._derive(NEW, is_older=False).key_id
+        monkeypatch.setattr(cookie, "CACHED_COOKIES_MAX", 2)
+        key_id = cookie._derive_key(NEW, is_older=False).key_id
         secrets = (b"%032d" % n for n in range(10_000))
-        older = next(s for s in secrets if cookie._derive(s, is_older=True).key_id == key_id)
+        older = next(s for s in secrets if cookie._derive_key(s, is_older=True).key_id == key_id)
         value, both = sealer(older).seal(CONTENT, NONCE), sealer(NEW, older)
         first = both.open(value)
         for number in (1, 2):
@@ -102,15 +102,15 @@ class TestRotation:
         one = sealer(OLD)
         value = one.seal(CONTENT, NONCE)
         assert one.open(value) == CONTENT
-        one.use((NEW, OLD))
+        one.use_secrets((NEW, OLD))
         assert one.open(value) == replace(CONTENT, sealed_by_older_key=True)
         assert sealer(NEW).open(one.seal(CONTENT, NONCE)) == CONTENT
-        one.use((NEW,))
+        one.use_secrets((NEW,))
         assert one.open(value) is None
 
 
 def test_the_cache_of_opened_cookies_is_bounded(monkeypatch):
-    monkeypatch.setattr(cookie, "OPENED_MAX", 3)
+    monkeypatch.setattr(cookie, "CACHED_COOKIES_MAX", 3)
     one = sealer()
     for n in range(10):
         assert one.open(one.seal(CONTENT, n.to_bytes(12))) == CONTENT
@@ -129,8 +129,8 @@ def lines(
         b"abc",
         pool=PoolName("app"),
         secure=secure,
-        is_taken=is_taken,
-        meets_tls=meets_tls,
+        is_name_taken=is_taken,
+        clients_may_use_tls=meets_tls,
     )
     *fields, rest = made.decode().split("\r\n")
     assert rest == ""
@@ -149,7 +149,7 @@ def test_secure_and_same_site_become_cookie_attributes():
 
 def test_a_cookie_may_be_for_a_part_of_the_site():
     rule = KeyRule(StickyBy.COOKIE, "LB", 60.0, cookie=CookieOptions(path="/shop"))
-    assert around_value(rule, "app", False, False, False)[1] == b"; Path=/shop; HttpOnly\r\n"
+    assert set_cookie_template(rule, "app", False, False, False)[1] == b"; Path=/shop; HttpOnly\r\n"
 
 
 def test_a_cookie_may_be_for_all_hosts_of_a_domain():
@@ -194,11 +194,11 @@ def test_a_cookie_of_another_pool_is_recognized():
 
 
 def test_no_more_than_so_many_opened_cookies_are_remembered(monkeypatch):
-    monkeypatch.setattr(cookie, "OPENED_MAX", 2)
+    monkeypatch.setattr(cookie, "CACHED_COOKIES_MAX", 2)
     one = sealer()
     for number in range(5):
         assert one.open(one.seal(CONTENT, bytes([number]) * 12)) == CONTENT
-        assert len(one._opened) <= 2, "expected that no more than OPENED_MAX are remembered"
+        assert len(one._opened) <= 2, "expected that no more than CACHED_COOKIES_MAX are remembered"
 
 
 def test_a_cookie_is_not_opened_again_while_there_is_room_to_remember_it():
@@ -209,8 +209,8 @@ def test_a_cookie_is_not_opened_again_while_there_is_room_to_remember_it():
 
 
 def test_a_cookie_from_a_clock_far_ahead_has_the_latest_time_that_fits() -> None:
-    first = sealer().seal_first(CONTENT.key, CONTENT.backend, 1e12, NONCE)
-    nearer = sealer().seal_first(CONTENT.key, CONTENT.backend, 2.0**32, NONCE)
+    first = sealer().seal_new_session(CONTENT.key, CONTENT.backend, 1e12, NONCE)
+    nearer = sealer().seal_new_session(CONTENT.key, CONTENT.backend, 2.0**32, NONCE)
     later = sealer().seal(replace(CONTENT, made_at=1e12), NONCE)
     assert {sealer().open(each).made_at for each in (first, nearer, later)} == {2**32 - 1}
 
@@ -230,20 +230,21 @@ def test_a_value_that_is_cut_off_anywhere_is_not_opened() -> None:
 def test_forged_values_cannot_fill_the_memory() -> None:
     one = sealer()
     beginning = one.seal(CONTENT, NONCE)[:40]
-    for number in range(OPENED_MAX + 1):
+    for number in range(CACHED_COOKIES_MAX + 1):
         one.open(b"%b%08d" % (beginning, number))
-    assert 0 < len(one._others) <= OPENED_MAX
+    assert 0 < len(one._foreign_values) <= CACHED_COOKIES_MAX
 
 
 def test_the_lines_of_the_oldest_of_too_many_pools_are_forgotten():
     rule = KeyRule(StickyBy.COOKIE, "LB", 60.0)
     made = [
-        around_value(rule, f"p{n}", False, False, False) for n in range(LINES_REMEMBERED_MAX + 1)
+        set_cookie_template(rule, f"p{n}", False, False, False)
+        for n in range(CACHED_TEMPLATES_MAX + 1)
     ]
-    assert around_value(rule, "p1", False, False, False) is made[1]
-    assert around_value(rule, "p0", False, False, False) is not made[0]
+    assert set_cookie_template(rule, "p1", False, False, False) is made[1]
+    assert set_cookie_template(rule, "p0", False, False, False) is not made[0]
 
 
 def test_a_session_in_a_header_field_stays_if_the_backend_sets_a_cookie() -> None:
     own = b"x-session: sealed\r\nCache-Control: private\r\n"
-    assert without_replacing(own, b"Set-Cookie: cart=1\r\n") == own
+    assert drop_conflicting_line(own, b"Set-Cookie: cart=1\r\n") == own

@@ -18,7 +18,7 @@ from meshlb.core.affinity.dispatch import (
     Dispatch,
     DispatchRules,
 )
-from meshlb.core.affinity.split import Split, Splits
+from meshlb.core.affinity.split import Split, SplitRegistry
 from meshlb.errors import UpstreamError
 from meshlb.outcomes import Reason
 from tests.unit.core.affinity.chooser import ADDRESS, NOW, FakePool, pin_of
@@ -39,7 +39,7 @@ def begun(rules: DispatchRules, *sticky) -> tuple[Dispatch, CurrentRoute]:
     pool = a_pool(*sticky)
     route = CurrentRoute([pool], None, has_changed=False)
     dispatch = Dispatch(rules, None if rules is LOGIN_CHECK else lambda: route)
-    dispatch.follow(pool, pool.ask())
+    dispatch.start_in_pool(pool, pool.ask())
     if sticky:
         agree_on(dispatch, "s1")
     assert dispatch.step is CONNECT
@@ -56,7 +56,7 @@ def refuse_connections(dispatch: Dispatch) -> int:
     """Let each attempt fail until another step is due, and return their number."""
     attempts = 0
     while dispatch.step is CONNECT:
-        assert dispatch.unreachable(dispatch.decision.backend, REFUSED)
+        assert dispatch.on_unreachable(dispatch.decision.backend, REFUSED)
         attempts += 1
     return attempts
 
@@ -88,7 +88,7 @@ def test_a_client_gets_the_error_of_its_last_attempt():
 def test_a_client_leaves_a_pool_that_fails_but_not_one_that_is_full(error, step):
     dispatch, route = begun(HTTP_REQUEST)
     pools = {"app": dispatch.pool, "green": a_pool(name="green")}
-    route.split = Split("both", dict.fromkeys(pools, 1), pools, Splits(dispatch.pool.table))
+    route.split = Split("both", dict.fromkeys(pools, 1), pools, SplitRegistry(dispatch.pool.table))
     dispatch.fail(error)
     assert dispatch.step is step
 
@@ -98,7 +98,7 @@ def test_only_a_request_queues_again_after_a_reload_and_a_time_out(rules, step):
     dispatch, route = begun(rules)
     route.pools = [a_pool()]
     route.has_changed = True
-    assert not dispatch.unreachable(dispatch.decision.backend, TOO_LATE)
+    assert not dispatch.on_unreachable(dispatch.decision.backend, TOO_LATE)
     assert dispatch.step is step
 
 
@@ -115,5 +115,5 @@ def test_old_pools_do_not_choose_for_a_room_that_has_moved(is_replaced, step):
 def test_a_login_check_asks_a_stand_in_after_a_reload_unless_its_key_is_shared(rule, step):
     dispatch, _ = begun(LOGIN_CHECK, rule)
     dispatch.pool.chooser.is_replaced = True
-    dispatch.turned_away()
+    dispatch.on_turned_away()
     assert dispatch.step is step

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.affinity.decision import pinned_at
-from meshlb.core.affinity.pin_keeper import UNRECORDED_S_MAX
+from meshlb.core.affinity.pin_keeper import WITHOUT_PIN_S_MAX
 from meshlb.core.protocols.http.request import RequestParser
 from tests.unit.core.affinity.chooser import (
     ADDRESS,
@@ -25,7 +25,7 @@ def test_the_shortcut_decides_like_full_routing(rules):
     short, full = FakePool(*rules), FakePool(*rules)
     request = RequestParser().parse(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
     for secure in (False, True, False, True):
-        got, expected = short.chooser.begin_unrecorded(NOW), full.ask()
+        got, expected = short.chooser.route_keyless(NOW), full.ask()
         assert (backend_name(got), got.key, got.cookie) == (
             backend_name(expected),
             expected.key,
@@ -39,12 +39,12 @@ def test_the_shortcut_decides_like_full_routing(rules):
 
 @pytest.mark.parametrize("rules", [(ADDRESS,), (ADDRESS, COOKIE), (COOKIE, ADDRESS)])
 def test_there_is_no_shortcut_if_every_request_has_a_key(rules):
-    assert FakePool(*rules).chooser.begin_unrecorded(NOW) is None
+    assert FakePool(*rules).chooser.route_keyless(NOW) is None
 
 
 @pytest.mark.parametrize("rules", [(), (HEADER,)])
 def test_without_a_cookie_rule_the_shortcut_only_takes_a_turn(rules):
-    decision = FakePool(*rules).chooser.begin_unrecorded(NOW)
+    decision = FakePool(*rules).chooser.route_keyless(NOW)
     assert (backend_name(decision), decision.key, decision.cookie) == ("s1", None, None)
 
 
@@ -52,15 +52,13 @@ def test_without_a_cookie_rule_the_shortcut_only_takes_a_turn(rules):
 def test_following_a_request_without_a_pin_takes_no_turn(rules):
     pool = FakePool(*rules)
     request = RequestParser().parse(b"GET / HTTP/1.1\r\nHost: shop\r\nX-User: ann\r\n\r\n")
-    assert pool.chooser.follow(request, b"192.0.2.1", NOW) is None
+    assert pool.chooser.route_if_pinned(request, b"192.0.2.1", NOW) is None
     assert backend_name(pool.ask()) == "s1"
 
 
 def test_an_address_rule_for_tcp_clients_still_allows_the_shortcut():
     assert (
-        backend_name(
-            FakePool(COOKIE, ADDRESS, takes_connections=True).chooser.begin_unrecorded(NOW)
-        )
+        backend_name(FakePool(COOKIE, ADDRESS, takes_connections=True).chooser.route_keyless(NOW))
         == "s1"
     )
 
@@ -68,15 +66,15 @@ def test_an_address_rule_for_tcp_clients_still_allows_the_shortcut():
 def test_a_backend_with_several_addresses_needs_full_routing_and_keeps_its_turn():
     pool = FakePool(COOKIE)
     pool.backends["s2"].has_many_endpoints = True
-    assert backend_name(pool.chooser.begin_unrecorded(NOW)) == "s1"
-    assert pool.chooser.begin_unrecorded(NOW) is None
+    assert backend_name(pool.chooser.route_keyless(NOW)) == "s1"
+    assert pool.chooser.route_keyless(NOW) is None
     assert backend_name(pool.ask()) == "s2"
 
 
 def test_the_shortcut_makes_no_cookie_for_a_backend_that_is_not_sticky():
     pool = FakePool(COOKIE)
     pool.backends["s1"].is_sticky = False
-    decision = pool.chooser.begin_unrecorded(NOW)
+    decision = pool.chooser.route_keyless(NOW)
     assert (backend_name(decision), decision.cookie) == ("s1", None)
 
 
@@ -84,12 +82,12 @@ def test_there_is_no_shortcut_in_strict_mode_or_without_a_backend():
     strict, empty = FakePool(COOKIE), FakePool(COOKIE)
     strict.table.is_strict = True
     empty.backends.clear()
-    assert [each.chooser.begin_unrecorded(NOW) for each in (strict, empty)] == [None, None]
+    assert [each.chooser.route_keyless(NOW) for each in (strict, empty)] == [None, None]
 
 
 def test_no_key_or_nonce_is_used_twice_across_draws():
     pool, count = FakePool(COOKIE), 300
-    decisions = [pool.chooser.begin_unrecorded(NOW) for _ in range(count)]
+    decisions = [pool.chooser.route_keyless(NOW) for _ in range(count)]
     assert len({each.key for each in decisions}) == count
     assert len({base64.urlsafe_b64decode(each.cookie + b"==")[1:13] for each in decisions}) == count
 
@@ -106,19 +104,19 @@ def test_an_upgrade_and_a_backend_with_several_addresses_get_their_pin_at_once()
 def test_a_first_response_gets_its_pin_only_if_it_takes_long():
     pool = FakePool(COOKIE)
     first = pool.ask()
-    pool.chooser.pins.renew(first, NOW + UNRECORDED_S_MAX - 0.1)
+    pool.chooser.pins.renew(first, NOW + WITHOUT_PIN_S_MAX - 0.1)
     assert pool.table.pins == {}
-    pool.chooser.pins.renew(first, NOW + UNRECORDED_S_MAX)
+    pool.chooser.pins.renew(first, NOW + WITHOUT_PIN_S_MAX)
     assert pool.table.pins[first.key].backend == "s1"
     pool.table.pins.clear()
-    pool.chooser.pins.renew(first, NOW + 2 * UNRECORDED_S_MAX)
+    pool.chooser.pins.renew(first, NOW + 2 * WITHOUT_PIN_S_MAX)
     assert pool.table.pins == {}
 
 
 def test_a_first_request_that_is_refused_gets_the_cookie_of_another_backend_and_no_pin():
     pool = FakePool(COOKIE)
     first = pool.ask()
-    pool.chooser.redirect(first, {"s1"})
+    pool.chooser.redispatch(first, {"s1"})
     opened = pool.sealer.open(first.cookie)
     assert backend_name(first) in ("s2", "s3")
     assert (opened.key, opened.backend, opened.epoch) == (first.key, backend_name(first), 0)
@@ -129,8 +127,8 @@ def test_a_first_request_that_ends_at_a_backend_without_sessions_gets_no_cookie(
     pool = FakePool(COOKIE)
     pool.backends["s3"].is_sticky = False
     first = pool.ask()
-    pool.chooser.redirect(first, {"s1", "s2"})
-    pool.chooser.pins.renew(first, NOW + UNRECORDED_S_MAX)
+    pool.chooser.redispatch(first, {"s1", "s2"})
+    pool.chooser.pins.renew(first, NOW + WITHOUT_PIN_S_MAX)
     assert (backend_name(first), first.cookie, pool.table.pins) == ("s3", None, {})
 
 
@@ -162,6 +160,6 @@ def test_a_session_is_as_old_as_its_cookie_even_if_its_pin_is_new():
 
 def test_a_backend_that_is_put_back_keeps_its_turn():
     pool = FakePool(COOKIE)
-    unused = pool.chooser.begin_unrecorded(NOW)
+    unused = pool.chooser.route_keyless(NOW)
     pool.chooser.balancer.put_back(unused.backend)
     assert [backend_name(pool.ask()) for _ in range(3)] == ["s1", "s2", "s3"]

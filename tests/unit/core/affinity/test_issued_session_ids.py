@@ -6,7 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.core.affinity.issued_session_ids import ANSWER_BYTES_MAX, EndpointReader, begins_session
+from meshlb.core.affinity.issued_session_ids import (
+    SCANNED_BYTES_MAX,
+    EndpointReader,
+    session_id_scanner,
+)
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.protocols.http.response import ResponseParser
 
@@ -25,7 +29,7 @@ def found(
     """What is read of a body that comes in pieces; None where it is not looked into."""
     fields = b"".join(line + b"\r\n" for line in lines or [b"Content-Length: %d" % len(body)])
     response = ResponseParser().parse(b"HTTP/1.1 200 OK\r\n%b\r\n" % fields, method=b"GET")
-    scanner = begins_session(request(target, method), response)
+    scanner = session_id_scanner(request(target, method), response)
     if scanner is None:
         return None
     for at in range(0, len(body), step):
@@ -67,7 +71,7 @@ def test_an_id_is_found_in_a_compressed_response() -> None:
 
 def test_other_responses_yield_no_session_id() -> None:
     assert found(b'{"error":"no"}') == b""
-    assert found(b"x" * ANSWER_BYTES_MAX + PACKET) == b""
+    assert found(b"x" * SCANNED_BYTES_MAX + PACKET) == b""
     length = b"Content-Length: 9"
     for target in (b"/", b"/socket.io/", POLLING + b"&sid=7", b"/EIO=4", b"/?xEIO=4"):
         assert found(PACKET, length, target=target) is None
@@ -92,7 +96,7 @@ def test_a_connection_of_signalr_is_found_by_its_token(method: bytes, body: byte
 
 def test_a_response_without_an_id_is_not_held_after_its_connection_has_closed() -> None:
     response = ResponseParser().parse(b"HTTP/1.1 200 OK\r\n\r\n", method=b"GET")
-    scanner = begins_session(request(b"/negotiate"), response)
+    scanner = session_id_scanner(request(b"/negotiate"), response)
     assert scanner is not None
     assert not scanner.feed(b"{}")
     scanner.end()
@@ -118,7 +122,7 @@ def in_events(stream: bytes, step: int) -> dict[str, bytes] | None:
         (b"event: endpoint\ndata: /m?sessionId=\n\n", {}),
         (b"event: endpoint\n\ndata: /m?sessionId=a\n\n", {}),
         (b"data: hello\n\nevent: endpoint\ndata: /m?sessionId=a\n\n", {}),
-        (b":" * ANSWER_BYTES_MAX + b"\nevent: endpoint\ndata: /m?sessionId=a\n\n", {}),
+        (b":" * SCANNED_BYTES_MAX + b"\nevent: endpoint\ndata: /m?sessionId=a\n\n", {}),
     ],
     ids=lambda value: repr(value)[:60],
 )

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.affinity.key_form import SEARCHED_BYTES_MAX
-from meshlb.core.affinity.session_key import KeyRule, extract
+from meshlb.core.affinity.session_key import KeyRule, extract_key
 from meshlb.model import StickyBy
 from tests.unit.core.affinity.chooser import COOKIE, NOW, FakePool, pin_of, request
 
@@ -37,7 +37,7 @@ HOST = KeyRule(StickyBy.HEADER, "Host", 60)
     ],
 )
 def test_all_spellings_give_one_key(rule, targets, key) -> None:
-    found = {extract(rule, request(target), b"") for target in targets.split()}
+    found = {extract_key(rule, request(target), b"") for target in targets.split()}
     assert found == {key and key.encode()}
 
 

@@ -12,7 +12,7 @@ import pytest
 from meshlb.config.schema import PoolSettings
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, TlsClient
 from meshlb.model import StickyBy
-from meshlb.upstream.pool import _rules
+from meshlb.upstream.pool import _make_key_rules
 from tests.unit.core.affinity.chooser import NOW, FakePool, request
 
 VECTORS = json.loads(Path(__file__).with_name("key_vectors.json").read_text())
@@ -21,7 +21,9 @@ VECTORS = json.loads(Path(__file__).with_name("key_vectors.json").read_text())
 def recorded(options: dict) -> dict[str, str]:
     """Return what a rule with these options records for a request that has keys of all kinds."""
     backends = [{"name": "s1", "address": "127.0.0.1:1"}]
-    [rule] = _rules(PoolSettings.model_validate({"sticky": [options], "backend": backends}), ())
+    [rule] = _make_key_rules(
+        PoolSettings.model_validate({"sticky": [options], "backend": backends}), ()
+    )
     head = request("/Rooms/A%20b;Id=C%20d?Id=E%20f", "Id: G%20h", "Cookie: Id=I%20j")
     head.soap_elements = {"{urn:a}Id": b"K%20l"}
     client = TlsClient(b"192.0.2.1")

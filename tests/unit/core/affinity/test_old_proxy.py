@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.affinity.old_proxy import OldCookie, OldServer, without_prefix
-from meshlb.core.affinity.session_key import KeyRule, extract
+from meshlb.core.affinity.session_key import KeyRule, extract_key
 from meshlb.model import StickyBy
 
 SERVERS = [OldServer("spare", b"a.1", 0), OldServer("s1", b"a.1", 1)]
@@ -54,4 +54,4 @@ def test_a_backend_gets_back_any_value_that_it_has_set(value):
     ],
 )
 def test_the_key_of_an_address_can_be_its_network(prefixes, client, key):
-    assert extract(KeyRule(StickyBy.SOURCE_IP, "", 60, prefixes=prefixes), None, client) == key
+    assert extract_key(KeyRule(StickyBy.SOURCE_IP, "", 60, prefixes=prefixes), None, client) == key

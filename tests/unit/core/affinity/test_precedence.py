@@ -21,7 +21,7 @@ def world_of(*rules: KeyRule, balance: str = "round-robin", **places: tuple[int,
     pool = FakePool(*rules, balance=balance)
     for backend in pool.backends.values():
         backend.precedence = places.get(backend.name, NEAR)
-    pool.chooser.balancer.is_notified = True
+    pool.chooser.balancer.is_notified_of_changes = True
     return pool
 
 
@@ -58,7 +58,7 @@ def test_backups_come_in_one_after_the_other_after_those_of_all_zones():
     for out, first in (((), "s1"), (("s1",), "s2"), (("s1", "s2"), "s3")):
         take_out(pool, *out)
         assert where(pool) == {first}
-        assert pool.chooser.balancer.first == pool.backends[first].precedence
+        assert pool.chooser.balancer.best_precedence == pool.backends[first].precedence
 
 
 def test_local_backups_come_before_remote_ones():
@@ -93,13 +93,13 @@ def test_an_expired_session_is_balanced_like_a_new_one():
 
 def test_a_full_zone_overflows_to_other_zones_but_not_to_backups():
     pool = world_of(s1=NEAR, s2=FAR, s3=BACKUP)
-    pool.chooser.balancer.may_wait = True
+    pool.chooser.balancer.has_connection_limit = True
     assert where(pool) == {"s1"}
     pool.backends["s1"].is_full = True
     assert where(pool) == {"s2"}
     pool.backends["s2"].is_full = True
     assert where(pool) == {"s1"}  # There they wait.
-    assert pool.chooser.balancer.first == NEAR
+    assert pool.chooser.balancer.best_precedence == NEAR
 
 
 def test_a_request_that_fails_at_one_backend_goes_to_the_next_in_order():
@@ -108,7 +108,7 @@ def test_a_request_that_fails_at_one_backend_goes_to_the_next_in_order():
     failed = set()
     for failing, following in (("s1", "s2"), ("s2", "s3")):
         failed.add(failing)
-        pool.chooser.redirect(decision, failed)
+        pool.chooser.redispatch(decision, failed)
         assert decision.proposal.backend == following
 
 
@@ -136,6 +136,6 @@ def test_failing_over_to_a_non_sticky_backup_keeps_the_pin():
     pool = world_of(HEADER, s3=BACKUP)
     pool.backends["s3"].is_sticky = False
     decision = pool.settled(pool.ask(b"X-Key: k"), pin_of("s1"))
-    pool.chooser.redirect(decision, {"s1", "s2"})
+    pool.chooser.redispatch(decision, {"s1", "s2"})
     assert (backend_name(decision), decision.proposal) == ("s3", None)
     assert backend_name(pool.ask(b"X-Key: k")) == "s1"

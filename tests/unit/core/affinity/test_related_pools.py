@@ -14,7 +14,7 @@ from meshlb.model import PoolName
 from tests.unit.core.affinity.chooser import COOKIE, HEADER, NOW, SECRET, Backend, FakePool
 
 RELATED = ((PoolName("a"), "LB"), (PoolName("b"), "LB"))
-SHARED = replace(COOKIE, name="LB", cookie=CookieOptions(shares_name=True), related=RELATED)
+SHARED = replace(COOKIE, name="LB", cookie=CookieOptions(shares_name=True), related_pools=RELATED)
 DUE = NOW + SHARED.reseal_s + 1
 
 
@@ -25,9 +25,11 @@ def chooser_of(fakes: FakePool, pool: str, rule: KeyRule) -> BackendChooser[Back
         backends=fakes.backends,
         policy=policy_named("rendezvous"),
         table=fakes.table,
-        sealer=CookieSealer([SECRET], pool=PoolName(pool), name=rule.name, related=rule.related),
+        sealer=CookieSealer(
+            [SECRET], pool=PoolName(pool), name=rule.name, related=rule.related_pools
+        ),
         key_secret=SECRET,
-        draw=os.urandom,
+        random_bytes=os.urandom,
     )
 
 
@@ -58,7 +60,7 @@ def test_each_pool_renews_a_shared_session_once_under_its_own_name() -> None:
 
 
 def test_an_unrelated_pool_begins_its_own_session() -> None:
-    user, unrelated = Browser(), replace(SHARED, related=())
+    user, unrelated = Browser(), replace(SHARED, related_pools=())
     user.visit("a")
     assert user.visit("c", rule=unrelated) == [b"LB+c"]
     assert user.visit("d", rule=replace(unrelated, name="X")) == [b"X", b"X+d"]
@@ -67,7 +69,7 @@ def test_an_unrelated_pool_begins_its_own_session() -> None:
 
 def test_a_key_that_begins_in_two_pools_at_once_gets_one_backend() -> None:
     fakes = FakePool()
-    pools = [chooser_of(fakes, pool, replace(HEADER, related=RELATED)) for pool in "ab"]
+    pools = [chooser_of(fakes, pool, replace(HEADER, related_pools=RELATED)) for pool in "ab"]
     for user in range(20):
         request = fakes.parser.parse(b"GET / HTTP/1.1\r\nHost: a\r\nX-Key: %d\r\n\r\n" % user)
         first, second = (each.route(request, b"", NOW).proposal for each in pools)

@@ -10,7 +10,7 @@ import pytest
 from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.room_names import RoomNames
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.core.affinity.split import Split, Splits
+from meshlb.core.affinity.split import Split, SplitRegistry
 from meshlb.core.pins.pin import new_pin
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.upstream.balancing import policy_named
@@ -47,7 +47,7 @@ class Pool:
             table=table,
             sealer=None,
             key_secret=b"secret",
-            draw=bytes,
+            random_bytes=bytes,
         )
         self.chooser.hasher.room_names = self.names
 
@@ -108,9 +108,9 @@ def test_a_room_keeps_its_backend_when_a_reload_adds_removes_or_reorders_rules()
 def test_an_earlier_pin_keeps_a_room_in_its_pool_of_a_split_even_against_a_redirect():
     Pool(table := Table(), QUERY, PATH, merges=False, name="old").pin("/p/a")
     pools = {name: Pool(table, QUERY, PATH, name=name) for name in ("new", "old")}
-    split = Split("new+old", {"new": 1, "old": 0}, pools, Splits(table))
+    split = Split("new+old", {"new": 1, "old": 0}, pools, SplitRegistry(table))
     assert split.choose(request("/?pad=a"), b"", 0) == (pools["old"], None)
-    pools["new"].chooser.issued_keys.versions = [
+    pools["new"].chooser.issued_keys.split_pools = [
         each.chooser.issued_keys for each in pools.values()
     ]
     assert not pools["new"].learned(302, "/p/a")

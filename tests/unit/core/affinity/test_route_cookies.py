@@ -94,7 +94,7 @@ def test_a_cookie_that_differs_from_its_pin_is_resealed(pin):
 def test_a_cookie_under_an_older_secret_is_resealed():
     pool = FakePool(COOKIE)
     first = pool.ask()
-    pool.sealer.use([b"t" * 32, SECRET])
+    pool.sealer.use_secrets([b"t" * 32, SECRET])
     again = pool.ask(cookie_field(first))
     assert (backend_name(again), again.key) == ("s1", first.key)
     assert pool.sealer.open(again.cookie).sealed_by_older_key is False

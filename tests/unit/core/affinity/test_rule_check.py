@@ -5,9 +5,9 @@ import random
 
 import pytest
 
-from meshlb.core.affinity.rule_check import FOLLOWED_MAX, SILENT_S, RuleCheck, RuleFault
+from meshlb.core.affinity.rule_check import NO_EVIDENCE_S, TRACKED_MAX, RuleCheck, RuleFault
 from meshlb.core.affinity.samples import RuleFlaw, SampledExchange
-from meshlb.core.affinity.session_key import KeyRule, extract, issued_cookies
+from meshlb.core.affinity.session_key import KeyRule, extract_key, issued_cookies
 from meshlb.core.protocols.http.forwarded import ClientFacts, Forwarding
 from meshlb.core.protocols.http.request import RequestParser, find_cookie
 from meshlb.model import StickyBy
@@ -42,7 +42,7 @@ class SessionBackends:
         lines += [f"Cookie: {name}={jar[name]}" for name in jar if name not in self.dropped]
         head = "\r\n".join([f"{self.method} /cart HTTP/1.1", "Host: shop.example", *lines, "", ""])
         request = RequestParser(head_bytes_max=8_192).parse(head.encode())
-        key = extract(self.rule, request, address) or find_cookie(request.cookies, b"MESHLB")
+        key = extract_key(self.rule, request, address) or find_cookie(request.cookies, b"MESHLB")
         backend, until = self.pins.get(key, ("", 0))
         if not (is_known := self.now < until):
             backend = self.random.choice("abc")
@@ -64,7 +64,7 @@ class SessionBackends:
         seen = SampledExchange(request, request.host, client, self.status, cookies, [self.rule])
         by = self.rule.kind.recorded_as if key or self.rule is BY_OWN else None
         self.check.add(seen.sample(self.now, "", backend, is_known=is_known, by=by, key=key or b""))
-        self.check.judge(self.now)
+        self.check.update_fault(self.now)
         return self.check.fault
 
 
@@ -85,7 +85,11 @@ PROXIED = {"line": "X-Forwarded-For: 192.0.2.{user}", "users": 20, "addresses": 
         ("wrong_name", "shop_session", {"name": "", "renewed_bytes": 300}),
         ("wrong_name", "SESSION", PUBLIC | {"name": "SESSION", "addresses": 3}),
         ("needs_tls", "JSESSIONID", SECURE | {"line": "Referer: https://search.example/"}),
-        ("needs_tls", "JSESSIONID", SECURE | {"is_relayed": True, "line": "Forwarded: proto=http"}),
+        (
+            "needs_tls",
+            "JSESSIONID",
+            SECURE | {"is_via_trusted_proxy": True, "line": "Forwarded: proto=http"},
+        ),
         ("needs_secure", "JSESSIONID", LOST | {"attributes": "SameSite=None"}),
         ("wrong_domain", "JSESSIONID", LOST | {"attributes": "Domain=op.example"}),
         ("wrong_path", "JSESSIONID", LOST | {"attributes": "Path=/car"}),
@@ -119,10 +123,12 @@ HARMLESS = {
     "TLS that ends at a silent proxy": {"attributes": "Secure", "addresses": 1},
     "first visits by TLS that a proxy ends": SECURE | {"line": "Sec-Fetch-Site: none"},
     "forms of a page with TLS": SECURE | {"line": "Origin: https://shop.example"},
-    "a trusted proxy that states no scheme": SECURE | {"is_relayed": True},
+    "a trusted proxy that states no scheme": SECURE | {"is_via_trusted_proxy": True},
     "a proxy that only states the client": SECURE | {"line": "X-Real-IP: 192.0.2.{user}"},
     "two strangers at a site without users": OWN_LOST | PUBLIC | {"addresses": 2},
-    "a stranger behind a trusted proxy": OWN_LOST | PROXIED | {"is_relayed": True, "users": 1},
+    "a stranger behind a trusted proxy": OWN_LOST
+    | PROXIED
+    | {"is_via_trusted_proxy": True, "users": 1},
     "a rule's cookie that changes with each response": {
         "rule": KeyRule(BY_APP.by, "shop_session", 1_800),
         "renewed_bytes": 300,
@@ -142,7 +148,7 @@ def test_a_fault_begins_with_a_release_outlasts_a_night_and_ends_with_the_repair
     site.faults(50)
     site.name, site.jars = "SESSION", {}
     assert site.faults(20)[-1] is not None
-    site.now += SILENT_S / 2
+    site.now += NO_EVIDENCE_S / 2
     site.name = "JSESSIONID"
     first, *_, last = site.faults(20)
     assert (first, last) == (RuleFault(RuleFlaw.WRONG_NAME, "SESSION"), None)
@@ -179,9 +185,9 @@ def test_crawlers_that_pose_as_browsers_are_no_fault_in_a_night_without_users() 
 
 def test_the_evidence_is_bounded() -> None:
     site = SessionBackends(users=999, addresses=999, attributes="Secure")
-    site.faults(2 * FOLLOWED_MAX)
+    site.faults(2 * TRACKED_MAX)
     tables = [each for each in vars(site.check).values() if isinstance(each, dict | set)]
-    assert max(map(len, tables)) == FOLLOWED_MAX
+    assert max(map(len, tables)) == TRACKED_MAX
 
 
 def test_the_first_lost_session_raises_a_suspicion_for_a_while() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.core.affinity.rule_order import rule_without_keys
+from meshlb.core.affinity.rule_order import rule_for_keyless_requests
 from tests.unit.core.affinity.chooser import ADDRESS, COOKIE, HEADER
 
 
@@ -19,4 +19,4 @@ from tests.unit.core.affinity.chooser import ADDRESS, COOKIE, HEADER
 def test_a_request_without_keys_uses_the_cookie_rule_unless_the_address_is_a_key(
     rules, takes_connections, expected
 ):
-    assert rule_without_keys(rules, takes_connections=takes_connections) is expected
+    assert rule_for_keyless_requests(rules, has_non_http_clients=takes_connections) is expected

@@ -4,8 +4,8 @@ import pytest
 
 from meshlb.core.affinity.session_key import (
     KeyRule,
-    extract,
     extract_issued,
+    extract_key,
     hash_key,
     issued_cookies,
 )
@@ -19,7 +19,7 @@ NOW = 1_800_000_000
 
 
 def value(by: KeySource, name: str, head: RequestHead | None) -> bytes | None:
-    return extract(KeyRule(StickyBy(by), name, ttl_s=60), head, b"192.0.2.1")
+    return extract_key(KeyRule(StickyBy(by), name, ttl_s=60), head, b"192.0.2.1")
 
 
 class TestHeader:
@@ -44,7 +44,7 @@ class TestAppCookie:
 
 def test_the_source_address_needs_no_head():
     assert value(KeySource.SOURCE_IP, "", None) == b"192.0.2.1"
-    assert extract(KeyRule(StickyBy.SOURCE_IP, "", ttl_s=60), None, b"") is None
+    assert extract_key(KeyRule(StickyBy.SOURCE_IP, "", ttl_s=60), None, b"") is None
 
 
 @pytest.mark.parametrize("by", [by for by in KeySource if by is not KeySource.SOURCE_IP])

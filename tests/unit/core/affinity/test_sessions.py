@@ -33,7 +33,7 @@ def test_the_cookie_that_has_a_pin_decides(rules, sent, expires_at):
     pool.table.pins[key] = pin_of("s3", expires_at=expires_at)
     session = found(pool, b"Cookie: " + sent)
     assert session.key == pool.ask(b"Cookie: " + sent).key == key
-    assert pool.chooser.sessions.has_begun(session, NOW)
+    assert pool.chooser.sessions.is_established(session, NOW)
 
 
 def test_a_cookie_behind_too_many_of_its_name_is_ignored():

@@ -10,8 +10,8 @@ from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.session_key import CookieOptions, KeyRule
-from meshlb.core.affinity.split import Split, SplitOverride, Splits
-from meshlb.core.affinity.version_pins import FIRST_TTL_S
+from meshlb.core.affinity.split import Split, SplitOverride, SplitRegistry
+from meshlb.core.affinity.version_pins import NEW_SESSION_TTL_S
 from meshlb.core.pins.pin import Pin, Proposal, new_pin
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.upstream.balancing import policy_named
@@ -87,7 +87,7 @@ class Node:
     ) -> None:
         self.cluster, table = cluster, replica or cluster
         self.pools = {name: _pool(name, rules, table) for name in map(PoolName, NAME.split("+"))}
-        self.shared = Splits(table)
+        self.shared = SplitRegistry(table)
         self.split = Split(NAME, dict.fromkeys(self.pools, 1), self.pools, self.shared)
 
     def weigh(self, *, moves_sessions: bool = False, **weights: int) -> "Node":
@@ -112,10 +112,14 @@ class Node:
         now = self.cluster.now
         if (inquiry := self.split.inquiry(request, now)) is not None:
             self.shared.table.pins[inquiry.key] = self.cluster.agree(inquiry)
-        followed = self.split.follow(request, address, now)
+        followed = self.split.pool_if_pinned(request, address, now)
         pool, proposal = self.split.choose(request, address, now)
         assert followed is None or (followed, None) == (pool, proposal)
-        return pool if proposal is None else self.split.agreed(self.cluster.agree(proposal), pool)
+        return (
+            pool
+            if proposal is None
+            else self.split.pool_after_claim(self.cluster.agree(proposal), pool)
+        )
 
     def issue(self, pool: str, lines: bytes, **said: bytes) -> None:
         """Let the backend of `pool` begin a session in a response."""
@@ -136,7 +140,7 @@ def _pool(name: PoolName, rules: tuple[KeyRule, ...], table: Table) -> Pool:
         table=table,
         sealer=CookieSealer([SECRET], pool=name, name="MESHLB"),
         key_secret=SECRET,
-        draw=_random.randbytes,
+        random_bytes=_random.randbytes,
     )
     chooser.issued_keys.splits = (NAME,)
     chooser.is_in_split = True
@@ -153,7 +157,7 @@ def on_canary(rules: tuple[KeyRule, ...]) -> tuple[Node, Client]:
     """Return a client whose session has begun at the canary, and has only its own pin left."""
     node, client = Node(Cluster(), rules).weigh(stable=0, canary=1), Client("ann")
     assert node.visit(client) == "canary"
-    node.cluster.now += FIRST_TTL_S + 1
+    node.cluster.now += NEW_SESSION_TTL_S + 1
     return node, client
 
 
@@ -166,7 +170,7 @@ def test_new_sessions_follow_the_weights_and_old_ones_stay(rules: tuple[KeyRule,
             client: node.visit(client) for client in (Client(f"{share}-{n}") for n in range(100))
         }
         assert abs(Counter(new.values())["canary"] - share) <= (2 if 0 < share < 100 else 0)
-        node.cluster.now += FIRST_TTL_S + 1
+        node.cluster.now += NEW_SESSION_TTL_S + 1
         assert {client: node.visit(client) for client in begun} == begun
         begun |= new
 
@@ -212,7 +216,9 @@ def test_a_session_stays_when_its_route_begins_and_ends_to_split(
     node.visit(old, forced="stable")
     assert node.weigh(stable=0, canary=1).visit(old) == "stable"
     node, client = on_canary(rules)
-    assert node.pools["canary"].chooser.follow(client.request, client.name, node.cluster.now)
+    assert node.pools["canary"].chooser.route_if_pinned(
+        client.request, client.name, node.cluster.now
+    )
 
 
 @each_rule
@@ -295,8 +301,8 @@ def test_a_sorry_page_serves_only_if_no_pool_can_begin_a_session() -> None:
 def test_a_pin_in_its_grace_period_still_decides_and_an_older_one_does_not() -> None:
     node, client = on_canary((HEADER,))
     node.weigh(stable=1, canary=0)
-    assert node.split.follow(client.request, b"", NOW + HEADER.ttl_s + 1).name == "canary"
-    assert node.split.follow(client.request, b"", NOW + 2 * HEADER.ttl_s) is None
+    assert node.split.pool_if_pinned(client.request, b"", NOW + HEADER.ttl_s + 1).name == "canary"
+    assert node.split.pool_if_pinned(client.request, b"", NOW + 2 * HEADER.ttl_s) is None
 
 
 def test_an_expired_cookie_begins_a_new_session() -> None:
@@ -395,7 +401,7 @@ def test_a_learned_id_that_leaves_its_pool_gets_a_pin_in_the_next_one() -> None:
     cluster, rule = Cluster(), replace(QUERY, learn="id")
     node = Node(cluster, (rule,)).weigh(stable=1, canary=0, moves_sessions=True)
     stable = node.pools["stable"].chooser
-    stable.issued_keys.versions = [pool.chooser.issued_keys for pool in node.pools.values()]
+    stable.issued_keys.split_pools = [pool.chooser.issued_keys for pool in node.pools.values()]
     node.issue("canary", b"", **{rule.label: b"job"})
     assert node.visit(Client("ann", "/?key=job")) == "stable"
     assert stable.sessions.pin_of(rule, b"job", cluster.now) is not None

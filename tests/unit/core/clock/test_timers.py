@@ -1,6 +1,6 @@
 import math
 
-from meshlb.core.clock.timers import CLEARED_KEPT, KeyTimers
+from meshlb.core.clock.timers import STALE_TIMERS_SLACK, KeyTimers
 from meshlb.model import SessionKey
 from tests.fakes.pins import a_key
 
@@ -45,8 +45,8 @@ def test_cleared_timers_do_not_pile_up_behind_an_earlier_one() -> None:
     timers = KeyTimers[int]()
     timers.set(-1, 1.0)
     timers.set(-2, 3.0)
-    for key in range(3 * CLEARED_KEPT):
+    for key in range(3 * STALE_TIMERS_SLACK):
         timers.set(key, 2.0)
         timers.clear(key)
-    assert len(timers._heap) < 2 * CLEARED_KEPT
+    assert len(timers._heap) < 2 * STALE_TIMERS_SLACK
     assert [timers.pop_due(3.0) for _ in range(3)] == [-1, -2, None]

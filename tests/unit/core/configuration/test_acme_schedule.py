@@ -11,10 +11,10 @@ from meshlb.core.configuration.acme_schedule import (
     DAY_MS,
     FAULT_CHARACTERS_MAX,
     LEASE_MS,
-    PAUSE_S_MAX,
     PAUSES_S,
+    RETRY_AFTER_S_MAX,
     SECOND_MS,
-    UNREACHED_PAUSES_S,
+    UNREACHABLE_BACKOFF_S,
     CertificatePair,
     Issuance,
     IssuanceStep,
@@ -75,7 +75,7 @@ def test_a_certificate_is_renewed_a_third_of_its_life_before_its_end_or_a_little
 
 def test_the_authority_is_asked_when_it_wants_a_certificate_renewed() -> None:
     fresh = issue(Issuance())
-    assert issuance.next_step(fresh, A, NOW).task is IssuanceTask.ASK
+    assert issuance.next_step(fresh, A, NOW).task is IssuanceTask.POLL_RENEWAL_TIME
     told = issuance.advised(fresh, NOW, renew_ms=NOW + DAY_MS, ask_after_s=7_200)
     assert issuance.next_step(told, A, NOW) == IssuanceStep(
         IssuanceTask.WAIT, NOW + 7_200 * SECOND_MS
@@ -131,7 +131,7 @@ def test_each_failure_in_a_row_has_all_nodes_wait_longer() -> None:
 
 def test_an_authority_out_of_reach_is_tried_again_soon_and_keeps_its_order() -> None:
     known = fail(replace(Issuance(), order="https://ca/1"), was_reached=False)
-    assert known.retry_ms == NOW + UNREACHED_PAUSES_S[0] * SECOND_MS
+    assert known.retry_ms == NOW + UNREACHABLE_BACKOFF_S[0] * SECOND_MS
     assert known.order == "https://ca/1"
     assert not fail(known, ends_order=True).order
 
@@ -144,7 +144,7 @@ def test_an_order_that_cannot_be_reached_for_long_is_given_up() -> None:
     assert 1_200 < (now_ms - NOW) // SECOND_MS < 7_200
 
 
-@pytest.mark.parametrize(("asked_s", "waited_s"), [(7_200.0, 7_200), (1e12, PAUSE_S_MAX)])
+@pytest.mark.parametrize(("asked_s", "waited_s"), [(7_200.0, 7_200), (1e12, RETRY_AFTER_S_MAX)])
 def test_an_authority_is_left_alone_for_as_long_as_it_asks_and_not_for_ever(
     asked_s: float, waited_s: int
 ) -> None:
@@ -156,7 +156,7 @@ def test_the_issuance_survives_packing_and_keeps_unknown_fields() -> None:
     assert issuance.unpack(issuance.pack(known)) == known
     later = {**msgpack.unpackb(issuance.pack(known)), "added": 1}
     held = issuance.held(issuance.unpack(msgpack.packb(later)), "a", NOW)
-    assert msgpack.unpackb(issuance.pack(issuance.released(held))) == later
+    assert msgpack.unpackb(issuance.pack(issuance.release_lease(held))) == later
 
 
 def test_of_a_long_fault_the_beginning_is_kept() -> None:
@@ -236,11 +236,11 @@ def test_an_operator_may_have_a_failure_tried_again_sooner_but_not_often() -> No
     known = Issuance()
     for _ in range(8):
         known = fail(known)
-    sooner = issuance.expedited(known, NOW, at_once=False)
+    sooner = issuance.shorten_backoff(known, NOW, at_once=False)
     assert sooner.retry_ms == NOW + 900 * SECOND_MS
-    assert issuance.expedited(sooner, NOW + 60 * SECOND_MS, at_once=False) == sooner
-    assert issuance.expedited(known, NOW, at_once=True).retry_ms == NOW
-    assert issuance.expedited(issued(), NOW, at_once=True) == issued()
+    assert issuance.shorten_backoff(sooner, NOW + 60 * SECOND_MS, at_once=False) == sooner
+    assert issuance.shorten_backoff(known, NOW, at_once=True).retry_ms == NOW
+    assert issuance.shorten_backoff(issued(), NOW, at_once=True) == issued()
 
 
 # Short lives -------------------------------------------------------------------------------

@@ -46,7 +46,7 @@ def test_the_secret_in_use_seals_wherever_it_is_held() -> None:
 def test_a_removed_secret_is_gone_though_the_configuration_still_has_it() -> None:
     book = KeyBook.of((OLD, NEW)).remove(key_id_of(OLD), by=A, wall_ms=1)
     assert secrets(book) == (NEW,)
-    assert book.stale() == (key_id_of(OLD),)
+    assert book.removed_but_configured() == (key_id_of(OLD),)
     assert KeyBook.of((OLD,)).merge(book.state()).keyring() is None
 
 
@@ -101,20 +101,20 @@ class TestTheHashKey:
         assert KeyBook.of((OLD,)).hash_key != KeyBook.of((NEW,)).hash_key
 
     def test_of_a_cluster_that_has_served_outlives_that_of_a_newcomer(self) -> None:
-        cluster = KeyBook.of((OLD, NEW)).serve(wall_ms=2_000)
+        cluster = KeyBook.of((OLD, NEW)).mark_hash_key_used(wall_ms=2_000)
         newcomer = KeyBook.of((NEW,))
         assert told(newcomer, cluster).hash_key == first_hash_key(OLD)
         assert told(cluster, newcomer).hash_key == first_hash_key(OLD)
 
     def test_of_a_newcomer_with_a_clock_far_behind_changes_nothing(self) -> None:
-        cluster = KeyBook.of((OLD,)).serve(wall_ms=2_000)
-        newcomer = told(KeyBook.of((NEW,)), cluster).serve(wall_ms=1)
+        cluster = KeyBook.of((OLD,)).mark_hash_key_used(wall_ms=2_000)
+        newcomer = told(KeyBook.of((NEW,)), cluster).mark_hash_key_used(wall_ms=1)
         assert newcomer.hash_key == first_hash_key(OLD)
         assert told(cluster, newcomer).hash_key_born_ms == 2_000
 
     def test_of_the_older_of_two_clusters_stays_when_they_meet(self) -> None:
-        older = KeyBook.of((OLD,)).serve(wall_ms=1_000)
-        younger = KeyBook.of((NEW,)).serve(wall_ms=2_000)
+        older = KeyBook.of((OLD,)).mark_hash_key_used(wall_ms=1_000)
+        younger = KeyBook.of((NEW,)).mark_hash_key_used(wall_ms=2_000)
         assert told(older, younger).hash_key == told(younger, older).hash_key == older.hash_key
 
     def test_is_agreed_on_where_nobody_has_served_yet(self) -> None:
@@ -122,7 +122,7 @@ class TestTheHashKey:
         assert told(one, other).hash_key == told(other, one).hash_key
 
     def test_survives_the_rotation_of_every_secret(self) -> None:
-        book = KeyBook.of((OLD,)).serve(wall_ms=1)
+        book = KeyBook.of((OLD,)).mark_hash_key_used(wall_ms=1)
         book = book.install(NEW, by=A, wall_ms=2).use_key(key_id_of(NEW), by=A, wall_ms=3)
         book = book.remove(key_id_of(OLD), by=A, wall_ms=4)
         restarted = KeyBook.of((NEXT,)).merge(book.state())

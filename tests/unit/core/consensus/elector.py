@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from meshlb.core.consensus.acceptor import LIST_KEY, Acceptor
+from meshlb.core.consensus.acceptor import NEXT_LIST_KEY, Acceptor
 from meshlb.core.consensus.electorate import Electorate
 from meshlb.core.consensus.events import MembersChanged, Send
 from meshlb.core.consensus.restores import RestoreCheck
@@ -39,7 +39,7 @@ class Proposal(NamedTuple):
     number: int = NUMBER + 1
     origin: int = ORIGIN
     marks: int = 0
-    register: bytes = LIST_KEY
+    register: bytes = NEXT_LIST_KEY
 
     def packed(self) -> bytes:
         return msgpack.packb((self.number, self.origin, self.voters, self.marks))
@@ -67,7 +67,7 @@ class Elector:
     def see(self, **changes: Any) -> None:
         """Change what membership reports."""
         self._members = replace(self._members, **changes)
-        self.electorate.members_changed(self._members, self.now)
+        self.electorate.on_members_changed(self._members, self.now)
 
     def state_of(self, peer: str, **changes: Any) -> VotersState:
         """Return the state of a whole peer with this member's list, apart from `changes`."""
@@ -77,13 +77,13 @@ class Elector:
 
     def hear(self, peer: str, **changes: Any) -> bool:
         """Receive the state of `peer`; return whether its list was adopted."""
-        return self.electorate.receive(NodeName(peer), self.state_of(peer, **changes))
+        return self.electorate.on_peer_state(NodeName(peer), self.state_of(peer, **changes))
 
     def meet(self, peers: str, **changes: Any) -> None:
         """Connect live peers, receive their states, and drop the effects."""
         for peer in peers:
             self.see(live=self._members.live | {peer})
-            self.electorate.connected(NodeName(peer))
+            self.electorate.on_peer_connected(NodeName(peer))
             self.hear(peer, **changes)
         self.member.effects.clear()
 
@@ -98,9 +98,9 @@ class Elector:
     def is_alone(self, after_s: float = 0.0) -> bool:
         """Let time pass without a pause of the process."""
         for _ in range(round(after_s / STEP_S)):
-            self.electorate.is_alone(self.now)
+            self.electorate.is_in_minority(self.now)
             self.now += STEP_S
-        return self.electorate.is_alone(self.now)
+        return self.electorate.is_in_minority(self.now)
 
     def lose_majority(self, for_s: float) -> None:
         self.see(has_majority=False)
@@ -112,8 +112,8 @@ class Elector:
 
     def proposal(self, after_s: float = 0.0) -> Proposal | None:
         self.now += after_s
-        wanted = self.electorate.consider(self.now)
+        wanted = self.electorate.list_to_propose(self.now)
         if wanted is None:
             return None
-        number, origin, voters, marks = msgpack.unpackb(wanted.list.data, use_list=False)
-        return Proposal(voters, number, origin, marks, wanted.register)
+        number, origin, voters, marks = msgpack.unpackb(wanted.encoded_list.data, use_list=False)
+        return Proposal(voters, number, origin, marks, wanted.key)

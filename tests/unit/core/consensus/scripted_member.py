@@ -6,9 +6,9 @@ from typing import Any, TypeVar
 
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO
-from meshlb.core.consensus.electorate import ALONE_AT_START_S, CONSIDER_S
+from meshlb.core.consensus.electorate import CHECK_EVERY_S, MINORITY_AT_START_S
 from meshlb.core.consensus.events import (
-    ChangeAsked,
+    ChangeRequested,
     Effect,
     Event,
     FitnessChanged,
@@ -116,7 +116,7 @@ class ScriptedMember:
         for name in self._voters.replace(A, ""):
             self.tell(PeerLost(NodeName(name)))
         self.sees(A, has_majority=False)
-        self.run(ALONE_AT_START_S + CONSIDER_S)
+        self.run(MINORITY_AT_START_S + CHECK_EVERY_S)
 
     def abstain(self, reason: str = "no room", *, takes_records: bool = True) -> None:
         self._carry(self.agreement.abstain(reason, self.now, takes_records=takes_records))
@@ -136,10 +136,10 @@ class ScriptedMember:
         self.hear(voter, RecordAnswer(request, Vote.DONE, ZERO, ZERO, None, ()))
 
     def read(self) -> None:
-        self.tell(ChangeAsked(1, KEY, lambda old: (old, old)))
+        self.tell(ChangeRequested(1, KEY, lambda old: (old, old)))
 
     def write(self, value: Value | None = VALUE) -> None:
-        self.tell(ChangeAsked(2, KEY, lambda old: (value, old)))
+        self.tell(ChangeRequested(2, KEY, lambda old: (value, old)))
 
     def run(self, seconds: float) -> None:
         """Let time pass, in which the disk writes, and each timer fires at its very deadline."""

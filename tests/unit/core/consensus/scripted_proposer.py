@@ -5,19 +5,19 @@ from itertools import groupby
 from typing import Any
 
 from meshlb.core.consensus.acceptor import Acceptor
-from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, Ballots, next_of
+from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, BallotGenerator, next_ballot
 from meshlb.core.consensus.events import (
-    ChangeAsked,
     ChangeDone,
     ChangeFailed,
-    Expired,
+    ChangeRequested,
+    KeyExpired,
     OwnVote,
     Send,
 )
-from meshlb.core.consensus.guesses import Guesses
+from meshlb.core.consensus.guesses import ClockGuesses
 from meshlb.core.consensus.leases import ReadLeases
-from meshlb.core.consensus.proposer import Abstentions, Proposer, WallClockEstimate
-from meshlb.core.consensus.state import NOTHING, LocalMember, Quorum
+from meshlb.core.consensus.proposer import AbstentionMode, Proposer, WallClockEstimate
+from meshlb.core.consensus.state import NO_RECORD, LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Change, Record, Value
 from meshlb.wire.values import (
     Agreed,
@@ -39,19 +39,19 @@ def ballot(count: int, writer: str = "b", *, stamp: int = 0, number: int = LIST)
 
 
 def at_rest(accepted: Ballot, value: Value | None, *earlier: Ballot) -> Record:
-    return Record(next_of(accepted), accepted, value, earlier)
+    return Record(next_ballot(accepted), accepted, value, earlier)
 
 
 class Node:
     """The member a, with `record` for the key `k`. Its wall clock shows `now`."""
 
     def __init__(
-        self, record: Record = NOTHING, voters: str = "abc", *, is_strict: bool = False
+        self, record: Record = NO_RECORD, voters: str = "abc", *, is_strict: bool = False
     ) -> None:
         self.now = 100.0
         self.disk = Disk()
         self.disk_hangs = False
-        if record is not NOTHING:
+        if record is not NO_RECORD:
             self.disk.records[b"k"] = record
         rng = random.Random(1)
         self.member = member = LocalMember(self.disk, rng, "a")
@@ -60,16 +60,16 @@ class Node:
         member.quorum = Quorum(LIST, tuple(voters), len(voters) // 2 + 1, by_store)
         self.acceptor = acceptor = Acceptor(self.disk, member)
         acceptor.is_voter = "a" in voters
-        self.guesses = Guesses(member, self.disk, acceptor)
-        self.leases = leases = ReadLeases(member, acceptor.lender)
+        self.guesses = ClockGuesses(member, self.disk, acceptor)
+        self.leases = leases = ReadLeases(member, acceptor.granted_leases)
         clock = WallClockEstimate()
-        clock.ahead_ms = 0.0
-        ballots = Ballots(ord("a"), 0)
+        clock.offset_ms = 0.0
+        ballots = BallotGenerator(ord("a"), 0)
         self.proposer = Proposer(
             member, acceptor, ballots, clock, self.guesses, leases, rng, is_strict=is_strict
         )
-        self.proposer.near = [name for name in voters if name != "a"]
-        self.proposer.founders = member.quorum
+        self.proposer.reachable_voters = [name for name in voters if name != "a"]
+        self.proposer.founding_quorum = member.quorum
         self.last: Any = None
         """The last message to a peer, which the test's answers refer to."""
         self._effects: list[Any] = []
@@ -77,16 +77,16 @@ class Node:
         self._tokens = 0
 
     def ask(self, change: Change[Any], key: bytes = b"k", **options: Any) -> list[Any]:
-        self.proposer.start(ChangeAsked(self._tokens, key, change, **options), self.now)
+        self.proposer.start(ChangeRequested(self._tokens, key, change, **options), self.now)
         self._tokens += 1
         return self.output()
 
     def answer(
-        self, voters: str, record: Record = NOTHING, vote: Vote = Vote.DONE, leased_ms: int = 0
+        self, voters: str, record: Record = NO_RECORD, vote: Vote = Vote.DONE, leased_ms: int = 0
     ) -> list[Any]:
         answer = RecordAnswer(self.last.request, vote, *record, leased_ms)
         for voter in voters:
-            self.proposer.answered(voter, answer, self.now)
+            self.proposer.on_answer(voter, answer, self.now)
         return self.output()
 
     def outbid(self, voters: str) -> list[Any]:
@@ -94,7 +94,7 @@ class Node:
 
     def agree(self, voters: str) -> list[Any]:
         for voter in voters:
-            self.proposer.agreed(voter, Agreed((self.last.request,)), self.now)
+            self.proposer.on_agreed(voter, Agreed((self.last.request,)), self.now)
         return self.output()
 
     def delegated(
@@ -107,11 +107,11 @@ class Node:
         is_alone: bool = False,
     ) -> list[Any]:
         answer = DelegateAnswer(self.last.request, result, version, value, is_alone, 0)
-        self.proposer.delegated(sender, answer, self.now)
+        self.proposer.on_delegate_answer(sender, answer, self.now)
         return self.output()
 
     def become(self, *, is_alone: bool = False, **abstentions: Any) -> list[Any]:
-        self.proposer.set_abstentions(Abstentions(**abstentions), is_alone=is_alone, now=self.now)
+        self.proposer.set_mode(AbstentionMode(**abstentions), is_in_minority=is_alone, now=self.now)
         return self.output()
 
     def abstain(self, delegates: str = "", *, is_short: bool = False) -> list[Any]:
@@ -135,7 +135,7 @@ class Node:
             elif isinstance(effect, ChangeFailed):
                 outcome = "unchanged" if "nothing was changed" in str(effect.error) else "unknown"
                 found.append(f"{effect.error.code}, {outcome}")
-            elif isinstance(effect, Expired):
+            elif isinstance(effect, KeyExpired):
                 found.append("expired")
         sends = [effect for effect in effects if isinstance(effect, Send)]
         for send in sends:
@@ -144,26 +144,26 @@ class Node:
             self.last = message
             found.append(f"{type(message).__name__} to {''.join(send.peer for send in group)}")
         assert len(self.proposer.timers) == len(self.proposer), "each attempt has a timer"
-        awaited = [each for each in self._requests if self.proposer.awaits(Agreed((each,)))]
+        awaited = [each for each in self._requests if self.proposer.needs_answer(Agreed((each,)))]
         assert len(awaited) <= len(self.proposer), "an attempt has at most one open request"
         return found
 
     def _check(self, send: Send) -> None:
         message = send.message
-        assert send.at_once != isinstance(message, Records), "only records wait for the disk"
+        assert send.before_commit != isinstance(message, Records), "only records wait for the disk"
         if not isinstance(message, Records | LeaseAsk):
             first = self._requests.setdefault(message.request, message)
             assert first == message, "each request has its own number"
 
     def _flush(self) -> None:
-        while self.member.effects or self.proposer.agreed_here:
+        while self.member.effects or self.proposer.own_pending_votes:
             effects, self.member.effects = self.member.effects, []
-            agreed, self.proposer.agreed_here = self.proposer.agreed_here, []
+            agreed, self.proposer.own_pending_votes = self.proposer.own_pending_votes, []
             self._effects += effects
             if self.disk_hangs:
                 return
             self.disk.commit()
-            self.proposer.agreed("a", Agreed(tuple(agreed)), self.now)
+            self.proposer.on_agreed("a", Agreed(tuple(agreed)), self.now)
             for effect in effects:
                 if isinstance(effect, OwnVote):
-                    self.proposer.answered("a", effect.answer, self.now)
+                    self.proposer.on_answer("a", effect.answer, self.now)

@@ -5,14 +5,14 @@ import pytest
 from meshlb.core.clock.expiries import SavedClock, StoredTime
 from meshlb.core.consensus.acceptor import (
     FOUNDING_KEY,
-    LIST_KEY,
-    SCANNED_AT_A_TIME,
+    NEXT_LIST_KEY,
+    RECORDS_PER_SCAN,
     SCANS_MAX,
     Acceptor,
 )
-from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_of
+from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_ballot
 from meshlb.core.consensus.leases import LEASE_S
-from meshlb.core.consensus.state import NOTHING, LocalMember, StrayState
+from meshlb.core.consensus.state import NO_RECORD, LocalMember, StrayState
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX, VALUE_PART_BYTES_MAX
 from meshlb.wire.values import Accept, KeyBallot, KeyRecord, Look, Prepare, ValueKey, Vote
@@ -53,17 +53,17 @@ def test_a_promise_keeps_lesser_attempts_out() -> None:
 def test_only_the_last_writer_may_skip_the_prepare_phase() -> None:
     acceptor = an_acceptor()
     accept(acceptor, ballot(5), b"1")
-    assert accept(acceptor, next_of(ballot(5))._replace(proposer=9), b"other") is Vote.OUTBID
-    assert accept(acceptor, next_of(ballot(5)), b"2") is Vote.DONE
+    assert accept(acceptor, next_ballot(ballot(5))._replace(proposer=9), b"other") is Vote.OUTBID
+    assert accept(acceptor, next_ballot(ballot(5)), b"2") is Vote.DONE
 
 
 def test_a_request_that_comes_twice_is_answered_twice_and_done_once() -> None:
     acceptor = an_acceptor()
     assert accept(acceptor, ballot(5), b"1") is Vote.DONE
-    before = acceptor.known(K)
+    before = acceptor.record_of(K)
     assert accept(acceptor, ballot(5), b"1") is Vote.DONE
-    assert acceptor.known(K) == before
-    assert acceptor.stored == [K]
+    assert acceptor.record_of(K) == before
+    assert acceptor.changed_keys == [K]
 
 
 def test_an_attempt_under_another_voter_list_is_outbid() -> None:
@@ -88,8 +88,8 @@ def test_a_value_that_the_requester_already_has_is_not_sent() -> None:
 def test_nothing_from_before_a_forgotten_deletion_is_accepted() -> None:
     acceptor = an_acceptor()
     accept(acceptor, ballot(5), None)
-    acceptor.forget(KeyBallot(K, ballot(5)))
-    assert acceptor.newer({}, None, None) == ([], None)
+    acceptor.remove_tombstone(KeyBallot(K, ballot(5)))
+    assert acceptor.newer_records({}, None, None) == ([], None)
     assert accept(acceptor, ballot(3, 9), b"late") is Vote.OUTBID
     assert accept(acceptor, ballot(7, 9), b"new") is Vote.DONE
 
@@ -100,8 +100,8 @@ def test_a_deletion_is_not_forgotten_where_a_value_has_taken_its_place() -> None
     accept(acceptor, ballot(7), b"new")
     assert not acceptor.knows_deletion(KeyBallot(K, ballot(5)))
     assert not acceptor.knows_deletion(KeyBallot(K, ballot(7)))
-    acceptor.forget(KeyBallot(K, ballot(5)))
-    assert acceptor.known(K).value == Value(b"new")
+    acceptor.remove_tombstone(KeyBallot(K, ballot(5)))
+    assert acceptor.record_of(K).value == Value(b"new")
 
 
 def test_a_copy_replaces_older_records_and_no_promise() -> None:
@@ -111,49 +111,51 @@ def test_a_copy_replaces_older_records_and_no_promise() -> None:
     assert not acceptor.learn(KeyRecord(K, ballot(4), Value(b"0"), ()))
     assert acceptor.learn(KeyRecord(K, ballot(7), Value(b"2"), ()))
     assert not acceptor.learn(KeyRecord(K, ballot(7), Value(b"2"), ()))
-    assert acceptor.known(K).value == Value(b"2")
-    assert acceptor.known(K).promised == ballot(9, 3)
+    assert acceptor.record_of(K).value == Value(b"2")
+    assert acceptor.record_of(K).promised == ballot(9, 3)
 
 
 def test_a_register_is_not_copied() -> None:
     acceptor = an_acceptor()
-    assert not acceptor.learn(KeyRecord(LIST_KEY, ballot(5), Value(b"list"), ()))
+    assert not acceptor.learn(KeyRecord(NEXT_LIST_KEY, ballot(5), Value(b"list"), ()))
 
 
 def test_one_answer_has_no_more_than_a_message_takes_and_says_how_far_it_goes() -> None:
     acceptor = an_acceptor()
     for number in range(6):
         accept(acceptor, ballot(5), bytes(100_000), ValueKey(b"%d" % number))
-    found, upto = acceptor.newer({}, None, None)
+    found, upto = acceptor.newer_records({}, None, None)
     assert [record.key for record in found] == [b"0", b"1"]
     assert upto == b"1"
     known = {ValueKey(b"%d" % number): ballot(5) for number in range(5)}
-    found, upto = acceptor.newer(known, b"1", None)
+    found, upto = acceptor.newer_records(known, b"1", None)
     assert [record.key for record in found] == [b"5"]
     assert upto is None
-    assert acceptor.newer(known, b"1", b"4") == ([], b"4")
+    assert acceptor.newer_records(known, b"1", b"4") == ([], b"4")
 
 
 def test_of_the_two_registers_one_decides() -> None:
     acceptor = an_acceptor()
     assert accept(acceptor, ballot(5), b"list", FOUNDING_KEY) is Vote.DONE
-    assert accept(acceptor, ballot(5), b"list", LIST_KEY) is Vote.OUTBID
-    assert accept(acceptor, ballot(9), b"list", LIST_KEY) is Vote.OUTBID
-    assert acceptor.stored == []
+    assert accept(acceptor, ballot(5), b"list", NEXT_LIST_KEY) is Vote.OUTBID
+    assert accept(acceptor, ballot(9), b"list", NEXT_LIST_KEY) is Vote.OUTBID
+    assert acceptor.changed_keys == []
 
 
 def test_a_promise_in_the_founding_register_also_holds_in_the_other_one() -> None:
     acceptor = an_acceptor()
-    acceptor.prepare(Prepare(1, 1, LIST_KEY, ballot(5), ZERO), 0.0)
+    acceptor.prepare(Prepare(1, 1, NEXT_LIST_KEY, ballot(5), ZERO), 0.0)
     acceptor.prepare(Prepare(2, 1, FOUNDING_KEY, ballot(9), ZERO), 0.0)
-    assert accept(acceptor, ballot(5), b"next list", LIST_KEY) is Vote.OUTBID
-    assert acceptor.prepare(Prepare(3, 1, LIST_KEY, ballot(7), ZERO), 0.0).promised == ballot(9)
+    assert accept(acceptor, ballot(5), b"next list", NEXT_LIST_KEY) is Vote.OUTBID
+    assert acceptor.prepare(Prepare(3, 1, NEXT_LIST_KEY, ballot(7), ZERO), 0.0).promised == ballot(
+        9
+    )
     assert accept(acceptor, ballot(9), b"another", FOUNDING_KEY) is Vote.DONE
 
 
 def test_an_accepted_voter_list_is_also_reported_by_the_founding_register() -> None:
     acceptor = an_acceptor()
-    accept(acceptor, ballot(5), b"next list", LIST_KEY)
+    accept(acceptor, ballot(5), b"next list", NEXT_LIST_KEY)
     told = acceptor.prepare(Prepare(1, 1, FOUNDING_KEY, ballot(9), ZERO), 0.0)
     assert (told.accepted, told.value) == (ballot(5), Value(b"next list"))
     assert accept(acceptor, ballot(9), b"another", FOUNDING_KEY) is Vote.OUTBID
@@ -180,28 +182,28 @@ def test_a_deletion_is_known_only_by_its_own_ballot() -> None:
 def test_a_read_does_not_bring_back_a_record_whose_deletion_may_have_been_forgotten() -> None:
     acceptor = an_acceptor()
     acceptor.repair(K, Record(ZERO, ballot(5), Value(b"old"), ()))
-    assert acceptor.known(K).value is None
+    assert acceptor.record_of(K).value is None
 
 
 def test_a_value_that_is_learned_is_reported_as_stored() -> None:
     acceptor = an_acceptor()
     acceptor.learn(KeyRecord(K, ballot(5), Value(b"1"), ()))
-    assert acceptor.stored == [K]
+    assert acceptor.changed_keys == [K]
 
 
 def test_one_answer_scans_a_limited_number_of_records() -> None:
     acceptor = an_acceptor()
-    keys = [ValueKey(b"%05d" % number) for number in range(SCANS_MAX * SCANNED_AT_A_TIME + 1)]
+    keys = [ValueKey(b"%05d" % number) for number in range(SCANS_MAX * RECORDS_PER_SCAN + 1)]
     for key in keys:
         accept(acceptor, ballot(5), b"v", key)
-    assert acceptor.newer(dict.fromkeys(keys, ballot(5)), None, None) == ([], keys[-2])
+    assert acceptor.newer_records(dict.fromkeys(keys, ballot(5)), None, None) == ([], keys[-2])
 
 
 def test_a_value_that_needs_several_parts_is_alone_in_its_answer() -> None:
     acceptor = an_acceptor()
     accept(acceptor, ballot(5), bytes(VALUE_PART_BYTES_MAX + 1), ValueKey(b"a"))
     accept(acceptor, ballot(5), b"small", ValueKey(b"b"))
-    assert acceptor.newer({}, None, None)[1] == b"a"
+    assert acceptor.newer_records({}, None, None)[1] == b"a"
 
 
 def on_disk(disk: Disk) -> tuple[Acceptor, LocalMember]:
@@ -220,7 +222,7 @@ def test_a_member_that_abstains_confirms_only_what_is_on_its_disk() -> None:
     assert acceptor.look(asked).promised == ballot(8)
     disk.commit()
     assert acceptor.look(asked) is None
-    assert not acceptor.is_written(LIST_KEY), "the registers are not among the records"
+    assert not acceptor.is_written(NEXT_LIST_KEY), "the registers are not among the records"
     member.state.number += 1
     assert acceptor.look(asked).promised == ballot(8)
 
@@ -229,7 +231,7 @@ def test_a_member_that_abstains_confirms_only_what_is_on_its_disk() -> None:
 def test_a_promise_names_the_lease_of_another_writer(proposer: int, leased_ms: float) -> None:
     acceptor = an_acceptor()
     accept(acceptor, ballot(5), b"v")
-    acceptor.lender.grant(7, 0.0)
+    acceptor.granted_leases.grant(7, 0.0)
     assert acceptor.prepare(Prepare(1, 1, K, ballot(9, proposer), ZERO), 0.0).leased_ms == leased_ms
 
 
@@ -241,7 +243,7 @@ def test_a_copy_is_not_confirmed_if_its_writer_may_still_serve_the_older_value(
 ) -> None:
     acceptor = an_acceptor()
     accept(acceptor, ballot(5), b"1")
-    acceptor.lender.grant(holder, 0.0)
+    acceptor.granted_leases.grant(holder, 0.0)
     acceptor.learn(KeyRecord(K, ballot(9, writer), Value(b"2"), ()))
     assert (acceptor.look(Look(1, 1, K, ballot(9, writer))) is None) == is_confirmed
 
@@ -256,7 +258,7 @@ def test_a_read_does_not_repair_the_records_of_a_member_without_a_vote() -> None
     acceptor, _ = on_disk(Disk())
     accept(acceptor, ballot(5), b"stray")
     acceptor.repair(K, Record(ZERO, ballot(9), Value(b"agreed")))
-    assert acceptor.known(K).value == Value(b"stray")
+    assert acceptor.record_of(K).value == Value(b"stray")
 
 
 def holding(sizes_bytes: list[int]) -> Acceptor:
@@ -272,15 +274,22 @@ def test_a_pull_covers_all_further_keys_only_if_it_names_them_all(
     limit: int, upto: bytes | None
 ) -> None:
     acceptor = holding([1, 1, 1])
-    assert acceptor.pull(1, None, limit).upto == acceptor.packed_pull(1, None, limit).upto == upto
+    assert (
+        acceptor.build_pull(1, None, limit).upto
+        == acceptor.build_packed_pull(1, None, limit).upto
+        == upto
+    )
 
 
 def test_a_packed_pull_gets_the_accepted_records_of_its_range_that_differ() -> None:
     acceptor = holding([1, 1, 1])
-    asked = acceptor.packed_pull(1, None, 2)
+    asked = acceptor.build_packed_pull(1, None, 2)
     prepare(acceptor, ballot(9), ValueKey(b"000 promised"))
     accept(acceptor, ballot(9), b"new", ValueKey(b"001"))
-    assert acceptor.differing(asked) == ([KeyRecord(b"001", ballot(9), Value(b"new"), ())], b"001")
+    assert acceptor.differing_records(asked) == (
+        [KeyRecord(b"001", ballot(9), Value(b"new"), ())],
+        b"001",
+    )
 
 
 @pytest.mark.parametrize(
@@ -298,7 +307,7 @@ def test_the_answer_to_a_packed_pull_fits_a_message_and_says_how_far_it_goes(
     requester = an_acceptor()
     if known:
         accept(requester, ballot(5), b"v")
-    found, upto = holding(sizes_bytes).differing(requester.packed_pull(1, None, 10))
+    found, upto = holding(sizes_bytes).differing_records(requester.build_packed_pull(1, None, 10))
     assert (len(found), upto) == (count, b"%03d" % (count - 1))
 
 
@@ -317,9 +326,9 @@ def test_a_restored_value_is_set_aside_with_its_date_when_it_is_removed(
 ) -> None:
     disk = Disk()
     acceptor, member = restored(disk, value)
-    acceptor.remove(K, acceptor.known(K))
+    acceptor.remove(K, acceptor.record_of(K))
     assert [record.value for record in disk.aside.values()] == aside
-    assert (acceptor.known(K), member.state.stray) == (NOTHING, StrayState.STALE)
+    assert (acceptor.record_of(K), member.state.stray) == (NO_RECORD, StrayState.STALE)
 
 
 class DiskWithoutRoomAside(Disk):
@@ -329,5 +338,5 @@ class DiskWithoutRoomAside(Disk):
 
 def test_a_restored_value_stays_if_it_cannot_be_set_aside() -> None:
     acceptor, member = restored(DiskWithoutRoomAside(), Value(b"v"))
-    acceptor.remove(K, acceptor.known(K))
-    assert (acceptor.known(K).value, member.state.stray) == (Value(b"v"), StrayState.RESTORED)
+    acceptor.remove(K, acceptor.record_of(K))
+    assert (acceptor.record_of(K).value, member.state.stray) == (Value(b"v"), StrayState.RESTORED)

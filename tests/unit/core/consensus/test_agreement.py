@@ -5,18 +5,23 @@ import pytest
 
 from meshlb.core.clock.expiries import ClockStep, StepCause, StoredTime, TimeFrame
 from meshlb.core.clock.ticks import TICK_S
-from meshlb.core.consensus.acceptor import LIST_KEY
-from meshlb.core.consensus.agreement import RESTS_AFTER_S, Agreement
-from meshlb.core.consensus.ballots import COUNT_BITS, LISTS_MAX, ZERO, next_of
-from meshlb.core.consensus.copying import NEXT_STEP_S
-from meshlb.core.consensus.electorate import CONSIDER_S, GIVES_UP_AFTER_S, OUTDATED_AFTER_S
+from meshlb.core.consensus.acceptor import NEXT_LIST_KEY
+from meshlb.core.consensus.agreement import IDLE_AFTER_S, Agreement
+from meshlb.core.consensus.ballots import COUNT_BITS, LISTS_MAX, ZERO, next_ballot
+from meshlb.core.consensus.copying import APPLY_DELAY_S
+from meshlb.core.consensus.electorate import (
+    ABANDON_CLUSTER_AFTER_S,
+    CHECK_EVERY_S,
+    OUTDATED_AFTER_S,
+)
 from meshlb.core.consensus.events import (
-    ChangeAsked,
     ChangeDone,
     ChangeFailed,
+    ChangeRequested,
     DiskBehind,
     DiskRestored,
     Effect,
+    KeysStored,
     ListedKeys,
     OwnVote,
     PeerConnected,
@@ -24,23 +29,22 @@ from meshlb.core.consensus.events import (
     PeerMessages,
     ProcessLagged,
     ProcessPaused,
-    RangeAsked,
+    RangeRequested,
     Send,
-    Stored,
     StraysOffered,
     VotersProven,
     WallClock,
 )
-from meshlb.core.consensus.leases import LEASE_S, RENEW_S
+from meshlb.core.consensus.leases import LEASE_S, RENEW_AFTER_S
 from meshlb.core.consensus.proposer import (
     BACKOFF_S,
     CHANGE_TIMEOUT_S,
     RESEND_S,
     STRAGGLER_TIMEOUT_S,
 )
-from meshlb.core.consensus.restores import OTHERS_AWAITED_S
+from meshlb.core.consensus.restores import WAIT_FOR_VOTERS_S
 from meshlb.core.consensus.state import LocalMember, VoteState
-from meshlb.core.consensus.upkeep import FORGET_AFTER_S, STEP_S
+from meshlb.core.consensus.upkeep import FORGET_AFTER_S, RUN_EVERY_S
 from meshlb.core.consensus.value import Ballot, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import (
@@ -99,7 +103,7 @@ class Pair(Cluster):
     def write(self, data: bytes) -> list[type]:
         """Change the value at A; the kinds of messages that this has taken."""
         self.sent.clear()
-        self.tell(A, ChangeAsked(1, b"k", lambda old: (Value(data), old)))
+        self.tell(A, ChangeRequested(1, b"k", lambda old: (Value(data), old)))
         self.sent = [each for each in self.sent if not isinstance(each, VotersState)]
         return [type(message) for message in self.sent]
 
@@ -116,19 +120,19 @@ def test_an_answer_is_late_only_if_its_request_is_no_longer_open() -> None:
     pair.write(b"1")
     member = pair.members[A]
     prepare, promise, _, agreed = pair.sent
-    asked = member.receive(ChangeAsked(2, b"k", lambda old: (Value(b"2"), old)), pair.now)
+    asked = member.receive(ChangeRequested(2, b"k", lambda old: (Value(b"2"), old)), pair.now)
     (request,) = (effect.message.request for effect in asked if isinstance(effect, Send))
-    assert member.are_late([promise, agreed])
-    assert not member.are_late([agreed, prepare])
-    assert not member.are_late([Agreed((*agreed.requests, request))])
-    assert not member.are_late([RecordAnswer(request, Vote.OUTBID, ZERO, ZERO, None, ())])
+    assert member.are_late_votes([promise, agreed])
+    assert not member.are_late_votes([agreed, prepare])
+    assert not member.are_late_votes([Agreed((*agreed.requests, request))])
+    assert not member.are_late_votes([RecordAnswer(request, Vote.OUTBID, ZERO, ZERO, None, ())])
 
 
 def test_a_voter_that_is_only_slow_is_not_asked_again_for_a_while() -> None:
     pair = Pair()
     pair.write(b"1")
     member = pair.members[A]
-    asked = member.receive(ChangeAsked(2, b"k", lambda old: (Value(b"2"), old)), pair.now)
+    asked = member.receive(ChangeRequested(2, b"k", lambda old: (Value(b"2"), old)), pair.now)
     (accept,) = (effect for effect in asked if isinstance(effect, Send))
     assert not [*filter(_is_accept, member.handle_timer(pair.now + RESEND_S * 0.9))]
     assert [*filter(_is_accept, member.handle_timer(pair.now + RESEND_S))] == [accept]
@@ -140,7 +144,7 @@ def test_a_proposer_that_is_outbid_backs_off_before_it_bids_higher() -> None:
     member, now = cluster.members[A], cluster.now
     higher = Ballot(1 << COUNT_BITS | 1_000, 77)
     cluster.members[B].receive(PeerMessages(C, (Prepare(1, 1, ValueKey(b"k"), higher, ZERO),)), now)
-    asked = member.receive(ChangeAsked(1, b"k", lambda old: (Value(b"1"), old)), now)
+    asked = member.receive(ChangeRequested(1, b"k", lambda old: (Value(b"1"), old)), now)
     cluster.deaf = "c"
     cluster.carry(A, asked)
     assert bids(member.handle_timer(now + STRAGGLER_TIMEOUT_S)) == []
@@ -161,7 +165,9 @@ def test_a_proposer_with_slow_round_trips_backs_off_for_one_and_then_bids_ahead(
         cluster.carry(A, asked)
         return higher
 
-    outbid(member.receive(ChangeAsked(1, b"k", lambda old: (Value(b"1"), old)), cluster.now), 1_000)
+    outbid(
+        member.receive(ChangeRequested(1, b"k", lambda old: (Value(b"1"), old)), cluster.now), 1_000
+    )
     cluster.now += BACKOFF_S
     higher = outbid(member.handle_timer(cluster.now), 2_000)
     assert bids(member.handle_timer(cluster.now + 0.9 * trip_s)) == []
@@ -172,7 +178,7 @@ def test_a_proposer_with_slow_round_trips_backs_off_for_one_and_then_bids_ahead(
 def test_a_change_that_no_majority_answers_fails_and_says_that_nothing_was_changed() -> None:
     pair = Pair()
     member = pair.members[A]
-    member.receive(ChangeAsked(1, b"k", lambda old: (Value(b"1"), old)), pair.now)
+    member.receive(ChangeRequested(1, b"k", lambda old: (Value(b"1"), old)), pair.now)
     effects: list[Effect] = []
     for step in range(round(CHANGE_TIMEOUT_S / RESEND_S)):
         effects += member.handle_timer(pair.now + (step + 1) * RESEND_S)
@@ -185,7 +191,7 @@ def test_a_read_looks_twice_at_an_abandoned_change_and_then_finishes_it() -> Non
     cluster.stop("c")
     left = Accept(1, 1, ValueKey(b"k"), Ballot(1 << COUNT_BITS | 1_000, 77), Value(b"1"), ())
     cluster.members[B].receive(PeerMessages(C, (left,)), cluster.now)
-    cluster.tell(A, ChangeAsked(1, b"k", lambda old: (old, old)))
+    cluster.tell(A, ChangeRequested(1, b"k", lambda old: (old, old)))
     cluster.run(RESEND_S / 2, step_s=BACKOFF_S)
     asked = [type(each) for each in cluster.sent if isinstance(each, Look | Prepare | Accept)]
     assert asked == [Look, Look, Prepare, Accept]
@@ -210,20 +216,20 @@ def test_questions_leave_at_once_and_votes_count_once_they_are_on_the_disk() -> 
     for disk in pair.disks.values():
         disk.commit()
     member, other = pair.members[A], pair.members[B]
-    asked = member.receive(ChangeAsked(2, b"k", lambda old: (Value(b"2"), old)), pair.now)
+    asked = member.receive(ChangeRequested(2, b"k", lambda old: (Value(b"2"), old)), pair.now)
     (accept,) = (effect for effect in asked if isinstance(effect, Send))
-    assert accept.at_once
+    assert accept.before_commit
     (agreed,) = (
         effect
         for effect in other.receive(PeerMessages(A, (accept.message,)), pair.now)
         if isinstance(effect, Send)
     )
-    assert not agreed.at_once
+    assert not agreed.before_commit
     stored, vote = member.receive(PeerMessages(B, (agreed.message,)), pair.now)
-    assert isinstance(stored, Stored)
+    assert isinstance(stored, KeysStored)
     assert isinstance(vote, OwnVote)
     (done,) = member.receive(vote, pair.now)
-    assert done == ChangeDone(2, Value(b"1"), at_once=True)
+    assert done == ChangeDone(2, Value(b"1"), before_commit=True)
 
 
 def test_a_question_waits_for_the_disk_while_that_lacks_the_ballots_it_uses() -> None:
@@ -232,20 +238,20 @@ def test_a_question_waits_for_the_disk_while_that_lacks_the_ballots_it_uses() ->
         disk.commit()
     far = Ballot(1 << COUNT_BITS | 1 << 30, 77)
     pair.tell(A, PeerMessages(B, (Accept(1, 1, ValueKey(b"far"), far, None, ()),)))
-    asked = ChangeAsked(2, b"k", lambda old: (Value(b"1"), old))
+    asked = ChangeRequested(2, b"k", lambda old: (Value(b"1"), old))
     sent = [effect for effect in pair.members[A].receive(asked, pair.now) if type(effect) is Send]
-    assert [effect.at_once for effect in sent] == [False]
+    assert [effect.before_commit for effect in sent] == [False]
     pair.disks[A].commit()
-    asked = ChangeAsked(3, b"l", lambda old: (Value(b"1"), old))
+    asked = ChangeRequested(3, b"l", lambda old: (Value(b"1"), old))
     sent = [effect for effect in pair.members[A].receive(asked, pair.now) if type(effect) is Send]
-    assert [effect.at_once for effect in sent] == [True]
+    assert [effect.before_commit for effect in sent] == [True]
 
 
 def test_a_read_takes_one_round_trip_and_no_value_travels() -> None:
     pair = Pair()
     pair.write(b"1")
     pair.sent.clear()
-    pair.tell(B, ChangeAsked(2, b"k", lambda old: (old, old)))
+    pair.tell(B, ChangeRequested(2, b"k", lambda old: (old, old)))
     asked, answer = pair.sent
     assert isinstance(asked, Look)
     assert isinstance(answer, Agreed)
@@ -272,7 +278,7 @@ def test_changes_that_wait_for_one_key_are_done_together() -> None:
         return Value((old.data if old else b"") + b"x"), old
 
     for token in range(5):
-        out += member.receive(ChangeAsked(token, b"k", append), pair.now)
+        out += member.receive(ChangeRequested(token, b"k", append), pair.now)
     pair.carry(A, out)
     assert [done.token for done in pair.all(ChangeDone)] == list(range(5))
     assert pair.all(ChangeDone)[-1].answer == Value(b"xxxx")
@@ -283,8 +289,10 @@ def test_a_value_written_already_expired_is_gone_for_the_next_change() -> None:
     pair = Pair()
     member = pair.members[A]
     member.receive(WallClock(1_000_000, pair.now), pair.now + 0.5)
-    out = member.receive(ChangeAsked(1, b"k", lambda old: (Value(b"v", 999_999), old)), pair.now)
-    out += member.receive(ChangeAsked(2, b"k", lambda old: (old, old)), pair.now)
+    out = member.receive(
+        ChangeRequested(1, b"k", lambda old: (Value(b"v", 999_999), old)), pair.now
+    )
+    out += member.receive(ChangeRequested(2, b"k", lambda old: (old, old)), pair.now)
     pair.carry(A, out)
     assert [done.answer for done in pair.all(ChangeDone)] == [None, None]
 
@@ -292,7 +300,7 @@ def test_a_value_written_already_expired_is_gone_for_the_next_change() -> None:
 def test_a_large_value_travels_in_parts() -> None:
     pair = Pair()
     pair.write(bytes(1024 * 1024))
-    pair.tell(B, ChangeAsked(2, b"k", lambda old: (old, old)))
+    pair.tell(B, ChangeRequested(2, b"k", lambda old: (old, old)))
     assert pair.all(ChangeDone)[-1].answer == Value(bytes(1024 * 1024))
 
 
@@ -329,7 +337,7 @@ def test_the_end_of_a_lease_follows_the_answers_that_it_takes_back() -> None:
     pair = Pair()
     pair.write(b"1")
     accept = next(message for message in pair.sent if isinstance(message, Accept))
-    again = replace(accept, request=9, ballot=next_of(accept.ballot))
+    again = replace(accept, request=9, ballot=next_ballot(accept.ballot))
     other = Prepare(1, 1, ValueKey(b"k"), Ballot(accept.ballot.counter + 9, 5), ZERO)
     events = [
         PeerMessages(A, (LeaseAsk(1, 1), again)),
@@ -343,12 +351,12 @@ def test_the_end_of_a_lease_follows_the_answers_that_it_takes_back() -> None:
 
 def test_a_write_waits_for_the_lease_of_a_silent_member_and_no_longer() -> None:
     cluster = Cluster("abc")
-    cluster.tell(C, ChangeAsked(1, b"k", lambda old: (Value(b"1"), old)))
+    cluster.tell(C, ChangeRequested(1, b"k", lambda old: (Value(b"1"), old)))
     cluster.tell(B, PeerMessages(C, (LeaseAsk(9, 1),)))
     del cluster.members[C]
     cluster.effects.clear()
     cluster.sent.clear()
-    cluster.tell(A, ChangeAsked(2, b"k", lambda old: (Value(b"2"), old)))
+    cluster.tell(A, ChangeRequested(2, b"k", lambda old: (Value(b"2"), old)))
     cluster.run(0.9 * LEASE_S, step_s=0.01)
     assert cluster.all(ChangeDone) == []
     cluster.run(0.2 * LEASE_S, step_s=0.01)
@@ -356,26 +364,28 @@ def test_a_write_waits_for_the_lease_of_a_silent_member_and_no_longer() -> None:
     assert sum(isinstance(message, Prepare) for message in cluster.sent) == 1
 
 
-@pytest.mark.parametrize("knows_packed", [False, True])
+@pytest.mark.parametrize("supports_packed_ballots", [False, True])
 def test_a_reconnected_member_has_all_keys_only_after_comparing_them(knows_packed: bool) -> None:
     """Else FLUSHDB at a node that is back would leave sessions, and say that there are none."""
     pair = Pair()
     for number in range(1_000):
-        change = ChangeAsked(number, b"%d" % number, lambda old: (Value(b"x"), old))
+        change = ChangeRequested(number, b"%d" % number, lambda old: (Value(b"x"), old))
         pair.tell(A, change)
     member = pair.members[B]
-    assert member.has_all
+    assert member.has_all_keys
     for name, other in ((A, B), (B, A)):
         pair.tell(name, PeerLost(other))
     told = {
-        name: pair.members[name].receive(PeerConnected(other, knows_packed=knows_packed), pair.now)
+        name: pair.members[name].receive(
+            PeerConnected(other, supports_packed_ballots=knows_packed), pair.now
+        )
         for name, other in ((A, B), (B, A))
     }
-    assert not member.has_all
+    assert not member.has_all_keys
     pair.sent.clear()
     for name, effects in told.items():
         pair.carry(name, effects)
-    assert member.has_all, "it is not ready meanwhile, so it must not pause between ranges"
+    assert member.has_all_keys, "it is not ready meanwhile, so it must not pause between ranges"
     assert {bool(it.packed) for it in pair.sent if isinstance(it, RecordsPull)} == {knows_packed}
 
 
@@ -383,12 +393,12 @@ def test_a_member_says_what_it_lacks_before_others_may_rely_on_it() -> None:
     cluster = Cluster("abc")
     cluster.start("d")
     newcomer, member = cluster.members[NodeName("d")], cluster.members[A]
-    assert (member.lacks, newcomer.lacks) == ("", "waiting to become a voter")
+    assert (member.why_not_ready, newcomer.why_not_ready) == ("", "waiting to become a voter")
     assert (member.voters_list.may_lease, newcomer.voters_list.may_lease) == (True, False)
     cluster.run(10.0)
     member.abstain("no room", cluster.now)
     member.abstain("", cluster.now)
-    assert (member.lacks, newcomer.lacks) == ("fetching missing values", "")
+    assert (member.why_not_ready, newcomer.why_not_ready) == ("fetching missing values", "")
 
 
 def test_a_member_knows_all_keys_of_a_range_before_it_lists_them() -> None:
@@ -396,7 +406,7 @@ def test_a_member_knows_all_keys_of_a_range_before_it_lists_them() -> None:
     cluster.deaf = "c"
     cluster.put("a", b"k", Value(b"1"))
     cluster.deaf = ""
-    cluster.tell(C, RangeAsked(1, None, 10))
+    cluster.tell(C, RangeRequested(1, None, 10))
     assert (cluster.answer(1), cluster.stored(b"k")["c"]) == (None, Value(b"1"))
 
 
@@ -466,8 +476,8 @@ def test_an_abstention_is_announced_once_to_each_stream_that_has_the_feature(mem
     member.effects.clear()
     member.abstain()
     member.abstain("another reason")
-    member.tell(PeerConnected(D, knows_abstention=True))
-    assert member.sends(Abstention) == [Send(name, ABSTAINS, at_once=True) for name in (B, D)]
+    member.tell(PeerConnected(D, supports_abstention=True))
+    assert member.sends(Abstention) == [Send(name, ABSTAINS, before_commit=True) for name in (B, D)]
     states = [(each.peer, each.message.flushed) for each in member.sends(VotersState)]
     assert states == [(B, NO_PROGRESS), (D, NO_PROGRESS)]
     assert member.take(VotersProven) == [member.agreement.voters]
@@ -568,7 +578,10 @@ def test_a_member_is_alone_if_its_delegate_is(member, is_alone) -> None:
     member.read()
     (fetch,) = member.sent(DelegateAsk)
     member.hear(B, DelegateAnswer(fetch.request, DelegateResult.DONE, ZERO, None, is_alone, 7))
-    assert (member.agreement.is_alone, member.agreement.delegate_bytes) == (is_alone, 7)
+    assert (member.agreement.is_in_minority, member.agreement.size_at_delegate_bytes) == (
+        is_alone,
+        7,
+    )
 
 
 @pytest.mark.parametrize("mode", ["available", "strict"])
@@ -576,9 +589,9 @@ def test_a_member_is_alone_while_the_voters_are_short_unless_it_is_strict(mode) 
     """E58."""
     member = ScriptedMember("ab", mode=mode)
     member.hear(B, ABSTAINS)
-    assert member.agreement.is_alone == (mode == "available")
+    assert member.agreement.is_in_minority == (mode == "available")
     member.hear(B, VOTES)
-    assert not member.agreement.is_alone
+    assert not member.agreement.is_in_minority
 
 
 @pytest.mark.parametrize("has_compared", [False, True])
@@ -588,11 +601,11 @@ def test_a_member_that_is_alone_asks_abstainers_until_it_has_compared(has_compar
     member.meet(D)
     member.hear(D, ABSTAINS)
     member.hear(B, ABSTAINS)
-    member.run(2 * STEP_S)
+    member.run(2 * RUN_EVERY_S)
     if has_compared:
         member.compare()
     member.read()
-    member.tell(RangeAsked(3, None, 10))
+    member.tell(RangeRequested(3, None, 10))
     assert member.receivers(Look) == ("" if has_compared else "b")
     assert len(member.take(ChangeDone)) == (2 if has_compared else 0)
 
@@ -618,7 +631,7 @@ def test_a_minority_does_not_wait_for_its_abstainers() -> None:
 def test_a_voter_that_was_passed_over_is_behind_until_it_has_compared(member) -> None:
     """E63 and E64."""
     member.abstain()
-    assert member.take(DiskBehind) == [DiskBehind(True, at_once=True)]
+    assert member.take(DiskBehind) == [DiskBehind(True, before_commit=True)]
     member.run(TICK_S)
     assert member.compare() == ""
     member.isolate()
@@ -628,7 +641,7 @@ def test_a_voter_that_was_passed_over_is_behind_until_it_has_compared(member) ->
     member.read()
     assert member.receivers(Look) == "bc"
     member.compare()
-    assert member.take(DiskBehind) == [DiskBehind(False, at_once=False)]
+    assert member.take(DiskBehind) == [DiskBehind(False, before_commit=False)]
 
 
 @pytest.mark.parametrize(
@@ -672,12 +685,14 @@ def test_a_member_compares_its_records_when_it_votes_again() -> None:
 
 
 def test_a_member_that_abstains_lists_keys_without_storing_them(member) -> None:
-    member.tell(RangeAsked(1, None, 10))
+    member.tell(RangeRequested(1, None, 10))
     member.abstain(takes_records=False)
-    member.tell(RangeAsked(2, None, 10))
+    member.tell(RangeRequested(2, None, 10))
     for pull in member.sends(RecordsPull):
         member.hear(pull.peer, Records(pull.message.request, None, (RECORD,)))
-    assert member.take(ChangeDone) == [ChangeDone(2, ListedKeys(None, {KEY: 0}), at_once=True)]
+    assert member.take(ChangeDone) == [
+        ChangeDone(2, ListedKeys(None, {KEY: 0}), before_commit=True)
+    ]
     assert member.disk.get(KEY) is None
 
 
@@ -692,7 +707,7 @@ def holder(member: ScriptedMember) -> ScriptedMember:
     member.hear(B, Agreed((member.sent(Accept)[0].request,)))
     member.read()
     member.hear(B, Lease(member.sent(LeaseAsk)[0].request), Agreed((member.sent(Look)[0].request,)))
-    assert member.agreement.leased(KEY, member.now) == VALUE
+    assert member.agreement.read_leased(KEY, member.now) == VALUE
     return member
 
 
@@ -707,13 +722,13 @@ def holder(member: ScriptedMember) -> ScriptedMember:
 )
 def test_a_lease_ends_with_anything_that_it_relies_on(holder, happens) -> None:
     happens(holder)
-    assert holder.agreement.leased(KEY, holder.now) is None
+    assert holder.agreement.read_leased(KEY, holder.now) is None
 
 
 def test_a_read_under_an_older_lease_has_the_timer_renew_it(holder) -> None:
-    holder.run(RENEW_S)
+    holder.run(RENEW_AFTER_S)
     assert not holder.agreement.is_renewal_due
-    holder.agreement.leased(KEY, holder.now)
+    holder.agreement.read_leased(KEY, holder.now)
     assert holder.agreement.is_renewal_due
     holder.run(0.0)
     assert B in holder.receivers(LeaseAsk)
@@ -776,14 +791,14 @@ def test_a_voter_that_may_have_dropped_a_request_is_asked_again(member, event) -
 
 def test_an_answer_about_a_written_record_does_not_wait_for_the_disk(member) -> None:
     member.hear(B, LOOK)
-    assert member.effects == [Send(B, Agreed((1,)), at_once=True)]
+    assert member.effects == [Send(B, Agreed((1,)), before_commit=True)]
 
 
 def test_under_a_new_list_a_member_asks_and_compares_again(member) -> None:
     member.read()
     member.hear(C, state_of(C, number=2))
     assert [(each.peer, each.message.voters) for each in member.sends(Look)] == [(B, 1), (C, 2)]
-    assert not member.agreement.has_all
+    assert not member.agreement.has_all_keys
     member.sends(VotersState)
     assert member.compare() == "c"
     assert [each.is_whole for each in member.sent(VotersState)] == [True, True]
@@ -791,7 +806,7 @@ def test_under_a_new_list_a_member_asks_and_compares_again(member) -> None:
 
 def test_a_member_proposes_the_next_list_and_adopts_it_once_it_is_decided(member) -> None:
     member.meet(D)
-    member.run(CONSIDER_S)
+    member.run(CHECK_EVERY_S)
     member.promise(B)
     member.read()
     member.hear(B, Agreed((member.sent(Accept)[0].request,)))
@@ -801,25 +816,25 @@ def test_a_member_proposes_the_next_list_and_adopts_it_once_it_is_decided(member
 
 def test_a_list_that_nobody_votes_on_is_not_adopted(member) -> None:
     member.meet(D)
-    member.run(CHANGE_TIMEOUT_S + 2 * CONSIDER_S)
+    member.run(CHANGE_TIMEOUT_S + 2 * CHECK_EVERY_S)
     assert member.agreement.voters_list.number == 1
 
 
 def test_a_member_that_abstains_proposes_no_list(member) -> None:
     member.abstain()
     member.meet(D)
-    member.run(CONSIDER_S)
+    member.run(CHECK_EVERY_S)
     assert member.sent(Prepare) == []
 
 
 def test_a_voter_that_has_accepted_a_next_list_may_not_lease(member) -> None:
-    member.hear(B, replace(ACCEPT, key=LIST_KEY))
+    member.hear(B, replace(ACCEPT, key=NEXT_LIST_KEY))
     assert not member.agreement.voters_list.may_lease
 
 
 def test_a_member_outside_a_full_list_lacks_nothing_and_stands_in_for_no_voter(member) -> None:
     member.hear(B, state_of(B, "bcdefgh", number=2), replace(PULL, voters=2))
-    assert (member.agreement.lacks, member.sent(Records), member.compare()) == ("", [], "")
+    assert (member.agreement.why_not_ready, member.sent(Records), member.compare()) == ("", [], "")
     member.abstain()
     assert not member.agreement.is_disk_behind
 
@@ -831,30 +846,30 @@ def test_a_new_peer_origin_or_list_may_change_which_clusters_are_related(member)
         (C, state_of(C, "c", origin=99), True),
         (B, state_of(B, number=2), True),
     ]:
-        before = member.agreement.clusters_seen
+        before = member.agreement.cluster_change_count
         member.hear(sender, said)
-        assert (member.agreement.clusters_seen > before) == is_news, said
+        assert (member.agreement.cluster_change_count > before) == is_news, said
 
 
 def test_a_member_that_is_alone_is_ready_and_ahead_until_its_change_is_agreed(member) -> None:
     agreement = member.agreement
     member.isolate()
-    assert (agreement.has_all, agreement.is_ahead) == (True, False)
+    assert (agreement.has_all_keys, agreement.has_minority_changes) == (True, False)
     member.write()
     member.sees("abc")
-    assert (agreement.has_all, agreement.is_ahead) == (False, True)
+    assert (agreement.has_all_keys, agreement.has_minority_changes) == (False, True)
     member.hear(B, ACCEPT)
-    assert not agreement.is_ahead
+    assert not agreement.has_minority_changes
 
 
 def test_a_member_that_is_alone_does_not_wait_to_become_whole(member) -> None:
     member.hear(B, state_of(B, number=2))
     member.isolate()
-    assert member.agreement.lacks == ""
+    assert member.agreement.why_not_ready == ""
 
 
 @pytest.mark.parametrize(
-    "happens", [lambda it: it.run(NEXT_STEP_S), lambda it: it.read(), lambda it: it.abstain()]
+    "happens", [lambda it: it.run(APPLY_DELAY_S), lambda it: it.read(), lambda it: it.abstain()]
 )
 def test_copied_records_are_stored_before_the_next_step(member, happens) -> None:
     member.hear(B, state_of(B, number=2))
@@ -891,7 +906,7 @@ def test_the_offered_changes_of_a_former_voter_are_reported_once(member, is_take
     member.write()
     member.meet(B, voters=voters_of("b"), number=2)
     member.sees("ab")
-    member.run(2 * STEP_S)
+    member.run(2 * RUN_EVERY_S)
     request = member.sent(Look)[-1].request
     if is_taken:
         member.hear(B, RecordAnswer(request, Vote.DONE, ZERO, ZERO, None, ()))
@@ -903,24 +918,26 @@ def test_the_offered_changes_of_a_former_voter_are_reported_once(member, is_take
     member.hear(B, state_of(B, "b", number=3))
     member.run(TICK_S)
     assert member.take(StraysOffered) == [
-        StraysOffered(taken=int(is_taken), refused=int(not is_taken))
+        StraysOffered(adopted=int(is_taken), refused=int(not is_taken))
     ]
 
 
 # Restored disks ----------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("peer", "has_memory"), [(B, True), (D, False)])
+@pytest.mark.parametrize(("peer", "includes_memory"), [(B, True), (D, False)])
 def test_a_restored_member_ends_its_attempts_and_uses_a_new_store(holder, peer, has_memory):
     """E42."""
-    holder.tell(ChangeAsked(3, b"l", lambda old: (VALUE, old)))
-    seen = holder.agreement.clusters_seen
+    holder.tell(ChangeRequested(3, b"l", lambda old: (VALUE, old)))
+    seen = holder.agreement.cluster_change_count
     holder.hear(peer, state_of(peer, remembered=(progress_of(A, floor=9),)))
-    assert holder.take(DiskRestored) == [DiskRestored(peer, is_own=True, has_memory=has_memory)]
+    assert holder.take(DiskRestored) == [
+        DiskRestored(peer, is_own=True, includes_memory=has_memory)
+    ]
     assert [each.token for each in holder.take(ChangeFailed)] == [3]
-    assert holder.agreement.lacks == "replacing the values of a restored disk"
-    assert holder.agreement.leased(KEY, holder.now) is None
-    assert holder.agreement.clusters_seen > seen
+    assert holder.agreement.why_not_ready == "replacing the values of a restored disk"
+    assert holder.agreement.read_leased(KEY, holder.now) is None
+    assert holder.agreement.cluster_change_count > seen
     holder.write(Value(b"new"))
     assert holder.sent(Prepare)[-1].ballot.proposer == saved_state(holder).store != STORES[A]
 
@@ -934,7 +951,7 @@ def test_a_restored_peer_is_neither_counted_nor_answered(member) -> None:
 
 
 @pytest.mark.parametrize(
-    "happens", [lambda it: it.meet(C), lambda it: it.run(OTHERS_AWAITED_S + STEP_S)]
+    "happens", [lambda it: it.meet(C), lambda it: it.run(WAIT_FOR_VOTERS_S + RUN_EVERY_S)]
 )
 def test_requests_on_the_first_stream_wait_a_while_for_the_other_voters(member, happens) -> None:
     """E44."""
@@ -972,8 +989,8 @@ def test_voters_are_told_of_a_change_of_its_flush_and_of_the_count_that_they_mis
         ([], False),
         ([PeerConnected(C), PeerMessages(C, (state_of(C),))], True),
         ([PeerConnected(C), PeerMessages(C, (state_of(C),)), PeerLost(C)], False),
-        ([RangeAsked(1, None, 10)], True),
-        ([RangeAsked(1, None, 10), RangeAsked(1, None, 0)], False),
+        ([RangeRequested(1, None, 10)], True),
+        ([RangeRequested(1, None, 10), RangeRequested(1, None, 0)], False),
         ([ProcessPaused(3.0)], True),
     ],
 )
@@ -1008,7 +1025,7 @@ def test_the_voters_are_asked_about_an_old_deletion_once_the_clock_is_settled(me
 def test_without_room_a_deletion_is_forgotten_if_no_peer_can_have_the_value(happens, is_kept):
     """E46 and E58."""
     member = ScriptedMember("ab")
-    member.agreement.limit_deletions(0)
+    member.agreement.set_tombstone_quota(0)
     member.hear(B, replace(ACCEPT, key=b"l", value=None), Abstention(True, takes_records=False))
     member.run(TICK_S)
     member.compare()
@@ -1020,12 +1037,12 @@ def test_without_room_a_deletion_is_forgotten_if_no_peer_can_have_the_value(happ
 
 
 def test_without_room_for_deletions_an_absent_voter_causes_a_new_list(member) -> None:
-    member.agreement.limit_deletions(0)
+    member.agreement.set_tombstone_quota(0)
     member.hear(B, replace(ACCEPT, value=None))
     member.tell(PeerLost(C))
     member.sees("ab")
-    member.run(OUTDATED_AFTER_S + CONSIDER_S)
-    assert {each.key for each in member.sent(Prepare)} == {LIST_KEY}
+    member.run(OUTDATED_AFTER_S + CHECK_EVERY_S)
+    assert {each.key for each in member.sent(Prepare)} == {NEXT_LIST_KEY}
 
 
 # Time --------------------------------------------------------------------------------------
@@ -1036,7 +1053,7 @@ DISPUTED = GUESS._replace(is_disputed=True)
 
 def use_time(member: ScriptedMember, frame: TimeFrame, *steps: ClockStep) -> None:
     time = StoredTime(certain_ms=1)
-    member.agreement.use_time(frame, time, steps)
+    member.agreement.set_time(frame, time, steps)
     assert saved_state(member).time == time
     member.tell(WallClock(START_MS, member.now))
 
@@ -1051,12 +1068,12 @@ def test_the_wall_clock_runs_on_from_the_moment_of_its_reading(member) -> None:
 def test_a_member_reads_and_compares_once_after_it_has_corrected_expiries(member) -> None:
     use_time(member, TimeFrame(), ClockStep(StepCause.OTHER_CLUSTER, 1_000, START_MS, 0))
     member.read()
-    assert (member.agreement.has_all, member.sent(Look)) == (False, [])
-    assert member.agreement.lacks == "correcting the expiry times of values"
+    assert (member.agreement.has_all_keys, member.sent(Look)) == (False, [])
+    assert member.agreement.why_not_ready == "correcting the expiry times of values"
     member.run(0.0)
     member.tell(WallClock(START_MS, member.now))
     assert member.receivers(Look) == "b"
-    member.run(2 * STEP_S)
+    member.run(2 * RUN_EVERY_S)
     assert B in member.compare()
 
 
@@ -1075,7 +1092,7 @@ def test_values_are_withheld_while_one_depends_on_a_disputed_guess(frame, expire
     use_time(member, GUESS)
     member.write(Value(b"v", expires_at_ms))
     use_time(member, frame)
-    member.hear(B, LOOK, PULL, replace(LOOK, key=LIST_KEY))
+    member.hear(B, LOOK, PULL, replace(LOOK, key=NEXT_LIST_KEY))
     is_withheld = frame.is_disputed and expires_at_ms
     answers = [type(each) for each in messages(member.effects)]
     assert answers == ([Agreed] if is_withheld else [RecordAnswer, Records, Agreed])
@@ -1094,7 +1111,7 @@ def test_a_member_that_has_joined_another_cluster_waits_for_its_clock(member) ->
     member.hear(B, ACCEPT)
     member.isolate()
     member.meet(D, voters=voters_of("d"), number=2, origin=99, has_majority=True)
-    member.run(GIVES_UP_AFTER_S)
+    member.run(ABANDON_CLUSTER_AFTER_S)
     member.sees("ad")
     member.read()
     member.run(TICK_S)
@@ -1107,18 +1124,18 @@ def test_a_member_that_has_joined_another_cluster_waits_for_its_clock(member) ->
     [
         (ProcessLagged(0.1), True),
         (PeerMessages(B, (LOOK, state_of(B))), True),
-        (PeerMessages(B, (replace(LOOK, key=LIST_KEY),)), False),
+        (PeerMessages(B, (replace(LOOK, key=NEXT_LIST_KEY),)), False),
         (PeerMessages(B, (state_of(B, has_majority=True),)), False),
         (PeerMessages(B, (PULL,)), False),
-        (RangeAsked(1, None, 10), False),
+        (RangeRequested(1, None, 10), False),
         (PeerLost(C), False),
     ],
 )
 def test_an_idle_member_wakes_only_at_ticks_until_something_happens(member, event, is_routine):
-    member.run(RESTS_AFTER_S)
+    member.run(IDLE_AFTER_S)
     tick = member.now + TICK_S
     member.tell(event)
-    member.run(STEP_S)
+    member.run(RUN_EVERY_S)
     assert (member.agreement.next_deadline() == tick) == is_routine
 
 
@@ -1126,5 +1143,5 @@ def test_a_member_that_abstains_lists_no_keys_without_a_majority() -> None:
     member = ScriptedMember()
     member.isolate()
     member.abstain()
-    member.tell(RangeAsked(1, None, 10))
+    member.tell(RangeRequested(1, None, 10))
     assert member.take(ChangeDone) == []

@@ -13,10 +13,10 @@ import pytest
 
 from meshlb.core.consensus.ballots import COUNT_BITS
 from meshlb.core.consensus.copying import (
+    ANSWER_TIMEOUT_S,
+    APPLY_DELAY_S,
     GRACE_S_MAX,
-    KEYS_AT_LEISURE,
-    NEXT_STEP_S,
-    SILENCE_S,
+    KEYS_PER_BACKGROUND_PULL,
     Copying,
 )
 from meshlb.core.consensus.value import Ballot, Value
@@ -61,7 +61,7 @@ def copy(to: CopyingVoter, voter: NodeName, source: CopyingVoter) -> None:
     to.copying.pull_next([voter], 0.0)
     while pulls := to.asks():
         ((_, pull),) = pulls
-        to.copying.receive(voter, source.copying.answer(pull), 0.0, is_hurried=True)
+        to.copying.receive(voter, source.copying.answer(pull), 0.0, is_urgent=True)
 
 
 def test_an_empty_member_gets_everything_and_is_whole_with_a_majority() -> None:
@@ -84,21 +84,21 @@ def test_each_side_gets_the_others_newer_records_and_keeps_the_rest() -> None:
 
 def test_a_silent_voter_is_skipped_and_a_lost_stream_ends_the_pull() -> None:
     member = CopyingVoter(range(0))
-    for now in (0.0, SILENCE_S / 2, SILENCE_S):
+    for now in (0.0, ANSWER_TIMEOUT_S / 2, ANSWER_TIMEOUT_S):
         member.copying.pull_next([B, C], now)
     assert [peer for peer, _ in member.asks()] == [B, C]
-    member.copying.lost(C)
-    assert not member.copying.is_busy
+    member.copying.restart_with(C)
+    assert not member.copying.awaits_answer
 
 
 def test_a_comparison_continues_after_late_answers_but_not_on_a_new_stream() -> None:
     member, full = CopyingVoter(range(0)), CopyingVoter(range(300))
     member.copying.pull_next([B, C], 0.0)
     first = full.copying.answer(sent_pull(member))
-    member.copying.receive(B, first, 0.0, is_hurried=True)
-    for now in (SILENCE_S, 2 * SILENCE_S):
+    member.copying.receive(B, first, 0.0, is_urgent=True)
+    for now in (ANSWER_TIMEOUT_S, 2 * ANSWER_TIMEOUT_S):
         member.copying.pull_next([B, C], now)
-    member.copying.lost(B)
+    member.copying.restart_with(B)
     member.copying.pull_next([B, C], now)
     asked = [(peer, pull.after) for peer, pull in member.asks()]
     end_of_first_range = key_of(255)
@@ -114,9 +114,9 @@ def test_an_answer_to_an_earlier_request_is_ignored() -> None:
     member, full = CopyingVoter(range(0)), CopyingVoter(range(5))
     member.copying.pull_next([B], 0.0)
     late = full.copying.answer(sent_pull(member))
-    member.copying.lost(B)
+    member.copying.restart_with(B)
     member.copying.pull_next([B], 0.0)
-    member.copying.receive(B, late, 0.0, is_hurried=True)
+    member.copying.receive(B, late, 0.0, is_urgent=True)
     assert member.contents() == {}
 
 
@@ -127,17 +127,17 @@ def test_an_unhurried_member_requests_one_range_per_call() -> None:
     while pulls := member.asks():
         ranges += 1
         _peer, pull = pulls[0]
-        member.copying.receive(B, other.copying.answer(pull), 0.0, is_hurried=False)
+        member.copying.receive(B, other.copying.answer(pull), 0.0, is_urgent=False)
         assert not member.asks()
         member.copying.pull_next([B], 0.0)
-    assert ranges == math.ceil(1_000 / KEYS_AT_LEISURE)
+    assert ranges == math.ceil(1_000 / KEYS_PER_BACKGROUND_PULL)
     assert member.copying.is_caught_up()
 
 
 def test_a_hurried_pull_lists_no_more_keys_than_a_message_takes() -> None:
     member = CopyingVoter(range(2 * KEY_BALLOTS_PER_MESSAGE_MAX + 1))
     member.copying.pull_next([B], 0.0)
-    member.copying.receive(B, member.copying.answer(sent_pull(member)), 0.0, is_hurried=True)
+    member.copying.receive(B, member.copying.answer(sent_pull(member)), 0.0, is_urgent=True)
     assert len(sent_pull(member).known) == KEY_BALLOTS_PER_MESSAGE_MAX
 
 
@@ -154,7 +154,7 @@ def test_a_comparison_ends_although_voters_are_slow_or_silent(answers_s: list[fl
             heappush(under_way, (free_at[peer], now, peer, pull))
         while under_way and under_way[0][0] <= now:
             *_, peer, pull = heappop(under_way)
-            member.copying.receive(peer, other.copying.answer(pull), now, is_hurried=True)
+            member.copying.receive(peer, other.copying.answer(pull), now, is_urgent=True)
     assert any(member.copying.has_compared([peer]) for peer in takes_s)
 
 
@@ -169,8 +169,8 @@ def test_a_long_comparison_stays_with_a_late_voter(
     answered_at = [0] * (ranges - 1) + [taken_s]  # B answers all but the last range at once.
     for number, now in enumerate(answered_at):
         answer = Records(sent_pull(member).request, upto=key_of(number), records=())
-        member.copying.receive(B, answer, now, is_hurried=True)
-    asked_after_silence = {waits_s - 0.1: B, waits_s + 0.1: C, waits_s + 2 * SILENCE_S: B}
+        member.copying.receive(B, answer, now, is_urgent=True)
+    asked_after_silence = {waits_s - 0.1: B, waits_s + 0.1: C, waits_s + 2 * ANSWER_TIMEOUT_S: B}
     for silent_s, asked in asked_after_silence.items():
         member.copying.pull_next([B, C], taken_s + silent_s)
         assert [peer for peer, _ in member.asks()] == [asked]
@@ -178,7 +178,7 @@ def test_a_long_comparison_stays_with_a_late_voter(
 
 def copy_packed(to: CopyingVoter, source: CopyingVoter) -> list[RoundTrip]:
     """Compare with packed ballots, and pass each message through the codec."""
-    to.copying.stream_changed(B, knows_packed=True)
+    to.copying.on_stream_changed(B, knows_packed=True)
     to.copying.pull_next([B], 0.0)
     trips = []
     while pulls := to.asks():
@@ -186,7 +186,7 @@ def copy_packed(to: CopyingVoter, source: CopyingVoter) -> list[RoundTrip]:
         (pull,) = decode(encode([sent]))
         (answer,) = decode(encode([source.copying.answer(pull)]))
         trips.append(RoundTrip(ballots=len(pull.packed), records=len(answer.records)))
-        to.copying.receive(B, answer, 0.0, is_hurried=True)
+        to.copying.receive(B, answer, 0.0, is_urgent=True)
     assert to.copying.is_caught_up()
     return trips
 
@@ -198,7 +198,7 @@ def test_a_packed_ballot_is_that_of_the_vector() -> None:
     key, ballot = plain.known[0]
     acceptor.learn(KeyRecord(key, ballot, value=None, earlier=()))
     (vector,) = vectors["records-pull of a range, packed"]
-    assert acceptor.packed_pull(request=1, after=None, limit=9).packed == vector.packed
+    assert acceptor.build_packed_pull(request=1, after=None, limit=9).packed == vector.packed
 
 
 def test_scattered_missed_writes_take_few_requests_and_only_they_are_sent() -> None:
@@ -230,7 +230,7 @@ def test_a_request_with_long_keys_fits_a_message_and_says_where_it_ends(key_byte
         key = ValueKey(number.to_bytes(key_bytes))
         acceptor.learn(KeyRecord(key, OLD_BALLOT, value=None, earlier=()))
     first_key = ValueKey(bytes(key_bytes))
-    pull = acceptor.packed_pull(request=1, after=first_key, limit=PACKED_BALLOTS_MAX)
+    pull = acceptor.build_packed_pull(request=1, after=first_key, limit=PACKED_BALLOTS_MAX)
     assert len(encode([pull])) <= MESSAGE_BYTES_MAX
     last_key_sent = pull.packed[-1][-key_bytes:]  # A packed ballot ends with its key.
     assert pull.upto == last_key_sent
@@ -248,28 +248,28 @@ def test_many_bare_promises_do_not_hide_a_value_behind_them() -> None:
 
 @pytest.mark.parametrize(
     "reset",
-    [Copying.restart, lambda copying: copying.stream_changed(B, knows_packed=False)],
+    [Copying.restart, lambda copying: copying.on_stream_changed(B, knows_packed=False)],
     ids=["new list", "new stream"],
 )
 def test_a_new_list_or_stream_starts_the_comparison_over(reset) -> None:
     member = CopyingVoter(range(0))
-    assert not member.copying.is_busy
+    assert not member.copying.awaits_answer
     copy(member, B, CopyingVoter(range(1)))
     reset(member.copying)
     assert not member.copying.is_caught_up()
     member.copying.pull_next([B], 0.0)
-    member.copying.pull_next([B], SILENCE_S)
+    member.copying.pull_next([B], ANSWER_TIMEOUT_S)
     answer = Records(sent_pull(member).request, key_of(5), ())
-    member.copying.receive(B, answer, SILENCE_S, is_hurried=True)
+    member.copying.receive(B, answer, ANSWER_TIMEOUT_S, is_urgent=True)
     assert sent_pull(member).after == key_of(5)
     reset(member.copying)
-    assert not member.copying.is_busy
-    member.copying.pull_next([B, C], SILENCE_S)
+    assert not member.copying.awaits_answer
+    member.copying.pull_next([B, C], ANSWER_TIMEOUT_S)
     assert [(peer, pull.after) for peer, pull in member.asks()] == [(B, None)]
 
 
 @pytest.mark.parametrize(
-    ("knows_packed", "is_whole", "is_packed"),
+    ("supports_packed_ballots", "is_whole", "is_packed"),
     [(True, False, True), (False, False, False), (True, True, False)],
 )
 def test_ballots_are_packed_on_a_stream_with_the_feature_until_the_member_is_whole(
@@ -278,8 +278,8 @@ def test_ballots_are_packed_on_a_stream_with_the_feature_until_the_member_is_who
     member = CopyingVoter(range(2))
     if is_whole:
         copy(member, C, CopyingVoter(range(0)))
-    member.copying.stream_changed(B, knows_packed=True)
-    member.copying.stream_changed(B, knows_packed=knows_packed)
+    member.copying.on_stream_changed(B, knows_packed=True)
+    member.copying.on_stream_changed(B, knows_packed=knows_packed)
     member.copying.pull_next([B], 0.0)
     pull = sent_pull(member)
     assert bool(pull.packed) is is_packed
@@ -295,9 +295,9 @@ def test_a_voter_that_is_gone_or_unfit_gets_no_extra_time(reachable, unfit, aske
     member.copying.pull_next([B, C], now)
     for number in range(20):
         answer = Records(sent_pull(member).request, key_of(number), ())
-        member.copying.receive(B, answer, now, is_hurried=True)
-    member.member.unfit = frozenset(unfit)
-    member.copying.pull_next(reachable, now + SILENCE_S)
+        member.copying.receive(B, answer, now, is_urgent=True)
+    member.member.unfit_members = frozenset(unfit)
+    member.copying.pull_next(reachable, now + ANSWER_TIMEOUT_S)
     assert member.asks()[-1][0] == asked
 
 
@@ -306,7 +306,7 @@ def test_only_the_first_answer_of_the_voter_that_was_asked_is_used() -> None:
     member.copying.pull_next([B], 0.0)
     request = sent_pull(member).request
     for sender, upto in ((C, None), (B, key_of(1)), (B, None)):
-        member.copying.receive(sender, Records(request, upto, ()), 0.0, is_hurried=False)
+        member.copying.receive(sender, Records(request, upto, ()), 0.0, is_urgent=False)
     assert not member.copying.is_caught_up()
 
 
@@ -330,7 +330,7 @@ def test_a_missed_record_is_stored_in_the_next_step_and_shows_that_the_member_is
     member.copying.pull_next([B], 0.0)
     record = KeyRecord(key_of(0), ballot, None, ())
     answer = Records(sent_pull(member).request, key_of(0), (record,))
-    member.copying.receive(B, answer, 0.0, is_hurried=True)
-    assert member.copying.due_at == NEXT_STEP_S
-    member.copying.apply()
+    member.copying.receive(B, answer, 0.0, is_urgent=True)
+    assert member.copying.due_at == APPLY_DELAY_S
+    member.copying.store_received()
     assert (member.member.is_behind, member.copying.due_at) == (is_behind, math.inf)

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshlb.core.consensus.acceptor import LIST_KEY
+from meshlb.core.consensus.acceptor import NEXT_LIST_KEY
 from meshlb.core.consensus.ballots import ZERO
 from meshlb.core.consensus.events import OwnVote, PeerConnected, PeerMessages, Send
 from meshlb.core.consensus.proposer import BACKOFF_S, CHANGE_TIMEOUT_S, STRAGGLER_TIMEOUT_S
@@ -32,7 +32,7 @@ from tests.unit.core.consensus.scripted_member import KEY, VALUE, B, C, D, Scrip
         ({}, -5_001, DelegateResult.REFUSED),
         ({"since": Ballot(1, 1)}, 0, DelegateResult.CHANGED),
         ({"has_value": False}, 0, DelegateResult.CHANGED),
-        ({"key": LIST_KEY}, 0, DelegateResult.REFUSED),
+        ({"key": NEXT_LIST_KEY}, 0, DelegateResult.REFUSED),
     ],
 )
 def test_a_delegate_replaces_only_the_value_that_was_read(differences, age_ms, result) -> None:
@@ -72,7 +72,7 @@ def test_a_member_that_abstains_itself_refuses_at_once() -> None:
     member.abstain()
     member.hear(D, CREATE)
     refusal = DelegateAnswer(1, DelegateResult.REFUSED, None, None, False, 0)
-    assert member.sends(DelegateAnswer) == [Send(D, refusal, at_once=True)]
+    assert member.sends(DelegateAnswer) == [Send(D, refusal, before_commit=True)]
 
 
 @pytest.mark.parametrize(("peer", "is_made"), [(D, False), (C, True)])

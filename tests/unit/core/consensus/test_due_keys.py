@@ -5,9 +5,9 @@ import pytest
 from meshlb.core.consensus import due_keys
 from meshlb.core.consensus.ballots import ZERO
 from meshlb.core.consensus.due_keys import (
-    DELETION_BYTES,
     DISTANT_EXPIRIES_MAX,
     STALE_MAX,
+    TOMBSTONE_BYTES,
     UNSHARED_MAX,
     DueKeys,
 )
@@ -32,10 +32,10 @@ def test_a_key_leaves_the_due_lists_when_its_record_no_longer_needs_work() -> No
     noted = DueKeys()
     noted.put(b"k", record(None))
     noted.put(b"l", record(b"v", stamp=7))
-    assert (list(noted.deletions), list(noted.stale)) == ([b"k"], [b"l"])
+    assert (list(noted.tombstones), list(noted.stale_keys)) == ([b"k"], [b"l"])
     noted.put(b"k", record(b"v"))
     noted.put(b"l", record(b"v"))
-    assert (list(noted.deletions), list(noted.stale)) == ([], [])
+    assert (list(noted.tombstones), list(noted.stale_keys)) == ([], [])
 
 
 def test_the_index_is_marked_incomplete_when_it_overflows() -> None:
@@ -56,24 +56,24 @@ def test_keys_beyond_the_limit_are_not_noted() -> None:
     noted = DueKeys()
     for number in range(STALE_MAX + 1):
         noted.mark_stale(b"%d" % number)
-    assert len(noted.stale) == STALE_MAX
+    assert len(noted.stale_keys) == STALE_MAX
 
 
 def test_many_expiries_leave_no_doubt_about_the_keys_to_repair(monkeypatch) -> None:
     for limit in ("EXPIRIES_MAX", "STALE_MAX"):
         monkeypatch.setattr(f"{DueKeys.__module__}.{limit}", 0)
     notes = DueKeys()
-    notes.is_complete = notes.has_all_stale = True
-    notes.expires(b"a", 1)
+    notes.is_complete = notes.has_all_stale_keys = True
+    notes.schedule_expiry(b"a", 1)
     assert len(notes.expiries) == 0
-    assert (notes.is_complete, notes.has_all_stale) == (False, True)
+    assert (notes.is_complete, notes.has_all_stale_keys) == (False, True)
     notes.mark_stale(b"a")
-    assert not notes.has_all_stale
+    assert not notes.has_all_stale_keys
 
 
 def test_a_new_index_may_lack_any_key() -> None:
     notes = DueKeys()
-    assert (notes.needs_walk, notes.has_all_stale) == (True, False)
+    assert (notes.needs_scan, notes.has_all_stale_keys) == (True, False)
 
 
 def test_an_expiry_is_brought_forward_and_a_lasting_value_has_none() -> None:
@@ -87,39 +87,39 @@ def test_an_expiry_is_brought_forward_and_a_lasting_value_has_none() -> None:
 def test_among_many_expiries_only_new_distant_ones_are_left_to_a_walk() -> None:
     notes = DueKeys()
     notes.is_complete = True
-    notes.soon_ms = 100
+    notes.horizon_ms = 100
     for number in range(DISTANT_EXPIRIES_MAX):
-        notes.expires(b"%d" % number, 900)
-    notes.expires(b"distant", 500)
-    notes.expires(b"soon", 100)
-    notes.expires(b"0", 300)
+        notes.schedule_expiry(b"%d" % number, 900)
+    notes.schedule_expiry(b"distant", 500)
+    notes.schedule_expiry(b"soon", 100)
+    notes.schedule_expiry(b"0", 300)
     assert [notes.expiries.get(key) for key in (b"distant", b"soon", b"0")] == [None, 100, 300]
-    assert not notes.needs_walk
-    notes.soon_ms = 500
-    assert notes.needs_walk
+    assert not notes.needs_scan
+    notes.horizon_ms = 500
+    assert notes.needs_scan
 
 
 def test_each_deletion_takes_room_once_and_until_it_is_dropped() -> None:
     notes = DueKeys()
-    notes.deletions_bytes_max = len(b"k") + DELETION_BYTES
+    notes.tombstone_bytes_max = len(b"k") + TOMBSTONE_BYTES
     notes.put(b"k", record(None))
     notes.put(b"k", record(None))
-    assert notes.has_room_for_deletions
-    notes.unlisted_bytes = 1
+    assert notes.tombstones_fit_quota
+    notes.unindexed_bytes = 1
     notes.drop(b"unknown")
-    assert not notes.has_room_for_deletions
+    assert not notes.tombstones_fit_quota
     notes.drop(b"k")
-    assert notes.has_room_for_deletions
+    assert notes.tombstones_fit_quota
 
 
 @pytest.fixture
 def isolated() -> DueKeys:
     """An isolated member has deleted two keys; it created "k" when it had no room for that."""
     notes = DueKeys()
-    notes.deletions_bytes_max = 0
+    notes.tombstone_bytes_max = 0
     for key in (b"early", b"k"):
         notes.set_isolated(is_isolated=True)
-        notes.created(key)
+        notes.on_created_in_minority(key)
         notes.put(key, record(None))
     return notes
 
@@ -127,28 +127,28 @@ def isolated() -> DueKeys:
 def test_only_deleted_keys_that_were_created_without_room_need_no_tombstone(isolated) -> None:
     isolated.set_isolated(is_isolated=True)
     isolated.put(b"shared", record(None))
-    assert isolated.unshared_deletions == {b"k": 0}
+    assert isolated.unshared_tombstones == {b"k": 0}
     isolated.put(b"k", record(b"v"))
-    assert isolated.unshared_deletions == {}
+    assert isolated.unshared_tombstones == {}
 
 
 def test_all_tombstones_are_needed_once_there_is_a_peer(isolated) -> None:
     isolated.set_isolated(is_isolated=False)
-    isolated.created(b"l")
+    isolated.on_created_in_minority(b"l")
     isolated.put(b"l", record(None))
-    assert isolated.unshared_deletions == {}
+    assert isolated.unshared_tombstones == {}
 
 
 def test_a_dropped_key_is_no_longer_unshared(isolated) -> None:
     isolated.drop(b"k")
     isolated.put(b"k", record(None))
-    assert isolated.unshared_deletions == {}
+    assert isolated.unshared_tombstones == {}
 
 
 def test_the_tombstones_of_too_many_unshared_keys_are_needed(isolated) -> None:
     for number in range(UNSHARED_MAX - 2):
-        isolated.created(b"%d" % number)
+        isolated.on_created_in_minority(b"%d" % number)
     for key in (b"last", b"beyond"):
-        isolated.created(key)
+        isolated.on_created_in_minority(key)
         isolated.put(key, record(None))
-    assert list(isolated.unshared_deletions) == [b"k", b"last"]
+    assert list(isolated.unshared_tombstones) == [b"k", b"last"]

@@ -5,23 +5,23 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.clock.expiries import StoredTime
-from meshlb.core.consensus.acceptor import FOUNDING_KEY, LIST_KEY
+from meshlb.core.consensus.acceptor import FOUNDING_KEY, NEXT_LIST_KEY
 from meshlb.core.consensus.ballots import LISTS_MAX
 from meshlb.core.consensus.electorate import (
-    ALONE_AFTER_S,
-    ALONE_AT_START_S,
+    ABANDON_CLUSTER_AFTER_S,
     ANCESTORS_MAX,
-    CONSIDER_S,
-    GIVES_UP_AFTER_S,
-    LATE_SPARES_S,
-    LEAP,
+    CHECK_EVERY_S,
+    IDLE_CHECK_S_MAX,
+    LONG_ABSENCE_S,
     LOSS_POSSIBLE,
+    MINORITY_AFTER_S,
+    MINORITY_AT_START_S,
+    PROPOSAL_STAGGER_S,
+    REFOUNDING_STEP,
     RENAMED,
     REPLACED_AFTER_S,
-    REST_S_MAX,
-    SPARED_S,
-    TURN_S,
     VOTERS_MAX,
+    WAIT_FOR_CANDIDATES_S,
     NextVoters,
     are_unrelated,
 )
@@ -41,7 +41,7 @@ from tests.fakes.voters import Cluster
 from tests.unit.core.consensus.elector import ANCESTOR, NUMBER, ORIGIN, Elector, Proposal, voters_of
 
 SETTLE_S = 10.0
-"""Long enough for a few changes of the list, and shorter than `SPARED_S`."""
+"""Long enough for a few changes of the list, and shorter than `LONG_ABSENCE_S`."""
 
 
 @pytest.mark.parametrize("names", ["a", "ab", "abc", "abcdefgh"])
@@ -59,7 +59,7 @@ def test_newcomers_get_their_votes_one_at_a_time() -> None:
 def test_a_voter_that_is_away_keeps_its_vote_while_nobody_can_replace_it() -> None:
     cluster = Cluster("abc")
     cluster.stop("c")
-    cluster.run(2 * SPARED_S)
+    cluster.run(2 * LONG_ABSENCE_S)
     assert cluster.lists == ["abc"]
 
 
@@ -76,7 +76,7 @@ def test_a_newcomer_replaces_a_voter_that_is_away_for_longer_than_a_restart_take
 def test_an_even_list_drops_a_voter_that_is_away_for_long() -> None:
     cluster = Cluster("abcd")
     cluster.stop("d")
-    cluster.run(SPARED_S)
+    cluster.run(LONG_ABSENCE_S)
     assert cluster.lists == ["abcd"]
     cluster.run(SETTLE_S)
     assert cluster.lists == ["abcd", "abc"]
@@ -85,7 +85,7 @@ def test_an_even_list_drops_a_voter_that_is_away_for_long() -> None:
 def test_a_full_list_waits_longer_before_it_replaces_a_voter() -> None:
     cluster = Cluster("abcdefgh")
     cluster.stop("g")
-    cluster.run(SPARED_S)
+    cluster.run(LONG_ABSENCE_S)
     assert cluster.lists == ["abcdefg"]
     cluster.run(SETTLE_S)
     assert cluster.lists == ["abcdefg", "abcdef", "abcdefh"]
@@ -94,7 +94,7 @@ def test_a_full_list_waits_longer_before_it_replaces_a_voter() -> None:
 def test_a_voter_that_an_operator_gives_up_loses_its_vote_at_once() -> None:
     cluster = Cluster("abc")
     cluster.stop("c")
-    cluster.members[NodeName("a")].give_up(NodeName("c"), cluster.now)
+    cluster.members[NodeName("a")].give_up_voter(NodeName("c"), cluster.now)
     cluster.run(SETTLE_S)
     assert cluster.lists == ["abc", "ab"]
 
@@ -125,7 +125,7 @@ def test_a_minority_changes_no_list() -> None:
     for name in "bc":
         cluster.stop(name)
     cluster.start("de")
-    cluster.run(2 * SPARED_S)
+    cluster.run(2 * LONG_ABSENCE_S)
     assert cluster.lists == ["abc"]
 
 
@@ -169,7 +169,7 @@ def test_a_member_would_join_any_cluster_once_it_has_long_been_without_its_own()
     member = cluster.members[NodeName("c")]
     cluster.cut_off("c")
     assert member.clusters == cluster.members[NodeName("a")].clusters != ()
-    cluster.run(GIVES_UP_AFTER_S)
+    cluster.run(ABANDON_CLUSTER_AFTER_S)
     assert member.clusters == ()
     assert Cluster("a").members[NodeName("a")].clusters == (), "so would the only voter"
 
@@ -182,7 +182,7 @@ def test_a_member_that_has_given_up_its_cluster_joins_one_that_it_is_connected_t
     cluster.disks[NodeName("x")] = lost.disks[NodeName("x")]
     cluster.start("x")
     cluster.tell(NodeName("x"), MembersChanged(frozenset(cluster.members), 2, False, False))
-    cluster.run(GIVES_UP_AFTER_S - 1)
+    cluster.run(ABANDON_CLUSTER_AFTER_S - 1)
     assert "a" not in cluster.members[NodeName("x")].voters_list.names
     cluster.run(2.0)
     assert cluster.members[NodeName("x")].voters_list.names[:3] == ("a", "b", "c")
@@ -212,11 +212,11 @@ def test_values_may_be_lost_only_if_the_lost_voters_were_a_majority(
     cluster = Cluster(names)
     for name in lost:
         cluster.stop(name)
-        cluster.members[NodeName("a")].give_up(NodeName(name), cluster.now)
+        cluster.members[NodeName("a")].give_up_voter(NodeName(name), cluster.now)
     cluster.run(SETTLE_S)
     last = cluster.all(VotersChanged)[-1]
     assert (cluster.lists[-1], last.is_loss_possible, last.is_left_out) == ("a", may_lose, False)
-    assert last.number == LEAP
+    assert last.number == REFOUNDING_STEP
 
 
 def test_a_member_that_lags_waits_that_much_longer_before_it_considers_itself_alone() -> None:
@@ -224,19 +224,19 @@ def test_a_member_that_lags_waits_that_much_longer_before_it_considers_itself_al
     cluster.run(SETTLE_S)
     cluster.tell(c, MembersChanged(frozenset(cluster.members), 3, False, has_majority=False))
     cluster.tell(c, ProcessLagged(1.0))
-    cluster.run(ALONE_AFTER_S + 0.5, step_s=0.1)
-    assert not cluster.members[c].is_alone
+    cluster.run(MINORITY_AFTER_S + 0.5, step_s=0.1)
+    assert not cluster.members[c].is_in_minority
     cluster.run(1.5, step_s=0.1)
-    assert cluster.members[c].is_alone
+    assert cluster.members[c].is_in_minority
 
 
 def test_a_member_that_stood_still_waits_longer_before_it_considers_itself_alone() -> None:
     cluster, c = Cluster("abc"), NodeName("c")
     cluster.tell(c, ProcessPaused(1.5))
     cluster.cut_off("c")
-    assert not cluster.members[c].is_alone
-    cluster.run(ALONE_AT_START_S)
-    assert cluster.members[c].is_alone
+    assert not cluster.members[c].is_in_minority
+    cluster.run(MINORITY_AT_START_S)
+    assert cluster.members[c].is_in_minority
 
 
 def test_a_list_whose_number_fits_no_ballot_is_not_adopted() -> None:
@@ -271,14 +271,19 @@ def test_voters_stay_as_they_are_once_the_numbers_of_lists_are_used_up() -> None
 
 LATER = {"number": NUMBER + 1}
 FOREIGN = {"origin": ORIGIN - 1, "voters": voters_of("xyz")}
-DESCENDANT = {"number": LEAP, "origin": 80, "ancestors": (ORIGIN,), "voters": voters_of("b")}
+DESCENDANT = {
+    "number": REFOUNDING_STEP,
+    "origin": 80,
+    "ancestors": (ORIGIN,),
+    "voters": voters_of("b"),
+}
 NO_LIST = {"number": 0, "origin": 0, "voters": ()}
 
 
 @pytest.mark.parametrize(
     ("stray", "store", "successor"),
     [
-        (StrayState.NOT, ord("a"), 0),
+        (StrayState.NOT_STRAY, ord("a"), 0),
         (StrayState.STALE, 0, 0),
         (StrayState.FOREIGN, 0, 0),
         (StrayState.RENAMED, 0, ord("a")),
@@ -292,7 +297,7 @@ def test_a_member_with_stray_records_names_no_store_and_has_no_vote(
     said = a.electorate.own_state()
     assert (said.store, said.successor) == (store, successor)
     assert a.acceptor.is_voter == a.electorate.has_all_voters == bool(store)
-    a.electorate.cleared()
+    a.electorate.on_strays_cleared()
     assert (a.acceptor.is_voter, a.told(), a.proven()) == (True, "bc", "abc")
 
 
@@ -300,7 +305,7 @@ def test_a_member_with_stray_records_names_no_store_and_has_no_vote(
 def test_a_voter_with_another_store_or_list_is_missing(said) -> None:
     a = Elector()
     a.hear("c", **said)
-    assert (a.electorate.others(), a.electorate.has_all_voters) == (["b"], False)
+    assert (a.electorate.connected_voters(), a.electorate.has_all_voters) == (["b"], False)
 
 
 def test_an_outdated_voter_has_no_vote_and_is_not_missed() -> None:
@@ -310,7 +315,7 @@ def test_an_outdated_voter_has_no_vote_and_is_not_missed() -> None:
 
 def test_a_voter_has_to_prove_its_store_again_on_a_new_stream() -> None:
     a = Elector()
-    a.electorate.connected("c")
+    a.electorate.on_peer_connected("c")
     assert (a.told(), a.proven(), a.electorate.related_peers()) == ("c", "ab", {"b": True})
     assert a.proposal() is None
 
@@ -319,14 +324,14 @@ def test_a_member_that_abstains_sends_its_state_once_its_vote_is_on_disk() -> No
     a = Elector(peers="bcd")
     a.member.abstains = "no room"
     a.member.save()
-    a.electorate.announce()
-    a.electorate.lost("d")
-    a.electorate.tell_without_disk(set("bde"))
+    a.electorate.broadcast_state()
+    a.electorate.on_peer_lost("d")
+    a.electorate.send_postponed_state(set("bde"))
     assert a.told() == ""
     a.disk.commit()
     for _ in range(2):
-        a.electorate.tell_without_disk(set("bde"))
-    assert [(sent.peer, sent.at_once) for sent in a.member.effects] == [("b", True)]
+        a.electorate.send_postponed_state(set("bde"))
+    assert [(sent.peer, sent.before_commit) for sent in a.member.effects] == [("b", True)]
 
 
 @pytest.mark.parametrize(
@@ -361,9 +366,9 @@ def test_a_member_joins_a_connected_cluster_after_15_s_without_a_majority() -> N
     a = Elector(peers="d")
     a.meet("x", **FOREIGN, **LATER, has_majority=True)
     a.lose_majority(for_s=14.75)
-    assert not a.electorate.join_another()
+    assert not a.electorate.join_other_cluster()
     a.is_alone(after_s=0.25)
-    assert a.electorate.join_another()
+    assert a.electorate.join_other_cluster()
     assert (a.state.voters, a.electorate.clusters) == (voters_of("xyz"), ())
     a.see(has_majority=True)
     assert not a.is_alone()
@@ -373,10 +378,15 @@ def test_a_member_joins_a_connected_cluster_after_15_s_without_a_majority() -> N
 @pytest.mark.parametrize(
     ("voters", "before", "said", "after"),
     [
-        ("abc", StrayState.NOT, LATER | {"voters": voters_of("bc")}, StrayState.STALE),
-        ("abc", StrayState.NOT, DESCENDANT, StrayState.FOREIGN),
-        ("abc", StrayState.NOT, DESCENDANT | {"voters": voters_of("a")}, StrayState.NOT),
-        ("bcd", StrayState.NOT, DESCENDANT, StrayState.STALE),
+        ("abc", StrayState.NOT_STRAY, LATER | {"voters": voters_of("bc")}, StrayState.STALE),
+        ("abc", StrayState.NOT_STRAY, DESCENDANT, StrayState.FOREIGN),
+        (
+            "abc",
+            StrayState.NOT_STRAY,
+            DESCENDANT | {"voters": voters_of("a")},
+            StrayState.NOT_STRAY,
+        ),
+        ("bcd", StrayState.NOT_STRAY, DESCENDANT, StrayState.STALE),
         ("bcd", StrayState.RENAMED, DESCENDANT, StrayState.FOREIGN),
         ("bcd", StrayState.RENAMED, LATER, StrayState.RENAMED),
     ],
@@ -393,7 +403,7 @@ def test_an_adopted_list_decides_what_becomes_of_the_records(voters, before, sai
 
 
 @pytest.mark.parametrize(
-    ("time", "said", "is_former"),
+    ("time", "said", "is_of_former_cluster"),
     [
         (StoredTime(), FOREIGN | LATER, True),
         (None, FOREIGN | LATER, False),
@@ -410,7 +420,7 @@ def test_only_an_unrelated_cluster_has_another_clock(time, said, is_former) -> N
 def test_a_repeated_state_is_skipped_only_if_it_has_the_present_list(said) -> None:
     a = Elector()
     a.hear("b", **said)
-    assert a.electorate.is_repeated("b", a.state_of("b", **said)) == (said == {})
+    assert a.electorate.has_only_new_progress("b", a.state_of("b", **said)) == (said == {})
 
 
 def test_a_member_without_a_list_is_of_no_cluster() -> None:
@@ -423,7 +433,7 @@ def test_a_member_without_a_list_is_of_no_cluster() -> None:
 
 def test_only_other_clusters_are_told_when_the_majority_comes_or_goes() -> None:
     a = Elector()
-    a.electorate.connected("d")
+    a.electorate.on_peer_connected("d")
     a.meet("x", **FOREIGN)
     for has_majority, told in ((True, ""), (False, "x"), (False, ""), (True, "x")):
         a.see(has_majority=has_majority)
@@ -444,14 +454,19 @@ def test_a_decided_list_is_adopted_once_with_its_ancestors(
 ) -> None:
     a = Elector(voters)
     chosen = Proposal(voters_of("ab"), origin=origin, marks=marks).packed()
-    assert [a.electorate.decided(chosen), a.electorate.decided(chosen)] == [True, False]
+    assert [a.electorate.on_list_decided(chosen), a.electorate.on_list_decided(chosen)] == [
+        True,
+        False,
+    ]
     assert (a.state.origin, a.state.ancestors, a.told()) == (origin, ancestors, "bc")
 
 
-@pytest.mark.parametrize(("number", "adopted"), [(NUMBER, []), (LEAP, [LEAP]), (LISTS_MAX, [])])
+@pytest.mark.parametrize(
+    ("number", "adopted"), [(NUMBER, []), (REFOUNDING_STEP, [REFOUNDING_STEP]), (LISTS_MAX, [])]
+)
 def test_a_restored_voter_gives_up_its_vote_and_adopts_only_a_later_list(number, adopted) -> None:
     a = Elector()
-    a.electorate.restored(a.state_of("b", number=number))
+    a.electorate.on_own_disk_restored(a.state_of("b", number=number))
     assert [each.number for each in a.member.effects if type(each) is VotersChanged] == adopted
     assert (a.acceptor.is_voter, a.told(), a.proven()) == (False, "bc", "bc")
 
@@ -466,7 +481,7 @@ def test_a_member_counts_as_restored_while_its_old_records_or_vote_remain(
     a = Elector("Abc", stray=StrayState.RESTORED, is_restored=True)
     a.hear("b", **LATER, voters=voters_of(voters))
     assert a.state.is_restored is with_records
-    a.electorate.cleared()
+    a.electorate.on_strays_cleared()
     assert a.state.is_restored is without_records
 
 
@@ -477,12 +492,14 @@ def test_a_member_counts_as_restored_while_its_old_records_or_vote_remain(
 def test_a_member_relies_only_on_a_majority_of_the_voters(peers, are_enough) -> None:
     a = Elector("abcd", peers)
     assert a.electorate.may_miss_records is not are_enough
-    assert a.electorate.may_rely_on_others is are_enough
+    assert a.electorate.is_majority_caught_up is are_enough
     a.see(has_majority=False)
-    assert not a.electorate.may_rely_on_others
+    assert not a.electorate.is_majority_caught_up
 
 
-@pytest.mark.parametrize(("gap_s", "patience_s"), [(1.0, ALONE_AFTER_S), (3.0, ALONE_AT_START_S)])
+@pytest.mark.parametrize(
+    ("gap_s", "patience_s"), [(1.0, MINORITY_AFTER_S), (3.0, MINORITY_AT_START_S)]
+)
 def test_a_gap_between_calls_counts_as_a_pause_and_no_lag_ends_being_alone(
     gap_s, patience_s
 ) -> None:
@@ -515,7 +532,7 @@ def test_votes_are_short_if_abstentions_leave_no_majority(
     a.member.abstains = "no room" if "a" in abstainers else ""
     a.member.abstainers = dict.fromkeys(set(abstainers) - {"a"}, False)
     assert a.is_short() is at_once
-    assert a.is_short(after_s=ALONE_AT_START_S - 0.25) is at_once
+    assert a.is_short(after_s=MINORITY_AT_START_S - 0.25) is at_once
     assert a.is_short(after_s=0.25) is later
 
 
@@ -525,19 +542,19 @@ def test_each_shortage_of_votes_has_its_own_wait_which_is_longer_after_a_pause()
     for _ in range(2):
         a.meet("c")
         assert not a.is_short()
-        a.electorate.lost("c")
+        a.electorate.on_peer_lost("c")
         assert [a.is_short(after_s) for after_s in (0, 0.75, 0.25)] == [False, False, True]
-    a.electorate.stood_still(a.now)
+    a.electorate.on_process_paused(a.now)
     assert [a.is_short(after_s) for after_s in (0, 3.75, 0.25)] == [False, False, True]
 
 
 def test_an_idle_member_rests_for_a_limited_time() -> None:
     a = Elector()
     a.proposal()
-    a.is_alone(after_s=REST_S_MAX - CONSIDER_S)
-    assert a.electorate.rest(a.now)
-    assert a.electorate.due_at == a.now + CONSIDER_S
-    assert not a.electorate.rest(a.electorate.due_at)
+    a.is_alone(after_s=IDLE_CHECK_S_MAX - CHECK_EVERY_S)
+    assert a.electorate.go_idle(a.now)
+    assert a.electorate.due_at == a.now + CHECK_EVERY_S
+    assert not a.electorate.go_idle(a.electorate.due_at)
 
 
 @pytest.mark.parametrize(
@@ -546,9 +563,12 @@ def test_an_idle_member_rests_for_a_limited_time() -> None:
         pytest.param(lambda a: a.see(live=frozenset("ab")), id="away"),
         pytest.param(lambda a: a.meet("d"), id="newcomer"),
         pytest.param(lambda a: a.see(has_majority=False), id="minority"),
-        pytest.param(lambda a: a.electorate.stood_still(a.now), id="paused"),
+        pytest.param(lambda a: a.electorate.on_process_paused(a.now), id="paused"),
         pytest.param(lambda a: a.member.abstainers.update(b=False, c=False), id="short"),
-        pytest.param(lambda a: a.electorate.note_absent({"c"}, a.now, has_room=True), id="silent"),
+        pytest.param(
+            lambda a: a.electorate.track_unresponsive({"c"}, a.now, tombstones_fit=True),
+            id="silent",
+        ),
     ],
 )
 def test_a_member_does_not_rest_while_it_waits_for_a_timeout(disturb) -> None:
@@ -557,7 +577,7 @@ def test_a_member_does_not_rest_while_it_waits_for_a_timeout(disturb) -> None:
     disturb(a)
     a.is_short()
     a.proposal()
-    assert not a.electorate.rest(a.now)
+    assert not a.electorate.go_idle(a.now)
 
 
 # What it proposes --------------------------------------------------------------------------
@@ -567,8 +587,8 @@ def assert_proposes(a: Elector, expected: Proposal | None, *, after_s: float) ->
     """Check that the proposal comes after that time, and no earlier."""
     if after_s:
         assert a.proposal() is None
-        assert a.proposal(after_s - CONSIDER_S) is None
-        a.now += CONSIDER_S
+        assert a.proposal(after_s - CHECK_EVERY_S) is None
+        a.now += CHECK_EVERY_S
     assert a.proposal() == expected
 
 
@@ -578,7 +598,7 @@ def next_list(names: str) -> Proposal | None:
 
 def new_start(voters: tuple[Voter, ...], marks: int) -> Proposal:
     """Return the proposal that follows the loss of most voters (E18)."""
-    return Proposal(voters, LEAP, ord("a") ^ LEAP, marks, FOUNDING_KEY)
+    return Proposal(voters, REFOUNDING_STEP, ord("a") ^ REFOUNDING_STEP, marks, FOUNDING_KEY)
 
 
 @pytest.mark.parametrize(
@@ -586,15 +606,15 @@ def new_start(voters: tuple[Voter, ...], marks: int) -> Proposal:
     [
         ("a", "b", "ab", 0),
         ("abc", "bcde", "abcd", 0),
-        ("12a", "12b", "12ab", 2 * TURN_S),  # Two peers have lower names.
+        ("12a", "12b", "12ab", 2 * PROPOSAL_STAGGER_S),  # Two peers have lower names.
         ("abC", "bcd", "abc", 0),
         ("abc", "bd", "ab", REPLACED_AFTER_S),
         ("abcd", "bce", "abc", REPLACED_AFTER_S),
-        ("abcd", "bc", "abc", SPARED_S),
-        ("abcdefg", "bcdefh", "abcdef", SPARED_S),
-        ("abcdefg", "bcdefgh", "", SPARED_S),
-        ("abc", "b", "", SPARED_S),
-        ("abc", "de", "", SPARED_S),
+        ("abcd", "bc", "abc", LONG_ABSENCE_S),
+        ("abcdefg", "bcdefh", "abcdef", LONG_ABSENCE_S),
+        ("abcdefg", "bcdefgh", "", LONG_ABSENCE_S),
+        ("abc", "b", "", LONG_ABSENCE_S),
+        ("abc", "de", "", LONG_ABSENCE_S),
     ],
 )
 def test_the_next_list_is_proposed_when_it_is_due(voters, peers, proposed, after_s) -> None:
@@ -615,8 +635,8 @@ def test_the_first_list_waits_4_s_for_a_missing_founder(peers, after_s) -> None:
 def test_a_choice_keeps_a_decided_list_and_drops_a_founding_that_is_no_longer_due() -> None:
     a = Elector(voters="")
     mine, decided = Value(b"mine"), Value(b"decided")
-    found = a.electorate.choice(NextVoters(FOUNDING_KEY, mine))
-    follow = a.electorate.choice(NextVoters(LIST_KEY, mine))
+    found = a.electorate.change_for(NextVoters(FOUNDING_KEY, mine))
+    follow = a.electorate.change_for(NextVoters(NEXT_LIST_KEY, mine))
     assert (found(None), follow(None)) == ((None, b""), (mine, b"mine"))
     a.see(may_found=True)
     assert found(None) == (mine, b"mine")
@@ -632,20 +652,20 @@ def test_no_list_is_proposed_until_a_majority_is_whole_under_the_present_one(sai
     assert a.proposal() is None
     a.hear("b")
     assert a.proposal() is None, "the next check is not due yet"
-    assert a.proposal(CONSIDER_S) == next_list("abcd")
+    assert a.proposal(CHECK_EVERY_S) == next_list("abcd")
 
 
 def test_no_newcomer_gets_a_vote_if_it_abstains_or_the_numbers_are_used_up() -> None:
     a = Elector(peers="bcd")
     a.member.abstainers["d"] = True
     assert a.proposal() is None
-    assert Elector(peers="bcd", number=LISTS_MAX - 2 * LEAP).proposal() is None
+    assert Elector(peers="bcd", number=LISTS_MAX - 2 * REFOUNDING_STEP).proposal() is None
 
 
 def test_a_voter_is_given_up_only_until_it_is_back() -> None:
     a = Elector(peers="b")
     assert a.proposal() is None
-    a.electorate.give_up("c", a.now)
+    a.electorate.give_up_voter("c", a.now)
     assert a.proposal() == next_list("ab")
     a.meet("c")
     assert a.proposal() is None
@@ -680,17 +700,17 @@ def test_a_voter_is_outdated_after_10_s_if_its_deletions_have_no_room(
     a.see(live=frozenset(live))
     a.proposal()
     for after_s, expected in ((0.5, None), (9.5, None), (0.5, next_list(proposed))):
-        a.electorate.note_absent(set(silent), a.now + after_s, has_room=has_room)
+        a.electorate.track_unresponsive(set(silent), a.now + after_s, tombstones_fit=has_room)
         assert a.proposal(after_s) == expected
-    a.electorate.stood_still(a.now)
-    assert a.proposal(CONSIDER_S) is None, "this member may have been the absent one"
+    a.electorate.on_process_paused(a.now)
+    assert a.proposal(CHECK_EVERY_S) is None, "this member may have been the absent one"
 
 
 def test_a_crowded_zone_loses_a_vote_only_after_waiting_for_late_members() -> None:
     a = Elector("abcd", peers="bcd")
     a.see(zones={"a": "east", "b": "east"})
     a.meet("e", store=0)
-    assert_proposes(a, next_list("acd"), after_s=LATE_SPARES_S)
+    assert_proposes(a, next_list("acd"), after_s=WAIT_FOR_CANDIDATES_S)
 
 
 def test_the_rest_start_again_only_once_every_voter_is_accounted_for() -> None:
@@ -709,11 +729,11 @@ def test_a_new_start_that_has_begun_is_finished_with_the_list_that_was_accepted(
 
 def test_a_member_with_a_store_takes_over_if_all_voters_are_given_up() -> None:
     a = Elector("b", peers="", stray=StrayState.STALE)
-    a.electorate.give_up("b", a.now)
+    a.electorate.give_up_voter("b", a.now)
     assert a.proposal() is None
-    a.electorate.cleared()
-    assert a.proposal(CONSIDER_S) == new_start(voters_of("a"), LOSS_POSSIBLE)
-    assert a.electorate.founders() == Quorum(NUMBER, ("a",), 1)
+    a.electorate.on_strays_cleared()
+    assert a.proposal(CHECK_EVERY_S) == new_start(voters_of("a"), LOSS_POSSIBLE)
+    assert a.electorate.founding_quorum() == Quorum(NUMBER, ("a",), 1)
 
 
 @pytest.mark.parametrize(
@@ -728,7 +748,7 @@ def test_restored_voters_are_kept_if_they_are_a_majority_or_all_that_is_left(
     voters, restored, kept
 ) -> None:
     a = Elector(voters)
-    a.lose_majority(for_s=ALONE_AT_START_S)
+    a.lose_majority(for_s=MINORITY_AT_START_S)
     a.hear("c", store=1)
     for successor, name in enumerate(restored, start=2):
         a.hear(name, store=0, successor=successor, is_restored=True, is_whole=False)
@@ -739,20 +759,20 @@ def test_a_renamed_voter_is_counted_after_4_s_unless_the_original_is_there() -> 
     a = Elector("ab", peers="")
     for copy in "xy":
         a.meet(copy, store=0, former=ord("b"), successor=ord(copy))
-    assert a.electorate.founders().names == ("a", "b")
+    assert a.electorate.founding_quorum().names == ("a", "b")
     a.lose_majority(for_s=3.5)
     assert a.proposal() is None
     a.is_alone(after_s=0.5)
     assert a.proposal() == new_start(voters_of("ax"), RENAMED)
     a.meet("b")
-    assert a.electorate.founders().names == ("a", "b")
+    assert a.electorate.founding_quorum().names == ("a", "b")
     a.meet("b", store=1)
-    assert a.electorate.founders().names == ("a", "x")
+    assert a.electorate.founding_quorum().names == ("a", "x")
 
 
 def test_of_two_voters_one_may_be_given_up_only_by_a_new_start() -> None:
     a = Elector("ab", peers="")
-    a.electorate.give_up("b", a.now)
+    a.electorate.give_up_voter("b", a.now)
     assert a.proposal() == new_start(voters_of("a"), marks=0)
 
 
@@ -765,7 +785,7 @@ def test_a_witness_loses_its_vote_if_only_one_other_voter_is_left() -> None:
 def test_a_restored_member_is_not_mistaken_for_a_renamed_one() -> None:
     a = Elector(stray=StrayState.RESTORED, is_restored=True, is_whole=False, store=2)
     a.hear("c", store=1)
-    a.lose_majority(for_s=ALONE_AT_START_S)
+    a.lose_majority(for_s=MINORITY_AT_START_S)
     proposal = a.proposal()
     assert (proposal.voters, proposal.marks) == (voters_of("b"), LOSS_POSSIBLE)
 

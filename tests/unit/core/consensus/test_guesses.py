@@ -11,7 +11,7 @@ import pytest
 from meshlb.core.clock.expiries import ClockStep, StepCause, StoredTime, TimeFrame
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import ZERO
-from meshlb.core.consensus.guesses import KEYS_PER_STEP, NOTE_KEYS, Guesses
+from meshlb.core.consensus.guesses import KEYS_PER_BATCH, UNDO_NOTE_PREFIX, ClockGuesses
 from meshlb.core.consensus.state import LocalMember
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.wire.values import KeyRecord
@@ -37,28 +37,30 @@ class Restarted:
 
     def restart(self, pause_ms: int) -> None:
         self.wall_ms = STOPPED_MS + pause_ms
-        self.guesses = Guesses(self.member, self.disk, self.acceptor)
-        self.guesses.use(TimeFrame(doubt_ms=pause_ms, is_guess=True))
+        self.guesses = ClockGuesses(self.member, self.disk, self.acceptor)
+        self.guesses.set_time(TimeFrame(doubt_ms=pause_ms, is_guess=True))
 
     def write(self, value: Value | None, key: bytes = b"k", accepted: Ballot | None = None) -> None:
-        before = self.acceptor.known(key)
+        before = self.acceptor.record_of(key)
         accepted = accepted or before.accepted._replace(stamp=before.accepted.stamp + 100)
-        self.guesses.changed(key, before, accepted, value, self.wall_ms)
+        self.guesses.on_local_change(key, before, accepted, value, self.wall_ms)
         self.acceptor.learn(KeyRecord(key, accepted, value, ()))
 
     def step(self, pause_ms: int, cause: StepCause = StepCause.CLOCK_SET) -> None:
         shown_ms = STOPPED_MS + pause_ms
         frame = TimeFrame(doubt_ms=pause_ms, is_guess=cause is StepCause.NEW_GUESS)
-        self.guesses.use(frame, [ClockStep(cause, shown_ms - self.wall_ms, shown_ms, pause_ms)])
+        self.guesses.set_time(
+            frame, [ClockStep(cause, shown_ms - self.wall_ms, shown_ms, pause_ms)]
+        )
         self.wall_ms = shown_ms
 
     def correct(self, pause_ms: int, cause: StepCause = StepCause.CLOCK_SET) -> Value | None:
         """Learn that the pause was `pause_ms`, and return the corrected value of `k`."""
         self.step(pause_ms, cause)
         if self.guesses.due_at == 0.0:
-            self.guesses.correct(0.0)
-        assert (self.guesses.due_at, self.guesses.is_apart) == (math.inf, False)
-        assert self.guesses.count == self.notes
+            self.guesses.correct_next_batch(0.0)
+        assert (self.guesses.due_at, self.guesses.is_clock_unsettled) == (math.inf, False)
+        assert self.guesses.undo_note_count == self.notes
         if cause is StepCause.CLOCK_SET:
             state = self.member.state
             assert (self.notes, state.has_guessed_wrong, state.has_shared_guess) == (
@@ -66,11 +68,11 @@ class Restarted:
                 False,
                 False,
             )
-        return self.acceptor.known(b"k").value
+        return self.acceptor.record_of(b"k").value
 
     @property
     def notes(self) -> int:
-        return sum(key.startswith(NOTE_KEYS) for key, _ in self.disk.scan(None, 10_000))
+        return sum(key.startswith(UNDO_NOTE_PREFIX) for key, _ in self.disk.scan(None, 10_000))
 
     @property
     def aside(self) -> list[Value | None]:
@@ -132,7 +134,11 @@ def test_nothing_is_hidden_or_noted_once_the_clock_is_set() -> None:
     node.correct(900)
     node.write(OLD)
     node.guesses.delete_hidden(b"k", node.wall_ms)
-    assert (node.guesses.doubt_ms(b"k", OLD), node.notes, node.disk.get(b"k").value) == (0, 0, OLD)
+    assert (node.guesses.hidden_for_ms(b"k", OLD), node.notes, node.disk.get(b"k").value) == (
+        0,
+        0,
+        OLD,
+    )
 
 
 def test_an_expiry_is_in_doubt_only_for_the_pauses_since_it_was_computed() -> None:
@@ -140,7 +146,7 @@ def test_an_expiry_is_in_doubt_only_for_the_pauses_since_it_was_computed() -> No
     guessed = Value(b"", 3_000)
     node.write(guessed)
     node.restart(900)
-    doubts_ms = [node.guesses.doubt_ms(b"k", value) for value in (None, NEW, OLD, guessed)]
+    doubts_ms = [node.guesses.hidden_for_ms(b"k", value) for value in (None, NEW, OLD, guessed)]
     assert doubts_ms == [0, 0, 900, 800]
 
 
@@ -160,7 +166,7 @@ def test_a_change_that_no_peer_has_is_undone_with_the_earlier_ballot() -> None:
     node.write(NEW)
     node.correct(100)
     assert node.disk.get(b"k").accepted == AGREED
-    assert node.member.notes.expiries.get(b"k") == OLD.expires_at_ms
+    assert node.member.due_keys.expiries.get(b"k") == OLD.expires_at_ms
 
 
 @pytest.mark.parametrize(
@@ -265,7 +271,9 @@ def test_a_member_keeps_apart_only_while_records_need_a_correction(
     node.write(written)
     node.step(pause_ms, cause)
     guesses = node.guesses
-    assert guesses.is_correcting == guesses.is_apart == guesses.has_changed == is_correcting
+    assert (
+        guesses.is_correcting == guesses.is_clock_unsettled == guesses.has_changed == is_correcting
+    )
 
 
 def test_a_member_keeps_apart_until_it_has_the_clock_of_its_new_cluster() -> None:
@@ -273,7 +281,7 @@ def test_a_member_keeps_apart_until_it_has_the_clock_of_its_new_cluster() -> Non
     node.write(None, b"deleted")
     node.member.state.has_former_clock = True
     node.step(100)
-    assert node.guesses.is_apart
+    assert node.guesses.is_clock_unsettled
     assert node.correct(300, StepCause.OTHER_CLUSTER) == Value(b"old", 1_700)
     assert node.disk.get(b"k").accepted == AGREED
 
@@ -281,18 +289,18 @@ def test_a_member_keeps_apart_until_it_has_the_clock_of_its_new_cluster() -> Non
 @pytest.mark.parametrize("cause", StepCause)
 def test_many_keys_are_corrected_in_steps_and_each_one_once(cause: StepCause) -> None:
     node = Restarted(None, 100)
-    keys = [b"%03d" % number for number in range(KEYS_PER_STEP + 1)]
+    keys = [b"%03d" % number for number in range(KEYS_PER_BATCH + 1)]
     for key in keys:
         if cause is StepCause.OTHER_CLUSTER:
             node.disk.put(key, Record(ZERO, AGREED, OLD))
         else:
             node.write(OLD, key)
     node.restart(100)
-    assert node.guesses.count == node.notes
+    assert node.guesses.undo_note_count == node.notes
     node.step(300, cause)
-    node.guesses.correct(5.0)
+    node.guesses.correct_next_batch(5.0)
     assert 5.0 < node.guesses.due_at < 5.1
-    node.guesses.correct(5.1)
+    node.guesses.correct_next_batch(5.1)
     assert {node.disk.get(key).value for key in keys} == {Value(b"old", 1_700)}
     assert (node.guesses.due_at, node.member.state.corrected_upto) == (math.inf, b"")
 

@@ -1,6 +1,6 @@
 """Read leases, by which the member A reads the values that it wrote last without asking B or C.
 
-A calls `hold` when a majority has confirmed its record. From then on `attempt_of` returns the
+A calls `add_key` when a majority has confirmed its record. From then on `leased_ballot` returns the
 record's ballot while A may read locally, and None while it must ask the voters.
 """
 
@@ -9,14 +9,14 @@ import random
 
 import pytest
 
-from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_of
+from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_ballot
 from meshlb.core.consensus.events import Send
 from meshlb.core.consensus.leases import (
-    ASKS_ALL_S,
-    HELD_MAX,
+    ASK_ALL_FOR_S,
     LEASE_S,
-    RENEW_S,
-    SURE_PART,
+    LEASED_KEYS_MAX,
+    RENEW_AFTER_S,
+    SAFETY_FACTOR,
     GrantedLeases,
     ReadLeases,
 )
@@ -34,7 +34,7 @@ STORE_A, STORE_B, STORE_C = 7, 8, 9
 
 def a_record(proposer: int = STORE_A) -> Record:
     accepted = Ballot(counter=1 << COUNT_BITS | 5, proposer=proposer)
-    return Record(next_of(accepted), accepted, Value(b"v"))
+    return Record(next_ballot(accepted), accepted, Value(b"v"))
 
 
 RECORD = a_record()
@@ -45,7 +45,7 @@ def member() -> LocalMember:
     member = LocalMember(Disk(), random.Random(1), A)
     stores = {STORE_A: A, STORE_B: B, STORE_C: C}
     member.state.store = STORE_A
-    member.quorum = Quorum(number=1, names=(A, B, C), needed=2, by_store=stores)
+    member.quorum = Quorum(list_number=1, names=(A, B, C), majority=2, names_by_store=stores)
     return member
 
 
@@ -60,60 +60,66 @@ def leases(member: LocalMember, voter: GrantedLeases) -> ReadLeases:
 
 
 def test_a_value_is_read_locally_while_all_its_holders_grant_a_lease(member, leases):
-    leases.request(RECORD, near=[B, C], now=0.0)
-    ask = LeaseAsk(request=1, voters=member.quorum.number)
-    assert member.effects == [Send(name, ask, at_once=True) for name in (B, C)]
-    leases.granted(C, request=1)
-    leases.hold(KEY, RECORD, voters=(A, B), now=0.0)
-    assert leases.attempt_of(KEY, now=0.0) is None, "B has confirmed, but granted no lease"
-    leases.granted(B, request=1)
-    assert leases.attempt_of(KEY, now=0.0) is None, "B granted it only after confirming"
-    leases.hold(KEY, RECORD, voters=(A, B), now=0.0)
-    assert leases.attempt_of(KEY, now=LEASE_S * SURE_PART - 0.001) == RECORD.accepted
-    assert leases.attempt_of(KEY, now=LEASE_S * SURE_PART) is None
+    leases.request_if_useful(RECORD, reachable_voters=[B, C], now=0.0)
+    ask = LeaseAsk(request=1, voters=member.quorum.list_number)
+    assert member.effects == [Send(name, ask, before_commit=True) for name in (B, C)]
+    leases.on_granted(C, request=1)
+    leases.add_key(KEY, RECORD, voters=(A, B), now=0.0)
+    assert leases.leased_ballot(KEY, now=0.0) is None, "B has confirmed, but granted no lease"
+    leases.on_granted(B, request=1)
+    assert leases.leased_ballot(KEY, now=0.0) is None, "B granted it only after confirming"
+    leases.add_key(KEY, RECORD, voters=(A, B), now=0.0)
+    assert leases.leased_ballot(KEY, now=LEASE_S * SAFETY_FACTOR - 0.001) == RECORD.accepted
+    assert leases.leased_ballot(KEY, now=LEASE_S * SAFETY_FACTOR) is None
 
 
 def test_only_a_read_of_an_older_lease_renews_it(leases):
-    leases.request(RECORD, near=[B, C], now=0.0)
-    leases.granted(B, request=1)
-    leases.hold(KEY, RECORD, voters=(B, C), now=0.0)
-    assert (leases.attempt_of(KEY, now=RENEW_S / 2), leases.due_at) == (RECORD.accepted, math.inf)
-    assert (leases.attempt_of(KEY, now=RENEW_S), leases.due_at) == (RECORD.accepted, RENEW_S)
-    leases.renew(near=[B, C], now=RENEW_S)
-    assert leases.attempt_of(KEY, now=LEASE_S) is None
-    leases.granted(B, request=2)
-    assert leases.attempt_of(KEY, now=LEASE_S) == RECORD.accepted
+    leases.request_if_useful(RECORD, reachable_voters=[B, C], now=0.0)
+    leases.on_granted(B, request=1)
+    leases.add_key(KEY, RECORD, voters=(B, C), now=0.0)
+    assert (leases.leased_ballot(KEY, now=RENEW_AFTER_S / 2), leases.due_at) == (
+        RECORD.accepted,
+        math.inf,
+    )
+    assert (leases.leased_ballot(KEY, now=RENEW_AFTER_S), leases.due_at) == (
+        RECORD.accepted,
+        RENEW_AFTER_S,
+    )
+    leases.renew(reachable_voters=[B, C], now=RENEW_AFTER_S)
+    assert leases.leased_ballot(KEY, now=LEASE_S) is None
+    leases.on_granted(B, request=2)
+    assert leases.leased_ballot(KEY, now=LEASE_S) == RECORD.accepted
 
 
 @pytest.mark.parametrize("late_with", ["lease", "value"])
 def test_all_voters_are_asked_for_a_while_after_the_nearest_was_late(member, leases, late_with):
-    leases.renew(near=[B, C], now=0.0)
-    leases.granted(C, request=1)
+    leases.renew(reachable_voters=[B, C], now=0.0)
+    leases.on_granted(C, request=1)
     member.effects.clear()
     if late_with == "value":
-        leases.granted(B, request=1)
-        leases.hold(KEY, RECORD, voters=(C, A), now=0.0)
-    leases.renew(near=[B, C], now=RENEW_S)
-    leases.granted(B, request=2)
-    leases.granted(C, request=2)
-    leases.renew(near=[B, C], now=RENEW_S + ASKS_ALL_S)
+        leases.on_granted(B, request=1)
+        leases.add_key(KEY, RECORD, voters=(C, A), now=0.0)
+    leases.renew(reachable_voters=[B, C], now=RENEW_AFTER_S)
+    leases.on_granted(B, request=2)
+    leases.on_granted(C, request=2)
+    leases.renew(reachable_voters=[B, C], now=RENEW_AFTER_S + ASK_ALL_FOR_S)
     asked = [each.peer for each in member.effects if isinstance(each, Send)]
     assert asked == ([B, C, B] if late_with == "value" else [C, B, B])
 
 
 def test_no_lease_is_requested_for_a_record_that_another_member_wrote(member, leases):
-    leases.request(a_record(proposer=STORE_B), near=[B, C], now=0.0)
-    leases.hold(KEY, a_record(proposer=STORE_B), voters=(A, B), now=0.0)
+    leases.request_if_useful(a_record(proposer=STORE_B), reachable_voters=[B, C], now=0.0)
+    leases.add_key(KEY, a_record(proposer=STORE_B), voters=(A, B), now=0.0)
     assert not member.effects
-    assert leases.attempt_of(KEY, now=0.0) is None
+    assert leases.leased_ballot(KEY, now=0.0) is None
 
 
 def test_an_answer_to_an_earlier_question_leases_nothing(leases):
-    leases.request(RECORD, near=[B, C], now=0.0)
+    leases.request_if_useful(RECORD, reachable_voters=[B, C], now=0.0)
     leases.clear()
-    leases.granted(B, request=1)
-    leases.hold(KEY, RECORD, voters=(B,), now=0.0)
-    assert leases.attempt_of(KEY, now=0.0) is None
+    leases.on_granted(B, request=1)
+    leases.add_key(KEY, RECORD, voters=(B,), now=0.0)
+    assert leases.leased_ballot(KEY, now=0.0) is None
 
 
 def test_a_voter_says_how_long_others_have_to_wait(voter):
@@ -142,12 +148,12 @@ def test_nothing_is_leased_while_voters_decide_on_the_next_list(member, voter):
 
 
 def test_the_oldest_of_too_many_leased_keys_is_given_up(leases):
-    leases.request(RECORD, near=[B, C], now=0.0)
-    leases.granted(B, request=1)
-    for number in range(HELD_MAX + 1):
-        leases.hold(ValueKey(b"%d" % number), RECORD, voters=(B,), now=0.0)
-    assert leases.attempt_of(ValueKey(b"0"), now=0.0) is None
-    assert leases.attempt_of(ValueKey(b"1"), now=0.0) is not None
+    leases.request_if_useful(RECORD, reachable_voters=[B, C], now=0.0)
+    leases.on_granted(B, request=1)
+    for number in range(LEASED_KEYS_MAX + 1):
+        leases.add_key(ValueKey(b"%d" % number), RECORD, voters=(B,), now=0.0)
+    assert leases.leased_ballot(ValueKey(b"0"), now=0.0) is None
+    assert leases.leased_ballot(ValueKey(b"1"), now=0.0) is not None
 
 
 def test_nothing_is_leased_to_an_outdated_voter_or_during_a_founding(member, voter):
@@ -163,8 +169,8 @@ def test_a_voter_forgets_the_holders_under_the_previous_list(voter):
 
 
 def lease_from_b(member: LocalMember, leases: ReadLeases, now: float = 0.0) -> None:
-    leases.renew(near=[B], now=now)
-    leases.granted(B, member.effects.pop().message.request)
+    leases.renew(reachable_voters=[B], now=now)
+    leases.on_granted(B, member.effects.pop().message.request_if_useful)
 
 
 @pytest.mark.parametrize(
@@ -177,63 +183,65 @@ def lease_from_b(member: LocalMember, leases: ReadLeases, now: float = 0.0) -> N
 )
 def test_a_lease_covers_no_foreign_value_deletion_or_change_of_a_minority(member, leases, record):
     lease_from_b(member, leases)
-    leases.hold(KEY, record, voters=(A, B), now=0.0)
-    assert leases.attempt_of(KEY, now=0.0) is None
+    leases.add_key(KEY, record, voters=(A, B), now=0.0)
+    assert leases.leased_ballot(KEY, now=0.0) is None
 
 
 @pytest.mark.parametrize(
-    "end", [lambda it: it.drop(KEY), lambda it: it.connected(B), ReadLeases.clear]
+    "end", [lambda it: it.drop_key(KEY), lambda it: it.connected(B), ReadLeases.clear]
 )
 def test_a_new_lease_does_not_bring_back_a_value_that_was_given_up(member, leases, end):
     lease_from_b(member, leases)
-    leases.hold(KEY, RECORD, voters=(A, B), now=0.0)
+    leases.add_key(KEY, RECORD, voters=(A, B), now=0.0)
     end(leases)
     lease_from_b(member, leases)
-    assert leases.attempt_of(KEY, now=0.0) is None
+    assert leases.leased_ballot(KEY, now=0.0) is None
 
 
 def test_a_member_needs_its_own_lease_too(member, leases):
     lease_from_b(member, leases)
-    leases.hold(KEY, RECORD, voters=(A, B), now=0.0)
+    leases.add_key(KEY, RECORD, voters=(A, B), now=0.0)
     member.state.following = RECORD
     lease_from_b(member, leases, now=LEASE_S)
-    assert leases.attempt_of(KEY, now=LEASE_S) is None
+    assert leases.leased_ballot(KEY, now=LEASE_S) is None
 
 
 def test_nothing_of_the_old_leases_and_store_is_left_after_clearing(member, leases):
     lease_from_b(member, leases)
-    leases.hold(KEY, RECORD, voters=(A, B), now=0.0)
-    leases.attempt_of(KEY, now=RENEW_S)
+    leases.add_key(KEY, RECORD, voters=(A, B), now=0.0)
+    leases.leased_ballot(KEY, now=RENEW_AFTER_S)
     member.state.store = 70
     leases.clear()
     assert leases.due_at == math.inf
-    assert not leases.may_hold(a_record(proposer=70))
-    assert leases.granted(B, request=1) is False
-    leases.renew(near=[B], now=RENEW_S)
-    assert leases.granted(B, member.effects.pop().message.request), "expected a first lease"
-    assert leases.may_hold(a_record(proposer=70))
-    assert not leases.may_hold(RECORD)
+    assert not leases.may_add(a_record(proposer=70))
+    assert leases.on_granted(B, request=1) is False
+    leases.renew(reachable_voters=[B], now=RENEW_AFTER_S)
+    assert leases.on_granted(B, member.effects.pop().message.request_if_useful), (
+        "expected a first lease"
+    )
+    assert leases.may_add(a_record(proposer=70))
+    assert not leases.may_add(RECORD)
 
 
 def test_reads_ask_for_leases_once_in_a_while(member, leases):
-    for now in (0.0, RENEW_S / 2, RENEW_S):
-        leases.request(RECORD, near=[B], now=now)
+    for now in (0.0, RENEW_AFTER_S / 2, RENEW_AFTER_S):
+        leases.request_if_useful(RECORD, reachable_voters=[B], now=now)
     assert len(member.effects) == 2
 
 
 def test_an_unfit_or_outdated_member_asks_for_no_lease(member, leases):
-    member.unfit = frozenset({A})
-    leases.request(RECORD, near=[B], now=0.0)
-    member.unfit = frozenset()
+    member.unfit_members = frozenset({A})
+    leases.request_if_useful(RECORD, reachable_voters=[B], now=0.0)
+    member.unfit_members = frozenset()
     member.quorum = Quorum(2, (A, B), 2, {STORE_A | OUTDATED: A, STORE_B: B})
-    leases.request(RECORD, near=[B], now=0.0)
+    leases.request_if_useful(RECORD, reachable_voters=[B], now=0.0)
     assert member.effects == []
 
 
 def test_a_sick_voter_is_asked_too_but_last_when_the_nearest_is_silent(member, leases):
-    member.unfit = frozenset({C})
-    leases.renew(near=[B, C], now=0.0)
-    leases.granted(C, request=1)
+    member.unfit_members = frozenset({C})
+    leases.renew(reachable_voters=[B, C], now=0.0)
+    leases.on_granted(C, request=1)
     member.effects.clear()
-    leases.renew(near=[B, C], now=RENEW_S)
+    leases.renew(reachable_voters=[B, C], now=RENEW_AFTER_S)
     assert [each.peer for each in member.effects] == [B, C]

@@ -3,7 +3,7 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.consensus.copying import Listing
-from meshlb.core.consensus.events import ChangeDone, ListedKeys, RangeAsked
+from meshlb.core.consensus.events import ChangeDone, ListedKeys, RangeRequested
 from meshlb.core.consensus.state import Quorum
 from meshlb.core.consensus.value import Ballot, Value
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
@@ -16,17 +16,17 @@ def listed(member: CopyingVoter, limit: int, **voters: CopyingVoter) -> list[byt
     listing, ends = Listing(member.member, member.acceptor), []
     after: bytes | None = None
     while not ends or ends[-1] is not None:
-        listing.ask(RangeAsked(1, after, limit))
+        listing.request_range(RangeRequested(1, after, limit))
         while not isinstance(member.member.effects[-1], ChangeDone):
             pulls = [(peer, pull) for peer, pull in member.asks() if peer in voters]
-            assert listing.is_busy
+            assert listing.awaits_answer
             assert pulls
             for peer, pull in pulls:
                 assert len(pull.known) <= KEY_BALLOTS_PER_MESSAGE_MAX
                 listing.receive(peer, voters[peer].copying.answer(pull))
         after = member.member.effects.pop().answer
         ends.append(after)
-        assert not listing.is_busy
+        assert not listing.awaits_answer
     return ends
 
 
@@ -44,37 +44,37 @@ def test_a_member_without_any_key_asks_for_all() -> None:
 
 def test_an_empty_start_key_is_sent_as_none() -> None:
     member = CopyingVoter(range(5))
-    Listing(member.member, member.acceptor).ask(RangeAsked(7, b"", 100))
+    Listing(member.member, member.acceptor).request_range(RangeRequested(7, b"", 100))
     assert member.asks()[0][1].after is None
 
 
 def test_a_single_voter_lists_keys_without_messages() -> None:
     member = CopyingVoter(range(5))
     member.member.quorum = Quorum(1, (A,), 1)
-    Listing(member.member, member.acceptor).ask(RangeAsked(7, None, 100))
+    Listing(member.member, member.acceptor).request_range(RangeRequested(7, None, 100))
     assert member.member.effects == [ChangeDone(7, None)]
 
 
 def test_an_answer_for_which_nobody_waits_changes_nothing() -> None:
     member, other = CopyingVoter(range(0)), CopyingVoter(range(10))
     listing = Listing(member.member, member.acceptor)
-    listing.ask(RangeAsked(7, None, 100))
-    listing.give_up(7)
+    listing.request_range(RangeRequested(7, None, 100))
+    listing.cancel(7)
     listing.receive(B, other.copying.answer(member.asks()[0][1]))
     assert not member.contents()
-    assert not listing.is_busy
+    assert not listing.awaits_answer
 
 
 def test_a_large_range_lists_no_more_keys_than_a_message_takes() -> None:
     member = CopyingVoter(range(KEY_BALLOTS_PER_MESSAGE_MAX + 1))
-    Listing(member.member, member.acceptor).ask(RangeAsked(7, None, 100_000))
+    Listing(member.member, member.acceptor).request_range(RangeRequested(7, None, 100_000))
     assert len(member.asks()[0][1].known) == KEY_BALLOTS_PER_MESSAGE_MAX
 
 
 def test_a_range_that_has_grown_is_continued_within_the_limit_of_a_message() -> None:
     member, other = CopyingVoter(range(0)), CopyingVoter(range(3 * KEY_BALLOTS_PER_MESSAGE_MAX))
     listing = Listing(member.member, member.acceptor)
-    listing.ask(RangeAsked(7, None, 100))
+    listing.request_range(RangeRequested(7, None, 100))
     answer = other.copying.answer(member.asks()[0][1])
     for number in range(KEY_BALLOTS_PER_MESSAGE_MAX + 1):
         member.acceptor.learn(answer.records[0]._replace(key=b"new %d" % number))
@@ -85,12 +85,12 @@ def test_a_range_that_has_grown_is_continued_within_the_limit_of_a_message() -> 
 def test_a_partial_answer_is_continued_up_to_the_end_of_the_range() -> None:
     member = CopyingVoter(range(5))
     listing = Listing(member.member, member.acceptor)
-    listing.ask(RangeAsked(7, None, 3))
+    listing.request_range(RangeRequested(7, None, 3))
     pull = member.asks()[0][1]
     listing.receive(B, Records(pull.request, b"00000", ()))
     assert member.asks() == [(B, replace(pull, after=b"00000", known=pull.known[1:]))]
     listing.clear()
-    assert not listing.is_busy
+    assert not listing.awaits_answer
 
 
 def abstaining(member: CopyingVoter, *, is_voter: bool) -> Listing:
@@ -103,11 +103,11 @@ def abstaining(member: CopyingVoter, *, is_voter: bool) -> Listing:
 def test_a_member_that_abstains_trusts_its_own_records_only_as_a_voter(is_voter, keys) -> None:
     member = CopyingVoter(range(1))
     listing = abstaining(member, is_voter=is_voter)
-    listing.ask(RangeAsked(7, None, 100))
-    assert member.member.effects == [ChangeDone(7, ListedKeys(None, keys), at_once=True)]
-    listing.ask(RangeAsked(8, None, 100), near=[B])
+    listing.request_range(RangeRequested(7, None, 100))
+    assert member.member.effects == [ChangeDone(7, ListedKeys(None, keys), before_commit=True)]
+    listing.request_range(RangeRequested(8, None, 100), reachable_voters=[B])
     sent = member.member.effects[-1]
-    assert (sent.peer, sent.at_once) == (B, True)
+    assert (sent.peer, sent.before_commit) == (B, True)
     assert [each.key for each in sent.message.known] == list(keys)
 
 
@@ -117,7 +117,7 @@ def test_a_member_that_abstains_lists_the_newest_records_as_far_as_all_have_answ
 
     member = CopyingVoter(range(0))
     listing = abstaining(member, is_voter=True)
-    listing.ask(RangeAsked(7, None, 100), near=[B, C])
+    listing.request_range(RangeRequested(7, None, 100), reachable_voters=[B, C])
     request = member.asks()[0][1].request
     old, new = Value(b"old", 1_000), Value(b"new", 2_000)
     of_b = (record(b"deleted", 1, old), record(b"kept", 2, new))
@@ -126,5 +126,5 @@ def test_a_member_that_abstains_lists_the_newest_records_as_far_as_all_have_answ
     assert member.member.effects == []
     listing.receive(C, Records(request, b"later", of_c))
     keys = ListedKeys(b"kept", {b"kept": 2_000})
-    assert member.member.effects == [ChangeDone(7, keys, at_once=True)]
+    assert member.member.effects == [ChangeDone(7, keys, before_commit=True)]
     assert member.contents() == {}

@@ -6,17 +6,17 @@ from typing import Any
 import pytest
 
 from meshlb.core.clock.expiries import TimeFrame
-from meshlb.core.consensus.acceptor import FOUNDING_KEY, LIST_KEY
-from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_of
+from meshlb.core.consensus.acceptor import FOUNDING_KEY, NEXT_LIST_KEY
+from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_ballot
 from meshlb.core.consensus.events import (
-    ChangeAsked,
     ChangeDone,
+    ChangeRequested,
     Event,
-    Expired,
+    KeyExpired,
     PeerConnected,
     PeerMessages,
     ProcessPaused,
-    RangeAsked,
+    RangeRequested,
 )
 from meshlb.core.consensus.leases import LEASE_S
 from meshlb.core.consensus.proposer import (
@@ -24,16 +24,16 @@ from meshlb.core.consensus.proposer import (
     BACKOFF_S,
     BACKOFF_S_MAX,
     CHANGE_TIMEOUT_S,
-    FAR_S,
+    LOOK_AT_ALL_EVERY_S,
     LOOK_TIMEOUT_S,
-    LOOKS_ALL_EVERY_S,
-    PREPARES_ALL_S,
+    PREPARE_AT_ALL_FOR_S,
     RESEND_S,
+    SLOW_LOOK_S,
     STAMP_RANDOM_BITS,
     STRAGGLER_TIMEOUT_S,
     WAITING_PER_KEY_MAX,
 )
-from meshlb.core.consensus.state import NOTHING, StrayState
+from meshlb.core.consensus.state import NO_RECORD, StrayState
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, ChangedError, Record, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import (
@@ -88,7 +88,7 @@ def lease(cluster: Cluster) -> None:
     for _ in range(2):
         cluster.read("a", b"k")
         cluster.run(0.1, step_s=0.1)
-    assert cluster.members[A].leased(b"k", cluster.now) == ONE
+    assert cluster.members[A].read_leased(b"k", cluster.now) == ONE
     cluster.run(0.01, step_s=0.01)  # That read renews it.
     cluster.sent.clear()
 
@@ -150,16 +150,16 @@ def test_a_read_makes_the_voters_agree_on_what_they_have_changed_without_a_major
 def test_the_last_writer_reads_from_its_lease_until_another_member_writes(cluster: Cluster) -> None:
     lease(cluster)
     assert (cluster.read("a", b"k"), cluster.sent) == (ONE, [])
-    assert cluster.members[A].leased(b"k", cluster.now + LEASE_S) is None
+    assert cluster.members[A].read_leased(b"k", cluster.now + LEASE_S) is None
     cluster.deaf = "c"
     assert cluster.put("b", b"k", TWO) == ONE
-    assert cluster.members[A].leased(b"k", cluster.now) is None
+    assert cluster.members[A].read_leased(b"k", cluster.now) is None
 
 
 def test_a_lease_ends_when_a_voter_says_that_another_member_will_write(cluster: Cluster) -> None:
     lease(cluster)
     cluster.tell(A, PeerMessages(B, (LeaseEnd(ValueKey(b"k")),)))
-    assert cluster.members[A].leased(b"k", cluster.now) is None
+    assert cluster.members[A].read_leased(b"k", cluster.now) is None
 
 
 @pytest.mark.parametrize(
@@ -177,26 +177,29 @@ def test_a_lease_covers_a_new_value_unless_it_may_have_ended_meanwhile(
     lease(cluster)
     cluster.deaf = "ac"
     token = cluster.begin("a", b"k", append)
-    assert cluster.members[A].leased(b"k", cluster.now) is None, "its own change is under way"
+    assert cluster.members[A].read_leased(b"k", cluster.now) is None, "its own change is under way"
     cluster.tell(A, meanwhile)
     cluster.tell(A, PeerMessages(B, tuple(cluster.all(Agreed))))
-    assert (cluster.answer(token), cluster.members[A].leased(b"k", cluster.now)) == (ONE, leased)
+    assert (cluster.answer(token), cluster.members[A].read_leased(b"k", cluster.now)) == (
+        ONE,
+        leased,
+    )
 
 
 def test_a_lease_ends_if_the_message_of_its_end_may_be_lost(cluster: Cluster) -> None:
     lease(cluster)
     for voter in (B, C):
         cluster.tell(A, PeerConnected(voter))
-    assert cluster.members[A].leased(b"k", cluster.now) is None
+    assert cluster.members[A].read_leased(b"k", cluster.now) is None
 
 
 def test_a_lease_is_renewed_for_as_long_as_clients_read(cluster: Cluster) -> None:
     lease(cluster)
     for _ in range(20):
         cluster.run(0.1, step_s=0.1)
-        assert cluster.members[A].leased(b"k", cluster.now) == ONE
+        assert cluster.members[A].read_leased(b"k", cluster.now) == ONE
     cluster.run(3 * LEASE_S, step_s=0.1)
-    assert cluster.members[A].leased(b"k", cluster.now) is None
+    assert cluster.members[A].read_leased(b"k", cluster.now) is None
 
 
 def test_a_voter_that_has_restarted_assumes_leases_that_it_has_forgotten(cluster: Cluster) -> None:
@@ -215,7 +218,7 @@ def test_new_voters_end_leases_and_assume_those_of_their_predecessors(cluster: C
     while len(cluster.lists) == 1:
         cluster.read("a", b"k")
         cluster.run(0.1, step_s=0.1)
-    assert cluster.members[A].leased(b"k", cluster.now) is None
+    assert cluster.members[A].read_leased(b"k", cluster.now) is None
     cluster.deaf = "a"
     assert cluster.put("b", b"k", TWO) == PENDING
 
@@ -266,7 +269,7 @@ def test_the_end_of_a_value_is_reported_once_although_the_answers_were_lost(
     cluster.deaf = ""
     cluster.tell(A, PeerMessages(B, (VOTES_AGAIN,)))
     cluster.run(0.1, step_s=0.01)
-    assert cluster.all(Expired) == [Expired(b"k", at_once=True)]
+    assert cluster.all(KeyExpired) == [KeyExpired(b"k", before_commit=True)]
 
 
 def test_the_only_voter_changes_a_value_without_any_message() -> None:
@@ -363,7 +366,7 @@ def test_a_minority_changes_its_own_records_and_answers_once_they_are_on_its_dis
     cluster.cut_off("de")
     assert cluster.put("d", b"k", TWO) == ONE
     assert cluster.stored(b"k") == {**dict.fromkeys("abc", ONE), **dict.fromkeys("de", TWO)}
-    assert [done.at_once for done in cluster.all(ChangeDone)] == [True, False]
+    assert [done.before_commit for done in cluster.all(ChangeDone)] == [True, False]
     assert cluster.read("e", b"k") == TWO
 
 
@@ -405,21 +408,21 @@ def test_a_minority_reports_a_value_that_it_replaces_after_its_expiry(cluster: C
     cluster.put("c", b"k", Value(b"1", cluster.wall_ms + 10))
     cluster.now += 0.01
     assert cluster.put("c", b"k", TWO) is None
-    assert cluster.all(Expired) == [Expired(b"k", at_once=False)]
+    assert cluster.all(KeyExpired) == [KeyExpired(b"k", before_commit=False)]
 
 
 def test_a_strict_minority_refuses_changes_reads_and_listings() -> None:
     cluster = Cluster("abc", mode="strict")
     cluster.cut_off("c")
     assert [cluster.put("c", b"k", ONE), cluster.read("c", b"k")] == [UNCHANGED] * 2
-    cluster.tell(C, RangeAsked(1, None, 10))
+    cluster.tell(C, RangeRequested(1, None, 10))
     assert (cluster.answer(1), cluster.stored(b"k")) == (PENDING, {})
 
 
 def test_an_available_minority_lists_the_keys_that_it_has(cluster: Cluster) -> None:
     cluster.cut_off("c")
-    cluster.tell(C, RangeAsked(1, None, 10))
-    assert (cluster.answer(1), cluster.members[C].has_all) == (None, True)
+    cluster.tell(C, RangeRequested(1, None, 10))
+    assert (cluster.answer(1), cluster.members[C].has_all_keys) == (None, True)
 
 
 def test_a_minority_member_without_a_vote_refuses_while_it_reaches_a_voter() -> None:
@@ -505,7 +508,7 @@ def test_a_member_without_a_vote_does_not_count_itself(voters: str, key: bytes) 
     assert node.answer("b") == []
     node.answer("cd")
     assert node.agree("b") == []
-    assert (node.agree("c"), node.acceptor.known(key)) == ([None], NOTHING)
+    assert (node.agree("c"), node.acceptor.record_of(key)) == ([None], NO_RECORD)
 
 
 def test_a_proposer_that_its_own_acceptor_outbids_can_still_win() -> None:
@@ -537,13 +540,13 @@ def test_a_request_is_repeated_only_to_voters_that_have_not_answered() -> None:
 
 def test_the_ballot_that_was_promised_in_advance_is_used_for_one_value_only() -> None:
     node = last_writer()
-    following = next_of(node.last.ballot)
+    following = next_ballot(node.last.ballot)
     assert (node.ask(append), node.last.ballot) == (["Accept to bc"], following)
     assert node.wait(CHANGE_TIMEOUT_S) == ["NOREPLICAS, unknown"]
     assert node.ask(append) == ["Prepare to bc"]
 
 
-@pytest.mark.parametrize("event", ["voters_changed", "give_up_all"])
+@pytest.mark.parametrize("event", ["voters_changed", "fail_all"])
 def test_the_last_writer_prepares_again_after_new_voters_or_a_restore(event: str) -> None:
     node = last_writer()
     getattr(node.proposer, event)(node.now)
@@ -585,7 +588,7 @@ def test_a_proposed_change_needs_a_new_ballot_even_if_it_would_now_change_nothin
     node = proposing()
     node.disk.records[b"k"] = at_rest(node.last.ballot, node.last.value)
     node.ask(look)
-    node.proposer.voters_changed(node.now)
+    node.proposer.on_voters_changed(node.now)
     assert node.output() == ["Prepare to bc"]
 
 
@@ -604,7 +607,7 @@ def test_a_read_takes_over_a_write_that_two_looks_have_met() -> None:
 @pytest.mark.parametrize(
     ("record", "then"),
     [
-        (NOTHING, None),
+        (NO_RECORD, None),
         (at_rest(ballot(1, number=LIST - 1), ONE), ONE),
         (at_rest(ballot(1, number=LIST - 2), ONE), "Prepare to bc"),
         (STAMPED, "Prepare to bc"),
@@ -619,13 +622,13 @@ def test_a_look_ends_a_read_only_of_what_no_attempt_can_miss(record: Record, the
 
 def test_after_a_slow_read_another_one_finds_the_nearest_voter_but_not_too_often() -> None:
     node = Node(OLD)
-    slow_s = 2 * FAR_S
+    slow_s = 2 * SLOW_LOOK_S
     for asked, after_s in (("b", 0), ("b", slow_s), ("bc", 0), ("c", slow_s), ("c", slow_s)):
         assert node.ask(look) == [f"Look to {asked}"]
         node.wait(after_s)
         assert node.agree(asked[-1]) == [ONE]
-    node.wait(LOOKS_ALL_EVERY_S)
-    node.member.unfit = frozenset("b")
+    node.wait(LOOK_AT_ALL_EVERY_S)
+    node.member.unfit_members = frozenset("b")
     assert node.ask(look) == ["Look to bc"]
     node.agree("b")
     assert node.ask(look) == ["Look to c"], "a sick voter is asked last, however quick it is"
@@ -641,15 +644,15 @@ def test_a_voter_that_was_silent_is_asked_last() -> None:
 def test_a_reader_that_is_unfit_or_has_no_vote_asks_a_whole_majority() -> None:
     assert Node(voters="bcd").ask(look) == ["Look to bc"]
     node = Node()
-    node.member.unfit = frozenset("a")
+    node.member.unfit_members = frozenset("a")
     assert node.ask(look) == ["Look to bc"]
 
 
 @pytest.mark.parametrize(
     ("record", "vote", "then"),
     [
-        (NOTHING, Vote.DONE, "Accept to bc"),
-        (NOTHING, Vote.OUTBID, "Prepare to c"),
+        (NO_RECORD, Vote.DONE, "Accept to bc"),
+        (NO_RECORD, Vote.OUTBID, "Prepare to c"),
         (OLD, Vote.DONE, "Prepare to c"),
     ],
 )
@@ -670,14 +673,14 @@ def test_new_keys_are_prepared_at_all_voters_for_a_while_after_100_ms_of_silence
     assert node.wait(0.05) == []
     assert node.wait(0.051) == ["Prepare to c"]
     assert node.ask(append, b"2") == ["Prepare to bc"]
-    node.wait(PREPARES_ALL_S)
+    node.wait(PREPARE_AT_ALL_FOR_S)
     assert node.ask(append, b"3") == ["Prepare to b"]
 
 
 def test_lists_and_keys_of_a_sick_cluster_are_prepared_at_all_voters() -> None:
-    assert last_writer().ask(append, LIST_KEY) == ["Prepare to bc"]
+    assert last_writer().ask(append, NEXT_LIST_KEY) == ["Prepare to bc"]
     unfit, abstaining = last_writer(), last_writer()
-    unfit.member.unfit = frozenset("b")
+    unfit.member.unfit_members = frozenset("b")
     abstaining.member.abstainers[B] = False
     assert unfit.ask(append, b"new") == abstaining.ask(append, b"new") == ["Prepare to bc"]
 
@@ -703,13 +706,14 @@ def test_founders_that_replace_a_list_must_all_promise() -> None:
 
 def test_a_majority_of_the_founders_is_enough_for_the_first_list() -> None:
     node = Node()
-    node.proposer.founders = replace(node.member.quorum, number=0)
+    node.proposer.founding_quorum = replace(node.member.quorum, list_number=0)
     node.ask(append, FOUNDING_KEY)
     assert node.answer("b") == ["Accept to bc"]
 
 
 @pytest.mark.parametrize(
-    ("own", "other", "chosen"), [(OLD, OLD, ONE), (OLD, NOTHING, TWO), (NOTHING, NOTHING, TWO)]
+    ("own", "other", "chosen"),
+    [(OLD, OLD, ONE), (OLD, NO_RECORD, TWO), (NO_RECORD, NO_RECORD, TWO)],
 )
 def test_a_list_that_most_founders_have_accepted_outranks_a_later_ballot(
     own: Record, other: Record, chosen: Value
@@ -726,23 +730,23 @@ def test_a_list_needs_a_majority_whatever_holds_for_values() -> None:
     alone, short, apart = Node(), Node(), Node()
     alone.become(is_alone=True)
     short.become(is_short=True, is_read_only=True)
-    apart.guesses.use(DISPUTED)
+    apart.guesses.set_time(DISPUTED)
     for node in (alone, short, apart):
-        assert node.ask(look, LIST_KEY) == ["Look to bc"]
+        assert node.ask(look, NEXT_LIST_KEY) == ["Look to bc"]
         assert node.agree("b") == [None]
-        assert node.ask(append, LIST_KEY) == ["Prepare to bc"]
+        assert node.ask(append, NEXT_LIST_KEY) == ["Prepare to bc"]
         node.answer("b")
-        node.proposer.begin_again(node.now)
+        node.proposer.restart_all(node.now)
         assert node.wait(RESEND_S) == ["Accept to bc"]
 
 
 def test_an_attempt_on_a_list_ends_with_new_voters_an_abstention_or_a_restore() -> None:
     node = Node()
-    for event in (node.proposer.voters_changed, node.proposer.give_up_all):
-        node.ask(append, LIST_KEY)
+    for event in (node.proposer.on_voters_changed, node.proposer.fail_all):
+        node.ask(append, NEXT_LIST_KEY)
         event(node.now)
         assert node.output() == ["NOREPLICAS, unchanged"]
-    node.ask(append, LIST_KEY)
+    node.ask(append, NEXT_LIST_KEY)
     assert node.become(is_alone=True) == []
     assert node.abstain() == ["MISCONF, unchanged"]
 
@@ -764,7 +768,7 @@ def test_a_refusal_of_the_lease_holder_is_not_its_consent() -> None:
 def test_the_only_voter_waits_for_nothing_but_the_leases_of_former_voters() -> None:
     assert Node(BUSY, "a").ask(append) == [ONE]
     node = Node(OLD, "a")
-    node.acceptor.lender.voters_changed(node.now)
+    node.acceptor.granted_leases.on_voters_changed(node.now)
     assert node.ask(append) == []
     assert node.wait(LEASE_S) == [ONE]
 
@@ -772,11 +776,11 @@ def test_the_only_voter_waits_for_nothing_but_the_leases_of_former_voters() -> N
 def lease_holder(value: Value = TWO) -> Node:
     node = Node(OLD)
     node.leases.renew([B], node.now)
-    node.proposer.lease_granted(B, 1)
+    node.proposer.on_lease_granted(B, 1)
     node.ask(lambda _: (value, None))
     node.answer("b", OLD)
     node.agree("b")
-    assert node.proposer.leased(b"k", node.now) == value
+    assert node.proposer.read_leased(b"k", node.now) == value
     return node
 
 
@@ -784,16 +788,16 @@ def test_a_lease_serves_no_value_that_may_be_expired_or_replaced() -> None:
     expired = lease_holder(Value(b"1", 100_010))
     expired.wait(0.02)
     apart = lease_holder()
-    apart.guesses.use(DISPUTED)
+    apart.guesses.set_time(DISPUTED)
     alone = lease_holder()
     alone.become(is_alone=True)
     promised = lease_holder()
     promised.acceptor.prepare(Prepare(1, LIST, b"k", ballot(90), ZERO), promised.now)
     failed = lease_holder()
     failed.ask(append)
-    failed.proposer.give_up_all(failed.now)
+    failed.proposer.fail_all(failed.now)
     nodes = expired, apart, alone, promised, failed
-    assert [node.proposer.leased(b"k", node.now) for node in nodes] == [None] * len(nodes)
+    assert [node.proposer.read_leased(b"k", node.now) for node in nodes] == [None] * len(nodes)
 
 
 @pytest.mark.parametrize(("early", "leased"), [("c", None), ("bc", Value(b"1+"))])
@@ -803,10 +807,10 @@ def test_an_answer_from_before_a_first_lease_backs_no_local_read(
     node = proposing("abcde")
     node.leases.renew([], node.now)
     for voter in early:
-        node.proposer.lease_granted(voter, 1)
+        node.proposer.on_lease_granted(voter, 1)
     node.agree("b")
-    node.proposer.lease_granted(B, 1)
-    assert (node.agree("c"), node.proposer.leased(b"k", node.now)) == ([ONE], leased)
+    node.proposer.on_lease_granted(B, 1)
+    assert (node.agree("c"), node.proposer.read_leased(b"k", node.now)) == ([ONE], leased)
 
 
 @pytest.mark.parametrize("has_won", [False, True])
@@ -876,26 +880,26 @@ def test_a_failed_change_gets_no_version() -> None:
 def test_changes_wait_until_the_clocks_agree() -> None:
     node = Node(OLD)
     node.ask(append)
-    node.guesses.use(DISPUTED)
+    node.guesses.set_time(DISPUTED)
     assert node.wait(RESEND_S) == []
-    assert not node.proposer.awaits(Agreed((node.last.request,)))
+    assert not node.proposer.needs_answer(Agreed((node.last.request,)))
     node.proposer.ask_again(B)
     assert node.answer("b", OLD) == []
-    node.guesses.use(TimeFrame())
-    node.proposer.begin_again(node.now)
+    node.guesses.set_time(TimeFrame())
+    node.proposer.restart_all(node.now)
     assert node.output() == ["Prepare to bc"]
 
 
 def test_only_a_change_that_was_never_proposed_may_be_tried_again() -> None:
     node = proposing()
-    node.guesses.use(DISPUTED)
+    node.guesses.set_time(DISPUTED)
     node.ask(append)
     assert node.wait(CHANGE_TIMEOUT_S) == ["NOREPLICAS, unknown", "TRYAGAIN, unchanged"]
 
 
 def test_a_minority_with_a_disputed_clock_keeps_its_changes_to_itself() -> None:
     node = Node(OLD)
-    node.guesses.use(DISPUTED)
+    node.guesses.set_time(DISPUTED)
     node.become(is_alone=True)
     assert node.ask(append) == [ONE]
 
@@ -913,11 +917,11 @@ def test_a_member_notes_the_expiries_that_it_guesses_on_its_own(
     voters: str, near: str, expiry_ms: int, notes: int, is_shared: bool
 ) -> None:
     node = Node(OLD, voters)
-    node.proposer.near = list(near)
-    node.guesses.use(TimeFrame(is_guess=True))
+    node.proposer.reachable_voters = list(near)
+    node.guesses.set_time(TimeFrame(is_guess=True))
     node.become(is_alone=len(voters) > 1)
     node.ask(lambda _: (Value(b"1", expiry_ms), None))
-    assert (node.guesses.count, node.member.state.has_shared_guess) == (notes, is_shared)
+    assert (node.guesses.undo_note_count, node.member.state.has_shared_guess) == (notes, is_shared)
 
 
 # While voters abstain or are away
@@ -945,8 +949,8 @@ def test_an_answer_does_not_wait_for_the_disk_of_a_member_that_abstains(is_alone
     node.disk.commit()
     node.member.abstains = "the disk is full"
     node.become(is_alone=is_alone, is_read_only=True)
-    node.proposer.start(ChangeAsked(1, b"k", look), node.now)
-    assert node.member.effects == [ChangeDone(1, ONE, at_once=True)]
+    node.proposer.start(ChangeRequested(1, b"k", look), node.now)
+    assert node.member.effects == [ChangeDone(1, ONE, before_commit=True)]
 
 
 def test_a_member_that_abstains_uses_no_new_ballot() -> None:
@@ -977,12 +981,12 @@ def test_a_delegated_change_is_repeated_only_if_it_was_certainly_not_made(
 
 def test_a_delegated_change_waits_for_its_delegate_whatever_else_happens() -> None:
     node = replacing()
-    node.proposer.lost(C, node.now)
-    node.proposer.begin_again(node.now)
-    node.proposer.voters_changed(node.now)
+    node.proposer.on_peer_lost(C, node.now)
+    node.proposer.restart_all(node.now)
+    node.proposer.on_voters_changed(node.now)
     node.proposer.postpone(1.0)
     assert node.abstain("cb") == node.delegated("c") == node.wait(CHANGE_TIMEOUT_S) == []
-    node.proposer.lost(B, node.now)
+    node.proposer.on_peer_lost(B, node.now)
     assert node.output() == ["MISCONF, unknown"]
     assert node.delegated("b") == []
 
@@ -1005,7 +1009,7 @@ def test_a_delegate_without_a_majority_is_the_last_resort(is_strict: bool, answe
     node.abstain("bcd")
     node.ask(look)
     assert node.delegated("b", DelegateResult.REFUSED) == ["DelegateAsk to c"]
-    assert node.proposer.last_delegated is None
+    assert node.proposer.last_delegate_answer is None
     assert node.delegated("c", is_alone=True) == ["DelegateAsk to d"]
     assert node.delegated("d", value=ONE, is_alone=True) == [answer]
 
@@ -1019,10 +1023,10 @@ def test_the_version_that_a_delegate_names_can_be_changed() -> None:
 
 def test_the_last_answer_of_a_delegate_is_kept_only_during_the_abstention() -> None:
     node = replacing()
-    assert node.proposer.last_delegated.value == ONE
+    assert node.proposer.last_delegate_answer.value == ONE
     node.member.abstains = ""
     node.become()
-    assert (node.delegated("b"), node.proposer.last_delegated) == ([ONE], None)
+    assert (node.delegated("b"), node.proposer.last_delegate_answer) == ([ONE], None)
 
 
 @pytest.mark.parametrize(
@@ -1066,16 +1070,16 @@ def test_a_read_takes_the_newest_record_of_all_if_voters_may_be_alone(voters: st
     assert node.agree(voters[1:-1]) == []
     assert node.answer(voters[-1], STAMPED) == [TWO]
     node.ask(look)
-    node.proposer.lost(node.proposer.near.pop(), node.now)
+    node.proposer.on_peer_lost(node.proposer.reachable_voters.pop(), node.now)
     assert node.output() == ["MISCONF, unchanged"]
 
 
 def test_a_member_that_is_alone_first_takes_over_the_newest_record_that_it_can_reach() -> None:
     """E59."""
     node = Node(OLD, "abcde")
-    node.proposer.near.remove("e")
+    node.proposer.reachable_voters.remove("e")
     node.member.abstainers = {B: True, C: False}
-    node.become(is_alone=True, is_short=True, must_look=True)
+    node.become(is_alone=True, is_short=True, must_read_first=True)
     assert node.ask(append) == ["Look to bcde"]
     assert node.agree("bc") == []
     assert node.answer("d", NEW) == [TWO, "Records to bde"]
@@ -1089,7 +1093,7 @@ def test_a_member_that_is_behind_awaits_voters_until_it_reaches_a_majority(
 ) -> None:
     node = Node(voters="abcde", is_strict=is_strict)
     node.member.is_behind = True
-    node.proposer.near = list(near)
+    node.proposer.reachable_voters = list(near)
     assert node.proposer.awaited_voters == list(awaited)
 
 
@@ -1099,14 +1103,14 @@ def test_a_minority_refuses_if_it_knows_that_its_values_are_outdated() -> None:
     restored.member.state.is_restored = True
     restored.member.state.stray = StrayState.RESTORED
     for node in (behind, restored):
-        node.proposer.near = []
+        node.proposer.reachable_voters = []
         node.become(is_alone=True)
         assert node.ask(look) == ["NOREPLICAS, unchanged"]
 
 
 def test_an_isolated_member_without_a_vote_serves_clients_but_takes_no_offer() -> None:
     node = Node(OLD, "bcd")
-    node.proposer.near = []
+    node.proposer.reachable_voters = []
     node.become(is_alone=True)
     assert node.ask(look) == [ONE]
     assert node.ask(append, base=ballot(10)) == ["NOREPLICAS, unchanged"]
@@ -1123,13 +1127,13 @@ def test_a_stamp_follows_the_wall_clock_but_never_goes_back(before_ms: int, afte
 
 def test_only_a_key_that_was_created_in_isolation_needs_no_tombstone() -> None:
     node = Node(OLD)
-    node.member.notes.set_isolated(is_isolated=True)
-    node.member.notes.deletions_bytes_max = -1
+    node.member.due_keys.set_isolated(is_isolated=True)
+    node.member.due_keys.tombstone_bytes_max = -1
     node.become(is_alone=True)
     for key in (b"k", b"new"):
         node.ask(append, key)
         node.ask(lambda _: (None, None), key)
-    assert list(node.member.notes.unshared_deletions) == [b"new"]
+    assert list(node.member.due_keys.unshared_tombstones) == [b"new"]
 
 
 # Pauses
@@ -1137,18 +1141,18 @@ def test_only_a_key_that_was_created_in_isolation_needs_no_tombstone() -> None:
 
 def test_deletions_are_needed_for_one_timeout_after_a_pause() -> None:
     proposer = Node().proposer
-    proposer.stood_still(60.0, 0.0)
-    assert proposer.needs_deletions(CHANGE_TIMEOUT_S - 0.1)
-    assert not proposer.needs_deletions(CHANGE_TIMEOUT_S + 0.1)
+    proposer.on_process_paused(60.0, 0.0)
+    assert proposer.needs_tombstones(CHANGE_TIMEOUT_S - 0.1)
+    assert not proposer.needs_tombstones(CHANGE_TIMEOUT_S + 0.1)
 
 
 def test_a_postponed_change_relies_on_deletions_only_under_the_same_voters() -> None:
     proposer = Node().proposer
-    asked = ChangeAsked(1, b"k", append)
+    asked = ChangeRequested(1, b"k", append)
     proposer.start(asked, 0.0)
     proposer.postpone(2.0)
-    assert not proposer.needs_deletions(CHANGE_TIMEOUT_S - 0.1)
-    assert proposer.needs_deletions(CHANGE_TIMEOUT_S + 0.1)
-    proposer.voters_changed(1.0)
-    assert asked.known_until == CHANGE_TIMEOUT_S
-    assert not proposer.needs_deletions(CHANGE_TIMEOUT_S + 0.1)
+    assert not proposer.needs_tombstones(CHANGE_TIMEOUT_S - 0.1)
+    assert proposer.needs_tombstones(CHANGE_TIMEOUT_S + 0.1)
+    proposer.on_voters_changed(1.0)
+    assert asked.verifiable_until == CHANGE_TIMEOUT_S
+    assert not proposer.needs_tombstones(CHANGE_TIMEOUT_S + 0.1)

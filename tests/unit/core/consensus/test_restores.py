@@ -8,7 +8,7 @@ import pytest
 from meshlb.core.consensus.ballots import ZERO
 from meshlb.core.consensus.events import DiskRestored, PeerConnected, PeerMessages
 from meshlb.core.consensus.restores import (
-    HELD_MAX,
+    HELD_MESSAGES_MAX,
     RestoreCheck,
     VotersState,
     is_behind,
@@ -46,12 +46,14 @@ def test_a_store_is_behind_if_any_part_of_its_own_progress_is_less(part: str) ->
 def test_the_latest_requests_that_overtake_the_state_of_their_sender_wait_for_it() -> None:
     cluster = Cluster("ab")
     cluster.tell(A, PeerConnected(B))
-    looks = tuple(Look(request, 1, ValueKey(b"k"), ZERO) for request in range(HELD_MAX + 1))
+    looks = tuple(
+        Look(request, 1, ValueKey(b"k"), ZERO) for request in range(HELD_MESSAGES_MAX + 1)
+    )
     cluster.tell(A, PeerMessages(B, looks))
     assert not cluster.all(Agreed)
     cluster.tell(B, PeerConnected(A))
     answered = [request for each in cluster.all(Agreed) for request in each.requests]
-    assert answered == list(range(1, HELD_MAX + 1))
+    assert answered == list(range(1, HELD_MESSAGES_MAX + 1))
 
 
 def test_answers_to_many_requests_are_divided_among_messages() -> None:
@@ -98,18 +100,18 @@ def check(member: LocalMember) -> RestoreCheck:
 def meet(check: RestoreCheck, peer: NodeName, changes=4, now=0.0, **differences) -> bool:
     """Open a stream on which `LOOK` overtakes the peer's state; return whether that passes."""
     said = state_of(peer, progress=progress_of(peer, changes), **differences)
-    check.connected(peer, now)
-    check.held[peer].append(LOOK)
+    check.on_peer_connected(peer, now)
+    check.held_messages[peer].append(LOOK)
     assert not check.is_own_disk_restored(peer, said)
-    return check.passes(peer, said)
+    return check.check_peer(peer, said)
 
 
 def test_the_count_grows_only_for_voters_that_have_passed_the_comparison(check) -> None:
     meet(check, B)
     meet(check, D)
-    assert check.count(0.0, has_changed=True) == [B]
-    assert [check.catch_up(name) for name in (B, C, D)] == [False, False, False]
-    told = [check.addressed(state_of(A), name) for name in (B, C, D)]
+    assert check.count_changes(0.0, has_changed=True) == [B]
+    assert [check.update_count_for(name) for name in (B, C, D)] == [False, False, False]
+    told = [check.with_progress(state_of(A), name) for name in (B, C, D)]
     assert [(each.progress, each.remembered) for each in told] == [
         (progress_of(A, 5), (progress_of(B, 4),)),
         (progress_of(A, 4), (progress_of(C, 4),)),
@@ -120,7 +122,7 @@ def test_the_count_grows_only_for_voters_that_have_passed_the_comparison(check) 
 def test_a_member_without_a_vote_counts_for_nobody(member, check) -> None:
     member.state.store = 99
     meet(check, B)
-    assert check.count(0.0, has_changed=True) == []
+    assert check.count_changes(0.0, has_changed=True) == []
 
 
 def test_changes_are_counted_within_half_a_second_and_a_new_floor_at_once(member, check) -> None:
@@ -133,21 +135,24 @@ def test_changes_are_counted_within_half_a_second_and_a_new_floor_at_once(member
         (1.625, False, [], 1.75),
         (1.75, False, [B], math.inf),
     ]:
-        assert (check.count(now, has_changed=has_changed), check.due_at) == (told, due_at), now
+        assert (check.count_changes(now, has_changed=has_changed), check.due_at) == (
+            told,
+            due_at,
+        ), now
     member.state.floor = Ballot(9, 9)
-    assert check.count(1.75, has_changed=False) == [B]
+    assert check.count_changes(1.75, has_changed=False) == [B]
 
 
 def test_progress_is_reported_as_flushed_once_after_its_commit_and_a_flush(disk, member, check):
     meet(check, B)
     member.save()
-    assert check.flushed(check.before_flush()) == []
+    assert check.on_flushed(check.before_flush()) == []
     disk.commit()
     flush = check.before_flush()
-    assert check.addressed(state_of(A), B).flushed == NO_PROGRESS
-    check.count(0.0, has_changed=True)
-    assert [check.flushed(flush), check.flushed(flush)] == [[B], []]
-    assert check.addressed(state_of(A), B).flushed == progress_of(A, 4)
+    assert check.with_progress(state_of(A), B).on_flushed == NO_PROGRESS
+    check.count_changes(0.0, has_changed=True)
+    assert [check.on_flushed(flush), check.on_flushed(flush)] == [[B], []]
+    assert check.with_progress(state_of(A), B).on_flushed == progress_of(A, 4)
 
 
 @pytest.mark.parametrize("origin", [ORIGIN, ORIGIN + 1])
@@ -161,7 +166,7 @@ def test_only_a_later_list_of_another_origin_excuses_an_earlier_disk(check, orig
 
 def test_a_peer_is_compared_once_on_each_stream(check) -> None:
     meet(check, B)
-    assert check.passes(B, state_of(B, progress=progress_of(B, 3)))
+    assert check.check_peer(B, state_of(B, progress=progress_of(B, 3)))
     assert not meet(check, B, changes=3)
 
 
@@ -172,15 +177,15 @@ def test_a_restored_peer_is_reported_once_for_each_stream_and_restore(member, ch
     assert member.effects == [report] * 2
     new_store = progress_of(B)._replace(store=99)
     for is_restored, reports in [(True, 2), (False, 2), (True, 3)]:
-        check.passes(B, state_of(B, progress=new_store, is_restored=is_restored))
+        check.check_peer(B, state_of(B, progress=new_store, is_restored=is_restored))
         assert member.effects == [report] * reports
 
 
 def test_the_messages_of_a_restored_store_are_dropped_and_it_is_remembered_longest(member, check):
     meet(check, B, changes=3)
-    check.held[B].append(LOOK)
-    assert check.passes(B, state_of(B, progress=progress_of(B)._replace(store=99)))
-    assert list(check.release(9.0)) == []
+    check.held_messages[B].append(LOOK)
+    assert check.check_peer(B, state_of(B, progress=progress_of(B)._replace(store=99)))
+    assert list(check.release_messages(9.0)) == []
     assert member.state.history.heard == ((C, progress_of(C, 4)), (B, progress_of(B, 4)))
 
 
@@ -188,29 +193,29 @@ def test_only_new_flushed_progress_of_voters_is_remembered(member, check) -> Non
     before = member.state.history
     for peer, flushed in [(B, NO_PROGRESS), (B, progress_of(B, 4)), (D, progress_of(D, 4))]:
         meet(check, peer)
-        check.remember(peer, state_of(peer, flushed=flushed))
-    assert (member.state.history, check.met) == (before, {B})
-    check.remember(B, state_of(B, flushed=progress_of(B, 5)))
+        check.remember_progress(peer, state_of(peer, flushed=flushed))
+    assert (member.state.history, check.checked_voters) == (before, {B})
+    check.remember_progress(B, state_of(B, flushed=progress_of(B, 5)))
     assert member.state.history.heard == ((C, progress_of(C, 4)), (B, progress_of(B, 5)))
 
 
 def test_messages_wait_for_the_other_voters_for_a_second_from_the_first_stream(check) -> None:
     meet(check, C, remembered=(progress_of(A, 4),))
-    check.lost(C)
-    assert check.held == {}
+    check.on_peer_lost(C)
+    assert check.held_messages == {}
     meet(check, B, now=10.0)
     meet(check, D, now=10.5)
     check.is_own_disk_restored(B, state_of(B, remembered=(progress_of(A, 4),)))
-    assert list(check.release(10.99)) == []
-    assert list(check.release(11.0)) == [(B, LOOK), (D, LOOK)]
+    assert list(check.release_messages(10.99)) == []
+    assert list(check.release_messages(11.0)) == [(B, LOOK), (D, LOOK)]
 
 
 def test_a_member_whose_store_was_recognised_waits_only_for_live_voters_and_once(check) -> None:
     meet(check, B, remembered=(progress_of(A, 4),))
-    check.live = frozenset({A, B, C})
-    assert list(check.release(0.0)) == []
-    check.live = frozenset({A, B})
-    assert list(check.release(0.0)) == [(B, LOOK)]
-    check.live = frozenset({A, B, C})
+    check.live_members = frozenset({A, B, C})
+    assert list(check.release_messages(0.0)) == []
+    check.live_members = frozenset({A, B})
+    assert list(check.release_messages(0.0)) == [(B, LOOK)]
+    check.live_members = frozenset({A, B, C})
     meet(check, D)
-    assert list(check.release(0.1)) == [(D, LOOK)]
+    assert list(check.release_messages(0.1)) == [(D, LOOK)]

@@ -45,7 +45,7 @@ def test_unchanged_state_is_not_written_again() -> None:
     kept.save()
     disk.commit()
     kept.save()
-    assert disk._state is None
+    assert disk._uncommitted_state is None
 
 
 def test_a_disk_under_another_name_is_another_store_until_the_name_is_set_back() -> None:
@@ -100,7 +100,7 @@ def test_the_history_the_time_and_each_flag_outlast_the_process(flag, stray) -> 
     disk.commit()
     again = LocalMember(disk, random.Random(2), A)
     assert again.state == kept.state
-    assert (again.is_saved, again.is_vote_written, again.is_behind) == (True, True, False)
+    assert (again.is_saved, again.is_voter_status_on_disk, again.is_behind) == (True, True, False)
 
 
 def test_a_state_of_release_0_4_0_has_no_time() -> None:
@@ -133,7 +133,7 @@ def test_a_snapshot_with_memory_gets_another_store_each_time_that_it_is_restored
     for number in (1, 2):
         member = LocalMember(Disk(), random.Random(1), A)
         state = member.state = VoteState(9, is_whole=True, former=5)
-        member.replace_store(state_of(B, number=number))
+        member.replace_store_id(state_of(B, number=number))
         assert state == VoteState(state.store, stray=StrayState.RESTORED, is_restored=True)
         stores.add(state.store)
     assert len(stores - {9}) == 2
@@ -148,7 +148,7 @@ def test_restored_records_are_the_strays_of_a_restored_disk() -> None:
 def test_a_quorum_knows_its_outdated_voters() -> None:
     assert not Quorum(1, (A, B), 2, {1: A, 2: B}).has_outdated
     quorum = Quorum(1, (A, B), 2, {1: A, 2 | OUTDATED: B})
-    assert (quorum.has_outdated, quorum.keepers) == (True, [A])
+    assert (quorum.has_outdated, quorum.valid_voters) == (True, [A])
 
 
 @pytest.mark.parametrize(
@@ -168,17 +168,23 @@ def test_only_what_depends_on_a_field_waits_for_its_commit(field, value, may_ask
     member = LocalMember(disk, random.Random(1), A)
     member.save()
     disk.commit()
-    assert member.may_ask
+    assert member.may_send_requests
     setattr(member.state, field, value)
     assert not member.is_saved
     member.save()
     assert not member.is_saved
-    assert (member.may_ask, member.is_vote_written) == (may_ask, is_vote_written)
+    assert (member.may_send_requests, member.is_voter_status_on_disk) == (may_ask, is_vote_written)
     disk.commit()
-    assert (member.is_saved, member.may_ask, member.is_vote_written) == (True, True, True)
+    assert (member.is_saved, member.may_send_requests, member.is_voter_status_on_disk) == (
+        True,
+        True,
+        True,
+    )
 
 
 def test_a_message_that_fits_no_frame_is_sent_in_parts() -> None:
     member = LocalMember(Disk(), random.Random(1), A)
-    member.send(B, Accept(1, 1, KEY, ZERO, Value(bytes(MESSAGE_BYTES_MAX)), ()), at_once=True)
-    assert {(type(each.message), each.at_once) for each in member.effects} == {(ValuesPart, True)}
+    member.send(B, Accept(1, 1, KEY, ZERO, Value(bytes(MESSAGE_BYTES_MAX)), ()), before_commit=True)
+    assert {(type(each.message), each.before_commit) for each in member.effects} == {
+        (ValuesPart, True)
+    }

@@ -10,24 +10,24 @@ from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO
 from meshlb.core.consensus.changes import EXPIRED_KEPT_MS
 from meshlb.core.consensus.events import (
-    Expired,
+    KeyExpired,
     PeerMessages,
     ProcessLagged,
     ProcessPaused,
     Send,
     StraysOffered,
 )
-from meshlb.core.consensus.guesses import NOTE_KEYS, Guesses
-from meshlb.core.consensus.proposer import CHANGE_TIMEOUT_S, Completed, WallClockEstimate
+from meshlb.core.consensus.guesses import UNDO_NOTE_PREFIX, ClockGuesses
+from meshlb.core.consensus.proposer import CHANGE_TIMEOUT_S, CompletedChange, WallClockEstimate
 from meshlb.core.consensus.state import LocalMember, Quorum, StrayState
 from meshlb.core.consensus.upkeep import (
     CHECK_EVERY_S,
+    EXPIRY_STAGGER_MS,
     FORGET_AFTER_S,
-    KEYS_PER_STEP,
-    LOOKS_PER_STEP,
-    STEP_S,
-    TURN_MS,
-    WALK_AGAIN_S,
+    INSPECTIONS_PER_RUN,
+    KEYS_PER_RUN,
+    RUN_EVERY_S,
+    SCAN_EVERY_S,
     Upkeep,
 )
 from meshlb.core.consensus.value import Ballot, Record, Value
@@ -49,7 +49,7 @@ class Alone:
         self.started: list[bytes] = []
         """The key of each change; its token is its place, counted from 1."""
         acceptor = Acceptor(self.disk, member)
-        self.guesses = Guesses(member, self.disk, acceptor)
+        self.guesses = ClockGuesses(member, self.disk, acceptor)
         self.clock = WallClockEstimate()
         self.upkeep = Upkeep(member, self.disk, acceptor, self.clock, self.guesses, self.start)
 
@@ -59,7 +59,7 @@ class Alone:
         return len(self.started)
 
     def run(self) -> bool:
-        return self.upkeep.run(0.0, is_alone=False, may_clear=True)
+        return self.upkeep.run(0.0, is_in_minority=False, may_clear=True)
 
 
 def test_a_read_that_ends_at_once_may_change_the_notes() -> None:
@@ -67,22 +67,22 @@ def test_a_read_that_ends_at_once_may_change_the_notes() -> None:
 
     class AtOnce(Alone):
         def start(self, now: float, key: ValueKey, change: Any, base: Any) -> int:
-            self.member.notes.drop(key)
+            self.member.due_keys.drop(key)
             return super().start(now, key, change, base)
 
     alone = AtOnce()
     for key in (b"1", b"2", b"3"):
-        alone.member.notes.mark_stale(key)
+        alone.member.due_keys.mark_stale(key)
     alone.run()
     assert alone.started == [b"1", b"2", b"3"]
 
 
 def test_a_stale_key_is_read_until_a_read_succeeds() -> None:
     alone = Alone()
-    alone.member.notes.mark_stale(b"k")
+    alone.member.due_keys.mark_stale(b"k")
     for token, answer in enumerate((None, True), start=1):
         alone.run()
-        alone.upkeep.completed(Completed(token, b"k", answer))
+        alone.upkeep.on_change_completed(CompletedChange(token, b"k", answer))
     alone.run()
     assert alone.started == [b"k", b"k"]
 
@@ -92,9 +92,9 @@ def test_a_stray_record_is_offered_until_the_voters_answer_and_only_then_removed
     alone.disk.put(b"k", Record(Ballot(1, 1), Ballot(1, 1), Value(b"v"), ()))
     alone.member.state.stray = StrayState.FOREIGN
     assert [alone.run(), alone.run()] == [False, False]
-    alone.upkeep.completed(Completed(1, b"k", None))
+    alone.upkeep.on_change_completed(CompletedChange(1, b"k", None))
     assert (alone.run(), alone.disk.aside) == (False, {})
-    alone.upkeep.completed(Completed(2, b"k", True))
+    alone.upkeep.on_change_completed(CompletedChange(2, b"k", True))
     assert (alone.run(), alone.started) == (True, [b"k", b"k"])
 
 
@@ -121,7 +121,7 @@ def test_a_member_that_was_on_its_own_brings_the_values_that_the_cluster_lacks()
     cluster.start("x")
     cluster.run(20.0)
     assert cluster.lists[-1] == "abcx"
-    assert cluster.all(StraysOffered) == [StraysOffered(taken=2, refused=1)]
+    assert cluster.all(StraysOffered) == [StraysOffered(adopted=2, refused=1)]
     assert list(cluster.disks[NodeName("x")].aside) == [b"both"]
     assert cluster.read("a", b"own") == Value(b"of x")
     assert cluster.read("x", b"both") == Value(b"of the cluster")
@@ -131,7 +131,7 @@ def expiring(cluster: Cluster) -> None:
     """Store a value, and let time pass until just before its deletion is due."""
     cluster.put("a", b"k", Value(b"1", cluster.wall_ms + 1_000))
     cluster.run(0.8 + EXPIRED_KEPT_MS / 1_000, step_s=0.1)
-    assert cluster.all(Expired) == []
+    assert cluster.all(KeyExpired) == []
 
 
 @pytest.mark.parametrize("names", ["a", "abc"])
@@ -140,8 +140,8 @@ def test_an_expired_value_is_deleted_and_reported_once(names: str) -> None:
     expiring(cluster)
     cluster.run(0.5, step_s=0.1)
     assert cluster.stored(b"k") == dict.fromkeys(names)
-    cluster.run(3 * TURN_MS / 1_000)
-    assert cluster.all(Expired) == [Expired(b"k", at_once=True)]
+    cluster.run(3 * EXPIRY_STAGGER_MS / 1_000)
+    assert cluster.all(KeyExpired) == [KeyExpired(b"k", before_commit=True)]
 
 
 def test_each_voter_waits_a_turn_longer_before_it_deletes_an_expired_value() -> None:
@@ -151,10 +151,10 @@ def test_each_voter_waits_a_turn_longer_before_it_deletes_an_expired_value() -> 
         expiring(cluster)
         if stopped:
             cluster.stop(stopped)
-        cluster.run(TURN_MS / 1_000, step_s=0.1)
-        is_first_turn = bool(cluster.all(Expired))
+        cluster.run(EXPIRY_STAGGER_MS / 1_000, step_s=0.1)
+        is_first_turn = bool(cluster.all(KeyExpired))
         cluster.run(0.5, step_s=0.1)
-        (name,) = (name for name, effect in cluster.effects if isinstance(effect, Expired))
+        (name,) = (name for name, effect in cluster.effects if isinstance(effect, KeyExpired))
         reporters.append((name, is_first_turn))
     (first, _), *others = reporters
     assert [is_first_turn for _, is_first_turn in others] == [name != first for name in "abc"]
@@ -165,14 +165,14 @@ def test_a_value_whose_expiry_was_postponed_is_deleted_at_the_later_time() -> No
     for lasts_ms in (1_000, 20_000):
         cluster.put("a", b"k", Value(b"1", cluster.wall_ms + lasts_ms))
     cluster.run(20.0)
-    assert cluster.all(Expired) == []
+    assert cluster.all(KeyExpired) == []
     cluster.run(1.0)
     assert cluster.stored(b"k") == dict.fromkeys("abc")
 
 
 def with_expiries(expiries_s: dict[bytes, int]) -> Alone:
     alone, ballot = Alone(), Ballot(1, 1)
-    alone.clock.ahead_ms = 0.0
+    alone.clock.offset_ms = 0.0
     for key, at_s in expiries_s.items():
         alone.disk.put(key, Record(ballot, ballot, Value(b"1", 1_000 * at_s)))
     return alone
@@ -181,39 +181,39 @@ def with_expiries(expiries_s: dict[bytes, int]) -> Alone:
 def test_values_expire_in_time_although_the_notes_have_no_room_for_all(monkeypatch) -> None:
     monkeypatch.setattr(due_keys, "EXPIRIES_MAX", 8)
     monkeypatch.setattr(due_keys, "DISTANT_EXPIRIES_MAX", 2)
-    due = {b"soon %d" % at_s: at_s for at_s in range(50, 4 * int(WALK_AGAIN_S), 100)}
+    due = {b"soon %d" % at_s: at_s for at_s in range(50, 4 * int(SCAN_EVERY_S), 100)}
     alone = with_expiries({b"distant %d" % number: 86_400 for number in range(20)} | due)
     deleted = {}
     for now in range(max(due.values()) + 2):
-        alone.upkeep.run(now, is_alone=False, may_clear=True)
+        alone.upkeep.run(now, is_in_minority=False, may_clear=True)
         while alone.started:
             deleted[key := alone.started.pop()] = now - 1
             alone.disk.remove(key)
     assert deleted == due
-    alone.upkeep.run(now + WALK_AGAIN_S, is_alone=False, may_clear=True)
-    assert not alone.member.notes.needs_walk, "distant expiries alone are no reason for a walk"
+    alone.upkeep.run(now + SCAN_EVERY_S, is_in_minority=False, may_clear=True)
+    assert not alone.member.due_keys.needs_scan, "distant expiries alone are no reason for a walk"
     overdue = with_expiries({b"%d" % number: 1 for number in range(20)})
-    overdue.upkeep.run(2.0, is_alone=False, may_clear=True)
+    overdue.upkeep.run(2.0, is_in_minority=False, may_clear=True)
     assert len(set(overdue.started)) == 20, "the walk itself deletes those that have no room"
 
 
 def test_postponed_expiries_do_not_use_up_the_deletions_of_a_step() -> None:
-    keys = [b"%03d" % number for number in range(4 * KEYS_PER_STEP)]
+    keys = [b"%03d" % number for number in range(4 * KEYS_PER_RUN)]
     alone = with_expiries(dict.fromkeys(keys, 5) | dict.fromkeys(keys[::2], 900))
     for key in keys:
-        alone.member.notes.expires(key, 5_000)
-    alone.upkeep.run(6.0, is_alone=False, may_clear=True)
-    assert len(alone.started) == KEYS_PER_STEP
+        alone.member.due_keys.schedule_expiry(key, 5_000)
+    alone.upkeep.run(6.0, is_in_minority=False, may_clear=True)
+    assert len(alone.started) == KEYS_PER_RUN
 
 
 def test_a_value_from_before_a_restart_expires_too() -> None:
     cluster = Cluster("a")
-    for number in range(2 * KEYS_PER_STEP + 1):
+    for number in range(2 * KEYS_PER_RUN + 1):
         cluster.put("a", b"%d" % number, Value(b"1", cluster.wall_ms + 5_000))
     cluster.stop("a")
     cluster.start("a")
     cluster.run(6.0, step_s=0.1)
-    assert len(cluster.all(Expired)) == 2 * KEYS_PER_STEP + 1
+    assert len(cluster.all(KeyExpired)) == 2 * KEYS_PER_RUN + 1
 
 
 @pytest.mark.parametrize("names", ["a", "abc"])
@@ -265,8 +265,8 @@ def test_a_member_that_lags_keeps_deletions_only_for_a_change_that_is_overdue() 
     cluster.begin("c", b"other", lambda _: (Value(b"1"), None))
     cluster.tell(c, ProcessLagged(1.0))
     proposer = cluster.members[c]._proposer
-    assert not proposer.needs_deletions(cluster.now + CHANGE_TIMEOUT_S / 2)
-    assert proposer.needs_deletions(cluster.now + CHANGE_TIMEOUT_S)
+    assert not proposer.needs_tombstones(cluster.now + CHANGE_TIMEOUT_S / 2)
+    assert proposer.needs_tombstones(cluster.now + CHANGE_TIMEOUT_S)
 
 
 def test_a_voter_that_has_refused_a_value_reads_it_later() -> None:
@@ -305,11 +305,11 @@ def quorum_of(names: str) -> Quorum:
 @pytest.mark.parametrize(
     ("voters", "is_stale", "is_alone", "before", "after"),
     [
-        ("b", True, False, StrayState.NOT, StrayState.STALE),
+        ("b", True, False, StrayState.NOT_STRAY, StrayState.STALE),
         ("b", True, False, StrayState.FOREIGN, StrayState.FOREIGN),
-        ("b", True, True, StrayState.NOT, StrayState.NOT),
-        ("b", False, False, StrayState.NOT, StrayState.NOT),
-        ("", True, False, StrayState.NOT, StrayState.NOT),
+        ("b", True, True, StrayState.NOT_STRAY, StrayState.NOT_STRAY),
+        ("b", False, False, StrayState.NOT_STRAY, StrayState.NOT_STRAY),
+        ("", True, False, StrayState.NOT_STRAY, StrayState.NOT_STRAY),
     ],
 )
 def test_changes_of_a_non_voter_become_stray_once_it_reaches_the_voters(
@@ -319,8 +319,8 @@ def test_changes_of_a_non_voter_become_stray_once_it_reaches_the_voters(
     alone.member.quorum = quorum_of(voters)
     alone.member.state.stray = before
     if is_stale:
-        alone.member.notes.mark_stale(b"k")
-    alone.upkeep.run(0.0, is_alone=is_alone, may_clear=False)
+        alone.member.due_keys.mark_stale(b"k")
+    alone.upkeep.run(0.0, is_in_minority=is_alone, may_clear=False)
     assert alone.member.state.stray is after
 
 
@@ -328,17 +328,17 @@ def test_changes_of_a_non_voter_become_stray_once_it_reaches_the_voters(
 def test_stray_records_stay_until_the_voters_have_everything(stray: StrayState) -> None:
     alone = Alone()
     alone.member.state.stray = stray
-    is_cleared = alone.upkeep.run(0.0, is_alone=False, may_clear=False)
+    is_cleared = alone.upkeep.run(0.0, is_in_minority=False, may_clear=False)
     assert is_cleared == (stray in (StrayState.STALE, StrayState.FOREIGN))
     alone.disk.put(b"k", LASTING)
-    assert not alone.upkeep.run(0.0, is_alone=False, may_clear=False)
+    assert not alone.upkeep.run(0.0, is_in_minority=False, may_clear=False)
     assert (alone.disk.get(b"k"), alone.started) == (LASTING, [])
 
 
 def test_a_renamed_member_that_removes_its_records_can_no_longer_replace_the_voter() -> None:
     alone = Alone()
     alone.member.state.stray = StrayState.RENAMED
-    for key in (b"k", NOTE_KEYS + b"k"):
+    for key in (b"k", UNDO_NOTE_PREFIX + b"k"):
         alone.disk.put(key, LASTING)
     assert [alone.run(), alone.run()] == [False, True]
     assert (alone.member.state.stray, alone.started) == (StrayState.STALE, [])
@@ -348,7 +348,7 @@ def test_a_minority_change_on_disk_is_read_with_the_majority_until_it_is_agreed(
     alone = Alone()
     alone.disk.put(b"k", LASTING._replace(accepted=OF_MINORITY))
     assert not alone.upkeep.has_repaired_all
-    alone.upkeep.run(0.0, is_alone=True, may_clear=False)
+    alone.upkeep.run(0.0, is_in_minority=True, may_clear=False)
     assert alone.started == []
     for token in (1, 2):
         assert not alone.upkeep.has_repaired_all
@@ -357,49 +357,49 @@ def test_a_minority_change_on_disk_is_read_with_the_majority_until_it_is_agreed(
         assert alone.started == [b"k"] * token
         value, answer = alone.last_change(LASTING.value)
         assert value is LASTING.value
-        alone.upkeep.completed(Completed(token, b"k", answer))
+        alone.upkeep.on_change_completed(CompletedChange(token, b"k", answer))
         alone.disk.put(b"k", LASTING)
     assert alone.upkeep.has_repaired_all
-    assert (alone.upkeep.taken, alone.upkeep.refused) == (0, 0)
+    assert (alone.upkeep.adopted_count, alone.upkeep.refused_count) == (0, 0)
 
 
 @pytest.mark.parametrize(
-    ("record", "per_step"), [(LASTING, LOOKS_PER_STEP), (DELETION, KEYS_PER_STEP)]
+    ("record", "per_step"), [(LASTING, INSPECTIONS_PER_RUN), (DELETION, KEYS_PER_RUN)]
 )
 def test_a_walk_takes_limited_steps_and_does_not_rest_between_them(record, per_step) -> None:
     alone = Alone()
     for number in range(2 * per_step):
         alone.disk.put(b"%d" % number, record)
     alone.run()
-    alone.upkeep.rest(0.0)
-    assert (alone.upkeep.has_repaired_all, alone.upkeep.due_at) == (False, STEP_S)
+    alone.upkeep.go_idle(0.0)
+    assert (alone.upkeep.has_repaired_all, alone.upkeep.due_at) == (False, RUN_EVERY_S)
     alone.run()
     assert alone.upkeep.has_repaired_all
 
 
 def test_walks_handle_the_keys_for_which_the_notes_have_no_room() -> None:
     alone = with_expiries({b"later expired": 1})
-    notes = alone.member.notes
-    notes.deletions.update(dict.fromkeys(range(due_keys.DELETIONS_MAX), 0))
+    notes = alone.member.due_keys
+    notes.tombstones.update(dict.fromkeys(range(due_keys.TOMBSTONES_MAX), 0))
     alone.disk.put(b"deleted", DELETION)
     alone.disk.put(b"lasting", LASTING._replace(accepted=OF_MINORITY))
-    alone.upkeep.run(1_000.0, is_alone=True, may_clear=False)
+    alone.upkeep.run(1_000.0, is_in_minority=True, may_clear=False)
     assert set(alone.started) == {b"later expired"}
     alone.disk.remove(b"deleted")
-    alone.upkeep.run(999.0 + WALK_AGAIN_S, is_alone=True, may_clear=False)
-    assert notes.unlisted_bytes == due_keys.deletion_bytes(b"deleted")
-    alone.upkeep.run(1_000.0 + WALK_AGAIN_S, is_alone=True, may_clear=False)
-    assert notes.unlisted_bytes == 0
+    alone.upkeep.run(999.0 + SCAN_EVERY_S, is_in_minority=True, may_clear=False)
+    assert notes.unindexed_bytes == due_keys.tombstone_bytes(b"deleted")
+    alone.upkeep.run(1_000.0 + SCAN_EVERY_S, is_in_minority=True, may_clear=False)
+    assert notes.unindexed_bytes == 0
 
 
 @pytest.mark.parametrize(
     ("add_work", "due_at"),
     [
-        (lambda member: member.notes.expires(b"k", 501), TICK_S),
-        (lambda member: member.notes.expires(b"k", 499), STEP_S),
-        (lambda member: member.notes.mark_stale(b"k"), STEP_S),
-        (lambda member: member.notes.put(b"k", DELETION), STEP_S),
-        (lambda member: setattr(member.state, "stray", StrayState.STALE), STEP_S),
+        (lambda member: member.due_keys.expires(b"k", 501), TICK_S),
+        (lambda member: member.due_keys.expires(b"k", 499), RUN_EVERY_S),
+        (lambda member: member.due_keys.mark_stale(b"k"), RUN_EVERY_S),
+        (lambda member: member.due_keys.put(b"k", DELETION), RUN_EVERY_S),
+        (lambda member: setattr(member.state, "stray", StrayState.STALE), RUN_EVERY_S),
     ],
     ids=["later expiry", "expiry", "stale", "deletion", "stray"],
 )
@@ -407,11 +407,11 @@ def test_upkeep_rests_only_without_work_and_waking_never_delays_it(add_work, due
     alone = with_expiries({})
     alone.run()
     add_work(alone.member)
-    alone.upkeep.rest(0.0)
+    alone.upkeep.go_idle(0.0)
     assert alone.upkeep.due_at == due_at
-    for now in (0.0, STEP_S / 2):
+    for now in (0.0, RUN_EVERY_S / 2):
         alone.upkeep.wake(now)
-        assert alone.upkeep.due_at == STEP_S
+        assert alone.upkeep.due_at == RUN_EVERY_S
 
 
 def starts_at(alone: Alone, *times: float) -> list[float]:
@@ -419,7 +419,7 @@ def starts_at(alone: Alone, *times: float) -> list[float]:
     found = []
     for now in times:
         alone.started.clear()
-        alone.upkeep.run(now, is_alone=False, may_clear=True)
+        alone.upkeep.run(now, is_in_minority=False, may_clear=True)
         found += [now] * len(alone.started)
     return found
 
@@ -432,7 +432,7 @@ def test_a_non_voter_deletes_an_expired_value_last_and_tries_again_after_a_round
 
 def test_a_value_whose_expiry_was_removed_is_left_alone() -> None:
     alone = with_expiries({b"k": 0})
-    alone.member.notes.expires(b"k", 1_000)
+    alone.member.due_keys.schedule_expiry(b"k", 1_000)
     assert starts_at(alone, 2) == []
 
 
@@ -441,10 +441,10 @@ def test_a_value_that_has_expired_only_by_a_guess_is_deleted_once_that_is_certai
     is_clock_set: bool, deleted_at: float
 ) -> None:
     alone = with_expiries({b"k": 1})
-    alone.guesses.use(TimeFrame(doubt_ms=60_000, is_guess=True))
+    alone.guesses.set_time(TimeFrame(doubt_ms=60_000, is_guess=True))
     assert starts_at(alone, 2, 3) == []
     if is_clock_set:
-        alone.guesses.use(TimeFrame())
+        alone.guesses.set_time(TimeFrame())
     assert starts_at(alone, 60, 61.5) == [deleted_at]
 
 
@@ -455,32 +455,32 @@ def with_old_deletions(voters: str, *records: Record) -> Alone:
     alone.run()
     for number, record in enumerate(records):
         alone.disk.put(b"%d" % number, record)
-        alone.member.notes.put(b"%d" % number, record)
-    alone.member.notes.period += 2
+        alone.member.due_keys.put(b"%d" % number, record)
+    alone.member.due_keys.period += 2
     return alone
 
 
 def check(alone: Alone, now: float) -> DeletionsKnown | None:
     """Return the answer of a voter that knows all deletions, if a check is sent."""
-    alone.upkeep.deletions.check(now)
+    alone.upkeep.tombstones.check(now)
     effects, alone.member.effects = alone.member.effects, []
     if not effects:
         return None
-    return DeletionsKnown(effects[0].message.request, effects[0].message.deletions)
+    return DeletionsKnown(effects[0].message.request, effects[0].message.tombstones)
 
 
 def test_a_deletion_is_forgotten_once_every_voter_has_answered_the_latest_check() -> None:
     alone = with_old_deletions("abc", DELETION)
-    deletions = alone.upkeep.deletions
+    deletions = alone.upkeep.tombstones
     first = check(alone, 0.0)
-    deletions.answered("b", first)
+    deletions.on_answer("b", first)
     assert check(alone, CHECK_EVERY_S - 0.1) is None
     second = check(alone, CHECK_EVERY_S)
     assert deletions.unresponsive == {"c"}
     for voter, answer in (("c", first), ("b", second), ("b", second), ("x", second)):
-        deletions.answered(voter, answer)
+        deletions.on_answer(voter, answer)
     assert (deletions.unresponsive, alone.disk.get(b"0")) == (set(), DELETION)
-    deletions.answered("c", second)
+    deletions.on_answer("c", second)
     forget = Forget(1, ((b"0", AGREED),))
     assert alone.member.effects == [Send("b", forget), Send("c", forget)]
     assert alone.disk.get(b"0") is None
@@ -494,9 +494,9 @@ def test_the_second_voter_checks_more_rarely_and_a_missing_voter_ends_its_check(
     assert check(alone, 0.0)
     assert check(alone, CHECK_EVERY_S) is None
     answer = check(alone, 60.0)
-    alone.upkeep.deletions.wait(60.0)
-    assert alone.upkeep.deletions.unresponsive == set()
-    alone.upkeep.deletions.answered("b", answer)
+    alone.upkeep.tombstones.remove_unshared(60.0)
+    assert alone.upkeep.tombstones.unresponsive == set()
+    alone.upkeep.tombstones.on_answer("b", answer)
     assert alone.disk.get(b"0") == DELETION
 
 
@@ -510,29 +510,29 @@ def test_a_full_check_is_followed_by_the_next_one_at_once() -> None:
 def test_deletions_of_keys_from_a_minority_are_kept_until_an_outdated_voter_is_back() -> None:
     marked = DELETION._replace(earlier=(ZERO,))
     alone = with_old_deletions("abC", DELETION, marked, DELETION._replace(accepted=OF_MINORITY))
-    notes = alone.member.notes
+    notes = alone.member.due_keys
     for now in (0.0, 10.0):
         assert check(alone, now).deletions == ((b"0", AGREED),)
-    assert (list(notes.deletions), list(notes.stale)) == ([b"0", b"2"], [b"2"])
-    assert not notes.needs_walk
+    assert (list(notes.tombstones), list(notes.stale_keys)) == ([b"0", b"2"], [b"2"])
+    assert not notes.needs_scan
     alone.member.quorum = quorum_of("abc")
     check(alone, 20.0)
-    alone.upkeep.run(WALK_AGAIN_S, is_alone=False, may_clear=True)
-    check(alone, WALK_AGAIN_S)
-    assert (b"1", AGREED) in check(alone, WALK_AGAIN_S + FORGET_AFTER_S).deletions
-    assert not notes.needs_walk
+    alone.upkeep.run(SCAN_EVERY_S, is_in_minority=False, may_clear=True)
+    check(alone, SCAN_EVERY_S)
+    assert (b"1", AGREED) in check(alone, SCAN_EVERY_S + FORGET_AFTER_S).deletions
+    assert not notes.needs_scan
 
 
 def test_an_isolated_member_without_room_forgets_old_deletions_of_its_own_keys() -> None:
     alone = with_old_deletions("abc", DELETION)
-    notes = alone.member.notes
-    notes.deletions_bytes_max = 0
+    notes = alone.member.due_keys
+    notes.tombstone_bytes_max = 0
     notes.set_isolated(is_isolated=True)
-    notes.created(b"own")
+    notes.on_created_in_minority(b"own")
     alone.disk.put(b"own", DELETION)
     notes.put(b"own", DELETION)
     for now in (0.0, CHANGE_TIMEOUT_S):
-        alone.upkeep.deletions.wait(now)
+        alone.upkeep.tombstones.remove_unshared(now)
         assert alone.disk.get(b"own") == DELETION
-    alone.upkeep.deletions.wait(FORGET_AFTER_S)
+    alone.upkeep.tombstones.remove_unshared(FORGET_AFTER_S)
     assert alone.disk.scan(None, 10) == [(b"0", DELETION)]

@@ -38,7 +38,7 @@ def test_a_round_trip_that_lag_explains_accuses_nobody() -> None:
 
 
 def test_three_accusers_are_enough() -> None:
-    assert [blame("ba ca da ea").known_without(me) for me in "de"] == [set(), {"a"}]
+    assert [blame("ba ca da ea").diagnosed_without(me) for me in "de"] == [set(), {"a"}]
 
 
 def test_a_slow_line_has_not_recovered_because_all_nodes_lag() -> None:

@@ -1,13 +1,13 @@
 import pytest
 
-from meshlb.core.fitness.echoes import BURST, BURSTS_MAX, EchoRecord, EchoRound, PathState
+from meshlb.core.fitness.echoes import BURST_PINGS, BURSTS_MAX, EchoHistory, EchoRound, PathState
 
 PROMPT, LATE, NOTHING = EchoRound(1, [0.0], [0.0]), EchoRound(1, [0.3], [0.3]), EchoRound(1, [], [])
-SOME = EchoRound(BURST, [0.0] * 6, [0.0] * 5)
+SOME = EchoRound(BURST_PINGS, [0.0] * 6, [0.0] * 5)
 
 
-def after(rounds: list[EchoRound]) -> EchoRecord:
-    record = EchoRecord()
+def after(rounds: list[EchoRound]) -> EchoHistory:
+    record = EchoHistory()
     for each in rounds:
         record.add(each)
     return record
@@ -33,7 +33,7 @@ def test_only_a_lasting_fault_makes_a_path_bad(rounds: list[EchoRound], state: P
 def test_a_far_machine_has_never_worked_and_gets_no_bursts() -> None:
     record = after([EchoRound(1, [0.05], [0.05])] * 9)
     assert not record.has_worked
-    assert not record.is_in_doubt
+    assert not record.needs_burst
 
 
 @pytest.mark.parametrize(
@@ -42,5 +42,5 @@ def test_a_far_machine_has_never_worked_and_gets_no_bursts() -> None:
 def test_a_limit_on_the_rate_of_pings_is_no_lasting_loss(single, state) -> None:
     record = after([PROMPT] * 3 + [NOTHING])
     for _ in range(BURSTS_MAX + 9):
-        record.add(SOME if record.is_in_doubt else single)
+        record.add(SOME if record.needs_burst else single)
     assert record.state is state

@@ -1,6 +1,6 @@
 import pytest
 
-from meshlb.core.fitness.checks import ENTRY_DUTIES, Check, Diagnosis, Duty, Reading
+from meshlb.core.fitness.checks import CLIENT_TRAFFIC_DUTIES, Check, Diagnosis, Duty, Reading
 from meshlb.core.fitness.judge import HOLD_DOWN_S, Judge
 from meshlb.core.fitness.reports import Report
 from meshlb.model import MemberState
@@ -84,7 +84,7 @@ def test_a_pool_that_few_need_or_that_is_soon_back_moves_nothing(percent, for_s)
 
 
 def test_an_upgrade_takes_back_the_clients_that_an_older_release_gave_up_for_its_disk() -> None:
-    reason = Diagnosis(("a",), Check.DISK_SLOW, given_up=ENTRY_DUTIES | Duty.REDIS)
+    reason = Diagnosis(("a",), Check.DISK_SLOW, given_up=CLIENT_TRAFFIC_DUTIES | Duty.REDIS)
     judge = Judge("a")
     judge.restore(Report(reasons=(reason,)), ())
     assert judge.given_up == Duty.REDIS
@@ -156,7 +156,7 @@ def test_a_flooded_or_starved_node_keeps_its_clients() -> None:
     cluster = FitCluster()
     cluster.lag_s["a"] = 0.4
     assert (cluster.run(20), cluster.run(0, Duty.SLOTS)) == ("", "a")
-    assert cluster.nodes["b"].strained() == {"a"}
+    assert cluster.nodes["b"].strained_members() == {"a"}
 
 
 def test_only_a_minority_yields_for_what_may_be_load() -> None:

@@ -3,7 +3,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from meshlb.core.fitness.checks import Check
-from meshlb.core.fitness.peer_paths import SMALL_PINGS, TESTS_MAX, PeerPathSensor, Way
+from meshlb.core.fitness.peer_paths import SMALL_PINGS, TESTS_MAX, PeerPathSensor, PingTransport
 from meshlb.core.membership.timings import LAN
 from meshlb.wire.versions import NO_FEATURES, Versions
 from tests.fakes.mesh import a_member
@@ -16,12 +16,12 @@ def probed(round_trip_s: Callable[[str], float]) -> PeerPathSensor:
     sensor = PeerPathSensor("me", LAN, lambda member: False)
     sensor.set_peers(PEERS)
     for number, peer in enumerate(itertools.islice(PEERS, 20)):
-        sensor.pinged(peer, Way.DATAGRAM, number, now := number / 2)
+        sensor.on_ping_sent(peer, PingTransport.DATAGRAM, number, now := number / 2)
         pings = sensor.next_round(lambda peer: True, now)
         assert len(pings) <= TESTS_MAX * (SMALL_PINGS + 2) + 1
-        for to, way, seq in [(PEERS[peer], Way.DATAGRAM, number), *pings]:
-            back = Way.STREAM if way is Way.STREAM else Way.DATAGRAM
-            sensor.answered(to.name, back, seq, now + round_trip_s(to.name))
+        for to, way, seq in [(PEERS[peer], PingTransport.DATAGRAM, number), *pings]:
+            back = PingTransport.STREAM if way is PingTransport.STREAM else PingTransport.DATAGRAM
+            sensor.on_ack(to.name, back, seq, now + round_trip_s(to.name))
     return sensor
 
 
@@ -41,6 +41,6 @@ def test_a_healthy_node_among_128_stops_testing_members_that_are_known_to_be_sic
 def test_an_older_member_gets_no_large_ping() -> None:
     sensor = PeerPathSensor("me", LAN, lambda member: False)
     sensor.set_peers({"n1": replace(PEERS["n1"], versions=Versions(2, 2, NO_FEATURES))})
-    sensor.pinged("n1", Way.DATAGRAM, 1, 0.0)
+    sensor.on_ping_sent("n1", PingTransport.DATAGRAM, 1, 0.0)
     ways = {way for _, way, _ in sensor.next_round(lambda peer: True, 1.0)}
-    assert ways == {Way.DATAGRAM, Way.STREAM}
+    assert ways == {PingTransport.DATAGRAM, PingTransport.STREAM}

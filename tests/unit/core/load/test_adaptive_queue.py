@@ -5,9 +5,9 @@ from collections import deque
 import pytest
 
 from meshlb.core.load.adaptive_queue import (
-    LIFO_TURNS_MAX,
-    LONG_S,
-    TURNS_PER_LOSS,
+    LIFO_PICKS_MAX,
+    LIFO_PICKS_PER_LOSS,
+    LONG_WAIT_S,
     AdaptiveQueue,
 )
 
@@ -30,21 +30,21 @@ def take(queue: AdaptiveQueue[int], count: int, now: float) -> list[int]:
 def test_a_short_queue_is_served_in_the_order_of_arrival_even_if_clients_leave() -> None:
     queue = queue_of(4)
     queue.note_loss()
-    assert take(queue, 4, LONG_S / 2) == [0, 1, 2, 3]
+    assert take(queue, 4, LONG_WAIT_S / 2) == [0, 1, 2, 3]
 
 
 def test_a_long_queue_takes_the_newest_and_the_oldest_in_turn() -> None:
-    assert take(queue_of(5), 5, LONG_S) == [4, 0, 3, 1, 2]
+    assert take(queue_of(5), 5, LONG_WAIT_S) == [4, 0, 3, 1, 2]
 
 
-@pytest.mark.parametrize(("losses", "turns"), [(1, TURNS_PER_LOSS), (1_000, LIFO_TURNS_MAX)])
+@pytest.mark.parametrize(("losses", "turns"), [(1, LIFO_PICKS_PER_LOSS), (1_000, LIFO_PICKS_MAX)])
 def test_clients_that_give_up_turn_a_limited_number_of_turns_over_to_the_newest(
     losses: int, turns: int
 ) -> None:
     queue = queue_of(100)
     for _ in range(losses):
         queue.note_loss()
-    assert take(queue, turns + 1, LONG_S) == [*range(99, 99 - turns, -1), 0]
+    assert take(queue, turns + 1, LONG_WAIT_S) == [*range(99, 99 - turns, -1), 0]
 
 
 def test_preferred_clients_get_most_turns_but_not_all() -> None:

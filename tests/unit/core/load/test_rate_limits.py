@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.load import rate_limits as limits
-from meshlb.core.load.rate_limits import COUNT_MAX, KEY_BYTES_MAX, LATE_S, Limit, Limits
+from meshlb.core.load.rate_limits import COUNT_MAX, KEY_BYTES_MAX, REPORT_DELAY_S, Limit, Limits
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from tests.examples import examples
 
@@ -50,10 +50,10 @@ def test_a_request_that_is_taken_back_frees_its_slot() -> None:
 def test_requests_admitted_elsewhere_are_charged_even_beyond_the_burst() -> None:
     one, other = Limits(), Limits()
     for each in (one, other):
-        each.share(part=1.0, processes=2)
+        each.set_sharing(part=1.0, processes=2)
     here, there = limit_of(one), limit_of(other)
     assert let_in(here, 9, 1.0) + let_in(there, 9, 1.0) == 10
-    for payload in one.news():
+    for payload in one.drain_reports():
         other.receive(payload, 1.0)
     assert not there.admit(b"c", 1.2)
     assert there.wait_s(b"c", 1.2) > 0
@@ -62,30 +62,30 @@ def test_requests_admitted_elsewhere_are_charged_even_beyond_the_burst() -> None
 
 def test_a_client_far_below_the_limit_is_not_reported() -> None:
     one = Limits()
-    one.share(part=1.0, processes=3)
+    one.set_sharing(part=1.0, processes=3)
     limit = limit_of(one, requests_per_s=30.0, burst=30)
     for second in range(100):
         assert limit.admit(b"c", float(second))
-        assert one.news() == []
+        assert one.drain_reports() == []
 
 
 def test_many_new_clients_do_not_keep_a_busy_one_from_being_reported() -> None:
     one = Limits()
-    one.share(part=1.0, processes=3)
+    one.set_sharing(part=1.0, processes=3)
     limit = limit_of(one, requests_per_s=30.0, burst=30)
     for step in range(100):
         for client in (b"c", *(b"%d.%d" % (step, number) for number in range(5))):
             assert limit.admit(client, step / 20)
-    assert one.news()
+    assert one.drain_reports()
 
 
 def test_a_part_of_a_limit_is_a_lower_rate_and_a_smaller_burst() -> None:
     owner = Limits()
     limit = limit_of(owner, requests_per_s=10.0, burst=5)
-    owner.share(part=0.4, processes=1)
+    owner.set_sharing(part=0.4, processes=1)
     assert let_in(limit, 9, 1.0) == 2
     assert sum(let_in(limit, 9, 1.0 + n / 100) for n in range(1, 1_001)) == 40
-    owner.share(part=0.01, processes=1)
+    owner.set_sharing(part=0.01, processes=1)
     assert let_in(limit, 9, 1_000.0) == 1
 
 
@@ -94,7 +94,7 @@ def test_unreported_admissions_are_charged_only_to_clients_near_their_limit() ->
     limit = limit_of(owner, requests_per_s=10.0, burst=6)
     assert let_in(limit, 9, 1.0, b"greedy") == 6
     assert let_in(limit, 1, 1.0, b"modest") == 1
-    owner.share(part=0.5, processes=1, owed_s=0.4)
+    owner.set_sharing(part=0.5, processes=1, owed_s=0.4)
     assert limit.wait_s(b"greedy", 1.0) == pytest.approx((6 + 4 - 2) / 5, abs=0.01)
     assert limit.wait_s(b"modest", 1.0) == 0
 
@@ -141,17 +141,17 @@ def test_beyond_the_client_limit_the_emptiest_bucket_is_evicted(
 def test_many_clients_take_several_payloads() -> None:
     one, other = Limits(), Limits()
     for each in (one, other):
-        each.share(part=1.0, processes=2)
+        each.set_sharing(part=1.0, processes=2)
     here, there = limit_of(one), limit_of(other)
     for n in range(2_000):
         let_in(here, 5, 1.0, b"%016d" % n)
-    payloads = one.news()
+    payloads = one.drain_reports()
     assert len(payloads) > 1
     assert all(len(payload) <= PAYLOAD_BYTES_MAX for payload in payloads)
     for payload in payloads:
         other.receive(payload, 1.0)
     assert len(there) == 2_000
-    assert one.news() == []
+    assert one.drain_reports() == []
 
 
 @pytest.mark.parametrize(
@@ -176,7 +176,7 @@ def test_a_newcomer_gets_the_clients_with_long_waits() -> None:
     here, there = (limit_of(each, requests_per_s=0.01, burst=3) for each in (one, other))
     quick = one.of(b"quick   ", requests_per_s=10.0, burst=3)
     assert [let_in(limit, 3, 1.0) for limit in (here, quick)] == [3, 3]
-    (payload,) = one.known(2.0, is_exact=False)
+    (payload,) = one.snapshot(2.0, is_exact=False)
     other.receive(payload, 2.0)
     assert there.admit(b"c", 2.0)
     assert not there.admit(b"c", 2.0)
@@ -187,7 +187,7 @@ def test_the_next_process_of_a_node_makes_a_client_wait_exactly_as_long(burst: i
     one, other = Limits(), Limits()
     here, there = (limit_of(each, requests_per_s=0.01, burst=burst) for each in (one, other))
     assert let_in(here, 9, 1.0) == burst
-    (payload,) = one.known(31.0)
+    (payload,) = one.snapshot(31.0)
     other.receive(payload, 31.0)
     assert there.wait_s(b"c", 31.0) == pytest.approx(70.0, abs=0.01)
 
@@ -203,7 +203,7 @@ steps = st.tuples(st.floats(0.001, 2.0), st.integers(0, 2), st.integers(1, 8))
 
 
 @examples(100, in_search=200)
-@given(st.lists(steps, max_size=40), st.floats(0.0, LATE_S - 0.21))
+@given(st.lists(steps, max_size=40), st.floats(0.0, REPORT_DELAY_S - 0.21))
 def test_a_client_below_its_limit_is_refused_nowhere(
     offered: list[tuple[float, int, int]], delay_s: float
 ) -> None:
@@ -211,7 +211,7 @@ def test_a_client_below_its_limit_is_refused_nowhere(
     rate, burst = 10.0, 12
     nodes = [Limits() for _ in range(3)]
     for node in nodes:
-        node.share(part=1.0, processes=3)
+        node.set_sharing(part=1.0, processes=3)
     counters = [limit_of(node, requests_per_s=rate, burst=burst) for node in nodes]
     now, level, tick = 0.0, 0.0, 0
     mail: list[tuple[float, int, bytes]] = []
@@ -220,7 +220,7 @@ def test_a_client_below_its_limit_is_refused_nowhere(
         nonlocal tick, mail
         while (at := tick / 10) <= then:
             for sender, node in enumerate(nodes):
-                mail += [(at + delay_s, sender, payload) for payload in node.news()]
+                mail += [(at + delay_s, sender, payload) for payload in node.drain_reports()]
             tick += 1
             for due, sender, payload in mail:
                 if due <= at:
@@ -246,36 +246,36 @@ def test_a_planned_limit_gets_its_terms_only_once_the_plan_is_applied() -> None:
     assert plan.of(b"used", requests_per_s=0.001, burst=5) is used
     new = plan.of(b"new", requests_per_s=0.001, burst=1)
     assert plan.of(b"new", requests_per_s=0.001, burst=1) is new
-    assert (let_in(used, 9, 1.0), owner.known_by(b"new")) == (2, None)
+    assert (let_in(used, 9, 1.0), owner.find(b"new")) == (2, None)
     plan.apply()
     assert (let_in(used, 9, 1.0, b"other"), let_in(new, 9, 1.0)) == (5, 1)
-    assert (owner.known_by(b"new"), owner.contested) == (new, [b"shared"])
+    assert (owner.find(b"new"), owner.ambiguous_ids) == (new, [b"shared"])
 
 
 def one_of_two() -> Limit:
     """A limit of 10 a second and a burst of 20 that two processes share."""
     owner = Limits()
-    owner.share(part=1.0, processes=2)
+    owner.set_sharing(part=1.0, processes=2)
     return limit_of(owner, burst=20)
 
 
 def test_each_request_is_reported_once_and_none_that_was_taken_back() -> None:
     limit = one_of_two()
     let_in(limit, 8, 1.0)
-    assert [limit.drain_news(), limit.drain_news()] == [{b"c": 8}, {}]
+    assert [limit.drain_report(), limit.drain_report()] == [{b"c": 8}, {}]
     let_in(limit, 3, 1.0)
     limit.take_back(b"c")
-    assert limit.drain_news() == {b"c": 2}
+    assert limit.drain_report() == {b"c": 2}
 
 
 def test_a_client_is_reported_from_half_of_its_share_of_the_burst_on() -> None:
     limit = one_of_two()
     let_in(limit, 5, 1.0)
-    assert limit.drain_news() == {}
+    assert limit.drain_report() == {}
     limit.add(b"busy elsewhere", 5, 1.0)
     for key in (b"c", b"busy elsewhere"):
         let_in(limit, 1, 1.0, key)
-    assert limit.drain_news() == {b"c": 6, b"busy elsewhere": 1}
+    assert limit.drain_report() == {b"c": 6, b"busy elsewhere": 1}
 
 
 def test_requests_that_have_leaked_are_reported_only_if_they_were_due_before() -> None:
@@ -284,11 +284,11 @@ def test_requests_that_have_leaked_are_reported_only_if_they_were_due_before() -
     let_in(limit, 8, 1.0, b"due")
     for key in (b"calm", b"due"):
         let_in(limit, 6, 9.0, key)
-    assert limit.drain_news() == {b"calm": 6, b"due": 14}
+    assert limit.drain_report() == {b"calm": 6, b"due": 14}
 
 
 def test_leakage_is_credited_to_a_late_report_only_once() -> None:
-    limit, leaked = one_of_two(), int(10 * LATE_S)
+    limit, leaked = one_of_two(), int(10 * REPORT_DELAY_S)
     limit.add(b"c", 20, 1.0)
     for _ in range(2):
         limit.add(b"c", leaked, 60.0)
@@ -305,11 +305,11 @@ def test_a_reported_count_fits_its_field_however_large_the_burst() -> None:
     limit = limit_of(burst=4 * COUNT_MAX)
     for _ in range(2):
         limit.add(b"c", COUNT_MAX, 1.0)
-    assert limit.known(1.0, is_exact=True) == {b"c": COUNT_MAX}
+    assert limit.snapshot(1.0, is_exact=True) == {b"c": COUNT_MAX}
 
 
 def test_a_client_that_is_calm_after_a_flood_is_no_longer_reported() -> None:
     limit = one_of_two()
     limit.add(b"c", 1_000, 1.0)
     assert limit.admit(b"c", 110.0)
-    assert limit.drain_news() == {}
+    assert limit.drain_report() == {}

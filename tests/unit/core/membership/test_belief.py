@@ -57,7 +57,7 @@ class TestRefuting:
         refutation = told("a", ALIVE, 2)
         for peer in "bcd":
             assert refutation in sent_to(effects, peer)
-        assert machine.me.update() == refutation
+        assert machine.me.to_update() == refutation
 
     def test_an_old_accusation_is_answered_without_raising_again(self):
         machine = knowing("b", incarnation=5)
@@ -73,7 +73,7 @@ class TestRefuting:
 
     def test_an_echo_of_ourselves_is_not_answered(self):
         machine = knowing("b")
-        assert tell(machine, "b", machine.me.update()) == []
+        assert tell(machine, "b", machine.me.to_update()) == []
 
     def test_being_synced_is_announced_under_a_new_incarnation(self):
         machine = knowing("b")

@@ -2,7 +2,7 @@ import itertools
 import math
 from random import Random
 
-from meshlb.core.membership.gossip import DIAL_SECOND_S, HURRIED, Contacts
+from meshlb.core.membership.gossip import DIAL_DELAY_S, EXPEDITED_WAIT_FACTOR, DialSchedule
 from meshlb.core.membership.members import View
 from meshlb.core.membership.timings import LAN
 from meshlb.model import NodeName
@@ -12,7 +12,7 @@ B, C = address_of("b"), address_of("c")
 
 
 def contacts(*seeds):
-    return Contacts(seeds, LAN, Random(1))
+    return DialSchedule(seeds, LAN, Random(1))
 
 
 def view_of(*updates):
@@ -31,7 +31,7 @@ def attempts(machine, until):
 
 
 def test_of_two_live_members_the_one_with_the_lower_name_dials_first():
-    for me, other, waits_s in (("a", "b", 0.0), ("b", "a", DIAL_SECOND_S)):
+    for me, other, waits_s in (("a", "b", 0.0), ("b", "a", DIAL_DELAY_S)):
         view, machine = View(member(me)), contacts()
         view.apply(told(other), 0.0)
         machine.follow(view, [], 5.0)
@@ -82,5 +82,5 @@ def test_a_hurried_address_is_redialled_without_backoff():
         machine.hurry(B)
         times.append(now)
     waits = [later - earlier for earlier, later in itertools.pairwise(times)]
-    assert max(waits) <= HURRIED * LAN.contact_first_s
+    assert max(waits) <= EXPEDITED_WAIT_FACTOR * LAN.contact_first_s
     machine.hurry(C)  # which is not dialled

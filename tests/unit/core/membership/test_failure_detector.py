@@ -25,7 +25,7 @@ class Bench:
     def __init__(self, *others):
         self.view = View(member("a"))
         self.outbox = Outbox(self.view)
-        self.health = LocalHealth(lag_ill_s=1.0)
+        self.health = LocalHealth(unhealthy_lag_s=1.0)
         self.prober = MemberProber(self.outbox, self.health, LAN, Random(1), 0.0)
         for name in others:
             self.view.apply(told(name), 0.0)
@@ -113,7 +113,7 @@ def test_an_answer_ends_the_probe_until_the_next_interval():
     bench = Bench("b")
     began_at = bench.prober.next_deadline()
     bench.advance()
-    assert bench.prober.acked(1, B)
+    assert bench.prober.on_ack(1, B)
     assert bench.prober.next_deadline() == began_at + LAN.probe_interval_s
     assert bench.advance()[0] is None
 
@@ -121,8 +121,8 @@ def test_an_answer_ends_the_probe_until_the_next_interval():
 def test_an_answer_from_a_stranger_or_to_an_older_ping_ends_nothing():
     bench = Bench("b")
     bench.advance()
-    assert not bench.prober.acked(1, NodeName("z"))
-    assert not bench.prober.acked(99, B)
+    assert not bench.prober.on_ack(1, NodeName("z"))
+    assert not bench.prober.on_ack(99, B)
     bench.advance()
     assert bench.advance()[0] == "b"
 
@@ -130,7 +130,7 @@ def test_an_answer_from_a_stranger_or_to_an_older_ping_ends_nothing():
 def test_any_packet_of_the_target_spares_it():
     bench = Bench("b")
     bench.advance()
-    bench.prober.heard_from(B)
+    bench.prober.on_packet_from(B)
     bench.advance()
     assert bench.advance()[0] is None
 
@@ -139,7 +139,7 @@ def test_missing_nacks_lower_local_health_and_received_ones_do_not(nine):
     nine.advance()
     helpers = [e.peer for e in nine.advance()[1]]
     for helper in helpers:
-        nine.prober.nacked(1, helper)
+        nine.prober.on_nack(1, helper)
     nine.advance()
     assert nine.health.score == 0
     nine.advance()
@@ -148,7 +148,7 @@ def test_missing_nacks_lower_local_health_and_received_ones_do_not(nine):
 
 
 def test_an_ill_node_gives_others_more_time(nine):
-    nine.health.was_accused()
+    nine.health.on_accused()
     began_at = nine.prober.next_deadline()
     nine.advance()
     assert nine.prober.next_deadline() == began_at + 2 * LAN.ping_timeout_s

@@ -25,24 +25,24 @@ def names(updates):
 
 def test_news_that_was_told_less_often_goes_before_newer_news():
     queue = queue_of("b")
-    queue.pop(budget_bytes=1000, members=4)
+    queue.pop(budget_bytes=1000, member_count=4)
     queue.push(told("c"))
-    queue.pop(budget_bytes=SIZE_BYTES, members=4)
-    queue.pop(budget_bytes=SIZE_BYTES, members=4)
+    queue.pop(budget_bytes=SIZE_BYTES, member_count=4)
+    queue.pop(budget_bytes=SIZE_BYTES, member_count=4)
     queue.push(told("d"))
-    assert names(queue.pop(budget_bytes=3 * SIZE_BYTES, members=4)) == ["d", "b", "c"]
+    assert names(queue.pop(budget_bytes=3 * SIZE_BYTES, member_count=4)) == ["d", "b", "c"]
 
 
 def test_a_packet_takes_as_many_updates_as_fit():
     queue = queue_of(*"bcd")
-    assert len(queue.pop(budget_bytes=3 * SIZE_BYTES - 1, members=4)) == 2
-    assert queue.pop(budget_bytes=SIZE_BYTES - 1, members=4) == []
+    assert len(queue.pop(budget_bytes=3 * SIZE_BYTES - 1, member_count=4)) == 2
+    assert queue.pop(budget_bytes=SIZE_BYTES - 1, member_count=4) == []
 
 
 def test_an_update_is_gossiped_a_bounded_number_of_times():
     queue = queue_of("b")
     told_times = 0
-    while queue.pop(budget_bytes=1000, members=3):
+    while queue.pop(budget_bytes=1000, member_count=3):
         told_times += 1
     assert told_times == TRANSMISSIONS_MIN
 

@@ -7,11 +7,11 @@ import pytest
 from meshlb.core.membership.events import SendStream, StreamClosed, StreamReceived, ViewChanged
 from meshlb.core.membership.gossip import Outbox
 from meshlb.core.membership.majority import (
-    CHANGE_S,
     FIRST_LEASE_SEQ,
-    PARTED_S,
-    RENEWALS,
-    UNANSWERED,
+    RENEWALS_PER_LEASE,
+    SILENT_AFTER_INTERVALS,
+    STREAM_CLOSED_GRACE_S,
+    VOTER_CHANGE_GRACE_S,
     Majority,
 )
 from meshlb.core.membership.members import View
@@ -19,7 +19,7 @@ from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.timings import LAN
 from meshlb.model import NodeName
 from meshlb.wire.messages import Ack, Ping
-from meshlb.wire.versions import WITNESS
+from meshlb.wire.versions import WITNESS_VERSIONS
 from tests.fakes.swim import (
     ALIVE,
     LEFT,
@@ -110,11 +110,11 @@ def test_an_unanswering_voter_is_marked_silent_long_before_it_is_dead() -> None:
     node = a_voter()
     asked = node.set_voters(FIVE, FIVE, 0.0)
     answer(node, asked, "b", "c", "d", "e")
-    assert not node.silent(0.0)
-    pause_s = LAN.suspicion_s / RENEWALS
+    assert not node.silent_voters(0.0)
+    pause_s = LAN.suspicion_s / RENEWALS_PER_LEASE
     answer(node, node.handle_timer(pause_s), "b", "c", "d", now=pause_s)
-    assert not node.silent(pause_s * UNANSWERED)
-    assert node.silent(pause_s * UNANSWERED + 0.01) == {"e"}
+    assert not node.silent_voters(pause_s * SILENT_AFTER_INTERVALS)
+    assert node.silent_voters(pause_s * SILENT_AFTER_INTERVALS + 0.01) == {"e"}
 
 
 def test_a_member_that_has_lost_its_store_has_only_the_name_of_the_voter() -> None:
@@ -129,7 +129,7 @@ def test_the_end_of_streams_leaves_a_moment_to_come_back() -> None:
     answer(node, node.set_voters(FIVE, FIVE, 0.0), "b", "c")
     node.receive(StreamClosed(NodeName("b")), 0.1)
     assert node.has_majority
-    node.handle_timer(0.1 + PARTED_S)
+    node.handle_timer(0.1 + STREAM_CLOSED_GRACE_S)
     assert not node.has_majority
 
 
@@ -146,7 +146,7 @@ def test_voters_make_a_view_quorate_once_most_of_them_are_in_sync() -> None:
 
 def test_a_witness_has_no_pins_to_wait_for() -> None:
     node = a_voter(synced="ab")
-    update = told("c", ALIVE, 2, features=int(WITNESS.features))
+    update = told("c", ALIVE, 2, features=int(WITNESS_VERSIONS.features))
     node.receive(StreamReceived(NodeName("c"), (update,)), 0.0)
     assert node.is_witness(NodeName("c"))
     answer(node, node.set_voters(FIVE, FIVE, 0.0), "b", "c", "d", "e")
@@ -177,7 +177,7 @@ def test_founders_keep_the_majority_until_the_first_voters_answer() -> None:
     asked = node.set_voters(FIVE, FIVE, 1.0)
     assert only(ViewChanged, asked) == []
     answer(node, asked, "b", "c", now=1.1)
-    run(node, 1.0 + 2 * CHANGE_S)
+    run(node, 1.0 + 2 * VOTER_CHANGE_GRACE_S)
     assert node.ownership.quorate
 
 
@@ -186,7 +186,7 @@ def test_a_majority_outlasts_a_change_of_voters_for_a_moment_and_no_longer() -> 
     node.set_voters(FIVE[:1], FIVE[:1], 0.0)
     node.set_voters(FIVE[:3], FIVE[:3], 5.0)
     assert node.ownership.quorate
-    run(node, 5.0 + 2 * CHANGE_S)
+    run(node, 5.0 + 2 * VOTER_CHANGE_GRACE_S)
     assert not node.ownership.quorate
 
 
@@ -218,7 +218,7 @@ def lease() -> Majority:
     lease = Majority("a", outbox, lease_s=LEASE_S)
     assert not lease.is_held
     lease.set_voters("abc", "abc", 0.0)
-    lease.acked(FIRST_LEASE_SEQ, "b", 0.0)
+    lease.on_ack(FIRST_LEASE_SEQ, "b", 0.0)
     assert lease.is_held
     return lease
 
@@ -226,7 +226,7 @@ def lease() -> Majority:
 @pytest.mark.parametrize(("voters", "confirmed"), [("abd", "ab"), ("acd", "a"), ("bcd", "b")])
 def test_only_those_that_stay_voters_keep_their_confirmation(lease, voters, confirmed) -> None:
     lease.set_voters(voters, voters, 1.0)
-    assert lease.confirmed(1.0) == set(confirmed)
+    assert lease.confirming_voters(1.0) == set(confirmed)
 
 
 def test_a_node_without_its_store_stops_counting_itself_at_once(lease: Majority) -> None:
@@ -235,31 +235,31 @@ def test_a_node_without_its_store_stops_counting_itself_at_once(lease: Majority)
 
 
 def test_a_voter_is_out_of_reach_without_a_stream_or_once_its_answer_expires(lease) -> None:
-    assert lease.out_of_reach(LEASE_S - 0.1) == ["c"]
-    assert sorted(lease.out_of_reach(LEASE_S)) == ["b", "c"]
+    assert lease.unreachable_voters(LEASE_S - 0.1) == ["c"]
+    assert sorted(lease.unreachable_voters(LEASE_S)) == ["b", "c"]
 
 
 def test_a_voter_that_is_not_asked_owes_no_answer(lease: Majority) -> None:
     lease.set_voters("abc", "ac", 1.0)
-    assert lease.silent(LEASE_S) == {"c"}
-    assert lease.out_of_reach(LEASE_S) == ["c"]
+    assert lease.silent_voters(LEASE_S) == {"c"}
+    assert lease.unreachable_voters(LEASE_S) == ["c"]
 
 
 def test_the_timer_is_due_half_a_second_after_a_needed_stream_has_closed(lease) -> None:
-    lease.stream_closed("b", 0.25)
+    lease.on_stream_closed("b", 0.25)
     assert lease.next_deadline() == 0.75
 
 
 def test_a_late_answer_of_a_voter_that_has_left_is_void(lease: Majority) -> None:
-    lease.left("b")
+    lease.on_member_left("b")
     assert lease.next_deadline() <= 0.0
-    lease.acked(FIRST_LEASE_SEQ, "b", 0.1)
-    assert lease.confirmed(0.1) == {"a"}
+    lease.on_ack(FIRST_LEASE_SEQ, "b", 0.1)
+    assert lease.confirming_voters(0.1) == {"a"}
 
 
 def test_a_voter_is_awaited_until_it_answers_the_latest_request(lease: Majority) -> None:
-    lease.ask(1.0)
-    lease.acked(FIRST_LEASE_SEQ, "c", 1.0)
+    lease.ping_voters(1.0)
+    lease.on_ack(FIRST_LEASE_SEQ, "c", 1.0)
     for _ in range(2):
-        lease.acked(FIRST_LEASE_SEQ + 1, "b", 1.0)
-        assert lease.awaited == ["c"]
+        lease.on_ack(FIRST_LEASE_SEQ + 1, "b", 1.0)
+        assert lease.awaited_voters == ["c"]

@@ -1,6 +1,6 @@
 import pytest
 
-from meshlb.core.membership.members import ReportOutcome, is_contested, merge
+from meshlb.core.membership.members import ReportOutcome, is_name_conflict, merge
 from meshlb.model import Address, BootId
 from tests.fakes.swim import ALIVE, DEAD, LEFT, SUSPECT, member, told
 
@@ -29,7 +29,7 @@ def test_a_report_is_merged_by_state_and_incarnation(known, said, outcome):
     before = member("b", *known)
     after, result = merge(before, told("b", *said), 9.0)
     assert result is outcome
-    if outcome.replaces:
+    if outcome.replaces_member:
         since = before.since if outcome is ReportOutcome.UPDATED else 9.0
         assert (after.state, after.incarnation, after.since) == (*said, since)
     else:
@@ -54,16 +54,16 @@ def test_a_suspicion_of_an_earlier_boot_does_not_touch_the_present_one():
 
 def test_a_namesake_elsewhere_contests_a_live_name_but_not_a_dead_one():
     namesake = BootId(7), Address("10.9.9.9", 1)
-    assert is_contested(member("b", ALIVE, 5), *namesake)
-    assert is_contested(member("b", SUSPECT, 5), *namesake)
-    assert not is_contested(member("b", DEAD, 5), *namesake)
+    assert is_name_conflict(member("b", ALIVE, 5), *namesake)
+    assert is_name_conflict(member("b", SUSPECT, 5), *namesake)
+    assert not is_name_conflict(member("b", DEAD, 5), *namesake)
 
 
 def test_a_restart_at_the_same_address_contests_nothing():
     known = member("b", ALIVE, 5)
-    assert not is_contested(known, BootId(7), known.address)
+    assert not is_name_conflict(known, BootId(7), known.address)
 
 
 def test_a_member_may_change_its_address_itself():
     known = member("b", ALIVE, 5)
-    assert not is_contested(known, known.boot_id, Address("10.9.9.9", 1))
+    assert not is_name_conflict(known, known.boot_id, Address("10.9.9.9", 1))

@@ -3,7 +3,7 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.membership.events import (
-    Contact,
+    DialAddress,
     Lagged,
     MemberChanged,
     PeerRefused,
@@ -12,7 +12,7 @@ from meshlb.core.membership.events import (
     StreamClosed,
     StreamReceived,
 )
-from meshlb.core.membership.founding import VACANT_S
+from meshlb.core.membership.founding import VACANT_AFTER_S
 from meshlb.core.membership.members import INCARNATION_MAX, MEMBERS_MAX
 from meshlb.core.membership.timings import LAN
 from meshlb.model import Address, BootId, NodeName
@@ -42,37 +42,37 @@ ELSEWHERE = Address("10.9.9.9", 7946)
 class TestJoining:
     def test_seeds_are_contacted_at_once_and_for_ever(self):
         machine = membership(seeds=[address_of("b"), address_of("a")])
-        assert only(Contact, machine.handle_timer(0.0)) == [Contact(address_of("b"))]
-        assert len(only(Contact, run(machine, 600.0))) > 60
+        assert only(DialAddress, machine.handle_timer(0.0)) == [DialAddress(address_of("b"))]
+        assert len(only(DialAddress, run(machine, 600.0))) > 60
 
     def test_a_member_is_dialled_only_while_no_stream_reaches_it(self):
         machine = knowing("b")
         open_stream(machine, "b")
         machine.receive(StreamClosed(NodeName("b")), 0.0)
-        assert only(Contact, run(machine, 0.0)) == [Contact(address_of("b"))]
+        assert only(DialAddress, run(machine, 0.0)) == [DialAddress(address_of("b"))]
         machine = knowing("b")
         machine.receive(StreamClosed(NodeName("b")), 0.0)
         open_stream(machine, "b")
-        assert only(Contact, run(machine, 0.0)) == []
+        assert only(DialAddress, run(machine, 0.0)) == []
 
     def test_seeds_may_change_at_any_time(self):
         machine = membership()
         machine.set_seeds([address_of("c")], 5.0)
-        assert Contact(address_of("c")) in run(machine, 5.0)
+        assert DialAddress(address_of("c")) in run(machine, 5.0)
 
     def test_an_address_at_which_nobody_was_met_is_known_until_it_is_expected_no_more(self):
         machine = membership(seeds=[ELSEWHERE, address_of("b")])
         open_stream(machine, "b")
         machine.receive(StreamReceived(NodeName("b"), (PushPull((told("b"),), False),)), 1.0)
-        assert machine.unmet == {ELSEWHERE}
+        assert machine.unmet_seeds == {ELSEWHERE}
         machine.set_seeds([address_of("b")], 5.0)
-        assert not machine.unmet
+        assert not machine.unmet_seeds
 
     def test_a_stream_begins_with_the_whole_view(self):
         machine = knowing("b")
         effects = open_stream(machine, "c")
         assert effects == [
-            SendStream(NodeName("c"), (PushPull((machine.me.update(), told("b")), False),))
+            SendStream(NodeName("c"), (PushPull((machine.me.to_update(), told("b")), False),))
         ]
 
     def test_the_first_to_meet_a_newcomer_announces_it_on_all_streams(self):
@@ -95,7 +95,7 @@ class TestJoining:
     def test_a_push_pull_that_wants_a_reply_gets_one(self):
         machine = knowing("b")
         effects = machine.receive(StreamReceived(NodeName("b"), (PushPull((), True),)), 1.0)
-        assert sent_to(effects, "b") == [PushPull((machine.me.update(), told("b")), False)]
+        assert sent_to(effects, "b") == [PushPull((machine.me.to_update(), told("b")), False)]
 
     def test_views_are_exchanged_from_time_to_time(self):
         machine = knowing("b")
@@ -127,7 +127,7 @@ class TestPings:
     def test_a_stranger_gets_an_answer_and_learns_who_we_are(self):
         machine = membership()
         effects = tell(machine, "z", Ping(5, NodeName("a")), source=ELSEWHERE)
-        assert sent_to(effects, "z") == [Ack(5), machine.me.update()]
+        assert sent_to(effects, "z") == [Ack(5), machine.me.to_update()]
         assert len(machine.members()) == 1
 
     def test_answers_and_requests_of_strangers_change_nothing(self):
@@ -147,7 +147,7 @@ class TestDeath:
         machine = knowing("b")
         effects = run(machine, 10.0)
         assert reasons(effects) == [("b", "suspected"), ("b", "died")]
-        assert len(only(Contact, run(machine, 600.0))) > 60
+        assert len(only(DialAddress, run(machine, 600.0))) > 60
 
     def test_all_streams_hear_of_a_suspicion_and_of_a_death_at_once(self):
         machine = knowing("b", "c")
@@ -259,9 +259,9 @@ def test_messages_of_other_machines_are_only_signs_of_life():
 
 def test_a_cluster_is_whole_only_while_no_member_is_dead():
     machine = knowing("b", "c")
-    assert machine.is_whole
+    assert machine.has_all_members
     run(machine, 60.0)
-    assert (state_of(machine, "b"), machine.is_whole) == (DEAD, False)
+    assert (state_of(machine, "b"), machine.has_all_members) == (DEAD, False)
 
 
 def pinged(effects) -> list[str]:
@@ -317,18 +317,18 @@ def test_a_member_that_has_left_is_forgotten_after_a_while():
 
 def test_an_address_stops_counting_once_its_machine_has_long_said_that_nobody_listens():
     machine = knowing("b", seeds=[ELSEWHERE, address_of("b")])
-    machine.seed_met(address_of("b"), 0.0)
-    for now, is_vacant in ((0.0, True), (1.0, False), (VACANT_S, True)):
-        machine.seed_sought(ELSEWHERE, now, is_vacant=is_vacant)
-    assert machine.unmet == {ELSEWHERE}, "a silence in between starts the time again"
-    machine.seed_sought(ELSEWHERE, 2 * VACANT_S, is_vacant=True)
-    assert not machine.unmet
+    machine.on_seed_met(address_of("b"), 0.0)
+    for now, is_vacant in ((0.0, True), (1.0, False), (VACANT_AFTER_S, True)):
+        machine.on_seed_dial_failed(ELSEWHERE, now, is_vacant=is_vacant)
+    assert machine.unmet_seeds == {ELSEWHERE}, "a silence in between starts the time again"
+    machine.on_seed_dial_failed(ELSEWHERE, 2 * VACANT_AFTER_S, is_vacant=True)
+    assert not machine.unmet_seeds
 
 
 def test_addresses_stop_counting_once_a_member_says_that_it_is_in_a_majority():
     machine = knowing("b", seeds=[ELSEWHERE])
     machine.receive(StreamReceived(NodeName("b"), (PushPull((), False, is_quorate=True),)), 0.0)
-    assert not machine.unmet
+    assert not machine.unmet_seeds
 
 
 @pytest.mark.parametrize("beyond", [0, 1])

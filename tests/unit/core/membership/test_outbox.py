@@ -19,7 +19,7 @@ def test_a_datagram_never_exceeds_the_packet_size(view):
     outbox = Outbox(view)
     for name in "bcdefghijklmnopqrstuvwxyz":
         outbox.gossip(told(name))
-    outbox.datagram(address_of("b"), B, Ack(1))
+    outbox.send_datagram(address_of("b"), B, Ack(1))
     (sent,) = outbox.drain()
     size_bytes = sum(map(size_bound_bytes, sent.messages))
     assert size_bytes <= DATAGRAM_PLAIN_BYTES_MAX < size_bytes + size_bound_bytes(told("z"))
@@ -30,7 +30,7 @@ def test_a_suspicion_goes_to_the_suspect_ahead_of_other_gossip(view):
     outbox = Outbox(view)
     for name in "cdefghijklmnopqrstuvwxyz":
         outbox.gossip(told(name))
-    outbox.datagram(address_of("b"), B, Ping(1, B))
+    outbox.send_datagram(address_of("b"), B, Ping(1, B))
     (sent,) = outbox.drain()
     assert sent.messages[:2] == (Ping(1, B), told("b", SUSPECT))
     assert sum(map(size_bound_bytes, sent.messages)) <= DATAGRAM_PLAIN_BYTES_MAX

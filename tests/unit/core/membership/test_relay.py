@@ -25,16 +25,16 @@ def relay(outbox):
 
 
 def test_a_request_becomes_a_ping_and_its_answer_an_ack_for_the_asker(relay, outbox):
-    relay.requested(REQUEST, ASKER, 0.0)
+    relay.on_ping_request(REQUEST, ASKER, 0.0)
     assert outbox.drain() == [SendDatagram(address_of("c"), C, (Ping(1, C),))]
-    relay.acked(1, C)
+    relay.on_ack(1, C)
     assert outbox.drain() == [SendDatagram(address_of("b"), B, (Ack(77),))]
     relay.expire(99.0)
     assert outbox.drain() == []
 
 
 def test_silence_becomes_a_nack(relay, outbox):
-    relay.requested(REQUEST, ASKER, 0.0)
+    relay.on_ping_request(REQUEST, ASKER, 0.0)
     outbox.drain()
     relay.expire(relay.next_deadline() - 0.001)
     assert outbox.drain() == []
@@ -44,13 +44,13 @@ def test_silence_becomes_a_nack(relay, outbox):
 
 
 def test_only_the_target_can_answer(relay, outbox):
-    relay.requested(REQUEST, ASKER, 0.0)
+    relay.on_ping_request(REQUEST, ASKER, 0.0)
     outbox.drain()
-    relay.acked(1, NodeName("z"))
+    relay.on_ack(1, NodeName("z"))
     assert outbox.drain() == []
 
 
 def test_requests_beyond_the_limit_are_dropped(relay, outbox):
     for _ in range(RELAYS_MAX + 10):
-        relay.requested(REQUEST, ASKER, 0.0)
+        relay.on_ping_request(REQUEST, ASKER, 0.0)
     assert len(relay) == len(outbox.drain()) == RELAYS_MAX

@@ -30,7 +30,7 @@ def test_a_node_alone_waits_for_its_seeds_before_it_is_a_majority():
 def test_a_seed_that_leads_to_this_node_under_another_address_is_not_waited_for():
     machine = in_sync(seeds=[ELSEWHERE])
     assert not machine.ownership.quorate
-    machine.seed_met(ELSEWHERE, 0.0)
+    machine.on_seed_met(ELSEWHERE, 0.0)
     (view,) = only(ViewChanged, machine.handle_timer(machine.next_deadline()))
     assert view.quorate
 
@@ -39,11 +39,11 @@ def test_a_peer_that_died_before_it_said_a_word_makes_no_majority_of_a_node_alon
     """Found by the simulator: a handshake, then silence, and the newcomer agreed with itself."""
     machine = in_sync(seeds=[ELSEWHERE])
     open_stream(machine, "b")
-    machine.seed_met(ELSEWHERE, 0.0)
+    machine.on_seed_met(ELSEWHERE, 0.0)
     machine.receive(StreamClosed(NodeName("b")), 1.0)
     assert not machine.ownership.quorate
     open_stream(machine, "b", 2.0)
     hear(machine, "b", now=2.0)
-    machine.seed_met(ELSEWHERE, 0.0)
+    machine.on_seed_met(ELSEWHERE, 0.0)
     machine.receive(StreamClosed(NodeName("b")), 3.0)
     assert machine.ownership.quorate, "b is met, and alive as far as anybody knows"

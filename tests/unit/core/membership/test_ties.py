@@ -11,7 +11,7 @@ from meshlb.core.membership.members import Member, View
 from meshlb.core.membership.ties import HOLD_DOWN_S, NO_TIE, UNREACHED, TieBreaker, TieReport
 from meshlb.core.membership.timings import LAN
 from meshlb.wire.messages import Ack, Ping, PingRequest
-from meshlb.wire.versions import ALL_FEATURES, WITNESS, Feature, announced_by
+from meshlb.wire.versions import ALL_FEATURES, WITNESS_VERSIONS, Feature, versions_to_announce
 from tests.fakes.swim import ALIVE, DEAD, LEFT, member, membership, open_stream, sent_to, tell, told
 
 
@@ -19,14 +19,14 @@ class West:
     """Node c. Its peers answer pings and probes, and send `reports`."""
 
     def __init__(self, *, is_strict: bool = True) -> None:
-        versions = announced_by(is_witness=False, is_strict=is_strict)
+        versions = versions_to_announce(is_witness=False, is_strict=is_strict)
         self.node = membership("c", is_strict=is_strict, versions=versions)
         self.now = 0.0
         self.sent = list[Effect]()
         self.node.ties.count_pools = lambda: 1
         for name in "dw":
             open_stream(self.node, name)
-        tell(self.node, "w", told("w", features=int(WITNESS.features)))
+        tell(self.node, "w", told("w", features=int(WITNESS_VERSIONS.features)))
         tell(self.node, "w", *(told(name, synced=True) for name in "abd"))
         self.node.set_synced(0.0)
         self.answer(self.node.set_voters("abcdw", "abcdw", 0.0))
@@ -58,7 +58,7 @@ def test_the_loser_leaves_the_majority_for_pins_but_not_for_values() -> None:
     assert west.stands_aside_after(2)
     assert (west.node.ownership.owners, west.node.ownership.quorate) == (("c",), False)
     assert west.node.has_majority
-    assert not west.node.is_whole
+    assert not west.node.has_all_members
 
 
 @pytest.mark.parametrize("east", [{"pools": 0}, {"has_majority": False}])
@@ -74,7 +74,7 @@ def test_a_site_that_cannot_serve_loses_even_after_it_has_won(east: dict[str, An
     "news",
     [
         told("a", LEFT),
-        replace(member("a", ALIVE, synced=True), incarnation=9, stands_aside=True).update(),
+        replace(member("a", ALIVE, synced=True), incarnation=9, stands_aside=True).to_update(),
         told("e", features=int(ALL_FEATURES & ~Feature.TIES)),
     ],
 )
@@ -165,7 +165,7 @@ def test_a_loser_returns_at_once_but_needs_new_confirmations(news: list[Any]) ->
 def test_a_node_that_starts_during_a_tie_joins_its_own_side(linked: str, owners: str) -> None:
     node = membership("c", is_strict=True)
     loser = replace(member("d", ALIVE, synced=True), stands_aside=True)
-    tell(node, "w", told("a", synced=True), loser.update())
+    tell(node, "w", told("a", synced=True), loser.to_update())
     for name in linked:
         open_stream(node, name)
     node.set_synced(0.0)
@@ -188,15 +188,15 @@ def breaker(
     outbox = Outbox(View(me))
     outbox.streams = dict.fromkeys(linked)
     for other in others:
-        outbox.view.apply(other.update(), 0.0)
+        outbox.view.apply(other.to_update(), 0.0)
     return TieBreaker(outbox, LAN, is_strict=is_strict), outbox
 
 
-def review(ties: TieBreaker, now: float, *, cut: str = "", **unreached_by: str) -> bool:
+def review(ties: TieBreaker, now: float, *, silent_peers: str = "", **unreached_by: str) -> bool:
     """Deliver the reports of others through the witness; return whether c stands aside."""
     for author, names in unreached_by.items():
         ties.receive("w", TieReport(author, tuple(names), has_majority=True, pools=1), now)
-    return ties.review(cut, now, has_majority=True)
+    return ties.review(silent_peers, now, has_majority=True)
 
 
 @pytest.mark.parametrize(
@@ -206,7 +206,7 @@ def test_a_missed_member_is_reported_each_second(linked, cut, times) -> None:
     ties, outbox = breaker(C, A, linked=linked)
     posted = []
     for now in (0, 0.5, 1, 1.5, 2, 2.5, 3):
-        review(ties, now, cut=cut)
+        review(ties, now, silent_peers=cut)
         posted += [(now, UNREACHED.unpack(m.payload)) for m in sent_to(outbox.drain(), "w")]
     assert posted == [(now, TieReport("c", ("a",), has_majority=True, pools=0)) for now in times]
 
@@ -224,7 +224,7 @@ def test_a_bystander_posts_nothing_and_knows_a_tie_until_the_reports_expire() ->
 @pytest.mark.parametrize(("others", "tie"), [([A], ({"a"}, {"c"})), ([A, B], NO_TIE)])
 def test_in_the_default_mode_a_single_member_loses_only_without_a_bystander(others, tie) -> None:
     ties, _ = breaker(C, *others, linked="bw", is_strict=False)
-    review(ties, 0.0, cut="a", a="c")
+    review(ties, 0.0, silent_peers="a", a="c")
     assert ties.tie == tie
 
 
@@ -233,8 +233,8 @@ def test_in_the_default_mode_a_single_member_loses_only_without_a_bystander(othe
 )
 def test_a_loser_waits_both_for_a_dial_and_for_all_reports(winner, loses_at, yields_at) -> None:
     ties, _ = breaker(C, winner)
-    review(ties, 0.0, cut="a")
-    assert not review(ties, loses_at, cut="a", a="c")
+    review(ties, 0.0, silent_peers="a")
+    assert not review(ties, loses_at, silent_peers="a", a="c")
     assert not review(ties, yields_at - 0.1, a="c")
     assert review(ties, yields_at, a="c")
 
@@ -265,4 +265,4 @@ def test_a_strict_newcomer_loses_if_it_reaches_a_loser_and_misses_a_live_winner(
     other, linked, is_strict, joins
 ) -> None:
     ties, _ = breaker(C, other, aside(D), linked=linked, is_strict=is_strict)
-    assert ties.joins_losers() is joins
+    assert ties.is_on_losing_side() is joins

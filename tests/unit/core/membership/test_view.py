@@ -12,7 +12,7 @@ def view_of(*updates):
 
 
 def owners_in(view):
-    return ViewChanged.to(view.all(), quorate=True)
+    return ViewChanged.from_members(view.all(), quorate=True)
 
 
 def crowd(count, state=ALIVE):
@@ -52,7 +52,7 @@ def test_the_view_id_does_not_depend_on_the_order_of_joining():
 
 def test_a_full_view_of_live_members_takes_no_newcomer():
     view = view_of(*crowd(MEMBERS_MAX - 1))
-    assert not view.has_room()
+    assert not view.has_capacity()
     change = view.apply(told("b"), 1.0)
     assert (change.outcome, change.after) == (ReportOutcome.JOINED, None)
     assert len(view.all()) == MEMBERS_MAX
@@ -60,16 +60,16 @@ def test_a_full_view_of_live_members_takes_no_newcomer():
 
 def test_nobody_new_is_let_in_beyond_so_many_live_members():
     view = view_of(*crowd(MEMBERS_LIVE_MAX - 2))
-    assert view.has_room()
+    assert view.has_capacity()
     view.apply(told("b", SUSPECT), 1.0)
-    assert not view.has_room()
+    assert not view.has_capacity()
     view.apply(told("b", DEAD), 2.0)
-    assert view.has_room()
+    assert view.has_capacity()
 
 
 def test_a_member_admitted_elsewhere_is_accepted_even_in_a_full_view():
     view = view_of(*crowd(MEMBERS_LIVE_MAX - 1))
-    assert not view.has_room()
+    assert not view.has_capacity()
     assert view.apply(told("b"), 1.0).after == member("b", since=1.0)
 
 

@@ -40,11 +40,11 @@ class ClockedDetector:
     def __init__(self) -> None:
         self.detector, self.now = OutageDetector(), 0
 
-    def run(self, seconds: int, *clients: Clients) -> list[int]:
+    def run(self, seconds: int, *admin_clients: Clients) -> list[int]:
         """Return the number of outages after each step of two seconds."""
         found = []
         for _ in range(seconds // 2):
-            counts = [n for each in clients for at in (0, 1) for n in each(self.now + at)]
+            counts = [n for each in admin_clients for at in (0, 1) for n in each(self.now + at)]
             self.now += 2
             self.detector.step(counts, self.now)
             found.append(len(self.detector.outages()))
@@ -238,7 +238,7 @@ def test_steady_clients_of_which_none_was_ever_served_are_a_warning(label_set, r
     assert [each.is_minor for each in scene.detector.outages()] == [True]
     assert scene.run(2, USERS) == [0]
     restarted = ClockedDetector()
-    restarted.detector.resume(scene.detector.habits(), 0)
+    restarted.detector.load_baselines(scene.detector.saved_baselines(), 0)
     restarted.run(1_200)
     restarted.run(20, every(1, refused(1, label_set, reason)))
     assert [each.is_minor for each in restarted.detector.outages()] == [True]

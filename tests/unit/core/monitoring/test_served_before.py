@@ -7,9 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from meshlb.core.monitoring.outages import OutageDetector, TrafficScope
-from meshlb.core.monitoring.served_before import REMEMBERED_MAX, ServedBefore
-from meshlb.monitoring.rules.blame import counts_of
-from meshlb.monitoring.rules.outages import of_outages
+from meshlb.core.monitoring.served_before import TABLE_SIZE_MAX, ServedBefore
+from meshlb.monitoring.rules.blame import classify_clients
+from meshlb.monitoring.rules.outages import outage_findings
 from meshlb.outcomes import ClientSample
 from tests.fakes.evidence import evidence_from
 
@@ -47,28 +47,30 @@ class VisitedSite:
             self.now, self.turn = self.now + self.pause_s, self.turn + 1
             self.detector.step([], self.now - 1)
             some = kind(self.turn)
-            rows = self.past.remarked(
+            rows = self.past.add_remarks(
                 Counter(("web", it.route, it.pool, it.backend, it.outcome) for it in some),
                 [("web", it) for it in some if it.page or not it.pool],
                 self.now,
                 in_outage=[each.service for each in self.detector.outages()],
                 false_claims=["own_cert_expired"],
             )
-            counts = [counts_of(TrafficScope("n1", *key[:4]), key[4], n) for key, n in rows.items()]
+            counts = [
+                classify_clients(TrafficScope("n1", *key[:4]), key[4], n) for key, n in rows.items()
+            ]
             self.detector.step(counts, self.now)
             self.detector.forget_idle(self.now)
             found.append(bool(self.detector.outages()))
         return found
 
     def severity(self) -> str:
-        found = of_outages(evidence_from({}, (), outages=self.detector.outages()), ())
+        found = outage_findings(evidence_from({}, (), outages=self.detector.outages()), ())
         return " ".join(each.severity for each in found)
 
     def restart(self, *, has_same_settings: bool = False) -> None:
-        pages, habits = json.loads(json.dumps([self.past.pack(), self.detector.habits()]))
+        pages, habits = json.loads(json.dumps([self.past.pack(), self.detector.saved_baselines()]))
         self.past, self.detector, self.now = ServedBefore(), OutageDetector(), 0
         self.past.restore(pages)
-        self.detector.resume(habits, 0, has_same_settings=has_same_settings)
+        self.detector.load_baselines(habits, 0, has_same_settings=has_same_settings)
 
 
 @pytest.fixture(params=[2, 60])
@@ -202,8 +204,8 @@ def test_pages_are_bounded_and_a_large_pool_does_not_displace_a_small_one() -> N
     site = VisitedSite(2)
     site.run(10, USERS)
     other = PAGE._replace(pool="wiki", route="/wiki", family=78)
-    site.run(1, lambda _: [other._replace(page=new(n)) for n in range(2 * REMEMBERED_MAX)])
-    assert len(site.past.pack()) <= REMEMBERED_MAX
+    site.run(1, lambda _: [other._replace(page=new(n)) for n in range(2 * TABLE_SIZE_MAX)])
+    assert len(site.past.pack()) <= TABLE_SIZE_MAX
     assert site.run(10, clients("status_403"))[-1]
 
 
@@ -271,9 +273,9 @@ def test_a_redirect_loop_needs_only_one_earlier_visitor(page: object, turns: int
     assert site.run(3, lambda n: turns * visit(n) + elsewhere(n))[-1]
 
 
-@pytest.mark.parametrize("is_same", [False, True])
+@pytest.mark.parametrize("is_unchanged_since", [False, True])
 def test_a_restart_loses_routes_only_with_other_settings(site: VisitedSite, is_same: bool) -> None:
     site.run(10, USERS)
     site.restart(has_same_settings=is_same)
-    assert site.detector.are_settings_tried() == is_same
+    assert site.detector.are_settings_proven() == is_same
     assert any(site.run(10, at_door("no_route"))) != is_same

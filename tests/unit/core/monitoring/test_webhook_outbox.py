@@ -4,7 +4,7 @@ import pytest
 
 from meshlb.core.monitoring.webhook_outbox import (
     BUNDLE_MAX,
-    DEFERRED_S,
+    DEFERRED_RETRY_S,
     ENDED_MAX,
     HOLD_S_MAX,
     PAUSE_S_MAX,
@@ -24,7 +24,7 @@ START = Notice("disk-1", True, False, ("a",), "{}")
 def see(box: Outbox, at: float, *found: Notice, is_cut_off: bool = False) -> Notice | None:
     for now in (at, at + 10):
         box.observe(dict.fromkeys(found, 3.0), (), now, is_cut_off=is_cut_off)
-    return box.due(at + 10)
+    return box.next_notice(at + 10)
 
 
 def test_a_blip_is_not_posted() -> None:
@@ -39,9 +39,9 @@ def test_the_next_node_posts_in_order_what_the_first_could_not() -> None:
     assert (see(box, 50, START), see(box, 70)) == (None, None)
     box.peers["a"] = SenderState(3, failures=1)
     for expected in (START._replace(serial=1), START._replace(serial=2, is_start=False)):
-        assert box.due(80) == expected
+        assert box.next_notice(80) == expected
         box.note_posted(expected)
-    assert box.due(80) is None
+    assert box.next_notice(80) is None
 
 
 def test_of_nodes_that_take_the_same_ticket_at_their_start_only_one_posts() -> None:
@@ -49,9 +49,9 @@ def test_of_nodes_that_take_the_same_ticket_at_their_start_only_one_posts() -> N
     a.peers["b"], b.peers["a"] = b.state, a.state
     for box in (a, b):
         box.observe({START: 0.0}, (), 3, is_cut_off=False)
-        assert box.due(3) is None
+        assert box.next_notice(3) is None
     a.peers["b"], b.peers["a"] = b.state, a.state
-    assert (a.due(4), b.due(4)) == (START._replace(serial=1), None)
+    assert (a.next_notice(4), b.next_notice(4)) == (START._replace(serial=1), None)
 
 
 def test_neither_a_mute_nor_a_partition_ends_a_finding() -> None:
@@ -75,9 +75,9 @@ def test_waiting_and_ended_notices_are_bounded() -> None:
 def test_the_outbox_says_when_the_delay_of_a_start_is_over() -> None:
     box = Outbox("a", 0)
     box.observe({START: 1.0}, (), 50, is_cut_off=False)
-    assert (box.due(50), box.observe_at) == (None, 51)
+    assert (box.next_notice(50), box.observe_at) == (None, 51)
     box.observe({START: 1.0}, (), 51, is_cut_off=False)
-    assert (box.due(51), box.observe_at) == (START._replace(serial=1), float("inf"))
+    assert (box.next_notice(51), box.observe_at) == (START._replace(serial=1), float("inf"))
 
 
 def test_a_new_finding_does_not_wait_behind_rejected_ones() -> None:
@@ -93,15 +93,15 @@ def test_a_rejected_notice_is_given_up_only_once_its_finding_has_ended() -> None
     notice = see(box, 50, START)
     for _ in range(REJECTIONS_MAX):
         box.note_failure(notice, 60, is_rejected=True)
-    assert not box.is_hopeless(notice)
-    assert box.is_hopeless(see(box, 100))
+    assert not box.should_give_up(notice)
+    assert box.should_give_up(see(box, 100))
     box.note_posted(notice)
-    end = box.due(200)
+    end = box.next_notice(200)
     for _ in range(REJECTIONS_MAX):
         box.note_failure(end, 200)
-        assert not box.is_hopeless(end)
+        assert not box.should_give_up(end)
         box.note_failure(end, 200, is_rejected=True)
-    assert box.is_hopeless(end)
+    assert box.should_give_up(end)
 
 
 def spread(extent: int) -> Notice:
@@ -115,7 +115,7 @@ def posted_in(phases: list[tuple[int, int]], box: Outbox | None = None) -> list[
         for _ in range(seconds // 5):
             now += 5
             box.observe({spread(extent): 1.0} if extent else {}, (), now, is_cut_off=False)
-            if notice := box.due(now):
+            if notice := box.next_notice(now):
                 box.note_posted(notice)
                 posted.append(notice)
     return posted
@@ -169,7 +169,7 @@ def test_a_start_of_release_0_4_gets_worse_only_by_its_severity() -> None:
 def test_a_deferred_mail_is_given_up_at_last_and_never_follows_a_later_one() -> None:
     box = Outbox("a", 0)
     box.note_posted(start := START._replace(serial=1))
-    assert not box.defer(start, ("a@b",), 0, len(DEFERRED_S))
+    assert not box.defer(start, ("a@b",), 0, len(DEFERRED_RETRY_S))
     assert box.defer(start, ("a@b",), 0)
     assert box.deferred
     box.note_posted(start._replace(serial=2, is_start=False))
@@ -186,8 +186,8 @@ def test_no_node_gets_the_turn_during_a_pause_that_the_receiver_asks_for(asked_s
     box.peers["b"] = SenderState(2)
     box.pause(asked_s, 60)
     box.note_failure(notice, 60)
-    assert (box.due(59 + pause_s), box.is_sender) == (None, True)
-    assert (box.due(60 + pause_s), box.is_sender) == (None, False)
+    assert (box.next_notice(59 + pause_s), box.is_sender) == (None, True)
+    assert (box.next_notice(60 + pause_s), box.is_sender) == (None, False)
 
 
 def test_starts_are_bundled_without_their_ends_and_go_singly_once_rejected() -> None:
@@ -197,7 +197,7 @@ def test_starts_are_bundled_without_their_ends_and_go_singly_once_rejected() -> 
     assert [first, *others] == [each._replace(serial=1) for each in found[:-1]]
     box.note_failure(first, 80, *others, is_rejected=True)
     for name in (found[-1].id, found[-1].id, first.id):
-        (notice,) = box.bundle(box.due(90))
+        (notice,) = box.bundle(box.next_notice(90))
         assert notice.id == name
         box.note_posted(notice)
 
@@ -209,4 +209,4 @@ def test_a_standby_keeps_what_began_and_ended_while_the_sender_was_delayed() -> 
     standby.peers["a"] = sender.state
     assert (see(standby, 50, START), see(standby, 70), see(standby, 600)) == (None, None, None)
     standby.peers.clear()
-    assert standby.due(610) == START._replace(serial=1)
+    assert standby.next_notice(610) == START._replace(serial=1)

@@ -3,7 +3,7 @@ import dataclasses
 import pytest
 
 from meshlb.core.pins import backup as backup_module
-from meshlb.core.pins.backup import HELD_S, RECENT_S, PreparedPins, RecentKeys, contradicts
+from meshlb.core.pins.backup import HOLD_TIMEOUT_S, RECENT_S, PreparedPins, RecentKeys, contradicts
 from meshlb.core.pins.pin import EPOCH_MAX, Pin, record_from_pin
 from meshlb.core.pins.slots import SlotMap
 from meshlb.model import BootId, NodeName
@@ -27,7 +27,7 @@ def test_a_held_pin_enters_the_table_with_the_primarys_delta(stage: Stage) -> No
     stage.hear(B, Delta(BootId(1), 0, 1, (record_from_pin(KEY, PIN, now=NOW),)))
     assert stage.store[KEY] == PIN
     assert stage.machine.next_deadline() is None
-    assert announced(stage.wait(HELD_S)) == []
+    assert announced(stage.wait(HOLD_TIMEOUT_S)) == []
 
 
 def test_a_replicate_from_a_node_that_is_not_primary_is_fenced(stage: Stage) -> None:
@@ -66,7 +66,8 @@ def test_a_former_primary_reports_its_proposal_to_the_new_primary(stage: Stage) 
     newcomer = next(
         name
         for number in range(1_000)
-        if SlotMap((*OWNERS, name := NodeName(f"new-{number}"))).holders(key) == (name, ME)
+        if SlotMap((*OWNERS, name := NodeName(f"new-{number}"))).primary_and_backup(key)
+        == (name, ME)
     )
     stage.enter((*OWNERS, newcomer), view_id=2)
     effects = stage.asked_to_hold(newcomer, key, a_pin("s2", stamp_ms=1))
@@ -103,7 +104,7 @@ def test_held_pins_are_announced_before_the_marker_of_a_new_view(stage: Stage) -
 
 def test_a_pin_held_for_a_silent_primary_is_announced_after_a_while(stage: Stage) -> None:
     stage.asked_to_hold(B, KEY, PIN)
-    assert announced(stage.wait(HELD_S - 0.1)) == []
+    assert announced(stage.wait(HOLD_TIMEOUT_S - 0.1)) == []
     assert announced(stage.wait(0.1)) == [(KEY, "s1", Rank.QUORATE)]
     assert stage.machine.counters.announced == 1
 
@@ -138,10 +139,10 @@ def test_a_pin_from_a_claim_answer_is_reannounced_when_its_sender_leaves(stage: 
 def test_a_pin_is_held_until_its_primary_tells_everybody_of_it_or_of_a_better_one() -> None:
     held = PreparedPins()
     held.add(a_key(), PIN, primary=B, now=NOW)
-    held.confirmed(a_key(), B, epoch=0, rank=Rank.PROVISIONAL)
-    held.confirmed(a_key(), C, epoch=0, rank=Rank.QUORATE)
+    held.on_announced(a_key(), B, epoch=0, rank=Rank.PROVISIONAL)
+    held.on_announced(a_key(), C, epoch=0, rank=Rank.QUORATE)
     assert held.get(a_key()) == PIN
-    held.confirmed(a_key(), B, epoch=0, rank=Rank.QUORATE)
+    held.on_announced(a_key(), B, epoch=0, rank=Rank.QUORATE)
     assert held.get(a_key()) is None
 
 
@@ -160,8 +161,8 @@ def test_recent_keys_per_peer_are_bounded_in_number_and_age(
     recent.add(B, [a_key(1)], NOW)
     recent.add(B, [a_key(2)], NOW + RECENT_S + 0.1)
     recent.add(C, [a_key(number) for number in range(5)], NOW)
-    assert recent.release(frozenset({C})) == [a_key(2)]
-    assert recent.release(frozenset()) == [a_key(3), a_key(4)]
+    assert recent.pop_departed(frozenset({C})) == [a_key(2)]
+    assert recent.pop_departed(frozenset()) == [a_key(3), a_key(4)]
 
 
 # Which of two pins the primary has to hear of ---------------------------------------------------
@@ -248,7 +249,7 @@ def test_held_pins_fall_due_two_seconds_after_their_latest_request() -> None:
     held = PreparedPins()
     for number, after_s in [(1, 0.0), (2, 0.5), (1, 1.0)]:
         held.add(a_key(number), PIN, primary=B, now=NOW + after_s)
-    assert held.overdue(NOW + 2.5) == [(a_key(2), PIN)]
+    assert held.release_overdue(NOW + 2.5) == [(a_key(2), PIN)]
     assert held.next_deadline() == NOW + 3
     assert held.release_all() == [(a_key(1), PIN)]
     assert len(held) == 0

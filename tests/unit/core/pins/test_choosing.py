@@ -1,5 +1,5 @@
 from meshlb.core.pins.pin import Pin, Proposal
-from meshlb.core.pins.primary import answering_pin, pin_to_propose
+from meshlb.core.pins.primary import pin_to_answer_with, pin_to_propose
 from meshlb.core.pins.slots import LocalNode
 from meshlb.model import NodeName
 from meshlb.wire.messages import Rank
@@ -25,12 +25,12 @@ def choose(
 
 def test_in_a_minority_any_known_pin_answers_a_claim() -> None:
     for known in (a_pin("s1", epoch=2), a_pin("s1", rank=Rank.PROVISIONAL), a_pin("", epoch=3)):
-        assert answering_pin(known, MOVE, MINORITY, NOW) == known
+        assert pin_to_answer_with(known, MOVE, MINORITY, NOW) == known
 
 
 def test_a_minority_follows_an_expired_pin_without_a_new_epoch() -> None:
     dead = a_pin("s1", epoch=2, expires_at=NOW - TTL_S)
-    assert answering_pin(dead, CLAIM, MINORITY, NOW) is None
+    assert pin_to_answer_with(dead, CLAIM, MINORITY, NOW) is None
     assert choose(dead, node=MINORITY) == ("s9", 2, Rank.MINORITY, CLAIMER)
     assert choose(dead) == ("s9", 3, Rank.QUORATE, CLAIMER)
 

@@ -5,11 +5,11 @@ import pytest
 
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins.events import (
+    AppendToLog,
     ClaimDone,
     PeerCaughtUp,
     PeerConnected,
     PeerLost,
-    Stored,
     TablesCompared,
 )
 from meshlb.core.pins.pin import EPOCH_MAX, ClaimOutcome, Pin, claim_from_proposal, record_from_pin
@@ -37,7 +37,7 @@ def test_an_owner_alone_needs_no_message_at_all() -> None:
         stage.start(a_proposal(a_key())), key=lambda effect: type(effect).__name__
     )
     assert the_done([done]).outcome is ClaimOutcome.NEW
-    assert isinstance(stored, Stored)
+    assert isinstance(stored, AppendToLog)
 
 
 def test_every_peer_with_a_stream_is_sent_the_mark_of_a_new_view() -> None:
@@ -71,11 +71,11 @@ def test_tables_that_met_before_all_was_sent_hasten_no_mark() -> None:
 
 def test_a_new_stream_voids_the_peers_mark_until_it_marks_again() -> None:
     stage = Stage()
-    assert stage.machine.barrier_missing == frozenset()
+    assert stage.machine.missing_markers == frozenset()
     stage.tell(PeerConnected(B, BootId(1)))
-    assert stage.machine.barrier_missing == {B}
+    assert stage.machine.missing_markers == {B}
     stage.hear(B, ViewMarker(1))
-    assert stage.machine.barrier_missing == frozenset()
+    assert stage.machine.missing_markers == frozenset()
 
 
 def test_a_late_delta_from_a_peer_that_left_the_view_is_reannounced() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins import claimer as claimer_module
-from meshlb.core.pins.claimer import CLAIM_TIMEOUT_S, REPEAT_S
+from meshlb.core.pins.claimer import CLAIM_TIMEOUT_S, RESEND_AFTER_S
 from meshlb.core.pins.events import (
     ClaimDone,
     Effect,
@@ -15,7 +15,7 @@ from meshlb.core.pins.events import (
     SuspectsChanged,
 )
 from meshlb.core.pins.pin import ClaimOutcome, Pin, record_from_pin
-from meshlb.core.pins.replica import CONFIRM_EVERY_S, CONFIRM_FOR_OTHERS_CHECKS
+from meshlb.core.pins.replica import CONFIRM_EVERY_S, CONFIRM_FOR_OTHERS_AFTER_ROUNDS
 from meshlb.core.pins.slots import BUSY_TIMEOUT_S, RETRY_S, SILENT_TIMEOUT_S, SUSPECTED_TIMEOUT_S
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import Claim, ClaimAnswer, Delta, Rank, Verdict
@@ -74,7 +74,7 @@ def test_a_silent_primary_is_hedged_and_then_asked_again(stage: Stage) -> None:
     stage.start(PROPOSAL)
     assert claims(stage.wait(SILENT_TIMEOUT_S - 0.01)) == []
     assert claims(stage.wait(0.01)) == [(C, True)]
-    assert claims(stage.wait(REPEAT_S)) == [(B, False)]
+    assert claims(stage.wait(RESEND_AFTER_S)) == [(B, False)]
 
 
 def test_a_primary_that_says_other_things_is_busy_and_gets_more_time(stage: Stage) -> None:
@@ -193,7 +193,7 @@ def test_anybody_has_a_provisional_pin_agreed_on_that_its_primary_forgot_as_well
     stage, key = Stage(), key_held_by(B, C)
     record = record_from_pin(key, a_pin("s1", rank=Rank.PROVISIONAL, claimer=C), now=NOW)
     stage.hear(C, Delta(BootId(1), 0, 1, (record,)))
-    for _ in range(CONFIRM_FOR_OTHERS_CHECKS):
+    for _ in range(CONFIRM_FOR_OTHERS_AFTER_ROUNDS):
         stage.hear(B, Delta(BootId(1), 0, 1, (record,)))  # A repetition does not restart the wait.
         assert claims(stage.wait(CONFIRM_EVERY_S)) == []
     assert claims(stage.wait(CONFIRM_EVERY_S)) == [(B, False)]
@@ -371,7 +371,7 @@ def test_a_suspicion_shortens_only_the_wait_before_the_hedge(stage: Stage) -> No
     stage.wait(0.02)
     assert stage.machine.counters.hedged == 1
     stage.tell(PeerLost(B))
-    assert stage.machine.next_deadline() == stage.now + REPEAT_S
+    assert stage.machine.next_deadline() == stage.now + RESEND_AFTER_S
 
 
 def test_a_node_expects_to_decide_alone_for_ten_seconds_after_it_had_to(stage: Stage) -> None:
@@ -384,4 +384,4 @@ def test_a_node_expects_to_decide_alone_for_ten_seconds_after_it_had_to(stage: S
 def test_a_claim_is_repeated_without_a_hedge_once_there_is_no_backup(stage: Stage) -> None:
     stage.start(PROPOSAL)
     assert claims(stage.enter((C,), view_id=2)) == [(C, False)]
-    assert claims(stage.wait(REPEAT_S)) == [(C, False)]
+    assert claims(stage.wait(RESEND_AFTER_S)) == [(C, False)]

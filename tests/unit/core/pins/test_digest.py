@@ -5,9 +5,9 @@ import pytest
 from meshlb.core.affinity.table import change_count_of, counter_index_of
 from meshlb.core.pins.digest import (
     Buckets,
-    before,
     bucket_of,
     bucket_range,
+    key_before,
     live_hash,
     record_hash,
 )
@@ -42,11 +42,11 @@ def test_every_field_that_merging_compares_changes_the_hash(other: dict[str, obj
 def test_the_buckets_are_ranges_that_cover_all_keys() -> None:
     ranges = [bucket_range(BucketNumber(number)) for number in range(BUCKETS)]
     assert (ranges[0][0], ranges[-1][1]) == (FIRST, LAST)
-    assert before(FIRST) is None
+    assert key_before(FIRST) is None
     for number, (first, final) in enumerate(ranges):
         assert bucket_of(first) == bucket_of(final) == number
         if number:
-            assert before(first) == ranges[number - 1][1]
+            assert key_before(first) == ranges[number - 1][1]
 
 
 def test_a_record_that_goes_leaves_no_trace() -> None:
@@ -86,17 +86,17 @@ def test_a_move_is_reported_but_a_new_or_touched_pin_is_not() -> None:
     buckets.replace(LAST, a_pin(), a_pin("s2"))
     assert change_count_of(buckets.change_counters, LAST) != count
     assert moves == [(LAST, a_pin(), a_pin("s2"))]
-    assert buckets.moved == {counter_index_of(buckets.change_counters, LAST)}
-    assert buckets.changed == {BUCKETS - 1}
+    assert buckets.changed_counter_indices == {counter_index_of(buckets.change_counters, LAST)}
+    assert buckets.unsaved_buckets == {BUCKETS - 1}
 
 
 def test_another_table_counts_as_a_move_of_every_key() -> None:
     buckets = Buckets()
     buckets.replace(LAST, None, a_pin())
     totals = []
-    buckets.on_restart = lambda: totals.append(buckets.total)
+    buckets.on_reset = lambda: totals.append(buckets.total)
     count = change_count_of(buckets.change_counters, FIRST)
-    buckets.restart([0] * BUCKETS)
+    buckets.reset([0] * BUCKETS)
     assert change_count_of(buckets.change_counters, FIRST) != count
     assert totals == [record_hash(LAST, a_pin())]
-    assert (buckets.total, buckets.changed) == (0, set())
+    assert (buckets.total, buckets.unsaved_buckets) == (0, set())

@@ -2,7 +2,7 @@ from meshlb.core.pins.replica import (
     CONFIRM_BATCH_MAX,
     CONFIRM_CHECKS_MAX,
     CONFIRM_EVERY_S,
-    MOVE_S_MAX,
+    MOVE_RETRY_S_MAX,
     PROVISIONAL_MAX,
     Fallback,
     Replica,
@@ -33,14 +33,14 @@ class World:
 
     def confirm(self, round_number: int) -> int:
         """How many are claimed again in the so many-th round."""
-        return len(self.fallback.due(NOW + round_number * CONFIRM_EVERY_S))
+        return len(self.fallback.due_proposals(NOW + round_number * CONFIRM_EVERY_S))
 
 
 def test_a_round_claims_a_bounded_number_again_and_the_next_one_goes_on() -> None:
     world = World()
     world.add_provisional(CONFIRM_BATCH_MAX + 10, claimer=ME)
-    first = {each.key for each in world.fallback.due(NOW + CONFIRM_EVERY_S)}
-    second = {each.key for each in world.fallback.due(NOW + 2 * CONFIRM_EVERY_S)}
+    first = {each.key for each in world.fallback.due_proposals(NOW + CONFIRM_EVERY_S)}
+    second = {each.key for each in world.fallback.due_proposals(NOW + 2 * CONFIRM_EVERY_S)}
     assert len(first) == len(second) == CONFIRM_BATCH_MAX
     assert len(first | second) == CONFIRM_BATCH_MAX + 10
 
@@ -67,5 +67,5 @@ def test_a_move_that_nobody_confirms_is_given_up() -> None:
     fallback = Fallback(node, Replica(table, node))
     table[a_key()] = a_pin("s1", expires_at=NOW + 1e6)
     fallback.add_move(a_proposal(a_key()), a_pin("s2", epoch=1), NOW)
-    assert fallback.due(NOW + MOVE_S_MAX / 2)
-    assert not fallback.due(NOW + MOVE_S_MAX)
+    assert fallback.due_proposals(NOW + MOVE_RETRY_S_MAX / 2)
+    assert not fallback.due_proposals(NOW + MOVE_RETRY_S_MAX)

@@ -23,7 +23,7 @@ class AskingPrimary:
         replica = Replica(DictStore(), self.node)
         self.tried = UnconfirmedPins(replica)
         for life in (B, C):
-            self.tried.proposed(a_key(), PIN, self.node.next_request(), life, NOW)
+            self.tried.record_proposal(a_key(), PIN, self.node.next_request(), life, NOW)
         self.queries = HolderQueries(self.node, self.tried)
 
     def ask(self, now: float = NOW) -> dict[NodeName, Claim]:
@@ -33,7 +33,7 @@ class AskingPrimary:
         return {send.peer: send.message for send in sends if isinstance(send.message, Claim)}
 
     def answer(self, sender: NodeName, claim: Claim) -> bool:
-        return self.queries.answered(sender, ClaimAnswer(claim.request, Verdict.FENCED, None))
+        return self.queries.on_answer(sender, ClaimAnswer(claim.request, Verdict.FENCED, None))
 
 
 @pytest.fixture
@@ -88,9 +88,9 @@ def test_a_proposal_is_forgotten_once_its_holders_are_gone_or_caught_up(
     rig.node.connected_peers = {B.name: PeerBoot(B.name, BootId(2))}
     rig.node.slots = SlotMap(NodeName(owner) for owner in owners)
     others = rig.node.slots.owners - {NodeName("me")}
-    rig.node.barrier.enter(1, others)
+    rig.node.barrier.enter_view(1, others)
     for owner in others:
-        rig.node.barrier.receive(owner, 1 if has_markers else 0)
+        rig.node.barrier.on_marker(owner, 1 if has_markers else 0)
     assert rig.ask() == {}
     assert (rig.tried.get(a_key(), NOW) is None) == is_forgotten
 
@@ -111,5 +111,5 @@ def test_an_excused_member_without_a_stream_is_not_given_up(rig: AskingPrimary) 
 
 def test_an_answered_question_does_not_delay_the_next_one(rig: AskingPrimary) -> None:
     rig.answer(B.name, rig.ask()[B.name])
-    rig.tried.proposed(a_key(), PIN, rig.node.next_request(), B, NOW)
+    rig.tried.record_proposal(a_key(), PIN, rig.node.next_request(), B, NOW)
     assert list(rig.ask()) == [B.name]

@@ -6,7 +6,7 @@ from meshlb.core.pins import log as log_module
 from meshlb.core.pins.log import (
     DELTA_PINS_MAX,
     DELTA_SPAN_MAX,
-    ENTRY_S,
+    RETENTION_PERIOD_S,
     SHORT_LOG_ENTRIES,
     SPAN_PER_ENTRY_MAX,
     LogPositions,
@@ -133,19 +133,19 @@ def test_acknowledgements_are_cumulative(log: ReplicationLog) -> None:
     log.next_delta(PEER, NOW)
     log.ack(PEER, BOOT, 4)
     log.ack(PEER, BOOT, 2)
-    assert log.unread(PEER) == 1
+    assert log.unacked_count(PEER) == 1
 
 
 def test_acks_for_unsent_entries_or_another_boot_are_ignored(log: ReplicationLog) -> None:
     fill(log, 5)
     log.open(PEER, 0, 0)
     log.ack(PEER, BOOT, 5)
-    assert log.unread(PEER) == 5
+    assert log.unacked_count(PEER) == 5
     log.next_delta(PEER, NOW)
     log.ack(PEER, BootId(8), 5)
-    assert log.unread(PEER) == 5
+    assert log.unacked_count(PEER) == 5
     log.ack(PEER, BOOT, 99)
-    assert log.unread(PEER) == 0
+    assert log.unacked_count(PEER) == 0
 
 
 def test_peers_that_are_equally_far_get_one_delta() -> None:
@@ -168,7 +168,7 @@ def test_expired_and_old_entries_go_once_read_and_a_late_peer_sees_the_gap(log, 
         log.append(number.to_bytes(16), pin)
     log.trim(NOW)
     assert len(log) == 2_000
-    later = NOW + (1 if is_expired else log_module.ENTRY_S)
+    later = NOW + (1 if is_expired else log_module.RETENTION_PERIOD_S)
     log.open(PEER, BOOT, 500)
     log.trim(later)
     assert len(log) == 1_500
@@ -211,7 +211,7 @@ def test_a_short_log_is_not_trimmed(log: ReplicationLog) -> None:
     fill(log, SHORT_LOG_ENTRIES)
     assert not log.trim(NOW + 86_400)
     assert len(log) == SHORT_LOG_ENTRIES
-    assert log.since(log.last_seq, NOW) is None
+    assert log.delta_after(log.last_seq, NOW) is None
 
 
 def test_trimming_goes_in_steps_and_a_trimmed_key_can_return(log: ReplicationLog) -> None:
@@ -220,7 +220,7 @@ def test_trimming_goes_in_steps_and_a_trimmed_key_can_return(log: ReplicationLog
         log.append(key, pin)
     assert [log.trim(NOW), log.trim(NOW)] == [True, False]
     log.append(a_key(1), pin)
-    assert [record.key for record in log.since(0, NOW).pins] == [a_key(2), a_key(1)]
+    assert [record.key for record in log.delta_after(0, NOW).pins] == [a_key(2), a_key(1)]
 
 
 @pytest.mark.parametrize(("periods", "is_expected"), [(1, True), (2, False)])
@@ -228,8 +228,8 @@ def test_entries_are_kept_for_a_disconnected_peer_only_for_a_while(log, periods,
     log.open(PEER, BOOT, 0)
     log.close(PEER)
     for period in reversed(range(periods)):
-        log.trim(NOW - period * ENTRY_S)
-    fill(log, log_module.READ_ENTRIES_MAX + 1)
+        log.trim(NOW - period * RETENTION_PERIOD_S)
+    fill(log, log_module.ACKED_ENTRIES_MAX + 1)
     log.trim(NOW)
     assert log.open(PEER, BOOT, 0) is is_expected
 
@@ -248,19 +248,19 @@ def test_a_peer_that_had_read_all_continues_or_is_shown_its_gap(log, seq, after_
 def test_an_ack_of_a_peer_without_a_stream_is_ignored(log: ReplicationLog) -> None:
     fill(log, 1)
     log.ack(PEER, BOOT, 1)
-    assert log.unread(PEER) == 1
+    assert log.unacked_count(PEER) == 1
 
 
 def test_a_delta_that_was_built_before_asks_for_an_ack_too(log: ReplicationLog) -> None:
     fill(log, 1)
-    pins = log.since(0, NOW).pins
+    pins = log.delta_after(0, NOW).pins
     log.ask_for_acks()
-    assert log.since(0, NOW) == Delta(BOOT, 0, 1, pins, True)
+    assert log.delta_after(0, NOW) == Delta(BOOT, 0, 1, pins, True)
 
 
 @pytest.mark.parametrize(("boot_id", "seq", "kept"), [(BOOT, 9, 9), (BOOT, 2, 5), (BOOT + 1, 2, 2)])
 def test_a_covered_position_goes_back_only_for_another_boot(boot_id, seq, kept) -> None:
     positions = LogPositions()
-    positions.cover(PEER, BOOT, 5)
-    positions.cover(PEER, boot_id, seq)
+    positions.mark_merged(PEER, BOOT, 5)
+    positions.mark_merged(PEER, boot_id, seq)
     assert positions.position(PEER) == DeltaAck(boot_id, kept)

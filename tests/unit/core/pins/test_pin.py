@@ -12,22 +12,22 @@ from meshlb.core.pins.pin import (
     EPOCH_MAX,
     LIFETIME_S_MAX,
     NEVER,
+    TOMBSTONE_AGE_S_MAX,
     TOMBSTONE_GRACE_S,
-    TOMBSTONE_HELD_S_MAX,
     Pin,
     StampClock,
     claim_from_proposal,
     endpoint_key,
     epoch_after,
+    extended_tombstone,
     inquiry_key,
-    is_acceptable,
-    is_claimable,
     is_conflict,
     is_in_grace,
+    is_storable,
+    is_valid_claim,
     merge,
     new_lifetime,
     pin_from_record,
-    prolonged,
     proposal_from_claim,
     proposal_from_pin,
     record_from_pin,
@@ -102,12 +102,12 @@ def test_a_tombstone_beats_its_pin_and_outlives_it_by_the_grace_period() -> None
 
 def test_a_tombstone_is_prolonged_by_its_grace_until_it_is_too_old() -> None:
     stone = a_pin("", stamp_ms=round(NOW * 1_000), expires_at=NOW + TOMBSTONE_GRACE_S)
-    latest = NOW + TOMBSTONE_HELD_S_MAX
-    longer = prolonged(stone, now=latest)
+    latest = NOW + TOMBSTONE_AGE_S_MAX
+    longer = extended_tombstone(stone, now=latest)
     assert longer is not None
     assert same_pin(longer, stone)
     assert longer.expires_at == latest + TOMBSTONE_GRACE_S
-    assert prolonged(stone, now=latest + 1.0) is None
+    assert extended_tombstone(stone, now=latest + 1.0) is None
 
 
 @pytest.mark.parametrize(
@@ -216,7 +216,7 @@ def test_a_peer_can_make_no_pin_immortal_nor_give_it_an_end_that_no_store_can_ke
 def test_a_record_that_no_store_can_keep_is_not_acceptable(
     fields: dict[str, Any], is_kept: bool
 ) -> None:
-    assert is_acceptable(replace(RECORD, **fields)) is is_kept
+    assert is_storable(replace(RECORD, **fields)) is is_kept
 
 
 def test_after_the_last_epoch_there_is_no_other() -> None:
@@ -228,7 +228,7 @@ def test_after_the_last_epoch_there_is_no_other() -> None:
 
 def test_stamps_follow_the_wall_clock_and_grow_even_when_it_goes_back() -> None:
     clock = StampClock()
-    assert [clock.draw(now) for now in (2.5, 2.5, 1.0)] == [2_500, 2_501, 2_502]
+    assert [clock.next_stamp(now) for now in (2.5, 2.5, 1.0)] == [2_500, 2_501, 2_502]
 
 
 @pytest.mark.parametrize(
@@ -239,7 +239,7 @@ def test_a_stamp_is_later_than_those_seen_but_for_clocks_that_run_far_ahead(
 ) -> None:
     clock = StampClock()
     clock.observe(seen_ms, now=1.0)
-    assert clock.draw(1.0) == next_ms
+    assert clock.next_stamp(1.0) == next_ms
 
 
 def test_a_pin_without_an_end_is_limited_in_its_lifetime_too() -> None:
@@ -274,7 +274,7 @@ def test_every_field_but_the_lifetime_belongs_to_the_identity(other: Pin) -> Non
 
 
 def test_an_expired_pin_does_not_prevail_over_a_new_one() -> None:
-    assert not a_pin(epoch=5, expires_at=NOW).has_reached(0, NOW)
+    assert not a_pin(epoch=5, expires_at=NOW).prevails_over_epoch(0, NOW)
 
 
 def test_a_move_is_a_failover_unless_it_follows_another_proxy() -> None:
@@ -286,7 +286,7 @@ def test_a_move_is_a_failover_unless_it_follows_another_proxy() -> None:
 def test_a_proposal_arrives_as_it_was_sent() -> None:
     proposal = replace(MOVE, ttl_s=0.001, max_age_s=90.0)
     claim = claim_from_proposal(proposal, request=1, is_hedged=False)
-    assert is_claimable(claim)
+    assert is_valid_claim(claim)
     assert proposal_from_claim(claim) == proposal
 
 

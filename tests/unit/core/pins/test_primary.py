@@ -6,7 +6,7 @@ from meshlb.core.pins import primary as primary_module
 from meshlb.core.pins.backup import contradicts
 from meshlb.core.pins.events import Effect, PeerCaughtUp, PeerConnected, PeerLost
 from meshlb.core.pins.pin import EPOCH_MAX, ClaimOutcome, Pin, pin_from_record, record_from_pin
-from meshlb.core.pins.primary import MAKING_TIMEOUT_S, is_in_last_epoch
+from meshlb.core.pins.primary import AGREEMENT_TIMEOUT_S, is_in_last_epoch
 from meshlb.core.pins.slots import RETRY_S, SUSPECTED_TIMEOUT_S
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import (
@@ -158,7 +158,7 @@ def test_a_proposal_that_the_backup_refuses_twice_is_retried_after_a_delay(stage
 def test_a_backup_without_a_stream_is_not_asked_and_so_holds_nothing(stage: Stage) -> None:
     stage.tell(PeerLost(B))
     assert sent(stage.claimed_by(C, PROPOSAL)) == []
-    stage.wait(MAKING_TIMEOUT_S)
+    stage.wait(AGREEMENT_TIMEOUT_S)
     del stage.store[KEY]
     stage.tell(PeerConnected(B, BootId(1)))
     stage.tell(PeerCaughtUp(B))
@@ -297,7 +297,7 @@ def test_a_backup_with_a_new_stream_is_asked_again(stage: Stage) -> None:
 
 def test_a_linked_backup_is_waited_for_and_one_without_a_stream_is_not(stage: Stage) -> None:
     stage.claimed_by(C, PROPOSAL)
-    assert answers(stage.wait(MAKING_TIMEOUT_S / 2)) == []
+    assert answers(stage.wait(AGREEMENT_TIMEOUT_S / 2)) == []
     stage.tell(PeerLost(B))
     effects = stage.wait(SUSPECTED_TIMEOUT_S)
     assert answers(effects) == [(C, Verdict.DONE, "s1")]
@@ -322,7 +322,7 @@ def test_all_claimers_of_a_key_get_the_same_provisional_pin(stage: Stage) -> Non
 def test_a_claim_is_answered_before_its_claimer_gives_up() -> None:
     stage = Stage(has_markers=False)
     stage.claimed_by(C, PROPOSAL)
-    assert answers(stage.wait(MAKING_TIMEOUT_S)) == [(C, Verdict.DONE, "s1")]
+    assert answers(stage.wait(AGREEMENT_TIMEOUT_S)) == [(C, Verdict.DONE, "s1")]
     assert stage.machine.claims_waiting == 0
 
 
@@ -369,7 +369,7 @@ def test_a_silent_backups_answer_is_used_for_two_more_seconds(stage: Stage) -> N
     assert announced(backup_says(stage, asked, Verdict.DONE)) == [(KEY, "s1", Rank.QUORATE)]
 
 
-@pytest.mark.parametrize("refuses_after_s", [MAKING_TIMEOUT_S - 0.01, MAKING_TIMEOUT_S])
+@pytest.mark.parametrize("refuses_after_s", [AGREEMENT_TIMEOUT_S - 0.01, AGREEMENT_TIMEOUT_S])
 def test_a_backup_that_has_refused_is_not_awaited_beyond_the_timeout(stage, refuses_after_s):
     stage.claimed_by(C, PROPOSAL)
     asked = stage.tell(PeerCaughtUp(B))  # The first request stays unanswered.
@@ -381,7 +381,7 @@ def test_a_backup_that_has_refused_is_not_awaited_beyond_the_timeout(stage, refu
 
 def test_an_overdue_proposal_whose_outcome_is_known_does_not_block_a_move(stage: Stage) -> None:
     overdue = stage.claimed_by(C, PROPOSAL)
-    stage.wait(MAKING_TIMEOUT_S)
+    stage.wait(AGREEMENT_TIMEOUT_S)
     stage.store[KEY] = a_pin("s1", epoch=3)
     asked = stage.claimed_by(C, MOVE, request=10)
     assert backup_says(stage, overdue, Verdict.DONE) == []
@@ -413,7 +413,7 @@ def test_a_backup_that_is_back_and_refuses_gets_the_whole_time_again(stage: Stag
     stage.tell(PeerLost(B))
     assert stage.machine.next_deadline() == NOW + SUSPECTED_TIMEOUT_S
     backup_says(stage, stage.connect(B), Verdict.FENCED)
-    assert answers(stage.wait(MAKING_TIMEOUT_S / 2)) == []
+    assert answers(stage.wait(AGREEMENT_TIMEOUT_S / 2)) == []
 
 
 def test_a_pin_is_proposed_once_the_backup_has_a_stream_again(stage: Stage) -> None:
@@ -430,7 +430,7 @@ def test_the_stream_of_a_third_member_does_not_affect_a_claim(has_markers: bool)
     stage.claimed_by(B, PROPOSAL)
     stage.tell(PeerLost(C))
     assert sent(stage.connect(C)) == [(C, ViewMarker(1))]
-    assert stage.machine.next_deadline() == NOW + MAKING_TIMEOUT_S
+    assert stage.machine.next_deadline() == NOW + AGREEMENT_TIMEOUT_S
 
 
 # Choice of the answer ------------------------------------------------------------------------
@@ -441,7 +441,7 @@ def test_all_claims_that_wait_for_the_barrier_are_answered() -> None:
     for peer in (B, C):
         stage.claimed_by(peer, PROPOSAL)
     assert stage.machine.claims_waiting == 2
-    effects = stage.wait(MAKING_TIMEOUT_S)
+    effects = stage.wait(AGREEMENT_TIMEOUT_S)
     assert answers(effects) == [(B, Verdict.DONE, "s1"), (C, Verdict.EXISTS, "s1")]
 
 
@@ -479,7 +479,7 @@ def test_a_provisional_pin_is_proposed_with_the_whole_lifetime_of_the_claim(stag
 
 def test_a_move_without_agreement_leaves_the_unconfirmed_pin_that_it_rejects(stage: Stage) -> None:
     stage.claimed_by(C, PROPOSAL)
-    stage.wait(MAKING_TIMEOUT_S)
+    stage.wait(AGREEMENT_TIMEOUT_S)
     move = a_proposal(KEY, "s2", moved_from="s1")
     assert answers(stage.claimed_by(C, move, request=10)) == [(C, Verdict.DONE, "s2")]
 

@@ -24,18 +24,18 @@ def test_a_lasting_pin_in_memory_has_its_whole_grace_period() -> None:
     pins = PinQuota()
     pins.add(a_key(), LASTING)
     pins.now = TTL_S + GRACE_S_MAX - 1
-    assert not pins.has_ended(a_key(), LASTING)
+    assert not pins.is_past_grace(a_key(), LASTING)
     pins.now += 1
-    assert pins.has_ended(a_key(), LASTING)
+    assert pins.is_past_grace(a_key(), LASTING)
 
 
 def test_a_trial_pin_has_only_the_grace_period_of_its_short_lifetime() -> None:
     pins = PinQuota()
     pins.add(a_key(), TRIAL)
     pins.now = TRIAL_S * 1.25
-    assert not pins.has_ended(a_key(), TRIAL)
-    pins.now += quota.LAG_S
-    assert pins.has_ended(a_key(), TRIAL)
+    assert not pins.is_past_grace(a_key(), TRIAL)
+    pins.now += quota.NOW_LAG_S
+    assert pins.is_past_grace(a_key(), TRIAL)
 
 
 def test_lasting_pins_displace_only_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,7 +98,7 @@ def test_a_range_excludes_its_first_key_and_includes_its_last(filled: PinQuota) 
 
 def test_reviews_page_through_all_pins_and_begin_again() -> None:
     pins = PinQuota()
-    records = [(a_key(number), TRIAL) for number in range(quota.REVIEW_PINS + 1)]
+    records = [(a_key(number), TRIAL) for number in range(quota.SWEEP_BATCH_PINS + 1)]
     for key, pin in records:
         pins.add(key, pin)
-    assert [pins.review() for _ in range(3)] == [records[:-1], records[-1:], records[:-1]]
+    assert [pins.next_sweep_batch() for _ in range(3)] == [records[:-1], records[-1:], records[:-1]]

@@ -3,7 +3,7 @@ import dataclasses
 import pytest
 
 from meshlb.core.pins import local_pins
-from meshlb.core.pins.events import Stored
+from meshlb.core.pins.events import AppendToLog
 from meshlb.core.pins.local_pins import LOCAL_PIN_MINORITY_S, LOCAL_PIN_S
 from meshlb.core.pins.pin import EPOCH_MAX, TOMBSTONE_GRACE_S, record_from_pin
 from meshlb.core.pins.replica import Fallback, Replica
@@ -31,7 +31,7 @@ def test_a_live_pin_is_found_and_an_expired_one_is_not(table: Table) -> None:
     table.store[KEY] = pin = a_pin()
     assert table.replica.look_up(KEY, NOW) is pin
     assert table.replica.look_up(KEY, NOW + TTL_S) is None
-    assert table.replica.record(KEY, NOW + TTL_S) is pin
+    assert table.replica.local_or_stored(KEY, NOW + TTL_S) is pin
 
 
 # Merging -------------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ def test_a_local_pin_is_routed_by_and_leaves_the_table_alone(table: Table) -> No
     pin = table.replica.look_up(KEY, NOW)
     assert pin is not None
     assert pin.backend == "s2"
-    assert table.replica.record(KEY, NOW) == pin
+    assert table.replica.local_or_stored(KEY, NOW) == pin
     assert table.replica.stored(KEY) == a_pin("s1", epoch=1)
 
 
@@ -234,9 +234,11 @@ def test_a_touch_does_not_put_a_local_pin_into_the_table(table: Table, records) 
 @pytest.mark.parametrize(("expired_s", "backend"), [(1, "s1"), (TTL_S, "s2")])
 def test_a_node_alone_renews_a_pin_in_grace_and_replaces_an_older_one(table, expired_s, backend):
     table.store[KEY] = a_pin("s1", epoch=3, expires_at=NOW - expired_s)
-    pin = Fallback(table.node, table.replica).pin_alone(a_proposal(KEY, "s2"), "me", NOW)
+    pin = Fallback(table.node, table.replica).pin_without_agreement(
+        a_proposal(KEY, "s2"), "me", NOW
+    )
     assert (pin.backend, pin.epoch, pin.expires_at) == (backend, 3, NOW + TTL_S)
-    assert table.node.effects == [Stored(KEY, pin)]
+    assert table.node.effects == [AppendToLog(KEY, pin)]
 
 
 @pytest.mark.parametrize("records", [{}, {KEY: a_pin(rank=Rank.PROVISIONAL, expires_at=NOW)}])
@@ -247,7 +249,7 @@ def test_a_pin_that_is_gone_or_expired_is_neither_confirmed_nor_moved(table, rec
     fallback.add_move(a_proposal(KEY), a_pin("s2", epoch=1), NOW)
     table.store.clear()
     table.store.update(records)
-    assert fallback.due(NOW + 1) == []
+    assert fallback.due_proposals(NOW + 1) == []
     fallback.add_move(a_proposal(KEY), a_pin("s2", epoch=1), NOW + 1)
     assert fallback.next_deadline() is None
 
@@ -258,8 +260,8 @@ def test_each_move_is_claimed_every_second_while_there_is_a_majority(table: Tabl
     for move in moves:
         table.store[move.key] = a_pin("s1")
         fallback.add_move(move, a_pin("s2", epoch=1), NOW)
-    assert [fallback.due(NOW + after_s) for after_s in (1, 1.9, 2)] == [moves, [], moves]
+    assert [fallback.due_proposals(NOW + after_s) for after_s in (1, 1.9, 2)] == [moves, [], moves]
     table.node.quorate = False
-    assert fallback.due(NOW + 3) == []
+    assert fallback.due_proposals(NOW + 3) == []
     fallback.add_move(moves[0], a_pin("s2", epoch=1), NOW + 3)
     assert fallback.next_deadline() is None

@@ -7,12 +7,12 @@ import pytest
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.membership.members import Member
 from meshlb.core.pins.claimer import CLAIM_TIMEOUT_S
-from meshlb.core.pins.events import ClaimDone, Stored
+from meshlb.core.pins.events import AppendToLog, ClaimDone
 from meshlb.core.pins.pin import Proposal, record_from_pin
-from meshlb.core.pins.slots import HANDOVER_S_MAX
+from meshlb.core.pins.slots import EXCUSED_WAIT_S_MAX
 from meshlb.model import KeySource
 from meshlb.wire.messages import Delta, PullChunk, Rank, ReplicateAnswer, Verdict, ViewMarker
-from meshlb.wire.versions import OURS, WITNESS, Feature
+from meshlb.wire.versions import OUR_VERSIONS, WITNESS_VERSIONS, Feature
 from tests.fakes.claims import (
     ME,
     B,
@@ -28,15 +28,17 @@ from tests.fakes.pins import a_pin
 from tests.fakes.swim import DEAD, member
 
 SICK = {"term": 1}
-OLD = {"versions": replace(OURS, features=OURS.features & ~Feature.RESIGNING)}
-VOTES_ONLY = {"versions": WITNESS, "synced": False}
+OLD = {"versions": replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.RESIGNING)}
+VOTES_ONLY = {"versions": WITNESS_VERSIONS, "synced": False}
 GONE = {"state": DEAD}
 
 
 def view(*changes):
     names = zip("abcde", changes, strict=False)
     members = [replace(member(name, synced=True), **each) for name, each in names]
-    return ViewChanged.to([Member.from_update(m.update(), 0.0) for m in members], quorate=True)
+    return ViewChanged.from_members(
+        [Member.from_update(m.to_update(), 0.0) for m in members], quorate=True
+    )
 
 
 @pytest.mark.parametrize(
@@ -76,9 +78,9 @@ def excusing_c():
 def test_no_later_barrier_waits_for_an_excused_member():
     stage = excusing_c()
     stage.hear("d", ViewMarker(2))
-    assert not stage.machine.barrier_missing
+    assert not stage.machine.missing_markers
     stage.tell(ViewChanged((ME, B), 3, quorate=True, excused=C))
-    assert stage.machine.barrier_missing == {B}
+    assert stage.machine.missing_markers == {B}
 
 
 @pytest.mark.parametrize("answers", [True, False])
@@ -86,10 +88,10 @@ def test_an_excused_member_is_awaited_once_if_an_owner_goes_during_the_handover(
     stage = excusing_c()
     assert not sent(stage.tell(ViewChanged((ME, B), 3, quorate=True, excused=C)))
     stage.hear(B, ViewMarker(3))
-    assert stage.machine.barrier_missing == {C}
-    effects = stage.hear(C, ViewMarker(3)) if answers else stage.wait(HANDOVER_S_MAX)
+    assert stage.machine.missing_markers == {C}
+    effects = stage.hear(C, ViewMarker(3)) if answers else stage.wait(EXCUSED_WAIT_S_MAX)
     assert (B, ViewMarker(3)) in sent(effects)
-    assert not stage.machine.barrier_missing
+    assert not stage.machine.missing_markers
 
 
 def pair(primary, backup, *, sick=B, is_strict=False):
@@ -164,4 +166,4 @@ def test_a_node_between_the_sides_of_a_tie_passes_pins_on(reaches_loser):
     stage = Stage(peers=(B, C) if reaches_loser else (B,), owners=(ME, B))
     stage.tell(ViewChanged((ME, B), 7, quorate=True, other_side=frozenset({C})))
     record = record_from_pin(bytes(16), a_pin(), now=stage.now)
-    assert (Stored in map(type, stage.hear(B, Delta(1, 0, 1, (record,))))) == reaches_loser
+    assert (AppendToLog in map(type, stage.hear(B, Delta(1, 0, 1, (record,))))) == reaches_loser

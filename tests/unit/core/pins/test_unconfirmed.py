@@ -3,7 +3,7 @@ import pytest
 from meshlb.core.pins import unconfirmed
 from meshlb.core.pins.replica import Replica
 from meshlb.core.pins.slots import LocalNode, PeerBoot
-from meshlb.core.pins.unconfirmed import UNANSWERED_MAX, UNCONFIRMED_S, UnconfirmedPins
+from meshlb.core.pins.unconfirmed import UNANSWERED_MAX, UNCONFIRMED_TTL_S, UnconfirmedPins
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import Rank, Verdict
 from tests.fakes.pins import NOW, DictStore, a_key, a_pin
@@ -22,7 +22,7 @@ def tried(store: DictStore) -> UnconfirmedPins:
     name = NodeName("me")
     replica = Replica(store, LocalNode(name))
     tried = UnconfirmedPins(replica)
-    tried.proposed(a_key(), PIN, 1, B, NOW)
+    tried.record_proposal(a_key(), PIN, 1, B, NOW)
     return tried
 
 
@@ -46,9 +46,9 @@ def test_a_proposal_is_remembered_while_a_backup_may_hold_it(
         request, *to, what = step.split()
         if to:
             backup = PeerBoot(NodeName(what[0]), BootId(int(what[1:] or 1)))
-            tried.proposed(a_key(), PIN, int(request), backup, NOW)
+            tried.record_proposal(a_key(), PIN, int(request), backup, NOW)
         else:
-            tried.answered(int(request), Verdict[what])
+            tried.record_answer(int(request), Verdict[what])
     assert tried.get(a_key(), NOW) == (PIN if is_remembered else None)
     assert len(tried) == is_remembered
 
@@ -72,11 +72,11 @@ def test_a_proposal_is_not_settled_by_an_older_or_provisional_pin(
 
 def test_a_backups_pin_is_adopted_if_no_proposal_remains(tried: UnconfirmedPins) -> None:
     named = a_pin("s7", epoch=1, expires_at=NOW + 9_000)
-    tried.answered(1, Verdict.EXISTS)
+    tried.record_answer(1, Verdict.EXISTS)
     tried.adopt(a_key(), named, B, NOW)
     assert tried.get(a_key(), NOW) == named
-    tried.proposed(a_key(), named, 2, B, NOW)
-    tried.answered(2, Verdict.FENCED)
+    tried.record_proposal(a_key(), named, 2, B, NOW)
+    tried.record_answer(2, Verdict.FENCED)
     assert tried.get(a_key(), NOW) == named
 
 
@@ -96,7 +96,7 @@ def test_a_backups_pin_does_not_replace_an_open_proposal(
 def test_only_the_backup_that_reported_a_pin_may_replace_it(
     tried: UnconfirmedPins, backup: PeerBoot, stays: str
 ) -> None:
-    tried.answered(1, Verdict.EXISTS)
+    tried.record_answer(1, Verdict.EXISTS)
     tried.adopt(a_key(), a_pin("s7", epoch=1, stamp_ms=7, expires_at=NOW + 9_000), B, NOW)
     tried.adopt(a_key(), a_pin("s8", epoch=1, stamp_ms=7, expires_at=NOW + 9_000), backup, NOW)
     left = tried.get(a_key(), NOW)
@@ -107,13 +107,13 @@ def test_only_the_backup_that_reported_a_pin_may_replace_it(
 def test_a_proposal_is_forgotten_once_all_possible_holders_are_given_up(
     tried: UnconfirmedPins,
 ) -> None:
-    tried.answered(1, Verdict.DONE)
+    tried.record_answer(1, Verdict.DONE)
     tried.adopt(a_key(), PIN, C, NOW)
     assert tried.possible_holders(a_key()) == {B, C}
-    tried.give_up(a_key(), C)
+    tried.record_gone(a_key(), C)
     assert tried.possible_holders(a_key()) == {B}
     assert tried.get(a_key(), NOW) == PIN
-    tried.give_up(a_key(), B)
+    tried.record_gone(a_key(), B)
     assert tried.get(a_key(), NOW) is None
 
 
@@ -121,8 +121,8 @@ def test_a_majority_proposal_is_not_settled_by_a_minority_pin(store: DictStore) 
     name = NodeName("me")
     replica = Replica(store, LocalNode(name))
     tried = UnconfirmedPins(replica)
-    tried.proposed(a_key(), a_pin("s1", rank=Rank.MINORITY), 1, B, NOW)
-    tried.proposed(a_key(), a_pin("s1"), 2, B, NOW)
+    tried.record_proposal(a_key(), a_pin("s1", rank=Rank.MINORITY), 1, B, NOW)
+    tried.record_proposal(a_key(), a_pin("s1"), 2, B, NOW)
     store[a_key()] = a_pin("s2", rank=Rank.MINORITY)
     assert tried.get(a_key(), NOW) == a_pin("s1")
 
@@ -130,21 +130,21 @@ def test_a_majority_proposal_is_not_settled_by_a_minority_pin(store: DictStore) 
 def test_too_many_requests_without_an_answer_are_not_all_remembered(tried: UnconfirmedPins) -> None:
     """Who was asked first may hold it for all that is known, whatever the others say."""
     for request in range(2, 2 + UNANSWERED_MAX):
-        tried.proposed(a_key(), PIN, request, C, NOW)
-    tried.answered(1, Verdict.FENCED)
-    tried.answered(1 + UNANSWERED_MAX, Verdict.EXISTS)
+        tried.record_proposal(a_key(), PIN, request, C, NOW)
+    tried.record_answer(1, Verdict.FENCED)
+    tried.record_answer(1 + UNANSWERED_MAX, Verdict.EXISTS)
     assert tried.possible_holders(a_key()) == {B}
     assert tried.get(a_key(), NOW) == PIN
-    tried.give_up(a_key(), B)
+    tried.record_gone(a_key(), B)
     assert len(tried) == 0
 
 
 def test_it_is_forgotten_after_a_while(tried: UnconfirmedPins) -> None:
-    assert tried.get(a_key(), NOW + UNCONFIRMED_S) is None
-    tried.proposed(a_key(1), PIN, 3, B, NOW)
-    tried.proposed(a_key(2), PIN, 4, B, NOW + UNCONFIRMED_S)
+    assert tried.get(a_key(), NOW + UNCONFIRMED_TTL_S) is None
+    tried.record_proposal(a_key(1), PIN, 3, B, NOW)
+    tried.record_proposal(a_key(2), PIN, 4, B, NOW + UNCONFIRMED_TTL_S)
     assert len(tried) == 1
-    tried.answered(3, Verdict.DONE)
+    tried.record_answer(3, Verdict.DONE)
     assert len(tried) == 1
 
 
@@ -152,8 +152,8 @@ def test_the_oldest_is_forgotten_when_there_are_too_many(
     tried: UnconfirmedPins, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unconfirmed, "UNCONFIRMED_MAX", 2)
-    tried.proposed(a_key(2), PIN, 2, B, NOW)
-    tried.proposed(a_key(3), PIN, 3, B, NOW)
+    tried.record_proposal(a_key(2), PIN, 2, B, NOW)
+    tried.record_proposal(a_key(3), PIN, 3, B, NOW)
     assert tried.get(a_key(), NOW) is None
     assert tried.get(a_key(2), NOW) == PIN
 
@@ -161,7 +161,7 @@ def test_the_oldest_is_forgotten_when_there_are_too_many(
 def test_a_pin_of_a_later_epoch_replaces_a_proposal_and_its_requests(tried) -> None:
     later = a_pin("s7", epoch=2)
     tried.adopt(a_key(), later, C, NOW)
-    tried.answered(1, Verdict.DONE)
+    tried.record_answer(1, Verdict.DONE)
     assert tried.get(a_key(), NOW) == later
     assert tried.possible_holders(a_key()) == {C}
 
@@ -170,19 +170,19 @@ def test_a_pin_of_a_later_epoch_replaces_a_proposal_and_its_requests(tried) -> N
 def test_a_backup_cannot_replace_its_pin_if_that_may_be_held_or_is_newer(tried, verdict, epoch):
     tried.adopt(a_key(), PIN, C, NOW)
     if verdict is not None:
-        tried.answered(1, verdict)
+        tried.record_answer(1, verdict)
     tried.adopt(a_key(), a_pin("s8", epoch=epoch), C, NOW)
     assert tried.get(a_key(), NOW).backend == "s1"
 
 
 def test_a_backup_that_is_given_up_has_refused_all_its_requests(tried: UnconfirmedPins) -> None:
-    tried.proposed(a_key(), PIN, 2, B, NOW)
-    tried.give_up(a_key(), B)
+    tried.record_proposal(a_key(), PIN, 2, B, NOW)
+    tried.record_gone(a_key(), B)
     assert tried.possible_holders(a_key()) == set()
-    tried.released(a_key(), B, upto=3)  # A late answer is harmless.
+    tried.record_not_held(a_key(), B, upto=3)  # A late answer is harmless.
     assert len(tried) == 0
 
 
 def test_a_proposal_is_forgotten_when_its_pin_expires(tried: UnconfirmedPins) -> None:
-    tried.proposed(a_key(2), a_pin(expires_at=NOW + 1), 2, B, NOW)
+    tried.record_proposal(a_key(2), a_pin(expires_at=NOW + 1), 2, B, NOW)
     assert tried.get(a_key(2), NOW + 1) is None

@@ -10,10 +10,10 @@ BOOT = BootId(5)
 
 
 def ahead(
-    vector: VersionVector, now: float, *, read: int = 0, linked: tuple[NodeName, ...] = (PEER,)
+    vector: VersionVector, now: float, *, read: int = 0, connected: tuple[NodeName, ...] = (PEER,)
 ) -> NodeName | None:
     mine = {GONE: DeltaAck(BOOT, read)} if read else {}
-    return vector.ahead(mine, linked=linked, me=ME, now=now)
+    return vector.find_peer_ahead(mine, connected=connected, own_name=ME, now=now)
 
 
 def told(seq: int = 9, origin: NodeName = GONE) -> VersionVector:
@@ -40,8 +40,8 @@ def test_entries_that_were_only_in_flight_are_not_lag() -> None:
 
 def test_a_linked_origin_speaks_for_itself() -> None:
     vector = told()
-    ahead(vector, 0.0, linked=(PEER, GONE))
-    assert ahead(vector, ORIGIN_LAG_S, linked=(PEER, GONE)) is None
+    ahead(vector, 0.0, connected=(PEER, GONE))
+    assert ahead(vector, ORIGIN_LAG_S, connected=(PEER, GONE)) is None
     mine = told(origin=ME)
     ahead(mine, 0.0)
     assert ahead(mine, ORIGIN_LAG_S) is None
@@ -50,7 +50,7 @@ def test_a_linked_origin_speaks_for_itself() -> None:
 def test_a_compared_position_is_not_lag_until_the_peer_advances() -> None:
     vector = told()
     ahead(vector, 0.0)
-    vector.cover(vector.of(PEER))
+    vector.mark_merged(vector.positions_of(PEER))
     assert ahead(vector, ORIGIN_LAG_S) is None
     vector.update(PEER, [Position(GONE, BOOT, 10)])
     ahead(vector, ORIGIN_LAG_S)
@@ -59,7 +59,7 @@ def test_a_compared_position_is_not_lag_until_the_peer_advances() -> None:
 
 def test_another_boot_of_an_origin_has_another_log() -> None:
     vector = told()
-    vector.cover({GONE: (BootId(BOOT + 1), 100)})
+    vector.mark_merged({GONE: (BootId(BOOT + 1), 100)})
     ahead(vector, 0.0)
     assert ahead(vector, ORIGIN_LAG_S) == PEER
 
@@ -69,7 +69,7 @@ def test_a_peer_whose_stream_ends_is_forgotten() -> None:
     ahead(vector, 0.0)
     vector.forget(PEER)
     assert ahead(vector, ORIGIN_LAG_S) is None
-    assert vector.of(PEER) == {}
+    assert vector.positions_of(PEER) == {}
     vector.update(PEER, [Position(GONE, BOOT, 9)])
     assert ahead(vector, ORIGIN_LAG_S) is None, "the wait begins again"
 
@@ -77,19 +77,19 @@ def test_a_peer_whose_stream_ends_is_forgotten() -> None:
 def test_only_so_many_origins_are_remembered() -> None:
     crowd = VersionVector()
     crowd.update(PEER, [Position(NodeName(f"n{i}"), BOOT, 1) for i in range(ORIGINS_MAX + 9)])
-    assert len(crowd.of(PEER)) == vector.ORIGINS_MAX
+    assert len(crowd.positions_of(PEER)) == vector.ORIGINS_MAX
 
 
 def test_a_lost_member_is_noticed_and_covered_after_thousands_of_others() -> None:
     made = VersionVector()
     for era in range(3):
         made.update(PEER, [Position(NodeName(f"{era}-{n}"), BOOT, 1) for n in range(ORIGINS_MAX)])
-        made.cover(made.of(PEER))
+        made.mark_merged(made.positions_of(PEER))
     made.update(PEER, [Position(GONE, BOOT, 9)])
     for expected in (PEER, None):
         ahead(made, 0.0)
         assert ahead(made, ORIGIN_LAG_S) == expected
-        made.cover(made.of(PEER))
+        made.mark_merged(made.positions_of(PEER))
 
 
 def test_entries_that_were_read_of_another_boot_do_not_hide_lag() -> None:
@@ -102,7 +102,7 @@ def test_entries_that_were_read_of_another_boot_do_not_hide_lag() -> None:
 @pytest.mark.parametrize(("others", "found"), [(ORIGINS_MAX - 1, None), (ORIGINS_MAX, PEER)])
 def test_covered_origins_that_nobody_reports_are_forgotten_beyond_the_limit(others, found) -> None:
     vector = VersionVector()
-    vector.cover(dict.fromkeys([GONE, *map(str, range(others))], (BOOT, 9)))
+    vector.mark_merged(dict.fromkeys([GONE, *map(str, range(others))], (BOOT, 9)))
     vector.update(PEER, [Position(GONE, BOOT, 9)])
     ahead(vector, 0.0)
     assert ahead(vector, ORIGIN_LAG_S) == found

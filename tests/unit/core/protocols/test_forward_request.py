@@ -29,7 +29,7 @@ def test_a_whole_url_is_taken_apart() -> None:
     request = parse("GET HTTP://a.example:81/b?c HTTP/1.1", "Host: other", "Proxy-Authorization: x")
     assert (request.host, request.target) == (b"a.example:81", b"/b?c")
     assert request.line == b"GET /b?c HTTP/1.1\r\n"
-    assert request.forward == b"Host: a.example:81\r\n"
+    assert request.lines_to_forward == b"Host: a.example:81\r\n"
     assert request.field(b"proxy-authorization") == b"x"
 
 

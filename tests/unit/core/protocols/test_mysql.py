@@ -1,11 +1,11 @@
 """The replies of a probe within MySQL's handshake."""
 
-from meshlb.core.protocols.mysql import is_whole, reply_to
+from meshlb.core.protocols.mysql import is_complete_packet, reply_to
 
 
 def test_a_packet_is_whole_only_with_its_last_byte() -> None:
     packet = b"\2\0\0\2\0\0"
-    assert [size for size in range(7) if is_whole(packet[:size])] == [6]
+    assert [size for size in range(7) if is_complete_packet(packet[:size])] == [6]
 
 
 def test_a_probe_quits_after_a_login_and_is_silent_after_a_refusal() -> None:

@@ -7,8 +7,8 @@ import pytest
 
 from meshlb.core.upstream.balancing import (
     _POLICIES,
-    LOOKED_AT_MAX,
-    SKIPPED_MAX,
+    SHORTLIST_MAX,
+    SKIPPED_PICKS_MAX,
     RoundRobin,
     policy_named,
 )
@@ -210,13 +210,13 @@ def test_a_process_skips_a_limited_number_of_turns_at_its_start() -> None:
     among = candidates(a=1_000, b=1_000, c=1_000, d=1_000, e=1_000)
     first, beyond = (
         policy_named("round-robin", find_offset=lambda offset=offset: offset).choose(among, b"")
-        for offset in (0, SKIPPED_MAX)
+        for offset in (0, SKIPPED_PICKS_MAX)
     )
     assert beyond is first
 
 
 def test_least_connections_looks_at_all_of_many_backends_again_and_again() -> None:
-    among = candidates(**{f"s{number}": 1 for number in range(5 * LOOKED_AT_MAX)})
+    among = candidates(**{f"s{number}": 1 for number in range(5 * SHORTLIST_MAX)})
     chooser = policy_named("least-connections", backends=len(among))
     for _ in among:
         chooser.choose(among, b"").load += 1

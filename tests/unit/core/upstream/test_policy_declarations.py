@@ -2,14 +2,14 @@
 
 import pytest
 
-from meshlb.core.upstream.balancing import _POLICIES, HASHED_MAX, Policy, policy_named
+from meshlb.core.upstream.balancing import _POLICIES, RENDEZVOUS_BACKENDS_MAX, Policy, policy_named
 from tests.fakes.candidates import candidates
 
 KEYS = [number.to_bytes(16) for number in range(300)]
 
 pytestmark = [
     pytest.mark.parametrize("name", _POLICIES),
-    pytest.mark.parametrize("backends", [3, HASHED_MAX + 1]),
+    pytest.mark.parametrize("backends", [3, RENDEZVOUS_BACKENDS_MAX + 1]),
 ]
 
 

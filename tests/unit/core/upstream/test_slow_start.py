@@ -29,5 +29,5 @@ def test_the_warmth_follows_from_the_observations_of_all_nodes(
     seen: list[Observation], warmth: float
 ) -> None:
     assert warmth_at(NOW, seen, duration_s=100) == warmth
-    later = [Observation.of_ages(*each.ages(NOW), now=NOW + 7) for each in reversed(seen)]
+    later = [Observation.from_ages(*each.ages(NOW), now=NOW + 7) for each in reversed(seen)]
     assert warmth_at(NOW + 7, later, duration_s=100) == warmth, "another clock changes nothing"

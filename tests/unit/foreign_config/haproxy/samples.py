@@ -3,7 +3,7 @@
 import tomllib
 from typing import Any
 
-from meshlb.foreign_config.haproxy.syntax import Line, words_of
+from meshlb.foreign_config.haproxy.syntax import Line, split_words
 from meshlb.foreign_config.source import SourceLine
 from meshlb.migration.convert import Conversion
 from tests.fakes.passwords import HASH_BY_TOOL
@@ -49,7 +49,7 @@ backend wiki
 
 
 def line(text: str) -> Line:
-    return Line(SourceLine("x", 1), tuple(words_of(text)))
+    return Line(SourceLine("x", 1), tuple(split_words(text)))
 
 
 def health(lines: str, server: str = "", mode: str = "http") -> tuple[dict[str, Any], int]:

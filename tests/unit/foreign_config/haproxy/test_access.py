@@ -42,7 +42,7 @@ def is_refused(found: Conversion, text: str) -> bool:
             for name in listener.pools
         }
         routes = ListenerPools(listener, pools).routes
-    return routes.answering(request, client=b"192.168.0.1", secure=False).action.refuses
+    return routes.select_route(request, client=b"192.168.0.1", secure=False).action.refuses
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from meshlb.foreign_config.haproxy.routes import PRIVATE
+from meshlb.foreign_config.haproxy.routes import PRIVATE_NETWORKS
 from meshlb.migration.convert import Conversion, convert
 from tests.unit.migration.importing import imported, listener_of, served
 
@@ -43,7 +43,7 @@ def test_a_stats_page_keeps_its_path_realm_and_login(tmp_path) -> None:
 
 def test_a_stats_page_without_a_password_is_limited_to_private_networks(tmp_path) -> None:
     route, found = read("    stats enable", tmp_path)
-    assert route == {"path": "/haproxy", "status_page": True, "from": [*PRIVATE]}
+    assert route == {"path": "/haproxy", "status_page": True, "from": [*PRIVATE_NETWORKS]}
     (note,) = found.notes.lines()
     assert "has no password" in note
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.foreign_config.draft import Draft
-from meshlb.foreign_config.haproxy.binds import BindReader, Globals, addresses_of
+from meshlb.foreign_config.haproxy.binds import BindReader, GlobalState, addresses_of
 from meshlb.foreign_config.source import SourceLine
 from meshlb.model import Address
 from tests.unit.foreign_config.haproxy.samples import line
@@ -40,7 +40,7 @@ def test_a_list_of_certificates_is_read(tmp_path: Path) -> None:
     (tmp_path / "list").write_text(text)
     draft = Draft()
     listener = draft.add_listener(SourceLine("x", 1), "www", Address("0.0.0.0", 443), "")
-    reader = BindReader(draft, Globals(tmp_path), is_http=True)
+    reader = BindReader(draft, GlobalState(tmp_path), is_http=True)
     reader.read(line("bind :443 ssl crt-list list alpn h2,http/1.1"), listener)
     names = [Path(row.options["cert"]).name for row in listener.certificates]
     assert names == ["a.pem", "b.pem", "c.pem"]

@@ -2,14 +2,14 @@
 
 import pytest
 
-from meshlb.foreign_config.haproxy.blocks import holds, lines_of
+from meshlb.foreign_config.haproxy.blocks import active_lines_of, evaluate_condition
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
 
 
 def read(text: str, **variables: str) -> tuple[list[str], list[str]]:
     notes = Notes()
-    lines = lines_of(text, SourceLine("x", 1), variables, notes)
+    lines = active_lines_of(text, SourceLine("x", 1), variables, notes)
     return [line.text for line in lines], list(notes.lines())
 
 
@@ -30,7 +30,7 @@ def test_variables_are_filled_in_where_haproxy_does(text: str, line: str) -> Non
 
 
 def test_a_list_in_a_variable_is_several_words() -> None:
-    (line,) = lines_of('server "${LIST[*]}"', SourceLine("x", 1), {"LIST": "a b"}, Notes())
+    (line,) = active_lines_of('server "${LIST[*]}"', SourceLine("x", 1), {"LIST": "a b"}, Notes())
     assert line.words == ("server", "a", "b")
 
 
@@ -55,7 +55,7 @@ def test_the_configuration_sets_variables_itself() -> None:
     ],
 )
 def test_conditions_hold_as_for_haproxy(test: str, is_held: bool) -> None:
-    assert holds(test, {"A": ""}) is is_held
+    assert evaluate_condition(test, {"A": ""}) is is_held
 
 
 BLOCKS = """

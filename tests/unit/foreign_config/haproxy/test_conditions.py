@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.foreign_config.haproxy.conditions import ClientContext, condition_of, statuses_in
+from meshlb.foreign_config.haproxy.conditions import ConditionContext, condition_of, statuses_in
 from meshlb.foreign_config.haproxy.syntax import Line
 from meshlb.foreign_config.source import SourceLine
 from tests.unit.migration.importing import HAPROXY, ends, imported, whole_listener
@@ -32,7 +32,7 @@ ACLS = {
     ],
 )
 def test_some_statuses_can_be_named(condition: str, statuses: str) -> None:
-    client = ClientContext(has_tls=False, port=80)
+    client = ConditionContext(has_tls=False, port=80)
     assert statuses_in(condition_of(condition.split(), ACLS, client)) == statuses
 
 

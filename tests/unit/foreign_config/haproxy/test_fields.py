@@ -4,8 +4,8 @@ import tomllib
 
 import pytest
 
-from meshlb.foreign_config.haproxy.conditions import ClientContext
-from meshlb.foreign_config.haproxy.fields import edit_of
+from meshlb.foreign_config.haproxy.conditions import ConditionContext
+from meshlb.foreign_config.haproxy.fields import header_edit_of
 from tests.unit.foreign_config.haproxy.samples import line
 from tests.unit.migration.importing import imported
 
@@ -34,7 +34,7 @@ from tests.unit.migration.importing import imported
 def test_a_field_has_the_value_that_a_listener_gives_it(
     text: str, edit: tuple[str, str, str] | None
 ) -> None:
-    assert edit_of(line(text), ClientContext(has_tls=True, port=443)) == edit
+    assert header_edit_of(line(text), ConditionContext(has_tls=True, port=443)) == edit
 
 
 def test_fields_that_are_added_stand_beside_each_other_and_beside_those_of_http() -> None:

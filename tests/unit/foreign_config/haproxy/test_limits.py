@@ -5,7 +5,7 @@ import pytest
 from meshlb.foreign_config.draft import Options
 from meshlb.foreign_config.haproxy.conditions import acls_of
 from meshlb.foreign_config.haproxy.limits import StickTables
-from meshlb.foreign_config.haproxy.syntax import Line, sections_of, words_of
+from meshlb.foreign_config.haproxy.syntax import Line, sections_of, split_words
 from meshlb.foreign_config.source import SourceLine
 
 TEXT = """
@@ -24,7 +24,7 @@ def limits_in(test: str) -> list[Options]:
     lines = (
         Line(SourceLine("x", number), tuple(words))
         for number, raw in enumerate((TEXT % test).split("\n"))
-        if (words := words_of(raw))
+        if (words := split_words(raw))
     )
     sections = sections_of(lines)
     own = sections[1].lines

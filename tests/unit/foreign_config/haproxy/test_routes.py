@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from meshlb.foreign_config.haproxy.routes import TOLD_CASES_MAX
+from meshlb.foreign_config.haproxy.routes import HEADER_EDIT_CASES_MAX
 from tests.unit.migration.importing import HAPROXY, ends, imported, whole_listener
 
 
@@ -160,7 +160,7 @@ def test_capitals_still_need_a_login() -> None:
 
 def test_a_field_with_too_many_conditions_is_left_out_with_a_note() -> None:
     cases = " || ".join(
-        f"{{ path /{n} }} {{ hdr(host) -i h{n} }}" for n in range(TOLD_CASES_MAX + 1)
+        f"{{ path /{n} }} {{ hdr(host) -i h{n} }}" for n in range(HEADER_EDIT_CASES_MAX + 1)
     )
     found = imported(HAPROXY % f"http-request set-header X-Api yes if {cases}")
     assert "routes that need it" in " ".join(found.notes.lines())

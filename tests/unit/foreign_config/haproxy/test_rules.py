@@ -107,7 +107,7 @@ def answer(routes: RouteTable, asked: Asked) -> str:
     head = f"{asked.method} {asked.path} HTTP/1.1\r\nHost: {asked.host}\r\n{asked.fields}\r\n"
     request = RequestParser().parse(head.encode())
     assert request is not None
-    route = routes.answering(request, client=asked.client.encode(), secure=False)
+    route = routes.select_route(request, client=asked.client.encode(), secure=False)
     return route.pool.name if route.pool is not None else str(route.action.status)
 
 

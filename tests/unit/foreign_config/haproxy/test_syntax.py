@@ -2,14 +2,14 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.foreign_config.haproxy.blocks import lines_of
+from meshlb.foreign_config.haproxy.blocks import active_lines_of
 from meshlb.foreign_config.haproxy.syntax import (
-    map_lookup,
-    patterns_in,
+    match_map_lookup,
+    read_map,
+    read_patterns,
     seconds_of,
     sections_of,
-    values_in,
-    words_of,
+    split_words,
 )
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine, UnreadableError
@@ -27,12 +27,12 @@ from meshlb.foreign_config.source import SourceLine, UnreadableError
     ],
 )
 def test_words_are_those_that_haproxy_reads(raw: str, words: list[str]) -> None:
-    assert words_of(raw) == words
+    assert split_words(raw) == words
 
 
 def test_sections_know_their_name_and_their_defaults() -> None:
     text = "global\n daemon\ndefaults web\nfrontend www from web\n bind :80\nlisten old :81\n"
-    found = sections_of(lines_of(text, SourceLine("x", 1), {}, Notes()))
+    found = sections_of(active_lines_of(text, SourceLine("x", 1), {}, Notes()))
     assert [(each.kind, each.name, each.parent) for each in found] == [
         ("global", "", ""),
         ("defaults", "web", ""),
@@ -53,19 +53,19 @@ def test_a_file_of_the_installed_configuration_is_found_beside_its_copy(tmp_path
     (tmp_path / "maps/hosts.lst").write_text("a.example\nb.example")
     names = ("/etc/haproxy/hosts.lst", "hosts.lst", str(tmp_path / "hosts.lst"))
     for name in (*names, "/usr/local/etc/haproxy/maps/hosts.lst"):
-        assert patterns_in(name, tmp_path) == ["a.example", "b.example"]
+        assert read_patterns(name, tmp_path) == ["a.example", "b.example"]
     with pytest.raises(UnreadableError, match=r"/etc/haproxy/none\.lst: No such file"):
-        patterns_in("/etc/haproxy/none.lst", tmp_path)
+        read_patterns("/etc/haproxy/none.lst", tmp_path)
 
 
 def test_the_longest_prefix_of_a_map_comes_first(tmp_path: Path) -> None:
     (tmp_path / "paths.map").write_text("/a one\n/a/b two\n/alone\n")
-    look_up = map_lookup("%[path,map_beg(paths.map,three)]")
+    look_up = match_map_lookup("%[path,map_beg(paths.map,three)]")
     assert look_up is not None
     assert (look_up["sample"], look_up["default"]) == ("path", "three")
-    assert values_in(look_up, tmp_path) == [("/a/b", "two"), ("/a", "one")]
+    assert read_map(look_up, tmp_path) == [("/a/b", "two"), ("/a", "one")]
 
 
 @pytest.mark.parametrize("text", ["app", "%[req.hdr(host),lower]", "site-%[src,map(a.map)]"])
 def test_other_expressions_are_not_map_lookups(text: str) -> None:
-    assert map_lookup(text) is None
+    assert match_map_lookup(text) is None

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.foreign_config.nginx.access import closing_status, refused, restrictions
+from meshlb.foreign_config.nginx.access import access_rules_of, denied_clients, status_for_everybody
 from meshlb.foreign_config.nginx.syntax import Directive, Files, Scope
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
@@ -135,7 +135,7 @@ def test_a_block_is_closed_to_everybody_by_its_own_rules_or_those_around_it(
     own, around = (
         Directive(place, "location", (), directives(each)) for each in (text, "deny all;")
     )
-    assert closing_status(Scope((own, around))) == status
+    assert status_for_everybody(Scope((own, around))) == status
 
 
 NETWORKS = ("10.0.0.0/8", "10.1.0.0/16", "10.1.1.1", "127.0.0.0/8", "::1", "::/0", "all")
@@ -151,12 +151,13 @@ def test_the_first_matching_allow_or_deny_rule_decides(
     rules: list[tuple[bool, str]],
 ) -> None:
     text = "".join(f"{'allow' if lets_in else 'deny'} {name};" for lets_in, name in rules)
-    cases = refused(directives(text))
+    cases = denied_clients(directives(text))
     assert cases is not None
     for client in CLIENTS:
         lets_in = next((lets_in for lets_in, name in rules if is_within(client, [name])), True)
         is_refused = any(
-            all(is_within(client, each.value) == each.holds for each in case) for case in cases
+            all(is_within(client, each.value) == each.is_positive for each in case)
+            for case in cases
         )
         assert is_refused is not lets_in
 
@@ -326,8 +327,8 @@ def test_other_addresses_and_another_status_of_limits_are_reported() -> None:
 @pytest.mark.parametrize(("line", "is_sure"), [("frobnicate on;", False), ("auth_jwt a;", True)])
 def test_an_unknown_directive_is_no_sure_restriction(line: str, is_sure: bool) -> None:
     scope = Scope(Files(Notes()).read(f"location / {{ {line} }}", SourceLine("file", 1)))
-    assert restrictions(scope)
-    assert bool(restrictions(scope, surely=True)) == is_sure
+    assert access_rules_of(scope)
+    assert bool(access_rules_of(scope, definitely=True)) == is_sure
 
 
 def test_the_headers_of_an_answer_in_an_if_need_no_note() -> None:

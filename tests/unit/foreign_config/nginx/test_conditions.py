@@ -9,7 +9,12 @@ import pytest
 from meshlb.config.loader import parse
 from meshlb.config.schema import PoolSettings
 from meshlb.core.protocols.http.request import RequestParser
-from meshlb.foreign_config.nginx.conditions import CASES_MAX, Variables, host_patterns, known_at
+from meshlb.foreign_config.nginx.conditions import (
+    CASES_MAX,
+    Variables,
+    host_patterns,
+    listener_constants,
+)
 from meshlb.foreign_config.nginx.syntax import Directive, Files
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER
@@ -44,8 +49,10 @@ def test_scheme_and_port_conditions_are_decided_per_listener(
     (directive,) = Files(Notes(), Path()).read(text, SourceLine("x", 1))
     http = Directive(SourceLine("x", 1), "http", (), ())
     for port, is_true in ((80, by_http), (443, by_https)):
-        found = Variables(http, known_at(port, has_tls=port == 443)).condition_of(directive)
-        assert found.routed == found.strict == (ALWAYS if is_true else NEVER)
+        found = Variables(http, listener_constants(port, has_tls=port == 443)).condition_of(
+            directive
+        )
+        assert found.approximate == found.strict == (ALWAYS if is_true else NEVER)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +95,7 @@ def test_an_if_with_return_403_refuses_the_matching_requests(condition: str, ref
         request = RequestParser().parse(head.encode())
         assert request is not None
         taken += (
-            name if routes.answering(request, client=client, secure=False).action.refuses else ""
+            name if routes.select_route(request, client=client, secure=False).action.refuses else ""
         )
     assert taken == refused
 

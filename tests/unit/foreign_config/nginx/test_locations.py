@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.foreign_config.nginx.conditions import certain
+from meshlb.foreign_config.nginx.conditions import certain_cases
 from meshlb.foreign_config.nginx.locations import Locations, locations_of
 from meshlb.foreign_config.nginx.syntax import Directive, Files, Scope
 from meshlb.foreign_config.notes import Notes
-from meshlb.foreign_config.routing.criteria import options_of
+from meshlb.foreign_config.routing.criteria import to_route_options
 from meshlb.foreign_config.source import SourceKind, SourceLine
 from meshlb.migration.convert import convert_text
 from tests.unit.migration.importing import ends, imported
@@ -60,13 +60,13 @@ def test_locations_become_rules_in_the_order_of_nginx_precedence(
 ) -> None:
     cases = [case for rule in locations(*kinds).rules() for case in rule.where]
     assert [
-        each.get("path", each.get("path_regex", "")) for each in map(options_of, cases)
+        each.get("path", each.get("path_regex", "")) for each in map(to_route_options, cases)
     ] == paths
 
 
 def test_a_pattern_that_no_route_can_name_is_left_to_the_reader() -> None:
     found = locations("/", r"~ (?<=a)\.php$", "~ /hidden/")
-    unknown = [each.scope for each in found.rules() if not certain(each.where)]
+    unknown = [each.scope for each in found.rules() if not certain_cases(each.where)]
     assert [each.blocks[0].words[-1] for each in unknown] == [r"(?<=a)\.php$"]
     assert len([*found.rules()]) == 3
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshlb.config.schema.tls import VERIFY_DEPTH_MAX
-from meshlb.foreign_config.nginx.pools import demands_on_clients, tls_to_backends
+from meshlb.foreign_config.nginx.pools import client_verification_options, tls_to_backends
 from meshlb.foreign_config.nginx.syntax import Directive, Files, Scope
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
@@ -142,4 +142,4 @@ def test_the_slow_start_of_a_server_becomes_that_of_the_pool() -> None:
 def test_a_huge_verify_depth_becomes_the_largest_that_a_listener_takes() -> None:
     start, text = SourceLine("nginx.conf", 1), "ssl_verify_client on; ssl_verify_depth 9999;"
     scope = Scope((Directive(start, "server", (), Files(Notes(), Path()).read(text, start)),))
-    assert demands_on_clients(scope, Path())["client_verify_depth"] == VERIFY_DEPTH_MAX
+    assert client_verification_options(scope, Path())["client_verify_depth"] == VERIFY_DEPTH_MAX

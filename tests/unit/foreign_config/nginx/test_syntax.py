@@ -43,7 +43,7 @@ server {
     location / { return 404; }
 }"""
     )
-    (location,) = server.all("location")
+    (location,) = server.find_all("location")
     assert (server.place.line, location.place.line) == (2, 7)
 
 

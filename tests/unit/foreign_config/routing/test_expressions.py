@@ -10,8 +10,8 @@ from meshlb.foreign_config.routing.criteria import Criterion, all_of, one_of
 from meshlb.foreign_config.routing.expressions import (
     WORDS_BYTES_MAX,
     _without_lookahead,
-    hosts_of,
-    paths_of,
+    host_regex_condition,
+    path_regex_condition,
 )
 from tests.unit.migration.importing import (
     HAPROXY,
@@ -42,18 +42,18 @@ _LOOKAHEADS = (
 def test_a_converted_lookahead_matches_the_same_paths(text, segments, ignores_case):
     path = "/" + "/".join(segments)
     at = one_of([Criterion("path", path, is_exact=True)])
-    is_taken = bool(all_of([at, paths_of(text, ignores_case=ignores_case)]))
+    is_taken = bool(all_of([at, path_regex_condition(text, ignores_case=ignores_case)]))
     assert is_taken == bool(re.search(text, path, re.IGNORECASE if ignores_case else 0))
 
 
 @pytest.mark.parametrize("text", ["^/((?!a).)*$", r"/(a)\1", "^/(?!a)b|c", "/a+(?!b)c", "("])
 def test_an_expression_that_re2_lacks_is_not_approximated(text):
-    assert paths_of(text) is None
+    assert path_regex_condition(text) is None
 
 
 def test_an_expression_for_a_host_cannot_ask_for_a_port():
-    assert hosts_of(r"^a\.test:8080$") is None
-    assert hosts_of(r"^(?:www\.)?a\.test(:\d+)?$") is not None
+    assert host_regex_condition(r"^a\.test:8080$") is None
+    assert host_regex_condition(r"^(?:www\.)?a\.test(:\d+)?$") is not None
 
 
 @pytest.mark.parametrize(

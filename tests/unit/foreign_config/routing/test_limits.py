@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from meshlb.foreign_config.routing.limits import bytes_of
+from meshlb.foreign_config.routing.limits import parse_size
 from meshlb.migration.convert import Conversion
 from tests.unit.migration.importing import HAPROXY, imported, listener_of, whole_listener
 from tests.unit.transcript import rows
@@ -39,7 +39,7 @@ def route_in(converted: Conversion) -> dict[str, Any]:
     [("10m", 10 << 20), ("1G", 1 << 30), ("8k", 8 << 10), ("512", 512), ("0", 0), ("x", 0)],
 )
 def test_sizes_are_those_of_nginx(text: str, size_bytes: int) -> None:
-    assert bytes_of(text) == size_bytes
+    assert parse_size(text) == size_bytes
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,7 @@ def test_changes_that_multiply_the_cases_of_one_rule_are_refused() -> None:
     rules = OrderedRules[int](cases_max=4 * CASES_MAX)
     for number in range(CASES_MAX.bit_length()):
         rules.modify(
-            one_of([Criterion("path", f"/{number}", holds=False)]), lambda target: target + 1
+            one_of([Criterion("path", f"/{number}", is_positive=False)]), lambda target: target + 1
         )
     with pytest.raises(TooManyCasesError):
         rules.add(below("/*"), 0)

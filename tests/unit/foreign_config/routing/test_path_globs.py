@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.foreign_config.routing.path_globs import common
+from meshlb.foreign_config.routing.path_globs import intersect
 
 
 @pytest.mark.parametrize(
@@ -15,4 +15,4 @@ from meshlb.foreign_config.routing.path_globs import common
     ],
 )
 def test_the_intersection_of_two_patterns_is_computed(one: str, other: str, both: set[str]) -> None:
-    assert common(one, other) == sorted(both)
+    assert intersect(one, other) == sorted(both)

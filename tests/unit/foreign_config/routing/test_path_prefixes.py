@@ -3,24 +3,24 @@ import pytest
 from meshlb.foreign_config.routing.path_prefixes import (
     ALTERNATIVES_MAX,
     Prefix,
-    prefixes,
-    strip_by_groups,
-    strip_for,
+    prefix_to_strip,
+    prefix_to_strip_for_template,
+    prefixes_of,
 )
 
 
 @pytest.mark.parametrize(
     ("pattern", "found"),
     [
-        ("/something(/|$)(.*)", [Prefix("/something", rest=2)]),
-        ("^/api/(.*)$", [Prefix("/api/", rest=1)]),
-        ("/api/?(.*)", [Prefix("/api", rest=1, is_beginning=True)]),
-        ("^/wp-", [Prefix("/wp-", is_beginning=True)]),
-        ("^/api(/.*)?$", [Prefix("/api", rest=1)]),
+        ("/something(/|$)(.*)", [Prefix("/something", rest_group=2)]),
+        ("^/api/(.*)$", [Prefix("/api/", rest_group=1)]),
+        ("/api/?(.*)", [Prefix("/api", rest_group=1, may_end_mid_segment=True)]),
+        ("^/wp-", [Prefix("/wp-", may_end_mid_segment=True)]),
+        ("^/api(/.*)?$", [Prefix("/api", rest_group=1)]),
         ("^/login/?$", [Prefix("/login", is_exact=True), Prefix("/login/", is_exact=True)]),
         ("^/login$", [Prefix("/login", is_exact=True)]),
         ("^/(api|auth)/", [Prefix("/api/"), Prefix("/auth/")]),
-        ("^/(api|auth)/(.*)", [Prefix("/api/", rest=2), Prefix("/auth/", rest=2)]),
+        ("^/(api|auth)/(.*)", [Prefix("/api/", rest_group=2), Prefix("/auth/", rest_group=2)]),
         (r"^/v1\.0/", [Prefix("/v1.0/")]),
         ("/.*", [Prefix("/")]),
         (r"\.(png|jpg)$", []),
@@ -30,7 +30,7 @@ from meshlb.foreign_config.routing.path_prefixes import (
     ],
 )
 def test_a_pattern_that_means_a_prefix_is_one(pattern: str, found: list[Prefix]) -> None:
-    assert prefixes(pattern) == found
+    assert prefixes_of(pattern) == found
 
 
 @pytest.mark.parametrize(
@@ -47,17 +47,17 @@ def test_a_pattern_that_means_a_prefix_is_one(pattern: str, found: list[Prefix])
 def test_a_rewrite_is_possible_only_by_stripping_a_prefix(
     path: str, become: str, strip: str | None
 ) -> None:
-    assert strip_for(path, become) == strip
+    assert prefix_to_strip(path, become) == strip
 
 
 def test_a_template_has_to_name_the_part_below_the_path() -> None:
-    assert strip_by_groups(Prefix("/api", rest=2), "/$2") == "/api"
-    assert strip_by_groups(Prefix("/api", rest=2), r"/\2") == "/api"
-    assert strip_by_groups(Prefix("/api", rest=2), "/$1") is None
-    assert strip_by_groups(Prefix("/api", rest=2), "/new/$2") is None
+    assert prefix_to_strip_for_template(Prefix("/api", rest_group=2), "/$2") == "/api"
+    assert prefix_to_strip_for_template(Prefix("/api", rest_group=2), r"/\2") == "/api"
+    assert prefix_to_strip_for_template(Prefix("/api", rest_group=2), "/$1") is None
+    assert prefix_to_strip_for_template(Prefix("/api", rest_group=2), "/new/$2") is None
 
 
 def test_too_many_alternatives_do_not_become_prefixes() -> None:
     words = "|".join(f"w{number}" for number in range(ALTERNATIVES_MAX))
-    assert len(prefixes(f"^/({words})")) == ALTERNATIVES_MAX
-    assert prefixes(f"^/({words}|more)") == []
+    assert len(prefixes_of(f"^/({words})")) == ALTERNATIVES_MAX
+    assert prefixes_of(f"^/({words}|more)") == []

@@ -61,7 +61,7 @@ class GatewayCluster(Cluster):
             name, now = ObjectId(whole["kind"], Name.of(whole)), next(self._times)
             made = {"uid": str(name), "creationTimestamp": now, "resourceVersion": now}
             whole = {**whole, "metadata": {**made, "generation": 1, **whole["metadata"]}}
-            self.kept[name] = GATEWAY_KINDS[name.kind].reduce(whole)
+            self.kept[name] = GATEWAY_KINDS[name.kind].trim(whole)
             self.translator.gateway.put(name, self.kept[name])
 
     def delete(self, kind: str, name: str) -> None:
@@ -100,7 +100,7 @@ class GatewayCluster(Cluster):
         self.translator.translate()
         host, _, path = place.partition("/")
         sites = self.translator.routes.sites.in_scope(scope)
-        for key in sites.tried_for(host, has_tls=False):
+        for key in sites.keys_to_try(host, has_tls=False):
             for each in sites.hosts[key].plain:
                 beginning = re2.escape((each.path or "").rstrip("*"))
                 if re2.match(each.path_regex or beginning, f"/{path}"):
@@ -114,7 +114,7 @@ class GatewayCluster(Cluster):
     def reasons(self, name: str, kind: str = "HTTPRoute") -> list[str]:
         """Return what each parent says about a route."""
         parents = self.found(name, kind).parents
-        return [each.refused.reason if each.refused else "Accepted" for each in parents]
+        return [each.refusal.reason if each.refusal else "Accepted" for each in parents]
 
     def rule(self, name: str, *matches: Any, kind: str = "HTTPRoute", **more: Any) -> None:
         self.service(name)
@@ -147,12 +147,12 @@ class GatewayCluster(Cluster):
         request = RequestParser().parse(head.encode())
         assert request is not None
         table = ListenerPools(whole.listeners[tls], pools, sites=whole.sites).routes
-        found = table.answering(request, client=b"192.0.2.1", secure=tls)
+        found = table.select_route(request, client=b"192.0.2.1", secure=tls)
         return found.pool.name.split("_")[1] if found.pool else found.action.status
 
     def status_message(self, name: str) -> str:
         """Return the message of a route's first condition."""
-        return str(status.of_route(self.found(name))["parents"][0]["conditions"][0]["message"])
+        return str(status.route_status(self.found(name))["parents"][0]["conditions"][0]["message"])
 
 
 def ca_refs(*names: str, kind: str = "ConfigMap") -> dict:

@@ -46,7 +46,7 @@ def test_each_own_parent_answers_and_a_route_counts_once(cluster: GatewayCluster
     ways = {}, {"port": 80}, {"port": 81}, {"sectionName": "x"}, {"kind": "Service"}, {"group": ""}
     cluster.route("a", parentRefs=[*(ref(SHARED, **each) for each in ways), ref("unknown")])
     assert cluster.reasons("a") == ["Accepted"] * 2 + ["NoMatchingParent"] * 2
-    assert cluster.translator.findings.gateway.attached == {(named(SHARED), "http"): 1}
+    assert cluster.translator.findings.gateway.attached_counts == {(named(SHARED), "http"): 1}
 
 
 @pytest.mark.parametrize(

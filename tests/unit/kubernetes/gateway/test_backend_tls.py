@@ -6,7 +6,7 @@ import pytest
 
 from meshlb.kubernetes.gateway.backend_tls import BackendTls, backend_tls
 from meshlb.kubernetes.gateway.objects import Lookup
-from meshlb.kubernetes.gateway.policies import services_of
+from meshlb.kubernetes.gateway.policies import target_services
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import BACKEND_CA_BYTES_MAX, SecretFiles
 from tests.fakes.certificates import Authority
@@ -26,7 +26,7 @@ def translate(folder: Path, port: int = 443, **policies: dict) -> BackendTls:
 
 
 def refusals(found: BackendTls) -> dict[str, str]:
-    return {each.id.name.name: each.refused.reason for each in found.policies if each.refused}
+    return {each.id.name.name: each.refusal.reason for each in found.policies if each.refusal}
 
 
 def test_a_policy_for_another_port_or_namespace_has_no_effect(tmp_path: Path) -> None:
@@ -62,14 +62,14 @@ def test_an_invalid_policy_closes_the_port(tmp_path: Path, validation, unresolve
     found = translate(tmp_path, a=policy("1", "web", **validation), b=policy("2"))
     assert (found.options, "BackendTLSPolicy shop/a is invalid" in found.fault) == (None, True)
     assert refusals(found) == {"a": "NoValidCACertificate" if unresolved else "Invalid"}
-    assert getattr(found.policies[0].unresolved, "reason", None) == unresolved
+    assert getattr(found.policies[0].reference_fault, "reason", None) == unresolved
     assert str(tmp_path) not in found.fault
 
 
 def test_the_remaining_config_map_is_used_if_one_is_missing(tmp_path: Path) -> None:
     found = translate(tmp_path, a=policy("1", **ca_refs("none", "good")))
     assert "BEGIN CERTIFICATE" in Path(found.options["ca"]).read_text()
-    assert "shop/none" in found.policies[0].unresolved.message
+    assert "shop/none" in found.policies[0].reference_fault.message
 
 
 def add_route_with_policy(cluster: GatewayCluster, namespace: str) -> None:
@@ -118,4 +118,4 @@ def test_a_policy_follows_its_target_and_leaves_other_routes_alone(tmp_path: Pat
 
 @pytest.mark.parametrize("spec", ["text", {}, {"targetRefs": 1}, {"targetRefs": [None]}])
 def test_a_policy_of_another_form_has_no_targets(spec: object) -> None:
-    assert services_of(Name("shop", "odd"), {"spec": spec}) == set()
+    assert target_services(Name("shop", "odd"), {"spec": spec}) == set()

@@ -22,7 +22,7 @@ from meshlb.kubernetes.secret_files import SecretFiles
 def service(protocol: str = "http", external: str = "") -> Object:
     ports = [{"name": "http", "port": 80, "appProtocol": protocol}]
     spec = {"type": "ExternalName", "externalName": external} if external else {"ports": ports}
-    return SERVICES.reduce({"metadata": {"name": "any", "uid": "1"}, "spec": spec})
+    return SERVICES.trim({"metadata": {"name": "any", "uid": "1"}, "spec": spec})
 
 
 def policy(target: str, created: str, **spec: object) -> Object:
@@ -90,8 +90,8 @@ def translated(
 )
 def test_an_invalid_reference_is_refused_with_its_share(reference: Object, reason: str) -> None:
     alone = translated(reference)
-    assert alone.unresolved is not None
-    assert (alone.target, alone.unresolved.reason) == ({"refuse": 500}, reason)
+    assert alone.reference_fault is not None
+    assert (alone.target, alone.reference_fault.reason) == ({"refuse": 500}, reason)
     assert translated(reference, kind="GRPCRoute").target == {"refuse": 503}
     shared = translated(reference, ref("v1", weight=2), ref("v1"))
     assert dict(shared.target["split"]) == {"shop_v1_80": 3, "shop_unresolved": 1}
@@ -102,9 +102,9 @@ def test_a_split_has_the_limits_of_the_api_and_reaches_workers_unchanged() -> No
     target = translated(*most).target
     route = pickle.loads(pickle.dumps(RouteSettings.model_validate(target)))
     assert PoolWeights(target["split"]) != route.split == target["split"]
-    assert translated(*most, ref("v1")).refused
-    assert translated(ref("v1", weight=REFERENCE_WEIGHT_MAX + 1)).refused
-    assert translated(ref("v1", weight=-1)).refused
+    assert translated(*most, ref("v1")).refusal
+    assert translated(ref("v1", weight=REFERENCE_WEIGHT_MAX + 1)).refusal
+    assert translated(ref("v1", weight=-1)).refusal
 
 
 def test_a_rule_without_weights_answers_500() -> None:
@@ -129,7 +129,7 @@ def test_the_rule_outranks_the_annotation_and_that_the_oldest_policy() -> None:
 
     by_policy = translated(ref("other"), ref("kept"), ref("v1"))
     assert cookies(by_policy) == ["first"] * 3
-    refused = {p.id.name.name: p.refused.reason for p in by_policy.policies if p.refused}
+    refused = {p.id.name.name: p.refusal.reason for p in by_policy.policies if p.refusal}
     assert refused == {"budget": "Invalid", "second": "Conflicted"}
     assert cookies(translated(ref("kept"), annotation="cookie")) == ["MESHLB"]
     own = {"sessionName": "own"}
@@ -180,7 +180,7 @@ def test_the_session_id_of_mcp_is_left_to_the_pods() -> None:
     ids=lambda text: text[:40],
 )
 def test_invalid_session_persistence_refuses_the_rule(annotation: str) -> None:
-    refused = translated(ref("v1"), annotation=annotation).refused
+    refused = translated(ref("v1"), annotation=annotation).refusal
     assert refused is not None
     assert refused.message.startswith(ANNOTATION)
 
@@ -194,4 +194,4 @@ FIELDS = ["type", "sessionName", "absoluteTimeout", "idleTimeout", "cookie", "he
 @given(st.dictionaries(st.sampled_from(FIELDS), TEXTS | PARTS, max_size=3))
 def test_any_session_persistence_is_applied_or_refused(asked: Object) -> None:
     made = translated(ref("v1"), sessionPersistence=asked)
-    assert made.refused or next(iter(made.pools.values())).sticky
+    assert made.refusal or next(iter(made.pools.values())).sticky

@@ -22,7 +22,7 @@ def test_an_external_name_needs_the_consent_of_its_namespace(cluster, name, alon
     for service, target in (("r", name), ("hop", "db.bank.svc")):
         cluster.service(service)
         spec = {"type": "ExternalName", "externalName": target}
-        cluster.objects.services[named(service)] = SERVICES.reduce({"spec": spec})
+        cluster.objects.services[named(service)] = SERVICES.trim({"spec": spec})
     assert (cluster.ask("/") != 500) == alone
     source = {"kind": "HTTPRoute", "namespace": "shop"}
     cluster.put(grant("bank/g", source, {"kind": "Service", "name": "db"}))
@@ -33,7 +33,7 @@ def test_an_external_name_needs_the_consent_of_its_namespace(cluster, name, alon
 def test_a_pod_in_the_namespace_of_the_nodes_needs_a_grant(cluster, name):
     cluster.rule("r")
     spec = {"type": "ExternalName", "externalName": name}
-    cluster.objects.services[named("r")] = SERVICES.reduce({"spec": spec})
+    cluster.objects.services[named("r")] = SERVICES.trim({"spec": spec})
     assert cluster.ask("/") != 500
     cluster.service("meshlb/db")
     assert cluster.ask("/") == 500

@@ -86,7 +86,7 @@ def test_a_namespace_does_not_wait_for_the_many_routes_of_another(cluster: Gatew
     cluster.route("a", "a.test/")
     cluster.translator.translate(routes_max=30)
     assert "a.test" in cluster.translator.routes.sites.hosts
-    assert cluster.translator.is_behind
+    assert cluster.translator.has_queued_work
 
 
 def test_both_kinds_share_the_limit_of_a_namespace(cluster: GatewayCluster) -> None:
@@ -127,7 +127,7 @@ def test_a_renewed_certificate_reaches_the_hosts_of_its_listener(cluster: Gatewa
         cluster.certificate("meshlb/tls", "a.test")
         translator.changed.secrets.add(named("meshlb/tls"))
         translator.translate()
-        translator.remove_leftovers()
+        translator.remove_unused_files()
         files += translator.routes.sites.hosts["a.test"].certificates
     assert [each.exists() for each in files] == [False, True]
     assert translator.secrets == {named("meshlb/tls")}

@@ -34,7 +34,7 @@ def https(*references: dict, **more: object) -> dict:
 
 
 @pytest.mark.parametrize(
-    ("hostname", "of_route", "places", "says"),
+    ("hostname", "route_status", "places", "says"),
     [
         ("www.bank.test", "/", "www.bank.test/", {}),
         ("www.bank.test", "/", "www.bank.test/x", {"ssl-passthrough": "true"}),
@@ -153,4 +153,4 @@ def test_a_plain_route_leads_no_secure_request_to_an_excluded_ingress(cluster) -
     cluster.route("other/plain")
     cluster.route("meshlb/bank", "bank.test/account")
     assert has_certificate(cluster, "bank.test")
-    assert "" not in cluster.translator.routes.sites.tried_at("bank.test", has_tls=True)
+    assert "" not in cluster.translator.routes.sites.with_fallbacks("bank.test", has_tls=True)

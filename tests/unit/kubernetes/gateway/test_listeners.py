@@ -83,7 +83,7 @@ def test_values_that_ask_for_nothing_are_accepted_and_other_classes_ignored(read
         "addresses": [{"type": "IPAddress"}],
     }
     (made,) = read({"a": 20_000}, a=spec, b={"gatewayClassName": "other"}).values()
-    assert (made.faults, made.addresses, made.ports) == ({}, ("10.0.0.1",), {80: 20_000})
+    assert (made.faults, made.addresses, made.target_ports) == ({}, ("10.0.0.1",), {80: 20_000})
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_at_the_limit_gateways_with_an_address_come_first_and_then_the_oldest(re
 
 def test_a_port_to_which_two_services_lead_serves_neither_gateway(read: Read) -> None:
     found = read({"a": 20_000, "b": 20_000}, a={}, b={})
-    assert [each.ports for each in found.values()] == [{80: None}] * 2
+    assert [each.target_ports for each in found.values()] == [{80: None}] * 2
 
 
 def test_a_port_rests_before_another_namespace_gets_it() -> None:

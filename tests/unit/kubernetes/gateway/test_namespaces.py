@@ -150,16 +150,16 @@ def test_large_filters_count_for_each_match(cluster: GatewayCluster) -> None:
 def test_a_route_does_not_lead_to_the_loopback(cluster: GatewayCluster, name: str) -> None:
     cluster.route("other/r")
     spec = {"type": "ExternalName", "externalName": name}
-    cluster.objects.services[named("other/r")] = SERVICES.reduce({"spec": spec})
+    cluster.objects.services[named("other/r")] = SERVICES.trim({"spec": spec})
     assert cluster.answer("a.test/") == 500
-    assert "loopback" in str(cluster.found("other/r").unresolved)
+    assert "loopback" in str(cluster.found("other/r").reference_fault)
 
 
 def test_routes_that_the_config_map_forbids_close_no_ingress(cluster: GatewayCluster) -> None:
     cluster.route("other/r", "a.test/x")
     cluster.ingress("app", "a.test/")
     assert cluster.answer("a.test/") == 404
-    cluster.translator.use_config(ControllerConfig.of({"block-cidrs": "10.0.0.0/8"}))
+    cluster.translator.use_config(ControllerConfig.from_data({"block-cidrs": "10.0.0.0/8"}))
     cluster.translator.translate()
     assert not cluster.translator.findings.rejected
 
@@ -173,9 +173,9 @@ def test_without_shared_hosts_a_foreign_wildcard_follows_at_no_moment(tmp_path: 
     cluster.route("other/r", "*.test/")
     translator.translate(routes_max=8)
     cluster.route("other/any")
-    while translator.is_behind:
+    while translator.has_queued_work:
         translator.translate(routes_max=1)
-        assert list(translator.routes.sites.tried_at("h0.test", has_tls=False)) == ["h0.test"]
+        assert list(translator.routes.sites.with_fallbacks("h0.test", has_tls=False)) == ["h0.test"]
 
 
 @pytest.mark.parametrize(("name", "answer"), [("other/r", 404), ("meshlb/r", "meshlb_r_80")])

@@ -12,4 +12,4 @@ def test_a_faulty_rule_leaves_no_requests_to_a_broader_one(cluster: GatewayClust
     assert cluster.reasons("b") != ["Accepted"]
     cluster.put(route("shop/b", SHARED, guarded, to("a")))
     assert cluster.reasons("b") == ["Accepted"]
-    assert "Dropped Rule" in str(cluster.found("b").partly_invalid)
+    assert "Dropped Rule" in str(cluster.found("b").rules_fault)

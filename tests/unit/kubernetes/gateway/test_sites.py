@@ -65,7 +65,7 @@ def test_no_route_is_served_at_a_host_that_an_ingress_guards(
 def test_no_route_bypasses_a_guard_of_the_config_map(cluster: GatewayCluster, keys) -> None:
     cluster.route("a", "a.test/")
     assert cluster.answer("a.test/") == "shop_a_80"
-    cluster.translator.use_config(ControllerConfig.of(keys))
+    cluster.translator.use_config(ControllerConfig.from_data(keys))
     assert cluster.answer("a.test/") == 404
     assert "ConfigMap" in str(cluster.found("a").parents)
 
@@ -174,6 +174,6 @@ def test_a_further_gateway_reaches_no_ingress_and_names_the_guard_that_it_lacks(
     cluster.ingress("i", "i.test/")
     cluster.put(gateway("shop/own", for_all()))
     cluster.route("a", "a.test/", "shop/own")
-    cluster.translator.use_config(ControllerConfig.of({"block-cidrs": "10.0.0.0/8"}))
+    cluster.translator.use_config(ControllerConfig.from_data({"block-cidrs": "10.0.0.0/8"}))
     assert [cluster.answer(f"{n}.test/", "shop_own_80") for n in "ai"] == ["shop_a_80", 404]
     assert "`block-cidrs`" in cluster.found("a").notes[0]

@@ -16,7 +16,7 @@ from meshlb.kubernetes.gateway.objects import (
 from meshlb.kubernetes.gateway.status import ENTRIES_MAX, MESSAGE_CHARACTERS_MAX
 from meshlb.kubernetes.ingresses import IngressFindings
 from meshlb.kubernetes.kinds import CA_CONFIG_MAPS, HTTP_ROUTES, Name
-from meshlb.kubernetes.mirror import POLL_EVERY_S, UNDEFINED_S_MIN
+from meshlb.kubernetes.mirror import NOT_FOUND_S_MIN, POLL_EVERY_S
 from tests.unit.kubernetes.api_server import NAME, OWN, PLACES, GatewayServer, is_ready
 
 pytestmark = pytest.mark.usefixtures("no_threads")
@@ -65,9 +65,9 @@ async def test_objects_go_only_with_their_definition(
         server.refused = refused
         for each in server.watches.values():
             each.close()
-        await trio.sleep(UNDEFINED_S_MIN - 1)
+        await trio.sleep(NOT_FOUND_S_MIN - 1)
         assert mirror.get(HTTP_ROUTES, NAME)
-        await trio.sleep(UNDEFINED_S_MIN)
+        await trio.sleep(NOT_FOUND_S_MIN)
         assert (bool(mirror.get(HTTP_ROUTES, NAME)), bool(mirror.fault)) == (stays, stays)
 
 
@@ -128,7 +128,7 @@ async def test_conditions_follow_the_translation_and_keep_their_time(
 ) -> None:
     fault = Fault("UnsupportedValue", "x" * 99_999)
     async with server.node() as mirror:
-        await server.translate(mirror, unresolved=fault, partly_invalid=fault)
+        await server.translate(mirror, unresolved=fault, rules_fault=fault)
         conditions = server.parents[0]["conditions"]
         assert len(conditions[2]["message"]) == MESSAGE_CHARACTERS_MAX
         conditions.append({"type": "other.test/Seen", "observedGeneration": 1})
@@ -181,7 +181,7 @@ async def test_a_refused_status_blocks_no_other(autojump_clock, server, refused:
         parent = RouteParent({"name": "ours"}, Name("shop", "ours"))
         route = RouteFindings(mirror.get(HTTP_ROUTES, NAME), (parent,))
         routes = {ObjectId(kind, NAME): route for kind in ("HTTPRoute", "GRPCRoute")}
-        found = server.reports.in_force = GatewayFindings(routes=routes)
+        found = server.reports.applied_findings = GatewayFindings(routes=routes)
         server.findings = IngressFindings(gateway=found)
         await trio.sleep(40)
         assert [plural for plural, each in server.objects.items() if not each["status"]] == [

@@ -38,7 +38,7 @@ class PolicyServer(GatewayServer):
         ).model_copy(update={"namespaces": self.namespaces})
         node = SimpleNamespace(name="node", bind=None)
         settings = SimpleNamespace(
-            kubernetes=own, admin=node, node=node, redis_clients=None, pools={}
+            kubernetes=own, admin=node, node=node, redis_or_pubsub=None, pools={}
         )
         mirror = Mirror(self, self.folder / "copy")
         self._controller = IngressController(mirror, settings, self.folder)
@@ -57,7 +57,7 @@ class PolicyServer(GatewayServer):
         for pool in self._controller.routes.pools.values():
             return "TLS" if pool.tls else "plain text"
         routes = self._controller.findings.gateway.routes.values()
-        assert all(POLICIES in each.unresolved.message for each in routes)
+        assert all(POLICIES in each.reference_fault.message for each in routes)
         return "nothing" if routes else "no route"
 
 

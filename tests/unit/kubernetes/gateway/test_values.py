@@ -5,8 +5,8 @@ import pytest
 from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.route import RETRIES_MAX
 from meshlb.kubernetes.gateway.filters import CORS_AGE_S_MAX
-from meshlb.kubernetes.gateway.rules import rules_of
-from meshlb.kubernetes.gateway.values import unexpected
+from meshlb.kubernetes.gateway.rules import translate_rules
+from meshlb.kubernetes.gateway.values import unexpected_value
 
 VALUES = [{"type": "RegularExpression", "name": "a", "value": "b"}, {"name": "c", "value": "d"}]
 URL = {"hostname": "a", "path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": "/b"}}
@@ -45,7 +45,7 @@ CALL = {
 
 
 def translated(raw, *, is_grpc=False):
-    (rule,) = rules_of({"rules": [raw]}, is_grpc=is_grpc)
+    (rule,) = translate_rules({"rules": [raw]}, is_grpc=is_grpc)
     routes = rule.routes({"pool": "app"}, scheme="http", port=80)
     return rule.fault, [RouteSettings.model_validate(options) for _, options in routes]
 
@@ -63,7 +63,7 @@ def damaged(value):
 
 
 def test_a_long_value_is_shortened_in_a_message():
-    assert len(unexpected("path", "a path", "a" * 4096).fault.message) < 200
+    assert len(unexpected_value("path", "a path", "a" * 4096).fault.message) < 200
 
 
 def test_times_are_converted_and_excessive_numbers_are_lowered():

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from meshlb.config.schema import ListenerSettings, RouteSettings
-from meshlb.kubernetes.hosts import HostRoutes, HostTranslator, parts_of
+from meshlb.kubernetes.hosts import HostRoutes, HostTranslator, split_by_host
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.annotations import PREFIXES
@@ -46,7 +46,7 @@ def ingress(name: str, paths: str, says: dict[str, str] | None = None, **spec: A
 
 
 def translated(*objects: Ingress, named: Named | None = None, **options: Any) -> HostRoutes:
-    parts = [dict(parts_of(*each, named or Named()))["a.test"] for each in objects]
+    parts = [dict(split_by_host(*each, named or Named()))["a.test"] for each in objects]
     return HostTranslator(SecretFiles(Path("/absent")), **options).translate("a.test", parts)
 
 

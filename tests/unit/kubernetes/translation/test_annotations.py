@@ -69,7 +69,9 @@ def test_each_value_of_each_annotation_has_an_effect_or_a_note(*, is_alone: bool
         others = next((on for key, on in SWITCHED_ON.items() if name.startswith(key)), {})
         others = {} if is_alone else others
         without = translated(ingress("app", "/a", others))
-        for value in {"true", "on", "777", "-1", "5s", "/b", "$odd"} - {*TABLE[name].harmless}:
+        for value in {"true", "on", "777", "-1", "5s", "/b", "$odd"} - {
+            *TABLE[name].harmless_values
+        }:
             if translated(ingress("app", "/a", {**others, name: value})) == without:
                 silent.add(f"{name}: {value}")
     assert not (unexpected := ", ".join(sorted(silent - DEFAULTS))), unexpected

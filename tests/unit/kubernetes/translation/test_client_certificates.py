@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config import parse
-from meshlb.config.schema.client_checks import ChecksByHost
+from meshlb.config.schema.client_checks import ClientChecksByHost
 from tests.fakes.certificates import Authority
 from tests.unit.kubernetes.cluster import NODE, Cluster
 
@@ -66,7 +66,7 @@ def test_no_object_replaces_the_client_ca_of_a_listener(
     own = f'client_ca = "{ca}", hosts = [{{ names = ["{listed}"], client_ca = "{ca}" }}]'
     text = NODE.format(more="").replace("tls = {}", f"tls = {{ {own} }}")
     settings = cluster.routes.add_to(parse(text, directory=cluster.folder))
-    demands = ChecksByHost(settings.listeners[1].tls, settings.sites).find(b"x.a.test")
+    demands = ClientChecksByHost(settings.listeners[1].tls, settings.sites).find(b"x.a.test")
     assert (demands.client_ca, demands.client_verify) == (ca, "required")
     assert [route.refuse for route in settings.sites.hosts[host].secure] == refusals
     assert settings.sites.hosts["other.test"] is cluster.routes.sites.hosts["other.test"]

@@ -26,7 +26,7 @@ from tests.unit.kubernetes.translation.cluster import answers, ingress, translat
     ],
 )
 def test_the_config_map_gives_defaults_and_guards(keys: Any, says: Any, answer: str) -> None:
-    made = translated(ingress("app", "/", says), config=ControllerConfig.of(keys))
+    made = translated(ingress("app", "/", says), config=ControllerConfig.from_data(keys))
     assert answers(made, "/") == [answer]
 
 
@@ -48,7 +48,7 @@ def test_the_config_map_gives_defaults_and_guards(keys: Any, says: Any, answer: 
 def test_only_an_annotation_or_the_config_map_turns_buffers_on(
     keys: dict[str, str], says: dict[str, str], expected: tuple[bool | None, bool | None]
 ) -> None:
-    config = ControllerConfig.of(keys)
+    config = ControllerConfig.from_data(keys)
     made = translated(ingress("app", "/", says), config=config, allows_snippets=True)
     (route,) = (each for each in made.plain if each.pool)
     assert (route.buffer_requests, route.buffer_responses) == expected

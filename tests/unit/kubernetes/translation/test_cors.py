@@ -1,6 +1,6 @@
 """What `enable-cors` becomes."""
 
-from meshlb.kubernetes.translation.cors import WORDS_MAX
+from meshlb.kubernetes.translation.cors import LIST_ITEMS_MAX
 from tests.unit.kubernetes.translation.cluster import OFFICE, ingress, note, translated
 
 
@@ -15,7 +15,7 @@ def test_cors_applies_to_refusals_too_and_leaves_out_an_invalid_origin() -> None
 
 
 def test_the_number_of_origins_has_a_limit() -> None:
-    origins = ",".join(f"https://{number}.test" for number in range(WORDS_MAX + 1))
+    origins = ",".join(f"https://{number}.test" for number in range(LIST_ITEMS_MAX + 1))
     made = translated(ingress("app", "/", {"enable-cors": "true", "cors-allow-origin": origins}))
-    assert len(made.secure[0].cors.origins) == WORDS_MAX
+    assert len(made.secure[0].cors.origins) == LIST_ITEMS_MAX
     assert "at most" in note(made, "shop/app")

@@ -10,15 +10,15 @@ from meshlb.kubernetes.hosts import (
     ANNOTATION_CHARACTERS_MAX,
     ANNOTATIONS_MAX,
     CERTIFICATES_MAX,
-    parts_of,
+    split_by_host,
 )
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.host import (
     ALIASED_PATHS_MAX,
-    EXPRESSIONS_MAX,
-    NETWORK_USES_MAX,
+    LIST_ENTRIES_MAX,
     PATHS_MAX,
+    REGEX_PATHS_MAX,
 )
 from meshlb.kubernetes.translation.objects import SHOWN_CHARACTERS_MAX
 from meshlb.kubernetes.translation.policy import NETWORKS_MAX
@@ -38,7 +38,7 @@ from tests.unit.kubernetes.translation.cluster import (
 
 def test_only_an_object_without_rules_gets_unknown_hosts() -> None:
     with_rules, without = (ingress("a", paths, defaultBackend=backend("b")) for paths in ("/a", ""))
-    assert [[*dict(parts_of(*each, Named()))] for each in (with_rules, without)] == [
+    assert [[*dict(split_by_host(*each, Named()))] for each in (with_rules, without)] == [
         ["a.test"],
         [""],
     ]
@@ -55,11 +55,11 @@ NEWER = {
     "repetition": lambda: ingress("other/new", "/x{9999}", PATTERN),
     "star": lambda: ingress("other/new", "/*"),
     "paths": lambda: ingress("other/new", numbered_paths(PATHS_MAX + 1), OFFICE),
-    "expressions": lambda: ingress("other/new", numbered_paths(EXPRESSIONS_MAX + 1), PATTERN),
+    "expressions": lambda: ingress("other/new", numbered_paths(REGEX_PATHS_MAX + 1), PATTERN),
     "long path": lambda: ingress("other/new", "/" + "x" * 5_000),
     "networks": lambda: ingress("other/new", "/new", networks(NETWORKS_MAX + 1)),
     "uses": lambda: ingress(
-        "other/new", numbered_paths(100), networks(NETWORK_USES_MAX // 100 + 1)
+        "other/new", numbered_paths(100), networks(LIST_ENTRIES_MAX // 100 + 1)
     ),
     "aliases": lambda: ingress(
         "other/new", "/new", {"server-alias": numbered_paths(ALIASED_PATHS_MAX)}

@@ -6,7 +6,7 @@ from meshlb.kubernetes.translation.locations import (
     PATH_CHARACTERS_MAX,
     PREFIX,
     IngressPath,
-    plain_beginning,
+    literal_prefix,
     plain_match,
     regex_match,
 )
@@ -76,8 +76,8 @@ def test_a_request_ends_where_it_does_with_ingress_nginx(
 def test_a_path_that_is_too_long_is_not_served(says) -> None:
     path = IngressPath("/" + "a" * PATH_CHARACTERS_MAX, PREFIX, {})
     with pytest.raises(RejectedError):
-        regex_match(path, is_meant=True) if says else plain_match(path)
+        regex_match(path, wants_regex=True) if says else plain_match(path)
 
 
 def test_the_plain_beginning_of_a_long_expression_is_short_enough_for_a_route() -> None:
-    assert len(plain_beginning("/" + "a" * PATH_CHARACTERS_MAX)) == PATH_CHARACTERS_MAX // 2
+    assert len(literal_prefix("/" + "a" * PATH_CHARACTERS_MAX)) == PATH_CHARACTERS_MAX // 2

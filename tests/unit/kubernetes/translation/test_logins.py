@@ -6,7 +6,7 @@ import pytest
 
 from meshlb.config.loader import read_users
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.logins import FIELDS_MAX, URL_CHARACTERS_MAX
+from meshlb.kubernetes.translation.logins import RESPONSE_HEADERS_MAX, URL_CHARACTERS_MAX
 from tests.unit.kubernetes.cluster import USER, Cluster, named
 from tests.unit.kubernetes.translation.cluster import (
     CHALLENGE,
@@ -27,7 +27,7 @@ def test_only_the_challenge_of_a_certificate_needs_no_login() -> None:
 
 
 def test_the_global_login_applies_unless_an_object_has_its_own_or_opts_out() -> None:
-    config = ControllerConfig.of({"global-auth-url": "http://sso.test/all", "colour": "red"})
+    config = ControllerConfig.from_data({"global-auth-url": "http://sso.test/all", "colour": "red"})
     opted_out = ingress("c", "/c", {"enable-global-auth": "false"})
     made = translated(ingress("a", "/a"), ingress("b", "/b", LOGIN), opted_out, config=config)
     logins = {route.path: route.auth and route.auth.path for route in made.secure}
@@ -50,7 +50,7 @@ def test_the_url_of_a_login_service_may_have_the_usual_variables(url: str, path:
 
 
 def test_a_login_service_is_asked_with_the_method_of_its_object_or_of_the_config_map() -> None:
-    config = ControllerConfig.of(
+    config = ControllerConfig.from_data(
         {"global-auth-url": "http://sso.test", "global-auth-method": "PUT"}
     )
     own = ingress("b", "/b", {**LOGIN, "auth-method": "POST"})
@@ -78,8 +78,11 @@ def test_each_key_of_a_secret_may_be_a_user(tmp_path: Path) -> None:
         ({"auth-url": "http://" + "a" * URL_CHARACTERS_MAX}, "expected a URL"),
         ({"auth-url": "http://login.test:99999/"}, "expected a host"),
         (
-            LOGIN | {"auth-response-headers": ",".join(f"X-{n}" for n in range(FIELDS_MAX + 1))},
-            f"at most {FIELDS_MAX} names",
+            LOGIN
+            | {
+                "auth-response-headers": ",".join(f"X-{n}" for n in range(RESPONSE_HEADERS_MAX + 1))
+            },
+            f"at most {RESPONSE_HEADERS_MAX} names",
         ),
         (
             {"auth-type": "basic", "auth-secret": "users", "auth-secret-type": "ldap"},

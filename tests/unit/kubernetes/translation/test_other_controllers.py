@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.kubernetes.translation.other_controllers import why_open
+from meshlb.kubernetes.translation.other_controllers import exposure_advice
 from tests.unit.foreign_config.samples import INGRESS, annotated
 from tests.unit.migration.importing import imported
 
@@ -100,5 +100,5 @@ def test_a_class_for_clients_inside_is_named(name: str) -> None:
 
 
 def test_a_denylist_of_all_addresses_is_closed_and_such_an_allowlist_is_not() -> None:
-    assert why_open("denylist", "0.0.0.0/0")
-    assert not why_open("allow-list", "0.0.0.0/0")
+    assert exposure_advice("denylist", "0.0.0.0/0")
+    assert not exposure_advice("allow-list", "0.0.0.0/0")

@@ -39,7 +39,7 @@ def test_tls_is_passed_to_the_root_and_other_connections_are_misdirected() -> No
     ],
 )
 def test_tls_ends_at_the_node_if_it_would_bypass_a_guard_or_a_namespace(objects, config) -> None:
-    made = translated(*objects, config=ControllerConfig.of(config))
+    made = translated(*objects, config=ControllerConfig.from_data(config))
     assert (made.passthrough, table(made)[-1]) == (None, "app_tls")
     assert made.plain[-1].redirect == "https://{host}"
     assert "the nodes terminate TLS" in note(made, "shop/app")

@@ -49,7 +49,7 @@ def test_pools_have_the_names_that_earlier_releases_gave_them() -> None:
 def test_service_upstream_leads_to_the_address_of_the_service(
     ip, says, is_in_cluster, place, is_noted
 ) -> None:
-    named = Named(app=SERVICES.reduce({"spec": {"clusterIP": ip, "ports": [{"port": 80}]}}))
+    named = Named(app=SERVICES.trim({"spec": {"clusterIP": ip, "ports": [{"port": 80}]}}))
     app = ingress("app", "/", {"service-upstream": "true", **says})
     made = translated(app, named=named, is_in_cluster=is_in_cluster)
     ((name, pool),) = made.pools.items()

@@ -17,5 +17,5 @@ def test_an_object_with_too_many_guarded_paths_closes_its_own_namespace() -> Non
 
 
 def test_networks_that_the_config_map_blocks_are_refused() -> None:
-    config = ControllerConfig.of({"block-cidrs": "0.0.0.0/0"})
+    config = ControllerConfig.from_data({"block-cidrs": "0.0.0.0/0"})
     assert answers(translated(ingress("app", "/"), config=config), "/") == ["403"]

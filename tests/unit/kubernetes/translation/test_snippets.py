@@ -7,13 +7,13 @@ from unittest.mock import Mock
 import pytest
 
 from meshlb.config.schema import ListenerSettings, TlsSettings
-from meshlb.kubernetes.translation.routes import HIDING_ROUTES_MAX
+from meshlb.kubernetes.translation.routes import SHADOWING_ROUTES_MAX
 from meshlb.kubernetes.translation.snippets import (
     SERVER_REWRITES_MAX,
     SNIPPET_CHARACTERS_MAX,
     SNIPPET_ROUTES_MAX,
     RejectedError,
-    combined,
+    combine_routes,
     rewrites_in,
 )
 from tests.unit.kubernetes.translation.cluster import (
@@ -210,7 +210,9 @@ def test_a_login_that_needs_a_file_of_the_old_controller_lets_nobody_in(snippet,
 
 def test_a_login_of_a_snippet_is_rejected_next_to_one_of_an_annotation() -> None:
     with pytest.raises(RejectedError, match="only one login"):
-        combined("server-snippet", [{"pool": "other", "auth": {}}], [], {"users_file": "users"})
+        combine_routes(
+            "server-snippet", [{"pool": "other", "auth": {}}], [], {"users_file": "users"}
+        )
 
 
 @pytest.mark.parametrize("paths", ["/ /a/up", "/ /a/up:Exact", "/ /:Exact /a/up /longer/path"])
@@ -239,7 +241,7 @@ def test_a_long_pattern_does_not_open_what_a_snippet_closes() -> None:
 
 
 def test_a_path_is_compared_with_a_limited_number_of_locations() -> None:
-    numbers = range(HIDING_ROUTES_MAX + 1)
+    numbers = range(SHADOWING_ROUTES_MAX + 1)
     snippet = "".join(f"location ~ ^/{n}$ {{ return 302 /to/{n}; }}" for n in numbers)
     app = ingress("app", f"/{numbers[-2]} /{numbers[-1]}", {"server-snippet": snippet})
     assert told(translated(app, allows_snippets=True))["app"].count("comes first") == 1

@@ -11,8 +11,8 @@ from meshlb.counters import Histogram
 from meshlb.model import MemberState
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.cluster_traffic import (
-    KEPT_S,
     REPORT,
+    TRAFFIC_CACHE_S,
     ClusterTraffic,
     MemberDetails,
     MemberReport,
@@ -23,7 +23,7 @@ from meshlb.monitoring.rules.fitness import SICK
 from meshlb.views import MemberView
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.topics import PayloadCodec, pack
-from meshlb.wire.versions import OURS, Feature
+from meshlb.wire.versions import OUR_VERSIONS, Feature
 from tests.fakes.mesh import FakeMesh, a_member
 
 
@@ -35,7 +35,7 @@ def period(requests: int, time_s: float = 0.001) -> Period:
 
 class Node(FakeMesh):
     membership = SimpleNamespace(voters=frozenset())
-    proxies, lacking = Mesh.proxies, Mesh.lacking
+    proxies, lacking = Mesh.proxies, Mesh.members_lacking
 
     def post(self, topic, said, *, to=None):
         super().post(topic, said, to=to)
@@ -47,7 +47,10 @@ class Node(FakeMesh):
 def first_of(nursery: trio.Nursery, **periods: list[Period]) -> Node:
     nodes = {name: Node(name) for name in periods}
     for name, node in nodes.items():
-        node.nodes, node.view = nodes, [replace(a_member(each), versions=OURS) for each in nodes]
+        node.nodes, node.view = (
+            nodes,
+            [replace(a_member(each), versions=OUR_VERSIONS) for each in nodes],
+        )
         node.traffic = ClusterTraffic(node, lambda now, name=name: tuple(periods[name]))
         nursery.start_soon(node.traffic.run)
     return nodes["a"]
@@ -68,8 +71,8 @@ async def test_nodes_that_are_not_counted_are_named(
     busy, faulty = [period(2**31)] * POINTS_MAX, [period(1)._replace(length_ms=0)]
     node = first_of(nursery, a=[], busy=busy, faulty=faulty)
     node.view += [
-        replace(a_member("silent"), versions=OURS),
-        replace(a_member("old"), versions=replace(OURS, features=Feature.CONFIRM)),
+        replace(a_member("silent"), versions=OUR_VERSIONS),
+        replace(a_member("old"), versions=replace(OUR_VERSIONS, features=Feature.CONFIRM)),
         a_member("dead", MemberState.DEAD),
     ]
     nodes = (await node.traffic.view()).nodes
@@ -82,7 +85,7 @@ async def test_nodes_are_asked_only_for_readers_and_once_for_many(
 ) -> None:
     node = first_of(nursery, a=[], b=[])
     for asked in range(2):
-        await trio.sleep(2 * KEPT_S)
+        await trio.sleep(2 * TRAFFIC_CACHE_S)
         assert len(node.told) == asked
         async with trio.open_nursery() as readers:
             for _ in range(5):
@@ -114,7 +117,7 @@ async def test_each_member_has_its_own_load_or_an_unknown_one(autojump_clock) ->
     details = MemberDetails(mesh, lambda: BUSY, lambda: findings)
     members = [decode(MemberView, {"name": each.name}) for each in mesh.view]
     for _ in range(2):
-        found = await details.added_to(members)
+        found = await details.with_details(members)
         assert [
             (it.condition, it.requests_per_s, it.connections, it.cpu_cores) for it in found
         ] == [

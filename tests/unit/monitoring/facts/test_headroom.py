@@ -11,10 +11,15 @@ import pytest
 import trio
 
 from meshlb.monitoring.facts.machine_limits import measure
-from meshlb.monitoring.facts.reached_limits import ReachedLimits, port_fills
-from meshlb.monitoring.findings.earlier_releases import former_ids
+from meshlb.monitoring.facts.reached_limits import ReachedLimits, ephemeral_port_usages
+from meshlb.monitoring.findings.earlier_releases import legacy_ids
 from meshlb.monitoring.findings.finding import id_of
-from meshlb.monitoring.rules.outlook import Fill, of_address, of_disk, of_voters
+from meshlb.monitoring.rules.outlook import (
+    ResourceUsage,
+    disk_usages,
+    floating_address_findings,
+    voter_findings,
+)
 
 LAST = "One more failure loses the majority"
 
@@ -31,24 +36,32 @@ LAST = "One more failure loses the majority"
     ],
 )
 def test_voters_are_reported_if_a_spare_one_is_lost(voters, live, proven, texts) -> None:
-    assert [each.text for each in of_voters(frozenset(voters), {*live}, {*proven})] == texts
+    assert [each.text for each in voter_findings(frozenset(voters), {*live}, {*proven})] == texts
 
 
 def test_a_voter_behind_a_cut_is_not_said_to_copy_data() -> None:
-    cut, copying = (next(of_voters(frozenset("ab"), {*"ab"}, "a", unconnected=e)) for e in "bx")
+    cut, copying = (
+        next(voter_findings(frozenset("ab"), {*"ab"}, "a", unconnected=e)) for e in "bx"
+    )
     assert (cut.text, cut.id) == ("Voter b is not connected", copying.id)
     assert "disk" not in cut.detail
 
 
 def test_three_of_five_voters_are_told_how_to_forget_the_others() -> None:
-    (finding,) = of_voters(frozenset("abcde"), {*"abc"}, {*"abc"})
+    (finding,) = voter_findings(frozenset("abcde"), {*"abc"}, {*"abc"})
     assert "d, e" in finding.detail
     assert "`meshlb forget NAME`" in finding.detail
 
 
 def test_an_address_is_reported_after_a_failure_and_until_two_can_hold_it() -> None:
-    assert not [*of_address("::2", ["a"], []), *of_address("::2", ["a", "c"], ["b is dead"])]
-    one, none = *of_address("::2", ["a"], ["b is dead"]), *of_address("::2", [], ["b is dead"])
+    assert not [
+        *floating_address_findings("::2", ["a"], []),
+        *floating_address_findings("::2", ["a", "c"], ["b is dead"]),
+    ]
+    one, none = (
+        *floating_address_findings("::2", ["a"], ["b is dead"]),
+        *floating_address_findings("::2", [], ["b is dead"]),
+    )
     assert (one.text, one.id) == ("Only a can hold the floating address ::2", none.id)
 
 
@@ -58,7 +71,7 @@ def test_an_address_is_reported_after_a_failure_and_until_two_can_hold_it() -> N
 )
 def test_a_disk_is_judged_by_share_and_amount(mib, free_mib, inodes, near) -> None:
     about = os.statvfs_result((0, 1 << 20, mib, free_mib, free_mib, inodes, 5, 5, 0, 255))
-    assert [each.limit for each in of_disk(Path("/"), about) if each.is_near()] == near
+    assert [each.limit for each in disk_usages(Path("/"), about) if each.is_near()] == near
 
 
 def test_descriptors_of_other_processes_and_tracked_connections_are_read(tmp_path: Path) -> None:
@@ -76,17 +89,19 @@ def test_descriptors_of_other_processes_and_tracked_connections_are_read(tmp_pat
 def test_a_burst_is_ignored_and_a_near_limit_does_not_flap() -> None:
     limits, shown = ReachedLimits(None), []  # type: ignore[arg-type]  # The test says what is used.
     for used in (90, 10, 78, 78, 81, 81, 78, 70):
-        limits.look_ahead([Fill("ports", "", used, 100, "")])
+        limits.update_near([ResourceUsage("ports", "", used, 100, "")])
         shown += [each.used for each in limits.near()]
     assert shown == [81, 78]
 
 
 def test_pools_share_the_local_ports_towards_one_address() -> None:
     def pool(address: str, protocol: str = "http1"):
-        backend = SimpleNamespace(address=address, in_use=43, endpoints=())
+        backend = SimpleNamespace(address=address, node_connections=43, endpoints=())
         return SimpleNamespace(backends={"s": backend}, settings=SimpleNamespace(protocol=protocol))
 
-    found = port_fills([pool("a:80"), pool("a:80"), pool("a:81"), pool("a:81", "h2")], 100)
+    found = ephemeral_port_usages(
+        [pool("a:80"), pool("a:80"), pool("a:81"), pool("a:81", "h2")], 100
+    )
     assert [(each.used, each.is_near()) for each in found] == [(86, True), (43, False)]
 
 
@@ -96,10 +111,10 @@ async def test_measuring_goes_on_while_no_thread_can_be_started(
     in_thread = AsyncMock(side_effect=RuntimeError("can't start new thread"))
     monkeypatch.setattr(trio.to_thread, "run_sync", in_thread)
     with trio.move_on_after(60):
-        await ReachedLimits(MagicMock())._measure()
+        await ReachedLimits(MagicMock())._watch_near_limits()
     assert in_thread.await_count > 1
 
 
 def test_the_lack_of_a_spare_voter_keeps_the_id_of_its_released_text() -> None:
     released = id_of("redundancy", "One more failure stops writes")
-    assert former_ids([*of_voters(frozenset("abc"), {*"ab"}, {*"ab"})]) == {released: released}
+    assert legacy_ids([*voter_findings(frozenset("abc"), {*"ab"}, {*"ab"})]) == {released: released}

@@ -4,7 +4,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from meshlb.counters import ListenerCounters
-from meshlb.monitoring.facts.overload import AFFECTED_MIN, LATE_S, Overload
+from meshlb.monitoring.facts.overload import AFFECTED_MIN, LATE_S, OverloadDetector
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from meshlb.monitoring.facts.overload import AFFECTED_MIN, LATE_S, Overload
 def test_a_listener_is_overloaded_once_several_clients_are_late_or_shed(
     waits_s: list[float], shed: int, is_overloaded: bool
 ) -> None:
-    overload, web = Overload(), ListenerCounters()
+    overload, web = OverloadDetector(), ListenerCounters()
     overload.sample({"web": web}, 0.0)
     for wait_s in waits_s:
         web.waits.add_one(wait_s)
@@ -28,7 +28,7 @@ def test_a_listener_is_overloaded_once_several_clients_are_late_or_shed(
 
 
 def test_overload_is_shown_at_once_and_its_beginning_and_end_are_logged_once() -> None:
-    overload, web = Overload(), ListenerCounters(waiting=1_200)
+    overload, web = OverloadDetector(), ListenerCounters(waiting=1_200)
     listeners = {"web": web, "calm": ListenerCounters()}
     overload.sample(listeners, 0.0)
     web.waits.add([2.0] * 30)

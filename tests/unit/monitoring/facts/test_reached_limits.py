@@ -1,6 +1,11 @@
 from structlog.testing import capture_logs
 
-from meshlb.monitoring.facts.reached_limits import CHECK_EVERY_S, SHOWN_S, LimitUsage, ReachedLimits
+from meshlb.monitoring.facts.reached_limits import (
+    CHECK_EVERY_S,
+    LISTED_FOR_S,
+    LimitUsage,
+    ReachedLimits,
+)
 
 REACHED = "limit reached; `most` is its value, `beyond` says what happens to the excess"
 
@@ -27,7 +32,7 @@ class ClockedLimits:
         """What the log says, and which limits are shown then."""
         self.now += after_s
         with capture_logs() as logged:
-            self.limits.check(self.now, iter(uses))
+            self.limits.update_reached(self.now, iter(uses))
         return [each["event"] for each in logged], {each.where for each in self.limits.view()}
 
 
@@ -42,14 +47,17 @@ def test_a_limit_is_logged_once_and_shown_for_as_long_as_it_is_reached() -> None
 def test_a_briefly_reached_limit_stays_visible_for_a_while() -> None:
     limits = ClockedLimits()
     assert limits.check(found(heads=3)) == ([REACHED], {""})
-    assert limits.check(found(heads=3), after_s=SHOWN_S - 1) == ([], {""})
+    assert limits.check(found(heads=3), after_s=LISTED_FOR_S - 1) == ([], {""})
     assert limits.check(found(heads=4)) == ([], {""})
-    assert limits.check(found(heads=4), after_s=SHOWN_S + 1) == (["limit no longer reached"], set())
+    assert limits.check(found(heads=4), after_s=LISTED_FOR_S + 1) == (
+        ["limit no longer reached"],
+        set(),
+    )
 
 
 def test_a_limit_that_is_still_shown_is_no_longer_recent() -> None:
     limits = ClockedLimits()
     limits.check(found(heads=3))
     assert [each.is_recent for each in limits.limits.view()] == [True]
-    limits.check(found(heads=3), after_s=SHOWN_S / 2)
+    limits.check(found(heads=3), after_s=LISTED_FOR_S / 2)
     assert [each.is_recent for each in limits.limits.view()] == [False]

@@ -43,7 +43,7 @@ class Pair:
             self.asked.step({}, self.now)
 
     def shown(self) -> list[tuple[int, int]]:
-        return [(each.served, each.failed) for each in self.asked.by().values()]
+        return [(each.served, each.failed) for each in self.asked.grouped_by().values()]
 
 
 def test_only_growth_is_reported_through_resets_and_upgrades() -> None:
@@ -61,7 +61,7 @@ def test_healthy_routes_take_turns_and_do_not_delay_a_failing_one() -> None:
     keys = [("web", "é" * 2 * NAME_CHARACTERS_MAX, f"p{n}", "s1", SERVED) for n in range(3_000)]
     pair.steps(*(dict.fromkeys([*keys, BAD], count) for count in range(5)))
     assert [each.service.pool for each in pair.detector.outages()] == ["app"]
-    assert len(pair.asked.by("pool")) == 1 + 4 * ROWS_PER_STEP // 2
+    assert len(pair.asked.grouped_by("pool")) == 1 + 4 * ROWS_PER_STEP // 2
     pair.steps(*[{}] * 12)
     assert pair.shown() == [(12_000, 4)]
 
@@ -81,4 +81,4 @@ def test_rows_are_bounded_and_an_unknown_reason_is_not_a_failure() -> None:
     for _ in range(ROWS_MAX // 500 + 1):
         pair.meshes[1].hear("a", OUTCOMES, msgpack.packb([(*GOOD[:4], "new", 1)] * 500))
     pair.steps({})
-    assert (pair.shown(), pair.asked.by()[()].reasons) == ([(0, 0)], {"new": ROWS_MAX})
+    assert (pair.shown(), pair.asked.grouped_by()[()].reasons) == ([(0, 0)], {"new": ROWS_MAX})

@@ -7,7 +7,11 @@ import pytest
 
 from meshlb.cluster import reports
 from meshlb.counters import BUCKETS_S, ListenerCounters, RequestCounters, WorkerCounters
-from meshlb.monitoring.facts.response_statistics import ANSWERS, WINDOW_S, ClusterResponseStatistics
+from meshlb.monitoring.facts.response_statistics import (
+    STATISTICS_TOPIC,
+    WINDOW_S,
+    ClusterResponseStatistics,
+)
 from meshlb.monitoring.facts.traffic import quantile
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.messages import Payload
@@ -33,22 +37,22 @@ class ReportingNode:
 
     @property
     def told(self) -> list[Payload]:
-        assert {topic for topic, _, _ in self.mesh.told} <= {ANSWERS}
+        assert {topic for topic, _, _ in self.mesh.told} <= {STATISTICS_TOPIC}
         payloads = [payload for _, payload, _ in self.mesh.told]
         assert all(len(payload) <= PAYLOAD_BYTES_MAX for payload in payloads)
         return payloads
 
-    def answer(self, name: str, status: int, *times: float) -> None:
-        counted = self.requests.setdefault(name, RequestCounters())
+    def answer(self, key_name: str, status: int, *times: float) -> None:
+        counted = self.requests.setdefault(key_name, RequestCounters())
         counted.answered[status // 100] += len(times)
         counted.first_byte.add(times)
 
     def hear(self, sender: str, *said: Any) -> None:
-        self.mesh.hear(sender, ANSWERS, msgpack.packb(said))
+        self.mesh.hear(sender, STATISTICS_TOPIC, msgpack.packb(said))
 
     @property
     def shown(self) -> dict[tuple[str, str], tuple[int, int]]:
-        found = self.answers.everywhere()
+        found = self.answers.cluster_wide()
         return {name: (said.requests, said.errors) for name, said in found.items()}
 
 
@@ -60,7 +64,7 @@ def test_backend_statistics_cover_only_recent_responses() -> None:
     assert node.shown == {}
     node.answer("app/s2", 200, 1.0, 1.0)
     assert node.shown == {S2: (2, 0)}
-    assert (quantile(0.5, node.answers.everywhere()[S2].times) or 0) > 0.5
+    assert (quantile(0.5, node.answers.cluster_wide()[S2].first_byte_histogram) or 0) > 0.5
 
 
 async def test_statistics_of_all_nodes_are_summed() -> None:
@@ -70,7 +74,7 @@ async def test_statistics_of_all_nodes_are_summed() -> None:
     there.answer("app/s2", 200, 0.001)
     await there.answers.broadcast()
     for payload in there.told:
-        here.mesh.hear("there", ANSWERS, payload)
+        here.mesh.hear("there", STATISTICS_TOPIC, payload)
     assert here.shown == {S1: (3, 1), S2: (1, 0)}
     here.hear("third", True, [[*S2, 4, 2, *TIMES, 4]])
     assert here.shown == {S1: (3, 1), S2: (5, 2)}
@@ -84,7 +88,7 @@ async def test_many_backends_take_several_broadcasts_and_the_first_resets_the_li
         there.answer(f"{'p' * 63}/{number:063}", 200, 0.001)
     await there.answers.broadcast()
     for payload in there.told * 2:
-        here.mesh.hear("there", ANSWERS, payload)
+        here.mesh.hear("there", STATISTICS_TOPIC, payload)
     assert len(there.told) > 1
     assert len(here.shown) == 200
     here.hear("there", True, [])
@@ -125,7 +129,7 @@ def test_a_malformed_report_changes_nothing(said: tuple[Any, ...]) -> None:
     node = ReportingNode("there")
     node.hear("there", True, [[*S1, 3, 1, *TIMES, 3]])
     node.hear("there", *said)
-    node.mesh.hear("there", ANSWERS, b"\xc1")
+    node.mesh.hear("there", STATISTICS_TOPIC, b"\xc1")
     assert node.shown == {S1: (3, 1)}
 
 

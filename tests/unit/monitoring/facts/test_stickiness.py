@@ -9,7 +9,7 @@ import pytest
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import StickyBy
 from meshlb.monitoring.facts.response_statistics import WINDOW_S
-from meshlb.monitoring.facts.stickiness import SESSIONS, RuleChecks, SessionFigures
+from meshlb.monitoring.facts.stickiness import SESSIONS, RuleChecks, SessionStatistics
 from meshlb.views import SessionsView
 from tests.fakes.mesh import FakeMesh
 
@@ -20,7 +20,7 @@ def pool_by(cookie: str):
 
 def test_figures_are_the_recent_ones_of_all_live_nodes() -> None:
     mesh, totals = FakeMesh("here", "there"), Counter({"app/known": 100})
-    figures = SessionFigures(mesh, lambda: totals)
+    figures = SessionStatistics(mesh, lambda: totals)
     figures.step(0)
     totals.update({"app/known": 5, "app/down": 1})
     figures.step(WINDOW_S)

@@ -17,7 +17,7 @@ class Echo:
         self.payloads: list[bytes] = []
         self.reports = FindingReports(SimpleNamespace(broadcasts=self, best_effort=self))
 
-    def handle(self, topic: object, handler: Any, gone: object) -> None:
+    def handle(self, topic: object, handler: Any, on_gone: object) -> None:
         self.receive = handler
 
     def watch(self, opened: Any, closed: Any) -> None:

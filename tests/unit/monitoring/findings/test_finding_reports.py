@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from meshlb.model import Address, MemberState
-from meshlb.monitoring.findings.cluster_findings import KEPT_OF_A_KIND_MAX, SHARED_OF_A_KIND_MAX
+from meshlb.monitoring.findings.cluster_findings import LISTED_PER_KIND_MAX, SHARED_PER_KIND_MAX
 from meshlb.monitoring.findings.finding import ERROR, Finding, Incident, Wording
 from meshlb.monitoring.findings.finding_reports import DETAILS_EVERY_S, FINDINGS, PAGES_MAX, STALE_S
 from meshlb.views import iso_time
@@ -26,13 +26,13 @@ async def test_a_report_outlasts_an_upgrade_but_not_a_death(autojump_clock: Mock
     echo.reports.send([FULL])
     echo.closed("b")
     await trio.sleep(STALE_S - 1)
-    assert [each.id for each in echo.reports.elsewhere()["b"]] == [FULL.id]
+    assert [each.id for each in echo.reports.by_member()["b"]] == [FULL.id]
     echo.opened("b")
     await trio.sleep(10 * STALE_S)
-    assert echo.reports.elsewhere()
+    assert echo.reports.by_member()
     echo.closed("b")
     await trio.sleep(STALE_S)
-    assert echo.reports.elsewhere() == {}
+    assert echo.reports.by_member() == {}
 
 
 async def test_new_findings_are_sent_at_once_and_new_details_later(
@@ -60,11 +60,11 @@ async def test_a_report_is_bounded_and_ignored_if_it_lacks_a_page() -> None:
         incident=Incident(nodes=("n" * 63,) * 200),
     )
     echo.reports.send([huge._replace(backends=(("p" * 63, "b" * 63),) * 200)] * 50)
-    assert len(echo.payloads) == len(echo.reports.elsewhere()["b"]) == PAGES_MAX
+    assert len(echo.payloads) == len(echo.reports.by_member()["b"]) == PAGES_MAX
     assert max(map(len, echo.payloads)) <= PAYLOAD_BYTES_MAX
     for payload in echo.payloads[:3] + echo.payloads[4:]:
         echo.receive("c", FINDINGS.unpack(payload))
-    assert "c" not in echo.reports.elsewhere()
+    assert "c" not in echo.reports.by_member()
 
 
 def test_a_finding_may_lack_its_grade_or_have_further_fields() -> None:
@@ -87,8 +87,8 @@ async def test_in_a_large_cluster_each_node_reports_fewer_findings() -> None:
     for number in range(126):
         echo.receive(str(number), FINDINGS.unpack(echo.payloads[0]))
     verdict.report(FULL._replace(subject=str(number)) for number in range(3_000))
-    assert len(found := verdict.current()) == KEPT_OF_A_KIND_MAX + 1
-    assert sum("b" in each.incident.nodes for each in found) == SHARED_OF_A_KIND_MAX // 128 + 1
+    assert len(found := verdict.current()) == LISTED_PER_KIND_MAX + 1
+    assert sum("b" in each.incident.nodes for each in found) == SHARED_PER_KIND_MAX // 128 + 1
 
 
 async def test_a_failed_evaluation_keeps_the_findings_and_adds_one() -> None:

@@ -19,7 +19,9 @@ async def test_findings_include_certificate_files_that_have_expired_or_soon_will
     sources.member.voting = sources.member.mesh.keys = sources.serving.plane.tracers.failure = None
     sources.member.mesh.membership.ownership.other_side = frozenset()
     sources.member.mesh.membership.ties.tie = NO_TIE
-    sources.member.reloader.dates = MagicMock(lifetimes=lifetimes, of_trust=lambda now: [lists])
+    sources.member.reloader.certificate_dates = MagicMock(
+        lifetimes=lifetimes, trust_warnings_at=lambda now: [lists]
+    )
     found = Health(sources, MagicMock(outages=tuple), {}).findings(fake.status(), fake.members())
     assert [(each.severity, each.text) for each in found] == [
         ("error", "Member lb-3 is dead"),

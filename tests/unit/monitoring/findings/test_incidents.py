@@ -11,19 +11,19 @@ import pytest
 import trio
 
 from meshlb.cluster.backends.mute_overrides import Mute
-from meshlb.config.certificates.dates import SOON, Lifetime
+from meshlb.config.certificates.dates import EXPIRY_WARNING_PERIOD, Lifetime
 from meshlb.config.certificates.trust import Expiry
 from meshlb.model import MemberState
-from meshlb.monitoring.findings.earlier_releases import as_muted, former_ids
+from meshlb.monitoring.findings.earlier_releases import legacy_ids, with_muted_legacy_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding, Wording, id_of
 from meshlb.monitoring.findings.finding_reports import STALE_S
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.findings.merging import merged
 from meshlb.monitoring.findings.mutes import with_mutes
-from meshlb.monitoring.messages.webhook_messages import start_of
+from meshlb.monitoring.messages.webhook_messages import start_notice
 from meshlb.monitoring.rules import unserved
-from meshlb.monitoring.rules.all_rules import findings_of
-from meshlb.monitoring.rules.evidence import BackendFacts
+from meshlb.monitoring.rules.all_rules import evaluate_rules
+from meshlb.monitoring.rules.evidence import BackendSnapshot
 from tests.fakes.evidence import evidence_from
 from tests.fakes.node import FakeNode
 from tests.unit.monitoring.findings.echoed_verdict import FULL, Echo, verdict_with
@@ -40,7 +40,7 @@ class WatchedNode:
     def has(self, facts: Facts, silent: str = "") -> list[Finding]:
         """Return the open incidents after the facts have lasted for a while."""
         given = {"members": (), "now": TODAY.timestamp(), **facts}
-        found = findings_of(
+        found = evaluate_rules(
             evidence_from(**given | {"status": HEALTHY_STATUS | facts.get("status", {})})
         )
         for _ in range(2):
@@ -51,13 +51,13 @@ class WatchedNode:
 
 def pool(states: str) -> Facts:
     backends = [
-        BackendFacts(
+        BackendSnapshot(
             f"s{number}",
             state in ("up", "backup"),
-            is_wanted=state != "out",
+            is_in_service=state != "out",
             is_starting=state == "new",
             is_standby=state == "standby",
-            backup=int(state == "backup"),
+            backup_tier=int(state == "backup"),
         )
         for number, state in enumerate(states.split(), 1)
     ]
@@ -81,7 +81,11 @@ def certificate(days: int) -> Facts:
 
 
 def token(days: int) -> Facts:
-    return {"trust": [Expiry(Path("t"), "token", TODAY, SOON, "").warning(TODAY - days * DAY)]}
+    return {
+        "trust": [
+            Expiry(Path("t"), "token", TODAY, EXPIRY_WARNING_PERIOD, "").warning(TODAY - days * DAY)
+        ]
+    }
 
 
 def closed(finding_type: Any) -> Facts:
@@ -104,7 +108,17 @@ def unmet(addresses: str, **status: object) -> Facts:
         [token(1), token(-1)],
         [clocks(60, 0, 0), clocks(60, 0)],
         [unmet("a"), unmet("ab"), unmet("ab", quorate=False)],
-        [*map(closed, (unserved.POOL_FULL, unserved.WEIGHTLESS, unserved.NONE_UP, unserved.EMPTY))],
+        [
+            *map(
+                closed,
+                (
+                    unserved.POOL_FULL,
+                    unserved.ALL_WEIGHTS_ZERO,
+                    unserved.NO_BACKEND_UP,
+                    unserved.POOL_EMPTY,
+                ),
+            )
+        ],
     ],
 )
 def test_no_incident_ends_before_its_subject_is_well(stages: list[Facts]) -> None:
@@ -170,9 +184,14 @@ def test_routine_work_and_standbys_are_no_errors(facts: Facts, severities: list[
         (token(1), "The token expires soon, at 2026-01-01 00:00 UTC", True, token(-1)),
         (token(-1), "The token expired at 2026-01-01 00:00 UTC", False, None),
         (unmet("ab"), "No node answers at a, b", False, unmet("abc")),
-        (closed(unserved.POOL_FULL), "Pool app is full", True, closed(unserved.NONE_UP)),
-        (closed(unserved.NONE_UP), "No backend of pool app is up, so clients get 503", True, None),
-        (closed(unserved.EMPTY), "Pool app has no backend, so clients get 503", False, None),
+        (closed(unserved.POOL_FULL), "Pool app is full", True, closed(unserved.NO_BACKEND_UP)),
+        (
+            closed(unserved.NO_BACKEND_UP),
+            "No backend of pool app is up, so clients get 503",
+            True,
+            None,
+        ),
+        (closed(unserved.POOL_EMPTY), "Pool app has no backend, so clients get 503", False, None),
     ],
 )
 def test_a_mute_of_release_0_4_holds_until_things_get_worse(
@@ -181,10 +200,10 @@ def test_a_mute_of_release_0_4_holds_until_things_get_worse(
     node = WatchedNode()
     first, *_ = found = node.has(facts)
     target = f"{first.kind}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"
-    assert (first.id == target, former_ids(found)[first.id]) == (is_kept, target)
+    assert (first.id == target, legacy_ids(found)[first.id]) == (is_kept, target)
     mutes = [Mute(target, 0, 9, covers_errors=first.severity == ERROR)]
     assert all(each.is_muted for each in with_mutes(found, mutes))
-    shared = as_muted(found, [target])
+    shared = with_muted_legacy_ids(found, [target])
     assert [(each.id, each.text) for each in shared] == [(target, text)]
     assert all(it.is_muted for it in with_mutes(merged({"a": found, "b": shared}, "a"), mutes))
     assert worse is None or not all(it.is_muted for it in with_mutes(node.has(worse), mutes))
@@ -240,9 +259,9 @@ def test_a_pool_that_misses_its_share_has_one_finding(state: str, kind: str) -> 
 @pytest.mark.parametrize(
     "stages",
     [
-        (closed(unserved.ALL_DRAINING), closed(unserved.NONE_UP)),
-        (closed(unserved.ALL_DRAINING), closed(unserved.EMPTY)),
-        (closed(unserved.WEIGHTLESS), closed(unserved.NONE_UP)),
+        (closed(unserved.ALL_DRAINING), closed(unserved.NO_BACKEND_UP)),
+        (closed(unserved.ALL_DRAINING), closed(unserved.POOL_EMPTY)),
+        (closed(unserved.ALL_WEIGHTS_ZERO), closed(unserved.NO_BACKEND_UP)),
         (pool("dead up"), pool("dead dead backup")),
     ],
 )
@@ -253,4 +272,4 @@ async def test_a_worse_stage_of_one_severity_at_another_node_is_news(stages: lis
     (worse,) = merged({"a": [mild], "b": verdict.current()}, "a")
     mutes = [Mute(mild.id, 0, 9, covers_errors=True, backends=mild.extent)]
     assert [it.is_muted for it in with_mutes([mild, worse], mutes)] == [True, False]
-    assert start_of(worse).course.extent > start_of(mild).course.extent
+    assert start_notice(worse).course.extent > start_notice(mild).course.extent

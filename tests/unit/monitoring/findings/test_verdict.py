@@ -9,7 +9,12 @@ import pytest
 
 from meshlb import monitoring
 from meshlb.monitoring.findings.finding import ERROR, KINDS, WARNING, Finding, Incident, Wording
-from meshlb.monitoring.findings.merging import CAUSES_MAX, failing_backends, limited, merged
+from meshlb.monitoring.findings.merging import (
+    CAUSES_MAX,
+    failing_backends,
+    limited_per_kind,
+    merged,
+)
 
 ROOT = Path(__file__).parents[4]
 MINORITY = Finding(
@@ -61,5 +66,7 @@ def test_a_list_that_is_shortened_twice_keeps_its_errors_count_and_nodes() -> No
         Finding(WARNING, "disk", Wording(str(n)), incident=Incident(nodes=(f"n{n % 2}",)))
         for n in range(99)
     ]
-    first, rest = limited(limited([*many, Finding(ERROR, "disk", Wording("full"))]), 1)
+    first, rest = limited_per_kind(
+        limited_per_kind([*many, Finding(ERROR, "disk", Wording("full"))]), 1
+    )
     assert (first.text, rest.stands_for, rest.incident.nodes) == ("full", 99, ("n0", "n1"))

@@ -6,11 +6,11 @@ from prometheus_client import generate_latest
 
 from meshlb.counters import Histogram
 from meshlb.monitoring.prometheus.exposition import (
-    SERIES_PER_TURN,
+    SERIES_PER_BATCH,
     MetricFamily,
     collect,
-    exposition,
     make_registry,
+    render_metrics,
 )
 
 
@@ -51,9 +51,9 @@ def test_a_histogram_is_as_prometheus_has_it():
 
 def test_a_large_family_is_made_part_by_part():
     family = MetricFamily("gauge", "meshlb_x", "What it is.", ("pool", "backend"))
-    series = ((("app", f"s{number}"), number) for number in range(SERIES_PER_TURN + 1))
-    assert [len(part.samples) for part in family.metrics(series)] == [SERIES_PER_TURN, 1]
-    assert len(list(family.metrics([]))) == 1
+    series = ((("app", f"s{number}"), number) for number in range(SERIES_PER_BATCH + 1))
+    assert [len(part.samples) for part in family.batches(series)] == [SERIES_PER_BATCH, 1]
+    assert len(list(family.batches([]))) == 1
 
 
 class Turns(trio.abc.Instrument):
@@ -74,8 +74,8 @@ async def test_a_scrape_matches_the_prometheus_client_and_yields_to_other_tasks(
     registry = make_registry(lambda: collect(families, {"meshlb_x": series, "meshlb_y": 1}))
     turns = Turns()
     trio.lowlevel.add_instrument(turns)
-    text = (await exposition(registry)).decode()
-    assert turns.count >= len(series) / SERIES_PER_TURN
+    text = (await render_metrics(registry)).decode()
+    assert turns.count >= len(series) / SERIES_PER_BATCH
     ours = [line for line in text.splitlines() if "meshlb" in line]
     known = generate_latest(registry).decode().splitlines()
     # There, each part of a family has the lines of its head.

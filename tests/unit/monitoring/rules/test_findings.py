@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from meshlb.logs.bugs import Bug
-from meshlb.monitoring.findings.earlier_releases import of_sentences
+from meshlb.monitoring.findings.earlier_releases import findings_from_legacy_status
 from meshlb.monitoring.findings.finding import Finding
-from meshlb.monitoring.findings.merging import OF_A_KIND_MAX, limited
-from meshlb.monitoring.rules.all_rules import RuleResults, findings_of
-from meshlb.monitoring.rules.evidence import BackendFacts
-from meshlb.monitoring.rules.internal_errors import SHOWN_S, of_bugs
-from meshlb.monitoring.rules.members import of_clocks
+from meshlb.monitoring.findings.merging import PER_KIND_MAX, limited_per_kind
+from meshlb.monitoring.rules.all_rules import RuleResults, evaluate_rules
+from meshlb.monitoring.rules.evidence import BackendSnapshot
+from meshlb.monitoring.rules.internal_errors import RETENTION_S, bug_findings
+from meshlb.monitoring.rules.members import clock_findings
 from tests.fakes.evidence import evidence_from
 from tests.fakes.node import FakeNode
 
@@ -26,8 +26,8 @@ DOWN_SPLIT = {"name": "a+b", "routes": ["web"], "pools": DOWN_POOLS}
 
 def reported(status: dict[str, Any], **evidence: Any) -> list[Finding]:
     """Return what is reported at once if these fields of a healthy node's status change."""
-    evidence = {"members": (), "unserved": list(of_sentences(status)), **evidence}
-    findings = findings_of(evidence_from(HEALTHY | status, now=NOW, **evidence))
+    evidence = {"members": (), "unserved": list(findings_from_legacy_status(status)), **evidence}
+    findings = evaluate_rules(evidence_from(HEALTHY | status, now=NOW, **evidence))
     return [each for each in findings if not each.after_s]
 
 
@@ -74,7 +74,7 @@ def test_failures_come_first_and_say_since_when() -> None:
         {"ready": False, "backends_down": {"app": ["s1"]}},
         unserved=(),
         members=[{"name": "lb-3", "state": "dead", "for_s": 990}],
-        pools={"app": [BackendFacts("s1", False, "refused", 980)]},
+        pools={"app": [BackendSnapshot("s1", False, "refused", 980)]},
     )
     mm_ss = slice(14, 19)  # Of an ISO timestamp.
     assert [(each.text, each.detail, each.since and each.since[mm_ss]) for each in findings] == [
@@ -86,31 +86,31 @@ def test_failures_come_first_and_say_since_when() -> None:
 
 def test_findings_beyond_the_limit_of_a_kind_become_one_summary() -> None:
     findings = reported({"backends_down": {f"p{number}": ["s1"] for number in range(1_000)}})
-    findings = list(limited(findings))
-    assert len(findings) == OF_A_KIND_MAX + 1
+    findings = list(limited_per_kind(findings))
+    assert len(findings) == PER_KIND_MAX + 1
     assert (findings[-1].text, findings[-1].stands_for) == ("And 990 more: backends down", 990)
 
 
-@pytest.mark.parametrize(("ahead_s", "is_named"), [(9, False), (11, True), (-11, True)])
+@pytest.mark.parametrize(("ahead_s", "has_host_name"), [(9, False), (11, True), (-11, True)])
 def test_a_clock_is_named_beyond_ten_seconds(ahead_s: int, is_named: bool) -> None:
     clocks = {"lb-1": 0, "lb-2": ahead_s, "lb-3": 0}
     members = [{"name": n, "state": "alive", "clock_ahead_s": s} for n, s in clocks.items()]
     evidence = evidence_from({}, members)
-    assert ("clock of lb-2" in str([*of_clocks(evidence)])) == is_named
+    assert ("clock of lb-2" in str([*clock_findings(evidence)])) == is_named
 
 
 @pytest.mark.plants_bug
 def test_a_rule_that_fails_keeps_its_findings_while_the_others_go_on() -> None:
     results, healthy = RuleResults(), evidence_from(HEALTHY, members=(), now=NOW)
-    findings_of(healthy._replace(unusable_stores=["pins"]), results=results)
+    evaluate_rules(healthy._replace(unusable_stores=["pins"]), results=results)
     at_limit = evidence_from(HEALTHY | {"limits": [LIMIT]}, members=(), now=NOW)
-    kept = findings_of(at_limit._replace(unusable_stores=1), results=results)  # A TypeError.
+    kept = evaluate_rules(at_limit._replace(unusable_stores=1), results=results)  # A TypeError.
     assert {each.kind for each in kept} >= {"disk", "limits_reached"}
-    assert "disk" not in {each.kind for each in findings_of(healthy, results=results)}
+    assert "disk" not in {each.kind for each in evaluate_rules(healthy, results=results)}
 
 
 def test_recent_bugs_make_one_finding_for_each_part() -> None:
     bug = Bug("health checks", "KeyError", (), 2, time.monotonic())
-    old = bug._replace(part="workers", last_at=bug.last_at - SHOWN_S)
-    (finding,) = of_bugs([old, bug, bug._replace(error="TypeError")])
+    old = bug._replace(part="workers", last_at=bug.last_at - RETENTION_S)
+    (finding,) = bug_findings([old, bug, bug._replace(error="TypeError")])
     assert "health checks: TypeError, 4 so far" in finding.sentence

@@ -11,9 +11,9 @@ from meshlb.model import NodeName
 from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, Finding
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.findings.merging import merged
-from meshlb.monitoring.rules.all_rules import findings_of
-from meshlb.monitoring.rules.evidence import BackendFacts
-from meshlb.monitoring.rules.unserved import NONE_UP
+from meshlb.monitoring.rules.all_rules import evaluate_rules
+from meshlb.monitoring.rules.evidence import BackendSnapshot
+from meshlb.monitoring.rules.unserved import NO_BACKEND_UP
 from tests.fakes.evidence import evidence_from
 from tests.fakes.node import FakeNode
 
@@ -24,7 +24,7 @@ SLOW = Diagnosis((TWO,), Check.LINE_SLOW, amount=900, given_up=MEMBER_DUTIES)
 
 def at(node: str, *diagnoses: Diagnosis, status: Any = (), **more: Any) -> list[Finding]:
     own = asdict(FakeNode().status()) | {"node": node} | dict(status)
-    return findings_of(
+    return evaluate_rules(
         evidence_from(own, now=99, diagnoses=diagnoses, **{"members": MEMBERS} | more)
     )
 
@@ -67,7 +67,7 @@ def test_two_nodes_that_miss_each_other_on_the_clients_network_are_one_finding()
 
 
 def test_a_lost_backend_is_the_cause_of_the_finding_of_that_backend_only() -> None:
-    pools = {"app": [BackendFacts(name, is_healthy=False) for name in ("s1", "s10")]}
+    pools = {"app": [BackendSnapshot(name, is_healthy=False) for name in ("s1", "s10")]}
     lost = Diagnosis((TWO,), Check.BACKEND, "app/s10 at 10.0.0.1:80", given_up=Duty.DNS)
     found = verdict(lost, pools=pools, status={"backends_down": {"app": ["s1", "s10"]}})
     assert [(it.about["backend"], len(it.causes)) for it in found] == [("s1", 0), ("s10", 1)]
@@ -98,7 +98,7 @@ def test_a_node_that_runs_late_at_a_limit_on_flows_names_it_to_all_members() -> 
 
 
 def test_a_lost_pool_is_the_cause_of_the_finding_of_that_pool_only() -> None:
-    down = [NONE_UP(pool=pool, effect="get 503", why="") for pool in ("app", "other")]
+    down = [NO_BACKEND_UP(pool=pool, effect="get 503", why="") for pool in ("app", "other")]
     app, other = verdict(Diagnosis((TWO,), Check.POOL, "app", given_up=Duty.DNS), unserved=down)
     assert app.causes[0].startswith("Member lb-2 reaches no backend of pool app")
     assert not other.causes

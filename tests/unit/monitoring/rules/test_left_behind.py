@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshlb.cluster.backends.overrides import WEIGHT, Overrides, Sighting
+from meshlb.cluster.backends.overrides import WEIGHT, LocalTarget, Overrides
 from meshlb.model import BackendState
 from meshlb.monitoring.facts.rollout_record import DRILL, LEASE_S, RolloutProgress, RolloutRecord
-from meshlb.monitoring.rules.left_behind import ROLLOUT, LeftBehind
+from meshlb.monitoring.rules.left_behind import ROLLOUT, LeftoverOverrides
 from meshlb.store.files import NO_CLUSTER, overrides_file
 from meshlb.views import iso_time
 from tests.fakes.evidence import evidence_from
@@ -33,9 +33,9 @@ def test_what_a_command_has_left_is_a_finding(progress, ordered_at, counts) -> N
     order = SimpleNamespace(state=BackendState.MAINTENANCE, stamp_ms=1000 * ordered_at)
     record = SimpleNamespace(scope="app", stamp_ms=2000, value=value)
     overrides = SimpleNamespace(
-        settings=lambda _: [record], latest=lambda *_: order, inherited=list
+        settings=lambda _: [record], latest=lambda *_: order, possibly_misapplied=list
     )
-    rule = LeftBehind(overrides, lambda: {"app": SimpleNamespace(backends=["s1"])})
+    rule = LeftoverOverrides(overrides, lambda: {"app": SimpleNamespace(backends=["s1"])})
     pools = [{"name": "app", "weight": 5}]
     splits = [{"routes": ["/"], "override": {"at": iso_time(ordered_at)}, "pools": pools}]
     looks = (evidence_from({"uptime_s": now, "splits": splits}, []) for now in (0, LEASE_S))
@@ -44,12 +44,12 @@ def test_what_a_command_has_left_is_a_finding(progress, ordered_at, counts) -> N
 
 def test_an_order_for_what_may_be_another_machine_is_a_finding_unless_a_rollout_holds_it() -> None:
     known = Overrides("a", overrides_file(None, NO_CLUSTER))
-    known.locate = lambda _: Sighting("10.0.0.1:80")
+    known.locate = lambda _: LocalTarget("10.0.0.1:80")
     known.make("app", ["s1"], BackendState.DRAINING, wall_ms=1)
     known.make_setting(WEIGHT, "app", "s1", 0, wall_ms=1)
-    known.locate = lambda _: Sighting("10.0.0.2:80")
+    known.locate = lambda _: LocalTarget("10.0.0.2:80")
     known.review(10)
-    rule, evidence = LeftBehind(known, dict), evidence_from({"uptime_s": 0}, [])
+    rule, evidence = LeftoverOverrides(known, dict), evidence_from({"uptime_s": 0}, [])
     assert len({each.id for each in rule.findings(evidence)}) == 2
     record = RolloutRecord("owner", RolloutProgress(held=HELD, process="p").pack())
     known.make_setting(ROLLOUT, "app", "", record, wall_ms=1)
@@ -62,8 +62,8 @@ def test_a_drill_is_not_blamed_for_what_an_earlier_rollout_has_left() -> None:
     order = SimpleNamespace(state=BackendState.MAINTENANCE, stamp_ms=1000)
     record = SimpleNamespace(scope="app", stamp_ms=2000, value=value)
     overrides = SimpleNamespace(
-        settings=lambda _: [record], latest=lambda *_: order, inherited=list
+        settings=lambda _: [record], latest=lambda *_: order, possibly_misapplied=list
     )
-    rule = LeftBehind(overrides, lambda: {"app": SimpleNamespace(backends=["s1", "s2"])})
+    rule = LeftoverOverrides(overrides, lambda: {"app": SimpleNamespace(backends=["s1", "s2"])})
     found = rule.findings(evidence_from({"uptime_s": 0}, []))
     assert [each.wording.figures["tool"] for each in found] == ["rollout", "drill"]

@@ -9,13 +9,13 @@ from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.changes import Difference
 from meshlb.core.monitoring.outages import Outage, TrafficScope
 from meshlb.monitoring.findings.finding import ERROR, Finding, Wording
-from meshlb.monitoring.rules.backends import DOWN, with_grace
-from meshlb.monitoring.rules.blame import counts_of, is_failure
-from meshlb.monitoring.rules.certificates import of_certificates
+from meshlb.monitoring.rules.backends import BACKEND_DOWN, with_grace_period
+from meshlb.monitoring.rules.blame import classify_clients, is_failure
+from meshlb.monitoring.rules.certificates import certificate_findings
 from meshlb.monitoring.rules.evidence import RecentChange
-from meshlb.monitoring.rules.outages import CHANGE_BEFORE_S, OUTAGES_MAX, of_outages
-from meshlb.monitoring.rules.symptoms import of_clients
-from meshlb.monitoring.rules.unserved import NONE_UP, POOL_FULL, why_node
+from meshlb.monitoring.rules.outages import OUTAGES_MAX, RECENT_CHANGE_S, outage_findings
+from meshlb.monitoring.rules.symptoms import client_findings
+from meshlb.monitoring.rules.unserved import NO_BACKEND_UP, POOL_FULL, unserved_node_findings
 from meshlb.views import iso_time
 from tests.fakes.evidence import evidence_from
 
@@ -33,17 +33,19 @@ def test_the_text_names_the_scope_and_the_id_stays() -> None:
         "pool app at node n1": (POOL._replace(node="n1"),),
     }
     outages = [OUTAGE._replace(scopes=each) for each in scopes.values()]
-    found = list(of_outages(evidence_from({}, (), outages=outages * OUTAGES_MAX), ()))
+    found = list(outage_findings(evidence_from({}, (), outages=outages * OUTAGES_MAX), ()))
     assert [each.text for each in found[:4]] == [f"Clients of {n} get errors" for n in scopes]
     assert (len(found), len({each.id for each in found})) == (OUTAGES_MAX, 1)
 
 
 def test_requests_without_a_route_are_a_finding_only_in_an_outage() -> None:
-    (unrouted,) = why_node(is_strict=False, minority="", addresses={}, unrouted={"web": 9})
+    (unrouted,) = unserved_node_findings(
+        is_strict=False, minority="", addresses={}, unrouted={"web": 9}
+    )
     evidence = evidence_from({"ready": True}, (), unserved=[unrouted], outages=[OUTAGE])
-    assert not list(of_clients(evidence))
+    assert not list(client_findings(evidence))
     evidence = evidence._replace(outages=[OUTAGE._replace(service=TrafficScope(listener="web"))])
-    assert [each.kind for each in of_clients(evidence)] == ["not_served"]
+    assert [each.kind for each in client_findings(evidence)] == ["not_served"]
 
 
 def test_only_a_certificate_in_use_is_a_cause() -> None:
@@ -51,7 +53,9 @@ def test_only_a_certificate_in_use_is_a_cause() -> None:
     ends = datetime.fromtimestamp(0, UTC)
     files = [Lifetime(Path(file), ends, ends) for file in ("/a/site.pem", "/site.pem")]
     evidence = evidence_from({}, (), now=9, certificates=files, tls_files=lambda _: ["/site.pem"])
-    (found,) = of_outages(evidence._replace(outages=outages), list(of_certificates(evidence)))
+    (found,) = outage_findings(
+        evidence._replace(outages=outages), list(certificate_findings(evidence))
+    )
     assert found.causes == (
         "The certificate /site.pem is not valid: expired at 1970-01-01 00:00 UTC",
     )
@@ -64,7 +68,7 @@ def test_only_related_findings_and_changes_are_causes() -> None:
     def causes(*changes: RecentChange) -> tuple[str, ...]:
         known = [{"name": f"{it}+new", "pools": [{"name": it}]} for it in ("app", "app-2")]
         evidence = evidence_from({"splits": known}, (), outages=[OUTAGE], changes=changes)
-        return next(of_outages(evidence, others)).causes
+        return next(outage_findings(evidence, others)).causes
 
     others = [
         Finding(ERROR, "backends_down", Wording("Ours", "refused"), about={"pool": "app"}),
@@ -73,7 +77,7 @@ def test_only_related_findings_and_changes_are_causes() -> None:
         Finding(ERROR, "limits_reached", Wording("4 max_connections of listener web-2")),
     ]
     unrelated = change(895, "drain", pool="other"), change(905, "repair")
-    assert causes(change(899 - CHANGE_BEFORE_S, "old"), *unrelated) == ("Ours: refused",)
+    assert causes(change(899 - RECENT_CHANGE_S, "old"), *unrelated) == ("Ours: refused",)
     assert causes(change(890, "push"), *unrelated) == ("Ours: refused", "Shortly before: push")
     splits = change(890, "ours", split="app+new"), change(891, "app-2", split="app-2+new")
     assert causes(*splits)[1:] == ("Shortly before: ours",)
@@ -83,12 +87,12 @@ def test_only_related_findings_and_changes_are_causes() -> None:
 
 
 def test_only_faults_of_the_service_are_failures() -> None:
-    outcomes = ("served", "status_500", "status_404", "client_left", "of_a_later_release")
+    outcomes = ("served", "status_500", "status_404", "on_client_left", "of_a_later_release")
     assert list(filter(is_failure, outcomes)) == ["status_500"]
-    assert [each for each in outcomes if counts_of(POOL, each, 1).refused] == ["status_404"]
+    assert [each for each in outcomes if classify_clients(POOL, each, 1).refused] == ["status_404"]
 
 
-@pytest.mark.parametrize("finding_type", [DOWN, NONE_UP, POOL_FULL])
+@pytest.mark.parametrize("finding_type", [BACKEND_DOWN, NO_BACKEND_UP, POOL_FULL])
 @pytest.mark.parametrize(
     ("for_s", "uptime_s", "outages", "severity"),
     [
@@ -106,6 +110,6 @@ def test_a_pools_trouble_is_an_error_once_it_lasts_or_hurts(
         pool="app", backend="s1", effect="get 503", since=iso_time(1_000 - for_s)
     )
     evidence = evidence_from({"uptime_s": uptime_s}, (), now=1_000, outages=outages)
-    assert [(it.id, it.severity) for it in with_grace([finding], evidence)] == [
+    assert [(it.id, it.severity) for it in with_grace_period([finding], evidence)] == [
         (finding.id, severity)
     ]

@@ -5,7 +5,12 @@ import pytest
 from meshlb.config.schema import ListenerSettings, PoolSettings
 from meshlb.counters import ListenerCounters
 from meshlb.model import BackendState
-from meshlb.monitoring.rules.unserved import full_listeners, protocols_by_pool, why_node, why_pool
+from meshlb.monitoring.rules.unserved import (
+    full_listeners,
+    protocols_by_pool,
+    unserved_node_findings,
+    unserved_pool_finding,
+)
 from meshlb.views import BackendView, DiscoveryView, FloatingAddressView
 
 UP, DOWN, DRAINING, MAINTENANCE = (
@@ -17,7 +22,7 @@ UP, DOWN, DRAINING, MAINTENANCE = (
 
 
 def sentence(*facts) -> str:
-    return found.sentence if (found := why_pool(*facts)) else ""
+    return found.sentence if (found := unserved_pool_finding(*facts)) else ""
 
 
 def backends(*states: BackendState, busy: int = 0, waiting: int = 0) -> tuple[BackendView, ...]:
@@ -115,7 +120,9 @@ def test_a_listener_is_full_once_no_process_accepts_clients():
     assert list(found) == ["web", "api"]
     assert "1,024 open files" in found["web"]
     assert "`max_connections`" in found["api"]
-    (said, _) = why_node(is_strict=False, minority="", addresses={}, unrouted={}, full=found)
+    (said, _) = unserved_node_findings(
+        is_strict=False, minority="", addresses={}, unrouted={}, full=found
+    )
     assert said.sentence.startswith(
         "No new client is served by listener web: the node has run out of file descriptors"
     )
@@ -124,7 +131,7 @@ def test_a_listener_is_full_once_no_process_accepts_clients():
 def test_node_level_reasons_for_unserved_clients_are_listed() -> None:
     held = FloatingAddressView(holder="lb-2", why_not="it has enough")
     lost = FloatingAddressView(holder=None, why_not="no such network")
-    found = why_node(
+    found = unserved_node_findings(
         is_strict=True,
         minority="1 of 3 voters is there",
         addresses={"10.0.0.1": held, "10.0.0.2": lost},
@@ -137,5 +144,7 @@ def test_node_level_reasons_for_unserved_clients_are_listed() -> None:
     ):
         assert part in said.sentence
     assert not list(
-        why_node(is_strict=False, minority="", addresses={"10.0.0.1": held}, unrouted={})
+        unserved_node_findings(
+            is_strict=False, minority="", addresses={"10.0.0.1": held}, unrouted={}
+        )
     )

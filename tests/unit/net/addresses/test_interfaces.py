@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.core.addresses.holder import VALID_S
+from meshlb.core.addresses.holder import ADDRESS_LIFETIME_S
 from meshlb.net.addresses.interfaces import (
     BridgePort,
     InterfaceAddress,
@@ -226,7 +226,7 @@ def test_an_address_that_a_node_has_added_is_not_permanent_and_replaces_none(hos
 
     def are_added() -> bool:
         for address in FLOATING:
-            interfaces.add(address, index, valid_s=VALID_S)
+            interfaces.add(address, index, valid_s=ADDRESS_LIFETIME_S)
         there[:] = interfaces.addresses()
         return {each.ip for each in FLOATING} <= {each.address.ip for each in there}
 

@@ -16,8 +16,8 @@ from meshlb.net.addresses.neighbours import (
     _MESSAGE_BYTES_MAX,
     NeighbourMachine,
     Neighbours,
-    _arp,
-    _listening_to_arp,
+    _arp_frame,
+    _open_arp_socket,
     _receive,
 )
 from tests.peers.harness.backends import tool
@@ -38,7 +38,7 @@ def other(host: Host, address: str) -> NeighbourMachine | None:
     neighbours = Neighbours()
     with host.entered(), closing(neighbours):
         index = socket.if_nametoindex("eth0")
-        return trio.run(neighbours.other_with, ip_address(address), index)
+        return trio.run(neighbours.probe, ip_address(address), index)
 
 
 def wait_for_ipv6(host: Host) -> None:
@@ -69,7 +69,7 @@ def test_a_machine_that_has_the_same_address_is_found_and_this_one_is_not(
         assert other(here, address) is None
         stranger.ip(f"address add {address}/{length} dev eth0{NODAD[length]}")
         assert other(here, address) == NeighbourMachine(
-            stranger.hardware_address, has_it=True, is_first=False
+            stranger.hardware_address, has_address=True, has_lower_mac=False
         )
 
 
@@ -87,8 +87,8 @@ def test_two_machines_that_want_an_address_hear_of_each_other(address: str) -> N
             answers = other(hosts[1], address), earlier.result()
             found = [*{*found, *answers} - {None}]
         assert sorted(found) == [
-            NeighbourMachine(first.hardware_address, has_it=False, is_first=True),
-            NeighbourMachine(second.hardware_address, has_it=False, is_first=False),
+            NeighbourMachine(first.hardware_address, has_address=False, has_lower_mac=True),
+            NeighbourMachine(second.hardware_address, has_address=False, has_lower_mac=False),
         ]
 
 
@@ -156,7 +156,7 @@ def test_known_machines_answer_for_their_own_addresses_and_others_are_heard() ->
 
         async def answering() -> dict[str, str]:
             hosts = [there.address, "2001:db8::9", "10.77.0.99", "2001:db8::99", here.address]
-            return await neighbours.answering(hosts, index, ip_address(here.address), 1.0)
+            return await neighbours.resolve(hosts, index, ip_address(here.address), 1.0)
 
         with here.entered():
             index = socket.if_nametoindex("eth0")
@@ -164,8 +164,10 @@ def test_known_machines_answer_for_their_own_addresses_and_others_are_heard() ->
             assert found == dict.fromkeys([there.address, "2001:db8::9"], there.hardware_address)
             with client.entered(), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
                 sock.sendto(b"", ("10.77.0.101", 9))  # It asks who has that address.
-            wait_until(lambda: trio.run(answering) and neighbours.heard(index), "it is heard")
-        assert client.address in neighbours.heard(index)
+            wait_until(
+                lambda: trio.run(answering) and neighbours.recent_senders(index), "it is heard"
+            )
+        assert client.address in neighbours.recent_senders(index)
 
 
 def test_a_machine_that_looks_for_an_ipv6_address_is_heard() -> None:
@@ -178,7 +180,7 @@ def test_a_machine_that_looks_for_an_ipv6_address_is_heard() -> None:
             with client.entered(), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sock:
                 sock.sendto(b"", (str(wanted), 9))
             neighbours.listen(wanted, index)
-            return "2001:db8::9" in neighbours.heard(index)
+            return "2001:db8::9" in neighbours.recent_senders(index)
 
         with here.entered():
             index = socket.if_nametoindex("eth0")
@@ -222,7 +224,7 @@ def test_only_the_announcement_of_another_machine_is_a_claim(address: str, lengt
         wait_for_ipv6(here)
         with here.entered(), closing(Neighbours()) as neighbours:
             index = socket.if_nametoindex("eth0")
-            trio.run(neighbours.other_with, ip, index, 0)
+            trio.run(neighbours.probe, ip, index, 0)
             take(here)
             assert not neighbours.was_claimed(ip, index)
             take(stranger)
@@ -230,10 +232,10 @@ def test_only_the_announcement_of_another_machine_is_a_claim(address: str, lengt
 
 
 def test_a_truncated_arp_frame_is_ignored() -> None:
-    frame = _arp(b"\x02own..", bytes((10, 77, 0, 9)), bytes((10, 77, 0, 101)), operation=1)
+    frame = _arp_frame(b"\x02own..", bytes((10, 77, 0, 9)), bytes((10, 77, 0, 101)), operation=1)
     with Network() as network, (host := network.host()).entered():
         host.ip("link set lo up")
-        with _listening_to_arp("lo") as sock:
+        with _open_arp_socket("lo") as sock:
             sock.setblocking(True)
             for length in range(15, len(frame)):
                 sock.send(frame[:length])

@@ -10,7 +10,7 @@ from meshlb.config.schema import ADMIN_ADDRESS
 from meshlb.errors import ListenError
 from meshlb.model import Address
 from meshlb.net.admin_port import own_socket
-from meshlb.net.admin_port.listening import AdminSocket, open_own
+from meshlb.net.admin_port.listening import AdminSocket, open_local_socket
 from tests.peers.harness.network import Network
 
 
@@ -67,11 +67,11 @@ def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path) -> None:
 def test_the_default_admin_address_also_gets_a_private_unix_socket(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(own_socket, "_OF_SYSTEM", str(tmp_path / "run"))
-    assert str(ADMIN_ADDRESS) == own_socket.USUAL
+    monkeypatch.setattr(own_socket, "_SYSTEM_RUNTIME_DIR", str(tmp_path / "run"))
+    assert str(ADMIN_ADDRESS) == own_socket.DEFAULT_ADMIN_ADDRESS
     with Network() as network, network.host().entered():
-        assert open_own(Address("127.0.0.1", 7901)) is None
-        door = open_own(ADMIN_ADDRESS)
+        assert open_local_socket(Address("127.0.0.1", 7901)) is None
+        door = open_local_socket(ADMIN_ADDRESS)
         assert door is not None
         path = Path(str(door.place).removeprefix("unix:"))
         assert path.stat().st_mode & 0o777 == 0o600
@@ -85,8 +85,8 @@ def test_the_default_admin_address_also_gets_a_private_unix_socket(
 
         thread = threading.Thread(target=answer)
         thread.start()
-        assert AdminClient(f"http://{ADMIN_ADDRESS}", token=None).ask("/v1/status")["node"] == "a"
+        assert AdminClient(f"http://{ADMIN_ADDRESS}", token=None).get("/v1/status")["node"] == "a"
         thread.join()
-        assert open_own(ADMIN_ADDRESS) is None  # Two nodes cannot have it.
+        assert open_local_socket(ADMIN_ADDRESS) is None  # Two nodes cannot have it.
         door.close()
         assert not path.exists()

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from meshlb.net.admin_port import local_users
-from meshlb.net.admin_port.local_users import is_owners, user_of
+from meshlb.net.admin_port.local_users import is_root_or_own_user, user_of
 from tests.peers.harness.backends import tool
 
 ROOT = Path(__file__).parents[4]
@@ -54,7 +54,7 @@ def test_the_user_at_the_other_end_of_a_connection_is_known(listens_at, connects
         assert user_of((host.removeprefix("::ffff:"), port), server) == os.getuid()
         assert user_of(("192.0.2.1", port), server) is None
         with listening.accept()[0] as served:
-            assert is_owners(served)
+            assert is_root_or_own_user(served)
 
 
 @pytest.mark.usefixtures("_source")
@@ -64,10 +64,10 @@ def test_a_half_closed_peer_is_identified_and_a_closed_one_is_not(listening: soc
     served, _ = listening.accept()
     with served:
         client.shutdown(socket.SHUT_WR)
-        assert is_owners(served)
+        assert is_root_or_own_user(served)
         client.close()
         assert user_of(*ends) is None
-        assert not is_owners(served)
+        assert not is_root_or_own_user(served)
     assert user_of(*ends) is None
 
 
@@ -82,7 +82,7 @@ def test_a_client_is_not_mistaken_for_the_next_user_of_its_port(listening: socke
         owner.bind(ends[0])
         owner.connect(ends[1])
         assert user_of(*ends) == os.getuid()
-        assert not is_owners(served)
+        assert not is_root_or_own_user(served)
 
 
 def test_any_client_of_a_unix_socket_is_treated_as_the_owner(tmp_path: Path) -> None:
@@ -91,15 +91,15 @@ def test_any_client_of_a_unix_socket_is_treated_as_the_owner(tmp_path: Path) -> 
         listening.listen()
         client.connect(str(tmp_path / "admin"))
         with listening.accept()[0] as served:
-            assert is_owners(served)
+            assert is_root_or_own_user(served)
 
 
 ASKS_ITSELF = """
 import socket
-from meshlb.net.admin_port.local_users import is_owners
+from meshlb.net.admin_port.local_users import is_root_or_own_user
 with socket.create_server(("127.0.0.1", 0)) as listening:
     with socket.create_connection(listening.getsockname()) as client:
-        print(is_owners(listening.accept()[0]))
+        print(is_root_or_own_user(listening.accept()[0]))
 """
 
 
@@ -117,11 +117,11 @@ def test_only_root_and_the_nodes_user_are_owners(listening, monkeypatch, user, i
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(local_users, "user_of", lambda *_: user)  # A test cannot be three users.
     with socket.create_connection(listening.getsockname()), listening.accept()[0] as served:
-        assert is_owners(served) == is_owner
+        assert is_root_or_own_user(served) == is_owner
 
 
 def test_a_connection_that_is_lost_during_the_look_up_has_no_owner(listening) -> None:
     with socket.create_connection(listening.getsockname()), listening.accept()[0] as served:
         losing = Mock(wraps=served)
         losing.getpeername.side_effect = [served.getpeername(), OSError("not connected")]
-        assert not is_owners(losing)
+        assert not is_root_or_own_user(losing)

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from meshlb.net.admin_port.own_socket import places
+from meshlb.net.admin_port.own_socket import candidate_paths
 
 
 @pytest.mark.parametrize(("user", "is_used"), [(1_000, True), (0, False)])
@@ -13,4 +13,4 @@ def test_root_does_not_look_in_the_runtime_folder_of_a_user(
 ) -> None:
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
     monkeypatch.setattr(os, "geteuid", lambda: user)
-    assert any(place.startswith(str(tmp_path)) for place in places()) == is_used
+    assert any(place.startswith(str(tmp_path)) for place in candidate_paths()) == is_used

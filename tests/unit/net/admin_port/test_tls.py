@@ -21,7 +21,7 @@ from meshlb.config import load
 from meshlb.model import Address
 from meshlb.net.admin_port.listening import AdminSocket
 from meshlb.net.admin_port.tls import AdminTls
-from meshlb.net.descriptors import left_to_unauthenticated
+from meshlb.net.descriptors import fd_limit_for_unauthenticated
 from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode
 from tests.tasks import running_tasks
@@ -31,7 +31,7 @@ from tests.unit.cli.setup.first_steps import NODE, made_files
 @pytest.fixture(autouse=True)
 def _no_own_socket(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep these servers, whose settings have the default address, out of /run/meshlb."""
-    monkeypatch.setattr("meshlb.net.admin_port.own_socket.places", list)
+    monkeypatch.setattr("meshlb.net.admin_port.own_socket.candidate_paths", list)
 
 
 async def test_stalled_handshakes_hold_few_descriptors_and_keep_nobody_out(tmp_path: Path) -> None:
@@ -39,7 +39,7 @@ async def test_stalled_handshakes_hold_few_descriptors_and_keep_nobody_out(tmp_p
     (tmp_path / "node.toml").write_text(f'{NODE}admin.tls.issuer_file = "issuer.pem"')
     settings, limit = (
         load(tmp_path / "node.toml"),
-        min(UNAUTHENTICATED_MAX, left_to_unauthenticated()),
+        min(UNAUTHENTICATED_MAX, fd_limit_for_unauthenticated()),
     )
     tls, trust = AdminTls.read(settings), ssl.create_default_context(cafile=tmp_path / "ca.pem")
     with closing(AdminSocket(Address("127.0.0.1", 0))) as door, ExitStack() as stalled:
@@ -71,7 +71,9 @@ async def test_a_local_client_needs_the_required_certificate_for_a_change(
     monkeypatch.setattr(own_node, "find_own_node", partial(own_node.find_own_node, str(file)))
 
     async def run(*command: str) -> Result:
-        runner = CliRunner(env=dict.fromkeys((*own_node.PLACES, own_node.CA)))
+        runner = CliRunner(
+            env=dict.fromkeys((*own_node.ADMIN_AND_TOKEN_VARIABLES, own_node.CA_VARIABLE))
+        )
         return await trio.to_thread.run_sync(runner.invoke, main, command)
 
     with closing(AdminSocket(Address("127.0.0.1", 0))) as door:

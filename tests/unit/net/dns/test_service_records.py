@@ -105,7 +105,7 @@ async def test_one_host_is_found_by_its_name_or_is_not_there(server: NameServer)
 async def test_a_server_without_edns_is_asked_without_it(
     server: NameServer, monkeypatch: pytest.MonkeyPatch, reply: str
 ) -> None:
-    monkeypatch.setattr(asking, "TRY_S_MAX", 0.2)
+    monkeypatch.setattr(asking, "SERVER_TIMEOUT_S_MAX", 0.2)
     server.records["app.test", "A"] = ["10.0.0.1"]
     server.on_edns = reply
     assert [s.ip for s in (await look_up(APP, at(server))).services] == ["10.0.0.1"]
@@ -114,7 +114,7 @@ async def test_a_server_without_edns_is_asked_without_it(
 async def test_the_next_server_is_asked_where_the_first_is_silent_or_fails(
     server: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(asking, "TRY_S_MAX", 0.2)
+    monkeypatch.setattr(asking, "SERVER_TIMEOUT_S_MAX", 0.2)
     server.records["app.test", "A"] = ["10.0.0.1"]
     first = NameServer()
     for first.is_silent in (True, False):
@@ -210,6 +210,6 @@ async def test_a_long_time_out_of_the_system_does_not_delay_the_second_try(
         nursery.start_soon(look_up, HTTP, [])
         while not server.asked:
             await trio.testing.wait_all_tasks_blocked(0.01)
-        mock_clock.jump(asking.TRY_S_MAX)
+        mock_clock.jump(asking.SERVER_TIMEOUT_S_MAX)
         while len(server.asked) < 2:
             await trio.testing.wait_all_tasks_blocked(0.01)

@@ -7,7 +7,12 @@ import pytest
 
 from meshlb.errors import ListenError
 from meshlb.model import Address
-from meshlb.net.sockets.shared_ports import hold_back, leave_newcomers, let_in, port_shared
+from meshlb.net.sockets.shared_ports import (
+    block_clients,
+    divert_new_clients,
+    port_shared,
+    unblock_clients,
+)
 from meshlb.net.sockets.tcp import address_of, bind_tcp, bind_udp
 from tests.fakes.privileges import as_nobody
 
@@ -60,7 +65,7 @@ def test_new_connections_skip_a_socket_that_hands_over_its_port():
             for _ in range(2):
                 with socket.create_connection((place.host, place.port)):
                     found.append((accepts(old), accepts(new)))
-                leave_newcomers(old)
+                divert_new_clients(old)
         return found
 
     assert as_nobody(follow) == [(True, False), (False, True)]
@@ -74,12 +79,12 @@ def test_datagrams_come_to_the_former_socket_until_the_new_one_is_let_in(one, ev
         with port_shared([old]) as bound:
             new = bind_udp(place, shares_port=True)
             bound.append(stack.enter_context(closing(new)))
-            hold_back(new)
+            block_clients(new)
         client = stack.enter_context(socket.socket(old.family, socket.SOCK_DGRAM))
         client.connect((place.host, place.port))
         client.send(b"early")
         assert old.recv(10) == b"early"
-        let_in(new, beside=[old])
+        unblock_clients(new, beside=[old])
         client.send(b"late")
         assert new.recv(10) == b"late"
         assert address_of(new) == place

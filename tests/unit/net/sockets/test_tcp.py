@@ -246,11 +246,11 @@ def test_taken_bytes_stay_exact_while_acks_arrive():
     reader = threading.Thread(target=read)
     with ours, theirs:
         reader.start()
-        expected = sockets.taken_bytes(ours)
+        expected = sockets.total_written_bytes(ours)
         for size in range(1, 3_000):
             ours.sendall(bytes(size))
             expected += size
-            assert [sockets.taken_bytes(ours) for _ in range(5)] == [expected] * 5
+            assert [sockets.total_written_bytes(ours) for _ in range(5)] == [expected] * 5
         ours.shutdown(socket.SHUT_WR)
         reader.join()
 

@@ -9,7 +9,12 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 import pytest
 
 from meshlb.net.sockets import tcp_connections
-from meshlb.net.sockets.tcp_connections import PORTS_MAX, activity_at, connections_to, is_ending_at
+from meshlb.net.sockets.tcp_connections import (
+    PORTS_MAX,
+    activity_at,
+    connections_to,
+    has_unacked_fin,
+)
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.network import Host, Network
 
@@ -57,13 +62,13 @@ def test_a_closed_connection_ends_once_its_client_has_taken_everything(host: Hos
             with contextlib.suppress(BlockingIOError):
                 while server.send(bytes(65_536)):
                     pass
-            wait_until(lambda: not is_ending_at([OLD], [80]), "it has acknowledged the end")
+            wait_until(lambda: not has_unacked_fin([OLD], [80]), "it has acknowledged the end")
             server.close()
-            assert is_ending_at([OLD], [80])
-            assert not is_ending_at([ELSEWHERE], [80])
+            assert has_unacked_fin([OLD], [80])
+            assert not has_unacked_fin([ELSEWHERE], [80])
             while client.recv(1 << 20):
                 pass
-            wait_until(lambda: not is_ending_at([OLD], [80]), "it has acknowledged the end")
+            wait_until(lambda: not has_unacked_fin([OLD], [80]), "it has acknowledged the end")
 
 
 def test_the_clients_of_an_address_are_listed_and_nobody_else(host: Host) -> None:
@@ -105,7 +110,7 @@ def test_messages_of_several_sizes_are_read_one_by_one() -> None:
 
     answer = message(1, b"") + message(2, bytes(8)) + message(3, b"")
     places = (22, 23)
-    assert tcp_connections._read(answer, places) == {b"\0\1", b"\0\2", b"\0\3"}
+    assert tcp_connections._extract_fields(answer, places) == {b"\0\1", b"\0\2", b"\0\3"}
 
 
 @pytest.mark.parametrize("address", [OLD, NEW])

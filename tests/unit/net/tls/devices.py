@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 
 from meshlb.config.schema.tls import TlsHostSettings, TlsSettings
-from meshlb.net.tls.to_clients import ServerTls, late_refusal
+from meshlb.net.tls.to_clients import ServerTls, refusal_after_handshake
 from tests.fakes.certificates import Authority, Files, unverified
 
 VERSIONS = (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3)
@@ -50,7 +50,7 @@ class Device:
             except ssl.SSLCertVerificationError as error:
                 return error.verify_message
             self.session = client.session
-            refusal = None if server.host else late_refusal(server.tls)
+            refusal = None if server.sni_and_cas else refusal_after_handshake(server.tls)
             self.late_refusal = refusal[1] if refusal else ""
             with suppress(ssl.SSLWantReadError):
                 client.unwrap()

@@ -11,9 +11,9 @@ from meshlb.net.tls import channel as tls_channel
 from meshlb.net.tls.channel import (
     RECORD_BYTES,
     TlsChannel,
-    handshake_fault,
-    openssl_of_python,
-    was_broken_off,
+    describe_handshake_error,
+    direct_openssl,
+    is_connection_loss,
 )
 from tests.fakes.certificates import Authority
 
@@ -225,7 +225,7 @@ def test_after_its_own_end_it_still_reads(pair: Pair) -> None:
 def test_close_notify_is_sent_even_without_direct_openssl_access(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls_channel, "openssl_of_python", lambda: None)
+    monkeypatch.setattr(tls_channel, "direct_openssl", lambda: None)
     client, channel = pair
     channel.shutdown(socket.SHUT_WR)
     assert client.recv(100) == b""
@@ -243,15 +243,15 @@ def test_a_forged_record_breaks_the_connection(pair: Pair) -> None:
 def test_a_handshake_failure_is_described_in_words() -> None:
     refused = ssl.SSLError(1, "[SSL: NO_SHARED_CIPHER] no shared cipher")
     refused.reason = "NO_SHARED_CIPHER"
-    assert handshake_fault(refused) == "no shared cipher"
-    assert handshake_fault(ConnectionResetError()) == "the peer closed the connection"
-    assert was_broken_off(ssl.SSLEOFError())
-    assert not was_broken_off(refused)
+    assert describe_handshake_error(refused) == "no shared cipher"
+    assert describe_handshake_error(ConnectionResetError()) == "the peer closed the connection"
+    assert is_connection_loss(ssl.SSLEOFError())
+    assert not is_connection_loss(refused)
 
 
 def test_openssl_is_looked_for_once() -> None:
-    assert openssl_of_python() is openssl_of_python()
-    assert openssl_of_python() is not None
+    assert direct_openssl() is direct_openssl()
+    assert direct_openssl() is not None
 
 
 def test_using_a_closed_channel_raises_connection_aborted(pair: Pair) -> None:

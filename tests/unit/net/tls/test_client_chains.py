@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.net.tls.channel import openssl_of_python
+from meshlb.net.tls.channel import direct_openssl
 from meshlb.net.tls.client_chains import INTERMEDIATES_BYTES_MAX, chain_of, verify_again
 from tests.fakes.certificates import DAY, Authority, unverified
 
-pytestmark = pytest.mark.skipif(openssl_of_python() is None, reason="OpenSSL 3 is not installed")
+pytestmark = pytest.mark.skipif(direct_openssl() is None, reason="OpenSSL 3 is not installed")
 
 
 def trusting(authority: Authority) -> ssl.SSLContext:

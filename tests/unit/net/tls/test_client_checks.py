@@ -12,7 +12,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from meshlb.config.schema.tls import ClientCheckSettings
-from meshlb.net.tls.client_checks import AUTHORITY_NAMES_BYTES_MAX, ClientCheck, client_check_of
+from meshlb.net.tls.client_checks import (
+    AUTHORITY_NAMES_BYTES_MAX,
+    ClientCertPolicy,
+    client_cert_policy_for,
+)
 from meshlb.net.tls.verification import Verification
 from tests.fakes.certificates import DAY, Authority, Files, unverified
 from tests.unit.net.tls.devices import Device, listener
@@ -24,7 +28,9 @@ def test_a_list_in_der_revokes_clients_of_an_intermediate_that_is_trusted_alone(
     issuer = Authority(tmp_path, "issuer", issuer=Authority(tmp_path))
     ann, bob, lists = issuer.sign("ann"), issuer.sign("bob"), tmp_path / "revoked.crl"
     lists.write_bytes(x509.load_pem_x509_crl(issuer.revoking(ann)).public_bytes(Encoding.DER))
-    check = ClientCheck(ClientCheckSettings.model_construct(client_ca=issuer.ca, client_crl=lists))
+    check = ClientCertPolicy(
+        ClientCheckSettings.model_construct(client_ca=issuer.ca, client_crl=lists)
+    )
 
     def accepts(files: Files) -> bool:
         return check.accepts(check.authorities, ssl.PEM_cert_to_DER_cert(files.cert.read_text()))
@@ -36,12 +42,12 @@ def test_all_contexts_with_the_same_demands_share_one_copy_of_the_lists(tmp_path
     root, lists = Authority(tmp_path), tmp_path / "revoked.pem"
     lists.write_bytes(root.revoking())
     settings = ClientCheckSettings.model_construct(client_ca=root.ca, client_crl=lists)
-    check = client_check_of(settings)
+    check = client_cert_policy_for(settings)
     one, other = (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) for _ in range(2))
-    check.load(one)
-    client_check_of(settings).load(other)
+    check.apply_to_context(one)
+    client_cert_policy_for(settings).apply_to_context(other)
     lists.write_bytes(root.revoking(root.sign("ann")))
-    assert client_check_of(settings) is not check
+    assert client_cert_policy_for(settings) is not check
     one.load_verify_locations(lists)
     assert other.cert_store_stats()["crl"] == 2
 
@@ -55,7 +61,7 @@ def test_the_names_of_too_many_authorities_stay_out_of_the_handshake(tmp_path: P
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
     )
     server.load_cert_chain(files.cert, files.key)
-    ClientCheck(ClientCheckSettings.model_construct(client_ca=bundle)).load(server)
+    ClientCertPolicy(ClientCheckSettings.model_construct(client_ca=bundle)).apply_to_context(server)
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     for end in client.wrap_bio(back, there, False, "a.test"), server.wrap_bio(there, back, True):
         with suppress(ssl.SSLWantReadError):
@@ -63,17 +69,17 @@ def test_the_names_of_too_many_authorities_stay_out_of_the_handshake(tmp_path: P
     assert 0 < back.pending < AUTHORITY_NAMES_BYTES_MAX
 
 
-def check_of(*trusted: Authority, lists: bytes = b"", **options) -> ClientCheck:
+def check_of(*trusted: Authority, lists: bytes = b"", **options) -> ClientCertPolicy:
     if trusted:
         options["client_ca"] = trusted[0].directory / "trusted"
         options["client_ca"].write_bytes(b"".join(each.ca.read_bytes() for each in trusted))
     if lists:
         options["client_crl"] = trusted[0].directory / "lists"
         options["client_crl"].write_bytes(lists)
-    return ClientCheck(ClientCheckSettings.model_construct(**options))
+    return ClientCertPolicy(ClientCheckSettings.model_construct(**options))
 
 
-def verified(check: ClientCheck, *certificates: Path) -> Verification:
+def verified(check: ClientCertPolicy, *certificates: Path) -> Verification:
     chain = b"".join(ssl.PEM_cert_to_DER_cert(each.read_text()) for each in certificates)
     noted: list[Verification] = []
     is_accepted = check.accepts(check.authorities, chain, noted.append)
@@ -105,7 +111,7 @@ def test_each_demand_changes_the_digest_and_decides_on_clients_without_a_known_c
 
 def test_a_context_gets_the_mode_and_checks_the_lists(tmp_path):
     root, context = Authority(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    check_of(root, lists=root.revoking()).load(context)
+    check_of(root, lists=root.revoking()).apply_to_context(context)
     assert context.verify_mode == ssl.CERT_REQUIRED
     assert context.verify_flags & ssl.VERIFY_CRL_CHECK_LEAF
 
@@ -141,12 +147,12 @@ def test_a_result_is_reused_until_the_first_certificate_or_list_expires(
     own = root.sign("ann", ends=ends["own"]).cert
     check = check_of(root, lists=root.revoking(ends=ends["list"]))
     found = verified(check, own)
-    assert began <= found.until - DAY.total_seconds() <= time.time()
+    assert began <= found.valid_until - DAY.total_seconds() <= time.time()
     assert verified(check, own) is found
-    monkeypatch.setattr(time, "time", lambda: found.until + 1)
+    monkeypatch.setattr(time, "time", lambda: found.valid_until + 1)
     again = verified(check, own)
     assert again is not found
-    assert again.until == found.until, "because OpenSSL's clock may lag by a second"
+    assert again.valid_until == found.valid_until, "because OpenSSL's clock may lag by a second"
 
 
 @pytest.mark.parametrize("by_host", [False, True])

@@ -21,7 +21,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Files:
 
 
 @pytest.fixture(params=["in Python", "compiled"])
-def compiled(request: pytest.FixtureRequest) -> openssl.Callbacks | None:
+def compiled(request: pytest.FixtureRequest) -> openssl.NativeTlsCallbacks | None:
     if request.param == "in Python":
         return None
     return tls_callbacks() or pytest.skip("the native part was not compiled")
@@ -40,7 +40,7 @@ class Node:
     def __init__(
         self,
         files: Files,
-        compiled: openssl.Callbacks | None,
+        compiled: openssl.NativeTlsCallbacks | None,
         *secrets: bytes,
         clock: Clock | None = None,
     ) -> None:
@@ -59,7 +59,7 @@ def client(version: ssl.TLSVersion) -> ssl.SSLContext:
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_session_outlives_the_rotation_of_secrets_until_its_own_is_removed(
-    files: Files, compiled: openssl.Callbacks | None, version: ssl.TLSVersion
+    files: Files, compiled: openssl.NativeTlsCallbacks | None, version: ssl.TLSVersion
 ) -> None:
     node = Node(files, compiled, b"a" * 32)
     own = client(version)
@@ -74,7 +74,7 @@ def test_a_session_outlives_the_rotation_of_secrets_until_its_own_is_removed(
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_session_outlives_the_key_that_sealed_it_but_not_for_ever(
-    files: Files, compiled: openssl.Callbacks | None, version: ssl.TLSVersion
+    files: Files, compiled: openssl.NativeTlsCallbacks | None, version: ssl.TLSVersion
 ) -> None:
     clock = Clock()
     node = Node(files, compiled, b"a" * 32, clock=clock)
@@ -87,21 +87,21 @@ def test_a_session_outlives_the_key_that_sealed_it_but_not_for_ever(
 
 
 def test_a_ticket_that_was_changed_opens_nothing(
-    files: Files, compiled: openssl.Callbacks | None
+    files: Files, compiled: openssl.NativeTlsCallbacks | None
 ) -> None:
     here, there = Node(files, compiled, b"a" * 32), Node(files, compiled, b"a" * 32)
-    key = here.keys.sealing(Clock.now_s)
+    key = here.keys.encryption_key(Clock.now_s)
     own = client(ssl.TLSVersion.TLSv1_2)
     session = connect(own, here.context).session
     # The other node holds the key under its name, and another one beside it.
-    there.keys._catch_up(Clock.now_s)
+    there.keys._rotate(Clock.now_s)
     there.keys._keys[key.name] = type(key)(key.name, key.cipher, b"?" * 32)
     assert not connect(own, there.context, session).session_reused
 
 
 @pytest.mark.plants_bug
 def test_a_clock_that_fails_costs_a_full_handshake_and_nothing_else(
-    files: Files, compiled: openssl.Callbacks | None
+    files: Files, compiled: openssl.NativeTlsCallbacks | None
 ) -> None:
     def broken() -> float:
         raise RuntimeError("no clock")
@@ -117,7 +117,7 @@ def test_a_clock_that_fails_costs_a_full_handshake_and_nothing_else(
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_ticket_of_one_kind_of_callback_opens_with_the_other(
-    files: Files, compiled: openssl.Callbacks | None, version: ssl.TLSVersion
+    files: Files, compiled: openssl.NativeTlsCallbacks | None, version: ssl.TLSVersion
 ) -> None:
     here = Node(files, compiled, b"a" * 32)
     there = Node(files, None if compiled else tls_callbacks(), b"a" * 32)
@@ -130,7 +130,7 @@ def test_a_ticket_of_one_kind_of_callback_opens_with_the_other(
     [(["http/1.1", "h2"], "h2"), (["h", "h2c", "http/1.1"], "http/1.1"), (["h3"], None)],
 )
 def test_the_server_chooses_among_the_offered_protocols_or_refuses(
-    files: Files, compiled: openssl.Callbacks | None, offer: list[str], chosen: str | None
+    files: Files, compiled: openssl.NativeTlsCallbacks | None, offer: list[str], chosen: str | None
 ) -> None:
     node, own = Node(files, compiled, b"a"), client(ssl.TLSVersion.TLSv1_3)
     kept = openssl.find().require_alpn(node.context, (b"h2", b"http/1.1"), compiled)
@@ -144,7 +144,7 @@ def test_the_server_chooses_among_the_offered_protocols_or_refuses(
 
 
 def test_a_python_that_is_laid_out_otherwise_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(openssl, "_word", lambda holder, index: 0)
+    monkeypatch.setattr(openssl, "_pointer_at", lambda holder, index: 0)
     with pytest.raises(openssl.UnavailableError, match="laid out"):
         openssl.find()
 
@@ -159,7 +159,7 @@ def test_an_older_openssl_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_bug_in_reading_a_client_hello_refuses_the_handshake(files: Files) -> None:
     context, before = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), bugs.total
     context.load_cert_chain(files.cert, files.key)
-    kept = openssl.find().watch_offers(context, Mock(side_effect=KeyError))
+    kept = openssl.find().watch_client_hellos(context, Mock(side_effect=KeyError))
     with pytest.raises(ssl.SSLError):
         connect(client(VERSIONS[0]), context)
     assert kept

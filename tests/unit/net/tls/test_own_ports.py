@@ -6,7 +6,7 @@ from pathlib import Path
 from meshlb.config import load
 from meshlb.config.certificates.loading import served_names
 from meshlb.net.tls.own_ports import port_tls
-from meshlb.net.tls.to_clients import TicketContext
+from meshlb.net.tls.to_clients import ListenerContext
 from tests.unit.cli.setup.first_steps import NODE, made_files
 
 OWN = """\
@@ -29,6 +29,6 @@ def test_it_has_the_names_and_addresses_of_the_configuration(tmp_path: Path) -> 
     ours, theirs = socket.socketpair()
     with theirs, server.wrap(ours) as channel:
         context = channel.tls.context
-    assert isinstance(context, TicketContext)
+    assert isinstance(context, ListenerContext)
     expected = {"lb.example", "192.0.2.7", "lb-1", "10.0.0.1", "localhost", "127.0.0.1", "::1"}
     assert set(served_names(context.chain[0])) ^ expected <= {socket.gethostname().lower()}

@@ -4,7 +4,7 @@ import socket
 
 import trio
 
-from meshlb.net.tls.port_stream import wait_for_end
+from meshlb.net.tls.port_stream import discard_until_closed
 
 
 async def test_a_refused_client_is_not_reset_for_what_it_has_sent() -> None:
@@ -14,5 +14,5 @@ async def test_a_refused_client_is_not_reset_for_what_it_has_sent() -> None:
         client.shutdown(socket.SHUT_WR)
         with server:
             await server.send(b"no")
-            await wait_for_end(server)
+            await discard_until_closed(server)
         assert [await client.recv(9), await client.recv(9)] == [b"no", b""]

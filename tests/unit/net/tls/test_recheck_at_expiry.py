@@ -3,15 +3,15 @@
 from types import SimpleNamespace
 from typing import Any
 
-from meshlb.net.tls.recheck_at_expiry import REVIEWS_PER_S_MAX, RecheckAtExpiry
+from meshlb.net.tls.recheck_at_expiry import RECHECKS_PER_S_MAX, RecheckAtExpiry
 
 
 def test_the_next_check_waits_the_longer_the_more_clients_were_checked() -> None:
     reactor: Any = SimpleNamespace(now=0.0, schedule=lambda subject, at: None)
     expiries, reviews = RecheckAtExpiry(reactor), []
-    expiries.review = lambda: reviews.append(True)
-    for _ in range(10 * REVIEWS_PER_S_MAX):
-        expiries.note_review(until=1.0)
+    expiries.on_recheck_due = lambda: reviews.append(True)
+    for _ in range(10 * RECHECKS_PER_S_MAX):
+        expiries.add_expiry_after_recheck(expires_at=1.0)
     assert (expiries.check_deadline(9.0), reviews) == (10.0, [])
     assert (expiries.check_deadline(11.0), reviews) == (None, [True])
 

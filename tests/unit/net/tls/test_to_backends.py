@@ -15,8 +15,8 @@ from meshlb.errors import ConfigError, UpstreamError
 from meshlb.model import Address
 from meshlb.net.sockets import connecting
 from meshlb.net.tls import to_backends
-from meshlb.net.tls.client_chains import RESUMED_S_MAX
-from meshlb.net.tls.to_backends import ClientTls, connect
+from meshlb.net.tls.client_chains import RESUMPTION_S_MAX
+from meshlb.net.tls.to_backends import UpstreamTls, connect
 from tests.fakes.certificates import DAY, Authority
 from tests.memory import malloc_bytes
 from tests.tasks import running_tasks
@@ -24,18 +24,18 @@ from tests.tasks import running_tasks
 
 def test_a_backend_is_known_by_its_host_or_by_the_name_that_the_pool_says() -> None:
     address = Address("10.0.0.7", 443)
-    assert ClientTls(PoolTlsSettings(), pool="app").name_of(address) == "10.0.0.7"
+    assert UpstreamTls(PoolTlsSettings(), pool="app").server_name_for(address) == "10.0.0.7"
     named = PoolTlsSettings(server_name="app.example")
-    assert ClientTls(named, pool="app").name_of(address) == "app.example"
+    assert UpstreamTls(named, pool="app").server_name_for(address) == "app.example"
 
 
 def test_certificates_and_names_are_checked_unless_told_otherwise() -> None:
-    checked = ClientTls(PoolTlsSettings(), pool="app").context
+    checked = UpstreamTls(PoolTlsSettings(), pool="app").context
     assert checked.check_hostname
     assert checked.verify_mode is ssl.CERT_REQUIRED
     assert checked.minimum_version is ssl.TLSVersion.TLSv1_2
     assert not checked.options & ssl.OP_IGNORE_UNEXPECTED_EOF, "a response may be cut off"
-    unchecked = ClientTls(PoolTlsSettings(verify=False, min_version="1.3"), pool="app")
+    unchecked = UpstreamTls(PoolTlsSettings(verify=False, min_version="1.3"), pool="app")
     assert unchecked.context.verify_mode is ssl.CERT_NONE
     assert unchecked.context.minimum_version is ssl.TLSVersion.TLSv1_3
 
@@ -48,7 +48,7 @@ def test_a_file_that_cannot_be_used_is_named(tmp_path: Path) -> None:
         PoolTlsSettings(cert=str(one.cert), key=str(other.key)),
     ):
         with pytest.raises(ConfigError, match=r"^pool app: tls: .*/(nowhere|other\.key): "):
-            ClientTls(broken, pool="app")
+            UpstreamTls(broken, pool="app")
 
 
 async def test_a_backend_that_does_not_speak_tls_gives_502() -> None:
@@ -59,7 +59,7 @@ async def test_a_backend_that_does_not_speak_tls_gives_502() -> None:
     async with running_tasks() as nursery:
         serve = await nursery.start(trio.serve_tcp, answer, 0)
         port = serve[0].socket.getsockname()[1]
-        tls = ClientTls(PoolTlsSettings(), pool="app")
+        tls = UpstreamTls(PoolTlsSettings(), pool="app")
         with pytest.raises(UpstreamError, match=r"TLS handshake failed: \w+") as caught:
             await connect(Address("127.0.0.1", port), tls, timeout_s=5)
         assert caught.value.status == 502
@@ -71,7 +71,7 @@ async def resumed_at(
     """Connect to a backend at each of these times from now; return which connections resumed."""
     now, context = time.time(), authority.sign("a.test").server_context()
     context.maximum_version = ssl.TLSVersion.TLSv1_2  # Its ticket is part of the handshake.
-    tls = ClientTls(PoolTlsSettings(ca=str(authority.ca), server_name="a.test"), pool="app")
+    tls = UpstreamTls(PoolTlsSettings(ca=str(authority.ca), server_name="a.test"), pool="app")
 
     async def wait(stream: trio.abc.Stream) -> None:
         with suppress(trio.BrokenResourceError):
@@ -96,7 +96,7 @@ async def test_a_session_is_not_resumed_after_a_certificate_has_expired(tmp_path
 
 
 async def test_a_backend_shows_its_certificate_again_after_a_day(tmp_path, monkeypatch):
-    ages_s = 0, RESUMED_S_MAX - 1, RESUMED_S_MAX + 1
+    ages_s = 0, RESUMPTION_S_MAX - 1, RESUMPTION_S_MAX + 1
     resumed = await resumed_at(Authority(tmp_path), monkeypatch, *ages_s)
     assert resumed == [False, True, False]
 
@@ -105,7 +105,7 @@ async def test_a_backend_shows_its_certificate_again_after_a_day(tmp_path, monke
 async def test_overlapping_connections_leave_no_memory_behind(tmp_path, nursery, has_tickets):
     context = Authority(tmp_path).sign("a.test").server_context()
     context.num_tickets = int(has_tickets)
-    tls = ClientTls(PoolTlsSettings(verify=False), pool="app")
+    tls = UpstreamTls(PoolTlsSettings(verify=False), pool="app")
 
     async def greet(stream: trio.abc.Stream) -> None:
         with suppress(trio.BrokenResourceError):
@@ -145,5 +145,5 @@ async def test_a_connect_and_a_handshake_outlast_a_pause(autojump_clock, monkeyp
     monkeypatch.setattr(connecting, "_connect", reach)
     monkeypatch.setattr(to_backends, "_shake_hands", stand_still)
     with socket.create_server(("127.0.0.1", 0)) as server:
-        tls = ClientTls(PoolTlsSettings(verify=False), pool="app")
+        tls = UpstreamTls(PoolTlsSettings(verify=False), pool="app")
         (await connect(Address(*server.getsockname()), tls, timeout_s=5.0)).close()

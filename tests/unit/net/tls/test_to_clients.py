@@ -51,8 +51,8 @@ def client(authority: Authority, version: ssl.TLSVersion | None = None) -> ssl.S
 
 
 def resumed(own: ssl.SSLContext, begin: ServerTls, resume: ServerTls) -> bool | None:
-    session = connect(own, begin._default).session
-    return connect(own, resume._default, session).session_reused
+    session = connect(own, begin._default_context).session
+    return connect(own, resume._default_context, session).session_reused
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
@@ -70,11 +70,11 @@ def test_secrets_may_change(authority: Authority) -> None:
     given = settings(authority.sign("a.example"))
     here, there = tls_of(given), tls_of(given)
     own = client(authority)
-    session = connect(own, here._default).session
+    session = connect(own, here._default_context).session
     there.use_secrets((b"t" * 32, SECRET))
-    assert connect(own, there._default, session).session_reused
+    assert connect(own, there._default_context, session).session_reused
     there.use_secrets((b"t" * 32,))
-    assert not connect(own, there._default, session).session_reused
+    assert not connect(own, there._default_context, session).session_reused
 
 
 def test_a_session_without_a_client_certificate_cannot_resume_where_one_is_required(
@@ -83,22 +83,22 @@ def test_a_session_without_a_client_certificate_cannot_resume_where_one_is_requi
     files = authority.sign("a.example")
     lax, strict = tls_of(settings(files)), tls_of(settings(files, client_ca=authority.ca))
     own = client(authority, ssl.TLSVersion.TLSv1_2)
-    session = connect(own, lax._default).session
+    session = connect(own, lax._default_context).session
     with pytest.raises(ssl.SSLError):
-        connect(own, strict._default, session)
+        connect(own, strict._default_context, session)
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_resumption_may_be_turned_off(authority: Authority, version: ssl.TLSVersion) -> None:
     off = tls_of(settings(authority.sign("a.example"), resumption=False))
-    session = connect(client(authority, version), off._default).session
+    session = connect(client(authority, version), off._default_context).session
     assert session is None or not session.has_ticket
 
 
 def test_where_sharing_does_not_work_sessions_stay_with_their_node(
     authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls_server, "resumes_at", lambda *contexts: False)
+    monkeypatch.setattr(tls_server, "can_resume_across", lambda *contexts: False)
     given = settings(authority.sign("a.example"))
     here, there, own = tls_of(given), tls_of(given), client(authority)
     assert resumed(own, here, here)
@@ -108,7 +108,7 @@ def test_where_sharing_does_not_work_sessions_stay_with_their_node(
 def test_where_openssl_is_not_at_hand_sessions_stay_with_their_node(
     authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls_server, "openssl_of_python", lambda: None)
+    monkeypatch.setattr(tls_server, "direct_openssl", lambda: None)
     given = settings(authority.sign("a.example"))
     here, own = tls_of(given), client(authority)
     assert resumed(own, here, here)
@@ -234,7 +234,7 @@ def test_a_certificate_with_names_is_shown_only_for_these_also_after_a_reload(
         ]
         given = TlsSettings(certificates=pairs)
         return ServerTls(
-            given, listener="web", protocols=(), secrets=(SECRET,), now=float, before=before
+            given, listener="web", protocols=(), secrets=(SECRET,), now=float, previous=before
         )
 
     def shown(to: ServerTls, name: str) -> list[str]:
@@ -248,11 +248,13 @@ def test_a_certificate_with_names_is_shown_only_for_these_also_after_a_reload(
     second = server(first, a=a, b=b)
     assert shown(second, "a.example") == ["renewed.example"]
     assert shown(second, "b.example") == ["b.example"]
-    assert second._by_name.find("b.example") == first._by_name.find("b.example")  # Its context.
+    assert second._candidates_by_name.find("b.example") == first._candidates_by_name.find(
+        "b.example"
+    )  # Its context.
 
 
 def test_a_listener_has_only_modern_versions_and_ciphers(authority: Authority) -> None:
-    context = tls_of(settings(authority.sign("a.example")))._default
+    context = tls_of(settings(authority.sign("a.example")))._default_context
     assert context.minimum_version is ssl.TLSVersion.TLSv1_2
     assert context.options & ssl.OP_NO_COMPRESSION
     assert context.options & ssl.OP_NO_RENEGOTIATION

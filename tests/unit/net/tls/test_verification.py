@@ -14,12 +14,12 @@ from cryptography import x509
 
 from meshlb.config.certificates.loading import Authorities
 from meshlb.core.protocols.tls.client_identity import read_identity
-from meshlb.net.tls.channel import TlsChannel, openssl_of_python
+from meshlb.net.tls.channel import TlsChannel, direct_openssl
 from meshlb.net.tls.to_clients import ServerTls
 from tests.fakes.certificates import DAY, Authority
 from tests.unit.net.tls.devices import VERSIONS, Device, listener
 
-pytestmark = pytest.mark.skipif(openssl_of_python() is None, reason="OpenSSL 3 is not installed")
+pytestmark = pytest.mark.skipif(direct_openssl() is None, reason="OpenSSL 3 is not installed")
 
 
 def _with_sessions(folder: Path, brief: str, lasts: timedelta) -> list[tuple[Device, ServerTls]]:

@@ -40,16 +40,16 @@ async def test_a_reload_may_bring_the_first_certificate(tmp_path: Path) -> None:
         mesh,  # type: ignore[arg-type]  # a part of it
         None,
         keyring=lambda: Keyring((bytes(32),)),
-        show=shown.append,
+        give_to_listeners=shown.append,
     )
-    certificates.use(settings())
-    certificates.use_secrets()
-    assert (certificates.known(), certificates.issuing, mesh.topics) == ((), None, [])
-    certificates.use(settings('tls = { acme = { names = ["Shop.test"] } }'))
-    ((names, known),) = certificates.known()
+    certificates.use_settings(settings())
+    certificates.on_secrets_changed()
+    assert (certificates.issuances(), certificates.issuer, mesh.topics) == ((), None, [])
+    certificates.use_settings(settings('tls = { acme = { names = ["Shop.test"] } }'))
+    ((names, known),) = certificates.issuances()
     assert (names, known.chain, mesh.topics) == (("shop.test",), b"", ["certificates"])
-    certificates.use_secrets()
+    certificates.on_secrets_changed()
     with trio.move_on_after(0):
         await certificates.run(trio.Event())
-    certificates.use(settings())
-    assert certificates.known() == []
+    certificates.use_settings(settings())
+    assert certificates.issuances() == []

@@ -30,13 +30,13 @@ from meshlb.net.acme_client import DomainChallenge, Order, RenewalWindow
 from meshlb.net.tls.made_certificates import self_signed
 from meshlb.node.acme.orders import (
     DEFER_S,
+    FAILURE_DETAILS_S_MAX,
     ORDER_S_MAX,
-    PROOF_S_MAX,
     RETRY_AFTER_S_MAX,
-    VERDICT_S_MAX,
+    VALIDATION_S_MAX,
     CertificateIssuer,
     ExpectedChallenge,
-    wanted_by,
+    wanted_certificates,
 )
 from meshlb.store.values.encrypted_values import KeptValues
 from meshlb.wire.seal import Keyring
@@ -293,7 +293,7 @@ async def test_a_restarted_node_serves_its_stored_certificate_at_once(
 
 async def test_challenges_for_unknown_certificates_or_names_are_ignored(tmp_path: Path) -> None:
     (member,) = meet(tmp_path, Played(), size=1)
-    (ident,) = wanted_by(settings())
+    (ident,) = wanted_certificates(settings())
     member.issuing.receive(NodeName("lb-2"), ExpectedChallenge(b"stranger", "a", {}))
     member.issuing.receive(NodeName("lb-2"), ExpectedChallenge(ident, "a", {"other.test": b"x"}))
     assert member.shown == IssuedCertificates()
@@ -302,9 +302,9 @@ async def test_challenges_for_unknown_certificates_or_names_are_ignored(tmp_path
 
 
 def test_the_authority_asks_by_http_where_port_80_is_served() -> None:
-    (wanted,) = wanted_by(settings()).values()
+    (wanted,) = wanted_certificates(settings()).values()
     assert wanted.challenge == "http-01"
-    (wanted,) = wanted_by(settings(more=', challenge = "tls-alpn-01"')).values()
+    (wanted,) = wanted_certificates(settings(more=', challenge = "tls-alpn-01"')).values()
     assert wanted.challenge == "tls-alpn-01"
 
 
@@ -355,7 +355,7 @@ async def test_a_name_that_has_died_before_a_renewal_keeps_the_old_certificate_a
         authority.dead = {"b.test"}
         old = member.shown
         (wanted,) = member.issuing.tables.values()
-        await member.issuing._change(wanted, lambda now, at: replace(now, renew_ms=at))
+        await member.issuing._update_state(wanted, lambda now, at: replace(now, renew_ms=at))
         await until(lambda: len(member.issuing.known()) == 2)
         ((old,),) = old.pairs.values()
         await until(lambda: member.issuing.known()[0][1].chain != old.chain)
@@ -434,7 +434,7 @@ async def test_an_order_of_an_earlier_release_is_answered_for_any_token(
 ) -> None:
     authority = Played()
     first, second = meet(tmp_path, authority, size=2)
-    (ident,) = wanted_by(settings())
+    (ident,) = wanted_certificates(settings())
     order = Issuance(order="https://ca/9", thumbprint="a", holder="lb-1", held_until_ms=2**50)
     wanted = first.issuing.tables[ident]
     await first.issuing._values.change(wanted.key, lambda _: (Value(pack(order), 2**50), None))
@@ -452,8 +452,8 @@ async def test_an_order_of_an_earlier_release_is_answered_for_any_token(
     ("status", "retry_after_s", "within_s"),
     [
         ("processing", DAY_S, ORDER_S_MAX),
-        ("pending", 0.0, PROOF_S_MAX),
-        ("invalid", 0.0, VERDICT_S_MAX),
+        ("pending", 0.0, VALIDATION_S_MAX),
+        ("invalid", 0.0, FAILURE_DETAILS_S_MAX),
     ],
 )
 async def test_an_order_that_the_authority_never_finishes_is_given_up(
@@ -510,7 +510,7 @@ async def test_certificates_for_former_names_are_forgotten(tmp_path: Path) -> No
     (member,) = meet(tmp_path, Played(), size=1)
     for number in range(5):
         member.issuing.use(settings(names=[f"shop-{number}.test"]))
-    assert member.issuing._known.keys() == member.issuing.wanted.keys()
+    assert member.issuing._issuances.keys() == member.issuing.wanted.keys()
 
 
 @pytest.mark.plants_bug
@@ -522,7 +522,7 @@ async def test_a_lasting_bug_does_not_flood_the_authority(
     (member,) = meet(tmp_path, authority, size=1)
     setattr(authority, step, broken := Mock(side_effect=KeyError))
     if step == "order":
-        member.issuing._note_failure = Mock(side_effect=KeyError)
+        member.issuing._record_failure = Mock(side_effect=KeyError)
     async with running_tasks(member.issuing.run):
         await until(lambda: broken.called)
         await trio.sleep(600)

@@ -45,7 +45,7 @@ class AnsweringNode:
             [],
             floating=self.floating,
             why_closed=lambda: self.closed,
-            lacks=lambda: self.lacks,
+            why_degraded=lambda: self.lacks,
         )
 
     def hear(self, standing: NodeStanding) -> None:
@@ -117,6 +117,6 @@ async def test_a_node_without_names_has_nothing_to_answer_or_show() -> None:
     with trio.fail_after(60):
         await names.run()
     names.leave()
-    names.rest()
+    names.stop_answering()
     assert names.view() is None
     assert not names.outcomes

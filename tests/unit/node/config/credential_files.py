@@ -4,7 +4,7 @@ from pathlib import Path
 
 from meshlb.config import load
 from meshlb.config.certificates.issuer import new_authority
-from meshlb.config.credential_changes import after_theft
+from meshlb.config.credential_changes import replacements_after_theft
 from meshlb.config.credential_files import CredentialFile
 from meshlb.config.drafts import drafts
 from meshlb.node.config.rotations import Rotation, write_rotated
@@ -42,7 +42,7 @@ def contents(config: Path) -> dict[str, bytes]:
 
 def replace_all(config: Path, seed: bytes = b"s" * 32, **how: bool) -> list[str]:
     """Replace all credentials, as after a theft; return a line about each."""
-    files, lines = after_theft(config, load(config), seed, **how)
+    files, lines = replacements_after_theft(config, load(config), seed, **how)
     with drafts(config, files) as made:
         made.commit()
     return lines

@@ -20,13 +20,13 @@ from meshlb.errors import ConfigError
 from meshlb.model import MemberState, NodeName
 from meshlb.node.addresses.new_addresses import NewAddressCheck
 from meshlb.node.config import common_file
-from meshlb.node.config.common_file import CommonFile, taken_file
+from meshlb.node.config.common_file import PushParticipant, push_record_file
 from meshlb.node.config.pushing import ConfigPusher
 from meshlb.store.disk_queue import DiskQueue
 from meshlb.views import PushView
 from meshlb.wire.seal import cluster_label
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import NO_FEATURES, OURS, Feature, Versions
+from meshlb.wire.versions import NO_FEATURES, OUR_VERSIONS, Feature, Versions
 from tests.fakes.mesh import a_member
 from tests.unit.config.samples import MINIMAL
 
@@ -46,7 +46,7 @@ class Member:
         self.file = ConfigFile(folder / "node.toml")
         self.settings = self.file.load()
         self.file.mark_applied()
-        self.is_cut_off = self.is_deaf = False
+        self.is_cut_off = self.has_write_failed = False
         self.credentials = SimpleNamespace(admin_token="first")
         self.keys, self.disk = keys, DiskQueue()
         self.changes_to = lambda new: differences(self.settings, new)
@@ -56,13 +56,13 @@ class Member:
         self.handle = lambda topic, handler, gone=None, refuse=None: self.handlers.update(
             {topic: handler}
         )
-        self.common = CommonFile(
+        self.common = PushParticipant(
             self,  # type: ignore[arg-type]  # it has the methods that are called
             self.file,
             values=self,  # type: ignore[arg-type]  # likewise
             reloader=self,
-            kept=taken_file(folder, LABEL),
-            folder=folder,
+            push_record=push_record_file(folder, LABEL),
+            backup_folder=folder,
         )
         programs = SimpleNamespace(of={NodeName("lb-3"): "0.1.0"}.get)
         new_addresses = NewAddressCheck(self, ())  # type: ignore[arg-type]  # likewise
@@ -85,15 +85,15 @@ class Member:
     async def try_out(
         self,
         load: Callable[[], Settings],
-        may_begin: Callable[[], Awaitable[bool]],
+        should_apply: Callable[[], Awaitable[bool]],
         *,
         is_for_upgrade: bool,
     ) -> None:
         if self.refusal:
             raise ConfigError(self.refusal)
         load()
-        if await may_begin():
-            self.common.file_changed()
+        if await should_apply():
+            self.common.on_file_changed()
 
     def proxies(self) -> list[ClusterMember]:
         states = dict.fromkeys(NAMES, MemberState.DEAD)
@@ -101,7 +101,7 @@ class Member:
         return [
             replace(
                 a_member(name, state),
-                versions=VERSIONS_WITHOUT_PUSH if name in self.cluster.old else OURS,
+                versions=VERSIONS_WITHOUT_PUSH if name in self.cluster.old else OUR_VERSIONS,
             )
             for name, state in states.items()
         ]
@@ -128,7 +128,7 @@ class Member:
 
     def post(self, topic: Topic[Any], said: Any, *, to: NodeName | None = None) -> None:
         for member in self.cluster.members.values():
-            if member is not self and to in (None, member.name) and not member.is_deaf:
+            if member is not self and to in (None, member.name) and not member.has_write_failed:
                 member.hear(self.name, topic, said)
 
     def hear(self, sender: NodeName, topic: Topic[Any], said: Any) -> None:
@@ -163,13 +163,13 @@ class Cluster:
         """Tell a node what the other members run, as they do when a stream opens."""
         for member in self.members.values():
             if member is not new:
-                new.hear(member.name, common_file.RUNNING, member.common.running)
+                new.hear(member.name, common_file.RUNNING_CONFIG, member.common.running_config)
 
     def all_use(self, content: bytes, *but: NodeName) -> bool:
         """Return whether each member not in `but` has `content` on disk and in force."""
         members = [each for name, each in self.members.items() if name not in but]
         return all(
-            each.file.digest == each.file.digest_now() == digest_of(content) for each in members
+            each.file.digest == each.file.digest_on_disk() == digest_of(content) for each in members
         )
 
 

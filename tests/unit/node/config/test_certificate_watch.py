@@ -11,7 +11,7 @@ import trio
 from trio.testing import MockClock
 
 from meshlb.config import Settings, parse
-from meshlb.config.kept_files import contents_of, kept_if_needed, with_contents
+from meshlb.config.kept_files import contents_of, with_contents, with_snapshots_if_needed
 from meshlb.node.config.certificate_watch import CertificateWatch
 from tests.fakes.certificates import Authority
 from tests.tasks import running_tasks
@@ -35,10 +35,10 @@ class Node:
         self.files, self.cas, self.crl = self.one.sign("a"), folder / "cas", folder / "crl"
         self.cas.write_bytes(self.one.ca.read_bytes() + self.two.ca.read_bytes())
         self.crl.write_bytes(self.one.revoking() + self.two.revoking())
-        self.settings = kept_if_needed(parse(CONFIG, directory=folder))
+        self.settings = with_snapshots_if_needed(parse(CONFIG, directory=folder))
         self.watch = CertificateWatch(self)
 
-    async def use_files(self, basis: Settings, contents: Mapping[Path, bytes]) -> bool:
+    async def apply_file_contents(self, basis: Settings, contents: Mapping[Path, bytes]) -> bool:
         self.settings = with_contents(basis, contents)
         return True
 
@@ -89,7 +89,7 @@ async def test_a_ca_is_removed_by_a_rename_during_a_reload(
     async with node.watching():
         node.remove_second_ca()
         node.settings = node.settings.model_copy()
-        node.watch.follow_reload()
+        node.watch.on_reload()
         await node.uses(node.cas)
 
 
@@ -98,7 +98,7 @@ async def test_a_file_that_was_gone_for_a_moment_of_a_reload_is_watched(
 ) -> None:
     settings = parse(CONFIG, directory=node.crl.parent)
     moved = node.crl.rename(node.crl.with_name("moved"))
-    node.settings = kept_if_needed(settings)
+    node.settings = with_snapshots_if_needed(settings)
     moved.rename(node.crl)
     async with node.watching():
         node.crl.unlink()

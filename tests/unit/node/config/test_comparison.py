@@ -29,7 +29,7 @@ class ComparingMember:
 
     async def after(self, seconds: float) -> object:
         await trio.sleep(seconds)
-        return self.comparison.lasting("abc")
+        return self.comparison.settled_differences("abc")
 
 
 async def test_the_member_that_differs_from_most_is_named_until_all_are_alike(
@@ -50,7 +50,7 @@ async def test_a_change_that_goes_from_node_to_node_is_not_reported(
     scene = ComparingMember(OLD, a=OLD, c=OLD)
     scene.hear(a=NEW)
     assert await scene.after(SETTLE_S - 1) == {}
-    scene.comparison.use(NEW)
+    scene.comparison.set_own_digests(NEW)
     assert await scene.after(SETTLE_S - 1) == {}
     assert await scene.after(1) == {"c": ("a", ["pool.app"])}
 

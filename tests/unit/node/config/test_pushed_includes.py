@@ -9,7 +9,7 @@ from trio.testing import MockClock
 
 from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.errors import AdminError, ConfigError
-from meshlb.node.config.pushed_includes import changes_for
+from meshlb.node.config.pushed_includes import include_changes_for
 from tests.unit.config.samples import MAIN_FILE, MINIMAL, team_file, write_files
 from tests.unit.node.config.pushing_cluster import NAMES, Cluster, Member
 from tests.unit.node.config.pushing_cluster import cluster as cluster
@@ -19,7 +19,7 @@ async def push(cluster: Cluster, teams: str, main: str = MAIN_FILE, **options: b
     """Push a file for each letter in `teams`; return why that was refused."""
     files = {f"conf.d/{name}.toml": team_file(name).encode() for name in teams}
     try:
-        await cluster.members[NAMES[0]].push(main.encode(), beside=files, **options)
+        await cluster.members[NAMES[0]].push(main.encode(), attachments=files, **options)
     except AdminError as error:
         return "\n".join((str(error), *error.faults))
     return ""
@@ -43,7 +43,7 @@ async def test_files_come_and_go_on_all_members_or_none(
     assert [files_of(each) for each in members] == [
         ["a.toml", "b.toml.before-push-2", "c.toml"]
     ] * 3
-    assert first.pushing.differing() == {}
+    assert first.pushing.differing_members() == {}
     assert "the file of an earlier push" in await push(cluster, "ab")
     assert await push(cluster, "ab", is_forced=True) == ""
     assert [*third.file.load().pools] == ["app", "a", "b"]
@@ -68,8 +68,8 @@ async def test_changes_by_hand_are_shown_and_need_force(
     target.write_text(team_file("x"))
     (target.parent / "conf.d/x.toml").symlink_to(target)
     third.file.load()
-    third.common.file_changed()
-    assert [*first.pushing.differing()] == ["lb-3"]
+    third.common.on_file_changed()
+    assert [*first.pushing.differing_members()] == ["lb-3"]
     told = await push(cluster, "ab")
     assert "lb-2/conf.d/a.toml was edited" in told
     assert "lb-3/conf.d/x.toml was edited" in told
@@ -77,7 +77,7 @@ async def test_changes_by_hand_are_shown_and_need_force(
     assert files_of(second) == ["a.toml", "a.toml.before-push-2", "b.toml"]
     assert files_of(third) == ["a.toml", "b.toml", "x.toml.before-push-2"]
     assert target.exists()
-    assert first.pushing.differing() == {}
+    assert first.pushing.differing_members() == {}
 
 
 async def test_a_member_that_was_away_drops_removed_files(
@@ -85,26 +85,26 @@ async def test_a_member_that_was_away_drops_removed_files(
 ) -> None:
     third = cluster.members[NAMES[2]]
     await push(cluster, "ab")
-    third.is_deaf = third.is_cut_off = True
+    third.has_write_failed = third.is_cut_off = True
     cluster.live.remove(third.name)
     await push(cluster, "a", is_forced=True)
     await push(cluster, "ac")
-    third.is_deaf = third.is_cut_off = False
+    third.has_write_failed = third.is_cut_off = False
     cluster.greet(third)
     await trio.sleep(3)
     assert files_of(third) == ["a.toml", "b.toml.before-push-3", "c.toml"]
-    assert third.pushing.is_in_force
+    assert third.pushing.runs_shared_file
 
 
 async def test_a_push_cannot_bring_the_notes_of_a_push(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first = cluster.members[NAMES[0]]
-    (note,) = first.file.pending(MAIN_FILE.encode())
+    (note,) = first.file.recovery_copy_for(MAIN_FILE.encode())
     text = team_file("a").replace("path", f'users_file = "{note.name}"\npath')
     with pytest.raises(AdminError) as caught:
         await first.push(
-            MAIN_FILE.encode(), beside={"conf.d/a.toml": text.encode(), note.name: b"a:!"}
+            MAIN_FILE.encode(), attachments={"conf.d/a.toml": text.encode(), note.name: b"a:!"}
         )
     assert "name another file" in caught.value.faults[0]
 
@@ -138,6 +138,6 @@ def test_even_force_leaves_other_files_alone(
         (tmp_path / link).unlink(missing_ok=True)
         (tmp_path / link).symlink_to("conf.d/x.toml")
     beside = {f"conf.d/{pushed}.toml": AttachedFile(team_file(pushed).encode(), 0)}
-    file = PushedFile.of(b"1", MAIN_FILE.encode(), by="me", asked=NAMES[0], beside=beside)
+    file = PushedFile.of(b"1", MAIN_FILE.encode(), by="me", asked=NAMES[0], attachments=beside)
     with pytest.raises(ConfigError, match=r"x\.toml is not a file of routes and pools"):
-        changes_for(config, file, 1, former=None, is_forced=True)
+        include_changes_for(config, file, 1, previous_push=None, is_forced=True)

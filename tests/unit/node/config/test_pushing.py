@@ -13,28 +13,33 @@ import trio
 from trio.testing import MockClock
 
 from meshlb.admin.commands.inviting import Inviter
-from meshlb.admin.routes.keys import _theft
-from meshlb.cluster.asking import FAULT_CHARACTERS_MAX, FAULTS_BYTES_MAX
+from meshlb.admin.routes.keys import _recover_from_theft
+from meshlb.cluster.asking import ERROR_CHARACTERS_MAX, ERRORS_BYTES_MAX
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.config.loader import read_secrets
-from meshlb.config.secrets_file import Theft, theft_in, with_secrets
+from meshlb.config.secrets_file import Theft, theft_note_in, with_secrets
 from meshlb.core.configuration.common_file import (
     AgreedFile,
     PushedFile,
     digest_of,
-    proposed,
-    withdrawn,
+    forget_untrusted_pushes,
+    propose_push,
 )
 from meshlb.core.consensus.value import Change
 from meshlb.errors import AdminError, ConfigError
 from meshlb.model import ClusterSecret, NodeName
 from meshlb.node.config import common_file, pushing
-from meshlb.node.config.common_file import AGAIN_S, FileProposal, RunningConfig, taken_file
+from meshlb.node.config.common_file import (
+    APPLY_RETRY_S,
+    FileProposal,
+    RunningConfig,
+    push_record_file,
+)
 from meshlb.node.config.comparison import SETTLE_S
 from meshlb.node.config.pushing import (
-    DECIDE_S_MAX,
-    DROP_S_MAX,
-    FOLLOW_S_MAX,
+    ABORT_S_MAX,
+    APPLY_S_MAX,
+    COMMIT_S_MAX,
     TRIAL_S_MAX,
     ValuesError,
 )
@@ -63,13 +68,13 @@ def keys_in(folder: Path, *secrets: bytes, theft: Theft | None = None) -> Cluste
         file=keyring_file(folder, LABEL),
         wall_ms=lambda: 1,
         secrets_file=path,
-        theft=theft_in(path),
+        theft=theft_note_in(path),
     )
 
 
 def end_guard(keys: ClusterKeys) -> ClusterKeys:
     keys.end_theft(needed_by=())
-    keys.review_links({})
+    keys.review_lockdown({})
     return keys
 
 
@@ -116,7 +121,9 @@ async def test_a_dry_run_lists_the_changes_without_secrets_and_changes_nothing(
     (tmp_path / "token").write_text("main-secret")
     beside = {"tokens/ci": b"ci-secret"}
     third.refusal = ["a port is taken"]
-    preview = await first.pushing.preview(text.encode(), beside=beside, by="me", is_forced=False)
+    preview = await first.pushing.preview(
+        text.encode(), attachments=beside, by="me", is_forced=False
+    )
     assert preview.faults == ("lb-3: a port is taken",)
     assert preview.nodes["lb-2"].needs == "upgrade"
     assert preview.nodes["lb-2"].changes[1:] == (
@@ -153,7 +160,7 @@ async def test_stolen_credentials_are_not_replaced_while_a_push_could_read_the_n
         config=SimpleNamespace(pushing=first.pushing, reloader=reloader),
         parts=SimpleNamespace(keys=SimpleNamespace(theft=is_pushing)),
     )
-    assert not await _theft.handler(call)
+    assert not await _recover_from_theft.handler(call)
 
 
 async def test_no_push_from_before_the_end_of_a_theft_reaches_an_empty_disk(
@@ -200,7 +207,7 @@ async def test_a_thiefs_push_is_withdrawn_although_the_node_restarts_first(
     member = start()
     if not was_stopped:
         keys.is_locked_down = True
-        member.common.file_changed()
+        member.common.on_file_changed()
     keys.is_locked_down = False
     assert (await start().common.read_agreed()).file is None
     assert cluster.agreed.file is None
@@ -223,7 +230,9 @@ async def test_a_node_that_starts_between_guard_and_withdrawal_ignores_the_thief
         config.file.path = old / "node.toml"
         config.reloader.settings.cluster.secrets_file = old / "secret"
         files = Mock(content={"secret": (0o640, b"")}, _replace=SimpleNamespace)
-        content = Inviter(None, config, tuple)._with_secrets(files, keys).content["secret"][1]
+        content = (
+            Inviter(None, config, tuple)._with_current_secrets(files, keys).content["secret"][1]
+        )
     folder = old if start == "without the record" else new
     folder.mkdir(exist_ok=True)
     (folder / "secret").write_bytes(content)
@@ -231,13 +240,13 @@ async def test_a_node_that_starts_between_guard_and_withdrawal_ignores_the_thief
     member = Member(NodeName("lb-4"), cluster, folder, keys_in(folder))
     end_guard(member.keys)
     assert (await member.common.read_agreed()).file is None
-    assert (read_secrets(folder / "secret"), theft_in(folder / "secret")) == ([NEW], None)
+    assert (read_secrets(folder / "secret"), theft_note_in(folder / "secret")) == ([NEW], None)
 
 
 def test_the_note_of_a_theft_never_calls_a_later_secret_stolen(tmp_path: Path) -> None:
     keys = end_guard(keys_in(tmp_path / "lb-1", STOLEN, NEW, theft=THEFT))
     keys.use(keys.install(ClusterSecret(b"l" * 32)), live=(), force=False)
-    assert theft_in(tmp_path / "lb-1/secret") is None
+    assert theft_note_in(tmp_path / "lb-1/secret") is None
 
 
 async def test_a_node_that_gets_the_code_late_applies_the_push_from_after_the_theft(
@@ -257,7 +266,7 @@ async def test_a_node_that_gets_the_code_late_applies_the_push_from_after_the_th
 
     file = cluster.agreed.file
     assert file is not None
-    assert withdrawn(AgreedFile(1, file._replace(packed=b"other")), NEW).file is None
+    assert forget_untrusted_pushes(AgreedFile(1, file._replace(packed=b"other")), NEW).file is None
 
 
 async def test_a_push_names_members_that_are_unreachable_or_too_old(
@@ -280,7 +289,7 @@ async def test_a_hanging_member_fails_the_push_unless_it_is_declared_dead(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
-    third.is_deaf = True
+    third.has_write_failed = True
     with pytest.raises(AdminError) as caught:
         await first.push()
     assert caught.value.faults == ("lb-3: did not finish checking the file within 75 s",)
@@ -296,7 +305,7 @@ async def test_a_proposal_is_dropped_when_the_pushing_member_dies(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, third = cluster.members.values()
-    third.is_deaf = True
+    third.has_write_failed = True
     async with running_tasks(first.push):
         await trio.sleep(3)
         first.is_cut_off = True
@@ -306,7 +315,7 @@ async def test_a_proposal_is_dropped_when_the_pushing_member_dies(
     cluster.live.remove(first.name)
     await trio.sleep(2)
     assert cluster.agreed.proposed is None
-    third.is_deaf = False
+    third.has_write_failed = False
     await second.push()
     assert cluster.all_use(NEW_FILE, first.name)
 
@@ -315,19 +324,19 @@ async def test_a_member_cut_off_during_a_push_applies_the_file_later(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, third = cluster.members.values()
-    third.is_deaf = True
+    third.has_write_failed = True
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first.push)
         await trio.sleep(3)
-        second.is_cut_off = second.is_deaf = True
+        second.is_cut_off = second.has_write_failed = True
         cluster.live.remove(second.name)
-        third.is_deaf = False
+        third.has_write_failed = False
     assert cluster.all_use(NEW_FILE, second.name)
     await trio.sleep(300)
     assert second.file.digest == digest_of(MINIMAL.encode())
     second.is_cut_off = False
     cluster.greet(second)
-    await trio.sleep(common_file.UNSEEN_S + common_file.CHECK_EVERY_S)
+    await trio.sleep(common_file.READ_RETRY_S + common_file.CHECK_EVERY_S)
     assert cluster.all_use(NEW_FILE)
 
 
@@ -344,7 +353,7 @@ async def test_losing_the_majority_during_a_push_is_reported_and_changes_nothing
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
-    third.is_deaf = True
+    third.has_write_failed = True
 
     async def push() -> None:
         with pytest.raises(AdminError, match="the majority was lost during the push"):
@@ -354,7 +363,7 @@ async def test_losing_the_majority_during_a_push_is_reported_and_changes_nothing
         nursery.start_soon(push)
         await trio.sleep(3)
         first.is_cut_off = True
-        third.is_deaf = False
+        third.has_write_failed = False
     first.is_cut_off = False
     await trio.sleep(pushing.TRIAL_S_MAX + 60)
     assert cluster.agreed.proposed is None
@@ -366,17 +375,17 @@ async def test_a_missed_push_that_a_member_refuses_is_reported_and_retried(
 ) -> None:
     first, _, third = cluster.members.values()
     cluster.live.remove(third.name)
-    third.is_deaf = third.is_cut_off = True
+    third.has_write_failed = third.is_cut_off = True
     await first.push()
-    third.refusal, third.is_deaf, third.is_cut_off = ["x" * 20_000, "y"], False, False
+    third.refusal, third.has_write_failed, third.is_cut_off = ["x" * 20_000, "y"], False, False
     cluster.live.append(third.name)
     cluster.greet(third)
     await trio.sleep(common_file.CHECK_EVERY_S)
-    told = first.pushing.differing()
-    assert told == {"lb-3": f"push 1: this node refuses it; {'x' * FAULT_CHARACTERS_MAX}; y"}
+    told = first.pushing.differing_members()
+    assert told == {"lb-3": f"push 1: this node refuses it; {'x' * ERROR_CHARACTERS_MAX}; y"}
     third.refusal = []
-    await trio.sleep(common_file.AGAIN_S + 1)
-    assert first.pushing.differing() == {}
+    await trio.sleep(common_file.APPLY_RETRY_S + 1)
+    assert first.pushing.differing_members() == {}
     assert cluster.all_use(NEW_FILE)
 
 
@@ -404,15 +413,15 @@ async def test_a_new_node_applies_a_push_only_if_the_members_still_run_it(
         "own": RunningConfig(1, new.file.digest),
         "third": RunningConfig(1, b"third"),
         "missed": RunningConfig(0, new.file.digest),
-        "waiting": RunningConfig(1, new.file.digest, (common_file.TO_UPGRADE,)),
+        "waiting": RunningConfig(1, new.file.digest, (common_file.NEEDS_UPGRADE_MESSAGE,)),
     }
     async with running_tasks(new.common.run):
         for name, word in zip(NAMES, members_run.split(), strict=True):
             await trio.sleep(1)  # The first report alone must not decide.
-            new.hear(name, common_file.RUNNING, reports[word])
-        await new.common.catch_up()
+            new.hear(name, common_file.RUNNING_CONFIG, reports[word])
+        await new.common.wait_until_caught_up()
     assert new.file.path.read_bytes() == (NEW_FILE if is_applied else MINIMAL.encode())
-    assert start().common.running.number == (1 if is_applied or "own" in members_run else 0)
+    assert start().common.running_config.number == (1 if is_applied or "own" in members_run else 0)
 
 
 @pytest.mark.parametrize("has_record", [False, True])
@@ -424,14 +433,14 @@ async def test_a_returning_node_keeps_an_earlier_push_only_if_members_went_back_
         await cluster.members[NAMES[0]].push(content)
     (folder := tmp_path / "lb-4").mkdir()
     if has_record:
-        taken_file(folder, LABEL).save((1, digest_of(MINIMAL.encode())))
+        push_record_file(folder, LABEL).save((1, digest_of(MINIMAL.encode())))
     away = Member(NodeName("lb-4"), cluster, folder)
     report = RunningConfig(2, away.file.digest if is_undone else b"edited")
     for name in NAMES:
-        away.hear(name, common_file.RUNNING, report)
+        away.hear(name, common_file.RUNNING_CONFIG, report)
     async with running_tasks(away.common.run):
-        await away.common.catch_up()
-    assert away.file.has(NEW_FILE) != is_undone
+        await away.common.wait_until_caught_up()
+    assert away.file.has_content(NEW_FILE) != is_undone
 
 
 def freeze_clocks(cluster: Cluster, *, ahead_s: int) -> None:
@@ -448,10 +457,10 @@ async def test_a_returning_node_gives_up_a_file_from_before_the_first_push(
     await cluster.members[NAMES[0]].push()
     away = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
     for name in NAMES:
-        away.hear(name, common_file.RUNNING, RunningConfig(1, b"edited"))
+        away.hear(name, common_file.RUNNING_CONFIG, RunningConfig(1, b"edited"))
     nursery.start_soon(away.common.run)
-    await away.common.catch_up()
-    assert away.file.has(NEW_FILE)
+    await away.common.wait_until_caught_up()
+    assert away.file.has_content(NEW_FILE)
 
 
 @pytest.mark.parametrize("live", [1, 2, 3])
@@ -465,9 +474,9 @@ async def test_a_push_that_the_members_have_undone_does_not_return_with_their_ne
     nursery.start_soon(away.common.run)
     for digest in (away.file.digest, b"edited"):
         for name in cluster.live:
-            away.hear(name, common_file.RUNNING, RunningConfig(1, digest))
+            away.hear(name, common_file.RUNNING_CONFIG, RunningConfig(1, digest))
         await trio.sleep(common_file.REPORTS_S_MAX + 2)
-    assert away.common.running[:2] == (int(live > 1), digest_of(MINIMAL.encode()))
+    assert away.common.running_config[:2] == (int(live > 1), digest_of(MINIMAL.encode()))
 
 
 @pytest.mark.parametrize("are_dead", [False, True])
@@ -477,15 +486,19 @@ async def test_one_report_does_not_make_a_node_skip_a_push_for_good(
     await cluster.members[NAMES[0]].push()
     cluster.live = NAMES[:1] if are_dead else [*NAMES]
     new = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
-    new.hear(NAMES[0], common_file.RUNNING, RunningConfig(1, new.file.digest))
+    new.hear(NAMES[0], common_file.RUNNING_CONFIG, RunningConfig(1, new.file.digest))
     nursery.start_soon(new.common.run)
     await trio.sleep(common_file.REPORTS_S_MAX + 2)
-    assert new.common.running == (0, digest_of(MINIMAL.encode()), (common_file.NOT_RUN,))
+    assert new.common.running_config == (
+        0,
+        digest_of(MINIMAL.encode()),
+        (common_file.SKIPPED_MESSAGE,),
+    )
     cluster.live = [*NAMES]
     for name in NAMES[1:]:
-        new.hear(name, common_file.RUNNING, cluster.members[name].common.running)
+        new.hear(name, common_file.RUNNING_CONFIG, cluster.members[name].common.running_config)
     await trio.sleep(2)
-    assert new.common.running == RunningConfig(1, digest_of(NEW_FILE))
+    assert new.common.running_config == RunningConfig(1, digest_of(NEW_FILE))
 
 
 @pytest.mark.parametrize("is_edited", [False, True])
@@ -498,11 +511,11 @@ async def test_without_reports_a_node_keeps_only_a_file_that_is_newer_than_the_p
     os.utime(new.file.path, (0, 0))
     nursery.start_soon(new.common.run)
     await trio.sleep(common_file.REPORTS_S_MAX + 2)
-    assert new.file.has(NEW_FILE) != is_edited
-    assert new.common.running.faults == ((common_file.NOT_RUN,) if is_edited else ())
+    assert new.file.has_content(NEW_FILE) != is_edited
+    assert new.common.running_config.faults == ((common_file.SKIPPED_MESSAGE,) if is_edited else ())
     cluster.greet(new)
     await trio.sleep(2)
-    assert new.common.running == RunningConfig(1, digest_of(NEW_FILE))
+    assert new.common.running_config == RunningConfig(1, digest_of(NEW_FILE))
 
 
 WITH_USERS = MINIMAL.replace(
@@ -523,22 +536,22 @@ async def test_files_come_with_the_configuration_to_all_members_or_to_none(
     first, second, third = cluster.members.values()
     third.refusal = ["a port is taken"]
     with pytest.raises(AdminError) as caught:
-        await first.push(WITH_USERS, beside={"lists/users": ALI})
+        await first.push(WITH_USERS, attachments={"lists/users": ALI})
     assert caught.value.faults == ("lb-3: a port is taken",)
     await trio.sleep(2)
     assert users_at(cluster) == [None] * 3
     assert not (first.file.path.parent / "lists").exists()
 
     third.refusal = []
-    told = await first.push(WITH_USERS, beside={"lists/users": ALI})
+    told = await first.push(WITH_USERS, attachments={"lists/users": ALI})
     assert (told.taken_by, users_at(cluster)) == (tuple(NAMES), [ALI] * 3)
     assert (first.file.path.parent / "lists/users").stat().st_mode & 0o777 == 0o640
 
     # Another list of users, and the same configuration.
-    told = await second.push(WITH_USERS, beside={"lists/users": BEA})
+    told = await second.push(WITH_USERS, attachments={"lists/users": BEA})
     assert (told.number, told.taken_by, users_at(cluster)) == (2, tuple(NAMES), [BEA] * 3)
     with pytest.raises(AdminError) as caught:
-        await first.push(WITH_USERS, beside={"lists/users": b"no user"})
+        await first.push(WITH_USERS, attachments={"lists/users": b"no user"})
     assert "lists/users, line 1" in caught.value.faults[0]
     assert users_at(cluster) == [BEA] * 3
 
@@ -547,19 +560,19 @@ async def test_a_hand_edited_file_is_kept_or_backed_up_on_a_forced_push(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, _ = cluster.members.values()
-    await first.push(WITH_USERS, beside={"lists/users": ALI})
+    await first.push(WITH_USERS, attachments={"lists/users": ALI})
     place = second.file.path.parent / "lists/users"
     place.write_bytes(ALI + BEA)
     # A push that does not change it leaves it alone.
     more = WITH_USERS + b"# more"
-    await first.push(more, beside={"lists/users": ALI})
+    await first.push(more, attachments={"lists/users": ALI})
     assert users_at(cluster) == [ALI, ALI + BEA, ALI]
     with pytest.raises(AdminError) as caught:
-        await first.push(more, beside={"lists/users": BEA})
+        await first.push(more, attachments={"lists/users": BEA})
     assert caught.value.faults == (
         f"lb-2: {place} was edited on that node after push 2; --force replaces it and keeps a copy",
     )
-    await first.push(more, beside={"lists/users": BEA}, is_forced=True)
+    await first.push(more, attachments={"lists/users": BEA}, is_forced=True)
     assert users_at(cluster) == [BEA] * 3
     assert {each.name for each in place.parent.iterdir()} == {"users", "users.before-push-3"}
     assert (place.parent / "users.before-push-3").read_bytes() == ALI + BEA
@@ -571,8 +584,8 @@ async def test_a_returning_member_takes_pushed_files_but_keeps_newer_local_ones(
     first, second, third = cluster.members.values()
     for member in (second, third):
         cluster.live.remove(member.name)
-        member.is_deaf = member.is_cut_off = True
-    await first.push(WITH_USERS, beside={"lists/users": ALI})
+        member.has_write_failed = member.is_cut_off = True
+    await first.push(WITH_USERS, attachments={"lists/users": ALI})
     more = WITH_USERS + b"# from where the list is not"
     await first.push(more)
     place = third.file.path.parent / "lists/users"
@@ -581,7 +594,7 @@ async def test_a_returning_member_takes_pushed_files_but_keeps_newer_local_ones(
     later_s = third.clock_ms() / 1_000 + 1_000
     os.utime(place, (later_s, later_s))
     for member in (second, third):
-        member.is_deaf = member.is_cut_off = False
+        member.has_write_failed = member.is_cut_off = False
         cluster.live.append(member.name)
         cluster.greet(member)
     await trio.sleep(common_file.CHECK_EVERY_S + 1)
@@ -595,7 +608,7 @@ async def test_a_push_with_files_names_members_that_are_too_old_for_them(
     first = cluster.members[NAMES[0]]
     cluster.old = {NAMES[2]}
     with pytest.raises(AdminError) as caught:
-        await first.push(WITH_USERS, beside={"lists/users": ALI})
+        await first.push(WITH_USERS, attachments={"lists/users": ALI})
     (fault,) = caught.value.faults
     assert fault.startswith("lb-3: runs meshlb 0.1.0, which cannot receive files with a push")
     assert "copy lists/users to each node and push --without-files" in fault
@@ -624,25 +637,25 @@ async def test_a_push_cannot_write_outside_the_folder_or_over_the_own_file(
     first = cluster.members[NAMES[0]]
     named = WITH_USERS.replace(b"lists/users", name.encode()) if "/" in name else NEW_FILE
     with pytest.raises(AdminError) as caught:
-        await first.push(named, beside={name: ALI})
+        await first.push(named, attachments={name: ALI})
     assert name in caught.value.faults[0]
     assert not (first.file.path.parent / name).is_file()
 
 
 async def test_remembered_proposals_are_bounded(mock_clock: MockClock, cluster: Cluster) -> None:
     first = cluster.members[NAMES[0]]
-    for number in range(common_file.ANSWERS_MAX + 5):
-        first.hear(NAMES[1], common_file.PROPOSED, FileProposal(b"%d" % number, False, False))
+    for number in range(common_file.REPLIES_MAX + 5):
+        first.hear(NAMES[1], common_file.PROPOSAL, FileProposal(b"%d" % number, False, False))
     await trio.sleep(1)
-    assert len(first.common._answers) == common_file.ANSWERS_MAX
+    assert len(first.common._replies) == common_file.REPLIES_MAX
     assert cluster.all_use(MINIMAL.encode())
 
 
 async def test_remembered_members_are_bounded(mock_clock: MockClock, cluster: Cluster) -> None:
     first = cluster.members[NAMES[0]]
-    for number in range(common_file.RUNNING_MAX + 5):
-        first.hear(NodeName(f"x{number}"), common_file.RUNNING, RunningConfig())
-    assert 0 < len(first.common.heard) <= common_file.RUNNING_MAX
+    for number in range(common_file.REPORTERS_MAX + 5):
+        first.hear(NodeName(f"x{number}"), common_file.RUNNING_CONFIG, RunningConfig())
+    assert 0 < len(first.common.ever_reported) <= common_file.REPORTERS_MAX
 
 
 async def test_a_proposal_is_dropped_once_its_time_is_over(
@@ -652,9 +665,11 @@ async def test_a_proposal_is_dropped_once_its_time_is_over(
     file = PushedFile.of(b"a", NEW_FILE, by="me", asked=first.name)
     now_ms = first.clock_ms()
     until_ms = now_ms + 30_000
-    step = partial(proposed, file=file, now_ms=now_ms, until_ms=until_ms, is_live=lambda name: True)
-    await first.common.change(step)
-    second.hear(first.name, common_file.PROPOSED, FileProposal(b"a", False, False))
+    step = partial(
+        propose_push, file=file, now_ms=now_ms, until_ms=until_ms, is_live=lambda name: True
+    )
+    await first.common.update_agreed(step)
+    second.hear(first.name, common_file.PROPOSAL, FileProposal(b"a", False, False))
     await trio.sleep(29)
     assert cluster.agreed.proposed is not None
     await trio.sleep(3)
@@ -666,9 +681,9 @@ async def test_a_damaged_record_of_the_last_push_is_treated_as_empty(
 ) -> None:
     await cluster.members[NAMES[0]].push()
     path = tmp_path / NAMES[0] / "pushed"
-    assert taken_file(path.parent, LABEL).load() == (1, digest_of(NEW_FILE))
+    assert push_record_file(path.parent, LABEL).load() == (1, digest_of(NEW_FILE))
     path.write_bytes(path.read_bytes()[:-40])
-    assert common_file._loaded(taken_file(path.parent, LABEL)) is None
+    assert common_file._load_push_record(push_record_file(path.parent, LABEL)) is None
 
 
 async def test_a_stopped_member_does_not_check_proposals(
@@ -678,15 +693,15 @@ async def test_a_stopped_member_does_not_check_proposals(
     first = cluster.members[NAMES[0]]
     async with running_tasks(first.common.run):
         await trio.testing.wait_all_tasks_blocked()
-    first.hear(NAMES[1], common_file.PROPOSED, FileProposal(b"a", False, False))
-    assert first.common._answers == {}
+    first.hear(NAMES[1], common_file.PROPOSAL, FileProposal(b"a", False, False))
+    assert first.common._replies == {}
 
 
 async def test_a_member_reports_no_more_faults_than_a_message_takes(
     mock_clock, cluster: Cluster
 ) -> None:
     first, second, _ = cluster.members.values()
-    second.refusal = [f"{number:100}" for number in range(FAULTS_BYTES_MAX // 50)]
+    second.refusal = [f"{number:100}" for number in range(ERRORS_BYTES_MAX // 50)]
     with pytest.raises(AdminError) as caught:
         await first.push()
     assert "and more" in caught.value.faults[-1]
@@ -704,7 +719,7 @@ async def test_a_push_that_loses_the_majority_before_its_decision_ends(
         await try_out(*arguments, **options)
 
     second.try_out = cut_off_the_first
-    with trio.fail_after(2 * DECIDE_S_MAX), pytest.raises(AdminError, match="majority was lost"):
+    with trio.fail_after(2 * COMMIT_S_MAX), pytest.raises(AdminError, match="majority was lost"):
         await first.push()
 
 
@@ -719,17 +734,17 @@ async def test_a_push_names_a_member_that_never_applies_the_file(
         await trio.sleep_forever()
 
     second.try_out = hang
-    with trio.fail_after(2 * FOLLOW_S_MAX):
+    with trio.fail_after(2 * APPLY_S_MAX):
         assert (await first.push()).waiting_for == (second.name,)
 
 
 async def test_a_proposal_expires_soon_after_its_trial(mock_clock, cluster: Cluster) -> None:
     first, _, third = cluster.members.values()
-    third.is_deaf = True
+    third.has_write_failed = True
     async with running_tasks(first.push):
         await trio.sleep(2)
         assert (
-            0 < cluster.agreed.until_ms - first.clock_ms() <= 1_000 * (TRIAL_S_MAX + DECIDE_S_MAX)
+            0 < cluster.agreed.until_ms - first.clock_ms() <= 1_000 * (TRIAL_S_MAX + COMMIT_S_MAX)
         )
 
 
@@ -737,11 +752,11 @@ async def test_a_cancelled_push_ends_even_if_the_voters_do_not_answer(
     mock_clock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
-    third.is_deaf = True
+    third.has_write_failed = True
     waited_out = []
 
     async def hang(key: bytes, change: Change[Any]) -> None:
-        await trio.sleep(4 * DROP_S_MAX)
+        await trio.sleep(4 * ABORT_S_MAX)
         waited_out.append(key)
         raise ValuesError("TRYAGAIN", "no answer")
 
@@ -756,7 +771,7 @@ async def test_a_member_that_cannot_learn_the_decision_gives_the_file_up(
     mock_clock, cluster: Cluster, cut_after_s: int
 ) -> None:
     first, second, third = cluster.members.values()
-    third.is_deaf = True
+    third.has_write_failed = True
     decisions = []
 
     async def refuse(key: bytes, change: Change[Any]) -> None:
@@ -772,7 +787,7 @@ async def test_a_member_that_cannot_learn_the_decision_gives_the_file_up(
     async with running_tasks(first.push):
         await trio.sleep(2)
         second.change = refuse
-    mock_clock.jump(TRIAL_S_MAX + DECIDE_S_MAX + common_file.HOLD_S_MAX)
+    mock_clock.jump(TRIAL_S_MAX + COMMIT_S_MAX + common_file.HOLD_S_MAX)
     await trio.sleep(2)
     assert decisions == [False]
 
@@ -781,9 +796,9 @@ async def test_a_member_starts_even_if_it_cannot_fetch_the_newer_file(
     tmp_path: Path, autojump_clock
 ) -> None:
     first = Cluster(tmp_path).members[NAMES[0]]
-    first.hear(NAMES[1], common_file.RUNNING, RunningConfig(number=1))
+    first.hear(NAMES[1], common_file.RUNNING_CONFIG, RunningConfig(number=1))
     with trio.fail_after(common_file.CATCH_UP_S_MAX + 1):
-        await first.common.catch_up()
+        await first.common.wait_until_caught_up()
 
 
 @pytest.mark.parametrize("origin", ["pushed", "by hand", "removed"])
@@ -795,11 +810,13 @@ async def test_replaced_content_returns_only_by_force(
         (second.file.path.parent / "lists").mkdir()
         (second.file.path.parent / "lists/users").write_bytes(ALI)
     else:
-        await first.push(WITH_USERS, beside={"lists/users": ALI})
+        await first.push(WITH_USERS, attachments={"lists/users": ALI})
     await (
-        first.push() if origin == "removed" else first.push(WITH_USERS, beside={"lists/users": BEA})
+        first.push()
+        if origin == "removed"
+        else first.push(WITH_USERS, attachments={"lists/users": BEA})
     )
-    stale = partial(second.push, WITH_USERS + b"# more", beside={"lists/users": ALI})
+    stale = partial(second.push, WITH_USERS + b"# more", attachments={"lists/users": ALI})
     with pytest.raises(AdminError) as caught:
         await stale()
     assert "outdated" in f"{caught.value.code} {caught.value.faults}"
@@ -814,7 +831,9 @@ async def test_a_file_that_all_members_have_is_not_listed_as_changed(
         for member in have_it:
             (member.file.path.parent / "lists").mkdir(exist_ok=True)
             (member.file.path.parent / "lists/users").write_bytes(users)
-        assert (await first.push(WITH_USERS, beside={"lists/users": users})).changed == (changed,)
+        assert (await first.push(WITH_USERS, attachments={"lists/users": users})).changed == (
+            changed,
+        )
 
 
 async def test_after_a_theft_no_old_checkout_brings_its_password_back(
@@ -822,7 +841,7 @@ async def test_after_a_theft_no_old_checkout_brings_its_password_back(
 ) -> None:
     async def push(password: bytes, edit: bytes = b"") -> None:
         await cluster.members[NAMES[0]].push(
-            WITH_CREDENTIALS.encode() + edit, beside={"password": password}
+            WITH_CREDENTIALS.encode() + edit, attachments={"password": password}
         )
 
     configs = [each.file.path for each in cluster.members.values()]
@@ -855,10 +874,10 @@ async def test_an_outdated_included_file_is_refused_next_to_a_new_one(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     push = partial(cluster.members[NAMES[0]].push, b'include = ["d/*.toml"]\n' + NEW_FILE)
-    await push(beside={"d/a.toml": b"# 1", "d/b.toml": b"# 1"})
-    await push(beside={"d/a.toml": b"# 2", "d/b.toml": b"# 1"})
+    await push(attachments={"d/a.toml": b"# 1", "d/b.toml": b"# 1"})
+    await push(attachments={"d/a.toml": b"# 2", "d/b.toml": b"# 1"})
     with pytest.raises(AdminError, match=r"d/a\.toml: this is the file of an earlier"):
-        await push(beside={"d/a.toml": b"# 1", "d/b.toml": b"# 2"})
+        await push(attachments={"d/a.toml": b"# 1", "d/b.toml": b"# 2"})
 
 
 async def test_members_of_one_release_are_compared_without_a_push(
@@ -866,10 +885,10 @@ async def test_members_of_one_release_are_compared_without_a_push(
 ) -> None:
     first, second, _ = members = cluster.members.values()
     for member in members:
-        member.common.tables.use({"cluster": b"", "pool.app": member.name.encode()})
+        member.common.tables.set_own_digests({"cluster": b"", "pool.app": member.name.encode()})
     mock_clock.jump(SETTLE_S)
     expected = {"lb-2": "it differs from lb-1 in pool.app"}
-    assert first.pushing.differing() == second.pushing.differing() == expected
+    assert first.pushing.differing_members() == second.pushing.differing_members() == expected
 
 
 async def test_a_member_whose_stream_has_closed_is_not_said_to_use_another_file(
@@ -878,11 +897,13 @@ async def test_a_member_whose_stream_has_closed_is_not_said_to_use_another_file(
     first, _, third = cluster.members.values()
     await first.push()
     first.closed(third.name)  # It was killed, and nobody has declared it dead yet.
-    assert first.pushing.differing() == {}
+    assert first.pushing.differing_members() == {}
     cluster.old.add(third.name)
-    assert first.pushing.differing() == {}
-    first.common.heard.remove(third.name)  # A release without pushes never reports its file.
-    assert [*first.pushing.differing()] == [third.name]
+    assert first.pushing.differing_members() == {}
+    first.common.ever_reported.remove(
+        third.name
+    )  # A release without pushes never reports its file.
+    assert [*first.pushing.differing_members()] == [third.name]
 
 
 async def test_equal_files_that_a_tool_wrote_after_a_push_are_no_finding(
@@ -893,8 +914,11 @@ async def test_equal_files_that_a_tool_wrote_after_a_push_are_no_finding(
     for member, named in zip(cluster.members.values(), (NAMES[:1], NAMES[:2], []), strict=True):
         member.file.path.write_text(MINIMAL)
         member.file.load()
-        member.common.file_changed()
-        assert ([*first.pushing.differing()], first.pushing.is_in_force) == (named, not named)
+        member.common.on_file_changed()
+        assert ([*first.pushing.differing_members()], first.pushing.runs_shared_file) == (
+            named,
+            not named,
+        )
 
 
 @pytest.mark.parametrize("is_pushed", [False, True])
@@ -907,10 +931,10 @@ async def test_different_redis_passwords_are_a_finding(
     named = {"lb-2": "it differs from lb-1 in the Redis password"}
     for other, expected in (("other", named), ("same", {})):
         for member, password in ((first, "same"), (second, other)):
-            member.file.tables, member.credentials.redis_password = {"redis": b""}, password
+            member.file.table_digests, member.credentials.redis_password = {"redis": b""}, password
             member.common.compare_tables()
         mock_clock.jump(SETTLE_S)
-        assert first.pushing.differing() == expected
+        assert first.pushing.differing_members() == expected
 
 
 @pytest.mark.plants_bug
@@ -931,10 +955,10 @@ async def test_a_member_that_fails_after_the_decision_tries_again(
     first, _, third = cluster.members.values()
 
     def fail_once() -> None:
-        del third.common.file_changed
+        del third.common.on_file_changed
         raise ConfigError(["internal error"])
 
-    third.common.file_changed = fail_once
+    third.common.on_file_changed = fail_once
     await first.push()
     assert cluster.all_use(NEW_FILE)
 
@@ -948,12 +972,12 @@ async def test_a_partly_applied_push_is_retried_with_pauses(
     def fail_three_times() -> None:
         tried_at.append(trio.current_time())
         if len(tried_at) == 3:
-            del third.common.file_changed
+            del third.common.on_file_changed
         third.common.wake()  # As a node does when it has applied credentials.
         raise PartlyAppliedError
 
-    third.common.file_changed = fail_three_times
+    third.common.on_file_changed = fail_three_times
     await first.push()
-    await trio.sleep(3 * AGAIN_S)
-    assert tried_at[2] - tried_at[1] > AGAIN_S / 2
+    await trio.sleep(3 * APPLY_RETRY_S)
+    assert tried_at[2] - tried_at[1] > APPLY_RETRY_S / 2
     assert cluster.all_use(NEW_FILE)

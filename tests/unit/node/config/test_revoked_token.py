@@ -6,7 +6,7 @@ from unittest.mock import MagicMock
 import msgpack
 import pytest
 
-from meshlb.admin.commands.invitations import files_beside, inviting_secret
+from meshlb.admin.commands.invitations import collect_node_files, inviting_secret
 from meshlb.admin.commands.inviting import Inviter
 from meshlb.config import load
 from meshlb.config.credential_files import known_revoked
@@ -39,7 +39,7 @@ def test_invitations_that_were_made_with_the_token_stay_invalid(node: MagicMock)
 
 
 async def test_the_next_process_refuses_the_token(node: MagicMock) -> None:
-    sent = msgpack.packb(Node._state(node).pack(), default=lambda mock: None)
+    sent = msgpack.packb(Node._collect_state(node).pack(), default=lambda mock: None)
     node.parts.state = NodeState.of(MagicMock(payload=msgpack.unpackb(sent)))
     assert Node._new_reloader(node).credentials.admin_token not in (None, "first")
 
@@ -65,6 +65,8 @@ async def test_an_invited_machine_learns_that_the_token_is_revoked(node: MagicMo
     config = node.parts.config.path
     assert NodeSecrets.read(node.settings).admin_token == "first"
     parts = MagicMock(file=node.parts.config, reloader=node.reloader)
-    files = Inviter(None, parts, tuple)._with_revoked(files_beside(config, "10.0.0.1"))
+    files = Inviter(None, parts, tuple)._with_revoked_credentials(
+        collect_node_files(config, "10.0.0.1")
+    )
     config.with_name("token.replaced").write_bytes(files.content["token.replaced"][1])
     assert NodeSecrets.read(node.settings).admin_token not in (None, "first")

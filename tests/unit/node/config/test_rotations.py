@@ -15,21 +15,25 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from meshlb.config import load
 from meshlb.config.certificates.issuer import new_authority
 from meshlb.config.credential_files import HISTORY_MAX
-from meshlb.config.kept_files import kept_if_needed
+from meshlb.config.kept_files import with_snapshots_if_needed
 from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError
 from meshlb.model import NodeName
-from meshlb.monitoring.rules.reloads import of_changes
-from meshlb.node.config.common_file import AGAIN_S
-from meshlb.node.config.pushed_files import brought, missed, with_present_credentials
+from meshlb.monitoring.rules.reloads import config_change_findings
+from meshlb.node.config.common_file import APPLY_RETRY_S
+from meshlb.node.config.pushed_files import (
+    attachment_writes,
+    missed_attachment_writes,
+    with_current_credentials,
+)
 from meshlb.node.config.reloading import PartlyAppliedError
 from meshlb.node.config.rotations import (
     OVERDUE_MS,
     CredentialRotator,
     Rotation,
     RotationQuery,
-    repacked,
+    pack_rotations,
     rotated,
     with_rotation,
     write_rotated,
@@ -55,8 +59,8 @@ def config(tmp_path: Path) -> Path:
 
 
 def test_a_node_follows_all_rotations_that_it_has_missed(config: Path) -> None:
-    first = Rotation.of(in_force(config, "token"), 1)._replace(is_finished=True)
-    second = Rotation.of(rotated(in_force(config, "token"), (first,))[0], 2)
+    first = Rotation.generate(in_force(config, "token"), 1)._replace(is_finished=True)
+    second = Rotation.generate(rotated(in_force(config, "token"), (first,))[0], 2)
     config.with_name("token").write_bytes(b"\xef\xbb\xbffirst\r\n")
     config.with_name("token").chmod(0o640)
     before = contents(config)
@@ -64,26 +68,26 @@ def test_a_node_follows_all_rotations_that_it_has_missed(config: Path) -> None:
     assert contents(config) == before
     apply_rotations(config, "token", first, second)
     file = in_force(config, "token")
-    assert (file.digest, file.earlier) == (second.new, first.new)
+    assert (file.digest, file.overlapping_digest) == (second.new, first.new)
     assert file.path.stat().st_mode & 0o777 == 0o640
     apply_rotations(config, "token", first, second._replace(is_finished=True))
     apply_rotations(config, "token", first, second)  # The stores were restored from a snapshot.
-    assert in_force(config, "token").earlier is None
+    assert in_force(config, "token").overlapping_digest is None
 
 
 def test_a_token_of_its_own_stays_and_cannot_open_the_new_one(config: Path) -> None:
-    rotation = Rotation.of(in_force(config, "token"), 1)
+    rotation = Rotation.generate(in_force(config, "token"), 1)
     apply_rotations(config, "token", rotation)
     config.with_name("token").write_text("mine")
     apply_rotations(config, "token", rotation)
     own = in_force(config, "token")
-    assert (own.content, own.earlier) == (b"mine", None)
+    assert (own.content, own.overlapping_digest) == (b"mine", None)
     with pytest.raises(ValueError, match="copy that file"):
-        rotation.content_after(own)
+        rotation.decrypt_new_content(own)
 
 
 def test_the_digest_of_a_long_credential_does_not_open_its_successor(config: Path) -> None:
-    rotation = Rotation.of(file := in_force(config, "ca"), 1)
+    rotation = Rotation.generate(file := in_force(config, "ca"), 1)
 
     def opened(key: bytes, message: bytes) -> bytes:
         cipher = AESGCM(hmac.digest(key, message, "sha256"))
@@ -95,8 +99,8 @@ def test_the_digest_of_a_long_credential_does_not_open_its_successor(config: Pat
 
 
 def test_a_read_only_file_that_has_the_new_token_is_not_a_fault(config: Path) -> None:
-    rotation = Rotation.of(file := in_force(config, "token"), 1)._replace(is_finished=True)
-    file.path.write_bytes(rotation.content_after(file))
+    rotation = Rotation.generate(file := in_force(config, "token"), 1)._replace(is_finished=True)
+    file.path.write_bytes(rotation.decrypt_new_content(file))
     file.path.chmod(0o440)
     before = contents(config)
     apply_rotations(config, "token", rotation)
@@ -106,13 +110,13 @@ def test_a_read_only_file_that_has_the_new_token_is_not_a_fault(config: Path) ->
 def test_a_member_keeps_its_files_so_that_a_rotation_applies_no_staged_one(config: Path) -> None:
     cluster = f'[cluster]\nname = "c"\nbind = "127.0.0.1:7946"\nsecrets = ["{new_secret()}"]'
     config.write_text(WITH_CREDENTIALS + cluster)
-    settings = kept_if_needed(load(config))
+    settings = with_snapshots_if_needed(load(config))
     config.with_name("password").write_text("staged")
     assert NodeSecrets.read(settings).redis_password == "hush"
 
 
 def test_the_first_of_two_rotations_stays_and_the_oldest_is_forgotten(config: Path) -> None:
-    first, second = (Rotation.of(in_force(config, "token"), 1) for _ in range(2))
+    first, second = (Rotation.generate(in_force(config, "token"), 1) for _ in range(2))
     assert with_rotation(second, (first,)) == (first,)
     full = tuple(Rotation("ca", b"%d" % it, b"", is_finished=True) for it in range(HISTORY_MAX))
     assert with_rotation(first, full) == (*full[1:], first)
@@ -122,12 +126,12 @@ def test_an_edit_that_is_not_in_force_is_not_overwritten(config: Path) -> None:
     file = in_force(config, "token")
     file.path.write_text("edited")
     with pytest.raises(ConfigError, match="was edited"):
-        write_rotated(config, load(config), file, (Rotation.of(file, 1),), is_trial=False)
+        write_rotated(config, load(config), file, (Rotation.generate(file, 1),), is_trial=False)
 
 
 @pytest.mark.parametrize("renames", [1, 2, 3])
 def test_a_crash_while_finishing_leaves_only_the_new_ca(config: Path, renames: int) -> None:
-    apply_rotations(config, "ca", rotation := Rotation.of(in_force(config, "ca"), 1))
+    apply_rotations(config, "ca", rotation := Rotation.generate(in_force(config, "ca"), 1))
     finished, rename, disks = rotation._replace(is_finished=True), os.replace, []
 
     def recorded(*names: str, **folders: int) -> None:
@@ -171,7 +175,7 @@ def test_a_file_with_another_purpose_or_owner_is_left_alone(
     config.write_text(text)
     before = in_force(config, label)
     with pytest.raises(ConfigError, match=reason):
-        apply_rotations(config, label, Rotation.of(before, 1))
+        apply_rotations(config, label, Rotation.generate(before, 1))
     assert any(f"{label}: NOT replaced" in line for line in replace_all(config))
     assert in_force(config, label) == before
 
@@ -179,23 +183,29 @@ def test_a_file_with_another_purpose_or_owner_is_left_alone(
 def test_no_push_brings_a_replaced_password_back_and_none_needs_force(config: Path) -> None:
     def pushed(password: bytes) -> PushedFile:
         beside = {"password": AttachedFile(password, 1 << 60)}
-        return PushedFile.of(b"", b"", by="me", asked=NodeName("lb-2"), beside=beside)
+        return PushedFile.of(b"", b"", by="me", asked=NodeName("lb-2"), attachments=beside)
 
     old, path = pushed(b"hush\n"), config.with_name("password")
     replace_all(config)
-    assert with_present_credentials(config, {"password": b"hush"}) == {
+    assert with_current_credentials(config, {"password": b"hush"}) == {
         "password": path.read_bytes()
     }
-    assert brought(config, old, 2, former={}, is_forced=True) == missed(config, old, 2) == {}
-    chosen = brought(config, pushed(b"chosen"), 2, former=old.beside, is_forced=False)
+    assert (
+        attachment_writes(config, old, 2, previous_attachments={}, is_forced=True)
+        == missed_attachment_writes(config, old, 2)
+        == {}
+    )
+    chosen = attachment_writes(
+        config, pushed(b"chosen"), 2, previous_attachments=old.attachments, is_forced=False
+    )
     assert chosen[path].content == b"chosen"
     path.write_text("an edit that nobody has pushed")
-    assert with_present_credentials(config, {"password": b"hush"}) == {}
+    assert with_current_credentials(config, {"password": b"hush"}) == {}
 
 
 def node_with_rotations(config: Path, *labels: str) -> Any:
     """Return all that a rotator needs, in a cluster that has begun to replace these credentials."""
-    value = Value(pack([Rotation.of(in_force(config, each), 1) for each in labels]), 0)
+    value = Value(pack([Rotation.generate(in_force(config, each), 1) for each in labels]), 0)
 
     async def change(key: bytes, step: Any) -> Any:
         return step(value)[1]
@@ -205,7 +215,7 @@ def node_with_rotations(config: Path, *labels: str) -> Any:
         broadcasts=silence,
         best_effort=silence,
         keys=None,
-        lacking=lambda feature: ["lb-3"],
+        members_lacking=lambda feature: ["lb-3"],
         file=SimpleNamespace(path=config),
         settings=load(config),
         credentials=NodeSecrets.read(load(config)),
@@ -228,7 +238,7 @@ async def test_a_read_only_file_with_the_new_token_does_not_block_the_finish(con
     finish = RotationQuery(rotation._replace(is_finished=True), is_trial=True)
     assert "read-only" in (await rotator._report(finish)).fault
     file.path.chmod(0o640)
-    file.path.write_bytes(rotation.content_after(file))
+    file.path.write_bytes(rotation.decrypt_new_content(file))
     file.path.chmod(0o440)
     node.credentials = NodeSecrets.read(load(config))
     assert await rotator._report(finish) == (True, "")
@@ -238,7 +248,7 @@ async def test_a_read_only_file_with_the_new_token_does_not_block_the_finish(con
 async def test_a_revoked_token_is_replaced_again_but_not_by_a_thiefs_rotation(
     config: Path, is_stolen: bool
 ) -> None:
-    rotation = Rotation.of(file := in_force(config, "token"), 1)._replace(is_finished=True)
+    rotation = Rotation.generate(file := in_force(config, "token"), 1)._replace(is_finished=True)
     if is_stolen:
         replace_all(config)
     else:
@@ -246,7 +256,7 @@ async def test_a_revoked_token_is_replaced_again_but_not_by_a_thiefs_rotation(
     file.path.write_bytes(file.content)
     node = node_with_rotations(config)
     node.change = AsyncMock(return_value=(rotation,))
-    node.use_files, node.broadcast_token = AsyncMock(), Mock()
+    node.apply_file_contents, node.broadcast_token = AsyncMock(), Mock()
     CredentialRotator(node, node, values=node, reloader=node)
     await node.follow_rotations()
     assert in_force(config, "token").digest == (rotation.old if is_stolen else rotation.new)
@@ -255,7 +265,7 @@ async def test_a_revoked_token_is_replaced_again_but_not_by_a_thiefs_rotation(
 def test_rotating_a_token_does_not_revoke_a_password_that_equals_it(config: Path) -> None:
     config.with_name("password").write_text("first")
     apply_rotations(
-        config, "token", Rotation.of(in_force(config, "token"), 1)._replace(is_finished=True)
+        config, "token", Rotation.generate(in_force(config, "token"), 1)._replace(is_finished=True)
     )
     assert NodeSecrets.read(load(config)).redis_password == "first"
 
@@ -281,7 +291,7 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
     assert rotator.overdue() == ()
     node.clock_ms = lambda: OVERDUE_MS + 2
     shown = {"overdue_rotations": rotator.overdue(), "failed_rotations": rotator.faults}
-    *_, forgotten, failed = of_changes(evidence_from({"config": shown}, ()))
+    *_, forgotten, failed = config_change_findings(evidence_from({"config": shown}, ()))
     assert forgotten.text == "`meshlb keys rotate ca` is not finished"
     assert "token is read-only" in failed.detail
     with pytest.raises(AdminError) as refusal:
@@ -298,7 +308,7 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
 def test_a_rotation_keeps_the_fields_of_a_later_release() -> None:
     begun, other = Rotation("token", b"a", b"b", False), Rotation("ca", b"c", b"d", False)
     finished = begun._replace(is_finished=True)
-    after = repacked((finished, other), msgpack.packb([[*begun, {"made-up": 1}]]))
+    after = pack_rotations((finished, other), msgpack.packb([[*begun, {"made-up": 1}]]))
     assert msgpack.unpackb(after) == [[*finished, {"made-up": 1}], [*other]]
 
 
@@ -308,21 +318,21 @@ async def test_a_partly_applied_rotation_is_a_fault_until_it_is_applied(config: 
         raise ConfigError(["partly applied"])
 
     node = node_with_rotations(config, "redis-password")
-    node.use_files, node.broadcast_token = AsyncMock(side_effect=fail_late), Mock()
+    node.apply_file_contents, node.broadcast_token = AsyncMock(side_effect=fail_late), Mock()
     rotator = CredentialRotator(node, node, values=node, reloader=node)
     for _ in range(2):
         await node.follow_rotations()
         assert rotator.faults == {"redis-password": "partly applied"}
-    node.use_files = AsyncMock()
+    node.apply_file_contents = AsyncMock()
     await node.follow_rotations()
-    assert (rotator.faults, node.use_files.await_count) == ({}, 1)
+    assert (rotator.faults, node.apply_file_contents.await_count) == ({}, 1)
 
 
 async def test_a_partly_applied_rotation_is_retried_with_pauses(mock_clock, config: Path) -> None:
     node = node_with_rotations(config, "redis-password")
-    node.use_files = AsyncMock(side_effect=PartlyAppliedError)
+    node.apply_file_contents = AsyncMock(side_effect=PartlyAppliedError)
     CredentialRotator(node, node, values=node, reloader=node)
-    for pause_s, attempts in (0, 1), (0, 1), (AGAIN_S + 1, 2):
+    for pause_s, attempts in (0, 1), (0, 1), (APPLY_RETRY_S + 1, 2):
         mock_clock.jump(pause_s)
         await node.follow_rotations()
-        assert node.use_files.await_count == attempts
+        assert node.apply_file_contents.await_count == attempts

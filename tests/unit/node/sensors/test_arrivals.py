@@ -28,10 +28,10 @@ NEARBY = BUSY._replace(client=ip_address("10.0.0.9"))
 class ListeningNode:
     def __init__(self) -> None:
         self.counters = {name: ListenerCounters() for name in PORTS}
-        self.lan, self.near_and_far = SimpleNamespace(without_pings={}), (0, 0)
+        self.lan, self.near_and_far = SimpleNamespace(tcp_results_without_pings={}), (0, 0)
         self.redis = SimpleNamespace(remote_clients=0, address=Address("0.0.0.0", 6379))
         self.gateways = SimpleNamespace(
-            has_worked="IPv4".__eq__, count_clients=lambda *_: self.near_and_far, silent=()
+            has_worked="IPv4".__eq__, count_clients=lambda *_: self.near_and_far, silent_routers=()
         )
         plane = SimpleNamespace(
             listeners=(),
@@ -102,14 +102,14 @@ async def test_neither_an_earlier_burst_nor_a_later_lull_is_blamed_on_the_fault(
     [([False, True], 0, 0), ([False], 5, 100), ([], 5, 0), ([], 0, 100)],
 )
 async def test_lost_pings_matter_only_if_nothing_else_passes(ports, flows, percent):
-    (node := ListeningNode()).lan.without_pings["lan"] = ports
+    (node := ListeningNode()).lan.tcp_results_without_pings["lan"] = ports
     assert node.accept(NETWORK, quic=flows) == percent
 
 
 @pytest.mark.parametrize(("silent", "percent"), [({"IPv4"}, 0), ((), 100)])
 async def test_a_node_that_drops_pings_only_needs_a_route_and_a_router(silent, percent):
-    (node := ListeningNode()).lan.without_pings["lan"] = [True]
-    node.gateways.silent = silent
+    (node := ListeningNode()).lan.tcp_results_without_pings["lan"] = [True]
+    node.gateways.silent_routers = silent
     assert node.accept(GATEWAY) == percent
 
 
@@ -194,7 +194,7 @@ async def test_open_connections_outweigh_the_monitor_of_another_port(websockets,
 @pytest.mark.parametrize(("connection", "percent"), [(BUSY, 0), (HANGING, 100), (NEARBY, 100)])
 async def test_connections_through_a_router_excuse_its_lost_pings(connection, percent):
     (node := ListeningNode()).accept(web=1, rounds=1)
-    node.gateways.silent = {"IPv4"}
+    node.gateways.silent_routers = {"IPv4"}
     node.open[80] = [connection]
     assert node.accept(GATEWAY) == percent
 

@@ -5,19 +5,19 @@ from types import SimpleNamespace
 from meshlb.config.schema import BackendSettings
 from meshlb.core.fitness.checks import Check
 from meshlb.core.fitness.echoes import PathState
-from meshlb.node.sensors.backend_network import HOSTS_MAX, BackendNetwork
+from meshlb.node.sensors.backend_network import HOSTS_MAX, BackendNetworkSensor
 from meshlb.node.sensors.pings import WORKED_MAX, Pings
 from meshlb.upstream.backend import Backend
 from tests.fakes.mesh import FakeMesh
 
 
-def sensor(addresses, state=PathState.GOOD, worked=()) -> BackendNetwork:
+def sensor(addresses, state=PathState.GOOD, worked=()) -> BackendNetworkSensor:
     backends = [
         Backend(BackendSettings.model_validate({"name": "s", "address": a})) for a in addresses
     ]
     serving = SimpleNamespace(accepting=True, backends=lambda: enumerate(backends))
-    return BackendNetwork(
-        FakeMesh("a"), serving, SimpleNamespace(state=lambda _: state, worked=worked)
+    return BackendNetworkSensor(
+        FakeMesh("a"), serving, SimpleNamespace(state=lambda _: state, ever_worked=worked)
     )
 
 
@@ -36,4 +36,4 @@ async def test_a_backend_that_has_always_been_far_is_no_fault():
 async def test_the_machine_that_has_not_answered_for_longest_is_forgotten():
     pings = Pings(map(str, range(WORKED_MAX)))
     pings.note_working("new")
-    assert [*pings.worked] == [*map(str, range(1, WORKED_MAX)), "new"]
+    assert [*pings.ever_worked] == [*map(str, range(1, WORKED_MAX)), "new"]

@@ -11,7 +11,12 @@ from meshlb.core.fitness.echoes import PathState
 from meshlb.counters import ListenerCounters
 from meshlb.model import Address
 from meshlb.net.addresses.interfaces import InterfaceAddress
-from meshlb.node.sensors.client_network import NETWORKS, NETWORKS_MAX, ClientNetwork, NetworkEnd
+from meshlb.node.sensors.client_network import (
+    NETWORKS,
+    NETWORKS_MAX,
+    ClientNetworkSensor,
+    NetworkReport,
+)
 from meshlb.node.sensors.serving_sensors import ServingSensors
 from tests.fakes.mesh import FakeMesh
 
@@ -19,14 +24,16 @@ LAN, OTHER, GATEWAY = "10.0.0.0/24", "10.0.0.2", "10.0.0.254"
 GOOD, SILENT = PathState.GOOD, PathState.SILENT
 
 
-def sensor(report, *, other=GOOD, gateway=GOOD, worked=()) -> ClientNetwork:
+def sensor(report, *, other=GOOD, gateway=GOOD, worked=()) -> ClientNetworkSensor:
     mesh, own = FakeMesh("a", "b"), InterfaceAddress(1, ip_interface("10.0.0.1/24"))
     floating = SimpleNamespace(
-        addresses=["10.0.0.9"], networks={LAN: own}, others_at=lambda _, **__: [GATEWAY]
+        addresses=["10.0.0.9"],
+        networks={LAN: own},
+        gateways_or_neighbours=lambda _, **__: [GATEWAY],
     )
-    pings = SimpleNamespace(state={OTHER: other, GATEWAY: gateway}.get, worked=worked)
+    pings = SimpleNamespace(state={OTHER: other, GATEWAY: gateway}.get, ever_worked=worked)
     pings.note_working = lambda _: None
-    made = ClientNetwork(mesh, floating, pings, lambda: [Address("0.0.0.0", 80)])
+    made = ClientNetworkSensor(mesh, floating, pings, lambda: [Address("0.0.0.0", 80)])
     mesh.hear("b", NETWORKS, NETWORKS.pack(report))
     made.update()
     return made
@@ -45,18 +52,18 @@ def sensor(report, *, other=GOOD, gateway=GOOD, worked=()) -> ClientNetwork:
 def test_a_node_blames_itself_only_if_both_ends_and_the_gateway_agree(
     its_lines, gateway, worked, checks
 ):
-    report = {LAN: NetworkEnd(OTHER, its_lines, (), ())}
+    report = {LAN: NetworkReport(OTHER, its_lines, (), ())}
     made = sensor(report, other=SILENT, gateway=gateway, worked=worked)
     assert [each.check for each in made.readings()] == checks
 
 
 def test_a_closed_port_is_a_fault_only_while_the_node_listens_there():
-    report = {LAN: NetworkEnd(OTHER, {}, (), (("a", 80, False), ("a", 81, False)))}
+    report = {LAN: NetworkReport(OTHER, {}, (), (("a", 80, False), ("a", 81, False)))}
     assert [each.subject for each in sensor(report).readings()] == [f"port 80 in {LAN}"]
 
 
 def test_a_malformed_report_or_a_foreign_address_gets_no_pings():
-    end = NetworkEnd(OTHER, {}, (), ())
+    end = NetworkReport(OTHER, {}, (), ())
     assert sensor({LAN: end}).update() == [OTHER]
     for wrong in ({"ip": "lb-2"}, {"ip": "10.0.1.2"}, {"ip": "::1"}, {"ports": (1 << 16,)}):
         assert sensor({LAN: end._replace(**wrong)}).update() == []
@@ -73,7 +80,9 @@ async def test_the_gateway_shows_at_which_end_a_port_is_closed_in_both_direction
         return if_refused and ip in refusing
 
     monkeypatch.setattr("meshlb.node.sensors.client_network.is_port_open", is_port_open)
-    made = sensor({LAN: NetworkEnd(OTHER, {}, (80,), (("a", 80, False),))}, worked=[f"{OTHER}:80"])
+    made = sensor(
+        {LAN: NetworkReport(OTHER, {}, (80,), (("a", 80, False),))}, worked=[f"{OTHER}:80"]
+    )
     nursery.start_soon(made.probe_ports)
     await trio.sleep(9)
     assert any(each.is_failing for each in made.readings()) == is_sick
@@ -90,28 +99,30 @@ async def test_ports_are_probed_where_no_pings_pass(
         return is_open
 
     monkeypatch.setattr("meshlb.node.sensors.client_network.is_port_open", is_port_open)
-    report = {LAN: NetworkEnd(OTHER, {"a": True}, (80,), ())}
+    report = {LAN: NetworkReport(OTHER, {"a": True}, (80,), ())}
     made = sensor(report, other=SILENT, gateway=gateway, worked=[f"{OTHER}:80"])
     nursery.start_soon(made.probe_ports)
     await trio.sleep(3)
     made.update()
-    assert made.without_pings == {LAN: [is_open]}
-    assert bool(made._told[LAN].probed) == is_reported
+    assert made.tcp_results_without_pings == {LAN: [is_open]}
+    assert bool(made._own_reports[LAN].probed) == is_reported
 
 
 async def test_a_neighbour_stands_in_for_the_gateway_where_pings_and_a_port_are_dropped():
     made = sensor(
-        {LAN: NetworkEnd(OTHER, {"a": True}, (80,), ())}, other=SILENT, worked=[f"{OTHER}:80"]
+        {LAN: NetworkReport(OTHER, {"a": True}, (80,), ())}, other=SILENT, worked=[f"{OTHER}:80"]
     )
-    made._floating.others_at = lambda _, only_gateway=False: [] if only_gateway else [GATEWAY]
+    made._floating.gateways_or_neighbours = lambda _, only_gateway=False: (
+        [] if only_gateway else [GATEWAY]
+    )
     made._is_open = {Address(OTHER, 80): False}
     made.update()
-    assert made._told[LAN].probed == (("b", 80, False),)
+    assert made._own_reports[LAN].probed == (("b", 80, False),)
 
 
 async def test_probes_that_arrive_show_that_a_network_without_pings_works():
-    made = sensor({LAN: NetworkEnd(OTHER, {"a": True}, (), (("a", 80, True),))}, other=SILENT)
-    assert made.without_pings == {LAN: [True]}
+    made = sensor({LAN: NetworkReport(OTHER, {"a": True}, (), (("a", 80, True),))}, other=SILENT)
+    assert made.tcp_results_without_pings == {LAN: [True]}
 
 
 async def test_a_listener_that_is_full_of_clients_is_not_probed():
@@ -123,9 +134,9 @@ async def test_a_listener_that_is_full_of_clients_is_not_probed():
     serving = SimpleNamespace(accepting=True, plane=plane, listener_counters=lambda _: [counters])
     redis = SimpleNamespace(address=Address("0.0.0.0", 6379), is_serving=True)
     sensors = ServingSensors(FakeMesh("a"), serving, redis, None, ())
-    assert sensors._listeners() == [redis.address, place]
+    assert sensors._listener_addresses() == [redis.address, place]
     counters.full_by_limit = 1
-    assert sensors._listeners() == [redis.address]
+    assert sensors._listener_addresses() == [redis.address]
 
 
 @pytest.mark.parametrize(
@@ -144,9 +155,9 @@ async def test_a_port_is_unopened_if_it_has_only_ever_answered_elsewhere(
         return is_open_there
 
     monkeypatch.setattr("meshlb.node.sensors.client_network.is_port_open", is_port_open)
-    made = sensor({LAN: NetworkEnd(OTHER, {}, (80,), probed, unopened)})
+    made = sensor({LAN: NetworkReport(OTHER, {}, (80,), probed, unopened)})
     nursery.start_soon(made.probe_ports)
     await trio.sleep(3)
     made.update()
     assert [*made.unopened_ports()] == expected
-    assert made._told[LAN].unopened == (() if is_open_there else (("b", 80),))
+    assert made._own_reports[LAN].unopened == (() if is_open_there else (("b", 80),))

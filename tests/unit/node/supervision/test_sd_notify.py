@@ -11,12 +11,12 @@ import trio
 
 from meshlb.net.start_progress import NOTIFY_SOCKET
 from meshlb.node.supervision.sd_notify import (
-    WAITING_MAX,
-    tell_ready,
-    tell_reloading,
-    tell_stopping,
-    tell_waited,
-    tell_waiting,
+    QUEUED_MAX,
+    notify_ready,
+    notify_reloading,
+    notify_stopping,
+    notify_wait_ended,
+    notify_waiting,
 )
 
 
@@ -28,8 +28,8 @@ def test_ready_and_stopping_are_sent_to_the_notify_socket(
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         heard.bind("\0" + place[1:] if kind == "abstract" else place)
         monkeypatch.setenv(NOTIFY_SOCKET, place)
-        tell_ready()
-        tell_stopping()
+        notify_ready()
+        notify_stopping()
         assert heard.recv(100) == b"READY=1"
         assert heard.recv(100) == b"STOPPING=1"
 
@@ -40,8 +40,8 @@ def test_a_waiting_node_sends_its_status_and_extends_the_timeout(
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         heard.bind(str(tmp_path / "n"))
         monkeypatch.setenv(NOTIFY_SOCKET, str(tmp_path / "n"))
-        tell_waiting("waits for rain", again_s=30)
-        tell_waited()
+        notify_waiting("waits for rain", extend_s=30)
+        notify_wait_ended()
         assert heard.recv(100) == b"STATUS=waits for rain\nEXTEND_TIMEOUT_USEC=30000000"
         assert heard.recv(100) == b"STATUS="
 
@@ -53,8 +53,8 @@ def test_a_missing_notify_socket_is_not_an_error(
     monkeypatch.delenv(NOTIFY_SOCKET, raising=False)
     if place is not None:
         monkeypatch.setenv(NOTIFY_SOCKET, place)
-    tell_ready()
-    tell_stopping()
+    notify_ready()
+    notify_stopping()
 
 
 async def test_notifications_to_a_full_socket_arrive_later_in_order(
@@ -73,7 +73,7 @@ async def test_notifications_to_a_full_socket_arrive_later_in_order(
             while True:
                 others.send(b"of another unit")
                 count += 1
-        for tell in (tell_ready, tell_reloading, tell_ready, tell_stopping):
+        for tell in (notify_ready, notify_reloading, notify_ready, notify_stopping):
             tell()
         hear = partial(trio.to_thread.run_sync, heard.recv, 100)
         assert [await hear() for _ in range(count)] == [b"of another unit"] * count
@@ -87,10 +87,10 @@ async def test_only_the_latest_messages_wait_for_a_supervisor_that_does_not_read
     with trio.socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         await heard.bind(str(tmp_path / "n"))
         monkeypatch.setenv(NOTIFY_SOCKET, str(tmp_path / "n"))
-        sent, received = 50 * WAITING_MAX, 0
+        sent, received = 50 * QUEUED_MAX, 0
         for _ in range(sent):
-            tell_waited()
-        tell_ready()
+            notify_wait_ended()
+        notify_ready()
         while await heard.recv(100) != b"READY=1":
             received += 1
-    assert WAITING_MAX <= received < sent
+    assert QUEUED_MAX <= received < sent

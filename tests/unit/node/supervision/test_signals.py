@@ -75,12 +75,12 @@ async def test_the_exit_of_a_parent_that_does_not_stay_is_ignored(
 
 
 @pytest.mark.parametrize("turns", range(4))
-@pytest.mark.parametrize("number", stand_in.FORWARDED)
+@pytest.mark.parametrize("number", stand_in.FORWARDED_SIGNALS)
 async def test_no_signal_is_lost_while_a_process_becomes_the_stand_in(
     channel: tuple[socket.socket, socket.socket], number: int, turns: int
 ) -> None:
     here, there = channel
-    with trio.open_signal_receiver(*stand_in.FORWARDED) as signals:
+    with trio.open_signal_receiver(*stand_in.FORWARDED_SIGNALS) as signals:
         supervision = Supervision(signals)
         async with running_tasks() as nursery:
             await nursery.start(partial(supervision.run, is_first=False))

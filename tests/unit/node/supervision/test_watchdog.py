@@ -18,7 +18,7 @@ ALIVE, MARK = b"WATCHDOG=1", b"STATUS=mark"
 PROGRAM = """
 import os, resource, threading, time, trio
 from meshlb.node.supervision import watchdog
-from meshlb.node.supervision.sd_notify import tell_ready, tell_status, tell_stopping
+from meshlb.node.supervision.sd_notify import notify_ready, notify_status, notify_stopping
 from tests.fakes.disk_wait import wait_as_for_a_disk
 
 def stall():
@@ -62,7 +62,7 @@ async def node():
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watchdog.feed_watchdog, lambda: is_handing_over)
         await trio.sleep(0.05)
-        tell_ready()
+        notify_ready()
         for _ in range(6):
             await trio.sleep(0.02)
         {then}
@@ -94,7 +94,7 @@ def until(last: bytes, heard: socket.socket) -> list[bytes]:
 
 
 def test_the_watchdog_runs_only_between_the_start_and_the_stop(tmp_path: Path) -> None:
-    with supervised("tell_stopping()", tmp_path) as (heard, _):
+    with supervised("notify_stopping()", tmp_path) as (heard, _):
         assert until(b"READY=1", heard) == []
         assert {ALIVE, b"WATCHDOG_USEC=200000"} <= set(until(b"STOPPING=1", heard))
         assert b"WATCHDOG_USEC=0" in (heard.recv(100) for _ in range(100))
@@ -147,7 +147,7 @@ def test_a_node_that_hangs_falls_silent_and_the_signal_ends_it_with_its_stack(
 def test_threads_that_run_meanwhile_do_not_make_the_signal_crash_the_node(
     number: int, tmp_path: Path
 ) -> None:
-    then = "keep_threads_busy(); tell_status('mark'); time.sleep(600)"
+    then = "keep_threads_busy(); notify_status('mark'); time.sleep(600)"
     with supervised(then, tmp_path) as (heard, process):
         until(MARK, heard)
         process.send_signal(number)

@@ -86,7 +86,7 @@ def test_a_client_is_cut_off_after_the_grace_period_unless_its_request_is_over(
 ):
     deadlines, ends = {}, []
     reactor: Any = SimpleNamespace(now=100, schedule=deadlines.__setitem__)
-    state: Any = SimpleNamespace(asked_at=1, is_over=False)
+    state: Any = SimpleNamespace(started_at=1, is_over=False)
     farewell = Farewell(reactor, lambda: ends.append("end"), state if has_request else None)
     assert farewell.check_deadline(101) == deadlines[farewell] == 100 + GRACE_S
     assert not ends

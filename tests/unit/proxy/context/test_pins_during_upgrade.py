@@ -11,7 +11,7 @@ from meshlb.model import BackendName, KeySource, PoolName, SessionKey
 from meshlb.proxy.context.pins_during_upgrade import QUERIES_MAX, PinsDuringUpgrade
 from meshlb.workers.upgrade.pin_queries import (
     answer_queries,
-    note_answers,
+    deliver_answers,
     pack_queries,
     unpack_queries,
 )
@@ -38,7 +38,7 @@ def sent(facts: list) -> list:
 async def relay(old: PinsDuringUpgrade, new: PinsDuringUpgrade) -> None:
     while True:
         queries = unpack_queries(sent(pack_queries(await old.take_queries())))
-        note_answers(old, sent(await answer_queries(new, queries)))
+        deliver_answers(old, sent(await answer_queries(new, queries)))
 
 
 @pytest.fixture
@@ -74,7 +74,9 @@ async def test_a_decision_gets_the_time_at_which_its_wait_has_ended(nursery, aut
         paused.use(table, table.now)
 
     nursery.start_soon(fail_upgrade)
-    assert await paused.decide(lambda now: paused.look_up(KEY, now)) is None, "it has expired"
+    assert await paused.call_with_lookups(lambda now: paused.look_up(KEY, now)) is None, (
+        "it has expired"
+    )
 
 
 async def test_a_pin_that_expires_while_the_next_is_fetched_is_not_found(nursery, autojump_clock):
@@ -83,19 +85,21 @@ async def test_a_pin_that_expires_while_the_next_is_fetched_is_not_found(nursery
     paused = plane_table(table, is_paused=True)
 
     async def answer_slowly() -> None:
-        paused.note_answer(*await paused.take_queries(), pin)
+        paused.deliver_answer(*await paused.take_queries(), pin)
         (second,) = await paused.take_queries()
         await trio.sleep(pin.expires_at - table.now() + 1)
-        paused.note_answer(second, None)
+        paused.deliver_answer(second, None)
 
     nursery.start_soon(answer_slowly)
-    found = await paused.decide(lambda now: [paused.look_up(key, now) for key in (KEY, OTHER)])
+    found = await paused.call_with_lookups(
+        lambda now: [paused.look_up(key, now) for key in (KEY, OTHER)]
+    )
     assert found == [None, None]
 
 
 async def test_a_decision_finds_the_pins_of_all_keys_that_it_looks_up(old, theirs):
     pin = await theirs.claim(proposal(key=OTHER))
-    found = await old.decide(lambda now: [old.look_up(key, now) for key in (KEY, OTHER)])
+    found = await old.call_with_lookups(lambda now: [old.look_up(key, now) for key in (KEY, OTHER)])
     assert found == [None, pin]
     assert old.look_up(OTHER, 0) is None, "outside of a decision, nothing is known"
 
@@ -116,10 +120,10 @@ async def test_a_claim_is_resent_after_a_reconnect_and_answered_once():
     table, answers = plane_table(DictTable(), is_paused=True), []
     table.claim_soon(proposal(), answers.append)
     lost = await table.take_queries()
-    table.ask_again()
+    table.resubmit_pending()
     assert await table.take_queries() == lost
     for _ in range(2):
-        table.note_answer(*lost, NoQuorumError("no"))
+        table.deliver_answer(*lost, NoQuorumError("no"))
     assert len(answers) == 1
 
 

@@ -35,7 +35,7 @@ def test_only_an_open_connection_ties_a_client_to_its_address(closed: bool) -> N
 def test_a_kept_decision_is_reused_only_if_the_pool_has_the_same_backend_object() -> None:
     backend = a_backend()
     kept = kept_at(backend)
-    decision = kept.decide_as_before(a_pool(s1=backend))
+    decision = kept.decide_same_backend(a_pool(s1=backend))
     assert decision is not None
     assert (decision.backend, decision.key) == (backend, a_key())
-    assert kept.decide_as_before(a_pool(s1=a_backend())) is None
+    assert kept.decide_same_backend(a_pool(s1=a_backend())) is None

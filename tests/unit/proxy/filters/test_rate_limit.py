@@ -9,10 +9,10 @@ from meshlb.core.load.rate_limits import KEY_BYTES_MAX, Limits
 from meshlb.net.connection_rate import key_of_address
 from meshlb.proxy.filters.rate_limit import (
     RETRY_AFTER_S_MAX,
-    contested,
+    conflicting_limit_ids,
     counter_of,
-    repeated_s,
-    too_many,
+    retry_after_valid_s,
+    too_many_requests,
 )
 
 ROUTES = """
@@ -73,20 +73,20 @@ def test_a_new_rate_updates_the_limit_and_conflicting_listeners_get_separate_one
     route = '[[listener.routes]]\npool = "app"\nlimit = { requests = 9 }\n'
     text = f"{more}{route}{ROUTES}limit = {{ requests = 5 }}"
     listeners = parse(text, directory=Path("/")).listeners
-    limits.contested = contested(listeners)
+    limits.ambiguous_ids = conflicting_limit_ids(listeners)
     made = [counter_of(route, limits) for each in listeners for route in each.routes]
     assert made[0] is not made[1]
-    limits.contested = contested(listeners[:1])
-    assert limits.contested == frozenset()
+    limits.ambiguous_ids = conflicting_limit_ids(listeners[:1])
+    assert limits.ambiguous_ids == frozenset()
 
 
 def test_retry_after_is_between_one_second_and_its_maximum() -> None:
-    assert too_many("", 0.001).retry_after_s == 1
-    assert too_many("", 1e9).retry_after_s == RETRY_AFTER_S_MAX
+    assert too_many_requests("", 0.001).retry_after_s == 1
+    assert too_many_requests("", 1e9).retry_after_s == RETRY_AFTER_S_MAX
 
 
 @pytest.mark.parametrize(
     ("wait_s", "expected"), [(0.0, 0.0), (0.25, 0.25), (1.0, 1.0), (1.25, 0.25), (28_000.5, 0.5)]
 )
 def test_a_refusal_is_reused_until_its_retry_after_would_change(wait_s, expected):
-    assert repeated_s(wait_s) == pytest.approx(expected)
+    assert retry_after_valid_s(wait_s) == pytest.approx(expected)

@@ -4,10 +4,10 @@ import pytest
 
 from meshlb.core.protocols.http2.session import Http2Session
 from meshlb.proxy.http2.flood_limits import (
-    GIVEN_UP_MAX,
-    GIVEN_UP_PER_S,
+    CANCELLED_MAX,
+    CANCELLED_PER_S,
     USELESS_FRAMES_MAX,
-    Allowance,
+    FloodAllowance,
 )
 
 
@@ -15,7 +15,7 @@ from meshlb.proxy.http2.flood_limits import (
     ("counter", "most", "per_s"),
     [
         ("useless_frames", USELESS_FRAMES_MAX, USELESS_FRAMES_MAX),
-        ("resets", GIVEN_UP_MAX, GIVEN_UP_PER_S),
+        ("resets", CANCELLED_MAX, CANCELLED_PER_S),
     ],
 )
 @pytest.mark.parametrize("beyond", [0, 1])
@@ -24,4 +24,4 @@ def test_a_flood_is_more_than_the_limit_and_what_time_has_forgiven(
 ) -> None:
     session = Http2Session(None, list_bytes_max=1_000, streams_max=1, window_bytes=65_535)
     setattr(session, counter, most + per_s + beyond)
-    assert bool(Allowance(0.0).flood_of(session, 1.0)) == beyond
+    assert bool(FloodAllowance(0.0).detect_flood(session, 1.0)) == beyond

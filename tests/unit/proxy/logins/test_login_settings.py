@@ -13,7 +13,7 @@ from tests.fakes.passwords import HASH_BY_TOOL
 
 def test_the_file_of_a_site_is_read_once_and_must_be_valid(tmp_path):
     file = tmp_path / "users"
-    sites: Any = SimpleNamespace(special={"a.test": SimpleNamespace(users_files=[file])})
+    sites: Any = SimpleNamespace(non_simple={"a.test": SimpleNamespace(users_files=[file])})
     file.write_text(f"ali:{HASH_BY_TOOL['mkpasswd -m sha-512']}\n")
     users = users_of((), {}, sites)
     assert list(users[file].hashes) == ["ali"]
@@ -27,6 +27,6 @@ def test_the_file_of_a_site_is_read_once_and_must_be_valid(tmp_path):
 def test_edits_for_a_service_concern_addresses_and_a_hidden_password(tmp_path, pass_password):
     route = RouteSettings.model_construct(users_file=tmp_path, pass_password=pass_password)
     edits = edits_with_login(route, HeaderSettings(), is_service=True)
-    assert edits.concerns(b"x-real-ip")
-    assert edits.concerns(b"authorization") != pass_password
-    assert not edits.concerns(b"cookie")
+    assert edits.removes_field(b"x-real-ip")
+    assert edits.removes_field(b"authorization") != pass_password
+    assert not edits.removes_field(b"cookie")

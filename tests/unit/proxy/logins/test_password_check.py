@@ -6,7 +6,7 @@ import bcrypt
 import pytest
 import trio
 
-from meshlb.core.load.adaptive_queue import LONG_S
+from meshlb.core.load.adaptive_queue import LONG_WAIT_S
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.errors import UpstreamError
 from meshlb.net.reactor import Reactor
@@ -54,9 +54,9 @@ async def test_credentials_resolve_to_their_user_or_to_anonymous_and_are_cached(
     credentials: bytes, user: str, reactor: Reactor
 ) -> None:
     known = Users(HASHES)
-    assert known.recall(credentials) is None
+    assert known.cached_user(credentials) is None
     assert await known.check(credentials, reactor.scheduler) == user
-    assert known.recall(credentials) == user
+    assert known.cached_user(credentials) == user
 
 
 async def test_an_empty_user_list_admits_no_client(reactor: Reactor) -> None:
@@ -64,7 +64,7 @@ async def test_an_empty_user_list_admits_no_client(reactor: Reactor) -> None:
 
 
 async def test_missing_credentials_are_anonymous_without_a_check(reactor: Reactor) -> None:
-    assert Users(HASHES).recall(None) == Users(HASHES).recall(b"") == ANONYMOUS
+    assert Users(HASHES).cached_user(None) == Users(HASHES).cached_user(b"") == ANONYMOUS
 
 
 async def test_equal_credentials_share_one_check_and_a_full_queue_gives_503(
@@ -106,13 +106,13 @@ async def test_a_cancelled_check_does_not_block_the_next_one(reactor: Reactor) -
 async def test_the_oldest_results_are_forgotten(
     monkeypatch: pytest.MonkeyPatch, reactor: Reactor
 ) -> None:
-    monkeypatch.setattr(password_check, "REMEMBERED_MAX", 2)
+    monkeypatch.setattr(password_check, "CACHED_MAX", 2)
     known = Users(HASHES)
     wrong = [basic(f"ali:{number}") for number in range(3)]
     for credentials in (basic("ali:open sesame"), *wrong):
         await known.check(credentials, reactor.scheduler)
-    assert known.recall(basic("ali:open sesame")) == "ali"
-    assert [known.recall(credentials) for credentials in wrong] == [None, ANONYMOUS, ANONYMOUS]
+    assert known.cached_user(basic("ali:open sesame")) == "ali"
+    assert [known.cached_user(credentials) for credentials in wrong] == [None, ANONYMOUS, ANONYMOUS]
 
 
 async def test_a_hash_that_needs_the_interpreter_is_spread_over_batches(reactor: Reactor) -> None:
@@ -138,7 +138,7 @@ async def test_the_newest_passwords_are_checked_first_once_clients_give_up(
         for number in range(count):
             nursery.start_soon(known.check, b"%d" % number, reactor.scheduler)
             await trio.testing.wait_all_tasks_blocked()
-        with trio.move_on_after(LONG_S):
+        with trio.move_on_after(LONG_WAIT_S):
             await known.check(b"99", reactor.scheduler)
         may_go_on.set()
     assert set(checked[CHECKS_MAX : 2 * CHECKS_MAX]) == set(range(count - CHECKS_MAX, count))
@@ -147,18 +147,18 @@ async def test_the_newest_passwords_are_checked_first_once_clients_give_up(
 
 def test_the_proof_of_a_user_who_was_removed_admits_nobody() -> None:
     known = Users(HASHES)
-    assert known.accept(("ali", HASHES["ali"]), None) is True
-    assert known.accept(("baba", HASHES["ali"]), None) is False
+    assert known.recheck(("ali", HASHES["ali"]), None) is True
+    assert known.recheck(("baba", HASHES["ali"]), None) is False
 
 
 async def test_the_password_decides_once_the_hash_in_a_proof_has_changed(reactor: Reactor) -> None:
     known, proof = Users(HASHES), ("ali", b"an earlier hash")
     assert (known.proof_of("ali"), known.proof_of("baba")) == (("ali", HASHES["ali"]), ())
     for credentials, stays in ((basic("ali:open sesame"), True), (basic("ali:other"), False)):
-        assert known.accept(("baba", b"a hash"), credentials) is False
-        assert known.accept(proof, credentials) == (known, credentials)
+        assert known.recheck(("baba", b"a hash"), credentials) is False
+        assert known.recheck(proof, credentials) == (known, credentials)
         await known.check(credentials, reactor.scheduler)
-        assert known.accept(proof, credentials) is stays
+        assert known.recheck(proof, credentials) is stays
 
 
 async def test_a_client_gets_503_if_no_thread_can_check_its_password(monkeypatch, reactor) -> None:
@@ -170,13 +170,13 @@ async def test_a_client_gets_503_if_no_thread_can_check_its_password(monkeypatch
     request = RequestParser().parse(get(b"/", b"Authorization: " + basic("ali:open sesame")))
     decision = await login.decide(SimpleNamespace(request=request, scheduler=reactor.scheduler))
     assert decision.status == 503
-    assert login.recall(request) is None
+    assert login.cached_decision(request) is None
 
 
 async def test_a_wrong_password_is_an_error_for_the_log_and_a_missing_one_is_not(reactor) -> None:
     login = PasswordLogin(Users(HASHES), file=Path("users"), realm="shop")
     request = RequestParser().parse(get(b"/", b"Authorization: " + basic("ali:other")))
     wrong = await login.decide(SimpleNamespace(request=request, scheduler=reactor.scheduler))
-    missing = login.recall(RequestParser().parse(get()))
+    missing = login.cached_decision(RequestParser().parse(get()))
     assert (wrong.status, missing.status, missing.error) == (401, 401, None)
     assert wrong.error is not None

@@ -18,7 +18,7 @@ from meshlb.config.values.log_destinations import LOG_DESTINATION
 from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
 from meshlb.proxy.logs import access_log
-from meshlb.proxy.logs.access_log import GAP_S_MAX, AccessLog, try_out
+from meshlb.proxy.logs.access_log import GAP_S_MAX, AccessLog, check_log_files
 
 
 class LogOnDisk:
@@ -30,7 +30,7 @@ class LogOnDisk:
     def write(self, *numbers: int) -> None:
         for number in numbers:
             self.log.note(b'{"n": %d, "status": 200}\n' % number)
-        self.log.write(self.log.take())
+        self.log.write(self.log.take_batch())
 
     def numbers(self) -> list[int]:
         return [json.loads(line)["n"] for line in self.path.read_text().splitlines()]
@@ -51,7 +51,7 @@ def test_the_log_file_is_recreated_after_rotation(scene):
 
 def test_lines_that_are_formatted_later_keep_their_order(scene):
     scene.log.note_later(bytes, b'{"n": 1}\n')
-    assert scene.log.waiting == 1
+    assert scene.log.pending_count == 1
     scene.write(2)
     scene.log.note_later(bytes, b'{"n": 3}\n')
     scene.write()
@@ -104,13 +104,13 @@ def test_a_transient_open_error_does_not_prevent_startup(scene, monkeypatch):
     """Whoever reads the pipe may start later, and room may come back."""
     listener = ListenerSettings.model_construct(name="web", access_log=scene.path)
     os.mkfifo(scene.path)
-    try_out([listener])
+    check_log_files([listener])
     for number in (errno.ENOSPC, errno.EDQUOT):
         monkeypatch.setattr(access_log.os, "open", failing(number))
-        try_out([listener])
+        check_log_files([listener])
     monkeypatch.setattr(access_log.os, "open", failing(errno.EACCES))
     with pytest.raises(ConfigError):
-        try_out([listener])
+        check_log_files([listener])
 
 
 def failing(number: int) -> Callable[..., int]:
@@ -134,8 +134,8 @@ def test_a_slow_reader_gets_every_line_whole_and_in_order(scene, monkeypatch):
     got = b""
     with open(os.open(scene.path, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
         scene.log.write(lines)
-        assert scene.log.waiting, "the pipe has room for all lines, so nothing is tested"
-        while scene.log.waiting:
+        assert scene.log.pending_count, "the pipe has room for all lines, so nothing is tested"
+        while scene.log.pending_count:
             got += reader.read() or b""
             scene.log.write([])
         got += reader.read() or b""
@@ -163,7 +163,7 @@ def test_a_syslog_server_gets_a_message_for_each_line(tmp_path, family):
 
 def test_lines_for_a_syslog_server_that_is_not_running_are_counted(tmp_path):
     syslog = LOG_DESTINATION.read(f"syslog:server=unix:{tmp_path}/s", tmp_path)
-    try_out([ListenerSettings.model_construct(name="web", access_log=syslog)])
+    check_log_files([ListenerSettings.model_construct(name="web", access_log=syslog)])
     counters = ProxyCounters()
     AccessLog(syslog, counters).write([b"one\n"])
     assert counters.access_lines_lost == 1
@@ -184,7 +184,7 @@ def test_a_syslog_server_with_a_small_buffer_gets_pauses_to_read_in(tmp_path):
         log = AccessLog(syslog, ProxyCounters())
         log.write([b"x" * 500 + b"\n"] * 80, pause=read)
         read(0.0)
-    assert len(got) + log.waiting == 80
+    assert len(got) + log.pending_count == 80
 
 
 def test_a_few_lines_for_syslog_are_not_spread_over_a_long_time(tmp_path):
@@ -202,4 +202,4 @@ def test_a_syslog_server_that_never_reads_does_not_block_the_log(tmp_path):
         syslog = LOG_DESTINATION.read(f"syslog:server=unix:{tmp_path}/s", tmp_path)
         log = AccessLog(syslog, counters := ProxyCounters())
         log.write([b"x" * 500 + b"\n"] * 5_000)
-    assert log.waiting + counters.access_lines_lost > 0
+    assert log.pending_count + counters.access_lines_lost > 0

@@ -48,15 +48,15 @@ def logging(only: LogFilterSettings | None = None) -> tuple[ConnectionLog, Acces
 def test_a_filter_keeps_errors_and_long_waits_but_not_long_connections(line, count):
     log, queue = logging(LogFilterSettings.model_validate({"slower_than": "1s"}))
     log.write(line)
-    assert queue.waiting == count
+    assert queue.pending_count == count
 
 
 def test_a_flood_of_refused_datagrams_gets_few_lines():
     log, queue = logging()
     for now in (5.0, 6.0):
         for number in range(4 * REFUSED_SENDERS_MAX):
-            log.refused("UDP", f"2001:db8::{number // 2}", Reason.RATE_LIMIT, now)
-        clients = [json.loads(line)["client"] for line in queue.take()]
+            log.log_refusal("UDP", f"2001:db8::{number // 2}", Reason.RATE_LIMIT, now)
+        clients = [json.loads(line)["client"] for line in queue.take_batch()]
         assert len(clients) == len(set(clients)) == REFUSED_SENDERS_MAX
 
 

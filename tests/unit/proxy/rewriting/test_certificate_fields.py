@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from meshlb.config.loader import parse
-from meshlb.proxy.rewriting.certificate_fields import identity_fields_of, withholding
+from meshlb.proxy.rewriting.certificate_fields import identity_fields_of, removing_identity_fields
 
 TWO_LISTENERS = """
 [[listener]]
@@ -23,5 +23,8 @@ other.backend = [{ name = "a", address = "127.0.0.1:4" }]
 
 def test_another_listener_removes_the_fields_only_for_the_same_pool() -> None:
     settings = parse(TWO_LISTENERS, directory=Path())
-    routes = (withholding(r, identity_fields_of(settings)) for r in settings.listeners[1].routes)
+    routes = (
+        removing_identity_fields(r, identity_fields_of(settings))
+        for r in settings.listeners[1].routes
+    )
     assert [route.headers.remove_request for route in routes] == [("x-client",), ()]

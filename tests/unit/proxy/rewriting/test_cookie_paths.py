@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
-from meshlb.proxy.rewriting.cookie_paths import cookies_below, with_own_cookies
+from meshlb.proxy.rewriting.cookie_paths import scope_cookies_to_prefix, without_duplicate_cookies
 
 PAST = "Expires=Thu, 01-Jan-1970 00:00:01 GMT"
 
@@ -16,14 +16,16 @@ def asked(path: str = "/wiki/a", *cookies: str) -> RequestHead:
 def below(cookie: str, request: RequestHead, *, outer: bytes = b"", clears_site: bool = False):
     """What becomes of a cookie, without its name and value."""
     lines = f"A: b\r\nSet-Cookie: {cookie}\r\nContent-Length: 0\r\n".encode()
-    placed = cookies_below(b"/wiki", lines, request, outer=outer, clears_site=clears_site)
+    placed = scope_cookies_to_prefix(
+        b"/wiki", lines, request, outer_prefix=outer, clears_site=clears_site
+    )
     first, *cookies, last, end = placed.decode().split("\r\n")
     assert (first, last, end) == ("A: b", "Content-Length: 0", "")
     return [cookie.removeprefix("Set-Cookie: ") for cookie in cookies]
 
 
 @pytest.mark.parametrize(
-    ("said", "goes_on"),
+    ("said", "keep_alive"),
     [
         ("a=/b; Path=/; HttpOnly", "a=/b; Path=/wiki; HttpOnly"),
         ("a=b;path = /c", "a=b;path = /wiki/c"),
@@ -74,6 +76,6 @@ def test_a_deletion_can_also_clear_the_site_wide_cookie():
 )
 def test_an_application_gets_the_cookie_of_its_own_path_alone(cookies, own):
     request = asked("/wiki/a", *cookies)
-    lines = with_own_cookies(request.forward, request).decode().split("\r\n")
+    lines = without_duplicate_cookies(request.lines_to_forward, request).decode().split("\r\n")
     assert [line[8:] for line in lines if line.startswith("Cookie: ")] == own
     assert "Host: shop" in lines

@@ -11,15 +11,15 @@ from meshlb.proxy.rewriting.headers import (
     edits_for_backends,
     edits_for_clients,
     edits_of,
-    from_node,
-    from_redirection,
+    protected_in_configured_response,
+    protected_in_error_response,
 )
 
 VARIABLES = RequestVariables(client=b"192.0.2.7", host=b"shop", request_id=b"4711")
 
 
 @pytest.mark.parametrize(
-    ("edits", "came", "goes_on"),
+    ("edits", "came", "keep_alive"),
     [
         (
             HeaderEdits([("X-A", "1"), ("X-Who", "{client} at {host}")], ["x-gone"]),
@@ -43,7 +43,7 @@ VARIABLES = RequestVariables(client=b"192.0.2.7", host=b"shop", request_id=b"471
     ],
 )
 def test_a_set_header_replaces_the_incoming_one_and_others_stay(edits, came, goes_on):
-    assert edits.edit(came, VARIABLES) == goes_on
+    assert edits.edit_request(came, VARIABLES) == goes_on
 
 
 def test_lookalike_spellings_of_an_edited_header_are_removed():
@@ -58,9 +58,9 @@ def test_lookalike_spellings_of_an_edited_header_are_removed():
     came = (b"X_User", b"x.user", b"X~USER", b"SM-User", b"sm_user", b"X_Gone", b"X_Old")
     others = b"X-Old: 1\r\nX_User_Agent: 2\r\nXUser: 3\r\nX1User: 4\r\n"
     lines = b"".join(name + b": eve\r\n" for name in came) + others
-    assert edits.edit(lines, VARIABLES) == others + b"X-User: ann\r\nSM_USER: ann\r\n"
-    assert all(edits.concerns(name.lower()) for name in came)
-    assert not edits.concerns(b"x-old")
+    assert edits.edit_request(lines, VARIABLES) == others + b"X-User: ann\r\nSM_USER: ann\r\n"
+    assert all(edits.removes_field(name.lower()) for name in came)
+    assert not edits.removes_field(b"x-old")
 
 
 def test_the_framing_of_a_response_stays_at_its_end():
@@ -69,9 +69,9 @@ def test_the_framing_of_a_response_stays_at_its_end():
     edits = HeaderEdits([("A", "c"), ("X-Id", "{request_id}")], ["server"])
     for _ in range(2):
         edited = edits.edit_response(response)
-        assert edited.kept == b"HTTP/1.1 200 OK\r\nA: c\r\nContent-Length: 5\r\n\r\n"
-        assert edits.varying(VARIABLES) == b"X-Id: 4711\r\n"
-    assert response.kept == raw
+        assert edited.keep_alive_head == b"HTTP/1.1 200 OK\r\nA: c\r\nContent-Length: 5\r\n\r\n"
+        assert edits.render_varying_lines(VARIABLES) == b"X-Id: 4711\r\n"
+    assert response.keep_alive_head == raw
 
 
 def test_an_empty_edit_list_builds_no_editor():
@@ -95,8 +95,8 @@ def test_the_cache_guard_is_computed_from_the_edited_response():
         (b"Cache-Control: max-age=60\r\n", HeaderEdits([("cache-control", "private")], []), b""),
     ):
         response = ResponseParser().parse(raw % came, method=b"GET")
-        assert response.guard() != added
-        assert edits.edit_response(response).guard() == added
+        assert response.cache_control_for_cookie() != added
+        assert edits.edit_response(response).cache_control_for_cookie() == added
 
 
 def test_local_responses_get_header_edits_except_for_content_and_caching_headers():
@@ -113,13 +113,13 @@ def test_local_responses_get_header_edits_except_for_content_and_caching_headers
     }
     settings = HeaderSettings.model_validate(table)
     for says, status, is_kept in (
-        (from_node, 503, False),
-        (from_node, 302, False),  # Such as the way to a login.
-        (from_redirection, 308, True),
-        (from_redirection, 404, False),
+        (protected_in_error_response, 503, False),
+        (protected_in_error_response, 302, False),  # Such as the way to a login.
+        (protected_in_configured_response, 308, True),
+        (protected_in_configured_response, 404, False),
     ):
         edits = edits_for_clients(settings, protected=says)
-        lines = edits.at(status).edit_answer(own, VARIABLES).split(b"\r\n")
+        lines = edits.for_status(status).edit_local_response(own, VARIABLES).split(b"\r\n")
         assert {b"Content-Type: text/plain", b"X-Id: 4711", b"X-A: 1"} <= set(lines)
         assert b"Server: meshlb" not in lines
         assert (b"Cache-Control: max-age=9" in lines) == is_kept
@@ -130,9 +130,11 @@ def test_local_responses_get_header_edits_except_for_content_and_caching_headers
 
 def test_a_local_error_gets_cache_control_only_if_its_status_is_listed_explicitly():
     table = {"set_on_status": {"3xx 404": {"Cache-Control": "max-age=9", "Content-Type": "a/b"}}}
-    edits = edits_for_clients(HeaderSettings.model_validate(table), protected=from_node)
+    edits = edits_for_clients(
+        HeaderSettings.model_validate(table), protected=protected_in_error_response
+    )
     for status, said in ((404, b"Cache-Control: max-age=9\r\n"), (302, b""), (403, b"")):
-        assert edits.at(status).edit_answer(b"", VARIABLES) == said
+        assert edits.for_status(status).edit_local_response(b"", VARIABLES) == said
 
 
 def test_a_default_header_is_added_only_if_it_is_absent():
@@ -144,10 +146,10 @@ def test_a_default_header_is_added_only_if_it_is_absent():
             }
         )
     )
-    assert edits.edit(b"x_tier: gold\r\nVia: a\r\n", VARIABLES) == (
+    assert edits.edit_request(b"x_tier: gold\r\nVia: a\r\n", VARIABLES) == (
         b"x_tier: gold\r\nVia: a\r\nVia: 1.1 lb\r\nX-By: 192.0.2.7\r\n"
     )
-    assert edits.edit(b"", VARIABLES).endswith(b"X-Tier: free\r\nX-By: 192.0.2.7\r\n")
+    assert edits.edit_request(b"", VARIABLES).endswith(b"X-Tier: free\r\nX-By: 192.0.2.7\r\n")
     response = edits_of([], [], [], [("X-A", "1"), ("X-B", "{request_id}")])
     for came, added in ((b"x-a: 0\r\n", b"X-B: 4711\r\n"), (b"X-B: 0\r\n", b"X-A: 1\r\n")):
         head = ResponseParser().parse(b"HTTP/1.1 200 OK\r\n%b\r\n" % came, method=b"HEAD")
@@ -167,7 +169,7 @@ def test_status_specific_edits_apply_only_to_matching_statuses():
         (403, b"X-A: any\r\n"),
         (503, b"X-A: error\r\n"),
     ):
-        assert edits.at(status).edit_answer(b"", VARIABLES) == said
+        assert edits.for_status(status).edit_local_response(b"", VARIABLES) == said
         head = ResponseParser().parse(b"HTTP/1.1 %d \r\nx-a: 0\r\n\r\n" % status, method=b"HEAD")
-        response, added = edits.at(status).edit_for_client(head, VARIABLES)
-        assert response.forward + added == said
+        response, added = edits.for_status(status).edit_for_client(head, VARIABLES)
+        assert response.lines_to_forward + added == said

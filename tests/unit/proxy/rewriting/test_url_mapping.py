@@ -3,20 +3,24 @@
 import pytest
 
 from meshlb.proxy.filters.prefix import Prefix
-from meshlb.proxy.rewriting.url_mapping import SiteMap, destined, stated_prefix
+from meshlb.proxy.rewriting.url_mapping import (
+    UrlMapper,
+    map_webdav_request_urls,
+    parse_forwarded_prefix,
+)
 
 
 def placed(line: bytes, *, outer: bytes = b"") -> bytes:
     lines = b"A: /a\r\n%b\r\nContent-Length: 0\r\n" % line
     there = b"/wiki/", outer + b"/wiki/"
-    said = SiteMap(b"/wiki", b"Shop.example", [b"10.0.0.7:9001"], there).map_lines(lines)
+    said = UrlMapper(b"/wiki", b"Shop.example", [b"10.0.0.7:9001"], there).map_lines(lines)
     assert said.startswith(b"A: /a\r\n")
     assert said.endswith(b"\r\nContent-Length: 0\r\n")
     return said[7:-21]
 
 
 @pytest.mark.parametrize(
-    ("said", "goes_on"),
+    ("said", "keep_alive"),
     [
         (b"Location: /login", b"Location: /wiki/login"),
         (b"location:/?a=/b", b"location:/wiki/?a=/b"),
@@ -58,14 +62,14 @@ def test_foreign_relative_and_already_prefixed_urls_stay_unchanged(said):
 
 
 def test_a_url_that_already_has_the_outer_proxys_prefix_stays_unchanged():
-    outer = stated_prefix(b"/portal/, apps")
+    outer = parse_forwarded_prefix(b"/portal/, apps")
     assert outer == b"/portal/apps"
     assert placed(b"Location: /portal/apps/wiki/a", outer=outer) == b"Location: /portal/apps/wiki/a"
 
 
 def test_without_a_prefix_the_backends_host_is_still_rewritten():
     said = b"Location: http://app:80/a\r\nSet-Cookie: a=b; Domain=APP; Path=/c\r\nLink: </d>\r\n"
-    assert SiteMap(b"", b"shop:8080", [b"app:80"], (b"/",)).map_lines(said) == (
+    assert UrlMapper(b"", b"shop:8080", [b"app:80"], (b"/",)).map_lines(said) == (
         b"Location: /a\r\nSet-Cookie: a=b; Domain=shop; Path=/c\r\nLink: </d>\r\n"
     )
 
@@ -76,14 +80,14 @@ def test_only_own_maps_just_the_urls_that_name_the_backend():
         b"Set-Cookie: a=b; Path=/c\r\nRefresh: 0, http://10.0.0.7:9001/d\r\n"
     )
     own = [b"10.0.0.7:9001", b"app"]
-    assert SiteMap(b"/wiki", b"shop", own, only_own=True).map_lines(said) == (
+    assert UrlMapper(b"/wiki", b"shop", own, maps_only_backend_names=True).map_lines(said) == (
         b"Location: /a\r\nLink: <http://shop>\r\nContent-Location: /wiki/b\r\n"
         b"Set-Cookie: a=b; Path=/c\r\nRefresh: 0, /wiki/d\r\n"
     )
 
 
 @pytest.mark.parametrize(
-    ("said", "goes_on"),
+    ("said", "keep_alive"),
     [
         (b"http://Shop/dav/a%20b", b"Destination: http://Shop/a%20b\r\n"),
         (b"https://shop:443//dav/a/", b"Destination: https://shop:443/a/\r\n"),
@@ -97,5 +101,7 @@ def test_only_own_maps_just_the_urls_that_name_the_backend():
 )
 def test_a_file_is_moved_within_the_prefix(said, goes_on):
     lines = b"Host: shop\r\ndestination: %b\r\nDepth: 0\r\n" % said
-    moved = destined(lines, host=b"shop", within=Prefix(b"/dav").within)
+    moved = map_webdav_request_urls(
+        lines, host=b"shop", to_backend_path=Prefix(b"/dav").backend_path
+    )
     assert moved.lower() == b"host: shop\r\n" + goes_on.lower() + b"depth: 0\r\n"

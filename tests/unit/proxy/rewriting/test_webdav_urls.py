@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.proxy.rewriting.url_mapping import SiteMap
+from meshlb.proxy.rewriting.url_mapping import UrlMapper
 from meshlb.proxy.rewriting.webdav_urls import HELD_BYTES_MAX, WebdavUrls
 
 XML = b'<?xml version="1.0"?><D:multistatus xmlns:D="DAV:"><D:response><D:href>%b</D:href>%b'
@@ -10,8 +10,8 @@ MORE = b'<prop><getetag>"a"</getetag></prop></D:response><response>\n<href a="b"
 
 
 def mapped(*pieces: bytes, path: bytes = b"/dav/x%20y/") -> bytes:
-    hrefs = WebdavUrls(path, SiteMap(b"/dav", b"a.example", [b"10.0.0.7:80"]).map_reference)
-    return b"".join([hrefs.feed(piece) for piece in pieces]) + hrefs.rest()
+    hrefs = WebdavUrls(path, UrlMapper(b"/dav", b"a.example", [b"10.0.0.7:80"]).map_reference)
+    return b"".join([hrefs.feed(piece) for piece in pieces]) + hrefs.finish()
 
 
 def test_hrefs_get_the_prefix_wherever_the_body_is_split() -> None:

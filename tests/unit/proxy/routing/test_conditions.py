@@ -8,7 +8,7 @@ import pytest
 from meshlb.core.expressions import expression_of
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.proxy.routing.conditions import (
-    NOTHING,
+    NO_FIELD_CONDITIONS,
     FieldConditions,
     RouteConditions,
     UnlessConditions,
@@ -20,12 +20,14 @@ REQUEST = RequestParser().parse(
     b"A: One\r\nB: two\r\nCookie: a=One; b=two; b=2\r\n\r\n"
 )
 ROOT: Any = SimpleNamespace(
-    expression=None, host_expression=expression_of("^shop"), has=lambda request, path: path == b"/"
+    expression=None,
+    host_expression=expression_of("^shop"),
+    matches=lambda request, path: path == b"/",
 )
 
 
 def failing(request=REQUEST, path=b"/", **conditions) -> str:
-    return RouteConditions(**conditions).failing(request, path, b"10.0.0.1", secure=False)
+    return RouteConditions(**conditions).failed_condition(request, path, b"10.0.0.1", secure=False)
 
 
 @pytest.mark.parametrize("kind", ["fields", "cookies", "query"])
@@ -47,10 +49,10 @@ def test_not_even_a_star_matches_a_missing_certificate():
 @pytest.mark.parametrize(
     ("path", "methods", "on_fields", "matches"),
     [
-        (b"/", [], NOTHING, True),
-        (b"/", ["GET"], NOTHING, True),
-        (b"/", ["PUT"], NOTHING, False),
-        (b"/other", [], NOTHING, False),
+        (b"/", [], NO_FIELD_CONDITIONS, True),
+        (b"/", ["GET"], NO_FIELD_CONDITIONS, True),
+        (b"/", ["PUT"], NO_FIELD_CONDITIONS, False),
+        (b"/other", [], NO_FIELD_CONDITIONS, False),
         (b"/", [], FieldConditions([("c", "*")]), False),
     ],
 )
@@ -64,10 +66,12 @@ def test_unless_excludes_the_requests_that_also_requires(path, methods, on_field
 def test_every_expression_is_listed_with_the_texts_that_it_reads():
     own = FieldConditions([("b", "*")], expressions=([("a", "f+")], [("b", "c+")], ()))
     excluded = FieldConditions(expressions=((), (), [("a", "q+")]))
-    conditions = RouteConditions(on_fields=own, unless=[UnlessConditions(ROOT, (), excluded)])
+    conditions = RouteConditions(
+        field_conditions=own, unless=[UnlessConditions(ROOT, (), excluded)]
+    )
     for request, texts in (
         (REQUEST, [[b"One"], [b"two", b"2"], [b"One"], [b"shop"]]),
         (ask("/", "shop"), [[b""], [], [], [b"shop"]]),
     ):
         expected = list(zip(conditions.field_expressions, texts, strict=True))
-        assert list(conditions.searches(request)) == expected
+        assert list(conditions.regex_inputs(request)) == expected

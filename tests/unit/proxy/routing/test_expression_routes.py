@@ -25,7 +25,7 @@ def ask(target: str, field: str = "Accept: */*", host: str = "shop.test") -> Req
 
 def route_for(request: RequestHead, *routes: str, order: str = "") -> Route:
     listed = ", ".join(f"{{ {each} }}" for each in routes)
-    return routes_of(f"{order}\nroutes = [{listed}]").answering(request, secure=False)
+    return routes_of(f"{order}\nroutes = [{listed}]").select_route(request, secure=False)
 
 
 @pytest.mark.parametrize(

@@ -19,13 +19,13 @@ from meshlb.proxy.filters.login import Login
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.logins.password_check import Users
 from meshlb.proxy.logins.route_login import PasswordLogin
-from meshlb.proxy.route_parts.place import EXPRESSION_MARK, RoutePlace, host_of, is_for
+from meshlb.proxy.route_parts.host_path import EXPRESSION_MARK, HostPath, host_matches, host_of
 from meshlb.proxy.routing.conditions import CLIENTS_MAX, RouteConditions
-from meshlb.proxy.routing.route import NOWHERE, Route
+from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
 from meshlb.proxy.routing.route_matching import (
+    CACHE_KEY_BYTES_MAX,
+    CACHED_ROUTES_MAX,
     LABELS_MAX,
-    PLACE_BYTES_MAX,
-    PLACES_MAX,
     RouteTable,
 )
 from tests.memory import expire_caches
@@ -35,12 +35,12 @@ from tests.unit.proxy.routing.tables import OFFICE_IP, ask
 def place(host: str, path: str = "", *, exact: bool = False) -> Route:
     name = f"{host}{'=' if exact else ''}{path}"
     return Route(
-        name=name, place=RoutePlace(host=host.encode(), path=path.encode(), is_exact=exact)
+        name=name, host_path=HostPath(host=host.encode(), path=path.encode(), is_exact=exact)
     )
 
 
 def beginning(path: str) -> Route:
-    return Route(name=f"{path}*", place=RoutePlace(path=path.encode(), is_beginning=True))
+    return Route(name=f"{path}*", host_path=HostPath(path=path.encode(), is_string_prefix=True))
 
 
 SHOP = [
@@ -122,13 +122,13 @@ TAKEN = {
             Route(name="open"),
             Route(
                 name="closed",
-                place=RoutePlace(path=b"/admin"),
+                host_path=HostPath(path=b"/admin"),
                 action=FixedAnswer(404, refuses=True),
             ),
-            Route(name="ajar", place=RoutePlace(path=b"/admin/help")),
+            Route(name="ajar", host_path=HostPath(path=b"/admin/help")),
             Route(
                 name="page",
-                place=RoutePlace(path=b"/page", is_exact=True),
+                host_path=HostPath(path=b"/page", is_exact=True),
                 action=FixedAnswer(404, refuses=True),
             ),
         ],
@@ -171,27 +171,27 @@ TAKEN = {
             Route(name="open"),
             Route(
                 name="staff",
-                place=RoutePlace(path=b"/staff"),
+                host_path=HostPath(path=b"/staff"),
                 filters=FilterChain(Login(asking("staff"))),
             ),
             Route(
                 name="board",
-                place=RoutePlace(path=b"/staff/board"),
+                host_path=HostPath(path=b"/staff/board"),
                 filters=FilterChain(Login(asking("board"))),
             ),
             Route(
                 name="desk",
-                place=RoutePlace(path=b"/staff/desk"),
+                host_path=HostPath(path=b"/staff/desk"),
                 filters=FilterChain(Login(asking("staff"))),
             ),
             Route(
                 name="closed",
-                place=RoutePlace(path=b"/staff/closed"),
+                host_path=HostPath(path=b"/staff/closed"),
                 action=FixedAnswer(404, refuses=True),
             ),
             Route(
                 name="office",
-                place=RoutePlace(path=b"/office"),
+                host_path=HostPath(path=b"/office"),
                 action=Redirect(b"/staff", 308),
                 filters=FilterChain(Login(asking("staff"))),
             ),
@@ -223,7 +223,7 @@ def test_route_selection_does_not_depend_on_route_order(rule, url):
     for seed in range(5):
         table = RouteTable(random.Random(seed).sample(routes, len(routes)))
         for _ in range(2):  # It remembers.
-            found = table.answering(ask(slash + target, host), secure=True)
+            found = table.select_route(ask(slash + target, host), secure=True)
             refusal = "403" if found.action.refuses and found.action.status == 403 else ""
             assert (found.name or refusal) == urls[url]
 
@@ -232,7 +232,9 @@ def test_repeated_slashes_match_like_a_single_one():
     routes = RouteTable(
         [
             Route(name="site"),
-            Route(name="api", place=RoutePlace(path=b"/api"), filters=FilterChain(Prefix(b"/api"))),
+            Route(
+                name="api", host_path=HostPath(path=b"/api"), filters=FilterChain(Prefix(b"/api"))
+            ),
         ]
     )
     for target, seen in (("//api//x", b"/x"), ("/api//x", b"//x"), ("/api/x//", b"/x//")):
@@ -242,15 +244,15 @@ def test_repeated_slashes_match_like_a_single_one():
 
 
 def test_an_unmatched_request_gets_no_route():
-    assert RouteTable([place("a.example")]).find(ask("/", "b.example")) is NOWHERE
-    assert RouteTable([]).find(ask("/")) is NOWHERE
+    assert RouteTable([place("a.example")]).find(ask("/", "b.example")) is NOT_FOUND_ROUTE
+    assert RouteTable([]).find(ask("/")) is NOT_FOUND_ROUTE
 
 
 def test_options_asterisk_uses_the_hosts_default_route():
     request = RequestParser().parse(b"OPTIONS * HTTP/1.1\r\nHost: shop.example\r\n\r\n")
     assert RouteTable(SHOP).find(request).name == "shop.example/"
     away = RouteTable(
-        [Route(action=Redirect(b"https://{host}", 308)), Route(place=RoutePlace(path=b"/api"))]
+        [Route(action=Redirect(b"https://{host}", 308)), Route(host_path=HostPath(path=b"/api"))]
     )
     assert away.find(request).action.location(request) == b"https://shop.example"
 
@@ -261,19 +263,19 @@ def test_the_route_cache_is_correct_and_bounded():
         assert routes.find(ask("/api", "shop.example")).name == "shop.example/api"
         assert routes.find(ask("/api", "de.shop.example")).name == "*.shop.example/api"
         assert routes.find(ask("/ap", "ishop.example")).name == ""
-        for number in range(PLACES_MAX):
+        for number in range(CACHED_ROUTES_MAX):
             assert routes.find(ask(f"/{number}")).name == "shop.example/"
-        assert len(routes._found) <= PLACES_MAX
+        assert len(routes._route_cache) <= CACHED_ROUTES_MAX
 
 
 def test_a_host_with_a_cached_route_stays_in_the_fast_paths_host_cache():
     """After many hosts that nobody has, a busy one was left to Python."""
     routes = RouteTable(SHOP)
-    for number in range(PLACES_MAX // 2):
+    for number in range(CACHED_ROUTES_MAX // 2):
         routes.find(ask("/", f"{number}.example"))
-    for number in range(PLACES_MAX // 2 + 1):
+    for number in range(CACHED_ROUTES_MAX // 2 + 1):
         routes.find(ask(f"/{number}", "shop.example"))
-    for number in range(PLACES_MAX):
+    for number in range(CACHED_ROUTES_MAX):
         routes.find(ask("/", f"{number}.elsewhere.example"))
         routes.find(ask("/", "shop.example"))
         assert b"shop.example" in routes.hosts
@@ -321,7 +323,7 @@ def test_hosts_are_compared_without_port_and_case():
 def redirecting(*others: Route, to: bytes = b"https://{host}", host: bytes = b"") -> RouteTable:
     return RouteTable(
         [
-            Route(name="away", id=b"1", place=RoutePlace(host=host), action=Redirect(to, 308)),
+            Route(name="away", id=b"1", host_path=HostPath(host=host), action=Redirect(to, 308)),
             *others,
         ]
     )
@@ -342,24 +344,24 @@ def redirecting(*others: Route, to: bytes = b"https://{host}", host: bytes = b""
 )
 def test_a_redirect_to_the_requested_url_itself_is_skipped(to, asked, secure, taken_by):
     routes = redirecting(Route(name="pool"), to=to)
-    assert routes.answering(ask("/a", asked), secure=secure).name == taken_by
+    assert routes.select_route(ask("/a", asked), secure=secure).name == taken_by
 
 
 def test_a_skipped_redirect_falls_through_to_the_routes_behind_it():
     closed = Route(
         name="closed",
         id=b"2",
-        place=RoutePlace(path=b"/admin"),
+        host_path=HostPath(path=b"/admin"),
         action=FixedAnswer(403, refuses=True),
     )
     routes = redirecting(closed, Route(name="pool", id=b"3"), host=b"shop.example")
     for target, taken_by in (("/a", "pool"), ("/admin", "closed"), ("//admin", "closed")):
-        assert routes.answering(ask(target), secure=True).name == taken_by
+        assert routes.select_route(ask(target), secure=True).name == taken_by
         assert routes.find(ask(target)).name == "away"
 
 
 def test_a_redirect_loop_without_a_fallback_gets_no_route():
-    assert redirecting().answering(ask("/"), secure=True) is NOWHERE
+    assert redirecting().select_route(ask("/"), secure=True) is NOT_FOUND_ROUTE
 
 
 @pytest.mark.parametrize(
@@ -390,59 +392,63 @@ def test_the_first_pattern_whose_conditions_hold_wins(client, method, target, ta
             Route(
                 name=str(number),
                 conditions=conditions,
-                place=RoutePlace(path=path, is_pattern=True),
+                host_path=HostPath(path=path, is_pattern=True),
             )
             for number, (path, conditions) in enumerate(places, 1)
         ]
     )
     for _ in range(2):
-        found = routes.answering(ask(target, method=method), client=client.encode(), secure=True)
+        found = routes.select_route(ask(target, method=method), client=client.encode(), secure=True)
         assert found.name == taken_by
 
 
 def test_a_path_that_is_closed_to_all_but_some_is_closed_in_other_spellings_too():
-    office = RouteConditions(among=[ip_network("10.0.0.0/8")])
+    office = RouteConditions(allowed_networks=[ip_network("10.0.0.0/8")])
     routes = RouteTable(
         [
             Route(name="site"),
-            Route(name="office", conditions=office, place=RoutePlace(path=b"/admin")),
+            Route(name="office", conditions=office, host_path=HostPath(path=b"/admin")),
             Route(
                 name="closed",
-                place=RoutePlace(path=b"/admin"),
+                host_path=HostPath(path=b"/admin"),
                 action=FixedAnswer(403, refuses=True),
             ),
         ]
     )
     for target in ("/admin", "/admin;v=1", "/x%2F..%2Fadmin"):
         for _ in range(2):
-            stranger = routes.answering(ask(target), client=b"192.0.2.1", secure=True)
+            stranger = routes.select_route(ask(target), client=b"192.0.2.1", secure=True)
             assert stranger.name == "closed"
-    assert routes.answering(ask("/admin"), client=OFFICE_IP.encode(), secure=True).name == "office"
+    assert (
+        routes.select_route(ask("/admin"), client=OFFICE_IP.encode(), secure=True).name == "office"
+    )
 
 
 def test_a_path_that_needs_two_logins_gets_403_with_the_pages_of_the_listener() -> None:
     routes = [
-        Route(place=RoutePlace(path=b"/staff"), filters=FilterChain(Login(asking("staff")))),
-        Route(place=RoutePlace(path=b"/staff/board"), filters=FilterChain(Login(asking("board")))),
+        Route(host_path=HostPath(path=b"/staff"), filters=FilterChain(Login(asking("staff")))),
+        Route(
+            host_path=HostPath(path=b"/staff/board"), filters=FilterChain(Login(asking("board")))
+        ),
     ]
     nowhere = Route(filters=FilterChain(ErrorPage((ErrorPages(),))))
     request = RequestParser().parse(b"GET /staff/board;a HTTP/1.1\r\nHost: a\r\n\r\n")
-    route = RouteTable(routes, nowhere).answering(request, secure=False)
+    route = RouteTable(routes, nowhere).select_route(request, secure=False)
     assert (route.action.status, route.filters) == (403, nowhere.filters)
 
 
 def test_neither_long_paths_nor_too_many_are_remembered() -> None:
     table = RouteTable([place("", "/a"), place("", "/b")])
-    table.find(ask("/" + "a" * PLACE_BYTES_MAX))
-    assert (table._found, table._at_place) == ({}, {})
-    for number in range(PLACES_MAX + 1):
+    table.find(ask("/" + "a" * CACHE_KEY_BYTES_MAX))
+    assert (table._route_cache, table._candidate_cache) == ({}, {})
+    for number in range(CACHED_ROUTES_MAX + 1):
         table.find(ask(f"/{number}"))
-    assert max(len(table._found), len(table._at_place)) <= PLACES_MAX
+    assert max(len(table._route_cache), len(table._candidate_cache)) <= CACHED_ROUTES_MAX
 
 
 def test_an_expression_is_not_tried_on_a_host_that_is_longer_than_any_name() -> None:
-    assert is_for(EXPRESSION_MARK + b"^a+$", b"a" * DNS_NAME_BYTES_MAX)
-    assert not is_for(EXPRESSION_MARK + b"^a+$", b"a" * (DNS_NAME_BYTES_MAX + 1))
+    assert host_matches(EXPRESSION_MARK + b"^a+$", b"a" * DNS_NAME_BYTES_MAX)
+    assert not host_matches(EXPRESSION_MARK + b"^a+$", b"a" * (DNS_NAME_BYTES_MAX + 1))
 
 
 def test_only_the_last_labels_of_a_host_are_searched_for_a_suffix() -> None:
@@ -452,11 +458,14 @@ def test_only_the_last_labels_of_a_host_are_searched_for_a_suffix() -> None:
 
 
 def test_a_route_does_not_remember_every_client_address() -> None:
-    conditions, first = RouteConditions(among=["10.0.0.0/8"]), bytes(bytearray(b"10.255.0.1"))
+    conditions, first = (
+        RouteConditions(allowed_networks=["10.0.0.0/8"]),
+        bytes(bytearray(b"10.255.0.1")),
+    )
     references = sys.getrefcount(first)
-    assert conditions.is_within(first)
+    assert conditions.allows_client(first)
     for number in range(CLIENTS_MAX):
-        conditions.is_within(b"10.0.%d.%d" % divmod(number, 256))
+        conditions.allows_client(b"10.0.%d.%d" % divmod(number, 256))
     left = sys.getrefcount(first)
     assert left == references
 

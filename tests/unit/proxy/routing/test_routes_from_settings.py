@@ -16,7 +16,7 @@ from tests.unit.proxy.routing.tables import OFFICE_IP, ask, routes_of
 
 
 @pytest.mark.parametrize(
-    ("path", "target", "is_closed"),
+    ("path", "target", "restricts_access"),
     [
         ("*.php", "/a/b.PHP", True),
         ("*.php", "/a.php/b", False),
@@ -74,7 +74,7 @@ def test_routes_with_the_same_path_are_chosen_by_their_conditions(client, method
     routes = routes_of(CONDITIONS)
     request = ask(target, method=method)
     for _ in range(2):  # It remembers.
-        found = routes.answering(request, client=client.encode(), secure=True)
+        found = routes.select_route(request, client=client.encode(), secure=True)
         assert found.action.status == status
 
 
@@ -104,8 +104,10 @@ def test_an_acme_challenge_is_answered_regardless_of_other_routes(target, host, 
     text = CONDITIONS.replace("refuse = 500", 'redirect = "https://{host}"')
     routes = routes_of(text, known)
     request = ask(target, host)
-    action = routes.answering(request, client=b"192.0.2.1", secure=False).action
-    assert (action.proof(request) if isinstance(action, AcmeChallenge) else b"") == proof
+    action = routes.select_route(request, client=b"192.0.2.1", secure=False).action
+    assert (
+        action.key_authorisation(request) if isinstance(action, AcmeChallenge) else b""
+    ) == proof
 
 
 APPLICATION = """
@@ -129,12 +131,12 @@ def test_an_applications_own_acme_challenge_follows_the_routes(more, is_redirect
         APPLICATION % more, {"mail.example": [ChallengeResponse("print", b"d" * 32)]}
     )
     request = ask("/.well-known/acme-challenge/token", "mail.example")
-    route = routes.answering(request, client=b"192.0.2.1", secure=False)
+    route = routes.select_route(request, client=b"192.0.2.1", secure=False)
     assert (route.pool is None, isinstance(route.action, Redirect)) == (
         is_redirected,
         is_redirected,
     )
-    other = routes.answering(ask("/", "mail.example"), client=b"192.0.2.1", secure=False)
+    other = routes.select_route(ask("/", "mail.example"), client=b"192.0.2.1", secure=False)
     assert isinstance(other.action, Redirect)
 
 
@@ -150,8 +152,11 @@ def test_an_applications_own_acme_challenge_follows_the_routes(more, is_redirect
 def test_an_acme_challenge_skips_the_https_redirect_and_reaches_the_tls_pool(target, is_redirected):
     routes = routes_of(APPLICATION % '{ host = "a.example", pool = "app" }')
     pool = Route(id=b"1", action=ToPool(routes.find(ask("/", "a.example")).pool))
-    routes.secure = lambda: [RouteTable([Route(action=FixedAnswer(404))]), RouteTable([pool])]
-    route = routes.answering(ask(target, "mail.example"), client=b"192.0.2.1", secure=False)
+    routes.tls_route_tables = lambda: [
+        RouteTable([Route(action=FixedAnswer(404))]),
+        RouteTable([pool]),
+    ]
+    route = routes.select_route(ask(target, "mail.example"), client=b"192.0.2.1", secure=False)
     assert isinstance(route.action, Redirect) == is_redirected
     assert is_redirected or (route.pool, route.id) == (pool.pool, b"tls 1")
 
@@ -179,7 +184,7 @@ routes = [
 def test_a_refusal_in_front_of_a_stripped_prefix_also_covers_the_bare_prefix(door, target):
     routes = routes_of(BARE % door)
     for client, is_refused in ((b"192.0.2.1", True), (b"10.0.0.1", False)):
-        route = routes.answering(ask(target), client=client, secure=False)
+        route = routes.select_route(ask(target), client=client, secure=False)
         assert route.action.refuses is is_refused
 
 
@@ -252,13 +257,13 @@ def test_first_route_wins_picks_the_first_matching_route(target, fields, said):
     client = given.pop("Client", "192.0.2.1").encode()
     lines = "".join(f"{name}: {value}\r\n" for name, value in given.items())
     request = RequestParser().parse(f"GET {target} HTTP/1.1\r\n{lines}\r\n".encode())
-    route = table.answering(request, client=client, secure=False)
+    route = table.select_route(request, client=client, secure=False)
     assert (route.action.status, route.action.page and route.action.page[1]) == (
         (200, said) if said else (403, None)
     )
     why = {
         each.name: why
-        for each, why in table.passed_over(request, route, client=client, secure=False)
+        for each, why in table.skipped_routes(request, route, client=client, secure=False)
     }
     assert all(why.values())
 
@@ -283,7 +288,7 @@ def test_first_route_wins_picks_the_first_matching_route(target, fields, said):
 )
 def test_a_redirect_substitutes_the_wildcard_captures(route, target, location):
     request = ask(target)
-    found = routes_of(f"routes = [{{ {route} }}]").answering(
+    found = routes_of(f"routes = [{{ {route} }}]").select_route(
         request, client=b"192.0.2.1", secure=False
     )
     assert found.action.location(request).decode() == location

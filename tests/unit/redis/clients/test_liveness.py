@@ -77,10 +77,10 @@ class Clocks:
     def go_on(self, boot_s: float, awake_s: float) -> None:
         self.boot += boot_s
         self.awake += awake_s
-        self.pulse.beat()
+        self.pulse.check_for_stall()
 
     def is_too_late(self, data_s: float) -> bool:
-        return self.pulse.is_too_late(TcpInfo(OPEN, data_s, data_s))
+        return self.pulse.is_request_abandoned(TcpInfo(OPEN, data_s, data_s))
 
 
 async def test_after_a_stall_a_keepalive_probe_confirms_that_the_client_is_there(
@@ -90,11 +90,11 @@ async def test_after_a_stall_a_keepalive_probe_confirms_that_the_client_is_there
     server.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     clocks = Clocks()
     asker = ClientLiveness(server, clocks.pulse)
-    while read_tcp_info(server).packet_s <= PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's clock
+    while read_tcp_info(server).packet_age_s <= PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's clock
         await trio.sleep(0.01)
     clocks.go_on(7.0, 7.0)
     with trio.fail_after(60):
-        while read_tcp_info(server).packet_s > PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's turn
+        while read_tcp_info(server).packet_age_s > PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's turn
             await trio.sleep(0.01)
     clocks.go_on(1.5, 1.5)
     assert server.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == KEEPALIVE_S
@@ -109,12 +109,12 @@ async def test_a_standstill_in_the_middle_of_a_change_leaves_the_client_time_to_
     answers: bool,
 ) -> None:
     monkeypatch.setattr(client_liveness, "CHANGE_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(client_liveness, "ANSWER_S", 60.0 if answers else 0.01)
+    monkeypatch.setattr(client_liveness, "PROBE_TIMEOUT_S", 60.0 if answers else 0.01)
     _client, server = pair
     server.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, answers)
     clocks = Clocks()
     asker = ClientLiveness(server, clocks.pulse)
-    while read_tcp_info(server).packet_s <= PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's clock
+    while read_tcp_info(server).packet_age_s <= PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's clock
         await trio.sleep(0.01)
     clocks.boot += 7.0  # Nothing has noticed this standstill before the question.
     clocks.awake += 7.0
@@ -131,7 +131,9 @@ def test_a_request_that_arrived_long_before_a_stall_ended_is_too_late() -> None:
     clocks.go_on(1.0, 1.0)
     assert clocks.is_too_late(6.0)
     assert not clocks.is_too_late(0.9), "it has come since"
-    assert not clocks.pulse.is_too_late(TcpInfo(OPEN, 6.0, 0.9)), "who reads replies still waits"
+    assert not clocks.pulse.is_request_abandoned(TcpInfo(OPEN, 6.0, 0.9)), (
+        "who reads replies still waits"
+    )
     clocks.go_on(1.0, 1.0)
     for _ in range(60):
         clocks.go_on(1.0, 1.0)
@@ -144,8 +146,8 @@ def test_a_client_that_was_heard_as_the_process_resumed_still_waits(heard_s: flo
     clocks = Clocks()
     clocks.go_on(10.0, 10.0)
     clocks.go_on(0.25, 0.25)
-    assert not clocks.pulse.is_too_late(TcpInfo(OPEN, 10.25, heard_s))
-    assert clocks.pulse.is_too_late(TcpInfo(OPEN, 10.25, 0.25 + PROBE_NOW_S))
+    assert not clocks.pulse.is_request_abandoned(TcpInfo(OPEN, 10.25, heard_s))
+    assert clocks.pulse.is_request_abandoned(TcpInfo(OPEN, 10.25, 0.25 + PROBE_NOW_S))
 
 
 def test_time_in_suspend_adds_to_the_age_of_a_request() -> None:

@@ -12,7 +12,7 @@ async def held(client: RedisClient, *texts: str) -> bool:
     locks = Locks()
     for text in texts:
         words = text.split()
-        locks.note(client.keyspace, [word.encode() for word in words])
+        locks.note_request(client.keyspace, [word.encode() for word in words])
         await client.ask(*words)
     assert not locks.are_held, "nobody has looked yet"
     locks.poll()
@@ -41,18 +41,18 @@ async def test_a_client_has_a_lock_while_the_key_has_its_token(
 
 async def test_a_request_that_releases_a_lock_takes_effect_at_once() -> None:
     client, locks = RedisClient(), Locks()
-    locks.note(client.keyspace, [b"SET", b"l", b"t", b"NX", b"PX", b"60000"])
+    locks.note_request(client.keyspace, [b"SET", b"l", b"t", b"NX", b"PX", b"60000"])
     locks.poll()
     assert locks.are_held
-    locks.note(client.keyspace, [b"EVALSHA", b"0" * 40, b"1", b"l", b"t"])
+    locks.note_request(client.keyspace, [b"EVALSHA", b"0" * 40, b"1", b"l", b"t"])
     assert not locks.are_held
 
 
 async def test_a_cache_that_adds_many_keys_is_remembered_in_part() -> None:
     locks = Locks()
     for number in range(3 * LOCKS_MAX):
-        locks.note(RedisClient().keyspace, [b"SET", b"%d" % number, b"t", b"NX"])
-    assert len(locks._noted) == LOCKS_MAX
+        locks.note_request(RedisClient().keyspace, [b"SET", b"%d" % number, b"t", b"NX"])
+    assert len(locks._locks) == LOCKS_MAX
 
 
 async def test_a_long_value_is_not_taken_for_the_token_of_a_lock() -> None:
@@ -62,7 +62,7 @@ async def test_a_long_value_is_not_taken_for_the_token_of_a_lock() -> None:
 
 async def test_frequent_polls_notice_that_another_client_has_released_a_lock(mock_clock) -> None:
     client, locks = RedisClient(), Locks()
-    locks.note(client.keyspace, [b"SETNX", b"l", b"t"])
+    locks.note_request(client.keyspace, [b"SETNX", b"l", b"t"])
     for request, is_held in (("SETNX l t", True), ("DEL l", False)):
         await client.ask(*request.split())
         for _ in range(8):
@@ -74,8 +74,8 @@ async def test_frequent_polls_notice_that_another_client_has_released_a_lock(moc
 
 async def test_checks_do_not_pile_up_while_the_store_is_stalled(mock_clock, monkeypatch) -> None:
     keyspace, locks, asked = RedisClient().keyspace, Locks(), []
-    monkeypatch.setattr(type(keyspace), "ask", lambda *arguments: asked.append(arguments))
-    locks.note(keyspace, [b"SETNX", b"l", b"t"])
+    monkeypatch.setattr(type(keyspace), "change_soon", lambda *arguments: asked.append(arguments))
+    locks.note_request(keyspace, [b"SETNX", b"l", b"t"])
     for _ in range(5):
         locks.poll()
         mock_clock.jump(POLL_LOCKS_S)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshlb.redis.commands.answering import call_of
-from meshlb.redis.commands.running import Call, run_now
+from meshlb.redis.commands.dispatch import look_up_call
+from meshlb.redis.commands.running import Call, run_without_task
 from tests.fakes.redis_client import RedisClient, nobody
 from tests.fakes.values import ValuesInMemory
 
@@ -16,7 +16,9 @@ async def test_unsubscribe_takes_effect_before_the_next_publish(
     subscriber, publisher = (RedisClient(ValuesInMemory(), hub) for _ in range(2))
     await subscriber.ask("SUBSCRIBE", "news")
     assert await publisher.ask("PUBLISH", "news", "1") == b":1\r\n"
-    call = call_of(subscriber.client, request_)
+    call = look_up_call(subscriber.client, request_)
     assert isinstance(call, Call)
-    assert isinstance(run_now(subscriber.client, call), bytes), "the reply takes no waiting"
+    assert isinstance(run_without_task(subscriber.client, call), bytes), (
+        "the reply takes no waiting"
+    )
     assert await publisher.ask("PUBLISH", "news", "2") == b":0\r\n"

@@ -3,15 +3,15 @@
 import pytest
 
 from meshlb.redis.clients.client import ClientState
-from meshlb.redis.commands.answering import call_of
-from meshlb.redis.commands.running import Call, may_run_now
+from meshlb.redis.commands.dispatch import look_up_call
+from meshlb.redis.commands.running import Call, may_run_without_task
 from tests.fakes.redis_client import RedisClient
 
 
 def runs_at_once(client: ClientState, request: str) -> bool:
-    call = call_of(client, request.encode().split())
+    call = look_up_call(client, request.encode().split())
     assert isinstance(call, Call), f"expected a command, got {call}"
-    return may_run_now(client, call)
+    return may_run_without_task(client, call)
 
 
 @pytest.mark.parametrize(

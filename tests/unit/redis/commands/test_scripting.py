@@ -5,7 +5,7 @@ import trio
 import trio.testing
 
 from meshlb.core.consensus.value import Value
-from meshlb.redis import turns
+from meshlb.redis import time_slices
 from meshlb.redis.commands import scripting
 from meshlb.redis.keys import attempts
 from meshlb.redis.scripts import library, runner
@@ -70,7 +70,7 @@ async def test_a_script_may_not_go_through_a_large_key_again_and_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     size = 4_096
-    monkeypatch.setattr(scripting, "ELEMENTS_CALLED_MAX", 8 * size)
+    monkeypatch.setattr(scripting, "ELEMENTS_PER_SCRIPT_MAX", 8 * size)
     client = RedisClient()
     await client.ask("SADD", "a", *range(size))
     script = "for i = 1, {} do redis.call('smembers', KEYS[1]) end return 1"
@@ -84,7 +84,7 @@ async def test_a_script_may_not_go_through_a_large_key_again_and_again(
 async def test_a_script_may_use_exactly_as_many_elements_as_the_limit_says(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(scripting, "ELEMENTS_CALLED_MAX", 3)
+    monkeypatch.setattr(scripting, "ELEMENTS_PER_SCRIPT_MAX", 3)
     client = RedisClient()
     script = "return #redis.call('smembers', KEYS[1])"
     await client.ask("SADD", "a", 1, 2, 3)
@@ -166,7 +166,11 @@ async def test_a_script_may_call_multi_key_commands(call: str, left: list[str]) 
 @pytest.fixture
 def short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scripts give way after each command."""
-    for module, name in ((runner, "TURN_S"), (attempts, "TURN_S_MAX"), (turns, "TURN_S_MAX")):
+    for module, name in (
+        (runner, "SCRIPT_SLICE_S"),
+        (attempts, "TIME_SLICE_S_MAX"),
+        (time_slices, "TIME_SLICE_S_MAX"),
+    ):
         monkeypatch.setattr(module, name, -1)
 
 
@@ -269,7 +273,7 @@ async def test_a_script_runs_again_if_a_key_has_changed_since_its_value_was_assu
     class Outdated(ValuesInMemory):
         stale: Value | None = None
 
-        def known(self, key: bytes) -> Value | None:
+        def read_locally(self, key: bytes) -> Value | None:
             return self.stale
 
     values = Outdated()
@@ -309,7 +313,7 @@ async def test_a_command_of_a_script_does_not_go_through_the_keys_that_were_used
             hashed += 1
             return super().__hash__()
 
-    calls = scripting._Calls({}, 0, guess=lambda key: (None, None))
+    calls = scripting._ScriptEffects({}, 0, guess=lambda key: (None, None))
     for number in range(500):
-        calls.do([b"DEL", Key(b"%d" % number)], is_reading=False)
+        calls.redis_call([b"DEL", Key(b"%d" % number)], is_read_only=False)
     assert 500 <= hashed < 20 * 500

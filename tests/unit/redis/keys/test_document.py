@@ -9,10 +9,10 @@ from meshlb.redis.keys.document import (
     Content,
     Document,
     DocumentError,
-    Fields,
-    Items,
-    Members,
+    HashFields,
+    ListItems,
     Scores,
+    SetMembers,
     decode,
     encode,
 )
@@ -23,10 +23,10 @@ WORDS = st.binary(max_size=8)
 IDS = st.builds(EntryId, st.integers(0, 2**64 - 1), st.integers(0, 2**64 - 1))
 CONTENTS: st.SearchStrategy[Content] = st.one_of(
     WORDS,
-    st.dictionaries(WORDS, WORDS, min_size=1).map(Fields),
-    st.lists(WORDS, min_size=1).map(lambda words: Members(dict.fromkeys(words))),
+    st.dictionaries(WORDS, WORDS, min_size=1).map(HashFields),
+    st.lists(WORDS, min_size=1).map(lambda words: SetMembers(dict.fromkeys(words))),
     st.dictionaries(WORDS, st.floats(allow_nan=False), min_size=1).map(Scores),
-    st.lists(WORDS, min_size=1).map(Items),
+    st.lists(WORDS, min_size=1).map(ListItems),
     st.builds(
         EntryStream,
         WORDS,
@@ -52,10 +52,11 @@ def test_an_undecodable_value_is_refused(data: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "content", [b"x" * VALUE_BYTES_MAX, Members.fromkeys(map(str.encode, map(str, range(65_537))))]
+    "content",
+    [b"x" * VALUE_BYTES_MAX, SetMembers.fromkeys(map(str.encode, map(str, range(65_537))))],
 )
 def test_an_oversized_document_is_refused(content: Content) -> None:
-    kind = Members(content) if isinstance(content, dict) else content
+    kind = SetMembers(content) if isinstance(content, dict) else content
     with pytest.raises(DocumentError, match="may have at most"):
         encode(Document(kind))
     assert ELEMENTS_MAX == 65_536

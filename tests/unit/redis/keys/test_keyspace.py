@@ -2,7 +2,7 @@ import pytest
 
 from meshlb.core.consensus.value import Ballot, Change, T
 from meshlb.errors import NoMajorityError
-from meshlb.redis.keys.keyspace import STEPS_AT_A_TIME
+from meshlb.redis.keys.keyspace import CONCURRENT_STEPS
 from meshlb.redis.pubsub.subscriptions import SubscriptionKind
 from tests.fakes.redis_client import RedisClient, nobody
 from tests.fakes.values import ValuesInMemory
@@ -36,7 +36,7 @@ async def test_a_refusal_of_the_cluster_is_a_noreplicas_error() -> None:
 async def test_once_the_cluster_refuses_one_key_the_others_are_not_tried() -> None:
     values = Refusing()
     await RedisClient(values).ask("DEL", *range(5_000))
-    assert values.asked <= STEPS_AT_A_TIME
+    assert values.asked <= CONCURRENT_STEPS
 
 
 @pytest.mark.parametrize("database", [0, 3])

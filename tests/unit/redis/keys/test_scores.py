@@ -17,8 +17,8 @@ def test_the_sort_order_follows_score_changes() -> None:
 def test_the_least_recently_used_ranking_is_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(parts, "RANKED_MAX", 5)
+    monkeypatch.setattr(parts, "RANKED_ELEMENTS_MAX", 5)
     cache = parts.PartCache()
     for key in (b"a", b"b", b"a", b"c"):
-        cache.ranking(key).of(Scores({b"x": 1.0, b"y": 2.0, b"z": 3.0}))
+        cache.ranking(key).sorted_elements(Scores({b"x": 1.0, b"y": 2.0, b"z": 3.0}))
     assert [len(cache.ranking(key)) for key in (b"a", b"c", b"b")] == [3, 3, 0]

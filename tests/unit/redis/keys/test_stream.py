@@ -1,18 +1,18 @@
 import pytest
 
-from meshlb.redis.keys.elements import Content
+from meshlb.redis.keys.elements import PartContent
 from meshlb.redis.keys.stream import (
-    CHUNK_S,
+    CHUNK_LIFETIME_S,
     FIRST_ID,
+    ID_HALF_MAX,
     LAST_ID,
-    NUMBER_MAX,
     TAIL_BYTES_MAX,
     TAIL_ENTRIES_MAX,
     Chunk,
-    Chunking,
     Entry,
     EntryId,
     EntryStream,
+    NewChunks,
     next_id,
 )
 
@@ -23,26 +23,26 @@ def stream_of(*ids: int) -> EntryStream:
     return EntryStream(b"uid", tail[-1].id if tail else FIRST_ID, tail=tail)
 
 
-def chunking(stream: EntryStream, now_s: int = 100) -> Chunking:
+def chunking(stream: EntryStream, now_s: int = 100) -> NewChunks:
     """New chunks, as one that stores them gets them."""
     steps = stream.plan_parts(now_s)
     while True:
         try:
             next(steps)
         except StopIteration as end:
-            new: Chunking = end.value
+            new: NewChunks = end.value
             return new
 
 
 def divided(*chunks: list[int]) -> EntryStream:
     """A stream whose entries are in these chunks."""
-    stream, stored = EntryStream(b"uid", EntryId(9, 0)), dict[bytes, Content]()
+    stream, stored = EntryStream(b"uid", EntryId(9, 0)), dict[bytes, PartContent]()
     for ids in chunks:
         stream.tail = stream_of(*ids).tail
         new = chunking(stream)
         stored.update(new.contents)
         stream.adopt_parts(new)
-    stream.find = stored.get
+    stream.find_chunk = stored.get
     return stream
 
 
@@ -54,15 +54,15 @@ def test_ids_rise_though_the_clock_goes_back() -> None:
     assert next_id(EntryId(5, 3), 7) == EntryId(7, 0)
     assert next_id(EntryId(5, 3), 5) == EntryId(5, 4)
     assert next_id(EntryId(5, 3), 2) == EntryId(5, 4)
-    assert next_id(EntryId(5, NUMBER_MAX), 5) == EntryId(6, 0)
+    assert next_id(EntryId(5, ID_HALF_MAX), 5) == EntryId(6, 0)
     assert LAST_ID.next() == LAST_ID
 
 
 def test_many_entries_or_large_ones_need_a_chunk() -> None:
-    assert not stream_of(*range(TAIL_ENTRIES_MAX - 1)).is_crowded
-    assert stream_of(*range(TAIL_ENTRIES_MAX)).is_crowded
+    assert not stream_of(*range(TAIL_ENTRIES_MAX - 1)).is_tail_full
+    assert stream_of(*range(TAIL_ENTRIES_MAX)).is_tail_full
     large = Entry(EntryId(1, 0), [bytes(TAIL_BYTES_MAX)])
-    assert EntryStream(b"uid", large.id, tail=[large]).is_crowded
+    assert EntryStream(b"uid", large.id, tail=[large]).is_tail_full
 
 
 def test_an_entry_that_may_come_to_nothing_is_in_no_chunk() -> None:
@@ -88,7 +88,7 @@ def test_trimming_counts_entries_within_a_chunk() -> None:
     stream = divided([1, 2, 3], [4, 5, 6])
     stream.add(Entry(EntryId(7, 0), []))
     stream.trim_to(3, is_exact=True)
-    assert (ids_of(stream), stream.trimmed, len(stream.chunks)) == ([5, 6, 7], 1, 1)
+    assert (ids_of(stream), stream.trimmed_count, len(stream.chunks)) == ([5, 6, 7], 1, 1)
     stream.trim_to(1, is_exact=False)
     assert ids_of(stream) == [7]
     stream.trim_to(0, is_exact=True)
@@ -108,24 +108,24 @@ def test_a_chunk_goes_with_the_last_of_its_entries() -> None:
     stream.delete([EntryId(1, 0), EntryId(3, 0), EntryId(3, 5)])
     assert (ids_of(stream), stream.length) == ([2, 4, 5], 3)
     stream.delete([EntryId(2, 0)])
-    assert (ids_of(stream), stream.gone, len(stream.chunks)) == ([4, 5], [], 1)
+    assert (ids_of(stream), stream.deleted_ids, len(stream.chunks)) == ([4, 5], [], 1)
 
 
 def test_expired_chunks_are_dropped_from_the_stream() -> None:
     stream = stream_of(1, 2)
     stream.adopt_parts(chunking(stream, now_s=100))
     stream.add(Entry(EntryId(3, 0), []))
-    stream.drop_expired(100 + CHUNK_S - 1)
+    stream.drop_expired(100 + CHUNK_LIFETIME_S - 1)
     assert stream.length == 3
-    stream.drop_expired(100 + CHUNK_S)
+    stream.drop_expired(100 + CHUNK_LIFETIME_S)
     assert ids_of(stream) == [3]
 
 
 def test_a_chunk_that_an_older_release_has_dated_1970_lasts_a_day_from_its_first_entry() -> None:
     added_at_s = 1_800_000_000
-    chunk = Chunk(EntryId(added_at_s * 1_000, 0), entries=1, expires_at_s=CHUNK_S)
-    assert not chunk.has_expired(added_at_s + CHUNK_S - 1)
-    assert chunk.has_expired(added_at_s + CHUNK_S)
+    chunk = Chunk(EntryId(added_at_s * 1_000, 0), entries=1, expires_at_s=CHUNK_LIFETIME_S)
+    assert not chunk.has_expired(added_at_s + CHUNK_LIFETIME_S - 1)
+    assert chunk.has_expired(added_at_s + CHUNK_LIFETIME_S)
     assert chunk.has_expired(added_at_s - 1), "an id in the future says nothing about the age"
 
 

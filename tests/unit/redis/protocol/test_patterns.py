@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.redis.commands.types.elements import PATTERN_BYTES_MAX
-from meshlb.redis.protocol.patterns import compiled
+from meshlb.redis.protocol.patterns import compile_glob
 from tests.fakes.redis_client import RedisClient
 
 
@@ -17,7 +17,7 @@ from tests.fakes.redis_client import RedisClient
     ],
 )  # fmt: skip
 def test_a_pattern_matches(pattern: str, channel: str) -> None:
-    assert compiled(pattern.encode()).fullmatch(channel.encode())
+    assert compile_glob(pattern.encode()).fullmatch(channel.encode())
 
 
 @pytest.mark.parametrize(
@@ -29,12 +29,12 @@ def test_a_pattern_matches(pattern: str, channel: str) -> None:
     ],
 )  # fmt: skip
 def test_a_pattern_does_not_match(pattern: str, channel: str) -> None:
-    assert not compiled(pattern.encode()).fullmatch(channel.encode())
+    assert not compile_glob(pattern.encode()).fullmatch(channel.encode())
 
 
 def test_a_character_class_matches_exactly_its_bytes() -> None:
     for pattern, allowed in ((b"[^a]", {*range(256)} - {97}), (b"[a-cx]", {97, 98, 99, 120})):
-        matches = compiled(pattern).fullmatch
+        matches = compile_glob(pattern).fullmatch
         assert {each for each in range(256) if matches(bytes([each]))} == allowed
 
 
@@ -49,4 +49,4 @@ async def test_a_pattern_that_would_hold_up_others_is_refused(command: str) -> N
 
 def test_a_hostile_pattern_takes_no_longer_than_an_honest_one() -> None:
     """With backtracking this would take longer than the universe has."""
-    assert not compiled(b"*a" * 500 + b"b").fullmatch(b"a" * 5_000)
+    assert not compile_glob(b"*a" * 500 + b"b").fullmatch(b"a" * 5_000)

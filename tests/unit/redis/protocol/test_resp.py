@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.redis.protocol.resp import (
-    LINE_BYTES_MAX,
-    PLAIN_LINE_BYTES_MAX,
+    HEADER_BYTES_MAX,
+    INLINE_BYTES_MAX,
     RESP2,
     RESP3,
     Request,
@@ -42,7 +42,7 @@ def test_another_reader_continues_with_what_has_arrived_of_a_request(
 ) -> None:
     whole, first = b"".join(map(written, sent)), RequestReader(LIMITS)
     before = read(first, whole[:cut])
-    assert before + read(RequestReader(LIMITS), first.begun(1_000) + whole[cut:]) == sent
+    assert before + read(RequestReader(LIMITS), first.pending_input(1_000) + whole[cut:]) == sent
 
 
 @given(st.lists(requests, max_size=5), st.lists(st.integers(0, 600), max_size=10))
@@ -122,8 +122,8 @@ def test_an_error_is_one_line_whatever_it_quotes() -> None:
 
 
 def test_resp2_and_resp3_differ_in_maps_texts_and_pushes() -> None:
-    assert RESP2.mapping_head(2) == b"*4\r\n"
-    assert RESP3.mapping_head(2) == b"%2\r\n"
+    assert RESP2.map_header(2) == b"*4\r\n"
+    assert RESP3.map_header(2) == b"%2\r\n"
     assert RESP2.text("hi") == b"$2\r\nhi\r\n"
     assert RESP3.text("hi") == b"=6\r\ntxt:hi\r\n"
     assert RESP2.push([bulk(b"x")]) == b"*1\r\n$1\r\nx\r\n"
@@ -133,15 +133,15 @@ def test_resp2_and_resp3_differ_in_maps_texts_and_pushes() -> None:
 def test_a_request_that_is_too_large_to_hand_over_is_not_copied() -> None:
     reader = RequestReader(LIMITS)
     read(reader, b"*1\r\n$90\r\n" + bytes(50))
-    assert reader.begun(40) is None
+    assert reader.pending_input(40) is None
 
 
 @pytest.mark.parametrize(
     "sent",
     [
         written([b"a"] * 5),
-        b"*" + b"0" * LINE_BYTES_MAX + b"1\r\n",
-        b"a" * PLAIN_LINE_BYTES_MAX + b"\n",
+        b"*" + b"0" * HEADER_BYTES_MAX + b"1\r\n",
+        b"a" * INLINE_BYTES_MAX + b"\n",
     ],
     ids=["arguments", "length", "plain line"],
 )

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from meshlb.model import NodeName
-from meshlb.redis.protocol.patterns import compiled
+from meshlb.redis.protocol.patterns import compile_glob
 from meshlb.redis.protocol.resp import RESP3
 from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
 from meshlb.redis.pubsub.payloads import (
@@ -14,14 +14,14 @@ from meshlb.redis.pubsub.payloads import (
     PublicationPart,
     SubscriberCount,
     SubscriberCounts,
-    pages,
+    count_payloads,
 )
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.wire.topics import Topic
 from tests.fakes.redis_client import Ear
 
 A, B = NodeName("a"), NodeName("b")
-ANY = compiled(b"*")
+ANY = compile_glob(b"*")
 NEWS, ALL = (
     SubscribedName(SubscriptionKind.CHANNEL, b"news"),
     SubscribedName(SubscriptionKind.PATTERN, b"n*"),
@@ -34,13 +34,13 @@ class Pair:
     def __init__(self) -> None:
         self.told: list[tuple[NodeName, Topic[Any]]] = []
         self.a, self.b = Hub(self._post(A)), Hub(self._post(B))
-        self.a.opened(B)
-        self.b.opened(A)
+        self.a.on_peer_connected(B)
+        self.b.on_peer_connected(A)
 
     def _post(self, sender: NodeName) -> Callable[..., None]:
         def post(topic: Topic[Any], *said: Any, to: NodeName | None = None) -> None:
             other = self.b if sender == A else self.a
-            hear = {PUBLICATIONS: other.hear_publication, SUBSCRIPTIONS: other.hear_subscriptions}
+            hear = {PUBLICATIONS: other.on_publication, SUBSCRIPTIONS: other.on_subscriber_counts}
             for each in said:
                 self.told.append((sender, topic))
                 hear[topic](sender, topic.unpack(topic.pack(each)))
@@ -60,21 +60,21 @@ async def test_a_publication_reaches_subscribers_of_both_nodes_in_their_own_dial
 async def test_subscriptions_count_at_both_nodes_until_they_or_the_node_are_gone() -> None:
     pair, ear = Pair(), Ear()
     pair.a.subscribe(ear, [NEWS, ALL])
-    assert (pair.a.count(NEWS), pair.b.count(NEWS)) == (1, 1)
-    assert await pair.b.names(SubscriptionKind.PATTERN, ANY) == [b"n*"]
+    assert (pair.a.subscriber_count(NEWS), pair.b.subscriber_count(NEWS)) == (1, 1)
+    assert await pair.b.subscribed_names(SubscriptionKind.PATTERN, ANY) == [b"n*"]
     pair.a.unsubscribe(ear, [NEWS])
-    assert (pair.a.count(NEWS), pair.b.count(NEWS)) == (0, 0)
-    pair.b.closed(A)
-    assert await pair.b.names(SubscriptionKind.PATTERN, ANY) == []
+    assert (pair.a.subscriber_count(NEWS), pair.b.subscriber_count(NEWS)) == (0, 0)
+    pair.b.on_peer_disconnected(A)
+    assert await pair.b.subscribed_names(SubscriptionKind.PATTERN, ANY) == []
 
 
 async def test_a_reconnected_peer_gets_all_subscriptions_again() -> None:
     pair, ear = Pair(), Ear()
-    [told] = pages({SubscribedName(SubscriptionKind.CHANNEL, b"long gone"): 1})
-    pair.b.hear_subscriptions(A, told)
+    [told] = count_payloads({SubscribedName(SubscriptionKind.CHANNEL, b"long gone"): 1})
+    pair.b.on_subscriber_counts(A, told)
     pair.a.subscribe(ear, [NEWS])
-    pair.a.opened(B)
-    assert await pair.b.names(SubscriptionKind.CHANNEL, ANY) == [b"news"]
+    pair.a.on_peer_connected(B)
+    assert await pair.b.subscribed_names(SubscriptionKind.CHANNEL, ANY) == [b"news"]
 
 
 def test_an_empty_change_is_not_broadcast() -> None:
@@ -89,7 +89,7 @@ def test_a_malformed_broadcast_changes_nothing() -> None:
     pair, ear = Pair(), Ear()
     pair.a.subscribe(ear, [NEWS])
     with pytest.raises(ValueError, match="has an unexpected type"):
-        pair.a.hear_publication(B, PublicationPart(1, 0, 1, b"x"))
+        pair.a.on_publication(B, PublicationPart(1, 0, 1, b"x"))
     with pytest.raises(ValueError, match="count is out of range"):
-        pair.a.hear_subscriptions(B, SubscriberCounts(True, (SubscriberCount(*NEWS, -1),)))
-    assert (ear.heard, pair.a.count(NEWS)) == ([], 1)
+        pair.a.on_subscriber_counts(B, SubscriberCounts(True, (SubscriberCount(*NEWS, -1),)))
+    assert (ear.heard, pair.a.subscriber_count(NEWS)) == ([], 1)

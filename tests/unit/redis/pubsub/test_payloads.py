@@ -9,13 +9,13 @@ from meshlb.redis.pubsub.payloads import (
     MESSAGE_BYTES_MAX,
     PART_BYTES,
     PARTS_MAX,
-    PartCutter,
-    PartJoiner,
     Publication,
+    PublicationJoiner,
     PublicationPart,
+    PublicationSplitter,
     SubscriberCount,
     SubscriberCounts,
-    pages,
+    count_payloads,
 )
 from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SubscribedName, SubscriptionKind
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
@@ -27,23 +27,23 @@ LONG = Publication(NEWS, b"x" * PART_BYTES * 3)
 @pytest.mark.parametrize("size", [0, 1, PART_BYTES - 10, PART_BYTES, 5 * PART_BYTES])
 def test_a_publication_arrives_as_it_was(size: int) -> None:
     sent = Publication(SubscribedName(SubscriptionKind.SHARD, b"\xff"), b"x" * size)
-    parts = PartCutter().cut(sent)
+    parts = PublicationSplitter().split(sent)
     assert max(len(PUBLICATIONS.pack(part)) for part in parts) <= PAYLOAD_BYTES_MAX
-    joiner = PartJoiner()
+    joiner = PublicationJoiner()
     assert [joiner.join(part) for part in parts] == [None] * (len(parts) - 1) + [sent]
 
 
 def test_the_longest_message_can_be_joined() -> None:
     sent = Publication(NEWS, bytes(MESSAGE_BYTES_MAX - len(NEWS.text)))
-    joiner = PartJoiner()
-    assert [joiner.join(part) for part in PartCutter().cut(sent)][-1] == sent
+    joiner = PublicationJoiner()
+    assert [joiner.join(part) for part in PublicationSplitter().split(sent)][-1] == sent
 
 
 @given(st.sets(st.integers(0, 11)))
 def test_a_lost_part_loses_only_its_own_publication(lost: set[int]) -> None:
-    cutter, joiner = PartCutter(), PartJoiner()
+    cutter, joiner = PublicationSplitter(), PublicationJoiner()
     sent = [Publication(NEWS, bytes([65 + number]) * PART_BYTES * 3) for number in range(3)]
-    parts = [part for each in sent for part in cutter.cut(each)]
+    parts = [part for each in sent for part in cutter.split(each)]
     assert len(parts) == 12
     heard = [joiner.join(part) for number, part in enumerate(parts) if number not in lost]
     whole = [each for at, each in enumerate(sent) if not lost & set(range(4 * at, 4 * at + 4))]
@@ -60,10 +60,10 @@ def test_a_lost_part_loses_only_its_own_publication(lost: set[int]) -> None:
     ],
 )  # fmt: skip
 def test_a_malformed_part_is_refused(payload: bytes) -> None:
-    joiner = PartJoiner()
+    joiner = PublicationJoiner()
     with pytest.raises(ValueError, match=r"has an unexpected type|of a part is out of range"):
         joiner.join(PUBLICATIONS.unpack(payload))
-    *_, heard = [joiner.join(part) for part in PartCutter().cut(LONG)]
+    *_, heard = [joiner.join(part) for part in PublicationSplitter().split(LONG)]
     assert heard == LONG
 
 
@@ -76,7 +76,7 @@ NEWS, ALL = (
 @pytest.mark.parametrize("by_name", [{NEWS: 3, ALL: 0}, {}])
 @pytest.mark.parametrize("is_snapshot", [True, False])
 def test_counts_arrive_as_they_were(by_name: dict[SubscribedName, int], is_snapshot: bool) -> None:
-    [told] = pages(by_name, is_snapshot=is_snapshot)
+    [told] = count_payloads(by_name, is_snapshot=is_snapshot)
     heard = SUBSCRIPTIONS.unpack(SUBSCRIPTIONS.pack(told))
     assert (heard.is_snapshot, heard.by_name()) == (is_snapshot, by_name)
 
@@ -86,7 +86,7 @@ def test_many_names_take_several_payloads_and_the_first_resets_the_list() -> Non
         SubscribedName(SubscriptionKind.CHANNEL, bytes([number]) * NAME_BYTES_MAX)
         for number in range(5)
     ]
-    told = [*pages(dict.fromkeys(names, 1), is_snapshot=True)]
+    told = [*count_payloads(dict.fromkeys(names, 1), is_snapshot=True)]
     assert max(len(SUBSCRIPTIONS.pack(each)) for each in told) <= PAYLOAD_BYTES_MAX
     assert [each.is_snapshot for each in told] == [True, False, False, False, False]
     assert [name for each in told for name in each.by_name()] == names
@@ -100,4 +100,4 @@ def test_a_number_of_subscribers_that_cannot_be_is_refused(number: int) -> None:
 
 def test_a_publication_of_too_many_parts_is_refused_at_its_first() -> None:
     with pytest.raises(ValueError, match="out of range"):
-        PartJoiner().join(PublicationPart(1, 0, PARTS_MAX + 1, b"x"))
+        PublicationJoiner().join(PublicationPart(1, 0, PARTS_MAX + 1, b"x"))

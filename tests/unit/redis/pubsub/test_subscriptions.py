@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.model import NodeName
-from meshlb.redis.protocol.patterns import compiled
+from meshlb.redis.protocol.patterns import compile_glob
 from meshlb.redis.pubsub import subscriptions
 from meshlb.redis.pubsub.subscriptions import (
     SUBSCRIPTIONS_BYTES_MAX,
@@ -11,7 +11,7 @@ from meshlb.redis.pubsub.subscriptions import (
     SubscribedName,
     SubscriptionKind,
     Subscriptions,
-    size_bytes,
+    subscription_bytes,
 )
 
 NEWS = SubscribedName(SubscriptionKind.CHANNEL, b"news")
@@ -50,15 +50,15 @@ def test_an_unsubscribed_client_gets_nothing_and_leaves_no_state() -> None:
         table.add("x", name)
         table.remove("x", name)
     assert (receivers(table, NEWS), table.names(), table.total) == ([], [], 0)
-    assert table.has_room(SUBSCRIPTIONS_BYTES_MAX)
+    assert table.has_capacity(SUBSCRIPTIONS_BYTES_MAX)
 
 
 def test_the_size_of_subscriptions_is_bounded() -> None:
     table = Subscriptions[str]()
     long = SubscribedName(SubscriptionKind.CHANNEL, bytes(SUBSCRIPTIONS_BYTES_MAX // 2 - 64))
     table.add("x", long)
-    assert table.has_room(size_bytes(long))
-    assert not table.has_room(size_bytes(long) + size_bytes(NEWS))
+    assert table.has_capacity(subscription_bytes(long))
+    assert not table.has_capacity(subscription_bytes(long) + subscription_bytes(NEWS))
 
 
 def test_a_channel_meets_just_the_patterns_that_mean_it_however_many_there_are() -> None:
@@ -68,7 +68,7 @@ def test_a_channel_meets_just_the_patterns_that_mean_it_however_many_there_are()
     for text in texts:
         table.add("x", SubscribedName(SubscriptionKind.PATTERN, text))
     channel = SubscribedName(SubscriptionKind.CHANNEL, b"socket.io#/tenant-7#x")
-    wanted = {text for text in texts if compiled(text).fullmatch(channel.text)}
+    wanted = {text for text in texts if compile_glob(text).fullmatch(channel.text)}
     assert len(wanted) == 6
     assert {name.text for name, _ in receivers(table, channel)} == wanted
     for text in texts:
@@ -78,17 +78,17 @@ def test_a_channel_meets_just_the_patterns_that_mean_it_however_many_there_are()
 
 def test_the_counts_of_others_are_added_up_and_end_with_them() -> None:
     elsewhere = RemoteSubscribers()
-    elsewhere.change(B, {NEWS: 2, ALL: 1})
-    elsewhere.change(C, {NEWS: 1})
-    assert (elsewhere.counts()[NEWS], sum(elsewhere.receivers(NEWS))) == (3, 4)
-    assert sum(elsewhere.receivers(SHARD)) == 0
-    elsewhere.change(B, {NEWS: 1})
-    assert sum(elsewhere.receivers(NEWS)) == 3
-    elsewhere.change(B, {ALL: 0})
+    elsewhere.update(B, {NEWS: 2, ALL: 1})
+    elsewhere.update(C, {NEWS: 1})
+    assert (elsewhere.counts()[NEWS], sum(elsewhere.receiver_counts(NEWS))) == (3, 4)
+    assert sum(elsewhere.receiver_counts(SHARD)) == 0
+    elsewhere.update(B, {NEWS: 1})
+    assert sum(elsewhere.receiver_counts(NEWS)) == 3
+    elsewhere.update(B, {ALL: 0})
     forget(elsewhere, C)
     assert elsewhere.counts() == {NEWS: 1}
     forget(elsewhere, B)
-    assert (elsewhere.counts(), sum(elsewhere.receivers(NEWS))) == ({}, 0)
+    assert (elsewhere.counts(), sum(elsewhere.receiver_counts(NEWS))) == ({}, 0)
 
 
 def test_the_subscriptions_that_a_member_reports_are_bounded(
@@ -100,11 +100,11 @@ def test_the_subscriptions_that_a_member_reports_are_bounded(
     long = [
         SubscribedName(SubscriptionKind.CHANNEL, bytes([number]) * 8_000) for number in range(256)
     ]
-    elsewhere.change(B, dict.fromkeys(long, 1))
-    elsewhere.change(B, {name._replace(text=name.text + b"x"): 1 for name in long})
+    elsewhere.update(B, dict.fromkeys(long, 1))
+    elsewhere.update(B, {name._replace(text=name.text + b"x"): 1 for name in long})
     for number in range(10):
         more = [name._replace(text=name.text + bytes([number])) for name in long]
-        elsewhere.change(B, dict.fromkeys(more, 1))
-    known = sum(map(size_bytes, elsewhere.counts()))
+        elsewhere.update(B, dict.fromkeys(more, 1))
+    known = sum(map(subscription_bytes, elsewhere.counts()))
     assert room - 9_000 < known <= room
     assert subscriptions.NAME_BYTES_MAX > 8_000

@@ -6,14 +6,14 @@ from hypothesis import strategies as st
 
 from meshlb.redis.scripts.errors import ScriptError
 from meshlb.redis.scripts.formats import DEPTH_MAX, SPARSE_MAX
-from meshlb.redis.scripts.interpreter import Answer, Interpreter
+from meshlb.redis.scripts.interpreter import Interpreter, PlainReply
 
 INTERPRETER = Interpreter()
 
 
-def returned(script: str, argument: bytes) -> Answer:
+def returned(script: str, argument: bytes) -> PlainReply:
     name = script.encode()
-    if not INTERPRETER.knows(name):
+    if not INTERPRETER.is_loaded(name):
         INTERPRETER.load(name, name)
     return INTERPRETER.run(name, [], [argument], 0, lambda request: None)
 

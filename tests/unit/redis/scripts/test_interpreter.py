@@ -7,16 +7,16 @@ from meshlb.redis.scripts.formats import DEPTH_MAX
 from meshlb.redis.scripts.interpreter import (
     CALL_BYTES_MAX,
     CALLS_MAX,
+    INSTRUCTIONS_MAX,
     REPLY_BYTES_MAX,
-    STEPS_MAX,
-    Answer,
     Interpreter,
+    PlainReply,
 )
 
 
-def run(interpreter: Interpreter, script: str, *, seed: int = 0) -> Answer:
+def run(interpreter: Interpreter, script: str, *, seed: int = 0) -> PlainReply:
     name = script.encode()
-    if not interpreter.knows(name):
+    if not interpreter.is_loaded(name):
         interpreter.load(name, name)
     return interpreter.run(name, [], [], seed, lambda request: request)
 
@@ -75,7 +75,7 @@ def test_a_reply_ignores_the_metatable_of_its_table() -> None:
 @pytest.mark.parametrize(
     ("script", "error"),
     [
-        (f"for i = 1, {2 * STEPS_MAX} do end", "too long"),
+        (f"for i = 1, {2 * INSTRUCTIONS_MAX} do end", "too long"),
         (f"local s = ('x'):rep({CALL_BYTES_MAX // 4}) redis.call('x', s, s, s, s)", "at most"),
         (f"return ('x'):rep({REPLY_BYTES_MAX})", "too large"),
         ("return " + "{" * (DEPTH_MAX + 2) + "}" * (DEPTH_MAX + 2), "too large"),

@@ -5,15 +5,15 @@ from meshlb.redis.scripts.library import (
     SCRIPT_BYTES_MAX,
     SCRIPTS_MAX,
     TEXTS_BYTES_MAX,
-    Library,
+    ScriptCache,
     script_of,
 )
 
 
 def test_scripts_that_are_used_stay_and_those_that_were_loaded_stay_longest() -> None:
-    library = Library()
+    library = ScriptCache()
     loaded, used, unused = (script_of(b"return %d" % number) for number in (-1, -2, -3))
-    library.add(loaded, is_loaded=True)
+    library.add(loaded, from_script_load=True)
     library.add(used)
     library.add(unused)
     for number in range(SCRIPTS_MAX - 2):
@@ -24,17 +24,17 @@ def test_scripts_that_are_used_stay_and_those_that_were_loaded_stay_longest() ->
 
 
 def test_a_cache_that_is_full_of_loaded_scripts_takes_a_new_one() -> None:
-    library = Library()
-    library.roaming.add(b"dropped while it ran")
+    library = ScriptCache()
+    library.using_undeclared_keys.add(b"dropped while it ran")
     for number in range(SCRIPTS_MAX):
-        library.add(script_of(b"return %d" % number), is_loaded=True)
+        library.add(script_of(b"return %d" % number), from_script_load=True)
     library.add(new := script_of(b"return -1"))
     assert new.name in library
-    assert not library.roaming
+    assert not library.using_undeclared_keys
 
 
 def test_long_scripts_are_forgotten_before_they_take_much_memory() -> None:
-    library = Library()
+    library = ScriptCache()
     texts = [b"--%d" % number + b"x" * (SCRIPT_BYTES_MAX - 5) for number in range(200)]
     for text in texts:
         library.add(script_of(text))
@@ -56,7 +56,7 @@ def test_long_scripts_are_forgotten_before_they_take_much_memory() -> None:
 def test_the_first_line_of_a_script_may_declare_that_it_changes_nothing(
     line: str, is_reading: bool
 ) -> None:
-    assert script_of(f"{line}return 1".encode()).is_reading == is_reading
+    assert script_of(f"{line}return 1".encode()).is_read_only == is_reading
 
 
 @pytest.mark.parametrize(

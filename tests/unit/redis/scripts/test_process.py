@@ -11,7 +11,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from meshlb.redis.scripts.process import LUA_BYTES_MAX, POSTED_BYTES_MAX, PROCESS_BYTES_MAX
+from meshlb.redis.scripts.process import DEFERRED_BYTES_MAX, LUA_BYTES_MAX, PROCESS_BYTES_MAX
 
 
 class Node:
@@ -92,7 +92,7 @@ def test_commands_whose_replies_are_not_used_wait_for_the_next_message(node: Nod
 
 
 def test_posted_commands_are_sent_once_they_exceed_their_limit(node: Node) -> None:
-    word = b"x" * POSTED_BYTES_MAX
+    word = b"x" * DEFERRED_BYTES_MAX
     assert node.say([b"name", [], [word], 0]) is None
     assert node.say(b"redis.call(ARGV[1]) return 1") == [[word], None]
     assert node.say([None]) == {"reply": 1}

@@ -12,7 +12,7 @@ import trio
 from meshlb.redis.scripts import runner
 from meshlb.redis.scripts.library import script_of
 from meshlb.redis.scripts.runner import PROCESSES_MAX
-from meshlb.redis.turns import in_turns
+from meshlb.redis.time_slices import run_in_time_slices
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
 from tests.peers.harness.upgrades import is_there
@@ -119,7 +119,7 @@ async def test_no_script_starts_while_scripts_have_used_up_the_turn_of_the_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(runner, "BUSY_S_MAX", 1e-9)
-    monkeypatch.setattr(runner, "TURN_S", 60.0)
+    monkeypatch.setattr(runner, "SCRIPT_SLICE_S", 60.0)
     script = script_of(b"return redis.call('ping')")
     turns, seen = 0, list[int]()
 
@@ -131,7 +131,9 @@ async def test_no_script_starts_while_scripts_have_used_up_the_turn_of_the_node(
 
     async with running_tasks(count_turns):
         for _ in range(20):
-            await in_turns(runner.run(script, [], [], 0, lambda words: seen.append(turns)))
+            await run_in_time_slices(
+                runner.run(script, [], [], 0, lambda words: seen.append(turns))
+            )
     assert len({*seen}) == 20
 
 
@@ -151,8 +153,8 @@ def test_a_node_that_has_run_a_script_leaves_no_socket_unclosed_at_its_exit() ->
     program = (
         "import trio\n"
         "from meshlb.redis.scripts import library, runner\n"
-        "from meshlb.redis.turns import in_turns\n"
-        "trio.run(in_turns, runner.check(library.script_of(b'return 1')))\n"
+        "from meshlb.redis.time_slices import run_in_time_slices\n"
+        "trio.run(run_in_time_slices, runner.check(library.script_of(b'return 1')))\n"
     )
     argv = [sys.executable, "-W", "error", "-c", program]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.redis.scripts.errors import ScriptError
-from meshlb.redis.scripts.interpreter import Answer, Interpreter
-from meshlb.redis.scripts.statements import MARK, marked
+from meshlb.redis.scripts.interpreter import Interpreter, PlainReply
+from meshlb.redis.scripts.statements import WRAPPER_NAME, mark_unused_replies
 
 STATEMENTS = [
     "@('a')",
@@ -36,22 +36,22 @@ STATEMENTS = [
 
 @pytest.mark.parametrize("text", STATEMENTS)
 def test_statements_are_marked_and_expressions_are_not(text: str) -> None:
-    found = marked(text.replace("@", "redis.call").encode())
-    assert found == text.encode().replace(b"@", MARK + b"(redis.call)")
+    found = mark_unused_replies(text.replace("@", "redis.call").encode())
+    assert found == text.encode().replace(b"@", WRAPPER_NAME + b"(redis.call)")
 
 
 def test_another_name_for_the_function_is_recognised() -> None:
-    found = marked(b"local rcall = redis.call\nrcall('a') other('a')")
-    assert found == b"local rcall = redis.call\n" + MARK + b"(rcall)('a') other('a')"
+    found = mark_unused_replies(b"local rcall = redis.call\nrcall('a') other('a')")
+    assert found == b"local rcall = redis.call\n" + WRAPPER_NAME + b"(rcall)('a') other('a')"
 
 
 INTERPRETER = Interpreter()
 
 
-def commands_of(script: str, *, may_post: bool) -> tuple[Answer, list[list[bytes]]]:
+def commands_of(script: str, *, may_post: bool) -> tuple[PlainReply, list[list[bytes]]]:
     called: list[list[bytes]] = []
 
-    def call(request: list[bytes]) -> Answer:
+    def call(request: list[bytes]) -> PlainReply:
         called.append(request)
         return len(called)
 

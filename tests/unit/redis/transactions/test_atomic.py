@@ -6,21 +6,21 @@ import pytest
 
 from meshlb.core.consensus.value import Ballot, Change, T, Value, VersionedAnswer
 from meshlb.errors import StoreFullError, ValuesError
-from meshlb.redis.commands.answering import COMMANDS
+from meshlb.redis.commands.dispatch import COMMANDS
 from meshlb.redis.keys.changes import CommandPlan
 from meshlb.redis.protocol.replies import Reply
 from meshlb.redis.transactions import atomic
 from meshlb.redis.transactions.atomic import (
     ATTEMPTS_MAX,
-    QUICK_ATTEMPTS_MAX,
-    READ_AT_ONCE_MAX,
-    TOGETHER_ATTEMPTS_MAX,
-    TOGETHER_BYTES_MAX,
-    at_once,
-    carry_out_in_order,
-    change_at_once,
+    COMBINED_ATTEMPTS_MAX,
+    COMBINED_BYTES_MAX,
+    OPTIMISTIC_ATTEMPTS_MAX,
+    READ_BATCH_MAX,
+    execute_pipelined,
+    execute_without_snapshot,
+    run_transaction,
 )
-from meshlb.redis.transactions.multi_key_commit import _Claim, _packed
+from meshlb.redis.transactions.multi_key_commit import _pack_intent, _WriteIntent
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
 
@@ -39,7 +39,7 @@ async def replies_to(values: ValuesInMemory, *requests: str) -> list[Sequence[Re
     async def tell(replies: Sequence[Reply]) -> None:
         told.append(replies)
 
-    await carry_out_in_order(RedisClient(values).keyspace, [*map(plan, requests)], tell)
+    await execute_pipelined(RedisClient(values).keyspace, [*map(plan, requests)], tell)
     return told
 
 
@@ -73,7 +73,7 @@ async def test_after_repeated_conflicts_requests_run_one_at_a_time() -> None:
     values = Busy()
     await RedisClient(values).ask("SET", "a", 10)
     assert await replies_to(values, "INCR a", "GET b", "INCR a") == [[11], [None], [12]]
-    assert values.looks == 2 * TOGETHER_ATTEMPTS_MAX
+    assert values.looks == 2 * COMBINED_ATTEMPTS_MAX
 
 
 async def test_large_keys_wait_for_the_client_to_read_the_replies_before(
@@ -81,7 +81,7 @@ async def test_large_keys_wait_for_the_client_to_read_the_replies_before(
 ) -> None:
     values = ValuesInMemory()
     await RedisClient(values).ask("SET", "a", bytes(1_000))
-    monkeypatch.setattr(atomic, "TOGETHER_BYTES_MAX", 3_100)
+    monkeypatch.setattr(atomic, "COMBINED_BYTES_MAX", 3_100)
     assert len(await replies_to(values, *["INCR n", "STRLEN a"] * 3)) == 1
     assert len(await replies_to(values, *["INCR n", "STRLEN a"] * 4)) == 8
 
@@ -94,7 +94,7 @@ class Claimed(ValuesInMemory):
     def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         if key == b"\0a" and self.claims:
             self.claims -= 1
-            other = _packed(_Claim(bytes(16), Value(b"x"), None))
+            other = _pack_intent(_WriteIntent(bytes(16), Value(b"x"), None))
             return change(other)[1]
         return super()._do(key, change, since)
 
@@ -117,7 +117,7 @@ async def test_writes_that_get_large_values_back_wait_for_the_client_to_read_the
 ) -> None:
     values = ValuesInMemory()
     await RedisClient(values).ask("MSET", "a", bytes(1_000), "b", bytes(1_000))
-    monkeypatch.setattr(atomic, "TOGETHER_BYTES_MAX", 1_500)
+    monkeypatch.setattr(atomic, "COMBINED_BYTES_MAX", 1_500)
     assert await replies_to(values, "GETDEL a", "GETDEL b") == [[bytes(1_000)]] * 2
 
 
@@ -128,8 +128,8 @@ async def test_a_full_store_refuses_only_commands_that_need_room() -> None:
 
 
 async def test_a_pipeline_on_more_keys_than_are_read_at_once_counts_each_key_once() -> None:
-    values, count = ValuesInMemory(), READ_AT_ONCE_MAX
-    await RedisClient(values).ask("SET", "large", bytes(TOGETHER_BYTES_MAX // 100))
+    values, count = ValuesInMemory(), READ_BATCH_MAX
+    await RedisClient(values).ask("SET", "large", bytes(COMBINED_BYTES_MAX // 100))
     small = [f"INCR {number}" for number in range(count)]
     assert len(await replies_to(values, *small, *["STRLEN large"] * 60)) == 1
     assert len(await replies_to(values, *small, *["STRLEN large"] * 101)) > 1
@@ -137,9 +137,9 @@ async def test_a_pipeline_on_more_keys_than_are_read_at_once_counts_each_key_onc
 
 async def test_changes_that_could_return_too_much_are_not_made_at_once() -> None:
     client = RedisClient()
-    await client.ask("SET", "large", bytes(TOGETHER_BYTES_MAX // 100))
+    await client.ask("SET", "large", bytes(COMBINED_BYTES_MAX // 100))
     plans = [plan("INCR n"), plan("APPEND large x"), *[plan("STRLEN large")] * 100]
-    assert await change_at_once(client.keyspace, plans) is None
+    assert await execute_without_snapshot(client.keyspace, plans) is None
 
 
 async def test_a_transaction_that_always_conflicts_is_given_up(autojump_clock) -> None:
@@ -147,21 +147,21 @@ async def test_a_transaction_that_always_conflicts_is_given_up(autojump_clock) -
     other = RedisClient(values)
 
     async def work(copy):
-        attempts.append(await copy.carry_out_together([plan("INCR a")]))
+        attempts.append(await copy.execute_grouped_by_key([plan("INCR a")]))
         assert len(attempts) <= ATTEMPTS_MAX
         await other.ask("INCR", "a")
 
     with pytest.raises(ValuesError, match="keep changing"):
-        await at_once(RedisClient(values).keyspace, work)
+        await run_transaction(RedisClient(values).keyspace, work)
 
 
 async def test_a_transaction_that_keeps_losing_claims_its_keys_and_succeeds(autojump_clock) -> None:
     attempts = []
 
     async def work(copy):
-        attempts.append(await copy.carry_out_together([plan("INCR a")]))
+        attempts.append(await copy.execute_grouped_by_key([plan("INCR a")]))
 
     client = RedisClient(Busy())
     await client.ask("SET", "a", 1)
-    await at_once(client.keyspace, work, [(0, b"a")])
-    assert len(attempts) == QUICK_ATTEMPTS_MAX + 1
+    await run_transaction(client.keyspace, work, [(0, b"a")])
+    assert len(attempts) == OPTIMISTIC_ATTEMPTS_MAX + 1

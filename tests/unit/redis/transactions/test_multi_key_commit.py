@@ -7,7 +7,7 @@ import trio
 
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, Change, Resolve, T, Value
 from meshlb.redis.transactions import multi_key_commit as commits
-from meshlb.redis.transactions.multi_key_commit import CLAIM_S_MAX, Commits
+from meshlb.redis.transactions.multi_key_commit import UNDECIDED_S_MAX, Commits
 from meshlb.redis.transactions.snapshot import TransactionSnapshot
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
@@ -67,10 +67,10 @@ async def test_a_transaction_is_refused_if_old_and_new_value_do_not_fit_together
 
 async def test_a_reader_waits_for_a_claim_until_it_counts_as_abandoned(autojump_clock) -> None:
     values = ValuesInMemory()
-    await Commits(values).claim(bytes(16), [b"k"])
+    await Commits(values).lock_and_read(bytes(16), [b"k"])
     reader = Commits(values)
-    with trio.move_on_after(CLAIM_S_MAX / 2) as early:
+    with trio.move_on_after(UNDECIDED_S_MAX / 2) as early:
         await reader.fetch(b"k")
     assert early.cancelled_caught
-    with trio.fail_after(CLAIM_S_MAX):
+    with trio.fail_after(UNDECIDED_S_MAX):
         assert (await reader.fetch(b"k")).answer is None

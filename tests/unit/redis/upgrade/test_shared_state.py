@@ -11,7 +11,7 @@ from meshlb.redis.upgrade import shared_state
 def test_counters_continue_and_loaded_scripts_are_still_dropped_last() -> None:
     loaded, sent = script_of(b"return 'loaded'"), script_of(b"return 'sent'")
     SCRIPTS.clear()
-    SCRIPTS.add(loaded, is_loaded=True)
+    SCRIPTS.add(loaded, from_script_load=True)
     SCRIPTS.add(sent)
     before, after = RedisCounters(connections=3, commands=9, started_at=1.5), RedisCounters()
     state = msgpack.packb(shared_state.state_of(before))

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from meshlb.core.pins.pin import Pin
 from meshlb.model import SessionKey
 from meshlb.store import LmdbPins
-from meshlb.store.pins.bulk import cut
+from meshlb.store.pins.bulk import make_run
 from meshlb.store.pins.names import NAMES_MAX, NameNumbers
 from meshlb.store.pins.packing import pack
 from meshlb.wire.messages import TableRun
@@ -36,8 +36,8 @@ def commit(store: LmdbPins, records: Records) -> Records:
 def run_of(records: Records) -> TableRun:
     """Return the records as a peer sends them at `NOW`, without sums."""
     names = NameNumbers()
-    run = cut([(key, pack(pin, names)) for key, pin in records.items()], is_end=True)
-    told = tuple(names.since(0, NAMES_MAX))
+    run = make_run([(key, pack(pin, names)) for key, pin in records.items()], is_end=True)
+    told = tuple(names.names_from(0, NAMES_MAX))
     return TableRun(1, round(NOW * 1_000), 0, told, run.records, run.ends, (), last=True)
 
 

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from meshlb.errors import StoreError, WireError
-from meshlb.store.pins.bulk import PackedRun, RunTranslator, cut, renumbered, summed_up
+from meshlb.store.pins.bulk import PackedRun, RunTranslator, add_to_checksums, make_run, renumbered
 from meshlb.store.pins.names import NameNumbers
-from meshlb.store.pins.packing import pack, retired, unpack
+from meshlb.store.pins.packing import pack, unpack, with_expired_flag
 from meshlb.wire.limits import BUCKETS
 from tests.fakes.pins import NOW, a_key, a_pin, summed
 from tests.unit.store.pins.checks import run_of, some_pins
@@ -31,19 +31,19 @@ def with_ends(*places: int):
 def test_a_run_ends_with_a_whole_bucket_if_it_has_one(slots, kept, buckets) -> None:
     keys = [a_key(number, slot=slot) for number, slot in enumerate(slots)]
     records = b"".join(key + VALUE for key in keys[:kept])
-    run = cut([(key, VALUE) for key in keys], is_end=False)
+    run = make_run([(key, VALUE) for key in keys], is_end=False)
     assert run == PackedRun(records, b"", keys[kept - 1], buckets)
 
 
 def test_a_run_has_ends_separately_and_no_damaged_records() -> None:
     stored = [(a_key(1), b"nonsense"), (a_key(2), VALUE), (a_key(3), VALUE + b"123456")]
     records = a_key(2) + VALUE + a_key(3) + VALUE
-    assert cut(stored, is_end=True) == PackedRun(records, b"\1\0" + b"123456", None, BUCKETS)
+    assert make_run(stored, is_end=True) == PackedRun(records, b"\1\0" + b"123456", None, BUCKETS)
 
 
 def test_damaged_records_add_nothing_to_the_sums() -> None:
     stored = [(a_key(1), b"nonsense"), (a_key(2), b"\xee" * 23)]
-    assert summed_up(stored, NameNumbers()) == [0] * BUCKETS
+    assert add_to_checksums(stored, NameNumbers()) == [0] * BUCKETS
 
 
 @pytest.mark.parametrize("known", [[], ["n1", "other"], ["s1", "n1", "app"]])
@@ -98,7 +98,7 @@ def test_times_move_by_the_smallest_difference_of_the_clocks_so_far(known: list[
 def test_tombstones_and_retired_pins_of_a_copy_are_not_counted() -> None:
     translator = RunTranslator(NameNumbers(["s1", "n1", "app"]))
     translator.translate(run_of(some_pins([1, 2]) | some_pins([3], "")), NOW)
-    translator.translate(replace(RUN, records=a_key(4) + retired(VALUE)), NOW)
+    translator.translate(replace(RUN, records=a_key(4) + with_expired_flag(VALUE)), NOW)
     translator.translate(with_bytes(38, b"\x80"), NOW)
     assert translator.counts == {(2, 0): 3}
 

@@ -7,7 +7,12 @@ import pytest
 from structlog.testing import capture_logs
 
 from meshlb.store import LmdbPins
-from meshlb.store.pins.clock_steps import CONTACT_KEY, STEP_KEY, note, step_ms
+from meshlb.store.pins.clock_steps import (
+    CLOCK_OFFSET_KEY,
+    LAST_CONTACT_KEY,
+    needed_shift_ms,
+    pack_offset_record,
+)
 from tests.fakes.pins import a_key, a_pin
 
 NOW = 1_700_000_000.0
@@ -35,23 +40,23 @@ def test_a_restart_costs_pins_only_the_time_that_has_passed(
     expected = a_pin(expires_at=wall_s + 600 - off_s, ends_at=wall_s + 900 - off_s)
     for _ in range(2):
         with closing(LmdbPins(tmp_path)) as store:
-            store.start_at(wall_s)
+            store.shift_to_wall_clock(wall_s)
             assert all(store.get(key) == expected for key in keys)
             assert store.last_contact() == wall_s - off_s
 
 
 @pytest.mark.parametrize(("behind_ms", "by_ms"), [(2_000, 0), (2_001, -2_001)])
 def test_a_clock_that_has_only_drifted_moves_nothing(behind_ms: int, by_ms: int) -> None:
-    notes = {CONTACT_KEY: (50_000).to_bytes(8, "little"), STEP_KEY: b""}
-    assert step_ms(notes, 50_000 - behind_ms) == by_ms
+    notes = {LAST_CONTACT_KEY: (50_000).to_bytes(8, "little"), CLOCK_OFFSET_KEY: b""}
+    assert needed_shift_ms(notes, 50_000 - behind_ms) == by_ms
 
 
 def test_a_note_is_ignored_after_a_contact_that_did_not_renew_it() -> None:
-    notes = {CONTACT_KEY: b"\1"}
-    notes[STEP_KEY] = note(notes, now_ms=10_000, offset_ms=-5_000)
-    assert step_ms(notes, 20_000) == 5_000
-    notes[CONTACT_KEY] = b"\2"
-    assert step_ms(notes, 20_000) == 0
+    notes = {LAST_CONTACT_KEY: b"\1"}
+    notes[CLOCK_OFFSET_KEY] = pack_offset_record(notes, now_ms=10_000, offset_ms=-5_000)
+    assert needed_shift_ms(notes, 20_000) == 5_000
+    notes[LAST_CONTACT_KEY] = b"\2"
+    assert needed_shift_ms(notes, 20_000) == 0
 
 
 def test_a_step_moves_a_replaced_table_too_and_only_once(tmp_path: Path) -> None:
@@ -61,7 +66,7 @@ def test_a_step_moves_a_replaced_table_too_and_only_once(tmp_path: Path) -> None
         store.note_wall_clock(NOW, NOW + 100)
     for expected in ([100], []):
         with closing(LmdbPins(tmp_path)) as store, capture_logs() as logs:
-            store.start_at(NOW + 100)
+            store.shift_to_wall_clock(NOW + 100)
             assert store.replaced(None, 9) == ([(a_key(), a_pin(expires_at=NOW + 700))], None)
             assert store.last_contact() is None
             assert [line["by_s"] for line in logs] == expected

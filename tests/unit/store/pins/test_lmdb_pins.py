@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 
 from meshlb.bounded import RecentCache
 from meshlb.core.pins.digest import record_hash
-from meshlb.core.pins.pin import GRACE_S_MAX, TOMBSTONE_FADES_S, Pin
+from meshlb.core.pins.pin import GRACE_S_MAX, TOMBSTONE_EXTEND_BELOW_S, Pin
 from meshlb.errors import StoreError, WireError
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.store import LmdbPins
@@ -25,7 +25,7 @@ from meshlb.store.environment import Environment
 from meshlb.store.pins import expiry as sweep
 from meshlb.store.pins import lmdb_pins as pins_module
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX
-from meshlb.store.pins.lmdb_pins import HOT_PINS_MAX, RETRY_S, RUN_PINS_MAX
+from meshlb.store.pins.lmdb_pins import CACHED_PINS_MAX, RETRY_S, RUN_PINS_MAX
 from meshlb.wire.messages import Rank
 from tests.fakes.pins import NOW, TTL_S, a_key, a_pin
 from tests.unit.store.faults import open_files
@@ -50,7 +50,7 @@ def all_keys(store: LmdbPins, *, limit: int) -> list[SessionKey]:
 
 def forget_cache(store: LmdbPins) -> None:
     """Reads come from the disk format from now on."""
-    store._recent = RecentCache(HOT_PINS_MAX)
+    store._cache = RecentCache(CACHED_PINS_MAX)
 
 
 def test_the_keys_that_are_known_to_have_no_record_are_bounded(
@@ -59,7 +59,7 @@ def test_the_keys_that_are_known_to_have_no_record_are_bounded(
     monkeypatch.setattr(pins_module, "ABSENT_KEYS_MAX", 10)
     for number in range(25):
         assert store.get(a_key(number)) is None
-        assert len(store._absent) <= 10
+        assert len(store._absent_keys) <= 10
     store.put(a_key(24), a_pin())
     assert store.get(a_key(24)) == a_pin()
 
@@ -141,14 +141,14 @@ def test_the_sweep_reports_expiring_tombstones_and_keeps_prolonged_ones(
     def fading(key: SessionKey, stone: Pin) -> bool:
         told.append(key)
         if key == a_key(1):
-            store.put(key, a_pin("", expires_at=NOW + 2 * TOMBSTONE_FADES_S))
+            store.put(key, a_pin("", expires_at=NOW + 2 * TOMBSTONE_EXTEND_BELOW_S))
         return key == a_key(1)
 
     store.on_expiring_tombstone = fading
     for number in (1, 2):
         store.put(a_key(number), a_pin("", expires_at=NOW))
-    store.put(a_key(3), a_pin("", expires_at=NOW + TOMBSTONE_FADES_S))
-    store.put(a_key(4), a_pin("", expires_at=NOW + TOMBSTONE_FADES_S + 1.0))
+    store.put(a_key(3), a_pin("", expires_at=NOW + TOMBSTONE_EXTEND_BELOW_S))
+    store.put(a_key(4), a_pin("", expires_at=NOW + TOMBSTONE_EXTEND_BELOW_S + 1.0))
     store.put(a_key(5), a_pin(expires_at=NOW))
     store.sweep(NOW)
     assert told == [a_key(1), a_key(2), a_key(3)]
@@ -158,7 +158,7 @@ def test_the_sweep_reports_expiring_tombstones_and_keeps_prolonged_ones(
 def test_a_step_of_the_sweep_ends_early_where_much_is_dead(
     store: LmdbPins, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sweep, "SWEEP_DEAD_MAX", 3)
+    monkeypatch.setattr(sweep, "SWEEP_EXPIRED_MAX", 3)
     for number in range(7):
         store.put(a_key(number), a_pin(expires_at=NOW))
     late = NOW + 10 * TTL_S
@@ -188,13 +188,13 @@ def test_a_node_goes_on_from_memory_when_the_disk_is_full_and_recovers(
         refuse_writes(patch)
         store.put(a_key(2), a_pin("s2"))
         store.commit()
-        assert store.degraded == "cannot write: no space left on device"
+        assert store.degraded_reason == "cannot write: no space left on device"
         assert store.get(a_key(1)) == a_pin()
         assert store.get(a_key(2)) == a_pin("s2")
         assert store.sweep(NOW + 10 * TTL_S) == 0
         assert len(store) == 2
     store.commit()
-    assert store.degraded is None
+    assert store.degraded_reason is None
     forget_cache(store)
     assert store.get(a_key(2)) == a_pin("s2")
 
@@ -205,16 +205,16 @@ def test_a_node_without_new_pins_notices_too_that_the_disk_has_room_again(
     with monkeypatch.context() as patch:
         refuse_writes(patch)
         store.note_contact(NOW)
-        assert store.degraded is not None
+        assert store.degraded_reason is not None
         store.put(a_key(1), a_pin())
         store.commit()
-        assert store.unwritten == 1
+        assert store.uncommitted_count == 1
     store.note_contact(NOW)
-    assert store.degraded is not None, "a pin still waits"
+    assert store.degraded_reason is not None, "a pin still waits"
     monkeypatch.setattr(pins_module, "RETRY_S", 0.0)
     store._retry_at = 0.0
     store.note_contact(NOW)
-    assert (store.degraded, store.unwritten) == (None, 0)
+    assert (store.degraded_reason, store.uncommitted_count) == (None, 0)
 
 
 def test_names_that_could_not_be_written_are_written_before_the_pins_that_use_them(
@@ -246,18 +246,18 @@ def test_a_sweep_that_cannot_be_written_counts_nothing_twice(
         store.sweep(NOW + 10 * TTL_S)
         assert len(store) == 1
     store.sweep(NOW + 10 * TTL_S)
-    assert (len(store), store.degraded) == (0, None)
+    assert (len(store), store.degraded_reason) == (0, None)
 
 
 def test_memory_stays_bounded_while_the_disk_is_full(
     store: LmdbPins, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pins_module, "UNWRITTEN_PINS_MAX", 10)
+    monkeypatch.setattr(pins_module, "UNCOMMITTED_PINS_MAX", 10)
     refuse_writes(monkeypatch)
     for number in range(25):
         store.put(a_key(number), a_pin())
         store.commit()
-    assert store.forgotten == 15
+    assert store.dropped_pins == 15
     assert len(store) == 10
     assert store.get(a_key(0)) is None
     assert store.get(a_key(24)) == a_pin()
@@ -397,7 +397,7 @@ def test_a_large_table_is_copied_in_several_runs(store: LmdbPins) -> None:
     for number in range(RUN_PINS_MAX + 1):
         store.put(a_key(number), a_pin())
     store.commit()
-    assert store.pack_run(None).upto is not None
+    assert store.pack_run(None).last_key is not None
 
 
 def test_a_pin_is_read_from_disk_again_after_many_other_writes(store: LmdbPins) -> None:
@@ -405,7 +405,7 @@ def test_a_pin_is_read_from_disk_again_after_many_other_writes(store: LmdbPins) 
     store.commit()
     first, other, pin = store.get(a_key(1)), a_key(2), a_pin()
     assert store.get(a_key(1)) is first
-    for _ in range(HOT_PINS_MAX + 1):
+    for _ in range(CACHED_PINS_MAX + 1):
         store.put(other, pin)
     assert store.get(a_key(1)) == first
     assert store.get(a_key(1)) is not first
@@ -417,7 +417,7 @@ def test_a_pin_is_read_from_disk_again_after_many_other_writes(store: LmdbPins) 
     [
         {"expires_at": NOW + 5},
         {"rank": Rank.PROVISIONAL},
-        {"backend": "", "expires_at": NOW + TOMBSTONE_FADES_S + 5},
+        {"backend": "", "expires_at": NOW + TOMBSTONE_EXTEND_BELOW_S + 5},
         {"expires_at": NOW - GRACE_S_MAX + 5},
     ],
     ids=["expiring", "provisional", "fading", "retired"],
@@ -426,8 +426,8 @@ def test_the_sweep_rests_until_a_record_is_due(store, change, is_swept_since) ->
     lasting = replace(a_pin(), expires_at=NOW + 3_600, rank=Rank.QUORATE)
     store.put(a_key(1), lasting)
     store.sweep(NOW)
-    assert not store.needs_sweep(NOW + sweep.REST_S_MAX - 1)
-    assert store.needs_sweep(NOW + sweep.REST_S_MAX)
+    assert not store.needs_sweep(NOW + sweep.SWEEP_PAUSE_S_MAX - 1)
+    assert store.needs_sweep(NOW + sweep.SWEEP_PAUSE_S_MAX)
     store.put(a_key(2), replace(lasting, **change))
     store.commit()
     for _ in range(2 * is_swept_since):
@@ -485,7 +485,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 @pytest.fixture
 def journaled(store: LmdbPins) -> LmdbPins:
-    store.fit_to_disk(NOW, 0)
+    store.update_quota(NOW, 0)
     store.allow_journal()
     return store
 
@@ -502,8 +502,8 @@ def transactions(store: LmdbPins) -> int:
 
 def uses_journal(store: LmdbPins) -> bool:
     before = transactions(store)
-    store.note_contact(NOW, members=store.last_count() + 1)
-    return transactions(store) == before and store.degraded is None
+    store.note_contact(NOW, members=store.last_member_count() + 1)
+    return transactions(store) == before and store.degraded_reason is None
 
 
 def test_counts_and_sums_follow_each_kind_of_change(either: LmdbPins) -> None:
@@ -551,7 +551,7 @@ def test_a_walk_merges_the_tables_the_journal_and_memory(store: LmdbPins) -> Non
 
 
 def test_unwritten_pins_stay_in_order_through_each_change() -> None:
-    pins = pins_module.UnwrittenPins()
+    pins = pins_module.UncommittedPins()
 
     def keys(after: bytes = b"", upto: bytes | None = None) -> bytes:
         return b"".join(key for key, _ in pins.between(after, upto))
@@ -578,7 +578,7 @@ def test_a_stop_saves_the_latest_contact_and_frees_the_journal(either, tmp_path)
     assert open_files(tmp_path) == []
     assert (tmp_path / "journal").stat().st_size == 0
     with closing(LmdbPins(tmp_path)) as again:
-        assert (again.last_contact(), again.last_count()) == (NOW + 1, 300)
+        assert (again.last_contact(), again.last_member_count()) == (NOW + 1, 300)
 
 
 def test_a_step_of_the_wall_clock_is_written_once_and_drift_never(store: LmdbPins) -> None:
@@ -592,8 +592,8 @@ def test_a_start_on_a_full_disk_reports_it_and_keeps_the_pins(either: LmdbPins) 
     records = commit(either, some_pins([1]))
     either.note_wall_clock(NOW, NOW + 100)
     with full_disk() as logs:
-        either.start_at(NOW + 100)
-    assert [line["why"] for line in logs] == [either.degraded]
+        either.shift_to_wall_clock(NOW + 100)
+    assert [line["why"] for line in logs] == [either.degraded_reason]
     kept = {key: pin.backend for key, pin in either.scan(None, 9)}
     assert kept == {key: pin.backend for key, pin in records.items()}
 
@@ -609,11 +609,13 @@ def test_a_full_disk_is_reported_once_and_tried_again_after_a_pause(either, cloc
     assert [line["log_level"] for line in logs] == ["error"]
     clock.now += RETRY_S - 1
     records |= commit(either, some_pins([2], "s2"))
-    assert either.unwritten == 2
+    assert either.uncommitted_count == 2
     assert either.needs_sweep(NOW)
     clock.now += 2
     announced = []
-    either.environment.on_write = lambda is_done: announced.append((is_done, either.degraded))
+    either.environment.on_write = lambda is_done: announced.append(
+        (is_done, either.degraded_reason)
+    )
     with capture_logs() as logs:
         either.sweep(NOW)
     assert [(line["log_level"], line["forgotten"]) for line in logs] == [("info", 0)]
@@ -630,12 +632,12 @@ def test_a_stop_tries_a_disk_that_was_full_at_once(either: LmdbPins, clock: Cloc
 
 
 def test_a_forgotten_change_brings_back_the_record_on_disk(either, monkeypatch) -> None:
-    monkeypatch.setattr(pins_module, "UNWRITTEN_PINS_MAX", 1)
+    monkeypatch.setattr(pins_module, "UNCOMMITTED_PINS_MAX", 1)
     records = commit(either, some_pins([1]) | some_pins([2], expires_at=NOW))
     either.sweep(NOW)
     with full_disk():
         commit(either, some_pins([1, 2, 3, 4], "s2"))
-    assert either.forgotten == 3
+    assert either.dropped_pins == 3
     assert_holds(either, records | some_pins([4], "s2"), retired=some_pins([2]))
     with capture_logs() as logs:
         either.close()
@@ -646,7 +648,7 @@ def test_a_sweep_on_a_full_disk_changes_nothing_and_is_repeated(either, clock) -
     records = commit(either, some_pins([1], expires_at=0))
     with full_disk():
         either.sweep(NOW)
-    assert either.degraded
+    assert either.degraded_reason
     assert either.quota.records == 1
     assert_holds(either, records)
     clock.now += RETRY_S
@@ -669,7 +671,7 @@ def test_a_round_of_the_sweep_goes_on_until_its_last_record(either: LmdbPins) ->
 def test_a_search_for_unused_names_keeps_those_of_every_table(store, monkeypatch) -> None:
     monkeypatch.setattr("meshlb.store.pins.names.NAMES_MAX", 7)
     records = commit(store, some_pins([1], claimer="tables"))
-    store.fit_to_disk(NOW, 0)
+    store.update_quota(NOW, 0)
     store.allow_journal()
     copy, copied = store.incoming(), some_pins([9], claimer="copy")
     copy.add(run_of(copied), NOW)
@@ -686,7 +688,7 @@ def test_the_sweep_frees_names_at_the_end_of_a_round_once_all_are_taken(either, 
     commit(either, some_pins([1], claimer="old"))
     records = commit(either, some_pins([2]) | some_pins([3], claimer="last"))
     commit(either, some_pins([4], claimer="new"))
-    assert either.forgotten == 1
+    assert either.dropped_pins == 1
     records |= commit(either, some_pins([1]))
     for _ in range(2):
         either.sweep(NOW, limit=2)
@@ -697,7 +699,7 @@ def test_the_sweep_frees_names_at_the_end_of_a_round_once_all_are_taken(either, 
 
 
 def test_an_unwritten_pin_outlasts_the_cache(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(pins_module, "HOT_PINS_MAX", 2)
+    monkeypatch.setattr(pins_module, "CACHED_PINS_MAX", 2)
     with closing(LmdbPins(tmp_path)) as store:
         assert store.get(a_key(0)) is None
         for backend in ("s1", "s2"):
@@ -730,31 +732,31 @@ def test_pins_beyond_the_bound_are_in_the_table_but_not_on_disk(either: LmdbPins
     assert_holds(either, in_memory | on_disk)
     assert_saved(either, on_disk)
     assert either.quota.records == 4
-    either.fit_to_disk(NOW, 0)
+    either.update_quota(NOW, 0)
     either.commit()
     assert_saved(either, in_memory | on_disk)
 
 
 def test_the_room_of_forgotten_pins_is_given_back(store, monkeypatch) -> None:
-    monkeypatch.setattr(pins_module, "UNWRITTEN_PINS_MAX", 1)
+    monkeypatch.setattr(pins_module, "UNCOMMITTED_PINS_MAX", 1)
     commit(store, some_pins([1, 2]))
     with full_disk():
         commit(store, some_pins([3, 4]))
-    store.fit_to_disk(NOW, 0)
+    store.update_quota(NOW, 0)
     assert store.quota.records == 3
 
 
 def test_pins_in_memory_give_way_to_newer_ones_and_end_in_time(store, monkeypatch) -> None:
     monkeypatch.setattr("meshlb.core.pins.quota.TRIAL_PINS_MAX", 1)
     monkeypatch.setattr("meshlb.core.pins.quota.WAITING_PINS_MAX", 1)
-    store.fit_to_disk(NOW, 0)
+    store.update_quota(NOW, 0)
     store.quota.records_max = 0
     commit(store, some_pins([1, 2]) | some_pins([3, 4, 5], expires_at=NOW + 1))
     assert_holds(store, some_pins([2]) | some_pins([5], expires_at=NOW + 1))
     assert store.forgotten == 1, "trial pins are not counted"
-    store.fit_to_disk(NOW + GRACE_S_MAX, 0)
+    store.update_quota(NOW + GRACE_S_MAX, 0)
     assert_holds(store, some_pins([2]))
-    store.fit_to_disk(NOW + GRACE_S_MAX, 0)
+    store.update_quota(NOW + GRACE_S_MAX, 0)
     assert store.quota.records == 1
 
 
@@ -781,7 +783,7 @@ def test_a_full_batch_goes_to_the_tables_and_a_kill_meanwhile_loses_nothing(jour
         records |= commit(journaled, some_pins([number], f"new-{number}"))
         with after_a_kill(journaled) as again:
             assert_holds(again, records)
-            assert again.last_count() == 3
+            assert again.last_member_count() == 3
     assert not journaled.needs_sweep(NOW)
     assert journaled.quota.records == BATCH_PINS
     assert uses_journal(journaled)
@@ -807,7 +809,7 @@ def test_a_commit_that_is_larger_than_the_journal_goes_to_the_tables(journaled) 
 def test_a_journal_that_has_failed_is_begun_again_later(journaled, clock, step) -> None:
     store = journaled
     if step != "append":
-        store.start_at(NOW)  # This ends the journal.
+        store.shift_to_wall_clock(NOW)  # This ends the journal.
         assert store.wants_journal
     with full_disk():
         if step == "prepare":
@@ -816,11 +818,11 @@ def test_a_journal_that_has_failed_is_begun_again_later(journaled, clock, step) 
             store.begin_journal()
         else:
             store.note_contact(NOW)
-    assert bool(store.degraded) == (step != "prepare")
+    assert bool(store.degraded_reason) == (step != "prepare")
     if step == "append":
         clock.now += RETRY_S
         store.sweep(NOW)
-        assert store.degraded is None
+        assert store.degraded_reason is None
     assert not store.wants_journal
     store.begin_journal()
     assert not uses_journal(store)
@@ -838,11 +840,11 @@ def test_a_batch_that_the_tables_refuse_is_kept(journaled, clock, step) -> None:
     records = commit(journaled, some_pins(range(BATCH_PINS)))
     with full_disk():
         if step == "slice":
-            journaled.empty_journal(5)
+            journaled.checkpoint_next_slice(5)
         else:
             journaled.sweep(NOW)
-    assert journaled.degraded
-    assert not journaled.empty_journal(5)
+    assert journaled.degraded_reason
+    assert not journaled.checkpoint_next_slice(5)
     clock.now += RETRY_S
     journaled.sweep(NOW)
     assert not journaled.needs_sweep(NOW)
@@ -874,7 +876,7 @@ def test_a_store_that_cannot_open_its_journal_says_so_and_works(tmp_path: Path) 
         assert [line["log_level"] for line in logs] == ["warning"]
         assert not store.wants_journal
         assert_holds(store, commit(store, some_pins([1])))
-        assert (store.unwritten, store.degraded) == (0, None)
+        assert (store.uncommitted_count, store.degraded_reason) == (0, None)
 
 
 def test_a_slice_whose_groups_a_power_cut_has_lost_is_counted_again(journaled, tmp_path) -> None:
@@ -883,7 +885,7 @@ def test_a_slice_whose_groups_a_power_cut_has_lost_is_counted_again(journaled, t
     records = commit(journaled, some_pins([2], "") | some_pins([3], expires_at=NOW))
     records |= commit(journaled, some_pins([4], "new")) | some_pins([1], "old")
     journaled.sweep(NOW)
-    journaled.empty_journal(4)
+    journaled.checkpoint_next_slice(4)
     (tmp_path / "journal").write_bytes(flushed)
     with after_a_kill(journaled) as again:
         assert not uses_journal(again)
@@ -998,14 +1000,14 @@ def durable(tmp_path: Path) -> Iterator[LmdbPins]:
 @contextmanager
 def hanging_disk(store: LmdbPins) -> Iterator[None]:
     """Let commits in the background wait until the block ends."""
-    works, begin = threading.Event(), store.environment.begin
+    works, begin = threading.Event(), store.environment.begin_commit
 
     def begin_slowly(action):
         finish = begin(action)
         return lambda: works.wait() and finish()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(store.environment, "begin", begin_slowly)
+        patch.setattr(store.environment, "begin_commit", begin_slowly)
         try:
             yield
         finally:
@@ -1013,7 +1015,7 @@ def hanging_disk(store: LmdbPins) -> Iterator[None]:
 
 
 def test_a_bounded_part_of_a_copy_waits_for_a_hanging_disk(durable, clock, monkeypatch) -> None:
-    monkeypatch.setattr(pins_module, "UNWRITTEN_PINS_MAX", 3)
+    monkeypatch.setattr(pins_module, "UNCOMMITTED_PINS_MAX", 3)
     with hanging_disk(durable):
         copy = durable.incoming()
         clock.now += 2
@@ -1034,14 +1036,14 @@ def test_a_copy_has_the_runs_that_arrived_while_the_disk_hung(durable, clock, mo
 
 
 def test_commits_go_on_while_a_slice_waits_for_the_disk(durable: LmdbPins) -> None:
-    durable.fit_to_disk(NOW, 0)
+    durable.update_quota(NOW, 0)
     durable.allow_journal()
     records = commit(durable, some_pins(range(BATCH_PINS - 1)))
     with hanging_disk(durable):
-        assert durable.empty_journal(5)
-        assert durable.empty_journal(5)
+        assert durable.checkpoint_next_slice(5)
+        assert durable.checkpoint_next_slice(5)
         records |= commit(durable, some_pins([1, BATCH_PINS], "s2"))
-        assert durable.unwritten == 0
+        assert durable.uncommitted_count == 0
     durable.close()
     assert_saved(durable, records)
 
@@ -1055,10 +1057,10 @@ def test_after_a_slow_commit_pins_wait_until_a_quick_one_or_a_stop(durable, cloc
     records = commit(durable, some_pins([1]))
     with capture_logs():
         records |= commit(durable, some_pins([2]))
-        assert "too slow" in durable.degraded
+        assert "too slow" in durable.degraded_reason
         clock.now += RETRY_S
         durable.commit()
-    assert durable.degraded is None
+    assert durable.degraded_reason is None
     durable.put(a_key(), a_pin())
     durable.close()
     assert_saved(durable, records | {a_key(): a_pin()})

@@ -35,7 +35,7 @@ def test_after_three_times_as_many_names_as_fit_a_store_is_like_a_new_one(
                 store.commit()
         store.sweep(LATER)
         store.sweep(LATER)
-        assert (store.degraded, store.forgotten) == (None, 0)
+        assert (store.degraded_reason, store.dropped_pins) == (None, 0)
         assert store.scan(None, 10) == [(a_key(100), lasting)]
     assert rows(tmp_path, b"names") == [b"n1", b"app", b"s1"]
     assert rows(tmp_path, b"counts") == [b"1"]
@@ -74,7 +74,11 @@ def test_while_pins_use_all_names_others_are_saved_and_expiry_makes_room(
         store.put(a_key(1), a_pin("s2", epoch=1))
         store.put(a_key(2), a_pin())
         store.commit()
-        assert (store.unwritten, store.forgotten, store.counts()) == (0, 1, {("app", "s1"): 2})
+        assert (store.uncommitted_count, store.dropped_pins, store.counts()) == (
+            0,
+            1,
+            {("app", "s1"): 2},
+        )
         assert store.buckets.checksums() == summed(store.scan(None, 10)).checksums()
         store.sweep(LATER)
         store.put(a_key(3), a_pin("s2"))
@@ -85,18 +89,18 @@ def test_while_pins_use_all_names_others_are_saved_and_expiry_makes_room(
 def test_a_new_name_gets_the_lowest_free_number() -> None:
     known = names.NameNumbers(["(free)", "b", "c", "d"])
     assert [known.numbers[name] for name in "ae"] == [0, 4]
-    assert known.unsaved() == {b"\0\0": b"a", b"\0\4": b"e"}
-    assert not known.has_freed
+    assert known.unsaved_rows() == {b"\0\0": b"a", b"\0\4": b"e"}
+    assert not known.has_freed_numbers
     known.begin_collection()
     known.mark([2, 5])
-    assert (known.numbers["d"], known.find("a"), known.candidates) == (3, 0, 3)
+    assert (known.numbers["d"], known.find("a"), known.unmarked_count) == (3, 0, 3)
     known.end_collection()
-    assert (known.find("a"), known.candidates, known.has_freed) == (None, 0, True)
-    assert known.since(1, 9) == ["(free)", "c", "d"]
+    assert (known.find("a"), known.unmarked_count, known.has_freed_numbers) == (None, 0, True)
+    assert known.names_from(1, 9) == ["(free)", "c", "d"]
     assert [known.numbers[name] for name in "xyz"] == [0, 1, 4]
-    assert known.since(1, 2) == ["y", "c"]
-    known.saved()
-    assert (known.unsaved(), known.has_freed) == ({}, False)
+    assert known.names_from(1, 2) == ["y", "c"]
+    known.mark_saved()
+    assert (known.unsaved_rows(), known.has_freed_numbers) == ({}, False)
 
 
 def test_a_store_whose_pins_have_all_ended_keeps_no_name(tmp_path: Path) -> None:
@@ -115,5 +119,5 @@ def test_other_processes_can_tell_each_time_that_numbers_were_freed(store: LmdbP
     for backend in ("first", "second", "second", "third"):
         store.put(a_key(), a_pin(backend))
         store.sweep(NOW)
-        generations.add(store.environment.read().get(names.GENERATION_KEY, db=meta))
+        generations.add(store.environment.read_transaction().get(names.NAMES_VERSION_KEY, db=meta))
     assert len(generations) == 3

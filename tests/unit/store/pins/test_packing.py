@@ -4,20 +4,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.core.pins.pin import EPOCH_MAX, NEVER, STAMP_MS_MAX, Pin, is_acceptable, pin_from_record
+from meshlb.core.pins.pin import EPOCH_MAX, NEVER, STAMP_MS_MAX, Pin, is_storable, pin_from_record
 from meshlb.errors import StoreError
 from meshlb.model import BackendName, KeySource, NodeName, PoolName
 from meshlb.store.pins.names import NAMES_MAX, NameNumbers
 from meshlb.store.pins.packing import (
-    adds_nothing,
-    is_of,
-    is_retired,
-    numbers_in,
+    belongs_to,
+    is_flagged_expired,
+    is_redundant_with,
+    name_numbers_in,
     pack,
     packed_number,
-    postponed,
-    retired,
     unpack,
+    with_expired_flag,
+    with_shifted_times,
 )
 from meshlb.wire.messages import PinRecord, Rank
 from tests.fakes.pins import NOW, a_key, a_pin
@@ -56,11 +56,11 @@ def test_a_pin_comes_back_as_it_was(pin: Pin) -> None:
 @given(some_pins)
 def test_retiring_a_pin_changes_nothing_else(pin: Pin) -> None:
     names = NameNumbers()
-    value = retired(pack(pin, names))
-    assert is_retired(value)
-    assert not is_retired(pack(pin, names))
+    value = with_expired_flag(pack(pin, names))
+    assert is_flagged_expired(value)
+    assert not is_flagged_expired(pack(pin, names))
     assert unpack(value, names) == pin
-    assert retired(value) == value
+    assert with_expired_flag(value) == value
 
 
 def test_the_format_is_fixed() -> None:
@@ -102,7 +102,7 @@ def test_a_damaged_value_raises_and_nothing_else(value: bytes) -> None:
     )
 )
 def test_every_acceptable_record_can_be_stored(record: PinRecord) -> None:
-    if is_acceptable(record):
+    if is_storable(record):
         names = NameNumbers()
         pin = unpack(pack(pin_from_record(record, now=NOW), names), names)
         assert (pin.epoch, pin.stamp_ms, pin.backend) == (
@@ -115,13 +115,13 @@ def test_every_acceptable_record_can_be_stored(record: PinRecord) -> None:
 @pytest.mark.parametrize(("by_ms", "times"), [(1_500, (11.5, 21.5)), (-15_000, (0, 5))])
 def test_postponing_a_pin_moves_only_its_times(by_ms: int, times: tuple[float, float]) -> None:
     names = NameNumbers()
-    value = postponed(pack(a_pin(epoch=7, expires_at=10, ends_at=20), names), by_ms)
+    value = with_shifted_times(pack(a_pin(epoch=7, expires_at=10, ends_at=20), names), by_ms)
     assert unpack(value, names) == a_pin(epoch=7, expires_at=times[0], ends_at=times[1])
 
 
 def test_a_postponed_time_stops_at_the_latest_that_fits() -> None:
     names = NameNumbers()
-    value = postponed(pack(a_pin(), names), 2**48)
+    value = with_shifted_times(pack(a_pin(), names), 2**48)
     assert unpack(value, names) == a_pin(expires_at=(2**48 - 1) / 1_000)
 
 
@@ -129,25 +129,27 @@ def test_a_record_adds_something_if_it_differs_in_more_than_an_earlier_expiry() 
     value = bytes(29)
     for at in range(len(value)):
         greater = value[:at] + b"\1" + value[at + 1 :]
-        assert not adds_nothing(greater, value), f"byte {at}"
-        assert adds_nothing(value, greater) == (10 <= at < 16), f"byte {at}"
-    assert adds_nothing(value, value)
-    assert adds_nothing(retired(value), value)
-    assert adds_nothing(postponed(value[:23], 255), postponed(value[:23], 256))
-    assert not adds_nothing(value, None)
+        assert not is_redundant_with(greater, value), f"byte {at}"
+        assert is_redundant_with(value, greater) == (10 <= at < 16), f"byte {at}"
+    assert is_redundant_with(value, value)
+    assert is_redundant_with(with_expired_flag(value), value)
+    assert is_redundant_with(
+        with_shifted_times(value[:23], 255), with_shifted_times(value[:23], 256)
+    )
+    assert not is_redundant_with(value, None)
 
 
 def test_tombstones_and_damaged_values_refer_to_no_backend() -> None:
     names = NameNumbers(["unused", "n1", "app", "s1"])
-    assert numbers_in([pack(a_pin(), names)]) == {1, 2, 3}
-    assert numbers_in([pack(a_pin(""), names), bytes(22)]) == {1, 2}
+    assert name_numbers_in([pack(a_pin(), names)]) == {1, 2, 3}
+    assert name_numbers_in([pack(a_pin(""), names), bytes(22)]) == {1, 2}
 
 
 def test_a_record_is_found_by_its_pool_and_by_its_backend() -> None:
     names = NameNumbers()
     value = pack(a_pin(), names)
     app, s1, unknown = (packed_number(names, name) for name in ("app", "s1", "unknown"))
-    assert is_of(value, app, s1)
-    assert not is_of(value, s1, None)
-    assert not is_of(value, None, app)
-    assert not is_of(value, app, unknown)
+    assert belongs_to(value, app, s1)
+    assert not belongs_to(value, s1, None)
+    assert not belongs_to(value, None, app)
+    assert not belongs_to(value, app, unknown)

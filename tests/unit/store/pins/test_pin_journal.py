@@ -15,9 +15,14 @@ from meshlb.core.pins.digest import live_hash
 from meshlb.errors import StoreError, UnusableStoreError
 from meshlb.model import SessionKey
 from meshlb.store import LmdbPins
-from meshlb.store.journal import BRIDGE, JOURNAL, file_of
-from meshlb.store.pins.lmdb_pins import IDLE_CONTACT_S, UNUSED_NAMES_MAX
-from meshlb.store.pins.pin_journal import BATCH_PINS_MIN, ROOM_BYTES_PER_PIN, PinBatch, batch_pins
+from meshlb.store.journal import BRIDGE_FILE, JOURNAL_FILE, journal_file_of
+from meshlb.store.pins.lmdb_pins import CONTACT_SAVE_INTERVAL_S, UNUSED_NAMES_MAX
+from meshlb.store.pins.pin_journal import (
+    BATCH_PINS_MIN,
+    JOURNAL_BYTES_PER_PIN,
+    PinBatch,
+    batch_size,
+)
 from tests.fakes.pin_journal import begin_journal, killed
 from tests.fakes.pins import NOW, a_key, a_pin
 from tests.peers.harness.history import RELEASES, extract
@@ -55,7 +60,9 @@ def test_the_first_journal_after_a_start_is_sized_for_the_table(tmp_path: Path) 
             store.put(a_key(number), a_pin("s1"))
     with closing(LmdbPins(tmp_path)) as store:
         store.allow_journal()
-        assert (tmp_path / JOURNAL).stat().st_size >= 2 * BATCH_PINS_MIN * ROOM_BYTES_PER_PIN
+        assert (
+            tmp_path / JOURNAL_FILE
+        ).stat().st_size >= 2 * BATCH_PINS_MIN * JOURNAL_BYTES_PER_PIN
 
 
 def test_the_tables_get_pins_only_in_batches(store: LmdbPins, tmp_path: Path) -> None:
@@ -67,7 +74,10 @@ def test_the_tables_get_pins_only_in_batches(store: LmdbPins, tmp_path: Path) ->
     assert pins_in(killed(store, tmp_path / "killed")) == BATCH_PINS_MIN + 2
     for _ in range(12):
         store.sweep(NOW)
-    assert store.environment.read().stat(store._tables.pins)["entries"] == BATCH_PINS_MIN + 2
+    assert (
+        store.environment.read_transaction().stat(store._tables.pins)["entries"]
+        == BATCH_PINS_MIN + 2
+    )
     before = transactions(store)
     commit_each(store, range(10), "s2")
     assert transactions(store) == before, "the next batch has begun"
@@ -79,7 +89,7 @@ def test_workers_hear_of_a_move_only_once_they_can_read_it(store: LmdbPins) -> N
     reports: list[bool] = []
     store.environment.on_write = reports.append
     store.put(a_key(), a_pin("s2", epoch=1))
-    assert store.empty_journal(5)
+    assert store.checkpoint_next_slice(5)
     assert not reports, "a worker would remember the old backend under the new count of moves"
     store.commit()
     assert reports
@@ -87,7 +97,7 @@ def test_workers_hear_of_a_move_only_once_they_can_read_it(store: LmdbPins) -> N
 
 def test_expiry_goes_to_the_journal_too(store: LmdbPins, tmp_path: Path) -> None:
     commit_each(store, range(50))
-    store.empty_journal(50)
+    store.checkpoint_next_slice(50)
     for _ in range(4):
         store.sweep(NOW)
     before = transactions(store)
@@ -123,7 +133,7 @@ def test_a_power_cut_that_keeps_only_one_file_loses_no_flushed_pin(
     flushed = killed(store, tmp_path / "flushed")
     commit_each(store, range(100, 200), "new")
     for _ in range(slices):
-        store.empty_journal(50)
+        store.checkpoint_next_slice(50)
     folder = killed(store, tmp_path / "cut")
     shutil.copy(flushed / older, folder)
     assert pins_in(folder) > 100
@@ -143,8 +153,8 @@ def test_a_full_disk_keeps_the_journal_through_a_stop_and_a_start(store: LmdbPin
                 found = len(again.scan(None, 9_000))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    assert store.degraded is not None
-    assert again.degraded is not None
+    assert store.degraded_reason is not None
+    assert again.degraded_reason is not None
     assert found == pins_in(store.environment.directory) == 3_000
 
 
@@ -174,16 +184,23 @@ def test_an_idle_store_rarely_saves_its_contact(store: LmdbPins, tmp_path: Path)
 
     assert [is_saved(0), is_saved(10), is_saved(20, 2), is_saved(30)] == [True, False, True, True]
     commit_each(store, range(1))
-    assert [is_saved(40), is_saved(50), is_saved(40 + IDLE_CONTACT_S)] == [True, False, True]
+    assert [is_saved(40), is_saved(50), is_saved(40 + CONTACT_SAVE_INTERVAL_S)] == [
+        True,
+        False,
+        True,
+    ]
     with closing(LmdbPins(killed(store, tmp_path / "killed"))) as again:
-        assert (again.last_contact(), again.last_count()) == (NOW + 40 + IDLE_CONTACT_S, 3)
+        assert (again.last_contact(), again.last_member_count()) == (
+            NOW + 40 + CONTACT_SAVE_INTERVAL_S,
+            3,
+        )
 
 
 def test_a_step_of_the_clock_moves_the_pins_in_the_journal(store, tmp_path) -> None:
     store.put(a_key(), a_pin(expires_at=NOW + 100))
     store.note_wall_clock(NOW, NOW + 5_000)
     with closing(LmdbPins(killed(store, tmp_path / "killed"))) as again:
-        again.start_at(NOW + 5_000)
+        again.shift_to_wall_clock(NOW + 5_000)
         assert again.get(a_key()) == a_pin(expires_at=NOW + 5_100)
 
 
@@ -211,8 +228,8 @@ def test_an_earlier_release_refuses_a_journal_and_sets_nothing_aside(store, tmp_
 
 def test_a_release_without_the_bridge_refuses_it_but_reads_the_journal(store, tmp_path) -> None:
     commit_each(store, range(10))
-    store.empty_journal(5)
-    while file_of(store._batch.generation) != BRIDGE:
+    store.checkpoint_next_slice(5)
+    while journal_file_of(store._batch.generation) != BRIDGE_FILE:
         store.sweep(NOW)
     commit_each(store, range(10, 11))
     folder = killed(store, tmp_path / "bridge")
@@ -239,7 +256,7 @@ def test_a_release_without_the_bridge_refuses_it_but_reads_the_journal(store, tm
     ],
 )
 def test_a_batch_grows_with_the_table_as_memory_and_disk_allow(live_pins, records_max, expected):
-    assert batch_pins(live_pins, records_max) == expected
+    assert batch_size(live_pins, records_max) == expected
 
 
 def test_rows_that_change_while_a_slice_is_written_stay_in_the_batch() -> None:
@@ -247,8 +264,8 @@ def test_rows_that_change_while_a_slice_is_written_stay_in_the_batch() -> None:
     batch.pins |= {b"d": b"1", b"b": b"1", b"c": None, b"e": b"1"}
     written = batch.between(None, None, 3)
     batch.pins |= {b"b": b"2", b"a": b"2"}
-    batch.forget(written)
-    assert batch.written_upto == b"d"
+    batch.drop_checkpointed(written)
+    assert batch.checkpointed_upto == b"d"
     assert batch.pins.keys() == {b"a", b"b", b"e"}
     assert batch.between(None, None, 9) == {b"a": b"2", b"b": b"2", b"e": b"1"}
     assert batch.between(b"a", b"b", 9) == {b"b": b"2"}
@@ -256,7 +273,7 @@ def test_rows_that_change_while_a_slice_is_written_stay_in_the_batch() -> None:
 
 def test_a_start_refuses_a_journal_that_was_emptied(store: LmdbPins, tmp_path: Path) -> None:
     folder = killed(store, tmp_path / "killed")
-    os.truncate(folder / JOURNAL, 0)
+    os.truncate(folder / JOURNAL_FILE, 0)
     with pytest.raises(UnusableStoreError, match="lost its end"):
         LmdbPins(folder)
     assert open_files(folder) == []
@@ -267,6 +284,6 @@ def test_a_power_cut_may_lose_the_first_group_after_a_flush(store, tmp_path) -> 
     store.sync()
     commit_each(store, range(1, 3), "lost")
     folder = killed(store, tmp_path / "killed")
-    journal = folder / JOURNAL
+    journal = folder / JOURNAL_FILE
     journal.write_bytes(journal.read_bytes().replace(b"lost", bytes(4)))
     assert pins_in(folder) == 1

@@ -47,7 +47,7 @@ def test_a_reader_follows_the_journal_through_slices_and_generations(
             if number < 200:  # Small groups across pages, then one of several pages.
                 store.commit()
         store.commit()
-        store.empty_journal(250)
+        store.checkpoint_next_slice(250)
         for _ in range(5):  # Through the bridge, and back.
             if turn != 2:  # It sleeps through a whole generation.
                 assert {other_process.get(a_key(n)) for n in (599, 199, 0)} == {f"s{turn} {turn}"}
@@ -120,7 +120,7 @@ def test_a_reader_that_is_killed_in_mid_look_up_holds_no_pages(
     assert pid in store.environment.lmdb.readers()
     other_process.child.kill()
     other_process.end()
-    store.environment.free_readers()
+    store.environment.clear_dead_readers()
     assert pid not in store.environment.lmdb.readers()
 
 
@@ -157,7 +157,7 @@ def test_nothing_is_read_again_while_nothing_has_changed(tmp_path: Path) -> None
 def test_the_journal_takes_precedence_over_the_tables(store, tmp_path, is_counted) -> None:
     keys = [a_key(number) for number in range(4)]
     commit(store, {keys[0]: a_pin(), keys[1]: a_pin(), keys[2]: a_pin(expires_at=0)})
-    store.fit_to_disk(NOW, 0)
+    store.update_quota(NOW, 0)
     begin_journal(store)
     folder = killed(store, tmp_path / "copy")
     commits: list[bool] = []
@@ -169,20 +169,20 @@ def test_the_journal_takes_precedence_over_the_tables(store, tmp_path, is_counte
             store.sweep(NOW)
             shutil.copy(tmp_path / "journal", folder)
             if not backend:
-                reader.catch_up()
+                reader.read_journal_ahead()
     assert open_files(folder) == []
     with pytest.raises(StoreError, match="cannot be read"):
         reader.get(keys[3])
 
 
 def test_a_reader_that_has_caught_up_needs_the_journal_no_longer(store, tmp_path) -> None:
-    store.fit_to_disk(NOW, 0)
+    store.update_quota(NOW, 0)
     begin_journal(store)
     folder = killed(store, tmp_path / "copy")
     with closing(PinReader(folder, changes=lambda: 1)) as reader:
         commit(store, {a_key(): a_pin()})
         shutil.copy(tmp_path / "journal", folder)
-        reader.catch_up()
+        reader.read_journal_ahead()
         (folder / "journal").write_bytes(b"")
         assert reader.get(a_key()) == a_pin()
 
@@ -201,7 +201,7 @@ def test_a_reader_treats_damaged_pins_as_missing(store: LmdbPins, tmp_path: Path
 def test_a_reader_needs_the_table_of_readers_that_the_writer_uses(store, tmp_path) -> None:
     folder = killed(store, tmp_path / "copy")
     PinReader(folder).close()
-    readers = lock_file.number(folder)
+    readers = lock_file.reader_table_id(folder)
     with pytest.raises(StoreError) as refusal:
         PinReader(folder, readers=readers + 1)
     assert open_files(folder) == []

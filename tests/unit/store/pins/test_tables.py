@@ -72,11 +72,11 @@ def test_a_new_copy_has_nothing_of_an_unfinished_one(store: LmdbPins) -> None:
 def test_counts_are_saved_under_both_bytes_of_each_number() -> None:
     names, counts = NameNumbers(map(str, range(600))), tables.PinCounts()
     counts.change(a_pin("259", pool="513"), 12)
-    assert counts.unsaved(names) == {b"\2\1\1\3": b"12"}
-    loaded = tables.PinCounts.load(counts.unsaved(names).items(), names)
+    assert counts.unsaved_rows(names) == {b"\2\1\1\3": b"12"}
+    loaded = tables.PinCounts.load(counts.unsaved_rows(names).items(), names)
     assert loaded.all() == {("513", "259"): 12}
     loaded.reset()
-    assert loaded.unsaved(names) == {b"\2\1\1\3": b"0"}
+    assert loaded.unsaved_rows(names) == {b"\2\1\1\3": b"0"}
 
 
 def test_a_store_tells_other_releases_its_format_and_its_journal(store: LmdbPins) -> None:
@@ -84,7 +84,7 @@ def test_a_store_tells_other_releases_its_format_and_its_journal(store: LmdbPins
     with store.environment.lmdb.begin(write=True, db=meta) as transaction:
         assert transaction.get(b"format") == b"2"
         for generation, start in [(b"j1234567", b"0 -"), (b"brdg1234", b"!0 "), (b"", b"0")]:
-            tables.name_journal(transaction, meta, generation)
+            tables.save_journal_position(transaction, meta, generation)
             assert transaction.get(b"set")[:3] == start
 
 
@@ -113,7 +113,7 @@ def test_a_copy_keeps_the_mark_of_an_open_journal(store: LmdbPins) -> None:
     meta = store.environment.lmdb.open_db(b"meta")
     store.allow_journal()
     store.incoming().activate()
-    assert store.environment.read().get(b"set", db=meta).startswith(b"1 -")
+    assert store.environment.read_transaction().get(b"set", db=meta).startswith(b"1 -")
 
 
 def test_changes_of_the_sums_after_a_restart_follow_the_earlier_ones(tmp_path: Path) -> None:

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from meshlb.store.values.behind_mark import AHEAD, is_marked_behind, mark_ahead, mark_behind
+from meshlb.store.values.behind_mark import AHEAD_FILE, is_marked_behind, mark_ahead, mark_behind
 
 
 def test_the_mark_comes_and_goes_without_a_new_file(tmp_path: Path) -> None:
@@ -18,4 +18,4 @@ def test_the_mark_comes_and_goes_without_a_new_file(tmp_path: Path) -> None:
 def test_a_file_exists_while_the_node_is_ahead(tmp_path: Path) -> None:
     for is_ahead in (False, True, True, False):
         mark_ahead(tmp_path, is_ahead=is_ahead)
-        assert (tmp_path / AHEAD).exists() == is_ahead
+        assert (tmp_path / AHEAD_FILE).exists() == is_ahead

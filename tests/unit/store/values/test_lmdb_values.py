@@ -22,13 +22,13 @@ from meshlb.store.integrity import Owner, mark_clean
 from meshlb.store.journal import JOURNAL_BYTES_MAX
 from meshlb.store.values.lmdb_values import (
     ABSENT_KEYS_MAX,
+    CACHE_BYTES_MAX,
+    DAMAGE_SEEN_FILE,
     DEFLATED_FROM_BYTES,
-    GIVEN_UP,
+    GIVEN_UP_FOLDER,
     GIVEN_UP_KEPT_S,
     JOURNALED_KEYS_MAX,
-    RECENT_BYTES_MAX,
     SCANNED_BYTES_MAX,
-    SUSPECT,
     LmdbValues,
     open_values,
 )
@@ -88,7 +88,7 @@ def test_a_commit_that_fails_on_a_full_map_succeeds_later(
     store = LmdbValues(tmp_path, KEYRING)
     assert store.get(b"alice") == a_record(LARGE)
     assert store.load_state() == b"2"
-    assert (store.keys, store.size_bytes) == (1, 200_005)
+    assert (store.key_count, store.size_bytes) == (1, 200_005)
     store.close()
 
 
@@ -117,7 +117,7 @@ def test_puts_during_a_threaded_commit_go_into_the_next_commit(tmp_path: Path) -
     store.close()
     store = LmdbValues(tmp_path, KEYRING)
     assert store.scan(None, 9) == [(b"alice", a_record(b"3")), (b"bob", a_record(b"2"))]
-    assert (store.keys, store.load_state()) == (2, b"2")
+    assert (store.key_count, store.load_state()) == (2, b"2")
     store.close()
 
 
@@ -129,7 +129,7 @@ def test_a_store_grows_while_a_thread_commits(tmp_path: Path) -> None:
             while (commit := store.begin_commit()) is not None:
                 store.end_commit(pool.submit(commit).result())
             assert store.get(b"%d" % (number // 2)) is not None
-    assert store.keys == len(store.scan(None, 100)) == 60
+    assert store.key_count == len(store.scan(None, 100)) == 60
     store.close()
 
 
@@ -247,12 +247,12 @@ def test_it_is_a_sorted_dict_that_knows_its_size_and_survives_a_kill(
         assert store.scan(None, 100) == sorted(model.items())
         assert store.scan(b"b", 2) == sorted(item for item in model.items() if item[0] > b"b")[:2]
         live = {key: record.value for key, record in model.items() if record.value is not None}
-        assert store.keys == len(live)
+        assert store.key_count == len(live)
         assert store.size_bytes == sum(len(key) + len(value.data) for key, value in live.items())
     store.close()
 
 
-@pytest.mark.parametrize("is_closed", [True, False])
+@pytest.mark.parametrize("restricts_access", [True, False])
 def test_an_earlier_release_opens_a_closed_store_and_explains_an_unclosed_one(
     is_closed: bool, tmp_path: Path
 ) -> None:
@@ -389,8 +389,8 @@ def test_a_changed_record_ends_the_node_with_an_error_that_says_what_to_do(tmp_p
     store.commit()
 
     def exchange(transaction: object) -> None:
-        packed = transaction.get(b"alice", db=store._records)  # type: ignore[attr-defined]  # LMDB has no types
-        transaction.put(b"bob", packed, db=store._records)  # type: ignore[attr-defined]  # LMDB has no types
+        packed = transaction.get(b"alice", db=store._records_table)  # type: ignore[attr-defined]  # LMDB has no types
+        transaction.put(b"bob", packed, db=store._records_table)  # type: ignore[attr-defined]  # LMDB has no types
 
     store.environment.write(exchange)
     store.close()
@@ -406,7 +406,7 @@ def test_the_records_are_found_after_the_map_has_grown(tmp_path: Path) -> None:
     for number in range(300):
         store.put(b"%03d" % number, a_record(bytes(2_000)))
         store.commit()
-    assert store.keys == len(store.scan(None, 1_000)) == 300
+    assert store.key_count == len(store.scan(None, 1_000)) == 300
     store.close()
 
 
@@ -419,7 +419,7 @@ def test_set_aside_values_are_kept_in_their_own_directory_until_they_age_out(
     assert store.set_aside(b"k", a_record(b"old"))
     store.remove(b"k")
     store.close()
-    (folder,) = (tmp_path / GIVEN_UP).iterdir()
+    (folder,) = (tmp_path / GIVEN_UP_FOLDER).iterdir()
     kept = open_values(folder, owner, KEYRING, on_unusable="stop")
     record = kept.get(b"k")
     assert record is not None
@@ -449,7 +449,7 @@ def test_set_aside_values_follow_a_change_of_the_secret(tmp_path: Path, when: st
     elif when == "by starts":
         for keyring in (Keyring((*KEYRING.secrets, *new.secrets)), new):
             opened(tmp_path, keyring=keyring).close()
-    (folder,) = (tmp_path / GIVEN_UP).iterdir()
+    (folder,) = (tmp_path / GIVEN_UP_FOLDER).iterdir()
     with pytest.raises(UnusableStoreError, match="secret that this node does not have"):
         opened(folder, keyring=KEYRING).close()
     with closing(opened(folder, keyring=new)) as kept:
@@ -461,10 +461,10 @@ def test_damaged_or_removed_set_aside_values_do_not_stop_a_change_of_the_secret(
 ) -> None:
     new = Keyring((os.urandom(32),))
     for name in ("damaged", "removed"):
-        LmdbValues(tmp_path / GIVEN_UP / name / "values", KEYRING).close()
-    (tmp_path / GIVEN_UP / "damaged/values/key").write_bytes(b"?")
+        LmdbValues(tmp_path / GIVEN_UP_FOLDER / name / "values", KEYRING).close()
+    (tmp_path / GIVEN_UP_FOLDER / "damaged/values/key").write_bytes(b"?")
     with closing(LmdbValues(tmp_path / "values", KEYRING)) as store:
-        shutil.rmtree(tmp_path / GIVEN_UP / "removed")
+        shutil.rmtree(tmp_path / GIVEN_UP_FOLDER / "removed")
         store.set_keyring(new)
     LmdbValues(tmp_path / "values", new).close()
 
@@ -472,13 +472,13 @@ def test_damaged_or_removed_set_aside_values_do_not_stop_a_change_of_the_secret(
 def test_set_aside_values_that_keep_an_old_secret_are_logged_then_and_at_each_start(
     tmp_path: Path,
 ) -> None:
-    new, stuck = Keyring((os.urandom(32),)), tmp_path / GIVEN_UP / "stuck"
+    new, stuck = Keyring((os.urandom(32),)), tmp_path / GIVEN_UP_FOLDER / "stuck"
     for name in ("stuck", "removed", "sound"):
-        LmdbValues(tmp_path / GIVEN_UP / name / "values", KEYRING).close()
+        LmdbValues(tmp_path / GIVEN_UP_FOLDER / name / "values", KEYRING).close()
     (stuck / "values/key.new").mkdir()  # Not even root can write the draft now.
     with capture_logs() as lines:
         with closing(LmdbValues(tmp_path / "values", KEYRING)) as store:
-            shutil.rmtree(tmp_path / GIVEN_UP / "removed")
+            shutil.rmtree(tmp_path / GIVEN_UP_FOLDER / "removed")
             store.set_keyring(new)
         LmdbValues(tmp_path / "values", new).close()
     assert [line["folder"] for line in lines] == [str(stuck)] * 2
@@ -487,7 +487,7 @@ def test_set_aside_values_that_keep_an_old_secret_are_logged_then_and_at_each_st
 def test_look_ups_of_missing_keys_cannot_fill_the_memory(tmp_path: Path) -> None:
     with closing(LmdbValues(tmp_path, KEYRING)) as store:
         assert not any(store.get(b"%d" % number) for number in range(ABSENT_KEYS_MAX + 1))
-        assert len(store._absent) <= ABSENT_KEYS_MAX
+        assert len(store._absent_keys) <= ABSENT_KEYS_MAX
 
 
 def test_a_record_is_read_from_disk_again_after_many_other_writes(tmp_path: Path) -> None:
@@ -496,7 +496,7 @@ def test_a_record_is_read_from_disk_again_after_many_other_writes(tmp_path: Path
         store.commit()
         first = store.get(b"first")
         assert store.get(b"first") is first
-        for _ in range(RECENT_BYTES_MAX // len(LARGE) + 2):
+        for _ in range(CACHE_BYTES_MAX // len(LARGE) + 2):
             store.put(b"other", a_record(LARGE))
             store.commit()
         assert store.get(b"first") == first
@@ -510,11 +510,11 @@ def test_set_aside_values_get_their_own_commit_before_they_are_removed(tmp_path:
     assert store.set_aside(b"k", a_record(b"old"))
     store.remove(b"k")
     write = store.begin_commit()
-    assert store._aside.changes == 0, "the caller has not waited for the disk"
+    assert store._given_up_store.committed_records == 0, "the caller has not waited for the disk"
     assert not store.end_commit(write())
-    assert (store._aside.changes, store.changes) == (1, 1)
+    assert (store._given_up_store.committed_records, store.committed_records) == (1, 1)
     store.commit()
-    assert store.changes == 2
+    assert store.committed_records == 2
     store.close()
 
 
@@ -615,9 +615,9 @@ def test_a_full_disk_neither_confirms_a_commit_nor_leaves_one_unflushed(tmp_path
         with failing("os.fdatasync"), pytest.raises(StoreError, match="cannot write"):
             commit_keys(store, b"carol")
         assert not store.is_written(b"carol")
-        assert store.unflushed_bytes == len(b"carol" + b"basket")
+        assert store.uncommitted_bytes == len(b"carol" + b"basket")
         store.commit()
-        assert store.unflushed_bytes == 0
+        assert store.uncommitted_bytes == 0
 
 
 def test_a_commit_that_outgrows_the_journal_replaces_its_older_contents(tmp_path: Path) -> None:
@@ -639,7 +639,7 @@ def test_a_key_that_is_removed_twice_is_gone_and_deducted_once(tmp_path: Path) -
         store.commit()
         assert store.get(b"alice") is None
     with closing(LmdbValues(tmp_path, KEYRING)) as store:
-        assert (store.keys, store.size_bytes) == (0, 0)
+        assert (store.key_count, store.size_bytes) == (0, 0)
 
 
 def test_a_commit_that_meets_a_full_map_is_not_confirmed(tmp_path: Path) -> None:
@@ -664,7 +664,7 @@ def test_verify_checks_large_records_and_all_once_damage_was_met(
         LmdbValues(tmp_path, KEYRING).verify()
     replace_in(tmp_path / "data.mdb", b"alize", b"alice")
     LmdbValues(tmp_path, KEYRING).verify()
-    assert not (tmp_path / SUSPECT).exists()
+    assert not (tmp_path / DAMAGE_SEEN_FILE).exists()
 
 
 def test_a_scan_of_damaged_ballots_is_an_error(tmp_path: Path) -> None:
@@ -690,13 +690,13 @@ def test_values_are_set_aside_with_the_latest_secret_once_the_disk_allows(tmp_pa
         with failing("os.mkdir"):
             assert not store.set_aside(b"k", a_record())
         assert store.set_aside(b"k", a_record())
-    (folder,) = (tmp_path / GIVEN_UP).iterdir()
+    (folder,) = (tmp_path / GIVEN_UP_FOLDER).iterdir()
     with closing(LmdbValues(folder / "values", new)) as kept:
         assert kept.get(b"k").value == a_record().value
 
 
 def test_an_emptied_folder_of_set_aside_values_is_ignored(tmp_path: Path) -> None:
-    folder = tmp_path / GIVEN_UP / "emptied/values"
+    folder = tmp_path / GIVEN_UP_FOLDER / "emptied/values"
     folder.mkdir(parents=True)
     with capture_logs() as lines:
         LmdbValues(tmp_path / "values", KEYRING).close()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.errors import DamagedStoreError, SealError, StoreError, UnusableStoreError
-from meshlb.store.values.value_key import OPENINGS_MAX, ValueKey
+from meshlb.store.values.value_key import CACHED_SUBKEYS_MAX, ValueKey
 from meshlb.wire.seal import Keyring
 
 FIRST, SECOND, THIRD = (number * 32 for number in (b"1", b"2", b"3"))
@@ -64,10 +64,10 @@ def test_a_key_that_cannot_be_kept_is_an_error(tmp_path: Path) -> None:
 
 def test_damaged_values_cannot_fill_the_memory_with_keys(tmp_path: Path) -> None:
     key = ValueKey(tmp_path, Keyring((FIRST,)))
-    for opening in range(OPENINGS_MAX + 1):
+    for opening in range(CACHED_SUBKEYS_MAX + 1):
         with pytest.raises(SealError):
             key.decrypt(opening.to_bytes(8) + bytes(32), b"")
-    assert key._known.cache_info().currsize == OPENINGS_MAX
+    assert key._cached_subkey_cipher.cache_info().currsize == CACHED_SUBKEYS_MAX
 
 
 def test_a_process_that_is_restored_from_a_snapshot_repeats_no_nonce(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from meshlb.config.schema import BackendSettings
-from meshlb.net.reactor import ENDS_MAX, Reactor
+from meshlb.net.reactor import HANG_UPS_PER_BATCH_MAX, Reactor
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.reuse import IDLE_S_MAX, REAP_EVERY_S, IdleReaper
 from tests.tasks import running_tasks
@@ -57,7 +57,7 @@ async def test_the_reaper_runs_periodically_until_stopped(
     second = Waiting(reactor, reactor.now + 2 * IDLE_S_MAX)
     backend.idle[:] = [first, second]
     idleness = IdleReaper(reactor, lambda: [backend])
-    idleness.watch()
+    idleness.start()
     for passed_s in range(int(IDLE_S_MAX + 3 * REAP_EVERY_S)):
         reactor.deadlines.expire(reactor.now + passed_s)
     assert (first.closed, second.closed) == (True, False)
@@ -70,11 +70,11 @@ async def test_the_reaper_runs_periodically_until_stopped(
 async def test_many_idle_connections_are_closed_in_batches(
     reactor: Reactor, backend: Backend
 ) -> None:
-    crowd = [Waiting(reactor, 0.0) for _ in range(3 * ENDS_MAX)]
+    crowd = [Waiting(reactor, 0.0) for _ in range(3 * HANG_UPS_PER_BATCH_MAX)]
     backend.idle[:] = crowd
     backend.close_idle()
     assert backend.idle == []
-    assert sum(each.closed for each in crowd) == ENDS_MAX
+    assert sum(each.closed for each in crowd) == HANG_UPS_PER_BATCH_MAX
     async with running_tasks(reactor.run):
         while not all(each.closed for each in crowd):
             await trio.lowlevel.checkpoint()

@@ -131,7 +131,7 @@ class DiscoveredPool:
     @property
     def first(self) -> list[str]:
         """Those where new sessions begin."""
-        return [name for name in self.open if name not in self.pool.reserve()]
+        return [name for name in self.open if name not in self.pool.backends_in_reserve()]
 
     @property
     def held(self) -> list[str]:

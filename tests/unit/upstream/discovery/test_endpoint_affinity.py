@@ -15,12 +15,12 @@ from meshlb.model import BackendState, PoolName, SessionKey, StickyBy
 from meshlb.upstream.backend import (
     NOT_PROBED,
     Backend,
+    apply_endpoint_states,
     endpoint_states,
     set_addresses,
-    use_endpoints,
 )
 from meshlb.upstream.discovery.endpoint_affinity import (
-    NEWS_MS,
+    DNS_LAG_MS,
     EndpointChooser,
     best_endpoints,
     endpoint_proposals,
@@ -108,7 +108,7 @@ async def test_sessions_of_a_name_with_one_address_take_no_pin_and_stay_when_it_
         table.pins[decision.key] = table.pin(proposal, 0)
     assert await node.places() == [A] * 60
     assert not table.claims
-    set_addresses(node.backend, [(A, 0), (B, int(table.now() * 1_000) + NEWS_MS)])
+    set_addresses(node.backend, [(A, 0), (B, int(table.now() * 1_000) + DNS_LAG_MS)])
     for endpoint in node.backend.endpoints:
         endpoint.set_healthy(True)
     assert await node.places() == [A] * 60
@@ -184,7 +184,7 @@ async def test_an_address_whose_pin_code_collides_with_another_is_left_out() -> 
 async def test_endpoint_states_can_be_copied_to_a_worker() -> None:
     member, worker = Node(DictTable(), A, B), Node(DictTable())
     member.backend.endpoints[0].set_healthy(False)
-    use_endpoints(worker.backend, endpoint_states(member.backend))
+    apply_endpoint_states(worker.backend, endpoint_states(member.backend))
     assert endpoint_states(worker.backend) == endpoint_states(member.backend)
     assert [e.ip for e in best_endpoints(worker.backend)] == [B]
 
@@ -244,7 +244,7 @@ async def test_a_pin_from_a_fast_clock_soon_leaves_an_address_that_is_gone() -> 
     for has_moved in (False, True):
         await node.place(1)
         assert (table.pins[key].backend != pin.backend) == has_moved
-        now[0] += NEWS_MS / 1_000
+        now[0] += DNS_LAG_MS / 1_000
 
 
 async def test_a_shared_key_gets_no_stand_in_for_an_address_that_is_news() -> None:

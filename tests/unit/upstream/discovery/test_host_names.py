@@ -147,7 +147,7 @@ async def test_the_number_of_endpoints_per_name_is_bounded(
     await scene.begin(nursery)
     assert len(scene.places) == resolving.ENDPOINTS_MAX
     await some_looks()
-    assert scene.resolver.left_out() == {("app", "s1"): 20}
+    assert scene.resolver.ignored_counts() == {("app", "s1"): 20}
 
 
 async def test_a_name_of_a_remote_pool_never_leads_to_the_loopback(

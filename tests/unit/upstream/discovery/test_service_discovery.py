@@ -14,7 +14,7 @@ from meshlb.net.dns.service_records import ServiceAddress
 from meshlb.upstream.backend import Backend, DnsPresence
 from meshlb.upstream.discovery import service_discovery
 from meshlb.upstream.discovery.pod_source import Pod
-from meshlb.upstream.discovery.service_discovery import FOUND_MAX, backend_name
+from meshlb.upstream.discovery.service_discovery import DISCOVERED_MAX, backend_name
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from tests.unit.upstream.discovery.resolvers import APP, PODS, DiscoveredPool, pod
 
@@ -43,12 +43,12 @@ async def test_a_discovered_backend_takes_new_sessions_after_its_first_probe(
 async def test_backends_beyond_the_limit_are_left_out_and_counted(
     scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
-    most = service_discovery.FOUND_MAX
+    most = service_discovery.DISCOVERED_MAX
     scene.services = [pod(n, ip=f"10.0.{n >> 8}.{n & 255}") for n in range(most + 7)]
     await scene.begin(nursery)
-    known = scene.discoverer.of(APP)
+    known = scene.discoverer.state_of(APP)
     assert known is not None
-    assert (len(scene.pool.backends), known.left_out) == (most, 7)
+    assert (len(scene.pool.backends), known.ignored_count) == (most, 7)
 
 
 async def test_a_vanished_backend_drains_and_is_removed_unless_it_returns(
@@ -110,7 +110,7 @@ async def test_an_answer_that_fails_or_is_empty_changes_nothing(
     scene.error, scene.services = error, []
     await trio.sleep(3 * service_discovery.LEAVING_S)
     assert scene.open == ["app-0", "app-1"]
-    found = scene.discoverer.of(APP)
+    found = scene.discoverer.state_of(APP)
     assert found is not None
     assert found.fault == (error or "the DNS answer lists no backend")
 
@@ -230,7 +230,7 @@ async def test_a_pod_that_is_gone_for_all_loses_its_pins(
     assert await met(scene, "app-7") is None, "there is no such host"
     scene.hosts["app-8.app.test"] = "10.0.0.8"
     made_at = trio.current_time()
-    await trio.sleep(2 * service_discovery.NEWS_S)
+    await trio.sleep(2 * service_discovery.DNS_LAG_S)
     assert scene.pool.find(BackendName("app-8"), made_at) is None, "all nodes had heard of it"
 
 
@@ -345,7 +345,7 @@ async def test_a_remote_pool_uses_no_loopback_address_from_an_answer_or_a_pin(
     scene.pool.find(BackendName(ip.replace(":", "-")), trio.current_time())
     await trio.sleep(10)
     assert list(scene.pool.backends) == ["10.0.0.0"]
-    assert "the node's loopback" in scene.discoverer.of(APP).fault
+    assert "the node's loopback" in scene.discoverer.state_of(APP).fault
 
 
 async def test_large_weights_are_scaled_to_those_that_a_backend_takes(
@@ -366,12 +366,15 @@ async def test_a_huge_dns_answer_fills_the_pool_only_up_to_the_limit(
     scene: DiscoveredPool, autojump_clock, nursery
 ) -> None:
     scene.services = [
-        ServiceAddress(f"app-{n}.app.test", 1 + n, "10.0.0.1") for n in range(FOUND_MAX + 3)
+        ServiceAddress(f"app-{n}.app.test", 1 + n, "10.0.0.1") for n in range(DISCOVERED_MAX + 3)
     ]
     await nursery.start(scene.discoverer.run)
     scene.discoverer.follow([scene.pool])
     await trio.sleep(1)
-    assert (len(scene.pool.backends), scene.discoverer.left_out()) == (FOUND_MAX, {APP: 3})
+    assert (len(scene.pool.backends), scene.discoverer.ignored_counts()) == (
+        DISCOVERED_MAX,
+        {APP: 3},
+    )
 
 
 async def test_a_name_with_a_ttl_of_a_day_is_looked_up_again_soon(
@@ -388,7 +391,7 @@ async def test_a_long_ttl_does_not_make_old_pins_wait_for_a_look_up(
     scene: DiscoveredPool, autojump_clock, nursery
 ) -> None:
     scene.ttl_s = 86_400
-    await trio.sleep(2 * service_discovery.STALE_S_MAX)
+    await trio.sleep(2 * service_discovery.STALE_TTL_S_MAX)
     await scene.begin(nursery)
     scene.error = "SERVFAIL"
     assert await met(scene, "app-7", made_at=1.0) is None
@@ -400,7 +403,7 @@ async def test_a_silent_name_server_does_not_hold_up_the_start(autojump_clock) -
             await trio.sleep_forever()
 
     scene = Silent()
-    with trio.fail_after(2 * service_discovery.FIRST_S_MAX):
+    with trio.fail_after(2 * service_discovery.FIRST_ANSWER_S_MAX):
         await scene.discoverer.look_up_new([scene.pool])
     assert not scene.pool.backends
 
@@ -411,12 +414,12 @@ async def test_backends_from_other_nodes_cannot_grow_a_pool_without_end(
     async def find_listed(pool: PoolName, name: BackendName) -> Address:
         return Address("10.0.0.1", 80)
 
-    scene.pool, scene.discoverer.find_listed = scene.make(), find_listed
-    scene.pool.set_discovered([each.settings for each in ListedPods(FOUND_MAX).listed])
+    scene.pool, scene.discoverer.find_at_peers = scene.make(), find_listed
+    scene.pool.set_discovered([each.settings for each in ListedPods(DISCOVERED_MAX).listed])
     scene.pool.replace(None)
     await nursery.start(scene.discoverer.run)
     assert await met(scene, "new") is scene.backend("new")
-    assert len(scene.pool.found) == FOUND_MAX
+    assert len(scene.pool.discovered) == DISCOVERED_MAX
 
 
 SERVICE: Any = ServicePort("shop", "app", "80")
@@ -437,7 +440,7 @@ class ListedPods:
     def pods(self, source: ServicePort) -> list[Pod]:
         return self.listed
 
-    def standing(self, source: ServicePort) -> tuple[float, str]:
+    def age_and_fault(self, source: ServicePort) -> tuple[float, str]:
         return 0.0, ""
 
     async def fetch(self, source: ServicePort) -> None:
@@ -446,14 +449,17 @@ class ListedPods:
 
 async def with_pods(count: int, nursery: trio.Nursery) -> DiscoveredPool:
     scene = DiscoveredPool(SERVICE)
-    scene.discoverer.open_pods = lambda: ListedPods(count)
+    scene.discoverer.open_pod_source = lambda: ListedPods(count)
     await scene.begin(nursery)
     return scene
 
 
 async def test_pods_beyond_the_limit_are_left_out_and_counted(autojump_clock, nursery) -> None:
-    scene = await with_pods(FOUND_MAX + 3, nursery)
-    assert (len(scene.pool.backends), scene.discoverer.left_out()) == (FOUND_MAX, {APP: 3})
+    scene = await with_pods(DISCOVERED_MAX + 3, nursery)
+    assert (len(scene.pool.backends), scene.discoverer.ignored_counts()) == (
+        DISCOVERED_MAX,
+        {APP: 3},
+    )
 
 
 async def test_a_pinned_pod_stays_unknown_while_the_api_server_is_silent(
@@ -465,7 +471,7 @@ async def test_a_pinned_pod_stays_unknown_while_the_api_server_is_silent(
 
 
 async def test_a_partial_reload_prepares_a_limited_number_of_pods(scene: DiscoveredPool) -> None:
-    scene.discoverer.open_pods = lambda: ListedPods(service_discovery.PREPARED_PODS_MAX)
+    scene.discoverer.open_pod_source = lambda: ListedPods(service_discovery.PREPARED_PODS_MAX)
     pools = [scene.make(discover=SERVICE) for _ in range(2)]
     await scene.discoverer.look_up_new(pools, {APP})
     assert [bool(pool.backends) for pool in pools] == [True, False]

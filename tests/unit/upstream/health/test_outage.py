@@ -12,7 +12,7 @@ class Server:
     """Refuses connections until `back_at`."""
 
     def __init__(self, back_at: float) -> None:
-        self.may_return, self.tries, self.back_at = True, 0, back_at
+        self.is_worth_waiting_for, self.tries, self.back_at = True, 0, back_at
 
     async def connect(self) -> str:
         await trio.lowlevel.checkpoint()
@@ -54,7 +54,7 @@ async def test_many_waiting_requests_retry_no_more_often_than_one(
 
 async def test_a_request_does_not_wait_for_a_backend_that_is_down(autojump_clock: object) -> None:
     outage, server = Outage(), Server(trio.current_time())
-    server.may_return = False
+    server.is_worth_waiting_for = False
     assert await ask(outage, server) is None
     assert server.tries == 0
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.core.protocols.http.connect_repair import mended_connect, with_crlf
+from meshlb.core.protocols.http.connect_repair import repair_connect, with_crlf
 
 ENDS = st.sampled_from([b"\n", b"\r\n"])
 NOISE = st.lists(st.sampled_from([b"\n", b"\r", b" ", b"a", b"Host:", b"CONNECT "])).map(b"".join)
@@ -21,7 +21,7 @@ def test_only_the_line_ends_of_the_head_change_wherever_it_is_cut(ends, cut, ear
 
 @given(NOISE)
 def test_other_requests_stay_as_they_are(rest):
-    assert mended_connect(with_crlf(b"", b"GET " + rest)) == b"GET " + rest
+    assert repair_connect(with_crlf(b"", b"GET " + rest)) == b"GET " + rest
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_other_requests_stay_as_they_are(rest):
     ],
 )
 def test_faults_that_other_proxies_tolerate_are_corrected(head):
-    assert mended_connect(head) == b"CONNECT a:1 HTTP/1.1\r\nA: b c\r\n\r\n"
+    assert repair_connect(head) == b"CONNECT a:1 HTTP/1.1\r\nA: b c\r\n\r\n"
 
 
 def test_empty_lines_in_front_do_not_end_the_head():

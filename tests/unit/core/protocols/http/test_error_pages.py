@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from meshlb.config.values.error_pages import KINDS
+from meshlb.config.values.error_pages import MEDIA_TYPES
 from meshlb.core.protocols.http.error_pages import (
     ESCAPES,
     HTML,
@@ -78,4 +78,4 @@ def test_placeholder_values_are_escaped_for_the_content_type() -> None:
 
 
 def test_each_media_type_of_a_page_has_its_own_way_to_escape_values() -> None:
-    assert set(KINDS.values()) == set(ESCAPES)
+    assert set(MEDIA_TYPES.values()) == set(ESCAPES)

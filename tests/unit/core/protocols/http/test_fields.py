@@ -3,10 +3,10 @@
 import pytest
 
 from meshlb.core.protocols.http.fields import (
+    CACHED_LINE_BYTES_MAX,
+    CACHED_LINES_MAX,
     EMPTY_LINES_MAX,
     HEAD_BYTES_MAX,
-    PLAIN_BYTES_MAX,
-    PLAIN_MAX,
     WEIGHTS_MAX,
     FieldReader,
     backend_fault,
@@ -72,7 +72,11 @@ class TestFindHeadEnd:
 
 def reader(*names: bytes, passed: tuple[bytes, ...] = (), fields_max: int = 9) -> FieldReader:
     return FieldReader(
-        names, passed=passed, fields_max=fields_max, too_many=431, fault=client_fault
+        names,
+        forwarded_names=passed,
+        fields_max=fields_max,
+        too_many_status=431,
+        make_error=client_fault,
     )
 
 
@@ -121,9 +125,9 @@ def test_a_malformed_block_is_refused(block):
 )
 def test_too_many_fields_are_blamed_on_the_sender(fault, error, status):
     with pytest.raises(error) as caught:
-        FieldReader((b"a",), fields_max=3, too_many=431, fault=fault).split(BLOCK)
+        FieldReader((b"a",), fields_max=3, too_many_status=431, make_error=fault).split(BLOCK)
     assert caught.value.status == status
-    FieldReader((b"a",), fields_max=4, too_many=431, fault=fault).split(BLOCK)
+    FieldReader((b"a",), fields_max=4, too_many_status=431, make_error=fault).split(BLOCK)
 
 
 def test_fields_are_left_out_by_name():
@@ -153,11 +157,11 @@ def test_bytes_that_begin_no_response_are_refused_before_the_head_has_ended():
 
 def test_neither_long_lines_nor_too_many_are_remembered() -> None:
     chosen = reader(b"host")
-    chosen.split(b"\nA: %b\r\n\r\n" % (b"a" * PLAIN_BYTES_MAX))
-    assert all(len(line) <= PLAIN_BYTES_MAX for line in chosen._plain)
-    for number in range(PLAIN_MAX + 1):
+    chosen.split(b"\nA: %b\r\n\r\n" % (b"a" * CACHED_LINE_BYTES_MAX))
+    assert all(len(line) <= CACHED_LINE_BYTES_MAX for line in chosen._uninterpreted_lines)
+    for number in range(CACHED_LINES_MAX + 1):
         chosen.split(b"\nA: %d\r\n\r\n" % number)
-    assert 0 < len(chosen._plain) <= PLAIN_MAX
+    assert 0 < len(chosen._uninterpreted_lines) <= CACHED_LINES_MAX
 
 
 def test_weights_beyond_the_limit_are_not_even_split() -> None:

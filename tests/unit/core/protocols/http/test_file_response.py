@@ -8,11 +8,11 @@ from meshlb.core.protocols.http.file_response import FileMetadata, media_type, r
 
 CHANGED = b"Sun, 06 Nov 1994 08:49:37 GMT"
 FACTS = FileMetadata(100, 784_111_777_500_000_000)
-TAG = FACTS.tag
+TAG = FACTS.etag
 
 
 def test_a_copy_that_keeps_whole_seconds_has_the_same_tag() -> None:
-    assert FileMetadata(100, 784_111_777_000_000_000).tag == TAG
+    assert FileMetadata(100, 784_111_777_000_000_000).etag == TAG
 
 
 def responded(*fields: bytes, facts: FileMetadata = FACTS) -> tuple[int, int, int]:

@@ -10,7 +10,7 @@ from meshlb.core.protocols.http import forwarded as forwarding
 from meshlb.core.protocols.http.forwarded import (
     CLIENTS_MAX,
     Forwarding,
-    elements_from_the_last,
+    forwarded_elements_reversed,
     parse_address,
     with_client_address,
 )
@@ -62,7 +62,7 @@ def test_forwarding_headers_from_an_untrusted_client_are_ignored(writer):
 def test_lookalike_spellings_of_forwarding_headers_are_dropped():
     names = "X_Forwarded_For", "X.Forwarded-For", "x-forwarded_proto", "X-Forwarded-Client_Cert"
     claims = [f"{name}: 1.1.1.1" for name in names]
-    assert request(*claims).forward == request().forward
+    assert request(*claims).lines_to_forward == request().lines_to_forward
     said = trusting().facts(PROXY, request("X-Forwarded-Client-Cert: of-ann", *claims)).lines
     assert b"1.1.1.1" not in said
     assert b"of-ann" in said
@@ -82,7 +82,7 @@ def test_lookalike_spellings_of_forwarding_headers_are_dropped():
 )
 def test_a_disguised_identity_is_dropped_also_if_a_trusted_proxy_states_none(name):
     forged = request(f"{name}: of-ann")
-    assert b"of-ann" not in forged.forward + trusting().facts(PROXY, forged).lines
+    assert b"of-ann" not in forged.lines_to_forward + trusting().facts(PROXY, forged).lines
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_the_origin_is_the_last_that_a_trusted_proxy_vouches_for(stated, origin)
         ('for="203.0.113.7:_p-1"', b"203.0.113.7"),
         ('for="[2001:db8::1]:_port"', b"2001:db8::1"),
         ("for=203.0.113.7, for=unknown, for=10.1.1.1", b"10.1.1.1"),
-        ("for=203.0.113.7, for=_hidden", PROXY),
+        ("for=203.0.113.7, for=_differing", PROXY),
         ('for=1.1.1.1, for="1.1.1.1, for=203.0.113.7', b"203.0.113.7"),
         ("proto=https", PROXY),
         ('for="1.1.1.1', PROXY),
@@ -251,8 +251,8 @@ def test_the_per_client_caches_are_bounded(monkeypatch):
         client = b"203.0.113.%d" % n
         assert writer.facts(client, said).lines == writer.facts(client, plain).lines
         assert client in writer.facts(client, plain).lines
-    assert len(writer._direct) <= 3
-    assert len(writer._trusts) <= 3
+    assert len(writer._direct_clients) <= 3
+    assert len(writer._trust_cache) <= 3
 
 
 @pytest.mark.parametrize(
@@ -291,7 +291,7 @@ def test_other_fields_stay_as_they_are():
     ],
 )  # fmt: skip
 def test_elements_are_read_from_the_last(value: bytes, elements: list[dict[bytes, bytes]]) -> None:
-    assert list(elements_from_the_last(value)) == elements
+    assert list(forwarded_elements_reversed(value)) == elements
 
 
 @given(st.binary(), st.sampled_from([b"for=b", b'for="[::1]:8";by=x', b'by="_a,b";for=c']))
@@ -299,8 +299,8 @@ def test_whatever_stands_in_front_does_not_change_the_last_element(
     front: bytes, last: bytes
 ) -> None:
     """It comes from the client, the last one from the proxy."""
-    [alone] = elements_from_the_last(last)
-    assert next(elements_from_the_last(front + b", " + last)) == alone
+    [alone] = forwarded_elements_reversed(last)
+    assert next(forwarded_elements_reversed(front + b", " + last)) == alone
 
 
 @pytest.mark.parametrize(
@@ -318,7 +318,9 @@ def test_one_client_has_one_text_however_its_address_is_written(written: bytes, 
 
 
 def test_only_the_requests_of_a_trusted_proxy_are_relayed():
-    assert [trusting().facts(peer, request()).is_relayed for peer in (PROXY, STRANGER)] == [1, 0]
+    assert [
+        trusting().facts(peer, request()).is_via_trusted_proxy for peer in (PROXY, STRANGER)
+    ] == [1, 0]
 
 
 def test_a_proxy_that_has_sent_each_field_alone_is_believed_in_neither_if_they_differ():
@@ -362,7 +364,7 @@ def test_clients_at_one_address_keep_their_own_certificates(peer):
     for certificate in (b"of ann", b"of bob"):
         facts = writer.facts(TlsClient.of(peer, certificate, b""), request(LIST))
         assert (facts.address, facts.address.certificate) == (STRANGER, certificate)
-        assert facts.is_relayed == (peer == PROXY)
+        assert facts.is_via_trusted_proxy == (peer == PROXY)
 
 
 @pytest.mark.parametrize(

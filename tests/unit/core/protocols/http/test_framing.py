@@ -66,7 +66,7 @@ def forwarded(pieces):
     reader = ChunkedReader(is_response=True)
     for piece in pieces:
         assert reader.feed(piece)[0] == len(piece)
-        yield reader.forwarded(piece)
+        yield reader.bytes_to_forward(piece)
 
 
 def read(raw):
@@ -270,10 +270,10 @@ def test_a_reader_is_between_chunks_only_after_a_whole_chunk():
 
 
 def test_the_receiver_decides_which_trailers_it_gets():
-    reader = ChunkedReader(is_response=True, allows=lambda name: name == b"x-b")
+    reader = ChunkedReader(is_response=True, is_trailer_allowed=lambda name: name == b"x-b")
     body = b"0\r\nX-A: 1\r\nX-B: 2\r\n\r\n"
     reader.feed(body)
-    assert reader.forwarded(body) == b"0\r\nX-B: 2\r\n\r\n"
+    assert reader.bytes_to_forward(body) == b"0\r\nX-B: 2\r\n\r\n"
 
 
 @pytest.mark.parametrize("line_bytes", [8, CHUNK_LINE_BYTES_MAX])
@@ -285,7 +285,7 @@ def test_valid_extensions_of_a_response_are_forwarded_wherever_the_reads_are_cut
         forwarded = b""
         for piece in (body[:cut], body[cut:]):
             reader.feed(piece)
-            forwarded += reader.forwarded(piece)
+            forwarded += reader.bytes_to_forward(piece)
         assert forwarded == body
 
 
@@ -293,4 +293,4 @@ def test_a_long_run_of_tiny_chunks_with_odd_size_lines_is_forwarded_as_one_chunk
     reader = ChunkedReader(is_response=True)
     body = b"2 \r\nab\r\n" * 128 + b"0\r\n\r\n"
     assert reader.feed(body) == (len(body), True)
-    assert reader.forwarded(body) == b"100\r\n" + b"ab" * 128 + b"\r\n0\r\n\r\n"
+    assert reader.bytes_to_forward(body) == b"100\r\n" + b"ab" * 128 + b"\r\n0\r\n\r\n"

@@ -8,11 +8,11 @@ import pytest
 
 from meshlb.config.schema import AuthSettings, HeaderSettings, listener, route
 from meshlb.core.protocols.http.placeholders import (
-    IN_ERROR_PAGES,
+    ERROR_PAGE_PLACEHOLDERS,
     IN_FIELDS,
-    IN_SIGN_IN,
-    IN_TARGETS,
-    ErrorFacts,
+    LOGIN_URL_PLACEHOLDERS,
+    URL_PLACEHOLDERS,
+    ErrorPageValues,
     Placeholders,
     RequestVariables,
     ReturnAddress,
@@ -20,16 +20,16 @@ from meshlb.core.protocols.http.placeholders import (
     login_url,
 )
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, TlsClient
-from meshlb.foreign_config.draft import fits
+from meshlb.foreign_config.draft import is_valid_option
 
 STARRED = [b"star%d" % number for number in range(1, 10)]
 CLIENT = TlsClient.of(b"192.0.2.7", b"0", b"")
 CLIENT.identity = ClientIdentity(*(name.encode() for name in ClientIdentity._fields))
 TABLES = {
     "fields": (IN_FIELDS, RequestVariables(CLIENT, b"shop", b"4711", b"ada")),
-    "error pages": (IN_ERROR_PAGES, ErrorFacts(404, b"4711")),
-    "targets": (IN_TARGETS, UrlParts(b"shop", b"?a=1", STARRED)),
-    "sign_in": (IN_SIGN_IN, ReturnAddress(b"https://shop", b"/cart")),
+    "error pages": (ERROR_PAGE_PLACEHOLDERS, ErrorPageValues(404, b"4711")),
+    "targets": (URL_PLACEHOLDERS, UrlParts(b"shop", b"?a=1", STARRED)),
+    "sign_in": (LOGIN_URL_PLACEHOLDERS, ReturnAddress(b"https://shop", b"/cart")),
 }
 
 
@@ -47,7 +47,7 @@ def test_each_placeholder_has_a_value_of_its_own(table: Placeholders[Any], facts
 
 def test_a_placeholder_within_a_value_is_not_filled_in() -> None:
     back = ReturnAddress(b"https://{path}", b"/cart")
-    assert IN_SIGN_IN.fill(b"{host} {path} {other}", back) == b"{path} %2Fcart {other}"
+    assert LOGIN_URL_PLACEHOLDERS.fill(b"{host} {path} {other}", back) == b"{path} %2Fcart {other}"
 
 
 @pytest.mark.parametrize(
@@ -76,13 +76,13 @@ def test_a_client_cannot_override_a_parameter_in_another_spelling(sent: bytes) -
 
 
 def test_a_star_that_matched_nothing_is_empty() -> None:
-    assert IN_TARGETS.fill(b"/{1}/{2}", UrlParts(b"shop", b"", [b"a"])) == b"/a/"
+    assert URL_PLACEHOLDERS.fill(b"/{1}/{2}", UrlParts(b"shop", b"", [b"a"])) == b"/a/"
 
 
 def test_the_reference_explains_each_placeholder() -> None:
     assert named_in(HeaderSettings) == set(IN_FIELDS.values)
-    assert named_in(AuthSettings) == set(IN_SIGN_IN.values)
-    assert named_in(listener) >= set(IN_ERROR_PAGES.values)
+    assert named_in(AuthSettings) == set(LOGIN_URL_PLACEHOLDERS.values)
+    assert named_in(listener) >= set(ERROR_PAGE_PLACEHOLDERS.values)
 
 
 def test_redirect_and_rewrite_accept_the_placeholders_of_their_table_and_no_others() -> None:
@@ -90,9 +90,9 @@ def test_redirect_and_rewrite_accept_the_placeholders_of_their_table_and_no_othe
     words = {*re.findall(r"\w+", inspect.getsource(route)), *"0123456789"}
     accepted = {
         name
-        for name in {f"{{{word}}}" for word in words} | set(IN_TARGETS.values)
+        for name in {f"{{{word}}}" for word in words} | set(URL_PLACEHOLDERS.values)
         for option in ("redirect", "rewrite")
         for text in (f"https://{name}", f"/a{name}")
-        if fits(f"listener.*.routes.*.{option}", text)
+        if is_valid_option(f"listener.*.routes.*.{option}", text)
     }
-    assert accepted == set(IN_TARGETS.values)
+    assert accepted == set(URL_PLACEHOLDERS.values)

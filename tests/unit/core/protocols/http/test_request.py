@@ -14,8 +14,8 @@ from meshlb.core.protocols.http.request import (
     find_cookie,
     find_further_cookies,
     may_begin_request,
-    plain_name,
     split_lb_cookies,
+    without_secure_prefix,
 )
 from meshlb.errors import DownstreamError
 
@@ -48,12 +48,12 @@ def test_a_plain_request_is_forwarded_as_it_came():
     request = parse("Accept: */*", "X-Odd:  two  words ")
     assert (request.method, request.target, request.minor) == (b"GET", b"/", 1)
     assert request.line == b"GET / HTTP/1.1\r\n"
-    assert request.forward == b"Host: a\r\nAccept: */*\r\nX-Odd:  two  words \r\n"
+    assert request.lines_to_forward == b"Host: a\r\nAccept: */*\r\nX-Odd:  two  words \r\n"
     assert request.host == b"a"
     assert request.body.kind is BodyKind.NONE
     assert request.keep_alive
     assert not request.websocket
-    assert request.upgrade_forward == b""
+    assert request.upgrade_lines == b""
 
 
 @pytest.mark.parametrize("blanks", ["\t", " \t", "\t ", "\t\t"])
@@ -71,7 +71,7 @@ def test_a_tab_behind_a_value_is_not_part_of_the_value_and_does_not_go_on(blanks
     )
     assert request.host == b"a"
     assert not request.keep_alive
-    assert sorted(request.forward.split(b"\r\n")[:-1]) == [
+    assert sorted(request.lines_to_forward.split(b"\r\n")[:-1]) == [
         b"Cookie: a=b",
         b"Host: a",
         b"Max-Forwards: 3",
@@ -86,7 +86,7 @@ class TestMemory:
         first = parser.parse(head(*lines, start="POST /1 HTTP/1.1"))
         again = parser.parse(head(*lines, start="PUT /2 HTTP/1.1"))
         assert (again.method, again.target, again.line) == (b"PUT", b"/2", b"PUT /2 HTTP/1.1\r\n")
-        assert (again.forward, again.body) == (first.forward, first.body)
+        assert (again.lines_to_forward, again.body) == (first.lines_to_forward, first.body)
         assert again.lb_cookies == first.lb_cookies
 
     def test_clients_that_differ_in_their_cookies_alone_keep_their_own(self):
@@ -95,7 +95,7 @@ class TestMemory:
             request = parser.parse(head(f"Cookie: a={client}; LB=x{client}", "Connection: close"))
             assert request.lb_cookies == [b"x" + client.encode()]
             assert request.cookies == (b"a=" + client.encode(),)
-            assert request.forward == b"Host: a\r\nCookie: a=%b\r\n" % client.encode()
+            assert request.lines_to_forward == b"Host: a\r\nCookie: a=%b\r\n" % client.encode()
             assert not request.keep_alive
 
     def test_one_connection_cannot_change_what_another_one_sees(self):
@@ -107,11 +107,11 @@ class TestMemory:
     def test_only_an_identical_head_hits_the_cache(self):
         parser = RequestParser()
         whole = head("X: 1")
-        assert parser.remembered(whole) is None
+        assert parser.cached_head(whole) is None
         request = parser.parse(whole)
-        assert parser.remembered(whole) is request
+        assert parser.cached_head(whole) is request
         for other in (whole[:-1], whole + whole, whole + b"x" * MEMO_KEY_BYTES_MAX):
-            assert parser.remembered(other) is None
+            assert parser.cached_head(other) is None
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,7 @@ class TestMemory:
 )
 def test_hop_by_hop_fields_are_not_forwarded(start, lines, forward):
     request = parse(*lines, start=start)
-    assert request.forward == b"Host: a\r\n" + forward.encode("latin-1")
+    assert request.lines_to_forward == b"Host: a\r\n" + forward.encode("latin-1")
     assert request.keep_alive == (start[-1] == "1" and "close" not in "".join(lines))
     assert request.expect_continue == ("Expect" in forward)
     assert request.is_final_recipient == (start[:7] == "OPTIONS" and "0" in forward)
@@ -161,8 +161,8 @@ def test_forwarding_headers_are_extracted_from_the_head():
         "X-Forwarded-Port: 80",
         "Forwarded: for=4.4.4.4",
     )
-    assert request.forward == b"Host: a\r\n"
-    assert dict(request.forwarded) == {
+    assert request.lines_to_forward == b"Host: a\r\n"
+    assert dict(request.forwarding_headers) == {
         b"x-forwarded-for": b"1.1.1.1, 2.2.2.2",
         b"x-forwarded-port": b"80",
         b"forwarded": b"for=4.4.4.4",
@@ -330,7 +330,7 @@ def test_http_1_1_needs_a_host():
 def test_a_target_goes_upstream_in_origin_form_and_overrules_host(start, line, host):
     request = parse("A: 1", start=start)
     assert (request.line, request.host) == (line + b"\r\n", host)
-    assert request.forward == b"Host: %b\r\nA: 1\r\n" % host
+    assert request.lines_to_forward == b"Host: %b\r\nA: 1\r\n" % host
 
 
 @pytest.mark.parametrize(
@@ -381,7 +381,7 @@ class TestHttp10:
 
     def test_gets_the_default_host_if_it_sent_none(self):
         request = RequestParser(default_host=b"lb").parse(head("A: 1", start=OLD_GET, host=False))
-        assert request.forward == b"Host: lb\r\nA: 1\r\n"
+        assert request.lines_to_forward == b"Host: lb\r\nA: 1\r\n"
         assert request.host == b""
 
     def test_upgrades_to_nothing(self):
@@ -394,9 +394,9 @@ class TestUpgrade:
     def test_a_valid_handshake_is_a_websocket(self):
         request = parse(*HANDSHAKE)
         assert request.websocket
-        assert request.upgrade_forward == b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
-        assert b"Upgrade" not in request.forward
-        assert b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n" in request.forward
+        assert request.upgrade_lines == b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
+        assert b"Upgrade" not in request.lines_to_forward
+        assert b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n" in request.lines_to_forward
 
     def test_the_key_is_for_the_backend_to_judge(self):
         short = [line.replace("dGhlIHNhbXBsZSBub25jZQ==", "short") for line in HANDSHAKE]
@@ -407,7 +407,7 @@ class TestUpgrade:
     def test_both_fields_are_needed(self, missing):
         request = parse(*(line for n, line in enumerate(HANDSHAKE) if n != missing))
         assert not request.websocket
-        assert request.upgrade_forward == b""
+        assert request.upgrade_lines == b""
         assert request.is_login_or_dropped_upgrade == bool(missing)
 
     def test_an_upgrade_to_another_protocol_may_have_a_body_and_expect_continue(self):
@@ -423,8 +423,8 @@ class TestUpgrade:
 )
 def test_some_schemes_log_in_the_connection(value, logs_in):
     request = parse(f"authorization: {value}", "A: 1")
-    assert request.logs_in == request.is_login_or_dropped_upgrade == logs_in
-    assert request.forward == f"Host: a\r\nauthorization: {value}\r\nA: 1\r\n".encode()
+    assert request.authenticates_connection == request.is_login_or_dropped_upgrade == logs_in
+    assert request.lines_to_forward == f"Host: a\r\nauthorization: {value}\r\nA: 1\r\n".encode()
 
 
 class TestCookies:
@@ -432,7 +432,7 @@ class TestCookies:
         request = parse("Cookie: a=1; LB=x=y; b=2", "Cookie: LB=z", "Cookie: c=3;d")
         assert request.lb_cookies == [b"x=y", b"z"]
         assert request.cookies == (b"a=1; b=2", b"c=3;d")
-        assert request.forward == b"Host: a\r\nCookie: a=1; b=2\r\nCookie: c=3;d\r\n"
+        assert request.lines_to_forward == b"Host: a\r\nCookie: a=1; b=2\r\nCookie: c=3;d\r\n"
 
     def test_without_a_load_balancer_cookie_all_pass(self):
         request = RequestParser().parse(head("Cookie: LB=x"))
@@ -473,7 +473,7 @@ class TestCookies:
 
     @pytest.mark.parametrize("prefix", [b"__Host-", b"__secure-", b"__Http-", b"__Host-Http-"])
     def test_a_prefixed_cookie_is_also_found_under_its_plain_http_name(self, prefix):
-        assert plain_name(prefix + b"a") == b"a"
+        assert without_secure_prefix(prefix + b"a") == b"a"
         values = [b"%ba=1; a=2; a+x+http=3; %ba+x=4" % (prefix, prefix)]
         assert split_lb_cookies(values, prefix + b"a") == ([b"1", b"3", b"4"], [b"a=2"])
 
@@ -547,7 +547,7 @@ def test_a_head_that_represents_http2_is_marked_and_restored_as_http11():
 @pytest.mark.parametrize("lines", [["Cookie: A=1; B=2; C=3"], ["Cookie: A=1", "Cookie: B=2; C=3"]])
 def test_the_host_of_the_target_or_else_of_the_field_decides_which_cookies_are_dropped(lines):
     names = {b"a": [b"A"], b"b": [b"B"], b"": [b"C"]}
-    parser = RequestParser(drop_cookies_at=lambda host: names[host])
+    parser = RequestParser(drop_cookies_for_host=lambda host: names[host])
     assert parser.parse(head(*lines)).lb_cookies == [b"1"]
     assert parser.parse(head(*lines, start="GET http://b/ HTTP/1.1")).lb_cookies == [b"2"]
     assert parser.parse(head(*lines, start=OLD_GET, host=False)).lb_cookies == [b"3"]
@@ -559,22 +559,22 @@ def test_further_cookies_are_all_of_that_name_but_the_first():
 
 def test_max_forwards_has_a_limited_number_of_digits():
     longest = "Max-Forwards: " + "9" * FORWARDS_DIGITS_MAX
-    assert longest.encode() in parse(longest).forward
+    assert longest.encode() in parse(longest).lines_to_forward
     assert status_of(head(longest + "9")) == 400
 
 
 def test_a_forwarding_field_with_an_underscore_yields_to_its_usual_spelling():
     odd = "X-Forwarded-Tenant_Id: 1"
-    assert parse(odd).forwarded == ((b"x-forwarded-tenant_id", b"1"),)
+    assert parse(odd).forwarding_headers == ((b"x-forwarded-tenant_id", b"1"),)
     both = parse(odd, "X-Forwarded-Tenant-Id: 2")
-    assert both.forwarded == ((b"x-forwarded-tenant-id", b"2"),)
+    assert both.forwarding_headers == ((b"x-forwarded-tenant-id", b"2"),)
 
 
 def test_a_blank_body_may_hide_a_request_only_if_its_end_is_out_of_sight():
     blanks = b" " * LINE_START_BYTES
-    assert not may_begin_request(blanks, is_whole=True)
-    assert may_begin_request(blanks, is_whole=False)
-    assert may_begin_request(blanks + b" ", is_whole=True)
+    assert not may_begin_request(blanks, is_complete=True)
+    assert may_begin_request(blanks, is_complete=False)
+    assert may_begin_request(blanks + b" ", is_complete=True)
 
 
 def test_a_connect_may_be_exactly_as_long_as_the_limit():

@@ -11,7 +11,7 @@ from meshlb.core.protocols.http.fields import (
     find_response_end,
 )
 from meshlb.core.protocols.http.framing import CHUNKED_BODY, CLOSE_BODY, NO_BODY, Body, BodyKind
-from meshlb.core.protocols.http.response import ResponseHead, ResponseParser, answer
+from meshlb.core.protocols.http.response import ResponseHead, ResponseParser, build_response
 from meshlb.errors import UpstreamError
 
 CODING = b"Transfer-Encoding: chunked\r\n"
@@ -35,7 +35,7 @@ def refuses(*lines: str, start: str = "HTTP/1.1 200 OK") -> bool:
 def test_a_plain_response_is_forwarded_as_it_came():
     response = parse("Server: x", "Set-Cookie: a=b", "Set-Cookie: c=d", "Content-Length: 5")
     assert (response.status, response.minor, response.line) == (200, 1, b"HTTP/1.1 200 OK\r\n")
-    assert response.forward == (
+    assert response.lines_to_forward == (
         b"Server: x\r\nSet-Cookie: a=b\r\nSet-Cookie: c=d\r\nContent-Length: 5\r\n"
     )
     assert (response.body.kind, response.body.length) == (BodyKind.LENGTH, 5)
@@ -122,7 +122,7 @@ def test_a_malformed_field_is_refused_by_its_name(line, reason):
 @pytest.mark.parametrize("odd", ["A : b", "A \t: b", "A:b\x01", "A: \x7fb"])
 def test_an_unambiguous_malformed_field_is_repaired(odd):
     response = parse(odd, "C:d", "Content-Length : 5")
-    assert response.forward == b"A: b\r\nC:d\r\nContent-Length: 5\r\n"
+    assert response.lines_to_forward == b"A: b\r\nC:d\r\nContent-Length: 5\r\n"
     assert response.body.length == 5
 
 
@@ -137,7 +137,7 @@ def test_an_unambiguous_malformed_field_is_repaired(odd):
 def test_the_lines_of_a_response_may_end_in_a_bare_lf(raw):
     assert find_response_end(raw + b"hello\r\n\r\n") == len(raw)
     response = ResponseParser().parse(raw, method=b"GET")
-    assert response.kept == b"HTTP/1.1 200 OK\r\nA: b\r\nContent-Length: 5\r\n\r\n"
+    assert response.keep_alive_head == b"HTTP/1.1 200 OK\r\nA: b\r\nContent-Length: 5\r\n\r\n"
     assert response.head == raw
 
 
@@ -177,18 +177,18 @@ def test_the_size_of_a_head_is_limited():
 )
 def test_a_response_says_how_its_body_ends(status, lines, body, forward, keep_alive):
     response = parse(*lines, start=f"HTTP/1.1 {status} X")
-    assert (response.body, response.forward) == (body, forward)
+    assert (response.body, response.lines_to_forward) == (body, forward)
     assert response.keep_alive == keep_alive
 
 
 @pytest.mark.parametrize("status", [100, 101, 103, 199])
 def test_transfer_encoding_on_an_interim_response_is_dropped(status):
     response = parse("Transfer-Encoding: chunked", "A: b", start=f"HTTP/1.1 {status} X")
-    assert (response.body.kind, response.forward) == (BodyKind.NONE, b"A: b\r\n")
+    assert (response.body.kind, response.lines_to_forward) == (BodyKind.NONE, b"A: b\r\n")
 
 
 def test_head_has_a_length_without_a_body():
-    assert parse("Content-Length: 5", method=b"HEAD").forward == b"Content-Length: 5\r\n"
+    assert parse("Content-Length: 5", method=b"HEAD").lines_to_forward == b"Content-Length: 5\r\n"
     response = parse(method=b"HEAD")
     assert response.body.kind is BodyKind.NONE
     assert response.keep_alive
@@ -236,7 +236,7 @@ def test_content_length_on_an_interim_response_is_refused(status):
     ],
 )
 def test_hop_by_hop_fields_stay_here(lines, forward):
-    assert parse(*lines).forward == f"{forward}\r\n".encode()
+    assert parse(*lines).lines_to_forward == f"{forward}\r\n".encode()
 
 
 @pytest.mark.parametrize(
@@ -269,7 +269,9 @@ class TestWebSocket:
             start=self.START,
         )
         assert response.websocket
-        assert response.forward == b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"
+        assert (
+            response.lines_to_forward == b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"
+        )
         assert response.field(b"upgrade") == b"WebSocket"
 
     def test_another_switch_is_not(self):
@@ -294,7 +296,7 @@ class TestWebSocket:
 def test_a_backend_may_say_how_long_it_keeps_an_idle_connection(stated, idle_s):
     response = parse(*(f"Keep-Alive: {value}" for value in stated), "Content-Length: 0")
     assert (response.keep_alive, response.idle_s) == (True, idle_s)
-    assert b"eep-" not in response.forward
+    assert b"eep-" not in response.lines_to_forward
 
 
 @pytest.mark.parametrize(
@@ -303,8 +305,8 @@ def test_a_backend_may_say_how_long_it_keeps_an_idle_connection(stated, idle_s):
 )
 def test_some_challenges_are_about_the_connection(value, logs_in):
     response = parse(f"WWW-Authenticate: {value}", "Content-Length: 0", start="HTTP/1.1 401 No")
-    assert response.logs_in == response.is_login_or_upgrade == logs_in
-    assert response.forward.startswith(f"WWW-Authenticate: {value}\r\n".encode())
+    assert response.authenticates_connection == response.is_login_or_upgrade == logs_in
+    assert response.lines_to_forward.startswith(f"WWW-Authenticate: {value}\r\n".encode())
 
 
 NOW = 784_111_777.4
@@ -327,7 +329,7 @@ def read_as_client(raw: bytes, method: str = "GET") -> tuple[h11.Response, bytes
 
 @pytest.mark.parametrize("status", [200, 400, 405, 408, 417, 431, 500, 501, 502, 503, 504, 505])
 def test_a_local_response_is_short_plain_text(status):
-    response, body = read_as_client(answer(status, at=NOW, close=True))
+    response, body = read_as_client(build_response(status, at=NOW, close=True))
     headers = dict(response.headers)
     assert response.status_code == status
     assert body.startswith(b"%d " % status)
@@ -340,13 +342,17 @@ def test_a_local_response_is_short_plain_text(status):
 
 
 def test_a_local_response_can_carry_retry_after_and_keep_the_connection():
-    headers = dict(read_as_client(answer(503, at=NOW, close=False, retry_after_s=7))[0].headers)
+    headers = dict(
+        read_as_client(build_response(503, at=NOW, close=False, retry_after_s=7))[0].headers
+    )
     assert headers[b"retry-after"] == b"7"
     assert b"connection" not in headers
 
 
 def test_a_local_response_to_head_has_a_length_but_no_body():
-    response, body = read_as_client(answer(502, at=NOW, close=False, head_only=True), method="HEAD")
+    response, body = read_as_client(
+        build_response(502, at=NOW, close=False, head_only=True), method="HEAD"
+    )
     assert body == b""
     assert dict(response.headers)[b"content-length"] == b"16"
 
@@ -354,39 +360,39 @@ def test_a_local_response_to_head_has_a_length_but_no_body():
 def test_a_response_with_another_body_states_the_framing_of_that_one():
     response = parse("Server: x", "Content-Length: 9")
     shorter, chunked = (response.with_body(b"A: b\r\n", length) for length in (5, -1))
-    assert (shorter.forward, shorter.body) == (b"A: b\r\n" + LENGTH_5, BYTES_5)
-    assert (chunked.forward, chunked.body) == (b"A: b\r\n" + CODING, CHUNKED_BODY)
+    assert (shorter.lines_to_forward, shorter.body) == (b"A: b\r\n" + LENGTH_5, BYTES_5)
+    assert (chunked.lines_to_forward, chunked.body) == (b"A: b\r\n" + CODING, CHUNKED_BODY)
     assert response.with_body(b"", 0).body == Body(BodyKind.LENGTH, 0)
 
 
 def test_a_body_that_ends_with_the_connection_can_be_sent_in_chunks():
-    response = parse("Server: x").in_chunks
-    assert (response.forward, response.body) == (b"Server: x\r\n" + CODING, CHUNKED_BODY)
+    response = parse("Server: x").chunked_copy
+    assert (response.lines_to_forward, response.body) == (b"Server: x\r\n" + CODING, CHUNKED_BODY)
 
 
 def test_a_page_can_become_a_redirect_that_keeps_its_fields():
-    redirect = parse("Content-Length: 5", start="HTTP/1.1 401 No").leading_to(b"/login")
+    redirect = parse("Content-Length: 5", start="HTTP/1.1 401 No").redirect_to(b"/login")
     assert (redirect.status, redirect.line) == (302, b"HTTP/1.1 302 Found\r\n")
-    assert redirect.forward == b"Location: /login\r\n" + LENGTH_5
+    assert redirect.lines_to_forward == b"Location: /login\r\n" + LENGTH_5
 
 
 def test_only_a_426_keeps_the_protocols_that_it_asks_for():
     lines = "Upgrade: TLS/1.2", "Content-Length: 0"
     required = parse(*lines, start="HTTP/1.1 426 Upgrade Required")
-    assert b"Upgrade: TLS/1.2\r\nConnection: Upgrade\r\n" in required.forward
-    assert parse(start="HTTP/1.1 426 Upgrade Required").forward == b""
-    assert b"Upgrade" not in parse(*lines).forward
+    assert b"Upgrade: TLS/1.2\r\nConnection: Upgrade\r\n" in required.lines_to_forward
+    assert parse(start="HTTP/1.1 426 Upgrade Required").lines_to_forward == b""
+    assert b"Upgrade" not in parse(*lines).lines_to_forward
 
 
 def test_a_local_response_has_the_fields_that_its_status_needs():
-    assert b"\r\nProxy-Authenticate: Basic realm=" in answer(407, at=0, close=False)
-    assert b"\r\nLocation: /new\r\n" in answer(301, at=0, close=False, location=b"/new")
+    assert b"\r\nProxy-Authenticate: Basic realm=" in build_response(407, at=0, close=False)
+    assert b"\r\nLocation: /new\r\n" in build_response(301, at=0, close=False, location=b"/new")
 
 
 def test_a_response_flags_its_date_a_possible_login_and_a_tunnel():
     plain = parse("Content-Length: 0")
-    assert (plain.is_dated, plain.may_begin_login, plain.begins_tunnel) == (False,) * 3
-    assert parse("Date: Fri, 25 Dec 2026 10:00:00 GMT").is_dated
+    assert (plain.has_date, plain.may_begin_login, plain.begins_tunnel) == (False,) * 3
+    assert parse("Date: Fri, 25 Dec 2026 10:00:00 GMT").has_date
     assert parse("SET-COOKIE: a=b").may_begin_login
     assert parse(start="HTTP/1.1 302 Found").may_begin_login
     assert parse(start="HTTP/1.1 101 Switching Protocols").begins_tunnel
@@ -413,21 +419,21 @@ def test_a_response_does_not_depend_on_the_method_that_got_the_same_head_before(
 
 def test_an_empty_replacement_body_has_a_length_and_no_chunks():
     response = parse().with_body(b"A: b\r\n", 0)
-    assert response.forward == b"A: b\r\nContent-Length: 0\r\n"
+    assert response.lines_to_forward == b"A: b\r\nContent-Length: 0\r\n"
     assert response.body.length == 0
 
 
 def test_added_fields_that_allow_caching_make_the_cookie_need_a_guard():
     response = parse()
     guard = b'Cache-Control: no-cache="Set-Cookie"\r\n'
-    assert response.guard(b"Cache-Control: max-age=60\r\n") == guard
-    assert response.guard() == b""
+    assert response.cache_control_for_cookie(b"Cache-Control: max-age=60\r\n") == guard
+    assert response.cache_control_for_cookie() == b""
 
 
 @pytest.mark.parametrize("name", ["WWW-Authenticate", "Proxy-Authenticate"])
 def test_an_ntlm_challenge_of_a_server_or_a_proxy_is_part_of_a_login(name):
     response = parse(f"{name}: NTLM abcd")
-    assert (response.logs_in, response.is_login_or_upgrade) == (True, True)
+    assert (response.authenticates_connection, response.is_login_or_upgrade) == (True, True)
 
 
 def test_an_accepted_connect_is_noteworthy():
@@ -442,12 +448,12 @@ def test_a_connection_that_may_be_idle_for_only_a_second_is_kept():
 
 def test_a_304_announces_no_chunks():
     response = parse("Transfer-Encoding: chunked", start="HTTP/1.1 304 Not Modified")
-    assert (response.body, response.forward) == (NO_BODY, b"")
+    assert (response.body, response.lines_to_forward) == (NO_BODY, b"")
 
 
 def test_a_local_page_does_not_list_the_methods_of_the_proxy():
-    assert b"Allow:" not in answer(200, at=0, close=False, page=(b"text/plain", b"ok"))
+    assert b"Allow:" not in build_response(200, at=0, close=False, page=(b"text/plain", b"ok"))
 
 
 def test_a_local_204_ends_with_its_head():
-    assert answer(204, at=0, close=False).endswith(b"\r\n\r\n")
+    assert build_response(204, at=0, close=False).endswith(b"\r\n\r\n")

@@ -12,7 +12,7 @@ from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.protocols.http.response import ResponseParser
 from meshlb.core.protocols.http.soap import (
     DEPTH_MAX,
-    ROUNDS_MAX,
+    PARSE_CALLS_MAX,
     SoapHeaderReader,
     soap_scanner,
     with_soap_header,
@@ -145,7 +145,7 @@ def test_a_header_that_comes_in_too_many_pieces_has_no_key() -> None:
     pieces = 0
     while not reader.feed(b">" if pieces else b'<e a="'):
         pieces += 1
-    assert pieces <= ROUNDS_MAX
+    assert pieces <= PARSE_CALLS_MAX
     assert reader.found == {}
 
 
@@ -245,5 +245,5 @@ def test_expect_continue_is_dropped_once_the_body_has_been_read() -> None:
     plain = parser.parse(head(b"POST /a HTTP/1.1", *fields))
     waiting = parser.parse(head(b"POST /a HTTP/1.1", *fields, b"Expect: 100-continue"))
     said = with_soap_header(waiting, {"{urn:x}Key": b"k"})
-    assert (said.expect_continue, said.forward) == (False, plain.forward)
+    assert (said.expect_continue, said.lines_to_forward) == (False, plain.lines_to_forward)
     assert waiting.expect_continue  # It is remembered, and others send the same.

@@ -11,7 +11,7 @@ from h2.settings import SettingCodes
 from hyperframe.frame import ContinuationFrame, HeadersFrame
 
 from meshlb.core.protocols.http2 import session as http2_session
-from meshlb.core.protocols.http2.frames import FIRST_WINDOW, PREFACE, ErrorCode
+from meshlb.core.protocols.http2.frames import DEFAULT_WINDOW, PREFACE, ErrorCode
 from meshlb.core.protocols.http2.hpack import Field, encode
 from meshlb.core.protocols.http2.session import (
     RESPONSE_CONTINUATIONS_MAX,
@@ -144,11 +144,11 @@ FAULTS = {
         "the largest first window": (0, POST + frame(SETTINGS, 0, 0, setting(4, LARGEST_WINDOW))),
         "the largest connection window": (
             0,
-            frame(WINDOW, 0, 0, number(LARGEST_WINDOW - FIRST_WINDOW)),
+            frame(WINDOW, 0, 0, number(LARGEST_WINDOW - DEFAULT_WINDOW)),
         ),
         "the largest stream window": (
             0,
-            POST + frame(WINDOW, 0, 1, number(LARGEST_WINDOW - FIRST_WINDOW)),
+            POST + frame(WINDOW, 0, 1, number(LARGEST_WINDOW - DEFAULT_WINDOW)),
         ),
         "DATA with only padding": (0, POST + frame(DATA, PADDED, 1, b"\x02\0\0")),
         "an unknown setting": (0, frame(SETTINGS, 0, 0, setting(0xFF, 1))),
@@ -272,14 +272,14 @@ def test_frames_may_come_in_any_pieces():
 
 def test_the_client_gets_a_response_within_its_windows():
     server, stream = Server.asked(frame(SETTINGS, 0, 0, setting(4, 100)) + GET)
-    assert server.session.room(stream) == 100
+    assert server.session.sendable_bytes(stream) == 100
     server.session.send_fields(stream, encode([(b":status", b"200")]), ended=False)
     server.session.send_data(stream, bytes(100), ended=False)
-    assert server.session.room(stream) == 0
+    assert server.session.sendable_bytes(stream) == 0
     server.session.receive_data(frame(WINDOW, 0, 1, number(5)))
-    assert server.session.room(stream) == 5
+    assert server.session.sendable_bytes(stream) == 5
     server.session.receive_data(frame(SETTINGS, 0, 0, setting(4, 90)))
-    assert server.session.room(stream) == 0
+    assert server.session.sendable_bytes(stream) == 0
     kinds = [kind for kind, *_ in server.frames()]
     assert kinds == [HEADERS, DATA, SETTINGS]
     server.session.send_data(stream, b"", ended=True)
@@ -288,7 +288,7 @@ def test_the_client_gets_a_response_within_its_windows():
 
 def test_a_response_that_is_larger_than_a_frame_comes_in_several():
     server, stream = Server.asked(GET)
-    assert server.session.room(stream) == FIRST_WINDOW
+    assert server.session.sendable_bytes(stream) == DEFAULT_WINDOW
     fields = [(b":status", b"200"), (b"x-long", b"a" * 40_000)]
     server.session.send_fields(stream, encode(fields), ended=False)
     server.session.send_data(stream, bytes(40_000), ended=True)
@@ -315,7 +315,7 @@ def test_a_whole_response_has_the_frames_of_one_in_pieces(block_bytes, size):
                 if size:
                     server.session.send_data(stream, content, ended=True)
         assert server.session.streams == {}
-        rooms = [server.session.room(stream) for stream in server.made]
+        rooms = [server.session.sendable_bytes(stream) for stream in server.made]
         sent.append((server.session.data_to_send(), rooms))
     assert sent[0] == sent[1]
 
@@ -335,7 +335,7 @@ def test_windows_grow_as_the_body_is_used():
 @pytest.mark.parametrize(("sent", "fault"), [(b"x" * 4, "shorter"), (b"x" * 6, "longer")])
 def test_a_body_of_another_length_than_stated_is_refused(sent, fault):
     server, stream = Server.asked(POST)
-    stream.stated_bytes = 5
+    stream.content_bytes_left = 5
     server.session.receive_data(frame(DATA, END_STREAM, 1, sent))
     assert stream.events[-1] == f"body {fault} than Content-Length"
     assert server.session.resets == 1
@@ -347,7 +347,7 @@ def test_data_that_resets_its_stream_is_credited_to_the_connection_window(stated
     for stream in range(1, 99, 2):
         server.session.receive_data(frame(HEADERS, END_HEADERS, stream, ASK))
         made = server.made[-1]
-        made.stated_bytes = stated
+        made.content_bytes_left = stated
         server.session.receive_data(frame(DATA, 0, stream, bytes(16_000)) * sent)
         assert made.events[-1] in (
             "body longer than Content-Length",
@@ -358,7 +358,7 @@ def test_data_that_resets_its_stream_is_credited_to_the_connection_window(stated
 
 def test_a_body_ends_exactly_at_its_stated_length():
     server, stream = Server.asked(POST)
-    stream.stated_bytes = 5
+    stream.content_bytes_left = 5
     server.session.receive_data(frame(DATA, 0, 1, b"hello") + frame(DATA, 0, 1, b"!"))
     assert stream.events[1:] == [b"hello", "body longer than Content-Length"]
 
@@ -508,7 +508,7 @@ def test_random_frames_are_handled_or_refused(seed):
             for stream in list(server.session.streams.values()):
                 if not stream.has_sent_end and rng.random() < 0.3:
                     server.session.send_fields(stream, ASK, ended=rng.random() < 0.5)
-                    if not stream.has_sent_end and server.session.room(stream) > 3:
+                    if not stream.has_sent_end and server.session.sendable_bytes(stream) > 3:
                         server.session.send_data(stream, b"abc", ended=True)
     except SessionError:
         assert server.frames()[-1][0] == GOAWAY
@@ -519,7 +519,7 @@ class Client:
 
     def __init__(self) -> None:
         self.session = Http2Session(
-            None, list_bytes_max=16_384, streams_max=100, window_bytes=FIRST_WINDOW
+            None, list_bytes_max=16_384, streams_max=100, window_bytes=DEFAULT_WINDOW
         )
         self.server = H2Connection(H2Configuration(client_side=False, header_encoding=None))
         self.server.initiate_connection()
@@ -604,7 +604,7 @@ def test_a_connection_is_retired_when_its_stream_ids_run_out(
 
 
 @pytest.mark.parametrize(
-    ("received", "is_amid_head"),
+    ("received", "is_mid_frame_or_headers"),
     [
         (b"", False),
         (GET, False),
@@ -622,7 +622,7 @@ def test_every_partial_frame_but_the_data_of_an_open_stream_is_an_unfinished_hea
 ):
     session = Server().session
     session.receive_data(received)
-    assert session.is_amid_head == is_amid_head
+    assert session.is_mid_frame_or_headers == is_amid_head
 
 
 def test_a_session_knows_whether_it_has_had_streams():
@@ -632,7 +632,7 @@ def test_a_session_knows_whether_it_has_had_streams():
 
 def test_a_server_begins_with_its_settings_and_a_window_for_all_streams():
     settings = setting(4, WINDOW_BYTES) + setting(6, 1_000) + setting(3, 3) + setting(8, 1)
-    more = number(4 * WINDOW_BYTES - FIRST_WINDOW)
+    more = number(4 * WINDOW_BYTES - DEFAULT_WINDOW)
     assert Server(greeted=False).frames() == [(SETTINGS, 0, 0, settings), (WINDOW, 0, 0, more)]
 
 
@@ -702,11 +702,11 @@ def test_a_leaving_server_names_the_last_request_that_it_has_taken():
 
 def test_only_whole_frames_and_whole_header_lists_are_progress():
     session = Server().session
-    progress = [session.completed]
+    progress = [session.completed_reads]
     begun, rest = frame(HEADERS, END_STREAM, 1, ASK), frame(CONTINUATION, END_HEADERS, 1)
     for chunk in (begun[:5], begun[5:], rest):
         session.receive_data(chunk)
-        progress.append(session.completed)
+        progress.append(session.completed_reads)
     assert progress == [1, 1, 1, 2]
 
 
@@ -750,7 +750,7 @@ def test_a_client_notes_the_acknowledgement_of_its_settings_and_does_not_answer_
 def test_a_connection_with_the_default_window_sends_no_increment_of_zero():
     server = Server(greeted=False)
     server.session = Http2Session(
-        Stream, list_bytes_max=1_000, streams_max=2, window_bytes=FIRST_WINDOW // 3
+        Stream, list_bytes_max=1_000, streams_max=2, window_bytes=DEFAULT_WINDOW // 3
     )
     assert [kind for kind, *_ in server.frames()] == [SETTINGS]
 
@@ -758,9 +758,9 @@ def test_a_connection_with_the_default_window_sends_no_increment_of_zero():
 def test_the_preface_is_an_unfinished_head_until_its_last_byte():
     session = Server(greeted=False).session
     session.receive_data(PREFACE[:-1])
-    assert session.is_amid_head
+    assert session.is_mid_frame_or_headers
     session.receive_data(PREFACE[-1:])
-    assert not session.is_amid_head
+    assert not session.is_mid_frame_or_headers
 
 
 def test_padding_and_priority_are_not_part_of_a_header_list():
@@ -790,15 +790,15 @@ def test_a_session_is_busy_until_its_lent_stream_is_taken_back_and_ends():
 
 def test_a_reused_stream_keeps_nothing_of_its_previous_request():
     server, stream = Server.asked(POST)
-    stream.stated_bytes = 5
+    stream.content_bytes_left = 5
     server.session.receive_data(frame(DATA, END_STREAM, 1, b"hello"))
     server.session.acknowledge(stream, 5)
     server.session.send_message(stream, ASK, b"ok")
     server.session.accept = lambda: stream
     server.session.receive_data(frame(HEADERS, END_HEADERS, 3, ASK))
     assert (stream.has_sent_end, stream.has_received_end) == (False, False)
-    assert (stream.stated_bytes, stream.unacknowledged_bytes) == (-1, 0)
-    assert (stream.send_window, stream.receive_window) == (FIRST_WINDOW, WINDOW_BYTES)
+    assert (stream.content_bytes_left, stream.unacknowledged_bytes) == (-1, 0)
+    assert (stream.send_window, stream.receive_window) == (DEFAULT_WINDOW, WINDOW_BYTES)
 
 
 def test_only_the_first_header_list_sets_the_size_of_the_table():
@@ -870,7 +870,7 @@ def test_half_a_window_is_credited_at_once_but_not_to_an_ended_stream(flags, cre
 @pytest.mark.parametrize(("body", "is_answered"), [(b"hello", False), (b"he", True)])
 def test_a_request_may_end_at_its_stated_length_or_once_it_is_answered(body, is_answered):
     server, stream = Server.asked(POST)
-    stream.stated_bytes = 5
+    stream.content_bytes_left = 5
     server.session.send_fields(stream, ASK, ended=is_answered)
     server.session.receive_data(frame(DATA, END_STREAM, 1, body))
     assert stream.events[1:] == [body, "end"]

@@ -6,7 +6,7 @@ from meshlb.core.protocols.http.framing import LENGTH_DIGITS_MAX, NO_BODY
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.protocols.http2.hpack import Field
 from meshlb.core.protocols.http2.translation import (
-    UNSTATED,
+    UNKNOWN_LENGTH,
     MalformedMessageError,
     field_list,
     request_fields,
@@ -145,7 +145,7 @@ def test_a_head_becomes_a_header_list() -> None:
             (b"x-a", b"b:c"),
             (b"te", b"trailers"),
         ],
-        UNSTATED,
+        UNKNOWN_LENGTH,
     )
 
 
@@ -160,8 +160,12 @@ def test_a_header_list_becomes_a_head_without_its_end() -> None:
     fields = [(b":status", b"404"), (b"content-length", b"3"), (b"x-a", b"b")]
     lines = b"HTTP/1.1 404 Not Found\r\ncontent-length: 3\r\nx-a: b\r\n"
     assert response_lines(fields) == (404, lines, 3)
-    assert response_lines([(b":status", b"100")]) == (100, b"HTTP/1.1 100 Continue\r\n", UNSTATED)
-    assert response_lines([(b":status", b"799")]) == (799, b"HTTP/1.1 799 \r\n", UNSTATED)
+    assert response_lines([(b":status", b"100")]) == (
+        100,
+        b"HTTP/1.1 100 Continue\r\n",
+        UNKNOWN_LENGTH,
+    )
+    assert response_lines([(b":status", b"799")]) == (799, b"HTTP/1.1 799 \r\n", UNKNOWN_LENGTH)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from meshlb.core.protocols.tls.certificate_choice import Candidate, ClientOffer, choose
 
 ECDSA, RSA = (
-    Candidate(key_type, frozenset({"shop.example"}), key_type, begins=0, ends=10)
+    Candidate(key_type, frozenset({"shop.example"}), key_type, not_before=0, not_after=10)
     for key_type in ("secp256r1", "rsa")
 )
 

@@ -4,8 +4,8 @@ import pytest
 
 from meshlb.config import advice, parse
 from meshlb.core.protocols.tls.certificate_patterns import (
-    expected_of_expression,
-    expected_of_pattern,
+    pattern_correction,
+    regex_correction,
 )
 from meshlb.proxy.routing.conditions import FieldConditions
 from tests.fakes.certificates import Authority
@@ -36,7 +36,7 @@ from tests.fakes.certificates import Authority
 def test_other_spellings_match(name, written, text):
     ((_, pieces),) = FieldConditions(certificate=([(name, written)], ())).certificate
     assert pieces == text.lower().encode().split(b"*")
-    assert not expected_of_pattern(name, written)
+    assert not pattern_correction(name, written)
 
 
 @pytest.mark.parametrize(
@@ -76,4 +76,4 @@ def test_a_value_that_cannot_match_causes_a_warning(tmp_path, condition):
     ("name", "text"), [("sha1", "^ab"), ("sha1", "(?i)^AB"), ("serial", r"^AB\d")]
 )
 def test_an_expression_that_can_match_causes_no_warning(name, text):
-    assert expected_of_expression(name, text) == ""
+    assert regex_correction(name, text) == ""

@@ -201,38 +201,40 @@ def keys(*secrets: bytes, purpose: bytes = b"web") -> TicketKeys:
 
 
 def test_two_nodes_of_one_secret_make_the_same_keys_and_do_not_show_them() -> None:
-    key = keys(NEW).sealing(NOW)
-    assert key == keys(NEW).sealing(NOW)
+    key = keys(NEW).encryption_key(NOW)
+    assert key == keys(NEW).encryption_key(NOW)
     assert repr(key.cipher) not in repr(key)
     assert repr(key.mac) not in repr(key)
 
 
 def test_each_secret_period_and_purpose_has_keys_of_its_own() -> None:
     made = [
-        keys(NEW).sealing(NOW),
-        keys(OLD).sealing(NOW),
-        keys(NEW).sealing(NOW + TICKET_PERIOD_S),
-        keys(NEW, purpose=b"other").sealing(NOW),
+        keys(NEW).encryption_key(NOW),
+        keys(OLD).encryption_key(NOW),
+        keys(NEW).encryption_key(NOW + TICKET_PERIOD_S),
+        keys(NEW, purpose=b"other").encryption_key(NOW),
     ]
     parts = [part for key in made for part in (key.name, key.cipher, key.mac)]
     assert len(set(parts)) == len(parts)
 
 
 def test_a_key_opens_tickets_for_their_lifetime_despite_clock_skew() -> None:
-    sealed = keys(NEW).sealing(NOW)
+    sealed = keys(NEW).encryption_key(NOW)
     for age_s in (-PERIODS_AHEAD * TICKET_PERIOD_S, *range(0, TICKET_LIFETIME_S + 1, 60)):
-        assert keys(NEW).opening(sealed.name, NOW + age_s) == sealed
-    assert keys(NEW).opening(sealed.name, NOW + (PERIODS_BEHIND + 1) * TICKET_PERIOD_S) is None
+        assert keys(NEW).decryption_key(sealed.name, NOW + age_s) == sealed
+    assert (
+        keys(NEW).decryption_key(sealed.name, NOW + (PERIODS_BEHIND + 1) * TICKET_PERIOD_S) is None
+    )
 
 
 def test_the_first_secret_seals_an_older_one_opens_and_a_removed_one_does_not() -> None:
     ring = keys(OLD)
-    sealed = ring.sealing(NOW)
+    sealed = ring.encryption_key(NOW)
     ring.replace_secrets((NEW, OLD))
-    assert ring.sealing(NOW) == keys(NEW).sealing(NOW)
-    assert ring.opening(sealed.name, NOW) == sealed
+    assert ring.encryption_key(NOW) == keys(NEW).encryption_key(NOW)
+    assert ring.decryption_key(sealed.name, NOW) == sealed
     ring.replace_secrets((NEW,))
-    assert ring.opening(sealed.name, NOW) is None
+    assert ring.decryption_key(sealed.name, NOW) is None
 
 
 def test_another_first_message_is_refused_at_its_first_byte() -> None:

@@ -73,12 +73,12 @@ async def test_an_item_popped_for_a_disconnected_client_is_put_back(
 async def test_a_blocked_client_that_is_drained_gets_no_reply_and_takes_nothing() -> None:
     client = RedisClient()
     has_to_go = trio.Event()
-    client.client.until_gone = has_to_go.wait
+    client.client.wait_until_gone = has_to_go.wait
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(no_reply, client)
             await trio.testing.wait_all_tasks_blocked()
-            client.client.has_to_go = True
+            client.client.is_draining = True
             has_to_go.set()
     assert client.keyspace._watchers.by_key == {}
     await client.ask("RPUSH", "jobs", "a")

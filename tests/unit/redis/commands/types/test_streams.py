@@ -30,7 +30,7 @@ async def test_clients_that_add_at_the_same_moment_lose_nothing() -> None:
 async def test_a_blocked_reader_is_woken_by_the_next_entry(autojump_clock: object) -> None:
     values = ValuesInMemory()
     client, other = RedisClient(values), RedisClient(values)
-    client.keyspace.listen()
+    client.keyspace.register_callbacks()
 
     async def add() -> None:
         await trio.sleep(3)
@@ -102,7 +102,7 @@ async def test_a_change_of_the_lifetime_keeps_large_entries(command: list[str]) 
     for entry_id in ("1-2", "1-3"):
         await client.ask("XADD", "s", entry_id, "a", LARGE)
     assert await client.ask(*command) == b":1\r\n"
-    values.now_s += stream.CHUNK_S - 1
+    values.now_s += stream.CHUNK_LIFETIME_S - 1
     found = await RedisClient(values).texts("XRANGE", "s", "-", "+")
     assert found[::3] == ["1-1", "1-2", "1-3"]
 
@@ -113,9 +113,9 @@ async def test_a_chunk_that_a_failed_change_has_left_lasts_a_day_from_its_use() 
     await client.ask("XADD", "s", "1-1", "a", LARGE)
     too_large = await client.ask("XADD", "s", "1-2", "a", bytes(VALUE_BYTES_MAX))
     assert too_large.startswith(b"-ERR a value may have at most")
-    values.now_s += stream.CHUNK_S // 2
+    values.now_s += stream.CHUNK_LIFETIME_S // 2
     await client.ask("XADD", "s", "1-2", "a", "small")
-    values.now_s += stream.CHUNK_S - 1
+    values.now_s += stream.CHUNK_LIFETIME_S - 1
     assert (await RedisClient(values).texts("XRANGE", "s", "-", "+"))[::3] == ["1-1", "1-2"]
 
 
@@ -127,7 +127,7 @@ async def test_no_entry_of_a_failed_transaction_takes_the_place_of_another() -> 
     plan = streams.COMMANDS["XADD"].plan
     assert plan is not None
     for words in ([b"1-2", b"never", LARGE.encode()], [b"1-3", b"a", b"b"]):
-        await transaction.carry_out(plan([b"s", *words]))
+        await transaction.execute(plan([b"s", *words]))
     await other.ask("XADD", "s", "1-2", "confirmed", LARGE)
     await other.ask("XADD", "s", "1-3", "a", "b")
     assert not await transaction.commit()
@@ -138,7 +138,7 @@ async def test_flushall_leaves_a_stream_whole_that_begins_meanwhile() -> None:
     values = ValuesInMemory()
     client = RedisClient(values)
     for number in range(2_000):  # The chunks of expired streams keep FLUSHALL busy.
-        await client.keyspace.chunks.change(b"\0\0\0%d" % number, leaving_a_chunk)
+        await client.keyspace.chunk_database.change(b"\0\0\0%d" % number, leaving_a_chunk)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(RedisClient(values).ask, "FLUSHALL")
         while len(values.stored) == 2_000:

@@ -3,8 +3,8 @@
 from meshlb.config.changes import SitesChange
 from meshlb.config.schema import ListenerSettings, Settings
 from meshlb.kubernetes.gateway.objects import Gateway, GatewayListener
+from meshlb.kubernetes.ingress_routes import IngressRoutes, ServingListeners
 from meshlb.kubernetes.kinds import Name
-from meshlb.kubernetes.served import IngressRoutes, ServingListeners
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 
 
@@ -16,7 +16,7 @@ def test_a_gateway_listens_in_both_families_with_the_limits_but_not_the_routes_o
         {"name": "http6", "bind": "[::]:8080", **common},
     ]
     settings = Settings.model_validate({"listener": listeners})
-    gateway = Gateway({}, (GatewayListener("web", 80, scope="shop"),), ports={80: 20_000})
+    gateway = Gateway({}, (GatewayListener("web", 80, scope="shop"),), target_ports={80: 20_000})
     routes = IngressRoutes(ServingListeners(ControllerConfig()), gateways={Name("a", "b"): gateway})
     served = routes.add_to(settings)
     added = served.listeners[len(listeners) :]
@@ -31,8 +31,8 @@ def made_from(options: dict, *, has_tls: bool) -> ListenerSettings:
     model = {"name": "only", "bind": "0.0.0.0:8443", "ingress": True, **options}
     settings = Settings.model_validate({"listener": [model]})
     listener = GatewayListener("web", 444, has_tls=has_tls, scope="shop")
-    gateways = {Name("a", "b"): Gateway({}, (listener,), ports={444: 20_000})}
-    return ServingListeners(ControllerConfig()).of(settings, gateways)[-1]
+    gateways = {Name("a", "b"): Gateway({}, (listener,), target_ports={444: 20_000})}
+    return ServingListeners(ControllerConfig()).listeners_for(settings, gateways)[-1]
 
 
 def test_a_gateway_does_not_bypass_the_files_check_of_client_certificates():

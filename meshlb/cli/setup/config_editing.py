@@ -16,20 +16,22 @@ from typing import Any, Final
 import tomlkit
 from tomlkit.items import InlineTable
 
-from meshlb.config.own_file import ADDED_SEEDS
+from meshlb.config.own_file import GENERATED_SEEDS_COMMENT
 from meshlb.config.paths import OptionPath, find
 
 Renumbering = Mapping[IPv4Address | IPv6Address, IPv4Address | IPv6Address]
 """Maps old IP addresses to new ones."""
 
-OWN_ADDRESSES: Final = frozenset(("bind", "advertise", "addresses", "names"))
+OWN_ADDRESS_KEYS: Final = frozenset(("bind", "advertise", "addresses", "names"))
 """The keys, in any table, that say where this machine is reached."""
 
-_address = re.compile(r"(?i)(?<![\w.])(?:\d+(?:\.\d+){3}|[0-9a-f]*:[0-9a-f]*:[0-9a-f:]*)(?![\w.])")
+_IP_ADDRESS = re.compile(
+    r"(?i)(?<![\w.])(?:\d+(?:\.\d+){3}|[0-9a-f]*:[0-9a-f]*:[0-9a-f:]*)(?![\w.])"
+)
 """Matches what looks like an IPv4 or IPv6 address, unless it is part of a longer word."""
 
 
-def edited(text: str, values: Mapping[OptionPath, object]) -> str:
+def with_options(text: str, values: Mapping[OptionPath, object]) -> str:
     """Set options by their paths, such as `{("node", "name"): "lb2"}`; None removes an option."""
     for (*tables, key), value in values.items():
         document: Any = tomlkit.parse(text)
@@ -44,58 +46,61 @@ def edited(text: str, values: Mapping[OptionPath, object]) -> str:
 
 def with_option(text: str, option: str, value: object) -> str:
     """Replace an option such as `node.name`, if `text` has it; None removes it."""
-    return edited(
+    return with_options(
         text, {option_path: value for option_path, _ in find(tomllib.loads(text), option)}
     )
 
 
-def adapt_own_file(text: str, before: str, new_ip: str, name: str) -> str:
-    """Adapt the per-node file of the member at `before` for the machine `name` at `new_ip`."""
+def adapt_own_file(text: str, old_ip: str, new_ip: str, name: str) -> str:
+    """Adapt the per-node file of the member at `old_ip` for the machine `name` at `new_ip`."""
     values = {
-        option_path: moved(value, before, new_ip)
-        for option_path, value in _own_values(tomllib.loads(text))
+        option_path: with_address_replaced(value, old_ip, new_ip)
+        for option_path, value in _own_address_options(tomllib.loads(text))
     }
-    return with_option(edited(text, values), "node.name", name)
+    return with_option(with_options(text, values), "node.name", name)
 
 
-def moved(value: str, before: str, new_ip: str) -> str:
-    """Replace the address `before` with `new_ip`, which may be of another IP version.
+def with_address_replaced(value: str, old_ip: str, new_ip: str) -> str:
+    """Replace the address `old_ip` with `new_ip`, which may be of another IP version.
 
     IPv6 addresses are given in brackets.
     """
     # Before a port, the brackets have to be replaced too; elsewhere an address has none.
-    value = re.sub(rf"(?<![\w.]){re.escape(before)}(?=:)", new_ip, value)
-    return renumbered(value, {ip_address(before.strip("[]")): ip_address(new_ip.strip("[]"))})
+    value = re.sub(rf"(?<![\w.]){re.escape(old_ip)}(?=:)", new_ip, value)
+    return renumbered(value, {ip_address(old_ip.strip("[]")): ip_address(new_ip.strip("[]"))})
 
 
 def with_own_addresses(text: str, changes: Renumbering) -> str:
     """Replace addresses in the options that say where this machine is reached."""
-    found = _own_values(tomllib.loads(text))
+    found = _own_address_options(tomllib.loads(text))
     values = {
         option_path: new for option_path, old in found if (new := renumbered(old, changes)) != old
     }
-    return edited(text, values)
+    return with_options(text, values)
 
 
-def _own_values(value: object, option_path: OptionPath = ()) -> Iterator[tuple[OptionPath, str]]:
-    """Yield the path and the value of each `OWN_ADDRESSES` option that contains an IP address.
+def _own_address_options(
+    value: object, option_path: OptionPath = ()
+) -> Iterator[tuple[OptionPath, str]]:
+    """Yield the path and the value of each `OWN_ADDRESS_KEYS` option that contains an IP address.
 
     `value` is a parsed document, or the part of it at `option_path`.
     """
     if isinstance(value, dict | list):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _own_values(item, (*option_path, key))
+            yield from _own_address_options(item, (*option_path, key))
     elif isinstance(value, str):
         # An item of a list has its index at the end of the path, after the option's key.
         option_key = option_path[-2 if isinstance(option_path[-1], int) else -1]
-        if option_key in OWN_ADDRESSES and _address.search(value):
+        if option_key in OWN_ADDRESS_KEYS and _IP_ADDRESS.search(value):
             yield option_path, value
 
 
-def with_seeds(text: str, seeds: Iterable[str], *, are_all: bool = False) -> str:
+def with_seeds(text: str, seeds: Iterable[str], *, replace_generated: bool = False) -> str:
     """Add `seeds` to `cluster.join`.
 
-    With `are_all`, they replace the list if a command has generated it, and not an operator.
+    With `replace_generated`, they replace the list if a command has generated it, and not an
+    operator.
     """
     document = tomlkit.parse(text)
     cluster = document.get("cluster")
@@ -106,13 +111,13 @@ def with_seeds(text: str, seeds: Iterable[str], *, are_all: bool = False) -> str
         cluster["join"] = tomlkit.array()
     if not isinstance(join := cluster["join"], list):
         raise ValueError("expected a list in `join`")
-    # The comment `ADDED_SEEDS` at the end of the line marks a generated list. In tomlkit, that
-    # comment is in the "trivia" of the list, or of the inline table that contains it.
+    # The comment `GENERATED_SEEDS_COMMENT` at the end of the line marks a generated list. In
+    # tomlkit, that comment is in the "trivia" of the list, or of the inline table that contains it.
     trivia = (cluster if isinstance(cluster, InlineTable) else cluster["join"]).trivia
     if is_new:
         trivia.comment_ws = "    "
-        trivia.comment = f"{ADDED_SEEDS} {trivia.comment}".strip()
-    if are_all and ADDED_SEEDS in trivia.comment:
+        trivia.comment = f"{GENERATED_SEEDS_COMMENT} {trivia.comment}".strip()
+    if replace_generated and GENERATED_SEEDS_COMMENT in trivia.comment:
         join.clear()
     join.extend([seed for seed in dict.fromkeys(seeds) if seed not in join])
     return tomlkit.dumps(document)
@@ -139,10 +144,10 @@ def renumbered(text: str, changes: Renumbering) -> str:
         except ValueError:
             return match[0]  # It only looked like an address.
 
-    return _address.sub(replaced, text)
+    return _IP_ADDRESS.sub(replaced, text)
 
 
-def mentioned(text: str, changes: Renumbering) -> list[str]:
+def old_addresses_in(text: str, changes: Renumbering) -> list[str]:
     """Return the old addresses still in `text`, ignoring `join`, where they do no harm."""
     without_join = with_option(text, "cluster.join", None)
     return [

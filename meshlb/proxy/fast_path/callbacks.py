@@ -1,7 +1,7 @@
 """The callbacks by which the C fast path gets a decision or a head from Python, and then continues.
 
-For example, `who_asks` finds the real client behind a trusted proxy. A decision is returned as a
-pair: the time until which it is valid, and its value. So `(ALWAYS, True)` stays valid, and
+For example, `identify_client` finds the real client behind a trusted proxy. A decision is returned
+as a pair: the time until which it is valid, and its value. So `(ALWAYS, True)` stays valid, and
 `(ONCE, True)` is not cached. The callbacks about sessions have a module of their own.
 
 Each result comes from the code that Python uses when it serves a request itself. None of these
@@ -15,44 +15,48 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from meshlb.core.protocols.http.forwarded import TELL_OF_TLS, ClientFacts
+from meshlb.core.protocols.http.forwarded import TLS_INDICATOR_HEADERS, ClientFacts
 from meshlb.core.protocols.http.framing import CLOSE
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.soap import with_soap_header
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.decision_cache.decisions import ANSWER_BYTES_MAX, ANSWER_S_MAX, KnownSession
-from meshlb.proxy.decision_cache.repeated_answers import (
-    RepeatedAnswer,
-    render,
-    shows_request_id,
+from meshlb.proxy.decision_cache.decisions import (
+    CALLBACK_KEY_BYTES_MAX,
+    CALLBACK_RESULT_S_MAX,
+    KnownSession,
+)
+from meshlb.proxy.decision_cache.prerendered_responses import (
+    PrerenderedResponse,
+    contains_request_id,
+    render_template,
 )
 from meshlb.proxy.exchange import reporting, response_editing, session_samples
 from meshlb.proxy.exchange.request_state import RequestState
-from meshlb.proxy.logs.request_counts import Latest
+from meshlb.proxy.logs.request_counts import PendingCounts
 from meshlb.proxy.plans.facts import (
-    FINGERPRINT,
+    CERTIFICATE_FINGERPRINT,
     Fact,
     Piece,
     Template,
-    key_template,
+    cache_key_template,
     unpack_elements,
 )
-from meshlb.proxy.plans.steps import Question
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
-from meshlb.proxy.route_parts.plan_draft import ALWAYS, ONCE, Decided
+from meshlb.proxy.plans.steps import PlanCallback
+from meshlb.proxy.route_parts.local_response import LocalResponse
+from meshlb.proxy.route_parts.plan_draft import ALWAYS_VALID, NOT_CACHED, CallbackResult
 from meshlb.proxy.routing.route import Route
 from meshlb.proxy.routing.route_matching import skip_reason
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.waits import Waits
 
-UPGRADE_LOGGED_S: Final = 1.0
+UPGRADE_LOG_INTERVAL_S: Final = 1.0
 """How long after one dropped `Upgrade` the C code reports no other; the log limits them anyway."""
 
 
 @dataclass(slots=True)
-class AskedRequest:
+class CallbackRequest:
     """The parsed request that a callback decides on; implements `PlanRequest`."""
 
     context: ListenerContext
@@ -73,8 +77,8 @@ class AskedRequest:
         facts = self.context.cache.decisions.facts[self.route.split or self.route.pools[0]]
         return bool(facts.key_of(self.request, self.client.address))
 
-    def repeated(self, response: OwnAnswer, location: Template = ()) -> Decided:
-        """Render a response of this node as a `RepeatedAnswer`, which C can send many times.
+    def prerender(self, response: LocalResponse, location: Template = ()) -> CallbackResult:
+        """Render a response of this node as a `PrerenderedResponse`, which C can send many times.
 
         Return its expiry time and that response, or None in its place if Python has to respond.
 
@@ -84,69 +88,79 @@ class AskedRequest:
         context = self.context
         # The response's `Date` field changes with the next full second.
         expires_at = self.now + 1 - time.time() % 1
-        response_template, body = render(self.route, self.request, response, location)
-        if context.cache.decisions.has_proxies and shows_request_id(body):
+        response_template, body = render_template(self.route, self.request, response, location)
+        if context.cache.decisions.has_trusted_proxies and contains_request_id(body):
             # The body's length is fixed, but a request id from a trusted proxy may have another
             # length, or need escapes.
             return expires_at, None
         refusal = response if response.limit else None
-        sent_counter = context.recorder.count_of(
+        sent_counter = context.recorder.counter_for(
             self.route, response.status, len(body), refusal, self.client.address
         )
-        return expires_at, RepeatedAnswer(
+        return expires_at, PrerenderedResponse(
             response_template, response.status, len(body), sent_counter
         )
 
 
-def answer(
+def run_callback(
     context: ListenerContext,
     route: Route,
     head: bytes,
     peer: bytes,
     secure: bool,
-    decide: Callable[[AskedRequest], Decided],
-    key: bytes | None,
-    elements: bytes | None = None,
+    decide: Callable[[CallbackRequest], CallbackResult],
+    cache_key: bytes | None,
+    packed_soap_elements: bytes | None = None,
 ) -> Any:
     """Call `decide` on the parsed request, and return its decision; C calls this on a cache miss.
 
     Args:
-        key: the key under which the decision is cached; None: it is not cached.
-        elements: the request's SOAP Header, if C has read it; see `Fact.SOAP_ELEMENTS`.
+        cache_key: the key under which the decision is cached; None: it is not cached.
+        packed_soap_elements: the request's SOAP Header, if C has read it; see `Fact.SOAP_ELEMENTS`.
     """
     request = context.heads.parser.parse(head)
-    if elements:
+    if packed_soap_elements:
         names = route.pools[0].chooser.issued_keys.soap_names
-        request = with_soap_header(request, unpack_elements(names, elements))
+        request = with_soap_header(request, unpack_elements(names, packed_soap_elements))
     client = context.forwarding.facts(peer, request, secure=secure)
-    expires_at, decision = decide(AskedRequest(context, route, request, client))
-    if key is not None and expires_at != ONCE and len(key) <= ANSWER_BYTES_MAX:
-        expires_at = min(expires_at, context.reactor.now + ANSWER_S_MAX)
-        context.cache.decisions.answers.keep(key, (expires_at, decision))
+    expires_at, decision = decide(CallbackRequest(context, route, request, client))
+    if (
+        cache_key is not None
+        and expires_at != NOT_CACHED
+        and len(cache_key) <= CALLBACK_KEY_BYTES_MAX
+    ):
+        expires_at = min(expires_at, context.reactor.now + CALLBACK_RESULT_S_MAX)
+        context.cache.decisions.callback_results.keep(cache_key, (expires_at, decision))
     return decision
 
 
-def who_asks(asked: AskedRequest) -> Decided:
+def identify_client(plan_request: CallbackRequest) -> CallbackResult:
     """Identify the real client, which may be behind trusted proxies."""
-    has_both_fields = {b"forwarded", b"x-forwarded-for"} <= dict(asked.request.forwarded).keys()
+    has_both_fields = {b"forwarded", b"x-forwarded-for"} <= dict(
+        plan_request.request.forwarding_headers
+    ).keys()
     # With both fields, the result depends on which of them this proxy has sent alone in earlier
     # requests, so it is not cached.
-    expires_at = ONCE if has_both_fields else ALWAYS
-    return expires_at, asked.client
+    expires_at = NOT_CACHED if has_both_fields else ALWAYS_VALID
+    return expires_at, plan_request.client
 
 
-WHO_ASKS: Final = Question(
-    key_template(
+IDENTIFY_CLIENT: Final = PlanCallback(
+    cache_key_template(
         b"@client",
         [
             *(Piece(Fact.ADDRESS), Piece(Fact.SCHEME), Piece(Fact.FIELDS_FROM, b"x-forwarded-")),
             *(Piece(Fact.FIELD, name) for name in (b"host", b"forwarded")),
             # The other fields by which a proxy reports that its client uses TLS.
-            *(Piece(Fact.FIELD, name) for name in TELL_OF_TLS if b"forwarded" not in name),
-            *(FINGERPRINT, Piece(Fact.SERVER_NAME)),
+            *(
+                Piece(Fact.FIELD, name)
+                for name in TLS_INDICATOR_HEADERS
+                if b"forwarded" not in name
+            ),
+            *(CERTIFICATE_FINGERPRINT, Piece(Fact.SERVER_NAME)),
         ],
     ),
-    who_asks,
+    identify_client,
 )
 """The first callback for each request at a listener with trusted proxies.
 
@@ -154,53 +168,60 @@ Until it has run, the C code takes the connection's peer for the client.
 """
 
 
-def which_route(asked: AskedRequest) -> Decided:
+def choose_route(plan_request: CallbackRequest) -> CallbackResult:
     """Choose the route of a request for which the C code cannot search the routes itself.
 
     Its host is not in `RouteTable.hosts` yet, for example, or its path is ambiguous.
     """
-    routes = asked.context.routes
-    client = asked.client
-    return ONCE, routes.answering(asked.request, client=client.address, secure=client.secure)
+    routes = plan_request.context.routes
+    client = plan_request.client
+    return NOT_CACHED, routes.select_route(
+        plan_request.request, client=client.address, secure=client.secure
+    )
 
 
-WHICH_ROUTE: Final = Question(None, which_route)
+CHOOSE_ROUTE: Final = PlanCallback(None, choose_route)
 
 
-def log_upgrade(asked: AskedRequest) -> Decided:
+def log_dropped_upgrade(plan_request: CallbackRequest) -> CallbackResult:
     """Log that a request's `Upgrade` field is dropped instead of being forwarded.
 
     The empty result is cached briefly to limit these calls, because Java's HTTP client asks for an
     upgrade with each request.
     """
-    context = asked.context
-    request = asked.request
-    client = asked.client
-    now = asked.now
+    context = plan_request.context
+    request = plan_request.request
+    client = plan_request.client
+    now = plan_request.now
     if request.upgrade_fault:
-        context.failure_log.about_upgrade(client.address.decode(), request.upgrade_fault, now=now)
-    return now + UPGRADE_LOGGED_S, None
+        context.failure_log.log_ignored_upgrade(
+            client.address.decode(), request.upgrade_fault, now=now
+        )
+    return now + UPGRADE_LOG_INTERVAL_S, None
 
 
-LOG_UPGRADE: Final = Question(key_template(b"@upgrade", []), log_upgrade)
+LOG_DROPPED_UPGRADE: Final = PlanCallback(cache_key_template(b"@upgrade", []), log_dropped_upgrade)
 
 
-def takes(asked: AskedRequest) -> Decided:
+def route_accepts(plan_request: CallbackRequest) -> CallbackResult:
     """Decide whether a route whose host and path match accepts the request, or is skipped."""
-    route = asked.route
-    request = asked.request
-    client = asked.client
+    route = plan_request.route
+    request = plan_request.request
+    client = plan_request.client
     path = compared_path(request.target.partition(b"?")[0])
-    return ALWAYS, not skip_reason(route, request, path, client.address, secure=client.secure)
+    return ALWAYS_VALID, not skip_reason(route, request, path, client.address, secure=client.secure)
 
 
-def is_for_connection(asked: AskedRequest) -> Decided:
+def is_host_allowed_on_connection(plan_request: CallbackRequest) -> CallbackResult:
     """Decide whether the request's host may be served on a TLS connection with its SNI name."""
-    return ALWAYS, not asked.context.routes.is_misdirected(asked.request, asked.client.address)
+    return ALWAYS_VALID, not plan_request.context.routes.is_misdirected(
+        plan_request.request, plan_request.client.address
+    )
 
 
-IS_FOR_CONNECTION: Final = Question(
-    key_template(b"@host", [Piece(Fact.HOST), Piece(Fact.SERVER_NAME)]), is_for_connection
+IS_HOST_ALLOWED_ON_CONNECTION: Final = PlanCallback(
+    cache_key_template(b"@host", [Piece(Fact.HOST), Piece(Fact.SERVER_NAME)]),
+    is_host_allowed_on_connection,
 )
 
 
@@ -249,13 +270,13 @@ def response_head(
     backend = session.backend
     response = context.heads.response_parser.parse(raw_response_head, method=request.method)
     if response.body.kind is CLOSE:  # The backend ends this body by closing the connection.
-        response = response.in_chunks
+        response = response.chunked_copy
     if is_body_complete:
-        body_editor = route.filters.changed_body(request, backend.address)
+        body_editor = route.filters.body_transformer(request, backend.address)
         if body_editor is not None:
             response, body = body_editor.begin(response, body)
     response, added_lines = response_editing.head_for_client(state, response, body, session)
-    return response.status, response.line + response.forward + added_lines, body
+    return response.status, response.line + response.lines_to_forward + added_lines, body
 
 
 def take_sample(
@@ -274,29 +295,31 @@ def take_sample(
     """
     samples = session.connector.samples
     sampled_at = time.monotonic()
-    samples.charge(session.meter, context.reactor.now)
+    samples.count_sample(session.meter, context.reactor.now)
 
     def add() -> None:
         state = RequestState(context, peer, secure=secure)
         state.take_over(context.heads.parser.parse(head), route, request_id=b"", user=b"")
-        state.take_over_record(session, b"", Waits())
+        state.take_over_log_details(session, b"", Waits())
         state.connector = session.connector
         session_samples.add_sample(state, status, response_lines, sampled_at)
 
     # Parsing the request is deferred, except behind trusted proxies: the listener learns from the
     # order of their requests which forwarding header they write.
-    if context.cache.decisions.has_proxies:
+    if context.cache.decisions.has_trusted_proxies:
         add()
     else:
-        samples.unmade.add(add)
+        samples.deferred.add(add)
 
 
-def begin_counts(context: ListenerContext, route: Route, backend: Backend) -> Latest:
+def create_request_counters(
+    context: ListenerContext, route: Route, backend: Backend
+) -> PendingCounts:
     """Create the counters that the C code increments for the requests to `backend`."""
-    return context.recorder.requests.begin(route.pool, backend)
+    return context.recorder.requests.pending_for(route.pool, backend)
 
 
-def end_sampled(
+def record_traced_exchange(
     context: ListenerContext,
     route: Route,
     head: bytes,
@@ -326,9 +349,9 @@ def end_sampled(
     request = (context.heads.http2_parser if is_http2 else context.heads.parser).parse(head)
     state.take_over(request, route, request_id=request_id, user=user)
     waits = Waits(pin_s=pin_s, queue_s=queue_s, connect_s=connect_s)
-    state.take_over_record(session, traceparent, waits)
-    state.asked_at = context.reactor.now - total_s
-    state.answered_at = state.asked_at + first_byte_s
+    state.take_over_log_details(session, traceparent, waits)
+    state.started_at = context.reactor.now - total_s
+    state.response_started_at = state.started_at + first_byte_s
     state.status = status
     state.sent_bytes = sent_bytes
-    reporting.record(state, None if session is None else session.backend)
+    reporting.log_and_trace(state, None if session is None else session.backend)

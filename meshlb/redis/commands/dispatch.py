@@ -1,16 +1,16 @@
 """Dispatches the requests of Redis clients to the commands that implement them.
 
-For each request, the client's connection first calls `call_of`, which looks up the command, and
-checks its number of arguments and the login. `answer` can then execute any command. As a shortcut,
-the connection asks `plan_of` whether the request is a plain operation on one key, which it can
-batch with other pipelined requests.
+For each request, the client's connection first calls `look_up_call`, which looks up the command,
+and checks its number of arguments and the login. `execute_and_encode` can then execute any command.
+As a shortcut, the connection asks `single_step_plan` whether the request is a plain operation on
+one key, which it can batch with other pipelined requests.
 """
 
 from typing import Final
 
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands import clients, keys, pubsub, scripting, sorting, transactions
-from meshlb.redis.commands.clients import shown
+from meshlb.redis.commands.clients import excerpt_for_error
 from meshlb.redis.commands.running import Call, run
 from meshlb.redis.commands.table import Command
 from meshlb.redis.commands.types import (
@@ -23,7 +23,7 @@ from meshlb.redis.commands.types import (
     strings,
 )
 from meshlb.redis.keys.changes import CommandError, CommandPlan
-from meshlb.redis.protocol.replies import ErrorReply, Reply, StatusReply, write
+from meshlb.redis.protocol.replies import ErrorReply, Reply, StatusReply, encode_reply
 from meshlb.redis.protocol.resp import Request
 from meshlb.redis.transactions.transaction import QUEUED_BYTES_MAX
 
@@ -43,7 +43,7 @@ COMMANDS: Final[dict[str, Command]] = {
     **scripting.COMMANDS,
 }
 
-WITH_SUBCOMMANDS: Final = (
+CONTAINER_COMMANDS: Final = (
     frozenset(name.partition("|")[0] for name in COMMANDS if "|" in name) - COMMANDS.keys()
 )
 """Commands such as CLIENT, whose first argument selects a subcommand."""
@@ -51,26 +51,26 @@ WITH_SUBCOMMANDS: Final = (
 QUEUED: Final = StatusReply("QUEUED")
 
 
-def call_of(client: ClientState, request: Request) -> Call | ErrorReply:
+def look_up_call(client: ClientState, request: Request) -> Call | ErrorReply:
     """Return the command of a request with its arguments, or the error that refuses it."""
     command_word, *arguments = request
-    name = shown(command_word).upper()
-    if name in WITH_SUBCOMMANDS:
+    name = excerpt_for_error(command_word).upper()
+    if name in CONTAINER_COMMANDS:
         if not arguments:
-            return _wrong_number(name)
-        name = f"{name}|{shown(arguments[0]).upper()}"
+            return _arity_error(name)
+        name = f"{name}|{excerpt_for_error(arguments[0]).upper()}"
         arguments = arguments[1:]
 
     command = COMMANDS.get(name)
     # A node without a keyspace offers only publish and subscribe.
     if command is None or (client.keyspace is None and command.needs_keys):
-        return _unknown(client, name)
-    if len(arguments) not in command.arguments:
-        return _wrong_number(name)
+        return _unknown_command_error(client, name)
+    if len(arguments) not in command.arity:
+        return _arity_error(name)
     if not client.is_authenticated and not command.no_auth:
         client.counters.logins_refused += 1
         return ErrorReply("NOAUTH Authentication required.")
-    if not command.for_subscribers and client.is_subscribed:
+    if not command.for_subscribers and client.is_in_subscriber_mode:
         return ErrorReply(
             f"ERR Can't execute '{name.lower()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / "
             "QUIT / RESET are allowed in this context"
@@ -78,7 +78,7 @@ def call_of(client: ClientState, request: Request) -> Call | ErrorReply:
     return Call(command, arguments)
 
 
-async def answer(client: ClientState, call: Call | ErrorReply) -> bytes:
+async def execute_and_encode(client: ClientState, call: Call | ErrorReply) -> bytes:
     """Execute a request, or queue it after MULTI; return the encoded reply.
 
     If the command has already sent a part of its reply, as a long SUBSCRIBE does, the result is
@@ -89,34 +89,35 @@ async def answer(client: ClientState, call: Call | ErrorReply) -> bytes:
         client.transaction.is_faulty = client.transaction.is_open
         reply: Reply = call
     elif client.transaction.is_open and call.command.is_queued:
-        reply = _queue(client, call)
+        reply = _queue_for_exec(client, call)
     else:
         reply = await run(client, call)
-    return await write(reply, client.dialect)
+    return await encode_reply(reply, client.dialect)
 
 
-def plan_of(client: ClientState, call: Call | ErrorReply) -> CommandPlan | None:
+def single_step_plan(client: ClientState, call: Call | ErrorReply) -> CommandPlan | None:
     """Return the plan of a request if that plan has exactly one step (an operation on one key).
 
     This includes commands such as RENAME, whose one step only signals that they need a transaction.
-    None means that the caller has to execute the request in another way, such as with `answer`.
+    None means that the caller has to execute the request in another way, such as with
+    `execute_and_encode`.
     """
     if isinstance(call, ErrorReply) or call.command.plan is None or client.transaction.is_open:
         return None
     try:
         plan = call.command.plan(call.arguments)
     except CommandError:
-        return None  # `answer` will meet the same error, and reply with it.
+        return None  # `execute_and_encode` will meet the same error, and reply with it.
     return plan if len(plan.steps) == 1 else None
 
 
-def _queue(client: ClientState, call: Call) -> Reply:
+def _queue_for_exec(client: ClientState, call: Call) -> Reply:
     if client.transaction.queue(call, call.arguments):
         return QUEUED
     return ErrorReply(f"ERR a transaction may have at most {QUEUED_BYTES_MAX:,} bytes")
 
 
-def _unknown(client: ClientState, name: str) -> ErrorReply:
+def _unknown_command_error(client: ClientState, name: str) -> ErrorReply:
     capabilities = (
         "speaks publish and subscribe only"
         if client.keyspace is None
@@ -127,5 +128,5 @@ def _unknown(client: ClientState, name: str) -> ErrorReply:
     )
 
 
-def _wrong_number(name: str) -> ErrorReply:
+def _arity_error(name: str) -> ErrorReply:
     return ErrorReply(f"ERR wrong number of arguments for '{name.lower()}' command")

@@ -7,13 +7,13 @@ Page = tuple[bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
-class OwnAnswer:
+class LocalResponse:
     """A response that an action or a filter gives in place of a backend, like Envoy's local reply.
 
     Attributes:
         location: the URL to which the client is redirected.
         page: the body; None: the default page for the status.
-        goes_on: further requests may follow on the client's connection.
+        keep_alive: further requests may follow on the client's connection.
         limit: the kind of limit that refuses the request, as metrics name it; empty: none does.
         reason: the explanation of that refusal for the log.
     """
@@ -22,6 +22,6 @@ class OwnAnswer:
     location: bytes = b""
     page: Page | None = None
     retry_after_s: int | None = None
-    goes_on: bool = True
+    keep_alive: bool = True
     limit: str = ""
     reason: str = ""

@@ -1,10 +1,10 @@
 """Splits long work of the Redis server into time slices, so that it does not block other tasks.
 
-An example is a PUBLISH to 100,000 subscribers. `Turns` runs such jobs first in, first out, so every
-subscriber gets published messages in the same order, and a node's subscriber counts arrive before
-the messages that it sends later.
+An example is a PUBLISH to 100,000 subscribers. `JobQueue` runs such jobs first in, first out, so
+every subscriber gets published messages in the same order, and a node's subscriber counts arrive
+before the messages that it sends later.
 
-`TaskPace` and `in_turns` make any other long task yield to the event loop regularly.
+`TaskPace` and `run_in_time_slices` make any other long task yield to the event loop regularly.
 """
 
 import time
@@ -18,48 +18,48 @@ import trio
 from meshlb.errors import MeshlbError
 from meshlb.logs.bugs import report_bug
 
-STEPS_PER_TURN: Final = 500
+STEPS_PER_SLICE: Final = 500
 """The number of steps in a time slice, after which other tasks run.
 
 Most steps take about as long as sending a message to one subscriber.
 """
 
-TURN_S_MAX: Final = 0.005
+TIME_SLICE_S_MAX: Final = 0.005
 """The CPU time after which a time slice ends, even if it has steps left.
 
 Some steps take longer than others, such as matching an unusual subscription pattern.
 """
 
-BRIEF_STEPS_MAX: Final = 8
-"""The number of steps at which a job is no longer brief; see `BRIEF_S_MAX`."""
-BRIEF_S_MAX: Final = 0.0002
+BRIEF_JOB_STEPS_MAX: Final = 8
+"""The number of steps at which a job is no longer brief; see `BRIEF_JOB_S_MAX`."""
+BRIEF_JOB_S_MAX: Final = 0.0002
 """The time after which a job is no longer brief.
 
 A job that ends within both limits, while no other job is queued, is not charged to the time slice.
 It takes about as long as reading the request or frame that caused it, which has its own limits.
 """
 
-WAITING_MAX: Final = 1_024
+QUEUED_JOBS_MAX: Final = 1_024
 """The most jobs in the queue. Beyond that, the oldest job is run to its end immediately."""
 
-Work = Iterator[None]
+Job = Iterator[None]
 """A job, which is executed by iterating over it. Each item that it yields ends one step."""
 
 T = TypeVar("T")
 
 
-class Turns:
+class JobQueue:
     """A first-in, first-out queue of jobs that run in time slices."""
 
     def __init__(self) -> None:
-        self._waiting: deque[Work] = deque()
-        self._left = STEPS_PER_TURN
+        self._jobs: deque[Job] = deque()
+        self._steps_left = STEPS_PER_SLICE
         """The number of steps that are left in the current time slice."""
-        self._left_s = TURN_S_MAX
+        self._cpu_left_s = TIME_SLICE_S_MAX
         """The CPU time that is left in the current time slice."""
-        self._due = trio.Event()
+        self._next_slice_due = trio.Event()
         """The event that wakes `run` to start a new time slice."""
-        self._measured_at = time.thread_time()
+        self._last_cpu_time = time.thread_time()
         """The last reading of the thread's CPU time; no job since can have used more than the
         increase.
         """
@@ -67,71 +67,72 @@ class Turns:
     @property
     def is_idle(self) -> bool:
         """Whether all jobs are finished."""
-        return not self._waiting
+        return not self._jobs
 
-    def begin(self, work: Work) -> None:
-        """Queue `work`, and run the queue now for the rest of the current time slice."""
-        self._waiting.append(work)
+    def submit(self, job: Job) -> None:
+        """Queue `job`, and run the queue now for the rest of the current time slice."""
+        self._jobs.append(job)
 
         # If no other job is queued, try to finish this one as a brief job, which is not charged.
-        if len(self._waiting) == 1 and self._left > 0:
+        if len(self._jobs) == 1 and self._steps_left > 0:
             started_at = time.perf_counter()  # `thread_time` would cost a system call.
             try:
-                for steps, _ in enumerate(work, 1):
+                for steps, _ in enumerate(job, 1):
                     elapsed_s = time.perf_counter() - started_at
-                    if steps == BRIEF_STEPS_MAX or elapsed_s > BRIEF_S_MAX:
+                    if steps == BRIEF_JOB_STEPS_MAX or elapsed_s > BRIEF_JOB_S_MAX:
                         # The job is not brief, so charge it to the time slice. The elapsed time
                         # also includes any time in which this process was not running.
-                        self._left_s -= min(elapsed_s, time.thread_time() - self._measured_at)
-                        self._left = self._left - steps if self._left_s > 0 else 0
+                        self._cpu_left_s -= min(elapsed_s, time.thread_time() - self._last_cpu_time)
+                        self._steps_left = self._steps_left - steps if self._cpu_left_s > 0 else 0
                         break
                 else:
-                    self._waiting.popleft()
+                    self._jobs.popleft()
                     return
             except Exception:
-                self._due.set()  # The next time slice removes the failed job.
+                self._next_slice_due.set()  # The next time slice removes the failed job.
                 raise
 
         # If the queue is too long, finish its oldest jobs now, regardless of the time slice.
-        while len(self._waiting) > WAITING_MAX:
-            for _ in self._waiting.popleft():
+        while len(self._jobs) > QUEUED_JOBS_MAX:
+            for _ in self._jobs.popleft():
                 pass
-        self._work()
+        self._run_slice()
 
     async def run(self) -> None:
         """Run the queued jobs, one time slice after another, until cancelled."""
-        self._due.set()  # If an earlier call of `run` has failed, it may have left jobs behind.
+        # If an earlier call of `run` has failed, it may have left jobs behind.
+        self._next_slice_due.set()
         while True:
-            await self._due.wait()
-            self._due = trio.Event()
-            self._left = STEPS_PER_TURN
-            self._left_s = TURN_S_MAX
-            self._work()
+            await self._next_slice_due.wait()
+            self._next_slice_due = trio.Event()
+            self._steps_left = STEPS_PER_SLICE
+            self._cpu_left_s = TIME_SLICE_S_MAX
+            self._run_slice()
 
-    def _work(self) -> None:
+    def _run_slice(self) -> None:
         """Run queued jobs until none is left, or the time slice is used up."""
         started_at = time.thread_time()
-        cpu_deadline = started_at + self._left_s
-        while self._waiting and self._left > 0:
+        cpu_deadline = started_at + self._cpu_left_s
+        while self._jobs and self._steps_left > 0:
             try:
-                for _ in self._waiting[0]:
-                    self._left -= 1
-                    if self._left <= 0 or time.thread_time() > cpu_deadline:
-                        self._left = 0
+                for _ in self._jobs[0]:
+                    self._steps_left -= 1
+                    if self._steps_left <= 0 or time.thread_time() > cpu_deadline:
+                        self._steps_left = 0
                         break
                 else:
-                    self._waiting.popleft()
+                    self._jobs.popleft()
             except Exception:
                 # Drop only the failed job. It may belong to another client than the caller's.
                 report_bug("Redis server")
-                self._waiting.popleft()
-        self._measured_at = time.thread_time()
-        self._left_s -= self._measured_at - started_at
-        if self._left <= 0:
-            self._due.set()
+                self._jobs.popleft()
+        self._last_cpu_time = time.thread_time()
+        self._cpu_left_s -= self._last_cpu_time - started_at
+        if self._steps_left <= 0:
+            self._next_slice_due.set()
 
 
-class Pending(ABC):
+class ExternalWait(ABC):
     """Something outside this process, such as a Lua script, that a job waits for between steps."""
 
     @abstractmethod
@@ -148,32 +149,32 @@ class TaskPace:
 
     def __init__(self) -> None:
         # `perf_counter` costs less than `thread_time`.
-        self._until = time.perf_counter() + TURN_S_MAX
+        self._slice_ends_at = time.perf_counter() + TIME_SLICE_S_MAX
 
-    async def step(self) -> None:
+    async def yield_if_due(self) -> None:
         """Let other tasks run if the current time slice is used up."""
-        if time.perf_counter() > self._until:
+        if time.perf_counter() > self._slice_ends_at:
             await trio.lowlevel.checkpoint()
-            self._until = time.perf_counter() + TURN_S_MAX
+            self._slice_ends_at = time.perf_counter() + TIME_SLICE_S_MAX
 
-    async def after(self, step: Pending | None) -> None:
-        """Pause after a step: wait for `step`, which is what the work needs next.
+    async def after_step(self, pending: ExternalWait | None) -> None:
+        """Pause after a step: wait for `pending`, which is what the work needs next.
 
         If it is None, only let other tasks run, and only if the time slice is used up.
         """
-        if step is None:
-            await self.step()
+        if pending is None:
+            await self.yield_if_due()
         else:
-            await step.wait()
-            self._until = time.perf_counter() + TURN_S_MAX
+            await pending.wait()
+            self._slice_ends_at = time.perf_counter() + TIME_SLICE_S_MAX
 
 
-async def in_turns(steps: Generator[Pending | None, None, T]) -> T:
+async def run_in_time_slices(steps: Generator[ExternalWait | None, None, T]) -> T:
     """Run the generator `steps` to its end, in time slices, and return its result."""
     pace = TaskPace()
     try:
         while True:
-            await pace.after(next(steps))
+            await pace.after_step(next(steps))
     except StopIteration as stop:
         result: T = stop.value
         return result
@@ -181,7 +182,7 @@ async def in_turns(steps: Generator[Pending | None, None, T]) -> T:
         steps.close()
 
 
-async def for_each(
+async def for_each_concurrently(
     items: Collection[T], work: Callable[[T], Awaitable[None]], *, at_a_time: int
 ) -> None:
     """Call `work` for each item, with at most `at_a_time` calls running concurrently.
@@ -208,7 +209,7 @@ async def for_each(
         raise errors[0]
 
 
-def slices(items: Sequence[T]) -> Iterator[Sequence[T]]:
+def in_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
     """Yield `items` in batches, each small enough to be processed in one time slice."""
-    for start in range(0, len(items), STEPS_PER_TURN):
-        yield items[start : start + STEPS_PER_TURN]
+    for start in range(0, len(items), STEPS_PER_SLICE):
+        yield items[start : start + STEPS_PER_SLICE]

@@ -6,7 +6,7 @@ new connection evicts the oldest: a legitimate peer authenticates within millise
 
 from collections.abc import Callable
 
-from meshlb.net.descriptors import left_to_unauthenticated
+from meshlb.net.descriptors import fd_limit_for_unauthenticated
 
 Disconnect = Callable[[], None]
 """Closes one connection, and also serves as its key."""
@@ -27,7 +27,7 @@ class Strangers:
     def add(self, disconnect: Disconnect) -> bool:
         """Add or refresh a connection; return whether that has evicted the oldest one."""
         self.discard(disconnect)
-        is_full = len(self) >= min(self._connections_max, left_to_unauthenticated())
+        is_full = len(self) >= min(self._connections_max, fd_limit_for_unauthenticated())
         if is_full:
             disconnect_oldest = next(iter(self._oldest_first))
             self.discard(disconnect_oldest)

@@ -13,13 +13,13 @@ from typing import Any, Final
 
 from meshlb.admin.commands.invitations import InvitationFiles
 from meshlb.cli.exit_codes import echo
-from meshlb.cli.setup.own_lines import Renumbering, edited
+from meshlb.cli.setup.config_editing import Renumbering, with_options
 from meshlb.config import includes, paths
 
-MAY_BE_SHARED: Final = ("node.zone", "admin.tls.names", "redis.tls.names", "pubsub.tls.names")
+OPTIONS_TO_REVIEW: Final = ("node.zone", "admin.tls.names", "redis.tls.names", "pubsub.tls.names")
 """Options whose values may or may not fit the new machine too; only the operator knows."""
 
-LOCAL: Final = ("unix:", "127.", "[::1]:", "localhost:")
+LOCAL_PREFIXES: Final = ("unix:", "127.", "[::1]:", "localhost:")
 """The prefixes of backend addresses that work only on the same machine."""
 
 
@@ -35,7 +35,7 @@ def warn_of_copied_addresses(name: str, text: str, local_ip: str, changes: Renum
     """
     own_addresses = {ip_address(local_ip.strip("[]")), *changes.values()}
     pairs = []
-    for _, address in paths.find(includes.document_of(text.encode()), "dns.addresses.*"):
+    for _, address in paths.find(includes.parse_or_empty(text.encode()), "dns.addresses.*"):
         with suppress(ValueError):  # An invalid address is reported when the new files are loaded.
             if ip_address(address) not in own_addresses:
                 pairs.append(f"{address}=NEW")
@@ -60,23 +60,23 @@ def without_local_backends(files: InvitationFiles, name: str, text: str) -> str:
     remote_backends = {
         key
         for document in other_documents
-        for key, address in _backends(document)
-        if not address.startswith(LOCAL)
+        for key, address in _backend_addresses(document)
+        if not address.startswith(LOCAL_PREFIXES)
     }
-    backends = list(_backends(files.document(name)))
+    backends = list(_backend_addresses(files.document(name)))
     # The backends at these addresses have no other address.
     needed_addresses = {address for key, address in backends if key not in remote_backends}
     for key, address in backends:
-        if address not in needed_addresses and address.startswith(LOCAL):
+        if address not in needed_addresses and address.startswith(LOCAL_PREFIXES):
             echo(f"the address {address} of backend {key} was not copied to {name}", err=True)
-            found = paths.find(includes.document_of(text.encode()), "pool.*.backend.*.address")
-            text = edited(
+            found = paths.find(includes.parse_or_empty(text.encode()), "pool.*.backend.*.address")
+            text = with_options(
                 text, {option_path: None for option_path, value in found if value == address}
             )
     return text
 
 
-def _backends(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _backend_addresses(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield ("POOL/BACKEND", address) for each backend with an address in a parsed file."""
     for option_path, table in paths.find(document, "pool.*.backend.*"):
         if isinstance(table, dict) and "address" in table:
@@ -86,10 +86,10 @@ def _backends(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 def warn_of_copied_options(files: InvitationFiles, folder: Path, *more_options: str) -> None:
     """Warn of copied options for which only the operator knows this machine's value.
 
-    These are `MAY_BE_SHARED`, and the options in `more_options`.
+    These are `OPTIONS_TO_REVIEW`, and the options in `more_options`.
     """
-    name = files.own_file(folder)
-    for option in (*MAY_BE_SHARED, *more_options):
+    name = files.own_file_name(folder)
+    for option in (*OPTIONS_TO_REVIEW, *more_options):
         if any(paths.find(files.document(name), option)):
             echo(f"meshlb: warning: `{option}` is from {files.own}; check it in {name}", err=True)
     if name != files.config and any(paths.find(files.document(files.config), "dns.addresses")):

@@ -17,7 +17,7 @@ import httpx
 import trio
 from trio_websocket import ConnectionClosed, ConnectionRejected
 
-from meshlb.cli.drill.options import SESSION, DrillOptions
+from meshlb.cli.drill.options import KEY_PLACEHOLDER, DrillOptions
 from meshlb.errors import MeshlbError, first_of
 from meshlb.records import dataclass
 from meshlb.testbed.clients import CONNECTION_ERRORS, ClientSession
@@ -88,17 +88,17 @@ class SessionResponse:
     status: int
     backend: str
     """The backend's name as the response gives it; empty if it gives none."""
-    stay: Callable[[float], Awaitable[None]]
+    hold_open: Callable[[float], Awaitable[None]]
     """A function that keeps the connection, if there is one, open for the given seconds. It raises
     one of `FAILURES` if the connection is lost.
     """
     loss: str = ""
     """A description of stored data that the session has lost, if any."""
-    pings: bool = False
-    """Whether `stay` ends with a round trip, which shows that the connection still works."""
+    is_pinged: bool = False
+    """Whether `hold_open` ends with a round trip, which shows that the connection still works."""
 
 
-Visit = Callable[[httpx.URL, DrillSession], AbstractAsyncContextManager[SessionResponse]]
+AttemptFunction = Callable[[httpx.URL, DrillSession], AbstractAsyncContextManager[SessionResponse]]
 """A function that makes one attempt: it sends a session's request to the node at a URL.
 
 Its context yields the response, and a connection that is meant to stay open does so until the
@@ -106,51 +106,57 @@ context ends. It raises one of `FAILURES`, or a group of them.
 """
 
 
-def filled(text: bytes, session: DrillSession) -> bytes:
+def with_session_key(text: bytes, session: DrillSession) -> bytes:
     """Replace `{session}` in `text`, also if it is percent-encoded, with the session's key."""
     key = session.issued_key or session.name
-    text = text.replace(quote(SESSION).encode(), quote(key, safe="%:=+").encode())
-    return text.replace(SESSION.encode(), key.encode())
+    text = text.replace(quote(KEY_PLACEHOLDER).encode(), quote(key, safe="%:=+").encode())
+    return text.replace(KEY_PLACEHOLDER.encode(), key.encode())
 
 
-def message_of(options: DrillOptions, session: DrillSession) -> bytes:
+def next_message(options: DrillOptions, session: DrillSession) -> bytes:
     """Return what the session sends next: `--send-first` at the start, and later `--send`."""
-    return filled(options.send_first if _is_opening(options, session) else options.send, session)
+    return with_session_key(
+        options.send_first if _is_first_message(options, session) else options.send, session
+    )
 
 
-def _is_opening(options: DrillOptions, session: DrillSession) -> bool:
+def _is_first_message(options: DrillOptions, session: DrillSession) -> bool:
     """Return whether the session's message is `--send-first`, such as a login."""
     # For Socket.IO, `--send-first` is instead the packet that opens each connection.
     return bool(options.send_first) and session.last_response is None and not options.socket_io
 
 
-def examine(options: DrillOptions, session: DrillSession, response: bytes) -> str:
+def check_response(options: DrillOptions, session: DrillSession, response: bytes) -> str:
     """Check a response, store any session key in it, and return the backend's name, or "".
 
     Raises:
         WorseResponseError: the response lacks something that the options ask for.
     """
-    if unmatched_flag := _lacking(options, session, response):
+    if unmatched_flag := _unmatched_flag(options, session, response):
         raise WorseResponseError(f"a response that does not match {unmatched_flag}")
-    session.issued_key = _found(options.key_pattern, response) or session.issued_key
+    session.issued_key = _extract(options.key_pattern, response) or session.issued_key
     session.last_response = response[:RESPONSE_BYTES_MAX]
-    return _found(options.backend_pattern, response)
+    return _extract(options.backend_pattern, response)
 
 
-def _lacking(options: DrillOptions, session: DrillSession, response: bytes) -> str:
+def _unmatched_flag(options: DrillOptions, session: DrillSession, response: bytes) -> str:
     """Return the first flag that the response does not match; "" if it matches all."""
-    if options.key_pattern and not session.issued_key and not _found(options.key_pattern, response):
+    if (
+        options.key_pattern
+        and not session.issued_key
+        and not _extract(options.key_pattern, response)
+    ):
         return "--key-pattern"
-    if _is_opening(options, session):  # The response to a login is unlike the later ones.
+    if _is_first_message(options, session):  # The response to a login is unlike the later ones.
         return ""
-    if filled(options.expect, session) not in response:
+    if with_session_key(options.expect, session) not in response:
         return "--expect"
-    if options.backend_pattern and not _found(options.backend_pattern, response):
+    if options.backend_pattern and not _extract(options.backend_pattern, response):
         return "--backend-pattern"
     return ""
 
 
-def _found(pattern: re.Pattern[bytes] | None, response: bytes) -> str:
+def _extract(pattern: re.Pattern[bytes] | None, response: bytes) -> str:
     """Return the first group of the first match, or the whole match if there is no group.
 
     The result is made printable. It is empty if there is no pattern, or no match.
@@ -173,16 +179,17 @@ async def receive_expected(
     with trio.move_on_after(options.timeout_s) as timeout_scope:
         while len(received) < RESPONSE_BYTES_MAX and (chunk := await receive()):
             received += chunk
-            if not _lacking(options, session, received):
-                return examine(options, session, received)
+            if not _unmatched_flag(options, session, received):
+                return check_response(options, session, received)
     # No match. If the bytes are a prefix of the last good response (nothing, or only a greeting),
-    # the response was cut short rather than wrong. Otherwise `examine` says what is wrong with it.
+    # the response was cut short rather than wrong. Otherwise `check_response` says what is wrong
+    # with it.
     if (session.last_response or b"").startswith(received):
         raise trio.TooSlowError if timeout_scope.cancelled_caught else trio.BrokenResourceError
-    return examine(options, session, received)
+    return check_response(options, session, received)
 
 
-def is_response(failure: BaseException) -> bool:
+def is_bad_response(failure: BaseException) -> bool:
     """Return whether a failure is a bad response, which a browser shows instead of retrying."""
     return isinstance(failure, WorseResponseError | ConnectionRejected)
 

@@ -18,13 +18,20 @@ from meshlb.config.schema import (
     Settings,
     TlsSettings,
 )
-from meshlb.config.schema.client_checks import ChecksByHost
-from meshlb.config.schema.listener import SCOPE_MARK
-from meshlb.config.schema.sites import NO_SITES, Site, Sites, differing, patched, split_key
+from meshlb.config.schema.client_checks import ClientChecksByHost
+from meshlb.config.schema.listener import SCOPE_SEPARATOR
+from meshlb.config.schema.sites import (
+    NO_SITES,
+    Site,
+    Sites,
+    apply_diff,
+    diff_by_identity,
+    split_key,
+)
 from meshlb.kubernetes.gateway.objects import Gateway
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.fields import headers_of
+from meshlb.kubernetes.translation.listener_headers import merged_listener_headers
 from meshlb.model import Address, PoolName
 from meshlb.records import dataclass
 
@@ -38,17 +45,17 @@ class GatewayPort(NamedTuple):
 
     Attributes:
         scope: names the set of sites that is served at this port.
-        number: the port that the nodes bind.
-        public: the port of the Gateway's Service that leads to it.
+        node_port: the port that the nodes bind.
+        public_port: the port of the Gateway's Service that leads to it.
     """
 
     scope: str
-    number: int
-    public: int
+    node_port: int
+    public_port: int
     has_tls: bool
 
 
-def _listeners_at(
+def _gateway_listeners(
     port: GatewayPort, file_listeners: Sequence[ListenerSettings], config: ControllerConfig
 ) -> list[ListenerSettings]:
     """Return a listener at a Gateway's `port` for each IP address of the file's Ingress listeners.
@@ -61,7 +68,7 @@ def _listeners_at(
     # Prefer a template that has TLS if the port has, and none if the port has none.
     templates = sorted(file_listeners, key=lambda other: (other.tls is not None) != port.has_tls)
     for template in templates:
-        bind = Address(template.bind.host, port.number)
+        bind = Address(template.bind.host, port.node_port)
         if template.ingress and not any(
             bind.meets(other.bind) for other in listeners_by_ip.values()
         ):
@@ -72,7 +79,7 @@ def _listeners_at(
             refuses_all = not port.has_tls and any(check.client_ca for check in (tls, *tls.hosts))
             listener = template.model_copy(
                 update={
-                    "name": f"{template.name}{SCOPE_MARK}{port.scope}",
+                    "name": f"{template.name}{SCOPE_SEPARATOR}{port.scope}",
                     "bind": bind,
                     "tls": tls if port.has_tls else None,
                     "http2": True,
@@ -83,7 +90,7 @@ def _listeners_at(
                     "sni": (),
                 }
             )
-            headers = headers_of(listener, config, public_port=port.public)
+            headers = merged_listener_headers(listener, config, public_port=port.public_port)
             listeners_by_ip[bind.host] = listener.model_copy(update={"headers": headers})
     return list(listeners_by_ip.values())
 
@@ -94,22 +101,22 @@ class ServingListeners:
     def __init__(self, config: ControllerConfig) -> None:
         """Use the header fields that `config`, the controller's ConfigMap, asks for."""
         self._config = config
-        self._given: tuple[ListenerSettings, ...] = ()
-        self._made: tuple[ListenerSettings, ...] = ()
-        self._closed: set[str] = set()
+        self._file_listeners: tuple[ListenerSettings, ...] = ()
+        self._adapted_listeners: tuple[ListenerSettings, ...] = ()
+        self._closed_hosts: set[str] = set()
         """The hosts that `sites_for` has last made answer 503, so that each is logged once."""
-        self._of_ports: dict[GatewayPort, list[ListenerSettings]] = {}
+        self._listeners_by_port: dict[GatewayPort, list[ListenerSettings]] = {}
 
-    def of(
+    def listeners_for(
         self, settings: Settings, gateways: Mapping[Name, Gateway]
     ) -> tuple[ListenerSettings, ...]:
         """Return all listeners. Unchanged ones keep their identity, which avoids a full reload."""
-        if settings.listeners is not self._given:
-            self._given = settings.listeners
-            self._of_ports = {}
-            self._made = tuple(
-                self._serving(listener) if listener.ingress else listener
-                for listener in self._given
+        if settings.listeners is not self._file_listeners:
+            self._file_listeners = settings.listeners
+            self._listeners_by_port = {}
+            self._adapted_listeners = tuple(
+                self._adapt_for_ingress(listener) if listener.ingress else listener
+                for listener in self._file_listeners
             )
 
         # Listeners in the scope "" are served by the file's listeners, and need no port.
@@ -117,18 +124,19 @@ class ServingListeners:
             GatewayPort(listener.scope, node_port, listener.port, listener.has_tls)
             for gateway in gateways.values()
             for listener in gateway.listeners
-            if listener.scope and (node_port := gateway.ports.get(listener.port))
+            if listener.scope and (node_port := gateway.target_ports.get(listener.port))
         )
-        self._of_ports = {
-            port: self._of_ports.get(port) or _listeners_at(port, self._given, self._config)
+        self._listeners_by_port = {
+            port: self._listeners_by_port.get(port)
+            or _gateway_listeners(port, self._file_listeners, self._config)
             for port in ports
         }
-        return self._made + tuple(
-            listener for listeners in self._of_ports.values() for listener in listeners
+        return self._adapted_listeners + tuple(
+            listener for listeners in self._listeners_by_port.values() for listener in listeners
         )
 
-    def _serving(self, listener: ListenerSettings) -> ListenerSettings:
-        headers = headers_of(listener, self._config)
+    def _adapt_for_ingress(self, listener: ListenerSettings) -> ListenerSettings:
+        headers = merged_listener_headers(listener, self._config)
         return listener.model_copy(update={"headers": headers, "first_route_wins": True})
 
     def sites_for(self, settings: Settings, sites: Sites) -> Sites:
@@ -141,24 +149,24 @@ class ServingListeners:
         for tls in (listener.tls for listener in settings.listeners if listener.ingress):
             if tls is None or tls.client_ca is None:
                 continue
-            checks = ChecksByHost(tls, sites.in_scope(""))
-            for host, check in checks.of_sites.items():
+            checks = ClientChecksByHost(tls, sites.in_scope(""))
+            for host, check in checks.from_sites.items():
                 # The site's CA takes effect unless the listener's `tls.hosts` lists the host. A
                 # wildcard also covers names that are not listed there.
                 if "*" in host or checks.find(host.encode()) is check:
                     refusal = RouteSettings.model_construct(host=host or None, refuse=503)
                     closed[host] = replace(sites.hosts[host], secure=(refusal,), client_check=None)
-        for host in sorted(closed.keys() - self._closed):
+        for host in sorted(closed.keys() - self._closed_hosts):
             log.warning(
                 "Ingress host closed: `auth-tls-secret` would replace a listener's `client_ca`",
                 host=host or "*",
                 reason="remove the annotation, or give the host its CA in `tls.hosts`",
             )
-        self._closed = set(closed)
-        return replace(sites, hosts=patched(sites.hosts, closed)) if closed else sites
+        self._closed_hosts = set(closed)
+        return replace(sites, hosts=apply_diff(sites.hosts, closed)) if closed else sites
 
 
-def _closed(key: str, site: Site) -> Site:
+def _unavailable_site(key: str, site: Site) -> Site:
     """Return a site that has the certificates of `site`, and answers all requests with 503."""
     host = split_key(key)[1]
     routes = (RouteSettings.model_construct(host=host if host.strip("*") else None, refuse=503),)
@@ -180,7 +188,7 @@ class IngressRoutes:
 
     def changed_since(self, last_good: "IngressRoutes") -> set[str]:
         """Return the keys of the sites that differ from those in `last_good`, or whose pools do."""
-        changed_pools = differing(last_good.pools, self.pools).keys()
+        changed_pools = diff_by_identity(last_good.pools, self.pools).keys()
         return {
             key
             for key, site in self.sites.hosts.items()
@@ -204,7 +212,7 @@ class IngressRoutes:
         for key in keys:
             site = last_good.sites.hosts.get(key)
             if site is None or key in restricted:
-                site = _closed(key, site or self.sites.hosts.get(key, Site()))
+                site = _unavailable_site(key, site or self.sites.hosts.get(key, Site()))
             hosts[key] = site
             pools |= {name: last_good.pools[name] for name in site.pools if name not in pools}
         sites = replace(self.sites, hosts=hosts, pools=frozenset(pools))
@@ -217,7 +225,7 @@ class IngressRoutes:
         # The first unpacking puts the file's pools first in the order; the last lets them win.
         pools = MappingProxyType({**settings.pools, **self.pools, **settings.pools})
         with_listeners = settings.model_copy(
-            update={"listeners": self.listeners.of(settings, self.gateways)}
+            update={"listeners": self.listeners.listeners_for(settings, self.gateways)}
         )
         # A change of a Gateway may affect no site or listener. If `Sites` were still the identical
         # object, that would cause a full reload, so copy it.

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from meshlb.cli.client import AdminClient
-from meshlb.cli.identifiers import the_pool
+from meshlb.cli.identifiers import resolve_pool
 from meshlb.cli.rollout.canary import CanaryRelease, split_of
 from meshlb.cli.rollout.cluster import RolloutCluster
 from meshlb.cli.rollout.journal import Journal
@@ -21,7 +21,9 @@ from meshlb.core.monitoring.comparison import Thresholds
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
 
 
-def conduct(clients: Sequence[AdminClient], narrator: Narrator, options: Mapping[str, Any]) -> str:
+def run_rollout(
+    clients: Sequence[AdminClient], narrator: Narrator, options: Mapping[str, Any]
+) -> str:
     """Carry out a rollout and return a summary; raise `RolloutStopError` unless it passes."""
     cluster = RolloutCluster(clients, narrator, ignored=options["ignore"])
     cluster.send("GET", "/healthz")  # This sets `cluster.client` to a node that answers.
@@ -31,7 +33,7 @@ def conduct(clients: Sequence[AdminClient], narrator: Narrator, options: Mapping
         pools = [pool, *(split_pools.keys() - {pool})]
     else:
         first_backend = next(iter(options["backends"]), None)
-        pool = the_pool(cluster.client, options["pool"], backend=first_backend)
+        pool = resolve_pool(cluster.client, options["pool"], backend=first_backend)
         pools = [pool]
     narrator.report.title = f"{'Canary' if options['canary'] else 'Deployment'} of pool {pool}"
 
@@ -45,19 +47,19 @@ def conduct(clients: Sequence[AdminClient], narrator: Narrator, options: Mapping
     earlier = journal.progress
     if earlier.plan == checksum and not options["restart"]:
         activity = "rollback" if earlier.failure else "rollout"
-        narrator.say(f"continuing an interrupted {activity}; --restart would begin again")
+        narrator.record_event(f"continuing an interrupted {activity}; --restart would begin again")
     else:
         # Start afresh, but remember which backends the earlier rollout has taken out of service
         # (`held`), and which of its commands may still be running (`script`).
         journal.progress = RolloutProgress(plan=checksum, held=earlier.held, script=earlier.script)
 
-    rollout = _form(cluster, pool, journal, narrator, options)
+    rollout = _build_rollout(cluster, pool, journal, narrator, options)
     steps = rollout.plan()
     for step in journal.progress.done:
-        narrator.step(step, "done", "before the interruption")
+        narrator.record_step(step, "done", "before the interruption")
     if options["dry_run"]:
         for number, step in enumerate(steps, 1):
-            narrator.step(step, "planned", f"step {number} of {len(steps)}")
+            narrator.record_step(step, "planned", f"step {number} of {len(steps)}")
         return "this was a dry run, and nothing was changed"
 
     with journal.locked():
@@ -69,7 +71,7 @@ def conduct(clients: Sequence[AdminClient], narrator: Narrator, options: Mapping
                 narrator.warn(f"{out}nothing watches the release until you repeat this command")
 
 
-def _form(
+def _build_rollout(
     cluster: RolloutCluster,
     pool: str,
     journal: Journal,

@@ -14,25 +14,25 @@ from meshlb.core.expressions import Expression, host_expression_of, path_express
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.paths import (
     compared_path,
-    plain_beginning,
+    normalised_pattern,
+    normalised_prefix,
     plain_path,
-    plain_pattern,
 )
 from meshlb.core.protocols.http.placeholders import UrlParts
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
 from meshlb.proxy.plans.facts import Fact, Piece
 from meshlb.records import dataclass
 
-WHOLE_SITE: Final = b"*"
+ASTERISK_TARGET: Final = b"*"
 """The request target of `OPTIONS *`, which is about the server instead of a path."""
 
 EXPRESSION_MARK: Final = b"~"
 """The prefix that marks the `host` or the `path` of a route as a regular expression."""
 
-_has_whole_labels = re.compile(rb"(?:\*\*?\.)?[^*~]*").fullmatch
+_is_simple_host = re.compile(rb"(?:\*\*?\.)?[^*~]*").fullmatch
 """Matches a host that is literal, except perhaps for a leading `*.` or `**.`."""
 
-_leads_up = re.compile(rb"(?<=/)(?:\.|%2[Ee]){2}(?=\Z|[/;\\]|%2F|%5C)")
+_dot_dot_segment = re.compile(rb"(?<=/)(?:\.|%2[Ee]){2}(?=\Z|[/;\\]|%2F|%5C)")
 """Matches the dots of a `..` segment, also if they are percent-encoded.
 
 Without this check, `/files../key` could be rewritten by `/public/{1}` to leave that folder.
@@ -40,7 +40,7 @@ Without this check, `/files../key` could be rewritten by `/public/{1}` to leave 
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RoutePlace:
+class HostPath:
     """The host and the path that a route matches.
 
     If none of the flags is set, `path` is a prefix of whole segments: `/img` matches `/img/a`.
@@ -50,64 +50,66 @@ class RoutePlace:
             `EXPRESSION_MARK`; empty: any host.
         path: the path, prefix or pattern; empty: any path.
         is_exact: `path` is the entire path.
-        is_beginning: `path` is a prefix that may end within a segment, as for `/img*`.
+        is_string_prefix: `path` is a prefix that may end within a segment, as for `/img*`.
         is_pattern: `path` is the entire path with `*` for any characters, or a regular expression.
         expression: `path` compiled, if it is a regular expression.
-        stars: the path split at each `*`, from which `redirect` and `rewrite` get `{1}`, `{2}` and
-            so on; see `path_patterns`.
+        wildcard_pieces: the path split at each `*`, from which `redirect` and `rewrite` get `{1}`,
+            `{2}` and so on; see `path_patterns`.
     """
 
     host: bytes = b""
     path: bytes = b""
     is_exact: bool = False
-    is_beginning: bool = False
+    is_string_prefix: bool = False
     is_pattern: bool = False
     expression: Expression | None = None
-    stars: Sequence[bytes] = ()
+    wildcard_pieces: Sequence[bytes] = ()
 
     @property
     def key(self) -> tuple[object, ...]:
         """A value that is equal for routes whose host and path match the same requests."""
         # Only in a prefix of whole segments does a final slash make no difference.
-        final_slash_matters = self.is_exact or self.is_pattern or self.is_beginning
+        final_slash_matters = self.is_exact or self.is_pattern or self.is_string_prefix
         path = self.path if final_slash_matters else self.path.rstrip(b"/")
-        return self.host, path, self.is_exact, self.is_beginning, self.is_pattern
+        return self.host, path, self.is_exact, self.is_string_prefix, self.is_pattern
 
-    def parts_of(self, target: bytes, authority: bytes = b"") -> UrlParts:
+    def url_parts_of(self, target: bytes, authority: bytes = b"") -> UrlParts:
         """Return the host, the query and the path captures of a request, for placeholders."""
         path, question_mark, query = target.partition(b"?")
         if self.expression is not None:
             captures = self.expression.groups_in(compared_path(path))
         else:
             captures = (
-                path_patterns.starred(self.stars, compared_path(path)) if self.stars else None
+                path_patterns.wildcard_captures(self.wildcard_pieces, compared_path(path))
+                if self.wildcard_pieces
+                else None
             )
         return UrlParts(host_of(authority), question_mark + query, captures or ())
 
-    def star_facts(self) -> dict[str, Piece]:
+    def capture_facts(self) -> dict[str, Piece]:
         """Return the fast path's template pieces for the placeholders `{1}` to `{9}`."""
-        pattern = self.expression or self.stars
+        pattern = self.expression or self.wildcard_pieces
         return {f"{{{index + 1}}}": Piece(Fact.STAR, (pattern, index)) for index in range(9)}
 
 
-ANYWHERE: Final = RoutePlace()
+ANY_HOST_PATH: Final = HostPath()
 
 
-def name_of(settings: RouteSettings) -> str:
+def route_name_of(settings: RouteSettings) -> str:
     """Return a route's name in logs and metrics: its host and path as the file spells them."""
     host = settings.host if settings.host_regex is None else f"~{settings.host_regex}"
     path = settings.path if settings.path_regex is None else f"~{settings.path_regex}"
     return (host or "") + (path or "")
 
 
-def place_in(settings: RouteSettings | UnlessSettings) -> RoutePlace:
+def host_path_of(settings: RouteSettings | UnlessSettings) -> HostPath:
     """Return the host and path that `settings` describe."""
     host = (settings.host or "").lower().encode()
     path = settings.path or ""
     if settings.host_regex is not None:
         host = EXPRESSION_MARK + settings.host_regex.encode()
     if settings.path_regex is not None:
-        return RoutePlace(
+        return HostPath(
             host=host,
             path=EXPRESSION_MARK + settings.path_regex.encode(),
             is_pattern=True,
@@ -116,20 +118,24 @@ def place_in(settings: RouteSettings | UnlessSettings) -> RoutePlace:
 
     is_pattern = path_patterns.is_pattern(path) and not settings.exact
     is_string_prefix = path.endswith("*") and not (settings.exact or is_pattern)
-    normalise = plain_pattern if is_pattern else plain_beginning if is_string_prefix else plain_path
-    return RoutePlace(
+    normalise = (
+        normalised_pattern if is_pattern else normalised_prefix if is_string_prefix else plain_path
+    )
+    return HostPath(
         host=host,
         path=normalise(path.encode()),
         is_exact=settings.exact,
-        is_beginning=is_string_prefix,
+        is_string_prefix=is_string_prefix,
         is_pattern=is_pattern,
-        stars=path_patterns.pieces_of(plain_pattern(path.encode())) if "*" in path else (),
+        wildcard_pieces=path_patterns.pieces_of(normalised_pattern(path.encode()))
+        if "*" in path
+        else (),
     )
 
 
 def without_double_dots(path: bytes) -> bytes:
     """Remove the dots of `..` segments from a `path` that contains captured text."""
-    return _leads_up.sub(b"", path)
+    return _dot_dot_segment.sub(b"", path)
 
 
 def host_of(authority: bytes) -> bytes:
@@ -141,21 +147,21 @@ def host_of(authority: bytes) -> bytes:
 
 def is_host_pattern(host: bytes) -> bool:
     """Return whether `host` is a regex, or has a `*` other than a leading `*.` or `**.`."""
-    return _has_whole_labels(host) is None
+    return _is_simple_host(host) is None
 
 
-def is_for(host: bytes, asked: bytes) -> bool:
+def host_matches(host: bytes, requested_host: bytes) -> bool:
     """Return whether the `host` of a route matches the host that a client has requested.
 
     `*.` stands for exactly one label, and `**.` for one or more. An empty `host` matches any host.
     """
     if host.startswith(EXPRESSION_MARK):
         expression = host_expression_of(host[1:].decode())
-        return len(asked) <= DNS_NAME_BYTES_MAX and expression.matches(asked)
+        return len(requested_host) <= DNS_NAME_BYTES_MAX and expression.matches(requested_host)
     if is_host_pattern(host):
-        return path_patterns.matches(path_patterns.pieces_of(host), asked)
+        return path_patterns.matches(path_patterns.pieces_of(host), requested_host)
     if host.startswith(b"**."):
-        return asked.endswith(host[2:])
+        return requested_host.endswith(host[2:])
     if host.startswith(b"*."):
-        return asked.partition(b".")[2] == host[2:]
-    return host in (b"", asked)
+        return requested_host.partition(b".")[2] == host[2:]
+    return host in (b"", requested_host)

@@ -8,8 +8,14 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.redis import turns
-from meshlb.redis.turns import STEPS_PER_TURN, TURN_S_MAX, Pending, TaskPace, Turns
+from meshlb.redis import time_slices
+from meshlb.redis.time_slices import (
+    STEPS_PER_SLICE,
+    TIME_SLICE_S_MAX,
+    ExternalWait,
+    JobQueue,
+    TaskPace,
+)
 from tests.runtime.cluster.kit import until
 from tests.tasks import running_tasks
 
@@ -35,38 +41,38 @@ class StepLog:
 
 
 async def test_long_work_leaves_others_their_turns_and_keeps_its_order() -> None:
-    log, queue = StepLog(), Turns()
+    log, queue = StepLog(), JobQueue()
     async with running_tasks(queue.run, log.count_turns):
-        queue.begin(log.job("long", 10 * STEPS_PER_TURN))
-        queue.begin(log.job("short", 1))
+        queue.submit(log.job("long", 10 * STEPS_PER_SLICE))
+        queue.submit(log.job("short", 1))
         await until(lambda: "short" in log.names)
-    assert log.names == ["long"] * 10 * STEPS_PER_TURN + ["short"]
-    assert max(Counter(log.turns).values()) <= 2 * STEPS_PER_TURN
+    assert log.names == ["long"] * 10 * STEPS_PER_SLICE + ["short"]
+    assert max(Counter(log.turns).values()) <= 2 * STEPS_PER_SLICE
 
 
 def test_a_job_that_fits_into_one_turn_is_done_at_once() -> None:
-    log, queue = StepLog(), Turns()
-    queue.begin(log.job("short", STEPS_PER_TURN - 1))
-    assert len(log.names) == STEPS_PER_TURN - 1
+    log, queue = StepLog(), JobQueue()
+    queue.submit(log.job("short", STEPS_PER_SLICE - 1))
+    assert len(log.names) == STEPS_PER_SLICE - 1
 
 
 def test_a_full_queue_finishes_its_oldest_job_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(turns, "WAITING_MAX", 2)
-    log, queue = StepLog(), Turns()
+    monkeypatch.setattr(time_slices, "QUEUED_JOBS_MAX", 2)
+    log, queue = StepLog(), JobQueue()
     for name in ("a", "b", "c"):
-        queue.begin(log.job(name, 2 * STEPS_PER_TURN))
-    assert log.names == ["a"] * 2 * STEPS_PER_TURN
+        queue.submit(log.job(name, 2 * STEPS_PER_SLICE))
+    assert log.names == ["a"] * 2 * STEPS_PER_SLICE
 
 
 def use_up_a_turn() -> None:
-    ends_at = time.thread_time() + 1.5 * TURN_S_MAX
+    ends_at = time.thread_time() + 1.5 * TIME_SLICE_S_MAX
     while time.thread_time() < ends_at:
         pass
 
 
 async def test_a_step_that_uses_up_the_time_of_a_turn_ends_it() -> None:
-    log, queue = StepLog(), Turns()
-    queue.begin(use_up_a_turn() for _ in log.job("slow", 4))
+    log, queue = StepLog(), JobQueue()
+    queue.submit(use_up_a_turn() for _ in log.job("slow", 4))
     assert len(log.names) == 1
     async with running_tasks(queue.run):
         while not queue.is_idle:
@@ -77,7 +83,7 @@ async def test_a_step_that_uses_up_the_time_of_a_turn_ends_it() -> None:
 
 @pytest.mark.parametrize("has_waited", [False, True])
 async def test_a_task_lets_others_run_once_its_time_is_used_up(has_waited: bool) -> None:
-    class Ready(Pending):
+    class Ready(ExternalWait):
         async def wait(self) -> None:
             pass
 
@@ -86,16 +92,21 @@ async def test_a_task_lets_others_run_once_its_time_is_used_up(has_waited: bool)
 
     pace = TaskPace()
     if has_waited:
-        await pace.after(Ready())
+        await pace.after_step(Ready())
     use_up_a_turn()
     with trio.testing.assert_checkpoints():
-        await pace.step()
+        await pace.yield_if_due()
 
 
 def test_brief_pieces_of_work_do_not_use_up_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(turns, "BRIEF_S_MAX", 600.0)  # Only the steps decide what is brief.
-    log, queue = StepLog(), Turns()
-    for steps, is_idle in ((turns.BRIEF_STEPS_MAX - 1, True), (turns.BRIEF_STEPS_MAX, False)):
-        for _ in range(STEPS_PER_TURN):
-            queue.begin(log.job("brief", steps))
+    monkeypatch.setattr(
+        time_slices, "BRIEF_JOB_S_MAX", 600.0
+    )  # Only the steps decide what is brief.
+    log, queue = StepLog(), JobQueue()
+    for steps, is_idle in (
+        (time_slices.BRIEF_JOB_STEPS_MAX - 1, True),
+        (time_slices.BRIEF_JOB_STEPS_MAX, False),
+    ):
+        for _ in range(STEPS_PER_SLICE):
+            queue.submit(log.job("brief", steps))
         assert queue.is_idle is is_idle

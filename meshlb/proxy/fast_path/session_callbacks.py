@@ -1,6 +1,6 @@
 """The callbacks by which the C fast path has Python find and pin the backend of a session.
 
-For example, C calls `which_session` for a cookie that is not in the decision cache. The results
+For example, C calls `resolve_session` for a cookie that is not in the decision cache. The results
 come from the code that Python uses when it serves a request itself.
 
 A pin is the stick table's entry for a session. To claim a pin is to have the cluster agree on it. A
@@ -13,14 +13,14 @@ from typing import Any, Final, Literal
 
 from meshlb.bounded import Memo
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.issued_session_ids import begins_session, may_ask_for_id
+from meshlb.core.affinity.issued_session_ids import may_ask_for_id, session_id_scanner
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.protocols.http.soap import is_plain_xml, soap_scanner
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import KnownSession
-from meshlb.proxy.exchange.claims_in_c import AfterClaim, AwaitedClaim
+from meshlb.proxy.exchange.claims_in_c import AwaitedClaim, ResumeInC
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.plans.facts import pack_elements, unpack_elements
 from meshlb.proxy.plans.steps import Count
@@ -29,7 +29,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 
 
-class UnparsedHead(RequestHead):
+class LazyRequestHead(RequestHead):
     """A request head that C has validated, and that is parsed only if a sticky rule needs that.
 
     Most decisions on sessions read one field or the cookies, and take less time than the parser.
@@ -57,14 +57,14 @@ class UnparsedHead(RequestHead):
         return getattr(self._parser.parse(self._head), name)
 
 
-class _PlainXml(Memo[bool | None]):
+class _PlainXmlCache(Memo[bool | None]):
     def __missing__(self, content_type: bytes) -> bool | None:
         is_plain = is_plain_xml(content_type)
         self.keep(content_type, is_plain)
         return is_plain
 
 
-PLAIN_XML: Final = _PlainXml()
+PLAIN_XML: Final = _PlainXmlCache()
 """The cached results of `is_plain_xml` by Content-Type, for the C code's SOAP reader."""
 
 
@@ -78,7 +78,7 @@ def soap_elements(
     """
     request = context.heads.parser.parse(head)
     # The stick table pauses during a hot upgrade, and only Python can wait for it.
-    if context.table.is_paused:
+    if context.stick_table.is_paused:
         return None
     for pool in route.pools:
         if pool.chooser.sessions.needs_body(request, peer, context.table_now):
@@ -88,7 +88,7 @@ def soap_elements(
     return b""
 
 
-def which_session(
+def resolve_session(
     context: ListenerContext,
     route: Route,
     head: bytes,
@@ -123,8 +123,10 @@ def which_session(
     pool = route.pool
     split = route.split
     now = context.table_now
-    request = UnparsedHead(context.heads.parser, head, lb_cookies)
-    if context.table.is_paused:  # It pauses during a hot upgrade, and only Python can wait for it.
+    request = LazyRequestHead(context.heads.parser, head, lb_cookies)
+    if (
+        context.stick_table.is_paused
+    ):  # It pauses during a hot upgrade, and only Python can wait for it.
         return None
     if packed_soap_elements:
         request.soap_elements = unpack_elements(
@@ -136,11 +138,11 @@ def which_session(
     has_learning_rules = bool(route.pools[0].chooser.issued_keys.learning_rules)
     may_need_inquiry = has_issued_id or has_learning_rules
     if split is not None and not (may_need_inquiry and split.inquiry(request, now)):
-        pool = split.follow(request, client, now)
+        pool = split.pool_if_pinned(request, client, now)
     if pool is None or (may_need_inquiry and pool.chooser.inquiry(request, now)):
         return None
 
-    decision = pool.chooser.follow(request, client, now, may_begin=split is None)
+    decision = pool.chooser.route_if_pinned(request, client, now, may_begin=split is None)
     if decision is None:  # No pin leads to a backend.
         may_have_only_unissued_ids = (
             has_learning_rules and not lb_cookies and pool.chooser.old_proxy.cookie is None
@@ -156,8 +158,8 @@ def which_session(
         return None
     if (proposal := decision.proposal) is not None:  # The key is new, and has to be claimed.
         proposed = pool.backends[proposal.backend]
-        return _for_one_request(pool, proposed, decision, proposal.key, Count.PINS_CLAIMED)
-    if decision.key is None or (backend := _address_of(pool, decision)) is None:
+        return _uncached_session(pool, proposed, decision, proposal.key, Count.PINS_CLAIMED)
+    if decision.key is None or (backend := _endpoint_of(pool, decision)) is None:
         return None
 
     # A request with several ids is not cached: an id without a pin may get one later, and then
@@ -167,14 +169,14 @@ def which_session(
         and not is_last_request
         and not (has_issued_id and len(pool.chooser.sessions.ids_in(request)) > 1)
     ):
-        session = context.remember(cache_key, pool, decision, backend, with_id=has_issued_id)
+        session = context.cache_decision(cache_key, pool, decision, backend, with_id=has_issued_id)
         if session is not None:
             return session
     cookie_lines = pool.chooser.cookies.lines(decision, request, secure=secure)
-    return _for_one_request(pool, backend, decision, decision.key, Count.PINS_HIT, cookie_lines)
+    return _uncached_session(pool, backend, decision, decision.key, Count.PINS_HIT, cookie_lines)
 
 
-def _for_one_request(
+def _uncached_session(
     pool: Pool,
     backend: Backend,
     decision: Decision[Backend],
@@ -189,7 +191,7 @@ def _for_one_request(
     )
 
 
-def _address_of(pool: Pool, decision: Decision[Backend]) -> Backend | None:
+def _endpoint_of(pool: Pool, decision: Decision[Backend]) -> Backend | None:
     """Return the chosen backend or, if it has a host name, the endpoint (address) to connect to.
 
     Return None if there is no backend, or if no endpoint can be chosen at once.
@@ -202,7 +204,7 @@ def _address_of(pool: Pool, decision: Decision[Backend]) -> Backend | None:
 
 def record_pin(route: Route, session: KnownSession) -> None:
     """Store the pin of a session that begins with a WebSocket, as its cookie may not come back."""
-    route.pools[0].chooser.pins.record(session.decision)
+    route.pools[0].chooser.pins.store_minted(session.decision)
 
 
 def claim_for_request(
@@ -211,7 +213,7 @@ def claim_for_request(
     head: bytes,
     session: KnownSession,
     fd: int,
-    after_claim: AfterClaim,
+    after_claim: ResumeInC,
     lb_cookies: bytes,
     secure: bool,
 ) -> AwaitedClaim:
@@ -221,7 +223,7 @@ def claim_for_request(
         fd: the descriptor of the client's connection.
         after_claim: resumes the exchange in C when the claim has ended.
     """
-    request = UnparsedHead(context.heads.parser, head, lb_cookies)
+    request = LazyRequestHead(context.heads.parser, head, lb_cookies)
     get_result = partial(_agreed_session, route.pools[0], session.decision, request, secure)
     claim = AwaitedClaim(context.reactor, fd, after_claim, get_result)
     session.connector.claim_soon(session.decision, claim)
@@ -243,10 +245,12 @@ def _agreed_session(
         or pool.backends.get(agreed_backend.name) is not agreed_backend
     ):
         return None
-    if decision.key is None or (backend := _address_of(pool, decision)) is None:
+    if decision.key is None or (backend := _endpoint_of(pool, decision)) is None:
         return None
     cookie_lines = pool.chooser.cookies.lines(decision, request, secure=secure)
-    return _for_one_request(pool, backend, decision, decision.key, Count.PINS_CLAIMED, cookie_lines)
+    return _uncached_session(
+        pool, backend, decision, decision.key, Count.PINS_CLAIMED, cookie_lines
+    )
 
 
 def claim_for_response(
@@ -255,7 +259,7 @@ def claim_for_response(
     head: bytes,
     session: KnownSession,
     fd: int,
-    after_claim: AfterClaim | None,
+    after_claim: ResumeInC | None,
     received: bytes,
     head_bytes: int,
     is_body_complete: bool,
@@ -277,7 +281,7 @@ def claim_for_response(
     body = received[head_bytes:]
     issued_keys = chooser.issued_keys
     learner = session.connector.learner
-    request = UnparsedHead(context.heads.parser, head, b"")
+    request = LazyRequestHead(context.heads.parser, head, b"")
     # A head with a new id misses the parser's cache, and most ids are found without the parser. So
     # the response is parsed only on demand.
     parse_response = partial(
@@ -289,7 +293,7 @@ def claim_for_response(
     # the JSON that answers a POST.
     scanner = None
     if issued_keys.has_protocol_ids and may_ask_for_id(request):
-        scanner = begins_session(request, parse_response())
+        scanner = session_id_scanner(request, parse_response())
     if scanner is not None and not is_body_complete:
         return False  # Python has to keep the id's pin alive for as long as the response lasts.
     if scanner is None and issued_keys.soap_names:
@@ -307,10 +311,10 @@ def claim_for_response(
     if issued_keys.reads_locations and field_value(received[:head_bytes], b"location"):
         response = parse_response()
         if (prefix := route.filters.find(Prefix)) is not None:
-            response = prefix.edit_switch(request, response, session.backend.address)
+            response = prefix.edit_upgrade_response(request, response, session.backend.address)
         new_ids = {
             **new_ids,
-            **issued_keys.location_in(response.status, response.forward, request.target),
+            **issued_keys.location_in(response.status, response.lines_to_forward, request.target),
         }
 
     # A response that cannot wait in C stays there only if it needs no new pin.

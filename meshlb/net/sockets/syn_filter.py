@@ -6,7 +6,7 @@ second (RFC 6298, 2.1), and by then another machine may have the address. Existi
 other addresses are not affected. This needs no privileges.
 
 The filter is a classic BPF program (socket(7), SO_ATTACH_FILTER). For a TCP socket it sees packets
-from their TCP header on, and reaches the IP header at offset `_NETWORK`.
+from their TCP header on, and reaches the IP header at offset `_IP_HEADER_OFFSET`.
 """
 
 import ctypes
@@ -28,13 +28,13 @@ operand."""
 # Opcodes of classic BPF.
 _LOAD_BYTE, _LOAD_WORD, _AND = 0x30, 0x20, 0x54
 _JUMP, _JUMP_EQUAL, _RETURN = 0x05, 0x15, 0x06
-_NETWORK: Final = 0xFFF0_0000
+_IP_HEADER_OFFSET: Final = 0xFFF0_0000
 """SKF_NET_OFF: loads from this offset on read the IP header."""
 
-_TCP_FLAGS: Final = 13
+_TCP_FLAGS_OFFSET: Final = 13
 _SYN, _ACK = 0x02, 0x10
 _VERSION_4: Final = 0x40
-_DESTINATION: Final = {4: 16, 6: 24}
+_DESTINATION_OFFSET: Final = {4: 16, 6: 24}
 """The offset of the destination address in the IP header, by IP version."""
 
 # The filter's result is how many bytes of the packet to keep.
@@ -48,7 +48,7 @@ A program has at most 4,096 instructions, and an IPv6 address takes nine.
 
 
 @contextmanager
-def newcomers_waiting(sockets: Iterable[socket.socket], hosts: Collection[str]) -> Iterator[None]:
+def new_clients_delayed(sockets: Iterable[socket.socket], hosts: Collection[str]) -> Iterator[None]:
     """Make clients that connect to `hosts` wait for the duration of the block.
 
     Args:
@@ -74,22 +74,22 @@ def _program(hosts: Iterable[str]) -> bytes:
     """Return a BPF program that drops the SYNs to `hosts`, and keeps all other packets."""
     addresses = [ip_address(host) for host in hosts]
     match_ipv4 = b"".join(
-        [_match(ip.packed, _DESTINATION[4]) for ip in addresses if ip.version == 4]
+        [_drop_if_sent_to(ip.packed, _DESTINATION_OFFSET[4]) for ip in addresses if ip.version == 4]
     )
     match_ipv6 = b"".join(
-        [_match(ip.packed, _DESTINATION[6]) for ip in addresses if ip.version == 6]
+        [_drop_if_sent_to(ip.packed, _DESTINATION_OFFSET[6]) for ip in addresses if ip.version == 6]
     )
     keep = _instruction(_RETURN, _KEEP)
     return b"".join(
         [
             # Keep the packet, unless it is a SYN without an ACK.
-            _instruction(_LOAD_BYTE, _TCP_FLAGS),
+            _instruction(_LOAD_BYTE, _TCP_FLAGS_OFFSET),
             _instruction(_AND, _SYN | _ACK),
             _instruction(_JUMP_EQUAL, _SYN, 1, 0),
             keep,
             # Load the IP version, and jump over the IPv4 addresses if it is not 4. That takes an
             # unconditional jump, because a conditional one skips at most 255 instructions.
-            _instruction(_LOAD_BYTE, _NETWORK),
+            _instruction(_LOAD_BYTE, _IP_HEADER_OFFSET),
             _instruction(_AND, 0xF0),
             _instruction(_JUMP_EQUAL, _VERSION_4, 1, 0),
             _instruction(_JUMP, (len(match_ipv4) + len(keep)) // _INSTRUCTION.size),
@@ -101,17 +101,17 @@ def _program(hosts: Iterable[str]) -> bytes:
     )
 
 
-def _match(packed_address: bytes, at: int) -> bytes:
+def _drop_if_sent_to(packed_address: bytes, offset: int) -> bytes:
     """Return code that drops packets to this address, and continues with all others."""
     words = struct.unpack(f"!{len(packed_address) // 4}I", packed_address)
     code = b""
     for index, word in enumerate(words):
         # On a mismatch, skip two instructions for each further word, and the final drop.
         skip_count = 2 * (len(words) - index - 1) + 1
-        code += _instruction(_LOAD_WORD, _NETWORK + at + 4 * index)
+        code += _instruction(_LOAD_WORD, _IP_HEADER_OFFSET + offset + 4 * index)
         code += _instruction(_JUMP_EQUAL, word, 0, skip_count)
     return code + _instruction(_RETURN, _DROP)
 
 
-def _instruction(opcode: int, number: int, skip_if_true: int = 0, skip_if_false: int = 0) -> bytes:
-    return _INSTRUCTION.pack(opcode, skip_if_true, skip_if_false, number)
+def _instruction(opcode: int, operand: int, skip_if_true: int = 0, skip_if_false: int = 0) -> bytes:
+    return _INSTRUCTION.pack(opcode, skip_if_true, skip_if_false, operand)

@@ -5,8 +5,8 @@ import math
 import pytest
 
 from meshlb.core.protocols.proxy_protocol import write_header
-from meshlb.proxy.decision_cache.decisions import ANSWER_BYTES_MAX
-from meshlb.proxy.fast_path import questions
+from meshlb.proxy.decision_cache.decisions import CALLBACK_KEY_BYTES_MAX
+from meshlb.proxy.fast_path import callbacks
 from tests.runtime.proxy.listeners.proxy_headers import BY_TLS, ENDS, V2
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -100,11 +100,11 @@ async def test_a_decision_from_before_a_reload_is_not_remembered_after_it(tmp_pa
 
 async def test_the_answer_to_a_very_long_question_is_not_remembered(rig: Rig):
     context = rig.plane.stream_listeners[0].context
-    for key in (b"short", bytes(ANSWER_BYTES_MAX + 1)):
+    for key in (b"short", bytes(CALLBACK_KEY_BYTES_MAX + 1)):
         assert (
-            questions.answer(
+            callbacks.run_callback(
                 context, None, get(), b"127.0.0.1", False, lambda *_: (math.inf, "yes"), key
             )
             == "yes"
         )
-    assert len(context.cache.decisions.answers) == 1
+    assert len(context.cache.decisions.callback_results) == 1

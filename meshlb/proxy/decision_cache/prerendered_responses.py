@@ -15,10 +15,10 @@ from meshlb.core.protocols.http.placeholders import RequestVariables
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.plans.facts import Fact, Piece, Template, template
 from meshlb.proxy.rewriting.headers import new_request_id
-from meshlb.proxy.route_parts.own_answer import OwnAnswer
+from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.proxy.routing.route import Route
 
-_MARKS: Final[Mapping[bytes, Template]] = {
+_TEMPLATES_BY_MARKER: Final[Mapping[bytes, Template]] = {
     new_request_id(): (Piece(fact),)
     for fact in (Fact.ADDRESS, Fact.HOST, Fact.REQUEST_ID, Fact.USER)
 }
@@ -28,13 +28,15 @@ A marker has the form of a request id. So no configured text contains it, no pag
 is as long as a real request id.
 """
 
-_ADDRESS, _HOST, _REQUEST_ID, _USER = _MARKS
-_VARIABLES: Final = RequestVariables(_ADDRESS, _HOST, _REQUEST_ID, _USER)
+_ADDRESS_MARKER, _HOST_MARKER, _REQUEST_ID_MARKER, _USER_MARKER = _TEMPLATES_BY_MARKER
+_MARKER_VARIABLES: Final = RequestVariables(
+    _ADDRESS_MARKER, _HOST_MARKER, _REQUEST_ID_MARKER, _USER_MARKER
+)
 """The variables with which a response is rendered: each has its marker as its value."""
-_LOCATION: Final = new_request_id()
+_LOCATION_MARKER: Final = new_request_id()
 """The marker for the `Location` of a redirect."""
 
-_split_at_marks = re.compile(b"(%b)" % b"|".join([*_MARKS, _LOCATION])).split
+_split_at_markers = re.compile(b"(%b)" % b"|".join([*_TEMPLATES_BY_MARKER, _LOCATION_MARKER])).split
 
 
 class Tally:
@@ -43,51 +45,53 @@ class Tally:
     Attributes:
         refusal: the response, if a limit such as a rate limit caused it; otherwise None.
         client: the last client whose refusal was logged.
-        logged: how many of the counted refusals have been logged already.
-        times: an array with a single counter, which the C code increments.
+        logged_count: how many of the counted refusals have been logged already.
+        sent_counter: an array with a single counter, which the C code increments.
     """
 
-    def __init__(self, route: Route, refusal: OwnAnswer | None) -> None:
+    def __init__(self, route: Route, refusal: LocalResponse | None) -> None:
         self.route = route
         self.refusal = refusal
         self.client = b""
-        self.logged = 0
-        self.times = memoryview(array("Q", [0]))
+        self.logged_count = 0
+        self.sent_counter = memoryview(array("Q", [0]))
 
 
-class RepeatedAnswer(NamedTuple):
+class PrerenderedResponse(NamedTuple):
     """A complete HTTP/1.1 response as a template. The C code reads the fields in this order."""
 
     text: Template
     status: int
     body_bytes: int
-    times: memoryview
+    sent_counter: memoryview
     """The counter that the C code increments each time that it sends this; see `Tally`."""
 
 
-def render(
-    route: Route, request: RequestHead, response: OwnAnswer, location: Template
+def render_template(
+    route: Route, request: RequestHead, response: LocalResponse, location: Template
 ) -> tuple[Template, bytes]:
     """Return the template for a response of this node on `route`, and its body with the markers.
 
     `location` is the template for the `Location` of a redirect; empty for other responses.
     """
     render_response = route.render(
-        replace(response, location=_LOCATION) if location else response, request, lambda: _VARIABLES
+        replace(response, location=_LOCATION_MARKER) if location else response,
+        request,
+        lambda: _MARKER_VARIABLES,
     )
     rendered = render_response(close=False)
-    templates_by_marker = {**_MARKS, _LOCATION: location}
+    templates_by_marker = {**_TEMPLATES_BY_MARKER, _LOCATION_MARKER: location}
     parts = [
         piece
-        for part in _split_at_marks(rendered)
+        for part in _split_at_markers(rendered)
         for piece in templates_by_marker.get(part, (part,))
     ]
     return template(*parts), rendered.partition(b"\r\n\r\n")[2]
 
 
-def shows_request_id(body: bytes) -> bool:
-    """Return whether a body from `render` contains the request id.
+def contains_request_id(body: bytes) -> bool:
+    """Return whether a body from `render_template` contains the request id.
 
     The length of such a body is right only for an id that this node has generated.
     """
-    return _VARIABLES.request_id in body
+    return _MARKER_VARIABLES.request_id in body

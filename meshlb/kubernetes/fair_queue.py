@@ -12,26 +12,26 @@ Step = Callable[[Any], float]
 """A function that works on one subject, such as a host, and returns its rough cost in routes."""
 
 
-class Turns:
+class FairQueue:
     """Queued calls `step(subject)`, grouped by the namespace whose change has caused them."""
 
     def __init__(self, *steps: Step) -> None:
         """Take all step functions, highest priority first; priorities apply within a namespace."""
-        self._steps = steps
-        self._due: dict[str, dict[Step, dict[Hashable, None]]] = {}
+        self._steps_by_priority = steps
+        self._queues: dict[str, dict[Step, dict[Hashable, None]]] = {}
         """Namespace -> step function -> its subjects. The first namespace is served next."""
 
     def __bool__(self) -> bool:
-        return bool(self._due)
+        return bool(self._queues)
 
     def add(self, namespace: str, step: Callable[[T], float], subject: T) -> None:
         """Queue `step(subject)`, unless it is already queued."""
-        self._due.setdefault(namespace, {}).setdefault(step, {})[subject] = None
+        self._queues.setdefault(namespace, {}).setdefault(step, {})[subject] = None
 
-    def take(self) -> float:
+    def run_next(self) -> float:
         """Run the next step, and return its cost; if it raises, it stays queued."""
-        namespace, queue = next(iter(self._due.items()))
-        step = next(candidate for candidate in self._steps if candidate in queue)
+        namespace, queue = next(iter(self._queues.items()))
+        step = next(candidate for candidate in self._steps_by_priority if candidate in queue)
         subject, _ = queue[step].popitem()
         try:
             cost = step(subject)
@@ -42,7 +42,7 @@ class Turns:
             del queue[step]
 
         # Move the namespace to the end of the round-robin order.
-        del self._due[namespace]
+        del self._queues[namespace]
         if queue:
-            self._due[namespace] = queue
+            self._queues[namespace] = queue
         return cost

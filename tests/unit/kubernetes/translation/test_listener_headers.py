@@ -4,14 +4,17 @@ from pathlib import Path
 
 from meshlb.config import parse
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.fields import headers_of, usual_fields
+from meshlb.kubernetes.translation.listener_headers import (
+    ingress_nginx_headers,
+    merged_listener_headers,
+)
 
 
 def test_listeners_tell_pods_the_scheme_and_send_the_hsts_of_the_config_map() -> None:
     text = 'node.data_dir = "a"\nkubernetes.ingress_class = "a"\n[[listener]]\nname = "a"\n'
     settings = parse(f'{text}bind = "127.0.0.1:1"\ningress = true\ntls = {{}}', directory=Path())
-    config = ControllerConfig.of({"hsts-max-age": "60", "hsts-include-subdomains": "false"})
-    headers = headers_of(settings.listeners[0], config)
+    config = ControllerConfig.from_data({"hsts-max-age": "60", "hsts-include-subdomains": "false"})
+    headers = merged_listener_headers(settings.listeners[0], config)
     assert {("X-Scheme", "https"), ("X-Forwarded-Port", "443")} < {*headers.set_request}
     assert headers.set_response == (("Strict-Transport-Security", "max-age=60"),)
     assert headers.default_request == (("X-Request-ID", "{request_id}"),)
@@ -20,5 +23,8 @@ def test_listeners_tell_pods_the_scheme_and_send_the_hsts_of_the_config_map() ->
 
 def test_pods_get_the_original_client_only_from_behind_a_trusted_proxy() -> None:
     name, config = "X-Original-Forwarded-For", ControllerConfig()
-    assert name in usual_fields(config, has_tls=False)["remove_request"]
-    assert usual_fields(config, has_tls=False, is_fronted=True)["set_request"][name] == "{client}"
+    assert name in ingress_nginx_headers(config, has_tls=False)["remove_request"]
+    assert (
+        ingress_nginx_headers(config, has_tls=False, is_behind_proxy=True)["set_request"][name]
+        == "{client}"
+    )

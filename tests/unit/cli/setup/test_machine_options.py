@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.admin.commands.invitations import InvitationFiles
-from meshlb.cli.setup.joining import _member_files
+from meshlb.cli.setup.joining import _adapt_member_files
 from meshlb.cli.setup.renumbering import parse_pairs
 
 
@@ -15,7 +15,9 @@ def joined(own: str, *pairs: str) -> dict:
     common = b'node.own_file = "own.toml"\npool.app.backend = [{ name = "s1", address = "a:80" }]'
     content = {"node.toml": (0o640, common), "own.toml": (0o640, own.encode())}
     files = InvitationFiles("10.0.0.1", "node.toml", content)
-    made = _member_files(files, "10.0.0.4", Path("/x"), is_first=False, changes=parse_pairs(pairs))
+    made = _adapt_member_files(
+        files, "10.0.0.4", Path("/x"), is_first=False, changes=parse_pairs(pairs)
+    )
     return tomllib.loads(made["own.toml"][1].decode())
 
 

@@ -13,33 +13,38 @@ from typing import Final
 from meshlb.config.schema import HeaderSettings, ListenerSettings
 from meshlb.config.values.kinds import HeaderFields
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.objects import Options, fault_of
+from meshlb.kubernetes.translation.objects import Options, schema_error
 
-_OF_THE_SCHEME: Final = ("X-Forwarded-Scheme", "X-Scheme")
+_SCHEME_HEADERS: Final = ("X-Forwarded-Scheme", "X-Scheme")
 
-_ORIGINAL: Final = {"X-Original-Forwarded-For": "{client}", "X-Original-Forwarded-Host": "{host}"}
+_ORIGINAL_FORWARDED_HEADERS: Final = {
+    "X-Original-Forwarded-For": "{client}",
+    "X-Original-Forwarded-Host": "{host}",
+}
 """The headers in which ingress-nginx passes on the `X-Forwarded-*` values that it received."""
 
 
-def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = False) -> Options:
+def ingress_nginx_headers(
+    config: ControllerConfig, *, has_tls: bool, is_behind_proxy: bool = False
+) -> Options:
     """Return the `headers` option that makes a listener add the headers of ingress-nginx.
 
     Args:
-        is_fronted: whether the listener is behind another proxy, at which clients may have used
-            a different scheme and port.
+        is_behind_proxy: whether the listener is behind another proxy, at which clients may have
+            used a different scheme and port.
     """
     added = {"X-Real-IP": "{client}"}
     removed = ["Proxy"]
-    if is_fronted:  # Applications behind a cloud's load balancer look for their clients there.
-        added |= _ORIGINAL
+    if is_behind_proxy:  # Applications behind a cloud's load balancer look for their clients there.
+        added |= _ORIGINAL_FORWARDED_HEADERS
     else:
-        removed += _ORIGINAL
+        removed += _ORIGINAL_FORWARDED_HEADERS
 
-    if is_fronted and not has_tls:
+    if is_behind_proxy and not has_tls:
         # The proxy in front may have terminated TLS, so the client's scheme and port are unknown.
-        headers: Options = {"set_request": added, "remove_request": [*removed, *_OF_THE_SCHEME]}
+        headers: Options = {"set_request": added, "remove_request": [*removed, *_SCHEME_HEADERS]}
     else:
-        added |= dict.fromkeys(_OF_THE_SCHEME, "https" if has_tls else "http")
+        added |= dict.fromkeys(_SCHEME_HEADERS, "https" if has_tls else "http")
         added["X-Forwarded-Port"] = "443" if has_tls else "80"
         headers = {"set_request": added, "remove_request": [*removed]}
     if config.flag("generate-request-id", default=True):
@@ -55,14 +60,16 @@ def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = 
             hsts += "; preload"
         headers["set_response"] = {"Strict-Transport-Security": hsts}
 
-    hidden = config.listed("hide-headers")
-    valid_names = [name for name in hidden if not fault_of(HeaderSettings, "remove_response", name)]
+    hidden = config.get_list("hide-headers")
+    valid_names = [
+        name for name in hidden if not schema_error(HeaderSettings, "remove_response", name)
+    ]
     if valid_names:
         headers["remove_response"] = valid_names
     return headers
 
 
-def headers_of(
+def merged_listener_headers(
     listener: ListenerSettings, config: ControllerConfig, *, public_port: int | None = None
 ) -> HeaderSettings:
     """Return the listener's `headers` option, extended by the headers of ingress-nginx.
@@ -74,7 +81,9 @@ def headers_of(
     """
     configured = listener.headers
     is_behind_proxy = bool(listener.trusted_proxies or listener.proxy_protocol)
-    defaults = usual_fields(config, has_tls=listener.tls is not None, is_fronted=is_behind_proxy)
+    defaults = ingress_nginx_headers(
+        config, has_tls=listener.tls is not None, is_behind_proxy=is_behind_proxy
+    )
     if public_port and "X-Forwarded-Port" in defaults["set_request"]:
         defaults["set_request"]["X-Forwarded-Port"] = str(public_port)
     defaults["default_response"] = {"Server": "meshlb"}

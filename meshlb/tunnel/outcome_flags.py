@@ -9,7 +9,7 @@ Frames are not parsed: a WebSocket's Close frame is noticed only if a read conta
 
 from typing import Final
 
-from meshlb.outcomes import WAITED_S, Reason
+from meshlb.outcomes import GAVE_UP_AFTER_S, Reason
 
 # Plain bits, because an `enum.Flag` takes a microsecond for each operation.
 CLIENT_SENT: Final = 1
@@ -21,15 +21,15 @@ ENDED: Final = CLIENT_ENDED | BACKEND_ENDED
 BACKEND_RESET: Final = 16
 CLIENT_RESET: Final = 32
 WAS_BRIEF: Final = 64
-"""The tunnel lasted less than `WAITED_S`; the C code reports this bit instead of an age."""
+"""The tunnel lasted less than `GAVE_UP_AFTER_S`; the C code reports this bit instead of an age."""
 CLIENT_SENT_LAST: Final = 128
 """The client has sent the latest bytes."""
 CLIENT_SENT_CLOSE: Final = 256
 BACKEND_SENT_CLOSE: Final = 512
 """Of these two bits, only that of the side whose Close frame comes first is set."""
-END_JUDGED: Final = 1_024
+DROP_DECIDED: Final = 1_024
 """It is settled whether the backend has dropped this WebSocket; a later end does not count."""
-CLOSING: Final = CLIENT_SENT_CLOSE | BACKEND_SENT_CLOSE | END_JUDGED
+CLOSING: Final = CLIENT_SENT_CLOSE | BACKEND_SENT_CLOSE | DROP_DECIDED
 """The bits that say how a WebSocket has begun to close."""
 CARRIES_TLS: Final = 2_048
 """The backend's first bytes begin with `TLS_HANDSHAKE`; only the C code reports this as a bit."""
@@ -45,19 +45,19 @@ APPLICATION_CODE_MIN: Final = 3_000
 """The close codes with which applications ask for a login, as they do after a user has moved."""
 
 
-def judge(seen: int, age_s: float, *, is_websocket: bool) -> Reason:
+def outcome_of(event_flags: int, age_s: float, *, is_websocket: bool) -> Reason:
     """Return the outcome of a tunnel that has ended, or has been open for `SILENT_S`."""
-    if seen & BACKEND_SENT:
+    if event_flags & BACKEND_SENT:
         return Reason.SERVED
 
     # From here on, the backend has sent nothing.
-    is_brief = age_s < WAITED_S
-    client_has_sent = seen & CLIENT_SENT
-    if seen & BACKEND_ENDED:
+    is_brief = age_s < GAVE_UP_AFTER_S
+    client_has_sent = event_flags & CLIENT_SENT
+    if event_flags & BACKEND_ENDED:
         # Healthy servers hang up on a scanner's garbage, and on a WebSocket without a login.
         is_unprovoked = is_brief and not (client_has_sent or is_websocket)
         return Reason.CLOSED_AT_ONCE if is_unprovoked else Reason.CLOSED_UNANSWERED
-    if client_has_sent and seen & BACKEND_RESET:
+    if client_has_sent and event_flags & BACKEND_RESET:
         return Reason.CLOSED_UNANSWERED
     if is_brief:  # This is a one-way message, or a port scan.
         return Reason.SERVED if client_has_sent or is_websocket else Reason.CLIENT_LEFT
@@ -72,17 +72,19 @@ def has_client_sent_last(event_flags: int) -> bool:
     )
 
 
-def is_cut_short(event_flags: int, age_s: float, *, is_websocket: bool) -> bool:
+def has_closed_right_after_reply(event_flags: int, age_s: float, *, is_websocket: bool) -> bool:
     """Return whether the backend has sent bytes and closed at once, as some protocols do."""
     if event_flags & BACKEND_SENT_CLOSE:
-        return age_s < WAITED_S
+        return age_s < GAVE_UP_AFTER_S
     if is_websocket and event_flags & CLIENT_SENT and not event_flags & CLIENT_SENT_LAST:
         return False  # A server confirms a client's Close frame, and then has to close first.
-    return age_s < WAITED_S and bool(event_flags & BACKEND_SENT and event_flags & BACKEND_ENDED)
+    return age_s < GAVE_UP_AFTER_S and bool(
+        event_flags & BACKEND_SENT and event_flags & BACKEND_ENDED
+    )
 
 
-def close_frame_in(chunk: bytes, *, is_from_backend: bool) -> int:
-    """Return the event flags for a read that begins with `CLOSE_FRAME`; see `note_close` in C.
+def close_frame_flags(chunk: bytes, *, is_from_backend: bool) -> int:
+    """Return the event flags for a read that begins with `CLOSE_FRAME`; see `note_close_frame` in C.
 
     Returns 0 unless the read is exactly one Close frame.
     """
@@ -96,11 +98,11 @@ def close_frame_in(chunk: bytes, *, is_from_backend: bool) -> int:
     code = int.from_bytes(chunk[2:4])
     if code == POLICY_VIOLATION or code >= APPLICATION_CODE_MIN:
         # The application may be asking for a login, so this does not count as a drop.
-        return BACKEND_SENT_CLOSE | END_JUDGED
+        return BACKEND_SENT_CLOSE | DROP_DECIDED
     return BACKEND_SENT_CLOSE
 
 
-def is_dropped(event_flags: int, *, by_backend: bool) -> bool:
+def is_dropped_by_backend(event_flags: int, *, by_backend: bool) -> bool:
     """Return whether the backend has dropped a WebSocket, that is, has initiated its end.
 
     Call this at the first FIN or reset; `by_backend` says whether that came from the backend.
@@ -108,6 +110,6 @@ def is_dropped(event_flags: int, *, by_backend: bool) -> bool:
     # If the backend has sent bytes after the client's Close frame, they were its reply, and the
     # client has initiated the end. A Close frame that gets no reply was itself a reply.
     client_closed_first = event_flags & CLIENT_SENT_CLOSE and not event_flags & CLIENT_SENT_LAST
-    return not event_flags & END_JUDGED and bool(
+    return not event_flags & DROP_DECIDED and bool(
         event_flags & BACKEND_SENT_CLOSE or (by_backend and not client_closed_first)
     )

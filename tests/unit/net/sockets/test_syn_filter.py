@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from meshlb.net.sockets.newcomers import ADDRESSES_MAX, newcomers_waiting
+from meshlb.net.sockets.syn_filter import ADDRESSES_MAX, new_clients_delayed
 
 MOVING, STAYING = "127.0.0.2", "127.0.0.3"
 
@@ -26,7 +26,7 @@ def test_a_client_of_a_moving_address_waits_and_is_not_refused():
         port = listening.getsockname()[1]
         late: list[bool] = []
         client = threading.Thread(target=lambda: late.append(connects(MOVING, port, within_s=60.0)))
-        with newcomers_waiting([listening], [MOVING, "::1"]):
+        with new_clients_delayed([listening], [MOVING, "::1"]):
             client.start()
             assert not connects(MOVING, port, within_s=0.2)
             assert not connects("::1", port, within_s=0.2)
@@ -41,7 +41,7 @@ def test_connections_that_exist_go_on():
     with socket.create_server((MOVING, 0)) as listening:
         client = socket.create_connection(listening.getsockname())
         served, _ = listening.accept()
-        with client, served, newcomers_waiting([listening], [MOVING]):
+        with client, served, new_clients_delayed([listening], [MOVING]):
             client.sendall(b"to")
             assert served.recv(9) == b"to"
             served.sendall(b"fro")
@@ -51,7 +51,7 @@ def test_connections_that_exist_go_on():
 def test_a_listener_of_datagrams_is_left_alone():
     with (
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock,
-        newcomers_waiting([sock], [MOVING]),
+        new_clients_delayed([sock], [MOVING]),
     ):
         sock.bind((MOVING, 0))
         sock.sendto(b"x", sock.getsockname())
@@ -62,6 +62,6 @@ def test_clients_of_addresses_beyond_the_limit_do_not_wait() -> None:
     hosts = [f"127.1.{number >> 8}.{number & 255}" for number in range(8 * ADDRESSES_MAX)]
     with (
         socket.create_server((MOVING, 0)) as listening,
-        newcomers_waiting([listening], [*hosts, MOVING]),
+        new_clients_delayed([listening], [*hosts, MOVING]),
     ):
         assert connects(*listening.getsockname(), within_s=60.0)
